@@ -220,8 +220,8 @@ func (r *replica) Members() []placement.Member {
 func (r *replica) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
 	for i := range r.held.Load() {
 		k := benchKey(r.cfg.Node, i)
-		if b, _ := dirstate.ClaimDigest(k, 1); buckets[b] {
-			f(k, 1)
+		if b, _ := dirstate.ClaimDigest(k, paging.PartsOf(0)); buckets[b] {
+			f(k, paging.PartsOf(0))
 		}
 	}
 }
@@ -305,17 +305,17 @@ func (r *replica) open() (err error) {
 // applied.
 func (r *replica) changeClaims(ctx context.Context, n int64) (a replicaResponse, err error) {
 	from := r.held.Load()
-	parts := paging.PartSet(1)
+	parts := paging.PartsOf(0)
 	if n < 0 {
 		n = -n
-		parts = 0
+		parts = paging.PartSet{}
 		from -= n
 		r.held.Store(from)
 	}
 
 	a.From = time.Now().UnixNano()
 	for i := from; i < from+n && err == nil; i++ {
-		if parts != 0 {
+		if !parts.IsEmpty() {
 			r.held.Store(i + 1)
 		}
 		r.claimer.Set(benchKey(r.cfg.Node, i), parts)
@@ -352,10 +352,10 @@ func (r *replica) pace(ctx context.Context, rate int64) (a replicaResponse, err 
 
 	for step := range steps + paceLag {
 		if step < steps {
-			set(step, 1)
+			set(step, paging.PartsOf(0))
 		}
 		if step >= paceLag {
-			set(step-paceLag, 0)
+			set(step-paceLag, paging.PartSet{})
 		}
 		select {
 		case <-tick.C:
@@ -412,7 +412,7 @@ func (r *replica) put(ctx context.Context) (a replicaResponse, err error) {
 	i := r.held.Add(1) - 1
 	before := r.claimer.Metrics().Changes
 	a.From = time.Now().UnixNano()
-	r.claimer.Set(benchKey(r.cfg.Node, i), 1)
+	r.claimer.Set(benchKey(r.cfg.Node, i), paging.PartsOf(0))
 	err = r.waitFor(ctx, "commit of a claim", func() bool { return r.claimer.Metrics().Changes > before })
 	a.To = time.Now().UnixNano()
 	a.Count = i

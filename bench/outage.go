@@ -192,7 +192,7 @@ func (r *ClusterRun) StoreProbes(ctx context.Context, node, count int, durable b
 func (r *ClusterRun) awaitVisible(ctx context.Context, node int, hashes []paging.BlockHash) error {
 	e := r.Engines[node]
 	err := harness.Poll(ctx, func() (bool, error) {
-		p, err := e.Client.Lookup(ctx, e.Namespace, hashes, 0)
+		p, err := e.Client.Lookup(ctx, e.Namespace, hashes, paging.PartSet{})
 		return p.Usable == len(hashes), err
 	})
 	if err != nil {

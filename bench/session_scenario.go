@@ -273,7 +273,7 @@ func (s *sessionScenario) checkOnDevice(ctx context.Context, hashes []paging.Blo
 		return err
 	}
 
-	located, err := s.nodes[1].Lookup(ctx, s.ns, hashes, 0)
+	located, err := s.nodes[1].Lookup(ctx, s.ns, hashes, paging.PartSet{})
 	if err == nil && lease.Usable < len(hashes) && !slices.Contains(located.Tiers, client.TierNone) &&
 		!slices.Contains(located.Tiers, client.TierRemote) {
 		err = fmt.Errorf("only %d of the first %d migrated blocks are in the target's HBM: %w",
@@ -348,7 +348,7 @@ func (s *sessionScenario) awaitVisible(ctx context.Context, hashes []paging.Bloc
 	defer tick.Stop()
 
 	for {
-		if p, err := s.nodes[1].Lookup(ctx, s.ns, hashes, 0); err != nil || p.Usable == len(hashes) {
+		if p, err := s.nodes[1].Lookup(ctx, s.ns, hashes, paging.PartSet{}); err != nil || p.Usable == len(hashes) {
 			return err
 		}
 

@@ -266,7 +266,7 @@ func (b *transfer) fill(ctx context.Context) error {
 	defer tick.Stop()
 
 	for {
-		known, err := b.reader.Lookup(ctx, b.ns, b.hashes, 0)
+		known, err := b.reader.Lookup(ctx, b.ns, b.hashes, paging.PartSet{})
 		if err == nil && known.Usable == len(b.hashes) {
 			return nil
 		}

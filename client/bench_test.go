@@ -18,7 +18,7 @@ func stored(b testing.TB, blocks int) (*client.Client, client.FetchRequest) {
 	ns := register(b, c)
 	hashes := chain(1, blocks)
 	write(b, c, ns, hashes)
-	return c, client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: 1}
+	return c, client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: paging.PartsOf(0)}
 }
 
 // The baseline for Fetch: an empty call on the same stream.

@@ -21,7 +21,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	hashes := chain(1, 100) // more than one extent
 	write(t, c, ns, hashes)
 
-	prefix, err := c.Lookup(t.Context(), ns, chain(1, 120), 0)
+	prefix, err := c.Lookup(t.Context(), ns, chain(1, 120), paging.PartSet{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -67,7 +67,7 @@ func TestPartsAreColumns(t *testing.T) {
 	hashes := chain(1, 8)
 	write(t, c, ns, hashes)
 	lease, err := c.Fetch(t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: paging.PartSet(0).With(1)})
+		client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: paging.PartsOf(1)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -202,7 +202,7 @@ func TestArgumentsAreChecked(t *testing.T) {
 			return err
 		}, paging.ErrInvalid},
 		"65,537 hashes": {func() error {
-			_, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, 65537), 0)
+			_, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, 65537), paging.PartSet{})
 			return err
 		}, paging.ErrInvalid},
 		"unknown namespace": {func() error {
@@ -214,7 +214,7 @@ func TestArgumentsAreChecked(t *testing.T) {
 			return err
 		}, paging.ErrExpired},
 		"expired is also the context's error": {func() error {
-			_, err := c.Lookup(expired, ns, chain(1, 1), 0)
+			_, err := c.Lookup(expired, ns, chain(1, 1), paging.PartSet{})
 			return err
 		}, context.DeadlineExceeded},
 		"priority": {func() error {
@@ -232,7 +232,7 @@ func TestArgumentsAreChecked(t *testing.T) {
 	}
 
 	if _, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, 65537),
-		0); err == nil ||
+		paging.PartSet{}); err == nil ||
 		!strings.Contains(err.Error(), "65536") {
 		t.Errorf("the error does not name the limit: %v", err)
 	}
@@ -288,7 +288,7 @@ func TestClosedClient(t *testing.T) {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
 			return err
 		},
-		"lookup": func() error { _, err := c.Lookup(t.Context(), ns, chain(1, 1), 0); return err },
+		"lookup": func() error { _, err := c.Lookup(t.Context(), ns, chain(1, 1), paging.PartSet{}); return err },
 		"reserve": func() error {
 			_, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)})
 			return err
@@ -299,7 +299,7 @@ func TestClosedClient(t *testing.T) {
 		},
 		"drop":     func() error { _, err := c.Drop(t.Context(), ns, chain(1, 1)); return err },
 		"register": func() error { _, err := c.RegisterNamespace(t.Context(), testNamespace()); return err },
-		"adopt":    func() error { _, err := c.Adopt(t.Context(), make([]byte, 16), 0); return err },
+		"adopt":    func() error { _, err := c.Adopt(t.Context(), make([]byte, 16), paging.PartSet{}); return err },
 		"renew":    func() error { return c.Renew(t.Context(), 0) },
 		"ready":    func() error { return c.Ready(t.Context()) },
 	} {
@@ -680,6 +680,6 @@ func TestRanksInAnyOrder(t *testing.T) {
 	if a := reserve(t, c,
 		client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)}); !a.Parts.Has(0) ||
 		!a.Parts.Has(1) {
-		t.Errorf("ranks %v write parts %b", cfg.Ranks, a.Parts)
+		t.Errorf("ranks %v write parts %v", cfg.Ranks, a.Parts)
 	}
 }

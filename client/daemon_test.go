@@ -56,7 +56,7 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 	for streamed, cfg := range daemonConfigs(n) {
 		c := open(t, cfg)
 		ns := register(t, c)
-		prefix, err := c.Lookup(t.Context(), ns, chain(1, 70), 0)
+		prefix, err := c.Lookup(t.Context(), ns, chain(1, 70), paging.PartSet{})
 		if err != nil || prefix.Usable != 60 || prefix.UsableTokens != 960 || prefix.Tiers[0] != client.TierRAM {
 			t.Errorf("streamed=%v: lookup: %+v, %v", streamed, prefix, err)
 		}
@@ -174,7 +174,7 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 	outcomes, err = c.Demote(t.Context(), ns, hashes, client.TierRAM)
 	check("demote", outcomes, err, client.ItemAccepted, client.ItemDeferred)
 	testutil.Eventually(t, "demotion", func() bool {
-		prefix, err := c.Lookup(t.Context(), ns, hashes, 0)
+		prefix, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
 		return err == nil && prefix.Usable == 8 &&
 			!slices.ContainsFunc(prefix.Tiers, func(at client.Tier) bool { return at != client.TierNVMe })
 	})

@@ -75,20 +75,21 @@ func unpack(b []byte) []paging.BlockHash {
 	return hashes
 }
 
-// namespaceLocked looks up a namespace and expands a part set of 0 to all parts.
+// namespaceLocked looks up a namespace and expands an empty part set to all parts.
 func (n *testNode) namespaceLocked(
 	id []byte,
-	parts uint64,
+	words []uint64,
 ) (paging.NamespaceID, *paging.Layout, paging.PartSet, error) {
 	nsid := paging.NamespaceID(id)
 	ns := n.namespaces[nsid]
 	if ns == nil {
-		return nsid, nil, 0, fmt.Errorf("namespace %s: %w", nsid.Short(), paging.ErrUnknownNamespace)
+		return nsid, nil, paging.PartSet{}, fmt.Errorf("namespace %s: %w", nsid.Short(), paging.ErrUnknownNamespace)
 	}
-	if parts == 0 {
+	if len(words) == 0 {
 		return nsid, &ns.Layout, ns.Layout.AllParts(), nil
 	}
-	return nsid, &ns.Layout, paging.PartSet(parts), nil
+	parts, err := paging.PartSetFromWords(words)
+	return nsid, &ns.Layout, parts, err
 }
 
 func (n *testNode) haveLocked(ns paging.NamespaceID, name paging.BlockHash) paging.PartSet {
@@ -207,7 +208,7 @@ func (n *testNode) chooseLocked(
 ) (*kvtierv1.FetchResponse, []testKey) {
 	have := func(row int) paging.PartSet { return n.haveLocked(ns, hashes[row]) }
 	set := mode == kvtierv1.FetchMode_FETCH_MODE_SET
-	resp := &kvtierv1.FetchResponse{Parts: uint64(parts)}
+	resp := &kvtierv1.FetchResponse{Parts: parts.Words()}
 	usable := layout.UsablePrefix(first, len(hashes), parts, have)
 	rows := usable
 	if set {
@@ -274,7 +275,7 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 	}
 
 	hashes := unpack(r.GetBlockHashes())
-	resp := &kvtierv1.ReserveResponse{Outcomes: make([]byte, len(hashes)), Parts: uint64(parts)}
+	resp := &kvtierv1.ReserveResponse{Outcomes: make([]byte, len(hashes)), Parts: parts.Words()}
 	ttl := wire.DefaultReservationTTL
 	if r.GetTtl() != nil {
 		ttl = r.GetTtl().AsDuration()
@@ -288,7 +289,7 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 		case seen[name]:
 			resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_REPEATED)
 			continue
-		case pages != 0 && n.haveLocked(ns, name).Contains(pages):
+		case !pages.IsEmpty() && n.haveLocked(ns, name).Contains(pages):
 			resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_EXISTS)
 			continue
 		}
@@ -541,7 +542,7 @@ func (n *testNode) ReadPages(
 	err = stream.Send(
 		&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: &kvtierv1.ReadPagesHeader{
 			UsableBlocks: resp.GetUsableBlocks(), UsableTokens: resp.GetUsableTokens(), Tiers: resp.GetTiers(),
-			Misses: resp.GetMisses(), Parts: uint64(parts),
+			Misses: resp.GetMisses(), Parts: parts.Words(),
 		}}},
 	)
 	for block, name := range hashes {

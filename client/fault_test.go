@@ -69,7 +69,7 @@ func TestNodeRestart(t *testing.T) {
 
 	n.stop()
 	testutil.Eventually(t, "calls without a node", func() bool {
-		_, err := c.Lookup(t.Context(), ns, hashes, 0)
+		_, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
 		return errors.Is(err, paging.ErrUnavailable)
 	})
 
@@ -208,7 +208,7 @@ func TestBreaker(t *testing.T) {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 			return err
 		},
-		"unary": func() error { _, err := c.Lookup(t.Context(), ns, chain(1, 4), 0); return err },
+		"unary": func() error { _, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); return err },
 	} {
 		calls.Go(func() {
 			if err := call(); !errors.Is(err, paging.ErrUnavailable) {
@@ -578,7 +578,7 @@ func TestReadyReturnsWhenNodeRecovers(t *testing.T) {
 
 	n.frozen.close()
 	testutil.Eventually(t, "the breaker opens", func() bool {
-		_, err := c.Lookup(t.Context(), ns, chain(1, 4), 0)
+		_, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{})
 		return errors.Is(err, paging.ErrUnavailable)
 	})
 

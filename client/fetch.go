@@ -38,7 +38,7 @@ type FetchRequest struct {
 	First     int                // chain position of Hashes[0]
 	// PrefixLease is the ID of a held lease on the blocks before First, or 0.
 	PrefixLease uint64
-	Parts       paging.PartSet // 0 means all parts of the layout
+	Parts       paging.PartSet // empty means all parts of the layout
 	Mode        Mode
 	Wanted      Tier          // TierRAM (the default) or TierHBM
 	Timeout     time.Duration // time allowed for loading; 0 returns only resident pages
@@ -64,7 +64,7 @@ func (c *Client) Lookup(
 		return Prefix{}, fmt.Errorf("lookup: %w", err)
 	}
 
-	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{NamespaceId: ns[:], BlockHashes: packed, Parts: uint64(parts)})
+	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{NamespaceId: ns[:], BlockHashes: packed, Parts: parts.Words()})
 	if err == nil && (len(p.Tiers) != len(hashes) || p.Usable > len(hashes)) {
 		return Prefix{}, fmt.Errorf("lookup: got %d tiers and %d usable blocks for %d blocks: %w",
 			len(p.Tiers), p.Usable, len(hashes), paging.ErrInvalid)
@@ -160,7 +160,7 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 		return nil, err
 	}
 
-	req := &kvtierv1.AdoptRequest{AdoptToken: token, Parts: uint64(parts)}
+	req := &kvtierv1.AdoptRequest{AdoptToken: token, Parts: parts.Words()}
 	var resp *kvtierv1.AdoptResponse
 	early := plane.leases.earlyCount.Load()
 	if c.cfg.UnaryCalls {
@@ -183,11 +183,11 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 	}
 
 	lease := &Lease{
-		ID: resp.GetLeaseId(), Usable: int(resp.GetUsableBlocks()), Parts: paging.PartSet(resp.GetParts()),
+		ID: resp.GetLeaseId(), Usable: int(resp.GetUsableBlocks()),
 		plane: plane, counts: &c.counts, slots: resp.GetSlots(), earlyCount: early,
 	}
 
-	if err := plane.acceptLease(ctx, lease, nil, ModeSet, paging.MaxCallBlocks); err != nil {
+	if err := plane.acceptLease(ctx, lease, resp.GetParts(), nil, ModeSet, paging.MaxCallBlocks); err != nil {
 		return nil, fmt.Errorf("adopt: %w", err)
 	}
 	return lease, nil

@@ -208,7 +208,7 @@ func TestHostRegion(t *testing.T) {
 		t.Errorf("cancelled rows: %v", out)
 	}
 
-	if p, err := c.Lookup(t.Context(), ns, chain(3, 2), 0); err != nil || p.Usable != 0 {
+	if p, err := c.Lookup(t.Context(), ns, chain(3, 2), paging.PartSet{}); err != nil || p.Usable != 0 {
 		t.Errorf("%+v, %v", p, err)
 	}
 

@@ -82,7 +82,7 @@ func (l *Lease) Page(row, part int) (View, bool) {
 		return View{}, false
 	}
 
-	index := row*l.cols + (l.Parts & paging.AllParts(part)).Len()
+	index := row*l.cols + l.Parts.Column(part)
 	if l.pages != nil {
 		if p := l.pages[index]; p.Data != nil {
 			return View{Sum: p.Sum, lease: l, data: p.Data}, true
@@ -279,7 +279,7 @@ func (l *Lease) Slot(row, part int) (paging.Slot, bool) {
 		return paging.Slot{}, false
 	}
 
-	index := row*l.cols + (l.Parts & paging.AllParts(part)).Len()
+	index := row*l.cols + l.Parts.Column(part)
 	s, err := paging.DecodeSlot(l.slots[index*paging.SlotBytes:])
 	if err != nil || s.Bytes == 0 || !l.addDeviceView() {
 		return paging.Slot{}, false

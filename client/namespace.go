@@ -155,8 +155,8 @@ func (n *namespace) checkLengths(slots []byte, parts paging.PartSet) error {
 		return nil
 	}
 	if !n.Layout.AllParts().Contains(parts) {
-		return fmt.Errorf("invalid part set %#x for a layout of %d parts: %w",
-			uint64(parts), len(n.pageBytes), paging.ErrInvalid)
+		return fmt.Errorf("invalid part set %v for a layout of %d parts: %w",
+			parts, len(n.pageBytes), paging.ErrInvalid)
 	}
 
 	cols := parts.Len()

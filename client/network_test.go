@@ -119,7 +119,7 @@ func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
 
 		n.frozen.close()
 		start := time.Now()
-		if _, err := c.Lookup(t.Context(), ns, hashes, 0); !errors.Is(err, paging.ErrUnavailable) {
+		if _, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("call to a silent node: %v", err)
 		}
 		if took := time.Since(start); took > 50*time.Millisecond+3*rtt { // a response may still be in transit
@@ -187,7 +187,7 @@ func TestRoundTripEstimateIgnoresOutlier(t *testing.T) {
 		ns := register(t, c)
 		n.frozen.close()
 		start := time.Now()
-		if _, err := c.Lookup(t.Context(), ns, chain(1, 1), 0); !errors.Is(err, paging.ErrUnavailable) {
+		if _, err := c.Lookup(t.Context(), ns, chain(1, 1), paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("call to a silent node: %v", err)
 		}
 		if took := time.Since(start); took > 50*time.Millisecond {
@@ -283,7 +283,7 @@ func TestSlowTransferDoesNotTripBreaker(t *testing.T) {
 
 		time.Sleep(time.Second) // the transfer takes four seconds
 		start := time.Now()
-		if _, err := c.Lookup(t.Context(), ns, hashes, 0); err != nil {
+		if _, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{}); err != nil {
 			t.Errorf("lookup during a transfer: %v", err)
 		}
 		if took := time.Since(start); took < 50*time.Millisecond {
@@ -306,7 +306,7 @@ func TestNamespacesAreRegisteredAgain(t *testing.T) {
 		clear(n.namespaces)
 		n.mu.Unlock()
 		time.Sleep(12 * time.Hour)
-		if _, err := c.Lookup(t.Context(), ns, chain(1, 4), 0); err != nil {
+		if _, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); err != nil {
 			t.Error(err)
 		}
 	})

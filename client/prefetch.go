@@ -20,7 +20,7 @@ const maxEarlyEvents = 1024
 type PrefetchRequest struct {
 	Namespace paging.NamespaceID
 	Hashes    []paging.BlockHash
-	Parts     paging.PartSet // 0 means all parts of the layout
+	Parts     paging.PartSet // empty means all parts of the layout
 	Tier      Tier           // target tier; only RAM, the default, is supported
 	Priority  int            // 0 to 100, higher goes first
 	Timeout   time.Duration  // when to give up; default 30 s, maximum 10 min
@@ -64,7 +64,7 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 	}
 
 	req := &kvtierv1.PrefetchRequest{
-		Attachment: plane.id, BlockHashes: packed, Parts: uint64(r.Parts),
+		Attachment: plane.id, BlockHashes: packed, Parts: r.Parts.Words(),
 		Tier: kvtierv1.Tier(r.Tier), Priority: uint32(r.Priority), Timeout: conn.EncodeDuration(r.Timeout),
 		SessionRange: (&SessionRange{r.Session, r.From, r.To}).encode(),
 	}

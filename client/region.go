@@ -113,7 +113,7 @@ type FetchIntoRequest struct {
 	Namespace paging.NamespaceID
 	Hashes    []paging.BlockHash
 	First     int
-	Parts     paging.PartSet // 0 means the region's parts
+	Parts     paging.PartSet // empty means the region's parts
 	Region    *Region
 	Blocks    []int // destination block in the region, one per hash
 	Timeout   time.Duration
@@ -155,7 +155,7 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 	plane := r.Region.plane
 	req := &kvtierv1.FetchIntoRequest{
 		Attachment:   plane.id,
-		Parts:        uint64(r.Parts),
+		Parts:        r.Parts.Words(),
 		RegionId:     r.Region.ID,
 		RegionBlocks: packIndexes(r.Blocks),
 		Timeout:      conn.EncodeDuration(r.Timeout),

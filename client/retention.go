@@ -148,7 +148,7 @@ func (c *Client) LookupSession(ctx context.Context, r SessionRange, parts paging
 		return Prefix{}, fmt.Errorf("lookup: %w", err)
 	}
 
-	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{SessionRange: r.encode(), Parts: uint64(parts)})
+	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{SessionRange: r.encode(), Parts: parts.Words()})
 	if err == nil && (!r.fits(len(p.Tiers)) || p.Usable > len(p.Tiers)) {
 		return Prefix{}, fmt.Errorf("lookup: got %d tiers and %d usable blocks for range %d to %d: %w",
 			len(p.Tiers), p.Usable, r.From, r.To, paging.ErrInvalid)

@@ -22,7 +22,7 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 		BlockHashes:  packed,
 		FirstBlock:   uint32(r.First),
 		PrefixLease:  r.PrefixLease,
-		Parts:        uint64(r.Parts),
+		Parts:        r.Parts.Words(),
 		Mode:         r.Mode.encode(),
 		WantedTier:   kvtierv1.Tier(r.Wanted),
 		Timeout:      conn.EncodeDuration(timeout),
@@ -62,33 +62,42 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 		Misses:       decodeMisses(resp.GetMisses()),
 		AdoptToken:   resp.GetAdoptToken(),
 		TTL:          resp.GetLeaseTtl().AsDuration(),
-		Parts:        paging.PartSet(resp.GetParts()),
+		Parts:        r.Parts,
 		plane:        p,
 		counts:       &p.client.counts,
 		slots:        resp.GetSlots(),
 		earlyCount:   early,
 	}
 
-	if lease.Parts == 0 {
-		lease.Parts = r.Parts
-	}
-	return lease, p.acceptLease(ctx, lease, p.client.namespace(r.Namespace), r.Mode, rows)
+	return lease, p.acceptLease(ctx, lease, resp.GetParts(), p.client.namespace(r.Namespace), r.Mode, rows)
 }
 
 // acceptLease validates a grant, references its mappings and registers the lease. On failure it
 // releases the grant.
-func (p *shmPlane) acceptLease(ctx context.Context, lease *Lease, ns *namespace, mode Mode, maxRows int) error {
+func (p *shmPlane) acceptLease(
+	ctx context.Context,
+	lease *Lease,
+	parts []uint64,
+	ns *namespace,
+	mode Mode,
+	maxRows int,
+) (err error) {
+	if len(parts) > 0 {
+		lease.Parts, err = paging.PartSetFromWords(parts)
+	}
 	if lease.ID == 0 {
 		lease.slots = nil
 		lease.Rows = 0
 		lease.state.Store(stateFinished)
-		return nil
+		return err
 	}
 	if lease.TTL <= 0 {
 		lease.TTL = p.ttl
 	}
 
-	err := lease.validateShape(ns, mode, maxRows)
+	if err == nil {
+		err = lease.validateShape(ns, mode, maxRows)
+	}
 	if err == nil {
 		err = p.refSlots(ctx, lease)
 	}
@@ -145,7 +154,7 @@ var errUnexpectedResponse = fmt.Errorf("unexpected response type: %w", paging.Er
 // validateShape derives the dimensions of the slot table and validates them. Page lengths are
 // checked if ns is not nil.
 func (l *Lease) validateShape(ns *namespace, mode Mode, maxRows int) error {
-	if l.Parts == 0 && ns != nil {
+	if l.Parts.IsEmpty() && ns != nil {
 		l.Parts = ns.Layout.AllParts()
 	}
 

@@ -20,7 +20,7 @@ func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequ
 
 	req := &kvtierv1.ReserveRequest{
 		Attachment: p.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.First),
-		Parts: uint64(r.Parts), Ttl: conn.EncodeDuration(r.TTL), Timeout: conn.EncodeDuration(r.Timeout),
+		Parts: r.Parts.Words(), Ttl: conn.EncodeDuration(r.TTL), Timeout: conn.EncodeDuration(r.Timeout),
 		Reservation: make([]byte, wire.AttachmentBytes), Tier: kvtierv1.Tier(r.Tier), Durable: r.Durable,
 	}
 
@@ -51,10 +51,12 @@ func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequ
 
 	res.Outcomes = decodeEnums[Outcome](resp.GetOutcomes())
 	res.InFlightFor = resp.GetInFlightFor().AsDuration()
-	res.Parts = paging.PartSet(resp.GetParts())
 	res.token = resp.GetReservation()
 	res.slots = resp.GetSlots()
-	if err := p.acceptReservation(ctx, res, p.client.namespace(r.Namespace), len(r.Hashes)); err != nil {
+	if res.Parts, err = paging.PartSetFromWords(resp.GetParts()); err == nil {
+		err = p.acceptReservation(ctx, res, p.client.namespace(r.Namespace), len(r.Hashes))
+	}
+	if err != nil {
 		if len(res.token) == wire.AttachmentBytes {
 			_ = p.abort(p.Ctx, res) //nolint:contextcheck // best effort, even if ctx has ended
 		}

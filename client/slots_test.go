@@ -83,7 +83,7 @@ func FuzzSlots(f *testing.F) {
 		lease := &Lease{
 			ID:     1,
 			Usable: int(usable),
-			Parts:  paging.PartSet(parts),
+			Parts:  paging.PartMask(uint64(parts)),
 			slots:  table,
 			plane:  l,
 			counts: &c.counts,
@@ -99,8 +99,8 @@ func FuzzSlots(f *testing.F) {
 		}
 
 		res := &Reservation{
-			Parts: paging.PartSet(parts),
-			cols:  paging.PartSet(parts).Len(),
+			Parts: paging.PartMask(uint64(parts)),
+			cols:  paging.PartMask(uint64(parts)).Len(),
 			slots: table,
 			token: make([]byte, 16),
 		}

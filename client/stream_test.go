@@ -67,7 +67,7 @@ func TestStreamedPages(t *testing.T) {
 		t.Errorf("prefetch without attachment: %v", err)
 	}
 
-	if _, err := remote.Adopt(t.Context(), make([]byte, 16), 0); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := remote.Adopt(t.Context(), make([]byte, 16), paging.PartSet{}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("adopt without attachment: %v", err)
 	}
 	if err := remote.Renew(t.Context(), 0); err != nil {

@@ -98,12 +98,12 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 	}
 
 	parts := r.Parts
-	if parts == 0 {
+	if parts.IsEmpty() {
 		parts = ns.Layout.AllParts()
 	}
 	if !ns.Layout.AllParts().Contains(parts) {
-		return nil, fmt.Errorf("invalid part set %#x for a layout of %d parts: %w",
-			uint64(parts), len(ns.pageBytes), paging.ErrInvalid)
+		return nil, fmt.Errorf("invalid part set %v for a layout of %d parts: %w",
+			parts, len(ns.pageBytes), paging.ErrInvalid)
 	}
 
 	// Request only the blocks that fit the memory budget, and report the rest as misses.
@@ -159,7 +159,7 @@ func (p *streamPlane) completeLease(lease *Lease, in *pagestream.Receiver) {
 
 // readPages runs the ReadPages call for the blocks that in expects.
 func (p *streamPlane) readPages(ctx context.Context, r *FetchRequest, in *pagestream.Receiver) error {
-	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: uint64(in.Parts), Mode: r.Mode.encode()}
+	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: in.Parts.Words(), Mode: r.Mode.encode()}
 	var err error
 	if r.Session != "" {
 		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(in.Blocks)}).encode()

@@ -36,12 +36,12 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 	}
 
 	parts := r.Parts
-	if parts == 0 {
+	if parts.IsEmpty() {
 		parts = ns.Layout.PartsOfRanks(c.cfg.Ranks)
 	}
-	if !ns.Layout.AllParts().Contains(parts) || parts == 0 {
-		return fmt.Errorf("reserve: invalid part set %#x for a layout of %d parts: %w",
-			uint64(parts), len(ns.pageBytes), paging.ErrInvalid)
+	if !ns.Layout.AllParts().Contains(parts) || parts.IsEmpty() {
+		return fmt.Errorf("reserve: invalid part set %v for a layout of %d parts: %w",
+			parts, len(ns.pageBytes), paging.ErrInvalid)
 	}
 
 	res.Outcomes = make([]Outcome, len(r.Hashes))
@@ -87,7 +87,7 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 func (o *stagedPages) grant(ns *namespace, position int) {
 	for _, part := range o.parts {
 		var page []byte
-		if ns.Layout.PagesAt(position, paging.PartSet(0).With(part)) != 0 {
+		if !ns.Layout.PagesAt(position, paging.PartsOf(part)).IsEmpty() {
 			page = make([]byte, ns.pageBytes[part])
 		}
 		o.pages = append(o.pages, page)
@@ -183,7 +183,7 @@ func (p *streamPlane) writeRun(
 
 	header := &kvtierv1.WritePagesHeader{
 		NamespaceId: staged.id[:], BlockHashes: packed, FirstBlock: uint32(staged.first + first),
-		Parts: uint64(res.Parts), Durable: durable, Retention: retention,
+		Parts: res.Parts.Words(), Durable: durable, Retention: retention,
 	}
 
 	err = stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})

@@ -18,7 +18,7 @@ type ReserveRequest struct {
 	Namespace paging.NamespaceID
 	Hashes    []paging.BlockHash // in chain order
 	First     int                // chain position of Hashes[0]
-	Parts     paging.PartSet     // parts to write; 0 means those of Config.Ranks
+	Parts     paging.PartSet     // parts to write; empty means those of Config.Ranks
 	TTL       time.Duration      // time allowed until the commit; default 60 s, maximum 10 min
 	Timeout   time.Duration      // time that the node may spend freeing space; default 1 s
 	// Durable announces a durable commit. A stored block is then OutcomeExists only if it reaches
@@ -153,7 +153,7 @@ func (res *Reservation) Page(row, part int) []byte {
 		return nil
 	}
 
-	index := row*res.cols + (res.Parts & paging.AllParts(part)).Len()
+	index := row*res.cols + res.Parts.Column(part)
 	if res.staged != nil {
 		return res.staged.pages[index]
 	}
@@ -178,7 +178,7 @@ func (res *Reservation) Slot(row, part int) (paging.Slot, bool) {
 		res.staged != nil {
 		return paging.Slot{}, false
 	}
-	index := row*res.cols + (res.Parts & paging.AllParts(part)).Len()
+	index := row*res.cols + res.Parts.Column(part)
 	s, err := paging.DecodeSlot(res.slots[index*paging.SlotBytes:])
 	return s, err == nil && s.Bytes != 0
 }

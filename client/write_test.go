@@ -130,7 +130,7 @@ func TestAbortPublishesNothing(t *testing.T) {
 	if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("commit after abort: %v", err)
 	}
-	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), 0); err != nil || p.Usable != 0 {
+	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); err != nil || p.Usable != 0 {
 		t.Errorf("lookup after abort: %d, %v", p.Usable, err)
 	}
 }
@@ -286,7 +286,7 @@ func TestFailedFillPublishesNothing(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 
-	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), 0); err != nil || p.Usable != 0 {
+	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); err != nil || p.Usable != 0 {
 		t.Errorf("lookup: %d, %v", p.Usable, err)
 	}
 }

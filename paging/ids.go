@@ -3,8 +3,6 @@ package paging
 import (
 	"encoding/hex"
 	"fmt"
-	"iter"
-	"math/bits"
 	"slices"
 )
 
@@ -44,47 +42,6 @@ type BlockID struct {
 type PageID struct {
 	BlockID
 	Part int // index into Layout.Parts
-}
-
-// PartSet is a set of part numbers of one layout: bit i stands for part i.
-type PartSet uint64
-
-// MaxParts is the maximum number of parts in a layout.
-const MaxParts = 64
-
-// AllParts returns the set of parts 0 to n-1.
-func AllParts(n int) PartSet {
-	if n >= MaxParts {
-		return ^PartSet(0)
-	}
-	return PartSet(1)<<n - 1
-}
-
-// Has reports whether part i is in the set.
-func (s PartSet) Has(i int) bool { return s>>uint(i)&1 == 1 }
-
-// With returns the set with part i.
-func (s PartSet) With(i int) PartSet { return s | 1<<uint(i) }
-
-// Without returns the set without part i.
-func (s PartSet) Without(i int) PartSet { return s &^ (1 << uint(i)) }
-
-// Len returns the number of parts in the set.
-func (s PartSet) Len() int { return bits.OnesCount64(uint64(s)) }
-
-// Contains reports whether every part of t is in s.
-func (s PartSet) Contains(t PartSet) bool { return t&^s == 0 }
-
-// All iterates over the set in ascending order. It yields each part's column (its index within the
-// set) and its part number.
-func (s PartSet) All() iter.Seq2[int, int] {
-	return func(yield func(column, part int) bool) {
-		for column, rest := 0, s; rest != 0; column, rest = column+1, rest&(rest-1) {
-			if !yield(column, bits.TrailingZeros64(uint64(rest))) {
-				return
-			}
-		}
-	}
 }
 
 // HashBytes is the length of a BlockHash.

@@ -5,7 +5,6 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"math/bits"
 	"reflect"
 	"strings"
 	"testing"
@@ -284,7 +283,7 @@ func TestValidate(t *testing.T) {
 		{func(l *Layout) { l.BlockTokens = 0 }, "block_tokens"},
 		{func(l *Layout) { l.Parts = nil }, "parts"},
 		{func(l *Layout) { l.Parts = manyParts(MaxParts) }, ""},
-		{func(l *Layout) { l.Parts = manyParts(MaxParts + 1) }, "65 parts"},
+		{func(l *Layout) { l.Parts = manyParts(MaxParts + 1) }, "257 parts"},
 		{func(l *Layout) { l.Parts[1].Name = "" }, "parts[1].name"},
 		{func(l *Layout) { l.Parts[2].Name = "kv.0" }, "parts[2].name"},
 		{func(l *Layout) { l.Parts[0].PageBytes = 0 }, "parts[0].page_bytes"},
@@ -410,13 +409,13 @@ func TestPartsOfRanks(t *testing.T) {
 	for _, c := range []struct {
 		ranks []uint32
 		want  PartSet
-	}{{nil, 0b111}, {[]uint32{0}, 0b101}, {[]uint32{1}, 0b110}, {[]uint32{0, 1}, 0b111}, {[]uint32{7}, 0b100}} {
+	}{{nil, PartMask(0b111)}, {[]uint32{0}, PartMask(0b101)}, {[]uint32{1}, PartMask(0b110)}, {[]uint32{0, 1}, PartMask(0b111)}, {[]uint32{7}, PartMask(0b100)}} {
 		if got := l.PartsOfRanks(c.ranks); got != c.want {
-			t.Errorf("parts of ranks %v: %b, want %b", c.ranks, got, c.want)
+			t.Errorf("parts of ranks %v: %v, want %v", c.ranks, got, c.want)
 		}
 	}
 
-	if bits.OnesCount64(uint64(AllParts(MaxParts))) != MaxParts || AllParts(0) != 0 {
+	if AllParts(MaxParts).Len() != MaxParts || !AllParts(0).IsEmpty() {
 		t.Error("AllParts at its bounds")
 	}
 }

@@ -1,7 +1,6 @@
 package paging
 
 import (
-	"math/bits"
 	"slices"
 )
 
@@ -10,8 +9,8 @@ func (l *Layout) AllParts() PartSet { return AllParts(len(l.Parts)) }
 
 // BytesOf returns the total page size of the given parts, which must exist in the layout.
 func (l *Layout) BytesOf(parts PartSet) (bytes uint64) {
-	for ; parts != 0; parts &= parts - 1 {
-		bytes += l.Parts[bits.TrailingZeros64(uint64(parts))].PageBytes
+	for _, part := range parts.All() {
+		bytes += l.Parts[part].PageBytes
 	}
 	return bytes
 }
@@ -47,7 +46,7 @@ func intersects(a, b []uint32) bool {
 // PagesAt returns the subset of parts that have a page at the given zero-based chain position. A
 // page that covers several blocks is stored with the last of them.
 func (l *Layout) PagesAt(block int, parts PartSet) PartSet {
-	at := parts & l.AllParts()
+	at := parts.Intersect(l.AllParts())
 	for _, i := range at.All() {
 		if b := l.Parts[i].BlocksPerPage; b > 1 && (uint64(block)+1)%uint64(b) != 0 {
 			at = at.Without(i)
@@ -60,7 +59,7 @@ func (l *Layout) PagesAt(block int, parts PartSet) PartSet {
 // that is usable blocks long.
 func (l *Layout) Needed(usable, block int, parts PartSet) PartSet {
 	if block < 0 || block >= usable {
-		return 0
+		return PartSet{}
 	}
 	at := l.PagesAt(block, parts)
 	for _, i := range at.All() {
@@ -78,8 +77,8 @@ func (l *Layout) Needed(usable, block int, parts PartSet) PartSet {
 // have returns the stored parts of a block, indexed from first. It is called in order, at most once
 // per block, and stops at the first gap that rules out every longer prefix.
 func (l *Layout) UsablePrefix(first, blocks int, parts PartSet, have func(block int) PartSet) int {
-	parts &= l.AllParts()
-	if parts == 0 {
+	parts = parts.Intersect(l.AllParts())
+	if parts.IsEmpty() {
 		return 0
 	}
 
@@ -92,15 +91,15 @@ func (l *Layout) UsablePrefix(first, blocks int, parts PartSet, have func(block 
 	minLength := 0
 	expected := parts
 	for b, next := 0, step-first%step; b < blocks; b++ {
-		if sparse != 0 {
-			expected = parts&^sparse | l.PagesAt(first+b, sparse)
+		if !sparse.IsEmpty() {
+			expected = parts.Minus(sparse).Union(l.PagesAt(first+b, sparse))
 		}
-		if missing := expected &^ have(b); missing != 0 {
-			if missing&unwindowed != 0 {
+		if missing := expected.Minus(have(b)); !missing.IsEmpty() {
+			if missing.Overlaps(unwindowed) {
 				break
 			}
-			for ; missing != 0; missing &= missing - 1 {
-				last := int(l.Parts[bits.TrailingZeros64(uint64(missing))].LastBlocks)
+			for _, part := range missing.All() {
+				last := int(l.Parts[part].LastBlocks)
 				minLength = max(minLength, b+last+1)
 			}
 		}

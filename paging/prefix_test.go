@@ -139,7 +139,7 @@ func naiveNeeded(p *Part, usable, block int) bool {
 
 func naiveUsable(l *Layout, n int, parts PartSet, have []PartSet) int {
 	for usable := n; usable > 0; usable-- {
-		ok := parts != 0
+		ok := !parts.IsEmpty()
 		for i := range l.Parts {
 			if !parts.Has(i) {
 				continue
@@ -170,12 +170,12 @@ func TestUsablePrefixAgainstDefinition(t *testing.T) {
 			})
 		}
 
-		parts := PartSet(r.Uint64()) & l.AllParts()
+		parts := PartMask(r.Uint64()).Intersect(l.AllParts())
 		n := r.IntN(40)
 		first := max(0, r.IntN(2*n+1)-n)
 		have := make([]PartSet, n)
 		for b := range have {
-			have[b] = PartSet(r.Uint64() | r.Uint64() | r.Uint64() | r.Uint64())
+			have[b] = PartMask(r.Uint64() | r.Uint64() | r.Uint64() | r.Uint64())
 			if b < first {
 				have[b] = l.AllParts()
 			}
@@ -183,7 +183,7 @@ func TestUsablePrefixAgainstDefinition(t *testing.T) {
 
 		got := first + l.UsablePrefix(first, n-first, parts, func(b int) PartSet { return have[first+b] })
 		if want := max(first, naiveUsable(l, n, parts, have)); got != want {
-			t.Fatalf("seed %d: %d usable, want %d: parts %b of %+v, first %d, have %b",
+			t.Fatalf("seed %d: %d usable, want %d: parts %v of %+v, first %d, have %v",
 				seed, got, want, parts, l.Parts, first, have)
 		}
 
@@ -197,7 +197,7 @@ func TestUsablePrefixAgainstDefinition(t *testing.T) {
 			}
 		}
 
-		if l.Needed(got, -1, parts) != 0 || l.Needed(got, got, parts) != 0 {
+		if !l.Needed(got, -1, parts).IsEmpty() || !l.Needed(got, got, parts).IsEmpty() {
 			t.Fatalf("seed %d: pages outside of the prefix are needed", seed)
 		}
 	}
@@ -207,7 +207,7 @@ func TestUsablePrefixAllocatesNothing(t *testing.T) {
 	for name, l := range prefixLayouts() {
 		have := make([]PartSet, 4096)
 		for i := range have {
-			have[i] = ^PartSet(0)
+			have[i] = AllParts(MaxParts)
 		}
 		got := 0
 		allocs := testing.AllocsPerRun(10, func() {
@@ -239,7 +239,7 @@ func BenchmarkUsablePrefix(b *testing.B) {
 			b.Run(fmt.Sprintf("%s/%d", name, n), func(b *testing.B) {
 				have := make([]PartSet, n)
 				for i := range have {
-					have[i] = ^PartSet(0)
+					have[i] = AllParts(MaxParts)
 				}
 				b.ReportAllocs()
 				for b.Loop() {

@@ -40,9 +40,9 @@ func TestIdentityMismatchIsCorruption(t *testing.T) {
 }
 
 func TestPartSet(t *testing.T) {
-	s := PartSet(0).With(0).With(63).With(5).Without(5)
-	if !s.Has(0) || !s.Has(63) || s.Has(5) || s.Len() != 2 || !s.Contains(PartSet(1)) || s.Contains(PartSet(2)) ||
-		!s.Contains(0) {
-		t.Errorf("%b", s)
+	s := PartsOf(0).With(63).With(5).Without(5)
+	if !s.Has(0) || !s.Has(63) || s.Has(5) || s.Len() != 2 || !s.Contains(PartsOf(0)) || s.Contains(PartMask(2)) ||
+		!s.Contains(PartSet{}) {
+		t.Errorf("%v", s)
 	}
 }

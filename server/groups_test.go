@@ -68,8 +68,8 @@ func TestAdopt(t *testing.T) {
 
 	var adopted []*client.Lease
 	for rank, w := range []*client.Client{w0, w1} {
-		al, err := w.Adopt(t.Context(), l.AdoptToken, 0)
-		if err != nil || al.Usable != 4 || al.Parts != paging.PartSet(4|1<<rank) {
+		al, err := w.Adopt(t.Context(), l.AdoptToken, paging.PartSet{})
+		if err != nil || al.Usable != 4 || al.Parts != paging.PartMask(4|1<<rank) {
 			t.Fatalf("rank %d adopts: %+v, %v", rank, al, err)
 		}
 
@@ -93,7 +93,7 @@ func TestAdopt(t *testing.T) {
 			m.AdoptTokens, m.Hierarchy.LeasedBytes, pinned)
 	}
 
-	if _, err := w0.Adopt(t.Context(), l.AdoptToken, 0); !errors.Is(err, paging.ErrNotFound) {
+	if _, err := w0.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("adopt after every rank has adopted: %v", err)
 	}
 
@@ -142,7 +142,7 @@ func TestAdoptByLateRank(t *testing.T) {
 	if _, err := late.RegisterNamespace(t.Context(), tensorParallel(2)); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := late.Adopt(t.Context(), l.AdoptToken, 0); !errors.Is(err, paging.ErrNotFound) {
+	if got, err := late.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("adopted %+v, %v", got, err)
 	}
 }
@@ -171,7 +171,7 @@ func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
 	}
 
 	for rank, w := range []*client.Client{w0, w1} {
-		al, err := w.Adopt(t.Context(), l.AdoptToken, 0)
+		al, err := w.Adopt(t.Context(), l.AdoptToken, paging.PartSet{})
 		if err != nil {
 			t.Fatalf("rank %d: %v", rank, err)
 		}

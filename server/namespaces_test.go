@@ -51,7 +51,7 @@ func TestIdleEngineKeepsNamespaces(t *testing.T) {
 		}
 
 		known := func(id paging.NamespaceID) error {
-			_, err := s.Hierarchy().Lookup(id, blockHashes(0, 1), 0)
+			_, err := s.Hierarchy().Lookup(id, blockHashes(0, 1), paging.PartSet{})
 			return err
 		}
 

@@ -152,7 +152,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 		}
 	}
 
-	p, err := c.Lookup(t.Context(), ns, hashes, 0)
+	p, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
 	if err != nil || p.Usable != 64 {
 		t.Errorf("lookup: %+v, %v", p, err)
 	}

@@ -219,7 +219,7 @@ func TestDurableWriteFlushesExistingBlock(t *testing.T) {
 // makeRoom drops the blocks in RAM, because a prefetch does not evict recently used ones.
 func makeRoom(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
-	p, err := c.Lookup(t.Context(), ns, hashes, 0)
+	p, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -244,7 +244,7 @@ func TestPrefetch(t *testing.T) {
 	ns, hashes := overfillRAM(t, n, c, 300)
 	cold := hashes[:20] // written first, evicted first
 	makeRoom(t, c, ns, hashes)
-	p, err := c.Lookup(t.Context(), ns, cold, 0)
+	p, err := c.Lookup(t.Context(), ns, cold, paging.PartSet{})
 	if err != nil || p.Usable != 20 || p.Tiers[0] != client.TierNVMe {
 		t.Fatalf("lookup: %+v, %v", p, err)
 	}
@@ -298,7 +298,7 @@ func TestPrefetchEnds(t *testing.T) {
 		if _, err := c.Demote(t.Context(), ns, hashes[:10], client.TierNone); err != nil {
 			t.Fatal(err)
 		}
-		p, err := c.Lookup(t.Context(), ns, hashes[:10], 0)
+		p, err := c.Lookup(t.Context(), ns, hashes[:10], paging.PartSet{})
 		return err == nil && p.Tiers[0] == client.TierNVMe && p.Tiers[9] == client.TierNVMe
 	})
 

@@ -46,7 +46,8 @@ func TestInvalidRequests(t *testing.T) {
 	}{
 		{"unknown namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: other, BlockHashes: hashes}), paging.ErrUnknownNamespace, "register"},
 		{"short namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: ns[:31], BlockHashes: hashes}), paging.ErrInvalid, "namespace_id"},
-		{"wrong part", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: 4}), paging.ErrInvalid, "2 parts"},
+		{"too many parts", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: make([]uint64, 5)}), paging.ErrInvalid, "5 words"},
+		{"wrong part", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: []uint64{4}}), paging.ErrInvalid, "2 parts"},
 		{"no block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns}), paging.ErrInvalid, "at least one"},
 		{"65,537 blocks", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: tooMany}), paging.ErrInvalid, "65536"},
 		{"80,000 pages", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: half}), paging.ErrInvalid, "65536"},
@@ -55,7 +56,7 @@ func TestInvalidRequests(t *testing.T) {
 		{"no group", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, ForGroup: true}), paging.ErrInvalid, "group"},
 		{"nvme slots", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, WantedTier: kvtierv1.Tier_TIER_NVME}), paging.ErrInvalid, "wanted_tier"},
 		{"negative time", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Timeout: durationpb.New(-time.Second)}), paging.ErrInvalid, "timeout"},
-		{"reserve, wrong part", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: hashes, Parts: 8}), paging.ErrInvalid, "2 parts"},
+		{"reserve, wrong part", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: hashes, Parts: []uint64{8}}), paging.ErrInvalid, "2 parts"},
 		{"reserve, long ttl", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: hashes, Ttl: durationpb.New(time.Hour)}), paging.ErrInvalid, "10m"},
 		{"other attachment", func(ctx context.Context) error {
 			_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: make([]byte, 16), NamespaceId: ns, BlockHashes: hashes})

@@ -20,7 +20,7 @@ import (
 func resident(tb testing.TB, blocks int) *kit {
 	k := open(tb, plain(4096), int64(blocks)*4096*9/8+1<<20, tier.Config{})
 	for c := range blocks / 64 {
-		if out := k.put(chain(c, 0, 64), 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(chain(c, 0, 64), 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 			tb.Fatalf("chain %d: %v", c, out)
 		}
 	}
@@ -58,7 +58,7 @@ func BenchmarkDeviceFetch64(b *testing.B) {
 	reqs := make([]tier.FetchRequest, blocks/64)
 	for c := range reqs {
 		reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64), Target: paging.TierHBM}
-		k.put(reqs[c].Hashes, 0, 0, tier.CommitOptions{})
+		k.put(reqs[c].Hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.fetchToHBM(reqs[c].Hashes).Release()
 	}
 
@@ -79,7 +79,7 @@ func BenchmarkLookup64(b *testing.B) {
 	hashes := chain(3, 0, 64)
 	b.ReportAllocs()
 	for b.Loop() {
-		if p, err := k.Lookup(k.id, hashes, 0); err != nil || p.Usable != 64 {
+		if p, err := k.Lookup(k.id, hashes, paging.PartSet{}); err != nil || p.Usable != 64 {
 			b.Fatal(p, err)
 		}
 	}

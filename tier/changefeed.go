@@ -120,7 +120,7 @@ func (h *Hierarchy) HeldBlocks(f func(HeldBlock)) {
 		step = step[:0]
 		h.mu.Lock()
 		at = h.mu.index.walk(at, heldStep, func(id blockID, b *block) {
-			if h.storedLocked(id, b) != 0 && !b.flags.has(dropped) {
+			if !h.storedLocked(id, b).IsEmpty() && !b.flags.has(dropped) {
 				step = append(step, h.describeHeldLocked(id, b))
 			}
 		})
@@ -183,7 +183,7 @@ type historyEntry struct {
 
 // recordIfRemovedLocked adds b to the history if no tier holds it any more.
 func (h *Hierarchy) recordIfRemovedLocked(b *block, evicted bool) {
-	if b.ram|b.disk != 0 || b.flags.has(onDevice) {
+	if !b.ram.Union(b.disk).IsEmpty() || b.flags.has(onDevice) {
 		return
 	}
 	cause := Dropped
@@ -255,7 +255,7 @@ func (h *Hierarchy) History(
 	for i := range hashes {
 		out[i] = wanted[h.mu.index.hash(n.num, &hashes[i])].record()
 		if id := h.mu.index.find(n.num,
-			&hashes[i]); id != 0 && h.storedLocked(id, h.mu.index.at(id)) == 0 &&
+			&hashes[i]); id != 0 && h.storedLocked(id, h.mu.index.at(id)).IsEmpty() &&
 			h.mu.index.at(id).flags.has(busy) {
 			out[i] = RemovalRecord{Reason: NotYet, At: time.Unix(int64(h.nowSeconds()), 0)}
 		} else if id != 0 {

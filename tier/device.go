@@ -51,10 +51,10 @@ const (
 // devicePartsLocked returns the block's readable parts in HBM.
 func (h *Hierarchy) devicePartsLocked(id blockID, b *block) paging.PartSet {
 	if !b.flags.has(onDevice) {
-		return 0
+		return paging.PartSet{}
 	}
 	d := h.mu.device.copies[id]
-	return d.parts &^ d.bad
+	return d.parts.Minus(d.bad)
 }
 
 // ensureDeviceCopyLocked returns the block's HBM entry, creating it if needed. The caller must pin
@@ -80,7 +80,7 @@ func (h *Hierarchy) unpinDeviceLocked(id blockID) {
 
 	// Carry out an eviction that was deferred while the copy was pinned.
 	b := h.mu.index.at(id)
-	if b.flags.has(dropped) || d.bad != 0 || (d.evictPending && d.parts&^(b.ram|b.disk) == 0) {
+	if b.flags.has(dropped) || !d.bad.IsEmpty() || (d.evictPending && b.ram.Union(b.disk).Contains(d.parts)) {
 		h.evictDeviceLocked(id, b, false)
 		return
 	}
@@ -92,7 +92,7 @@ func (h *Hierarchy) onDeviceUnpinnedLocked(id blockID, b *block, d *deviceCopy) 
 	if d.pins > 0 {
 		return
 	}
-	if d.parts != 0 {
+	if !d.parts.IsEmpty() {
 		h.addToDevicePolicyLocked(id, b, d, 0)
 		return
 	}
@@ -113,7 +113,7 @@ func (h *Hierarchy) addToDevicePolicyLocked(id blockID, b *block, d *deviceCopy,
 func (h *Hierarchy) evictDeviceLocked(id blockID, b *block, evicted bool) {
 	d := h.mu.device.copies[id]
 	check.That(d.pins == 0, "evicted a device copy in use")
-	if d.parts&^(b.ram|b.disk) != 0 {
+	if !b.ram.Union(b.disk).Contains(d.parts) {
 		h.recordChangeLocked(h.namespaceOf(b), &b.hash)
 	}
 
@@ -142,7 +142,7 @@ func (h *Hierarchy) freeDeviceLocked(b *block, d *deviceCopy, parts paging.PartS
 		d.refs[part] = 0
 		n.tenant.device -= n.slot[part]
 	}
-	d.parts &^= parts
+	d.parts = d.parts.Minus(parts)
 }
 
 // dropDeviceLocked hides a corrupt HBM page from new readers. The copy is removed once it is
@@ -193,7 +193,7 @@ func (h *Hierarchy) makeDeviceRoomLocked(n *namespace, part int) (freed bool, of
 
 	b := h.mu.index.at(id)
 	d := h.mu.device.copies[id]
-	if h.onlyOnDeviceLocked(id, b) != 0 {
+	if !h.onlyOnDeviceLocked(id, b).IsEmpty() {
 		if offloads, ok := h.offloadToRAMLocked(id, b); ok {
 			d.evictPending = true
 			return false, offloads
@@ -218,7 +218,7 @@ func (h *Hierarchy) reclaimDeviceLocked(n *namespace, part int) bool {
 	owners, ok := h.cfg.Device.Reclaim(n.tenant.name, n.bytes[part], func(owner uint32) bool {
 		d := h.mu.device.copies[owner]
 		b := h.mu.index.at(owner)
-		return d != nil && d.pins == 0 && d.parts&^(b.ram|b.disk) == 0
+		return d != nil && d.pins == 0 && b.ram.Union(b.disk).Contains(d.parts)
 	})
 
 	for _, owner := range owners {
@@ -254,7 +254,7 @@ func (h *Hierarchy) startPromotionLocked(
 ) (l *load, offloads []*load, r paging.Reason) {
 	n := h.namespaceOf(b)
 	d := h.ensureDeviceCopyLocked(id, b)
-	if d.bad&parts != 0 {
+	if d.bad.Overlaps(parts) {
 		return nil, nil, paging.ReasonCorrupt // the corrupt copy is still pinned
 	}
 
@@ -455,7 +455,7 @@ func (h *Hierarchy) finishPagePromotionLocked(it loadItem, err error) {
 	}
 
 	l.pending = l.pending.Without(it.part)
-	if l.pending == 0 {
+	if l.pending.IsEmpty() {
 		h.finishPromotionLocked(l)
 	}
 }
@@ -477,7 +477,7 @@ func (h *Hierarchy) cancelPromotionLocked(l *load) {
 	n := h.namespaceOf(h.mu.index.at(l.id))
 	l.started = l.parts
 	l.reason = paging.ReasonCancelled
-	l.pending = 0
+	l.pending = paging.PartSet{}
 	for _, it := range l.items {
 		h.freeDeviceReservedLocked(n, it)
 	}

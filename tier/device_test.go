@@ -169,7 +169,7 @@ func TestGatherWithPendingIO(t *testing.T) {
 func TestDevicePromotes(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		if near, err := k.Fetch(k.t.Context(),
 			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true}); near != nil ||
 			err != nil {
@@ -193,7 +193,7 @@ func TestDevicePromotes(t *testing.T) {
 		}
 
 		k.served(near, paging.TierHBM)
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); ram == 0 {
+		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); ram.IsEmpty() {
 			t.Error("the lower copy went")
 		}
 		if !first.Release() || !near.Release() {
@@ -209,7 +209,7 @@ func TestDevicePromotes(t *testing.T) {
 func TestDeviceIsSmallerThanThePrefix(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		hashes := chain(1, 0, 50)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.fetchToHBM(hashes[30:]).Release() // the tail is there
 		pinned := k.fetchToHBM(hashes)
 		if pinned.Usable < 20 || pinned.Usable > 32 {
@@ -226,15 +226,15 @@ func TestDeviceIsSmallerThanThePrefix(t *testing.T) {
 func TestDeviceHasTheLastCopy(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.fetchToHBM(hashes).Release()
-		k.put(chain(2, 0, 60), 0, 0, tier.CommitOptions{}) // fill RAM with other blocks
+		k.put(chain(2, 0, 60), 0, paging.PartSet{}, tier.CommitOptions{}) // fill RAM with other blocks
 		last := slices.IndexFunc(hashes, func(name paging.BlockHash) bool {
 			ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name})
-			return ram|disk == 0
+			return ram.Union(disk).IsEmpty()
 		})
 
-		if last < 0 || k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[last]}) == 0 {
+		if last < 0 || k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[last]}).IsEmpty() {
 			t.Fatalf("block %d should be in HBM only", last)
 		}
 
@@ -263,7 +263,7 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 		tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)},
 		func(t *testing.T, k *kit, device *hbm.Arena) {
 			hashes := chain(1, 0, 4)
-			k.put(hashes, 0, 0, tier.CommitOptions{Durable: true})
+			k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 			pinned := k.fetchToHBM(hashes)
 			pinned.Page(2, 0)[100] ^= 1
 			pinned.Release()
@@ -283,7 +283,7 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 					m.CorruptPages, m.OffloadedPages, m.LoadedPages, m.DroppedCopies)
 			}
 
-			if k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[2]}) != 0 {
+			if !k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[2]}).IsEmpty() {
 				t.Error("the damaged copy is still there")
 			}
 		},
@@ -294,7 +294,7 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 func TestRAMCopyIsDamaged(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		hashes := chain(1, 0, 3)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		pinned.Page(1, 0)[100] ^= 1
 		pinned.Release()
@@ -317,7 +317,7 @@ func TestRetentionOnTheDevice(t *testing.T) {
 		plain := chain(2, 0, 16)
 		more := chain(3, 0, 8)
 		for _, hashes := range [][]paging.BlockHash{dear, plain, more} {
-			k.put(hashes, 0, 0, tier.CommitOptions{})
+			k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		}
 
 		k.fetchToHBM(dear).Release()
@@ -328,7 +328,7 @@ func TestRetentionOnTheDevice(t *testing.T) {
 
 		k.fetchToHBM(more).Release()
 		for i, name := range dear {
-			if k.OnDevice(paging.BlockID{Namespace: k.id, Hash: name}) == 0 {
+			if k.OnDevice(paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
 				t.Errorf("block %d left the device before others", i)
 			}
 		}
@@ -339,7 +339,7 @@ func TestRetentionOnTheDevice(t *testing.T) {
 func TestDeviceDropUnderLease(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		hashes := chain(1, 0, 4)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		pinned := k.fetchToHBM(hashes)
 		out, err := k.Drop(k.id, hashes)
 		if err != nil || out[0] != paging.ItemDeferred {
@@ -534,7 +534,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 		}
 
 		others := chain(2, 0, 40)
-		k.put(others, 0, 0, tier.CommitOptions{})
+		k.put(others, 0, paging.PartSet{}, tier.CommitOptions{})
 		full := k.fetchToHBM(others) // lease the rest of HBM
 		if full.Usable != 32-5 {
 			t.Errorf("%d of the 27 pages that are left were granted", full.Usable)
@@ -632,7 +632,7 @@ func TestDemoteFromTheDevice(t *testing.T) {
 		tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)},
 		func(t *testing.T, k *kit, _ *hbm.Arena) {
 			hashes := chain(1, 0, 4)
-			k.put(hashes, 0, 0, tier.CommitOptions{Durable: true})
+			k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 			on := func(i int) paging.PartSet { return k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[i]}) }
 			demote := func(from paging.Tier, want paging.ItemOutcome) {
 				t.Helper()
@@ -645,24 +645,24 @@ func TestDemoteFromTheDevice(t *testing.T) {
 			pinned := k.fetchToHBM(hashes)
 			demote(paging.TierHBM, paging.ItemDeferred)
 			k.verify(pinned, hashes)
-			if on(0) == 0 {
+			if on(0).IsEmpty() {
 				t.Error("a leased copy went")
 			}
 
 			pinned.Release()
-			if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); on(0) != 0 || ram == 0 {
+			if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); !on(0).IsEmpty() || ram.IsEmpty() {
 				t.Errorf("after the lease: %#x on the device, %#x in RAM", on(0), ram)
 			}
 
 			demote(paging.TierHBM, paging.ItemAccepted)
 			k.fetchToHBM(hashes).Release()
 			demote(paging.TierRAM, paging.ItemAccepted)
-			if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); on(0) == 0 || ram != 0 {
+			if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); on(0).IsEmpty() || !ram.IsEmpty() {
 				t.Errorf("demoted from RAM: %#x on the device, %#x in RAM", on(0), ram)
 			}
 
 			demote(paging.TierHBM, paging.ItemAccepted)
-			if on(0) != 0 || k.usable(hashes) != 4 {
+			if !on(0).IsEmpty() || k.usable(hashes) != 4 {
 				t.Errorf("%#x on the device, usable %d", on(0), k.usable(hashes))
 			}
 			if _, err := k.Demote(k.id, hashes, paging.TierNVMe); !errors.Is(err, paging.ErrInvalid) {

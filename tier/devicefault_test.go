@@ -36,10 +36,10 @@ func (d *gated) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) e
 // onlyOnDevice evicts from RAM until one of the blocks is only in HBM.
 func (k *kit) onlyOnDevice(hashes []paging.BlockHash) paging.BlockHash {
 	k.t.Helper()
-	k.put(chain(99, 0, 60), 0, 0, tier.CommitOptions{}) // fill RAM with other blocks
+	k.put(chain(99, 0, 60), 0, paging.PartSet{}, tier.CommitOptions{}) // fill RAM with other blocks
 	last := slices.IndexFunc(hashes, func(name paging.BlockHash) bool {
 		ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: name})
-		return ram == 0
+		return ram.IsEmpty()
 	})
 	if last < 0 {
 		k.t.Fatal("no block was evicted from RAM")
@@ -53,7 +53,7 @@ func TestDemoteDuringOffload(t *testing.T) {
 		device := &gated{Arena: openDevice(t, 2*32*devicePage), open: make(chan struct{})}
 		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Device: device})
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.fetchToHBM(hashes).Release()
 		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
 		for range 2 {
@@ -75,7 +75,7 @@ func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 		device := &gated{Arena: openDevice(t, 2*32*devicePage)}
 		k := open(t, layouts()["ranks"], 1<<20+4096*4, tier.Config{Device: device})
 		hashes := chain(1, 0, 1)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		pinned := k.fetchToHBM(hashes)
 		defer pinned.Release()
 		device.load = func() { device.load = nil; pinned.Damaged(0, 1) }
@@ -96,7 +96,7 @@ func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
 		defer working.Close()
 
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.fetchToHBM(hashes).Release()
 		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
 		pinned := k.fetchToHBM(last)
@@ -129,7 +129,7 @@ func TestFetchToAFailedDevice(t *testing.T) {
 		device := &failing{Arena: openDevice(t, 2*32*devicePage)}
 		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Device: device})
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.fetchToHBM(hashes).Release()
 		k.onlyOnDevice(hashes)
 		device.failed = true
@@ -189,7 +189,7 @@ func TestOffloadWithPendingIO(t *testing.T) {
 		device := &slowLoad{Arena: openDevice(t, 2*32*devicePage), done: make(chan struct{})}
 		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Device: device})
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.fetchToHBM(hashes).Release()
 		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
 		device.fail = true
@@ -199,7 +199,7 @@ func TestOffloadWithPendingIO(t *testing.T) {
 		}
 
 		others := chain(2, 0, 80) // more than there is room for
-		k.put(others, 0, 0, tier.CommitOptions{})
+		k.put(others, 0, paging.PartSet{}, tier.CommitOptions{})
 		clear(device.copies[0])
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: others, Resident: true})
 		if pinned.Usable == 0 {

@@ -3,7 +3,6 @@ package tier
 import (
 	"context"
 	"io"
-	"math/bits"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -51,8 +50,10 @@ func (pinned *PinnedPages) WriteTo(ctx context.Context, to func(row, part int) i
 
 	pinned.h.parallelFor(len(reasons), bytes, func(row int) {
 		column := 0
-		for s := pinned.Parts; s != 0 && reasons[row] == paging.ReasonNone; s &= s - 1 {
-			part := bits.TrailingZeros64(uint64(s))
+		for _, part := range pinned.Parts.All() {
+			if reasons[row] != paging.ReasonNone {
+				break
+			}
 			if page := pinned.Page(row, column); page != nil {
 				reasons[row] = writePage(ctx, to(row, part), page, pinned.Slots[row*pinned.Columns+column].Sum)
 			}

@@ -128,7 +128,7 @@ func TestCommitDiscardsReadsAfterDeadline(t *testing.T) {
 	if err != nil || !all(out, paging.OutcomeExpired) || k.usable(hashes) != 0 {
 		t.Errorf("%v, %v, %d blocks are there", out, err, k.usable(hashes))
 	}
-	if out := k.put(hashes, 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+	if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 		t.Errorf("the blocks can be written by others: %v", out)
 	}
 }
@@ -136,7 +136,7 @@ func TestCommitDiscardsReadsAfterDeadline(t *testing.T) {
 func TestWriteToEngine(t *testing.T) {
 	k := open(t, plain(rowPage), 4<<20, tier.Config{})
 	hashes := chain(1, 0, 8)
-	k.put(hashes, 0, 0, tier.CommitOptions{})
+	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 	r := &engineRows{b: make([]byte, len(hashes)*rowPage)}
 	pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 	defer pinned.Release()
@@ -189,7 +189,7 @@ func TestWriteToEngine(t *testing.T) {
 func TestDamagedPageToAnEngine(t *testing.T) {
 	k := open(t, plain(rowPage), 4<<20, tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)})
 	hashes := chain(1, 0, 3)
-	k.put(hashes, 0, 0, tier.CommitOptions{Durable: true})
+	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 	r := &engineRows{b: make([]byte, len(hashes)*rowPage)}
 	pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 	pinned.Page(1, 0)[7000] ^= 4

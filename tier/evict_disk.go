@@ -99,19 +99,19 @@ func (h *Hierarchy) diskDonorLocked(t *tenant) *tenant {
 // diskEvictionBlockedLocked reports whether a block's disk copy is absent or in use.
 func (h *Hierarchy) diskEvictionBlockedLocked(id blockID) bool {
 	b := h.mu.index.at(id)
-	return b.disk == 0 || b.flags.has(writing|busy|dropped) || (len(h.mu.peerReaders) > 0 && h.mu.peerReaders[id] > 0)
+	return b.disk.IsEmpty() || b.flags.has(writing|busy|dropped) || (len(h.mu.peerReaders) > 0 && h.mu.peerReaders[id] > 0)
 }
 
 // evictDiskLocked evicts a block from the disk. Any RAM copy stays, but is not flushed again unless
 // it gets a hit.
 func (h *Hierarchy) evictDiskLocked(id blockID, b *block) {
-	if b.disk == 0 {
+	if b.disk.IsEmpty() {
 		return
 	}
 	m := &h.mu.metrics
 	m.DiskEvictedBlocks++
 	m.DiskEvictedBytes += h.namespaceOf(b).slotsOf(b.disk)
-	if b.ram != 0 {
+	if !b.ram.IsEmpty() {
 		h.markDiscardableLocked(b)
 	}
 	h.dropDiskLocked(id, b, b.disk, true)

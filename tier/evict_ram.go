@@ -98,7 +98,7 @@ func (h *Hierarchy) evictableBytesLocked() (bytes int64) {
 // pinned, or dirty with a working disk.
 func (h *Hierarchy) ramEvictionBlockedLocked(id blockID) bool {
 	b := h.mu.index.at(id)
-	return b.ram == 0 || b.pins > 0 || b.flags.has(dropped) || (h.isDirty(b) && !h.mu.bypass)
+	return b.ram.IsEmpty() || b.pins > 0 || b.flags.has(dropped) || (h.isDirty(b) && !h.mu.bypass)
 }
 
 // recentUseSeconds is how long a hit protects a block from eviction by a prefetch.
@@ -115,14 +115,14 @@ func (h *Hierarchy) evictableByPrefetchLocked(id blockID, prefetch *PrefetchHand
 func (h *Hierarchy) evictLocked(id blockID) {
 	b := h.mu.index.at(id)
 	n := h.namespaceOf(b)
-	if b.ram == 0 {
+	if b.ram.IsEmpty() {
 		return
 	}
 
 	m := &h.mu.metrics
 	m.EvictedBlocks++
 	m.EvictedBytes += n.slotsOf(b.ram)
-	if b.ram&^(b.disk|h.devicePartsLocked(id, b)) != 0 {
+	if !b.disk.Union(h.devicePartsLocked(id, b)).Contains(b.ram) {
 		m.EvictedUncopied++
 	}
 	h.evictRAMLocked(id, b, true)

@@ -25,7 +25,7 @@ func twoSizes() *paging.Namespace {
 // whole segment to be reclaimed.
 func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 	const budget, per = 16 << 20, 12
-	for name, part := range map[string]paging.PartSet{"whole blocks": 0, "long pages": 1, "short pages": 2} {
+	for name, part := range map[string]paging.PartSet{"whole blocks": paging.PartSet{}, "long pages": paging.PartsOf(0), "short pages": paging.PartMask(2)} {
 		t.Run(name, func(t *testing.T) {
 			d, err := nvme.Open(t.Context(), nvme.Config{Dir: t.TempDir(), BudgetBytes: budget})
 			if err != nil {
@@ -42,7 +42,7 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 			for i := range 3 * budget / (80 << 10) / per {
 				was := k.onDisk(hashes)
 				next := chain(2+i, 0, per)
-				k.put(next, 0, 0, tier.CommitOptions{Durable: true})
+				k.put(next, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 				if gone := was - k.onDisk(hashes); gone > per || k.onDisk(next) < per {
 					t.Errorf("evicted %d of %d blocks from disk for %d new ones, %d of them stored",
 						gone, was, per, k.onDisk(next))
@@ -62,7 +62,7 @@ func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 	const budget, per = 64 << 20, 12
 	k := open(t, twoSizes(), budget, tier.Config{})
 	for i := range 8 {
-		k.put(chain(1, i*per, per), i*per, 2, tier.CommitOptions{})
+		k.put(chain(1, i*per, per), i*per, paging.PartMask(2), tier.CommitOptions{})
 	}
 
 	present := func(hashes []paging.BlockHash) (n int) {
@@ -78,7 +78,7 @@ func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 	for i := range 2 * budget / (80 << 10) / per {
 		was := present(hashes)
 		next := chain(2+i, 0, per)
-		k.put(next, 0, 0, tier.CommitOptions{})
+		k.put(next, 0, paging.PartSet{}, tier.CommitOptions{})
 		if gone := was - present(hashes); gone > per+1 || present(next) < per {
 			t.Errorf("evicted %d of %d blocks from RAM for %d new ones, %d of them stored",
 				gone, was, per, present(next))

@@ -36,7 +36,7 @@ func (h *Hierarchy) CheckInvariants() {
 		live++
 		blocks[n]++
 		must(b.flags.has(dropped) || h.mu.index.find(b.ns, &b.hash) == id, "block %d is not found by its hash", id)
-		must(b.ram|b.disk != 0 || b.pins > 0 || b.flags.has(busy|onDevice), "block %d has no page and no use", id)
+		must(!b.ram.Union(b.disk).IsEmpty() || b.pins > 0 || b.flags.has(busy|onDevice), "block %d has no page and no use", id)
 		must(b.flags.has(busy) == (h.mu.inflight[id] != nil), "block %d: busy", id)
 		must(b.flags.has(hasTTL) == has(h.mu.retained, id), "block %d: timed", id)
 		must(b.flags.has(incomplete) == has(h.mu.incomplete, id), "block %d: incomplete", id)
@@ -44,11 +44,11 @@ func (h *Hierarchy) CheckInvariants() {
 		must(!b.flags.has(userPinned) || h.mu.pinned.byBlock[id].bytes >= h.namespaceOf(b).slotsOf(b.ram),
 			"block %d: parts in RAM that its pin does not count", id)
 		must(b.flags.has(prefetchPinned) == has(h.mu.prefetchPins.byBlock, id), "block %d: foreseen", id)
-		must((b.policyID != 0) == (b.ram != 0 && b.policyID != 0), "block %d is in the RAM policy but has no page", id)
-		must(b.ram == 0 || b.pins > 0 || b.flags.has(dropped) || b.policyID != 0,
+		must((b.policyID != 0) == (!b.ram.IsEmpty() && b.policyID != 0), "block %d is in the RAM policy but has no page", id)
+		must(b.ram.IsEmpty() || b.pins > 0 || b.flags.has(dropped) || b.policyID != 0,
 			"block %d is resident and unpinned but not in the policy", id)
 		must(b.policyID == 0 || h.mu.frames.blocks[b.policyID] == id, "block %d: frame %d", id, b.policyID)
-		must(b.flags.has(inDiskPolicy) == (b.disk != 0), "block %d: in the disk policy %v, on disk %x",
+		must(b.flags.has(inDiskPolicy) == (!b.disk.IsEmpty()), "block %d: in the disk policy %v, on disk %x",
 			id, b.flags.has(inDiskPolicy), b.disk)
 		must(!b.flags.has(writing) || b.pins > 0, "block %d is written and not pinned", id)
 		f := h.mu.inflight[id]
@@ -57,8 +57,8 @@ func (h *Hierarchy) CheckInvariants() {
 		must(b.flags.has(onDevice) == has(h.mu.device.copies, id), "block %d: on the device", id)
 		if d := h.mu.device.copies[id]; d != nil {
 			s.device += n.slotsOf(d.parts)
-			must(d.parts != 0 || d.pins > 0, "block %d: an empty device copy", id)
-			must(d.frame == 0 || (h.mu.device.frames.blocks[d.frame] == id && d.parts != 0),
+			must(!d.parts.IsEmpty() || d.pins > 0, "block %d: an empty device copy", id)
+			must(d.frame == 0 || (h.mu.device.frames.blocks[d.frame] == id && !d.parts.IsEmpty()),
 				"block %d: device frame %d", id, d.frame)
 			must(d.frame != 0 || d.pins > 0, "block %d: unpinned HBM copy is not in the policy", id)
 			if d.frame != 0 {
@@ -67,9 +67,9 @@ func (h *Hierarchy) CheckInvariants() {
 
 			var filling paging.PartSet
 			for _, l := range d.promotions {
-				must(l.pending != 0 && l.pending&(d.parts|filling) == 0 && d.pins > 0 && b.pins > 0,
+				must(!l.pending.IsEmpty() && !l.pending.Overlaps(d.parts.Union(filling)) && d.pins > 0 && b.pins > 0,
 					"block %d: finished or duplicate promotion", id)
-				filling |= l.pending
+				filling = filling.Union(l.pending)
 			}
 
 			s.deviceAside += n.slotsOf(filling)
@@ -79,11 +79,11 @@ func (h *Hierarchy) CheckInvariants() {
 			}
 		}
 
-		if b.ram != 0 {
+		if !b.ram.IsEmpty() {
 			s.ram[h.classOf(b)] += n.slotsOf(b.ram)
 			s.ramBlocks++
 		}
-		if b.disk != 0 {
+		if !b.disk.IsEmpty() {
 			s.disk += n.slotsOf(b.disk)
 			s.diskBlocks++
 		}
@@ -107,12 +107,12 @@ func (h *Hierarchy) CheckInvariants() {
 		}
 
 		if f := h.mu.inflight[id]; f != nil {
-			must(f.reserved&b.ram == 0, "block %d: a resident part is reserved", id)
-			must(f.loading()&b.ram == 0 && f.loading()&f.reserved == 0, "block %d: a resident part is being loaded", id)
+			must(!f.reserved.Overlaps(b.ram), "block %d: a resident part is reserved", id)
+			must(!f.loading().Overlaps(b.ram) && !f.loading().Overlaps(f.reserved), "block %d: a resident part is being loaded", id)
 			s.aside += n.slotsOf(f.reserved)
 			pages += int64(f.reserved.Len())
 			for _, l := range f.loads {
-				must(l.pending != 0 && b.pins > 0, "block %d: a load that ended", id)
+				must(!l.pending.IsEmpty() && b.pins > 0, "block %d: a load that ended", id)
 				s.aside += n.slotsOf(l.pending)
 				pages += int64(l.pending.Len())
 			}
@@ -198,7 +198,7 @@ func (h *Hierarchy) Resident(id paging.BlockID) (ram, disk paging.PartSet) {
 	if b := h.mu.index.find(n.num, &id.Hash); b != 0 {
 		return h.mu.index.at(b).ram, h.mu.index.at(b).disk
 	}
-	return 0, 0
+	return paging.PartSet{}, paging.PartSet{}
 }
 
 // OnDevice returns a block's parts in HBM.
@@ -208,7 +208,7 @@ func (h *Hierarchy) OnDevice(id paging.BlockID) paging.PartSet {
 	if b := h.mu.index.find(h.mu.byID[id.Namespace].num, &id.Hash); b != 0 {
 		return h.devicePartsLocked(b, h.mu.index.at(b))
 	}
-	return 0
+	return paging.PartSet{}
 }
 
 // IndexBytesPerBlock returns the index and policy memory per block.

@@ -50,7 +50,7 @@ func (h *Hierarchy) Lookup(ns paging.NamespaceID, hashes []paging.BlockHash, par
 	for i, id := range f.ids {
 		parts := f.ns.pagesAt(i, f.parts)
 		p.Tiers[i] = h.sourceTierLocked(id, parts)
-		if p.Tiers[i] == paging.TierNone && parts != 0 && f.availableLocked(i).Contains(parts) {
+		if p.Tiers[i] == paging.TierNone && !parts.IsEmpty() && f.availableLocked(i).Contains(parts) {
 			p.Tiers[i] = paging.TierRemote
 		}
 	}
@@ -67,11 +67,11 @@ func (h *Hierarchy) sourceTierLocked(id blockID, parts paging.PartSet) paging.Ti
 	b := h.mu.index.at(id)
 	device := h.devicePartsLocked(id, b)
 	switch {
-	case device != 0 && device.Contains(parts):
+	case !device.IsEmpty() && device.Contains(parts):
 		return paging.TierHBM
-	case b.ram.Contains(parts) && b.ram != 0:
+	case b.ram.Contains(parts) && !b.ram.IsEmpty():
 		return paging.TierRAM
-	case b.ram|b.disk|device != 0 && (b.ram | b.disk | device).Contains(parts):
+	case !b.ram.Union(b.disk).Union(device).IsEmpty() && b.ram.Union(b.disk).Union(device).Contains(parts):
 		return paging.TierNVMe
 	}
 	return paging.TierNone
@@ -277,7 +277,7 @@ func (f *fetch) resolveLocked() (err error) {
 
 	n := len(f.req.Hashes)
 	f.parts = f.req.Parts
-	if f.parts == 0 {
+	if f.parts.IsEmpty() {
 		f.parts = f.ns.all
 	}
 	if err := f.ns.check(n, f.req.First, f.parts); err != nil {
@@ -334,7 +334,7 @@ func (f *fetch) findLocked(from, to int) {
 // availableLocked returns the parts of row i that this request could obtain.
 func (f *fetch) availableLocked(i int) paging.PartSet {
 	if f.reasons[i] != paging.ReasonNone {
-		return 0
+		return paging.PartSet{}
 	}
 
 	var have paging.PartSet
@@ -344,18 +344,18 @@ func (f *fetch) availableLocked(i int) paging.PartSet {
 
 		// A Resident request only counts the target tier.
 		if f.wantHBM && f.req.Resident {
-			have = 0
+			have = paging.PartSet{}
 		}
 		if !f.req.Resident && !f.localFailed[i] {
-			have |= b.disk
+			have = have.Union(b.disk)
 		}
 		if b.flags.has(onDevice) && (f.wantHBM || !f.req.Resident) {
-			have |= f.onDeviceLocked(i)
+			have = have.Union(f.onDeviceLocked(i))
 		}
 	}
 
 	if f.peerParts != nil && !f.req.Resident {
-		have |= f.peerParts[i]
+		have = have.Union(f.peerParts[i])
 	}
 	return have
 }
@@ -385,7 +385,7 @@ func (f *fetch) wantedLocked(i int) paging.PartSet {
 		if at := f.ns.pagesAt(f.position(i), f.parts); f.availableLocked(i).Contains(at) {
 			return at
 		}
-		return 0
+		return paging.PartSet{}
 	}
 	return f.ns.needed(f.req.First+f.usable, f.req.First+i, f.parts)
 }
@@ -393,7 +393,7 @@ func (f *fetch) wantedLocked(i int) paging.PartSet {
 // pinRowsLocked pins the rows that the current plan needs and unpins all others.
 func (f *fetch) pinRowsLocked() {
 	for i, id := range f.ids {
-		want := i < f.usable && f.wantedLocked(i) != 0
+		want := i < f.usable && !f.wantedLocked(i).IsEmpty()
 		if want == f.pins[i] {
 			continue
 		}
@@ -415,18 +415,18 @@ func (f *fetch) pinRowsLocked() {
 // missingFromRAMLocked returns the parts of row i that must be loaded into RAM.
 func (f *fetch) missingFromRAMLocked(i int) paging.PartSet {
 	if !f.pins[i] {
-		return 0
+		return paging.PartSet{}
 	}
-	missing := f.wantedLocked(i) &^ f.h.mu.index.at(f.ids[i]).ram
-	if f.wantHBM && missing != 0 {
-		missing &^= f.onDeviceLocked(i)
+	missing := f.wantedLocked(i).Minus(f.h.mu.index.at(f.ids[i]).ram)
+	if f.wantHBM && !missing.IsEmpty() {
+		missing = missing.Minus(f.onDeviceLocked(i))
 	}
 	return missing
 }
 
 func (f *fetch) residentInRAMLocked() bool {
 	for i := range f.usable {
-		if f.missingFromRAMLocked(i) != 0 {
+		if !f.missingFromRAMLocked(i).IsEmpty() {
 			return false
 		}
 	}
@@ -473,7 +473,7 @@ func (f *fetch) grantLocked() *PinnedPages {
 			}
 
 			pinned.ids[i] = id
-		} else if f.req.Mode == ModeSet && f.ns.pagesAt(f.position(i), f.parts) != 0 {
+		} else if f.req.Mode == ModeSet && !f.ns.pagesAt(f.position(i), f.parts).IsEmpty() {
 			continue
 		}
 
@@ -563,9 +563,9 @@ func (f *fetch) missReasonLocked(i int) paging.Reason {
 	at := f.ns.pagesAt(f.position(i), f.parts)
 	stored := f.h.storedLocked(id, b)
 	switch {
-	case stored == 0 && b.flags.has(busy):
+	case stored.IsEmpty() && b.flags.has(busy):
 		return paging.ReasonInFlight
-	case stored == 0:
+	case stored.IsEmpty():
 		return absent
 	case f.req.Resident && stored.Contains(at):
 		return paging.ReasonTimeout

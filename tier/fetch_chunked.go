@@ -28,7 +28,7 @@ func (h *Hierarchy) chunkBlocks(req *FetchRequest) (rows int, blockTokens int64)
 	}
 
 	parts := req.Parts
-	if parts == 0 {
+	if parts.IsEmpty() {
 		parts = n.all
 	}
 	if n.check(len(req.Hashes), req.First, parts) != nil {

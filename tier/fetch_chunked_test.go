@@ -34,7 +34,7 @@ func longPrefix(
 // toDiskAt is toDisk for a part of a chain.
 func (k *kit) toDiskAt(hashes []paging.BlockHash, first int) {
 	k.t.Helper()
-	if out := k.put(hashes, first, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+	if out := k.put(hashes, first, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
 		k.t.Fatalf("durable: %v", out)
 	}
 	if out, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil || len(out) != len(hashes) {

@@ -2,7 +2,6 @@ package tier
 
 import (
 	"context"
-	"math/bits"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check"
@@ -15,7 +14,7 @@ import (
 // onDeviceLocked returns the parts of row i that are in HBM.
 func (f *fetch) onDeviceLocked(i int) paging.PartSet {
 	if f.ids[i] == 0 {
-		return 0
+		return paging.PartSet{}
 	}
 	return f.h.devicePartsLocked(f.ids[i], f.h.mu.index.at(f.ids[i]))
 }
@@ -23,9 +22,9 @@ func (f *fetch) onDeviceLocked(i int) paging.PartSet {
 // missingFromHBMLocked returns the parts of row i that must be promoted.
 func (f *fetch) missingFromHBMLocked(i int) paging.PartSet {
 	if !f.pins[i] {
-		return 0
+		return paging.PartSet{}
 	}
-	return f.wantedLocked(i) &^ f.onDeviceLocked(i)
+	return f.wantedLocked(i).Minus(f.onDeviceLocked(i))
 }
 
 // residentInHBMLocked reports whether the fetch needs no more promotions.
@@ -34,7 +33,7 @@ func (f *fetch) residentInHBMLocked() bool {
 		return true
 	}
 	for i := range f.usable {
-		if f.missingFromHBMLocked(i) != 0 {
+		if !f.missingFromHBMLocked(i).IsEmpty() {
 			return false
 		}
 	}
@@ -115,13 +114,13 @@ func (f *fetch) startPromotionsLocked() {
 	f.waits = f.waits[:0]
 	for i := 0; i < f.usable; i++ {
 		absent := f.missingFromHBMLocked(i)
-		if absent == 0 {
+		if absent.IsEmpty() {
 			continue
 		}
-		if f.missingFromRAMLocked(i) != 0 {
+		if !f.missingFromRAMLocked(i).IsEmpty() {
 			return // not in RAM yet
 		}
-		if f.allocFailures >= maxAllocFailures && f.notPromotingLocked(i, absent) != 0 {
+		if f.allocFailures >= maxAllocFailures && !f.notPromotingLocked(i, absent).IsEmpty() {
 			f.markMissedLocked(i, f.allocFailReason)
 			continue
 		}
@@ -146,7 +145,7 @@ func (f *fetch) startPromotionsLocked() {
 func (f *fetch) notPromotingLocked(i int, parts paging.PartSet) paging.PartSet {
 	if f.h.mu.index.at(f.ids[i]).flags.has(onDevice) {
 		for _, l := range f.h.mu.device.copies[f.ids[i]].promotions {
-			parts &^= l.pending
+			parts = parts.Minus(l.pending)
 		}
 	}
 	return parts
@@ -160,14 +159,14 @@ func (f *fetch) promoteRowLocked(i int, parts paging.PartSet) paging.Reason {
 	f.promoted.set(i, id)
 	if b.flags.has(onDevice) {
 		for _, l := range h.mu.device.copies[id].promotions {
-			if l.pending&parts != 0 {
+			if l.pending.Overlaps(parts) {
 				f.waits = append(f.waits, loadWait{i, l, true})
-				parts &^= l.pending
+				parts = parts.Minus(l.pending)
 			}
 		}
 	}
 
-	if parts == 0 {
+	if parts.IsEmpty() {
 		return paging.ReasonNone
 	}
 
@@ -237,14 +236,7 @@ func (pinned *PinnedPages) Damaged(row, column int) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	id, part := pinned.ids[row], 0
-	for s := pinned.Parts; s != 0; s &= s - 1 {
-		part = bits.TrailingZeros64(uint64(s))
-		if column == 0 {
-			break
-		}
-		column--
-	}
+	id, part := pinned.ids[row], pinned.Parts.PartAt(column)
 
 	h.mu.metrics.CorruptPages++
 	h.dropDeviceLocked(id, h.mu.index.at(id), part)

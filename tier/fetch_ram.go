@@ -74,7 +74,7 @@ func (f *fetch) replanLocked() {
 func (f *fetch) markRemainingMissedLocked(r paging.Reason) {
 	if f.req.Mode == ModeSet {
 		for i := range f.usable {
-			if f.missingFromRAMLocked(i) != 0 || (f.wantHBM && f.missingFromHBMLocked(i) != 0) {
+			if !f.missingFromRAMLocked(i).IsEmpty() || (f.wantHBM && !f.missingFromHBMLocked(i).IsEmpty()) {
 				f.reasons[i] = r
 			}
 		}
@@ -99,10 +99,10 @@ func (f *fetch) startLoadsLocked() (stalled bool) {
 	f.waits = f.waits[:0]
 	for i := 0; i < f.usable; i++ {
 		missing := f.missingFromRAMLocked(i)
-		if missing == 0 {
+		if missing.IsEmpty() {
 			continue
 		}
-		if f.allocFailures >= maxAllocFailures && f.notLoadingLocked(i) != 0 {
+		if f.allocFailures >= maxAllocFailures && !f.notLoadingLocked(i).IsEmpty() {
 			f.markMissedLocked(i, f.allocFailReason)
 			continue
 		}
@@ -141,7 +141,7 @@ const maxAllocFailures = 16
 func (f *fetch) recordAllocFailure(r paging.Reason, resident paging.PartSet) {
 	switch {
 	case f.req.Mode == ModePrefix || (r != paging.ReasonNoSpace && r != paging.ReasonOverQuota):
-	case resident != 0:
+	case !resident.IsEmpty():
 		f.allocFailures = 0
 	default:
 		f.allocFailures++
@@ -234,7 +234,7 @@ func (f *fetch) notLoadingLocked(i int) paging.PartSet {
 // notLoadingLocked returns the subset of parts that have no load yet.
 func (h *Hierarchy) notLoadingLocked(id blockID, parts paging.PartSet) paging.PartSet {
 	if f := h.mu.inflight[id]; f != nil {
-		parts &^= f.loading()
+		parts = parts.Minus(f.loading())
 	}
 	return parts
 }
@@ -245,14 +245,14 @@ func (f *fetch) loadRowLocked(i int, parts paging.PartSet) paging.Reason {
 	id := f.ids[i]
 	b := h.mu.index.at(id)
 	f.from[i] = max(f.from[i], h.localSourceLocked(id, b, parts))
-	if f.partsToFetchRemotelyLocked(i, b, parts) != 0 {
+	if !f.partsToFetchRemotelyLocked(i, b, parts).IsEmpty() {
 		f.from[i] = paging.TierRemote
 	}
 
 	// Join loads that are already running. A prefetch that we now wait for gets demand priority.
 	if b.flags.has(busy) {
 		for _, l := range h.mu.inflight[id].loads {
-			if l.pending&parts != 0 {
+			if l.pending.Overlaps(parts) {
 				f.waits = append(f.waits, loadWait{i, l, true})
 				if !l.demanded {
 					if h.unpinPrefetchLocked(id, b) {
@@ -260,12 +260,12 @@ func (f *fetch) loadRowLocked(i int, parts paging.PartSet) paging.Reason {
 					}
 					h.mu.loads.demand(l)
 				}
-				parts &^= l.pending
+				parts = parts.Minus(l.pending)
 			}
 		}
 	}
 
-	if parts == 0 {
+	if parts.IsEmpty() {
 		return paging.ReasonNone
 	}
 
@@ -286,7 +286,7 @@ func (f *fetch) partsToFetchRemotelyLocked(i int, b *block, parts paging.PartSet
 	if f.localFailed[i] {
 		return parts
 	}
-	return parts &^ (b.disk | f.h.devicePartsLocked(f.ids[i], b))
+	return parts.Minus(b.disk.Union(f.h.devicePartsLocked(f.ids[i], b)))
 }
 
 // awaitLoadsLocked waits for the loads in f.waits and records their failures. If stalled is set, it
@@ -295,7 +295,7 @@ func (f *fetch) awaitLoadsLocked(ctx context.Context, stalled bool) {
 	h := f.h
 	w := newWaiter()
 	for _, x := range f.waits {
-		if x.l.pending != 0 {
+		if !x.l.pending.IsEmpty() {
 			x.l.waiters = append(x.l.waiters, w)
 			w.pending++
 		}
@@ -309,7 +309,7 @@ func (f *fetch) awaitLoadsLocked(ctx context.Context, stalled bool) {
 		if x.l.reason != paging.ReasonNone && x.row >= 0 {
 			f.reasons[x.row] = x.missReason()
 		}
-		if x.l.pending == 0 {
+		if x.l.pending.IsEmpty() {
 			continue
 		}
 		x.l.removeWaiter(w)
@@ -386,7 +386,7 @@ func (h *Hierarchy) startLoadLocked(
 	prefetch *PrefetchHandle,
 ) (*load, paging.Reason) {
 	n := h.namespaceOf(b)
-	if b.flags.has(busy) && h.mu.inflight[id].reserved&parts != 0 {
+	if b.flags.has(busy) && h.mu.inflight[id].reserved.Overlaps(parts) {
 		return nil, paging.ReasonInFlight
 	}
 

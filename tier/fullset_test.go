@@ -42,7 +42,7 @@ func TestLargeSetFindsNoRoom(t *testing.T) {
 	device := &searchedHBM{Arena: openDevice(t, 1<<20)}
 	k := open(t, plain(4096), 1<<20, tier.Config{Device: device})
 	hashes := chain(1, 0, 129)
-	k.put(hashes, 0, 0, tier.CommitOptions{})
+	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 	full := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:128], Target: paging.TierHBM})
 	defer full.Release()
 
@@ -116,10 +116,10 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 
 		cold := chain(1, 0, 1)
 		hot := chain(2, 0, 20)
-		b.put(hot, 0, 0, tier.CommitOptions{Durable: true})
-		a.put(cold, 0, 0, tier.CommitOptions{})
+		b.put(hot, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		a.put(cold, 0, paging.PartSet{}, tier.CommitOptions{})
 		a.fetchToHBM(cold).Release()
-		a.put(hot, 0, 0, tier.CommitOptions{}) // now only the device has the cold one
+		a.put(hot, 0, paging.PartSet{}, tier.CommitOptions{}) // now only the device has the cold one
 		full := a.fetch(t.Context(), tier.FetchRequest{Hashes: hot})
 		defer full.Release()
 

@@ -3,7 +3,6 @@ package tier
 import (
 	"context"
 	"fmt"
-	"math/bits"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -192,11 +191,7 @@ func (res *Reservation) compareDevice(r CommitRow) paging.Outcome {
 
 // partAt returns the part number for an index into refs.
 func (res *Reservation) partAt(row, at int) int {
-	parts := res.rows[row].parts
-	for range at - res.rows[row].at {
-		parts &= parts - 1
-	}
-	return bits.TrailingZeros64(uint64(parts))
+	return res.rows[row].parts.PartAt(at - res.rows[row].at)
 }
 
 // freeDeviceSlotLocked frees a reserved HBM slot. ref may be 0.

@@ -38,7 +38,7 @@ const ramPages = 63
 // toDisk stores a chain and leaves it on disk only.
 func (k *kit) toDisk(hashes []paging.BlockHash) {
 	k.t.Helper()
-	if out := k.put(hashes, 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+	if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
 		k.t.Fatalf("store: %v", out)
 	}
 	if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
@@ -119,7 +119,7 @@ func TestFetchDeadline(t *testing.T) {
 		if got, want := k.Metrics().InFlightBytes, int64(8*pageBytes); got != want {
 			t.Errorf("%d bytes are in flight, want those of the 8 workers, %d", got, want)
 		}
-		if out := k.put(chain(2, 0, 5), 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(chain(2, 0, 5), 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 			t.Errorf("other blocks while the disk hangs: %v", out)
 		}
 		if got := k.usable(chain(2, 0, 5)); got != 5 {
@@ -138,7 +138,7 @@ func TestFetchDeadline(t *testing.T) {
 func TestExpiredFetchGrantsWhatIsResident(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 6)
-		k.put(hashes[:3], 0, 0, tier.CommitOptions{})
+		k.put(hashes[:3], 0, paging.PartSet{}, tier.CommitOptions{})
 		k.toDisk(chain(1, 3, 3))
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
@@ -155,7 +155,7 @@ func TestFullOfLeases(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		k.toDisk(chain(9, 0, 1))
 		hashes := chain(1, 0, ramPages)
-		if out := k.put(hashes, 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
 			t.Fatal(out)
 		}
 
@@ -167,7 +167,7 @@ func TestFullOfLeases(t *testing.T) {
 		}
 
 		pinned.Release()
-		if out := k.put(chain(2, 0, 2), 0, 0,
+		if out := k.put(chain(2, 0, 2), 0, paging.PartSet{},
 			tier.CommitOptions{}); out[0] != paging.OutcomeNoSpace ||
 			out[1] != paging.OutcomeNotReached {
 			t.Errorf("reserve: %v", out)
@@ -192,7 +192,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
-		if out := k.put(hashes[50:], 50, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(hashes[50:], 50, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
 			t.Fatal(out)
 		}
 
@@ -219,7 +219,7 @@ func TestPrefixLongerThanRAMJustWritten(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
-		if out := k.put(hashes[50:], 50, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(hashes[50:], 50, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 			t.Fatal(out)
 		}
 
@@ -244,7 +244,7 @@ func TestPrefixWaitsForWriteback(t *testing.T) {
 			hashes []paging.BlockHash
 			first  int
 		}{{chain(2, 0, 35), 0}, {hashes[20:], 20}} {
-			if out := k.put(x.hashes, x.first, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+			if out := k.put(x.hashes, x.first, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 				t.Fatal(out)
 			}
 		}
@@ -293,7 +293,7 @@ func TestFailedLoads(t *testing.T) {
 			if m.CorruptPages+m.IdentityPages+m.LoadErrors != 1 || (m.DroppedCopies == 1) == test.kept {
 				t.Errorf("%v: counted %+v", test.err, m)
 			}
-			if out := k.put(hashes[6:7], 6, 0, tier.CommitOptions{}); (out[0] == paging.OutcomeCommitted) == test.kept {
+			if out := k.put(hashes[6:7], 6, paging.PartSet{}, tier.CommitOptions{}); (out[0] == paging.OutcomeCommitted) == test.kept {
 				t.Errorf("%v: storing it again: %v", test.err, out)
 			}
 		})
@@ -309,7 +309,7 @@ func TestCommitTwice(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		rows := []tier.CommitRow{k.row(a, 0, hashes[0], 1)}
+		rows := []tier.CommitRow{k.row(a, 0, hashes[0], paging.PartsOf(0))}
 		commit := func(rows []tier.CommitRow) paging.Outcome {
 			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
 			if err != nil {
@@ -367,7 +367,7 @@ func TestCommitTwice(t *testing.T) {
 		if out := k.put(
 			append(hashes[1:2:2], hashes[1]),
 			1,
-			0,
+			paging.PartSet{},
 			tier.CommitOptions{},
 		); !slices.Equal(
 			out,
@@ -395,13 +395,13 @@ func TestReservationExpires(t *testing.T) {
 		if !all(out, paging.OutcomeGranted) {
 			t.Fatal(out)
 		}
-		if out := k.put(chain(2, 0, 1), 0, 0, tier.CommitOptions{}); out[0] != paging.OutcomeNoSpace {
+		if out := k.put(chain(2, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{}); out[0] != paging.OutcomeNoSpace {
 			t.Errorf("with all RAM reserved: %v", out)
 		}
 
-		late := k.row(first, 0, hashes[0], 1)
+		late := k.row(first, 0, hashes[0], paging.PartsOf(0))
 		time.Sleep(time.Minute)
-		if out := k.put(chain(2, 0, 1), 0, 0, tier.CommitOptions{}); out[0] != paging.OutcomeCommitted {
+		if out := k.put(chain(2, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{}); out[0] != paging.OutcomeCommitted {
 			t.Errorf("after the deadline: %v", out)
 		}
 
@@ -428,14 +428,14 @@ func TestIncompleteBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{})
 		commit := func(name paging.BlockHash, part int) paging.Outcome {
-			parts := paging.PartSet(0).With(part)
+			parts := paging.PartsOf(part)
 			a, out, _, err := k.Reserve(
 				t.Context(),
 				tier.ReserveRequest{
 					Namespace: k.id,
 					Hashes:    []paging.BlockHash{name},
 					Parts:     parts,
-					Want:      3,
+					Want:      paging.PartMask(3),
 					Deadline:  time.Now().Add(time.Minute),
 				},
 			)
@@ -461,7 +461,7 @@ func TestIncompleteBlocks(t *testing.T) {
 			t.Errorf("usable %d with the second part of the first block", got)
 		}
 
-		if got := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: 1}); got.Usable != 2 {
+		if got := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0)}); got.Usable != 2 {
 			t.Errorf("part 0 alone: usable %d", got.Usable)
 		} else {
 			time.Sleep(31 * time.Second)
@@ -480,7 +480,7 @@ func TestIncompleteBlocks(t *testing.T) {
 func TestDrop(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 3)
-		k.put(hashes, 0, 0, tier.CommitOptions{Durable: true})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:1]})
 		if out, err := k.Drop(k.id,
 			chain(1, 0, 4)); err != nil ||
@@ -494,7 +494,7 @@ func TestDrop(t *testing.T) {
 		if got := k.usable(hashes); got != 0 {
 			t.Errorf("usable %d after the drop", got)
 		}
-		if out := k.put(hashes, 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 			t.Errorf("rewriting a dropped block that is still leased: %v", out)
 		}
 
@@ -521,8 +521,8 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 			tier.ReserveRequest{
 				Namespace: k.id,
 				Hashes:    name,
-				Parts:     1,
-				Want:      3,
+				Parts:     paging.PartsOf(0),
+				Want:      paging.PartMask(3),
 				Deadline:  time.Now().Add(time.Minute),
 			},
 		)
@@ -530,7 +530,7 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if _, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, name[0], 1)},
+		if _, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, name[0], paging.PartsOf(0))},
 			tier.CommitOptions{}); err != nil {
 			t.Fatal(err)
 		}
@@ -539,10 +539,10 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 		out, err := k.Demote(k.id, name, paging.TierRAM)
 		outcomes(t, out, err, paging.ItemDeferred)
 		synctest.Wait()
-		if ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); ram != 0 || disk != 1 {
-			t.Errorf("parts %b in RAM, %b on disk", ram, disk)
+		if ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); !ram.IsEmpty() || disk != paging.PartsOf(0) {
+			t.Errorf("parts %v in RAM, %v on disk", ram, disk)
 		}
-		if pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: name, Parts: 1}); pinned.Usable != 1 {
+		if pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: name, Parts: paging.PartsOf(0)}); pinned.Usable != 1 {
 			t.Errorf("usable %d", pinned.Usable)
 		} else {
 			pinned.Release()
@@ -561,14 +561,14 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Durable: disk})
 		hashes := chain(1, 0, ramPages+20)
 		for rank := range 2 {
-			parts := paging.PartSet(0).With(rank)
+			parts := paging.PartsOf(rank)
 			a, _, _, err := k.Reserve(
 				t.Context(),
 				tier.ReserveRequest{
 					Namespace: k.id,
 					Hashes:    hashes,
 					Parts:     parts,
-					Want:      3,
+					Want:      paging.PartMask(3),
 					Deadline:  time.Now().Add(time.Minute),
 				},
 			)
@@ -589,7 +589,7 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 			a.Abort()
 		}
 
-		if p, err := k.Lookup(k.id, hashes, 0); err != nil || p.Usable != len(hashes) {
+		if p, err := k.Lookup(k.id, hashes, paging.PartSet{}); err != nil || p.Usable != len(hashes) {
 			t.Errorf("%d of %d blocks that both ranks stored are usable, %v", p.Usable, len(hashes), err)
 		}
 	})
@@ -678,7 +678,7 @@ func TestReservationEndsWhileARowFails(t *testing.T) {
 	if n := k.ram.Usage().Pages; n != 0 {
 		t.Errorf("%d slots stay set aside", n)
 	}
-	if out := k.put(chain(1, 0, 2), 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+	if out := k.put(chain(1, 0, 2), 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 		t.Errorf("the blocks again: %v", out)
 	}
 }
@@ -691,7 +691,7 @@ func TestFetchAtLargePosition(t *testing.T) {
 	k := open(t, ns, 1<<20, tier.Config{})
 	hashes := chain(1, 0, 4)
 	first := 1<<30 - 4
-	if out := k.put(hashes, first, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+	if out := k.put(hashes, first, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 		t.Fatal(out)
 	}
 

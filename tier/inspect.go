@@ -30,14 +30,14 @@ type BlockInfo struct {
 
 // Tiers returns the tiers that hold every stored part, fastest first.
 func (b BlockInfo) Tiers() (kinds []paging.Tier) {
-	all := b.RAM | b.Disk | b.Device
-	if b.Device == all && all != 0 {
+	all := b.RAM.Union(b.Disk).Union(b.Device)
+	if b.Device == all && !all.IsEmpty() {
 		kinds = append(kinds, paging.TierHBM)
 	}
-	if b.RAM == all && all != 0 {
+	if b.RAM == all && !all.IsEmpty() {
 		kinds = append(kinds, paging.TierRAM)
 	}
-	if b.Disk == all && all != 0 {
+	if b.Disk == all && !all.IsEmpty() {
 		kinds = append(kinds, paging.TierNVMe)
 	}
 	return kinds
@@ -80,7 +80,7 @@ func (h *Hierarchy) Blocks(q BlockQuery) ([]BlockInfo, error) {
 	for at := blockID(1); at != 0; {
 		h.mu.Lock()
 		at = h.mu.index.walk(at, scanStep, func(id blockID, b *block) {
-			if !b.flags.has(dropped) && h.storedLocked(id, b) != 0 && h.matchesLocked(&q, id, b) {
+			if !b.flags.has(dropped) && !h.storedLocked(id, b).IsEmpty() && h.matchesLocked(&q, id, b) {
 				found = append(found, h.infoLocked(id, b, now))
 			}
 		})
@@ -112,9 +112,9 @@ func (h *Hierarchy) matchesLocked(q *BlockQuery, number blockID, b *block) bool 
 	switch {
 	case q.Namespace != nil && n.id != *q.Namespace,
 		q.Tenant != "" && n.tenant.name != q.Tenant,
-		q.Tier == paging.TierRAM && b.ram == 0,
-		q.Tier == paging.TierNVMe && b.disk == 0,
-		q.Tier == paging.TierHBM && h.devicePartsLocked(number, b) == 0,
+		q.Tier == paging.TierRAM && b.ram.IsEmpty(),
+		q.Tier == paging.TierNVMe && b.disk.IsEmpty(),
+		q.Tier == paging.TierHBM && h.devicePartsLocked(number, b).IsEmpty(),
 		q.Tier > paging.TierNVMe,
 		!bytes.HasPrefix(b.hash[:], q.Prefix),
 		q.After != nil && compareIDs(&id, q.After) <= 0:
@@ -281,7 +281,7 @@ func (h *Hierarchy) verifyLocked(ctx context.Context, n *namespace, id blockID, 
 	// The disk copy may have been replaced while the lock was released.
 	if errors.Is(err, paging.ErrCorrupt) && h.pagesOf(b)[c.Part].disk == p.disk {
 		h.mu.metrics.CorruptPages++
-		h.dropDiskLocked(id, b, paging.PartSet(0).With(c.Part), false)
+		h.dropDiskLocked(id, b, paging.PartsOf(c.Part), false)
 	}
 	return err.Error()
 }

@@ -19,7 +19,7 @@ import (
 func TestListing(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		k.toDisk(chain(1, 0, 30))
-		k.put(chain(2, 0, 10), 0, 0, tier.CommitOptions{})
+		k.put(chain(2, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{})
 		var seen []paging.BlockHash
 		for q := (tier.BlockQuery{Limit: 7}); ; {
 			blocks, err := k.Blocks(q)
@@ -65,7 +65,7 @@ func TestListing(t *testing.T) {
 func TestVerify(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		name := chain(1, 5, 1)[0]
-		k.put([]paging.BlockHash{name}, 5, 0, tier.CommitOptions{Durable: true})
+		k.put([]paging.BlockHash{name}, 5, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		id := paging.BlockID{Namespace: k.id, Hash: name}
 		info, pages, err := k.Block(t.Context(), id, true)
 		if err != nil || len(pages) != 2 || pages[0].Verdict != "ok" || pages[1].Verdict != "ok" {
@@ -154,7 +154,7 @@ func TestWrongArguments(t *testing.T) {
 		bad := *k.ns
 		bad.Layout.Parts = []paging.Part{{Name: "p", BlocksPerPage: 1}}
 		_, badLayout := k.RegisterNamespace(&bad)
-		_, lookup := k.Lookup(paging.NamespaceID{}, hashes, 0)
+		_, lookup := k.Lookup(paging.NamespaceID{}, hashes, paging.PartSet{})
 		for _, x := range []struct {
 			what string
 			err  error
@@ -164,12 +164,12 @@ func TestWrongArguments(t *testing.T) {
 			{"lookup there", lookup, paging.ErrUnknownNamespace},
 			{"no names", fetch(tier.FetchRequest{Namespace: k.id}), paging.ErrInvalid},
 			{"65,537 names", fetch(tier.FetchRequest{Namespace: k.id, Hashes: make([]paging.BlockHash, 65537)}), paging.ErrInvalid},
-			{"unknown part", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Parts: 2}), paging.ErrInvalid},
+			{"unknown part", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Parts: paging.PartMask(2)}), paging.ErrInvalid},
 			{"negative position", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, First: -1}), paging.ErrInvalid},
 			{"another arena", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM}), paging.ErrInvalid},
 			{"unknown mode", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Mode: 2}), paging.ErrInvalid},
 			{"reserve nothing", reserve(tier.ReserveRequest{Namespace: k.id, Deadline: soon}), paging.ErrInvalid},
-			{"unknown wanted part", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Want: 2, Deadline: soon}), paging.ErrInvalid},
+			{"unknown wanted part", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Want: paging.PartMask(2), Deadline: soon}), paging.ErrInvalid},
 			{"deadline has passed", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()}), paging.ErrExpired},
 			{"bad layout", badLayout, paging.ErrBadLayout},
 		} {

@@ -208,7 +208,7 @@ func (h *Hierarchy) finishItemLocked(it loadItem) {
 	l := it.l
 	check.That(l.pending.Has(it.part), "page load finished twice")
 	l.pending = l.pending.Without(it.part)
-	if l.pending == 0 {
+	if l.pending.IsEmpty() {
 		h.finishLoadLocked(l)
 	}
 }
@@ -226,8 +226,8 @@ func (h *Hierarchy) finishLoadLocked(l *load) {
 	l.waiters = nil
 	l.notifyPrefetchesLocked()
 	now := h.nowSeconds()
-	h.updateCompletenessLocked(l.id, b, 0, now) // the block may now be complete
-	h.queueDirtyLocked(l.id, b)                 // pages from a peer or HBM may not be on disk
+	h.updateCompletenessLocked(l.id, b, paging.PartSet{}, now) // the block may now be complete
+	h.queueDirtyLocked(l.id, b)                                // pages from a peer or HBM may not be on disk
 	if l.fromHBM {
 		h.unpinDeviceLocked(l.id)
 	}
@@ -264,7 +264,7 @@ func (h *Hierarchy) recordLoadErrorLocked(b *block, it loadItem, err error) pagi
 		}
 	}
 	if it.disk != 0 && h.pagesOf(b)[it.part].disk == it.disk {
-		h.dropDiskLocked(it.l.id, b, paging.PartSet(0).With(it.part), false)
+		h.dropDiskLocked(it.l.id, b, paging.PartsOf(it.part), false)
 		m.DroppedCopies++
 	}
 	return r
@@ -282,7 +282,7 @@ func (h *Hierarchy) keepLoadsLocked(id blockID) {
 // cancelLoadLocked cancels a load that has not started and is no longer needed. A running load
 // completes and is cached.
 func (h *Hierarchy) cancelLoadLocked(l *load) {
-	if l.started != 0 || l.pending == 0 || l.keepers > 0 || len(l.waiters) > 0 || len(l.prefetches) > 0 {
+	if !l.started.IsEmpty() || l.pending.IsEmpty() || l.keepers > 0 || len(l.waiters) > 0 || len(l.prefetches) > 0 {
 		return
 	}
 	if l.toHBM {
@@ -293,7 +293,7 @@ func (h *Hierarchy) cancelLoadLocked(l *load) {
 	n := h.namespaceOf(h.mu.index.at(l.id))
 	l.started = l.parts
 	l.reason = paging.ReasonCancelled
-	l.pending = 0
+	l.pending = paging.PartSet{}
 	for _, it := range l.items {
 		h.freeReservedLocked(n, it.part, it.ram)
 	}

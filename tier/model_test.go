@@ -196,7 +196,7 @@ func (w *world) someParts() paging.PartSet {
 	if w.rng.IntN(2) == 0 {
 		return all
 	}
-	return max(1, paging.PartSet(w.rng.Uint64())&all)
+	return paging.PartMask(max(1, w.rng.Uint64()&all.Word(0)))
 }
 
 func (w *world) store() {
@@ -214,10 +214,10 @@ func (w *world) applyOutcome(name paging.BlockHash, position int, parts paging.P
 	at := w.ns.Layout.PagesAt(position, parts)
 	switch o {
 	case paging.OutcomeCommitted, paging.OutcomeNotDurable:
-		w.stored[name] |= at
+		w.stored[name] = w.stored[name].Union(at)
 	case paging.OutcomeExists:
 		if !w.stored[name].Contains(at) {
-			w.t.Fatalf("block %x exists with parts %b, stored were %b", number(name), at, w.stored[name])
+			w.t.Fatalf("block %x exists with parts %v, stored were %v", number(name), at, w.stored[name])
 		}
 	case paging.OutcomeNoSpace, paging.OutcomeNotReached:
 		if w.ample {
@@ -282,7 +282,7 @@ func (w *world) checkGrant(pinned *tier.PinnedPages, req tier.FetchRequest) {
 			want = l.Needed(req.First+pinned.Usable, req.First+row, req.Parts)
 		}
 		if !have(row).Contains(want) {
-			w.t.Fatalf("granted row %d with parts %b, stored were %b", row, want, have(row))
+			w.t.Fatalf("granted row %d with parts %v, stored were %v", row, want, have(row))
 		}
 
 		col := 0
@@ -291,7 +291,7 @@ func (w *world) checkGrant(pinned *tier.PinnedPages, req tier.FetchRequest) {
 				continue
 			}
 			if got := pinned.Page(row, col) != nil; got != want.Has(part) {
-				w.t.Fatalf("row %d part %d: page %v, wanted parts %b", row, part, got, want)
+				w.t.Fatalf("row %d part %d: page %v, wanted parts %v", row, part, got, want)
 			}
 			col++
 		}
@@ -381,7 +381,7 @@ func (w *world) finish(i int) {
 		switch name := x.hashes[rows[j].Row]; o {
 		case paging.OutcomeCommitted:
 			if !x.gone[name] {
-				w.stored[name] |= x.a.Parts(rows[j].Row)
+				w.stored[name] = w.stored[name].Union(x.a.Parts(rows[j].Row))
 			}
 		case paging.OutcomeDuplicate, paging.OutcomeExpired, paging.OutcomeNotReached:
 		default:
@@ -415,7 +415,7 @@ func (w *world) retention() {
 		out, err = w.Retain(w.id, hashes,
 			paging.Retention{Priority: uint8(w.rng.IntN(120)), TTL: time.Duration(w.rng.IntN(3)) * time.Second})
 	case 4:
-		_, err = w.Lookup(w.id, hashes, 0)
+		_, err = w.Lookup(w.id, hashes, paging.PartSet{})
 	case 5:
 		w.serve(hashes)
 	}
@@ -424,7 +424,7 @@ func (w *world) retention() {
 	}
 
 	for i, o := range out {
-		if o == paging.ItemMissing && w.ample && w.stored[hashes[i]] != 0 {
+		if o == paging.ItemMissing && w.ample && !w.stored[hashes[i]].IsEmpty() {
 			w.t.Fatalf("block %x is missing", number(hashes[i]))
 		}
 	}

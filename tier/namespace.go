@@ -103,7 +103,7 @@ func (n *namespace) needed(usable, position int, parts paging.PartSet) paging.Pa
 		if position < usable {
 			return parts
 		}
-		return 0
+		return paging.PartSet{}
 	}
 	return n.ns.Layout.Needed(usable, position, parts)
 }
@@ -130,8 +130,8 @@ func (n *namespace) check(blocks, first int, parts paging.PartSet) error {
 	case blocks == 0 || blocks > paging.MaxCallBlocks:
 		return fmt.Errorf("%d block hashes, want 1 to %d: %w", blocks, paging.MaxCallBlocks, paging.ErrInvalid)
 	case !n.all.Contains(parts):
-		return fmt.Errorf("part set %#x is invalid for a layout with %d parts: %w",
-			uint64(parts), n.parts, paging.ErrInvalid)
+		return fmt.Errorf("part set %v is invalid for a layout with %d parts: %w",
+			parts, n.parts, paging.ErrInvalid)
 	case blocks*parts.Len() > paging.MaxCallPages:
 		return fmt.Errorf("%d blocks of %d parts, want at most %d pages: %w",
 			blocks, parts.Len(), paging.MaxCallPages, paging.ErrInvalid)

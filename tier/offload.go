@@ -12,18 +12,18 @@ import (
 
 // onlyOnDeviceLocked returns the parts of a block that exist only in HBM.
 func (h *Hierarchy) onlyOnDeviceLocked(id blockID, b *block) paging.PartSet {
-	return h.devicePartsLocked(id, b) &^ (b.ram | b.disk)
+	return h.devicePartsLocked(id, b).Minus(b.ram.Union(b.disk))
 }
 
 // offloadToRAMLocked starts copying a block's HBM-only parts to RAM and returns the loads, which
 // cannot be cancelled. It returns false if RAM has no space.
 func (h *Hierarchy) offloadToRAMLocked(id blockID, b *block) (loads []*load, ok bool) {
 	parts := h.onlyOnDeviceLocked(id, b)
-	if parts == 0 {
+	if parts.IsEmpty() {
 		return nil, true
 	}
-	if missing := h.notLoadingLocked(id, parts); missing != 0 {
-		if _, r := h.startLoadLocked(id, b, missing, 0, nil); r != paging.ReasonNone {
+	if missing := h.notLoadingLocked(id, parts); !missing.IsEmpty() {
+		if _, r := h.startLoadLocked(id, b, missing, paging.PartSet{}, nil); r != paging.ReasonNone {
 			return nil, false
 		}
 	}
@@ -67,7 +67,7 @@ func (h *Hierarchy) flushHBM(ctx context.Context) {
 
 	var ids []blockID
 	for id := range h.mu.device.copies {
-		if h.onlyOnDeviceLocked(id, h.mu.index.at(id)) != 0 {
+		if !h.onlyOnDeviceLocked(id, h.mu.index.at(id)).IsEmpty() {
 			ids = append(ids, id)
 		}
 	}

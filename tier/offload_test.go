@@ -64,7 +64,7 @@ func TestHBMHitsRefreshLowerTiers(t *testing.T) {
 func hitsCountBelow(t *testing.T, k *kit, below paging.Tier) {
 	durable := tier.CommitOptions{Durable: below == paging.TierNVMe}
 	hot := chain(1, 0, 8)
-	k.put(hot, 0, 0, durable)
+	k.put(hot, 0, paging.PartSet{}, durable)
 	k.fetchToHBM(hot).Release()
 	if durable.Durable {
 		if _, err := k.Demote(k.id, hot, paging.TierRAM); err != nil {
@@ -77,7 +77,7 @@ func hitsCountBelow(t *testing.T, k *kit, below paging.Tier) {
 		pinned := k.fetchToHBM(hot)
 		k.served(pinned, paging.TierHBM)
 		pinned.Release()
-		k.put(chain(2, 10*i, 10), 10*i, 0, durable)
+		k.put(chain(2, 10*i, 10), 10*i, paging.PartSet{}, durable)
 	}
 
 	for i, name := range hot {
@@ -91,7 +91,7 @@ func hitsCountBelow(t *testing.T, k *kit, below paging.Tier) {
 func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 	withDevice(t, tier.Config{TrackChanges: true}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		pinned := k.fetchToHBM(hashes)
 		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
 		id := paging.BlockID{Namespace: k.id, Hash: last[0]}
@@ -108,22 +108,24 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 				}
 			}
 			t.Fatal("the block is missing from the change feed")
-			return 0
+			return paging.PartSet{}
 		}
 
-		if parts := told(); parts != 1 {
-			t.Errorf("parts %b are told", parts)
+		if parts := told(); parts != paging.PartsOf(0) {
+			t.Errorf("parts %v are told", parts)
 		}
 
 		listed := false
-		k.HeldBlocks(func(b tier.HeldBlock) { listed = listed || (b.ID == id && b.Parts == 1 && b.Disk == 0) })
-		held, tiers, err := k.Held(k.id, last, 0)
-		if err != nil || !listed || held[0] != 1 || tiers[0] != paging.TierHBM {
-			t.Errorf("listed %v, parts %b in %v, %v", listed, held[0], tiers[0], err)
+		k.HeldBlocks(func(b tier.HeldBlock) {
+			listed = listed || (b.ID == id && b.Parts == paging.PartsOf(0) && b.Disk.IsEmpty())
+		})
+		held, tiers, err := k.Held(k.id, last, paging.PartSet{})
+		if err != nil || !listed || held[0] != paging.PartsOf(0) || tiers[0] != paging.TierHBM {
+			t.Errorf("listed %v, parts %v in %v, %v", listed, held[0], tiers[0], err)
 		}
 
 		gone, _, err := k.History(k.id, last)
-		if err != nil || gone[0].Held.Parts != 1 {
+		if err != nil || gone[0].Held.Parts != paging.PartsOf(0) {
 			t.Errorf("history: %+v, %v", gone, err)
 		}
 
@@ -137,8 +139,8 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 		}
 
 		pinned.Damaged(int(number(last[0])&0xff), 0)
-		if parts := told(); parts != 0 || k.serve(last) != 0 {
-			t.Errorf("the change feed reports parts %b of a corrupt copy", parts)
+		if parts := told(); !parts.IsEmpty() || k.serve(last) != 0 {
+			t.Errorf("the change feed reports parts %v of a corrupt copy", parts)
 		}
 		pinned.Release()
 	})
@@ -149,15 +151,15 @@ func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Device: openDevice(t, 2*32*devicePage)})
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, 1, tier.CommitOptions{})
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: 1, Target: paging.TierHBM})
-		k.put(chain(99, 0, 70), 0, 0, tier.CommitOptions{}) // fill RAM with other blocks
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[7]}); ram != 0 {
+		k.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0), Target: paging.TierHBM})
+		k.put(chain(99, 0, 70), 0, paging.PartSet{}, tier.CommitOptions{}) // fill RAM with other blocks
+		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[7]}); !ram.IsEmpty() {
 			t.Fatal("the part was not evicted from RAM")
 		}
 
 		pinned.Release()
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		time.Sleep(2 * time.Minute)
 		k.Tick()
 		if got := k.usable(hashes); got != 8 {
@@ -174,15 +176,15 @@ func bypassed(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 	faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
 	faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
 	k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Durable: faulty, Device: openDevice(t, 2*32*devicePage)})
-	k.put(hashes, 0, 0, tier.CommitOptions{})
+	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 	k.fetchToHBM(hashes).Release()
 	inRAM := func(name paging.BlockHash) bool { ram, _ := k.residency(name); return ram }
 	for c := 100; slices.ContainsFunc(hashes, inRAM); c++ {
-		k.put(chain(c, 0, 70), 0, 0, tier.CommitOptions{Durable: true}) // fill RAM with other blocks
+		k.put(chain(c, 0, 70), 0, paging.PartSet{}, tier.CommitOptions{Durable: true}) // fill RAM with other blocks
 	}
 
 	for _, name := range hashes {
-		if _, onDisk := k.residency(name); onDisk || k.OnDevice(paging.BlockID{Namespace: k.id, Hash: name}) == 0 {
+		if _, onDisk := k.residency(name); onDisk || k.OnDevice(paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
 			t.Fatalf("block %x is not on the device only", number(name))
 		}
 	}

@@ -57,10 +57,10 @@ func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockP
 
 		b := h.mu.index.at(id)
 		row.busy = b.flags.has(busy)
-		row.ram = b.ram & want.Parts
-		row.disk = b.disk & want.Parts &^ b.ram
-		row.device = h.onlyOnDeviceLocked(id, b) & want.Parts
-		found := (row.ram | row.disk | row.device).Len()
+		row.ram = b.ram.Intersect(want.Parts)
+		row.disk = b.disk.Intersect(want.Parts).Minus(b.ram)
+		row.device = h.onlyOnDeviceLocked(id, b).Intersect(want.Parts)
+		found := row.ram.Union(row.disk).Union(row.device).Len()
 		h.mu.metrics.ServedPages += int64(found)
 		h.mu.metrics.ServedAbsentPages += int64(want.Parts.Len() - found)
 		if found == 0 {
@@ -71,16 +71,16 @@ func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockP
 		row.id = id
 		row.pages = append(row.pages, h.pagesOf(b)...)
 		h.pinLocked(b)
-		if row.disk != 0 {
+		if !row.disk.IsEmpty() {
 			h.mu.peerReaders[id]++
 		}
-		if row.device != 0 {
+		if !row.device.IsEmpty() {
 			d := h.mu.device.copies[id]
 			d.pins++
 			row.refs = append(row.refs, d.refs...)
 		}
 
-		if b.ram != 0 {
+		if !b.ram.IsEmpty() {
 			h.touchLocked(id, b, n.tenant, 0, now)
 		} else {
 			h.hitDiskLocked(id, b, 0, now)
@@ -102,7 +102,7 @@ func (s *PeerReader) Page(i, part int) (bytes []byte, sum uint64, load bool, rea
 	case row.ram.Has(part):
 		p := &row.pages[part]
 		return s.h.cfg.Arena.Bytes(p.ram, s.ns.bytes[part]), p.sum, false, paging.ReasonNone
-	case (row.disk | row.device).Has(part):
+	case row.disk.Union(row.device).Has(part):
 		return nil, row.pages[part].sum, true, paging.ReasonNone
 	case row.busy:
 		return nil, 0, false, paging.ReasonInFlight
@@ -114,7 +114,7 @@ func (s *PeerReader) Page(i, part int) (bytes []byte, sum uint64, load bool, rea
 // like Tier.Load, including with a paging.PendingIOError. A bad copy is dropped.
 func (s *PeerReader) Load(ctx context.Context, i, part int, dst []byte) (sum uint64, err error) {
 	h, row := s.h, &s.rows[i]
-	if !(row.disk | row.device).Has(part) {
+	if !row.disk.Union(row.device).Has(part) {
 		return 0, fmt.Errorf("part %d of block %s: %w", part, row.hash.Short(), paging.ErrNotFound)
 	}
 
@@ -162,13 +162,13 @@ func (s *PeerReader) Close() {
 
 	for i := range s.rows {
 		if id := s.rows[i].id; id != 0 {
-			if s.rows[i].disk != 0 {
+			if !s.rows[i].disk.IsEmpty() {
 				h.mu.peerReaders[id]--
 				if h.mu.peerReaders[id] == 0 {
 					delete(h.mu.peerReaders, id)
 				}
 			}
-			if s.rows[i].device != 0 {
+			if !s.rows[i].device.IsEmpty() {
 				h.unpinDeviceLocked(id)
 			}
 			h.unpinLocked(id, h.mu.index.at(id))
@@ -216,7 +216,7 @@ func (h *Hierarchy) lookupParts(
 	for i := range hashes {
 		if id := h.mu.index.find(n.num, &hashes[i]); id != 0 {
 			b := h.mu.index.at(id)
-			held[i] = partsOf(id, b) & parts
+			held[i] = partsOf(id, b).Intersect(parts)
 			tiers[i] = h.sourceTierLocked(id, held[i])
 		}
 	}
@@ -230,7 +230,7 @@ func (h *Hierarchy) RequestFlush(
 	hashes []paging.BlockHash,
 ) (flushed []paging.PartSet, err error) {
 	if h.cfg.Durable == nil {
-		flushed, _, err = h.Held(ns, hashes, 0)
+		flushed, _, err = h.Held(ns, hashes, paging.PartSet{})
 		return flushed, err
 	}
 
@@ -284,7 +284,7 @@ func (h *Hierarchy) VerifyPage(ctx context.Context, id paging.PageID) {
 // dropCorruptRAMLocked discards a block's corrupt RAM copy and keeps the disk copy. If the block is
 // in use or dirty, it drops the whole block, which is the only way to hide it from new readers.
 func (h *Hierarchy) dropCorruptRAMLocked(id blockID, b *block) {
-	if b.pins > 0 || b.ram&^b.disk != 0 || b.flags.has(onDevice|busy) {
+	if b.pins > 0 || !b.disk.Contains(b.ram) || b.flags.has(onDevice|busy) {
 		h.dropLocked(id, b)
 		return
 	}

@@ -63,7 +63,7 @@ func (f *fetch) locateOnPeersLocked() {
 		h.cfg.Peers.Locate(f.req.Namespace, hashes, remote)
 		if !absent { // only the first missing block needs a precise reason
 			for i := range remote {
-				absent = remote[i]|local[i] == 0
+				absent = remote[i].Union(local[i]).IsEmpty()
 				if absent {
 					if h.cfg.Peers.HasUnreachableHolder(f.req.Namespace, hashes[i]) {
 						f.unreachableRow = at + i + 1
@@ -75,7 +75,7 @@ func (f *fetch) locateOnPeersLocked() {
 
 		h.mu.Lock()
 		for i := range remote {
-			end = end || (stopAtGap && !(remote[i] | local[i]).Contains(f.parts))
+			end = end || (stopAtGap && !remote[i].Union(local[i]).Contains(f.parts))
 		}
 	}
 	f.findAllLocked()
@@ -113,7 +113,7 @@ func (f *fetch) retryOnPeersLocked(i int) bool {
 		f.peerParts = make([]paging.PartSet, len(f.req.Hashes))
 	}
 	f.peerParts[i] = remote[0]
-	return remote[0]&f.parts != 0
+	return remote[0].Overlaps(f.parts)
 }
 
 // fetchRemoteLocked reads pages from peers into their slots. It releases h.mu while waiting.

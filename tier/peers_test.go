@@ -25,7 +25,7 @@ type neighbour struct {
 
 // Locate implements tier.Peers.
 func (n *neighbour) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, elsewhere []paging.PartSet) {
-	held, _, err := n.Held(ns, hashes, 0)
+	held, _, err := n.Held(ns, hashes, paging.PartSet{})
 	if err == nil {
 		copy(elsewhere, held)
 	}
@@ -55,7 +55,7 @@ func (n *neighbour) copy(ctx context.Context, ns paging.NamespaceID, p tier.Remo
 		}
 	}
 
-	s, err := n.OpenPeerReader(ns, []paging.BlockParts{{Hash: p.Hash, Parts: paging.PartSet(0).With(p.Part)}})
+	s, err := n.OpenPeerReader(ns, []paging.BlockParts{{Hash: p.Hash, Parts: paging.PartsOf(p.Part)}})
 	if err != nil {
 		return 0, err
 	}
@@ -94,7 +94,7 @@ func inPair(t *testing.T, test func(t *testing.T, k *kit, far *neighbour)) {
 func TestRemotePagesAreFlushed(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 3)
-		far.put(hashes, 0, 0, tier.CommitOptions{})
+		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		synctest.Wait() // the write-back loop is idle
 		k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}).Release()
 		time.Sleep(tier.DefaultFlushDelay + 2*time.Second)
@@ -107,11 +107,11 @@ func TestRemotePagesAreFlushed(t *testing.T) {
 func TestFetchFromAnotherNode(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 8)
-		k.put(hashes[:2], 0, 0, tier.CommitOptions{})
-		far.put(hashes[2:4], 2, 0, tier.CommitOptions{})
+		k.put(hashes[:2], 0, paging.PartSet{}, tier.CommitOptions{})
+		far.put(hashes[2:4], 2, paging.PartSet{}, tier.CommitOptions{})
 		far.toDisk(hashes[4:6])
 
-		p, err := k.Lookup(k.id, hashes, 0)
+		p, err := k.Lookup(k.id, hashes, paging.PartSet{})
 		if err != nil || p.Usable != 6 ||
 			!slices.Equal(
 				p.Tiers,
@@ -170,7 +170,7 @@ func TestFetchFromAnotherNode(t *testing.T) {
 func TestLocalFetchSkipsPeers(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 2)
-		far.put(hashes, 0, 0, tier.CommitOptions{})
+		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		for _, req := range []tier.FetchRequest{{Hashes: hashes, Local: true}, {Hashes: hashes, Resident: true}} {
 			pinned := k.fetch(t.Context(), req)
 			pinned.Release()
@@ -191,7 +191,7 @@ func TestRemoteMissReasons(t *testing.T) {
 	} {
 		inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 			hashes := chain(1, 0, 4)
-			far.put(hashes, 0, 0, tier.CommitOptions{})
+			far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 			far.before = func(_ context.Context, p tier.RemotePage) error {
 				if p.Hash == hashes[2] {
 					return err
@@ -217,7 +217,7 @@ func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 3)
 		k.toDisk(hashes)
-		far.put(hashes, 0, 0, tier.CommitOptions{})
+		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.faulty.SetLoad(func(_ context.Context, p tier.Page) error {
 			if p.ID.Hash == hashes[1] {
 				return paging.ErrCorrupt
@@ -242,7 +242,7 @@ func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 3)
 		k.toDisk(hashes)
-		far.put(hashes, 0, 0, tier.CommitOptions{})
+		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
 		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		pinned.Release()
@@ -260,7 +260,7 @@ func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
 func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 2)
-		far.put(hashes, 0, 0, tier.CommitOptions{})
+		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		var calls atomic.Int64
 		far.before = func(ctx context.Context, _ tier.RemotePage) error {
 			if calls.Add(1) > 2 {
@@ -294,7 +294,7 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 func TestConcurrentFetchesShareRemoteLoad(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 4)
-		far.put(hashes, 0, 0, tier.CommitOptions{})
+		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		far.before = func(context.Context, tier.RemotePage) error { time.Sleep(time.Millisecond); return nil }
 		var wg sync.WaitGroup
 		for range 8 {
@@ -318,7 +318,7 @@ func TestConcurrentFetchesShareRemoteLoad(t *testing.T) {
 func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 2)
-		far.put(hashes, 0, 0, tier.CommitOptions{})
+		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		a, out, _, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)})
 		if err != nil || out[0] != paging.OutcomeGranted {
@@ -346,7 +346,7 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 
 		close(gate)
 		wg.Wait()
-		if got := k.put(hashes, 0, 0, tier.CommitOptions{}); !all(got, paging.OutcomeExists) {
+		if got := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{}); !all(got, paging.OutcomeExists) {
 			t.Errorf("brought: %v", got)
 		}
 	})
@@ -355,7 +355,7 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 func TestPrefetchFromAnotherNode(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 4)
-		far.put(hashes, 0, 0, tier.CommitOptions{})
+		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		p, err := k.Prefetch(
 			tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
 		)
@@ -383,7 +383,7 @@ func TestPrefetchFromAnotherNode(t *testing.T) {
 func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 4)
-		far.put(hashes, 0, 0, tier.CommitOptions{})
+		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		far.before = func(ctx context.Context, _ tier.RemotePage) error { <-ctx.Done(); return ctx.Err() }
 		if _, err := k.Prefetch(
 			tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)},
@@ -425,8 +425,8 @@ func TestChangeFeedConverges(t *testing.T) {
 		}
 
 		for round := range 40 {
-			k.put(chain(round, 0, 20), 0, 0, tier.CommitOptions{})
-			far.put(chain(1000+round, 0, 4), 0, 0, tier.CommitOptions{})
+			k.put(chain(round, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{})
+			far.put(chain(1000+round, 0, 4), 0, paging.PartSet{}, tier.CommitOptions{})
 			k.usable(chain(1000+round, 0, 4))
 			if round%5 == 0 {
 				if _, err := k.Drop(k.id, chain(round, 10, 5)); err != nil {
@@ -461,9 +461,9 @@ func TestChangeFeedConverges(t *testing.T) {
 func TestPeerReader(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 3)
-		k.put(hashes[:1], 0, 0, tier.CommitOptions{})
+		k.put(hashes[:1], 0, paging.PartSet{}, tier.CommitOptions{})
 		k.toDisk(hashes[1:2])
-		one := paging.PartSet(0).With(0)
+		one := paging.PartsOf(0)
 		s, err := k.OpenPeerReader(
 			k.id,
 			[]paging.BlockParts{
@@ -522,7 +522,7 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 8)
 		k.toDisk(hashes)
-		one := paging.PartSet(0).With(0)
+		one := paging.PartsOf(0)
 		var blocks []paging.BlockParts
 		for _, name := range hashes {
 			blocks = append(blocks, paging.BlockParts{Hash: name, Parts: one})
@@ -534,7 +534,7 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 		}
 
 		for c := range 40 { // more than the disk holds
-			k.put(chain(100+c, 0, 16), 0, 0, tier.CommitOptions{Durable: true})
+			k.put(chain(100+c, 0, 16), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		}
 
 		if k.Metrics().DiskEvictedBlocks == 0 {
@@ -550,7 +550,7 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 
 		s.Close()
 		for c := range 40 {
-			k.put(chain(200+c, 0, 16), 0, 0, tier.CommitOptions{Durable: true})
+			k.put(chain(200+c, 0, 16), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		}
 
 		if _, onDisk := k.residency(hashes[0]); onDisk {
@@ -565,7 +565,7 @@ func TestServingDisplacesNothing(t *testing.T) {
 		hashes := chain(1, 0, 40)
 		k.toDisk(hashes)
 		hot := chain(2, 0, ramPages)
-		k.put(hot, 0, 0, tier.CommitOptions{})
+		k.put(hot, 0, paging.PartSet{}, tier.CommitOptions{})
 		var before []bool
 		for _, name := range hot {
 			inRAM, _ := k.residency(name)
@@ -578,7 +578,7 @@ func TestServingDisplacesNothing(t *testing.T) {
 
 		var blocks []paging.BlockParts
 		for _, name := range hashes {
-			blocks = append(blocks, paging.BlockParts{Hash: name, Parts: 1})
+			blocks = append(blocks, paging.BlockParts{Hash: name, Parts: paging.PartsOf(0)})
 		}
 
 		s, err := k.OpenPeerReader(k.id, blocks)
@@ -614,14 +614,14 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 		far := &neighbour{kit: open(t, layouts()["ranks"], 1<<20, tier.Config{})}
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Peers: far})
 		hashes := chain(1, 0, 1)
-		far.put(hashes, 0, 0, tier.CommitOptions{})
+		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		a, _, _, err := k.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
 				Namespace: k.id,
 				Hashes:    hashes,
-				Parts:     1,
-				Want:      3,
+				Parts:     paging.PartsOf(0),
+				Want:      paging.PartMask(3),
 				Deadline:  time.Now().Add(time.Minute),
 			},
 		)
@@ -629,7 +629,7 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if _, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, hashes[0], 1)},
+		if _, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, hashes[0], paging.PartsOf(0))},
 			tier.CommitOptions{}); err != nil {
 			t.Fatal(err)
 		}
@@ -654,7 +654,7 @@ func TestDiskLoadsSurviveDuringRemoteLoad(t *testing.T) {
 		hashes := chain(1, 0, 2)
 		k.toDisk(busy)
 		k.toDisk(hashes[:1])
-		far.put(hashes[1:], 1, 0, tier.CommitOptions{})
+		far.put(hashes[1:], 1, paging.PartSet{}, tier.CommitOptions{})
 		far.before = func(context.Context, tier.RemotePage) error { time.Sleep(100 * time.Millisecond); return nil }
 		k.faulty.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
 		var wg sync.WaitGroup
@@ -694,7 +694,7 @@ func TestBlockRemovedDuringLocate(t *testing.T) {
 		far := &forgetful{neighbour: &neighbour{kit: open(t, plain(pageBytes), 1<<20, tier.Config{})}}
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{Peers: far})
 		hashes := chain(1, 0, 3)
-		k.put(hashes[:2], 0, 0, tier.CommitOptions{})
+		k.put(hashes[:2], 0, paging.PartSet{}, tier.CommitOptions{})
 		far.lose = func() {
 			if _, err := k.Drop(k.id, hashes[1:2]); err != nil {
 				t.Error(err)

@@ -167,7 +167,7 @@ func (h *Hierarchy) ramVictimLocked(t *tenant) blockID {
 func (h *Hierarchy) diskVictimLocked(t *tenant) blockID {
 	now := time.Now().Unix()
 	id, ok := t.diskPolicy.Victim(now, func(id policy.ID) bool {
-		return h.diskEvictionBlockedLocked(blockID(id)) || h.mu.index.at(blockID(id)).ram != 0
+		return h.diskEvictionBlockedLocked(blockID(id)) || !h.mu.index.at(blockID(id)).ram.IsEmpty()
 	})
 	for range victimCallsFor(t.diskPolicy) {
 		if ok {

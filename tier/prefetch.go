@@ -15,7 +15,7 @@ type PrefetchRequest struct {
 	Namespace paging.NamespaceID
 	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
 	First     int                // chain position of Hashes[0]
-	Parts     paging.PartSet     // 0 means all parts
+	Parts     paging.PartSet     // empty means all parts
 	Priority  uint8              // 0 to MaxPriority; higher priorities load first
 	Deadline  time.Time          // when the pages stop being useful; required
 }
@@ -96,17 +96,17 @@ func (p *PrefetchHandle) admitRowLocked(f *fetch, i int, until uint32) {
 	id := f.ids[i]
 	b := h.mu.index.at(id)
 	missing := f.notLoadingLocked(i)
-	remote := missing &^ (b.disk | h.devicePartsLocked(id, b))
+	remote := missing.Minus(b.disk.Union(h.devicePartsLocked(id, b)))
 
 	// After one refusal the prefix is broken, so later rows are refused too.
-	if p.Refused > 0 || (remote != 0 && h.mu.loads.remotePrefetches == maxRemotePrefetches) ||
-		!h.pinForPrefetchLocked(p, f.ns, id, b, b.ram|b.disk|missing, until) {
-		if f.missingFromRAMLocked(i) != 0 {
+	if p.Refused > 0 || (!remote.IsEmpty() && h.mu.loads.remotePrefetches == maxRemotePrefetches) ||
+		!h.pinForPrefetchLocked(p, f.ns, id, b, b.ram.Union(b.disk).Union(missing), until) {
+		if !f.missingFromRAMLocked(i).IsEmpty() {
 			p.Refused++
 		}
 		return
 	}
-	if missing != 0 {
+	if !missing.IsEmpty() {
 		l, r := h.startLoadLocked(id, b, missing, remote, p)
 		if r != paging.ReasonNone {
 			p.Refused++
@@ -122,7 +122,7 @@ func (p *PrefetchHandle) admitRowLocked(f *fetch, i int, until uint32) {
 		h.countPrefetchLocked(id)
 	}
 
-	if f.missingFromRAMLocked(i) == 0 {
+	if f.missingFromRAMLocked(i).IsEmpty() {
 		p.Resident++
 		p.ready = append(p.ready, i)
 		return

@@ -21,7 +21,7 @@ type FetchRequest struct {
 	Namespace paging.NamespaceID
 	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
 	First     int                // chain position of Hashes[0]; earlier blocks are assumed present
-	Parts     paging.PartSet     // 0 means all parts
+	Parts     paging.PartSet     // empty means all parts
 	Mode      Mode
 	Target    paging.Tier // RAM (the default) or HBM
 	Resident  bool        // return only pages already in the target tier
@@ -47,8 +47,8 @@ type ReserveRequest struct {
 	Namespace paging.NamespaceID
 	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
 	First     int                // chain position of Hashes[0]
-	Parts     paging.PartSet     // parts that this writer supplies; 0 means all
-	Want      paging.PartSet     // parts that must arrive within IncompleteTimeout; 0 means Parts
+	Parts     paging.PartSet     // parts that this writer supplies; empty means all
+	Want      paging.PartSet     // parts that must arrive within IncompleteTimeout; empty means Parts
 	Device    bool               // also reserve HBM; rows must then be committed from the device
 	Durable   bool               // flush blocks that already exist, as a durable Commit would
 	MaxRows   int                // further rows get OutcomeStagingFull; 0 means no limit

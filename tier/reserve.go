@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"math/bits"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -122,7 +121,7 @@ func (res *Reservation) flushExistingLocked(ctx context.Context, hashes []paging
 	var unflushed []int
 	for i := range hashes {
 		id, missing := res.notOnDiskLocked(i, &hashes[i])
-		if out[i] != paging.OutcomeExists || missing == 0 {
+		if out[i] != paging.OutcomeExists || missing.IsEmpty() {
 			continue
 		}
 		unflushed = append(unflushed, i)
@@ -141,7 +140,7 @@ func (res *Reservation) flushExistingLocked(ctx context.Context, hashes []paging
 	}
 
 	for _, i := range unflushed {
-		if id, missing := res.notOnDiskLocked(i, &hashes[i]); missing != 0 {
+		if id, missing := res.notOnDiskLocked(i, &hashes[i]); !missing.IsEmpty() {
 			h.removeFlushWaiterLocked(id, w)
 			out[i] = paging.OutcomeNotDurable
 			h.mu.metrics.NotDurableBlocks++
@@ -155,7 +154,7 @@ func (res *Reservation) notOnDiskLocked(i int, hash *paging.BlockHash) (id block
 	missing = res.ns.pagesAt(res.first+i, res.parts)
 	id = res.h.mu.index.find(res.ns.num, hash)
 	if id != 0 {
-		missing &^= res.h.mu.index.at(id).disk
+		missing = missing.Minus(res.h.mu.index.at(id).disk)
 	}
 	return id, missing
 }
@@ -175,8 +174,8 @@ func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Re
 		return nil, err
 	}
 	if !n.all.Contains(req.Want) {
-		return nil, fmt.Errorf("wanted part set %#x is invalid for a layout with %d parts: %w",
-			uint64(req.Want), n.parts, paging.ErrInvalid)
+		return nil, fmt.Errorf("wanted part set %v is invalid for a layout with %d parts: %w",
+			req.Want, n.parts, paging.ErrInvalid)
 	}
 
 	if !req.Deadline.After(now) {
@@ -184,7 +183,7 @@ func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Re
 	}
 
 	n.used = uint32(now.Unix())
-	return &Reservation{h: h, ns: n, first: req.First, parts: req.Parts, want: req.Want | req.Parts,
+	return &Reservation{h: h, ns: n, first: req.First, parts: req.Parts, want: req.Want.Union(req.Parts),
 		deadline: req.Deadline, onDevice: req.Device, rows: make([]reservationRow, len(req.Hashes))}, nil
 }
 
@@ -198,7 +197,7 @@ func (res *Reservation) skipReasonLocked(
 	retryAfter *time.Duration,
 ) paging.Outcome {
 	at := res.ns.pagesAt(res.first+i, res.parts)
-	if at == 0 {
+	if at.IsEmpty() {
 		return paging.OutcomeExists // the layout has no page at this position
 	}
 
@@ -208,8 +207,8 @@ func (res *Reservation) skipReasonLocked(
 	}
 
 	b := res.h.mu.index.at(id)
-	missing := at &^ res.h.readableLocked(id, b)
-	if missing == 0 {
+	missing := at.Minus(res.h.readableLocked(id, b))
+	if missing.IsEmpty() {
 		return paging.OutcomeExists
 	}
 
@@ -217,12 +216,12 @@ func (res *Reservation) skipReasonLocked(
 	if f == nil {
 		return fallback
 	}
-	if f.loading()&missing != 0 { // a copy is already being loaded
+	if f.loading().Overlaps(missing) { // a copy is already being loaded
 		*retryAfter = max(*retryAfter, loadRetryDelay)
 		return paging.OutcomeInFlight
 	}
 
-	if f.reserved&missing == 0 {
+	if !f.reserved.Overlaps(missing) {
 		return fallback
 	}
 	if f.reservation == res {
@@ -254,11 +253,11 @@ func (res *Reservation) reserveRowLocked(
 	h := res.h
 	id := h.findOrAddBlockLocked(res.ns, hash, res.first+i, uint32(now.Unix()))
 	b := h.mu.index.at(id)
-	parts := res.ns.pagesAt(res.first+i, res.parts) &^ h.readableLocked(id, b)
+	parts := res.ns.pagesAt(res.first+i, res.parts).Minus(h.readableLocked(id, b))
 	row := &res.rows[i]
 	*row = reservationRow{id: id, parts: parts, at: len(res.refs), state: open}
 	f := h.inflightOfLocked(id, b)
-	f.reserved |= parts
+	f.reserved = f.reserved.Union(parts)
 	f.reservation = res
 	if f.until.Before(res.deadline) {
 		f.until = res.deadline
@@ -303,8 +302,10 @@ func (res *Reservation) freeRowLocked(row *reservationRow) {
 	h := res.h
 	b := h.mu.index.at(row.id)
 	refs := res.refs[row.at:]
-	for s := row.parts; s != 0 && len(refs) > 0; s &= s - 1 {
-		part := bits.TrailingZeros64(uint64(s))
+	for _, part := range row.parts.All() {
+		if len(refs) == 0 {
+			break
+		}
 		h.freeReservedLocked(res.ns, part, refs[0])
 		if res.onDevice {
 			at := len(res.refs) - len(refs)
@@ -319,7 +320,7 @@ func (res *Reservation) freeRowLocked(row *reservationRow) {
 
 func (res *Reservation) unreserveLocked(row *reservationRow, b *block) {
 	f := res.h.mu.inflight[row.id]
-	f.reserved &^= row.parts
+	f.reserved = f.reserved.Minus(row.parts)
 	res.h.endInflightLocked(row.id, b, f)
 }
 

@@ -80,7 +80,7 @@ func (h *Hierarchy) forEachStored(
 	if err != nil {
 		return nil, err
 	}
-	if err := n.check(len(hashes), 0, 1); err != nil {
+	if err := n.check(len(hashes), 0, paging.PartsOf(0)); err != nil {
 		return nil, err
 	}
 
@@ -88,7 +88,7 @@ func (h *Hierarchy) forEachStored(
 	for i := range hashes {
 		out[i] = paging.ItemMissing
 		if id := h.mu.index.find(n.num, &hashes[i]); id != 0 {
-			if b := h.mu.index.at(id); h.storedLocked(id, b) != 0 {
+			if b := h.mu.index.at(id); !h.storedLocked(id, b).IsEmpty() {
 				out[i] = do(n, id, b)
 			}
 		}
@@ -205,7 +205,7 @@ func (h *Hierarchy) Pin(
 			return paging.ItemAccepted
 		}
 		if allocFailures >= maxAllocFailures && !b.flags.has(userPinned) &&
-			h.notLoadingLocked(id, h.storedLocked(id, b)&^b.ram) != 0 {
+			!h.notLoadingLocked(id, h.storedLocked(id, b).Minus(b.ram)).IsEmpty() {
 			return paging.ItemRejected
 		}
 
@@ -235,10 +235,10 @@ func (h *Hierarchy) pinUntilLocked(n *namespace, id blockID, b *block, until uin
 	}
 
 	out := paging.ItemAccepted
-	if missing := stored &^ b.ram; missing != 0 {
+	if missing := stored.Minus(b.ram); !missing.IsEmpty() {
 		missing = h.notLoadingLocked(id, missing)
-		if missing != 0 {
-			if _, r := h.startLoadLocked(id, b, missing, 0, nil); r != paging.ReasonNone {
+		if !missing.IsEmpty() {
+			if _, r := h.startLoadLocked(id, b, missing, paging.PartSet{}, nil); r != paging.ReasonNone {
 				return paging.ItemRejected
 			}
 		}
@@ -271,7 +271,7 @@ func (h *Hierarchy) chargePinLocked(id blockID, b *block) {
 
 	n := h.namespaceOf(b)
 	x := h.mu.pinned.byBlock[id]
-	more := n.slotsOf(b.ram|b.disk) - x.bytes
+	more := n.slotsOf(b.ram.Union(b.disk)) - x.bytes
 	switch {
 	case more <= 0:
 	case h.mayPinLocked(n, more):
@@ -308,7 +308,7 @@ func (h *Hierarchy) Demote(
 	allocFailures := 0
 	return h.forEachStored(ns, hashes, func(_ *namespace, id blockID, b *block) paging.ItemOutcome {
 		switch {
-		case from == paging.TierHBM && allocFailures >= maxAllocFailures && h.notLoadingLocked(id, h.onlyOnDeviceLocked(id, b)) != 0:
+		case from == paging.TierHBM && allocFailures >= maxAllocFailures && !h.notLoadingLocked(id, h.onlyOnDeviceLocked(id, b)).IsEmpty():
 			return paging.ItemRejected
 		case from == paging.TierHBM:
 			out := h.demoteDeviceLocked(id, b)
@@ -318,13 +318,13 @@ func (h *Hierarchy) Demote(
 			return out
 		case h.cfg.Durable == nil:
 			return paging.ItemRejected
-		case b.ram == 0:
+		case b.ram.IsEmpty():
 			return paging.ItemAccepted
 		}
 
 		b.flags |= demotePending
 		h.scheduleUrgentFlushLocked(id, b)
-		if b.pins > 0 || b.ram&^b.disk != 0 {
+		if b.pins > 0 || !b.disk.Contains(b.ram) {
 			return paging.ItemDeferred
 		}
 		h.onUnpinnedLocked(id, b)
@@ -357,7 +357,7 @@ func (h *Hierarchy) updateCompletenessLocked(id blockID, b *block, want paging.P
 		a.since = now
 	}
 
-	a.want |= want
+	a.want = a.want.Union(want)
 	complete := h.storedLocked(id, b).Contains(a.want)
 	if (complete && !tracked) || b.flags.has(dropped) {
 		return

@@ -33,10 +33,10 @@ func outcomes(t *testing.T, out []paging.ItemOutcome, err error, want paging.Ite
 func TestPin(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		pinned := chain(1, 0, 10)
-		k.put(pinned, 0, 0, tier.CommitOptions{})
+		k.put(pinned, 0, paging.PartSet{}, tier.CommitOptions{})
 		out, err := k.Pin(k.id, pinned, time.Hour)
 		outcomes(t, out, err, paging.ItemAccepted)
-		k.put(chain(2, 0, 10), 0, 0, tier.CommitOptions{Durable: true})
+		k.put(chain(2, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		out, err = k.Pin(k.id, chain(2, 0, 10), 48*time.Hour)
 		if err != nil || !all16(out[:6], paging.ItemClipped) || !all16(out[6:], paging.ItemClipped) {
 			t.Errorf("pin beyond the share, and for too long: %v, %v", out, err)
@@ -47,7 +47,7 @@ func TestPin(t *testing.T) {
 		}
 
 		for c := 3; c < 6; c++ {
-			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{})
+			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
 		}
 
 		if pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: pinned, Resident: true}); pinned.Usable != 10 {
@@ -77,14 +77,14 @@ func TestPinCountsLaterParts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{})
 		hashes := chain(1, 0, 20)
-		k.put(hashes, 0, 1, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
 		out, err := k.Pin(k.id, hashes, time.Hour)
 		outcomes(t, out, err, paging.ItemAccepted)
 		if got := k.Metrics().PinnedBytes; got != 20*8192 {
 			t.Errorf("%d bytes pinned of the first parts, want %d", got, 20*8192)
 		}
 
-		k.put(hashes, 0, 2, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartMask(2), tier.CommitOptions{})
 		got := k.Metrics().PinnedBytes
 		most := int64(1<<20) / 4
 		if got > most || got < most-3*8192 || got%(2*8192) != 0 {
@@ -122,12 +122,12 @@ func TestRetainOrdersEviction(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
 		dear := chain(1, 0, 10)
 		passing := chain(2, 0, 10)
-		k.put(dear, 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 90}})
-		k.put(passing, 0, 0, tier.CommitOptions{})
+		k.put(dear, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 90}})
+		k.put(passing, 0, paging.PartSet{}, tier.CommitOptions{})
 		out, err := k.Retain(k.id, passing, paging.Retention{Priority: 90, TTL: time.Minute})
 		outcomes(t, out, err, paging.ItemAccepted)
 		for c := 3; c < 6; c++ {
-			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{})
+			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
 		}
 
 		if a, b := k.usable(dear), k.usable(passing); a != 10 || b != 10 {
@@ -136,7 +136,7 @@ func TestRetainOrdersEviction(t *testing.T) {
 
 		time.Sleep(2 * time.Minute)
 		for c := 6; c < 9; c++ {
-			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{})
+			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
 		}
 
 		if a, b := k.usable(dear), k.usable(passing); a != 10 || b != 0 {
@@ -153,7 +153,7 @@ func TestRetainOrdersEviction(t *testing.T) {
 func TestRefreshOnHit(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, 1)
-		k.put(hashes, 0, 0,
+		k.put(hashes, 0, paging.PartSet{},
 			tier.CommitOptions{Retention: &paging.Retention{Priority: 7, TTL: time.Minute, RefreshOnHit: true}})
 		for range 5 {
 			time.Sleep(40 * time.Second)
@@ -190,10 +190,10 @@ func TestHitAfterTTL(t *testing.T) {
 		inRAM(t, func(t *testing.T, k *kit) {
 			hit := chain(1, 0, 10)
 			other := chain(2, 0, 10)
-			k.put(hit, 0, 0, retained)
-			k.put(other, 0, 0, plain)
+			k.put(hit, 0, paging.PartSet{}, retained)
+			k.put(other, 0, paging.PartSet{}, plain)
 			late(k, hit)
-			k.put(chain(3, 0, ramPages-12), 0, 0, plain)
+			k.put(chain(3, 0, ramPages-12), 0, paging.PartSet{}, plain)
 			if a, b := k.usable(hit), k.usable(other); a != 10 || b == 10 {
 				t.Errorf("usable %d of those that were hit, %d of the others", a, b)
 			}
@@ -204,11 +204,11 @@ func TestHitAfterTTL(t *testing.T) {
 		inRAM(t, func(t *testing.T, k *kit) {
 			old := chain(1, 0, 10)
 			other := chain(2, 0, 10)
-			k.put(other, 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 1}})
-			k.put(old, 0, 0, retained)
+			k.put(other, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 1}})
+			k.put(old, 0, paging.PartSet{}, retained)
 			time.Sleep(2 * time.Minute)
 			for c := 3; c < 6; c++ {
-				k.put(chain(c, 0, 40), 0, 0, plain)
+				k.put(chain(c, 0, 40), 0, paging.PartSet{}, plain)
 			}
 			if a, b := k.usable(old), k.usable(other); a == 10 || b != 10 {
 				t.Errorf("usable %d of those whose time is over, %d of the others", a, b)
@@ -224,8 +224,8 @@ func TestHitAfterTTL(t *testing.T) {
 			k := open(t, layouts()["plain"], 1<<20, tier.Config{Durable: disk})
 			hit := chain(1, 0, 10)
 			other := chain(2, 0, 10)
-			k.put(other, 0, 0, plain)
-			k.put(hit, 0, 0, retained)
+			k.put(other, 0, paging.PartSet{}, plain)
+			k.put(hit, 0, paging.PartSet{}, retained)
 			for _, hashes := range [][]paging.BlockHash{hit, other} {
 				if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
 					t.Fatal(err)
@@ -237,7 +237,7 @@ func TestHitAfterTTL(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			k.put(chain(3, 0, 25), 0, 0, plain)
+			k.put(chain(3, 0, 25), 0, paging.PartSet{}, plain)
 			if a, b := k.onDisk(hit), k.onDisk(other); a != 10 || b == 10 {
 				t.Errorf("on disk %d of those that were hit, %d of the others", a, b)
 			}
@@ -250,9 +250,9 @@ func TestDemote(t *testing.T) {
 		clean := chain(1, 0, 2)
 		dirty := chain(2, 0, 2)
 		leased := chain(3, 0, 2)
-		k.put(clean, 0, 0, tier.CommitOptions{Durable: true})
-		k.put(dirty, 0, 0, tier.CommitOptions{})
-		k.put(leased, 0, 0, tier.CommitOptions{Durable: true})
+		k.put(clean, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		k.put(dirty, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.put(leased, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: leased})
 		for _, x := range []struct {
 			hashes []paging.BlockHash
@@ -309,7 +309,7 @@ func TestPrefetch(t *testing.T) {
 		}
 
 		for c := 2; c < 5; c++ { // prefetched blocks must survive this pressure
-			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{Durable: true})
+			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		}
 
 		before := disk.Loads.Load()
@@ -348,7 +348,7 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 12)
 		k.toDisk(hashes)
-		k.put(chain(2, 0, ramPages), 0, 0, tier.CommitOptions{Durable: true})
+		k.put(chain(2, 0, ramPages), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		req := tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)}
 		if p, err := k.Prefetch(req); err != nil || p.Admitted != 0 || p.Refused != 12 {
 			t.Errorf("with recently used blocks: %+v, %v", p, err)
@@ -431,7 +431,7 @@ func TestTenants(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		b.put(chain(1, 0, 40), 0, 0, tier.CommitOptions{Durable: true})
+		b.put(chain(1, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		if got := a.usable(chain(1, 0, 40)); got != 0 {
 			t.Errorf("tenant a sees %d blocks of b", got)
 		}
@@ -440,7 +440,7 @@ func TestTenants(t *testing.T) {
 			if out := a.put(
 				chain(c, 0, 20),
 				0,
-				0,
+				paging.PartSet{},
 				tier.CommitOptions{Durable: true},
 			); !all(
 				out,
@@ -461,7 +461,7 @@ func TestTenants(t *testing.T) {
 		}
 
 		pinned := a.fetch(t.Context(), tier.FetchRequest{Hashes: chain(3, 0, 20)})
-		if out := a.put(chain(9, 0, 1), 0, 0, tier.CommitOptions{}); out[0] != paging.OutcomeOverQuota {
+		if out := a.put(chain(9, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{}); out[0] != paging.OutcomeOverQuota {
 			t.Errorf("beyond a quota full of leases: %v", out)
 		}
 		pinned.Release()
@@ -473,7 +473,7 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var lines bytes.Buffer
 		k := open(t, layouts()["plain"], 1<<20, tier.Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))})
-		k.put(chain(1, 0, 3), 0, 0, tier.CommitOptions{})
+		k.put(chain(1, 0, 3), 0, paging.PartSet{}, tier.CommitOptions{})
 		other := *k.ns
 		other.Layout.KVDType = "fp8"
 		for range 2 {
@@ -481,7 +481,7 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if p, err := k.Lookup(id, chain(1, 0, 3), 0); err != nil || p.Usable != 0 {
+			if p, err := k.Lookup(id, chain(1, 0, 3), paging.PartSet{}); err != nil || p.Usable != 0 {
 				t.Errorf("usable %d under the other layout, %v", p.Usable, err)
 			}
 		}
@@ -507,7 +507,7 @@ func TestIdleNamespacesExpire(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		k.put(chain(1, 0, 1), 0, 0, tier.CommitOptions{Durable: true})
+		k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		time.Sleep(25 * time.Hour)
 		k.Tick()
 		if _, ok := k.Namespace(id); ok || len(disk.Namespaces()) != 1 {
@@ -587,7 +587,7 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 			if _, err := k.RegisterNamespace(k.ns); err != nil {
 				t.Error(err)
 			}
-			if out := k.put(hashes, 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+			if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
 				t.Errorf("durable commit: %v", out)
 			}
 		}

@@ -57,7 +57,7 @@ type inflight struct {
 // loading returns the parts that are being loaded.
 func (f *inflight) loading() (parts paging.PartSet) {
 	for _, l := range f.loads {
-		parts |= l.pending
+		parts = parts.Union(l.pending)
 	}
 	return parts
 }
@@ -77,13 +77,13 @@ func (h *Hierarchy) tenantOfLocked(name string) (*tenant, error) {
 
 // storedLocked returns the parts of a block that are in any local tier.
 func (h *Hierarchy) storedLocked(id blockID, b *block) paging.PartSet {
-	return b.ram | b.disk | h.devicePartsLocked(id, b)
+	return b.ram.Union(b.disk).Union(h.devicePartsLocked(id, b))
 }
 
 // readableLocked is like storedLocked, but ignores an unresponsive disk.
 func (h *Hierarchy) readableLocked(id blockID, b *block) paging.PartSet {
 	if h.mu.unreadable {
-		return b.ram | h.devicePartsLocked(id, b)
+		return b.ram.Union(h.devicePartsLocked(id, b))
 	}
 	return h.storedLocked(id, b)
 }
@@ -111,7 +111,7 @@ func (h *Hierarchy) findOrAddBlockLocked(n *namespace, hash *paging.BlockHash, p
 
 // isDirty reports whether b must be flushed before it can be evicted from RAM.
 func (h *Hierarchy) isDirty(b *block) bool {
-	return b.ram&^b.disk != 0 && h.cfg.Durable != nil && !b.flags.has(discardable|dropped)
+	return !b.disk.Contains(b.ram) && h.cfg.Durable != nil && !b.flags.has(discardable|dropped)
 }
 
 func (h *Hierarchy) classOf(b *block) class {
@@ -127,14 +127,14 @@ func (h *Hierarchy) classOf(b *block) class {
 // unchargeLocked subtracts b from its tenant's RAM usage. Bracket every change to a block's class
 // or size with unchargeLocked and chargeLocked.
 func (h *Hierarchy) unchargeLocked(b *block) {
-	if b.ram != 0 {
+	if !b.ram.IsEmpty() {
 		n := h.namespaceOf(b)
 		n.tenant.ram[h.classOf(b)] -= n.slotsOf(b.ram)
 	}
 }
 
 func (h *Hierarchy) chargeLocked(b *block) {
-	if b.ram != 0 {
+	if !b.ram.IsEmpty() {
 		n := h.namespaceOf(b)
 		n.tenant.ram[h.classOf(b)] += n.slotsOf(b.ram)
 	}
@@ -183,8 +183,8 @@ func (h *Hierarchy) onUnpinnedLocked(id blockID, b *block) {
 		return
 	}
 
-	if b.ram != 0 {
-		if b.flags.has(demotePending) && b.ram&^b.disk == 0 {
+	if !b.ram.IsEmpty() {
+		if b.flags.has(demotePending) && b.disk.Contains(b.ram) {
 			h.evictRAMLocked(id, b, false)
 		} else {
 			h.addToRAMPolicyLocked(id, b, 0)
@@ -193,7 +193,7 @@ func (h *Hierarchy) onUnpinnedLocked(id blockID, b *block) {
 	}
 
 	// A block without pages or pending writes needs no record.
-	if b.ram|b.disk == 0 && !b.flags.has(busy|onDevice) {
+	if b.ram.Union(b.disk).IsEmpty() && !b.flags.has(busy|onDevice) {
 		h.mu.index.unlink(id)
 		h.removeLocked(id, b)
 	}
@@ -201,7 +201,7 @@ func (h *Hierarchy) onUnpinnedLocked(id blockID, b *block) {
 
 // removeLocked frees the record of an unused, unlinked block.
 func (h *Hierarchy) removeLocked(id blockID, b *block) {
-	check.That(b.ram|b.disk == 0 && b.pins == 0 && !b.flags.has(busy|writing|onDevice), "removed a block in use")
+	check.That(b.ram.Union(b.disk).IsEmpty() && b.pins == 0 && !b.flags.has(busy|writing|onDevice), "removed a block in use")
 	h.clearSideTablesLocked(id, b)
 	n := h.namespaceOf(b)
 	n.blocks--
@@ -231,7 +231,7 @@ func (h *Hierarchy) publishLocked(b *block, part int, ref Ref, sum uint64) {
 // Both versions are valid, but the index has only one checksum per page.
 func (h *Hierarchy) invalidateDiskCopyLocked(id blockID, b *block, part int, sum uint64) {
 	if b.disk.Has(part) && h.pagesOf(b)[part].sum != sum {
-		h.dropDiskLocked(id, b, paging.PartSet(0).With(part), false)
+		h.dropDiskLocked(id, b, paging.PartsOf(part), false)
 	}
 }
 
@@ -251,7 +251,7 @@ func (h *Hierarchy) publishDiskLocked(id blockID, b *block, part int, ref Ref) {
 // evictRAMLocked frees a block's RAM pages. evicted distinguishes eviction for space from other
 // removals.
 func (h *Hierarchy) evictRAMLocked(id blockID, b *block, evicted bool) {
-	if b.ram == 0 {
+	if b.ram.IsEmpty() {
 		return
 	}
 
@@ -263,7 +263,7 @@ func (h *Hierarchy) evictRAMLocked(id blockID, b *block, evicted bool) {
 		p.ram = 0
 	}
 
-	b.ram = 0
+	b.ram = paging.PartSet{}
 	h.recordChangeLocked(h.namespaceOf(b), &b.hash)
 	h.recordIfRemovedLocked(b, evicted)
 	if b.flags.has(warm) {
@@ -276,8 +276,8 @@ func (h *Hierarchy) evictRAMLocked(id blockID, b *block, evicted bool) {
 // dropDiskLocked removes parts of a block from the disk. Parts still in RAM become dirty again,
 // unless the block is discardable. The caller must call onUnpinnedLocked afterwards.
 func (h *Hierarchy) dropDiskLocked(id blockID, b *block, parts paging.PartSet, evicted bool) {
-	parts &= b.disk
-	if parts == 0 {
+	parts = parts.Intersect(b.disk)
+	if parts.IsEmpty() {
 		return
 	}
 
@@ -290,11 +290,11 @@ func (h *Hierarchy) dropDiskLocked(id blockID, b *block, parts paging.PartSet, e
 		p.disk = 0
 	}
 
-	b.disk &^= parts
+	b.disk = b.disk.Minus(parts)
 	h.recordChangeLocked(n, &b.hash)
 	h.recordIfRemovedLocked(b, evicted)
 	n.tenant.disk -= n.slotsOf(parts)
-	if b.disk == 0 {
+	if b.disk.IsEmpty() {
 		h.removeFromDiskPolicyLocked(id, b, evicted)
 	}
 	h.chargeLocked(b)
@@ -332,7 +332,7 @@ func (h *Hierarchy) touchLocked(id blockID, b *block, t *tenant, length int, now
 	case b.policyID != 0:
 		b.flags |= warm
 		t.ramPolicy.Hit(policy.ID(b.policyID), b.hit(length, now))
-	case b.ram != 0:
+	case !b.ram.IsEmpty():
 		h.addToRAMPolicyLocked(id, b, length)
 	default:
 		h.hitDiskLocked(id, b, length, now)
@@ -389,7 +389,7 @@ func (h *Hierarchy) inflightOfLocked(id blockID, b *block) *inflight {
 
 // endInflightLocked deletes the entry once it has no reservations or loads.
 func (h *Hierarchy) endInflightLocked(id blockID, b *block, f *inflight) {
-	if f.reserved == 0 && len(f.loads) == 0 {
+	if f.reserved.IsEmpty() && len(f.loads) == 0 {
 		delete(h.mu.inflight, id)
 		b.flags &^= busy
 		h.onUnpinnedLocked(id, b)

@@ -106,7 +106,7 @@ func (k *kit) content(name paging.BlockHash, part int) []byte {
 // put stores blocks and returns the outcome of each.
 func (k *kit) put(hashes []paging.BlockHash, first int, parts paging.PartSet, opt tier.CommitOptions) []paging.Outcome {
 	k.t.Helper()
-	if parts == 0 {
+	if parts.IsEmpty() {
 		parts = k.ns.Layout.AllParts()
 	}
 

@@ -23,7 +23,7 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 		}
 
 		start := time.Now()
-		if out := k.put(hashes[1:], 1, 0,
+		if out := k.put(hashes[1:], 1, paging.PartSet{},
 			tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) ||
 			time.Since(start) > time.Second {
 			t.Errorf("stored again: %v, after %v", out, time.Since(start))
@@ -59,7 +59,7 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 		}
 
 		pinned.Release()
-		if out := k.put(hashes, 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeExists) {
+		if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeExists) {
 			t.Errorf("stored once more: %v", out)
 		}
 	})

@@ -190,8 +190,8 @@ func (h *Hierarchy) popIntoBatchLocked(b *batch, q *dirtyQueue, flag flags) {
 // addToBatchLocked pins a block and adds its dirty pages to the batch.
 func (h *Hierarchy) addToBatchLocked(b *batch, id blockID) {
 	blk := h.mu.index.at(id)
-	parts := blk.ram &^ blk.disk
-	if parts == 0 {
+	parts := blk.ram.Minus(blk.disk)
+	if parts.IsEmpty() {
 		h.notifyFlushWaitersLocked(id) // a discardable block may have been evicted since
 		return
 	}
@@ -383,10 +383,10 @@ func (h *Hierarchy) finishFlushLocked(d dirtyBlock, b *batch, at int, err error)
 		m.StoredBytes += d.n.bytesOf(d.parts)
 	}
 
-	if blk.ram&^blk.disk != 0 {
+	if !blk.disk.Contains(blk.ram) {
 		h.queueDirtyLocked(d.id, blk)
 	}
-	if err == nil && blk.ram&^blk.disk != 0 && len(h.mu.flushWaiters[d.id]) > 0 {
+	if err == nil && !blk.disk.Contains(blk.ram) && len(h.mu.flushWaiters[d.id]) > 0 {
 		h.scheduleUrgentFlushLocked(d.id, blk) // another part was committed during the flush
 	} else {
 		h.notifyFlushWaitersLocked(d.id)
@@ -426,7 +426,7 @@ func (h *Hierarchy) queueDirtyLocked(id blockID, b *block) {
 
 // scheduleUrgentFlushLocked queues a block for immediate write-back.
 func (h *Hierarchy) scheduleUrgentFlushLocked(id blockID, b *block) {
-	if h.cfg.Durable == nil || b.ram&^b.disk == 0 || b.flags.has(queuedUrgent|dropped) {
+	if h.cfg.Durable == nil || b.disk.Contains(b.ram) || b.flags.has(queuedUrgent|dropped) {
 		return
 	}
 	q := &h.mu.urgent
@@ -447,7 +447,7 @@ func (h *Hierarchy) staleLocked(flag flags) func(dirtyEntry) bool {
 // addFlushWaiterLocked registers w to be notified when the block's flush ends. It returns false if
 // the block is already on disk or cannot be flushed.
 func (h *Hierarchy) addFlushWaiterLocked(id blockID, b *block, w *waiter) bool {
-	if h.cfg.Durable == nil || h.mu.bypass || h.mu.closed || b.flags.has(dropped) || b.ram&^b.disk == 0 {
+	if h.cfg.Durable == nil || h.mu.bypass || h.mu.closed || b.flags.has(dropped) || b.disk.Contains(b.ram) {
 		return false
 	}
 	w.pending++

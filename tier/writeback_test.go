@@ -32,10 +32,10 @@ func TestWritebackTriggers(t *testing.T) {
 		hit := chain(2, 0, 1)
 		dear := chain(3, 0, 1)
 		sure := chain(4, 0, 1)
-		k.put(quiet, 0, 0, tier.CommitOptions{})
-		k.put(hit, 0, 0, tier.CommitOptions{})
-		k.put(dear, 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
-		k.put(sure, 0, 0, tier.CommitOptions{Durable: true})
+		k.put(quiet, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.put(hit, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.put(dear, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
+		k.put(sure, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		k.usable(hit)
 		time.Sleep(time.Second)
 		if got := []int{
@@ -70,8 +70,8 @@ func TestWritebackTriggers(t *testing.T) {
 func TestRequestFlush(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 3)
-		k.put(hashes[:2], 0, 0, tier.CommitOptions{})
-		for round, want := range [][]paging.PartSet{{0, 0, 0}, {1, 1, 0}} {
+		k.put(hashes[:2], 0, paging.PartSet{}, tier.CommitOptions{})
+		for round, want := range [][]paging.PartSet{{paging.PartSet{}, paging.PartSet{}, paging.PartSet{}}, {paging.PartsOf(0), paging.PartsOf(0), paging.PartSet{}}} {
 			saved, err := k.RequestFlush(k.id, hashes)
 			if err != nil || !slices.Equal(saved, want) {
 				t.Errorf("asked %d times before: %v, %v", round, saved, err)
@@ -85,8 +85,8 @@ func TestRequestFlush(t *testing.T) {
 	})
 
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
-	k.put(chain(1, 0, 1), 0, 0, tier.CommitOptions{})
-	if saved, err := k.RequestFlush(k.id, chain(1, 0, 2)); err != nil || !slices.Equal(saved, []paging.PartSet{1, 0}) {
+	k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{})
+	if saved, err := k.RequestFlush(k.id, chain(1, 0, 2)); err != nil || !slices.Equal(saved, []paging.PartSet{paging.PartsOf(0), paging.PartSet{}}) {
 		t.Errorf("without a disk: %v, %v", saved, err)
 	}
 }
@@ -95,7 +95,7 @@ func TestRequestFlush(t *testing.T) {
 func TestIdleFlushYieldsToLoads(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		k.toDisk(chain(1, 0, 1))
-		k.put(chain(2, 0, 1), 0, 0, tier.CommitOptions{})
+		k.put(chain(2, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{})
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(30 * time.Second); return nil })
 		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: chain(1, 0, 1)})
 		pinned.Release()
@@ -117,7 +117,7 @@ func TestWritePressure(t *testing.T) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(10 * time.Millisecond); return nil })
 		hashes := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
-			if out := k.put(hashes[i:i+20], i, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+			if out := k.put(hashes[i:i+20], i, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 				t.Fatalf("blocks from %d: %v", i, out)
 			}
 		}
@@ -136,7 +136,7 @@ func TestWritePressure(t *testing.T) {
 func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
-		k.put(chain(1, 0, ramPages), 0, 0, tier.CommitOptions{})
+		k.put(chain(1, 0, ramPages), 0, paging.PartSet{}, tier.CommitOptions{})
 		start := time.Now()
 		a, out, _, err := k.Reserve(within(t, time.Second),
 			tier.ReserveRequest{Namespace: k.id, Hashes: chain(2, 0, 1), Deadline: time.Now().Add(time.Minute)})
@@ -157,7 +157,7 @@ func TestBypass(t *testing.T) {
 			if out := k.put(
 				hashes[i:i+20],
 				i,
-				0,
+				paging.PartSet{},
 				tier.CommitOptions{Durable: i == 100},
 			); !all(
 				out,
@@ -187,7 +187,7 @@ func TestBypass(t *testing.T) {
 func TestStoreErrors(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
-		if out := k.put(chain(1, 0, 3), 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeNotDurable) {
+		if out := k.put(chain(1, 0, 3), 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeNotDurable) {
 			t.Errorf("durable on a broken disk: %v", out)
 		}
 
@@ -215,7 +215,7 @@ func TestWritebackBacksOffFromRejectingDisk(t *testing.T) {
 		})
 
 		hashes := chain(1, 0, ramPages)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		time.Sleep(30 * time.Second)
 		if got := disk.Stores.Load(); got > 200 {
 			t.Errorf("%d tries in 30 s", got)
@@ -267,8 +267,8 @@ func TestDiskEvictedBlocksAreDiscardable(t *testing.T) {
 		defer disk.Close()
 
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk})
-		k.put(chain(1, 0, 10), 0, 0, tier.CommitOptions{Durable: true})
-		k.put(chain(2, 0, 10), 0, 0, tier.CommitOptions{Durable: true})
+		k.put(chain(1, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		k.put(chain(2, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		time.Sleep(time.Minute)
 		if a, b := k.onDisk(chain(1, 0, 10)), k.onDisk(chain(2, 0, 10)); a > 2 || a+b != 10 {
 			t.Fatalf("%d and %d blocks on disk, want about 0 and 10", a, b)
@@ -284,7 +284,7 @@ func TestDiskEvictedBlocksAreDiscardable(t *testing.T) {
 			t.Errorf("%d of the 10 blocks that were used again were written again", got)
 		}
 
-		k.put(chain(3, 0, ramPages-3), 0, 0, tier.CommitOptions{})
+		k.put(chain(3, 0, ramPages-3), 0, paging.PartSet{}, tier.CommitOptions{})
 		if m := k.Metrics(); m.EvictedUncopied == 0 {
 			t.Errorf("nothing left RAM without a copy: %+v", m)
 		}
@@ -294,8 +294,8 @@ func TestDiskEvictedBlocksAreDiscardable(t *testing.T) {
 // The head of a chain is evicted last.
 func TestTailsAreEvictedFirst(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
-		k.put(chain(1, 0, 40), 0, 0, tier.CommitOptions{})
-		k.put(chain(2, 0, 30), 0, 0, tier.CommitOptions{})
+		k.put(chain(1, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
+		k.put(chain(2, 0, 30), 0, paging.PartSet{}, tier.CommitOptions{})
 		got := k.usable(chain(1, 0, 40))
 		if want := ramPages - 30; got < want-2 || got > want {
 			t.Errorf("usable %d of the first chain, want its head of %d", got, want)
@@ -313,7 +313,7 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 		k.start(tier.Config{Arena: arena, Durable: disk, FlushDelay: time.Hour})
 		hashes := chain(1, 0, 240)
 		for i := range 6 {
-			k.put(hashes[40*i:40*i+40], 40*i, 0, tier.CommitOptions{})
+			k.put(hashes[40*i:40*i+40], 40*i, paging.PartSet{}, tier.CommitOptions{})
 			time.Sleep(2 * time.Second)
 		}
 
@@ -360,11 +360,11 @@ func TestRestart(t *testing.T) {
 		k := &kit{t: t, ns: plain(pageBytes), ram: arena}
 		k.start(tier.Config{Arena: arena, Durable: m})
 		for c := range 3 {
-			k.put(chain(c, 0, 20), 0, 0, tier.CommitOptions{})
+			k.put(chain(c, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{})
 			time.Sleep(20 * time.Second)
 		}
 
-		k.put(chain(3, 0, 20), 0, 0, tier.CommitOptions{})
+		k.put(chain(3, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{})
 		if err := k.Close(within(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
@@ -397,7 +397,7 @@ func TestNamespaceWhileBypassed(t *testing.T) {
 		if err := disk.DropNamespace(k.id)(); err != nil {
 			t.Fatal(err)
 		}
-		if out := k.put(chain(1, 0, 2), 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(chain(1, 0, 2), 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
 			t.Errorf("durable commit: %v", out)
 		}
 	})
@@ -411,12 +411,12 @@ func TestDirtyBlocksStay(t *testing.T) {
 
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk, FlushDelay: time.Hour})
 		old := chain(1, 0, 5)
-		k.put(old, 0, 0, tier.CommitOptions{})
+		k.put(old, 0, paging.PartSet{}, tier.CommitOptions{})
 		for c := 2; c < 10; c++ {
 			if out := k.put(
 				chain(c, 0, 20),
 				0,
-				0,
+				paging.PartSet{},
 				tier.CommitOptions{Durable: true},
 			); !all(
 				out,
@@ -443,7 +443,7 @@ func TestHitsInRAMCountOnDisk(t *testing.T) {
 
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk, DiskPolicy: "lru_rev"})
 		hot := chain(1, 0, 10)
-		k.put(hot, 0, 0, tier.CommitOptions{Durable: true})
+		k.put(hot, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		k.toDisk(chain(2, 0, 40))
 		k.usable(hot)
 		if _, err := k.Demote(k.id, hot, paging.TierRAM); err != nil {
@@ -462,12 +462,12 @@ func TestHitsInRAMCountOnDisk(t *testing.T) {
 func TestDurableCommitFailsFast(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
-		k.put(chain(1, 0, 1), 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
+		k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
 		synctest.Wait() // keep the disk busy
 		name := chain(2, 0, 1)
 		start := time.Now()
 		stored := make(chan []paging.Outcome)
-		go func() { stored <- k.put(name, 0, 0, tier.CommitOptions{Durable: true}) }()
+		go func() { stored <- k.put(name, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}) }()
 		synctest.Wait()
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: name})
 		defer pinned.Release()
@@ -488,7 +488,7 @@ func TestDurableCommitFailsFast(t *testing.T) {
 		k := open(t, ns, 1<<20,
 			tier.Config{Durable: disk, Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: pageBytes / 2}}})
 		start := time.Now()
-		if out := k.put(chain(1, 0, 1), 0, 0,
+		if out := k.put(chain(1, 0, 1), 0, paging.PartSet{},
 			tier.CommitOptions{Durable: true}); out[0] != paging.OutcomeNotDurable ||
 			time.Since(start) > 0 {
 			t.Errorf("over the quota: %v after %v", out, time.Since(start))
@@ -500,7 +500,7 @@ func TestDurableCommitFailsFast(t *testing.T) {
 func TestCloseAfterAFailedStore(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 20)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		tries := 0
 		disk.SetStore(func(context.Context, []tier.Page) error {
 			tries++
@@ -534,7 +534,7 @@ func TestHungWriteIsABypass(t *testing.T) {
 			if out := k.put(
 				hashes[i:i+20],
 				i,
-				0,
+				paging.PartSet{},
 				tier.CommitOptions{Durable: i == 0},
 			); !all(
 				out,
@@ -583,7 +583,7 @@ func TestDurableDuplicateWaits(t *testing.T) {
 func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 4)
-		k.put(hashes[:3], 0, 0, tier.CommitOptions{})
+		k.put(hashes[:3], 0, paging.PartSet{}, tier.CommitOptions{})
 		reserve := func() []paging.Outcome {
 			t.Helper()
 			a, out, _, err := k.Reserve(
@@ -638,21 +638,21 @@ func TestDurableWaitEndsOnEviction(t *testing.T) {
 		}
 
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
-		k.put(name, 0, 1, tier.CommitOptions{Durable: true})
+		k.put(name, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Second); return nil })
-		go k.put(busy, 0, 1, tier.CommitOptions{Durable: true})
+		go k.put(busy, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
 		synctest.Wait()
-		reserve(name, 2, false)
+		reserve(name, paging.PartMask(2), false)
 		start := time.Now()
 		go func() {
-			if out := reserve(name, 1, true); out[0] != paging.OutcomeNotDurable || time.Since(start) > 2*time.Second {
+			if out := reserve(name, paging.PartsOf(0), true); out[0] != paging.OutcomeNotDurable || time.Since(start) > 2*time.Second {
 				t.Errorf("%v after %v", out, time.Since(start))
 			}
 		}()
 
 		synctest.Wait()
-		reserve(chain(3, 0, 2*ramPages), 1, false)
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); ram != 0 {
+		reserve(chain(3, 0, 2*ramPages), paging.PartsOf(0), false)
+		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); !ram.IsEmpty() {
 			t.Fatal("it is still in RAM")
 		}
 		time.Sleep(30 * time.Second)

@@ -85,7 +85,7 @@ func (e *Engine) serve(ctx context.Context, c *Chain) error {
 
 	e.Stats.Blocks.Add(int64(len(c.Hashes)))
 	e.Stats.Tokens.Add(c.Tokens)
-	prefix, err := e.Client.Lookup(ctx, e.Namespace, c.Hashes, 0)
+	prefix, err := e.Client.Lookup(ctx, e.Namespace, c.Hashes, paging.PartSet{})
 	if err != nil {
 		return err
 	}

@@ -122,7 +122,7 @@ type BlockInfo struct {
 	Tenant    string        `json:"tenant"`
 	Model     string        `json:"model"`
 	Tiers     []paging.Tier `json:"tiers"` // fastest first
-	Parts     uint64        `json:"parts"` // bit mask
+	Parts     []uint64      `json:"parts"` // bit mask in 64-bit words, lowest first
 	Bytes     uint64        `json:"bytes"`
 	Position  uint32        `json:"position"` // in its chain
 	Hits      uint32        `json:"hits"`

@@ -47,7 +47,7 @@ func (s *Service) localHistory(
 	}
 
 	for _, g := range removals {
-		h := &kvtierv1.BlockHistory{Cause: kvtierv1.AbsenceCause(g.Reason), Parts: uint64(g.Held.Parts)}
+		h := &kvtierv1.BlockHistory{Cause: kvtierv1.AbsenceCause(g.Reason), Parts: g.Held.Parts.Words()}
 		h.Unclaimed = s.Cluster != nil && !s.Cluster.WouldClaim(&g.Held)
 		if g.Reason != tier.RemovalUnknown {
 			h.At = timestamppb.New(g.At)
@@ -140,7 +140,7 @@ func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvt
 func (s *Service) namespaceOfBlock(hash paging.BlockHash) (id paging.NamespaceID, err error) {
 	all := s.Locator.Namespaces()
 	for id := range all {
-		if held, _, err := s.Hierarchy.Held(id, []paging.BlockHash{hash}, 0); err == nil && held[0] != 0 {
+		if held, _, err := s.Hierarchy.Held(id, []paging.BlockHash{hash}, paging.PartSet{}); err == nil && !held[0].IsEmpty() {
 			return id, nil
 		}
 	}
@@ -264,7 +264,7 @@ func (x *explanation) collect(ctx context.Context) {
 	s, count := x.svc, len(x.hashes)
 	x.local = make([]paging.PartSet, count)
 	x.tiers = make([]paging.Tier, count)
-	if held, tiers, err := s.Hierarchy.Held(x.id, x.hashes, 0); err == nil {
+	if held, tiers, err := s.Hierarchy.Held(x.id, x.hashes, paging.PartSet{}); err == nil {
 		x.local = held
 		x.tiers = tiers
 	}
@@ -279,7 +279,7 @@ func (x *explanation) collect(ctx context.Context) {
 	x.removedOn = make([]string, count)
 	self := s.Locator.Self()
 	for i := range x.local {
-		if x.local[i] != 0 {
+		if !x.local[i].IsEmpty() {
 			x.holders[i] = append(x.holders[i], self.Name)
 		}
 	}
@@ -299,7 +299,7 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 	var at []int // indexes into x.hashes
 	var hashes []paging.BlockHash
 	for i, name := range x.hashes {
-		if len(x.holders[i]) == 0 && x.unclaimed[i].parts == 0 && x.stale[i] == "" && x.removals[i] == nil {
+		if len(x.holders[i]) == 0 && x.unclaimed[i].parts.IsEmpty() && x.stale[i] == "" && x.removals[i] == nil {
 			at = append(at, i)
 			hashes = append(hashes, name)
 		}
@@ -317,9 +317,9 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 		if id == x.id {
 			continue
 		}
-		if held, _, err := x.svc.Hierarchy.Held(id, hashes, 0); err == nil {
+		if held, _, err := x.svc.Hierarchy.Held(id, hashes, paging.PartSet{}); err == nil {
 			for i, parts := range held {
-				if parts != 0 {
+				if !parts.IsEmpty() {
 					x.others[at[i]] = ns
 				}
 			}
@@ -351,10 +351,10 @@ func (x *explanation) collectFromPeers(ctx context.Context) {
 			case p == nil:
 				x.unreachable[i] = x.nameOf(h.Node)
 				x.holders[i] = append(x.holders[i], "("+x.nameOf(h.Node)+")")
-			case p.Parts[i] == 0:
+			case p.Parts[i].IsEmpty():
 				x.stale[i] = x.nameOf(h.Node)
 			default:
-				x.reachable[i] |= p.Parts[i]
+				x.reachable[i] = x.reachable[i].Union(p.Parts[i])
 				x.holders[i] = append(x.holders[i], x.nameOf(h.Node))
 			}
 		}
@@ -424,19 +424,23 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 
 // recordUnclaimed records the parts of block i that a node holds beyond its claim.
 func (x *explanation) recordUnclaimed(i int, node placement.NodeID, b *kvtierv1.BlockHistory) {
-	parts := paging.PartSet(b.GetParts())
+	parts, err := paging.PartSetFromWords(b.GetParts())
+	if err != nil {
+		return // a malformed answer explains nothing
+	}
+
 	for _, h := range x.claims[i] {
 		if h.Node == node {
-			parts &^= h.Parts
+			parts = parts.Minus(h.Parts)
 		}
 	}
 
-	if parts == 0 {
+	if parts.IsEmpty() {
 		return
 	}
 
 	u := &x.unclaimed[i]
-	u.parts |= parts
+	u.parts = u.parts.Union(parts)
 	u.nodes = append(u.nodes, x.nameOf(node))
 	u.permanent = u.permanent || b.GetUnclaimed()
 }
@@ -470,21 +474,21 @@ func (x *explanation) verdict(i int) *kvtierv1.BlockExplanation {
 	}
 
 	switch {
-	case x.local[i].Contains(required) && x.local[i] != 0 && x.tiers[i] == paging.TierNVMe:
+	case x.local[i].Contains(required) && !x.local[i].IsEmpty() && x.tiers[i] == paging.TierNVMe:
 		return result(kvtierv1.Verdict_VERDICT_HIT_DISK, "on this node's disk")
-	case x.local[i].Contains(required) && x.local[i] != 0:
+	case x.local[i].Contains(required) && !x.local[i].IsEmpty():
 		return result(kvtierv1.Verdict_VERDICT_HIT_HERE, "in this node's %v", x.tiers[i])
-	case x.reachable[i].Contains(required) && x.reachable[i] != 0:
+	case x.reachable[i].Contains(required) && !x.reachable[i].IsEmpty():
 		return result(kvtierv1.Verdict_VERDICT_HIT_REMOTE, "on %s", strings.Join(x.holders[i], " and "))
-	case x.unclaimed[i].parts != 0 && (x.reachable[i] | x.unclaimed[i].parts).Contains(required):
+	case !x.unclaimed[i].parts.IsEmpty() && x.reachable[i].Union(x.unclaimed[i].parts).Contains(required):
 		reason := "the claim is pending"
 		if x.unclaimed[i].permanent {
 			reason = "the claim budget is full or the node is drained"
 		}
 		return result(kvtierv1.Verdict_VERDICT_NOT_CLAIMED, "on %s but not in the directory: %s",
 			strings.Join(x.unclaimed[i].nodes, " and "), reason)
-	case x.reachable[i] != 0:
-		return result(kvtierv1.Verdict_VERDICT_PART_MISSING, "missing parts: %s", x.partNames(required&^x.reachable[i]))
+	case !x.reachable[i].IsEmpty():
+		return result(kvtierv1.Verdict_VERDICT_PART_MISSING, "missing parts: %s", x.partNames(required.Minus(x.reachable[i])))
 	case x.unreachable[i] != "":
 		return result(kvtierv1.Verdict_VERDICT_OWNER_UNREACHABLE, "on %s, which is unreachable", x.unreachable[i])
 	case x.stale[i] != "":

@@ -150,7 +150,7 @@ func encodeBlock(b *tier.BlockInfo) *kvtierv1.BlockInfo {
 		BlockHash:   b.ID.Hash[:],
 		Tenant:      b.Tenant,
 		Model:       b.Model,
-		Parts:       uint64(b.RAM | b.Disk | b.Device),
+		Parts:       b.RAM.Union(b.Disk).Union(b.Device).Words(),
 		Bytes:       uint64(b.Bytes),
 		Position:    uint32(b.Position),
 		Hits:        uint32(b.Hits),

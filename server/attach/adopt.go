@@ -61,7 +61,7 @@ func (g *group) partsByRankLocked(l *paging.Layout, parts paging.PartSet) map[ui
 	}
 	left := make(map[uint32]paging.PartSet, len(g.ranks))
 	for rank := range g.ranks {
-		if subset := l.PartsOfRanks([]uint32{rank}) & parts; subset != 0 {
+		if subset := l.PartsOfRanks([]uint32{rank}).Intersect(parts); !subset.IsEmpty() {
 			left[rank] = subset
 		}
 	}
@@ -71,8 +71,8 @@ func (g *group) partsByRankLocked(l *paging.Layout, parts paging.PartSet) map[ui
 // markAdopted records that ranks have adopted parts. An empty list means all ranks.
 func (d *groupFetch) markAdopted(parts paging.PartSet, ranks []uint32) {
 	clearParts := func(rank uint32) {
-		d.pending[rank] &^= parts
-		if d.pending[rank] == 0 {
+		d.pending[rank] = d.pending[rank].Minus(parts)
+		if d.pending[rank].IsEmpty() {
 			delete(d.pending, rank)
 		}
 	}

@@ -77,7 +77,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 		if a.group == nil {
 			return req, nil, fmt.Errorf("for_group requires an attachment with a group: %w", paging.ErrInvalid)
 		}
-		req.Parts = r.Parts | a.group.parts(layout)
+		req.Parts = r.Parts.Union(a.group.parts(layout))
 	}
 	if err := CheckPageCount(len(r.Hashes), req.Parts); err != nil {
 		return req, nil, err
@@ -116,7 +116,7 @@ func (a *Attachment) grantLease(
 	resp *kvtierv1.FetchResponse,
 ) (err error) {
 	parts := cmp.Or(r.Parts, resolved.Parts)
-	resp.Parts = uint64(parts)
+	resp.Parts = parts.AppendWords(resp.Parts[:0])
 	resp.UsableBlocks = uint32(pages.Usable)
 	resp.UsableTokens = pages.Tokens
 	resp.Slots, _ = appendColumns(resp.Slots[:0], pages.Slots, pages.Parts, parts)
@@ -230,7 +230,7 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 		LeaseId:      id,
 		UsableBlocks: uint32(fetch.usable),
 		Slots:        slots,
-		Parts:        uint64(parts),
+		Parts:        parts.Words(),
 	}, nil
 }
 

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math/bits"
 	"slices"
 	"time"
 
@@ -228,7 +227,7 @@ func (x *regionCopy) scatter(h *tier.PinnedPages, device bool) (firstBad int, er
 		b.pages = append(b.pages, tier.Page{Bytes: s.Bytes, Sum: s.Sum})
 		b.refs = append(b.refs, ref)
 		b.host = append(b.host, page)
-		b.dst = append(b.dst, x.region.spans(x.request.Blocks[x.done+row], partAtColumn(h.Parts, column)))
+		b.dst = append(b.dst, x.region.spans(x.request.Blocks[x.done+row], h.Parts.PartAt(column)))
 		b.slotIndex = append(b.slotIndex, i)
 	}
 
@@ -285,12 +284,4 @@ type scatterBatch struct {
 	host      [][]byte
 	dst       [][]tier.Span
 	slotIndex []int // index of each page among the pinned slots
-}
-
-// partAtColumn returns the part stored in the given column.
-func partAtColumn(parts paging.PartSet, column int) int {
-	for range column {
-		parts &= parts - 1
-	}
-	return bits.TrailingZeros64(uint64(parts))
 }

@@ -282,7 +282,7 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 				pins:   &sharedPins{PinnedPages: &tier.PinnedPages{Slots: make([]paging.Slot, 2)}},
 				layout: &paging.Layout{Parts: make([]paging.Part, 1)},
 			},
-			1,
+			paging.PartsOf(0),
 		)
 		return err
 	}
@@ -324,13 +324,13 @@ func TestGroupFetchWithManyRanks(t *testing.T) {
 	l.Parts[1].Ranks = []uint32{3, 7}
 	left := g.partsByRankLocked(l, l.AllParts())
 	if len(left) != len(ranks) || left[3] != l.AllParts() || left[4] != l.AllParts().Without(1) {
-		t.Errorf("%d readers, rank 3 reads %b, rank 4 %b", len(left), left[3], left[4])
+		t.Errorf("%d readers, rank 3 reads %v, rank 4 %v", len(left), left[3], left[4])
 	}
 
 	d := &groupFetch{pending: left}
 	d.markAdopted(l.AllParts(), ranks[:1000])
 	d.markAdopted(l.AllParts().Without(0), ranks[1000:])
-	if len(d.pending) != len(ranks)-1000 || d.pending[1001] != paging.PartSet(1) {
+	if len(d.pending) != len(ranks)-1000 || d.pending[1001] != paging.PartsOf(0) {
 		t.Errorf("%d ranks are left", len(d.pending))
 	}
 
@@ -348,7 +348,7 @@ func TestRefusedAdoptionKeepsToken(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	pins := &sharedPins{PinnedPages: &tier.PinnedPages{Parts: 1, Columns: 1, Slots: make([]paging.Slot, 1)}}
+	pins := &sharedPins{PinnedPages: &tier.PinnedPages{Parts: paging.PartsOf(0), Columns: 1, Slots: make([]paging.Slot, 1)}}
 	pins.ref() // the token's reference
 	token, err := g.registerFetch(
 		&groupFetch{
@@ -356,7 +356,7 @@ func TestRefusedAdoptionKeepsToken(t *testing.T) {
 			layout:   &paging.Layout{Parts: make([]paging.Part, 1)},
 			deadline: time.Now().Add(time.Minute),
 		},
-		1,
+		paging.PartsOf(0),
 	)
 	if err != nil {
 		t.Fatal(err)
@@ -364,12 +364,12 @@ func TestRefusedAdoptionKeepsToken(t *testing.T) {
 
 	a := &Attachment{mgr: &Manager{}, group: g}
 	a.leases.pages = maxLeasedPages
-	if _, err := a.Adopt(token, 0); !errors.Is(err, paging.ErrUnavailable) || pins.refs.Load() != 1 {
+	if _, err := a.Adopt(token, paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) || pins.refs.Load() != 1 {
 		t.Fatalf("adopt over the limit: %v, %d references", err, pins.refs.Load())
 	}
 
 	a.leases.pages = 0
-	if _, err := a.Adopt(token, 0); err != nil || g.tokenCount() != 0 || pins.refs.Load() != 1 {
+	if _, err := a.Adopt(token, paging.PartSet{}); err != nil || g.tokenCount() != 0 || pins.refs.Load() != 1 {
 		t.Errorf("adopt again: %v, %d tokens, %d owners", err, g.tokenCount(), pins.refs.Load())
 	}
 }

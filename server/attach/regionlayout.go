@@ -105,7 +105,7 @@ func (r *region) setLayout(parts []*kvtierv1.RegionPart, bytes uint64) error {
 		r.parts = r.parts.With(int(p.Part))
 	}
 
-	if r.parts == 0 {
+	if r.parts.IsEmpty() {
 		return fmt.Errorf("region has no parts: %w", paging.ErrInvalid)
 	}
 	return r.checkPartsDisjoint()

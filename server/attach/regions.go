@@ -268,8 +268,8 @@ func (a *Attachment) acquireRegion(
 	case r.namespace != ns:
 		return nil, fmt.Errorf("region %d holds pages of another namespace: %w", id, paging.ErrInvalid)
 	case !r.parts.Contains(parts):
-		return nil, fmt.Errorf("region %d has parts %#x, not %#x: %w",
-			id, uint64(r.parts), uint64(parts), paging.ErrInvalid)
+		return nil, fmt.Errorf("region %d has parts %v, not %v: %w",
+			id, r.parts, parts, paging.ErrInvalid)
 	case len(blocks) != hashCount:
 		return nil, fmt.Errorf("region_blocks has %d entries for %d block hashes: %w",
 			len(blocks), hashCount, paging.ErrInvalid)

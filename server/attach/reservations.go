@@ -208,7 +208,7 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 		return nil, err
 	}
 
-	resp := &kvtierv1.ReserveResponse{Parts: uint64(req.Parts)}
+	resp := &kvtierv1.ReserveResponse{Parts: req.Parts.Words()}
 	if inFlightFor != 0 {
 		resp.InFlightFor = durationpb.New(inFlightFor)
 	}
@@ -322,7 +322,7 @@ func (a *Attachment) requiredParts(l *paging.Layout, parts paging.PartSet) pagin
 	if a.group == nil {
 		return parts
 	}
-	return a.group.parts(l) | parts
+	return a.group.parts(l).Union(parts)
 }
 
 // CommitRequest publishes rows of a reservation. All fences are optional.

@@ -30,8 +30,8 @@ func ResolveParts(l *paging.Layout, parts paging.PartSet) (paging.PartSet, error
 
 func resolvePartsOr(l *paging.Layout, parts, fallback paging.PartSet) (paging.PartSet, error) {
 	if !l.AllParts().Contains(parts) {
-		return 0, fmt.Errorf("part set %#x: the layout has %d parts: %w",
-			uint64(parts), len(l.Parts), paging.ErrInvalid)
+		return paging.PartSet{}, fmt.Errorf("part set %v: the layout has %d parts: %w",
+			parts, len(l.Parts), paging.ErrInvalid)
 	}
 	return cmp.Or(parts, fallback), nil
 }

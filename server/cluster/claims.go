@@ -56,7 +56,7 @@ func (n *Node) publishClaimsLoop() {
 
 		for _, b := range held {
 			if !n.shouldClaim(&b) {
-				b.Parts = 0
+				b.Parts = paging.PartSet{}
 			}
 			claimer.Set(ClaimKey(b.ID.Namespace, b.ID.Hash), b.Parts)
 		}
@@ -149,7 +149,7 @@ func fairShare(budget int64, others []int64) int64 {
 }
 
 func (n *Node) shouldClaim(b *tier.HeldBlock) bool {
-	return b.Parts == 0 || (!n.drained.Load() && recencyRank(b) >= n.minClaimRank.Load())
+	return b.Parts.IsEmpty() || (!n.drained.Load() && recencyRank(b) >= n.minClaimRank.Load())
 }
 
 // WouldClaim reports whether this node publishes a claim for a local block.

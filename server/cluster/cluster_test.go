@@ -21,11 +21,11 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-const (
-	onePart = paging.PartSet(1)
-	rank0   = paging.PartSet(1)
-	rank1   = paging.PartSet(2)
-	bothTwo = rank0 | rank1
+var (
+	onePart = paging.PartsOf(0)
+	rank0   = paging.PartsOf(0)
+	rank1   = paging.PartsOf(1)
+	bothTwo = rank0.Union(rank1)
 )
 
 func TestNodesAreOneCache(t *testing.T) {

@@ -93,7 +93,7 @@ func (m *testNode) claimDiff(owner *testNode) (difference string) {
 
 		for _, b := range held {
 			if claimed := claimOf(s, cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), owner.ID); claimed != b.Parts {
-				difference = fmt.Sprintf("node %d has parts %b of block %s claimed by node %d, which holds %b",
+				difference = fmt.Sprintf("node %d has parts %v of block %s claimed by node %d, which holds %v",
 					m.Index, claimed, b.ID.Hash.Short(), owner.Index, b.Parts)
 				return
 			}
@@ -108,7 +108,7 @@ func claimOf(s *dirstate.State, k placement.BlockKey, node placement.NodeID) pag
 			return h.Parts
 		}
 	}
-	return 0
+	return paging.PartSet{}
 }
 
 // repairPeriod bounds the directory's convergence time: an election, gossip and a reconciliation.
@@ -287,12 +287,12 @@ func (m *testNode) usable(ns paging.NamespaceID, hashes []paging.BlockHash) int 
 func (tc *testCluster) union(ns paging.NamespaceID, hashes []paging.BlockHash, all paging.PartSet) int {
 	parts := make([]paging.PartSet, len(hashes))
 	for _, m := range tc.Running() {
-		held, _, err := m.Tiers.Held(ns, hashes, 0)
+		held, _, err := m.Tiers.Held(ns, hashes, paging.PartSet{})
 		if err != nil {
 			tc.T.Fatal(err)
 		}
 		for i := range held {
-			parts[i] |= held[i]
+			parts[i] = parts[i].Union(held[i])
 		}
 	}
 

@@ -61,14 +61,13 @@ func (s peerService) GetHeldBlocks(
 		return nil, err
 	}
 
-	held, tiers, err := h.Held(paging.NamespaceID(req.GetNamespaceId()), hashes, 0)
+	held, tiers, err := h.Held(paging.NamespaceID(req.GetNamespaceId()), hashes, paging.PartSet{})
 	if err != nil {
 		return nil, err
 	}
 
-	resp := &kvtierv1.GetHeldBlocksResponse{}
+	resp := &kvtierv1.GetHeldBlocksResponse{Parts: paging.EncodePartSets(held)}
 	for i := range held {
-		resp.Parts = append(resp.Parts, uint64(held[i]))
 		resp.Tiers = append(resp.Tiers, kvtierv1.Tier(tiers[i]))
 	}
 	return resp, nil
@@ -82,9 +81,9 @@ func (s peerService) GetMissingParts(
 	if err != nil {
 		return nil, err
 	}
-	if len(req.GetParts()) != len(hashes) {
-		return nil, fmt.Errorf("got %d part sets for %d blocks: %w",
-			len(req.GetParts()), len(hashes), paging.ErrInvalid)
+	missing, err := paging.DecodePartSets(req.GetParts(), len(hashes))
+	if err != nil {
+		return nil, err
 	}
 
 	h, ns, err := s.registerNamespace(req.GetNamespace())
@@ -96,17 +95,16 @@ func (s peerService) GetMissingParts(
 	if req.GetTier() == kvtierv1.Tier_TIER_NVME {
 		held, err = h.RequestFlush(ns.ID(), hashes)
 	} else {
-		held, _, err = h.Held(ns.ID(), hashes, 0)
+		held, _, err = h.Held(ns.ID(), hashes, paging.PartSet{})
 	}
 	if err != nil {
 		return nil, err
 	}
 
-	resp := &kvtierv1.GetMissingPartsResponse{Parts: make([]uint64, len(hashes))}
-	for i, offered := range req.GetParts() {
-		resp.Parts[i] = offered &^ uint64(held[i])
+	for i := range missing {
+		missing[i] = missing[i].Minus(held[i])
 	}
-	return resp, nil
+	return &kvtierv1.GetMissingPartsResponse{Parts: paging.EncodePartSets(missing)}, nil
 }
 
 func (s peerService) PullBlocks(
@@ -132,12 +130,17 @@ func (s peerService) PullBlocks(
 		return nil, fmt.Errorf("target cannot reach source node %s yet: %w", source.Short(), paging.ErrUnavailable)
 	}
 
+	parts, err := paging.PartSetFromWords(req.GetParts())
+	if err != nil {
+		return nil, err
+	}
+
 	p := &pull{
 		h:         h,
 		namespace: ns.ID(),
 		hashes:    hashes,
 		positions: req.GetPositions(),
-		parts:     paging.PartSet(req.GetParts()),
+		parts:     parts,
 		target:    paging.Tier(req.GetTier()),
 		reasons:   make([]byte, len(hashes)),
 	}
@@ -171,7 +174,7 @@ func (s peerService) PullBlocks(
 	resp := &kvtierv1.PullBlocksResponse{Reasons: p.reasons}
 	for i, reason := range p.reasons {
 		if reason == 0 && firstPull[i] {
-			resp.Bytes += ns.Layout.BytesOf(pagesOf(i) &^ heldBefore[i])
+			resp.Bytes += ns.Layout.BytesOf(pagesOf(i).Minus(heldBefore[i]))
 		}
 	}
 	return resp, nil

@@ -52,7 +52,7 @@ func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerPart
 	n.forEachHolders(ns, hashes, func(i int, k placement.BlockKey, holders []dirstate.Holder) {
 		for _, h := range holders {
 			if r.has(h.Node) && !n.hints.hasPeerMiss(k, h.Node) {
-				peerParts[i] |= h.Parts
+				peerParts[i] = peerParts[i].Union(h.Parts)
 			}
 		}
 	})

@@ -74,8 +74,8 @@ func TestCorruptSourcePage(t *testing.T) {
 			}
 			tc.Eventually(2*time.Second, "the damaged copy is dropped, and no other", func() bool {
 				local.usable(tc.NamespaceID, hashes) // the first report may find no control connection
-				held, _, err := owner.Tiers.Held(tc.NamespaceID, hashes, 0)
-				return err == nil && held[0] == onePart && held[1] == 0 && held[2] == onePart
+				held, _, err := owner.Tiers.Held(tc.NamespaceID, hashes, paging.PartSet{})
+				return err == nil && held[0] == onePart && held[1].IsEmpty() && held[2] == onePart
 			})
 		}
 		tc.waitForClaims()

@@ -61,21 +61,24 @@ func (n *Node) queryMissing(
 	for first := 0; first < len(blocks); first += MaxCallBlocks {
 		chunk := blocks[first:min(first+MaxCallBlocks, len(blocks))]
 		req := &kvtierv1.GetMissingPartsRequest{Namespace: encoded, Tier: kvtierv1.Tier(in)}
+		offered := make([]paging.PartSet, len(chunk))
 		for i := range chunk {
 			req.BlockHashes = append(req.BlockHashes, chunk[i].Hash[:]...)
-			req.Parts = append(req.Parts, uint64(chunk[i].Parts))
+			offered[i] = chunk[i].Parts
 		}
+		req.Parts = paging.EncodePartSets(offered)
 
 		resp, err := n.Peer(node).GetMissingParts(ctx, req)
 		if err != nil {
 			return fmt.Errorf("query missing blocks on node %s: %w", node.Short(), err)
 		}
-		if len(resp.GetParts()) != len(chunk) {
+		sets, err := paging.DecodePartSets(resp.GetParts(), len(chunk))
+		if err != nil {
 			return resultCountError(node, len(resp.GetParts()), len(chunk))
 		}
 
-		for i, parts := range resp.GetParts() {
-			missing[first+i] = paging.PartSet(parts) & chunk[i].Parts
+		for i, parts := range sets {
+			missing[first+i] = parts.Intersect(chunk[i].Parts)
 		}
 	}
 	return nil
@@ -96,7 +99,7 @@ func (n *Node) ReplicateTo(
 ) (bytes int64, reasons []paging.Reason, err error) {
 	req := &kvtierv1.PullBlocksRequest{
 		Namespace: paging.EncodeNamespace(ns),
-		Parts:     uint64(parts),
+		Parts:     parts.Words(),
 		Tier:      kvtierv1.Tier(target),
 	}
 
@@ -133,12 +136,13 @@ func (n *Node) HeldBy(
 		if err != nil {
 			return nil, nil, fmt.Errorf("query blocks on node %s: %w", node.Short(), err)
 		}
-		if len(resp.GetParts()) != len(chunk) || len(resp.GetTiers()) != len(chunk) {
+		sets, err := paging.DecodePartSets(resp.GetParts(), len(chunk))
+		if err != nil || len(resp.GetTiers()) != len(chunk) {
 			return nil, nil, resultCountError(node, len(resp.GetParts()), len(chunk))
 		}
 
 		for i := range chunk {
-			parts = append(parts, paging.PartSet(resp.GetParts()[i]))
+			parts = append(parts, sets[i])
 			tiers = append(tiers, paging.Tier(resp.GetTiers()[i]))
 		}
 	}

@@ -34,9 +34,9 @@ func TestReplicateTo(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		for i, want := range []paging.PartSet{0, rank1, bothTwo, bothTwo, bothTwo, bothTwo} {
+		for i, want := range []paging.PartSet{paging.PartSet{}, rank1, bothTwo, bothTwo, bothTwo, bothTwo} {
 			if lacks[i] != want {
-				t.Errorf("block %d: lacks %b, want %b", i, lacks[i], want)
+				t.Errorf("block %d: lacks %v, want %v", i, lacks[i], want)
 			}
 		}
 
@@ -91,7 +91,7 @@ func TestHeldBy(t *testing.T) {
 		holder := tc.Nodes[0]
 		caller := tc.Nodes[1]
 		hashes := chain(1, 0, cluster.MaxCallBlocks+100) // needs two calls
-		stored := map[int]paging.PartSet{1: 0b01, len(hashes) - 1: 0b10}
+		stored := map[int]paging.PartSet{1: paging.PartMask(0b01), len(hashes) - 1: paging.PartMask(0b10)}
 		for i, parts := range stored {
 			holder.put(tc.tpID, hashes[i:i+1], i, parts)
 		}
@@ -105,11 +105,11 @@ func TestHeldBy(t *testing.T) {
 
 		for i := range hashes {
 			wantTier := paging.TierNone
-			if stored[i] != 0 {
+			if !stored[i].IsEmpty() {
 				wantTier = paging.TierRAM
 			}
 			if parts[i] != stored[i] || tiers[i] != wantTier {
-				t.Errorf("block %d: parts %b in %v, want %b in %v", i, parts[i], tiers[i], stored[i], wantTier)
+				t.Errorf("block %d: parts %v in %v, want %v in %v", i, parts[i], tiers[i], stored[i], wantTier)
 			}
 		}
 

@@ -32,7 +32,7 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		for _, id := range []placement.NodeID{steady, restarted} {
 			shelves[id] = &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 			for range 500 {
-				shelves[id].set(statetest.RandomKey(r, 100_000), 1)
+				shelves[id].set(statetest.RandomKey(r, 100_000), paging.PartsOf(0))
 			}
 			claimers[id] = claimerFor(t, w, id, 1, shelves[id])
 			w.waitForClaims(t, id, shelves[id], 10*time.Second)
@@ -48,14 +48,14 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		for id, s := range shelves {
 			for range 300 {
 				k := statetest.RandomKey(r, 100_000)
-				parts := paging.PartSet(r.Uint64N(2))
+				parts := paging.PartMask(r.Uint64N(2))
 				s.set(k, parts)
 				claimers[id].Set(k, parts)
 			}
 
 			for k := range s.held { // release some of the saved claims
-				s.set(k, 0)
-				claimers[id].Set(k, 0)
+				s.set(k, paging.PartSet{})
+				claimers[id].Set(k, paging.PartSet{})
 				break
 			}
 			w.waitForClaims(t, id, s, 10*time.Second)
@@ -80,8 +80,8 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		// New claims still work.
 		for id, s := range shelves {
 			k := statetest.RandomKey(r, 100_000)
-			s.set(k, 3)
-			claimers[id].Set(k, 3)
+			s.set(k, paging.PartMask(3))
+			claimers[id].Set(k, paging.PartMask(3))
 			w.waitForClaims(t, id, s, 5*time.Second)
 		}
 
@@ -163,7 +163,7 @@ func stateWithClaims(t *testing.T, count int) *dirstate.State {
 	t.Helper()
 	var changes []byte
 	for i := range count {
-		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), 1)
+		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), paging.PartsOf(0))
 	}
 
 	s := dirstate.New(int64(count))

@@ -49,6 +49,9 @@ const (
 	minBatchDelay         = time.Millisecond // long enough to collect the blocks of one commit
 )
 
+// maxProposalChanges is the number of encoded entries in one proposal.
+const maxProposalChanges = maxBatchesPerProposal * dirstate.MaxBatchChanges
+
 // Claimer keeps this node's claims in the directory equal to its inventory.
 //
 // Changes are coalesced per block and sent in sequenced batches. One proposal is in flight at a
@@ -306,10 +309,10 @@ func (c *Claimer) takePending() (changes []byte, n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	limit := min(len(c.pending), maxBatchesPerProposal*dirstate.MaxBatchChanges)
+	limit := min(len(c.pending), maxProposalChanges)
 	changes = make([]byte, 0, limit*dirstate.ChangeBytes)
 	for k, parts := range c.pending {
-		if n == limit {
+		if len(changes)/dirstate.ChangeBytes+max(parts.NumWords(), 1) > maxProposalChanges {
 			break
 		}
 		changes = dirstate.AppendChange(changes, k, parts)
@@ -339,9 +342,18 @@ func (c *Claimer) sendBatch(changes []byte, n int) error {
 		if err != nil {
 			return err
 		}
-		return c.handleResult(r, max(1, (n+dirstate.MaxBatchChanges-1)/dirstate.MaxBatchChanges), n)
+		return c.handleResult(r, countBatches(changes), n)
 	}
 	return nil
+}
+
+// countBatches returns the number of log entries that the leader splits changes into.
+func countBatches(changes []byte) int {
+	for n := 1; ; n++ {
+		if _, changes = dirstate.CutChanges(changes, dirstate.MaxBatchChanges); changes == nil {
+			return n
+		}
+	}
 }
 
 // handleResult processes the result of a proposal of the given number of entries and changes.
@@ -509,7 +521,7 @@ func (c *Claimer) sendRepair(buckets []int, perBucket map[int][]byte) (int, erro
 	n := 0
 	var rest []byte // overflow of an oversized bucket, sent as ordinary batches
 	for _, b := range buckets {
-		claims := perBucket[b][:min(len(perBucket[b]), dirstate.MaxBatchBytes/dirstate.ChangeBytes*dirstate.ChangeBytes)]
+		claims, _ := dirstate.CutChanges(perBucket[b], dirstate.MaxBatchBytes/dirstate.ChangeBytes)
 		if n > 0 && len(entry.Claims)+len(claims) > dirstate.MaxBatchBytes {
 			break
 		}
@@ -535,7 +547,7 @@ func (c *Claimer) sendRepair(buckets []int, perBucket map[int][]byte) (int, erro
 		}
 
 		for err == nil && len(rest) > 0 && c.joined && !c.gapped && c.ctx.Err() == nil {
-			more := rest[:min(len(rest), maxBatchesPerProposal*dirstate.MaxBatchChanges*dirstate.ChangeBytes)]
+			more, _ := dirstate.CutChanges(rest, maxProposalChanges)
 			err = c.sendBatch(more, len(more)/dirstate.ChangeBytes)
 			rest = rest[len(more):]
 		}

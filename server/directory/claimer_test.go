@@ -37,7 +37,7 @@ func (s *fakeInventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKe
 func (s *fakeInventory) set(k placement.BlockKey, parts paging.PartSet) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if parts == 0 {
+	if parts.IsEmpty() {
 		delete(s.held, k)
 	} else {
 		s.held[k] = parts
@@ -96,7 +96,7 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 		id := statetest.NodeID(2)
 		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 		for range 2000 {
-			s.set(statetest.RandomKey(r, 100_000), 1) // from an earlier run
+			s.set(statetest.RandomKey(r, 100_000), paging.PartsOf(0)) // from an earlier run
 		}
 
 		c := claimerFor(t, w, id, 1, s)
@@ -104,7 +104,7 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 		lost := 0
 		for i := range 3000 {
 			k := statetest.RandomKey(r, 5000)
-			parts := paging.PartSet(r.Uint64N(3))
+			parts := paging.PartMask(r.Uint64N(3))
 			s.set(k, parts)
 			if r.IntN(20) == 0 {
 				lost++ // 5 % of the updates never reach the claimer
@@ -131,7 +131,7 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 
 		c.Close()
 		for range 100 {
-			s.set(statetest.RandomKey(r, 5000), 0) // evicted while the node was down
+			s.set(statetest.RandomKey(r, 5000), paging.PartSet{}) // evicted while the node was down
 		}
 		claimerFor(t, w, id, 2, s)
 		w.waitForClaims(t, id, s, 20*time.Second)
@@ -161,8 +161,8 @@ func TestManyClaimsAtOnce(t *testing.T) {
 			const claims = 3*maxBatchesPerProposal*dirstate.MaxBatchChanges/2 + 1
 			for j := range claims {
 				k := statetest.SpreadKey(i*claims + j)
-				s.set(k, 1)
-				c.Set(k, 1)
+				s.set(k, paging.PartsOf(0))
+				c.Set(k, paging.PartsOf(0))
 			}
 
 			w.waitForClaims(t, id, s, 20*time.Second)
@@ -185,7 +185,7 @@ func TestManyClaimsAtOnce(t *testing.T) {
 func TestEntriesOfAProposal(t *testing.T) {
 	var changes []byte
 	for i := range 2*dirstate.MaxBatchChanges + 1 {
-		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), 1)
+		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), paging.PartsOf(0))
 	}
 
 	o := &owner{id: statetest.NodeID(1), incarnation: 1}
@@ -229,8 +229,8 @@ func TestClaimIsSeenSoon(t *testing.T) {
 		w.waitForClaims(t, id, s, 10*time.Second)
 		for i := range 50 {
 			k := statetest.SpreadKey(i)
-			s.set(k, 1)
-			c.Set(k, 1)
+			s.set(k, paging.PartsOf(0))
+			c.Set(k, paging.PartsOf(0))
 			start := time.Now()
 			w.waitForClaims(t, id, s, time.Second)
 			if took := time.Since(start); took > 60*time.Millisecond {
@@ -246,7 +246,7 @@ func TestOlderIncarnationIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
-		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{statetest.SpreadKey(1): 1}}
+		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{statetest.SpreadKey(1): paging.PartsOf(0)}}
 		claimerFor(t, w, statetest.NodeID(1), 7, s)
 		w.waitForClaims(t, statetest.NodeID(1), s, 10*time.Second)
 		old := claimerFor(t, w, statetest.NodeID(1), 6, &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}})
@@ -272,7 +272,7 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 						Node:        other[:],
 						Incarnation: 1,
 						Sequence:    sequence,
-						Changes:     dirstate.AppendChange(nil, k, 1),
+						Changes:     dirstate.AppendChange(nil, k, paging.PartsOf(0)),
 					}},
 				},
 				5*time.Second,
@@ -319,7 +319,7 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 
 		digests, err := c.awaitDigests()
 		way.Wait()
-		_, want := dirstate.ClaimDigest(late, 1)
+		_, want := dirstate.ClaimDigest(late, paging.PartsOf(0))
 		if err != nil || digests == nil || digests[bucketOf(&late)] != want {
 			t.Errorf("got digests that lack the batch in flight: %v", err)
 		}
@@ -346,8 +346,8 @@ func TestClaimsOutliveAFailedAppend(t *testing.T) {
 
 		w.disk(leader).setRefuse(1)
 		for i := range 3 * dirstate.MaxBatchChanges {
-			s.set(statetest.SpreadKey(i), 1)
-			c.Set(statetest.SpreadKey(i), 1)
+			s.set(statetest.SpreadKey(i), paging.PartsOf(0))
+			c.Set(statetest.SpreadKey(i), paging.PartsOf(0))
 		}
 		w.waitForClaims(t, leader, s, 20*time.Second)
 	})
@@ -380,8 +380,8 @@ func TestClaimsAfterTwoRestores(t *testing.T) {
 		c := claimerFor(t, w, id, 1, s)
 		change := func(from, to int) {
 			for i := from; i < to; i++ {
-				s.set(statetest.SpreadKey(i), 1)
-				c.Set(statetest.SpreadKey(i), 1)
+				s.set(statetest.SpreadKey(i), paging.PartsOf(0))
+				c.Set(statetest.SpreadKey(i), paging.PartsOf(0))
 				time.Sleep(10 * time.Millisecond) // a batch each
 			}
 			w.waitForClaims(t, id, s, 20*time.Second)
@@ -405,7 +405,7 @@ func TestRepairOfALargeBucket(t *testing.T) {
 		for i := range dirstate.MaxBatchBytes/dirstate.ChangeBytes + maxBatchesPerProposal*dirstate.MaxBatchChanges + 1 {
 			k := statetest.SpreadKey(i)
 			k[14], k[15] = 0, 0
-			s.set(k, 1)
+			s.set(k, paging.PartsOf(0))
 		}
 
 		c := claimerFor(t, w, statetest.NodeID(1), 1, s)
@@ -417,6 +417,6 @@ func TestRepairOfALargeBucket(t *testing.T) {
 }
 
 func bucketOf(k *placement.BlockKey) int {
-	bucket, _ := dirstate.ClaimDigest(*k, 1)
+	bucket, _ := dirstate.ClaimDigest(*k, paging.PartsOf(0))
 	return bucket
 }

@@ -391,7 +391,7 @@ func claimedParts(s *dirstate.State, k placement.BlockKey, id placement.NodeID) 
 			return h.Parts
 		}
 	}
-	return 0
+	return paging.PartSet{}
 }
 
 func TestLeaderKilled(t *testing.T) {
@@ -658,7 +658,7 @@ func TestRetriedCommandsApplyOnce(t *testing.T) {
 			}
 
 			k := statetest.RandomKey(r, 50)
-			want[k] ^= 1
+			want[k] = paging.PartsOf(0).Minus(want[k])
 			up := w.upNodes()
 			c := statetest.ClaimBatch(o.id, o.incarnation, o.sequence+1, dirstate.AppendChange(nil, k, want[k]))
 			if res := w.propose(t, up[r.IntN(len(up))].id, c, 20*time.Second); res != dirstate.OK {
@@ -671,7 +671,7 @@ func TestRetriedCommandsApplyOnce(t *testing.T) {
 		w.upNodes()[0].dir.Read(func(s *dirstate.State) {
 			for k, parts := range want {
 				if got := claimedParts(s, k, id); got != parts {
-					t.Errorf("claim %v: %b, want %b", k, got, parts)
+					t.Errorf("claim %v: %v, want %v", k, got, parts)
 				}
 			}
 		})

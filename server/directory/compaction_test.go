@@ -8,6 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 	"github.com/kvtier/kvtier/server/directory/statetest"
@@ -81,7 +82,7 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 		for i := range entries {
 			var changes []byte
 			for j := range dirstate.MaxBatchChanges {
-				changes = dirstate.AppendChange(changes, statetest.SpreadKey(i*dirstate.MaxBatchChanges+j), 1)
+				changes = dirstate.AppendChange(changes, statetest.SpreadKey(i*dirstate.MaxBatchChanges+j), paging.PartsOf(0))
 			}
 			o.sequence++
 			w.propose(t, id, statetest.ClaimBatch(o.id, o.incarnation, o.sequence, changes), 5*time.Second)

@@ -181,7 +181,7 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 		var accesses []access
 		var changes []byte
 		for range 1 + random.IntN(3) {
-			a := access{key: random.IntN(linearKeys), write: true, owner: i, parts: paging.PartSet(random.Uint64N(4))}
+			a := access{key: random.IntN(linearKeys), write: true, owner: i, parts: paging.PartMask(random.Uint64N(4))}
 			accesses = append(accesses, a)
 			changes = dirstate.AppendChange(changes, linearKey(a.key), a.parts)
 		}
@@ -359,8 +359,8 @@ func TestViolationsAreFound(t *testing.T) {
 	}
 
 	for want, history := range [][]porcupine.Operation{
-		{set(1, 2, 1), get(3, 4, 1), set(5, 9, 2), get(6, 7, 1), get(8, 10, 2)},
-		{set(1, 2, 1), set(3, 4, 2), get(5, 6, 1)}, // an older state
+		{set(1, 2, paging.PartsOf(0)), get(3, 4, paging.PartsOf(0)), set(5, 9, paging.PartMask(2)), get(6, 7, paging.PartsOf(0)), get(8, 10, paging.PartMask(2))},
+		{set(1, 2, paging.PartsOf(0)), set(3, 4, paging.PartMask(2)), get(5, 6, paging.PartsOf(0))}, // an older state
 	} {
 		if got := violations(history); got != want {
 			t.Errorf("%d violations, want %d in %s", got, want, fmt.Sprint(history))

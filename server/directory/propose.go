@@ -152,8 +152,8 @@ func entriesOf(c *kvtierv1.DirectoryCommand) ([][]byte, error) {
 	var entries [][]byte
 	for {
 		var rest []byte
-		if batch != nil && len(batch.Changes) > dirstate.MaxBatchChanges*dirstate.ChangeBytes {
-			batch.Changes, rest = batch.Changes[:dirstate.MaxBatchChanges*dirstate.ChangeBytes], batch.Changes[dirstate.MaxBatchChanges*dirstate.ChangeBytes:]
+		if batch != nil {
+			batch.Changes, rest = dirstate.CutChanges(batch.Changes, dirstate.MaxBatchChanges)
 		}
 
 		b, err := proto.Marshal(c)

@@ -31,7 +31,7 @@ func TestRepairLimitsInventoryScans(t *testing.T) {
 		id := statetest.NodeID(1)
 		s := &countingInventory{fakeInventory: &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}}
 		for i := range 400_000 {
-			s.set(statetest.SpreadKey(i), 1)
+			s.set(statetest.SpreadKey(i), paging.PartsOf(0))
 		}
 
 		c, err := NewClaimer(

@@ -135,7 +135,7 @@ func (l *Locator) Locate(
 		}
 
 		for i := range union {
-			union[i] |= h.Parts[i]
+			union[i] = union[i].Union(h.Parts[i])
 		}
 		resp.Nodes = append(resp.Nodes, prefix)
 	}
@@ -168,8 +168,8 @@ func (l *Locator) findHoldings(
 	hashes []paging.BlockHash,
 	claimsOnly bool,
 ) (out []*Holding) {
-	held, tiers, err := l.Hierarchy.Held(ns, hashes, 0)
-	if err == nil && slices.ContainsFunc(held, func(p paging.PartSet) bool { return p != 0 }) {
+	held, tiers, err := l.Hierarchy.Held(ns, hashes, paging.PartSet{})
+	if err == nil && slices.ContainsFunc(held, func(p paging.PartSet) bool { return !p.IsEmpty() }) {
 		out = append(out, &Holding{Node: l.Self(), Parts: held, Tiers: tiers})
 	}
 	switch {

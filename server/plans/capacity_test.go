@@ -34,12 +34,12 @@ func (m *testNode) withDisk(bytes int64) {
 // has counts how many of a chain's first n blocks the node holds.
 func (m *testNode) has(c, n int) (held int) {
 	m.tc.T.Helper()
-	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, chain(c, n), 0)
+	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, chain(c, n), paging.PartSet{})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 	for _, p := range parts {
-		if p != 0 {
+		if !p.IsEmpty() {
 			held++
 		}
 	}

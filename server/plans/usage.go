@@ -166,11 +166,11 @@ func (h *holdings) filterUnreplicated(blocks []tier.HeldBlock) (out []unreplicat
 			holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
 			for _, x := range holders {
 				if h.trusted[x.Node] {
-					parts &^= x.Parts
+					parts = parts.Minus(x.Parts)
 				}
 			}
 
-			if parts != 0 {
+			if !parts.IsEmpty() {
 				out = append(out, newUnreplicatedBlock(ns, &b, parts))
 			}
 		}

@@ -118,8 +118,8 @@ func (h *holdings) queryHolders(ctx context.Context, blocks []tier.HeldBlock) (p
 				unconfirmed[i] = b.Parts
 				holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
 				for _, holder := range holders {
-					if h.trusted[holder.Node] && holder.Parts&b.Parts != 0 {
-						claimed[i] |= holder.Parts
+					if h.trusted[holder.Node] && holder.Parts.Overlaps(b.Parts) {
+						claimed[i] = claimed[i].Union(holder.Parts)
 						claims[holder.Node] = append(claims[holder.Node], i)
 					}
 				}
@@ -132,9 +132,9 @@ func (h *holdings) queryHolders(ctx context.Context, blocks []tier.HeldBlock) (p
 	}
 
 	for i := range blocks {
-		if b := blocks[i]; unconfirmed[i] != 0 {
+		if b := blocks[i]; !unconfirmed[i].IsEmpty() {
 			b.Parts = unconfirmed[i]
-			if unconfirmed[i]&claimed[i] != 0 {
+			if unconfirmed[i].Overlaps(claimed[i]) {
 				pending = append(pending, b)
 			} else {
 				unclaimed = append(unclaimed, b)
@@ -160,8 +160,8 @@ func (h *holdings) queryNode(
 
 	kinds := map[kind][]int{}
 	for _, i := range rows {
-		if unconfirmed[i] != 0 { // skip blocks that another node confirmed
-			k := kind{blocks[i].ID.Namespace, blocks[i].Disk != 0}
+		if !unconfirmed[i].IsEmpty() { // skip blocks that another node confirmed
+			k := kind{blocks[i].ID.Namespace, !blocks[i].Disk.IsEmpty()}
 			kinds[k] = append(kinds[k], i)
 		}
 	}

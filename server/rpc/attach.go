@@ -336,9 +336,13 @@ func (s *attachStream) serveAdopt(request uint64, m *kvtierv1.AdoptRequest) erro
 	}
 
 	token, err := decodeID("adopt_token", m.GetAdoptToken())
+	var parts paging.PartSet
+	if err == nil {
+		parts, err = paging.PartSetFromWords(m.GetParts())
+	}
 	var out *kvtierv1.AdoptResponse
 	if err == nil {
-		out, err = s.att.Adopt(token, paging.PartSet(m.GetParts()))
+		out, err = s.att.Adopt(token, parts)
 	}
 	if err != nil {
 		timer.end(err)

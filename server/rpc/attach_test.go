@@ -50,7 +50,7 @@ type slowPeers chan struct{}
 func (slowPeers) Locate(_ paging.NamespaceID, hashes []paging.BlockHash, parts []paging.PartSet) {
 	for i, h := range hashes {
 		if h[0] == 0xff {
-			parts[i] = 1
+			parts[i] = paging.PartsOf(0)
 		}
 	}
 }
@@ -258,7 +258,7 @@ func TestStreamServesEachMessageType(t *testing.T) {
 	adopt := &kvtierv1.AdoptRequest{AdoptToken: first.GetAdoptToken()}
 	send(t, s, 6, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: adopt}})
 	adopted := recv(t, s).GetAdopt()
-	if adopted.GetParts() != 1 || !bytes.Equal(adopted.GetSlots(), first.GetSlots()) {
+	if !slices.Equal(adopted.GetParts(), []uint64{1}) || !bytes.Equal(adopted.GetSlots(), first.GetSlots()) {
 		t.Errorf("adopt: %v", adopted)
 	}
 

@@ -146,8 +146,8 @@ func (w *blockWriter) commitBlock(ctx context.Context) error {
 	complete := w.have == w.want && !w.corrupt
 	corrupt := w.corrupt
 	w.reservation = nil
-	w.want = 0
-	w.have = 0
+	w.want = paging.PartSet{}
+	w.have = paging.PartSet{}
 	w.corrupt = false
 	switch {
 	case reservation == nil:

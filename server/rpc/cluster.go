@@ -35,5 +35,9 @@ func (s *clusterService) Locate(ctx context.Context, m *kvtierv1.LocateRequest) 
 	if err != nil {
 		return nil, err
 	}
-	return s.locator.Locate(ctx, caller, ns, hashes, paging.PartSet(m.GetParts()), m.GetClaimsOnly())
+	parts, err := paging.PartSetFromWords(m.GetParts())
+	if err != nil {
+		return nil, err
+	}
+	return s.locator.Locate(ctx, caller, ns, hashes, parts, m.GetClaimsOnly())
 }

@@ -267,7 +267,9 @@ const maxFetchTimeout = 10 * time.Minute
 func (s *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) (err error) {
 	*r = attach.FetchRequest{PrefixLease: m.GetPrefixLease(), ForGroup: m.GetForGroup()}
 	r.First = int(m.GetFirstBlock())
-	r.Parts = paging.PartSet(m.GetParts())
+	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
+		return err
+	}
 	if r.Mode, err = decodeMode(m.GetMode()); err != nil {
 		return err
 	}

@@ -117,14 +117,17 @@ type chain struct {
 }
 
 // resolveChain decodes m and performs the tenant check for calls without an attachment.
-func (p *pagesService) resolveChain(caller auth.Caller, s *decoder, m chainRequest, parts uint64) (c chain, err error) {
+func (p *pagesService) resolveChain(caller auth.Caller, s *decoder, m chainRequest, parts []uint64) (c chain, err error) {
 	if c.namespace, c.hashes, err = s.decodeChain(m); err != nil {
 		return chain{}, err
 	}
 	if c.layout, err = caller.Layout(p.Hierarchy, c.namespace); err != nil {
 		return chain{}, err
 	}
-	c.parts, err = attach.ResolveParts(c.layout, paging.PartSet(parts))
+	if c.parts, err = paging.PartSetFromWords(parts); err != nil {
+		return chain{}, err
+	}
+	c.parts, err = attach.ResolveParts(c.layout, c.parts)
 	return c, err
 }
 
@@ -218,7 +221,12 @@ func (p *pagesService) Adopt(ctx context.Context, m *kvtierv1.AdoptRequest) (*kv
 		return nil, err
 	}
 
-	out, err := att.Adopt(token, paging.PartSet(m.GetParts()))
+	parts, err := paging.PartSetFromWords(m.GetParts())
+	if err != nil {
+		return nil, err
+	}
+
+	out, err := att.Adopt(token, parts)
 	if err != nil {
 		return nil, err
 	}
@@ -280,8 +288,10 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 
 	r := attach.ReserveRequest{Region: m.GetRegionId()}
 	r.First = int(m.GetFirstBlock())
-	r.Parts = paging.PartSet(m.GetParts())
 	r.Durable = m.GetDurable()
+	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
+		return nil, err
+	}
 	if r.Namespace, err = decodeNamespaceID(m.GetNamespaceId()); err != nil {
 		return nil, err
 	}
@@ -410,11 +420,13 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 
 	r := tier.PrefetchRequest{
 		First:    int(m.GetFirstBlock()),
-		Parts:    paging.PartSet(m.GetParts()),
 		Priority: uint8(m.GetPriority()),
 		Deadline: time.Now().Add(timeout),
 	}
 
+	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
+		return nil, err
+	}
 	if r.Namespace, r.Hashes, err = s.decodeChain(m); err != nil {
 		return nil, err
 	}
@@ -511,5 +523,5 @@ func (p *pagesService) resolveRetentionTarget(ctx context.Context, m chainReques
 	if err := p.Attachments.CheckServing(); err != nil {
 		return chain{}, err
 	}
-	return p.resolveChain(caller, new(decoder), m, 0)
+	return p.resolveChain(caller, new(decoder), m, nil)
 }

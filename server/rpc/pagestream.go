@@ -63,7 +63,7 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 		UsableTokens: pages.Tokens,
 		Tiers:        attach.AppendEnums(nil, pages.Tiers),
 		Misses:       attach.EncodeMisses(pages.Misses, 0),
-		Parts:        uint64(pages.Parts),
+		Parts:        pages.Parts.Words(),
 	}
 
 	if err := stream.Send(

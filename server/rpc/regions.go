@@ -66,7 +66,9 @@ func (p *pagesService) FetchInto(
 
 	r := attach.FetchIntoRequest{Region: m.GetRegionId()}
 	r.First = int(m.GetFirstBlock())
-	r.Parts = paging.PartSet(m.GetParts())
+	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
+		return nil, err
+	}
 	if r.Namespace, r.Hashes, err = s.decodeChain(m); err != nil {
 		return nil, err
 	}

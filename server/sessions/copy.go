@@ -221,7 +221,7 @@ func (m *migrator) findMissing(
 
 	eachHeld(lookup, id, hashes, func(i int, parts paging.PartSet, _ paging.Tier) {
 		here[i] = parts
-		if parts == 0 { // perhaps another node has it
+		if parts.IsEmpty() { // perhaps another node has it
 			parts = ns.Layout.PagesAt(i, all)
 		}
 		missing.blocks[i] = cluster.Block{Hash: hashes[i], Parts: parts, Position: uint32(i)}
@@ -234,8 +234,8 @@ func (m *migrator) findMissing(
 	var absent []int
 	for i := range missing.blocks {
 		switch {
-		case missing.parts[i] == 0:
-		case here[i] == 0:
+		case missing.parts[i].IsEmpty():
+		case here[i].IsEmpty():
 			absent = append(absent, i)
 		default:
 			missing.rows = append(missing.rows, i)
@@ -249,13 +249,13 @@ func (m *migrator) findMissing(
 			for _, h := range holders {
 				// Our own claim on a lost block lingers briefly, so ignore it.
 				if h.Node != to && h.Node != m.cfg.Self && m.cluster.Reachable(h.Node) {
-					elsewhere |= h.Parts
+					elsewhere = elsewhere.Union(h.Parts)
 				}
 			}
 		})
 
-		missing.parts[i] &= elsewhere
-		if missing.parts[i] == 0 {
+		missing.parts[i] = missing.parts[i].Intersect(elsewhere)
+		if missing.parts[i].IsEmpty() {
 			missing.unavailable++
 		} else {
 			missing.rows = append(missing.rows, i)

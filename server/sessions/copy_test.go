@@ -35,7 +35,7 @@ func TestCopyBatches(t *testing.T) {
 	ns := &paging.Namespace{Layout: paging.Layout{Parts: []paging.Part{{PageBytes: 100}, {PageBytes: 10}}}}
 	state := &missingBlocks{
 		blocks: make([]cluster.Block, 9),
-		parts:  []paging.PartSet{1, 1, 1, 0, 3, 3, 1, 1, 1},
+		parts:  []paging.PartSet{paging.PartsOf(0), paging.PartsOf(0), paging.PartsOf(0), paging.PartSet{}, paging.PartMask(3), paging.PartMask(3), paging.PartsOf(0), paging.PartsOf(0), paging.PartsOf(0)},
 		rows:   []int{0, 1, 2, 4, 5, 6, 7, 8},
 	}
 

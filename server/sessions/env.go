@@ -241,10 +241,10 @@ func eachHeld(
 ) {
 	first := 0
 	for chunk := range slices.Chunk(hashes, usageChunk) {
-		parts, kinds, err := lookup(ns, chunk, 0)
+		parts, kinds, err := lookup(ns, chunk, paging.PartSet{})
 		for i := range chunk {
 			if err != nil { // unknown namespace, so nothing is held
-				f(first+i, 0, paging.TierNone)
+				f(first+i, paging.PartSet{}, paging.TierNone)
 			} else {
 				f(first+i, parts[i], kinds[i])
 			}

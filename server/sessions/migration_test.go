@@ -166,12 +166,12 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 // has counts the blocks that a node holds, ignoring gaps.
 func (m *testNode) has(hashes []paging.BlockHash) (n int) {
 	m.tc.T.Helper()
-	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, hashes, 0)
+	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, hashes, paging.PartSet{})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 	for _, x := range parts {
-		if x != 0 {
+		if !x.IsEmpty() {
 			n++
 		}
 	}

@@ -57,7 +57,7 @@ func TestMigrationToASmallTarget(t *testing.T) {
 		tc.owner("s", b)
 		have := 0
 		b.svc.eachLocalBlock(tc.NamespaceID, chain(1, 0, n), func(_ int, parts paging.PartSet, _ paging.Tier) {
-			if parts != 0 {
+			if !parts.IsEmpty() {
 				have++
 			}
 		})

@@ -195,7 +195,7 @@ func TestFetchIsValidated(t *testing.T) {
 	n := c.add(1, nil)
 	for what, r := range map[string]*FetchRequest{
 		"no sink":        {Pages: []WantedPage{want(0, 0, 1)}},
-		"part 64":        newSink(t, want(0, 64, 1)).req,
+		"part 256":       newSink(t, want(0, 256, 1)).req,
 		"a page of 0":    newSink(t, want(0, 0, 0)).req,
 		"too long":       newSink(t, want(0, 0, paging.MaxPageBytes+1)).req,
 		"too many pages": newSink(t, make([]WantedPage, maxFetchPages+1)...).req,

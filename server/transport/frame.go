@@ -38,7 +38,7 @@ const (
 	maxBatchBytes         = 8 << 20 // page data per request, except for a single larger page
 	maxRequestBlocks      = 1024
 	maxRequestPages       = 4096
-	maxRequestBytes       = 64 << 10 // encoded size
+	maxRequestBytes       = 68 << 10 // encoded size; fits maxRequestBlocks of the widest layout
 	maxMissingBytes       = 8 * maxRequestPages
 	corruptionReportBytes = 32 + 32 + 8
 )

@@ -43,7 +43,7 @@ func (r *PageRequest) fits(hash paging.BlockHash, part int, length uint32, maxBy
 		return true
 	case len(r.rows) == maxRequestPages, r.bytes+int64(length) > maxBytes,
 		r.lengths[part] != 0 && r.lengths[part] != length,
-		same && r.Blocks[n-1].Parts>>uint(part) != 0,
+		same && part <= int(r.parts[len(r.parts)-1]),
 		!same && n == maxRequestBlocks:
 		return false
 	}
@@ -67,31 +67,43 @@ func (r *PageRequest) add(hash paging.BlockHash, part int, length uint32) {
 const (
 	requestFixedBytes = 32 + 4 + 2 + 2
 	requestPartBytes  = 8
-	requestBlockBytes = 32 + 8
 )
+
+// requestBlockBytes returns the encoded length of a block whose part set has that many words.
+func requestBlockBytes(words int) int { return paging.HashBytes + 8*words }
+
+// declaredParts returns the parts that have a length.
+func (r *PageRequest) declaredParts() (declared paging.PartSet) {
+	for part, length := range &r.lengths {
+		if length != 0 {
+			declared = declared.With(part)
+		}
+	}
+	return declared
+}
 
 // encode serializes the request: namespace, timeout in milliseconds, part count and block count;
 // then each part's number, three zero bytes and length; then each block's hash and part set.
+// Every set has as many words as the highest part needs.
 func (r *PageRequest) encode(timeout time.Duration) []byte {
-	b := make([]byte, 0, requestFixedBytes+requestPartBytes*4+requestBlockBytes*len(r.Blocks))
+	declared := r.declaredParts()
+	words := declared.NumWords()
+
+	b := make([]byte, 0, requestFixedBytes+requestPartBytes*declared.Len()+requestBlockBytes(words)*len(r.Blocks))
 	b = append(b, r.Namespace[:]...)
 	b = binary.LittleEndian.AppendUint32(b, uint32(min(max(timeout.Milliseconds(), 1), 1<<31)))
-	at := len(b)
-	b = binary.LittleEndian.AppendUint32(b, 0)
-	var n uint16
-	for part, length := range r.lengths {
-		if length != 0 {
-			b = append(b, byte(part), 0, 0, 0)
-			b = binary.LittleEndian.AppendUint32(b, length)
-			n++
-		}
+	b = binary.LittleEndian.AppendUint16(b, uint16(declared.Len()))
+	b = binary.LittleEndian.AppendUint16(b, uint16(len(r.Blocks)))
+	for _, part := range declared.All() {
+		b = append(b, byte(part), 0, 0, 0)
+		b = binary.LittleEndian.AppendUint32(b, r.lengths[part])
 	}
 
-	binary.LittleEndian.PutUint16(b[at:], n)
-	binary.LittleEndian.PutUint16(b[at+2:], uint16(len(r.Blocks)))
 	for i := range r.Blocks {
 		b = append(b, r.Blocks[i].Hash[:]...)
-		b = binary.LittleEndian.AppendUint64(b, uint64(r.Blocks[i].Parts))
+		for word := range words {
+			b = binary.LittleEndian.AppendUint64(b, r.Blocks[i].Parts.Word(word))
+		}
 	}
 	return b
 }
@@ -108,7 +120,7 @@ func decodeRequest(b []byte) (*PageRequest, error) {
 	blocks := int(binary.LittleEndian.Uint16(b[38:]))
 	b = b[requestFixedBytes:]
 	if parts == 0 || parts > paging.MaxParts || blocks == 0 || blocks > maxRequestBlocks ||
-		len(b) != parts*requestPartBytes+blocks*requestBlockBytes {
+		len(b) < parts*requestPartBytes {
 		return nil, fmt.Errorf("page request of %d parts and %d blocks with %d bytes: %w",
 			parts, blocks, len(b), paging.ErrInvalid)
 	}
@@ -117,36 +129,36 @@ func decodeRequest(b []byte) (*PageRequest, error) {
 	for ; parts > 0; parts-- {
 		part := int(b[0])
 		length := binary.LittleEndian.Uint32(b[4:])
-		if part >= paging.MaxParts || part <= last || b[1]|b[2]|b[3] != 0 || length < paging.MinPageBytes ||
+		if part <= last || b[1]|b[2]|b[3] != 0 || length < paging.MinPageBytes ||
 			length > paging.MaxPageBytes {
 			return nil, fmt.Errorf("page request with part %d of %d bytes: %w", part, length, paging.ErrInvalid)
 		}
 		r.lengths[part], last, b = length, part, b[requestPartBytes:]
 	}
-	return r, r.decodeBlocks(b)
+	return r, r.decodeBlocks(b, blocks)
 }
 
-func (r *PageRequest) decodeBlocks(b []byte) error {
-	var declared, requested paging.PartSet
-	for part, length := range r.lengths {
-		if length != 0 {
-			declared = declared.With(part)
-		}
+func (r *PageRequest) decodeBlocks(b []byte, blocks int) error {
+	declared := r.declaredParts()
+	words := declared.NumWords()
+	if len(b) != blocks*requestBlockBytes(words) {
+		return fmt.Errorf("page request of %d blocks in %d bytes: %w", blocks, len(b), paging.ErrInvalid)
 	}
 
-	r.Blocks = make([]paging.BlockParts, 0, len(b)/requestBlockBytes)
-	for ; len(b) > 0; b = b[requestBlockBytes:] {
-		p := paging.BlockParts{
-			Hash:  paging.BlockHash(b[:32]),
-			Parts: paging.PartSet(binary.LittleEndian.Uint64(b[32:])),
+	var requested paging.PartSet
+	r.Blocks = make([]paging.BlockParts, 0, blocks)
+	for ; len(b) > 0; b = b[requestBlockBytes(words):] {
+		p := paging.BlockParts{Hash: paging.BlockHash(b)}
+		for word := range words {
+			p.Parts = p.Parts.WithWord(word, binary.LittleEndian.Uint64(b[paging.HashBytes+8*word:]))
 		}
 
-		if p.Parts == 0 || !declared.Contains(p.Parts) || len(r.rows)+p.Parts.Len() > maxRequestPages {
-			return fmt.Errorf("page request with parts %x of %x, %d pages: %w",
-				uint64(p.Parts), uint64(declared), len(r.rows)+p.Parts.Len(), paging.ErrInvalid)
+		if p.Parts.IsEmpty() || !declared.Contains(p.Parts) || len(r.rows)+p.Parts.Len() > maxRequestPages {
+			return fmt.Errorf("page request with parts %v of %v, %d pages: %w",
+				p.Parts, declared, len(r.rows)+p.Parts.Len(), paging.ErrInvalid)
 		}
 
-		requested |= p.Parts
+		requested = requested.Union(p.Parts)
 		for _, part := range p.Parts.All() {
 			r.rows = append(r.rows, uint16(len(r.Blocks)))
 			r.parts = append(r.parts, uint8(part))

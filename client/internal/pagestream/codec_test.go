@@ -61,7 +61,7 @@ func newTestReceiver() *Receiver {
 	layout := &paging.Layout{
 		Parts: []paging.Part{{PageBytes: 4096, BlocksPerPage: 1}, {PageBytes: 8192, BlocksPerPage: 1}},
 	}
-	return &Receiver{Layout: layout, Parts: 3, Blocks: 2, Alloc: func(size uint64) []byte { return make([]byte, size) }}
+	return &Receiver{Layout: layout, Parts: paging.PartMask(3), Blocks: 2, Alloc: func(size uint64) []byte { return make([]byte, size) }}
 }
 
 func encoded(t testing.TB, m *kvtierv1.ReadPagesResponse) []byte {
@@ -75,7 +75,7 @@ func encoded(t testing.TB, m *kvtierv1.ReadPagesResponse) []byte {
 
 func header(usable uint32) *kvtierv1.ReadPagesResponse {
 	return &kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{
-		Header: &kvtierv1.ReadPagesHeader{UsableBlocks: usable, Tiers: make([]byte, usable), Parts: 3},
+		Header: &kvtierv1.ReadPagesHeader{UsableBlocks: usable, Tiers: make([]byte, usable), Parts: []uint64{3}},
 	}}
 }
 

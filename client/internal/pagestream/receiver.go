@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"google.golang.org/grpc"
 
@@ -77,7 +78,7 @@ func (in *Receiver) handleHeader(h *kvtierv1.ReadPagesHeader) error {
 	}
 
 	tiersOK := len(h.GetTiers()) == rows || len(h.GetTiers()) == 0
-	if in.Pages != nil || usable > in.Blocks || !tiersOK || paging.PartSet(h.GetParts()) != in.Parts {
+	if in.Pages != nil || usable > in.Blocks || !tiersOK || !slices.Equal(h.GetParts(), in.Parts.Words()) {
 		return fmt.Errorf("unexpected header with %d usable blocks, %d tiers, part set %#x: %w",
 			usable, len(h.GetTiers()), h.GetParts(), paging.ErrInvalid)
 	}
@@ -102,7 +103,7 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 	// The first chunk of a page allocates its buffer.
 	if c.Offset == 0 {
 		want := in.Layout.Parts[part].PageBytes
-		index := block*in.Parts.Len() + (in.Parts & paging.AllParts(part)).Len()
+		index := block*in.Parts.Len() + in.Parts.Column(part)
 		if c.PageBytes != want || in.Pages[index].Data != nil ||
 			!in.Layout.PagesAt(in.First+block, in.Parts).Has(part) {
 			return fmt.Errorf("unexpected or duplicate page of %d bytes for block %d part %d: %w",
@@ -154,7 +155,7 @@ func (in *Receiver) finish() error {
 	if in.SetMode {
 		in.Usable = 0
 		for row := range in.Rows {
-			if have := in.receivedParts(row); have != 0 && have.Contains(in.Layout.PagesAt(in.First+row, in.Parts)) {
+			if have := in.receivedParts(row); !have.IsEmpty() && have.Contains(in.Layout.PagesAt(in.First+row, in.Parts)) {
 				in.Usable++
 			}
 		}

@@ -296,7 +296,7 @@ def test_slot_reference_has_the_documented_form() -> None:
 def make_receiver(blocks: int) -> _stream._PageReceiver:
     """Return a receiver that has seen a header announcing the blocks."""
     receiver = _stream._PageReceiver(LAYOUT, 0, blocks, 0b11, types.Mode.PREFIX)
-    header = pb.ReadPagesHeader(usable_blocks=blocks, tiers=bytes([2] * blocks), parts=0b11)
+    header = pb.ReadPagesHeader(usable_blocks=blocks, tiers=bytes([2] * blocks), parts=[0b11])
     receiver.handle(pb.ReadPagesResponse(header=header))
     return receiver
 
@@ -354,7 +354,7 @@ def test_truncated_prefix_has_all_required_pages(data: st.DataObject) -> None:
     sent = needed(blocks)
     damaged = data.draw(st.sets(st.sampled_from(sorted(sent)), max_size=3)) if sent else set()
     receiver = _stream._PageReceiver(layout, first, blocks, layout.all_parts, types.Mode.PREFIX)
-    header = pb.ReadPagesHeader(usable_blocks=blocks, parts=layout.all_parts)
+    header = pb.ReadPagesHeader(usable_blocks=blocks, parts=[layout.all_parts])
     receiver.handle(pb.ReadPagesResponse(header=header))
     page = np.ones(4096, np.uint8)
 

@@ -1157,7 +1157,7 @@ type BlockInfo struct {
 	// Tiers that hold it, fastest first.
 	Tiers []Tier `protobuf:"varint,5,rep,packed,name=tiers,proto3,enum=kvtier.v1.Tier" json:"tiers,omitempty"`
 	// Part set present.
-	Parts uint64 `protobuf:"varint,6,opt,name=parts,proto3" json:"parts,omitempty"`
+	Parts []uint64 `protobuf:"varint,6,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Bytes of its pages.
 	Bytes uint64 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Position in its chain.
@@ -1241,11 +1241,11 @@ func (x *BlockInfo) GetTiers() []Tier {
 	return nil
 }
 
-func (x *BlockInfo) GetParts() uint64 {
+func (x *BlockInfo) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 func (x *BlockInfo) GetBytes() uint64 {
@@ -1986,7 +1986,7 @@ type ExplainRequest struct {
 	// Namespace id, or a unique prefix of at least 2 bytes. With no blocks, the response only
 	// resolves it. Empty: the namespace that has the first block.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs in chain order, 32 bytes each, at most 4,096.
+	// Block hashes in chain order, 32 bytes each, at most 4,096.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// An alternative to block_hashes: little-endian 32-bit tokens, hashed with the namespace's
 	// algorithm. Requires namespace_id.
@@ -3732,15 +3732,15 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x06verify\x18\x02 \x01(\bR\x06verify\"i\n" +
 	"\x10GetBlockResponse\x12*\n" +
 	"\x05block\x18\x01 \x01(\v2\x14.kvtier.v1.BlockInfoR\x05block\x12)\n" +
-	"\x05pages\x18\x02 \x03(\v2\x13.kvtier.v1.PageInfoR\x05pages\"\xa3\x03\n" +
+	"\x05pages\x18\x02 \x03(\v2\x13.kvtier.v1.PageInfoR\x05pages\"\xa7\x03\n" +
 	"\tBlockInfo\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1d\n" +
 	"\n" +
 	"block_hash\x18\x02 \x01(\fR\tblockHash\x12\x16\n" +
 	"\x06tenant\x18\x03 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05model\x18\x04 \x01(\tR\x05model\x12%\n" +
-	"\x05tiers\x18\x05 \x03(\x0e2\x0f.kvtier.v1.TierR\x05tiers\x12\x14\n" +
-	"\x05parts\x18\x06 \x01(\x04R\x05parts\x12\x14\n" +
+	"\x05tiers\x18\x05 \x03(\x0e2\x0f.kvtier.v1.TierR\x05tiers\x12\x18\n" +
+	"\x05parts\x18\x06 \x03(\x04B\x02\x10\x00R\x05parts\x12\x14\n" +
 	"\x05bytes\x18\a \x01(\x04R\x05bytes\x12\x1a\n" +
 	"\bposition\x18\b \x01(\rR\bposition\x12\x12\n" +
 	"\x04hits\x18\t \x01(\rR\x04hits\x12\x1a\n" +

@@ -94,10 +94,10 @@ type LocateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs in chain order, 32 bytes each, 1 to 65,536.
+	// Block hashes in chain order, 32 bytes each, 1 to 65,536.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
-	// Part set that a reader needs. 0: all parts of the layout.
-	Parts uint64 `protobuf:"varint,3,opt,name=parts,proto3" json:"parts,omitempty"`
+	// Part set that a reader needs. Empty: all parts of the layout.
+	Parts []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Use only the local directory replica. Other nodes' tiers are then unknown.
 	ClaimsOnly    bool `protobuf:"varint,4,opt,name=claims_only,json=claimsOnly,proto3" json:"claims_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -148,11 +148,11 @@ func (x *LocateRequest) GetBlockHashes() []byte {
 	return nil
 }
 
-func (x *LocateRequest) GetParts() uint64 {
+func (x *LocateRequest) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 func (x *LocateRequest) GetClaimsOnly() bool {
@@ -368,7 +368,7 @@ type GetBlockHistoryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs, 32 bytes each, at most 4,096.
+	// Block hashes, 32 bytes each, at most 4,096.
 	BlockHashes   []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -481,7 +481,7 @@ type BlockHistory struct {
 	// When it was removed. Absent: unknown.
 	At *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
 	// Part set currently stored.
-	Parts uint64 `protobuf:"varint,3,opt,name=parts,proto3" json:"parts,omitempty"`
+	Parts []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Not listed in the directory, because of the claim limit or a drain.
 	Unclaimed     bool `protobuf:"varint,4,opt,name=unclaimed,proto3" json:"unclaimed,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -532,11 +532,11 @@ func (x *BlockHistory) GetAt() *timestamppb.Timestamp {
 	return nil
 }
 
-func (x *BlockHistory) GetParts() uint64 {
+func (x *BlockHistory) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 func (x *BlockHistory) GetUnclaimed() bool {
@@ -550,11 +550,11 @@ var File_kvtier_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x17kvtier/v1/cluster.proto\x12\tkvtier.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15kvtier/v1/types.proto\"\x8c\x01\n" +
+	"\x17kvtier/v1/cluster.proto\x12\tkvtier.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15kvtier/v1/types.proto\"\x90\x01\n" +
 	"\rLocateRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
-	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x14\n" +
-	"\x05parts\x18\x03 \x01(\x04R\x05parts\x12\x1f\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
+	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1f\n" +
 	"\vclaims_only\x18\x04 \x01(\bR\n" +
 	"claimsOnly\"b\n" +
 	"\x0eLocateResponse\x12+\n" +
@@ -578,11 +578,11 @@ const file_kvtier_v1_cluster_proto_rawDesc = "" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"|\n" +
 	"\x17GetBlockHistoryResponse\x12/\n" +
 	"\x06blocks\x18\x01 \x03(\v2\x17.kvtier.v1.BlockHistoryR\x06blocks\x120\n" +
-	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\x9d\x01\n" +
+	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\xa1\x01\n" +
 	"\fBlockHistory\x12-\n" +
 	"\x05cause\x18\x01 \x01(\x0e2\x17.kvtier.v1.AbsenceCauseR\x05cause\x12*\n" +
-	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x14\n" +
-	"\x05parts\x18\x03 \x01(\x04R\x05parts\x12\x1c\n" +
+	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x18\n" +
+	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1c\n" +
 	"\tunclaimed\x18\x04 \x01(\bR\tunclaimed*\xc0\x01\n" +
 	"\fAbsenceCause\x12\x1d\n" +
 	"\x19ABSENCE_CAUSE_UNSPECIFIED\x10\x00\x12\x19\n" +

@@ -1309,7 +1309,8 @@ type ClaimBatch struct {
 	// Number of this batch in the incarnation, from 1.
 	Sequence uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// Changes, 24 bytes each: 16 bytes of block key, 8 bytes little-endian part set held now; 0
-	// parts: released. At most one change per block.
+	// parts: released. At most one change per block. A part set of several 64-bit words takes
+	// consecutive entries with the same key, lowest word first.
 	Changes       []byte `protobuf:"bytes,4,opt,name=changes,proto3" json:"changes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4231,6 +4232,7 @@ type ClaimsRecord struct {
 	Shard uint32 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	// Claims, 26 bytes each: 16 of block key, 8 of part set, 2 of node number, all little-endian, in
 	// ascending order of key and node.
+	// The top two bits of the node number say which 64-bit word of the part set this is.
 	Claims        []byte `protobuf:"bytes,2,opt,name=claims,proto3" json:"claims,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -4,7 +4,9 @@
 // Conventions for the whole package:
 //   - Long lists of fixed-size items are packed into one bytes field, which keeps messages within
 //     gRPC's default limit. Block hashes and slots take 32 bytes each, outcomes 1 byte.
-//   - A "part set" is a bit mask in which bit i selects part i of the layout.
+//   - A "part set" is a bit mask in which bit i selects part i of the layout. It is sent as up to
+//     four 64-bit words, lowest first, without trailing zero words. The words are not packed, so a
+//     single one costs no more than a scalar field.
 //   - "0:", "Empty:" and "Absent:" in a comment give the meaning of the field's zero value.
 //   - Errors are gRPC statuses with an ErrorDetail. A problem with one block is reported in that
 //     block's outcome and does not fail the call.
@@ -1814,10 +1816,10 @@ type LookupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs in chain order from the first block, 32 bytes each, at most 65,536.
+	// Block hashes in chain order from the first block, 32 bytes each, at most 65,536.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
-	// Part set that must be present. 0: all parts of the layout.
-	Parts uint64 `protobuf:"varint,3,opt,name=parts,proto3" json:"parts,omitempty"`
+	// Part set that must be present. Empty: all parts of the layout.
+	Parts []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
 	// A session's blocks from its start, as an alternative to block_hashes.
 	SessionRange  *SessionRange `protobuf:"bytes,4,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1868,11 +1870,11 @@ func (x *LookupRequest) GetBlockHashes() []byte {
 	return nil
 }
 
-func (x *LookupRequest) GetParts() uint64 {
+func (x *LookupRequest) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 func (x *LookupRequest) GetSessionRange() *SessionRange {
@@ -1953,13 +1955,13 @@ type FetchRequest struct {
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs in chain order, 32 bytes each. With prefix_lease: the blocks after it. At most
+	// Block hashes in chain order, 32 bytes each. With prefix_lease: the blocks after it. At most
 	// 65,536 pages in all.
 	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// A lease of this attachment whose blocks come before block_hashes. 0: none.
 	PrefixLease uint64 `protobuf:"varint,4,opt,name=prefix_lease,json=prefixLease,proto3" json:"prefix_lease,omitempty"`
-	// Requested part set. 0: all parts of the layout.
-	Parts uint64 `protobuf:"varint,5,opt,name=parts,proto3" json:"parts,omitempty"`
+	// Requested part set. Empty: all parts of the layout.
+	Parts []uint64 `protobuf:"varint,5,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Which blocks.
 	Mode FetchMode `protobuf:"varint,6,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Target tier: RAM, or HBM if the attachment has the device pool. Unspecified: RAM.
@@ -2036,11 +2038,11 @@ func (x *FetchRequest) GetPrefixLease() uint64 {
 	return 0
 }
 
-func (x *FetchRequest) GetParts() uint64 {
+func (x *FetchRequest) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 func (x *FetchRequest) GetMode() FetchMode {
@@ -2112,8 +2114,8 @@ type FetchResponse struct {
 	AdoptToken []byte `protobuf:"bytes,7,opt,name=adopt_token,json=adoptToken,proto3" json:"adopt_token,omitempty"`
 	// Time to live of the lease.
 	LeaseTtl *durationpb.Duration `protobuf:"bytes,8,opt,name=lease_ttl,json=leaseTtl,proto3" json:"lease_ttl,omitempty"`
-	// Part set of the slot columns. 0: as requested.
-	Parts         uint64 `protobuf:"varint,9,opt,name=parts,proto3" json:"parts,omitempty"`
+	// Part set of the slot columns. Empty: as requested.
+	Parts         []uint64 `protobuf:"varint,9,rep,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2204,11 +2206,11 @@ func (x *FetchResponse) GetLeaseTtl() *durationpb.Duration {
 	return nil
 }
 
-func (x *FetchResponse) GetParts() uint64 {
+func (x *FetchResponse) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 // MissRange is a run of consecutive blocks that missed for the same reason.
@@ -2282,8 +2284,8 @@ type AdoptRequest struct {
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Token of the fetch.
 	AdoptToken []byte `protobuf:"bytes,2,opt,name=adopt_token,json=adoptToken,proto3" json:"adopt_token,omitempty"`
-	// Requested part set. 0: the parts of the attachment's ranks.
-	Parts         uint64 `protobuf:"varint,3,opt,name=parts,proto3" json:"parts,omitempty"`
+	// Requested part set. Empty: the parts of the attachment's ranks.
+	Parts         []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2332,11 +2334,11 @@ func (x *AdoptRequest) GetAdoptToken() []byte {
 	return nil
 }
 
-func (x *AdoptRequest) GetParts() uint64 {
+func (x *AdoptRequest) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 // AdoptResponse is the response of Adopt.
@@ -2349,7 +2351,7 @@ type AdoptResponse struct {
 	// Slot references as in FetchResponse, for the requested parts.
 	Slots []byte `protobuf:"bytes,3,opt,name=slots,proto3" json:"slots,omitempty"`
 	// Part set of the slot columns.
-	Parts         uint64 `protobuf:"varint,4,opt,name=parts,proto3" json:"parts,omitempty"`
+	Parts         []uint64 `protobuf:"varint,4,rep,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2405,11 +2407,11 @@ func (x *AdoptResponse) GetSlots() []byte {
 	return nil
 }
 
-func (x *AdoptResponse) GetParts() uint64 {
+func (x *AdoptResponse) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 // ReleaseRequest is the request for Release.
@@ -2650,12 +2652,12 @@ type ReserveRequest struct {
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs in chain order, 32 bytes each.
+	// Block hashes in chain order, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Chain position of the first requested block.
 	FirstBlock uint32 `protobuf:"varint,4,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
-	// Part set that this writer supplies. 0: the parts of the attachment's ranks.
-	Parts uint64 `protobuf:"varint,5,opt,name=parts,proto3" json:"parts,omitempty"`
+	// Part set that this writer supplies. Empty: the parts of the attachment's ranks.
+	Parts []uint64 `protobuf:"varint,5,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Time until the reservation can no longer be committed. 0: 60 s. At most 10 min.
 	Ttl *durationpb.Duration `protobuf:"bytes,6,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// Time allowed for freeing space. 0: 1 s.
@@ -2735,11 +2737,11 @@ func (x *ReserveRequest) GetFirstBlock() uint32 {
 	return 0
 }
 
-func (x *ReserveRequest) GetParts() uint64 {
+func (x *ReserveRequest) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 func (x *ReserveRequest) GetTtl() *durationpb.Duration {
@@ -2804,7 +2806,7 @@ type ReserveResponse struct {
 	// Time until other writers' IN_FLIGHT blocks are committed or expire. 0: there are none.
 	InFlightFor *durationpb.Duration `protobuf:"bytes,4,opt,name=in_flight_for,json=inFlightFor,proto3" json:"in_flight_for,omitempty"`
 	// Part set of the slot columns.
-	Parts         uint64 `protobuf:"varint,5,opt,name=parts,proto3" json:"parts,omitempty"`
+	Parts         []uint64 `protobuf:"varint,5,rep,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2867,11 +2869,11 @@ func (x *ReserveResponse) GetInFlightFor() *durationpb.Duration {
 	return nil
 }
 
-func (x *ReserveResponse) GetParts() uint64 {
+func (x *ReserveResponse) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 // CommitRequest is the request for Commit.
@@ -3132,10 +3134,10 @@ type PrefetchRequest struct {
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs in chain order, 32 bytes each.
+	// Block hashes in chain order, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
-	// Requested part set. 0: all parts of the layout.
-	Parts uint64 `protobuf:"varint,4,opt,name=parts,proto3" json:"parts,omitempty"`
+	// Requested part set. Empty: all parts of the layout.
+	Parts []uint64 `protobuf:"varint,4,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Target tier. Only RAM, the default, is supported.
 	Tier Tier `protobuf:"varint,5,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// 0 to 100. Higher priorities load first.
@@ -3201,11 +3203,11 @@ func (x *PrefetchRequest) GetBlockHashes() []byte {
 	return nil
 }
 
-func (x *PrefetchRequest) GetParts() uint64 {
+func (x *PrefetchRequest) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 func (x *PrefetchRequest) GetTier() Tier {
@@ -3542,7 +3544,7 @@ type RetainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs, 32 bytes each.
+	// Block hashes, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// The new retention.
 	Retention *Retention `protobuf:"bytes,3,opt,name=retention,proto3" json:"retention,omitempty"`
@@ -3661,7 +3663,7 @@ type DemoteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs, 32 bytes each.
+	// Block hashes, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Source tier. Unspecified: RAM.
 	From Tier `protobuf:"varint,3,opt,name=from,proto3,enum=kvtier.v1.Tier" json:"from,omitempty"`
@@ -3780,7 +3782,7 @@ type DropRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs, 32 bytes each.
+	// Block hashes, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// An alternative to block_hashes.
 	SessionRange  *SessionRange `protobuf:"bytes,3,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
@@ -3890,7 +3892,7 @@ type PinRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs, 32 bytes each.
+	// Block hashes, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// For how long. 0: unpin. At most 24 h.
 	Ttl *durationpb.Duration `protobuf:"bytes,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
@@ -4009,10 +4011,10 @@ type ReadPagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs in chain order, 32 bytes each.
+	// Block hashes in chain order, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
-	// Requested part set. 0: all parts of the layout.
-	Parts uint64 `protobuf:"varint,3,opt,name=parts,proto3" json:"parts,omitempty"`
+	// Requested part set. Empty: all parts of the layout.
+	Parts []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Which blocks.
 	Mode FetchMode `protobuf:"varint,4,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Chain position of the first requested block.
@@ -4067,11 +4069,11 @@ func (x *ReadPagesRequest) GetBlockHashes() []byte {
 	return nil
 }
 
-func (x *ReadPagesRequest) GetParts() uint64 {
+func (x *ReadPagesRequest) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 func (x *ReadPagesRequest) GetMode() FetchMode {
@@ -4194,7 +4196,7 @@ type ReadPagesHeader struct {
 	// As in FetchResponse.
 	Misses []*MissRange `protobuf:"bytes,4,rep,name=misses,proto3" json:"misses,omitempty"`
 	// Part set that will be sent of each block.
-	Parts         uint64 `protobuf:"varint,5,opt,name=parts,proto3" json:"parts,omitempty"`
+	Parts         []uint64 `protobuf:"varint,5,rep,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4257,11 +4259,11 @@ func (x *ReadPagesHeader) GetMisses() []*MissRange {
 	return nil
 }
 
-func (x *ReadPagesHeader) GetParts() uint64 {
+func (x *ReadPagesHeader) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 // PageChunk is a piece of a page.
@@ -4447,12 +4449,12 @@ type WritePagesHeader struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs in chain order, 32 bytes each.
+	// Block hashes in chain order, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Chain position of the first requested block.
 	FirstBlock uint32 `protobuf:"varint,3,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
-	// Part set that is written. 0: all parts of the layout.
-	Parts uint64 `protobuf:"varint,4,opt,name=parts,proto3" json:"parts,omitempty"`
+	// Part set that is written. Empty: all parts of the layout.
+	Parts []uint64 `protobuf:"varint,4,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Respond only once the pages are on disk.
 	Durable bool `protobuf:"varint,5,opt,name=durable,proto3" json:"durable,omitempty"`
 	// Retention of the new blocks. Absent: the namespace's default.
@@ -4512,11 +4514,11 @@ func (x *WritePagesHeader) GetFirstBlock() uint32 {
 	return 0
 }
 
-func (x *WritePagesHeader) GetParts() uint64 {
+func (x *WritePagesHeader) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 func (x *WritePagesHeader) GetDurable() bool {
@@ -4889,12 +4891,12 @@ type FetchIntoRequest struct {
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashs in chain order, 32 bytes each.
+	// Block hashes in chain order, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Chain position of the first requested block.
 	FirstBlock uint32 `protobuf:"varint,4,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
-	// Requested part set. 0: all parts of the region.
-	Parts uint64 `protobuf:"varint,5,opt,name=parts,proto3" json:"parts,omitempty"`
+	// Requested part set. Empty: all parts of the region.
+	Parts []uint64 `protobuf:"varint,5,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Region that the pages go to.
 	RegionId uint32 `protobuf:"varint,6,opt,name=region_id,json=regionId,proto3" json:"region_id,omitempty"`
 	// Destination block for each requested block, as distinct little-endian 32-bit numbers.
@@ -4970,11 +4972,11 @@ func (x *FetchIntoRequest) GetFirstBlock() uint32 {
 	return 0
 }
 
-func (x *FetchIntoRequest) GetParts() uint64 {
+func (x *FetchIntoRequest) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 func (x *FetchIntoRequest) GetRegionId() uint32 {
@@ -5215,24 +5217,24 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12%\n" +
 	"\x0estaging_extent\x18\x02 \x01(\rR\rstagingExtent\x12#\n" +
-	"\rstaging_bytes\x18\x03 \x01(\x04R\fstagingBytes\"\xa9\x01\n" +
+	"\rstaging_bytes\x18\x03 \x01(\x04R\fstagingBytes\"\xad\x01\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
-	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x14\n" +
-	"\x05parts\x18\x03 \x01(\x04R\x05parts\x12<\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
+	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12<\n" +
 	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"p\n" +
 	"\x0eLookupResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xf2\x03\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xf6\x03\n" +
 	"\fFetchRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12!\n" +
-	"\fprefix_lease\x18\x04 \x01(\x04R\vprefixLease\x12\x14\n" +
-	"\x05parts\x18\x05 \x01(\x04R\x05parts\x12(\n" +
+	"\fprefix_lease\x18\x04 \x01(\x04R\vprefixLease\x12\x18\n" +
+	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\x12(\n" +
 	"\x04mode\x18\x06 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x120\n" +
 	"\vwanted_tier\x18\a \x01(\x0e2\x0f.kvtier.v1.TierR\n" +
 	"wantedTier\x123\n" +
@@ -5242,7 +5244,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	" \x01(\bR\bforGroup\x12\x1f\n" +
 	"\vfirst_block\x18\v \x01(\rR\n" +
 	"firstBlock\x12<\n" +
-	"\rsession_range\x18\f \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"\xbd\x02\n" +
+	"\rsession_range\x18\f \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"\xc1\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\blease_id\x18\x01 \x01(\x04R\aleaseId\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12#\n" +
@@ -5252,24 +5254,24 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x06misses\x18\x06 \x03(\v2\x14.kvtier.v1.MissRangeR\x06misses\x12\x1f\n" +
 	"\vadopt_token\x18\a \x01(\fR\n" +
 	"adoptToken\x126\n" +
-	"\tlease_ttl\x18\b \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12\x14\n" +
-	"\x05parts\x18\t \x01(\x04R\x05parts\"h\n" +
+	"\tlease_ttl\x18\b \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12\x18\n" +
+	"\x05parts\x18\t \x03(\x04B\x02\x10\x00R\x05parts\"h\n" +
 	"\tMissRange\x12\x14\n" +
 	"\x05block\x18\x01 \x01(\rR\x05block\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12)\n" +
-	"\x06reason\x18\x03 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reasonJ\x04\b\x04\x10\x05\"e\n" +
+	"\x06reason\x18\x03 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reasonJ\x04\b\x04\x10\x05\"i\n" +
 	"\fAdoptRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12\x1f\n" +
 	"\vadopt_token\x18\x02 \x01(\fR\n" +
-	"adoptToken\x12\x14\n" +
-	"\x05parts\x18\x03 \x01(\x04R\x05parts\"{\n" +
+	"adoptToken\x12\x18\n" +
+	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\"\x7f\n" +
 	"\rAdoptResponse\x12\x19\n" +
 	"\blease_id\x18\x01 \x01(\x04R\aleaseId\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12\x14\n" +
-	"\x05slots\x18\x03 \x01(\fR\x05slots\x12\x14\n" +
-	"\x05parts\x18\x04 \x01(\x04R\x05parts\"\x96\x01\n" +
+	"\x05slots\x18\x03 \x01(\fR\x05slots\x12\x18\n" +
+	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\"\x96\x01\n" +
 	"\x0eReleaseRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5286,7 +5288,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\x126\n" +
 	"\tlease_ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\")\n" +
 	"\rRenewResponse\x12\x18\n" +
-	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\xb2\x03\n" +
+	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\xb6\x03\n" +
 	"\x0eReserveRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5294,8 +5296,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x1f\n" +
 	"\vfirst_block\x18\x04 \x01(\rR\n" +
-	"firstBlock\x12\x14\n" +
-	"\x05parts\x18\x05 \x01(\x04R\x05parts\x12+\n" +
+	"firstBlock\x12\x18\n" +
+	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\x12+\n" +
 	"\x03ttl\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x123\n" +
 	"\atimeout\x18\a \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12 \n" +
 	"\vreservation\x18\b \x01(\fR\vreservation\x12#\n" +
@@ -5303,13 +5305,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tregion_id\x18\n" +
 	" \x01(\rR\bregionId\x12#\n" +
 	"\rregion_blocks\x18\v \x01(\fR\fregionBlocks\x12\x18\n" +
-	"\adurable\x18\f \x01(\bR\adurable\"\xba\x01\n" +
+	"\adurable\x18\f \x01(\bR\adurable\"\xbe\x01\n" +
 	"\x0fReserveResponse\x12 \n" +
 	"\vreservation\x18\x01 \x01(\fR\vreservation\x12\x1a\n" +
 	"\boutcomes\x18\x02 \x01(\fR\boutcomes\x12\x14\n" +
 	"\x05slots\x18\x03 \x01(\fR\x05slots\x12=\n" +
-	"\rin_flight_for\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\vinFlightFor\x12\x14\n" +
-	"\x05parts\x18\x05 \x01(\x04R\x05parts\"\xb6\x02\n" +
+	"\rin_flight_for\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\vinFlightFor\x12\x18\n" +
+	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\"\xb6\x02\n" +
 	"\rCommitRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5329,14 +5331,14 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12 \n" +
 	"\vreservation\x18\x02 \x01(\fR\vreservation\"\x0f\n" +
-	"\rAbortResponse\"\xe2\x02\n" +
+	"\rAbortResponse\"\xe6\x02\n" +
 	"\x0fPrefetchRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
-	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x14\n" +
-	"\x05parts\x18\x04 \x01(\x04R\x05parts\x12#\n" +
+	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x18\n" +
+	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12#\n" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1a\n" +
 	"\bpriority\x18\x06 \x01(\rR\bpriority\x123\n" +
 	"\atimeout\x18\a \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12<\n" +
@@ -5389,11 +5391,11 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12<\n" +
 	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\")\n" +
 	"\vPinResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xf7\x01\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xfb\x01\n" +
 	"\x10ReadPagesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
-	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x14\n" +
-	"\x05parts\x18\x03 \x01(\x04R\x05parts\x12(\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
+	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12(\n" +
 	"\x04mode\x18\x04 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1f\n" +
 	"\vfirst_block\x18\x05 \x01(\rR\n" +
 	"firstBlock\x12<\n" +
@@ -5401,13 +5403,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x11ReadPagesResponse\x124\n" +
 	"\x06header\x18\x01 \x01(\v2\x1a.kvtier.v1.ReadPagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +
-	"\amessage\"\xb5\x01\n" +
+	"\amessage\"\xb9\x01\n" +
 	"\x0fReadPagesHeader\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
 	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12,\n" +
-	"\x06misses\x18\x04 \x03(\v2\x14.kvtier.v1.MissRangeR\x06misses\x12\x14\n" +
-	"\x05parts\x18\x05 \x01(\x04R\x05parts\"\x9c\x01\n" +
+	"\x06misses\x18\x04 \x03(\v2\x14.kvtier.v1.MissRangeR\x06misses\x12\x18\n" +
+	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\"\x9c\x01\n" +
 	"\tPageChunk\x12\x14\n" +
 	"\x05block\x18\x01 \x01(\rR\x05block\x12\x12\n" +
 	"\x04part\x18\x02 \x01(\rR\x04part\x12\x16\n" +
@@ -5419,13 +5421,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x11WritePagesRequest\x125\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.kvtier.v1.WritePagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +
-	"\amessage\"\xdd\x01\n" +
+	"\amessage\"\xe1\x01\n" +
 	"\x10WritePagesHeader\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1f\n" +
 	"\vfirst_block\x18\x03 \x01(\rR\n" +
-	"firstBlock\x12\x14\n" +
-	"\x05parts\x18\x04 \x01(\x04R\x05parts\x12\x18\n" +
+	"firstBlock\x12\x18\n" +
+	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12\x18\n" +
 	"\adurable\x18\x05 \x01(\bR\adurable\x122\n" +
 	"\tretention\x18\x06 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\"0\n" +
 	"\x12WritePagesResponse\x12\x1a\n" +
@@ -5452,7 +5454,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12\x1b\n" +
 	"\tregion_id\x18\x02 \x01(\rR\bregionId\"\x14\n" +
-	"\x12DropRegionResponse\"\xb4\x03\n" +
+	"\x12DropRegionResponse\"\xb8\x03\n" +
 	"\x10FetchIntoRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5460,8 +5462,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x1f\n" +
 	"\vfirst_block\x18\x04 \x01(\rR\n" +
-	"firstBlock\x12\x14\n" +
-	"\x05parts\x18\x05 \x01(\x04R\x05parts\x12\x1b\n" +
+	"firstBlock\x12\x18\n" +
+	"\x05parts\x18\x05 \x03(\x04B\x02\x10\x00R\x05parts\x12\x1b\n" +
 	"\tregion_id\x18\x06 \x01(\rR\bregionId\x12#\n" +
 	"\rregion_blocks\x18\a \x01(\fR\fregionBlocks\x123\n" +
 	"\atimeout\x18\b \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12<\n" +

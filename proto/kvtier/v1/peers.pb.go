@@ -174,7 +174,7 @@ func (x *GetHeldBlocksRequest) GetBlockHashes() []byte {
 // GetHeldBlocksResponse is the response of PeerService.GetHeldBlocks.
 type GetHeldBlocksResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Part set held, per block.
+	// Part set held, per block. Every set has the same number of words.
 	Parts []uint64 `protobuf:"varint,1,rep,packed,name=parts,proto3" json:"parts,omitempty"`
 	// Slowest tier that holds those parts, per block.
 	Tiers         []Tier `protobuf:"varint,2,rep,packed,name=tiers,proto3,enum=kvtier.v1.Tier" json:"tiers,omitempty"`
@@ -233,7 +233,7 @@ type GetMissingPartsRequest struct {
 	Namespace []byte `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	// Block hashes, 32 bytes each, at most 8,192.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
-	// Part set that the caller holds, per block.
+	// Part set that the caller holds, per block. Every set has the same number of words.
 	Parts []uint64 `protobuf:"fixed64,3,rep,packed,name=parts,proto3" json:"parts,omitempty"`
 	// With TIER_NVME, a receiver that has a disk also reports unflushed parts and starts flushing
 	// them.
@@ -303,7 +303,7 @@ func (x *GetMissingPartsRequest) GetTier() Tier {
 // GetMissingPartsResponse is the response of PeerService.GetMissingParts.
 type GetMissingPartsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Missing part set, per block.
+	// Missing part set, per block. Every set has the same number of words.
 	Parts         []uint64 `protobuf:"fixed64,1,rep,packed,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -356,7 +356,7 @@ type PullBlocksRequest struct {
 	// Position of each block in its chain.
 	Positions []uint32 `protobuf:"fixed32,3,rep,packed,name=positions,proto3" json:"positions,omitempty"`
 	// Part set to fetch for every block.
-	Parts uint64 `protobuf:"varint,4,opt,name=parts,proto3" json:"parts,omitempty"`
+	Parts []uint64 `protobuf:"varint,4,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Destination tier. TIER_NVME loads into RAM and then flushes, if there is a disk.
 	Tier          Tier `protobuf:"varint,5,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -414,11 +414,11 @@ func (x *PullBlocksRequest) GetPositions() []uint32 {
 	return nil
 }
 
-func (x *PullBlocksRequest) GetParts() uint64 {
+func (x *PullBlocksRequest) GetParts() []uint64 {
 	if x != nil {
 		return x.Parts
 	}
-	return 0
+	return nil
 }
 
 func (x *PullBlocksRequest) GetTier() Tier {
@@ -2079,12 +2079,12 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x05parts\x18\x03 \x03(\x06R\x05parts\x12#\n" +
 	"\x04tier\x18\x04 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\"/\n" +
 	"\x17GetMissingPartsResponse\x12\x14\n" +
-	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\xad\x01\n" +
+	"\x05parts\x18\x01 \x03(\x06R\x05parts\"\xb1\x01\n" +
 	"\x11PullBlocksRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1c\n" +
-	"\tpositions\x18\x03 \x03(\aR\tpositions\x12\x14\n" +
-	"\x05parts\x18\x04 \x01(\x04R\x05parts\x12#\n" +
+	"\tpositions\x18\x03 \x03(\aR\tpositions\x12\x18\n" +
+	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12#\n" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +

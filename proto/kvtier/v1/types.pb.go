@@ -400,7 +400,7 @@ type Layout struct {
 	HashSeed string `protobuf:"bytes,16,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
 	// Tokens per block (the hash unit). At least 1.
 	BlockTokens uint32 `protobuf:"varint,17,opt,name=block_tokens,json=blockTokens,proto3" json:"block_tokens,omitempty"`
-	// The parts, 1 to 64. The index in this list is the part number.
+	// The parts, 1 to 256. The index in this list is the part number.
 	Parts         []*Part `protobuf:"bytes,18,rep,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -101,11 +101,11 @@ func (n *Node) Read(hashes []paging.BlockHash) int {
 // ReadLocal is like Read, but stops at the first block that the node does not hold itself.
 func (n *Node) ReadLocal(hashes []paging.BlockHash) int {
 	n.env.T.Helper()
-	held, _, err := n.Tiers.Held(n.env.NamespaceID, hashes, 0)
+	held, _, err := n.Tiers.Held(n.env.NamespaceID, hashes, paging.PartSet{})
 	if err != nil {
 		n.env.T.Fatal(err)
 	}
-	if i := slices.Index(held, 0); i >= 0 {
+	if i := slices.Index(held, paging.PartSet{}); i >= 0 {
 		hashes = hashes[:i]
 	}
 	return n.Read(hashes)

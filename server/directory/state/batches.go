@@ -9,7 +9,8 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// ChangeBytes is the encoded size of a claim change: a block key and a part set.
+// ChangeBytes is the encoded size of a claim change: a block key and one word of a part set. Each
+// further word repeats the key.
 const ChangeBytes = 24
 
 // Batch limits keep log entries small and quick to apply.
@@ -20,13 +21,48 @@ const (
 
 // AppendChange encodes a change for a ClaimBatch. An empty part set releases the claim.
 func AppendChange(b []byte, k placement.BlockKey, parts paging.PartSet) []byte {
-	b = append(b, k[:]...)
-	return binary.LittleEndian.AppendUint64(b, uint64(parts))
+	for word := range max(parts.NumWords(), 1) {
+		b = append(b, k[:]...)
+		b = binary.LittleEndian.AppendUint64(b, parts.Word(word))
+	}
+	return b
 }
 
-func decodeChange(b []byte) (k placement.BlockKey, parts paging.PartSet) {
-	copy(k[:], b)
-	return k, paging.PartSet(binary.LittleEndian.Uint64(b[len(k):]))
+// nextChange decodes the first change of b and returns the remaining ones.
+func nextChange(b []byte) (k placement.BlockKey, parts paging.PartSet, rest []byte) {
+	k = placement.BlockKey(b)
+	for word := 0; word < paging.MaxPartWords && len(b) > 0 && placement.BlockKey(b) == k; word++ {
+		parts = parts.WithWord(word, binary.LittleEndian.Uint64(b[len(k):]))
+		b = b[ChangeBytes:]
+	}
+	return k, parts, b
+}
+
+// CutChanges splits encoded changes after at most limit entries, keeping the words of a change
+// together. limit must be at least paging.MaxPartWords.
+func CutChanges(b []byte, limit int) (head, rest []byte) {
+	end := limit * ChangeBytes
+	if len(b) < end+ChangeBytes {
+		return b, nil
+	}
+
+	for range paging.MaxPartWords - 1 {
+		if placement.BlockKey(b[end:]) == placement.BlockKey(b[end-ChangeBytes:]) {
+			end -= ChangeBytes
+		}
+	}
+	return b[:end], b[end:]
+}
+
+// ClaimCost returns how much of the claim budget a block with these parts takes: one claim for each
+// word that is not zero.
+func ClaimCost(parts paging.PartSet) (claims int64) {
+	for word := range parts.NumWords() {
+		if parts.Word(word) != 0 {
+			claims++
+		}
+	}
+	return claims
 }
 
 // checkSequence returns OK for the node's next sequence number, and otherwise Stale or Gap.
@@ -69,38 +105,45 @@ func (s *State) claimBatch(c *kvtierv1.ClaimBatch) Result {
 func (s *State) applyChanges(n *Node, changes []byte) Result {
 	result := OK
 	var keys [prefetchKeys]placement.BlockKey
-	for chunk := range slices.Chunk(changes, prefetchKeys*ChangeBytes) {
+	for len(changes) > 0 {
+		var chunk []byte
+		chunk, changes = CutChanges(changes, prefetchKeys)
 		for i := range len(chunk) / ChangeBytes {
-			keys[i], _ = decodeChange(chunk[i*ChangeBytes:])
+			keys[i] = placement.BlockKey(chunk[i*ChangeBytes:])
 		}
 
 		s.claims.prefetch(keys[:len(chunk)/ChangeBytes])
-		for ; len(chunk) > 0; chunk = chunk[ChangeBytes:] {
-			k, parts := decodeChange(chunk)
-			if parts != 0 && s.claims.count >= s.maxClaims && s.claims.get(k, n.number) == 0 {
+		for len(chunk) > 0 {
+			k, parts, rest := nextChange(chunk)
+			chunk = rest
+
+			before := s.claims.partsOf(&k, n.number)
+			if growth := ClaimCost(parts) - ClaimCost(before); growth > 0 && s.claims.count+growth > s.maxClaims {
 				result = Full
 				continue
 			}
-			s.setClaim(n, k, parts)
+			for word := range parts.Union(before).NumWords() {
+				s.setClaim(n, k, word, parts.Word(word))
+			}
 		}
 	}
 	return result
 }
 
-// setClaim updates a claim together with the node's digest and count.
-func (s *State) setClaim(n *Node, k placement.BlockKey, parts paging.PartSet) {
-	before := s.claims.put(k, n.number, parts)
+// setClaim updates one word of a node's part set, together with the node's digest and count.
+func (s *State) setClaim(n *Node, k placement.BlockKey, word int, parts uint64) {
+	before := s.claims.put(k, wordTag(n.number, word), parts)
 	if before == parts {
 		return
 	}
 
 	digest := &n.digests[bucketOf(&k)]
 	if before != 0 {
-		*digest ^= claimHash(k, before)
+		*digest ^= claimHash(k, word, before)
 		n.Claims--
 	}
 	if parts != 0 {
-		*digest ^= claimHash(k, parts)
+		*digest ^= claimHash(k, word, parts)
 		n.Claims++
 	}
 }
@@ -122,10 +165,12 @@ func (s *State) claimRepair(c *kvtierv1.ClaimRepair) Result {
 		selected[i] = true
 	}
 
-	for b := c.GetClaims(); len(b) > 0; b = b[ChangeBytes:] {
-		if k, parts := decodeChange(b); !selected[bucketOf(&k)] || parts == 0 {
+	for b := c.GetClaims(); len(b) > 0; {
+		k, parts, rest := nextChange(b)
+		if !selected[bucketOf(&k)] || parts.IsEmpty() {
 			return Invalid
 		}
+		b = rest
 	}
 
 	n, r := s.lookupIncarnation(c.GetNode(), c.GetIncarnation())
@@ -151,22 +196,23 @@ func (s *State) claimRepair(c *kvtierv1.ClaimRepair) Result {
 
 // clearBuckets removes a node's claims in the selected buckets.
 func (s *State) clearBuckets(n *Node, selected *[BucketCount]bool) {
-	var keys []placement.BlockKey
+	var owned []claim
 	for i := range s.claims.shards {
 		if first := i * bucketsPerShard; !slices.Contains(selected[first:first+bucketsPerShard], true) {
 			continue
 		}
 
 		// Collect first: removing a claim shifts its neighbors.
-		keys = keys[:0]
+		owned = owned[:0]
 		for _, c := range s.claims.shards[i].slots {
-			if c.node == n.number && selected[bucketOf(&c.key)] {
-				keys = append(keys, c.key)
+			if number, _ := splitTag(c.node); number == n.number && selected[bucketOf(&c.key)] {
+				owned = append(owned, c)
 			}
 		}
 
-		for _, k := range keys {
-			s.setClaim(n, k, 0)
+		for _, c := range owned {
+			_, word := splitTag(c.node)
+			s.setClaim(n, c.key, word, 0)
 		}
 	}
 }

@@ -23,10 +23,24 @@ const bucketsPerShard = BucketCount / Shards
 
 // claim records that a node holds parts of a block. It has no pointers, so the garbage collector
 // does not scan the table.
+//
+// A claim covers one word of a part set. A block of more than 64 parts takes one claim for each
+// word that is not zero, so that narrower layouts do not pay for the width.
 type claim struct {
 	key   placement.BlockKey
-	parts paging.PartSet
-	node  uint16 // the holder's number; 0 marks an empty slot
+	parts uint64
+	node  uint16 // the holder's number and the word's index (see wordTag); 0 marks an empty slot
+}
+
+// wordShift is the position of the word index in claim.node. Node numbers stay below it.
+const wordShift = 14
+
+// wordTag returns the claim.node of one word of a node's part set.
+func wordTag(number uint16, word int) uint16 { return number | uint16(word)<<wordShift }
+
+// splitTag is the inverse of wordTag.
+func splitTag(tag uint16) (number uint16, word int) {
+	return tag & (1<<wordShift - 1), int(tag >> wordShift)
 }
 
 // claimTable is a sharded hash table of claims. The claims of one block are adjacent.
@@ -97,20 +111,8 @@ func (s *claimShard) find(k *placement.BlockKey, node uint16) (int, bool) {
 	return i, false
 }
 
-// get returns the parts that node claims of k; 0 if none.
-func (t *claimTable) get(k placement.BlockKey, node uint16) paging.PartSet {
-	s := &t.shards[shardOf(&k)]
-	if s.used == 0 {
-		return 0
-	}
-	if i, ok := s.find(&k, node); ok {
-		return s.slots[i].parts
-	}
-	return 0
-}
-
 // put sets a claim and returns its previous parts. An empty set removes it.
-func (t *claimTable) put(k placement.BlockKey, node uint16, parts paging.PartSet) (before paging.PartSet) {
+func (t *claimTable) put(k placement.BlockKey, node uint16, parts uint64) (before uint64) {
 	s := &t.shards[shardOf(&k)]
 	if parts == 0 {
 		return t.remove(s, k, node)
@@ -204,7 +206,7 @@ func (t *claimTable) load(shard int, claims []claim) bool {
 	return true
 }
 
-func (t *claimTable) remove(s *claimShard, k placement.BlockKey, node uint16) paging.PartSet {
+func (t *claimTable) remove(s *claimShard, k placement.BlockKey, node uint16) uint64 {
 	if s.used == 0 {
 		return 0
 	}
@@ -227,8 +229,8 @@ func (t *claimTable) remove(s *claimShard, k placement.BlockKey, node uint16) pa
 	return before
 }
 
-// each calls f with every claim of k, in the order of the nodes' numbers.
-func (t *claimTable) each(k *placement.BlockKey, f func(node uint16, parts paging.PartSet)) {
+// each calls f with every claim of k, ordered by word and then by node number.
+func (t *claimTable) each(k *placement.BlockKey, f func(node uint16, parts uint64)) {
 	s := &t.shards[shardOf(k)]
 	if s.used == 0 {
 		return
@@ -236,6 +238,16 @@ func (t *claimTable) each(k *placement.BlockKey, f func(node uint16, parts pagin
 	for i, _ := s.find(k, 0); s.slots[i].key == *k && s.slots[i].node != 0; i++ {
 		f(s.slots[i].node, s.slots[i].parts)
 	}
+}
+
+// partsOf returns the parts of k that a node claims.
+func (t *claimTable) partsOf(k *placement.BlockKey, node uint16) (parts paging.PartSet) {
+	t.each(k, func(tag uint16, mask uint64) {
+		if number, word := splitTag(tag); number == node {
+			parts = parts.WithWord(word, mask)
+		}
+	})
+	return parts
 }
 
 // compare orders claims by key, then by node.
@@ -258,9 +270,9 @@ func order(less bool) int {
 
 // claimHash returns a claim's contribution to its bucket's digest. Contributions are combined with
 // XOR, so order does not matter.
-func claimHash(k placement.BlockKey, parts paging.PartSet) uint64 {
+func claimHash(k placement.BlockKey, word int, parts uint64) uint64 {
 	h := binary.LittleEndian.Uint64(k[:]) ^ bits.RotateLeft64(binary.LittleEndian.Uint64(k[8:]), 31)
-	h = (h ^ uint64(parts)*0x9e3779b97f4a7c15) * 0xbf58476d1ce4e5b9
+	h = ((h + uint64(word)) ^ parts*0x9e3779b97f4a7c15) * 0xbf58476d1ce4e5b9
 	h = (h ^ h>>29) * 0x94d049bb133111eb
 	return h ^ h>>32
 }

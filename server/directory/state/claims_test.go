@@ -24,7 +24,7 @@ func TestClaimBudget(t *testing.T) {
 	w.apply(w.join(0))
 	var b []byte
 	for i := range 12 {
-		b = AppendChange(b, placement.BlockKey{0: byte(i)}, 1)
+		b = AppendChange(b, placement.BlockKey{0: byte(i)}, paging.PartMask(1))
 	}
 
 	if r := w.apply(statetest.ClaimBatch(o.id, o.incarnation, 1, b)); r != Full || s.Claims() != 10 {
@@ -32,9 +32,9 @@ func TestClaimBudget(t *testing.T) {
 	}
 
 	// A release makes room in the same batch, and a change of parts needs none.
-	b = AppendChange(nil, placement.BlockKey{0: 0}, 0)
-	b = AppendChange(b, placement.BlockKey{0: 11}, 1)
-	b = AppendChange(b, placement.BlockKey{0: 5}, 3)
+	b = AppendChange(nil, placement.BlockKey{0: 0}, paging.PartMask(0))
+	b = AppendChange(b, placement.BlockKey{0: 11}, paging.PartMask(1))
+	b = AppendChange(b, placement.BlockKey{0: 5}, paging.PartMask(3))
 	if r := w.apply(statetest.ClaimBatch(o.id, o.incarnation, 2, b)); r != OK || s.Claims() != 10 {
 		t.Fatalf("one released, one claimed: %v, %d held", r, s.Claims())
 	}
@@ -44,10 +44,10 @@ func TestClaimBudget(t *testing.T) {
 func TestClaimTable(t *testing.T) {
 	r := rand.New(rand.NewPCG(testutil.Seed(t), 2))
 	var table claimTable
-	model := map[modelKey]paging.PartSet{}
+	model := map[modelKey]uint64{}
 	type moment struct {
 		capture *capture
-		model   map[modelKey]paging.PartSet
+		model   map[modelKey]uint64
 		next    int // shard
 		count   int
 	}
@@ -55,7 +55,7 @@ func TestClaimTable(t *testing.T) {
 	var moments []*moment
 	for range 200_000 {
 		mk := modelKey{1 + r.IntN(4), statetest.RandomKey(r, 3000)}
-		parts := paging.PartSet(r.Uint64N(3))
+		parts := r.Uint64N(3)
 		if r.IntN(1000) == 0 && len(moments) < 3 {
 			moments = append(moments, &moment{capture: table.capture(), model: maps.Clone(model)})
 		}
@@ -96,7 +96,7 @@ func TestClaimTable(t *testing.T) {
 	}
 
 	for mk, parts := range model {
-		if got := table.get(mk.key, uint16(mk.node)); got != parts {
+		if got := table.partsOf(&mk.key, uint16(mk.node)).Word(0); got != parts {
 			t.Fatalf("get %v: %b, want %b", mk, got, parts)
 		}
 	}
@@ -123,8 +123,8 @@ func TestPopularBlocks(t *testing.T) {
 		t.Helper()
 		for _, k := range keys {
 			next := node
-			table.each(&k, func(n uint16, parts paging.PartSet) {
-				if int(n) != next || parts != paging.PartSet(next) {
+			table.each(&k, func(n uint16, parts uint64) {
+				if int(n) != next || parts != uint64(next) {
 					t.Fatalf("%v: node %d with parts %b, want node %d", k, n, parts, next)
 				}
 				next++
@@ -144,7 +144,7 @@ func TestPopularBlocks(t *testing.T) {
 
 	for node := holders; node > 0; node-- {
 		for _, k := range keys {
-			table.put(k, uint16(node), paging.PartSet(node))
+			table.put(k, uint16(node), uint64(node))
 		}
 		check(node, holders-node+1)
 	}
@@ -164,7 +164,7 @@ func filled(n int) *State {
 	w.apply(w.join(0))
 	var b []byte
 	for i := range n {
-		b = AppendChange(b, statetest.SpreadKey(i), 1)
+		b = AppendChange(b, statetest.SpreadKey(i), paging.PartMask(1))
 		if len(b) == MaxBatchChanges*ChangeBytes || i == n-1 {
 			o.sequence++
 			w.apply(statetest.ClaimBatch(o.id, o.incarnation, o.sequence, b))
@@ -221,7 +221,7 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 	for range MaxBatchChanges {
 		k := statetest.SpreadKey(r.IntN(2 * claims))
 		for i := range turns {
-			turns[i] = AppendChange(turns[i], k, paging.PartSet(1+i))
+			turns[i] = AppendChange(turns[i], k, paging.PartsOf(i))
 		}
 	}
 
@@ -253,7 +253,7 @@ func TestRestoreTakesNoLongerThanClaiming(t *testing.T) {
 	for i := range 100_000 {
 		k := statetest.SpreadKey(i)
 		k[15] = 7 // one shard, with several records
-		s.setClaim(n, k, 1)
+		s.setClaim(n, k, 0, 1)
 	}
 
 	claimed := cpuTime(t) - start

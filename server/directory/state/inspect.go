@@ -138,7 +138,8 @@ func (in *inspection) visit(_ int, record *kvtierv1.DirectoryRecord) error {
 			return fmt.Errorf("claims record: %w", paging.ErrCorrupt)
 		}
 		for ; len(b) > 0; b = b[claimRecordBytes:] {
-			in.claims[binary.LittleEndian.Uint16(b[ChangeBytes:])]++
+			number, _ := splitTag(binary.LittleEndian.Uint16(b[ChangeBytes:]))
+			in.claims[number]++
 			in.Claims++
 		}
 		return nil

@@ -14,11 +14,21 @@ func (s *State) Locate(k placement.BlockKey, out []Holder) []Holder { return s.l
 
 func (s *State) locate(k *placement.BlockKey, out []Holder) []Holder {
 	first := len(out)
-	s.claims.each(k, func(number uint16, parts paging.PartSet) {
-		if n := s.numbers[number]; n.State == kvtierv1.NodeState_NODE_STATE_UP ||
-			n.State == kvtierv1.NodeState_NODE_STATE_DRAINING {
-			out = append(out, Holder{Node: n.ID, Parts: parts})
+	s.claims.each(k, func(tag uint16, mask uint64) {
+		number, word := splitTag(tag)
+		n := s.numbers[number]
+		if n.State != kvtierv1.NodeState_NODE_STATE_UP && n.State != kvtierv1.NodeState_NODE_STATE_DRAINING {
+			return
 		}
+
+		// A higher word extends the holder that a lower one added, if any.
+		for i := first; word > 0 && i < len(out); i++ {
+			if out[i].Node == n.ID {
+				out[i].Parts = out[i].Parts.WithWord(word, mask)
+				return
+			}
+		}
+		out = append(out, Holder{Node: n.ID, Parts: paging.PartSet{}.WithWord(word, mask)})
 	})
 	if len(out)-first > 1 {
 		slices.SortFunc(out[first:], func(a, b Holder) int { return bytes.Compare(a.Node[:], b.Node[:]) })
@@ -28,8 +38,10 @@ func (s *State) locate(k *placement.BlockKey, out []Holder) []Holder {
 
 // ClaimedByDown calls f with each down node that claims a block.
 func (s *State) ClaimedByDown(k placement.BlockKey, f func(node placement.NodeID)) {
-	s.claims.each(&k, func(number uint16, _ paging.PartSet) {
-		if n := s.numbers[number]; n.State == kvtierv1.NodeState_NODE_STATE_DOWN {
+	s.claims.each(&k, func(tag uint16, _ uint64) {
+		number, word := splitTag(tag)
+		isLastWord := word+1 == s.claims.partsOf(&k, number).NumWords()
+		if n := s.numbers[number]; isLastWord && n.State == kvtierv1.NodeState_NODE_STATE_DOWN {
 			f(n.ID)
 		}
 	})
@@ -88,7 +100,12 @@ func (s *State) Digests(id placement.NodeID) (*[BucketCount]uint64, bool) {
 
 // ClaimDigest returns a claim's bucket and the value to XOR into that bucket's digest.
 func ClaimDigest(k placement.BlockKey, parts paging.PartSet) (bucket int, contribution uint64) {
-	return bucketOf(&k), claimHash(k, parts)
+	for word := range parts.NumWords() {
+		if mask := parts.Word(word); mask != 0 {
+			contribution ^= claimHash(k, word, mask)
+		}
+	}
+	return bucketOf(&k), contribution
 }
 
 // Namespace returns a namespace's canonical encoding, which the caller must not modify.

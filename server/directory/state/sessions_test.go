@@ -506,7 +506,7 @@ func TestClaimBudgetIsTheLeaders(t *testing.T) {
 
 		var changes []byte
 		for i := range byte(10) {
-			changes = AppendChange(changes, placement.BlockKey{i}, 1)
+			changes = AppendChange(changes, placement.BlockKey{i}, paging.PartsOf(0))
 		}
 
 		r, err := s.Apply(&kvtierv1.DirectoryCommand{MaxClaims: 5, Command: &kvtierv1.DirectoryCommand_ClaimBatch{

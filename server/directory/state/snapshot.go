@@ -228,7 +228,7 @@ func encodeClaims(shard int, claims []claim) *kvtierv1.ClaimsRecord {
 	b := make([]byte, 0, len(claims)*claimRecordBytes)
 	for i := range claims {
 		b = append(b, claims[i].key[:]...)
-		b = binary.LittleEndian.AppendUint64(b, uint64(claims[i].parts))
+		b = binary.LittleEndian.AppendUint64(b, claims[i].parts)
 		b = binary.LittleEndian.AppendUint16(b, claims[i].node)
 	}
 	return &kvtierv1.ClaimsRecord{Shard: uint32(shard), Claims: b}
@@ -400,12 +400,14 @@ func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 
 	claims := make([]claim, 0, len(b)/claimRecordBytes)
 	for ; len(b) > 0; b = b[claimRecordBytes:] {
-		k, parts := decodeChange(b)
-		number := int(binary.LittleEndian.Uint16(b[ChangeBytes:]))
-		if number >= len(s.numbers) || s.numbers[number] == nil || parts == 0 || shardOf(&k) != int(r.GetShard()) {
+		k := placement.BlockKey(b)
+		parts := binary.LittleEndian.Uint64(b[len(k):])
+		tag := binary.LittleEndian.Uint16(b[ChangeBytes:])
+		number, _ := splitTag(tag)
+		if int(number) >= len(s.numbers) || s.numbers[number] == nil || parts == 0 || shardOf(&k) != int(r.GetShard()) {
 			return fmt.Errorf("claim of %v by node number %d: %w", k, number, paging.ErrCorrupt)
 		}
-		claims = append(claims, claim{key: k, parts: parts, node: uint16(number)})
+		claims = append(claims, claim{key: k, parts: parts, node: tag})
 	}
 
 	if !s.claims.load(int(r.GetShard()), claims) {
@@ -413,8 +415,9 @@ func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 	}
 
 	for _, c := range claims {
-		n := s.numbers[c.node]
-		n.digests[bucketOf(&c.key)] ^= claimHash(c.key, c.parts)
+		number, word := splitTag(c.node)
+		n := s.numbers[number]
+		n.digests[bucketOf(&c.key)] ^= claimHash(c.key, word, c.parts)
 		n.Claims++
 	}
 	return nil

@@ -83,14 +83,17 @@ func (w *modelTest) batch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
 		if _, dup := seen[k]; dup {
 			continue
 		}
-		parts := paging.PartSet(w.r.Uint64N(4)) // 0 releases
+		parts := paging.PartMask(w.r.Uint64N(4)) // 0 releases
+		if w.r.IntN(4) == 0 {
+			parts = parts.With(w.r.IntN(paging.MaxParts))
+		}
 		seen[k] = parts
 		b = AppendChange(b, k, parts)
 	}
 
 	commit := func() {
 		for k, parts := range seen {
-			if parts == 0 {
+			if parts.IsEmpty() {
 				delete(w.model, modelKey{i, k})
 			} else {
 				w.model[modelKey{i, k}] = parts
@@ -102,13 +105,18 @@ func (w *modelTest) batch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
 
 func (w *modelTest) check(t *testing.T) {
 	t.Helper()
+	var claims int64
+	for _, parts := range w.model {
+		claims += ClaimCost(parts)
+	}
+
 	hash := w.replicas[0].Hash()
 	for i, s := range w.replicas {
 		if got := s.Hash(); got != hash {
 			t.Fatalf("replica %d has state %x, replica 0 %x", i, got, hash)
 		}
-		if got := s.Claims(); got != int64(len(w.model)) {
-			t.Fatalf("replica %d holds %d claims, model %d", i, got, len(w.model))
+		if got := s.Claims(); got != claims {
+			t.Fatalf("replica %d holds %d claims, model %d", i, got, claims)
 		}
 	}
 
@@ -122,7 +130,7 @@ func (w *modelTest) check(t *testing.T) {
 			found = found || (h.Node == w.owners[mk.node].id && h.Parts == parts)
 		}
 		if !found {
-			t.Fatalf("block %v of node %d with parts %b is not among %v", mk.key, mk.node, parts, holders)
+			t.Fatalf("block %v of node %d with parts %v is not among %v", mk.key, mk.node, parts, holders)
 		}
 	}
 
@@ -248,6 +256,11 @@ func TestSnapshotIsPointInTime(t *testing.T) {
 		w.step(t)
 	}
 
+	var claims int64
+	for _, parts := range w.model {
+		claims += ClaimCost(parts)
+	}
+
 	hash := w.replicas[0].Hash()
 	snap := w.replicas[0].Snapshot()
 	for range 300 {
@@ -341,7 +354,7 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 	s := w.replicas[0]
 	k := placement.BlockKey{1}
 	for i, o := range w.owners {
-		w.apply(statetest.ClaimBatch(o.id, o.incarnation, 1, AppendChange(nil, k, paging.PartSet(i+1))))
+		w.apply(statetest.ClaimBatch(o.id, o.incarnation, 1, AppendChange(nil, k, paging.PartMask(uint64(i+1)))))
 	}
 
 	o := w.owners[0]

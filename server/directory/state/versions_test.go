@@ -76,16 +76,16 @@ func everyCommand() []*kvtierv1.DirectoryCommand {
 			},
 		},
 		statetest.ClaimBatch(a.id, a.incarnation, 1,
-			changes(0, 100, 3)),
-		statetest.ClaimBatch(b.id, b.incarnation, 1, changes(50, 60, 1)),
-		statetest.ClaimBatch(a.id, a.incarnation, 2, changes(90, 95, 0)),
+			changes(0, 100, paging.PartMask(3))),
+		statetest.ClaimBatch(b.id, b.incarnation, 1, changes(50, 60, paging.PartsOf(0))),
+		statetest.ClaimBatch(a.id, a.incarnation, 2, changes(90, 95, paging.PartSet{})),
 		{Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{}}},
 		{Command: &kvtierv1.DirectoryCommand_ClaimRepair{ClaimRepair: &kvtierv1.ClaimRepair{
 			Node:           a.id[:],
 			Incarnation:    a.incarnation,
 			Sequence:       3,
 			Buckets:        []byte{byte(bucket), byte(bucket >> 8)},
-			Claims:         changes(70, 71, 1),
+			Claims:         changes(70, 71, paging.PartsOf(0)),
 			ResetsSequence: true,
 		}}},
 		{
@@ -297,12 +297,13 @@ func checkCounts(t *testing.T, s *State) {
 				continue
 			}
 			total++
-			claims[c.node]++
-			if digests[c.node] == nil {
-				digests[c.node] = new([BucketCount]uint64)
+			number, word := splitTag(c.node)
+			claims[number]++
+			if digests[number] == nil {
+				digests[number] = new([BucketCount]uint64)
 			}
-			bucket, part := ClaimDigest(c.key, c.parts)
-			digests[c.node][bucket] ^= part
+			bucket, part := ClaimDigest(c.key, paging.PartSet{}.WithWord(word, c.parts))
+			digests[number][bucket] ^= part
 		}
 	}
 

@@ -31,7 +31,9 @@ from kvtier.types import (
     Tier,
     WriteOutcome,
     decode_misses,
+    decode_parts,
     decode_tiers,
+    encode_parts,
     enum_value,
     pack_hashes,
     part_numbers,
@@ -196,7 +198,7 @@ def _receive(
     request = pb.ReadPagesRequest(
         namespace_id=ns.id,
         block_hashes=pack_hashes(hashes),
-        parts=receiver.parts,
+        parts=encode_parts(receiver.parts),
         mode=enum_value(receiver.mode),
         first_block=receiver.first,
     )
@@ -254,11 +256,11 @@ class _PageReceiver:
             self.pages is not None
             or self.usable > self.requested
             or len(header.tiers) not in (0, self.rows)
-            or header.parts != self.parts
+            or decode_parts(header.parts) != self.parts
         ):
             raise InvalidError(
                 f"fetch: unexpected header with {header.usable_blocks} blocks, {len(header.tiers)} tiers, part mask "
-                f"{header.parts:#x}"
+                f"{decode_parts(header.parts):#x}"
             )
         self.misses = decode_misses(header.misses) + self.misses
         self.pages = [None] * (self.rows * len(self.columns))
@@ -432,7 +434,7 @@ class _StreamSink:
             namespace_id=self._ns.id,
             block_hashes=pack_hashes(self._hashes[first : first + len(rows)]),
             first_block=self._first + first,
-            parts=self._parts,
+            parts=encode_parts(self._parts),
             durable=durable,
             retention=retention,
         )

@@ -47,7 +47,9 @@ from kvtier.types import (
     WriteOutcome,
     decode_item_outcomes,
     decode_misses,
+    decode_parts,
     decode_tiers,
+    encode_parts,
     enum_value,
     from_duration,
     pack_hashes,
@@ -362,7 +364,7 @@ class Client:
         Raises:
             UnknownNamespaceError: ns is not registered on the node.
         """
-        request = pb.LookupRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), parts=parts)
+        request = pb.LookupRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), parts=encode_parts(parts))
         conn = self._connection()
         response: pb.LookupResponse = conn.unary(
             conn.pages.Lookup, request, "lookup", call_timeout or self.timeouts.call
@@ -421,7 +423,7 @@ class Client:
             namespace_id=ns.id,
             block_hashes=pack_hashes(hashes),
             prefix_lease=prefix.id if prefix is not None else 0,
-            parts=parts,
+            parts=encode_parts(parts),
             mode=enum_value(mode),
             wanted_tier=enum_value(wanted),
             timeout=to_duration(timeout),
@@ -435,7 +437,7 @@ class Client:
 
         grant = response.fetch
         try:
-            return self._build_lease(conn, ns, grant, grant.parts or parts, grant.tiers, mode, len(hashes))
+            return self._build_lease(conn, ns, grant, decode_parts(grant.parts) or parts, grant.tiers, mode, len(hashes))
         except BaseException:
             conn.abandon(grant.lease_id, grant.adopt_token)
             raise
@@ -502,14 +504,14 @@ class Client:
             KvtierError: The token is unknown or has expired.
         """
         conn = self._local_connection("adopt")
-        request = pb.AttachRequest(adopt=pb.AdoptRequest(adopt_token=token, parts=parts))
+        request = pb.AttachRequest(adopt=pb.AdoptRequest(adopt_token=token, parts=encode_parts(parts)))
         response = conn.call(request, call_timeout or self.timeouts.call)
         if not response.HasField("adopt"):
             raise InvalidError("adopt: unexpected response type")
 
         grant = response.adopt
         try:
-            return self._build_lease(conn, ns, grant, grant.parts, b"", Mode.SET, 1 << 16)
+            return self._build_lease(conn, ns, grant, decode_parts(grant.parts), b"", Mode.SET, 1 << 16)
         except BaseException:
             conn.abandon(grant.lease_id, b"")
             raise
@@ -612,7 +614,7 @@ class Client:
             namespace_id=ns.id,
             block_hashes=pack_hashes(hashes),
             first_block=first,
-            parts=parts,
+            parts=encode_parts(parts),
             ttl=to_duration(ttl),
             timeout=to_duration(timeout),
             reservation=os.urandom(16),
@@ -717,7 +719,7 @@ class Client:
             attachment=conn.attachment,
             namespace_id=ns.id,
             block_hashes=pack_hashes(hashes),
-            parts=parts,
+            parts=encode_parts(parts),
             tier=enum_value(tier),
             priority=priority,
             timeout=to_duration(timeout),

@@ -23,7 +23,15 @@ from kvtier.errors import (
     OverQuotaError,
     UnavailableError,
 )
-from kvtier.types import Namespace, Retention, WriteOutcome, decode_write_outcomes, from_duration, part_numbers
+from kvtier.types import (
+    Namespace,
+    Retention,
+    WriteOutcome,
+    decode_parts,
+    decode_write_outcomes,
+    from_duration,
+    part_numbers,
+)
 from kvtier.v1 import pages_pb2 as pb
 
 
@@ -283,8 +291,9 @@ def reservation_from_response(
     conn: Connection, ns: Namespace, requested: int, response: pb.ReserveResponse
 ) -> Reservation:
     """Validate a Reserve response and build its Reservation."""
-    reservation = Reservation(conn, response.outcomes, response.parts, from_duration(response.in_flight_for))
-    columns = part_numbers(response.parts)
+    parts = decode_parts(response.parts)
+    reservation = Reservation(conn, response.outcomes, parts, from_duration(response.in_flight_for))
+    columns = part_numbers(parts)
     want = reservation.rows * len(columns) * SLOT.itemsize
     granted = reservation.rows > 0
     if (

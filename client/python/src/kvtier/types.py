@@ -16,7 +16,7 @@ from kvtier.v1 import pages_pb2, types_pb2
 PROTOCOL_VERSION = 1
 BLOCK_HASH_BYTES = 32
 MAX_CALL_BLOCKS = 65536
-MAX_PARTS = 64
+MAX_PARTS = 256
 UNIT_BYTES = 4096
 MAX_CHUNK_BYTES = 1 << 20
 MAX_STREAM_TIMEOUT = 600.0  # seconds
@@ -337,4 +337,16 @@ def decode_misses(ranges: Iterable[pages_pb2.MissRange]) -> list[MissRange]:
 
 def part_numbers(parts: int) -> list[int]:
     """Return the part numbers in a mask, in ascending order."""
-    return [i for i in range(MAX_PARTS) if parts >> i & 1]
+    return [i for i in range(parts.bit_length()) if parts >> i & 1]
+
+
+def encode_parts(parts: int) -> list[int]:
+    """Convert a part mask to its wire form: 64-bit words, lowest first."""
+    if not 0 <= parts < 1 << MAX_PARTS:
+        raise InvalidError(f"invalid part mask {parts:#x}: a layout has at most {MAX_PARTS} parts")
+    return [parts >> shift & (1 << 64) - 1 for shift in range(0, parts.bit_length(), 64)]
+
+
+def decode_parts(words: Sequence[int]) -> int:
+    """Convert the wire form of a part mask to an integer."""
+    return sum(word << 64 * i for i, word in enumerate(words))

@@ -33,8 +33,8 @@ var patches = []patch{
 	{
 		// The directory keeps claims that their owner released.
 		file:        "server/directory/state/batches.go",
-		anchor:      "if parts != 0 && s.claims.count >= s.maxClaims",
-		replacement: `if parts == 0 && failpoint.On("drop-claim-releases") { continue }; $0`,
+		anchor:      "before := s.claims.partsOf(&k, n.number)",
+		replacement: `if parts.IsEmpty() && failpoint.On("drop-claim-releases") { continue }; $0`,
 	},
 	{
 		// The directory accepts commands from a session's former owner.

@@ -312,9 +312,9 @@ class LookupRequest(_message.Message):
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
-    parts: int
+    parts: _containers.RepeatedScalarFieldContainer[int]
     session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
 
 class LookupResponse(_message.Message):
     __slots__ = ("usable_blocks", "usable_tokens", "tiers")
@@ -344,7 +344,7 @@ class FetchRequest(_message.Message):
     namespace_id: bytes
     block_hashes: bytes
     prefix_lease: int
-    parts: int
+    parts: _containers.RepeatedScalarFieldContainer[int]
     mode: FetchMode
     wanted_tier: _types_pb2.Tier
     timeout: _duration_pb2.Duration
@@ -352,7 +352,7 @@ class FetchRequest(_message.Message):
     for_group: bool
     first_block: int
     session_range: SessionRange
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., prefix_lease: _Optional[int] = ..., parts: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., prefix_lease: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "misses", "adopt_token", "lease_ttl", "parts")
@@ -373,8 +373,8 @@ class FetchResponse(_message.Message):
     misses: _containers.RepeatedCompositeFieldContainer[MissRange]
     adopt_token: bytes
     lease_ttl: _duration_pb2.Duration
-    parts: int
-    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., slots: _Optional[bytes] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ..., adopt_token: _Optional[bytes] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[int] = ...) -> None: ...
+    parts: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., slots: _Optional[bytes] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ..., adopt_token: _Optional[bytes] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MissRange(_message.Message):
     __slots__ = ("block", "count", "reason")
@@ -393,8 +393,8 @@ class AdoptRequest(_message.Message):
     PARTS_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     adopt_token: bytes
-    parts: int
-    def __init__(self, attachment: _Optional[bytes] = ..., adopt_token: _Optional[bytes] = ..., parts: _Optional[int] = ...) -> None: ...
+    parts: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, attachment: _Optional[bytes] = ..., adopt_token: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class AdoptResponse(_message.Message):
     __slots__ = ("lease_id", "usable_blocks", "slots", "parts")
@@ -405,8 +405,8 @@ class AdoptResponse(_message.Message):
     lease_id: int
     usable_blocks: int
     slots: bytes
-    parts: int
-    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., slots: _Optional[bytes] = ..., parts: _Optional[int] = ...) -> None: ...
+    parts: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., slots: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReleaseRequest(_message.Message):
     __slots__ = ("attachment", "lease_ids", "adopt_tokens", "wait")
@@ -460,7 +460,7 @@ class ReserveRequest(_message.Message):
     namespace_id: bytes
     block_hashes: bytes
     first_block: int
-    parts: int
+    parts: _containers.RepeatedScalarFieldContainer[int]
     ttl: _duration_pb2.Duration
     timeout: _duration_pb2.Duration
     reservation: bytes
@@ -468,7 +468,7 @@ class ReserveRequest(_message.Message):
     region_id: int
     region_blocks: bytes
     durable: bool
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reservation: _Optional[bytes] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reservation: _Optional[bytes] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ...) -> None: ...
 
 class ReserveResponse(_message.Message):
     __slots__ = ("reservation", "outcomes", "slots", "in_flight_for", "parts")
@@ -481,8 +481,8 @@ class ReserveResponse(_message.Message):
     outcomes: bytes
     slots: bytes
     in_flight_for: _duration_pb2.Duration
-    parts: int
-    def __init__(self, reservation: _Optional[bytes] = ..., outcomes: _Optional[bytes] = ..., slots: _Optional[bytes] = ..., in_flight_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[int] = ...) -> None: ...
+    parts: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, reservation: _Optional[bytes] = ..., outcomes: _Optional[bytes] = ..., slots: _Optional[bytes] = ..., in_flight_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CommitRequest(_message.Message):
     __slots__ = ("attachment", "reservation", "rows", "durable", "retention", "wait", "signal", "abort_fence")
@@ -536,13 +536,13 @@ class PrefetchRequest(_message.Message):
     attachment: bytes
     namespace_id: bytes
     block_hashes: bytes
-    parts: int
+    parts: _containers.RepeatedScalarFieldContainer[int]
     tier: _types_pb2.Tier
     priority: int
     timeout: _duration_pb2.Duration
     session_range: SessionRange
     first_block: int
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[int] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., priority: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., first_block: _Optional[int] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., priority: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., first_block: _Optional[int] = ...) -> None: ...
 
 class PrefetchResponse(_message.Message):
     __slots__ = ("ticket", "admitted_blocks", "refused_blocks")
@@ -667,11 +667,11 @@ class ReadPagesRequest(_message.Message):
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
-    parts: int
+    parts: _containers.RepeatedScalarFieldContainer[int]
     mode: FetchMode
     first_block: int
     session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
 
 class ReadPagesResponse(_message.Message):
     __slots__ = ("header", "chunk")
@@ -692,8 +692,8 @@ class ReadPagesHeader(_message.Message):
     usable_tokens: int
     tiers: bytes
     misses: _containers.RepeatedCompositeFieldContainer[MissRange]
-    parts: int
-    def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ..., parts: _Optional[int] = ...) -> None: ...
+    parts: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PageChunk(_message.Message):
     __slots__ = ("block", "part", "offset", "data", "page_bytes", "checksum")
@@ -730,10 +730,10 @@ class WritePagesHeader(_message.Message):
     namespace_id: bytes
     block_hashes: bytes
     first_block: int
-    parts: int
+    parts: _containers.RepeatedScalarFieldContainer[int]
     durable: bool
     retention: Retention
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[int] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ...) -> None: ...
 
 class WritePagesResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -804,14 +804,14 @@ class FetchIntoRequest(_message.Message):
     namespace_id: bytes
     block_hashes: bytes
     first_block: int
-    parts: int
+    parts: _containers.RepeatedScalarFieldContainer[int]
     region_id: int
     region_blocks: bytes
     timeout: _duration_pb2.Duration
     session_range: SessionRange
     wait: Fence
     signal: Fence
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[int] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
 
 class FetchIntoResponse(_message.Message):
     __slots__ = ("usable_blocks", "usable_tokens", "tiers", "misses")
