@@ -72,7 +72,7 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 	defer func() { err = errors.Join(err, n.Close(ctx)) }()
 
 	if cfg.Stream { // keep the same port across restarts
-		n.Config.Args = append(n.Config.Args, "--listen", n.Daemon.ReadyField("listen"))
+		n.Config.SetFlags("--listen", n.Daemon.ReadyField("listen"))
 	}
 
 	r := &replay{cfg: &cfg, node: n, ledger: workload.NewLedger()}

@@ -389,7 +389,7 @@ func (c *faultCluster) changeAddress() (failover, recovery time.Duration) {
 	v := o.Victim
 	n := c.Fleet.Nodes[v]
 	n.BeginOutage()
-	n.Config.Args = append(n.Config.Args, c.addresses(v, c.net.altAddress(v))[:6]...)
+	n.Config.SetFlags(c.addresses(v, c.net.altAddress(v))[:6]...)
 	start := time.Now()
 	c.must(n.Crash(c.t.Context(), func() error {
 		c.net.ip(c.net.namespace(v), "address del %s/24 dev eth0", c.net.address(v))

@@ -39,6 +39,18 @@ type NodeConfig struct {
 	Env []string
 }
 
+// SetFlags takes pairs of a flag and its value, and replaces those flags in Args or adds them.
+func (c *NodeConfig) SetFlags(pairs ...string) {
+	c.Args = slices.Clone(c.Args)
+	for pair := range slices.Chunk(pairs, 2) {
+		if i := slices.Index(c.Args, pair[0]); i >= 0 {
+			c.Args[i+1] = pair[1]
+		} else {
+			c.Args = append(c.Args, pair...)
+		}
+	}
+}
+
 // readyPrefix starts the line that the daemon prints once it accepts requests.
 const readyPrefix = "ready "
 

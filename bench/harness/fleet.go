@@ -52,7 +52,7 @@ func StartFleet(ctx context.Context, cfg NodeConfig, dir string, size int, stand
 		peerAddr := n.Daemon.ReadyField("peers")
 
 		// Pin the ports so that the node keeps its addresses across restarts.
-		n.Config.Args = append(n.Config.Args, "--peer-listen", peerAddr, "--gossip-listen",
+		n.Config.SetFlags("--peer-listen", peerAddr, "--gossip-listen",
 			n.Daemon.ReadyField("gossip"))
 		if i == 0 {
 			seedAddr = peerAddr

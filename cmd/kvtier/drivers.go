@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"os"
 
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
 	"github.com/kvtier/kvtier/gpu"
@@ -76,6 +77,7 @@ func (d *drivers) openRAM(
 ) (attach.RAM, error) {
 	cfg := ram.Config{
 		BudgetBytes: int64(c.RAMBytes), Quotas: map[string]int64{}, HugePages: c.HugePages,
+		NUMANodes: c.NUMANodes, Topology: os.DirFS("/"),
 		FreeMemory: doctor.LocalHost().FreeMemory, Added: added, Logger: log,
 	}
 
@@ -85,10 +87,6 @@ func (d *drivers) openRAM(
 
 	for _, t := range c.Tenants {
 		cfg.Quotas[t.Name] = int64(t.RAMBytes)
-	}
-
-	if c.NUMANode != nil {
-		cfg.NUMANode = *c.NUMANode + 1
 	}
 	return ram.Open(ctx, cfg)
 }

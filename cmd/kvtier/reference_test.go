@@ -119,6 +119,8 @@ func writeConfigReference(w io.Writer) {
 		"the YAML file given with `--config` (`cert` under `tls`), in that order of precedence.\n",
 		"`kvtier serve --print-config` shows the effective values. Write sizes like `16GiB` or `500MB`, and\n",
 		"durations like `1m30s`.\n\n",
+		"A repeatable setting takes repeated flags, a YAML list or comma-separated text. Repeating any other\n",
+		"flag is an error.\n\n",
 		"## Settings\n\n| Key | Value | Default | Description |\n|---|---|---|---|\n")
 	for _, s := range new(config.ProcessDefaults()).Settings() {
 		writeFlagRow(w, s.Name, s.Flag, userDefaults[s.Name])

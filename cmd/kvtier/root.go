@@ -32,6 +32,9 @@ func run(args []string, stdout, stderr io.Writer) int {
 	defer stop()
 	context.AfterFunc(ctx, stop)
 	root := newRoot(stdout, stderr)
+	if err := cli.RejectRepeatedFlags(root, args); err != nil {
+		return exitCode(err, stderr)
+	}
 	root.SetArgs(args)
 	return exitCode(root.ExecuteContext(ctx), stderr)
 }

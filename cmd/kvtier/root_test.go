@@ -84,6 +84,9 @@ func TestExitCodes(t *testing.T) {
 		{"bench crash --rounds 0", exitUsage, "at least 1"},
 		{"bench commit --page-bytes 1GiB", exitUsage, "--page-bytes"},
 		{"serve --config /absent", exitUsage, "/absent"},
+		{"serve --print-config --dir /a --dir=/b", exitUsage, "--dir is given more than once"},
+		{"-o json status --output table", exitUsage, "--output is given more than once"},
+		{"serve --print-config --numa-node 0 --numa-node 1", exitOK, "0,1"},
 		{"serve --ram 1", exitUsage, "ram"},
 		{"doctor --ram 1", exitUsage, "ram"},
 	} {

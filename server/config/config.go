@@ -47,7 +47,7 @@ type Config struct {
 	FlushAfter   time.Duration `yaml:"flush-after"`
 	StagingBytes units.Size    `yaml:"staging"`
 	HugePages    bool          `yaml:"huge-pages"`
-	NUMANode     *int          `yaml:"numa-node"` // nil means no binding
+	NUMANodes    []int         `yaml:"numa-node"`
 
 	// Limits and timeouts.
 	LeaseTTL         time.Duration `yaml:"lease-ttl"`

@@ -22,7 +22,6 @@ func TestDefaultsAreValid(t *testing.T) {
 }
 
 func TestValidateReportsEveryProblem(t *testing.T) {
-	node := -1
 	long := "/" + strings.Repeat("d/", 60) + "s"
 	secret := "a-secret-of-some-length"
 	for _, c := range []struct {
@@ -30,7 +29,7 @@ func TestValidateReportsEveryProblem(t *testing.T) {
 		cfg  Config
 		want []string
 	}{
-		{"many", Config{RAMBytes: 5, NVMeBytes: 1 << 30, Socket: long, LeaseTTL: 1, MaxAttachments: -1, NUMANode: &node},
+		{"many", Config{RAMBytes: 5, NVMeBytes: 1 << 30, Socket: long, LeaseTTL: 1, MaxAttachments: -1, NUMANodes: []int{-1}},
 			[]string{"ram:", "nvme:", "socket:", "lease-ttl:", "max-attachments:", "numa-node:", "staging:"}},
 		{"same socket", Config{Socket: "/a", FDSocket: "/a"}, []string{"fd-socket:"}},
 		{"half of tls", Config{TLS: TLS{Cert: "c"}}, []string{"tls: cert and key"}},

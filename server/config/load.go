@@ -164,8 +164,15 @@ func readPair(c *Config, all []Setting, key string, value *yaml.Node) error {
 	if i < 0 {
 		return unknownSetting(key, append(names(all), tenantsKey))
 	}
+	if value.Kind == yaml.SequenceNode && all[i].Value.Type() == ListType {
+		var items []string
+		if err := value.Decode(&items); err != nil {
+			return fmt.Errorf("%s: want a list of plain values", key)
+		}
+		return assign(c, all[i], strings.Join(items, ","), originFile)
+	}
 	if value.Kind != yaml.ScalarNode {
-		return fmt.Errorf("%s: want one value; write a list as a comma-separated string", key)
+		return fmt.Errorf("%s: want one value", key)
 	}
 	return assign(c, all[i], value.Value, originFile)
 }
@@ -241,12 +248,23 @@ func BindFlags(flags *pflag.FlagSet) {
 	}
 }
 
-// textValue is a pflag.Value that accepts any text.
-type textValue struct{ text, kind string }
+// textValue is a pflag.Value that accepts any text. A list collects the text of repeated flags.
+type textValue struct {
+	text, kind string
+	given      bool
+}
 
-func (v *textValue) String() string     { return v.text }
-func (v *textValue) Set(s string) error { v.text = s; return nil }
-func (v *textValue) Type() string       { return v.kind }
+func (v *textValue) String() string { return v.text }
+func (v *textValue) Type() string   { return v.kind }
+
+func (v *textValue) Set(text string) error {
+	if v.given && v.kind == ListType {
+		text = v.text + "," + text
+	}
+	v.text = text
+	v.given = true
+	return nil
+}
 
 func assign(c *Config, s Setting, text, origin string) error {
 	if err := s.Value.Set(text); err != nil {

@@ -208,3 +208,20 @@ func TestNearest(t *testing.T) {
 		}
 	}
 }
+
+func TestListSettings(t *testing.T) {
+	other := writeConfig(t, "numa-node: [5, 6, 7]\n")
+	for name, l := range map[string]Loader{
+		"YAML list":     {File: writeConfig(t, "numa-node:\n- 0\n- 2\n")},
+		"environment":   {File: other, Env: []string{"KVTIER_NUMA_NODE=0, 2"}},
+		"repeated flag": {File: other, Flags: parsedFlags(t, "--numa-node", "0", "--numa-node=2")},
+	} {
+		c, err := l.Load()
+		if err != nil {
+			t.Fatalf("%s: %v", name, err)
+		}
+		if !slices.Equal(c.NUMANodes, []int{0, 2}) {
+			t.Errorf("%s: got %v, want [0 2]", name, c.NUMANodes)
+		}
+	}
+}

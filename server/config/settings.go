@@ -3,16 +3,15 @@ package config
 import (
 	"cmp"
 	"fmt"
-	"strconv"
 	"strings"
 
 	"github.com/spf13/pflag"
 )
 
-// tenantsKey is the only setting that is not a scalar. It can be set only in the file.
+// tenantsKey is the only setting that has no flag. It can be set only in the file.
 const tenantsKey = "tenants"
 
-// Setting is one scalar field of a Config. Its Name is the key in the configuration file, with a
+// Setting is one field of a Config. Its Name is the key in the configuration file, with a
 // dot for nesting: tls.cert corresponds to --tls-cert and KVTIER_TLS_CERT.
 type Setting struct{ *pflag.Flag }
 
@@ -24,7 +23,7 @@ func (s Setting) EnvName() string {
 	return envPrefix + strings.ToUpper(strings.ReplaceAll(s.FlagName(), "-", "_"))
 }
 
-// Settings returns all scalar settings. Their values read and write the fields of c.
+// Settings returns all settings but the tenants. Their values read and write the fields of c.
 func (c *Config) Settings() (all []Setting) {
 	f := pflag.NewFlagSet("", pflag.ContinueOnError)
 	f.SortFlags = false
@@ -52,7 +51,8 @@ func (c *Config) Settings() (all []Setting) {
 	f.Var(&c.StagingBytes, "staging", "default staging memory per engine; 0 means 1/8 of --ram, up to 64MiB")
 	f.BoolVar(&c.HugePages, "huge-pages", c.HugePages,
 		"back the RAM tier with 2 MiB pages, reserved or else transparent")
-	f.Var(optionalInt{&c.NUMANode}, "numa-node", "NUMA `node` to bind the RAM tier to (default: no binding)")
+	f.Var(intList(&c.NUMANodes), "numa-node",
+		"NUMA `node` to spread the RAM tier over; repeatable (default: all nodes with CPUs and memory)")
 
 	f.DurationVar(&c.LeaseTTL, "lease-ttl", c.LeaseTTL, "default lease lifetime")
 	f.DurationVar(&c.ShutdownTimeout, "shutdown-timeout", c.ShutdownTimeout, "time limit for a graceful shutdown")
@@ -94,28 +94,6 @@ func (c *Config) Settings() (all []Setting) {
 
 	f.VisitAll(func(flag *pflag.Flag) { all = append(all, Setting{flag}) })
 	return all
-}
-
-// optionalInt is a pflag.Value for which the empty string means nil.
-type optionalInt struct{ field **int }
-
-func (optionalInt) Type() string { return "int" }
-
-func (v optionalInt) String() string {
-	if *v.field == nil {
-		return ""
-	}
-	return strconv.Itoa(**v.field)
-}
-
-func (v optionalInt) Set(text string) error {
-	if text == "" {
-		*v.field = nil
-		return nil
-	}
-	n, err := strconv.Atoi(text)
-	*v.field = &n
-	return err
 }
 
 // Field is the effective value of a setting, for display.

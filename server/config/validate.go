@@ -88,8 +88,13 @@ func (c *Config) validateSizes(p *problems) {
 		p.add("prefetch", "%v is more than ram, %v", c.PrefetchBytes, c.RAMBytes)
 	}
 
-	if c.NUMANode != nil && (*c.NUMANode < 0 || *c.NUMANode > 1023) {
-		p.add("numa-node", "%d: want a node listed in /sys/devices/system/node", *c.NUMANode)
+	for i, node := range c.NUMANodes {
+		if node < 0 || node > 1023 {
+			p.add("numa-node", "%d: want a node listed in /sys/devices/system/node", node)
+		}
+		if slices.Contains(c.NUMANodes[:i], node) {
+			p.add("numa-node", "%d is given twice", node)
+		}
 	}
 }
 

@@ -41,9 +41,14 @@ type Config[M Memory] struct {
 	// Unlisted tenants, and those with 0, are unlimited.
 	Quotas map[string]int64
 
+	// NUMANodes lists the nodes that the extents are assigned to in turn. It is optional.
+	NUMANodes []int
+	// Creators is the number of extents created concurrently (default: 1).
+	Creators int
+
 	// Create allocates an extent and may be slow. poolIndex is unique among live extents and less
 	// than the planned extent count.
-	Create func(ctx context.Context, poolIndex int) (M, error)
+	Create func(ctx context.Context, poolIndex, numaNode int) (M, error)
 	// Check returns an error if the machine cannot spare the given bytes. It runs before each
 	// Create.
 	Check func(bytes int64) error
@@ -76,7 +81,7 @@ type Arena[M Memory] struct {
 		closed       bool
 		next         uint32
 		poolIndexes  []bool       // pool indexes in use
-		extents      int          // includes retired extents and one being created
+		extents      int          // includes retired extents and those being created
 		live         int          // extents that can hold pages
 		pool         []*extent[M] // not assigned to a tenant
 		retired      []*extent[M] // waiting to be unmapped
@@ -92,34 +97,53 @@ type extent[M Memory] struct {
 	number    uint32
 	id        paging.ExtentID
 	poolIndex int
+	node      int // index into Config.NUMANodes
 	mem       M
 	gens      shm.Generations
 	tenant    *tenant[M] // current or last owner, or nil; guarded by Arena.mu
 	slots     int        // allocated slots; guarded by Arena.mu
 }
 
+// allocator returns the allocator of an extent that belongs to a tenant.
+func (e *extent[M]) allocator() *paging.Allocator { return e.tenant.allocs[e.node] }
+
 // tenant holds one tenant's extents. Guarded by Arena.mu.
 type tenant[M Memory] struct {
 	name        string
 	quota       int64
-	alloc       *paging.Allocator
-	used        int64 // bytes of slots in use
+	allocs      []*paging.Allocator // one per NUMA node
+	used        int64               // bytes of slots in use
 	extents     []*extent[M]
 	mappers     int  // processes that may have its extents mapped
+	nextReclaim int  // index into allocs
 	needsExtent bool // asked for an extent and has not received one
+}
+
+// allocAnywhere allocates in the tenant's extents on any NUMA node.
+func (t *tenant[M]) allocAnywhere(bytes, owner uint32) (paging.Location, bool) {
+	for _, alloc := range t.allocs {
+		if p, ok := alloc.Alloc(uint64(bytes), owner); ok {
+			return p, true
+		}
+	}
+	return paging.Location{}, false
 }
 
 // Open creates the first extent and continues with the others in the background. It fails if Check
 // rejects the whole budget or Create fails.
 func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
+	if len(cfg.NUMANodes) == 0 {
+		cfg.NUMANodes = []int{tier.AnyNUMANode}
+	}
+
 	a := &Arena[M]{cfg: cfg, planned: int((cfg.BudgetBytes - cfg.ReservedBytes) / cfg.ExtentBytes),
 		grow: make(chan struct{}, 1), notify: make(chan struct{}, 1)}
 	a.mu.tenants = map[string]*tenant[M]{}
 	a.mu.toNotify = map[string]bool{}
 	a.mu.next = 1
 	a.mu.poolIndexes = make([]bool, a.planned)
-	for name, quota := range cfg.Quotas {
-		a.mu.tenants[name] = newTenant[M](name, quota)
+	for name := range cfg.Quotas {
+		a.tenantLocked(name)
 	}
 
 	a.table.Store(&[]*extent[M]{nil})
@@ -136,14 +160,12 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	growing, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	a.cancel = cancel
 
-	// Stop joins both goroutines.
-	a.workers.Go(func() { a.growLoop(growing) })
+	// Stop joins the goroutines.
+	for range max(cfg.Creators, 1) {
+		a.workers.Go(func() { a.growLoop(growing) })
+	}
 	a.workers.Go(func() { a.notifyLoop(growing) })
 	return a, nil
-}
-
-func newTenant[M Memory](name string, quota int64) *tenant[M] {
-	return &tenant[M]{name: name, quota: quota, alloc: paging.NewAllocator(paging.AllocatorConfig{})}
 }
 
 // Kind implements tier.Tier.
@@ -165,14 +187,14 @@ func locationOf(r tier.Ref) paging.Location {
 func (a *Arena[M]) extentOf(r tier.Ref) *extent[M] { return (*a.table.Load())[r>>32] }
 
 // Alloc implements tier.Arena.
-func (a *Arena[M]) Alloc(name string, bytes, owner uint32, _ int) (tier.Ref, error) {
+func (a *Arena[M]) Alloc(name string, bytes, owner uint32, numaNode int) (tier.Ref, error) {
 	a.mu.Lock()
 	if a.mu.closed {
 		a.mu.Unlock()
 		return 0, paging.ErrClosed
 	}
 
-	p, err := a.allocLocked(a.tenantLocked(name), bytes, owner)
+	p, err := a.allocLocked(a.tenantLocked(name), bytes, owner, numaNode)
 	a.mu.Unlock()
 	if err != nil {
 		return 0, err
@@ -196,23 +218,33 @@ func (e *extent[M]) incrementGenerations(offset uint64, bytes int64) {
 func (a *Arena[M]) tenantLocked(name string) *tenant[M] {
 	t := a.mu.tenants[name]
 	if t == nil {
-		t = newTenant[M](name, a.cfg.Quotas[name])
+		t = &tenant[M]{name: name, quota: a.cfg.Quotas[name]}
+		for range a.cfg.NUMANodes {
+			t.allocs = append(t.allocs, paging.NewAllocator(paging.AllocatorConfig{}))
+		}
 		a.mu.tenants[name] = t
 	}
 	return t
 }
 
-func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32) (paging.Location, error) {
+func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) (paging.Location, error) {
 	size := SlotSize(bytes)
 	if t.quota > 0 && t.used+size > t.quota {
 		return paging.Location{}, paging.ErrOverQuota
 	}
 
-	p, ok := t.alloc.Alloc(uint64(bytes), owner)
-	if !ok && int64(bytes) <= a.MaxPageBytes() && a.assignExtentLocked(t) {
-		p, ok = t.alloc.Alloc(uint64(bytes), owner)
+	if int64(bytes) > a.MaxPageBytes() {
+		return paging.Location{}, paging.ErrNoSpace
 	}
-	if !ok && int64(bytes) <= a.MaxPageBytes() && a.growingForLocked(t) {
+
+	p, ok := a.allocOnNodeLocked(t, bytes, owner, numaNode)
+	if !ok {
+		p, ok = t.allocAnywhere(bytes, owner)
+	}
+	if !ok && a.requestExtentLocked(t) {
+		p, ok = t.allocAnywhere(bytes, owner)
+	}
+	if !ok && a.growingForLocked(t) {
 		return paging.Location{}, tier.ErrGrowing
 	}
 	if !ok {
@@ -222,6 +254,24 @@ func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32) (paging.Locati
 	t.used += size
 	(*a.table.Load())[p.Extent].slots++
 	return p, nil
+}
+
+// allocOnNodeLocked allocates on one NUMA node, if the arena spans it and others.
+func (a *Arena[M]) allocOnNodeLocked(t *tenant[M], bytes, owner uint32, numaNode int) (paging.Location, bool) {
+	node := slices.Index(a.cfg.NUMANodes, numaNode)
+	if node < 0 || len(a.cfg.NUMANodes) == 1 {
+		return paging.Location{}, false
+	}
+	if p, ok := t.allocs[node].Alloc(uint64(bytes), owner); ok {
+		return p, true
+	}
+
+	// Locality alone does not justify more extents than the tenant's quota can fill.
+	coversQuota := t.quota > 0 && int64(len(t.extents))*a.cfg.ExtentBytes >= t.quota
+	if coversQuota || !a.assignExtentLocked(t, func(e *extent[M]) bool { return e.node == node }) {
+		return paging.Location{}, false
+	}
+	return t.allocs[node].Alloc(uint64(bytes), owner)
 }
 
 // Free implements tier.Tier.
@@ -241,8 +291,8 @@ func (a *Arena[M]) Free(refs ...tier.Ref) {
 func (a *Arena[M]) freeLocked(r tier.Ref) {
 	e := a.extentOf(r)
 	p := locationOf(r)
-	e.tenant.used -= int64(e.tenant.alloc.SlotSize(p))
-	e.tenant.alloc.Free(p)
+	e.tenant.used -= int64(e.allocator().SlotSize(p))
+	e.allocator().Free(p)
 	e.slots--
 	if e.slots == 0 {
 		a.recycleLocked()
@@ -273,10 +323,12 @@ func (a *Arena[M]) Usage() tier.Usage {
 	u.Growing = a.mu.live < a.planned
 	u.UsedBytes = tables + a.mu.stagingBytes
 	for _, t := range a.mu.tenants {
-		s := t.alloc.Usage()
-		u.UsedBytes += int64(s.UsedBytes)
-		u.PageBytes += int64(s.PageBytes)
-		u.Pages += int64(s.Slots)
+		for _, alloc := range t.allocs {
+			s := alloc.Usage()
+			u.UsedBytes += int64(s.UsedBytes)
+			u.PageBytes += int64(s.PageBytes)
+			u.Pages += int64(s.Slots)
+		}
 	}
 	return u
 }
@@ -326,7 +378,7 @@ func (a *Arena[M]) SlotBytes(r tier.Ref) (int64, error) {
 	if a.mu.closed {
 		return 0, paging.ErrClosed
 	}
-	return int64(a.extentOf(r).tenant.alloc.SlotSize(locationOf(r))), nil
+	return int64(a.extentOf(r).allocator().SlotSize(locationOf(r))), nil
 }
 
 // SlotSize rounds a page size up to its slot size.

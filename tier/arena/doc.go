@@ -6,6 +6,9 @@
 // cannot be revoked, so an extent is never reused across tenants. Instead, an empty extent is
 // closed and replaced by new memory under a new number.
 //
+// Extents are spread evenly over the configured NUMA nodes. An allocation uses the node that its
+// caller prefers while that node has space, and any other node afterwards.
+//
 // Allocating a slot increments its generation before any byte is written.
 //
 // The budget covers extents and staging memory. If the machine is short of memory, growth pauses,

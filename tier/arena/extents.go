@@ -19,9 +19,17 @@ func (a *Arena[M]) create(ctx context.Context) error {
 	a.mu.Lock()
 	poolIndex := slices.Index(a.mu.poolIndexes, false) // that count guarantees a free index
 	a.mu.poolIndexes[poolIndex] = true
+	creating := min(a.mu.extents-a.mu.live, max(a.cfg.Creators, 1))
 	a.mu.Unlock()
 
-	m, err := a.allocateMemory(ctx, poolIndex)
+	// The extents that are being created concurrently draw on the same free memory.
+	var m M
+	node := poolIndex % len(a.cfg.NUMANodes)
+	err := a.cfg.Check(int64(creating) * a.cfg.ExtentBytes)
+	if err == nil {
+		m, err = a.cfg.Create(ctx, poolIndex, a.cfg.NUMANodes[node])
+	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if err != nil {
@@ -34,6 +42,7 @@ func (a *Arena[M]) create(ctx context.Context) error {
 		number:    a.mu.next,
 		id:        a.cfg.ID(a.mu.next, poolIndex),
 		poolIndex: poolIndex,
+		node:      node,
 		mem:       m,
 		gens:      m.Generations(),
 	}
@@ -46,13 +55,6 @@ func (a *Arena[M]) create(ctx context.Context) error {
 	a.mu.pool = append(a.mu.pool, e)
 	a.mu.growError = ""
 	return nil
-}
-
-func (a *Arena[M]) allocateMemory(ctx context.Context, poolIndex int) (m M, err error) {
-	if err := a.cfg.Check(a.cfg.ExtentBytes); err != nil {
-		return m, err
-	}
-	return a.cfg.Create(ctx, poolIndex)
 }
 
 // growLoop creates extents up to the budget and replaces retired ones.
@@ -95,26 +97,30 @@ func (a *Arena[M]) growFailed(ctx context.Context, err error) {
 	}
 }
 
-// assignExtentLocked gives a tenant an extent from the pool, if one is available to it.
-func (a *Arena[M]) assignExtentLocked(t *tenant[M]) bool {
+// requestExtentLocked gives a tenant that is out of space any extent from the pool. If there is
+// none, it tries to have another tenant's empty extent replaced.
+func (a *Arena[M]) requestExtentLocked(t *tenant[M]) bool {
+	if a.assignExtentLocked(t, func(*extent[M]) bool { return true }) {
+		return true
+	}
+
 	t.needsExtent = true
-
-	if !a.mayTakeExtentLocked(t) {
-		return false
-	}
-
-	// Only the tenant's own former extent or a fresh one will do. Others must be replaced first.
-	i := slices.IndexFunc(a.mu.pool, func(e *extent[M]) bool { return e.tenant == t })
-	if i < 0 {
-		i = slices.IndexFunc(a.mu.pool, func(e *extent[M]) bool { return e.tenant == nil })
-	}
-	if i < 0 {
+	if a.mayTakeExtentLocked(t) {
 		a.recycleLocked()
+	}
+	return false
+}
+
+// assignExtentLocked gives a tenant a suitable extent from the pool, if one is available to it.
+func (a *Arena[M]) assignExtentLocked(t *tenant[M], suitable func(*extent[M]) bool) bool {
+	// Only the tenant's own former extent or a fresh one will do. Others must be replaced first.
+	i := slices.IndexFunc(a.mu.pool, func(e *extent[M]) bool { return (e.tenant == t || e.tenant == nil) && suitable(e) })
+	if i < 0 || !a.mayTakeExtentLocked(t) {
 		return false
 	}
 
 	e := a.mu.pool[i]
-	if t.alloc.AddExtent(paging.ExtentID(e.number), uint64(a.first), uint64(a.cfg.ExtentBytes-a.first)) != nil {
+	if t.allocs[e.node].AddExtent(paging.ExtentID(e.number), uint64(a.first), uint64(a.cfg.ExtentBytes-a.first)) != nil {
 		return false // unreachable: extent numbers are unique
 	}
 
@@ -208,7 +214,7 @@ func (a *Arena[M]) shareLocked() int {
 func (a *Arena[M]) retireLocked(e *extent[M]) {
 	if i := slices.Index(a.mu.pool, e); i >= 0 {
 		a.mu.pool = slices.Delete(a.mu.pool, i, i+1)
-	} else if e.tenant.alloc.RemoveExtent(paging.ExtentID(e.number)) != nil {
+	} else if e.allocator().RemoveExtent(paging.ExtentID(e.number)) != nil {
 		return // unreachable: the extent is empty
 	} else {
 		e.tenant.extents = slices.DeleteFunc(e.tenant.extents, func(x *extent[M]) bool { return x == e })
@@ -344,9 +350,12 @@ func (a *Arena[M]) Reclaim(name string, bytes uint32, movable func(owner uint32)
 
 	t := a.tenantLocked(name)
 
-	// First look for space in the tenant's own extents.
-	if owners, ok := t.alloc.Reclaim(uint64(bytes), movable); ok && len(owners) > 0 {
-		return owners, true
+	// First look for space in the tenant's own extents. The NUMA nodes take turns.
+	for range t.allocs {
+		t.nextReclaim = (t.nextReclaim + 1) % len(t.allocs)
+		if owners, ok := t.allocs[t.nextReclaim].Reclaim(uint64(bytes), movable); ok && len(owners) > 0 {
+			return owners, true
+		}
 	}
 
 	// Otherwise, a tenant below its fair share may empty an extent of the largest tenant. That
@@ -388,13 +397,13 @@ func (e *extent[M]) owners(movable func(owner uint32) bool) ([]uint32, bool) {
 	var list []uint32
 	for at := e.mem.FirstOffset(); at < e.mem.Size(); {
 		p := paging.Location{Extent: paging.ExtentID(e.number), Offset: uint64(at)}
-		owner, used := e.tenant.alloc.Owner(p)
+		owner, used := e.allocator().Owner(p)
 		if !used {
 			at += paging.UnitBytes
 			continue
 		}
 
-		at += int64(e.tenant.alloc.SlotSize(p))
+		at += int64(e.allocator().SlotSize(p))
 		if seen[owner] {
 			continue
 		}

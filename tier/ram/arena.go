@@ -50,6 +50,11 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 		return nil, err
 	}
 
+	nodes, err := cfg.selectNUMANodes()
+	if err != nil {
+		return nil, fmt.Errorf("ram tier: %w", err)
+	}
+
 	inner, err := arena.Open(ctx, arena.Config[*memory]{
 		Kind:          paging.TierRAM,
 		Name:          "RAM tier",
@@ -57,6 +62,8 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 		ExtentBytes:   cfg.ExtentBytes,
 		ReservedBytes: cfg.StagingBytes,
 		Quotas:        cfg.Quotas,
+		NUMANodes:     nodes,
+		Creators:      min(max(len(nodes), int(cfg.BudgetBytes/bytesPerCreator)), maxCreators),
 		Create:        cfg.create,
 		Check:         cfg.checkMemory,
 		Added:         cfg.Added,
@@ -96,9 +103,9 @@ func (c *Config) checkMemory(bytes int64) error {
 }
 
 // create allocates and populates an extent.
-func (c *Config) create(ctx context.Context, _ int) (*memory, error) {
-	mem, err := shm.CreateExtent("kvtier-ram", c.ExtentBytes,
-		shm.Options{HugePages: c.HugePages, NUMANode: c.NUMANode - 1})
+func (c *Config) create(ctx context.Context, _, numaNode int) (*memory, error) {
+	mem, err := c.createExtent("kvtier-ram", c.ExtentBytes,
+		shm.Options{HugePages: c.HugePages, NUMANode: numaNode})
 	if err != nil {
 		return nil, fmt.Errorf("ram tier: %w", err)
 	}

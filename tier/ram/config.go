@@ -3,6 +3,7 @@ package ram
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 
 	"github.com/kvtier/kvtier/paging"
@@ -28,8 +29,11 @@ type Config struct {
 	Tenant string
 
 	HugePages bool // use 2 MiB pages where available
-	// NUMANode is the preferred node plus one. 0 means no preference.
-	NUMANode int
+	// NUMANodes lists the nodes that share the extents equally. If it is empty, the tier spans all
+	// usable nodes of Topology.
+	NUMANodes []int
+	// Topology, if set, is the root of the file system in which /sys and /proc describe the machine.
+	Topology fs.FS
 
 	// FreeMemory, if set, returns the bytes available to this process's cgroup.
 	FreeMemory func() (int64, error)
@@ -43,6 +47,8 @@ type Config struct {
 	Added func(tenant string)
 	// Logger, if set, receives state changes.
 	Logger *slog.Logger
+
+	createExtent func(name string, bytes int64, o shm.Options) (*shm.Memory, error) // replaced by tests
 }
 
 const (
@@ -53,6 +59,10 @@ const (
 	maxDefaultStaging = 2 << 30
 	pageShare         = 16
 	defaultMargin     = 256 << 20
+
+	// One thread populates a few GB per second, so a large tier uses several.
+	bytesPerCreator = 64 << 30
+	maxCreators     = 8
 )
 
 func (c Config) withDefaults() (Config, error) {
@@ -85,8 +95,8 @@ func (c Config) withDefaults() (Config, error) {
 		bad("ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit BudgetBytes less StagingBytes (%d)",
 			c.ExtentBytes, c.MaxPageBytes, c.BudgetBytes-c.StagingBytes)
 	}
-	if c.NUMANode < 0 || c.MarginBytes < 0 {
-		bad("NUMANode and MarginBytes must not be negative")
+	if c.MarginBytes < 0 {
+		bad("MarginBytes must not be negative")
 	}
 
 	if c.MarginBytes == 0 {
@@ -94,6 +104,9 @@ func (c Config) withDefaults() (Config, error) {
 	}
 	if c.Tenant == "" {
 		c.Tenant = "default"
+	}
+	if c.createExtent == nil {
+		c.createExtent = shm.CreateExtent
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)

@@ -99,7 +99,7 @@ func TestBudget(t *testing.T) {
 		"no budget":      {},
 		"long pages":     {BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
 		"short extents":  {BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 4 << 20},
-		"negative":       {BudgetBytes: 64 << 20, NUMANode: -1},
+		"negative":       {BudgetBytes: 64 << 20, MarginBytes: -1},
 		"longest page":   {BudgetBytes: 64 << 20, MaxPageBytes: paging.MaxPageBytes + 1},
 		"staging is all": {BudgetBytes: 64 << 20, StagingBytes: 64 << 20},
 	} {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/kvtier/kvtier/server/config"
 )
@@ -52,4 +53,22 @@ func OneArg(what string) cobra.PositionalArgs {
 		}
 		return nil
 	}
+}
+
+// RejectRepeatedFlags returns a UsageError if args give a single-value flag more than once, which
+// would silently discard all values but the last. It leaves other mistakes to root.Execute.
+func RejectRepeatedFlags(root *cobra.Command, args []string) (repeated error) {
+	cmd, args, _ := root.Find(args)
+	cmd.InitDefaultHelpFlag() // also adds the inherited flags
+
+	given := map[string]bool{}
+	_ = cmd.Flags().ParseAll(args, func(flag *pflag.Flag, _ string) error {
+		_, isSlice := flag.Value.(pflag.SliceValue)
+		if given[flag.Name] && !isSlice && flag.Value.Type() != config.ListType {
+			repeated = Usagef("--%s is given more than once, but takes a single value", flag.Name)
+		}
+		given[flag.Name] = true
+		return repeated
+	})
+	return repeated
 }

@@ -1,0 +1,89 @@
+package ram
+
+import (
+	"errors"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"testing/fstest"
+
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// twoSockets has the usable nodes 0 and 2. Node 1 is outside the cpuset, and node 3 is GPU memory.
+var twoSockets = fstest.MapFS{
+	"sys/devices/system/node/has_memory": {Data: []byte("0-3\n")},
+	"sys/devices/system/node/has_cpu":    {Data: []byte("0-2\n")},
+	"proc/self/status":                   {Data: []byte("Name:\tkvtier\nMems_allowed_list:\t0,2-3\nThreads:\t1\n")},
+}
+
+func TestAllocPrefersTheNUMANode(t *testing.T) {
+	var nodeOf sync.Map
+	var started atomic.Int32
+	proceed := make(chan struct{})
+	cfg := Config{BudgetBytes: 64 << 20, StagingBytes: -1, Topology: twoSockets}
+	cfg.createExtent = func(name string, bytes int64, o shm.Options) (*shm.Memory, error) {
+		if name == "kvtier-ram" && started.Add(1) > 1 {
+			select {
+			case <-proceed:
+			case <-t.Context().Done():
+			}
+		}
+		m, err := shm.CreateExtent(name, bytes, shm.Options{NUMANode: -1})
+		nodeOf.Store(m, o.NUMANode)
+		return m, err
+	}
+
+	a := open(t, cfg)
+	testutil.Eventually(t, "two extents are populated at once", func() bool { return started.Load() == 3 })
+	refs, err := fill(t, a, "x", 1<<20)
+	if !errors.Is(err, tier.ErrGrowing) {
+		t.Errorf("while extents are being created: %v, want %v", err, tier.ErrGrowing)
+	}
+	a.Free(refs...)
+	close(proceed)
+	grown(t, a)
+
+	expect := func(pages, preferred, want int) {
+		t.Helper()
+		for range pages {
+			r, err := a.Alloc("x", 1<<20, 1, preferred)
+			if err != nil {
+				t.Fatal(err)
+			}
+			m, _ := a.Memory(r)
+			if got, _ := nodeOf.Load(m.Memory); got != want {
+				t.Fatalf("a page for node %d is on node %d, want %d", preferred, got, want)
+			}
+		}
+	}
+
+	// Each node has four extents of seven pages.
+	expect(10, 2, 2)
+	expect(10, 0, 0)
+	expect(18, 2, 2)
+	expect(9, 2, 0) // node 2 is full
+	expect(9, 7, 0) // there is no node 7
+	if _, err := a.Alloc("x", 1<<20, 1, 0); err == nil || errors.Is(err, tier.ErrGrowing) {
+		t.Errorf("in a full arena: %v", err)
+	}
+}
+
+func TestForbiddenNUMABindingFailsOnlyExplicitNodes(t *testing.T) {
+	cfg := Config{BudgetBytes: 8 << 20, Topology: twoSockets}
+	cfg.createExtent = func(name string, bytes int64, o shm.Options) (*shm.Memory, error) {
+		if o.NUMANode >= 0 {
+			return nil, syscall.EPERM
+		}
+		return shm.CreateExtent(name, bytes, o)
+	}
+	open(t, cfg)
+
+	cfg.NUMANodes = []int{0, 2}
+	if _, err := Open(t.Context(), cfg); !errors.Is(err, syscall.EPERM) {
+		t.Errorf("with explicit nodes: %v, want %v", err, syscall.EPERM)
+	}
+}
