@@ -35,13 +35,13 @@ const (
 	nvmeWriters       = 2
 	nvmeBatch         = 32       // pages per Store call
 	nvmeMaxBatchBytes = 16 << 20 // bytes per Store call, matching write-back
-	rawDepth          = 8        // matches the tier's write queue depth
+	rawDepth          = nvme.DefaultWriteDepth
 	nvmeReaders       = 4
 	readBatches       = 8
 )
 
-// NVMe compares the NVMe tier with a raw O_DIRECT file. The write baseline uses the faster of two
-// queue depths: the number of writers and the tier's own depth.
+// NVMe compares the NVMe tier with a raw O_DIRECT file. The write baseline uses the fastest of three
+// queue depths: the number of writers, the tier's own depth, and half of that.
 func NVMe(ctx context.Context, cfg NVMeConfig) (_ *NVMeReport, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, 5*cfg.Bytes)
 	if err != nil {
@@ -117,7 +117,7 @@ func (b *nvmeBench) newStore(ctx context.Context, name string, page int, bytes i
 	if err := s.open(ctx); err != nil {
 		return nil, err
 	}
-	if err := s.awaitPrewritten(ctx); err != nil {
+	if err := s.awaitSegments(ctx); err != nil {
 		return nil, errors.Join(err, s.tier.Close())
 	}
 	return s, nil
@@ -144,9 +144,8 @@ func (s *store) open(ctx context.Context) (err error) {
 	return errors.Join(err, s.tier.PutNamespace(&s.ns))
 }
 
-// awaitPrewritten waits for segment preallocation, so that the tier starts in the same state as the
-// raw file.
-func (s *store) awaitPrewritten(ctx context.Context) error {
+// awaitSegments waits for segment preallocation.
+func (s *store) awaitSegments(ctx context.Context) error {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	for s.tier.Usage().HeldBytes+s.config.BudgetBytes/16 < s.config.BudgetBytes {
@@ -277,7 +276,7 @@ func (b *nvmeBench) writeRounds(
 	rounds int,
 ) (tierRate, rawRate float64, err error) {
 	var tierRates []float64
-	var rawRates [2][]float64
+	var rawRates [3][]float64
 	for round := range rounds {
 		for first := 0; first < len(s.pages); {
 			if round > 0 {
@@ -293,7 +292,7 @@ func (b *nvmeBench) writeRounds(
 			}
 
 			tierRates = append(tierRates, rate)
-			for i, depth := range [...]int{nvmeWriters, rawDepth} {
+			for i, depth := range [...]int{nvmeWriters, rawDepth / 2, rawDepth} {
 				if rate, err = measureRate(len(src),
 					func() error { return raw.Write(src, at, s.page, depth) }); err != nil {
 					return 0, 0, err
@@ -304,7 +303,10 @@ func (b *nvmeBench) writeRounds(
 			b.step()
 		}
 	}
-	return report.Median(tierRates), max(report.Median(rawRates[0]), report.Median(rawRates[1])), nil
+	for _, rates := range rawRates {
+		rawRate = max(rawRate, report.Median(rates))
+	}
+	return report.Median(tierRates), rawRate, nil
 }
 
 // readRounds reads all pages in random order, alternating between the tier and the raw file.

@@ -19,34 +19,24 @@ type Location struct {
 	Offset uint64
 }
 
-// AllocatorConfig configures an Allocator.
-type AllocatorConfig struct {
-	// WholeExtents dedicates each non-empty extent to one slot size. Slot positions then follow
-	// from the size alone, which Restore relies on.
-	WholeExtents bool
-}
-
 // Allocator is a slab allocator for slots in extents. It only computes offsets and never touches
 // the memory it manages.
 //
 // Page sizes are rounded up to UnitBytes, and each rounded size is a size class. A class owns slabs
-// (runs of whole grains, or whole extents) and packs them with slots. Slabs are sized to waste at
+// (runs of whole grains) and packs them with slots. Slabs are sized to waste at
 // most 1/32 of their space. An empty slab is released and coalesced with its free neighbours so
 // that another class can use it, except that each class caches one empty slab until space runs out.
 //
 // Alloc and Free take constant time, apart from creating a slab, which is linear in its length. An
 // Allocator is not safe for concurrent use.
 type Allocator struct {
-	wholeExtents bool
-
-	extents     []extent // unused entries have id 0
-	byID        map[ExtentID]int32
-	unused      []int32 // free indexes into extents
-	slabs       []slab
-	unusedSlabs []int32
-	classes     []class
-	classOf     map[uint32]int32 // slot size in units -> index into classes
-	runs        runIndex
+	extents []extent // unused entries have id 0
+	byID    map[ExtentID]int32
+	unused  []int32 // free indexes into extents
+	slabs   table[slab]
+	classes []class
+	classOf map[uint32]int32 // slot size in units -> index into classes
+	runs    runIndex
 
 	largest uint32 // units of the largest extent ever added
 	usage   AllocUsage
@@ -58,9 +48,8 @@ type extent struct {
 	id    ExtentID
 	start uint64 // byte offset of the first unit
 	units uint32
-	grain uint32 // units in a grain; the last grain may have fewer
 	used  uint32 // slots in use
-	tags  []tag  // indexed by grain
+	tags  []tag  // indexed by grain; the last grain may be short
 }
 
 // tag identifies the owner of a grain. Every grain of a slab carries the slab's tag. A free run
@@ -76,7 +65,7 @@ func (t tag) run() (int32, bool)  { return int32(t>>1) - 1, t&1 == 0 && t != noT
 
 // span returns the number of units in a range of grains.
 func (e *extent) span(first, grains uint32) uint32 {
-	return uint32(min(uint64(first+grains)*uint64(e.grain), uint64(e.units)) - uint64(first)*uint64(e.grain))
+	return uint32(min(uint64(first+grains)*grainUnits, uint64(e.units)) - uint64(first)*grainUnits)
 }
 
 // class holds the slabs of one slot size.
@@ -108,8 +97,8 @@ type ClassUsage struct {
 }
 
 // NewAllocator returns an allocator without extents.
-func NewAllocator(c AllocatorConfig) *Allocator {
-	a := &Allocator{wholeExtents: c.WholeExtents, byID: map[ExtentID]int32{}, classOf: map[uint32]int32{}}
+func NewAllocator() *Allocator {
+	a := &Allocator{byID: map[ExtentID]int32{}, classOf: map[uint32]int32{}}
 	a.runs.init()
 	return a
 }
@@ -126,12 +115,8 @@ func (a *Allocator) AddExtent(id ExtentID, start, bytes uint64) error {
 			id, ErrInvalid, bytes, start, UnitBytes)
 	}
 
-	e := extent{id: id, start: start, units: uint32(units), grain: grainUnits}
-	if a.wholeExtents {
-		e.grain = e.units
-	}
-
-	grains := (e.units + e.grain - 1) / e.grain
+	e := extent{id: id, start: start, units: uint32(units)}
+	grains := (e.units + grainUnits - 1) / grainUnits
 	e.tags = make([]tag, grains)
 
 	// Reuse the entry of a removed extent if there is one.
@@ -168,13 +153,13 @@ func (a *Allocator) RemoveExtent(id ExtentID) error {
 
 	// Once its cached empty slabs are released, the extent is a single free run.
 	for c := range a.classes {
-		if s := a.classes[c].spare; s >= 0 && a.slabs[s].extent == i {
+		if s := a.classes[c].spare; s >= 0 && a.slabs.at(s).extent == i {
 			a.releaseSpare(int32(c))
 		}
 	}
 
 	r, free := e.tags[0].run()
-	check.That(free && a.runs.records[r].grains == uint32(len(e.tags)), "extent %d without pages is not one free run",
+	check.That(free && a.runs.records.at(r).grains == uint32(len(e.tags)), "extent %d without pages is not one free run",
 		id)
 	a.runs.remove(r)
 	a.usage.CapacityBytes -= uint64(e.units) * UnitBytes
@@ -183,18 +168,6 @@ func (a *Allocator) RemoveExtent(id ExtentID) error {
 	delete(a.byID, id)
 	a.unused = append(a.unused, i)
 	return nil
-}
-
-// EmptyExtents returns the ids of the extents that hold no pages, in ascending order.
-func (a *Allocator) EmptyExtents() []ExtentID {
-	var ids []ExtentID
-	for i := range a.extents {
-		if e := &a.extents[i]; e.id != 0 && e.used == 0 {
-			ids = append(ids, e.id)
-		}
-	}
-	slices.Sort(ids)
-	return ids
 }
 
 // unitsOf rounds size up to units. It returns 0 if no slot can have that size.
@@ -216,7 +189,7 @@ func (a *Allocator) Alloc(size uint64, owner uint32) (Location, bool) {
 	if !ok {
 		return Location{}, false
 	}
-	i := a.slabs[s].claimFirst()
+	i := a.slabs.at(s).claimFirst()
 	a.occupy(s, i, size, owner)
 	return a.locationOf(s, i), true
 }
@@ -259,7 +232,7 @@ func (a *Allocator) slabWithRoom(c int32) (int32, bool) {
 
 // occupy records the page in a newly claimed slot and updates the usage counters.
 func (a *Allocator) occupy(s int32, i uint32, size uint64, owner uint32) {
-	sl := &a.slabs[s]
+	sl := a.slabs.at(s)
 	cl := &a.classes[sl.class]
 	sl.setMetadata(i, owner, uint32(cl.usage.SlotBytes-size))
 	sl.used++
@@ -276,9 +249,9 @@ func (a *Allocator) occupy(s int32, i uint32, size uint64, owner uint32) {
 }
 
 func (a *Allocator) locationOf(s int32, i uint32) Location {
-	sl := &a.slabs[s]
+	sl := a.slabs.at(s)
 	e := &a.extents[sl.extent]
-	unit := uint64(sl.first)*uint64(e.grain) + uint64(i)*uint64(a.classes[sl.class].units)
+	unit := uint64(sl.first)*grainUnits + uint64(i)*uint64(a.classes[sl.class].units)
 	return Location{Extent: e.id, Offset: e.start + unit*UnitBytes}
 }
 
@@ -294,12 +267,12 @@ func (a *Allocator) locate(p Location) (s int32, i uint32, ok bool) {
 	if p.Offset < e.start || p.Offset%UnitBytes != 0 || unit >= uint64(e.units) {
 		return 0, 0, false
 	}
-	if s, ok = e.tags[unit/uint64(e.grain)].slab(); !ok {
+	if s, ok = e.tags[unit/grainUnits].slab(); !ok {
 		return 0, 0, false
 	}
 
-	sl := &a.slabs[s]
-	rel := unit - uint64(sl.first)*uint64(e.grain)
+	sl := a.slabs.at(s)
+	rel := unit - uint64(sl.first)*grainUnits
 	units := uint64(a.classes[sl.class].units)
 	if rel%units != 0 || rel/units >= uint64(sl.slots) || sl.isFree(uint32(rel/units)) {
 		return 0, 0, false
@@ -318,7 +291,7 @@ func (a *Allocator) Free(p Location) {
 		return
 	}
 
-	sl := &a.slabs[s]
+	sl := a.slabs.at(s)
 	cl := &a.classes[sl.class]
 	size := cl.usage.SlotBytes - uint64(sl.slack(i))
 	sl.markFree(i)
@@ -352,25 +325,7 @@ func (a *Allocator) Owner(p Location) (uint32, bool) {
 	if !ok {
 		return 0, false
 	}
-	return a.slabs[s].owner(i), true
-}
-
-// SetOwner changes the owner of the slot at p. It returns false if no allocated slot starts there.
-func (a *Allocator) SetOwner(p Location, owner uint32) bool {
-	s, i, ok := a.locate(p)
-	if ok {
-		a.slabs[s].setMetadata(i, owner, a.slabs[s].slack(i))
-	}
-	return ok
-}
-
-// PageSize returns the unrounded size in bytes of the page at p, or 0 if there is none.
-func (a *Allocator) PageSize(p Location) uint64 {
-	s, i, ok := a.locate(p)
-	if !ok {
-		return 0
-	}
-	return a.classes[a.slabs[s].class].usage.SlotBytes - uint64(a.slabs[s].slack(i))
+	return a.slabs.at(s).owner(i), true
 }
 
 // SlotSize returns the size in bytes of the allocated slot at p, or 0 if there is none.
@@ -379,52 +334,7 @@ func (a *Allocator) SlotSize(p Location) uint64 {
 	if !ok {
 		return 0
 	}
-	return a.classes[a.slabs[s].class].usage.SlotBytes
-}
-
-// Restore marks a specific slot as allocated, to rebuild the allocator after a restart. It requires
-// WholeExtents. It returns ErrInvalid if the slot is already allocated or if a slot of that size
-// cannot start at p.
-func (a *Allocator) Restore(p Location, size uint64, owner uint32) error {
-	units := unitsOf(size)
-	x, ok := a.byID[p.Extent]
-	if !a.wholeExtents || !ok || units == 0 || units > a.extents[x].units || p.Offset < a.extents[x].start ||
-		(p.Offset-a.extents[x].start)%UnitBytes != 0 {
-		return fmt.Errorf("restore %d bytes at %+v: %w: no slot can begin there", size, p, ErrInvalid)
-	}
-
-	// An extent that only holds another class's cached empty slab can change class.
-	c := a.class(units)
-	s, bound := a.extents[x].tags[0].slab()
-	if bound && a.slabs[s].used == 0 && a.slabs[s].class != c {
-		a.releaseSpare(a.slabs[s].class)
-		bound = false
-	}
-
-	unit := (p.Offset - a.extents[x].start) / UnitBytes
-	i := unit / uint64(units)
-	switch {
-	case bound && a.slabs[s].class != c:
-		return fmt.Errorf("restore %d bytes at %+v: %w: the extent holds slots of another size", size, p, ErrInvalid)
-	case unit%uint64(units) != 0 || i >= uint64(a.extents[x].units/units):
-		return fmt.Errorf("restore %d bytes at %+v: %w: no slot begins there", size, p, ErrInvalid)
-	case bound && !a.slabs[s].isFree(uint32(i)):
-		return fmt.Errorf("restore %d bytes at %+v: %w: the slot is taken", size, p, ErrInvalid)
-	}
-
-	// The slab must be on the partial list before a slot is claimed from it.
-	if !bound {
-		r, _ := a.extents[x].tags[0].run()
-		s = a.bind(c, r, a.extents[x].units/units)
-		a.pushPartial(s)
-	} else if a.classes[c].spare == s {
-		a.classes[c].spare = -1
-		a.pushPartial(s)
-	}
-
-	a.slabs[s].claim(uint32(i))
-	a.occupy(s, uint32(i), size, owner)
-	return nil
+	return a.classes[a.slabs.at(s).class].usage.SlotBytes
 }
 
 // Usage returns the totals over all size classes.

@@ -2,7 +2,9 @@ package paging
 
 import (
 	"math/rand/v2"
+	"slices"
 	"testing"
+	"time"
 )
 
 // Steady state of a full arena: one free and one allocation.
@@ -12,7 +14,7 @@ func BenchmarkAllocFree(b *testing.B) {
 		sizes []uint64
 	}{{"64KiB", []uint64{64 << 10}}, {"mixed", []uint64{4096, 68 << 10, 256 << 10, mib, 2 * mib}}} {
 		b.Run(c.name, func(b *testing.B) {
-			a := NewAllocator(AllocatorConfig{})
+			a := NewAllocator()
 			for id := range ExtentID(16) {
 				if err := a.AddExtent(id+1, 2*mib, 1022*mib); err != nil {
 					b.Fatal(err)
@@ -37,7 +39,7 @@ func BenchmarkAllocFree(b *testing.B) {
 
 // Worst case: each allocation needs a new slab and each free empties it.
 func BenchmarkAllocFreeAtSlabEdge(b *testing.B) {
-	a := extents(b, AllocatorConfig{}, 0, 1024*mib)
+	a := extents(b, 0, 1024*mib)
 	b.ReportAllocs()
 	for b.Loop() {
 		p, _ := a.Alloc(4096, 1)
@@ -46,7 +48,7 @@ func BenchmarkAllocFreeAtSlabEdge(b *testing.B) {
 }
 
 func BenchmarkReclaim(b *testing.B) {
-	a := extents(b, AllocatorConfig{}, 0, 1024*mib, 1024*mib)
+	a := extents(b, 0, 1024*mib, 1024*mib)
 	fill(a, 64<<10, 0)
 	b.Run("any", func(b *testing.B) {
 		b.ReportAllocs()
@@ -60,4 +62,18 @@ func BenchmarkReclaim(b *testing.B) {
 			a.Reclaim(256<<10, none)
 		}
 	})
+}
+
+// BenchmarkFillOneTebibyte reports the slowest allocation while the tables grow.
+func BenchmarkFillOneTebibyte(b *testing.B) {
+	var slowest time.Duration
+	for b.Loop() {
+		a := extents(b, 0, slices.Repeat([]uint64{1024 * mib}, 1024)...)
+		for ok := true; ok; {
+			start := time.Now()
+			_, ok = a.Alloc(640<<10, 1)
+			slowest = max(slowest, time.Since(start))
+		}
+	}
+	b.ReportMetric(float64(slowest.Microseconds()), "slowest-µs")
 }

@@ -27,10 +27,10 @@ type modelPage struct {
 	class uint64
 }
 
-func newModel(t *testing.T, c AllocatorConfig, r *rand.Rand, start uint64) *model {
+func newModel(t *testing.T, r *rand.Rand, start uint64) *model {
 	return &model{
 		t:       t,
-		a:       NewAllocator(c),
+		a:       NewAllocator(),
 		r:       r,
 		start:   start,
 		bytes:   map[ExtentID]uint64{},
@@ -85,14 +85,14 @@ func (m *model) record(p Location, size uint64, owner uint32) {
 func (m *model) checkNoSpace(size uint64) {
 	m.t.Helper()
 	units := unitsOf(size)
-	for i := range m.a.slabs {
-		if s := &m.a.slabs[i]; s.extent >= 0 && m.a.classes[s.class].units == units && s.used < s.slots {
+	for i := range m.a.slabs.size {
+		if s := m.a.slabs.at(i); s.extent >= 0 && m.a.classes[s.class].units == units && s.used < s.slots {
 			m.t.Fatalf("no room for %d bytes although a slab has %d of %d slots free", size, s.slots-s.used, s.slots)
 		}
 	}
 
-	for _, r := range m.a.runs.records {
-		if r.extent >= 0 && r.units >= units {
+	for i := range m.a.runs.records.size {
+		if r := m.a.runs.records.at(i); r.extent >= 0 && r.units >= units {
 			m.t.Fatalf("no room for %d bytes although %d units are free in a row", size, r.units)
 		}
 	}
@@ -203,8 +203,8 @@ func (a *Allocator) verify(t *testing.T) {
 	listed := map[int32]bool{}
 	for c := range a.classes {
 		prev := int32(-1)
-		for s := a.classes[c].partial; s >= 0; prev, s = s, a.slabs[s].next {
-			if sl := &a.slabs[s]; listed[s] || sl.prev != prev || int(sl.class) != c || sl.used == 0 ||
+		for s := a.classes[c].partial; s >= 0; prev, s = s, a.slabs.at(s).next {
+			if sl := a.slabs.at(s); listed[s] || sl.prev != prev || int(sl.class) != c || sl.used == 0 ||
 				sl.used == sl.slots {
 				t.Fatalf("slab %d (%d of %d slots used) is in the wrong list", s, sl.used, sl.slots)
 			}
@@ -213,7 +213,7 @@ func (a *Allocator) verify(t *testing.T) {
 
 		if s := a.classes[c].spare; s >= 0 {
 			listed[s] = true
-			if a.slabs[s].used != 0 || int(a.slabs[s].class) != c {
+			if a.slabs.at(s).used != 0 || int(a.slabs.at(s).class) != c {
 				t.Fatalf("the spare slab of class %d holds pages", c)
 			}
 		}
@@ -225,7 +225,7 @@ func (a *Allocator) verify(t *testing.T) {
 		afterRun, used := false, uint32(0)
 		for g := uint32(0); g < uint32(len(e.tags)); {
 			if r, ok := e.tags[g].run(); ok {
-				rec := a.runs.records[r]
+				rec := a.runs.records.at(r)
 				if afterRun || rec.extent != int32(i) || rec.first != g || e.tags[g+rec.grains-1] != e.tags[g] ||
 					rec.units != e.span(g, rec.grains) {
 					t.Fatalf("run %+v at grain %d of extent %d", rec, g, e.id)
@@ -248,7 +248,7 @@ func (a *Allocator) verify(t *testing.T) {
 				t.Fatalf("nothing at grain %d of extent %d", g, e.id)
 			}
 
-			sl := &a.slabs[s]
+			sl := a.slabs.at(s)
 			if sl.extent != int32(i) || sl.first != g || sl.slots*a.classes[sl.class].units > e.span(g, sl.grains) {
 				t.Fatalf("slab %+v at grain %d of extent %d", *sl, g, e.id)
 			}
@@ -278,8 +278,17 @@ func (a *Allocator) verify(t *testing.T) {
 		}
 	}
 
-	if runs != len(a.runs.records)-len(a.runs.unused) || slabs != len(a.slabs)-len(a.unusedSlabs) {
+	if runs != int(a.runs.records.size)-len(a.runs.records.unused) || slabs != int(a.slabs.size)-len(a.slabs.unused) {
 		t.Fatalf("%d runs and %d slabs found, %d and %d kept",
-			runs, slabs, len(a.runs.records)-len(a.runs.unused), len(a.slabs)-len(a.unusedSlabs))
+			runs, slabs, int(a.runs.records.size)-len(a.runs.records.unused), int(a.slabs.size)-len(a.slabs.unused))
 	}
+}
+
+func (m *model) emptyExtents() (ids []ExtentID) {
+	for _, e := range m.a.extents {
+		if e.id != 0 && e.used == 0 {
+			ids = append(ids, e.id)
+		}
+	}
+	return ids
 }

@@ -13,9 +13,9 @@ import (
 
 const mib = 1 << 20
 
-func extents(t testing.TB, c AllocatorConfig, start uint64, bytes ...uint64) *Allocator {
+func extents(t testing.TB, start uint64, bytes ...uint64) *Allocator {
 	t.Helper()
-	a := NewAllocator(c)
+	a := NewAllocator()
 	for i, b := range bytes {
 		if err := a.AddExtent(ExtentID(i+1), start, b); err != nil {
 			t.Fatal(err)
@@ -49,13 +49,11 @@ var mixes = map[string]func(r *rand.Rand) uint64{
 
 func TestAllocatorAgainstModel(t *testing.T) {
 	for _, seed := range seeds(t, 6) {
-		for _, whole := range []bool{false, true} {
-			for name, size := range mixes {
-				t.Run(fmt.Sprintf("%s/whole=%v/seed=%d", name, whole, seed), func(t *testing.T) {
-					r := rand.New(rand.NewPCG(seed, 2))
-					history(t, newModel(t, AllocatorConfig{WholeExtents: whole}, r, uint64(r.IntN(3))*16384), size)
-				})
-			}
+		for name, size := range mixes {
+			t.Run(fmt.Sprintf("%s/seed=%d", name, seed), func(t *testing.T) {
+				r := rand.New(rand.NewPCG(seed, 2))
+				history(t, newModel(t, r, uint64(r.IntN(3))*16384), size)
+			})
 		}
 	}
 }
@@ -75,7 +73,7 @@ func history(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 				next++
 			}
 		case 1:
-			for _, id := range m.a.EmptyExtents() {
+			for _, id := range m.emptyExtents() {
 				if len(m.bytes) > 2 {
 					m.removeExtent(id)
 				}
@@ -103,7 +101,7 @@ func history(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 	}
 
 	m.check()
-	ids := m.a.EmptyExtents()
+	ids := m.emptyExtents()
 	if len(ids) != len(m.bytes) {
 		t.Fatalf("%d of %d extents are empty after all pages are gone", len(ids), len(m.bytes))
 	}
@@ -163,7 +161,7 @@ func TestAllocatorWaste(t *testing.T) {
 				continue
 			}
 
-			a := extents(t, AllocatorConfig{}, start, bytes-start)
+			a := extents(t, start, bytes-start)
 			for {
 				if _, ok := a.Alloc(size, 0); !ok {
 					break
@@ -180,7 +178,7 @@ func TestAllocatorWaste(t *testing.T) {
 
 // Space that one class frees is fully usable by another.
 func TestAllocatorClassesGrowAndShrink(t *testing.T) {
-	a := extents(t, AllocatorConfig{}, 0, 64*mib, 64*mib)
+	a := extents(t, 0, 64*mib, 64*mib)
 	fill := func(size uint64) (places []Location) {
 		for {
 			p, ok := a.Alloc(size, 1)
@@ -204,7 +202,7 @@ func TestAllocatorClassesGrowAndShrink(t *testing.T) {
 }
 
 func TestAllocatorRejectsInvalidInput(t *testing.T) {
-	a := extents(t, AllocatorConfig{}, 8192, mib)
+	a := extents(t, 8192, mib)
 	for _, c := range []struct {
 		what         string
 		id           ExtentID
@@ -239,98 +237,5 @@ func TestAllocatorRejectsInvalidInput(t *testing.T) {
 	}
 	if err := a.RemoveExtent(9); !errors.Is(err, ErrNotFound) {
 		t.Errorf("remove an unknown extent: %v", err)
-	}
-	if err := a.Restore(p, 10_000, 1); !errors.Is(err, ErrInvalid) {
-		t.Errorf("restore without whole extents: %v", err)
-	}
-}
-
-func TestAllocatorRestore(t *testing.T) {
-	r := rand.New(rand.NewPCG(3, 3))
-	sizes := []uint64{5000, 65_536, 70_000, mib}
-	old := newModel(t, AllocatorConfig{WholeExtents: true}, r, 4096)
-	for id := range ExtentID(8) {
-		old.addExtent(id+1, 4*mib)
-	}
-
-	for range 2000 {
-		if !old.alloc(sizes[r.IntN(len(sizes))], r.Uint32()) || r.IntN(3) == 0 {
-			old.freeRandom()
-		}
-	}
-
-	m := newModel(t, AllocatorConfig{WholeExtents: true}, r, 4096)
-	for id := range ExtentID(8) {
-		m.addExtent(id+1, 4*mib)
-	}
-
-	r.Shuffle(len(old.order), func(i, j int) { old.order[i], old.order[j] = old.order[j], old.order[i] })
-	for _, p := range old.order {
-		if err := m.a.Restore(p, old.pages[p].size, old.pages[p].owner); err != nil {
-			t.Fatal(err)
-		}
-		m.record(p, old.pages[p].size, old.pages[p].owner)
-	}
-
-	m.check()
-	if old.a.Usage().Slots == 0 {
-		t.Fatal("nothing to restore")
-	}
-
-	p := m.order[0]
-	size := m.pages[p].size
-	for what, try := range map[string]func() error{
-		"a taken place":      func() error { return m.a.Restore(p, size, 1) },
-		"another size":       func() error { return m.a.Restore(Location{p.Extent, 4096}, size+UnitBytes, 1) },
-		"an unknown extent":  func() error { return m.a.Restore(Location{99, 4096}, size, 1) },
-		"before the extent":  func() error { return m.a.Restore(Location{p.Extent, 0}, size, 1) },
-		"beyond the extent":  func() error { return m.a.Restore(Location{p.Extent, 4096 + 4*mib}, size, 1) },
-		"an unaligned place": func() error { return m.a.Restore(Location{p.Extent, p.Offset + 1}, size, 1) },
-		"no size":            func() error { return m.a.Restore(p, 0, 1) },
-	} {
-		if err := try(); !errors.Is(err, ErrInvalid) {
-			t.Errorf("%s: %v", what, err)
-		}
-	}
-
-	m.check()
-	for range 500 {
-		m.alloc(sizes[r.IntN(len(sizes))], r.Uint32())
-		m.freeRandom()
-	}
-	m.check()
-}
-
-// An emptied extent can be restored with another slot size.
-func TestAllocatorRestoreOverSpare(t *testing.T) {
-	a := extents(t, AllocatorConfig{WholeExtents: true}, 0, mib)
-	p, _ := a.Alloc(8192, 1)
-	a.Free(p)
-	if err := a.Restore(Location{1, 65536}, 65536, 2); err != nil {
-		t.Fatal(err)
-	}
-	if o, ok := a.Owner(Location{1, 65536}); !ok || o != 2 {
-		t.Errorf("owner %d, %v", o, ok)
-	}
-	a.verify(t)
-}
-
-func TestAllocatorSetOwner(t *testing.T) {
-	a := extents(t, AllocatorConfig{}, 0, mib)
-	p, ok := a.Alloc(5000, 7)
-	if !ok {
-		t.Fatal("no slot")
-	}
-	if !a.SetOwner(p, 8) || a.PageSize(p) != 5000 {
-		t.Errorf("after SetOwner the page has %d bytes, want 5000", a.PageSize(p))
-	}
-
-	if owner, ok := a.Owner(p); owner != 8 || !ok {
-		t.Errorf("owner %d, %v, want 8", owner, ok)
-	}
-
-	a.Free(p)
-	if a.SetOwner(p, 9) || a.PageSize(p) != 0 {
-		t.Errorf("a free slot has an owner or a page of %d bytes", a.PageSize(p))
 	}
 }

@@ -1,7 +1,6 @@
 package paging
 
 import (
-	"cmp"
 	"slices"
 )
 
@@ -10,8 +9,6 @@ import (
 const (
 	reclaimSoftLimit = 1 << 13
 	reclaimHardLimit = 1 << 16
-	// reclaimShortlist is how many of the emptiest whole extents are examined first.
-	reclaimShortlist = 16
 )
 
 // position is the resume point of a scan.
@@ -44,10 +41,6 @@ func (a *Allocator) Reclaim(size uint64, movable func(owner uint32) bool) (owner
 	}
 
 	scan := reclaim{a: a, class: a.class(units), movable: movable, best: ^uint64(0)}
-	if a.wholeExtents {
-		scan.scanEmptiest()
-	}
-
 	pos := a.cursor
 	if pos.extent >= len(a.extents) {
 		pos = position{}
@@ -82,34 +75,6 @@ type reclaim struct {
 	sameClass []uint32 // fallback: one owner in the requested class
 }
 
-// scanEmptiest tries the emptiest whole extents first, since the bounded scan might not reach them.
-func (r *reclaim) scanEmptiest() {
-	units := r.a.classes[r.class].units
-	shortlist := r.a.window[:0]
-	for i := range r.a.slabs {
-		sl := &r.a.slabs[i]
-		if sl.extent < 0 || sl.class == r.class || r.a.extents[sl.extent].units < units {
-			continue
-		}
-
-		s := span{slab: int32(i), grains: 1, cost: uint64(sl.used) * uint64(r.a.classes[sl.class].units)}
-		at, _ := slices.BinarySearchFunc(shortlist, s, func(x, y span) int { return cmp.Compare(x.cost, y.cost) })
-		if at < reclaimShortlist {
-			shortlist = slices.Insert(shortlist[:min(len(shortlist), reclaimShortlist-1)],
-				min(at, reclaimShortlist-1), s)
-		}
-	}
-
-	r.a.window = shortlist
-	for i, s := range shortlist {
-		if _, movable := r.evaluate(&r.a.extents[r.a.slabs[s.slab].extent], 0); movable {
-			r.best = s.cost
-			r.collectOwners(shortlist[i : i+1])
-			return
-		}
-	}
-}
-
 // isBoundary reports whether a slab or free run starts at pos. A saved cursor may since have ended
 // up inside one.
 func (a *Allocator) isBoundary(pos position) bool {
@@ -118,10 +83,10 @@ func (a *Allocator) isBoundary(pos position) bool {
 		return false
 	}
 	if r, ok := e.tags[pos.grain].run(); ok {
-		return a.runs.records[r].first == pos.grain
+		return a.runs.records.at(r).first == pos.grain
 	}
 	s, ok := e.tags[pos.grain].slab()
-	return ok && a.slabs[s].first == pos.grain
+	return ok && a.slabs.at(s).first == pos.grain
 }
 
 // scanExtent slides a window over an extent, starting at pos. If it hits the work limit, it returns
@@ -174,11 +139,11 @@ func (r *reclaim) scanExtent(pos position) (position, bool) {
 func (r *reclaim) evaluate(e *extent, g uint32) (span, bool) {
 	r.work++
 	if run, ok := e.tags[g].run(); ok {
-		return span{slab: -1, first: g, grains: r.a.runs.records[run].grains}, true
+		return span{slab: -1, first: g, grains: r.a.runs.records.at(run).grains}, true
 	}
 
 	i, _ := e.tags[g].slab()
-	sl := &r.a.slabs[i]
+	sl := r.a.slabs.at(i)
 	s := span{slab: i, first: g, grains: sl.grains, cost: uint64(sl.used) * uint64(r.a.classes[sl.class].units)}
 	if sl.class == r.class {
 		r.findSameClassOwner(sl)
@@ -219,7 +184,7 @@ func (r *reclaim) collectOwners(window []span) {
 		if s.slab < 0 {
 			continue
 		}
-		sl := &r.a.slabs[s.slab]
+		sl := r.a.slabs.at(s.slab)
 		for slot := range sl.slots {
 			if !sl.isFree(slot) {
 				r.owners = append(r.owners, sl.owner(slot))

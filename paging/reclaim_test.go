@@ -23,52 +23,50 @@ func fill(a *Allocator, size uint64, owner uint32) []Location {
 }
 
 func TestReclaimPicksEmptiestSlab(t *testing.T) {
-	for _, whole := range []bool{false, true} {
-		a := extents(t, AllocatorConfig{WholeExtents: whole}, 0, 64*mib, 64*mib, 64*mib)
-		places := fill(a, 64<<10, 0)
-		if len(places) != 3*64*16 {
-			t.Fatalf("%d pages fit", len(places))
-		}
+	a := extents(t, 0, 64*mib, 64*mib, 64*mib)
+	places := fill(a, 64<<10, 0)
+	if len(places) != 3*64*16 {
+		t.Fatalf("%d pages fit", len(places))
+	}
 
-		// Leave two pages in the slab or extent of the last page.
-		last := places[len(places)-1]
-		s, _, _ := a.locate(last)
-		var kept []uint32
-		for i, p := range places {
-			if q, _, _ := a.locate(p); q == s {
-				if len(kept) < 2 {
-					kept = append(kept, uint32(i))
-				} else {
-					a.Free(p)
-				}
+	// Leave two pages in the slab or extent of the last page.
+	last := places[len(places)-1]
+	s, _, _ := a.locate(last)
+	var kept []uint32
+	for i, p := range places {
+		if q, _, _ := a.locate(p); q == s {
+			if len(kept) < 2 {
+				kept = append(kept, uint32(i))
+			} else {
+				a.Free(p)
 			}
 		}
+	}
 
-		size := uint64(a.slabs[s].slots)*64<<10 - 4096
-		owners, ok := a.Reclaim(size, all)
-		if !ok || !slices.Equal(owners, kept) {
-			t.Errorf("whole=%v: reclaim %v, %v; want %v", whole, owners, ok, kept)
-		}
+	size := uint64(a.slabs.at(s).slots)*64<<10 - 4096
+	owners, ok := a.Reclaim(size, all)
+	if !ok || !slices.Equal(owners, kept) {
+		t.Errorf("reclaim %v, %v; want %v", owners, ok, kept)
+	}
 
-		owners, ok = a.Reclaim(size, func(o uint32) bool { return o != kept[0] })
-		if !ok || slices.Contains(owners, kept[0]) || len(owners) < 2 {
-			t.Errorf("whole=%v: with an unmovable page: %v, %v", whole, owners, ok)
-		}
-		if owners, ok := a.Reclaim(size, none); ok {
-			t.Errorf("whole=%v: reclaim %v although nothing may move", whole, owners)
-		}
+	owners, ok = a.Reclaim(size, func(o uint32) bool { return o != kept[0] })
+	if !ok || slices.Contains(owners, kept[0]) || len(owners) < 2 {
+		t.Errorf("with an unmovable page: %v, %v", owners, ok)
+	}
+	if owners, ok := a.Reclaim(size, none); ok {
+		t.Errorf("reclaim %v although nothing may move", owners)
 	}
 }
 
 func TestReclaimPrefersOtherClasses(t *testing.T) {
-	a := extents(t, AllocatorConfig{}, 0, 4*mib)
+	a := extents(t, 0, 4*mib)
 	fill(a, mib, 10)
 	owners, ok := a.Reclaim(mib, all)
 	if !ok || len(owners) != 1 {
 		t.Errorf("reclaim %v, %v; want one page of the class", owners, ok)
 	}
 
-	a = extents(t, AllocatorConfig{}, 0, 4*mib)
+	a = extents(t, 0, 4*mib)
 	for range 2 {
 		a.Alloc(mib, 1)
 	}
@@ -85,7 +83,7 @@ func TestReclaimPrefersOtherClasses(t *testing.T) {
 }
 
 func TestReclaimWithRoom(t *testing.T) {
-	a := extents(t, AllocatorConfig{}, 0, 4*mib)
+	a := extents(t, 0, 4*mib)
 	p, _ := a.Alloc(4096, 1)
 	a.Free(p) // another class's cached empty slab counts as free space
 	if owners, ok := a.Reclaim(4*mib, none); !ok || len(owners) != 0 {
@@ -101,7 +99,7 @@ func TestReclaimWithRoom(t *testing.T) {
 		}
 	}
 
-	if _, ok := NewAllocator(AllocatorConfig{}).Reclaim(4096, all); ok {
+	if _, ok := NewAllocator().Reclaim(4096, all); ok {
 		t.Error("reclaim without extents")
 	}
 }
@@ -111,7 +109,7 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 	sizes := []uint64{4096, 20_000, 65_536, 69_632, 262_144, mib}
 	for _, seed := range seeds(t, 30) {
 		r := rand.New(rand.NewPCG(seed, 5))
-		a := extents(t, AllocatorConfig{}, 8192, 4*mib, 4*mib-12*UnitBytes, 6*mib)
+		a := extents(t, 8192, 4*mib, 4*mib-12*UnitBytes, 6*mib)
 		places := map[uint32]Location{}
 		owner := uint32(0)
 		for range 3000 {
@@ -166,10 +164,10 @@ func cheapest(a *Allocator, units uint32, movable func(uint32) bool) int {
 			cost := 0
 			for g := from; g < uint32(len(e.tags)) && cost >= 0; {
 				if r, ok := e.tags[g].run(); ok {
-					g += a.runs.records[r].grains
+					g += a.runs.records.at(r).grains
 				} else {
 					s, _ := e.tags[g].slab()
-					sl := &a.slabs[s]
+					sl := a.slabs.at(s)
 					for i := range sl.slots {
 						if !sl.isFree(i) && (!movable(sl.owner(i)) || a.classes[sl.class].units == units) {
 							cost = -1 << 40
@@ -190,7 +188,7 @@ func cheapest(a *Allocator, units uint32, movable func(uint32) bool) int {
 
 // One call scans a bounded number of slots, and later calls resume.
 func TestReclaimIsBoundedAndResumes(t *testing.T) {
-	a := extents(t, AllocatorConfig{}, 0, 256*mib, 256*mib, 256*mib)
+	a := extents(t, 0, 256*mib, 256*mib, 256*mib)
 	places := fill(a, 4096, 0)
 	if len(places) != 3*256*256 {
 		t.Fatalf("%d pages", len(places))
@@ -206,9 +204,9 @@ func TestReclaimIsBoundedAndResumes(t *testing.T) {
 
 	s, _, _ := a.locate(places[turn])
 	stays := map[uint32]bool{}
-	for i := range a.slabs {
-		if int32(i) != s {
-			stays[a.slabs[i].owner(a.slabs[i].slots-1)] = true
+	for i := range a.slabs.size {
+		if i != s {
+			stays[a.slabs.at(i).owner(a.slabs.at(i).slots-1)] = true
 		}
 	}
 
@@ -239,7 +237,7 @@ func TestReclaimIsBoundedAndResumes(t *testing.T) {
 
 // The saved cursor may be stale when the next call starts.
 func TestReclaimResumesAfterChange(t *testing.T) {
-	a := extents(t, AllocatorConfig{}, 0, 512*mib)
+	a := extents(t, 0, 512*mib)
 	places := fill(a, 4096, 0)
 	if _, ok := a.Reclaim(2*mib, func(o uint32) bool { return o%256 != 255 }); ok || a.cursor.grain == 0 {
 		t.Fatalf("reclaim %v, stopped at %+v: want in the middle", ok, a.cursor)

@@ -17,8 +17,7 @@ const runBins = 8 * 31
 
 // runIndex finds free runs by their length.
 type runIndex struct {
-	records  []run
-	unused   []int32
+	records  table[run]
 	heads    [runBins]int32
 	nonEmpty [(runBins + 63) / 64]uint64 // bitmap of non-empty bins
 }
@@ -39,52 +38,44 @@ func bin(units uint32) int {
 }
 
 func (x *runIndex) add(r run) int32 {
-	var i int32
-	if n := len(x.unused); n > 0 {
-		i = x.unused[n-1]
-		x.unused = x.unused[:n-1]
-	} else {
-		i = int32(len(x.records))
-		x.records = append(x.records, run{})
-	}
-
+	i := x.records.add()
 	b := bin(r.units)
 	r.next = x.heads[b]
 	r.prev = -1
 	if r.next >= 0 {
-		x.records[r.next].prev = i
+		x.records.at(r.next).prev = i
 	}
 
 	x.heads[b] = i
 	x.nonEmpty[b/64] |= 1 << (b % 64)
-	x.records[i] = r
+	*x.records.at(i) = r
 	return i
 }
 
 func (x *runIndex) remove(i int32) {
-	r := &x.records[i]
+	r := x.records.at(i)
 	b := bin(r.units)
 	if r.prev >= 0 {
-		x.records[r.prev].next = r.next
+		x.records.at(r.prev).next = r.next
 	} else {
 		x.heads[b] = r.next
 	}
 	if r.next >= 0 {
-		x.records[r.next].prev = r.prev
+		x.records.at(r.next).prev = r.prev
 	}
 
 	if x.heads[b] < 0 {
 		x.nonEmpty[b/64] &^= 1 << (b % 64)
 	}
 	*r = run{extent: -1}
-	x.unused = append(x.unused, i)
+	x.records.release(i)
 }
 
 // atLeast returns a near best-fit run of at least units, or -1.
 func (x *runIndex) atLeast(units uint32) int32 {
 	b := bin(units)
-	for i := x.heads[b]; i >= 0; i = x.records[i].next {
-		if x.records[i].units >= units {
+	for i := x.heads[b]; i >= 0; i = x.records.at(i).next {
+		if x.records.at(i).units >= units {
 			return i
 		}
 	}
@@ -105,8 +96,8 @@ func (x *runIndex) longest(units uint32) int32 {
 			continue
 		}
 		b := w*64 + bits.Len64(x.nonEmpty[w]) - 1
-		for i := x.heads[b]; i >= 0; i = x.records[i].next {
-			if x.records[i].units >= units {
+		for i := x.heads[b]; i >= 0; i = x.records.at(i).next {
+			if x.records.at(i).units >= units {
 				return i
 			}
 		}
@@ -120,15 +111,15 @@ func (a *Allocator) addRun(extent int32, first, grains uint32) {
 	e := &a.extents[extent]
 	if first > 0 {
 		if r, ok := e.tags[first-1].run(); ok {
-			first -= a.runs.records[r].grains
-			grains += a.runs.records[r].grains
+			first -= a.runs.records.at(r).grains
+			grains += a.runs.records.at(r).grains
 			a.dropRun(r)
 		}
 	}
 
 	if end := first + grains; end < uint32(len(e.tags)) {
 		if r, ok := e.tags[end].run(); ok {
-			grains += a.runs.records[r].grains
+			grains += a.runs.records.at(r).grains
 			a.dropRun(r)
 		}
 	}
@@ -138,7 +129,7 @@ func (a *Allocator) addRun(extent int32, first, grains uint32) {
 
 // dropRun removes a free run from the index and clears its boundary tags.
 func (a *Allocator) dropRun(r int32) {
-	run := &a.runs.records[r]
+	run := a.runs.records.at(r)
 	e := &a.extents[run.extent]
 	e.tags[run.first], e.tags[run.first+run.grains-1] = noTag, noTag
 	a.runs.remove(r)

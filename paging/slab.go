@@ -91,25 +91,25 @@ func (s *slab) slack(i uint32) uint32 { return uint32(*s.metadata(i) >> 32) }
 // pushPartial puts a slab at the head of its class's partial list. Recently full slabs are thus
 // refilled first, which lets emptier ones drain.
 func (a *Allocator) pushPartial(s int32) {
-	sl := &a.slabs[s]
+	sl := a.slabs.at(s)
 	head := &a.classes[sl.class].partial
 	sl.next = *head
 	sl.prev = -1
 	if *head >= 0 {
-		a.slabs[*head].prev = s
+		a.slabs.at(*head).prev = s
 	}
 	*head = s
 }
 
 func (a *Allocator) dropPartial(s int32) {
-	sl := &a.slabs[s]
+	sl := a.slabs.at(s)
 	if sl.prev >= 0 {
-		a.slabs[sl.prev].next = sl.next
+		a.slabs.at(sl.prev).next = sl.next
 	} else {
 		a.classes[sl.class].partial = sl.next
 	}
 	if sl.next >= 0 {
-		a.slabs[sl.next].prev = sl.prev
+		a.slabs.at(sl.next).prev = sl.prev
 	}
 }
 
@@ -133,12 +133,6 @@ func (a *Allocator) carve(c int32) int32 {
 	if units > a.largest {
 		return -1
 	}
-	if a.wholeExtents {
-		if r := a.runs.atLeast(units); r >= 0 {
-			return a.bind(c, r, a.runs.records[r].units/units)
-		}
-		return -1
-	}
 
 	// Settle for a smaller slab if no run fits the preferred size.
 	preferred := min(slabSlots(units, a.largest), a.largest/units)
@@ -149,14 +143,14 @@ func (a *Allocator) carve(c int32) int32 {
 	if r < 0 {
 		return -1
 	}
-	return a.bind(c, r, min(preferred, a.runs.records[r].units/units))
+	return a.bind(c, r, min(preferred, a.runs.records.at(r).units/units))
 }
 
 // bind creates a slab at the start of free run r, which must be long enough.
 func (a *Allocator) bind(c, r int32, slots uint32) int32 {
-	run := a.runs.records[r]
+	run := *a.runs.records.at(r)
 	e := &a.extents[run.extent]
-	grains := uint32((uint64(slots)*uint64(a.classes[c].units) + uint64(e.grain) - 1) / uint64(e.grain))
+	grains := uint32((uint64(slots)*uint64(a.classes[c].units) + grainUnits - 1) / grainUnits)
 
 	// Split the run and return its tail to the free lists.
 	a.dropRun(r)
@@ -164,16 +158,8 @@ func (a *Allocator) bind(c, r int32, slots uint32) int32 {
 		a.addRun(run.extent, run.first+grains, run.grains-grains)
 	}
 
-	var s int32
-	if n := len(a.unusedSlabs); n > 0 {
-		s = a.unusedSlabs[n-1]
-		a.unusedSlabs = a.unusedSlabs[:n-1]
-	} else {
-		s = int32(len(a.slabs))
-		a.slabs = append(a.slabs, slab{})
-	}
-
-	sl := &a.slabs[s]
+	s := a.slabs.add()
+	sl := a.slabs.at(s)
 	sl.extent = run.extent
 	sl.class = c
 	sl.first = run.first
@@ -192,7 +178,7 @@ func (a *Allocator) bind(c, r int32, slots uint32) int32 {
 
 // release frees the grains of an empty slab.
 func (a *Allocator) release(s int32) {
-	sl := &a.slabs[s]
+	sl := a.slabs.at(s)
 	e := &a.extents[sl.extent]
 	for g := range sl.grains {
 		e.tags[sl.first+g] = noTag
@@ -205,7 +191,7 @@ func (a *Allocator) release(s int32) {
 	cl.usage.Slots -= uint64(sl.slots)
 	a.addRun(sl.extent, sl.first, sl.grains)
 	*sl = slab{words: sl.words[:0], extent: -1}
-	a.unusedSlabs = append(a.unusedSlabs, s)
+	a.slabs.release(s)
 }
 
 func (a *Allocator) releaseSpare(c int32) {

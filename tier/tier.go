@@ -14,7 +14,17 @@ type Page struct {
 	Key   paging.Key // paging.StorageKey of ID
 	Bytes uint32     // length, 1 to paging.MaxPageBytes
 	Sum   uint64     // paging.Checksum of the stored bytes
-	Meta  uint64     // opaque to the tier; a Durable persists it and returns it from Recover
+	Meta  uint64     // a Durable persists it and returns it from Recover; see MetaRank
+}
+
+// MetaRank maps a Page.Meta to a number that is higher for a more valuable block: by priority, then
+// by last use, and then chain heads before tails.
+func MetaRank(meta uint64) uint64 {
+	const positionMask = 1<<20 - 1
+	priority := meta & 0x7f
+	position := meta >> 12 & positionMask
+	lastUsed := meta >> 32
+	return priority<<52 | lastUsed<<20 | (positionMask - position)
 }
 
 // Ref is a tier's opaque handle for one page. It is valid in this process from the Store, Alloc or
@@ -123,7 +133,9 @@ type Durable interface {
 	// counted first. progress, if not nil, periodically receives the number of records read and an
 	// estimate of the total.
 	//
-	// Recover must be called once; Store and Load return paging.ErrUnavailable until it finishes.
+	// Recover must be called once; Store returns paging.ErrUnavailable until it finishes. A page can
+	// be loaded, updated and freed as soon as keep receives it.
+	//
 	// Any error other than ctx's means that the index is unreadable. After paging.ErrCorrupt, Close
 	// resets the tier so that it can be reopened empty.
 	Recover(ctx context.Context, keep func(Record) (owner uint32, ok bool), progress func(done, total int64)) error
@@ -139,7 +151,7 @@ type Durable interface {
 	Namespaces() []*paging.Namespace
 
 	// Reclaim selects a cheap set of movable owners whose eviction frees a slot of the given size,
-	// by emptying slabs of other size classes. ok is false if there is no such set. Reclaim frees
+	// for when free space is too fragmented. ok is false if there is no such set. Reclaim frees
 	// nothing itself. movable must not call the tier.
 	Reclaim(bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool)
 }
@@ -194,7 +206,7 @@ type Usage struct {
 type IO struct {
 	Reads, Writes, Commits      int64
 	ReadBytes                   int64 // page bytes
-	WrittenBytes                int64 // pages, index and preallocation
+	WrittenBytes                int64 // pages and index
 	ReadTime, WriteTime         time.Duration
 	CommitTime                  time.Duration // syncs and index updates
 	ReadsRunning, WritesRunning int64

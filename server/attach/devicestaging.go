@@ -30,7 +30,7 @@ func (p *memoryPool) newDeviceStaging(wanted uint64) (deviceStaging, error) {
 		}
 
 		id := p.nextExtentID()
-		slots := paging.NewAllocator(paging.AllocatorConfig{})
+		slots := paging.NewAllocator()
 		if err := slots.AddExtent(id, 0, uint64(mem.Bytes())); err != nil {
 			return deviceStaging{}, errors.Join(err, mem.Close())
 		}

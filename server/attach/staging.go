@@ -154,7 +154,7 @@ func (p *memoryPool) freeStaging(extents []stagingExtent) {
 // addExtent makes an extent available for allocation.
 func (s *hostStaging) addExtent(e stagingExtent) error {
 	if s.slots == nil {
-		s.slots = paging.NewAllocator(paging.AllocatorConfig{})
+		s.slots = paging.NewAllocator()
 	}
 	if err := s.slots.AddExtent(e.id, 0, uint64(e.mem.Size())); err != nil {
 		return err

@@ -220,7 +220,7 @@ func (a *Arena[M]) tenantLocked(name string) *tenant[M] {
 	if t == nil {
 		t = &tenant[M]{name: name, quota: a.cfg.Quotas[name]}
 		for range a.cfg.NUMANodes {
-			t.allocs = append(t.allocs, paging.NewAllocator(paging.AllocatorConfig{}))
+			t.allocs = append(t.allocs, paging.NewAllocator())
 		}
 		a.mu.tenants[name] = t
 	}

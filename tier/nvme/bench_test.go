@@ -90,8 +90,8 @@ func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 			PreallocateBytes: benchSet + benchSet/4,
 		},
 	)
-	testutil.Eventually(b, "segments pre-written",
-		func() bool { return tr.Metrics().PrewrittenBytes >= benchSet+benchSet/8 })
+	testutil.Eventually(b, "segments allocated",
+		func() bool { return tr.Usage().HeldBytes >= benchSet+benchSet/8 })
 	v := &diskVolume{dir: dir, direct: true, bounces: &bouncePool{}}
 	f, err := v.Create("raw", benchSet)
 	if err != nil {
@@ -197,7 +197,7 @@ func (s *rawBench) rawRead(b *testing.B) {
 	order := rand.Perm(len(s.refs))
 	s.timed("raw-read", func() {
 		for k, i := range order {
-			if err := s.raw.ReadAt(s.mem[k%len(s.mem)], int64(i)*int64(s.bytes)); err != nil {
+			if err := s.raw.ReadAt([][]byte{s.mem[k%len(s.mem)]}, int64(i)*int64(s.bytes)); err != nil {
 				b.Error(err)
 			}
 		}

@@ -5,6 +5,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -174,8 +176,7 @@ func (t *Tier) UpdateMeta(p tier.Page, r tier.Ref) {
 
 	// Queueing under t.mu orders the update before the page's deletion, which cancels it.
 	number, known := t.numbers[p.ID.Namespace]
-	owner, used := t.alloc.Owner(locationOf(r))
-	if t.state == tier.Ready && known && used && owner < badSlotOwner {
+	if t.state != tier.Closed && known && t.pageAtLocked(r) != nil {
 		t.queue.update(r, metaUpdate{page: p, namespace: number})
 	}
 }
@@ -245,6 +246,9 @@ func (t *Tier) dropAbandoned(runs []*run) []*run {
 // only once. So the tier is bypassed, and every run that began before the failure is discarded even
 // if a later sync succeeds.
 func (t *Tier) syncSegments(runs []*run) []*run {
+	// On a full disk a group is scattered over many segments. Concurrent syncs share a cache flush.
+	var syncs errgroup.Group
+	syncs.SetLimit(t.cfg.WriteDepth)
 	synced := map[*segment]bool{}
 	for _, r := range runs {
 		if synced[r.seg] {
@@ -252,11 +256,17 @@ func (t *Tier) syncSegments(runs []*run) []*run {
 		}
 		synced[r.seg] = true
 		t.counters.segmentSyncs.Add(1)
-		if err := r.seg.file.Sync(); err != nil {
-			t.counters.writeErrors.Add(1)
-			r.seg.syncFailures.Add(1)
-			t.bypass(segmentError("sync", r.seg.id, err).Error())
-		}
+		syncs.Go(func() error {
+			if err := r.seg.file.Sync(); err != nil {
+				t.counters.writeErrors.Add(1)
+				r.seg.syncFailures.Add(1)
+				return segmentError("sync", r.seg.id, err)
+			}
+			return nil
+		})
+	}
+	if err := syncs.Wait(); err != nil {
+		t.bypass(err.Error())
 	}
 
 	live := runs[:0]
@@ -282,7 +292,7 @@ func (t *Tier) commitFailed(runs []*run, removes []tier.Ref, err error) {
 		for _, rec := range r.call.records[r.first:r.end] {
 			t.inFlightBytes -= int64(rec.bytes)
 			t.deadBytes += int64(rec.bytes)
-			t.alloc.SetOwner(locationOf(rec.ref), deadOwner)
+			t.alloc.slotAt(rec.ref).owner = deadOwner
 			uncertain = append(uncertain, rec.ref)
 		}
 	}
@@ -302,6 +312,7 @@ func (t *Tier) publish(runs []*run) {
 			t.inFlightBytes -= int64(rec.bytes)
 			t.pageBytes += int64(rec.bytes)
 			t.pages++
+			r.seg.written = rec.ref
 			t.counters.storedBytes.Add(int64(rec.bytes))
 		}
 	}

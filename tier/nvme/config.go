@@ -14,20 +14,29 @@ import (
 
 // Config configures a Tier. Zero values select the defaults.
 type Config struct {
-	// Dir is created if needed. It must be empty or contain a tier in a known format.
+	// Dir must be empty or contain a tier in a known format.
 	Dir string
+	// MustExist makes Open fail if Dir is missing, instead of creating it.
+	MustExist bool
+	// Owner, if set, identifies the node. A tier that another owner left behind is reset.
+	Owner string
+	// ProbeFirst makes Open test that the disk is writable before it opens the index. A caller that
+	// retries should set it, because an index that fails to open may leak memory.
+	ProbeFirst bool
 	// BudgetBytes is the hard limit on all segment files. The index needs about 300 bytes per page
 	// and 16 MiB of logs in addition.
 	BudgetBytes int64
 	// SegmentBytes is the size of new segment files. The default is 256 MiB, clamped to between
 	// 1/4096 and 1/16 of the budget. It grows to fit the largest page.
 	SegmentBytes int64
-	// PreallocateBytes is how much zero-filled free space to keep ready (default: 1/4 of the
+	// PreallocateBytes is how much free space to keep ready (default: 1/4 of the
 	// budget, up to 1 GiB). Idle space beyond that is returned to the file system.
 	PreallocateBytes int64
-	// Readers is the number of concurrent reads (default: 16).
-	Readers int
-	// WriteBytesPerSecond limits segment writes, including preallocation. 0 means unlimited.
+	// ReadDepth is the number of concurrent reads (default: DefaultReadDepth).
+	ReadDepth int
+	// WriteDepth is the number of concurrent writes (default: DefaultWriteDepth).
+	WriteDepth int
+	// WriteBytesPerSecond limits segment writes. 0 means unlimited.
 	WriteBytesPerSecond int64
 	// HangTimeout is how long an I/O may run before the disk counts as hung (default: 10 s).
 	HangTimeout time.Duration
@@ -49,14 +58,19 @@ type testingKnobs struct {
 	stallTimeout        time.Duration
 }
 
+// Queue depths.
+const (
+	DefaultReadDepth  = 32
+	DefaultWriteDepth = 16
+	MaxDepth          = 256
+)
+
 // Defaults and limits.
 const (
 	defaultSegmentBytes        = 256 << 20
-	segmentsPerBudget          = 16   // a minimum, so that several size classes can share the budget
+	segmentsPerBudget          = 16   // a minimum, so that files grow in small steps
 	maxSegments                = 4096 // each segment keeps a file open
 	maxPreallocateBytes        = 1 << 30
-	defaultReaders             = 16
-	maxReaders                 = 256
 	defaultHangTimeout         = 10 * time.Second
 	defaultMaintenanceInterval = 250 * time.Millisecond
 	defaultIdleTimeout         = time.Minute
@@ -87,12 +101,11 @@ func (c Config) withDefaults() (Config, error) {
 	if c.PreallocateBytes == 0 {
 		c.PreallocateBytes = min(c.BudgetBytes/4, maxPreallocateBytes)
 	}
-	if c.Readers == 0 {
-		c.Readers = defaultReaders
-	}
 
-	if c.Readers < 1 || c.Readers > maxReaders {
-		bad("Readers is %d, must be 1 to %d", c.Readers, maxReaders)
+	c.ReadDepth = cmp.Or(c.ReadDepth, DefaultReadDepth)
+	c.WriteDepth = cmp.Or(c.WriteDepth, DefaultWriteDepth)
+	if min(c.ReadDepth, c.WriteDepth) < 1 || max(c.ReadDepth, c.WriteDepth) > MaxDepth {
+		bad("ReadDepth is %d and WriteDepth is %d, must be 1 to %d", c.ReadDepth, c.WriteDepth, MaxDepth)
 	}
 	if c.WriteBytesPerSecond < 0 || c.PreallocateBytes < 0 || c.HangTimeout < 0 {
 		bad("WriteBytesPerSecond, PreallocateBytes and HangTimeout must not be negative")

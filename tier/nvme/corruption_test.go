@@ -159,7 +159,7 @@ func TestShortReads(t *testing.T) {
 				return n, nil
 			}
 			got := make([]byte, bytes)
-			if err := f.readWhole(short, got, 0); err != nil || !slices.Equal(got, disk[:bytes]) {
+			if err := f.readWhole(short, [][]byte{got}, 0); err != nil || !slices.Equal(got, disk[:bytes]) {
 				t.Fatalf("%d bytes in pieces of %d: other bytes, %v", bytes, piece, err)
 			}
 		}
@@ -294,7 +294,7 @@ func TestSegmentThatCannotBeOpened(t *testing.T) {
 	mem := vfs.NewMem()
 	tr := mustOpen(t, memConfig(mem, nil))
 	p, r := mustStore(t, tr, 1, 4096)
-	q, _ := mustStore(t, tr, 2, 70_000) // in another segment
+	q, _ := mustStore(t, tr, 2, testSegment) // in another segment
 	if err := tr.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -367,7 +367,7 @@ func TestForeignRecords(t *testing.T) {
 	inside := good
 	confused := good
 	taken.ref = r + 100
-	taken.bytes = 8192 // another size in the same segment
+	taken.bytes = 8192 // beyond the end of the segment
 	unknown.namespace = 99
 	unknown.ref = r + 2
 	outside.ref = refOf(paging.Location{Extent: 1, Offset: 1 << 30})
@@ -468,7 +468,6 @@ func TestRefusedDirectories(t *testing.T) {
 		"foreign segment": func(t *testing.T, dir string) {
 			write(t, filepath.Join(dir, segmentDir, "holiday.jpg"), "sun")
 		},
-		"missing index": func(t *testing.T, dir string) { os.RemoveAll(filepath.Join(dir, indexName)) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			cfg := diskConfig(t)
@@ -569,11 +568,11 @@ func TestTwoOpeners(t *testing.T) {
 
 func TestConfig(t *testing.T) {
 	t.Parallel()
-	_, err := Open(t.Context(), Config{BudgetBytes: 1, SegmentBytes: 100, Readers: -1, HangTimeout: -1})
+	_, err := Open(t.Context(), Config{BudgetBytes: 1, SegmentBytes: 100, ReadDepth: -1, HangTimeout: -1})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Fatalf("open: %v, want %v", err, paging.ErrInvalid)
 	}
-	for _, field := range []string{"Dir", "BudgetBytes", "SegmentBytes", "Readers", "HangTimeout"} {
+	for _, field := range []string{"Dir", "BudgetBytes", "SegmentBytes", "ReadDepth", "HangTimeout"} {
 		if !strings.Contains(err.Error(), field) {
 			t.Errorf("the error does not name %s: %v", field, err)
 		}

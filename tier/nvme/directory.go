@@ -18,10 +18,12 @@ import (
 const (
 	lockName   = "LOCK"
 	formatName = "FORMAT"
+	ownerName  = "OWNER"
 	indexName  = "index"
 	segmentDir = "segments"
 	tmpSuffix  = ".tmp"
 	segSuffix  = ".seg"
+	probeName  = "probe" + tmpSuffix
 
 	formatText = "kvtier-nvme 1\n"
 )
@@ -30,25 +32,46 @@ const (
 // paging.ErrUnavailable.
 var ErrInUse = fmt.Errorf("in use by another process: %w", paging.ErrUnavailable)
 
+// Check reports, without modifying anything, whether Open would refuse a directory: with ErrInUse,
+// or with paging.ErrIncompatible for foreign files or an unknown format. It blocks if the disk hangs.
+func Check(dir string) error {
+	vol := &diskVolume{dir: dir}
+	if _, err := os.Stat(vol.path(lockName)); err == nil {
+		lock, err := vol.Lock(lockName)
+		if err != nil {
+			return err
+		}
+		defer lock.Close()
+	}
+	_, err := new(directory).check(vol, dir)
+	return err
+}
+
 // directory is an opened and locked directory.
 type directory struct {
-	lock    io.Closer
-	fresh   bool // the index does not exist yet
-	entries []entry
+	lock     io.Closer
+	fresh    bool // creation has not finished, so there are no pages
+	hasIndex bool
+	entries  []entry
 }
 
 // openDirectory validates and locks the directory. One with foreign files or an unknown format is
 // left untouched.
-func openDirectory(vol volume, path string) (*directory, error) {
+func openDirectory(vol volume, path string, mustExist bool) (*directory, error) {
 	d := new(directory)
 	if _, err := d.check(vol, path); err != nil {
 		return nil, err
 	}
-	if err := vol.Mkdir(""); err != nil {
-		return nil, fmt.Errorf("create %s: %w", path, err)
+	if !mustExist {
+		if err := vol.Mkdir(""); err != nil {
+			return nil, fmt.Errorf("create %s: %w", path, err)
+		}
 	}
 
 	lock, err := vol.Lock(lockName)
+	if errors.Is(err, os.ErrNotExist) {
+		return nil, fmt.Errorf("the directory does not exist; mount the disk or create it: %w", paging.ErrNotFound)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("lock %s: %w", path, err)
 	}
@@ -93,10 +116,7 @@ func (d *directory) check(vol volume, path string) (formatted bool, err error) {
 
 	// The segment directory is created after the index, so it implies one.
 	d.fresh = !contains(root, segmentDir)
-	if !d.fresh && !contains(root, indexName) {
-		return false, fmt.Errorf("%s is missing although segments exist: %w",
-			filepath.Join(path, indexName), paging.ErrIncompatible)
-	}
+	d.hasIndex = contains(root, indexName)
 	return formatted, nil
 }
 
@@ -116,7 +136,7 @@ func checkDirectory(vol volume, path string) (formatted bool, err error) {
 		switch e.name {
 		case lockName, formatName, formatName + tmpSuffix, "lost+found":
 			continue
-		case indexName, segmentDir:
+		case ownerName, ownerName + tmpSuffix, probeName, indexName, segmentDir:
 			if formatted {
 				continue
 			}
@@ -142,7 +162,7 @@ func checkDirectory(vol volume, path string) (formatted bool, err error) {
 
 func checkSegments(entries []entry, path string) error {
 	for _, e := range entries {
-		if _, ok := segmentNumber(e.name); !ok && !strings.HasSuffix(e.name, tmpSuffix) {
+		if !e.isSegment() {
 			return fmt.Errorf("%s contains %q, which is not a segment: %w",
 				filepath.Join(path, segmentDir), e.name, paging.ErrIncompatible)
 		}
@@ -163,6 +183,12 @@ func segmentNumber(name string) (paging.ExtentID, bool) {
 	return paging.ExtentID(n), err == nil && n > 0
 }
 
+// isSegment reports whether e is a segment file, finished or not.
+func (e entry) isSegment() bool {
+	_, ok := segmentNumber(strings.TrimSuffix(e.name, tmpSuffix))
+	return ok && !e.dir
+}
+
 // empty reports whether a segment was truncated to less than one slot.
 func (e entry) empty() bool { return e.bytes >= 0 && e.bytes < paging.UnitBytes }
 
@@ -179,39 +205,56 @@ func removeLeftovers(vol volume, entries []entry) error {
 	return errors.Join(errs...)
 }
 
-// resetIfCorrupt schedules a wipe at Close if err reports a corrupt index. The index would fail at
-// every start, and the segments are useless without it.
+// resetIfCorrupt schedules a wipe at Close if err is paging.ErrCorrupt. The tier would fail at every
+// start, and the segments are useless without their index.
 func (t *Tier) resetIfCorrupt(err error) error {
 	if !errors.Is(err, paging.ErrCorrupt) {
 		return err
 	}
 	t.indexCorrupt.Store(true)
-	return fmt.Errorf("the index is corrupt; discarding all pages on this disk: %w", err)
+	return fmt.Errorf("discarding all pages on this disk: %w", err)
 }
 
-// removeAll wipes the tier. It is safe to interrupt at any point.
+// checkOwner records Config.Owner in a tier that has none. It returns paging.ErrCorrupt if the tier
+// has another owner.
+func (t *Tier) checkOwner() error {
+	if t.cfg.Owner == "" {
+		return nil
+	}
+
+	text, err := t.vol.ReadFile(ownerName)
+	if errors.Is(err, os.ErrNotExist) {
+		return t.vol.PutFile(ownerName, []byte(t.cfg.Owner+"\n"))
+	}
+	if err != nil {
+		return err
+	}
+	if owner := strings.TrimSpace(string(text)); owner != t.cfg.Owner {
+		return fmt.Errorf("they were left by an earlier node identity, %.64q: %w", owner, paging.ErrCorrupt)
+	}
+	return nil
+}
+
+// removeAll wipes the tier, deleting only its own files. It is safe to interrupt at any point.
 func (t *Tier) removeAll() error {
 	entries, err := t.vol.List(segmentDir)
 	if err != nil {
-		return fmt.Errorf("remove segments: %w", err)
+		return fmt.Errorf("list segments: %w", err)
 	}
 
+	var names []string
 	for _, e := range entries {
-		if err := t.vol.Remove(filepath.Join(segmentDir, e.name)); err != nil {
-			return fmt.Errorf("remove segments: %w", err)
+		if e.isSegment() {
+			names = append(names, filepath.Join(segmentDir, e.name))
 		}
 	}
 
-	if err := t.vol.Remove(segmentDir); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("remove segments: %w", err)
-	}
-
-	// The directory exists; Mkdir is called for its sync, which persists the removals.
-	if err := t.vol.Mkdir(indexName); err != nil {
-		return fmt.Errorf("remove segments: %w", err)
-	}
-	if err := t.cfg.index.RemoveAll(filepath.Join(t.cfg.Dir, indexName)); err != nil {
-		return fmt.Errorf("remove index: %w", err)
+	// Without the segment directory, the next Open starts a new index. The owner goes last, so
+	// that no other node can adopt the pages.
+	for _, name := range append(names, segmentDir, ownerName) {
+		if err := t.vol.Remove(name); err != nil && !errors.Is(err, os.ErrNotExist) {
+			return fmt.Errorf("reset the disk: %w", err)
+		}
 	}
 	return nil
 }

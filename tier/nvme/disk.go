@@ -1,9 +1,11 @@
 package nvme
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"path/filepath"
 	"sync/atomic"
@@ -64,7 +66,11 @@ func (v *diskVolume) List(dir string) ([]entry, error) {
 }
 
 func (v *diskVolume) Mkdir(dir string) error {
-	if err := os.MkdirAll(v.path(dir), 0o700); err != nil {
+	mkdir := os.Mkdir
+	if dir == "" {
+		mkdir = os.MkdirAll
+	}
+	if err := mkdir(v.path(dir), 0o700); err != nil && !errors.Is(err, os.ErrExist) {
 		return err
 	}
 	return syncDir(filepath.Dir(v.path(dir)))
@@ -154,6 +160,9 @@ func (v *diskVolume) FreeBytes() (int64, error) {
 	if err := unix.Statfs(v.dir, &st); err != nil {
 		return 0, err
 	}
+	if st.Blocks == 0 { // no size limit, as on ramfs
+		return math.MaxInt64, nil
+	}
 	return int64(st.Bavail) * st.Frsize, nil
 }
 
@@ -196,40 +205,79 @@ func (f *diskFile) Sync() error {
 	return err
 }
 
-func (f *diskFile) ReadAt(b []byte, offset int64) error {
-	if !f.direct {
-		if err := f.transfer(unix.Preadv, [][]byte{b}, offset); err != nil {
-			return err
-		}
-		return unix.Fadvise(f.fd, offset, int64(roundUp(len(b))), unix.FADV_DONTNEED)
-	}
+func (f *diskFile) Truncate(bytes int64) error { return f.os.Truncate(bytes) }
 
-	// EINVAL means that b is not aligned.
-	err := f.readWhole(unix.Preadv, b, offset)
-	if err == unix.EINVAL { //nolint:errorlint // a bare errno
-		return f.readBounced(b, offset)
-	}
-	return err
-}
-
-// readWhole reads whole units, using a bounce buffer for a partial last one.
-func (f *diskFile) readWhole(call vectored, b []byte, offset int64) error {
-	whole := len(b) &^ (paging.UnitBytes - 1)
-	var bufs [][]byte
-	if whole > 0 {
-		bufs = append(bufs, b[:whole:whole])
-	}
-	if whole == len(b) {
-		return f.transfer(call, bufs, offset)
-	}
-
-	tail := f.bounces.get()
-	defer f.bounces.put(tail)
-
-	if err := f.transfer(call, append(bufs, tail[:paging.UnitBytes]), offset); err != nil {
+func (f *diskFile) ReadAt(bufs [][]byte, offset int64) error {
+	// A read probe can race with the deletion of its segment, so hold the descriptor open.
+	conn, err := f.os.SyscallConn()
+	if err != nil {
 		return err
 	}
-	copy(b[whole:], tail)
+	closed := conn.Control(func(uintptr) { err = f.read(bufs, offset) })
+	return cmp.Or(closed, err)
+}
+
+func (f *diskFile) read(bufs [][]byte, offset int64) error {
+	err := f.readWhole(unix.Preadv, bufs, offset)
+	unaligned := errors.Is(err, unix.EINVAL)
+	if err != nil && !unaligned {
+		return err
+	}
+
+	end := offset
+	for _, b := range bufs {
+		if unaligned {
+			if err := f.readBounced(b, end); err != nil {
+				return err
+			}
+		}
+		end += int64(roundUp(len(b)))
+	}
+	if !f.direct {
+		return unix.Fadvise(f.fd, offset, end-offset, unix.FADV_DONTNEED)
+	}
+	return nil
+}
+
+// tail is the partial last unit of a page, and the whole unit that stands in for it during I/O.
+type tail struct{ partial, unit []byte }
+
+// wholeUnits converts pages to an I/O vector of whole units. If there are tails, the caller must
+// put back the bounce buffer that they share.
+func (f *diskFile) wholeUnits(bufs [][]byte) (vec [][]byte, tails []tail, bounce []byte) {
+	vec = make([][]byte, 0, len(bufs)+1)
+	for _, b := range bufs {
+		whole := len(b) &^ (paging.UnitBytes - 1)
+		if whole > 0 {
+			vec = append(vec, b[:whole:whole])
+		}
+		if whole == len(b) {
+			continue
+		}
+
+		if bounce == nil {
+			bounce = f.bounces.get()
+		}
+		unit := bounce[len(tails)*paging.UnitBytes:][:paging.UnitBytes]
+		tails = append(tails, tail{b[whole:], unit})
+		vec = append(vec, unit)
+	}
+	return vec, tails, bounce
+}
+
+// readWhole reads into aligned memory.
+func (f *diskFile) readWhole(call vectored, bufs [][]byte, offset int64) error {
+	vec, tails, bounce := f.wholeUnits(bufs)
+	if bounce != nil {
+		defer f.bounces.put(bounce)
+	}
+
+	if err := f.transfer(call, vec, offset); err != nil {
+		return err
+	}
+	for _, t := range tails {
+		copy(t.partial, t.unit)
+	}
 	return nil
 }
 
@@ -252,20 +300,12 @@ func (f *diskFile) readBounced(b []byte, offset int64) error {
 }
 
 func (f *diskFile) WriteAt(bufs [][]byte, offset int64) error {
-	vec := make([][]byte, 0, len(bufs)+1)
-	for _, b := range bufs {
-		whole := len(b) &^ (paging.UnitBytes - 1)
-		if whole > 0 {
-			vec = append(vec, b[:whole:whole])
-		}
-
-		// Pad a partial last unit with zeros.
-		if whole < len(b) {
-			tail := f.bounces.get()
-			defer f.bounces.put(tail)
-			clear(tail[copy(tail, b[whole:]):paging.UnitBytes])
-			vec = append(vec, tail[:paging.UnitBytes])
-		}
+	vec, tails, bounce := f.wholeUnits(bufs)
+	if bounce != nil {
+		defer f.bounces.put(bounce)
+	}
+	for _, t := range tails {
+		clear(t.unit[copy(t.unit, t.partial):])
 	}
 
 	err := f.transfer(unix.Pwritev, vec, offset)

@@ -1,4 +1,4 @@
-// Package nvme stores pages on a local disk. Page bytes live in fixed slots of segment files and
+// Package nvme stores pages on a local disk. Page bytes live in slots of segment files and
 // move directly to and from the caller's memory with O_DIRECT. A Pebble index holds one small
 // record per page.
 //
@@ -11,8 +11,8 @@
 //   - Recover frees all other space.
 //
 // This follows from the write order. Bytes are synced before their record is written. A record's
-// deletion is synced before its slot is reused. A segment gets its final name only once it is fully
-// written. A segment number is not reused while records refer to it.
+// deletion is synced before its slot is reused. A segment gets its final name only once its size
+// is durable. A segment number is not reused while records refer to it.
 //
 // # Files
 //
@@ -20,18 +20,20 @@
 //
 //	LOCK       flock, held while the tier is open
 //	FORMAT     format version; an unknown version is rejected
+//	OWNER      the node that the pages belong to
 //	index/     Pebble: page records by location, namespaces by number
-//	segments/  NNNNNNNNNN.seg, zero-filled in advance
+//	segments/  NNNNNNNNNN.seg, allocated in advance
 //
 // # Failures
 //
 // Write errors, a full disk or a hung disk put the tier in bypass. Store then fails fast with
 // paging.ErrUnavailable, Load keeps working, and the tier probes until writes succeed again. Index
-// writes wait for space on a full disk. A corrupt index loses all pages.
+// writes wait for space on a full disk. A damaged index or a change of owner resets the tier. A disk
+// that is wiped, removed or unreadable is reported by Tier.Lost.
 //
 // # Goroutines
 //
-// The Tier runs Config.Readers readers, eight writers, a committer, a preallocator and a
-// maintenance loop until Close. Each call into Pebble gets its own goroutine. A hung I/O keeps its
+// The Tier runs Config.ReadDepth readers, Config.WriteDepth writers, a committer, a preallocator and
+// two health loops until Close. Each call into Pebble gets its own goroutine. A hung I/O keeps its
 // goroutine until the kernel returns.
 package nvme

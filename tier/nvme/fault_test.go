@@ -46,7 +46,7 @@ func TestHungRead(t *testing.T) {
 	cfg.HangTimeout = 2 * time.Second
 	tr := mustOpen(t, cfg)
 	hung, hungRef := mustStore(t, tr, 1, 70_000)
-	good, goodRef := mustStore(t, tr, 2, 4096) // in another segment
+	good, goodRef := mustStore(t, tr, 2, testSegment) // in another segment
 	release := make(chan struct{})
 	begun := make(chan struct{})
 	begins := sync.OnceFunc(func() { close(begun) })
@@ -119,11 +119,11 @@ func TestAllReadersHang(t *testing.T) {
 	f.set(func(f *faults) { f.before = func(string) error { <-release; return nil } })
 	var wg sync.WaitGroup
 	ctx, cancel := context.WithCancel(t.Context())
-	for range cfg.Readers {
+	for range cfg.ReadDepth {
 		wg.Go(func() { load(ctx, tr, p, r) })
 	}
 
-	testutil.Eventually(t, "the hang is noticed", func() bool { return tr.Metrics().HungReads == int64(cfg.Readers) })
+	testutil.Eventually(t, "the hang is noticed", func() bool { return tr.Metrics().HungReads == int64(cfg.ReadDepth) })
 	testutil.Eventually(t, "loads are refused", func() bool {
 		return errors.Is(tr.Load(t.Context(), p, r, make([]byte, 4096)), paging.ErrUnavailable)
 	})
@@ -258,7 +258,7 @@ func TestBatchWithAnError(t *testing.T) {
 		}
 	})
 
-	sizes := []uint32{4096, 20_000, 70_000, 9000} // a write each
+	sizes := []uint32{200_000, 150_000, 170_000, 190_000} // a write each
 	pages := make([]tier.Page, 4)
 	src := make([][]byte, 4)
 	refs := make([]tier.Ref, 4)

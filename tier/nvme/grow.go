@@ -19,8 +19,8 @@ const (
 // preallocator creates and deletes segments until Close. This is separate from maintenanceLoop,
 // which has to detect a hung disk and so must not block on it.
 //
-// Segments are zero-filled before use. Direct writes to space that was only fallocated are 1.4 to 2
-// times slower, because each must convert an unwritten extent.
+// Segments are only fallocated. Filling them with zeros would make the first write to each slot
+// faster, but would double the bytes written until the disk is full.
 func (t *Tier) preallocator(clock *ioClock) {
 	for {
 		t.dropSegments(clock, t.takeDropped())
@@ -45,9 +45,10 @@ func (t *Tier) beginGrow() bool {
 		return false
 	}
 
-	// Stop once enough empty space is ready, unless a Store is waiting.
-	empty := t.alloc.EmptyExtents()
-	if t.waiting == 0 && len(empty) > 0 && t.emptyBytesLocked()+t.segmentSize > t.cfg.PreallocateBytes {
+	// Stop once enough empty space is ready, unless a waiting Store may need a larger segment.
+	empty := t.emptyBytesLocked()
+	needed := t.waiting > 0 && t.alloc.bestFit(t.segmentSize) == 0
+	if !needed && empty > 0 && empty+t.segmentSize > t.cfg.PreallocateBytes {
 		return false
 	}
 
@@ -60,7 +61,7 @@ func (t *Tier) beginGrow() bool {
 }
 
 func (t *Tier) reportGrow(s *segment, err error) {
-	if held, err := t.finishGrow(s, err); err != nil && !errors.Is(err, paging.ErrClosed) {
+	if held, err := t.finishGrow(s, err); err != nil {
 		t.log.Warn("nvme tier cannot grow", "held_bytes", held, "budget_bytes", t.cfg.BudgetBytes, "error", err)
 	}
 }
@@ -71,17 +72,13 @@ func (t *Tier) finishGrow(s *segment, err error) (held int64, _ error) {
 	defer t.mu.Unlock()
 
 	t.growing = false
-	if err == nil {
-		err = t.addSegmentLocked(s)
-	}
 	if err != nil {
 		t.heldBytes -= t.growBytes
-		if !errors.Is(err, paging.ErrClosed) {
-			t.growAt = time.Now().Add(t.growBackoff.NextBackOff())
-			t.growStop = err.Error()
-			t.counters.growErrors.Add(1)
-		}
+		t.growAt = time.Now().Add(t.growBackoff.NextBackOff())
+		t.growStop = err.Error()
+		t.counters.growErrors.Add(1)
 	} else {
+		t.addSegmentLocked(s)
 		t.growBackoff.Reset()
 		t.counters.segmentsAdded.Add(1)
 	}
@@ -108,7 +105,7 @@ func (t *Tier) grow(clock *ioClock) (*segment, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err = t.zeroFill(clock, f); err == nil {
+	if err = f.Sync(); err == nil {
 		clock.begin()
 		err = t.vol.Rename(name+tmpSuffix, name)
 	}
@@ -123,37 +120,4 @@ func (t *Tier) grow(clock *ioClock) (*segment, error) {
 		return nil, err
 	}
 	return &segment{id: t.growID, file: f, bytes: t.growBytes}, nil
-}
-
-// zeroFill writes a whole segment, paced like any other write. Time spent waiting for the pacer
-// does not count towards the hang timeout.
-func (t *Tier) zeroFill(clock *ioClock, f file) error {
-	zeros := t.zeros()
-	defer t.bounces.put(zeros)
-
-	for off := int64(0); off < t.growBytes; off += int64(len(zeros)) {
-		n := min(int64(len(zeros)), t.growBytes-off)
-		clock.end()
-		if !t.pace.beginWrite(n) {
-			return paging.ErrClosed
-		}
-
-		start := time.Now()
-		clock.begin()
-		err := f.WriteAt([][]byte{zeros[:n]}, off)
-		t.pace.endWrite(n, time.Since(start))
-		if err != nil {
-			return err
-		}
-		t.counters.prewritten.Add(n)
-	}
-	clock.begin()
-	return f.Sync()
-}
-
-// zeros returns a zeroed bounce buffer. The caller puts it back.
-func (t *Tier) zeros() []byte {
-	b := t.bounces.get()
-	clear(b)
-	return b
 }

@@ -3,7 +3,6 @@ package nvme
 import (
 	"errors"
 	"fmt"
-	"path/filepath"
 	"sync/atomic"
 	"time"
 
@@ -28,15 +27,21 @@ type status struct {
 	since        time.Time     // when state last changed
 	probeAt      time.Time
 	probeBackoff backoff.ExponentialBackOff
-	recovering   bool // Recover was called
-	readsHang    bool // every reader is hung
+	recovering   bool       // Recover was called
+	readsHang    bool       // every reader is hung
+	readableAt   time.Time  // when reads last neither failed nor hung
+	lost         chan error // see Tier.Lost
 
 	writesFailing atomic.Int32 // consecutive write failures
+	readsFail     atomic.Bool  // the latest read probe failed
+	isLost        atomic.Bool
 	identifying   atomic.Bool
 }
 
 func (s *status) init() {
 	s.state = tier.Loading
+	s.readableAt = time.Now()
+	s.lost = make(chan error, 1)
 	s.bypassed = make(chan struct{})
 	s.probeBackoff = backoff.ExponentialBackOff{InitialInterval: minProbeWait, MaxInterval: maxProbeWait, Multiplier: 2}
 }
@@ -146,12 +151,13 @@ func (t *Tier) maintenanceLoop() {
 
 		now := time.Now()
 		t.checkHealth(now)
+		t.checkReadable(now)
 		t.mu.Lock()
 		if t.state == tier.Ready {
 			t.dropEmptyLocked(now)
 		}
 
-		probe := t.state == tier.Bypass && !now.Before(t.probeAt)
+		probe := t.state == tier.Bypass && !t.isLost.Load() && !now.Before(t.probeAt)
 		retry := t.growStop != "" && !now.Before(t.growAt)
 		if retry {
 			t.growStop = ""
@@ -172,7 +178,6 @@ func (t *Tier) maintenanceLoop() {
 // no Store would notice.
 func (t *Tier) checkHealth(now time.Time) {
 	hungReads := 0
-	hungReaders := 0
 	hungWrites := 0
 	for i := range t.busy {
 		if t.busy[i].hangs(now, t.cfg.HangTimeout) {
@@ -184,13 +189,10 @@ func (t *Tier) checkHealth(now time.Time) {
 	for rd := range t.running {
 		if rd.clock.hangs(now, t.cfg.HangTimeout) {
 			hungReads++
-			if !rd.inline {
-				hungReaders++
-			}
 		}
 	}
 
-	t.readsHang = hungReaders == t.cfg.Readers
+	t.readsHang = hungReads >= t.cfg.ReadDepth
 	t.mu.Unlock()
 	t.pace.setHung(hungReads)
 	t.counters.hungReads.Store(int64(hungReads))
@@ -242,20 +244,20 @@ func (t *Tier) tryWrite() error {
 
 // writeProbe writes and syncs a small file the same way as a segment.
 func (t *Tier) writeProbe() error {
-	name := filepath.Join(segmentDir, "probe"+tmpSuffix)
-	f, err := t.vol.Create(name, paging.UnitBytes)
+	f, err := t.vol.Create(probeName, paging.UnitBytes)
 	if err != nil {
 		return err
 	}
 
-	b := t.zeros()
+	b := t.bounces.get()
 	defer t.bounces.put(b)
+	clear(b[:paging.UnitBytes])
 
 	err = f.WriteAt([][]byte{b[:paging.UnitBytes]}, 0)
 	if err == nil {
 		err = f.Sync()
 	}
-	return errors.Join(err, f.Close(), t.vol.Remove(name))
+	return errors.Join(err, f.Close(), t.vol.Remove(probeName))
 }
 
 // Usage implements tier.Tier.
@@ -266,11 +268,14 @@ func (t *Tier) Usage() tier.Usage {
 	u := tier.Usage{
 		State: t.state, Reason: t.reason,
 		BudgetBytes: t.cfg.BudgetBytes, HeldBytes: t.heldBytes,
-		UsedBytes: int64(t.alloc.Usage().UsedBytes), PageBytes: t.pageBytes,
+		UsedBytes: t.alloc.usedBytes, PageBytes: t.pageBytes,
 		InFlightBytes: t.inFlightBytes, DeadBytes: t.deadBytes + t.readBytes + t.badSlotBytes,
 		Pages: t.pages,
 	}
 
+	if u.Reason == "" && (t.readsHang || t.readsFail.Load()) {
+		u.Reason = "disk reads are failing"
+	}
 	if u.Reason == "" && t.growStop != "" {
 		u.Reason = "cannot grow: " + t.growStop
 	}

@@ -4,55 +4,172 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
+	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// A corrupt index is reported, and the next Open starts empty even if the wipe was interrupted.
-func TestDamagedIndex(t *testing.T) {
-	t.Parallel()
-	for _, interrupted := range []bool{false, true} {
+// storeAndClose leaves a tier with 200 pages in an index table and 10 in the log.
+func storeAndClose(t *testing.T, cfg Config) {
+	t.Helper()
+	tr := mustOpen(t, cfg)
+	storeBatch(t, tr, 1, 200, 4096)
+	err := tr.manifest.Pebble().Flush()
+	storeBatch(t, tr, 201, 10, 4096)
+	if err := errors.Join(err, tr.Close()); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// countPages opens, recovers and closes a tier.
+func countPages(t *testing.T, cfg Config) (pages int, err error) {
+	tr, err := Open(t.Context(), cfg)
+	if err != nil {
+		return 0, err
+	}
+	err = tr.Recover(t.Context(), func(tier.Record) (uint32, bool) { pages++; return 1, true }, nil)
+	return pages, errors.Join(err, tr.Close())
+}
+
+func TestDamagedIndexResetsTheDisk(t *testing.T) {
+	if !testutil.InChild(t) { // Pebble leaks goroutines when it fails to open
+		return
+	}
+
+	truncate := func(name string) error { return os.Truncate(name, 20) }
+	garble := func(name string) error { return os.WriteFile(name, []byte(strings.Repeat("garbage", 99)), 0o600) }
+	flip := func(name string) error {
+		b, err := os.ReadFile(name)
+		return errors.Join(err, os.WriteFile(name, flipped(b), 0o600))
+	}
+
+	for _, c := range []struct {
+		name, files string
+		damage      func(name string) error
+	}{
+		{"flipped bit", "index/*.sst", flip},
+		{"missing table", "index/*.sst", os.Remove},
+		{"truncated table", "index/*.sst", truncate},
+		{"missing manifest", "index/MANIFEST*", os.Remove},
+		{"truncated manifest", "index/MANIFEST*", truncate},
+		{"garbled manifest", "index/MANIFEST*", garble},
+		{"garbled options", "index/OPTIONS*", garble},
+		{"missing manifest marker", "index/marker.manifest*", os.Remove},
+		{"missing version marker", "index/marker.format*", os.Remove},
+		{"empty index", "index/*", os.Remove},
+		{"missing index", "index", os.RemoveAll},
+		{"earlier identity", ownerName, garble},
+	} {
 		cfg := diskConfig(t)
-		tr := mustOpen(t, cfg)
-		storeBatch(t, tr, 1, 200, 4096)
-		if err := errors.Join(tr.manifest.Pebble().Flush(), tr.Close()); err != nil {
-			t.Fatal(err)
-		}
-
-		tables, err := filepath.Glob(filepath.Join(cfg.Dir, indexName, "*.sst"))
-		if err != nil || len(tables) != 1 {
-			t.Fatal(tables, err)
-		}
-
-		b, err := os.ReadFile(tables[0])
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		b[len(b)/2] ^= 1 // a page record, which Open does not read
-		write(t, tables[0], string(b))
-		if interrupted {
-			if err := os.RemoveAll(filepath.Join(cfg.Dir, segmentDir)); err != nil {
+		cfg.Owner = "node"
+		storeAndClose(t, cfg)
+		files, _ := filepath.Glob(filepath.Join(cfg.Dir, c.files))
+		for _, name := range files {
+			if err := c.damage(name); err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		tr = mustOpenOnly(t, cfg)
-		err = tr.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil)
-		if !errors.Is(err, paging.ErrCorrupt) {
-			t.Errorf("a damaged index: %v, want %v", err, paging.ErrCorrupt)
+		foreign := filepath.Join(cfg.Dir, indexName, "notes.txt")
+		if c.files == indexName {
+			foreign = filepath.Join(cfg.Dir, "lost+found", "#12")
 		}
-		if err := tr.Close(); err != nil {
-			t.Error(err)
-		}
+		write(t, foreign, "not ours")
 
-		tr, found := reopen(t, cfg)
-		if len(found) != 0 || tr.Usage().HeldBytes > testSegment*2 {
-			t.Errorf("%d pages, %+v", len(found), tr.Usage())
+		if pages, err := countPages(t, cfg); !errors.Is(err, paging.ErrCorrupt) {
+			t.Errorf("%s: %d pages, %v, want %v", c.name, pages, err, paging.ErrCorrupt)
+			continue
 		}
-		p, r := mustStore(t, tr, 2, 4096)
-		mustLoad(t, tr, 2, p, r)
+		storeAndClose(t, cfg)
+		if pages, err := countPages(t, cfg); pages != 210 || err != nil {
+			t.Errorf("%s: %d pages, want only the 210 stored after the reset: %v", c.name, pages, err)
+		}
+		if _, err := os.Stat(foreign); err != nil {
+			t.Errorf("%s: the reset deleted a foreign file: %v", c.name, err)
+		}
 	}
+}
+
+// Each read of the index fails in turn.
+func TestTransientErrorsNeverResetTheDisk(t *testing.T) {
+	if !testutil.InChild(t) {
+		return
+	}
+
+	original := vfs.NewCrashableMem()
+	storeAndClose(t, memConfig(original, nil))
+	for failAt := int64(1); ; failAt++ {
+		var reads atomic.Int64
+		mem := original.CrashClone(vfs.CrashCloneCfg{})
+		cfg := memConfig(mem, nil)
+		cfg.index = errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
+			if op.Kind.ReadOrWrite() == errorfs.OpIsRead && reads.Add(1) == failAt {
+				return unix.EIO
+			}
+			return nil
+		}))
+
+		_, failure := countPages(t, cfg)
+		if pages, err := countPages(t, memConfig(mem, nil)); pages != 210 || err != nil {
+			t.Errorf("after read %d failed with %q: %d pages, want 210: %v", failAt, failure, pages, err)
+		}
+		if reads.Load() < failAt {
+			return
+		}
+	}
+}
+
+func TestLostDisk(t *testing.T) {
+	for _, removed := range []string{"", indexName, segmentName(1), "nothing, but reads fail"} {
+		synctest.Test(t, func(t *testing.T) {
+			mem, f := vfs.NewMem(), &faults{}
+			cfg := memConfig(mem, f)
+			cfg.maintenanceInterval = time.Second
+			tr := mustOpen(t, cfg)
+			p, r := mustStore(t, tr, 1, 4096)
+			failReads := func(err error) {
+				f.set(func(f *faults) { f.before = func(string) error { return err } })
+				load(t.Context(), tr, p, r)
+			}
+
+			failReads(unix.EIO)
+			failReads(nil)
+			<-time.After(time.Minute)
+			if len(tr.Lost()) != 0 {
+				t.Fatalf("lost after a brief fault: %v", <-tr.Lost())
+			}
+
+			if strings.HasPrefix(removed, "nothing") {
+				failReads(unix.EIO)
+			} else if err := mem.RemoveAll(filepath.Join("tier", removed)); err != nil {
+				t.Fatal(err)
+			}
+			<-time.After(time.Minute)
+			if _, _, err := store(t.Context(), tr, 2, 4096); len(tr.Lost()) == 0 || err == nil {
+				t.Errorf("removed %q: the disk is not lost; Store returned %v", removed, err)
+			}
+		})
+	}
+}
+
+func TestFileSystemWithoutASize(t *testing.T) {
+	dir := t.TempDir()
+	if err := unix.Mount("kvtier-test", dir, "ramfs", 0, ""); err != nil {
+		t.Skipf("cannot mount a ramfs: %v", err)
+	}
+	t.Cleanup(func() { unix.Unmount(dir, unix.MNT_DETACH) })
+
+	tr := mustOpen(t, Config{Dir: dir, BudgetBytes: testBudget, MustExist: true, ProbeFirst: true})
+	p, r := mustStore(t, tr, 1, 5000)
+	mustLoad(t, tr, 1, p, r)
 }

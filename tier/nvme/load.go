@@ -1,178 +1,168 @@
 package nvme
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// read is one page read.
+// maxReadBytes limits how many adjacent pages are merged into one read.
+const maxReadBytes = bounceBytes
+
+// read is one I/O that covers adjacent slots. It can outlive its LoadAll, so it shares nothing with
+// the caller but the page buffers.
 type read struct {
 	seg    *segment
-	ref    tier.Ref
 	offset int64
-	dst    []byte
+	bytes  int64 // whole units
+	pages  []pageRead
 	inline bool // runs on the caller's goroutine
 	clock  ioClock
-	err    error
-	done   chan struct{} // closed once dst is no longer in use
+	done   chan struct{} // closed once the buffers are no longer in use
 }
 
-// Load implements tier.Tier. The read normally runs on a reader goroutine, so that it can be
-// abandoned when ctx ends. If ctx cannot be cancelled, it runs inline, which saves two context
-// switches (40 of 300 µs on a busy machine).
+type pageRead struct {
+	index int // in the arguments of LoadAll
+	ref   tier.Ref
+	dst   []byte
+	err   error
+}
+
+// Load implements tier.Tier.
 func (t *Tier) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error {
-	if len(dst) != int(p.Bytes) {
-		return fmt.Errorf("load: page has %d bytes but the buffer has %d: %w", p.Bytes, len(dst), paging.ErrInvalid)
-	}
-
-	start := time.Now()
-	rd := &read{
-		ref:    r,
-		offset: int64(locationOf(r).Offset),
-		dst:    dst,
-		inline: ctx.Done() == nil,
-		done:   make(chan struct{}),
-	}
-
-	if err := t.beginRead(rd, p); err != nil {
-		return err
-	}
-	if rd.inline {
-		t.read(rd)
-		t.workers.Done()
-	} else if err := t.submitRead(ctx, rd); err != nil {
-		return err
-	}
-
-	t.counters.readTime.observe(time.Since(start))
-	if rd.err != nil {
-		return rd.err
-	}
-
-	t.counters.reads.Add(1)
-	t.counters.readBytes.Add(int64(len(dst)))
-	return t.verify(ctx, p, dst)
+	var errs [1]error
+	t.LoadAll(ctx, []tier.Page{p}, []tier.Ref{r}, [][]byte{dst}, errs[:])
+	return errs[0]
 }
 
-// LoadAll implements tier.Durable.
+// LoadAll implements tier.Durable. Reads normally run on the reader goroutines, so that they can be
+// abandoned when ctx ends. If ctx cannot be cancelled, a lone read runs inline, which saves two
+// context switches (40 of 300 µs on a busy machine).
 func (t *Tier) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
-	for i, p := range pages {
-		errs[i] = t.Load(ctx, p, refs[i], dst[i])
-	}
-}
-
-// beginRead pins the slot and throttles writes.
-func (t *Tier) beginRead(rd *read, p tier.Page) error {
-	t.mu.Lock()
-	seg, err := t.loadableLocked(p, rd)
-	if err == nil {
-		rd.seg = seg
-		t.running[rd] = struct{}{}
+	start := time.Now()
+	reads := t.beginReads(pages, refs, dst, errs, ctx.Done() == nil)
+	for _, rd := range reads {
 		if rd.inline {
-			t.workers.Add(1) // safe: Close sets the state before it waits
+			t.read(rd)
+			t.workers.Done()
+		} else {
+			t.submitRead(ctx, rd)
 		}
 	}
-	t.mu.Unlock()
 
-	if err == nil {
-		t.pace.beginRead()
+	// Verify each read's pages while the later reads are still running.
+	for _, rd := range reads {
+		abandoned := t.awaitRead(ctx, rd)
+		t.counters.readTime.observe(time.Since(start))
+		for i := range rd.pages {
+			switch p := &rd.pages[i]; {
+			case abandoned != nil:
+				errs[p.index] = abandoned
+			case p.err != nil:
+				errs[p.index] = p.err
+			default:
+				t.counters.readBytes.Add(int64(len(p.dst)))
+				errs[p.index] = t.verify(ctx, pages[p.index], p.dst)
+			}
+		}
 	}
-	return err
+}
+
+// beginReads pins the slots and groups them into reads. It sets errs for the pages it leaves out.
+func (t *Tier) beginReads(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error, mayInline bool) []*read {
+	sorted := make([]pageRead, len(pages))
+	for i := range pages {
+		sorted[i] = pageRead{index: i, ref: refs[i], dst: dst[i]}
+	}
+	slices.SortFunc(sorted, func(a, b pageRead) int { return cmp.Compare(a.ref, b.ref) })
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	var reads []*read
+	var rd *read
+	var next tier.Ref // the slot that would extend rd
+	for i, p := range sorted {
+		if errs[p.index] = t.admitReadLocked(p, pages[p.index].Bytes); errs[p.index] != nil {
+			rd = nil
+			continue
+		}
+
+		size := int64(roundUp(len(p.dst)))
+		if rd == nil || p.ref != next || rd.bytes+size > maxReadBytes {
+			at := locationOf(p.ref)
+			rd = &read{seg: t.segments[at.Extent], offset: int64(at.Offset), done: make(chan struct{})}
+			reads = append(reads, rd)
+			t.running[rd] = struct{}{}
+			t.pace.beginRead()
+		}
+		rd.pages = sorted[i-len(rd.pages) : i+1]
+		rd.bytes += size
+		next = p.ref + unitsOf(size)
+	}
+
+	if mayInline && len(reads) == 1 {
+		reads[0].inline = true
+		t.workers.Add(1) // safe: Close sets the state before it waits
+	}
+	return reads
+}
+
+// admitReadLocked pins the slot of a page that can be read now.
+func (t *Tier) admitReadLocked(p pageRead, bytes uint32) error {
+	switch {
+	case len(p.dst) != int(bytes):
+		return fmt.Errorf("load: page has %d bytes but the buffer has %d: %w", bytes, len(p.dst), paging.ErrInvalid)
+	case t.state == tier.Closed:
+		return paging.ErrClosed
+	case t.readsHang:
+		return fmt.Errorf("disk reads are hung: %w", paging.ErrUnavailable)
+	}
+	return t.pinLocked(p.ref, bytes)
 }
 
 func (t *Tier) endRead(rd *read) {
 	t.pace.endRead()
 	t.mu.Lock()
-	defer t.mu.Unlock()
 	delete(t.running, rd)
-	t.unpinLocked(rd.ref)
-}
-
-// read performs the I/O.
-func (t *Tier) read(rd *read) {
-	rd.err = rd.readFrom(rd.seg.file, rd.dst, rd.offset)
-	if rd.err != nil {
-		t.counters.readErrors.Add(1)
-		rd.err = segmentError("read", rd.seg.id, rd.err)
+	for _, p := range rd.pages {
+		t.unpinLocked(p.ref)
 	}
-
-	// Callers drop a page permanently on ErrIO, so only report that for a bad sector: a location
-	// that fails twice while another one is readable. A disk that fails everywhere may recover.
-	if errors.Is(rd.err, paging.ErrIO) {
-		if err := t.probeOtherSegment(rd); err != nil {
-			rd.err = fmt.Errorf("all disk reads are failing: %w: %w", err, paging.ErrUnavailable)
-		} else if rd.readFrom(rd.seg.file, rd.dst, rd.offset) == nil {
-			rd.err = nil
-		}
-	}
-	t.endRead(rd)
+	t.mu.Unlock()
 	close(rd.done)
 }
 
-func (rd *read) readFrom(f file, b []byte, offset int64) error {
-	rd.clock.begin()
-	defer rd.clock.end()
-	return f.ReadAt(b, offset)
-}
-
-// probeOtherSegment reads one random unit, from another segment if there is one.
-func (t *Tier) probeOtherSegment(rd *read) error {
-	other := rd.seg
-	t.mu.Lock()
-	for _, s := range t.segments {
-		other = s
-		if s != rd.seg {
-			break
-		}
-	}
-	t.mu.Unlock()
-
-	rd.clock.begin()
-	f, err := t.vol.Open(segmentName(other.id)) // its shared handle could be closed concurrently
-	rd.clock.end()
-	b := t.bounces.get()
-	defer t.bounces.put(b)
-
-	// A deleted segment or a read-only file system does not mean that reads fail.
-	if err != nil {
-		return rd.readFrom(rd.seg.file, b[:paging.UnitBytes],
-			rand.Int64N(rd.seg.bytes/paging.UnitBytes)*paging.UnitBytes)
-	}
-	err = rd.readFrom(f, b[:paging.UnitBytes], rand.Int64N(other.bytes/paging.UnitBytes)*paging.UnitBytes)
-	return errors.Join(err, f.Close())
-}
-
-func (t *Tier) loadableLocked(p tier.Page, rd *read) (*segment, error) {
-	switch {
-	case t.state == tier.Closed:
-		return nil, paging.ErrClosed
-	case t.state == tier.Loading:
-		return nil, t.stateErrorLocked()
-	case t.readsHang && !rd.inline:
-		return nil, fmt.Errorf("disk reads are hung: %w", paging.ErrUnavailable)
-	}
-	return t.pinLocked(rd.ref, p.Bytes)
-}
-
-// submitRead passes rd to a reader and waits for it.
-func (t *Tier) submitRead(ctx context.Context, rd *read) error {
+// submitRead passes rd to a reader, or fails it.
+func (t *Tier) submitRead(ctx context.Context, rd *read) {
 	var err error
 	select {
 	case t.reads <- rd:
+		return
 	case <-ctx.Done():
 		err = fmt.Errorf("wait for a reader: %w: %w", context.Cause(ctx), paging.ErrExpired)
 	case <-t.closing:
 		err = paging.ErrClosed
 	}
-	if err != nil {
-		t.endRead(rd)
-		return err
+
+	for i := range rd.pages {
+		rd.pages[i].err = err
+	}
+	t.endRead(rd)
+}
+
+// awaitRead waits for rd. It returns a paging.PendingIOError if it gives up.
+func (t *Tier) awaitRead(ctx context.Context, rd *read) error {
+	// A finished read counts even if ctx has ended.
+	select {
+	case <-rd.done:
+		return nil
+	default:
 	}
 
 	select {
@@ -184,6 +174,88 @@ func (t *Tier) submitRead(ctx context.Context, rd *read) error {
 	case <-t.closing:
 		return paging.WithPendingIO(paging.ErrClosed, rd.done)
 	}
+}
+
+// read performs the I/O.
+func (t *Tier) read(rd *read) {
+	defer t.endRead(rd)
+
+	t.counters.reads.Add(1)
+	if len(rd.pages) > 1 {
+		bufs := make([][]byte, len(rd.pages))
+		for i, p := range rd.pages {
+			bufs[i] = p.dst
+		}
+		if rd.clock.read(rd.seg.file, rd.offset, bufs...) == nil {
+			return
+		}
+		t.counters.readErrors.Add(1)
+	}
+
+	// After a merged read has failed, this limits the loss to the pages that are unreadable.
+	var err error
+	offset := rd.offset
+	for i, p := range rd.pages {
+		if !errors.Is(err, paging.ErrUnavailable) {
+			err = t.readPage(&rd.clock, rd.seg, p.dst, offset)
+		}
+		rd.pages[i].err = err
+		offset += int64(roundUp(len(p.dst)))
+	}
+}
+
+// readPage reads one page and classifies a failure.
+func (t *Tier) readPage(clock *ioClock, s *segment, dst []byte, offset int64) error {
+	err := clock.read(s.file, offset, dst)
+	if err == nil {
+		return nil
+	}
+
+	t.counters.readErrors.Add(1)
+	if err = segmentError("read", s.id, err); !errors.Is(err, paging.ErrIO) {
+		return err
+	}
+
+	// Callers drop a page permanently on ErrIO, so only report that for a bad sector: a location
+	// that fails twice while another one is readable. A disk that fails everywhere may recover.
+	if err := t.probeRead(clock, s); err != nil {
+		t.readsFail.Store(true)
+		return fmt.Errorf("all disk reads are failing: %w: %w", err, paging.ErrUnavailable)
+	}
+	if clock.read(s.file, offset, dst) == nil {
+		return nil
+	}
+	return err
+}
+
+func (c *ioClock) read(f file, offset int64, bufs ...[]byte) error {
+	c.begin()
+	defer c.end()
+	return f.ReadAt(bufs, offset)
+}
+
+// probeRead tests the disk by reading one unit, outside the suspect segment if possible. The unit
+// must have been written: the file system answers for unwritten space without any I/O.
+func (t *Tier) probeRead(clock *ioClock, suspect *segment) error {
+	other := suspect
+	t.mu.Lock()
+	for _, s := range t.segments {
+		if s != suspect && s.written != 0 {
+			other = s
+			break
+		}
+	}
+	offset := int64(locationOf(other.written).Offset)
+	t.mu.Unlock()
+
+	b := t.bounces.get()
+	defer t.bounces.put(b)
+	if clock.read(other.file, offset, b[:paging.UnitBytes]) == nil {
+		return nil
+	}
+
+	// That may have been a bad sector too. A segment fills from its start.
+	return clock.read(other.file, 0, b[:paging.UnitBytes])
 }
 
 // reader serves reads until Close.

@@ -26,7 +26,7 @@ func openManifest(stop <-chan struct{}, cfg pebbledb.Config) (*manifest, error) 
 	cfg.CacheBytes = indexCacheBytes
 	db, err := pebbledb.Open(stop, cfg)
 	if errors.Is(err, paging.ErrNotFound) {
-		return nil, fmt.Errorf("index %s is missing although segments exist: %w", cfg.Dir, paging.ErrIncompatible)
+		return nil, fmt.Errorf("the index is incomplete: %w", paging.ErrCorrupt)
 	} else if err != nil {
 		return nil, err
 	}
@@ -51,6 +51,25 @@ func (m *manifest) commit(put []record, remove []tier.Ref) error {
 			}
 		}
 		return errors.Join(b.Commit(pebble.Sync), b.Close())
+	})
+}
+
+// get returns the records at refs, which must exist.
+func (m *manifest) get(refs []tier.Ref) ([]record, error) {
+	records := make([]record, len(refs))
+	return records, m.Do(nil, func(db *pebble.DB) error {
+		for i, r := range refs {
+			key := appendPageKey(nil, r)
+			value, closer, err := db.Get(key)
+			if err != nil {
+				return err
+			}
+			records[i], err = decodeRecord(key, value)
+			if err := errors.Join(err, closer.Close()); err != nil {
+				return err
+			}
+		}
+		return nil
 	})
 }
 
@@ -118,7 +137,8 @@ type registered struct {
 	next  uint32
 }
 
-// namespaces reads all persisted namespaces.
+// namespaces reads all persisted namespaces. It skips invalid ones, whose pages Recover then drops
+// and counts.
 func (m *manifest) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*registered, error) {
 	r := &registered{found: map[uint32]*paging.Namespace{}, next: 1}
 	err := m.Do(stop, func(db *pebble.DB) error {
@@ -136,8 +156,6 @@ func (m *manifest) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*r
 				number := binary.BigEndian.Uint32(key[1:])
 				r.found[number] = ns
 				r.next = max(r.next, number+1)
-			} else {
-				m.Counts.Corrupt.Add(1)
 			}
 		}
 

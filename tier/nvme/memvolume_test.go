@@ -145,7 +145,8 @@ func (v *memVolume) Create(name string, bytes int64) (file, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := f.Close(); err != nil {
+	_, err = f.Write(make([]byte, bytes))
+	if err := errors.Join(err, f.Close()); err != nil {
 		return nil, err
 	}
 	return v.openFile(name, bytes)
@@ -218,7 +219,20 @@ type memFile struct {
 	bytes int64
 }
 
-func (m *memFile) ReadAt(b []byte, offset int64) error {
+func (m *memFile) ReadAt(bufs [][]byte, offset int64) error {
+	for _, b := range bufs {
+		if err := m.readOne(b, offset); err != nil {
+			return err
+		}
+		offset += int64(roundUp(len(b)))
+	}
+	return nil
+}
+
+// Truncate is not supported by the in-memory file system.
+func (m *memFile) Truncate(int64) error { return errors.ErrUnsupported }
+
+func (m *memFile) readOne(b []byte, offset int64) error {
 	m.v.mu.Lock()
 	before := m.v.before
 	after := m.v.read

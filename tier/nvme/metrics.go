@@ -9,17 +9,16 @@ import (
 
 // Metrics holds counters since Open, and gauges where marked.
 type Metrics struct {
-	StoredBytes     int64 // page bytes made durable
-	WrittenBytes    int64 // page bytes written, rounded up to units
-	PrewrittenBytes int64 // zeros written to new segments
-	IndexBytes      int64 // written by the index: log, tables, manifest
-	ReadBytes       int64 // page bytes loaded
-	Writes          int64 // writes to segments; one may hold several pages
-	Reads           int64
-	Groups          int64 // group commits
-	GroupPages      int64 // pages in those commits
-	SegmentSyncs    int64
-	IndexSyncs      int64
+	StoredBytes  int64 // page bytes made durable
+	WrittenBytes int64 // page bytes written, rounded up to units
+	IndexBytes   int64 // written by the index: log, tables, manifest
+	ReadBytes    int64 // page bytes loaded
+	Writes       int64 // writes to segments; one may hold several pages
+	Reads        int64 // reads of segments; one may cover several pages
+	Groups       int64 // group commits
+	GroupPages   int64 // pages in those commits
+	SegmentSyncs int64
+	IndexSyncs   int64
 
 	WriteTime  Latency // segment writes, including pacing
 	CommitTime Latency // group commits, including syncs
@@ -48,8 +47,7 @@ type Metrics struct {
 	Recovered       int64 // pages found by Recover
 }
 
-// WriteAmplification returns the bytes written per page byte stored, excluding preallocation. It is
-// 0 if nothing was stored.
+// WriteAmplification returns the bytes written per page byte stored. It is 0 if nothing was stored.
 func (m Metrics) WriteAmplification() float64 {
 	if m.StoredBytes == 0 {
 		return 0
@@ -69,7 +67,7 @@ func (t *Tier) IO() tier.IO {
 		Writes:        m.WriteTime.Count,
 		Commits:       m.CommitTime.Count,
 		ReadBytes:     m.ReadBytes,
-		WrittenBytes:  m.WrittenBytes + m.PrewrittenBytes + m.IndexBytes,
+		WrittenBytes:  m.WrittenBytes + m.IndexBytes,
 		ReadTime:      m.ReadTime.Sum,
 		WriteTime:     m.WriteTime.Sum,
 		CommitTime:    m.CommitTime.Sum,
@@ -121,7 +119,7 @@ func (l *latency) load() Latency {
 }
 
 type counters struct {
-	storedBytes, writeBytes, prewritten, readBytes            atomic.Int64
+	storedBytes, writeBytes, readBytes                        atomic.Int64
 	writes, reads, groups, groupPages, segmentSyncs           atomic.Int64
 	readErrors, writeErrors, growErrors                       atomic.Int64
 	corrupt, identity                                         atomic.Int64
@@ -147,7 +145,6 @@ func (t *Tier) Metrics() Metrics {
 	return Metrics{
 		StoredBytes:     c.storedBytes.Load(),
 		WrittenBytes:    c.writeBytes.Load(),
-		PrewrittenBytes: c.prewritten.Load(),
 		IndexBytes:      index.WrittenBytes.Load(),
 		ReadBytes:       c.readBytes.Load(),
 		Writes:          c.writes.Load(),

@@ -46,7 +46,7 @@ func (t *Tier) writeNamespace(bypassed <-chan struct{}, write func() error) erro
 		case acquire <- struct{}{}:
 			acquire = nil
 			go func() { // may outlive this call if the disk hangs
-				clock := &t.busy[writeDepth+2]
+				clock := &t.busy[t.cfg.WriteDepth+2]
 				clock.begin()
 				err := write()
 				clock.end()

@@ -60,7 +60,8 @@ var _ tier.Durable = (*Tier)(nil)
 //
 // On error, all resources are released and existing data is untouched, with two exceptions. If the
 // disk hangs for a minute (paging.ErrIO), resources are released once it responds. If the index is
-// corrupt (paging.ErrCorrupt), the directory is wiped so that the next Open starts empty.
+// damaged or incomplete, or the tier has another owner (paging.ErrCorrupt), the tier is wiped so that
+// the next Open starts empty.
 func Open(ctx context.Context, cfg Config) (*Tier, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -83,7 +84,7 @@ func Open(ctx context.Context, cfg Config) (*Tier, error) {
 }
 
 func open(ctx context.Context, cfg Config, heartbeat *atomic.Int64) (*Tier, error) {
-	dir, err := openDirectory(cfg.volume, cfg.Dir)
+	dir, err := openDirectory(cfg.volume, cfg.Dir, cfg.MustExist)
 	if err != nil {
 		return nil, err
 	}
@@ -91,14 +92,14 @@ func open(ctx context.Context, cfg Config, heartbeat *atomic.Int64) (*Tier, erro
 	heartbeat.Add(1)
 	t := &Tier{
 		cfg: cfg, log: cfg.Logger, vol: cfg.volume, lock: dir.lock,
-		pace:         newPacer(cfg.WriteBytesPerSecond),
+		pace:         newPacer(cfg.WriteDepth, cfg.WriteBytesPerSecond),
 		bounces:      cfg.bounces,
 		closing:      make(chan struct{}),
 		writes:       make(chan *run),
 		reads:        make(chan *read),
 		growNow:      make(chan struct{}, 1),
 		maintainNow:  make(chan struct{}, 1),
-		busy:         make([]ioClock, writeDepth+3),
+		busy:         make([]ioClock, cfg.WriteDepth+3),
 		namespaceSem: make(chan struct{}, 1),
 	}
 
@@ -115,6 +116,9 @@ func open(ctx context.Context, cfg Config, heartbeat *atomic.Int64) (*Tier, erro
 
 // openContents opens the index and the segments.
 func (t *Tier) openContents(ctx context.Context, dir *directory, heartbeat *atomic.Int64) error {
+	if err := t.prepareIndex(dir); err != nil {
+		return err
+	}
 	m, err := openManifest(ctx.Done(), t.indexConfig(dir.fresh))
 	if err != nil {
 		return err
@@ -142,6 +146,31 @@ func (t *Tier) openContents(ctx context.Context, dir *directory, heartbeat *atom
 	return nil
 }
 
+// prepareIndex runs the steps that precede opening the index.
+func (t *Tier) prepareIndex(dir *directory) error {
+	if err := t.checkOwner(); err != nil {
+		return err
+	}
+
+	index := t.indexConfig(dir.fresh)
+	switch {
+	case !dir.fresh && !dir.hasIndex:
+		return fmt.Errorf("the index is missing: %w", paging.ErrCorrupt)
+	case dir.fresh && dir.hasIndex: // left by a reset or an interrupted creation
+		if err := pebbledb.Remove(index.FS, index.Dir); err != nil {
+			return fmt.Errorf("remove the old index: %w", err)
+		}
+	}
+
+	if !t.cfg.ProbeFirst {
+		return nil
+	}
+	if free, err := t.vol.FreeBytes(); err == nil && free < index.HeadroomBytes {
+		return fmt.Errorf("%d bytes are free, the index needs %d: %w", free, index.HeadroomBytes, syscall.ENOSPC)
+	}
+	return t.writeProbe()
+}
+
 // openSegments opens the segment files. It skips those that the file system reports as corrupt, and
 // Recover drops their records.
 func (t *Tier) openSegments(entries []entry, heartbeat *atomic.Int64) error {
@@ -161,7 +190,7 @@ func (t *Tier) openSegments(entries []entry, heartbeat *atomic.Int64) error {
 		if err != nil {
 			return fmt.Errorf("open segment: %w: %w", err, paging.ErrIO)
 		}
-		t.segments[id] = &segment{id: id, file: f, bytes: f.Bytes() &^ (paging.UnitBytes - 1)}
+		t.segments[id] = &segment{id: id, file: f, bytes: min(f.Bytes(), maxSegmentBytes) &^ (paging.UnitBytes - 1)}
 	}
 	return nil
 }
@@ -176,15 +205,16 @@ func (t *Tier) indexConfig(create bool) pebbledb.Config {
 
 // start launches the goroutines. Close joins them.
 func (t *Tier) start() {
-	for range t.cfg.Readers {
+	for range t.cfg.ReadDepth {
 		t.workers.Go(t.reader)
 	}
-	for i := range writeDepth {
+	for i := range t.cfg.WriteDepth {
 		t.workers.Go(func() { t.writer(&t.busy[i]) })
 	}
-	t.workers.Go(func() { t.committer(&t.busy[writeDepth]) })
-	t.workers.Go(func() { t.preallocator(&t.busy[writeDepth+1]) })
+	t.workers.Go(func() { t.committer(&t.busy[t.cfg.WriteDepth]) })
+	t.workers.Go(func() { t.preallocator(&t.busy[t.cfg.WriteDepth+1]) })
 	t.workers.Go(t.maintenanceLoop)
+	t.workers.Go(t.lossCheckLoop)
 }
 
 // Kind implements tier.Tier.

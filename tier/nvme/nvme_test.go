@@ -43,7 +43,7 @@ func memConfig(fs vfs.FS, f *faults) Config {
 		BudgetBytes:      testBudget,
 		SegmentBytes:     testSegment,
 		PreallocateBytes: 2 * testSegment,
-		Readers:          4,
+		ReadDepth:        4,
 		testingKnobs: testingKnobs{
 			volume: &memVolume{fs: fs, dir: "tier", faults: f}, index: fs,
 			maintenanceInterval: 5 * time.Millisecond, headroomBytes: 1,

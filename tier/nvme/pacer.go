@@ -7,20 +7,19 @@ import (
 	"github.com/cockroachdb/tokenbucket"
 )
 
-// Limits on concurrent writes. Eight 256 KiB or two 2 MiB writes saturate a drive; more only add
-// read latency.
 const (
-	writeDepth      = 8
-	writeDepthBytes = 4 << 20
-	// maxWritePause limits the pause after a write that competed with reads.
-	maxWritePause = 5 * time.Millisecond
+	// bytesPerWrite times the depth limits the bytes in flight. More only add read latency.
+	bytesPerWrite = 1 << 20
+	// While reads are pending, writes get 1/contendedShare of their depth.
+	contendedShare = 4
 	// writeChunkBytes is the largest single write. Splitting large pages lets reads interleave.
 	writeChunkBytes = 2 << 20
 )
 
 // pacer gives reads priority over writes. Reads start immediately, and while any is pending, writes
-// run one at a time. An optional rate limit protects other users of the disk, such as the Raft log.
+// run at a reduced depth. An optional rate limit protects other users of the disk.
 type pacer struct {
+	depth     int
 	perSecond int64 // 0 means unlimited
 
 	mu     sync.Mutex
@@ -35,8 +34,8 @@ type pacer struct {
 	done   chan struct{} // closed by close to interrupt sleeps
 }
 
-func newPacer(perSecond int64) *pacer {
-	p := &pacer{perSecond: perSecond, done: make(chan struct{})}
+func newPacer(depth int, perSecond int64) *pacer {
+	p := &pacer{depth: depth, perSecond: perSecond, done: make(chan struct{})}
 	p.cond.L = &p.mu
 	p.budget.Init(tokenbucket.TokensPerSecond(perSecond), 0)
 	return p
@@ -93,9 +92,7 @@ func (p *pacer) beginWrite(n int64) bool {
 		return true
 	}
 
-	p.mu.Lock()
-	p.endLocked(n)
-	p.mu.Unlock()
+	p.endWrite(n)
 	return false
 }
 
@@ -118,7 +115,12 @@ func (p *pacer) canWriteLocked(n int64) bool {
 	if p.writes == 0 {
 		return true
 	}
-	return p.reads <= p.hung && p.writes < writeDepth && p.bytes+n <= writeDepthBytes
+
+	depth := p.depth
+	if p.reads > p.hung {
+		depth /= contendedShare
+	}
+	return p.writes < depth && p.bytes+n <= int64(depth)*bytesPerWrite
 }
 
 // chargeLocked charges n bytes to the rate limit and returns how long the write must wait for
@@ -132,20 +134,10 @@ func (p *pacer) chargeLocked(n int64) time.Duration {
 	return wait
 }
 
-// endWrite releases a write's permit. If reads are pending, it first pauses for as long as the
-// write took, which leaves reads at least half of the disk's time.
-func (p *pacer) endWrite(n int64, took time.Duration) {
+// endWrite releases a write's permit.
+func (p *pacer) endWrite(n int64) {
 	p.mu.Lock()
-	if p.reads > p.hung {
-		p.mu.Unlock()
-		p.sleep(min(took, maxWritePause))
-		p.mu.Lock()
-	}
-	p.endLocked(n)
-	p.mu.Unlock()
-}
-
-func (p *pacer) endLocked(n int64) {
+	defer p.mu.Unlock()
 	p.writes--
 	p.bytes -= n
 	p.cond.Broadcast()

@@ -102,7 +102,7 @@ func TestBadSector(t *testing.T) {
 	f := &faults{}
 	tr := mustOpen(t, memConfig(vfs.NewMem(), f))
 	p, r := mustStore(t, tr, 1, 70_000)
-	q, good := mustStore(t, tr, 2, 4096) // in another segment
+	q, good := mustStore(t, tr, 2, testSegment) // in another segment
 	var fails atomic.Int32
 	name := segmentName(locationOf(r).Extent)
 	f.set(func(f *faults) {

@@ -46,7 +46,7 @@ func newRecord(p *tier.Page, namespace uint32, ref tier.Ref) record {
 // refUnitBits is the width of the offset in a ref, which limits the size of a segment.
 const (
 	refUnitBits     = tier.DurableRefBits - 32
-	maxSegmentBytes = paging.UnitBytes << refUnitBits
+	maxSegmentBytes = (1<<refUnitBits - 1) * paging.UnitBytes // leaves a gap between the refs of two segments
 )
 
 // refOf packs the segment number (32 bits) and the offset in units (low 24 bits). Segments are

@@ -1,11 +1,8 @@
 package nvme
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"fmt"
-	"slices"
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging"
@@ -27,6 +24,9 @@ func (t *Tier) Recover(
 	state := t.state
 	repeated := t.recovering
 	t.recovering = true
+	if state != tier.Closed && !repeated {
+		t.workers.Add(1) // Close must not release the files under a recovery that moves pages
+	}
 	t.mu.Unlock()
 
 	if state == tier.Closed {
@@ -40,6 +40,7 @@ func (t *Tier) Recover(
 	}
 
 	err := withWatchdog(ctx, t.cfg.stallTimeout, func(ctx context.Context, heartbeat *atomic.Int64) error {
+		defer t.workers.Done()
 		return t.recover(ctx, keep, progress, heartbeat)
 	}, func() {})
 	if err != nil {
@@ -82,12 +83,13 @@ func (t *Tier) recover(
 
 // finishRecovery makes the tier Ready and queues the dropped records for deletion.
 func (t *Tier) finishRecovery(removes []tier.Ref) {
+	// Queue the deletes first, because a Store may reuse the ref of a record that has no slot.
+	t.queue.remove(removes, false)
 	t.mu.Lock()
 	if t.state == tier.Loading {
 		t.state = tier.Ready
 	}
 	t.mu.Unlock()
-	t.queue.remove(removes, false)
 	wake(t.growNow)
 }
 
@@ -95,7 +97,7 @@ func (t *Tier) finishRecovery(removes []tier.Ref) {
 type recovery struct {
 	t       *Tier
 	keep    func(tier.Record) (uint32, bool)
-	removes []tier.Ref // records to delete
+	removes []tier.Ref // records without a slot, to be deleted
 }
 
 // restoreRecord processes one index entry.
@@ -110,26 +112,17 @@ func (r *recovery) restoreRecord(key, value []byte) {
 		return
 	}
 
-	// Claim the slot as dead first. If the page is rejected below, the slot stays unusable until
-	// its record is deleted.
-	p := locationOf(rec.ref)
-	t.mu.Lock()
-	t.nextSegment = max(t.nextSegment, p.Extent+1)
-	ns, known := t.namespaces[rec.namespace]
-	if !known || t.segments[p.Extent] == nil || t.alloc.Restore(p, uint64(rec.bytes), deadOwner) != nil {
-		t.mu.Unlock()
+	id, ok := t.restoreSlot(&rec)
+	if !ok {
 		t.counters.recordsDropped.Add(1)
 		r.removes = append(r.removes, rec.ref)
 		return
 	}
 
-	t.deadBytes += int64(rec.bytes)
-	id := ns.id
-	t.mu.Unlock()
-
+	// A page that is rejected from here on keeps its slot until its record is deleted.
 	if paging.StorageKey(id, rec.hash, int(rec.part)) != rec.key { // the record is inconsistent
 		t.counters.recordsDropped.Add(1)
-		r.removes = append(r.removes, rec.ref)
+		t.Free(rec.ref)
 		return
 	}
 
@@ -140,73 +133,54 @@ func (r *recovery) restoreRecord(key, value []byte) {
 
 	owner, ok := r.keep(tier.Record{Page: page, Ref: rec.ref})
 	if !ok || owner >= badSlotOwner {
-		r.removes = append(r.removes, rec.ref)
+		t.Free(rec.ref)
 		return
 	}
 
 	t.mu.Lock()
-	t.alloc.SetOwner(p, owner)
-	t.deadBytes -= int64(rec.bytes)
-	t.pageBytes += int64(rec.bytes)
-	t.pages++
+	if s := t.pageAtLocked(rec.ref); s != nil { // the caller may have freed it already
+		s.owner = owner
+	}
 	t.mu.Unlock()
 	t.counters.recovered.Add(1)
 }
 
-// fitBudget puts the segments found by Open into service. If the budget was lowered, it first
-// deletes the emptiest ones.
-func (t *Tier) fitBudget(ctx context.Context, heartbeat *atomic.Int64) error {
-	t.mu.Lock()
-	segments := make([]*segment, 0, len(t.segments))
-	var total int64
-	for _, s := range t.segments {
-		segments = append(segments, s)
-		total += s.bytes
-	}
-
-	t.heldBytes = total
-	t.mu.Unlock()
-
-	if total > t.cfg.BudgetBytes {
-		live := map[paging.ExtentID]int64{}
-		err := t.manifest.scan(ctx, ctx.Done(), func(key, value []byte) error {
-			heartbeat.Add(1)
-			if rec, err := decodeRecord(key, value); err == nil {
-				live[locationOf(rec.ref).Extent] += int64(rec.bytes)
-			}
-			return nil
-		})
-		if err != nil {
-			return pebbledb.ClassifyError(err)
-		}
-
-		slices.SortFunc(segments, func(a, b *segment) int {
-			return cmp.Or(cmp.Compare(live[a.id], live[b.id]), cmp.Compare(a.id, b.id))
-		})
-
-		for total > t.cfg.BudgetBytes {
-			s := segments[0]
-			segments = segments[1:]
-			total -= s.bytes
-			t.mu.Lock()
-			delete(t.segments, s.id)
-			t.dropBytes += s.bytes
-			t.mu.Unlock()
-
-			t.dropSegments(new(ioClock), []*segment{s})
-			heartbeat.Add(1)
-			if ctx.Err() != nil {
-				return ctx.Err()
-			}
-		}
-	}
-
-	var errs []error
+// restoreSlot makes a record's page loadable and returns its namespace.
+func (t *Tier) restoreSlot(rec *record) (paging.NamespaceID, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	for _, s := range segments {
-		errs = append(errs, t.addSegmentLocked(s))
+	id := locationOf(rec.ref).Extent
+	t.nextSegment = max(t.nextSegment, id+1)
+	ns, known := t.namespaces[rec.namespace]
+	if !known || !t.alloc.claim(rec.ref, rec.bytes, 0) {
+		return paging.NamespaceID{}, false
 	}
-	return errors.Join(errs...)
+
+	t.segments[id].written = rec.ref
+	t.pageBytes += int64(rec.bytes)
+	t.pages++
+	return ns.id, true
+}
+
+// fitBudget puts the segments found by Open into service, after shrinking them if the budget was
+// lowered. Until the tier is Ready, no other goroutine changes the segments.
+func (t *Tier) fitBudget(ctx context.Context, heartbeat *atomic.Int64) error {
+	var total int64
+	for _, s := range t.segments {
+		total += s.bytes
+	}
+	if total > t.cfg.BudgetBytes {
+		if err := t.shrink(ctx, heartbeat); err != nil {
+			return fmt.Errorf("shrink to the budget: %w", err)
+		}
+	}
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, s := range t.segments {
+		t.alloc.addSegment(s.id, s.bytes)
+		t.heldBytes += s.bytes
+	}
+	return nil
 }

@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"path/filepath"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -26,16 +26,16 @@ type segment struct {
 	id           paging.ExtentID
 	file         file
 	bytes        int64
+	written      tier.Ref // some slot that has been written, or 0; guarded by Tier.mu
 	syncFailures atomic.Int32
 }
 
 // space tracks segment and slot allocation. Guarded by Tier.mu.
 type space struct {
-	alloc       *paging.Allocator
+	alloc       *allocator
 	segments    map[paging.ExtentID]*segment
 	nextSegment paging.ExtentID
-	lastSegment paging.ExtentID // segment of the latest allocation
-	segmentSize int64           // size of the next segment
+	segmentSize int64 // size of the next segment
 	emptySince  map[paging.ExtentID]time.Time
 
 	heldBytes     int64 // all segment files, including one being created
@@ -52,8 +52,8 @@ type space struct {
 	deleted map[tier.Ref]struct{} // deleted from the index but still pinned
 	waiting int                   // Store calls waiting for space
 
-	badSlots     []paging.Location // slots owned by badSlotOwner
-	badSlotBytes int64             // page bytes of those slots
+	badSlots     []tier.Ref // slots owned by badSlotOwner
+	badSlotBytes int64      // page bytes of those slots
 
 	growing     bool // a segment is being created
 	growID      paging.ExtentID
@@ -70,7 +70,7 @@ type space struct {
 }
 
 func (s *space) init(segmentBytes int64) {
-	s.alloc = paging.NewAllocator(paging.AllocatorConfig{WholeExtents: true})
+	s.alloc = newAllocator()
 	s.segments = map[paging.ExtentID]*segment{}
 	s.nextSegment = 1
 	s.segmentSize = segmentBytes
@@ -92,7 +92,7 @@ func (s *space) notifySpaceLocked() {
 // emptyBytesLocked returns the total size of the empty segments.
 func (s *space) emptyBytesLocked() int64 {
 	var n int64
-	for _, id := range s.alloc.EmptyExtents() {
+	for _, id := range s.alloc.emptySegments() {
 		n += s.segments[id].bytes
 	}
 	return n
@@ -105,13 +105,41 @@ func (t *Tier) mayGrowLocked() bool {
 		(t.growStop == "" && t.heldBytes-t.emptyBytesLocked()+t.segmentSize <= t.cfg.BudgetBytes)
 }
 
-// allocSlot allocates a slot for a page. It waits as long as space is on its way, from pending
-// deletes or a new segment. beforeWait, if set, is called before each wait.
-func (t *Tier) allocSlot(
-	ctx context.Context,
-	bytes, owner uint32,
-	beforeWait func(),
-) (paging.Location, *segment, error) {
+// allocRunLocked allocates adjacent slots for page first of a call, and for as many of the following
+// pages as fit in one write. It returns nil if there is no slot for the first.
+func (t *Tier) allocRunLocked(call *storeCall, first int) *run {
+	// Continue after the call's previous page if possible, so that the two can be read together.
+	if !t.alloc.claim(call.next, call.records[first].bytes, call.owners[first]) {
+		call.next = t.alloc.alloc(call.records[first].bytes, call.owners[first])
+	}
+	if call.next == 0 {
+		return nil
+	}
+
+	at := locationOf(call.next)
+	r := &run{call: call, seg: t.segments[at.Extent], offset: int64(at.Offset), first: first, end: first}
+	for ; r.end < len(call.records); r.end++ {
+		rec := &call.records[r.end]
+		size := int64(roundUp(int(rec.bytes)))
+		if r.end > first && (r.bytes+size > runBytes || !t.alloc.claim(call.next, rec.bytes, call.owners[r.end])) {
+			break
+		}
+		rec.ref = call.next
+		call.next += unitsOf(rec.bytes)
+		r.bytes += size
+		t.inFlightBytes += int64(rec.bytes)
+	}
+
+	if at.Offset == 0 { // an empty segment may have been used up
+		wake(t.growNow)
+	}
+	return r
+}
+
+// allocRun is like allocRunLocked, but waits as long as space is on its way, from pending deletes or
+// a new segment.
+func (t *Tier) allocRun(ctx context.Context, call *storeCall, first int) (*run, error) {
+	bytes := call.records[first].bytes
 	waited := false
 	defer func() {
 		if waited {
@@ -125,25 +153,19 @@ func (t *Tier) allocSlot(
 		t.mu.Lock()
 		if err := t.stateErrorLocked(); err != nil {
 			t.mu.Unlock()
-			return paging.Location{}, nil, err
+			return nil, err
 		}
-		if p, ok := t.alloc.Alloc(uint64(bytes), owner); ok {
-			s := t.segments[p.Extent]
-			t.inFlightBytes += int64(bytes)
-			newSegment := p.Extent != t.lastSegment
-			t.lastSegment = p.Extent
+		if r := t.allocRunLocked(call, first); r != nil {
 			t.mu.Unlock()
-			if newSegment { // an empty segment may have been used up
-				wake(t.growNow)
-			}
-			return p, s, nil
+			return r, nil
 		}
 
 		t.raiseSegmentLocked(int64(bytes))
 		if int64(bytes) > t.segmentSize || (t.deadBytes == 0 && !t.mayGrowLocked()) {
+			held := t.heldBytes
 			t.mu.Unlock()
-			return paging.Location{}, nil, fmt.Errorf("no free slot of %d bytes (segments use %d of %d bytes): %w",
-				bytes, t.heldBytes, t.cfg.BudgetBytes, paging.ErrNoSpace)
+			return nil, fmt.Errorf("no free slot of %d bytes (segments use %d of %d bytes): %w",
+				bytes, held, t.cfg.BudgetBytes, paging.ErrNoSpace)
 		}
 
 		if !waited {
@@ -159,16 +181,13 @@ func (t *Tier) allocSlot(
 		wake(t.growNow)
 		wake(t.maintainNow)
 		t.queue.expedite()
-		if beforeWait != nil {
-			beforeWait()
-		}
 
 		select {
 		case <-changed:
 		case <-bypassed:
 		case <-t.closing:
 		case <-ctx.Done():
-			return paging.Location{}, nil, fmt.Errorf("wait for a slot: %w: %w", context.Cause(ctx), paging.ErrExpired)
+			return nil, fmt.Errorf("wait for a slot: %w: %w", context.Cause(ctx), paging.ErrExpired)
 		}
 	}
 }
@@ -189,16 +208,16 @@ func wake(c chan struct{}) {
 }
 
 // freeUncommittedLocked frees a slot that has no record.
-func (t *Tier) freeUncommittedLocked(p paging.Location, bytes uint32) {
+func (t *Tier) freeUncommittedLocked(r tier.Ref, bytes uint32) {
 	t.inFlightBytes -= int64(bytes)
-	t.alloc.Free(p)
+	t.alloc.free(r)
 	t.notifySpaceLocked()
 }
 
 // releaseBadSlotsLocked returns the slots that had write errors to service.
 func (t *Tier) releaseBadSlotsLocked() {
-	for _, p := range t.badSlots {
-		t.alloc.Free(p)
+	for _, r := range t.badSlots {
+		t.alloc.free(r)
 	}
 	t.badSlots = nil
 	t.badSlotBytes = 0
@@ -229,18 +248,25 @@ func (t *Tier) queueDeletes(refs []tier.Ref) {
 	t.queue.remove(dead, urgent)
 }
 
+// pageAtLocked returns the slot at r if it holds a page that has not been freed, or nil.
+func (s *space) pageAtLocked(r tier.Ref) *slot {
+	if slot := s.alloc.slotAt(r); slot != nil && slot.owner < badSlotOwner {
+		return slot
+	}
+	return nil
+}
+
 // markDeadLocked turns a stored page into a dead slot.
 func (t *Tier) markDeadLocked(r tier.Ref) bool {
-	p := locationOf(r)
-	bytes := t.alloc.PageSize(p)
-	if owner, used := t.alloc.Owner(p); !used || owner == deadOwner {
-		check.That(false, "free of %v, which holds no page", p)
+	s := t.pageAtLocked(r)
+	if s == nil {
+		check.That(false, "free of %v, which holds no page", locationOf(r))
 		return false
 	}
-	t.alloc.SetOwner(p, deadOwner)
+	s.owner = deadOwner
 	t.pages--
-	t.pageBytes -= int64(bytes)
-	t.deadBytes += int64(bytes)
+	t.pageBytes -= int64(s.bytes)
+	t.deadBytes += int64(s.bytes)
 	return true
 }
 
@@ -254,12 +280,12 @@ func (t *Tier) finishDeletes(refs []tier.Ref) {
 	defer t.mu.Unlock()
 
 	for _, r := range refs {
-		p := locationOf(r)
-		if owner, used := t.alloc.Owner(p); !used || owner != deadOwner {
+		s := t.alloc.slotAt(r)
+		if s == nil || s.owner != deadOwner {
 			continue // a record that recovery dropped without claiming its slot
 		}
 
-		bytes := t.alloc.PageSize(p)
+		bytes := s.bytes
 		t.deadBytes -= int64(bytes)
 
 		// The last reader frees a pinned slot.
@@ -268,23 +294,22 @@ func (t *Tier) finishDeletes(refs []tier.Ref) {
 			t.readBytes += int64(bytes)
 			continue
 		}
-		t.alloc.Free(p)
+		t.alloc.free(r)
 	}
 	t.notifySpaceLocked()
 }
 
 // pinLocked prevents reuse of a slot during a read.
-func (t *Tier) pinLocked(r tier.Ref, bytes uint32) (*segment, error) {
-	p := locationOf(r)
-	stored := t.alloc.PageSize(p)
-	if owner, used := t.alloc.Owner(p); !used || owner == deadOwner {
-		return nil, fmt.Errorf("no page at %d: %w", uint64(r), paging.ErrNotFound)
+func (t *Tier) pinLocked(r tier.Ref, bytes uint32) error {
+	s := t.pageAtLocked(r)
+	if s == nil {
+		return fmt.Errorf("no page at %d: %w", uint64(r), paging.ErrNotFound)
 	}
-	if stored != uint64(bytes) {
-		return nil, fmt.Errorf("stored page has %d bytes, but %d were requested: %w", stored, bytes, paging.ErrInvalid)
+	if s.bytes != bytes {
+		return fmt.Errorf("stored page has %d bytes, but %d were requested: %w", s.bytes, bytes, paging.ErrInvalid)
 	}
 	t.pinned[r]++
-	return t.segments[p.Extent], nil
+	return nil
 }
 
 func (t *Tier) unpinLocked(r tier.Ref) {
@@ -295,8 +320,8 @@ func (t *Tier) unpinLocked(r tier.Ref) {
 	delete(t.pinned, r)
 	if _, ok := t.deleted[r]; ok {
 		delete(t.deleted, r)
-		t.readBytes -= int64(t.alloc.PageSize(locationOf(r)))
-		t.alloc.Free(locationOf(r))
+		t.readBytes -= int64(t.alloc.slotAt(r).bytes)
+		t.alloc.free(r)
 		t.notifySpaceLocked()
 	}
 }
@@ -307,53 +332,45 @@ func (t *Tier) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32,
 	defer t.mu.Unlock()
 
 	t.raiseSegmentLocked(int64(bytes))
-	chosen := map[uint32]bool{}
-	pick := func(size int64) bool {
-		owners, ok := t.alloc.Reclaim(uint64(size), func(owner uint32) bool {
-			return owner == deadOwner || (owner != badSlotOwner && !chosen[owner] && movable(owner))
-		})
-		for _, o := range owners {
-			if o != deadOwner {
-				chosen[o] = true
-			}
-		}
-		return ok
+	mayFree := func(owner uint32) bool { return owner == deadOwner || (owner != badSlotOwner && movable(owner)) }
+	owners, ok := t.alloc.reclaim(bytes, mayFree)
+	if !ok {
+		owners, ok = t.reclaimSegmentsLocked(int64(bytes), mayFree)
 	}
 
-	if !pick(int64(bytes)) && !t.reclaimSegmentsLocked(int64(bytes), pick) {
+	slices.Sort(owners)
+	return slices.DeleteFunc(slices.Compact(owners), func(owner uint32) bool { return owner == deadOwner }), ok
+}
+
+// reclaimSegmentsLocked selects enough segments that are smaller than a page to replace them with a
+// larger one, and returns their owners.
+func (t *Tier) reclaimSegmentsLocked(bytes int64, mayFree func(owner uint32) bool) (owners []uint32, ok bool) {
+	if bytes > t.segmentSize || t.growStop != "" {
 		return nil, false
 	}
 
-	owners := make([]uint32, 0, len(chosen))
-	for o := range chosen {
-		owners = append(owners, o)
-	}
-	return owners, true
-}
-
-// reclaimSegmentsLocked selects enough segments to replace with a larger one, for a page that fits
-// in none of them.
-func (t *Tier) reclaimSegmentsLocked(bytes int64, pick func(size int64) bool) bool {
-	need := t.heldBytes + t.segmentSize - t.cfg.BudgetBytes
-	empty := map[paging.ExtentID]bool{}
-	for _, id := range t.alloc.EmptyExtents() {
-		empty[id] = true
-		need -= t.segments[id].bytes
-	}
-
-	for id, s := range t.segments {
-		if need <= 0 {
-			return true
-		}
-		if s.bytes >= bytes || empty[id] {
+	need := t.heldBytes - t.emptyBytesLocked() + t.segmentSize - t.cfg.BudgetBytes
+	for id, s := range t.alloc.segments {
+		if need <= 0 || s.used == 0 || t.segments[id].bytes >= bytes {
 			continue
 		}
-		if !pick(s.bytes) {
-			return false
+
+		var found []uint32
+		for _, slot := range s.slotsFrom(s.whole.start) {
+			if !mayFree(slot.owner) {
+				break
+			}
+			found = append(found, slot.owner)
 		}
-		need -= s.bytes
+		if len(found) == s.used {
+			owners = append(owners, found...)
+			need -= t.segments[id].bytes
+		}
 	}
-	return need <= 0
+	if need > 0 {
+		return nil, false
+	}
+	return owners, true
 }
 
 // takeDropped returns and clears the list of segments to delete.
@@ -387,7 +404,7 @@ func (t *Tier) dropSegments(clock *ioClock, segments []*segment) {
 // dropEmptyLocked queues empty segments for deletion if they are idle and exceed the preallocation
 // target, or if a larger segment needs their budget.
 func (t *Tier) dropEmptyLocked(now time.Time) {
-	empty := t.alloc.EmptyExtents()
+	empty := t.alloc.emptySegments()
 	seen := make(map[paging.ExtentID]time.Time, len(empty))
 	var total int64
 	for _, id := range empty {
@@ -408,10 +425,8 @@ func (t *Tier) dropEmptyLocked(now time.Time) {
 		if !idle && !tooSmall {
 			continue
 		}
-		if err := t.alloc.RemoveExtent(id); err != nil {
-			continue
-		}
 
+		t.alloc.removeSegment(id)
 		delete(t.segments, id)
 		delete(t.emptySince, id)
 		total -= s.bytes
@@ -422,10 +437,7 @@ func (t *Tier) dropEmptyLocked(now time.Time) {
 }
 
 // addSegmentLocked makes a segment available for allocation.
-func (t *Tier) addSegmentLocked(s *segment) error {
-	if err := t.alloc.AddExtent(s.id, 0, uint64(s.bytes)); err != nil {
-		return fmt.Errorf("add %s: %w", filepath.Base(segmentName(s.id)), err)
-	}
+func (t *Tier) addSegmentLocked(s *segment) {
+	t.alloc.addSegment(s.id, s.bytes)
 	t.segments[s.id] = s
-	return nil
 }

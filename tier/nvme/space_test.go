@@ -128,40 +128,6 @@ func TestNamespaceRaisesSegments(t *testing.T) {
 	mustStore(t, tr, 1, 2*testSegment)
 }
 
-// TestLowerBudget: a restart with a smaller budget keeps the fullest segments.
-func TestLowerBudget(t *testing.T) {
-	t.Parallel()
-	mem := vfs.NewMem()
-	cfg := memConfig(mem, nil)
-	tr := mustOpen(t, cfg)
-	refs := fill(t, tr, 0, 65_536)
-	var thin []tier.Ref
-	for _, r := range refs {
-		if locationOf(r).Extent%2 == 0 && locationOf(r).Offset > 0 {
-			thin = append(thin, r)
-		}
-	}
-
-	tr.Free(thin...)
-	if err := tr.Close(); err != nil {
-		t.Fatal(err)
-	}
-
-	cfg.BudgetBytes = testBudget / 2
-	again, found := reopen(t, cfg)
-	if u := again.Usage(); u.HeldBytes > cfg.BudgetBytes || len(found) != testBudget/2/65_536 {
-		t.Errorf("%d pages in %d bytes, want %d in %d", len(found), u.HeldBytes, testBudget/2/65_536, cfg.BudgetBytes)
-	}
-
-	for p, r := range found {
-		mustLoad(t, again, pageNumber(p), p, r)
-	}
-
-	if more := fill(t, again, 1<<32, 65_536); len(more) != 0 {
-		t.Errorf("%d more pages fit a full tier", len(more))
-	}
-}
-
 // A segment number is not reused while records may refer to it.
 func TestSegmentNumbersAreNotReused(t *testing.T) {
 	t.Parallel()
@@ -283,10 +249,10 @@ func TestBatchesAreJoined(t *testing.T) {
 	}
 }
 
-// Writes are limited by count and bytes, and to one at a time while reads are pending.
+// Writes are limited by count and bytes, and to a quarter of that while reads are pending.
 func TestPacer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newPacer(0)
+		p := newPacer(DefaultWriteDepth, 0)
 		running := func(n int, bytes int64) int {
 			var mu sync.Mutex
 			begun := 0
@@ -306,31 +272,31 @@ func TestPacer(t *testing.T) {
 			return begun
 		}
 
-		if got := running(20, 4096); got != writeDepth {
-			t.Errorf("%d small writes at once, want %d", got, writeDepth)
+		if got := running(40, 4096); got != DefaultWriteDepth {
+			t.Errorf("%d small writes at once, want %d", got, DefaultWriteDepth)
 		}
 
 		p.beginRead()
-		for range writeDepth {
-			p.endWrite(4096, 0)
+		for range DefaultWriteDepth {
+			p.endWrite(4096)
 		}
 
 		synctest.Wait()
-		if p.writes != 1 {
-			t.Errorf("%d concurrent writes during a read, want 1", p.writes)
+		if p.writes != 4 {
+			t.Errorf("%d concurrent writes during a read, want 4", p.writes)
 		}
 
 		p.setHung(1)
 		synctest.Wait()
-		if p.writes != writeDepth {
-			t.Errorf("%d concurrent writes during a hung read, want %d", p.writes, writeDepth)
+		if p.writes != DefaultWriteDepth {
+			t.Errorf("%d concurrent writes during a hung read, want %d", p.writes, DefaultWriteDepth)
 		}
 		p.close()
 		synctest.Wait()
 	})
 
-	p := newPacer(0)
-	for range 2 {
+	p := newPacer(DefaultWriteDepth, 0)
+	for range 8 {
 		p.beginWrite(2 << 20)
 	}
 
@@ -338,18 +304,18 @@ func TestPacer(t *testing.T) {
 	defer p.mu.Unlock()
 
 	if p.canWriteLocked(2 << 20) {
-		t.Error("a third write of 2 MiB may start")
+		t.Error("a ninth write of 2 MiB may start")
 	}
 }
 
 // Writes respect the configured rate.
 func TestWriteCap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newPacer(1 << 20)
+		p := newPacer(DefaultWriteDepth, 1<<20)
 		start := time.Now()
 		for range 30 {
 			p.beginWrite(1 << 18)
-			p.endWrite(1<<18, 0)
+			p.endWrite(1 << 18)
 		}
 		if d := time.Since(start); d < 7*time.Second || d > 8*time.Second {
 			t.Errorf("7.5 MiB at 1 MiB/s took %v", d)
@@ -360,12 +326,12 @@ func TestWriteCap(t *testing.T) {
 // A rate-limited write does not delay Close.
 func TestCloseEndsTheWaitForTheCap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newPacer(1)
+		p := newPacer(DefaultWriteDepth, 1)
 		if !p.beginWrite(1 << 20) {
 			t.Fatal("the first write waits for nothing and was refused")
 		}
 
-		p.endWrite(1<<20, 0)
+		p.endWrite(1 << 20)
 		start := time.Now()
 		late := make(chan bool)
 		go func() { late <- p.beginWrite(1) }() // due in 12 days

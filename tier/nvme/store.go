@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
+	"math"
 	"sync"
 	"time"
 
@@ -22,6 +22,8 @@ const runBytes = 512 << 10
 type storeCall struct {
 	src     [][]byte
 	records []record // one per page; ref is set once it has a slot
+	owners  []uint32
+	next    tier.Ref // the unit after the latest slot
 
 	mu          sync.Mutex
 	out         []tier.Ref // refs of the durable pages
@@ -51,7 +53,7 @@ func (t *Tier) Store(ctx context.Context, pages []tier.Page, src [][]byte, owner
 	if err != nil || len(pages) == 0 {
 		return err
 	}
-	t.submit(ctx, call, owners)
+	t.submit(ctx, call)
 	return t.await(ctx, call, refs)
 }
 
@@ -89,50 +91,35 @@ func (t *Tier) newCall(pages []tier.Page, src [][]byte, owners []uint32, refs []
 
 		records[i] = newRecord(p, number, 0)
 	}
-	return &storeCall{src: src, records: records, out: make([]tier.Ref, n), pending: n, done: make(chan struct{})}, nil
+	return &storeCall{
+		src: src, records: records, owners: owners,
+		out: make([]tier.Ref, n), pending: n, done: make(chan struct{}),
+	}, nil
 }
 
 // submit allocates slots and sends the pages to the writers.
-func (t *Tier) submit(ctx context.Context, call *storeCall, owners []uint32) {
-	var cur *run
-	flush := func() {
-		if cur != nil {
-			t.send(ctx, cur)
-			cur = nil
-		}
-	}
-	defer flush()
-
-	var full []int // slot sizes that have run out
-	for i := range call.records {
-		bytes := call.records[i].bytes
-		size := roundUp(int(bytes))
-		if slices.Contains(full, size) {
+func (t *Tier) submit(ctx context.Context, call *storeCall) {
+	tooLarge := uint32(math.MaxUint32) // the smallest page that found no slot
+	for i := 0; i < len(call.records); {
+		if call.records[i].bytes >= tooLarge {
 			call.fail(i, i+1, paging.ErrNoSpace)
+			i++
 			continue
 		}
 
-		loc, seg, err := t.allocSlot(ctx, bytes, owners[i], flush)
-		if errors.Is(err, paging.ErrNoSpace) {
-			full = append(full, size)
+		r, err := t.allocRun(ctx, call, i)
+		switch {
+		case err == nil:
+			i = r.end
+			t.send(ctx, r)
+		case errors.Is(err, paging.ErrNoSpace):
+			tooLarge = call.records[i].bytes
 			call.fail(i, i+1, err)
-			continue
-		}
-		if err != nil {
+			i++
+		default:
 			call.fail(i, len(call.records), err)
 			return
 		}
-
-		call.records[i].ref = refOf(loc)
-
-		// Extend the current run if this page directly follows it on disk.
-		if cur != nil && cur.seg == seg && cur.end == i && cur.offset+cur.bytes == int64(loc.Offset) &&
-			cur.bytes+int64(size) <= runBytes {
-			cur.end, cur.bytes = i+1, cur.bytes+int64(size)
-			continue
-		}
-		flush()
-		cur = &run{call: call, seg: seg, offset: int64(loc.Offset), bytes: int64(size), first: i, end: i + 1}
 	}
 }
 
@@ -238,7 +225,7 @@ func (c *storeCall) releaseSource() {
 func (t *Tier) failRun(r *run, err error) {
 	t.mu.Lock()
 	for i := r.first; i < r.end; i++ {
-		t.freeUncommittedLocked(locationOf(r.call.records[i].ref), r.call.records[i].bytes)
+		t.freeUncommittedLocked(r.call.records[i].ref, r.call.records[i].bytes)
 	}
 	t.mu.Unlock()
 	r.call.fail(r.first, r.end, err)
@@ -255,8 +242,8 @@ func (t *Tier) quarantineRun(r *run, err error) {
 	for _, rec := range r.call.records[r.first:r.end] {
 		t.inFlightBytes -= int64(rec.bytes)
 		t.badSlotBytes += int64(rec.bytes)
-		t.alloc.SetOwner(locationOf(rec.ref), badSlotOwner)
-		t.badSlots = append(t.badSlots, locationOf(rec.ref))
+		t.alloc.slotAt(rec.ref).owner = badSlotOwner
+		t.badSlots = append(t.badSlots, rec.ref)
 	}
 
 	if t.badSlotBytes > t.cfg.BudgetBytes/badSlotShare {
@@ -333,11 +320,10 @@ func (t *Tier) writeAt(clock *ioClock, s *segment, bufs [][]byte, offset, bytes 
 	if !t.pace.beginWrite(bytes) {
 		return paging.ErrClosed
 	}
-	start := time.Now()
 	clock.begin()
 	err := s.file.WriteAt(bufs, offset)
 	clock.end()
-	t.pace.endWrite(bytes, time.Since(start))
+	t.pace.endWrite(bytes)
 	return err
 }
 

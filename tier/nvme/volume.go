@@ -10,7 +10,7 @@ type volume interface {
 	Lock(name string) (io.Closer, error)
 	// List returns a directory's entries ("" is the root). A missing directory is empty.
 	List(dir string) ([]entry, error)
-	// Mkdir durably creates a directory if it does not exist.
+	// Mkdir durably creates a directory if it does not exist. Only the root gets its parents created.
 	Mkdir(dir string) error
 	// ReadFile returns the content of a small file.
 	ReadFile(name string) ([]byte, error)
@@ -31,14 +31,16 @@ type volume interface {
 }
 
 // file is an open segment. Offsets must be multiples of paging.UnitBytes. Lengths are arbitrary;
-// writes pad the last unit with zeros.
+// writes pad the last unit with zeros. Several buffers may total at most bounceBytes.
 type file interface {
-	// ReadAt fills b.
-	ReadAt(b []byte, offset int64) error
+	// ReadAt fills bufs from consecutive slots. It fails if the file has been closed.
+	ReadAt(bufs [][]byte, offset int64) error
 	// WriteAt writes bufs consecutively, starting each on a unit boundary.
 	WriteAt(bufs [][]byte, offset int64) error
 	// Sync makes what was written durable.
 	Sync() error
+	// Truncate shortens the file. It need not be durable.
+	Truncate(bytes int64) error
 	Bytes() int64
 	Close() error
 }

@@ -3,9 +3,13 @@ package pebbledb
 import (
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
+	"os"
+	"regexp"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
@@ -243,7 +247,7 @@ func (d *DB) probeDisk() error {
 	if err != nil && !errors.Is(err, vfs.ErrUnsupported) {
 		return ClassifyError(err)
 	}
-	if err == nil && int64(usage.AvailBytes) < d.cfg.HeadroomBytes {
+	if err == nil && usage.TotalBytes > 0 && int64(usage.AvailBytes) < d.cfg.HeadroomBytes {
 		return fmt.Errorf("disk full: %d bytes are free, %d are needed: %w",
 			usage.AvailBytes, d.cfg.HeadroomBytes, paging.ErrNoSpace)
 	}
@@ -268,8 +272,36 @@ func ClassifyError(err error) error {
 	kind := paging.ErrIO
 	if IsFull(err) {
 		kind = paging.ErrNoSpace
-	} else if pebble.IsCorruptionError(err) {
+	} else if isDamage(err) {
 		kind = paging.ErrCorrupt
 	}
 	return fmt.Errorf("%w: %w", err, kind)
+}
+
+// damageText matches the errors for damaged files that Pebble does not mark as corruption.
+var damageText = regexp.MustCompile(`object size mismatch|unknown to the objstorage provider`)
+
+// isDamage reports whether err proves that the database's files are damaged or incomplete. A failed
+// system call does not, whatever Pebble concluded from it, because it may succeed later.
+func isDamage(err error) bool {
+	if errno, ok := errors.AsType[syscall.Errno](err); ok && errno != syscall.ENOENT {
+		return false
+	}
+	return pebble.IsCorruptionError(err) || errors.Is(err, os.ErrNotExist) || errors.Is(err, io.ErrUnexpectedEOF) ||
+		errors.Is(err, pebble.ErrDBNotPristine) || damageText.MatchString(err.Error())
+}
+
+// ownFile matches the names of a database's files.
+var ownFile = regexp.MustCompile(
+	`^(\d{6,}\.(sst|log|blob)|(MANIFEST|OPTIONS)-\d+|marker\.(manifest|format-version)\..+|.+\.dbtmp|LOCK|probe)$`)
+
+// Remove deletes the files of a closed database. It leaves any other files in dir.
+func Remove(fs vfs.FS, dir string) error {
+	names, err := fs.List(dir)
+	for _, name := range names {
+		if ownFile.MatchString(name) {
+			err = errors.Join(err, fs.Remove(fs.PathJoin(dir, name)))
+		}
+	}
+	return err
 }

@@ -20,6 +20,11 @@ func (s Subject) survives(t *testing.T) {
 	sizes := [...]uint32{1, 4096, 20_000, 65_536, 100_000}
 	for n := range uint64(60) {
 		p, r := h.mustStore(n, sizes[rng.IntN(len(sizes))])
+		if n%2 == 0 {
+			// The update must survive, but must not bring back a page that is then freed.
+			p.Meta++
+			h.tr.(tier.Durable).UpdateMeta(tier.Page{ID: p.ID, Bytes: p.Bytes, Sum: p.Sum, Meta: p.Meta}, r)
+		}
 		if n%3 == 0 {
 			h.tr.Free(r)
 			continue
@@ -92,6 +97,9 @@ func recoverAll(
 		}
 		if refs[rec.Page] != 0 {
 			t.Errorf("recovered twice: %+v", rec.Page)
+		}
+		if err := d.Load(t.Context(), rec.Page, rec.Ref, make([]byte, rec.Bytes)); err != nil {
+			t.Errorf("load during Recover: %v", err)
 		}
 		refs[rec.Page] = rec.Ref
 		return uint32(len(refs)), keep(rec.Page)

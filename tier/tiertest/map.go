@@ -123,8 +123,8 @@ func (m *Map) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) err
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	if err := m.readyLocked(); err != nil {
-		return err
+	if m.state == tier.Closed {
+		return paging.ErrClosed
 	}
 
 	stored, ok := m.pages[r]
@@ -240,8 +240,8 @@ func (m *Map) Recover(
 
 		owner, ok := keep(rec)
 		m.mu.Lock()
-		if ok {
-			m.pages[r].owner = owner
+		if p := m.pages[r]; ok && p != nil {
+			p.owner = owner
 		} else {
 			m.freeLocked(r)
 		}

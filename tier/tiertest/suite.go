@@ -89,7 +89,9 @@ func (h *harness) mustLoad(n uint64, p tier.Page, r tier.Ref) {
 	if err := h.tr.Load(h.t.Context(), p, r, dst); err != nil {
 		h.t.Fatalf("load page %d of %d bytes: %v", n, p.Bytes, err)
 	}
-	if got := Identity(h.ns, n, dst); got != p {
+	got := Identity(h.ns, n, dst)
+	got.Meta = p.Meta // it may have been updated
+	if got != p {
 		h.t.Fatalf("page %d: got %+v, want %+v", n, got, p)
 	}
 	if _, want := Page(h.ns, n, p.Bytes); string(dst) != string(want) {

@@ -134,13 +134,13 @@ var patches = []patch{
 	{
 		// A load reads the adjacent slot.
 		file:   "tier/nvme/load.go",
-		anchor: "if rd.inline {\n\t\tt.read(rd)",
+		anchor: "defer t.endRead(rd)",
 		replacement: `
 			if failpoint.On("neighbour-page") {
-				if size := int64(roundUp(len(rd.dst))); rd.offset >= size {
+				if size := int64(roundUp(len(rd.pages[0].dst))); rd.offset >= size {
 					rd.offset -= size
 				} else {
-					rd.offset = min(rd.offset+size, rd.seg.bytes-size)
+					rd.offset = min(rd.offset+size, rd.seg.bytes-rd.bytes)
 				}
 			}
 			$0`,

@@ -1,0 +1,312 @@
+package nvme
+
+import (
+	"cmp"
+	"iter"
+	"maps"
+	"slices"
+
+	"github.com/google/btree"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// allocator assigns space in segments to pages. It only computes refs and does no I/O. It is not
+// safe for concurrent use.
+//
+// Unlike the slab allocator of the memory tiers, it has no size classes. A slot is any run of units,
+// and a freed slot merges with its free neighbours into a hole that pages of any size can use. The
+// whole state thus follows from the page records, and the pages of one write can be adjacent even if
+// their sizes differ. It needs about 13 bytes per page.
+//
+// Refs double as addresses: within a segment, ref+n is n units after ref.
+type allocator struct {
+	segments     map[paging.ExtentID]*segmentSlots
+	holesByStart *btree.BTreeG[hole]
+	holesBySize  *btree.BTreeG[hole]
+	usedBytes    int64    // of all slots, including padding
+	cursor       tier.Ref // where the next reclaim begins
+}
+
+// hole is a maximal run of free units in a segment.
+type hole struct{ start, end tier.Ref }
+
+func (h hole) units() tier.Ref { return h.end - h.start }
+
+// segmentSlots holds a segment's slots in disk order. They are grouped by the zone in which they
+// start, which bounds the cost of an insertion.
+type segmentSlots struct {
+	whole hole
+	used  int
+	zones [][]slot
+}
+
+const zoneUnits = 8192
+
+// slot is the space of one page.
+type slot struct {
+	unit  uint32 // offset in the segment
+	bytes uint32 // page size
+	owner uint32
+}
+
+// unitsOf returns the length of the slot for a page, as a distance between refs.
+func unitsOf[T uint32 | int64](bytes T) tier.Ref {
+	return tier.Ref(roundUp(int(bytes)) / paging.UnitBytes)
+}
+
+func newAllocator() *allocator {
+	const degree = 32
+	return &allocator{
+		segments:     map[paging.ExtentID]*segmentSlots{},
+		holesByStart: btree.NewG(degree, func(a, b hole) bool { return a.start < b.start }),
+		holesBySize: btree.NewG(degree, func(a, b hole) bool {
+			return cmp.Or(cmp.Compare(a.units(), b.units()), cmp.Compare(a.start, b.start)) < 0
+		}),
+	}
+}
+
+// addSegment adds a new segment of at most maxSegmentBytes.
+func (a *allocator) addSegment(id paging.ExtentID, bytes int64) {
+	start := refOf(paging.Location{Extent: id})
+	whole := hole{start, start + unitsOf(bytes)}
+	a.segments[id] = &segmentSlots{whole: whole, zones: make([][]slot, whole.units()/zoneUnits+1)}
+	a.addHole(whole)
+}
+
+// removeSegment removes an empty segment.
+func (a *allocator) removeSegment(id paging.ExtentID) {
+	a.removeHole(a.segments[id].whole)
+	delete(a.segments, id)
+}
+
+// emptySegments returns the segments without slots, in ascending order.
+func (a *allocator) emptySegments() (ids []paging.ExtentID) {
+	for id, s := range a.segments {
+		if s.used == 0 {
+			ids = append(ids, id)
+		}
+	}
+	slices.Sort(ids)
+	return ids
+}
+
+func (a *allocator) addHole(h hole) {
+	if h.units() > 0 {
+		a.holesByStart.ReplaceOrInsert(h)
+		a.holesBySize.ReplaceOrInsert(h)
+	}
+}
+
+func (a *allocator) removeHole(h hole) {
+	a.holesByStart.Delete(h)
+	a.holesBySize.Delete(h)
+}
+
+// holeAt returns the hole that contains the unit at r.
+func (a *allocator) holeAt(r tier.Ref) (found hole, ok bool) {
+	a.holesByStart.DescendLessOrEqual(hole{start: r}, func(h hole) bool {
+		found = h
+		return false
+	})
+	return found, r < found.end
+}
+
+// bestFit returns the start of the smallest hole that holds the given bytes, or 0.
+func (a *allocator) bestFit(bytes int64) (start tier.Ref) {
+	a.holesBySize.AscendGreaterOrEqual(hole{end: unitsOf(bytes)}, func(h hole) bool {
+		start = h.start
+		return false
+	})
+	return start
+}
+
+// alloc allocates a slot at the start of the smallest hole that holds it, or returns 0. Small pages
+// thus use up the slivers that large ones leave.
+func (a *allocator) alloc(bytes, owner uint32) tier.Ref {
+	r := a.bestFit(int64(bytes))
+	if !a.claim(r, bytes, owner) {
+		return 0
+	}
+	return r
+}
+
+// claim allocates the slot at r. It returns false unless all of it is free.
+func (a *allocator) claim(r tier.Ref, bytes, owner uint32) bool {
+	end := r + unitsOf(bytes)
+	h, ok := a.holeAt(r)
+	if !ok || end > h.end {
+		return false
+	}
+
+	a.removeHole(h)
+	a.addHole(hole{h.start, r})
+	a.addHole(hole{end, h.end})
+
+	// Grow the zone in small steps. Doubling would waste a third of the memory.
+	s := a.segments[locationOf(r).Extent]
+	zone, i, _ := s.search(r)
+	if n := len(*zone); n == cap(*zone) {
+		*zone = append(make([]slot, 0, n+n/8+4), *zone...)
+	}
+	*zone = slices.Insert(*zone, i, slot{unit: uint32(r - s.whole.start), bytes: bytes, owner: owner})
+	s.used++
+	a.usedBytes += int64(roundUp(int(bytes)))
+	return true
+}
+
+// free releases the slot at r, which must exist.
+func (a *allocator) free(r tier.Ref) {
+	bytes := a.slotAt(r).bytes
+	s := a.segments[locationOf(r).Extent]
+	zone, i, _ := s.search(r)
+	*zone = slices.Delete(*zone, i, i+1)
+	if len(*zone) < cap(*zone)/4 {
+		*zone = append([]slot(nil), *zone...)
+	}
+	s.used--
+	a.usedBytes -= int64(roundUp(int(bytes)))
+
+	h := hole{r, r + unitsOf(bytes)}
+	if before, ok := a.holeAt(h.start - 1); ok {
+		a.removeHole(before)
+		h.start = before.start
+	}
+	if after, ok := a.holeAt(h.end); ok {
+		a.removeHole(after)
+		h.end = after.end
+	}
+	a.addHole(h)
+}
+
+// slotAt returns the slot that starts at r, or nil. The pointer is valid until the next allocation
+// or free.
+func (a *allocator) slotAt(r tier.Ref) *slot {
+	s := a.segments[locationOf(r).Extent]
+	if s == nil || r >= s.whole.end {
+		return nil
+	}
+	zone, i, found := s.search(r)
+	if !found {
+		return nil
+	}
+	return &(*zone)[i]
+}
+
+// search returns the zone of r, and the position that a slot at r has or would have in it.
+func (s *segmentSlots) search(r tier.Ref) (zone *[]slot, i int, found bool) {
+	unit := uint32(r - s.whole.start)
+	zone = &s.zones[unit/zoneUnits]
+	i, found = slices.BinarySearchFunc(*zone, unit, func(s slot, unit uint32) int { return cmp.Compare(s.unit, unit) })
+	return zone, i, found
+}
+
+// slotsFrom yields the slots that start at r or later, in disk order.
+func (s *segmentSlots) slotsFrom(r tier.Ref) iter.Seq2[tier.Ref, slot] {
+	return func(yield func(tier.Ref, slot) bool) {
+		_, skip, _ := s.search(r)
+		for _, zone := range s.zones[(r-s.whole.start)/zoneUnits:] {
+			for _, slot := range zone[skip:] {
+				if !yield(s.whole.start+tier.Ref(slot.unit), slot) {
+					return
+				}
+			}
+			skip = 0
+		}
+	}
+}
+
+// Limits on the slots that one reclaim examines. It stops at the soft limit if it has a candidate.
+// The hard limit is twice the number of slots that the largest page can displace.
+const (
+	reclaimSoftLimit = 256
+	reclaimHardLimit = 2 * paging.MaxPageBytes / paging.UnitBytes
+)
+
+// reclaim returns the owners of adjacent movable slots that, with the holes around them, make room
+// for one page. The scan is bounded, and the next call resumes where this one stopped.
+func (a *allocator) reclaim(bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool) {
+	if a.bestFit(int64(bytes)) != 0 {
+		return nil, true
+	}
+
+	ids := slices.Sorted(maps.Keys(a.segments))
+	first, resume := slices.BinarySearch(ids, locationOf(a.cursor).Extent)
+	scan := reclaimScan{alloc: a, units: unitsOf(bytes), movable: movable}
+	if resume {
+		scan.scanSegment(a.cursor)
+		first++
+	}
+	for i := 0; i < len(ids) && !scan.done(); i++ {
+		scan.scanSegment(a.segments[ids[(first+i)%len(ids)]].whole.start)
+	}
+
+	for _, s := range scan.best {
+		owners = append(owners, s.owner)
+	}
+	return owners, len(owners) > 0
+}
+
+// reclaimScan is the state of one reclaim.
+type reclaimScan struct {
+	alloc   *allocator
+	units   tier.Ref // space needed
+	movable func(owner uint32) bool
+
+	examined  int
+	best      []slot
+	bestBytes int64
+}
+
+func (c *reclaimScan) done() bool {
+	return c.examined >= reclaimHardLimit || (c.examined >= reclaimSoftLimit && c.best != nil)
+}
+
+// scanSegment slides a window of movable slots from a ref to the end of its segment.
+func (c *reclaimScan) scanSegment(from tier.Ref) {
+	segment := c.alloc.segments[locationOf(from).Extent]
+	if segment.whole.units() < c.units {
+		return
+	}
+
+	var window []slot
+	var windowBytes int64
+	for r, s := range segment.slotsFrom(from) {
+		if c.done() {
+			return
+		}
+
+		c.alloc.cursor = r
+		c.examined++
+		if !c.movable(s.owner) {
+			window, windowBytes = nil, 0
+			continue
+		}
+
+		// Extend the window, then shrink it from the left for as long as it is large enough.
+		window = append(window, s)
+		windowBytes += int64(s.bytes)
+		for len(window) > 0 && c.freedUnits(segment, window) >= c.units {
+			if c.best == nil || windowBytes < c.bestBytes {
+				c.best, c.bestBytes = window, windowBytes
+			}
+			windowBytes -= int64(window[0].bytes)
+			window = window[1:]
+		}
+	}
+}
+
+// freedUnits returns the length of the hole that freeing consecutive slots would leave.
+func (c *reclaimScan) freedUnits(segment *segmentSlots, window []slot) tier.Ref {
+	last := window[len(window)-1]
+	start := segment.whole.start + tier.Ref(window[0].unit)
+	end := segment.whole.start + tier.Ref(last.unit) + unitsOf(last.bytes)
+	if before, ok := c.alloc.holeAt(start - 1); ok {
+		start = before.start
+	}
+	if after, ok := c.alloc.holeAt(end); ok {
+		end = after.end
+	}
+	return end - start
+}

@@ -1,0 +1,104 @@
+package nvme
+
+import (
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/tier"
+)
+
+func TestAllocatorAgainstModel(t *testing.T) {
+	t.Parallel()
+	const segmentBytes = 40 << 20 // more than one zone
+	rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
+	a := newAllocator()
+	a.addSegment(1, segmentBytes)
+	a.addSegment(2, segmentBytes)
+
+	refs := map[uint32]tier.Ref{}
+	taken := map[tier.Ref]bool{}
+	free := func(owner uint32) (bytes uint32) {
+		r := refs[owner]
+		bytes = a.slotAt(r).bytes
+		for unit := range unitsOf(bytes) {
+			delete(taken, r+unit)
+		}
+		a.free(r)
+		delete(refs, owner)
+		return bytes
+	}
+
+	const largest = 256 << 10
+	for owner := range uint32(3000) {
+		bytes := 1 + rng.Uint32N(largest)
+		movable := func(other uint32) bool { return other%5 != owner%5 }
+		victims, ok := a.reclaim(bytes, movable)
+		var evicted uint32
+		for _, victim := range victims {
+			ok = ok && movable(victim)
+			evicted += free(victim)
+		}
+
+		r := a.alloc(bytes, owner)
+		if !ok || r == 0 || evicted > bytes+largest {
+			t.Fatalf("reclaim of %d bytes evicted %d and returned %v; then got ref %d", bytes, evicted, ok, r)
+		}
+		refs[owner] = r
+		for unit := range unitsOf(bytes) {
+			if taken[r+unit] || locationOf(r+unit).Offset >= segmentBytes || a.claim(r+unit, 1, 0) {
+				t.Fatalf("the slot at %v overlaps another, a hole or the end", locationOf(r))
+			}
+			taken[r+unit] = true
+		}
+		if a.usedBytes != int64(len(taken))*paging.UnitBytes {
+			t.Fatalf("%d bytes used, want %d units", a.usedBytes, len(taken))
+		}
+	}
+
+	for _, owner := range slices.Sorted(maps.Keys(refs)) {
+		free(owner)
+	}
+	if a.holesBySize.Len() != 2 || len(a.emptySegments()) != 2 {
+		t.Errorf("%d holes in two empty segments", a.holesBySize.Len())
+	}
+}
+
+// Evicting whole prompts in an order that ignores their location keeps the disk nearly full.
+func TestMixedPageSizesNeedNoReclaim(t *testing.T) {
+	t.Parallel()
+	for _, sizes := range [][2]uint32{{32 << 10, 40 << 10}, {32 << 10, 640 << 10}, {2 << 20, 2560 << 10}} {
+		rng := rand.New(rand.NewPCG(1, 1))
+		capacity := 2000 * int64(sizes[1])
+		a := newAllocator()
+		a.addSegment(1, capacity)
+
+		var prompts [][]tier.Ref
+		for range 4000 {
+			bytes := sizes[rng.IntN(2)]
+			var prompt []tier.Ref
+			for pages := 1 + rng.IntN(32); len(prompt) < pages; {
+				if r := a.alloc(bytes, 0); r != 0 {
+					prompt = append(prompt, r)
+					continue
+				}
+
+				victim := rng.IntN(len(prompts))
+				for _, r := range prompts[victim] {
+					a.free(r)
+				}
+				prompts = slices.Delete(prompts, victim, victim+1)
+			}
+			prompts = append(prompts, prompt)
+		}
+
+		used := float64(a.usedBytes) / float64(capacity)
+		t.Logf("pages of %v bytes fill %.3f of the disk", sizes, used)
+		if used < 0.9 {
+			t.Error("want at least 0.9")
+		}
+	}
+}

@@ -1,0 +1,77 @@
+package nvme
+
+import (
+	"errors"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"golang.org/x/sys/unix"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+)
+
+func loadAll(t *testing.T, tr *Tier, pages []tier.Page, refs []tier.Ref) []error {
+	errs := make([]error, len(pages))
+	tr.LoadAll(t.Context(), pages, refs, arena(t, len(pages), pages[0].Bytes), errs)
+	return errs
+}
+
+func TestAdjacentPagesAreReadTogether(t *testing.T) {
+	t.Parallel()
+	tr := mustOpen(t, diskConfig(t))
+	pages, refs := storeBatch(t, tr, 0, 30, 5000)
+	pages, refs = slices.Delete(pages, 10, 11), slices.Delete(refs, 10, 11)
+	slices.Reverse(pages)
+	slices.Reverse(refs)
+	if err := errors.Join(loadAll(t, tr, pages, refs)...); err != nil || tr.Metrics().Reads != 2 {
+		t.Errorf("%d reads for two runs of pages: %v", tr.Metrics().Reads, err)
+	}
+}
+
+func TestBadSectorInAMergedReadCostsOnePage(t *testing.T) {
+	t.Parallel()
+	f := &faults{read: func(_ string, _ []byte, offset int64) error {
+		if offset == 3*4096 {
+			return unix.EIO
+		}
+		return nil
+	}}
+
+	tr := mustOpen(t, memConfig(vfs.NewMem(), f))
+	pages, refs := storeBatch(t, tr, 0, 8, 4096)
+	want := [8]error{3: paging.ErrIO}
+	for i, err := range loadAll(t, tr, pages, refs) {
+		if !errors.Is(err, want[i]) {
+			t.Errorf("page %d: %v, want %v", i, err, want[i])
+		}
+	}
+}
+
+func TestReadsAndStoresOverlap(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &faults{}
+		tr := mustOpen(t, memConfig(vfs.NewMem(), f))
+		pages, refs := storeBatch(t, tr, 0, 6, testSegment)
+		reading, writing, release := make(chan bool, 6), make(chan bool, 4), make(chan struct{})
+		f.set(func(f *faults) {
+			f.before = func(string) error { reading <- true; <-release; return nil }
+			f.write = func(string, int64) error { writing <- true; <-release; return nil }
+		})
+
+		var calls sync.WaitGroup
+		calls.Go(func() { loadAll(t, tr, pages, refs) })
+		synctest.Wait()
+		calls.Go(func() { storeBatch(t, tr, 10, 2, testSegment) })
+		calls.Go(func() { storeBatch(t, tr, 20, 2, testSegment) })
+		synctest.Wait()
+		if len(reading) != tr.cfg.ReadDepth || len(writing) != 4 {
+			t.Errorf("%d reads and %d writes in flight, want %d and 4", len(reading), len(writing), tr.cfg.ReadDepth)
+		}
+		close(release)
+		calls.Wait()
+	})
+}

@@ -1,0 +1,111 @@
+package nvme
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+)
+
+const (
+	// lossCheckTicks is the number of maintenance intervals between checks for a lost disk.
+	lossCheckTicks = 4
+	// A disk is lost once no read has worked for this many times Config.HangTimeout.
+	unreadableTimeouts = 3
+)
+
+// Lost returns a channel that receives one error if the disk is wiped or removed, stays unreadable,
+// or turns out to have a corrupt index. The tier does not recover from that: the caller should close
+// it and open it again. Nothing is deleted, so pages survive if the fault was temporary.
+func (t *Tier) Lost() <-chan error { return t.lost }
+
+func (t *Tier) reportLost(cause error) {
+	if t.isLost.CompareAndSwap(false, true) {
+		t.bypass(cause.Error())
+		t.lost <- cause
+	}
+}
+
+// lossCheckLoop looks for a lost disk until Close. Open files keep working after they are deleted,
+// so no Store or Load would notice a wipe.
+func (t *Tier) lossCheckLoop() {
+	tick := time.NewTicker(lossCheckTicks * t.cfg.maintenanceInterval)
+	defer tick.Stop()
+
+	for !t.isLost.Load() {
+		select {
+		case <-t.closing:
+			return
+		case <-tick.C:
+		}
+
+		t.mu.Lock()
+		state := t.state
+		segments := slices.Collect(maps.Values(t.segments))
+		t.mu.Unlock()
+		if state == tier.Loading {
+			continue
+		}
+
+		if name := t.findMissingFile(segments); name != "" {
+			t.reportLost(fmt.Errorf("the disk was wiped or removed: %s is missing: %w", name, paging.ErrIO))
+		}
+
+		// Keep testing a suspect disk, so that its fate does not depend on traffic.
+		if suspect := state == tier.Bypass || t.readsFail.Load(); suspect && len(segments) > 0 {
+			t.readsFail.Store(t.probeRead(new(ioClock), segments[0]) != nil)
+		}
+	}
+}
+
+// findMissingFile returns the name of a file that should exist but does not, or "". A directory that
+// cannot be listed proves nothing.
+func (t *Tier) findMissingFile(segments []*segment) string {
+	if root, err := t.vol.List(""); err == nil && !contains(root, formatName) {
+		return formatName
+	}
+	if index, err := t.vol.List(indexName); err == nil && len(index) == 0 {
+		return indexName
+	}
+
+	entries, err := t.vol.List(segmentDir)
+	if err != nil {
+		return ""
+	}
+	listed := map[paging.ExtentID]bool{}
+	for _, e := range entries {
+		id, _ := segmentNumber(e.name)
+		listed[id] = true
+	}
+
+	// The tier itself may have deleted a segment meanwhile.
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, s := range segments {
+		if !listed[s.id] && t.segments[s.id] != nil {
+			return segmentName(s.id)
+		}
+	}
+	return ""
+}
+
+// checkReadable reports the disk as lost if its pages or its index can no longer be read.
+func (t *Tier) checkReadable(now time.Time) {
+	t.mu.Lock()
+	if !t.readsHang && !t.readsFail.Load() {
+		t.readableAt = now
+	}
+	unreadableFor := now.Sub(t.readableAt)
+	t.mu.Unlock()
+
+	if limit := unreadableTimeouts * t.cfg.HangTimeout; unreadableFor > limit {
+		t.reportLost(fmt.Errorf("no disk read has succeeded for %v: %w", limit, paging.ErrIO))
+	}
+	if t.manifest.Counts.Corrupt.Load() > 0 || errors.Is(t.manifest.Failed(), paging.ErrCorrupt) {
+		t.reportLost(fmt.Errorf("the index cannot be read: %w", paging.ErrIO))
+	}
+}

@@ -1,0 +1,320 @@
+package nvme
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"hash/maphash"
+	"maps"
+	"slices"
+	"sync/atomic"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/pebbledb"
+)
+
+// shrinkGroup is the number of pages that are moved or deleted per commit.
+const shrinkGroup = 4096
+
+// shrink fits the segments into a lowered budget, before recovery. It keeps the most valuable whole
+// blocks, and moves their pages out of the segments that have to go.
+//
+// It follows the usual write order, so a crash only makes the next start repeat the remaining work.
+func (t *Tier) shrink(ctx context.Context, heartbeat *atomic.Int64) error {
+	blocks, err := t.readBlocks(ctx, heartbeat)
+	if err != nil {
+		return err
+	}
+
+	plan := shrinkPlan{kept: blocks, alloc: newAllocator(), heartbeat: heartbeat}
+	plan.selectSegments(slices.Collect(maps.Values(t.segments)), t.cfg.BudgetBytes)
+	plan.selectBlocks()
+	plan.placeBlocks()
+	deletes, moves := plan.changes()
+	t.log.Warn("the nvme budget was lowered; dropping the least valuable blocks",
+		"budget_bytes", t.cfg.BudgetBytes, "kept_blocks", len(plan.kept), "dropped_blocks", len(plan.dropped),
+		"dropped_bytes", totalBytes(plan.dropped), "moved_pages", len(moves))
+
+	for refs := range slices.Chunk(deletes, shrinkGroup) {
+		if err := t.manifest.commit(nil, refs); err != nil {
+			return pebbledb.ClassifyError(err)
+		}
+		heartbeat.Add(1)
+	}
+	for pages := range slices.Chunk(moves, shrinkGroup) {
+		if err := t.movePages(ctx, pages, heartbeat); err != nil {
+			return err
+		}
+	}
+	return t.truncateSegments(plan.sizes, heartbeat)
+}
+
+// storedBlock is the part of a block that is on this disk.
+type storedBlock struct {
+	rank  uint64 // tier.MetaRank
+	bytes int64  // of its slots
+	pages []storedPage
+}
+
+type storedPage struct {
+	from, to tier.Ref // to is 0 until the page has a place in the plan
+	bytes    uint32
+}
+
+func totalBytes(blocks []storedBlock) (bytes int64) {
+	for _, b := range blocks {
+		bytes += b.bytes
+	}
+	return bytes
+}
+
+// readBlocks returns all blocks in the index, most valuable first.
+func (t *Tier) readBlocks(ctx context.Context, heartbeat *atomic.Int64) ([]storedBlock, error) {
+	// Fingerprints save memory. A collision only makes two blocks stay or go together.
+	seed := maphash.MakeSeed()
+	byFingerprint := map[uint64]int{}
+	var blocks []storedBlock
+	add := func(rec record) {
+		fingerprint := maphash.Comparable(seed, rec.hash) + uint64(rec.namespace)
+		i, ok := byFingerprint[fingerprint]
+		if !ok {
+			i = len(blocks)
+			byFingerprint[fingerprint] = i
+			blocks = append(blocks, storedBlock{})
+		}
+
+		t.segments[locationOf(rec.ref).Extent].written = rec.ref
+		b := &blocks[i]
+		b.rank = max(b.rank, tier.MetaRank(rec.meta))
+		b.bytes += int64(roundUp(int(rec.bytes)))
+		b.pages = append(b.pages, storedPage{from: rec.ref, bytes: rec.bytes})
+	}
+
+	err := t.manifest.scan(ctx, ctx.Done(), func(key, value []byte) error {
+		heartbeat.Add(1)
+
+		// Recovery drops the other records afterwards.
+		if rec, err := decodeRecord(key, value); err == nil && t.segments[locationOf(rec.ref).Extent] != nil {
+			add(rec)
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, pebbledb.ClassifyError(err)
+	}
+
+	slices.SortFunc(blocks, func(a, b storedBlock) int { return cmp.Compare(b.rank, a.rank) })
+	heartbeat.Add(1)
+	return blocks, nil
+}
+
+// shrinkPlan decides which blocks stay and where. It does no I/O.
+type shrinkPlan struct {
+	kept      []storedBlock // most valuable first
+	dropped   []storedBlock
+	sizes     map[paging.ExtentID]int64 // new size of each segment; 0 to delete it
+	alloc     *allocator
+	heartbeat *atomic.Int64
+}
+
+// selectSegments keeps the segments that hold the most of what will stay, to save copying. The last
+// one is cut to fit the budget.
+func (p *shrinkPlan) selectSegments(segments []*segment, budget int64) {
+	staying := map[paging.ExtentID]int64{}
+	for i, room := 0, budget; i < len(p.kept) && room > 0; i++ {
+		room -= p.kept[i].bytes
+		for _, page := range p.kept[i].pages {
+			staying[locationOf(page.from).Extent] += int64(page.bytes)
+		}
+	}
+	slices.SortFunc(segments, func(a, b *segment) int {
+		return cmp.Or(cmp.Compare(staying[b.id], staying[a.id]), cmp.Compare(a.id, b.id))
+	})
+
+	p.sizes = map[paging.ExtentID]int64{}
+	for _, s := range segments {
+		p.sizes[s.id] = min(s.bytes, budget&^(paging.UnitBytes-1))
+		budget -= p.sizes[s.id]
+	}
+
+	// Never cut through a page. Its first half could be overwritten before the page has moved.
+	for _, b := range p.kept {
+		for _, page := range b.pages {
+			at := locationOf(page.from)
+			if offset := int64(at.Offset); offset+int64(page.bytes) > p.sizes[at.Extent] {
+				p.sizes[at.Extent] = min(p.sizes[at.Extent], offset)
+			}
+		}
+	}
+}
+
+// selectBlocks keeps the most valuable blocks that fit by size, and leaves their pages in place
+// where it can.
+func (p *shrinkPlan) selectBlocks() {
+	var room, largest int64
+	for id, bytes := range p.sizes {
+		p.alloc.addSegment(id, bytes)
+		room += bytes
+		largest = max(largest, bytes)
+	}
+
+	tooLarge := func(page storedPage) bool { return int64(page.bytes) > largest }
+	candidates := p.kept
+	p.kept = p.kept[:0]
+	for _, b := range candidates {
+		p.heartbeat.Add(1)
+		if b.bytes > room || slices.ContainsFunc(b.pages, tooLarge) {
+			p.dropped = append(p.dropped, b)
+			continue
+		}
+
+		room -= b.bytes
+		p.kept = append(p.kept, b)
+		for i, page := range b.pages {
+			if p.alloc.claim(page.from, page.bytes, 0) {
+				b.pages[i].to = page.from
+			}
+		}
+	}
+}
+
+// placeBlocks finds slots for the pages that must move. If the free space is too fragmented, the
+// least valuable blocks make way.
+func (p *shrinkPlan) placeBlocks() {
+	for next := 0; next < len(p.kept); p.heartbeat.Add(1) {
+		if p.placeBlock(p.kept[next]) {
+			next++
+			continue
+		}
+
+		last := p.kept[len(p.kept)-1]
+		p.kept = p.kept[:len(p.kept)-1]
+		p.dropped = append(p.dropped, last)
+		for _, page := range last.pages {
+			if page.to != 0 {
+				p.alloc.free(page.to)
+			}
+		}
+	}
+}
+
+func (p *shrinkPlan) placeBlock(b storedBlock) bool {
+	for i, page := range b.pages {
+		if page.to == 0 {
+			b.pages[i].to = p.alloc.alloc(page.bytes, 0)
+		}
+		if b.pages[i].to == 0 {
+			return false
+		}
+	}
+	return true
+}
+
+// changes returns the records to delete and the pages to move.
+func (p *shrinkPlan) changes() (deletes []tier.Ref, moves []storedPage) {
+	for _, b := range p.dropped {
+		for _, page := range b.pages {
+			deletes = append(deletes, page.from)
+		}
+	}
+	for _, b := range p.kept {
+		for _, page := range b.pages {
+			if page.to != page.from {
+				moves = append(moves, page)
+			}
+		}
+	}
+	return deletes, moves
+}
+
+// movePages copies pages to their new slots, and then switches their records in one commit.
+func (t *Tier) movePages(ctx context.Context, pages []storedPage, heartbeat *atomic.Int64) error {
+	copies, ctx := errgroup.WithContext(ctx)
+	copies.SetLimit(t.cfg.WriteDepth)
+	written := map[*segment]bool{}
+	sources := make([]tier.Ref, len(pages))
+	for i, page := range pages {
+		sources[i] = page.from
+		written[t.segments[locationOf(page.to).Extent]] = true
+		copies.Go(func() error {
+			defer heartbeat.Add(1)
+			return t.copyPage(ctx, page)
+		})
+	}
+	if err := copies.Wait(); err != nil {
+		return err
+	}
+
+	for s := range written {
+		if err := s.file.Sync(); err != nil {
+			return fmt.Errorf("sync segment %d: %w: %w", s.id, err, paging.ErrIO)
+		}
+		heartbeat.Add(1)
+	}
+
+	records, err := t.manifest.get(sources)
+	if err != nil {
+		return pebbledb.ClassifyError(err)
+	}
+	for i := range records {
+		records[i].ref = pages[i].to
+	}
+	if err := t.manifest.commit(records, sources); err != nil {
+		return pebbledb.ClassifyError(err)
+	}
+	return nil
+}
+
+// copyPage copies a page's bytes. A page on a bad sector must not keep the disk from opening, so it
+// moves without them, and fails its checksum when it is loaded.
+func (t *Tier) copyPage(ctx context.Context, page storedPage) error {
+	buffer := t.bounces.get()
+	defer t.bounces.put(buffer)
+
+	from, to := locationOf(page.from), locationOf(page.to)
+	size := roundUp(int(page.bytes))
+	for done := 0; done < size && ctx.Err() == nil; done += len(buffer) {
+		chunk := buffer[:min(len(buffer), size-done)]
+		err := t.readPage(new(ioClock), t.segments[from.Extent], chunk, int64(from.Offset)+int64(done))
+		if errors.Is(err, paging.ErrUnavailable) {
+			return err
+		}
+		if err != nil {
+			clear(chunk)
+		}
+
+		if err := t.segments[to.Extent].file.WriteAt([][]byte{chunk}, int64(to.Offset)+int64(done)); err != nil {
+			return fmt.Errorf("write segment %d: %w: %w", to.Extent, err, paging.ErrIO)
+		}
+		t.counters.writeBytes.Add(int64(len(chunk)))
+	}
+	return ctx.Err()
+}
+
+// truncateSegments cuts the segment files to the given sizes, and deletes those of size 0.
+func (t *Tier) truncateSegments(sizes map[paging.ExtentID]int64, heartbeat *atomic.Int64) error {
+	for id, bytes := range sizes {
+		var err error
+		switch s := t.segments[id]; {
+		case bytes == 0:
+			t.mu.Lock()
+			delete(t.segments, id)
+			t.mu.Unlock()
+			err = errors.Join(s.file.Close(), t.vol.Remove(segmentName(id)))
+
+		case bytes < s.bytes:
+			s.bytes = bytes
+			s.written = 0
+			err = s.file.Truncate(bytes)
+		}
+		if err != nil {
+			return fmt.Errorf("shrink segment %d: %w: %w", id, err, paging.ErrIO)
+		}
+		heartbeat.Add(1)
+	}
+	return nil
+}
