@@ -42,6 +42,7 @@ nav:
       - reference/configuration.md
       - reference/metrics.md
       - reference/formats.md
+      - reference/limits.md
       - glossary.md
   - Design:
       - design/architecture.md

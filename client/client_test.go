@@ -197,12 +197,15 @@ func TestArgumentsAreChecked(t *testing.T) {
 		call func() error
 		want error
 	}{
-		"no hashes": {func() error {
-			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns})
-			return err
-		}, paging.ErrInvalid},
-		"65,537 hashes": {func() error {
-			_, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, 65537), paging.PartSet{})
+		"no hashes is a miss": {func() error {
+			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns})
+			if err != nil {
+				return err
+			}
+			return lease.Release(t.Context())
+		}, nil},
+		"too many hashes": {func() error {
+			_, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, paging.MaxCallBlocks+1), paging.PartSet{})
 			return err
 		}, paging.ErrInvalid},
 		"unknown namespace": {func() error {
@@ -231,9 +234,9 @@ func TestArgumentsAreChecked(t *testing.T) {
 		}
 	}
 
-	if _, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, 65537),
+	if _, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, paging.MaxCallBlocks+1),
 		paging.PartSet{}); err == nil ||
-		!strings.Contains(err.Error(), "65536") {
+		!strings.Contains(err.Error(), "1048576") {
 		t.Errorf("the error does not name the limit: %v", err)
 	}
 }

@@ -44,7 +44,7 @@ type testNode struct {
 	refuse       error                         // returned for Hello
 	hangReserve  atomic.Bool                   // Reserve grants but never responds
 	onRead       func(context.Context)         // if set, called when ReadPages starts
-	hangFetch    atomic.Bool                   // Fetch never responds
+	hangFetch    atomic.Bool                   // Fetch blocks its stream
 	overloaded   atomic.Bool                   // Commit fails with a retry delay
 	stopping     atomic.Bool                   // all attachments are unknown
 	frozen       gate
@@ -429,6 +429,7 @@ func (a *testAttachment) serve(m *kvtierv1.AttachRequest) error {
 	switch msg := m.GetMessage().(type) {
 	case *kvtierv1.AttachRequest_Fetch:
 		if a.node.hangFetch.Load() {
+			<-a.stream.Context().Done()
 			return nil
 		}
 		if a.node.stopping.Load() {

@@ -336,7 +336,7 @@ func TestAbandonedFetchIsReleased(t *testing.T) {
 	testutil.Eventually(t, "the release", func() bool { return n.leaseCount() == 0 })
 }
 
-// If the node responds to pings but not to one call, that call ends at Config.CallTimeout.
+// A call that blocks the Attach stream does not block pings, and ends at Config.CallTimeout.
 func TestCallWithoutDeadlineEnds(t *testing.T) {
 	n := startTestNode(t)
 	cfg := localConfig(n)

@@ -59,6 +59,10 @@ func (c *Client) Lookup(
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
 ) (Prefix, error) {
+	if len(hashes) == 0 {
+		return Prefix{}, nil
+	}
+
 	packed, err := packHashes(hashes)
 	if err != nil {
 		return Prefix{}, fmt.Errorf("lookup: %w", err)
@@ -101,6 +105,13 @@ func (c *Client) lookup(ctx context.Context, req *kvtierv1.LookupRequest) (Prefi
 // The call ends at the deadline of ctx, or else after r.Timeout plus Config.CallTimeout. On a
 // remote client, blocks that exceed Config.PrivateBytes miss with ReasonNoSpace.
 func (c *Client) Fetch(ctx context.Context, r FetchRequest) (*Lease, error) {
+	// A prompt that is shorter than one block has no hashes.
+	if len(r.Hashes) == 0 && r.Session == "" {
+		lease := &Lease{Parts: r.Parts}
+		lease.state.Store(stateFinished)
+		return lease, nil
+	}
+
 	packed, rows, err := r.encodeBlocks()
 	if err != nil {
 		return nil, fmt.Errorf("fetch: %w", err)
@@ -187,7 +198,7 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 		plane: plane, counts: &c.counts, slots: resp.GetSlots(), earlyCount: early,
 	}
 
-	if err := plane.acceptLease(ctx, lease, resp.GetParts(), nil, ModeSet, paging.MaxCallBlocks); err != nil {
+	if err := plane.acceptLease(ctx, lease, resp, nil, ModeSet, paging.MaxCallBlocks); err != nil {
 		return nil, fmt.Errorf("adopt: %w", err)
 	}
 	return lease, nil
@@ -265,7 +276,7 @@ type NodePrefix struct {
 
 // Locate helps a router choose a node. It returns each node's prefix of the chain, longest first,
 // and the length that a Fetch could serve from the whole cluster. With claimsOnly it uses only the
-// directory and queries no peers. It accepts up to 4,096 blocks.
+// directory and queries no peers.
 func (c *Client) Locate(
 	ctx context.Context,
 	ns paging.NamespaceID,

@@ -75,7 +75,7 @@ type View struct {
 // Page opens a view of a page, without copying or allocating. It returns false if there is no such
 // page or the lease has ended (see Err).
 func (l *Lease) Page(row, part int) (View, bool) {
-	if row < 0 || row >= l.Rows || part < 0 || part >= paging.MaxParts || !l.Parts.Has(part) {
+	if row < 0 || row >= l.Rows || !l.Parts.Has(part) {
 		return View{}, false
 	}
 	if !l.addView() {
@@ -97,10 +97,8 @@ func (l *Lease) Page(row, part int) (View, bool) {
 
 // mapping returns one of the lease's extents. Every validated slot has one.
 func (l *Lease) mapping(id paging.ExtentID) *shmmap.Mapping {
-	for _, m := range l.maps {
-		if m.ID == id {
-			return m
-		}
+	if at, found := shmmap.Search(l.maps, id); found {
+		return l.maps[at]
 	}
 	return nil
 }
@@ -270,7 +268,7 @@ func (l *Lease) lostError() error {
 // The client cannot observe device reads. After the first Slot call, the pages therefore stay
 // pinned until the lease is released, even if it is revoked or its attachment ends.
 func (l *Lease) Slot(row, part int) (paging.Slot, bool) {
-	if row < 0 || row >= l.Rows || part < 0 || part >= paging.MaxParts || !l.Parts.Has(part) || !l.addView() {
+	if row < 0 || row >= l.Rows || !l.Parts.Has(part) || !l.addView() {
 		return paging.Slot{}, false
 	}
 	defer l.dropView()

@@ -172,10 +172,11 @@ func (n *namespace) checkLengths(slots []byte, parts paging.PartSet) error {
 }
 
 // chargeBudget adds as many leading blocks to used as fit within limit, and returns their count and
-// size.
+// size. With ModePrefix, a sliding-window part is charged for one window.
 func (n *namespace) chargeBudget(
 	blocks, first int,
 	parts paging.PartSet,
+	mode Mode,
 	used *atomic.Int64,
 	limit int64,
 ) (int, int64) {
@@ -183,8 +184,12 @@ func (n *namespace) chargeBudget(
 		current := used.Load()
 		var bytes int64
 		count := 0
+		charged := parts
 		for ; count < blocks; count++ {
-			more := n.blockBytes(first+count, parts)
+			if mode == ModePrefix {
+				charged = n.Layout.WithinWindow(count, charged)
+			}
+			more := n.blockBytes(first+count, charged)
 			if current+bytes+more > limit {
 				break
 			}

@@ -50,6 +50,12 @@ type Ticket struct {
 
 // Prefetch starts loading pages and returns without waiting for them. It requires Config.Socket.
 func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, error) {
+	if len(r.Hashes) == 0 && r.Session == "" {
+		t := &Ticket{ready: make(chan int), done: make(chan struct{})}
+		t.finish(ReasonNone)
+		return t, nil
+	}
+
 	packed, maxBlocks, err := r.encodeBlocks()
 	if err != nil {
 		return nil, fmt.Errorf("prefetch: %w", err)
@@ -79,6 +85,11 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 		resp, err = plane.Pages.Prefetch(ctx, req)
 		return err
 	})
+
+	// Only the node knows where an open-ended session range ends.
+	if r.Session != "" {
+		maxBlocks = min(maxBlocks, int(resp.GetRequestedBlocks()))
+	}
 
 	t := &Ticket{
 		ID: resp.GetTicket(), Admitted: int(resp.GetAdmittedBlocks()), Refused: int(resp.GetRefusedBlocks()),

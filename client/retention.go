@@ -74,6 +74,10 @@ func (c *Client) callPerBlock(
 	hashes []paging.BlockHash,
 	do func(context.Context, *link, []byte) ([]byte, error),
 ) ([]ItemOutcome, error) {
+	if len(hashes) == 0 {
+		return nil, nil
+	}
+
 	packed, err := packHashes(hashes)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", op, err)
@@ -109,7 +113,7 @@ func (c *Client) callForOutcomes(
 }
 
 // SessionRange selects blocks [From, To) of a session without listing their hashes. A To of 0 means
-// the end. It may cover up to 65,536 blocks.
+// the end.
 type SessionRange struct {
 	Session  string
 	From, To uint64

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	maxQueuedBlocks  = 65_536 // queued blocks per session
-	maxAppendBatch   = 4096   // blocks per call
+	maxQueuedBlocks  = paging.MaxCallBlocks // per session
+	maxAppendBatch   = 4096                 // blocks per call
 	minFrozenDelay   = 2 * time.Millisecond
 	maxFrozenDelay   = 50 * time.Millisecond
 	minRetryDelay    = 10 * time.Millisecond
@@ -210,7 +210,7 @@ func (s *Session) Blocks() (appended, queued uint64) {
 }
 
 // Append queues hashes, starting at chain position first, without blocking. Positions that were
-// already appended are skipped. It returns ErrInvalid for a gap, ErrNoSpace if more than 65,536
+// already appended are skipped. It returns ErrInvalid for a gap, ErrNoSpace if more than 2^20
 // blocks would be queued, and Err if appending has stopped.
 func (s *Session) Append(first uint64, hashes []paging.BlockHash) error {
 	s.mu.Lock()

@@ -351,12 +351,12 @@ func TestBufferOfAppendsIsBounded(t *testing.T) {
 	n.start(t)
 	s := openTestSession(t, open(t, localConfig(n)), "s")
 	at.refuseAppends(paging.ErrUnavailable)
-	hashes := chain(1, 65_536)
+	hashes := chain(1, paging.MaxCallBlocks)
 	if err := s.Append(0, hashes); err != nil {
 		t.Fatal(err)
 	}
 
-	if err := s.Append(65_536, chain(2, 1)); !errors.Is(err, paging.ErrNoSpace) {
+	if err := s.Append(paging.MaxCallBlocks, chain(2, 1)); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("append beyond the queue limit: %v", err)
 	}
 

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/client/internal/conn"
@@ -69,7 +70,13 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 		earlyCount:   early,
 	}
 
-	return lease, p.acceptLease(ctx, lease, resp.GetParts(), p.client.namespace(r.Namespace), r.Mode, rows)
+	return lease, p.acceptLease(ctx, lease, resp, p.client.namespace(r.Namespace), r.Mode, rows)
+}
+
+// grant is a response that grants a lease: that of Fetch or of Adopt.
+type grant interface {
+	GetParts() []uint64
+	GetRemainingRows() uint32
 }
 
 // acceptLease validates a grant, references its mappings and registers the lease. On failure it
@@ -77,12 +84,12 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 func (p *shmPlane) acceptLease(
 	ctx context.Context,
 	lease *Lease,
-	parts []uint64,
+	resp grant,
 	ns *namespace,
 	mode Mode,
 	maxRows int,
 ) (err error) {
-	if len(parts) > 0 {
+	if parts := resp.GetParts(); len(parts) > 0 {
 		lease.Parts, err = paging.PartSetFromWords(parts)
 	}
 	if lease.ID == 0 {
@@ -95,6 +102,9 @@ func (p *shmPlane) acceptLease(
 		lease.TTL = p.ttl
 	}
 
+	if err == nil && resp.GetRemainingRows() > 0 {
+		err = p.readRemainingSlots(ctx, lease, int(resp.GetRemainingRows()))
+	}
 	if err == nil {
 		err = lease.validateShape(ns, mode, maxRows)
 	}
@@ -111,6 +121,33 @@ func (p *shmPlane) acceptLease(
 		return fmt.Errorf("lease %d: %w", lease.ID, err)
 	}
 	p.client.counts.pages.Add(int64(lease.Rows * lease.cols))
+	return nil
+}
+
+// readRemainingSlots completes a slot table that did not fit in its grant.
+func (p *shmPlane) readRemainingSlots(ctx context.Context, lease *Lease, rows int) error {
+	rowBytes := lease.Parts.Len() * paging.SlotBytes
+	total := len(lease.slots) + rows*rowBytes
+	if total > paging.MaxCallPages*paging.SlotBytes {
+		return fmt.Errorf("malformed grant: %d remaining rows: %w", rows, paging.ErrInvalid)
+	}
+
+	lease.slots = slices.Grow(lease.slots, rows*rowBytes)
+	for len(lease.slots) < total {
+		req := &kvtierv1.ListSlotsRequest{Attachment: p.id, LeaseId: lease.ID, FirstRow: uint32(len(lease.slots) / rowBytes)}
+		var resp *kvtierv1.ListSlotsResponse
+		err := p.Unary(ctx, "list slots", p.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
+			resp, err = p.Pages.ListSlots(ctx, req)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		if n := len(resp.GetSlots()); n == 0 || n%rowBytes != 0 {
+			return fmt.Errorf("malformed slot table: %d bytes for rows of %d: %w", n, rowBytes, paging.ErrInvalid)
+		}
+		lease.slots = append(lease.slots, resp.GetSlots()...)
+	}
 	return nil
 }
 

@@ -107,7 +107,7 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 	}
 
 	// Request only the blocks that fit the memory budget, and report the rest as misses.
-	n, bytes := ns.chargeBudget(rows, first, parts, &p.client.leasedBytes, p.client.cfg.PrivateBytes)
+	n, bytes := ns.chargeBudget(rows, first, parts, r.Mode, &p.client.leasedBytes, p.client.cfg.PrivateBytes)
 	lease := &Lease{Parts: parts, plane: p, counts: &p.client.counts, cols: parts.Len(), bytes: bytes}
 	if n < rows {
 		lease.Misses = []MissRange{{Block: n, Count: rows - n, Reason: ReasonNoSpace}}

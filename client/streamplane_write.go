@@ -68,7 +68,7 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 			continue
 		}
 
-		count, bytes := ns.chargeBudget(1, r.First+i, parts, &c.stagedBytes, c.cfg.StagingBytes)
+		count, bytes := ns.chargeBudget(1, r.First+i, parts, ModeSet, &c.stagedBytes, c.cfg.StagingBytes)
 		if count == 0 {
 			res.Outcomes[i] = OutcomeStagingFull
 			break

@@ -142,7 +142,7 @@ func (res *Reservation) Block(row int) int { return res.blocks[row] }
 // Page returns the writable, uninitialized memory of a page. It returns nil if the part has no page
 // at this block, or the row was committed or aborted.
 func (res *Reservation) Page(row, part int) []byte {
-	if row < 0 || row >= len(res.blocks) || part < 0 || part >= paging.MaxParts || !res.Parts.Has(part) {
+	if row < 0 || row >= len(res.blocks) || !res.Parts.Has(part) {
 		return nil
 	}
 
@@ -174,7 +174,7 @@ func (res *Reservation) Page(row, part int) []byte {
 // Slot returns the location of a page's memory, for use by a device. It returns false if there is
 // no such page or the reservation is streamed.
 func (res *Reservation) Slot(row, part int) (paging.Slot, bool) {
-	if row < 0 || row >= len(res.blocks) || part < 0 || part >= paging.MaxParts || !res.Parts.Has(part) ||
+	if row < 0 || row >= len(res.blocks) || !res.Parts.Has(part) ||
 		res.staged != nil {
 		return paging.Slot{}, false
 	}

@@ -56,6 +56,7 @@ func (c *Client) WriteBlocks(
 const (
 	initialBatch = 1024
 	minBatch     = 32
+	maxBatch     = paging.MaxCallPages / paging.MaxParts
 )
 
 // blockWriter is the state of one WriteBlocks call.
@@ -112,7 +113,7 @@ func (w *blockWriter) writeBatch(ctx context.Context, r ReserveRequest) error {
 	}
 
 	w.next += decided
-	w.batchSize = max(2*decided, minBatch)
+	w.batchSize = min(max(2*decided, minBatch), maxBatch)
 	return nil
 }
 
@@ -123,7 +124,7 @@ func (w *blockWriter) fillAndCommit(ctx context.Context, r *ReserveRequest, res 
 	}
 
 	for row := range res.Rows() {
-		for part := range paging.MaxParts {
+		for _, part := range res.Parts.All() {
 			if dst := res.Page(row, part); dst != nil {
 				if err := w.fill(w.next+res.Block(row), part, dst); err != nil {
 					return fmt.Errorf("fill block %s: %w", r.Hashes[res.Block(row)].Short(), err)

@@ -70,6 +70,17 @@ func (l *Layout) Needed(usable, block int, parts PartSet) PartSet {
 	return at
 }
 
+// WithinWindow returns the subset of parts whose sliding window, if any, spans more than the given
+// number of blocks. Windows are rounded up to whole pages.
+func (l *Layout) WithinWindow(blocks int, parts PartSet) PartSet {
+	for _, i := range parts.All() {
+		if p := &l.Parts[i]; p.LastBlocks > 0 && blocks >= int(p.LastBlocks)+int(p.BlocksPerPage)-1 {
+			parts = parts.Without(i)
+		}
+	}
+	return parts
+}
+
 // UsablePrefix returns how many of the blocks starting at chain position first an engine can reuse.
 // Earlier blocks are assumed present. A prefix is usable if it ends on a page boundary of every
 // requested part and all its Needed pages are present.

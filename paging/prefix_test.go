@@ -235,7 +235,7 @@ func prefixLayouts() map[string]*Layout {
 
 func BenchmarkUsablePrefix(b *testing.B) {
 	for name, l := range prefixLayouts() {
-		for _, n := range []int{64, 4096, MaxCallBlocks} {
+		for _, n := range []int{64, 4096, 65536} {
 			b.Run(fmt.Sprintf("%s/%d", name, n), func(b *testing.B) {
 				have := make([]PartSet, n)
 				for i := range have {

@@ -14,10 +14,11 @@ const (
 	MaxPageBytes = 128 << 20
 )
 
-// Per-request limits.
+// Per-request limits. They cover a million tokens with one token per block and 16 parts, or with 16
+// tokens per block and MaxParts parts.
 const (
-	MaxCallBlocks = 65536
-	MaxCallPages  = 65536
+	MaxCallBlocks = 1 << 20
+	MaxCallPages  = 1 << 24 // blocks times parts
 )
 
 // ExtentID identifies an extent for the lifetime of the daemon process. 0 is invalid.

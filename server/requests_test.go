@@ -22,11 +22,10 @@ func TestInvalidRequests(t *testing.T) {
 	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 2)
 	hashes := packHashes(blockHashes(0, 3))
-	tooMany := make([]byte, 65537*32)
+	tooMany := make([]byte, (paging.MaxCallBlocks+1)*32)
 	twice := append(append([]byte(nil), hashes...), hashes[:32]...)
 	other := append([]byte(nil), ns...)
 	other[0] ^= 1
-	half := packHashes(blockHashes(0, 40000))
 
 	fetch := func(m *kvtierv1.FetchRequest) func(context.Context) error {
 		m.Attachment = e.id
@@ -49,8 +48,7 @@ func TestInvalidRequests(t *testing.T) {
 		{"too many parts", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: make([]uint64, 5)}), paging.ErrInvalid, "5 words"},
 		{"wrong part", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: []uint64{4}}), paging.ErrInvalid, "2 parts"},
 		{"no block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns}), paging.ErrInvalid, "at least one"},
-		{"65,537 blocks", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: tooMany}), paging.ErrInvalid, "65536"},
-		{"80,000 pages", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: half}), paging.ErrInvalid, "65536"},
+		{"too many blocks", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: tooMany}), paging.ErrInvalid, "1048576"},
 		{"duplicate", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: twice}), paging.ErrInvalid, "block 3 repeats block 0"},
 		{"unknown lease", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, PrefixLease: 12}), paging.ErrNotFound, "prefix_lease"},
 		{"no group", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, ForGroup: true}), paging.ErrInvalid, "group"},

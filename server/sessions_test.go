@@ -201,7 +201,7 @@ func withTimeout(r client.FetchRequest) client.FetchRequest {
 	return r
 }
 
-func appendAll(t *testing.T, s *client.Session, hashes []paging.BlockHash) {
+func appendAll(t testing.TB, s *client.Session, hashes []paging.BlockHash) {
 	t.Helper()
 	if err := s.Append(0, hashes); err != nil {
 		t.Fatal(err)

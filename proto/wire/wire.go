@@ -29,6 +29,10 @@ const (
 	AttachmentBytes = 16
 	// MaxReleases bounds the leases of one Release.
 	MaxReleases = 65536
+	// MaxMessageSlots limits the slots in one response. ListSlots returns the rest of a lease.
+	MaxMessageSlots = 65536
+	// MaxMessageBytes limits a gRPC message. It fits paging.MaxCallBlocks hashes and region indexes.
+	MaxMessageBytes = 37 << 20
 )
 
 // Limits on the durations in a request.

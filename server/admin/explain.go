@@ -57,8 +57,8 @@ func (s *Service) localHistory(
 	return a, nil
 }
 
-// maxExplainBlocks limits the blocks in one Explain call.
-const maxExplainBlocks = 4096
+// maxExplainBlocks limits the blocks in one Explain call, so that a peer's answer fits in a message.
+const maxExplainBlocks = 8192
 
 // decodeBlocks decodes a namespace ID and packed block hashes.
 func decodeBlocks(id, packed []byte) (ns paging.NamespaceID, hashes []paging.BlockHash, err error) {

@@ -190,22 +190,3 @@ func (g *group) expireTokens(now time.Time) (ended int) {
 	}
 	return len(old)
 }
-
-// appendColumns encodes the slots of the given parts into dst, and also returns the total size of
-// their pages. slots is a row-major table with one column for each part in all.
-func appendColumns(dst []byte, slots []paging.Slot, all, parts paging.PartSet) (encoded []byte, pageBytes int64) {
-	columns := all.Len()
-	if columns == 0 {
-		return dst, 0
-	}
-
-	for row := 0; row < len(slots); row += columns {
-		for column, part := range all.All() {
-			if parts.Has(part) {
-				dst = paging.AppendSlot(dst, slots[row+column])
-				pageBytes += int64(slots[row+column].Bytes)
-			}
-		}
-	}
-	return dst, pageBytes
-}

@@ -61,7 +61,8 @@ type Attachment struct {
 	outbox     outbox
 	prefetches prefetchTable
 
-	growMu sync.Mutex // serializes staging growth; acquired before mu
+	autoStaging bool       // the engine left the size of its staging to the node
+	growMu      sync.Mutex // serializes staging growth; acquired before mu
 
 	// sendFDMu is held while descriptors are sent or closed. Otherwise a closed descriptor's number
 	// could be reused for another tenant's memory and sent to this engine. Acquired before mu.

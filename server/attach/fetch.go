@@ -29,9 +29,8 @@ func (a *Attachment) TryFetch(r *FetchRequest, resp *kvtierv1.FetchResponse) (bo
 	if err != nil {
 		return false, err
 	}
-	req.Resident = r.Timeout <= 0
 	req.NoWait = r.Timeout > 0
-	pages, err := a.mgr.hier.Fetch(a.mgr.ctx, req)
+	pages, err := a.pinPages(a.mgr.ctx, req)
 	if err != nil || pages == nil {
 		return false, err
 	}
@@ -44,16 +43,27 @@ func (a *Attachment) Fetch(ctx context.Context, r *FetchRequest, resp *kvtierv1.
 	if err != nil {
 		return err
 	}
-	pages, err := a.mgr.hier.Fetch(ctx, req)
+	pages, err := a.pinPages(ctx, req)
 	if err != nil {
 		return err
 	}
 	return a.grantLease(r, &req, layout, pages, resp)
 }
 
+// pinPages runs a fetch in the hierarchy, within the tenant's limit on large fetches.
+func (a *Attachment) pinPages(ctx context.Context, req tier.FetchRequest) (*tier.PinnedPages, error) {
+	done, err := a.mgr.AdmitFetch(a.caller.Tenant, len(req.Hashes), req.Parts)
+	if err != nil {
+		return nil, err
+	}
+	defer done()
+	return a.mgr.hier.Fetch(ctx, req)
+}
+
 // resolveFetch validates r and works out the parts to pin and the starting position.
 func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layout *paging.Layout, err error) {
 	req = r.FetchRequest
+	req.Resident = r.Timeout <= 0
 	if err := a.mgr.CheckServing(); err != nil {
 		return req, nil, err
 	}
@@ -78,9 +88,6 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 			return req, nil, fmt.Errorf("for_group requires an attachment with a group: %w", paging.ErrInvalid)
 		}
 		req.Parts = r.Parts.Union(a.group.parts(layout))
-	}
-	if err := CheckPageCount(len(r.Hashes), req.Parts); err != nil {
-		return req, nil, err
 	}
 
 	if r.PrefixLease != 0 {
@@ -116,10 +123,11 @@ func (a *Attachment) grantLease(
 	resp *kvtierv1.FetchResponse,
 ) (err error) {
 	parts := cmp.Or(r.Parts, resolved.Parts)
+	table := slotTable{slots: pages.Slots, pinned: pages.Parts, parts: parts}
 	resp.Parts = parts.AppendWords(resp.Parts[:0])
 	resp.UsableBlocks = uint32(pages.Usable)
 	resp.UsableTokens = pages.Tokens
-	resp.Slots, _ = appendColumns(resp.Slots[:0], pages.Slots, pages.Parts, parts)
+	resp.Slots, resp.RemainingRows = table.appendRows(resp.Slots[:0], 0)
 	resp.Tiers = AppendEnums(resp.Tiers[:0], pages.Tiers)
 	resp.Misses = EncodeMisses(pages.Misses, 0)
 	resp.LeaseId = 0
@@ -165,23 +173,24 @@ func (a *Attachment) grantLease(
 		bytes += int64(pages.Slots[i].Bytes)
 	}
 
-	resp.LeaseId, err = a.addLease(pins, r.Namespace, resolved.First+pages.Usable, len(pages.Slots), bytes, ttl)
+	resp.LeaseId, err = a.addLease(&lease{
+		pins:      pins,
+		table:     table,
+		namespace: r.Namespace,
+		endBlock:  resolved.First + pages.Usable,
+		pages:     len(pages.Slots),
+		bytes:     bytes,
+	}, ttl)
 	if err != nil && resp.AdoptToken != nil {
 		a.group.releaseToken(ID(resp.AdoptToken))
 	}
 	return err
 }
 
-// addLease takes ownership of pins and returns the new lease's ID. On error it releases them.
-func (a *Attachment) addLease(
-	pins pinSet,
-	ns paging.NamespaceID,
-	blocks, pages int,
-	bytes int64,
-	ttl time.Duration,
-) (uint64, error) {
+// addLease takes ownership of l.pins and returns the new lease's ID. On error it releases them.
+func (a *Attachment) addLease(l *lease, ttl time.Duration) (uint64, error) {
 	id := a.mgr.nextID()
-	l := &lease{pins: pins, namespace: ns, endBlock: blocks, pages: pages, bytes: bytes, deadline: time.Now().Add(ttl)}
+	l.deadline = time.Now().Add(ttl)
 	err := errDetached
 	a.mu.Lock()
 	if a.activeLocked() {
@@ -189,7 +198,7 @@ func (a *Attachment) addLease(
 	}
 	a.mu.Unlock()
 	if err != nil {
-		pins.Release()
+		l.pins.Release()
 		return 0, err
 	}
 	return id, nil
@@ -217,9 +226,16 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 			paging.ErrNotFound)
 	}
 
-	slots, bytes := appendColumns(nil, pins.Slots, pins.Parts, parts)
-	id, err := a.addLease(pins, fetch.namespace, fetch.first+fetch.usable, len(slots)/paging.SlotBytes, bytes,
-		a.mgr.cfg.LeaseTTL)
+	table := slotTable{slots: pins.Slots, pinned: pins.Parts, parts: parts}
+	slots, remaining := table.appendRows(nil, 0)
+	id, err := a.addLease(&lease{
+		pins:      pins,
+		table:     table,
+		namespace: fetch.namespace,
+		endBlock:  fetch.first + fetch.usable,
+		pages:     table.rows() * parts.Len(),
+		bytes:     table.pageBytes(),
+	}, a.mgr.cfg.LeaseTTL)
 	if err != nil {
 		// The token stays valid, so the rank can retry.
 		return nil, err
@@ -227,10 +243,11 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 
 	a.group.markAdopted(token, parts, a.ranks)
 	return &kvtierv1.AdoptResponse{
-		LeaseId:      id,
-		UsableBlocks: uint32(fetch.usable),
-		Slots:        slots,
-		Parts:        parts.Words(),
+		LeaseId:       id,
+		UsableBlocks:  uint32(fetch.usable),
+		Slots:         slots,
+		RemainingRows: remaining,
+		Parts:         parts.Words(),
 	}, nil
 }
 

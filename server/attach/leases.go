@@ -13,10 +13,10 @@ const maxLeases = 65536
 
 // maxLeasedPages limits the pages in one attachment's leases, and in one group's adopt tokens. Each
 // costs about 50 bytes of bookkeeping even when the page itself is shared.
-const maxLeasedPages = 64 * paging.MaxCallPages
+const maxLeasedPages = 2 * paging.MaxCallPages
 
-// maxNodePages is the same limit for the whole node: about 800 MB of bookkeeping.
-const maxNodePages = 4 * maxLeasedPages
+// maxNodePages is the same limit for the whole node: about 3 GB of bookkeeping.
+const maxNodePages = 2 * maxLeasedPages
 
 // leaseQuota charges a tenant's leased pages against the node-wide limit. The zero value is
 // unlimited.
@@ -43,6 +43,25 @@ func (b *leaseQuota) release(pages int) {
 	}
 }
 
+// AdmitFetch checks the size of a fetch. It charges a large one to the tenant's lease quota until
+// done is called, because the slot table takes memory even if every block misses. It returns
+// paging.ErrInvalid or paging.ErrUnavailable.
+func (m *Manager) AdmitFetch(tenant string, blocks int, parts paging.PartSet) (done func(), err error) {
+	if blocks <= maxMessageRows(parts) {
+		return func() {}, nil
+	}
+	if err := CheckPageCount(blocks, parts); err != nil {
+		return nil, err
+	}
+
+	pages := blocks * parts.Len()
+	quota := leaseQuota{limiter: m.groups.pageLimiter, tenant: tenant}
+	if err := quota.acquire(pages); err != nil {
+		return nil, err
+	}
+	return func() { quota.release(pages) }, nil
+}
+
 // pinSet is a set of pinned pages, owned exclusively or through sharedPins.
 type pinSet interface {
 	// Release unpins the pages and reports whether all slots stayed valid while pinned. It must be
@@ -54,6 +73,7 @@ type pinSet interface {
 // but never frees memory.
 type lease struct {
 	pins      pinSet
+	table     slotTable
 	namespace paging.NamespaceID
 	endBlock  int // chain position after the last leased block
 	deadline  time.Time

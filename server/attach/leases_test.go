@@ -225,7 +225,7 @@ func TestLeasedPagesAreBounded(t *testing.T) {
 	a := &Attachment{mgr: n}
 	lease := func() (*fakePins, uint64, error) {
 		h := &fakePins{}
-		id, err := a.addLease(h, paging.NamespaceID{}, 1, maxLeasedPages/2, 1, time.Minute)
+		id, err := a.addLease(&lease{pins: h, pages: maxLeasedPages / 2, bytes: 1}, time.Minute)
 		return h, id, err
 	}
 
@@ -261,7 +261,7 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 
 	a, b := engine(), engine()
 	lease := func(subset *Attachment, pages int) (id uint64, err error) {
-		return subset.addLease(&fakePins{}, paging.NamespaceID{}, 1, pages, 1, time.Minute)
+		return subset.addLease(&lease{pins: &fakePins{}, pages: pages}, time.Minute)
 	}
 
 	if _, err := lease(a, 6); err != nil {

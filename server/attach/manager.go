@@ -71,6 +71,7 @@ func NewManager(o Options) *Manager {
 			hbm:            o.HBM,
 			log:            o.Logger,
 			stagingLimiter: o.Accounts.NewLimiter(o.RAM.StagingAvailable()),
+			stagingBudget:  o.RAM.StagingAvailable(),
 			defaultStaging: int64(o.Config.StagingBytes),
 			maxStaging:     roundUpToUnit(int64(o.Config.MaxStagingBytes())),
 		},
@@ -147,6 +148,7 @@ func (m *Manager) Attach(
 	a.ctx, a.cancel = context.WithCancel(m.ctx)
 
 	// Allocate the engine's memory before publishing the attachment, and roll back on any failure.
+	a.autoStaging = hello.GetStagingBytes() == 0
 	err = a.growStagingUpTo(ctx, m.memory.initialStagingSize(caller.Tenant, hello.GetStagingBytes()), paging.UnitBytes)
 	if err == nil && a.usesPool && hello.GetDeviceStagingBytes() > 0 {
 		a.device, err = m.memory.newDeviceStaging(hello.GetDeviceStagingBytes())

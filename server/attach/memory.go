@@ -55,6 +55,7 @@ type memoryPool struct {
 	hbm            HBM // nil without an HBM tier
 	log            *slog.Logger
 	stagingLimiter *auth.FairLimiter // bytes of the RAM budget used outside the arena
+	stagingBudget  int64             // the total of stagingLimiter
 	defaultStaging int64
 	maxStaging     int64 // per attachment
 	extentCount    atomic.Uint32

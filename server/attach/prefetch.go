@@ -36,14 +36,13 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	}
 
 	// Trim the request to the node's budget for prefetches in flight.
-	var blockBytes int64
-	for _, part := range req.Parts.All() {
-		blockBytes += roundUpToUnit(int64(layout.Parts[part].PageBytes))
-	}
-
+	blockBytes := meanBlockBytes(layout, req.Parts, len(req.Hashes))
 	budget := &a.mgr.prefetchBudget
 	blocks := budget.acquireUpTo(len(req.Hashes), blockBytes)
-	resp := &kvtierv1.PrefetchResponse{RefusedBlocks: uint32(len(req.Hashes) - blocks)}
+	resp := &kvtierv1.PrefetchResponse{
+		RequestedBlocks: uint32(len(req.Hashes)),
+		RefusedBlocks:   uint32(len(req.Hashes) - blocks),
+	}
 	if blocks == 0 {
 		return resp, nil
 	}
@@ -81,6 +80,21 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	resp.Ticket = ticket
 	resp.AdmittedBlocks = uint32(handle.Admitted)
 	return resp, nil
+}
+
+// meanBlockBytes returns the memory that a prefix needs per block. Sliding-window parts count only
+// for the blocks in their window.
+func meanBlockBytes(l *paging.Layout, parts paging.PartSet, blocks int) int64 {
+	var total int64
+	for _, i := range parts.All() {
+		part := &l.Parts[i]
+		needed := int64(blocks)
+		if part.LastBlocks > 0 {
+			needed = min(needed, int64(part.LastBlocks))
+		}
+		total += needed * roundUpToUnit(int64(part.PageBytes)) / int64(part.BlocksPerPage)
+	}
+	return max(1, total/int64(max(blocks, 1)))
 }
 
 // CancelPrefetch stops a prefetch. Its end is still reported through TakeEvents.

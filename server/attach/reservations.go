@@ -96,7 +96,7 @@ func estimateFreeRows(slots *paging.Allocator, l *paging.Layout, parts paging.Pa
 	if row == 0 || slots == nil {
 		return 1
 	}
-	return int(max(1, slots.Usage().FreeBytes/row))
+	return min(int(max(1, slots.Usage().FreeBytes/row)), maxMessageRows(parts))
 }
 
 // slotBytes returns the size of the slot in column i, or 0 if there is none.
@@ -197,6 +197,10 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 	}
 	defer a.releaseSource(rsv)
 
+	if a.autoStaging && rsv.region == nil && !rsv.onDevice {
+		a.ensureStagingForBlock(ctx, layout, req.Parts)
+	}
+
 	// Reserve tier space first. Only the blocks that are not stored yet need staging.
 	req.Want = a.requiredParts(layout, req.Parts)
 	if req.MaxRows, err = a.admitReservation(layout, rsv); err != nil {
@@ -242,7 +246,7 @@ func (a *Attachment) admitReservation(l *paging.Layout, rsv *reservation) (int, 
 
 	switch {
 	case rsv.region != nil:
-		return 0, nil // unlimited: no staging is needed
+		return maxMessageRows(rsv.parts), nil // no staging is needed
 	case rsv.onDevice:
 		return estimateFreeRows(a.device.slots, l, rsv.parts), nil
 	}

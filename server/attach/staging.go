@@ -68,21 +68,31 @@ func (s *hostStaging) takeExtents() []stagingExtent {
 	return extents
 }
 
-// initialStagingSize returns the staging size for a new attachment. The default leaves half of the
-// remaining budget free; otherwise an engine's workers could use it all and keep its scheduler from
-// attaching.
+// plannedAttachments is the number of engine processes for which half of the staging budget is
+// held back.
+const plannedAttachments = 32
+
+// stagingShare returns the most staging that an attachment gets without asking for it. Staging is
+// never taken back, so only the first half of the budget is handed out generously.
+func (p *memoryPool) stagingShare(tenant string) int64 {
+	available := p.stagingLimiter.Available(tenant)
+	heldBack := p.stagingBudget / 2
+	share := max((available-heldBack)/2, heldBack/plannedAttachments)
+	return min(share, available/2) / paging.UnitBytes * paging.UnitBytes
+}
+
+// initialStagingSize returns the staging size for a new attachment. wanted is 0 for the default.
 func (p *memoryPool) initialStagingSize(tenant string, wanted uint64) int64 {
 	if wanted == 0 {
-		room := p.stagingLimiter.Available(tenant) / 2 / paging.UnitBytes * paging.UnitBytes
-		wanted = min(uint64(p.defaultStaging), uint64(room))
+		wanted = uint64(min(p.defaultStaging, p.stagingShare(tenant)))
 	}
 	return int64(max(paging.UnitBytes, min(roundUpToUnit(wanted), uint64(p.maxStaging))))
 }
 
 // stagingGrowth returns how many bytes s must grow to hold pages of the given size.
-func (p *memoryPool) stagingGrowth(s *hostStaging, page int64) int64 {
+func (p *memoryPool) stagingGrowth(tenant string, s *hostStaging, page int64) int64 {
 	slot := roundUpToUnit(page)
-	want := max(slot, min(minStagedPages*slot, p.maxStaging))
+	want := max(slot, min(minStagedPages*slot, p.maxStaging, p.stagingShare(tenant)))
 	largest := int64(0)
 	for _, e := range s.extents {
 		largest = max(largest, e.mem.Size())
@@ -205,7 +215,7 @@ func (a *Attachment) ensureStaging(ctx context.Context, page int64) (paging.Exte
 	defer a.growMu.Unlock()
 
 	a.mu.Lock()
-	bytes := a.mgr.memory.stagingGrowth(&a.staging, page)
+	bytes := a.mgr.memory.stagingGrowth(a.caller.Tenant, &a.staging, page)
 	a.mu.Unlock()
 
 	if bytes == 0 {
@@ -218,6 +228,35 @@ func (a *Attachment) ensureStaging(ctx context.Context, page int64) (paging.Exte
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.staging.newestExtent(), uint64(a.staging.bytes), nil
+}
+
+// ensureStagingForBlock grows staging to hold one block, if the budget allows. This waits for a
+// write, because a scheduler registers the parts of all ranks and writes none of them.
+func (a *Attachment) ensureStagingForBlock(ctx context.Context, l *paging.Layout, parts paging.PartSet) {
+	var missing, largest int64
+	for _, part := range parts.All() {
+		slot := roundUpToUnit(int64(l.Parts[part].PageBytes))
+		missing += slot
+		largest = max(largest, slot)
+	}
+	if missing == 0 || missing > a.mgr.memory.maxStaging {
+		return
+	}
+
+	a.growMu.Lock()
+	defer a.growMu.Unlock()
+
+	// A page cannot span extents, so only whole slots count.
+	a.mu.Lock()
+	for _, e := range a.staging.extents {
+		missing -= e.mem.Size() / largest * largest
+	}
+	a.mu.Unlock()
+
+	if missing > 0 {
+		// On failure, the write reports OutcomeStagingFull.
+		_ = a.growStaging(ctx, (missing+largest-1)/largest*largest)
+	}
 }
 
 // privateExtents returns the memory shared with this engine only.

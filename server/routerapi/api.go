@@ -50,10 +50,10 @@ func invalid(format string, args ...any) error {
 
 // Request limits.
 const (
-	maxRouterBody    = 8 << 20
-	maxRouterCalls   = 32   // concurrent requests; others wait up to queueTimeout
-	maxInstances     = 256  // per node
-	maxInstanceBytes = 3072 // as JSON; all instances must fit in one peer response
+	maxRouterBody    = 16 << 20 // fits a million token IDs
+	maxRouterCalls   = 32       // concurrent requests; others wait up to queueTimeout
+	maxInstances     = 256      // per node
+	maxInstanceBytes = 3072     // as JSON; all instances must fit in one peer response
 	defaultTenant    = auth.DefaultTenant
 )
 

@@ -21,6 +21,10 @@ import (
 // paging.ErrUnavailable and a retry delay.
 const maxSlowFetches = 64
 
+// maxInlineBlocks limits the fetches that run on a stream's reader, where they delay later messages
+// and their buffers are kept.
+const maxInlineBlocks = 8192
+
 // helloTimeout limits the wait for the first message of an Attach stream.
 const helloTimeout = 10 * time.Second
 
@@ -254,7 +258,7 @@ func (s *attachStream) serveFetch(request uint64, m *kvtierv1.FetchRequest) erro
 	}
 
 	// Fast path. A session range is excluded because resolving it may need another node.
-	if m.GetSessionRange() == nil {
+	if m.GetSessionRange() == nil && len(m.GetBlockHashes()) <= maxInlineBlocks*paging.HashBytes {
 		if err := r.decoder.decodeFetch(m, &r.fetch); err != nil {
 			timer.end(err)
 			return s.sendError(request, err)

@@ -32,9 +32,9 @@ func TestDecodeHashes(t *testing.T) {
 		want string // error substring; empty for success
 	}{
 		{"one", packedHashes(1), ""},
-		{"maximum", packedHashes(65536), ""},
+		{"maximum", packedHashes(paging.MaxCallBlocks), ""},
 		{"none", nil, "at least one"},
-		{"too many", packedHashes(65537), "at most 65536"},
+		{"too many", packedHashes(paging.MaxCallBlocks + 1), "at most 1048576"},
 		{"truncated", packedHashes(2)[:63], "multiple of 32"},
 		{"repeated", repeated, "block 3 repeats block 1"},
 	} {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 )
 
@@ -76,11 +77,14 @@ func (c *interceptor) unary(
 	info *grpc.UnaryServerInfo,
 	handler grpc.UnaryHandler,
 ) (resp any, err error) {
-	tenant, err := c.admit(ctx, c.inFlight, tooManyCalls)
-	if err != nil {
-		return nil, kvstatus.Status(err)
+	// A ping never waits, and refusing it would make a busy node look hung.
+	if !isPing(req) {
+		tenant, err := c.admit(ctx, c.inFlight, tooManyCalls)
+		if err != nil {
+			return nil, kvstatus.Status(err)
+		}
+		defer c.inFlight.Release(tenant, 1)
 	}
-	defer c.inFlight.Release(tenant, 1)
 
 	// Control calls may wait for other nodes. Time out slightly before the client does, so that it
 	// learns which node failed instead of seeing only its own deadline.
@@ -163,4 +167,10 @@ func contextError(ctx context.Context) error {
 		return fmt.Errorf("the call's deadline has passed: %w", paging.ErrExpired)
 	}
 	return err
+}
+
+// isPing reports whether req is an empty Renew request, which clients send as a liveness check.
+func isPing(req any) bool {
+	m, ok := req.(*kvtierv1.RenewRequest)
+	return ok && len(m.GetAttachment()) == 0 && len(m.GetLeaseIds()) == 0
 }

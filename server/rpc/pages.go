@@ -237,6 +237,15 @@ func (p *pagesService) Adopt(ctx context.Context, m *kvtierv1.AdoptRequest) (*kv
 	return out, nil
 }
 
+// ListSlots returns further rows of a lease's slot table.
+func (p *pagesService) ListSlots(ctx context.Context, m *kvtierv1.ListSlotsRequest) (*kvtierv1.ListSlotsResponse, error) {
+	att, err := p.findAttachment(ctx, m.GetAttachment())
+	if err != nil {
+		return nil, err
+	}
+	return att.ListSlots(m.GetLeaseId(), int(m.GetFirstRow()))
+}
+
 // Release ends leases.
 func (p *pagesService) Release(ctx context.Context, m *kvtierv1.ReleaseRequest) (*kvtierv1.ReleaseResponse, error) {
 	att, err := p.findAttachment(ctx, m.GetAttachment())
@@ -259,7 +268,7 @@ func (p *pagesService) Release(ctx context.Context, m *kvtierv1.ReleaseRequest) 
 
 // Renew extends leases.
 func (p *pagesService) Renew(ctx context.Context, m *kvtierv1.RenewRequest) (*kvtierv1.RenewResponse, error) {
-	if len(m.GetAttachment()) == 0 && len(m.GetLeaseIds()) == 0 { // an empty request is a liveness check
+	if isPing(m) {
 		_, err := p.authenticate(ctx)
 		return &kvtierv1.RenewResponse{}, err
 	}

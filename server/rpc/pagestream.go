@@ -52,7 +52,23 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 		return err
 	}
 
-	pages, err := p.pinPages(ctx, caller, m)
+	req, err := p.resolveRead(ctx, caller, m)
+	if err != nil {
+		return err
+	}
+
+	done, err := p.Attachments.AdmitFetch(caller.Tenant, len(req.Hashes), req.Parts)
+	if err != nil {
+		return err
+	}
+	defer done()
+
+	// Leave half of the remaining time for sending.
+	deadline, _ := ctx.Deadline()
+	loadCtx, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
+	defer cancel()
+
+	pages, err := p.Hierarchy.Fetch(loadCtx, *req)
 	if err != nil {
 		return err
 	}
@@ -78,11 +94,11 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 	return err
 }
 
-func (p *pagesService) pinPages(
+func (p *pagesService) resolveRead(
 	ctx context.Context,
 	caller auth.Caller,
 	m *kvtierv1.ReadPagesRequest,
-) (*tier.PinnedPages, error) {
+) (*tier.FetchRequest, error) {
 	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
 		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, nil}); err != nil {
 		return nil, err
@@ -93,29 +109,18 @@ func (p *pagesService) pinPages(
 		return nil, err
 	}
 
-	s := p.decoders.Get().(*decoder)
-	defer p.decoders.Put(s)
-
-	c, err := p.resolveChain(caller, s, m, m.GetParts())
+	c, err := p.resolveChain(caller, new(decoder), m, m.GetParts())
 	if err != nil {
 		return nil, err
 	}
 
-	// Leave half of the remaining time for sending.
-	deadline, _ := ctx.Deadline()
-	ctx, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
-	defer cancel()
-
-	return p.Hierarchy.Fetch(
-		ctx,
-		tier.FetchRequest{
-			Namespace: c.namespace,
-			Hashes:    c.hashes,
-			First:     int(m.GetFirstBlock()),
-			Parts:     c.parts,
-			Mode:      mode,
-		},
-	)
+	return &tier.FetchRequest{
+		Namespace: c.namespace,
+		Hashes:    c.hashes,
+		First:     int(m.GetFirstBlock()),
+		Parts:     c.parts,
+		Mode:      mode,
+	}, nil
 }
 
 func (p *pagesService) sendPages(stream grpc.ServerStream, pages *tier.PinnedPages, tracker *chunkTracker) error {

@@ -84,6 +84,7 @@ func New(cfg Config) *Server {
 		grpc.KeepaliveParams(wire.ServerKeepalive()),
 		grpc.KeepaliveEnforcementPolicy(wire.ServerEnforcement()),
 		grpc.MaxConcurrentStreams(uint32(cfg.MaxCallsInFlight)),
+		grpc.MaxRecvMsgSize(wire.MaxMessageBytes),
 		grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.ReadBufferSize(ioBufferBytes),
 		grpc.WriteBufferSize(ioBufferBytes),

@@ -452,11 +452,11 @@ func (h *hashStore) readRange(
 		if to == 0 {
 			to = length
 		}
-		if from > to || to > length || to-from > maxCallHashes {
+		if from > to || to > length {
 			_, name := splitName(rec.GetSession())
 			return fmt.Errorf(
-				"invalid block range %d to %d: session %q has %d blocks, and the limit per call is %d: %w",
-				from, to, name, length, maxCallHashes, paging.ErrInvalid)
+				"invalid block range %d to %d: session %q has %d blocks: %w",
+				from, to, name, length, paging.ErrInvalid)
 		}
 		return nil
 	}
@@ -478,7 +478,7 @@ func (h *hashStore) readRange(
 		if end == 0 {
 			end = uint64(len(hashes))
 		}
-		if from <= end && end <= uint64(len(hashes)) && end-from <= maxCallHashes {
+		if from <= end && end <= uint64(len(hashes)) {
 			return hashes[from:end:end], nil
 		}
 	}

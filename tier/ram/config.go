@@ -57,6 +57,7 @@ const (
 	minExtents        = 8 // unless large pages need larger extents
 	stagingShare      = 4
 	maxDefaultStaging = 2 << 30
+	minStagingShare   = 128 // overrides maxDefaultStaging on large nodes
 	pageShare         = 16
 	defaultMargin     = 256 << 20
 
@@ -81,7 +82,7 @@ func (c Config) withDefaults() (Config, error) {
 
 	switch {
 	case c.StagingBytes == 0:
-		c.StagingBytes = min(c.BudgetBytes/stagingShare, maxDefaultStaging)
+		c.StagingBytes = min(c.BudgetBytes/stagingShare, max(maxDefaultStaging, c.BudgetBytes/minStagingShare))
 	case c.StagingBytes < 0:
 		c.StagingBytes = 0
 	}

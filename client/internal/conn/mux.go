@@ -56,7 +56,6 @@ type Outbox struct {
 	Revoked     []uint64 // lease IDs whose revocation is acknowledged
 	Renewals    []Renewal
 	Fenced      []FencedRelease
-	pings       int // 0 or 1
 }
 
 // Renewal extends a set of leases by the same TTL.
@@ -69,8 +68,7 @@ type Renewal struct {
 func (o *Outbox) Empty() bool {
 	return len(o.Releases) == 0 && len(o.AdoptTokens) == 0 && len(o.Aborts) == 0 && len(o.Revoked) == 0 &&
 		len(o.Renewals) == 0 &&
-		len(o.Fenced) == 0 &&
-		o.pings == 0
+		len(o.Fenced) == 0
 }
 
 // call is a request that is waiting for its response.
@@ -273,21 +271,13 @@ func (m *Mux) sendBatch(b *Outbox) error {
 	}
 
 	for _, r := range b.Renewals {
-		if err := m.sendRenew(0,
-			&kvtierv1.RenewRequest{LeaseIds: r.LeaseIDs, LeaseTtl: EncodeDuration(r.TTL)}); err != nil {
+		renew := &kvtierv1.RenewRequest{LeaseIds: r.LeaseIDs, LeaseTtl: EncodeDuration(r.TTL)}
+		req := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: renew}}
+		if err := m.stream.Send(req); err != nil {
 			return err
 		}
 	}
-
-	if b.pings > 0 {
-		// A non-zero request ID makes the node respond.
-		return m.sendRenew(m.nextID.Add(1), &kvtierv1.RenewRequest{})
-	}
 	return nil
-}
-
-func (m *Mux) sendRenew(id uint64, r *kvtierv1.RenewRequest) error {
-	return m.stream.Send(&kvtierv1.AttachRequest{RequestId: id, Message: &kvtierv1.AttachRequest_Renew{Renew: r}})
 }
 
 // readLoop delivers responses and events until the stream ends, and returns its error.

@@ -19,7 +19,7 @@ func TestOutboxIsSentInBatches(t *testing.T) {
 		}
 		o.AdoptTokens = [][]byte{{1}}
 		o.Renewals = []Renewal{{time.Second, []uint64{4}}}
-		o.pings = 1
+		o.Renewals = []Renewal{{LeaseIDs: []uint64{1}}}
 	})
 
 	if err := c.Mux.flush(); err != nil {
@@ -28,20 +28,20 @@ func TestOutboxIsSentInBatches(t *testing.T) {
 
 	released := 0
 	revoked := 0
-	pings := 0
+	renewals := 0
 	for _, m := range sent.sent {
 		if n := len(m.GetRelease().GetLeaseIds()); n > maxBatchLeases {
 			t.Errorf("one message of %d leases", n)
 		}
 		released += len(m.GetRelease().GetLeaseIds())
 		revoked += len(m.GetRevoked().GetLeaseIds())
-		if m.GetRenew() != nil && m.GetRequestId() != 0 {
-			pings++
+		if m.GetRenew() != nil {
+			renewals++
 		}
 	}
 
-	if released != maxBatchLeases+10 || revoked != maxBatchLeases+10 || pings != 1 {
-		t.Errorf("%d released, %d revoked, %d pings", released, revoked, pings)
+	if released != maxBatchLeases+10 || revoked != maxBatchLeases+10 || renewals != 1 {
+		t.Errorf("%d released, %d revoked, %d renewals", released, revoked, renewals)
 	}
 	if !c.Mux.outbox.Empty() {
 		t.Error("outbox is not empty after flush")

@@ -91,8 +91,8 @@ func (c *Conn) tick(breaker *circuitBreaker, now time.Time) {
 		c.resetBreaker()
 	}
 
-	if breaker.open && c.Mux == nil {
-		c.ping() // unary pings expire, unlike a ping queued on the Attach stream
+	if breaker.open {
+		c.ping() // the previous ping may have expired
 	}
 	if c.Mux != nil {
 		c.Mux.expireCalls(now)
@@ -117,12 +117,9 @@ func (c *Conn) recordCall() {
 	}
 }
 
-// ping sends an empty Renew request as a liveness probe, unless one is pending.
+// ping sends an empty Renew request as a liveness probe, unless one is pending. It is a call of its
+// own, because on the Attach stream it would wait behind the request that is taking long.
 func (c *Conn) ping() {
-	if c.Mux != nil {
-		c.Mux.Post(func(o *Outbox) { o.pings = 1 })
-		return
-	}
 	if !c.pinging.CompareAndSwap(false, true) {
 		return
 	}

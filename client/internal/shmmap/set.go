@@ -2,6 +2,7 @@
 package shmmap
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -327,7 +328,7 @@ func (s *Set) MappedBytes() int64 {
 func PageLength(ref []byte) uint32 { return binary.LittleEndian.Uint32(ref[4:]) }
 
 // Resolve validates an untrusted table of slot references and appends the mappings that it uses to
-// into, once each. Every non-empty slot must be aligned and lie inside a mapping of the right kind,
+// into, once each and sorted by ID. Every non-empty slot must be aligned and lie inside a mapping of the right kind,
 // past its generation table.
 func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*Mapping) ([]*Mapping, error) {
 	var last *Mapping
@@ -355,8 +356,8 @@ func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*M
 			}
 
 			last = m
-			if !slices.Contains(into, m) {
-				into = append(into, m)
+			if at, found := Search(into, id); !found {
+				into = slices.Insert(into, at, m)
 			}
 		}
 
@@ -368,4 +369,9 @@ func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*M
 		}
 	}
 	return into, nil
+}
+
+// Search returns the position of an extent in the result of Resolve, and whether it is there.
+func Search(sorted []*Mapping, id paging.ExtentID) (int, bool) {
+	return slices.BinarySearchFunc(sorted, id, func(m *Mapping, id paging.ExtentID) int { return cmp.Compare(m.ID, id) })
 }

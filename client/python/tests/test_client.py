@@ -299,7 +299,7 @@ def test_progress_before_prefetch_response_is_replayed(shared_node: Node) -> Non
 def test_bad_input(shared_node: Node) -> None:
     with local_client(shared_node) as client:
         ns = client.register(LAYOUT)
-        for wrong in ([], [b"short"], chain(1, 65537)):
+        for wrong in ([b"short"], chain(1, 1) * (2**20 + 1)):
             with pytest.raises(kvtier.InvalidError):
                 client.fetch(ns, wrong)
 

@@ -1986,7 +1986,7 @@ type ExplainRequest struct {
 	// Namespace id, or a unique prefix of at least 2 bytes. With no blocks, the response only
 	// resolves it. Empty: the namespace that has the first block.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashes in chain order, 32 bytes each, at most 4,096.
+	// Block hashes in chain order, 32 bytes each, at most 8,192.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// An alternative to block_hashes: little-endian 32-bit tokens, hashed with the namespace's
 	// algorithm. Requires namespace_id.

@@ -94,7 +94,7 @@ type LocateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashes in chain order, 32 bytes each, 1 to 65,536.
+	// Block hashes in chain order, 32 bytes each, 1 to 2^20.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Part set that a reader needs. Empty: all parts of the layout.
 	Parts []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
@@ -368,7 +368,7 @@ type GetBlockHistoryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashes, 32 bytes each, at most 4,096.
+	// Block hashes, 32 bytes each, at most 8,192.
 	BlockHashes   []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -2,8 +2,8 @@
 // stream the page bytes.
 //
 // Conventions for the whole package:
-//   - Long lists of fixed-size items are packed into one bytes field, which keeps messages within
-//     gRPC's default limit. Block hashes and slots take 32 bytes each, outcomes 1 byte.
+//   - Long lists of fixed-size items are packed into one bytes field, which keeps messages small.
+//     Block hashes and slots take 32 bytes each, outcomes 1 byte. A message has at most 37 MiB.
 //   - A "part set" is a bit mask in which bit i selects part i of the layout. It is sent as up to
 //     four 64-bit words, lowest first, without trailing zero words. The words are not packed, so a
 //     single one costs no more than a scalar field.
@@ -1816,7 +1816,7 @@ type LookupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Block hashes in chain order from the first block, 32 bytes each, at most 65,536.
+	// Block hashes in chain order from the first block, 32 bytes each, at most 2^20.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Part set that must be present. Empty: all parts of the layout.
 	Parts []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
@@ -1956,7 +1956,7 @@ type FetchRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block hashes in chain order, 32 bytes each. With prefix_lease: the blocks after it. At most
-	// 65,536 pages in all.
+	// 2^20 blocks and 2^24 pages.
 	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// A lease of this attachment whose blocks come before block_hashes. 0: none.
 	PrefixLease uint64 `protobuf:"varint,4,opt,name=prefix_lease,json=prefixLease,proto3" json:"prefix_lease,omitempty"`
@@ -2115,7 +2115,9 @@ type FetchResponse struct {
 	// Time to live of the lease.
 	LeaseTtl *durationpb.Duration `protobuf:"bytes,8,opt,name=lease_ttl,json=leaseTtl,proto3" json:"lease_ttl,omitempty"`
 	// Part set of the slot columns. Empty: as requested.
-	Parts         []uint64 `protobuf:"varint,9,rep,name=parts,proto3" json:"parts,omitempty"`
+	Parts []uint64 `protobuf:"varint,9,rep,name=parts,proto3" json:"parts,omitempty"`
+	// Rows that did not fit in slots, which holds at most 65,536. ListSlots returns them.
+	RemainingRows uint32 `protobuf:"varint,10,opt,name=remaining_rows,json=remainingRows,proto3" json:"remaining_rows,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2211,6 +2213,13 @@ func (x *FetchResponse) GetParts() []uint64 {
 		return x.Parts
 	}
 	return nil
+}
+
+func (x *FetchResponse) GetRemainingRows() uint32 {
+	if x != nil {
+		return x.RemainingRows
+	}
+	return 0
 }
 
 // MissRange is a run of consecutive blocks that missed for the same reason.
@@ -2351,7 +2360,9 @@ type AdoptResponse struct {
 	// Slot references as in FetchResponse, for the requested parts.
 	Slots []byte `protobuf:"bytes,3,opt,name=slots,proto3" json:"slots,omitempty"`
 	// Part set of the slot columns.
-	Parts         []uint64 `protobuf:"varint,4,rep,name=parts,proto3" json:"parts,omitempty"`
+	Parts []uint64 `protobuf:"varint,4,rep,name=parts,proto3" json:"parts,omitempty"`
+	// Rows that did not fit in slots, which holds at most 65,536. ListSlots returns them.
+	RemainingRows uint32 `protobuf:"varint,5,opt,name=remaining_rows,json=remainingRows,proto3" json:"remaining_rows,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2414,6 +2425,123 @@ func (x *AdoptResponse) GetParts() []uint64 {
 	return nil
 }
 
+func (x *AdoptResponse) GetRemainingRows() uint32 {
+	if x != nil {
+		return x.RemainingRows
+	}
+	return 0
+}
+
+// ListSlotsRequest is the request for ListSlots.
+type ListSlotsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Attachment, 16 bytes.
+	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
+	// A lease of this attachment.
+	LeaseId uint64 `protobuf:"varint,2,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
+	// First row to return.
+	FirstRow      uint32 `protobuf:"varint,3,opt,name=first_row,json=firstRow,proto3" json:"first_row,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListSlotsRequest) Reset() {
+	*x = ListSlotsRequest{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListSlotsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListSlotsRequest) ProtoMessage() {}
+
+func (x *ListSlotsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListSlotsRequest.ProtoReflect.Descriptor instead.
+func (*ListSlotsRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *ListSlotsRequest) GetAttachment() []byte {
+	if x != nil {
+		return x.Attachment
+	}
+	return nil
+}
+
+func (x *ListSlotsRequest) GetLeaseId() uint64 {
+	if x != nil {
+		return x.LeaseId
+	}
+	return 0
+}
+
+func (x *ListSlotsRequest) GetFirstRow() uint32 {
+	if x != nil {
+		return x.FirstRow
+	}
+	return 0
+}
+
+// ListSlotsResponse is the response of ListSlots.
+type ListSlotsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One or more whole rows, as in FetchResponse.
+	Slots         []byte `protobuf:"bytes,1,opt,name=slots,proto3" json:"slots,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListSlotsResponse) Reset() {
+	*x = ListSlotsResponse{}
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListSlotsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListSlotsResponse) ProtoMessage() {}
+
+func (x *ListSlotsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListSlotsResponse.ProtoReflect.Descriptor instead.
+func (*ListSlotsResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *ListSlotsResponse) GetSlots() []byte {
+	if x != nil {
+		return x.Slots
+	}
+	return nil
+}
+
 // ReleaseRequest is the request for Release.
 type ReleaseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2432,7 +2560,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2444,7 +2572,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[22]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2457,7 +2585,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReleaseRequest) GetAttachment() []byte {
@@ -2500,7 +2628,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2512,7 +2640,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[23]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2525,7 +2653,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ReleaseResponse) GetLost() []uint64 {
@@ -2550,7 +2678,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2562,7 +2690,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[24]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2575,7 +2703,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RenewRequest) GetAttachment() []byte {
@@ -2610,7 +2738,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2622,7 +2750,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[25]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2635,7 +2763,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RenewResponse) GetUnknown() []uint64 {
@@ -2681,7 +2809,7 @@ type ReserveRequest struct {
 
 func (x *ReserveRequest) Reset() {
 	*x = ReserveRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2693,7 +2821,7 @@ func (x *ReserveRequest) String() string {
 func (*ReserveRequest) ProtoMessage() {}
 
 func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[26]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2706,7 +2834,7 @@ func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveRequest.ProtoReflect.Descriptor instead.
 func (*ReserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReserveRequest) GetAttachment() []byte {
@@ -2813,7 +2941,7 @@ type ReserveResponse struct {
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2825,7 +2953,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[27]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2838,7 +2966,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReserveResponse) GetReservation() []byte {
@@ -2905,7 +3033,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2917,7 +3045,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[28]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2930,7 +3058,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CommitRequest) GetAttachment() []byte {
@@ -3000,7 +3128,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3012,7 +3140,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[29]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3025,7 +3153,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CommitResponse) GetOutcomes() []byte {
@@ -3048,7 +3176,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3060,7 +3188,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[30]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3073,7 +3201,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *AbortRequest) GetAttachment() []byte {
@@ -3099,7 +3227,7 @@ type AbortResponse struct {
 
 func (x *AbortResponse) Reset() {
 	*x = AbortResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3111,7 +3239,7 @@ func (x *AbortResponse) String() string {
 func (*AbortResponse) ProtoMessage() {}
 
 func (x *AbortResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[31]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3124,7 +3252,7 @@ func (x *AbortResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortResponse.ProtoReflect.Descriptor instead.
 func (*AbortResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
 }
 
 // PrefetchRequest is the request for Prefetch.
@@ -3154,7 +3282,7 @@ type PrefetchRequest struct {
 
 func (x *PrefetchRequest) Reset() {
 	*x = PrefetchRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3166,7 +3294,7 @@ func (x *PrefetchRequest) String() string {
 func (*PrefetchRequest) ProtoMessage() {}
 
 func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[32]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3179,7 +3307,7 @@ func (x *PrefetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchRequest.ProtoReflect.Descriptor instead.
 func (*PrefetchRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PrefetchRequest) GetAttachment() []byte {
@@ -3254,13 +3382,15 @@ type PrefetchResponse struct {
 	AdmittedBlocks uint32 `protobuf:"varint,2,opt,name=admitted_blocks,json=admittedBlocks,proto3" json:"admitted_blocks,omitempty"`
 	// Blocks skipped for lack of space.
 	RefusedBlocks uint32 `protobuf:"varint,3,opt,name=refused_blocks,json=refusedBlocks,proto3" json:"refused_blocks,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Blocks in the request, after resolving its session range.
+	RequestedBlocks uint32 `protobuf:"varint,4,opt,name=requested_blocks,json=requestedBlocks,proto3" json:"requested_blocks,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PrefetchResponse) Reset() {
 	*x = PrefetchResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3272,7 +3402,7 @@ func (x *PrefetchResponse) String() string {
 func (*PrefetchResponse) ProtoMessage() {}
 
 func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[33]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3285,7 +3415,7 @@ func (x *PrefetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchResponse.ProtoReflect.Descriptor instead.
 func (*PrefetchResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PrefetchResponse) GetTicket() uint64 {
@@ -3309,6 +3439,13 @@ func (x *PrefetchResponse) GetRefusedBlocks() uint32 {
 	return 0
 }
 
+func (x *PrefetchResponse) GetRequestedBlocks() uint32 {
+	if x != nil {
+		return x.RequestedBlocks
+	}
+	return 0
+}
+
 // PrefetchProgress is an event of a prefetch.
 type PrefetchProgress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3327,7 +3464,7 @@ type PrefetchProgress struct {
 
 func (x *PrefetchProgress) Reset() {
 	*x = PrefetchProgress{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3339,7 +3476,7 @@ func (x *PrefetchProgress) String() string {
 func (*PrefetchProgress) ProtoMessage() {}
 
 func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[34]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3352,7 +3489,7 @@ func (x *PrefetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefetchProgress.ProtoReflect.Descriptor instead.
 func (*PrefetchProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PrefetchProgress) GetTicket() uint64 {
@@ -3396,7 +3533,7 @@ type CancelRequest struct {
 
 func (x *CancelRequest) Reset() {
 	*x = CancelRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3408,7 +3545,7 @@ func (x *CancelRequest) String() string {
 func (*CancelRequest) ProtoMessage() {}
 
 func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[35]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3421,7 +3558,7 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
 func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CancelRequest) GetAttachment() []byte {
@@ -3447,7 +3584,7 @@ type CancelResponse struct {
 
 func (x *CancelResponse) Reset() {
 	*x = CancelResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3459,7 +3596,7 @@ func (x *CancelResponse) String() string {
 func (*CancelResponse) ProtoMessage() {}
 
 func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[36]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3472,7 +3609,7 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
 func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
 }
 
 // Retention is an eviction priority with an optional expiry.
@@ -3490,7 +3627,7 @@ type Retention struct {
 
 func (x *Retention) Reset() {
 	*x = Retention{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3502,7 +3639,7 @@ func (x *Retention) String() string {
 func (*Retention) ProtoMessage() {}
 
 func (x *Retention) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[37]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3515,7 +3652,7 @@ func (x *Retention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retention.ProtoReflect.Descriptor instead.
 func (*Retention) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Retention) GetPriority() uint32 {
@@ -3556,7 +3693,7 @@ type RetainRequest struct {
 
 func (x *RetainRequest) Reset() {
 	*x = RetainRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3568,7 +3705,7 @@ func (x *RetainRequest) String() string {
 func (*RetainRequest) ProtoMessage() {}
 
 func (x *RetainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[38]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3581,7 +3718,7 @@ func (x *RetainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainRequest.ProtoReflect.Descriptor instead.
 func (*RetainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RetainRequest) GetNamespaceId() []byte {
@@ -3623,7 +3760,7 @@ type RetainResponse struct {
 
 func (x *RetainResponse) Reset() {
 	*x = RetainResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3635,7 +3772,7 @@ func (x *RetainResponse) String() string {
 func (*RetainResponse) ProtoMessage() {}
 
 func (x *RetainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[39]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3648,7 +3785,7 @@ func (x *RetainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainResponse.ProtoReflect.Descriptor instead.
 func (*RetainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RetainResponse) GetOutcomes() []byte {
@@ -3675,7 +3812,7 @@ type DemoteRequest struct {
 
 func (x *DemoteRequest) Reset() {
 	*x = DemoteRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3687,7 +3824,7 @@ func (x *DemoteRequest) String() string {
 func (*DemoteRequest) ProtoMessage() {}
 
 func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[40]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3700,7 +3837,7 @@ func (x *DemoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteRequest.ProtoReflect.Descriptor instead.
 func (*DemoteRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DemoteRequest) GetNamespaceId() []byte {
@@ -3742,7 +3879,7 @@ type DemoteResponse struct {
 
 func (x *DemoteResponse) Reset() {
 	*x = DemoteResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3754,7 +3891,7 @@ func (x *DemoteResponse) String() string {
 func (*DemoteResponse) ProtoMessage() {}
 
 func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[41]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3767,7 +3904,7 @@ func (x *DemoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DemoteResponse.ProtoReflect.Descriptor instead.
 func (*DemoteResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DemoteResponse) GetOutcomes() []byte {
@@ -3792,7 +3929,7 @@ type DropRequest struct {
 
 func (x *DropRequest) Reset() {
 	*x = DropRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3804,7 +3941,7 @@ func (x *DropRequest) String() string {
 func (*DropRequest) ProtoMessage() {}
 
 func (x *DropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[42]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3817,7 +3954,7 @@ func (x *DropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRequest.ProtoReflect.Descriptor instead.
 func (*DropRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DropRequest) GetNamespaceId() []byte {
@@ -3852,7 +3989,7 @@ type DropResponse struct {
 
 func (x *DropResponse) Reset() {
 	*x = DropResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3864,7 +4001,7 @@ func (x *DropResponse) String() string {
 func (*DropResponse) ProtoMessage() {}
 
 func (x *DropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[43]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3877,7 +4014,7 @@ func (x *DropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropResponse.ProtoReflect.Descriptor instead.
 func (*DropResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DropResponse) GetOutcomes() []byte {
@@ -3904,7 +4041,7 @@ type PinRequest struct {
 
 func (x *PinRequest) Reset() {
 	*x = PinRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3916,7 +4053,7 @@ func (x *PinRequest) String() string {
 func (*PinRequest) ProtoMessage() {}
 
 func (x *PinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[44]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3929,7 +4066,7 @@ func (x *PinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinRequest.ProtoReflect.Descriptor instead.
 func (*PinRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *PinRequest) GetNamespaceId() []byte {
@@ -3971,7 +4108,7 @@ type PinResponse struct {
 
 func (x *PinResponse) Reset() {
 	*x = PinResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3983,7 +4120,7 @@ func (x *PinResponse) String() string {
 func (*PinResponse) ProtoMessage() {}
 
 func (x *PinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[45]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3996,7 +4133,7 @@ func (x *PinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinResponse.ProtoReflect.Descriptor instead.
 func (*PinResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PinResponse) GetOutcomes() []byte {
@@ -4027,7 +4164,7 @@ type ReadPagesRequest struct {
 
 func (x *ReadPagesRequest) Reset() {
 	*x = ReadPagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4039,7 +4176,7 @@ func (x *ReadPagesRequest) String() string {
 func (*ReadPagesRequest) ProtoMessage() {}
 
 func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[46]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4052,7 +4189,7 @@ func (x *ReadPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesRequest.ProtoReflect.Descriptor instead.
 func (*ReadPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ReadPagesRequest) GetNamespaceId() []byte {
@@ -4113,7 +4250,7 @@ type ReadPagesResponse struct {
 
 func (x *ReadPagesResponse) Reset() {
 	*x = ReadPagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4125,7 +4262,7 @@ func (x *ReadPagesResponse) String() string {
 func (*ReadPagesResponse) ProtoMessage() {}
 
 func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[47]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4138,7 +4275,7 @@ func (x *ReadPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesResponse.ProtoReflect.Descriptor instead.
 func (*ReadPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ReadPagesResponse) GetMessage() isReadPagesResponse_Message {
@@ -4203,7 +4340,7 @@ type ReadPagesHeader struct {
 
 func (x *ReadPagesHeader) Reset() {
 	*x = ReadPagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4215,7 +4352,7 @@ func (x *ReadPagesHeader) String() string {
 func (*ReadPagesHeader) ProtoMessage() {}
 
 func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[48]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4228,7 +4365,7 @@ func (x *ReadPagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPagesHeader.ProtoReflect.Descriptor instead.
 func (*ReadPagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReadPagesHeader) GetUsableBlocks() uint32 {
@@ -4287,7 +4424,7 @@ type PageChunk struct {
 
 func (x *PageChunk) Reset() {
 	*x = PageChunk{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4299,7 +4436,7 @@ func (x *PageChunk) String() string {
 func (*PageChunk) ProtoMessage() {}
 
 func (x *PageChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[49]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4312,7 +4449,7 @@ func (x *PageChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageChunk.ProtoReflect.Descriptor instead.
 func (*PageChunk) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PageChunk) GetBlock() uint32 {
@@ -4373,7 +4510,7 @@ type WritePagesRequest struct {
 
 func (x *WritePagesRequest) Reset() {
 	*x = WritePagesRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4385,7 +4522,7 @@ func (x *WritePagesRequest) String() string {
 func (*WritePagesRequest) ProtoMessage() {}
 
 func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[50]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4398,7 +4535,7 @@ func (x *WritePagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesRequest.ProtoReflect.Descriptor instead.
 func (*WritePagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *WritePagesRequest) GetMessage() isWritePagesRequest_Message {
@@ -4465,7 +4602,7 @@ type WritePagesHeader struct {
 
 func (x *WritePagesHeader) Reset() {
 	*x = WritePagesHeader{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4477,7 +4614,7 @@ func (x *WritePagesHeader) String() string {
 func (*WritePagesHeader) ProtoMessage() {}
 
 func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[51]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4490,7 +4627,7 @@ func (x *WritePagesHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesHeader.ProtoReflect.Descriptor instead.
 func (*WritePagesHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *WritePagesHeader) GetNamespaceId() []byte {
@@ -4546,7 +4683,7 @@ type WritePagesResponse struct {
 
 func (x *WritePagesResponse) Reset() {
 	*x = WritePagesResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4558,7 +4695,7 @@ func (x *WritePagesResponse) String() string {
 func (*WritePagesResponse) ProtoMessage() {}
 
 func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[52]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4571,7 +4708,7 @@ func (x *WritePagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WritePagesResponse.ProtoReflect.Descriptor instead.
 func (*WritePagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *WritePagesResponse) GetOutcomes() []byte {
@@ -4600,7 +4737,7 @@ type RegisterRegionRequest struct {
 
 func (x *RegisterRegionRequest) Reset() {
 	*x = RegisterRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4612,7 +4749,7 @@ func (x *RegisterRegionRequest) String() string {
 func (*RegisterRegionRequest) ProtoMessage() {}
 
 func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[53]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4625,7 +4762,7 @@ func (x *RegisterRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RegisterRegionRequest) GetAttachment() []byte {
@@ -4683,7 +4820,7 @@ type RegionPart struct {
 
 func (x *RegionPart) Reset() {
 	*x = RegionPart{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4695,7 +4832,7 @@ func (x *RegionPart) String() string {
 func (*RegionPart) ProtoMessage() {}
 
 func (x *RegionPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[54]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4708,7 +4845,7 @@ func (x *RegionPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPart.ProtoReflect.Descriptor instead.
 func (*RegionPart) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RegionPart) GetPart() uint32 {
@@ -4757,7 +4894,7 @@ type RegisterRegionResponse struct {
 
 func (x *RegisterRegionResponse) Reset() {
 	*x = RegisterRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4769,7 +4906,7 @@ func (x *RegisterRegionResponse) String() string {
 func (*RegisterRegionResponse) ProtoMessage() {}
 
 func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[55]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4782,7 +4919,7 @@ func (x *RegisterRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRegionResponse.ProtoReflect.Descriptor instead.
 func (*RegisterRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RegisterRegionResponse) GetRegionId() uint32 {
@@ -4805,7 +4942,7 @@ type DropRegionRequest struct {
 
 func (x *DropRegionRequest) Reset() {
 	*x = DropRegionRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4817,7 +4954,7 @@ func (x *DropRegionRequest) String() string {
 func (*DropRegionRequest) ProtoMessage() {}
 
 func (x *DropRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[56]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4830,7 +4967,7 @@ func (x *DropRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRegionRequest.ProtoReflect.Descriptor instead.
 func (*DropRegionRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *DropRegionRequest) GetAttachment() []byte {
@@ -4856,7 +4993,7 @@ type DropRegionResponse struct {
 
 func (x *DropRegionResponse) Reset() {
 	*x = DropRegionResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4868,7 +5005,7 @@ func (x *DropRegionResponse) String() string {
 func (*DropRegionResponse) ProtoMessage() {}
 
 func (x *DropRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[57]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4881,7 +5018,7 @@ func (x *DropRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRegionResponse.ProtoReflect.Descriptor instead.
 func (*DropRegionResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
 }
 
 // FetchIntoRequest is the request for FetchInto.
@@ -4916,7 +5053,7 @@ type FetchIntoRequest struct {
 
 func (x *FetchIntoRequest) Reset() {
 	*x = FetchIntoRequest{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4928,7 +5065,7 @@ func (x *FetchIntoRequest) String() string {
 func (*FetchIntoRequest) ProtoMessage() {}
 
 func (x *FetchIntoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[58]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4941,7 +5078,7 @@ func (x *FetchIntoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchIntoRequest.ProtoReflect.Descriptor instead.
 func (*FetchIntoRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *FetchIntoRequest) GetAttachment() []byte {
@@ -5038,7 +5175,7 @@ type FetchIntoResponse struct {
 
 func (x *FetchIntoResponse) Reset() {
 	*x = FetchIntoResponse{}
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5050,7 +5187,7 @@ func (x *FetchIntoResponse) String() string {
 func (*FetchIntoResponse) ProtoMessage() {}
 
 func (x *FetchIntoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_pages_proto_msgTypes[59]
+	mi := &file_kvtier_v1_pages_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5063,7 +5200,7 @@ func (x *FetchIntoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchIntoResponse.ProtoReflect.Descriptor instead.
 func (*FetchIntoResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *FetchIntoResponse) GetUsableBlocks() uint32 {
@@ -5244,7 +5381,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	" \x01(\bR\bforGroup\x12\x1f\n" +
 	"\vfirst_block\x18\v \x01(\rR\n" +
 	"firstBlock\x12<\n" +
-	"\rsession_range\x18\f \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"\xc1\x02\n" +
+	"\rsession_range\x18\f \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"\xe8\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\blease_id\x18\x01 \x01(\x04R\aleaseId\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12#\n" +
@@ -5255,7 +5392,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vadopt_token\x18\a \x01(\fR\n" +
 	"adoptToken\x126\n" +
 	"\tlease_ttl\x18\b \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12\x18\n" +
-	"\x05parts\x18\t \x03(\x04B\x02\x10\x00R\x05parts\"h\n" +
+	"\x05parts\x18\t \x03(\x04B\x02\x10\x00R\x05parts\x12%\n" +
+	"\x0eremaining_rows\x18\n" +
+	" \x01(\rR\rremainingRows\"h\n" +
 	"\tMissRange\x12\x14\n" +
 	"\x05block\x18\x01 \x01(\rR\x05block\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12)\n" +
@@ -5266,12 +5405,21 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"attachment\x12\x1f\n" +
 	"\vadopt_token\x18\x02 \x01(\fR\n" +
 	"adoptToken\x12\x18\n" +
-	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\"\x7f\n" +
+	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\"\xa6\x01\n" +
 	"\rAdoptResponse\x12\x19\n" +
 	"\blease_id\x18\x01 \x01(\x04R\aleaseId\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12\x14\n" +
 	"\x05slots\x18\x03 \x01(\fR\x05slots\x12\x18\n" +
-	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\"\x96\x01\n" +
+	"\x05parts\x18\x04 \x03(\x04B\x02\x10\x00R\x05parts\x12%\n" +
+	"\x0eremaining_rows\x18\x05 \x01(\rR\rremainingRows\"j\n" +
+	"\x10ListSlotsRequest\x12\x1e\n" +
+	"\n" +
+	"attachment\x18\x01 \x01(\fR\n" +
+	"attachment\x12\x19\n" +
+	"\blease_id\x18\x02 \x01(\x04R\aleaseId\x12\x1b\n" +
+	"\tfirst_row\x18\x03 \x01(\rR\bfirstRow\")\n" +
+	"\x11ListSlotsResponse\x12\x14\n" +
+	"\x05slots\x18\x01 \x01(\fR\x05slots\"\x96\x01\n" +
 	"\x0eReleaseRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5344,11 +5492,12 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\atimeout\x18\a \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12<\n" +
 	"\rsession_range\x18\b \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x12\x1f\n" +
 	"\vfirst_block\x18\t \x01(\rR\n" +
-	"firstBlock\"z\n" +
+	"firstBlock\"\xa5\x01\n" +
 	"\x10PrefetchResponse\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\x04R\x06ticket\x12'\n" +
 	"\x0fadmitted_blocks\x18\x02 \x01(\rR\x0eadmittedBlocks\x12%\n" +
-	"\x0erefused_blocks\x18\x03 \x01(\rR\rrefusedBlocks\"\x7f\n" +
+	"\x0erefused_blocks\x18\x03 \x01(\rR\rrefusedBlocks\x12)\n" +
+	"\x10requested_blocks\x18\x04 \x01(\rR\x0frequestedBlocks\"\x7f\n" +
 	"\x10PrefetchProgress\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\x04R\x06ticket\x12\x14\n" +
 	"\x05ready\x18\x02 \x01(\fR\x05ready\x12\x12\n" +
@@ -5506,13 +5655,14 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x14ITEM_OUTCOME_CLIPPED\x10\x02\x12\x19\n" +
 	"\x15ITEM_OUTCOME_DEFERRED\x10\x03\x12\x19\n" +
 	"\x15ITEM_OUTCOME_REJECTED\x10\x04\x12\x18\n" +
-	"\x14ITEM_OUTCOME_MISSING\x10\x052\x95\v\n" +
+	"\x14ITEM_OUTCOME_MISSING\x10\x052\xdd\v\n" +
 	"\fPagesService\x12A\n" +
 	"\x06Attach\x12\x18.kvtier.v1.AttachRequest\x1a\x19.kvtier.v1.AttachResponse(\x010\x01\x12^\n" +
 	"\x11RegisterNamespace\x12#.kvtier.v1.RegisterNamespaceRequest\x1a$.kvtier.v1.RegisterNamespaceResponse\x12=\n" +
 	"\x06Lookup\x12\x18.kvtier.v1.LookupRequest\x1a\x19.kvtier.v1.LookupResponse\x12:\n" +
 	"\x05Fetch\x12\x17.kvtier.v1.FetchRequest\x1a\x18.kvtier.v1.FetchResponse\x12:\n" +
-	"\x05Adopt\x12\x17.kvtier.v1.AdoptRequest\x1a\x18.kvtier.v1.AdoptResponse\x12@\n" +
+	"\x05Adopt\x12\x17.kvtier.v1.AdoptRequest\x1a\x18.kvtier.v1.AdoptResponse\x12F\n" +
+	"\tListSlots\x12\x1b.kvtier.v1.ListSlotsRequest\x1a\x1c.kvtier.v1.ListSlotsResponse\x12@\n" +
 	"\aRelease\x12\x19.kvtier.v1.ReleaseRequest\x1a\x1a.kvtier.v1.ReleaseResponse\x12:\n" +
 	"\x05Renew\x12\x17.kvtier.v1.RenewRequest\x1a\x18.kvtier.v1.RenewResponse\x12@\n" +
 	"\aReserve\x12\x19.kvtier.v1.ReserveRequest\x1a\x1a.kvtier.v1.ReserveResponse\x12=\n" +
@@ -5545,7 +5695,7 @@ func file_kvtier_v1_pages_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_pages_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
+var file_kvtier_v1_pages_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_kvtier_v1_pages_proto_goTypes = []any{
 	(RevocationReason)(0),             // 0: kvtier.v1.RevocationReason
 	(FetchMode)(0),                    // 1: kvtier.v1.FetchMode
@@ -5573,121 +5723,123 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*MissRange)(nil),                 // 23: kvtier.v1.MissRange
 	(*AdoptRequest)(nil),              // 24: kvtier.v1.AdoptRequest
 	(*AdoptResponse)(nil),             // 25: kvtier.v1.AdoptResponse
-	(*ReleaseRequest)(nil),            // 26: kvtier.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),           // 27: kvtier.v1.ReleaseResponse
-	(*RenewRequest)(nil),              // 28: kvtier.v1.RenewRequest
-	(*RenewResponse)(nil),             // 29: kvtier.v1.RenewResponse
-	(*ReserveRequest)(nil),            // 30: kvtier.v1.ReserveRequest
-	(*ReserveResponse)(nil),           // 31: kvtier.v1.ReserveResponse
-	(*CommitRequest)(nil),             // 32: kvtier.v1.CommitRequest
-	(*CommitResponse)(nil),            // 33: kvtier.v1.CommitResponse
-	(*AbortRequest)(nil),              // 34: kvtier.v1.AbortRequest
-	(*AbortResponse)(nil),             // 35: kvtier.v1.AbortResponse
-	(*PrefetchRequest)(nil),           // 36: kvtier.v1.PrefetchRequest
-	(*PrefetchResponse)(nil),          // 37: kvtier.v1.PrefetchResponse
-	(*PrefetchProgress)(nil),          // 38: kvtier.v1.PrefetchProgress
-	(*CancelRequest)(nil),             // 39: kvtier.v1.CancelRequest
-	(*CancelResponse)(nil),            // 40: kvtier.v1.CancelResponse
-	(*Retention)(nil),                 // 41: kvtier.v1.Retention
-	(*RetainRequest)(nil),             // 42: kvtier.v1.RetainRequest
-	(*RetainResponse)(nil),            // 43: kvtier.v1.RetainResponse
-	(*DemoteRequest)(nil),             // 44: kvtier.v1.DemoteRequest
-	(*DemoteResponse)(nil),            // 45: kvtier.v1.DemoteResponse
-	(*DropRequest)(nil),               // 46: kvtier.v1.DropRequest
-	(*DropResponse)(nil),              // 47: kvtier.v1.DropResponse
-	(*PinRequest)(nil),                // 48: kvtier.v1.PinRequest
-	(*PinResponse)(nil),               // 49: kvtier.v1.PinResponse
-	(*ReadPagesRequest)(nil),          // 50: kvtier.v1.ReadPagesRequest
-	(*ReadPagesResponse)(nil),         // 51: kvtier.v1.ReadPagesResponse
-	(*ReadPagesHeader)(nil),           // 52: kvtier.v1.ReadPagesHeader
-	(*PageChunk)(nil),                 // 53: kvtier.v1.PageChunk
-	(*WritePagesRequest)(nil),         // 54: kvtier.v1.WritePagesRequest
-	(*WritePagesHeader)(nil),          // 55: kvtier.v1.WritePagesHeader
-	(*WritePagesResponse)(nil),        // 56: kvtier.v1.WritePagesResponse
-	(*RegisterRegionRequest)(nil),     // 57: kvtier.v1.RegisterRegionRequest
-	(*RegionPart)(nil),                // 58: kvtier.v1.RegionPart
-	(*RegisterRegionResponse)(nil),    // 59: kvtier.v1.RegisterRegionResponse
-	(*DropRegionRequest)(nil),         // 60: kvtier.v1.DropRegionRequest
-	(*DropRegionResponse)(nil),        // 61: kvtier.v1.DropRegionResponse
-	(*FetchIntoRequest)(nil),          // 62: kvtier.v1.FetchIntoRequest
-	(*FetchIntoResponse)(nil),         // 63: kvtier.v1.FetchIntoResponse
-	(*durationpb.Duration)(nil),       // 64: google.protobuf.Duration
-	(*ErrorDetail)(nil),               // 65: kvtier.v1.ErrorDetail
-	(SessionState)(0),                 // 66: kvtier.v1.SessionState
-	(Tier)(0),                         // 67: kvtier.v1.Tier
-	(*Layout)(nil),                    // 68: kvtier.v1.Layout
-	(Reason)(0),                       // 69: kvtier.v1.Reason
+	(*ListSlotsRequest)(nil),          // 26: kvtier.v1.ListSlotsRequest
+	(*ListSlotsResponse)(nil),         // 27: kvtier.v1.ListSlotsResponse
+	(*ReleaseRequest)(nil),            // 28: kvtier.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),           // 29: kvtier.v1.ReleaseResponse
+	(*RenewRequest)(nil),              // 30: kvtier.v1.RenewRequest
+	(*RenewResponse)(nil),             // 31: kvtier.v1.RenewResponse
+	(*ReserveRequest)(nil),            // 32: kvtier.v1.ReserveRequest
+	(*ReserveResponse)(nil),           // 33: kvtier.v1.ReserveResponse
+	(*CommitRequest)(nil),             // 34: kvtier.v1.CommitRequest
+	(*CommitResponse)(nil),            // 35: kvtier.v1.CommitResponse
+	(*AbortRequest)(nil),              // 36: kvtier.v1.AbortRequest
+	(*AbortResponse)(nil),             // 37: kvtier.v1.AbortResponse
+	(*PrefetchRequest)(nil),           // 38: kvtier.v1.PrefetchRequest
+	(*PrefetchResponse)(nil),          // 39: kvtier.v1.PrefetchResponse
+	(*PrefetchProgress)(nil),          // 40: kvtier.v1.PrefetchProgress
+	(*CancelRequest)(nil),             // 41: kvtier.v1.CancelRequest
+	(*CancelResponse)(nil),            // 42: kvtier.v1.CancelResponse
+	(*Retention)(nil),                 // 43: kvtier.v1.Retention
+	(*RetainRequest)(nil),             // 44: kvtier.v1.RetainRequest
+	(*RetainResponse)(nil),            // 45: kvtier.v1.RetainResponse
+	(*DemoteRequest)(nil),             // 46: kvtier.v1.DemoteRequest
+	(*DemoteResponse)(nil),            // 47: kvtier.v1.DemoteResponse
+	(*DropRequest)(nil),               // 48: kvtier.v1.DropRequest
+	(*DropResponse)(nil),              // 49: kvtier.v1.DropResponse
+	(*PinRequest)(nil),                // 50: kvtier.v1.PinRequest
+	(*PinResponse)(nil),               // 51: kvtier.v1.PinResponse
+	(*ReadPagesRequest)(nil),          // 52: kvtier.v1.ReadPagesRequest
+	(*ReadPagesResponse)(nil),         // 53: kvtier.v1.ReadPagesResponse
+	(*ReadPagesHeader)(nil),           // 54: kvtier.v1.ReadPagesHeader
+	(*PageChunk)(nil),                 // 55: kvtier.v1.PageChunk
+	(*WritePagesRequest)(nil),         // 56: kvtier.v1.WritePagesRequest
+	(*WritePagesHeader)(nil),          // 57: kvtier.v1.WritePagesHeader
+	(*WritePagesResponse)(nil),        // 58: kvtier.v1.WritePagesResponse
+	(*RegisterRegionRequest)(nil),     // 59: kvtier.v1.RegisterRegionRequest
+	(*RegionPart)(nil),                // 60: kvtier.v1.RegionPart
+	(*RegisterRegionResponse)(nil),    // 61: kvtier.v1.RegisterRegionResponse
+	(*DropRegionRequest)(nil),         // 62: kvtier.v1.DropRegionRequest
+	(*DropRegionResponse)(nil),        // 63: kvtier.v1.DropRegionResponse
+	(*FetchIntoRequest)(nil),          // 64: kvtier.v1.FetchIntoRequest
+	(*FetchIntoResponse)(nil),         // 65: kvtier.v1.FetchIntoResponse
+	(*durationpb.Duration)(nil),       // 66: google.protobuf.Duration
+	(*ErrorDetail)(nil),               // 67: kvtier.v1.ErrorDetail
+	(SessionState)(0),                 // 68: kvtier.v1.SessionState
+	(Tier)(0),                         // 69: kvtier.v1.Tier
+	(*Layout)(nil),                    // 70: kvtier.v1.Layout
+	(Reason)(0),                       // 71: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	5,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
 	21, // 1: kvtier.v1.AttachRequest.fetch:type_name -> kvtier.v1.FetchRequest
 	24, // 2: kvtier.v1.AttachRequest.adopt:type_name -> kvtier.v1.AdoptRequest
-	26, // 3: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
-	28, // 4: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
+	28, // 3: kvtier.v1.AttachRequest.release:type_name -> kvtier.v1.ReleaseRequest
+	30, // 4: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
 	15, // 5: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
-	34, // 6: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	64, // 7: kvtier.v1.Fence.timeout:type_name -> google.protobuf.Duration
+	36, // 6: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
+	66, // 7: kvtier.v1.Fence.timeout:type_name -> google.protobuf.Duration
 	10, // 8: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
 	22, // 9: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
 	25, // 10: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
-	27, // 11: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	29, // 12: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	65, // 13: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	29, // 11: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	31, // 12: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	67, // 13: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
 	12, // 14: kvtier.v1.AttachResponse.extents_added:type_name -> kvtier.v1.ExtentsAdded
 	14, // 15: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	38, // 16: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	40, // 16: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
 	16, // 17: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	35, // 18: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	37, // 18: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
 	8,  // 19: kvtier.v1.AttachResponse.session:type_name -> kvtier.v1.SessionEvent
-	66, // 20: kvtier.v1.SessionEvent.state:type_name -> kvtier.v1.SessionState
+	68, // 20: kvtier.v1.SessionEvent.state:type_name -> kvtier.v1.SessionState
 	11, // 21: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	64, // 22: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	67, // 23: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	66, // 22: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	69, // 23: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
 	13, // 24: kvtier.v1.ExtentsAdded.extents:type_name -> kvtier.v1.Extent
 	0,  // 25: kvtier.v1.Revocation.reason:type_name -> kvtier.v1.RevocationReason
-	64, // 26: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	68, // 27: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	66, // 26: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	70, // 27: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
 	9,  // 28: kvtier.v1.LookupRequest.session_range:type_name -> kvtier.v1.SessionRange
 	1,  // 29: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	67, // 30: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	64, // 31: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	64, // 32: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	69, // 30: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	66, // 31: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	66, // 32: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
 	9,  // 33: kvtier.v1.FetchRequest.session_range:type_name -> kvtier.v1.SessionRange
 	23, // 34: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	64, // 35: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	69, // 36: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	66, // 35: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	71, // 36: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
 	6,  // 37: kvtier.v1.ReleaseRequest.wait:type_name -> kvtier.v1.Fence
-	64, // 38: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	64, // 39: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	64, // 40: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	67, // 41: kvtier.v1.ReserveRequest.tier:type_name -> kvtier.v1.Tier
-	64, // 42: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	41, // 43: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	66, // 38: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	66, // 39: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	66, // 40: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	69, // 41: kvtier.v1.ReserveRequest.tier:type_name -> kvtier.v1.Tier
+	66, // 42: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	43, // 43: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
 	6,  // 44: kvtier.v1.CommitRequest.wait:type_name -> kvtier.v1.Fence
 	6,  // 45: kvtier.v1.CommitRequest.signal:type_name -> kvtier.v1.Fence
 	6,  // 46: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	67, // 47: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	64, // 48: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	69, // 47: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	66, // 48: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
 	9,  // 49: kvtier.v1.PrefetchRequest.session_range:type_name -> kvtier.v1.SessionRange
-	69, // 50: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	64, // 51: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	41, // 52: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	71, // 50: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	66, // 51: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	43, // 52: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
 	9,  // 53: kvtier.v1.RetainRequest.session_range:type_name -> kvtier.v1.SessionRange
-	67, // 54: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	69, // 54: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
 	9,  // 55: kvtier.v1.DemoteRequest.session_range:type_name -> kvtier.v1.SessionRange
 	9,  // 56: kvtier.v1.DropRequest.session_range:type_name -> kvtier.v1.SessionRange
-	64, // 57: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	66, // 57: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
 	9,  // 58: kvtier.v1.PinRequest.session_range:type_name -> kvtier.v1.SessionRange
 	1,  // 59: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
 	9,  // 60: kvtier.v1.ReadPagesRequest.session_range:type_name -> kvtier.v1.SessionRange
-	52, // 61: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	53, // 62: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	54, // 61: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	55, // 62: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
 	23, // 63: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	55, // 64: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	53, // 65: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	41, // 66: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	58, // 67: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	64, // 68: kvtier.v1.FetchIntoRequest.timeout:type_name -> google.protobuf.Duration
+	57, // 64: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	55, // 65: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	43, // 66: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	60, // 67: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	66, // 68: kvtier.v1.FetchIntoRequest.timeout:type_name -> google.protobuf.Duration
 	9,  // 69: kvtier.v1.FetchIntoRequest.session_range:type_name -> kvtier.v1.SessionRange
 	6,  // 70: kvtier.v1.FetchIntoRequest.wait:type_name -> kvtier.v1.Fence
 	6,  // 71: kvtier.v1.FetchIntoRequest.signal:type_name -> kvtier.v1.Fence
@@ -5697,45 +5849,47 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	19, // 75: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
 	21, // 76: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
 	24, // 77: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
-	26, // 78: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
-	28, // 79: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
-	30, // 80: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	32, // 81: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	34, // 82: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	36, // 83: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	39, // 84: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	42, // 85: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	44, // 86: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	46, // 87: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	48, // 88: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	50, // 89: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	54, // 90: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	57, // 91: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	60, // 92: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
-	62, // 93: kvtier.v1.PagesService.FetchInto:input_type -> kvtier.v1.FetchIntoRequest
-	7,  // 94: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	18, // 95: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	20, // 96: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	22, // 97: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
-	25, // 98: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
-	27, // 99: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
-	29, // 100: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
-	31, // 101: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	33, // 102: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	35, // 103: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	37, // 104: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	40, // 105: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	43, // 106: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	45, // 107: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	47, // 108: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	49, // 109: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	51, // 110: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	56, // 111: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	59, // 112: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	61, // 113: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
-	63, // 114: kvtier.v1.PagesService.FetchInto:output_type -> kvtier.v1.FetchIntoResponse
-	94, // [94:115] is the sub-list for method output_type
-	73, // [73:94] is the sub-list for method input_type
+	26, // 78: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	28, // 79: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
+	30, // 80: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
+	32, // 81: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	34, // 82: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	36, // 83: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	38, // 84: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	41, // 85: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	44, // 86: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	46, // 87: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	48, // 88: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	50, // 89: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	52, // 90: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	56, // 91: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	59, // 92: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	62, // 93: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
+	64, // 94: kvtier.v1.PagesService.FetchInto:input_type -> kvtier.v1.FetchIntoRequest
+	7,  // 95: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	18, // 96: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	20, // 97: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	22, // 98: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
+	25, // 99: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
+	27, // 100: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	29, // 101: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
+	31, // 102: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
+	33, // 103: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	35, // 104: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	37, // 105: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	39, // 106: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	42, // 107: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	45, // 108: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	47, // 109: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	49, // 110: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	51, // 111: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	53, // 112: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	58, // 113: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	61, // 114: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	63, // 115: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
+	65, // 116: kvtier.v1.PagesService.FetchInto:output_type -> kvtier.v1.FetchIntoResponse
+	95, // [95:117] is the sub-list for method output_type
+	73, // [73:95] is the sub-list for method input_type
 	73, // [73:73] is the sub-list for extension type_name
 	73, // [73:73] is the sub-list for extension extendee
 	0,  // [0:73] is the sub-list for field type_name
@@ -5771,11 +5925,11 @@ func file_kvtier_v1_pages_proto_init() {
 		(*AttachResponse_Abort)(nil),
 		(*AttachResponse_Session)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[47].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[49].OneofWrappers = []any{
 		(*ReadPagesResponse_Header)(nil),
 		(*ReadPagesResponse_Chunk)(nil),
 	}
-	file_kvtier_v1_pages_proto_msgTypes[50].OneofWrappers = []any{
+	file_kvtier_v1_pages_proto_msgTypes[52].OneofWrappers = []any{
 		(*WritePagesRequest_Header)(nil),
 		(*WritePagesRequest_Chunk)(nil),
 	}
@@ -5785,7 +5939,7 @@ func file_kvtier_v1_pages_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_pages_proto_rawDesc), len(file_kvtier_v1_pages_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   60,
+			NumMessages:   62,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

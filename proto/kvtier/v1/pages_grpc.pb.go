@@ -2,9 +2,11 @@
 // stream the page bytes.
 //
 // Conventions for the whole package:
-//   - Long lists of fixed-size items are packed into one bytes field, which keeps messages within
-//     gRPC's default limit. Block hashes and slots take 32 bytes each, outcomes 1 byte.
-//   - A "part set" is a bit mask in which bit i selects part i of the layout.
+//   - Long lists of fixed-size items are packed into one bytes field, which keeps messages small.
+//     Block hashes and slots take 32 bytes each, outcomes 1 byte. A message has at most 37 MiB.
+//   - A "part set" is a bit mask in which bit i selects part i of the layout. It is sent as up to
+//     four 64-bit words, lowest first, without trailing zero words. The words are not packed, so a
+//     single one costs no more than a scalar field.
 //   - "0:", "Empty:" and "Absent:" in a comment give the meaning of the field's zero value.
 //   - Errors are gRPC statuses with an ErrorDetail. A problem with one block is reported in that
 //     block's outcome and does not fail the call.
@@ -35,6 +37,7 @@ const (
 	PagesService_Lookup_FullMethodName            = "/kvtier.v1.PagesService/Lookup"
 	PagesService_Fetch_FullMethodName             = "/kvtier.v1.PagesService/Fetch"
 	PagesService_Adopt_FullMethodName             = "/kvtier.v1.PagesService/Adopt"
+	PagesService_ListSlots_FullMethodName         = "/kvtier.v1.PagesService/ListSlots"
 	PagesService_Release_FullMethodName           = "/kvtier.v1.PagesService/Release"
 	PagesService_Renew_FullMethodName             = "/kvtier.v1.PagesService/Renew"
 	PagesService_Reserve_FullMethodName           = "/kvtier.v1.PagesService/Reserve"
@@ -72,6 +75,8 @@ type PagesServiceClient interface {
 	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (*FetchResponse, error)
 	// Adopt leases a worker's parts of a group fetch (see for_group). It does no lookup or I/O.
 	Adopt(ctx context.Context, in *AdoptRequest, opts ...grpc.CallOption) (*AdoptResponse, error)
+	// ListSlots returns the slots of a lease that did not fit in the response that granted it.
+	ListSlots(ctx context.Context, in *ListSlotsRequest, opts ...grpc.CallOption) (*ListSlotsResponse, error)
 	// Release ends leases. Idempotent. On the attachment stream it needs no response.
 	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*ReleaseResponse, error)
 	// Renew extends leases. With no leases it is a no-op, which is useful as a ping.
@@ -166,6 +171,16 @@ func (c *pagesServiceClient) Adopt(ctx context.Context, in *AdoptRequest, opts .
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(AdoptResponse)
 	err := c.cc.Invoke(ctx, PagesService_Adopt_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *pagesServiceClient) ListSlots(ctx context.Context, in *ListSlotsRequest, opts ...grpc.CallOption) (*ListSlotsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListSlotsResponse)
+	err := c.cc.Invoke(ctx, PagesService_ListSlots_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -363,6 +378,8 @@ type PagesServiceServer interface {
 	Fetch(context.Context, *FetchRequest) (*FetchResponse, error)
 	// Adopt leases a worker's parts of a group fetch (see for_group). It does no lookup or I/O.
 	Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error)
+	// ListSlots returns the slots of a lease that did not fit in the response that granted it.
+	ListSlots(context.Context, *ListSlotsRequest) (*ListSlotsResponse, error)
 	// Release ends leases. Idempotent. On the attachment stream it needs no response.
 	Release(context.Context, *ReleaseRequest) (*ReleaseResponse, error)
 	// Renew extends leases. With no leases it is a no-op, which is useful as a ping.
@@ -424,6 +441,9 @@ func (UnimplementedPagesServiceServer) Fetch(context.Context, *FetchRequest) (*F
 }
 func (UnimplementedPagesServiceServer) Adopt(context.Context, *AdoptRequest) (*AdoptResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Adopt not implemented")
+}
+func (UnimplementedPagesServiceServer) ListSlots(context.Context, *ListSlotsRequest) (*ListSlotsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListSlots not implemented")
 }
 func (UnimplementedPagesServiceServer) Release(context.Context, *ReleaseRequest) (*ReleaseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Release not implemented")
@@ -569,6 +589,24 @@ func _PagesService_Adopt_Handler(srv interface{}, ctx context.Context, dec func(
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PagesServiceServer).Adopt(ctx, req.(*AdoptRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PagesService_ListSlots_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListSlotsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PagesServiceServer).ListSlots(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PagesService_ListSlots_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PagesServiceServer).ListSlots(ctx, req.(*ListSlotsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -865,6 +903,10 @@ var PagesService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Adopt",
 			Handler:    _PagesService_Adopt_Handler,
+		},
+		{
+			MethodName: "ListSlots",
+			Handler:    _PagesService_ListSlots_Handler,
 		},
 		{
 			MethodName: "Release",

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/kvtier/kvtier/tier/policy"
@@ -19,9 +20,17 @@ type Request struct {
 	Blocks       []uint64 `json:"hash_ids"` // prompt blocks; equal ids mean equal prefixes
 }
 
+// traceLine is a Request whose timestamp is still in the unit of its trace.
+type traceLine struct {
+	Request
+	Time float64 `json:"timestamp"`
+}
+
 // ParseTrace decodes a trace and stably sorts it by time. Errors include the line number.
+//
+// Timestamps are milliseconds. If any has a fraction, all are seconds, as in Alibaba's Bailian traces.
 func ParseTrace(data []byte) ([]Request, error) {
-	var reqs []Request
+	var lines []traceLine
 	line := 0
 	for text := range bytes.Lines(data) {
 		line++
@@ -30,16 +39,30 @@ func ParseTrace(data []byte) ([]Request, error) {
 			continue
 		}
 
-		var r Request
+		var r traceLine
 		if err := json.Unmarshal(text, &r); err != nil {
 			return nil, fmt.Errorf("trace line %d: %w", line, err)
+		}
+		if math.Abs(r.Time) > math.MaxInt64/1000 {
+			return nil, fmt.Errorf("trace line %d: timestamp out of range", line)
 		}
 		if r.InputTokens < 0 || r.OutputTokens < 0 {
 			return nil, fmt.Errorf("trace line %d: negative length", line)
 		}
-		reqs = append(reqs, r)
+		lines = append(lines, r)
 	}
-	slices.SortStableFunc(reqs, func(a, b Request) int { return cmp.Compare(a.Timestamp, b.Timestamp) })
+	slices.SortStableFunc(lines, func(a, b traceLine) int { return cmp.Compare(a.Time, b.Time) })
+
+	unitMillis := 1.0
+	if slices.ContainsFunc(lines, func(r traceLine) bool { return r.Time != math.Trunc(r.Time) }) {
+		unitMillis = 1000
+	}
+
+	var reqs []Request
+	for _, r := range lines {
+		r.Timestamp = int64(math.Round(r.Time * unitMillis))
+		reqs = append(reqs, r.Request)
+	}
 	return reqs, nil
 }
 

@@ -207,3 +207,10 @@ func BenchmarkReplay(b *testing.B) {
 		})
 	}
 }
+
+func TestFractionalTimestampsAreSeconds(t *testing.T) {
+	reqs, err := ParseTrace([]byte(`{"timestamp": 2}` + "\n" + `{"timestamp": 0.25}`))
+	if err != nil || len(reqs) != 2 || reqs[0].Timestamp != 250 || reqs[1].Timestamp != 2000 {
+		t.Errorf("got %+v, %v; want timestamps of 250 and 2000 ms", reqs, err)
+	}
+}

@@ -84,6 +84,16 @@ def block_bytes(layout: Layout, position: int, parts: int) -> int:
     return sum(layout.parts[part].page_bytes for part in part_numbers(layout.pages_at(position, parts)))
 
 
+def _read_charges(layout: Layout, first: int, blocks: int, parts: int, mode: Mode) -> list[int]:
+    """Return the bytes that each further block adds to a fetch. A prefix needs only one window."""
+    charges = np.zeros(blocks, np.int64)
+    for part in (layout.parts[i] for i in part_numbers(parts)):
+        step = max(part.blocks_per_page, 1)
+        end = part.last_blocks + step - 1 if part.last_blocks and mode is Mode.PREFIX else blocks
+        charges[-(first + 1) % step : end : step] += part.page_bytes
+    return list(charges.tolist())
+
+
 class _ProgressTimer:
     """Cancels a stream that is idle for limit seconds. gRPC only offers an overall deadline."""
 
@@ -164,7 +174,7 @@ def fetch(
     pack_hashes(hashes)
 
     # Request only the blocks that fit the budget, and report the rest as misses.
-    count, acquired = budget.acquire([block_bytes(ns.layout, first + i, parts) for i in range(len(hashes))])
+    count, acquired = budget.acquire(_read_charges(ns.layout, first, len(hashes), parts, mode))
     receiver = _PageReceiver(ns.layout, first, count, parts, mode)
     if count < len(hashes):
         receiver.misses.append(MissRange(count, len(hashes) - count, Reason.NO_SPACE))

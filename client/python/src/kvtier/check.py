@@ -123,9 +123,9 @@ def host_pool(size: str, path: str = "/dev/shm") -> str:
 
 
 def _check_file_limit() -> None:
-    """Warn about a low open file limit. Each mapped extent uses one or two descriptors."""
+    """Warn about a low open file limit. Extents arrive with up to 64 descriptors at a time."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft < 1024:
+    if soft < 256:
         print(
             f"WARN  open files: the limit of {soft} may be too low for a large node: run ulimit -n {min(hard, 65536)}"
         )

@@ -18,7 +18,7 @@ import grpc
 import numpy as np
 
 from kvtier import _stream
-from kvtier._memory.extents import SLOT, ByteArray
+from kvtier._memory.extents import SLOT, ByteArray, SlotTable
 from kvtier._memory.pool import CAPTURES, Pool
 from kvtier._transport.connection import Connection, Timeouts
 from kvtier._transport.reconnector import Reconnector
@@ -35,6 +35,7 @@ from kvtier.lease import Lease, LeaseState
 from kvtier.prefetch import Ticket
 from kvtier.reservation import Reservation, Writer, check_lengths, reservation_from_response
 from kvtier.types import (
+    MAX_CALL_BLOCKS,
     PROTOCOL_VERSION,
     ItemOutcome,
     Layout,
@@ -364,6 +365,9 @@ class Client:
         Raises:
             UnknownNamespaceError: ns is not registered on the node.
         """
+        if not hashes:
+            return Prefix(0, 0, ())
+
         request = pb.LookupRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), parts=encode_parts(parts))
         conn = self._connection()
         response: pb.LookupResponse = conn.unary(
@@ -413,6 +417,8 @@ class Client:
             UnknownNamespaceError: ns is not registered on the node.
         """
         conn = self._connection()
+        if not hashes:  # a prompt that is shorter than one block
+            return Lease(parts=parts)
         if conn.streamed:
             if wanted is Tier.HBM:
                 raise InvalidError(_REMOTE_POOL_ERROR)
@@ -431,13 +437,14 @@ class Client:
             for_group=for_group,
             first_block=first,
         )
+        deadline = time.monotonic() + rpc_timeout
         response = conn.call(pb.AttachRequest(fetch=request), rpc_timeout)
         if not response.HasField("fetch"):
             raise InvalidError("fetch: unexpected response type")
 
         grant = response.fetch
         try:
-            return self._build_lease(conn, ns, grant, decode_parts(grant.parts) or parts, grant.tiers, mode, len(hashes))
+            return self._build_lease(conn, ns, grant, decode_parts(grant.parts) or parts, grant.tiers, mode, len(hashes), deadline)
         except BaseException:
             conn.abandon(grant.lease_id, grant.adopt_token)
             raise
@@ -451,6 +458,7 @@ class Client:
         tier_bytes: bytes,
         mode: Mode,
         max_rows: int,
+        deadline: float,
     ) -> Lease:
         """Validate the node's grant, resolve its slots and register the lease for renewal."""
         fetched = grant if isinstance(grant, pb.FetchResponse) else None
@@ -459,16 +467,16 @@ class Client:
             return Lease(parts=parts, misses=misses)
 
         columns = part_numbers(parts or ns.layout.all_parts)
-        slots = np.frombuffer(grant.slots, SLOT)
-        if not slots.size or slots.size % len(columns):
-            raise InvalidError(f"malformed slot table: {len(grant.slots)} bytes for {len(columns)} parts")
-
-        rows = slots.size // len(columns)
+        slots = _decode_rows(grant.slots, len(columns))
+        rows = slots.size // len(columns) + grant.remaining_rows
         if rows > max_rows or grant.usable_blocks > rows or (tier_bytes and len(tier_bytes) != rows):
             raise InvalidError(
                 f"malformed grant: {grant.usable_blocks} usable blocks, {rows} rows, {len(tier_bytes)} tiers "
                 f"for {max_rows} blocks"
             )
+
+        if grant.remaining_rows:
+            slots = _read_remaining_slots(conn, grant.lease_id, slots, rows, len(columns), deadline)
 
         check_lengths(slots, columns, ns)
         assert conn.extents is not None
@@ -505,13 +513,15 @@ class Client:
         """
         conn = self._local_connection("adopt")
         request = pb.AttachRequest(adopt=pb.AdoptRequest(adopt_token=token, parts=encode_parts(parts)))
-        response = conn.call(request, call_timeout or self.timeouts.call)
+        rpc_timeout = call_timeout or self.timeouts.call
+        deadline = time.monotonic() + rpc_timeout
+        response = conn.call(request, rpc_timeout)
         if not response.HasField("adopt"):
             raise InvalidError("adopt: unexpected response type")
 
         grant = response.adopt
         try:
-            return self._build_lease(conn, ns, grant, decode_parts(grant.parts), b"", Mode.SET, 1 << 16)
+            return self._build_lease(conn, ns, grant, decode_parts(grant.parts), b"", Mode.SET, MAX_CALL_BLOCKS, deadline)
         except BaseException:
             conn.abandon(grant.lease_id, b"")
             raise
@@ -714,6 +724,10 @@ class Client:
         conn = self._local_connection("prefetch")
         if not 0 <= priority <= 100:
             raise InvalidError(f"prefetch: priority {priority}, want 0 to 100")
+        if not hashes:
+            ticket = Ticket(conn, 0, 0, 0, 0)
+            ticket.finish(Reason.NONE)
+            return ticket
 
         request = pb.PrefetchRequest(
             attachment=conn.attachment,
@@ -750,8 +764,8 @@ class Client:
             One outcome per block.
         """
         conn = self._connection()
-        request = pb.RetainRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), retention=retention.to_proto())
-        return self._call_per_block(conn, conn.pages.Retain, request, "retain", len(hashes))
+        request = pb.RetainRequest(namespace_id=ns.id, retention=retention.to_proto())
+        return self._call_per_block(conn, conn.pages.Retain, request, "retain", hashes)
 
     def demote(self, ns: Namespace, hashes: Sequence[bytes], leave: Tier = Tier.NONE) -> list[ItemOutcome]:
         """Evict blocks from a tier once a slower tier has them.
@@ -765,9 +779,9 @@ class Client:
             One outcome per block.
         """
         conn = self._connection()
-        request = pb.DemoteRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes))
+        request = pb.DemoteRequest(namespace_id=ns.id)
         setattr(request, "from", int(leave))  # the field name is a Python keyword
-        return self._call_per_block(conn, conn.pages.Demote, request, "demote", len(hashes))
+        return self._call_per_block(conn, conn.pages.Demote, request, "demote", hashes)
 
     def drop(self, ns: Namespace, hashes: Sequence[bytes]) -> list[ItemOutcome]:
         """Remove blocks from every tier. Leased blocks are DEFERRED until they are released.
@@ -780,8 +794,8 @@ class Client:
             One outcome per block.
         """
         conn = self._connection()
-        request = pb.DropRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes))
-        return self._call_per_block(conn, conn.pages.Drop, request, "drop", len(hashes))
+        request = pb.DropRequest(namespace_id=ns.id)
+        return self._call_per_block(conn, conn.pages.Drop, request, "drop", hashes)
 
     def pin(self, ns: Namespace, hashes: Sequence[bytes], ttl: float) -> list[ItemOutcome]:
         """Keep blocks in RAM. Pins may use a quarter of the tier and of the tenant's quota.
@@ -795,17 +809,44 @@ class Client:
             One outcome per block.
         """
         conn = self._connection()
-        request = pb.PinRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), ttl=to_duration(ttl))
-        return self._call_per_block(conn, conn.pages.Pin, request, "pin", len(hashes))
+        request = pb.PinRequest(namespace_id=ns.id, ttl=to_duration(ttl))
+        return self._call_per_block(conn, conn.pages.Pin, request, "pin", hashes)
 
     def _call_per_block(
-        self, conn: Connection, method: Any, request: Any, operation: str, blocks: int
+        self, conn: Connection, method: Any, request: Any, operation: str, hashes: Sequence[bytes]
     ) -> list[ItemOutcome]:
         """Call an RPC that returns one outcome per block."""
+        if not hashes:
+            return []
+
+        request.block_hashes = pack_hashes(hashes)
         outcomes = conn.unary(method, request, operation, self.timeouts.call).outcomes
-        if len(outcomes) != blocks:
-            raise InvalidError(f"{operation}: got {len(outcomes)} outcomes for {blocks} blocks")
+        if len(outcomes) != len(hashes):
+            raise InvalidError(f"{operation}: got {len(outcomes)} outcomes for {len(hashes)} blocks")
         return decode_item_outcomes(outcomes)
+
+
+def _decode_rows(encoded: bytes, columns: int) -> SlotTable:
+    """Decode one or more whole rows of a slot table."""
+    if not encoded or len(encoded) % (columns * SLOT.itemsize):
+        raise InvalidError(f"malformed slot table: {len(encoded)} bytes for {columns} parts")
+    return np.frombuffer(encoded, SLOT)
+
+
+def _read_remaining_slots(
+    conn: Connection, lease_id: int, head: SlotTable, rows: int, columns: int, deadline: float
+) -> SlotTable:
+    """Complete a slot table that did not fit in its grant."""
+    slots = np.empty(rows * columns, SLOT)
+    slots[: head.size] = head
+    filled = head.size
+    while filled < slots.size:
+        request = pb.ListSlotsRequest(attachment=conn.attachment, lease_id=lease_id, first_row=filled // columns)
+        response = conn.unary(conn.pages.ListSlots, request, "list slots", max(deadline - time.monotonic(), 0))
+        more = _decode_rows(response.slots, columns)[: slots.size - filled]
+        slots[filled : filled + more.size] = more
+        filled += more.size
+    return slots
 
 
 @atexit.register

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from kvtier._memory.arrays import as_array, as_tensor
 from kvtier._memory.cuda import Memory
-from kvtier._memory.extents import ByteArray, Mapping, SlotTable
+from kvtier._memory.extents import ByteArray, Mapping, SlotTable, group_by_extent
 from kvtier._memory.pool import HOST, PoolMapping
 from kvtier._transport.connection import Connection
 from kvtier._transport.mux import RELEASE
@@ -176,11 +176,15 @@ class LeaseState:
         return self.lost
 
     def _check_generations(self) -> None:
-        slots = self.slots
-        for extent, mapping in list(self._maps.items()):
-            extent_slots = slots[(slots["extent"] == extent) & (slots["bytes"] != 0)]
-            if (mapping.generations[extent_slots["offset"] >> np.uint64(12)] != extent_slots["generation"]).any():
-                self.lost = True
+        maps = self._maps
+        if not maps:
+            return
+
+        used, extents, bounds = group_by_extent(self.slots)
+        units = used["offset"].astype(np.intp) // UNIT_BYTES
+        current = [maps[extent].generations[units[bounds[i] : bounds[i + 1]]] for i, extent in enumerate(extents)]
+        if (np.concatenate(current) != used["generation"]).any():
+            self.lost = True
 
 
 class Lease:
@@ -231,9 +235,10 @@ class Lease:
         self._on_gpu = pool is not None and pool.pool.device != HOST
         if state is not None:
             slots = state.slots
-            self._extents = slots["extent"].tolist() if pool is None else [0] * len(slots)
-            self._offsets = (slots["offset"] if pool is None else pool.offsets(slots)).tolist()
-            self._lengths = slots["bytes"].tolist()
+            # A memoryview yields Python integers, like a list, without converting the whole table.
+            self._extents = (slots["extent"] if pool is None else np.zeros(len(slots), np.uint8)).copy().data
+            self._offsets = (slots["offset"].copy() if pool is None else pool.offsets(slots)).data
+            self._lengths = slots["bytes"].copy().data
 
     @property
     def id(self) -> int:

@@ -449,7 +449,7 @@ class Writer:
                     self._wait_for_staging(reservation)
                 return
         self._next += decided
-        self._batch_size = max(2 * decided, _MIN_BATCH)
+        self._batch_size = min(max(2 * decided, _MIN_BATCH), self._ns.layout.max_call_blocks)
 
     def _reserve_timeout(self, remaining: float | None) -> float:
         """Return the seconds that the node may spend on a Reserve call."""

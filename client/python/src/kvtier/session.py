@@ -46,7 +46,7 @@ from kvtier.v1 import sessions_pb2 as pb
 
 T = TypeVar("T")
 
-_MAX_PENDING_BLOCKS = 65_536
+_MAX_PENDING_BLOCKS = 1 << 20
 _APPEND_BATCH = 4096  # blocks per call
 _FROZEN_RETRY_DELAY = 0.002
 _MIN_BACKOFF = 0.01
@@ -148,7 +148,7 @@ class Session:
 
         Raises:
             InvalidError: first is beyond the end of the chain.
-            NoSpaceError: More than 65,536 blocks would be queued.
+            NoSpaceError: More than 2**20 blocks would be queued.
             KvtierError: Appending has stopped; see `error`.
         """
         self._check_not_forked()

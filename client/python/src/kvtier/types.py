@@ -15,7 +15,9 @@ from kvtier.v1 import pages_pb2, types_pb2
 
 PROTOCOL_VERSION = 1
 BLOCK_HASH_BYTES = 32
-MAX_CALL_BLOCKS = 65536
+MAX_CALL_BLOCKS = 1 << 20
+MAX_CALL_PAGES = 1 << 24  # blocks times parts
+MAX_MESSAGE_BYTES = 37 << 20
 MAX_PARTS = 256
 UNIT_BYTES = 4096
 MAX_CHUNK_BYTES = 1 << 20
@@ -151,7 +153,7 @@ class Layout:
     @property
     def max_call_blocks(self) -> int:
         """The maximum number of blocks in one call."""
-        return max(MAX_CALL_BLOCKS // len(self.parts), 1)
+        return min(MAX_CALL_PAGES // len(self.parts), MAX_CALL_BLOCKS)
 
     def parts_of_ranks(self, ranks: Sequence[int]) -> int:
         """Return the mask of parts read by any of the ranks, or all parts if ranks is empty."""

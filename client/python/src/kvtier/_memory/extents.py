@@ -23,7 +23,7 @@ from kvtier._memory.fdsocket import (
     Extent,
     FDConn,
 )
-from kvtier._memory.pool import PoolMapping
+from kvtier._memory.pool import PoolMapping, map_at
 from kvtier.errors import InvalidError, StorageError, UnavailableError
 from kvtier.types import UNIT_BYTES
 
@@ -34,7 +34,30 @@ SlotTable = npt.NDArray[np.void]
 ByteArray = npt.NDArray[np.uint8]
 
 MAX_MAPPINGS = 1 << 16  # sanity limit on extents per attachment
+_HUGE_PAGE_BYTES = 2 << 20  # huge pages need mappings with this alignment
+_INVALID_OFFSET_BITS = np.uint64(1 << 63 | UNIT_BYTES - 1)  # would overflow, or not aligned
 _EXTENT_TIMEOUT = 1.0  # seconds; a descriptor can arrive after the response that refers to it
+
+
+def group_by_extent(slots: SlotTable) -> tuple[SlotTable, list[int], list[int]]:
+    """Group the slots that have a page, in time that does not depend on the number of extents.
+
+    Returns:
+        (used, extents, bounds), where used[bounds[i] : bounds[i + 1]] are the slots in extents[i].
+    """
+    used = slots if slots["bytes"].all() else slots.compress(slots["bytes"] != 0)
+    ids = used["extent"]
+    if not used.size:
+        return used, [], [0]
+    if (ids == ids[0]).all():
+        return used, [int(ids[0])], [0, used.size]
+
+    # numpy uses a radix sort for keys of up to 16 bits.
+    keys = ids - ids.min()
+    used = used.take(keys.astype(np.min_scalar_type(keys.max())).argsort(kind="stable"))
+    ids = used["extent"]
+    starts = [0, *(np.flatnonzero(ids[1:] != ids[:-1]) + 1).tolist()]
+    return used, ids[starts].tolist(), [*starts, used.size]
 
 
 class Mapping:
@@ -51,8 +74,13 @@ class Mapping:
         extent.check(EXTENT_SEALS if shared else STAGING_SEALS)
         protection = mmap.PROT_READ if shared else mmap.PROT_READ | mmap.PROT_WRITE
 
+        # The mmap module keeps a descriptor for every file that it maps, and a large node has more
+        # extents than the usual limit. So it only owns the address range.
         try:
-            memory = mmap.mmap(extent.fd, extent.bytes, flags=mmap.MAP_SHARED, prot=protection)
+            memory = mmap.mmap(-1, extent.bytes + _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE, prot=protection)
+            reserved = np.frombuffer(memory, np.uint8)
+            start = -reserved.ctypes.data % _HUGE_PAGE_BYTES
+            map_at(reserved.ctypes.data + start, extent, protection)
         except OSError as e:
             if e.errno != errno.ENOMEM:
                 raise StorageError(f"map extent {extent.id} of {extent.bytes} bytes: {e}") from e
@@ -63,7 +91,7 @@ class Mapping:
 
         with contextlib.suppress(OSError):
             memory.madvise(mmap.MADV_DONTDUMP)
-        self.bytes: ByteArray = np.frombuffer(memory, np.uint8)  # keeps the mmap alive
+        self.bytes: ByteArray = reserved[start : start + extent.bytes]  # keeps the mmap alive
         self.size = extent.bytes
         self.address = self.bytes.ctypes.data
         self.first_slot = 0  # offset of the first slot
@@ -173,32 +201,22 @@ class ExtentSet:
         Each non-empty slot must be aligned and lie inside a mapping of the right kind, past its
         generation table.
         """
-        used = slots[slots["bytes"] != 0]
+        used, extents, bounds = group_by_extent(slots)
+        mappings = {extent: self._by_id.get(extent) or self._wait_for_extent(extent) for extent in extents}
+        if not mappings:
+            return mappings
 
-        # Most leases use a single extent; avoid the cost of np.unique for them.
-        if used.size and (used["extent"] == used["extent"][0]).all():
-            extents = [int(used["extent"][0])]
-        else:
-            extents = np.unique(used["extent"]).tolist()
+        offsets = used["offset"]
+        if (offsets & _INVALID_OFFSET_BITS).any():
+            raise InvalidError("slot outside its extent, or not aligned")
 
-        mappings: dict[int, Mapping] = {}
-        for extent in extents:
-            mapping = self._by_id.get(extent) or self._wait_for_extent(extent)
+        starts = np.minimum.reduceat(offsets, bounds[:-1]).tolist()
+        ends = np.maximum.reduceat(offsets + used["bytes"], bounds[:-1]).tolist()
+        for (extent, mapping), start, end in zip(mappings.items(), starts, ends, strict=True):
             if mapping.staging != staging:
                 raise InvalidError(f"slot in extent {extent}, which is of the wrong kind")
-
-            extent_slots = used if len(extents) == 1 else used[used["extent"] == extent]
-            offset = extent_slots["offset"]
-            length = extent_slots["bytes"]
-            size = np.uint64(mapping.size)
-            if (
-                (offset % np.uint64(UNIT_BYTES)).any()
-                or (offset < np.uint64(mapping.first_slot)).any()
-                or (offset > size).any()
-                or (length > size - offset).any()
-            ):
-                raise InvalidError(f"slot outside extent {extent} of {mapping.size} bytes, or not aligned")
-            mappings[extent] = mapping
+            if start < mapping.first_slot or end > mapping.size:
+                raise InvalidError(f"slot outside extent {extent} of {mapping.size} bytes")
 
         if len({mapping.pool for mapping in mappings.values()}) > 1:
             raise InvalidError("lease mixes RAM and device slots")

@@ -38,6 +38,13 @@ _mmap.restype = ctypes.c_void_p
 _mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long)
 
 
+def map_at(address: int, extent: Extent, protection: int) -> None:
+    """Map an extent over address space that the caller has reserved. Raises OSError."""
+    if _mmap(address, extent.bytes, protection, mmap.MAP_SHARED | _MAP_FIXED, extent.fd, 0) != address:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+
+
 @dataclass(frozen=True)
 class Pool:
     """The node's device pool, which holds pages fetched with `wanted=Tier.HBM`.
@@ -134,9 +141,10 @@ class HostPoolMapping(PoolMapping):
 
     def _map(self, extent: Extent, address: int) -> None:
         extent.check(EXTENT_SEALS)
-        flags = mmap.MAP_SHARED | _MAP_FIXED
-        if _mmap(address, extent.bytes, mmap.PROT_READ, flags, extent.fd, 0) != address:
-            raise UnavailableError(f"map extent {extent.id}: {os.strerror(ctypes.get_errno())}")
+        try:
+            map_at(address, extent, mmap.PROT_READ)
+        except OSError as e:
+            raise UnavailableError(f"map extent {extent.id}: {e.strerror}") from e
         with contextlib.suppress(OSError):
             self._memory.madvise(mmap.MADV_DONTDUMP, address - self.address, extent.bytes)
 

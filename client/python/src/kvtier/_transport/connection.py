@@ -541,17 +541,16 @@ class Connection:
             log.info("node is responding again")
             self._on_recover()
 
-        if self.streamed:
-            if breaker.open:  # unary pings expire, unlike a ping queued on the Attach stream
-                self._ping()
-            return
+        if breaker.open:  # the previous ping may have expired
+            self._ping()
         self._renew_leases(now)
 
     def _ping(self) -> None:
-        """Send an empty Renew request as a liveness probe."""
-        if not self.streamed:
-            self.mux.send(pb.AttachRequest(renew=pb.RenewRequest()), want_response=True)
-            return
+        """Send an empty Renew request as a liveness probe.
+
+        It is a call of its own, because on the Attach stream it would wait behind the request that
+        is taking long.
+        """
         if self._pinging:
             return
         self._pinging = True

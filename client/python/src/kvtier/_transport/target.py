@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 
 from kvtier.errors import DeniedError, InvalidError, UnavailableError
+from kvtier.types import MAX_MESSAGE_BYTES
 
 KEEPALIVE_SECONDS = 30
 KEEPALIVE_TIMEOUT_SECONDS = 10
@@ -21,6 +22,7 @@ _OPTIONS = [
     ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_SECONDS * 1000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
     ("grpc.use_local_subchannel_pool", 1),  # a new channel must not inherit an old one's backoff

@@ -29,7 +29,7 @@ from kvtier.errors import InvalidError, KvtierError
 from kvtier.sglang.keys import clear, engine_fingerprint, hash_keys, track_flushes
 from kvtier.sglang.pool import KV, CopyPage, HostPool, copy_from, copy_to, leading_hits, restorable_lengths
 from kvtier.sglang.sessions import Sessions
-from kvtier.types import MAX_CALL_BLOCKS, Mode, Namespace, Retention, Tier
+from kvtier.types import Mode, Namespace, Retention, Tier
 
 log = logging.getLogger("kvtier")
 
@@ -145,10 +145,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             if self._pool(name).logical:
                 return [True] * len(keys)
             ns = self._namespace(name)
-            hashes = hash_keys(keys)
-            calls = range(0, len(hashes), MAX_CALL_BLOCKS)
-            found = (self._client.lookup(ns, hashes[index : index + MAX_CALL_BLOCKS]) for index in calls)
-            return [tier is not Tier.NONE for part in found for tier in part.tiers]
+            return [tier is not Tier.NONE for tier in self._client.lookup(ns, hash_keys(keys)).tiers]
 
         return self._errors_as_miss("exists", lookup, [False] * len(keys))
 

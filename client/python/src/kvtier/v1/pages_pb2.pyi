@@ -355,7 +355,7 @@ class FetchRequest(_message.Message):
     def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., prefix_lease: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
 
 class FetchResponse(_message.Message):
-    __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "misses", "adopt_token", "lease_ttl", "parts")
+    __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "misses", "adopt_token", "lease_ttl", "parts", "remaining_rows")
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     USABLE_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -365,6 +365,7 @@ class FetchResponse(_message.Message):
     ADOPT_TOKEN_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_ROWS_FIELD_NUMBER: _ClassVar[int]
     lease_id: int
     usable_blocks: int
     usable_tokens: int
@@ -374,7 +375,8 @@ class FetchResponse(_message.Message):
     adopt_token: bytes
     lease_ttl: _duration_pb2.Duration
     parts: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., slots: _Optional[bytes] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ..., adopt_token: _Optional[bytes] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
+    remaining_rows: int
+    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., slots: _Optional[bytes] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ..., adopt_token: _Optional[bytes] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[_Iterable[int]] = ..., remaining_rows: _Optional[int] = ...) -> None: ...
 
 class MissRange(_message.Message):
     __slots__ = ("block", "count", "reason")
@@ -397,16 +399,34 @@ class AdoptRequest(_message.Message):
     def __init__(self, attachment: _Optional[bytes] = ..., adopt_token: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class AdoptResponse(_message.Message):
-    __slots__ = ("lease_id", "usable_blocks", "slots", "parts")
+    __slots__ = ("lease_id", "usable_blocks", "slots", "parts", "remaining_rows")
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_ROWS_FIELD_NUMBER: _ClassVar[int]
     lease_id: int
     usable_blocks: int
     slots: bytes
     parts: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., slots: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ...) -> None: ...
+    remaining_rows: int
+    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., slots: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., remaining_rows: _Optional[int] = ...) -> None: ...
+
+class ListSlotsRequest(_message.Message):
+    __slots__ = ("attachment", "lease_id", "first_row")
+    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
+    LEASE_ID_FIELD_NUMBER: _ClassVar[int]
+    FIRST_ROW_FIELD_NUMBER: _ClassVar[int]
+    attachment: bytes
+    lease_id: int
+    first_row: int
+    def __init__(self, attachment: _Optional[bytes] = ..., lease_id: _Optional[int] = ..., first_row: _Optional[int] = ...) -> None: ...
+
+class ListSlotsResponse(_message.Message):
+    __slots__ = ("slots",)
+    SLOTS_FIELD_NUMBER: _ClassVar[int]
+    slots: bytes
+    def __init__(self, slots: _Optional[bytes] = ...) -> None: ...
 
 class ReleaseRequest(_message.Message):
     __slots__ = ("attachment", "lease_ids", "adopt_tokens", "wait")
@@ -545,14 +565,16 @@ class PrefetchRequest(_message.Message):
     def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., priority: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., first_block: _Optional[int] = ...) -> None: ...
 
 class PrefetchResponse(_message.Message):
-    __slots__ = ("ticket", "admitted_blocks", "refused_blocks")
+    __slots__ = ("ticket", "admitted_blocks", "refused_blocks", "requested_blocks")
     TICKET_FIELD_NUMBER: _ClassVar[int]
     ADMITTED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     REFUSED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     ticket: int
     admitted_blocks: int
     refused_blocks: int
-    def __init__(self, ticket: _Optional[int] = ..., admitted_blocks: _Optional[int] = ..., refused_blocks: _Optional[int] = ...) -> None: ...
+    requested_blocks: int
+    def __init__(self, ticket: _Optional[int] = ..., admitted_blocks: _Optional[int] = ..., refused_blocks: _Optional[int] = ..., requested_blocks: _Optional[int] = ...) -> None: ...
 
 class PrefetchProgress(_message.Message):
     __slots__ = ("ticket", "ready", "done", "reason")

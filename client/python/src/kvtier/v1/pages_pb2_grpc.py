@@ -60,6 +60,11 @@ class PagesServiceStub(object):
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.AdoptRequest.SerializeToString,
                 response_deserializer=kvtier_dot_v1_dot_pages__pb2.AdoptResponse.FromString,
                 _registered_method=True)
+        self.ListSlots = channel.unary_unary(
+                '/kvtier.v1.PagesService/ListSlots',
+                request_serializer=kvtier_dot_v1_dot_pages__pb2.ListSlotsRequest.SerializeToString,
+                response_deserializer=kvtier_dot_v1_dot_pages__pb2.ListSlotsResponse.FromString,
+                _registered_method=True)
         self.Release = channel.unary_unary(
                 '/kvtier.v1.PagesService/Release',
                 request_serializer=kvtier_dot_v1_dot_pages__pb2.ReleaseRequest.SerializeToString,
@@ -179,6 +184,13 @@ class PagesServiceServicer(object):
 
     def Adopt(self, request, context):
         """Adopt leases a worker's parts of a group fetch (see for_group). It does no lookup or I/O.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListSlots(self, request, context):
+        """ListSlots returns the slots of a lease that did not fit in the response that granted it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -328,6 +340,11 @@ def add_PagesServiceServicer_to_server(servicer, server):
                     servicer.Adopt,
                     request_deserializer=kvtier_dot_v1_dot_pages__pb2.AdoptRequest.FromString,
                     response_serializer=kvtier_dot_v1_dot_pages__pb2.AdoptResponse.SerializeToString,
+            ),
+            'ListSlots': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSlots,
+                    request_deserializer=kvtier_dot_v1_dot_pages__pb2.ListSlotsRequest.FromString,
+                    response_serializer=kvtier_dot_v1_dot_pages__pb2.ListSlotsResponse.SerializeToString,
             ),
             'Release': grpc.unary_unary_rpc_method_handler(
                     servicer.Release,
@@ -546,6 +563,33 @@ class PagesService(object):
             '/kvtier.v1.PagesService/Adopt',
             kvtier_dot_v1_dot_pages__pb2.AdoptRequest.SerializeToString,
             kvtier_dot_v1_dot_pages__pb2.AdoptResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListSlots(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtier.v1.PagesService/ListSlots',
+            kvtier_dot_v1_dot_pages__pb2.ListSlotsRequest.SerializeToString,
+            kvtier_dot_v1_dot_pages__pb2.ListSlotsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1,0 +1,184 @@
+package server_test
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/servertest"
+)
+
+const (
+	hybridRanks  = 8
+	hybridWindow = 4 // blocks
+)
+
+// hybridNamespace has nine KV groups on eight ranks. Only the first group has no sliding window.
+func hybridNamespace() paging.Namespace {
+	ns := testNamespace(0, 0)
+	ns.Layout.TP = hybridRanks
+	for i := range uint32(9 * hybridRanks) {
+		part := paging.Part{Name: fmt.Sprint(i), PageBytes: 16, BlocksPerPage: 1, Ranks: []uint32{i % hybridRanks}}
+		if i >= hybridRanks {
+			part.LastBlocks = hybridWindow
+		}
+		ns.Layout.Parts = append(ns.Layout.Parts, part)
+	}
+	return ns
+}
+
+// The slot table of this prompt takes three messages.
+func TestLongPromptOfWideLayout(t *testing.T) {
+	t.Parallel()
+	checkLongPrompt(t, 1900)
+}
+
+// This needs about 8 GiB of memory, because a page takes at least 4 KiB.
+func BenchmarkMillionTokenPrompt(b *testing.B) {
+	for b.Loop() {
+		checkLongPrompt(b, 65536)
+	}
+}
+
+// checkLongPrompt takes one prompt through every kind of call, and migrates it to another node.
+func checkLongPrompt(t testing.TB, blocks int) {
+	ctx := t.Context()
+	namespace := hybridNamespace()
+	layout := &namespace.Layout
+	hashes := blockHashes(0, blocks)
+	must := func(step string, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatalf("%s: %v", step, err)
+		}
+	}
+
+	start := func(name, join string) testNode {
+		cfg := clusterConfig(t, join)
+		cfg.Name = name
+		cfg.Listen = "127.0.0.1:0"
+		cfg.RAMBytes = units.Size(blocks*hybridRanks*paging.UnitBytes*3/2 + 32<<20)
+		cfg.NVMeBytes = 0
+		return startNode(t, cfg)
+	}
+	source := start("source", "")
+	target := start("target", source.PeerAddr())
+
+	// The remote client's budget fits the prompt only if each window is counted once.
+	secret := bytes.Repeat([]byte{1}, 16)
+	scheduler := source.client(t, client.Config{Group: "g", GroupSecret: secret})
+	worker := source.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: []uint32{0, 1, 2, 3, 4, 5, 6, 7}})
+	remote, err := client.Open(ctx,
+		withLongTimeouts(client.Config{Address: target.Addr().String(), PrivateBytes: int64(blocks) * 256}))
+	must("connect", err)
+	defer remote.Close()
+
+	var ns paging.NamespaceID
+	for _, c := range []*client.Client{scheduler, worker, remote} {
+		ns, err = c.RegisterNamespace(ctx, namespace)
+		must("register", err)
+	}
+
+	// Only the last window is stored, so no shorter prefix is usable. The writer is outside the
+	// group, whose blocks are incomplete without all parts.
+	writer := source.client(t, client.Config{})
+	_, err = writer.RegisterNamespace(ctx, namespace)
+	must("register", err)
+	for first, parts := range map[int]paging.PartSet{0: paging.AllParts(hybridRanks), blocks - hybridWindow: {}} {
+		r := client.ReserveRequest{Namespace: ns, Hashes: hashes[first:], First: first, Parts: parts, Timeout: time.Minute}
+		_, err = writer.WriteBlocks(ctx, r, client.CommitOptions{}, func(row, part int, dst []byte) error {
+			fillPage(dst, r.Hashes[row], part)
+			return nil
+		})
+		must("write", err)
+	}
+
+	if p, err := scheduler.Lookup(ctx, ns, hashes, paging.PartSet{}); err != nil || p.Usable != blocks {
+		t.Fatalf("lookup: %d usable blocks, %v", p.Usable, err)
+	}
+	ticket, err := scheduler.Prefetch(ctx, client.PrefetchRequest{Namespace: ns, Hashes: hashes})
+	must("prefetch", err)
+	must("cancel prefetch", ticket.Cancel(ctx))
+
+	lease, err := scheduler.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true})
+	must("fetch", err)
+	checkNeededPages(t, lease, layout, hashes)
+	for _, parts := range []paging.PartSet{paging.PartsOf(70), layout.AllParts().Without(70)} {
+		adopted, err := worker.Adopt(ctx, lease.AdoptToken, parts)
+		must("adopt", err)
+		checkNeededPages(t, adopted, layout, hashes)
+	}
+
+	outcomes, err := scheduler.Retain(ctx, ns, hashes, client.Retention{Priority: 10})
+	if err != nil || slices.Contains(outcomes, client.ItemMissing) {
+		t.Fatalf("retain missed blocks or failed: %v", err)
+	}
+	testutil.Eventually(t, "the other node sees every part", func() bool {
+		p, err := remote.Lookup(ctx, ns, hashes, paging.PartSet{})
+		return err == nil && p.Usable == blocks
+	})
+
+	session, err := scheduler.OpenSession(ctx, client.SessionOptions{Name: "s", Namespace: ns})
+	must("open session", err)
+	defer session.Close()
+	appendAll(t, session, hashes)
+
+	operator := source.adminClient(t)
+	testutil.Eventually(t, "the session has moved", func() bool {
+		move, err := operator.MigrateSession(ctx, client.MigrateRequest{Session: "s", To: "target"},
+			func(*client.MigrationPlan, *client.MigrationProgress) {})
+		return err == nil && move.Moved()
+	})
+
+	_, err = scheduler.Drop(ctx, ns, hashes)
+	must("drop", err)
+	lease, err = remote.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s"})
+	must("streamed fetch", err)
+	checkNeededPages(t, lease, layout, hashes)
+}
+
+// checkNeededPages verifies that a lease has exactly the pages that the whole chain needs, and
+// releases it.
+func checkNeededPages(t testing.TB, l *client.Lease, layout *paging.Layout, hashes []paging.BlockHash) {
+	t.Helper()
+	defer l.ReleaseAsync()
+	if l.Usable != len(hashes) {
+		t.Fatalf("%d of %d blocks are usable; misses: %v", l.Usable, len(hashes), l.Misses)
+	}
+
+	want := make([]byte, layout.Parts[0].PageBytes)
+	for row, hash := range hashes {
+		needed := layout.Needed(len(hashes), row, l.Parts)
+		for _, part := range l.Parts.All() {
+			fillPage(want, hash, part)
+			view, ok := l.Page(row, part)
+			if ok != needed.Has(part) || (ok && !bytes.Equal(view.Bytes(), want)) || view.Close() != nil {
+				t.Fatalf("row %d, part %d is wrong (present: %v)", row, part, ok)
+			}
+		}
+	}
+}
+
+// RAM and pages are 1/32 of the default 4 GiB and of 2 MiB.
+func TestManyEnginesWriteWithDefaultStaging(t *testing.T) {
+	t.Parallel()
+	cfg := servertest.Config(t)
+	cfg.RAMBytes = 128 << 20
+	cfg.StagingBytes = 2 << 20
+	n := startNode(t, cfg)
+
+	for i := range 32 {
+		c := n.client(t, client.Config{})
+		ns, err := c.RegisterNamespace(t.Context(), testNamespace(64<<10, 9))
+		if err != nil {
+			t.Fatalf("engine %d: %v", i, err)
+		}
+		write(t, c, ns, blockHashes(i, 1))
+	}
+}
