@@ -99,7 +99,7 @@ func (b *indexBench) open(ctx context.Context, dir string) (t *tiers, err error)
 	if t.nvme, err = nvme.Open(ctx, nvme.Config{Dir: dir, BudgetBytes: budget}); err != nil {
 		return t, err
 	}
-	if t.hier, err = tier.Open(ctx, tier.Config{Arena: t.ram, Durable: t.nvme}); err != nil {
+	if t.hier, err = tier.OpenWithDisks(ctx, tier.Config{Arena: t.ram}, t.nvme); err != nil {
 		return t, err
 	}
 	_, err = t.hier.RegisterNamespace(&b.ns)

@@ -49,6 +49,7 @@ const (
 	ReasonCancelled       = paging.ReasonCancelled
 	ReasonAttachmentEnded = paging.ReasonAttachmentEnded
 	ReasonUnreachable     = paging.ReasonUnreachable
+	ReasonTooSlow         = paging.ReasonTooSlow
 )
 
 // Values of Outcome.

@@ -47,6 +47,7 @@ const (
 	ReasonCancelled              // the caller cancelled the request
 	ReasonAttachmentEnded        // the caller's attachment ended
 	ReasonUnreachable            // only unreachable peers have the block
+	ReasonTooSlow                // loading would miss the deadline, or take longer than computing the block
 
 	// NumReasons is the length of an array indexed by Reason.
 	NumReasons = iota
@@ -54,7 +55,7 @@ const (
 
 var reasonNames = []string{
 	"none", "not_found", "part_missing", "no_space", "over_quota", "timeout", "corrupt", "identity_mismatch",
-	"io_error", "in_flight", "stopping", "cancelled", "attachment_ended", "unreachable",
+	"io_error", "in_flight", "stopping", "cancelled", "attachment_ended", "unreachable", "too_slow",
 }
 
 // String returns the lower-case name used in metrics and CLI output.

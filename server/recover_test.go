@@ -183,8 +183,12 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 	gone = startNode(t, cfg)
 	testutil.Eventually(t, "the node is found at its new address", seen(first, 2))
 	testutil.Eventually(t, "the node finds the first node", seen(gone, 2))
-	if !seen(thief, 1)() || !seen(first, 2)() {
-		t.Error("a node of another cluster is seen")
+
+	// A busy node may drop out of gossip for a moment, so only too many nodes are an error.
+	for want, n := range map[uint32]testNode{1: thief, 2: first} {
+		if s, err := n.adminClient(t).Status(t.Context()); err != nil || s.Cluster.NodesSeen > want {
+			t.Errorf("a cluster of %d nodes has the status %+v, %v", want, s.Cluster, err)
+		}
 	}
 
 	nodes, err := first.adminClient(t).Nodes(t.Context())

@@ -79,7 +79,6 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(
 
 	err = t.openHierarchy(ctx, tier.Config{
 		Arena:        t.ram,
-		Device:       t.hbm,
 		Peers:        peers,
 		TrackChanges: peers != nil,
 		RAMPolicy:    t.cfg.Policy,
@@ -88,7 +87,6 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(
 		MaxPageBytes: t.ram.MaxPageBytes(),
 		FlushDelay:   t.cfg.FlushAfter,
 		Logger:       t.opts.Logger,
-		Progress:     t.opts.Progress,
 	})
 	if err != nil {
 		return fmt.Errorf("tiers: %w", err)
@@ -127,9 +125,15 @@ func (t *tierSet) openDisk(ctx context.Context) error {
 // openHierarchy opens the hierarchy, which reads the whole disk index. A corrupt index resets the
 // disk tier once. Any other disk fault disables it.
 func (t *tierSet) openHierarchy(ctx context.Context, cfg tier.Config) (err error) {
+	if t.hbm != nil {
+		cfg.Devices = []tier.Device{t.hbm}
+	}
 	for retried := false; ; retried = true {
-		cfg.Durable = t.nvme
-		t.hier, err = tier.Open(ctx, cfg)
+		var disks []tier.Durable
+		if t.nvme != nil {
+			disks = append(disks, t.nvme)
+		}
+		t.hier, err = tier.OpenWithDisks(ctx, cfg, disks...)
 		if err == nil || t.nvme == nil || ctx.Err() != nil || !isDiskFault(err) {
 			return err
 		}

@@ -54,7 +54,7 @@ func BenchmarkFetch64(b *testing.B) {
 // BenchmarkDeviceFetch64 is BenchmarkFetch64 for pages in HBM.
 func BenchmarkDeviceFetch64(b *testing.B) {
 	const blocks = 1 << 14
-	k := open(b, plain(4096), blocks*4096*9/8+1<<20, tier.Config{Device: openDevice(b, 2*blocks*4096+4<<20)})
+	k := open(b, plain(4096), blocks*4096*9/8+1<<20, tier.Config{Devices: []tier.Device{openDevice(b, 2*blocks*4096+4<<20)}})
 	reqs := make([]tier.FetchRequest, blocks/64)
 	for c := range reqs {
 		reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64), Target: paging.TierHBM}
@@ -155,7 +155,7 @@ func BenchmarkIndex(b *testing.B) {
 		d := &emptyDisk{ns: plain(256 << 10), pages: pages}
 		d.Durable = tiertest.NewMap(paging.TierNVMe, 1<<50)
 		start := time.Now()
-		k := open(b, d.ns, 1<<20, tier.Config{Durable: d})
+		k := open(b, d.ns, 1<<20, tier.Config{}, d)
 		b.ReportMetric(float64(time.Since(start).Nanoseconds())/pages, "ns/page")
 		runtime.GC()
 		runtime.ReadMemStats(&after)
@@ -173,7 +173,7 @@ func BenchmarkDisk(b *testing.B) {
 	}
 
 	b.Cleanup(func() { d.Close() })
-	k := open(b, plain(bytes), 128<<20, tier.Config{Durable: d})
+	k := open(b, plain(bytes), 128<<20, tier.Config{}, d)
 	page := make([]byte, bytes)
 	c := 0
 	b.Run("write", func(b *testing.B) {

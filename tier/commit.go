@@ -47,13 +47,8 @@ func (res *Reservation) Commit(ctx context.Context, rows []CommitRow, opt Commit
 	}
 
 	h.mu.Lock()
-	w := res.publishLocked(rows, out, opt)
-	h.mu.Unlock()
-
-	h.wakeWriter()
-	if opt.Durable {
-		res.awaitDurable(ctx, w, rows, out)
-	}
+	defer h.mu.Unlock()
+	h.flusher.awaitDurableLocked(ctx, res.publishLocked(rows, out, opt))
 	return out, nil
 }
 
@@ -99,17 +94,13 @@ func (res *Reservation) claimRows(rows []CommitRow, out []paging.Outcome, now ti
 	res.h.mu.Lock()
 	defer res.h.mu.Unlock()
 
-	if res.h.mu.closed {
+	if res.h.life.closed {
 		return paging.ErrClosed
 	}
 	if err := res.checkRowsLocked(rows); err != nil {
 		return err
 	}
-	if !res.ended && !res.deadline.After(now) {
-		res.expired = true
-		res.endLocked()
-		res.h.mu.metrics.ExpiredReservations++
-	}
+	res.expireLocked(now)
 
 	for i, r := range rows {
 		switch row := &res.rows[r.Row]; {
@@ -133,16 +124,19 @@ const parallelCopyBytes = 2 << 20
 
 // copyRows copies the granted rows whose source is not on the device.
 func (res *Reservation) copyRows(rows []CommitRow, out []paging.Outcome) {
-	res.h.parallelFor(len(rows), res.bytesOf(rows, out), func(i int) {
+	res.h.copiers.run(len(rows), res.bytesOf(rows, out), func(i int) {
 		if out[i] == paging.OutcomeGranted && rows[i].Device == nil && res.copyRow(rows[i]) != nil {
 			res.reopen(rows[i:i+1], out[i:i+1])
 		}
 	})
 }
 
-// parallelFor calls do for 0 to n-1, which copies the given total of bytes. Large copies also use
+// copierPool is a semaphore for the extra goroutines that large copies use.
+type copierPool chan struct{}
+
+// run calls do for 0 to n-1, which copies the given total of bytes. Large copies also use
 // idle CPUs, because one core cannot saturate the memory bus.
-func (h *Hierarchy) parallelFor(n int, bytes int64, do func(i int)) {
+func (p copierPool) run(n int, bytes int64, do func(i int)) {
 	var next atomic.Int64
 	work := func() {
 		for i := next.Add(1) - 1; i < int64(n); i = next.Add(1) - 1 {
@@ -153,9 +147,9 @@ func (h *Hierarchy) parallelFor(n int, bytes int64, do func(i int)) {
 	var helpers sync.WaitGroup
 	for left := bytes / parallelCopyBytes; left > 0; left-- {
 		select {
-		case h.copiers <- struct{}{}:
+		case p <- struct{}{}:
 			helpers.Go(func() {
-				defer func() { <-h.copiers }()
+				defer func() { <-p }()
 				work()
 			})
 			continue
@@ -189,14 +183,10 @@ func (res *Reservation) reopen(rows []CommitRow, out []paging.Outcome) {
 
 		row := &res.rows[r.Row]
 		out[i], row.state = paging.OutcomeNotReached, open
-		res.h.mu.metrics.GatherErrors++
-		for n := range row.parts.Len() {
-			if at := row.at + n; r.Device != nil && !res.onDevice { // HBM slots that the gather allocated
-				res.freeDeviceSlotLocked(res.device[at], res.partAt(r.Row, at))
-				res.device[at] = 0
-			}
+		res.h.metrics.GatherErrors++
+		if !res.onDevice {
+			res.releaseDeviceSlotsLocked(row) // a retry from host memory would not fill them
 		}
-
 		if res.ended { // an abort during the copy skipped this row
 			res.freeRowLocked(row)
 		}
@@ -206,13 +196,13 @@ func (res *Reservation) reopen(rows []CommitRow, out []paging.Outcome) {
 // copyRow copies a claimed row's pages and records their checksums.
 func (res *Reservation) copyRow(r CommitRow) (err error) {
 	row := &res.rows[r.Row]
-	at := row.at
+	at := 0
 	for col, part := range res.parts.All() {
 		if row.parts.Has(part) {
-			slot := res.h.cfg.Arena.Bytes(res.refs[at], res.ns.bytes[part])
+			slot := res.h.cfg.Arena.Bytes(row.ramSlots[at], res.ns.bytes[part])
 			if r.From == nil {
-				res.sums[at] = paging.CopyChecksum(slot, r.Src[col])
-			} else if res.sums[at], err = readPage(slot, r.From[col]); err != nil {
+				row.sums[at] = paging.CopyChecksum(slot, r.Src[col])
+			} else if row.sums[at], err = readPage(slot, r.From[col]); err != nil {
 				return err
 			}
 			at++
@@ -224,16 +214,16 @@ func (res *Reservation) copyRow(r CommitRow) (err error) {
 // compareRow compares a repeated commit with the stored checksums. Unreadable pages count as equal.
 func (res *Reservation) compareRow(r CommitRow) paging.Outcome {
 	row := &res.rows[r.Row]
-	at := row.at
+	at := 0
 	for col, part := range res.parts.All() {
 		if row.parts.Has(part) {
-			sum := res.sums[at]
+			sum := row.sums[at]
 			if r.From == nil {
 				sum = paging.Checksum(r.Src[col])
 			} else if got, err := readPage(make([]byte, res.ns.bytes[part]), r.From[col]); err == nil {
 				sum = got
 			}
-			if sum != res.sums[at] {
+			if sum != row.sums[at] {
 				return paging.OutcomeDuplicateDivergent
 			}
 			at++
@@ -242,123 +232,102 @@ func (res *Reservation) compareRow(r CommitRow) paging.Outcome {
 	return paging.OutcomeDuplicate
 }
 
-// publishLocked makes the copied rows visible. For a durable commit it returns a waiter that is
-// done when their flush has ended; otherwise nil.
-func (res *Reservation) publishLocked(rows []CommitRow, out []paging.Outcome, opt CommitOptions) (w *waiter) {
+// publishLocked makes the copied rows visible. For a durable commit, it returns the writes to wait
+// for.
+func (res *Reservation) publishLocked(rows []CommitRow, out []paging.Outcome, opt CommitOptions) (writes []durableWrite) {
 	h := res.h
-
-	// Most policies want the tail first, so that the head of a chain is evicted last.
 	order := make([]int, len(rows))
 	for i := range order {
 		order[i] = i
 	}
+	slices.SortStableFunc(order, func(i, j int) int { return rows[i].Row - rows[j].Row })
 
-	slices.SortFunc(order, func(i, j int) int { return rows[j].Row - rows[i].Row })
-	if h.headFirst {
-		slices.Reverse(order)
-	}
-
-	now := h.nowSeconds()
-	if opt.Durable {
-		w = newWaiter()
-	}
-
+	// Publish from head to tail, which is also the order of write-back.
+	now := nowSeconds()
+	var published []*reservationRow
 	for _, i := range order {
+		row := &res.rows[rows[i].Row]
 		switch out[i] {
 		case paging.OutcomeGranted:
 			out[i] = paging.OutcomeCommitted
-			res.publishRowLocked(&res.rows[rows[i].Row], opt, now, w)
+			res.publishRowLocked(row, opt.Retention, now)
+			published = append(published, row)
 		case paging.OutcomeDuplicate:
-			h.mu.metrics.DuplicateBlocks++
-
-			// A retry may request durability that the first commit did not.
-			row := &res.rows[rows[i].Row]
-			if b := h.mu.index.at(
-				row.id,
-			); w != nil && b.epoch == row.epoch && !b.disk.Contains(row.parts) &&
-				h.addFlushWaiterLocked(row.id, b, w) {
-				h.scheduleUrgentFlushLocked(row.id, b)
-			}
+			h.metrics.DuplicateBlocks++
 		case paging.OutcomeDuplicateDivergent:
-			h.mu.metrics.DivergentBlocks++
+			h.metrics.DivergentBlocks++
 		}
+
+		// A retry may request durability that the first commit did not.
+		if opt.Durable && (out[i] == paging.OutcomeCommitted || out[i] == paging.OutcomeDuplicate) {
+			writes = h.flusher.startDurableLocked(writes, row.block, row.parts, &out[i])
+		}
+		h.mu.yield(4 + len(row.sums))
 	}
-	return w
+
+	res.addToPoliciesLocked(published)
+	return writes
 }
 
-func (res *Reservation) publishRowLocked(row *reservationRow, opt CommitOptions, now uint32, w *waiter) {
-	h := res.h
-	b := h.mu.index.at(row.id)
-	h.pinLocked(b)
-	m := &h.mu.metrics
-	at := row.at
-	for _, part := range row.parts.All() {
-		res.ns.tenant.reservedBytes -= res.ns.slot[part]
-		h.invalidateDiskCopyLocked(row.id, b, part, res.sums[at])
-		h.publishLocked(b, part, res.refs[at], res.sums[at])
-		if res.device != nil && res.device[at] != 0 {
-			h.publishDeviceLocked(row.id, b, part, res.device[at])
+// addToPoliciesLocked makes newly published rows, given in chain order, evictable.
+func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
+	h, c := res.h, res.h.catalog
+	length := int32(res.first + len(res.rows))
+	var previousStep blockRef
+	for _, row := range rows[:min(len(rows), workPerHold)] {
+		b := c.index.at(row.block.id)
+		if p := h.prompts.find(c.index.hash(b.ns, &b.hash)); p != nil {
+			length = max(length, p.length)
+			previousStep, p.written = p.written, rows[len(rows)-1].block
+			break
 		}
-		m.CommittedPages++
-		m.CommittedBytes += int64(res.ns.bytes[part])
-		at++
 	}
 
-	m.CommittedBlocks++
+	// Most policies want the tail first, so that the head of a chain is evicted last.
+	if !h.headFirst {
+		slices.Reverse(rows)
+	}
+	for _, row := range rows {
+		b, ancestor := c.index.at(row.block.id), c.index.resolve(previousStep)
+		for _, l := range c.levels {
+			if l.addToPolicy(b, length) && ancestor != nil && ancestor.position < b.position {
+				l.evictBefore(b, ancestor)
+			}
+		}
+		res.releaseSlotsLocked(row)
+		h.mu.yield(4)
+	}
+}
+
+// publishRowLocked hands the slots of a row to the catalog. The row keeps its pins.
+func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.Retention, now uint32) {
+	h, c := res.h, res.h.catalog
 	check.That(row.state == copying, "published a row that was not copied")
 	row.state = committed
-	row.epoch = b.epoch
-	res.unreserveLocked(row, b)
+	res.unreserveLocked(row)
+
+	b := c.index.at(row.block.id)
 	b.lastUsed = now
-	if opt.Retention != nil && !b.flags.has(dropped) {
-		h.retainLocked(row.id, b, *opt.Retention, now)
-	}
-
-	h.chargePinLocked(row.id, b)
-	h.updateCompletenessLocked(row.id, b, res.ns.pagesAt(int(b.position), res.want), now)
-	h.addToRAMPolicyLocked(row.id, b, res.first+len(res.rows))
-
-	// Durable and high-priority blocks skip the flush delay.
-	h.queueDirtyLocked(row.id, b)
-	if w != nil && h.addFlushWaiterLocked(row.id, b, w) {
-		h.scheduleUrgentFlushLocked(row.id, b)
-	} else if b.priority >= urgentFlushPriority {
-		h.scheduleUrgentFlushLocked(row.id, b)
-	}
-	h.unpinLocked(row.id, b)
-}
-
-// urgentFlushPriority is the lowest retention priority that triggers an immediate flush.
-const urgentFlushPriority = 50
-
-// awaitDurable waits for the flush and marks rows that did not reach the disk as NotDurable.
-func (res *Reservation) awaitDurable(ctx context.Context, w *waiter, rows []CommitRow, out []paging.Outcome) {
-	h := res.h
-	h.mu.Lock()
-	waiting := w.pending > 0
-	h.mu.Unlock()
-
-	if waiting {
-		select {
-		case <-w.ch:
-		case <-ctx.Done():
+	for i, part := range row.parts.All() {
+		c.publish(c.ram, b, part, row.ramSlots[i], row.sums[i])
+		if row.deviceSlots != nil {
+			c.publish(res.device, b, part, row.deviceSlots[i], row.sums[i])
 		}
 	}
+	clear(row.ramSlots)
+	clear(row.deviceSlots)
 
-	h.mu.Lock()
-	defer h.mu.Unlock()
+	h.metrics.CommittedBlocks++
+	h.metrics.CommittedPages += int64(len(row.sums))
+	h.metrics.CommittedBytes += res.ns.bytesOf(row.parts)
+	if b.has(dropped) {
+		return
+	}
 
-	for i, r := range rows {
-		if out[i] != paging.OutcomeCommitted && out[i] != paging.OutcomeDuplicate {
-			continue
-		}
-		row := &res.rows[r.Row]
-		h.removeFlushWaiterLocked(row.id, w)
-
-		// A different epoch means that the block was removed and its id reused.
-		if b := h.mu.index.at(row.id); b.epoch != row.epoch || !b.disk.Contains(row.parts) {
-			out[i] = paging.OutcomeNotDurable
-			h.mu.metrics.NotDurableBlocks++
-		}
+	if retention != nil {
+		h.retention.retain(b, *retention, now)
+	}
+	if res.want != res.parts {
+		h.retention.expectParts(b, res.ns.pagesAt(int(b.position), res.want), now)
 	}
 }

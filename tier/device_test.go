@@ -53,11 +53,11 @@ func openDevice(t testing.TB, budget int64) *hbm.Arena {
 const devicePage = 16384
 
 // withDevice runs f in fake time with 32 pages of HBM and 64 of RAM.
-func withDevice(t *testing.T, cfg tier.Config, f func(t *testing.T, k *kit, device *hbm.Arena)) {
+func withDevice(t *testing.T, cfg tier.Config, f func(t *testing.T, k *kit, device *hbm.Arena), disks ...tier.Durable) {
 	synctest.Test(t, func(t *testing.T) {
 		device := openDevice(t, 2*32*devicePage)
-		cfg.Device = device
-		k := open(t, plain(devicePage), 1<<20+4096*4, cfg)
+		cfg.Devices = []tier.Device{device}
+		k := open(t, plain(devicePage), 1<<20+4096*4, cfg, disks...)
 		f(t, k, device)
 		synctest.Wait()
 	})
@@ -105,7 +105,7 @@ func TestGatherWithPendingIO(t *testing.T) {
 	for _, stops := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			device := &slowGather{Arena: openDevice(t, 2*32*devicePage), done: make(chan struct{})}
-			k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Device: device})
+			k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 			k.leaky = stops // quarantined slots stay allocated
 			before := k.ram.Usage().UsedBytes
 			hashes := chain(1, 0, 2)
@@ -115,7 +115,7 @@ func TestGatherWithPendingIO(t *testing.T) {
 					Namespace: k.id,
 					Hashes:    hashes,
 					Deadline:  time.Now().Add(time.Minute),
-					Device:    true,
+					Target:    paging.TierHBM,
 				},
 			)
 			if err != nil {
@@ -234,7 +234,7 @@ func TestDeviceHasTheLastCopy(t *testing.T) {
 			return ram.Union(disk).IsEmpty()
 		})
 
-		if last < 0 || k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[last]}).IsEmpty() {
+		if last < 0 || k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[last]}).IsEmpty() {
 			t.Fatalf("block %d should be in HBM only", last)
 		}
 
@@ -260,7 +260,7 @@ func TestDeviceHasTheLastCopy(t *testing.T) {
 func TestDeviceCopyIsDamaged(t *testing.T) {
 	withDevice(
 		t,
-		tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)},
+		tier.Config{},
 		func(t *testing.T, k *kit, device *hbm.Arena) {
 			hashes := chain(1, 0, 4)
 			k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
@@ -283,10 +283,11 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 					m.CorruptPages, m.OffloadedPages, m.LoadedPages, m.DroppedCopies)
 			}
 
-			if !k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[2]}).IsEmpty() {
+			if !k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[2]}).IsEmpty() {
 				t.Error("the damaged copy is still there")
 			}
 		},
+		tiertest.NewMap(paging.TierNVMe, 16<<20),
 	)
 }
 
@@ -328,7 +329,7 @@ func TestRetentionOnTheDevice(t *testing.T) {
 
 		k.fetchToHBM(more).Release()
 		for i, name := range dear {
-			if k.OnDevice(paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
+			if k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
 				t.Errorf("block %d left the device before others", i)
 			}
 		}
@@ -507,7 +508,7 @@ func (k *kit) deviceRows(
 func (k *kit) reserveOnDevice(hashes []paging.BlockHash, ttl time.Duration) (*tier.Reservation, []paging.Outcome) {
 	k.t.Helper()
 	a, out, _, err := k.Reserve(k.t.Context(),
-		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Device: true, Deadline: time.Now().Add(ttl)})
+		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, Deadline: time.Now().Add(ttl)})
 	if err != nil {
 		k.t.Fatal(err)
 	}
@@ -629,11 +630,11 @@ func TestDuplicateFromTheDevice(t *testing.T) {
 func TestDemoteFromTheDevice(t *testing.T) {
 	withDevice(
 		t,
-		tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)},
+		tier.Config{},
 		func(t *testing.T, k *kit, _ *hbm.Arena) {
 			hashes := chain(1, 0, 4)
 			k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-			on := func(i int) paging.PartSet { return k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[i]}) }
+			on := func(i int) paging.PartSet { return k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[i]}) }
 			demote := func(from paging.Tier, want paging.ItemOutcome) {
 				t.Helper()
 				out, err := k.Demote(k.id, hashes, from)
@@ -669,5 +670,6 @@ func TestDemoteFromTheDevice(t *testing.T) {
 				t.Errorf("demote from the disk: %v", err)
 			}
 		},
+		tiertest.NewMap(paging.TierNVMe, 16<<20),
 	)
 }

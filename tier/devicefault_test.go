@@ -1,7 +1,6 @@
 package tier_test
 
 import (
-	"context"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -20,17 +19,13 @@ type gated struct {
 }
 
 func (d *gated) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
-	if d.open != nil {
-		<-d.open
-	}
-	d.Arena.LoadAll(pages, refs, dst, errs)
-}
-
-func (d *gated) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error {
 	if d.load != nil {
 		d.load()
 	}
-	return d.Arena.Load(ctx, p, r, dst)
+	if d.load != nil {
+		d.load()
+	}
+	d.Arena.LoadAll(pages, refs, dst, errs)
 }
 
 // onlyOnDevice evicts from RAM until one of the blocks is only in HBM.
@@ -51,7 +46,7 @@ func (k *kit) onlyOnDevice(hashes []paging.BlockHash) paging.BlockHash {
 func TestDemoteDuringOffload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &gated{Arena: openDevice(t, 2*32*devicePage), open: make(chan struct{})}
-		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Device: device})
+		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.fetchToHBM(hashes).Release()
@@ -73,7 +68,7 @@ func TestDemoteDuringOffload(t *testing.T) {
 func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &gated{Arena: openDevice(t, 2*32*devicePage)}
-		k := open(t, layouts()["ranks"], 1<<20+4096*4, tier.Config{Device: device})
+		k := open(t, layouts()["ranks"], 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 		hashes := chain(1, 0, 1)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		pinned := k.fetchToHBM(hashes)
@@ -127,7 +122,7 @@ func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
 func TestFetchToAFailedDevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &failing{Arena: openDevice(t, 2*32*devicePage)}
-		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Device: device})
+		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.fetchToHBM(hashes).Release()
@@ -187,7 +182,7 @@ func (d *slowLoad) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, err
 func TestOffloadWithPendingIO(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &slowLoad{Arena: openDevice(t, 2*32*devicePage), done: make(chan struct{})}
-		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Device: device})
+		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.fetchToHBM(hashes).Release()

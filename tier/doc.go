@@ -3,14 +3,32 @@
 //
 // # Data flow
 //
-// New blocks enter RAM and are written back to disk in the background. A fetch loads missing pages
-// into RAM and, if requested, promotes them to HBM. Lower copies are kept: pages are immutable, so
-// a clean block can be evicted without I/O. Tiers evict independently, and a block exists as long
-// as any tier has it. A block that exists only in HBM is offloaded to RAM before eviction, if there
-// is space, and at Close.
+// New blocks enter RAM and are written back to a disk in the background. A fetch loads missing
+// pages into RAM and, if requested, promotes them to the HBM of one device. Lower copies are kept:
+// pages are immutable, so a clean block can be evicted without I/O. Levels evict independently, and
+// a block exists as long as any level has it. A block that exists only in HBM is offloaded to RAM
+// before eviction, if there is space, and at Close.
 //
 // In a request, a row is one block and a column is one of the requested parts. Parts are stored as
-// they arrive and evicted together. A block whose expected parts do not arrive in time is dropped.
+// they arrive and evicted together, except that spare sliding-window pages go first. A block whose
+// expected parts do not arrive in time is dropped.
+//
+// # Components
+//
+// Each component uses only those above it.
+//
+//	index          block records and page checksums, by namespace and hash
+//	level          the copies in RAM, on one device, or on the disks; pins, usage and policy
+//	catalog        changes that span levels: publish, evict, drop, mark dirty
+//	retention      priorities, timed pins and incomplete blocks
+//	windowTracker  which sliding-window pages are spare
+//	recovery       merges the index of a disk into the catalog
+//	flusher        write-back and disk eviction
+//	scheduler      all other page transfers, with one fair queue (lane) per disk, bus and network
+//	evictor        slot allocation in RAM and HBM
+//
+// Requests combine them: a fetch plans and pins, its loader brings in what is missing, and a
+// Reservation writes.
 //
 // # Ownership
 //
@@ -20,19 +38,18 @@
 //
 // # Locking
 //
-// One mutex guards the index, the pins and the eviction policies. Methods that need it end in
-// Locked; those that release it temporarily say so. No I/O, page copy, checksum, callback or wait
-// happens under it. A fetch of resident blocks acquires it once.
+// One mutex, the indexLock, guards all components. Some types are only ever used with it held, and
+// say so. In the others, methods that need it end in Locked. No I/O, page copy, checksum or wait
+// happens under it, and loops over many blocks release it every few hundred microseconds.
 //
 // # Failures
 //
-// An unreadable or corrupt disk copy is dropped, counted and reported as a miss. A disk that
-// rejects writes is bypassed: until it recovers, dirty blocks are evicted without a flush and
-// counted. Blocks that exist only on a hung disk may be written again. When RAM is full, Reserve
-// and Fetch wait only if write-back can free space, and never beyond their context.
+// An unreadable or corrupt copy is dropped, counted and reported as a miss. A disk that rejects
+// writes is bypassed until it recovers, and blocks that exist only on a hung disk may be written
+// again. A failed device loses its copies and affects no other. When write-back falls behind, the
+// coldest dirty blocks are dropped and counted; leased blocks and durable commits never are.
 //
 // # Goroutines
 //
-// A disk adds one write-back goroutine and Config.LoadWorkers loaders. A device adds two transfer
-// workers. All run from Open to Close.
+// The flusher has one goroutine from Open to Close. Every running batch and prefetch has its own.
 package tier

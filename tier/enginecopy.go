@@ -48,19 +48,17 @@ func (pinned *PinnedPages) WriteTo(ctx context.Context, to func(row, part int) i
 		bytes += int64(pinned.Slots[i].Bytes)
 	}
 
-	pinned.h.parallelFor(len(reasons), bytes, func(row int) {
-		column := 0
-		for _, part := range pinned.Parts.All() {
-			if reasons[row] != paging.ReasonNone {
-				break
-			}
+	pinned.h.copiers.run(len(reasons), bytes, func(row int) {
+		for column, part := range pinned.Parts.All() {
 			if page := pinned.Page(row, column); page != nil {
 				reasons[row] = writePage(ctx, to(row, part), page, pinned.Slots[row*pinned.Columns+column].Sum)
 			}
 			if reasons[row] == paging.ReasonCorrupt {
-				pinned.dropCorruptRow(row)
+				pinned.discardCorrupt(row, part)
 			}
-			column++
+			if reasons[row] != paging.ReasonNone {
+				return
+			}
 		}
 	})
 	return reasons
@@ -80,22 +78,11 @@ func writePage(ctx context.Context, to io.WriterAt, page []byte, want uint64) pa
 
 	switch {
 	case err != nil && ctx.Err() != nil:
-		return reasonOfContext(ctx.Err())
+		return reasonOfError(ctx.Err(), paging.ReasonTimeout)
 	case err != nil:
 		return paging.ReasonIO
 	case sum != want:
 		return paging.ReasonCorrupt
 	}
 	return paging.ReasonNone
-}
-
-// dropCorruptRow drops a block whose RAM copy failed its checksum.
-func (pinned *PinnedPages) dropCorruptRow(row int) {
-	h := pinned.h
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if b := h.mu.index.at(pinned.ids[row]); !b.flags.has(dropped) {
-		h.mu.metrics.CorruptPages++
-		h.dropLocked(pinned.ids[row], b)
-	}
 }

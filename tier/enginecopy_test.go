@@ -187,7 +187,7 @@ func TestWriteToEngine(t *testing.T) {
 
 // WriteTo reports a corrupt RAM page and drops it.
 func TestDamagedPageToAnEngine(t *testing.T) {
-	k := open(t, plain(rowPage), 4<<20, tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)})
+	k := open(t, plain(rowPage), 4<<20, tier.Config{}, tiertest.NewMap(paging.TierNVMe, 16<<20))
 	hashes := chain(1, 0, 3)
 	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 	r := &engineRows{b: make([]byte, len(hashes)*rowPage)}

@@ -11,176 +11,147 @@ func (h *Hierarchy) CheckInvariants() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	type sums struct {
-		ram                                  [classes]int64
-		disk, aside                          int64
-		ramBlocks, diskBlocks, writingBlocks int
-		device, deviceAside                  int64
-		deviceBlocks                         int
+	c := h.catalog
+	var blocks []*block
+	for from := blockID(1); from != 0; {
+		from = c.index.walk(from, func(b *block) { blocks = append(blocks, b) })
 	}
+	must(len(blocks) == c.index.blocks.len(), "index: %d blocks, counted %d", c.index.blocks.len(), len(blocks))
 
-	by := map[*tenant]*sums{}
-	for _, t := range h.mu.tenantList {
-		by[t] = new(sums)
-	}
-
-	blocks := map[*namespace]int{}
-	devicePages := int64(0)
-	live := 0
-	pages := int64(0)
-	queuedBlocks := map[*tenant]int{}
-	hastenedBlocks := 0
-	h.mu.index.each(func(id blockID, b *block) {
-		n := h.namespaceOf(b)
-		s := by[n.tenant]
-		live++
-		blocks[n]++
-		must(b.flags.has(dropped) || h.mu.index.find(b.ns, &b.hash) == id, "block %d is not found by its hash", id)
-		must(!b.ram.Union(b.disk).IsEmpty() || b.pins > 0 || b.flags.has(busy|onDevice), "block %d has no page and no use", id)
-		must(b.flags.has(busy) == (h.mu.inflight[id] != nil), "block %d: busy", id)
-		must(b.flags.has(hasTTL) == has(h.mu.retained, id), "block %d: timed", id)
-		must(b.flags.has(incomplete) == has(h.mu.incomplete, id), "block %d: incomplete", id)
-		must(b.flags.has(userPinned) == has(h.mu.pinned.byBlock, id), "block %d: held", id)
-		must(!b.flags.has(userPinned) || h.mu.pinned.byBlock[id].bytes >= h.namespaceOf(b).slotsOf(b.ram),
-			"block %d: parts in RAM that its pin does not count", id)
-		must(b.flags.has(prefetchPinned) == has(h.mu.prefetchPins.byBlock, id), "block %d: foreseen", id)
-		must((b.policyID != 0) == (!b.ram.IsEmpty() && b.policyID != 0), "block %d is in the RAM policy but has no page", id)
-		must(b.ram.IsEmpty() || b.pins > 0 || b.flags.has(dropped) || b.policyID != 0,
-			"block %d is resident and unpinned but not in the policy", id)
-		must(b.policyID == 0 || h.mu.frames.blocks[b.policyID] == id, "block %d: frame %d", id, b.policyID)
-		must(b.flags.has(inDiskPolicy) == (!b.disk.IsEmpty()), "block %d: in the disk policy %v, on disk %x",
-			id, b.flags.has(inDiskPolicy), b.disk)
-		must(!b.flags.has(writing) || b.pins > 0, "block %d is written and not pinned", id)
-		f := h.mu.inflight[id]
-		loads := f != nil && len(f.loads) > 0 // then finishLoadLocked queues it
-		must(!h.isDirty(b) || loads || b.flags.has(queued|writing|queuedUrgent), "block %d is dirty but not queued", id)
-		must(b.flags.has(onDevice) == has(h.mu.device.copies, id), "block %d: on the device", id)
-		if d := h.mu.device.copies[id]; d != nil {
-			s.device += n.slotsOf(d.parts)
-			must(!d.parts.IsEmpty() || d.pins > 0, "block %d: an empty device copy", id)
-			must(d.frame == 0 || (h.mu.device.frames.blocks[d.frame] == id && !d.parts.IsEmpty()),
-				"block %d: device frame %d", id, d.frame)
-			must(d.frame != 0 || d.pins > 0, "block %d: unpinned HBM copy is not in the policy", id)
-			if d.frame != 0 {
-				s.deviceBlocks++
-			}
-
-			var filling paging.PartSet
-			for _, l := range d.promotions {
-				must(!l.pending.IsEmpty() && !l.pending.Overlaps(d.parts.Union(filling)) && d.pins > 0 && b.pins > 0,
-					"block %d: finished or duplicate promotion", id)
-				filling = filling.Union(l.pending)
-			}
-
-			s.deviceAside += n.slotsOf(filling)
-			devicePages += int64(d.parts.Len() + filling.Len())
-			for part, ref := range d.refs {
-				must(d.parts.Has(part) == (ref != 0), "block %d part %d: device ref %d", id, part, ref)
-			}
-		}
-
-		if !b.ram.IsEmpty() {
-			s.ram[h.classOf(b)] += n.slotsOf(b.ram)
-			s.ramBlocks++
-		}
-		if !b.disk.IsEmpty() {
-			s.disk += n.slotsOf(b.disk)
-			s.diskBlocks++
-		}
-
-		if b.flags.has(writing) {
-			s.writingBlocks++
-		}
-		if b.flags.has(queued) {
-			queuedBlocks[n.tenant]++
-		}
-		if b.flags.has(queuedUrgent) {
-			hastenedBlocks++
-		}
-
-		for part, p := range h.pagesOf(b) {
-			must(b.ram.Has(part) == (p.ram != 0), "block %d part %d: RAM ref %d", id, part, p.ram)
-			must(b.disk.Has(part) == (p.disk != 0), "block %d part %d: disk ref %d", id, part, p.disk)
-			if p.ram != 0 {
-				pages++
-			}
-		}
-
-		if f := h.mu.inflight[id]; f != nil {
-			must(!f.reserved.Overlaps(b.ram), "block %d: a resident part is reserved", id)
-			must(!f.loading().Overlaps(b.ram) && !f.loading().Overlaps(f.reserved), "block %d: a resident part is being loaded", id)
-			s.aside += n.slotsOf(f.reserved)
-			pages += int64(f.reserved.Len())
-			for _, l := range f.loads {
-				must(!l.pending.IsEmpty() && b.pins > 0, "block %d: a load that ended", id)
-				s.aside += n.slotsOf(l.pending)
-				pages += int64(l.pending.Len())
-			}
-		}
-	})
-
-	must(live == h.mu.index.live, "index: %d blocks, counted %d", live, h.mu.index.live)
-	for _, n := range h.mu.namespaces {
-		if n != nil { // nil marks a free number
-			must(n.blocks == blocks[n], "namespace: %d blocks, counted %d", n.blocks, blocks[n])
+	perNamespace := map[*namespace]int{}
+	queued, charged := 0, int64(0)
+	for _, b := range blocks {
+		n := c.index.namespaceOf(b)
+		perNamespace[n]++
+		charged += IndexBytesPerBlock(n.parts)
+		h.checkBlock(b)
+		if cp := c.ram.copyOf(b); cp != nil && cp.dirty != notDirty && !cp.has(flushing) {
+			must(has(c.dirty.queue(n.tenant, cp.dirty).entries, b.id), "block %d is dirty but not queued", b.id)
+			queued++
 		}
 	}
 
-	for t, s := range by {
-		must(t.ram == s.ram, "tenant %s: RAM %v, counted %v", t.name, t.ram, s.ram)
-		must(t.disk == s.disk, "tenant %s: disk %d, counted %d", t.name, t.disk, s.disk)
-		must(
-			t.device == s.device && t.deviceReservedBytes == s.deviceAside,
-			"tenant %s: device %d and %d, counted %d and %d",
-			t.name,
-			t.device,
-			t.deviceReservedBytes,
-			s.device,
-			s.deviceAside,
-		)
-		must(t.devicePolicy.Len() == s.deviceBlocks, "tenant %s: %d blocks in the device order, counted %d",
-			t.name, t.devicePolicy.Len(), s.deviceBlocks)
-		must(t.reservedBytes == s.aside, "tenant %s: aside %d, counted %d", t.name, t.reservedBytes, s.aside)
-		must(t.writing == s.writingBlocks, "tenant %s: writes %d, counted %d", t.name, t.writing, s.writingBlocks)
-		must(t.diskPolicy.Len() == s.diskBlocks, "tenant %s: %d blocks in the disk order, counted %d",
-			t.name, t.diskPolicy.Len(), s.diskBlocks)
-		must(t.ramPolicy.Len() <= s.ramBlocks, "tenant %s: %d blocks in the RAM order, counted %d",
-			t.name, t.ramPolicy.Len(), s.ramBlocks)
-		must(t.dirtyQueue.live == queuedBlocks[t], "tenant %s: %d blocks queued, counted %d",
-			t.name, t.dirtyQueue.live, queuedBlocks[t])
-		must(t.dirtyQueue.len() <= 2*t.dirtyQueue.live+sweepAt+1, "tenant %s: queue of %d for %d",
-			t.name, t.dirtyQueue.len(), t.dirtyQueue.live)
-		must(t.quota.DiskBytes == 0 || t.disk <= t.quota.DiskBytes, "tenant %s: over its quota", t.name)
+	for _, q := range c.dirty.all() {
+		queued -= len(q.entries)
+	}
+	must(queued == 0, "%d clean blocks are queued", -queued)
+	must(charged == c.index.charged, "index: %d bytes charged, counted %d", c.index.charged, charged)
+	must(h.cfg.MaxIndexBytes == 0 || charged <= h.cfg.MaxIndexBytes, "index: %d bytes exceed the limit", charged)
+	for _, n := range h.namespaces.byID {
+		must(n.blocks == perNamespace[n], "namespace: %d blocks, counted %d", n.blocks, perNamespace[n])
+	}
+	for _, l := range c.levels {
+		h.checkLevel(l, blocks)
 	}
 
-	must(h.mu.urgent.live == hastenedBlocks, "urgent: %d, counted %d", h.mu.urgent.live, hastenedBlocks)
-	if u := h.cfg.Arena.Usage(); u.State == Ready {
-		must(u.Pages == pages, "the arena has %d pages, the index %d", u.Pages, pages)
-	}
-	if h.cfg.Device != nil {
-		if u := h.cfg.Device.Usage(); u.State == Ready {
-			must(u.Pages == devicePages, "the device has %d pages, the index %d", u.Pages, devicePages)
-		}
-	}
-
-	m := &h.mu.metrics
+	m := &h.metrics
 	must(m.RequestedBlocks == m.DeviceHitBlocks+m.RAMHitBlocks+m.DiskHitBlocks+m.RemoteHitBlocks+m.MissedBlocks,
 		"blocks requested: %+v", *m)
 	must(m.RequestedTokens == m.DeviceHitTokens+m.RAMHitTokens+m.DiskHitTokens+m.RemoteHitTokens+m.MissedTokens,
 		"tokens requested: %+v", *m)
-	ahead := int64(0)
-	for _, x := range h.mu.prefetchPins.byBlock {
-		if x.counted {
-			ahead++
+
+	held := int64(0)
+	for _, pin := range h.retention.prefetches.byCopy {
+		if pin.counted {
+			held++
+		}
+	}
+	must(m.PrefetchBlocks == m.PrefetchUseful+m.PrefetchLate+m.PrefetchWasted+held, "prefetches hold %d: %+v", held, *m)
+}
+
+func (h *Hierarchy) checkBlock(b *block) {
+	c, id := h.catalog, b.id
+	n := c.index.namespaceOf(b)
+	must(b.has(dropped) || c.index.find(n, &b.hash) == b, "block %d is not found by its hash", id)
+	must(b.ramCopy != 0 || b.diskCopy != 0 || b.devices != 0 || has(c.index.reserved, id), "block %d has no copy", id)
+	must(b.has(hasTTL) == has(c.index.ttls, id), "block %d: TTL flag", id)
+	must((b.has(incomplete) && !b.has(dropped)) == has(h.retention.incomplete, id), "block %d: incomplete flag", id)
+
+	reserved, loading := c.index.reserved[id].parts, h.scheduler.arrivingLocked(c.ram, b)
+	must(!reserved.Overlaps(c.ram.parts(b)), "block %d: a resident part is reserved", id)
+	must(!reserved.Overlaps(loading), "block %d: a reserved part is being loaded", id)
+	if pin, held := h.retention.pins.get(c.ram, b); held {
+		must(pin.bytes >= n.slotsOf(c.ram.parts(b)), "block %d: parts in RAM that its pin does not count", id)
+	}
+	if cp := c.ram.copyOf(b); cp != nil {
+		must(!cp.has(flushing) || (cp.pins > 0 && cp.dirty != notDirty), "block %d is flushed but not pinned", id)
+		must(cp.dirty == notDirty || c.disk.copyOf(b).pins > 0, "block %d is dirty but has no disk copy", id)
+	}
+}
+
+// checkLevel recomputes a level's usage from its copies.
+func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
+	c := h.catalog
+	counted := make([]share, len(l.shares))
+	inPolicies := make([]int, len(l.shares))
+	var pages, withPages int64
+	for _, b := range blocks {
+		n := c.index.namespaceOf(b)
+		cp, s := l.copyOf(b), &counted[n.tenant.num]
+		arriving := h.scheduler.arrivingLocked(l, b)
+		if l == c.ram {
+			s.reserved += n.slotsOf(c.index.reserved[b.id].parts)
+			pages += int64(c.index.reserved[b.id].parts.Len())
+		}
+		if has(l.shareOf(b).spare.entries, b.id) {
+			must(cp != nil && b.has(interior), "block %d is listed as spare in %v", b.id, l.kind)
+		}
+		if cp == nil {
+			must(arriving.IsEmpty(), "block %d: pages are arriving in %v without a copy", b.id, l.kind)
+			continue
+		}
+
+		var present paging.PartSet
+		for part, ref := range l.refsOf(b) {
+			if ref != 0 {
+				present = present.With(part)
+			}
+		}
+
+		what := fmt.Sprintf("block %d in %v", b.id, l.kind)
+		must(cp.block == b.id && cp.bytes() == n.slotsOf(present), "%s: %+v with parts %v", what, *cp, present)
+		must(!present.Overlaps(arriving), "%s: a present part is arriving", what)
+		must(cp.has(userPinned) == has(h.retention.pins.byCopy, copyKey{b.id, l}), "%s: pin flag", what)
+		must(cp.has(prefetched) == has(h.retention.prefetches.byCopy, copyKey{b.id, l}), "%s: prefetch flag", what)
+		if cp.pins == 0 {
+			must(cp.units > 0 && arriving.IsEmpty() && !cp.has(hidden) && !b.has(dropped), "%s is not pinned", what)
+			must(cp.has(inPolicy) || h.recovery.unordered, "%s is unpinned but not in the policy", what)
+		}
+
+		*s.counter(cp) += cp.bytes()
+		s.reserved += n.slotsOf(arriving)
+		pages += int64(present.Len() + arriving.Len())
+		withPages += int64(min(cp.units, 1))
+		if cp.has(inPolicy) {
+			inPolicies[n.tenant.num]++
 		}
 	}
 
-	must(m.PrefetchBlocks == m.PrefetchUseful+m.PrefetchLate+m.PrefetchWasted+ahead, "prefetched, and held %d: %+v",
-		ahead, *m)
+	for i, s := range l.shares {
+		got := counted[i]
+		must(s.pinned == got.pinned && s.dirty == got.dirty && s.clean == got.clean, "%v: %+v, counted %+v", l.kind, *s, got)
+		must(l == c.disk || s.reserved == got.reserved, "%v: %d reserved, counted %d", l.kind, s.reserved, got.reserved)
+		must(s.policy.Len() == inPolicies[i], "%v: %d in the policy, counted %d", l.kind, s.policy.Len(), inPolicies[i])
+		must(l != c.disk || s.quota == 0 || s.used() <= s.quota, "tenant %d exceeds its disk quota", i)
+	}
+	must(l.blocks == withPages, "%v: %d blocks, counted %d", l.kind, l.blocks, withPages)
+
+	if l == c.disk {
+		writing := l.used()
+		for _, s := range l.shares {
+			writing -= s.stored()
+		}
+		for _, d := range c.disks {
+			writing -= d.writingBytes
+		}
+		must(writing == 0, "the tenants and the disks disagree on %d bytes being written", writing)
+	} else if u := l.arena.Usage(); u.State == Ready {
+		must(u.Pages == pages, "%v: the arena has %d pages, the index %d", l.kind, u.Pages, pages)
+	}
 }
 
-func has[V any](m map[blockID]V, id blockID) bool {
-	_, ok := m[id]
+func has[K comparable, V any](m map[K]V, key K) bool {
+	_, ok := m[key]
 	return ok
 }
 
@@ -192,28 +163,19 @@ func must(ok bool, format string, args ...any) {
 
 // Resident returns a block's parts in RAM and on disk.
 func (h *Hierarchy) Resident(id paging.BlockID) (ram, disk paging.PartSet) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	n := h.mu.byID[id.Namespace]
-	if b := h.mu.index.find(n.num, &id.Hash); b != 0 {
-		return h.mu.index.at(b).ram, h.mu.index.at(b).disk
-	}
-	return paging.PartSet{}, paging.PartSet{}
+	return h.partsIn(h.catalog.ram, id), h.partsIn(h.catalog.disk, id)
 }
 
-// OnDevice returns a block's parts in HBM.
-func (h *Hierarchy) OnDevice(id paging.BlockID) paging.PartSet {
+// OnDevice returns a block's parts in the HBM of one device.
+func (h *Hierarchy) OnDevice(device int, id paging.BlockID) paging.PartSet {
+	return h.partsIn(h.catalog.devices[device], id)
+}
+
+func (h *Hierarchy) partsIn(l *level, id paging.BlockID) paging.PartSet {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if b := h.mu.index.find(h.mu.byID[id.Namespace].num, &id.Hash); b != 0 {
-		return h.devicePartsLocked(b, h.mu.index.at(b))
+	if b := h.catalog.index.find(h.namespaces.byID[id.Namespace], &id.Hash); b != nil {
+		return l.parts(b)
 	}
 	return paging.PartSet{}
-}
-
-// IndexBytesPerBlock returns the index and policy memory per block.
-func (h *Hierarchy) IndexBytesPerBlock() float64 {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return float64(h.mu.index.bytes()) / float64(h.mu.index.live)
 }

@@ -3,365 +3,212 @@ package tier
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check"
 )
 
-// PinnedPages is the result of Fetch. Its pages stay in place until Release. Callers must not
-// modify its fields.
-type PinnedPages struct {
-	Usable  int            // length of the usable prefix; in ModeSet, the number of complete blocks
-	Tokens  uint64         // tokens in the usable prefix; 0 in ModeSet
-	Parts   paging.PartSet // the part of each column, ascending
-	Columns int            // Parts.Len()
-	// Slots is a row-major [rows][Columns] matrix, with one row per granted block (per requested
-	// block in ModeSet). A zero Slot means no page.
-	Slots  []paging.Slot
-	Tiers  []paging.Tier // source tier per row; TierNone for a miss
-	Misses []paging.MissRange
-
-	h     *Hierarchy
-	arena Arena     // RAM or HBM
-	ids   []blockID // per row; 0 if not pinned
-	refs  []Ref     // parallel to Slots
-}
-
 // Lookup reports how much of a chain could be served, and from which tiers. It pins nothing, so the
-// result is only a hint. A zero parts selects all parts. It returns paging.ErrUnknownNamespace,
+// result is only a hint. An empty parts selects all parts. It returns paging.ErrUnknownNamespace,
 // paging.ErrInvalid or paging.ErrClosed.
 func (h *Hierarchy) Lookup(ns paging.NamespaceID, hashes []paging.BlockHash, parts paging.PartSet) (Prefix, error) {
-	f := h.getFetch()
-	defer h.putFetch(f)
+	f := h.newFetch(FetchRequest{Namespace: ns, Hashes: hashes, Parts: parts})
+	defer h.recycleFetch(f)
 
-	f.req = FetchRequest{Namespace: ns, Hashes: hashes, Parts: parts}
 	h.mu.lockForHit()
 	defer h.mu.Unlock()
 
-	if err := f.resolveLocked(); err != nil {
+	if err := f.beginLocked(); err != nil {
 		return Prefix{}, err
 	}
 
-	f.findAllLocked()
-	f.usable = f.planLocked()
-	f.locateOnPeersLocked()
 	p := Prefix{Usable: f.usable, Tiers: make([]paging.Tier, len(hashes))}
 	p.Tokens = uint64(p.Usable) * uint64(f.ns.ns.Layout.BlockTokens)
-	for i, id := range f.ids {
-		parts := f.ns.pagesAt(i, f.parts)
-		p.Tiers[i] = h.sourceTierLocked(id, parts)
+	for i := range hashes {
+		f.yieldLocked()
+		parts := f.ns.pagesAt(f.position(i), f.parts)
+		if i < f.usable {
+			parts = f.wantedLocked(i)
+		}
+		if b := f.blockLocked(i); b != nil {
+			p.Tiers[i] = h.catalog.slowestTier(b, parts)
+		}
 		if p.Tiers[i] == paging.TierNone && !parts.IsEmpty() && f.availableLocked(i).Contains(parts) {
 			p.Tiers[i] = paging.TierRemote
 		}
 	}
-	h.mu.metrics.Lookups++
+
+	// An engine that finds nothing usable does not fetch, so a lookup counts too.
+	f.recordPromptLocked()
+	h.metrics.Lookups++
 	return p, nil
-}
-
-// sourceTierLocked returns the slowest local tier needed to serve parts of a block, or TierNone.
-func (h *Hierarchy) sourceTierLocked(id blockID, parts paging.PartSet) paging.Tier {
-	if id == 0 {
-		return paging.TierNone
-	}
-
-	b := h.mu.index.at(id)
-	device := h.devicePartsLocked(id, b)
-	switch {
-	case !device.IsEmpty() && device.Contains(parts):
-		return paging.TierHBM
-	case b.ram.Contains(parts) && !b.ram.IsEmpty():
-		return paging.TierRAM
-	case !b.ram.Union(b.disk).Union(device).IsEmpty() && b.ram.Union(b.disk).Union(device).Contains(parts):
-		return paging.TierNVMe
-	}
-	return paging.TierNone
 }
 
 // Fetch loads the requested pages into the target tier and pins them. The caller must Release the
 // result, even if it is empty. The result is nil only with NoWait or an error.
 //
 // Resident pages are returned without I/O, copying or waiting. Pages that do not arrive before ctx
-// ends are misses, not errors; loads that have started still complete and are cached. Errors are
-// those of Lookup.
+// ends are misses, not errors, and so are pages that are predicted to arrive too late. Local loads
+// that have started still complete and are cached. Errors are those of Lookup.
 func (h *Hierarchy) Fetch(ctx context.Context, req FetchRequest) (*PinnedPages, error) {
-	if req.Target == paging.TierHBM {
-		if rows, blockTokens := h.chunkBlocks(&req); rows > 0 {
-			return h.fetchChunked(ctx, req, rows, blockTokens)
-		}
-	}
-	return h.fetch(ctx, req)
-}
+	f := h.newFetch(req)
+	defer h.recycleFetch(f)
 
-// fetch runs a Fetch without splitting it into chunks.
-func (h *Hierarchy) fetch(ctx context.Context, req FetchRequest) (*PinnedPages, error) {
-	f := h.getFetch()
-	defer h.putFetch(f)
-
-	f.req = req
-	h.mu.lockForHit()
-	if err := f.resolveLocked(); err != nil {
-		h.mu.Unlock()
+	pinned, err := f.run(ctx)
+	if pinned == nil {
 		return nil, err
 	}
 
-	f.findAllLocked()
-	f.usable = f.planLocked()
-	f.locateOnPeersLocked()
-
-	// locateOnPeersLocked may have released the lock.
-	if h.mu.closed {
-		h.mu.Unlock()
-		return nil, paging.ErrClosed
-	}
-
-	// A pure hit leaves its policy updates buffered. Loading may evict, which needs current
-	// policies.
-	f.pinRowsLocked()
-	resident := f.residentInRAMLocked() && f.residentInHBMLocked()
-	if !resident || len(h.mu.accesses) > maxBufferedAccesses {
-		h.drainAccessBufferLocked()
-	}
-	if !resident {
-		if req.NoWait {
-			f.usable = 0
-			f.pinRowsLocked()
-			h.mu.Unlock()
-			return nil, nil
-		}
-		if !f.residentInRAMLocked() {
-			f.loadToRAMLocked(ctx)
-		}
-		f.promoteToHBMLocked(ctx)
-	}
-
-	pinned := f.grantLocked()
-	h.mu.Unlock()
-
 	// The pages are pinned, so their slot descriptors can be built without the lock.
-	for i, r := range pinned.refs {
-		if r != 0 {
-			pinned.Slots[i] = pinned.arena.Slot(r, pinned.Slots[i].Bytes, pinned.Slots[i].Sum)
+	for i, ref := range pinned.refs {
+		if ref != 0 {
+			pinned.Slots[i] = pinned.level.arena.Slot(ref, pinned.Slots[i].Bytes, pinned.Slots[i].Sum)
 		}
 	}
 	return pinned, nil
 }
 
-// Page returns the bytes of one page, or nil. They are read-only and valid until Release.
-func (pinned *PinnedPages) Page(row, column int) []byte {
-	i := row*pinned.Columns + column
-	if pinned.refs[i] == 0 {
-		return nil
-	}
-	return pinned.arena.Bytes(pinned.refs[i], pinned.Slots[i].Bytes)
-}
-
-// Ref returns a page's ref in the target tier, or 0. It is valid until Release.
-func (pinned *PinnedPages) Ref(row, column int) Ref { return pinned.refs[row*pinned.Columns+column] }
-
-// Release unpins the pages and reports whether they stayed intact (see Intact). It is idempotent.
-func (pinned *PinnedPages) Release() (intact bool) {
-	h := pinned.h
-	intact = pinned.Intact()
-	h.mu.Lock()
-	defer h.mu.Unlock()
-
-	if pinned.ids == nil {
-		return intact
-	}
-
-	h.mu.metrics.Holds--
-	if pinned.arena != h.cfg.Arena {
-		pinned.releaseDeviceLocked()
-		pinned.ids = nil
-		return intact
-	}
-
-	// Unpin the head first; see unblockLocked.
-	for _, id := range pinned.ids {
-		if id != 0 {
-			h.unpinLocked(id, h.mu.index.at(id))
-		}
-	}
-	pinned.ids = nil
-	return intact
-}
-
-// MarkRevoked records that the engine's lease was revoked, so that History can explain a later
-// eviction. Call it before Release.
-func (pinned *PinnedPages) MarkRevoked() {
-	h := pinned.h
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for _, id := range pinned.ids {
-		if id != 0 {
-			h.appendHistoryLocked(h.mu.index.at(id), LeaseLost)
-		}
-	}
-}
-
-// Intact reports whether no slot has been reused since Fetch. It is meaningless after Release.
-func (pinned *PinnedPages) Intact() bool {
-	for i, r := range pinned.refs {
-		if r != 0 && pinned.arena.Slot(r, pinned.Slots[i].Bytes, 0).Generation != pinned.Slots[i].Generation {
-			return false
-		}
-	}
-	return true
-}
-
-// fetch holds the pooled working state of one Fetch, Lookup or Prefetch.
+// fetch is the plan of one Fetch, Lookup or Prefetch: which rows it can deliver, and which of their
+// copies it has pinned. A loader brings in the pages that are not resident.
+//
+// Every pass over the rows releases the lock now and then, so that a long prompt does not delay
+// other engines. The plan can therefore be stale. Only a row that is marked ready, which implies
+// pinned, is certain.
 type fetch struct {
-	h           *Hierarchy
-	req         FetchRequest
-	ns          *namespace
-	parts       paging.PartSet
-	now         uint32
-	limit       int             // rows from here on have been given up
-	usable      int             // rows currently planned; equals limit in ModeSet
-	ids         []blockID       // per row; 0 if not in the index
-	pins        []bool          // per row: pinned by this fetch
-	reasons     []paging.Reason // per row: miss reason
-	from        []paging.Tier   // per row: slowest source tier; TierNone if resident
-	localFailed []bool          // per row: the local copy failed, so only peers count
-	// peerParts holds, per row, the parts that peers claim to have. It is nil until the directory
-	// is consulted.
-	peerParts       []paging.PartSet
-	unreachableRow  int        // 1 + the first missing row, if an unreachable peer has it; else 0
-	remoteItems     []loadItem // pages that this fetch must read from peers
-	waits           []loadWait
-	shrinks         int
-	allocFailures   int           // failed allocations since space was last freed
-	allocFailReason paging.Reason // reason for the last failed allocation
-	spilled         bool          // tail rows are being flushed to free space
+	h      *Hierarchy
+	req    FetchRequest
+	ns     *namespace
+	parts  paging.PartSet
+	target *level
+	now    uint32
 
-	wantHBM   bool
-	deviceIDs deviceRows // rows pinned in HBM by this fetch
-	promoted  deviceRows // rows that needed a promotion
+	rows      []fetchRow
+	limit     int // rows from here on have been given up
+	usable    int // rows in the current plan; equals limit in ModeSet
+	pinnedEnd int // no row from here on holds a pin
+
+	peerParts      []paging.PartSet // per row, what peers claim to have; nil if not looked up
+	unreachableRow int              // 1 + the first missing row, if an unreachable peer has it; else 0
 }
 
-// loadWait is a load that a fetch waits for.
-type loadWait struct {
-	row    int
-	l      *load
-	joined bool // started by another caller
+// fetchRow is the state of one requested block.
+type fetchRow struct {
+	ref      blockRef
+	pins     rowPins
+	ready    bool          // the wanted pages are pinned in the target
+	skipDisk bool          // the disk copy could not be read
+	reason   paging.Reason // why the row was given up
+	from     paging.Tier   // slowest source of its transfers
+	pending  uint16        // unfinished transfers
 }
 
-func (h *Hierarchy) getFetch() *fetch {
+// rowPins lists the copies that a row has pinned.
+type rowPins uint8
+
+const (
+	pinTarget  rowPins = 1 << iota
+	pinStaging         // the RAM copy, on the way to HBM
+	pinDisk            // the disk copy, until it is loaded
+)
+
+func (h *Hierarchy) newFetch(req FetchRequest) *fetch {
 	f := h.fetches.Get().(*fetch)
 	f.h = h
+	f.req = req
+	f.rows = append(f.rows, make([]fetchRow, min(len(req.Hashes), paging.MaxCallBlocks))...)
 	return f
 }
 
-func (h *Hierarchy) putFetch(f *fetch) {
-	clear(f.waits)
-	clear(f.remoteItems)
-	*f = fetch{
-		ids:         f.ids[:0],
-		pins:        f.pins[:0],
-		reasons:     f.reasons[:0],
-		from:        f.from[:0],
-		localFailed: f.localFailed[:0],
-		waits:       f.waits[:0],
-		remoteItems: f.remoteItems[:0],
-		deviceIDs:   f.deviceIDs[:0],
-		promoted:    f.promoted[:0],
+const maxPooledRows = 1 << 16
+
+func (h *Hierarchy) recycleFetch(f *fetch) {
+	if cap(f.rows) <= maxPooledRows {
+		*f = fetch{rows: f.rows[:0]}
+		h.fetches.Put(f)
 	}
-	h.fetches.Put(f)
 }
 
-// resolveLocked validates the request and initializes the per-row state.
-func (f *fetch) resolveLocked() (err error) {
-	if f.ns, err = f.h.namespaceLocked(f.req.Namespace); err != nil {
-		return err
-	}
+func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
+	f.h.mu.lockForHit()
+	defer f.h.mu.Unlock()
 
-	n := len(f.req.Hashes)
-	f.parts = f.req.Parts
-	if f.parts.IsEmpty() {
-		f.parts = f.ns.all
-	}
-	if err := f.ns.check(n, f.req.First, f.parts); err != nil {
-		return err
+	if err := f.beginLocked(); err != nil {
+		return nil, err
 	}
 
 	switch {
-	case f.req.Target > paging.TierRAM || (f.req.Target == paging.TierHBM && f.h.cfg.Device == nil):
-		return fmt.Errorf("cannot fetch into tier %v on this node: %w", f.req.Target, paging.ErrInvalid)
-	case f.req.Mode > ModeSet:
-		return fmt.Errorf("mode %d: %w", f.req.Mode, paging.ErrInvalid)
-	case f.req.Positions != nil && (len(f.req.Positions) != n || f.req.Mode != ModeSet):
-		return fmt.Errorf("%d positions for %d blocks; positions need set mode and one entry per block: %w",
-			len(f.req.Positions), n, paging.ErrInvalid)
+	case f.pinRowsLocked() == f.usable:
+	case f.req.NoWait:
+		f.releaseLocked()
+		return nil, nil
+	case f.req.Resident:
+		f.keepResidentLocked(paging.ReasonTimeout)
+	default:
+		f.h.mu.applyHits()
+		newLoader(ctx, f).runLocked()
 	}
 
-	for _, at := range f.req.Positions {
-		if err := f.ns.check(1, int(at), f.parts); err != nil {
+	f.recordPromptLocked()
+	return f.grantLocked(), nil
+}
+
+// beginLocked validates the request and makes the first plan.
+func (f *fetch) beginLocked() (err error) {
+	h, req := f.h, &f.req
+	if f.ns, err = h.namespaceLocked(req.Namespace); err != nil {
+		return err
+	}
+	if f.target, err = h.targetLevel(req.Target, req.Device); err != nil {
+		return err
+	}
+
+	f.parts = f.ns.orAll(req.Parts)
+	if err := f.ns.check(len(req.Hashes), req.First, f.parts); err != nil {
+		return err
+	}
+	switch {
+	case req.Mode > ModeSet:
+		return fmt.Errorf("mode %d: %w", req.Mode, paging.ErrInvalid)
+	case req.Positions != nil && (len(req.Positions) != len(req.Hashes) || req.Mode != ModeSet):
+		return fmt.Errorf("%d positions for %d blocks; positions need set mode and one entry per block: %w",
+			len(req.Positions), len(req.Hashes), paging.ErrInvalid)
+	case req.Positions != nil:
+		if err := f.ns.check(1, int(slices.Max(req.Positions)), f.parts); err != nil {
 			return err
 		}
 	}
 
-	f.wantHBM = f.req.Target == paging.TierHBM
-	f.now = f.h.nowSeconds()
+	f.now = nowSeconds()
 	f.ns.used = f.now
-	f.limit = n
-	f.pins = append(f.pins[:0], make([]bool, n)...)
-	f.reasons = append(f.reasons[:0], make([]paging.Reason, n)...)
-	f.from = append(f.from[:0], make([]paging.Tier, n)...)
-	f.localFailed = append(f.localFailed[:0], make([]bool, n)...)
+	f.limit = len(req.Hashes)
+	f.usable = f.planLocked(f.limit)
+	f.locateOnPeersLocked()
+	if h.life.closed { // the lock may have been released
+		return paging.ErrClosed
+	}
 	return nil
 }
 
-// findAllLocked looks up all unpinned rows in the index.
-func (f *fetch) findAllLocked() {
-	if len(f.ids) == 0 {
-		for i := range f.req.Hashes {
-			f.ids = append(f.ids, f.h.mu.index.find(f.ns.num, &f.req.Hashes[i]))
-		}
-		return
+// blockLocked returns the block of row i, or nil.
+func (f *fetch) blockLocked(i int) *block {
+	index, row := f.h.catalog.index, &f.rows[i]
+	if row.pins != 0 {
+		return index.at(row.ref.id)
 	}
-	f.findLocked(0, len(f.req.Hashes))
+	if b := index.resolve(row.ref); b != nil {
+		return b
+	}
+
+	b := index.find(f.ns, &f.req.Hashes[i])
+	if b != nil {
+		row.ref = b.ref()
+	}
+	return b
 }
 
-// findLocked looks up the unpinned rows in [from, to) again.
-func (f *fetch) findLocked(from, to int) {
-	for i := from; i < to; i++ {
-		if !f.pins[i] {
-			f.ids[i] = f.h.mu.index.find(f.ns.num, &f.req.Hashes[i])
-		}
-	}
-}
-
-// availableLocked returns the parts of row i that this request could obtain.
-func (f *fetch) availableLocked(i int) paging.PartSet {
-	if f.reasons[i] != paging.ReasonNone {
-		return paging.PartSet{}
-	}
-
-	var have paging.PartSet
-	if f.ids[i] != 0 {
-		b := f.h.mu.index.at(f.ids[i])
-		have = b.ram
-
-		// A Resident request only counts the target tier.
-		if f.wantHBM && f.req.Resident {
-			have = paging.PartSet{}
-		}
-		if !f.req.Resident && !f.localFailed[i] {
-			have = have.Union(b.disk)
-		}
-		if b.flags.has(onDevice) && (f.wantHBM || !f.req.Resident) {
-			have = have.Union(f.onDeviceLocked(i))
-		}
-	}
-
-	if f.peerParts != nil && !f.req.Resident {
-		have = have.Union(f.peerParts[i])
-	}
-	return have
-}
-
-// chainLength returns the length of the chain up to the last requested block.
-func (f *fetch) chainLength() int { return f.req.First + len(f.req.Hashes) }
+// yieldLocked counts the work of visiting one row; see indexLock.yield.
+func (f *fetch) yieldLocked() { f.h.mu.yield(1 + f.ns.parts/8) }
 
 // position returns the chain position of row i.
 func (f *fetch) position(i int) int {
@@ -371,203 +218,337 @@ func (f *fetch) position(i int) int {
 	return f.req.First + i
 }
 
-// planLocked returns the number of leading rows that could be granted.
-func (f *fetch) planLocked() int {
-	if f.req.Mode == ModeSet {
-		return f.limit
+// availableLocked returns the parts of row i that this request could obtain.
+func (f *fetch) availableLocked(i int) (parts paging.PartSet) {
+	c, row := f.h.catalog, &f.rows[i]
+	b := f.blockLocked(i)
+	if row.reason != paging.ReasonNone || (b != nil && b.has(dropped)) {
+		return parts
 	}
-	return f.ns.usable(f.req.First, f.limit, f.parts, f.availableLocked)
-}
 
-// wantedLocked returns the parts of row i that the current plan would grant.
-func (f *fetch) wantedLocked(i int) paging.PartSet {
-	if f.req.Mode == ModeSet {
-		if at := f.ns.pagesAt(f.position(i), f.parts); f.availableLocked(i).Contains(at) {
-			return at
+	if b != nil {
+		parts = f.target.parts(b)
+		if f.req.Resident || parts == f.ns.all {
+			return parts
 		}
-		return paging.PartSet{}
+		parts = c.inMemory(b)
+		if !row.skipDisk {
+			parts = parts.Union(c.disk.parts(b))
+		}
 	}
-	return f.ns.needed(f.req.First+f.usable, f.req.First+i, f.parts)
+	if f.peerParts != nil && !f.req.Resident {
+		parts = parts.Union(f.peerParts[i])
+	}
+	return parts
 }
 
-// pinRowsLocked pins the rows that the current plan needs and unpins all others.
-func (f *fetch) pinRowsLocked() {
-	for i, id := range f.ids {
-		want := i < f.usable && !f.wantedLocked(i).IsEmpty()
-		if want == f.pins[i] {
+// planLocked returns how many of the first limit rows could be delivered.
+func (f *fetch) planLocked(limit int) int {
+	if f.req.Mode == ModeSet {
+		return limit
+	}
+	return f.ns.usable(f.req.First, limit, f.parts, func(i int) paging.PartSet {
+		f.yieldLocked()
+		return f.availableLocked(i)
+	})
+}
+
+// wantedLocked returns the parts of row i that the current plan delivers.
+func (f *fetch) wantedLocked(i int) paging.PartSet {
+	if f.req.Mode == ModePrefix {
+		return f.ns.needed(f.req.First+f.usable, f.req.First+i, f.parts)
+	}
+
+	parts := f.ns.pagesAt(f.position(i), f.parts)
+	if i < f.usable && (f.rows[i].ready || f.availableLocked(i).Contains(parts)) {
+		return parts
+	}
+	return paging.PartSet{}
+}
+
+// setPinsLocked makes row i hold exactly the given pins on its block.
+func (f *fetch) setPinsLocked(i int, pins rowPins) {
+	c, row := f.h.catalog, &f.rows[i]
+	held := row.pins
+	if pins == held {
+		return
+	}
+
+	row.pins = pins
+	if pins&pinTarget == 0 {
+		row.ready = false
+	}
+	if pins != 0 {
+		f.pinnedEnd = max(f.pinnedEnd, i+1)
+	}
+
+	// Pin before unpinning, which could remove the block.
+	b := c.index.at(row.ref.id)
+	levels := [...]*level{f.target, c.ram, c.disk}
+	for bit, l := range levels {
+		if (pins&^held)>>bit&1 == 1 {
+			l.pin(b)
+		}
+	}
+	for bit, l := range levels {
+		if (held&^pins)>>bit&1 == 1 {
+			c.unpin(l, b)
+		}
+	}
+}
+
+// pinRowsLocked pins the copies that the plan needs and releases all others. It returns the first
+// row that needs loading, or f.usable if there is none.
+func (f *fetch) pinRowsLocked() (firstMissing int) {
+	firstMissing = f.usable
+	for i := range max(f.usable, f.pinnedEnd) {
+		f.yieldLocked()
+		row := &f.rows[i]
+		row.ready = false
+		wanted := f.wantedLocked(i)
+		if wanted.IsEmpty() {
+			f.setPinsLocked(i, 0)
 			continue
 		}
 
-		f.pins[i] = want
-		if want {
-			if id == 0 { // only a peer has it, so create an empty record
-				id = f.h.findOrAddBlockLocked(f.ns, &f.req.Hashes[i], f.position(i), f.now)
-				f.ids[i] = id
+		b := f.blockLocked(i)
+		if b != nil && f.target.parts(b).Contains(wanted) {
+			f.setPinsLocked(i, pinTarget)
+			row.ready = true
+			continue
+		}
+
+		firstMissing = min(firstMissing, i)
+		if f.req.NoWait {
+			break
+		}
+
+		// Loading earlier rows causes evictions, which must not take what this row already has.
+		pins := row.pins
+		if b != nil && f.target.copyID(b) != 0 {
+			pins |= pinTarget
+		}
+		if b != nil && b.diskCopy != 0 {
+			pins |= pinDisk
+		}
+		f.setPinsLocked(i, pins)
+	}
+	return firstMissing
+}
+
+// releaseLocked releases all pins.
+func (f *fetch) releaseLocked() {
+	f.usable = 0
+	f.pinRowsLocked()
+}
+
+// setReasons gives a miss reason to the rows in [from, to) that have none.
+func (f *fetch) setReasons(from, to int, reason paging.Reason) {
+	for i := from; i < to; i++ {
+		if f.rows[i].reason == paging.ReasonNone {
+			f.rows[i].reason = reason
+		}
+	}
+}
+
+// keepResidentLocked reduces the plan to the pages that are in the target now, so that all its rows
+// are ready. The rows that this excludes miss for the given reason.
+func (f *fetch) keepResidentLocked(reason paging.Reason) {
+	if f.req.Mode == ModeSet {
+		f.pinRowsLocked()
+		for i := range f.usable {
+			f.yieldLocked()
+			if !f.rows[i].ready {
+				if !f.wantedLocked(i).IsEmpty() {
+					f.rows[i].reason = reason
+				}
+				f.setPinsLocked(i, 0)
 			}
-			f.h.pinLocked(f.h.mu.index.at(id))
-		} else {
-			f.h.unpinLocked(id, f.h.mu.index.at(id))
+		}
+		return
+	}
+
+	planned := f.usable
+	f.req.Resident = true
+	for limit := planned; ; {
+		f.usable = f.planLocked(limit)
+
+		// A row can be evicted between the two passes.
+		if limit = f.pinRowsLocked(); limit == f.usable {
+			break
 		}
 	}
-	f.pinDeviceLocked()
+	f.setReasons(f.usable, planned, reason)
 }
 
-// missingFromRAMLocked returns the parts of row i that must be loaded into RAM.
-func (f *fetch) missingFromRAMLocked(i int) paging.PartSet {
-	if !f.pins[i] {
-		return paging.PartSet{}
+// recordPromptLocked notes what the request shows about the blocks that an engine is about to write.
+func (f *fetch) recordPromptLocked() {
+	if f.req.Mode != ModePrefix || f.req.Migration {
+		return
 	}
-	missing := f.wantedLocked(i).Minus(f.h.mu.index.at(f.ids[i]).ram)
-	if f.wantHBM && !missing.IsEmpty() {
-		missing = missing.Minus(f.onDeviceLocked(i))
-	}
-	return missing
-}
 
-func (f *fetch) residentInRAMLocked() bool {
-	for i := range f.usable {
-		if !f.missingFromRAMLocked(i).IsEmpty() {
-			return false
+	if f.usable < len(f.rows) {
+		number := f.h.prompts.add(f.req.First + len(f.rows))
+		c, tenant := f.h.catalog, f.ns.tenant.num
+		var ramUses, diskUses uint8
+		for i := min(len(f.rows), f.usable+promptEntries) - 1; i >= f.usable; i-- {
+			f.h.mu.yield(2)
+			hash := &f.req.Hashes[i]
+			f.h.prompts.assign(c.index.hash(f.ns.num, hash), number)
+			ramUses = c.ram.shares[tenant].policy.Miss(policyKey(f.ns, hash), ramUses)
+			diskUses = c.disk.shares[tenant].policy.Miss(policyKey(f.ns, hash), diskUses)
 		}
 	}
-	return true
+	f.trackWindowsLocked()
 }
 
-// grantLocked transfers the fetch's pins to a new PinnedPages and updates the metrics.
+// trackWindowsLocked tells the window tracker where the request leaves the stored chains.
+func (f *fetch) trackWindowsLocked() {
+	full := f.parts.Minus(f.ns.windowed)
+	if full.IsEmpty() || full == f.parts {
+		return
+	}
+
+	matched := f.ns.usable(f.req.First, len(f.rows), full, func(i int) (parts paging.PartSet) {
+		f.yieldLocked()
+		if b := f.blockLocked(i); b != nil {
+			parts = f.h.catalog.stored(b)
+		}
+		return parts
+	})
+	if matched == 0 || f.blockLocked(matched-1) == nil {
+		return
+	}
+
+	branches := f.h.windows.recordMatch(f.ns, f.req.First+matched, f.blockLocked(matched-1))
+	for i := range matched {
+		f.h.mu.yield(2)
+		b := f.blockLocked(i)
+		if b == nil {
+			continue
+		}
+
+		inLastWindow := i >= matched-f.ns.windowBlocks
+		if inLastWindow && branches {
+			b.flags |= beforeBranch
+		}
+		if i < matched-1 {
+			b.flags |= continued
+		}
+		f.h.windows.setInterior(b, !inLastWindow)
+	}
+}
+
+// grantLocked transfers the pins of the ready rows to a new PinnedPages and counts the fetch.
 func (f *fetch) grantLocked() *PinnedPages {
 	h := f.h
 	rows := f.usable
-	cols := f.parts.Len()
-	pinned := &PinnedPages{
-		h:       h,
-		arena:   h.cfg.Arena,
-		Parts:   f.parts,
-		Columns: cols,
-		Slots:   make([]paging.Slot, rows*cols),
-		Tiers:   make([]paging.Tier, rows),
-		ids:     make([]blockID, rows),
-		refs:    make([]Ref, rows*cols),
+	if f.req.Mode == ModeSet {
+		rows = len(f.rows)
 	}
 
-	if f.wantHBM {
-		pinned.arena = h.cfg.Device
+	// Allocating a large result takes a while.
+	var pinned *PinnedPages
+	if rows*f.parts.Len() > workPerHold {
+		h.mu.Unlock()
+		pinned = newPinnedPages(h, f.target, f.parts, rows)
+		h.mu.Lock()
+	} else {
+		pinned = newPinnedPages(h, f.target, f.parts, rows)
 	}
 
-	m := &h.mu.metrics
 	for step := range rows {
+		f.yieldLocked()
 		i := step
 		if !h.headFirst {
 			i = rows - 1 - step // tail first, so that the head is evicted last
 		}
-		if f.wantHBM && f.pins[i] {
-			pinned.Tiers[i] = f.grantDeviceLocked(pinned, i)
-		} else if f.pins[i] {
-			id := f.ids[i]
-			b := h.mu.index.at(id)
-			f.grantRowLocked(b, f.wantedLocked(i), pinned.Slots[i*cols:(i+1)*cols], pinned.refs[i*cols:])
-			if !f.req.Migration {
-				h.mu.accesses = append(h.mu.accesses, accessRecord{id: id, now: f.now, length: int32(f.chainLength())})
-			}
-			if f.from[i] == paging.TierNVMe {
-				h.hitDiskLocked(id, b, f.chainLength(), f.now)
-			}
 
-			pinned.ids[i] = id
+		row := &f.rows[i]
+		if row.ready {
+			f.grantRowLocked(pinned, i)
 		} else if f.req.Mode == ModeSet && !f.ns.pagesAt(f.position(i), f.parts).IsEmpty() {
 			continue
 		}
+		check.That(row.ready || f.wantedLocked(i).IsEmpty(), "granted a row that is not resident")
 
 		// The row is a hit. That includes rows that need no page at their position.
 		pinned.Usable++
-		if pinned.Tiers[i] == paging.TierNone {
-			pinned.Tiers[i] = f.from[i]
-			if pinned.Tiers[i] == paging.TierNone {
-				pinned.Tiers[i] = paging.TierRAM
-			}
-		}
-		if f.req.Migration {
-			m.MigratedBlocks++
-			continue
-		}
-
-		switch pinned.Tiers[i] {
-		case paging.TierHBM:
-			m.DeviceHitBlocks++
-		case paging.TierNVMe:
-			m.DiskHitBlocks++
-		case paging.TierRemote:
-			m.RemoteHitBlocks++
-		default:
-			m.RAMHitBlocks++
+		pinned.Tiers[i] = f.target.kind
+		if row.from != paging.TierNone {
+			pinned.Tiers[i] = row.from
 		}
 	}
 
+	blockTokens := int64(f.ns.ns.Layout.BlockTokens)
 	if f.req.Mode == ModePrefix {
-		pinned.Tokens = uint64(rows) * uint64(f.ns.ns.Layout.BlockTokens)
-	}
-
-	m.Holds++
-	if !f.req.Migration {
-		m.Fetches++
-		m.RequestedBlocks += int64(len(f.req.Hashes))
-		m.MissedBlocks += int64(len(f.req.Hashes) - pinned.Usable)
-		m.addTokens(int64(f.ns.ns.Layout.BlockTokens), len(f.req.Hashes), pinned.Tiers)
+		pinned.Tokens = uint64(rows) * uint64(blockTokens)
 	}
 	pinned.Misses = f.missesLocked(pinned.Tiers)
+	h.metrics.Holds++
+	if f.req.Migration {
+		h.metrics.MigratedBlocks += int64(pinned.Usable)
+	} else {
+		h.metrics.countFetch(blockTokens, len(f.rows), pinned)
+	}
 	return pinned
 }
 
-func (f *fetch) grantRowLocked(b *block, parts paging.PartSet, slots []paging.Slot, refs []Ref) {
-	pages := f.h.pagesOf(b)
-	for col, part := range f.parts.All() {
-		if parts.Has(part) {
-			check.That(b.ram.Has(part), "granted a page that is not resident")
-			refs[col] = pages[part].ram
-			slots[col] = paging.Slot{Bytes: f.ns.bytes[part], Sum: pages[part].sum}
+func (f *fetch) grantRowLocked(pinned *PinnedPages, i int) {
+	h := f.h
+	b := f.blockLocked(i)
+	wanted := f.wantedLocked(i)
+	refs, sums := f.target.refsOf(b), h.catalog.index.sumsOf(b)
+	for column, part := range f.parts.All() {
+		if wanted.Has(part) {
+			pinned.refs[i*pinned.Columns+column] = refs[part]
+			pinned.Slots[i*pinned.Columns+column] = paging.Slot{Bytes: f.ns.bytes[part], Sum: sums[part]}
 		}
 	}
+
+	if !f.req.Migration {
+		h.mu.bufferHit(hit{block: b, level: f.target, now: f.now, length: int32(f.req.First + len(f.rows))})
+	}
+	pinned.ids[i] = b.id
 }
 
-// missesLocked counts the missed rows and groups them into ranges by reason.
+// missesLocked groups the missed rows into ranges by reason.
 func (f *fetch) missesLocked(tiers []paging.Tier) (ranges []paging.MissRange) {
-	for i := range f.req.Hashes {
+	for i := range f.rows {
 		if i < len(tiers) && tiers[i] != paging.TierNone {
 			continue
 		}
-		r := f.missReasonLocked(i)
-		f.h.mu.metrics.Misses[r]++
-		if n := len(ranges); n > 0 && ranges[n-1].Reason == r && ranges[n-1].Block+ranges[n-1].Count == i {
+
+		f.yieldLocked()
+		reason := f.missReasonLocked(i)
+		if n := len(ranges); n > 0 && ranges[n-1].Reason == reason && ranges[n-1].Block+ranges[n-1].Count == i {
 			ranges[n-1].Count++
-			continue
+		} else {
+			ranges = append(ranges, paging.MissRange{Block: i, Count: 1, Reason: reason})
 		}
-		ranges = append(ranges, paging.MissRange{Block: i, Count: 1, Reason: r})
 	}
 	return ranges
 }
 
 func (f *fetch) missReasonLocked(i int) paging.Reason {
-	if f.reasons[i] != paging.ReasonNone {
-		return f.reasons[i]
+	if reason := f.rows[i].reason; reason != paging.ReasonNone {
+		return reason
 	}
 
-	id := f.h.mu.index.find(f.ns.num, &f.req.Hashes[i])
-	absent := paging.ReasonNotFound
-	if f.unreachableRow == i+1 {
-		absent = paging.ReasonUnreachable
-	}
-	if id == 0 {
-		return absent
+	var stored paging.PartSet
+	b := f.blockLocked(i)
+	if b != nil {
+		stored = f.h.catalog.stored(b)
 	}
 
-	b := f.h.mu.index.at(id)
-	at := f.ns.pagesAt(f.position(i), f.parts)
-	stored := f.h.storedLocked(id, b)
 	switch {
-	case stored.IsEmpty() && b.flags.has(busy):
+	case stored.IsEmpty() && b != nil && f.h.inFlightLocked(b):
 		return paging.ReasonInFlight
+	case stored.IsEmpty() && f.unreachableRow == i+1:
+		return paging.ReasonUnreachable
 	case stored.IsEmpty():
-		return absent
-	case f.req.Resident && stored.Contains(at):
+		return paging.ReasonNotFound
+	case f.req.Resident && stored.Contains(f.ns.pagesAt(f.position(i), f.parts)):
 		return paging.ReasonTimeout
 	}
 	return paging.ReasonPartMissing

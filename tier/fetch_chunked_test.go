@@ -21,7 +21,7 @@ func longPrefix(
 	synctest.Test(t, func(t *testing.T) {
 		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 8<<20)}
 		t.Cleanup(func() { disk.Close() })
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk, Device: openDevice(t, 2*pages*devicePage)})
+		k := open(t, plain(pageBytes), 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 2*pages*devicePage)}}, disk)
 		hashes := chain(1, 0, 150)
 		for at := 0; at < len(hashes); at += 30 {
 			k.toDiskAt(hashes[at:at+30], at)

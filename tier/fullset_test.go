@@ -21,9 +21,9 @@ type searchedRAM struct {
 	searches int
 }
 
-func (a *searchedRAM) Reclaim(tenant string, bytes uint32, movable func(uint32) bool) ([]uint32, bool) {
+func (a *searchedRAM) Alloc(tenant string, bytes, owner uint32, node int) (tier.Ref, error) {
 	a.searches++
-	return a.Arena.Reclaim(tenant, bytes, movable)
+	return a.Arena.Alloc(tenant, bytes, owner, node)
 }
 
 type searchedHBM struct {
@@ -40,7 +40,7 @@ func (a *searchedHBM) Reclaim(tenant string, bytes uint32, movable func(uint32) 
 // block.
 func TestLargeSetFindsNoRoom(t *testing.T) {
 	device := &searchedHBM{Arena: openDevice(t, 1<<20)}
-	k := open(t, plain(4096), 1<<20, tier.Config{Device: device})
+	k := open(t, plain(4096), 1<<20, tier.Config{Devices: []tier.Device{device}})
 	hashes := chain(1, 0, 129)
 	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 	full := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:128], Target: paging.TierHBM})
@@ -70,7 +70,7 @@ func TestSetLongerThanRAMToTheDevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
 		defer disk.Close()
-		k := open(t, plain(4096), 1<<20, tier.Config{Device: openDevice(t, 1<<20), Durable: disk})
+		k := open(t, plain(4096), 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 1<<20)}}, disk)
 		hashes := chain(1, 0, 400)
 		k.toDisk(hashes[:200])
 		k.toDisk(hashes[200:])
@@ -104,10 +104,9 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 		b.start(
 			tier.Config{
 				Arena:   searched,
-				Durable: disk,
-				Device:  openDevice(t, 1<<20),
+				Devices: []tier.Device{openDevice(t, 1<<20)},
 				Quotas:  map[string]tier.Quota{"a": {RAMBytes: 20 * 4096, DiskBytes: 1}},
-			},
+			}, disk,
 		)
 		a.Hierarchy = b.Hierarchy
 		if a.id, err = a.RegisterNamespace(a.ns); err != nil {

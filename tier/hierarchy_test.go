@@ -17,13 +17,16 @@ import (
 
 const pageBytes = 16384
 
+// windowPages is how many pages a fetch loads at once: just over a quarter of RAM.
+const windowPages = 17
+
 // inBubble runs a test in fake time with 1 MiB of RAM (63 pages) and a 4 MiB in-memory disk.
 func inBubble(t *testing.T, test func(t *testing.T, k *kit, disk *tiertest.Faulty)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}
 		t.Cleanup(func() { disk.Close() })
-		test(t, open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk}), disk)
+		test(t, open(t, plain(pageBytes), 1<<20, tier.Config{}, disk), disk)
 	})
 }
 
@@ -116,8 +119,8 @@ func TestFetchDeadline(t *testing.T) {
 		}
 
 		pinned.Release()
-		if got, want := k.Metrics().InFlightBytes, int64(8*pageBytes); got != want {
-			t.Errorf("%d bytes are in flight, want those of the 8 workers, %d", got, want)
+		if got, want := k.Metrics().InFlightBytes, int64(windowPages*pageBytes); got != want {
+			t.Errorf("%d bytes are in flight, want one window, %d", got, want)
 		}
 		if out := k.put(chain(2, 0, 5), 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 			t.Errorf("other blocks while the disk hangs: %v", out)
@@ -128,8 +131,8 @@ func TestFetchDeadline(t *testing.T) {
 
 		time.Sleep(40 * time.Second)
 		pinned = k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
-		if pinned.Usable != 8 {
-			t.Errorf("%d blocks became cache, want 8", pinned.Usable)
+		if pinned.Usable != windowPages {
+			t.Errorf("%d blocks were cached, want one window", pinned.Usable)
 		}
 		pinned.Release()
 	})
@@ -514,7 +517,7 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
 		defer disk.Close()
 
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Durable: disk})
+		k := open(t, layouts()["ranks"], 1<<20, tier.Config{}, disk)
 		name := chain(1, 0, 1)
 		a, _, _, err := k.Reserve(
 			t.Context(),
@@ -558,7 +561,7 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 		defer disk.Close()
 
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Second); return nil })
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Durable: disk})
+		k := open(t, layouts()["ranks"], 1<<20, tier.Config{}, disk)
 		hashes := chain(1, 0, ramPages+20)
 		for rank := range 2 {
 			parts := paging.PartsOf(rank)

@@ -3,6 +3,7 @@ package tier
 import (
 	"hash/maphash"
 	"math/bits"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -12,154 +13,163 @@ import (
 type blockID = uint32
 
 // block is the index record of one block. It contains no pointers, so the garbage collector never
-// scans it.
+// scans it. A *block stays valid across an unlock only while one of its copies is pinned.
 type block struct {
 	hash     paging.BlockHash
-	ram      paging.PartSet // parts resident in the arena
-	disk     paging.PartSet // parts on the durable tier
-	ns       uint32         // namespace number
-	run      uint32         // index of its page records; in a free record, the next free id
-	position uint32         // position in its chain
-	pins     uint32         // leases, flushes and loads that need the RAM copy
-	lastUsed uint32         // last use, Unix seconds
-	epoch    uint32         // incremented on removal, to detect stale references
-	policyID uint32         // id in the tenant's RAM policy, or 0
-	flags    flags
+	id       blockID // 0 in a free record
+	epoch    uint32  // incremented on removal, to detect stale references
+	ns       uint32  // namespace number
+	sums     uint32  // row of the page checksums
+	position uint32  // position in its chain
+	lastUsed uint32  // Unix seconds
+	ramCopy  uint32  // row in the RAM level, or 0
+	diskCopy uint32  // row in the disk level, or 0
+	devices  uint32  // bit i is set if device i has a copy
+	flags    blockFlags
 	hits     uint8 // saturates at 255
 	priority uint8
 }
 
-type flags uint16
+type blockFlags uint8
 
 const (
-	inDiskPolicy   flags = 1 << iota // in its tenant's disk policy
-	queued                           // in the tenant's dirty queue
-	queuedUrgent                     // in the urgent flush queue
-	writing                          // being flushed
-	busy                             // has an entry in inflight
-	dropped                          // unlinked from the index; freed once unused
-	demotePending                    // evict from RAM once clean and unpinned
-	discardable                      // the disk had no space for it, so eviction needs no flush
-	incomplete                       // waits for parts; has an entry in Hierarchy.incomplete
-	hasTTL                           // has an entry in Hierarchy.retained
-	userPinned                       // pinned by a retention Pin; has an entry in Hierarchy.pinned
-	prefetchPinned                   // pinned by a prefetch and not yet used
-	warm                             // hit while resident
-	skipped                          // the RAM policy skipped it as a victim
-	freeBlock                        // on the free list
-	onDevice                         // has an entry in Hierarchy.device
+	dropped    blockFlags = 1 << iota // no longer found by its hash; freed once unpinned
+	incomplete                        // waits for more parts
+	hasTTL                            // its priority expires
+
+	// These are maintained by the windowTracker.
+	interior     // its window pages are spare
+	continued    // it has a known successor
+	beforeBranch // it is within a window of a branch point
 )
 
-func (f flags) has(g flags) bool { return f&g != 0 }
+func (b *block) has(f blockFlags) bool { return b.flags&f != 0 }
 
-// page is the index record of one page.
-type page struct {
-	ram  Ref // in a free run, links to the next free run
-	disk Ref
-	sum  uint64
+// blockRef refers to a block without keeping it alive; see index.resolve.
+type blockRef struct {
+	id    blockID
+	epoch uint32
+}
+
+func (b *block) ref() blockRef { return blockRef{b.id, b.epoch} }
+
+// priorityTTL is the lifetime of a block's priority.
+type priorityTTL struct {
+	until   uint32 // Unix seconds
+	seconds uint32
+	refresh bool // a hit restarts the TTL
+}
+
+// reservedParts describes the open reservations of a block.
+type reservedParts struct {
+	parts    paging.PartSet
+	latest   *Reservation
+	deadline time.Time // the latest of their deadlines
 }
 
 const (
-	chunkBits  = 12 // blocks are allocated 4,096 at a time
-	runsBits   = 10 // runs of page records 1,024 at a time
-	shardCount = 256
+	shardCount  = 1024
+	goldenRatio = 0x9e3779b97f4a7c15 // 2^64 divided by the golden ratio, for multiplicative hashing
 )
 
-// index maps a namespace and block hash to a block record. It grows in small steps to keep pauses
-// short: an insert rehashes at most one shard. It is not safe for concurrent use.
+// index holds what is known about each block apart from its location. It grows in small steps to
+// keep pauses short: an insert rehashes at most one shard. Guarded by the indexLock.
 type index struct {
-	seed   maphash.Seed
-	shards [shardCount]shard
-	chunks []*[1 << chunkBits]block
-	free   blockID // head of the list of free blocks
-	next   blockID // lowest number never used
-	live   int
-	runs   [paging.MaxParts + 1]runs // indexed by the layout's part count
+	seed       maphash.Seed
+	shards     [shardCount]shard
+	blocks     table[block]
+	sums       [paging.MaxParts + 1]table[uint64] // indexed by the layout's part count
+	namespaces []*namespace                       // indexed by number; nil for expired entries
+	charged    int64                              // IndexBytesPerBlock, summed over all blocks
+
+	// Attributes that few blocks have.
+	ttls     map[blockID]priorityTTL
+	reserved map[blockID]reservedParts
 }
 
 // shard is an open-addressing table with linear probing. An entry packs the upper 32 bits of the
 // table hash with a blockID, so a miss rarely has to read a block record.
 type shard struct {
-	entries  []uint64
-	lastUsed int
-}
-
-// runs allocates fixed-length runs of page records.
-type runs struct {
-	chunks [][]page
-	free   uint32 // head of the list of free runs, plus one
-	next   uint32
+	entries []uint64
+	used    int
 }
 
 func newIndex() *index {
-	return &index{seed: maphash.MakeSeed(), next: 1}
+	return &index{
+		seed:     maphash.MakeSeed(),
+		ttls:     make(map[blockID]priorityTTL),
+		reserved: make(map[blockID]reservedParts),
+	}
+}
+
+// IndexBytesPerBlock returns the memory that a block with the given number of parts counts against
+// Config.MaxIndexBytes. It covers the index, policy and allocator entries of a block that is in RAM
+// and on disk.
+func IndexBytesPerBlock(parts int) int64 { return 216 + 40*int64(parts) }
+
+// hasRoom reports whether another block of n fits in limit bytes. 0 means unlimited.
+func (x *index) hasRoom(n *namespace, limit int64) bool {
+	return limit == 0 || x.charged+IndexBytesPerBlock(n.parts) <= limit
 }
 
 func (x *index) hash(ns uint32, hash *paging.BlockHash) uint64 {
 	// Clients choose block hashes, so a secret seed is needed to prevent hash flooding.
 	h := maphash.Bytes(x.seed, hash[:])
-	return bits.RotateLeft64(h+uint64(ns)*0x9e3779b97f4a7c15, 29)
+	return bits.RotateLeft64(h+uint64(ns)*goldenRatio, 29)
 }
 
-// at returns the record for id.
-func (x *index) at(id blockID) *block {
-	return &x.chunks[id>>chunkBits][id&(1<<chunkBits-1)]
+func (x *index) at(id blockID) *block { return x.blocks.at(id) }
+
+func (x *index) namespaceOf(b *block) *namespace { return x.namespaces[b.ns] }
+
+// resolve returns the block that ref refers to, or nil if it has been removed or dropped.
+func (x *index) resolve(ref blockRef) *block {
+	if ref.id == 0 {
+		return nil
+	}
+	if b := x.at(ref.id); b.epoch == ref.epoch && !b.has(dropped) {
+		return b
+	}
+	return nil
 }
 
-// find returns a block's id, or 0.
-func (x *index) find(ns uint32, hash *paging.BlockHash) blockID {
-	h := x.hash(ns, hash)
+// find returns a block, or nil.
+func (x *index) find(n *namespace, hash *paging.BlockHash) *block {
+	h := x.hash(n.num, hash)
 	s := &x.shards[h%shardCount]
-	if s.lastUsed == 0 {
-		return 0
+	if s.used == 0 {
+		return nil
 	}
 
 	mask := uint32(len(s.entries) - 1)
-	for i := uint32(h>>32) & mask; ; i = (i + 1) & mask {
-		e := s.entries[i]
-		if e == 0 {
-			return 0
-		}
-		if e>>32 != h>>32 {
-			continue
-		}
-		if b := x.at(blockID(e)); b.ns == ns && b.hash == *hash {
-			return blockID(e)
+	for i := uint32(h>>32) & mask; s.entries[i] != 0; i = (i + 1) & mask {
+		if e := s.entries[i]; e>>32 == h>>32 {
+			// Namespace numbers are reused, so compare the namespaces themselves.
+			if b := x.at(blockID(e)); b.hash == *hash && x.namespaceOf(b) == n {
+				return b
+			}
 		}
 	}
+	return nil
 }
 
-// insert adds a new block with one page record per part.
-func (x *index) insert(ns uint32, hash *paging.BlockHash, parts int) blockID {
-	id := x.free
-	if id != 0 {
-		x.free = x.at(id).run
-	} else {
-		id = x.next
-		x.next++
-		if int(id>>chunkBits) == len(x.chunks) {
-			x.chunks = append(x.chunks, new([1 << chunkBits]block))
-		}
-	}
-
+// insert adds a block that is not in the index.
+func (x *index) insert(n *namespace, hash *paging.BlockHash) *block {
+	id := x.blocks.alloc(1)
 	b := x.at(id)
-	*b = block{hash: *hash, ns: ns, run: x.runs[parts].alloc(parts), epoch: b.epoch}
-	x.live++
-	x.link(id)
-	return id
-}
-
-func (x *index) link(id blockID) {
-	b := x.at(id)
-	h := x.hash(b.ns, &b.hash)
-	s := &x.shards[h%shardCount]
+	*b = block{hash: *hash, id: id, epoch: b.epoch, ns: n.num, sums: x.sums[n.parts].alloc(n.parts)}
+	n.blocks++
+	x.charged += IndexBytesPerBlock(n.parts)
 
 	// Keep the load factor at or below 0.8.
-	if (s.lastUsed+1)*5 > len(s.entries)*4 {
+	h := x.hash(n.num, hash)
+	s := &x.shards[h%shardCount]
+	if (s.used+1)*5 > len(s.entries)*4 {
 		s.grow()
 	}
 	s.put(h>>32<<32 | uint64(id))
-	s.lastUsed++
+	s.used++
+	return b
 }
 
 func (s *shard) grow() {
@@ -181,14 +191,14 @@ func (s *shard) put(e uint64) {
 	s.entries[i] = e
 }
 
-// unlink removes a block from the hash table. Its record stays valid until remove.
-func (x *index) unlink(id blockID) {
-	b := x.at(id)
+// unlink marks a block as dropped, so that find misses it. Its record stays valid until remove.
+func (x *index) unlink(b *block) {
+	b.flags |= dropped
 	h := x.hash(b.ns, &b.hash)
 	s := &x.shards[h%shardCount]
 	mask := uint32(len(s.entries) - 1)
 	i := uint32(h>>32) & mask
-	for blockID(s.entries[i]) != id {
+	for blockID(s.entries[i]) != b.id {
 		i = (i + 1) & mask
 	}
 
@@ -206,79 +216,99 @@ func (x *index) unlink(id blockID) {
 		}
 	}
 	s.entries[i] = 0
-	s.lastUsed--
+	s.used--
 }
 
-// remove frees an unlinked block. parts must match the insert.
-func (x *index) remove(id blockID, parts int) {
-	b := x.at(id)
-	x.runs[parts].release(b.run, parts)
-	*b = block{flags: freeBlock, run: x.free, epoch: b.epoch + 1}
-	x.free = id
-	x.live--
-}
-
-// pages returns a block's page records. parts must match the insert.
-func (x *index) pages(b *block, parts int) []page {
-	c := x.runs[parts].chunks[b.run>>runsBits]
-	at := int(b.run&(1<<runsBits-1)) * parts
-	return c[at : at+parts : at+parts]
-}
-
-func (r *runs) alloc(parts int) uint32 {
-	n := r.next
-	if r.free != 0 {
-		n = r.free - 1
-	} else {
-		r.next++
-		if int(n>>runsBits) == len(r.chunks) {
-			r.chunks = append(r.chunks, make([]page, parts<<runsBits))
-		}
+// remove frees a block's record.
+func (x *index) remove(b *block) {
+	if !b.has(dropped) {
+		x.unlink(b)
 	}
+	x.setPriority(b, 0, priorityTTL{})
 
-	at := int(n&(1<<runsBits-1)) * parts
-	run := r.chunks[n>>runsBits][at : at+parts]
-	if r.free != 0 {
-		r.free = uint32(run[0].ram)
-	}
-	clear(run)
-	return n
+	n := x.namespaceOf(b)
+	n.blocks--
+	x.charged -= IndexBytesPerBlock(n.parts)
+	x.sums[n.parts].release(b.sums)
+	x.blocks.release(b.id)
+	*b = block{epoch: b.epoch + 1}
 }
 
-func (r *runs) release(n uint32, parts int) {
-	at := int(n&(1<<runsBits-1)) * parts
-	r.chunks[n>>runsBits][at].ram = Ref(r.free)
-	r.free = n + 1
+// sumsOf returns a block's page checksums by part. Those of absent pages are arbitrary.
+func (x *index) sumsOf(b *block) []uint64 {
+	parts := x.namespaceOf(b).parts
+	return x.sums[parts].row(b.sums, parts)
 }
 
-// bytes returns the index's memory use.
-func (x *index) bytes() int64 {
-	const blockBytes, pageBytes = 80, 24
-	n := int64(len(x.chunks)) * blockBytes << chunkBits
-	for i := range x.shards {
-		n += int64(len(x.shards[i].entries)) * 8
+// describePage describes a stored page to a driver. It leaves out the key, which is too slow to
+// compute under the lock; see setStorageKeys.
+func (x *index) describePage(b *block, part int) Page {
+	n := x.namespaceOf(b)
+	return Page{
+		ID:    paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.hash}, Part: part},
+		Bytes: n.bytes[part],
+		Sum:   x.sumsOf(b)[part],
+		Meta:  packMeta(b),
 	}
-	for parts := range x.runs {
-		n += int64(len(x.runs[parts].chunks)) * int64(parts) * pageBytes << runsBits
-	}
-	return n
 }
 
-// walk visits the blocks among the next step ids, starting at id at. It returns the id to resume
-// from, or 0 at the end.
-func (x *index) walk(at blockID, step int, do func(id blockID, b *block)) blockID {
-	for end := min(at+blockID(step), x.next); at < end; at++ {
-		if b := x.at(at); !b.flags.has(freeBlock) {
-			do(at, b)
-		}
+func setStorageKeys(pages []Page) {
+	for i := range pages {
+		id := &pages[i].ID
+		pages[i].Key = paging.StorageKey(id.Namespace, id.Hash, id.Part)
 	}
-	if at >= x.next {
+}
+
+// setPriority replaces a block's priority. A zero ttl makes it permanent.
+func (x *index) setPriority(b *block, priority uint8, ttl priorityTTL) {
+	b.priority = priority
+	if ttl.until != 0 {
+		b.flags |= hasTTL
+		x.ttls[b.id] = ttl
+	} else if b.has(hasTTL) {
+		b.flags &^= hasTTL
+		delete(x.ttls, b.id)
+	}
+}
+
+func (x *index) ttlOf(b *block) priorityTTL {
+	if !b.has(hasTTL) {
+		return priorityTTL{}
+	}
+	return x.ttls[b.id]
+}
+
+// priorityOf returns a block's priority, or 0 if its TTL has expired.
+func (x *index) priorityOf(b *block, now uint32) uint8 {
+	if b.has(hasTTL) && x.ttls[b.id].until <= now {
 		return 0
 	}
-	return at
+	return b.priority
 }
 
-// each calls do for every block.
-func (x *index) each(do func(id blockID, b *block)) {
-	x.walk(1, int(x.next), do)
+// memoryBytes returns the memory use of the index's tables.
+func (x *index) memoryBytes() int64 {
+	bytes := x.blocks.bytes()
+	for i := range x.shards {
+		bytes += int64(len(x.shards[i].entries)) * 8
+	}
+	for i := range x.sums {
+		bytes += x.sums[i].bytes()
+	}
+	return bytes
+}
+
+// walk visits the blocks among the next workPerHold ids, starting at id from. visit may remove its
+// block. walk returns the id to resume from, or 0 at the end.
+func (x *index) walk(from blockID, visit func(b *block)) blockID {
+	id := from
+	for ; id <= x.blocks.last && id < from+workPerHold; id++ {
+		if b := x.at(id); b.id != 0 {
+			visit(b)
+		}
+	}
+	if id > x.blocks.last {
+		return 0
+	}
+	return id
 }

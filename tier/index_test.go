@@ -3,91 +3,90 @@ package tier
 import (
 	"encoding/binary"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
 // Compares the index with a map under random operations, using nearly identical hashes.
 func TestIndexAgainstMap(t *testing.T) {
-	rng := rand.New(rand.NewPCG(rand.Uint64(), 1))
+	rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
 	x := newIndex()
-	type key struct {
-		ns   uint32
-		name paging.BlockHash
+	for num, parts := range []int{1, 2, 8, 72} {
+		x.namespaces = append(x.namespaces, &namespace{num: uint32(num), parts: parts})
 	}
 
-	model := map[key]blockID{}
-	parts := func(k key) int { return int(k.ns)%paging.MaxParts + 1 }
+	type key struct {
+		ns   *namespace
+		hash paging.BlockHash
+	}
+	model := map[key]*block{}
 	for range 200_000 {
-		var k key
-		k.ns = rng.Uint32N(5) * 21
-		binary.LittleEndian.PutUint32(k.name[28:], rng.Uint32N(5000))
-		id := x.find(k.ns, &k.name)
-		if id != model[k] {
-			t.Fatalf("found %d, want %d", id, model[k])
-		}
-		if id == 0 {
-			id = x.insert(k.ns, &k.name, parts(k))
-			model[k] = id
-			for i := range x.pages(x.at(id), parts(k)) {
-				p := &x.pages(x.at(id), parts(k))[i]
-				if *p != (page{}) {
-					t.Fatalf("a new page record holds %+v", *p)
-				}
-				p.sum = uint64(id)
+		k := key{ns: x.namespaces[rng.IntN(len(x.namespaces))]}
+		binary.LittleEndian.PutUint32(k.hash[28:], rng.Uint32N(5000))
+		b := x.find(k.ns, &k.hash)
+		switch {
+		case b != model[k]:
+			t.Fatalf("found %+v, want %+v", b, model[k])
+		case b == nil:
+			b = x.insert(k.ns, &k.hash)
+			model[k] = b
+			for part := range x.sumsOf(b) {
+				x.sumsOf(b)[part] = uint64(b.id)
 			}
-		} else if rng.IntN(2) == 0 {
-			for _, p := range x.pages(x.at(id), parts(k)) {
-				if p.sum != uint64(id) {
-					t.Fatalf("block %d has the page records of block %d", id, p.sum)
-				}
+		case rng.IntN(2) == 0:
+			if sums := x.sumsOf(b); slices.Min(sums) != uint64(b.id) || slices.Max(sums) != uint64(b.id) {
+				t.Fatalf("block %d has the checksums %v", b.id, sums)
 			}
-			x.unlink(id)
-			x.remove(id, parts(k))
+			ref := b.ref()
+			x.remove(b)
 			delete(model, k)
-		}
-
-		if x.live != len(model) {
-			t.Fatalf("%d blocks, want %d", x.live, len(model))
+			if x.resolve(ref) != nil {
+				t.Fatal("a reference to a removed block resolves")
+			}
 		}
 	}
 
 	seen := 0
-	x.each(func(id blockID, b *block) {
-		seen++
-		if model[key{b.ns, b.hash}] != id {
-			t.Errorf("block %d is not in the model", id)
-		}
-	})
-
-	if seen != len(model) {
-		t.Errorf("walked over %d blocks, want %d", seen, len(model))
+	for from := blockID(1); from != 0; {
+		from = x.walk(from, func(b *block) {
+			seen++
+			if model[key{x.namespaceOf(b), b.hash}] != b {
+				t.Errorf("block %d is not in the model", b.id)
+			}
+		})
+	}
+	if seen != len(model) || x.blocks.len() != len(model) {
+		t.Errorf("walked over %d of %d blocks, want %d", seen, x.blocks.len(), len(model))
 	}
 }
 
-func TestDirtyQueueIsBounded(t *testing.T) {
-	var q dirtyQueue
-	gone := map[blockID]bool{}
-	for id := blockID(1); id < 100_000; id++ {
-		q.sweep(func(e dirtyEntry) bool { return gone[e.id] })
-		q.push(dirtyEntry{id: id})
-		q.live++
-		if id%10 != 0 { // 90% of the blocks are removed before their flush
-			gone[id] = true
-			q.live--
+func TestBlockListAgainstSlice(t *testing.T) {
+	rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
+	var list blockList
+	var model []blockID
+	for range 5000 {
+		id := 1 + rng.Uint32N(8)
+		switch at := slices.Index(model, id); {
+		case at < 0:
+			list.pushBack(id, 10)
+			model = append(model, id)
+		case rng.IntN(2) == 0:
+			list.remove(id)
+			model = slices.Delete(model, at, at+1)
+		default:
+			list.expedite(id)
+			model = slices.Insert(slices.Delete(model, at, at+1), 0, id)
 		}
-		if q.len() > 2*q.live+sweepAt+1 {
-			t.Fatalf("%d entries for %d blocks", q.len(), q.live)
-		}
-	}
 
-	last := blockID(0)
-	for q.len() > 0 {
-		if e := q.pop(); e.id <= last {
-			t.Fatalf("%d after %d", e.id, last)
-		} else {
-			last = e.id
+		var got []blockID
+		for id := list.front; id != 0; id = list.entries[id].next {
+			got = append(got, id)
+		}
+		if !slices.Equal(got, model) || list.bytes != int64(10*len(model)) {
+			t.Fatalf("list %v with %d bytes, want %v", got, list.bytes, model)
 		}
 	}
 }

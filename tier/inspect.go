@@ -18,7 +18,7 @@ type BlockInfo struct {
 	Model    string
 	RAM      paging.PartSet // parts in RAM
 	Disk     paging.PartSet // parts on disk
-	Device   paging.PartSet // parts on the device
+	Device   paging.PartSet // parts on any device
 	Bytes    int64          // total page size, not counting duplicate copies
 	Position int
 	Hits     int
@@ -65,9 +65,6 @@ type BlockQuery struct {
 	Limit     int             // 1 to 10,000
 }
 
-// scanStep is the number of blocks that a listing visits per lock hold, which takes under 1 ms.
-const scanStep = 4096
-
 // Blocks lists blocks in (namespace, hash) order. It scans the whole index in steps, so it may miss
 // concurrent changes. It returns paging.ErrInvalid for a bad limit.
 func (h *Hierarchy) Blocks(q BlockQuery) ([]BlockInfo, error) {
@@ -75,20 +72,23 @@ func (h *Hierarchy) Blocks(q BlockQuery) ([]BlockInfo, error) {
 		return nil, fmt.Errorf("limit %d, want 1 to 10000: %w", q.Limit, paging.ErrInvalid)
 	}
 
-	now := h.nowSeconds()
+	c := h.catalog
+	now := nowSeconds()
 	var found []BlockInfo
-	for at := blockID(1); at != 0; {
+	var bound *paging.BlockID // blocks after it cannot be among the first Limit
+	for from := blockID(1); from != 0; {
 		h.mu.Lock()
-		at = h.mu.index.walk(at, scanStep, func(id blockID, b *block) {
-			if !b.flags.has(dropped) && !h.storedLocked(id, b).IsEmpty() && h.matchesLocked(&q, id, b) {
-				found = append(found, h.infoLocked(id, b, now))
+		from = c.index.walk(from, func(b *block) {
+			id := paging.BlockID{Namespace: c.index.namespaceOf(b).id, Hash: b.hash}
+			if (bound == nil || compareIDs(&id, bound) < 0) && q.matches(c, b) {
+				found = append(found, c.describeBlock(b, now))
 			}
 		})
 		h.mu.Unlock()
 
-		// Bound memory by periodically keeping only the first Limit results.
 		if len(found) > 2*q.Limit {
 			found = firstBlocks(found, q.Limit)
+			bound = new(found[q.Limit-1].ID)
 		}
 	}
 	return firstBlocks(found, q.Limit), nil
@@ -106,44 +106,45 @@ func compareIDs(a, b *paging.BlockID) int {
 	return bytes.Compare(a.Hash[:], b.Hash[:])
 }
 
-func (h *Hierarchy) matchesLocked(q *BlockQuery, number blockID, b *block) bool {
-	n := h.namespaceOf(b)
-	id := paging.BlockID{Namespace: n.id, Hash: b.hash}
+// matches reports whether the query selects a block.
+func (q *BlockQuery) matches(c *catalog, b *block) bool {
+	n := c.index.namespaceOf(b)
 	switch {
-	case q.Namespace != nil && n.id != *q.Namespace,
+	case b.has(dropped),
+		q.Namespace != nil && n.id != *q.Namespace,
 		q.Tenant != "" && n.tenant.name != q.Tenant,
-		q.Tier == paging.TierRAM && b.ram.IsEmpty(),
-		q.Tier == paging.TierNVMe && b.disk.IsEmpty(),
-		q.Tier == paging.TierHBM && h.devicePartsLocked(number, b).IsEmpty(),
-		q.Tier > paging.TierNVMe,
 		!bytes.HasPrefix(b.hash[:], q.Prefix),
-		q.After != nil && compareIDs(&id, q.After) <= 0:
+		q.After != nil && compareIDs(&paging.BlockID{Namespace: n.id, Hash: b.hash}, q.After) <= 0:
 		return false
 	}
-	return true
+	return slices.ContainsFunc(c.levels, func(l *level) bool {
+		return (q.Tier == paging.TierNone || q.Tier == l.kind) && !l.parts(b).IsEmpty()
+	})
 }
 
-func (h *Hierarchy) infoLocked(id blockID, b *block, now uint32) BlockInfo {
-	n := h.namespaceOf(b)
-	i := BlockInfo{
+func (c *catalog) describeBlock(b *block, now uint32) BlockInfo {
+	n := c.index.namespaceOf(b)
+	info := BlockInfo{
 		ID:       paging.BlockID{Namespace: n.id, Hash: b.hash},
 		Tenant:   n.tenant.name,
 		Model:    n.ns.Layout.Model,
-		RAM:      b.ram,
-		Disk:     b.disk,
-		Device:   h.devicePartsLocked(id, b),
-		Bytes:    n.bytesOf(h.storedLocked(id, b)),
+		RAM:      c.ram.parts(b),
+		Disk:     c.disk.parts(b),
+		Device:   c.onDevices(b),
+		Bytes:    n.bytesOf(c.stored(b)),
 		Position: int(b.position),
 		Hits:     int(b.hits),
-		Priority: int(h.priorityOfLocked(id, b, now)),
-		Leases:   int(b.pins),
+		Priority: int(c.index.priorityOf(b, now)),
 		Idle:     time.Duration(now-min(now, b.lastUsed)) * time.Second,
 	}
 
-	if r, ok := h.mu.retained[id]; ok && r.until > now {
-		i.Retained = time.Duration(r.until-now) * time.Second
+	if cp := c.ram.copyOf(b); cp != nil {
+		info.Leases = int(cp.pins)
 	}
-	return i
+	if ttl := c.index.ttlOf(b); ttl.until > now {
+		info.Retained = time.Duration(ttl.until-now) * time.Second
+	}
+	return info
 }
 
 // Block describes one block and all copies of its pages. With verify, it checks every copy and
@@ -158,130 +159,90 @@ func (h *Hierarchy) Block(ctx context.Context, id paging.BlockID, verify bool) (
 		return BlockInfo{}, nil, err
 	}
 
-	bid := h.mu.index.find(n.num, &id.Hash)
-	if bid == 0 {
+	c := h.catalog
+	b := c.index.find(n, &id.Hash)
+	if b == nil {
 		return BlockInfo{}, nil, fmt.Errorf("block %s: %w", id.Hash.Short(), paging.ErrNotFound)
 	}
-
-	b := h.mu.index.at(bid)
+	info := c.describeBlock(b, nowSeconds())
 
 	// Make Close wait for us, because the arenas are unmapped after it.
-	h.workers.Add(1)
-	defer h.workers.Done()
-
-	ctx, cancel := context.WithCancel(ctx)
+	h.life.workers.Add(1)
+	defer h.life.workers.Done()
+	ctx, cancel := h.life.untilClose(ctx)
 	defer cancel()
-	defer context.AfterFunc(h.acceptCtx, cancel)() //nolint:contextcheck // also cancel on Close
 
-	h.pinLocked(b)
-	defer h.unpinLocked(bid, b)
+	c.ram.pin(b)
+	defer c.unpin(c.ram, b)
 
-	if b.flags.has(onDevice) {
-		h.mu.device.copies[bid].pins++
-		defer h.unpinDeviceLocked(bid)
-	}
-
-	info := h.infoLocked(bid, b, h.nowSeconds())
-	info.Leases-- // exclude our own pin
 	var copies []PageInfo
-	for part, p := range h.pagesOf(b) {
-		c := PageInfo{Part: part, PartName: n.ns.Layout.Parts[part].Name, Bytes: int64(n.bytes[part]), Sum: p.sum}
-		if b.ram.Has(part) {
-			s := h.cfg.Arena.Slot(p.ram, n.bytes[part], p.sum)
-			c.Tier = paging.TierRAM
-			c.Place = fmt.Sprintf("extent %d offset %d", s.Extent, s.Offset)
-			copies = append(copies, c)
-		}
-		if ref := h.deviceRefLocked(bid, b, part); ref != 0 {
-			s := h.cfg.Device.Slot(ref, n.bytes[part], p.sum)
-			c.Tier = paging.TierHBM
-			c.Place = fmt.Sprintf("extent %d offset %d", s.Extent, s.Offset)
-			copies = append(copies, c)
-		}
+	for part := range n.parts {
+		for _, l := range slices.Concat([]*level{c.ram}, c.devices, []*level{c.disk}) {
+			if l.ref(b, part) == 0 {
+				continue
+			}
 
-		if b.disk.Has(part) {
-			c.Tier = paging.TierNVMe
-			c.Place = fmt.Sprintf("segment %d unit %d", p.disk>>32, uint32(p.disk))
-			copies = append(copies, c)
+			page := PageInfo{
+				Part:     part,
+				PartName: n.ns.Layout.Parts[part].Name,
+				Key:      paging.StorageKey(id.Namespace, id.Hash, part),
+				Bytes:    int64(n.bytes[part]),
+				Sum:      c.index.sumsOf(b)[part],
+				Tier:     l.kind,
+				Place:    c.describePlace(l, l.ref(b, part)),
+			}
+			if verify {
+				page.Verdict = "ok"
+				if err := h.verifyLocked(ctx, l, b, part); err != nil {
+					page.Verdict = err.Error()
+				}
+			}
+			copies = append(copies, page)
 		}
 	}
-
-	for i := range copies {
-		c := &copies[i]
-		c.Key = paging.StorageKey(id.Namespace, id.Hash, c.Part)
-		if verify {
-			c.Verdict = h.verifyLocked(ctx, n, bid, b, c)
-		}
-	}
-	return info, slices.DeleteFunc(copies, func(c PageInfo) bool { return verify && c.Verdict == "" }), nil
+	return info, copies, nil
 }
 
-// verifyLocked checks one copy of a pinned block and returns the verdict, or "" if the copy no
-// longer exists. It releases h.mu while reading.
-func (h *Hierarchy) verifyLocked(ctx context.Context, n *namespace, id blockID, b *block, c *PageInfo) string {
-	p := h.pagesOf(b)[c.Part]
-	if c.Tier == paging.TierRAM {
+// describePlace formats the location of a page for operators.
+func (c *catalog) describePlace(l *level, ref Ref) string {
+	if l == c.disk {
+		return fmt.Sprintf("disk %d segment %d unit %d", c.disks.of(ref).num, driverRef(ref)>>32, uint32(ref))
+	}
+
+	slot := l.arena.Slot(ref, 0, 0)
+	if l == c.ram {
+		return fmt.Sprintf("extent %d offset %d", slot.Extent, slot.Offset)
+	}
+	return fmt.Sprintf("device %d extent %d offset %d", l.device, slot.Extent, slot.Offset)
+}
+
+// verifyLocked checks one copy of a page. The caller has pinned b in RAM. The lock is released while
+// reading.
+func (h *Hierarchy) verifyLocked(ctx context.Context, l *level, b *block, part int) error {
+	c := h.catalog
+	n := c.index.namespaceOf(b)
+	if l == c.ram {
+		page, want := l.arena.Bytes(l.ref(b, part), n.bytes[part]), c.index.sumsOf(b)[part]
 		h.mu.Unlock()
-		sum := paging.Checksum(h.cfg.Arena.Bytes(p.ram, n.bytes[c.Part]))
-		h.mu.Lock()
-		if sum != p.sum {
-			return fmt.Sprintf("checksum %016x, want %016x", sum, p.sum)
+		defer h.mu.Lock()
+		if sum := paging.Checksum(page); sum != want {
+			return fmt.Errorf("checksum %016x, want %016x", sum, want)
 		}
-		return "ok"
+		return nil
 	}
 
-	device := Ref(0)
-	if c.Tier == paging.TierHBM {
-		device = h.deviceRefLocked(id, b, c.Part)
+	// Disk and HBM copies are read into a temporary RAM slot, which keeps its owner pinned.
+	refs, failure := h.evictor.allocLocked(nil, c.ram, b, paging.PartsOf(part), allocOptions{})
+	if failure.failed() {
+		return errors.New("not read: no room in RAM")
 	}
-	if (c.Tier == paging.TierHBM && device == 0) || (c.Tier == paging.TierNVMe && p.disk == 0) {
-		return ""
-	}
+	c.ram.pin(b)
 
-	// Disk and HBM copies are read into a temporary RAM slot.
-	ref, r := h.allocRAMLocked(n, c.Part, id, nil)
-	if r != paging.ReasonNone {
-		return "not read: no room in RAM"
-	}
-	h.mu.Unlock()
-
-	page := Page{
-		ID:    paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.hash}, Part: c.Part},
-		Key:   c.Key,
-		Bytes: n.bytes[c.Part],
-		Sum:   p.sum,
-	}
-
-	var err error
-	if device != 0 {
-		err = h.cfg.Device.Load(ctx, page, device, h.cfg.Arena.Bytes(ref, page.Bytes))
-	} else {
-		err = h.cfg.Durable.Load(ctx, page, p.disk, h.cfg.Arena.Bytes(ref, page.Bytes))
-	}
-
-	h.mu.Lock()
-	if paging.PendingIO(err) == nil {
-		h.freeReservedLocked(n, c.Part, ref)
-	} else {
-		// The abandoned read still owns the slot.
-		h.workers.Go(func() { h.freeAfterPendingIO(n, c.Part, ref, c.Tier, err) })
-	}
-	if err == nil {
-		return "ok"
-	}
-
-	if device != 0 {
-		if errors.Is(err, paging.ErrCorrupt) {
-			h.mu.metrics.CorruptPages++
-			h.dropDeviceLocked(id, b, c.Part)
-		}
-		return err.Error()
-	}
-
-	// The disk copy may have been replaced while the lock was released.
-	if errors.Is(err, paging.ErrCorrupt) && h.pagesOf(b)[c.Part].disk == p.disk {
-		h.mu.metrics.CorruptPages++
-		h.dropDiskLocked(id, b, paging.PartsOf(c.Part), false)
-	}
-	return err.Error()
+	dst := c.ram.arena.Bytes(refs[0], n.bytes[part])
+	_, err := h.scheduler.readLocked(ctx, &flow{priority: migrationPriority}, l, b, part, dst)
+	h.life.afterIOLocked(err, func() {
+		c.freeReserved(c.ram, n, part, refs[0])
+		c.unpin(c.ram, b)
+	})
+	return err
 }

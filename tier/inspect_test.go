@@ -108,7 +108,8 @@ func TestCloseDuringVerify(t *testing.T) {
 		hashes := chain(1, 0, 1)
 		k.toDisk(hashes)
 		settled := make(chan struct{})
-		disk.SetLoad(func(ctx context.Context, _ tier.Page) error { <-ctx.Done(); <-settled; return ctx.Err() })
+		k.leaky = true // the slot of the abandoned read is not reused
+		disk.SetLoad(func(context.Context, tier.Page) error { <-settled; return nil })
 		var verified, closed atomic.Bool
 		go func() {
 			_, _, _ = k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, true)
@@ -124,7 +125,7 @@ func TestCloseDuringVerify(t *testing.T) {
 		}()
 
 		synctest.Wait()
-		if closed.Load() || verified.Load() {
+		if closed.Load() || !verified.Load() {
 			t.Errorf("closed %v, verified %v while the disk reads", closed.Load(), verified.Load())
 		}
 

@@ -58,30 +58,33 @@ type Metrics struct {
 	IncompleteBlocks    int64 // dropped because parts did not arrive in time
 
 	// Transfers and evictions.
-	PromotedPages       int64 // copied from RAM to the device
-	PromotedBytes       int64
-	OffloadedPages      int64 // copied from the device to RAM
-	OffloadedBytes      int64
-	GatherErrors        int64 // committed rows whose source could not be read
-	DeviceEvictedBlocks int64 // evicted from HBM
-	DeviceEvictedBytes  int64 // slot bytes
-	StoredBlocks        int64 // blocks written to disk
-	StoredPages         int64
-	StoredBytes         int64
-	StoreErrors         int64 // failed batches, excluding the next two counters
-	Bypasses            int64 // batches rejected by a bypassed disk
-	DiskFullBatches     int64 // batches for which no space could be freed
-	EvictedBlocks       int64 // evicted from RAM
-	EvictedBytes        int64 // slot bytes
-	EvictedUncopied     int64 // evictions that lost the only copy of a page
-	DiskEvictedBlocks   int64 // evicted from the disk
-	DiskEvictedBytes    int64 // slot bytes
-	DroppedBlocks       int64 // dropped on request
-	Prefetches          int64 // calls
-	PrefetchBlocks      int64 // blocks that prefetches started loading
-	PrefetchUseful      int64 // used while still pinned by the prefetch
-	PrefetchLate        int64 // requested before the load finished
-	PrefetchWasted      int64 // expired, cancelled or dropped without being used
+	PromotedPages         int64 // copied from RAM to the device
+	PromotedBytes         int64
+	OffloadedPages        int64 // copied from the device to RAM
+	OffloadedBytes        int64
+	GatherErrors          int64 // committed rows whose source could not be read
+	DeviceEvictedBlocks   int64 // evicted from HBM
+	DeviceEvictedBytes    int64 // slot bytes
+	StoredBlocks          int64 // blocks written to disk
+	StoredPages           int64
+	StoredBytes           int64
+	StoreErrors           int64 // failed batches, excluding the next two counters
+	Bypasses              int64 // batches rejected by a bypassed disk
+	DiskFullBatches       int64 // batches for which no space could be freed
+	EvictedBlocks         int64 // evicted from RAM
+	EvictedBytes          int64 // slot bytes
+	EvictedUncopied       int64 // evictions that lost the only copy of a page
+	DroppedWritebacks     int64 // dirty blocks that were given up before they reached a disk
+	DroppedWritebackBytes int64
+	IndexEvictedBlocks    int64 // evicted, or not recovered, because of Config.MaxIndexBytes
+	DiskEvictedBlocks     int64 // evicted from the disk
+	DiskEvictedBytes      int64 // slot bytes
+	DroppedBlocks         int64 // dropped on request
+	Prefetches            int64 // calls
+	PrefetchBlocks        int64 // blocks that prefetches started loading
+	PrefetchUseful        int64 // used while still pinned by the prefetch
+	PrefetchLate          int64 // requested before the load finished
+	PrefetchWasted        int64 // expired, cancelled or dropped without being used
 
 	// Gauges. Byte counts are slot sizes.
 	Blocks               int64 // blocks in the index
@@ -90,43 +93,49 @@ type Metrics struct {
 	Holds                int64 // unreleased PinnedPages and PeerReaders
 	Reservations         int64 // open
 	DeviceBytes          int64 // resident in HBM
-	DeviceBlocks         int64 // blocks with a copy on the device
+	DeviceBlocks         int64 // blocks with a page in HBM, summed over the devices
 	DeviceInFlight       int64 // HBM bytes reserved or being filled
 	DeviceQueuePages     int64 // queued promotions and offloads
 	RAMLimitBytes        int64 // RAM budget
 	LeasedBytes          int64 // RAM that is pinned for any reason
-	DirtyBytes           int64 // RAM that must be flushed before eviction
+	DirtyBytes           int64 // unpinned RAM that waits for write-back
 	CleanBytes           int64 // RAM that can be evicted now
 	InFlightBytes        int64 // RAM reserved or being loaded
 	PinnedBytes          int64 // held by Pin
 	PrefetchPinnedBytes  int64 // held by prefetches
 	DiskBytes            int64
-	RAMBlocks            int64 // blocks in the RAM policy
+	RAMBlocks            int64 // blocks with a page in RAM
 	DiskBlocks           int64 // blocks with a page on disk
 	WritebackQueueBlocks int64
 	LoadQueuePages       int64
-	Bypassed             bool // the disk is rejecting writes
+	Bypassed             bool // no disk accepts writes
+	WritebackLagging     bool // a dirty block was evicted in the last minute
+	WriteBudgetExhausted bool // the write budgets are holding back dirty blocks
 	RAMPolicy            string
 	DiskPolicy           string
 	IncompleteOpen       int64 // blocks waiting for more parts
 }
 
-func (m *Metrics) addTokens(blockTokens int64, requested int, tiers []paging.Tier) {
-	m.RequestedTokens += blockTokens * int64(requested)
-	m.MissedTokens += blockTokens * int64(requested-len(tiers))
-	for _, k := range tiers {
-		switch k {
-		case paging.TierHBM:
-			m.DeviceHitTokens += blockTokens
-		case paging.TierRAM:
-			m.RAMHitTokens += blockTokens
-		case paging.TierNVMe:
-			m.DiskHitTokens += blockTokens
-		case paging.TierRemote:
-			m.RemoteHitTokens += blockTokens
-		default:
-			m.MissedTokens += blockTokens
-		}
+// countFetch counts the result of a fetch of the given number of blocks.
+func (m *Metrics) countFetch(blockTokens int64, requested int, result *PinnedPages) {
+	var hits [paging.TierRemote + 1]int64
+	for _, tier := range result.Tiers {
+		hits[tier]++
+	}
+
+	add := func(blocks, tokens *int64, n int64) {
+		*blocks += n
+		*tokens += n * blockTokens
+	}
+	m.Fetches++
+	add(&m.RequestedBlocks, &m.RequestedTokens, int64(requested))
+	add(&m.DeviceHitBlocks, &m.DeviceHitTokens, hits[paging.TierHBM])
+	add(&m.RAMHitBlocks, &m.RAMHitTokens, hits[paging.TierRAM])
+	add(&m.DiskHitBlocks, &m.DiskHitTokens, hits[paging.TierNVMe])
+	add(&m.RemoteHitBlocks, &m.RemoteHitTokens, hits[paging.TierRemote])
+	add(&m.MissedBlocks, &m.MissedTokens, int64(requested-result.Usable))
+	for _, miss := range result.Misses {
+		m.Misses[miss.Reason] += int64(miss.Count)
 	}
 }
 
@@ -135,37 +144,61 @@ func (h *Hierarchy) Metrics() Metrics {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	m := h.mu.metrics
-	m.Blocks = int64(h.mu.index.live)
-	m.IndexBytes = h.mu.index.bytes()
-	m.Namespaces = int64(len(h.mu.byID))
-	m.Reservations = int64(len(h.mu.reservations))
-	m.RAMLimitBytes = h.mu.ramBytes
-	m.DeviceBlocks = int64(len(h.mu.device.copies))
-	m.DeviceQueuePages = int64(h.mu.device.queue.len())
-	for _, t := range h.mu.tenantList {
-		m.DeviceBytes += t.device
-		m.DeviceInFlight += t.deviceReservedBytes
-		m.LeasedBytes += t.ram[leased]
-		m.DirtyBytes += t.ram[dirty]
-		m.CleanBytes += t.ram[clean]
-		m.InFlightBytes += t.reservedBytes
-		m.PinnedBytes += t.pinned
-		m.PrefetchPinnedBytes += t.prefetchPinned
-		m.DiskBytes += t.disk
-		m.RAMBlocks += int64(t.ramPolicy.Len())
-		m.DiskBlocks += int64(t.diskPolicy.Len())
-		m.WritebackQueueBlocks += int64(t.dirtyQueue.live)
+	c, m := h.catalog, h.metrics
+	m.Blocks = int64(c.index.blocks.len())
+	m.IndexBytes = c.index.memoryBytes()
+	for _, l := range c.levels {
+		m.IndexBytes += l.memoryBytes()
+	}
+	m.Namespaces = int64(len(h.namespaces.byID))
+	m.Reservations = int64(len(h.reservations))
+	m.IncompleteOpen = int64(len(h.retention.incomplete))
+	m.PinnedBytes = h.retention.pins.totalBytes
+	m.PrefetchPinnedBytes = h.retention.prefetches.totalBytes
+
+	for i, l := range c.devices {
+		m.DeviceBlocks += l.blocks
+		m.DeviceEvictedBlocks += l.evictedBlocks
+		m.DeviceEvictedBytes += l.evictedBytes
+		m.DeviceQueuePages += h.scheduler.toDevice[i].queuedPages + h.scheduler.fromDevice[i].queuedPages
+		for _, s := range l.shares {
+			m.DeviceBytes += s.stored()
+			m.DeviceInFlight += s.reserved
+		}
 	}
 
-	m.WritebackQueueBlocks += int64(h.mu.urgent.live)
-	m.LoadQueuePages = int64(h.mu.loads.waiting)
-	m.Bypassed = h.mu.bypass
 	m.RAMPolicy = h.cfg.RAMPolicy
-	if h.cfg.Durable != nil {
-		m.DiskPolicy = h.cfg.DiskPolicy
+	m.RAMLimitBytes = c.ram.budget
+	m.RAMBlocks = c.ram.blocks
+	m.EvictedBlocks, m.EvictedBytes = c.ram.evictedBlocks, c.ram.evictedBytes
+	for _, s := range c.ram.shares {
+		m.LeasedBytes += s.pinned
+		m.DirtyBytes += s.dirty
+		m.CleanBytes += s.clean
+		m.InFlightBytes += s.reserved
 	}
-	m.IncompleteOpen = int64(len(h.mu.incomplete))
+
+	if len(c.disks) == 0 {
+		return m
+	}
+	m.DiskPolicy = h.cfg.DiskPolicy
+	m.DiskBlocks = c.disk.blocks
+	m.DiskEvictedBlocks, m.DiskEvictedBytes = c.disk.evictedBlocks, c.disk.evictedBytes
+	for _, s := range c.disk.shares {
+		m.DiskBytes += s.stored()
+	}
+	for _, l := range h.scheduler.disks {
+		m.LoadQueuePages += l.queuedPages
+	}
+
+	m.Bypassed = !c.disks.anyIn(Ready) && !c.disks.anyIn(Loading)
+	m.WritebackLagging = c.dirty.droppedWithin(time.Minute)
+	for _, q := range c.dirty.all() {
+		m.WritebackQueueBlocks += int64(len(q.entries))
+		if q.front != 0 && !m.Bypassed && !h.flusher.canWriteLocked(c.index.at(q.front), false) {
+			m.WriteBudgetExhausted = true
+		}
+	}
 	return m
 }
 
@@ -174,7 +207,7 @@ type TenantUsage struct {
 	Tenant      string
 	RAMBytes    int64 // includes reserved slots
 	DiskBytes   int64
-	DeviceBytes int64 // includes reserved slots
+	DeviceBytes int64 // on all devices; includes reserved slots
 	Quota       Quota
 }
 
@@ -183,15 +216,18 @@ func (h *Hierarchy) Tenants() []TenantUsage {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	us := make([]TenantUsage, 0, len(h.mu.tenantList))
-	for _, t := range h.mu.tenantList {
-		us = append(us, TenantUsage{
-			Tenant:      t.name,
-			RAMBytes:    t.ram[leased] + t.ram[dirty] + t.ram[clean] + t.reservedBytes,
-			DiskBytes:   t.disk,
-			DeviceBytes: t.device + t.deviceReservedBytes,
-			Quota:       t.quota,
-		})
+	c := h.catalog
+	usages := make([]TenantUsage, len(h.namespaces.tenants))
+	for i, t := range h.namespaces.tenants {
+		usages[i] = TenantUsage{
+			Tenant:    t.name,
+			RAMBytes:  c.ram.shares[i].used(),
+			DiskBytes: c.disk.shares[i].stored(),
+			Quota:     t.quota,
+		}
+		for _, l := range c.devices {
+			usages[i].DeviceBytes += l.shares[i].used()
+		}
 	}
-	return us
+	return usages
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -113,18 +114,19 @@ func randomDevice(t *testing.T, ns *paging.Namespace, budget, device int64, disk
 		}
 
 		cfg := tier.Config{IncompleteTimeout: time.Hour, FlushDelay: time.Second}
+		var disks []tier.Durable
 		if disk != nil {
 			d := disk(t)
 			t.Cleanup(func() { d.Close() })
 			w.faulty = &tiertest.Faulty{Durable: d}
-			cfg.Durable = w.faulty
+			disks = append(disks, w.faulty, tiertest.NewMap(paging.TierNVMe, small/4))
 		}
 		if device > 0 {
 			w.device = openDevice(t, device)
-			cfg.Device = w.device
+			cfg.Devices = []tier.Device{w.device, openDevice(t, device)}
 		}
 
-		w.kit = open(t, ns, budget, cfg)
+		w.kit = open(t, ns, budget, cfg, disks...)
 		for range testutil.Rounds(100, 400) {
 			w.step()
 			synctest.Wait()
@@ -251,7 +253,7 @@ func (w *world) read() {
 	}
 
 	if w.device != nil && w.rng.IntN(3) > 0 {
-		req.Target = paging.TierHBM
+		req.Target, req.Device = paging.TierHBM, w.rng.IntN(2)
 	}
 
 	ctx, cancel := context.WithTimeout(w.t.Context(), time.Duration(w.rng.IntN(100))*time.Millisecond)
@@ -445,7 +447,13 @@ func (w *world) prefetch() {
 	}
 
 	hashes, first := w.pick()
+	target := paging.TierRAM
+	if w.device != nil && w.rng.IntN(2) == 0 {
+		target = paging.TierHBM
+	}
 	p, err := w.Prefetch(tier.PrefetchRequest{
+		Target:    target,
+		Device:    w.rng.IntN(2),
 		Namespace: w.id,
 		Hashes:    hashes,
 		First:     first,
@@ -480,9 +488,9 @@ func (w *world) fault() {
 	}
 
 	w.clearFaults()
-	rng := rand.New(rand.NewPCG(w.rng.Uint64(), 0))
+	var calls atomic.Int64
 	one := func(err error) error {
-		if rng.IntN(3) == 0 {
+		if calls.Add(1)%3 == 0 {
 			return err
 		}
 		return nil

@@ -2,7 +2,6 @@ package tier
 
 import (
 	"fmt"
-	"slices"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -22,7 +21,12 @@ type namespace struct {
 	slot     []int64  // slot size by part
 	allSlots int64    // sum of slot
 
-	// Guarded by Hierarchy.mu.
+	// The parts with a sliding window, and the longest window. They are only set if the layout also
+	// has full-attention parts.
+	windowed     paging.PartSet
+	windowBlocks int
+
+	// Guarded by the indexLock.
 	blocks int    // index records, including dropped blocks that are still pinned
 	used   uint32 // last use, Unix seconds
 	refs   int    // references from KeepNamespaces
@@ -45,8 +49,31 @@ func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *te
 		n.slot = append(n.slot, slotBytes(uint32(p.PageBytes)))
 		n.allSlots += n.slot[i]
 		n.plain = n.plain && p.LastBlocks == 0 && p.BlocksPerPage == 1
+		if p.LastBlocks > 0 {
+			n.windowed = n.windowed.With(i)
+			n.windowBlocks = max(n.windowBlocks, int(p.LastBlocks))
+		}
+	}
+	if n.windowed == n.all {
+		n.windowed, n.windowBlocks = paging.PartSet{}, 0
 	}
 	return n
+}
+
+// orAll returns parts, or all parts of the layout if it is empty.
+func (n *namespace) orAll(parts paging.PartSet) paging.PartSet {
+	if parts.IsEmpty() {
+		return n.all
+	}
+	return parts
+}
+
+// spareParts returns the parts of b that no request is likely to need; see windowTracker.
+func (n *namespace) spareParts(b *block) paging.PartSet {
+	if b.has(interior) {
+		return n.windowed
+	}
+	return paging.PartSet{}
 }
 
 // slotBytes rounds a page size up to its slot size.
@@ -139,159 +166,4 @@ func (n *namespace) check(blocks, first int, parts paging.PartSet) error {
 		return fmt.Errorf("first block %d, want 0 to %d: %w", first, maxPosition-blocks, paging.ErrInvalid)
 	}
 	return nil
-}
-
-// RegisterNamespace registers ns and returns its id. It is idempotent. ns is retained and must not
-// be modified afterwards.
-//
-// It returns paging.ErrBadLayout (including for pages larger than an extent), paging.ErrInvalid,
-// paging.ErrNoSpace (MaxNamespaces reached) or paging.ErrClosed. A failure to persist the namespace
-// is only logged; write-back retries it.
-func (h *Hierarchy) RegisterNamespace(ns *paging.Namespace) (paging.NamespaceID, error) {
-	if err := ns.Validate(); err != nil {
-		return paging.NamespaceID{}, err
-	}
-
-	id := ns.ID()
-	previous, err := h.addNamespace(ns, id)
-	if err != nil {
-		return id, err
-	}
-
-	// An accidental layout change looks like a cold cache, so point it out.
-	if previous != nil {
-		if differs := paging.DiffLayouts(&previous.Layout, &ns.Layout); differs != "" {
-			h.log.Info(
-				"model registered with a different layout; it shares no pages with the earlier namespace",
-				"namespace",
-				id.Short(),
-				"before",
-				previous.ID().Short(),
-				"model",
-				ns.Layout.Model,
-				"tenant",
-				ns.Tenant,
-				"differs",
-				differs,
-			)
-		}
-	}
-
-	if h.cfg.Durable == nil {
-		return id, nil
-	}
-	if err := h.cfg.Durable.PutNamespace(ns); err != nil {
-		h.log.Warn("failed to persist namespace", "namespace", id.Short(), "error", err)
-	}
-	return id, nil
-}
-
-// addNamespace adds ns to the table. For a new namespace, it returns the most recently used one
-// with the same tenant and model, if any.
-func (h *Hierarchy) addNamespace(ns *paging.Namespace, id paging.NamespaceID) (previous *paging.Namespace, err error) {
-	for i := range ns.Layout.Parts {
-		if p := &ns.Layout.Parts[i]; h.cfg.MaxPageBytes > 0 && int64(p.PageBytes) > h.cfg.MaxPageBytes {
-			return nil, fmt.Errorf(
-				"%w: part %q has pages of %d bytes, but this node's limit is %d; increase the RAM budget or the maximum page size",
-				paging.ErrBadLayout,
-				p.Name,
-				p.PageBytes,
-				h.cfg.MaxPageBytes,
-			)
-		}
-	}
-
-	h.mu.Lock()
-	defer h.mu.Unlock()
-
-	if h.mu.closed {
-		return nil, paging.ErrClosed
-	}
-	if n, known := h.mu.byID[id]; known {
-		n.used = h.nowSeconds()
-		return nil, nil
-	}
-	if len(h.mu.byID) >= h.cfg.MaxNamespaces {
-		return nil, fmt.Errorf("limit of %d namespaces reached: %w", len(h.mu.byID), paging.ErrNoSpace)
-	}
-
-	num := slices.Index(h.mu.namespaces, nil)
-	if num < 0 {
-		num = len(h.mu.namespaces)
-		h.mu.namespaces = append(h.mu.namespaces, nil)
-	}
-
-	t, err := h.tenantOfLocked(ns.Tenant)
-	if err != nil {
-		return nil, err
-	}
-
-	previous = h.sameModelLocked(t, ns.Layout.Model)
-	n := newNamespace(ns, id, uint32(num), t)
-	n.used = h.nowSeconds()
-	h.mu.namespaces[num] = n
-	h.mu.byID[id] = n
-	return previous, nil
-}
-
-// KeepNamespaces adds delta (1 or -1) to the namespaces' reference counts. A referenced namespace
-// never expires. Unknown ids are ignored.
-func (h *Hierarchy) KeepNamespaces(delta int, ids ...paging.NamespaceID) {
-	now := h.nowSeconds()
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for _, id := range ids {
-		if n, ok := h.mu.byID[id]; ok {
-			n.refs += delta
-			n.used = now
-		}
-	}
-}
-
-// sameModelLocked returns the tenant's most recently used namespace for a model, or nil.
-func (h *Hierarchy) sameModelLocked(t *tenant, model string) *paging.Namespace {
-	var last *namespace
-	for _, n := range h.mu.namespaces {
-		if n != nil && n.tenant == t && n.ns.Layout.Model == model && (last == nil || n.used >= last.used) {
-			last = n
-		}
-	}
-	if last == nil {
-		return nil
-	}
-	return last.ns
-}
-
-// Namespace looks up a registered namespace. The caller must not modify it.
-func (h *Hierarchy) Namespace(id paging.NamespaceID) (*paging.Namespace, bool) {
-	h.mu.lockForHit()
-	defer h.mu.Unlock()
-	n, ok := h.mu.byID[id]
-	if !ok {
-		return nil, false
-	}
-	return n.ns, true
-}
-
-// Namespaces returns all registered namespaces, unordered. The caller must not modify them.
-func (h *Hierarchy) Namespaces() []*paging.Namespace {
-	h.mu.lockForHit()
-	defer h.mu.Unlock()
-	var out []*paging.Namespace
-	for _, n := range h.mu.byID {
-		out = append(out, n.ns)
-	}
-	return out
-}
-
-// namespaceLocked looks up a namespace. It fails if the Hierarchy is closed.
-func (h *Hierarchy) namespaceLocked(id paging.NamespaceID) (*namespace, error) {
-	if h.mu.closed {
-		return nil, paging.ErrClosed
-	}
-	n, ok := h.mu.byID[id]
-	if !ok {
-		return nil, fmt.Errorf("namespace %s: %w", id.Short(), paging.ErrUnknownNamespace)
-	}
-	return n, nil
 }

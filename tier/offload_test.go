@@ -52,11 +52,11 @@ func (k *kit) serve(hashes []paging.BlockHash) (pages int) {
 func TestHBMHitsRefreshLowerTiers(t *testing.T) {
 	for _, below := range []paging.Tier{paging.TierRAM, paging.TierNVMe} {
 		t.Run(below.String(), func(t *testing.T) {
-			cfg := tier.Config{}
+			var disks []tier.Durable
 			if below == paging.TierNVMe {
-				cfg.Durable = tiertest.NewMap(paging.TierNVMe, 100*devicePage)
+				disks = append(disks, tiertest.NewMap(paging.TierNVMe, 100*devicePage))
 			}
-			withDevice(t, cfg, func(t *testing.T, k *kit, _ *hbm.Arena) { hitsCountBelow(t, k, below) })
+			withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) { hitsCountBelow(t, k, below) }, disks...)
 		})
 	}
 }
@@ -149,7 +149,7 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 // An HBM-only part counts towards completing a block.
 func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Device: openDevice(t, 2*32*devicePage)})
+		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePage)}})
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0), Target: paging.TierHBM})
@@ -175,7 +175,7 @@ func bypassed(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 	faulty := &tiertest.Faulty{Durable: disk}
 	faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
 	faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
-	k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Durable: faulty, Device: openDevice(t, 2*32*devicePage)})
+	k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePage)}}, faulty)
 	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 	k.fetchToHBM(hashes).Release()
 	inRAM := func(name paging.BlockHash) bool { ram, _ := k.residency(name); return ram }
@@ -184,7 +184,7 @@ func bypassed(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 	}
 
 	for _, name := range hashes {
-		if _, onDisk := k.residency(name); onDisk || k.OnDevice(paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
+		if _, onDisk := k.residency(name); onDisk || k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
 			t.Fatalf("block %x is not on the device only", number(name))
 		}
 	}
@@ -203,7 +203,7 @@ func TestCloseFlushesHBMOnlyBlocks(t *testing.T) {
 		if err := k.Close(within(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
-		again := open(t, plain(devicePage), 1<<20, tier.Config{Durable: disk.Reopen()})
+		again := open(t, plain(devicePage), 1<<20, tier.Config{}, disk.Reopen())
 		if got := again.usable(hashes); got != len(hashes) {
 			t.Errorf("%d of %d blocks are left", got, len(hashes))
 		}

@@ -1,9 +1,9 @@
 package tier
 
 import (
-	"cmp"
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -14,18 +14,19 @@ import (
 type PeerReader struct {
 	h    *Hierarchy
 	ns   *namespace
+	flow flow
 	rows []peerRow
 }
 
 type peerRow struct {
-	hash   paging.BlockHash
-	id     blockID // 0 if not stored
-	busy   bool    // being written or loaded
-	ram    paging.PartSet
-	disk   paging.PartSet // on disk but not in RAM
-	device paging.PartSet // only in HBM
-	pages  []page         // snapshot of the page records, by part
-	refs   []Ref          // HBM refs, by part
+	block    *block
+	pinned   []*level
+	inFlight bool // being written or loaded
+	stored   paging.PartSet
+
+	// Snapshots by part, so that reading from RAM needs no lock.
+	ramRefs []Ref
+	sums    []uint64
 }
 
 // OpenPeerReader pins the stored parts of blocks. It does not block and does not affect the hit
@@ -43,68 +44,56 @@ func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockP
 		return nil, err
 	}
 
-	s := &PeerReader{h: h, ns: n, rows: make([]peerRow, len(blocks))}
-	now := h.nowSeconds()
-	n.used = now
+	c := h.catalog
+	r := &PeerReader{h: h, ns: n, flow: flow{priority: demandPriority}, rows: make([]peerRow, len(blocks))}
+	n.used = nowSeconds()
+	h.metrics.Holds++
 	for i, want := range blocks {
-		row := &s.rows[i]
-		row.hash = want.Hash
-		id := h.mu.index.find(n.num, &want.Hash)
-		if id == 0 {
-			h.mu.metrics.ServedAbsentPages += int64(want.Parts.Len())
+		h.mu.yield(8)
+		row := &r.rows[i]
+		b := c.index.find(n, &want.Hash)
+		if b != nil {
+			row.inFlight = h.inFlightLocked(b)
+			row.stored = c.stored(b).Intersect(want.Parts)
+		}
+
+		h.metrics.ServedPages += int64(row.stored.Len())
+		h.metrics.ServedAbsentPages += int64(want.Parts.Len() - row.stored.Len())
+		if row.stored.IsEmpty() {
 			continue
 		}
 
-		b := h.mu.index.at(id)
-		row.busy = b.flags.has(busy)
-		row.ram = b.ram.Intersect(want.Parts)
-		row.disk = b.disk.Intersect(want.Parts).Minus(b.ram)
-		row.device = h.onlyOnDeviceLocked(id, b).Intersect(want.Parts)
-		found := row.ram.Union(row.disk).Union(row.device).Len()
-		h.mu.metrics.ServedPages += int64(found)
-		h.mu.metrics.ServedAbsentPages += int64(want.Parts.Len() - found)
-		if found == 0 {
-			continue
+		// Pin every level that may be read.
+		notInRAM := row.stored.Minus(c.ram.parts(b))
+		for _, l := range c.levels {
+			if parts := l.parts(b); parts.Overlaps(notInRAM) || (l == c.ram && !parts.IsEmpty()) {
+				l.pin(b)
+				row.pinned = append(row.pinned, l)
+			}
 		}
 
-		// Pin every tier that will be read, and copy the refs so that reads need no lock.
-		row.id = id
-		row.pages = append(row.pages, h.pagesOf(b)...)
-		h.pinLocked(b)
-		if !row.disk.IsEmpty() {
-			h.mu.peerReaders[id]++
-		}
-		if !row.device.IsEmpty() {
-			d := h.mu.device.copies[id]
-			d.pins++
-			row.refs = append(row.refs, d.refs...)
-		}
-
-		if !b.ram.IsEmpty() {
-			h.touchLocked(id, b, n.tenant, 0, now)
-		} else {
-			h.hitDiskLocked(id, b, 0, now)
-		}
+		row.block = b
+		row.ramRefs = slices.Clone(c.ram.refsOf(b))
+		row.sums = slices.Clone(c.index.sumsOf(b))
+		h.mu.applyHit(hit{block: b, level: c.ram, now: n.used})
 	}
-	h.mu.metrics.Holds++
-	return s, nil
+	return r, nil
 }
 
 // Layout returns the pages' layout, which the caller must not modify.
-func (s *PeerReader) Layout() *paging.Layout { return &s.ns.ns.Layout }
+func (r *PeerReader) Layout() *paging.Layout { return &r.ns.ns.Layout }
 
 // Page returns one part of block i. A page in RAM is returned directly; its bytes are read-only and
 // valid until Close. Otherwise, either load is true and the caller must use Load, or reason
 // explains the miss.
-func (s *PeerReader) Page(i, part int) (bytes []byte, sum uint64, load bool, reason paging.Reason) {
-	row := &s.rows[i]
+func (r *PeerReader) Page(i, part int) (bytes []byte, sum uint64, load bool, reason paging.Reason) {
+	row := &r.rows[i]
 	switch {
-	case row.ram.Has(part):
-		p := &row.pages[part]
-		return s.h.cfg.Arena.Bytes(p.ram, s.ns.bytes[part]), p.sum, false, paging.ReasonNone
-	case row.disk.Union(row.device).Has(part):
-		return nil, row.pages[part].sum, true, paging.ReasonNone
-	case row.busy:
+	case row.stored.Has(part) && row.ramRefs != nil && row.ramRefs[part] != 0:
+		return r.h.cfg.Arena.Bytes(row.ramRefs[part], r.ns.bytes[part]), row.sums[part], false, paging.ReasonNone
+	case row.stored.Has(part):
+		return nil, row.sums[part], true, paging.ReasonNone
+	case row.inFlight:
 		return nil, 0, false, paging.ReasonInFlight
 	}
 	return nil, 0, false, paging.ReasonNotFound
@@ -112,70 +101,41 @@ func (s *PeerReader) Page(i, part int) (bytes []byte, sum uint64, load bool, rea
 
 // Load reads a page from disk or HBM into dst, which must be aligned to paging.UnitBytes. It fails
 // like Tier.Load, including with a paging.PendingIOError. A bad copy is dropped.
-func (s *PeerReader) Load(ctx context.Context, i, part int, dst []byte) (sum uint64, err error) {
-	h, row := s.h, &s.rows[i]
-	if !row.disk.Union(row.device).Has(part) {
-		return 0, fmt.Errorf("part %d of block %s: %w", part, row.hash.Short(), paging.ErrNotFound)
-	}
-
-	c := row.pages[part]
-	p := Page{Bytes: s.ns.bytes[part], Sum: c.sum, Key: paging.StorageKey(s.ns.id, row.hash, part),
-		ID: paging.PageID{BlockID: paging.BlockID{Namespace: s.ns.id, Hash: row.hash}, Part: part}}
-
-	it := loadItem{l: &load{id: row.id}, part: part, disk: c.disk}
-	pages := &h.mu.metrics.LoadedPages
-	bytes := &h.mu.metrics.LoadedBytes
-	if row.device.Has(part) {
-		it.disk = 0
-		it.device = row.refs[part]
-		pages = &h.mu.metrics.OffloadedPages
-		bytes = &h.mu.metrics.OffloadedBytes
-		err = h.cfg.Device.Load(ctx, p, it.device, dst)
-	} else {
-		err = h.cfg.Durable.Load(ctx, p, it.disk, dst)
-	}
-
+func (r *PeerReader) Load(ctx context.Context, i, part int, dst []byte) (sum uint64, err error) {
+	h := r.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if err != nil {
-		h.recordLoadErrorLocked(h.mu.index.at(row.id), it, err)
-		return 0, err
-	}
-	if it.device == 0 {
-		h.mu.unreadable = false
-	}
 
-	*pages++
-	*bytes += int64(p.Bytes)
-	return c.sum, nil
+	var from *level
+	row := &r.rows[i]
+	if row.stored.Has(part) {
+		from = h.catalog.source(row.block, part)
+	}
+	if from == nil {
+		return 0, fmt.Errorf("part %d of block %d: %w", part, i, paging.ErrNotFound)
+	}
+	return h.scheduler.readLocked(ctx, &r.flow, from, row.block, part, dst)
 }
 
 // Close unpins the pages. It is idempotent.
-func (s *PeerReader) Close() {
-	h := s.h
+func (r *PeerReader) Close() {
+	h := r.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	if s.rows == nil {
+	rows := r.rows
+	if rows == nil {
 		return
 	}
+	r.rows = nil
 
-	for i := range s.rows {
-		if id := s.rows[i].id; id != 0 {
-			if !s.rows[i].disk.IsEmpty() {
-				h.mu.peerReaders[id]--
-				if h.mu.peerReaders[id] == 0 {
-					delete(h.mu.peerReaders, id)
-				}
-			}
-			if !s.rows[i].device.IsEmpty() {
-				h.unpinDeviceLocked(id)
-			}
-			h.unpinLocked(id, h.mu.index.at(id))
+	for i := range rows {
+		for _, l := range rows[i].pinned {
+			h.catalog.unpin(l, rows[i].block)
 		}
+		h.mu.yield(1)
 	}
-	s.rows = nil
-	h.mu.metrics.Holds--
+	h.metrics.Holds--
 }
 
 // Held returns each block's stored parts and the slowest tier needed to read them.
@@ -184,79 +144,34 @@ func (h *Hierarchy) Held(
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
 ) (held []paging.PartSet, tiers []paging.Tier, err error) {
-	return h.lookupParts(h.storedLocked, ns, hashes, parts)
+	return h.lookupParts(h.catalog.stored, ns, hashes, parts)
 }
 
-// Readable is like Held, but ignores the disk while it is not responding.
+// Readable is like Held, but ignores disks that are not responding.
 func (h *Hierarchy) Readable(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
 ) (held []paging.PartSet, tiers []paging.Tier, err error) {
-	return h.lookupParts(h.readableLocked, ns, hashes, parts)
+	return h.lookupParts(h.catalog.readable, ns, hashes, parts)
 }
 
 func (h *Hierarchy) lookupParts(
-	partsOf func(blockID, *block) paging.PartSet,
+	partsOf func(*block) paging.PartSet,
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
 ) (held []paging.PartSet, tiers []paging.Tier, err error) {
-	h.mu.lockForHit()
-	defer h.mu.Unlock()
-
-	n, err := h.namespaceLocked(ns)
+	held = make([]paging.PartSet, len(hashes))
+	tiers = make([]paging.Tier, len(hashes))
+	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
+		held[i] = partsOf(b).Intersect(h.catalog.index.namespaceOf(b).orAll(parts))
+		tiers[i] = h.catalog.slowestTier(b, held[i])
+	})
 	if err != nil {
 		return nil, nil, err
 	}
-
-	parts = cmp.Or(parts, n.all)
-	held = make([]paging.PartSet, len(hashes))
-	tiers = make([]paging.Tier, len(hashes))
-	for i := range hashes {
-		if id := h.mu.index.find(n.num, &hashes[i]); id != 0 {
-			b := h.mu.index.at(id)
-			held[i] = partsOf(id, b).Intersect(parts)
-			tiers[i] = h.sourceTierLocked(id, held[i])
-		}
-	}
 	return held, tiers, nil
-}
-
-// RequestFlush starts flushing blocks and returns the parts that are already on disk, or all stored
-// parts if there is no disk. Callers poll it until the flush is complete.
-func (h *Hierarchy) RequestFlush(
-	ns paging.NamespaceID,
-	hashes []paging.BlockHash,
-) (flushed []paging.PartSet, err error) {
-	if h.cfg.Durable == nil {
-		flushed, _, err = h.Held(ns, hashes, paging.PartSet{})
-		return flushed, err
-	}
-
-	h.mu.Lock()
-	defer h.mu.Unlock()
-
-	n, err := h.namespaceLocked(ns)
-	if err != nil {
-		return nil, err
-	}
-
-	flushed = make([]paging.PartSet, len(hashes))
-	allocFailures := 0
-	for i := range hashes {
-		if id := h.mu.index.find(n.num, &hashes[i]); id != 0 {
-			b := h.mu.index.at(id)
-			flushed[i] = b.disk
-			h.scheduleUrgentFlushLocked(id, b)
-			if allocFailures < maxAllocFailures { // skipped blocks are retried on the next poll
-				if _, ok := h.offloadToRAMLocked(id, b); !ok {
-					allocFailures++
-				}
-			}
-		}
-	}
-	return flushed, nil
 }
 
 // VerifyPage rechecks a page that a peer reported as corrupt, and drops any bad copy.
@@ -268,26 +183,15 @@ func (h *Hierarchy) VerifyPage(ctx context.Context, id paging.PageID) {
 
 	for _, c := range copies {
 		if c.Part == id.Part && c.Tier == paging.TierRAM && c.Verdict != "ok" {
-			h.log.Error("dropping a corrupt page from RAM", "block", id.Hash.Short(), "part", c.PartName, "verdict",
+			h.cfg.Logger.Error("dropping a corrupt page from RAM", "block", id.Hash.Short(), "part", c.PartName, "verdict",
 				c.Verdict)
-			h.mu.Lock()
-			if n, err := h.namespaceLocked(id.Namespace); err == nil {
-				if at := h.mu.index.find(n.num, &id.Hash); at != 0 {
-					h.dropCorruptRAMLocked(at, h.mu.index.at(at))
+
+			// An error means that the block is gone already.
+			_ = h.forEachBlock(id.Namespace, []paging.BlockHash{id.Hash}, func(_ int, b *block) {
+				if h.catalog.ram.ref(b, id.Part) != 0 {
+					h.catalog.discardPage(h.catalog.ram, b, id.Part)
 				}
-			}
-			h.mu.Unlock()
+			})
 		}
 	}
-}
-
-// dropCorruptRAMLocked discards a block's corrupt RAM copy and keeps the disk copy. If the block is
-// in use or dirty, it drops the whole block, which is the only way to hide it from new readers.
-func (h *Hierarchy) dropCorruptRAMLocked(id blockID, b *block) {
-	if b.pins > 0 || !b.disk.Contains(b.ram) || b.flags.has(onDevice|busy) {
-		h.dropLocked(id, b)
-		return
-	}
-	h.evictRAMLocked(id, b, false)
-	h.onUnpinnedLocked(id, b)
 }

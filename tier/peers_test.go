@@ -80,8 +80,7 @@ func inPair(t *testing.T, test func(t *testing.T, k *kit, far *neighbour)) {
 		node := func(cfg tier.Config) *kit {
 			disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}
 			t.Cleanup(func() { disk.Close() })
-			cfg.Durable = disk
-			k := open(t, plain(pageBytes), 1<<20, cfg)
+			k := open(t, plain(pageBytes), 1<<20, cfg, disk)
 			k.faulty = disk
 			return k
 		}
@@ -171,7 +170,7 @@ func TestLocalFetchSkipsPeers(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 2)
 		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
-		for _, req := range []tier.FetchRequest{{Hashes: hashes, Local: true}, {Hashes: hashes, Resident: true}} {
+		for _, req := range []tier.FetchRequest{{Hashes: hashes, Resident: true}} {
 			pinned := k.fetch(t.Context(), req)
 			pinned.Release()
 			if pinned.Usable != 0 || far.brought.Load() != 0 {
@@ -205,6 +204,7 @@ func TestRemoteMissReasons(t *testing.T) {
 				pinned.Misses[0].Reason != want {
 				t.Errorf("%v: usable %d, short %v", err, pinned.Usable, pinned.Misses)
 			}
+			synctest.Wait()
 			if in, _ := k.residency(hashes[3]); !in {
 				t.Errorf("%v: the received page was not cached", err)
 			}

@@ -2,13 +2,14 @@ package tier
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Prefetched blocks that have not been used may pin at most 1/prefetchShare of a tenant's RAM.
-const prefetchShare = 4
+// maxPrefetches limits the prefetches that load at the same time.
+const maxPrefetches = 1024
 
 // PrefetchRequest describes a Prefetch.
 type PrefetchRequest struct {
@@ -16,6 +17,9 @@ type PrefetchRequest struct {
 	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
 	First     int                // chain position of Hashes[0]
 	Parts     paging.PartSet     // empty means all parts
+	Target    paging.Tier        // RAM (the default) or HBM
+	Device    int                // for HBM: index into Config.Devices
+	NUMANodes []int              // as in FetchRequest
 	Priority  uint8              // 0 to MaxPriority; higher priorities load first
 	Deadline  time.Time          // when the pages stop being useful; required
 }
@@ -25,257 +29,196 @@ type PrefetchRequest struct {
 type PrefetchHandle struct {
 	Admitted int // blocks being loaded
 	Refused  int // blocks skipped for lack of space
-	Resident int // blocks already in RAM
+	Resident int // blocks already in the target tier
 
-	h        *Hierarchy
-	priority uint8
-	signal   chan struct{}
+	h      *Hierarchy
+	target *level
+	cancel context.CancelFunc
+	ended  chan struct{} // closed when loading has ended
 
-	// Guarded by Hierarchy.mu.
-	ready   []int // loaded rows that Next has not returned yet
-	pending int   // unfinished loads
-	loads   []*load
-	held    []blockID     // blocks that this prefetch pinned; ids may since have been reused
-	reason  paging.Reason // why loads failed
-	ended   bool
+	// Guarded by the indexLock.
+	held     []blockRef // per admitted row; zero if the row needs no page
+	reported []bool     // per admitted row: added to ready
+	ready    []int      // resident rows that Next has not returned yet
+	done     bool
+	reason   paging.Reason // why an admitted row was not loaded
+	progress broadcast
 }
 
-// prefetchWaiter is a prefetch row that waits for a load.
-type prefetchWaiter struct {
-	p   *PrefetchHandle
-	row int
-}
-
-// Prefetch starts loading the usable prefix into RAM and returns without waiting. It only evicts
-// blocks of equal or lower priority that have been idle for ten seconds. It returns the errors of
-// Lookup, or paging.ErrExpired.
+// Prefetch is a Fetch of the usable prefix that returns without waiting. It only evicts blocks of
+// equal or lower priority that have been idle for ten seconds. It returns the errors of Lookup, or
+// paging.ErrExpired.
 func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	if !req.Deadline.After(time.Now()) {
 		return nil, paging.ErrExpired
 	}
 
-	f := h.getFetch()
-	defer h.putFetch(f)
-
-	f.req = FetchRequest{Namespace: req.Namespace, Hashes: req.Hashes, First: req.First, Parts: req.Parts}
+	f := h.newFetch(FetchRequest{
+		Namespace: req.Namespace,
+		Hashes:    slices.Clone(req.Hashes),
+		First:     req.First,
+		Parts:     req.Parts,
+		Target:    req.Target,
+		Device:    req.Device,
+		NUMANodes: req.NUMANodes,
+	})
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	if err := f.resolveLocked(); err != nil {
+	if err := f.beginLocked(); err != nil {
 		return nil, err
 	}
 
-	f.findAllLocked()
-	f.usable = f.planLocked()
-	f.locateOnPeersLocked()
-	if h.mu.closed {
-		return nil, paging.ErrClosed
+	// The lock is released below, and Close must wait for this prefetch from now on.
+	h.life.workers.Add(1)
+	h.metrics.Prefetches++
+	h.prefetches++
+
+	ctx, cancel := context.WithDeadline(h.life.accepting, req.Deadline)
+	p := &PrefetchHandle{h: h, target: f.target, cancel: cancel, ended: make(chan struct{})}
+	l := newLoader(ctx, f)
+	l.cutoff = cutoff{}
+	l.alloc.prefetch = true
+	l.alloc.priority = min(req.Priority, MaxPriority)
+	l.flow.priority = int(l.alloc.priority)
+	p.admitLocked(l, uint32(req.Deadline.Unix())+1)
+
+	if p.Admitted == 0 {
+		p.loadLocked(l)
+		return p, nil
 	}
-
-	f.pinRowsLocked()
-	p := &PrefetchHandle{h: h, priority: min(req.Priority, MaxPriority), signal: make(chan struct{}, 1)}
-	until := uint32(req.Deadline.Unix()) + 1
-	for i := range f.usable {
-		if f.pins[i] {
-			p.admitRowLocked(f, i, until)
-		}
-	}
-
-	h.prefetchRemoteLocked(req.Deadline, f.ns, f.remoteItems)
-
-	// Admitted rows now have their own pins, so release the ones used for planning.
-	f.usable = 0
-	f.pinRowsLocked()
-	h.mu.metrics.Prefetches++
+	go func() {
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		p.loadLocked(l)
+	}()
 	return p, nil
 }
 
-// admitRowLocked pins row i and starts its load, or counts it as refused.
-func (p *PrefetchHandle) admitRowLocked(f *fetch, i int, until uint32) {
+// admitLocked shortens the plan to what the prefetch may hold, starts loading it, and pins its rows
+// until the given Unix time.
+func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 	h := p.h
-	id := f.ids[i]
-	b := h.mu.index.at(id)
-	missing := f.notLoadingLocked(i)
-	remote := missing.Minus(b.disk.Union(h.devicePartsLocked(id, b)))
-
-	// After one refusal the prefix is broken, so later rows are refused too.
-	if p.Refused > 0 || (!remote.IsEmpty() && h.mu.loads.remotePrefetches == maxRemotePrefetches) ||
-		!h.pinForPrefetchLocked(p, f.ns, id, b, b.ram.Union(b.disk).Union(missing), until) {
-		if !f.missingFromRAMLocked(i).IsEmpty() {
-			p.Refused++
+	room := h.retention.prefetchRoom(p.target, l.ns.tenant)
+	notResident := 0
+	for i := range l.usable {
+		h.mu.yield(1)
+		wanted, b := l.wantedLocked(i), l.blockLocked(i)
+		if b == nil || p.target.copyID(b) == 0 || !p.target.copyOf(b).has(prefetched) {
+			room -= l.ns.slotsOf(wanted)
 		}
-		return
+		if !wanted.IsEmpty() && (b == nil || !p.target.parts(b).Contains(wanted)) {
+			notResident++
+		}
+		if room < 0 || (notResident > 0 && h.prefetches > maxPrefetches) {
+			l.limit = min(l.limit, i)
+		}
 	}
-	if !missing.IsEmpty() {
-		l, r := h.startLoadLocked(id, b, missing, remote, p)
-		if r != paging.ReasonNone {
-			p.Refused++
-			h.unpinUnusedPrefetchLocked(id, b)
-			return
+
+	// Starting the first window shows whether the level has anything that a prefetch may evict.
+	l.setPlanLocked(l.planLocked(l.limit))
+	l.startRowsLocked()
+
+	p.held = make([]blockRef, l.usable)
+	p.reported = make([]bool, l.usable)
+	l.onReady = p.reportLocked
+	for i := range l.usable {
+		h.mu.yield(4)
+		wanted := l.wantedLocked(i)
+		if wanted.IsEmpty() {
+			continue
 		}
 
-		for _, it := range l.items {
-			if it.disk == 0 && it.device == 0 {
-				f.remoteItems = append(f.remoteItems, it)
-			}
+		resident := l.rows[i].ready
+		if b := l.ensureBlockLocked(i); b != nil && !b.has(dropped) {
+			pin := timedPin{until: until, bytes: l.ns.slotsOf(wanted), owner: p, counted: !resident}
+			h.retention.startPrefetch(p.target, b, pin)
+			p.held[i] = b.ref()
 		}
-		h.countPrefetchLocked(id)
-	}
-
-	if f.missingFromRAMLocked(i).IsEmpty() {
-		p.Resident++
-		p.ready = append(p.ready, i)
-		return
-	}
-
-	p.Admitted++
-	for _, l := range h.mu.inflight[id].loads {
-		l.prefetches = append(l.prefetches, prefetchWaiter{p, i})
-		p.loads = append(p.loads, l)
-		p.pending++
-	}
-}
-
-// pinForPrefetchLocked pins a block until the given Unix time, or extends its pin. It returns false
-// if the tenant's prefetch share is full.
-func (h *Hierarchy) pinForPrefetchLocked(
-	p *PrefetchHandle,
-	n *namespace,
-	id blockID,
-	b *block,
-	parts paging.PartSet,
-	until uint32,
-) bool {
-	if b.flags.has(prefetchPinned) {
-		x := h.mu.prefetchPins.byBlock[id]
-		x.until = max(x.until, until)
-		h.mu.prefetchPins.set(id, x)
-		return true
-	}
-
-	bytes := n.slotsOf(parts)
-	if n.tenant.prefetchPinned+bytes > h.ramLimit(n.tenant)/prefetchShare {
-		return false
-	}
-
-	n.tenant.prefetchPinned += bytes
-	b.flags |= prefetchPinned
-	h.pinLocked(b)
-	h.mu.prefetchPins.set(id, timedPin{until: until, bytes: bytes, prefetch: p})
-	p.held = append(p.held, id)
-	return true
-}
-
-// countPrefetchLocked counts a block as loaded by a prefetch, at most once per pin.
-func (h *Hierarchy) countPrefetchLocked(id blockID) {
-	if x := h.mu.prefetchPins.byBlock[id]; !x.counted {
-		x.counted = true
-		h.mu.prefetchPins.byBlock[id] = x
-		h.mu.metrics.PrefetchBlocks++
-	}
-}
-
-// unpinPrefetchLocked releases a prefetch pin, which may remove the block. If it returns true, the
-// caller must count the block as useful, late or wasted.
-func (h *Hierarchy) unpinPrefetchLocked(id blockID, b *block) (counted bool) {
-	if b.flags.has(prefetchPinned) {
-		x := h.mu.prefetchPins.byBlock[id]
-		counted = x.counted
-		h.namespaceOf(b).tenant.prefetchPinned -= x.bytes
-		delete(h.mu.prefetchPins.byBlock, id)
-		b.flags &^= prefetchPinned
-		h.unpinLocked(id, b)
-	}
-	return counted
-}
-
-func (h *Hierarchy) unpinUnusedPrefetchLocked(id blockID, b *block) {
-	if h.unpinPrefetchLocked(id, b) {
-		h.mu.metrics.PrefetchWasted++
-	}
-}
-
-// notifyPrefetchesLocked reports a finished load to the prefetches waiting for it.
-func (l *load) notifyPrefetchesLocked() {
-	for _, a := range l.prefetches {
-		a.p.pending--
-		if l.reason == paging.ReasonNone {
-			a.p.ready = append(a.p.ready, a.row)
+		if resident {
+			p.Resident++
+			p.reportLocked(i)
 		} else {
-			a.p.reason = l.reason
-		}
-		select {
-		case a.p.signal <- struct{}{}:
-		default:
+			p.Admitted++
 		}
 	}
-	l.prefetches = nil
+	p.Refused = max(0, notResident-p.Admitted)
+}
+
+func (p *PrefetchHandle) reportLocked(row int) {
+	if !p.reported[row] {
+		p.reported[row] = true
+		p.ready = append(p.ready, row)
+		p.progress.notify()
+	}
+}
+
+// loadLocked runs the loader to its end, and unpins the rows that it did not deliver.
+func (p *PrefetchHandle) loadLocked(l *loader) {
+	h := p.h
+	defer h.life.workers.Done()
+
+	l.runLocked()
+	for i := range p.held {
+		h.mu.yield(1)
+		if l.rows[i].ready {
+			p.reportLocked(i)
+			continue
+		}
+
+		p.unpinLocked(p.held[i])
+		if p.reason == paging.ReasonNone {
+			p.reason = l.rows[i].reason
+		}
+	}
+
+	l.releaseLocked()
+	h.recycleFetch(l.fetch)
+	h.prefetches--
+	p.done = true
+	p.progress.notify()
+	p.cancel()
+	close(p.ended)
+}
+
+// unpinLocked releases a block, unless it has been used or another prefetch holds it.
+func (p *PrefetchHandle) unpinLocked(ref blockRef) {
+	h := p.h
+	if b := h.catalog.index.resolve(ref); b != nil && h.retention.prefetchOwner(p.target, b) == p {
+		h.retention.endPrefetch(p.target, b, &h.metrics.PrefetchWasted)
+	}
 }
 
 // Next waits for more rows to become resident and returns their indexes into Hashes. Once done is
 // true, no more will follow, and reason explains any that failed. It must not be called
 // concurrently. The only error is ctx's.
 func (p *PrefetchHandle) Next(ctx context.Context) (ready []int, done bool, reason paging.Reason, err error) {
-	for {
-		p.h.mu.Lock()
-		ready, p.ready = p.ready, nil
-		done = p.pending == 0 || p.ended
-		reason = p.reason
-		p.h.mu.Unlock()
+	p.h.mu.Lock()
+	defer p.h.mu.Unlock()
 
-		if len(ready) > 0 || done {
-			return ready, done, reason, nil
+	for len(p.ready) == 0 && !p.done {
+		if err := ctx.Err(); err != nil {
+			return nil, false, paging.ReasonNone, err
 		}
-
-		select {
-		case <-p.signal:
-		case <-ctx.Done():
-			return nil, false, paging.ReasonNone, ctx.Err()
-		}
+		p.h.mu.wait(ctx, p.progress.next(), time.Hour)
 	}
+	ready, p.ready = p.ready, nil
+	return ready, p.done, p.reason, nil
 }
 
-// Cancel drops the loads that have not started and unpins the unused blocks. It is idempotent.
+// Cancel drops the loads that have not started and unpins the unused blocks. It does not wait for
+// I/O, and is idempotent.
 func (p *PrefetchHandle) Cancel() {
-	h := p.h
-	h.mu.Lock()
-	defer h.mu.Unlock()
+	p.cancel()
+	<-p.ended
 
-	if p.ended {
-		return
-	}
+	p.h.mu.Lock()
+	defer p.h.mu.Unlock()
 
-	p.ended = true
-	if p.pending > 0 {
-		p.reason = paging.ReasonCancelled
-	}
-
-	for _, l := range p.loads {
-		l.removePrefetch(p)
-		h.cancelLoadLocked(l)
-	}
-
-	for _, id := range p.held {
-		if x, ok := h.mu.prefetchPins.byBlock[id]; ok && x.prefetch == p {
-			h.unpinUnusedPrefetchLocked(id, h.mu.index.at(id))
-		}
-	}
-
-	p.loads = nil
+	held := p.held
 	p.held = nil
-	select {
-	case p.signal <- struct{}{}:
-	default:
+	for _, ref := range held {
+		p.unpinLocked(ref)
+		p.h.mu.yield(4)
 	}
-}
-
-// removePrefetch stops notifying p.
-func (l *load) removePrefetch(p *PrefetchHandle) {
-	kept := l.prefetches[:0]
-	for _, a := range l.prefetches {
-		if a.p != p {
-			kept = append(kept, a)
-		}
-	}
-	l.prefetches = kept
 }

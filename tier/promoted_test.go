@@ -17,7 +17,7 @@ func TestPromotedPagesAreUsed(t *testing.T) {
 		const requests, blocks, page = 50, 60, 4096
 		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 64<<20)}
 		t.Cleanup(func() { disk.Close() })
-		k := open(t, plain(page), 256*page, tier.Config{Durable: disk})
+		k := open(t, plain(page), 256*page, tier.Config{}, disk)
 		for c := range requests {
 			k.toDisk(chain(c, 0, blocks))
 		}

@@ -1,6 +1,8 @@
 package tier
 
-import "slices"
+import (
+	"time"
+)
 
 // fifo is a first-in first-out queue; its storage is reused.
 type fifo[T any] struct {
@@ -34,50 +36,86 @@ func (q *fifo[T]) pop() T {
 	return v
 }
 
-// dirtyQueue holds blocks waiting for write-back. Entries of removed blocks are deleted lazily, and
-// live counts the rest. The length stays below about 2 × live + sweepAt.
-type dirtyQueue struct {
-	fifo[dirtyEntry]
-	live int
+// front returns the oldest item. The queue must not be empty.
+func (q *fifo[T]) front() T { return q.items[q.head] }
+
+// blockList is a queue of distinct blocks that supports removal in constant time. The zero value is
+// ready to use.
+type blockList struct {
+	entries     map[blockID]listEntry
+	front, back blockID // 0 if the list is empty
+	bytes       int64   // sum over the entries
+	created     time.Time
 }
 
-// sweepAt is the number of stale entries that is always tolerated.
-const sweepAt = 1024
-
-type dirtyEntry struct {
-	id    blockID
-	epoch uint32
-	since uint32 // seconds since Open, which is immune to clock changes
+type listEntry struct {
+	prev, next blockID
+	bytes      int64
+	added      time.Duration // since the list was created; negative if expedited
 }
 
-// oldest returns when the oldest entry was queued.
-func (q *dirtyQueue) oldest() (since uint32, ok bool) {
-	if q.len() == 0 {
-		return 0, false
+// pushBack appends a block. If it is already listed, only its size is updated.
+func (l *blockList) pushBack(id blockID, bytes int64) {
+	if l.entries == nil {
+		l.entries = make(map[blockID]listEntry)
+		l.created = time.Now()
 	}
-	return q.items[q.head].since, true
+
+	e, listed := l.entries[id]
+	l.bytes += bytes - e.bytes
+	e.bytes = bytes
+	if !listed {
+		e.added = time.Since(l.created)
+		e.prev = l.back
+		l.setNext(l.back, id)
+		l.back = id
+	}
+	l.entries[id] = e
 }
 
-// sweep removes stale entries if there are too many.
-func (q *dirtyQueue) sweep(stale func(dirtyEntry) bool) {
-	if q.len() > 2*q.live+sweepAt {
-		q.items = slices.DeleteFunc(q.items[q.head:], stale)
-		q.head = 0
+// remove takes a block off the list, if it is there.
+func (l *blockList) remove(id blockID) {
+	if e, listed := l.entries[id]; listed {
+		l.setNext(e.prev, e.next)
+		l.setPrev(e.next, e.prev)
+		l.bytes -= e.bytes
+		delete(l.entries, id)
 	}
 }
 
-// waiter is a countdown latch. Guarded by Hierarchy.mu.
-type waiter struct {
-	pending int
-	ch      chan struct{}
+// expedite moves a listed block to the front.
+func (l *blockList) expedite(id blockID) {
+	bytes := l.entries[id].bytes
+	l.remove(id)
+	l.entries[id] = listEntry{next: l.front, bytes: bytes, added: -1}
+	l.setPrev(l.front, id)
+	l.front = id
+	l.bytes += bytes
 }
 
-func newWaiter() *waiter { return &waiter{ch: make(chan struct{})} }
+func (l *blockList) frontExpedited() bool { return l.entries[l.front].added < 0 }
 
-// done decrements the count and closes ch at zero.
-func (w *waiter) done() {
-	w.pending--
-	if w.pending == 0 {
-		close(w.ch)
+// frontAge returns how long the first block has been listed.
+func (l *blockList) frontAge(now time.Time) time.Duration {
+	return now.Sub(l.created) - l.entries[l.front].added
+}
+
+func (l *blockList) setNext(id, next blockID) {
+	if id == 0 {
+		l.front = next
+		return
 	}
+	e := l.entries[id]
+	e.next = next
+	l.entries[id] = e
+}
+
+func (l *blockList) setPrev(id, prev blockID) {
+	if id == 0 {
+		l.back = prev
+		return
+	}
+	e := l.entries[id]
+	e.prev = prev
+	l.entries[id] = e
 }

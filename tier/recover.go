@@ -3,9 +3,11 @@ package tier
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
+	"strconv"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -20,7 +22,7 @@ const (
 
 func packMeta(b *block) uint64 {
 	priority := b.priority
-	if b.flags.has(hasTTL) {
+	if b.has(hasTTL) {
 		priority = 0 // the TTL is not stored, so the priority would become permanent
 	}
 	return uint64(b.lastUsed)<<32 | uint64(min(b.position, metaPositionMax))<<12 |
@@ -34,73 +36,217 @@ func (b *block) unpackMeta(m uint64) {
 	b.priority = min(uint8(m&0x7f), MaxPriority)
 }
 
-// recover rebuilds the index from the disk.
-func (h *Hierarchy) recover(ctx context.Context) error {
-	for _, ns := range h.cfg.Durable.Namespaces() {
-		if _, err := h.addNamespace(ns, ns.ID()); err != nil {
-			h.log.Warn("skipping a namespace found on disk", "error", err)
+// AttachDisk supplies the driver of Config.Disks[i] and loads its index. The Hierarchy keeps serving
+// meanwhile, and each page becomes readable once it is loaded. progress is optional; see
+// Durable.Recover.
+//
+// The caller keeps ownership of the driver, and may close it after DetachDisk or Close. On error the
+// disk is detached. Errors are those of Durable.Recover, and paging.ErrClosed. Calls of AttachDisk and
+// DetachDisk for one disk must not overlap.
+func (h *Hierarchy) AttachDisk(ctx context.Context, i int, driver Durable, progress func(done, total int64)) error {
+	d := h.catalog.disks[i]
+	h.mu.Lock()
+	if h.life.closed {
+		h.mu.Unlock()
+		return paging.ErrClosed
+	}
+	h.life.workers.Add(1)
+	defer h.life.workers.Done()
+	d.driver, d.state, d.unreadable = driver, Loading, false
+	h.mu.Unlock()
+
+	for _, ns := range driver.Namespaces() {
+		id := ns.ID()
+		h.mu.Lock()
+		_, err := h.namespaces.add(ns, id)
+		h.mu.Unlock()
+		if err != nil {
+			h.cfg.Logger.Warn("skipping a namespace found on disk", "disk", d.Name, "error", err)
 		}
 	}
 
-	if err := h.cfg.Durable.Recover(ctx, h.recoverPage, h.cfg.Progress); err != nil {
-		return fmt.Errorf("load the index of the disk tier: %w", err)
+	ctx, cancel := h.life.untilClose(ctx)
+	defer cancel()
+	keep := func(r Record) (uint32, bool) { return h.recovery.addPage(d, r) }
+	if err := driver.Recover(ctx, keep, progress); err != nil {
+		h.DetachDisk(i)
+		return fmt.Errorf("load the index of disk %s: %w", d.Name, err)
 	}
 
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.restoreOrderLocked()
+	h.recovery.endLoadingLocked(d, Ready)
 	return nil
 }
 
-// recoverPage adds a page found on disk to the index. It returns false to drop the page.
-func (h *Hierarchy) recoverPage(r Record) (owner uint32, ok bool) {
+// OpenWithDisks is Open followed by AttachDisk for each driver, for callers that have nothing to
+// serve until the disks are loaded. If cfg.Disks is empty, the disks get default settings.
+func OpenWithDisks(ctx context.Context, cfg Config, drivers ...Durable) (*Hierarchy, error) {
+	if len(cfg.Disks) == 0 {
+		for i, driver := range drivers {
+			cfg.Disks = append(cfg.Disks, Disk{Name: strconv.Itoa(i), BudgetBytes: driver.Usage().BudgetBytes})
+		}
+	}
+
+	h, err := Open(ctx, cfg)
+	if err != nil {
+		return nil, err
+	}
+	for i, driver := range drivers {
+		if err := h.AttachDisk(ctx, i, driver, nil); err != nil {
+			return nil, errors.Join(err, h.Close(ctx))
+		}
+	}
+	return h, nil
+}
+
+// DetachDisk takes Config.Disks[i] out of service and forgets its pages, without deleting them from
+// the disk. Blocks that are still in RAM are written to the other disks. Call it also for a disk that
+// cannot be opened, so that durable commits stop waiting for it.
+func (h *Hierarchy) DetachDisk(i int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	n := h.mu.byID[r.ID.Namespace]
-	if n == nil || r.ID.Part < 0 || r.ID.Part >= n.parts || r.Bytes != n.bytes[r.ID.Part] {
+	c := h.catalog
+	d := c.disks[i]
+	attached := d.driver != nil
+	d.driver = nil
+	h.recovery.endLoadingLocked(d, Closed)
+	if !attached || h.life.closed {
+		return
+	}
+
+	h.eachBlockLocked(func(b *block) {
+		for _, part := range c.partsOnDisk(d, b).All() {
+			c.discardPage(c.disk, b, part)
+		}
+	})
+	h.scheduler.disks[i].meter = rateMeter{}
+}
+
+// recovery merges the indexes of the disks into the catalog of a running node.
+type recovery struct {
+	mu            *indexLock
+	catalog       *catalog
+	namespaces    *namespaceTable
+	maxIndexBytes int64
+
+	unordered bool // some recovered blocks are not in the disk policy yet
+
+	// drops holds the blocks dropped while a disk was loading or detached, so that it does not bring
+	// them back. Beyond maxRememberedDrops, whole namespaces are listed, with a zero hash.
+	drops map[paging.BlockID]bool
+}
+
+const maxRememberedDrops = 1 << 18
+
+func (r *recovery) allDisksLoadedLocked() bool {
+	return !r.catalog.disks.anyIn(Loading) && !r.catalog.disks.anyIn(Closed)
+}
+
+func (r *recovery) rememberDrops(ns paging.NamespaceID, hashes []paging.BlockHash) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	for _, hash := range hashes {
+		if r.allDisksLoadedLocked() || r.namespaces.byID[ns] == nil {
+			return
+		}
+		if r.drops == nil {
+			r.drops = make(map[paging.BlockID]bool)
+		}
+		if len(r.drops) >= maxRememberedDrops {
+			hash = paging.BlockHash{}
+		}
+		r.drops[paging.BlockID{Namespace: ns, Hash: hash}] = true
+		r.mu.yield(2)
+	}
+}
+
+// addPage adds a page found on a disk. It returns false if the driver should delete the page.
+func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	c, part := r.catalog, rec.ID.Part
+	n := r.namespaces.byID[rec.ID.Namespace]
+	if n == nil || part < 0 || part >= n.parts || rec.Bytes != n.bytes[part] {
+		return 0, false
+	}
+	if r.drops[rec.ID.BlockID] || r.drops[paging.BlockID{Namespace: n.id}] {
 		return 0, false
 	}
 
-	id := h.findOrAddBlockLocked(n, &r.ID.Hash, 0, 0)
-	b := h.mu.index.at(id)
-	if b.disk.Has(r.ID.Part) {
-		return 0, false // duplicate; keep the first copy
+	b := c.index.find(n, &rec.ID.Hash)
+	switch {
+	case b == nil && !c.index.hasRoom(n, r.maxIndexBytes):
+		c.metrics.IndexEvictedBlocks++
+		return 0, false
+	case b == nil:
+		b = c.index.insert(n, &rec.ID.Hash)
+		b.unpackMeta(rec.Meta)
+	case c.disk.ref(b, part) != 0:
+		return 0, false // a duplicate
+	case c.inMemory(b).Has(part) && c.index.sumsOf(b)[part] != rec.Sum:
+		return 0, false // an engine has written the page again, with different bytes
 	}
 
-	b.unpackMeta(r.Meta)
-	p := &h.pagesOf(b)[r.ID.Part]
-	p.disk = r.Ref
-	p.sum = r.Sum
-	b.disk = b.disk.With(r.ID.Part)
-	n.tenant.disk += n.slot[r.ID.Part]
-	return id, true
+	c.index.sumsOf(b)[part] = rec.Sum
+	c.disk.addPage(b, part, d.levelRef(rec.Ref))
+	c.changes.record(n, &b.hash)
+	r.unordered = true
+	return b.id, true
 }
 
-// restoreOrderLocked inserts the blocks into the disk policies from least to most recently used,
-// tails before heads.
-func (h *Hierarchy) restoreOrderLocked() {
+// endLoadingLocked moves a disk out of the Loading state. It may release the lock.
+func (r *recovery) endLoadingLocked(d *disk, state State) {
+	c := r.catalog
+	d.state = state
+	c.dirty.changed.notify()
+	c.spaceFreed.notify()
+	if r.allDisksLoadedLocked() {
+		r.drops = nil
+	}
+
+	// The disks share one eviction order, so it is best restored when all are loaded.
+	if !c.disks.anyIn(Loading) {
+		r.restoreOrderLocked()
+	}
+}
+
+// restoreOrderLocked inserts the recovered blocks into the disk policies from least to most recently
+// used, tails before heads. It releases the lock now and then.
+func (r *recovery) restoreOrderLocked() {
+	if !r.unordered {
+		return
+	}
+	r.unordered = false
+
 	type use struct {
-		key uint64
-		id  blockID
+		key   uint64
+		block blockRef
 	}
 
-	uses := make([]use, 0, h.mu.index.live)
-	h.mu.index.each(func(id blockID, b *block) {
-		uses = append(uses, use{uint64(b.lastUsed)<<32 | uint64(math.MaxUint32-b.position), id})
-	})
-
+	c := r.catalog
+	count := c.disk.copies.len()
+	r.mu.Unlock()
+	uses := make([]use, 0, count)
+	for from := blockID(1); from != 0; {
+		r.mu.Lock()
+		from = c.index.walk(from, func(b *block) {
+			if cp := c.disk.copyOf(b); cp != nil && cp.units > 0 && !cp.has(inPolicy) {
+				uses = append(uses, use{uint64(b.lastUsed)<<32 | uint64(math.MaxUint32-b.position), b.ref()})
+			}
+		})
+		r.mu.Unlock()
+	}
 	slices.SortFunc(uses, func(a, b use) int { return cmp.Compare(a.key, b.key) })
-	for _, u := range uses {
-		h.addToDiskPolicyLocked(u.id, h.mu.index.at(u.id), 0)
-	}
-}
+	r.mu.Lock()
 
-// checkPolicies rejects unknown policy names before recovery starts.
-func (h *Hierarchy) checkPolicies() error {
-	_, err := h.newTenant("")
-	if err != nil {
-		return fmt.Errorf("%w: %w", err, paging.ErrInvalid)
+	for _, u := range uses {
+		if b := c.index.resolve(u.block); b != nil {
+			c.disk.addToPolicy(b, 0)
+		}
+		r.mu.yield(2)
 	}
-	return nil
 }

@@ -24,15 +24,22 @@ type FetchRequest struct {
 	Parts     paging.PartSet     // empty means all parts
 	Mode      Mode
 	Target    paging.Tier // RAM (the default) or HBM
+	Device    int         // for HBM: index into Config.Devices
 	Resident  bool        // return only pages already in the target tier
-	Local     bool        // do not fetch from peers
 	NoWait    bool        // if anything needs loading, return nil without side effects
 
 	// Positions gives each block's chain position in ModeSet. If nil, blocks are consecutive from
 	// First.
 	Positions []uint32
 	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
+	// It yields to engines' loads, and is never cut short for being slow.
 	Migration bool
+	// PrefillRate is how fast the caller can compute the blocks instead, in tokens per second. Blocks
+	// that would load more slowly miss with paging.ReasonTooSlow. 0 disables this.
+	PrefillRate float64
+	// NUMANodes gives the preferred NUMA node of each part of the layout, or AnyNUMANode. It is
+	// optional and must not be modified afterwards.
+	NUMANodes []int
 }
 
 // Prefix is the result of Lookup.
@@ -49,7 +56,9 @@ type ReserveRequest struct {
 	First     int                // chain position of Hashes[0]
 	Parts     paging.PartSet     // parts that this writer supplies; empty means all
 	Want      paging.PartSet     // parts that must arrive within IncompleteTimeout; empty means Parts
-	Device    bool               // also reserve HBM; rows must then be committed from the device
+	Target    paging.Tier        // HBM reserves it in addition to RAM; rows must then come from the device
+	Device    int                // the writer's device, if any: index into Config.Devices
+	NUMANodes []int              // as in FetchRequest
 	Durable   bool               // flush blocks that already exist, as a durable Commit would
 	MaxRows   int                // further rows get OutcomeStagingFull; 0 means no limit
 	Deadline  time.Time          // when the reservation expires; required
@@ -69,7 +78,7 @@ type CommitOptions struct {
 type CommitRow struct {
 	Row int      // index into ReserveRequest.Hashes
 	Src [][]byte // host memory, not retained; may be nil for parts outside Reservation.Parts
-	// Device holds the pages' spans on Config.Device.
+	// Device holds the pages' spans on ReserveRequest.Device.
 	Device [][]Span
 	// From holds a reader for each page. Pages whose read ends after the reservation's deadline are
 	// not committed.

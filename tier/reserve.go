@@ -1,7 +1,6 @@
 package tier
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -19,25 +18,26 @@ type Reservation struct {
 	parts    paging.PartSet
 	want     paging.PartSet
 	deadline time.Time
-	onDevice bool // HBM slots are reserved too
+	device   *level // the writer's device, or nil
+	onDevice bool   // HBM slots are reserved too
 
-	// Guarded by Hierarchy.mu.
-	rows       []reservationRow
-	refs       []Ref    // RAM slots, ordered by row and then part
-	sums       []uint64 // checksums of committed pages, parallel to refs
-	device     []Ref    // HBM slots, parallel to refs; nil if there are none
-	deviceFull bool     // the last allocation failed in HBM rather than RAM
-	expired    bool
-	ended      bool
+	// Guarded by the indexLock. A row in the copying state belongs to its Commit.
+	rows    []reservationRow
+	expired bool
+	ended   bool
 }
 
-// reservationRow is the state of one requested block.
+// reservationRow is the state of one requested block. It does not pin the block in RAM, so that
+// the pages of other ranks stay evictable. It does pin the HBM copy while it has slots there.
 type reservationRow struct {
-	id    blockID
-	epoch uint32         // the block's epoch at commit
+	block blockRef
 	parts paging.PartSet // reserved parts
-	at    int            // index of the first slot in refs
 	state rowState
+
+	// One entry per reserved part.
+	ramSlots    []Ref
+	deviceSlots []Ref    // nil if there are none
+	sums        []uint64 // of the committed pages
 }
 
 type rowState uint8
@@ -54,9 +54,9 @@ const (
 // per hash. It skips blocks that are already readable or being written, and stops at the first
 // block that does not fit.
 //
-// It waits for space only if write-back can free some, and never for HBM. With req.Durable it also
-// waits for existing blocks to be flushed, and reports NotDurable if they are not. ctx bounds both
-// waits.
+// It spends up to half of ctx's time waiting for dirty victims to reach a disk, and drops them after
+// that. It never waits for HBM. With req.Durable it also waits for existing blocks to be flushed, and
+// reports NotDurable if they are not when ctx ends.
 //
 // The Reservation is nil if nothing was granted. retryAfter estimates when in-flight blocks will be
 // done. Errors are paging.ErrUnknownNamespace, paging.ErrInvalid, paging.ErrExpired (the deadline
@@ -66,6 +66,7 @@ func (h *Hierarchy) Reserve(
 	req ReserveRequest,
 ) (res *Reservation, out []paging.Outcome, retryAfter time.Duration, err error) {
 	now := time.Now()
+	rows := make([]reservationRow, min(len(req.Hashes), paging.MaxCallBlocks))
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -73,39 +74,45 @@ func (h *Hierarchy) Reserve(
 	if err != nil {
 		return nil, nil, 0, err
 	}
+	res.rows = rows
 
 	out = make([]paging.Outcome, len(req.Hashes))
+	opt := allocOptions{waitUntil: writebackDeadline(ctx, now), numaNodes: req.NUMANodes}
 	granted := 0
-	for i := range req.Hashes {
-		if req.MaxRows > 0 && granted == req.MaxRows {
-			out[i] = res.skipReasonLocked(i, &req.Hashes[i], paging.OutcomeStagingFull, now, &retryAfter)
-			continue
+	for i := 0; i < len(req.Hashes) && !h.life.closed; {
+		var delay time.Duration
+		var failure allocFailure
+		out[i], delay = res.checkRowLocked(i, &req.Hashes[i], now)
+		retryAfter = max(retryAfter, delay)
+		switch {
+		case out[i] != paging.OutcomeGranted:
+		case req.MaxRows > 0 && granted == req.MaxRows:
+			out[i] = paging.OutcomeStagingFull
+		default:
+			out[i], failure = res.reserveRowLocked(i, &req.Hashes[i], now, opt)
 		}
 
-		for {
-			out[i] = res.reserveRowLocked(i, &req.Hashes[i], now, &retryAfter)
-			if (out[i] != paging.OutcomeNoSpace && out[i] != paging.OutcomeOverQuota) || !res.awaitRoomLocked(ctx) {
-				break
+		if failure.failed() {
+			if h.reservations.expireLocked(time.Now()) || h.evictor.waitForSpaceLocked(ctx, failure) {
+				continue
 			}
+			break
 		}
-
 		if out[i] == paging.OutcomeGranted {
 			granted++
 		}
-		if out[i] == paging.OutcomeNoSpace || out[i] == paging.OutcomeOverQuota {
-			break
-		}
+		i++
+		h.mu.yield(2)
 	}
 
-	m := &h.mu.metrics
-	m.Reserves++
-	m.ReservedBlocks += int64(granted)
+	h.metrics.Reserves++
+	h.metrics.ReservedBlocks += int64(granted)
+	res.trackWindowsLocked()
 	if granted > 0 {
-		res.sums = make([]uint64, len(res.refs))
-		h.mu.reservations[res] = struct{}{}
+		h.reservations[res] = struct{}{}
 	}
 	if req.Durable {
-		res.flushExistingLocked(ctx, req.Hashes, out)
+		res.flushExistingLocked(ctx, out)
 	}
 
 	if granted == 0 {
@@ -114,255 +121,202 @@ func (h *Hierarchy) Reserve(
 	return res, out, retryAfter, nil
 }
 
-// flushExistingLocked flushes the blocks with outcome Exists and marks those that do not reach the
-// disk as NotDurable. It releases h.mu while waiting.
-func (res *Reservation) flushExistingLocked(ctx context.Context, hashes []paging.BlockHash, out []paging.Outcome) {
-	h, w := res.h, newWaiter()
-	var unflushed []int
-	for i := range hashes {
-		id, missing := res.notOnDiskLocked(i, &hashes[i])
-		if out[i] != paging.OutcomeExists || missing.IsEmpty() {
-			continue
-		}
-		unflushed = append(unflushed, i)
-		if b := h.mu.index.at(id); id != 0 && b.ram.Contains(missing) && h.addFlushWaiterLocked(id, b, w) {
-			h.scheduleUrgentFlushLocked(id, b)
-		}
-	}
-
-	if w.pending > 0 {
-		h.mu.Unlock()
-		select {
-		case <-w.ch:
-		case <-ctx.Done():
-		}
-		h.mu.Lock()
-	}
-
-	for _, i := range unflushed {
-		if id, missing := res.notOnDiskLocked(i, &hashes[i]); !missing.IsEmpty() {
-			h.removeFlushWaiterLocked(id, w)
-			out[i] = paging.OutcomeNotDurable
-			h.mu.metrics.NotDurableBlocks++
-		}
-	}
-}
-
-// notOnDiskLocked returns the requested parts of row i that are not on disk. id is 0 if the block
-// is not stored.
-func (res *Reservation) notOnDiskLocked(i int, hash *paging.BlockHash) (id blockID, missing paging.PartSet) {
-	missing = res.ns.pagesAt(res.first+i, res.parts)
-	id = res.h.mu.index.find(res.ns.num, hash)
-	if id != 0 {
-		missing = missing.Minus(res.h.mu.index.at(id).disk)
-	}
-	return id, missing
-}
-
 func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Reservation, error) {
 	n, err := h.namespaceLocked(req.Namespace)
 	if err != nil {
 		return nil, err
 	}
-	if req.Device && h.cfg.Device == nil {
-		return nil, fmt.Errorf("cannot reserve HBM: this node has no device: %w", paging.ErrInvalid)
+
+	res := &Reservation{h: h, ns: n, first: req.First, parts: n.orAll(req.Parts), deadline: req.Deadline}
+	res.want = req.Want.Union(res.parts)
+	res.onDevice = req.Target == paging.TierHBM
+	if res.device, err = h.targetLevel(paging.TierHBM, req.Device); err != nil && res.onDevice {
+		return nil, err
 	}
 
-	req.Parts = cmp.Or(req.Parts, n.all)
-	req.Want = cmp.Or(req.Want, req.Parts)
-	if err := n.check(len(req.Hashes), req.First, req.Parts); err != nil {
+	if err := n.check(len(req.Hashes), req.First, res.parts); err != nil {
 		return nil, err
 	}
 	if !n.all.Contains(req.Want) {
 		return nil, fmt.Errorf("wanted part set %v is invalid for a layout with %d parts: %w",
 			req.Want, n.parts, paging.ErrInvalid)
 	}
-
 	if !req.Deadline.After(now) {
 		return nil, fmt.Errorf("reservation deadline: %w", paging.ErrExpired)
 	}
 
 	n.used = uint32(now.Unix())
-	return &Reservation{h: h, ns: n, first: req.First, parts: req.Parts, want: req.Want.Union(req.Parts),
-		deadline: req.Deadline, onDevice: req.Device, rows: make([]reservationRow, len(req.Hashes))}, nil
-}
-
-// skipReasonLocked returns why row i should not be written, regardless of space. If it should be
-// written, it returns fallback.
-func (res *Reservation) skipReasonLocked(
-	i int,
-	hash *paging.BlockHash,
-	fallback paging.Outcome,
-	now time.Time,
-	retryAfter *time.Duration,
-) paging.Outcome {
-	at := res.ns.pagesAt(res.first+i, res.parts)
-	if at.IsEmpty() {
-		return paging.OutcomeExists // the layout has no page at this position
-	}
-
-	id := res.h.mu.index.find(res.ns.num, hash)
-	if id == 0 {
-		return fallback
-	}
-
-	b := res.h.mu.index.at(id)
-	missing := at.Minus(res.h.readableLocked(id, b))
-	if missing.IsEmpty() {
-		return paging.OutcomeExists
-	}
-
-	f := res.h.mu.inflight[id]
-	if f == nil {
-		return fallback
-	}
-	if f.loading().Overlaps(missing) { // a copy is already being loaded
-		*retryAfter = max(*retryAfter, loadRetryDelay)
-		return paging.OutcomeInFlight
-	}
-
-	if !f.reserved.Overlaps(missing) {
-		return fallback
-	}
-	if f.reservation == res {
-		return paging.OutcomeRepeated
-	}
-
-	// The other writer may have missed its deadline since the last Tick.
-	if !f.until.After(now) && res.h.expireReservationsLocked(now) {
-		return res.skipReasonLocked(i, hash, fallback, now, retryAfter)
-	}
-	*retryAfter = max(*retryAfter, f.until.Sub(now))
-	return paging.OutcomeInFlight
+	return res, nil
 }
 
 // loadRetryDelay is the suggested retry delay for a page that is being loaded.
 const loadRetryDelay = 20 * time.Millisecond
 
-// reserveRowLocked reserves the pages of row i that are not stored yet.
+// checkRowLocked returns OutcomeGranted if row i should be written, regardless of space, and
+// otherwise the reason to skip it.
+func (res *Reservation) checkRowLocked(
+	i int,
+	hash *paging.BlockHash,
+	now time.Time,
+) (_ paging.Outcome, retryAfter time.Duration) {
+	h, c := res.h, res.h.catalog
+	missing := res.ns.pagesAt(res.first+i, res.parts)
+	b := c.index.find(res.ns, hash)
+	if b != nil {
+		res.rows[i].block = b.ref()
+		missing = missing.Minus(c.readable(b))
+	}
+
+	switch {
+	case missing.IsEmpty():
+		return paging.OutcomeExists, 0
+	case b == nil:
+		return paging.OutcomeGranted, 0
+	case h.scheduler.arrivingLocked(c.ram, b).Overlaps(missing):
+		return paging.OutcomeInFlight, loadRetryDelay
+	}
+
+	reserved := c.index.reserved[b.id]
+	switch {
+	case !reserved.parts.Overlaps(missing):
+		return paging.OutcomeGranted, 0
+	case reserved.latest == res:
+		return paging.OutcomeRepeated, 0
+	case !reserved.deadline.After(now) && h.reservations.expireLocked(now):
+		return res.checkRowLocked(i, hash, now) // the other writer has missed its deadline
+	}
+	return paging.OutcomeInFlight, reserved.deadline.Sub(now)
+}
+
+// reserveRowLocked reserves all the pages of row i that are not stored yet, or none.
 func (res *Reservation) reserveRowLocked(
 	i int,
 	hash *paging.BlockHash,
 	now time.Time,
-	retryAfter *time.Duration,
-) paging.Outcome {
-	if out := res.skipReasonLocked(i, hash, paging.OutcomeGranted, now, retryAfter); out != paging.OutcomeGranted {
-		return out
+	opt allocOptions,
+) (paging.Outcome, allocFailure) {
+	h, c := res.h, res.h.catalog
+	b := h.evictor.addBlockLocked(res.ns, hash, res.first+i, uint32(now.Unix()))
+	if b == nil {
+		return paging.OutcomeNoSpace, allocFailure{reason: paging.ReasonNoSpace}
 	}
 
-	h := res.h
-	id := h.findOrAddBlockLocked(res.ns, hash, res.first+i, uint32(now.Unix()))
-	b := h.mu.index.at(id)
-	parts := res.ns.pagesAt(res.first+i, res.parts).Minus(h.readableLocked(id, b))
 	row := &res.rows[i]
-	*row = reservationRow{id: id, parts: parts, at: len(res.refs), state: open}
-	f := h.inflightOfLocked(id, b)
-	f.reserved = f.reserved.Union(parts)
-	f.reservation = res
-	if f.until.Before(res.deadline) {
-		f.until = res.deadline
+	parts := res.ns.pagesAt(res.first+i, res.parts).Minus(c.readable(b))
+	*row = reservationRow{block: b.ref(), parts: parts, state: open, sums: make([]uint64, parts.Len())}
+	c.ram.pin(b)
+	defer c.unpin(c.ram, b)
+
+	reserved := c.index.reserved[b.id]
+	reserved.parts = reserved.parts.Union(parts)
+	reserved.latest = res
+	if reserved.deadline.Before(res.deadline) {
+		reserved.deadline = res.deadline
+	}
+	c.index.reserved[b.id] = reserved
+
+	var failure allocFailure
+	row.ramSlots, failure = h.evictor.allocLocked(make([]Ref, 0, parts.Len()), c.ram, b, parts, opt)
+	if !failure.failed() && res.onDevice {
+		failure = allocFailure{reason: res.reserveDeviceLocked(row)}
+	}
+	if !failure.failed() {
+		return paging.OutcomeGranted, failure
 	}
 
-	for _, part := range parts.All() {
-		if r := res.reserveSlotsLocked(part, id); r != paging.ReasonNone {
-			// A row is all or nothing, so roll back its earlier parts.
-			res.freeRowLocked(row)
-			res.refs = res.refs[:row.at]
-			res.device = res.device[:min(row.at, len(res.device))]
-			*row = reservationRow{}
-			if r == paging.ReasonOverQuota {
-				return paging.OutcomeOverQuota
-			}
-			return paging.OutcomeNoSpace
-		}
+	res.freeRowLocked(row)
+	*row = reservationRow{}
+	if failure.reason == paging.ReasonOverQuota {
+		return paging.OutcomeOverQuota, failure
 	}
-	return paging.OutcomeGranted
+	return paging.OutcomeNoSpace, failure
 }
 
-// reserveSlotsLocked allocates one page's RAM slot and, if requested, its HBM slot.
-func (res *Reservation) reserveSlotsLocked(part int, id blockID) paging.Reason {
-	ref, r := res.h.allocRAMLocked(res.ns, part, id, nil)
-	if r != paging.ReasonNone {
-		return r
+// reserveDeviceLocked allocates the HBM slots of a row, or returns why it cannot.
+func (res *Reservation) reserveDeviceLocked(row *reservationRow) paging.Reason {
+	b := res.h.catalog.index.at(row.block.id)
+	res.device.pin(b)
+	slots, failure := res.h.evictor.allocLocked(nil, res.device, b, row.parts, allocOptions{})
+	if failure.failed() {
+		res.h.catalog.unpin(res.device, b)
+	} else {
+		row.deviceSlots = slots
 	}
-
-	res.refs = append(res.refs, ref)
-	if !res.onDevice {
-		return paging.ReasonNone
-	}
-
-	ref, _, r = res.h.allocDeviceLocked(res.ns, part, id)
-	res.deviceFull = r != paging.ReasonNone
-	res.device = append(res.device, ref)
-	return r
+	return failure.reason
 }
 
-// freeRowLocked releases a row's slots.
+// freeRowLocked ends an uncommitted row.
 func (res *Reservation) freeRowLocked(row *reservationRow) {
-	h := res.h
-	b := h.mu.index.at(row.id)
-	refs := res.refs[row.at:]
-	for _, part := range row.parts.All() {
-		if len(refs) == 0 {
-			break
-		}
-		h.freeReservedLocked(res.ns, part, refs[0])
-		if res.onDevice {
-			at := len(res.refs) - len(refs)
-			res.freeDeviceSlotLocked(res.device[at], part)
-			res.device[at] = 0
-		}
-		refs = refs[1:]
-	}
-	res.unreserveLocked(row, b)
+	res.unreserveLocked(row)
+	res.releaseSlotsLocked(row)
 	row.state = freed
 }
 
-func (res *Reservation) unreserveLocked(row *reservationRow, b *block) {
-	f := res.h.mu.inflight[row.id]
-	f.reserved = f.reserved.Minus(row.parts)
-	res.h.endInflightLocked(row.id, b, f)
+// unreserveLocked lets other callers write or load the parts of a row. It pins the block in RAM
+// until releaseSlotsLocked.
+func (res *Reservation) unreserveLocked(row *reservationRow) {
+	res.h.catalog.ram.pin(res.h.catalog.index.at(row.block.id))
+	all := res.h.catalog.index.reserved
+	reserved := all[row.block.id]
+	reserved.parts = reserved.parts.Minus(row.parts)
+	if reserved.parts.IsEmpty() {
+		delete(all, row.block.id)
+	} else {
+		all[row.block.id] = reserved
+	}
 }
 
-// awaitRoomLocked reports whether a failed allocation is worth retrying. It may release h.mu to
-// wait for RAM, but never waits for HBM.
-func (res *Reservation) awaitRoomLocked(ctx context.Context) bool {
-	if res.deviceFull {
-		res.deviceFull = false
-		return res.h.expireReservationsLocked(time.Now())
-	}
-	return res.h.awaitRoomLocked(ctx, res.ns.tenant)
+// releaseSlotsLocked frees the slots that a row still owns, and its pins.
+func (res *Reservation) releaseSlotsLocked(row *reservationRow) {
+	res.releaseDeviceSlotsLocked(row)
+	res.releaseInLevelLocked(row, res.h.catalog.ram, row.ramSlots)
+	row.ramSlots = nil
 }
 
-// awaitRoomLocked releases h.mu until write-back frees space. It returns false if that cannot
-// happen or ctx ends.
-func (h *Hierarchy) awaitRoomLocked(ctx context.Context, t *tenant) bool {
-	if h.expireReservationsLocked(time.Now()) {
-		return true
+func (res *Reservation) releaseDeviceSlotsLocked(row *reservationRow) {
+	if row.deviceSlots != nil {
+		res.releaseInLevelLocked(row, res.device, row.deviceSlots)
+		row.deviceSlots = nil
 	}
-	if !h.writebackCanFreeLocked(t) || ctx.Err() != nil {
-		return false
-	}
-
-	cleaned := h.mu.cleaned
-	h.mu.metrics.WritebackStalls++
-	t.stalledCalls++
-	start := time.Now()
-	h.mu.Unlock()
-
-	h.wakeWriter()
-	select {
-	case <-cleaned:
-	case <-ctx.Done():
-	}
-
-	h.mu.Lock()
-	h.mu.metrics.WritebackStallTime += time.Since(start)
-	t.stalledCalls--
-	return !h.mu.closed && ctx.Err() == nil
 }
 
-// Parts returns the parts reserved for a row, which Commit must supply. It is 0 if the row was not
+func (res *Reservation) releaseInLevelLocked(row *reservationRow, l *level, slots []Ref) {
+	c := res.h.catalog
+	for i, part := range row.parts.All() {
+		if i < len(slots) {
+			c.freeReserved(l, res.ns, part, slots[i])
+		}
+	}
+	c.unpin(l, c.index.at(row.block.id))
+}
+
+func (res *Reservation) trackWindowsLocked() {
+	if res.ns.windowed.IsEmpty() {
+		return
+	}
+
+	blocks := make([]blockRef, len(res.rows))
+	for i := range res.rows {
+		blocks[i] = res.rows[i].block
+	}
+	res.h.windows.recordWrite(res.ns, res.first, res.parts, blocks)
+}
+
+// flushExistingLocked flushes the blocks with outcome Exists and marks those that do not reach the
+// disk as NotDurable. It releases the lock while waiting.
+func (res *Reservation) flushExistingLocked(ctx context.Context, out []paging.Outcome) {
+	var writes []durableWrite
+	for i := range res.rows {
+		parts := res.ns.pagesAt(res.first+i, res.parts)
+		if out[i] == paging.OutcomeExists && !parts.IsEmpty() {
+			writes = res.h.flusher.startDurableLocked(writes, res.rows[i].block, parts, &out[i])
+		}
+		res.h.mu.yield(4)
+	}
+	res.h.flusher.awaitDurableLocked(ctx, writes)
+}
+
+// Parts returns the parts reserved for a row, which Commit must supply. It is empty if the row was not
 // granted.
 func (res *Reservation) Parts(row int) paging.PartSet {
 	res.h.mu.Lock()
@@ -394,19 +348,27 @@ func (res *Reservation) endLocked() {
 		}
 	}
 	res.ended = true
-	delete(res.h.mu.reservations, res)
+	delete(res.h.reservations, res)
 }
 
-// expireReservationsLocked ends overdue reservations and reports whether there were any.
-func (h *Hierarchy) expireReservationsLocked(now time.Time) (expired bool) {
-	for res := range h.mu.reservations {
-		if res.deadline.After(now) {
-			continue
-		}
-		res.expired = true
-		res.endLocked()
-		h.mu.metrics.ExpiredReservations++
-		expired = true
+// expireLocked ends the reservation if it is overdue, and reports whether it did.
+func (res *Reservation) expireLocked(now time.Time) bool {
+	if res.ended || res.deadline.After(now) {
+		return false
+	}
+	res.expired = true
+	res.endLocked()
+	res.h.metrics.ExpiredReservations++
+	return true
+}
+
+// reservationSet holds the open reservations.
+type reservationSet map[*Reservation]struct{}
+
+// expireLocked ends the overdue reservations and reports whether there were any.
+func (s reservationSet) expireLocked(now time.Time) (expired bool) {
+	for res := range s {
+		expired = res.expireLocked(now) || expired
 	}
 	return expired
 }

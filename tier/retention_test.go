@@ -221,7 +221,7 @@ func TestHitAfterTTL(t *testing.T) {
 			disk := tiertest.NewMap(paging.TierNVMe, 40*pageBytes)
 			defer disk.Close()
 
-			k := open(t, layouts()["plain"], 1<<20, tier.Config{Durable: disk})
+			k := open(t, layouts()["plain"], 1<<20, tier.Config{}, disk)
 			hit := chain(1, 0, 10)
 			other := chain(2, 0, 10)
 			k.put(other, 0, paging.PartSet{}, plain)
@@ -368,7 +368,7 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 				pinned.Usable, m.PrefetchBlocks, m.PrefetchLate, m.PrefetchUseful, m.PrefetchWasted)
 		} else if m.LoadWaits == 0 || m.LoadWaitTime < time.Second ||
 			m.LoadWaitTime > 3*time.Second {
-			t.Errorf("a fetch that waited for 12 loads of a second, 8 at a time: %d waits, %v",
+			t.Errorf("a fetch that waited for 12 loads of a second: %d waits, %v",
 				m.LoadWaits, m.LoadWaitTime)
 		}
 
@@ -381,8 +381,12 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 	})
 }
 
+// Cancel drops the queued loads. The running batch completes.
 func TestPrefetchCancel(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+	synctest.Test(t, func(t *testing.T) {
+		const pageBytes = 512 * kib // one batch
+		disk := newDisk(32 * mib)
+		k := open(t, plain(pageBytes), 32*mib, tier.Config{Disks: []tier.Disk{{BudgetBytes: 32 * mib, ReadDepth: 1}}}, disk)
 		hashes := chain(1, 0, 12)
 		k.toDisk(hashes)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
@@ -393,8 +397,8 @@ func TestPrefetchCancel(t *testing.T) {
 
 		synctest.Wait()
 		p.Cancel()
-		if got, want := k.Metrics().InFlightBytes, int64(8*pageBytes); got != want {
-			t.Errorf("%d bytes in flight after the cancel, want those of the 8 workers, %d", got, want)
+		if got, want := k.Metrics().InFlightBytes, int64(pageBytes); got != want {
+			t.Errorf("%d bytes in flight after the cancel, want one batch, %d", got, want)
 		}
 		if rows, reason := ready(t, p); len(rows) != 0 || reason != paging.ReasonCancelled {
 			t.Errorf("ready %v, %v", rows, reason)
@@ -425,7 +429,7 @@ func TestTenants(t *testing.T) {
 		a := &kit{t: t, ns: plain(pageBytes), ram: arena}
 		b := &kit{t: t, ns: plain(pageBytes), ram: arena}
 		a.ns.Tenant, b.ns.Tenant = "a", "b"
-		b.start(tier.Config{Arena: arena, Durable: disk, Quotas: quotas})
+		b.start(tier.Config{Arena: arena, Quotas: quotas}, disk)
 		a.Hierarchy = b.Hierarchy
 		if a.id, err = a.RegisterNamespace(a.ns); err != nil {
 			t.Fatal(err)
@@ -571,7 +575,7 @@ func (d *slowToForget) DropNamespace(id paging.NamespaceID) func() error {
 func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := &slowToForget{Map: tiertest.NewMap(paging.TierNVMe, 4<<20)}
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk})
+		k := open(t, plain(pageBytes), 1<<20, tier.Config{}, disk)
 		for i := range 3 { // other namespaces expire before and after it
 			if _, err := k.RegisterNamespace(tiertest.Namespace(10 + i)); err != nil {
 				t.Fatal(err)
@@ -606,7 +610,7 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 		defer again.Close()
 
 		k.ram = openRAM(t, 1<<20, ram.Config{})
-		k.start(tier.Config{Arena: k.ram, Durable: again})
+		k.start(tier.Config{Arena: k.ram}, again)
 		if got := k.usable(hashes); got != 2 {
 			t.Errorf("%d of 2 durable blocks are there after a restart", got)
 		}

@@ -30,7 +30,7 @@ func TestConcurrentUse(t *testing.T) {
 			}
 
 			t.Cleanup(func() { d.Close() })
-			k := open(t, ns, 2<<20, tier.Config{Durable: d, FlushDelay: 10 * time.Millisecond})
+			k := open(t, ns, 2<<20, tier.Config{FlushDelay: 10 * time.Millisecond}, d)
 			var wg sync.WaitGroup
 			for g := range 8 {
 				wg.Go(func() {
@@ -162,7 +162,7 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 
 		arena := openRAM(t, 1<<20, ram.Config{})
 		k := &kit{t: t, ns: plain(pageBytes), ram: arena, leaky: true}
-		k.start(tier.Config{Arena: arena, Durable: disk})
+		k.start(tier.Config{Arena: arena}, disk)
 		k.toDisk(chain(1, 0, 20))
 		var wg sync.WaitGroup
 		wg.Go(func() {
@@ -181,8 +181,14 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 		}
 
 		wg.Wait()
-		if got := arena.Usage().Pages; got != 8 {
-			t.Errorf("%d slots are quarantined, want the 8 with hung loads", got)
+		if got := arena.Usage().Pages; got != windowPages {
+			t.Errorf("%d slots are quarantined, want those with hung loads", got)
 		}
 	})
+}
+
+func (d *hungDisk) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+	for i, p := range pages {
+		errs[i] = d.Load(ctx, p, refs[i], dst[i])
+	}
 }

@@ -37,11 +37,11 @@ func plain(pageBytes uint64) *paging.Namespace {
 
 // open opens a Hierarchy with budget bytes of RAM. It is closed, and its
 // invariants are checked, when the test ends.
-func open(t testing.TB, ns *paging.Namespace, budget int64, cfg tier.Config) *kit {
+func open(t testing.TB, ns *paging.Namespace, budget int64, cfg tier.Config, disks ...tier.Durable) *kit {
 	t.Helper()
 	k := &kit{t: t, ns: ns, ram: openRAM(t, budget, ram.Config{})}
 	cfg.Arena = k.ram
-	k.start(cfg)
+	k.start(cfg, disks...)
 	return k
 }
 
@@ -60,9 +60,9 @@ func openRAM(t testing.TB, budget int64, cfg ram.Config) *ram.Arena {
 	return a
 }
 
-func (k *kit) start(cfg tier.Config) {
+func (k *kit) start(cfg tier.Config, disks ...tier.Durable) {
 	k.t.Helper()
-	h, err := tier.Open(k.t.Context(), cfg)
+	h, err := tier.OpenWithDisks(k.t.Context(), cfg, disks...)
 	if err != nil {
 		k.t.Fatal(err)
 	}
@@ -106,11 +106,16 @@ func (k *kit) content(name paging.BlockHash, part int) []byte {
 // put stores blocks and returns the outcome of each.
 func (k *kit) put(hashes []paging.BlockHash, first int, parts paging.PartSet, opt tier.CommitOptions) []paging.Outcome {
 	k.t.Helper()
+	return k.putWithin(20*time.Second, hashes, first, parts, opt)
+}
+
+func (k *kit) putWithin(timeout time.Duration, hashes []paging.BlockHash, first int, parts paging.PartSet, opt tier.CommitOptions) []paging.Outcome {
+	k.t.Helper()
 	if parts.IsEmpty() {
 		parts = k.ns.Layout.AllParts()
 	}
 
-	ctx, cancel := context.WithTimeout(k.t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(k.t.Context(), timeout)
 	defer cancel()
 
 	a, out, _, err := k.Reserve(

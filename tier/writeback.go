@@ -2,511 +2,550 @@ package tier
 
 import (
 	"cmp"
+	"context"
 	"errors"
+	"log/slog"
 	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Limits of one write-back batch: large enough to keep a disk busy, small enough that a caller
-// waiting for clean blocks only waits for milliseconds.
-const (
-	batchPages = 256
-	batchBytes = 16 << 20
-)
-
-// Write-back keeps 1/cleanShare of a tenant's RAM free or clean, so that Fetch and Reserve find
-// space without waiting.
-const cleanShare = 8
+// urgency orders dirty blocks for write-back, and decides who gets a limited write budget.
+type urgency uint8
 
 const (
-	diskRecheckInterval = 250 * time.Millisecond // while the disk is busy or bypassed
-	spaceTries          = 8                      // rounds of disk eviction per batch
+	notDirty        urgency = iota
+	flushEventually         // after Config.FlushDelay, or as soon as RAM is half full
+	flushSoon               // reused or prioritized: ahead of the others
+	flushNow                // durable commits, demotions, drains and high priorities
 )
 
-// dirtyBlock is one block of a batch.
-type dirtyBlock struct {
-	id    blockID
-	n     *namespace
-	parts paging.PartSet // being written
+// urgentFlushPriority is the lowest retention priority that counts as flushNow.
+const urgentFlushPriority = 50
+
+// urgencyOf returns the urgency that a block has without an explicit request.
+func urgencyOf(b *block) urgency {
+	switch {
+	case b.priority >= urgentFlushPriority:
+		return flushNow
+	case b.priority > 0 || b.hits > 0:
+		return flushSoon
+	}
+	return flushEventually
 }
 
-// batch holds the arguments of one Durable.Store call. The write-back goroutine owns it.
-type batch struct {
-	blocks []dirtyBlock
+// dirtyQueues holds the blocks that wait for write-back, oldest first. Guarded by the indexLock.
+type dirtyQueues struct {
+	now, soon   blockList
+	byTenant    []*blockList // flushEventually, by tenant number
+	changed     broadcast    // wakes the flusher
+	lastDropped time.Time    // when a dirty block was last evicted
+}
+
+func (q *dirtyQueues) queue(t *tenant, u urgency) *blockList {
+	switch u {
+	case flushNow:
+		return &q.now
+	case flushSoon:
+		return &q.soon
+	}
+	return q.byTenant[t.num]
+}
+
+func (q *dirtyQueues) all() []*blockList { return append([]*blockList{&q.now, &q.soon}, q.byTenant...) }
+
+// droppedWithin reports whether write-back has fallen behind eviction in the given period.
+func (q *dirtyQueues) droppedWithin(period time.Duration) bool {
+	return time.Since(q.lastDropped) < period
+}
+
+// flusher writes dirty blocks to the disks, and evicts from the disks to make space for them.
+//
+// Once RAM is half full, blocks are written as soon as a disk is free. They are thus clean long
+// before they are evicted, as long as the disks keep up. One goroutine hands batches to whichever
+// disks are least busy, so a slow disk gets less and a failed one gets nothing.
+type flusher struct {
+	mu      *indexLock
+	life    *lifecycle
+	catalog *catalog
+	log     *slog.Logger
+	delay   time.Duration
+
+	// restoreOrder makes the blocks found at startup evictable. It may release the lock.
+	restoreOrder func()
+
+	nextTenant int           // tenants take turns
+	batchTime  time.Duration // moving average
+}
+
+const (
+	batchesPerDisk = 2 // one is written while the other is synced
+	maxBatchPages  = 512
+	minBatchBytes  = 64 << 10
+	maxBatchBytes  = 32 << 20
+
+	// Blocks cannot be evicted while they are written, so write-back holds at most 1/flushShare of
+	// RAM, and of each tenant's limit.
+	flushShare = 32
+
+	diskRecheckInterval = 250 * time.Millisecond // while a disk is failing or out of budget
+	storeAttempts       = 12                     // rounds of disk eviction per batch
+	lagPeriod           = time.Second            // write-back counts as lagging for this long after a drop
+)
+
+// flushBatch is the blocks that one disk writes together.
+type flushBatch struct {
+	disk   *disk
+	driver Durable
+	blocks []flushedBlock
+	bytes  int64
+
+	// One entry per page, in the order of blocks.
 	pages  []Page
 	src    [][]byte
 	owners []uint32
 	refs   []Ref
-	bytes  int64
 }
 
-// writebackLoop flushes dirty blocks to disk from Open until Close. In order of priority, it
-// flushes urgent blocks, the oldest blocks of tenants that are low on clean RAM, and, while the
-// disk is idle, blocks older than Config.FlushDelay. During Close it flushes everything, hottest
-// first, until the shutdown deadline.
-func (h *Hierarchy) writebackLoop() {
-	var b batch
-	timer := time.NewTimer(time.Hour)
-	defer timer.Stop()
+type flushedBlock struct {
+	block *block
+	ns    *namespace
+	parts paging.PartSet // being written
+	seen  paging.PartSet // parts, plus the spare pages that were left out
+}
 
-	for {
-		h.mu.Lock()
-		b.reset()
-		wasBypassed := h.mu.bypass
-		pause := h.fillBatchLocked(&b, time.Now())
-		recovered := wasBypassed && !h.mu.bypass
-		done := h.mu.closed && len(b.blocks) == 0 && (pause == 0 || h.mu.bypass)
-		h.mu.Unlock()
+// run starts batches until Close. It then flushes everything, hottest first, until the shutdown
+// deadline.
+func (f *flusher) run() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 
-		if recovered {
-			h.log.Info("disk tier accepts writes again")
+	dirty := &f.catalog.dirty
+	for !f.life.closed {
+		pause := f.startBatchesLocked()
+		f.mu.wait(f.life.accepting, dirty.changed.next(), pause)
+	}
+
+	f.sortHottestFirstLocked()
+	for f.life.io.Err() == nil {
+		f.startBatchesLocked()
+		active := func(d *disk) bool {
+			willRetry := d.state == Ready && !d.writable(time.Now()) && f.backlogLocked() > 0
+			return d.writes > 0 || willRetry
 		}
-		if done || h.ctx.Err() != nil {
-			h.abandonBatch(&b)
+		if !slices.ContainsFunc(f.catalog.disks, active) {
 			return
 		}
-		if len(b.blocks) > 0 {
-			h.flushBatch(&b)
-			continue
-		}
-
-		timer.Reset(pause)
-		select {
-		case <-h.wake:
-		case <-timer.C:
-		case <-h.ctx.Done():
-		}
+		f.mu.wait(f.life.io, dirty.changed.next(), diskRecheckInterval)
 	}
 }
 
-func (b *batch) reset() {
-	clear(b.src)
-	*b = batch{blocks: b.blocks[:0], pages: b.pages[:0], src: b.src[:0], owners: b.owners[:0], refs: b.refs[:0]}
+// backlogLocked returns the approximate size of the queued blocks.
+func (f *flusher) backlogLocked() (bytes int64) {
+	for _, q := range f.catalog.dirty.all() {
+		bytes += q.bytes
+	}
+	return bytes
 }
 
-func (b *batch) full() bool { return len(b.pages) >= batchPages || b.bytes >= batchBytes }
+// startBatchesLocked gives work to every disk that can take some. It returns how long to sleep if
+// nothing changes.
+func (f *flusher) startBatchesLocked() (pause time.Duration) {
+	c := f.catalog
+	for started := true; started; {
+		started = false
+		disks := f.availableDisksLocked()
 
-// fillBatchLocked selects and pins the next blocks to flush. If there are none, it returns how long
-// to sleep.
-func (h *Hierarchy) fillBatchLocked(b *batch, now time.Time) (pause time.Duration) {
-	m := &h.mu
-	if m.bypass {
-		if u := h.cfg.Durable.Usage(); u.State != Ready {
-			h.notifyAllFlushWaitersLocked()
-			return diskRecheckInterval
-		}
-		m.bypass = false
-	}
-
-	if wait := m.pauseUntil.Sub(now); wait > 0 {
-		return wait
-	}
-
-	// During shutdown, time may run out, so the most valuable blocks go first.
-	if m.closed && m.hottest == nil {
-		m.hottest = h.hottestDirtyLocked()
-	}
-
-	for m.closed && len(m.hottest) > 0 && !b.full() {
-		h.addToBatchLocked(b, m.hottest[0])
-		m.hottest = m.hottest[1:]
-	}
-
-	for m.urgent.len() > 0 && !b.full() {
-		h.popIntoBatchLocked(b, &m.urgent, queuedUrgent)
-	}
-
-	u := h.cfg.Arena.Usage()
-	for _, t := range m.tenantList {
-		for t.dirtyQueue.len() > 0 && !b.full() && h.lowOnCleanRAMLocked(t, u.HeldBytes-u.UsedBytes) {
-			h.popIntoBatchLocked(b, &t.dirtyQueue, queued)
-		}
-	}
-
-	if len(b.blocks) > 0 || m.closed {
-		return 0
-	}
-	return h.fillIdleBatchLocked(b, now)
-}
-
-// fillIdleBatchLocked adds blocks older than FlushDelay, unless the disk is serving loads.
-func (h *Hierarchy) fillIdleBatchLocked(b *batch, now time.Time) (pause time.Duration) {
-	pause = time.Hour
-	for _, t := range h.mu.tenantList {
-		for !b.full() {
-			since, ok := t.dirtyQueue.oldest()
-			if !ok {
-				break
+		// Spread a small backlog over the disks too, so that they can share reading it back.
+		limit := c.ram.budget / flushShare / int64(batchesPerDisk*len(c.disks))
+		limit = min(limit, maxBatchBytes, f.backlogLocked()/int64(max(1, len(disks))))
+		for _, d := range disks {
+			if batch := f.nextBatchLocked(d, max(limit, minBatchBytes)); len(batch.blocks) > 0 {
+				d.writes++
+				f.life.workers.Go(func() { f.write(batch) })
+				started = true
 			}
-			if wait := h.timeUntilFlush(since, now); wait > 0 {
-				pause = min(pause, wait)
-				break
+		}
+	}
+
+	if f.backlogLocked() > 0 || c.disks.anyIn(Bypass) {
+		return min(diskRecheckInterval, max(f.delay, 10*time.Millisecond))
+	}
+	return time.Hour
+}
+
+// availableDisksLocked returns the disks that can start a batch, best first.
+func (f *flusher) availableDisksLocked() (disks []*disk) {
+	now := time.Now()
+	free := make([]int64, len(f.catalog.disks))
+	for _, d := range f.catalog.disks {
+		if d.state == Bypass && !now.Before(d.pauseUntil) && d.driver.Usage().State == Ready {
+			d.state = Ready
+			f.log.Info("disk accepts writes again", "disk", d.Name)
+		}
+		if d.writable(now) && d.writes < batchesPerDisk {
+			disks = append(disks, d)
+			free[d.num] = freeBytes(d.driver)
+		}
+	}
+
+	// Writing to a full disk evicts, which is needless while another has plenty of space.
+	if slices.ContainsFunc(disks, func(d *disk) bool { return free[d.num] > d.BudgetBytes/8 && d.WriteBudget == nil }) {
+		disks = slices.DeleteFunc(disks, func(d *disk) bool { return free[d.num] < d.BudgetBytes/32 })
+	}
+	slices.SortFunc(disks, func(a, b *disk) int {
+		return cmp.Or(cmp.Compare(a.writes, b.writes), cmp.Compare(free[b.num], free[a.num]))
+	})
+	return disks
+}
+
+// nextBatchLocked takes about limit bytes of the most urgent blocks that are due.
+func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
+	c := f.catalog
+	now := time.Now()
+	batch := &flushBatch{disk: d, driver: d.driver}
+	takeFrom := func(q *blockList, due func() bool) {
+		for q.front != 0 && batch.bytes < limit && len(batch.pages) < maxBatchPages && due() {
+			if !f.addToBatchLocked(batch, c.index.at(q.front), now) {
+				return
 			}
-
-			if !h.mu.loads.idle() {
-				return diskRecheckInterval
-			}
-			h.popIntoBatchLocked(b, &t.dirtyQueue, queued)
-		}
-	}
-	return pause
-}
-
-// timeUntilFlush returns the remaining flush delay of a block that was queued at since.
-func (h *Hierarchy) timeUntilFlush(since uint32, now time.Time) time.Duration {
-	return h.opened.Add(time.Duration(since)*time.Second + h.cfg.FlushDelay).Sub(now)
-}
-
-// lowOnCleanRAMLocked reports whether a caller is stalled on write-back, or the tenant's free,
-// clean and flushing RAM is below its target. free is the arena's unused bytes.
-func (h *Hierarchy) lowOnCleanRAMLocked(t *tenant, free int64) bool {
-	if t.stalledCalls > 0 {
-		return true
-	}
-	if t.quota.RAMBytes > 0 {
-		free = min(free, t.quota.RAMBytes-t.ram[leased]-t.ram[dirty]-t.ram[clean]-t.reservedBytes)
-	}
-	return free+t.ram[clean]+t.writingBytes < h.ramLimit(t)/cleanShare
-}
-
-// popIntoBatchLocked pops the oldest entry of q and adds its block to the batch if it still needs
-// flushing. flag marks membership of q.
-func (h *Hierarchy) popIntoBatchLocked(b *batch, q *dirtyQueue, flag flags) {
-	e := q.pop()
-	blk := h.mu.index.at(e.id)
-	if blk.epoch != e.epoch || !blk.flags.has(flag) {
-		return
-	}
-	q.live--
-	urgent := flag == queuedUrgent
-	blk.flags &^= flag
-	if urgent || h.isDirty(blk) {
-		h.addToBatchLocked(b, e.id)
-	}
-}
-
-// addToBatchLocked pins a block and adds its dirty pages to the batch.
-func (h *Hierarchy) addToBatchLocked(b *batch, id blockID) {
-	blk := h.mu.index.at(id)
-	parts := blk.ram.Minus(blk.disk)
-	if parts.IsEmpty() {
-		h.notifyFlushWaitersLocked(id) // a discardable block may have been evicted since
-		return
-	}
-	if blk.flags.has(writing | dropped) {
-		return
-	}
-
-	n := h.namespaceOf(blk)
-	if !h.fitsDiskQuotaLocked(n, parts) {
-		h.markDiscardableLocked(blk)
-		h.broadcastLocked() // the block is now evictable
-		h.notifyFlushWaitersLocked(id)
-		return
-	}
-
-	h.pinLocked(blk)
-	blk.flags |= writing
-	n.tenant.writing++
-	n.tenant.writingBytes += n.slotsOf(parts)
-	b.blocks = append(b.blocks, dirtyBlock{id: id, n: n, parts: parts})
-	pages := h.pagesOf(blk)
-	meta := packMeta(blk)
-	for _, part := range parts.All() {
-		p := Page{Bytes: n.bytes[part], Sum: pages[part].sum, Meta: meta}
-		p.ID = paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: blk.hash}, Part: part}
-		b.pages = append(b.pages, p)
-		b.src = append(b.src, h.cfg.Arena.Bytes(pages[part].ram, p.Bytes))
-		b.owners = append(b.owners, id)
-		b.bytes += n.slot[part]
-	}
-}
-
-// flushBatch writes a batch and publishes the pages that reached the disk.
-func (h *Hierarchy) flushBatch(b *batch) {
-	for i := range b.pages {
-		p := &b.pages[i]
-		p.Key = paging.StorageKey(p.ID.Namespace, p.ID.Hash, p.ID.Part)
-	}
-
-	b.refs = append(b.refs, make([]Ref, len(b.pages))...)
-	err := h.storeBatch(b)
-	if err != nil && h.recordStoreError(err) {
-		h.log.Warn("disk tier is bypassed", "error", err)
-	}
-
-	// The batch stays pinned while the disk may still read it. Other dirty blocks remain evictable,
-	// because a hung disk is bypassed.
-	h.awaitPendingIO(err)
-	h.finishBatch(b, err)
-}
-
-// finishBatch records the result of a flush and wakes callers that wait for space.
-func (h *Hierarchy) finishBatch(b *batch, err error) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-
-	// A commit queues its blocks tail first, so this order also makes the head of a chain the most
-	// recent block on disk.
-	at := 0
-	for _, d := range b.blocks {
-		h.finishFlushLocked(d, b, at, err)
-		at += d.parts.Len()
-	}
-	h.unpinBatchLocked(b)
-	h.broadcastLocked()
-}
-
-// unpinBatchLocked unpins a batch, head of the chain first; see unblockLocked.
-func (h *Hierarchy) unpinBatchLocked(b *batch) {
-	for _, d := range slices.Backward(b.blocks) {
-		h.unpinLocked(d.id, h.mu.index.at(d.id))
-	}
-}
-
-// storeBatch writes the batch's pages, evicting from the disk as needed.
-func (h *Hierarchy) storeBatch(b *batch) error {
-	// Evict up front, because slots are only reusable once their index records are deleted.
-	if u := h.cfg.Durable.Usage(); u.BudgetBytes-u.UsedBytes < b.bytes {
-		h.makeDiskRoom(b, b.bytes-(u.BudgetBytes-u.UsedBytes))
-	}
-
-	err := h.cfg.Durable.Store(h.ctx, b.pages, b.src, b.owners, b.refs)
-	for range spaceTries {
-		if err == nil || paging.PendingIO(err) != nil {
-			return err
-		}
-
-		switch {
-		case errors.Is(err, paging.ErrUnknownNamespace):
-			if err := h.putNamespaces(b); err != nil {
-				return err
-			}
-		case !errors.Is(err, paging.ErrNoSpace) || !h.makeDiskRoom(b, b.bytes):
-			return err
-		}
-		err = h.storeRest(b)
-	}
-	return err
-}
-
-// storeRest retries the pages that have no ref yet.
-func (h *Hierarchy) storeRest(b *batch) error {
-	var rest batch
-	var at []int
-	for i, r := range b.refs {
-		if r == 0 {
-			at = append(at, i)
-			rest.pages = append(rest.pages, b.pages[i])
-			rest.src = append(rest.src, b.src[i])
-			rest.owners = append(rest.owners, b.owners[i])
 		}
 	}
 
-	rest.refs = make([]Ref, len(at))
-	err := h.cfg.Durable.Store(h.ctx, rest.pages, rest.src, rest.owners, rest.refs)
-	for j, i := range at {
-		b.refs[i] = rest.refs[j]
+	always := func() bool { return true }
+	takeFrom(&c.dirty.now, always)
+	takeFrom(&c.dirty.soon, always)
+
+	halfFull := c.ram.used() > c.ram.budget/2
+	f.nextTenant++
+	for i := range c.dirty.byTenant {
+		num := (f.nextTenant + i) % len(c.dirty.byTenant)
+		q, ram := c.dirty.byTenant[num], c.ram.shares[num]
+		eager := halfFull || f.life.closed || ram.used() > cmp.Or(ram.capacity, ram.limit)/2
+		takeFrom(q, func() bool {
+			withinShare := len(batch.blocks) == 0 || c.disk.shares[num].reserved < ram.limit/flushShare
+			return withinShare && (eager || q.frontExpedited() || q.frontAge(now) >= f.delay)
+		})
 	}
-	return err
+	return batch
 }
 
-// putNamespaces persists the batch's namespaces, which may have been registered while the disk was
-// bypassed.
-func (h *Hierarchy) putNamespaces(b *batch) error {
-	var last *namespace
-	for _, d := range b.blocks {
-		if d.n == last {
-			continue
-		}
-		last = d.n
-		if err := h.cfg.Durable.PutNamespace(d.n.ns); err != nil {
-			return err
-		}
-	}
-	return nil
-}
+// addToBatchLocked takes a block off its queue and adds its dirty pages to the batch. It returns
+// false, and leaves the block queued, if the write budget does not cover it.
+func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) bool {
+	c := f.catalog
+	n := c.index.namespaceOf(b)
+	cp := c.ram.copyOf(b)
 
-// recordStoreError counts a failed Store and pauses write-back if needed. It reports whether the
-// disk has just become bypassed.
-func (h *Hierarchy) recordStoreError(err error) (bypassed bool) {
-	m := &h.mu
-	m.Lock()
-	defer m.Unlock()
-
-	switch {
-	case errors.Is(err, paging.ErrNoSpace):
-		m.metrics.DiskFullBatches++
-	case errors.Is(err, paging.ErrUnavailable):
-		bypassed = !m.bypass && !m.closed
-		m.bypass = true
-		m.pauseUntil = time.Now().Add(diskRecheckInterval) // Usage may briefly still report Ready
-		m.metrics.Bypasses++
-		h.notifyAllFlushWaitersLocked()
-		h.broadcastLocked()
-	default:
-		m.metrics.StoreErrors++
-		m.pauseUntil = time.Now().Add(diskRecheckInterval)
-		m.hottest = nil // make Close rebuild its list
-	}
-	return bypassed
-}
-
-// finishFlushLocked records the result for one block, whose pages start at b.refs[at]. The block
-// stays pinned.
-func (h *Hierarchy) finishFlushLocked(d dirtyBlock, b *batch, at int, err error) {
-	blk := h.mu.index.at(d.id)
-	refs := b.refs[at : at+d.parts.Len()]
-	blk.flags &^= writing
-	d.n.tenant.writing--
-	d.n.tenant.writingBytes -= d.n.slotsOf(d.parts)
-	switch {
-	case slices.Contains(refs, 0) || blk.flags.has(dropped):
-		h.cfg.Durable.Free(refs...) // a flush is all or nothing per block
-		if blk.flags.has(dropped) {
-			break
-		}
-		if errors.Is(err, paging.ErrNoSpace) {
-			h.markDiscardableLocked(blk)
-		}
-	default:
-		i := 0
-		for _, part := range d.parts.All() {
-			h.publishDiskLocked(d.id, blk, part, refs[i])
-			i++
-		}
-		m := &h.mu.metrics
-		m.StoredBlocks++
-		m.StoredPages += int64(len(refs))
-		m.StoredBytes += d.n.bytesOf(d.parts)
+	// Spare window pages are only written with bandwidth and endurance to spare.
+	seen := c.notBelow(c.ram, b)
+	parts := seen
+	if cp.dirty < flushNow && (batch.disk.WriteBudget != nil || c.dirty.droppedWithin(lagPeriod)) {
+		parts = parts.Minus(n.spareParts(b))
 	}
 
-	if !blk.disk.Contains(blk.ram) {
-		h.queueDirtyLocked(d.id, blk)
-	}
-	if err == nil && !blk.disk.Contains(blk.ram) && len(h.mu.flushWaiters[d.id]) > 0 {
-		h.scheduleUrgentFlushLocked(d.id, blk) // another part was committed during the flush
-	} else {
-		h.notifyFlushWaitersLocked(d.id)
-	}
-}
-
-// abandonBatch releases an unwritten batch at shutdown.
-func (h *Hierarchy) abandonBatch(b *batch) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	b.refs = append(b.refs[:0], make([]Ref, len(b.pages))...)
-	at := 0
-	for _, d := range b.blocks {
-		h.finishFlushLocked(d, b, at, paging.ErrClosed)
-		at += d.parts.Len()
-	}
-	h.unpinBatchLocked(b)
-	h.notifyAllFlushWaitersLocked()
-	h.broadcastLocked()
-}
-
-// queueDirtyLocked queues a dirty block for write-back. It wakes the write-back loop if the queue
-// was empty.
-func (h *Hierarchy) queueDirtyLocked(id blockID, b *block) {
-	if !h.isDirty(b) || b.flags.has(queued) {
-		return
-	}
-	q := &h.namespaceOf(b).tenant.dirtyQueue
-	q.sweep(h.staleLocked(queued))
-	if q.len() == 0 {
-		h.wakeWriter()
-	}
-	b.flags |= queued
-	q.push(dirtyEntry{id: id, epoch: b.epoch, since: uint32(time.Since(h.opened) / time.Second)})
-	q.live++
-}
-
-// scheduleUrgentFlushLocked queues a block for immediate write-back.
-func (h *Hierarchy) scheduleUrgentFlushLocked(id blockID, b *block) {
-	if h.cfg.Durable == nil || b.disk.Contains(b.ram) || b.flags.has(queuedUrgent|dropped) {
-		return
-	}
-	q := &h.mu.urgent
-	q.sweep(h.staleLocked(queuedUrgent))
-	b.flags |= queuedUrgent
-	q.push(dirtyEntry{id: id, epoch: b.epoch})
-	q.live++
-	h.wakeWriter()
-}
-
-func (h *Hierarchy) staleLocked(flag flags) func(dirtyEntry) bool {
-	return func(e dirtyEntry) bool {
-		b := h.mu.index.at(e.id)
-		return b.epoch != e.epoch || !b.flags.has(flag)
-	}
-}
-
-// addFlushWaiterLocked registers w to be notified when the block's flush ends. It returns false if
-// the block is already on disk or cannot be flushed.
-func (h *Hierarchy) addFlushWaiterLocked(id blockID, b *block, w *waiter) bool {
-	if h.cfg.Durable == nil || h.mu.bypass || h.mu.closed || b.flags.has(dropped) || b.disk.Contains(b.ram) {
+	bytes := n.slotsOf(parts)
+	if !batch.disk.withinBudget(now, bytes, cp.dirty) {
 		return false
 	}
-	w.pending++
-	h.mu.flushWaiters[id] = append(h.mu.flushWaiters[id], w)
+	if parts.IsEmpty() || !f.evictForQuotaLocked(c.disk.shareOf(b), bytes) {
+		if !parts.IsEmpty() {
+			if c.disk.shareOf(b).reserved > 0 {
+				return false // the running writes will be evictable
+			}
+			c.countDroppedWriteback(b, parts)
+		}
+		c.markClean(b)
+		c.spaceFreed.notify()
+		return true
+	}
+
+	c.dirty.queue(n.tenant, cp.dirty).remove(b.id)
+	c.ram.pin(b)
+	cp.flags |= flushing
+	c.disk.shareOf(b).reserved += bytes
+	batch.disk.writingBytes += bytes
+	batch.bytes += bytes
+	batch.blocks = append(batch.blocks, flushedBlock{block: b, ns: n, parts: parts, seen: seen})
+	for _, part := range parts.All() {
+		batch.pages = append(batch.pages, c.index.describePage(b, part))
+		batch.src = append(batch.src, c.ram.arena.Bytes(c.ram.ref(b, part), n.bytes[part]))
+		batch.owners = append(batch.owners, b.id)
+		batch.refs = append(batch.refs, 0)
+	}
 	return true
 }
 
-// notifyFlushWaitersLocked releases the callers waiting for a block's flush.
-func (h *Hierarchy) notifyFlushWaitersLocked(id blockID) {
-	for _, w := range h.mu.flushWaiters[id] {
-		w.done()
+// write stores a batch and records the result.
+func (f *flusher) write(batch *flushBatch) {
+	start := time.Now()
+	setStorageKeys(batch.pages)
+	err := f.store(batch)
+
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	c, d := f.catalog, batch.disk
+	f.batchTime += (time.Since(start) - f.batchTime) / 4
+	if d.driver != batch.driver {
+		clear(batch.refs) // the disk was detached meanwhile
+		err = cmp.Or(err, paging.ErrUnavailable)
+	} else if err != nil {
+		f.recordErrorLocked(d, err)
 	}
-	delete(h.mu.flushWaiters, id)
+
+	refs := batch.refs
+	for _, fb := range batch.blocks {
+		f.finishBlockLocked(batch, fb, refs[:fb.parts.Len()], err)
+		refs = refs[fb.parts.Len():]
+	}
+	d.writingBytes -= batch.bytes
+	c.spaceFreed.notify()
+
+	// A hung disk may still read the pages.
+	f.life.afterIOLocked(err, func() {
+		for _, fb := range batch.blocks {
+			c.unpin(c.ram, fb.block)
+		}
+	})
+	d.writes--
+	c.dirty.changed.notify()
 }
 
-func (h *Hierarchy) notifyAllFlushWaitersLocked() {
-	for id := range h.mu.flushWaiters {
-		h.notifyFlushWaitersLocked(id)
+// store writes the batch's pages, evicting from the disk as needed.
+func (f *flusher) store(batch *flushBatch) (err error) {
+	// Evict up front, because slots are only reusable once their index records are deleted.
+	if short := batch.bytes - freeBytes(batch.driver); short > 0 {
+		f.makeSpace(batch, short, false)
 	}
-}
 
-// removeFlushWaiterLocked undoes addFlushWaiterLocked.
-func (h *Hierarchy) removeFlushWaiterLocked(id blockID, w *waiter) {
-	ws := slices.DeleteFunc(h.mu.flushWaiters[id], func(x *waiter) bool { return x == w })
-	if len(ws) == 0 {
-		delete(h.mu.flushWaiters, id)
-	} else {
-		h.mu.flushWaiters[id] = ws
-	}
-}
-
-// hottestDirtyLocked returns the dirty blocks ordered by priority, then recency, then chain
-// position.
-func (h *Hierarchy) hottestDirtyLocked() []blockID {
-	ids := []blockID{}
-
-	// A block in both queues is listed twice but flushed once.
-	add := func(q *dirtyQueue, flag flags) {
-		stale := h.staleLocked(flag)
-		for _, e := range q.items[q.head:] {
-			if !stale(e) {
-				ids = append(ids, e.id)
+	for attempt := range storeAttempts {
+		err = batch.storeRemaining(f.life.io)
+		switch {
+		case paging.PendingIO(err) != nil:
+			return err
+		case errors.Is(err, paging.ErrUnknownNamespace):
+			for _, fb := range batch.blocks {
+				if err := batch.driver.PutNamespace(fb.ns.ns); err != nil {
+					return err
+				}
 			}
+		case !errors.Is(err, paging.ErrNoSpace):
+			return err
+		case !f.makeSpace(batch, batch.remainingBytes(), attempt >= storeAttempts/2):
+			return err
+		}
+	}
+	return err
+}
+
+func (batch *flushBatch) remainingBytes() (bytes int64) {
+	for i, ref := range batch.refs {
+		if ref == 0 {
+			bytes += slotBytes(batch.pages[i].Bytes)
+		}
+	}
+	return bytes
+}
+
+// storeRemaining stores the pages that have no ref yet.
+func (batch *flushBatch) storeRemaining(ctx context.Context) error {
+	var rest flushBatch
+	var indexes []int
+	for i, ref := range batch.refs {
+		if ref == 0 {
+			indexes = append(indexes, i)
+			rest.pages = append(rest.pages, batch.pages[i])
+			rest.src = append(rest.src, batch.src[i])
+			rest.owners = append(rest.owners, batch.owners[i])
 		}
 	}
 
-	add(&h.mu.urgent, queuedUrgent)
-	for _, t := range h.mu.tenantList {
-		add(&t.dirtyQueue, queued)
+	rest.refs = make([]Ref, len(indexes))
+	err := batch.driver.Store(ctx, rest.pages, rest.src, rest.owners, rest.refs)
+	for j, i := range indexes {
+		batch.refs[i] = rest.refs[j]
 	}
-	h.sortHottestFirstLocked(ids)
-	return ids
+	return err
 }
 
-func (h *Hierarchy) sortHottestFirstLocked(ids []blockID) {
-	slices.SortFunc(ids, func(i, j blockID) int {
-		a := h.mu.index.at(i)
-		b := h.mu.index.at(j)
-		return cmp.Or(cmp.Compare(b.priority, a.priority), cmp.Compare(b.lastUsed, a.lastUsed),
-			cmp.Compare(a.position, b.position))
+// recordErrorLocked counts a failed batch and keeps further ones away from the disk for a while.
+func (f *flusher) recordErrorLocked(d *disk, err error) {
+	m := f.catalog.metrics
+	switch {
+	case errors.Is(err, paging.ErrNoSpace):
+		m.DiskFullBatches++
+		if !f.otherDiskWritableLocked(d) {
+			return
+		}
+	case errors.Is(err, paging.ErrUnavailable):
+		m.Bypasses++
+		if d.state == Ready && !f.life.closed {
+			f.log.Warn("disk rejects writes and is bypassed", "disk", d.Name, "error", err)
+		}
+		d.state = Bypass
+	default:
+		m.StoreErrors++
+	}
+	d.pauseUntil = time.Now().Add(diskRecheckInterval)
+}
+
+func (f *flusher) otherDiskWritableLocked(d *disk) bool {
+	return slices.ContainsFunc(f.catalog.disks, func(other *disk) bool { return other != d && other.writable(time.Now()) })
+}
+
+// finishBlockLocked publishes the pages of one block if all of them were written, and queues what
+// is left to write.
+func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []Ref, err error) {
+	c, b := f.catalog, fb.block
+	cp := c.ram.copyOf(b)
+	cp.flags &^= flushing
+	next := cp.dirty
+
+	written := !slices.Contains(refs, 0)
+	for i, part := range fb.parts.All() {
+		if refs[i] != 0 {
+			batch.disk.WriteBudget.Spend(time.Now(), fb.ns.slot[part])
+		}
+		if written {
+			c.publish(c.disk, b, part, batch.disk.levelRef(refs[i]), c.index.sumsOf(b)[part])
+		} else {
+			batch.driver.Free(refs[i])
+			c.disk.shareOf(b).reserved -= fb.ns.slot[part]
+		}
+	}
+
+	switch {
+	case written:
+		c.metrics.StoredBlocks++
+		c.metrics.StoredPages += int64(len(refs))
+		c.metrics.StoredBytes += fb.ns.bytesOf(fb.parts)
+		if next < flushNow && fb.seen.Contains(c.notBelow(c.ram, b)) {
+			next = notDirty
+		}
+	case f.otherDiskWritableLocked(batch.disk):
+	case errors.Is(err, paging.ErrNoSpace):
+		c.countDroppedWriteback(b, fb.parts)
+		next = notDirty
+	default:
+		next = min(next, flushSoon) // ends the wait of a durable commit
+	}
+
+	if next == notDirty || b.has(dropped) || c.notBelow(c.ram, b).IsEmpty() {
+		c.markClean(b)
+		return
+	}
+	c.ram.setDirty(b, next)
+	c.dirty.queue(fb.ns.tenant, next).pushBack(b.id, fb.ns.allSlots)
+}
+
+// canWriteLocked reports whether a disk can be expected to write a dirty block. Unless promptly is
+// set, that includes disks that are loading their index or backing off after an error.
+func (f *flusher) canWriteLocked(b *block, promptly bool) bool {
+	c := f.catalog
+	now := time.Now()
+	bytes := c.index.namespaceOf(b).slotsOf(c.notBelow(c.ram, b))
+	return slices.ContainsFunc(c.disks, func(d *disk) bool {
+		usable := d.writable(now) || (!promptly && (d.state == Ready || d.state == Loading))
+		return usable && d.withinBudget(now, bytes, c.ram.copyOf(b).dirty)
 	})
+}
+
+// expediteLocked moves an eviction victim to the front of its queue, if evicting parts would lose
+// them and a disk can write them before deadline. It reports whether the caller should wait.
+func (f *flusher) expediteLocked(b *block, parts paging.PartSet, deadline time.Time) bool {
+	c := f.catalog
+	u := c.ram.copyOf(b).dirty
+	if u == notDirty || !c.notBelow(c.ram, b).Overlaps(parts) {
+		return false
+	}
+	if time.Until(deadline) <= f.batchTime || !f.canWriteLocked(b, true) {
+		return false
+	}
+
+	c.dirty.queue(c.index.namespaceOf(b).tenant, u).expedite(b.id)
+	c.dirty.changed.notify()
+	return true
+}
+
+// writingLocked reports whether blocks of a tenant are being written.
+func (f *flusher) writingLocked(t *tenant) bool { return f.catalog.disk.shares[t.num].reserved > 0 }
+
+// durableWrite is a block that a caller needs on disk.
+type durableWrite struct {
+	block   *block
+	parts   paging.PartSet
+	outcome *paging.Outcome // set to OutcomeNotDurable on failure
+}
+
+// startDurableLocked queues a block for immediate write-back and appends it to writes. It cannot be
+// evicted from RAM or from the disk until awaitDurableLocked has its result.
+func (f *flusher) startDurableLocked(
+	writes []durableWrite,
+	ref blockRef,
+	parts paging.PartSet,
+	outcome *paging.Outcome,
+) []durableWrite {
+	c := f.catalog
+	b := c.index.resolve(ref)
+	if b == nil || len(c.disks) == 0 {
+		*outcome = paging.OutcomeNotDurable
+		c.metrics.NotDurableBlocks++
+		return writes
+	}
+
+	c.ram.pin(b)
+	c.disk.pin(b)
+	c.markDirty(b, flushNow)
+	return append(writes, durableWrite{block: b, parts: parts, outcome: outcome})
+}
+
+// awaitDurableLocked releases the lock until each block is on disk, its write has failed or been
+// refused, or ctx ends.
+func (f *flusher) awaitDurableLocked(ctx context.Context, writes []durableWrite) {
+	c := f.catalog
+	for _, w := range writes {
+		for !c.disk.parts(w.block).Contains(w.parts) {
+			cp := c.ram.copyOf(w.block)
+			expected := cp.dirty == flushNow && (cp.has(flushing) || f.canWriteLocked(w.block, false))
+			if !expected || w.block.has(dropped) || ctx.Err() != nil || f.life.io.Err() != nil {
+				*w.outcome = paging.OutcomeNotDurable
+				c.metrics.NotDurableBlocks++
+				break
+			}
+			f.mu.wait(ctx, c.spaceFreed.next(), diskRecheckInterval)
+		}
+		c.unpin(c.ram, w.block)
+		f.mu.yield(2)
+	}
+
+	for _, w := range writes {
+		c.unpin(c.disk, w.block)
+		f.mu.yield(1)
+	}
+}
+
+// sortHottestFirstLocked reorders each queue for a shutdown, which may run out of time.
+func (f *flusher) sortHottestFirstLocked() {
+	for _, q := range f.catalog.dirty.all() {
+		var blocks []*block
+		for id := range q.entries {
+			blocks = append(blocks, f.catalog.index.at(id))
+		}
+
+		slices.SortFunc(blocks, hottestFirst)
+		for _, b := range slices.Backward(blocks) {
+			q.expedite(b.id)
+		}
+	}
+}
+
+// hottestFirst orders blocks by priority, then recency, then chain position.
+func hottestFirst(a, b *block) int {
+	return cmp.Or(
+		cmp.Compare(b.priority, a.priority),
+		cmp.Compare(b.lastUsed, a.lastUsed),
+		cmp.Compare(a.position, b.position),
+	)
 }

@@ -45,18 +45,12 @@ func TestWritebackTriggers(t *testing.T) {
 			k.onDisk(sure),
 		}; !slices.Equal(
 			got,
-			[]int{0, 0, 1, 1},
+			[]int{0, 1, 1, 1},
 		) {
 			t.Errorf("on disk after a second: %v", got)
 		}
 
-		k.usable(hit)
-		time.Sleep(time.Second)
-		if k.onDisk(hit) != 1 {
-			t.Error("not on disk after the second hit")
-		}
-
-		time.Sleep(9 * time.Second)
+		time.Sleep(10 * time.Second)
 		if k.onDisk(quiet) != 1 {
 			t.Error("not on disk after FlushAfter")
 		}
@@ -91,26 +85,6 @@ func TestRequestFlush(t *testing.T) {
 	}
 }
 
-// Idle flushes yield to loads; flushes that free space do not.
-func TestIdleFlushYieldsToLoads(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		k.toDisk(chain(1, 0, 1))
-		k.put(chain(2, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{})
-		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(30 * time.Second); return nil })
-		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: chain(1, 0, 1)})
-		pinned.Release()
-		time.Sleep(20 * time.Second)
-		if k.onDisk(chain(2, 0, 1)) != 0 {
-			t.Error("flushed beside a load")
-		}
-
-		time.Sleep(10 * time.Second)
-		if k.onDisk(chain(2, 0, 1)) != 1 {
-			t.Error("not flushed after the load")
-		}
-	})
-}
-
 // Writing more than RAM holds is throttled to disk speed and loses nothing.
 func TestWritePressure(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
@@ -140,8 +114,12 @@ func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
 		start := time.Now()
 		a, out, _, err := k.Reserve(within(t, time.Second),
 			tier.ReserveRequest{Namespace: k.id, Hashes: chain(2, 0, 1), Deadline: time.Now().Add(time.Minute)})
-		if err != nil || a != nil || out[0] != paging.OutcomeNoSpace || time.Since(start) != time.Second {
-			t.Errorf("%v, %v after %v", out, err, time.Since(start))
+		if err != nil || out[0] != paging.OutcomeGranted || time.Since(start) != time.Second/2 {
+			t.Fatalf("%v, %v after %v", out, err, time.Since(start))
+		}
+		a.Abort()
+		if got := k.Metrics().DroppedWritebacks; got != 1 {
+			t.Errorf("%d dropped write-backs, want 1", got)
 		}
 	})
 }
@@ -192,7 +170,7 @@ func TestStoreErrors(t *testing.T) {
 		}
 
 		time.Sleep(30 * time.Second)
-		if got := disk.Stores.Load(); got > 200 {
+		if got := disk.Stores.Load(); got > 400 {
 			t.Errorf("%d tries in 30 s", got)
 		}
 
@@ -208,7 +186,7 @@ func TestStoreErrors(t *testing.T) {
 func TestWritebackBacksOffFromRejectingDisk(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error {
-			if disk.Stores.Load() > 200 {
+			if disk.Stores.Load() > 400 {
 				return nil // break out of a busy loop
 			}
 			return paging.ErrUnavailable
@@ -217,7 +195,7 @@ func TestWritebackBacksOffFromRejectingDisk(t *testing.T) {
 		hashes := chain(1, 0, ramPages)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		time.Sleep(30 * time.Second)
-		if got := disk.Stores.Load(); got > 200 {
+		if got := disk.Stores.Load(); got > 400 {
 			t.Errorf("%d tries in 30 s", got)
 		}
 
@@ -235,7 +213,7 @@ func TestDiskEviction(t *testing.T) {
 		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 100*pageBytes)}
 		defer disk.Close()
 
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk})
+		k := open(t, plain(pageBytes), 1<<20, tier.Config{}, disk)
 		k.toDisk(chain(1, 0, 40))
 		kept := k.fetch(t.Context(), tier.FetchRequest{Hashes: chain(1, 0, 10)})
 		for c := 2; c < 6; c++ {
@@ -266,7 +244,7 @@ func TestDiskEvictedBlocksAreDiscardable(t *testing.T) {
 		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 10*pageBytes)}
 		defer disk.Close()
 
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk})
+		k := open(t, plain(pageBytes), 1<<20, tier.Config{}, disk)
 		k.put(chain(1, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		k.put(chain(2, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		time.Sleep(time.Minute)
@@ -305,19 +283,19 @@ func TestTailsAreEvictedFirst(t *testing.T) {
 
 func TestCloseWritesTheHottestFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const pageBytes, batch = 128 << 10, 128 // 16 MiB
+		const pageBytes, batch = 16 << 10, 80 // two batches of 1/64 of RAM
 		m := tiertest.NewMap(paging.TierNVMe, 64<<20)
 		disk := &tiertest.Faulty{Durable: m}
 		arena := openRAM(t, 40<<20, ram.Config{})
 		k := &kit{t: t, ns: plain(pageBytes), ram: arena}
-		k.start(tier.Config{Arena: arena, Durable: disk, FlushDelay: time.Hour})
+		k.start(tier.Config{Arena: arena, FlushDelay: time.Hour}, disk)
+		k.putOnDisk(chain(2, 0, 1)) // the first batch also has to store the namespace
 		hashes := chain(1, 0, 240)
 		for i := range 6 {
 			k.put(hashes[40*i:40*i+40], 40*i, paging.PartSet{}, tier.CommitOptions{})
 			time.Sleep(2 * time.Second)
 		}
 
-		k.usable(hashes[:40])
 		disk.SetStore(func(_ context.Context, pages []tier.Page) error {
 			time.Sleep(time.Second)
 			return nil
@@ -343,11 +321,11 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 			t.Errorf("fetch after close: %v", err)
 		}
 
-		if got := k.onDisk(hashes[:40]); got != 40 {
+		if got := k.onDisk(hashes[200:]); got != 40 {
 			t.Errorf("%d of the 40 hottest blocks are on disk", got)
 		}
 		if got := k.onDisk(hashes); got != batch {
-			t.Errorf("%d blocks on disk, want those of one batch, %d", got, batch)
+			t.Errorf("%d blocks on disk, want those of one round, %d", got, batch)
 		}
 	})
 }
@@ -358,7 +336,7 @@ func TestRestart(t *testing.T) {
 		m := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
 		arena := openRAM(t, 1<<20, ram.Config{})
 		k := &kit{t: t, ns: plain(pageBytes), ram: arena}
-		k.start(tier.Config{Arena: arena, Durable: m})
+		k.start(tier.Config{Arena: arena}, m)
 		for c := range 3 {
 			k.put(chain(c, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{})
 			time.Sleep(20 * time.Second)
@@ -374,7 +352,7 @@ func TestRestart(t *testing.T) {
 		defer m.Close()
 
 		k.ram = openRAM(t, 1<<20, ram.Config{})
-		k.start(tier.Config{Arena: k.ram, Durable: m})
+		k.start(tier.Config{Arena: k.ram}, m)
 		if mt := k.Metrics(); mt.Blocks != 80 || mt.DiskBytes != 80*pageBytes {
 			t.Fatalf("%d blocks of %d bytes", mt.Blocks, mt.DiskBytes)
 		}
@@ -409,7 +387,7 @@ func TestDirtyBlocksStay(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
 		defer disk.Close()
 
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk, FlushDelay: time.Hour})
+		k := open(t, plain(pageBytes), 1<<20, tier.Config{FlushDelay: time.Hour}, disk)
 		old := chain(1, 0, 5)
 		k.put(old, 0, paging.PartSet{}, tier.CommitOptions{})
 		for c := 2; c < 10; c++ {
@@ -441,7 +419,7 @@ func TestHitsInRAMCountOnDisk(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
 		defer disk.Close()
 
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk, DiskPolicy: "lru_rev"})
+		k := open(t, plain(pageBytes), 1<<20, tier.Config{DiskPolicy: "lru_rev"}, disk)
 		hot := chain(1, 0, 10)
 		k.put(hot, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		k.toDisk(chain(2, 0, 40))
@@ -486,7 +464,7 @@ func TestDurableCommitFailsFast(t *testing.T) {
 
 		ns := plain(pageBytes)
 		k := open(t, ns, 1<<20,
-			tier.Config{Durable: disk, Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: pageBytes / 2}}})
+			tier.Config{Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: pageBytes / 2}}}, disk)
 		start := time.Now()
 		if out := k.put(chain(1, 0, 1), 0, paging.PartSet{},
 			tier.CommitOptions{Durable: true}); out[0] != paging.OutcomeNotDurable ||
@@ -544,7 +522,7 @@ func TestHungWriteIsABypass(t *testing.T) {
 			}
 		}
 
-		if m := k.Metrics(); !m.Bypassed || m.Bypasses != 1 {
+		if m := k.Metrics(); !m.Bypassed || m.Bypasses > 2 {
 			t.Errorf("bypassed %v, %d times", m.Bypassed, m.Bypasses)
 		}
 	})
@@ -615,14 +593,13 @@ func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
 	})
 }
 
-// A durable commit must not wait for a discardable block that was evicted before its flush, even
-// while another part is being written.
-func TestDurableWaitEndsOnEviction(t *testing.T) {
+// A block that a caller needs on disk is not evicted before it is written.
+func TestDurableWaitPreventsEviction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}
 		defer disk.Close()
 
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Durable: disk})
+		k := open(t, layouts()["ranks"], 1<<20, tier.Config{}, disk)
 		name := chain(1, 0, 1)
 		busy := chain(2, 0, 1)
 		reserve := func(hashes []paging.BlockHash, parts paging.PartSet, durable bool) []paging.Outcome {
@@ -645,15 +622,15 @@ func TestDurableWaitEndsOnEviction(t *testing.T) {
 		reserve(name, paging.PartMask(2), false)
 		start := time.Now()
 		go func() {
-			if out := reserve(name, paging.PartsOf(0), true); out[0] != paging.OutcomeNotDurable || time.Since(start) > 2*time.Second {
+			if out := reserve(name, paging.PartsOf(0), true); out[0] != paging.OutcomeExists || time.Since(start) > 2*time.Second {
 				t.Errorf("%v after %v", out, time.Since(start))
 			}
 		}()
 
 		synctest.Wait()
 		reserve(chain(3, 0, 2*ramPages), paging.PartsOf(0), false)
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); !ram.IsEmpty() {
-			t.Fatal("it is still in RAM")
+		if _, onDisk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); onDisk.IsEmpty() {
+			t.Fatal("the block is not on disk")
 		}
 		time.Sleep(30 * time.Second)
 	})

@@ -116,7 +116,7 @@ func (a *Attachment) acquireSource(rsv *reservation, r *ReserveRequest) (err err
 	if r.Region != 0 {
 		rsv.blocks = r.Blocks
 		rsv.region, err = a.acquireRegion(r.Region, r.Namespace, rsv.parts, r.Blocks, len(r.Hashes))
-		if err == nil && rsv.region.file != nil && r.Device {
+		if err == nil && rsv.region.file != nil && r.Target == paging.TierHBM {
 			a.releaseRegion(rsv.region)
 			err = fmt.Errorf("cannot reserve in HBM from region %d, which is in host memory: %w",
 				r.Region, paging.ErrInvalid)
@@ -124,7 +124,7 @@ func (a *Attachment) acquireSource(rsv *reservation, r *ReserveRequest) (err err
 		return err
 	}
 
-	if !r.Device {
+	if r.Target != paging.TierHBM {
 		return nil
 	}
 

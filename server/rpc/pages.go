@@ -330,7 +330,7 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 		return nil, err
 	}
 
-	r.Device = target == paging.TierHBM
+	r.Target = target
 	if r.Blocks, err = decodeIndexes(m.GetRegionBlocks()); err != nil {
 		return nil, err
 	}

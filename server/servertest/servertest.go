@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/config"
@@ -139,7 +140,17 @@ func Start(t testing.TB, cfg config.Config, drivers server.Drivers) *Node {
 			t.Errorf("node: %v", err)
 		}
 	})
+
+	// Writers with a short timeout would otherwise find the memory tiers smaller than configured.
+	testutil.Eventually(t, "the memory tiers reach their full size", func() bool {
+		m := s.Metrics()
+		return !growing(&m.RAM) && !growing(m.HBM)
+	})
 	return n
+}
+
+func growing(u *tier.Usage) bool {
+	return u != nil && u.Growing && u.Reason == ""
 }
 
 // Stop shuts the node down and returns the result of Serve. It is idempotent.

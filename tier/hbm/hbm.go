@@ -240,10 +240,10 @@ func (a *Arena) markFailed(err error) {
 	}
 }
 
-// Alloc implements tier.Arena. A failed device reports no space.
+// Alloc implements tier.Arena. The error of a failed device is also paging.ErrUnavailable.
 func (a *Arena) Alloc(tenant string, bytes, owner uint32, numaNode int) (tier.Ref, error) {
 	if a.failure.Load() != nil {
-		return 0, paging.ErrNoSpace
+		return 0, errors.Join(paging.ErrNoSpace, paging.ErrUnavailable)
 	}
 	return a.Arena.Alloc(tenant, bytes, owner, numaNode)
 }

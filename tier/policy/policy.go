@@ -165,6 +165,44 @@ func (p *Policy) Hit(id ID, a Access) {
 	p.order.hit(id, a)
 }
 
+// Miss reports a requested block that is not resident and will be inserted later. Call it from the
+// tail of a request to its head, passing 0 and then each result to the next call.
+//
+// Insert assumes that a block is used at least as often as the child inserted just before it. Miss
+// extends that to a chain that is inserted in several steps, head first.
+func (p *Policy) Miss(key uint64, childUses uint8) (uses uint8) {
+	o, supported := p.order.(*reuse)
+	if !supported {
+		return 0
+	}
+
+	if uses = max(o.history.pop(key), childUses); uses > 0 {
+		o.history.put(key, uses, o.members)
+	}
+	return uses
+}
+
+// EvictBefore makes a resident block the next older neighbour of another, if the policy ranks them
+// alike. It restores the tail-first order of a chain that was inserted in several steps. Only the
+// default policy acts on it.
+func (p *Policy) EvictBefore(id, other ID) {
+	o, supported := p.order.(*reuse)
+	n, next := p.blocks.at(id), p.blocks.at(other)
+	if !supported || n.state != ordered || next.state != ordered || n.level != next.level || n.queue != next.queue {
+		return
+	}
+
+	l := o.queue(n)
+	p.blocks.unlink(l, id)
+	n.tick, n.prev, n.next = next.tick, next.prev, other
+	if next.prev == none {
+		l.oldest = id
+	} else {
+		p.blocks.at(next.prev).next = id
+	}
+	next.prev = id
+}
+
 // Retain sets a resident block's priority and TTL deadline (0 for never). It does not count as an
 // access.
 func (p *Policy) Retain(id ID, priority uint8, expires int64) {

@@ -2,6 +2,7 @@ package tiertest
 
 import (
 	"context"
+	"sync"
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/tier"
@@ -55,9 +56,11 @@ func (f *Faulty) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) 
 
 // LoadAll implements tier.Durable. Each page counts as one Load and passes through the hook.
 func (f *Faulty) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+	var reads sync.WaitGroup
 	for i, p := range pages {
-		errs[i] = f.Load(ctx, p, refs[i], dst[i])
+		reads.Go(func() { errs[i] = f.Load(ctx, p, refs[i], dst[i]) })
 	}
+	reads.Wait()
 }
 
 // Free implements tier.Tier.

@@ -117,6 +117,8 @@ const (
 	Reason_REASON_ATTACHMENT_ENDED Reason = 12
 	// Only unreachable nodes have the block.
 	Reason_REASON_UNREACHABLE Reason = 13
+	// Loading the block would miss the deadline, or take longer than computing it.
+	Reason_REASON_TOO_SLOW Reason = 14
 )
 
 // Enum value maps for Reason.
@@ -136,6 +138,7 @@ var (
 		11: "REASON_CANCELLED",
 		12: "REASON_ATTACHMENT_ENDED",
 		13: "REASON_UNREACHABLE",
+		14: "REASON_TOO_SLOW",
 	}
 	Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":       0,
@@ -152,6 +155,7 @@ var (
 		"REASON_CANCELLED":         11,
 		"REASON_ATTACHMENT_ENDED":  12,
 		"REASON_UNREACHABLE":       13,
+		"REASON_TOO_SLOW":          14,
 	}
 )
 
@@ -687,7 +691,7 @@ const file_kvtier_v1_types_proto_rawDesc = "" +
 	"\bTIER_HBM\x10\x01\x12\f\n" +
 	"\bTIER_RAM\x10\x02\x12\r\n" +
 	"\tTIER_NVME\x10\x03\x12\x0f\n" +
-	"\vTIER_REMOTE\x10\x04*\xcc\x02\n" +
+	"\vTIER_REMOTE\x10\x04*\xe1\x02\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10REASON_NOT_FOUND\x10\x01\x12\x17\n" +
@@ -703,7 +707,8 @@ const file_kvtier_v1_types_proto_rawDesc = "" +
 	"\x12\x14\n" +
 	"\x10REASON_CANCELLED\x10\v\x12\x1b\n" +
 	"\x17REASON_ATTACHMENT_ENDED\x10\f\x12\x16\n" +
-	"\x12REASON_UNREACHABLE\x10\r*\xfb\x03\n" +
+	"\x12REASON_UNREACHABLE\x10\r\x12\x13\n" +
+	"\x0fREASON_TOO_SLOW\x10\x0e*\xfb\x03\n" +
 	"\tErrorCode\x12\x1a\n" +
 	"\x16ERROR_CODE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14ERROR_CODE_NOT_FOUND\x10\x01\x12\x17\n" +

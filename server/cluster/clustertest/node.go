@@ -118,8 +118,8 @@ func (n *Node) open() (err error) {
 		return err
 	}
 
-	n.Tiers, err = tier.Open(ctx,
-		tier.Config{Arena: n.RAM, Durable: n.FaultyDisk, Peers: n.Cluster, TrackChanges: true})
+	n.Tiers, err = tier.OpenWithDisks(ctx,
+		tier.Config{Arena: n.RAM, Peers: n.Cluster, TrackChanges: true}, n.FaultyDisk)
 	if err != nil {
 		return err
 	}

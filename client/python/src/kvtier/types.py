@@ -51,6 +51,7 @@ class Reason(enum.IntEnum):
     CANCELLED = 11
     ATTACHMENT_ENDED = 12
     UNREACHABLE = 13
+    TOO_SLOW = 14
     UNKNOWN = 255  # sent by a newer node
 
 

@@ -87,12 +87,12 @@ var patches = []patch{
 	{
 		// A leased block is unpinned, so its slot can be reused.
 		file:   "tier/fetch.go",
-		anchor: "pinned.ids[i] = id",
+		anchor: "pinned.ids[i] = b.id",
 		replacement: `$0
 			if failpoint.On("reuse-leased-slot") {
-				h.drainAccessBufferLocked()
+				h.mu.applyHits()
 				pinned.ids[i] = 0
-				h.unpinLocked(id, b)
+				h.catalog.unpin(f.target, b)
 			}`,
 	},
 	{

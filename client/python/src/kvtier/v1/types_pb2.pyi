@@ -34,6 +34,7 @@ class Reason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REASON_CANCELLED: _ClassVar[Reason]
     REASON_ATTACHMENT_ENDED: _ClassVar[Reason]
     REASON_UNREACHABLE: _ClassVar[Reason]
+    REASON_TOO_SLOW: _ClassVar[Reason]
 
 class ErrorCode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -75,6 +76,7 @@ REASON_STOPPING: Reason
 REASON_CANCELLED: Reason
 REASON_ATTACHMENT_ENDED: Reason
 REASON_UNREACHABLE: Reason
+REASON_TOO_SLOW: Reason
 ERROR_CODE_UNSPECIFIED: ErrorCode
 ERROR_CODE_NOT_FOUND: ErrorCode
 ERROR_CODE_NO_SPACE: ErrorCode

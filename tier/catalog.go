@@ -1,0 +1,397 @@
+package tier
+
+import (
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// catalog records where every page is. It keeps the index, the levels and the write-back queues
+// consistent with each other:
+//
+//   - A block has a record as long as it has a copy in some level, or a reservation.
+//   - All readable copies of a page have the checksum that the index holds.
+//   - A dirty RAM copy pins a disk copy, which is empty until it is written. The disk policy thus
+//     sees every access from the start, whatever the order and timing of write-back.
+//
+// It makes no decisions and does no I/O. Guarded by the indexLock.
+type catalog struct {
+	index   *index
+	ram     *level
+	disk    *level // empty if the node has no disks
+	devices []*level
+	levels  []*level // all of the above, fastest first
+	disks   diskSet
+
+	dirty      dirtyQueues
+	changes    changeLog
+	history    history
+	spaceFreed broadcast // a write-back or offload has ended, so an allocation may succeed now
+	metrics    *Metrics
+
+	onPublish func(b *block, part int) // a page has become visible in RAM
+	onRemove  func(b *block)           // b was dropped, or has lost its last copy
+}
+
+func newCatalog(cfg *Config, metrics *Metrics) *catalog {
+	c := &catalog{index: newIndex(), disks: newDiskSet(cfg.Disks), metrics: metrics}
+	c.changes = changeLog{enabled: cfg.TrackChanges, signal: make(chan struct{}, 1)}
+
+	inMemory := func(kind paging.Tier, a Arena) *level {
+		budget := a.Usage().BudgetBytes
+		return &level{kind: kind, arena: a, free: a.Free, budget: budget, policyName: cfg.RAMPolicy, index: c.index}
+	}
+	for i, device := range cfg.Devices {
+		l := inMemory(paging.TierHBM, device)
+		l.device = i
+		l.copyIDs = make(map[blockID]uint32)
+		c.devices = append(c.devices, l)
+	}
+	c.ram = inMemory(paging.TierRAM, cfg.Arena)
+	c.disk = &level{kind: paging.TierNVMe, free: c.disks.free, policyName: cfg.DiskPolicy, index: c.index}
+	for _, d := range cfg.Disks {
+		c.disk.budget += d.BudgetBytes
+	}
+
+	c.levels = append(c.levels, c.devices...)
+	c.levels = append(c.levels, c.ram, c.disk)
+	return c
+}
+
+// addTenant creates the state of the next tenant number.
+func (c *catalog) addTenant(q Quota) {
+	for _, l := range c.devices {
+		l.addTenant(q.DeviceBytes)
+	}
+	c.ram.addTenant(q.RAMBytes)
+	c.disk.addTenant(q.DiskBytes)
+	c.dirty.byTenant = append(c.dirty.byTenant, new(blockList))
+}
+
+// onDevices returns the parts of b that are in the HBM of any device.
+func (c *catalog) onDevices(b *block) (parts paging.PartSet) {
+	if b.devices != 0 {
+		for _, l := range c.devices {
+			parts = parts.Union(l.parts(b))
+		}
+	}
+	return parts
+}
+
+// inMemory returns the parts of b that are in RAM or HBM.
+func (c *catalog) inMemory(b *block) paging.PartSet { return c.ram.parts(b).Union(c.onDevices(b)) }
+
+// stored returns the parts of b that are in any level.
+func (c *catalog) stored(b *block) paging.PartSet { return c.inMemory(b).Union(c.disk.parts(b)) }
+
+// readable is like stored, but ignores disks that are not responding.
+func (c *catalog) readable(b *block) paging.PartSet {
+	parts := c.inMemory(b)
+	for part, ref := range c.disk.refsOf(b) {
+		if ref != 0 && !c.disks.of(ref).unreadable {
+			parts = parts.With(part)
+		}
+	}
+	return parts
+}
+
+// notBelow returns the parts of b in l that no slower level has.
+func (c *catalog) notBelow(l *level, b *block) paging.PartSet {
+	parts := l.parts(b).Minus(c.disk.parts(b))
+	if l.kind == paging.TierHBM {
+		parts = parts.Minus(c.ram.parts(b))
+	}
+	return parts
+}
+
+// onlyOnDevices returns the parts of b that are in HBM and nowhere else.
+func (c *catalog) onlyOnDevices(b *block) paging.PartSet {
+	return c.onDevices(b).Minus(c.ram.parts(b)).Minus(c.disk.parts(b))
+}
+
+// partsOnDisk returns the parts of b that one disk holds.
+func (c *catalog) partsOnDisk(d *disk, b *block) (parts paging.PartSet) {
+	for part, ref := range c.disk.refsOf(b) {
+		if ref != 0 && c.disks.of(ref) == d {
+			parts = parts.With(part)
+		}
+	}
+	return parts
+}
+
+// source returns the fastest level other than RAM that has a page, or nil.
+func (c *catalog) source(b *block, part int) *level {
+	for _, l := range c.levels {
+		if l != c.ram && l.ref(b, part) != 0 {
+			return l
+		}
+	}
+	return nil
+}
+
+// slowestTier returns the slowest tier needed to read parts of b, or TierNone if one is missing.
+func (c *catalog) slowestTier(b *block, parts paging.PartSet) paging.Tier {
+	covers := func(have paging.PartSet) bool { return !have.IsEmpty() && have.Contains(parts) }
+	switch {
+	case covers(c.onDevices(b)):
+		return paging.TierHBM
+	case covers(c.inMemory(b)):
+		return paging.TierRAM
+	case covers(c.stored(b)):
+		return paging.TierNVMe
+	}
+	return paging.TierNone
+}
+
+// unpin releases a pin on b's copy in l. This may remove the block.
+func (c *catalog) unpin(l *level, b *block) {
+	if l.releasePin(b) {
+		c.applyDeferred(l, b)
+	}
+}
+
+// applyDeferred carries out a removal that had to wait for the pins of b's copy, or else makes the
+// copy evictable. It does nothing while the copy is pinned.
+func (c *catalog) applyDeferred(l *level, b *block) {
+	cp := l.copyOf(b)
+	if cp == nil || cp.pins > 0 {
+		return
+	}
+
+	useless := cp.units == 0 || cp.has(hidden) || b.has(dropped)
+	demoted := cp.has(evictPending) && c.notBelow(l, b).IsEmpty()
+	if useless || demoted {
+		c.removePages(l, b, c.index.namespaceOf(b).all, false)
+	} else {
+		l.makeEvictable(b, cp)
+	}
+}
+
+// publish makes the page in a reserved slot visible, and takes ownership of the slot. The caller
+// has pinned b's copy in l.
+func (c *catalog) publish(l *level, b *block, part int, ref Ref, sum uint64) {
+	n := c.index.namespaceOf(b)
+	if b.has(dropped) || l.refsOf(b)[part] != 0 {
+		c.freeReserved(l, n, part, ref)
+		return
+	}
+
+	// A page that was computed again may differ from a copy that could not be read. Both versions
+	// are valid, but the index has only one checksum.
+	if sums := c.index.sumsOf(b); sums[part] != sum {
+		for _, other := range c.levels {
+			if other.ref(b, part) != 0 {
+				c.discardPage(other, b, part)
+			}
+		}
+		sums[part] = sum
+	}
+
+	l.shareOf(b).reserved -= n.slot[part]
+	l.addPage(b, part, ref)
+	c.changes.record(n, &b.hash)
+	if l == c.ram {
+		c.markDirty(b, flushEventually)
+		c.onPublish(b, part)
+	}
+}
+
+// freeReserved frees a reserved slot that was never published. ref may be 0.
+func (c *catalog) freeReserved(l *level, n *namespace, part int, ref Ref) {
+	if ref != 0 {
+		l.free(ref)
+		l.shares[n.tenant.num].reserved -= n.slot[part]
+	}
+}
+
+// evict removes parts of an unpinned copy to free space, and returns the bytes freed. This may
+// remove the block.
+func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
+	if lost := c.notBelow(l, b).Intersect(parts); !lost.IsEmpty() {
+		if l.kind == paging.TierHBM || !c.onDevices(b).Contains(lost) {
+			c.metrics.EvictedUncopied++
+		}
+		if l.copyOf(b).dirty != notDirty {
+			c.countDroppedWriteback(b, lost)
+			c.dirty.lastDropped = time.Now()
+		}
+	}
+	if parts.Contains(l.parts(b)) {
+		l.evictedBlocks++
+	}
+
+	bytes := c.removePages(l, b, parts, true)
+	l.evictedBytes += bytes
+	return bytes
+}
+
+func (c *catalog) countDroppedWriteback(b *block, parts paging.PartSet) {
+	c.metrics.DroppedWritebacks++
+	c.metrics.DroppedWritebackBytes += c.index.namespaceOf(b).bytesOf(parts)
+}
+
+// removePages frees parts of b's copy in l, and then the copy and the block if nothing is left of
+// them. Only a disk copy may be pinned, because only disk drivers protect running reads themselves.
+func (c *catalog) removePages(l *level, b *block, parts paging.PartSet, evicted bool) (bytes int64) {
+	cp := l.copyOf(b)
+	if cp == nil {
+		return 0
+	}
+
+	if bytes = l.freePages(b, parts); bytes > 0 {
+		c.changes.record(c.index.namespaceOf(b), &b.hash)
+		if c.stored(b).IsEmpty() {
+			c.history.append(c.index.hash(b.ns, &b.hash), removalReasonOf(b, evicted))
+		}
+	}
+	if cp.units > 0 || cp.pins > 0 {
+		return bytes
+	}
+
+	if l == c.ram {
+		c.markClean(b)
+	}
+	l.deleteCopy(b, evicted)
+	c.removeIfUnused(b)
+	return bytes
+}
+
+// removeIfUnused removes the record of a block that has no copies or reservations.
+func (c *catalog) removeIfUnused(b *block) {
+	if b.ramCopy != 0 || b.diskCopy != 0 || b.devices != 0 {
+		return
+	}
+	if _, reserved := c.index.reserved[b.id]; !reserved {
+		c.onRemove(b)
+		c.index.remove(b)
+	}
+}
+
+// discardPage removes a corrupt, unreadable or outdated page from a level. This may remove the
+// block.
+func (c *catalog) discardPage(l *level, b *block, part int) {
+	n := c.index.namespaceOf(b)
+	switch {
+	case l == c.disk:
+		inRAM := b.ramCopy != 0
+		c.removePages(l, b, paging.PartsOf(part), false)
+		if inRAM {
+			c.markDirty(b, flushEventually)
+		}
+	case l != c.ram:
+		c.hideDeviceCopy(l, b)
+	case l.evictable(b) && c.notBelow(l, b).IsEmpty():
+		c.removePages(l, b, n.all, false)
+	default:
+		// Every write and load passes through RAM, so hiding the copy would block them until its
+		// readers finish. After a drop, they use a new record.
+		c.drop(b)
+	}
+}
+
+// hideDeviceCopy makes an HBM copy invisible and frees it once it is unpinned.
+func (c *catalog) hideDeviceCopy(l *level, b *block) {
+	l.copyOf(b).flags |= hidden
+	c.changes.record(c.index.namespaceOf(b), &b.hash)
+	c.applyDeferred(l, b)
+}
+
+// drop hides a block and frees its pages. It returns false if some have to wait for their readers.
+func (c *catalog) drop(b *block) (freedNow bool) {
+	if b.has(dropped) {
+		return false
+	}
+
+	n := c.index.namespaceOf(b)
+	c.ram.pin(b) // keeps the record until the end of this function
+	c.index.unlink(b)
+	c.changes.record(n, &b.hash)
+	c.onRemove(b)
+	if !c.ram.copyOf(b).has(flushing) {
+		c.markClean(b)
+	}
+
+	c.removePages(c.disk, b, n.all, false)
+	for _, l := range c.devices {
+		c.applyDeferred(l, b)
+	}
+	c.unpin(c.ram, b)
+	c.spaceFreed.notify()
+	return b.id == 0
+}
+
+// markDirty queues the pages of b that are in RAM but not on disk for write-back, with at least the
+// given urgency.
+func (c *catalog) markDirty(b *block, u urgency) {
+	cp := c.ram.copyOf(b)
+	if len(c.disks) == 0 || cp == nil || b.has(dropped) {
+		return
+	}
+
+	u = max(u, urgencyOf(b))
+	if cp.dirty >= u || c.notBelow(c.ram, b).IsEmpty() {
+		return
+	}
+
+	n := c.index.namespaceOf(b)
+	if cp.dirty == notDirty {
+		c.disk.pin(b)
+	} else {
+		c.dirty.queue(n.tenant, cp.dirty).remove(b.id)
+	}
+	c.ram.setDirty(b, u)
+
+	// If a flush is running, the flusher queues the remaining pages when it ends.
+	if !cp.has(flushing) {
+		c.dirty.queue(n.tenant, u).pushBack(b.id, n.allSlots)
+		c.dirty.changed.notify()
+	}
+}
+
+// markClean cancels the write-back of b's RAM copy.
+func (c *catalog) markClean(b *block) {
+	if u := c.ram.copyOf(b).dirty; u != notDirty {
+		c.dirty.queue(c.index.namespaceOf(b).tenant, u).remove(b.id)
+		c.ram.setDirty(b, notDirty)
+		c.unpin(c.disk, b)
+	}
+}
+
+// metaRefreshSeconds is how precisely the disks remember a block's last use.
+const metaRefreshSeconds = 600
+
+// recordHit reports a hit to the eviction policies. It also counts for the levels below the one
+// that served it, where the block would otherwise look cold.
+func (c *catalog) recordHit(h hit) {
+	b := h.block
+	if h.level.kind == paging.TierHBM {
+		h.level.copyOf(b).flags &^= evictPending
+		h.level.recordHit(h)
+	}
+	c.ram.recordHit(h)
+	c.disk.recordHit(h)
+
+	staleOnDisk := b.hits == 0 || b.lastUsed/metaRefreshSeconds != h.now/metaRefreshSeconds
+	b.lastUsed = h.now
+	b.hits = min(b.hits, 254) + 1
+	if len(c.disks) == 0 {
+		return
+	}
+	if staleOnDisk {
+		c.persistMeta(b)
+	}
+
+	// A reused block deserves a disk copy, even if the disk has evicted it before.
+	if !c.index.namespaceOf(b).spareParts(b).Contains(c.notBelow(c.ram, b)) {
+		c.markDirty(b, flushSoon)
+	}
+}
+
+// persistMeta updates the priority and last use that the disks have recorded for b.
+func (c *catalog) persistMeta(b *block) {
+	for part, ref := range c.disk.refsOf(b) {
+		if ref != 0 && c.disks.of(ref).driver != nil {
+			c.disks.of(ref).driver.UpdateMeta(c.index.describePage(b, part), driverRef(ref))
+		}
+	}
+}

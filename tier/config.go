@@ -1,0 +1,95 @@
+package tier
+
+import (
+	"cmp"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
+)
+
+// Config configures a Hierarchy. The caller keeps ownership of the tiers and closes them after the
+// Hierarchy.
+type Config struct {
+	Arena   Arena    // RAM; required
+	Disks   []Disk   // optional; at most MaxDisks
+	Devices []Device // HBM; optional; at most MaxDevices
+	Peers   Peers    // other nodes; optional
+	// TrackChanges enables the change feed; see Changes.
+	TrackChanges bool
+
+	RAMPolicy  string // eviction policy for RAM and HBM (default: DefaultPolicy)
+	DiskPolicy string // eviction policy for the disk (default: DefaultPolicy)
+
+	// Quotas holds per-tenant limits. Unlisted tenants are unlimited. The arena enforces the RAM
+	// quotas from its own configuration.
+	Quotas map[string]Quota
+
+	// MaxPageBytes is the largest page that RegisterNamespace accepts. 0 disables the check.
+	MaxPageBytes int64
+	// MaxNamespaces limits the registered namespaces (default: 65,536). Empty, unreferenced
+	// namespaces expire after 24 hours without use.
+	MaxNamespaces int
+	// MaxIndexBytes limits the memory of the index; see IndexBytesPerBlock. At the limit, new blocks
+	// evict old ones even if the tiers have space. 0 means unlimited.
+	MaxIndexBytes int64
+
+	// FlushDelay is the age at which an unused dirty block is written to disk while RAM is less than
+	// half full (default: 10 s).
+	FlushDelay time.Duration
+	// IncompleteTimeout is how long a block waits for its remaining parts (default: 60 s).
+	IncompleteTimeout time.Duration
+
+	Logger *slog.Logger // receives state changes; optional
+}
+
+// Quota limits a tenant's use of each tier, in slot bytes. 0 means unlimited.
+type Quota struct {
+	RAMBytes    int64
+	DiskBytes   int64 // on all disks together
+	DeviceBytes int64 // per device
+}
+
+// Config defaults.
+const (
+	DefaultPolicy     = policy.Default
+	DefaultFlushDelay = 10 * time.Second
+	DefaultReadDepth  = 32
+)
+
+// Config limits.
+const (
+	MaxDevices = 32
+	MaxDisks   = 256
+)
+
+func (c Config) withDefaults() (Config, error) {
+	if c.Arena == nil {
+		return c, fmt.Errorf("tier: Config.Arena is nil: %w", paging.ErrInvalid)
+	}
+	if c.FlushDelay < 0 || c.IncompleteTimeout < 0 || c.MaxIndexBytes < 0 || c.MaxNamespaces < 0 {
+		return c, fmt.Errorf("tier: Config has a negative duration or count: %w", paging.ErrInvalid)
+	}
+	if len(c.Devices) > MaxDevices || len(c.Disks) > MaxDisks {
+		return c, fmt.Errorf("tier: %d devices and %d disks, want at most %d and %d: %w",
+			len(c.Devices), len(c.Disks), MaxDevices, MaxDisks, paging.ErrInvalid)
+	}
+
+	c.RAMPolicy = cmp.Or(c.RAMPolicy, DefaultPolicy)
+	c.DiskPolicy = cmp.Or(c.DiskPolicy, DefaultPolicy)
+	c.MaxNamespaces = cmp.Or(c.MaxNamespaces, 65536)
+	c.FlushDelay = cmp.Or(c.FlushDelay, DefaultFlushDelay)
+	c.IncompleteTimeout = cmp.Or(c.IncompleteTimeout, time.Minute)
+	if c.Logger == nil {
+		c.Logger = slog.New(slog.DiscardHandler)
+	}
+
+	for _, name := range []string{c.RAMPolicy, c.DiskPolicy} {
+		if _, err := policy.New(name, 1, nil); err != nil {
+			return c, fmt.Errorf("tier: %w: %w", err, paging.ErrInvalid)
+		}
+	}
+	return c, nil
+}

@@ -1,0 +1,208 @@
+package tier
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/policy"
+)
+
+// This file holds the calls that control where stored blocks are kept.
+
+const (
+	// MaxPriority is the highest retention priority.
+	MaxPriority = policy.MaxPriority
+	// MaxPin is the longest duration of a Pin.
+	MaxPin = 24 * time.Hour
+)
+
+// forEachBlock calls visit, under the lock, for each of hashes that is in the index.
+func (h *Hierarchy) forEachBlock(ns paging.NamespaceID, hashes []paging.BlockHash, visit func(i int, b *block)) error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	n, err := h.namespaceLocked(ns)
+	if err != nil {
+		return err
+	}
+
+	for i := range hashes {
+		if b := h.catalog.index.find(n, &hashes[i]); b != nil {
+			visit(i, b)
+		}
+		h.mu.yield(1 + n.parts)
+	}
+	return nil
+}
+
+// forEachStored returns the result of apply for every stored block, and ItemMissing for the others.
+func (h *Hierarchy) forEachStored(
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	apply func(b *block) paging.ItemOutcome,
+) ([]paging.ItemOutcome, error) {
+	if len(hashes) == 0 || len(hashes) > paging.MaxCallBlocks {
+		return nil, fmt.Errorf("%d block hashes, want 1 to %d: %w", len(hashes), paging.MaxCallBlocks, paging.ErrInvalid)
+	}
+
+	out := make([]paging.ItemOutcome, len(hashes))
+	for i := range out {
+		out[i] = paging.ItemMissing
+	}
+	err := h.forEachBlock(ns, hashes, func(i int, b *block) {
+		if !h.catalog.stored(b).IsEmpty() {
+			out[i] = apply(b)
+		}
+	})
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// backgroundLoads starts the loads of one call into RAM. It stops trying after maxAllocFailures.
+type backgroundLoads struct {
+	evictor  *evictor
+	failures int
+}
+
+// startLocked reports whether parts of b are on their way to RAM.
+func (l *backgroundLoads) startLocked(b *block, parts paging.PartSet) bool {
+	e := l.evictor
+	needsSpace := !e.scheduler.arrivingLocked(e.catalog.ram, b).Contains(parts)
+	if (needsSpace && l.failures >= maxAllocFailures) || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
+		l.failures++
+		return false
+	}
+	return true
+}
+
+// Retain sets the priority and TTL of blocks. Priorities above MaxPriority are clipped. Errors are
+// those of Lookup.
+func (h *Hierarchy) Retain(
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	r paging.Retention,
+) ([]paging.ItemOutcome, error) {
+	now := nowSeconds()
+	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
+		h.retention.retain(b, r, now)
+		if r.Priority > MaxPriority {
+			return paging.ItemClipped
+		}
+		return paging.ItemAccepted
+	})
+}
+
+// Pin keeps blocks in RAM for ttl, up to MaxPin. A ttl of 0 unpins them. Errors are those of
+// Lookup.
+//
+// ItemDeferred means that the block is still being loaded, and ItemRejected that there was no space
+// to load it. ItemClipped means that ttl was shortened, or that the block was not pinned because
+// pins already use a quarter of RAM or of the tenant's quota. Parts added later are pinned too; if
+// they exceed that limit, the block is unpinned.
+func (h *Hierarchy) Pin(
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	ttl time.Duration,
+) ([]paging.ItemOutcome, error) {
+	until := nowSeconds() + secondsOf(min(ttl, MaxPin))
+	loads := backgroundLoads{evictor: h.evictor}
+	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
+		missing := h.catalog.stored(b).Minus(h.catalog.ram.parts(b))
+		switch {
+		case ttl <= 0:
+			h.retention.unpin(b)
+		case !h.retention.pin(b, until):
+			return paging.ItemClipped
+		case !loads.startLocked(b, missing):
+			h.retention.unpin(b)
+			return paging.ItemRejected
+		case !missing.IsEmpty():
+			return paging.ItemDeferred
+		case ttl > MaxPin:
+			return paging.ItemClipped
+		}
+		return paging.ItemAccepted
+	})
+}
+
+// Demote moves blocks from HBM or RAM (the default) to a lower tier. ItemDeferred means that the
+// block leaves once it is copied and unpinned. ItemRejected means that there is no lower tier or no
+// space in it. Errors are those of Lookup, and paging.ErrInvalid for any other tier.
+func (h *Hierarchy) Demote(
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	from paging.Tier,
+) ([]paging.ItemOutcome, error) {
+	c := h.catalog
+	levels := []*level{c.ram}
+	if from == paging.TierHBM {
+		levels = c.devices
+	} else if from != paging.TierNone && from != paging.TierRAM {
+		return nil, fmt.Errorf("cannot demote from tier %v; use HBM or RAM: %w", from, paging.ErrInvalid)
+	}
+
+	loads := backgroundLoads{evictor: h.evictor}
+	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
+		switch {
+		case from == paging.TierHBM:
+			if !loads.startLocked(b, c.onlyOnDevices(b)) {
+				return paging.ItemRejected
+			}
+		case len(c.disks) == 0:
+			return paging.ItemRejected
+		default:
+			c.markDirty(b, flushNow)
+		}
+
+		outcome := paging.ItemAccepted
+		for _, l := range levels {
+			if l.parts(b).IsEmpty() {
+				continue
+			}
+			l.copyOf(b).flags |= evictPending
+			c.applyDeferred(l, b)
+			if l.copyID(b) != 0 {
+				outcome = paging.ItemDeferred
+			}
+		}
+		return outcome
+	})
+}
+
+// Drop removes blocks from every tier. ItemDeferred means that the block is no longer visible, but
+// a lease still holds its memory. Errors are those of Lookup.
+func (h *Hierarchy) Drop(ns paging.NamespaceID, hashes []paging.BlockHash) ([]paging.ItemOutcome, error) {
+	h.recovery.rememberDrops(ns, hashes)
+	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
+		h.metrics.DroppedBlocks++
+		if h.catalog.drop(b) {
+			return paging.ItemAccepted
+		}
+		return paging.ItemDeferred
+	})
+}
+
+// RequestFlush starts flushing blocks and returns the parts that are already on disk, or all stored
+// parts if there is no disk. Callers poll it until the flush is complete.
+func (h *Hierarchy) RequestFlush(
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+) (flushed []paging.PartSet, err error) {
+	c := h.catalog
+	if len(c.disks) == 0 {
+		flushed, _, err = h.Held(ns, hashes, paging.PartSet{})
+		return flushed, err
+	}
+
+	flushed = make([]paging.PartSet, len(hashes))
+	loads := backgroundLoads{evictor: h.evictor}
+	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
+		flushed[i] = c.disk.parts(b)
+		c.markDirty(b, flushNow)
+		loads.startLocked(b, c.onlyOnDevices(b)) // a failure is retried on the next poll
+	})
+	return flushed, err
+}

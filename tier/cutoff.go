@@ -1,0 +1,170 @@
+package tier
+
+import (
+	"context"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// cutoff decides how much of a fetch is worth loading. A row is left out if it would arrive after
+// the deadline, or later than the engine could compute it.
+//
+// The decision is revised while the fetch runs, in both directions, so a wrong estimate is corrected
+// by the fetch's own transfers. The zero value never cuts.
+type cutoff struct {
+	deadline        time.Time // zero if there is none
+	safeDeadline    time.Time // what a fetch aims for once it cannot load everything
+	blocksPerSecond float64   // the engine's prefill speed; 0 if unknown
+
+	nextCheck time.Time
+	uncutRows int // length of the plan without the cutoff; 0 if nothing is cut
+}
+
+// cutoffInterval is how often a running fetch revises its cutoff.
+const cutoffInterval = 100 * time.Millisecond
+
+func newCutoff(ctx context.Context, now time.Time, blocksPerSecond float64) cutoff {
+	c := cutoff{blocksPerSecond: blocksPerSecond}
+	if deadline, ok := ctx.Deadline(); ok {
+		c.deadline = deadline
+		c.safeDeadline = now.Add(deadline.Sub(now) / 5 * 4)
+	}
+	return c
+}
+
+// rowsWorthLoading returns the best number of rows to deliver. arrivals[i] is the predicted time in
+// seconds until rows 0 to i are all resident.
+func (c *cutoff) rowsWorthLoading(now time.Time, arrivals []float64) (rows int) {
+	secondsLeft := math.Inf(1)
+	if n := len(arrivals); n > 0 && !c.deadline.IsZero() && arrivals[n-1] > c.deadline.Sub(now).Seconds() {
+		secondsLeft = max(0, c.safeDeadline.Sub(now).Seconds())
+	}
+
+	// A slow row can pay off through the resident rows behind it, so compare whole prefixes.
+	bestSaving := 0.0
+	for i, arrival := range arrivals {
+		if arrival > secondsLeft {
+			break
+		}
+
+		if c.blocksPerSecond <= 0 {
+			rows = i + 1
+		} else if saving := float64(i+1)/c.blocksPerSecond - arrival; saving >= bestSaving {
+			rows, bestSaving = i+1, saving
+		}
+	}
+	return rows
+}
+
+// applyCutoffLocked revises the plan if a check is due, and reports whether the plan has grown.
+// finished says that every planned row is ready.
+func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
+	c, now := &l.cutoff, time.Now()
+	due := !now.Before(c.nextCheck)
+	if finished {
+		due = c.uncutRows > 0
+	}
+	if !due || (c.deadline.IsZero() && c.blocksPerSecond <= 0) {
+		return false
+	}
+
+	c.nextCheck = now.Add(cutoffInterval)
+	forecasts := l.forecastsLocked(now)
+	if c.uncutRows == 0 && !slices.ContainsFunc(forecasts, func(fc laneForecast) bool { return fc.rate > 0 }) {
+		return false
+	}
+
+	uncut := l.planLocked(l.limit)
+	rows := c.rowsWorthLoading(now, l.predictArrivalsLocked(uncut, forecasts))
+	if rows < uncut {
+		l.probeLocked(rows)
+	}
+	if l.req.Mode == ModeSet {
+		l.cutSetLocked(rows)
+		return false
+	}
+
+	c.uncutRows = 0
+	if rows < uncut {
+		c.uncutRows = uncut
+		rows = l.planLocked(rows)
+	}
+	grown = rows > l.usable
+	if grown || (rows < l.usable && !finished) {
+		l.setPlanLocked(rows)
+	}
+	return grown
+}
+
+// cutSetLocked gives up the rows of a set, from first on, that need a disk or a peer.
+func (l *loader) cutSetLocked(first int) {
+	l.h.scheduler.withdrawLocked(l.flow, first)
+	l.next = min(l.next, first)
+	for i := first; i < l.usable; i++ {
+		l.h.mu.yield(2)
+		l.rows[i].pending = 0
+		if !l.slowPartsLocked(i, l.wantedLocked(i)).IsEmpty() {
+			l.giveUpLocked(i, paging.ReasonTooSlow)
+		}
+	}
+}
+
+// forecastsLocked returns a forecast for each disk, followed by one for the peers.
+func (l *loader) forecastsLocked(now time.Time) (forecasts []laneForecast) {
+	for _, lane := range l.h.scheduler.disks {
+		forecasts = append(forecasts, lane.forecast(l.flow, now))
+	}
+	return append(forecasts, laneForecast{rate: l.flow.peerMeter.rate(now)})
+}
+
+// slowPartsLocked returns those of parts that row i needs from a disk or a peer.
+func (l *loader) slowPartsLocked(i int, parts paging.PartSet) paging.PartSet {
+	if b := l.blockLocked(i); b != nil {
+		return parts.Minus(l.h.catalog.inMemory(b))
+	}
+	return parts
+}
+
+// predictArrivalsLocked returns the input of rowsWorthLoading for a plan of the given length.
+func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []float64 {
+	c := l.h.catalog
+	arrivals := make([]float64, rows)
+	bytes := make([]int64, len(forecasts))
+	latest := 0.0
+	for i := range rows {
+		l.h.mu.yield(1 + l.parts.Len())
+		wanted := l.ns.needed(l.req.First+rows, l.req.First+i, l.parts)
+		if l.req.Mode == ModeSet {
+			wanted = l.wantedLocked(i)
+		}
+
+		b := l.blockLocked(i)
+		for _, part := range l.slowPartsLocked(i, wanted).All() {
+			source := len(forecasts) - 1
+			if b != nil && !l.rows[i].skipDisk && c.disk.ref(b, part) != 0 {
+				source = c.disks.of(c.disk.ref(b, part)).num
+			}
+			bytes[source] += int64(l.ns.bytes[part])
+			latest = max(latest, forecasts[source].seconds(bytes[source]))
+		}
+		arrivals[i] = latest
+	}
+	return arrivals
+}
+
+// probeLocked reads one page of row i in the background if its disk is idle. A disk that is too slow
+// for every fetch would otherwise have no chance to show that it has recovered.
+func (l *loader) probeLocked(i int) {
+	c, b := l.h.catalog, l.blockLocked(i)
+	if b == nil {
+		return
+	}
+
+	part := l.slowPartsLocked(i, l.parts).Intersect(c.disk.parts(b)).PartAt(0)
+	if part >= 0 && !l.h.scheduler.disks[c.disks.of(c.disk.ref(b, part)).num].busy() {
+		l.h.evictor.loadInBackgroundLocked(b, paging.PartsOf(part), allocOptions{})
+	}
+}

@@ -1,0 +1,112 @@
+package tier
+
+import (
+	"cmp"
+	"time"
+)
+
+// Disk configures one disk of a Hierarchy. Its driver is supplied later, by AttachDisk.
+type Disk struct {
+	Name        string // for logs and status
+	BudgetBytes int64
+	ReadDepth   int          // concurrent reads (default: DefaultReadDepth)
+	WriteBudget *WriteBudget // nil means unlimited
+}
+
+// DiskStatus is the Hierarchy's view of one disk.
+type DiskStatus struct {
+	Name string
+	// State is Loading until AttachDisk returns, Bypass while the disk rejects writes, and Closed
+	// while it is detached.
+	State              State
+	QueuedPages        int64   // waiting to be read
+	ReadBytesPerSecond float64 // throughput when last saturated; 0 if that was not recently
+}
+
+// disk is the state of one disk. Guarded by the indexLock.
+type disk struct {
+	Disk
+	num        int
+	driver     Durable // nil while detached
+	state      State
+	unreadable bool // the last read returned paging.ErrUnavailable
+
+	writes       int       // running write-back batches
+	writingBytes int64     // their size
+	pauseUntil   time.Time // write-back backs off until then after an error
+}
+
+// diskSet holds the disks, which together form one level. A prefix is spread over all of them for
+// bandwidth, and is only useful while it has no gaps, so they share one eviction order.
+//
+// The level's refs carry the disk number in their top byte.
+type diskSet []*disk
+
+const diskRefShift = 56
+
+func newDiskSet(configs []Disk) (disks diskSet) {
+	for i, cfg := range configs {
+		cfg.ReadDepth = cmp.Or(cfg.ReadDepth, DefaultReadDepth)
+		disks = append(disks, &disk{Disk: cfg, num: i, state: Loading})
+	}
+	return disks
+}
+
+// levelRef converts a ref of the disk's driver to a ref of the level.
+func (d *disk) levelRef(ref Ref) Ref { return ref | Ref(d.num)<<diskRefShift }
+
+// driverRef is the inverse of levelRef.
+func driverRef(ref Ref) Ref { return ref & (1<<diskRefShift - 1) }
+
+// of returns the disk that holds a page.
+func (s diskSet) of(ref Ref) *disk { return s[ref>>diskRefShift] }
+
+func (s diskSet) free(refs ...Ref) {
+	for _, ref := range refs {
+		if d := s.of(ref); d.driver != nil {
+			d.driver.Free(driverRef(ref))
+		}
+	}
+}
+
+// anyIn reports whether a disk is in the given state.
+func (s diskSet) anyIn(state State) bool {
+	for _, d := range s {
+		if d.state == state {
+			return true
+		}
+	}
+	return false
+}
+
+// writable reports whether the disk accepts writes now, regardless of its write budget.
+func (d *disk) writable(now time.Time) bool { return d.state == Ready && !now.Before(d.pauseUntil) }
+
+// withinBudget reports whether the write budget covers another bytes of the given urgency.
+func (d *disk) withinBudget(now time.Time, bytes int64, u urgency) bool {
+	return d.WriteBudget.Allows(now, d.writingBytes+bytes, u > flushEventually)
+}
+
+// freeBytes returns the space that a driver has or is about to have.
+func freeBytes(driver Durable) int64 {
+	u := driver.Usage()
+	return u.BudgetBytes - u.UsedBytes + u.DeadBytes
+}
+
+// Disks returns the status of each of Config.Disks.
+func (h *Hierarchy) Disks() []DiskStatus {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	statuses := make([]DiskStatus, len(h.catalog.disks))
+	for i, d := range h.catalog.disks {
+		lane := h.scheduler.disks[i]
+		statuses[i] = DiskStatus{
+			Name:               d.Name,
+			State:              d.state,
+			QueuedPages:        lane.queuedPages,
+			ReadBytesPerSecond: lane.meter.rate(time.Now()),
+		}
+	}
+	return statuses
+}

@@ -1,0 +1,331 @@
+package tier
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// evictor allocates slots in RAM and HBM, evicting blocks to make space.
+//
+// The level's policy picks each victim. Neither a victim's dirty state nor its page size changes
+// that choice:
+//
+//   - If the victim has not reached a disk yet, a caller with time to spare waits for it. Otherwise
+//     the write-back is dropped and counted, so a slow disk never displaces a hotter block.
+//   - If its pages have another size, their slots are left for that size to reuse, and eviction
+//     continues in policy order. Only when too much space is stranded this way does the allocator
+//     get to choose a slab to empty.
+type evictor struct {
+	mu            *indexLock
+	catalog       *catalog
+	flusher       *flusher
+	scheduler     *scheduler
+	maxIndexBytes int64
+}
+
+// allocOptions describes the caller of an allocation. The zero value is a caller that cannot wait.
+type allocOptions struct {
+	waitUntil time.Time // wait for a dirty victim until then, rather than drop it
+	numaNodes []int     // preferred node by part; nil for no preference
+
+	// A prefetch only evicts idle blocks of at most its own priority.
+	prefetch bool
+	priority uint8
+}
+
+// allocFailure explains a failed allocation. The zero value means success.
+type allocFailure struct {
+	reason     paging.Reason
+	retryAfter time.Duration // if positive, space is expected; retry then or on catalog.spaceFreed
+}
+
+func (f allocFailure) failed() bool { return f.reason != paging.ReasonNone }
+
+const (
+	maxEvictions     = 1024 // per slot, before the allocator chooses a slab
+	maxOffloads      = 16   // started per slot
+	strandedShare    = 8    // 1/8 of a tenant's space may be free but of the wrong size
+	recentUseSeconds = 10   // how long a use protects a block from prefetches
+
+	// maxAllocFailures limits the failed allocations in one call that covers independent blocks,
+	// since each may search the whole level.
+	maxAllocFailures = 16
+
+	maxWritebackWait   = time.Minute      // for a caller without a deadline
+	growthPollInterval = time.Millisecond // an arena does not signal that it has grown
+)
+
+// writebackDeadline returns how long a call may wait for write-back: half of its time, which leaves
+// the rest for its own work.
+func writebackDeadline(ctx context.Context, now time.Time) time.Time {
+	if deadline, ok := ctx.Deadline(); ok {
+		return now.Add(deadline.Sub(now) / 2)
+	}
+	return now.Add(maxWritebackWait)
+}
+
+// allocLocked reserves a slot in l for each of parts and appends their refs. It reserves all or
+// none, and never waits. The caller has pinned b's copy in l, and passes each slot to
+// catalog.publish or catalog.freeReserved.
+func (e *evictor) allocLocked(
+	refs []Ref,
+	l *level,
+	b *block,
+	parts paging.PartSet,
+	opt allocOptions,
+) ([]Ref, allocFailure) {
+	n := e.catalog.index.namespaceOf(b)
+	start := len(refs)
+	for _, part := range parts.All() {
+		ref, failure := e.allocSlotLocked(l, b, part, opt)
+		if failure.failed() {
+			for column, ref := range refs[start:] {
+				e.catalog.freeReserved(l, n, parts.PartAt(column), ref)
+			}
+			return refs[:start], failure
+		}
+
+		l.shareOf(b).reserved += n.slot[part]
+		refs = append(refs, ref)
+	}
+	return refs, allocFailure{}
+}
+
+func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions) (Ref, allocFailure) {
+	n := e.catalog.index.namespaceOf(b)
+	share := l.shareOf(b)
+	node := AnyNUMANode
+	if l == e.catalog.ram && part < len(opt.numaNodes) {
+		node = opt.numaNodes[part]
+	}
+
+	var failure allocFailure
+	offloads := 0
+	for round := 0; round < 2*maxEvictions && offloads < maxOffloads; round++ {
+		e.mu.work += workPerAlloc / 2
+		ref, err := l.arena.Alloc(n.tenant.name, n.bytes[part], b.id, node)
+		failure = allocFailure{reason: paging.ReasonNoSpace}
+		switch {
+		case err == nil:
+			return ref, allocFailure{}
+		case errors.Is(err, paging.ErrUnavailable):
+			return 0, allocFailure{reason: paging.ReasonIO}
+		case errors.Is(err, paging.ErrOverQuota):
+			failure.reason = paging.ReasonOverQuota
+		case errors.Is(err, ErrGrowing):
+			failure.retryAfter = growthPollInterval
+			if time.Now().Before(opt.waitUntil) {
+				return 0, failure
+			}
+		default:
+			share.capacity = max(share.capacity, share.used())
+		}
+
+		victims, parts := e.chooseVictimsLocked(l, n, part, failure.reason, round)
+		protected := func(v *block) bool { return opt.prefetch && e.protectedFromPrefetchLocked(v, opt.priority) }
+		if slices.ContainsFunc(victims, protected) {
+			return 0, failure
+		}
+		if len(victims) == 0 {
+			break
+		}
+
+		for _, v := range victims {
+			switch {
+			case !l.evictable(v): // pinned or removed on the way to evicting an earlier victim
+			case l == e.catalog.ram && e.flusher.expediteLocked(v, parts, opt.waitUntil):
+				failure.retryAfter = max(time.Until(opt.waitUntil), time.Microsecond)
+				return 0, failure
+			case l != e.catalog.ram && parts.Contains(l.parts(v)) && e.offloadVictimLocked(l, v):
+				offloads++
+			default:
+				e.catalog.evict(l, v, parts)
+			}
+		}
+	}
+
+	// Blocks that are on their way to a lower level will be evictable soon.
+	draining := e.flusher.writingLocked(n.tenant)
+	if l != e.catalog.ram {
+		draining = e.scheduler.fromDevice[l.device].busy()
+	}
+	if draining && failure.retryAfter == 0 {
+		failure.retryAfter = diskRecheckInterval
+	}
+	return 0, failure
+}
+
+// chooseVictimsLocked returns the blocks and parts to evict next for a page of n. round counts the
+// earlier attempts for this page.
+func (e *evictor) chooseVictimsLocked(
+	l *level,
+	n *namespace,
+	part int,
+	reason paging.Reason,
+	round int,
+) ([]*block, paging.PartSet) {
+	index := e.catalog.index
+	share := l.shares[n.tenant.num]
+	victim, parts := l.victim(share)
+
+	priority := uint8(MaxPriority)
+	if victim != nil {
+		stranded := share.capacity - share.used()
+		fragmented := round == maxEvictions || stranded > share.capacity/strandedShare+n.slot[part]
+		fits := index.namespaceOf(victim).hasSlot(parts.Intersect(l.parts(victim)), n.slot[part])
+		if fits || !fragmented || reason == paging.ReasonOverQuota {
+			return []*block{victim}, parts
+		}
+		priority = victim.priority
+	} else if reason == paging.ReasonOverQuota {
+		return nil, parts
+	}
+
+	// Empty a slab of another page size, or an extent of a tenant that exceeds its share.
+	owners, _ := l.arena.Reclaim(n.tenant.name, n.bytes[part], func(owner uint32) bool {
+		return owner != 0 && l.evictable(index.at(owner)) && index.at(owner).priority <= priority
+	})
+	if len(owners) == 0 && victim != nil {
+		return []*block{victim}, parts
+	}
+
+	victims := make([]*block, len(owners))
+	for i, owner := range owners {
+		victims[i] = index.at(owner)
+	}
+	return victims, paging.AllParts(paging.MaxParts)
+}
+
+func (e *evictor) protectedFromPrefetchLocked(b *block, priority uint8) bool {
+	now := nowSeconds()
+	return e.catalog.index.priorityOf(b, now) > priority || b.lastUsed+recentUseSeconds > now
+}
+
+// offloadVictimLocked starts moving an HBM victim to RAM. It returns false if the victim should be
+// evicted now, because a lower level has it or RAM has no space.
+func (e *evictor) offloadVictimLocked(l *level, b *block) bool {
+	parts := e.catalog.notBelow(l, b)
+	if parts.IsEmpty() || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
+		return false
+	}
+
+	// If the pages are read from another device, this copy is not needed.
+	if l.evictable(b) {
+		return false
+	}
+	l.copyOf(b).flags |= evictPending
+	return true
+}
+
+// loadInBackgroundLocked starts loading stored parts of b into RAM. The transfers cannot be
+// cancelled.
+func (e *evictor) loadInBackgroundLocked(b *block, parts paging.PartSet, opt allocOptions) allocFailure {
+	if parts.IsEmpty() || b.has(dropped) {
+		return allocFailure{}
+	}
+
+	e.catalog.ram.pin(b)
+	defer e.catalog.unpin(e.catalog.ram, b)
+
+	flow := e.scheduler.background
+	failure := e.loadLocked(waiter{flow: flow}, e.catalog.ram, b, parts, opt, false)
+	e.scheduler.dispatchLocked(flow)
+	return failure
+}
+
+// loadLocked makes w wait for one transfer per part into a level, joining the transfers that exist
+// and allocating slots for the others. On failure it starts nothing.
+//
+// Pages reach HBM from RAM. They reach RAM from the fastest level that has them, or else from peers.
+// skipDisk prefers peers to the disks. The caller has pinned b's copy in the destination and in RAM.
+func (e *evictor) loadLocked(
+	w waiter,
+	to *level,
+	b *block,
+	parts paging.PartSet,
+	opt allocOptions,
+	skipDisk bool,
+) allocFailure {
+	c := e.catalog
+	if to == c.ram && c.index.reserved[b.id].parts.Overlaps(parts) {
+		return allocFailure{reason: paging.ReasonInFlight}
+	}
+
+	var buffer [8]Ref
+	newParts := parts.Minus(e.scheduler.arrivingLocked(to, b))
+	refs, failure := e.allocLocked(buffer[:0], to, b, newParts, opt)
+	if failure.failed() {
+		return failure
+	}
+
+	e.scheduler.joinLocked(w, to, b, parts)
+	for i, part := range newParts.All() {
+		from := c.ram
+		if to == c.ram {
+			from = c.source(b, part)
+		}
+		if from == c.disk && skipDisk {
+			from = nil
+		}
+		e.scheduler.submitLocked(w, &transfer{block: b, part: part, from: from, to: to, slot: refs[i]})
+	}
+	return allocFailure{}
+}
+
+// waitForSpaceLocked releases the lock until a failed allocation is worth retrying. It returns
+// false if it never will be, or if ctx has ended.
+func (e *evictor) waitForSpaceLocked(ctx context.Context, failure allocFailure) bool {
+	if failure.retryAfter <= 0 || ctx.Err() != nil {
+		return false
+	}
+
+	start := time.Now()
+	e.catalog.metrics.WritebackStalls++
+	e.mu.wait(ctx, e.catalog.spaceFreed.next(), failure.retryAfter)
+	e.catalog.metrics.WritebackStallTime += time.Since(start)
+	return true
+}
+
+// addBlockLocked returns a block's record, creating it if needed. The caller must pin a copy. The
+// result is nil if the index is at its memory limit and nothing can be evicted.
+func (e *evictor) addBlockLocked(n *namespace, hash *paging.BlockHash, position int, now uint32) *block {
+	c := e.catalog
+	if b := c.index.find(n, hash); b != nil {
+		return b
+	}
+
+	for tries := 0; !c.index.hasRoom(n, e.maxIndexBytes); tries++ {
+		if tries == maxEvictions || !e.evictColdestBlockLocked() {
+			return nil
+		}
+	}
+
+	b := c.index.insert(n, hash)
+	b.position = uint32(position)
+	b.lastUsed = now
+	return b
+}
+
+// evictColdestBlockLocked evicts the slowest level's victim from every level.
+func (e *evictor) evictColdestBlockLocked() bool {
+	c := e.catalog
+	for _, slowest := range slices.Backward(c.levels) {
+		victim, parts := slowest.victim(slowest.largestShare())
+		if victim == nil {
+			continue
+		}
+
+		c.metrics.IndexEvictedBlocks++
+		for _, l := range c.levels {
+			if l.evictable(victim) {
+				c.evict(l, victim, parts)
+			}
+		}
+		return true
+	}
+	return false
+}

@@ -1,0 +1,160 @@
+package tier
+
+import (
+	"errors"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// RemovalReason explains why a block is no longer on this node.
+type RemovalReason uint8
+
+// Removal reasons.
+const (
+	RemovalUnknown RemovalReason = iota // not in the history
+	Evicted                             // evicted to free space
+	Dropped                             // dropped on request, or corrupt
+	Unfinished                          // some parts did not arrive in time
+	LeaseLost                           // evicted after its lease was revoked
+	NotYet                              // not removed: still being written
+)
+
+// String returns the name used in CLI output.
+func (c RemovalReason) String() string {
+	return [...]string{"unknown", "evicted", "dropped", "unfinished", "lease lost", "being written"}[c]
+}
+
+// RemovalRecord describes when and why a block last left this node, and what is stored now.
+type RemovalRecord struct {
+	Reason RemovalReason
+	At     time.Time
+	Held   HeldBlock
+}
+
+// historySize is the number of removals remembered.
+const historySize = 1_000_000
+
+// history records recent removals, at 16 bytes each. Guarded by the indexLock.
+type history struct {
+	entries []historyEntry // a ring buffer once full
+	next    int
+}
+
+type historyEntry struct {
+	key   uint64 // index.hash of the block
+	at    uint32 // Unix seconds
+	cause RemovalReason
+}
+
+// removalReasonOf explains why b has lost its last page.
+func removalReasonOf(b *block, evicted bool) RemovalReason {
+	switch {
+	case b.has(incomplete):
+		return Unfinished
+	case evicted:
+		return Evicted
+	}
+	return Dropped
+}
+
+// append adds an entry, overwriting the oldest if the history is full.
+func (x *history) append(key uint64, cause RemovalReason) {
+	e := historyEntry{key: key, at: nowSeconds(), cause: cause}
+	if len(x.entries) < historySize {
+		x.entries = append(x.entries, e)
+		return
+	}
+	x.entries[x.next] = e
+	x.next = (x.next + 1) % historySize
+}
+
+// historyStep is the number of entries that History scans per lock hold.
+const historyStep = 1 << 16
+
+// History returns when and why each block last left this node, or a zero record if that is unknown.
+// If complete is true, the history reaches back to startup, so a block without a record was never
+// removed. The only error is paging.ErrClosed.
+func (h *Hierarchy) History(
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+) (records []RemovalRecord, complete bool, err error) {
+	h.mu.Lock()
+	n, err := h.namespaceLocked(ns)
+	forgot := h.namespaces.anyExpired
+	h.mu.Unlock()
+
+	// An unknown namespace never had blocks here, unless it was one that expired.
+	if errors.Is(err, paging.ErrUnknownNamespace) {
+		return make([]RemovalRecord, len(hashes)), !forgot, nil
+	}
+	if err != nil {
+		return nil, false, err
+	}
+
+	wanted := make(map[uint64]*blockHistory, len(hashes))
+	for i := range hashes {
+		wanted[h.catalog.index.hash(n.num, &hashes[i])] = &blockHistory{}
+	}
+
+	for at, end := 0, 1; at < end; at += historyStep {
+		h.mu.Lock()
+		end = len(h.catalog.history.entries)
+		complete = end < historySize
+		for _, e := range h.catalog.history.entries[min(at, end):min(at+historyStep, end)] {
+			if p, ok := wanted[e.key]; ok {
+				p.add(e)
+			}
+		}
+		h.mu.Unlock()
+	}
+
+	out := make([]RemovalRecord, len(hashes))
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	for i := range hashes {
+		out[i] = wanted[h.catalog.index.hash(n.num, &hashes[i])].record()
+		switch b := h.catalog.index.find(n, &hashes[i]); {
+		case b == nil:
+		case h.catalog.stored(b).IsEmpty() && h.inFlightLocked(b):
+			out[i] = RemovalRecord{Reason: NotYet, At: time.Unix(int64(nowSeconds()), 0)}
+		default:
+			out[i].Held = h.catalog.describeHeld(b)
+		}
+		h.mu.yield(2)
+	}
+	return out, complete, nil
+}
+
+// blockHistory summarizes one block's entries: its last two removals and its last lease revocation,
+// in Unix seconds (0 for never).
+type blockHistory struct {
+	cause                               RemovalReason
+	removedAt, prevRemovedAt, revokedAt uint32
+}
+
+// add merges an entry. Entries may come in any order.
+func (p *blockHistory) add(e historyEntry) {
+	switch {
+	case e.cause == LeaseLost:
+		p.revokedAt = max(p.revokedAt, e.at)
+	case e.at >= p.removedAt:
+		p.cause, p.removedAt, p.prevRemovedAt = e.cause, e.at, p.removedAt
+	default:
+		p.prevRemovedAt = max(p.prevRemovedAt, e.at)
+	}
+}
+
+func (p *blockHistory) record() RemovalRecord {
+	if p.cause == RemovalUnknown {
+		return RemovalRecord{}
+	}
+
+	// A revocation only explains the eviction if it came after the previous removal.
+	cause := p.cause
+	if cause == Evicted && p.revokedAt >= p.prevRemovedAt && p.revokedAt > 0 {
+		cause = LeaseLost
+	}
+	return RemovalRecord{Reason: cause, At: time.Unix(int64(p.removedAt), 0)}
+}

@@ -1,0 +1,274 @@
+package tier
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// Flow priorities. Prefetches use 0 to MaxPriority.
+const (
+	migrationPriority = MaxPriority + 1
+	demandPriority    = MaxPriority + 2 // a caller is waiting
+)
+
+// flow is the transfers of one fetch, prefetch or peer read. It is the unit of fairness: flows take
+// turns on each lane. Guarded by the indexLock.
+type flow struct {
+	ctx      context.Context // bounds reads from peers
+	priority int
+	queues   []*flowQueue // one per lane that the flow has used
+
+	transfers    []*transfer // that the flow has waited for; may include finished ones
+	pendingPages int
+	pendingBytes int64
+	results      []transferResult // not collected yet
+
+	// progress fires when a transfer fails, or when at most wakeAt pages are pending.
+	progress broadcast
+	wakeAt   int
+
+	// Peers differ in speed, so each flow measures the ones that it reads from.
+	peerMeter rateMeter
+}
+
+// waiter identifies who waits for a transfer.
+type waiter struct {
+	flow *flow
+	row  int // chosen by the flow's owner
+}
+
+// transferResult tells a flow's owner that one transfer has ended.
+type transferResult struct {
+	row    int
+	from   paging.Tier
+	reason paging.Reason // ReasonNone after success, or if the page is worth requesting again
+}
+
+// flowQueue holds the transfers of one flow on one lane. A transfer that several flows wait for is
+// in all their queues, and runs with whichever reaches it first.
+type flowQueue struct {
+	flow         *flow
+	lane         *lane
+	transfers    fifo[*transfer]
+	queuedBytes  int64
+	running      int // batches
+	runningBytes int64
+}
+
+// queueOn returns the flow's queue on a lane.
+func (f *flow) queueOn(l *lane) *flowQueue {
+	for _, q := range f.queues {
+		if q.lane == l {
+			return q
+		}
+	}
+	q := &flowQueue{flow: f, lane: l}
+	f.queues = append(f.queues, q)
+	return q
+}
+
+func (q *flowQueue) push(t *transfer) {
+	if q.transfers.len() == 0 {
+		q.lane.waiting = append(q.lane.waiting, q)
+	}
+	q.transfers.push(t)
+	q.queuedBytes += t.bytes
+}
+
+// clear empties the queue and returns what it held.
+func (q *flowQueue) clear() fifo[*transfer] {
+	held := q.transfers
+	q.transfers = fifo[*transfer]{}
+	q.queuedBytes = 0
+	q.lane.waiting = slices.DeleteFunc(q.lane.waiting, func(other *flowQueue) bool { return other == q })
+	return held
+}
+
+// laneLimits sizes the work on a lane.
+type laneLimits struct {
+	depth      int // concurrent batches
+	batchPages int
+	batchBytes int64 // a larger page forms a batch by itself
+
+	// flowBytes limits what one flow has running, beyond two batches. Work that has been handed to
+	// a driver cannot be overtaken, so this bounds how long a newcomer waits behind that flow.
+	flowBytes int64
+}
+
+// lane is the queue in front of one resource that moves pages: a disk, one direction of a device's
+// bus, or the network. It decides what runs next and does no I/O. Guarded by the indexLock.
+type lane struct {
+	laneLimits
+	waiting      []*flowQueue // queues that are not empty, least recently served first
+	queuedPages  int64
+	running      int // batches
+	hung         int // running batches that no longer count against depth
+	runningBytes int64
+	turns        int
+	meter        rateMeter
+}
+
+// Every fairTurn-th batch ignores priorities, so that a busy lane does not starve prefetches and
+// migrations.
+const fairTurn = 16
+
+func (l *lane) busy() bool { return l.running > 0 || l.queuedPages > 0 }
+
+// nextBatch starts and returns the next transfers to run, all from one queue. It returns nil if
+// nothing can start now. The caller reports their end with finishBatch.
+func (l *lane) nextBatch() *transferBatch {
+	for {
+		i := l.nextQueue()
+		if i < 0 {
+			return nil
+		}
+
+		q := l.waiting[i]
+		batch := &transferBatch{queue: q}
+		for q.transfers.len() > 0 && len(batch.transfers) < l.batchPages {
+			t := q.transfers.front()
+			if batch.bytes > 0 && batch.bytes+t.bytes > l.batchBytes {
+				break
+			}
+
+			q.transfers.pop()
+			q.queuedBytes -= t.bytes
+			if t.state == transferQueued {
+				t.state = transferRunning
+				batch.transfers = append(batch.transfers, t)
+				batch.bytes += t.bytes
+			}
+		}
+
+		// The queue goes to the back of the line.
+		l.waiting = slices.Delete(l.waiting, i, i+1)
+		if q.transfers.len() > 0 {
+			l.waiting = append(l.waiting, q)
+		}
+		if len(batch.transfers) == 0 {
+			continue // other flows have run them
+		}
+
+		l.turns++
+		l.queuedPages -= int64(len(batch.transfers))
+		l.running++
+		l.runningBytes += batch.bytes
+		q.running++
+		q.runningBytes += batch.bytes
+		return batch
+	}
+}
+
+// nextQueue returns the index in waiting of the queue to serve, or -1.
+func (l *lane) nextQueue() int {
+	if l.running-l.hung >= l.depth {
+		return -1
+	}
+
+	best := -1
+	for i, q := range l.waiting {
+		switch {
+		case q.running >= 2 && q.runningBytes+q.transfers.front().bytes > l.flowBytes:
+		case q.flow.priority == demandPriority || (l.turns+1)%fairTurn == 0:
+			return i
+		case l.running-l.hung >= l.depth-l.depth/4: // keep some depth free for waiting callers
+		case best < 0 || q.flow.priority > l.waiting[best].flow.priority:
+			best = i
+		}
+	}
+	return best
+}
+
+func (l *lane) finishBatch(batch *transferBatch) {
+	l.running--
+	l.runningBytes -= batch.bytes
+	batch.queue.running--
+	batch.queue.runningBytes -= batch.bytes
+}
+
+// laneForecast predicts how long a lane needs for the transfers of one flow.
+type laneForecast struct {
+	rate         float64 // bytes per second; 0 if unknown
+	runningBytes int64   // of other flows
+	queuedBytes  int64   // of the other flows that take turns with this one
+	rivals       int64   // the number of those flows
+}
+
+func (l *lane) forecast(f *flow, now time.Time) laneForecast {
+	fc := laneForecast{rate: l.meter.rate(now), runningBytes: l.runningBytes - f.queueOn(l).runningBytes}
+	for _, q := range l.waiting {
+		if q.flow != f && q.flow.priority >= f.priority {
+			fc.queuedBytes += q.queuedBytes
+			fc.rivals++
+		}
+	}
+	return fc
+}
+
+// seconds returns the time until the flow's first bytes have arrived. Each rival transfers as much
+// in that time, unless it finishes earlier.
+func (fc laneForecast) seconds(bytes int64) float64 {
+	if fc.rate == 0 {
+		return 0
+	}
+	return float64(fc.runningBytes+bytes+min(bytes*fc.rivals, fc.queuedBytes)) / fc.rate
+}
+
+// rateMeter measures the throughput of a saturated resource. The throughput of one that keeps up
+// only reflects demand, so the rate is then unknown, and loads are assumed to be fast enough.
+type rateMeter struct {
+	previous, current rateWindow // previous is complete, or zero if the rate is unknown
+	last              time.Time  // end of the latest sample
+}
+
+type rateWindow struct {
+	busy    time.Duration
+	bytes   int64
+	samples int
+}
+
+const (
+	// A rate needs this much evidence, so that one stall is not mistaken for a slow disk.
+	rateWindowTime    = 250 * time.Millisecond
+	rateWindowSamples = 4
+
+	rateLifetime = 5 * time.Second
+
+	// A read this large and this slow indicates saturation even if nothing is queued behind it.
+	slowReadBytes = 128 << 10
+	slowReadTime  = 10 * time.Millisecond
+)
+
+// record adds a successful transfer. backlog says that more work was waiting when it ended.
+func (m *rateMeter) record(start, end time.Time, bytes int64, backlog bool) {
+	took := end.Sub(start)
+	rate := m.rate(end)
+	recovered := rate > 0 && float64(bytes) > 2*rate*took.Seconds()
+	if recovered || end.Sub(m.last) > rateLifetime {
+		*m = rateMeter{}
+	}
+	if !backlog && (bytes < slowReadBytes || took < slowReadTime) {
+		m.current = rateWindow{}
+		return
+	}
+
+	// Overlapping transfers must not count the same time twice.
+	m.current.busy += min(took, end.Sub(m.last))
+	m.current.bytes += bytes
+	m.current.samples++
+	m.last = end
+	if m.current.busy >= rateWindowTime && m.current.samples >= rateWindowSamples {
+		m.previous, m.current = m.current, rateWindow{}
+	}
+}
+
+// rate returns the throughput in bytes per second, or 0 if it is unknown.
+func (m *rateMeter) rate(now time.Time) float64 {
+	if m.previous.samples == 0 || now.Sub(m.last) > rateLifetime {
+		return 0
+	}
+	return float64(m.previous.bytes+m.current.bytes) / (m.previous.busy + m.current.busy).Seconds()
+}

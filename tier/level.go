@@ -1,0 +1,441 @@
+package tier
+
+import (
+	"encoding/binary"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/check"
+	"github.com/kvtier/kvtier/tier/policy"
+)
+
+// level is one cache level: RAM, the HBM of one device, or all disks together. It owns the copies
+// that blocks have in it, their pins, and each tenant's usage and eviction policy.
+//
+// A level knows nothing about other levels. The catalog makes the changes that involve several.
+// Guarded by the indexLock.
+type level struct {
+	// Immutable.
+	kind       paging.Tier
+	device     int   // index into Config.Devices, for HBM
+	arena      Arena // nil for the disks
+	free       func(refs ...Ref)
+	budget     int64
+	policyName string
+	index      *index
+
+	copies  table[blockCopy]                // a copy's row number is also its id in the policy
+	refs    [paging.MaxParts + 1]table[Ref] // indexed by the layout's part count
+	copyIDs map[blockID]uint32              // for HBM; the other levels use fields of the block
+	nodes   policy.Blocks
+	shares  []*share // indexed by tenant number
+	failed  bool     // the device has failed, so none of its copies is readable
+
+	blocks        int64 // copies that have pages
+	evictedBlocks int64
+	evictedBytes  int64
+}
+
+// blockCopy holds the pages that one block has in one level. It exists as long as it has pages or
+// pins.
+type blockCopy struct {
+	block blockID
+	refs  uint32 // row of the page refs, one per part; 0 for an absent page
+	pins  uint32 // leases, reservations and transfers that prevent eviction
+	units uint32 // total slot size of the pages, in paging.UnitBytes
+	flags copyFlags
+	dirty urgency // for RAM: how soon to write the copy to disk
+}
+
+type copyFlags uint8
+
+const (
+	inPolicy     copyFlags = 1 << iota // known to the tenant's eviction policy
+	skipped                            // the policy passed over it because it was pinned
+	hidden                             // corrupt; invisible to new readers and freed once unpinned
+	evictPending                       // evict once unpinned and stored in a lower level
+	flushing                           // being written to disk
+	userPinned                         // held by Pin
+	prefetched                         // held by a prefetch and not used yet
+)
+
+func (c *blockCopy) has(f copyFlags) bool { return c.flags&f != 0 }
+func (c *blockCopy) bytes() int64         { return int64(c.units) * paging.UnitBytes }
+
+// share is one tenant's part of a level. Byte counts are slot sizes.
+type share struct {
+	quota  int64 // 0 means unlimited
+	limit  int64 // the quota or the level's budget, whichever is smaller
+	policy *policy.Policy
+	spare  blockList // copies with spare window pages, oldest first; see windowTracker
+
+	// Every stored page is counted in exactly one of these three.
+	pinned int64
+	dirty  int64 // unpinned and waiting for write-back
+	clean  int64
+
+	reserved int64 // allocated for pages that have not arrived yet
+	capacity int64 // the highest usage at which an allocation has failed; 0 if none has
+}
+
+func (s *share) stored() int64 { return s.pinned + s.dirty + s.clean }
+func (s *share) used() int64   { return s.stored() + s.reserved }
+
+// counter returns the counter that c's bytes belong in.
+func (s *share) counter(c *blockCopy) *int64 {
+	switch {
+	case c.pins > 0:
+		return &s.pinned
+	case c.dirty != notDirty:
+		return &s.dirty
+	}
+	return &s.clean
+}
+
+// addTenant creates the share of the next tenant number.
+func (l *level) addTenant(quota int64) {
+	s := &share{quota: quota, limit: l.budget}
+	if quota > 0 {
+		s.limit = min(quota, l.budget)
+	}
+
+	var err error
+	s.policy, err = policy.New(l.policyName, max(1, s.limit), &l.nodes)
+	check.That(err == nil, "Open did not validate the policy name")
+	l.shares = append(l.shares, s)
+}
+
+func (l *level) shareOf(b *block) *share { return l.shares[l.index.namespaceOf(b).tenant.num] }
+
+// largestShare returns the share that stores the most, or nil if there are no tenants.
+func (l *level) largestShare() (largest *share) {
+	for _, s := range l.shares {
+		if largest == nil || s.stored() > largest.stored() {
+			largest = s
+		}
+	}
+	return largest
+}
+
+// used returns the stored and reserved bytes of all tenants.
+func (l *level) used() (bytes int64) {
+	for _, s := range l.shares {
+		bytes += s.used()
+	}
+	return bytes
+}
+
+// copyID returns the row of b's copy, or 0.
+func (l *level) copyID(b *block) uint32 {
+	switch {
+	case l.kind == paging.TierRAM:
+		return b.ramCopy
+	case l.kind == paging.TierNVMe:
+		return b.diskCopy
+	case b.devices&(1<<l.device) != 0:
+		return l.copyIDs[b.id]
+	}
+	return 0
+}
+
+func (l *level) setCopyID(b *block, id uint32) {
+	switch {
+	case l.kind == paging.TierRAM:
+		b.ramCopy = id
+	case l.kind == paging.TierNVMe:
+		b.diskCopy = id
+	case id != 0:
+		b.devices |= 1 << l.device
+		l.copyIDs[b.id] = id
+	default:
+		b.devices &^= 1 << l.device
+		delete(l.copyIDs, b.id)
+	}
+}
+
+// copyOf returns b's copy, or nil.
+func (l *level) copyOf(b *block) *blockCopy {
+	if id := l.copyID(b); id != 0 {
+		return l.copies.at(id)
+	}
+	return nil
+}
+
+// ensureCopy returns b's copy, creating an empty one if needed. The caller must pin or fill it.
+func (l *level) ensureCopy(b *block) *blockCopy {
+	if c := l.copyOf(b); c != nil {
+		return c
+	}
+
+	id := l.copies.alloc(1)
+	l.setCopyID(b, id)
+	parts := l.index.namespaceOf(b).parts
+	c := l.copies.at(id)
+	*c = blockCopy{block: b.id, refs: l.refs[parts].alloc(parts)}
+	return c
+}
+
+// deleteCopy removes b's copy, which must have no pages or pins. The policy remembers evicted
+// blocks in case they return.
+func (l *level) deleteCopy(b *block, evicted bool) {
+	id := l.copyID(b)
+	c := l.copies.at(id)
+	check.That(c.pins == 0 && c.units == 0, "deleted a copy that is in use")
+
+	switch {
+	case !c.has(inPolicy):
+	case evicted:
+		l.shareOf(b).policy.Evict(policy.ID(id))
+	default:
+		l.shareOf(b).policy.Remove(policy.ID(id))
+	}
+
+	l.refs[l.index.namespaceOf(b).parts].release(c.refs)
+	*c = blockCopy{}
+	l.copies.release(id)
+	l.setCopyID(b, 0)
+}
+
+// refsOf returns the refs of b's copy by part, including hidden pages. It is nil without a copy.
+func (l *level) refsOf(b *block) []Ref {
+	c := l.copyOf(b)
+	if c == nil {
+		return nil
+	}
+	parts := l.index.namespaceOf(b).parts
+	return l.refs[parts].row(c.refs, parts)
+}
+
+// ref returns the ref of a readable page, or 0.
+func (l *level) ref(b *block, part int) Ref {
+	if c := l.copyOf(b); c == nil || c.has(hidden) || l.failed {
+		return 0
+	}
+	return l.refsOf(b)[part]
+}
+
+// parts returns the parts of b that are readable in this level.
+func (l *level) parts(b *block) (parts paging.PartSet) {
+	c := l.copyOf(b)
+	if c == nil || c.units == 0 || c.has(hidden) || l.failed {
+		return parts
+	}
+	if n := l.index.namespaceOf(b); c.bytes() == n.allSlots {
+		return n.all
+	}
+
+	for part, ref := range l.refsOf(b) {
+		if ref != 0 {
+			parts = parts.With(part)
+		}
+	}
+	return parts
+}
+
+// evictable reports whether b has an unpinned copy.
+func (l *level) evictable(b *block) bool {
+	c := l.copyOf(b)
+	return c != nil && c.pins == 0
+}
+
+// pin protects b's copy, including pages that are added later, until catalog.unpin.
+func (l *level) pin(b *block) {
+	c := l.ensureCopy(b)
+	if c.pins == 0 {
+		s := l.shareOf(b)
+		*s.counter(c) -= c.bytes()
+		s.pinned += c.bytes()
+	}
+	c.pins++
+}
+
+// releasePin undoes pin and reports whether that was the last one.
+func (l *level) releasePin(b *block) (last bool) {
+	c := l.copyOf(b)
+	check.That(c.pins > 0, "unpinned a copy that is not pinned")
+	c.pins--
+	if c.pins > 0 {
+		return false
+	}
+
+	s := l.shareOf(b)
+	s.pinned -= c.bytes()
+	*s.counter(c) += c.bytes()
+	return true
+}
+
+func (l *level) setDirty(b *block, u urgency) {
+	c, s := l.copyOf(b), l.shareOf(b)
+	*s.counter(c) -= c.bytes()
+	c.dirty = u
+	*s.counter(c) += c.bytes()
+}
+
+// addPage takes ownership of ref as a page of b.
+func (l *level) addPage(b *block, part int, ref Ref) {
+	c := l.ensureCopy(b)
+	refs := l.refsOf(b)
+	check.That(refs[part] == 0, "stored a page twice")
+	refs[part] = ref
+
+	slot := l.index.namespaceOf(b).slot[part]
+	if c.units == 0 {
+		l.blocks++
+	}
+	c.units += uint32(slot / paging.UnitBytes)
+	*l.shareOf(b).counter(c) += slot
+}
+
+// freePages frees those of b's parts that the level has, and returns their slot bytes.
+func (l *level) freePages(b *block, parts paging.PartSet) (bytes int64) {
+	n := l.index.namespaceOf(b)
+	refs := l.refsOf(b)
+	for part, ref := range refs {
+		if ref != 0 && parts.Has(part) {
+			l.free(refs[part : part+1]...)
+			refs[part] = 0
+			bytes += n.slot[part]
+		}
+	}
+	if bytes == 0 {
+		return 0
+	}
+
+	c := l.copyOf(b)
+	c.units -= uint32(bytes / paging.UnitBytes)
+	*l.shareOf(b).counter(c) -= bytes
+	if c.units == 0 {
+		l.blocks--
+	}
+	l.updateSpare(b)
+	return bytes
+}
+
+// addToPolicy inserts b's copy, if it has one, into the eviction policy. It returns false if the
+// policy already knew it. length is the request's chain length, or 0 if unknown.
+func (l *level) addToPolicy(b *block, length int32) bool {
+	c := l.copyOf(b)
+	if c == nil || c.has(inPolicy) {
+		return false
+	}
+
+	c.flags |= inPolicy
+	n := l.index.namespaceOf(b)
+	l.shareOf(b).policy.Insert(policy.ID(l.copyID(b)), policy.Access{
+		Key:      policyKey(n, &b.hash),
+		Weight:   n.slotsOf(n.pagesAt(int(b.position), n.all)),
+		Position: int32(b.position),
+		Length:   length,
+		Priority: b.priority,
+		Expires:  int64(l.index.ttlOf(b).until),
+	})
+	return true
+}
+
+// policyKey identifies a block to the policies across evictions.
+func policyKey(n *namespace, hash *paging.BlockHash) uint64 {
+	return binary.LittleEndian.Uint64(hash[:]) + uint64(n.num)*goldenRatio
+}
+
+// evictBefore asks the policy to evict b, which it knows, before an earlier block of its chain.
+func (l *level) evictBefore(b, ancestor *block) {
+	if c := l.copyOf(ancestor); c != nil && c.has(inPolicy) && ancestor.ns == b.ns {
+		l.shareOf(b).policy.EvictBefore(policy.ID(l.copyID(b)), policy.ID(l.copyID(ancestor)))
+	}
+}
+
+// recordHit reports a hit to the eviction policy, if the block has a copy.
+func (l *level) recordHit(h hit) {
+	b := h.block
+	if id := l.copyID(b); id != 0 && !l.addToPolicy(b, h.length) {
+		access := policy.Access{Position: int32(b.position), Length: h.length, Now: int64(h.now)}
+		l.shareOf(b).policy.Hit(policy.ID(id), access)
+	}
+}
+
+// updatePriority reports a change of b's priority or TTL to the eviction policy.
+func (l *level) updatePriority(b *block) {
+	if c := l.copyOf(b); c != nil && c.has(inPolicy) {
+		l.shareOf(b).policy.Retain(policy.ID(l.copyID(b)), b.priority, int64(l.index.ttlOf(b).until))
+	}
+}
+
+// makeEvictable returns an unpinned copy to the eviction order. Among skipped copies, the one that
+// returns last is evicted first, so callers unpin a chain from head to tail.
+func (l *level) makeEvictable(b *block, c *blockCopy) {
+	if !c.has(inPolicy) {
+		l.addToPolicy(b, 0)
+	}
+	if c.has(skipped) {
+		c.flags &^= skipped
+		l.shareOf(b).policy.Unblock(policy.ID(l.copyID(b)))
+	}
+	if b.has(interior) {
+		l.updateSpare(b)
+	}
+}
+
+// updateSpare lists b's copy as spare if it has spare window pages, and unlists it otherwise.
+func (l *level) updateSpare(b *block) {
+	n := l.index.namespaceOf(b)
+	if n.windowed.IsEmpty() {
+		return
+	}
+
+	if spare := n.spareParts(b).Intersect(l.parts(b)); spare.IsEmpty() {
+		l.shareOf(b).spare.remove(b.id)
+	} else {
+		l.shareOf(b).spare.pushBack(b.id, n.slotsOf(spare))
+	}
+}
+
+const (
+	// Spare window pages are evicted first while they fill more than 1/spareShare of a tenant's
+	// space. The newest ones stay, because a prompt is most likely to be shared soon after it is
+	// written.
+	spareShare = 8
+
+	// maxVictimCalls bounds the search for a victim. Each Victim call examines at most 97 copies
+	// and resumes where the last one stopped.
+	maxVictimCalls = 64
+)
+
+// victim returns the tenant's next block to evict and the parts to take from it, or nil.
+func (l *level) victim(s *share) (*block, paging.PartSet) {
+	if s.dirty+s.clean == 0 {
+		return nil, paging.PartSet{}
+	}
+
+	for tries := 0; tries < workPerHold && s.spare.bytes > s.stored()/spareShare; tries++ {
+		b := l.index.at(s.spare.front)
+		if l.evictable(b) {
+			return b, l.index.namespaceOf(b).windowed
+		}
+		s.spare.remove(b.id) // makeEvictable lists it again
+	}
+
+	pinned := func(id policy.ID) bool {
+		c := l.copies.at(uint32(id))
+		if c.pins > 0 {
+			c.flags |= skipped
+		}
+		return c.pins > 0
+	}
+	now := time.Now().Unix()
+	for range min(maxVictimCalls, 2+s.policy.Len()/16) {
+		if id, ok := s.policy.Victim(now, pinned); ok {
+			b := l.index.at(l.copies.at(uint32(id)).block)
+			return b, l.index.namespaceOf(b).all
+		}
+	}
+	return nil, paging.PartSet{}
+}
+
+// memoryBytes returns the memory use of the level's tables.
+func (l *level) memoryBytes() int64 {
+	bytes := l.copies.bytes()
+	for i := range l.refs {
+		bytes += l.refs[i].bytes()
+	}
+	return bytes
+}

@@ -1,0 +1,75 @@
+package tier
+
+import (
+	"context"
+	"sync"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// lifecycle tracks a Hierarchy's goroutines and the two phases of its shutdown.
+type lifecycle struct {
+	mu      *indexLock
+	workers sync.WaitGroup // Close waits for these
+
+	closed        bool            // Close has begun; guarded by mu
+	accepting     context.Context // ends when Close begins
+	stopAccepting context.CancelFunc
+	io            context.Context // bounds disk I/O; ends at Close's deadline
+	cancelIO      context.CancelFunc
+}
+
+func newLifecycle(ctx context.Context, mu *indexLock) *lifecycle {
+	l := &lifecycle{mu: mu}
+	l.io, l.cancelIO = context.WithCancel(context.WithoutCancel(ctx))
+	l.accepting, l.stopAccepting = context.WithCancel(l.io)
+	return l
+}
+
+// untilClose returns a context that also ends when Close begins.
+func (l *lifecycle) untilClose(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	stop := context.AfterFunc(l.accepting, cancel) //nolint:contextcheck // merges two contexts
+	return ctx, func() {
+		stop()
+		cancel()
+	}
+}
+
+// afterIOLocked calls release, with the lock held, once the driver that returned err no longer uses
+// its buffers. That is immediately, unless err is a paging.PendingIOError. If the I/O is still
+// running at Close, release is never called.
+func (l *lifecycle) afterIOLocked(err error, release func()) {
+	if !ioStillPending(err) {
+		release()
+		return
+	}
+	if l.closed {
+		return
+	}
+
+	// A hung driver accepts no new calls, which bounds the number of these goroutines.
+	l.workers.Go(func() {
+		select {
+		case <-paging.PendingIO(err):
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			release()
+		case <-l.accepting.Done():
+		}
+	})
+}
+
+// ioStillPending reports whether err stands for an abandoned I/O that is still running.
+func ioStillPending(err error) bool {
+	done := paging.PendingIO(err)
+	if done == nil {
+		return false
+	}
+	select {
+	case <-done:
+		return false
+	default:
+		return true
+	}
+}

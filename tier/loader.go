@@ -1,0 +1,312 @@
+package tier
+
+import (
+	"context"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// loader brings the missing pages of a fetch into its target level. Fetch runs it on the caller's
+// goroutine, and Prefetch in the background.
+//
+// It works from the head of the chain and keeps a bounded window of transfers in flight. A row bound
+// for HBM passes through RAM and releases it on arrival, so the prefix may be larger than RAM. When a
+// row cannot be loaded, the loader shortens the plan and continues.
+type loader struct {
+	*fetch
+	ctx    context.Context
+	cancel context.CancelFunc
+	flow   *flow
+	alloc  allocOptions
+	cutoff cutoff
+
+	next        int       // first row that has not been started
+	arrived     fifo[int] // started rows whose transfers have all ended
+	windowBytes int64
+	replans     int
+	onReady     func(row int) // optional; may be called more than once for a row
+
+	// In ModeSet: allocations that failed since space was last released, and why.
+	allocFailures   int
+	allocFailReason paging.Reason
+}
+
+const (
+	// The window is large enough to span the write-back batches of several disks. It takes at most
+	// 1/windowShare of the tenant's RAM.
+	windowPages    = 4096
+	maxWindowBytes = 1 << 30
+	windowShare    = 4
+
+	// maxReplans bounds how often failures shorten a prefix, since each costs a pass over all rows.
+	maxReplans = 64
+)
+
+func newLoader(ctx context.Context, f *fetch) *loader {
+	now := time.Now()
+	l := &loader{fetch: f}
+	l.ctx, l.cancel = f.h.life.untilClose(ctx)
+	l.flow = &flow{ctx: l.ctx, priority: demandPriority}
+	l.windowBytes = min(maxWindowBytes, f.h.catalog.ram.shares[f.ns.tenant.num].limit/windowShare)
+	l.alloc.numaNodes = f.req.NUMANodes
+
+	// While writers outpace the disks, waiting would only save a block for them to drop, and would
+	// slow this fetch to the speed of write-back.
+	if !f.h.catalog.dirty.droppedWithin(lagPeriod) {
+		l.alloc.waitUntil = writebackDeadline(ctx, now)
+	}
+
+	if f.req.Migration {
+		l.flow.priority = migrationPriority
+	} else {
+		l.cutoff = newCutoff(ctx, now, f.req.PrefillRate/float64(f.ns.ns.Layout.BlockTokens))
+	}
+	return l
+}
+
+// runLocked loads until every row of the plan is ready. It releases the lock while waiting.
+func (l *loader) runLocked() {
+	defer l.cancel()
+
+	h := l.h
+	for l.ctx.Err() == nil && !h.life.closed && l.replans <= maxReplans {
+		l.collectLocked()
+		l.applyCutoffLocked(false)
+		blocked := l.startRowsLocked()
+
+		switch {
+		case len(l.flow.results) > 0: // they arrived while the lock was released
+		case l.flow.pendingPages > 0:
+			l.waitForTransfersLocked()
+		case blocked.failed():
+			h.evictor.waitForSpaceLocked(l.ctx, blocked)
+		case l.next >= l.usable && l.arrived.len() == 0 && !l.applyCutoffLocked(true):
+			l.setReasons(l.usable, l.cutoff.uncutRows, paging.ReasonTooSlow)
+			h.scheduler.withdrawLocked(l.flow, 0)
+			return
+		}
+	}
+
+	reason := reasonOfError(l.ctx.Err(), paging.ReasonNoSpace)
+	if h.life.closed {
+		reason = paging.ReasonStopping
+	}
+	l.collectLocked()
+	h.scheduler.withdrawLocked(l.flow, 0)
+	l.setReasons(l.usable, l.cutoff.uncutRows, paging.ReasonTooSlow)
+	l.keepResidentLocked(reason)
+}
+
+// waitForTransfersLocked releases the lock until there is more to do.
+func (l *loader) waitForTransfersLocked() {
+	// Refill the window before it runs empty.
+	l.flow.wakeAt = 0
+	if l.next < l.usable || l.target.kind == paging.TierHBM || l.onReady != nil {
+		l.flow.wakeAt = l.flow.pendingPages * 3 / 4
+	}
+
+	start := time.Now()
+	l.h.mu.wait(l.ctx, l.flow.progress.next(), cutoffInterval)
+	if !l.alloc.prefetch {
+		l.h.metrics.LoadWaits++
+		l.h.metrics.LoadWaitTime += time.Since(start)
+	}
+}
+
+// collectLocked processes the transfers that have ended.
+func (l *loader) collectLocked() {
+	var failed []transferResult
+	for _, result := range l.flow.results {
+		row := &l.rows[result.row]
+		row.from = max(row.from, result.from)
+		row.pending--
+		if row.pending == 0 {
+			l.arrived.push(result.row)
+		}
+		if result.reason != paging.ReasonNone {
+			failed = append(failed, result)
+		}
+	}
+	l.flow.results = l.flow.results[:0]
+
+	lost := false
+	for _, result := range failed {
+		// A peer may have a good copy of what the disk could not deliver.
+		if result.from != paging.TierNVMe || !l.retryOnPeersLocked(result.row) {
+			l.rows[result.row].reason = result.reason
+			lost = true
+		}
+	}
+	if lost && l.req.Mode == ModePrefix {
+		l.replans++
+		l.setPlanLocked(l.planLocked(l.usable))
+	}
+}
+
+// setPlanLocked changes the number of rows to deliver and starts over from the first missing one.
+// With a sliding window, a prefix of another length needs other pages.
+func (l *loader) setPlanLocked(usable int) {
+	l.h.scheduler.withdrawLocked(l.flow, usable)
+	for i := usable; i < l.usable; i++ {
+		l.rows[i].pending = 0
+	}
+
+	l.usable = usable
+	l.arrived = fifo[int]{}
+	l.next = l.pinRowsLocked()
+}
+
+// giveUpLocked makes row i a miss. In ModePrefix, all later rows miss too.
+func (l *loader) giveUpLocked(i int, reason paging.Reason) {
+	if l.req.Mode == ModeSet {
+		l.setReasons(i, i+1, reason)
+		l.setPinsLocked(i, 0)
+		return
+	}
+
+	planned := l.usable
+	l.limit = i
+	l.replans++
+	l.setPlanLocked(l.planLocked(i))
+	l.setReasons(l.usable, planned, reason)
+}
+
+// startRowsLocked advances the rows whose transfers have ended, and then starts new ones until the
+// window is full. If it stops for lack of space, it returns that failure.
+func (l *loader) startRowsLocked() allocFailure {
+	defer l.h.scheduler.dispatchLocked(l.flow)
+
+	for l.replans <= maxReplans {
+		l.h.mu.yield(2)
+		i, isNew := l.next, l.arrived.len() == 0
+		windowFull := l.flow.pendingPages >= windowPages || l.flow.pendingBytes > l.windowBytes
+		if !isNew {
+			i = l.arrived.front()
+		} else if i >= l.usable || windowFull || l.ctx.Err() != nil {
+			break
+		}
+
+		failure := l.advanceRowLocked(i)
+		full := failure.reason == paging.ReasonNoSpace || failure.reason == paging.ReasonOverQuota
+		switch {
+		case !failure.failed() && isNew:
+			l.next++
+		case !failure.failed():
+			l.arrived.pop()
+		case failure.retryAfter > 0:
+			return failure
+		case full && l.target.kind == paging.TierHBM && l.flow.pendingPages+len(l.flow.results) > 0:
+			return failure // rows release their RAM when they reach HBM
+		case full && l.releaseTailLocked(i):
+		default:
+			if full {
+				l.countAllocFailureLocked(i, failure.reason)
+			}
+			l.giveUpLocked(i, failure.reason)
+		}
+	}
+	return allocFailure{}
+}
+
+// advanceRowLocked marks row i as ready, or starts the transfers for its next step.
+func (l *loader) advanceRowLocked(i int) allocFailure {
+	h, c, row := l.h, l.h.catalog, &l.rows[i]
+	if row.ready || row.pending > 0 {
+		return allocFailure{}
+	}
+
+	wanted := l.wantedLocked(i)
+	if wanted.IsEmpty() {
+		l.setPinsLocked(i, 0)
+		return allocFailure{}
+	}
+	if !l.availableLocked(i).Contains(wanted) {
+		return allocFailure{reason: paging.ReasonNotFound} // evicted or dropped since planning
+	}
+
+	b := l.ensureBlockLocked(i)
+	if b == nil {
+		return allocFailure{reason: paging.ReasonNoSpace}
+	}
+	missing := wanted.Minus(l.target.parts(b))
+	switch {
+	case missing.IsEmpty():
+		l.setPinsLocked(i, pinTarget)
+		row.ready = true
+		if l.onReady != nil {
+			l.onReady(i)
+		}
+		return allocFailure{}
+	case l.target.failed:
+		return allocFailure{reason: paging.ReasonIO}
+	case l.target.copyOf(b).has(hidden): // a corrupt copy that others have pinned is in the way
+		return allocFailure{reason: paging.ReasonCorrupt}
+	}
+
+	if !l.alloc.prefetch {
+		h.retention.endPrefetch(l.target, b, &h.metrics.PrefetchLate)
+	}
+
+	to := l.target
+	if to != c.ram {
+		l.setPinsLocked(i, row.pins|pinStaging)
+		if notInRAM := missing.Minus(c.ram.parts(b)); !notInRAM.IsEmpty() {
+			to, missing = c.ram, notInRAM
+		}
+	}
+	if l.allocFailures >= maxAllocFailures && !h.scheduler.arrivingLocked(to, b).Contains(missing) {
+		return allocFailure{reason: l.allocFailReason}
+	}
+
+	failure := h.evictor.loadLocked(waiter{l.flow, i}, to, b, missing, l.alloc, row.skipDisk)
+	if !failure.failed() {
+		row.pending = uint16(missing.Len())
+	}
+	return failure
+}
+
+// ensureBlockLocked pins row i in the target. It creates the record of a block that only peers
+// have, and returns nil if the index has no room for it.
+func (l *loader) ensureBlockLocked(i int) *block {
+	b := l.blockLocked(i)
+	if b == nil {
+		if b = l.h.evictor.addBlockLocked(l.ns, &l.req.Hashes[i], l.position(i), l.now); b == nil {
+			return nil
+		}
+		l.rows[i].ref = b.ref()
+	}
+	l.setPinsLocked(i, l.rows[i].pins|pinTarget)
+	return b
+}
+
+// releaseTailLocked unpins the last row after i that holds memory, and reports whether there was
+// one. A prefix that does not fit is thus served from its head.
+func (l *loader) releaseTailLocked(i int) bool {
+	if l.req.Mode != ModePrefix || l.alloc.prefetch {
+		return false
+	}
+
+	for ; l.pinnedEnd > i+1; l.pinnedEnd-- {
+		l.h.mu.yield(1)
+		last := l.pinnedEnd - 1
+		heldMemory := l.rows[last].pins&(pinTarget|pinStaging) != 0
+		l.setPinsLocked(last, 0)
+		if heldMemory {
+			l.next = min(l.next, last)
+			return true
+		}
+	}
+	return false
+}
+
+// countAllocFailureLocked counts a row of a set that found no space. Giving up a row with resident
+// pages may make space for the next one, so that resets the count.
+func (l *loader) countAllocFailureLocked(i int, reason paging.Reason) {
+	if b := l.blockLocked(i); l.req.Mode == ModePrefix || (b != nil && !l.target.parts(b).IsEmpty()) {
+		l.allocFailures = 0
+		return
+	}
+	l.allocFailures++
+	l.allocFailReason = reason
+}

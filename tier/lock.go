@@ -1,0 +1,116 @@
+package tier
+
+import (
+	"context"
+	"runtime"
+	"sync"
+	"time"
+)
+
+// Long operations release the lock after workPerHold units of work, a few hundred microseconds.
+// One unit is about one index lookup.
+const (
+	workPerHold  = 2048
+	workPerAlloc = 16 // allocating a slot, which usually evicts a block
+)
+
+// indexLock is the mutex that guards all of a Hierarchy's state.
+//
+// Updating the eviction policies costs more than a cache hit itself, so Fetch only buffers its hits
+// and the next Lock applies them. Code that uses Lock therefore always sees current policies. A
+// buffered block cannot be removed: it is still pinned, and Release calls Lock before unpinning.
+type indexLock struct {
+	sync.Mutex
+	hits     []hit
+	applyHit func(hit)
+	work     int // done since the lock was acquired
+}
+
+// hit is a use of a block by a fetch.
+type hit struct {
+	block  *block
+	level  *level // the level that served it
+	now    uint32 // Unix seconds
+	length int32  // chain length of the request, or 0 if unknown
+}
+
+// Lock acquires the mutex and applies the buffered hits.
+func (l *indexLock) Lock() {
+	l.lockForHit()
+	l.applyHits()
+}
+
+// lockForHit acquires the mutex without applying the buffered hits. The caller may read the index
+// and pin blocks, but must call applyHits before it evicts.
+func (l *indexLock) lockForHit() {
+	l.Mutex.Lock()
+	l.work = 0
+}
+
+// bufferHit records a hit on a pinned block.
+func (l *indexLock) bufferHit(h hit) {
+	if len(l.hits) >= workPerHold {
+		l.applyHits()
+	}
+	l.hits = append(l.hits, h)
+}
+
+func (l *indexLock) applyHits() {
+	for _, h := range l.hits {
+		l.applyHit(h)
+	}
+	l.hits = l.hits[:0]
+}
+
+// yield counts work, and briefly releases the lock once it has been held for workPerHold units. Any
+// block that the caller has not pinned may be gone afterwards.
+func (l *indexLock) yield(work int) {
+	l.work += work
+	if l.work > workPerHold {
+		l.letOthersRun()
+	}
+}
+
+func (l *indexLock) letOthersRun() {
+	l.applyHits()
+	l.Unlock()
+	runtime.Gosched() // otherwise this goroutine takes the lock again before a waiter wakes up
+	l.Lock()
+}
+
+// wait releases the lock until event fires, timeout passes or ctx ends.
+func (l *indexLock) wait(ctx context.Context, event <-chan struct{}, timeout time.Duration) {
+	l.Unlock()
+	defer l.Lock()
+
+	timer := time.NewTimer(timeout)
+	defer timer.Stop()
+
+	select {
+	case <-event:
+	case <-timer.C:
+	case <-ctx.Done():
+	}
+}
+
+// broadcast wakes any number of waiters. Unlike sync.Cond, it can be used in a select statement.
+// Guarded by the indexLock.
+type broadcast struct{ ch chan struct{} }
+
+// next returns a channel that the next notify closes.
+func (b *broadcast) next() <-chan struct{} {
+	if b.ch == nil {
+		b.ch = make(chan struct{})
+	}
+	return b.ch
+}
+
+func (b *broadcast) notify() {
+	if b.ch != nil {
+		close(b.ch)
+		b.ch = nil
+	}
+}
+
+// nowSeconds returns the index's clock in Unix seconds, which fit in 32 bits until 2106.
+func nowSeconds() uint32 { return uint32(time.Now().Unix()) }

@@ -1,0 +1,197 @@
+package tier
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// tenant identifies a tenant. Its usage is in each level's share with the same number.
+type tenant struct {
+	name  string
+	num   int
+	quota Quota
+}
+
+// namespaceTable holds the registered namespaces and their tenants. Guarded by the indexLock.
+type namespaceTable struct {
+	catalog      *catalog
+	quotas       map[string]Quota
+	maxPageBytes int64
+	maxCount     int
+
+	byID          map[paging.NamespaceID]*namespace
+	tenants       []*tenant // by number
+	nextIdleCheck uint32    // Unix seconds
+	anyExpired    bool
+}
+
+func newNamespaceTable(cfg *Config, c *catalog) *namespaceTable {
+	return &namespaceTable{
+		catalog:      c,
+		quotas:       cfg.Quotas,
+		maxPageBytes: cfg.MaxPageBytes,
+		maxCount:     cfg.MaxNamespaces,
+		byID:         make(map[paging.NamespaceID]*namespace),
+	}
+}
+
+// add registers ns. For a new namespace, it returns the most recently used one with the same tenant
+// and model, if any.
+func (t *namespaceTable) add(ns *paging.Namespace, id paging.NamespaceID) (previous *namespace, err error) {
+	if n, known := t.byID[id]; known {
+		n.used = nowSeconds()
+		return nil, nil
+	}
+	for _, p := range ns.Layout.Parts {
+		if t.maxPageBytes > 0 && int64(p.PageBytes) > t.maxPageBytes {
+			return nil, fmt.Errorf("%w: part %q has pages of %d bytes, but this node's limit is %d; "+
+				"increase the RAM budget or the maximum page size", paging.ErrBadLayout, p.Name, p.PageBytes, t.maxPageBytes)
+		}
+	}
+	if len(t.byID) >= t.maxCount {
+		return nil, fmt.Errorf("limit of %d namespaces reached: %w", len(t.byID), paging.ErrNoSpace)
+	}
+
+	index := t.catalog.index
+	owner := t.ensureTenant(ns.Tenant)
+	for _, n := range index.namespaces {
+		sameModel := n != nil && n.tenant == owner && n.ns.Layout.Model == ns.Layout.Model
+		if sameModel && (previous == nil || n.used >= previous.used) {
+			previous = n
+		}
+	}
+
+	num := slices.Index(index.namespaces, nil)
+	if num < 0 {
+		num = len(index.namespaces)
+		index.namespaces = append(index.namespaces, nil)
+	}
+	n := newNamespace(ns, id, uint32(num), owner)
+	n.used = nowSeconds()
+	index.namespaces[num] = n
+	t.byID[id] = n
+	return previous, nil
+}
+
+func (t *namespaceTable) ensureTenant(name string) *tenant {
+	for _, known := range t.tenants {
+		if known.name == name {
+			return known
+		}
+	}
+
+	added := &tenant{name: name, num: len(t.tenants), quota: t.quotas[name]}
+	t.tenants = append(t.tenants, added)
+	t.catalog.addTenant(added.quota)
+	return added
+}
+
+// namespaceIdle is how long an empty, unused namespace stays registered.
+const namespaceIdle = 24 * 60 * 60 // seconds
+
+// expire removes idle namespaces from the table and the disk drivers in one step, so that a
+// concurrent registration is new to both. The caller runs the returned functions after unlocking to
+// persist the removals.
+func (t *namespaceTable) expire(now uint32) (writes []func() error) {
+	if now < t.nextIdleCheck {
+		return nil
+	}
+
+	t.nextIdleCheck = now + 60
+	for id, n := range t.byID {
+		if n.blocks > 0 || n.refs > 0 || n.used+namespaceIdle > now {
+			continue
+		}
+
+		t.catalog.index.namespaces[n.num] = nil
+		delete(t.byID, id)
+		t.anyExpired = true
+		for _, d := range t.catalog.disks {
+			if d.driver != nil {
+				writes = append(writes, d.driver.DropNamespace(id))
+			}
+		}
+	}
+	return writes
+}
+
+// RegisterNamespace registers ns and returns its id. It is idempotent. ns is retained and must not
+// be modified afterwards. A disk stores the namespace along with its first page.
+//
+// It returns paging.ErrBadLayout (including for pages larger than an extent), paging.ErrInvalid,
+// paging.ErrNoSpace (MaxNamespaces reached) or paging.ErrClosed.
+func (h *Hierarchy) RegisterNamespace(ns *paging.Namespace) (paging.NamespaceID, error) {
+	if err := ns.Validate(); err != nil {
+		return paging.NamespaceID{}, err
+	}
+
+	id := ns.ID()
+	h.mu.Lock()
+	if h.life.closed {
+		h.mu.Unlock()
+		return id, paging.ErrClosed
+	}
+	previous, err := h.namespaces.add(ns, id)
+	h.mu.Unlock()
+	if previous == nil {
+		return id, err
+	}
+
+	// An accidental layout change looks like a cold cache, so point it out.
+	if differs := paging.DiffLayouts(&previous.ns.Layout, &ns.Layout); differs != "" {
+		h.cfg.Logger.Info("model registered with a different layout; it shares no pages with the earlier namespace",
+			"namespace", id.Short(), "before", previous.id.Short(),
+			"model", ns.Layout.Model, "tenant", ns.Tenant, "differs", differs)
+	}
+	return id, nil
+}
+
+// KeepNamespaces adds delta (1 or -1) to the namespaces' reference counts. A referenced namespace
+// never expires. Unknown ids are ignored.
+func (h *Hierarchy) KeepNamespaces(delta int, ids ...paging.NamespaceID) {
+	now := nowSeconds()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, id := range ids {
+		if n, ok := h.namespaces.byID[id]; ok {
+			n.refs += delta
+			n.used = now
+		}
+	}
+}
+
+// Namespace looks up a registered namespace. The caller must not modify it.
+func (h *Hierarchy) Namespace(id paging.NamespaceID) (*paging.Namespace, bool) {
+	h.mu.lockForHit()
+	defer h.mu.Unlock()
+	n, ok := h.namespaces.byID[id]
+	if !ok {
+		return nil, false
+	}
+	return n.ns, true
+}
+
+// Namespaces returns all registered namespaces, unordered. The caller must not modify them.
+func (h *Hierarchy) Namespaces() []*paging.Namespace {
+	h.mu.lockForHit()
+	defer h.mu.Unlock()
+	var out []*paging.Namespace
+	for _, n := range h.namespaces.byID {
+		out = append(out, n.ns)
+	}
+	return out
+}
+
+// namespaceLocked looks up a namespace. It fails if the Hierarchy is closed.
+func (h *Hierarchy) namespaceLocked(id paging.NamespaceID) (*namespace, error) {
+	if h.life.closed {
+		return nil, paging.ErrClosed
+	}
+	n, ok := h.namespaces.byID[id]
+	if !ok {
+		return nil, fmt.Errorf("namespace %s: %w", id.Short(), paging.ErrUnknownNamespace)
+	}
+	return n, nil
+}

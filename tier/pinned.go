@@ -1,0 +1,125 @@
+package tier
+
+import (
+	"github.com/kvtier/kvtier/paging"
+)
+
+// PinnedPages is the result of Fetch. Its pages stay in place until Release. Callers must not
+// modify its fields.
+type PinnedPages struct {
+	Usable  int            // length of the usable prefix; in ModeSet, the number of complete blocks
+	Tokens  uint64         // tokens in the usable prefix; 0 in ModeSet
+	Parts   paging.PartSet // the part of each column, ascending
+	Columns int            // Parts.Len()
+	// Slots is a row-major [rows][Columns] matrix, with one row per granted block (per requested
+	// block in ModeSet). A zero Slot means no page.
+	Slots  []paging.Slot
+	Tiers  []paging.Tier // source tier per row; TierNone for a miss
+	Misses []paging.MissRange
+
+	h     *Hierarchy
+	level *level    // RAM or a device
+	ids   []blockID // per row; 0 if not pinned
+	refs  []Ref     // parallel to Slots
+}
+
+func newPinnedPages(h *Hierarchy, l *level, parts paging.PartSet, rows int) *PinnedPages {
+	columns := parts.Len()
+	return &PinnedPages{
+		Parts:   parts,
+		Columns: columns,
+		Slots:   make([]paging.Slot, rows*columns),
+		Tiers:   make([]paging.Tier, rows),
+		h:       h,
+		level:   l,
+		ids:     make([]blockID, rows),
+		refs:    make([]Ref, rows*columns),
+	}
+}
+
+// Page returns the bytes of one page, or nil. They are read-only and valid until Release.
+func (pinned *PinnedPages) Page(row, column int) []byte {
+	i := row*pinned.Columns + column
+	if pinned.refs[i] == 0 {
+		return nil
+	}
+	return pinned.level.arena.Bytes(pinned.refs[i], pinned.Slots[i].Bytes)
+}
+
+// Ref returns a page's ref in the target tier, or 0. It is valid until Release.
+func (pinned *PinnedPages) Ref(row, column int) Ref { return pinned.refs[row*pinned.Columns+column] }
+
+// Intact reports whether no slot has been reused since Fetch. It is meaningless after Release.
+func (pinned *PinnedPages) Intact() bool {
+	for i, r := range pinned.refs {
+		if r != 0 && pinned.level.arena.Slot(r, pinned.Slots[i].Bytes, 0).Generation != pinned.Slots[i].Generation {
+			return false
+		}
+	}
+	return true
+}
+
+// Release unpins the pages and reports whether they stayed intact (see Intact). It is idempotent.
+func (pinned *PinnedPages) Release() (intact bool) {
+	h := pinned.h
+	intact = pinned.Intact()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	ids := pinned.ids
+	if ids == nil {
+		return intact
+	}
+	pinned.ids = nil
+
+	// Unpin the head first; see level.makeEvictable.
+	for _, id := range ids {
+		if id != 0 {
+			h.catalog.unpin(pinned.level, h.catalog.index.at(id))
+			h.mu.yield(1)
+		}
+	}
+	h.metrics.Holds--
+	return intact
+}
+
+// MarkRevoked records that the engine's lease was revoked, so that History can explain a later
+// eviction. Call it before Release.
+func (pinned *PinnedPages) MarkRevoked() {
+	h, c := pinned.h, pinned.h.catalog
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	for _, id := range pinned.ids {
+		if id != 0 {
+			b := c.index.at(id)
+			c.history.append(c.index.hash(b.ns, &b.hash), LeaseLost)
+			h.mu.yield(1)
+		}
+	}
+}
+
+// Damaged reports that a page reached an engine corrupted. It returns true, and drops the cached
+// copy, if that copy is at fault. An HBM copy is always blamed. A RAM copy is verified first, since
+// the transfer may have caused the damage. Call it before Release.
+func (pinned *PinnedPages) Damaged(row, column int) bool {
+	sum := pinned.Slots[row*pinned.Columns+column].Sum
+	if pinned.level.kind == paging.TierRAM && paging.Checksum(pinned.Page(row, column)) == sum {
+		return false
+	}
+	pinned.discardCorrupt(row, pinned.Parts.PartAt(column))
+	return true
+}
+
+// discardCorrupt hides a page that failed its checksum from new readers.
+func (pinned *PinnedPages) discardCorrupt(row, part int) {
+	h := pinned.h
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	if b := h.catalog.index.at(pinned.ids[row]); !b.has(dropped) {
+		h.metrics.CorruptPages++
+		h.metrics.DroppedCopies++
+		h.catalog.discardPage(pinned.level, b, part)
+	}
+}

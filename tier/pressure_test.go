@@ -1,0 +1,381 @@
+package tier_test
+
+import (
+	"compress/gzip"
+	"context"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"os"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/policy/sim"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+// These tests keep the cache full and write as engines do. They run in fake time.
+
+const (
+	kib = 1 << 10
+	mib = 1 << 20
+)
+
+// throttle serves requests in order at a fixed rate, like a saturated disk.
+type throttle struct {
+	bytesPerSecond int64
+	mu             sync.Mutex
+	busyUntil      time.Time
+}
+
+func (th *throttle) wait(ctx context.Context, pages ...tier.Page) error {
+	th.mu.Lock()
+	delay := max(0, time.Until(th.busyUntil))
+	for _, p := range pages {
+		delay += time.Duration(p.Bytes) * time.Second / time.Duration(th.bytesPerSecond)
+	}
+	th.busyUntil = time.Now().Add(delay)
+	th.mu.Unlock()
+
+	select {
+	case <-time.After(delay):
+		return nil
+	case <-ctx.Done():
+		return paging.ErrExpired
+	}
+}
+
+func newDisk(bytes int64) *tiertest.Faulty {
+	return &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, bytes)}
+}
+
+func limitWrites(d *tiertest.Faulty, bytesPerSecond int64) *tiertest.Faulty {
+	th := &throttle{bytesPerSecond: bytesPerSecond}
+	d.SetStore(func(ctx context.Context, pages []tier.Page) error { return th.wait(ctx, pages...) })
+	return d
+}
+
+func limitReads(d *tiertest.Faulty, bytesPerSecond int64) *tiertest.Faulty {
+	th := &throttle{bytesPerSecond: bytesPerSecond}
+	d.SetLoad(func(ctx context.Context, p tier.Page) error { return th.wait(ctx, p) })
+	return d
+}
+
+// withNamespace returns a kit for another namespace on the same Hierarchy.
+func (k *kit) withNamespace(ns *paging.Namespace) *kit {
+	k.t.Helper()
+	other := *k
+	other.ns = ns
+
+	var err error
+	if other.id, err = k.RegisterNamespace(ns); err != nil {
+		k.t.Fatal(err)
+	}
+	return &other
+}
+
+// save writes hashes[first:] like an engine: a few blocks per step, with a 5 ms reserve timeout.
+func (k *kit) save(hashes []paging.BlockHash, first, step int) {
+	k.t.Helper()
+	for ; first < len(hashes); first += step {
+		blocks := hashes[first:min(first+step, len(hashes))]
+		k.putWithin(5*time.Millisecond, blocks, first, paging.PartSet{}, tier.CommitOptions{})
+		time.Sleep(10 * time.Millisecond)
+	}
+}
+
+// request fetches a prompt, saves the rest of it, and returns the number of hits.
+func (k *kit) request(hashes []paging.BlockHash, step int) int {
+	k.t.Helper()
+	hits := k.usable(hashes)
+	k.save(hashes, hits, step)
+	return hits
+}
+
+func (k *kit) demote(hashes []paging.BlockHash) {
+	k.t.Helper()
+	if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
+		k.t.Fatal(err)
+	}
+}
+
+// putOnDisk stores blocks on disk only.
+func (k *kit) putOnDisk(hashes []paging.BlockHash) {
+	k.t.Helper()
+	if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+		k.t.Fatalf("durable commit: %v", out)
+	}
+	k.demote(hashes)
+}
+
+func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
+	workloads := map[string]func(k *kit){
+		"prompts reused soon": func(k *kit) {
+			for i := range 120 {
+				k.save(chain(i, 0, 16), 0, 8)
+				k.usable(chain(max(0, i-8), 0, 16))
+			}
+		},
+		"hot set next to one-time writes": func(k *kit) {
+			for i := range 240 {
+				k.save(chain(100+i, 0, 8), 0, 8)
+				k.request(chain(i%16, 0, 16), 16)
+			}
+		},
+	}
+
+	for name, workload := range workloads {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				run := func(disks ...tier.Durable) tier.Metrics {
+					k := open(t, plain(4*kib), 3*mib, tier.Config{}, disks...)
+					workload(k)
+					return k.Metrics()
+				}
+
+				want := run().RAMHitBlocks
+				for rate, keepsUp := range map[int64]bool{8 * kib: false, 256 * kib: false, 64 * mib: true} {
+					m := run(limitWrites(newDisk(16*mib), rate))
+					if m.RAMHitBlocks < want*95/100 || want == 0 {
+						t.Errorf("disk at %d B/s: %d RAM hits, %d without a disk", rate, m.RAMHitBlocks, want)
+					}
+					if (m.DroppedWritebacks == 0) != keepsUp || m.WritebackLagging == keepsUp {
+						t.Errorf("disk at %d B/s: %d dropped, lagging %v", rate, m.DroppedWritebacks, m.WritebackLagging)
+					}
+				}
+			})
+		})
+	}
+}
+
+func TestStoredPrefixIsServedWhileRAMIsDirty(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		k := open(t, plain(4*kib), 3*mib, tier.Config{}, limitWrites(newDisk(16*mib), mib))
+		prompt := chain(0, 0, 256)
+		k.put(prompt, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.put(chain(1, 0, 640), 0, paging.PartSet{}, tier.CommitOptions{})
+		if got, m := k.usable(prompt), k.Metrics(); got != 256 || m.DiskHitBlocks == 0 || m.DroppedWritebacks > 0 {
+			t.Errorf("%d of 256 blocks, %d from disk, %d dropped", got, m.DiskHitBlocks, m.DroppedWritebacks)
+		}
+	})
+}
+
+// twoModels opens a cache that is shared by two page sizes.
+func twoModels(t *testing.T, ramBytes int64, first, second uint64) []*kit {
+	k := open(t, plain(first), ramBytes, tier.Config{})
+	other := plain(second)
+	other.Layout.Model = "other"
+	return []*kit{k, k.withNamespace(other)}
+}
+
+func TestHotPromptsSurviveMixedPageSizes(t *testing.T) {
+	for _, sizes := range [][2]uint64{{16 * kib, 20 * kib}, {4 * kib, 64 * kib}} {
+		synctest.Test(t, func(t *testing.T) {
+			models := twoModels(t, 12*mib, sizes[0], sizes[1])
+			rng := rand.New(rand.NewPCG(1, 1))
+			var hits, blocks int
+			for i := range 500 {
+				model, prompt := rng.IntN(2), rng.IntN(6)
+				hot := rng.Float64() < 0.7
+				if !hot {
+					prompt = 100 + i
+				}
+
+				hashes := chain(prompt, 0, int(320*kib/sizes[model]))
+				if got := models[model].request(hashes, len(hashes)); hot && i > 200 {
+					hits += got
+					blocks += len(hashes)
+				}
+			}
+			if hits < blocks*97/100 {
+				t.Errorf("pages of %v bytes: %d hits of %d", sizes, hits, blocks)
+			}
+		})
+	}
+}
+
+func conversationTrace(t *testing.T) sim.Trace {
+	t.Helper()
+	file, err := os.Open("../bench/testdata/conversation_trace.jsonl.gz")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+
+	reader, err := gzip.NewReader(file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	data, err := io.ReadAll(reader)
+	if err != nil {
+		t.Fatal(err)
+	}
+	requests, err := sim.ParseTrace(data)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return sim.Trace{Requests: requests[:min(len(requests), testutil.Rounds(3000, 12000))], BlockTokens: 512}
+}
+
+func hashesOf(r sim.Request) (hashes []paging.BlockHash) {
+	for _, id := range r.Blocks {
+		hashes = append(hashes, chain(0, int(id), 1)...)
+	}
+	return hashes
+}
+
+func TestHitRateMatchesTheSimulator(t *testing.T) {
+	const capacity = 8000 // blocks
+	trace := conversationTrace(t)
+	want, err := sim.Replay(policy.Default, capacity, trace)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for _, c := range []struct{ disks, step int }{{0, 4}, {4, 8}} {
+		t.Run(fmt.Sprintf("%d disks, steps of %d", c.disks, c.step), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				ramBytes := int64(capacity+16) * 4 * kib
+				var disks []tier.Durable
+				for range c.disks {
+					disks = append(disks, limitWrites(newDisk(capacity*4*kib/int64(c.disks)), 256*mib))
+					ramBytes = capacity * kib
+				}
+
+				k := open(t, plain(4*kib), ramBytes, tier.Config{}, disks...)
+				var hits int64
+				for _, r := range trace.Requests {
+					hits += int64(k.request(hashesOf(r), c.step))
+				}
+				t.Logf("%.3f of the simulator's hits", float64(hits)/float64(want.Hits))
+				if hits < want.Hits*97/100 {
+					t.Errorf("%d hits, the simulator has %d", hits, want.Hits)
+				}
+			})
+		})
+	}
+}
+
+func TestTraceHitRateWithMixedPageSizes(t *testing.T) {
+	if testing.Short() {
+		t.Skip("copies several GiB")
+	}
+
+	trace := conversationTrace(t)
+	synctest.Test(t, func(t *testing.T) {
+		run := func(first, second uint64) (hits int) {
+			models := twoModels(t, 8000*36*kib, first, second)
+			for _, r := range trace.Requests[:3000] {
+				conversation := r.Blocks[min(1, len(r.Blocks)-1)]
+				hits += models[conversation%2].request(hashesOf(r), 1000)
+			}
+			return hits
+		}
+
+		equal, mixed := run(36*kib, 36*kib), run(32*kib, 40*kib)
+		t.Logf("%d hits with two page sizes, %d with one", mixed, equal)
+		if mixed < equal*97/100 {
+			t.Fail()
+		}
+	})
+}
+
+// slidingWindow is a layout with five of six bytes in a window of 8 blocks.
+func slidingWindow() *paging.Namespace {
+	ns := tiertest.Namespace(1)
+	ns.Layout.Parts = []paging.Part{
+		{Name: "full", PageBytes: 4 * kib, BlocksPerPage: 1},
+		{Name: "window", PageBytes: 20 * kib, BlocksPerPage: 1, LastBlocks: 8},
+	}
+	return ns
+}
+
+// The conversations need 10 MiB, or 50 MiB with all their window pages.
+func TestSlidingWindowConversationsHit(t *testing.T) {
+	for _, c := range []struct {
+		ram, disk int64
+		step      int
+	}{{20 * mib, 0, 256}, {20 * mib, 0, 16}, {20 * mib, 0, 1}, {8 * mib, 20 * mib, 16}} {
+		synctest.Test(t, func(t *testing.T) {
+			var disks []tier.Durable
+			if c.disk > 0 {
+				disks = append(disks, newDisk(c.disk))
+			}
+
+			k := open(t, slidingWindow(), c.ram, tier.Config{}, disks...)
+			for turn := range 4 {
+				for i := range 8 {
+					hashes := chain(i, 0, 250+4*turn)
+					if got := k.request(hashes, c.step); turn > 0 && got != len(hashes)-4 {
+						t.Fatalf("%+v: turn %d of conversation %d has %d hits of %d", c, turn, i, got, len(hashes)-4)
+					}
+				}
+			}
+		})
+	}
+}
+
+// The second request reveals where the shared prefix ends. Every later one hits.
+func TestSlidingWindowSharedPrefixHits(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		k := open(t, slidingWindow(), 8*mib, tier.Config{})
+		for i := range 10 {
+			prompt := append(chain(0, 0, 50), chain(1+i, 50, 100)...)
+			if got := k.request(prompt, 16); i >= 2 && got != 50 {
+				t.Errorf("request %d has %d hits, want 50", i, got)
+			}
+			k.request(append(prompt, chain(1+i, 150, 250)...), 16)
+		}
+	})
+}
+
+func TestWriteBudgetGoesToValuableBlocks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const budget = mib
+		disks := []tier.Disk{{BudgetBytes: 16 * mib, WriteBudget: tier.NewWriteBudget(budget)}}
+		k := open(t, plain(4*kib), mib, tier.Config{Disks: disks}, newDisk(16*mib))
+		k.save(chain(1, 0, 1000), 0, 16)
+
+		reused, important := chain(2, 0, 64), chain(3, 0, 64)
+		k.save(reused, 0, 16)
+		k.usable(reused)
+		k.put(important, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 10}})
+		synctest.Wait()
+		if k.onDisk(reused) != 64 || k.onDisk(important) != 64 {
+			t.Errorf("%d reused and %d important blocks on disk, want 64", k.onDisk(reused), k.onDisk(important))
+		}
+
+		// A durable commit gets what is left, and learns which blocks were refused.
+		durable := chain(4, 0, 150)
+		for i, outcome := range k.put(durable, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}) {
+			if onDisk := k.onDisk(durable[i:i+1]) == 1; onDisk != (outcome == paging.OutcomeCommitted) {
+				t.Fatalf("block %d: %v, on disk: %v", i, outcome, onDisk)
+			}
+		}
+		m := k.Metrics()
+		if m.StoredBytes != budget || m.NotDurableBlocks == 0 || m.DroppedWritebacks == 0 || !m.WriteBudgetExhausted {
+			t.Errorf("metrics: %+v", m)
+		}
+	})
+}
+
+func TestIndexMemoryIsBounded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		k := open(t, plain(4*kib), mib, tier.Config{MaxIndexBytes: 500 * tier.IndexBytesPerBlock(1)}, newDisk(16*mib))
+		for i := range 100 {
+			k.save(chain(1+i, 0, 16), 0, 16)
+			if got := k.request(chain(0, 0, 16), 16); i > 0 && got != 16 {
+				t.Fatalf("the hot prompt has %d hits", got)
+			}
+		}
+		if m := k.Metrics(); m.Blocks != 500 || m.IndexEvictedBlocks == 0 || k.usable(chain(100, 0, 16)) != 16 {
+			t.Errorf("%d blocks, %d evicted for the index", m.Blocks, m.IndexEvictedBlocks)
+		}
+	})
+}

@@ -1,0 +1,567 @@
+package tier
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// scheduler runs every transfer that reads a stored page: disk to RAM, peer to RAM, RAM to HBM, HBM
+// to RAM, and disk or HBM to a caller's buffer.
+//
+// A transfer moves one page. Callers that need the same page share one transfer, which is cancelled
+// if they all withdraw before it starts. A running transfer always completes, and its page is
+// cached.
+//
+// Each disk, each direction of each device, and the network has its own lane, so one that is slow
+// or hung does not delay the others. A lane serves flows in turn, one batch at a time. Its queues
+// are bounded because each transfer owns a destination slot or buffer.
+type scheduler struct {
+	mu      *indexLock
+	life    *lifecycle
+	catalog *catalog
+	devices []Device
+	peers   Peers
+
+	disks      []*lane
+	toDevice   []*lane
+	fromDevice []*lane
+	network    *lane
+
+	arriving   map[copyKey][]*transfer // unfinished transfers by destination
+	background *flow                   // for transfers that no caller waits for
+}
+
+// copyKey identifies the copy of a block in a level.
+type copyKey struct {
+	block blockID
+	level *level
+}
+
+// transfer moves one page. It pins its source and destination copies until it ends.
+type transfer struct {
+	block *block
+	part  int
+	from  *level // nil for a peer
+
+	// The destination is a reserved slot in a level, or else a buffer.
+	to     *level
+	slot   Ref
+	buffer *bufferRead
+
+	bytes   int64
+	source  Ref // the page's ref in from
+	lane    *lane
+	state   transferState
+	waiters []waiter
+}
+
+type transferState uint8
+
+const (
+	transferQueued transferState = iota
+	transferRunning
+	transferDone
+)
+
+// bufferRead is the destination and result of a transfer that bypasses the cache.
+type bufferRead struct {
+	dst      []byte
+	sum      uint64
+	err      error
+	ended    chan struct{} // closed once sum and err are set
+	released chan struct{} // closed once the driver no longer writes to dst
+}
+
+// transferBatch is the transfers that one driver call carries out.
+type transferBatch struct {
+	queue     *flowQueue
+	transfers []*transfer
+	bytes     int64
+}
+
+const (
+	// A batch that runs for longer than hangTimeout frees its place on the lane, so that a few bad
+	// sectors cannot block all reads. If the whole disk hangs, its driver fails the reads.
+	hangTimeout    = 10 * time.Second
+	maxHungBatches = 64
+)
+
+func newScheduler(cfg *Config, life *lifecycle, c *catalog) *scheduler {
+	s := &scheduler{
+		mu:         life.mu,
+		life:       life,
+		catalog:    c,
+		devices:    cfg.Devices,
+		peers:      cfg.Peers,
+		arriving:   make(map[copyKey][]*transfer),
+		background: &flow{ctx: life.accepting, priority: demandPriority},
+	}
+
+	// A disk merges the adjacent pages of a batch into one read. At the default depth, a flow has
+	// 4 MiB running, which covers the bandwidth-delay product of an NVMe drive.
+	for _, d := range c.disks {
+		limits := laneLimits{depth: d.ReadDepth, batchPages: 64, batchBytes: 512 << 10}
+		limits.flowBytes = int64(d.ReadDepth) * (128 << 10)
+		s.disks = append(s.disks, &lane{laneLimits: limits})
+	}
+
+	// One device batch is prepared while the other runs. Each takes a few milliseconds at most.
+	for range cfg.Devices {
+		limits := laneLimits{depth: 2, batchPages: 256, batchBytes: 64 << 20}
+		s.toDevice = append(s.toDevice, &lane{laneLimits: limits})
+		s.fromDevice = append(s.fromDevice, &lane{laneLimits: limits})
+	}
+
+	// The peer transport splits a batch by source node and does its own flow control.
+	limits := laneLimits{depth: 256, batchPages: windowPages, batchBytes: math.MaxInt64, flowBytes: math.MaxInt64}
+	s.network = &lane{laneLimits: limits}
+	return s
+}
+
+// arrivingLocked returns the parts of b that are being transferred into a level.
+func (s *scheduler) arrivingLocked(to *level, b *block) (parts paging.PartSet) {
+	for _, t := range s.arriving[copyKey{b.id, to}] {
+		parts = parts.With(t.part)
+	}
+	return parts
+}
+
+// submitLocked queues a new transfer. The caller must call dispatchLocked after its last one.
+func (s *scheduler) submitLocked(w waiter, t *transfer) {
+	b := t.block
+	t.bytes = int64(s.catalog.index.namespaceOf(b).bytes[t.part])
+	if t.from != nil {
+		t.from.pin(b)
+		t.source = t.from.ref(b, t.part)
+	}
+	if t.to != nil {
+		t.to.pin(b)
+		key := copyKey{b.id, t.to}
+		s.arriving[key] = append(s.arriving[key], t)
+	}
+
+	switch t.from {
+	case nil:
+		t.lane = s.network
+	case s.catalog.disk:
+		t.lane = s.disks[s.catalog.disks.of(t.source).num]
+	case s.catalog.ram:
+		t.lane = s.toDevice[t.to.device]
+	default:
+		t.lane = s.fromDevice[t.from.device]
+	}
+	t.lane.queuedPages++
+	s.addWaiterLocked(w, t)
+}
+
+// joinLocked makes w wait for the existing transfers of the given parts into a level.
+func (s *scheduler) joinLocked(w waiter, to *level, b *block, parts paging.PartSet) {
+	for _, t := range s.arriving[copyKey{b.id, to}] {
+		if parts.Has(t.part) && !slices.Contains(t.waiters, w) {
+			s.addWaiterLocked(w, t)
+		}
+	}
+}
+
+func (s *scheduler) addWaiterLocked(w waiter, t *transfer) {
+	f := w.flow
+	t.waiters = append(t.waiters, w)
+	f.pendingPages++
+	f.pendingBytes += t.bytes
+	if t.state == transferQueued {
+		f.queueOn(t.lane).push(t)
+	}
+
+	if len(f.transfers) > 2*f.pendingPages {
+		f.transfers = slices.DeleteFunc(f.transfers, func(t *transfer) bool { return t.state == transferDone })
+	}
+	f.transfers = append(f.transfers, t)
+}
+
+// withdrawLocked stops a flow from waiting for the rows from firstRow on.
+func (s *scheduler) withdrawLocked(f *flow, firstRow int) {
+	for _, t := range f.transfers {
+		before := len(t.waiters)
+		t.waiters = slices.DeleteFunc(t.waiters, func(w waiter) bool { return w.flow == f && w.row >= firstRow })
+		f.pendingPages -= before - len(t.waiters)
+		f.pendingBytes -= int64(before-len(t.waiters)) * t.bytes
+		if len(t.waiters) == 0 {
+			s.cancelLocked(t)
+		}
+	}
+	f.results = slices.DeleteFunc(f.results, func(r transferResult) bool { return r.row >= firstRow })
+
+	for _, q := range f.queues {
+		for held := q.clear(); held.len() > 0; {
+			if t := held.pop(); slices.ContainsFunc(t.waiters, func(w waiter) bool { return w.flow == f }) {
+				q.push(t)
+			}
+		}
+	}
+}
+
+// cancelLocked ends a transfer unless it has started.
+func (s *scheduler) cancelLocked(t *transfer) {
+	if t.state == transferQueued {
+		t.lane.queuedPages--
+		s.finishLocked(t, nil, 0, context.Canceled)
+	}
+}
+
+// readLocked reads a page from a disk or device into dst without caching it, and returns its
+// checksum. It releases the lock while waiting, and fails like Tier.Load.
+func (s *scheduler) readLocked(
+	ctx context.Context,
+	f *flow,
+	from *level,
+	b *block,
+	part int,
+	dst []byte,
+) (sum uint64, err error) {
+	if s.life.closed {
+		return 0, paging.ErrClosed
+	}
+
+	read := &bufferRead{dst: dst, ended: make(chan struct{}), released: make(chan struct{})}
+	t := &transfer{block: b, part: part, from: from, buffer: read}
+	s.submitLocked(waiter{flow: f}, t)
+	s.dispatchLocked(f)
+	for t.state != transferDone && ctx.Err() == nil {
+		s.mu.wait(ctx, read.ended, hangTimeout)
+	}
+	if t.state == transferDone {
+		return read.sum, read.err
+	}
+
+	err = fmt.Errorf("read page: %w: %w", context.Cause(ctx), paging.ErrExpired)
+	if t.state == transferRunning {
+		return 0, paging.WithPendingIO(err, read.released)
+	}
+	s.cancelLocked(t)
+	return 0, err
+}
+
+// dispatchLocked starts as many batches as the lanes of a flow allow.
+func (s *scheduler) dispatchLocked(f *flow) {
+	for _, q := range f.queues {
+		s.dispatchLaneLocked(q.lane)
+	}
+}
+
+func (s *scheduler) dispatchLaneLocked(l *lane) {
+	for batch := l.nextBatch(); batch != nil; batch = l.nextBatch() {
+		switch {
+		case s.life.closed:
+			for _, t := range batch.transfers {
+				s.finishLocked(t, nil, 0, paging.ErrClosed)
+			}
+			l.finishBatch(batch)
+		case l == s.network:
+			s.startRemoteLocked(batch)
+		default:
+			s.startLocalLocked(batch)
+		}
+	}
+}
+
+// hostBytes returns the host memory that a transfer reads or writes.
+func (s *scheduler) hostBytes(t *transfer) []byte {
+	ram := s.catalog.ram
+	switch {
+	case t.buffer != nil:
+		return t.buffer.dst
+	case t.to == ram:
+		return ram.arena.Bytes(t.slot, uint32(t.bytes))
+	}
+	return ram.arena.Bytes(t.source, uint32(t.bytes))
+}
+
+// startRemoteLocked reads a batch from peers. Each page is published as soon as it arrives.
+func (s *scheduler) startRemoteLocked(batch *transferBatch) {
+	f := batch.queue.flow
+	ns := s.catalog.index.namespaceOf(batch.transfers[0].block).id
+	pages := make([]RemotePage, len(batch.transfers))
+	for i, t := range batch.transfers {
+		pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t)}
+	}
+
+	s.life.workers.Go(func() {
+		start := time.Now()
+		s.peers.FetchRemote(f.ctx, ns, pages, func(i int, sum uint64, err error) {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+
+			if err == nil {
+				f.peerMeter.record(start, time.Now(), batch.transfers[i].bytes, true)
+			}
+			s.finishLocked(batch.transfers[i], f, sum, err)
+		})
+
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.network.finishBatch(batch)
+		s.dispatchLaneLocked(s.network)
+	})
+}
+
+// startLocalLocked runs a batch on a disk or device.
+func (s *scheduler) startLocalLocked(batch *transferBatch) {
+	l := batch.queue.lane
+	pages := make([]Page, len(batch.transfers))
+	for i, t := range batch.transfers {
+		pages[i] = s.catalog.index.describePage(t.block, t.part)
+	}
+
+	var driver Durable
+	if first := batch.transfers[0]; first.from == s.catalog.disk {
+		driver = s.catalog.disks.of(first.source).driver
+	}
+
+	s.life.workers.Go(func() {
+		var hung, ended bool // guarded by the lock
+		watchdog := time.AfterFunc(hangTimeout, func() {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			if !ended && l.hung < maxHungBatches {
+				hung = true
+				l.hung++
+				s.dispatchLaneLocked(l)
+			}
+		})
+
+		start := time.Now()
+		errs := s.callDriver(batch.transfers, pages, driver)
+		watchdog.Stop()
+
+		s.mu.Lock()
+		defer s.mu.Unlock()
+
+		ended = true
+		if hung {
+			l.hung--
+		} else if errors.Join(errs...) == nil {
+			l.meter.record(start, time.Now(), batch.bytes, l.queuedPages > 0)
+		}
+		for i, t := range batch.transfers {
+			s.finishLocked(t, batch.queue.flow, pages[i].Sum, errs[i])
+		}
+		l.finishBatch(batch)
+		s.dispatchLaneLocked(l)
+	})
+}
+
+// errCorruptInRAM blames a failed promotion on its source rather than on the device.
+var errCorruptInRAM = fmt.Errorf("the copy in RAM is damaged: %w", paging.ErrCorrupt)
+
+// callDriver moves the pages of one batch and returns an error for each. disk is the driver for a
+// batch of disk reads, or nil if that disk is detached.
+func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable) []error {
+	first := transfers[0]
+	host := make([][]byte, len(pages))
+	refs := make([]Ref, len(pages))
+	errs := make([]error, len(pages))
+	for i, t := range transfers {
+		host[i] = s.hostBytes(t)
+		refs[i] = t.source
+	}
+
+	switch {
+	case first.from.kind == paging.TierHBM:
+		s.devices[first.from.device].LoadAll(pages, refs, host, errs)
+
+	case first.from.kind == paging.TierRAM:
+		for i, t := range transfers {
+			refs[i] = t.slot
+		}
+		s.devices[first.to.device].Fill(pages, host, refs, errs)
+		for i, err := range errs {
+			if errors.Is(err, paging.ErrCorrupt) && paging.Checksum(host[i]) != pages[i].Sum {
+				errs[i] = errCorruptInRAM
+			}
+		}
+
+	case disk == nil:
+		for i := range errs {
+			errs[i] = paging.ErrUnavailable
+		}
+
+	default:
+		setStorageKeys(pages)
+		for i := range refs {
+			refs[i] = driverRef(refs[i])
+		}
+		disk.LoadAll(s.life.io, pages, refs, host, errs)
+	}
+	return errs
+}
+
+// finishLocked publishes or discards the page of a transfer and notifies its waiters. runner is the
+// flow whose batch ran it, or nil if it never ran.
+func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err error) {
+	c, b := s.catalog, t.block
+	t.state = transferDone
+	if t.to != nil {
+		key := copyKey{b.id, t.to}
+		s.arriving[key] = slices.DeleteFunc(s.arriving[key], func(other *transfer) bool { return other == t })
+		if len(s.arriving[key]) == 0 {
+			delete(s.arriving, key)
+		}
+	}
+
+	reason := paging.ReasonNone
+	switch {
+	case err == nil:
+		s.countLocked(t)
+		if t.to != nil {
+			c.publish(t.to, b, t.part, t.slot, sum)
+			t.slot = 0
+		}
+	case runner == nil:
+		reason = reasonOfError(err, paging.ReasonIO)
+	default:
+		reason = s.handleErrorLocked(t, err)
+	}
+
+	for _, w := range t.waiters {
+		s.notifyLocked(w, t, reason, runner)
+	}
+	t.waiters = nil
+	if t.buffer != nil {
+		t.buffer.sum, t.buffer.err = sum, err
+		close(t.buffer.ended)
+	}
+
+	s.life.afterIOLocked(err, func() { s.releaseLocked(t) })
+}
+
+// releaseLocked frees the slot and pins of a transfer that no driver uses any more.
+func (s *scheduler) releaseLocked(t *transfer) {
+	c := s.catalog
+	if t.buffer != nil {
+		close(t.buffer.released)
+	} else {
+		c.freeReserved(t.to, c.index.namespaceOf(t.block), t.part, t.slot)
+		c.unpin(t.to, t.block)
+	}
+
+	if t.from != nil {
+		c.unpin(t.from, t.block)
+		if t.from.kind == paging.TierHBM {
+			c.spaceFreed.notify()
+		}
+	}
+}
+
+func (s *scheduler) notifyLocked(w waiter, t *transfer, reason paging.Reason, runner *flow) {
+	f := w.flow
+	f.pendingPages--
+	f.pendingBytes -= t.bytes
+	if f.pendingPages <= f.wakeAt || reason != paging.ReasonNone {
+		f.progress.notify()
+	}
+	if f == s.background || t.buffer != nil {
+		return
+	}
+
+	// Another caller's deadline or cancellation says nothing about the page.
+	if f != runner && (reason == paging.ReasonTimeout || reason == paging.ReasonCancelled) {
+		reason = paging.ReasonNone
+	}
+	result := transferResult{row: w.row, from: paging.TierRemote, reason: reason}
+	if t.from != nil {
+		result.from = t.from.kind
+	}
+	f.results = append(f.results, result)
+}
+
+// countLocked records a successful transfer.
+func (s *scheduler) countLocked(t *transfer) {
+	m := s.catalog.metrics
+	switch t.from {
+	case nil:
+		m.RemotePages++
+		m.RemoteBytes += t.bytes
+	case s.catalog.disk:
+		s.catalog.disks.of(t.source).unreadable = false
+		m.LoadedPages++
+		m.LoadedBytes += t.bytes
+	case s.catalog.ram:
+		m.PromotedPages++
+		m.PromotedBytes += t.bytes
+	default:
+		m.OffloadedPages++
+		m.OffloadedBytes += t.bytes
+	}
+}
+
+// handleErrorLocked counts a failed transfer and discards its source if that is at fault. It
+// returns the miss reason, or ReasonNone if another local copy is worth trying.
+func (s *scheduler) handleErrorLocked(t *transfer, err error) paging.Reason {
+	c, b := s.catalog, t.block
+	if t.from == nil {
+		c.metrics.RemoteFailedPages++
+		return reasonOfError(err, paging.ReasonUnreachable)
+	}
+	if s.life.closed {
+		return paging.ReasonStopping
+	}
+
+	// A disk page can be freed, and its slot reused, while its read is queued.
+	if t.from == c.disk && c.disk.ref(b, t.part) != t.source {
+		return paging.ReasonNone
+	}
+
+	reason := paging.ReasonIO
+	switch {
+	case errors.Is(err, paging.ErrIdentity):
+		reason = paging.ReasonIdentity
+		c.metrics.IdentityPages++
+	case errors.Is(err, paging.ErrCorrupt):
+		reason = paging.ReasonCorrupt
+		c.metrics.CorruptPages++
+	default:
+		c.metrics.LoadErrors++
+	}
+
+	switch {
+	case t.from == c.ram && !errors.Is(err, errCorruptInRAM): // the device is at fault
+		return reason
+	case t.from == c.disk && errors.Is(err, paging.ErrUnavailable): // the disk may recover
+		c.disks.of(t.source).unreadable = true
+		return reason
+	case errors.Is(err, paging.ErrNoSpace), errors.Is(err, paging.ErrInvalid) && t.buffer != nil: // the page is intact
+		return reason
+	}
+
+	c.metrics.DroppedCopies++
+	c.discardPage(t.from, b, t.part)
+	if t.from.kind == paging.TierHBM && c.source(b, t.part) != nil {
+		return paging.ReasonNone
+	}
+	return reason
+}
+
+// reasonOfError returns the miss reason for an error, or fallback if there is no specific one.
+func reasonOfError(err error, fallback paging.Reason) paging.Reason {
+	switch {
+	case errors.Is(err, paging.ErrCorrupt):
+		return paging.ReasonCorrupt
+	case errors.Is(err, paging.ErrNotFound):
+		return paging.ReasonNotFound
+	case errors.Is(err, paging.ErrExpired), errors.Is(err, context.DeadlineExceeded):
+		return paging.ReasonTimeout
+	case errors.Is(err, context.Canceled):
+		return paging.ReasonCancelled
+	case errors.Is(err, paging.ErrClosed):
+		return paging.ReasonStopping
+	case errors.Is(err, paging.ErrIO):
+		return paging.ReasonIO
+	}
+	return fallback
+}

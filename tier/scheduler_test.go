@@ -1,0 +1,188 @@
+package tier_test
+
+import (
+	"context"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+// timedFetch runs a fetch and returns its released result and the fake time that it took.
+func (k *kit) timedFetch(timeout time.Duration, req tier.FetchRequest) (*tier.PinnedPages, time.Duration) {
+	k.t.Helper()
+	ctx, cancel := context.WithTimeout(k.t.Context(), timeout)
+	defer cancel()
+
+	start := time.Now()
+	pinned := k.fetch(ctx, req)
+	pinned.Release()
+	return pinned, time.Since(start)
+}
+
+// awaitPrefetch runs a prefetch to its end and returns the number of resident rows.
+func (k *kit) awaitPrefetch(req tier.PrefetchRequest) (rows int) {
+	k.t.Helper()
+	req.Namespace, req.Deadline = k.id, time.Now().Add(time.Hour)
+	p, err := k.Prefetch(req)
+	for done := false; err == nil && !done; {
+		var ready []int
+		ready, done, _, err = p.Next(k.t.Context())
+		rows += len(ready)
+	}
+	if err != nil {
+		k.t.Fatal(err)
+	}
+	return rows
+}
+
+func TestFetchesTakeTurns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		k := open(t, plain(256*kib), 64*mib, tier.Config{}, limitReads(newDisk(64*mib), 64*mib))
+		long, short := chain(1, 0, 200), chain(2, 0, 8)
+		k.putOnDisk(long)
+		k.putOnDisk(short)
+		_, alone := k.timedFetch(time.Minute, tier.FetchRequest{Hashes: short})
+		k.demote(short)
+
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		wg.Go(func() { k.usable(long) })
+		synctest.Wait()
+		if got, took := k.timedFetch(time.Minute, tier.FetchRequest{Hashes: short}); got.Usable != 8 || took > 3*alone {
+			t.Errorf("%d blocks in %v, %v alone", got.Usable, took, alone)
+		}
+	})
+}
+
+// slowPrompts stores prompts of 8 MiB on a disk that needs 4 s for each, and lets the Hierarchy
+// measure that.
+func slowPrompts(t *testing.T, prompts int) (*kit, *tiertest.Faulty) {
+	disk := limitReads(newDisk(128*mib), 2*mib)
+	k := open(t, plain(128*kib), 64*mib, tier.Config{Disks: []tier.Disk{{BudgetBytes: 128 * mib, ReadDepth: 2}}}, disk)
+	for i := range prompts + 1 {
+		k.putOnDisk(chain(i, 0, 64))
+	}
+	k.usable(chain(prompts, 0, 64))
+	return k, disk
+}
+
+func TestFetchLoadsWhatFitsItsDeadline(t *testing.T) {
+	for _, mode := range []tier.Mode{tier.ModePrefix, tier.ModeSet} {
+		synctest.Test(t, func(t *testing.T) {
+			k, _ := slowPrompts(t, 1)
+			got, took := k.timedFetch(2*time.Second, tier.FetchRequest{Hashes: chain(0, 0, 64), Mode: mode})
+			if got.Usable < 16 || took >= 2*time.Second || len(got.Misses) != 1 || got.Misses[0].Reason != paging.ReasonTooSlow {
+				t.Errorf("mode %d: %d blocks in %v, misses %v", mode, got.Usable, took, got.Misses)
+			}
+		})
+	}
+}
+
+func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		k, disk := slowPrompts(t, 4)
+		fetch := func(prompt int, req tier.FetchRequest) (*tier.PinnedPages, time.Duration) {
+			req.Hashes = chain(prompt, 0, 64)
+			return k.timedFetch(time.Minute, req)
+		}
+
+		k.usable(chain(0, 0, 10))
+		got, took := fetch(0, tier.FetchRequest{PrefillRate: 10000})
+		if got.Usable != 10 || took != 0 || got.Misses[0] != (paging.MissRange{Block: 10, Count: 54, Reason: paging.ReasonTooSlow}) {
+			t.Errorf("fast engine: %d blocks in %v, misses %v", got.Usable, took, got.Misses)
+		}
+		if got, _ := fetch(1, tier.FetchRequest{PrefillRate: 10}); got.Usable != 64 {
+			t.Errorf("slow engine: %d blocks", got.Usable)
+		}
+		if got, _ := fetch(2, tier.FetchRequest{PrefillRate: 10000, Migration: true}); got.Usable != 64 {
+			t.Errorf("migration: %d blocks", got.Usable)
+		}
+		if got := k.awaitPrefetch(tier.PrefetchRequest{Hashes: chain(3, 0, 64)}); got != 64 {
+			t.Errorf("prefetch: %d blocks", got)
+		}
+
+		// The first refused fetch probes the disk, and the next one finds it recovered.
+		limitReads(disk, 1000*mib)
+		fetch(0, tier.FetchRequest{PrefillRate: 10000})
+		time.Sleep(time.Millisecond)
+		if got, _ := fetch(0, tier.FetchRequest{PrefillRate: 10000}); got.Usable != 64 {
+			t.Errorf("after recovery: %d blocks, misses %v", got.Usable, got.Misses)
+		}
+	})
+}
+
+func TestDisksShareTheLoad(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		run := func(count int) (write, read time.Duration) {
+			var disks []tier.Durable
+			for range count {
+				disks = append(disks, limitReads(limitWrites(newDisk(32*mib), 8*mib), 8*mib))
+			}
+
+			k := open(t, plain(32*kib), 32*mib, tier.Config{}, disks...)
+			start := time.Now()
+			k.putOnDisk(chain(1, 0, 512))
+			write = time.Since(start)
+			_, read = k.timedFetch(time.Minute, tier.FetchRequest{Hashes: chain(1, 0, 512)})
+			return write, read
+		}
+
+		write1, read1 := run(1)
+		write4, read4 := run(4)
+		if write4 > write1*10/35 || read4 > read1*10/35 {
+			t.Errorf("four disks write in %v and read in %v; one takes %v and %v", write4, read4, write1, read1)
+		}
+	})
+}
+
+func TestFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		bad, good := newDisk(8*mib), newDisk(8*mib)
+		k := open(t, plain(4*kib), 4*mib, tier.Config{}, bad, good)
+		before := chain(1, 0, 256)
+		k.putOnDisk(before)
+		lost := int(bad.Usage().Pages)
+
+		// Durable commits move to the other disk.
+		bad.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
+		k.putOnDisk(chain(2, 0, 256))
+
+		k.DetachDisk(0)
+		got, _ := k.timedFetch(time.Minute, tier.FetchRequest{Hashes: before, Mode: tier.ModeSet})
+		if lost == 0 || got.Usable != 256-lost || k.usable(chain(2, 0, 256)) != 256 {
+			t.Errorf("%d of 256 blocks are left after losing %d", got.Usable, lost)
+		}
+	})
+}
+
+func TestServesWhileTheIndexLoads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := tiertest.NewMap(paging.TierNVMe, 8*mib)
+		old := chain(1, 0, 8)
+		before := open(t, plain(4*kib), mib, tier.Config{}, disk)
+		before.putOnDisk(old)
+
+		k := open(t, plain(4*kib), mib, tier.Config{Disks: []tier.Disk{{BudgetBytes: 8 * mib}}})
+		k.save(old[:2], 0, 2)
+		if _, err := k.Drop(k.id, old[7:]); err != nil || k.usable(old) != 2 {
+			t.Fatalf("%d hits before the index is loaded, %v", k.usable(old), err)
+		}
+
+		// A durable commit waits for the disk.
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		wg.Go(func() { k.putOnDisk(chain(2, 0, 4)) })
+		time.Sleep(time.Second)
+		if err := k.AttachDisk(t.Context(), 0, disk.Reopen(), nil); err != nil {
+			t.Fatal(err)
+		}
+		if got := k.usable(old); got != 7 {
+			t.Errorf("%d hits, want all but the dropped block", got)
+		}
+	})
+}
