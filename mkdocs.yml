@@ -35,6 +35,7 @@ nav:
       - guides/sessions.md
       - guides/cluster.md
       - guides/operations.md
+      - guides/disks.md
       - guides/routers.md
       - guides/benchmarks.md
   - Reference:

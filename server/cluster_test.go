@@ -725,6 +725,9 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 
 	copied.Join = third.PeerAddr()
 	own := startNode(t, copied)
-	testutil.Eventually(t, "the copy joins as a new node with its pages",
-		func() bool { return strings.Contains(known(), own.PeerAddr()+" 20") })
+	testutil.Eventually(t, "the copy joins as a new node",
+		func() bool { return strings.Contains(known(), own.PeerAddr()+" 0") })
+	if disk := own.Metrics().NVMe; disk.Resets != 1 || disk.Pages != 0 {
+		t.Errorf("the disk of the earlier identity was not reset: %+v", disk)
+	}
 }

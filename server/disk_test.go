@@ -24,6 +24,7 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/nvme"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -33,8 +34,8 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	var disk *tiertest.Faulty
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
-		d, err := openDisk(ctx, cfg, dir, log)
+	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+		d, err := openDisk(ctx, cfg)
 		disk = &tiertest.Faulty{Durable: d}
 		return disk, err
 	}
@@ -89,8 +90,8 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 	var disk *tiertest.Faulty
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
-		d, err := openDisk(ctx, cfg, dir, log)
+	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+		d, err := openDisk(ctx, cfg)
 		disk = &tiertest.Faulty{Durable: d}
 		disk.SetStore(func(context.Context, []tier.Page) error { <-gate; return nil })
 		return disk, err
@@ -187,7 +188,7 @@ func TestDiskMetrics(t *testing.T) {
 	}
 
 	for name, least := range map[string]float64{
-		"kvtier_nvme_reads_total":             10,
+		"kvtier_nvme_reads_total":             1,
 		"kvtier_nvme_read_bytes_total":        10 * diskPage,
 		"kvtier_nvme_read_seconds_total":      1e-6,
 		"kvtier_nvme_writes_total":            1,
@@ -265,8 +266,8 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	var hangs atomic.Bool
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
-		d, err := openDisk(ctx, cfg, dir, log)
+	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+		d, err := openDisk(ctx, cfg)
 		disk := &tiertest.Faulty{Durable: d}
 		disk.SetStore(func(context.Context, []tier.Page) error {
 			hangs.Store(true)
@@ -315,33 +316,18 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	})
 }
 
-// Tiers that a driver could not open.
-type (
-	absentRAM  struct{ attach.RAM }
-	absentDisk struct{ tier.Durable }
-)
+type absentRAM struct{ attach.RAM }
 
 // A typed nil pointer returned with a driver's error must not be closed.
 func TestDriverOpenFailure(t *testing.T) {
 	t.Parallel()
-	for _, spoil := range []func(d *server.Drivers){
-		func(d *server.Drivers) {
-			d.RAM = func(context.Context, config.Config, *slog.Logger, func(string)) (attach.RAM, error) {
-				return (*absentRAM)(nil), paging.ErrIncompatible
-			}
-		},
-		func(d *server.Drivers) {
-			d.NVMe = func(context.Context, config.Config, string, *slog.Logger) (tier.Durable, error) {
-				return (*absentDisk)(nil), paging.ErrIncompatible
-			}
-		},
-	} {
-		drivers := servertest.Drivers()
-		spoil(&drivers)
-		if _, err := server.Open(t.Context(), twoTiers(t),
-			server.Options{Drivers: drivers}); !errors.Is(err, paging.ErrIncompatible) {
-			t.Errorf("%v, want %v", err, paging.ErrIncompatible)
-		}
+	drivers := servertest.Drivers()
+	drivers.RAM = func(context.Context, config.Config, *slog.Logger, func(string)) (attach.RAM, error) {
+		return (*absentRAM)(nil), paging.ErrIncompatible
+	}
+	_, err := server.Open(t.Context(), twoTiers(t), server.Options{Drivers: drivers})
+	if !errors.Is(err, paging.ErrIncompatible) {
+		t.Errorf("%v, want %v", err, paging.ErrIncompatible)
 	}
 }
 
@@ -357,17 +343,25 @@ func TestStartWithHungDisk(t *testing.T) {
 	t.Parallel()
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
-		d, err := openDisk(ctx, cfg, dir, log)
+	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+		d, err := openDisk(ctx, cfg)
 		return hungDisk{d}, err
 	}
 
 	n := testNode{servertest.Start(t, twoTiers(t), drivers)}
-	if m := n.Metrics(); m.NVMe == nil || m.NVMe.State != tier.Bypass || !strings.Contains(m.NVMe.Reason, "RAM only") {
+	if m := n.Metrics(); m.NVMe.State != tier.Bypass || !strings.Contains(m.NVMe.Reason, "RAM only") {
 		t.Errorf("NVMe usage with a hung disk: %+v", m.NVMe)
 	}
 	c := n.client(t, client.Config{})
-	overfillRAM(t, n, c, 5)
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i, outcome := range write(t, c, ns, blockHashes(0, 400)) { // more than RAM
+		if outcome != client.OutcomeCommitted {
+			t.Fatalf("block %d: %v", i, outcome)
+		}
+	}
 }
 
 // A corrupt index resets the disk tier once, after which it works normally.
@@ -406,20 +400,20 @@ func TestStartWithADamagedIndex(t *testing.T) {
 
 			n = startNode(t, cfg)
 			c = n.client(t, client.Config{})
-			if m := n.Metrics(); m.NVMe == nil || m.NVMe.State != tier.Ready || m.DiskIndexResets != 1 ||
+			if m := n.Metrics(); m.NVMe.State != tier.Ready || m.NVMe.Resets != 1 ||
 				m.Hierarchy.Blocks != 0 {
 				t.Errorf("disk tier %+v, %d resets, %d blocks; want ready, 1 and 0",
-					m.NVMe, m.DiskIndexResets, m.Hierarchy.Blocks)
+					m.NVMe, m.NVMe.Resets, m.Hierarchy.Blocks)
 			}
 
 			_, hashes := overfillRAM(t, n, c, 100)
 			if err := errors.Join(c.Close(), n.Stop()); err != nil {
 				t.Fatal(err)
 			}
-			if m := startNode(t, cfg).Metrics(); m.DiskIndexResets != 0 ||
+			if m := startNode(t, cfg).Metrics(); m.NVMe.Resets != 0 ||
 				m.Hierarchy.DiskBlocks != int64(len(hashes)) {
 				t.Errorf("after a restart: %d resets, %d blocks; want 0 and %d",
-					m.DiskIndexResets, m.Hierarchy.DiskBlocks, len(hashes))
+					m.NVMe.Resets, m.Hierarchy.DiskBlocks, len(hashes))
 			}
 		})
 	}

@@ -454,9 +454,9 @@ func TestStartOnAFullDisk(t *testing.T) {
 
 	n = startNode(t, cfg)
 	m := n.Metrics()
-	if m.NVMe == nil || m.NVMe.State != tier.Bypass ||
-		!strings.Contains(m.NVMe.Reason, "file system of "+cfg.Dir+" is full") {
-		t.Errorf("NVMe usage with a full disk: %+v", m.NVMe)
+	if m.NVMe.State != tier.Bypass ||
+		!strings.Contains(m.Disks[0].Reason, "file system of "+cfg.DiskPaths()[0]+" is full") {
+		t.Errorf("NVMe usage with a full disk: %+v", m.Disks)
 	}
 
 	c = n.client(t, client.Config{})

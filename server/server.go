@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/server/locate"
 	"github.com/kvtier/kvtier/server/metrics"
 	"github.com/kvtier/kvtier/server/routerapi"
@@ -31,6 +32,10 @@ const (
 	// Running calls get a quarter of the shutdown timeout. The rest is for flushing dirty pages.
 	callDrainDivisor = 4
 
+	// diskLoadWait is how long Open waits for the disk indexes, so that a small cache is warm from the
+	// first request. Larger ones keep loading while the node serves.
+	diskLoadWait = 2 * time.Second
+
 	// shutdownGrace is the extra time allowed for closing files after the shutdown timeout.
 	shutdownGrace = 2 * time.Second
 )
@@ -40,8 +45,6 @@ type Options struct {
 	Drivers Drivers
 	Logger  *slog.Logger // nil discards the log
 	Version string       // shown in status and metrics
-	// Progress, if set, is called while Open loads the disk index.
-	Progress func(done, estimatedTotal int64)
 }
 
 // Server is a kvtier node.
@@ -90,7 +93,13 @@ func Open(ctx context.Context, cfg config.Config, o Options) (*Server, error) {
 
 func (s *Server) open(ctx context.Context, o Options) (err error) {
 	started := time.Now()
+	if err := disks.CheckExplicit(s.cfg); err != nil {
+		return err
+	}
 	if s.dir, err = datadir.Open(s.cfg.Dir); err != nil {
+		return err
+	}
+	if err := disks.CheckDefault(s.cfg); err != nil {
 		return err
 	}
 
@@ -99,7 +108,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		return err
 	}
 
-	// Check the advertised addresses now, because loading the index can take minutes.
+	// Check the advertised addresses before any memory is allocated.
 	clustered := record != nil || s.cfg.WantsCluster()
 	var addresses config.Addresses
 	var peers tier.Peers
@@ -115,14 +124,16 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		return err
 	}
 
-	// Write the identity only after the tiers have accepted the directory's format, so that a
-	// directory from a newer version stays untouched.
+	// A temporary identity does not claim the disks, which would reset them.
+	var diskOwner string
 	if s.identity, err = s.dir.BumpIncarnation(); err != nil {
 		if clustered || !isDiskFault(err) {
-			return withRemediation(s.cfg.Dir, err)
+			return datadir.WithRemediation(s.cfg.Dir, err)
 		}
 		s.log.Warn("cannot persist the node identity; using a temporary one", "directory", s.cfg.Dir, "error", err)
 		s.identity = datadir.NewIdentity()
+	} else {
+		diskOwner = s.identity.Node.String()
 	}
 	if files := s.cfg.TLS; files.Cert != "" {
 		if s.certs, err = auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA},
@@ -139,13 +150,20 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	if err := s.listeners.open(ctx, &s.cfg); err != nil {
 		return err
 	}
+
+	// Opening a disk may reset or shrink it, so the local settings must have been accepted by now.
+	s.tiers.disks.Start(ctx, s.tiers.hier, diskOwner)
+	loading, cancel := context.WithTimeout(ctx, diskLoadWait)
+	s.AwaitDisks(loading)
+	cancel()
+
 	if clustered {
 		j := &joiner{cfg: s.cfg, log: s.log, dir: s.dir, identity: s.identity, addresses: addresses, record: record}
 		if err := j.useCertificates(s.certs); err != nil {
 			return err
 		}
 		if err := s.member.open(ctx, j, &s.tiers, s.Addr()); err != nil {
-			return withRemediation(s.cfg.Dir, err)
+			return datadir.WithRemediation(s.cfg.Dir, err)
 		}
 		s.workers.Go(func() { j.persistPeersLoop(s.member.cluster.Members(), s.stopWorkers) })
 	}
@@ -176,20 +194,18 @@ func (s *Server) buildServices(version string, started time.Time) {
 	s.attachments.Store(attachments)
 
 	s.monitor = &metrics.Monitor{
-		NodeID:          s.identity.Node,
-		Version:         version,
-		Started:         started,
-		Hierarchy:       hier,
-		RAM:             s.tiers.ram,
-		HBM:             s.tiers.hbm,
-		NVMe:            s.tiers.nvme,
-		DiskFailure:     s.tiers.diskFailure,
-		DiskIndexResets: s.tiers.diskIndexResets,
-		Attachments:     attachments,
-		HTTPRefused:     &s.listeners.httpRefused,
-		Certs:           s.certs,
-		Cluster:         s.member.cluster,
-		Sessions:        s.member.sessions,
+		NodeID:      s.identity.Node,
+		Version:     version,
+		Started:     started,
+		Hierarchy:   hier,
+		RAM:         s.tiers.ram,
+		HBM:         s.tiers.hbm,
+		Disks:       s.tiers.disks,
+		Attachments: attachments,
+		HTTPRefused: &s.listeners.httpRefused,
+		Certs:       s.certs,
+		Cluster:     s.member.cluster,
+		Sessions:    s.member.sessions,
 	}
 
 	adminService := &admin.Service{
@@ -246,6 +262,9 @@ func (s *Server) extentsAdded(tenant string) {
 		m.ExtentsAdded(tenant)
 	}
 }
+
+// AwaitDisks waits until each disk has loaded its index or failed, or until ctx ends.
+func (s *Server) AwaitDisks(ctx context.Context) { s.tiers.disks.AwaitLoaded(ctx) }
 
 // Addr returns the address of the gRPC TCP listener, or nil if there is none.
 func (s *Server) Addr() net.Addr {

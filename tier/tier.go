@@ -165,6 +165,7 @@ const (
 	Ready                // fully operational
 	Bypass               // loads work but stores fail, until a health probe succeeds
 	Closed               // after Close
+	Failed               // a disk is out of service and has no driver
 )
 
 // String returns the lower-case name.
@@ -178,6 +179,8 @@ func (s State) String() string {
 		return "bypass"
 	case Closed:
 		return "closed"
+	case Failed:
+		return "failed"
 	}
 	return fmt.Sprintf("state(%d)", uint8(s))
 }
@@ -188,8 +191,9 @@ func (s State) String() string {
 //
 // The first difference is padding inside slots.
 type Usage struct {
-	State  State
-	Reason string // why the tier is not Ready, or a note for operators
+	State    State
+	Reason   string // why the tier is not Ready, or a note for operators
+	Impaired bool   // Reason describes a fault, even if the tier is Ready
 
 	Growing bool // extents are still being allocated at startup
 

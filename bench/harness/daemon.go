@@ -67,8 +67,8 @@ type Daemon struct {
 	exitErr error
 }
 
-// StartDaemon starts a daemon and waits until it is ready. The caller must call Stop or Kill. The
-// kernel kills the daemon if the calling process dies.
+// StartDaemon starts a daemon and waits until it is ready and has loaded its disks. The caller must
+// call Stop or Kill. The kernel kills the daemon if the calling process dies.
 func StartDaemon(ctx context.Context, cfg NodeConfig) (*Daemon, error) {
 	if cfg.Program == "" {
 		self, err := os.Executable()
@@ -97,6 +97,11 @@ func StartDaemon(ctx context.Context, cfg NodeConfig) (*Daemon, error) {
 	}
 	if err := d.awaitReady(ctx); err != nil {
 		return nil, errors.Join(err, d.Kill())
+	}
+	if d.ReadyField("disks") == "loading" {
+		if err := awaitDisksLoaded(ctx, d.Socket()); err != nil {
+			return nil, errors.Join(err, d.Kill())
+		}
 	}
 	return d, nil
 }

@@ -25,6 +25,13 @@ func AwaitRAMAllocated(ctx context.Context, socket string) error {
 	})
 }
 
+// awaitDisksLoaded waits until no disk is loading its index.
+func awaitDisksLoaded(ctx context.Context, socket string) error {
+	return awaitTiers(ctx, socket, startTimeout, "a disk index is still loading", func(tiers []admin.TierStatus) bool {
+		return !slices.ContainsFunc(tiers, func(t admin.TierStatus) bool { return t.State == "loading" })
+	})
+}
+
 // AwaitOnDisk waits until the NVMe tier holds at least the given number of blocks.
 func AwaitOnDisk(ctx context.Context, socket string, blocks int) error {
 	return awaitTiers(

@@ -113,6 +113,29 @@ type TierStatus struct {
 	IOErrors      uint64  `json:"io_errors"`
 	Queue         uint64  `json:"queue"`  // length of the write-back queue
 	Loaded        float64 `json:"loaded"` // fraction of the index loaded at startup
+
+	// NVMe tier only.
+	DroppedWritebacks uint64       `json:"dropped_writebacks"` // dirty blocks that never reached a disk
+	Disks             []DiskStatus `json:"disks"`
+}
+
+// DiskStatus is the usage and health of one disk. Counters start when the node does.
+type DiskStatus struct {
+	Path                  string  `json:"path"`
+	State                 string  `json:"state"` // "loading", "ready", "bypass" or "failed"
+	Problem               string  `json:"problem"`
+	Loaded                float64 `json:"loaded"`
+	BudgetBytes           uint64  `json:"budget_bytes"`
+	PageBytes             uint64  `json:"page_bytes"`
+	Pages                 uint64  `json:"pages"`
+	QueuedPages           uint64  `json:"queued_pages"`
+	ReadBytes             uint64  `json:"read_bytes"`
+	WrittenBytes          uint64  `json:"written_bytes"`
+	IOErrors              uint64  `json:"io_errors"`
+	Failures              uint64  `json:"failures"`
+	Resets                uint64  `json:"resets"`
+	WriteBudgetBytes      uint64  `json:"write_budget_bytes"`       // per day; 0 if unlimited
+	WriteBudgetSpentBytes uint64  `json:"write_budget_spent_bytes"` // in the last 24 hours
 }
 
 // BlockInfo describes a stored block.
@@ -181,6 +204,30 @@ func (c *Client) Tiers(ctx context.Context) ([]TierStatus, error) {
 	return decodeTiers(resp.GetTiers()), err
 }
 
+func decodeDisks(in []*kvtierv1.DiskStatus) []DiskStatus {
+	out := make([]DiskStatus, len(in))
+	for i, d := range in {
+		out[i] = DiskStatus{
+			Path:                  d.GetPath(),
+			State:                 d.GetState(),
+			Problem:               d.GetProblem(),
+			Loaded:                d.GetLoaded(),
+			BudgetBytes:           d.GetBudgetBytes(),
+			PageBytes:             d.GetPageBytes(),
+			Pages:                 d.GetPages(),
+			QueuedPages:           d.GetQueuedPages(),
+			ReadBytes:             d.GetReadBytes(),
+			WrittenBytes:          d.GetWrittenBytes(),
+			IOErrors:              d.GetIoErrors(),
+			Failures:              d.GetFailures(),
+			Resets:                d.GetResets(),
+			WriteBudgetBytes:      d.GetWriteBudgetBytes(),
+			WriteBudgetSpentBytes: d.GetWriteBudgetSpentBytes(),
+		}
+	}
+	return out
+}
+
 func decodeTiers(in []*kvtierv1.TierStatus) []TierStatus {
 	out := make([]TierStatus, len(in))
 	for i, t := range in {
@@ -204,6 +251,9 @@ func decodeTiers(in []*kvtierv1.TierStatus) []TierStatus {
 			IOErrors:      t.GetIoErrors(),
 			Queue:         t.GetQueue(),
 			Loaded:        t.GetLoaded(),
+
+			DroppedWritebacks: t.GetDroppedWritebacks(),
+			Disks:             decodeDisks(t.GetDisks()),
 		}
 	}
 	return out

@@ -11,9 +11,8 @@ import (
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/tier/hbm"
-	"github.com/kvtier/kvtier/tier/nvme"
 	"github.com/kvtier/kvtier/tier/ram"
 )
 
@@ -23,7 +22,7 @@ type drivers struct{ hbm *hbm.Arena }
 
 func nodeDrivers() server.Drivers {
 	d := new(drivers)
-	return server.Drivers{HBM: d.openHBM, RAM: d.openRAM, NVMe: openNVMe}
+	return server.Drivers{HBM: d.openHBM, RAM: d.openRAM, NVMe: disks.OpenNVMe}
 }
 
 // deviceTier is an HBM arena that owns its device.
@@ -89,8 +88,4 @@ func (d *drivers) openRAM(
 		cfg.Quotas[t.Name] = int64(t.RAMBytes)
 	}
 	return ram.Open(ctx, cfg)
-}
-
-func openNVMe(ctx context.Context, c config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
-	return nvme.Open(ctx, nvme.Config{Dir: dir, BudgetBytes: int64(c.NVMeBytes), Logger: log})
 }

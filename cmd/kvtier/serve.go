@@ -27,7 +27,8 @@ Each setting can be given as a flag (--tls-cert), an environment variable (KVTIE
 or a key in the configuration file (cert under tls), in that order of precedence. Tenants
 can be defined only in the file. Unknown keys are errors.
 
-A line starting with "ready" is printed once clients can connect.`,
+A line starting with "ready" is printed once clients can connect. Large disk indexes keep
+loading after that.`,
 		Example: "  kvtier serve --ram 16GiB --nvme 200GiB\n  kvtier serve --config /etc/kvtier/kvtier.yaml --print-config",
 		Args:    cli.NoArgs,
 	}
@@ -66,9 +67,13 @@ func serve(ctx context.Context, c *config.Config, out *cli.Output, stderr io.Wri
 		return err
 	}
 
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go tuneGC(ctx)
+
 	s, err := server.Open(ctx, *c, server.Options{
 		Drivers: nodeDrivers(),
-		Logger:  log, Version: version, Progress: logIndexProgress(log),
+		Logger:  log, Version: version,
 	})
 	if err != nil {
 		return err
@@ -89,17 +94,6 @@ func newLogger(c *config.Config, w io.Writer) *slog.Logger {
 	return slog.New(slog.NewTextHandler(w, opts))
 }
 
-// logIndexProgress returns a callback that logs after each tenth of the index.
-func logIndexProgress(log *slog.Logger) func(done, total int64) {
-	next := int64(1)
-	return func(done, total int64) {
-		if total > 0 && done*10/total >= next {
-			next = done*10/total + 1
-			log.Info("loading the disk index", "pages", done, "estimated_total", total)
-		}
-	}
-}
-
 // printReady prints the node's addresses. Scripts wait for this line.
 func printReady(out *cli.Output, s *server.Server) error {
 	listen := config.Off
@@ -117,6 +111,11 @@ func printReady(out *cli.Output, s *server.Server) error {
 		peers = a
 		gossip = s.GossipAddr()
 	}
+	disks := config.Off
+	if m := s.Metrics(); len(m.Disks) > 0 {
+		disks = m.NVMe.State.String()
+	}
+
 	if out.IsJSON() {
 		return out.JSON(
 			map[string]any{
@@ -126,12 +125,13 @@ func printReady(out *cli.Output, s *server.Server) error {
 				"http":   http,
 				"peers":  peers,
 				"gossip": gossip,
+				"disks":  disks,
 				"pid":    os.Getpid(),
 			},
 		)
 	}
 
-	_, err := fmt.Fprintf(out.W, "ready socket=%s listen=%s http=%s peers=%s gossip=%s pid=%d\n", s.Socket(), listen,
-		http, peers, gossip, os.Getpid())
+	_, err := fmt.Fprintf(out.W, "ready socket=%s listen=%s http=%s peers=%s gossip=%s disks=%s pid=%d\n",
+		s.Socket(), listen, http, peers, gossip, disks, os.Getpid())
 	return err
 }

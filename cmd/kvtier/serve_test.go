@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/config"
 )
 
@@ -97,6 +98,10 @@ func startLogged(t *testing.T, args ...string) (socket string, errs *lockedBuffe
 		done <- nil
 		t.Fatalf("serve did not start: %v\n%s", err, errs)
 	}
+
+	if strings.Contains(out.String(), "disks=loading") {
+		testutil.Eventually(t, "the disk is loaded", func() bool { return strings.Contains(errs.String(), "disk is ready") })
+	}
 	return socket, errs
 }
 
@@ -106,7 +111,8 @@ func TestServeAndInspect(t *testing.T) {
 	for _, c := range []struct{ args, want string }{
 		{"status", "ready"},
 		{"status -o json", `"attachment_list"`},
-		{"tiers", "nvme"},
+		{"status", "0 dropped"},
+		{"tiers", "data/nvme  ready"},
 		{"tiers -o json", `"budget_bytes": 33554432`},
 		{"blocks list", name[:16]},
 		{"blocks list --tier ram --limit 1 -o json", `"name": "` + name},

@@ -275,11 +275,12 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 	}
 
 	all = append(all, ram)
-	if m.NVMe == nil {
+	if len(m.Disks) == 0 {
 		return all
 	}
 
-	nvme := usageStatus(kvtierv1.Tier_TIER_NVME, m.NVMe)
+	nvme := usageStatus(kvtierv1.Tier_TIER_NVME, &m.NVMe.Usage)
+	nvme.Loaded = m.NVMe.Loaded
 	nvme.HitBlocks = uint64(h.DiskHitBlocks)
 	nvme.EvictedBlocks = uint64(h.DiskEvictedBlocks)
 	nvme.Blocks = uint64(h.DiskBlocks)
@@ -287,6 +288,27 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 	nvme.Queue = uint64(h.WritebackQueueBlocks)
 	nvme.CorruptPages = uint64(h.CorruptPages + h.IdentityPages)
 	nvme.IoErrors = uint64(h.LoadErrors + h.StoreErrors)
+	nvme.DroppedWritebacks = uint64(h.DroppedWritebacks)
+	for i, scheduled := range s.Hierarchy.Disks() {
+		d := &m.Disks[i]
+		nvme.Disks = append(nvme.Disks, &kvtierv1.DiskStatus{
+			Path:                  d.Path,
+			State:                 d.State.String(),
+			Problem:               d.Reason,
+			Loaded:                d.Loaded,
+			BudgetBytes:           uint64(d.BudgetBytes),
+			PageBytes:             uint64(d.PageBytes),
+			Pages:                 uint64(d.Pages),
+			QueuedPages:           uint64(scheduled.QueuedPages),
+			ReadBytes:             uint64(d.IO.ReadBytes),
+			WrittenBytes:          uint64(d.IO.WrittenBytes),
+			IoErrors:              uint64(d.IO.ReadErrors + d.IO.WriteErrors),
+			Failures:              uint64(d.Failures),
+			Resets:                uint64(d.Resets),
+			WriteBudgetBytes:      uint64(d.WriteBudgetBytes),
+			WriteBudgetSpentBytes: uint64(d.WriteBudgetSpent),
+		})
+	}
 	return append(all, nvme)
 }
 

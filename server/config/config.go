@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/nvme"
 )
 
 // Values of Config.Device.
@@ -42,12 +43,19 @@ type Config struct {
 	RAMBytes     units.Size    `yaml:"ram"`
 	HBMBytes     units.Size    `yaml:"hbm"`
 	Device       string        `yaml:"device"`
-	NVMeBytes    units.Size    `yaml:"nvme"`
+	IndexBytes   units.Size    `yaml:"index-memory"`
 	Policy       string        `yaml:"policy"`
 	FlushAfter   time.Duration `yaml:"flush-after"`
 	StagingBytes units.Size    `yaml:"staging"`
 	HugePages    bool          `yaml:"huge-pages"`
 	NUMANodes    []int         `yaml:"numa-node"`
+
+	// Disks. Sizes and depths are per disk.
+	NVMeBytes       units.Size `yaml:"nvme"`
+	NVMeDirs        []string   `yaml:"nvme-dir"` // see DiskPaths
+	NVMeReadDepth   int        `yaml:"nvme-read-depth"`
+	NVMeWriteDepth  int        `yaml:"nvme-write-depth"`
+	NVMeWriteBudget units.Size `yaml:"nvme-write-budget"` // bytes per day
 
 	// Limits and timeouts.
 	LeaseTTL         time.Duration `yaml:"lease-ttl"`
@@ -91,7 +99,7 @@ type Tenant struct {
 	UIDs      []uint32   `yaml:"uids" help:"local users that act as this tenant on the Unix socket"`
 	Tokens    []Token    `yaml:"tokens" help:"bearer tokens of this tenant"`
 	RAMBytes  units.Size `yaml:"ram" help:"quota in the RAM tier (default: unlimited)"`
-	NVMeBytes units.Size `yaml:"nvme" help:"quota in the NVMe tier (default: unlimited)"`
+	NVMeBytes units.Size `yaml:"nvme" help:"quota on all disks together (default: unlimited)"`
 	HBMBytes  units.Size `yaml:"hbm" help:"quota in the HBM tier (default: unlimited)"`
 }
 
@@ -124,6 +132,9 @@ const (
 	defaultPeerListen       = "127.0.0.1:7441"
 	defaultGossipListen     = "127.0.0.1:7442"
 	defaultClaimsGrace      = 10 * time.Minute
+	minDefaultIndexBytes    = 512 << 20
+	indexRAMDivisor         = 32
+	indexDiskDivisor        = 4096
 	prefetchDivisor         = 16 // PrefetchBytes defaults to 1/16 of RAMBytes
 	stagingDivisor          = 8  // one attachment may stage at most 1/8 of RAMBytes
 )
@@ -131,13 +142,24 @@ const (
 // MaxStagingBytes returns the staging limit of one attachment.
 func (c *Config) MaxStagingBytes() units.Size { return c.RAMBytes / stagingDivisor }
 
-// NVMeDir returns the directory of the NVMe tier, or "" if there is none.
-func (c *Config) NVMeDir() string {
+// DiskPaths returns the directory of each disk: NVMeDirs, or else one under Dir. It is empty without
+// an NVMe tier.
+func (c *Config) DiskPaths() (paths []string) {
 	if c.Dir == "" || c.NVMeBytes == 0 {
-		return ""
+		return nil
 	}
-	return filepath.Join(c.Dir, datadir.NVMeDir)
+	if len(c.NVMeDirs) == 0 {
+		return []string{filepath.Join(c.Dir, datadir.NVMeDir)}
+	}
+
+	for _, path := range c.NVMeDirs {
+		paths = append(paths, filepath.Clean(path))
+	}
+	return paths
 }
+
+// TotalDiskBytes returns the size of the NVMe tier over all disks.
+func (c *Config) TotalDiskBytes() units.Size { return c.NVMeBytes * units.Size(len(c.DiskPaths())) }
 
 // NodeName returns the node's display name, which defaults to the host name.
 func (c *Config) NodeName() string {
@@ -158,6 +180,10 @@ func (c Config) WithDefaults() Config {
 	if c.Dir != "" {
 		c.NVMeBytes = cmp.Or(c.NVMeBytes, defaultNVMeBytes)
 	}
+	c.NVMeReadDepth = cmp.Or(c.NVMeReadDepth, nvme.DefaultReadDepth)
+	c.NVMeWriteDepth = cmp.Or(c.NVMeWriteDepth, nvme.DefaultWriteDepth)
+	c.IndexBytes = cmp.Or(c.IndexBytes,
+		max(minDefaultIndexBytes, c.RAMBytes/indexRAMDivisor, c.TotalDiskBytes()/indexDiskDivisor))
 
 	c.Device = cmp.Or(c.Device, DeviceAuto)
 	c.Policy = cmp.Or(c.Policy, tier.DefaultPolicy)

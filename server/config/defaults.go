@@ -17,6 +17,7 @@ func ProcessDefaults() Config {
 	c.FDSocket = ""
 	c.StagingBytes = 0
 	c.PrefetchBytes = 0
+	c.IndexBytes = 0
 	c.Origins = map[string]string{}
 	return c
 }

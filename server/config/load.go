@@ -68,6 +68,9 @@ func (l Loader) Load() (*Config, error) {
 			return nil, errors.New(
 				"nvme: 0 disables the data directory, which a cluster member needs; set it to at least 16MiB")
 		}
+		if len(c.NVMeDirs) > 0 {
+			return nil, errors.New("nvme: 0 disables all disks, but nvme-dir is set; remove one of the two")
+		}
 		c.Dir = ""
 	}
 	return c, nil
@@ -86,6 +89,9 @@ func (c *Config) validateLoaded() []error {
 	}
 	if !slices.Contains(policy.Names(), c.Policy) {
 		errs = append(errs, fmt.Errorf("policy: %q: want one of %s", c.Policy, strings.Join(policy.Names(), ", ")))
+	}
+	if strings.Contains(c.Dir, ",") {
+		errs = append(errs, fmt.Errorf("dir: %q: want one directory; use nvme-dir for several disks", c.Dir))
 	}
 	if err := c.Validate(); err != nil {
 		errs = append(errs, err)

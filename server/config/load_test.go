@@ -156,6 +156,10 @@ func TestConfigErrors(t *testing.T) {
 		{name: "a name of two lines", args: []string{"--name", "a\nb"}, want: []string{"name: "}},
 		{name: "a cluster without a data directory", args: []string{"--bootstrap", "--nvme", "0"}, want: []string{"nvme: 0 disables the data directory"}},
 		{name: "long socket", args: []string{"--socket", "/" + strings.Repeat("x", 120)}, want: []string{"socket: the path has 121 bytes"}},
+		{name: "several data directories", args: []string{"--dir", "/a,/b"}, want: []string{"use nvme-dir"}},
+		{name: "disks of no size", args: []string{"--nvme-dir", "/a", "--nvme", "0"}, want: []string{"nvme-dir is set"}},
+		{name: "empty disk path", args: []string{"--nvme-dir", "/a", "--nvme-dir="}, want: []string{"nvme-dir", "invalid item"}},
+		{name: "depth", args: []string{"--nvme-read-depth", "999"}, want: []string{"nvme-read-depth: 999"}},
 		{name: "policy", args: []string{"--policy", "lfru"}, want: []string{`policy: "lfru": want one of`}},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -28,7 +28,8 @@ func (c *Config) Settings() (all []Setting) {
 	f := pflag.NewFlagSet("", pflag.ContinueOnError)
 	f.SortFlags = false
 
-	f.StringVar(&c.Dir, "dir", c.Dir, "data `directory` for the node identity and the NVMe tier; empty for RAM only")
+	f.StringVar(&c.Dir, "dir", c.Dir,
+		"data `directory` for the node identity, Raft state and the default disk; empty for RAM only")
 	f.StringVar(&c.Socket, "socket", c.Socket, "`path` of the gRPC Unix socket for local engines")
 	f.StringVar(&c.FDSocket, "fd-socket", c.FDSocket,
 		"`path` of the socket that passes memory descriptors (default: kvtier-fd.sock next to --socket)")
@@ -44,7 +45,15 @@ func (c *Config) Settings() (all []Setting) {
 	f.Var(&c.HBMBytes, "hbm", "size of the HBM tier, including device staging; 0 disables it")
 	f.StringVar(&c.Device, "device", c.Device,
 		"`device` for the HBM tier: auto (CUDA if available), host (emulated) or cuda:N")
-	f.Var(&c.NVMeBytes, "nvme", "size of the NVMe tier; 0 disables it and the data directory")
+	f.Var(&c.NVMeBytes, "nvme", "size of the NVMe tier on each disk; 0 disables it and the data directory")
+	f.Var(stringList(&c.NVMeDirs), "nvme-dir",
+		"existing `directory` on a cache disk; repeatable (default: nvme under --dir)")
+	f.IntVar(&c.NVMeReadDepth, "nvme-read-depth", c.NVMeReadDepth, "concurrent reads per disk")
+	f.IntVar(&c.NVMeWriteDepth, "nvme-write-depth", c.NVMeWriteDepth,
+		"concurrent writes per disk; a quarter of it while reads are pending")
+	f.Var(&c.NVMeWriteBudget, "nvme-write-budget", "page bytes written to each disk per day; 0 is unlimited")
+	f.Var(&c.IndexBytes, "index-memory",
+		"memory limit of the block index; 0 means the largest of 512MiB, 1/32 of --ram and 1/4096 of all disks")
 	f.StringVar(&c.Policy, "policy", c.Policy, "eviction `policy`")
 	f.DurationVar(&c.FlushAfter, "flush-after", c.FlushAfter,
 		"delay before a committed page is flushed to an idle disk")

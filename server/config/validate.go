@@ -10,16 +10,20 @@ import (
 	"strings"
 	"time"
 	"unicode"
+	"unicode/utf8"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/nvme"
 )
 
 // Limits on settings.
 const (
 	minRAMBytes        = 1 << 20
 	minNVMeBytes       = 16 << 20
+	minIndexBytes      = 1 << 20
 	minHBMBytes        = 16 << 20
 	maxSocketPath      = 106 // fits sockaddr_un with the temporary "~" suffix
 	maxTenants         = 1024
@@ -49,6 +53,7 @@ func (c Config) Validate() error {
 	c = c.WithDefaults()
 	var p problems
 	c.validateSizes(&p)
+	c.validateDisks(&p)
 	c.validateSockets(&p)
 	c.validateTimes(&p)
 	c.validateListeners(&p)
@@ -84,6 +89,9 @@ func (c *Config) validateSizes(p *problems) {
 	if c.StagingBytes < paging.UnitBytes || c.StagingBytes > c.RAMBytes {
 		p.add("staging", "%v must be between %v and ram (%v)", c.StagingBytes, units.Size(paging.UnitBytes), c.RAMBytes)
 	}
+	if c.IndexBytes < minIndexBytes {
+		p.add("index-memory", "%v is below the minimum of %v", c.IndexBytes, units.Size(minIndexBytes))
+	}
 	if c.PrefetchBytes < 0 || c.PrefetchBytes > c.RAMBytes {
 		p.add("prefetch", "%v is more than ram, %v", c.PrefetchBytes, c.RAMBytes)
 	}
@@ -95,6 +103,30 @@ func (c *Config) validateSizes(p *problems) {
 		if slices.Contains(c.NUMANodes[:i], node) {
 			p.add("numa-node", "%d is given twice", node)
 		}
+	}
+}
+
+func (c *Config) validateDisks(p *problems) {
+	if len(c.NVMeDirs) > 0 && c.Dir == "" {
+		p.add("nvme-dir", "requires a data directory for the node identity; set dir")
+	}
+	if len(c.NVMeDirs) > tier.MaxDisks {
+		p.add("nvme-dir", "%d disks, at most %d", len(c.NVMeDirs), tier.MaxDisks)
+	}
+	for _, path := range c.DiskPaths() {
+		if !utf8.ValidString(path) { // it becomes a metric label
+			p.add("nvme-dir", "%q is not valid UTF-8", path)
+		}
+	}
+
+	if c.NVMeReadDepth < 1 || c.NVMeReadDepth > nvme.MaxDepth {
+		p.add("nvme-read-depth", "%d: want 1 to %d", c.NVMeReadDepth, nvme.MaxDepth)
+	}
+	if c.NVMeWriteDepth < 1 || c.NVMeWriteDepth > nvme.MaxDepth {
+		p.add("nvme-write-depth", "%d: want 1 to %d", c.NVMeWriteDepth, nvme.MaxDepth)
+	}
+	if c.NVMeWriteBudget < 0 {
+		p.add("nvme-write-budget", "is negative")
 	}
 }
 

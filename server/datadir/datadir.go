@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/atomicfile"
@@ -19,11 +20,12 @@ import (
 
 // Entries of the data directory.
 const (
-	IdentityFile = "node.json"
-	ClusterFile  = "cluster.json"
-	NVMeDir      = "nvme"
-	DirectoryDir = "directory"
-	SessionsDir  = "sessions"
+	IdentityFile    = "node.json"
+	ClusterFile     = "cluster.json"
+	WriteBudgetFile = "write-budget.json"
+	NVMeDir         = "nvme"
+	DirectoryDir    = "directory"
+	SessionsDir     = "sessions"
 )
 
 // SocketLockSuffix is appended to a socket's path to name its lock file.
@@ -111,9 +113,10 @@ func checkContents(path string) error {
 
 	for _, e := range entries {
 		switch e.Name() {
-		case IdentityFile, ClusterFile, NVMeDir, DirectoryDir, SessionsDir, "lost+found":
+		case IdentityFile, ClusterFile, WriteBudgetFile, NVMeDir, DirectoryDir, SessionsDir, "lost+found":
 		default:
-			interruptedWrite := atomicfile.IsTemp(e.Name(), IdentityFile) || atomicfile.IsTemp(e.Name(), ClusterFile)
+			interruptedWrite := atomicfile.IsTemp(e.Name(), IdentityFile) || atomicfile.IsTemp(e.Name(), ClusterFile) ||
+				atomicfile.IsTemp(e.Name(), WriteBudgetFile)
 			if interruptedWrite || isSocketEntry(filepath.Join(path, e.Name()), e) {
 				continue
 			}
@@ -197,4 +200,15 @@ func (d *Dir) writeJSON(name string, v any) error {
 		return fmt.Errorf("write %s: %w", name, err)
 	}
 	return nil
+}
+
+// WithRemediation adds advice to an error caused by a full or read-only file system.
+func WithRemediation(dir string, err error) error {
+	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
+		return fmt.Errorf("the file system of %s is full; free some space: %w", dir, err)
+	}
+	if errors.Is(err, syscall.EROFS) {
+		return fmt.Errorf("the file system of %s is read-only; check dmesg and remount it: %w", dir, err)
+	}
+	return err
 }

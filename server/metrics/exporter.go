@@ -18,8 +18,8 @@ type series struct {
 	read func(m *Snapshot) float64
 }
 
-func (v *series) kind() prometheus.ValueType {
-	if strings.HasSuffix(v.name, "_total") {
+func kindOf(name string) prometheus.ValueType {
+	if strings.HasSuffix(name, "_total") {
 		return prometheus.CounterValue
 	}
 	return prometheus.GaugeValue
@@ -156,7 +156,7 @@ var scalarSeries = []series{
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.Namespaces) }},
 	{"tier_leased_bytes", "RAM slot bytes in use by readers.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.LeasedBytes) }},
-	{"tier_dirty_bytes", "RAM slot bytes that must be flushed before eviction.",
+	{"tier_dirty_bytes", "RAM slot bytes that wait for write-back.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.DirtyBytes) }},
 	{"tier_clean_bytes", "RAM slot bytes that can be evicted immediately.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.CleanBytes) }},
@@ -166,41 +166,49 @@ var scalarSeries = []series{
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.PinnedBytes) }},
 	{"tier_writeback_queue_blocks", "Blocks queued for write-back.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.WritebackQueueBlocks) }},
+	{"tier_dropped_writebacks_total", "Dirty blocks that were given up before they reached a disk.",
+		func(m *Snapshot) float64 { return float64(m.Hierarchy.DroppedWritebacks) }},
+	{"tier_dropped_writeback_bytes_total", "Bytes of dirty blocks that were given up before they reached a disk.",
+		func(m *Snapshot) float64 { return float64(m.Hierarchy.DroppedWritebackBytes) }},
+	{"tier_write_budget_exhausted", "1 while the disks' write budgets hold back dirty blocks.",
+		func(m *Snapshot) float64 { return boolValue(m.Hierarchy.WriteBudgetExhausted) }},
+	{"tier_index_evicted_blocks_total", "Blocks evicted because the index reached its memory limit.",
+		func(m *Snapshot) float64 { return float64(m.Hierarchy.IndexEvictedBlocks) }},
 	{"tier_load_queue_pages", "Pages queued for loading.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.LoadQueuePages) }},
 
-	{"nvme_reads_total", "Page reads from disk.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.Reads) }},
+	{"nvme_reads_total", "Disk reads; each may cover several pages.",
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.Reads) }},
 	{"nvme_read_bytes_total", "Page bytes read from disk.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.ReadBytes) }},
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.ReadBytes) }},
 	{"nvme_read_seconds_total", "Time spent on disk reads, including queueing.",
-		func(m *Snapshot) float64 { return m.NVMeIO.ReadTime.Seconds() }},
+		func(m *Snapshot) float64 { return m.NVMe.IO.ReadTime.Seconds() }},
 	{"nvme_writes_total", "Disk writes; each may hold several pages.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.Writes) }},
-	{"nvme_written_bytes_total", "Bytes written to disk, including the index and preallocation.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.WrittenBytes) }},
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.Writes) }},
+	{"nvme_written_bytes_total", "Bytes written to disk, including the index.",
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.WrittenBytes) }},
 	{"nvme_write_seconds_total", "Time spent on disk writes, including queueing.",
-		func(m *Snapshot) float64 { return m.NVMeIO.WriteTime.Seconds() }},
+		func(m *Snapshot) float64 { return m.NVMe.IO.WriteTime.Seconds() }},
 	{"nvme_commits_total", "Group commits of the disk index.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.Commits) }},
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.Commits) }},
 	{"nvme_commit_seconds_total", "Time spent on group commits, including syncs.",
-		func(m *Snapshot) float64 { return m.NVMeIO.CommitTime.Seconds() }},
+		func(m *Snapshot) float64 { return m.NVMe.IO.CommitTime.Seconds() }},
 	{"nvme_reads_in_flight", "Queued or running disk reads.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.ReadsRunning) }},
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.ReadsRunning) }},
 	{"nvme_writes_in_flight", "Running disk writes.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.WritesRunning) }},
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.WritesRunning) }},
 	{"nvme_hung_reads", "Disk reads that are hung.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.HungReads) }},
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.HungReads) }},
 	{"nvme_hung_writes", "Disk writes that are hung.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.HungWrites) }},
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.HungWrites) }},
 	{"nvme_read_errors_total", "Reads that failed.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.ReadErrors) }},
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.ReadErrors) }},
 	{"nvme_write_errors_total", "Writes, syncs and commits that failed.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.WriteErrors) }},
-	{"nvme_index_resets_total", "Times the disk tier was wiped because its index was corrupt.",
-		func(m *Snapshot) float64 { return float64(m.DiskIndexResets) }},
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.WriteErrors) }},
+	{"nvme_index_resets_total", "Times a disk was emptied because of a damaged index or an earlier node identity.",
+		func(m *Snapshot) float64 { return float64(m.NVMe.Resets) }},
 	{"nvme_segments", "Segment files.",
-		func(m *Snapshot) float64 { return float64(m.NVMeIO.Segments) }},
+		func(m *Snapshot) float64 { return float64(m.NVMe.IO.Segments) }},
 
 	{"tier_remote_pages_total", "Pages fetched from peers.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.RemotePages) }},
@@ -372,7 +380,7 @@ var (
 		"Page bytes copied between local tiers.", []string{"src", "dst"}, nil)
 	usageDesc = prometheus.NewDesc("kvtier_tier_bytes",
 		"Tier usage by state: budget, held, used, page, in_flight or dead.", []string{"tier", "state"}, nil)
-	readyDesc = prometheus.NewDesc("kvtier_tier_ready", "1 if the tier stores pages, 0 if it is bypassed or closed.",
+	readyDesc = prometheus.NewDesc("kvtier_tier_ready", "1 if the tier stores pages, 0 otherwise.",
 		[]string{"tier"}, nil)
 	tenantDesc = prometheus.NewDesc("kvtier_tenant_bytes", "Slot bytes used by a tenant in a tier.",
 		[]string{"tenant", "tier"}, nil)
@@ -386,6 +394,9 @@ var (
 
 // Describe implements prometheus.Collector.
 func (e *exporter) Describe(ch chan<- *prometheus.Desc) {
+	for _, s := range allDiskSeries {
+		ch <- s.desc
+	}
 	for _, d := range valueDescs {
 		ch <- d
 	}
@@ -401,7 +412,7 @@ func (e *exporter) Describe(ch chan<- *prometheus.Desc) {
 func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 	m := e.monitor.Snapshot()
 	for i := range scalarSeries {
-		ch <- prometheus.MustNewConstMetric(valueDescs[i], scalarSeries[i].kind(), scalarSeries[i].read(&m))
+		ch <- prometheus.MustNewConstMetric(valueDescs[i], kindOf(scalarSeries[i].name), scalarSeries[i].read(&m))
 	}
 
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
@@ -431,11 +442,12 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 		collectUsage(gauge, "hbm", m.HBM)
 	}
 
-	if m.NVMe != nil {
+	if len(m.Disks) > 0 {
 		counter(hitBlocksDesc, h.DiskHitBlocks, "nvme")
 		counter(hitTokensDesc, h.DiskHitTokens, "nvme")
 		counter(evictedBlocksDesc, h.DiskEvictedBlocks, "nvme")
-		collectUsage(gauge, "nvme", m.NVMe)
+		collectUsage(gauge, "nvme", &m.NVMe.Usage)
+		collectDisks(ch, m.Disks)
 	}
 	if m.Cluster.NodesSeen > 0 {
 		counter(hitBlocksDesc, h.RemoteHitBlocks, "remote")

@@ -46,8 +46,23 @@ func (m *Monitor) tierProblems() (out []string) {
 	}
 
 	check(paging.TierRAM, m.RAM.Usage())
-	if u := m.diskUsage(); u != nil {
-		check(paging.TierNVMe, *u)
+	for _, disk := range m.Disks.Statuses() {
+		if problem := disk.Problem(); problem != "" {
+			out = append(out, problem)
+		}
+	}
+
+	h := m.Hierarchy.Metrics()
+	dropped := units.Count(int(h.DroppedWritebacks), "write-back") + " dropped so far"
+	switch {
+	case h.WriteBudgetExhausted:
+		out = append(out, "the write budget keeps blocks off the disks ("+dropped+"); raise nvme-write-budget to store more")
+	case h.WritebackLagging && !h.Bypassed:
+		out = append(out, "blocks are evicted before they reach a disk ("+dropped+"); add disks to store more")
+	}
+	if h.IndexEvictedBlocks > 0 {
+		out = append(out, fmt.Sprintf("the index reached its memory limit and evicted %s; raise index-memory",
+			units.Count(int(h.IndexEvictedBlocks), "block")))
 	}
 	return out
 }

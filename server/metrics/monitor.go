@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/directory"
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/rpc"
@@ -33,35 +34,31 @@ type Monitor struct {
 	Started     time.Time
 	Hierarchy   *tier.Hierarchy
 	RAM         attach.RAM
+	Disks       *disks.Manager
 	Attachments *attach.Manager
 	RPC         *rpc.Server
 	HTTPRefused *atomic.Uint64
 
 	// These are nil if the node does not have them.
 	HBM      attach.HBM
-	NVMe     tier.Durable
 	Certs    *auth.CertReloader
 	Cluster  *cluster.Node
 	Sessions *sessions.Service
-
-	DiskFailure     string // why a configured disk tier is disabled, if it is
-	DiskIndexResets uint64
 }
 
 // Snapshot holds a node's gauges, and its counters since startup.
 type Snapshot struct {
 	attach.Stats
-	Uptime          time.Duration
-	HTTPRefused     uint64 // connections that sent data but no valid request
-	DiskIndexResets uint64 // times the disk tier was wiped because its index was corrupt
+	Uptime      time.Duration
+	HTTPRefused uint64 // connections that sent data but no valid request
 
 	RPC       rpc.Metrics
 	TLS       auth.CertStatus // zero without TLS
 	Hierarchy tier.Metrics
 	RAM       tier.Usage
-	NVMe      *tier.Usage // nil without the tier
-	HBM       *tier.Usage // nil without the tier
-	NVMeIO    tier.IO
+	Disks     []disks.Status
+	NVMe      disks.Status    // all disks together
+	HBM       *tier.Usage     // nil without the tier
 	Cluster   ClusterSnapshot // zero on a standalone node
 }
 
@@ -83,15 +80,15 @@ type ClusterSnapshot struct {
 // Snapshot returns the current statistics.
 func (m *Monitor) Snapshot() Snapshot {
 	s := Snapshot{
-		Stats:           m.Attachments.Stats(),
-		Uptime:          time.Since(m.Started),
-		HTTPRefused:     m.HTTPRefused.Load(),
-		DiskIndexResets: m.DiskIndexResets,
-		RPC:             m.RPC.Metrics(),
-		Hierarchy:       m.Hierarchy.Metrics(),
-		RAM:             m.RAM.Usage(),
-		NVMe:            m.diskUsage(),
+		Stats:       m.Attachments.Stats(),
+		Uptime:      time.Since(m.Started),
+		HTTPRefused: m.HTTPRefused.Load(),
+		RPC:         m.RPC.Metrics(),
+		Hierarchy:   m.Hierarchy.Metrics(),
+		RAM:         m.RAM.Usage(),
+		Disks:       m.Disks.Statuses(),
 	}
+	s.NVMe = disks.Total(s.Disks)
 
 	if m.Certs != nil {
 		s.TLS = m.Certs.Status()
@@ -99,25 +96,11 @@ func (m *Monitor) Snapshot() Snapshot {
 	if m.HBM != nil {
 		s.HBM = new(m.HBM.Usage())
 	}
-	if disk, ok := m.NVMe.(interface{ IO() tier.IO }); ok {
-		s.NVMeIO = disk.IO()
-	}
 
 	if m.Cluster != nil {
 		s.Cluster = m.clusterSnapshot()
 	}
 	return s
-}
-
-// diskUsage returns nil if no disk tier is configured.
-func (m *Monitor) diskUsage() *tier.Usage {
-	switch {
-	case m.NVMe != nil:
-		return new(m.NVMe.Usage())
-	case m.DiskFailure != "":
-		return &tier.Usage{State: tier.Bypass, Reason: m.DiskFailure}
-	}
-	return nil
 }
 
 func (m *Monitor) clusterSnapshot() ClusterSnapshot {

@@ -17,9 +17,9 @@ import (
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/hbm"
-	"github.com/kvtier/kvtier/tier/nvme"
 	"github.com/kvtier/kvtier/tier/ram"
 )
 
@@ -52,7 +52,7 @@ func Config(t testing.TB) config.Config {
 // Drivers returns the production RAM and NVMe drivers, and an HBM driver on an emulated device.
 func Drivers() server.Drivers {
 	d := new(drivers)
-	return server.Drivers{HBM: d.openHBM, RAM: d.openRAM, NVMe: openNVMe}
+	return server.Drivers{HBM: d.openHBM, RAM: d.openRAM, NVMe: disks.OpenNVMe}
 }
 
 type drivers struct{ hbm *hbm.Arena }
@@ -80,14 +80,6 @@ func (d *drivers) openHBM(
 		return nil, errors.Join(err, device.Close())
 	}
 	return &deviceTier{d.hbm, device}, nil
-}
-
-func openNVMe(ctx context.Context, cfg config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
-	t, err := nvme.Open(ctx, nvme.Config{Dir: dir, BudgetBytes: int64(cfg.NVMeBytes), Logger: log})
-	if err != nil {
-		return nil, err
-	}
-	return t, nil
 }
 
 func (d *drivers) openRAM(
@@ -120,8 +112,17 @@ func (d *drivers) openRAM(
 	return arena, nil
 }
 
-// Start runs a node until the test ends. The test fails if the node does not shut down cleanly.
+// Start runs a node until the test ends, and waits for its disks to load. The test fails if the node
+// does not shut down cleanly.
 func Start(t testing.TB, cfg config.Config, drivers server.Drivers) *Node {
+	t.Helper()
+	n := StartLoading(t, cfg, drivers)
+	n.AwaitDisks(t.Context())
+	return n
+}
+
+// StartLoading is like Start, but does not wait for the disks.
+func StartLoading(t testing.TB, cfg config.Config, drivers server.Drivers) *Node {
 	t.Helper()
 	s, err := server.Open(t.Context(), cfg, server.Options{Drivers: drivers, Version: "test"})
 	if err != nil {

@@ -279,6 +279,7 @@ func (t *Tier) Usage() tier.Usage {
 	if u.Reason == "" && t.growStop != "" {
 		u.Reason = "cannot grow: " + t.growStop
 	}
+	u.Impaired = u.Reason != ""
 	if u.Reason == "" {
 		u.Reason = t.vol.Warning()
 	}

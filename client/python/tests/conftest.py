@@ -67,6 +67,15 @@ class Node:
         self.address = fields.get("listen", "off")
         self.peers = fields.get("peers", "")
         self.http_port = int(fields["http"].rpartition(":")[2]) if ":" in fields.get("http", "") else 0
+        if fields["disks"] == "loading":
+            self._await_disks(env)
+
+    def _await_disks(self, env: dict[str, str]) -> None:
+        args = [str(BINARY), "tiers", f"--socket={self.socket}", "--output=json"]
+        deadline = time.monotonic() + 120
+        while '"loading"' in subprocess.check_output(args, text=True, env=env, timeout=60):
+            assert time.monotonic() < deadline, "the disk index did not load"
+            time.sleep(0.05)
 
     @property
     def pid(self) -> int:

@@ -699,8 +699,7 @@ type TierStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The tier.
 	Tier Tier `protobuf:"varint,1,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
-	// "ready", "growing", "bypass" or "closed". "loading" is reserved, since a node only listens
-	// after recovery.
+	// "loading", "ready", "growing", "bypass" or "closed".
 	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// The current problem and its remedy, if any.
 	Problem string `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
@@ -736,7 +735,11 @@ type TierStatus struct {
 	Loaded float64 `protobuf:"fixed64,18,opt,name=loaded,proto3" json:"loaded,omitempty"`
 	// Kind of the device that holds the HBM tier: "cuda", or "host" for memory of the machine. Empty
 	// for other tiers.
-	Device        string `protobuf:"bytes,19,opt,name=device,proto3" json:"device,omitempty"`
+	Device string `protobuf:"bytes,19,opt,name=device,proto3" json:"device,omitempty"`
+	// Dirty blocks that were given up before they reached a disk. NVMe tier only.
+	DroppedWritebacks uint64 `protobuf:"varint,20,opt,name=dropped_writebacks,json=droppedWritebacks,proto3" json:"dropped_writebacks,omitempty"`
+	// The disks of the NVMe tier.
+	Disks         []*DiskStatus `protobuf:"bytes,21,rep,name=disks,proto3" json:"disks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -904,6 +907,192 @@ func (x *TierStatus) GetDevice() string {
 	return ""
 }
 
+func (x *TierStatus) GetDroppedWritebacks() uint64 {
+	if x != nil {
+		return x.DroppedWritebacks
+	}
+	return 0
+}
+
+func (x *TierStatus) GetDisks() []*DiskStatus {
+	if x != nil {
+		return x.Disks
+	}
+	return nil
+}
+
+// DiskStatus is the usage and health of one disk. Counters start when the node does.
+type DiskStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Directory of the disk.
+	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
+	// "loading", "ready", "bypass" (readable only) or "failed".
+	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
+	// The current problem and its remedy, if any.
+	Problem string `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
+	// Recovery progress, from 0 to 1.
+	Loaded float64 `protobuf:"fixed64,4,opt,name=loaded,proto3" json:"loaded,omitempty"`
+	// Budget in bytes; 0 while failed.
+	BudgetBytes uint64 `protobuf:"varint,5,opt,name=budget_bytes,json=budgetBytes,proto3" json:"budget_bytes,omitempty"`
+	// Bytes of pages.
+	PageBytes uint64 `protobuf:"varint,6,opt,name=page_bytes,json=pageBytes,proto3" json:"page_bytes,omitempty"`
+	// Pages.
+	Pages uint64 `protobuf:"varint,7,opt,name=pages,proto3" json:"pages,omitempty"`
+	// Pages waiting to be read.
+	QueuedPages uint64 `protobuf:"varint,8,opt,name=queued_pages,json=queuedPages,proto3" json:"queued_pages,omitempty"`
+	// Page bytes read.
+	ReadBytes uint64 `protobuf:"varint,9,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
+	// Bytes written, including the index.
+	WrittenBytes uint64 `protobuf:"varint,10,opt,name=written_bytes,json=writtenBytes,proto3" json:"written_bytes,omitempty"`
+	// I/O errors.
+	IoErrors uint64 `protobuf:"varint,11,opt,name=io_errors,json=ioErrors,proto3" json:"io_errors,omitempty"`
+	// Times the disk went out of service.
+	Failures uint64 `protobuf:"varint,12,opt,name=failures,proto3" json:"failures,omitempty"`
+	// Times the disk was emptied because of a damaged index or an earlier node identity.
+	Resets uint64 `protobuf:"varint,13,opt,name=resets,proto3" json:"resets,omitempty"`
+	// Bytes that may be written per day; 0 if unlimited.
+	WriteBudgetBytes uint64 `protobuf:"varint,14,opt,name=write_budget_bytes,json=writeBudgetBytes,proto3" json:"write_budget_bytes,omitempty"`
+	// Bytes charged to the write budget in the last 24 hours.
+	WriteBudgetSpentBytes uint64 `protobuf:"varint,15,opt,name=write_budget_spent_bytes,json=writeBudgetSpentBytes,proto3" json:"write_budget_spent_bytes,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
+}
+
+func (x *DiskStatus) Reset() {
+	*x = DiskStatus{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiskStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiskStatus) ProtoMessage() {}
+
+func (x *DiskStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
+func (*DiskStatus) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *DiskStatus) GetPath() string {
+	if x != nil {
+		return x.Path
+	}
+	return ""
+}
+
+func (x *DiskStatus) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *DiskStatus) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+func (x *DiskStatus) GetLoaded() float64 {
+	if x != nil {
+		return x.Loaded
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetBudgetBytes() uint64 {
+	if x != nil {
+		return x.BudgetBytes
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetPageBytes() uint64 {
+	if x != nil {
+		return x.PageBytes
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetPages() uint64 {
+	if x != nil {
+		return x.Pages
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetQueuedPages() uint64 {
+	if x != nil {
+		return x.QueuedPages
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetReadBytes() uint64 {
+	if x != nil {
+		return x.ReadBytes
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetWrittenBytes() uint64 {
+	if x != nil {
+		return x.WrittenBytes
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetIoErrors() uint64 {
+	if x != nil {
+		return x.IoErrors
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetFailures() uint64 {
+	if x != nil {
+		return x.Failures
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetResets() uint64 {
+	if x != nil {
+		return x.Resets
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetWriteBudgetBytes() uint64 {
+	if x != nil {
+		return x.WriteBudgetBytes
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetWriteBudgetSpentBytes() uint64 {
+	if x != nil {
+		return x.WriteBudgetSpentBytes
+	}
+	return 0
+}
+
 // ListBlocksRequest is the request for ListBlocks.
 type ListBlocksRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -921,7 +1110,7 @@ type ListBlocksRequest struct {
 
 func (x *ListBlocksRequest) Reset() {
 	*x = ListBlocksRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -933,7 +1122,7 @@ func (x *ListBlocksRequest) String() string {
 func (*ListBlocksRequest) ProtoMessage() {}
 
 func (x *ListBlocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[7]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -946,7 +1135,7 @@ func (x *ListBlocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlocksRequest.ProtoReflect.Descriptor instead.
 func (*ListBlocksRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListBlocksRequest) GetNamespaceId() []byte {
@@ -990,7 +1179,7 @@ type ListBlocksResponse struct {
 
 func (x *ListBlocksResponse) Reset() {
 	*x = ListBlocksResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1002,7 +1191,7 @@ func (x *ListBlocksResponse) String() string {
 func (*ListBlocksResponse) ProtoMessage() {}
 
 func (x *ListBlocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[8]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1015,7 +1204,7 @@ func (x *ListBlocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlocksResponse.ProtoReflect.Descriptor instead.
 func (*ListBlocksResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListBlocksResponse) GetBlocks() []*BlockInfo {
@@ -1046,7 +1235,7 @@ type GetBlockRequest struct {
 
 func (x *GetBlockRequest) Reset() {
 	*x = GetBlockRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1058,7 +1247,7 @@ func (x *GetBlockRequest) String() string {
 func (*GetBlockRequest) ProtoMessage() {}
 
 func (x *GetBlockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[9]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1071,7 +1260,7 @@ func (x *GetBlockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBlockRequest.ProtoReflect.Descriptor instead.
 func (*GetBlockRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetBlockRequest) GetBlockHash() string {
@@ -1101,7 +1290,7 @@ type GetBlockResponse struct {
 
 func (x *GetBlockResponse) Reset() {
 	*x = GetBlockResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1113,7 +1302,7 @@ func (x *GetBlockResponse) String() string {
 func (*GetBlockResponse) ProtoMessage() {}
 
 func (x *GetBlockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[10]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1126,7 +1315,7 @@ func (x *GetBlockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBlockResponse.ProtoReflect.Descriptor instead.
 func (*GetBlockResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetBlockResponse) GetBlock() *BlockInfo {
@@ -1178,7 +1367,7 @@ type BlockInfo struct {
 
 func (x *BlockInfo) Reset() {
 	*x = BlockInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1190,7 +1379,7 @@ func (x *BlockInfo) String() string {
 func (*BlockInfo) ProtoMessage() {}
 
 func (x *BlockInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[11]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1203,7 +1392,7 @@ func (x *BlockInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockInfo.ProtoReflect.Descriptor instead.
 func (*BlockInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *BlockInfo) GetNamespaceId() []byte {
@@ -1322,7 +1511,7 @@ type PageInfo struct {
 
 func (x *PageInfo) Reset() {
 	*x = PageInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1334,7 +1523,7 @@ func (x *PageInfo) String() string {
 func (*PageInfo) ProtoMessage() {}
 
 func (x *PageInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[12]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1347,7 +1536,7 @@ func (x *PageInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageInfo.ProtoReflect.Descriptor instead.
 func (*PageInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PageInfo) GetPart() uint32 {
@@ -1415,7 +1604,7 @@ type ListAttachmentsRequest struct {
 
 func (x *ListAttachmentsRequest) Reset() {
 	*x = ListAttachmentsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1427,7 +1616,7 @@ func (x *ListAttachmentsRequest) String() string {
 func (*ListAttachmentsRequest) ProtoMessage() {}
 
 func (x *ListAttachmentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[13]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1440,7 +1629,7 @@ func (x *ListAttachmentsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAttachmentsRequest.ProtoReflect.Descriptor instead.
 func (*ListAttachmentsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 // ListAttachmentsResponse is the response of ListAttachments.
@@ -1454,7 +1643,7 @@ type ListAttachmentsResponse struct {
 
 func (x *ListAttachmentsResponse) Reset() {
 	*x = ListAttachmentsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1466,7 +1655,7 @@ func (x *ListAttachmentsResponse) String() string {
 func (*ListAttachmentsResponse) ProtoMessage() {}
 
 func (x *ListAttachmentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[14]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1479,7 +1668,7 @@ func (x *ListAttachmentsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAttachmentsResponse.ProtoReflect.Descriptor instead.
 func (*ListAttachmentsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListAttachmentsResponse) GetAttachments() []*AttachmentInfo {
@@ -1520,7 +1709,7 @@ type AttachmentInfo struct {
 
 func (x *AttachmentInfo) Reset() {
 	*x = AttachmentInfo{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1532,7 +1721,7 @@ func (x *AttachmentInfo) String() string {
 func (*AttachmentInfo) ProtoMessage() {}
 
 func (x *AttachmentInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[15]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1545,7 +1734,7 @@ func (x *AttachmentInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachmentInfo.ProtoReflect.Descriptor instead.
 func (*AttachmentInfo) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AttachmentInfo) GetId() string {
@@ -1634,7 +1823,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1646,7 +1835,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[16]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1659,7 +1848,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 // ListNodesResponse is the response of ListNodes.
@@ -1673,7 +1862,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1685,7 +1874,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[17]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1698,7 +1887,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -1749,7 +1938,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1761,7 +1950,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[18]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1774,7 +1963,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *NodeStatus) GetNode() []byte {
@@ -1910,7 +2099,7 @@ type NodeTraffic struct {
 
 func (x *NodeTraffic) Reset() {
 	*x = NodeTraffic{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1922,7 +2111,7 @@ func (x *NodeTraffic) String() string {
 func (*NodeTraffic) ProtoMessage() {}
 
 func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[19]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1935,7 +2124,7 @@ func (x *NodeTraffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeTraffic.ProtoReflect.Descriptor instead.
 func (*NodeTraffic) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *NodeTraffic) GetAttachments() uint32 {
@@ -1997,7 +2186,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2009,7 +2198,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[20]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2022,7 +2211,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ExplainRequest) GetNamespaceId() []byte {
@@ -2065,7 +2254,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2077,7 +2266,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[21]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2090,7 +2279,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ExplainResponse) GetNamespaceId() []byte {
@@ -2145,7 +2334,7 @@ type BlockExplanation struct {
 
 func (x *BlockExplanation) Reset() {
 	*x = BlockExplanation{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2157,7 +2346,7 @@ func (x *BlockExplanation) String() string {
 func (*BlockExplanation) ProtoMessage() {}
 
 func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[22]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2170,7 +2359,7 @@ func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockExplanation.ProtoReflect.Descriptor instead.
 func (*BlockExplanation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *BlockExplanation) GetBlockHash() []byte {
@@ -2210,7 +2399,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2222,7 +2411,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[23]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2235,7 +2424,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 // SaveSnapshotResponse is one chunk of a snapshot.
@@ -2249,7 +2438,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2261,7 +2450,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[24]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2274,7 +2463,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -2295,7 +2484,7 @@ type RestoreSnapshotRequest struct {
 
 func (x *RestoreSnapshotRequest) Reset() {
 	*x = RestoreSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2307,7 +2496,7 @@ func (x *RestoreSnapshotRequest) String() string {
 func (*RestoreSnapshotRequest) ProtoMessage() {}
 
 func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[25]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2320,7 +2509,7 @@ func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RestoreSnapshotRequest) GetData() []byte {
@@ -2343,7 +2532,7 @@ type RestoreSnapshotResponse struct {
 
 func (x *RestoreSnapshotResponse) Reset() {
 	*x = RestoreSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2355,7 +2544,7 @@ func (x *RestoreSnapshotResponse) String() string {
 func (*RestoreSnapshotResponse) ProtoMessage() {}
 
 func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[26]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2368,7 +2557,7 @@ func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RestoreSnapshotResponse) GetNodes() uint32 {
@@ -2402,7 +2591,7 @@ type PlannedStep struct {
 
 func (x *PlannedStep) Reset() {
 	*x = PlannedStep{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2414,7 +2603,7 @@ func (x *PlannedStep) String() string {
 func (*PlannedStep) ProtoMessage() {}
 
 func (x *PlannedStep) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2427,7 +2616,7 @@ func (x *PlannedStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlannedStep.ProtoReflect.Descriptor instead.
 func (*PlannedStep) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PlannedStep) GetStep() *PlanStep {
@@ -2476,7 +2665,7 @@ type PlanUnplaced struct {
 
 func (x *PlanUnplaced) Reset() {
 	*x = PlanUnplaced{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2488,7 +2677,7 @@ func (x *PlanUnplaced) String() string {
 func (*PlanUnplaced) ProtoMessage() {}
 
 func (x *PlanUnplaced) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2501,7 +2690,7 @@ func (x *PlanUnplaced) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanUnplaced.ProtoReflect.Descriptor instead.
 func (*PlanUnplaced) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *PlanUnplaced) GetSession() string {
@@ -2551,7 +2740,7 @@ type PlanProposal struct {
 
 func (x *PlanProposal) Reset() {
 	*x = PlanProposal{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2563,7 +2752,7 @@ func (x *PlanProposal) String() string {
 func (*PlanProposal) ProtoMessage() {}
 
 func (x *PlanProposal) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2576,7 +2765,7 @@ func (x *PlanProposal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProposal.ProtoReflect.Descriptor instead.
 func (*PlanProposal) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *PlanProposal) GetSteps() []*PlannedStep {
@@ -2633,7 +2822,7 @@ type PlanProgress struct {
 
 func (x *PlanProgress) Reset() {
 	*x = PlanProgress{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2645,7 +2834,7 @@ func (x *PlanProgress) String() string {
 func (*PlanProgress) ProtoMessage() {}
 
 func (x *PlanProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2658,7 +2847,7 @@ func (x *PlanProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProgress.ProtoReflect.Descriptor instead.
 func (*PlanProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *PlanProgress) GetBytes() uint64 {
@@ -2711,7 +2900,7 @@ type PlanStatus struct {
 
 func (x *PlanStatus) Reset() {
 	*x = PlanStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2723,7 +2912,7 @@ func (x *PlanStatus) String() string {
 func (*PlanStatus) ProtoMessage() {}
 
 func (x *PlanStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2736,7 +2925,7 @@ func (x *PlanStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanStatus.ProtoReflect.Descriptor instead.
 func (*PlanStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *PlanStatus) GetRecord() *PlanRecord {
@@ -2775,7 +2964,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2787,7 +2976,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2800,7 +2989,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DrainNodeRequest) GetNode() string {
@@ -2840,7 +3029,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2852,7 +3041,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2865,7 +3054,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DrainNodeResponse) GetMessage() isDrainNodeResponse_Message {
@@ -2922,7 +3111,7 @@ type UndrainNodeRequest struct {
 
 func (x *UndrainNodeRequest) Reset() {
 	*x = UndrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2934,7 +3123,7 @@ func (x *UndrainNodeRequest) String() string {
 func (*UndrainNodeRequest) ProtoMessage() {}
 
 func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2947,7 +3136,7 @@ func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*UndrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *UndrainNodeRequest) GetNode() string {
@@ -2970,7 +3159,7 @@ type UndrainNodeResponse struct {
 
 func (x *UndrainNodeResponse) Reset() {
 	*x = UndrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2982,7 +3171,7 @@ func (x *UndrainNodeResponse) String() string {
 func (*UndrainNodeResponse) ProtoMessage() {}
 
 func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2995,7 +3184,7 @@ func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*UndrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *UndrainNodeResponse) GetNode() []byte {
@@ -3035,7 +3224,7 @@ type PlanRebalanceRequest struct {
 
 func (x *PlanRebalanceRequest) Reset() {
 	*x = PlanRebalanceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3047,7 +3236,7 @@ func (x *PlanRebalanceRequest) String() string {
 func (*PlanRebalanceRequest) ProtoMessage() {}
 
 func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3060,7 +3249,7 @@ func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceRequest.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PlanRebalanceRequest) GetWeightBytes() float64 {
@@ -3123,7 +3312,7 @@ type PlanRebalanceResponse struct {
 
 func (x *PlanRebalanceResponse) Reset() {
 	*x = PlanRebalanceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3135,7 +3324,7 @@ func (x *PlanRebalanceResponse) String() string {
 func (*PlanRebalanceResponse) ProtoMessage() {}
 
 func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3148,7 +3337,7 @@ func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceResponse.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PlanRebalanceResponse) GetProposal() *PlanProposal {
@@ -3171,7 +3360,7 @@ type ApplyPlanRequest struct {
 
 func (x *ApplyPlanRequest) Reset() {
 	*x = ApplyPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3183,7 +3372,7 @@ func (x *ApplyPlanRequest) String() string {
 func (*ApplyPlanRequest) ProtoMessage() {}
 
 func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3196,7 +3385,7 @@ func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ApplyPlanRequest) GetSteps() []*PlanStep {
@@ -3224,7 +3413,7 @@ type ApplyPlanResponse struct {
 
 func (x *ApplyPlanResponse) Reset() {
 	*x = ApplyPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3236,7 +3425,7 @@ func (x *ApplyPlanResponse) String() string {
 func (*ApplyPlanResponse) ProtoMessage() {}
 
 func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3249,7 +3438,7 @@ func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ApplyPlanResponse) GetPlan() []byte {
@@ -3272,7 +3461,7 @@ type GetPlanRequest struct {
 
 func (x *GetPlanRequest) Reset() {
 	*x = GetPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3284,7 +3473,7 @@ func (x *GetPlanRequest) String() string {
 func (*GetPlanRequest) ProtoMessage() {}
 
 func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3297,7 +3486,7 @@ func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanRequest.ProtoReflect.Descriptor instead.
 func (*GetPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetPlanRequest) GetPlan() []byte {
@@ -3325,7 +3514,7 @@ type GetPlanResponse struct {
 
 func (x *GetPlanResponse) Reset() {
 	*x = GetPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3337,7 +3526,7 @@ func (x *GetPlanResponse) String() string {
 func (*GetPlanResponse) ProtoMessage() {}
 
 func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3350,7 +3539,7 @@ func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanResponse.ProtoReflect.Descriptor instead.
 func (*GetPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *GetPlanResponse) GetStatus() *PlanStatus {
@@ -3369,7 +3558,7 @@ type ListPlansRequest struct {
 
 func (x *ListPlansRequest) Reset() {
 	*x = ListPlansRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3381,7 +3570,7 @@ func (x *ListPlansRequest) String() string {
 func (*ListPlansRequest) ProtoMessage() {}
 
 func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3394,7 +3583,7 @@ func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansRequest.ProtoReflect.Descriptor instead.
 func (*ListPlansRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 // ListPlansResponse is the response of ListPlans.
@@ -3408,7 +3597,7 @@ type ListPlansResponse struct {
 
 func (x *ListPlansResponse) Reset() {
 	*x = ListPlansResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3420,7 +3609,7 @@ func (x *ListPlansResponse) String() string {
 func (*ListPlansResponse) ProtoMessage() {}
 
 func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3433,7 +3622,7 @@ func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansResponse.ProtoReflect.Descriptor instead.
 func (*ListPlansResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ListPlansResponse) GetPlans() []*PlanStatus {
@@ -3454,7 +3643,7 @@ type CancelPlanRequest struct {
 
 func (x *CancelPlanRequest) Reset() {
 	*x = CancelPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3466,7 +3655,7 @@ func (x *CancelPlanRequest) String() string {
 func (*CancelPlanRequest) ProtoMessage() {}
 
 func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3479,7 +3668,7 @@ func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanRequest.ProtoReflect.Descriptor instead.
 func (*CancelPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *CancelPlanRequest) GetPlan() []byte {
@@ -3500,7 +3689,7 @@ type CancelPlanResponse struct {
 
 func (x *CancelPlanResponse) Reset() {
 	*x = CancelPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3512,7 +3701,7 @@ func (x *CancelPlanResponse) String() string {
 func (*CancelPlanResponse) ProtoMessage() {}
 
 func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3525,7 +3714,7 @@ func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanResponse.ProtoReflect.Descriptor instead.
 func (*CancelPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *CancelPlanResponse) GetStatus() *PlanStatus {
@@ -3548,7 +3737,7 @@ type ListAuditRequest struct {
 
 func (x *ListAuditRequest) Reset() {
 	*x = ListAuditRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3560,7 +3749,7 @@ func (x *ListAuditRequest) String() string {
 func (*ListAuditRequest) ProtoMessage() {}
 
 func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3573,7 +3762,7 @@ func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditRequest.ProtoReflect.Descriptor instead.
 func (*ListAuditRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ListAuditRequest) GetSince() *timestamppb.Timestamp {
@@ -3601,7 +3790,7 @@ type ListAuditResponse struct {
 
 func (x *ListAuditResponse) Reset() {
 	*x = ListAuditResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3613,7 +3802,7 @@ func (x *ListAuditResponse) String() string {
 func (*ListAuditResponse) ProtoMessage() {}
 
 func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3626,7 +3815,7 @@ func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditResponse.ProtoReflect.Descriptor instead.
 func (*ListAuditResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ListAuditResponse) GetRecords() []*AuditRecord {
@@ -3691,7 +3880,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x06origin\x18\x03 \x01(\tR\x06origin\"\x12\n" +
 	"\x10ListTiersRequest\"@\n" +
 	"\x11ListTiersResponse\x12+\n" +
-	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\"\xc8\x04\n" +
+	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\"\xa4\x05\n" +
 	"\n" +
 	"TierStatus\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x14\n" +
@@ -3716,7 +3905,29 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05queue\x18\x10 \x01(\x04R\x05queue\x12\x16\n" +
 	"\x06policy\x18\x11 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06loaded\x18\x12 \x01(\x01R\x06loaded\x12\x16\n" +
-	"\x06device\x18\x13 \x01(\tR\x06device\"\x97\x01\n" +
+	"\x06device\x18\x13 \x01(\tR\x06device\x12-\n" +
+	"\x12dropped_writebacks\x18\x14 \x01(\x04R\x11droppedWritebacks\x12+\n" +
+	"\x05disks\x18\x15 \x03(\v2\x15.kvtier.v1.DiskStatusR\x05disks\"\xdf\x03\n" +
+	"\n" +
+	"DiskStatus\x12\x12\n" +
+	"\x04path\x18\x01 \x01(\tR\x04path\x12\x14\n" +
+	"\x05state\x18\x02 \x01(\tR\x05state\x12\x18\n" +
+	"\aproblem\x18\x03 \x01(\tR\aproblem\x12\x16\n" +
+	"\x06loaded\x18\x04 \x01(\x01R\x06loaded\x12!\n" +
+	"\fbudget_bytes\x18\x05 \x01(\x04R\vbudgetBytes\x12\x1d\n" +
+	"\n" +
+	"page_bytes\x18\x06 \x01(\x04R\tpageBytes\x12\x14\n" +
+	"\x05pages\x18\a \x01(\x04R\x05pages\x12!\n" +
+	"\fqueued_pages\x18\b \x01(\x04R\vqueuedPages\x12\x1d\n" +
+	"\n" +
+	"read_bytes\x18\t \x01(\x04R\treadBytes\x12#\n" +
+	"\rwritten_bytes\x18\n" +
+	" \x01(\x04R\fwrittenBytes\x12\x1b\n" +
+	"\tio_errors\x18\v \x01(\x04R\bioErrors\x12\x1a\n" +
+	"\bfailures\x18\f \x01(\x04R\bfailures\x12\x16\n" +
+	"\x06resets\x18\r \x01(\x04R\x06resets\x12,\n" +
+	"\x12write_budget_bytes\x18\x0e \x01(\x04R\x10writeBudgetBytes\x127\n" +
+	"\x18write_budget_spent_bytes\x18\x0f \x01(\x04R\x15writeBudgetSpentBytes\"\x97\x01\n" +
 	"\x11ListBlocksRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12#\n" +
 	"\x04tier\x18\x02 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1b\n" +
@@ -3955,7 +4166,7 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(Verdict)(0),                    // 0: kvtier.v1.Verdict
 	(*GetStatusRequest)(nil),        // 1: kvtier.v1.GetStatusRequest
@@ -3965,140 +4176,142 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*ListTiersRequest)(nil),        // 5: kvtier.v1.ListTiersRequest
 	(*ListTiersResponse)(nil),       // 6: kvtier.v1.ListTiersResponse
 	(*TierStatus)(nil),              // 7: kvtier.v1.TierStatus
-	(*ListBlocksRequest)(nil),       // 8: kvtier.v1.ListBlocksRequest
-	(*ListBlocksResponse)(nil),      // 9: kvtier.v1.ListBlocksResponse
-	(*GetBlockRequest)(nil),         // 10: kvtier.v1.GetBlockRequest
-	(*GetBlockResponse)(nil),        // 11: kvtier.v1.GetBlockResponse
-	(*BlockInfo)(nil),               // 12: kvtier.v1.BlockInfo
-	(*PageInfo)(nil),                // 13: kvtier.v1.PageInfo
-	(*ListAttachmentsRequest)(nil),  // 14: kvtier.v1.ListAttachmentsRequest
-	(*ListAttachmentsResponse)(nil), // 15: kvtier.v1.ListAttachmentsResponse
-	(*AttachmentInfo)(nil),          // 16: kvtier.v1.AttachmentInfo
-	(*ListNodesRequest)(nil),        // 17: kvtier.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),       // 18: kvtier.v1.ListNodesResponse
-	(*NodeStatus)(nil),              // 19: kvtier.v1.NodeStatus
-	(*NodeTraffic)(nil),             // 20: kvtier.v1.NodeTraffic
-	(*ExplainRequest)(nil),          // 21: kvtier.v1.ExplainRequest
-	(*ExplainResponse)(nil),         // 22: kvtier.v1.ExplainResponse
-	(*BlockExplanation)(nil),        // 23: kvtier.v1.BlockExplanation
-	(*SaveSnapshotRequest)(nil),     // 24: kvtier.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),    // 25: kvtier.v1.SaveSnapshotResponse
-	(*RestoreSnapshotRequest)(nil),  // 26: kvtier.v1.RestoreSnapshotRequest
-	(*RestoreSnapshotResponse)(nil), // 27: kvtier.v1.RestoreSnapshotResponse
-	(*PlannedStep)(nil),             // 28: kvtier.v1.PlannedStep
-	(*PlanUnplaced)(nil),            // 29: kvtier.v1.PlanUnplaced
-	(*PlanProposal)(nil),            // 30: kvtier.v1.PlanProposal
-	(*PlanProgress)(nil),            // 31: kvtier.v1.PlanProgress
-	(*PlanStatus)(nil),              // 32: kvtier.v1.PlanStatus
-	(*DrainNodeRequest)(nil),        // 33: kvtier.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),       // 34: kvtier.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),      // 35: kvtier.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),     // 36: kvtier.v1.UndrainNodeResponse
-	(*PlanRebalanceRequest)(nil),    // 37: kvtier.v1.PlanRebalanceRequest
-	(*PlanRebalanceResponse)(nil),   // 38: kvtier.v1.PlanRebalanceResponse
-	(*ApplyPlanRequest)(nil),        // 39: kvtier.v1.ApplyPlanRequest
-	(*ApplyPlanResponse)(nil),       // 40: kvtier.v1.ApplyPlanResponse
-	(*GetPlanRequest)(nil),          // 41: kvtier.v1.GetPlanRequest
-	(*GetPlanResponse)(nil),         // 42: kvtier.v1.GetPlanResponse
-	(*ListPlansRequest)(nil),        // 43: kvtier.v1.ListPlansRequest
-	(*ListPlansResponse)(nil),       // 44: kvtier.v1.ListPlansResponse
-	(*CancelPlanRequest)(nil),       // 45: kvtier.v1.CancelPlanRequest
-	(*CancelPlanResponse)(nil),      // 46: kvtier.v1.CancelPlanResponse
-	(*ListAuditRequest)(nil),        // 47: kvtier.v1.ListAuditRequest
-	(*ListAuditResponse)(nil),       // 48: kvtier.v1.ListAuditResponse
-	nil,                             // 49: kvtier.v1.GetStatusResponse.CountersEntry
-	(*timestamppb.Timestamp)(nil),   // 50: google.protobuf.Timestamp
-	(Tier)(0),                       // 51: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 52: google.protobuf.Duration
-	(*PlanStep)(nil),                // 53: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 54: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 55: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 56: kvtier.v1.AuditRecord
+	(*DiskStatus)(nil),              // 8: kvtier.v1.DiskStatus
+	(*ListBlocksRequest)(nil),       // 9: kvtier.v1.ListBlocksRequest
+	(*ListBlocksResponse)(nil),      // 10: kvtier.v1.ListBlocksResponse
+	(*GetBlockRequest)(nil),         // 11: kvtier.v1.GetBlockRequest
+	(*GetBlockResponse)(nil),        // 12: kvtier.v1.GetBlockResponse
+	(*BlockInfo)(nil),               // 13: kvtier.v1.BlockInfo
+	(*PageInfo)(nil),                // 14: kvtier.v1.PageInfo
+	(*ListAttachmentsRequest)(nil),  // 15: kvtier.v1.ListAttachmentsRequest
+	(*ListAttachmentsResponse)(nil), // 16: kvtier.v1.ListAttachmentsResponse
+	(*AttachmentInfo)(nil),          // 17: kvtier.v1.AttachmentInfo
+	(*ListNodesRequest)(nil),        // 18: kvtier.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),       // 19: kvtier.v1.ListNodesResponse
+	(*NodeStatus)(nil),              // 20: kvtier.v1.NodeStatus
+	(*NodeTraffic)(nil),             // 21: kvtier.v1.NodeTraffic
+	(*ExplainRequest)(nil),          // 22: kvtier.v1.ExplainRequest
+	(*ExplainResponse)(nil),         // 23: kvtier.v1.ExplainResponse
+	(*BlockExplanation)(nil),        // 24: kvtier.v1.BlockExplanation
+	(*SaveSnapshotRequest)(nil),     // 25: kvtier.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),    // 26: kvtier.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),  // 27: kvtier.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil), // 28: kvtier.v1.RestoreSnapshotResponse
+	(*PlannedStep)(nil),             // 29: kvtier.v1.PlannedStep
+	(*PlanUnplaced)(nil),            // 30: kvtier.v1.PlanUnplaced
+	(*PlanProposal)(nil),            // 31: kvtier.v1.PlanProposal
+	(*PlanProgress)(nil),            // 32: kvtier.v1.PlanProgress
+	(*PlanStatus)(nil),              // 33: kvtier.v1.PlanStatus
+	(*DrainNodeRequest)(nil),        // 34: kvtier.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),       // 35: kvtier.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),      // 36: kvtier.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),     // 37: kvtier.v1.UndrainNodeResponse
+	(*PlanRebalanceRequest)(nil),    // 38: kvtier.v1.PlanRebalanceRequest
+	(*PlanRebalanceResponse)(nil),   // 39: kvtier.v1.PlanRebalanceResponse
+	(*ApplyPlanRequest)(nil),        // 40: kvtier.v1.ApplyPlanRequest
+	(*ApplyPlanResponse)(nil),       // 41: kvtier.v1.ApplyPlanResponse
+	(*GetPlanRequest)(nil),          // 42: kvtier.v1.GetPlanRequest
+	(*GetPlanResponse)(nil),         // 43: kvtier.v1.GetPlanResponse
+	(*ListPlansRequest)(nil),        // 44: kvtier.v1.ListPlansRequest
+	(*ListPlansResponse)(nil),       // 45: kvtier.v1.ListPlansResponse
+	(*CancelPlanRequest)(nil),       // 46: kvtier.v1.CancelPlanRequest
+	(*CancelPlanResponse)(nil),      // 47: kvtier.v1.CancelPlanResponse
+	(*ListAuditRequest)(nil),        // 48: kvtier.v1.ListAuditRequest
+	(*ListAuditResponse)(nil),       // 49: kvtier.v1.ListAuditResponse
+	nil,                             // 50: kvtier.v1.GetStatusResponse.CountersEntry
+	(*timestamppb.Timestamp)(nil),   // 51: google.protobuf.Timestamp
+	(Tier)(0),                       // 52: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 53: google.protobuf.Duration
+	(*PlanStep)(nil),                // 54: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 55: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 56: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 57: kvtier.v1.AuditRecord
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	50, // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	49, // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	51, // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	50, // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
 	4,  // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
 	7,  // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
 	3,  // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
 	7,  // 5: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	51, // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
-	51, // 7: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	12, // 8: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
-	12, // 9: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
-	13, // 10: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	51, // 11: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	52, // 12: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	52, // 13: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	51, // 14: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	16, // 15: kvtier.v1.ListAttachmentsResponse.attachments:type_name -> kvtier.v1.AttachmentInfo
-	52, // 16: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	52, // 17: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
-	19, // 18: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	50, // 19: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
-	7,  // 20: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	52, // 21: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
-	20, // 22: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
-	23, // 23: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
-	0,  // 24: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	53, // 25: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	28, // 26: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	29, // 27: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.PlanUnplaced
-	52, // 28: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	52, // 29: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	54, // 30: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	31, // 31: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	55, // 32: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	30, // 33: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	32, // 34: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	55, // 35: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	30, // 36: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	53, // 37: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	55, // 38: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	32, // 39: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	32, // 40: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	32, // 41: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	50, // 42: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	56, // 43: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	1,  // 44: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	5,  // 45: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	8,  // 46: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	10, // 47: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	14, // 48: kvtier.v1.AdminService.ListAttachments:input_type -> kvtier.v1.ListAttachmentsRequest
-	17, // 49: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	21, // 50: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	24, // 51: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	26, // 52: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	33, // 53: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	35, // 54: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	37, // 55: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	39, // 56: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	41, // 57: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	43, // 58: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	45, // 59: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	47, // 60: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	2,  // 61: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	6,  // 62: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	9,  // 63: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	11, // 64: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	15, // 65: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
-	18, // 66: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	22, // 67: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	25, // 68: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	27, // 69: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	34, // 70: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	36, // 71: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	38, // 72: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	40, // 73: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	42, // 74: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	44, // 75: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	46, // 76: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	48, // 77: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	61, // [61:78] is the sub-list for method output_type
-	44, // [44:61] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	52, // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	8,  // 7: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
+	52, // 8: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	13, // 9: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
+	13, // 10: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
+	14, // 11: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
+	52, // 12: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	53, // 13: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	53, // 14: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	52, // 15: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	17, // 16: kvtier.v1.ListAttachmentsResponse.attachments:type_name -> kvtier.v1.AttachmentInfo
+	53, // 17: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	53, // 18: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	20, // 19: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
+	51, // 20: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	7,  // 21: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
+	53, // 22: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
+	21, // 23: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
+	24, // 24: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	0,  // 25: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
+	54, // 26: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	29, // 27: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	30, // 28: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.PlanUnplaced
+	53, // 29: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	53, // 30: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	55, // 31: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	32, // 32: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	56, // 33: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	31, // 34: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	33, // 35: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	56, // 36: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	31, // 37: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	54, // 38: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	56, // 39: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	33, // 40: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	33, // 41: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	33, // 42: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	51, // 43: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	57, // 44: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	1,  // 45: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	5,  // 46: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	9,  // 47: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	11, // 48: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	15, // 49: kvtier.v1.AdminService.ListAttachments:input_type -> kvtier.v1.ListAttachmentsRequest
+	18, // 50: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	22, // 51: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	25, // 52: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	27, // 53: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	34, // 54: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	36, // 55: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	38, // 56: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	40, // 57: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	42, // 58: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	44, // 59: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	46, // 60: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	48, // 61: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	2,  // 62: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	6,  // 63: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	10, // 64: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	12, // 65: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	16, // 66: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
+	19, // 67: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	23, // 68: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	26, // 69: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	28, // 70: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	35, // 71: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	37, // 72: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	39, // 73: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	41, // 74: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	43, // 75: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	45, // 76: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	47, // 77: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	49, // 78: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	62, // [62:79] is the sub-list for method output_type
+	45, // [45:62] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }
@@ -4108,7 +4321,7 @@ func file_kvtier_v1_admin_proto_init() {
 	}
 	file_kvtier_v1_directory_proto_init()
 	file_kvtier_v1_types_proto_init()
-	file_kvtier_v1_admin_proto_msgTypes[33].OneofWrappers = []any{
+	file_kvtier_v1_admin_proto_msgTypes[34].OneofWrappers = []any{
 		(*DrainNodeResponse_Proposal)(nil),
 		(*DrainNodeResponse_Status)(nil),
 	}
@@ -4118,7 +4331,7 @@ func file_kvtier_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   49,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

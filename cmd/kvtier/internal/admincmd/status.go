@@ -59,6 +59,11 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 		{"attachments", fmt.Sprintf("%d, plus %d orphaned", s.Attachments, s.OrphanedClients)},
 	}
 
+	for _, t := range s.Tiers {
+		if len(t.Disks) > 0 {
+			rows = append(rows, []string{"write-backs", fmt.Sprintf("%d queued, %d dropped", t.Queue, t.DroppedWritebacks)})
+		}
+	}
 	rows = append(rows, clusterRows(s.Cluster)...)
 	for _, p := range s.Problems {
 		rows = append(rows, []string{"problem", p})
@@ -120,11 +125,6 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 	size := func(n uint64) string { return units.FormatBytes(int64(n)) }
 	var rows [][]string
 	for _, t := range tiers {
-		state := t.State
-		if t.Loaded < 1 {
-			state = fmt.Sprintf("%s %.0f %%", state, 100*t.Loaded)
-		}
-
 		name := t.Tier
 		if t.Device != "" {
 			name += " (" + t.Device + ")"
@@ -134,7 +134,7 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 			rows,
 			[]string{
 				name,
-				state,
+				formatState(t.State, t.Loaded),
 				size(t.BudgetBytes),
 				size(t.CapacityBytes),
 				size(t.PageBytes),
@@ -160,8 +160,44 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 		if t.Problem != "" && err == nil {
 			_, err = fmt.Fprintf(out.W, "%s: %s\n", t.Tier, t.Problem)
 		}
+		if len(t.Disks) > 0 && err == nil {
+			fmt.Fprintln(out.W)
+			err = printDisks(out, t.Disks)
+		}
 	}
 	return err
+}
+
+func printDisks(out *cli.Output, disks []admin.DiskStatus) error {
+	size := func(n uint64) string { return units.FormatBytes(int64(n)) }
+	var rows [][]string
+	for _, d := range disks {
+		writeBudget := "unlimited"
+		if d.WriteBudgetBytes > 0 {
+			writeBudget = size(d.WriteBudgetSpentBytes) + " of " + size(d.WriteBudgetBytes)
+		}
+		rows = append(rows, []string{
+			d.Path, formatState(d.State, d.Loaded), size(d.BudgetBytes), size(d.PageBytes), fmt.Sprint(d.QueuedPages),
+			size(d.ReadBytes), size(d.WrittenBytes), writeBudget,
+			fmt.Sprint(d.IOErrors), fmt.Sprint(d.Failures), fmt.Sprint(d.Resets),
+		})
+	}
+
+	header := strings.Fields("disk state budget pages queue read written write-budget io-errors failures resets")
+	err := out.Table(header, rows)
+	for _, d := range disks {
+		if d.Problem != "" && err == nil {
+			_, err = fmt.Fprintf(out.W, "%s: %s\n", d.Path, d.Problem)
+		}
+	}
+	return err
+}
+
+func formatState(state string, loaded float64) string {
+	if loaded < 1 {
+		return fmt.Sprintf("%s %.0f %%", state, 100*loaded)
+	}
+	return state
 }
 
 // formatEstimate formats an estimated duration given in seconds.

@@ -6,13 +6,17 @@ import (
 	"math"
 	"math/bits"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/disks"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // Verdicts of a check.
@@ -50,13 +54,17 @@ func fail(fix, format string, args ...any) finding {
 	return finding{Verdict: verdictFail, Found: fmt.Sprintf(format, args...), Fix: fix}
 }
 
-const diskSpaceCheck = "disk space"
+// The checks whose warnings serve logs.
+const (
+	memoryCheck    = "memory"
+	diskSpaceCheck = "disk space"
+)
 
 // allChecks returns the checks in display order.
-func allChecks() []check {
+func allChecks(c *config.Config) []check {
 	return []check{
 		{"kernel", true, checkKernel},
-		{"memory", true, checkMemory},
+		{memoryCheck, true, checkMemory},
 		{"huge pages", true, checkHugePages},
 		{"transparent huge pages", false, checkTHP},
 		{"locked memory", false, checkLocked},
@@ -64,9 +72,11 @@ func allChecks() []check {
 		{"socket directory", false, checkSocketDir},
 		{"data directory", false, checkDataDir},
 		{"advertised addresses", false, checkAdvertised},
-		{diskSpaceCheck, true, checkDiskSpace},
-		{"direct I/O", false, checkDirect},
-		{"disk speed", false, checkDiskSpeed},
+		{"disk paths", true, checkDiskPaths},
+		// A disk in nvme-dir never keeps the node from starting, even if it hangs.
+		{diskSpaceCheck, len(c.NVMeDirs) == 0, onEachDisk(checkDiskSpace)},
+		{"direct I/O", false, onEachDisk(checkDirect)},
+		{"disk speed", false, onEachDisk(checkDiskSpeed)},
 		{"CUDA driver", false, checkCUDADriver},
 		{"CUDA devices", false, checkCUDADevices},
 		{"GPU sharing", false, checkSharing},
@@ -77,7 +87,7 @@ func allChecks() []check {
 // runChecks runs all checks, or only the startup checks.
 func runChecks(ctx context.Context, h *Host, c *config.Config, startOnly bool) []finding {
 	var out []finding
-	for _, ch := range allChecks() {
+	for _, ch := range allChecks(c) {
 		if startOnly && !ch.atStartup {
 			continue
 		}
@@ -134,10 +144,25 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 		fits := max(room-overheadBytes-device, 0) >> 20 << 20
 		return fail(
 			fmt.Sprintf("lower ram to %s or raise the limit", strings.ReplaceAll(units.FormatBytes(fits), " ", "")),
-			"%s; ram %s plus %s of overhead need %s", where, units.FormatBytes(int64(c.RAMBytes)),
-			units.FormatBytes(overheadBytes+device), units.FormatBytes(need))
+			"%s; ram %s plus %s of overhead need %s, and the index up to %s", where, units.FormatBytes(int64(c.RAMBytes)),
+			units.FormatBytes(overheadBytes+device), units.FormatBytes(need), units.FormatBytes(maxIndexBytes(c)))
 	}
-	return ok("%s, the node needs %s", where, units.FormatBytes(need))
+
+	// The index grows with the number of blocks, so a node with large pages may never need all of it.
+	index := maxIndexBytes(c)
+	found := fmt.Sprintf("%s, the node needs %s, including up to %s for the index",
+		where, units.FormatBytes(need+index), units.FormatBytes(index))
+	if room < need+index {
+		return warn("lower index-memory or ram, or raise the limit", "%s", found)
+	}
+	return ok("%s", found)
+}
+
+// maxIndexBytes returns the index's limit, or its size with every tier full of the smallest blocks if
+// that is less.
+func maxIndexBytes(c *config.Config) int64 {
+	blocks := int64(c.RAMBytes+c.HBMBytes+c.TotalDiskBytes()) / paging.UnitBytes
+	return min(int64(c.IndexBytes), blocks*tier.IndexBytesPerBlock(1))
 }
 
 // freeHugePageBytes returns the size of the unused reserved huge pages.
@@ -241,8 +266,9 @@ func checkFiles(_ context.Context, h *Host, c *config.Config) finding {
 		return warn("", "cannot read the open file limit: %v", err)
 	}
 
-	// Allow one descriptor per 256 MiB of disk and per GiB of RAM, plus a fixed base.
-	need := uint64(256) + uint64(c.NVMeBytes>>28) + uint64(c.RAMBytes>>30)
+	// Allow one descriptor per segment and per GiB of RAM, plus a fixed base.
+	perDisk := min(max(uint64(c.NVMeBytes>>28), 32), 4096+128)
+	need := uint64(256) + perDisk*uint64(len(c.DiskPaths())) + uint64(c.RAMBytes>>30)
 	switch {
 	case limit < need:
 		return fail(fmt.Sprintf("LimitNOFILE=%d, or ulimit -n %[1]d", max(65536, 1<<bits.Len64(need))),
@@ -296,18 +322,59 @@ func checkDir(h *Host, dir, setting string) finding {
 	return ok("%s", dir)
 }
 
-func checkDiskSpace(_ context.Context, h *Host, c *config.Config) finding {
-	if c.NVMeDir() == "" {
-		return ok("not needed: there is no NVMe tier")
+func checkDiskPaths(_ context.Context, _ *Host, c *config.Config) finding {
+	if err := disks.CheckPaths(*c); err != nil {
+		return fail("give each disk its own directory", "%s", strings.ReplaceAll(err.Error(), "\n", "; "))
+	}
+	return ok("%s", units.Count(len(c.DiskPaths()), "disk"))
+}
+
+// onEachDisk turns a check of one disk into a check that reports the disks with the worst verdict.
+func onEachDisk(
+	check func(context.Context, *Host, *config.Config, dirInfo) finding,
+) func(context.Context, *Host, *config.Config) finding {
+	severity := func(f finding) int { return slices.Index([]string{verdictOK, verdictWarn, verdictFail}, f.Verdict) }
+	return func(ctx context.Context, h *Host, c *config.Config) finding {
+		worst := ok("not needed: there is no NVMe tier")
+		for i, path := range c.DiskPaths() {
+			var f finding
+			switch info, err := h.statDir(path); {
+			case err != nil:
+				f = fail("set nvme-dir to a directory on the NVMe disk", "%v", err)
+			case len(c.NVMeDirs) > 0 && !info.exists:
+				f = fail("mount the disk and create the directory", "%s does not exist", path)
+			case len(c.NVMeDirs) > 0 && !info.writable:
+				f = checkDir(h, path, "nvme-dir")
+			default:
+				f = check(ctx, h, c, info)
+			}
+
+			if i == 0 || severity(f) > severity(worst) {
+				worst = f
+			} else if severity(f) == severity(worst) {
+				worst.Found += "; " + f.Found
+			}
+		}
+		return worst
+	}
+}
+
+func checkDiskSpace(_ context.Context, h *Host, c *config.Config, info dirInfo) finding {
+	if info.unlimited {
+		return ok("%s (%s) reports no size limit", info.path, info.fsType)
 	}
 
-	info, err := h.statDir(c.NVMeDir())
-	if err != nil {
-		return fail("set dir to a directory on the NVMe disk", "%v", err)
+	// Disks on one file system share its space.
+	var used, sharing int64
+	for _, path := range c.DiskPaths() {
+		if other, err := h.statDir(path); err == nil && other.device == info.device {
+			bytes, _ := h.dirBytes(path)
+			used += bytes
+			sharing++
+		}
 	}
 
-	used, _ := h.dirBytes(c.NVMeDir())
-	if have := info.free + used; have < int64(c.NVMeBytes) {
+	if have := (info.free + used) / max(sharing, 1); have < int64(c.NVMeBytes) {
 		verdict := fail
 		if used > 0 { // a node with existing data must be able to restart
 			verdict = warn
@@ -323,17 +390,9 @@ func checkDiskSpace(_ context.Context, h *Host, c *config.Config) finding {
 		units.FormatBytes(info.free), info.path, info.fsType, units.FormatBytes(int64(c.NVMeBytes)))
 }
 
-func checkDirect(_ context.Context, h *Host, c *config.Config) finding {
-	if c.NVMeDir() == "" {
-		return ok("not needed: there is no NVMe tier")
-	}
-
-	info, err := h.statDir(c.NVMeDir())
-	if err != nil {
-		return fail("set dir to a directory on the NVMe disk", "%v", err)
-	}
+func checkDirect(_ context.Context, h *Host, _ *config.Config, info dirInfo) finding {
 	if err := h.direct(info.path); err != nil {
-		return warn("put dir on ext4 or xfs on a local disk",
+		return warn("use ext4 or xfs on a local disk",
 			"%s (%s) does not support O_DIRECT (%v); I/O goes through the page cache", info.path, info.fsType, err)
 	}
 	return ok("%s (%s) supports O_DIRECT", info.path, info.fsType)
@@ -342,16 +401,8 @@ func checkDirect(_ context.Context, h *Host, c *config.Config) finding {
 // slowDiskBytesPerSecond is the read speed below which recomputing may be faster.
 const slowDiskBytesPerSecond = 500e6
 
-func checkDiskSpeed(ctx context.Context, h *Host, c *config.Config) finding {
-	if c.NVMeDir() == "" {
-		return ok("not needed: there is no NVMe tier")
-	}
-
-	info, err := h.statDir(c.NVMeDir())
-	if err != nil {
-		return fail("set dir to a directory on the NVMe disk", "%v", err)
-	}
-	if info.free < 2*probeBytes {
+func checkDiskSpeed(ctx context.Context, h *Host, _ *config.Config, info dirInfo) finding {
+	if !info.unlimited && info.free < 2*probeBytes {
 		return warn("free some space", "not measured: %s has only %s free", info.path, units.FormatBytes(info.free))
 	}
 
@@ -363,7 +414,7 @@ func checkDiskSpeed(ctx context.Context, h *Host, c *config.Config) finding {
 	case err != nil:
 		return warn("", "not measured: %v", err)
 	case read < slowDiskBytesPerSecond:
-		return warn("put dir on a local NVMe disk", "%s writes %.2f and reads %.2f GB/s", info.path, write/1e9,
+		return warn("use a local NVMe disk", "%s writes %.2f and reads %.2f GB/s", info.path, write/1e9,
 			read/1e9)
 	}
 	return ok("%s writes %.2f and reads %.2f GB/s", info.path, write/1e9, read/1e9)

@@ -216,9 +216,21 @@ func TestChecksDetectProblems(t *testing.T) {
 			"disk space", verdictFail, "nvme is 1 TiB", "lower nvme to 100GiB"},
 		{"disk too small for existing data", func(h *Host, c *config.Config) {
 			c.NVMeBytes = 1 << 40
-			files(h, strings.TrimPrefix(c.NVMeDir(), "/")+"/segments/1", "pages")
+			files(h, strings.TrimPrefix(c.DiskPaths()[0], "/")+"/segments/1", "pages")
 		},
 			"disk space", verdictWarn, "already in use), nvme is 1 TiB", "lower nvme to 100GiB"},
+		{"disks that share a file system", func(_ *Host, c *config.Config) {
+			c.NVMeDirs, c.NVMeBytes = []string{"/a", "/b"}, 60<<30
+		}, "disk space", verdictFail, "/b has 50 GiB", "lower nvme to 50GiB"},
+		{"missing disk", func(h *Host, c *config.Config) {
+			c.NVMeDirs = []string{"/a", "/b"}
+			h.statDir = func(dir string) (dirInfo, error) {
+				return dirInfo{exists: dir == "/a", writable: true, unlimited: true}, nil
+			}
+		}, "disk space", verdictFail, "/b does not exist", "mount"},
+		{"index of four large disks", func(_ *Host, c *config.Config) {
+			*c = config.Config{Dir: "/d", NVMeDirs: []string{"/1", "/2", "/3", "/4"}, NVMeBytes: 16 << 40}.WithDefaults()
+		}, "memory", verdictWarn, "16 GiB for the index", "index-memory"},
 		{"no O_DIRECT", func(h *Host, _ *config.Config) { h.direct = func(string) error { return unix.EINVAL } },
 			"direct I/O", verdictWarn, "does not support O_DIRECT", "ext4 or xfs"},
 		{"slow disk", func(h *Host, _ *config.Config) {
@@ -309,13 +321,13 @@ func TestServeWarnsOfASmallDisk(t *testing.T) {
 	}
 
 	var b bytes.Buffer
-	logDiskWarning(slog.New(slog.NewTextHandler(&b, nil)), found)
+	logWarnings(slog.New(slog.NewTextHandler(&b, nil)), found)
 	if !strings.Contains(b.String(), "nvme is 1 TiB") || !strings.Contains(b.String(), "lower nvme to 100GiB") {
 		t.Errorf("logged %q", b.String())
 	}
 
 	b.Reset()
-	logDiskWarning(slog.New(slog.NewTextHandler(&b, nil)), runChecks(t.Context(), goodHost(t), goodConfig(), true))
+	logWarnings(slog.New(slog.NewTextHandler(&b, nil)), runChecks(t.Context(), goodHost(t), goodConfig(), true))
 	if b.Len() > 0 {
 		t.Errorf("with a disk that is large enough: %s", b.String())
 	}

@@ -70,15 +70,18 @@ func Preflight(ctx context.Context, c config.Config, log *slog.Logger) error {
 	if err := startupError(found); err != nil {
 		return err
 	}
-	logDiskWarning(log, found)
+	logWarnings(log, found)
 	return nil
 }
 
-// logDiskWarning logs that the node is starting with less disk space than configured.
-func logDiskWarning(log *slog.Logger, found []finding) {
+// logWarnings logs that the node is starting with less memory or disk space than configured.
+func logWarnings(log *slog.Logger, found []finding) {
 	for _, f := range found {
 		if f.Verdict == verdictWarn && f.Check == diskSpaceCheck {
 			log.Warn("the disk is too small for the NVMe tier", "found", f.Found, "fix", f.Fix)
+		}
+		if f.Verdict == verdictWarn && f.Check == memoryCheck {
+			log.Warn("the node may run out of memory", "found", f.Found, "fix", f.Fix)
 		}
 	}
 }

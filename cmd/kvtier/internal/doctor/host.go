@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/prometheus/procfs"
@@ -37,11 +38,13 @@ type Host struct {
 
 // dirInfo describes a directory, or its nearest existing ancestor.
 type dirInfo struct {
-	path     string
-	exists   bool // false if path is an ancestor
-	writable bool
-	free     int64 // bytes
-	fsType   string
+	path      string
+	exists    bool // false if path is an ancestor
+	writable  bool
+	free      int64 // bytes
+	unlimited bool  // the file system reports no size
+	device    uint64
+	fsType    string
 }
 
 // LocalHost returns the real machine.
@@ -73,6 +76,7 @@ func statDir(dir string) (dirInfo, error) {
 	info := dirInfo{path: dir, exists: true}
 	for {
 		if st, err := os.Stat(info.path); err == nil && st.IsDir() {
+			info.device = st.Sys().(*syscall.Stat_t).Dev
 			break
 		} else if err == nil {
 			return info, fmt.Errorf("%s is not a directory", info.path)
@@ -89,6 +93,7 @@ func statDir(dir string) (dirInfo, error) {
 	}
 
 	info.free = int64(st.Bavail) * st.Bsize
+	info.unlimited = st.Blocks == 0
 	info.writable = unix.Access(info.path, unix.W_OK|unix.X_OK) == nil
 	info.fsType = fsName(st.Type)
 	return info, nil
@@ -98,6 +103,8 @@ func fsName(magic int64) string {
 	switch magic {
 	case unix.TMPFS_MAGIC:
 		return "tmpfs"
+	case unix.RAMFS_MAGIC:
+		return "ramfs"
 	case unix.EXT4_SUPER_MAGIC:
 		return "ext4"
 	case unix.XFS_SUPER_MAGIC:

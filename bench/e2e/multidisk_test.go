@@ -1,0 +1,194 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/workload"
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+)
+
+const promptBlocks = 16
+
+// diskNode is a daemon with several disks, and a client that stores blocks of one page.
+type diskNode struct {
+	t      *testing.T
+	cfg    harness.NodeConfig
+	paths  []string
+	daemon *harness.Daemon
+	client *client.Client
+	ns     paging.NamespaceID
+	stored []paging.BlockHash
+}
+
+func startDiskNode(t *testing.T, disks int) *diskNode {
+	skipIfShort(t)
+	n := &diskNode{t: t, cfg: harness.NodeConfig{
+		Program: daemonBinary(t), Dir: clusterTempDir(t), RAM: 32 << 20, NVMe: 64 << 20,
+		Args: []string{"--http-listen", "off"},
+	}}
+	for range disks {
+		path := t.TempDir()
+		n.must(os.Mkdir(filepath.Join(path, "lost+found"), 0o700))
+		n.paths = append(n.paths, path)
+		n.cfg.Args = append(n.cfg.Args, "--nvme-dir", path)
+	}
+	n.start()
+	return n
+}
+
+func (n *diskNode) must(err error) {
+	n.t.Helper()
+	if err != nil {
+		n.t.Fatal(err)
+	}
+}
+
+func (n *diskNode) start() {
+	daemon, err := harness.StartDaemon(n.t.Context(), n.cfg)
+	n.must(err)
+	n.t.Cleanup(func() { _ = daemon.Kill() })
+
+	c, err := client.Open(n.t.Context(), client.Config{
+		Socket: daemon.Socket(), StallTimeout: time.Minute, CallTimeout: time.Minute, DialTimeout: time.Minute,
+	})
+	n.must(err)
+	n.t.Cleanup(func() { _ = c.Close() })
+
+	n.daemon, n.client = daemon, c
+	n.ns, err = c.RegisterNamespace(n.t.Context(), workload.NewNamespace("disks", 16, 128<<10))
+	n.must(err)
+}
+
+func (n *diskNode) stop() { n.must(errors.Join(n.client.Close(), n.daemon.Stop(n.t.Context()))) }
+
+func (n *diskNode) pageID(hash paging.BlockHash) paging.PageID {
+	return paging.PageID{BlockID: paging.BlockID{Namespace: n.ns, Hash: hash}}
+}
+
+// store writes prompts durably and removes them from RAM.
+func (n *diskNode) store(prompts int) {
+	for range prompts {
+		var hashes []paging.BlockHash
+		for i := range promptBlocks {
+			hashes = append(hashes, workload.TraceBlock(uint64(len(n.stored)+i)))
+		}
+
+		outcomes, err := n.client.WriteBlocks(n.t.Context(),
+			client.ReserveRequest{Namespace: n.ns, Hashes: hashes, Timeout: time.Minute},
+			client.CommitOptions{Durable: true},
+			func(row, _ int, dst []byte) error { workload.Content{}.Fill(dst, n.pageID(hashes[row])); return nil })
+		if err != nil || slices.ContainsFunc(outcomes, func(o client.Outcome) bool { return o != client.OutcomeCommitted }) {
+			n.t.Fatalf("durable write: %v, %v", outcomes, err)
+		}
+
+		_, err = n.client.Demote(n.t.Context(), n.ns, hashes, client.TierRAM)
+		n.must(err)
+		n.stored = append(n.stored, hashes...)
+	}
+}
+
+// wantHits fetches and verifies each block.
+func (n *diskNode) wantHits(what string, hashes []paging.BlockHash, want uint64) {
+	n.t.Helper()
+	var hits uint64
+	for one := range slices.Chunk(hashes, 1) {
+		lease, err := n.client.Fetch(n.t.Context(), client.FetchRequest{Namespace: n.ns, Hashes: one, Timeout: time.Minute})
+		n.must(err)
+		if page, hit := lease.Page(0, 0); hit {
+			if (workload.Content{}).Check(page.Bytes(), n.pageID(one[0])) >= 0 {
+				n.t.Fatalf("%s: wrong page", what)
+			}
+			n.must(page.Close())
+		}
+		hits += uint64(lease.Usable)
+		n.must(lease.Release(n.t.Context()))
+	}
+	if hits != want {
+		n.t.Fatalf("%s: %d hits, want %d\n%s", what, hits, want, n.daemon.LogTail())
+	}
+}
+
+func (n *diskNode) disks() []admin.DiskStatus {
+	a, err := admin.Open(client.Config{Socket: n.daemon.Socket()})
+	n.must(err)
+	defer a.Close()
+	tiers, err := a.Tiers(n.t.Context())
+	n.must(err)
+	return tiers[len(tiers)-1].Disks
+}
+
+func (n *diskNode) awaitState(disk int, state string) {
+	n.t.Helper()
+	testutil.Eventually(n.t, n.paths[disk]+" is "+state, func() bool { return n.disks()[disk].State == state })
+}
+
+func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
+	n := startDiskNode(t, 4)
+	n.store(16)
+	before, first, left := n.disks(), n.stored, uint64(len(n.stored))
+	if slices.ContainsFunc(before, func(d admin.DiskStatus) bool { return d.Pages == 0 }) {
+		t.Fatalf("a disk is unused: %+v", before)
+	}
+
+	// Disk 0 is removed under the running node, and later replaced by an empty one.
+	testutil.Eventually(t, "the disk is deleted", func() bool { return os.RemoveAll(n.paths[0]) == nil })
+	n.awaitState(0, "failed")
+	left -= before[0].Pages
+	n.wantHits("removed disk", first, left)
+	n.store(2)
+	n.must(os.Mkdir(n.paths[0], 0o700)) // fails if the node has created it
+	n.awaitState(0, "ready")
+
+	// After a crash, disk 1 has lost its index and disk 2 is not mounted.
+	n.must(n.daemon.Kill())
+	n.must(os.RemoveAll(filepath.Join(n.paths[1], "index")))
+	n.must(os.Rename(n.paths[2], n.paths[2]+".away"))
+	n.start()
+	if d := n.disks(); d[1].State != "ready" || d[1].Resets != 1 || d[2].State != "failed" || d[3].Resets != 0 {
+		t.Fatalf("after the restart: %+v", d)
+	}
+	left -= before[1].Pages
+	n.wantHits("reset and missing disk", first, left-before[2].Pages)
+
+	n.must(os.Rename(n.paths[2]+".away", n.paths[2])) // fails if the node has created it
+	n.awaitState(2, "ready")
+	n.wantHits("returned disk", first, left)
+
+	// A node with a new identity resets all of them.
+	n.stop()
+	n.must(os.RemoveAll(filepath.Join(n.cfg.Dir, "data")))
+	n.start()
+	n.wantHits("new identity", first, 0)
+	n.store(1)
+	n.stop()
+}
+
+func TestShrinkingKeepsHighPriorityBlocks(t *testing.T) {
+	n := startDiskNode(t, 2)
+	n.store(40) // 80 MiB
+	important := n.stored[:4*promptBlocks]
+	_, err := n.client.Retain(t.Context(), n.ns, important, client.Retention{Priority: 100})
+	n.must(err)
+	n.stop()
+
+	n.cfg.NVMe = 16 << 20
+	n.start()
+	n.wantHits("high priority", important, uint64(len(important)))
+	n.wantHits("all", n.stored, 256)
+	if log := n.daemon.LogTail(); !strings.Contains(log, "dropped_blocks") {
+		t.Errorf("the loss was not logged:\n%s", log)
+	}
+	n.stop()
+}

@@ -1,0 +1,53 @@
+package main
+
+import (
+	"context"
+	"os"
+	"runtime/debug"
+	"runtime/metrics"
+	"time"
+)
+
+const (
+	defaultGCPercent = 100
+	minGCPercent     = 10
+	minGCHeadroom    = 24 << 20
+	gcTuneInterval   = 250 * time.Millisecond
+)
+
+// tuneGC keeps the garbage collector's headroom small until ctx ends, unless GOGC is set.
+//
+// By default the heap doubles between collections. A large heap here is mostly the index, which has
+// no pointers and costs almost nothing to mark, so doubling it would waste memory and save no CPU.
+func tuneGC(ctx context.Context) {
+	if os.Getenv("GOGC") != "" {
+		return
+	}
+
+	tick := time.NewTicker(gcTuneInterval)
+	defer tick.Stop()
+
+	samples := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"}}
+	for current := defaultGCPercent; ; {
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return
+		}
+
+		// Setting the target briefly stops the world, so ignore small changes.
+		metrics.Read(samples)
+		want := gcPercent(samples[0].Value.Uint64(), samples[1].Value.Uint64())
+		if 5*max(want, current) > 6*min(want, current) {
+			debug.SetGCPercent(want)
+			current = want
+		}
+	}
+}
+
+// gcPercent makes the headroom proportional to the cost of a collection, which depends on the bytes
+// that contain pointers. Up to half of those are garbage.
+func gcPercent(liveBytes, scannableBytes uint64) int {
+	headroom := max(minGCHeadroom, scannableBytes/2)
+	return int(min(max(100*headroom/max(liveBytes, 1), minGCPercent), defaultGCPercent))
+}

@@ -1,0 +1,122 @@
+package server_test
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/prometheus/procfs"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/server/disks"
+	"github.com/kvtier/kvtier/server/servertest"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/nvme"
+)
+
+// diskRun is the result of writing one prompt to new disks and reading it back.
+type diskRun struct {
+	write, read   time.Duration
+	amplification float64 // bytes written by the process, according to the kernel, per page byte
+}
+
+const diskRunBytes = 160 << 20
+
+func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run diskRun) {
+	must := func(err error) {
+		b.Helper()
+		if err != nil {
+			b.Fatal(err)
+		}
+	}
+	writtenBytes := func() float64 {
+		self, err := procfs.Self()
+		must(err)
+		io, err := self.IO()
+		must(err)
+		return float64(io.WriteBytes)
+	}
+
+	cfg := twoTiers(b)
+	cfg.RAMBytes, cfg.StagingBytes, cfg.NVMeBytes = 2*diskRunBytes, 16<<20, 1<<30
+	for range count {
+		cfg.NVMeDirs = append(cfg.NVMeDirs, b.TempDir())
+	}
+	drivers := servertest.Drivers()
+	drivers.NVMe = open
+	before := writtenBytes()
+	n := testNode{servertest.Start(b, cfg, drivers)}
+	c := n.client(b, client.Config{})
+	ns, err := c.RegisterNamespace(b.Context(), testNamespace(uint64(pageBytes), 1))
+	must(err)
+
+	hashes := blockHashes(0, diskRunBytes/pageBytes)
+	start := time.Now()
+	write(b, c, ns, hashes)
+	awaitOnDisk(b, n)
+	run.write = time.Since(start)
+
+	_, err = c.Demote(b.Context(), ns, hashes, client.TierRAM)
+	must(err)
+	start = time.Now()
+	lease, err := c.Fetch(b.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: time.Minute})
+	run.read = time.Since(start)
+	must(err)
+	if hits := n.Metrics().Hierarchy.DiskHitBlocks; hits != int64(len(hashes)) {
+		b.Fatalf("%d of %d blocks came from disk", hits, len(hashes))
+	}
+
+	must(errors.Join(lease.Release(b.Context()), c.Close(), n.Stop()))
+	run.amplification = (writtenBytes() - before) / diskRunBytes
+	return run
+}
+
+// BenchmarkDiskPageSizes compares 32 KiB pages with 640 KiB pages.
+func BenchmarkDiskPageSizes(b *testing.B) {
+	for b.Loop() {
+		small, large := measureDisks(b, 1, 32<<10, disks.OpenNVMe), measureDisks(b, 1, 640<<10, disks.OpenNVMe)
+		b.ReportMetric(diskRunBytes/large.read.Seconds()/1e6, "large-read-MB/s")
+		b.ReportMetric(large.read.Seconds()/small.read.Seconds(), "small/large-read")
+		b.ReportMetric(small.amplification, "small-write-amp")
+		b.ReportMetric(large.amplification, "large-write-amp")
+	}
+}
+
+const throttledBytesPerSecond = 16 << 20
+
+// throttledDisk limits the read rate of a disk.
+type throttledDisk struct {
+	tier.Durable
+	mu        sync.Mutex
+	busyUntil time.Time
+}
+
+func (d *throttledDisk) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+	d.mu.Lock()
+	wait := max(time.Until(d.busyUntil), 0)
+	for _, p := range pages {
+		wait += time.Duration(p.Bytes) * time.Second / throttledBytesPerSecond
+	}
+	d.busyUntil = time.Now().Add(wait)
+	d.mu.Unlock()
+
+	<-time.After(wait)
+	d.Durable.LoadAll(ctx, pages, refs, dst, errs)
+}
+
+// BenchmarkDiskScaling compares four equally throttled disks with one.
+func BenchmarkDiskScaling(b *testing.B) {
+	open := func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+		cfg.WriteBytesPerSecond = throttledBytesPerSecond
+		d, err := disks.OpenNVMe(ctx, cfg)
+		return &throttledDisk{Durable: d}, err
+	}
+
+	for b.Loop() {
+		one, four := measureDisks(b, 1, 640<<10, open), measureDisks(b, 4, 640<<10, open)
+		b.ReportMetric(one.write.Seconds()/four.write.Seconds(), "write-speedup")
+		b.ReportMetric(one.read.Seconds()/four.read.Seconds(), "read-speedup")
+	}
+}

@@ -1,0 +1,88 @@
+package disks
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/kvtier/kvtier/server/atomicfile"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// budgetSaveInterval limits the writes that a crash can leave uncounted.
+const budgetSaveInterval = 10 * time.Second
+
+// budgetFile persists the write budgets, so that a restart does not renew them. It is kept in the
+// data directory, because wiping a disk does not undo its wear.
+type budgetFile struct {
+	path    string
+	log     *slog.Logger
+	byDisk  map[string]*tier.WriteBudget // empty if writes are unlimited
+	saved   []byte
+	failing bool
+}
+
+func loadBudgets(cfg config.Config, log *slog.Logger) *budgetFile {
+	f := &budgetFile{path: filepath.Join(cfg.Dir, datadir.WriteBudgetFile), log: log}
+	if cfg.NVMeWriteBudget == 0 || cfg.Dir == "" {
+		return f
+	}
+
+	var histories map[string]tier.WriteHistory
+	text, err := os.ReadFile(f.path)
+	if err == nil {
+		err = json.Unmarshal(text, &histories)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		log.Warn("cannot read the write budgets; they start unspent", "file", f.path, "error", err)
+	}
+
+	f.byDisk = map[string]*tier.WriteBudget{}
+	for _, disk := range cfg.DiskPaths() {
+		f.byDisk[disk] = tier.NewWriteBudget(int64(cfg.NVMeWriteBudget))
+		f.byDisk[disk].Restore(histories[disk])
+	}
+	return f
+}
+
+// saveLoop saves the budgets periodically, and once more when ctx ends.
+func (f *budgetFile) saveLoop(ctx context.Context) {
+	for stopped := len(f.byDisk) == 0; !stopped; {
+		select {
+		case <-time.After(budgetSaveInterval):
+		case <-ctx.Done():
+			stopped = true
+		}
+
+		err := f.save()
+		if err != nil && !f.failing {
+			f.log.Warn("cannot save the write budgets", "file", f.path, "error", err)
+		}
+		f.failing = err != nil
+	}
+}
+
+func (f *budgetFile) save() error {
+	histories := map[string]tier.WriteHistory{}
+	for disk, budget := range f.byDisk {
+		histories[disk] = budget.History()
+	}
+
+	text, err := json.Marshal(histories)
+	if err != nil || bytes.Equal(text, f.saved) {
+		return err
+	}
+	if err := atomicfile.WriteBytes(f.path, text, true); err != nil {
+		return err
+	}
+	f.saved = text
+	return nil
+}

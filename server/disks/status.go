@@ -1,0 +1,87 @@
+package disks
+
+import (
+	"fmt"
+
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Status is the state of one disk, or of all together. Counters start when the node does.
+type Status struct {
+	Path       string
+	tier.Usage // a failed disk has no budget
+	IO         tier.IO
+	Loaded     float64 // fraction of the index; below 1 only while Loading
+	Resets     int64   // times the disk was emptied because of its index or its owner
+	Failures   int64   // times the disk went out of service
+
+	WriteBudgetBytes int64 // per day; 0 if unlimited
+	WriteBudgetSpent int64 // in the last 24 hours; 0 if unlimited
+}
+
+// Problem returns a line for the operator if the disk does not give full service, or "".
+func (s *Status) Problem() string {
+	switch {
+	case s.State == tier.Loading:
+		return fmt.Sprintf("disk %s is loading its index (%.0f%%); its other pages miss until then", s.Path, 100*s.Loaded)
+	case s.State == tier.Failed:
+		return fmt.Sprintf("disk %s has failed and is being retried: %s", s.Path, s.Reason)
+	case s.State == tier.Bypass:
+		return fmt.Sprintf("disk %s is bypassed: %s", s.Path, s.Reason)
+	case s.Impaired:
+		return fmt.Sprintf("disk %s: %s", s.Path, s.Reason)
+	}
+	return ""
+}
+
+// Total combines the usage, I/O and resets of all disks. The tier is Loading while any disk is, then
+// Ready if any disk is, and otherwise in Bypass.
+func Total(disks []Status) (total Status) {
+	inState := map[tier.State]int{}
+	for _, d := range disks {
+		inState[d.State]++
+		total.Loaded += d.Loaded
+		total.Resets += d.Resets
+
+		total.BudgetBytes += d.BudgetBytes
+		total.HeldBytes += d.HeldBytes
+		total.UsedBytes += d.UsedBytes
+		total.PageBytes += d.PageBytes
+		total.InFlightBytes += d.InFlightBytes
+		total.DeadBytes += d.DeadBytes
+		total.Pages += d.Pages
+
+		addCounters(&total.IO, d.IO)
+		total.IO.ReadsRunning += d.IO.ReadsRunning
+		total.IO.WritesRunning += d.IO.WritesRunning
+		total.IO.HungReads += d.IO.HungReads
+		total.IO.HungWrites += d.IO.HungWrites
+		total.IO.Segments += d.IO.Segments
+	}
+	total.Loaded /= float64(max(len(disks), 1))
+
+	switch {
+	case inState[tier.Loading] > 0:
+		total.State = tier.Loading
+	case inState[tier.Ready] > 0:
+		total.State = tier.Ready
+	default:
+		total.State = tier.Bypass
+		total.Reason = "no disk accepts writes; new pages are kept in RAM only"
+	}
+	return total
+}
+
+// addCounters adds the fields of io that are not gauges.
+func addCounters(sum *tier.IO, io tier.IO) {
+	sum.Reads += io.Reads
+	sum.Writes += io.Writes
+	sum.Commits += io.Commits
+	sum.ReadBytes += io.ReadBytes
+	sum.WrittenBytes += io.WrittenBytes
+	sum.ReadTime += io.ReadTime
+	sum.WriteTime += io.WriteTime
+	sum.CommitTime += io.CommitTime
+	sum.ReadErrors += io.ReadErrors
+	sum.WriteErrors += io.WriteErrors
+}

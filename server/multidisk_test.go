@@ -1,0 +1,190 @@
+package server_test
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/disks"
+	"github.com/kvtier/kvtier/server/servertest"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/nvme"
+)
+
+// awaitProblem waits until the node's status names a problem.
+func awaitProblem(t *testing.T, n testNode, text string) (status *admin.Status) {
+	t.Helper()
+	a, err := admin.Open(client.Config{Socket: n.Socket()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer a.Close()
+
+	testutil.Eventually(t, "status reports "+text, func() bool {
+		status, err = a.Status(t.Context())
+		return err == nil && status.State == "degraded" && strings.Contains(strings.Join(status.Problems, "\n"), text)
+	})
+	return status
+}
+
+func TestBadDiskPathsAreRefusedUntouched(t *testing.T) {
+	t.Parallel()
+	other := twoTiers(t)
+	other.NVMeDirs = []string{t.TempDir()}
+	startNode(t, other)
+
+	// Opening this disk would reset it.
+	disk := t.TempDir()
+	earlier, err := nvme.Open(t.Context(), nvme.Config{Dir: disk, BudgetBytes: 1 << 20, Owner: "earlier"})
+	link := filepath.Join(t.TempDir(), "link")
+	if err != nil || errors.Join(earlier.Close(), os.Symlink(disk, link)) != nil {
+		t.Fatal("cannot prepare the disk:", err)
+	}
+
+	cfg := twoTiers(t)
+	before := readTree(t, disk)
+	for second, want := range map[string]string{
+		disk + "/":            "duplicate",
+		link:                  "duplicate",
+		link + "/missing":     "nested",
+		filepath.Dir(disk):    "nested",
+		cfg.Dir:               "overlaps the data directory",
+		cfg.Dir + "/sessions": "overlaps the data directory",
+		other.NVMeDirs[0]:     "in use",
+	} {
+		cfg.NVMeDirs = []string{disk, second}
+		_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
+		if err == nil || !strings.Contains(err.Error(), second) || !strings.Contains(err.Error(), want) {
+			t.Fatalf("%s: %v, want an error with the path and %q", second, err, want)
+		}
+		if _, err := os.Stat(cfg.Dir); err == nil || !maps.Equal(before, readTree(t, disk)) {
+			t.Fatalf("%s: files were changed", second)
+		}
+	}
+}
+
+// gatedDisk runs a hook before it loads its index.
+type gatedDisk struct {
+	tier.Durable
+	gate func(ctx context.Context) error
+}
+
+func (d gatedDisk) Recover(ctx context.Context, keep func(tier.Record) (uint32, bool), progress func(_, _ int64)) error {
+	if err := d.gate(ctx); err != nil {
+		return err
+	}
+	return d.Durable.Recover(ctx, keep, progress)
+}
+
+// The first attempt to load the index stalls and then fails with a transient error.
+func TestNodeServesWhileItsIndexLoads(t *testing.T) {
+	t.Parallel()
+	cfg := twoTiers(t)
+	n := startNode(t, cfg)
+	ns, old := overfillRAM(t, n, n.client(t, client.Config{}), 20)
+	if err := n.Stop(); err != nil {
+		t.Fatal(err)
+	}
+
+	stalled, endStall := context.WithCancel(t.Context())
+	defer endStall()
+	var attempts atomic.Int32
+	drivers := servertest.Drivers()
+	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
+		d, err := disks.OpenNVMe(ctx, cfg)
+		if attempts.Add(1) > 1 {
+			return d, err
+		}
+		return gatedDisk{d, func(context.Context) error { <-stalled.Done(); return paging.ErrIO }}, err
+	}
+
+	n = testNode{servertest.StartLoading(t, cfg, drivers)}
+	awaitProblem(t, n, "is loading its index")
+	c := n.client(t, client.Config{})
+	if _, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1)); err != nil {
+		t.Fatal(err)
+	}
+	wantHits := func(hashes []paging.BlockHash) {
+		t.Helper()
+		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: longTimeout})
+		if err != nil || l.Usable != len(hashes) {
+			t.Fatalf("fetch: %+v, %v", l, err)
+		}
+		checkLease(t, l, hashes, 1)
+	}
+
+	fresh := blockHashes(100, 5)
+	write(t, c, ns, fresh)
+	wantHits(fresh)
+
+	endStall()
+	testutil.Eventually(t, "the disk is retried", func() bool { return n.Metrics().NVMe.State == tier.Ready })
+	wantHits(old)
+	if d := n.Metrics().Disks[0]; d.Failures != 1 || d.Resets != 0 {
+		t.Errorf("%d failures and %d resets, want 1 and 0", d.Failures, d.Resets)
+	}
+}
+
+func TestWriteBudgetIsReportedAndSurvivesARestart(t *testing.T) {
+	t.Parallel()
+	cfg := twoTiers(t)
+	cfg.NVMeWriteBudget = 32 * diskPage
+	for run, wantDurable := range []int{32, 0} {
+		n := startNode(t, cfg)
+		c := n.client(t, client.Config{})
+		ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		durable := 0
+		for one := range slices.Chunk(blockHashes(1000*run, 40), 1) {
+			outcomes, err := c.WriteBlocks(t.Context(),
+				client.ReserveRequest{Namespace: ns, Hashes: one, Timeout: longTimeout}, client.CommitOptions{Durable: true},
+				func(_, part int, dst []byte) error { fillPage(dst, one[0], part); return nil })
+			if err == nil && outcomes[0] == client.OutcomeCommitted {
+				durable++
+			}
+		}
+		if durable != wantDurable {
+			t.Errorf("run %d: %d durable commits, want %d", run, durable, wantDurable)
+		}
+
+		write(t, c, ns, blockHashes(1000*run+100, 400)) // more than RAM
+		status := awaitProblem(t, n, "nvme-write-budget")
+		disk := status.Tiers[1]
+		if disk.Pages != 32 || disk.DroppedWritebacks == 0 || status.Counters["kvtier_tier_dropped_writebacks_total"] == 0 {
+			t.Errorf("run %d: %+v, want 32 pages and dropped write-backs", run, disk)
+		}
+		if err := errors.Join(c.Close(), n.Stop()); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+func TestIndexMemoryLimitIsReported(t *testing.T) {
+	t.Parallel()
+	cfg := servertest.Config(t)
+	cfg.RAMBytes = 64 << 20
+	cfg.IndexBytes = 1 << 20
+	n := startNode(t, cfg)
+	c := n.client(t, client.Config{})
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, 1))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	write(t, c, ns, blockHashes(0, int(int64(cfg.IndexBytes)/tier.IndexBytesPerBlock(1))+500))
+	awaitProblem(t, n, "index-memory")
+}
