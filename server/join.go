@@ -155,7 +155,7 @@ func (j *joiner) checkDuplicateID(ctx context.Context) error {
 
 func (j *joiner) explainDuplicateID(err error) error {
 	return fmt.Errorf("data directory %s is a copy of a running node's; stop that node, or give this one a new "+
-		"identity: remove %s, %s, %s/ and %s/ and start with --join (cached pages are kept): %w",
+		"identity: remove %s, %s, %s/ and %s/ and start with --join (its disks are then reset): %w",
 		j.cfg.Dir, datadir.IdentityFile, datadir.ClusterFile, datadir.DirectoryDir, datadir.SessionsDir, err)
 }
 
