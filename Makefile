@@ -13,6 +13,7 @@ export GOFLAGS     := $(sort $(shell $(GO) env GOFLAGS) -trimpath)
 # Everything that make generates or installs goes under bin/.
 PYENV     := bin/python
 ENGINES   := bin/engines
+LATEST    := bin/engines-latest
 TOOLS     := bin/tools
 PYPROTO   := $(TOOLS)/protoc-python
 PTXAS     := $(TOOLS)/ptxas
@@ -49,11 +50,13 @@ bench: build ## Run the single-node benchmarks ("kvtier bench --help" lists the 
 	bin/kvtier bench nvme
 	bin/kvtier bench index
 
-gpu-check: $(CUDA_STUB) ## Package bin/gpu-check; copy it to a GPU machine and start run.sh there
+gpu-check: build $(CUDA_STUB) ## Package bin/gpu-check; copy it to a GPU machine and start run.sh there
 	rm -rf $(GPU_CHECK) && mkdir -p $(GPU_CHECK)/kernels
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./bench/gpucheck
 	$(GO) test -ldflags '-s -w' -c -o $(GPU_CHECK)/conformance.test ./gpu/cuda
-	cp $(CUDA_STUB) bench/gpucheck/consumer.py bench/gpucheck/run.sh $(GPU_CHECK)/
+	cp $(CUDA_STUB) bench/gpucheck/*.py bench/gpucheck/run.sh $(GPU_CHECK)/
+	gzip -c bin/kvtier > $(GPU_CHECK)/kvtier.gz
+	$(PYTHON) -m pip install -q --disable-pip-version-check --no-deps --no-compile --target $(GPU_CHECK)/python ./client/python
 	cp client/python/src/kvtier/_memory/cuda.py $(GPU_CHECK)/kvtier_cuda.py
 	cp gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h gpu/cuda/kernels/*.ptx.gz $(GPU_CHECK)/kernels/
 	@test $$(du -sm $(GPU_CHECK) | cut -f1) -le 64 || { echo "$(GPU_CHECK) exceeds 64 MiB"; exit 1; }
@@ -126,10 +129,13 @@ test-wheel: build
 
 # Each engine group runs in its own process, because vLLM allows one connector per process and some
 # groups have private packages in $(ENGINES)/GROUP.
-ENGINE_GROUPS      := vllm transformers tier lmcache sglang examples sessions events
+ENGINE_GROUPS      := scheduling vllm inplace models transformers tier lmcache sglang examples sessions events latest
+tests-scheduling   := engine_vllm_scheduling.py engine_vllm_copy.py
+tests-inplace      := engine_vllm_inplace.py
+tests-models       := engine_vllm_models.py
 tests-vllm         := engine_vllm.py engine_vllm_config.py engine_vllm_serve.py
 tests-transformers := engine_transformers.py engine_transformers_kinds.py engine_pool.py engine_tensors.py
-tests-tier         := engine_vllm_saver.py engine_vllm_tier.py engine_vllm_tier_config.py
+tests-tier         := engine_vllm_tier.py engine_vllm_tier_config.py
 tests-lmcache      := engine_lmcache.py
 tests-sglang       := engine_sglang.py engine_sglang_pools.py
 tests-examples     := engine_examples.py
@@ -139,13 +145,21 @@ tests-events       := engine_vllm_events.py
 # Cached bytecode halves an engine's startup time.
 ENGINE_PYTHON := PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python
 
-test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) ## Test the adapters with real engines (installs 7 GB)
+test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) ## Test the adapters with real engines (installs 15 GB)
 
 test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, such as test-engine-vllm
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
 		$(PYTESTFLAGS) $(addprefix client/python/tests/,$(tests-$*))
 
 test-engine-events: $(ENGINES)/llmd
+
+# The official wheel has no CPU kernels. These variables make it use host tensors and interpret Triton.
+LATEST_PYTEST := VLLM_TARGET_DEVICE=cpu CUDA_VISIBLE_DEVICES= TRITON_INTERPRET=1 $(WITH_STUB) $(WITH_DAEMON) \
+	PYTHONDONTWRITEBYTECODE= $(LATEST)/bin/python -m pytest -rs --durations=3 $(PYTESTFLAGS)
+
+test-engine-latest: build $(CUDA_STUB) $(LATEST)/ready ## Test the vLLM adapters with the newest official wheel
+	$(LATEST_PYTEST) $(addprefix client/python/tests/,$(tests-scheduling) engine_vllm_tier.py)
+	$(LATEST_PYTEST) client/python/tests/engine_vllm_triton.py
 
 test-all: test test-race test-engines test-e2e ptx-check ## Run every test level
 
@@ -259,8 +273,16 @@ $(ENGINES)/ready: $(wildcard client/python/engines*.txt) client/python/pyproject
 	$(PYTHON) -m venv $(ENGINES)
 	$(ENGINES)/$(PIP_INSTALL) uv
 	$(UV_INSTALL) --override client/python/engines-override.txt -r client/python/engines.txt -e 'client/python[dev]'
-	for group in sglang lmcache dynamo; do \
+	for group in sglang lmcache transformers dynamo; do \
+		rm -rf $(ENGINES)/$$group; \
 		$(UV_INSTALL) --no-deps --target $(ENGINES)/$$group -r client/python/engines-$$group.txt || exit 1; done
+	touch $@
+
+# The package's vllm extra allows the newest supported release.
+$(LATEST)/ready: client/python/pyproject.toml
+	$(PYTHON) -m venv $(LATEST)
+	$(LATEST)/$(PIP_INSTALL) uv
+	$(LATEST)/bin/uv pip install -q --python $(LATEST)/bin/python --upgrade-package vllm -e 'client/python[dev,vllm]'
 	touch $@
 
 # The KV event indexer of llm-d's router. It needs a newer Go, which the go command downloads.

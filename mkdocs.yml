@@ -31,6 +31,7 @@ nav:
   - Quick start: quickstart.md
   - Guides:
       - guides/engines.md
+      - guides/vllm.md
       - guides/device-pool.md
       - guides/sessions.md
       - guides/cluster.md
@@ -49,4 +50,5 @@ nav:
       - design/architecture.md
       - design/failures.md
       - design/locking.md
+      - design/vllm-connector.md
       - Decision records: adr/index.md

@@ -385,7 +385,7 @@ def test_settings_that_change_pages_are_in_the_namespace(
         {"json_model_override_args": longer.replace("yarn", "dynamic"), "context_length": 999},
         {"mm_process_config": {"image": {"max_pixels": 999}}},
         {"image_processor_backend": "pil"},
-        {"disable_fast_image_processor": True},
+        {"image_processor_backend": "pil"},
         {"enable_precise_embedding_interpolation": True},
     ]
     found = [[finds(model_path="org/none", **storage) for storage in settings] for _ in range(2)]
@@ -596,7 +596,7 @@ def test_invalid_config_and_interface_are_rejected(backend: Any, monkeypatch: py
     fields = [name for name in HiCacheStorageConfig.__dataclass_fields__ if name != "attn_cp_rank"]
     newer = dataclasses.make_dataclass("HiCacheStorageConfig", fields)
     monkeypatch.setattr(hicache_storage, "HiCacheStorageConfig", newer)
-    with pytest.raises(kvtier.IncompatibleError, match=r"no attn_cp_rank in HiCacheStorageConfig.*SGLang 0\.5"):
+    with pytest.raises(kvtier.IncompatibleError, match=r"no attn_cp_rank in HiCacheStorageConfig.*SGLang 1"):
         backend(host)
 
 

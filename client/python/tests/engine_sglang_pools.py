@@ -141,7 +141,7 @@ def test_hybrid_controller_query_and_load(hybrid: Any) -> None:
         pool_transfers=[PoolTransfer(PoolName.MAMBA, keys=["-"], hit_policy=PoolHitPolicy.TRAILING_PAGES)],
         pool_storage_result=PoolTransferResult.empty(),
     )
-    self = types.SimpleNamespace(storage_backend=storage, page_size=PAGE)
+    self = types.SimpleNamespace(storage_backend=storage, page_size=PAGE, _storage_read_extra_info=lambda _: None)
     assert HybridCacheController._storage_hit_query(self, operation) == (hashes[:3], 3 * PAGE)
     assert operation.pool_storage_result.restorable_prefix_pages == [3]
 
@@ -190,7 +190,7 @@ def test_auxiliary_pools_of_mla_model_hit_on_every_rank(hybrid: Any) -> None:
     for storage, message in zip(ranks, settings, strict=True):
         assert storage.batch_exists_v2(hashes, transfers).kv_hit_pages == 0
         skips = not storage._config.is_storage_writer
-        self = types.SimpleNamespace(backup_skip=skips, storage_backend_type="dynamic")
+        self = types.SimpleNamespace(backup_skip=skips, storage_backend=storage, storage_backend_type="dynamic")
         mine = [t for t in transfers if HybridCacheController.should_backup(self, t)]
         assert len(mine) == 2 - message["tp_rank"]
         assert storage.batch_set_v2(mine) == {t.name: [True, True] for t in mine}
@@ -201,6 +201,14 @@ def test_auxiliary_pools_of_mla_model_hit_on_every_rank(hybrid: Any) -> None:
     assert ranks[0].batch_set_v2(windows) == {PoolName.SWA: [True, True]}
     found = [storage.batch_exists_v2(hashes, windows).kv_hit_pages for storage in ranks]
     assert found == [2, 0], "a rank must not read another rank's heads"
+
+
+def test_mla_pages_that_differ_by_rank_are_not_shared(hybrid: Any) -> None:
+    settings = {"model_name": "sharded", "is_mla_model": True, "rank_replicated": False, "tp_size": 2}
+    ranks = [hybrid(pool("page_first"), {}, tp_rank=rank, **settings) for rank in (0, 1)]
+    hashes = keys(2, seed=26)
+    ranks[0].batch_set_v1(hashes, indices([0, 1]))
+    assert [storage.batch_exists(hashes) for storage in ranks] == [2, 0]
 
 
 def test_errors_are_misses(hybrid: Any, node: Node) -> None:  # noqa: F811

@@ -11,7 +11,6 @@ import signal
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import engine_models as models
@@ -19,13 +18,11 @@ import numpy as np
 import pytest
 import torch
 from conftest import Node, Nodes, eventually, local_client
-from engine_vllm_child import BLOCK, engine, generate, rounds, run, sampling
+from engine_vllm_child import BLOCK, drive, engine, generate, report, run, sampling, scheduler, transfer_config
 
 import kvtier
 from kvtier.lease import Lease
-from kvtier.vllm.blocks import Blocks, TorchBlocks
 from kvtier.vllm.salts import HashSalts
-from kvtier.vllm.scheduler import LoadJob
 
 NEW = 16
 
@@ -66,19 +63,16 @@ def weights(tmp_path_factory: pytest.TempPathFactory, model: Any) -> str:
 
 @pytest.fixture(scope="module")
 def llm(node: Node, weights: str) -> Iterator[Any]:
-    """An engine with 40 blocks, too few for four 250-token requests."""
-    created = engine(weights, node.socket, num_gpu_blocks_override=40, max_model_len=1088)
+    """A copying engine with 40 blocks, too few for four 250-token requests."""
+    transfer = transfer_config(node.socket, load_mode="copy")
+    created = engine(weights, node.socket, kv_transfer_config=transfer, num_gpu_blocks_override=40, max_model_len=1088)
     yield created
     created.llm_engine.engine_core.shutdown()
 
 
-def scheduler(llm: Any) -> Any:
-    return llm.llm_engine.engine_core.engine_core.scheduler
-
-
 def connector_scheduler(llm: Any) -> Any:
     """The connector's scheduler side."""
-    return scheduler(llm).connector._scheduler
+    return scheduler(llm).connector.scheduler
 
 
 def prompt(tokens: int, seed: int) -> list[int]:
@@ -107,8 +101,8 @@ def restart(llm: Any, node: Node) -> None:
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
     node.start()
-    connector_scheduler(llm)._client.wait_ready(20)
-    get_kv_transfer_group()._worker._client.wait_ready(20)
+    connector_scheduler(llm).link.client.wait_ready(20)
+    get_kv_transfer_group().worker.link.client.wait_ready(20)
 
 
 def changed(config: Any, **changes: Any) -> Any:
@@ -123,7 +117,7 @@ def changed(config: Any, **changes: Any) -> Any:
 
 
 def namespace(llm: Any, client: kvtier.Client) -> kvtier.Namespace:
-    return client.register(connector_scheduler(llm)._layout)
+    return client.register(connector_scheduler(llm).link.layout)
 
 
 def vllm_hashes(llm: Any, ids: list[int]) -> list[bytes]:
@@ -186,41 +180,6 @@ def test_preemption(llm: Any, model: Any, monkeypatch: pytest.MonkeyPatch) -> No
     assert preempted, "the test must cause a preemption"
 
 
-def test_blocks_copied_by_torch(llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The device copy path, run on host memory, gives the same pages and tokens, even with preemption."""
-    from vllm.distributed.kv_transfer import get_kv_transfer_group
-
-    worker = get_kv_transfer_group()._worker
-    by_address = worker._blocks
-    by_torch = TorchBlocks(worker._groups, {name: by_address._rows[g][i] for name, (g, i) in by_address.layers.items()})
-
-    def use(blocks: Blocks) -> None:
-        monkeypatch.setattr(worker, "_blocks", blocks)
-        monkeypatch.setattr(worker._saver, "_blocks", blocks)
-
-    for seed, saving, loading in (
-        (6500, by_torch, by_torch),
-        (6501, by_torch, by_address),
-        (6502, by_address, by_torch),
-    ):
-        ids = prompt(300, seed=seed)
-        want = oracle(model, ids)
-        clear_vllm_cache(llm)
-        use(saving)
-        assert generate(llm, [ids]) == [(want, 0)]
-        stored(llm, node, ids)
-        clear_vllm_cache(llm)
-        use(loading)
-        assert generate(llm, [ids]) == [(want, 288)]
-
-    use(by_torch)
-    prompts = [prompt(250, seed=6510 + i) for i in range(4)]
-    answers = [oracle(model, ids, 100) for ids in prompts]
-    for _ in range(2):
-        clear_vllm_cache(llm)
-        assert [tokens for tokens, _ in generate(llm, prompts, new=100)] == answers
-
-
 def test_failed_load_is_recomputed(llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     ids = prompt(200, seed=7000)
     want = oracle(model, ids)
@@ -228,53 +187,12 @@ def test_failed_load_is_recomputed(llm: Any, node: Node, model: Any, monkeypatch
     generate(llm, [ids])
     stored(llm, node, ids)
     clear_vllm_cache(llm)
-    spoiled = []
-    real = connector_scheduler(llm).build_jobs
+    failed = connector_scheduler(llm).metrics.values["failed_loads"]
+    with monkeypatch.context() as patch:
+        patch.setattr(Lease, "addresses", lambda lease, part: np.zeros(lease.rows, np.int64))
+        assert generate(llm, [ids])[0][0] == want
+    assert connector_scheduler(llm).metrics.values["failed_loads"] == failed + 1
 
-    def jobs(output: Any) -> Any:
-        loads, saves = real(output)
-        for load in loads:
-            load.token = bytes(16)
-            spoiled.append(load.request)
-        return loads, saves
-
-    monkeypatch.setattr(connector_scheduler(llm), "build_jobs", jobs)
-    assert generate(llm, [ids])[0][0] == want
-    assert spoiled, "the load was tried"
-    monkeypatch.undo()
-    clear_vllm_cache(llm)
-    assert generate(llm, [ids]) == [(want, 192)]
-    assert not connector_scheduler(llm)._fetches, "all leases are released"
-
-
-def test_missing_page_recomputes_only_the_suffix(
-    llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The recomputed blocks are stored again."""
-    ids = prompt(200, seed=7500)
-    want = oracle(model, ids)
-    clear_vllm_cache(llm)
-    generate(llm, [ids])
-    stored(llm, node, ids)
-    real = Lease.page
-    before = connector_scheduler(llm).loaded_blocks
-
-    def page(lease: Lease, row: int, part: int = 0) -> Any:
-        if row != 3:
-            return real(lease, row, part)
-        with local_client(node) as client:  # remove it from the node too
-            client.drop(namespace(llm, client), vllm_hashes(llm, ids)[3:4])
-        return None
-
-    clear_vllm_cache(llm)
-    monkeypatch.setattr(Lease, "page", page)
-    assert generate(llm, [ids])[0][0] == want
-    assert connector_scheduler(llm).loaded_blocks - before == 6, (
-        "the three earlier blocks are kept and not loaded again"
-    )
-
-    monkeypatch.undo()
-    stored(llm, node, ids)
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 192)]
 
@@ -350,20 +268,6 @@ def test_node_killed_while_tokens_are_decoded(llm: Any, node: Node, model: Any) 
     restart(llm, node)
 
 
-def drive(llm: Any) -> None:
-    """Step the engine until it is idle, as vLLM's main loop does."""
-    while scheduler(llm).has_requests():
-        llm.llm_engine.step()
-
-
-def test_loads_are_sent_despite_malformed_scheduler_output(llm: Any) -> None:
-    """Otherwise their requests would hang. The step's written blocks are reported as unknown."""
-    load = LoadJob("waits", bytes(16), 0, ([1],))
-    connector_scheduler(llm)._loads.append(load)
-    reported = scheduler(llm).connector.build_connector_meta(SimpleNamespace())
-    assert (reported.loads, reported.saves, reported.written) == ([load], [], None)
-
-
 @pytest.mark.parametrize("event", ["the request is aborted", "the node is killed"])
 def test_interruption_during_load(
     llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch, event: str
@@ -376,17 +280,17 @@ def test_interruption_during_load(
     generate(llm, [ids])
     stored(llm, node, ids)
     clear_vllm_cache(llm)
-    worker = get_kv_transfer_group()._worker
+    loader = get_kv_transfer_group().worker._loader
     begun = threading.Event()
     resume = threading.Event()
-    real = worker._copy_pages
+    real = loader._copy
 
-    def copy(*args: Any) -> int:
+    def copy(*args: Any) -> None:
         begun.set()
         assert resume.wait(60)
-        return int(real(*args))
+        real(*args)
 
-    monkeypatch.setattr(worker, "_copy_pages", copy)
+    monkeypatch.setattr(loader, "_copy", copy)
     name = llm.llm_engine.add_request("loads", {"prompt_token_ids": ids}, sampling(NEW, None))
     tokens = []
     while not begun.is_set():
@@ -409,7 +313,7 @@ def test_interruption_during_load(
         assert tokens == want
         restart(llm, node)
 
-    assert not connector_scheduler(llm)._fetches, "all leases are released"
+    assert not connector_scheduler(llm)._loads, "all leases are released"
     clear_vllm_cache(llm)
     assert generate(llm, [ids])[0][0] == want
 
@@ -451,7 +355,7 @@ def negate(model: Any) -> None:
 
 
 def test_second_engine_hits_and_leaks_no_lease_when_killed(llm: Any, node: Node, model: Any, weights: str) -> None:
-    """The second engine also runs a 4,096-token prompt, and is killed while copying leased pages."""
+    """The second engine reads in place, also runs a 4,096-token prompt, and is killed while it holds leased pages."""
     ids = prompt(200, seed=9500)
     long = prompt(4096, seed=9501)
     clear_vllm_cache(llm)
@@ -460,7 +364,7 @@ def test_second_engine_hits_and_leaks_no_lease_when_killed(llm: Any, node: Node,
     done = run(
         weights, node.socket, [ids, long], max_model_len=4200, max_num_batched_tokens=1024, die_loading_at_last=True
     )
-    first, second = rounds(done)
+    first, second = report(done, "RESULT")
     want = oracle(model, long)
     assert first == [[oracle(model, ids), 192], [want, 0]]
     assert second[1] == [want, 4096 - BLOCK]
@@ -484,39 +388,3 @@ def test_different_salt_misses(llm: Any, node: Node, model: Any) -> None:
     (out,) = llm.generate([{"prompt_token_ids": ids, "cache_salt": "other"}], sampling(NEW, None), use_tqdm=False)
     assert (list(out.outputs[0].token_ids), out.num_cached_tokens or 0) == (want, 0)
     assert generate(llm, [ids]) == [(want, 96)]
-
-
-@pytest.mark.parametrize("other", ["tenant", "model", "dtype"])
-def test_different_tenant_model_or_dtype_misses(
-    llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, other: str
-) -> None:
-    """Uses the same engine with a second connector built from the changed configuration."""
-    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
-
-    from kvtier.vllm.connector import KvtierConnector
-
-    ids = prompt(100, seed=9570)
-    want = oracle(model, ids)
-    clear_vllm_cache(llm)
-    generate(llm, [ids])
-    stored(llm, node, ids)
-    config = llm.llm_engine.vllm_config
-    if other == "tenant":
-        monkeypatch.setenv("KVTIER_TOKEN", SECRETS["theirs"])
-    elif other == "model":  # of the same shape
-        config = changed(config, model_config__model=checkpoint(tmp_path, models.make("gqa", seed=7)))
-    else:
-        config = changed(config, model_config__dtype=torch.bfloat16)
-
-    theirs = KvtierConnector(config, KVConnectorRole.SCHEDULER, scheduler(llm).kv_cache_config)
-    theirs._scheduler._client.wait_ready(10)
-    assert theirs._scheduler._client.tenant == ("theirs" if other == "tenant" else "ours")
-    mine = scheduler(llm).connector
-    try:
-        for connector, hit in ((theirs, 0), (mine, 96)):
-            clear_vllm_cache(llm)
-            scheduler(llm).connector = connector
-            assert generate(llm, [ids]) == [(want, hit)]
-    finally:
-        scheduler(llm).connector = mine
-        theirs.shutdown()

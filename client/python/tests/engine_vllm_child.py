@@ -46,17 +46,19 @@ def options(checkpoint: str, socket: str) -> dict[str, Any]:
         "max_num_seqs": 4,
         "max_num_batched_tokens": 128,  # longer prompts are computed in chunks
         "disable_log_stats": True,
-        "kv_transfer_config": {
-            "kv_connector": "KvtierConnector",
-            "kv_connector_module_path": "kvtier.vllm",
-            "kv_role": "kv_both",
-            "kv_load_failure_policy": "recompute",
-            "kv_connector_extra_config": {
-                "kvtier.endpoint": f"unix://{socket}",
-                "kvtier.stall_timeout": 3,
-                "kvtier.fetch_timeout": 20,
-            },
-        },
+        "kv_transfer_config": transfer_config(socket),
+    }
+
+
+def transfer_config(socket: str, role: str = "kv_both", **settings: Any) -> dict[str, Any]:
+    """Configure the connector with timeouts long enough for a heavily loaded machine."""
+    settings = {"endpoint": f"unix://{socket}", "stall_timeout": 20, "fetch_timeout": 20} | settings
+    return {
+        "kv_connector": "KvtierConnector",
+        "kv_connector_module_path": "kvtier.vllm",
+        "kv_role": role,
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {f"kvtier.{name}": value for name, value in settings.items()},
     }
 
 
@@ -79,30 +81,38 @@ def run(weights: str, socket: str, prompts: list[list[int]], **options: Any) -> 
     return subprocess.run(args, capture_output=True, text=True, timeout=900)
 
 
-def rounds(done: subprocess.CompletedProcess[str]) -> list[list[list[Any]]]:
-    lines = [line for line in done.stdout.splitlines() if line.startswith("RESULT ")]
+def report(done: subprocess.CompletedProcess[str], label: str) -> Any:
+    """Return the child's RESULT or METRICS."""
+    lines = [line for line in done.stdout.splitlines() if line.startswith(label)]
     assert lines, f"{done.stdout[-3000:]}\n{done.stderr[-6000:]}"
-    return json.loads(lines[0].removeprefix("RESULT "))
+    return json.loads(lines[0].removeprefix(label))
 
 
 def child(weights: str, socket: str, prompts: list[list[int]], **options: Any) -> list[list[list[Any]]]:
     """Run the prompts twice in a subprocess: first against existing pages, then against its own."""
-    return rounds(run(weights, socket, prompts, **options))
+    return report(run(weights, socket, prompts, **options), "RESULT")
 
 
 def die_loading() -> None:
-    """Make the engine kill itself while it copies leased pages."""
-    from kvtier.vllm.worker import Worker
+    """Make the engine kill itself while it holds leased pages."""
+    from kvtier.vllm.loader import Loader
 
-    def die(self: Worker, job: Any, lease: Any) -> None:
+    def die(self: Loader, job: Any, lease: Any) -> None:
         print(f"LEASE {lease.id}", flush=True)
         os.kill(os.getpid(), signal.SIGKILL)
 
-    Worker._copy_pages = die  # type: ignore[method-assign]
+    Loader._locate = die  # type: ignore[method-assign]
 
 
-def full_hits(prompts: list[list[int]], answers: list[tuple[list[int], int]]) -> bool:
-    return all(hit == (len(p) - 1) // BLOCK * BLOCK for p, (_, hit) in zip(prompts, answers, strict=True))
+def scheduler(llm: Any) -> Any:
+    return llm.llm_engine.engine_core.engine_core.scheduler
+
+
+def drive(llm: Any) -> None:
+    """Step the engine until it is idle, as vLLM's main loop does. All saves have then finished."""
+    while scheduler(llm).has_requests():
+        llm.llm_engine.step()
+        time.sleep(0.001)
 
 
 def main() -> None:
@@ -116,15 +126,12 @@ def main() -> None:
 
     def run_round() -> list[tuple[list[int], int]]:
         out = [generate(llm, [prompt], params=params)[0] for prompt in prompts]
+        drive(llm)
         assert llm.reset_prefix_cache()
         return out
 
-    rounds = [run_round(), run_round()]
-    until = time.monotonic() + 30
-    # Commits finish in the background.
-    while not full_hits(prompts, rounds[1]) and time.monotonic() < until:
-        rounds[1] = run_round()
-    print("RESULT " + json.dumps(rounds), flush=True)
+    print("RESULT", json.dumps([run_round(), run_round()]))
+    print("METRICS", json.dumps(scheduler(llm).connector.scheduler.metrics.values), flush=True)
     if die:
         die_loading()
         generate(llm, prompts[:1])

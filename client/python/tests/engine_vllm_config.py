@@ -17,9 +17,10 @@ from engine_vllm import changed, checkpoint
 from engine_vllm_child import BLOCK, ENVIRONMENT, options
 
 import kvtier
-import kvtier.vllm.config as connector_config
-from kvtier.vllm.blocks import block_rows
+from kvtier.vllm import compat
+from kvtier.vllm.layout import describe_shard, layout_builder, stored_groups
 from kvtier.vllm.salts import HashSalts
+from kvtier.vllm.settings import Settings
 
 
 @pytest.fixture(scope="module")
@@ -45,8 +46,13 @@ def caches(config: Any) -> Any:
     return KVCacheConfig(40, [], [KVCacheGroupSpec(layers, spec)], kv_cache_layout="LBHNC", hash_block_size=BLOCK)
 
 
+def layout(config: Any, caches: Any) -> kvtier.Layout:
+    groups = stored_groups(config, caches)
+    return layout_builder(config, caches, groups)([describe_shard(group, 0, 1) for group in groups])
+
+
 def test_layouts_differ(config: Any, caches: Any) -> None:
-    same = connector_config.layout(config, caches)
+    same = layout(config, caches)
     for changes in (
         {"model_config__dtype": torch.bfloat16},
         {"model_config__revision": "2"},
@@ -55,7 +61,7 @@ def test_layouts_differ(config: Any, caches: Any) -> None:
         {"cache_config__prefix_caching_hash_algo": "sha256_cbor"},
         {"parallel_config__tensor_parallel_size": 2},
     ):
-        assert connector_config.layout(changed(config, **changes), caches) != same, changes
+        assert layout(changed(config, **changes), caches) != same, changes
 
 
 def test_image_preprocessing_changes_layout(config: Any, caches: Any) -> None:
@@ -64,7 +70,7 @@ def test_image_preprocessing_changes_layout(config: Any, caches: Any) -> None:
 
     def space(**media: Any) -> Any:
         created = MultiModalConfig(**media)
-        return connector_config.layout(changed(config, model_config__multimodal_config=created), caches)
+        return layout(changed(config, model_config__multimodal_config=created), caches)
 
     seen = [
         space(),
@@ -92,7 +98,7 @@ def test_quantization_config_changes_layout(config: Any, caches: Any) -> None:
     for message in (None, {"ignore": ["re:.*down_proj"]}, {"linear": "int8_per_channel_static"}, None):
         own = resolve_quantization_config("fp8_per_tensor", message)
         there = changed(config, model_config__quantization="fp8_per_tensor", model_config__quantization_config=own)
-        seen.append(connector_config.layout(there, caches))
+        seen.append(layout(there, caches))
     assert len(set(seen)) == 3
     assert seen[0] == seen[3]
 
@@ -130,12 +136,12 @@ def test_block_shape_and_release_change_layout(config: Any, caches: Any, monkeyp
     assert apart.page_size_bytes == spec.page_size_bytes
 
     theirs = dataclasses.replace(caches, kv_cache_groups=[dataclasses.replace(group, kv_cache_spec=apart)])
-    mine = connector_config.layout(config, caches)
-    assert connector_config.layout(config, theirs) != mine
+    mine = layout(config, caches)
+    assert layout(config, theirs) != mine
     monkeypatch.setattr("vllm.__version__", "0.32.9+cpu")
-    assert connector_config.layout(config, caches) == mine
+    assert layout(config, caches) == mine
     monkeypatch.setattr("vllm.__version__", "0.33.0")
-    assert connector_config.layout(config, caches) != mine
+    assert layout(config, caches) != mine
 
 
 @pytest.mark.parametrize(
@@ -156,7 +162,7 @@ def test_max_model_len_changes_layout_for_scaled_rope(
 
     for longest in lengths:
         there = changed(config, model_config__hf_config=of, model_config__max_model_len=longest)
-        seen.append(connector_config.layout(there, caches))
+        seen.append(layout(there, caches))
 
     assert seen[0] != seen[-1]
     assert len(set(seen)) == 2
@@ -166,16 +172,14 @@ def test_max_model_len_changes_layout_for_scaled_rope(
     of.max_model_len = longest
     if model == "llama4":
         of.attn_temperature_tuning = not of.attn_temperature_tuning
-    assert connector_config.layout(there, caches) == seen[-1], (
-        "keys that workers add while loading must not change the layout"
-    )
+    assert layout(there, caches) == seen[-1], "keys that workers add while loading must not change the layout"
 
 
 def test_changed_weights_under_same_name_change_layout(config: Any, caches: Any, tmp_path: Path) -> None:
     seen: Any = set()
     for seed in (1, 2):
         at = checkpoint(tmp_path / "model", models.make("gqa", seed=seed))
-        seen.add(connector_config.layout(changed(config, model_config__model=at), caches).revision)
+        seen.add(layout(changed(config, model_config__model=at), caches).revision)
     assert len(seen) == 2
 
 
@@ -183,41 +187,36 @@ def test_unsupported_configs_are_rejected(config: Any, caches: Any, monkeypatch:
     from vllm.config import PoolerConfig
 
     for changes, message in (
-        ({"parallel_config__pipeline_parallel_size": 2}, "works with 1$"),
+        ({"parallel_config__decode_context_parallel_size": 2}, "works with 1$"),
         ({"model_config__pooler_config": PoolerConfig(seq_pooling_type="MEAN")}, "without this connector$"),
         ({"cache_config__prefix_caching_hash_algo": "xxhash_cbor"}, "PYTHONHASHSEED"),
     ):
         with pytest.raises(kvtier.IncompatibleError, match=message):
-            connector_config.layout(changed(config, **changes), caches)
+            layout(changed(config, **changes), caches)
 
     last = PoolerConfig(seq_pooling_type="LAST")
-    assert connector_config.layout(changed(config, model_config__pooler_config=last), caches)
+    assert layout(changed(config, model_config__pooler_config=last), caches)
     monkeypatch.setenv("PYTHONHASHSEED", "0")
-    assert connector_config.layout(changed(config, cache_config__prefix_caching_hash_algo="xxhash_cbor"), caches)
+    assert layout(changed(config, cache_config__prefix_caching_hash_algo="xxhash_cbor"), caches)
 
     wrong = copy.copy(caches)
     object.__setattr__(wrong, "kv_cache_layout", "BHLNC")
     with pytest.raises(kvtier.IncompatibleError, match="BHLNC"):
-        connector_config.kv_cache_groups(config, wrong)
+        stored_groups(config, wrong)
 
     (group,) = caches.kv_cache_groups
-    for reported, message in (
-        ([{"non_causal": True}], "without this connector$"),  # as a prefix LM
-        ([{}, {"dtype": torch.bfloat16, "num_kv_heads": 4}], "several precisions"),
-    ):
-        specs = [dataclasses.replace(group.kv_cache_spec, **one) for one in reported]
-        wrong = dataclasses.replace(
-            caches, kv_cache_groups=[dataclasses.replace(group, kv_cache_spec=spec) for spec in specs]
-        )
-        with pytest.raises(kvtier.IncompatibleError, match=message):
-            connector_config.kv_cache_groups(config, wrong)
+    prefix_lm = dataclasses.replace(group, kv_cache_spec=dataclasses.replace(group.kv_cache_spec, non_causal=True))
+    with pytest.raises(kvtier.IncompatibleError, match=r"without this connector$"):
+        stored_groups(config, dataclasses.replace(caches, kv_cache_groups=[prefix_lm]))
 
     for extra, message in (
         ({"kvtier.endpoint": "tcp://x:1"}, "unix://"),
         ({"kvtier.endpint": "unix:///x"}, "unknown keys"),
+        ({"kvtier.load_mode": "inplace"}, "want auto or in_place or copy"),
+        ({"kvtier.max_borrowed_bytes": "4GiB"}, "want a number"),
     ):
         with pytest.raises(kvtier.InvalidError, match=message):
-            connector_config.Settings.from_config(changed(config, kv_transfer_config__kv_connector_extra_config=extra))
+            Settings.from_config(changed(config, kv_transfer_config__kv_connector_extra_config=extra))
 
 
 def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
@@ -225,7 +224,7 @@ def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
     from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 
-    from kvtier.vllm.connector import KvtierConnector, check_interface
+    from kvtier.vllm.connector import KvtierConnector
 
     failing = changed(config, kv_transfer_config__kv_load_failure_policy="fail")
     with pytest.raises(kvtier.IncompatibleError, match="recompute"):
@@ -249,22 +248,22 @@ def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
 
     with set_current_vllm_config(around), pytest.raises(kvtier.IncompatibleError, match="enclosing connector"):
         MultiConnector(around, KVConnectorRole.WORKER, caches)
-    check_interface(KvtierConnector)
+    compat.check_interface(KvtierConnector, compat.CONNECTOR)
     newer = type("Newer", (), {"__abstractmethods__": frozenset({"teleport_kv"})})
     with pytest.raises(kvtier.IncompatibleError, match=r"teleport_kv.*works with vLLM"):
-        check_interface(newer)
+        compat.check_interface(newer, compat.CONNECTOR)
 
 
 def test_renamed_vllm_fields_are_reported_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     from vllm.v1.core.sched import output
 
-    from kvtier.vllm.connector import KvtierConnector, check_interface
+    from kvtier.vllm.connector import KvtierConnector
 
-    hashes = [name for name in output.CachedRequestData.__dataclass_fields__ if name != "resumed_req_ids"]
-    newer = dataclasses.make_dataclass("CachedRequestData", hashes)
-    monkeypatch.setattr(output, "CachedRequestData", newer)
-    with pytest.raises(kvtier.IncompatibleError, match=r"no resumed_req_ids in CachedRequestData; .*vLLM 0\.32"):
-        check_interface(KvtierConnector)
+    hashes = [name for name in output.SchedulerOutput.__dataclass_fields__ if name != "kv_connector_block_state"]
+    newer = dataclasses.make_dataclass("SchedulerOutput", hashes)
+    monkeypatch.setattr(output, "SchedulerOutput", newer)
+    with pytest.raises(kvtier.IncompatibleError, match=r"no kv_connector_block_state in SchedulerOutput; .*vLLM 0\.32"):
+        compat.check_interface(KvtierConnector, compat.CONNECTOR)
 
 
 def test_remote_checkpoint_is_identified_by_url(config: Any, caches: Any, weights: str) -> None:
@@ -272,7 +271,7 @@ def test_remote_checkpoint_is_identified_by_url(config: Any, caches: Any, weight
     seen: Any = set()
     for url in ("s3://models/a", "s3://models/a", "s3://models/b"):
         there = changed(config, model_config__model=weights, model_config__model_weights=url)
-        seen.add(connector_config.layout(there, caches))
+        seen.add(layout(there, caches))
     assert {layout.model for layout in seen} == {"s3://models/a", "s3://models/b"}
     assert len(seen) == 2
 
@@ -282,52 +281,5 @@ def test_hub_commit_changes_layout(config: Any, caches: Any) -> None:
     seen: Any = []
     for commit in ("a" * 40, "b" * 40):
         main = type("Resolved", (str,), {"resolved": commit})("main")
-        seen.append(connector_config.layout(changed(config, model_config__revision=main), caches).revision)
+        seen.append(layout(changed(config, model_config__revision=main), caches).revision)
     assert [revision.partition("+")[0] for revision in seen] == ["a" * 40, "b" * 40]
-
-
-def test_tensors_of_another_layout_are_refused(config: Any, caches: Any) -> None:
-    good = torch.zeros(4, 2, 32, 64)
-    assert block_rows("l", {"l": good}, 2 * 32 * 64 * 4).shape == (4, 2 * 32 * 64 * 4)
-    strided = torch.zeros(4, 3, 2 * 32 * 64)[:, 1, :].view(4, 2, 32, 64)
-    rows = block_rows("l", {"l": strided}, 2 * 32 * 64 * 4)
-    rows[2].fill_(7)
-    assert strided[2].view(torch.uint8).eq(7).all(), "strided blocks are written in place"
-    assert not strided[1].any()
-
-    with pytest.raises(kvtier.IncompatibleError, match="unknown KV cache layout"):
-        block_rows("l", {"l": torch.zeros(4, 2, 32, 65)[..., :64]}, 2 * 32 * 64 * 4)
-    with pytest.raises(kvtier.IncompatibleError, match="its group specifies"):
-        block_rows("l", {"l": good}, 100)
-    with pytest.raises(kvtier.IncompatibleError, match="no KV cache"):
-        block_rows("m", {"l": good}, 100)
-
-
-@pytest.mark.parametrize("name", ["LBHNC", "LBNHC", "BLHNC", "BLNHC", "LHBNC", "BHLNC"])
-def test_only_contiguous_vllm_layouts_are_accepted(name: str) -> None:
-    """Uses vLLM's own views, including layouts that only GPU backends select."""
-    from vllm.v1 import kv_cache_interface as interface
-    from vllm.v1.kv_cache_layout import KVCacheLayout
-
-    layout = KVCacheLayout[name]
-    layers = ["a", "b", "c"]
-    spec = interface.FullAttentionSpec(block_size=32, num_kv_heads=2, head_size=16, dtype=torch.float32)
-    page = spec.page_size_bytes
-    sizes = (3, 5, 2, 32, page // 64)
-    strides = [0] * 5
-    end = 1
-    for dim in reversed(layout.stride_order):
-        strides[dim] = end
-        end = end * sizes[dim]
-
-    memory = torch.zeros(end, dtype=torch.int8)
-    tensor = interface.KVCacheTensor(size=end, layers=layers, layer_stride=strides[0], block_stride=strides[1])
-    views = interface.create_kv_cache_views(memory, spec, 5, layout, tensor)
-    caches = dict(zip(layers, views, strict=True))
-    if name in connector_config._CONTIGUOUS_LAYOUTS:
-        block_rows("b", caches, page)[3].fill_(7)
-        assert (caches["b"][3].view(torch.uint8) == 7).all()
-        assert (memory == 7).sum() == page
-    else:
-        with pytest.raises(kvtier.IncompatibleError, match="unknown KV cache layout"):
-            block_rows("b", caches, page)

@@ -1,21 +1,36 @@
-"""A connector with an injected load failure. vLLM imports it by module name."""
+"""A connector that injects the faults that a request asks for. vLLM imports it by module name."""
 
 from __future__ import annotations
 
+import time
+from pathlib import Path
 from typing import Any
 
-from kvtier.vllm.connector import KvtierConnector
+from kvtier.vllm import connector
 
 
-class FailingConnector(KvtierConnector):
-    """Gives the engine's first load an invalid adopt token."""
-
-    spoiled = False
-
+class KvtierConnector(connector.KvtierConnector):
     def build_connector_meta(self, scheduler_output: Any) -> Any:
-        meta = super().build_connector_meta(scheduler_output)
-        if meta.loads and not self.spoiled:
-            self.spoiled = True
-            meta.loads[0].token = bytes(16)
-            print(f"SPOILED {len(meta.loads[0].blocks)} groups", flush=True)
-        return meta
+        plan = super().build_connector_meta(scheduler_output)
+
+        # With an unknown token, workers fetch the job's hashes themselves.
+        for load in plan.loads:
+            if "failed-load" in load.request:
+                load.token, load.hashes[-1] = bytes(16), bytes(32)
+            elif "wrong-page" in load.request:
+                load.token, load.hashes[-1] = bytes(16), self._earlier_block
+            else:
+                self._earlier_block = load.hashes[0]
+
+        for name in scheduler_output.num_scheduled_tokens:
+            request = self.scheduler._requests[name].chain.request
+            if request.num_output_tokens == 2 and (gate := (request.kv_transfer_params or {}).get("gate")):
+                _wait_until_removed(Path(gate))
+        return plan
+
+
+def _wait_until_removed(gate: Path) -> None:
+    gate.touch()
+    deadline = time.monotonic() + 300
+    while gate.exists() and time.monotonic() < deadline:
+        time.sleep(0.01)

@@ -5,6 +5,7 @@ This file needs its own process, because vLLM has one worker connector per proce
 
 from __future__ import annotations
 
+import logging
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -46,7 +47,7 @@ def clustered(both: tuple[Node, Node], weights: str) -> Iterator[Any]:
 
 
 def length(clustered: Any, session: str, blocks: int) -> kvtier.SessionInfo:
-    client = connector_scheduler(clustered)._client
+    client = connector_scheduler(clustered).link.client
     eventually("appends", lambda: getattr(info(client, session), "blocks", None) == blocks)
     return kvtier.session_info(client, session)
 
@@ -66,8 +67,8 @@ def test_two_turns(clustered: Any, both: tuple[Node, Node], model: Any) -> None:
 
     drive(clustered)
     length(clustered, "chat", (len(turn) + NEW - 1) // BLOCK)
-    assert not connector_scheduler(clustered)._saving
-    eventually("the tracker to drop the session", lambda: not connector_scheduler(clustered)._tracker._live)
+    assert not connector_scheduler(clustered)._saves
+    eventually("the tracker to drop the session", lambda: not connector_scheduler(clustered)._sessions._live)
 
 
 def test_regenerated_response(clustered: Any) -> None:
@@ -76,12 +77,12 @@ def test_regenerated_response(clustered: Any) -> None:
     generate(clustered, [ids + prompt(64, seed=8601)], params=params)
     drive(clustered)
     length(clustered, "again", 4)
-    eventually("the tracker to drop the session", lambda: not connector_scheduler(clustered)._tracker._live)
+    eventually("the tracker to drop the session", lambda: not connector_scheduler(clustered)._sessions._live)
     other = ids + prompt(33, seed=8602)
     generate(clustered, [other], params=params)
     drive(clustered)
     length(clustered, "again", 3)
-    kvtier.append_session(connector_scheduler(clustered)._client, "again", 0, vllm_hashes(clustered, other))
+    kvtier.append_session(connector_scheduler(clustered).link.client, "again", 0, vllm_hashes(clustered, other))
 
 
 def test_migration_during_decode(clustered: Any, both: tuple[Node, Node], model: Any) -> None:
@@ -95,7 +96,7 @@ def test_migration_during_decode(clustered: Any, both: tuple[Node, Node], model:
         steps += 1
         if steps == 40:
             mover = threading.Thread(
-                target=lambda: moved.append(move(connector_scheduler(clustered)._client, "moving", "second"))
+                target=lambda: moved.append(move(connector_scheduler(clustered).link.client, "moving", "second"))
             )
             mover.start()
         for out in clustered.llm_engine.step():
@@ -133,7 +134,7 @@ def test_session_continues_on_another_node(clustered: Any, both: tuple[Node, Nod
     turn = ids + answer + prompt(40, seed=8752)
     with local_client(both[1], staging_bytes=1 << 20) as there:
         tiers = there.lookup(
-            there.register(connector_scheduler(clustered)._layout), vllm_hashes(clustered, turn)
+            there.register(connector_scheduler(clustered).link.layout), vllm_hashes(clustered, turn)
         ).tiers[:5]
 
     assert set(tiers) <= {kvtier.Tier.RAM, kvtier.Tier.NVME}, "its pages have moved"
@@ -148,7 +149,7 @@ def test_engines_at_two_nodes_share_a_prefix(clustered: Any, both: tuple[Node, N
     drive(clustered)
     hashes = vllm_hashes(clustered, shared)
     with local_client(both[1], staging_bytes=1 << 20) as there:
-        ns = there.register(connector_scheduler(clustered)._layout)
+        ns = there.register(connector_scheduler(clustered).link.layout)
         eventually("the directory to list the blocks", lambda: there.lookup(ns, hashes).usable_blocks == len(hashes))
         assert set(there.lookup(ns, hashes).tiers) == {kvtier.Tier.REMOTE}
 
@@ -158,12 +159,15 @@ def test_engines_at_two_nodes_share_a_prefix(clustered: Any, both: tuple[Node, N
 
 
 def test_invalid_session_params_are_logged_and_ignored(
-    clustered: Any, model: Any, caplog: pytest.LogCaptureFixture
+    clustered: Any, model: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(logging.getLogger("vllm"), "handlers", [caplog.handler])
+    monkeypatch.setattr("kvtier.vllm.logs._REPEAT_INTERVAL", 3600)
+    caplog.set_level(logging.WARNING, "vllm")
     ids = prompt(70, seed=8800)
     for _ in range(2):
         assert generate(clustered, [ids], params={"sesion": "chat"})[0][0] == oracle(model, ids)
-    assert len([line for line in caplog.messages if "served without a session" in line]) == 1
+    assert len([line for line in caplog.messages if "opening a session failed" in line]) == 1
 
 
 def test_two_ranks(both: tuple[Node, Node], model: Any, weights: str) -> None:

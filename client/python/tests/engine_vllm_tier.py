@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import threading
 import time
@@ -14,6 +15,7 @@ import conftest
 import numpy as np
 import pytest
 from conftest import LAYOUT, Node, Nodes, eventually, local_client
+from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.base import (
     LookupResult,
     ReqContext,
@@ -35,6 +37,7 @@ import kvtier.hashing
 
 ROW = 16 << 10
 ROWS = 16
+STORE_OPTIONS = {"trigger": base.StoreTrigger.ON_COMPUTE} if hasattr(base, "StoreTrigger") else {}
 
 
 @pytest.fixture(scope="module")
@@ -48,6 +51,13 @@ def metrics(node: Node) -> str:
     with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics", timeout=10) as answer:
         text: str = answer.read().decode()
         return text
+
+
+def single_rank() -> OffloadingParallelConfig:
+    """Set every size to 1 and every rank to 0. The fields differ between releases."""
+    return OffloadingParallelConfig(
+        **{f.name: int("size" in f.name) for f in dataclasses.fields(OffloadingParallelConfig)}
+    )
 
 
 def offloading(node: Node, model: str, events: bool = False, revision: str = "1", **tier: Any) -> OffloadingConfig:
@@ -73,7 +83,7 @@ def offloading(node: Node, model: str, events: bool = False, revision: str = "1"
         engine_id=uuid.uuid4().hex,
         model=OffloadingModelConfig(model, "float16"),
         cache=OffloadingCacheConfig(16, 4),
-        parallel=OffloadingParallelConfig(0, 1, 1, 1, 1, 1, 0, 1, None, False),
+        parallel=single_rank(),
         kv_cache_layout="LBNHC",
     )
 
@@ -120,13 +130,13 @@ class Engine:
     def store(self, name: str, keys: list[Any]) -> list[np.ndarray]:
         """Simulate a worker writing a request's chunks to the host region."""
         context = self.request(name)
-        prepared = self.manager.prepare_store(keys, context)
+        prepared = self.manager.prepare_store(keys, context, **STORE_OPTIONS)
         assert prepared is not None
         assert list(prepared.keys_to_store) == keys
 
         for key, row in zip(keys, prepared.store_spec.chunk_ids, strict=True):
             self.rows[row] = content(key)
-        self.manager.complete_store(keys, context)
+        self.manager.complete_store(keys, context, **STORE_OPTIONS)
         self.run_until_idle()
         self.manager.on_request_finished(context)
         self.step()
@@ -156,6 +166,7 @@ class Engine:
     def clear_host_region(self) -> None:
         """Empty the host region, so that further hits come from the node."""
         self.manager.reset_cache()
+        getattr(self.manager, "on_reset_flushed", lambda: None)()  # newer releases wait for the workers after a reset
         self.tier._hash_salt = b""
         self.rows[:] = 0
 
@@ -369,8 +380,8 @@ def test_drain_waits_for_running_jobs_and_fails_queued_ones(engine: Any, monkeyp
     for i in range(2):
         context = driver.request(f"r{i}")
         hashes = keys(1, seed=40 + i)
-        driver.manager.prepare_store(hashes, context)
-        driver.manager.complete_store(hashes, context)
+        driver.manager.prepare_store(hashes, context, **STORE_OPTIONS)
+        driver.manager.complete_store(hashes, context, **STORE_OPTIONS)
         jobs.append((context, hashes))
 
     driver.step()
@@ -420,8 +431,8 @@ def test_node_killed_and_restarted(engine: Any, node: Node) -> None:
 
     context = driver.request("c")
     overrides = keys(2, seed=61)
-    driver.manager.prepare_store(overrides, context)
-    driver.manager.complete_store(overrides, context)
+    driver.manager.prepare_store(overrides, context, **STORE_OPTIONS)
+    driver.manager.complete_store(overrides, context, **STORE_OPTIONS)
     driver.run_until_idle()
     assert driver.tier.failed_jobs == 1
     assert driver.hits(driver.request("d"), overrides) == 2, "the host region still has them"
@@ -461,12 +472,12 @@ def test_fence_protects_rows_reused_while_node_hangs(
 
     monkeypatch.setattr(Connection, "unary", hang)
     monkeypatch.setattr(Connection, "abandon_reservation", lambda *_: None)  # the abort could race with the commit
-    prepared = driver.manager.prepare_store([key], context)
+    prepared = driver.manager.prepare_store([key], context, **STORE_OPTIONS)
     (row,) = prepared.store_spec.chunk_ids
     driver.rows[row] = content(key)
 
     try:
-        driver.manager.complete_store([key], context)
+        driver.manager.complete_store([key], context, **STORE_OPTIONS)
         driver.run_until_idle()
         assert driver.tier.failed_jobs == 1
         driver.rows[row] = 7
@@ -489,11 +500,11 @@ def test_fence_protects_rows_reused_while_node_hangs(
 
 
 def test_invalid_config_and_interface_are_rejected(engine: Any) -> None:
-    from kvtier.vllm.offloading import check_interface
+    from kvtier.vllm import compat
 
     for overrides, message in (({"endpoint": "tcp://x"}, "unix://"), ({"endpont": "x"}, "unknown keys")):
         with pytest.raises(kvtier.InvalidError, match=message):
             engine("org/refused", **overrides)
     newer = type("Newer", (), {"__abstractmethods__": frozenset({"teleport"})})
     with pytest.raises(kvtier.IncompatibleError, match=r"teleport.*works with vLLM"):
-        check_interface(newer)
+        compat.check_interface(newer, compat.TIER)

@@ -8,9 +8,9 @@ import os
 from pathlib import Path
 
 import numpy as np
+from conftest import LAYOUT, Node, chain, content, eventually, local_client, remote_client, write
 
 import kvtier
-from conftest import LAYOUT, Node, chain, content, eventually, local_client, remote_client, write
 from kvtier._memory.extents import SLOT, group_by_extent
 
 

@@ -245,6 +245,12 @@ class Client:
         return conn.attachment if conn is not None else b""
 
     @property
+    def node(self) -> bytes:
+        """The node's ID; empty if remote or disconnected."""
+        conn = self._reconnector.conn
+        return conn.node if conn is not None else b""
+
+    @property
     def tenant(self) -> str:
         """The client's tenant; empty if remote or disconnected."""
         conn = self._reconnector.conn
@@ -444,7 +450,9 @@ class Client:
 
         grant = response.fetch
         try:
-            return self._build_lease(conn, ns, grant, decode_parts(grant.parts) or parts, grant.tiers, mode, len(hashes), deadline)
+            return self._build_lease(
+                conn, ns, grant, decode_parts(grant.parts) or parts, grant.tiers, mode, len(hashes), deadline
+            )
         except BaseException:
             conn.abandon(grant.lease_id, grant.adopt_token)
             raise
@@ -521,7 +529,9 @@ class Client:
 
         grant = response.adopt
         try:
-            return self._build_lease(conn, ns, grant, decode_parts(grant.parts), b"", Mode.SET, MAX_CALL_BLOCKS, deadline)
+            return self._build_lease(
+                conn, ns, grant, decode_parts(grant.parts), b"", Mode.SET, MAX_CALL_BLOCKS, deadline
+            )
         except BaseException:
             conn.abandon(grant.lease_id, b"")
             raise

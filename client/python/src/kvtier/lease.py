@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from kvtier._memory.arrays import as_array, as_tensor
 from kvtier._memory.cuda import Memory
-from kvtier._memory.extents import ByteArray, Mapping, SlotTable, group_by_extent
+from kvtier._memory.extents import ByteArray, Mapping, SlotTable, group_by_extent, slot_addresses
 from kvtier._memory.pool import HOST, PoolMapping
 from kvtier._transport.connection import Connection
 from kvtier._transport.mux import RELEASE
@@ -109,6 +109,12 @@ class LeaseState:
             if self.end_reason is not None:
                 raise copy_error(self.end_reason)
             self._table_exported = True
+
+    def addresses(self, slots: slice) -> npt.NDArray[np.int64]:
+        """Return the addresses of some slots, which then stay pinned as after `mark_table_exported`."""
+        self.conn.check_not_forked("the lease")
+        self.mark_table_exported()
+        return slot_addresses(self.slots[slots], self._maps)
 
     def on_view_collected(self) -> None:
         if self.end_reason is not None and not self._table_exported and not self.has_views:
@@ -311,6 +317,26 @@ class Lease:
         """
         page = self._page_memory(row, part, writable=True)
         return as_tensor(page, dtype, shape) if page is not None else None
+
+    def addresses(self, part: int = 0) -> npt.NDArray[np.int64]:
+        """Return the address of each row's page, for kernels and batched copies.
+
+        The pages then stay readable until the lease is released or collected, even if it is revoked.
+
+        Args:
+            part: Part number.
+
+        Returns:
+            One host or device address per row, or 0 where there is no page.
+
+        Raises:
+            InvalidError: The client is remote, or part is not in the lease.
+        """
+        if not self.rows:
+            return np.empty(0, np.int64)
+        if self._state is None:
+            raise InvalidError("addresses needs a local node: create the client with socket=")
+        return self._state.addresses(slice(self._slot_index(0, part), None, len(self._columns)))
 
     # Access for kernels that read directly from the device pool.
 

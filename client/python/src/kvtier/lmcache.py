@@ -32,10 +32,11 @@ from kvtier.errors import IncompatibleError, InvalidError, KvtierError
 from kvtier.lease import Lease
 from kvtier.types import ItemOutcome, Layout, Mode, Namespace, Part, Tier, WriteOutcome
 
-SUPPORTED_VERSIONS = "LMCache 0.5.6"
+SUPPORTED_VERSIONS = "LMCache 0.5.7"
 
 try:
     from lmcache.lmcache_native import Bitmap
+    from lmcache.v1.distributed.api import MemoryResidency, MemorySegment, MemoryTags
     from lmcache.v1.distributed.internal_api import L2StoreResult
     from lmcache.v1.distributed.l2_adapters import base
     from lmcache.v1.platform.event_notifier import create_event_notifier
@@ -385,6 +386,10 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             dropped = [key for key, outcome in zip(batch, outcomes, strict=True) if outcome in gone]
             if dropped:
                 self._notify_keys_deleted(dropped, [shape[1]] * len(dropped))
+
+    def get_memory_tags(self) -> Any:
+        """Describe the medium. LMCache calls storage remote if other hosts share it, as in a cluster."""
+        return MemoryTags(MemorySegment.STORAGE, MemoryResidency.REMOTE)
 
     def report_status(self) -> dict[str, Any]:
         with self._lock:

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvtier._memory.arrays import as_array, copy_into_page
-from kvtier._memory.extents import SLOT, ByteArray, Mapping, SlotTable
+from kvtier._memory.extents import SLOT, ByteArray, Mapping, SlotTable, slot_addresses
 from kvtier._transport.connection import Connection
 from kvtier.errors import (
     ClosedError,
@@ -118,6 +118,33 @@ class Reservation:
         self.conn.check_not_forked("the reservation")  # parent and child would write to the same memory
         page = self._sink.page(row * len(self._columns) + column)
         return as_array(page, dtype, shape) if page is not None else None
+
+    def addresses(self, part: int = 0) -> npt.NDArray[np.int64]:
+        """Return the address of each row's page, for batched copies. The rules of `page` apply.
+
+        Args:
+            part: Part number.
+
+        Returns:
+            One address per row, or 0 where the part has no page.
+
+        Raises:
+            InvalidError: The client is remote, the reservation has ended, or part is not reserved.
+        """
+        if part not in self._columns:
+            raise InvalidError(f"no part {part} in a reservation with part mask {self.parts:#x}")
+        return self._staging().addresses[self._columns[part] :: len(self._columns)]
+
+    @property
+    def memory(self) -> ByteArray:
+        """The staging area around the pages, to register with a device. Reservations share the object."""
+        return self._staging().memory
+
+    def _staging(self) -> _SharedMemorySink:
+        self.conn.check_not_forked("the reservation")
+        if not isinstance(self._sink, _SharedMemorySink):
+            raise InvalidError("only an open reservation of a local client has staging memory")
+        return self._sink
 
     def commit(
         self,
@@ -249,6 +276,15 @@ class _SharedMemorySink:
         self._extents = slots["extent"].tolist()
         self._offsets = slots["offset"].tolist()
         self._lengths = slots["bytes"].tolist()
+        self._slots = slots
+
+    @property
+    def addresses(self) -> npt.NDArray[np.int64]:
+        return slot_addresses(self._slots, self._maps)
+
+    @property
+    def memory(self) -> ByteArray:
+        return next(iter(self._maps.values())).bytes
 
     def page(self, index: int) -> ByteArray | None:
         length = self._lengths[index]

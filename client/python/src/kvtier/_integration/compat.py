@@ -14,47 +14,10 @@ from kvtier.errors import IncompatibleError
 
 Requirements = dict[str, tuple[str, ...]]  # "module:class" to the attributes used
 
-VLLM_CONNECTOR: Requirements = {
-    "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorWorkerMetadata": (),
-    "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorTransferResults": (),
-    "vllm.v1.core.sched.output:SchedulerOutput": (
-        "scheduled_new_reqs",
-        "scheduled_cached_reqs",
-        "num_scheduled_tokens",
-    ),
-    "vllm.v1.core.sched.output:NewRequestData": ("req_id", "block_ids", "num_computed_tokens"),
-    "vllm.v1.core.sched.output:CachedRequestData": (
-        "req_ids",
-        "resumed_req_ids",
-        "new_block_ids",
-        "num_computed_tokens",
-    ),
-    "vllm.v1.outputs:KVConnectorOutput": ("finished_recving", "failed_recving", "kv_connector_worker_meta"),
-    "vllm.v1.request:Request": (
-        *("request_id", "num_tokens", "block_hashes", "kv_transfer_params", "lora_request", "mm_features"),
-    ),
-    "vllm.lora.request:LoRARequest": ("lora_int_id", "lora_name", "lora_path", "load_inplace"),
-    "vllm.v1.core.kv_cache_manager:KVCacheBlocks": ("get_block_ids",),
-    "vllm.v1.kv_cache_interface:KVCacheConfig": ("kv_cache_groups",),
-    "vllm.v1.kv_cache_interface:KVCacheGroupSpec": ("layer_names", "kv_cache_spec"),
-    "vllm.v1.kv_cache_interface:FullAttentionSpec": (
-        *("block_size", "page_size_bytes", "num_kv_heads", "head_size", "head_size_v"),
-        *("num_head_slots", "state_content_bytes", "kv_quant_mode"),
-    ),
-}
-VLLM_TIER: Requirements = {
-    "vllm.v1.kv_offload.tiering.base:TransferJob": ("job_id", "keys", "is_promotion"),
-    "vllm.v1.kv_offload.base:ReqContext": ("req_id",),
-    "vllm.v1.kv_offload.base:LookupResult": ("HIT", "MISS", "RETRY"),
-    "vllm.v1.kv_offload.base:Medium": ("STORAGE",),
-    "vllm.v1.kv_offload.base:OffloadingEvent": (
-        *("keys", "medium", "removed", "locality", "ownership", "removal_expected"),
-    ),
-    "vllm.v1.kv_offload.base:RequestOffloadingContext": (),
-}
 SGLANG: Requirements = {
     "sglang.srt.mem_cache.hicache_storage:HiCacheStorageConfig": (
-        *("model_name", "extra_config", "is_mla_model", "is_storage_writer"),
+        *("model_name", "extra_config", "is_mla_model", "is_rank_replicated", "is_storage_writer"),
+        *("unified_suffixes", "unified_pool_plans"),
         *("tp_rank", "tp_size", "pp_rank", "pp_size", "attn_cp_rank", "attn_cp_size", "dcp_rank", "dcp_size"),
     ),
     "sglang.srt.mem_cache.hicache_storage:HiCacheStorageExtraInfo": ("prefix_keys", "extra_info"),

@@ -119,6 +119,18 @@ class PoolExtent(Mapping):
         self.generations = table.bytes.view("<u8")
 
 
+def slot_addresses(slots: SlotTable, maps: dict[int, Mapping]) -> npt.NDArray[np.int64]:
+    """Return each slot's address in this process, or 0 if it is empty. maps comes from `ExtentSet.resolve`."""
+    used = slots["bytes"] != 0
+    pool = next((mapping.pool for mapping in maps.values()), None)
+    if pool is not None:
+        return np.where(used, pool.address + pool.offsets(slots), 0)
+
+    extents = sorted(maps)
+    starts = np.array([*(maps[extent].address for extent in extents), 0], np.int64)
+    return np.where(used, starts[np.searchsorted(extents, slots["extent"])] + slots["offset"].astype(np.int64), 0)
+
+
 class ExtentSet:
     """The mappings of one attachment. Leases and reservations keep their own references."""
 

@@ -117,6 +117,7 @@ class Connection:
         self.breaker_open = False
         self.attachment = b""
         self.tenant = ""
+        self.node = b""
         self.ttl = _DEFAULT_TTL
         self.responses = 0  # total messages received; the breaker's liveness signal
         self.registered_at = time.monotonic()  # when the client last registered all namespaces
@@ -210,6 +211,7 @@ class Connection:
 
         self.attachment = welcome.attachment
         self.tenant = welcome.tenant
+        self.node = welcome.node
         self.ttl = from_duration(welcome.lease_ttl) or _DEFAULT_TTL
         self._fd_conn = FDConn(welcome.fd_socket, welcome.attachment, self.timeouts.dial)
         self.extents = ExtentSet(self._fd_conn, map_pool(welcome.arenas, self._fd_conn) if device_pool else None)

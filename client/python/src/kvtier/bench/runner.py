@@ -295,27 +295,23 @@ def bench_transformers(client: Client, tokens: int, rounds: int) -> None:
     )
 
 
-def bench_vllm(socket: str, tokens: int, rounds: int) -> None:
+def bench_vllm(socket: str, tokens: int, rounds: int, model: str) -> None:
     if importlib.util.find_spec("vllm") is None:
-        print("miss overhead of the vLLM connector: not measured, vLLM is not installed")
+        print("the vLLM connector: not measured, vLLM is not installed")
         return
 
     from kvtier.bench import vllm_engine
 
-    result = vllm_engine.measure(socket, tokens, rounds)
-    _report(
-        f"miss overhead, vLLM, {tokens} tokens",
-        f"{result['with'] * 1e3:.1f} ms",
-        f"{result['to none']:.3f} x",
-        f"no connector: {result['none'] * 1e3:.1f} ms",
-        1.02,
-        True,
-    )
-    _report("  vs. connector disabled", "", f"{result['to disabled']:.3f} x", f"{result['disabled'] * 1e3:.1f} ms")
-
-    for kind in ("none", "disabled"):
-        interval = f"{result[f'low {kind}']:.3f} to {result[f'high {kind}']:.3f} x"
-        print(f"  95% interval, {rounds} rounds    {interval} ({kind})", flush=True)
+    for kind, result in vllm_engine.measure(socket, tokens, rounds, model).items():
+        _report(
+            f"vLLM {kind}, {tokens} tokens",
+            f"{result.ours * 1e3:.1f} ms",
+            f"{result.ratio:.3f} x",
+            f"stock vLLM: {result.stock * 1e3:.1f} ms",
+            vllm_engine.TARGETS[kind],
+            True,
+        )
+        print("  95% interval, {} rounds    {:.3f} to {:.3f} x".format(rounds, *result.interval), flush=True)
 
 
 def _report(
@@ -338,6 +334,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "--rounds", type=int, default=2000, help="iterations of the shortest benchmark; the others scale with it"
     )
     parser.add_argument("--tokens", type=int, default=4096, help="prompt length for the model benchmarks; 0 skips them")
+    parser.add_argument("--vllm-model", default="", help="model for the vLLM benchmark (default: a small random one)")
     args = parser.parse_args(argv)
 
     try:
@@ -366,4 +363,4 @@ def _run(socket: str, args: argparse.Namespace) -> None:
         if args.tokens:
             bench_transformers(client, args.tokens, max(args.rounds // 400, 1))
     if args.tokens:
-        bench_vllm(socket, min(args.tokens, 1024), max(args.rounds // 50, 4))
+        bench_vllm(socket, min(args.tokens, 1024), max(args.rounds // 50, 4), args.vllm_model)

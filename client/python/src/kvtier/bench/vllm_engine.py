@@ -1,8 +1,7 @@
-"""Measures the vLLM connector's overhead on a miss, as time to first token.
+"""Compares vLLM with the connector, reading in place, against stock vLLM.
 
-There are two baselines. An engine without a connector also differs in memory and thread placement,
-so both engines are restarted several times. The same engine with its connector disabled has no such
-noise, but still pays for vLLM's calls into the connector.
+Both engines run as they do when serving, with the scheduler and the worker in processes of their own.
+They differ in memory and thread placement too, so both are restarted several times.
 """
 
 from __future__ import annotations
@@ -16,13 +15,15 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Any
 
 from kvtier.bench.transformers_model import small_model
 
 _BLOCK = 32
-_WARMUP_ROUNDS = 3
+_DECODED = 16  # tokens
+_WARMUP_ROUNDS = 2
 _ROUNDS_PER_START = 20
 _PAUSE = 0.1  # lets the previous request's writes and spinning threads finish
 _SETTINGS = {
@@ -30,32 +31,45 @@ _SETTINGS = {
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
     "VLLM_LOGGING_LEVEL": "ERROR",
     "VLLM_NO_USAGE_STATS": "1",
-    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # keep the scheduler in process, so that it can be patched
-    "HF_HUB_OFFLINE": "1",
 }
-_KINDS = ("none", "disabled", "with")
+
+# The highest acceptable ratio to stock vLLM, whose hit comes from its own prefix cache.
+TARGETS = {"miss TTFT": 1.02, "hit TTFT": 1.1, "decode step": 1.02}
 
 
-def measure(socket: str, tokens: int, rounds: int) -> dict[str, float]:
-    """Return the median times, and the ratio to each baseline with its 95% confidence interval."""
-    starts: list[dict[str, list[float]]] = []
+@dataclass(frozen=True)
+class Comparison:
+    """Median seconds of both engines, and the median ratio with its 95% confidence interval."""
+
+    stock: float
+    ours: float
+    ratio: float
+    interval: tuple[float, float]
+
+
+def measure(socket: str, tokens: int, rounds: int, model: str = "") -> dict[str, Comparison]:
+    """Measure each of TARGETS for a prefix of the given length, by default with a small random model."""
     with tempfile.TemporaryDirectory(prefix="kvt") as directory:
-        small_model().save_pretrained(directory)
-        while sum(len(times["with"]) for times in starts) < rounds:
-            starts.append(_measure_start(directory, tokens, socket, min(rounds, _ROUNDS_PER_START), len(starts)))
+        if not model:
+            small_model().save_pretrained(directory)
+        starts = [
+            _measure_start(model or directory, tokens, socket, min(rounds, _ROUNDS_PER_START), start)
+            for start in range(-(-rounds // _ROUNDS_PER_START))
+        ]
 
-    out = {kind: statistics.median(t for times in starts for t in times[kind]) for kind in _KINDS}
-    for kind in ("none", "disabled"):
-        ratios = [[b / a for a, b in zip(times[kind], times["with"], strict=True)] for times in starts]
-        out[f"to {kind}"] = statistics.median(itertools.chain(*ratios))
-        out[f"low {kind}"], out[f"high {kind}"] = _confidence_interval(ratios)
+    out = {}
+    for kind in TARGETS:
+        ratios = [[ours / stock for stock, ours in pairs[kind]] for pairs in starts]
+        stock, ours = (statistics.median(pair[side] for pairs in starts for pair in pairs[kind]) for side in (0, 1))
+        out[kind] = Comparison(stock, ours, statistics.median(itertools.chain(*ratios)), _confidence_interval(ratios))
     return out
 
 
-def _measure_start(model: str, tokens: int, socket: str, rounds: int, start: int) -> dict[str, list[float]]:
-    """Start both engines, in alternating order, and time each configuration."""
-    orders = list(itertools.permutations(_KINDS))
-    times: dict[str, list[float]] = {kind: [] for kind in _KINDS}
+def _measure_start(
+    model: str, tokens: int, socket: str, rounds: int, start: int
+) -> dict[str, list[tuple[float, float]]]:
+    """Start both engines, and time each kind in the stock engine and in ours, in alternating order."""
+    pairs: dict[str, list[tuple[float, float]]] = {kind: [] for kind in TARGETS}
     sockets = ("", socket) if start % 2 else (socket, "")
     with _engine(model, tokens, sockets[0]) as first, _engine(model, tokens, sockets[1]) as second:
         engines = dict(zip(sockets, (first, second), strict=True))
@@ -63,14 +77,15 @@ def _measure_start(model: str, tokens: int, socket: str, rounds: int, start: int
             engine.recv()  # wait until it is ready
 
         for number in range(_WARMUP_ROUNDS + rounds):
-            for kind in orders[number % len(orders)]:
-                time.sleep(_PAUSE)
-                engine = engines["" if kind == "none" else socket]
-                engine.send((start * (_WARMUP_ROUNDS + rounds) + number, kind == "disabled"))
-                elapsed = engine.recv()
+            prompt = random.choices(range(512), k=tokens + 1)
+            for kind in TARGETS:
+                elapsed = {}
+                for name in sockets if number % 2 else reversed(sockets):
+                    engines[name].send((kind, prompt))
+                    elapsed[name] = engines[name].recv()
                 if number >= _WARMUP_ROUNDS:
-                    times[kind].append(elapsed)
-    return times
+                    pairs[kind].append((elapsed[""], elapsed[socket]))
+    return pairs
 
 
 @contextmanager
@@ -100,7 +115,11 @@ def _serve(pipe: Connection, model: str, tokens: int, socket: str) -> None:
         "kv_connector_module_path": "kvtier.vllm",
         "kv_role": "kv_both",
         "kv_load_failure_policy": "recompute",
-        "kv_connector_extra_config": {"kvtier.endpoint": f"unix://{socket}", "kvtier.stall_timeout": 2},
+        "kv_connector_extra_config": {
+            "kvtier.endpoint": f"unix://{socket}",
+            "kvtier.stall_timeout": 2,
+            "kvtier.load_mode": "in_place",
+        },
     }
     llm = LLM(
         model=model,
@@ -113,33 +132,34 @@ def _serve(pipe: Connection, model: str, tokens: int, socket: str) -> None:
         kv_transfer_config=transfer if socket else None,
     )
     core = llm.llm_engine.engine_core
-    connector = core.engine_core.scheduler.connector
     pipe.send("ready")
 
     try:
         while True:
-            number, disabled = pipe.recv()
-            if disabled:
-                connector._scheduler.match_tokens = lambda *_: 0
-                connector._scheduler.build_jobs = lambda _: ([], [])
-            # Each prompt is stored at most once and never requested again.
-            pipe.send(_first_token(llm, random.Random(number).choices(range(512), k=tokens)))
-            if disabled:
-                del connector._scheduler.match_tokens, connector._scheduler.build_jobs
+            kind, prompt = pipe.recv()
+            if socket:
+                llm.reset_prefix_cache()
+            time.sleep(_PAUSE)
+            pipe.send(_time_request(llm.llm_engine, kind, prompt))
     except EOFError:
         core.shutdown()
 
 
-def _first_token(llm: Any, ids: Sequence[int]) -> float:
+def _time_request(engine: Any, kind: str, prompt: list[int]) -> float:
     from vllm import SamplingParams
 
-    llm.reset_prefix_cache()
-    sampling = SamplingParams(temperature=0, max_tokens=1, ignore_eos=True, detokenize=False)
-    start = time.perf_counter()
-    (out,) = llm.generate([{"prompt_token_ids": list(ids)}], sampling, use_tqdm=False)
-    elapsed = time.perf_counter() - start
-    assert not out.num_cached_tokens, "expected a cache miss"
-    return elapsed
+    decoded = _DECODED if kind == "decode step" else 0
+    sampling = SamplingParams(temperature=0, max_tokens=1 + decoded, ignore_eos=True, detokenize=False)
+    times = [time.perf_counter()]
+    engine.add_request(kind, {"prompt_token_ids": prompt}, sampling)
+    while engine.has_unfinished_requests():
+        for output in engine.step():
+            times.append(time.perf_counter())
+            cached = output.num_cached_tokens or 0
+
+    assert cached == (0 if kind == "miss TTFT" else (len(prompt) - 1) // _BLOCK * _BLOCK), f"{kind}: {cached} cached"
+    time.sleep(_PAUSE)
+    return (times[-1] - times[1]) / decoded if decoded else times[1] - times[0]
 
 
 def _confidence_interval(starts: Sequence[Sequence[float]]) -> tuple[float, float]:

@@ -31,10 +31,15 @@ class HostPool:
         self.order = str(getattr(host, "layout", ""))
         if self.order not in _LAYOUTS or getattr(host, "stores_page_envelope", False):
             raise IncompatibleError(f"host pool layout {self.order!r}; this backend works with {', '.join(_LAYOUTS)}")
+        if config.unified_suffixes is not None or config.unified_pool_plans is not None:
+            raise IncompatibleError("this backend keys pages by rank: remove --hicache-storage-key-scheme unified")
+        if any(kind.__name__ == "PageInterleaveHostPool" for kind in type(host).__mro__):
+            raise IncompatibleError("this backend stores whole pages: remove --enable-kv-cache-sharding")
+
         self.page_tokens = int(host.page_size)
         self.logical = not int(getattr(host, "size_per_token", 1))
         self.by_pointer = by_pointer and not self.logical
-        self.replicated = bool(config.is_mla_model) and (name == KV or not _differs_per_rank(host, name))
+        self.replicated = bool(config.is_rank_replicated) and (name == KV or not _differs_per_rank(host, name))
         self.layout: Layout | None = None
         if not self.logical:
             self.layout = self._build_layout(config, revision)

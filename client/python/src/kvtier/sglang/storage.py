@@ -33,7 +33,7 @@ from kvtier.types import Mode, Namespace, Retention, Tier
 
 log = logging.getLogger("kvtier")
 
-SUPPORTED_VERSIONS = "SGLang 0.5.23"
+SUPPORTED_VERSIONS = "SGLang 1.0"
 
 _POLICIES = ("all_pages", "trailing_pages")  # which pages of a pool a prefix needs
 # Keys of the extra config that SGLang itself reads.

@@ -36,7 +36,11 @@ from kvtier.types import Layout, Namespace, Part, Retention, Tier
 
 log = logging.getLogger("kvtier")
 
-SUPPORTED_VERSIONS = "transformers 5.16 to 5.19"
+SUPPORTED_VERSIONS = "transformers 5.16 to 5.27"
+
+# Newer releases deprecate past_key_values in favor of cache.
+_INPUT_NAMES = inspect.signature(transformers.GenerationMixin.prepare_inputs_for_generation).parameters
+_CACHE_ARGUMENT = "cache" if "cache" in _INPUT_NAMES else "past_key_values"
 
 _EPOCH = 1  # bump when the byte order within a page changes
 
@@ -231,7 +235,7 @@ class PrefixCache:
             return Hit(self._empty_cache(known=sys.maxsize))
 
         cacheable = len(rows[0]) <= self._max_tokens
-        max_blocks = min((len(rows[0]) - 1) // self.block_tokens, self.layout.max_call_blocks) if cacheable else 0
+        max_blocks = (len(rows[0]) - 1) // self.block_tokens if cacheable else 0
         self.stats.prompt_tokens += len(rows) * len(rows[0])
         try:
             self._refresh_layout()
@@ -304,9 +308,12 @@ class PrefixCache:
         (kh, kd), (vh, vd), n = layer.key, layer.value, self.block_tokens
         middle = layer.offset + kh * n * kd
         end = middle + vh * n * vd
-        keys = [torch.cat([page[layer.offset : middle].view(kh, n, kd) for page in pages], dim=1) for pages in rows]
-        values = [torch.cat([page[middle:end].view(vh, n, vd) for page in pages], dim=1) for pages in rows]
-        return torch.stack(keys), torch.stack(values)
+        keys = rows[0][0].new_empty(len(rows), kh, n * len(rows[0]), kd)
+        values = rows[0][0].new_empty(len(rows), vh, n * len(rows[0]), vd)
+        for row, pages in enumerate(rows):
+            torch.cat([page[layer.offset : middle].view(kh, n, kd) for page in pages], dim=1, out=keys[row])
+            torch.cat([page[middle:end].view(vh, n, vd) for page in pages], dim=1, out=values[row])
+        return keys, values
 
     # Saving.
 
@@ -447,7 +454,7 @@ class PrefixCache:
 
         hit = self.restore(input_ids)
         options.setdefault("attention_mask", torch.ones_like(input_ids))
-        out = self.model.generate(input_ids, **{**options, "past_key_values": hit.cache, "use_cache": True})
+        out = self.model.generate(input_ids, **{**options, _CACHE_ARGUMENT: hit.cache, "use_cache": True})
         sequences = out if isinstance(out, torch.Tensor) else out.sequences
         try:
             self.save(sequences, hit.cache, hit.tokens)
@@ -512,7 +519,7 @@ def _prefill(model: Any, *tokens: int) -> Any:
     cache = _plain_cache()
     ids = torch.tensor([tokens], device=model.device)
     with torch.no_grad():
-        model(input_ids=ids, past_key_values=cache, use_cache=True)
+        model(input_ids=ids, use_cache=True, **{_CACHE_ARGUMENT: cache})
     return cache
 
 

@@ -4,8 +4,8 @@ from typing import Any
 
 
 def __getattr__(name: str) -> Any:
-    # vLLM resolves kvtier.vllm.KvtierConnector. It is imported on demand, so that the scheduler
-    # logic in this package can be imported and tested without vLLM installed.
+    # vLLM resolves kvtier.vllm.KvtierConnector. It is imported on demand, so that the plugin
+    # in this package does not load it into engines that do not use it.
     if name == "KvtierConnector":
         from kvtier.vllm.connector import KvtierConnector
 

@@ -1,119 +1,84 @@
-"""Copies vLLM's KV blocks to and from pages.
+"""Copies batches of vLLM's KV blocks to and from pages in host memory.
 
-Host memory is copied by address, because creating a tensor per layer and block would cost more than
-the copy. Device memory is copied by torch.
+vLLM allocates all layers in one buffer, so one strided view usually covers a whole group, and one
+call copies every layer of many blocks.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
-from collections.abc import Iterator
-from typing import Any
+import itertools
+from collections.abc import Iterator, Mapping
+from types import SimpleNamespace
+from typing import Any, Protocol
 
+import numpy as np
+import numpy.typing as npt
 import torch
 
 from kvtier._memory.extents import ByteArray
 from kvtier.errors import IncompatibleError, InvalidError
-from kvtier.vllm.config import SUPPORTED_VERSIONS, Group
+from kvtier.types import UNIT_BYTES
+from kvtier.vllm.logs import log_failure
 
+Int64Array = npt.NDArray[np.int64]
 
-def wrap_kv_caches(groups: list[Group], caches: dict[str, torch.Tensor]) -> Blocks:
-    """Choose the copy implementation for the device that holds the caches."""
-    return (Blocks if all(cache.device.type == "cpu" for cache in caches.values()) else TorchBlocks)(groups, caches)
+BATCH_BYTES = 16 << 20  # per transfer to or from a device
 
 
 class Blocks:
-    """KV blocks in host memory. A page is the concatenation of a block's bytes in each layer of a
-    group.
+    """The blocks of one group in vLLM's KV cache.
+
+    Attributes:
+        count: Number of blocks.
+        page_bytes: Size of a block in all layers.
+        slot_bytes: Distance between adjacent pages in the node's memory.
+        views: Byte tensors of shape (blocks, layers, bytes) that cover the layers in order.
     """
 
-    in_host_memory = True
+    def __init__(self, layers: Mapping[str, int], caches: Mapping[str, torch.Tensor], count: int) -> None:
+        """layers gives each layer's bytes per block. Raises IncompatibleError if they are not contiguous."""
+        self.count = count
+        self.page_bytes = sum(layers.values())
+        self.slot_bytes = -(-self.page_bytes // UNIT_BYTES) * UNIT_BYTES
+        self.views: list[torch.Tensor] = []
+        for name, size in layers.items():
+            rows = block_rows(name, caches, size, count)
+            if self.views and (extended := _append_layer(self.views[-1], rows)) is not None:
+                self.views[-1] = extended
+            else:
+                self.views.append(rows[:, None])
 
-    def __init__(self, groups: list[Group], caches: dict[str, torch.Tensor]) -> None:
-        """Raise IncompatibleError if a layer's blocks are not contiguous."""
-        self._rows = [[block_rows(name, caches, group.block_bytes) for name in group.layers] for group in groups]
-        self._sizes = [group.block_bytes for group in groups]
-        self._addresses = [[(layer.data_ptr(), layer.stride(0)) for layer in layers] for layers in self._rows]
-        self._counts = [min(layer.shape[0] for layer in layers) for layers in self._rows]
-        self.layers = {name: (g, i) for g, group in enumerate(groups) for i, name in enumerate(group.layers)}
+    def check(self, ids: Int64Array) -> None:
+        """Raise InvalidError unless all IDs are blocks of vLLM's own tensors."""
+        if ((ids <= 0) | (ids >= self.count)).any():
+            raise InvalidError(f"block IDs {ids.min()} to {ids.max()} are out of range for {self.count} blocks")
 
-    def check(self, group: int, block: int) -> None:
-        if not 0 < block < self._counts[group]:
-            raise InvalidError(f"block {block} is out of range for group {group} with {self._counts[group]} blocks")
-
-    def check_page(self, group: int, page: ByteArray) -> None:
-        want = self._sizes[group] * len(self._addresses[group])
-        if page.size != want:
-            raise InvalidError(f"page has {page.size} bytes, want {want} for group {group}")
-
-    def record_event(self) -> Any:
-        """Return an event for the device work queued by this thread so far, to pass to `copying`."""
-        return None
-
-    @contextlib.contextmanager
-    def copying(self, ready_event: Any) -> Iterator[None]:
-        """Order the enclosed copies after ready_event and wait for them on exit, even after an error."""
-        yield
-
-    def save_layer(self, group: int, layer: int, block: int, address: int) -> None:
-        """Copy one layer of a block into the page at address."""
-        size, (base, stride) = self._sizes[group], self._addresses[group][layer]
-        ctypes.memmove(address + layer * size, base + block * stride, size)
-
-    def load(self, group: int, block: int, address: int) -> None:
-        """Copy the page at address into all layers of a block."""
-        size = self._sizes[group]
-        source = address
-        for base, stride in self._addresses[group]:
-            ctypes.memmove(base + block * stride, source, size)
-            source += size
+    def split(self, pages: Any) -> Iterator[tuple[torch.Tensor, Any]]:
+        """Pair each view with its share of pages, which is a byte array or tensor with one page per row."""
+        start = 0
+        for view in self.views:
+            _, layers, size = view.shape
+            yield view, pages[:, start : start + layers * size].reshape(len(pages), layers, size)
+            start += layers * size
 
 
-class TorchBlocks(Blocks):
-    """KV blocks in device memory. Each `copying` uses its own stream, so it never stalls the engine."""
+def block_rows(name: str, caches: Mapping[str, torch.Tensor], block_bytes: int, count: int) -> torch.Tensor:
+    """View a layer as count rows of block_bytes, without copying."""
+    cache = caches.get(name)
+    if cache is None:
+        raise IncompatibleError(f"vLLM registered no KV cache for layer {name}")
 
-    in_host_memory = False
-
-    def __init__(self, groups: list[Group], caches: dict[str, torch.Tensor]) -> None:
-        super().__init__(groups, caches)
-        self._device = self._rows[0][0].device
-        self._streams = torch.get_device_module(self._device)
-        if not hasattr(self._streams, "Stream"):  # torch.cpu has no-op streams
-            raise IncompatibleError(f"the KV cache is on {self._device}, which has no streams")
-
-    def record_event(self) -> Any:
-        return self._record_on(self._streams.current_stream(self._device))
-
-    def _record_on(self, stream: Any) -> Any:
-        event = self._streams.Event()
-        event.record(stream)
-        return event
-
-    @contextlib.contextmanager
-    def copying(self, ready_event: Any) -> Iterator[None]:
-        stream = self._streams.Stream(self._device)
-        stream.wait_event(ready_event)
-        with self._streams.stream(stream):
-            try:
-                yield
-            finally:
-                self._record_on(stream).synchronize()
-
-    def save_layer(self, group: int, layer: int, block: int, address: int) -> None:
-        size = self._sizes[group]
-        _host_tensor(address + layer * size, size).copy_(self._rows[group][layer][block], non_blocking=True)
-
-    def load(self, group: int, block: int, address: int) -> None:
-        size = self._sizes[group]
-        page = _host_tensor(address, size * len(self._rows[group])).view(-1, size)
-        for rows, part in zip(self._rows[group], page, strict=True):
-            rows[block].copy_(part, non_blocking=True)
-
-
-def _host_tensor(address: int, size: int) -> torch.Tensor:
-    """View host memory as a tensor that does not own it."""
-    return torch.frombuffer((ctypes.c_uint8 * size).from_address(address), dtype=torch.uint8)
+    # A backend may divide each block into several smaller ones.
+    pieces = max(block_bytes // cache[0].nbytes, 1)
+    block = cache[:pieces]
+    if not _is_dense(block) or block.nbytes != block_bytes or len(cache) < count * pieces:
+        raise IncompatibleError(
+            f"unknown KV cache layout: layer {name} has shape {tuple(cache.shape)} and strides {cache.stride()}, "
+            f"but its group specifies {count} blocks of {block_bytes} contiguous bytes"
+        )
+    return cache.as_strided((count, block.numel()), (cache.stride(0) * pieces, 1)).view(torch.uint8)
 
 
 def _is_dense(block: torch.Tensor) -> bool:
@@ -126,21 +91,172 @@ def _is_dense(block: torch.Tensor) -> bool:
     return True
 
 
-def block_rows(name: str, caches: dict[str, torch.Tensor], block_bytes: int) -> torch.Tensor:
-    """View a layer's blocks as rows of bytes, without copying."""
-    cache = caches.get(name)
-    if cache is None:
-        raise IncompatibleError(
-            f"vLLM registered no KV cache for layer {name}; this connector works with {SUPPORTED_VERSIONS}"
-        )
+def _append_layer(view: torch.Tensor, rows: torch.Tensor) -> torch.Tensor | None:
+    """Extend a view by a layer, if the layer continues its pattern."""
+    count, layers, size = view.shape
+    distance = rows.data_ptr() - view[:, -1].data_ptr()
+    same_buffer = rows.untyped_storage().data_ptr() == view.untyped_storage().data_ptr()
+    same_shape = (rows.shape[1], rows.stride(0)) == (size, view.stride(0))
+    if same_buffer and same_shape and distance > 0 and (layers == 1 or distance == view.stride(1)):
+        return view.as_strided((count, layers + 1, size), (view.stride(0), distance, 1))
+    return None
 
-    block = cache[0]
-    size = block.numel() * block.element_size()
-    if not _is_dense(block) or size != block_bytes:
-        raise IncompatibleError(
-            f"unknown KV cache layout: layer {name} has blocks of shape {tuple(block.shape)}, strides "
-            f"{block.stride()} and {size} bytes, but its group specifies {block_bytes} contiguous "
-            f"bytes; this connector works with {SUPPORTED_VERSIONS}"
-        )
-    flat = torch.as_strided(cache, (cache.shape[0], block.numel()), (cache.stride(0), 1), cache.storage_offset())
-    return flat.view(torch.uint8)
+
+def _runs(continues: npt.NDArray[np.bool_]) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each run, given whether each item after the first continues one."""
+    return itertools.pairwise([0, *(np.flatnonzero(~continues) + 1).tolist(), len(continues) + 1])
+
+
+def _slots(blocks: Blocks, address: int, count: int) -> ByteArray:
+    """View adjacent slots of the node's memory, which the caller keeps mapped."""
+    interface = {"shape": (count, blocks.slot_bytes), "typestr": "|u1", "data": (int(address), False), "version": 3}
+    return np.asarray(SimpleNamespace(__array_interface__=interface))
+
+
+class Copier(Protocol):
+    """Copies blocks on one background thread. A copy has ended when its call returns or raises."""
+
+    def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, staging: ByteArray) -> None:
+        """Copy each block to the page at its address, which lies in staging."""
+
+    def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
+        """Copy the page at each address to its block."""
+
+    def close(self) -> None:
+        """Release the memory that copies used."""
+
+
+class HostCopier:
+    """Copies for a KV cache in host memory. numpy, unlike torch, starts no threads beside the model's."""
+
+    def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, staging: ByteArray) -> None:
+        for own, pages in self._pairs(blocks, ids, addresses):
+            pages[:] = own
+
+    def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
+        for own, pages in self._pairs(blocks, ids, addresses):
+            own[:] = pages
+
+    def _pairs(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> Iterator[tuple[ByteArray, ByteArray]]:
+        blocks.check(ids)
+        for start, end in _runs((np.diff(ids) == 1) & (np.diff(addresses) == blocks.slot_bytes)):
+            for view, pages in blocks.split(_slots(blocks, addresses[start], end - start)):
+                yield view.numpy()[ids[start] : ids[end - 1] + 1], pages
+
+    def close(self) -> None:
+        pass
+
+
+class DeviceCopier:
+    """Copies for a KV cache in device memory, on a stream of its own.
+
+    A kernel gathers or scatters a batch of blocks through a device buffer, which crosses the bus in
+    one transfer. Saves go straight to the node's staging memory, which is registered with the
+    driver. Loads pass through two pinned buffers in turn, because registering the node's whole RAM
+    tier in every worker would take minutes.
+    """
+
+    def __init__(self, device: torch.device, slot_bytes: int) -> None:
+        """Allocate the buffers, for pages of up to slot_bytes."""
+        size = max(BATCH_BYTES, slot_bytes)
+        self._device = device
+        self._module = torch.get_device_module(device)
+        self._stream = self._module.Stream(device)
+        self._buffer = torch.zeros(size, dtype=torch.uint8, device=device)
+        self._pinned: list[torch.Tensor] = []  # allocated by the first load
+        self._staging: ByteArray | None = None  # kept mapped while it is registered
+        self._registered = False
+
+    def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, staging: ByteArray) -> None:
+        with self._on_stream():
+            self._register(staging)
+            for index, targets, batch in self._batches(blocks, ids, addresses):
+                for view, pages in blocks.split(batch):
+                    source, target = _as_words(view, pages)
+                    torch.index_select(source, 0, index, out=target)
+                for start, end in _runs(np.diff(targets) == blocks.slot_bytes):
+                    slots = torch.from_numpy(_slots(blocks, targets[start], end - start))
+                    slots.copy_(batch[start:end], non_blocking=True)
+
+    def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
+        with self._on_stream():
+            if not self._pinned:
+                pin = self._device.type != "cpu"
+                self._pinned = [torch.empty_like(self._buffer, device="cpu", pin_memory=pin) for _ in range(2)]
+            turns = itertools.cycle([(pinned, self._module.Event()) for pinned in self._pinned])
+
+            for index, sources, batch in self._batches(blocks, ids, addresses):
+                # Fill one pinned buffer while the other is being transferred.
+                pinned, transferred = next(turns)
+                transferred.synchronize()
+                slot = blocks.slot_bytes
+                for start, end in _runs(np.diff(sources) == slot):
+                    ctypes.memmove(pinned.data_ptr() + start * slot, int(sources[start]), (end - start) * slot)
+                batch.copy_(pinned[: batch.numel()].view_as(batch), non_blocking=True)
+                transferred.record(self._stream)
+
+                for view, pages in blocks.split(batch):
+                    target, source = _as_words(view, pages)
+                    target.index_copy_(0, index, source)
+
+    def _batches(
+        self, blocks: Blocks, ids: Int64Array, addresses: Int64Array
+    ) -> Iterator[tuple[torch.Tensor, Int64Array, torch.Tensor]]:
+        """Yield each batch's block IDs on the device, its addresses and its rows of the device buffer."""
+        blocks.check(ids)
+        index = torch.from_numpy(ids).to(self._device)
+        rows = len(self._buffer) // blocks.slot_bytes
+        buffer = self._buffer[: rows * blocks.slot_bytes].view(rows, -1)
+        for start in range(0, len(ids), rows):
+            yield index[start : start + rows], addresses[start : start + rows], buffer[: len(ids) - start]
+
+    @contextlib.contextmanager
+    def _on_stream(self) -> Iterator[None]:
+        self._module.set_device(self._device)  # a new thread starts on device 0
+        with torch.inference_mode(), self._module.stream(self._stream):
+            try:
+                yield
+            finally:
+                record_event(self._device).synchronize()
+
+    def _register(self, staging: ByteArray) -> None:
+        """Page-lock the staging memory, which is replaced when the client reconnects."""
+        if staging is self._staging or not hasattr(self._module, "cudart"):
+            return
+        self.close()
+        self._staging = staging
+        code = int(self._module.cudart().cudaHostRegister(staging.ctypes.data, staging.nbytes, 0))
+        self._registered = code == 0
+        if code:
+            log_failure("registering staging memory", f"CUDA error {code}; saves use slower, pageable memory")
+
+    def close(self) -> None:
+        if self._registered and self._staging is not None:
+            self._module.cudart().cudaHostUnregister(self._staging.ctypes.data)
+        self._staging = None
+        self._registered = False
+
+
+def _as_words(one: torch.Tensor, other: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """View byte tensors as 64-bit words if both are aligned, because kernels move one element per thread."""
+    try:
+        return one.view(torch.int64), other.view(torch.int64)
+    except RuntimeError:
+        return one, other
+
+
+def new_copier(device: torch.device, slot_bytes: int) -> Copier:
+    """Return a copier for a KV cache on the given device, for pages of up to slot_bytes."""
+    if device.type == "cpu":
+        return HostCopier()
+    if not hasattr(torch.get_device_module(device), "Stream"):
+        raise IncompatibleError(f"the KV cache is on {device}, which has no streams")
+    return DeviceCopier(device, slot_bytes)
+
+
+def record_event(device: torch.device) -> Any:
+    """Return an event whose `synchronize` waits for the device work that this thread has queued."""
+    module = torch.get_device_module(device)
+    event = module.Event(blocking=True) if device.type == "cuda" else module.Event()  # sleep instead of spinning
+    event.record(module.current_stream(device))
+    return event

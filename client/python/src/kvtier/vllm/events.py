@@ -15,11 +15,11 @@ from typing import Any
 
 import msgspec
 from vllm.distributed import kv_events
-from vllm.v1 import kv_cache_interface
 from vllm.v1.core import kv_cache_utils
 
 from kvtier.client import Client
 from kvtier.types import Namespace, Tier
+from kvtier.vllm.layout import Group
 from kvtier.vllm.poller import MAX_ANNOUNCED, POLL_BATCH, TierPoller
 
 _MAX_PENDING_CHANGES = 65_536  # polling pauses until vLLM collects them
@@ -35,23 +35,6 @@ _MEDIA = {
 _INITIAL_LOCATION = _MEDIA[Tier.RAM]
 
 Location = tuple[str, str]
-
-
-@dataclass(frozen=True)
-class GroupInfo:
-    """The event fields that describe a KV cache group."""
-
-    name: str | None
-    window: int | None
-
-    @classmethod
-    def from_spec(cls, spec: Any) -> GroupInfo:
-        kind = getattr(kv_cache_interface, "get_kv_cache_spec_kind", None)
-        window = getattr(kv_cache_interface, "get_kv_cache_spec_sliding_window", None)
-        return cls(
-            kind(spec).value if kind is not None else None,
-            window(spec) if window is not None else getattr(spec, "sliding_window", None),
-        )
 
 
 @dataclass
@@ -71,7 +54,7 @@ class Announcer:
     """Generates the connector's KV events. Called from vLLM's scheduler thread."""
 
     def __init__(
-        self, client: Client, namespace: Callable[[], Namespace], groups: Sequence[GroupInfo], tokens: int
+        self, client: Client, namespace: Callable[[], Namespace], groups: Sequence[Group], tokens: int
     ) -> None:
         self._groups = groups
         self._tokens = tokens
@@ -159,14 +142,14 @@ class Announcer:
                 medium=target[0],
                 lora_name=lora[1] if lora is not None else None,
                 extra_keys=[block.extra for block in run],
-                group_idx=group,
-                kv_cache_spec_kind=kind.name,
-                kv_cache_spec_sliding_window=kind.window,
+                group_idx=group.index,
+                kv_cache_spec_kind=group.kind,
+                kv_cache_spec_sliding_window=group.window,
                 locality=target[1],
                 ownership=_OWNER,
                 session_id=run[0].session,
             )
-            for group, kind in enumerate(self._groups)
+            for group in self._groups
         ]
 
     def _removed_events(self, run: list[_Block], source: Location | None) -> list[Any]:
@@ -177,11 +160,11 @@ class Announcer:
                 kv_events.BlockRemoved,
                 block_hashes=[block.hash for block in run],
                 medium=source[0],
-                group_idx=group,
+                group_idx=group.index,
                 locality=source[1],
                 ownership=_OWNER,
             )
-            for group in range(len(self._groups))
+            for group in self._groups
         ]
 
     def _next_batch(self) -> list[bytes]:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import logging
 import os
 import queue
 import threading
@@ -30,19 +29,18 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole, offloa
 from vllm.v1.kv_offload import base as offload
 from vllm.v1.kv_offload.tiering import base
 
-from kvtier._integration.compat import VLLM_TIER, check_engine
 from kvtier._memory.extents import ByteArray
 from kvtier._transport.target import parse_endpoint
 from kvtier._util.threads import start_pool
 from kvtier.client import Client
-from kvtier.errors import IncompatibleError, InvalidError, KvtierError
+from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.hostrows import HostRows, find_mapping_fd
-from kvtier.types import MAX_CALL_BLOCKS, Layout, Mode, Namespace, Part, Tier, WriteOutcome
-from kvtier.vllm.config import SUPPORTED_VERSIONS, check_causal, engine_identity, vllm_release
+from kvtier.types import Layout, Mode, Namespace, Part, Tier, WriteOutcome
+from kvtier.vllm import compat
+from kvtier.vllm.identity import check_causal, engine_identity
+from kvtier.vllm.logs import log_failure, use_vllm_logger, warn_if_detached
 from kvtier.vllm.offloading_events import OffloadingEvents
 from kvtier.vllm.salts import media_is_unhashed, salted_hashes
-
-log = logging.getLogger("kvtier")
 
 _EPOCH = 1
 _TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
@@ -88,11 +86,13 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
     medium = offload.Medium.STORAGE
 
     def __new__(cls, *_: Any, **__: Any) -> KvtierTier:
-        check_interface(cls)
+        compat.check_interface(cls, compat.TIER)
         instance: KvtierTier = super().__new__(cls)
         return instance
 
     def __init__(self, offloading_spec: Any, primary_kv_view: memoryview, tier_type: str, **config: Any) -> None:
+        use_vllm_logger()
+        compat.check_release(config.pop("allow_untested_version", False) is True, "allow_untested_version")
         base_params = set(inspect.signature(base.SecondaryTierManager.__init__).parameters)
         base_config = {k: config.pop(k) for k in list(config) if k in base_params}
         super().__init__(offloading_spec, primary_kv_view, tier_type, **base_config)
@@ -113,7 +113,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         if unknown:
             raise InvalidError(
                 f"unknown keys {unknown} in the tier's configuration; valid keys are {', '.join(_CONFIG_KEYS)}, "
-                "locality and enable_kv_events"
+                "allow_untested_version, locality and enable_kv_events"
             )
 
         socket = parse_endpoint(str(config.get("endpoint", "")))
@@ -131,6 +131,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             prefill_rate=float(config.get("prefill_rate", 0)),
             fences=True,
         )
+        warn_if_detached(self._client)
         region = find_mapping_fd(self._rows.ctypes.data)
         self._host = HostRows(self._client, region, self._row_bytes, rows) if region is not None else None
         self._registered: Namespace | None = None
@@ -198,13 +199,9 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         found = [False] * len(batch)
         try:
             hashes = self._hashes([key for key, _ in batch])
-            for index in range(0, len(hashes), MAX_CALL_BLOCKS):
-                tiers = self._client.lookup(self._namespace(), hashes[index : index + MAX_CALL_BLOCKS]).tiers
-                found[index : index + len(tiers)] = [tier is not Tier.NONE for tier in tiers]
-        except KvtierError as e:
-            log.debug("lookup: %s", e)
-        except Exception:  # always deliver a result, because requests wait for it
-            log.exception("lookup")
+            found = [tier is not Tier.NONE for tier in self._client.lookup(self._namespace(), hashes).tiers]
+        except Exception as e:  # always deliver a result, because requests wait for it
+            log_failure("lookup", e)
         self._lookup_results.put([(key, sequence, hit) for (key, sequence), hit in zip(batch, found, strict=True)])
 
     def _collect_lookups(self) -> None:
@@ -217,7 +214,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
                         self._lookups[key].found = found
 
     def on_new_request(self, req_context: Any) -> Any:
-        return offload.RequestOffloadingContext()
+        return compat.tier_request_context()
 
     def on_request_finished(self, req_context: Any) -> None:
         for key in self._request_keys.pop(req_context.req_id, ()):
@@ -238,7 +235,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
     def _submit(self, job: Any, threads: ThreadPoolExecutor, transfer: Any) -> None:
         keys = list(job.keys)
-        rows = _job_rows(job)
+        rows = [int(row) for row in job.chunk_ids]
         self._jobs[job.job_id] = job, threads.submit(self._run, job, transfer, keys, rows)
 
     def _run(self, job: Any, transfer: Any, keys: list[Any], rows: list[int]) -> None:
@@ -252,21 +249,19 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
                     f"got {len(rows)} rows"
                 )
             succeeded, new = transfer(keys, rows)
-        except KvtierError as e:
-            log.debug("job %d: %s", job.job_id, e)
-        except Exception:  # an unreported job would hold its rows forever
-            log.exception("job %d", job.job_id)
+        except Exception as e:  # an unreported job would hold its rows forever
+            log_failure("load" if job.is_promotion else "store", e)
         self._finished.put((self._result(job, keys, succeeded, time.monotonic() - start), new, self._hash_salt))
 
     def _result(self, job: Any, keys: list[Any], succeeded: list[bool], seconds: float) -> Any:
         done = [key for key, ok in zip(keys, succeeded, strict=True) if ok]
-        optional = {
-            "successful_keys": done if job.is_promotion and len(done) < len(keys) else None,
-            "transfer_time": seconds,
-            "transfer_bytes": len(done) * self._row_bytes,
-        }
-        known = inspect.signature(base.JobResult).parameters
-        return base.JobResult(job.job_id, len(done) == len(keys), **{k: v for k, v in optional.items() if k in known})
+        return base.JobResult(
+            job.job_id,
+            len(done) == len(keys),
+            successful_keys=done if job.is_promotion and len(done) < len(keys) else None,
+            transfer_time=seconds,
+            transfer_bytes=len(done) * self._row_bytes,
+        )
 
     def _store(self, keys: list[Any], rows: list[int]) -> tuple[list[bool], list[Any]]:
         def fill(index: int, part: int, page: ByteArray) -> None:
@@ -312,7 +307,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         """Turn keys that failed to load into misses for the requests that wait for them."""
         if job is None or not job.is_promotion:
             return
-        loaded = set(getattr(result, "successful_keys", None) or ())
+        loaded = set(result.successful_keys or ())
         for key in job.keys:
             if key not in loaded and key in self._lookups:
                 self._lookups[key].found = False
@@ -327,9 +322,6 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
     def take_events(self) -> Iterable[Any]:
         return self._events.take() if self._events is not None else ()
-
-    def touch(self, keys: Collection[Any], req_context: Any) -> None:
-        """Do nothing: the node tracks recency itself."""
 
     def drain_jobs(self) -> None:
         """Wait for running jobs, fail queued ones and hide all previously stored chunks.
@@ -365,12 +357,6 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._rows = np.empty((0, 0), np.uint8)  # vLLM unmaps the region next
 
 
-def _job_rows(job: Any) -> list[int]:
-    """Return a job's row indexes. The field name depends on the vLLM version."""
-    ids = job.chunk_ids if hasattr(job, "chunk_ids") else job.block_ids
-    return [int(row) for row in ids]
-
-
 def _build_layout(spec: Any, row_bytes: int, engine: dict[str, str]) -> Layout:
     """Build the namespace layout. It omits the hash function, since different functions never collide."""
     config = spec.config
@@ -394,7 +380,7 @@ def _build_layout(spec: Any, row_bytes: int, engine: dict[str, str]) -> Layout:
         kv_dtype=str(config.model.dtype).removeprefix("torch."),
         attention="hybrid" if len(groups) > 1 else "gqa",
         layers=max(sum(len(g.layer_names) for g in groups), 1),
-        engine_layout=f"vllm-{vllm_release()}-offload/{order}/{'/'.join(shape)}/{blake3.blake3(blocks.encode()).hexdigest(8)}",
+        engine_layout=f"vllm-{compat.release_name()}-offload/{order}/{'/'.join(shape)}/{blake3.blake3(blocks.encode()).hexdigest(8)}",
         engine_epoch=_EPOCH,
         tensor_parallel=max(parallel.tp_size, 1),
         pipeline_parallel=max(parallel.pp_size, 1),
@@ -402,8 +388,3 @@ def _build_layout(spec: Any, row_bytes: int, engine: dict[str, str]) -> Layout:
         block_tokens=max(g.tokens_per_block for g in groups) * cache.blocks_per_chunk,
         parts=(Part("row", row_bytes),),
     )
-
-
-def check_interface(tier: type) -> None:
-    """Raise IncompatibleError if the installed vLLM's interface does not match the tier."""
-    check_engine(tier, VLLM_TIER, SUPPORTED_VERSIONS)

@@ -1,153 +1,168 @@
-"""The worker side of the vLLM connector. It copies blocks between vLLM's tensors and shared memory."""
+"""The worker side of the vLLM connector. It runs the scheduler's plans for one rank."""
 
 from __future__ import annotations
 
 import logging
-import os
-import threading
-from collections.abc import Collection, Sequence
+import math
+import queue
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
+from vllm.distributed import parallel_state
 
-from kvtier._util.threads import start_pool
-from kvtier.client import Client
-from kvtier.errors import KvtierError
-from kvtier.lease import Lease
-from kvtier.types import Layout, Namespace
-from kvtier.vllm.blocks import Blocks, wrap_kv_caches
-from kvtier.vllm.config import Group, part_number
+from kvtier.errors import IncompatibleError, InvalidError
+from kvtier.vllm import blocks
+from kvtier.vllm.inplace import support
+from kvtier.vllm.inplace.table import PageTable
+from kvtier.vllm.layout import Group, describe_shard
+from kvtier.vllm.link import NodeLink
+from kvtier.vllm.loader import Loader
+from kvtier.vllm.logs import log_failure
+from kvtier.vllm.messages import StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.saver import Saver
-from kvtier.vllm.scheduler import LoadJob, SaveJob, SaveResults
+from kvtier.vllm.settings import Settings
 
 log = logging.getLogger("kvtier")
 
 _LOADERS = 2  # concurrent loads
 
 
+def current_rank(vllm_config: Any) -> int:
+    """Return this worker's rank within its engine, numbered stage by stage."""
+    stage_start = parallel_state.get_pp_group().rank_in_group * vllm_config.parallel_config.tensor_parallel_size
+    return int(stage_start + parallel_state.get_tensor_model_parallel_rank())
+
+
 class Worker:
-    """Runs one rank's loads and saves on background threads."""
+    """Called from vLLM's model thread. During a step, no method waits for the node or for a copy."""
 
-    def __init__(self, client: Client, layout: Layout, salt: bytes, groups: list[Group], rank: int, ranks: int) -> None:
-        self._client = client
-        self._layout = layout
-        self._salt = salt
-        self._groups = groups
-        self._rank = rank
-        self._ranks = ranks
-        self._parts = [part_number(g, rank, ranks) for g in range(len(groups))]
-        self._registered: Namespace | None = None
-        self._blocks: Blocks | None = None
-        self._saver: Saver | None = None
-        self._loaders = start_pool(_LOADERS, "kvtier-load")
-        self._lock = threading.Lock()
-        self._finished: set[str] = set()
-        self._invalid_blocks: set[int] = set()  # blocks that could not be loaded
-        self._failed: set[str] = set()  # requests with a failed load
-        # Report failures per request when block IDs will not do: they are ambiguous with several
-        # groups, and with a sliding window the blocks before the first invalid one were never
-        # loaded.
-        self._report_by_request = len(groups) > 1 or groups[0].window > 0
-        self.failed_loads = 0
+    def __init__(
+        self,
+        vllm_config: Any,
+        settings: Settings,
+        groups: Sequence[Group],
+        caches: Mapping[str, torch.Tensor],
+        block_count: int,
+        in_place_obstacle: str,
+    ) -> None:
+        """Raise IncompatibleError if the caches cannot be copied, or read in place when that is required."""
+        rank = current_rank(vllm_config)
+        tensor_parallel = vllm_config.parallel_config.tensor_parallel_size
+        self._shards = {
+            describe_shard(group, rank, tensor_parallel): blocks.Blocks(group.layer_bytes, caches, block_count)
+            for group in groups
+            if group.specs
+        }
+        self._device = next((cache.device for cache in caches.values()), torch.device("cpu"))
+        self._table = self._enable_in_place(vllm_config, settings, groups, caches, in_place_obstacle)
 
-    def _namespace(self) -> Namespace:
-        with self._lock:
-            if self._registered is None:
-                self._registered = self._client.register(self._layout, self._salt)
-            return self._registered
+        self.link = NodeLink(
+            settings,
+            vllm_config.kv_transfer_config.engine_id,
+            ranks=(rank,),
+            staging_bytes=settings.staging_bytes,
+            device_pool=self._table is not None and settings.in_place_tier == "hbm",
+            max_hold=math.inf,  # a borrowed prefix is read for as long as requests share it
+        )
+        slot_bytes = max((own.slot_bytes for own in self._shards.values()), default=0)
+        saving, *loading = (blocks.new_copier(self._device, slot_bytes) for _ in range(1 + _LOADERS))
+        self._reports: queue.SimpleQueue[StepReport] = queue.SimpleQueue()
+        self._plan: StepPlan | None = None  # of the running step
+        self.saver = Saver(self.link, rank, self._shards, saving, self._reports.put)
+        self._loader = Loader(self.link, settings, self._shards, loading)
 
-    def register(self, caches: dict[str, torch.Tensor]) -> None:
-        """Register each layer's KV cache. Raises IncompatibleError if blocks are not contiguous."""
-        self._blocks = wrap_kv_caches(self._groups, caches)
-        early = self._blocks.in_host_memory and torch.get_num_threads() < len(os.sched_getaffinity(0))
-        self._saver = Saver(self._client, self._namespace, self._blocks, self._parts, early)
+    def _enable_in_place(
+        self,
+        vllm_config: Any,
+        settings: Settings,
+        groups: Sequence[Group],
+        caches: Mapping[str, torch.Tensor],
+        obstacle: str,
+    ) -> PageTable | None:
+        layers = vllm_config.compilation_config.static_forward_context
+        own = list(self._shards.values())
+        obstacle = obstacle or support.cache_obstacle(groups, own, layers)
+        if obstacle and settings.load_mode == "in_place":
+            raise IncompatibleError(f"cannot read pages in place because {obstacle}; or set kvtier.load_mode to auto")
+        if obstacle:
+            log.info("loads copy pages, because %s", obstacle)
+            return None
 
-    # Loading.
+        table = PageTable(own, settings.max_borrowed_bytes)
+        for name, cache in caches.items():
+            layers[name].impl.read_through(table, cache)
+        log.info("attention reads up to %d blocks in place from %s", table.capacity, settings.in_place_tier.upper())
+        if unverified := support.unverified(vllm_config):
+            log.warning("in-place attention is unverified %s", unverified)
+        return table
 
-    def load(self, jobs: Sequence[LoadJob]) -> None:
-        ready_event = self._blocks.record_event() if jobs and self._blocks is not None else None
-        for job in jobs:
-            self._loaders.submit(self._load, job, ready_event)
+    def start_loads(self, plan: StepPlan) -> None:
+        """Called once per step, before `finish_step`."""
+        self.finish_step()  # with speculative decoding, vLLM omits it on early pipeline stages
+        self._plan = plan
+        if plan.describe:
+            capacity = self._table.capacity if self._table is not None else 0
+            self._reports.put(StepReport(workers=[WorkerInfo(list(self._shards), capacity)]))
+        if plan.layout is not None:
+            self.link.layout = plan.layout
 
-    def _load(self, job: LoadJob, ready_event: Any) -> None:
-        loaded = 0
-        try:
-            loaded = self._adopt_and_copy(job, ready_event)
-        except Exception as e:  # vLLM must always learn that these blocks are invalid
-            (log.debug if isinstance(e, KvtierError) else log.exception)("load: %s", e)
+        if plan.loads:
+            writable = blocks.record_event(self._device)  # earlier steps may still use the blocks
+            for job in plan.loads:
+                self._loader.submit(job, writable)
 
-        invalid = {block for group in job.blocks for block in group[loaded:] if block}
-        with self._lock:
-            if invalid:
-                self.failed_loads += 1
-                self._failed.add(job.request)
-                self._invalid_blocks |= invalid
-            self._finished.add(job.request)
+    def finish_step(self) -> None:
+        """Called once the step's computation is queued on the device. Idempotent."""
+        plan = self._plan
+        self._plan = None
+        if plan is None:
+            return
 
-    def _adopt_and_copy(self, job: LoadJob, ready_event: Any) -> int:
-        """Load a job and return the number of leading rows that succeeded."""
-        assert self._blocks is not None
-        lease = self._client.adopt(self._namespace(), job.token, parts=sum(1 << part for part in self._parts))
-        with self._blocks.copying(ready_event):
-            loaded = self._copy_pages(job, lease)
-        lease.release()  # raises LostError if a slot was reused during the copy
-        return loaded
+        if plan.saves:
+            computed = blocks.record_event(self._device)
+            for job in plan.saves:
+                self.saver.submit(job, computed)
 
-    def _copy_pages(self, job: LoadJob, lease: Lease) -> int:
-        blocks = self._blocks
-        assert blocks is not None
-        loaded = max(len(ids) for ids in job.blocks)
-        for g, ids in enumerate(job.blocks):
-            for row, block in enumerate(ids[:loaded]):
-                if not block:
-                    continue
-                page = lease.page(row, self._parts[g]) if row < lease.rows else None
-                if page is None:
-                    log.debug("load: the page of block %d of group %d is missing", job.first + row, g)
-                    loaded = row
-                    break
-
-                blocks.check(g, block)
-                blocks.check_page(g, page)
-                blocks.load(g, block, page.ctypes.data)
-                del page
-        return loaded
+        if self._table is not None:
+            if ended := self._table.check():
+                self._reports.put(StepReport(ended_loans=ended))
+            for loan in plan.returned_loans:
+                self._table.unmap(loan)
 
     def take_finished_loads(self) -> tuple[set[str], set[str]]:
-        """Return the requests whose loads finished since the last call, and those to recompute."""
-        with self._lock:
-            ended = self._finished
-            failed = self._failed
-            self._finished = set()
-            self._failed = set()
-            return ended, failed if self._report_by_request else set()
+        """Return the requests whose loads have ended since the last call, and those of them that failed.
 
-    def load_errors(self) -> set[int]:
-        """Return the blocks that failed to load. vLLM keeps the blocks before the first of them."""
-        with self._lock:
-            out = self._invalid_blocks
-            self._invalid_blocks = set()
-            return out if not self._report_by_request else set()
+        Failures are never reported by block, because vLLM would then compute into borrowed blocks.
+        """
+        loaded = set()
+        failed = set()
+        for job, pages in self._loader.take_finished():
+            if pages is not None and job.loan:
+                assert self._table is not None
+                try:
+                    self._table.map(job.loan, pages.lease, pages.shards.values())
+                except InvalidError as e:
+                    log_failure("reading in place", e)
+                    pages = None
 
-    # Saving. These forward to the Saver once the KV caches are registered.
+            if pages is None:
+                failed.add(job.request)
+            else:
+                loaded.add(job.request)
+                self._reports.put(StepReport(counts=[("in_place_bytes" if job.loan else "copied_bytes", pages.size)]))
+        return loaded | failed, failed
 
-    def wait_until_writable(self, written: Collection[int] | None) -> None:
-        if self._saver is not None:
-            self._saver.wait_until_writable(written)
-
-    def on_layer_computed(self, name: str, jobs: Sequence[SaveJob]) -> None:
-        if self._saver is not None:
-            self._saver.on_layer_computed(name, jobs)
-
-    def save(self, jobs: Sequence[SaveJob]) -> None:
-        if self._saver is not None:
-            self._saver.save(jobs)
-
-    def take_results(self) -> SaveResults:
-        return self._saver.take_results() if self._saver is not None else {}
+    def take_report(self) -> StepReport | None:
+        """Return what has happened since the last call, if anything."""
+        report = StepReport()
+        while not self._reports.empty():
+            report = report.aggregate(self._reports.get())
+        return report or None
 
     def close(self) -> None:
-        self._loaders.shutdown()
-        if self._saver is not None:
-            self._saver.close()
-        self._client.close()
+        self._loader.close()
+        self.saver.close()
+        if self._table is not None:
+            self._table.close()
+        self.link.client.close()

@@ -1,0 +1,91 @@
+"""Check the vLLM connector on a GPU: a prefix from kvtier must give the answer that vLLM's own cache gives.
+
+Usage: vllm_check.py copy|in_place
+
+It needs vLLM, the kvtier package and a node with an HBM tier at KVTIER_SOCKET. The result is printed
+as JSON.
+"""
+
+import json
+import os
+import random
+import sys
+import tempfile
+import time
+
+os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"  # keep the connector's counters in this process
+
+import kvtier
+import torch
+import transformers
+import vllm
+
+BLOCK = 32
+
+
+def start_engine(directory, mode, **overrides):
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 128, "intermediate_size": 128, "num_attention_heads": 2, "num_key_value_heads": 1}
+    config = transformers.LlamaConfig(**sizes, vocab_size=256, num_hidden_layers=2, initializer_range=0.2)
+    transformers.LlamaForCausalLM(config).save_pretrained(directory)
+
+    settings = {"load_mode": mode, "in_place_tier": "hbm", "stall_timeout": 20, "fetch_timeout": 20}
+    options = {
+        "skip_tokenizer_init": True,
+        "attention_backend": "TRITON_ATTN",
+        "block_size": BLOCK,
+        "max_model_len": 4 * BLOCK,
+        "max_num_batched_tokens": 4 * BLOCK,
+        "max_num_seqs": 2,
+        "num_gpu_blocks_override": 16,
+        "gpu_memory_utilization": 0.2,
+        "kv_transfer_config": {
+            "kv_connector": "KvtierConnector",
+            "kv_connector_module_path": "kvtier.vllm",
+            "kv_role": "kv_both",
+            "kv_load_failure_policy": "recompute",
+            "kv_connector_extra_config": {f"kvtier.{name}": value for name, value in settings.items()},
+        },
+    }
+    if mode == "in_place" and hasattr(vllm.EngineArgs, "enable_extensible_kv_cache"):
+        options["enable_extensible_kv_cache"] = False
+    return vllm.LLM(directory, **options | overrides)
+
+
+def check(llm, mode):
+    scheduler = llm.llm_engine.engine_core.engine_core.scheduler
+    connector = scheduler.connector.scheduler
+    prompt = random.Random(0).choices(range(256), k=2 * BLOCK + 3)
+    sampling = vllm.SamplingParams(temperature=0, max_tokens=4, ignore_eos=True, detokenize=False)
+
+    def answer():
+        llm.llm_engine.add_request("check", {"prompt_token_ids": prompt}, sampling)
+        (request,) = scheduler.requests.values()
+        while scheduler.has_requests():
+            llm.llm_engine.step()
+        return list(request.output_token_ids), request.block_hashes
+
+    answer()
+    want, hashes = answer()
+    assert llm.reset_prefix_cache()
+    got, _ = answer()
+    counts = {name: connector.metrics.values[name] for name in ("hit_tokens", "copied_bytes", "in_place_bytes")}
+
+    # Negative control: other pages under the same hashes must change the answer.
+    client, namespace = connector.link.client, connector.link.namespace()
+    deadline = time.monotonic() + 60
+    while kvtier.ItemOutcome.DEFERRED in client.drop(namespace, hashes) and time.monotonic() < deadline:
+        time.sleep(0.01)  # the worker's lease ends in the background
+    assert llm.reset_prefix_cache()
+    client.write(namespace, hashes, lambda block, part, page: page.fill(0), require=True)
+    wrong, _ = answer()
+
+    loaded = counts["hit_tokens"] == 2 * BLOCK and (counts["copied_bytes"] == 0) == (mode == "in_place")
+    return {"mode": mode, "passed": loaded and got == want != wrong, "tokens": [want, got, wrong], **counts}
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as model:
+        result = check(start_engine(model, sys.argv[1]), sys.argv[1])
+    print(json.dumps(result))
+    sys.exit(not result["passed"])

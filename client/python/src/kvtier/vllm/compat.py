@@ -1,0 +1,140 @@
+"""Everything that differs between the supported vLLM releases, and the startup checks for them."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Any
+
+import vllm
+from vllm.v1 import kv_cache_interface
+
+from kvtier._integration.compat import Requirements, check_engine
+from kvtier.errors import IncompatibleError
+
+OLDEST = (0, 32)
+NEWEST = (0, 35)
+SUPPORTED_VERSIONS = "vLLM {}.{} to {}.{}".format(*OLDEST, *NEWEST)
+
+CONNECTOR: Requirements = {
+    "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1": (
+        *("bind_kv_cache_manager", "on_new_request", "has_pending_block_frees", "has_pending_push_work"),
+        *("get_mem_pool_context", "get_transfer_results", "build_connector_worker_meta"),
+    ),
+    "vllm.v1.core.sched.output:SchedulerOutput": ("num_scheduled_tokens", "kv_connector_block_state"),
+    "vllm.v1.core.sched.output:KVConnectorBlockState": ("boundary_state_offloads",),
+    "vllm.v1.outputs:KVConnectorOutput": ("finished_recving", "failed_recving", "kv_connector_worker_meta"),
+    "vllm.v1.request:Request": (
+        *("request_id", "num_tokens", "num_prompt_tokens", "num_computed_tokens", "num_in_flight_tokens"),
+        *("block_hashes", "kv_transfer_params", "lora_request", "mm_features"),
+    ),
+    "vllm.lora.request:LoRARequest": ("lora_int_id", "lora_name", "lora_path", "load_inplace"),
+    "vllm.v1.core.kv_cache_manager:KVCacheManager": ("get_blocks", "block_pool", "coordinator"),
+    "vllm.v1.core.single_type_kv_cache_manager:SingleTypeKVCacheManager": ("req_to_blocks",),
+    "vllm.v1.core.block_pool:BlockPool": ("blocks", "num_gpu_blocks", "touch", "free_blocks", "evict_blocks"),
+    "vllm.v1.core.kv_cache_utils:KVCacheBlock": ("block_id", "ref_cnt"),
+    "vllm.v1.kv_cache_interface:KVCacheConfig": (
+        *("kv_cache_groups", "prefix_cacheable_group_ids", "hash_block_size", "kv_cache_layout", "num_blocks"),
+    ),
+}
+TIER: Requirements = {
+    "vllm.v1.kv_offload.tiering.base:TransferJob": ("job_id", "keys", "chunk_ids", "is_promotion"),
+    "vllm.v1.kv_offload.tiering.base:JobResult": ("successful_keys", "transfer_time", "transfer_bytes"),
+    "vllm.v1.kv_offload.base:ReqContext": ("req_id",),
+    "vllm.v1.kv_offload.base:LookupResult": ("HIT", "MISS", "RETRY"),
+    "vllm.v1.kv_offload.base:Medium": ("STORAGE",),
+    "vllm.v1.kv_offload.base:OffloadingEvent": (
+        *("keys", "medium", "removed", "locality", "ownership", "removal_expected"),
+    ),
+    "vllm.v1.kv_offload.base:RequestOffloadingContext": (),
+}
+
+
+def release() -> tuple[int, int]:
+    """Return vLLM's major and minor version, or (0, 0) for a build without one."""
+    found = re.match(r"(\d+)\.(\d+)", vllm.__version__)
+    return (int(found[1]), int(found[2])) if found else (0, 0)
+
+
+def release_name() -> str:
+    """Return the release for use in a namespace. Releases may change a layout without renaming it."""
+    return "{}.{}".format(*release())
+
+
+def check_release(allow_untested: bool, setting: str) -> None:
+    """Raise IncompatibleError for an untested release, where a change could go unnoticed until a request."""
+    if not (OLDEST <= release() <= NEWEST or allow_untested):
+        raise IncompatibleError(
+            f"vLLM {vllm.__version__} is untested; this adapter works with {SUPPORTED_VERSIONS}: install one of "
+            f'them, upgrade kvtier, or set "{setting}": true'
+        )
+
+
+def check_interface(adapter: type, required: Requirements) -> None:
+    """Raise IncompatibleError if the installed vLLM lacks something that the adapter uses."""
+    check_engine(adapter, required, SUPPORTED_VERSIONS)
+
+
+@dataclass(frozen=True)
+class CacheGroup:
+    """A KV cache group: layers that share a block table."""
+
+    manager: str  # class name of its block manager, such as "SlidingWindowManager"
+    policy: Any  # has that manager's parameters, such as sliding_window
+    kind: str  # its name in KV events
+    block_tokens: int
+    specs: dict[str, Any]  # KVCacheSpec by layer, for this pipeline stage only
+
+    @property
+    def keeps_states(self) -> bool:
+        """Whether a Mamba group keeps its states at block boundaries."""
+        return getattr(self.policy, "mamba_cache_mode", "") == "align" or getattr(
+            self.policy, "enable_prefix_caching", False
+        )
+
+
+def cache_groups(kv_cache_config: Any) -> list[CacheGroup]:
+    """Describe all of an engine's groups, in vLLM's order."""
+    return [_cache_group(group) for group in kv_cache_config.kv_cache_groups]
+
+
+def _cache_group(group: Any) -> CacheGroup:
+    # Since 0.35, the allocation policy is separate from the layers' specs.
+    if hasattr(group, "manager_config"):
+        from vllm.v1.core.single_type_kv_cache_manager import get_kv_cache_kind
+
+        kind = get_kv_cache_kind(group.manager_config, group.distinct_specs)
+        params = group.manager_config.params
+        return CacheGroup(group.manager_cls.__name__, params, kind.value, group.block_size, dict(group.kv_cache_specs))
+
+    from vllm.v1.kv_cache_spec_registry import KVCacheSpecRegistry
+
+    spec = group.kv_cache_spec
+    by_layer = getattr(spec, "kv_cache_specs", {})  # set if the layers differ in shape
+    first = next(iter(by_layer.values()), spec)
+    return CacheGroup(
+        KVCacheSpecRegistry.get_manager_class(first).__name__,
+        first,
+        kv_cache_interface.get_kv_cache_spec_kind(spec).value,
+        spec.block_size,
+        {name: by_layer.get(name, spec) for name in group.layer_names},
+    )
+
+
+def has_non_causal_layers(vllm_config: Any, kv_cache_config: Any) -> bool:
+    """Return whether the model attends to its prompt in both directions."""
+    # Since 0.35, specs do not say so. Such models refuse connectors themselves, except HRM-Text.
+    flagged = any(getattr(group.policy, "non_causal", False) for group in cache_groups(kv_cache_config))
+    return flagged or "HrmTextForCausalLM" in vllm_config.model_config.architectures
+
+
+def has_extensible_cache(vllm_config: Any) -> bool:
+    """Return whether vLLM creates connectors only after it has captured its CUDA graphs."""
+    return bool(getattr(vllm_config.cache_config, "enable_extensible_kv_cache", False))
+
+
+def tier_request_context() -> Any:
+    """Return a secondary tier's default answer to on_new_request. Its type changed in 0.35."""
+    from vllm.v1.kv_offload.tiering import base
+
+    return getattr(base, "SecondaryTierRequestContext", base.RequestOffloadingContext)()

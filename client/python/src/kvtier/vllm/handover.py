@@ -1,0 +1,36 @@
+"""The handover of a prompt from a prefill engine to a decode engine."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from kvtier.errors import InvalidError
+
+KEY = "kvtier_handover"  # in kv_transfer_params
+
+
+@dataclass(frozen=True)
+class Handover:
+    """Tells a decode engine which blocks are worth waiting for.
+
+    It passes through clients, so it is only a hint: the engine still finds pages by its own hashes
+    in its own namespace.
+    """
+
+    node: str  # ID of the node to which the prefill engine saves
+    namespace: str  # NodeLink.fingerprint of the prefill engine
+    blocks: int  # leading blocks that are saved or being saved
+
+    def to_params(self) -> dict[str, Any]:
+        return {KEY: asdict(self)}
+
+    @classmethod
+    def parse(cls, value: Any) -> Handover:
+        """Raise InvalidError unless value has the form that `to_params` gives it."""
+        match value:
+            case {"node": str(node), "namespace": str(namespace), "blocks": int(blocks)} if (
+                node.isalnum() and len(node) <= 64 and blocks >= 0
+            ):
+                return cls(node, namespace, blocks)
+        raise InvalidError(f"request field {KEY} is malformed: pass on the prefill engine's value unchanged")

@@ -1,0 +1,162 @@
+"""Identifies the weights and settings that determine the contents of an engine's KV cache."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import platform
+from collections.abc import Iterator
+from dataclasses import fields
+from typing import Any
+
+import blake3
+import torch
+from vllm.platforms import current_platform
+
+from kvtier._integration.checkpoint import checkpoint_digest
+from kvtier.errors import IncompatibleError
+from kvtier.hashing import VLLM_DEFAULT_SEED
+from kvtier.vllm.compat import cache_groups, has_non_causal_layers
+from kvtier.vllm.salts import lora_settings
+
+log = logging.getLogger("kvtier")
+
+_LLAMA4_TUNING_THRESHOLD = 32768  # vLLM enables attention temperature tuning above this length
+# Multimodal settings that do not affect the KV cache or are covered by vLLM's hashes. All other
+# settings, including ones added by future releases, are part of the namespace.
+_IGNORED_MEDIA_FIELDS = frozenset(
+    (
+        *("language_model_only", "limit_per_prompt", "enable_mm_embeds", "interleave_mm_strings", "mm_encoder_only"),
+        *("mm_processor_cache_gb", "mm_processor_cache_type", "mm_shm_cache_max_object_size_mb", "mm_hasher_algorithm"),
+        *("mm_encoder_tp_mode", "mm_encoder_attn_backend", "mm_tensor_ipc", "mm_ipc_gpu_memory_gb"),
+        *("mm_encoder_fp8_scale_save_path", "mm_encoder_fp8_scale_save_margin"),
+        *("skip_mm_profiling", "allow_missing_mm_embeddings"),
+    )
+)
+
+
+def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
+    """Raise IncompatibleError if a block's contents depend on later tokens."""
+    non_causal = has_non_causal_layers(vllm_config, kv_cache_config)
+    if non_causal or not vllm_config.model_config.is_prefix_caching_supported:
+        raise IncompatibleError(
+            "this model does not support prefix caching (MEAN or CLS pooling, or non-causal "
+            "attention): start it without this connector"
+        )
+
+
+def engine_identity(vllm_config: Any, kv_cache_config: Any) -> dict[str, str]:
+    """Return the namespace inputs that an offloading tier needs but vLLM does not pass to it."""
+    lora = lora_settings(vllm_config)
+    # Determines the attention backend.
+    device = current_platform.device_name, current_platform.get_device_capability()
+    specs = cache_groups(kv_cache_config)
+    block_format = "\n".join(map(repr, (device, vllm_config.attention_config, lora, *specs)))
+    return {
+        "model": checkpoint_name(vllm_config.model_config),
+        "revision": content_revision(vllm_config),
+        "blocks": blake3.blake3(block_format.encode()).hexdigest(16),
+    }
+
+
+def content_revision(vllm_config: Any) -> str:
+    """Combine the checkpoint's revision with a fingerprint of its contents and settings."""
+    return "+".join(filter(None, (_revision(vllm_config.model_config), _fingerprint(vllm_config))))
+
+
+def checkpoint_name(model: Any) -> str:
+    """Return the checkpoint's name, path or URL. For a URL, model.model is a stub directory."""
+    return str(getattr(model, "model_weights", "") or model.model)
+
+
+def _revision(model: Any) -> str | None:
+    """Return the resolved hub commit if known, otherwise the revision name, such as "main"."""
+    commit = getattr(model.revision, "resolved", None) or getattr(model.hf_config, "_commit_hash", None)
+    return str(commit) if commit else model.revision
+
+
+def hash_settings(algorithm: str) -> tuple[str, str]:
+    """Return the block hash algorithm and seed. Raises IncompatibleError if the seed is random."""
+    seed = os.environ.get("PYTHONHASHSEED")
+    if algorithm.startswith("xxhash") and seed is None:
+        raise IncompatibleError(
+            f"--prefix-caching-hash-algo {algorithm} without PYTHONHASHSEED gives different hashes in "
+            "each process: set the same PYTHONHASHSEED on every engine, or use sha256_cbor"
+        )
+    name = f"vllm/{algorithm}"
+    if not algorithm.endswith("_cbor"):  # these hash pickled data, which depends on the interpreter
+        name += f"/{platform.python_implementation()}-{'.'.join(platform.python_version_tuple()[:2])}"
+    return name, seed if seed is not None else VLLM_DEFAULT_SEED
+
+
+def cpu_isa() -> str:
+    """Name the instruction set, which determines how the CPU backend packs a block."""
+    amx = getattr(torch.cpu, "_is_amx_tile_supported", lambda: False)()
+    return f"{platform.machine()}/{torch.backends.cpu.get_cpu_capability()}{'/amx' if amx else ''}"
+
+
+def _fingerprint(vllm_config: Any) -> str:
+    """Hash the model's config and, for a local checkpoint, a sample of its weights."""
+    model = vllm_config.model_config
+    config = model.hf_config.to_dict()
+    for volatile in ("_name_or_path", "transformers_version", "architectures", "_commit_hash"):
+        config.pop(volatile, None)
+
+    lengths = _length_dependent_settings(model, config)
+    digest = blake3.blake3(json.dumps([config, *lengths], sort_keys=True, default=str).encode())
+    random = getattr(model, "seed", 0) if vllm_config.load_config.load_format == "dummy" else ""
+    digest.update(f"{model.quantization} {random}".encode())
+    overrides = [model.quantization_config, model.model_class_overrides, _media_settings(model)]
+    digest.update(json.dumps(overrides, sort_keys=True, default=repr).encode())
+    name = checkpoint_name(model)
+    if "://" in name:
+        log.warning("weights at %s are identified by name and revision only: change the salt when they change", name)
+    digest.update(checkpoint_digest(name).encode())
+    return digest.hexdigest(16)
+
+
+def _media_settings(model: Any) -> dict[str, Any]:
+    """Return the settings that affect image, video and audio embeddings."""
+    config = model.multimodal_config
+    if config is None:
+        return {}
+    out = {
+        field.name: getattr(config, field.name) for field in fields(config) if field.name not in _IGNORED_MEDIA_FIELDS
+    }
+    processor = out.get("mm_processor_kwargs") or {}
+    return {**out, "mm_processor_kwargs": {name: processor[name] for name in processor if name != "device"}}
+
+
+def _length_dependent_settings(model: Any, config: Any) -> list[Any]:
+    """Return the settings that vLLM derives from the maximum prompt length.
+
+    Also removes from config the keys that workers add while loading the model, so that they compute
+    the same fingerprint as the scheduler.
+    """
+    longest = _initial_max_len(model)
+    out = []
+    for section in _nested_dicts(config):
+        if section.get("rope_type") == "longrope":  # separate factors for short and long prompts
+            out.append(longest > section["original_max_position_embeddings"])
+        elif section.get("rope_type") == "dynamic":  # some models scale by the maximum length
+            out.append(longest)
+        section.pop("max_model_len", None)
+        if "attn_temperature_tuning" in section:
+            del section["attn_temperature_tuning"]
+            generation = {**model.try_get_generation_config(), **model.override_generation_config}
+            out.append(generation.get("attn_temperature_tuning", longest > _LLAMA4_TUNING_THRESHOLD))
+    return sorted(out)
+
+
+def _initial_max_len(model: Any) -> int:
+    """Return max_model_len as of model creation. With -1 (auto), vLLM lowers it afterwards."""
+    configured = getattr(model, "original_max_model_len", None)
+    return int(model.get_and_verify_max_len(configured) if configured == -1 else model.max_model_len)
+
+
+def _nested_dicts(value: Any) -> Iterator[dict[str, Any]]:
+    if isinstance(value, dict):
+        yield value
+    for inner in value.values() if isinstance(value, dict) else value if isinstance(value, list) else ():
+        yield from _nested_dicts(inner)

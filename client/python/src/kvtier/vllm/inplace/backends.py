@@ -1,0 +1,77 @@
+"""Subclasses of vLLM's attention backends that read through a PageTable."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import torch
+from vllm.v1.kv_cache_layout import KVCacheLayout
+
+from kvtier.types import UNIT_BYTES
+from kvtier.vllm.inplace.table import PageTable
+
+
+class TranslatedReads:
+    """Added to a backend's AttentionImpl. It changes nothing until `read_through` is called."""
+
+    page_table: PageTable | None = None
+    _units: torch.Tensor
+
+    def read_through(self, table: PageTable, cache: torch.Tensor) -> None:
+        """Switch the layer, whose KV cache is given, to translated block tables."""
+        self.page_table = table
+        self._units = cache.as_strided(cache.shape, (UNIT_BYTES // cache.element_size(), *cache.stride()[1:]))
+
+    def forward(self, layer: Any, query: Any, key: Any, value: Any, kv_cache: Any, *args: Any, **kwargs: Any) -> Any:
+        # This only reads. vLLM writes in a separate call, with its own tensor and slot mapping.
+        cache = kv_cache if self.page_table is None else self._units
+        return super().forward(layer, query, key, value, cache, *args, **kwargs)  # type: ignore[misc]
+
+
+class _TranslatedTables:
+    """Added to a backend's AttentionMetadataBuilder."""
+
+    supports_update_block_table = False  # that shortcut would bypass build
+    vllm_config: Any
+    layer_names: list[str]
+    _translated: torch.Tensor | None = None  # allocated once, because CUDA graphs capture its address
+
+    def build(self, *args: Any, **kwargs: Any) -> Any:
+        metadata = super().build(*args, **kwargs)  # type: ignore[misc]
+        table = self.vllm_config.compilation_config.static_forward_context[self.layer_names[0]].impl.page_table
+        if table is None:
+            return metadata
+
+        ids = metadata.block_table
+        if self._translated is None:
+            padded = self.vllm_config.compilation_config.max_cudagraph_capture_size or 0
+            rows = max(self.vllm_config.scheduler_config.max_num_seqs, padded, len(ids))
+            self._translated = ids.new_zeros(rows * ids.stride(0))
+        metadata.block_table = self._translated[: ids.numel()].view(ids.shape)
+        table.translate(ids, metadata.block_table)
+        return metadata
+
+
+@functools.cache
+def translating(stock: Any) -> type:
+    """Derive an in-place backend from CPU_ATTN or TRITON_ATTN."""
+    impl = type("InPlaceImpl", (TranslatedReads, stock.get_impl_cls()), {})
+    builder = type("InPlaceMetadataBuilder", (_TranslatedTables, stock.get_builder_cls()), {})
+
+    class InPlaceBackend(stock):  # type: ignore[misc]
+        @staticmethod
+        def get_impl_cls() -> type:
+            return impl
+
+        @staticmethod
+        def get_builder_cls() -> type:
+            return builder
+
+        @classmethod
+        def supported_kv_cache_layouts(cls) -> Any:
+            # The CPU kernels accept any block stride, but their backend lists only LBHNC.
+            layouts = stock.supported_kv_cache_layouts()
+            return layouts and (*layouts, KVCacheLayout.BLHNC)
+
+    return InPlaceBackend

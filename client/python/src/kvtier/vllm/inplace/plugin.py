@@ -1,0 +1,36 @@
+"""The entry point that vLLM loads in each of its processes, before it has a configuration.
+
+The backends are therefore registered as attributes of this module, which are resolved when vLLM
+builds a model. An engine that does not read in place gets vLLM's own classes.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from vllm.config import get_current_vllm_config_or_none
+from vllm.utils.import_utils import resolve_obj_by_qualname
+from vllm.v1.attention.backends.registry import AttentionBackendEnum, register_backend
+
+_BACKENDS = ("CPU_ATTN", "TRITON_ATTN")
+
+
+def register() -> None:
+    """Register the backends, unless another plugin has replaced them."""
+    for name in _BACKENDS:
+        if not AttentionBackendEnum[name].is_overridden():
+            register_backend(AttentionBackendEnum[name], f"{__name__}.{name}")
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _BACKENDS:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    stock = resolve_obj_by_qualname(AttentionBackendEnum[name].value)
+    config = get_current_vllm_config_or_none()
+    if config is None or getattr(config.kv_transfer_config, "kv_connector", None) != "KvtierConnector":
+        return stock
+
+    from kvtier.vllm.inplace import backends, support
+
+    return backends.translating(stock) if support.is_requested(config) else stock

@@ -1,0 +1,88 @@
+"""Decides whether an engine reads in place. Each obstacle completes the phrase "... because"."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from vllm.platforms import current_platform
+
+from kvtier.types import UNIT_BYTES
+from kvtier.vllm import compat, identity
+from kvtier.vllm.blocks import Blocks
+from kvtier.vllm.inplace.backends import TranslatedReads
+from kvtier.vllm.layout import Group
+from kvtier.vllm.settings import Settings
+
+
+def is_requested(vllm_config: Any) -> bool:
+    """Return whether vLLM should be set up for in-place reads, before its KV cache exists."""
+    return not config_obstacle(vllm_config, Settings.from_config(vllm_config))
+
+
+def block_major_layout(vllm_config: Any) -> str:
+    """Return the block-major layout that keeps the platform's default order inside a block."""
+    return "BLHNC" if vllm_config.device_config.device_type == "cpu" else "BLNHC"
+
+
+def unverified(vllm_config: Any) -> str:
+    """Say where in-place attention would run, if no engine test has covered that."""
+    if vllm_config.device_config.device_type != "cpu":
+        return "on GPU hardware"
+    if compat.release() != compat.OLDEST:
+        return f"with the CPU kernels of vLLM {compat.release_name()}"
+    uses_amx = identity.cpu_isa().endswith("/amx") and vllm_config.model_config.dtype is torch.bfloat16
+    if platform.machine() != "x86_64" or uses_amx:
+        return f"with the CPU kernels for {identity.cpu_isa()}"
+    return ""
+
+
+def config_obstacle(vllm_config: Any, settings: Settings) -> str:
+    """Return what in the engine's configuration rules out in-place reads, or an empty string."""
+    if settings.load_mode == "copy":
+        return "kvtier.load_mode is copy"
+    if settings.load_mode == "auto" and (where := unverified(vllm_config)):
+        return f"in-place attention is unverified {where}"
+
+    # Most of these features index vLLM's own tensors by block ID, which a borrowed ID would overrun.
+    model = vllm_config.model_config
+    cache = vllm_config.cache_config
+    obstacles = {
+        "it needs a CPU or an NVIDIA GPU": not (current_platform.is_cpu() or current_platform.is_cuda()),
+        "MultiConnector is in use": vllm_config.kv_transfer_config.kv_connector == "MultiConnector",
+        "the model uses latent attention": model.use_mla,
+        "the model has recurrent layers": model.is_hybrid or model.is_attention_free,
+        "the model uses chunked local attention": model.attention_chunk_size,
+        "speculative decoding is enabled": vllm_config.speculative_config is not None,
+        "the KV cache is quantized": cache.cache_dtype not in ("auto", "float16", "bfloat16"),
+        "sleep mode is enabled": model.enable_sleep_mode,
+        "microbatching is enabled": vllm_config.parallel_config.use_ubatching,
+        "the KV cache is extensible: add --no-enable-extensible-kv-cache": compat.has_extensible_cache(vllm_config),
+    }
+    return next((obstacle for obstacle, applies in obstacles.items() if applies), "")
+
+
+def cache_obstacle(groups: Sequence[Group], blocks: Sequence[Blocks], layers: Mapping[str, Any]) -> str:
+    """Return what in a worker's KV cache or attention layers rules out in-place reads, or an empty string."""
+    if any(group.kind not in ("full_attention", "sliding_window") or group.span != 1 for group in groups):
+        return "it needs full or sliding-window attention with one block size"
+    if len({spec.dtype for group in groups for spec in group.specs.values()}) != 1:
+        return "it needs a KV cache of one precision"
+
+    cached = [layer for layer in layers.values() if hasattr(layer, "kv_cache")]
+    if not cached or not all(isinstance(getattr(layer, "impl", None), TranslatedReads) for layer in cached):
+        return (
+            "kvtier's attention backend is not in use: install the package with pip, allow kvtier in VLLM_PLUGINS, "
+            "and on a GPU add --attention-backend TRITON_ATTN"
+        )
+
+    # One table serves all groups, so a block must start at the same address in each.
+    views = [view for own in blocks for view in own.views]
+    starts = {(view.data_ptr(), view.stride(0)) for view in views}
+    if len(starts) != 1 or not all(view[0].is_contiguous() for view in views):
+        return "the KV cache layout does not keep a block's layers together: unset VLLM_KV_CACHE_LAYOUT"
+    if any(value % UNIT_BYTES for value in starts.pop()):
+        return f"blocks are not aligned to {UNIT_BYTES} bytes: use a larger --block-size"
+    return ""

@@ -1,0 +1,107 @@
+"""Translates a worker's block IDs to the locations of its own blocks and of borrowed pages."""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from kvtier.errors import InvalidError
+from kvtier.lease import Lease
+from kvtier.types import UNIT_BYTES
+from kvtier.vllm.blocks import Blocks, Int64Array
+
+_MAX_BORROWED_BLOCKS = 1 << 20
+
+
+class AlignedAllocation(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
+    """Makes vLLM allocate its KV cache at a multiple of 4096 bytes, as pages are."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is not torch.zeros or kwargs.get("dtype") is not torch.int8:
+            return func(*args, **kwargs)
+
+        (size,) = args
+        if torch.device(kwargs["device"]).type == "cpu":
+            # The heap can be tens of TiB away from mapped files, which a table entry cannot span.
+            memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+            return torch.frombuffer(memory, dtype=torch.int8).zero_()
+        padded = func(size + UNIT_BYTES, **kwargs)
+        return padded[-padded.data_ptr() % UNIT_BYTES :][:size]
+
+
+class PageTable:
+    """Maps each block ID to its signed distance from block 0, in units of 4096 bytes.
+
+    Kernels multiply a table entry by the block stride in 64 bits and check no bounds, so an entry
+    reaches 8 TiB in either direction. Block 0 and the table never move, which keeps CUDA graphs
+    valid when the node restarts. Used only on the model thread and its stream.
+
+    Attributes:
+        capacity: The number of block IDs for borrowed pages.
+    """
+
+    def __init__(self, groups: Sequence[Blocks], max_borrowed_bytes: int) -> None:
+        (own,) = groups[0].views
+        self.capacity: int = min(max_borrowed_bytes // own.stride(0), _MAX_BORROWED_BLOCKS)
+        self._base = own.data_ptr()
+        self._own_blocks = len(own)
+        self._loans: dict[int, tuple[Lease, Int64Array]] = {}
+
+        # Unmapped IDs lead to vLLM's null block, because block tables keep stale entries.
+        self._entries = torch.zeros(len(own) + self.capacity, dtype=torch.int32, device=own.device)
+        ids = np.arange(len(own))
+        self._write(ids, ids * (own.stride(0) // UNIT_BYTES))
+
+    def translate(self, block_table: torch.Tensor, out: torch.Tensor) -> None:
+        """Write the entry for each block ID to out, a contiguous int32 tensor of the same shape."""
+        torch.index_select(self._entries, 0, block_table.reshape(-1), out=out.view(-1))
+
+    def map(self, loan: int, lease: Lease, pages: Iterable[tuple[Int64Array, Int64Array]]) -> None:
+        """Point block IDs at addresses, and keep their lease until `unmap`.
+
+        Raises:
+            InvalidError: A page is out of reach. Nothing was mapped.
+        """
+        ids, addresses = np.concatenate([np.empty((2, 0), np.int64), *map(np.stack, pages)], axis=1)
+        units = (addresses - self._base) // UNIT_BYTES
+        if (units != units.astype(np.int32)).any():
+            raise InvalidError("the node's memory is mapped more than 8 TiB away from vLLM's KV cache")
+        if ((ids < self._own_blocks) | (ids >= len(self._entries))).any():
+            raise InvalidError(f"block IDs {ids.min()} to {ids.max()} are not those of borrowed pages")
+
+        self._write(ids, units)
+        self._loans[loan] = lease, ids
+
+    def unmap(self, loan: int) -> None:
+        """Forget a loan, if its load succeeded. A dropped lease ends once queued kernels have finished."""
+        if loan in self._loans:
+            _, ids = self._loans.pop(loan)
+            self._write(ids, np.zeros_like(ids))
+
+    def _write(self, ids: Int64Array, units: Int64Array) -> None:
+        update = torch.from_numpy(np.stack([ids, units]))
+        if self._entries.device.type != "cpu":  # a copy from pageable memory would wait for the step
+            update = update.pin_memory().to(self._entries.device, non_blocking=True)
+        with torch.inference_mode():
+            self._entries.index_copy_(0, update[0], update[1].int())
+
+    def check(self) -> list[int]:
+        """Return the loans whose leases were revoked or lost their node. Their pages stay readable.
+
+        Raises:
+            LostError: The node has reused such a page, which it must never do. This stops the
+                engine, because vLLM can neither recompute a borrowed block nor withhold the tokens.
+        """
+        ended = [loan for loan, (lease, _) in self._loans.items() if lease.ended is not None]
+        for loan in ended:
+            self._loans[loan][0].check()
+        return ended
+
+    def close(self) -> None:
+        for loan in list(self._loans):
+            self.unmap(loan)

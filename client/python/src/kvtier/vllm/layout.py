@@ -1,0 +1,195 @@
+"""Maps vLLM's KV cache groups and ranks to the parts of a namespace.
+
+A page is one block of one group on one rank: the block's bytes in each layer, concatenated. Only a
+worker knows the layers of its pipeline stage, so each describes its shards in the engine's first
+step. The scheduler combines them into the layout and sends that back.
+
+Chain positions count block hashes. A group with larger blocks has a page at every n-th position.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import blake3
+from vllm import envs
+from vllm.platforms import current_platform
+from vllm.v1.kv_cache_interface import compute_layer_kv_cache_shape_bytes
+
+from kvtier.errors import IncompatibleError
+from kvtier.types import MAX_PARTS, Layout, Part
+from kvtier.vllm import compat, identity
+
+_EPOCH = 2  # bump when the arrangement of a page changes
+
+# The layouts in which each layer's block is contiguous. Their last three letters give its order.
+CONTIGUOUS_LAYOUTS = ("LBHNC", "LBNHC", "BLHNC", "BLNHC")
+
+
+@dataclass(frozen=True)
+class Group:
+    """A KV cache group that the connector stores."""
+
+    index: int  # among vLLM's groups
+    kind: str  # vLLM's name, such as "full_attention"
+    span: int  # chain positions per block
+    last_blocks: int  # trailing positions that a prefix needs; 0 means all
+    window: int | None  # sliding window in tokens
+    specs: dict[str, Any]  # KVCacheSpec by layer; exact only in a worker
+
+    @property
+    def recurrent(self) -> bool:
+        """Whether a block holds the state after its last token, instead of an entry per token."""
+        return self.kind == "mamba"
+
+    @property
+    def layer_bytes(self) -> dict[str, int]:
+        """Each layer's bytes per block, without padding."""
+        return {name: math.prod(compute_layer_kv_cache_shape_bytes(spec, 1)) for name, spec in self.specs.items()}
+
+    def block_ids(self, table: Sequence[Any], first: int, end: int) -> list[int]:
+        """Return the ID of the block that ends at each position from first to end, or 0."""
+        ids = [0] * (end - first)
+        for index in range(first // self.span, min(end // self.span, len(table))):
+            ids[(index + 1) * self.span - 1 - first] = table[index].block_id
+        return ids
+
+
+@dataclass(frozen=True)
+class Shard:
+    """A rank's share of a group."""
+
+    group: int
+    ranks: tuple[int, ...]  # the ranks that hold the same bytes, as with MLA
+    page_bytes: int
+    layers: int
+    digest: str  # of the layers' order and shapes
+
+    @property
+    def name(self) -> str:
+        """The name of the part that stores it."""
+        return f"group{self.group}.rank{self.ranks[0]}.{self.digest}"
+
+
+def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
+    """Return the groups to store. Raises IncompatibleError for unsupported configurations."""
+    identity.check_causal(vllm_config, kv_cache_config)
+    parallel = vllm_config.parallel_config
+    for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
+        if (size := getattr(parallel, name)) != 1:
+            raise IncompatibleError(f"{name} is {size}; this connector works with 1")
+    if kv_cache_config.kv_cache_layout not in CONTIGUOUS_LAYOUTS:
+        raise IncompatibleError(
+            f"KV cache layout is {kv_cache_config.kv_cache_layout}: set VLLM_KV_CACHE_LAYOUT to one of "
+            f"{', '.join(CONTIGUOUS_LAYOUTS)}"
+        )
+    if kv_cache_config.host_group_ids:
+        raise IncompatibleError("this connector does not support HiSparse")
+
+    groups = []
+    for index, group in enumerate(compat.cache_groups(kv_cache_config)):
+        if group.manager == "MambaManager" and not group.keeps_states:
+            raise IncompatibleError("vLLM keeps no reusable state for this model: add --enable-prefix-caching")
+        if index not in kv_cache_config.prefix_cacheable_group_ids:
+            continue  # vLLM rebuilds these after any prefix hit
+
+        span = group.block_tokens // kv_cache_config.hash_block_size
+        last_blocks = -(-_reach(group) // group.block_tokens) * span
+        window = group.policy.sliding_window if group.manager == "SlidingWindowManager" else None
+        groups.append(Group(index, group.kind, span, last_blocks, window, group.specs))
+
+    ranks = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
+    if not groups:
+        raise IncompatibleError("the model has no KV cache")
+    if len(groups) * ranks > MAX_PARTS:
+        raise IncompatibleError(
+            f"{len(groups)} groups on {ranks} ranks exceed the {MAX_PARTS} parts of a namespace: use kvtier.vllm_tier"
+        )
+    return groups
+
+
+def _reach(group: compat.CacheGroup) -> int:
+    """Return how many tokens at the end of a prefix the group can need, or 0 for all."""
+    match group.manager:
+        case "FullAttentionManager":
+            return 0
+        case "SlidingWindowManager":
+            return max(int(group.policy.sliding_window - 1 + group.policy.extra_retained_tokens), 1)
+        case "ChunkedLocalAttentionManager":
+            return int(group.policy.attention_chunk_size)
+        case "MambaManager":
+            return 1
+    raise IncompatibleError(
+        f"a KV cache group uses {group.manager}; this connector works with full, latent, sliding-window and "
+        "chunked local attention, and with Mamba or linear attention states"
+    )
+
+
+def describe_shard(group: Group, rank: int, tensor_parallel: int) -> Shard:
+    """Describe a worker's layers of a group. Ranks are numbered stage by stage."""
+    specs = group.specs.values()
+    replicated = all(getattr(spec, "max_tp_shards", None) == 1 for spec in specs)
+    stage_start = rank - rank % tensor_parallel
+
+    # Backends can arrange blocks of the same size differently, so hash every field of the specs.
+    shapes = repr([group.specs, envs.VLLM_SSM_CONV_STATE_LAYOUT if group.recurrent else None])
+    return Shard(
+        group=group.index,
+        ranks=tuple(range(stage_start, stage_start + tensor_parallel)) if replicated else (rank,),
+        page_bytes=sum(group.layer_bytes.values()),
+        layers=len(specs),
+        digest=blake3.blake3(shapes.encode()).hexdigest(8),
+    )
+
+
+LayoutBuilder = Callable[[Sequence[Shard]], Layout]
+
+
+def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Group]) -> LayoutBuilder:
+    """Identify the model now, and return a function that completes the layout from all ranks' shards."""
+    model = vllm_config.model_config
+    cache = vllm_config.cache_config
+    parallel = vllm_config.parallel_config
+    algorithm, seed = identity.hash_settings(cache.prefix_caching_hash_algo)
+    names = {"full_attention": "gqa", "mla_attention": "mla", "mamba": "ssm"}
+    kinds = {names.get(group.kind, "window") for group in groups}
+    spec = next((spec for group in groups if not group.recurrent for spec in group.specs.values()), None)
+
+    # Only the order inside a block is named, so that copying and in-place engines share pages.
+    order = kv_cache_config.kv_cache_layout[2:]
+    platform = current_platform.device_name  # device_type is "cuda" on AMD GPUs too
+    common = Layout(
+        model=identity.checkpoint_name(model),
+        revision=identity.content_revision(vllm_config),
+        dtype=str(model.dtype).removeprefix("torch."),
+        kv_dtype=str(getattr(spec, "dtype", model.dtype)).removeprefix("torch.") + f"/{cache.cache_dtype}",
+        attention=kinds.pop() if len(kinds) == 1 else "hybrid",
+        layers=0,
+        kv_heads=getattr(spec, "num_kv_heads", 0),
+        head_dim=getattr(spec, "head_size", 0),
+        engine_layout=f"vllm-{compat.release_name()}/{order}/{platform}",
+        engine_epoch=_EPOCH,
+        tensor_parallel=parallel.tensor_parallel_size,
+        pipeline_parallel=parallel.pipeline_parallel_size,
+        isa=identity.cpu_isa() if vllm_config.device_config.device_type == "cpu" else "",
+        hash_algorithm=algorithm,
+        hash_seed=seed,
+        block_tokens=kv_cache_config.hash_block_size,
+        parts=(),
+    )
+    return functools.partial(_add_parts, common, {group.index: group for group in groups})
+
+
+def _add_parts(layout: Layout, groups: Mapping[int, Group], shards: Sequence[Shard]) -> Layout:
+    distinct = sorted(set(shards), key=lambda shard: (shard.group, shard.ranks))
+    parts = [
+        Part(shard.name, shard.page_bytes, groups[shard.group].span, groups[shard.group].last_blocks, shard.ranks)
+        for shard in distinct
+    ]
+    layers = sum(shard.layers for shard in distinct if shard.ranks[0] % layout.tensor_parallel == 0)
+    return dataclasses.replace(layout, layers=layers, parts=tuple(parts))

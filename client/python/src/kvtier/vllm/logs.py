@@ -1,0 +1,51 @@
+"""Logging for the vLLM adapters."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+
+from kvtier.client import Client
+from kvtier.errors import KvtierError
+
+log = logging.getLogger("kvtier")
+
+_REPEAT_INTERVAL = 30.0  # seconds between warnings about one operation
+_last_warning: dict[str, float] = {}
+
+
+def use_vllm_logger() -> None:
+    """Give the package's log records the level, format and destination of vLLM's own."""
+    log.parent = logging.getLogger("vllm")
+    log.setLevel(log.level)  # clears the cached effective level
+    log.addFilter(_add_prefix)
+
+
+def _add_prefix(record: logging.LogRecord) -> bool:
+    record.msg = f"kvtier: {record.msg}"  # vLLM's format omits the logger's name
+    return True
+
+
+def log_failure(operation: str, cause: Exception | str) -> None:
+    """Warn that an operation failed. Repeats are logged at debug level for a while."""
+    now = time.monotonic()
+    level = logging.DEBUG
+    if now - _last_warning.get(operation, -math.inf) >= _REPEAT_INTERVAL:
+        _last_warning[operation] = now
+        level = logging.WARNING
+    unexpected = None if isinstance(cause, (str, KvtierError)) else cause
+    log.log(level, "%s failed: %s", operation, cause, exc_info=unexpected, stacklevel=2)
+
+
+def warn_if_detached(client: Client) -> None:
+    """Explain at startup that the engine runs without its cache."""
+    try:
+        client.wait_ready(0)
+    except KvtierError as e:
+        log.warning(
+            "cannot reach a node at %s, so requests run without the cache until one answers: start `kvtier serve`, "
+            "or correct the endpoint setting or KVTIER_SOCKET (%s)",
+            client.socket,
+            e,
+        )

@@ -1,0 +1,71 @@
+"""What the connector's scheduler side and its workers exchange in each step."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields
+
+from vllm.distributed.kv_transfer.kv_connector.v1 import base
+
+from kvtier.types import Layout, Retention
+from kvtier.vllm.layout import Shard
+
+# By group, the vLLM block ID for each of a job's hashes. 0 means that there is nothing to transfer.
+BlockIDs = dict[int, list[int]]
+
+
+@dataclass
+class LoadJob:
+    """A fetched prefix that every worker must make available to a request."""
+
+    request: str
+    token: bytes  # adopts the scheduler's fetch
+    first: int  # chain position of hashes[0]
+    hashes: list[bytes]
+    blocks: BlockIDs
+    loan: int = 0  # if set, the blocks are borrowed under this ID and nothing is copied
+
+
+@dataclass
+class SaveJob:
+    """Full blocks to store after this step. They do not change until every worker has reported."""
+
+    id: int
+    first: int
+    hashes: list[bytes]
+    blocks: BlockIDs
+    retention: Retention | None = None
+
+
+@dataclass
+class WorkerInfo:
+    """A worker's description of its KV cache."""
+
+    shards: list[Shard]
+    borrowable_blocks: int  # 0 if it cannot read in place
+
+
+@dataclass
+class StepPlan(base.KVConnectorMetadata):  # type: ignore[misc]
+    """The scheduler's instructions for one step."""
+
+    describe: bool = False  # asks for WorkerInfo
+    layout: Layout | None = None  # sent once, before or with the first job
+    loads: list[LoadJob] = field(default_factory=list)
+    saves: list[SaveJob] = field(default_factory=list)
+    returned_loans: list[int] = field(default_factory=list)
+
+
+@dataclass
+class StepReport(base.KVConnectorWorkerMetadata):  # type: ignore[misc]
+    """What has happened in the workers since their last report."""
+
+    workers: list[WorkerInfo] = field(default_factory=list)
+    saves: list[tuple[int, int]] = field(default_factory=list)  # job ID, and mask of the hashes not stored
+    ended_loans: list[int] = field(default_factory=list)  # the node is gone or wants these pages back
+    counts: list[tuple[str, float]] = field(default_factory=list)  # increments of metrics.COUNTERS
+
+    def __bool__(self) -> bool:
+        return bool(self.workers or self.saves or self.ended_loans or self.counts)
+
+    def aggregate(self, other: StepReport) -> StepReport:
+        return StepReport(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(self)))

@@ -1,0 +1,87 @@
+"""The connector's series in vLLM's /metrics and in its periodic log line."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any
+
+from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
+
+COUNTERS = {
+    "hit_tokens": "Prompt tokens loaded from kvtier.",
+    "loads": "Prefixes loaded from kvtier.",
+    "wait_seconds": "Time that requests waited for kvtier to fetch and load their prefixes.",
+    "copied_bytes": "Bytes copied into vLLM's KV cache by loads.",
+    "in_place_bytes": "Bytes that loads made readable without copying.",
+    "saved_bytes": "Bytes written to kvtier.",
+    "skipped_blocks": "Blocks that were not saved at the first attempt.",
+    "retried_blocks": "Skipped blocks that a later attempt saved.",
+    "failed_fetches": "Lookups that became misses because the node was unavailable, slow or full.",
+    "failed_loads": "Loads that a worker could not complete.",
+    "failed_handovers": "Prefill handovers that did not arrive completely.",
+}
+GAUGES = {
+    "attached": "1 if the scheduler is connected to a responsive kvtier node.",
+    "borrowed_blocks": "Blocks that are read in place from kvtier's memory.",
+    "pending_saves": "Saves that the workers have not finished.",
+}
+
+
+class Stats(KVConnectorStats):  # type: ignore[misc]
+    """Counter increments and new gauge values, on their way to vLLM's API server."""
+
+    def reset(self) -> None:
+        self.data.clear()
+
+    def aggregate(self, other: Stats) -> Stats:
+        sums = {name: value + self.data.get(name, 0) for name, value in other.data.items() if name in COUNTERS}
+        return Stats(self.data | other.data | sums)
+
+    def reduce(self) -> dict[str, float]:
+        return {f"kvtier_{name}": round(value, 3) for name, value in self.data.items()}
+
+    def is_empty(self) -> bool:
+        return not self.data
+
+
+class Metrics:
+    """The current values. Used only on the scheduler thread."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, float] = defaultdict(int)
+        self._reported: dict[str, float] = {}
+
+    def add(self, counter: str, amount: float = 1) -> None:
+        self.values[counter] += amount
+
+    def take_changes(self) -> Stats | None:
+        """Return what has changed since the last call, if anything."""
+        previous = self._reported
+        if self.values == previous:
+            return None
+        self._reported = dict(self.values)
+        return Stats({name: v if name in GAUGES else v - previous.get(name, 0) for name, v in self.values.items()})
+
+
+class Exporter(KVConnectorPromMetrics):  # type: ignore[misc]
+    """Registers the series in vLLM's API server and applies Stats to them."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._series = {}
+        for name, text in (COUNTERS | GAUGES).items():
+            options = {"name": f"vllm:kvtier_{name}", "documentation": text, "labelnames": self._labelnames}
+            if name in GAUGES:
+                metric = self._gauge_cls(**options, multiprocess_mode="mostrecent")
+            else:
+                metric = self._counter_cls(**options)
+            for engine, labels in self.per_engine_labelvalues.items():
+                self._series[name, engine] = metric.labels(*labels)
+
+    def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
+        for name, value in transfer_stats_data.items():
+            series = self._series[name, engine_idx]
+            if name in GAUGES:
+                series.set(value)
+            else:
+                series.inc(value)

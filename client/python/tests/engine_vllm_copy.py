@@ -1,0 +1,192 @@
+"""Tests the connector's copies on host tensors, including the code that serves a GPU."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from conftest import BINARY, LAYOUT, Node, Nodes, chain, eventually, local_client
+from vllm.v1 import kv_cache_interface as interface
+from vllm.v1.kv_cache_layout import KVCacheLayout
+
+import kvtier
+from kvtier.vllm import blocks as blocks_module
+from kvtier.vllm.blocks import Blocks, Copier, DeviceCopier, HostCopier
+from kvtier.vllm.inplace.table import PageTable
+from kvtier.vllm.layout import CONTIGUOUS_LAYOUTS, Shard
+from kvtier.vllm.messages import SaveJob, StepReport
+from kvtier.vllm.saver import Saver
+
+CPU = torch.device("cpu")
+READY = SimpleNamespace(synchronize=lambda: None)
+
+
+def numbered_blocks(layers: int, count: int, size: int) -> Blocks:
+    memory = torch.arange(layers * count * size // 8).view(layers, count, -1)
+    caches = {str(i): layer for i, layer in enumerate(memory)}
+    return Blocks(dict.fromkeys(caches, size), caches, count)
+
+
+class Rank:
+    """A Saver with a client of its own."""
+
+    def __init__(self, node: Node, blocks: Blocks, copier: Copier) -> None:
+        self.client = local_client(node)
+        self.ns = self.client.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", blocks.page_bytes),)))
+        self._reports: list[StepReport] = []
+        link: Any = SimpleNamespace(client=self.client, namespace=lambda: self.ns, part=lambda _: 0)
+        self.saver = Saver(link, 0, {Shard(0, (0,), blocks.page_bytes, 1, ""): blocks}, copier, self._reports.append)
+
+    def save(self, hashes: list[bytes], ids: Any, computed: Any = READY) -> None:
+        self.saver.submit(SaveJob(1, 0, hashes, {0: list(ids)}), computed)
+
+    def failures(self) -> list[int]:
+        """Wait for the jobs and return each one's mask of unsaved blocks."""
+        self.saver.drain()
+        return [failed for report in self._reports for _, failed in report.saves]
+
+    def close(self) -> None:
+        self.saver.close()
+        self.client.close()
+
+
+@pytest.fixture
+def new_rank(nodes: Nodes) -> Iterator[Callable[..., Rank]]:
+    with contextlib.ExitStack() as stack:
+        yield lambda *args: stack.enter_context(contextlib.closing(Rank(*args)))
+
+
+def vllm_caches(name: str, kernel_block: int = 32) -> tuple[dict[str, torch.Tensor], int]:
+    """Return vLLM's own views of three layers of nine blocks, and a layer's bytes per block."""
+    spec = interface.AttentionSpec(block_size=32, num_kv_heads=2, head_size=5, dtype=torch.float16)
+    page = spec.page_size_bytes
+    strides = interface.compute_layout_strides(spec, 9, 3, KVCacheLayout[name], None)
+    memory = torch.randint(100, (27 * page,), dtype=torch.int8)
+    tensor = interface.KVCacheTensor(len(memory), list("abc"), strides[0], strides[1])
+    views = interface.create_kv_cache_views(memory, spec, 9, KVCacheLayout[name], tensor, kernel_block)
+    return dict(zip("abc", views, strict=True)), page
+
+
+@pytest.mark.parametrize(("layout", "kernel_block"), [*((name, 32) for name in CONTIGUOUS_LAYOUTS), ("LBNHC", 16)])
+@pytest.mark.parametrize("order", ["abc", "cab"])
+def test_host_and_device_copies_agree(
+    monkeypatch: pytest.MonkeyPatch, layout: str, kernel_block: int, order: str
+) -> None:
+    monkeypatch.setattr(blocks_module, "BATCH_BYTES", 2 * 4096)
+    copiers: list[Copier] = [HostCopier(), DeviceCopier(CPU, 4096)]
+    saved = np.array([1, 2, 3, 7, 5])
+    loaded = np.array([8, 2, 3, 4, 1])
+    for saving, loading in (copiers, copiers[::-1]):
+        staging = np.zeros(8 * 4096, np.uint8)
+        addresses = staging.ctypes.data + 4096 * np.array([0, 1, 4, 5, 2])
+        source, page = vllm_caches(layout, kernel_block)
+        target, _ = vllm_caches(layout, kernel_block)
+        want = {name: cache.clone().unflatten(0, (9, -1)) for name, cache in target.items()}
+
+        saving.save(Blocks(dict.fromkeys(order, page), source, 9), saved, addresses, staging)
+        loading.load(Blocks(dict.fromkeys(order, page), target, 9), loaded, addresses)
+        for name in order:
+            want[name][loaded] = source[name].unflatten(0, (9, -1))[saved]
+            assert torch.equal(target[name], want[name].flatten(0, 1))
+
+
+@pytest.mark.parametrize(
+    ("layout", "layer", "extra"), [("LHBNC", "a", 0), ("BHLNC", "a", 0), ("LBHNC", "a", 8), ("LBHNC", "x", 0)]
+)
+def test_unknown_tensors_are_refused(layout: str, layer: str, extra: int) -> None:
+    caches, page = vllm_caches(layout)
+    with pytest.raises(kvtier.IncompatibleError, match="KV cache"):
+        Blocks({layer: page + extra}, caches, 9)
+
+
+def is_growing(node: Node) -> bool:
+    return b"growing" in subprocess.check_output([BINARY, "tiers"], env={"KVTIER_SOCKET": node.socket})
+
+
+def test_long_prefill_is_saved_whole_in_few_calls(nodes: Nodes, new_rank: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One rank of Llama-70B at TP=8 saves two steps of 8,192 tokens, each five times the default staging."""
+    blocks = numbered_blocks(80, 513, 8192)
+    node = nodes(ram="1GiB")
+    eventually("the node has allocated its memory", lambda: not is_growing(node), 120)
+    rank = new_rank(node, blocks, DeviceCopier(CPU, blocks.slot_bytes))
+    calls = []
+    for owner, name in ((torch, "index_select"), (torch.Tensor, "copy_")):
+        real = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *a, real=real, **k: (calls.append(1), real(*a, **k))[1])
+
+    # The model thread submits both steps before the device has finished the first.
+    hashes = chain(1, 1024)
+    computed = threading.Event()
+    for step in (hashes[:512], hashes[512:]):
+        rank.save(step, range(1, 513), SimpleNamespace(synchronize=lambda: computed.wait(120)))
+    assert rank.client.lookup(rank.ns, hashes).usable_blocks == 0
+    computed.set()
+
+    assert rank.failures() == [0, 0]
+    assert len(calls) <= 128
+    with rank.client.fetch(rank.ns, hashes) as lease:
+        assert lease.usable_blocks == 1024
+        assert all(np.array_equal(lease.page(i), blocks.views[0][i % 512 + 1].flatten()) for i in range(0, 1024, 7))
+
+
+def test_failed_copy_stores_nothing_and_spares_later_jobs(nodes: Nodes, new_rank: Any) -> None:
+    rank = new_rank(nodes(), numbered_blocks(2, 8, 4096), HostCopier())
+    rank.save(chain(1, 2), [1, 8])
+    rank.save(chain(1, 2), [1, 2], SimpleNamespace(synchronize=lambda: 1 / 0))
+    rank.save(chain(2, 3), [1, 0, 3])
+    assert rank.failures() == [0b11, 0b11, 0]
+    assert [bool(tier) for tier in rank.client.lookup(rank.ns, chain(1, 2) + chain(2, 3)).tiers] == [0, 0, 1, 0, 1]
+
+
+def test_full_node_refuses_the_rest_of_a_job(nodes: Nodes, new_rank: Any) -> None:
+    rank = new_rank(nodes(), numbered_blocks(1, 2, 4 << 20), HostCopier())
+    held = []
+    for block in chain(1, 64):
+        rank.save([block], [1])
+        rank.failures()
+        held.append(rank.client.fetch(rank.ns, [block]))
+    rank.save(chain(1, 1) + chain(2, 2), [1, 1, 1])
+    assert rank.failures()[-1] == 0b110
+
+
+def test_staging_is_registered_once_per_attachment(
+    nodes: Nodes, new_rank: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = []
+    runtime = SimpleNamespace(
+        cudaHostRegister=lambda address, size, flags: calls.append(address) or 0,
+        cudaHostUnregister=lambda address: calls.append(-address),
+    )
+    monkeypatch.setattr(torch.cpu, "cudart", lambda: runtime, raising=False)
+    node = nodes()
+    copier = DeviceCopier(CPU, 8192)
+    for attachment in range(2):
+        rank = new_rank(node, numbered_blocks(2, 8, 4096), copier)
+        for step in range(2):
+            rank.save(chain(2 * attachment + step, 1), [1])
+        assert rank.failures() == [0, 0]
+    copier.close()
+    assert calls == [calls[0], -calls[0], calls[2], -calls[2]]
+
+
+def test_page_table_refuses_what_it_cannot_address() -> None:
+    blocks = numbered_blocks(1, 4, 8192)
+    base = blocks.views[0].data_ptr()
+    table = PageTable([blocks], 2 * 8192)
+    lease = kvtier.Lease(parts=0)
+    for block, distance in ((4, 1 << 43), (4, -(1 << 43) - 4096), (3, 0), (6, 0)):
+        with pytest.raises(kvtier.InvalidError):
+            table.map(1, lease, [(np.array([block]), np.array([base + distance]))])
+
+    table.map(1, lease, [(np.array([5]), np.array([base - (1 << 43)]))])
+    out = torch.empty(3, dtype=torch.int32)
+    table.translate(torch.tensor([3, 4, 5]), out)
+    assert out.tolist() == [6, 0, -(1 << 31)]

@@ -1,0 +1,90 @@
+"""Tests model families and parallel layouts in real vLLM engines, with small random-weight models.
+
+The reference is the same engine's cold run: for some of these models, vLLM and transformers differ.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import engine_models as models
+import pytest
+import torch
+import transformers as hf
+from conftest import Nodes
+from engine_vllm import checkpoint, prompt
+from engine_vllm_child import report, run
+
+SIZES = {**models.COMMON, **models.ATTENTION, "num_key_value_heads": 2}
+
+
+def alternating() -> Any:
+    config = {**SIZES, "tie_word_embeddings": True, "sliding_window": 40}
+    model = hf.Gemma2ForCausalLM(hf.Gemma2Config(**config, num_hidden_layers=4))
+    with torch.no_grad():
+        # Otherwise the embedding dominates and the KV cache has no effect.
+        model.model.embed_tokens.weight.mul_(0.1)
+    return model
+
+
+def latent() -> Any:
+    """The CPU kernel supports only DeepSeek's real latent sizes."""
+    sizes = {"hidden_size": 128, "intermediate_size": 256, "num_attention_heads": 4, "num_key_value_heads": 4}
+    config = hf.DeepseekV3Config(**models.COMMON, **sizes, num_hidden_layers=2, q_lora_rank=64)
+    return hf.DeepseekV3ForCausalLM(config)
+
+
+def chunked() -> Any:
+    layers = {"num_hidden_layers": 2, "no_rope_layers": [1, 0], "moe_layers": [], "interleave_moe_layer_step": 0}
+    return hf.Llama4ForCausalLM(
+        hf.Llama4TextConfig(**SIZES, **layers, intermediate_size_mlp=256, attention_chunk_size=128)
+    )
+
+
+def mamba_hybrid() -> Any:
+    mamba = {"mamba_n_heads": 8, "mamba_d_head": 32, "mamba_d_ssm": 256, "mamba_d_state": 16, "mamba_chunk_size": 32}
+    return hf.FalconH1ForCausalLM(hf.FalconH1Config(**SIZES, **mamba, num_hidden_layers=2))
+
+
+def linear_hybrid() -> Any:
+    linear = {f"linear_{name}": 32 for name in ("key_head_dim", "value_head_dim")}
+    linear |= {f"linear_num_{name}_heads": 2 for name in ("key", "value")}
+    layers = {"num_hidden_layers": 2, "layer_types": ["linear_attention", "full_attention"]}
+    return hf.Qwen3_5ForCausalLM(hf.Qwen3_5TextConfig(**SIZES, **linear, **layers))
+
+
+# The model, vLLM's options, and how loads must arrive.
+CASES = {
+    "window": (models.mistral, {}, "in_place_bytes"),
+    "full+window": (alternating, {}, "in_place_bytes"),
+    "bfloat16": (models.llama, {"dtype": "bfloat16"}, ""),
+    "pipeline": (lambda: models.llama(layers=3), {"pipeline_parallel_size": 2}, "in_place_bytes"),
+    "mla": (latent, {}, "copied_bytes"),
+    "chunked": (chunked, {}, "copied_bytes"),
+    "mamba": (mamba_hybrid, {}, "copied_bytes"),
+    "linear": (linear_hybrid, {"dtype": "bfloat16"}, "copied_bytes"),
+}
+
+
+def check_warm_equals_cold(done: Any, counter: str) -> dict[str, float]:
+    cold, warm = report(done, "RESULT")
+    assert [tokens for tokens, _ in warm] == [tokens for tokens, _ in cold]
+    assert all(len(set(tokens)) > 4 for tokens, _ in cold), "a degenerate answer would prove nothing"
+    assert [(before, after > 0) for (_, before), (_, after) in zip(cold, warm, strict=True)] == [(0, True)] * len(cold)
+
+    metrics = report(done, "METRICS")
+    assert not counter or {"in_place_bytes", "copied_bytes"} & set(metrics) == {counter}
+    assert "failed_loads" not in metrics
+    return metrics
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_warm_tokens_equal_cold(nodes: Nodes, tmp_path: Path, case: str) -> None:
+    build, options, counter = CASES[case]
+    torch.manual_seed(3)
+
+    # In bfloat16, rounding depends on batch shapes, so the hit must end where a prefill chunk does.
+    prompts = [prompt(tokens, seed=tokens) for tokens in ((129, 260) if "dtype" in options else (193, 333))]
+    done = run(checkpoint(tmp_path, build()), nodes().socket, prompts, max_model_len=512, **options)
+    check_warm_equals_cold(done, counter)

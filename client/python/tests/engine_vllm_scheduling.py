@@ -1,0 +1,607 @@
+"""Tests both adapters under vLLM's real scheduler, with a simulated model that checks every byte it reads."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import json
+import logging
+import random
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import transformers as hf
+from conftest import Node, Nodes, eventually, leases
+from engine_vllm_child import BLOCK, transfer_config
+from engine_vllm_sim import Layer, SimulatedEngine, WrongPageError
+from test_session_tracker import pair
+from vllm.config import set_current_vllm_config
+from vllm.v1.attention.backends.registry import AttentionBackendEnum
+from vllm.v1.kv_offload import base as offload
+from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
+
+import kvtier
+from kvtier._transport.connection import Connection
+from kvtier.lease import LeaseState
+from kvtier.vllm import blocks, fetcher, logs
+from kvtier.vllm.loader import Loader
+from kvtier.vllm.saver import Saver
+
+Start = Callable[..., SimulatedEngine]
+
+PAGE = 3 * 4096  # of the default model
+both_modes = pytest.mark.parametrize("mode", ["copy", "in_place"])
+
+
+@pytest.fixture(scope="module")
+def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
+    directory = tmp_path_factory.mktemp("model")
+    hf.LlamaConfig(architectures=["LlamaForCausalLM"], num_hidden_layers=4).save_pretrained(directory)
+    return str(directory)
+
+
+@pytest.fixture
+def node(nodes: Nodes) -> Node:
+    return nodes(http_listen="127.0.0.1:0")
+
+
+@pytest.fixture
+def start(weights: str, nodes: Nodes) -> Iterator[Start]:
+    with contextlib.ExitStack() as stack:
+
+        def create(node: Node, *args: Any, **options: Any) -> SimulatedEngine:
+            options = {"staging_bytes": 1 << 20, "load_mode": "copy"} | options
+            return stack.enter_context(contextlib.closing(SimulatedEngine(weights, node.socket, *args, **options)))
+
+        yield create
+
+
+@pytest.fixture
+def vllm_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.LogCaptureFixture]:
+    """Captures what reaches the handlers of vLLM's logger."""
+    monkeypatch.setattr(logs, "_last_warning", {})
+    monkeypatch.setattr(logging.getLogger("vllm"), "handlers", [caplog.handler])
+    with caplog.at_level(logging.INFO, "vllm"):
+        yield caplog
+
+
+def prompt(tokens: int, seed: int = 0) -> list[int]:
+    return random.Random(seed).choices(range(500), k=tokens)
+
+
+@contextlib.contextmanager
+def held(owner: Any, method: str) -> Iterator[threading.Event]:
+    """Make calls to a method wait until the block ends. The event is set by the first call."""
+    called = threading.Event()
+    resume = threading.Event()
+    real = getattr(owner, method)
+
+    def wait(*args: Any, **kwargs: Any) -> Any:
+        called.set()
+        assert resume.wait(120)
+        return real(*args, **kwargs)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(owner, method, wait)
+        try:
+            yield called
+        finally:
+            resume.set()
+
+
+def fail(*_: Any, **__: Any) -> Any:
+    raise kvtier.UnavailableError("injected")
+
+
+def stored_chain(engine: SimulatedEngine) -> tuple[kvtier.Client, kvtier.Namespace, list[bytes]]:
+    """Return what is needed to address the blocks of the engine's first request."""
+    return engine.ours.link.client, engine.ours.link.namespace(), list(engine.requests["0"].block_hashes)
+
+
+# Models and parallelism.
+
+MODELS = {
+    "full": [Layer()] * 3,
+    "window": [Layer("window")] * 2,
+    "full+window": [Layer(), Layer("window")] * 2,
+    "mla": [Layer("mla")] * 3,
+    "mla+indexer": [Layer("mla"), Layer("mla", head_size=4)] * 2,
+    "full+chunked": [Layer("chunked"), Layer()] * 2,
+    "mamba": [Layer("mamba")] * 2,
+    "full+mamba": [Layer("mamba"), Layer("mamba"), Layer()],
+    "mla+mamba": [Layer("mamba"), Layer("mla", head_size=32)] * 2,
+    "two block sizes": [Layer(head_size=4), Layer("window")] * 2,
+}
+PARALLEL = {"tensor_parallel_size": 2, "pipeline_parallel_size": 2}
+
+
+@pytest.mark.parametrize("parallel", [{}, PARALLEL], ids=["one rank", "tp2 pp2"])
+@pytest.mark.parametrize("model", MODELS)
+def test_second_engine_loads_the_prefix(start: Start, node: Node, model: str, parallel: dict[str, int]) -> None:
+    assert start(node, MODELS[model], engine=parallel).run(prompt(330)) == [0]
+
+    second = start(node, MODELS[model], engine=parallel)
+    assert second.run(prompt(330)) == [320]
+    assert second.run(prompt(460)) == [320]
+    assert second.run(prompt(460)) == [448]
+    assert second.metric("failed_loads") == second.metric("skipped_blocks") == 0
+
+
+def test_latent_attention_is_stored_once_for_all_ranks(start: Start, node: Node) -> None:
+    engine = start(node, MODELS["mla"], engine={"tensor_parallel_size": 4})
+    engine.run(prompt(330))
+    (part,) = engine.ours.link.layout.parts
+    assert part.ranks == (0, 1, 2, 3)
+    assert engine.metric("saved_bytes") == 10 * part.page_bytes
+
+
+@pytest.mark.parametrize("overlap", [False, True], ids=["sync", "async"])
+@pytest.mark.parametrize(
+    ("model", "mode"),
+    [("full", "copy"), ("full", "in_place"), ("full+window", "in_place"), ("full+mamba", "copy"), ("full", "device")],
+)
+def test_random_traffic(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, model: str, mode: str, overlap: bool
+) -> None:
+    """Shared prefixes, preemptions, aborts, failed loads and dropped pages, in a cache that is too small."""
+    if mode == "device":
+        monkeypatch.setattr(blocks, "new_copier", blocks.DeviceCopier)
+    engine = start(
+        node,
+        MODELS[model],
+        overlap=overlap,
+        engine={"num_gpu_blocks_override": 24, "max_model_len": 352},
+        load_mode=mode.replace("device", "copy"),
+        max_borrowed_bytes=12 * PAGE,
+    )
+    engine.run(*(prompt(170, seed) for seed in range(3)))
+    assert engine.run(prompt(170)) == [160]
+    real = Loader._lease
+    monkeypatch.setattr(Loader, "_lease", lambda self, job: (real if int(job.request) % 7 else fail)(self, job))
+
+    rng = random.Random(1)
+    client, ns, _ = stored_chain(engine)
+    for i in range(40):
+        request = engine.add(prompt(rng.randrange(33, 250), i % 3) + prompt(rng.randrange(30), i), rng.randrange(1, 60))
+        for _ in range(rng.randrange(6)):
+            engine.step()
+            assert engine.metric("borrowed_blocks") <= engine.ours._loans.capacity
+        if i % 5 == 0:
+            engine.core.abort_requests([request.request_id])
+        if i % 9 == 0:
+            client.drop(ns, request.block_hashes[-1:])
+
+    engine.drain()
+    assert engine.metric("borrowed_blocks") == 0
+    eventually("all leases end", lambda: leases(node) == 0)
+
+
+@both_modes
+def test_wrong_page_is_noticed(start: Start, node: Node, mode: str) -> None:
+    """Negative control for the simulated model."""
+    engine = start(node, load_mode=mode)
+    engine.run(prompt(100))
+    client, ns, hashes = stored_chain(engine)
+    client.drop(ns, hashes[1:2])
+    client.write(ns, hashes[1:2], lambda block, part, page: page.fill(1), first=1, require=True)
+    with pytest.raises(WrongPageError, match="position 1"):
+        engine.run(prompt(100))
+
+
+# Reading in place.
+
+
+@pytest.mark.parametrize("parallel", [{}, PARALLEL], ids=["one rank", "tp2 pp2"])
+@pytest.mark.parametrize("model", ["full", "full+window"])
+def test_load_modes_share_pages(start: Start, node: Node, model: str, parallel: dict[str, int]) -> None:
+    copying = start(node, MODELS[model], engine=parallel)
+    in_place = start(node, MODELS[model], engine=parallel, load_mode="in_place")
+    copying.run(prompt(200))
+    assert in_place.run(prompt(330)) == [192]
+    assert copying.run(prompt(330)) == [320]
+    assert in_place.metric("copied_bytes") == copying.metric("in_place_bytes") == 0
+
+
+def test_borrowed_prefixes_need_no_blocks_of_the_engine(start: Start, node: Node) -> None:
+    engine = start(node, load_mode="in_place", engine={"num_gpu_blocks_override": 30})
+    prompts = [prompt(321, seed) for seed in range(6)]
+    engine.run(*prompts)
+    engine.erase()
+    for tokens in prompts:
+        engine.add(tokens)
+    with held(Loader, "_run"):
+        engine.until(lambda: engine.metric("borrowed_blocks") == 60)
+        assert engine.pool.get_num_free_blocks() == 29
+    engine.drain()
+
+
+def test_loads_beyond_the_bound_are_copied(start: Start, node: Node, vllm_log: Any) -> None:
+    engine = start(node, load_mode="in_place", max_borrowed_bytes=5 * PAGE)
+    engine.run(prompt(330))
+    assert engine.run(prompt(161)) + engine.run(prompt(330)) == [160, 320]
+    assert (engine.metric("in_place_bytes"), engine.metric("copied_bytes")) == (5 * PAGE, 10 * PAGE)
+    assert "max_borrowed_bytes is reached" in vllm_log.text
+
+
+def decoding_in_place(start: Start, node: Node) -> tuple[SimulatedEngine, Any]:
+    engine = start(node, load_mode="in_place")
+    engine.run(prompt(200))
+    engine.erase()
+    request = engine.add(prompt(200), new=40)
+    engine.until(lambda: request.num_output_tokens)
+    assert engine.metric("borrowed_blocks") == 6
+    return engine, request
+
+
+def test_borrowed_pages_outlive_the_request_that_loaded_them(start: Start, node: Node) -> None:
+    engine, loader = decoding_in_place(start, node)
+    client, ns, hashes = stored_chain(engine)
+    client.drop(ns, hashes)  # the sharer must not try to save them from vLLM's tensors
+    sharer = engine.add(prompt(200), new=60)
+    engine.until(loader.is_finished)
+    engine.until(lambda: sharer.num_output_tokens == 55)
+    assert (engine.metric("loads"), engine.metric("borrowed_blocks")) == (1, 6)
+    engine.drain()
+    assert engine.metric("borrowed_blocks") == engine.metric("skipped_blocks") == 0
+
+
+def wait_for_lost_lease(engine: SimulatedEngine) -> None:
+    ((lease, _),) = engine.workers[0].connector.worker._table._loans.values()
+    eventually("the worker notices", lambda: lease.ended and not engine.ours.link.client.attached)
+
+
+@pytest.mark.parametrize("stop", [Node.kill, Node.stop])
+def test_node_restarts_during_decode(start: Start, node: Node, stop: Callable[[Node], None]) -> None:
+    engine, _ = decoding_in_place(start, node)
+    stop(node)
+    wait_for_lost_lease(engine)
+    node.start()
+    engine.wait_attached()
+    engine.step()
+
+    later = engine.add(prompt(200))
+    engine.drain()
+    assert engine.first_computed[later.request_id] == 0, "new requests must not keep the old node's memory alive"
+    assert engine.run(prompt(200)) == [192]
+
+
+def test_reused_page_stops_the_engine(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine, _ = decoding_in_place(start, node)
+    node.kill()
+    wait_for_lost_lease(engine)
+    monkeypatch.setattr(LeaseState, "is_stale", lambda _: True)
+    with pytest.raises(kvtier.LostError):
+        engine.step()
+
+
+def test_obstacle_is_logged_or_refused(start: Start, node: Node, vllm_log: Any) -> None:
+    start(node, MODELS["full+mamba"], load_mode="auto")
+    assert "kvtier: loads copy pages, because" in vllm_log.text
+    with pytest.raises(kvtier.IncompatibleError, match="cannot read pages in place because it needs full"):
+        start(node, MODELS["full+mamba"], load_mode="in_place")
+
+
+def test_inside_a_multi_connector(start: Start, node: Node) -> None:
+    inner = transfer_config(node.socket)
+    outer = inner | {"kv_connector": "MultiConnector", "kv_connector_module_path": None}
+    outer["kv_connector_extra_config"] = {"connectors": [inner]}
+    engine = start(node, engine={"kv_transfer_config": outer})
+    assert engine.run(prompt(100)) + engine.run(prompt(100)) == [0, 96]
+    assert engine.scheduler.connector._connectors[0].scheduler.metrics.values["copied_bytes"] == 3 * PAGE
+
+
+# Loads.
+
+
+@both_modes
+def test_failed_loads_end_in_recomputation(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    engine = start(node, MODELS["full+window"], load_mode=mode, engine={"tensor_parallel_size": 2})
+    engine.run(prompt(200))
+    monkeypatch.setattr(engine.workers[1].connector.worker._loader, "_locate", fail)
+    assert engine.run(prompt(200)) == [0]
+    assert (engine.metric("failed_loads"), engine.metric("hit_tokens")) == (1, 0)
+
+
+@both_modes
+def test_abort_during_load_saves_nothing(start: Start, node: Node, mode: str) -> None:
+    engine = start(node, load_mode=mode)
+    engine.run(prompt(200))
+    engine.erase()
+    with held(Loader, "_run") as loading:
+        request = engine.add(prompt(200))
+        engine.until(loading.is_set)
+        engine.core.abort_requests([request.request_id])
+        assert len(engine.ours._saves) == 0, "its blocks are not filled"
+    engine.drain()
+    eventually("all leases end", lambda: leases(node) == 0)
+
+
+@both_modes
+def test_engine_threads_never_call_the_node(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    engine = start(node, load_mode=mode)
+    callers = set()
+    for name in ("call", "unary", "release_lease"):
+        real = getattr(Connection, name)
+
+        def call(*args: Any, real: Any = real, **kwargs: Any) -> Any:
+            callers.add(threading.current_thread())
+            return real(*args, **kwargs)
+
+        monkeypatch.setattr(Connection, name, call)
+    assert engine.run(prompt(200)) + engine.run(prompt(200)) == [0, 192]
+    assert callers
+    assert threading.current_thread() not in callers
+
+
+def test_unanswered_fetch_becomes_a_miss(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = start(node)
+    engine.run(prompt(200))
+    engine.erase()
+    with held(fetcher.Fetcher, "_run") as fetching:
+        request = engine.add(prompt(200))
+        engine.until(fetching.is_set)
+        engine.ours._requests[request.request_id].fetch.submitted -= 3600
+        engine.drain()
+    assert (engine.first_computed[request.request_id], engine.metric("failed_fetches")) == (0, 1)
+    engine.ours._fetcher.close()
+    eventually("the late lease ends", lambda: leases(node) == 0)
+
+
+def test_queued_requests_pin_a_bounded_number_of_prefixes(start: Start, node: Node) -> None:
+    engine = start(node)
+    prompts = [prompt(40, seed) for seed in range(2 * fetcher.MAX_FETCHES)]
+    engine.run(*prompts)
+    engine.erase()
+    for tokens in prompts:
+        engine.add(tokens)
+    engine.step()
+    assert sum(tracked.fetch.future is not None for tracked in engine.ours._requests.values()) == fetcher.MAX_FETCHES
+    engine.drain()
+    assert engine.metric("loads") == len(prompts)
+
+
+def test_waiting_request_prefetches(start: Start, nodes: Nodes) -> None:
+    engine = start(nodes(nvme="256MiB"), engine={"max_num_seqs": 1})
+    engine.run(prompt(200))
+    client, ns, hashes = stored_chain(engine)
+    client.demote(ns, hashes)
+    eventually("pages on disk", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NVME})
+
+    engine.erase()
+    engine.add(prompt(5), new=50)
+    waiting = engine.add(prompt(200))
+    engine.step()
+    assert engine.ours._requests[waiting.request_id].fetch is None
+    eventually("pages in RAM", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.RAM})
+
+
+# Saves.
+
+
+@pytest.mark.parametrize("model", ["full", "full+mamba"])
+def test_slow_saves_neither_block_steps_nor_lose_blocks(start: Start, node: Node, model: str) -> None:
+    engine = start(node, MODELS[model], engine={"num_gpu_blocks_override": 20, "max_model_len": 352})
+    with held(Saver, "_run"):
+        engine.until(engine.add(prompt(330)).is_finished)
+        assert engine.core.reset_prefix_cache(), "pending saves must not prevent a reset"
+
+        # This request needs the blocks that are waiting to be saved.
+        other = engine.add(prompt(330, seed=1))
+        engine.until(lambda: not engine.ours._fetcher._active and not engine.ours._queued)
+        for _ in range(20):
+            engine.step()
+        assert not other.is_finished()
+    assert engine.run(prompt(330)) == [320]
+
+
+@pytest.mark.parametrize("delay", [0, 3600], ids=["while decoding", "at the end"])
+def test_skipped_blocks_are_retried(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, delay: int) -> None:
+    engine = start(node, engine={"tensor_parallel_size": 2})
+    saver = engine.workers[1].connector.worker.saver
+    request = engine.add(prompt(100), new=20)
+    engine.ours._requests[request.request_id].chain.retry_delay = delay
+
+    def settle() -> None:
+        for worker in engine.workers:
+            worker.connector.worker.saver.drain()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(saver._copier, "save", fail)
+        engine.until(lambda: request.num_output_tokens)
+        settle()
+    for _ in range(4):
+        engine.step()
+        settle()
+    assert (engine.metric("skipped_blocks"), engine.metric("retried_blocks")) == (3, 0 if delay else 3)
+    assert engine.run(prompt(100)) == [96]
+
+
+@pytest.mark.parametrize("overlap", [False, True], ids=["sync", "async"])
+def test_block_completed_by_the_last_step_is_saved(start: Start, node: Node, overlap: bool) -> None:
+    engine = start(node, overlap=overlap)
+    engine.run(prompt(50), new=15)
+    assert engine.run(list(engine.requests["0"].all_token_ids)) == [2 * BLOCK]
+
+
+def test_reset_hides_blocks_of_old_weights(start: Start, node: Node) -> None:
+    engine = start(node)
+    engine.run(prompt(100))
+    running = engine.add(prompt(60, seed=1), new=40)
+    engine.until(lambda: running.num_output_tokens)
+    assert engine.scheduler.reset_connector_cache()
+    assert engine.run(prompt(100), prompt(60, seed=1)) == [0, 0]
+    assert engine.run(prompt(100)) == [96]
+
+    engine.erase()
+    with held(Loader, "_run") as loading:
+        engine.add(prompt(200))
+        engine.until(loading.is_set)
+        assert not engine.scheduler.reset_connector_cache()
+    assert engine.run(prompt(200)) == [0], "blocks built on old pages are not saved"
+
+
+def test_request_that_cannot_be_identified_bypasses_the_cache(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = start(node)
+    engine.run(prompt(100))
+    for salt in (lambda _: None, fail):
+        monkeypatch.setattr(engine.ours._salts, "for_request", salt)
+        assert engine.run(prompt(200)) == [0]
+    assert engine.metric("saved_bytes") == 3 * PAGE
+
+
+# Prefill and decode engines.
+
+
+@pytest.mark.parametrize("model", ["full", "full+window", "full+mamba"])
+def test_decode_engine_waits_for_the_handover(start: Start, nodes: Nodes, model: str) -> None:
+    first, second = pair(nodes)
+    prefill = start(first, MODELS[model], role="kv_producer")
+    decode = start(second, MODELS[model], role="kv_consumer", handover_timeout=100)
+    with held(Saver, "_run"):
+        prefill.until(prefill.add(prompt(330), new=1).is_finished)
+        assert prefill.params["0"]["kvtier_handover"]["node"] == prefill.ours.link.client.node.hex()
+        assert decode.run(prompt(330)) == [0], "control: without the handover it does not wait"
+
+        decode.erase()
+        request = decode.add(prompt(330), new=40, params=prefill.params["0"])
+        for _ in range(50):
+            decode.step()
+    decode.drain()
+    assert decode.first_computed[request.request_id] == 320
+    assert decode.metric("saved_bytes") == decode.metric("failed_handovers") == 0
+
+
+def test_bad_handovers_are_reported_and_recomputed(start: Start, node: Node, vllm_log: Any) -> None:
+    engine = start(node, handover_timeout=0.05)
+    engine.run(prompt(100), params={"do_remote_decode": True})
+    valid = engine.params["0"]["kvtier_handover"]
+    for i, handover in enumerate([valid, valid | {"namespace": "other"}, valid | {"blocks": "3"}, 7], 1):
+        assert engine.run(prompt(100, seed=i), params={"kvtier_handover": handover}) == [0]
+        assert engine.metric("failed_handovers") == i
+    assert f"0 of 3 blocks arrived from node {valid['node']}" in vllm_log.text
+
+
+# Failures are visible.
+
+
+def test_wrong_socket_warns_and_requests_succeed(start: Start, node: Node, vllm_log: Any) -> None:
+    node.kill()
+    engine = start(node)
+    assert f"kvtier: cannot reach a node at {node.socket}" in vllm_log.text
+    assert engine.run(prompt(100)) == [0]
+    assert [engine.metric(name) for name in ("attached", "failed_fetches", "skipped_blocks")] == [0, 1, 3]
+
+    node.start()
+    engine.wait_attached()
+    assert engine.run(prompt(100)) + engine.run(prompt(100)) == [0, 96]
+    assert engine.metric("attached") == 1
+
+
+@pytest.mark.parametrize("version", ["0.31.0", "0.99.0", "dev"])
+def test_untested_release_is_refused_at_startup(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, version: str
+) -> None:
+    engine = start(node)
+    connector = engine.scheduler.connector
+    monkeypatch.setattr("vllm.__version__", version)
+    with pytest.raises(kvtier.IncompatibleError, match="is untested"):
+        type(connector)(engine.core.vllm_config, connector.role, engine.scheduler.kv_cache_config)
+
+
+def test_events_announce_saved_blocks(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = start(node, engine={"kv_events_config": {"enable_kv_cache_events": True, "publisher": "null"}})
+    events = []
+    monkeypatch.setattr(engine.scheduler.kv_event_publisher, "publish", lambda batch: events.extend(batch.events))
+    engine.run(prompt(100))
+    assert [event.token_ids for event in events if getattr(event, "ownership", "") == "kvtier"] == [prompt(96)]
+
+
+def test_other_tenant_salt_or_dtype_misses(start: Start, nodes: Nodes, tmp_path: Path) -> None:
+    config = tmp_path / "config.yaml"
+    config.write_text(json.dumps({"tenants": [{"name": name, "tokens": [{"secret": name * 40}]} for name in "ab"]}))
+    node = nodes(config=str(config))
+    for other in ({}, {"token": "b" * 40}, {"salt": "x"}, {"engine": {"dtype": "bfloat16"}}):
+        assert start(node, **{"token": "a" * 40} | other).run(prompt(100)) == [0], other
+    assert start(node, token="a" * 40).run(prompt(100)) == [96]
+
+
+def test_plugin_leaves_other_engines_alone(start: Start, node: Node) -> None:
+    config = start(node, load_mode="in_place").core.vllm_config
+    stock = importlib.import_module("vllm.v1.attention.backends.cpu_attn").CPUAttentionBackend
+    with set_current_vllm_config(config):
+        assert AttentionBackendEnum.CPU_ATTN.get_class().__base__ is stock
+        config.kv_transfer_config = None
+        assert AttentionBackendEnum.CPU_ATTN.get_class() is stock
+
+
+# The offloading tier.
+
+
+class HostTransfers(offload.OffloadingWorker):
+    """Stands in for vLLM's CUDA copies between the KV cache and its host region."""
+
+    def __init__(self, caches: Callable[[], Any], rows: Callable[[], np.ndarray]) -> None:
+        self._caches = caches
+        self._rows = rows
+        self._finished: list[Any] = []
+
+    def _pairs(self, job: int, device: Any, host: Any) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        layers = [cache.flatten(1).numpy().view(np.uint8) for cache in self._caches().values()]
+        if hasattr(device, "block_ids"):
+            ids = device.block_ids
+        else:  # since vLLM 0.34, addresses by layer and then block
+            ids = (device.ptrs[: len(host.chunk_ids)] - layers[0].ctypes.data) // layers[0].strides[0]
+
+        for block, row in zip(ids, host.chunk_ids, strict=True):
+            yield from zip((layer[block] for layer in layers), np.split(self._rows()[row], len(layers)), strict=True)
+        self._finished.append(offload.TransferResult(job_id=job, success=True))
+
+    def submit_store(self, job: int, source: Any, target: Any, *_: Any, **__: Any) -> bool:
+        for block, row in self._pairs(job, source, target):
+            row[:] = block
+        return True
+
+    def submit_load(self, job: int, source: Any, target: Any, *_: Any, **__: Any) -> bool:
+        for block, row in self._pairs(job, target, source):
+            block[:] = row
+        return True
+
+    def get_finished(self) -> list[Any]:
+        finished, self._finished = self._finished, []
+        return finished
+
+    def wait(self, job_ids: set[int]) -> None:
+        pass
+
+
+def test_offloading_tier_serves_a_second_engine(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    def rows() -> np.ndarray:
+        return engine.scheduler.connector.connector_scheduler.manager.secondary_tiers[0]._rows
+
+    monkeypatch.setattr(
+        TieringOffloadingSpec, "get_worker", lambda *_: HostTransfers(lambda: engine.workers[0].caches, rows)
+    )
+    for hit in (0, 320):
+        tier = {"type": "KvtierTier", "module_path": "kvtier.vllm_tier", "endpoint": f"unix://{node.socket}"}
+        tier |= {"stall_timeout": 20, "fetch_timeout": 20}
+        transfer = transfer_config("") | {
+            "kv_connector": "OffloadingConnector",
+            "kv_connector_module_path": "kvtier.vllm_tier",
+            "kv_connector_extra_config": {
+                "spec_name": "TieringOffloadingSpec",
+                "cpu_bytes_to_use": 32 * PAGE,
+                "secondary_tiers": [tier],
+            },
+        }
+        engine = start(node, engine={"kv_transfer_config": transfer})
+        assert engine.run(prompt(330)) == [hit]

@@ -1,0 +1,363 @@
+"""vLLM's real engine core over simulated workers, for any supported release and without a GPU.
+
+Cache planning, scheduling, hashing, the KV tensors and the model runner's calls into the connector
+are vLLM's. Only the model is replaced: it writes bytes that depend on a token's whole prefix, its
+layer and its rank, and in every step it checks all the bytes that attention would read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import ctypes
+import dataclasses
+import itertools
+import os
+import time
+import zlib
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import numpy as np
+import torch
+from engine_vllm_child import BLOCK, ENVIRONMENT, options, transfer_config
+from vllm import SamplingParams
+from vllm.config import set_current_vllm_config
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.engine.arg_utils import EngineArgs
+from vllm.v1 import kv_cache_interface as specs
+from vllm.v1.core import single_type_kv_cache_manager as managers
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.executor.abstract import Executor
+from vllm.v1.kv_cache_layout import KVCacheLayout
+from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.request import Request
+from vllm.v1.worker.gpu import kv_connector
+from vllm.v1.worker.utils import allocate_kv_cache
+
+from kvtier.vllm import compat
+from kvtier.vllm.inplace.backends import translating
+
+WINDOW = 70
+CHUNK = 4 * BLOCK
+
+
+@dataclass(frozen=True)
+class Layer:
+    """A layer of the simulated model."""
+
+    kind: str = "full"  # or mla, window, chunked or mamba
+    head_size: int = 8
+
+    def config(self) -> Any:
+        """Return what an attention layer of this kind reports to vLLM."""
+        shape = {"block_size": BLOCK, "num_kv_heads": 2, "head_size": self.head_size, "dtype": torch.float32}
+        latent = shape | {"num_kv_heads": 1, "max_tp_shards": 1}
+        state = {"block_size": BLOCK, "shapes": ((3, 50), (500,)), "dtypes": (torch.float32,) * 2}
+        state["page_size_padded"] = 4096
+        if compat.release() < (0, 35):
+            return {
+                "full": specs.FullAttentionSpec(**shape),
+                "mla": specs.MLAAttentionSpec(**latent),
+                "window": specs.SlidingWindowSpec(**shape, sliding_window=WINDOW),
+                "chunked": specs.ChunkedLocalAttentionSpec(**shape, attention_chunk_size=CHUNK),
+                "mamba": specs.MambaSpec(**state, mamba_cache_mode="align"),
+            }[self.kind]
+
+        spec = specs.AttentionSpec(**shape)
+        return {
+            "full": managers.FullAttentionManager.layer_config(spec),
+            "mla": managers.FullAttentionManager.layer_config(specs.MLAAttentionSpec(**latent)),
+            "window": managers.SlidingWindowManager.layer_config(spec, sliding_window=WINDOW),
+            "chunked": managers.ChunkedLocalAttentionManager.layer_config(spec, attention_chunk_size=CHUNK),
+            "mamba": managers.MambaManager.layer_config(specs.MambaSpec(**state), enable_prefix_caching=True),
+        }[self.kind]
+
+    def first_read(self, position: int) -> int:
+        """Return the first token whose entry is needed to compute the given one."""
+        first = {"window": position - WINDOW + 1, "chunked": position // CHUNK * CHUNK, "mamba": position - 1}
+        return max(first.get(self.kind, 0), 0)
+
+
+class WrongPageError(AssertionError):
+    """The model read something other than what it would have computed."""
+
+
+class _Kernel:
+    def forward(self, layer: Any, query: Any, key: Any, value: Any, cache: torch.Tensor, entry: int) -> np.ndarray:
+        """Read a block by pointer arithmetic, as attention kernels do."""
+        address = cache.data_ptr() + entry * cache.stride(0) * cache.element_size()
+        return np.frombuffer(ctypes.string_at(address, cache[0].nbytes), np.uint32).reshape(*cache.shape[1:3], -1)
+
+
+class _Builder(SimpleNamespace):
+    def build(self, table: list[int]) -> Any:
+        return SimpleNamespace(block_table=torch.tensor([table + [0] * (256 - len(table))], dtype=torch.int32))
+
+
+class _Backend:
+    get_impl_cls = staticmethod(lambda: _Kernel)
+    get_builder_cls = staticmethod(lambda: _Builder)
+
+
+@dataclass
+class _Sequence:
+    digests: list[int]  # of the tokens up to each position
+    tables: list[list[int]]
+    computed: int
+
+
+def _extend(digest: int, token: int) -> int:
+    return zlib.crc32(token.to_bytes(4, "little"), digest)
+
+
+class SimulatedWorker:
+    """One rank, with the methods that the engine core calls on a worker."""
+
+    def __init__(self, config: Any, rank: int, model: Sequence[Layer]) -> None:
+        self.config = copy.copy(config)
+        self.config.compilation_config = copy.copy(config.compilation_config)
+        self.rank = rank
+        stage, self.shard = divmod(rank, config.parallel_config.tensor_parallel_size)
+        mine = np.array_split(range(len(model)), config.parallel_config.pipeline_parallel_size)[stage]
+        self.layers = {f"model.layers.{i}.attn": model[i] for i in mine}
+        self.sequences: dict[str, _Sequence] = {}
+
+    def get_kv_cache_spec(self) -> dict[str, Any]:
+        return {name: layer.config() for name, layer in self.layers.items()}
+
+    get_kv_cache_layer_configs = get_kv_cache_spec
+
+    def get_supported_kv_cache_layouts(self) -> list[str]:
+        return ["LBHNC", "BLHNC"]
+
+    def determine_available_memory(self) -> int:
+        return 1 << 30
+
+    def initialize_from_config(self, configs: list[Any]) -> None:
+        cache = configs[self.rank]
+        self.groups = compat.cache_groups(cache)
+        backend = translating(_Backend)
+        self.modules = {name: SimpleNamespace(impl=backend.get_impl_cls()(), kv_cache=None) for name in self.layers}
+        self.config.compilation_config.static_forward_context = self.modules
+        self.builders = {
+            name: backend.get_builder_cls()(vllm_config=self.config, layer_names=[name]) for name in self.layers
+        }
+
+        with set_current_vllm_config(self.config):
+            self.connector = KVConnectorFactory.create_connector(self.config, KVConnectorRole.WORKER, cache)
+            with self.connector.get_mem_pool_context() or contextlib.nullcontext():
+                self.caches = allocate_kv_cache(cache, torch.device("cpu"), KVCacheLayout[cache.kv_cache_layout])
+        with (
+            mock.patch.object(kv_connector, "get_kv_transfer_group", return_value=self.connector),
+            mock.patch("kvtier.vllm.worker.current_rank", return_value=self.rank),
+        ):
+            self.hooks = kv_connector.ActiveKVConnector(self.config, self.caches)
+
+    def execute(self, step: Any, prompts: Callable[[str], Sequence[int]]) -> Any:
+        for new in step.scheduled_new_reqs:
+            digests = list(itertools.accumulate(prompts(new.req_id), _extend, initial=0))[1:]
+            self.sequences[new.req_id] = _Sequence(digests, [list(t) for t in new.block_ids], new.num_computed_tokens)
+        cached = step.scheduled_cached_reqs
+        for name, added, computed in zip(cached.req_ids, cached.new_block_ids, cached.num_computed_tokens, strict=True):
+            sequence = self.sequences[name]
+            sequence.computed = computed
+            for table, ids in zip(sequence.tables, added or (), strict=False):
+                table[0 if name in getattr(cached, "resumed_req_ids", ()) else len(table) :] = ids
+
+        # Like vLLM's runner, overwrite new blocks before the connector hears of the step.
+        for cache in self.caches.values():
+            cache[step.new_block_ids_to_zero or []] = 0
+        self.hooks.pre_forward(step)
+        names = list(step.num_scheduled_tokens)
+        sampled = [self._compute(self.sequences[name], step.num_scheduled_tokens[name]) for name in names]
+
+        output = {
+            "req_ids": names,
+            "req_id_to_index": {name: i for i, name in enumerate(names)},
+            "sampled_token_ids": sampled,
+            "kv_connector_output": self.hooks.post_forward(step.finished_req_ids),
+        }
+        known = {field.name for field in dataclasses.fields(ModelRunnerOutput)}
+        result = ModelRunnerOutput(**{name: value for name, value in output.items() if name in known})
+        if add_polled_results := getattr(self.hooks, "transfer_results_taker", lambda: None)():
+            add_polled_results(result)
+        return result
+
+    def _compute(self, sequence: _Sequence, tokens: int) -> list[int]:
+        end = sequence.computed + tokens
+        for group, table in zip(self.groups, sequence.tables, strict=True):
+            for name in group.specs:
+                self._attend(name, table, group.block_tokens, sequence, end)
+
+        if end < len(sequence.digests):
+            return []
+        token = sequence.digests[-1] % 500
+        sequence.digests.append(_extend(sequence.digests[-1], token))
+        return [token]
+
+    def _attend(self, name: str, table: list[int], size: int, sequence: _Sequence, end: int) -> None:
+        layer = self.layers[name]
+        cache = self.caches[name]
+        own = cache.view(torch.int32).numpy().view(np.uint32)  # block, head, token, word
+        seed = zlib.crc32(f"{name} {0 if layer.kind == 'mla' else self.shard}".encode())
+        offsets = np.arange(own[0, :, :1].size, dtype=np.uint32).reshape(own.shape[1], 1, -1)
+        want = (np.array(sequence.digests, np.uint32) ^ np.uint32(seed))[None, :, None] + offsets
+
+        def pieces(start: int, stop: int) -> Any:
+            for index in range(start // size, -(-stop // size) if start < stop else 0):
+                low, high = max(start, index * size), min(stop, (index + 1) * size)
+                slots = slice(0, 1) if layer.kind == "mamba" else slice(low - index * size, high - index * size)
+                yield index, slots, want[:, low:high]
+
+        entries = self.builders[name].build(table).block_table[0].tolist()
+        for index, slots, values in pieces(layer.first_read(sequence.computed), sequence.computed):
+            block = self.modules[name].impl.forward(None, None, None, None, cache, entries[index])
+            if not np.array_equal(block[:, slots], values):
+                raise WrongPageError(f"rank {self.rank}, {name}, position {index}, block {table[index]}")
+        for index, slots, values in pieces(end - 1 if layer.kind == "mamba" else sequence.computed, end):
+            own[table[index], :, slots] = values
+
+    def shutdown(self) -> None:
+        if hasattr(self, "connector"):
+            self.connector.shutdown()
+
+
+class _SimulatedExecutor(Executor):
+    supports_pp = True
+
+    def __init__(self, config: Any, workers: list[SimulatedWorker], prompts: Callable[[str], Sequence[int]]) -> None:
+        super().__init__(config)
+        self._workers = workers
+        self._prompts = prompts
+        self._unsampled: deque[Any] = deque()
+
+    def _init_executor(self) -> None:
+        pass
+
+    def check_health(self) -> None:
+        pass
+
+    def collective_rpc(self, method: Any, timeout: Any = None, args: Any = (), *_: Any, **__: Any) -> list[Any]:
+        return [getattr(worker, method)(*args) for worker in self._workers if hasattr(worker, method)]
+
+    def execute_model(self, step: Any, non_block: bool = False) -> Any:
+        outputs = [worker.execute(copy.deepcopy(step), self._prompts) for worker in self._workers]
+        output = self.kv_output_aggregator.aggregate(outputs)
+        if step.total_num_scheduled_tokens:
+            self._unsampled.append(output)
+            output = None
+        return _resolved(output) if non_block else output
+
+    def sample_tokens(self, grammar_output: Any, non_block: bool = False) -> Any:
+        output = self._unsampled.popleft()
+        return _resolved(output) if non_block else output
+
+
+def _resolved(value: Any) -> Future[Any]:
+    future: Future[Any] = Future()
+    future.set_result(value)
+    return future
+
+
+class SimulatedEngine:
+    """Runs requests. Any step raises WrongPageError if the KV cache is wrong."""
+
+    def __init__(
+        self,
+        weights: str,
+        socket: str,
+        model: Sequence[Layer] = (Layer(),) * 3,
+        *,
+        overlap: bool = False,
+        engine: dict[str, Any] | None = None,
+        **settings: Any,
+    ) -> None:
+        """overlap enables asynchronous scheduling, engine has vLLM's options and settings the connector's."""
+        os.environ.update(ENVIRONMENT)
+        defaults = {"num_gpu_blocks_override": 100, "max_model_len": 600, "max_num_seqs": 8}
+        defaults["kv_transfer_config"] = transfer_config(socket, **settings)
+        arguments = options(weights, socket) | defaults | (engine or {})
+        config = EngineArgs(**arguments).create_engine_config()
+        config.scheduler_config.async_scheduling = overlap  # the CPU platform turns it off
+        if any(layer.kind == "mamba" for layer in model):
+            config.cache_config.mamba_cache_mode = "align"
+            config.cache_config.mamba_block_size = BLOCK
+
+        self.requests: dict[str, Any] = {}
+        self.params: dict[str, Any] = {}  # the kv_transfer_params of each response
+        self.first_computed: dict[str, int] = {}
+        self.workers = [SimulatedWorker(config, rank, model) for rank in range(config.parallel_config.world_size)]
+        self.core = EngineCore(config, lambda c: _SimulatedExecutor(c, self.workers, self._tokens), True)
+        self.scheduler = self.core.scheduler
+        self.pool = self.scheduler.kv_cache_manager.block_pool
+        self.drain()
+
+    def _tokens(self, name: str) -> Sequence[int]:
+        return list(self.requests[name].all_token_ids)
+
+    @property
+    def ours(self) -> Any:
+        """The connector's scheduler side."""
+        return self.scheduler.connector.scheduler
+
+    def metric(self, name: str) -> float:
+        return self.ours.metrics.values[name]
+
+    def add(self, prompt: list[int], new: int = 4, params: Any = None) -> Any:
+        sampling = SamplingParams(max_tokens=new, ignore_eos=True, extra_args={"kv_transfer_params": params})
+        name = str(len(self.requests))
+        request = self.requests[name] = Request(
+            name, prompt, sampling, None, block_hasher=self.core.request_block_hasher
+        )
+        self.core.add_request(request)
+        return request
+
+    def step(self) -> None:
+        outputs, executed = self.core.step_fn()
+        for output in (output for batch in (outputs or {}).values() for output in batch.outputs):
+            self.params[output.request_id] = output.kv_transfer_params
+        for name, sequence in self.workers[0].sequences.items():
+            self.first_computed.setdefault(name, sequence.computed)
+        if not executed:
+            time.sleep(0.001)
+
+    def until(self, condition: Callable[[], object]) -> None:
+        deadline = time.monotonic() + 120
+        while not condition():
+            assert time.monotonic() < deadline, "the engine is stuck"
+            self.step()
+
+    def drain(self) -> None:
+        """Step until idle, as vLLM's main loop does, and check that no block has leaked."""
+        self.until(lambda: not self.scheduler.has_requests() and not self.core.batch_queue)
+        assert self.pool.get_num_free_blocks() == self.pool.num_gpu_blocks - 1
+
+    def run(self, *prompts: list[int], new: int = 4, params: Any = None) -> list[int]:
+        """Erase vLLM's own cache, run the prompts together and return how many tokens each skipped."""
+        self.erase()
+        requests = [self.add(prompt, new, params) for prompt in prompts]
+        self.drain()
+        assert [request.num_output_tokens for request in requests] == [new] * len(prompts)
+        return [self.first_computed[request.request_id] for request in requests]
+
+    def erase(self) -> None:
+        self.drain()
+        assert self.core.reset_prefix_cache()
+        for worker in self.workers:
+            for cache in worker.caches.values():
+                cache.zero_()
+
+    def wait_attached(self) -> None:
+        for side in (self.ours, *(worker.connector.worker for worker in self.workers)):
+            side.link.client.wait_ready(60)
+
+    def close(self) -> None:
+        self.core.model_executor.shutdown()
+        self.scheduler.shutdown()
