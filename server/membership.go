@@ -68,7 +68,7 @@ func (m *membership) open(ctx context.Context, j *joiner, tiers *tierSet, rpcLis
 	if err != nil {
 		return fmt.Errorf("cluster: %w", err)
 	}
-	if err := m.cluster.Start(tiers.hier); err != nil {
+	if err := m.cluster.Start(tiers.hier, tiers.changes); err != nil {
 		return fmt.Errorf("cluster: %w", err)
 	}
 

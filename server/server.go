@@ -237,7 +237,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 	})
 
 	s.monitor.RPC = s.rpc
-	s.router = routerapi.New(accounts, locator, hier)
+	s.router = routerapi.New(accounts, locator, hier, s.tiers.changes)
 
 	s.monitor.Register(&s.listeners.httpMux)
 	s.router.Register(&s.listeners.httpMux)
@@ -356,7 +356,6 @@ func (s *Server) sweepLoop() {
 // sweep enforces the deadlines of all components.
 func (s *Server) sweep(now time.Time) {
 	s.attachments.Load().Sweep(now)
-	s.router.Sweep(now)
 	s.tiers.hier.Tick()
 }
 

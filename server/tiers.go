@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/changefeed"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/server/placement"
@@ -40,6 +41,8 @@ type tierSet struct {
 	ram   attach.RAM
 	hbm   attach.HBM // optional
 	disks *disks.Manager
+
+	changes *changefeed.Feed // of hier
 }
 
 // open opens the memory tiers and the hierarchy, but does not start the disks. peers is nil on a
@@ -85,7 +88,7 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(
 		Disks:         t.disks.Configs(),
 		Devices:       devices,
 		Peers:         peers,
-		TrackChanges:  peers != nil,
+		TrackChanges:  true,
 		RAMPolicy:     t.cfg.Policy,
 		DiskPolicy:    t.cfg.Policy,
 		Quotas:        quotas,
@@ -97,6 +100,7 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(
 	if err != nil {
 		return fmt.Errorf("tiers: %w", err)
 	}
+	t.changes = changefeed.New(t.hier)
 	return nil
 }
 

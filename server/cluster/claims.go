@@ -1,130 +1,284 @@
 package cluster
 
 import (
-	"math"
+	"context"
+	"log/slog"
+	"maps"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
-
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/changefeed"
+	"github.com/kvtier/kvtier/server/cluster/claimset"
+	"github.com/kvtier/kvtier/server/directory"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// inventory adapts a Node to directory.Inventory.
-type inventory Node
+const (
+	// slackDivisor keeps a fraction of the claim budget out of all shares. It absorbs the lag between
+	// one node's new claims and another's releases.
+	slackDivisor = 32
 
-// Held implements directory.Inventory.
-func (v *inventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
-	n := (*Node)(v)
+	// rescanDutyCycle limits rescans to this fraction of one core.
+	rescanDutyCycle   = 50
+	maxRescanInterval = 2 * time.Minute
+)
 
-	// A full reconciliation is the time to recompute which blocks fit the claim budget.
-	if *buckets == allBuckets {
-		n.applyClaimBudget()
+// claimPublisher decides which local blocks this node claims, and passes the changes to a Claimer.
+//
+// A large cluster stores more blocks than the directory can list, so each node claims only its most
+// recently used blocks, within a fair share. A new block displaces the coldest claim in the same
+// batch, and so becomes visible as quickly as in an empty directory.
+//
+// The change feed does not report hits. While the share is nearly full, a periodic rescan therefore
+// updates the ranks, claims blocks that became hot again and fills any room that has appeared.
+type claimPublisher struct {
+	self      placement.NodeID
+	hier      *tier.Hierarchy
+	directory *directory.Directory
+	log       *slog.Logger
+
+	unclaimed atomic.Int64 // blocks beyond the share, as of the last rescan
+	scanMu    sync.Mutex   // serializes rescans; acquired before mu
+
+	// mu also orders the calls of claimer.Set.
+	mu         sync.Mutex
+	claimer    *directory.Claimer
+	claimed    *claimset.Set
+	batch      uint32 // counts reads of the change feed
+	drained    bool   // a drained node claims nothing
+	overflowed bool   // a block may have been left out since the last rescan
+}
+
+// start joins the directory. It returns a function that stops publishing.
+func (p *claimPublisher) start(self *kvtierv1.JoinNode, feed *changefeed.Feed) (stop func(), err error) {
+	p.claimed = claimset.New(0, func(k placement.BlockKey) { p.claimer.Set(k, paging.PartSet{}) })
+
+	// The claimer's first scan must wait for the subscription, or a change in between would be lost.
+	p.scanMu.Lock()
+	defer p.scanMu.Unlock()
+
+	p.claimer, err = directory.NewClaimer(directory.ClaimerConfig{
+		Directory: p.directory,
+		Self:      self,
+		Inventory: p,
+		Logger:    p.log,
+	})
+	if err != nil {
+		return nil, err
+	}
+	return feed.Subscribe(p.publishChanges), nil
+}
+
+func rankOf(b *tier.HeldBlock) claimset.Rank {
+	return claimset.Rank{Used: b.Used, Position: b.Position}
+}
+
+// publishChanges is the changefeed.Handler.
+func (p *claimPublisher) publishChanges(changes []tier.HeldBlock, missed bool) {
+	p.updateLimit()
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	p.batch++
+	for i := range changes {
+		b := &changes[i]
+		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
+		rank := rankOf(b)
+		rank.Batch = p.batch
+
+		switch {
+		case b.Parts.IsEmpty():
+			p.claimed.Remove(key)
+		case p.claimed.Offer(key, rank, dirstate.ClaimCost(b.Parts)):
+			p.claimer.Set(key, b.Parts)
+		}
+		p.checkOverflowLocked()
 	}
 
-	v.tier.Load().HeldBlocks(func(b tier.HeldBlock) {
-		if !n.shouldClaim(&b) {
-			return
-		}
-		k := ClaimKey(b.ID.Namespace, b.ID.Hash)
-		if bucket, _ := dirstate.ClaimDigest(k, b.Parts); buckets[bucket] {
-			f(k, b.Parts)
+	// The feed overflowed, so only a reconciliation can find what changed.
+	if missed {
+		p.claimer.RequestReconcile()
+	}
+}
+
+// checkOverflowLocked schedules a rescan if the share is nearly full. Starting early means that the
+// ranks are current by the time claims are displaced.
+func (p *claimPublisher) checkOverflowLocked() {
+	if p.claimed.Cost()+paging.MaxPartWords > p.claimed.Limit()*9/10 {
+		p.overflowed = true
+	}
+}
+
+// updateLimit adapts this node's share to the other nodes' claims, and returns it.
+func (p *claimPublisher) updateLimit() int64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	var budget, taken int64
+	var others []int64
+	p.directory.Read(func(s *dirstate.State) {
+		budget = s.MaxClaims()
+		_, p.drained = s.NodeCordoned(p.self)
+		for _, node := range s.Nodes() {
+			if node.ID == p.self {
+				continue
+			}
+			taken += node.Claims
+			if node.State != kvtierv1.NodeState_NODE_STATE_LEFT {
+				others = append(others, node.Claims)
+			}
 		}
 	})
+
+	// A node that is above its share shrinks within a second, unless it is down. Until then, new
+	// blocks displace this node's own claims instead of being refused by the directory.
+	limit := min(fairShare(budget-budget/slackDivisor, others), budget-taken)
+	if p.drained {
+		limit = 0
+	}
+
+	p.claimed.SetLimit(limit)
+	p.checkOverflowLocked()
+	return p.claimed.Limit()
 }
 
-// claimBatchDelay is the pause between reads of the change feed. Without it, every stored page
-// would cost a thread wake-up and a Raft commit. The first change after an idle period is not
-// delayed.
-const claimBatchDelay = 16 * time.Millisecond
+// maintain updates the share and runs rescans until ctx ends.
+func (p *claimPublisher) maintain(ctx context.Context) {
+	tick := time.NewTicker(maintenanceInterval)
+	defer tick.Stop()
 
-// publishClaimsLoop forwards the tiers' change feed to the claimer.
-func (n *Node) publishClaimsLoop() {
-	h := n.tier.Load()
-	claimer := n.claimer.Load()
-	var held []tier.HeldBlock
+	var nextScan time.Time
 	for {
-		var missed bool
-		var err error
-		held, missed, err = h.Changes(n.ctx, held[:0])
-		if err != nil {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		}
+
+		p.updateLimit()
+		p.mu.Lock()
+		needed := p.overflowed || p.unclaimed.Load() > 0
+		p.mu.Unlock()
+
+		if start := time.Now(); needed && !start.Before(nextScan) {
+			p.rescan(p.claimLocked)
+			nextScan = start.Add(min(rescanDutyCycle*time.Since(start), maxRescanInterval))
+		}
+	}
+}
+
+// rescan makes the claimed set equal to the hottest stored blocks. It calls admitted, with p.mu
+// held, for each block that it adds.
+func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID)) {
+	p.scanMu.Lock()
+	defer p.scanMu.Unlock()
+
+	limit := p.updateLimit()
+	p.mu.Lock()
+	p.claimed.MarkStale()
+	p.overflowed = false
+	p.mu.Unlock()
+
+	// Blocks come in no particular order. Without a cutoff, many cold ones would be claimed only to
+	// be displaced a moment later.
+	cutoff, blocks, allFit := p.findCutoff(limit)
+	p.hier.HeldBlocks(func(b tier.HeldBlock) {
+		if b.Used < cutoff {
 			return
 		}
+		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
 
-		for _, b := range held {
-			if !n.shouldClaim(&b) {
-				b.Parts = paging.PartSet{}
-			}
-			claimer.Set(ClaimKey(b.ID.Namespace, b.ID.Hash), b.Parts)
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		wasClaimed := p.claimed.Has(key)
+		if p.claimed.Offer(key, rankOf(&b), dirstate.ClaimCost(b.Parts)) && !wasClaimed {
+			admitted(key, b.ID)
 		}
+	})
 
-		// The feed overflowed, so only a reconciliation can find what changed.
-		if missed {
-			claimer.RequestReconcile()
-		}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.checkOverflowLocked()
+	p.claimed.RemoveStale()
 
-		// Do not keep the memory of a burst.
-		if cap(held) > 1<<16 {
-			held = nil
-		}
-
-		timer := time.NewTimer(claimBatchDelay)
-		select {
-		case <-timer.C:
-		case <-n.ctx.Done():
-			timer.Stop()
-		}
+	var unclaimed int64
+	if !allFit && !p.drained {
+		unclaimed = max(0, blocks-int64(p.claimed.Len()))
+	}
+	if p.unclaimed.Swap(unclaimed) == 0 && unclaimed > 0 {
+		p.log.Warn("claim budget exceeded; the coldest blocks are not visible to peers", "blocks", blocks, "share", limit)
 	}
 }
 
-var allBuckets = func() (b dirstate.Buckets) {
-	for i := range b {
-		b[i] = true
-	}
-	return b
-}()
+// findCutoff counts the stored blocks, and returns the time of last use below which none fits limit.
+func (p *claimPublisher) findCutoff(limit int64) (cutoff uint32, blocks int64, allFit bool) {
+	costBySecond := map[uint32]int64{}
+	p.hier.HeldBlocks(func(b tier.HeldBlock) {
+		costBySecond[b.Used] += dirstate.ClaimCost(b.Parts)
+		blocks++
+	})
 
-// recencyRank ranks blocks by last use. On a tie, the start of a chain ranks above its end.
-func recencyRank(b *tier.HeldBlock) uint64 {
-	return uint64(b.Used)<<32 | uint64(math.MaxUint32-b.Position)
+	for _, second := range slices.Backward(slices.Sorted(maps.Keys(costBySecond))) {
+		limit -= costBySecond[second]
+		if limit < 0 {
+			return second, blocks, false
+		}
+	}
+	return 0, blocks, true
 }
 
-// applyClaimBudget sets the rank below which blocks are not claimed, so that the rest fit this
-// node's share of the directory.
-func (n *Node) applyClaimBudget() {
-	share := n.claimShare()
-	var ranks []uint64
-	n.tier.Load().HeldBlocks(func(b tier.HeldBlock) { ranks = append(ranks, recencyRank(&b)) })
-	if int64(len(ranks)) <= share {
-		n.minClaimRank.Store(0)
-		n.unclaimed.Store(0)
+// claimLocked publishes a block that a rescan found. It reads the parts again, because the change
+// feed may already have reported a later state than the one that the scan saw.
+func (p *claimPublisher) claimLocked(key placement.BlockKey, id paging.BlockID) {
+	parts, _, err := p.hier.Held(id.Namespace, []paging.BlockHash{id.Hash}, paging.PartSet{})
+	if err != nil || parts[0].IsEmpty() {
+		p.claimed.Remove(key)
 		return
 	}
-
-	slices.Sort(ranks)
-	excess := int64(len(ranks)) - share
-	if n.unclaimed.Swap(excess) == 0 {
-		n.log.Warn("claim budget exceeded; the coldest blocks are not visible to peers",
-			"blocks", len(ranks), "share", share)
-	}
-	n.minClaimRank.Store(ranks[excess])
+	p.claimer.Set(key, parts[0])
 }
 
-func (n *Node) claimShare() int64 {
-	var budget int64
-	var others []int64
-	n.Directory().Read(func(s *dirstate.State) {
-		budget = s.MaxClaims()
-		for _, x := range s.Nodes() {
-			if x.ID != n.cfg.ID && x.State != kvtierv1.NodeState_NODE_STATE_LEFT {
-				others = append(others, x.Claims)
-			}
+// Held implements directory.Inventory.
+func (p *claimPublisher) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+	// A reconciliation starts by listing every bucket, and itself sends what the directory lacks.
+	if !slices.Contains(buckets[:], false) {
+		p.rescan(func(placement.BlockKey, paging.BlockID) {})
+	}
+
+	// Computing a key is the main cost of the scan, so skip blocks that are too cold to be claimed.
+	p.mu.Lock()
+	cutoff := p.claimed.Coldest().Used
+	p.mu.Unlock()
+
+	p.hier.HeldBlocks(func(b tier.HeldBlock) {
+		if b.Used < cutoff {
+			return
+		}
+		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
+		if bucket, _ := dirstate.ClaimDigest(key, b.Parts); buckets[bucket] && p.isClaimed(key) {
+			f(key, b.Parts)
 		}
 	})
-	return fairShare(budget, others)
+}
+
+func (p *claimPublisher) isClaimed(key placement.BlockKey) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.claimed.Has(key)
+}
+
+// wouldClaim reports whether a block is claimed, or is about to be.
+func (p *claimPublisher) wouldClaim(b *tier.HeldBlock) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.claimed.Has(ClaimKey(b.ID.Namespace, b.ID.Hash)) || p.claimed.Admits(rankOf(b), dirstate.ClaimCost(b.Parts))
 }
 
 // headroomDivisor reserves a fraction of an equal share for each node that is below its share, so
@@ -136,7 +290,7 @@ const headroomDivisor = 4
 func fairShare(budget int64, others []int64) int64 {
 	slices.Sort(others)
 	share := budget / int64(len(others)+1)
-	headroom := share / headroomDivisor
+	headroom := max(share/headroomDivisor, 1)
 	for i, claims := range others {
 		claims += headroom
 		if claims >= share {
@@ -148,12 +302,8 @@ func fairShare(budget int64, others []int64) int64 {
 	return share
 }
 
-func (n *Node) shouldClaim(b *tier.HeldBlock) bool {
-	return b.Parts.IsEmpty() || (!n.drained.Load() && recencyRank(b) >= n.minClaimRank.Load())
-}
-
 // WouldClaim reports whether this node publishes a claim for a local block.
-func (n *Node) WouldClaim(b *tier.HeldBlock) bool { return n.shouldClaim(b) }
+func (n *Node) WouldClaim(b *tier.HeldBlock) bool { return n.claims.wouldClaim(b) }
 
 // Unclaimed returns the number of local blocks that do not fit the claim budget.
-func (n *Node) Unclaimed() int64 { return n.unclaimed.Load() }
+func (n *Node) Unclaimed() int64 { return n.claims.unclaimed.Load() }

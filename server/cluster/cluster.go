@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/changefeed"
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/placement"
@@ -111,6 +112,7 @@ type Node struct {
 	directory  atomic.Pointer[directory.Directory]
 	pages      *transport.Transport
 	claimer    atomic.Pointer[directory.Claimer] // set by Start; peers may request pages earlier
+	claims     *claimPublisher                   // set by Start
 	hints      *hints
 	expected   pullSources
 	limiter    *RateLimiter
@@ -122,11 +124,6 @@ type Node struct {
 	suspectPages      chan paging.PageID
 	announcer         announcer
 	lastNamespaceScan time.Time // owned by maintenanceLoop
-
-	minClaimRank    atomic.Uint64 // blocks with a lower recencyRank are not claimed
-	unclaimed       atomic.Int64
-	drained         atomic.Bool // a drained node claims nothing
-	lastShareUpdate time.Time   // owned by maintenanceLoop
 }
 
 // New opens the peer port, gossip and the local directory replica. The node serves no pages until
@@ -206,22 +203,23 @@ func Advertised(advertise string, at net.Addr) string {
 }
 
 // Start begins serving and claiming the pages of h, which must have been opened with this Node as
-// its Peers and with TrackChanges. Call it once, before any Fetch on h.
-func (n *Node) Start(h *tier.Hierarchy) error {
+// its Peers and be the source of feed. Call it once, before any Fetch on h.
+func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 	n.tier.Store(h)
-	claimer, err := directory.NewClaimer(directory.ClaimerConfig{
-		Directory: n.Directory(), Inventory: (*inventory)(n), Logger: n.log,
-		Self: &kvtierv1.JoinNode{
-			Node: n.cfg.ID[:], Incarnation: uint64(n.cfg.Incarnation), Name: n.cfg.Name,
-			PeerAddress: n.PeerAddress(), RpcAddress: n.cfg.RPCAddress, Capacity: n.cfg.Capacity,
-		},
-	})
+	n.claims = &claimPublisher{self: n.cfg.ID, hier: h, directory: n.Directory(), log: n.log}
+	stopPublishing, err := n.claims.start(&kvtierv1.JoinNode{
+		Node: n.cfg.ID[:], Incarnation: uint64(n.cfg.Incarnation), Name: n.cfg.Name,
+		PeerAddress: n.PeerAddress(), RpcAddress: n.cfg.RPCAddress, Capacity: n.cfg.Capacity,
+	}, feed)
 	if err != nil {
 		return err
 	}
 
-	n.claimer.Store(claimer)
-	n.loops.Go(n.publishClaimsLoop)
+	n.claimer.Store(n.claims.claimer)
+	n.loops.Go(func() {
+		defer stopPublishing()
+		n.claims.maintain(n.ctx)
+	})
 	n.loops.Go(n.verifyLoop)
 	n.loops.Go(n.maintenanceLoop)
 	n.loops.Go(n.watchDuplicateID)

@@ -14,7 +14,6 @@ import (
 
 const (
 	maintenanceInterval   = time.Second
-	claimShareInterval    = 30 * time.Second
 	proposeTimeout        = 5 * time.Second
 	nodeRecordTTL         = 24 * time.Hour
 	announceInterval      = 6 * time.Hour
@@ -72,35 +71,10 @@ func (n *Node) maintenanceLoop() {
 				}
 			}
 
-			n.refreshClaimShare(now)
-			n.syncDrained()
 			if leader, ok := n.Directory().Leader(); ok && leader == n.cfg.ID {
 				n.runLeaderTasks(now)
 			}
 		}
-	}
-}
-
-// refreshClaimShare recomputes this node's share while the directory is at least 95% full.
-// Otherwise the nodes that came first would keep the whole budget.
-func (n *Node) refreshClaimShare(now time.Time) {
-	var claims, budget int64
-	n.Directory().Read(func(s *dirstate.State) {
-		claims = s.Claims()
-		budget = s.MaxClaims()
-	})
-	if claims*20 >= budget*19 && now.Sub(n.lastShareUpdate) >= claimShareInterval {
-		n.lastShareUpdate = now
-		n.claimer.Load().RequestReconcile()
-	}
-}
-
-// syncDrained withdraws this node's claims once it is drained and restores them after an undrain.
-func (n *Node) syncDrained() {
-	var drained bool
-	n.Directory().Read(func(s *dirstate.State) { _, drained = s.NodeCordoned(n.cfg.ID) })
-	if n.drained.Swap(drained) != drained {
-		n.claimer.Load().RequestReconcile()
 	}
 }
 

@@ -304,18 +304,24 @@ func (c *Claimer) updateMetrics(f func(*ClaimerMetrics)) {
 	f(&c.metrics)
 }
 
-// takePending removes and encodes up to one proposal of changes.
+// takePending removes and encodes up to one proposal of changes. Releases come first, because
+// in a full directory they make the room for the claims.
 func (c *Claimer) takePending() (changes []byte, n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	limit := min(len(c.pending), maxProposalChanges)
 	changes = make([]byte, 0, limit*dirstate.ChangeBytes)
+	var claims []byte
 	for k, parts := range c.pending {
-		if len(changes)/dirstate.ChangeBytes+max(parts.NumWords(), 1) > maxProposalChanges {
+		if (len(changes)+len(claims))/dirstate.ChangeBytes+max(parts.NumWords(), 1) > maxProposalChanges {
 			break
 		}
-		changes = dirstate.AppendChange(changes, k, parts)
+		if parts.IsEmpty() {
+			changes = dirstate.AppendChange(changes, k, parts)
+		} else {
+			claims = dirstate.AppendChange(claims, k, parts)
+		}
 		delete(c.pending, k)
 		n++
 	}
@@ -325,7 +331,7 @@ func (c *Claimer) takePending() (changes []byte, n int) {
 		c.pending = map[placement.BlockKey]paging.PartSet{}
 		c.pendingGrew = false // a map does not shrink
 	}
-	return changes, n
+	return append(changes, claims...), n
 }
 
 // sendBatch proposes changes until the outcome is known.
@@ -368,6 +374,9 @@ func (c *Claimer) handleResult(r dirstate.Result, entries, n int) error {
 				m.Full++
 			}
 		})
+		if r == dirstate.Full {
+			c.RequestReconcile() // finds the claims that were refused
+		}
 		return nil
 	case dirstate.Gap:
 		c.updateMetrics(func(m *ClaimerMetrics) { m.Gaps++ })
@@ -431,6 +440,13 @@ func (c *Claimer) reconcile() error {
 			return err
 		}
 		differ = differ[n:]
+
+		// A repair of many buckets takes long, and must not hide new blocks until it ends.
+		if changes, n := c.takePending(); n > 0 {
+			if err := c.sendBatch(changes, n); err != nil {
+				return err
+			}
+		}
 		if len(differ) > 0 {
 			c.sleep(repairDelay) // leave Raft capacity for other work
 		}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
 )
 
 const (
@@ -606,6 +607,18 @@ func TestDrainedNodeDies(t *testing.T) {
 		rest[0].mustEnd(id, done)
 		if s := rest[0].StateOf(x.ID); s != left || rest[0].owner("a") == x || rest[0].owner("b") == x {
 			t.Errorf("the node is %v, or owns sessions", s)
+		}
+	})
+}
+
+func TestDrainConfirmsCopiesBeyondTheClaimBudget(t *testing.T) {
+	t.Parallel()
+	withClaimBudget(t, 3, 12, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		x.Write(clustertest.Chain(1, 0, 60), 0, clustertest.Page)
+		leader := tc.Leader()
+		if p := leader.mustEnd(leader.drain(x, nil), done); p.GetRemainingBytes() != 0 {
+			t.Errorf("%v", p)
 		}
 	})
 }

@@ -41,8 +41,14 @@ type testNode struct {
 // withCluster runs a test against a converged cluster in fake time.
 func withCluster(t *testing.T, nodes int, test func(t *testing.T, tc *testCluster)) {
 	t.Helper()
+	withClaimBudget(t, nodes, 0, test)
+}
+
+func withClaimBudget(t *testing.T, nodes int, maxClaims int64, test func(t *testing.T, tc *testCluster)) {
+	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		tc := &testCluster{clustertest.New[*testNode](t)}
+		tc.MaxClaims = maxClaims
 		tc.Start(nodes, func(base *clustertest.Node) *testNode {
 			m := &testNode{Node: base, tc: tc, fs: vfs.NewMem()}
 			base.NewServices = m.newServices

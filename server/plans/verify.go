@@ -3,6 +3,7 @@ package plans
 import (
 	"context"
 	"encoding/binary"
+	"maps"
 	"math"
 	"slices"
 	"sync"
@@ -57,12 +58,16 @@ func (s *blockSet) has(id *paging.BlockID) bool {
 // returns the unconfirmed blocks that are in seen, and the number of unconfirmed blocks written
 // since.
 func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (left []unreplicatedBlock, fresh int) {
+	e.mu.Lock()
+	targets := slices.Collect(maps.Keys(e.sent))
+	e.mu.Unlock()
+
 	h := e.r.holdings()
 	cold := e.coldBefore()
 	var pending, unclaimed []tier.HeldBlock
 	chunk := make([]tier.HeldBlock, 0, verifyChunk)
 	flush := func() {
-		w, g := h.queryHolders(ctx, chunk)
+		w, g := h.queryHolders(ctx, chunk, targets)
 		pending = append(pending, w...)
 		unclaimed = append(unclaimed, g...)
 		chunk = chunk[:0]
@@ -84,7 +89,7 @@ func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (left
 	for until := time.Now().Add(flushTimeout); len(pending) > 0 && time.Now().Before(until) && sleep(ctx, interval); {
 		start := time.Now()
 		h = e.r.holdings()
-		still, lost := h.queryHolders(ctx, pending)
+		still, lost := h.queryHolders(ctx, pending, targets)
 		if len(still) < len(pending) {
 			until = time.Now().Add(flushTimeout)
 		}
@@ -106,7 +111,13 @@ func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (left
 
 // queryHolders asks the nodes that claim the blocks to confirm them, and to flush those that are on
 // disk here. It returns the claimed parts that are not confirmed yet, and the unclaimed parts.
-func (h *holdings) queryHolders(ctx context.Context, blocks []tier.HeldBlock) (pending, unclaimed []tier.HeldBlock) {
+//
+// A full directory does not list every copy, so what the targets of the drain hold counts as claimed.
+func (h *holdings) queryHolders(
+	ctx context.Context,
+	blocks []tier.HeldBlock,
+	targets []placement.NodeID,
+) (pending, unclaimed []tier.HeldBlock) {
 	claims := map[placement.NodeID][]int{}
 	claimed := make([]paging.PartSet, len(blocks))
 	unconfirmed := make([]paging.PartSet, len(blocks))
@@ -127,6 +138,10 @@ func (h *holdings) queryHolders(ctx context.Context, blocks []tier.HeldBlock) (p
 		})
 	}
 
+	for _, node := range targets {
+		claims[node] = append(claims[node], h.findUnlisted(ctx, node, blocks, claimed)...)
+	}
+
 	for node, rows := range claims {
 		h.queryNode(ctx, node, blocks, rows, unconfirmed)
 	}
@@ -142,6 +157,45 @@ func (h *holdings) queryHolders(ctx context.Context, blocks []tier.HeldBlock) (p
 		}
 	}
 	return pending, unclaimed
+}
+
+// findUnlisted asks a node about the blocks that are not fully claimed. It adds the parts that the
+// node holds to claimed, and returns the indexes of those blocks.
+func (h *holdings) findUnlisted(
+	ctx context.Context,
+	node placement.NodeID,
+	blocks []tier.HeldBlock,
+	claimed []paging.PartSet,
+) (found []int) {
+	if !h.trusted[node] {
+		return nil
+	}
+
+	rows := map[paging.NamespaceID][]int{}
+	hashes := map[paging.NamespaceID][]paging.BlockHash{}
+	for i := range blocks {
+		if id := blocks[i].ID; !claimed[i].Contains(blocks[i].Parts) {
+			rows[id.Namespace] = append(rows[id.Namespace], i)
+			hashes[id.Namespace] = append(hashes[id.Namespace], id.Hash)
+		}
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+
+	for ns := range rows {
+		held, _, err := h.r.cluster.HeldBy(ctx, node, ns, hashes[ns])
+		if err != nil {
+			continue // the blocks stay unconfirmed
+		}
+		for j, i := range rows[ns] {
+			if held[j].Overlaps(blocks[i].Parts.Minus(claimed[i])) {
+				claimed[i] = claimed[i].Union(held[j])
+				found = append(found, i)
+			}
+		}
+	}
+	return found
 }
 
 // queryNode removes the parts that a node confirms from unconfirmed. The claims of a node that does

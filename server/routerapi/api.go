@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/changefeed"
 	"github.com/kvtier/kvtier/server/locate"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -24,25 +25,22 @@ type API struct {
 	locator     *locate.Locator
 	calls       chan struct{} // semaphore
 	instances   instanceTable
-	eventHashes eventHashIndex
+	eventHashes *eventHashIndex
 }
 
-// New returns an API. The caller must call Sweep periodically, and Close before closing hier.
-func New(accounts *auth.Accounts, locator *locate.Locator, hier *tier.Hierarchy) *API {
+// New returns an API. The caller must call Close before closing hier.
+func New(accounts *auth.Accounts, locator *locate.Locator, hier *tier.Hierarchy, feed *changefeed.Feed) *API {
 	return &API{
 		accounts:    accounts,
 		locator:     locator,
 		calls:       make(chan struct{}, maxRouterCalls),
 		instances:   instanceTable{limiter: accounts.NewLimiter(maxInstances, defaultTenant)},
-		eventHashes: eventHashIndex{hier: hier},
+		eventHashes: newEventHashIndex(hier, feed),
 	}
 }
 
-// Sweep frees idle caches.
-func (api *API) Sweep(now time.Time) { api.eventHashes.sweep(now) }
-
-// Close waits for background work.
-func (api *API) Close() { api.eventHashes.builder.Wait() }
+// Close stops background work.
+func (api *API) Close() { api.eventHashes.close() }
 
 func invalid(format string, args ...any) error {
 	return fmt.Errorf(format+": %w", append(args, paging.ErrInvalid)...)

@@ -1,12 +1,14 @@
 package routerapi
 
 import (
+	"cmp"
 	"context"
 	"sync"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/changefeed"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -14,60 +16,146 @@ import (
 // eventHashIndex maps the 64-bit hashes in engines' KV events to this node's block hashes, from
 // which they are derived.
 //
-// Most nodes never get such a query, so the index is not maintained on the write path. It is built
-// by a scan on first use, rebuilt when stale, and dropped when idle.
+// Most nodes never get such a query, so the index is built by a scan on first use and dropped when
+// idle. In between, the change feed keeps it current. An entry for a block that has left is harmless:
+// the translation stays true, and the query then looks for the block itself.
 type eventHashIndex struct {
-	hier    *tier.Hierarchy
-	builder sync.WaitGroup
+	hier       *tier.Hierarchy
+	feed       *changefeed.Feed
+	closed     chan struct{}
+	rebuild    chan struct{} // signals that the feed lost changes
+	maintainer sync.WaitGroup
 
-	mu        sync.Mutex
-	blocks    map[paging.NamespaceID]map[uint64]paging.BlockHash
-	builtAt   time.Time
-	buildTime time.Duration
-	lastUsed  time.Time
-	building  chan struct{} // closed when the running rebuild finishes; nil if none is running
+	mu       sync.Mutex
+	blocks   eventHashTable
+	previous eventHashTable // answers queries while blocks is being rebuilt
+	built    chan struct{}  // closed after the first scan; nil while the index is not in use
+	lastUsed time.Time
 }
+
+type eventHashTable map[paging.NamespaceID]map[uint64]paging.BlockHash
 
 const (
-	minRebuildInterval = time.Second // blocks stored since the last build are not found
-	rebuildDutyCycle   = 20          // rebuilding uses at most 1/20 of one core
-	indexIdleTimeout   = time.Minute
-	rebuildTimeout     = 250 * time.Millisecond // after this, a query uses the previous index
+	indexIdleTimeout = 10 * time.Minute
+	buildTimeout     = 250 * time.Millisecond // after this, a query uses the incomplete index
+	scanBatch        = 1024                   // blocks added per lock hold
 )
 
-// sweep drops the index if it is idle.
-func (x *eventHashIndex) sweep(now time.Time) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if x.blocks != nil && now.Sub(x.lastUsed) >= indexIdleTimeout {
-		x.blocks = nil
-		x.builtAt = time.Time{}
+func newEventHashIndex(hier *tier.Hierarchy, feed *changefeed.Feed) *eventHashIndex {
+	return &eventHashIndex{
+		hier:    hier,
+		feed:    feed,
+		closed:  make(chan struct{}),
+		rebuild: make(chan struct{}, 1),
 	}
 }
 
-// scan builds the mapping from all blocks on this node.
-func (x *eventHashIndex) scan() map[paging.NamespaceID]map[uint64]paging.BlockHash {
-	type space struct {
-		layout *paging.Layout
-		blocks map[uint64]paging.BlockHash
-	}
+// close stops maintaining the index.
+func (x *eventHashIndex) close() {
+	close(x.closed)
+	x.maintainer.Wait()
+}
 
-	spaces := map[paging.NamespaceID]*space{}
-	out := map[paging.NamespaceID]map[uint64]paging.BlockHash{}
-	for _, ns := range x.hier.Namespaces() {
-		id := ns.ID()
-		blocks := map[uint64]paging.BlockHash{}
-		spaces[id], out[id] = &space{&ns.Layout, blocks}, blocks
-	}
+// maintain builds the index and keeps it current until it is idle or closed.
+func (x *eventHashIndex) maintain(built chan struct{}) {
+	unsubscribe := x.feed.Subscribe(x.apply)
+	defer unsubscribe()
 
+	x.scan()
+	close(built)
+
+	for !x.dropIfIdle() {
+		select {
+		case <-x.closed:
+			return
+		case <-x.rebuild:
+			x.scan()
+		case <-time.After(indexIdleTimeout):
+		}
+	}
+}
+
+func (x *eventHashIndex) dropIfIdle() bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if time.Since(x.lastUsed) < indexIdleTimeout {
+		return false
+	}
+	x.blocks = nil
+	x.built = nil
+	return true
+}
+
+// scan builds a new table from all blocks on this node.
+func (x *eventHashIndex) scan() {
+	x.mu.Lock()
+	x.previous = x.blocks
+	x.blocks = eventHashTable{}
+	x.mu.Unlock()
+
+	batch := make([]tier.HeldBlock, 0, scanBatch)
 	x.hier.HeldBlocks(func(b tier.HeldBlock) {
-		if s := spaces[b.ID.Namespace]; s != nil {
-			if h, ok := eventHash(s.layout, &b.ID.Hash); ok {
-				s.blocks[h] = b.ID.Hash
-			}
+		batch = append(batch, b)
+		if len(batch) == scanBatch {
+			x.apply(batch, false)
+			batch = batch[:0]
 		}
 	})
-	return out
+	x.apply(batch, false)
+
+	x.mu.Lock()
+	x.previous = nil
+	x.mu.Unlock()
+}
+
+// apply is the changefeed.Handler.
+func (x *eventHashIndex) apply(changes []tier.HeldBlock, missed bool) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if x.blocks == nil {
+		return // the next scan sees these changes
+	}
+
+	if missed {
+		select {
+		case x.rebuild <- struct{}{}:
+		default:
+		}
+	}
+
+	namespaces := map[paging.NamespaceID]*paging.Namespace{}
+	for i := range changes {
+		id := changes[i].ID.Namespace
+		ns, ok := namespaces[id]
+		if !ok {
+			if ns, ok = x.hier.Namespace(id); !ok {
+				delete(x.blocks, id) // it has expired
+				continue
+			}
+			namespaces[id] = ns
+		}
+		x.blocks.update(&ns.Layout, &changes[i])
+	}
+}
+
+// update adds a stored block, or removes one that has left.
+func (t eventHashTable) update(l *paging.Layout, b *tier.HeldBlock) {
+	hash, ok := eventHash(l, &b.ID.Hash)
+	if !ok {
+		return
+	}
+
+	switch blocks := t[b.ID.Namespace]; {
+	case b.Parts.IsEmpty():
+		delete(blocks, hash)
+		if len(blocks) == 0 {
+			delete(t, b.ID.Namespace)
+		}
+	case blocks == nil:
+		t[b.ID.Namespace] = map[uint64]paging.BlockHash{hash: b.ID.Hash}
+	default:
+		blocks[hash] = b.ID.Hash
+	}
 }
 
 // eventHash derives a block's event hash. It returns false if the layout's algorithm does not allow
@@ -85,44 +173,29 @@ func eventHash(l *paging.Layout, block *paging.BlockHash) (uint64, bool) {
 // lookup returns the block hash for each event hash, or the zero hash if it is unknown.
 func (x *eventHashIndex) lookup(id paging.NamespaceID, hashes []uint64) []paging.BlockHash {
 	x.mu.Lock()
-	now := time.Now()
-	x.lastUsed = now
-	if x.building == nil && now.Sub(x.builtAt) >= max(minRebuildInterval, rebuildDutyCycle*x.buildTime) {
-		x.building = make(chan struct{})
-		x.builder.Go(func() { x.rebuild(x.building, now) })
+	x.lastUsed = time.Now()
+	built := x.built
+	if built == nil {
+		built = make(chan struct{})
+		x.built = built
+		x.maintainer.Go(func() { x.maintain(built) })
 	}
-
-	building := x.building
-	x.mu.Unlock()
-	if building != nil {
-		timer := time.NewTimer(rebuildTimeout)
-		defer timer.Stop()
-		select {
-		case <-building:
-		case <-timer.C:
-		}
-	}
-
-	x.mu.Lock()
-	byEventHash := x.blocks[id] // immutable once built
 	x.mu.Unlock()
 
-	blocks := make([]paging.BlockHash, len(hashes))
-	for i, h := range hashes {
-		blocks[i] = byEventHash[h]
+	select {
+	case <-built:
+	case <-time.After(buildTimeout):
 	}
-	return blocks
-}
 
-func (x *eventHashIndex) rebuild(done chan struct{}, start time.Time) {
-	blocks := x.scan()
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.blocks = blocks
-	x.builtAt = time.Now()
-	x.building = nil
-	x.buildTime = x.builtAt.Sub(start)
-	close(done)
+
+	current, previous := x.blocks[id], x.previous[id]
+	blocks := make([]paging.BlockHash, len(hashes))
+	for i, h := range hashes {
+		blocks[i] = cmp.Or(current[h], previous[h])
+	}
+	return blocks
 }
 
 // maxHashesPerPeerCall keeps a peer's response within the message size limit.

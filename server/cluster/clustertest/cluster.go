@@ -30,6 +30,7 @@ type Env struct {
 	RAMMiB             int64
 	DiskMiB            int64 // applies when the cluster starts
 	TickTiers          bool  // run the tiers' periodic maintenance
+	MaxClaims          int64
 	GraceTime          time.Duration
 	MigrationBandwidth int64
 	ClockSkew          map[int]time.Duration // initial skew by node index

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/changefeed"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
@@ -131,7 +132,7 @@ func (n *Node) open() (err error) {
 		n.Cluster.Announce(ns)
 	}
 
-	if err := n.Cluster.Start(n.Tiers); err != nil {
+	if err := n.Cluster.Start(n.Tiers, changefeed.New(n.Tiers)); err != nil {
 		return err
 	}
 
@@ -154,6 +155,7 @@ func (n *Node) clusterConfig() cluster.Config {
 		PeerListen:         fmt.Sprintf("10.0.0.%d:7441", n.Index+1),
 		Network:            n.env.Net.Port(n.Index),
 		PeerService:        kvtierv1.UnimplementedPeerServiceServer{},
+		MaxClaims:          n.env.MaxClaims,
 		GraceTime:          n.env.GraceTime,
 		MigrationBandwidth: n.env.MigrationBandwidth,
 		Gossip: func(address string) (cluster.Members, error) {

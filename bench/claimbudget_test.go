@@ -1,0 +1,97 @@
+package bench
+
+import (
+	"encoding/binary"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/kvtier/kvtier/server/cluster/claimset"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier/policy/sim"
+)
+
+const (
+	simulatedNodes = 64
+	blocksPerNode  = 30e12 / (8 * 640 << 10) // 30 TB of Llama-70B blocks at TP=8
+	blocksPerID    = 512 / 16                // a trace ID covers 512 tokens, a block 16
+)
+
+// BenchmarkClaimBudget simulates the hit rate of a large cluster under several claim budgets.
+//
+// The trace is too small to load 64 nodes. The cluster's traffic is modeled as independent copies
+// of it, so one copy is replayed against its fraction of the storage and of the budget.
+func BenchmarkClaimBudget(b *testing.B) {
+	trace, err := OpenTrace(FullTrace)
+	if err != nil {
+		b.Fatal(err)
+	}
+
+	requests := trace.Requests
+	var tokens int64
+	for _, r := range requests {
+		tokens += r.InputTokens
+	}
+	traceRate := float64(tokens) * 1000 / float64(requests[len(requests)-1].Timestamp-requests[0].Timestamp)
+
+	for _, routing := range []string{"random", "sticky"} {
+		for _, nodeRate := range []float64{2500, 10_000, 40_000} {
+			b.Run(fmt.Sprintf("routing=%s/tokens_per_second=%.0f", routing, nodeRate), func(b *testing.B) {
+				scale := nodeRate * simulatedNodes / traceRate * blocksPerID
+				for b.Loop() {
+					for name, budget := range map[string]float64{
+						"none":      0,
+						"default":   directory.DefaultMaxClaims,
+						"4x":        4 * directory.DefaultMaxClaims,
+						"unlimited": math.MaxInt32,
+					} {
+						share := budget * 31 / 32 / simulatedNodes // nodes leave some slack
+						rate := simulateClaims(requests, routing == "sticky", int64(blocksPerNode/scale), int64(share/scale))
+						b.ReportMetric(rate, "hit-rate-"+name)
+					}
+				}
+			})
+		}
+	}
+}
+
+// simulateClaims returns the fraction of blocks in prefixes that the serving node stores or that
+// any node claims. Each node stores and claims its most recently used blocks.
+func simulateClaims(requests []sim.Request, sticky bool, capacity, share int64) float64 {
+	claimants := map[placement.BlockKey]int{}
+	var stored, claimed [simulatedNodes]*claimset.Set
+	for node := range simulatedNodes {
+		claimed[node] = claimset.New(share, func(k placement.BlockKey) { claimants[k]-- })
+		stored[node] = claimset.New(capacity, claimed[node].Remove)
+	}
+
+	random := rand.New(rand.NewPCG(1, 2))
+	var hits, blocks int
+	for now, r := range requests {
+		// The first ID is a common system prompt, so the second identifies the conversation.
+		node := random.IntN(simulatedNodes)
+		if sticky && len(r.Blocks) > 1 {
+			node = int(r.Blocks[1] % simulatedNodes)
+		}
+
+		inPrefix := true
+		for position, id := range r.Blocks {
+			var key placement.BlockKey
+			binary.LittleEndian.PutUint64(key[:], id)
+			inPrefix = inPrefix && (stored[node].Has(key) || claimants[key] > 0)
+			if inPrefix {
+				hits++
+			}
+			blocks++
+
+			rank := claimset.Rank{Used: uint32(now), Position: uint32(position)}
+			wasClaimed := claimed[node].Has(key)
+			if stored[node].Offer(key, rank, 1) && claimed[node].Offer(key, rank, 1) && !wasClaimed {
+				claimants[key]++
+			}
+		}
+	}
+	return float64(hits) / float64(blocks)
+}

@@ -1,0 +1,60 @@
+package server_test
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+)
+
+// BenchmarkClaimVisibility measures the time from a commit until a peer finds the whole prompt.
+func BenchmarkClaimVisibility(b *testing.B) {
+	b.Run("empty", func(b *testing.B) { benchmarkClaimVisibility(b, 0) })
+	b.Run("full", func(b *testing.B) { benchmarkClaimVisibility(b, 75_000) })
+}
+
+func benchmarkClaimVisibility(b *testing.B, stored int) {
+	const promptBlocks = 64
+
+	cfg := clusterConfig(b, "")
+	cfg.MaxClaims = 50_000
+	cfg.RAMBytes = 512 << 20
+	cfg.NVMeBytes = 0
+	first := startNode(b, cfg)
+	writer := first.client(b, client.Config{})
+	reader := startNode(b, clusterConfig(b, first.PeerAddr())).client(b, client.Config{})
+
+	var ns paging.NamespaceID
+	for _, c := range []*client.Client{writer, reader} {
+		var err error
+		if ns, err = c.RegisterNamespace(b.Context(), testNamespace(64, 1)); err != nil {
+			b.Fatal(err)
+		}
+	}
+
+	publish := func() time.Duration {
+		hashes := blockHashes(stored, promptBlocks)
+		stored += promptBlocks
+		write(b, writer, ns, hashes)
+		for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(time.Millisecond) {
+			if p, _ := reader.Lookup(b.Context(), ns, hashes, paging.PartSet{}); p.Usable == promptBlocks {
+				return time.Since(start)
+			}
+		}
+		b.Fatal("the peer did not find a new prompt within a minute")
+		return 0
+	}
+
+	write(b, writer, ns, blockHashes(0, stored))
+	publish() // waits for the cluster to form
+
+	var delays []time.Duration
+	for b.Loop() {
+		delays = append(delays, publish())
+	}
+	slices.Sort(delays)
+	b.ReportMetric(delays[len(delays)/2].Seconds()*1e3, "p50-ms")
+	b.ReportMetric(delays[len(delays)*99/100].Seconds()*1e3, "p99-ms")
+}

@@ -1,0 +1,63 @@
+package routerapi
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/changefeed"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+func TestEventHashIndexFollowsChanges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		must := func(err error) {
+			t.Helper()
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		ns := tiertest.Namespace(1)
+		ns.Layout.HashAlgorithm = paging.HashVLLMSHA256
+		arena, err := ram.Open(t.Context(), ram.Config{BudgetBytes: 4 << 20, Tenant: ns.Tenant})
+		must(err)
+		defer arena.Close()
+		hier, err := tier.Open(t.Context(), tier.Config{Arena: arena, TrackChanges: true})
+		must(err)
+		defer hier.Close(t.Context())
+		id, err := hier.RegisterNamespace(ns)
+		must(err)
+
+		index := newEventHashIndex(hier, changefeed.New(hier))
+		defer index.close()
+		finds := func(hash paging.BlockHash) bool {
+			time.Sleep(50 * time.Millisecond)
+			return index.lookup(id, []uint64{paging.VLLMEventHash(hash[:])})[0] == hash
+		}
+
+		// The first block is found by a scan, the second by the feed, the third after an idle period.
+		for i, pause := range []time.Duration{0, 0, 3 * indexIdleTimeout} {
+			time.Sleep(pause)
+			hashes := []paging.BlockHash{{31: byte(i + 1)}}
+			res, _, _, err := hier.Reserve(t.Context(),
+				tier.ReserveRequest{Namespace: id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
+			must(err)
+			page := make([]byte, ns.Layout.Parts[0].PageBytes)
+			_, err = res.Commit(t.Context(), []tier.CommitRow{{Src: [][]byte{page}}}, tier.CommitOptions{})
+			must(err)
+			if !finds(hashes[0]) {
+				t.Errorf("block %d is not found", i)
+			}
+
+			_, err = hier.Drop(id, hashes)
+			must(err)
+			if finds(hashes[0]) {
+				t.Errorf("block %d is still indexed after a drop", i)
+			}
+		}
+	})
+}
