@@ -75,7 +75,7 @@ func TestAdmin(t *testing.T) {
 	}
 
 	for i, b := range listed {
-		if i > 0 && bytes.Compare(listed[i-1].GetBlockHash(), b.GetBlockHash()) >= 0 {
+		if !bytes.Equal(b.GetBlockHash(), hashes[i][:]) {
 			t.Errorf("block %d is out of order", i)
 		}
 	}

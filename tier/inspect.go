@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 
 // BlockInfo describes a block for the admin API.
 type BlockInfo struct {
+	Cursor   uint64 // for BlockQuery.After
 	ID       paging.BlockID
 	Tenant   string
 	Model    string
@@ -59,51 +61,36 @@ type PageInfo struct {
 type BlockQuery struct {
 	Namespace *paging.NamespaceID
 	Tenant    string
-	Tier      paging.Tier     // only blocks with a page in this tier
-	After     *paging.BlockID // pagination cursor, in (namespace, hash) order
-	Prefix    []byte          // only hashes with this prefix
-	Limit     int             // 1 to 10,000
+	Tier      paging.Tier // only blocks with a page in this tier
+	After     uint64      // continue after the block with this Cursor
+	Prefix    []byte      // only hashes with this prefix
+	Limit     int         // 1 to 10,000
 }
 
-// Blocks lists blocks in (namespace, hash) order. It scans the whole index in steps, so it may miss
-// concurrent changes. It returns paging.ErrInvalid for a bad limit.
+// Blocks lists blocks in index order, stopping as soon as it has Limit of them. Paging through the
+// index returns every block that stays stored exactly once. It returns paging.ErrInvalid for a bad
+// limit or cursor.
 func (h *Hierarchy) Blocks(q BlockQuery) ([]BlockInfo, error) {
 	if q.Limit < 1 || q.Limit > 10000 {
 		return nil, fmt.Errorf("limit %d, want 1 to 10000: %w", q.Limit, paging.ErrInvalid)
+	}
+	if q.After >= math.MaxInt32 {
+		return nil, fmt.Errorf("cursor %d is out of range: %w", q.After, paging.ErrInvalid)
 	}
 
 	c := h.catalog
 	now := nowSeconds()
 	var found []BlockInfo
-	var bound *paging.BlockID // blocks after it cannot be among the first Limit
-	for from := blockID(1); from != 0; {
+	for from := blockID(q.After + 1); from != 0 && len(found) < q.Limit; {
 		h.mu.Lock()
 		from = c.index.walk(from, func(b *block) {
-			id := paging.BlockID{Namespace: c.index.namespaceOf(b).id, Hash: b.hash}
-			if (bound == nil || compareIDs(&id, bound) < 0) && q.matches(c, b) {
+			if len(found) < q.Limit && q.matches(c, b) {
 				found = append(found, c.describeBlock(b, now))
 			}
 		})
 		h.mu.Unlock()
-
-		if len(found) > 2*q.Limit {
-			found = firstBlocks(found, q.Limit)
-			bound = new(found[q.Limit-1].ID)
-		}
 	}
-	return firstBlocks(found, q.Limit), nil
-}
-
-func firstBlocks(found []BlockInfo, limit int) []BlockInfo {
-	slices.SortFunc(found, func(a, b BlockInfo) int { return compareIDs(&a.ID, &b.ID) })
-	return found[:min(limit, len(found))]
-}
-
-func compareIDs(a, b *paging.BlockID) int {
-	if c := bytes.Compare(a.Namespace[:], b.Namespace[:]); c != 0 {
-		return c
-	}
-	return bytes.Compare(a.Hash[:], b.Hash[:])
+	return found, nil
 }
 
 // matches reports whether the query selects a block.
@@ -113,8 +100,7 @@ func (q *BlockQuery) matches(c *catalog, b *block) bool {
 	case b.has(dropped),
 		q.Namespace != nil && n.id != *q.Namespace,
 		q.Tenant != "" && n.tenant.name != q.Tenant,
-		!bytes.HasPrefix(b.hash[:], q.Prefix),
-		q.After != nil && compareIDs(&paging.BlockID{Namespace: n.id, Hash: b.hash}, q.After) <= 0:
+		!bytes.HasPrefix(b.hash[:], q.Prefix):
 		return false
 	}
 	return slices.ContainsFunc(c.levels, func(l *level) bool {
@@ -125,6 +111,7 @@ func (q *BlockQuery) matches(c *catalog, b *block) bool {
 func (c *catalog) describeBlock(b *block, now uint32) BlockInfo {
 	n := c.index.namespaceOf(b)
 	info := BlockInfo{
+		Cursor:   uint64(b.id),
 		ID:       paging.BlockID{Namespace: n.id, Hash: b.hash},
 		Tenant:   n.tenant.name,
 		Model:    n.ns.Layout.Model,

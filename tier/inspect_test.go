@@ -32,11 +32,10 @@ func TestListing(t *testing.T) {
 			for _, b := range blocks {
 				seen = append(seen, b.ID.Hash)
 			}
-			q.After = &blocks[len(blocks)-1].ID
+			q.After = blocks[len(blocks)-1].Cursor
 		}
 
 		want := append(chain(1, 0, 30), chain(2, 0, 10)...)
-		slices.SortFunc(want, func(a, b paging.BlockHash) int { return slices.Compare(a[:], b[:]) })
 		if !slices.Equal(seen, want) {
 			t.Errorf("listed %d blocks, want %d in order", len(seen), len(want))
 		}

@@ -267,7 +267,7 @@ type BlocksRequest struct {
 	PageToken string // from the previous call
 }
 
-// Blocks lists blocks ordered by namespace and hash. The returned page token is empty after the
+// Blocks lists blocks in no particular order. The returned page token is empty after the
 // last page.
 func (c *Client) Blocks(ctx context.Context, r BlocksRequest) ([]BlockInfo, string, error) {
 	req := &kvtierv1.ListBlocksRequest{

@@ -1,9 +1,11 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"encoding/hex"
 	"fmt"
+	"strconv"
 	"strings"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -92,8 +94,8 @@ func invalid(format string, args ...any) error {
 	return fmt.Errorf(format+": %w", append(args, paging.ErrInvalid)...)
 }
 
-// ListBlocks lists blocks ordered by namespace and hash. The page token is the hex ID of the
-// previous page's last block.
+// ListBlocks lists blocks in index order. The page token is the cursor of the previous page's last
+// block.
 func (s *Service) ListBlocks(_ context.Context, m *kvtierv1.ListBlocksRequest) (*kvtierv1.ListBlocksResponse, error) {
 	q := tier.BlockQuery{Tier: paging.Tier(m.GetTier()), Limit: int(m.GetPageSize())}
 	if b := m.GetNamespaceId(); len(b) > 0 {
@@ -112,8 +114,8 @@ func (s *Service) ListBlocks(_ context.Context, m *kvtierv1.ListBlocksRequest) (
 	}
 
 	var err error
-	if q.After, err = parsePageToken(m.GetPageToken()); err != nil {
-		return nil, err
+	if q.After, err = strconv.ParseUint(cmp.Or(m.GetPageToken(), "0"), 10, 64); err != nil {
+		return nil, invalid("malformed page_token")
 	}
 
 	blocks, err := s.Hierarchy.Blocks(q)
@@ -127,21 +129,9 @@ func (s *Service) ListBlocks(_ context.Context, m *kvtierv1.ListBlocksRequest) (
 	}
 
 	if len(blocks) == q.Limit {
-		last := blocks[len(blocks)-1].ID
-		out.NextPageToken = last.Namespace.String() + last.Hash.String()
+		out.NextPageToken = strconv.FormatUint(blocks[len(blocks)-1].Cursor, 10)
 	}
 	return out, nil
-}
-
-func parsePageToken(token string) (*paging.BlockID, error) {
-	if token == "" {
-		return nil, nil
-	}
-	b, err := hex.DecodeString(token)
-	if err != nil || len(b) != 64 {
-		return nil, invalid("malformed page_token")
-	}
-	return &paging.BlockID{Namespace: paging.NamespaceID(b), Hash: paging.BlockHash(b[32:])}, nil
 }
 
 func encodeBlock(b *tier.BlockInfo) *kvtierv1.BlockInfo {
