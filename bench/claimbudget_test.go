@@ -48,7 +48,12 @@ func BenchmarkClaimBudget(b *testing.B) {
 						"unlimited": math.MaxInt32,
 					} {
 						share := budget * 31 / 32 / simulatedNodes // nodes leave some slack
-						rate := simulateClaims(requests, routing == "sticky", int64(blocksPerNode/scale), int64(share/scale))
+						rate := simulateClaims(
+							requests,
+							routing == "sticky",
+							int64(blocksPerNode/scale),
+							int64(share/scale),
+						)
 						b.ReportMetric(rate, "hit-rate-"+name)
 					}
 				}

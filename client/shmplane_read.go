@@ -134,7 +134,11 @@ func (p *shmPlane) readRemainingSlots(ctx context.Context, lease *Lease, rows in
 
 	lease.slots = slices.Grow(lease.slots, rows*rowBytes)
 	for len(lease.slots) < total {
-		req := &kvtierv1.ListSlotsRequest{Attachment: p.id, LeaseId: lease.ID, FirstRow: uint32(len(lease.slots) / rowBytes)}
+		req := &kvtierv1.ListSlotsRequest{
+			Attachment: p.id,
+			LeaseId:    lease.ID,
+			FirstRow:   uint32(len(lease.slots) / rowBytes),
+		}
 		var resp *kvtierv1.ListSlotsResponse
 		err := p.Unary(ctx, "list slots", p.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
 			resp, err = p.Pages.ListSlots(ctx, req)

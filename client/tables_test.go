@@ -39,7 +39,14 @@ func TestRevocationBeforeTheLeaseIsKnown(t *testing.T) {
 		t.Errorf("acknowledged %v, want 7", got)
 	}
 
-	lease := &Lease{ID: 7, Rows: 1, Parts: paging.PartsOf(0), cols: 1, slots: make([]byte, paging.SlotBytes), TTL: time.Minute}
+	lease := &Lease{
+		ID:    7,
+		Rows:  1,
+		Parts: paging.PartsOf(0),
+		cols:  1,
+		slots: make([]byte, paging.SlotBytes),
+		TTL:   time.Minute,
+	}
 	if err := l.register(lease, time.Now()); err != nil {
 		t.Fatal(err)
 	}

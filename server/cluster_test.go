@@ -178,9 +178,12 @@ func TestExplain(t *testing.T) {
 	if _, err := c2.Drop(t.Context(), ns, hashes[3:4]); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c1.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes[6:7], Parts: paging.PartsOf(0)},
+	if _, err := c1.WriteBlocks(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes[6:7], Parts: paging.PartsOf(0)},
 		client.CommitOptions{},
-		func(row, part int, dst []byte) error { fillPage(dst, hashes[6], part); return nil }); err != nil {
+		func(row, part int, dst []byte) error { fillPage(dst, hashes[6], part); return nil },
+	); err != nil {
 		t.Fatal(err)
 	}
 

@@ -91,7 +91,13 @@ func checkLongPrompt(t testing.TB, blocks int) {
 	_, err = writer.RegisterNamespace(ctx, namespace)
 	must("register", err)
 	for first, parts := range map[int]paging.PartSet{0: paging.AllParts(hybridRanks), blocks - hybridWindow: {}} {
-		r := client.ReserveRequest{Namespace: ns, Hashes: hashes[first:], First: first, Parts: parts, Timeout: time.Minute}
+		r := client.ReserveRequest{
+			Namespace: ns,
+			Hashes:    hashes[first:],
+			First:     first,
+			Parts:     parts,
+			Timeout:   time.Minute,
+		}
 		_, err = writer.WriteBlocks(ctx, r, client.CommitOptions{}, func(row, part int, dst []byte) error {
 			fillPage(dst, r.Hashes[row], part)
 			return nil

@@ -324,7 +324,15 @@ func TestNodeKilled(t *testing.T) {
 		if err := node.cmd.Wait(); err == nil {
 			t.Error("the node was not killed")
 		}
-		if _, err := c.Lookup(t.Context(), ns, blockHashes(0, 1), paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) {
+		if _, err := c.Lookup(
+			t.Context(),
+			ns,
+			blockHashes(0, 1),
+			paging.PartSet{},
+		); !errors.Is(
+			err,
+			paging.ErrUnavailable,
+		) {
 			t.Errorf("round %d: call to a killed node: %v", round, err)
 		}
 

@@ -46,7 +46,12 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 		t.Errorf("%+v, %v", d, err)
 	}
 
-	if p, err := c.LookupSession(ctx, all, paging.PartSet{}); err != nil || p.Usable != stored || len(p.Tiers) != blocks {
+	if p, err := c.LookupSession(
+		ctx,
+		all,
+		paging.PartSet{},
+	); err != nil || p.Usable != stored ||
+		len(p.Tiers) != blocks {
 		t.Errorf("lookup: %d usable of %d, %v", p.Usable, len(p.Tiers), err)
 	}
 

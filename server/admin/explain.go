@@ -140,7 +140,12 @@ func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvt
 func (s *Service) namespaceOfBlock(hash paging.BlockHash) (id paging.NamespaceID, err error) {
 	all := s.Locator.Namespaces()
 	for id := range all {
-		if held, _, err := s.Hierarchy.Held(id, []paging.BlockHash{hash}, paging.PartSet{}); err == nil && !held[0].IsEmpty() {
+		if held, _, err := s.Hierarchy.Held(
+			id,
+			[]paging.BlockHash{hash},
+			paging.PartSet{},
+		); err == nil &&
+			!held[0].IsEmpty() {
 			return id, nil
 		}
 	}
@@ -488,7 +493,11 @@ func (x *explanation) verdict(i int) *kvtierv1.BlockExplanation {
 		return result(kvtierv1.Verdict_VERDICT_NOT_CLAIMED, "on %s but not in the directory: %s",
 			strings.Join(x.unclaimed[i].nodes, " and "), reason)
 	case !x.reachable[i].IsEmpty():
-		return result(kvtierv1.Verdict_VERDICT_PART_MISSING, "missing parts: %s", x.partNames(required.Minus(x.reachable[i])))
+		return result(
+			kvtierv1.Verdict_VERDICT_PART_MISSING,
+			"missing parts: %s",
+			x.partNames(required.Minus(x.reachable[i])),
+		)
 	case x.unreachable[i] != "":
 		return result(kvtierv1.Verdict_VERDICT_OWNER_UNREACHABLE, "on %s, which is unreachable", x.unreachable[i])
 	case x.stale[i] != "":

@@ -348,7 +348,9 @@ func TestRefusedAdoptionKeepsToken(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	pins := &sharedPins{PinnedPages: &tier.PinnedPages{Parts: paging.PartsOf(0), Columns: 1, Slots: make([]paging.Slot, 1)}}
+	pins := &sharedPins{
+		PinnedPages: &tier.PinnedPages{Parts: paging.PartsOf(0), Columns: 1, Slots: make([]paging.Slot, 1)},
+	}
 	pins.ref() // the token's reference
 	token, err := g.registerFetch(
 		&groupFetch{

@@ -213,7 +213,13 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 		unclaimed = max(0, blocks-int64(p.claimed.Len()))
 	}
 	if p.unclaimed.Swap(unclaimed) == 0 && unclaimed > 0 {
-		p.log.Warn("claim budget exceeded; the coldest blocks are not visible to peers", "blocks", blocks, "share", limit)
+		p.log.Warn(
+			"claim budget exceeded; the coldest blocks are not visible to peers",
+			"blocks",
+			blocks,
+			"share",
+			limit,
+		)
 	}
 }
 
@@ -278,7 +284,8 @@ func (p *claimPublisher) isClaimed(key placement.BlockKey) bool {
 func (p *claimPublisher) wouldClaim(b *tier.HeldBlock) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.claimed.Has(ClaimKey(b.ID.Namespace, b.ID.Hash)) || p.claimed.Admits(rankOf(b), dirstate.ClaimCost(b.Parts))
+	return p.claimed.Has(ClaimKey(b.ID.Namespace, b.ID.Hash)) ||
+		p.claimed.Admits(rankOf(b), dirstate.ClaimCost(b.Parts))
 }
 
 // headroomDivisor reserves a fraction of an equal share for each node that is below its share, so

@@ -34,7 +34,7 @@ func TestReplicateTo(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		for i, want := range []paging.PartSet{paging.PartSet{}, rank1, bothTwo, bothTwo, bothTwo, bothTwo} {
+		for i, want := range []paging.PartSet{{}, rank1, bothTwo, bothTwo, bothTwo, bothTwo} {
 			if lacks[i] != want {
 				t.Errorf("block %d: lacks %v, want %v", i, lacks[i], want)
 			}

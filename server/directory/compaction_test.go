@@ -82,7 +82,11 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 		for i := range entries {
 			var changes []byte
 			for j := range dirstate.MaxBatchChanges {
-				changes = dirstate.AppendChange(changes, statetest.SpreadKey(i*dirstate.MaxBatchChanges+j), paging.PartsOf(0))
+				changes = dirstate.AppendChange(
+					changes,
+					statetest.SpreadKey(i*dirstate.MaxBatchChanges+j),
+					paging.PartsOf(0),
+				)
 			}
 			o.sequence++
 			w.propose(t, id, statetest.ClaimBatch(o.id, o.incarnation, o.sequence, changes), 5*time.Second)

@@ -163,7 +163,14 @@ func (api *API) longestPrefixes(
 
 		queried = true
 		for _, blocks := range chains {
-			res, err := api.locator.Locate(ctx, auth.Caller{Tenant: ns.Tenant, Admin: c.Admin}, id, blocks, paging.PartSet{}, false)
+			res, err := api.locator.Locate(
+				ctx,
+				auth.Caller{Tenant: ns.Tenant, Admin: c.Admin},
+				id,
+				blocks,
+				paging.PartSet{},
+				false,
+			)
 			if err != nil {
 				return nil, err
 			}

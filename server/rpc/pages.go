@@ -117,7 +117,12 @@ type chain struct {
 }
 
 // resolveChain decodes m and performs the tenant check for calls without an attachment.
-func (p *pagesService) resolveChain(caller auth.Caller, s *decoder, m chainRequest, parts []uint64) (c chain, err error) {
+func (p *pagesService) resolveChain(
+	caller auth.Caller,
+	s *decoder,
+	m chainRequest,
+	parts []uint64,
+) (c chain, err error) {
 	if c.namespace, c.hashes, err = s.decodeChain(m); err != nil {
 		return chain{}, err
 	}
@@ -238,7 +243,10 @@ func (p *pagesService) Adopt(ctx context.Context, m *kvtierv1.AdoptRequest) (*kv
 }
 
 // ListSlots returns further rows of a lease's slot table.
-func (p *pagesService) ListSlots(ctx context.Context, m *kvtierv1.ListSlotsRequest) (*kvtierv1.ListSlotsResponse, error) {
+func (p *pagesService) ListSlots(
+	ctx context.Context,
+	m *kvtierv1.ListSlotsRequest,
+) (*kvtierv1.ListSlotsResponse, error) {
 	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err

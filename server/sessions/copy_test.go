@@ -35,8 +35,18 @@ func TestCopyBatches(t *testing.T) {
 	ns := &paging.Namespace{Layout: paging.Layout{Parts: []paging.Part{{PageBytes: 100}, {PageBytes: 10}}}}
 	state := &missingBlocks{
 		blocks: make([]cluster.Block, 9),
-		parts:  []paging.PartSet{paging.PartsOf(0), paging.PartsOf(0), paging.PartsOf(0), paging.PartSet{}, paging.PartMask(3), paging.PartMask(3), paging.PartsOf(0), paging.PartsOf(0), paging.PartsOf(0)},
-		rows:   []int{0, 1, 2, 4, 5, 6, 7, 8},
+		parts: []paging.PartSet{
+			paging.PartsOf(0),
+			paging.PartsOf(0),
+			paging.PartsOf(0),
+			{},
+			paging.PartMask(3),
+			paging.PartMask(3),
+			paging.PartsOf(0),
+			paging.PartsOf(0),
+			paging.PartsOf(0),
+		},
+		rows: []int{0, 1, 2, 4, 5, 6, 7, 8},
 	}
 
 	for i := range state.blocks {

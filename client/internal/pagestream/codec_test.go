@@ -61,7 +61,12 @@ func newTestReceiver() *Receiver {
 	layout := &paging.Layout{
 		Parts: []paging.Part{{PageBytes: 4096, BlocksPerPage: 1}, {PageBytes: 8192, BlocksPerPage: 1}},
 	}
-	return &Receiver{Layout: layout, Parts: paging.PartMask(3), Blocks: 2, Alloc: func(size uint64) []byte { return make([]byte, size) }}
+	return &Receiver{
+		Layout: layout,
+		Parts:  paging.PartMask(3),
+		Blocks: 2,
+		Alloc:  func(size uint64) []byte { return make([]byte, size) },
+	}
 }
 
 func encoded(t testing.TB, m *kvtierv1.ReadPagesResponse) []byte {

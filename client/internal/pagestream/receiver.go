@@ -155,7 +155,10 @@ func (in *Receiver) finish() error {
 	if in.SetMode {
 		in.Usable = 0
 		for row := range in.Rows {
-			if have := in.receivedParts(row); !have.IsEmpty() && have.Contains(in.Layout.PagesAt(in.First+row, in.Parts)) {
+			if have := in.receivedParts(
+				row,
+			); !have.IsEmpty() &&
+				have.Contains(in.Layout.PagesAt(in.First+row, in.Parts)) {
 				in.Usable++
 			}
 		}

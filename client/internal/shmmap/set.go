@@ -373,5 +373,9 @@ func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*M
 
 // Search returns the position of an extent in the result of Resolve, and whether it is there.
 func Search(sorted []*Mapping, id paging.ExtentID) (int, bool) {
-	return slices.BinarySearchFunc(sorted, id, func(m *Mapping, id paging.ExtentID) int { return cmp.Compare(m.ID, id) })
+	return slices.BinarySearchFunc(
+		sorted,
+		id,
+		func(m *Mapping, id paging.ExtentID) int { return cmp.Compare(m.ID, id) },
+	)
 }
