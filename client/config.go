@@ -47,6 +47,9 @@ type Config struct {
 	// DevicePool requests access to the node's HBM tier, if it has one. It requires Socket. See
 	// Client.Pool.
 	DevicePool bool
+	// Device is the GPU that the engine runs on: its UUID, or the node's name for it, such as "cuda:3".
+	// By default, the node's devices are assigned to the ranks in order.
+	Device string
 	// DeviceStagingBytes is the size of the writable device memory used by reservations with TierHBM.
 	DeviceStagingBytes int64
 	// Fences requests fence slots. See Client.Fences.
@@ -61,6 +64,7 @@ type Config struct {
 
 	// PrefillRate is the engine's prefill speed in tokens per second, or 0 if unknown. The node
 	// uses it to compare the cost of migrating a session with recomputing it.
+	// Fetches also skip blocks that would load more slowly, unless they set MustLoad.
 	PrefillRate float64
 
 	// CallTimeout limits calls whose context has no deadline, on top of any timeout in the request.
@@ -162,4 +166,12 @@ func (c *Config) validate() error {
 		bad("timeouts must not be negative")
 	}
 	return errors.Join(errs...)
+}
+
+// cutoffRate returns the prefill rate to send with a fetch.
+func (c *Config) cutoffRate(mustLoad bool) float64 {
+	if mustLoad {
+		return 0
+	}
+	return c.PrefillRate
 }

@@ -39,8 +39,8 @@ func (t *cudaTier) Close() error { return errors.Join(t.Arena.Close(), t.device.
 func cudaDrivers(library string) server.Drivers {
 	d := servertest.Drivers()
 	var pool *hbm.Arena
-	d.HBM = func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (attach.HBM, error) {
-		device, err := cuda.Open(cuda.Config{Library: library})
+	d.HBM = func(ctx context.Context, cfg config.Config, name config.Device, log *slog.Logger, added func(string)) (attach.HBM, error) {
+		device, err := cuda.Open(cuda.Config{Library: library, Ordinal: name.Ordinal})
 		if err != nil {
 			return nil, err
 		}

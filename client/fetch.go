@@ -44,6 +44,7 @@ type FetchRequest struct {
 	Timeout     time.Duration // time allowed for loading; 0 returns only resident pages
 	TTL         time.Duration // lease duration; 0 uses the node's default
 	ForGroup    bool          // let the group's other members Adopt the result
+	MustLoad    bool          // load even what Config.PrefillRate would compute sooner
 
 	// Session selects blocks [From, To) of a session instead of Hashes and First. A To of 0 means
 	// the end. Namespace is still used to find the layout.

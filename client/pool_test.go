@@ -415,8 +415,8 @@ func startWithDevice(t *testing.T, below *attach.HBM, device attach.HBM) (*serve
 	drivers := servertest.Drivers()
 	conf.HBMBytes = 32 << 20
 	openHBM := drivers.HBM
-	drivers.HBM = func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (_ attach.HBM, err error) {
-		*below, err = openHBM(ctx, cfg, log, added)
+	drivers.HBM = func(ctx context.Context, cfg config.Config, name config.Device, log *slog.Logger, added func(string)) (_ attach.HBM, err error) {
+		*below, err = openHBM(ctx, cfg, name, log, added)
 		return device, err
 	}
 

@@ -21,7 +21,7 @@ type PrefetchRequest struct {
 	Namespace paging.NamespaceID
 	Hashes    []paging.BlockHash
 	Parts     paging.PartSet // empty means all parts of the layout
-	Tier      Tier           // target tier; only RAM, the default, is supported
+	Tier      Tier           // TierRAM (the default), or TierHBM for the devices that read the parts
 	Priority  int            // 0 to 100, higher goes first
 	Timeout   time.Duration  // when to give up; default 30 s, maximum 10 min
 

@@ -117,6 +117,7 @@ type FetchIntoRequest struct {
 	Region    *Region
 	Blocks    []int // destination block in the region, one per hash
 	Timeout   time.Duration
+	MustLoad  bool   // load even what Config.PrefillRate would compute sooner
 	Wait      *Fence // optional; the copy starts once it is reached
 	Signal    *Fence // optional; raised when the node has stopped writing, even on failure
 
@@ -160,6 +161,7 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 		RegionBlocks: packIndexes(r.Blocks),
 		Timeout:      conn.EncodeDuration(r.Timeout),
 	}
+	req.PrefillTokensPerSecond = c.cfg.cutoffRate(r.MustLoad)
 
 	var err error
 	if req.Wait, err = r.Wait.encode(plane); err == nil {

@@ -157,6 +157,7 @@ func (c *Client) hello() *kvtierv1.Hello {
 		StagingBytes:       uint64(c.cfg.StagingBytes),
 		Ranks:              c.cfg.Ranks,
 		DevicePool:         c.cfg.DevicePool,
+		Device:             c.cfg.Device,
 		DeviceStagingBytes: uint64(c.cfg.DeviceStagingBytes),
 		Fences:             c.cfg.Fences,
 	}

@@ -31,6 +31,7 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 		ForGroup:     r.ForGroup,
 		SessionRange: r.sessionRange(),
 	}
+	req.PrefillTokensPerSecond = p.client.cfg.cutoffRate(r.MustLoad)
 
 	var resp *kvtierv1.FetchResponse
 	early := p.leases.earlyCount.Load()

@@ -160,6 +160,7 @@ func (p *streamPlane) completeLease(lease *Lease, in *pagestream.Receiver) {
 // readPages runs the ReadPages call for the blocks that in expects.
 func (p *streamPlane) readPages(ctx context.Context, r *FetchRequest, in *pagestream.Receiver) error {
 	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: in.Parts.Words(), Mode: r.Mode.encode()}
+	req.PrefillTokensPerSecond = p.client.cfg.cutoffRate(r.MustLoad)
 	var err error
 	if r.Session != "" {
 		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(in.Blocks)}).encode()

@@ -57,9 +57,9 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 		t.Errorf("ended with %v, %v", reason, err)
 	}
 
-	// The loads that the eight readers have started continue.
+	// Reads that have started continue.
 	testutil.Eventually(t, "the queued loads are cancelled",
-		func() bool { return n.Metrics().Hierarchy.InFlightBytes <= 8*diskPage })
+		func() bool { return n.Metrics().Hierarchy.LoadQueuePages == 0 })
 	if m := n.Metrics().Hierarchy; m.PrefetchWasted != int64(ticket.Admitted) || m.PrefetchPinnedBytes != 0 {
 		t.Errorf("wasted %d of %d, %d bytes held", m.PrefetchWasted, ticket.Admitted, m.PrefetchPinnedBytes)
 	}

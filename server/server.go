@@ -93,6 +93,12 @@ func Open(ctx context.Context, cfg config.Config, o Options) (*Server, error) {
 
 func (s *Server) open(ctx context.Context, o Options) (err error) {
 	started := time.Now()
+	s.tiers = tierSet{cfg: s.cfg, opts: o}
+	if o.Drivers.Devices != nil {
+		if s.tiers.devices, err = o.Drivers.Devices(s.cfg); err != nil {
+			return err
+		}
+	}
 	if err := disks.CheckExplicit(s.cfg); err != nil {
 		return err
 	}
@@ -119,7 +125,6 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		peers = &s.member.peers
 	}
 
-	s.tiers = tierSet{cfg: s.cfg, opts: o}
 	if err := s.tiers.open(ctx, peers, s.extentsAdded); err != nil {
 		return err
 	}
@@ -186,12 +191,15 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Config:    s.cfg,
 		Hierarchy: hier,
 		RAM:       s.tiers.ram,
-		HBM:       s.tiers.hbm,
+		Devices:   s.tiers.devices,
 		Accounts:  accounts,
 		Logger:    s.log,
 	})
 
 	s.attachments.Store(attachments)
+	if s.member.cluster != nil {
+		s.member.cluster.SetPlacement(attachments.Placement)
+	}
 
 	s.monitor = &metrics.Monitor{
 		NodeID:      s.identity.Node,
@@ -199,7 +207,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Started:     started,
 		Hierarchy:   hier,
 		RAM:         s.tiers.ram,
-		HBM:         s.tiers.hbm,
+		Devices:     s.tiers.devices,
 		Disks:       s.tiers.disks,
 		Attachments: attachments,
 		HTTPRefused: &s.listeners.httpRefused,

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"log/slog"
 	"slices"
@@ -26,8 +25,11 @@ import (
 type Drivers struct {
 	// RAM is required.
 	RAM func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(tenant string)) (attach.RAM, error)
-	// HBM is used if Config.HBMBytes is set. It is opened before RAM and closed after it.
-	HBM func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(tenant string)) (attach.HBM, error)
+	// Devices resolves Config.Devices without opening them, and fails if one does not exist.
+	Devices func(cfg config.Config) (attach.Devices, error)
+	// HBM opens the tier on one device, if Config.HBMBytes is set. It is opened before RAM and closed
+	// after it.
+	HBM func(ctx context.Context, cfg config.Config, device config.Device, log *slog.Logger, added func(tenant string)) (attach.HBM, error)
 	// NVMe is used if Config.NVMeBytes is set.
 	NVMe disks.OpenFunc
 }
@@ -37,10 +39,10 @@ type tierSet struct {
 	cfg  config.Config
 	opts Options
 
-	hier  *tier.Hierarchy
-	ram   attach.RAM
-	hbm   attach.HBM // optional
-	disks *disks.Manager
+	hier    *tier.Hierarchy
+	ram     attach.RAM
+	devices attach.Devices
+	disks   *disks.Manager
 
 	changes *changefeed.Feed // of hier
 }
@@ -48,15 +50,9 @@ type tierSet struct {
 // open opens the memory tiers and the hierarchy, but does not start the disks. peers is nil on a
 // standalone node. The caller must call close even if open fails.
 func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(tenant string)) error {
-	if t.cfg.HBMBytes > 0 {
-		if t.opts.Drivers.HBM == nil {
-			return fmt.Errorf("hbm: no device driver is available; set hbm to 0: %w", paging.ErrInvalid)
-		}
-		hbm, err := t.opts.Drivers.HBM(ctx, t.cfg, t.opts.Logger, extentsAdded)
-		if err != nil {
-			return fmt.Errorf("hbm tier: %w", err)
-		}
-		t.hbm = hbm
+	devices, err := t.openDevices(ctx, extentsAdded)
+	if err != nil {
+		return err
 	}
 
 	ram, err := t.opts.Drivers.RAM(ctx, t.cfg, t.opts.Logger, extentsAdded)
@@ -79,10 +75,6 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(
 		}
 	}
 
-	var devices []tier.Device
-	if t.hbm != nil {
-		devices = append(devices, t.hbm)
-	}
 	t.hier, err = tier.Open(ctx, tier.Config{
 		Arena:         t.ram,
 		Disks:         t.disks.Configs(),
@@ -104,16 +96,44 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(
 	return nil
 }
 
+// openDevices opens the HBM tier on every device. It leaves out devices that fail, unless all do.
+func (t *tierSet) openDevices(ctx context.Context, extentsAdded func(tenant string)) (opened []tier.Device, _ error) {
+	if t.cfg.HBMBytes == 0 {
+		return nil, nil
+	}
+	if t.opts.Drivers.HBM == nil || len(t.devices) == 0 {
+		return nil, fmt.Errorf("hbm: no device driver is available; set hbm to 0: %w", paging.ErrInvalid)
+	}
+
+	var errs []error
+	for _, d := range t.devices {
+		log := t.opts.Logger.With("device", d.String())
+		hbm, err := t.opts.Drivers.HBM(ctx, t.cfg, d.Device, log, extentsAdded)
+		if err != nil {
+			log.Error("failed to open the HBM tier on a device", "error", err)
+			errs = append(errs, fmt.Errorf("hbm tier on %v: %w", d, err))
+			d.Failure = err.Error()
+			continue
+		}
+
+		d.HBM, d.Index = hbm, len(opened)
+		d.Kind, d.UUID = hbm.Pool().Driver, hbm.Pool().UUID // resolves "auto"
+		opened = append(opened, hbm)
+	}
+	if len(opened) == 0 {
+		return nil, errors.Join(errs...)
+	}
+	return opened, nil
+}
+
 // usage returns the budget and the used bytes of each tier, for the planner.
 func (t *tierSet) usage() (budget, used placement.TierBytes) {
 	u := t.ram.Usage()
 	budget[placement.RAM], used[placement.RAM] = u.BudgetBytes, u.PageBytes
 	u = disks.Total(t.disks.Statuses()).Usage
 	budget[placement.NVMe], used[placement.NVMe] = u.BudgetBytes, u.PageBytes
-	if t.hbm != nil {
-		u = t.hbm.Usage()
-		budget[placement.HBM], used[placement.HBM] = u.BudgetBytes, u.PageBytes
-	}
+	u = t.devices.TotalUsage()
+	budget[placement.HBM], used[placement.HBM] = u.BudgetBytes, u.PageBytes
 	return budget, used
 }
 
@@ -135,9 +155,12 @@ func (t *tierSet) close(ctx context.Context) error {
 	if t.disks != nil {
 		errs = append(errs, t.disks.Close())
 	}
-	for _, driver := range []io.Closer{t.ram, t.hbm} {
-		if driver != nil {
-			errs = append(errs, driver.Close())
+	if t.ram != nil {
+		errs = append(errs, t.ram.Close())
+	}
+	for _, d := range t.devices {
+		if d.HBM != nil {
+			errs = append(errs, d.HBM.Close())
 		}
 	}
 	return errors.Join(errs...)

@@ -486,10 +486,10 @@ func (f *fetch) grantLocked() *PinnedPages {
 	}
 	pinned.Misses = f.missesLocked(pinned.Tiers)
 	h.metrics.Holds++
-	if f.req.Migration {
-		h.metrics.MigratedBlocks += int64(pinned.Usable)
-	} else {
+	if !f.req.Migration {
 		h.metrics.countFetch(blockTokens, len(f.rows), pinned)
+	} else if f.target == h.catalog.ram {
+		h.metrics.MigratedBlocks += int64(pinned.Usable)
 	}
 	return pinned
 }

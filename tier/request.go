@@ -84,3 +84,15 @@ type CommitRow struct {
 	// not committed.
 	From []io.ReaderAt
 }
+
+// Placement says where the parts of a layout are needed.
+type Placement struct {
+	Devices   []DeviceParts // a part that several ranks read may be on several devices
+	NUMANodes []int         // as in FetchRequest
+}
+
+// DeviceParts is the parts that one device needs.
+type DeviceParts struct {
+	Device int // index into Config.Devices
+	Parts  paging.PartSet
+}

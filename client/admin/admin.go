@@ -117,6 +117,9 @@ type TierStatus struct {
 	// NVMe tier only.
 	DroppedWritebacks uint64       `json:"dropped_writebacks"` // dirty blocks that never reached a disk
 	Disks             []DiskStatus `json:"disks"`
+
+	// Devices holds the usage of each device of the HBM tier, named by its Device field.
+	Devices []TierStatus `json:"devices,omitempty"`
 }
 
 // DiskStatus is the usage and health of one disk. Counters start when the node does.
@@ -254,6 +257,7 @@ func decodeTiers(in []*kvtierv1.TierStatus) []TierStatus {
 
 			DroppedWritebacks: t.GetDroppedWritebacks(),
 			Disks:             decodeDisks(t.GetDisks()),
+			Devices:           decodeTiers(t.GetDevices()),
 		}
 	}
 	return out

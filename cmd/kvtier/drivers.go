@@ -16,13 +16,13 @@ import (
 	"github.com/kvtier/kvtier/tier/ram"
 )
 
-// drivers opens the production tiers. It remembers the HBM arena so that RAM can be registered with
-// its device.
-type drivers struct{ hbm *hbm.Arena }
+// drivers opens the production tiers. It remembers the HBM arenas so that RAM can be registered with
+// their devices.
+type drivers struct{ hbm hbm.Arenas }
 
 func nodeDrivers() server.Drivers {
 	d := new(drivers)
-	return server.Drivers{HBM: d.openHBM, RAM: d.openRAM, NVMe: disks.OpenNVMe}
+	return server.Drivers{Devices: doctor.LocalHost().FindDevices, HBM: d.openHBM, RAM: d.openRAM, NVMe: disks.OpenNVMe}
 }
 
 // deviceTier is an HBM arena that owns its device.
@@ -36,10 +36,11 @@ func (t *deviceTier) Close() error { return errors.Join(t.Arena.Close(), t.devic
 func (d *drivers) openHBM(
 	ctx context.Context,
 	c config.Config,
+	name config.Device,
 	log *slog.Logger,
 	added func(tenant string),
 ) (attach.HBM, error) {
-	device, err := doctor.OpenDevice(doctor.LocalHost(), c, log)
+	device, err := doctor.OpenDevice(doctor.LocalHost(), name, int64(c.HBMBytes), log)
 	if err != nil {
 		return nil, err
 	}
@@ -64,7 +65,7 @@ func (d *drivers) openHBM(
 	if err != nil {
 		return nil, errors.Join(err, device.Close())
 	}
-	d.hbm = a
+	d.hbm = append(d.hbm, a)
 	return &deviceTier{a, device}, nil
 }
 

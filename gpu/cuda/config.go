@@ -27,6 +27,7 @@ type DeviceReport struct {
 	TotalBytes int64
 	Compute    string // such as "9.0"
 	Units      int
+	PCIAddress string // as in /sys/bus/pci/devices
 	VMM        bool   // supports the virtual memory management API
 	PosixFD    bool   // pools can be exported as descriptors
 	Batches    bool   // cuMemcpyBatchAsync is used

@@ -124,6 +124,7 @@ var entries = [entryCount]struct {
 // Constants of the driver API.
 const (
 	attrUnits, attrMajor, attrMinor, attrVMM, attrPosixFD = 16, 75, 76, 102, 103
+	attrPCIBus, attrPCIDevice, attrPCIDomain              = 33, 34, 50
 	locationDevice, allocationPinned, handlePosixFD       = 1, 1, 1
 	accessRead, accessReadWrite                           = 1, 3
 	streamNonBlocking, eventDisableTiming                 = 1, 2

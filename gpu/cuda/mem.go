@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math"
 	"os"
+	"sync"
 	"time"
 	"unsafe"
 
@@ -222,14 +223,13 @@ func (d *Device) Register(b []byte) (gpu.Mem, error) {
 
 	m := &mem{dev: d, size: int64(len(b)), host: b}
 	err := d.callWithoutLock(func() error {
-		if err := d.lib.call(memHostRegister, uintptr(unsafe.Pointer(&b[0])), uintptr(whole),
-			registerPortable|registerDeviceMap); err != nil {
+		if err := d.lib.registerHost(b, whole); err != nil {
 			return err
 		}
 
 		if err := d.lib.call(memHostGetDevicePointer, uintptr(unsafe.Pointer(&m.at)), uintptr(unsafe.Pointer(&b[0])),
 			0); err != nil {
-			return errors.Join(err, d.lib.call(memHostUnregister, uintptr(unsafe.Pointer(&b[0]))))
+			return errors.Join(err, d.lib.unregisterHost(b))
 		}
 		return nil
 	})
@@ -307,7 +307,7 @@ func (m *mem) release() error {
 	lib := m.dev.lib
 	switch {
 	case m.registered():
-		return lib.call(memHostUnregister, uintptr(unsafe.Pointer(&m.host[0])))
+		return lib.unregisterHost(m.host)
 	case !m.mapped && m.imported:
 		return lib.call(ipcCloseMemHandle, uintptr(m.at))
 	case !m.mapped:
@@ -316,4 +316,48 @@ func (m *mem) release() error {
 
 	return errors.Join(lib.call(memUnmap, uintptr(m.at), uintptr(m.size)), m.freeAddresses(),
 		lib.call(memRelease, uintptr(m.handle)))
+}
+
+// registrations records which devices use each registered range. The driver registers a range once
+// per process, for all devices, and rejects a second attempt. Each Device has its own library value.
+var registrations = struct {
+	sync.Mutex
+	users map[hostRange]map[*library]bool
+}{users: map[hostRange]map[*library]bool{}}
+
+type hostRange struct {
+	start *byte
+	bytes int
+}
+
+// registerHost page-locks b, rounded up to the given size, unless another device has done so.
+func (l *library) registerHost(b []byte, bytes int) error {
+	registrations.Lock()
+	defer registrations.Unlock()
+
+	key := hostRange{&b[0], len(b)}
+	if users := registrations.users[key]; users != nil && !users[l] {
+		users[l] = true
+		return nil
+	}
+
+	err := l.call(memHostRegister, uintptr(unsafe.Pointer(&b[0])), uintptr(bytes), registerPortable|registerDeviceMap)
+	if err == nil {
+		registrations.users[key] = map[*library]bool{l: true}
+	}
+	return err
+}
+
+// unregisterHost undoes registerHost.
+func (l *library) unregisterHost(b []byte) error {
+	registrations.Lock()
+	defer registrations.Unlock()
+
+	key := hostRange{&b[0], len(b)}
+	delete(registrations.users[key], l)
+	if len(registrations.users[key]) > 0 {
+		return nil
+	}
+	delete(registrations.users, key)
+	return l.call(memHostUnregister, uintptr(unsafe.Pointer(&b[0])))
 }

@@ -64,6 +64,7 @@ func (l *library) describe(ordinal int) (d DeviceReport, device int32, err error
 	d.Name = string(text)
 	d.TotalBytes = int64(total)
 	d.Units = attr(attrUnits)
+	d.PCIAddress = fmt.Sprintf("%04x:%02x:%02x.0", attr(attrPCIDomain), attr(attrPCIBus), attr(attrPCIDevice))
 	d.VMM = attr(attrVMM) != 0
 	d.PosixFD = attr(attrPosixFD) != 0
 	major := attr(attrMajor)

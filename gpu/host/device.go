@@ -19,6 +19,8 @@ import (
 
 // Config describes a device.
 type Config struct {
+	// Ordinal distinguishes the emulated devices of one machine, from 0 to 255.
+	Ordinal int
 	// MemoryBytes is the total that Alloc may allocate. It is required.
 	MemoryBytes int64
 	// PageSum implements the checksum kernel. If it is nil, that kernel is unsupported.
@@ -64,13 +66,15 @@ func Open(cfg Config) (*Device, error) {
 		kernels = append(kernels, gpu.PageSumKernel)
 	}
 
+	uuid := machineID()
+	uuid[len(uuid)-1] ^= byte(cfg.Ordinal)
 	return &Device{
 		cfg: cfg,
 		info: gpu.Info{
 			Driver:        "host",
 			Name:          "host memory",
 			Arch:          attn.Supported()[0].String(),
-			UUID:          machineID(),
+			UUID:          uuid,
 			TotalBytes:    cfg.MemoryBytes,
 			GranuleBytes:  granule,
 			Units:         cfg.Workers,

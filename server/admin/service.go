@@ -255,7 +255,12 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 	var all []*kvtierv1.TierStatus
 	if m.HBM != nil {
 		hbm := usageStatus(kvtierv1.Tier_TIER_HBM, m.HBM)
-		hbm.Device = s.Monitor.HBM.Pool().Driver
+		hbm.Device = s.Monitor.Devices[0].Kind
+		for _, d := range s.Monitor.Devices {
+			device := usageStatus(kvtierv1.Tier_TIER_HBM, new(m.Devices[d.String()]))
+			device.Device = d.String()
+			hbm.Devices = append(hbm.Devices, device)
+		}
 		hbm.HitBlocks = uint64(h.DeviceHitBlocks)
 		hbm.EvictedBlocks = uint64(h.DeviceEvictedBlocks)
 		hbm.Blocks = uint64(h.DeviceBlocks)

@@ -16,6 +16,7 @@ const minTokenTTL = 10 * time.Minute
 // sharedPins is a reference-counted set of pinned pages.
 type sharedPins struct {
 	*tier.PinnedPages
+	pool HBM // the device that holds them; nil for RAM
 	refs atomic.Int32
 }
 

@@ -47,8 +47,10 @@ type Attachment struct {
 	engine     string
 	version    string
 	ranks      []uint32
-	group      *group // nil if not in a group
-	usesPool   bool   // the engine maps the HBM pool
+	group      *group  // nil if not in a group
+	gpu        *Device // the device that the engine runs on, or nil
+	hbm        HBM     // its HBM tier, if the engine maps that pool
+	numaNodes  []int   // the NUMA node of gpu, once per part; nil if unknown
 	attachedAt time.Time
 
 	ended  chan struct{}   // closed when the node ends the stream

@@ -17,10 +17,10 @@ type deviceStaging struct {
 }
 
 // newDeviceStaging allocates up to wanted bytes, halving the size until it fits the HBM budget.
-func (p *memoryPool) newDeviceStaging(wanted uint64) (deviceStaging, error) {
+func (p *memoryPool) newDeviceStaging(hbm HBM, wanted uint64) (deviceStaging, error) {
 	bytes := int64(min(roundUpToUnit(wanted), 1<<46))
 	for {
-		mem, err := p.hbm.NewStaging(bytes)
+		mem, err := hbm.NewStaging(bytes)
 		if errors.Is(err, paging.ErrNoSpace) && bytes > paging.UnitBytes {
 			bytes = roundUpToUnit(bytes / 2)
 			continue

@@ -13,8 +13,8 @@ import (
 // mappableExtents returns all memory that the engine is allowed to map.
 func (a *Attachment) mappableExtents() []shm.Extent {
 	all := append(a.mgr.memory.ram.Extents(a.caller.Tenant), a.privateExtents()...)
-	if a.usesPool {
-		all = append(all, a.mgr.memory.hbm.Extents(a.caller.Tenant)...)
+	if a.hbm != nil {
+		all = append(all, a.hbm.Extents(a.caller.Tenant)...)
 	}
 	return all
 }
@@ -58,8 +58,8 @@ func (a *Attachment) extentsAdded() {
 // addMappers adjusts the arenas' count of processes that may map the tenant's memory.
 func (a *Attachment) addMappers(change int) {
 	a.mgr.memory.ram.AddMappers(a.caller.Tenant, change)
-	if a.usesPool {
-		a.mgr.memory.hbm.AddMappers(a.caller.Tenant, change)
+	if a.hbm != nil {
+		a.hbm.AddMappers(a.caller.Tenant, change)
 	}
 }
 
@@ -76,7 +76,7 @@ func (a *Attachment) awaitDeviceIdle(conn *shm.FDConn) error {
 	for {
 		ctx := a.ctx
 		cancel := context.CancelFunc(func() {})
-		if !a.usesPool || conn.Finished() {
+		if a.hbm == nil || conn.Finished() {
 			if a.fencedLeases() == 0 {
 				return nil
 			}

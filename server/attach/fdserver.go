@@ -74,7 +74,7 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 	}
 	defer s.conns.Release(a.caller.Tenant, 1)
 
-	if a.usesPool || a.fences.id != 0 {
+	if a.hbm != nil || a.fences.id != 0 {
 		if err := conn.WatchProcess(); err != nil {
 			s.log.Warn("cannot watch the engine process; its device is assumed idle once its fd socket closes",
 				"attachment", a.id.Short(), "error", err)

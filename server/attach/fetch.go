@@ -43,6 +43,7 @@ func (a *Attachment) Fetch(ctx context.Context, r *FetchRequest, resp *kvtierv1.
 	if err != nil {
 		return err
 	}
+	req.NUMANodes = a.preferredNUMANodes(req.Namespace, layout)
 	pages, err := a.pinPages(ctx, req)
 	if err != nil {
 		return err
@@ -67,13 +68,10 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	if err := a.mgr.CheckServing(); err != nil {
 		return req, nil, err
 	}
-	if r.Target == paging.TierHBM && !a.usesPool {
-		if a.mgr.memory.hbm == nil {
-			return req, nil, fmt.Errorf("cannot fetch to the HBM tier: this node has none (see --hbm): %w",
-				paging.ErrInvalid)
-		}
-		return req, nil, fmt.Errorf("cannot fetch to HBM: attach with device_pool: %w", paging.ErrInvalid)
+	if r.Target == paging.TierHBM && a.hbm == nil {
+		return req, nil, a.noHBMError()
 	}
+	req.Device = a.deviceIndex()
 
 	if layout, err = a.resolveLayout(r.Namespace); err != nil {
 		return req, nil, err
@@ -142,6 +140,9 @@ func (a *Attachment) grantLease(
 	var pins pinSet = pages
 	if r.ForGroup {
 		shared := &sharedPins{PinnedPages: pages}
+		if r.Target == paging.TierHBM {
+			shared.pool = a.hbm
+		}
 		pins = shared.ref()
 		token, err := a.group.registerFetch(&groupFetch{
 			pins:      shared.ref(),
@@ -219,6 +220,12 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 		return nil, err
 	}
 
+	// Extent ids are per device, so these slots would name other pages in another pool.
+	if pins.pool != nil && pins.pool != a.hbm {
+		pins.Release()
+		return nil, fmt.Errorf("the group fetch is in the HBM of a device that this rank does not map; "+
+			"fetch to RAM for the group, and then to HBM on each rank: %w", paging.ErrInvalid)
+	}
 	if !pins.Parts.Contains(parts) {
 		pins.Release()
 		return nil, fmt.Errorf(

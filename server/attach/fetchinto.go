@@ -46,9 +46,10 @@ func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtie
 	}
 	defer a.releaseRegion(reg)
 
+	r.Device, r.NUMANodes = a.deviceIndex(), a.numaNodes
 	x := &regionCopy{
 		hier:     a.mgr.hier,
-		hbm:      a.mgr.memory.hbm,
+		hbm:      a.hbm,
 		shutdown: a.mgr.serving.Done(),
 		region:   reg,
 		request:  r,
@@ -173,12 +174,15 @@ func (x *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 	}
 
 	h, err := x.hier.Fetch(loadCtx, tier.FetchRequest{
-		Namespace: x.request.Namespace,
-		Hashes:    hashes,
-		First:     x.request.First + x.done,
-		Parts:     x.parts,
-		Target:    via,
-		Resident:  via == paging.TierHBM || x.request.Timeout <= 0,
+		Namespace:   x.request.Namespace,
+		Hashes:      hashes,
+		First:       x.request.First + x.done,
+		Parts:       x.parts,
+		Target:      via,
+		Device:      x.request.Device,
+		NUMANodes:   x.request.NUMANodes,
+		PrefillRate: x.request.PrefillRate,
+		Resident:    via == paging.TierHBM || x.request.Timeout <= 0,
 	})
 	if err != nil {
 		return err

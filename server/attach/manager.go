@@ -24,21 +24,22 @@ import (
 
 var errShuttingDown = fmt.Errorf("node is shutting down: %w", paging.ErrUnavailable)
 
-// Options holds the dependencies of a Manager. Only HBM is optional.
+// Options holds the dependencies of a Manager. Only Devices is optional.
 type Options struct {
 	Config    config.Config // with defaults applied
 	Hierarchy *tier.Hierarchy
 	RAM       RAM
-	HBM       HBM
+	Devices   Devices
 	Accounts  *auth.Accounts
 	Logger    *slog.Logger
 }
 
 // Manager creates attachments and owns the limits they share. It is safe for concurrent use.
 type Manager struct {
-	cfg  config.Config
-	log  *slog.Logger
-	hier *tier.Hierarchy
+	cfg     config.Config
+	log     *slog.Logger
+	hier    *tier.Hierarchy
+	devices Devices
 
 	serving     context.Context // cancelled by BeginShutdown
 	stopServing context.CancelFunc
@@ -63,12 +64,12 @@ func NewManager(o Options) *Manager {
 		cfg:            o.Config,
 		log:            o.Logger,
 		hier:           o.Hierarchy,
+		devices:        o.Devices,
 		attachments:    registry{limiter: o.Accounts.NewLimiter(maxAttachments), byID: map[ID]*Attachment{}},
 		groups:         groupTable{pageLimiter: o.Accounts.NewLimiter(maxNodePages)},
 		prefetchBudget: prefetchBudget{limit: int64(o.Config.PrefetchBytes)},
 		memory: memoryPool{
 			ram:            o.RAM,
-			hbm:            o.HBM,
 			log:            o.Logger,
 			stagingLimiter: o.Accounts.NewLimiter(o.RAM.StagingAvailable()),
 			stagingBudget:  o.RAM.StagingAvailable(),
@@ -129,7 +130,6 @@ func (m *Manager) Attach(
 		engine:       hello.GetEngine(),
 		version:      hello.GetEngineVersion(),
 		ranks:        slices.Compact(slices.Sorted(slices.Values(hello.GetRanks()))),
-		usesPool:     hello.GetDevicePool() && m.memory.hbm != nil,
 		attachedAt:   time.Now(),
 		ended:        make(chan struct{}),
 		outbox:       outbox{signal: make(chan struct{}, 1)},
@@ -138,7 +138,10 @@ func (m *Manager) Attach(
 		leases:       leaseTable{quota: leaseQuota{m.groups.pageLimiter, caller.Tenant}},
 	}
 
-	var err error
+	err := a.chooseDevice(hello.GetDevice(), hello.GetDevicePool())
+	if err != nil {
+		return nil, nil, err
+	}
 	if name := hello.GetGroupId(); name != "" {
 		if a.group, err = m.groups.join(groupKey{caller.Tenant, name}, hello.GetGroupSecret(), a.ranks); err != nil {
 			return nil, nil, err
@@ -150,8 +153,8 @@ func (m *Manager) Attach(
 	// Allocate the engine's memory before publishing the attachment, and roll back on any failure.
 	a.autoStaging = hello.GetStagingBytes() == 0
 	err = a.growStagingUpTo(ctx, m.memory.initialStagingSize(caller.Tenant, hello.GetStagingBytes()), paging.UnitBytes)
-	if err == nil && a.usesPool && hello.GetDeviceStagingBytes() > 0 {
-		a.device, err = m.memory.newDeviceStaging(hello.GetDeviceStagingBytes())
+	if err == nil && a.hbm != nil && hello.GetDeviceStagingBytes() > 0 {
+		a.device, err = m.memory.newDeviceStaging(a.hbm, hello.GetDeviceStagingBytes())
 	}
 	if err == nil && hello.GetFences() {
 		err = a.fences.open(m.memory.nextExtentID())
@@ -181,7 +184,7 @@ func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 		ProtocolVersion: wire.ProtocolVersion,
 		FdSocket:        m.cfg.FDSocket,
 		Tenant:          a.caller.Tenant,
-		Arenas:          m.memory.describeArenas(),
+		Arenas:          a.describeArenas(),
 		StagingExtent:   uint32(a.staging.newestExtent()),
 		StagingBytes:    uint64(a.staging.bytes),
 		LeaseTtl:        durationpb.New(m.cfg.LeaseTTL),

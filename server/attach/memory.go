@@ -1,6 +1,7 @@
 package attach
 
 import (
+	"cmp"
 	"log/slog"
 	"os"
 	"sync/atomic"
@@ -36,7 +37,7 @@ type RAM interface {
 	ReleaseStaging(bytes int64)
 }
 
-// HBM is the driver of the device tier.
+// HBM is the driver of the HBM tier on one device.
 type HBM interface {
 	tier.Device
 	Mappable
@@ -52,7 +53,6 @@ type HBM interface {
 // concurrent use.
 type memoryPool struct {
 	ram            RAM
-	hbm            HBM // nil without an HBM tier
 	log            *slog.Logger
 	stagingLimiter *auth.FairLimiter // bytes of the RAM budget used outside the arena
 	stagingBudget  int64             // the total of stagingLimiter
@@ -66,17 +66,18 @@ func (p *memoryPool) nextExtentID() paging.ExtentID {
 }
 
 // describeArenas lists the arenas for the Welcome message.
-func (p *memoryPool) describeArenas() []*kvtierv1.Arena {
+func (a *Attachment) describeArenas() []*kvtierv1.Arena {
 	arenas := []*kvtierv1.Arena{
 		{Id: ramArena, Tier: kvtierv1.Tier_TIER_RAM, Device: "host", SlotAlignBytes: paging.UnitBytes},
 		{Id: stagingArena, Device: "host", SlotAlignBytes: paging.UnitBytes},
 	}
 
-	if p.hbm == nil {
+	device := cmp.Or(a.gpu, a.mgr.devices.ofRank(0))
+	if device == nil || device.HBM == nil {
 		return arenas
 	}
 
-	pool := p.hbm.Pool()
+	pool := device.HBM.Pool()
 	onDevice := func(id uint32) *kvtierv1.Arena {
 		arena := &kvtierv1.Arena{Id: id, Device: pool.Driver, DeviceName: pool.Name, SlotAlignBytes: paging.UnitBytes}
 		if pool.UUID != ([16]byte{}) {

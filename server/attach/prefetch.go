@@ -1,6 +1,7 @@
 package attach
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"fmt"
@@ -28,6 +29,9 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	if err != nil {
 		return nil, err
 	}
+	if req.Target == paging.TierHBM && req.Parts.IsEmpty() {
+		req.Parts = layout.PartsOfRanks(a.ranks)
+	}
 	if req.Parts, err = ResolveParts(layout, req.Parts); err != nil {
 		return nil, err
 	}
@@ -51,26 +55,26 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	unused := int64(blocks) * blockBytes
 	defer func() { budget.release(unused) }()
 
-	handle, err := a.mgr.hier.Prefetch(req)
+	handle, err := a.startPrefetch(req, layout)
 	if err != nil {
 		return nil, err
 	}
 
 	ticket := a.mgr.nextID()
 	ctx, cancel := context.WithDeadline(a.ctx, req.Deadline)
-	p := &prefetch{handle: handle, cancel: cancel, deadline: req.Deadline, reported: handle.Admitted == 0}
+	p := &prefetch{handle: handle, cancel: cancel, deadline: req.Deadline, reported: handle.admitted == 0}
 	if !a.prefetches.add(ticket, p) {
 		p.stop()
 		return nil, errDetached
 	}
 
-	resp.RefusedBlocks += uint32(handle.Refused)
-	if handle.Admitted == 0 {
+	resp.RefusedBlocks += uint32(handle.refused)
+	if handle.admitted == 0 {
 		return resp, nil
 	}
 
 	// The admitted blocks stay charged to the budget until they have been loaded.
-	inFlight := int64(handle.Admitted) * blockBytes
+	inFlight := int64(handle.admitted) * blockBytes
 	unused -= inFlight
 	a.mgr.workers.Go(func() {
 		a.prefetches.trackProgress(ctx, p, a.outbox.signal)
@@ -78,7 +82,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	})
 
 	resp.Ticket = ticket
-	resp.AdmittedBlocks = uint32(handle.Admitted)
+	resp.AdmittedBlocks = uint32(handle.admitted)
 	return resp, nil
 }
 
@@ -95,6 +99,70 @@ func meanBlockBytes(l *paging.Layout, parts paging.PartSet, blocks int) int64 {
 		total += needed * roundUpToUnit(int64(part.PageBytes)) / int64(part.BlocksPerPage)
 	}
 	return max(1, total/int64(max(blocks, 1)))
+}
+
+// prefetchGroup combines the prefetches of one request, of which there is one per device for HBM.
+type prefetchGroup struct {
+	handles           []*tier.PrefetchHandle
+	admitted, refused int // blocks, on the device that has the most
+
+	// Used only by next.
+	finished int     // handles
+	arrivals []uint8 // per block: handles that have reported it
+	reason   paging.Reason
+}
+
+func (a *Attachment) startPrefetch(req tier.PrefetchRequest, layout *paging.Layout) (*prefetchGroup, error) {
+	placement := a.placement(req.Namespace, layout, req.Parts)
+	req.NUMANodes = placement.NUMANodes
+	if req.Target != paging.TierHBM {
+		placement.Devices = []tier.DeviceParts{{Parts: req.Parts}}
+	} else if len(placement.Devices) == 0 {
+		return nil, a.noHBMError()
+	}
+
+	g := &prefetchGroup{arrivals: make([]uint8, len(req.Hashes))}
+	for _, target := range placement.Devices {
+		req.Device, req.Parts = target.Device, target.Parts
+		handle, err := a.mgr.hier.Prefetch(req)
+		if err != nil {
+			g.cancel()
+			return nil, err
+		}
+
+		g.handles = append(g.handles, handle)
+		g.admitted = max(g.admitted, handle.Admitted)
+		g.refused = max(g.refused, handle.Refused)
+	}
+	return g, nil
+}
+
+// next is like tier.PrefetchHandle.Next. A block is ready once every device has it.
+func (g *prefetchGroup) next(ctx context.Context) (ready []int, done bool, reason paging.Reason, err error) {
+	for len(ready) == 0 && g.finished < len(g.handles) {
+		blocks, finished, reason, err := g.handles[g.finished].Next(ctx)
+		if err != nil {
+			return nil, false, paging.ReasonNone, err
+		}
+		if finished {
+			g.finished++
+			g.reason = cmp.Or(g.reason, reason)
+		}
+
+		for _, block := range blocks {
+			g.arrivals[block]++
+			if int(g.arrivals[block]) == len(g.handles) {
+				ready = append(ready, block)
+			}
+		}
+	}
+	return ready, g.finished == len(g.handles), g.reason, nil
+}
+
+func (g *prefetchGroup) cancel() {
+	for _, handle := range g.handles {
+		handle.Cancel()
+	}
 }
 
 // CancelPrefetch stops a prefetch. Its end is still reported through TakeEvents.
@@ -125,7 +193,7 @@ func (b *prefetchBudget) release(bytes int64) { b.used.Add(-bytes) }
 
 // prefetch is one ticket. The hierarchy pins its pages until they are used or the deadline passes.
 type prefetch struct {
-	handle   *tier.PrefetchHandle
+	handle   *prefetchGroup
 	cancel   context.CancelFunc
 	deadline time.Time
 
@@ -139,7 +207,7 @@ type prefetch struct {
 // stop cancels pending loads and unpins unused pages.
 func (p *prefetch) stop() {
 	p.cancel()
-	p.handle.Cancel()
+	p.handle.cancel()
 }
 
 // prefetchTable holds the prefetches of one attachment. It is safe for concurrent use.
@@ -195,9 +263,9 @@ func (t *prefetchTable) close() {
 // trackProgress records loaded blocks and signals notify, until p is done or ctx ends.
 func (t *prefetchTable) trackProgress(ctx context.Context, p *prefetch, notify chan<- struct{}) {
 	for {
-		ready, done, reason, err := p.handle.Next(ctx)
+		ready, done, reason, err := p.handle.next(ctx)
 		if err != nil {
-			p.handle.Cancel()
+			p.handle.cancel()
 			done = true
 			reason = paging.ReasonCancelled
 			if ctx.Err() == context.DeadlineExceeded {

@@ -75,7 +75,7 @@ func (a *Attachment) ReceiveRegionFD(e shm.Extent) {
 	fd := regionFD{uint32(e.ID), e.File(), e.Bytes, e.Kind}
 	unwanted := fd.file
 	a.mu.Lock()
-	if a.state == attached && (a.usesPool || fd.kind == shm.KindFile) {
+	if a.state == attached && (a.hbm != nil || fd.kind == shm.KindFile) {
 		unwanted = a.regions.addPending(fd)
 	}
 	a.mu.Unlock()
@@ -246,7 +246,7 @@ func (a *Attachment) openRegion(r *region, fd regionFD) (err error) {
 			paging.ErrDenied,
 		)
 	}
-	r.mem, err = a.mgr.memory.hbm.NewRegion(fd.file, fd.bytes)
+	r.mem, err = a.hbm.NewRegion(fd.file, fd.bytes)
 	return err
 }
 

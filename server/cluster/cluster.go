@@ -124,6 +124,8 @@ type Node struct {
 	suspectPages      chan paging.PageID
 	announcer         announcer
 	lastNamespaceScan time.Time // owned by maintenanceLoop
+
+	placement atomic.Pointer[PlacementFunc]
 }
 
 // New opens the peer port, gossip and the local directory replica. The node serves no pages until

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -143,6 +144,10 @@ func (s peerService) PullBlocks(
 		parts:     parts,
 		target:    paging.Tier(req.GetTier()),
 		reasons:   make([]byte, len(hashes)),
+	}
+
+	if place := s.node.placement.Load(); place != nil {
+		p.placement = (*place)(ns, cmp.Or(parts, ns.Layout.AllParts()))
 	}
 
 	flush := p.target == paging.TierNVMe

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -26,6 +27,7 @@ type pull struct {
 	positions []uint32
 	parts     paging.PartSet
 	target    paging.Tier
+	placement tier.Placement
 	reasons   []byte // a paging.Reason per block
 }
 
@@ -99,24 +101,29 @@ func (p *pull) tryFetch(ctx context.Context, rows []int) (refused []int, full pa
 		p.reasons[i] = byte(paging.ReasonNone)
 	}
 
-	pinned, err := p.h.Fetch(
-		ctx,
-		tier.FetchRequest{
-			Namespace: p.namespace,
-			Hashes:    hashes,
-			Parts:     p.parts,
-			Mode:      tier.ModeSet,
-			Target:    p.target,
-			Positions: positions,
-			Migration: true,
-		},
-	)
+	req := tier.FetchRequest{
+		Namespace: p.namespace,
+		Hashes:    hashes,
+		Mode:      tier.ModeSet,
+		Positions: positions,
+		Migration: true,
+		NUMANodes: p.placement.NUMANodes,
+	}
+	fetch := func(target paging.Tier, to tier.DeviceParts) (*tier.PinnedPages, error) {
+		req.Target, req.Device, req.Parts = target, to.Device, to.Parts
+		return p.h.Fetch(ctx, req)
+	}
+
+	if p.target == paging.TierHBM && len(p.placement.Devices) == 0 {
+		return nil, 0, fmt.Errorf("the target has no HBM tier for these pages: %w", paging.ErrInvalid)
+	}
+	inRAM, err := fetch(paging.TierRAM, tier.DeviceParts{Parts: p.parts})
 	if err != nil {
 		return nil, 0, err
 	}
-	defer pinned.Release()
+	defer inRAM.Release()
 
-	for _, s := range pinned.Misses {
+	for _, s := range inRAM.Misses {
 		for k := s.Block; k < s.Block+s.Count; k++ {
 			p.reasons[rows[k]] = byte(s.Reason)
 			if s.Reason == paging.ReasonNoSpace || s.Reason == paging.ReasonOverQuota {
@@ -125,5 +132,23 @@ func (p *pull) tryFetch(ctx context.Context, rows []int) (refused []int, full pa
 			}
 		}
 	}
+	if p.target != paging.TierHBM {
+		return refused, full, nil
+	}
+
+	// The blocks have arrived either way, so a full or failed device does not fail the pull.
+	for _, device := range p.placement.Devices {
+		promoted, err := fetch(paging.TierHBM, device)
+		if err != nil {
+			return nil, 0, err
+		}
+		promoted.Release()
+	}
 	return refused, full, nil
 }
+
+// PlacementFunc returns where parts of a namespace are needed on this node.
+type PlacementFunc func(ns *paging.Namespace, parts paging.PartSet) tier.Placement
+
+// SetPlacement sets how incoming blocks are assigned to devices. Until then, they cannot target HBM.
+func (n *Node) SetPlacement(place PlacementFunc) { n.placement.Store(&place) }

@@ -15,13 +15,6 @@ import (
 	"github.com/kvtier/kvtier/tier/nvme"
 )
 
-// Values of Config.Device.
-const (
-	DeviceAuto = "auto"
-	DeviceHost = "host"
-	DeviceCUDA = "cuda:" // followed by the device ordinal
-)
-
 // Off disables a listener when used as its address.
 const Off = "off"
 
@@ -42,7 +35,7 @@ type Config struct {
 	// Tiers. The RAM and HBM budgets include the engines' staging memory.
 	RAMBytes     units.Size    `yaml:"ram"`
 	HBMBytes     units.Size    `yaml:"hbm"`
-	Device       string        `yaml:"device"`
+	Devices      []string      `yaml:"device"`
 	IndexBytes   units.Size    `yaml:"index-memory"`
 	Policy       string        `yaml:"policy"`
 	FlushAfter   time.Duration `yaml:"flush-after"`
@@ -100,7 +93,7 @@ type Tenant struct {
 	Tokens    []Token    `yaml:"tokens" help:"bearer tokens of this tenant"`
 	RAMBytes  units.Size `yaml:"ram" help:"quota in the RAM tier (default: unlimited)"`
 	NVMeBytes units.Size `yaml:"nvme" help:"quota on all disks together (default: unlimited)"`
-	HBMBytes  units.Size `yaml:"hbm" help:"quota in the HBM tier (default: unlimited)"`
+	HBMBytes  units.Size `yaml:"hbm" help:"quota in the HBM of each device (default: unlimited)"`
 }
 
 // Token is a bearer token.
@@ -185,7 +178,9 @@ func (c Config) WithDefaults() Config {
 	c.IndexBytes = cmp.Or(c.IndexBytes,
 		max(minDefaultIndexBytes, c.RAMBytes/indexRAMDivisor, c.TotalDiskBytes()/indexDiskDivisor))
 
-	c.Device = cmp.Or(c.Device, DeviceAuto)
+	if len(c.Devices) == 0 {
+		c.Devices = []string{DeviceAuto}
+	}
 	c.Policy = cmp.Or(c.Policy, tier.DefaultPolicy)
 	c.FlushAfter = cmp.Or(c.FlushAfter, tier.DefaultFlushDelay)
 	c.StagingBytes = cmp.Or(c.StagingBytes, max(min(defaultStagingBytes, c.RAMBytes/stagingDivisor), paging.UnitBytes))

@@ -42,9 +42,9 @@ func (c *Config) Settings() (all []Setting) {
 		"`host:port` for metrics, health checks and the router API, or off")
 
 	f.Var(&c.RAMBytes, "ram", "size of the RAM tier, including staging")
-	f.Var(&c.HBMBytes, "hbm", "size of the HBM tier, including device staging; 0 disables it")
-	f.StringVar(&c.Device, "device", c.Device,
-		"`device` for the HBM tier: auto (CUDA if available), host (emulated) or cuda:N")
+	f.Var(&c.HBMBytes, "hbm", "size of the HBM tier on each device, including device staging; 0 disables it")
+	f.Var(stringList(&c.Devices), "device",
+		"`GPU` to serve, repeatable: all, cuda:N, host:N (emulated), or auto (the first one, else emulated)")
 	f.Var(&c.NVMeBytes, "nvme", "size of the NVMe tier on each disk; 0 disables it and the data directory")
 	f.Var(stringList(&c.NVMeDirs), "nvme-dir",
 		"existing `directory` on a cache disk; repeatable (default: nvme under --dir)")

@@ -83,7 +83,7 @@ func (c *Config) validateSizes(p *problems) {
 		p.add("hbm", "%v is below the minimum of %v", c.HBMBytes, units.Size(minHBMBytes))
 	}
 
-	if _, _, err := ParseDevice(c.Device); err != nil {
+	if _, err := c.ParseDevices(); err != nil {
 		p.add("device", "%v", err)
 	}
 	if c.StagingBytes < paging.UnitBytes || c.StagingBytes > c.RAMBytes {
@@ -397,19 +397,4 @@ func validName(s string) bool {
 		}
 	}
 	return true
-}
-
-// ParseDevice splits Config.Device into its kind and, for CUDA, the ordinal.
-func ParseDevice(device string) (kind string, ordinal int, err error) {
-	switch number, cuda := strings.CutPrefix(device, DeviceCUDA); {
-	case device == "" || device == DeviceAuto:
-		return DeviceAuto, 0, nil
-	case device == DeviceHost:
-		return DeviceHost, 0, nil
-	case cuda:
-		if n, err := strconv.Atoi(number); err == nil && n >= 0 {
-			return DeviceCUDA, n, nil
-		}
-	}
-	return "", 0, fmt.Errorf("%q: want auto, host or cuda:N", device)
 }

@@ -382,6 +382,10 @@ var (
 		"Tier usage by state: budget, held, used, page, in_flight or dead.", []string{"tier", "state"}, nil)
 	readyDesc = prometheus.NewDesc("kvtier_tier_ready", "1 if the tier stores pages, 0 otherwise.",
 		[]string{"tier"}, nil)
+	deviceBytesDesc = prometheus.NewDesc("kvtier_device_page_bytes", "Bytes of pages in the HBM of a device.",
+		[]string{"device"}, nil)
+	deviceReadyDesc = prometheus.NewDesc("kvtier_device_ready", "1 if a device serves its HBM tier, 0 if it has failed.",
+		[]string{"device"}, nil)
 	tenantDesc = prometheus.NewDesc("kvtier_tenant_bytes", "Slot bytes used by a tenant in a tier.",
 		[]string{"tenant", "tier"}, nil)
 	migrationsDesc = prometheus.NewDesc("kvtier_sessions_migrations_total",
@@ -440,6 +444,10 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 		counter(hitTokensDesc, h.DeviceHitTokens, "hbm")
 		counter(evictedBlocksDesc, h.DeviceEvictedBlocks, "hbm")
 		collectUsage(gauge, "hbm", m.HBM)
+		for name, u := range m.Devices {
+			gauge(deviceBytesDesc, float64(u.PageBytes), name)
+			gauge(deviceReadyDesc, boolValue(u.State == tier.Ready), name)
+		}
 	}
 
 	if len(m.Disks) > 0 {

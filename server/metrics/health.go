@@ -41,8 +41,10 @@ func (m *Monitor) tierProblems() (out []string) {
 		}
 	}
 
-	if m.HBM != nil {
-		check(paging.TierHBM, m.HBM.Usage())
+	for _, d := range m.Devices {
+		if u := d.Usage(); u.State == tier.Bypass && m.Devices.HasHBM() {
+			out = append(out, fmt.Sprintf("tier hbm is bypassed on device %v: %s", d, u.Reason))
+		}
 	}
 
 	check(paging.TierRAM, m.RAM.Usage())

@@ -40,7 +40,7 @@ type Monitor struct {
 	HTTPRefused *atomic.Uint64
 
 	// These are nil if the node does not have them.
-	HBM      attach.HBM
+	Devices  attach.Devices
 	Certs    *auth.CertReloader
 	Cluster  *cluster.Node
 	Sessions *sessions.Service
@@ -57,9 +57,10 @@ type Snapshot struct {
 	Hierarchy tier.Metrics
 	RAM       tier.Usage
 	Disks     []disks.Status
-	NVMe      disks.Status    // all disks together
-	HBM       *tier.Usage     // nil without the tier
-	Cluster   ClusterSnapshot // zero on a standalone node
+	NVMe      disks.Status          // all disks together
+	HBM       *tier.Usage           // nil without the tier
+	Devices   map[string]tier.Usage // the parts of HBM, by device name
+	Cluster   ClusterSnapshot       // zero on a standalone node
 }
 
 // ClusterSnapshot holds the statistics of a cluster member.
@@ -93,8 +94,12 @@ func (m *Monitor) Snapshot() Snapshot {
 	if m.Certs != nil {
 		s.TLS = m.Certs.Status()
 	}
-	if m.HBM != nil {
-		s.HBM = new(m.HBM.Usage())
+	if m.Devices.HasHBM() {
+		s.HBM = new(m.Devices.TotalUsage())
+		s.Devices = make(map[string]tier.Usage)
+		for _, d := range m.Devices {
+			s.Devices[d.String()] = d.Usage()
+		}
 	}
 
 	if m.Cluster != nil {

@@ -205,6 +205,7 @@ func validateHello(h *kvtierv1.Hello) error {
 
 	for _, f := range [...]struct{ name, value string }{
 		{"engine", h.GetEngine()}, {"engine_version", h.GetEngineVersion()}, {"group_id", h.GetGroupId()},
+		{"device", h.GetDevice()},
 	} {
 		if len(f.value) > wire.MaxNameBytes {
 			return invalid("hello.%s has %d bytes, at most %d", f.name, len(f.value), wire.MaxNameBytes)
@@ -267,6 +268,9 @@ const maxFetchTimeout = 10 * time.Minute
 func (s *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) (err error) {
 	*r = attach.FetchRequest{PrefixLease: m.GetPrefixLease(), ForGroup: m.GetForGroup()}
 	r.First = int(m.GetFirstBlock())
+	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
+		return err
+	}
 	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
 		return err
 	}
@@ -321,4 +325,11 @@ func (s *decoder) decodeRelease(m *kvtierv1.ReleaseRequest) ([]attach.ID, error)
 		s.tokens = append(s.tokens, token)
 	}
 	return s.tokens, nil
+}
+
+func decodePrefillRate(rate float64) (float64, error) {
+	if rate < 0 || math.IsNaN(rate) || math.IsInf(rate, 0) {
+		return 0, invalid("prefill rate is %v tokens per second", rate)
+	}
+	return rate, nil
 }

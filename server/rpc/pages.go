@@ -66,9 +66,9 @@ func (p *pagesService) RegisterNamespace(
 		return nil, invalid("salt has %d bytes, at most %d", len(m.GetSalt()), wire.MaxSaltBytes)
 	}
 
-	rate := m.GetPrefillTokensPerSecond()
-	if rate < 0 || math.IsNaN(rate) || math.IsInf(rate, 0) {
-		return nil, invalid("prefill rate is %v tokens per second", rate)
+	rate, err := decodePrefillRate(m.GetPrefillTokensPerSecond())
+	if err != nil {
+		return nil, err
 	}
 
 	attachmentID, err := decodeOptionalID("attachment", m.GetAttachment())
@@ -426,8 +426,9 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 	if m.GetPriority() > 100 {
 		return nil, invalid("priority is %d, at most 100", m.GetPriority())
 	}
-	if t := m.GetTier(); t != kvtierv1.Tier_TIER_UNSPECIFIED && t != kvtierv1.Tier_TIER_RAM {
-		return nil, invalid("tier is %v, but prefetch supports only TIER_RAM", t)
+	target, err := decodeMemoryTier("tier", m.GetTier())
+	if err != nil {
+		return nil, err
 	}
 
 	timeout, err := decodeDuration("timeout", m.GetTimeout(), wire.DefaultPrefetchTimeout, wire.MaxPrefetchTimeout)
@@ -436,6 +437,7 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 	}
 
 	r := tier.PrefetchRequest{
+		Target:   target,
 		First:    int(m.GetFirstBlock()),
 		Priority: uint8(m.GetPriority()),
 		Deadline: time.Now().Add(timeout),

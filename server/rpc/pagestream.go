@@ -113,13 +113,18 @@ func (p *pagesService) resolveRead(
 	if err != nil {
 		return nil, err
 	}
+	rate, err := decodePrefillRate(m.GetPrefillTokensPerSecond())
+	if err != nil {
+		return nil, err
+	}
 
 	return &tier.FetchRequest{
-		Namespace: c.namespace,
-		Hashes:    c.hashes,
-		First:     int(m.GetFirstBlock()),
-		Parts:     c.parts,
-		Mode:      mode,
+		PrefillRate: rate,
+		Namespace:   c.namespace,
+		Hashes:      c.hashes,
+		First:       int(m.GetFirstBlock()),
+		Parts:       c.parts,
+		Mode:        mode,
 	}, nil
 }
 

@@ -66,6 +66,9 @@ func (p *pagesService) FetchInto(
 
 	r := attach.FetchIntoRequest{Region: m.GetRegionId()}
 	r.First = int(m.GetFirstBlock())
+	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
+		return nil, err
+	}
 	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
 		return nil, err
 	}

@@ -52,10 +52,18 @@ func Config(t testing.TB) config.Config {
 // Drivers returns the production RAM and NVMe drivers, and an HBM driver on an emulated device.
 func Drivers() server.Drivers {
 	d := new(drivers)
-	return server.Drivers{HBM: d.openHBM, RAM: d.openRAM, NVMe: disks.OpenNVMe}
+	return server.Drivers{Devices: findDevices, HBM: d.openHBM, RAM: d.openRAM, NVMe: disks.OpenNVMe}
 }
 
-type drivers struct{ hbm *hbm.Arena }
+func findDevices(cfg config.Config) (devices attach.Devices, _ error) {
+	names, err := cfg.ParseDevices()
+	for _, name := range names {
+		devices = append(devices, &attach.Device{Device: name, NUMANode: tier.AnyNUMANode})
+	}
+	return devices, err
+}
+
+type drivers struct{ hbm hbm.Arenas }
 
 // deviceTier is an HBM arena that owns its device.
 type deviceTier struct {
@@ -68,18 +76,21 @@ func (t *deviceTier) Close() error { return errors.Join(t.Arena.Close(), t.devic
 func (d *drivers) openHBM(
 	ctx context.Context,
 	cfg config.Config,
+	name config.Device,
 	log *slog.Logger,
 	added func(string),
 ) (attach.HBM, error) {
-	device, err := host.Open(host.Config{MemoryBytes: int64(cfg.HBMBytes) + 1<<20, PageSum: paging.Checksum})
+	device, err := host.Open(host.Config{Ordinal: name.Ordinal, MemoryBytes: int64(cfg.HBMBytes) + 1<<20, PageSum: paging.Checksum})
 	if err != nil {
 		return nil, err
 	}
-	if d.hbm, err = hbm.Open(ctx,
-		hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log}); err != nil {
+	arena, err := hbm.Open(ctx,
+		hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log})
+	if err != nil {
 		return nil, errors.Join(err, device.Close())
 	}
-	return &deviceTier{d.hbm, device}, nil
+	d.hbm = append(d.hbm, arena)
+	return &deviceTier{arena, device}, nil
 }
 
 func (d *drivers) openRAM(

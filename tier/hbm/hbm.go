@@ -329,3 +329,19 @@ func (a *Arena) closeLanes() error {
 	}
 	return errors.Join(errs...)
 }
+
+// Arenas is the HBM tier on several devices.
+type Arenas []*Arena
+
+// Register is Arena.Register for every device.
+func (arenas Arenas) Register(b []byte) (release func()) {
+	var releases []func()
+	for _, a := range arenas {
+		releases = append(releases, a.Register(b))
+	}
+	return func() {
+		for _, release := range slices.Backward(releases) {
+			release()
+		}
+	}
+}

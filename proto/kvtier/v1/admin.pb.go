@@ -739,7 +739,9 @@ type TierStatus struct {
 	// Dirty blocks that were given up before they reached a disk. NVMe tier only.
 	DroppedWritebacks uint64 `protobuf:"varint,20,opt,name=dropped_writebacks,json=droppedWritebacks,proto3" json:"dropped_writebacks,omitempty"`
 	// The disks of the NVMe tier.
-	Disks         []*DiskStatus `protobuf:"bytes,21,rep,name=disks,proto3" json:"disks,omitempty"`
+	Disks []*DiskStatus `protobuf:"bytes,21,rep,name=disks,proto3" json:"disks,omitempty"`
+	// The devices of the HBM tier, with their names in the device field and without counters.
+	Devices       []*TierStatus `protobuf:"bytes,22,rep,name=devices,proto3" json:"devices,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -917,6 +919,13 @@ func (x *TierStatus) GetDroppedWritebacks() uint64 {
 func (x *TierStatus) GetDisks() []*DiskStatus {
 	if x != nil {
 		return x.Disks
+	}
+	return nil
+}
+
+func (x *TierStatus) GetDevices() []*TierStatus {
+	if x != nil {
+		return x.Devices
 	}
 	return nil
 }
@@ -3880,7 +3889,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x06origin\x18\x03 \x01(\tR\x06origin\"\x12\n" +
 	"\x10ListTiersRequest\"@\n" +
 	"\x11ListTiersResponse\x12+\n" +
-	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\"\xa4\x05\n" +
+	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\"\xd5\x05\n" +
 	"\n" +
 	"TierStatus\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x14\n" +
@@ -3907,7 +3916,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x06loaded\x18\x12 \x01(\x01R\x06loaded\x12\x16\n" +
 	"\x06device\x18\x13 \x01(\tR\x06device\x12-\n" +
 	"\x12dropped_writebacks\x18\x14 \x01(\x04R\x11droppedWritebacks\x12+\n" +
-	"\x05disks\x18\x15 \x03(\v2\x15.kvtier.v1.DiskStatusR\x05disks\"\xdf\x03\n" +
+	"\x05disks\x18\x15 \x03(\v2\x15.kvtier.v1.DiskStatusR\x05disks\x12/\n" +
+	"\adevices\x18\x16 \x03(\v2\x15.kvtier.v1.TierStatusR\adevices\"\xdf\x03\n" +
 	"\n" +
 	"DiskStatus\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x14\n" +
@@ -4236,82 +4246,83 @@ var file_kvtier_v1_admin_proto_depIdxs = []int32{
 	7,  // 5: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
 	52, // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
 	8,  // 7: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
-	52, // 8: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	13, // 9: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
-	13, // 10: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
-	14, // 11: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	52, // 12: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	53, // 13: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	53, // 14: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	52, // 15: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
-	17, // 16: kvtier.v1.ListAttachmentsResponse.attachments:type_name -> kvtier.v1.AttachmentInfo
-	53, // 17: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	53, // 18: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
-	20, // 19: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	51, // 20: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
-	7,  // 21: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	53, // 22: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
-	21, // 23: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
-	24, // 24: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
-	0,  // 25: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	54, // 26: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	29, // 27: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	30, // 28: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.PlanUnplaced
-	53, // 29: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	53, // 30: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	55, // 31: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	32, // 32: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	56, // 33: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	31, // 34: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	33, // 35: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	56, // 36: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	31, // 37: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	54, // 38: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	56, // 39: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	33, // 40: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	33, // 41: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	33, // 42: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	51, // 43: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	57, // 44: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	1,  // 45: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	5,  // 46: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	9,  // 47: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	11, // 48: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	15, // 49: kvtier.v1.AdminService.ListAttachments:input_type -> kvtier.v1.ListAttachmentsRequest
-	18, // 50: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	22, // 51: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	25, // 52: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	27, // 53: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	34, // 54: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	36, // 55: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	38, // 56: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	40, // 57: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	42, // 58: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	44, // 59: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	46, // 60: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	48, // 61: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	2,  // 62: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	6,  // 63: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	10, // 64: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	12, // 65: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	16, // 66: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
-	19, // 67: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	23, // 68: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	26, // 69: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	28, // 70: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	35, // 71: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	37, // 72: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	39, // 73: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	41, // 74: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	43, // 75: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	45, // 76: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	47, // 77: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	49, // 78: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	62, // [62:79] is the sub-list for method output_type
-	45, // [45:62] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	7,  // 8: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
+	52, // 9: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	13, // 10: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
+	13, // 11: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
+	14, // 12: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
+	52, // 13: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	53, // 14: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	53, // 15: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	52, // 16: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	17, // 17: kvtier.v1.ListAttachmentsResponse.attachments:type_name -> kvtier.v1.AttachmentInfo
+	53, // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	53, // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	20, // 20: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
+	51, // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	7,  // 22: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
+	53, // 23: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
+	21, // 24: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
+	24, // 25: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	0,  // 26: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
+	54, // 27: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	29, // 28: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	30, // 29: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.PlanUnplaced
+	53, // 30: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	53, // 31: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	55, // 32: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	32, // 33: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	56, // 34: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	31, // 35: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	33, // 36: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	56, // 37: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	31, // 38: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	54, // 39: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	56, // 40: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	33, // 41: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	33, // 42: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	33, // 43: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	51, // 44: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	57, // 45: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	1,  // 46: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	5,  // 47: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	9,  // 48: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	11, // 49: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	15, // 50: kvtier.v1.AdminService.ListAttachments:input_type -> kvtier.v1.ListAttachmentsRequest
+	18, // 51: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	22, // 52: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	25, // 53: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	27, // 54: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	34, // 55: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	36, // 56: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	38, // 57: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	40, // 58: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	42, // 59: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	44, // 60: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	46, // 61: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	48, // 62: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	2,  // 63: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	6,  // 64: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	10, // 65: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	12, // 66: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	16, // 67: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
+	19, // 68: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	23, // 69: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	26, // 70: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	28, // 71: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	35, // 72: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	37, // 73: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	39, // 74: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	41, // 75: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	43, // 76: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	45, // 77: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	47, // 78: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	49, // 79: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	63, // [63:80] is the sub-list for method output_type
+	46, // [46:63] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }

@@ -510,7 +510,10 @@ type Hello struct {
 	// Requested device staging in bytes: engine-writable memory for Reserve with tier HBM. 0: none.
 	DeviceStagingBytes uint64 `protobuf:"varint,10,opt,name=device_staging_bytes,json=deviceStagingBytes,proto3" json:"device_staging_bytes,omitempty"`
 	// Also send a page of fence slots; see Fence.
-	Fences        bool `protobuf:"varint,11,opt,name=fences,proto3" json:"fences,omitempty"`
+	Fences bool `protobuf:"varint,11,opt,name=fences,proto3" json:"fences,omitempty"`
+	// The GPU that the engine runs on: its UUID, or the node's name for it, such as "cuda:3". Empty:
+	// the node's devices are assigned to the ranks in order.
+	Device        string `protobuf:"bytes,12,opt,name=device,proto3" json:"device,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -620,6 +623,13 @@ func (x *Hello) GetFences() bool {
 		return x.Fences
 	}
 	return false
+}
+
+func (x *Hello) GetDevice() string {
+	if x != nil {
+		return x.Device
+	}
+	return ""
 }
 
 // Fence orders the node's work with an engine's device work. It is reached once a slot is at least
@@ -1975,9 +1985,12 @@ type FetchRequest struct {
 	// Chain position of the first requested block.
 	FirstBlock uint32 `protobuf:"varint,11,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
 	// An alternative to block_hashes and first_block.
-	SessionRange  *SessionRange `protobuf:"bytes,12,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SessionRange *SessionRange `protobuf:"bytes,12,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
+	// The engine's prefill rate. Blocks that would load more slowly miss with REASON_TOO_SLOW. 0: load
+	// whatever can arrive in time.
+	PrefillTokensPerSecond float64 `protobuf:"fixed64,13,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *FetchRequest) Reset() {
@@ -2092,6 +2105,13 @@ func (x *FetchRequest) GetSessionRange() *SessionRange {
 		return x.SessionRange
 	}
 	return nil
+}
+
+func (x *FetchRequest) GetPrefillTokensPerSecond() float64 {
+	if x != nil {
+		return x.PrefillTokensPerSecond
+	}
+	return 0
 }
 
 // FetchResponse describes a lease.
@@ -3266,7 +3286,8 @@ type PrefetchRequest struct {
 	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Requested part set. Empty: all parts of the layout.
 	Parts []uint64 `protobuf:"varint,4,rep,name=parts,proto3" json:"parts,omitempty"`
-	// Target tier. Only RAM, the default, is supported.
+	// Target tier: RAM (the default) or HBM. If the attachment has no device, each part goes to the
+	// devices of the ranks that read it.
 	Tier Tier `protobuf:"varint,5,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// 0 to 100. Higher priorities load first.
 	Priority uint32 `protobuf:"varint,6,opt,name=priority,proto3" json:"priority,omitempty"`
@@ -4157,9 +4178,12 @@ type ReadPagesRequest struct {
 	// Chain position of the first requested block.
 	FirstBlock uint32 `protobuf:"varint,5,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
 	// An alternative to block_hashes and first_block.
-	SessionRange  *SessionRange `protobuf:"bytes,6,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SessionRange *SessionRange `protobuf:"bytes,6,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
+	// The engine's prefill rate. Blocks that would load more slowly miss with REASON_TOO_SLOW. 0: load
+	// whatever can arrive in time.
+	PrefillTokensPerSecond float64 `protobuf:"fixed64,7,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *ReadPagesRequest) Reset() {
@@ -4232,6 +4256,13 @@ func (x *ReadPagesRequest) GetSessionRange() *SessionRange {
 		return x.SessionRange
 	}
 	return nil
+}
+
+func (x *ReadPagesRequest) GetPrefillTokensPerSecond() float64 {
+	if x != nil {
+		return x.PrefillTokensPerSecond
+	}
+	return 0
 }
 
 // ReadPagesResponse is the header (first message) or a page chunk.
@@ -5046,9 +5077,12 @@ type FetchIntoRequest struct {
 	// Absent: the blocks are free.
 	Wait *Fence `protobuf:"bytes,10,opt,name=wait,proto3" json:"wait,omitempty"`
 	// Signalled once the node has finished writing. Absent: none.
-	Signal        *Fence `protobuf:"bytes,11,opt,name=signal,proto3" json:"signal,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Signal *Fence `protobuf:"bytes,11,opt,name=signal,proto3" json:"signal,omitempty"`
+	// The engine's prefill rate. Blocks that would load more slowly miss with REASON_TOO_SLOW. 0: load
+	// whatever can arrive in time.
+	PrefillTokensPerSecond float64 `protobuf:"fixed64,12,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *FetchIntoRequest) Reset() {
@@ -5158,6 +5192,13 @@ func (x *FetchIntoRequest) GetSignal() *Fence {
 	return nil
 }
 
+func (x *FetchIntoRequest) GetPrefillTokensPerSecond() float64 {
+	if x != nil {
+		return x.PrefillTokensPerSecond
+	}
+	return 0
+}
+
 // FetchIntoResponse is the response of FetchInto.
 type FetchIntoResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5246,7 +5287,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05renew\x18\x06 \x01(\v2\x17.kvtier.v1.RenewRequestH\x00R\x05renew\x12.\n" +
 	"\arevoked\x18\a \x01(\v2\x12.kvtier.v1.RevokedH\x00R\arevoked\x12/\n" +
 	"\x05abort\x18\b \x01(\v2\x17.kvtier.v1.AbortRequestH\x00R\x05abortB\t\n" +
-	"\amessage\"\x86\x03\n" +
+	"\amessage\"\x9e\x03\n" +
 	"\x05Hello\x12)\n" +
 	"\x10protocol_version\x18\x01 \x01(\rR\x0fprotocolVersion\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12%\n" +
@@ -5260,7 +5301,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"devicePool\x120\n" +
 	"\x14device_staging_bytes\x18\n" +
 	" \x01(\x04R\x12deviceStagingBytes\x12\x16\n" +
-	"\x06fences\x18\v \x01(\bR\x06fences\"f\n" +
+	"\x06fences\x18\v \x01(\bR\x06fences\x12\x16\n" +
+	"\x06device\x18\f \x01(\tR\x06device\"f\n" +
 	"\x05Fence\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value\x123\n" +
@@ -5363,7 +5405,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x0eLookupResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xf6\x03\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xb1\x04\n" +
 	"\fFetchRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5381,7 +5423,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	" \x01(\bR\bforGroup\x12\x1f\n" +
 	"\vfirst_block\x18\v \x01(\rR\n" +
 	"firstBlock\x12<\n" +
-	"\rsession_range\x18\f \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"\xe8\x02\n" +
+	"\rsession_range\x18\f \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x129\n" +
+	"\x19prefill_tokens_per_second\x18\r \x01(\x01R\x16prefillTokensPerSecond\"\xe8\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\blease_id\x18\x01 \x01(\x04R\aleaseId\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12#\n" +
@@ -5540,7 +5583,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12<\n" +
 	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\")\n" +
 	"\vPinResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xfb\x01\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xb6\x02\n" +
 	"\x10ReadPagesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5548,7 +5591,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x04mode\x18\x04 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1f\n" +
 	"\vfirst_block\x18\x05 \x01(\rR\n" +
 	"firstBlock\x12<\n" +
-	"\rsession_range\x18\x06 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"\x82\x01\n" +
+	"\rsession_range\x18\x06 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x129\n" +
+	"\x19prefill_tokens_per_second\x18\a \x01(\x01R\x16prefillTokensPerSecond\"\x82\x01\n" +
 	"\x11ReadPagesResponse\x124\n" +
 	"\x06header\x18\x01 \x01(\v2\x1a.kvtier.v1.ReadPagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +
@@ -5603,7 +5647,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12\x1b\n" +
 	"\tregion_id\x18\x02 \x01(\rR\bregionId\"\x14\n" +
-	"\x12DropRegionResponse\"\xb8\x03\n" +
+	"\x12DropRegionResponse\"\xf3\x03\n" +
 	"\x10FetchIntoRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5619,7 +5663,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\rsession_range\x18\t \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x12$\n" +
 	"\x04wait\x18\n" +
 	" \x01(\v2\x10.kvtier.v1.FenceR\x04wait\x12(\n" +
-	"\x06signal\x18\v \x01(\v2\x10.kvtier.v1.FenceR\x06signal\"\xa1\x01\n" +
+	"\x06signal\x18\v \x01(\v2\x10.kvtier.v1.FenceR\x06signal\x129\n" +
+	"\x19prefill_tokens_per_second\x18\f \x01(\x01R\x16prefillTokensPerSecond\"\xa1\x01\n" +
 	"\x11FetchIntoResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +

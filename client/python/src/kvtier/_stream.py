@@ -163,6 +163,7 @@ def fetch(
     mode: Mode,
     timeout: float,
     call_timeout: float | None,
+    prefill_rate: float,
 ) -> Lease:
     """Implement `Client.fetch` by receiving pages into process memory."""
     to_duration(timeout)  # validates the timeout
@@ -181,7 +182,7 @@ def fetch(
 
     try:
         if count:
-            _receive(conn, receiver, ns, hashes[:count], stream_timeout)
+            _receive(conn, receiver, ns, hashes[:count], stream_timeout, prefill_rate)
         held = sum(page.size for page in receiver.pages or () if page is not None)
         budget.release(acquired - held)
         acquired = held
@@ -203,7 +204,12 @@ class _BudgetShare:
 
 
 def _receive(
-    conn: Connection, receiver: _PageReceiver, ns: Namespace, hashes: Sequence[bytes], stream_timeout: float
+    conn: Connection,
+    receiver: _PageReceiver,
+    ns: Namespace,
+    hashes: Sequence[bytes],
+    stream_timeout: float,
+    prefill_rate: float,
 ) -> None:
     request = pb.ReadPagesRequest(
         namespace_id=ns.id,
@@ -211,6 +217,7 @@ def _receive(
         parts=encode_parts(receiver.parts),
         mode=enum_value(receiver.mode),
         first_block=receiver.first,
+        prefill_tokens_per_second=prefill_rate,
     )
     conn.begin_call()
     stream: Any = conn.start_rpc(

@@ -108,6 +108,7 @@ class Client:
         max_hold: float = 600.0,
         fences: bool = False,
         device_pool: bool = False,
+        device: str = "",
         cluster_tls: grpc.ChannelCredentials | None = None,
         prefill_rate: float = 0.0,
     ) -> None:
@@ -132,6 +133,8 @@ class Client:
             max_hold: How long a lease is renewed automatically.
             fences: Request fence counters, which `HostRows` needs.
             device_pool: Map the node's HBM pool, if any, for `fetch(wanted=Tier.HBM)`.
+            device: The GPU that this process runs on: its UUID, or the node's name for it, such as
+                "cuda:3". By default, the node's devices are assigned to the ranks in order.
             cluster_tls: Credentials for other nodes of the cluster. Defaults to tls.
             prefill_rate: Engine prefill speed in tokens per second, or 0 if unknown. The node uses
                 it to weigh a transfer against recomputation.
@@ -170,6 +173,7 @@ class Client:
             ranks=ranks,
             fences=fences,
             device_pool=device_pool,
+            device=device,
         )
         self._lock = threading.Lock()
         self._namespaces: dict[bytes, Namespace] = {}
@@ -396,6 +400,7 @@ class Client:
         timeout: float = 0.0,
         ttl: float = 0.0,
         for_group: bool = False,
+        must_load: bool = False,
         call_timeout: float | None = None,
     ) -> Lease:
         """Load cached pages and lease them for reading.
@@ -413,6 +418,8 @@ class Client:
                 arriving.
             ttl: Lease duration between renewals, or 0 for the node's default.
             for_group: Let the group's other members `adopt` the result.
+            must_load: Load even the blocks that prefill_rate would compute sooner. Otherwise they
+                miss with `Reason.TOO_SLOW`.
             call_timeout: Limit on the whole call.
 
         Returns:
@@ -425,10 +432,11 @@ class Client:
         conn = self._connection()
         if not hashes:  # a prompt that is shorter than one block
             return Lease(parts=parts)
+        rate = 0.0 if must_load else self._prefill_rate
         if conn.streamed:
             if wanted is Tier.HBM:
                 raise InvalidError(_REMOTE_POOL_ERROR)
-            return _stream.fetch(self.read_budget, conn, ns, hashes, first, parts, mode, timeout, call_timeout)
+            return _stream.fetch(self.read_budget, conn, ns, hashes, first, parts, mode, timeout, call_timeout, rate)
 
         rpc_timeout, timeout = self._split_timeout(timeout, call_timeout, 0)
         request = pb.FetchRequest(
@@ -441,6 +449,7 @@ class Client:
             timeout=to_duration(timeout),
             lease_ttl=to_duration(ttl),
             for_group=for_group,
+            prefill_tokens_per_second=rate,
             first_block=first,
         )
         deadline = time.monotonic() + rpc_timeout
@@ -721,7 +730,8 @@ class Client:
             ns: A registered namespace.
             hashes: Block hashes.
             parts: Parts to load, or 0 for all.
-            tier: Target tier. Only RAM, the default, is supported.
+            tier: RAM (the default) or HBM. That is this client's device if it has one, and otherwise
+                the devices of the ranks that read each part.
             priority: From 0 (lowest) to 100.
             timeout: Time after which the prefetch is abandoned; 0 means 30.
 

@@ -160,12 +160,25 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 		if t.Problem != "" && err == nil {
 			_, err = fmt.Fprintf(out.W, "%s: %s\n", t.Tier, t.Problem)
 		}
+		if len(t.Devices) > 1 && err == nil {
+			fmt.Fprintln(out.W)
+			err = printDevices(out, t.Devices)
+		}
 		if len(t.Disks) > 0 && err == nil {
 			fmt.Fprintln(out.W)
 			err = printDisks(out, t.Disks)
 		}
 	}
 	return err
+}
+
+func printDevices(out *cli.Output, devices []admin.TierStatus) error {
+	var rows [][]string
+	for _, d := range devices {
+		budget, pages := units.FormatBytes(int64(d.BudgetBytes)), units.FormatBytes(int64(d.PageBytes))
+		rows = append(rows, []string{d.Device, d.State, budget, pages})
+	}
+	return out.Table(strings.Fields("device state budget pages"), rows)
 }
 
 func printDisks(out *cli.Output, disks []admin.DiskStatus) error {

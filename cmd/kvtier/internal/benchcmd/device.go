@@ -12,7 +12,6 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
-	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/config"
 )
 
@@ -48,7 +47,8 @@ func deviceBenchmark() benchmark {
 				"`device` to measure: auto (CUDA if available), host (emulated) or cuda:N")
 		},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (_ report.Report, err error) {
-			if _, _, err := config.ParseDevice(device); err != nil {
+			name, err := config.ParseDevice(device)
+			if err != nil {
 				return nil, cli.Usagef("--device: %v", err)
 			}
 
@@ -60,7 +60,7 @@ func deviceBenchmark() benchmark {
 
 			// Room for two pools plus the emulated device's overhead.
 			if cfg.Device, err = doctor.OpenDevice(doctor.LocalHost(),
-				config.Config{Device: device, HBMBytes: units.Size(2*cfg.Bytes) + 64<<20},
+				name, 2*cfg.Bytes+64<<20,
 				slog.New(slog.DiscardHandler)); err != nil {
 				return nil, err
 			}

@@ -107,7 +107,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		{"no driver", func(h *Host, c *config.Config) {
 			h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
 			c.HBMBytes = 1 << 30
-			c.Device = "cuda:0"
+			c.Devices = []string{"cuda:0"}
 		}, "CUDA driver", verdictFail, "no CUDA driver", "set device to host"},
 		{"no driver and none wanted", func(h *Host, _ *config.Config) {
 			h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
@@ -117,25 +117,25 @@ func TestChecksDetectProblems(t *testing.T) {
 				return cuda.Report{DriverVersion: 11080, Missing: []string{"cuGetProcAddress_v2"}}, gpu.ErrDriver
 			}
 			c.HBMBytes = 1 << 30
-			c.Device = "cuda:0"
+			c.Devices = []string{"cuda:0"}
 		}, "CUDA driver", verdictFail, "CUDA 11.8, which lacks cuGetProcAddress_v2", "525"},
 		{"no such device", func(_ *Host, c *config.Config) {
 			c.HBMBytes = 1 << 30
-			c.Device = "cuda:2"
+			c.Devices = []string{"cuda:2"}
 		}, "CUDA devices", verdictFail, "cuda:1 GPU", "cuda:0 to cuda:1"},
 		{"small device", func(_ *Host, c *config.Config) {
 			c.HBMBytes = 90 << 30
-			c.Device = "cuda:0"
+			c.Devices = []string{"cuda:0"}
 		}, "CUDA devices", verdictFail, "hbm is 90 GiB", "lower hbm"},
 		{"old device", func(h *Host, c *config.Config) {
 			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].Compute = "7.5"; return r, nil }
 			c.HBMBytes = 1 << 30
-			c.Device = "cuda:0"
+			c.Devices = []string{"cuda:0"}
 		}, "CUDA devices", verdictFail, "compute 7.5", "8.0"},
 		{"no export", func(h *Host, c *config.Config) {
 			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].PosixFD = false; return r, nil }
 			c.HBMBytes = 1 << 30
-			c.Device = "cuda:0"
+			c.Devices = []string{"cuda:0"}
 		}, "CUDA devices", verdictWarn, "legacy IPC handles", "POSIX handles"},
 		{"MIG", func(h *Host, _ *config.Config) {
 			files(h, "proc/driver/nvidia/capabilities/gpu0/mig/gi1/access", "")
@@ -146,7 +146,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		}, "peer access", verdictWarn, "cuda:0 to cuda:1", "nvidia-smi topo"},
 		{"a host device in memory", func(h *Host, c *config.Config) {
 			c.HBMBytes = 30 << 30
-			c.Device = "host"
+			c.Devices = []string{"host"}
 		}, "memory", verdictFail, "need", "lower"},
 		{"old kernel", func(h *Host, _ *config.Config) { h.kernel = func() (string, error) { return "4.19.0", nil } },
 			"kernel", verdictFail, "4.19.0 cannot seal", "Linux 5.1"},

@@ -6,24 +6,75 @@ import (
 	"io/fs"
 	"log/slog"
 	"os"
+	"slices"
+	"strconv"
+	"strings"
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
 	hostdevice "github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // deviceOverheadBytes is the memory that device streams need beyond the tier's budget.
 const deviceOverheadBytes = 16 << 20
 
-// OpenDevice opens the configured device. With "auto", it falls back to emulating one in host
-// memory.
-func OpenDevice(h *Host, c config.Config, log *slog.Logger) (gpu.Device, error) {
-	kind, ordinal, err := config.ParseDevice(c.Device)
-	if err != nil {
+// FindDevices resolves the configured devices and their NUMA nodes without opening them. It returns
+// paging.ErrInvalid for a device that does not exist.
+func (h *Host) FindDevices(c config.Config) (devices attach.Devices, _ error) {
+	names, err := c.ParseDevices()
+	if err != nil || (names[0].Kind == config.DeviceAuto && c.HBMBytes == 0) {
 		return nil, err
 	}
+
+	var report cuda.Report
+	var probeErr error
+	if slices.ContainsFunc(names, func(d config.Device) bool { return d.Kind != config.DeviceHost }) {
+		report, probeErr = h.probe()
+	}
+	if names[0].Kind == config.DeviceAll {
+		names = nil
+		for _, d := range report.Devices {
+			names = append(names, config.Device{Kind: config.DeviceCUDA, Ordinal: d.Ordinal})
+		}
+		if names == nil {
+			names = []config.Device{{Kind: config.DeviceAuto}}
+		}
+	}
+
+	for _, name := range names {
+		d := &attach.Device{Device: name, NUMANode: tier.AnyNUMANode}
+		switch {
+		case name.Kind != config.DeviceHost && name.Ordinal < len(report.Devices):
+			found := report.Devices[name.Ordinal]
+			d.UUID, d.NUMANode = found.UUID, h.numaNodeOf(found.PCIAddress)
+		case name.Kind == config.DeviceCUDA && probeErr != nil:
+			return nil, fmt.Errorf("device %v: %w (run kvtier doctor for details): %w", name, probeErr, paging.ErrInvalid)
+		case name.Kind == config.DeviceCUDA:
+			return nil, fmt.Errorf("device %v does not exist: %d CUDA devices are visible: %w",
+				name, len(report.Devices), paging.ErrInvalid)
+		}
+		devices = append(devices, d)
+	}
+	return devices, nil
+}
+
+// numaNodeOf returns the NUMA node of a PCI device, or tier.AnyNUMANode.
+func (h *Host) numaNodeOf(address string) int {
+	text, _ := fs.ReadFile(h.files, "sys/bus/pci/devices/"+address+"/numa_node")
+	if node, err := strconv.Atoi(strings.TrimSpace(string(text))); err == nil && node >= 0 {
+		return node
+	}
+	return tier.AnyNUMANode
+}
+
+// OpenDevice opens one device for an HBM tier of the given size. With "auto", it falls back to
+// emulating one in host memory.
+func OpenDevice(h *Host, name config.Device, hbmBytes int64, log *slog.Logger) (gpu.Device, error) {
+	kind, ordinal := name.Kind, name.Ordinal
 	if kind != config.DeviceHost {
 		device, err := cuda.Open(cuda.Config{Library: os.Getenv(config.CUDALibraryEnv), Ordinal: ordinal})
 		switch {
@@ -32,7 +83,7 @@ func OpenDevice(h *Host, c config.Config, log *slog.Logger) (gpu.Device, error) 
 			return device, nil
 		case kind == config.DeviceCUDA:
 			return nil, fmt.Errorf("device %s: %w (run kvtier doctor for details): %w",
-				c.Device, err, paging.ErrUnavailable)
+				name, err, paging.ErrUnavailable)
 		case errors.Is(err, gpu.ErrNoDevice) && !h.hasNVIDIADriver():
 			log.Info("no CUDA device; emulating one in host memory", "reason", err)
 		default: // the GPU is unsupported, faulty or not ready; a degraded node is better than none
@@ -42,7 +93,7 @@ func OpenDevice(h *Host, c config.Config, log *slog.Logger) (gpu.Device, error) 
 	}
 
 	return hostdevice.Open(
-		hostdevice.Config{MemoryBytes: int64(c.HBMBytes) + deviceOverheadBytes, PageSum: paging.Checksum})
+		hostdevice.Config{Ordinal: ordinal, MemoryBytes: hbmBytes + deviceOverheadBytes, PageSum: paging.Checksum})
 }
 
 // hasNVIDIADriver reports whether the NVIDIA kernel module is loaded.

@@ -16,7 +16,7 @@ func TestAutoWithoutCUDA(t *testing.T) {
 	t.Setenv(config.CUDALibraryEnv, filepath.Join(t.TempDir(), "none.so"))
 	for level, files := range map[string]fstest.MapFS{"INFO": {}, "WARN": {"proc/driver/nvidia/version": {}}} {
 		var log strings.Builder
-		d, err := OpenDevice(&Host{files: files}, config.Config{Device: config.DeviceAuto, HBMBytes: 1 << 20},
+		d, err := OpenDevice(&Host{files: files}, config.Device{Kind: config.DeviceAuto}, 1<<20,
 			slog.New(slog.NewTextHandler(&log, nil)))
 		if err != nil {
 			t.Fatal(err)

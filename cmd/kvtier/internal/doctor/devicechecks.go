@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"slices"
 	"strings"
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
 	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/config"
 )
 
@@ -19,8 +21,8 @@ const minCompute = "8"
 
 // requiresCUDA reports whether the node cannot start without a CUDA device.
 func requiresCUDA(c *config.Config) bool {
-	kind, _, err := config.ParseDevice(c.Device)
-	return c.HBMBytes > 0 && err == nil && kind == config.DeviceCUDA
+	devices, _ := c.ParseDevices()
+	return slices.ContainsFunc(devices, func(d config.Device) bool { return d.Kind == config.DeviceCUDA })
 }
 
 // cudaUnavailable is a failure if CUDA is required, and otherwise only a note.
@@ -64,12 +66,19 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 		return cudaUnavailable(c, "make the devices visible (CUDA_VISIBLE_DEVICES, /dev/nvidia*)", "no CUDA device")
 	}
 
-	kind, ordinal, err := config.ParseDevice(c.Device)
+	configured, findErr := h.FindDevices(*c)
 	var names []string
 	for _, d := range r.Devices {
 		names = append(names,
 			fmt.Sprintf("cuda:%d %s, %s, compute %s", d.Ordinal, d.Name, units.FormatBytes(d.TotalBytes), d.Compute))
-		if major, _, _ := strings.Cut(d.Compute, "."); d.Ordinal == ordinal && len(major) == 1 && major < minCompute {
+		used := slices.ContainsFunc(configured, func(x *attach.Device) bool {
+			return x.Kind != config.DeviceHost && x.Ordinal == d.Ordinal
+		})
+		if used && int64(c.HBMBytes) > d.TotalBytes {
+			return fail("lower hbm: leave room for the model and its activations", "hbm is %s: %s",
+				units.FormatBytes(int64(c.HBMBytes)), names[len(names)-1])
+		}
+		if major, _, _ := strings.Cut(d.Compute, "."); (used || len(configured) == 0) && len(major) == 1 && major < minCompute {
 			return cudaUnavailable(c,
 				"use a device of compute "+minCompute+".0 or later (A100, A10, L4, H100 and newer)",
 				"cuda:%d %s has compute %s, too old for the kernels", d.Ordinal, d.Name, d.Compute)
@@ -85,15 +94,9 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 		}
 	}
 
-	if err == nil && kind == config.DeviceCUDA && ordinal >= len(r.Devices) {
-		return fail(fmt.Sprintf("set device to cuda:0 to cuda:%d", len(r.Devices)-1), "device is %s: %s", c.Device,
-			strings.Join(names, "; "))
-	}
-
-	if err == nil && kind != config.DeviceHost && c.HBMBytes > 0 && ordinal < len(r.Devices) &&
-		int64(c.HBMBytes) > r.Devices[ordinal].TotalBytes {
-		return fail("lower hbm: leave room for the model and its activations", "hbm is %s: %s",
-			units.FormatBytes(int64(c.HBMBytes)), names[ordinal])
+	if findErr != nil {
+		return fail(fmt.Sprintf("set device to cuda:0 to cuda:%d", len(r.Devices)-1), "device is %s: %s",
+			strings.Join(c.Devices, ","), strings.Join(names, "; "))
 	}
 	return ok("%s", strings.Join(names, "; "))
 }
@@ -131,22 +134,24 @@ func checkPeers(_ context.Context, h *Host, _ *config.Config) finding {
 	}
 
 	if len(isolated) > 0 {
-		return warn("run one node per isolated device; see nvidia-smi topo -m, and check ACS and IOMMU settings",
+		return warn("kvtier does not need it, but tensor parallelism does; see nvidia-smi topo -m, and check ACS and IOMMU settings",
 			"no peer access: %s", strings.Join(isolated, ", "))
 	}
 	return ok("enabled between all devices")
 }
 
-// hostDeviceBytes returns the host memory that the HBM tier needs if its device is emulated.
-func hostDeviceBytes(h *Host, c *config.Config) int64 {
-	kind, _, _ := config.ParseDevice(c.Device)
-	if c.HBMBytes == 0 || kind == config.DeviceCUDA {
-		return 0
-	}
-	if kind == config.DeviceAuto {
-		if r, err := h.probe(); err == nil && len(r.Devices) > 0 {
-			return 0
+// hostDeviceBytes returns the host memory that the HBM tier needs for its emulated devices.
+func hostDeviceBytes(h *Host, c *config.Config) (bytes int64) {
+	devices, _ := h.FindDevices(*c) // checkCUDADevices reports the error
+	for _, d := range devices {
+		emulated := d.Kind == config.DeviceHost
+		if d.Kind == config.DeviceAuto {
+			r, err := h.probe()
+			emulated = err != nil || len(r.Devices) == 0
+		}
+		if emulated && c.HBMBytes > 0 {
+			bytes += int64(c.HBMBytes) + deviceOverheadBytes
 		}
 	}
-	return int64(c.HBMBytes) + deviceOverheadBytes
+	return bytes
 }

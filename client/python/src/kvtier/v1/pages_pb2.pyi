@@ -97,7 +97,7 @@ class AttachRequest(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., adopt: _Optional[_Union[AdoptRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "device_staging_bytes", "fences")
+    __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "device_staging_bytes", "fences", "device")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     ENGINE_FIELD_NUMBER: _ClassVar[int]
     ENGINE_VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -109,6 +109,7 @@ class Hello(_message.Message):
     DEVICE_POOL_FIELD_NUMBER: _ClassVar[int]
     DEVICE_STAGING_BYTES_FIELD_NUMBER: _ClassVar[int]
     FENCES_FIELD_NUMBER: _ClassVar[int]
+    DEVICE_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     engine: str
     engine_version: str
@@ -120,7 +121,8 @@ class Hello(_message.Message):
     device_pool: bool
     device_staging_bytes: int
     fences: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., group_id: _Optional[str] = ..., group_secret: _Optional[bytes] = ..., staging_bytes: _Optional[int] = ..., previous_attachment: _Optional[bytes] = ..., ranks: _Optional[_Iterable[int]] = ..., device_pool: bool = ..., device_staging_bytes: _Optional[int] = ..., fences: bool = ...) -> None: ...
+    device: str
+    def __init__(self, protocol_version: _Optional[int] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., group_id: _Optional[str] = ..., group_secret: _Optional[bytes] = ..., staging_bytes: _Optional[int] = ..., previous_attachment: _Optional[bytes] = ..., ranks: _Optional[_Iterable[int]] = ..., device_pool: bool = ..., device_staging_bytes: _Optional[int] = ..., fences: bool = ..., device: _Optional[str] = ...) -> None: ...
 
 class Fence(_message.Message):
     __slots__ = ("slot", "value", "timeout")
@@ -327,7 +329,7 @@ class LookupResponse(_message.Message):
     def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "prefix_lease", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "session_range")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "prefix_lease", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "session_range", "prefill_tokens_per_second")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
@@ -340,6 +342,7 @@ class FetchRequest(_message.Message):
     FOR_GROUP_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
+    PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
     block_hashes: bytes
@@ -352,7 +355,8 @@ class FetchRequest(_message.Message):
     for_group: bool
     first_block: int
     session_range: SessionRange
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., prefix_lease: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    prefill_tokens_per_second: float
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., prefix_lease: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "misses", "adopt_token", "lease_ttl", "parts", "remaining_rows")
@@ -680,20 +684,22 @@ class PinResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class ReadPagesRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "first_block", "session_range")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "first_block", "session_range", "prefill_tokens_per_second")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
+    PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     parts: _containers.RepeatedScalarFieldContainer[int]
     mode: FetchMode
     first_block: int
     session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    prefill_tokens_per_second: float
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ...) -> None: ...
 
 class ReadPagesResponse(_message.Message):
     __slots__ = ("header", "chunk")
@@ -810,7 +816,7 @@ class DropRegionResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class FetchIntoRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "region_id", "region_blocks", "timeout", "session_range", "wait", "signal")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "region_id", "region_blocks", "timeout", "session_range", "wait", "signal", "prefill_tokens_per_second")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
@@ -822,6 +828,7 @@ class FetchIntoRequest(_message.Message):
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     WAIT_FIELD_NUMBER: _ClassVar[int]
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
+    PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
     block_hashes: bytes
@@ -833,7 +840,8 @@ class FetchIntoRequest(_message.Message):
     session_range: SessionRange
     wait: Fence
     signal: Fence
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
+    prefill_tokens_per_second: float
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ...) -> None: ...
 
 class FetchIntoResponse(_message.Message):
     __slots__ = ("usable_blocks", "usable_tokens", "tiers", "misses")

@@ -1,0 +1,212 @@
+package attach
+
+import (
+	"encoding/hex"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Device is one of the node's GPUs. It does not change once the node serves.
+type Device struct {
+	config.Device
+	UUID     [16]byte
+	NUMANode int // the nearest one, or tier.AnyNUMANode
+
+	HBM     HBM    // nil without an HBM tier, or if the device could not be opened
+	Index   int    // of HBM in tier.Config.Devices
+	Failure string // why the device could not be opened
+}
+
+// Usage returns the usage of the device's HBM tier. A device that could not be opened is bypassed.
+func (d *Device) Usage() tier.Usage {
+	if d.HBM == nil {
+		return tier.Usage{State: tier.Bypass, Reason: d.Failure}
+	}
+	return d.HBM.Usage()
+}
+
+// Devices lists the node's GPUs in the configured order.
+type Devices []*Device
+
+// HasHBM reports whether the node has an HBM tier.
+func (ds Devices) HasHBM() bool {
+	return slices.ContainsFunc(ds, func(d *Device) bool { return d.HBM != nil })
+}
+
+// TotalUsage returns the usage of the whole HBM tier, which is ready if any device is.
+func (ds Devices) TotalUsage() tier.Usage {
+	total := tier.Usage{State: tier.Bypass}
+	var reasons []string
+	for _, d := range ds {
+		u := d.Usage()
+		if u.State == tier.Ready {
+			total.State = tier.Ready
+		}
+		if u.Reason != "" {
+			reasons = append(reasons, fmt.Sprintf("%v: %s", d, u.Reason))
+		}
+
+		total.Growing = total.Growing || (u.Growing && u.State == tier.Ready)
+		total.BudgetBytes += u.BudgetBytes
+		total.HeldBytes += u.HeldBytes
+		total.UsedBytes += u.UsedBytes
+		total.PageBytes += u.PageBytes
+		total.Pages += u.Pages
+	}
+	total.Reason = strings.Join(reasons, "; ")
+	return total
+}
+
+// find returns the device with the given name or UUID. A UUID may be formatted as by nvidia-smi.
+func (ds Devices) find(name string) (*Device, error) {
+	parsed, _ := config.ParseDevice(name)
+	uuid := strings.ReplaceAll(strings.TrimPrefix(name, "GPU-"), "-", "")
+	for _, d := range ds {
+		if d.Device == parsed || strings.EqualFold(hex.EncodeToString(d.UUID[:]), uuid) {
+			return d, nil
+		}
+	}
+	return nil, fmt.Errorf("device %q is not among this node's devices %v (see --device): %w", name, ds, paging.ErrInvalid)
+}
+
+// ofRank returns the device of a rank that has not named one, or nil if there are no devices.
+func (ds Devices) ofRank(rank uint32) *Device {
+	if len(ds) == 0 {
+		return nil
+	}
+	return ds[int(rank)%len(ds)]
+}
+
+// chooseDevice sets the device that the engine runs on. A process that names no device or rank and
+// maps no pool, such as a scheduler, has none.
+func (a *Attachment) chooseDevice(name string, wantsPool bool) (err error) {
+	devices := a.mgr.devices
+	switch {
+	case name != "":
+		// Without a pool the device is only a hint, so it may be one that the node does not manage.
+		if a.gpu, err = devices.find(name); err != nil && wantsPool && devices.HasHBM() {
+			return err
+		}
+	case len(a.ranks) > 0:
+		a.gpu = devices.ofRank(a.ranks[0])
+	case wantsPool:
+		a.gpu = devices.ofRank(0)
+	}
+
+	if a.gpu != nil && wantsPool {
+		a.hbm = a.gpu.HBM
+	}
+	if a.gpu != nil && a.gpu.NUMANode != tier.AnyNUMANode {
+		a.numaNodes = slices.Repeat([]int{a.gpu.NUMANode}, paging.MaxParts)
+	}
+	return nil
+}
+
+// deviceIndex returns the index in tier.Config.Devices of the pool that the engine maps, or -1.
+func (a *Attachment) deviceIndex() int {
+	if a.hbm == nil {
+		return -1
+	}
+	return a.gpu.Index
+}
+
+// noHBMError explains why the engine cannot use the HBM tier.
+func (a *Attachment) noHBMError() error {
+	switch {
+	case !a.mgr.devices.HasHBM():
+		return fmt.Errorf("cannot use the HBM tier: this node has none (see --hbm): %w", paging.ErrInvalid)
+	case a.gpu != nil && a.gpu.HBM == nil:
+		return fmt.Errorf("cannot use the HBM of %v: %s: %w", a.gpu, a.gpu.Failure, paging.ErrInvalid)
+	}
+	return fmt.Errorf("cannot use HBM: attach with device_pool: %w", paging.ErrInvalid)
+}
+
+// placement returns where the pages that the engine requests belong: on its own device, or on those
+// of the ranks that read them if it has none.
+func (a *Attachment) placement(ns paging.NamespaceID, layout *paging.Layout, parts paging.PartSet) tier.Placement {
+	if a.gpu == nil {
+		return a.mgr.placeByRank(ns, layout, parts, a.group)
+	}
+
+	p := tier.Placement{NUMANodes: a.numaNodes}
+	if a.gpu.HBM != nil {
+		p.Devices = []tier.DeviceParts{{Device: a.gpu.Index, Parts: parts}}
+	}
+	return p
+}
+
+// preferredNUMANodes returns the NUMANodes of the engine's placement, cheaply on most nodes.
+func (a *Attachment) preferredNUMANodes(ns paging.NamespaceID, layout *paging.Layout) []int {
+	known := func(d *Device) bool { return d.NUMANode != tier.AnyNUMANode }
+	if a.gpu != nil || !slices.ContainsFunc(a.mgr.devices, known) {
+		return a.numaNodes
+	}
+	return a.placement(ns, layout, layout.AllParts()).NUMANodes
+}
+
+// Placement returns where parts of a namespace belong, judging by the engines that are attached. It
+// is for transfers that no engine has requested.
+func (m *Manager) Placement(ns *paging.Namespace, parts paging.PartSet) tier.Placement {
+	return m.placeByRank(ns.ID(), &ns.Layout, parts, nil)
+}
+
+// placeByRank assigns each part to the devices of the ranks that read it. A rank's device is that of
+// its oldest attachment, in group g unless that is nil, and otherwise follows from its number.
+func (m *Manager) placeByRank(ns paging.NamespaceID, layout *paging.Layout, parts paging.PartSet, g *group) tier.Placement {
+	if len(m.devices) == 0 {
+		return tier.Placement{}
+	}
+
+	readers := slices.DeleteFunc(m.attachments.all(), func(a *Attachment) bool {
+		return a.gpu == nil || (g != nil && a.group != g) || !a.usesNamespace(ns)
+	})
+	slices.SortFunc(readers, func(a, b *Attachment) int { return a.attachedAt.Compare(b.attachedAt) })
+	deviceOf := func(rank uint32) *Device {
+		i := slices.IndexFunc(readers, func(a *Attachment) bool { return slices.Contains(a.ranks, rank) })
+		if i < 0 {
+			i = slices.IndexFunc(readers, func(a *Attachment) bool { return len(a.ranks) == 0 })
+		}
+		if i < 0 {
+			return m.devices.ofRank(rank)
+		}
+		return readers[i].gpu
+	}
+
+	// A part without ranks is read by all of them.
+	var allRanks []uint32
+	for rank := range min(max(layout.TP, 1), tier.MaxDevices) {
+		allRanks = append(allRanks, rank)
+	}
+
+	p := tier.Placement{NUMANodes: slices.Repeat([]int{tier.AnyNUMANode}, len(layout.Parts))}
+	partsOn := map[*Device]paging.PartSet{}
+	for _, part := range parts.Intersect(layout.AllParts()).All() {
+		ranks := layout.Parts[part].Ranks
+		if len(ranks) == 0 {
+			ranks = allRanks
+		}
+		for _, rank := range ranks[:min(len(ranks), tier.MaxDevices)] {
+			d := deviceOf(rank)
+			partsOn[d] = partsOn[d].With(part)
+		}
+		p.NUMANodes[part] = deviceOf(ranks[0]).NUMANode
+	}
+
+	for _, d := range m.devices {
+		if d.HBM != nil && !partsOn[d].IsEmpty() {
+			p.Devices = append(p.Devices, tier.DeviceParts{Device: d.Index, Parts: partsOn[d]})
+		}
+	}
+	return p
+}
+
+func (a *Attachment) usesNamespace(id paging.NamespaceID) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return slices.Contains(a.namespaces, id)
+}
