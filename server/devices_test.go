@@ -72,7 +72,7 @@ func (e *tpEngine) read(t *testing.T, rank int, hashes []paging.BlockHash, from 
 	}
 
 	for row := range lease.Usable {
-		if string(lease.Page(row, rank)) != string(wantPage(4096, hashes[row], rank)) {
+		if page, _ := lease.Page(row, rank); string(page.Bytes()) != string(wantPage(4096, hashes[row], rank)) {
 			t.Errorf("rank %d, block %d: wrong bytes", rank, row)
 		}
 	}
@@ -120,7 +120,7 @@ func TestPrefetchSendsEachRankToItsDevice(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer lease.Release(t.Context())
-	if _, err := e.ranks[1].Adopt(t.Context(), e.ns, lease.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := e.ranks[1].Adopt(t.Context(), lease.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("adopting pages on another device: %v", err)
 	}
 }
@@ -147,7 +147,7 @@ func TestMigrationSendsEachRankToItsDevice(t *testing.T) {
 	// The target may not be reachable yet.
 	testutil.Eventually(t, "the session migrates", func() bool {
 		_, err := source.scheduler.MigrateSession(t.Context(),
-			client.MigrateRequest{Session: "s", To: "target", Tier: client.TierHBM}, nil)
+			client.MigrateRequest{Session: "s", To: "target", Tier: client.TierHBM}, func(*client.MigrationPlan, *client.MigrationProgress) {})
 		return err == nil
 	})
 	target.checkResident(t, hashes)

@@ -230,9 +230,9 @@ def test_invalid_pool_requests(node: Node, client: kvtier.Client, shared_node: N
         fetch_to_hbm(streamed, streamed.register(LAYOUT), hashes)
 
 
-@pytest.mark.e2e
-def test_cuda_pool(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node and the engine load the stub driver in place of NVIDIA's."""
+@pytest.fixture
+def stub_driver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make child processes load the stub driver in place of NVIDIA's."""
     library = tmp_path / "libcuda.so.1"
     if prebuilt := os.environ.get("KVTIER_CUDA_STUB"):
         library.symlink_to(Path(prebuilt).resolve())
@@ -240,6 +240,22 @@ def test_cuda_pool(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         subprocess.run([ROOT / "gpu/cuda/testdata/stub/build.sh", library, ROOT / "gpu/cuda/kernels"], check=True)
 
     monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
+
+
+@pytest.mark.e2e
+@pytest.mark.usefixtures("stub_driver")
+def test_several_cuda_devices(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVTIER_STUB_DEVICES", "3")
+    node = nodes(hbm="32MiB", device="all")
+    child = [sys.executable, Path(__file__).with_name("ranks_child.py"), node.socket, "3"]
+    done = subprocess.run(child, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines() == [f"Stub GPU {rank}: {[r == rank for r in range(3)]}" for rank in range(3)]
+
+
+@pytest.mark.e2e
+@pytest.mark.usefixtures("stub_driver")
+def test_cuda_pool(nodes: Nodes, tmp_path: Path) -> None:
     config = tmp_path / "config.yaml"
     token = "b" * 40
     config.write_text(

@@ -161,7 +161,7 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 // maxIndexBytes returns the index's limit, or its size with every tier full of the smallest blocks if
 // that is less.
 func maxIndexBytes(c *config.Config) int64 {
-	blocks := int64(c.RAMBytes+c.HBMBytes+c.TotalDiskBytes()) / paging.UnitBytes
+	blocks := int64(c.RAMBytes+c.HBMBytes*units.Size(len(c.Devices))+c.TotalDiskBytes()) / paging.UnitBytes
 	return min(int64(c.IndexBytes), blocks*tier.IndexBytesPerBlock(1))
 }
 
