@@ -671,14 +671,14 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	}
 
 	adminClient := third.adminClient(t)
-	known := func() string {
+	known := func(n testNode) string {
 		nodes, err := adminClient.Nodes(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
 		var out strings.Builder
 		for _, x := range nodes {
-			if x.State == "up" && x.Seen && x.PeerAddress == original.PeerAddr() {
+			if x.State == "up" && x.Seen && x.PeerAddress == n.PeerAddr() {
 				fmt.Fprintln(&out, x.Node, x.Incarnation, x.PeerAddress, x.Claims)
 			}
 		}
@@ -687,7 +687,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 
 	var before string
 	testutil.Eventually(t, "the original is back", func() bool {
-		before = known()
+		before = known(original)
 		return strings.Contains(before, original.PeerAddr()+" 20")
 	})
 
@@ -714,7 +714,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	}
 
 	// A busy node can briefly drop out of gossip.
-	testutil.Eventually(t, "the original's record is unchanged", func() bool { return known() == before })
+	testutil.Eventually(t, "the original's record is unchanged", func() bool { return known(original) == before })
 
 	// A restarted peer is skipped as a source until a probe reaches it, which the list does not show.
 	testutil.Eventually(t, "the original serves its blocks",
@@ -729,7 +729,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	copied.Join = third.PeerAddr()
 	own := startNode(t, copied)
 	testutil.Eventually(t, "the copy joins as a new node",
-		func() bool { return strings.Contains(known(), own.PeerAddr()+" 0") })
+		func() bool { return strings.Contains(known(own), own.PeerAddr()+" 0") })
 	if disk := own.Metrics().NVMe; disk.Resets != 1 || disk.Pages != 0 {
 		t.Errorf("the disk of the earlier identity was not reset: %+v", disk)
 	}
