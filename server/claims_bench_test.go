@@ -21,7 +21,6 @@ func benchmarkClaimVisibility(b *testing.B, stored int) {
 	cfg := clusterConfig(b, "")
 	cfg.MaxClaims = 50_000
 	cfg.RAMBytes = 512 << 20
-	cfg.NVMeBytes = 0
 	first := startNode(b, cfg)
 	writer := first.client(b, client.Config{})
 	reader := startNode(b, clusterConfig(b, first.PeerAddr())).client(b, client.Config{})

@@ -64,7 +64,6 @@ func checkLongPrompt(t testing.TB, blocks int) {
 		cfg.Name = name
 		cfg.Listen = "127.0.0.1:0"
 		cfg.RAMBytes = units.Size(blocks*hybridRanks*paging.UnitBytes*3/2 + 32<<20)
-		cfg.NVMeBytes = 0
 		return startNode(t, cfg)
 	}
 	source := start("source", "")
@@ -139,6 +138,7 @@ func checkLongPrompt(t testing.TB, blocks int) {
 	testutil.Eventually(t, "the session has moved", func() bool {
 		move, err := operator.MigrateSession(ctx, client.MigrateRequest{Session: "s", To: "target"},
 			func(*client.MigrationPlan, *client.MigrationProgress) {})
+		t.Logf("migration: %+v, %v", move, err)
 		return err == nil && move.Moved()
 	})
 

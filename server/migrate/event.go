@@ -78,6 +78,7 @@ type Event struct {
 	Number      int   // identifies the Query or Copy
 	Blocks      int   // missing on the target and available to copy
 	Bytes       int64 // their size, or the bytes transferred
+	Pages       int   // blocks times parts of the whole session
 	Unavailable int   // blocks that no node has
 	Failure     Failure
 	Text        string

@@ -53,7 +53,7 @@ type Limits struct {
 	// is 20 ms.
 	TargetPause time.Duration
 	// MaxPause aborts a migration that stays frozen this long, unless it is already committing. The
-	// default is 1 s.
+	// default is 1 s. A long session gets pausePerPage in addition.
 	MaxPause time.Duration
 	// MaxRounds limits the complete pre-copy rounds. The default is 16.
 	MaxRounds int
@@ -95,6 +95,7 @@ type Machine struct {
 	workStart         time.Time // start of the running Query or Copy
 	workBytes         int64     // bytes that it has transferred
 	lastProgress      time.Time // when it last made progress
+	pages             int       // of the session, at the latest Query
 	frozenAt          time.Time // zero until the freeze
 	number            int
 	waiting           bool // a Query or Copy is running

@@ -101,6 +101,8 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 				r.Move[0] = byte(n)
 			case "number":
 				e.Number = n
+			case "pages":
+				e.Pages = n
 			case "nowhere":
 				e.Unavailable = n
 			case "minutes":

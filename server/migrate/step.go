@@ -107,9 +107,18 @@ func (m *Machine) onRefused(e Event) []Action {
 	return nil
 }
 
+// pausePerPage allows for the final Query, which checks every page of the session on both nodes.
+const pausePerPage = time.Microsecond
+
+// pauseLimit returns how long the session may stay frozen.
+func (m *Machine) pauseLimit() time.Duration {
+	return m.limits.MaxPause + time.Duration(m.pages)*pausePerPage
+}
+
 // onQueryResult decides whether to copy another round, freeze, commit or abort.
 func (m *Machine) onQueryResult(e Event) []Action {
 	m.waiting = false
+	m.pages = e.Pages
 	p := &m.progress
 	p.Left = e.Bytes
 	p.Unavailable = e.Unavailable
@@ -117,7 +126,7 @@ func (m *Machine) onQueryResult(e Event) []Action {
 		switch {
 		case e.Blocks == 0:
 			return m.propose(Committing, e.Now)
-		case m.speed > 0 && m.estimate(e.Bytes) > m.limits.MaxPause-e.Now.Sub(m.frozenAt):
+		case m.speed > 0 && m.estimate(e.Bytes) > m.pauseLimit()-e.Now.Sub(m.frozenAt):
 			return m.abort(fmt.Sprintf("copying the remaining %d bytes would block appends for too long", e.Bytes),
 				e.Now)
 		}
@@ -223,7 +232,7 @@ func (m *Machine) onTick(e Event) []Action {
 	switch {
 	case !committing && !now.Before(m.deadline):
 		return m.abort("the migration timed out", now)
-	case !committing && !m.frozenAt.IsZero() && now.Sub(m.frozenAt) >= m.limits.MaxPause:
+	case !committing && !m.frozenAt.IsZero() && now.Sub(m.frozenAt) >= m.pauseLimit():
 		return m.abort("appends were blocked for too long", now)
 	case m.waiting && now.Sub(m.lastProgress) >= m.stallTimeout():
 		return append(

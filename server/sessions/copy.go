@@ -196,6 +196,7 @@ type missingBlocks struct {
 	rows   []int           // ascending indexes of the missing blocks that can be copied
 	parts  []paging.PartSet
 	bytes  int64
+	pages  int // blocks times parts of the whole chain
 	// Missing blocks that no node has.
 	unavailable int
 }
@@ -210,6 +211,7 @@ func (m *migrator) findMissing(
 	skipUnreadable bool,
 ) (missing missingBlocks, err error) {
 	id := ns.ID()
+	missing.pages = len(hashes) * len(ns.Layout.Parts)
 	missing.blocks = make([]cluster.Block, len(hashes))
 	missing.parts = make([]paging.PartSet, len(hashes))
 	all := ns.Layout.AllParts()

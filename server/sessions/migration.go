@@ -337,6 +337,7 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 		mg.mu.Unlock()
 		event.Blocks = len(missing.rows)
 		event.Bytes = missing.bytes
+		event.Pages = missing.pages
 		event.Unavailable = missing.unavailable
 	}
 	mg.sendEvent(event)
