@@ -48,6 +48,7 @@ nav:
       - glossary.md
   - Design:
       - design/architecture.md
+      - design/tiering.md
       - design/failures.md
       - design/locking.md
       - design/vllm-connector.md

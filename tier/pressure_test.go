@@ -379,3 +379,14 @@ func TestIndexMemoryIsBounded(t *testing.T) {
 		}
 	})
 }
+
+func TestPromptWrittenInStepsIsEvictedFromItsTail(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		k := open(t, plain(4*kib), mib, tier.Config{})
+		k.request(chain(1, 0, 200), 8)
+		k.request(chain(2, 0, 155), 8)
+		if got := k.usable(chain(1, 0, 200)); got < 99 {
+			t.Errorf("%d blocks are usable, although 100 are left", got)
+		}
+	})
+}

@@ -224,6 +224,21 @@ func TestLocalIsZeroCopy(t *testing.T) {
 	}
 }
 
+func TestPressureBenchmark(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts four daemons")
+	}
+
+	node := harness.NodeConfig{Program: daemonBinary(t)}
+	r, err := bench.Pressure(t.Context(), bench.PressureConfig{PromptBytes: 64 << 20, Rounds: 1, Node: node, TempDir: t.TempDir()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if r.WithDisk.HotRAMHitRate == 0 || r.ColdFetchPages != 16384 || r.ShortBehindUS == 0 {
+		t.Errorf("incomplete report: %+v", r)
+	}
+}
+
 func TestCommitBenchmark(t *testing.T) {
 	r, err := bench.Commit(
 		t.Context(),

@@ -192,6 +192,16 @@ func (d *Daemon) PrivateBytes() (int64, error) {
 	return int64(status.RssAnon), err
 }
 
+// WrittenBytes returns how much the daemon has sent to storage devices, as counted by the kernel.
+func (d *Daemon) WrittenBytes() (int64, error) {
+	proc, err := procfs.NewProc(d.PID())
+	if err != nil {
+		return 0, err
+	}
+	counters, err := proc.IO()
+	return int64(counters.WriteBytes), err
+}
+
 // Exited returns a channel that is closed when the process exits.
 func (d *Daemon) Exited() <-chan struct{} { return d.exited }
 

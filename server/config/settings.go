@@ -56,7 +56,7 @@ func (c *Config) Settings() (all []Setting) {
 		"memory limit of the block index; 0 means the largest of 512MiB, 1/32 of --ram and 1/4096 of all disks")
 	f.StringVar(&c.Policy, "policy", c.Policy, "eviction `policy`")
 	f.DurationVar(&c.FlushAfter, "flush-after", c.FlushAfter,
-		"delay before a committed page is flushed to an idle disk")
+		"delay before an unused page is written to disk while RAM is under half full")
 	f.Var(&c.StagingBytes, "staging", "default staging memory per engine; 0 means 1/8 of --ram, up to 64MiB")
 	f.BoolVar(&c.HugePages, "huge-pages", c.HugePages,
 		"back the RAM tier with 2 MiB pages, reserved or else transparent")

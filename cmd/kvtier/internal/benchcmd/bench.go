@@ -55,6 +55,7 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 	node := func() harness.NodeConfig { return harness.NodeConfig{Program: *program} }
 	for _, w := range append([]benchmark{
 		policyBenchmark(), replayBenchmark(node, dir), localBenchmark(node, dir), commitBenchmark(node, dir),
+		pressureBenchmark(node, dir),
 		attentionBenchmark(), deviceBenchmark(),
 		nvmeBenchmark(dir), indexBenchmark(dir), crashBenchmark(node, dir), directoryBenchmark(program, dir),
 	}, transferBenchmarks(node, dir)...) {
@@ -251,6 +252,19 @@ func commitBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 				cfg.Bytes = 32 << 30
 			}
 			return bench.Commit(ctx, cfg)
+		},
+	}
+}
+
+func pressureBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
+	return benchmark{
+		use: "pressure", short: "Measure hit rates and fairness on a full node with mixed page sizes",
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+			cfg := bench.PressureConfig{PromptBytes: 256 << 20, Rounds: 5, Node: node(), TempDir: *dir, Progress: update}
+			if full {
+				cfg.Rounds = 25
+			}
+			return bench.Pressure(ctx, cfg)
 		},
 	}
 }
