@@ -152,8 +152,12 @@ func (e *pressureEngine) fetch(ctx context.Context, hashes []paging.BlockHash) (
 	}
 
 	for row := range lease.Usable {
-		if page, ok := lease.Page(row, 0); !ok || (workload.Content{}).Check(page.Bytes(), e.pageID(hashes[row])) >= 0 {
+		page, ok := lease.Page(row, 0)
+		if !ok || (workload.Content{}).Check(page.Bytes(), e.pageID(hashes[row])) >= 0 {
 			e.err = fmt.Errorf("block %d has the wrong content: %w", row, paging.ErrCorrupt)
+		}
+		if ok {
+			page.Close()
 		}
 	}
 	tiers := slices.Clone(lease.Tiers)

@@ -72,9 +72,11 @@ func (e *tpEngine) read(t *testing.T, rank int, hashes []paging.BlockHash, from 
 	}
 
 	for row := range lease.Usable {
-		if page, _ := lease.Page(row, rank); string(page.Bytes()) != string(wantPage(4096, hashes[row], rank)) {
+		page, _ := lease.Page(row, rank)
+		if string(page.Bytes()) != string(wantPage(4096, hashes[row], rank)) {
 			t.Errorf("rank %d, block %d: wrong bytes", rank, row)
 		}
+		page.Close()
 	}
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
