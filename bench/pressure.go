@@ -56,7 +56,12 @@ type pressureNode struct {
 	lastBlock atomic.Uint64
 }
 
-func withPressureNode(ctx context.Context, cfg PressureConfig, diskBytes int64, run func(*pressureNode) error) (err error) {
+func withPressureNode(
+	ctx context.Context,
+	cfg PressureConfig,
+	diskBytes int64,
+	run func(*pressureNode) error,
+) (err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, diskBytes)
 	if err != nil {
 		return err
@@ -129,10 +134,15 @@ func (e *pressureEngine) save(ctx context.Context, hashes []paging.BlockHash, fi
 			return
 		}
 		req := client.ReserveRequest{Namespace: e.ns, Hashes: step, First: first, Timeout: timeout}
-		_, e.err = e.client.WriteBlocks(ctx, req, client.CommitOptions{Durable: durable}, func(block, _ int, page []byte) error {
-			workload.Content{}.Fill(page, e.pageID(step[block]))
-			return nil
-		})
+		_, e.err = e.client.WriteBlocks(
+			ctx,
+			req,
+			client.CommitOptions{Durable: durable},
+			func(block, _ int, page []byte) error {
+				workload.Content{}.Fill(page, e.pageID(step[block]))
+				return nil
+			},
+		)
 		first += len(step)
 	}
 }
@@ -331,13 +341,25 @@ type PressureReport struct {
 // Rows implements Report.
 func (r *PressureReport) Rows() []report.Row {
 	mixed := func(name string, m MixedLoad) report.Row {
-		return report.NewRow(name, report.FormatFraction(m.HotRAMHitRate), fmt.Sprintf("%.0f requests/s", m.RequestsPerS))
+		return report.NewRow(
+			name,
+			report.FormatFraction(m.HotRAMHitRate),
+			fmt.Sprintf("%.0f requests/s", m.RequestsPerS),
+		)
 	}
 	atLeast := func(ratio, target float64) report.Row {
-		return report.NewRow("  ratio", report.FormatRatio(ratio), report.FormatTarget(ratio >= target, fmt.Sprint("at least ", target)))
+		return report.NewRow(
+			"  ratio",
+			report.FormatRatio(ratio),
+			report.FormatTarget(ratio >= target, fmt.Sprint("at least ", target)),
+		)
 	}
 	atMost := func(name string, ratio, target float64) report.Row {
-		return report.NewRow(name, report.FormatRatio(ratio), report.FormatTarget(ratio <= target, fmt.Sprint("at most ", target)))
+		return report.NewRow(
+			name,
+			report.FormatRatio(ratio),
+			report.FormatTarget(ratio <= target, fmt.Sprint("at most ", target)),
+		)
 	}
 
 	return []report.Row{

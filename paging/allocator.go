@@ -159,8 +159,11 @@ func (a *Allocator) RemoveExtent(id ExtentID) error {
 	}
 
 	r, free := e.tags[0].run()
-	check.That(free && a.runs.records.at(r).grains == uint32(len(e.tags)), "extent %d without pages is not one free run",
-		id)
+	check.That(
+		free && a.runs.records.at(r).grains == uint32(len(e.tags)),
+		"extent %d without pages is not one free run",
+		id,
+	)
 	a.runs.remove(r)
 	a.usage.CapacityBytes -= uint64(e.units) * UnitBytes
 	a.usage.Extents--

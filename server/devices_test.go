@@ -56,17 +56,34 @@ func startTPEngine(t *testing.T, cfg config.Config, drivers server.Drivers, tp i
 	e.scheduler = connect(client.Config{})
 	for rank := range tp {
 		device := cfg.Devices[tp-1-rank]
-		e.ranks = append(e.ranks, connect(client.Config{Ranks: []uint32{uint32(rank)}, Device: device, DevicePool: true}))
+		e.ranks = append(
+			e.ranks,
+			connect(client.Config{Ranks: []uint32{uint32(rank)}, Device: device, DevicePool: true}),
+		)
 	}
 	return e
 }
 
 // read fetches a rank's pages, verifies them and returns the number of blocks. A zero timeout only
 // accepts resident pages.
-func (e *tpEngine) read(t *testing.T, rank int, hashes []paging.BlockHash, from client.Tier, timeout time.Duration) int {
+func (e *tpEngine) read(
+	t *testing.T,
+	rank int,
+	hashes []paging.BlockHash,
+	from client.Tier,
+	timeout time.Duration,
+) int {
 	t.Helper()
-	lease, err := e.ranks[rank].Fetch(t.Context(),
-		client.FetchRequest{Namespace: e.ns, Hashes: hashes, Parts: paging.PartsOf(rank), Wanted: from, Timeout: timeout})
+	lease, err := e.ranks[rank].Fetch(
+		t.Context(),
+		client.FetchRequest{
+			Namespace: e.ns,
+			Hashes:    hashes,
+			Parts:     paging.PartsOf(rank),
+			Wanted:    from,
+			Timeout:   timeout,
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -116,8 +133,16 @@ func TestPrefetchSendsEachRankToItsDevice(t *testing.T) {
 	e.checkResident(t, hashes)
 
 	// The slots of one device would name other pages on another.
-	lease, err := e.ranks[0].Fetch(t.Context(),
-		client.FetchRequest{Namespace: e.ns, Hashes: hashes, Wanted: client.TierHBM, ForGroup: true, Timeout: time.Minute})
+	lease, err := e.ranks[0].Fetch(
+		t.Context(),
+		client.FetchRequest{
+			Namespace: e.ns,
+			Hashes:    hashes,
+			Wanted:    client.TierHBM,
+			ForGroup:  true,
+			Timeout:   time.Minute,
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -148,8 +173,15 @@ func TestMigrationSendsEachRankToItsDevice(t *testing.T) {
 
 	// The target may not be reachable yet.
 	testutil.Eventually(t, "the session migrates", func() bool {
-		_, err := source.scheduler.MigrateSession(t.Context(),
-			client.MigrateRequest{Session: "s", To: "target", Tier: client.TierHBM}, func(*client.MigrationPlan, *client.MigrationProgress) {})
+		_, err := source.scheduler.MigrateSession(
+			t.Context(),
+			client.MigrateRequest{
+				Session: "s",
+				To:      "target",
+				Tier:    client.TierHBM,
+			},
+			func(*client.MigrationPlan, *client.MigrationProgress) {},
+		)
 		return err == nil
 	})
 	target.checkResident(t, hashes)

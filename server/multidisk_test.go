@@ -80,7 +80,11 @@ type gatedDisk struct {
 	gate func(ctx context.Context) error
 }
 
-func (d gatedDisk) Recover(ctx context.Context, keep func(tier.Record) (uint32, bool), progress func(_, _ int64)) error {
+func (d gatedDisk) Recover(
+	ctx context.Context,
+	keep func(tier.Record) (uint32, bool),
+	progress func(_, _ int64),
+) error {
 	if err := d.gate(ctx); err != nil {
 		return err
 	}
@@ -150,9 +154,16 @@ func TestWriteBudgetIsReportedAndSurvivesARestart(t *testing.T) {
 
 		durable := 0
 		for one := range slices.Chunk(blockHashes(1000*run, 40), 1) {
-			outcomes, err := c.WriteBlocks(t.Context(),
-				client.ReserveRequest{Namespace: ns, Hashes: one, Timeout: longTimeout}, client.CommitOptions{Durable: true},
-				func(_, part int, dst []byte) error { fillPage(dst, one[0], part); return nil })
+			outcomes, err := c.WriteBlocks(
+				t.Context(),
+				client.ReserveRequest{
+					Namespace: ns,
+					Hashes:    one,
+					Timeout:   longTimeout,
+				},
+				client.CommitOptions{Durable: true},
+				func(_, part int, dst []byte) error { fillPage(dst, one[0], part); return nil },
+			)
 			if err == nil && outcomes[0] == client.OutcomeCommitted {
 				durable++
 			}
@@ -164,7 +175,8 @@ func TestWriteBudgetIsReportedAndSurvivesARestart(t *testing.T) {
 		write(t, c, ns, blockHashes(1000*run+100, 400)) // more than RAM
 		status := awaitProblem(t, n, "nvme-write-budget")
 		disk := status.Tiers[1]
-		if disk.Pages != 32 || disk.DroppedWritebacks == 0 || status.Counters["kvtier_tier_dropped_writebacks_total"] == 0 {
+		if disk.Pages != 32 || disk.DroppedWritebacks == 0 ||
+			status.Counters["kvtier_tier_dropped_writebacks_total"] == 0 {
 			t.Errorf("run %d: %+v, want 32 pages and dropped write-backs", run, disk)
 		}
 		if err := errors.Join(c.Close(), n.Stop()); err != nil {

@@ -20,7 +20,15 @@ import (
 func resident(tb testing.TB, blocks int) *kit {
 	k := open(tb, plain(4096), int64(blocks)*4096*9/8+1<<20, tier.Config{})
 	for c := range blocks / 64 {
-		if out := k.put(chain(c, 0, 64), 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(
+			chain(c, 0, 64),
+			0,
+			paging.PartSet{},
+			tier.CommitOptions{},
+		); !all(
+			out,
+			paging.OutcomeCommitted,
+		) {
 			tb.Fatalf("chain %d: %v", c, out)
 		}
 	}
@@ -54,7 +62,12 @@ func BenchmarkFetch64(b *testing.B) {
 // BenchmarkDeviceFetch64 is BenchmarkFetch64 for pages in HBM.
 func BenchmarkDeviceFetch64(b *testing.B) {
 	const blocks = 1 << 14
-	k := open(b, plain(4096), blocks*4096*9/8+1<<20, tier.Config{Devices: []tier.Device{openDevice(b, 2*blocks*4096+4<<20)}})
+	k := open(
+		b,
+		plain(4096),
+		blocks*4096*9/8+1<<20,
+		tier.Config{Devices: []tier.Device{openDevice(b, 2*blocks*4096+4<<20)}},
+	)
 	reqs := make([]tier.FetchRequest, blocks/64)
 	for c := range reqs {
 		reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64), Target: paging.TierHBM}

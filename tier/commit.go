@@ -234,7 +234,11 @@ func (res *Reservation) compareRow(r CommitRow) paging.Outcome {
 
 // publishLocked makes the copied rows visible. For a durable commit, it returns the writes to wait
 // for.
-func (res *Reservation) publishLocked(rows []CommitRow, out []paging.Outcome, opt CommitOptions) (writes []durableWrite) {
+func (res *Reservation) publishLocked(
+	rows []CommitRow,
+	out []paging.Outcome,
+	opt CommitOptions,
+) (writes []durableWrite) {
 	h := res.h
 	order := make([]int, len(rows))
 	for i := range order {

@@ -651,14 +651,20 @@ func TestDemoteFromTheDevice(t *testing.T) {
 			}
 
 			pinned.Release()
-			if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); !on(0).IsEmpty() || ram.IsEmpty() {
+			if ram, _ := k.Resident(
+				paging.BlockID{Namespace: k.id, Hash: hashes[0]},
+			); !on(0).IsEmpty() ||
+				ram.IsEmpty() {
 				t.Errorf("after the lease: %#x on the device, %#x in RAM", on(0), ram)
 			}
 
 			demote(paging.TierHBM, paging.ItemAccepted)
 			k.fetchToHBM(hashes).Release()
 			demote(paging.TierRAM, paging.ItemAccepted)
-			if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); on(0).IsEmpty() || !ram.IsEmpty() {
+			if ram, _ := k.Resident(
+				paging.BlockID{Namespace: k.id, Hash: hashes[0]},
+			); on(0).IsEmpty() ||
+				!ram.IsEmpty() {
 				t.Errorf("demoted from RAM: %#x on the device, %#x in RAM", on(0), ram)
 			}
 

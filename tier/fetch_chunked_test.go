@@ -21,7 +21,13 @@ func longPrefix(
 	synctest.Test(t, func(t *testing.T) {
 		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 8<<20)}
 		t.Cleanup(func() { disk.Close() })
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 2*pages*devicePage)}}, disk)
+		k := open(
+			t,
+			plain(pageBytes),
+			1<<20,
+			tier.Config{Devices: []tier.Device{openDevice(t, 2*pages*devicePage)}},
+			disk,
+		)
 		hashes := chain(1, 0, 150)
 		for at := 0; at < len(hashes); at += 30 {
 			k.toDiskAt(hashes[at:at+30], at)
@@ -34,7 +40,15 @@ func longPrefix(
 // toDiskAt is toDisk for a part of a chain.
 func (k *kit) toDiskAt(hashes []paging.BlockHash, first int) {
 	k.t.Helper()
-	if out := k.put(hashes, first, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+	if out := k.put(
+		hashes,
+		first,
+		paging.PartSet{},
+		tier.CommitOptions{Durable: true},
+	); !all(
+		out,
+		paging.OutcomeCommitted,
+	) {
 		k.t.Fatalf("durable: %v", out)
 	}
 	if out, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil || len(out) != len(hashes) {

@@ -13,7 +13,11 @@ import (
 func (res *Reservation) checkDeviceLocked(r CommitRow) error {
 	switch {
 	case res.device == nil:
-		return fmt.Errorf("row %d is in device memory, but this node does not manage that device: %w", r.Row, paging.ErrInvalid)
+		return fmt.Errorf(
+			"row %d is in device memory, but this node does not manage that device: %w",
+			r.Row,
+			paging.ErrInvalid,
+		)
 	case len(r.Device) != res.parts.Len():
 		return fmt.Errorf("row %d with %d pages, want %d: %w", r.Row, len(r.Device), res.parts.Len(), paging.ErrInvalid)
 	}

@@ -70,7 +70,13 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 		delay:        cfg.FlushDelay,
 		restoreOrder: h.recovery.restoreOrderLocked,
 	}
-	h.evictor = &evictor{mu: &h.mu, catalog: c, flusher: h.flusher, scheduler: h.scheduler, maxIndexBytes: cfg.MaxIndexBytes}
+	h.evictor = &evictor{
+		mu:            &h.mu,
+		catalog:       c,
+		flusher:       h.flusher,
+		scheduler:     h.scheduler,
+		maxIndexBytes: cfg.MaxIndexBytes,
+	}
 	h.retention = newRetention(c, cfg.IncompleteTimeout)
 	h.windows.catalog = c
 
@@ -207,7 +213,11 @@ func (h *Hierarchy) offloadDevicesLocked(ctx context.Context) {
 	for ctx.Err() == nil && (len(blocks) > 0 || flow.pendingPages > 0) {
 		var failure allocFailure
 		if len(blocks) > 0 {
-			failure = h.evictor.loadInBackgroundLocked(blocks[0], c.onlyOnDevices(blocks[0]), allocOptions{waitUntil: deadline})
+			failure = h.evictor.loadInBackgroundLocked(
+				blocks[0],
+				c.onlyOnDevices(blocks[0]),
+				allocOptions{waitUntil: deadline},
+			)
 		}
 
 		switch {

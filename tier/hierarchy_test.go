@@ -41,7 +41,15 @@ const ramPages = 63
 // toDisk stores a chain and leaves it on disk only.
 func (k *kit) toDisk(hashes []paging.BlockHash) {
 	k.t.Helper()
-	if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+	if out := k.put(
+		hashes,
+		0,
+		paging.PartSet{},
+		tier.CommitOptions{Durable: true},
+	); !all(
+		out,
+		paging.OutcomeCommitted,
+	) {
 		k.t.Fatalf("store: %v", out)
 	}
 	if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
@@ -158,7 +166,15 @@ func TestFullOfLeases(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		k.toDisk(chain(9, 0, 1))
 		hashes := chain(1, 0, ramPages)
-		if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(
+			hashes,
+			0,
+			paging.PartSet{},
+			tier.CommitOptions{Durable: true},
+		); !all(
+			out,
+			paging.OutcomeCommitted,
+		) {
 			t.Fatal(out)
 		}
 
@@ -195,7 +211,15 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
-		if out := k.put(hashes[50:], 50, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(
+			hashes[50:],
+			50,
+			paging.PartSet{},
+			tier.CommitOptions{Durable: true},
+		); !all(
+			out,
+			paging.OutcomeCommitted,
+		) {
 			t.Fatal(out)
 		}
 
@@ -247,7 +271,15 @@ func TestPrefixWaitsForWriteback(t *testing.T) {
 			hashes []paging.BlockHash
 			first  int
 		}{{chain(2, 0, 35), 0}, {hashes[20:], 20}} {
-			if out := k.put(x.hashes, x.first, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+			if out := k.put(
+				x.hashes,
+				x.first,
+				paging.PartSet{},
+				tier.CommitOptions{},
+			); !all(
+				out,
+				paging.OutcomeCommitted,
+			) {
 				t.Fatal(out)
 			}
 		}
@@ -296,7 +328,12 @@ func TestFailedLoads(t *testing.T) {
 			if m.CorruptPages+m.IdentityPages+m.LoadErrors != 1 || (m.DroppedCopies == 1) == test.kept {
 				t.Errorf("%v: counted %+v", test.err, m)
 			}
-			if out := k.put(hashes[6:7], 6, paging.PartSet{}, tier.CommitOptions{}); (out[0] == paging.OutcomeCommitted) == test.kept {
+			if out := k.put(
+				hashes[6:7],
+				6,
+				paging.PartSet{},
+				tier.CommitOptions{},
+			); (out[0] == paging.OutcomeCommitted) == test.kept {
 				t.Errorf("%v: storing it again: %v", test.err, out)
 			}
 		})
@@ -542,10 +579,16 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 		out, err := k.Demote(k.id, name, paging.TierRAM)
 		outcomes(t, out, err, paging.ItemDeferred)
 		synctest.Wait()
-		if ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); !ram.IsEmpty() || disk != paging.PartsOf(0) {
+		if ram, disk := k.Resident(
+			paging.BlockID{Namespace: k.id, Hash: name[0]},
+		); !ram.IsEmpty() ||
+			disk != paging.PartsOf(0) {
 			t.Errorf("parts %v in RAM, %v on disk", ram, disk)
 		}
-		if pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: name, Parts: paging.PartsOf(0)}); pinned.Usable != 1 {
+		if pinned := k.fetch(
+			t.Context(),
+			tier.FetchRequest{Hashes: name, Parts: paging.PartsOf(0)},
+		); pinned.Usable != 1 {
 			t.Errorf("usable %d", pinned.Usable)
 		} else {
 			pinned.Release()

@@ -56,7 +56,11 @@ func TestHBMHitsRefreshLowerTiers(t *testing.T) {
 			if below == paging.TierNVMe {
 				disks = append(disks, tiertest.NewMap(paging.TierNVMe, 100*devicePage))
 			}
-			withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) { hitsCountBelow(t, k, below) }, disks...)
+			withDevice(
+				t,
+				tier.Config{},
+				func(t *testing.T, k *kit, _ *hbm.Arena) { hitsCountBelow(t, k, below) },
+				disks...)
 		})
 	}
 }
@@ -152,7 +156,10 @@ func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePage)}})
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0), Target: paging.TierHBM})
+		pinned := k.fetch(
+			t.Context(),
+			tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0), Target: paging.TierHBM},
+		)
 		k.put(chain(99, 0, 70), 0, paging.PartSet{}, tier.CommitOptions{}) // fill RAM with other blocks
 		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[7]}); !ram.IsEmpty() {
 			t.Fatal("the part was not evicted from RAM")
@@ -175,7 +182,13 @@ func bypassed(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 	faulty := &tiertest.Faulty{Durable: disk}
 	faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
 	faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
-	k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePage)}}, faulty)
+	k := open(
+		t,
+		plain(devicePage),
+		1<<20+4096*4,
+		tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePage)}},
+		faulty,
+	)
 	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 	k.fetchToHBM(hashes).Release()
 	inRAM := func(name paging.BlockHash) bool { ram, _ := k.residency(name); return ram }
@@ -184,7 +197,10 @@ func bypassed(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 	}
 
 	for _, name := range hashes {
-		if _, onDisk := k.residency(name); onDisk || k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
+		if _, onDisk := k.residency(
+			name,
+		); onDisk ||
+			k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
 			t.Fatalf("block %x is not on the device only", number(name))
 		}
 	}

@@ -183,8 +183,15 @@ func (h *Hierarchy) VerifyPage(ctx context.Context, id paging.PageID) {
 
 	for _, c := range copies {
 		if c.Part == id.Part && c.Tier == paging.TierRAM && c.Verdict != "ok" {
-			h.cfg.Logger.Error("dropping a corrupt page from RAM", "block", id.Hash.Short(), "part", c.PartName, "verdict",
-				c.Verdict)
+			h.cfg.Logger.Error(
+				"dropping a corrupt page from RAM",
+				"block",
+				id.Hash.Short(),
+				"part",
+				c.PartName,
+				"verdict",
+				c.Verdict,
+			)
 
 			// An error means that the block is gone already.
 			_ = h.forEachBlock(id.Namespace, []paging.BlockHash{id.Hash}, func(_ int, b *block) {

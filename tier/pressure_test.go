@@ -108,7 +108,15 @@ func (k *kit) demote(hashes []paging.BlockHash) {
 // putOnDisk stores blocks on disk only.
 func (k *kit) putOnDisk(hashes []paging.BlockHash) {
 	k.t.Helper()
-	if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+	if out := k.put(
+		hashes,
+		0,
+		paging.PartSet{},
+		tier.CommitOptions{Durable: true},
+	); !all(
+		out,
+		paging.OutcomeCommitted,
+	) {
 		k.t.Fatalf("durable commit: %v", out)
 	}
 	k.demote(hashes)
@@ -146,7 +154,12 @@ func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
 						t.Errorf("disk at %d B/s: %d RAM hits, %d without a disk", rate, m.RAMHitBlocks, want)
 					}
 					if (m.DroppedWritebacks == 0) != keepsUp || m.WritebackLagging == keepsUp {
-						t.Errorf("disk at %d B/s: %d dropped, lagging %v", rate, m.DroppedWritebacks, m.WritebackLagging)
+						t.Errorf(
+							"disk at %d B/s: %d dropped, lagging %v",
+							rate,
+							m.DroppedWritebacks,
+							m.WritebackLagging,
+						)
 					}
 				}
 			})

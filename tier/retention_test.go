@@ -386,7 +386,13 @@ func TestPrefetchCancel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const pageBytes = 512 * kib // one batch
 		disk := newDisk(32 * mib)
-		k := open(t, plain(pageBytes), 32*mib, tier.Config{Disks: []tier.Disk{{BudgetBytes: 32 * mib, ReadDepth: 1}}}, disk)
+		k := open(
+			t,
+			plain(pageBytes),
+			32*mib,
+			tier.Config{Disks: []tier.Disk{{BudgetBytes: 32 * mib, ReadDepth: 1}}},
+			disk,
+		)
 		hashes := chain(1, 0, 12)
 		k.toDisk(hashes)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
@@ -591,7 +597,15 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 			if _, err := k.RegisterNamespace(k.ns); err != nil {
 				t.Error(err)
 			}
-			if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+			if out := k.put(
+				hashes,
+				0,
+				paging.PartSet{},
+				tier.CommitOptions{Durable: true},
+			); !all(
+				out,
+				paging.OutcomeCommitted,
+			) {
 				t.Errorf("durable commit: %v", out)
 			}
 		}

@@ -76,7 +76,8 @@ func TestFetchLoadsWhatFitsItsDeadline(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			k, _ := slowPrompts(t, 1)
 			got, took := k.timedFetch(2*time.Second, tier.FetchRequest{Hashes: chain(0, 0, 64), Mode: mode})
-			if got.Usable < 16 || took >= 2*time.Second || len(got.Misses) != 1 || got.Misses[0].Reason != paging.ReasonTooSlow {
+			if got.Usable < 16 || took >= 2*time.Second || len(got.Misses) != 1 ||
+				got.Misses[0].Reason != paging.ReasonTooSlow {
 				t.Errorf("mode %d: %d blocks in %v, misses %v", mode, got.Usable, took, got.Misses)
 			}
 		})
@@ -93,7 +94,8 @@ func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
 
 		k.usable(chain(0, 0, 10))
 		got, took := fetch(0, tier.FetchRequest{PrefillRate: 10000})
-		if got.Usable != 10 || took != 0 || got.Misses[0] != (paging.MissRange{Block: 10, Count: 54, Reason: paging.ReasonTooSlow}) {
+		if got.Usable != 10 || took != 0 ||
+			got.Misses[0] != (paging.MissRange{Block: 10, Count: 54, Reason: paging.ReasonTooSlow}) {
 			t.Errorf("fast engine: %d blocks in %v, misses %v", got.Usable, took, got.Misses)
 		}
 		if got, _ := fetch(1, tier.FetchRequest{PrefillRate: 10}); got.Usable != 64 {

@@ -109,7 +109,13 @@ func (k *kit) put(hashes []paging.BlockHash, first int, parts paging.PartSet, op
 	return k.putWithin(20*time.Second, hashes, first, parts, opt)
 }
 
-func (k *kit) putWithin(timeout time.Duration, hashes []paging.BlockHash, first int, parts paging.PartSet, opt tier.CommitOptions) []paging.Outcome {
+func (k *kit) putWithin(
+	timeout time.Duration,
+	hashes []paging.BlockHash,
+	first int,
+	parts paging.PartSet,
+	opt tier.CommitOptions,
+) []paging.Outcome {
 	k.t.Helper()
 	if parts.IsEmpty() {
 		parts = k.ns.Layout.AllParts()

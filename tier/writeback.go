@@ -392,7 +392,10 @@ func (f *flusher) recordErrorLocked(d *disk, err error) {
 }
 
 func (f *flusher) otherDiskWritableLocked(d *disk) bool {
-	return slices.ContainsFunc(f.catalog.disks, func(other *disk) bool { return other != d && other.writable(time.Now()) })
+	return slices.ContainsFunc(
+		f.catalog.disks,
+		func(other *disk) bool { return other != d && other.writable(time.Now()) },
+	)
 }
 
 // finishBlockLocked publishes the pages of one block if all of them were written, and queues what

@@ -80,7 +80,11 @@ func TestRequestFlush(t *testing.T) {
 
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
 	k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{})
-	if saved, err := k.RequestFlush(k.id, chain(1, 0, 2)); err != nil || !slices.Equal(saved, []paging.PartSet{paging.PartsOf(0), paging.PartSet{}}) {
+	if saved, err := k.RequestFlush(
+		k.id,
+		chain(1, 0, 2),
+	); err != nil ||
+		!slices.Equal(saved, []paging.PartSet{paging.PartsOf(0), {}}) {
 		t.Errorf("without a disk: %v, %v", saved, err)
 	}
 }
@@ -91,7 +95,15 @@ func TestWritePressure(t *testing.T) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(10 * time.Millisecond); return nil })
 		hashes := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
-			if out := k.put(hashes[i:i+20], i, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+			if out := k.put(
+				hashes[i:i+20],
+				i,
+				paging.PartSet{},
+				tier.CommitOptions{},
+			); !all(
+				out,
+				paging.OutcomeCommitted,
+			) {
 				t.Fatalf("blocks from %d: %v", i, out)
 			}
 		}
@@ -165,7 +177,15 @@ func TestBypass(t *testing.T) {
 func TestStoreErrors(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
-		if out := k.put(chain(1, 0, 3), 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeNotDurable) {
+		if out := k.put(
+			chain(1, 0, 3),
+			0,
+			paging.PartSet{},
+			tier.CommitOptions{Durable: true},
+		); !all(
+			out,
+			paging.OutcomeNotDurable,
+		) {
 			t.Errorf("durable on a broken disk: %v", out)
 		}
 
@@ -375,7 +395,15 @@ func TestNamespaceWhileBypassed(t *testing.T) {
 		if err := disk.DropNamespace(k.id)(); err != nil {
 			t.Fatal(err)
 		}
-		if out := k.put(chain(1, 0, 2), 0, paging.PartSet{}, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(
+			chain(1, 0, 2),
+			0,
+			paging.PartSet{},
+			tier.CommitOptions{Durable: true},
+		); !all(
+			out,
+			paging.OutcomeCommitted,
+		) {
 			t.Errorf("durable commit: %v", out)
 		}
 	})
@@ -622,7 +650,12 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		reserve(name, paging.PartMask(2), false)
 		start := time.Now()
 		go func() {
-			if out := reserve(name, paging.PartsOf(0), true); out[0] != paging.OutcomeExists || time.Since(start) > 2*time.Second {
+			if out := reserve(
+				name,
+				paging.PartsOf(0),
+				true,
+			); out[0] != paging.OutcomeExists ||
+				time.Since(start) > 2*time.Second {
 				t.Errorf("%v after %v", out, time.Since(start))
 			}
 		}()

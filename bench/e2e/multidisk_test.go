@@ -89,7 +89,8 @@ func (n *diskNode) store(prompts int) {
 			client.ReserveRequest{Namespace: n.ns, Hashes: hashes, Timeout: time.Minute},
 			client.CommitOptions{Durable: true},
 			func(row, _ int, dst []byte) error { workload.Content{}.Fill(dst, n.pageID(hashes[row])); return nil })
-		if err != nil || slices.ContainsFunc(outcomes, func(o client.Outcome) bool { return o != client.OutcomeCommitted }) {
+		if err != nil ||
+			slices.ContainsFunc(outcomes, func(o client.Outcome) bool { return o != client.OutcomeCommitted }) {
 			n.t.Fatalf("durable write: %v, %v", outcomes, err)
 		}
 
@@ -104,7 +105,10 @@ func (n *diskNode) wantHits(what string, hashes []paging.BlockHash, want uint64)
 	n.t.Helper()
 	var hits uint64
 	for one := range slices.Chunk(hashes, 1) {
-		lease, err := n.client.Fetch(n.t.Context(), client.FetchRequest{Namespace: n.ns, Hashes: one, Timeout: time.Minute})
+		lease, err := n.client.Fetch(
+			n.t.Context(),
+			client.FetchRequest{Namespace: n.ns, Hashes: one, Timeout: time.Minute},
+		)
 		n.must(err)
 		if page, hit := lease.Page(0, 0); hit {
 			if (workload.Content{}).Check(page.Bytes(), n.pageID(one[0])) >= 0 {

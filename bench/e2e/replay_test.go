@@ -230,7 +230,10 @@ func TestPressureBenchmark(t *testing.T) {
 	}
 
 	node := harness.NodeConfig{Program: daemonBinary(t)}
-	r, err := bench.Pressure(t.Context(), bench.PressureConfig{PromptBytes: 64 << 20, Rounds: 1, Node: node, TempDir: t.TempDir()})
+	r, err := bench.Pressure(
+		t.Context(),
+		bench.PressureConfig{PromptBytes: 64 << 20, Rounds: 1, Node: node, TempDir: t.TempDir()},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}

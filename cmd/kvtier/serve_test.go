@@ -100,7 +100,11 @@ func startLogged(t *testing.T, args ...string) (socket string, errs *lockedBuffe
 	}
 
 	if strings.Contains(out.String(), "disks=loading") {
-		testutil.Eventually(t, "the disk is loaded", func() bool { return strings.Contains(errs.String(), "disk is ready") })
+		testutil.Eventually(
+			t,
+			"the disk is loaded",
+			func() bool { return strings.Contains(errs.String(), "disk is ready") },
+		)
 	}
 	return socket, errs
 }

@@ -71,7 +71,12 @@ func (ds Devices) find(name string) (*Device, error) {
 			return d, nil
 		}
 	}
-	return nil, fmt.Errorf("device %q is not among this node's devices %v (see --device): %w", name, ds, paging.ErrInvalid)
+	return nil, fmt.Errorf(
+		"device %q is not among this node's devices %v (see --device): %w",
+		name,
+		ds,
+		paging.ErrInvalid,
+	)
 }
 
 // ofRank returns the device of a rank that has not named one, or nil if there are no devices.
@@ -157,7 +162,12 @@ func (m *Manager) Placement(ns *paging.Namespace, parts paging.PartSet) tier.Pla
 
 // placeByRank assigns each part to the devices of the ranks that read it. A rank's device is that of
 // its oldest attachment, in group g unless that is nil, and otherwise follows from its number.
-func (m *Manager) placeByRank(ns paging.NamespaceID, layout *paging.Layout, parts paging.PartSet, g *group) tier.Placement {
+func (m *Manager) placeByRank(
+	ns paging.NamespaceID,
+	layout *paging.Layout,
+	parts paging.PartSet,
+	g *group,
+) tier.Placement {
 	if len(m.devices) == 0 {
 		return tier.Placement{}
 	}

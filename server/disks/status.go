@@ -23,7 +23,11 @@ type Status struct {
 func (s *Status) Problem() string {
 	switch {
 	case s.State == tier.Loading:
-		return fmt.Sprintf("disk %s is loading its index (%.0f%%); its other pages miss until then", s.Path, 100*s.Loaded)
+		return fmt.Sprintf(
+			"disk %s is loading its index (%.0f%%); its other pages miss until then",
+			s.Path,
+			100*s.Loaded,
+		)
 	case s.State == tier.Failed:
 		return fmt.Sprintf("disk %s has failed and is being retried: %s", s.Path, s.Reason)
 	case s.State == tier.Bypass:

@@ -384,8 +384,12 @@ var (
 		[]string{"tier"}, nil)
 	deviceBytesDesc = prometheus.NewDesc("kvtier_device_page_bytes", "Bytes of pages in the HBM of a device.",
 		[]string{"device"}, nil)
-	deviceReadyDesc = prometheus.NewDesc("kvtier_device_ready", "1 if a device serves its HBM tier, 0 if it has failed.",
-		[]string{"device"}, nil)
+	deviceReadyDesc = prometheus.NewDesc(
+		"kvtier_device_ready",
+		"1 if a device serves its HBM tier, 0 if it has failed.",
+		[]string{"device"},
+		nil,
+	)
 	tenantDesc = prometheus.NewDesc("kvtier_tenant_bytes", "Slot bytes used by a tenant in a tier.",
 		[]string{"tenant", "tier"}, nil)
 	migrationsDesc = prometheus.NewDesc("kvtier_sessions_migrations_total",

@@ -58,7 +58,10 @@ func (m *Monitor) tierProblems() (out []string) {
 	dropped := units.Count(int(h.DroppedWritebacks), "write-back") + " dropped so far"
 	switch {
 	case h.WriteBudgetExhausted:
-		out = append(out, "the write budget keeps blocks off the disks ("+dropped+"); raise nvme-write-budget to store more")
+		out = append(
+			out,
+			"the write budget keeps blocks off the disks ("+dropped+"); raise nvme-write-budget to store more",
+		)
 	case h.WritebackLagging && !h.Bypassed:
 		out = append(out, "blocks are evicted before they reach a disk ("+dropped+"); add disks to store more")
 	}

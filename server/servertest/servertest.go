@@ -80,7 +80,9 @@ func (d *drivers) openHBM(
 	log *slog.Logger,
 	added func(string),
 ) (attach.HBM, error) {
-	device, err := host.Open(host.Config{Ordinal: name.Ordinal, MemoryBytes: int64(cfg.HBMBytes) + 1<<20, PageSum: paging.Checksum})
+	device, err := host.Open(
+		host.Config{Ordinal: name.Ordinal, MemoryBytes: int64(cfg.HBMBytes) + 1<<20, PageSum: paging.Checksum},
+	)
 	if err != nil {
 		return nil, err
 	}

@@ -114,13 +114,20 @@ func (a *Arena[M]) requestExtentLocked(t *tenant[M]) bool {
 // assignExtentLocked gives a tenant a suitable extent from the pool, if one is available to it.
 func (a *Arena[M]) assignExtentLocked(t *tenant[M], suitable func(*extent[M]) bool) bool {
 	// Only the tenant's own former extent or a fresh one will do. Others must be replaced first.
-	i := slices.IndexFunc(a.mu.pool, func(e *extent[M]) bool { return (e.tenant == t || e.tenant == nil) && suitable(e) })
+	i := slices.IndexFunc(
+		a.mu.pool,
+		func(e *extent[M]) bool { return (e.tenant == t || e.tenant == nil) && suitable(e) },
+	)
 	if i < 0 || !a.mayTakeExtentLocked(t) {
 		return false
 	}
 
 	e := a.mu.pool[i]
-	if t.allocs[e.node].AddExtent(paging.ExtentID(e.number), uint64(a.first), uint64(a.cfg.ExtentBytes-a.first)) != nil {
+	if t.allocs[e.node].AddExtent(
+		paging.ExtentID(e.number),
+		uint64(a.first),
+		uint64(a.cfg.ExtentBytes-a.first),
+	) != nil {
 		return false // unreachable: extent numbers are unique
 	}
 

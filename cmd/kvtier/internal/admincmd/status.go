@@ -61,7 +61,10 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 
 	for _, t := range s.Tiers {
 		if len(t.Disks) > 0 {
-			rows = append(rows, []string{"write-backs", fmt.Sprintf("%d queued, %d dropped", t.Queue, t.DroppedWritebacks)})
+			rows = append(
+				rows,
+				[]string{"write-backs", fmt.Sprintf("%d queued, %d dropped", t.Queue, t.DroppedWritebacks)},
+			)
 		}
 	}
 	rows = append(rows, clusterRows(s.Cluster)...)

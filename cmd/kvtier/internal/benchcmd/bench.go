@@ -60,7 +60,9 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 		nvmeBenchmark(dir), indexBenchmark(dir), crashBenchmark(node, dir), directoryBenchmark(program, dir),
 	}, transferBenchmarks(node, dir)...) {
 		sub := &cobra.Command{Use: w.use, Short: w.short, Long: w.long, Args: cli.NoArgs}
-		w.bind(sub)
+		if w.bind != nil {
+			w.bind(sub)
+		}
 		sub.RunE = func(cmd *cobra.Command, _ []string) error {
 			bar := newProgress(stderr, cmd.Name())
 			rep, err := w.run(cmd.Context(), *full, bar.update)
@@ -260,7 +262,13 @@ func pressureBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	return benchmark{
 		use: "pressure", short: "Measure hit rates and fairness on a full node with mixed page sizes",
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
-			cfg := bench.PressureConfig{PromptBytes: 256 << 20, Rounds: 5, Node: node(), TempDir: *dir, Progress: update}
+			cfg := bench.PressureConfig{
+				PromptBytes: 256 << 20,
+				Rounds:      5,
+				Node:        node(),
+				TempDir:     *dir,
+				Progress:    update,
+			}
 			if full {
 				cfg.Rounds = 25
 			}

@@ -144,8 +144,13 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 		fits := max(room-overheadBytes-device, 0) >> 20 << 20
 		return fail(
 			fmt.Sprintf("lower ram to %s or raise the limit", strings.ReplaceAll(units.FormatBytes(fits), " ", "")),
-			"%s; ram %s plus %s of overhead need %s, and the index up to %s", where, units.FormatBytes(int64(c.RAMBytes)),
-			units.FormatBytes(overheadBytes+device), units.FormatBytes(need), units.FormatBytes(maxIndexBytes(c)))
+			"%s; ram %s plus %s of overhead need %s, and the index up to %s",
+			where,
+			units.FormatBytes(int64(c.RAMBytes)),
+			units.FormatBytes(overheadBytes+device),
+			units.FormatBytes(need),
+			units.FormatBytes(maxIndexBytes(c)),
+		)
 	}
 
 	// The index grows with the number of blocks, so a node with large pages may never need all of it.

@@ -52,7 +52,12 @@ func (h *Host) FindDevices(c config.Config) (devices attach.Devices, _ error) {
 			found := report.Devices[name.Ordinal]
 			d.UUID, d.NUMANode = found.UUID, h.numaNodeOf(found.PCIAddress)
 		case name.Kind == config.DeviceCUDA && probeErr != nil:
-			return nil, fmt.Errorf("device %v: %w (run kvtier doctor for details): %w", name, probeErr, paging.ErrInvalid)
+			return nil, fmt.Errorf(
+				"device %v: %w (run kvtier doctor for details): %w",
+				name,
+				probeErr,
+				paging.ErrInvalid,
+			)
 		case name.Kind == config.DeviceCUDA:
 			return nil, fmt.Errorf("device %v does not exist: %d CUDA devices are visible: %w",
 				name, len(report.Devices), paging.ErrInvalid)

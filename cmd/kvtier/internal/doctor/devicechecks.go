@@ -78,7 +78,11 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 			return fail("lower hbm: leave room for the model and its activations", "hbm is %s: %s",
 				units.FormatBytes(int64(c.HBMBytes)), names[len(names)-1])
 		}
-		if major, _, _ := strings.Cut(d.Compute, "."); (used || len(configured) == 0) && len(major) == 1 && major < minCompute {
+		if major, _, _ := strings.Cut(
+			d.Compute,
+			".",
+		); (used || len(configured) == 0) && len(major) == 1 &&
+			major < minCompute {
 			return cudaUnavailable(c,
 				"use a device of compute "+minCompute+".0 or later (A100, A10, L4, H100 and newer)",
 				"cuda:%d %s has compute %s, too old for the kernels", d.Ordinal, d.Name, d.Compute)
@@ -134,8 +138,11 @@ func checkPeers(_ context.Context, h *Host, _ *config.Config) finding {
 	}
 
 	if len(isolated) > 0 {
-		return warn("kvtier does not need it, but tensor parallelism does; see nvidia-smi topo -m, and check ACS and IOMMU settings",
-			"no peer access: %s", strings.Join(isolated, ", "))
+		return warn(
+			"kvtier does not need it, but tensor parallelism does; see nvidia-smi topo -m, and check ACS and IOMMU settings",
+			"no peer access: %s",
+			strings.Join(isolated, ", "),
+		)
 	}
 	return ok("enabled between all devices")
 }
