@@ -19,6 +19,7 @@ import (
 // diskRun is the result of writing one prompt to new disks and reading it back.
 type diskRun struct {
 	write, read   time.Duration
+	pagesPerRead  float64
 	amplification float64 // bytes written by the process, according to the kernel, per page byte
 }
 
@@ -68,6 +69,7 @@ func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run 
 		b.Fatalf("%d of %d blocks came from disk", hits, len(hashes))
 	}
 
+	run.pagesPerRead = float64(len(hashes)) / float64(n.Metrics().NVMe.IO.Reads)
 	must(errors.Join(lease.Release(b.Context()), c.Close(), n.Stop()))
 	run.amplification = (writtenBytes() - before) / diskRunBytes
 	return run
@@ -79,6 +81,7 @@ func BenchmarkDiskPageSizes(b *testing.B) {
 		small, large := measureDisks(b, 1, 32<<10, disks.OpenNVMe), measureDisks(b, 1, 640<<10, disks.OpenNVMe)
 		b.ReportMetric(diskRunBytes/large.read.Seconds()/1e6, "large-read-MB/s")
 		b.ReportMetric(large.read.Seconds()/small.read.Seconds(), "small/large-read")
+		b.ReportMetric(small.pagesPerRead, "small-pages/read")
 		b.ReportMetric(small.amplification, "small-write-amp")
 		b.ReportMetric(large.amplification, "large-write-amp")
 	}

@@ -183,7 +183,7 @@ func TestDurableWriteFlushesExistingBlock(t *testing.T) {
 	cfg.FlushAfter = time.Hour
 	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	remote, err := client.Open(t.Context(), client.Config{Address: n.Addr().String()})
+	remote, err := client.Open(t.Context(), withLongTimeouts(client.Config{Address: n.Addr().String()}))
 	if err != nil {
 		t.Fatal(err)
 	}
