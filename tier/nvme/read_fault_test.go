@@ -30,7 +30,7 @@ func underRAM(t *testing.T, cfg Config) (h *tier.Hierarchy, stop func()) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if h, err = tier.Open(t.Context(), tier.Config{Arena: arena, Durable: disk}); err != nil {
+	if h, err = tier.OpenWithDisks(t.Context(), tier.Config{Arena: arena}, disk); err != nil {
 		t.Fatal(err)
 	}
 
