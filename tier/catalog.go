@@ -65,6 +65,7 @@ func (c *catalog) addTenant(q Quota) {
 	}
 	c.ram.addTenant(q.RAMBytes)
 	c.disk.addTenant(q.DiskBytes)
+	c.index.chargedTo = append(c.index.chargedTo, 0)
 	c.dirty.byTenant = append(c.dirty.byTenant, new(blockList))
 }
 
@@ -95,8 +96,8 @@ func (c *catalog) readable(b *block) paging.PartSet {
 	return parts
 }
 
-// notBelow returns the parts of b in l that no slower level has.
-func (c *catalog) notBelow(l *level, b *block) paging.PartSet {
+// missingBelow returns the parts of b in l that no slower level has.
+func (c *catalog) missingBelow(l *level, b *block) paging.PartSet {
 	parts := l.parts(b).Minus(c.disk.parts(b))
 	if l.kind == paging.TierHBM {
 		parts = parts.Minus(c.ram.parts(b))
@@ -159,7 +160,7 @@ func (c *catalog) applyDeferred(l *level, b *block) {
 	}
 
 	useless := cp.units == 0 || cp.has(hidden) || b.has(dropped)
-	demoted := cp.has(evictPending) && c.notBelow(l, b).IsEmpty()
+	demoted := cp.has(evictPending) && c.missingBelow(l, b).IsEmpty()
 	if useless || demoted {
 		c.removePages(l, b, c.index.namespaceOf(b).all, false)
 	} else {
@@ -187,6 +188,11 @@ func (c *catalog) publish(l *level, b *block, part int, ref Ref, sum uint64) {
 		sums[part] = sum
 	}
 
+	// A copy on a hung disk must not make the new page count as written.
+	if onDisk := c.disk.ref(b, part); l == c.ram && onDisk != 0 && c.disks.of(onDisk).unreadable {
+		c.discardPage(c.disk, b, part)
+	}
+
 	l.shareOf(b).reserved -= n.slot[part]
 	l.addPage(b, part, ref)
 	c.changes.record(n, &b.hash)
@@ -207,7 +213,7 @@ func (c *catalog) freeReserved(l *level, n *namespace, part int, ref Ref) {
 // evict removes parts of an unpinned copy to free space, and returns the bytes freed. This may
 // remove the block.
 func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
-	if lost := c.notBelow(l, b).Intersect(parts); !lost.IsEmpty() {
+	if lost := c.missingBelow(l, b).Intersect(parts); !lost.IsEmpty() {
 		if l.kind == paging.TierHBM || !c.onDevices(b).Contains(lost) {
 			c.metrics.EvictedUncopied++
 		}
@@ -280,7 +286,7 @@ func (c *catalog) discardPage(l *level, b *block, part int) {
 		}
 	case l != c.ram:
 		c.hideDeviceCopy(l, b)
-	case l.evictable(b) && c.notBelow(l, b).IsEmpty():
+	case l.evictable(b) && c.missingBelow(l, b).IsEmpty():
 		c.removePages(l, b, n.all, false)
 	default:
 		// Every write and load passes through RAM, so hiding the copy would block them until its
@@ -329,7 +335,7 @@ func (c *catalog) markDirty(b *block, u urgency) {
 	}
 
 	u = max(u, urgencyOf(b))
-	if cp.dirty >= u || c.notBelow(c.ram, b).IsEmpty() {
+	if cp.dirty >= u || c.missingBelow(c.ram, b).IsEmpty() {
 		return
 	}
 
@@ -357,7 +363,7 @@ func (c *catalog) markClean(b *block) {
 	}
 }
 
-// metaRefreshSeconds is how precisely the disks remember a block's last use.
+// metaRefreshSeconds is how precisely the disks remember a block's last use after a crash.
 const metaRefreshSeconds = 600
 
 // recordHit reports a hit to the eviction policies. It also counts for the levels below the one
@@ -377,18 +383,20 @@ func (c *catalog) recordHit(h hit) {
 	if len(c.disks) == 0 {
 		return
 	}
+	b.flags |= staleMeta
 	if staleOnDisk {
 		c.persistMeta(b)
 	}
 
 	// A reused block deserves a disk copy, even if the disk has evicted it before.
-	if !c.index.namespaceOf(b).spareParts(b).Contains(c.notBelow(c.ram, b)) {
+	if !c.index.namespaceOf(b).spareParts(b).Contains(c.missingBelow(c.ram, b)) {
 		c.markDirty(b, flushSoon)
 	}
 }
 
 // persistMeta updates the priority and last use that the disks have recorded for b.
 func (c *catalog) persistMeta(b *block) {
+	b.flags &^= staleMeta
 	for part, ref := range c.disk.refsOf(b) {
 		if ref != 0 && c.disks.of(ref).driver != nil {
 			c.disks.of(ref).driver.UpdateMeta(c.index.describePage(b, part), driverRef(ref))

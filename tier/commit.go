@@ -278,7 +278,7 @@ func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
 	h, c := res.h, res.h.catalog
 	length := int32(res.first + len(res.rows))
 	var previousStep blockRef
-	for _, row := range rows[:min(len(rows), workPerHold)] {
+	for _, row := range rows[:min(len(rows), promptProbes)] {
 		b := c.index.at(row.block.id)
 		if p := h.prompts.find(c.index.hash(b.ns, &b.hash)); p != nil {
 			length = max(length, p.length)
@@ -311,7 +311,9 @@ func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.
 	res.unreserveLocked(row)
 
 	b := c.index.at(row.block.id)
-	b.lastUsed = now
+	if b.hits == 0 {
+		b.lastUsed = res.chainStart
+	}
 	for i, part := range row.parts.All() {
 		c.publish(c.ram, b, part, row.ramSlots[i], row.sums[i])
 		if row.deviceSlots != nil {

@@ -19,8 +19,8 @@ type cutoff struct {
 	safeDeadline    time.Time // what a fetch aims for once it cannot load everything
 	blocksPerSecond float64   // the engine's prefill speed; 0 if unknown
 
-	nextCheck time.Time
-	uncutRows int // length of the plan without the cutoff; 0 if nothing is cut
+	nextCheck    time.Time
+	fullPlanRows int // length of the plan without the cutoff; 0 if nothing is cut
 }
 
 // cutoffInterval is how often a running fetch revises its cutoff.
@@ -65,7 +65,7 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 	c, now := &l.cutoff, time.Now()
 	due := !now.Before(c.nextCheck)
 	if finished {
-		due = c.uncutRows > 0
+		due = c.fullPlanRows > 0
 	}
 	if !due || (c.deadline.IsZero() && c.blocksPerSecond <= 0) {
 		return false
@@ -73,7 +73,7 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 
 	c.nextCheck = now.Add(cutoffInterval)
 	forecasts := l.forecastsLocked(now)
-	if c.uncutRows == 0 && !slices.ContainsFunc(forecasts, func(fc laneForecast) bool { return fc.rate > 0 }) {
+	if c.fullPlanRows == 0 && !slices.ContainsFunc(forecasts, func(fc laneForecast) bool { return fc.rate > 0 }) {
 		return false
 	}
 
@@ -87,9 +87,9 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 		return false
 	}
 
-	c.uncutRows = 0
+	c.fullPlanRows = 0
 	if rows < uncut {
-		c.uncutRows = uncut
+		c.fullPlanRows = uncut
 		rows = l.planLocked(rows)
 	}
 	grown = rows > l.usable

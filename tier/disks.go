@@ -3,6 +3,8 @@ package tier
 import (
 	"cmp"
 	"time"
+
+	"github.com/kvtier/kvtier/paging"
 )
 
 // Disk configures one disk of a Hierarchy. Its driver is supplied later, by AttachDisk.
@@ -30,6 +32,10 @@ type disk struct {
 	driver     Durable // nil while detached
 	state      State
 	unreadable bool // the last read returned paging.ErrUnavailable
+
+	// drops holds the blocks dropped while the disk was loading or detached, so that it does not bring
+	// them back. Beyond maxRememberedDrops, whole namespaces are listed, with a zero hash.
+	drops map[paging.BlockID]bool
 
 	writes       int       // running write-back batches
 	writingBytes int64     // their size
@@ -82,7 +88,7 @@ func (s diskSet) anyIn(state State) bool {
 // writable reports whether the disk accepts writes now, regardless of its write budget.
 func (d *disk) writable(now time.Time) bool { return d.state == Ready && !now.Before(d.pauseUntil) }
 
-// withinBudget reports whether the write budget covers another bytes of the given urgency.
+// withinBudget reports whether the write budget allows one more write of the given size and urgency.
 func (d *disk) withinBudget(now time.Time, bytes int64, u urgency) bool {
 	return d.WriteBudget.Allows(now, d.writingBytes+bytes, u > flushEventually)
 }

@@ -170,7 +170,7 @@ func (e *evictor) chooseVictimsLocked(
 ) ([]*block, paging.PartSet) {
 	index := e.catalog.index
 	share := l.shares[n.tenant.num]
-	victim, parts := l.victim(share)
+	victim, parts := l.victim(share, nil)
 
 	priority := uint8(MaxPriority)
 	if victim != nil {
@@ -208,7 +208,7 @@ func (e *evictor) protectedFromPrefetchLocked(b *block, priority uint8) bool {
 // offloadVictimLocked starts moving an HBM victim to RAM. It returns false if the victim should be
 // evicted now, because a lower level has it or RAM has no space.
 func (e *evictor) offloadVictimLocked(l *level, b *block) bool {
-	parts := e.catalog.notBelow(l, b)
+	parts := e.catalog.missingBelow(l, b)
 	if parts.IsEmpty() || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
 		return false
 	}
@@ -310,11 +310,13 @@ func (e *evictor) addBlockLocked(n *namespace, hash *paging.BlockHash, position 
 	return b
 }
 
-// evictColdestBlockLocked evicts the slowest level's victim from every level.
+// evictColdestBlockLocked evicts one block of the tenant that uses the most index memory. It takes
+// the slowest level's victim, from every level.
 func (e *evictor) evictColdestBlockLocked() bool {
 	c := e.catalog
+	tenant := slices.Index(c.index.chargedTo, slices.Max(c.index.chargedTo))
 	for _, slowest := range slices.Backward(c.levels) {
-		victim, parts := slowest.victim(slowest.largestShare())
+		victim, parts := slowest.victim(slowest.shares[tenant], nil)
 		if victim == nil {
 			continue
 		}

@@ -107,9 +107,9 @@ type fetchRow struct {
 type rowPins uint8
 
 const (
-	pinTarget  rowPins = 1 << iota
-	pinStaging         // the RAM copy, on the way to HBM
-	pinDisk            // the disk copy, until it is loaded
+	pinTarget rowPins = 1 << iota
+	pinRAM            // the RAM copy, on the way to HBM
+	pinDisk           // the disk copy, until it is loaded
 )
 
 func (h *Hierarchy) newFetch(req FetchRequest) *fetch {
@@ -328,6 +328,10 @@ func (f *fetch) pinRowsLocked() (firstMissing int) {
 		if b != nil && f.target.copyID(b) != 0 {
 			pins |= pinTarget
 		}
+		if b != nil && f.target.kind == paging.TierHBM &&
+			f.h.catalog.missingBelow(f.h.catalog.ram, b).Overlaps(wanted) {
+			pins |= pinRAM
+		}
 		if b != nil && b.diskCopy != 0 {
 			pins |= pinDisk
 		}
@@ -388,7 +392,12 @@ func (f *fetch) recordPromptLocked() {
 	}
 
 	if f.usable < len(f.rows) {
-		number := f.h.prompts.add(f.req.First + len(f.rows))
+		var parent blockRef
+		if f.usable > 0 {
+			parent = f.rows[f.usable-1].ref
+		}
+		number := f.h.prompts.add(prompt{length: int32(f.req.First + len(f.rows)), started: f.now, parent: parent})
+
 		c, tenant := f.h.catalog, f.ns.tenant.num
 		var ramUses, diskUses uint8
 		for i := min(len(f.rows), f.usable+promptEntries) - 1; i >= f.usable; i-- {
@@ -420,7 +429,11 @@ func (f *fetch) trackWindowsLocked() {
 		return
 	}
 
-	branches := f.h.windows.recordMatch(f.ns, f.req.First+matched, f.blockLocked(matched-1))
+	if matched == len(f.rows) {
+		f.h.windows.addEnd(chainKey{ns: f.ns, length: f.req.First + matched}, nil) // decoding continues from here
+	}
+
+	branches := f.blockLocked(matched - 1).has(continued)
 	for i := range matched {
 		f.h.mu.yield(2)
 		b := f.blockLocked(i)

@@ -165,6 +165,11 @@ func (h *Hierarchy) Close(ctx context.Context) error {
 	if !h.life.closed {
 		h.offloadDevicesLocked(ctx)
 		h.life.closed = true
+		h.eachBlockLocked(func(b *block) {
+			if b.has(staleMeta) {
+				h.catalog.persistMeta(b)
+			}
+		})
 		h.life.stopAccepting()
 		h.catalog.spaceFreed.notify()
 

@@ -17,8 +17,8 @@ import (
 
 const pageBytes = 16384
 
-// windowPages is how many pages a fetch loads at once: just over a quarter of RAM.
-const windowPages = 17
+// maxLoadingPages is how many pages a fetch loads at once: just over a quarter of RAM.
+const maxLoadingPages = 17
 
 // inBubble runs a test in fake time with 1 MiB of RAM (63 pages) and a 4 MiB in-memory disk.
 func inBubble(t *testing.T, test func(t *testing.T, k *kit, disk *tiertest.Faulty)) {
@@ -127,7 +127,7 @@ func TestFetchDeadline(t *testing.T) {
 		}
 
 		pinned.Release()
-		if got, want := k.Metrics().InFlightBytes, int64(windowPages*pageBytes); got != want {
+		if got, want := k.Metrics().InFlightBytes, int64(maxLoadingPages*pageBytes); got != want {
 			t.Errorf("%d bytes are in flight, want one window, %d", got, want)
 		}
 		if out := k.put(chain(2, 0, 5), 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
@@ -139,7 +139,7 @@ func TestFetchDeadline(t *testing.T) {
 
 		time.Sleep(40 * time.Second)
 		pinned = k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
-		if pinned.Usable != windowPages {
+		if pinned.Usable != maxLoadingPages {
 			t.Errorf("%d blocks were cached, want one window", pinned.Usable)
 		}
 		pinned.Release()

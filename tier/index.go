@@ -36,6 +36,7 @@ const (
 	dropped    blockFlags = 1 << iota // no longer found by its hash; freed once unpinned
 	incomplete                        // waits for more parts
 	hasTTL                            // its priority expires
+	staleMeta                         // the disks have not recorded its last use
 
 	// These are maintained by the windowTracker.
 	interior     // its window pages are spare
@@ -81,6 +82,7 @@ type index struct {
 	sums       [paging.MaxParts + 1]table[uint64] // indexed by the layout's part count
 	namespaces []*namespace                       // indexed by number; nil for expired entries
 	charged    int64                              // IndexBytesPerBlock, summed over all blocks
+	chargedTo  []int64                            // the same by tenant number
 
 	// Attributes that few blocks have.
 	ttls     map[blockID]priorityTTL
@@ -160,6 +162,7 @@ func (x *index) insert(n *namespace, hash *paging.BlockHash) *block {
 	*b = block{hash: *hash, id: id, epoch: b.epoch, ns: n.num, sums: x.sums[n.parts].alloc(n.parts)}
 	n.blocks++
 	x.charged += IndexBytesPerBlock(n.parts)
+	x.chargedTo[n.tenant.num] += IndexBytesPerBlock(n.parts)
 
 	// Keep the load factor at or below 0.8.
 	h := x.hash(n.num, hash)
@@ -229,6 +232,7 @@ func (x *index) remove(b *block) {
 	n := x.namespaceOf(b)
 	n.blocks--
 	x.charged -= IndexBytesPerBlock(n.parts)
+	x.chargedTo[n.tenant.num] -= IndexBytesPerBlock(n.parts)
 	x.sums[n.parts].release(b.sums)
 	x.blocks.release(b.id)
 	*b = block{epoch: b.epoch + 1}

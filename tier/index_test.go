@@ -14,8 +14,9 @@ import (
 func TestIndexAgainstMap(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
 	x := newIndex()
+	x.chargedTo = []int64{0}
 	for num, parts := range []int{1, 2, 8, 72} {
-		x.namespaces = append(x.namespaces, &namespace{num: uint32(num), parts: parts})
+		x.namespaces = append(x.namespaces, &namespace{num: uint32(num), parts: parts, tenant: new(tenant)})
 	}
 
 	type key struct {

@@ -163,7 +163,7 @@ func TestWrongArguments(t *testing.T) {
 			{"unknown namespace", fetch(tier.FetchRequest{Hashes: hashes}), paging.ErrUnknownNamespace},
 			{"lookup there", lookup, paging.ErrUnknownNamespace},
 			{"no names", fetch(tier.FetchRequest{Namespace: k.id}), paging.ErrInvalid},
-			{"65,537 names", fetch(tier.FetchRequest{Namespace: k.id, Hashes: make([]paging.BlockHash, 65537)}), paging.ErrInvalid},
+			{"too many blocks", fetch(tier.FetchRequest{Namespace: k.id, Hashes: make([]paging.BlockHash, paging.MaxCallBlocks+1)}), paging.ErrInvalid},
 			{"unknown part", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Parts: paging.PartMask(2)}), paging.ErrInvalid},
 			{"negative position", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, First: -1}), paging.ErrInvalid},
 			{"another arena", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM}), paging.ErrInvalid},

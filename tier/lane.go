@@ -208,7 +208,7 @@ func (l *lane) forecast(f *flow, now time.Time) laneForecast {
 	return fc
 }
 
-// seconds returns the time until the flow's first bytes have arrived. Each rival transfers as much
+// seconds returns how long the flow needs for the given bytes. Each rival transfers as much
 // in that time, unless it finishes earlier.
 func (fc laneForecast) seconds(bytes int64) float64 {
 	if fc.rate == 0 {

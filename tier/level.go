@@ -400,30 +400,34 @@ const (
 	maxVictimCalls = 64
 )
 
-// victim returns the tenant's next block to evict and the parts to take from it, or nil.
-func (l *level) victim(s *share) (*block, paging.PartSet) {
+// victim returns the tenant's next block to evict and the parts to take from it, or nil. It passes
+// over the blocks that exclude reports; exclude may be nil.
+func (l *level) victim(s *share, exclude func(*block) bool) (*block, paging.PartSet) {
 	if s.dirty+s.clean == 0 {
 		return nil, paging.PartSet{}
 	}
 
 	for tries := 0; tries < workPerHold && s.spare.bytes > s.stored()/spareShare; tries++ {
 		b := l.index.at(s.spare.front)
+		if exclude != nil && exclude(b) {
+			break
+		}
 		if l.evictable(b) {
 			return b, l.index.namespaceOf(b).windowed
 		}
 		s.spare.remove(b.id) // makeEvictable lists it again
 	}
 
-	pinned := func(id policy.ID) bool {
+	blocked := func(id policy.ID) bool {
 		c := l.copies.at(uint32(id))
 		if c.pins > 0 {
 			c.flags |= skipped
 		}
-		return c.pins > 0
+		return c.pins > 0 || (exclude != nil && exclude(l.index.at(c.block)))
 	}
 	now := time.Now().Unix()
 	for range min(maxVictimCalls, 2+s.policy.Len()/16) {
-		if id, ok := s.policy.Victim(now, pinned); ok {
+		if id, ok := s.policy.Victim(now, blocked); ok {
 			b := l.index.at(l.copies.at(uint32(id)).block)
 			return b, l.index.namespaceOf(b).all
 		}

@@ -21,11 +21,11 @@ type loader struct {
 	alloc  allocOptions
 	cutoff cutoff
 
-	next        int       // first row that has not been started
-	arrived     fifo[int] // started rows whose transfers have all ended
-	windowBytes int64
-	replans     int
-	onReady     func(row int) // optional; may be called more than once for a row
+	next         int       // first row that has not been started
+	arrived      fifo[int] // started rows whose transfers have all ended
+	loadingLimit int64
+	replans      int
+	onReady      func(row int) // optional; may be called more than once for a row
 
 	// In ModeSet: allocations that failed since space was last released, and why.
 	allocFailures   int
@@ -34,10 +34,10 @@ type loader struct {
 
 const (
 	// The window is large enough to span the write-back batches of several disks. It takes at most
-	// 1/windowShare of the tenant's RAM.
-	windowPages    = 4096
-	maxWindowBytes = 1 << 30
-	windowShare    = 4
+	// 1/loadingShare of the tenant's RAM.
+	maxLoadingPages = 4096
+	maxLoadingBytes = 1 << 30
+	loadingShare    = 4
 
 	// maxReplans bounds how often failures shorten a prefix, since each costs a pass over all rows.
 	maxReplans = 64
@@ -48,7 +48,7 @@ func newLoader(ctx context.Context, f *fetch) *loader {
 	l := &loader{fetch: f}
 	l.ctx, l.cancel = f.h.life.untilClose(ctx)
 	l.flow = &flow{ctx: l.ctx, priority: demandPriority}
-	l.windowBytes = min(maxWindowBytes, f.h.catalog.ram.shares[f.ns.tenant.num].limit/windowShare)
+	l.loadingLimit = min(maxLoadingBytes, f.h.catalog.ram.shares[f.ns.tenant.num].limit/loadingShare)
 	l.alloc.numaNodes = f.req.NUMANodes
 
 	// While writers outpace the disks, waiting would only save a block for them to drop, and would
@@ -82,7 +82,7 @@ func (l *loader) runLocked() {
 		case blocked.failed():
 			h.evictor.waitForSpaceLocked(l.ctx, blocked)
 		case l.next >= l.usable && l.arrived.len() == 0 && !l.applyCutoffLocked(true):
-			l.setReasons(l.usable, l.cutoff.uncutRows, paging.ReasonTooSlow)
+			l.setReasons(l.usable, l.cutoff.fullPlanRows, paging.ReasonTooSlow)
 			h.scheduler.withdrawLocked(l.flow, 0)
 			return
 		}
@@ -94,7 +94,7 @@ func (l *loader) runLocked() {
 	}
 	l.collectLocked()
 	h.scheduler.withdrawLocked(l.flow, 0)
-	l.setReasons(l.usable, l.cutoff.uncutRows, paging.ReasonTooSlow)
+	l.setReasons(l.usable, l.cutoff.fullPlanRows, paging.ReasonTooSlow)
 	l.keepResidentLocked(reason)
 }
 
@@ -180,7 +180,7 @@ func (l *loader) startRowsLocked() allocFailure {
 	for l.replans <= maxReplans {
 		l.h.mu.yield(2)
 		i, isNew := l.next, l.arrived.len() == 0
-		windowFull := l.flow.pendingPages >= windowPages || l.flow.pendingBytes > l.windowBytes
+		windowFull := l.flow.pendingPages >= maxLoadingPages || l.flow.pendingBytes > l.loadingLimit
 		if !isNew {
 			i = l.arrived.front()
 		} else if i >= l.usable || windowFull || l.ctx.Err() != nil {
@@ -250,7 +250,7 @@ func (l *loader) advanceRowLocked(i int) allocFailure {
 
 	to := l.target
 	if to != c.ram {
-		l.setPinsLocked(i, row.pins|pinStaging)
+		l.setPinsLocked(i, row.pins|pinRAM)
 		if notInRAM := missing.Minus(c.ram.parts(b)); !notInRAM.IsEmpty() {
 			to, missing = c.ram, notInRAM
 		}
@@ -290,7 +290,7 @@ func (l *loader) releaseTailLocked(i int) bool {
 	for ; l.pinnedEnd > i+1; l.pinnedEnd-- {
 		l.h.mu.yield(1)
 		last := l.pinnedEnd - 1
-		heldMemory := l.rows[last].pins&(pinTarget|pinStaging) != 0
+		heldMemory := l.rows[last].pins&(pinTarget|pinRAM) != 0
 		l.setPinsLocked(last, 0)
 		if heldMemory {
 			l.next = min(l.next, last)

@@ -8,8 +8,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// maxPrefetches limits the prefetches that load at the same time.
-const maxPrefetches = 1024
+// maxLoadingPrefetches limits the prefetches that load at the same time.
+const maxLoadingPrefetches = 1024
 
 // PrefetchRequest describes a Prefetch.
 type PrefetchRequest struct {
@@ -22,6 +22,9 @@ type PrefetchRequest struct {
 	NUMANodes []int              // as in FetchRequest
 	Priority  uint8              // 0 to MaxPriority; higher priorities load first
 	Deadline  time.Time          // when the pages stop being useful; required
+
+	// MaxLoadingBytes, if positive, lowers the limit on the bytes that are loading at one time.
+	MaxLoadingBytes int64
 }
 
 // PrefetchHandle tracks a running prefetch. Each block stays pinned until its first use, the
@@ -78,6 +81,9 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	p := &PrefetchHandle{h: h, target: f.target, cancel: cancel, ended: make(chan struct{})}
 	l := newLoader(ctx, f)
 	l.cutoff = cutoff{}
+	if req.MaxLoadingBytes > 0 {
+		l.loadingLimit = min(l.loadingLimit, req.MaxLoadingBytes-1)
+	}
 	l.alloc.prefetch = true
 	l.alloc.priority = min(req.Priority, MaxPriority)
 	l.flow.priority = int(l.alloc.priority)
@@ -110,7 +116,7 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 		if !wanted.IsEmpty() && (b == nil || !p.target.parts(b).Contains(wanted)) {
 			notResident++
 		}
-		if room < 0 || (notResident > 0 && h.prefetches > maxPrefetches) {
+		if room < 0 || (notResident > 0 && h.prefetches > maxLoadingPrefetches) {
 			l.limit = min(l.limit, i)
 		}
 	}

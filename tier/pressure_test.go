@@ -403,3 +403,61 @@ func TestPromptWrittenInStepsIsEvictedFromItsTail(t *testing.T) {
 		}
 	})
 }
+
+// A short prompt ends where a step of a long one does. It must keep its window.
+func TestSlidingWindowPromptsWrittenInTurn(t *testing.T) {
+	for _, fetchFirst := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			k := open(t, slidingWindow(), 12*mib, tier.Config{})
+			for i := range 8 {
+				long, short := chain(100+i, 0, 120), chain(i, 0, 32)
+				if fetchFirst {
+					k.usable(long)
+					k.usable(short)
+				}
+				k.save(long[:32], 0, 32)
+				k.save(short, 0, 32)
+				k.save(long, 32, 32)
+			}
+			for i := range 8 {
+				if got := k.usable(chain(i, 0, 32)); got != 32 {
+					t.Errorf("fetch first %v: prompt %d has %d hits", fetchFirst, i, got)
+				}
+			}
+		})
+	}
+}
+
+func TestRefusedDurableCommitDoesNotBlockOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disks := []tier.Disk{{BudgetBytes: mib, WriteBudget: tier.NewWriteBudget(32 * kib)}}
+		k := open(t, plain(64*kib), mib, tier.Config{Disks: disks}, newDisk(mib))
+		if out := k.put(
+			chain(1, 0, 1),
+			0,
+			paging.PartSet{},
+			tier.CommitOptions{Durable: true},
+		); out[0] != paging.OutcomeNotDurable {
+			t.Errorf("a block larger than the budget: %v", out)
+		}
+		k.withNamespace(plain(4 * kib)).putOnDisk(chain(2, 0, 1))
+	})
+}
+
+func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := tiertest.NewMap(paging.TierNVMe, 8*mib)
+		before := open(t, plain(4*kib), mib, tier.Config{}, disk)
+		important, long := chain(1, 0, 10), chain(2, 0, 400)
+		before.put(important, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 100}})
+		for first := 0; first < len(long); first += 100 {
+			time.Sleep(time.Second)
+			before.put(long[first:first+100], first, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		}
+
+		k := open(t, plain(4*kib), mib, tier.Config{MaxIndexBytes: 200 * tier.IndexBytesPerBlock(1)}, disk.Reopen())
+		if k.usable(important) != 10 || k.usable(long) < 50 {
+			t.Errorf("%d important blocks and %d of the long prompt are usable", k.usable(important), k.usable(long))
+		}
+	})
+}

@@ -6,12 +6,13 @@ package tier
 // length, and evicts its tail before its head. An engine, however, writes a prompt over many steps,
 // and each write only shows its own blocks. The lookup or fetch that came before supplies the link.
 //
-// Both tables are direct-mapped caches, so an entry may be lost at any time. Guarded by the
+// The tables are direct-mapped caches, so an entry may be lost at any time. Guarded by the
 // indexLock.
 type promptTable struct {
 	blocks  []promptEntry // indexed by the low bits of index.hash
 	prompts []prompt      // indexed by the low bits of their number
 	last    uint32
+	steps   [1024]writeStep // indexed by where they end
 }
 
 type promptEntry struct {
@@ -23,23 +24,27 @@ type promptEntry struct {
 type prompt struct {
 	number  uint32
 	length  int32    // in blocks
+	started uint32   // Unix seconds
+	parent  blockRef // the last block that was already stored
 	written blockRef // the last block committed so far
 }
 
 const (
 	promptEntries = 1 << 17
 	maxPrompts    = 1 << 12
+	promptProbes  = 16 // blocks of a write to look up, in case some entries are lost
 )
 
-// add starts a prompt of the given length and returns its number.
-func (t *promptTable) add(length int) uint32 {
+// add starts a prompt and returns its number.
+func (t *promptTable) add(p prompt) uint32 {
 	if t.blocks == nil {
 		t.blocks = make([]promptEntry, promptEntries)
 		t.prompts = make([]prompt, maxPrompts)
 	}
 
 	t.last++
-	t.prompts[t.last%maxPrompts] = prompt{number: t.last, length: int32(length)}
+	p.number = t.last
+	t.prompts[t.last%maxPrompts] = p
 	return t.last
 }
 
@@ -59,4 +64,32 @@ func (t *promptTable) find(key uint64) *prompt {
 		return p
 	}
 	return nil
+}
+
+// writeStep is a recent write that the next step of its chain may continue.
+type writeStep struct {
+	ns          *namespace
+	end         int    // chain position after its last block
+	started, at uint32 // Unix seconds: start of the chain, and this write
+}
+
+// maxStepGapSeconds is the longest pause between two steps of one chain.
+const maxStepGapSeconds = 10
+
+// chainStart returns when the chain began whose positions [first, end) are being written. p is its
+// prompt, or nil; the chain is then taken to be the one that was last written up to first.
+//
+// New blocks count as last used at that time. Otherwise a chain's tail would look more recent than
+// its head, and a restart or a smaller disk would keep the useless end.
+func (t *promptTable) chainStart(n *namespace, first, end int, p *prompt, now uint32) uint32 {
+	started := now
+	if previous := t.steps[first%len(t.steps)]; previous.ns == n && previous.end == first &&
+		now-previous.at <= maxStepGapSeconds {
+		started = previous.started
+	}
+	if p != nil && now-p.started <= maxStepGapSeconds {
+		started = p.started
+	}
+	t.steps[end%len(t.steps)] = writeStep{ns: n, end: end, started: started, at: now}
+	return started
 }

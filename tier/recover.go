@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"math/rand/v2"
 	"slices"
 	"strconv"
 
@@ -132,35 +133,56 @@ type recovery struct {
 	maxIndexBytes int64
 
 	unordered bool // some recovered blocks are not in the disk policy yet
-
-	// drops holds the blocks dropped while a disk was loading or detached, so that it does not bring
-	// them back. Beyond maxRememberedDrops, whole namespaces are listed, with a zero hash.
-	drops map[paging.BlockID]bool
 }
 
 const maxRememberedDrops = 1 << 18
 
-func (r *recovery) allDisksLoadedLocked() bool {
-	return !r.catalog.disks.anyIn(Loading) && !r.catalog.disks.anyIn(Closed)
-}
-
+// rememberDrops records dropped blocks for the disks whose pages are not in the catalog.
 func (r *recovery) rememberDrops(ns paging.NamespaceID, hashes []paging.BlockHash) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	for _, hash := range hashes {
-		if r.allDisksLoadedLocked() || r.namespaces.byID[ns] == nil {
-			return
+	for _, d := range r.catalog.disks {
+		for _, hash := range hashes {
+			if d.state == Ready || d.state == Bypass || r.namespaces.byID[ns] == nil {
+				break
+			}
+			if d.drops == nil {
+				d.drops = make(map[paging.BlockID]bool)
+			}
+			if len(d.drops) >= maxRememberedDrops {
+				hash = paging.BlockHash{}
+			}
+			d.drops[paging.BlockID{Namespace: ns, Hash: hash}] = true
+			r.mu.yield(2)
 		}
-		if r.drops == nil {
-			r.drops = make(map[paging.BlockID]bool)
-		}
-		if len(r.drops) >= maxRememberedDrops {
-			hash = paging.BlockHash{}
-		}
-		r.drops[paging.BlockID{Namespace: ns, Hash: hash}] = true
-		r.mu.yield(2)
 	}
+}
+
+// evictionSamples is how many blocks makeRoomLocked compares for each eviction.
+const evictionSamples = 32
+
+// makeRoomLocked reports whether the index has room for a recovered block, after evicting less
+// valuable ones. The disk policy does not know them yet, so it takes the worst of a sample.
+func (r *recovery) makeRoomLocked(n *namespace, meta uint64) bool {
+	c := r.catalog
+	for !c.index.hasRoom(n, r.maxIndexBytes) {
+		var worst *block
+		rank := MetaRank(meta)
+		for range min(evictionSamples, c.index.blocks.last) {
+			b := c.index.at(1 + rand.Uint32N(c.index.blocks.last))
+			if c.disk.evictable(b) && b.ramCopy == 0 && MetaRank(packMeta(b)) < rank {
+				worst, rank = b, MetaRank(packMeta(b))
+			}
+		}
+
+		c.metrics.IndexEvictedBlocks++
+		if worst == nil {
+			return false
+		}
+		c.evict(c.disk, worst, c.index.namespaceOf(worst).all)
+	}
+	return true
 }
 
 // addPage adds a page found on a disk. It returns false if the driver should delete the page.
@@ -173,14 +195,13 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 	if n == nil || part < 0 || part >= n.parts || rec.Bytes != n.bytes[part] {
 		return 0, false
 	}
-	if r.drops[rec.ID.BlockID] || r.drops[paging.BlockID{Namespace: n.id}] {
+	if d.drops[rec.ID.BlockID] || d.drops[paging.BlockID{Namespace: n.id}] {
 		return 0, false
 	}
 
 	b := c.index.find(n, &rec.ID.Hash)
 	switch {
-	case b == nil && !c.index.hasRoom(n, r.maxIndexBytes):
-		c.metrics.IndexEvictedBlocks++
+	case b == nil && !r.makeRoomLocked(n, rec.Meta):
 		return 0, false
 	case b == nil:
 		b = c.index.insert(n, &rec.ID.Hash)
@@ -204,8 +225,8 @@ func (r *recovery) endLoadingLocked(d *disk, state State) {
 	d.state = state
 	c.dirty.changed.notify()
 	c.spaceFreed.notify()
-	if r.allDisksLoadedLocked() {
-		r.drops = nil
+	if state == Ready {
+		d.drops = nil
 	}
 
 	// The disks share one eviction order, so it is best restored when all are loaded.

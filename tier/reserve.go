@@ -22,9 +22,10 @@ type Reservation struct {
 	onDevice bool   // HBM slots are reserved too
 
 	// Guarded by the indexLock. A row in the copying state belongs to its Commit.
-	rows    []reservationRow
-	expired bool
-	ended   bool
+	rows       []reservationRow
+	chainStart uint32 // see promptTable.chainStart
+	expired    bool
+	ended      bool
 }
 
 // reservationRow is the state of one requested block. It does not pin the block in RAM, so that
@@ -107,7 +108,7 @@ func (h *Hierarchy) Reserve(
 
 	h.metrics.Reserves++
 	h.metrics.ReservedBlocks += int64(granted)
-	res.trackWindowsLocked()
+	res.recordStepLocked(req.Hashes)
 	if granted > 0 {
 		h.reservations[res] = struct{}{}
 	}
@@ -290,7 +291,15 @@ func (res *Reservation) releaseInLevelLocked(row *reservationRow, l *level, slot
 	c.unpin(l, c.index.at(row.block.id))
 }
 
-func (res *Reservation) trackWindowsLocked() {
+// recordStepLocked links the reservation to the earlier steps of its chain.
+func (res *Reservation) recordStepLocked(hashes []paging.BlockHash) {
+	h := res.h
+	var p *prompt
+	for i := 0; p == nil && i < min(len(hashes), promptProbes); i++ {
+		p = h.prompts.find(h.catalog.index.hash(res.ns.num, &hashes[i]))
+	}
+
+	res.chainStart = h.prompts.chainStart(res.ns, res.first, res.first+len(hashes), p, nowSeconds())
 	if res.ns.windowed.IsEmpty() {
 		return
 	}
@@ -299,7 +308,7 @@ func (res *Reservation) trackWindowsLocked() {
 	for i := range res.rows {
 		blocks[i] = res.rows[i].block
 	}
-	res.h.windows.recordWrite(res.ns, res.first, res.parts, blocks)
+	res.h.windows.recordWrite(res.ns, res.first, res.parts, blocks, p)
 }
 
 // flushExistingLocked flushes the blocks with outcome Exists and marks those that do not reach the

@@ -124,7 +124,9 @@ func (r *retention) startPrefetch(l *level, b *block, pin timedPin) {
 		// The ranks of an engine prefetch different parts of the same block.
 		pin.bytes = min(n.allSlots, pin.bytes+old.bytes)
 		pin.until = max(pin.until, old.until)
-		pin.owner = old.owner
+		if pin.owner != old.owner {
+			pin.owner = nil // neither may cancel it for the other
+		}
 	}
 	if pin.bytes-old.bytes > r.prefetchRoom(l, n.tenant) {
 		return

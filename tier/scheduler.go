@@ -119,7 +119,7 @@ func newScheduler(cfg *Config, life *lifecycle, c *catalog) *scheduler {
 	}
 
 	// The peer transport splits a batch by source node and does its own flow control.
-	limits := laneLimits{depth: 256, batchPages: windowPages, batchBytes: math.MaxInt64, flowBytes: math.MaxInt64}
+	limits := laneLimits{depth: 256, batchPages: maxLoadingPages, batchBytes: math.MaxInt64, flowBytes: math.MaxInt64}
 	s.network = &lane{laneLimits: limits}
 	return s
 }

@@ -188,3 +188,36 @@ func TestServesWhileTheIndexLoads(t *testing.T) {
 		}
 	})
 }
+
+func TestDiskWithoutSpaceDoesNotEmptyTheOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		full := newDisk(8 * mib)
+		full.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
+		k := open(t, plain(4*kib), 4*mib, tier.Config{}, full, newDisk(8*mib))
+		for i := range 4 {
+			k.putOnDisk(chain(i, 0, 100))
+			time.Sleep(time.Second)
+		}
+		if m := k.Metrics(); m.DiskBlocks != 400 || m.DiskFullBatches == 0 {
+			t.Errorf("%d blocks on disk after %d refused batches", m.DiskBlocks, m.DiskFullBatches)
+		}
+	})
+}
+
+func TestDropOnlyAppliesToDisksThatWereAbsent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := tiertest.NewMap(paging.TierNVMe, mib)
+		k := open(t, plain(4*kib), mib, tier.Config{}, disk, newDisk(mib))
+		k.DetachDisk(1)
+		hashes := chain(1, 0, 4)
+		if _, err := k.Drop(k.id, hashes); err != nil {
+			t.Fatal(err)
+		}
+
+		k.putOnDisk(hashes)
+		k.DetachDisk(0)
+		if err := k.AttachDisk(t.Context(), 0, disk.Reopen(), nil); err != nil || k.usable(hashes) != 4 {
+			t.Errorf("%d blocks came back, %v", k.usable(hashes), err)
+		}
+	})
+}

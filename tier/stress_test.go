@@ -181,7 +181,7 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 		}
 
 		wg.Wait()
-		if got := arena.Usage().Pages; got != windowPages {
+		if got := arena.Usage().Pages; got != maxLoadingPages {
 			t.Errorf("%d slots are quarantined, want those with hung loads", got)
 		}
 	})

@@ -22,20 +22,27 @@ import (
 // entirely, and with them the evidence of a branch. Guarded by the indexLock.
 type windowTracker struct {
 	catalog *catalog
-	ends    []chainEnd // most recent last
+	ends    map[chainKey]chainEnds
 }
 
-// chainEnd is where a recent write or fetch ended. Engines write a chain in steps and do not name
-// the parent block, so a write is taken to continue the latest chain that ended where it begins.
-type chainEnd struct {
-	ns      *namespace
-	length  int
-	blocks  []blockRef // the last window, in chain order
-	fetched bool       // keep this window for one more turn, in case the turn is regenerated
+// chainKey is what a write reveals about the chain that it continues. Engines write in steps and do
+// not name the parent block.
+type chainKey struct {
+	ns     *namespace
+	length int
+	prompt uint32 // number in the promptTable; 0 if unknown, as during decoding
+}
+
+// chainEnds holds the last windows of the chains with one key. They cannot be told apart, so none
+// becomes spare until all of them have been continued.
+type chainEnds struct {
+	chains int
+	blocks []blockRef
 }
 
 const (
-	maxChainEnds = 1024
+	maxChainKeys    = 1024
+	maxBlocksPerKey = 4096
 
 	// A checkpoint is kept every checkpointWindows windows, but no more often than every
 	// minCheckpointBlocks blocks.
@@ -43,56 +50,67 @@ const (
 	minCheckpointBlocks = 128
 )
 
-// recordWrite notes that parts of consecutive blocks are being written from position first on.
-// blocks has a zero entry for each one that is not stored.
-func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSet, blocks []blockRef) {
+// recordWrite notes that parts of consecutive blocks of prompt p, which may be nil, are being written
+// from position first on. blocks has a zero entry for each one that is not stored.
+func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSet, blocks []blockRef, p *prompt) {
 	// Each rank writes the same blocks. Follow only one of them.
 	if !parts.Has(n.windowed.PartAt(0)) {
 		return
 	}
 
-	length := first + len(blocks)
-	for i, end := range slices.Backward(w.ends) {
-		if end.ns != n || end.length != first {
-			continue
+	index := w.catalog.index
+	from, to := chainKey{ns: n, length: first}, chainKey{ns: n, length: first + len(blocks)}
+	if p != nil {
+		from.prompt = p.number
+		if to.length < int(p.length) {
+			to.prompt = p.number
 		}
 
-		w.ends = slices.Delete(w.ends, i, i+1)
-		if !end.fetched {
-			blocks = append(end.blocks, blocks...)
-		} else if b := w.catalog.index.resolve(end.blocks[0]); b != nil {
-			b.flags |= continued
+		// The previous turn keeps its window until the next fetch, in case this turn is regenerated.
+		if parent := index.resolve(p.parent); parent != nil {
+			parent.flags |= continued
 		}
-		break
 	}
 
-	lastWindow := max(0, len(blocks)-n.windowBlocks)
-	for i, ref := range blocks {
-		b := w.catalog.index.resolve(ref)
+	if ends := w.ends[from]; ends.chains > 1 {
+		w.ends[from] = chainEnds{chains: ends.chains - 1, blocks: ends.blocks}
+	} else {
+		blocks = slices.Concat(ends.blocks, blocks)
+		delete(w.ends, from)
+	}
+
+	var lastWindow []blockRef
+	for _, ref := range blocks {
+		b := index.resolve(ref)
 		if b == nil {
 			continue
 		}
-		if i < len(blocks)-1 {
+
+		successors := to.length - 1 - int(b.position)
+		if successors > 0 {
 			b.flags |= continued
 		}
-		w.setInterior(b, i < lastWindow)
+		if successors < n.windowBlocks {
+			lastWindow = append(lastWindow, ref)
+		}
+		w.setInterior(b, successors >= n.windowBlocks)
 	}
-	w.addEnd(chainEnd{ns: n, length: length, blocks: slices.Clone(blocks[lastWindow:])})
+	w.addEnd(to, lastWindow)
 }
 
-// recordMatch notes that a request matched a stored chain up to the given length, judging by its
-// full-attention pages. last is the final matching block. It reports whether the request branches
-// off there.
-func (w *windowTracker) recordMatch(n *namespace, length int, last *block) (branches bool) {
-	w.addEnd(chainEnd{ns: n, length: length, blocks: []blockRef{last.ref()}, fetched: true})
-	return last.has(continued)
-}
-
-func (w *windowTracker) addEnd(end chainEnd) {
-	if len(w.ends) == maxChainEnds {
-		w.ends = slices.Delete(w.ends, 0, maxChainEnds/4)
+// addEnd records one more chain that a write may continue.
+func (w *windowTracker) addEnd(key chainKey, lastWindow []blockRef) {
+	// Forgetting ends only keeps their windows until the next fetch.
+	if w.ends == nil || len(w.ends) >= maxChainKeys {
+		w.ends = make(map[chainKey]chainEnds)
 	}
-	w.ends = append(w.ends, end)
+
+	ends := w.ends[key]
+	ends.chains++
+	if len(ends.blocks) < maxBlocksPerKey {
+		ends.blocks = append(ends.blocks, lastWindow...)
+	}
+	w.ends[key] = ends
 }
 
 // setInterior records whether b is further than a window from the end of its chain.

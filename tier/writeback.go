@@ -89,6 +89,9 @@ const (
 	// RAM, and of each tenant's limit.
 	flushShare = 32
 
+	// A disk counts as full when less than 1/fullDiskShare of it is free.
+	fullDiskShare = 32
+
 	diskRecheckInterval = 250 * time.Millisecond // while a disk is failing or out of budget
 	storeAttempts       = 12                     // rounds of disk eviction per batch
 	lagPeriod           = time.Second            // write-back counts as lagging for this long after a drop
@@ -109,10 +112,10 @@ type flushBatch struct {
 }
 
 type flushedBlock struct {
-	block *block
-	ns    *namespace
-	parts paging.PartSet // being written
-	seen  paging.PartSet // parts, plus the spare pages that were left out
+	block   *block
+	ns      *namespace
+	parts   paging.PartSet // being written
+	handled paging.PartSet // parts, plus the spare pages that were left out
 }
 
 // run starts batches until Close. It then flushes everything, hottest first, until the shutdown
@@ -192,7 +195,7 @@ func (f *flusher) availableDisksLocked() (disks []*disk) {
 
 	// Writing to a full disk evicts, which is needless while another has plenty of space.
 	if slices.ContainsFunc(disks, func(d *disk) bool { return free[d.num] > d.BudgetBytes/8 && d.WriteBudget == nil }) {
-		disks = slices.DeleteFunc(disks, func(d *disk) bool { return free[d.num] < d.BudgetBytes/32 })
+		disks = slices.DeleteFunc(disks, func(d *disk) bool { return free[d.num] < d.BudgetBytes/fullDiskShare })
 	}
 	slices.SortFunc(disks, func(a, b *disk) int {
 		return cmp.Or(cmp.Compare(a.writes, b.writes), cmp.Compare(free[b.num], free[a.num]))
@@ -238,16 +241,24 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 	n := c.index.namespaceOf(b)
 	cp := c.ram.copyOf(b)
 
-	// Spare window pages are only written with bandwidth and endurance to spare.
-	seen := c.notBelow(c.ram, b)
-	parts := seen
+	// Leave out spare window pages if write-back is lagging or has a budget.
+	handled := c.missingBelow(c.ram, b)
+	parts := handled
 	if cp.dirty < flushNow && (batch.disk.WriteBudget != nil || c.dirty.droppedWithin(lagPeriod)) {
 		parts = parts.Minus(n.spareParts(b))
 	}
 
 	bytes := n.slotsOf(parts)
 	if !batch.disk.withinBudget(now, bytes, cp.dirty) {
-		return false
+		// A block that is too large for what is left must not hold up the smaller ones behind it.
+		tooLarge := batch.disk.withinBudget(now, paging.UnitBytes, cp.dirty) && !f.canWriteLocked(b, false)
+		if !tooLarge || cp.dirty == flushEventually {
+			return false
+		}
+		c.dirty.queue(n.tenant, cp.dirty).remove(b.id)
+		c.ram.setDirty(b, flushEventually)
+		c.dirty.queue(n.tenant, flushEventually).pushBack(b.id, n.allSlots)
+		return true
 	}
 	if parts.IsEmpty() || !f.evictForQuotaLocked(c.disk.shareOf(b), bytes) {
 		if !parts.IsEmpty() {
@@ -267,7 +278,7 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 	c.disk.shareOf(b).reserved += bytes
 	batch.disk.writingBytes += bytes
 	batch.bytes += bytes
-	batch.blocks = append(batch.blocks, flushedBlock{block: b, ns: n, parts: parts, seen: seen})
+	batch.blocks = append(batch.blocks, flushedBlock{block: b, ns: n, parts: parts, handled: handled})
 	for _, part := range parts.All() {
 		batch.pages = append(batch.pages, c.index.describePage(b, part))
 		batch.src = append(batch.src, c.ram.arena.Bytes(c.ram.ref(b, part), n.bytes[part]))
@@ -424,7 +435,7 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 		c.metrics.StoredBlocks++
 		c.metrics.StoredPages += int64(len(refs))
 		c.metrics.StoredBytes += fb.ns.bytesOf(fb.parts)
-		if next < flushNow && fb.seen.Contains(c.notBelow(c.ram, b)) {
+		if next < flushNow && fb.handled.Contains(c.missingBelow(c.ram, b)) {
 			next = notDirty
 		}
 	case f.otherDiskWritableLocked(batch.disk):
@@ -435,7 +446,7 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 		next = min(next, flushSoon) // ends the wait of a durable commit
 	}
 
-	if next == notDirty || b.has(dropped) || c.notBelow(c.ram, b).IsEmpty() {
+	if next == notDirty || b.has(dropped) || c.missingBelow(c.ram, b).IsEmpty() {
 		c.markClean(b)
 		return
 	}
@@ -443,14 +454,14 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 	c.dirty.queue(fb.ns.tenant, next).pushBack(b.id, fb.ns.allSlots)
 }
 
-// canWriteLocked reports whether a disk can be expected to write a dirty block. Unless promptly is
+// canWriteLocked reports whether a disk can be expected to write a dirty block. Unless withoutDelay is
 // set, that includes disks that are loading their index or backing off after an error.
-func (f *flusher) canWriteLocked(b *block, promptly bool) bool {
+func (f *flusher) canWriteLocked(b *block, withoutDelay bool) bool {
 	c := f.catalog
 	now := time.Now()
-	bytes := c.index.namespaceOf(b).slotsOf(c.notBelow(c.ram, b))
+	bytes := c.index.namespaceOf(b).slotsOf(c.missingBelow(c.ram, b))
 	return slices.ContainsFunc(c.disks, func(d *disk) bool {
-		usable := d.writable(now) || (!promptly && (d.state == Ready || d.state == Loading))
+		usable := d.writable(now) || (!withoutDelay && (d.state == Ready || d.state == Loading))
 		return usable && d.withinBudget(now, bytes, c.ram.copyOf(b).dirty)
 	})
 }
@@ -460,7 +471,7 @@ func (f *flusher) canWriteLocked(b *block, promptly bool) bool {
 func (f *flusher) expediteLocked(b *block, parts paging.PartSet, deadline time.Time) bool {
 	c := f.catalog
 	u := c.ram.copyOf(b).dirty
-	if u == notDirty || !c.notBelow(c.ram, b).Overlaps(parts) {
+	if u == notDirty || !c.missingBelow(c.ram, b).Overlaps(parts) {
 		return false
 	}
 	if time.Until(deadline) <= f.batchTime || !f.canWriteLocked(b, true) {

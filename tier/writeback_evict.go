@@ -7,11 +7,11 @@ import (
 )
 
 // makeSpace evicts in policy order until about the given bytes are freed on the batch's disk, and
-// reports whether it evicted anything. Victims on other disks make space for their next batches.
+// reports whether it freed any. Victims on other full disks make space for their next batches.
 //
 // fragmented says that doing so has repeatedly failed to free slots of the right size. The driver
 // then chooses the victims.
-func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) (evicted bool) {
+func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
@@ -22,33 +22,52 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) (ev
 	}
 
 	unwritten := slices.Index(batch.refs, 0)
-	if fragmented && f.reclaimLocked(batch.driver, batch.pages[unwritten].Bytes, bytes) {
+	first := c.index.at(batch.owners[unwritten])
+	if fragmented && f.reclaimLocked(batch.driver, batch.pages[unwritten].Bytes, bytes, first.priority) {
 		return true
 	}
 
-	// If this disk holds only hot blocks, stop before the others are emptied.
-	allowance := int64(len(c.disks)) * max(bytes, batch.disk.BudgetBytes/64)
-	writer := c.disk.shareOf(c.index.at(batch.owners[unwritten]))
-	for bytes > 0 && allowance > 0 {
-		victim, parts := c.disk.victim(f.donorLocked(writer))
+	// shortage holds what each disk has yet to free. Evicting from one without a shortage is a waste.
+	shortage := make([]int64, len(c.disks))
+	for _, d := range c.disks {
+		if d.state == Ready {
+			shortage[d.num] = d.BudgetBytes/fullDiskShare - freeBytes(d.driver)
+		}
+	}
+	shortage[batch.disk.num] = bytes
+	wasted := func(b *block) bool {
+		return !slices.ContainsFunc(
+			c.disk.refsOf(b),
+			func(ref Ref) bool { return ref != 0 && shortage[c.disks.of(ref).num] > 0 },
+		)
+	}
+
+	for shortage[batch.disk.num] > 0 {
+		victim, parts := c.disk.victim(f.donorLocked(c.disk.shareOf(first)), wasted)
 		if victim == nil {
 			break
 		}
 
-		bytes -= c.index.namespaceOf(victim).slotsOf(c.partsOnDisk(batch.disk, victim).Intersect(parts))
-		allowance -= c.evict(c.disk, victim, parts)
-		evicted = true
+		// Another disk may have less valuable blocks to give up.
+		if c.index.priorityOf(victim, nowSeconds()) > first.priority && f.otherDiskWritableLocked(batch.disk) {
+			break
+		}
+
+		for _, d := range c.disks {
+			shortage[d.num] -= c.index.namespaceOf(victim).slotsOf(c.partsOnDisk(d, victim).Intersect(parts))
+		}
+		c.evict(c.disk, victim, parts)
 		f.mu.yield(workPerAlloc)
 	}
-	return evicted
+	return shortage[batch.disk.num] < bytes
 }
 
 // reclaimLocked evicts the blocks that a driver selects to free slots for pages of one size.
-func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64) (evicted bool) {
+func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, maxPriority uint8) (evicted bool) {
 	c := f.catalog
 	for bytes > 0 {
 		owners, _ := driver.Reclaim(pageBytes, func(owner uint32) bool {
-			return owner != 0 && c.disk.evictable(c.index.at(owner))
+			return owner != 0 && c.disk.evictable(c.index.at(owner)) && c.index.at(owner).priority <= maxPriority
 		})
 		if len(owners) == 0 {
 			break
@@ -65,12 +84,12 @@ func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64) (
 	return evicted
 }
 
-// evictForQuotaLocked evicts a tenant's own blocks until another bytes fit in its disk quota, and
+// evictForQuotaLocked evicts a tenant's own blocks until the given bytes fit in its disk quota, and
 // reports whether they do.
 func (f *flusher) evictForQuotaLocked(s *share, bytes int64) bool {
 	c := f.catalog
 	for tries := 0; s.quota > 0 && s.used()+bytes > s.quota; tries++ {
-		victim, parts := c.disk.victim(s)
+		victim, parts := c.disk.victim(s, nil)
 		if victim == nil || tries == maxEvictions {
 			return false
 		}

@@ -54,7 +54,7 @@ func TestWritebackTriggers(t *testing.T) {
 		if k.onDisk(quiet) != 1 {
 			t.Error("not on disk after FlushAfter")
 		}
-		if got := disk.Stores.Load(); got > 4 {
+		if got := disk.Stores.Load(); got > 6 { // two may be repeated after storing the namespace
 			t.Errorf("%d batches for 4 blocks", got)
 		}
 	})
@@ -312,7 +312,7 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 		k.putOnDisk(chain(2, 0, 1)) // the first batch also has to store the namespace
 		hashes := chain(1, 0, 240)
 		for i := range 6 {
-			k.put(hashes[40*i:40*i+40], 40*i, paging.PartSet{}, tier.CommitOptions{})
+			k.put(hashes[40*i:40*i+40], 0, paging.PartSet{}, tier.CommitOptions{})
 			time.Sleep(2 * time.Second)
 		}
 

@@ -15,7 +15,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// maxPrefetches limits the unexpired prefetches of one attachment.
+// maxPrefetches limits the unfinished prefetches of one attachment.
 const maxPrefetches = 1024
 
 // Prefetch starts loading pages in the background. Progress is reported through TakeEvents. The
@@ -39,19 +39,20 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 		return nil, err
 	}
 
-	// Trim the request to the node's budget for prefetches in flight.
+	// Take a share of the node's budget for prefetched pages in flight. It limits how many blocks load
+	// at a time, not how many the request covers.
 	blockBytes := meanBlockBytes(layout, req.Parts, len(req.Hashes))
 	budget := &a.mgr.prefetchBudget
-	blocks := budget.acquireUpTo(len(req.Hashes), blockBytes)
+	blocks := budget.acquireUpTo(min(len(req.Hashes), int(budget.limit/4/blockBytes)+1), blockBytes)
 	resp := &kvtierv1.PrefetchResponse{
 		RequestedBlocks: uint32(len(req.Hashes)),
-		RefusedBlocks:   uint32(len(req.Hashes) - blocks),
+		RefusedBlocks:   uint32(len(req.Hashes)),
 	}
 	if blocks == 0 {
 		return resp, nil
 	}
 
-	req.Hashes = req.Hashes[:blocks]
+	req.MaxLoadingBytes = int64(blocks) * blockBytes
 	unused := int64(blocks) * blockBytes
 	defer func() { budget.release(unused) }()
 
@@ -68,13 +69,13 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 		return nil, errDetached
 	}
 
-	resp.RefusedBlocks += uint32(handle.refused)
+	resp.RefusedBlocks = uint32(handle.refused)
 	if handle.admitted == 0 {
 		return resp, nil
 	}
 
 	// The admitted blocks stay charged to the budget until they have been loaded.
-	inFlight := int64(handle.admitted) * blockBytes
+	inFlight := int64(min(handle.admitted, blocks)) * blockBytes
 	unused -= inFlight
 	a.mgr.workers.Go(func() {
 		a.prefetches.trackProgress(ctx, p, a.outbox.signal)
@@ -121,6 +122,7 @@ func (a *Attachment) startPrefetch(req tier.PrefetchRequest, layout *paging.Layo
 		return nil, a.noHBMError()
 	}
 
+	req.MaxLoadingBytes /= int64(len(placement.Devices))
 	g := &prefetchGroup{arrivals: make([]uint8, len(req.Hashes))}
 	for _, target := range placement.Devices {
 		req.Device, req.Parts = target.Device, target.Parts
@@ -224,9 +226,22 @@ func (t *prefetchTable) len() int {
 }
 
 func (t *prefetchTable) checkLimit() error {
-	if t.len() < maxPrefetches {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if len(t.byTicket) < maxPrefetches {
 		return nil
 	}
+
+	// A finished prefetch is only kept so that it can be cancelled. Its pins also expire by themselves.
+	for ticket, p := range t.byTicket {
+		if p.reported {
+			p.cancel()
+			delete(t.byTicket, ticket)
+			return nil
+		}
+	}
+
 	err := fmt.Errorf("attachment has reached the limit of %d prefetches; cancel some or wait: %w",
 		maxPrefetches, paging.ErrUnavailable)
 	return kvstatus.WithRetry(err, time.Second)

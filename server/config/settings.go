@@ -44,8 +44,8 @@ func (c *Config) Settings() (all []Setting) {
 	f.Var(&c.RAMBytes, "ram", "size of the RAM tier, including staging")
 	f.Var(&c.HBMBytes, "hbm", "size of the HBM tier on each device, including device staging; 0 disables it")
 	f.Var(stringList(&c.Devices), "device",
-		"`GPU` to serve, repeatable: all, cuda:N, host:N (emulated), or auto (the first one, else emulated)")
-	f.Var(&c.NVMeBytes, "nvme", "size of the NVMe tier on each disk; 0 disables it and the data directory")
+		"`GPU` to serve, repeatable: all, cuda:N, host:N (emulated), or auto (cuda:0, or host:0 without a GPU)")
+	f.Var(&c.NVMeBytes, "nvme", "size of the NVMe tier on each disk; with 0, the node stores nothing on disk")
 	f.Var(stringList(&c.NVMeDirs), "nvme-dir",
 		"existing `directory` on a cache disk; repeatable (default: nvme under --dir)")
 	f.IntVar(&c.NVMeReadDepth, "nvme-read-depth", c.NVMeReadDepth, "concurrent reads per disk")
