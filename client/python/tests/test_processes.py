@@ -86,6 +86,23 @@ def test_fork(shared_node: Node) -> None:
     subprocess.run([sys.executable, "-W", "error::ResourceWarning", "-c", script], check=True, timeout=120)
 
 
+EXITING_CHILD = """
+import os, sys, kvtier
+sys.path.insert(0, {tests!r})
+from conftest import LAYOUT, chain, write
+client = kvtier.Client({socket!r}, stall_timeout=30, dial_timeout=30)
+ns = client.register(LAYOUT)
+write(client, ns, chain(311, 1))
+os.page = client.fetch(ns, chain(311, 1)).page(0)  # collected after the package's modules
+"""
+
+
+def test_exit_with_a_live_view_is_quiet(shared_node: Node) -> None:
+    script = EXITING_CHILD.format(tests=str(Path(__file__).parent), socket=shared_node.socket)
+    done = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True, timeout=120)
+    assert "Exception ignored" not in done.stderr
+
+
 ASYNC_CHILD = """
 import asyncio, os, sys, kvtier
 sys.path.insert(0, {tests!r})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import weakref
 from collections.abc import Sequence
@@ -57,6 +58,9 @@ class LeaseState:
     `on_view_collected` and `finish` take no lock: finalizers call them, and a finalizer can run
     while its thread holds any lock.
     """
+
+    # Finalizers can run after the interpreter has cleared this module's globals.
+    _is_exiting = staticmethod(sys.is_finalizing)
 
     def __init__(self, conn: Connection, lease_id: int, maps: dict[int, Mapping], slots: SlotTable, ttl: float) -> None:
         self.conn = conn
@@ -148,8 +152,8 @@ class LeaseState:
         except IndexError:
             return
 
-        if self._forks != fork.count():
-            return  # the lease belongs to the parent process
+        if self._is_exiting() or self._forks != fork.count():
+            return  # the lease ends with this process, or belongs to its parent
         pool = self.pool
         on_synced = self._check_and_release
         if self._final_check_done:

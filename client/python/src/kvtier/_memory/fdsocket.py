@@ -9,6 +9,8 @@ import os
 import socket
 import stat
 import struct
+import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvtier._util import fork
@@ -146,7 +148,9 @@ class FDConn:
             raise
         return [Extent(*entry, fd) for entry, fd in zip(entries, descriptors, strict=True)]
 
-    def __del__(self) -> None:
+    def __del__(self, is_exiting: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_exiting():  # this module's globals may be gone, and the node notices the exit
+            return
         with contextlib.suppress(OSError, AttributeError):
             if self.device and self._forks == fork.count():
                 self._socket.setblocking(False)

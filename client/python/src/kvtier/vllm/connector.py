@@ -58,6 +58,8 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         _check_policy(vllm_config.kv_transfer_config, outer.kv_transfer_config)
         self._in_place_obstacle = support.config_obstacle(outer, self._settings)
         self._groups = stored_groups(vllm_config, kv_cache_config)
+        if len(self._groups) < len(kv_cache_config.kv_cache_groups):
+            self._in_place_obstacle = "vLLM recomputes a part of this model's KV cache after a hit"
         self._cleanup = contextlib.ExitStack()
 
     @property

@@ -83,6 +83,8 @@ def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
     for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
         if (size := getattr(parallel, name)) != 1:
             raise IncompatibleError(f"{name} is {size}; this connector works with 1")
+    if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
+        raise IncompatibleError("external_launcher runs a scheduler per rank, whose hits would differ: use mp or ray")
     if kv_cache_config.kv_cache_layout not in CONTIGUOUS_LAYOUTS:
         raise IncompatibleError(
             f"KV cache layout is {kv_cache_config.kv_cache_layout}: set VLLM_KV_CACHE_LAYOUT to one of "
