@@ -18,7 +18,7 @@ from lmcache.v1.distributed.api import GroupedObjectKeys, MemoryLayoutDesc, Obje
 from lmcache.v1.distributed.config import EvictionConfig, L1ManagerConfig, L1MemoryManagerConfig, StorageManagerConfig
 from lmcache.v1.distributed.l2_adapters.config import L2AdaptersConfig
 from lmcache.v1.distributed.l2_adapters.plugin_l2_adapter import PluginL2AdapterConfig
-from lmcache.v1.distributed.storage_manager import StorageManager
+from lmcache.v1.distributed.storage_manager import StorageManager, l1_owners_of
 
 import kvtier
 
@@ -58,9 +58,10 @@ def main() -> None:
         hits = count_hits(manager, keys, desc)
         print(f"{hits} of {CHUNKS} chunks were found at the node")
         if hits < CHUNKS:
-            for key, memory_object in manager.reserve_write(keys[hits:], desc).items():
+            reserved = manager.reserve_write(keys[hits:], desc)
+            for key, memory_object in reserved.items():
                 memory_object.tensor.fill_(key.chunk_hash[0])
-            manager.finish_write(keys[hits:])
+            manager.finish_write(keys[hits:], l1_owners_of(reserved))
             ((_, node),) = manager.l2_adapters()
             deadline = time.monotonic() + 20
             while node.get_usage().total_bytes_used == 0 and time.monotonic() < deadline:

@@ -27,7 +27,7 @@ from lmcache.v1.distributed.l2_adapters import create_l2_adapter
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.distributed.l2_adapters.config import L2AdaptersConfig
 from lmcache.v1.distributed.l2_adapters.plugin_l2_adapter import PluginL2AdapterConfig
-from lmcache.v1.distributed.storage_manager import StorageManager
+from lmcache.v1.distributed.storage_manager import StorageManager, l1_owners_of
 from lmcache.v1.memory_management import MemoryFormat, MemoryObjMetadata, TensorMemoryObj
 
 import kvtier
@@ -358,7 +358,7 @@ def test_storage_manager_stores_and_prefetches(node: Node) -> None:
         want = memory(4, seed=8)
         for name, content in zip(hashes, want, strict=True):
             reserved[name].tensor.copy_(content.tensor)
-        manager.finish_write(hashes)
+        manager.finish_write(hashes, l1_owners_of(reserved))
         ((_, l2),) = manager.l2_adapters()
         deadline = time.monotonic() + 20
         while l2.get_usage().total_bytes_used < 4 * want[0].get_size():

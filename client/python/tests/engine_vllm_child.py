@@ -31,6 +31,10 @@ def engine(checkpoint: str, socket: str, **overrides: Any) -> Any:
     os.environ.update(ENVIRONMENT)
     from vllm import LLM
 
+    # A pipeline on a CPU needs the warm-up, which vLLM runs only when it compiles and is not in CI.
+    if "pipeline_parallel_size" in overrides:
+        os.environ["VLLM_CPU_CI_ENV"] = "0"
+        overrides |= {"enforce_eager": False, "compilation_config": {"mode": "DYNAMO_TRACE_ONCE", "backend": "eager"}}
     return LLM(**{**options(checkpoint, socket), **overrides})
 
 
@@ -122,7 +126,11 @@ def main() -> None:
     prompts = options.pop("prompts")
     params = options.pop("params", None)
     die = options.pop("die_loading_at_last", False)
+    force_chunks = options.pop("force_chunks", False)
     llm = engine(checkpoint, socket, **options)
+    if force_chunks:  # the CPU platform turns chunked prefill off for MLA
+        scheduler(llm).scheduler_config.enable_chunked_prefill = True
+        scheduler(llm).max_num_scheduled_tokens = 128
 
     def run_round() -> list[tuple[list[int], int]]:
         out = [generate(llm, [prompt], params=params)[0] for prompt in prompts]

@@ -14,7 +14,7 @@ import torch
 import transformers as hf
 from conftest import Nodes
 from engine_vllm import checkpoint, prompt
-from engine_vllm_child import report, run
+from engine_vllm_child import report, run, transfer_config
 
 SIZES = {**models.COMMON, **models.ATTENTION, "num_key_value_heads": 2}
 
@@ -48,10 +48,13 @@ def mamba_hybrid() -> Any:
 
 
 def linear_hybrid() -> Any:
-    linear = {f"linear_{name}": 32 for name in ("key_head_dim", "value_head_dim")}
+    linear = {f"linear_{name}": 128 for name in ("key_head_dim", "value_head_dim")}
     linear |= {f"linear_num_{name}_heads": 2 for name in ("key", "value")}
     layers = {"num_hidden_layers": 2, "layer_types": ["linear_attention", "full_attention"]}
-    return hf.Qwen3_5ForCausalLM(hf.Qwen3_5TextConfig(**SIZES, **linear, **layers))
+    experts = {"num_experts": 2, "num_experts_per_tok": 1, "moe_intermediate_size": 64}
+    return hf.Qwen3NextForCausalLM(
+        hf.Qwen3NextConfig(**SIZES | {"head_dim": 128, "num_key_value_heads": 4}, **linear, **layers, **experts)
+    )
 
 
 # The model, vLLM's options, and how loads must arrive.
@@ -59,15 +62,19 @@ CASES = {
     "window": (models.mistral, {}, "in_place_bytes"),
     "full+window": (alternating, {}, "in_place_bytes"),
     "bfloat16": (models.llama, {"dtype": "bfloat16"}, ""),
-    "pipeline": (lambda: models.llama(layers=3), {"pipeline_parallel_size": 2}, "in_place_bytes"),
-    "mla": (latent, {}, "copied_bytes"),
+    "pipeline": (
+        lambda: models.llama(layers=3),
+        {"pipeline_parallel_size": 2},
+        "in_place_bytes",
+    ),
+    "mla": (latent, {"force_chunks": True}, "copied_bytes"),
     "chunked": (chunked, {}, "copied_bytes"),
-    "mamba": (mamba_hybrid, {}, "copied_bytes"),
+    "mamba": (mamba_hybrid, {"block_size": 128}, "copied_bytes"),
     "linear": (linear_hybrid, {"dtype": "bfloat16"}, "copied_bytes"),
 }
 
 
-def check_warm_equals_cold(done: Any, counter: str) -> dict[str, float]:
+def check_warm_equals_cold(done: Any, counter: str) -> None:
     cold, warm = report(done, "RESULT")
     assert [tokens for tokens, _ in warm] == [tokens for tokens, _ in cold]
     assert all(len(set(tokens)) > 4 for tokens, _ in cold), "a degenerate answer would prove nothing"
@@ -76,7 +83,6 @@ def check_warm_equals_cold(done: Any, counter: str) -> dict[str, float]:
     metrics = report(done, "METRICS")
     assert not counter or {"in_place_bytes", "copied_bytes"} & set(metrics) == {counter}
     assert "failed_loads" not in metrics
-    return metrics
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -84,7 +90,17 @@ def test_warm_tokens_equal_cold(nodes: Nodes, tmp_path: Path, case: str) -> None
     build, options, counter = CASES[case]
     torch.manual_seed(3)
 
-    # In bfloat16, rounding depends on batch shapes, so the hit must end where a prefill chunk does.
-    prompts = [prompt(tokens, seed=tokens) for tokens in ((129, 260) if "dtype" in options else (193, 333))]
+    # Some hits must end where a prefill chunk does. Results in bfloat16 and from vLLM's CPU kernels
+    # for MLA depend on batch shapes, and its Mamba kernel cannot keep a state from inside a chunk.
+    lengths = (260, 270) if case in ("bfloat16", "mla", "mamba", "linear") else (193, 333)
+    prompts = [prompt(tokens, seed=tokens) for tokens in lengths]
     done = run(checkpoint(tmp_path, build()), nodes().socket, prompts, max_model_len=512, **options)
     check_warm_equals_cold(done, counter)
+
+
+def test_two_ranks_read_from_their_own_devices(nodes: Nodes, tmp_path: Path) -> None:
+    node = nodes(hbm="64MiB", device="host:0,host:1")
+    transfer = transfer_config(node.socket, in_place_tier="hbm")
+    weights = checkpoint(tmp_path, models.make("gqa"))
+    done = run(weights, node.socket, [prompt(200, seed=1)], tensor_parallel_size=2, kv_transfer_config=transfer)
+    check_warm_equals_cold(done, "in_place_bytes")

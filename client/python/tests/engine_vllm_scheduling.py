@@ -206,6 +206,32 @@ def test_load_modes_share_pages(start: Start, node: Node, model: str, parallel: 
     assert in_place.metric("copied_bytes") == copying.metric("in_place_bytes") == 0
 
 
+def test_each_rank_reads_from_its_own_device(start: Start, nodes: Nodes) -> None:
+    node = nodes(hbm="64MiB", device="host:0,host:1")
+    engine = start(node, load_mode="in_place", in_place_tier="hbm", engine={"tensor_parallel_size": 2})
+    engine.run(prompt(200))
+    engine.erase()
+    request = engine.add(prompt(200))
+    engine.until(lambda: request.num_output_tokens)
+
+    pools = [worker.connector.worker.link.client.pool() for worker in engine.workers]
+    assert (pools[0].name, pools[0].uuid) != (pools[1].name, pools[1].uuid)
+    for worker, pool in zip(engine.workers, pools, strict=True):
+        ((lease, _),) = worker.connector.worker._table._loans.values()
+        assert all(0 < address - pool.address < pool.size for address in lease.addresses(worker.rank))
+    engine.drain()
+    assert engine.metric("copied_bytes") == 0
+
+
+def test_loads_copy_after_hbm_has_failed(
+    start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, vllm_log: Any
+) -> None:
+    monkeypatch.setattr("kvtier.vllm.inplace.loans._PAUSE", 3600)
+    engine = start(node, load_mode="in_place", in_place_tier="hbm")
+    assert [engine.run(prompt(100)) for _ in range(3)] == [[0], [0], [96]]
+    assert "cannot use the HBM tier" in vllm_log.text
+
+
 def test_borrowed_prefixes_need_no_blocks_of_the_engine(start: Start, node: Node) -> None:
     engine = start(node, load_mode="in_place", engine={"num_gpu_blocks_override": 30})
     prompts = [prompt(321, seed) for seed in range(6)]

@@ -95,7 +95,15 @@ class Fetcher:
 
         # This pins all parts. Naming one only keeps the unused slot table small.
         timeout = max(deadline - time.monotonic(), 0)
-        return client.fetch(ns, fetch.chain[fetch.first :], first=fetch.first, parts=1, for_group=True, timeout=timeout)
+        return client.fetch(
+            ns,
+            fetch.chain[fetch.first :],
+            first=fetch.first,
+            parts=1,
+            for_group=True,
+            must_load=bool(awaited),
+            timeout=timeout,
+        )
 
     def _collect(self, fetch: Fetch, future: Future[Lease | None], now: float) -> None:
         if not future.done():

@@ -85,6 +85,8 @@ def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
             raise IncompatibleError(f"{name} is {size}; this connector works with 1")
     if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
         raise IncompatibleError("external_launcher runs a scheduler per rank, whose hits would differ: use mp or ray")
+    if vllm_config.model_config.runner_type == "pooling" and parallel.pipeline_parallel_size > 1:
+        raise IncompatibleError("vLLM can drop the reports of a pooling model's pipeline stages: use a single stage")
     if kv_cache_config.kv_cache_layout not in CONTIGUOUS_LAYOUTS:
         raise IncompatibleError(
             f"KV cache layout is {kv_cache_config.kv_cache_layout}: set VLLM_KV_CACHE_LAYOUT to one of "

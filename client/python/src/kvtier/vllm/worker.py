@@ -34,6 +34,11 @@ def current_rank(vllm_config: Any) -> int:
     return int(stage_start + parallel_state.get_tensor_model_parallel_rank())
 
 
+def _device_uuid(device: torch.device) -> str:
+    """Name a GPU to the node, whose ordinals may differ. Without a name, it assigns devices by rank."""
+    return str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
+
+
 class Worker:
     """Called from vLLM's model thread. During a step, no method waits for the node or for a copy."""
 
@@ -63,6 +68,7 @@ class Worker:
             ranks=(rank,),
             staging_bytes=settings.staging_bytes,
             device_pool=self._table is not None and settings.in_place_tier == "hbm",
+            device=_device_uuid(self._device),
             max_hold=math.inf,  # a borrowed prefix is read for as long as requests share it
         )
         slot_bytes = max((own.slot_bytes for own in self._shards.values()), default=0)
