@@ -410,7 +410,7 @@ func (e *exporter) Describe(ch chan<- *prometheus.Desc) {
 	}
 	for _, d := range []*prometheus.Desc{
 		hitBlocksDesc, hitTokensDesc, evictedBlocksDesc, missesDesc, transferPagesDesc, transferBytesDesc,
-		usageDesc, readyDesc, tenantDesc, migrationsDesc, portRefusedDesc, infoDesc,
+		usageDesc, readyDesc, deviceBytesDesc, deviceReadyDesc, tenantDesc, migrationsDesc, portRefusedDesc, infoDesc,
 	} {
 		ch <- d
 	}

@@ -587,9 +587,20 @@ class Connection:
         for call in list(self._calls):
             call.cancel()
 
+    def _stop_watching_channel(self) -> None:
+        """Wait for gRPC's connectivity thread, which raises if the channel closes between two polls."""
+        self._channel.unsubscribe(self._on_connectivity_change)
+
+        # gRPC has no public way to join that thread. It notices the change within 0.2 s.
+        state = getattr(self._channel, "_connectivity_state", None)
+        deadline = time.monotonic() + self.timeouts.dial
+        while getattr(state, "polling", False) and time.monotonic() < deadline:
+            time.sleep(0.005)
+
     def close(self, reason: KvtierError) -> None:
         """Close the connection and end its leases, reservations and tickets. Arrays stay readable."""
         self.end(reason)
+        self._stop_watching_channel()
         self._channel.close()
         if self._reader is not None:
             self._reader.join(self.timeouts.dial)
