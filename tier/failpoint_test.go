@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"testing"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -17,10 +18,10 @@ func TestFailpointReusedSlots(t *testing.T) {
 
 	inRAM(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, 20)
-		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		for c := 2; c < 6; c++ {
-			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{})
+			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
 		}
 
 		wrong := 0

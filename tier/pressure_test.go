@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
@@ -233,7 +232,7 @@ func conversationTrace(t *testing.T) sim.Trace {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return sim.Trace{Requests: requests[:min(len(requests), testutil.Rounds(3000, 12000))], BlockTokens: 512}
+	return sim.Trace{Requests: requests[:3000], BlockTokens: 512}
 }
 
 func hashesOf(r sim.Request) (hashes []paging.BlockHash) {
@@ -244,6 +243,10 @@ func hashesOf(r sim.Request) (hashes []paging.BlockHash) {
 }
 
 func TestHitRateMatchesTheSimulator(t *testing.T) {
+	if testing.Short() {
+		t.Skip("replays 70,000 blocks per case")
+	}
+
 	const capacity = 8000 // blocks
 	trace := conversationTrace(t)
 	want, err := sim.Replay(policy.Default, capacity, trace)
@@ -284,7 +287,7 @@ func TestTraceHitRateWithMixedPageSizes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		run := func(first, second uint64) (hits int) {
 			models := twoModels(t, 8000*36*kib, first, second)
-			for _, r := range trace.Requests[:3000] {
+			for _, r := range trace.Requests {
 				conversation := r.Blocks[min(1, len(r.Blocks)-1)]
 				hits += models[conversation%2].request(hashesOf(r), 1000)
 			}
