@@ -167,7 +167,7 @@ func (e *pressureEngine) fetch(ctx context.Context, hashes []paging.BlockHash) (
 			e.err = fmt.Errorf("block %d has the wrong content: %w", row, paging.ErrCorrupt)
 		}
 		if ok {
-			page.Close()
+			e.err = errors.Join(e.err, page.Close())
 		}
 	}
 	tiers := slices.Clone(lease.Tiers)

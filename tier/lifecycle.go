@@ -29,7 +29,7 @@ func newLifecycle(ctx context.Context, mu *indexLock) *lifecycle {
 // untilClose returns a context that also ends when Close begins.
 func (l *lifecycle) untilClose(ctx context.Context) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
-	stop := context.AfterFunc(l.accepting, cancel) //nolint:contextcheck // merges two contexts
+	stop := context.AfterFunc(l.accepting, cancel)
 	return ctx, func() {
 		stop()
 		cancel()

@@ -1,6 +1,6 @@
 package tier
 
-import "unsafe"
+import "reflect"
 
 // tableChunkBits makes a table grow by 1,024 rows at a time.
 const tableChunkBits = 10
@@ -52,5 +52,5 @@ func (t *table[T]) bytes() int64 {
 	if len(t.chunks) == 0 {
 		return 0
 	}
-	return int64(len(t.chunks)*len(t.chunks[0]))*int64(unsafe.Sizeof(t.chunks[0][0])) + 4*int64(cap(t.free))
+	return int64(len(t.chunks)*len(t.chunks[0]))*int64(reflect.TypeFor[T]().Size()) + 4*int64(cap(t.free))
 }
