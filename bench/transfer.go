@@ -394,7 +394,7 @@ func (b *transfer) fetch(ctx context.Context) error {
 	}
 
 	for i, o := range outcomes {
-		if o != client.ItemAccepted {
+		if o != client.ItemAccepted && o != client.ItemDeferred { // either way, it is no longer found
 			return fmt.Errorf("drop of block %d: %v: %w", i, o, paging.ErrInvalid)
 		}
 	}

@@ -388,8 +388,9 @@ func (c *catalog) recordHit(h hit) {
 		c.persistMeta(b)
 	}
 
-	// A reused block deserves a disk copy, even if the disk has evicted it before.
-	if !c.index.namespaceOf(b).spareParts(b).Contains(c.missingBelow(c.ram, b)) {
+	// A reused block deserves a disk copy, even if the disk has evicted it before. One that a peer
+	// has just supplied can wait its turn.
+	if !h.remote && !c.index.namespaceOf(b).spareParts(b).Contains(c.missingBelow(c.ram, b)) {
 		c.markDirty(b, flushSoon)
 	}
 }

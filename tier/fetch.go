@@ -520,7 +520,13 @@ func (f *fetch) grantRowLocked(pinned *PinnedPages, i int) {
 	}
 
 	if !f.req.Migration {
-		h.mu.bufferHit(hit{block: b, level: f.target, now: f.now, length: int32(f.req.First + len(f.rows))})
+		h.mu.bufferHit(hit{
+			block:  b,
+			level:  f.target,
+			now:    f.now,
+			length: int32(f.req.First + len(f.rows)),
+			remote: f.rows[i].from == paging.TierRemote,
+		})
 	}
 	pinned.ids[i] = b.id
 }

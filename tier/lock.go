@@ -32,6 +32,7 @@ type hit struct {
 	level  *level // the level that served it
 	now    uint32 // Unix seconds
 	length int32  // chain length of the request, or 0 if unknown
+	remote bool   // the block has just arrived from a peer
 }
 
 // Lock acquires the mutex and applies the buffered hits.

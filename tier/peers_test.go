@@ -250,8 +250,9 @@ func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
 			t.Fatalf("usable %d, short %v", pinned.Usable, pinned.Misses)
 		}
 
-		if _, onDisk := k.residency(hashes[0]); !onDisk {
-			t.Error("the identical disk copy was dropped")
+		time.Sleep(2 * tier.DefaultFlushDelay)
+		if _, onDisk := k.residency(hashes[0]); !onDisk || k.Metrics().StoredBlocks != 6 {
+			t.Error("the unreadable disk copies were not replaced")
 		}
 	})
 }

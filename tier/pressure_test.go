@@ -457,6 +457,9 @@ func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 			time.Sleep(time.Second)
 			before.put(long[first:first+100], first, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		}
+		if err := before.Close(t.Context()); err != nil {
+			t.Fatal(err)
+		}
 
 		k := open(t, plain(4*kib), mib, tier.Config{MaxIndexBytes: 200 * tier.IndexBytesPerBlock(1)}, disk.Reopen())
 		if k.usable(important) != 10 || k.usable(long) < 50 {

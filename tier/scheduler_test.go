@@ -168,6 +168,9 @@ func TestServesWhileTheIndexLoads(t *testing.T) {
 		old := chain(1, 0, 8)
 		before := open(t, plain(4*kib), mib, tier.Config{}, disk)
 		before.putOnDisk(old)
+		if err := before.Close(t.Context()); err != nil {
+			t.Fatal(err)
+		}
 
 		k := open(t, plain(4*kib), mib, tier.Config{Disks: []tier.Disk{{BudgetBytes: 8 * mib}}})
 		k.save(old[:2], 0, 2)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -507,10 +508,9 @@ func TestCloseAfterAFailedStore(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 20)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
-		tries := 0
+		var tries atomic.Int64
 		disk.SetStore(func(context.Context, []tier.Page) error {
-			tries++
-			if tries == 1 {
+			if tries.Add(1) == 1 {
 				return paging.ErrIO
 			}
 			return nil

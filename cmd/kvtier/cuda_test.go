@@ -16,7 +16,7 @@ func TestServeOnCUDA(t *testing.T) {
 	library := testutil.CUDAStub(t)
 	t.Setenv(config.CUDALibraryEnv, library)
 	socket, log := startLogged(t, "--hbm", "64MiB", "--device", "cuda:0")
-	if !strings.Contains(log.String(), `msg="device opened" driver=cuda name="Stub GPU 0"`) {
+	if !strings.Contains(log.String(), `msg="device opened" device=cuda:0 driver=cuda name="Stub GPU 0"`) {
 		t.Errorf("the log does not name the device:\n%s", log)
 	}
 	if code, stdout, stderr := kvtier(t, "tiers", "--socket", socket); code != exitOK ||
