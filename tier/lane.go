@@ -55,6 +55,7 @@ type flowQueue struct {
 	transfers    fifo[*transfer]
 	queuedBytes  int64
 	running      int // batches
+	runningPages int
 	runningBytes int64
 }
 
@@ -96,6 +97,9 @@ type laneLimits struct {
 	// flowBytes limits what one flow has running, beyond two batches. Work that has been handed to
 	// a driver cannot be overtaken, so this bounds how long a newcomer waits behind that flow.
 	flowBytes int64
+
+	// flowPages does the same for small pages, whose cost is CPU time rather than bandwidth.
+	flowPages int
 }
 
 // lane is the queue in front of one resource that moves pages: a disk, one direction of a device's
@@ -157,6 +161,7 @@ func (l *lane) nextBatch() *transferBatch {
 		l.running++
 		l.runningBytes += batch.bytes
 		q.running++
+		q.runningPages += len(batch.transfers)
 		q.runningBytes += batch.bytes
 		return batch
 	}
@@ -170,8 +175,9 @@ func (l *lane) nextQueue() int {
 
 	best := -1
 	for i, q := range l.waiting {
+		atLimit := q.runningPages >= l.flowPages || q.runningBytes+q.transfers.front().bytes > l.flowBytes
 		switch {
-		case q.running >= 2 && q.runningBytes+q.transfers.front().bytes > l.flowBytes:
+		case q.running >= 2 && atLimit:
 		case q.flow.priority == demandPriority || (l.turns+1)%fairTurn == 0:
 			return i
 		case l.running-l.hung >= l.depth-l.depth/4: // keep some depth free for waiting callers
@@ -186,6 +192,7 @@ func (l *lane) finishBatch(batch *transferBatch) {
 	l.running--
 	l.runningBytes -= batch.bytes
 	batch.queue.running--
+	batch.queue.runningPages -= len(batch.transfers)
 	batch.queue.runningBytes -= batch.bytes
 }
 

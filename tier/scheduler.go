@@ -108,6 +108,7 @@ func newScheduler(cfg *Config, life *lifecycle, c *catalog) *scheduler {
 	for _, d := range c.disks {
 		limits := laneLimits{depth: d.ReadDepth, batchPages: 64, batchBytes: 512 << 10}
 		limits.flowBytes = int64(d.ReadDepth) * (128 << 10)
+		limits.flowPages = d.ReadDepth * 4
 		s.disks = append(s.disks, &lane{laneLimits: limits})
 	}
 
@@ -120,6 +121,7 @@ func newScheduler(cfg *Config, life *lifecycle, c *catalog) *scheduler {
 
 	// The peer transport splits a batch by source node and does its own flow control.
 	limits := laneLimits{depth: 256, batchPages: maxLoadingPages, batchBytes: math.MaxInt64, flowBytes: math.MaxInt64}
+	limits.flowPages = math.MaxInt
 	s.network = &lane{laneLimits: limits}
 	return s
 }
