@@ -51,7 +51,7 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 	h := &Hierarchy{
 		cfg:          cfg,
 		headFirst:    policy.HeadFirst(cfg.RAMPolicy),
-		copiers:      make(copierPool, runtime.GOMAXPROCS(0)-1),
+		copiers:      make(copierPool, min(runtime.GOMAXPROCS(0), runtime.NumCPU())-1),
 		reservations: make(reservationSet),
 	}
 	h.fetches.New = func() any { return new(fetch) }

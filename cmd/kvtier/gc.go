@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"os"
+	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
 	"time"
@@ -50,4 +51,15 @@ func tuneGC(ctx context.Context) {
 func gcPercent(liveBytes, scannableBytes uint64) int {
 	headroom := max(minGCHeadroom, scannableBytes/2)
 	return int(min(max(100*headroom/max(liveBytes, 1), minGCPercent), defaultGCPercent))
+}
+
+const minMaxProcs = 8
+
+// raiseMaxProcs gives the Go scheduler spare threads on a small machine, unless GOMAXPROCS is set.
+// While all its threads are busy, as during a long load, it polls the network only every 10 ms, and
+// other engines' calls wait long enough to time out.
+func raiseMaxProcs() {
+	if os.Getenv("GOMAXPROCS") == "" && runtime.GOMAXPROCS(0) < minMaxProcs {
+		runtime.GOMAXPROCS(minMaxProcs)
+	}
 }

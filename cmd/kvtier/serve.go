@@ -69,6 +69,7 @@ func serve(ctx context.Context, c *config.Config, out *cli.Output, stderr io.Wri
 
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	raiseMaxProcs()
 	go tuneGC(ctx)
 
 	s, err := server.Open(ctx, *c, server.Options{
