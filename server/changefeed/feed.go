@@ -43,7 +43,7 @@ func New(h *tier.Hierarchy) *Feed {
 // Subscribe calls handler for every later change, until unsubscribe returns. Both functions wait
 // for running handlers, so their caller must not hold a lock that a handler needs.
 //
-//nolint:contextcheck // the feed runs until Close, not until its first subscriber returns
+//nolint:contextcheck,nolintlint // the feed runs until Close, not until its first subscriber returns
 func (f *Feed) Subscribe(handler Handler) (unsubscribe func()) {
 	f.readerMu.Lock()
 	defer f.readerMu.Unlock()
