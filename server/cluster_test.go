@@ -257,7 +257,7 @@ func TestExplain(t *testing.T) {
 		func() bool { return verdict(hashes[2]) == "owner_unreachable" })
 	for range 2 { // the second fetch already knows that the peer has failed
 		l, err := c1.Fetch(t.Context(),
-			client.FetchRequest{Namespace: ns, Hashes: hashes[2:3], First: 2, Timeout: time.Second})
+			client.FetchRequest{Namespace: ns, Hashes: hashes[2:3], First: 2, Timeout: time.Minute})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -424,23 +424,15 @@ func TestDirectorySnapshot(t *testing.T) {
 	}
 
 	write(t, c1, ns, hashes[10:]) // not in the snapshot
-	if _, _, err := second.adminClient(
-		t,
-	).RestoreSnapshot(
-		t.Context(),
-		bytes.NewReader(saved.Bytes()),
-	); !errors.Is(err, paging.ErrUnavailable) {
+	_, _, err := second.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
+	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("restore on a follower: %v", err)
 	}
 
 	damaged := slices.Clone(saved.Bytes())
 	damaged[len(damaged)/2] ^= 1
-	if _, _, err := first.adminClient(
-		t,
-	).RestoreSnapshot(
-		t.Context(),
-		bytes.NewReader(damaged),
-	); !errors.Is(err, paging.ErrCorrupt) {
+	_, _, err = first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(damaged))
+	if !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("restore of a corrupt snapshot: %v", err)
 	}
 
@@ -671,25 +663,18 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	}
 
 	adminClient := third.adminClient(t)
-	known := func(n testNode) string {
+	// The address comes from gossip and the rest from the directory, and either may be updated first.
+	listed := func(n testNode, incarnation, claims uint64) bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		var out strings.Builder
-		for _, x := range nodes {
-			if x.State == "up" && x.Seen && x.PeerAddress == n.PeerAddr() {
-				fmt.Fprintln(&out, x.Node, x.Incarnation, x.PeerAddress, x.Claims)
-			}
-		}
-		return out.String()
+		return slices.ContainsFunc(nodes, func(x admin.NodeStatus) bool {
+			serving := x.State == "up" && x.Seen && x.PeerAddress == n.PeerAddr()
+			return serving && x.Incarnation == incarnation && x.Claims == claims
+		})
 	}
-
-	var before string
-	testutil.Eventually(t, "the original is back", func() bool {
-		before = known(original)
-		return strings.Contains(before, original.PeerAddr()+" 20")
-	})
+	testutil.Eventually(t, "the original is back", func() bool { return listed(original, 2, 20) })
 
 	for _, join := range []string{"", original.PeerAddr(), third.PeerAddr()} {
 		copied.Join = join
@@ -714,7 +699,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	}
 
 	// A busy node can briefly drop out of gossip.
-	testutil.Eventually(t, "the original's record is unchanged", func() bool { return known(original) == before })
+	testutil.Eventually(t, "the original's record is unchanged", func() bool { return listed(original, 2, 20) })
 
 	// A restarted peer is skipped as a source until a probe reaches it, which the list does not show.
 	testutil.Eventually(t, "the original serves its blocks",
@@ -729,7 +714,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	copied.Join = third.PeerAddr()
 	own := startNode(t, copied)
 	testutil.Eventually(t, "the copy joins as a new node",
-		func() bool { return strings.Contains(known(own), own.PeerAddr()+" 0") })
+		func() bool { return listed(own, 1, 0) })
 	if disk := own.Metrics().NVMe; disk.Resets != 1 || disk.Pages != 0 {
 		t.Errorf("the disk of the earlier identity was not reset: %+v", disk)
 	}

@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 
 import kvtier
+from kvtier._transport.connection import Connection
 
 # The test models are tiny. Extra threads only add synchronization, which makes them ten times
 # slower on a busy machine.
@@ -36,6 +37,7 @@ class Node:
         self.address = ""
         self.peers = ""
         self.http_port = 0
+        self.frozen = False
         self.flags = {
             "dir": str(directory / "data"),
             "socket": self.socket,
@@ -90,8 +92,10 @@ class Node:
         while any((task / "stat").read_text().rpartition(")")[2].split()[0] != "T" for task in tasks.iterdir()):
             assert time.monotonic() < deadline
             time.sleep(0.001)
+        self.frozen = True
 
     def thaw(self) -> None:
+        self.frozen = False
         os.kill(self.pid, signal.SIGCONT)
 
     def _signal_and_wait(self, number: signal.Signals) -> None:
@@ -143,6 +147,15 @@ def nodes() -> Iterator[Nodes]:
     factory = Nodes()
     yield factory
     factory.close()
+
+
+@pytest.fixture
+def freezable_node(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Node:
+    """A node for tests with a short stall timeout. Only `freeze` trips a breaker; a busy machine does not."""
+    node = nodes(listen="127.0.0.1:0", nvme="128MiB")
+    in_flight = Connection._in_flight
+    monkeypatch.setattr(Connection, "_in_flight", lambda conn: in_flight(conn) if node.frozen else 0)
+    return node
 
 
 @pytest.fixture(scope="module")

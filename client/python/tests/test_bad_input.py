@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
+import errno
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
+import threading
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +19,7 @@ from test_session import CLUSTER
 
 import kvtier
 from kvtier import check, client
+from kvtier._memory import extents
 from kvtier._transport import connection
 
 PAGE = LAYOUT.parts[0].page_bytes
@@ -97,26 +101,28 @@ def test_protocol_version_mismatch(
         local_client(shared_node)
 
 
-def test_memory_limit_too_low_for_the_staging(shared_node: Node) -> None:
-    """Pages of 16 MiB need more staging than this process may map."""
-    script = f"""
-import dataclasses, resource, sys, kvtier
-sys.path.insert(0, {str(Path(__file__).parent)!r})
-from conftest import LAYOUT, chain
-client = kvtier.Client({shared_node.socket!r}, stall_timeout=30, dial_timeout=30, staging_bytes=1 << 20)
-client.register(LAYOUT)
-with open("/proc/self/statm") as f:
-    now = int(f.read().split()[0]) * resource.getpagesize()
-resource.setrlimit(resource.RLIMIT_AS, (now + (12 << 20), resource.RLIM_INFINITY))
-large = dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", 16 << 20),))
-for _ in range(3):  # the staging descriptor arrives asynchronously
-    try:
-        client.reserve(client.register(large), chain(1, 1))
-    except kvtier.UnavailableError as e:
-        print(e)
-"""
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
-    assert "ulimit -v" in done.stdout, (done.stdout, done.stderr)
+def test_memory_limit_too_low_for_the_staging(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error is injected, because a real address space limit also fails unrelated allocations."""
+
+    def no_memory(*_: object) -> None:
+        raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
+
+    # Keep the failed connection current, as it is until the reconnect thread is scheduled.
+    checked = threading.Event()
+    with local_client(shared_node, staging_bytes=1 << 20) as connected:
+        conn = connected._connection()
+        ns = connected.register(LAYOUT)
+        publish = connected._reconnector._publish
+        monkeypatch.setattr(connected._reconnector, "_publish", lambda *args: (checked.wait(60), publish(*args)))
+        monkeypatch.setattr(extents, "map_at", no_memory)
+        try:
+            with contextlib.suppress(kvtier.UnavailableError):
+                connected.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", 16 << 20),)))
+            eventually("the larger staging area to arrive", lambda: conn.error)
+            with pytest.raises(kvtier.UnavailableError, match="ulimit -v"):
+                connected.reserve(ns, chain(1, 1))
+        finally:
+            checked.set()
 
 
 def test_staging_larger_than_node_memory(nodes: Nodes) -> None:

@@ -90,7 +90,7 @@ def test_durable_write_gets_longer_reserve_timeout(shared_node: Node, monkeypatc
 def test_killed_node_misses_until_reconnect(nodes: Nodes) -> None:
     node = nodes(nvme="128MiB")
     hashes = chain(1, 10)
-    with local_client(node) as client, kvtier.Client(node.socket, stall_timeout=1, dial_timeout=30) as other:
+    with local_client(node) as client, local_client(node) as other:
         ns = client.register(LAYOUT)
         write(client, ns, hashes, durable=True)
         node.kill()
@@ -105,12 +105,12 @@ def test_killed_node_misses_until_reconnect(nodes: Nodes) -> None:
             assert each.fetch(ns, hashes, timeout=20).usable_blocks == 10
 
 
-def test_breaker(nodes: Nodes) -> None:
-    node = nodes(listen="127.0.0.1:0")
+def test_breaker(freezable_node: Node) -> None:
+    node = freezable_node
     hashes = chain(1, 4)
     for streamed in (False, True):
         target = {"address": node.address} if streamed else {"socket": node.socket}
-        with kvtier.Client(**target, stall_timeout=1, dial_timeout=30, call_timeout=20) as client:
+        with kvtier.Client(**target, stall_timeout=0.2, dial_timeout=30, call_timeout=20) as client:
             client.wait_ready(30)
             ns = client.register(LAYOUT)
             write(client, ns, hashes)
@@ -317,9 +317,9 @@ def test_no_descriptor_leak(nodes: Nodes) -> None:
     eventually("descriptors", lambda: len(os.listdir("/proc/self/fd")) <= before + 1)
 
 
-def test_abandoned_reserve_frees_staging(nodes: Nodes) -> None:
-    node = nodes()
-    with kvtier.Client(node.socket, stall_timeout=1, dial_timeout=30, staging_bytes=256 << 10) as client:
+def test_abandoned_reserve_frees_staging(freezable_node: Node) -> None:
+    node = freezable_node
+    with local_client(node, stall_timeout=0.2, staging_bytes=256 << 10) as client:
         ns = client.register(LAYOUT)
         node.freeze()
         try:
@@ -381,11 +381,11 @@ def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest
                     call()
 
 
-def test_releases_reach_node_after_it_recovers(nodes: Nodes) -> None:
+def test_releases_reach_node_after_it_recovers(freezable_node: Node) -> None:
     """Otherwise staging space and the pages of group fetches would stay pinned for minutes."""
-    node = nodes()
+    node = freezable_node
     group = {"group": "g", "group_secret": b"x" * 32}
-    with kvtier.Client(node.socket, stall_timeout=1, dial_timeout=30, staging_bytes=256 << 10, **group) as client:
+    with local_client(node, stall_timeout=0.2, staging_bytes=256 << 10, **group) as client:
         client.wait_ready(30)
         ns = client.register(LAYOUT)
         hashes = chain(1, 2)
@@ -416,10 +416,10 @@ def test_releases_reach_node_after_it_recovers(nodes: Nodes) -> None:
         assert client.attachment == attachment, "the client must not have reconnected"
 
 
-def test_rows_are_closed_after_ambiguous_commit(nodes: Nodes) -> None:
+def test_rows_are_closed_after_ambiguous_commit(freezable_node: Node) -> None:
     """The node may have committed them and reassigned their memory."""
-    node = nodes()
-    with kvtier.Client(node.socket, stall_timeout=1, dial_timeout=30, staging_bytes=256 << 10) as client:
+    node = freezable_node
+    with local_client(node, stall_timeout=0.2, staging_bytes=256 << 10) as client:
         client.wait_ready(30)
         ns = client.register(LAYOUT)
         name = chain(1, 1)
@@ -467,9 +467,9 @@ def test_commit_can_be_retried_after_overload(nodes: Nodes, monkeypatch: pytest.
         assert reservation.commit() == [kvtier.WriteOutcome.COMMITTED] * 2
 
 
-def test_wait_ready_is_notified_without_polling(nodes: Nodes) -> None:
+def test_wait_ready_is_notified_without_polling(freezable_node: Node) -> None:
     """A missed notification would block until the timeout."""
-    node = nodes()
+    node = freezable_node
 
     def waits(client: kvtier.Client) -> threading.Thread:
         errors.clear()
@@ -485,7 +485,7 @@ def test_wait_ready_is_notified_without_polling(nodes: Nodes) -> None:
         return thread
 
     errors: list[kvtier.KvtierError] = []
-    with kvtier.Client(node.socket, stall_timeout=1, dial_timeout=30) as client:
+    with local_client(node, stall_timeout=0.2) as client:
         ns = client.register(LAYOUT)
         node.freeze()
         with pytest.raises(kvtier.UnavailableError):

@@ -50,9 +50,9 @@ def test_call_timeout_applies_when_node_hangs(nodes: Nodes, streamed: bool) -> N
             node.thaw()
 
 
-def test_call_racing_with_breaker_fails_fast(nodes: Nodes) -> None:
+def test_call_racing_with_breaker_fails_fast(freezable_node: Node) -> None:
     """The call obtained the connection just before the breaker opened."""
-    node = nodes()
+    node = freezable_node
     with local_client(node, stall_timeout=1.0, call_timeout=600.0) as client:
         ns = client.register(LAYOUT)
         conn = client._connection()
@@ -112,8 +112,8 @@ def test_streamed_fetch_returns_partial_result_on_timeout(
 
 
 @pytest.mark.e2e
-def test_stalled_stream_opens_breaker(nodes: Nodes) -> None:
-    node = nodes(listen="127.0.0.1:0")
+def test_stalled_stream_opens_breaker(freezable_node: Node) -> None:
+    node = freezable_node
     with remote_client(node, stall_timeout=1.0) as client:
         eventually("the connection", lambda: client.attached)
         ns = client.register(LAYOUT)
@@ -134,8 +134,8 @@ def test_stalled_stream_opens_breaker(nodes: Nodes) -> None:
 
 
 @pytest.mark.e2e
-def test_other_transfers_do_not_mask_hung_node(nodes: Nodes) -> None:
-    node = nodes(listen="127.0.0.1:0", nvme="128MiB")
+def test_other_transfers_do_not_mask_hung_node(freezable_node: Node) -> None:
+    node = freezable_node
     with remote_client(node, stall_timeout=1.0) as client:
         eventually("the connection", lambda: client.attached)
         ns = client.register(LAYOUT)

@@ -36,7 +36,6 @@ ByteArray = npt.NDArray[np.uint8]
 MAX_MAPPINGS = 1 << 16  # sanity limit on extents per attachment
 _HUGE_PAGE_BYTES = 2 << 20  # huge pages need mappings with this alignment
 _INVALID_OFFSET_BITS = np.uint64(1 << 63 | UNIT_BYTES - 1)  # would overflow, or not aligned
-_EXTENT_TIMEOUT = 1.0  # seconds; a descriptor can arrive after the response that refers to it
 
 
 def group_by_extent(slots: SlotTable) -> tuple[SlotTable, list[int], list[int]]:
@@ -134,7 +133,8 @@ def slot_addresses(slots: SlotTable, maps: dict[int, Mapping]) -> npt.NDArray[np
 class ExtentSet:
     """The mappings of one attachment. Leases and reservations keep their own references."""
 
-    def __init__(self, fd_conn: FDConn, pool: PoolMapping | None) -> None:
+    def __init__(self, fd_conn: FDConn, pool: PoolMapping | None, timeout: float) -> None:
+        self._timeout = timeout  # seconds; a descriptor can arrive after the response that refers to it
         self._fd_conn: FDConn | None = fd_conn
         self.pool = pool  # None if not requested, or if the node has no HBM tier
         self._tables: dict[int, Mapping] = {}  # generation tables waiting for their extents
@@ -188,14 +188,14 @@ class ExtentSet:
     def fences(self) -> npt.NDArray[np.uint64]:
         """Return the attachment's fence counters, waiting briefly for them to arrive."""
         with self._changed:
-            if not self._changed.wait_for(lambda: self._fences is not None or self._fd_conn is None, _EXTENT_TIMEOUT):
+            if not self._changed.wait_for(lambda: self._fences is not None or self._fd_conn is None, self._timeout):
                 raise InvalidError("the node sent no fences")
             if self._fences is None:
                 raise UnavailableError("the attachment ended")
             return self._fences
 
     def _wait_for_extent(self, extent: int) -> Mapping:
-        deadline = time.monotonic() + _EXTENT_TIMEOUT
+        deadline = time.monotonic() + self._timeout
         with self._changed:
             while True:
                 found = self._by_id.get(extent)

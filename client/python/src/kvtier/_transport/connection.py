@@ -214,7 +214,8 @@ class Connection:
         self.node = welcome.node
         self.ttl = from_duration(welcome.lease_ttl) or _DEFAULT_TTL
         self._fd_conn = FDConn(welcome.fd_socket, welcome.attachment, self.timeouts.dial)
-        self.extents = ExtentSet(self._fd_conn, map_pool(welcome.arenas, self._fd_conn) if device_pool else None)
+        pool = map_pool(welcome.arenas, self._fd_conn) if device_pool else None
+        self.extents = ExtentSet(self._fd_conn, pool, self.timeouts.dial)
 
     def connect_remote(self, address: str) -> None:
         """Check that a node responds at address and measure the round-trip time."""

@@ -134,9 +134,9 @@ class Reconnector:
 
     def _publish(self, conn: Connection | None, error: KvtierError | None) -> None:
         with self._changed:
-            self.conn = conn
-            if error is not None:
+            if error is not None:  # first, because connection() reads both without the lock
                 self._last_error = _unavailable(error)
+            self.conn = conn
             self._changed.notify_all()
 
     def _notify(self) -> None:
@@ -161,9 +161,13 @@ class Reconnector:
             return conn
         if self._closing.is_set():
             raise ClosedError("the client was closed")
-        if conn is not None:
-            raise UnavailableError("the node is not responding")
-        raise copy_error(self._last_error)
+        if conn is None:
+            raise copy_error(self._last_error)
+
+        # A failed connection stays current until the reconnect thread has noticed.
+        if conn.error is not None:
+            raise copy_error(_unavailable(conn.error))
+        raise UnavailableError("the node is not responding")
 
     @property
     def attached(self) -> bool:
