@@ -1784,7 +1784,9 @@ type OpenSession struct {
 	// Initial chain of a fork.
 	Chain *SessionChain `protobuf:"bytes,4,opt,name=chain,proto3" json:"chain,omitempty"`
 	// The tenant's session limit. 0: unlimited.
-	MaxSessions   uint32 `protobuf:"varint,5,opt,name=max_sessions,json=maxSessions,proto3" json:"max_sessions,omitempty"`
+	MaxSessions uint32 `protobuf:"varint,5,opt,name=max_sessions,json=maxSessions,proto3" json:"max_sessions,omitempty"`
+	// Pin the new session to its owner.
+	Pin           bool `protobuf:"varint,6,opt,name=pin,proto3" json:"pin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1852,6 +1854,13 @@ func (x *OpenSession) GetMaxSessions() uint32 {
 		return x.MaxSessions
 	}
 	return 0
+}
+
+func (x *OpenSession) GetPin() bool {
+	if x != nil {
+		return x.Pin
+	}
+	return false
 }
 
 // SessionChain is a fixed-size summary of a session's blocks.
@@ -2143,7 +2152,9 @@ type PrepareMigration struct {
 	// Destination tier. Unspecified: RAM.
 	Tier Tier `protobuf:"varint,5,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// Remaining timeout in milliseconds. 0: unspecified.
-	TimeoutMs     uint64 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	TimeoutMs uint64 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	// Pin the session to the target once that node owns it.
+	Pin           bool `protobuf:"varint,7,opt,name=pin,proto3" json:"pin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2218,6 +2229,13 @@ func (x *PrepareMigration) GetTimeoutMs() uint64 {
 		return x.TimeoutMs
 	}
 	return 0
+}
+
+func (x *PrepareMigration) GetPin() bool {
+	if x != nil {
+		return x.Pin
+	}
+	return false
 }
 
 // FreezeMigration blocks appends until the migration ends.
@@ -2519,8 +2537,12 @@ type SessionRecord struct {
 	MigrationTier Tier `protobuf:"varint,18,opt,name=migration_tier,json=migrationTier,proto3,enum=kvtier.v1.Tier" json:"migration_tier,omitempty"`
 	// Current migration's deadline, in Unix milliseconds. 0: unspecified.
 	MigrationDeadlineUnixMs int64 `protobuf:"varint,19,opt,name=migration_deadline_unix_ms,json=migrationDeadlineUnixMs,proto3" json:"migration_deadline_unix_ms,omitempty"`
-	unknownFields           protoimpl.UnknownFields
-	sizeCache               protoimpl.SizeCache
+	// The session was placed on its owner deliberately. See SessionInfo.pinned.
+	Pinned bool `protobuf:"varint,20,opt,name=pinned,proto3" json:"pinned,omitempty"`
+	// The current migration pins the session to its target.
+	MigrationPins bool `protobuf:"varint,21,opt,name=migration_pins,json=migrationPins,proto3" json:"migration_pins,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SessionRecord) Reset() {
@@ -2684,6 +2706,20 @@ func (x *SessionRecord) GetMigrationDeadlineUnixMs() int64 {
 		return x.MigrationDeadlineUnixMs
 	}
 	return 0
+}
+
+func (x *SessionRecord) GetPinned() bool {
+	if x != nil {
+		return x.Pinned
+	}
+	return false
+}
+
+func (x *SessionRecord) GetMigrationPins() bool {
+	if x != nil {
+		return x.MigrationPins
+	}
+	return false
 }
 
 // PlanOptions holds a plan's limits.
@@ -4476,13 +4512,14 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	" \x01(\v2\x1a.kvtier.v1.CommitMigrationH\x00R\x06commit\x121\n" +
 	"\x05abort\x18\v \x01(\v2\x19.kvtier.v1.AbortMigrationH\x00R\x05abort\x122\n" +
 	"\ttake_over\x18\f \x01(\v2\x13.kvtier.v1.TakeOverH\x00R\btakeOverB\b\n" +
-	"\x06change\"\xd2\x01\n" +
+	"\x06change\"\xe4\x01\n" +
 	"\vOpenSession\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x126\n" +
 	"\tretention\x18\x02 \x01(\v2\x18.kvtier.v1.RetainSessionR\tretention\x12\x16\n" +
 	"\x06parent\x18\x03 \x01(\tR\x06parent\x12-\n" +
 	"\x05chain\x18\x04 \x01(\v2\x17.kvtier.v1.SessionChainR\x05chain\x12!\n" +
-	"\fmax_sessions\x18\x05 \x01(\rR\vmaxSessions\"\x87\x01\n" +
+	"\fmax_sessions\x18\x05 \x01(\rR\vmaxSessions\x12\x10\n" +
+	"\x03pin\x18\x06 \x01(\bR\x03pin\"\x87\x01\n" +
 	"\fSessionChain\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12\x16\n" +
 	"\x06tokens\x18\x02 \x01(\x04R\x06tokens\x12\x10\n" +
@@ -4500,7 +4537,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\rRetainSession\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\rR\bpriority\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12\x18\n" +
-	"\arefresh\x18\x03 \x01(\bR\arefresh\"\xd4\x01\n" +
+	"\arefresh\x18\x03 \x01(\bR\arefresh\"\xe6\x01\n" +
 	"\x10PrepareMigration\x12\x1c\n" +
 	"\tmigration\x18\x01 \x01(\fR\tmigration\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\fR\x06target\x12\x1c\n" +
@@ -4508,7 +4545,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x10bytes_per_second\x18\x04 \x01(\x04R\x0ebytesPerSecond\x12#\n" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\x06 \x01(\x04R\ttimeoutMs\"/\n" +
+	"timeout_ms\x18\x06 \x01(\x04R\ttimeoutMs\x12\x10\n" +
+	"\x03pin\x18\a \x01(\bR\x03pin\"/\n" +
 	"\x0fFreezeMigration\x12\x1c\n" +
 	"\tmigration\x18\x01 \x01(\fR\tmigration\"/\n" +
 	"\x0fCommitMigration\x12\x1c\n" +
@@ -4522,7 +4560,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x0eExpireSessions\x12\x1a\n" +
 	"\bsessions\x18\x01 \x03(\tR\bsessions\x12 \n" +
 	"\fused_unix_ms\x18\x02 \x03(\x03R\n" +
-	"usedUnixMs\"\xdb\x05\n" +
+	"usedUnixMs\"\x9a\x06\n" +
 	"\rSessionRecord\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x14\n" +
@@ -4546,7 +4584,9 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x13migration_requester\x18\x10 \x01(\tR\x12migrationRequester\x12;\n" +
 	"\x1amigration_bytes_per_second\x18\x11 \x01(\x04R\x17migrationBytesPerSecond\x126\n" +
 	"\x0emigration_tier\x18\x12 \x01(\x0e2\x0f.kvtier.v1.TierR\rmigrationTier\x12;\n" +
-	"\x1amigration_deadline_unix_ms\x18\x13 \x01(\x03R\x17migrationDeadlineUnixMs\"\xd7\x01\n" +
+	"\x1amigration_deadline_unix_ms\x18\x13 \x01(\x03R\x17migrationDeadlineUnixMs\x12\x16\n" +
+	"\x06pinned\x18\x14 \x01(\bR\x06pinned\x12%\n" +
+	"\x0emigration_pins\x18\x15 \x01(\bR\rmigrationPins\"\xd7\x01\n" +
 	"\vPlanOptions\x121\n" +
 	"\x15node_bytes_per_second\x18\x01 \x01(\x04R\x12nodeBytesPerSecond\x123\n" +
 	"\x16total_bytes_per_second\x18\x02 \x01(\x04R\x13totalBytesPerSecond\x12\x1f\n" +

@@ -513,7 +513,10 @@ type Hello struct {
 	Fences bool `protobuf:"varint,11,opt,name=fences,proto3" json:"fences,omitempty"`
 	// The GPU that the engine runs on: its UUID, or the node's name for it, such as "cuda:3". Empty:
 	// the node's devices are assigned to the ranks in order.
-	Device        string `protobuf:"bytes,12,opt,name=device,proto3" json:"device,omitempty"`
+	Device string `protobuf:"bytes,12,opt,name=device,proto3" json:"device,omitempty"`
+	// Registers the engine with the router API until this stream ends. It needs an id, a model and a
+	// URL. The node sets the tenant to the caller's. Absent: no registration.
+	Instance      *EngineInstance `protobuf:"bytes,13,opt,name=instance,proto3" json:"instance,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -630,6 +633,13 @@ func (x *Hello) GetDevice() string {
 		return x.Device
 	}
 	return ""
+}
+
+func (x *Hello) GetInstance() *EngineInstance {
+	if x != nil {
+		return x.Instance
+	}
+	return nil
 }
 
 // Fence orders the node's work with an engine's device work. It is reached once a slot is at least
@@ -5287,7 +5297,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05renew\x18\x06 \x01(\v2\x17.kvtier.v1.RenewRequestH\x00R\x05renew\x12.\n" +
 	"\arevoked\x18\a \x01(\v2\x12.kvtier.v1.RevokedH\x00R\arevoked\x12/\n" +
 	"\x05abort\x18\b \x01(\v2\x17.kvtier.v1.AbortRequestH\x00R\x05abortB\t\n" +
-	"\amessage\"\x9e\x03\n" +
+	"\amessage\"\xd5\x03\n" +
 	"\x05Hello\x12)\n" +
 	"\x10protocol_version\x18\x01 \x01(\rR\x0fprotocolVersion\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12%\n" +
@@ -5302,7 +5312,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x14device_staging_bytes\x18\n" +
 	" \x01(\x04R\x12deviceStagingBytes\x12\x16\n" +
 	"\x06fences\x18\v \x01(\bR\x06fences\x12\x16\n" +
-	"\x06device\x18\f \x01(\tR\x06device\"f\n" +
+	"\x06device\x18\f \x01(\tR\x06device\x125\n" +
+	"\binstance\x18\r \x01(\v2\x19.kvtier.v1.EngineInstanceR\binstance\"f\n" +
 	"\x05Fence\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value\x123\n" +
@@ -5808,12 +5819,13 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*DropRegionResponse)(nil),        // 63: kvtier.v1.DropRegionResponse
 	(*FetchIntoRequest)(nil),          // 64: kvtier.v1.FetchIntoRequest
 	(*FetchIntoResponse)(nil),         // 65: kvtier.v1.FetchIntoResponse
-	(*durationpb.Duration)(nil),       // 66: google.protobuf.Duration
-	(*ErrorDetail)(nil),               // 67: kvtier.v1.ErrorDetail
-	(SessionState)(0),                 // 68: kvtier.v1.SessionState
-	(Tier)(0),                         // 69: kvtier.v1.Tier
-	(*Layout)(nil),                    // 70: kvtier.v1.Layout
-	(Reason)(0),                       // 71: kvtier.v1.Reason
+	(*EngineInstance)(nil),            // 66: kvtier.v1.EngineInstance
+	(*durationpb.Duration)(nil),       // 67: google.protobuf.Duration
+	(*ErrorDetail)(nil),               // 68: kvtier.v1.ErrorDetail
+	(SessionState)(0),                 // 69: kvtier.v1.SessionState
+	(Tier)(0),                         // 70: kvtier.v1.Tier
+	(*Layout)(nil),                    // 71: kvtier.v1.Layout
+	(Reason)(0),                       // 72: kvtier.v1.Reason
 }
 var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	5,  // 0: kvtier.v1.AttachRequest.hello:type_name -> kvtier.v1.Hello
@@ -5823,121 +5835,122 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	30, // 4: kvtier.v1.AttachRequest.renew:type_name -> kvtier.v1.RenewRequest
 	15, // 5: kvtier.v1.AttachRequest.revoked:type_name -> kvtier.v1.Revoked
 	36, // 6: kvtier.v1.AttachRequest.abort:type_name -> kvtier.v1.AbortRequest
-	66, // 7: kvtier.v1.Fence.timeout:type_name -> google.protobuf.Duration
-	10, // 8: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
-	22, // 9: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
-	25, // 10: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
-	29, // 11: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
-	31, // 12: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
-	67, // 13: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
-	12, // 14: kvtier.v1.AttachResponse.extents_added:type_name -> kvtier.v1.ExtentsAdded
-	14, // 15: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
-	40, // 16: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
-	16, // 17: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
-	37, // 18: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
-	8,  // 19: kvtier.v1.AttachResponse.session:type_name -> kvtier.v1.SessionEvent
-	68, // 20: kvtier.v1.SessionEvent.state:type_name -> kvtier.v1.SessionState
-	11, // 21: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
-	66, // 22: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
-	69, // 23: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
-	13, // 24: kvtier.v1.ExtentsAdded.extents:type_name -> kvtier.v1.Extent
-	0,  // 25: kvtier.v1.Revocation.reason:type_name -> kvtier.v1.RevocationReason
-	66, // 26: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
-	70, // 27: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
-	9,  // 28: kvtier.v1.LookupRequest.session_range:type_name -> kvtier.v1.SessionRange
-	1,  // 29: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	69, // 30: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	66, // 31: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	66, // 32: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	9,  // 33: kvtier.v1.FetchRequest.session_range:type_name -> kvtier.v1.SessionRange
-	23, // 34: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	66, // 35: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	71, // 36: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	6,  // 37: kvtier.v1.ReleaseRequest.wait:type_name -> kvtier.v1.Fence
-	66, // 38: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	66, // 39: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	66, // 40: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	69, // 41: kvtier.v1.ReserveRequest.tier:type_name -> kvtier.v1.Tier
-	66, // 42: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	43, // 43: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	6,  // 44: kvtier.v1.CommitRequest.wait:type_name -> kvtier.v1.Fence
-	6,  // 45: kvtier.v1.CommitRequest.signal:type_name -> kvtier.v1.Fence
-	6,  // 46: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	69, // 47: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	66, // 48: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	9,  // 49: kvtier.v1.PrefetchRequest.session_range:type_name -> kvtier.v1.SessionRange
-	71, // 50: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	66, // 51: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	43, // 52: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	9,  // 53: kvtier.v1.RetainRequest.session_range:type_name -> kvtier.v1.SessionRange
-	69, // 54: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	9,  // 55: kvtier.v1.DemoteRequest.session_range:type_name -> kvtier.v1.SessionRange
-	9,  // 56: kvtier.v1.DropRequest.session_range:type_name -> kvtier.v1.SessionRange
-	66, // 57: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	9,  // 58: kvtier.v1.PinRequest.session_range:type_name -> kvtier.v1.SessionRange
-	1,  // 59: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	9,  // 60: kvtier.v1.ReadPagesRequest.session_range:type_name -> kvtier.v1.SessionRange
-	54, // 61: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	55, // 62: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	23, // 63: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	57, // 64: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	55, // 65: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	43, // 66: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	60, // 67: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	66, // 68: kvtier.v1.FetchIntoRequest.timeout:type_name -> google.protobuf.Duration
-	9,  // 69: kvtier.v1.FetchIntoRequest.session_range:type_name -> kvtier.v1.SessionRange
-	6,  // 70: kvtier.v1.FetchIntoRequest.wait:type_name -> kvtier.v1.Fence
-	6,  // 71: kvtier.v1.FetchIntoRequest.signal:type_name -> kvtier.v1.Fence
-	23, // 72: kvtier.v1.FetchIntoResponse.misses:type_name -> kvtier.v1.MissRange
-	4,  // 73: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	17, // 74: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	19, // 75: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	21, // 76: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
-	24, // 77: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
-	26, // 78: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	28, // 79: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
-	30, // 80: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
-	32, // 81: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	34, // 82: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	36, // 83: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	38, // 84: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	41, // 85: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	44, // 86: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	46, // 87: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	48, // 88: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	50, // 89: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	52, // 90: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	56, // 91: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	59, // 92: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	62, // 93: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
-	64, // 94: kvtier.v1.PagesService.FetchInto:input_type -> kvtier.v1.FetchIntoRequest
-	7,  // 95: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	18, // 96: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	20, // 97: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	22, // 98: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
-	25, // 99: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
-	27, // 100: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	29, // 101: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
-	31, // 102: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
-	33, // 103: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	35, // 104: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	37, // 105: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	39, // 106: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	42, // 107: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	45, // 108: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	47, // 109: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	49, // 110: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	51, // 111: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	53, // 112: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	58, // 113: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	61, // 114: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	63, // 115: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
-	65, // 116: kvtier.v1.PagesService.FetchInto:output_type -> kvtier.v1.FetchIntoResponse
-	95, // [95:117] is the sub-list for method output_type
-	73, // [73:95] is the sub-list for method input_type
-	73, // [73:73] is the sub-list for extension type_name
-	73, // [73:73] is the sub-list for extension extendee
-	0,  // [0:73] is the sub-list for field type_name
+	66, // 7: kvtier.v1.Hello.instance:type_name -> kvtier.v1.EngineInstance
+	67, // 8: kvtier.v1.Fence.timeout:type_name -> google.protobuf.Duration
+	10, // 9: kvtier.v1.AttachResponse.welcome:type_name -> kvtier.v1.Welcome
+	22, // 10: kvtier.v1.AttachResponse.fetch:type_name -> kvtier.v1.FetchResponse
+	25, // 11: kvtier.v1.AttachResponse.adopt:type_name -> kvtier.v1.AdoptResponse
+	29, // 12: kvtier.v1.AttachResponse.release:type_name -> kvtier.v1.ReleaseResponse
+	31, // 13: kvtier.v1.AttachResponse.renew:type_name -> kvtier.v1.RenewResponse
+	68, // 14: kvtier.v1.AttachResponse.error:type_name -> kvtier.v1.ErrorDetail
+	12, // 15: kvtier.v1.AttachResponse.extents_added:type_name -> kvtier.v1.ExtentsAdded
+	14, // 16: kvtier.v1.AttachResponse.revocation:type_name -> kvtier.v1.Revocation
+	40, // 17: kvtier.v1.AttachResponse.prefetch:type_name -> kvtier.v1.PrefetchProgress
+	16, // 18: kvtier.v1.AttachResponse.stopping:type_name -> kvtier.v1.Stopping
+	37, // 19: kvtier.v1.AttachResponse.abort:type_name -> kvtier.v1.AbortResponse
+	8,  // 20: kvtier.v1.AttachResponse.session:type_name -> kvtier.v1.SessionEvent
+	69, // 21: kvtier.v1.SessionEvent.state:type_name -> kvtier.v1.SessionState
+	11, // 22: kvtier.v1.Welcome.arenas:type_name -> kvtier.v1.Arena
+	67, // 23: kvtier.v1.Welcome.lease_ttl:type_name -> google.protobuf.Duration
+	70, // 24: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
+	13, // 25: kvtier.v1.ExtentsAdded.extents:type_name -> kvtier.v1.Extent
+	0,  // 26: kvtier.v1.Revocation.reason:type_name -> kvtier.v1.RevocationReason
+	67, // 27: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
+	71, // 28: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
+	9,  // 29: kvtier.v1.LookupRequest.session_range:type_name -> kvtier.v1.SessionRange
+	1,  // 30: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	70, // 31: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	67, // 32: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	67, // 33: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	9,  // 34: kvtier.v1.FetchRequest.session_range:type_name -> kvtier.v1.SessionRange
+	23, // 35: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	67, // 36: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	72, // 37: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	6,  // 38: kvtier.v1.ReleaseRequest.wait:type_name -> kvtier.v1.Fence
+	67, // 39: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	67, // 40: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	67, // 41: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	70, // 42: kvtier.v1.ReserveRequest.tier:type_name -> kvtier.v1.Tier
+	67, // 43: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	43, // 44: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	6,  // 45: kvtier.v1.CommitRequest.wait:type_name -> kvtier.v1.Fence
+	6,  // 46: kvtier.v1.CommitRequest.signal:type_name -> kvtier.v1.Fence
+	6,  // 47: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	70, // 48: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	67, // 49: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	9,  // 50: kvtier.v1.PrefetchRequest.session_range:type_name -> kvtier.v1.SessionRange
+	72, // 51: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	67, // 52: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	43, // 53: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	9,  // 54: kvtier.v1.RetainRequest.session_range:type_name -> kvtier.v1.SessionRange
+	70, // 55: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	9,  // 56: kvtier.v1.DemoteRequest.session_range:type_name -> kvtier.v1.SessionRange
+	9,  // 57: kvtier.v1.DropRequest.session_range:type_name -> kvtier.v1.SessionRange
+	67, // 58: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	9,  // 59: kvtier.v1.PinRequest.session_range:type_name -> kvtier.v1.SessionRange
+	1,  // 60: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	9,  // 61: kvtier.v1.ReadPagesRequest.session_range:type_name -> kvtier.v1.SessionRange
+	54, // 62: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	55, // 63: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	23, // 64: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	57, // 65: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	55, // 66: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	43, // 67: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	60, // 68: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	67, // 69: kvtier.v1.FetchIntoRequest.timeout:type_name -> google.protobuf.Duration
+	9,  // 70: kvtier.v1.FetchIntoRequest.session_range:type_name -> kvtier.v1.SessionRange
+	6,  // 71: kvtier.v1.FetchIntoRequest.wait:type_name -> kvtier.v1.Fence
+	6,  // 72: kvtier.v1.FetchIntoRequest.signal:type_name -> kvtier.v1.Fence
+	23, // 73: kvtier.v1.FetchIntoResponse.misses:type_name -> kvtier.v1.MissRange
+	4,  // 74: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	17, // 75: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	19, // 76: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	21, // 77: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
+	24, // 78: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
+	26, // 79: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	28, // 80: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
+	30, // 81: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
+	32, // 82: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	34, // 83: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	36, // 84: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	38, // 85: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	41, // 86: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	44, // 87: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	46, // 88: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	48, // 89: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	50, // 90: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	52, // 91: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	56, // 92: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	59, // 93: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	62, // 94: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
+	64, // 95: kvtier.v1.PagesService.FetchInto:input_type -> kvtier.v1.FetchIntoRequest
+	7,  // 96: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	18, // 97: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	20, // 98: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	22, // 99: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
+	25, // 100: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
+	27, // 101: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	29, // 102: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
+	31, // 103: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
+	33, // 104: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	35, // 105: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	37, // 106: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	39, // 107: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	42, // 108: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	45, // 109: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	47, // 110: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	49, // 111: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	51, // 112: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	53, // 113: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	58, // 114: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	61, // 115: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	63, // 116: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
+	65, // 117: kvtier.v1.PagesService.FetchInto:output_type -> kvtier.v1.FetchIntoResponse
+	96, // [96:118] is the sub-list for method output_type
+	74, // [74:96] is the sub-list for method input_type
+	74, // [74:74] is the sub-list for extension type_name
+	74, // [74:74] is the sub-list for extension extendee
+	0,  // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }

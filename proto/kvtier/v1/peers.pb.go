@@ -1457,7 +1457,11 @@ func (*GetNodeStatusRequest) Descriptor() ([]byte, []int) {
 
 // ListInstancesRequest is the request of PeerService.ListInstances.
 type ListInstancesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Tenant of the instances.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Model of the instances.
+	Model         string `protobuf:"bytes,2,opt,name=model,proto3" json:"model,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1490,6 +1494,20 @@ func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ListInstancesRequest.ProtoReflect.Descriptor instead.
 func (*ListInstancesRequest) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *ListInstancesRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *ListInstancesRequest) GetModel() string {
+	if x != nil {
+		return x.Model
+	}
+	return ""
 }
 
 // ListInstancesResponse is the response of PeerService.ListInstances.
@@ -1931,133 +1949,6 @@ func (x *EvacuateTarget) GetBytes() uint64 {
 	return 0
 }
 
-// EngineInstance is an inference engine as a router registered it.
-type EngineInstance struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Instance ID.
-	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Model name.
-	Model string `protobuf:"bytes,2,opt,name=model,proto3" json:"model,omitempty"`
-	// LoRA adapter name.
-	Lora string `protobuf:"bytes,3,opt,name=lora,proto3" json:"lora,omitempty"`
-	// Tenant ID.
-	Tenant string `protobuf:"bytes,4,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// Tokens per block.
-	BlockSize uint32 `protobuf:"varint,5,opt,name=block_size,json=blockSize,proto3" json:"block_size,omitempty"`
-	// Data-parallel rank.
-	DpRank *uint32 `protobuf:"varint,6,opt,name=dp_rank,json=dpRank,proto3,oneof" json:"dp_rank,omitempty"`
-	// Additional cache salt.
-	Salt string `protobuf:"bytes,7,opt,name=salt,proto3" json:"salt,omitempty"`
-	// Engine type.
-	Type string `protobuf:"bytes,8,opt,name=type,proto3" json:"type,omitempty"`
-	// Address of the KV event stream.
-	Endpoint string `protobuf:"bytes,9,opt,name=endpoint,proto3" json:"endpoint,omitempty"`
-	// Address for replaying KV events.
-	ReplayEndpoint string `protobuf:"bytes,10,opt,name=replay_endpoint,json=replayEndpoint,proto3" json:"replay_endpoint,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
-}
-
-func (x *EngineInstance) Reset() {
-	*x = EngineInstance{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *EngineInstance) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*EngineInstance) ProtoMessage() {}
-
-func (x *EngineInstance) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use EngineInstance.ProtoReflect.Descriptor instead.
-func (*EngineInstance) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{33}
-}
-
-func (x *EngineInstance) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *EngineInstance) GetModel() string {
-	if x != nil {
-		return x.Model
-	}
-	return ""
-}
-
-func (x *EngineInstance) GetLora() string {
-	if x != nil {
-		return x.Lora
-	}
-	return ""
-}
-
-func (x *EngineInstance) GetTenant() string {
-	if x != nil {
-		return x.Tenant
-	}
-	return ""
-}
-
-func (x *EngineInstance) GetBlockSize() uint32 {
-	if x != nil {
-		return x.BlockSize
-	}
-	return 0
-}
-
-func (x *EngineInstance) GetDpRank() uint32 {
-	if x != nil && x.DpRank != nil {
-		return *x.DpRank
-	}
-	return 0
-}
-
-func (x *EngineInstance) GetSalt() string {
-	if x != nil {
-		return x.Salt
-	}
-	return ""
-}
-
-func (x *EngineInstance) GetType() string {
-	if x != nil {
-		return x.Type
-	}
-	return ""
-}
-
-func (x *EngineInstance) GetEndpoint() string {
-	if x != nil {
-		return x.Endpoint
-	}
-	return ""
-}
-
-func (x *EngineInstance) GetReplayEndpoint() string {
-	if x != nil {
-		return x.ReplayEndpoint
-	}
-	return ""
-}
-
 var File_kvtier_v1_peers_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_peers_proto_rawDesc = "" +
@@ -2145,8 +2036,10 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\aattempt\x18\t \x01(\rR\aattempt\",\n" +
 	"\x16GetPlanProgressRequest\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\"\x16\n" +
-	"\x14GetNodeStatusRequest\"\x16\n" +
-	"\x14ListInstancesRequest\"P\n" +
+	"\x14GetNodeStatusRequest\"D\n" +
+	"\x14ListInstancesRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
+	"\x05model\x18\x02 \x01(\tR\x05model\"P\n" +
 	"\x15ListInstancesResponse\x127\n" +
 	"\tinstances\x18\x01 \x03(\v2\x19.kvtier.v1.EngineInstanceR\tinstances\"a\n" +
 	"\x19ResolveEventHashesRequest\x12!\n" +
@@ -2175,22 +2068,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\rsession_bytes\x18\x04 \x01(\x04R\fsessionBytes\":\n" +
 	"\x0eEvacuateTarget\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\x98\x02\n" +
-	"\x0eEngineInstance\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
-	"\x05model\x18\x02 \x01(\tR\x05model\x12\x12\n" +
-	"\x04lora\x18\x03 \x01(\tR\x04lora\x12\x16\n" +
-	"\x06tenant\x18\x04 \x01(\tR\x06tenant\x12\x1d\n" +
-	"\n" +
-	"block_size\x18\x05 \x01(\rR\tblockSize\x12\x1c\n" +
-	"\adp_rank\x18\x06 \x01(\rH\x00R\x06dpRank\x88\x01\x01\x12\x12\n" +
-	"\x04salt\x18\a \x01(\tR\x04salt\x12\x12\n" +
-	"\x04type\x18\b \x01(\tR\x04type\x12\x1a\n" +
-	"\bendpoint\x18\t \x01(\tR\bendpoint\x12'\n" +
-	"\x0freplay_endpoint\x18\n" +
-	" \x01(\tR\x0ereplayEndpointB\n" +
-	"\n" +
-	"\b_dp_rank2\xa6\x0e\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes2\xa6\x0e\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12R\n" +
 	"\rGetHeldBlocks\x12\x1f.kvtier.v1.GetHeldBlocksRequest\x1a .kvtier.v1.GetHeldBlocksResponse\x12X\n" +
@@ -2229,7 +2107,7 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_peers_proto_rawDescData
 }
 
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*ProposeRequest)(nil),             // 0: kvtier.v1.ProposeRequest
 	(*ProposeResponse)(nil),            // 1: kvtier.v1.ProposeResponse
@@ -2264,10 +2142,10 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*SharedRun)(nil),                  // 30: kvtier.v1.SharedRun
 	(*TierUse)(nil),                    // 31: kvtier.v1.TierUse
 	(*EvacuateTarget)(nil),             // 32: kvtier.v1.EvacuateTarget
-	(*EngineInstance)(nil),             // 33: kvtier.v1.EngineInstance
-	(Tier)(0),                          // 34: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 35: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 36: kvtier.v1.SessionRecord
+	(Tier)(0),                          // 33: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 34: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 35: kvtier.v1.SessionRecord
+	(*EngineInstance)(nil),             // 36: kvtier.v1.EngineInstance
 	(*TierAmount)(nil),                 // 37: kvtier.v1.TierAmount
 	(*MigrationProgress)(nil),          // 38: kvtier.v1.MigrationProgress
 	(*GetSessionRequest)(nil),          // 39: kvtier.v1.GetSessionRequest
@@ -2286,20 +2164,20 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*NodeStatus)(nil),                 // 52: kvtier.v1.NodeStatus
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
-	34, // 0: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	34, // 1: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	34, // 2: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	35, // 3: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	36, // 4: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	33, // 0: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	33, // 1: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	33, // 2: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	34, // 3: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	35, // 4: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
 	29, // 5: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
 	31, // 6: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
 	30, // 7: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
 	32, // 8: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
 	32, // 9: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	33, // 10: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	36, // 10: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
 	37, // 11: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierAmount
 	38, // 12: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	34, // 13: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	33, // 13: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
 	0,  // 14: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
 	2,  // 15: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
 	4,  // 16: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
@@ -2361,14 +2239,13 @@ func file_kvtier_v1_peers_proto_init() {
 	file_kvtier_v1_directory_proto_init()
 	file_kvtier_v1_sessions_proto_init()
 	file_kvtier_v1_types_proto_init()
-	file_kvtier_v1_peers_proto_msgTypes[33].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   34,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

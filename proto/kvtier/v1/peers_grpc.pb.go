@@ -96,7 +96,7 @@ type PeerServiceClient interface {
 	GetBlockHistory(ctx context.Context, in *GetBlockHistoryRequest, opts ...grpc.CallOption) (*GetBlockHistoryResponse, error)
 	// GetNodeStatus returns the receiver's tiers, traffic and problems.
 	GetNodeStatus(ctx context.Context, in *GetNodeStatusRequest, opts ...grpc.CallOption) (*NodeStatus, error)
-	// ListInstances returns the engine instances that routers registered with the receiver.
+	// ListInstances returns the engine instances that are registered with the receiver.
 	ListInstances(ctx context.Context, in *ListInstancesRequest, opts ...grpc.CallOption) (*ListInstancesResponse, error)
 	// ResolveEventHashes maps the 64-bit hashes in engine KV events to block hashes.
 	ResolveEventHashes(ctx context.Context, in *ResolveEventHashesRequest, opts ...grpc.CallOption) (*ResolveEventHashesResponse, error)
@@ -380,7 +380,7 @@ type PeerServiceServer interface {
 	GetBlockHistory(context.Context, *GetBlockHistoryRequest) (*GetBlockHistoryResponse, error)
 	// GetNodeStatus returns the receiver's tiers, traffic and problems.
 	GetNodeStatus(context.Context, *GetNodeStatusRequest) (*NodeStatus, error)
-	// ListInstances returns the engine instances that routers registered with the receiver.
+	// ListInstances returns the engine instances that are registered with the receiver.
 	ListInstances(context.Context, *ListInstancesRequest) (*ListInstancesResponse, error)
 	// ResolveEventHashes maps the 64-bit hashes in engine KV events to block hashes.
 	ResolveEventHashes(context.Context, *ResolveEventHashesRequest) (*ResolveEventHashesResponse, error)

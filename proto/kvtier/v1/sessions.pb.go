@@ -35,7 +35,8 @@ const (
 	Elsewhere_ELSEWHERE_UNSPECIFIED Elsewhere = 0
 	// It fails with ERROR_CODE_MOVED, which names the owner.
 	Elsewhere_ELSEWHERE_REFUSE Elsewhere = 1
-	// Migrate the session to this node first.
+	// Migrate the session to this node first. It still fails with ERROR_CODE_MOVED if the session is
+	// pinned or migrating to a third node, or if this node is cordoned.
 	Elsewhere_ELSEWHERE_MIGRATE Elsewhere = 2
 )
 
@@ -129,7 +130,10 @@ type SessionInfo struct {
 	// Blocks that the owner does not have now. Valid with at_owner.
 	AbsentBlocks uint64 `protobuf:"varint,22,opt,name=absent_blocks,json=absentBlocks,proto3" json:"absent_blocks,omitempty"`
 	// Progress of the running migration. Like at_owner, it is only set on request.
-	Migration     *MigrationProgress `protobuf:"bytes,23,opt,name=migration,proto3" json:"migration,omitempty"`
+	Migration *MigrationProgress `protobuf:"bytes,23,opt,name=migration,proto3" json:"migration,omitempty"`
+	// MigrateSession, a drain or a rebalance placed it on its owner. ELSEWHERE_MIGRATE does not move
+	// it while that node is up and in service.
+	Pinned        bool `protobuf:"varint,24,opt,name=pinned,proto3" json:"pinned,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -325,6 +329,13 @@ func (x *SessionInfo) GetMigration() *MigrationProgress {
 	return nil
 }
 
+func (x *SessionInfo) GetPinned() bool {
+	if x != nil {
+		return x.Pinned
+	}
+	return false
+}
+
 // TierAmount is an amount of data in one tier.
 type TierAmount struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -408,7 +419,10 @@ type OpenSessionRequest struct {
 	// Attachment that receives the session's events, 16 bytes. Empty: none.
 	Attachment []byte `protobuf:"bytes,7,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// The authenticated caller. The receiving node overwrites any value from the client.
-	Requester     string `protobuf:"bytes,8,opt,name=requester,proto3" json:"requester,omitempty"`
+	Requester string `protobuf:"bytes,8,opt,name=requester,proto3" json:"requester,omitempty"`
+	// If this call creates the session, pin it to this node. An engine that recreates a pinned
+	// session with another history sets it.
+	Pin           bool `protobuf:"varint,9,opt,name=pin,proto3" json:"pin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,6 +513,13 @@ func (x *OpenSessionRequest) GetRequester() string {
 	return ""
 }
 
+func (x *OpenSessionRequest) GetPin() bool {
+	if x != nil {
+		return x.Pin
+	}
+	return false
+}
+
 // OpenSessionResponse is the response of OpenSession.
 type OpenSessionResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -575,7 +596,10 @@ type AppendSessionRequest struct {
 	// Block hashs in chain order, 32 bytes each, 1 to 65,536.
 	BlockHashes []byte `protobuf:"bytes,4,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Epoch under which the engine opened it: an older one is ERROR_CODE_MOVED. 0: any.
-	Epoch         uint64 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Epoch uint64 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// Id of the node to which the engine saved the blocks, 16 bytes. The owner copies the pages that
+	// it lacks from there in the background. Empty: the owner.
+	Source        []byte `protobuf:"bytes,6,opt,name=source,proto3" json:"source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -643,6 +667,13 @@ func (x *AppendSessionRequest) GetEpoch() uint64 {
 		return x.Epoch
 	}
 	return 0
+}
+
+func (x *AppendSessionRequest) GetSource() []byte {
+	if x != nil {
+		return x.Source
+	}
+	return nil
 }
 
 // AppendSessionResponse is the response of AppendSession.
@@ -1551,9 +1582,12 @@ type MigrateSessionRequest struct {
 	// Destination tier, RAM or HBM. Unspecified: RAM.
 	Tier Tier `protobuf:"varint,7,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// The authenticated caller. The receiving node overwrites any value from the client.
-	Requester     string `protobuf:"bytes,8,opt,name=requester,proto3" json:"requester,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Requester string `protobuf:"bytes,8,opt,name=requester,proto3" json:"requester,omitempty"`
+	// The migration follows a request, as for ELSEWHERE_MIGRATE. It does not pin the session, and
+	// fails with ERROR_CODE_MOVED if the session is pinned.
+	FollowsRequest bool `protobuf:"varint,9,opt,name=follows_request,json=followsRequest,proto3" json:"follows_request,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *MigrateSessionRequest) Reset() {
@@ -1640,6 +1674,13 @@ func (x *MigrateSessionRequest) GetRequester() string {
 		return x.Requester
 	}
 	return ""
+}
+
+func (x *MigrateSessionRequest) GetFollowsRequest() bool {
+	if x != nil {
+		return x.FollowsRequest
+	}
+	return false
 }
 
 // MigrateSessionResponse is the response of MigrateSession.
@@ -2107,7 +2148,7 @@ var File_kvtier_v1_sessions_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\n" +
-	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\x9e\x06\n" +
+	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\xb6\x06\n" +
 	"\vSessionInfo\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -2137,12 +2178,13 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"backupName\x120\n" +
 	"\bat_owner\x18\x15 \x03(\v2\x15.kvtier.v1.TierAmountR\aatOwner\x12#\n" +
 	"\rabsent_blocks\x18\x16 \x01(\x04R\fabsentBlocks\x12:\n" +
-	"\tmigration\x18\x17 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\"_\n" +
+	"\tmigration\x18\x17 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\x12\x16\n" +
+	"\x06pinned\x18\x18 \x01(\bR\x06pinned\"_\n" +
 	"\n" +
 	"TierAmount\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
 	"\x06blocks\x18\x02 \x01(\x04R\x06blocks\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xb2\x02\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xc4\x02\n" +
 	"\x12OpenSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -2153,20 +2195,22 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\n" +
 	"attachment\x18\a \x01(\fR\n" +
 	"attachment\x12\x1c\n" +
-	"\trequester\x18\b \x01(\tR\trequester\"\x87\x01\n" +
+	"\trequester\x18\b \x01(\tR\trequester\x12\x10\n" +
+	"\x03pin\x18\t \x01(\bR\x03pin\"\x87\x01\n" +
 	"\x13OpenSessionResponse\x120\n" +
 	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\x12\x1d\n" +
 	"\n" +
 	"taken_over\x18\x02 \x01(\bR\ttakenOver\x12\x1f\n" +
 	"\vlost_blocks\x18\x03 \x01(\x04R\n" +
-	"lostBlocks\"\xa2\x01\n" +
+	"lostBlocks\"\xba\x01\n" +
 	"\x14AppendSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1f\n" +
 	"\vfirst_block\x18\x03 \x01(\x04R\n" +
 	"firstBlock\x12!\n" +
 	"\fblock_hashes\x18\x04 \x01(\fR\vblockHashes\x12\x14\n" +
-	"\x05epoch\x18\x05 \x01(\x04R\x05epoch\"]\n" +
+	"\x05epoch\x18\x05 \x01(\x04R\x05epoch\x12\x16\n" +
+	"\x06source\x18\x06 \x01(\fR\x06source\"]\n" +
 	"\x15AppendSessionResponse\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12\x16\n" +
 	"\x06tokens\x18\x02 \x01(\x04R\x06tokens\x12\x14\n" +
@@ -2225,7 +2269,7 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\bsessions\x18\x01 \x03(\tR\bsessions\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\"F\n" +
 	"\x15WatchSessionsResponse\x12-\n" +
-	"\x05event\x18\x01 \x01(\v2\x17.kvtier.v1.SessionEventR\x05event\"\x9d\x02\n" +
+	"\x05event\x18\x01 \x01(\v2\x17.kvtier.v1.SessionEventR\x05event\"\xc6\x02\n" +
 	"\x15MigrateSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x0e\n" +
@@ -2234,7 +2278,8 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\x14max_bytes_per_second\x18\x05 \x01(\x04R\x11maxBytesPerSecond\x125\n" +
 	"\bdeadline\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\bdeadline\x12#\n" +
 	"\x04tier\x18\a \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1c\n" +
-	"\trequester\x18\b \x01(\tR\trequester\"\x8f\x01\n" +
+	"\trequester\x18\b \x01(\tR\trequester\x12'\n" +
+	"\x0ffollows_request\x18\t \x01(\bR\x0efollowsRequest\"\x8f\x01\n" +
 	"\x16MigrateSessionResponse\x12.\n" +
 	"\x04plan\x18\x01 \x01(\v2\x18.kvtier.v1.MigrationPlanH\x00R\x04plan\x12:\n" +
 	"\bprogress\x18\x02 \x01(\v2\x1c.kvtier.v1.MigrationProgressH\x00R\bprogressB\t\n" +

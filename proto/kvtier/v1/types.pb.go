@@ -648,6 +648,142 @@ func (x *Part) GetRanks() []uint32 {
 	return nil
 }
 
+// EngineInstance is an inference engine that routers can send requests to.
+type EngineInstance struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Instance ID.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Model name.
+	Model string `protobuf:"bytes,2,opt,name=model,proto3" json:"model,omitempty"`
+	// LoRA adapter name.
+	Lora string `protobuf:"bytes,3,opt,name=lora,proto3" json:"lora,omitempty"`
+	// Tenant ID.
+	Tenant string `protobuf:"bytes,4,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Tokens per block.
+	BlockSize uint32 `protobuf:"varint,5,opt,name=block_size,json=blockSize,proto3" json:"block_size,omitempty"`
+	// Data-parallel rank.
+	DpRank *uint32 `protobuf:"varint,6,opt,name=dp_rank,json=dpRank,proto3,oneof" json:"dp_rank,omitempty"`
+	// Additional cache salt.
+	Salt string `protobuf:"bytes,7,opt,name=salt,proto3" json:"salt,omitempty"`
+	// Engine type.
+	Type string `protobuf:"bytes,8,opt,name=type,proto3" json:"type,omitempty"`
+	// Address of the KV event stream.
+	Endpoint string `protobuf:"bytes,9,opt,name=endpoint,proto3" json:"endpoint,omitempty"`
+	// Address for replaying KV events.
+	ReplayEndpoint string `protobuf:"bytes,10,opt,name=replay_endpoint,json=replayEndpoint,proto3" json:"replay_endpoint,omitempty"`
+	// Base URL of its HTTP API, "http[s]://host[:port]". Empty: route lookups do not return it.
+	Url           string `protobuf:"bytes,11,opt,name=url,proto3" json:"url,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EngineInstance) Reset() {
+	*x = EngineInstance{}
+	mi := &file_kvtier_v1_types_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EngineInstance) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EngineInstance) ProtoMessage() {}
+
+func (x *EngineInstance) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_types_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EngineInstance.ProtoReflect.Descriptor instead.
+func (*EngineInstance) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_types_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *EngineInstance) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *EngineInstance) GetModel() string {
+	if x != nil {
+		return x.Model
+	}
+	return ""
+}
+
+func (x *EngineInstance) GetLora() string {
+	if x != nil {
+		return x.Lora
+	}
+	return ""
+}
+
+func (x *EngineInstance) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *EngineInstance) GetBlockSize() uint32 {
+	if x != nil {
+		return x.BlockSize
+	}
+	return 0
+}
+
+func (x *EngineInstance) GetDpRank() uint32 {
+	if x != nil && x.DpRank != nil {
+		return *x.DpRank
+	}
+	return 0
+}
+
+func (x *EngineInstance) GetSalt() string {
+	if x != nil {
+		return x.Salt
+	}
+	return ""
+}
+
+func (x *EngineInstance) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *EngineInstance) GetEndpoint() string {
+	if x != nil {
+		return x.Endpoint
+	}
+	return ""
+}
+
+func (x *EngineInstance) GetReplayEndpoint() string {
+	if x != nil {
+		return x.ReplayEndpoint
+	}
+	return ""
+}
+
+func (x *EngineInstance) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
 var File_kvtier_v1_types_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_types_proto_rawDesc = "" +
@@ -685,7 +821,23 @@ const file_kvtier_v1_types_proto_rawDesc = "" +
 	"\x0fblocks_per_page\x18\x03 \x01(\rR\rblocksPerPage\x12\x1f\n" +
 	"\vlast_blocks\x18\x04 \x01(\rR\n" +
 	"lastBlocks\x12\x14\n" +
-	"\x05ranks\x18\x05 \x03(\rR\x05ranks*X\n" +
+	"\x05ranks\x18\x05 \x03(\rR\x05ranks\"\xaa\x02\n" +
+	"\x0eEngineInstance\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
+	"\x05model\x18\x02 \x01(\tR\x05model\x12\x12\n" +
+	"\x04lora\x18\x03 \x01(\tR\x04lora\x12\x16\n" +
+	"\x06tenant\x18\x04 \x01(\tR\x06tenant\x12\x1d\n" +
+	"\n" +
+	"block_size\x18\x05 \x01(\rR\tblockSize\x12\x1c\n" +
+	"\adp_rank\x18\x06 \x01(\rH\x00R\x06dpRank\x88\x01\x01\x12\x12\n" +
+	"\x04salt\x18\a \x01(\tR\x04salt\x12\x12\n" +
+	"\x04type\x18\b \x01(\tR\x04type\x12\x1a\n" +
+	"\bendpoint\x18\t \x01(\tR\bendpoint\x12'\n" +
+	"\x0freplay_endpoint\x18\n" +
+	" \x01(\tR\x0ereplayEndpoint\x12\x10\n" +
+	"\x03url\x18\v \x01(\tR\x03urlB\n" +
+	"\n" +
+	"\b_dp_rank*X\n" +
 	"\x04Tier\x12\x14\n" +
 	"\x10TIER_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bTIER_HBM\x10\x01\x12\f\n" +
@@ -744,7 +896,7 @@ func file_kvtier_v1_types_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_types_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvtier_v1_types_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_kvtier_v1_types_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_kvtier_v1_types_proto_goTypes = []any{
 	(Tier)(0),                   // 0: kvtier.v1.Tier
 	(Reason)(0),                 // 1: kvtier.v1.Reason
@@ -752,11 +904,12 @@ var file_kvtier_v1_types_proto_goTypes = []any{
 	(*ErrorDetail)(nil),         // 3: kvtier.v1.ErrorDetail
 	(*Layout)(nil),              // 4: kvtier.v1.Layout
 	(*Part)(nil),                // 5: kvtier.v1.Part
-	(*durationpb.Duration)(nil), // 6: google.protobuf.Duration
+	(*EngineInstance)(nil),      // 6: kvtier.v1.EngineInstance
+	(*durationpb.Duration)(nil), // 7: google.protobuf.Duration
 }
 var file_kvtier_v1_types_proto_depIdxs = []int32{
 	2, // 0: kvtier.v1.ErrorDetail.code:type_name -> kvtier.v1.ErrorCode
-	6, // 1: kvtier.v1.ErrorDetail.retry_after:type_name -> google.protobuf.Duration
+	7, // 1: kvtier.v1.ErrorDetail.retry_after:type_name -> google.protobuf.Duration
 	5, // 2: kvtier.v1.Layout.parts:type_name -> kvtier.v1.Part
 	3, // [3:3] is the sub-list for method output_type
 	3, // [3:3] is the sub-list for method input_type
@@ -770,13 +923,14 @@ func file_kvtier_v1_types_proto_init() {
 	if File_kvtier_v1_types_proto != nil {
 		return
 	}
+	file_kvtier_v1_types_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_types_proto_rawDesc), len(file_kvtier_v1_types_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   3,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

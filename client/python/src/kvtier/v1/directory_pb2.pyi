@@ -287,18 +287,20 @@ class SessionCommand(_message.Message):
     def __init__(self, session: _Optional[str] = ..., node: _Optional[bytes] = ..., epoch: _Optional[int] = ..., open: _Optional[_Union[OpenSession, _Mapping]] = ..., append: _Optional[_Union[AppendSession, _Mapping]] = ..., close: _Optional[_Union[CloseSession, _Mapping]] = ..., retain: _Optional[_Union[RetainSession, _Mapping]] = ..., prepare: _Optional[_Union[PrepareMigration, _Mapping]] = ..., freeze: _Optional[_Union[FreezeMigration, _Mapping]] = ..., commit: _Optional[_Union[CommitMigration, _Mapping]] = ..., abort: _Optional[_Union[AbortMigration, _Mapping]] = ..., take_over: _Optional[_Union[TakeOver, _Mapping]] = ...) -> None: ...
 
 class OpenSession(_message.Message):
-    __slots__ = ("namespace_id", "retention", "parent", "chain", "max_sessions")
+    __slots__ = ("namespace_id", "retention", "parent", "chain", "max_sessions", "pin")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     PARENT_FIELD_NUMBER: _ClassVar[int]
     CHAIN_FIELD_NUMBER: _ClassVar[int]
     MAX_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    PIN_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     retention: RetainSession
     parent: str
     chain: SessionChain
     max_sessions: int
-    def __init__(self, namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., parent: _Optional[str] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., max_sessions: _Optional[int] = ...) -> None: ...
+    pin: bool
+    def __init__(self, namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., parent: _Optional[str] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., max_sessions: _Optional[int] = ..., pin: bool = ...) -> None: ...
 
 class SessionChain(_message.Message):
     __slots__ = ("blocks", "tokens", "tip", "hash", "segment_hash")
@@ -345,20 +347,22 @@ class RetainSession(_message.Message):
     def __init__(self, priority: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., refresh: bool = ...) -> None: ...
 
 class PrepareMigration(_message.Message):
-    __slots__ = ("migration", "target", "requester", "bytes_per_second", "tier", "timeout_ms")
+    __slots__ = ("migration", "target", "requester", "bytes_per_second", "tier", "timeout_ms", "pin")
     MIGRATION_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    PIN_FIELD_NUMBER: _ClassVar[int]
     migration: bytes
     target: bytes
     requester: str
     bytes_per_second: int
     tier: _types_pb2.Tier
     timeout_ms: int
-    def __init__(self, migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., requester: _Optional[str] = ..., bytes_per_second: _Optional[int] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    pin: bool
+    def __init__(self, migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., requester: _Optional[str] = ..., bytes_per_second: _Optional[int] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout_ms: _Optional[int] = ..., pin: bool = ...) -> None: ...
 
 class FreezeMigration(_message.Message):
     __slots__ = ("migration",)
@@ -397,7 +401,7 @@ class ExpireSessions(_message.Message):
     def __init__(self, sessions: _Optional[_Iterable[str]] = ..., used_unix_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SessionRecord(_message.Message):
-    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "migration", "target", "backup", "parent", "opened_unix_ms", "migrations", "migration_requester", "migration_bytes_per_second", "migration_tier", "migration_deadline_unix_ms")
+    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "migration", "target", "backup", "parent", "opened_unix_ms", "migrations", "migration_requester", "migration_bytes_per_second", "migration_tier", "migration_deadline_unix_ms", "pinned", "migration_pins")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
@@ -417,6 +421,8 @@ class SessionRecord(_message.Message):
     MIGRATION_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     MIGRATION_TIER_FIELD_NUMBER: _ClassVar[int]
     MIGRATION_DEADLINE_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
+    PINNED_FIELD_NUMBER: _ClassVar[int]
+    MIGRATION_PINS_FIELD_NUMBER: _ClassVar[int]
     session: str
     namespace_id: bytes
     owner: bytes
@@ -436,7 +442,9 @@ class SessionRecord(_message.Message):
     migration_bytes_per_second: int
     migration_tier: _types_pb2.Tier
     migration_deadline_unix_ms: int
-    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., parent: _Optional[str] = ..., opened_unix_ms: _Optional[int] = ..., migrations: _Optional[int] = ..., migration_requester: _Optional[str] = ..., migration_bytes_per_second: _Optional[int] = ..., migration_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., migration_deadline_unix_ms: _Optional[int] = ...) -> None: ...
+    pinned: bool
+    migration_pins: bool
+    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., parent: _Optional[str] = ..., opened_unix_ms: _Optional[int] = ..., migrations: _Optional[int] = ..., migration_requester: _Optional[str] = ..., migration_bytes_per_second: _Optional[int] = ..., migration_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., migration_deadline_unix_ms: _Optional[int] = ..., pinned: bool = ..., migration_pins: bool = ...) -> None: ...
 
 class PlanOptions(_message.Message):
     __slots__ = ("node_bytes_per_second", "total_bytes_per_second", "deadline_ms", "drop_cold", "hot_window_ms")

@@ -24,7 +24,7 @@ ELSEWHERE_REFUSE: Elsewhere
 ELSEWHERE_MIGRATE: Elsewhere
 
 class SessionInfo(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "parent", "migrations", "owner_up", "backup_name", "at_owner", "absent_blocks", "migration")
+    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "parent", "migrations", "owner_up", "backup_name", "at_owner", "absent_blocks", "migration", "pinned")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -48,6 +48,7 @@ class SessionInfo(_message.Message):
     AT_OWNER_FIELD_NUMBER: _ClassVar[int]
     ABSENT_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     MIGRATION_FIELD_NUMBER: _ClassVar[int]
+    PINNED_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     namespace_id: bytes
@@ -71,7 +72,8 @@ class SessionInfo(_message.Message):
     at_owner: _containers.RepeatedCompositeFieldContainer[TierAmount]
     absent_blocks: int
     migration: MigrationProgress
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., parent: _Optional[str] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., at_owner: _Optional[_Iterable[_Union[TierAmount, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ...) -> None: ...
+    pinned: bool
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., parent: _Optional[str] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., at_owner: _Optional[_Iterable[_Union[TierAmount, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ...) -> None: ...
 
 class TierAmount(_message.Message):
     __slots__ = ("tier", "blocks", "bytes")
@@ -84,7 +86,7 @@ class TierAmount(_message.Message):
     def __init__(self, tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class OpenSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "retention", "block_hashes", "elsewhere", "attachment", "requester")
+    __slots__ = ("session", "tenant", "namespace_id", "retention", "block_hashes", "elsewhere", "attachment", "requester", "pin")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -93,6 +95,7 @@ class OpenSessionRequest(_message.Message):
     ELSEWHERE_FIELD_NUMBER: _ClassVar[int]
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
+    PIN_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     namespace_id: bytes
@@ -101,7 +104,8 @@ class OpenSessionRequest(_message.Message):
     elsewhere: Elsewhere
     attachment: bytes
     requester: str
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., attachment: _Optional[bytes] = ..., requester: _Optional[str] = ...) -> None: ...
+    pin: bool
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., attachment: _Optional[bytes] = ..., requester: _Optional[str] = ..., pin: bool = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
     __slots__ = ("session", "taken_over", "lost_blocks")
@@ -114,18 +118,20 @@ class OpenSessionResponse(_message.Message):
     def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., taken_over: bool = ..., lost_blocks: _Optional[int] = ...) -> None: ...
 
 class AppendSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "first_block", "block_hashes", "epoch")
+    __slots__ = ("session", "tenant", "first_block", "block_hashes", "epoch", "source")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     first_block: int
     block_hashes: bytes
     epoch: int
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., first_block: _Optional[int] = ..., block_hashes: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
+    source: bytes
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., first_block: _Optional[int] = ..., block_hashes: _Optional[bytes] = ..., epoch: _Optional[int] = ..., source: _Optional[bytes] = ...) -> None: ...
 
 class AppendSessionResponse(_message.Message):
     __slots__ = ("blocks", "tokens", "epoch")
@@ -266,7 +272,7 @@ class WatchSessionsResponse(_message.Message):
     def __init__(self, event: _Optional[_Union[_pages_pb2.SessionEvent, _Mapping]] = ...) -> None: ...
 
 class MigrateSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "to", "dry_run", "max_bytes_per_second", "deadline", "tier", "requester")
+    __slots__ = ("session", "tenant", "to", "dry_run", "max_bytes_per_second", "deadline", "tier", "requester", "follows_request")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -275,6 +281,7 @@ class MigrateSessionRequest(_message.Message):
     DEADLINE_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_REQUEST_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     to: str
@@ -283,7 +290,8 @@ class MigrateSessionRequest(_message.Message):
     deadline: _duration_pb2.Duration
     tier: _types_pb2.Tier
     requester: str
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., to: _Optional[str] = ..., dry_run: bool = ..., max_bytes_per_second: _Optional[int] = ..., deadline: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., requester: _Optional[str] = ...) -> None: ...
+    follows_request: bool
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., to: _Optional[str] = ..., dry_run: bool = ..., max_bytes_per_second: _Optional[int] = ..., deadline: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., requester: _Optional[str] = ..., follows_request: bool = ...) -> None: ...
 
 class MigrateSessionResponse(_message.Message):
     __slots__ = ("plan", "progress")

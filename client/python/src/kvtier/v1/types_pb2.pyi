@@ -160,3 +160,29 @@ class Part(_message.Message):
     last_blocks: int
     ranks: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, name: _Optional[str] = ..., page_bytes: _Optional[int] = ..., blocks_per_page: _Optional[int] = ..., last_blocks: _Optional[int] = ..., ranks: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class EngineInstance(_message.Message):
+    __slots__ = ("id", "model", "lora", "tenant", "block_size", "dp_rank", "salt", "type", "endpoint", "replay_endpoint", "url")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    LORA_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_SIZE_FIELD_NUMBER: _ClassVar[int]
+    DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    SALT_FIELD_NUMBER: _ClassVar[int]
+    TYPE_FIELD_NUMBER: _ClassVar[int]
+    ENDPOINT_FIELD_NUMBER: _ClassVar[int]
+    REPLAY_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
+    URL_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    model: str
+    lora: str
+    tenant: str
+    block_size: int
+    dp_rank: int
+    salt: str
+    type: str
+    endpoint: str
+    replay_endpoint: str
+    url: str
+    def __init__(self, id: _Optional[str] = ..., model: _Optional[str] = ..., lora: _Optional[str] = ..., tenant: _Optional[str] = ..., block_size: _Optional[int] = ..., dp_rank: _Optional[int] = ..., salt: _Optional[str] = ..., type: _Optional[str] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., url: _Optional[str] = ...) -> None: ...
