@@ -104,22 +104,27 @@ func (d *driver) abortMigrations(p *dirstate.Plan) {
 		if step.GetKind() != moveKind || step.GetState() != stepSkipped {
 			continue
 		}
-
-		ctx, cancel := context.WithTimeout(d.r.ctx, callTimeout)
-		if at, known := d.r.session(step.GetSession()); known && at.owner == idOf(step.GetFrom()) {
-			if m, err := d.r.cfg.Sessions.MigrationProgress(ctx, at.owner,
-				step.GetSession()); err == nil &&
-				!m.GetEnded() {
-				if err := d.r.cfg.Sessions.AbortMigration(ctx,
-					step.GetSession()); err != nil &&
-					!errors.Is(err, paging.ErrNotFound) {
-					d.r.log.Warn("could not cancel a migration of an ended plan",
-						"session", step.GetSession(), "err", err)
-				}
-			}
+		if err := d.abortMigration(step); err != nil && !errors.Is(err, paging.ErrNotFound) {
+			d.r.log.Warn("could not cancel a migration of an ended plan", "session", step.GetSession(), "err", err)
 		}
-		cancel()
 	}
+}
+
+// abortMigration cancels a step's migration if it is running.
+func (d *driver) abortMigration(step *kvtierv1.PlanStep) error {
+	at, known := d.r.session(step.GetSession())
+	if !known || at.owner != idOf(step.GetFrom()) {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(d.r.ctx, callTimeout)
+	defer cancel()
+
+	progress, err := d.r.cfg.Sessions.MigrationProgress(ctx, at.owner, step.GetSession())
+	if err != nil || progress.GetEnded() {
+		return err
+	}
+	return d.r.cfg.Sessions.AbortMigration(ctx, step.GetSession())
 }
 
 // iterate observes, decides and acts once. It reports whether migrations are running.

@@ -105,6 +105,39 @@ func TestRebalanceIsCancelled(t *testing.T) {
 	})
 }
 
+// The cancellation commits before the new leader has started to drive the plan.
+func TestRebalanceIsCancelledDuringFailover(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		leader, source := tc.Leader(), tc.Follower()
+		target := tc.Running(source, leader)[0]
+		source.session("s", 10, 100)
+
+		migrating := func() (found bool) {
+			source.runner.eachSession(func(s *dirstate.Session, _ int64) {
+				found = s.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE
+			})
+			return found
+		}
+		step := &kvtierv1.PlanStep{Kind: moveKind, Session: "t/s", From: source.ID[:], To: target.ID[:], Epoch: 1}
+		id, err := source.runner.Apply(t.Context(), []*kvtierv1.PlanStep{step}, slow, "operator")
+		if err != nil {
+			t.Fatal(err)
+		}
+		tc.Eventually(time.Minute, "the migration to start", migrating)
+
+		leader.Crash()
+		tc.Eventually(time.Minute, "the cancellation to commit", func() bool {
+			_, err := source.runner.Cancel(t.Context(), id, "operator")
+			return err == nil
+		})
+		tc.Eventually(10*time.Minute, "the migration to end", func() bool { return !migrating() })
+		if source.owner("s") != source {
+			t.Error("the migration ran to completion")
+		}
+	})
+}
+
 // A new leader continues a rebalance without repeating steps.
 func TestLeaderDiesDuringRebalance(t *testing.T) {
 	t.Parallel()

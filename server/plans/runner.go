@@ -107,6 +107,9 @@ func (r *Runner) runLoop() {
 	tick := time.NewTicker(scanInterval)
 	defer tick.Stop()
 
+	// inherited holds the plans that were active while this node was a follower. One that is
+	// cancelled right after a failover still needs a driver, to abort its migrations.
+	var inherited []*dirstate.Plan
 	var sampled time.Time
 	for {
 		select {
@@ -117,9 +120,12 @@ func (r *Runner) runLoop() {
 				sampled = now
 				r.sampleTraffic(now)
 			}
-			if r.isLeader() {
-				r.startDrivers()
+			if !r.isLeader() {
+				inherited = r.activePlans()
+				continue
 			}
+			r.startDrivers(append(inherited, r.activePlans()...))
+			inherited = nil
 		}
 	}
 }
@@ -129,18 +135,21 @@ func (r *Runner) isLeader() bool {
 	return ok && leader == r.cfg.Self
 }
 
-// startDrivers starts a driver for each active plan that has none.
-func (r *Runner) startDrivers() {
-	var running []*dirstate.Plan
+// activePlans returns the plans that have not ended, according to the local replica.
+func (r *Runner) activePlans() (active []*dirstate.Plan) {
 	r.directory().Read(func(s *dirstate.State) {
 		for _, p := range s.Plans() {
 			if !dirstate.PlanEnded(p) {
-				running = append(running, p)
+				active = append(active, p)
 			}
 		}
 	})
+	return active
+}
 
-	for _, p := range running {
+// startDrivers starts a driver for each plan that has none.
+func (r *Runner) startDrivers(plans []*dirstate.Plan) {
+	for _, p := range plans {
 		id := string(p.GetPlan())
 		r.mu.Lock()
 		if r.mu.drivers[id] == nil {
