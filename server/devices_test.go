@@ -65,7 +65,7 @@ func startTPEngine(t *testing.T, cfg config.Config, drivers server.Drivers, tp i
 }
 
 // read fetches a rank's pages, verifies them and returns the number of blocks. A zero timeout only
-// accepts resident pages.
+// accepts pages that are in RAM or HBM.
 func (e *tpEngine) read(
 	t *testing.T,
 	rank int,
@@ -104,16 +104,22 @@ func (e *tpEngine) read(
 // checkResident checks that each device has its rank's pages and no others.
 func (e *tpEngine) checkResident(t *testing.T, hashes []paging.BlockHash) {
 	t.Helper()
+	checkUsage := func() {
+		for name, usage := range e.node.Metrics().Devices {
+			if usage.Pages != int64(len(hashes)) {
+				t.Errorf("%s holds %d pages, want %d", name, usage.Pages, len(hashes))
+			}
+		}
+	}
+
+	// A read promotes any page that is not on its device yet, which would raise the usage.
+	checkUsage()
 	for rank := range e.ranks {
 		if got := e.read(t, rank, hashes, client.TierHBM, 0); got != len(hashes) {
 			t.Errorf("rank %d has %d of %d blocks in HBM", rank, got, len(hashes))
 		}
 	}
-	for name, usage := range e.node.Metrics().Devices {
-		if usage.Pages != int64(len(hashes)) {
-			t.Errorf("%s holds %d pages, want %d", name, usage.Pages, len(hashes))
-		}
-	}
+	checkUsage()
 }
 
 func TestPrefetchSendsEachRankToItsDevice(t *testing.T) {

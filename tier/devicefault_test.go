@@ -11,16 +11,16 @@ import (
 	"github.com/kvtier/kvtier/tier/hbm"
 )
 
-// gated is a device that can block offloads and observe single loads.
+// gated is a device that can block offloads and observe them.
 type gated struct {
 	*hbm.Arena
 	open chan struct{} // LoadAll waits on it, if set
-	load func()        // called by Load, if set
+	load func()        // called by LoadAll, if set
 }
 
 func (d *gated) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
-	if d.load != nil {
-		d.load()
+	if d.open != nil {
+		<-d.open
 	}
 	if d.load != nil {
 		d.load()

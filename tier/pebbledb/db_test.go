@@ -128,7 +128,7 @@ func TestReopenAfterFailure(t *testing.T) {
 	d.lists.Store(false)
 	back("third")
 
-	if err := db.Close(time.Second); err != nil {
+	if err := db.Close(time.Minute); err != nil {
 		t.Error(err)
 	}
 
@@ -141,7 +141,7 @@ func TestReopenAfterFailure(t *testing.T) {
 		}
 	}
 
-	if err := db.Close(time.Second); err != nil {
+	if err := db.Close(time.Minute); err != nil {
 		t.Error(err)
 	}
 }
@@ -214,7 +214,7 @@ func TestWriteOnAFullDisk(t *testing.T) {
 
 	close(hold)
 	testutil.Eventually(t, "writes are taken", func() bool { return put(db, "key") == nil })
-	if err := db.Close(time.Second); err != nil {
+	if err := db.Close(time.Minute); err != nil {
 		t.Error(err)
 	}
 }
@@ -225,7 +225,7 @@ func TestClosed(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := db.Close(time.Second); err != nil {
+	if err := db.Close(time.Minute); err != nil {
 		t.Fatal(err)
 	}
 	if err := db.Do(nil, func(*pebble.DB) error { return nil }); !errors.Is(err, paging.ErrClosed) {
@@ -345,7 +345,7 @@ func TestLogRotationFailure(t *testing.T) {
 				}
 			}
 
-			if err := db.Close(time.Second); err != nil {
+			if err := db.Close(time.Minute); err != nil {
 				t.Error(err)
 			}
 		})

@@ -21,20 +21,20 @@ def main(socket: str, ranks: int) -> None:
         block_tokens=16,
     )
     hashes = [b"x" * 32]
-    with kvtier.Client(socket, stall_timeout=60, call_timeout=60) as scheduler:
+    with kvtier.Client(socket, stall_timeout=60, dial_timeout=60) as scheduler:
         scheduler.wait_ready(60)
         ns = scheduler.register(layout)
         scheduler.write(ns, hashes, lambda _, part, page: page.fill(part))
         scheduler.prefetch(ns, hashes, tier=kvtier.Tier.HBM).wait(60)
 
     for rank in range(ranks):
-        with kvtier.Client(socket, stall_timeout=60, call_timeout=60, ranks=[rank], device_pool=True) as worker:
+        with kvtier.Client(socket, stall_timeout=60, dial_timeout=60, ranks=[rank], device_pool=True) as worker:
             worker.wait_ready(60)
             ns = worker.register(layout)
-            found = []
+            found = []  # a fetch also promotes from RAM, so check where the page came from
             for part in range(ranks):
                 with worker.fetch(ns, hashes, parts=1 << part, wanted=kvtier.Tier.HBM) as lease:
-                    found.append(lease.usable_blocks == 1)
+                    found.append(lease.tiers[0] is kvtier.Tier.HBM)
             print(f"{worker.pool().name}: {found}")
 
 
