@@ -109,7 +109,7 @@ func TestHBMOnlyBlocksAreShared(t *testing.T) {
 func TestDrainCopiesHBMOnlyBlocks(t *testing.T) {
 	t.Parallel()
 	nodes, clients, ns, hot := startWithHBMOnlyBlocks(t)
-	adminClient, err := admin.Open(client.Config{Socket: nodes[1].Config.Socket, CallTimeout: 20 * time.Second})
+	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: nodes[1].Config.Socket}))
 	if err != nil {
 		t.Fatal(err)
 	}

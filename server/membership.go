@@ -119,6 +119,8 @@ func (m *membership) newClusterNode(j *joiner, tiers *tierSet, rpcListener net.A
 		Capacity:           tiers.capacity(),
 		MaxClaims:          int64(j.cfg.MaxClaims),
 		MigrationBandwidth: int64(j.cfg.MigrationBandwidth),
+		ElectionTimeout:    j.cfg.ElectionTimeout,
+		PeerTimeout:        j.cfg.PeerTimeout,
 		GraceTime:          j.cfg.ClaimsGrace,
 		PeerService:        m.plans.PeerService(m.sessions.PeerService(&m.queries)),
 		Logger:             j.log,

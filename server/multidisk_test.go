@@ -25,7 +25,7 @@ import (
 // awaitProblem waits until the node's status names a problem.
 func awaitProblem(t *testing.T, n testNode, text string) (status *admin.Status) {
 	t.Helper()
-	a, err := admin.Open(client.Config{Socket: n.Socket()})
+	a, err := admin.Open(withLongTimeouts(client.Config{Socket: n.Socket()}))
 	if err != nil {
 		t.Fatal(err)
 	}

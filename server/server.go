@@ -181,10 +181,11 @@ func (s *Server) buildServices(version string, started time.Time) {
 	hier := s.tiers.hier
 	accounts := newAccounts(s.cfg.Tenants)
 	locator := &locate.Locator{
-		NodeID:    s.identity.Node,
-		NodeName:  s.cfg.NodeName(),
-		Hierarchy: hier,
-		Cluster:   s.member.cluster,
+		NodeID:       s.identity.Node,
+		NodeName:     s.cfg.NodeName(),
+		Hierarchy:    hier,
+		Cluster:      s.member.cluster,
+		QueryTimeout: s.cfg.PeerTimeout / 2,
 	}
 
 	attachments := attach.NewManager(attach.Options{

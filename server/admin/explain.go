@@ -381,7 +381,7 @@ func (x *explanation) collectFromPeers(ctx context.Context) {
 func (x *explanation) collectPeerHistory(ctx context.Context) {
 	s := x.svc
 	req := &kvtierv1.GetBlockHistoryRequest{NamespaceId: x.id[:], BlockHashes: paging.PackHashes(x.hashes)}
-	ctx, cancel := context.WithTimeout(ctx, locate.PeerTimeout)
+	ctx, cancel := context.WithTimeout(ctx, s.Locator.QueryTimeout)
 	defer cancel()
 
 	var others []placement.NodeInfo

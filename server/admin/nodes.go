@@ -13,7 +13,6 @@ import (
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
-	"github.com/kvtier/kvtier/server/locate"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/transport"
 )
@@ -161,7 +160,7 @@ func (s *Service) FillUsage(x *kvtierv1.NodeStatus) {
 
 // collectUsage fills in the usage of every node that responds in time.
 func (s *Service) collectUsage(ctx context.Context, nodes map[placement.NodeID]*kvtierv1.NodeStatus) {
-	ctx, cancel := context.WithTimeout(ctx, locate.PeerTimeout)
+	ctx, cancel := context.WithTimeout(ctx, s.Locator.QueryTimeout)
 	defer cancel()
 
 	var wg sync.WaitGroup

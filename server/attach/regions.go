@@ -21,8 +21,8 @@ import (
 const (
 	maxRegions      = 16
 	maxPieces       = 4096
-	maxTotalPieces  = 16384       // total pieces over all parts of a region
-	regionFDTimeout = time.Second // the descriptor travels on a different socket than the call
+	maxTotalPieces  = 16384           // total pieces over all parts of a region
+	regionFDTimeout = 5 * time.Second // the descriptor travels on a different socket than the call
 )
 
 // regionTable holds the memory that an engine has exported to the node. It is guarded by

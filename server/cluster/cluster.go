@@ -77,6 +77,10 @@ type Config struct {
 	MigrationBandwidth int64
 
 	MaxClaims int64 // the directory's claim budget
+	// ElectionTimeout is passed on to directory.Config.
+	ElectionTimeout time.Duration
+	// PeerTimeout is the page transport's stall timeout.
+	PeerTimeout time.Duration
 	// DownAfter is how long a node must be unreachable before the leader marks it down. The default
 	// is 5 s.
 	DownAfter time.Duration
@@ -162,7 +166,8 @@ func New(cfg Config) (_ *Node, err error) {
 	if err = n.checkDuplicateID(); err != nil {
 		return nil, err
 	}
-	if n.pages, err = transport.Open(transport.Config{Mux: n.mux, Source: (*source)(n), Logger: n.log}); err != nil {
+	pages := transport.Config{Mux: n.mux, Source: (*source)(n), StallTimeout: cfg.PeerTimeout, Logger: n.log}
+	if n.pages, err = transport.Open(pages); err != nil {
 		return nil, err
 	}
 
@@ -170,14 +175,15 @@ func New(cfg Config) (_ *Node, err error) {
 	n.rpcServer = peer.Serve(n.mux, peerService{PeerServiceServer: cfg.PeerService, node: n})
 
 	d, err := directory.Open(directory.Config{
-		ID:         cfg.ID,
-		Dir:        cfg.Dir,
-		Peers:      (*directoryPeers)(n),
-		Bootstrap:  cfg.Bootstrap,
-		MaxClaims:  cfg.MaxClaims,
-		OpenStores: cfg.OpenStores,
-		Clock:      cfg.Clock,
-		Logger:     cfg.Logger,
+		ID:              cfg.ID,
+		Dir:             cfg.Dir,
+		Peers:           (*directoryPeers)(n),
+		Bootstrap:       cfg.Bootstrap,
+		MaxClaims:       cfg.MaxClaims,
+		ElectionTimeout: cfg.ElectionTimeout,
+		OpenStores:      cfg.OpenStores,
+		Clock:           cfg.Clock,
+		Logger:          cfg.Logger,
 	})
 	if err != nil {
 		return nil, err

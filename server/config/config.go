@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/sessions"
+	"github.com/kvtier/kvtier/server/transport"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
 )
@@ -73,6 +74,8 @@ type Config struct {
 	GossipKey          string        `yaml:"gossip-key"` // file path
 	MaxClaims          int           `yaml:"max-claims"`
 	ClaimsGrace        time.Duration `yaml:"claims-grace"`
+	ElectionTimeout    time.Duration `yaml:"election-timeout"`
+	PeerTimeout        time.Duration `yaml:"peer-timeout"`
 	MaxSessions        int           `yaml:"max-sessions"`
 	MigrationBandwidth units.Size    `yaml:"migration-bandwidth"` // bytes per second
 
@@ -193,6 +196,8 @@ func (c Config) WithDefaults() Config {
 	c.GossipListen = cmp.Or(c.GossipListen, defaultGossipListen)
 	c.MaxClaims = cmp.Or(c.MaxClaims, directory.DefaultMaxClaims)
 	c.ClaimsGrace = cmp.Or(c.ClaimsGrace, defaultClaimsGrace)
+	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, directory.DefaultElectionTimeout)
+	c.PeerTimeout = cmp.Or(c.PeerTimeout, transport.DefaultStallTimeout)
 	c.MaxSessions = cmp.Or(c.MaxSessions, sessions.DefaultLimit)
 	c.LogLevel = cmp.Or(c.LogLevel, "info")
 	c.LogFormat = cmp.Or(c.LogFormat, "text")

@@ -92,6 +92,10 @@ func (c *Config) Settings() (all []Setting) {
 		"maximum block location records in the directory; each uses about 60 bytes on every node")
 	f.DurationVar(&c.ClaimsGrace, "claims-grace", c.ClaimsGrace,
 		"how long the directory keeps the block locations of a node that is down")
+	f.DurationVar(&c.ElectionTimeout, "election-timeout", c.ElectionTimeout,
+		"how long the directory's Raft leader may be silent before an election; use one value on all nodes")
+	f.DurationVar(&c.PeerTimeout, "peer-timeout", c.PeerTimeout,
+		"how long another node may be silent before it counts as unreachable and its pages as misses")
 	f.IntVar(&c.MaxSessions, "max-sessions", c.MaxSessions, "maximum number of sessions per tenant")
 	f.Var(&c.MigrationBandwidth, "migration-bandwidth",
 		"total outgoing bytes per second for migrations and drains; 0 is unlimited")

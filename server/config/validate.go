@@ -37,6 +37,8 @@ const (
 	maxNodeName        = 64
 	maxTenantSessions  = 4 << 20 // the directory's capacity
 	maxClaimsGrace     = 7 * 24 * time.Hour
+	minElectionTimeout = 50 * time.Millisecond
+	maxFailureTimeout  = time.Minute
 )
 
 // problems collects validation errors.
@@ -269,6 +271,12 @@ func (c *Config) validateCluster(p *problems) {
 	}
 	if c.ClaimsGrace < time.Second || c.ClaimsGrace > maxClaimsGrace {
 		p.add("claims-grace", "%v: want 1s to %v", c.ClaimsGrace, maxClaimsGrace)
+	}
+	if c.ElectionTimeout < minElectionTimeout || c.ElectionTimeout > maxFailureTimeout {
+		p.add("election-timeout", "%v: want %v to %v", c.ElectionTimeout, minElectionTimeout, maxFailureTimeout)
+	}
+	if c.PeerTimeout < time.Second || c.PeerTimeout > maxFailureTimeout {
+		p.add("peer-timeout", "%v: want 1s to %v", c.PeerTimeout, maxFailureTimeout)
 	}
 }
 

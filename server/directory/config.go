@@ -48,11 +48,10 @@ type Config struct {
 	// Clock is the local wall clock. The default is time.Now.
 	Clock func() time.Time
 
-	// Heartbeat is Raft's heartbeat and election timeout. The default is 250 ms; failover takes
-	// about twice as long.
-	Heartbeat time.Duration
+	// ElectionTimeout is Raft's heartbeat and election timeout. Failover takes about twice as long.
+	ElectionTimeout time.Duration
 	// StallTimeout is how long a log write or a commit may take before the replica isolates itself.
-	// The default is 2 s.
+	// The default is eight election timeouts, and at least 2 s.
 	StallTimeout time.Duration
 	// OpenTimeout limits opening the log and loading the last snapshot. The default is 1 minute.
 	OpenTimeout time.Duration
@@ -65,6 +64,9 @@ type Config struct {
 	// For tests.
 	snapshotBytes int64 // overrides the constant
 }
+
+// DefaultElectionTimeout suits nodes in one data centre.
+const DefaultElectionTimeout = 250 * time.Millisecond
 
 // DefaultMaxClaims is the default claim budget, which takes about 800 MiB.
 const DefaultMaxClaims = 16 << 20
@@ -81,7 +83,7 @@ func (c Config) withDefaults() (Config, error) {
 		problems = append(problems, errors.New("no Peers"))
 	}
 
-	if c.MaxClaims < 0 || c.Heartbeat < 0 || c.StallTimeout < 0 || c.OpenTimeout < 0 || c.ReplaceAfter < 0 {
+	if c.MaxClaims < 0 || c.ElectionTimeout < 0 || c.StallTimeout < 0 || c.OpenTimeout < 0 || c.ReplaceAfter < 0 {
 		problems = append(problems, errors.New("a limit or timeout is negative"))
 	}
 	if len(problems) > 0 {
@@ -89,8 +91,8 @@ func (c Config) withDefaults() (Config, error) {
 	}
 
 	c.MaxClaims = cmp.Or(c.MaxClaims, DefaultMaxClaims)
-	c.Heartbeat = cmp.Or(c.Heartbeat, 250*time.Millisecond)
-	c.StallTimeout = cmp.Or(c.StallTimeout, 2*time.Second)
+	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, DefaultElectionTimeout)
+	c.StallTimeout = cmp.Or(c.StallTimeout, 8*max(c.ElectionTimeout, DefaultElectionTimeout))
 	c.OpenTimeout = cmp.Or(c.OpenTimeout, time.Minute)
 	c.ReplaceAfter = cmp.Or(c.ReplaceAfter, 10*time.Second)
 	c.snapshotBytes = cmp.Or(c.snapshotBytes, snapshotBytes)
@@ -171,9 +173,9 @@ const (
 func (c *Config) raft() *raft.Config {
 	rc := raft.DefaultConfig()
 	rc.LocalID = serverID(c.ID)
-	rc.HeartbeatTimeout = c.Heartbeat
-	rc.ElectionTimeout = c.Heartbeat
-	rc.LeaderLeaseTimeout = c.Heartbeat * 4 / 5
+	rc.HeartbeatTimeout = c.ElectionTimeout
+	rc.ElectionTimeout = c.ElectionTimeout
+	rc.LeaderLeaseTimeout = c.ElectionTimeout * 4 / 5
 	rc.CommitTimeout = commitTimeout
 	rc.MaxAppendEntries = maxAppendEntries
 	rc.BatchApplyCh = true

@@ -84,7 +84,7 @@ func (l *leaderState) advance(r *raft.Raft) {
 // timeout.
 func (d *Directory) followerStatus(r *replica, l *leaderState, id placement.NodeID) placement.Replica {
 	lastContact, matchIndex := r.transport.lastContact(serverID(id))
-	if time.Since(lastContact) < d.cfg.Heartbeat && matchIndex >= l.previousIndex {
+	if time.Since(lastContact) < d.cfg.ElectionTimeout && matchIndex >= l.previousIndex {
 		return placement.Replica{ID: id, Follows: true}
 	}
 	last := l.followed[id]

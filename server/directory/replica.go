@@ -184,7 +184,24 @@ func (d *Directory) start(r *replica, bootstrap bool) error {
 	if err := r.disk.failure(); err != nil { // hidden from Raft; see diskMonitor
 		return errors.Join(err, r.raft.Shutdown().Error())
 	}
+	if err := r.campaignIfOnlyVoter(conf.LocalID); err != nil {
+		return errors.Join(err, r.raft.Shutdown().Error())
+	}
 	return nil
+}
+
+// campaignIfOnlyVoter starts an election at once if no other node can be the leader.
+func (r *replica) campaignIfOnlyVoter(self raft.ServerID) error {
+	for _, server := range r.raft.GetConfiguration().Configuration().Servers {
+		if server.Suffrage == raft.Voter && server.ID != self {
+			return nil
+		}
+	}
+
+	// hashicorp/raft has no call for this, but lowering the timeout fires a follower's timer.
+	conf := r.raft.ReloadableConfig()
+	conf.HeartbeatTimeout--
+	return r.raft.ReloadConfig(conf)
 }
 
 // close shuts Raft down. It is idempotent, and blocks while a store call hangs.

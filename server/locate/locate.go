@@ -20,15 +20,15 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// PeerTimeout limits a query to peers on behalf of a waiting client. Slower peers are omitted.
-const PeerTimeout = 500 * time.Millisecond
-
 // Locator answers location queries. It is immutable and safe for concurrent use.
 type Locator struct {
 	NodeID    placement.NodeID
 	NodeName  string
 	Hierarchy *tier.Hierarchy
 	Cluster   *cluster.Node // nil on a standalone node
+
+	// QueryTimeout limits a query to peers on behalf of a waiting client. Slower peers are omitted.
+	QueryTimeout time.Duration
 }
 
 // Holding is what one node holds of each block of a chain.
@@ -206,7 +206,7 @@ func (l *Locator) claimedHoldings(ns paging.NamespaceID, hashes []paging.BlockHa
 // VerifiedHoldings asks each peer that claims any of the blocks what it actually holds. The node
 // must be a cluster member.
 func (l *Locator) VerifiedHoldings(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash) []*Holding {
-	ctx, cancel := context.WithTimeout(ctx, PeerTimeout)
+	ctx, cancel := context.WithTimeout(ctx, l.QueryTimeout)
 	defer cancel()
 
 	holdings := l.claimedHoldings(ns, hashes)
@@ -223,7 +223,7 @@ func (l *Locator) VerifiedHoldings(ctx context.Context, ns paging.NamespaceID, h
 	return slices.DeleteFunc(holdings, func(h *Holding) bool { return h.Tiers == nil })
 }
 
-// QueryPeers calls query concurrently for every reachable peer, with PeerTimeout applied, and waits
+// QueryPeers calls query concurrently for every reachable peer, with QueryTimeout applied, and waits
 // for all calls.
 func (l *Locator) QueryPeers(
 	ctx context.Context,
@@ -233,7 +233,7 @@ func (l *Locator) QueryPeers(
 		return
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, PeerTimeout)
+	ctx, cancel := context.WithTimeout(ctx, l.QueryTimeout)
 	defer cancel()
 
 	var wg sync.WaitGroup

@@ -46,6 +46,9 @@ func Config(t testing.TB) config.Config {
 	return config.Config{
 		Socket: filepath.Join(dir, "s"), HTTPListen: config.Off,
 		RAMBytes: 32 << 20, StagingBytes: 1 << 20, ShutdownTimeout: 40 * time.Second,
+
+		// A busy test machine must not look like a failed node.
+		ElectionTimeout: 4 * time.Second, PeerTimeout: 20 * time.Second,
 	}
 }
 

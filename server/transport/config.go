@@ -27,14 +27,17 @@ type Config struct {
 	// IOTimeout limits a write of up to 1 MiB, and reading the rest of a started frame. The default
 	// is 5 s.
 	IOTimeout time.Duration
-	// StallTimeout is how long a peer with outstanding requests may stay silent. The default of 1.2
-	// s detects a broken peer within 2 s.
+	// StallTimeout is how long a peer with outstanding requests may stay silent. A longer timeout
+	// than the default does not slow down heartbeats and pings, so nodes need not agree on it.
 	StallTimeout time.Duration
 	// IdleTimeout is how long an unused connection stays open. The default is 1 minute.
 	IdleTimeout time.Duration
 
 	Logger *slog.Logger // nil disables logging
 }
+
+// DefaultStallTimeout detects a broken peer within 2 s.
+const DefaultStallTimeout = 1200 * time.Millisecond
 
 // Fixed limits.
 const (
@@ -71,7 +74,7 @@ func (c Config) withDefaults() (Config, error) {
 	c.LoadBytes = cmp.Or(c.LoadBytes, 32<<20)
 	c.BulkConns = cmp.Or(c.BulkConns, 2)
 	c.IOTimeout = cmp.Or(c.IOTimeout, 5*time.Second)
-	c.StallTimeout = cmp.Or(c.StallTimeout, 1200*time.Millisecond)
+	c.StallTimeout = cmp.Or(c.StallTimeout, DefaultStallTimeout)
 	c.IdleTimeout = cmp.Or(c.IdleTimeout, time.Minute)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -80,10 +83,12 @@ func (c Config) withDefaults() (Config, error) {
 }
 
 // heartbeatInterval is how often a source with open requests but no data sends a heartbeat.
-func (c *Config) heartbeatInterval() time.Duration { return c.StallTimeout / 4 }
+func (c *Config) heartbeatInterval() time.Duration {
+	return min(c.StallTimeout, DefaultStallTimeout) / 4
+}
 
 // pingInterval is how often each peer is pinged.
-func (c *Config) pingInterval() time.Duration { return c.StallTimeout / 3 }
+func (c *Config) pingInterval() time.Duration { return min(c.StallTimeout, DefaultStallTimeout) / 3 }
 
 // probeInterval is the period of the probe loop.
-func (c *Config) probeInterval() time.Duration { return c.StallTimeout / 6 }
+func (c *Config) probeInterval() time.Duration { return min(c.StallTimeout, DefaultStallTimeout) / 6 }

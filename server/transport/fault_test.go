@@ -236,7 +236,7 @@ func TestSlowReaderIsDisconnected(t *testing.T) {
 // the connection stays usable.
 func TestCancel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, local := inMemory(t, nil)
+		m, a, _, local := inMemory(t, func(_ *peer.MuxConfig, c *Config) { c.BulkConns = 1 })
 		const size = 4 << 20
 		a.src.put(hashOf(0), 0, size, false)
 		a.src.put(hashOf(1), 0, 70000, false)

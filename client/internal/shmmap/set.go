@@ -20,7 +20,7 @@ import (
 
 // extentTimeout limits the wait for a descriptor. It travels on the fd socket and can arrive after
 // the response that refers to it.
-const extentTimeout = time.Second
+const extentTimeout = 5 * time.Second
 
 // maxExtents is a sanity limit on the mappings of one attachment.
 const maxExtents = 1 << 16

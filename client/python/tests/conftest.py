@@ -14,6 +14,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import hypothesis
 import numpy as np
 import pytest
 
@@ -23,6 +24,10 @@ from kvtier._transport.connection import Connection
 # The test models are tiny. Extra threads only add synchronization, which makes them ten times
 # slower on a busy machine.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+# By default, Hypothesis fails a test whose examples run slowly.
+hypothesis.settings.register_profile("untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+hypothesis.settings.load_profile("untimed")
 
 ROOT = Path(__file__).resolve().parents[3]
 BINARY = Path(os.environ.get("KVTIER_BIN", ROOT / "bin" / "kvtier"))
@@ -45,6 +50,9 @@ class Node:
             "ram": "256MiB",
             "nvme": "0",
             "log-level": "warn",
+            # A busy test machine must not look like a failed node.
+            "election-timeout": "4s",
+            "peer-timeout": "20s",
         } | {k.replace("_", "-"): v for k, v in flags.items()}
         self._process: subprocess.Popen[str] | None = None
 
