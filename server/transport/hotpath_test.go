@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"net"
+	"runtime"
 	"sync/atomic"
 	"testing"
 
@@ -45,7 +46,7 @@ func TestSendingPagesAllocatesNothing(t *testing.T) {
 	}
 }
 
-// Allocations do not depend on page size, and grow only slightly with the page count.
+// Pages pass through no heap buffers, and allocations grow only slightly with the page count.
 func TestFetchAllocations(t *testing.T) {
 	if raceEnabled {
 		t.Skip("meaningful only without the race detector")
@@ -85,14 +86,18 @@ func TestFetchAllocations(t *testing.T) {
 	long := fetches(256 << 10)
 	few := short(64)
 	many := short(512)
-	bytes := long(64)
-	t.Logf("%v allocations for 64 pages of 4 KiB, %v for 512, %v for 64 of 256 KiB", few, many, bytes)
 	if perPage := (many - few) / (512 - 64); perPage > 4 {
 		t.Errorf("%.1f allocations per additional page", perPage)
 	}
 
-	if bytes > few+64 {
-		t.Errorf("%v allocations for long pages, %v for short ones", bytes, few)
+	// Count bytes here, because the number of requests depends on how fast the pages arrive.
+	long(64) // allocates the connection buffers
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	long(64)
+	runtime.ReadMemStats(&after)
+	if allocated := after.TotalAlloc - before.TotalAlloc; allocated > 16*256<<10 {
+		t.Errorf("allocated %d bytes for six fetches of 64 pages of 256 KiB", allocated)
 	}
 }
 
