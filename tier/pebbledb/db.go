@@ -55,8 +55,8 @@ type DB struct {
 }
 
 // Open opens a database. It returns paging.ErrNoSpace on a full disk, paging.ErrIO if the disk
-// fails or hangs for a minute, paging.ErrExpired if stop (optional) is closed, and
-// paging.ErrNotFound if MustExist is set and there is no database.
+// fails or hangs for a minute, paging.ErrExpired if it still hangs 10 s after stop (optional) is
+// closed, and paging.ErrNotFound if MustExist is set and there is no database.
 func Open(stop <-chan struct{}, cfg Config) (*DB, error) {
 	if cfg.FS == nil {
 		cfg.FS = vfs.Default

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"os"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -67,6 +68,26 @@ func mustOpen(t *testing.T, d *disk) *DB {
 		t.Fatal(err)
 	}
 	return db
+}
+
+// A node can fail to start while its disks are still opening. TestMain checks for leaked goroutines.
+func TestStoppedOpenCanBeClosed(t *testing.T) {
+	stop := make(chan struct{})
+	stopOnce := sync.OnceFunc(func() { close(stop) })
+	stopMidway := errorfs.InjectorFunc(func(op errorfs.Op) error {
+		if strings.Contains(op.Path, "MANIFEST") {
+			stopOnce()
+		}
+		return nil
+	})
+
+	db, err := Open(stop, Config{FS: errorfs.Wrap(vfs.NewMem(), stopMidway), Dir: "db"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := db.Close(time.Minute); err != nil {
+		t.Error(err)
+	}
 }
 
 func put(db *DB, key string) error {

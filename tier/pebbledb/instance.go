@@ -93,10 +93,22 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, leaked bool, err error) {
 	defer timeout.Stop()
 
 	var db *pebble.DB // only read after guard succeeds
+	result := make(chan error, 1)
 	err = in.guard(stop, nil, func() (err error) {
 		db, err = pebble.Open(d.cfg.Dir, opts)
+		result <- err
 		return err
 	})
+
+	// pebble.Open cannot be interrupted, and abandoning it leaks its goroutines. A healthy disk
+	// finishes soon, so that the caller can close the database instead.
+	if errors.Is(err, ErrStopped) {
+		select {
+		case err = <-result:
+		case <-in.fs.fenced:
+		case <-time.After(writeTimeout):
+		}
+	}
 
 	switch {
 	case err == nil && in.markOpened(db):
