@@ -18,13 +18,14 @@ TOOLS     := bin/tools
 PYPROTO   := $(TOOLS)/protoc-python
 PTXAS     := $(TOOLS)/ptxas
 MKDOCS    := $(TOOLS)/mkdocs
+NGINX     := $(TOOLS)/nginx
 CUDA_STUB := bin/libcuda-stub.so
 GPU_CHECK := bin/gpu-check
 
 PIP_INSTALL := bin/pip install -q --disable-pip-version-check
 LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
-.PHONY: build static demo demo-engine bench gpu-check clean help \
+.PHONY: build static demo demo-engine demo-migration bench gpu-check clean help \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
 	test-engines test-all torture engines \
 	lint lint-go lint-python fmt docs docs-reference proto proto-python proto-check ptx ptx-check attn attn-check
@@ -43,6 +44,9 @@ demo: build ## Replay a real trace through a local node and kill the node halfwa
 demo-engine: build $(ENGINES)/ready ## Measure TTFT with a small model in transformers and vLLM
 	$(ENGINE_PYTHON) examples/transformers_demo.py --kvtier bin/kvtier
 	$(ENGINE_PYTHON) examples/vllm_demo.py --kvtier bin/kvtier
+
+demo-migration: build $(ENGINES)/ready $(NGINX) ## Drain a node mid-conversation, with two vLLM servers and nginx
+	$(ENGINE_PYTHON) examples/migration_demo.py --kvtier bin/kvtier
 
 bench: build ## Run the single-node benchmarks ("kvtier bench --help" lists the others)
 	bin/kvtier bench local
@@ -107,7 +111,7 @@ test-e2e: test-e2e-go test-failpoints test-e2e-python test-wheel ## Run multi-pr
 test-e2e-go: build $(CUDA_STUB)
 	$(WITH_STUB) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 30m $(TESTFLAGS) $(PKGS)
 
-test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready
+test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready $(NGINX)
 	$(PYTEST) -m e2e
 
 # Negative controls: inject bugs through a build overlay and check that the tests detect them.
@@ -145,7 +149,7 @@ tests-events       := engine_vllm_events.py
 # Cached bytecode halves an engine's startup time.
 ENGINE_PYTHON := PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python
 
-test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) ## Test the adapters with real engines (installs 15 GB)
+test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) demo-migration ## Test the adapters with real engines (installs 15 GB)
 
 test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, such as test-engine-vllm
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
@@ -253,6 +257,16 @@ $(PYENV)/ready: client/python/pyproject.toml
 $(TOOLS)/buf: .ci/tools/go.mod
 	GOBIN=$(CURDIR)/$(TOOLS) $(GO) install -modfile=.ci/tools/go.mod tool
 	touch $@
+
+# Uses the system's nginx, or else unpacks the distribution's package, which needs no privileges.
+PRIVATE_APT := apt-get -qq -o Dir::State::Lists="$$PWD/lists" -o Dir::Cache="$$PWD"
+
+$(NGINX):
+	mkdir -p $@-deb/lists/partial
+	if found=$$(PATH="$$PATH:/usr/sbin" command -v nginx); then ln -sf "$$found" $@; else \
+		cd $@-deb && $(PRIVATE_APT) update && $(PRIVATE_APT) download nginx && dpkg -x nginx_*.deb . && \
+		usr/sbin/nginx -v && mv usr/sbin/nginx .. || { echo "install nginx and try again"; exit 1; }; fi
+	rm -rf $@-deb
 
 # Generated code works with the protobuf runtime that produced it and with the next major version.
 $(PYPROTO)/ready: PACKAGES := grpcio-tools==1.76.0

@@ -37,6 +37,7 @@ nav:
       - guides/cluster.md
       - guides/operations.md
       - guides/disks.md
+      - guides/session-routing.md
       - guides/routers.md
       - guides/benchmarks.md
   - Reference:

@@ -36,7 +36,7 @@ type SessionOptions struct {
 	// Hashes is the engine's copy of the chain. It is optional, is not retained, and is used if a
 	// takeover from a failed owner cannot recover the chain.
 	Hashes []paging.BlockHash
-	// Bring migrates the session to this node if another node owns it. Otherwise OpenSession
+	// Bring migrates the session to this node unless it is pinned to its owner. Otherwise OpenSession
 	// returns paging.ErrMoved.
 	Bring bool
 }

@@ -33,6 +33,7 @@ type SessionInfo struct {
 	Target       string       `json:"target"`
 	TargetName   string       `json:"target_name"` // set during a migration
 	BackupName   string       `json:"backup_name"` // node with the backup of the chain, if any
+	Pinned       bool         `json:"pinned"`      // requests on other nodes do not move it
 	Blocks       uint64       `json:"blocks"`
 	Tokens       uint64       `json:"tokens"`
 	Priority     uint32       `json:"priority"`
@@ -69,6 +70,7 @@ func decodeSession(s *kvtierv1.SessionInfo) SessionInfo {
 		Target:       hex.EncodeToString(s.GetTarget()),
 		TargetName:   s.GetTargetName(),
 		BackupName:   s.GetBackupName(),
+		Pinned:       s.GetPinned(),
 		Blocks:       s.GetBlocks(),
 		Tokens:       s.GetTokens(),
 		Priority:     s.GetRetention().GetPriority(),

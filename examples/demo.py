@@ -36,7 +36,9 @@ class Node:
         node_dir = directory / name
         node_dir.mkdir(exist_ok=True)
         self.socket = str(node_dir / "k.sock")
+        self.name = name
         self.peers = ""
+        self.http = ""
         self._args = [
             binary,
             "serve",
@@ -49,7 +51,7 @@ class Node:
             "--gossip-listen=127.0.0.1:0",
             "--ram=1GiB",
             "--nvme=1GiB",
-            "--http-listen=off",
+            "--http-listen=127.0.0.1:0",
             "--log-level=error",
         ]
         self._process: subprocess.Popen[str] | None = None
@@ -61,7 +63,9 @@ class Node:
         line = self._process.stdout.readline()
         if not line.startswith("ready"):
             sys.exit(f"the node did not start: {line}")
-        self.peers = dict(word.split("=", 1) for word in line.split() if "=" in word)["peers"]
+        fields = dict(word.split("=", 1) for word in line.split() if "=" in word)
+        self.peers = fields["peers"]
+        self.http = fields["http"]
 
     def stop(self) -> None:
         """Shut down gracefully, which flushes dirty pages to disk."""
@@ -71,11 +75,11 @@ class Node:
             self._process = None
 
 
-def wait(what: str, done: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS
+def wait(what: str, done: Callable[[], bool], seconds: float = WAIT_SECONDS) -> None:
+    deadline = time.monotonic() + seconds
     while not done():
         if time.monotonic() > deadline:
-            sys.exit(f"timed out after {WAIT_SECONDS:.0f} s waiting for {what}")
+            sys.exit(f"timed out after {seconds:.0f} s waiting for {what}")
         time.sleep(0.05)
 
 

@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"net"
 	"net/http"
 	"sync"
@@ -17,7 +18,7 @@ type httpServer struct {
 }
 
 // newHTTPServer takes ownership of l. It counts connections that do not speak HTTP in refused.
-func newHTTPServer(l net.Listener, mux http.Handler, refused *atomic.Uint64) *httpServer {
+func newHTTPServer(l net.Listener, mux http.Handler, refused *atomic.Uint64, log *slog.Logger) *httpServer {
 	tracker := &httpConnTracker{open: map[net.Conn]*connActivity{}, refused: refused}
 	return &httpServer{l, &http.Server{
 		Handler:           tracker.markRequests(mux),
@@ -28,6 +29,7 @@ func newHTTPServer(l net.Listener, mux http.Handler, refused *atomic.Uint64) *ht
 		WriteTimeout:      30 * time.Second,
 		IdleTimeout:       2 * time.Minute,
 		MaxHeaderBytes:    16 << 10,
+		ErrorLog:          slog.NewLogLogger(log.Handler(), slog.LevelDebug), // any stranger can fail a TLS handshake
 	}}
 }
 

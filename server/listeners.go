@@ -2,29 +2,39 @@ package server
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/http"
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/config"
 )
 
 // listeners owns the client-facing sockets.
 type listeners struct {
-	unix *unixSocket
-	fd   *shm.Listener
-	tcp  net.Listener // optional
-	http *httpServer  // optional
+	unix  *unixSocket
+	fd    *shm.Listener
+	tcp   net.Listener // optional
+	http  *httpServer  // optional
+	https *httpServer  // optional
 
 	httpMux     http.ServeMux
+	httpsMux    http.ServeMux // only endpoints that authenticate their callers
 	httpRefused atomic.Uint64
 }
 
 // open binds all sockets. The caller must call close even if open fails.
-func (l *listeners) open(ctx context.Context, cfg *config.Config) (err error) {
+func (l *listeners) open(
+	ctx context.Context,
+	cfg *config.Config,
+	certs *auth.CertReloader,
+	log *slog.Logger,
+) (err error) {
 	if cfg.Listen != config.Off {
 		if l.tcp, err = listenTCP(ctx, cfg.Listen); err != nil {
 			return fmt.Errorf("listen: %w", err)
@@ -47,7 +57,15 @@ func (l *listeners) open(ctx context.Context, cfg *config.Config) (err error) {
 		if err != nil {
 			return fmt.Errorf("http-listen: %w (each node on a machine needs its own address, or off)", err)
 		}
-		l.http = newHTTPServer(tcp, &l.httpMux, &l.httpRefused)
+		l.http = newHTTPServer(tcp, &l.httpMux, &l.httpRefused, log)
+	}
+	if cfg.HTTPSListen != config.Off {
+		tcp, err := listenTCP(ctx, cfg.HTTPSListen)
+		if err != nil {
+			return fmt.Errorf("https-listen: %w", err)
+		}
+		secure := tls.NewListener(tcp, certs.ServerConfig(cfg.TLS.ClientAuth))
+		l.https = newHTTPServer(secure, &l.httpsMux, &l.httpRefused, log)
 	}
 	return nil
 }
@@ -56,6 +74,9 @@ func (l *listeners) close(ctx context.Context) error {
 	var errs []error
 	if l.http != nil {
 		errs = append(errs, l.http.close(ctx))
+	}
+	if l.https != nil {
+		errs = append(errs, l.https.close(ctx))
 	}
 	if l.tcp != nil {
 		// gRPC has already closed it if the node was serving.

@@ -84,12 +84,12 @@ func (q *peerQueries) GetBlockHistory(
 
 func (q *peerQueries) ListInstances(
 	_ context.Context,
-	_ *kvtierv1.ListInstancesRequest,
+	req *kvtierv1.ListInstancesRequest,
 ) (*kvtierv1.ListInstancesResponse, error) {
 	if !q.ready.Load() {
 		return nil, errStarting
 	}
-	return q.router.ListInstances(), nil
+	return q.router.ListInstances(req), nil
 }
 
 func (q *peerQueries) ResolveEventHashes(

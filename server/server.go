@@ -152,7 +152,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	}
 
 	// Bind before joining, so that peers never count on a node that cannot serve.
-	if err := s.listeners.open(ctx, &s.cfg); err != nil {
+	if err := s.listeners.open(ctx, &s.cfg, s.certs, s.log); err != nil {
 		return err
 	}
 
@@ -246,10 +246,12 @@ func (s *Server) buildServices(version string, started time.Time) {
 	})
 
 	s.monitor.RPC = s.rpc
-	s.router = routerapi.New(accounts, locator, hier, s.tiers.changes)
+	authenticator := auth.HTTPAuthenticator{Accounts: accounts, Certs: s.certs, RequireClientCert: s.cfg.TLS.ClientAuth}
+	s.router = routerapi.New(authenticator, locator, attachments, s.tiers.changes)
 
 	s.monitor.Register(&s.listeners.httpMux)
 	s.router.Register(&s.listeners.httpMux)
+	s.router.Register(&s.listeners.httpsMux)
 	s.member.queries.enable(adminService, s.router)
 }
 
@@ -291,6 +293,14 @@ func (s *Server) HTTPAddr() net.Addr {
 	return s.listeners.http.listener.Addr()
 }
 
+// HTTPSAddr returns the address of the HTTPS listener, or nil if there is none.
+func (s *Server) HTTPSAddr() net.Addr {
+	if s.listeners.https == nil {
+		return nil
+	}
+	return s.listeners.https.listener.Addr()
+}
+
 // PeerAddr returns the advertised peer address, or "" on a standalone node.
 func (s *Server) PeerAddr() string {
 	if s.member.cluster == nil {
@@ -316,7 +326,7 @@ func (s *Server) Metrics() metrics.Snapshot { return s.monitor.Snapshot() }
 // Serve handles requests until ctx ends or a listener fails, and then closes the node. It returns
 // nil after a clean shutdown.
 func (s *Server) Serve(ctx context.Context) error {
-	failed := make(chan error, 3) // one per listener
+	failed := make(chan error, 4) // one per listener
 	start := func(name string, serve func() error) {
 		s.workers.Go(func() {
 			if err := serve(); err != nil {
@@ -333,6 +343,9 @@ func (s *Server) Serve(ctx context.Context) error {
 	}
 	if l.http != nil {
 		start("http listener", l.http.serve)
+	}
+	if l.https != nil {
+		start("https listener", l.https.serve)
 	}
 
 	s.attachments.Load().StartFDServer(l.fd) //nolint:contextcheck // runs until Close

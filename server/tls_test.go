@@ -77,6 +77,11 @@ func (a *authority) node(files config.TLS, name string) {
 // creds returns client credentials that present pair, which may be nil.
 func (a *authority) creds(pair *auth.KeyPair) credentials.TransportCredentials {
 	a.t.Helper()
+	return credentials.NewTLS(a.clientConfig(pair))
+}
+
+func (a *authority) clientConfig(pair *auth.KeyPair) *tls.Config {
+	a.t.Helper()
 	conf := &tls.Config{RootCAs: x509.NewCertPool()}
 	conf.RootCAs.AddCert(a.pair.Leaf)
 	if pair != nil {
@@ -88,7 +93,7 @@ func (a *authority) creds(pair *auth.KeyPair) credentials.TransportCredentials {
 		// Present the certificate regardless of the server's CA list, as an attacker would.
 		conf.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }
 	}
-	return credentials.NewTLS(conf)
+	return conf
 }
 
 func tlsFiles(t testing.TB) config.TLS {

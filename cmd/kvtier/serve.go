@@ -99,6 +99,7 @@ func newLogger(c *config.Config, w io.Writer) *slog.Logger {
 func printReady(out *cli.Output, s *server.Server) error {
 	listen := config.Off
 	http := config.Off
+	https := config.Off
 	peers := config.Off
 	gossip := config.Off
 	if a := s.Addr(); a != nil {
@@ -106,6 +107,9 @@ func printReady(out *cli.Output, s *server.Server) error {
 	}
 	if a := s.HTTPAddr(); a != nil {
 		http = a.String()
+	}
+	if a := s.HTTPSAddr(); a != nil {
+		https = a.String()
 	}
 
 	if a := s.PeerAddr(); a != "" {
@@ -124,6 +128,7 @@ func printReady(out *cli.Output, s *server.Server) error {
 				"socket": s.Socket(),
 				"listen": listen,
 				"http":   http,
+				"https":  https,
 				"peers":  peers,
 				"gossip": gossip,
 				"disks":  disks,
@@ -132,7 +137,7 @@ func printReady(out *cli.Output, s *server.Server) error {
 		)
 	}
 
-	_, err := fmt.Fprintf(out.W, "ready socket=%s listen=%s http=%s peers=%s gossip=%s disks=%s pid=%d\n",
-		s.Socket(), listen, http, peers, gossip, disks, os.Getpid())
+	_, err := fmt.Fprintf(out.W, "ready socket=%s listen=%s http=%s https=%s peers=%s gossip=%s disks=%s pid=%d\n",
+		s.Socket(), listen, http, https, peers, gossip, disks, os.Getpid())
 	return err
 }

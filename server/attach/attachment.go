@@ -53,6 +53,8 @@ type Attachment struct {
 	numaNodes  []int   // the NUMA node of gpu, once per part; nil if unknown
 	attachedAt time.Time
 
+	instance *kvtierv1.EngineInstance // its registration for routers, or nil
+
 	ended  chan struct{}   // closed when the node ends the stream
 	ctx    context.Context // cancelled when the attachment is gone or the manager closes
 	cancel context.CancelFunc

@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
@@ -138,6 +139,10 @@ func (m *Manager) Attach(
 		leases:       leaseTable{quota: leaseQuota{m.groups.pageLimiter, caller.Tenant}},
 	}
 
+	if a.instance = proto.CloneOf(hello.GetInstance()); a.instance != nil {
+		a.instance.Tenant = caller.Tenant
+	}
+
 	err := a.chooseDevice(hello.GetDevice(), hello.GetDevicePool())
 	if err != nil {
 		return nil, nil, err
@@ -236,6 +241,16 @@ func (m *Manager) FindActive(caller auth.Caller, id ID) (*Attachment, error) {
 		return nil, errDetached
 	}
 	return a, nil
+}
+
+// Instances returns the router registrations of a tenant's attached engines. They are read-only.
+func (m *Manager) Instances(tenant string) (out []*kvtierv1.EngineInstance) {
+	for _, a := range m.attachments.all() {
+		if a.instance != nil && a.caller.Tenant == tenant && a.Err() == nil {
+			out = append(out, a.instance)
+		}
+	}
+	return out
 }
 
 // ChargeStaging charges a receive buffer to the tenant's staging budget until release is called.

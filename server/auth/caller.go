@@ -182,15 +182,6 @@ func (a *Accounts) FromIdentity(id Identity) (Caller, error) {
 
 func (r Role) isAdmin() bool { return r == RoleOperator || r == RoleReadOnly }
 
-// Bearer authenticates an HTTP Authorization header. The header is ignored if no tenants are
-// configured.
-func (a *Accounts) Bearer(header string) (Caller, error) {
-	if a.singleTenant {
-		return a.Anonymous(), nil
-	}
-	return a.withToken(a.Anonymous(), header)
-}
-
 // withToken replaces c's identity with that of the bearer token in header.
 func (a *Accounts) withToken(c Caller, header string) (Caller, error) {
 	secret, ok := strings.CutPrefix(header, "Bearer ")

@@ -278,7 +278,11 @@ func (s *CertReloader) Roots() (*x509.CertPool, error) {
 // ServerConfig returns the TLS configuration for the client listener. If require is set, clients
 // must present a certificate. Without a CA, none is requested.
 func (s *CertReloader) ServerConfig(require bool) *tls.Config {
-	base := &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"}, SessionTicketsDisabled: true}
+	base := &tls.Config{
+		MinVersion:             tls.VersionTLS13,
+		NextProtos:             []string{"h2", "http/1.1"},
+		SessionTicketsDisabled: true,
+	}
 	conf := base.Clone()
 	conf.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		m, c := s.current(), base.Clone()

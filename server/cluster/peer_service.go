@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -112,6 +113,14 @@ func (s peerService) PullBlocks(
 	ctx context.Context,
 	req *kvtierv1.PullBlocksRequest,
 ) (*kvtierv1.PullBlocksResponse, error) {
+	return s.pullBlocks(ctx, peer.Caller(ctx), req)
+}
+
+func (s peerService) pullBlocks(
+	ctx context.Context,
+	source placement.NodeID,
+	req *kvtierv1.PullBlocksRequest,
+) (*kvtierv1.PullBlocksResponse, error) {
 	hashes, err := decodeHashes(req.GetBlockHashes())
 	if err != nil {
 		return nil, err
@@ -126,7 +135,6 @@ func (s peerService) PullBlocks(
 		return nil, err
 	}
 
-	source := peer.Caller(ctx)
 	if !s.node.Reachable(source) {
 		return nil, fmt.Errorf("target cannot reach source node %s yet: %w", source.Short(), paging.ErrUnavailable)
 	}

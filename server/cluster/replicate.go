@@ -123,6 +123,37 @@ func (n *Node) ReplicateTo(
 	return int64(resp.GetBytes()), reasons, nil
 }
 
+// PullFrom fetches consecutive blocks, starting at chain position first, from a peer into RAM. The
+// peer need not have claimed them. It returns a reason per block, as ReplicateTo does.
+func (n *Node) PullFrom(
+	ctx context.Context,
+	source placement.NodeID,
+	ns *paging.Namespace,
+	first uint32,
+	hashes []paging.BlockHash,
+) (reasons []paging.Reason, err error) {
+	for chunk := range slices.Chunk(hashes, MaxCallBlocks) {
+		req := &kvtierv1.PullBlocksRequest{
+			Namespace:   paging.EncodeNamespace(ns),
+			BlockHashes: paging.PackHashes(chunk),
+			Parts:       ns.Layout.AllParts().Words(),
+			Tier:        kvtierv1.Tier_TIER_RAM,
+		}
+		for i := range chunk {
+			req.Positions = append(req.Positions, first+uint32(len(reasons)+i))
+		}
+
+		resp, err := peerService{node: n}.pullBlocks(ctx, source, req)
+		if err != nil {
+			return nil, err
+		}
+		for _, r := range resp.GetReasons() {
+			reasons = append(reasons, paging.Reason(r))
+		}
+	}
+	return reasons, nil
+}
+
 // HeldBy asks a peer which parts of each block it holds, and the slowest tier that they are in.
 func (n *Node) HeldBy(
 	ctx context.Context,

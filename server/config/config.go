@@ -29,9 +29,10 @@ type Config struct {
 	SocketGroup string `yaml:"socket-group"`
 
 	// TCP addresses, as host:port. Port 0 in an advertised address means the listener's port.
-	Listen     string `yaml:"listen"`
-	Advertise  string `yaml:"advertise"`
-	HTTPListen string `yaml:"http-listen"`
+	Listen      string `yaml:"listen"`
+	Advertise   string `yaml:"advertise"`
+	HTTPListen  string `yaml:"http-listen"`
+	HTTPSListen string `yaml:"https-listen"`
 
 	// Tiers. The RAM and HBM budgets include the engines' staging memory.
 	RAMBytes     units.Size    `yaml:"ram"`
@@ -172,6 +173,7 @@ func (c Config) WithDefaults() Config {
 	c.FDSocket = cmp.Or(c.FDSocket, filepath.Join(filepath.Dir(c.Socket), "kvtier-fd.sock"))
 	c.Listen = cmp.Or(c.Listen, Off)
 	c.HTTPListen = cmp.Or(c.HTTPListen, defaultHTTPListen)
+	c.HTTPSListen = cmp.Or(c.HTTPSListen, Off)
 	c.RAMBytes = cmp.Or(c.RAMBytes, defaultRAMBytes)
 	if c.Dir != "" {
 		c.NVMeBytes = cmp.Or(c.NVMeBytes, defaultNVMeBytes)

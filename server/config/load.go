@@ -27,9 +27,9 @@ const (
 
 const envPrefix = "KVTIER_"
 
-// otherEnv lists the variables with the KVTIER_ prefix that belong to the CLI or the tests.
+// otherEnv lists the variables with the KVTIER_ prefix that belong to clients or the tests.
 var otherEnv = []string{
-	"KVTIER_CONFIG", "KVTIER_ADDRESS", "KVTIER_TOKEN", "KVTIER_CA", CUDALibraryEnv,
+	"KVTIER_CONFIG", "KVTIER_ADDRESS", "KVTIER_TOKEN", "KVTIER_CA", "KVTIER_ENGINE_URL", CUDALibraryEnv,
 	"KVTIER_FAILPOINTS", "KVTIER_TORTURE", "KVTIER_SEED", "KVTIER_BIN", "KVTIER_CUDA_STUB",
 }
 

@@ -40,6 +40,8 @@ func (c *Config) Settings() (all []Setting) {
 		"gRPC `host:port` advertised to clients (default: --listen, or its port on the --peer-advertise host)")
 	f.StringVar(&c.HTTPListen, "http-listen", c.HTTPListen,
 		"`host:port` for metrics, health checks and the router API, or off")
+	f.StringVar(&c.HTTPSListen, "https-listen", c.HTTPSListen,
+		"`host:port` for the router API over TLS, with the credentials of the gRPC API, or off")
 
 	f.Var(&c.RAMBytes, "ram", "size of the RAM tier, including staging")
 	f.Var(&c.HBMBytes, "hbm", "size of the HBM tier on each device, including device staging; 0 disables it")

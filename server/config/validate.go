@@ -178,13 +178,18 @@ func (c *Config) validateListeners(p *problems) {
 	if c.TLS.ClientAuth && c.TLS.CA == "" {
 		p.add("tls.client-auth", "requires tls.ca")
 	}
+	if c.HTTPSListen != Off && c.TLS.Cert == "" {
+		p.add("https-listen", "requires tls.cert and tls.key")
+	}
 
+	secure := c.TLS.Cert != "" && (c.hasTokens() || c.TLS.ClientAuth)
 	for _, l := range [...]struct {
 		name, addr string
 		secure     bool
 		remedy     string
 	}{
-		{"listen", c.Listen, c.TLS.Cert != "" && (c.hasTokens() || c.TLS.ClientAuth), "set tls.cert and tls.key, and tokens or tls.client-auth"},
+		{"listen", c.Listen, secure, "set tls.cert and tls.key, and tokens or tls.client-auth"},
+		{"https-listen", c.HTTPSListen, secure, "set tokens or tls.client-auth"},
 		{"http-listen", c.HTTPListen, false, "listen on 127.0.0.1 behind a proxy"},
 	} {
 		if l.addr == Off {

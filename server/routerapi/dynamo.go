@@ -7,7 +7,7 @@ import (
 )
 
 // dynamoResponse is the /query response of Dynamo's indexer. Lengths are in tokens, and instances
-// without a match are omitted.
+// without a match are omitted, unless they own the session.
 type dynamoResponse struct {
 	Scores      map[string]map[string]uint64 `json:"scores"` // GPU-resident tokens by instance and rank
 	Frequencies []uint64                     `json:"frequencies"`
@@ -21,6 +21,7 @@ type dynamoMatch struct {
 	CPU     uint64            `json:"cpu"`
 	Disk    uint64            `json:"disk"`
 	DP      map[string]uint64 `json:"dp"` // GPU-resident tokens by rank
+	instanceStatus
 }
 
 // queryTokens serves /query. A request that uses model_name instead of model comes from a Dynamo
@@ -43,7 +44,7 @@ func (api *API) queryTokens(ctx context.Context, c auth.Caller, q *routerQuery) 
 	}
 
 	for id, m := range found[q.Tenant] {
-		if m.Longest == 0 {
+		if m.Longest == 0 && !m.Owner {
 			continue
 		}
 		ranks := map[string]uint64{}
@@ -53,7 +54,7 @@ func (api *API) queryTokens(ctx context.Context, c auth.Caller, q *routerQuery) 
 		if m.GPU > 0 {
 			out.Scores[id] = ranks
 		}
-		out.Instances[id] = dynamoMatch{m.Longest, m.GPU, m.CPU, m.Disk, ranks}
+		out.Instances[id] = dynamoMatch{m.Longest, m.GPU, m.CPU, m.Disk, ranks, m.instanceStatus}
 	}
 	return out, nil
 }

@@ -6,8 +6,8 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strconv"
-	"sync"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -29,6 +29,7 @@ type routerQuery struct {
 	Instance  string      `json:"instance_id"`
 	BlockSize uint32      `json:"block_size"`
 	Salt      string      `json:"cache_salt"`
+	Session   string      `json:"session"`
 }
 
 // eventHashes is a list of KV event hashes: unsigned from vLLM, signed from SGLang. Decoding stops
@@ -75,6 +76,14 @@ type match struct {
 	CPU     uint64            `json:"CPU"`
 	Disk    uint64            `json:"DISK"`
 	DP      map[string]uint64 `json:"DP"` // Longest by data-parallel rank
+	instanceStatus
+}
+
+// instanceStatus holds kvtier's additions to both response formats.
+type instanceStatus struct {
+	URL      string `json:"url,omitempty"`
+	Owner    bool   `json:"owner,omitempty"`    // its node owns the query's session
+	Draining bool   `json:"draining,omitempty"` // its node is draining or drained
 }
 
 // query returns the match of each instance, which is that of its node, by tenant and instance ID.
@@ -84,9 +93,13 @@ func (api *API) query(
 	q *routerQuery,
 	byHash bool,
 ) (map[string]map[string]*match, error) {
-	q.Tenant = cmp.Or(q.Tenant, c.Tenant, defaultTenant)
-	if q.Tenant != c.Tenant && !c.Admin {
-		return nil, fmt.Errorf("tenant_id %q is not the caller's tenant: %w", q.Tenant, paging.ErrDenied)
+	var err error
+	if q.Tenant, err = resolveTenant(c, q.Tenant); err != nil {
+		return nil, err
+	}
+	owner, err := api.findOwner(q.Tenant, q.Model, q.Session)
+	if err != nil {
+		return nil, err
 	}
 
 	byNode, err := api.longestPrefixes(ctx, c, q, byHash)
@@ -94,34 +107,54 @@ func (api *API) query(
 		return nil, err
 	}
 
-	out := map[string]*match{}
-	for id, engines := range api.instancesByNode(ctx, q) {
-		prefix := byNode[id]
-		delete(byNode, id)
-		for _, x := range engines {
-			addMatch(out, x, prefix, q)
-		}
+	engines := api.instancesByNode(ctx, q.Tenant, q.Model, func(placement.NodeID) bool { return true })
+	for id := range engines {
+		engines[id] = slices.DeleteFunc(engines[id], func(x *instance) bool { return !q.isServedBy(x) })
 	}
 
 	// Nodes without a registered instance are reported under their own name.
-	for _, prefix := range byNode {
-		addMatch(out, &instance{ID: prefix.Name}, prefix, q)
+	for id, prefix := range byNode {
+		if len(engines[id]) == 0 {
+			engines[id] = []*instance{{Id: prefix.GetName()}}
+		}
+	}
+
+	out := map[string]*match{}
+	for id := range engines {
+		// Most routers read only the lengths, so a draining node must not report a match. As with
+		// /route, it keeps the sessions that it still owns.
+		prefix := byNode[id]
+		draining := api.isDraining(id)
+		if draining && !owner.is(id) {
+			prefix = nil
+		}
+
+		for _, x := range engines[id] {
+			if q.Instance != "" && x.GetId() != q.Instance {
+				continue
+			}
+
+			// The data-parallel ranks of one instance can be on several nodes.
+			m := cmp.Or(out[x.GetId()], &match{DP: map[string]uint64{}})
+			m.addRank(fmt.Sprint(x.GetDpRank()), prefix)
+			m.URL = cmp.Or(m.URL, x.GetUrl())
+			m.Owner = m.Owner || owner.is(id)
+			m.Draining = m.Draining || draining
+			out[x.GetId()] = m
+		}
 	}
 	return map[string]map[string]*match{q.Tenant: out}, nil
 }
 
-// addMatch merges the prefix held by an instance's node, which may be nil, into out.
-func addMatch(out map[string]*match, x *instance, prefix *kvtierv1.NodePrefix, q *routerQuery) {
-	if q.Instance != "" && x.ID != q.Instance {
-		return
-	}
+// isServedBy reports whether an instance of the query's model can serve it. An instance registered
+// without a LoRA adapter matches any adapter.
+func (q *routerQuery) isServedBy(x *instance) bool {
+	return (x.GetLora() == "" || x.GetLora() == q.LoRA) &&
+		(x.GetBlockSize() == 0 || q.BlockSize == 0 || x.GetBlockSize() == q.BlockSize)
+}
 
-	m := out[x.ID]
-	if m == nil {
-		m = &match{DP: map[string]uint64{}}
-		out[x.ID] = m
-	}
-
+// addRank merges the prefix held by a data-parallel rank's node, which may be nil, into m.
+func (m *match) addRank(rank string, prefix *kvtierv1.NodePrefix) {
 	var longest uint64
 	if prefix != nil {
 		longest = prefix.GetUsableTokens()
@@ -136,7 +169,7 @@ func addMatch(out map[string]*match, x *instance, prefix *kvtierv1.NodePrefix, q
 		}
 		m.Disk = max(m.Disk, longest)
 	}
-	m.Longest, m.DP[x.rank()] = max(m.Longest, longest), max(m.DP[x.rank()], longest)
+	m.Longest, m.DP[rank] = max(m.Longest, longest), max(m.DP[rank], longest)
 }
 
 // longestPrefixes returns each node's longest nonempty prefix over all namespaces that match q.
@@ -237,27 +270,4 @@ func (api *API) candidateChains(
 		add(blocks)
 	}
 	return chains, nil
-}
-
-// instancesByNode returns the instances in the cluster that can serve q.
-func (api *API) instancesByNode(ctx context.Context, q *routerQuery) map[placement.NodeID][]*instance {
-	out := map[placement.NodeID][]*instance{}
-	var mu sync.Mutex
-	add := func(id placement.NodeID, all []*instance) {
-		mu.Lock()
-		defer mu.Unlock()
-		for _, x := range all {
-			if x != nil && x.serves(q) {
-				out[id] = append(out[id], x)
-			}
-		}
-	}
-
-	add(api.locator.NodeID, api.instances.list())
-	api.locator.QueryPeers(ctx, func(ctx context.Context, id placement.NodeID, peer kvtierv1.PeerServiceClient) {
-		if resp, err := peer.ListInstances(ctx, &kvtierv1.ListInstancesRequest{}); err == nil {
-			add(id, decodeInstances(resp))
-		}
-	})
-	return out
 }

@@ -13,6 +13,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/routerapi"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -209,6 +210,12 @@ func validateHello(h *kvtierv1.Hello) error {
 	} {
 		if len(f.value) > wire.MaxNameBytes {
 			return invalid("hello.%s has %d bytes, at most %d", f.name, len(f.value), wire.MaxNameBytes)
+		}
+	}
+
+	if h.GetInstance() != nil {
+		if err := routerapi.ValidateInstance(h.GetInstance()); err != nil {
+			return err
 		}
 	}
 

@@ -152,6 +152,7 @@ func TestHello(t *testing.T) {
 		{"secret alone", &kvtierv1.Hello{ProtocolVersion: 1, GroupSecret: secret}, paging.ErrInvalid},
 		{"group without secret", &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g"}, paging.ErrInvalid},
 		{"short secret", &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: secret[:15]}, paging.ErrInvalid},
+		{"empty instance", &kvtierv1.Hello{ProtocolVersion: 1, Instance: &kvtierv1.EngineInstance{}}, paging.ErrInvalid},
 		{"bad previous", &kvtierv1.Hello{ProtocolVersion: 1, PreviousAttachment: secret[:3]}, paging.ErrInvalid},
 	} {
 		if err := validateHello(c.h); !errors.Is(err, c.want) {

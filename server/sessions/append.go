@@ -24,6 +24,10 @@ func (s *Service) Append(
 	if err != nil {
 		return nil, err
 	}
+	source, hasSource := dirstate.DecodeNodeID(req.GetSource())
+	if !hasSource && len(req.GetSource()) > 0 {
+		return nil, fmt.Errorf("source node id of %d bytes: %w", len(req.GetSource()), paging.ErrInvalid)
+	}
 
 	rec, state, release, err := s.hashes.lockOwned(ctx, fullName)
 	if err != nil {
@@ -56,6 +60,11 @@ func (s *Service) Append(
 		tokens, err := s.tokensOf(rec, len(added))
 		if err != nil {
 			return nil, err
+		}
+
+		// The session's next request may be about to arrive, so copy the pages during the commit.
+		if hasSource && source != s.cfg.Self {
+			s.runInBackground(func() { s.puller.pull(rec, source, oldLen, added) })
 		}
 
 		// Persist before proposing: a committed record must never refer to hashes that a crash can

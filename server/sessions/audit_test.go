@@ -41,7 +41,7 @@ func TestRequesterIsAudited(t *testing.T) {
 		b.mustOpen("s", nil)
 		b.grow("s", 1, 0, 20)
 		if p, _, err := a.migrate("s", c,
-			func(r *kvtierv1.MigrateSessionRequest) { r.Requester = "maria" }); err != nil ||
+			func(r *kvtierv1.MigrateSessionRequest) { r.Requester, r.FollowsRequest = "maria", true }); err != nil ||
 			p.GetOwner() == nil {
 			t.Fatal(p, err)
 		}

@@ -18,26 +18,11 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 10)
 		b.mustOpen("own", nil)
-		draining := &kvtierv1.DirectoryCommand{
-			Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
-				Node: b.ID[:], Incarnation: uint64(b.Incarnation), State: kvtierv1.NodeState_NODE_STATE_DRAINING}},
+		b.cordon()
+
+		if _, err := b.open("s", bring); !errors.Is(err, paging.ErrMoved) {
+			t.Errorf("a request on a draining node must be referred to the owner: %v", err)
 		}
-
-		if r, err := a.Cluster.Directory().Propose(t.Context(),
-			draining); err != nil ||
-			r != kvtierv1.DirectoryResult_DIRECTORY_RESULT_OK {
-			t.Fatalf("%v, %v", r, err)
-		}
-
-		tc.Eventually(time.Second, "both replicas to show the drain", func() bool {
-			for _, m := range tc.Nodes {
-				if node, _ := m.svc.nodeRecord(b.ID); !node.Cordoned() {
-					return false
-				}
-			}
-			return true
-		})
-
 		if _, err := b.open("new",
 			nil); !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "drained") {
@@ -53,5 +38,30 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 			t.Errorf("append to an existing session: %v", err)
 		}
 		tc.owner("s", a)
+	})
+}
+
+// cordon marks the node as draining, without moving anything.
+func (m *testNode) cordon() {
+	tc := m.tc
+	tc.T.Helper()
+	draining := &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
+			Node: m.ID[:], Incarnation: uint64(m.Incarnation), State: kvtierv1.NodeState_NODE_STATE_DRAINING}},
+	}
+
+	if r, err := m.Cluster.Directory().Propose(tc.T.Context(),
+		draining); err != nil ||
+		r != kvtierv1.DirectoryResult_DIRECTORY_RESULT_OK {
+		tc.T.Fatalf("%v, %v", r, err)
+	}
+
+	tc.Eventually(time.Second, "all replicas to show the drain", func() bool {
+		for _, other := range tc.Nodes {
+			if node, _ := other.svc.nodeRecord(m.ID); !node.Cordoned() {
+				return false
+			}
+		}
+		return true
 	})
 }

@@ -82,6 +82,19 @@ func (e *env) isServing(id placement.NodeID) bool {
 		(node.State == kvtierv1.NodeState_NODE_STATE_UP || node.State == kvtierv1.NodeState_NODE_STATE_DRAINING)
 }
 
+// mayFollowRequest reports whether a session may migrate to a node because a request arrived there.
+// That must not undo an operator's placement, whether it is complete or still in progress.
+func (e *env) mayFollowRequest(rec *dirstate.Session, to placement.NodeID) bool {
+	if len(rec.GetTarget()) > 0 {
+		return targetOf(rec) == to
+	}
+
+	owner, _ := e.nodeRecord(ownerOf(rec))
+	target, _ := e.nodeRecord(to)
+	pinHolds := rec.GetPinned() && owner.State == kvtierv1.NodeState_NODE_STATE_UP
+	return !pinHolds && !target.Cordoned()
+}
+
 // caughtUp reports whether the replica has applied everything committed before this process
 // started.
 func (e *env) caughtUp() bool {
@@ -151,6 +164,7 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 		Opened:      timestamppb.New(time.UnixMilli(rec.GetOpenedUnixMs())),
 		Parent:      parent,
 		Migrations:  rec.GetMigrations(),
+		Pinned:      rec.GetPinned(),
 	}
 
 	if ns, err := e.namespace(namespaceOf(rec)); err == nil {
@@ -201,6 +215,10 @@ func (e *env) movedError(rec *dirstate.Session) error {
 	}
 	if node.RPCAddress != "" {
 		where += " (" + node.RPCAddress + ")"
+	}
+
+	if rec.GetPinned() {
+		where += " and pinned there"
 	}
 
 	return fmt.Errorf("session %q is owned by node %s, since epoch %d: %w",

@@ -271,7 +271,8 @@ func (c *client) openAt(at int, v verb) {
 	}
 }
 
-// move asks any node to migrate the session, and sometimes cancels that.
+// move asks any node to migrate the session, and sometimes cancels that. Only migrations to node 0
+// pin it, so that opens can still move it.
 func (c *client) move(p *process, to int) {
 	if !c.moving[c.session].TryLock() {
 		return
@@ -287,7 +288,12 @@ func (c *client) move(p *process, to int) {
 	begun := false
 	err := p.svc.Migrate(
 		ctx,
-		&kvtierv1.MigrateSessionRequest{Session: c.name, Tenant: "t", To: fmt.Sprint("node", to)},
+		&kvtierv1.MigrateSessionRequest{
+			Session:        c.name,
+			Tenant:         "t",
+			To:             fmt.Sprint("node", to),
+			FollowsRequest: to != 0,
+		},
 		func(a *kvtierv1.MigrateSessionResponse) error {
 			begun = true
 			last = a.GetProgress()

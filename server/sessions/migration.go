@@ -262,6 +262,7 @@ func (mg *migration) propose(action migrate.Action) {
 			Migration:      mg.id[:],
 			Target:         mg.to[:],
 			Requester:      mg.opts.requester,
+			Pin:            mg.opts.pin,
 			BytesPerSecond: uint64(mg.opts.rate),
 			Tier:           kvtierv1.Tier(mg.opts.tier),
 			TimeoutMs:      uint64(mg.opts.remaining().Milliseconds()),
@@ -301,6 +302,7 @@ func (mg *migration) handOver(epoch uint64) {
 	case next.GetEpoch() < epoch:
 		next = dirstate.NextOwner(next, mg.to)
 		next.Epoch = epoch
+		next.Pinned = mg.opts.pin
 		mg.mu.Lock()
 		next.Chain = chainOf(mg.end)
 		mg.mu.Unlock()

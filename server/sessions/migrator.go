@@ -131,6 +131,7 @@ type migrationOptions struct {
 	deadline  time.Time   // aborts the migration, unless it is already committing
 	tier      paging.Tier // tier on the target
 	requester string      // for the audit log; empty for plans
+	pin       bool        // pin the session to the target
 }
 
 // remaining returns the time until the deadline. It is never 0, which would select the default.
@@ -249,7 +250,7 @@ func (m *migrator) startAtOwner(
 func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, requester string) error {
 	fullName := rec.GetSession()
 	owner := ownerOf(rec)
-	req := &kvtierv1.MigrateSessionRequest{To: m.cfg.Self.String(), Requester: requester}
+	req := &kvtierv1.MigrateSessionRequest{To: m.cfg.Self.String(), Requester: requester, FollowsRequest: true}
 	if deadline, ok := ctx.Deadline(); ok {
 		req.Deadline = durationpb.New(max(time.Second, time.Until(deadline)))
 	}
@@ -307,6 +308,7 @@ func (m *migrator) startLocal(
 		deadline:  time.Now().Add(timeout),
 		tier:      paging.Tier(req.GetTier()),
 		requester: req.GetRequester(),
+		pin:       !req.GetFollowsRequest(),
 	}
 
 	if timeout < 0 || timeout > maxMigrationTimeout || opts.rate < 0 ||
@@ -333,6 +335,9 @@ func (m *migrator) startLocal(
 	rec := m.records.get(fullName)
 	if rec == nil {
 		return nil, notFound(fullName)
+	}
+	if req.GetFollowsRequest() && !m.mayFollowRequest(rec, to) {
+		return nil, m.movedError(rec) // the requesting node's replica may not show the pin yet
 	}
 
 	plan, err := m.estimate(ctx, rec, to, opts.rate, req.GetDryRun())
@@ -467,6 +472,7 @@ func (m *migrator) optionsOf(rec *dirstate.Session) migrationOptions {
 		deadline:  time.Now().Add(timeout),
 		tier:      paging.Tier(rec.GetMigrationTier()),
 		requester: rec.GetMigrationRequester(),
+		pin:       rec.GetMigrationPins(),
 	}
 }
 

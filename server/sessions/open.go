@@ -18,8 +18,8 @@ const directoryTimeout = 5 * time.Second
 const catchUpPollInterval = 5 * time.Millisecond
 
 // Open creates or reopens a session on this node. If the owner is down, this node takes the session
-// over. If another live node owns it, Open migrates it here when the request asks for that, and
-// otherwise returns paging.ErrMoved.
+// over. If another live node owns it, Open migrates it here when the request asks for that and
+// the session is not pinned, and otherwise returns paging.ErrMoved.
 //
 // Other errors are paging.ErrInvalid, paging.ErrUnknownNamespace, paging.ErrOverQuota,
 // paging.ErrUnavailable, and paging.ErrLost if neither the cluster nor the request has the hashes.
@@ -63,7 +63,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 			} else if err != nil {
 				return nil, err
 			}
-		case req.GetElsewhere() == kvtierv1.Elsewhere_ELSEWHERE_MIGRATE:
+		case req.GetElsewhere() == kvtierv1.Elsewhere_ELSEWHERE_MIGRATE && s.mayFollowRequest(rec, s.cfg.Self):
 			if err := s.migrator.migrateToSelf(ctx, rec, req.GetRequester()); err != nil {
 				return nil, err
 			}
@@ -137,7 +137,12 @@ func (s *Service) create(
 	ctx, cancel := context.WithTimeout(ctx, directoryTimeout)
 	defer cancel()
 
-	open := &kvtierv1.OpenSession{NamespaceId: ns[:], Retention: retention, MaxSessions: uint32(s.cfg.MaxPerTenant)}
+	open := &kvtierv1.OpenSession{
+		NamespaceId: ns[:],
+		Retention:   retention,
+		MaxSessions: uint32(s.cfg.MaxPerTenant),
+		Pin:         req.GetPin(),
+	}
 	for announced := false; ; announced = true {
 		result, err := s.records.propose(ctx, fullName, s.cfg.Self, 0,
 			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: open}})

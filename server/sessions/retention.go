@@ -184,15 +184,7 @@ func (s *Service) touch(rec *dirstate.Session) {
 	}
 
 	fullName := rec.GetSession()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-
-	if s.ctx.Err() != nil {
-		<-s.touches
-		return
-	}
-
-	s.loops.Go(func() {
+	s.runInBackground(func() {
 		defer func() { <-s.touches }()
 		ctx, cancel := context.WithTimeout(s.ctx, callTimeout)
 		defer cancel()

@@ -61,6 +61,7 @@ type Service struct {
 	hashes     *hashStore
 	migrator   *migrator
 	reconciler *reconciler
+	puller     *blockPuller
 
 	started chan struct{} // closed by Start
 	mu      sync.Mutex    // orders cancel with starting goroutines in loops
@@ -94,6 +95,7 @@ func New(cfg Config) *Service {
 	s.hashes = newHashStore(s.env, s.records)
 	s.migrator = newMigrator(s.env, s.records, s.hashes)
 	s.reconciler = newReconciler(s.env, s.records, s.hashes, s.migrator)
+	s.puller = newBlockPuller(s.env)
 	return s
 }
 
@@ -114,6 +116,15 @@ func (s *Service) Close() {
 	s.mu.Unlock()
 	s.loops.Wait()
 	s.migrator.close()
+}
+
+// runInBackground runs f on a goroutine that Close waits for, unless the Service is closing.
+func (s *Service) runInBackground(f func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.ctx.Err() == nil {
+		s.loops.Go(f)
+	}
 }
 
 func (s *Service) ready() error {

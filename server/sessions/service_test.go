@@ -135,10 +135,7 @@ func TestSessionMigrates(t *testing.T) {
 		if _, _, err := a.migrate("s", a, nil); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("to itself: %v", err)
 		}
-		if _, err := b.open("s",
-			func(r *kvtierv1.OpenSessionRequest) { r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE }); err != nil {
-			t.Errorf("migrate on open: %v", err)
-		}
+		a.mustMove("s", b)
 		tc.owner("s", b)
 		b.grow("s", 1, 306, 1)
 	})

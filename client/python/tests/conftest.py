@@ -42,6 +42,7 @@ class Node:
         self.address = ""
         self.peers = ""
         self.http_port = 0
+        self.https = ""
         self.frozen = False
         self.flags = {
             "dir": str(directory / "data"),
@@ -76,6 +77,7 @@ class Node:
         fields = dict(word.split("=", 1) for word in line.split() if "=" in word)
         self.address = fields.get("listen", "off")
         self.peers = fields.get("peers", "")
+        self.https = fields.get("https", "off")
         self.http_port = int(fields["http"].rpartition(":")[2]) if ":" in fields.get("http", "") else 0
         if fields["disks"] == "loading":
             self._await_disks(env)

@@ -8,6 +8,7 @@ import json
 import logging
 import random
 import threading
+import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ import transformers as hf
 from conftest import Node, Nodes, eventually, leases
 from engine_vllm_child import BLOCK, transfer_config
 from engine_vllm_sim import Layer, SimulatedEngine, WrongPageError
-from test_session_tracker import pair
+from test_session_tracker import info, pair
 from vllm.config import set_current_vllm_config
 from vllm.v1.attention.backends.registry import AttentionBackendEnum
 from vllm.v1.kv_offload import base as offload
@@ -631,3 +632,21 @@ def test_offloading_tier_serves_a_second_engine(start: Start, node: Node, monkey
         }
         engine = start(node, engine={"kv_transfer_config": transfer})
         assert engine.run(prompt(330)) == [hit]
+
+
+def test_routed_engine_registers_and_opens_the_headers_session(start: Start, nodes: Nodes, weights: str) -> None:
+    node, _ = pair(nodes, http_listen="127.0.0.1:0")
+    engine = start(node, engine_url="http://10.0.0.1:8000/")
+    engine.add(list(range(2 * BLOCK + 1)), session_id="chat")
+    engine.drain()
+    eventually("appends", lambda: getattr(info(engine.ours.link.client, "chat"), "blocks", 0) == 2)
+
+    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/route?session=chat&model={weights}") as response:
+        route = json.load(response)
+    assert (route["url"], route["owner"]["node"]) == ("http://10.0.0.1:8000", "first")
+
+
+@pytest.mark.parametrize("url", ["10.0.0.1:8000", "http://0.0.0.0:8000", "http://a:8000/v1", "http://a:70000"])
+def test_invalid_engine_url_is_refused_without_a_node(weights: str, url: str) -> None:
+    with pytest.raises(kvtier.InvalidError, match="engine_url"):
+        SimulatedEngine(weights, "/nonexistent.sock", engine_url=url)

@@ -310,11 +310,11 @@ class SimulatedEngine:
     def metric(self, name: str) -> float:
         return self.ours.metrics.values[name]
 
-    def add(self, prompt: list[int], new: int = 4, params: Any = None) -> Any:
+    def add(self, prompt: list[int], new: int = 4, params: Any = None, **fields: Any) -> Any:
         sampling = SamplingParams(max_tokens=new, ignore_eos=True, extra_args={"kv_transfer_params": params})
         name = str(len(self.requests))
         request = self.requests[name] = Request(
-            name, prompt, sampling, None, block_hasher=self.core.request_block_hasher
+            name, prompt, sampling, None, block_hasher=self.core.request_block_hasher, **fields
         )
         self.core.add_request(request)
         return request

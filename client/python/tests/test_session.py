@@ -68,8 +68,8 @@ def test_migration_during_appends(nodes: Nodes) -> None:
             assert lease.usable_blocks == 30
             assert_pages(lease, hashes)
 
-        with kvtier.Session(here, "s", ns, bring=True) as session:
-            assert session.info.epoch == 3
+        with pytest.raises(kvtier.MovedError, match="pinned"):
+            kvtier.Session(here, "s", ns, bring=True)
         kvtier.close_session(there, "s")
 
 

@@ -25,9 +25,9 @@ RETENTION = kvtier.Retention(70, 3600.0, refresh_on_hit=True)
 class Engine:
     """A minimal engine adapter that saves the blocks of requests."""
 
-    def __init__(self, node: Node, **overrides: Any) -> None:
+    def __init__(self, node: Node, layout: kvtier.Layout = LAYOUT, **overrides: Any) -> None:
         self.client = local_client(node, **overrides)
-        self.ns = self.client.register(LAYOUT)
+        self.ns = self.client.register(layout)
         self.tracker = SessionTracker(self.client, lambda: self.ns)
 
     def request(self, params: SessionParams, hashes: list[bytes], saved: int | None = None) -> SessionRequest:
@@ -65,9 +65,9 @@ def engines() -> Iterator[object]:
         tracked.close()
 
 
-def pair(nodes: Nodes) -> tuple[Node, Node]:
-    first = nodes(name="first", bootstrap="true", **CLUSTER)
-    second = nodes(name="second", join=first.peers, **CLUSTER)
+def pair(nodes: Nodes, **flags: str) -> tuple[Node, Node]:
+    first = nodes(name="first", bootstrap="true", **CLUSTER, **flags)
+    second = nodes(name="second", join=first.peers, **CLUSTER, **flags)
     return first, second
 
 
@@ -216,14 +216,31 @@ def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.Mon
 
     there.request(SessionParams("talk", RETENTION), hashes[:35]).end()
     there.wait_for_blocks("talk", 35)
-    # The next request arrives at the first node.
-    back = here.request(SessionParams("talk", RETENTION), hashes[:35], saved=35)
-    here.wait_for_blocks("talk", 35)
-    eventually("the session to migrate back", lambda: owner(here) == ("first", 3))
-    back.end()
 
 
-def secured(nodes: Nodes, at: Path) -> tuple[Node, Node, dict[str, str]]:
+@pytest.mark.e2e
+def test_requests_do_not_undo_a_migration(nodes: Nodes, engines) -> None:
+    here, there = map(engines, pair(nodes))
+
+    def take_turn(engine: Engine, hashes: list[bytes]) -> None:
+        request = engine.request(SessionParams("talk"), hashes)
+        for each in (here, there):
+            each.wait_for_blocks("talk", len(hashes))
+        request.end()
+        eventually("the tracker to drop the session", lambda: not engine.tracker._live)
+
+    take_turn(here, chain(6, 5))
+    move(here.client, "talk", "second")
+    take_turn(here, chain(6, 8))
+    assert owner(there) == ("second", 2)
+
+    # An edited history recreates the session.
+    take_turn(there, chain(7, 3))
+    take_turn(here, chain(7, 4))
+    assert owner(there)[0] == "second"
+
+
+def secured(nodes: Nodes, at: Path, **listeners: str) -> tuple[Node, Node, dict[str, str]]:
     """Start two nodes that require mTLS, and return them with an engine's TLS settings."""
 
     def cert(*args: str) -> None:
@@ -234,7 +251,7 @@ def secured(nodes: Nodes, at: Path) -> tuple[Node, Node, dict[str, str]]:
     cert("issue", "--dir", ".", "--client", "engine", "--role", "engine", "--tenant", "default")
     created: list[Node] = []
     for name in ("first", "second"):
-        cert("issue", "--dir", ".", "--node", name, "--host", "127.0.0.1")
+        cert("issue", "--dir", ".", "--node", name, "--host", "127.0.0.1", "--host", "kvtier.internal")
         joins = {"join": created[0].peers} if created else {"bootstrap": "true"}
         files = {
             "tls_cert": f"node-{name}.pem",
@@ -243,7 +260,7 @@ def secured(nodes: Nodes, at: Path) -> tuple[Node, Node, dict[str, str]]:
             "gossip_key": "gossip.key",
         }
         flags = {flag: str(at / file) for flag, file in files.items()}
-        created.append(nodes(name=name, tls_client_auth="true", **joins, **flags, **CLUSTER))
+        created.append(nodes(name=name, tls_client_auth="true", **joins, **flags, **CLUSTER, **listeners))
     mine = {"tls_ca": "ca.pem", "tls_cert": "client-engine.pem", "tls_key": "client-engine-key.pem"}
     return created[0], created[1], {key: str(at / file) for key, file in mine.items()}
 

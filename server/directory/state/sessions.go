@@ -249,6 +249,9 @@ func NextOwner(rec *Session, owner placement.NodeID) *Session {
 	next.Sequence = 0
 	next.Migrations = rec.GetMigrations() + 1
 	next.Backup = nil
+
+	// A takeover ends the pin, unless it completes a migration whose source has failed.
+	next.Pinned = rec.GetMigrationPins() && bytes.Equal(rec.GetTarget(), owner[:])
 	return next
 }
 
@@ -261,6 +264,7 @@ func clearMigration(rec *Session) {
 	rec.MigrationBytesPerSecond = 0
 	rec.MigrationTier = kvtierv1.Tier_TIER_UNSPECIFIED
 	rec.MigrationDeadlineUnixMs = 0
+	rec.MigrationPins = false
 }
 
 // checkOwner verifies that a command comes from the current owner in the current epoch.
@@ -338,6 +342,7 @@ func (s *State) openSession(name string, node placement.NodeID, rec *Session, c 
 		Chain:        proto.CloneOf(c.GetChain()),
 		Retention:    proto.CloneOf(c.GetRetention()),
 		Parent:       c.GetParent(),
+		Pinned:       c.GetPin(),
 		UsedUnixMs:   s.nowMillis,
 		OpenedUnixMs: s.nowMillis,
 	})
@@ -405,6 +410,7 @@ func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMigratio
 	next.MigrationRequester = truncate(c.GetRequester(), maxRequesterBytes)
 	next.MigrationBytesPerSecond = c.GetBytesPerSecond()
 	next.MigrationTier = c.GetTier()
+	next.MigrationPins = c.GetPin()
 	if within := c.GetTimeoutMs(); within > 0 {
 		next.MigrationDeadlineUnixMs = s.nowMillis + int64(min(within, maxMoveMillis))
 	}

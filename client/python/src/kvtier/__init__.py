@@ -53,6 +53,7 @@ from kvtier.session import (
     watch,
 )
 from kvtier.types import (
+    EngineInstance,
     ItemOutcome,
     Layout,
     MissRange,
@@ -76,6 +77,7 @@ __all__ = [
     "ClosedError",
     "CorruptError",
     "DeniedError",
+    "EngineInstance",
     "ExpiredError",
     "ForkedError",
     "FrozenError",

@@ -37,6 +37,7 @@ from kvtier.reservation import Reservation, Writer, check_lengths, reservation_f
 from kvtier.types import (
     MAX_CALL_BLOCKS,
     PROTOCOL_VERSION,
+    EngineInstance,
     ItemOutcome,
     Layout,
     Mode,
@@ -111,6 +112,7 @@ class Client:
         device: str = "",
         cluster_tls: grpc.ChannelCredentials | None = None,
         prefill_rate: float = 0.0,
+        instance: EngineInstance | None = None,
     ) -> None:
         """Create a client and try to connect once. An unreachable node is not an error.
 
@@ -138,6 +140,7 @@ class Client:
             cluster_tls: Credentials for other nodes of the cluster. Defaults to tls.
             prefill_rate: Engine prefill speed in tokens per second, or 0 if unknown. The node uses
                 it to weigh a transfer against recomputation.
+            instance: Registers the engine with the router API while this local client is attached.
 
         Raises:
             InvalidError: An argument is invalid.
@@ -155,6 +158,8 @@ class Client:
             raise InvalidError("timeouts must be positive and sizes must not be negative")
         if device_pool and address:
             raise InvalidError(_REMOTE_POOL_ERROR)
+        if instance and address:
+            raise InvalidError("an engine registers at its local node: create the client with socket=")
         if not 0 <= prefill_rate < math.inf:
             raise InvalidError(f"prefill_rate is {prefill_rate}, want tokens per second or 0")
 
@@ -174,6 +179,7 @@ class Client:
             fences=fences,
             device_pool=device_pool,
             device=device,
+            instance=instance.to_proto() if instance else None,
         )
         self._lock = threading.Lock()
         self._namespaces: dict[bytes, Namespace] = {}

@@ -69,10 +69,13 @@ class SessionInfo:
     epoch: int
     blocks: int
     tokens: int
+    pinned: bool  # placed on its owner by `migrate`, a drain or a rebalance
 
 
 def _decode_info(m: pb.SessionInfo) -> SessionInfo:
-    return SessionInfo(m.session, m.tenant, m.owner, m.owner_name, m.owner_address, m.epoch, m.blocks, m.tokens)
+    return SessionInfo(
+        m.session, m.tenant, m.owner, m.owner_name, m.owner_address, m.epoch, m.blocks, m.tokens, m.pinned
+    )
 
 
 class Session:
@@ -96,6 +99,8 @@ class Session:
         retention: Retention | None = None,
         hashes: Sequence[bytes] = (),
         bring: bool = False,
+        pin: bool = False,
+        source: bytes = b"",
         timeout: float | None = None,
     ) -> None:
         """Open a session, creating it if necessary.
@@ -107,10 +112,13 @@ class Session:
             retention: Eviction hint for its blocks.
             hashes: The engine's copy of the chain, used if a takeover cannot recover it.
             bring: Migrate the session to this node if another node owns it.
+            pin: If the session is new, pin it to this node.
+            source: ID of the node that stores the appended blocks, if that is not the owner.
             timeout: Seconds to wait. Defaults to call_timeout, or 600 with bring.
 
         Raises:
-            MovedError: Another node owns the session and bring is False.
+            MovedError: Another node owns the session. With bring, the session is pinned there or
+                migrating to a third node, or this node is draining.
             IncompatibleError: The node is not a cluster member.
         """
         request = pb.OpenSessionRequest(
@@ -118,6 +126,7 @@ class Session:
             namespace_id=ns.id,
             block_hashes=pack_hashes(hashes) if hashes else b"",
             elsewhere=pb.ELSEWHERE_MIGRATE if bring else pb.ELSEWHERE_REFUSE,
+            pin=pin,
         )
         if retention is not None:
             request.retention.CopyFrom(retention.to_proto())
@@ -131,6 +140,7 @@ class Session:
         self.lost_blocks = response.lost_blocks
         self._client = client
         self._name = name
+        self._source = source
         self._forks = fork.count()
         self.changed = ObservableCondition()
         self._blocks = response.session.blocks
@@ -241,7 +251,7 @@ class Session:
                 batch = self._pending[:_APPEND_BATCH]
 
             try:
-                append_session(self._client, self._name, first, batch)
+                append_session(self._client, self._name, first, batch, source=self._source)
             except FrozenError:
                 self._sleep(_FROZEN_RETRY_DELAY)
             except _PERMANENT_ERRORS as e:
@@ -394,7 +404,7 @@ def _state_name(state: int) -> str:
     return {1: "active", 2: "migrating", 3: "frozen"}.get(state, "unknown")
 
 
-def append_session(client: Client, session: str, first: int, hashes: Sequence[bytes]) -> None:
+def append_session(client: Client, session: str, first: int, hashes: Sequence[bytes], *, source: bytes = b"") -> None:
     """Append blocks synchronously, without the queue and retries of `Session`.
 
     Args:
@@ -402,13 +412,16 @@ def append_session(client: Client, session: str, first: int, hashes: Sequence[by
         session: Session name.
         first: Chain position of hashes[0].
         hashes: Block hashes. Any that overlap the session's chain must match it.
+        source: ID of the node that stores the blocks. The owner copies them from there.
 
     Raises:
         InvalidError: The hashes conflict with the chain or leave a gap.
         FrozenError: A handover is in progress.
         MovedError: Another node owns the session.
     """
-    request = pb.AppendSessionRequest(session=session, first_block=first, block_hashes=pack_hashes(hashes))
+    request = pb.AppendSessionRequest(
+        session=session, first_block=first, block_hashes=pack_hashes(hashes), source=source
+    )
     conn = client._connection()
     conn.unary(conn.sessions.AppendSession, request, "append to session", client.timeouts.call)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from google.protobuf import duration_pb2
@@ -353,3 +353,18 @@ def encode_parts(parts: int) -> list[int]:
 def decode_parts(words: Sequence[int]) -> int:
     """Convert the wire form of a part mask to an integer."""
     return sum(word << 64 * i for i, word in enumerate(words))
+
+
+@dataclass(frozen=True)
+class EngineInstance:
+    """An engine that routers can send requests to."""
+
+    id: str  # its name in the router API, shared by its data-parallel ranks
+    model: str  # as in its Layout
+    url: str  # http://host:port or https://host:port
+    block_size: int = 0  # in tokens; 0 matches any
+    dp_rank: int = 0
+
+    def to_proto(self) -> types_pb2.EngineInstance:
+        """Return the protobuf form."""
+        return types_pb2.EngineInstance(**asdict(self))

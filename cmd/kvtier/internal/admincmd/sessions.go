@@ -195,6 +195,8 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	owner := s.OwnerName
 	if !s.OwnerUp {
 		owner += " (down; opening the session on another node takes it over)"
+	} else if s.Pinned {
+		owner += " (pinned; requests on other nodes do not move it)"
 	}
 
 	rows := [][]string{

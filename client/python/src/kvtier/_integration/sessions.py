@@ -55,7 +55,7 @@ class SessionParams:
 
     session: str = ""  # if empty, only the retention applies
     retention: Retention | None = None
-    bring: bool = True  # migrate the session to this node if another node owns it
+    bring: bool = True  # migrate the session to this node unless it is pinned to another
 
     @classmethod
     def parse(cls, value: Any) -> SessionParams | None:
@@ -99,6 +99,7 @@ class _TrackedSession:
     client: Client | None = None  # connected to the session's owner
     moved: bool = False  # migrated during a request: follow it instead of bringing it back
     restart: bool = False  # delete and recreate the session before the next append
+    pin: bool = False  # the deleted session was pinned, so its replacement must be too
     sent: int = 0  # leading hashes already appended or queued
     recoveries: int = 0
     last_recovery: float = 0.0
@@ -290,9 +291,12 @@ class SessionTracker:
             retention=tracked.params.retention,
             hashes=tracked.prompt,
             bring=bring,
+            pin=tracked.pin,
+            source=self._client.node,
             timeout=_MIGRATION_TIMEOUT if bring else None,
         )
         tracked.client = client
+        tracked.pin = False
         tracked.sent = 0
 
     def _prepare_retry(self, tracked: _TrackedSession, error: KvtierError) -> bool:
@@ -352,6 +356,12 @@ class SessionTracker:
         if tracked.session is not None:
             if tracked.client is not self._client:
                 raise InvalidError("the history has diverged and another node owns the session")
+
+            # Recreating the session must not undo an operator's placement.
+            current = session_info(self._client, tracked.params.session)
+            if current.owner != tracked.session.info.owner:
+                raise MovedError(f"the session has migrated to node {current.owner_name}")
+            tracked.pin = current.pinned
             self._close_handle(tracked)
             close_session(self._client, tracked.params.session)
         tracked.restart = False

@@ -26,7 +26,7 @@ CONNECTOR: Requirements = {
     "vllm.v1.outputs:KVConnectorOutput": ("finished_recving", "failed_recving", "kv_connector_worker_meta"),
     "vllm.v1.request:Request": (
         *("request_id", "num_tokens", "num_prompt_tokens", "num_computed_tokens", "num_in_flight_tokens"),
-        *("block_hashes", "kv_transfer_params", "lora_request", "mm_features"),
+        *("block_hashes", "kv_transfer_params", "lora_request", "mm_features", "session_id"),
     ),
     "vllm.lora.request:LoRARequest": ("lora_int_id", "lora_name", "lora_path", "load_inplace"),
     "vllm.v1.core.kv_cache_manager:KVCacheManager": ("get_blocks", "block_pool", "coordinator"),

@@ -12,8 +12,8 @@ from typing import Any
 
 from kvtier._integration.sessions import SessionParams, SessionTracker
 from kvtier.errors import InvalidError
-from kvtier.types import Tier
-from kvtier.vllm import handover
+from kvtier.types import EngineInstance, Tier
+from kvtier.vllm import handover, identity
 from kvtier.vllm.events import Announcer
 from kvtier.vllm.fetcher import Fetch, Fetcher
 from kvtier.vllm.inplace.loans import Loans
@@ -77,7 +77,20 @@ class Scheduler:
         self._worker_count = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
         self._workers: list[WorkerInfo] = []
 
-        self.link = NodeLink(settings, vllm_config.kv_transfer_config.engine_id, staging_bytes=4096)
+        instance = None
+        if settings.engine_url:
+            instance = EngineInstance(
+                id=settings.engine_url.partition("://")[2],
+                model=identity.checkpoint_name(vllm_config.model_config),
+                url=settings.engine_url,
+                block_size=self._block,
+                dp_rank=parallel.data_parallel_index,
+            )
+            log.info("registering %s for route lookups of model %s", instance.url, instance.model)
+        self._is_routed = instance is not None
+        self._session_ttl = settings.session_ttl
+
+        self.link = NodeLink(settings, vllm_config.kv_transfer_config.engine_id, staging_bytes=4096, instance=instance)
         warn_if_detached(self.link.client)
         self.metrics = Metrics()
         self.announcer: Announcer | None = None
@@ -111,10 +124,15 @@ class Scheduler:
         chain = tracked.chain
         params = chain.request.kv_transfer_params
         if not isinstance(params, dict):
-            return
+            params = {}
+
+        # The proxy routes by X-Session-ID, which vLLM passes on. Clients never close such sessions.
+        fields = params.get("kvtier")
+        if self._is_routed and chain.request.session_id and isinstance(fields, dict | None):
+            fields = {"session": chain.request.session_id, "ttl": self._session_ttl} | (fields or {})
 
         try:
-            if (session := SessionParams.parse(params.get("kvtier"))) is not None:
+            if (session := SessionParams.parse(fields)) is not None:
                 chain.retention = session.retention
                 chain.session = self._sessions.begin(session, chain.hashes(0, chain.request.num_tokens // self._block))
         except InvalidError as e:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ipaddress
 import math
 import os
+import re
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,7 +15,7 @@ from kvtier.errors import InvalidError
 _KEYS = (
     *("endpoint", "token", "salt", "stall_timeout", "fetch_timeout", "handover_timeout", "staging_bytes"),
     *("prefill_rate", "load_mode", "in_place_tier", "max_borrowed_bytes", "allow_untested_version"),
-    *("tls_ca", "tls_cert", "tls_key"),
+    *("engine_url", "session_ttl", "tls_ca", "tls_cert", "tls_key"),
 )
 
 
@@ -34,6 +36,8 @@ class Settings:
     in_place_tier: str
     max_borrowed_bytes: int  # per worker
     allow_untested_version: bool
+    engine_url: str  # empty if the engine does not register for routing
+    session_ttl: float
     cluster_tls: Any  # grpc.ChannelCredentials for other nodes, or None
 
     @classmethod
@@ -63,8 +67,27 @@ class Settings:
             in_place_tier=_choice(options, "in_place_tier", ("ram", "hbm") if on_cpu else ("hbm",)),
             max_borrowed_bytes=int(_number(options, "max_borrowed_bytes", 4 << 30)),
             allow_untested_version=_choice(options, "allow_untested_version", (False, True)),
+            engine_url=_engine_url(options),
+            session_ttl=_number(options, "session_ttl", 3600),
             cluster_tls=cluster_tls(options),
         )
+
+
+def _engine_url(options: dict[str, Any]) -> str:
+    """Apply the node's rules at startup. A node that starts later would refuse the engine for good."""
+    url = str(options.get("engine_url", os.environ.get("KVTIER_ENGINE_URL", ""))).removesuffix("/")
+    parts = re.fullmatch(r"https?://([A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:.]+\])(?::([1-9][0-9]*))?", url)
+    if url and not (parts and _is_connectable(parts[1]) and int(parts[2] or 80) < 1 << 16):
+        raise InvalidError(f"kvtier.engine_url is {url!r}, want the http://host:port at which a proxy reaches vLLM")
+    return url
+
+
+def _is_connectable(host: str) -> bool:
+    try:
+        address = ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        return not host.startswith("[")  # a host name
+    return not (address.is_unspecified or address.is_multicast or address.is_link_local)
 
 
 def _number(options: dict[str, Any], key: str, default: float) -> float:

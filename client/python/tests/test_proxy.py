@@ -1,0 +1,197 @@
+"""Tests deploy/nginx.conf with real nginx and real nodes. The engines only echo requests."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import http.server
+import json
+import re
+import subprocess
+import sys
+import threading
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from conftest import BINARY, LAYOUT, ROOT, Node, Nodes, assert_pages, eventually, local_client
+from test_session_tracker import Engine, move, pair, secured
+
+import kvtier
+from kvtier._integration.sessions import SessionParams
+
+sys.path.insert(0, str(ROOT / "examples"))
+
+from proxy import Proxy, site_config
+
+pytestmark = pytest.mark.e2e
+
+PATH = "/v1/completions?a=b"
+VLLM_LAYOUT = dataclasses.replace(LAYOUT, hash_algorithm="vllm/sha256_cbor")
+HASHES = [bytes([i]).ljust(31, b"\0") + bytes([i]) for i in range(1, 13)]  # an event hash is the last 8 bytes
+BODY = b"prompt " * 300_000  # exceeds nginx's default limit and its memory buffer
+
+
+class EchoHandler(http.server.BaseHTTPRequestHandler):
+    server: EchoEngine
+
+    def do_POST(self) -> None:
+        intact = self.rfile.read(int(self.headers["Content-Length"])) == BODY
+        received = [self.path, intact, self.headers["X-Session-ID"], self.headers["Authorization"]]
+        self.send_response(self.server.status)
+        self.end_headers()
+        self.wfile.write(json.dumps([self.server.name, received]).encode())
+
+    def log_message(self, *_: Any) -> None:
+        pass
+
+
+class EchoEngine(http.server.ThreadingHTTPServer):
+    """An HTTP server that is registered at a node and has that node's name."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(("127.0.0.1", 0), EchoHandler)
+        self.node = node
+        self.name = node.flags["name"]
+        self.status = 200
+        self.address = f"127.0.0.1:{self.server_port}"
+        instance = kvtier.EngineInstance(self.name, LAYOUT.model, f"http://{self.address}")
+        self.adapter = Engine(node, VLLM_LAYOUT, instance=instance)
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def stop_listening(self) -> None:
+        self.shutdown()
+        self.server_close()
+
+    def close(self) -> None:
+        self.stop_listening()
+        self.adapter.close()
+
+
+@pytest.fixture
+def stack(nodes: Nodes) -> Iterator[contextlib.ExitStack]:
+    with contextlib.ExitStack() as created:
+        yield created
+
+
+def start_engines(stack: contextlib.ExitStack, *nodes: Node) -> list[EchoEngine]:
+    """Start an engine on each node, and open the session "talk" on the first."""
+    engines = [stack.enter_context(contextlib.closing(EchoEngine(node))) for node in nodes]
+    engines[0].adapter.request(SessionParams("talk"), HASHES[:4]).end()
+    for engine in engines:
+        engine.adapter.wait_for_blocks("talk", 4)
+    return engines
+
+
+@pytest.fixture
+def engines(nodes: Nodes, stack: contextlib.ExitStack) -> list[EchoEngine]:
+    return start_engines(stack, *pair(nodes, http_listen="127.0.0.1:0"))
+
+
+def site(engines: list[EchoEngine], model: str = LAYOUT.model) -> str:
+    nodes = [f"127.0.0.1:{engine.node.http_port}" for engine in engines]
+    return site_config(model, nodes, [engine.address for engine in engines])
+
+
+@pytest.fixture
+def proxy(engines: list[EchoEngine], stack: contextlib.ExitStack, tmp_path: Path) -> Proxy:
+    return stack.enter_context(contextlib.closing(Proxy(tmp_path, site(engines))))
+
+
+def send(proxy: Proxy, session: str | None = "talk") -> str:
+    """Return the engine that served a request, which must succeed and arrive unchanged."""
+    headers = {"Authorization": "Bearer for-vllm", "X-Kvtier-Engine": "http://127.0.0.1:1"}
+    if session is not None:
+        headers["X-Session-ID"] = session
+    with urllib.request.urlopen(urllib.request.Request(proxy.url + PATH, BODY, headers), timeout=120) as response:
+        name, received = json.load(response)
+    assert received == [PATH, True, session, "Bearer for-vllm"]
+    return name
+
+
+def wait_for_route(proxy: Proxy, engine: str, sessions: tuple[str | None, ...] = ("talk",)) -> None:
+    """Wait until consecutive requests reach one engine. The fallback would alternate."""
+    eventually(f"a route to {engine}", lambda: all(send(proxy, each) == engine for each in sessions * 4))
+
+
+def query(node: Node) -> dict[str, tuple[int, bool, bool]]:
+    """Return each engine's matched blocks, whether it owns the session and whether it is draining."""
+    event_hashes = [int.from_bytes(each[-8:], "big") for each in HASHES]
+    body = json.dumps({"model": LAYOUT.model, "session": "talk", "seq_hashes": event_hashes}).encode()
+    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/query_by_hash", body, 120) as response:
+        return {
+            name: (match["longest_matched"] // LAYOUT.block_tokens, "owner" in match, "draining" in match)
+            for name, match in json.load(response)["default"].items()
+        }
+
+
+def test_traffic_follows_migration_and_drain(engines: list[EchoEngine], proxy: Proxy) -> None:
+    first, second = engines
+    wait_for_route(proxy, "first")
+    move(first.adapter.client, "talk", "second")
+    wait_for_route(proxy, "second")
+
+    running = second.adapter.request(SessionParams("talk"), HASHES[:8])
+    second.adapter.wait_for_blocks("talk", 8)
+    subprocess.run([BINARY, "drain", "second", "--socket", first.node.socket], check=True, timeout=120)
+    wait_for_route(proxy, "first", ("talk", None, "a&model=x y/z", *"bcdefgh"))
+
+    want = {"first": (8, True, False), "second": (0, False, True)}
+    eventually("the query to show the drain", lambda: query(second.node) == want)
+
+    # A request that outlasts the drain leaves no block behind.
+    second.adapter.save(running, HASHES[8:], 8)
+    running.end()
+    with local_client(first.node) as client:
+        ns = client.register(VLLM_LAYOUT)
+        eventually("the last blocks", lambda: set(client.lookup(ns, HASHES).tiers) == {kvtier.Tier.RAM})
+        second.node.kill()
+        with client.fetch(ns, HASHES) as lease:
+            assert lease.usable_blocks == 12
+            assert_pages(lease, HASHES)
+
+
+def test_failed_engine_is_bypassed(engines: list[EchoEngine], proxy: Proxy) -> None:
+    wait_for_route(proxy, "first")
+    engines[0].status = 503
+    assert {send(proxy) for _ in range(4)} == {"second"}
+    engines[0].stop_listening()
+    assert {send(proxy) for _ in range(4)} == {"second"}
+
+
+@pytest.mark.parametrize("fault", [Node.kill, Node.freeze])
+def test_failed_lookup_uses_a_healthy_engine(engines: list[EchoEngine], proxy: Proxy, fault: Any) -> None:
+    engines[0].stop_listening()
+    for engine in engines:
+        fault(engine.node)
+    assert {send(proxy) for _ in range(4)} == {"second"}
+
+    for engine in engines:  # a frozen node would delay closing its client
+        engine.node.kill()
+
+
+def test_engine_registers_again_after_node_restart(nodes: Nodes, stack: contextlib.ExitStack, tmp_path: Path) -> None:
+    engine = stack.enter_context(contextlib.closing(EchoEngine(nodes(name="only", http_listen="127.0.0.1:0"))))
+    engine.node.kill()
+    engine.node.start()
+    with contextlib.closing(Proxy(tmp_path, site([engine]))) as proxy:
+        eventually("a successful lookup", lambda: send(proxy) and 'lookup="200"' in proxy.access_log.read_text())
+
+
+def test_mutual_tls(nodes: Nodes, stack: contextlib.ExitStack, tmp_path: Path) -> None:
+    *both, _ = secured(nodes, tmp_path, http_listen="127.0.0.1:0", https_listen="127.0.0.1:0")
+    engines = start_engines(stack, *both)
+
+    # Without a certificate the lookup is refused. The log says so, and requests are still served.
+    with contextlib.closing(Proxy(tmp_path, site(engines))) as proxy:
+        eventually("a refused lookup", lambda: send(proxy) and 'lookup="403"' in proxy.access_log.read_text())
+
+    issue = ["cert", "issue", "--dir", tmp_path, "--client", "proxy", "--role", "engine", "--tenant", "default"]
+    subprocess.run([BINARY, *issue], check=True, timeout=60)
+    (directives,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/guides/session-routing.md").read_text(), re.DOTALL)
+    directives = directives.replace("/etc/kvtier", str(tmp_path)).replace("MODEL", LAYOUT.model)
+    plain = site_config(LAYOUT.model, [node.https for node in both], [engine.address for engine in engines])
+    with contextlib.closing(Proxy(tmp_path, re.sub(r"proxy_pass http://kvtier_nodes.*", directives, plain))) as proxy:
+        wait_for_route(proxy, "first")

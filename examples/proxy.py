@@ -1,0 +1,60 @@
+"""Runs nginx on loopback with the configuration in deploy/nginx.conf."""
+
+from __future__ import annotations
+
+import re
+import socket
+import subprocess
+import time
+import urllib.parse
+from pathlib import Path
+
+_ROOT = Path(__file__).resolve().parents[1]
+_NGINX = _ROOT / "bin" / "tools" / "nginx"  # installed by make
+_TEMP_PATHS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+
+
+def free_address() -> str:
+    """Return a loopback host:port for a server that cannot choose its own port."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return f"127.0.0.1:{free.getsockname()[1]}"
+
+
+def accepts_connections(address: str) -> bool:
+    host, _, port = address.partition(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
+
+
+def site_config(model: str, nodes: list[str], engines: list[str], token: str = "") -> str:
+    """Edit the configuration's numbered places. nodes and engines hold host:port addresses."""
+    site = (_ROOT / "deploy" / "nginx.conf").read_text()
+    for port, addresses in ((7445, nodes), (8000, engines)):
+        site = re.sub(rf"(\s+server 10\S+:{port};)+", "".join(f" server {each};" for each in addresses), site)
+    return site.replace("TOKEN", token).replace("MODEL", urllib.parse.quote(model))
+
+
+class Proxy:
+    """An nginx process that keeps its files in directory."""
+
+    def __init__(self, directory: Path, site: str) -> None:
+        address = free_address()
+        self.url = f"http://{address}"
+        self.access_log = directory / "kvtier.log"
+
+        site = site.replace("listen 8080", f"listen {address}").replace("/var/log/nginx", str(directory))
+        temp_paths = "".join(f"{name}_temp_path {name}; " for name in _TEMP_PATHS)
+        main = "daemon off; master_process off; pid nginx.pid; error_log error.log; events {}"
+        (directory / "nginx.conf").write_text(f"{main}\nhttp {{ {temp_paths}\n{site}}}\n")
+        self._process = subprocess.Popen([_NGINX, "-p", directory, "-c", "nginx.conf"])
+
+        deadline = time.monotonic() + 60
+        while not accepts_connections(address):
+            if self._process.poll() is not None or time.monotonic() > deadline:
+                self.close()
+                raise RuntimeError("nginx did not start")
+            time.sleep(0.02)
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.wait()

@@ -1,0 +1,163 @@
+package server_test
+
+import (
+	"crypto/tls"
+	"errors"
+	"io"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/servertest"
+)
+
+// getRoute calls /route, over HTTPS if conf is set. The status is 0 if the connection fails.
+func (n testNode) getRoute(t testing.TB, conf *tls.Config, token, params string) (status int, body string) {
+	t.Helper()
+	base := "http://" + n.HTTPAddr().String()
+	if conf != nil {
+		base = "https://" + n.HTTPSAddr().String()
+	}
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, base+"/route?"+params, http.NoBody)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if token != "" {
+		req.Header.Set("Authorization", "Bearer "+token)
+	}
+
+	resp, err := (&http.Transport{TLSClientConfig: conf, DisableKeepAlives: true}).RoundTrip(req)
+	if err != nil {
+		return 0, err.Error()
+	}
+	defer resp.Body.Close()
+
+	reply, err := io.ReadAll(resp.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return resp.StatusCode, strings.TrimSpace(string(reply))
+}
+
+// A lookup reveals only the engines and sessions of the caller's tenant and the given model.
+func TestRouteIsScopedByTenantAndModel(t *testing.T) {
+	t.Parallel()
+	cfg := clusterConfig(t, "")
+	cfg.Name = "n"
+	cfg.HTTPListen = "127.0.0.1:0"
+	cfg.Tenants = twoTenants(t).Tenants
+	n := startNode(t, cfg)
+
+	for model, url := range map[string]string{"m": "http://a", "other": "http://a-other"} {
+		body := map[string]any{"instance_id": model, "modelname": model, "type": "SGLang", "url": url}
+		if status, reply := n.post(t, "/register", body, tokenA); status != http.StatusOK {
+			t.Fatal(status, reply)
+		}
+	}
+	forged := &kvtierv1.EngineInstance{Id: "m", Model: "m", Tenant: "a", Url: "http://b"}
+	engineB := n.attachRaw(t, tokenB, &kvtierv1.Hello{Instance: forged})
+
+	c := n.client(t, client.Config{Engine: "test", Token: tokenA})
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, 1))
+	if err != nil {
+		t.Fatal(err)
+	}
+	testutil.Eventually(t, "the session opens", func() bool {
+		s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
+		if err == nil {
+			s.Close()
+		}
+		_, reply := n.getRoute(t, nil, tokenA, "model=m&session=s")
+		return strings.Contains(reply, "epoch")
+	})
+
+	route := func(url, id, owner string) string {
+		return `{"url":"` + url + `","instance_id":"` + id + `","node":"n","draining":false,"owner":` + owner + `}`
+	}
+	owned := route("http://a", "m", `{"node":"n","epoch":1,"pinned":false}`)
+	for _, c := range []struct {
+		token, params string
+		status        int
+		body          string
+	}{
+		{tokenA, "model=m&session=s", http.StatusOK, owned},
+		{tokenRead, "model=m&session=s&tenant_id=a", http.StatusOK, owned},
+		{tokenA, "model=other&session=s", http.StatusOK, route("http://a-other", "other", "null")},
+		{tokenB, "model=m&session=s", http.StatusOK, route("http://b", "m", "null")},
+		{tokenB, "model=m&session=unknown", http.StatusOK, route("http://b", "m", "null")},
+		{tokenB, "model=m&session=../a/s", http.StatusOK, route("http://b", "m", "null")},
+		{tokenB, "model=other", http.StatusNotFound, "engine_url"},
+		{tokenB, "model=m&session=s&tenant_id=a", http.StatusForbidden, "tenant"},
+		{"", "model=m&session=s", http.StatusForbidden, "token"},
+		{tokenA, "session=s", http.StatusBadRequest, "model"},
+	} {
+		if status, body := n.getRoute(
+			t,
+			nil,
+			c.token,
+			c.params,
+		); status != c.status ||
+			!strings.Contains(body, c.body) {
+			t.Errorf("%s with token %q: got %d %s, want %d %s", c.params, c.token, status, body, c.status, c.body)
+		}
+	}
+
+	engineB.conn.Close()
+	testutil.Eventually(t, "a detached engine is unregistered", func() bool {
+		status, _ := n.getRoute(t, nil, tokenB, "model=m")
+		return status == http.StatusNotFound
+	})
+}
+
+// If gRPC requires a client certificate, so does the router API, even without configured tenants.
+func TestRouterRequiresClientCertificate(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t, "c")
+	cfg := servertest.Config(t)
+	cfg.HTTPListen = "127.0.0.1:0"
+	cfg.HTTPSListen = "127.0.0.1:0"
+	if err := cfg.Validate(); !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("https-listen without a certificate: %v", err)
+	}
+	cfg.TLS = tlsFiles(t)
+	cfg.TLS.ClientAuth = true
+	ca.node(cfg.TLS, "one")
+	n := startNode(t, cfg)
+	n.attachRaw(t, "", &kvtierv1.Hello{Instance: &kvtierv1.EngineInstance{Id: "i", Model: "m", Url: "http://a"}})
+
+	for _, path := range []string{"/query", "/query_by_hash", "/register", "/unregister"} {
+		if status, reply := n.post(t, path, struct{}{}, ""); status != http.StatusForbidden {
+			t.Errorf("%s over plain HTTP: %d %s", path, status, reply)
+		}
+	}
+
+	engineOf := func(issuer *authority, tenant string) *tls.Config {
+		id := auth.Identity{Kind: auth.Client, Name: "x", Role: auth.RoleNameEngine, Tenant: tenant}
+		return ca.clientConfig(issuer.issue(id, 0))
+	}
+	for name, c := range map[string]struct {
+		conf   *tls.Config
+		status int
+	}{
+		"the tenant":     {engineOf(ca, auth.DefaultTenant), http.StatusOK},
+		"another tenant": {engineOf(ca, "other"), http.StatusNotFound},
+		"a node":         {ca.clientConfig(ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, 0)), http.StatusForbidden},
+		"plain HTTP":     {nil, http.StatusForbidden},
+		"no certificate": {ca.clientConfig(nil), 0},
+		"another CA":     {engineOf(newAuthority(t, "c"), auth.DefaultTenant), 0},
+	} {
+		// On a busy machine, the handshake can time out.
+		testutil.Eventually(t, name+" gets its status", func() bool {
+			status, body := n.getRoute(t, c.conf, "", "model=m")
+			if status != 0 && status != c.status {
+				t.Fatalf("%s: got %d %s, want %d", name, status, body, c.status)
+			}
+			return status == c.status
+		})
+	}
+}

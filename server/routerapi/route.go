@@ -1,0 +1,158 @@
+package routerapi
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"fmt"
+	"net/http"
+
+	"github.com/kvtier/kvtier/paging"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// Proxies can copy headers without escaping or parsing anything.
+const (
+	sessionHeader = "X-Session-ID" // the header that vLLM reads
+	engineHeader  = "X-Kvtier-Engine"
+)
+
+// route is the response of /route.
+type route struct {
+	URL      string        `json:"url"`
+	Instance string        `json:"instance_id"`
+	Node     string        `json:"node"`     // the engine's node
+	Draining bool          `json:"draining"` // that node is draining or drained
+	Owner    *sessionOwner `json:"owner"`    // nil for an unknown session
+}
+
+// sessionOwner describes the node that owns a session.
+type sessionOwner struct {
+	id     placement.NodeID
+	Node   string `json:"node"`
+	Epoch  uint64 `json:"epoch"`
+	Pinned bool   `json:"pinned"`
+}
+
+// is reports whether node is the owner. o may be nil.
+func (o *sessionOwner) is(node placement.NodeID) bool { return o != nil && o.id == node }
+
+func (api *API) serveRoute(w http.ResponseWriter, r *http.Request) {
+	found, err := api.lookUpRoute(r)
+	if err == nil {
+		w.Header().Set(engineHeader, found.URL)
+	}
+	w.Header().Set("Cache-Control", "no-store")
+	writeJSON(w, found, err)
+}
+
+func (api *API) lookUpRoute(r *http.Request) (*route, error) {
+	caller, err := api.authenticator.Authenticate(r)
+	if err != nil {
+		return nil, err
+	}
+	params := r.URL.Query()
+	tenant, err := resolveTenant(caller, params.Get("tenant_id"))
+	if err != nil {
+		return nil, err
+	}
+	if params.Get("model") == "" {
+		return nil, invalid("the model parameter is required")
+	}
+
+	// Every inference request waits for a lookup, so lookups do not queue behind prefix queries.
+	if err := api.lookups.TryAcquire(tenant, 1); err != nil {
+		return nil, fmt.Errorf("too many route lookups: %w", err)
+	}
+	defer api.lookups.Release(tenant, 1)
+
+	session := cmp.Or(params.Get("session"), r.Header.Get(sessionHeader))
+	return api.findRoute(r.Context(), tenant, params.Get("model"), session)
+}
+
+// findRoute chooses the engine for a request, which need not have a session.
+func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*route, error) {
+	owner, err := api.findOwner(tenant, model, session)
+	if err != nil {
+		return nil, err
+	}
+
+	// A draining owner keeps a session's requests until the drain has moved it. An engine elsewhere
+	// would migrate the session itself, outside the drain's order and bandwidth limits.
+	preferences := []func(placement.NodeID) bool{
+		owner.is,
+		func(id placement.NodeID) bool { return !owner.is(id) && !api.isDraining(id) },
+		func(id placement.NodeID) bool { return !owner.is(id) && api.isDraining(id) },
+	}
+	for _, include := range preferences {
+		node, x := chooseEngine(api.instancesByNode(ctx, tenant, model, include), cmp.Or(session, rand.Text()))
+		if x != nil {
+			return &route{
+				URL:      x.GetUrl(),
+				Instance: x.GetId(),
+				Node:     api.nodeRecord(node).Name,
+				Draining: api.isDraining(node),
+				Owner:    owner,
+			}, nil
+		}
+	}
+	return nil, fmt.Errorf("no reachable engine has registered a URL for model %q; set kvtier.engine_url: %w",
+		model, paging.ErrNotFound)
+}
+
+// chooseEngine picks an engine by rendezvous hashing, or returns nil if none has a URL. All nodes
+// make the same choice, and a new session's engine stays the best one on the node that then owns it.
+func chooseEngine(byNode map[placement.NodeID][]*instance, session string) (node placement.NodeID, best *instance) {
+	var bestScore [sha256.Size]byte
+	for id, engines := range byNode {
+		for _, x := range engines {
+			// An instance that is registered for one LoRA adapter may not serve other requests.
+			if x.GetUrl() == "" || x.GetLora() != "" {
+				continue
+			}
+			if score := sha256.Sum256([]byte(x.GetUrl() + " " + session)); bytes.Compare(score[:], bestScore[:]) > 0 {
+				node, best, bestScore = id, x, score
+			}
+		}
+	}
+	return node, best
+}
+
+// findOwner reads a session's owner from the local directory replica. It returns nil alike for an
+// unknown session and for one of another tenant or model.
+func (api *API) findOwner(tenant, model, session string) (owner *sessionOwner, err error) {
+	var rec *dirstate.Session
+	if cluster := api.locator.Cluster; cluster != nil && session != "" {
+		if !cluster.CaughtUp() {
+			return nil, fmt.Errorf("the local directory replica is behind; ask another node: %w", paging.ErrUnavailable)
+		}
+		cluster.Directory().Read(func(s *dirstate.State) { rec, _ = s.Session(tenant + "/" + session) })
+	}
+
+	if rec != nil {
+		ns, err := api.locator.Namespace(paging.NamespaceID(rec.GetNamespaceId()))
+		if err == nil && ns.Tenant == tenant && ns.Layout.Model == model {
+			id := placement.NodeID(rec.GetOwner())
+			owner = &sessionOwner{id: id, Node: api.nodeRecord(id).Name, Epoch: rec.GetEpoch(), Pinned: rec.GetPinned()}
+		}
+	}
+	return owner, nil
+}
+
+// nodeRecord returns the directory's record of a node. A standalone node has only a name.
+func (api *API) nodeRecord(id placement.NodeID) (node dirstate.Node) {
+	if api.locator.Cluster == nil {
+		return dirstate.Node{Name: api.locator.NodeName}
+	}
+	api.locator.Cluster.Directory().Read(func(s *dirstate.State) { node, _ = s.Node(id) })
+	return node
+}
+
+// isDraining reports whether a node is draining or drained.
+func (api *API) isDraining(id placement.NodeID) bool {
+	node := api.nodeRecord(id)
+	return node.Cordoned()
+}

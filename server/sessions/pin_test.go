@@ -1,0 +1,86 @@
+package sessions
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+func bring(r *kvtierv1.OpenSessionRequest) { r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE }
+
+func followRequest(r *kvtierv1.MigrateSessionRequest) { r.FollowsRequest = true }
+
+// An operator's placement holds until its target fails or is drained.
+func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
+	t.Parallel()
+	for name, disable := range map[string]func(*testNode){
+		"down":     func(m *testNode) { m.Crash() },
+		"draining": (*testNode).cordon,
+	} {
+		t.Run(name, func(t *testing.T) {
+			withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
+				a, b, c := tc.Nodes[0], tc.Nodes[3], tc.Nodes[2]
+				a.mustOpen("s", nil)
+				a.grow("s", 1, 0, 10)
+				a.mustMove("s", b)
+				tc.owner("s", b)
+				b.grow("s", 1, 10, 1)
+
+				if _, err := a.open("s", bring); !errors.Is(err, paging.ErrMoved) {
+					t.Fatalf("open at the former owner: %v", err)
+				}
+				if _, _, err := a.migrate("s", a, followRequest); !errors.Is(err, paging.ErrMoved) {
+					t.Fatalf("request from a node that does not know of the pin: %v", err)
+				}
+
+				disable(b)
+				tc.Eventually(time.Minute, "the pin to yield", func() bool {
+					_, err := a.open("s", bring)
+					return err == nil
+				})
+				tc.owner("s", a)
+
+				// The session follows its requests again.
+				if info := c.mustOpen("s", bring).GetSession(); info.GetPinned() {
+					t.Errorf("still pinned: %v", info)
+				}
+			})
+		})
+	}
+}
+
+// The owner copies blocks that an engine saved elsewhere, without waiting for a fetch.
+func TestOwnerPullsBlocksAppendedFromAnotherNode(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		owner, source := tc.Nodes[0], tc.Nodes[1]
+		owner.mustOpen("s", nil)
+		owner.grow("s", 1, 0, 10)
+		source.put(chain(1, 10, 5), 10)
+
+		// The engine failed to store the sixth block.
+		req := &kvtierv1.AppendSessionRequest{
+			Session:     "s",
+			Tenant:      "t",
+			FirstBlock:  10,
+			BlockHashes: paging.PackHashes(chain(1, 10, 6)),
+			Source:      source.ID[:3],
+		}
+		if _, err := owner.svc.Append(t.Context(), req); !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("malformed source: %v", err)
+		}
+		req.Source = source.ID[:]
+		if _, err := owner.svc.Append(t.Context(), req); err != nil {
+			t.Fatal(err)
+		}
+
+		time.Sleep(5 * time.Second) // fake time
+		source.Crash()
+		if got := owner.ReadLocal(chain(1, 0, 15)); got != 15 {
+			t.Errorf("%d of 15 blocks are at the owner", got)
+		}
+	})
+}

@@ -1,0 +1,98 @@
+package sessions
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/kvtier/kvtier/paging"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/loglimit"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+const (
+	maxRunningPulls     = 4
+	maxQueuedPullBlocks = 1 << 20
+	minPullWeight       = 256 // in blocks, so that the number of small pulls is bounded too
+	pullTimeout         = time.Minute
+)
+
+// blockPuller copies the pages of blocks that an engine on another node has appended. An engine
+// does that when its session migrates during a request. Fetching those pages on demand is not
+// enough: a drained node does not list them in the directory, and is about to stop.
+type blockPuller struct {
+	*env
+	queued  *semaphore.Weighted // blocks waiting or being copied
+	running *semaphore.Weighted
+
+	mu       sync.Mutex
+	warnings loglimit.Limiter
+}
+
+func newBlockPuller(e *env) *blockPuller {
+	return &blockPuller{
+		env:      e,
+		queued:   semaphore.NewWeighted(maxQueuedPullBlocks),
+		running:  semaphore.NewWeighted(maxRunningPulls),
+		warnings: loglimit.Limiter{Interval: time.Minute},
+	}
+}
+
+// pull copies a session's blocks, starting at position first, from source. It returns at once if the
+// queue is full. A failure only causes misses, so it is logged and not retried.
+func (p *blockPuller) pull(rec *dirstate.Session, source placement.NodeID, first uint64, hashes []paging.BlockHash) {
+	err := p.tryPull(namespaceOf(rec), source, first, hashes)
+	p.retainBlocks(rec, hashes)
+	if err == nil || p.ctx.Err() != nil {
+		return
+	}
+
+	p.mu.Lock()
+	suppressed, allowed := p.warnings.Allow("pull", time.Now())
+	p.mu.Unlock()
+	if allowed {
+		p.log.Warn("cannot copy a session's new blocks from its engine's node; they may be recomputed",
+			"session", rec.GetSession(), "from", source.Short(), "err", err, "suppressed", suppressed)
+	}
+}
+
+func (p *blockPuller) tryPull(
+	id paging.NamespaceID,
+	source placement.NodeID,
+	first uint64,
+	hashes []paging.BlockHash,
+) error {
+	weight := int64(max(len(hashes), minPullWeight))
+	if !p.queued.TryAcquire(weight) {
+		return fmt.Errorf("too many blocks are waiting to be copied: %w", paging.ErrUnavailable)
+	}
+	defer p.queued.Release(weight)
+
+	ctx, cancel := context.WithTimeout(p.ctx, pullTimeout)
+	defer cancel()
+	if err := p.running.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer p.running.Release(1)
+
+	ns, err := p.namespace(id)
+	if err != nil {
+		return err
+	}
+	reasons, err := p.cluster.PullFrom(ctx, source, ns, uint32(first), hashes)
+	if err != nil {
+		return err
+	}
+
+	// A session also lists blocks that its engine did not store, or stored only in part.
+	for _, reason := range reasons {
+		if reason != paging.ReasonNone && reason != paging.ReasonNotFound && reason != paging.ReasonPartMissing {
+			return replicationError(reason)
+		}
+	}
+	return nil
+}
