@@ -27,7 +27,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
 .PHONY: build static demo demo-engine demo-migration bench gpu-check clean help \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
-	test-engines test-all torture engines \
+	test-engines test-all soak torture engines \
 	lint lint-go lint-python fmt docs docs-reference proto proto-python proto-check ptx ptx-check attn attn-check
 
 # --- Build and run
@@ -166,6 +166,11 @@ test-engine-latest: build $(CUDA_STUB) $(LATEST)/ready ## Test the vLLM adapters
 	$(LATEST_PYTEST) client/python/tests/engine_vllm_triton.py
 
 test-all: test test-race test-engines test-e2e ptx-check ## Run every test level
+
+SOAK ?= 20m
+
+soak: build ## Run a cluster under kills, pauses and partitions, and report its resource use over time
+	KVTIER_SOAK=$(SOAK) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 24h -v -run TestSoak ./bench/e2e
 
 SEED   ?= 0
 ROUNDS ?= 200

@@ -101,3 +101,23 @@ func (q *peerQueries) ResolveEventHashes(
 	}
 	return q.router.ResolveEventHashes(req)
 }
+
+func (q *peerQueries) VerifyClaims(
+	ctx context.Context,
+	req *kvtierv1.VerifyClaimsRequest,
+) (*kvtierv1.VerifyClaimsResponse, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return q.admin.VerifyLocalClaims(ctx, req)
+}
+
+func (q *peerQueries) ScrubPages(
+	ctx context.Context,
+	req *kvtierv1.ScrubPagesRequest,
+) (*kvtierv1.ScrubPagesResponse, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return q.admin.ScrubLocalPages(ctx, req)
+}

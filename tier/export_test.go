@@ -185,3 +185,10 @@ func (h *Hierarchy) partsIn(l *level, id paging.BlockID) paging.PartSet {
 	}
 	return paging.PartSet{}
 }
+
+// CorruptInRAM flips a bit in the RAM copy of a block's first page.
+func (h *Hierarchy) CorruptInRAM(id paging.BlockID) {
+	_ = h.forEachBlock(id.Namespace, []paging.BlockHash{id.Hash}, func(_ int, b *block) {
+		h.cfg.Arena.Bytes(h.catalog.ram.ref(b, 0), 1)[0] ^= 1
+	})
+}

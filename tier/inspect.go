@@ -3,7 +3,6 @@ package tier
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -55,6 +54,7 @@ type PageInfo struct {
 	Tier     paging.Tier
 	Place    string
 	Verdict  string // verification result: "ok" or the problem
+	Dropped  bool   // verification found the copy damaged and removed it
 }
 
 // BlockQuery selects blocks. Zero fields select all.
@@ -135,8 +135,8 @@ func (c *catalog) describeBlock(b *block, now uint32) BlockInfo {
 }
 
 // Block describes one block and all copies of its pages. With verify, it checks every copy and
-// drops corrupt ones from the disk and HBM. It returns paging.ErrNotFound,
-// paging.ErrUnknownNamespace or paging.ErrClosed.
+// drops the damaged ones. It returns paging.ErrNotFound, paging.ErrUnknownNamespace or
+// paging.ErrClosed.
 func (h *Hierarchy) Block(ctx context.Context, id paging.BlockID, verify bool) (BlockInfo, []PageInfo, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -153,18 +153,30 @@ func (h *Hierarchy) Block(ctx context.Context, id paging.BlockID, verify bool) (
 	}
 	info := c.describeBlock(b, nowSeconds())
 
+	var v *verifier
+	if verify {
+		v = &verifier{repair: true}
+	}
+	return info, h.inspectPagesLocked(ctx, b, v), nil
+}
+
+// inspectPagesLocked describes every copy of the pages of b. Unless v is nil, it also verifies them,
+// releasing the lock while it reads.
+func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifier) []PageInfo {
 	// Make Close wait for us, because the arenas are unmapped after it.
 	h.life.workers.Add(1)
 	defer h.life.workers.Done()
 	ctx, cancel := h.life.untilClose(ctx)
 	defer cancel()
 
+	c := h.catalog
+	n := c.index.namespaceOf(b)
 	c.ram.pin(b)
 	defer c.unpin(c.ram, b)
 
 	var copies []PageInfo
-	for part := range n.parts {
-		for _, l := range slices.Concat([]*level{c.ram}, c.devices, []*level{c.disk}) {
+	for _, l := range slices.Concat([]*level{c.ram}, c.devices, []*level{c.disk}) {
+		for part := range n.parts {
 			if l.ref(b, part) == 0 {
 				continue
 			}
@@ -172,22 +184,21 @@ func (h *Hierarchy) Block(ctx context.Context, id paging.BlockID, verify bool) (
 			page := PageInfo{
 				Part:     part,
 				PartName: n.ns.Layout.Parts[part].Name,
-				Key:      paging.StorageKey(id.Namespace, id.Hash, part),
+				Key:      paging.StorageKey(n.id, b.hash, part),
 				Bytes:    int64(n.bytes[part]),
 				Sum:      c.index.sumsOf(b)[part],
 				Tier:     l.kind,
 				Place:    c.describePlace(l, l.ref(b, part)),
 			}
-			if verify {
-				page.Verdict = "ok"
-				if err := h.verifyLocked(ctx, l, b, part); err != nil {
-					page.Verdict = err.Error()
-				}
+			if v != nil {
+				h.verifyLocked(ctx, v, l, b, &page)
 			}
 			copies = append(copies, page)
 		}
 	}
-	return info, copies, nil
+
+	slices.SortStableFunc(copies, func(a, b PageInfo) int { return a.Part - b.Part })
+	return copies
 }
 
 // describePlace formats the location of a page for operators.
@@ -201,35 +212,4 @@ func (c *catalog) describePlace(l *level, ref Ref) string {
 		return fmt.Sprintf("extent %d offset %d", slot.Extent, slot.Offset)
 	}
 	return fmt.Sprintf("device %d extent %d offset %d", l.device, slot.Extent, slot.Offset)
-}
-
-// verifyLocked checks one copy of a page. The caller has pinned b in RAM. The lock is released while
-// reading.
-func (h *Hierarchy) verifyLocked(ctx context.Context, l *level, b *block, part int) error {
-	c := h.catalog
-	n := c.index.namespaceOf(b)
-	if l == c.ram {
-		page, want := l.arena.Bytes(l.ref(b, part), n.bytes[part]), c.index.sumsOf(b)[part]
-		h.mu.Unlock()
-		defer h.mu.Lock()
-		if sum := paging.Checksum(page); sum != want {
-			return fmt.Errorf("checksum %016x, want %016x", sum, want)
-		}
-		return nil
-	}
-
-	// Disk and HBM copies are read into a temporary RAM slot, which keeps its owner pinned.
-	refs, failure := h.evictor.allocLocked(nil, c.ram, b, paging.PartsOf(part), allocOptions{})
-	if failure.failed() {
-		return errors.New("not read: no room in RAM")
-	}
-	c.ram.pin(b)
-
-	dst := c.ram.arena.Bytes(refs[0], n.bytes[part])
-	_, err := h.scheduler.readLocked(ctx, &flow{priority: migrationPriority}, l, b, part, dst)
-	h.life.afterIOLocked(err, func() {
-		c.freeReserved(c.ram, n, part, refs[0])
-		c.unpin(c.ram, b)
-	})
-	return err
 }

@@ -32,6 +32,9 @@ type flow struct {
 
 	// Peers differ in speed, so each flow measures the ones that it reads from.
 	peerMeter rateMeter
+
+	keepDamaged    bool // a failed read leaves its source in place
+	discardedPages int  // sources that failed reads have removed
 }
 
 // waiter identifies who waits for a transfer.

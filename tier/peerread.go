@@ -173,32 +173,3 @@ func (h *Hierarchy) lookupParts(
 	}
 	return held, tiers, nil
 }
-
-// VerifyPage rechecks a page that a peer reported as corrupt, and drops any bad copy.
-func (h *Hierarchy) VerifyPage(ctx context.Context, id paging.PageID) {
-	_, copies, err := h.Block(ctx, id.BlockID, true)
-	if err != nil {
-		return
-	}
-
-	for _, c := range copies {
-		if c.Part == id.Part && c.Tier == paging.TierRAM && c.Verdict != "ok" {
-			h.cfg.Logger.Error(
-				"dropping a corrupt page from RAM",
-				"block",
-				id.Hash.Short(),
-				"part",
-				c.PartName,
-				"verdict",
-				c.Verdict,
-			)
-
-			// An error means that the block is gone already.
-			_ = h.forEachBlock(id.Namespace, []paging.BlockHash{id.Hash}, func(_ int, b *block) {
-				if h.catalog.ram.ref(b, id.Part) != 0 {
-					h.catalog.discardPage(h.catalog.ram, b, id.Part)
-				}
-			})
-		}
-	}
-}

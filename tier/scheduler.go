@@ -427,7 +427,7 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 	case runner == nil:
 		reason = reasonOfError(err, paging.ReasonIO)
 	default:
-		reason = s.handleErrorLocked(t, err)
+		reason = s.handleErrorLocked(t, runner, err)
 	}
 
 	for _, w := range t.waiters {
@@ -504,7 +504,7 @@ func (s *scheduler) countLocked(t *transfer) {
 
 // handleErrorLocked counts a failed transfer and discards its source if that is at fault. It
 // returns the miss reason, or ReasonNone if another local copy is worth trying.
-func (s *scheduler) handleErrorLocked(t *transfer, err error) paging.Reason {
+func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) paging.Reason {
 	c, b := s.catalog, t.block
 	if t.from == nil {
 		c.metrics.RemoteFailedPages++
@@ -539,9 +539,12 @@ func (s *scheduler) handleErrorLocked(t *transfer, err error) paging.Reason {
 		return reason
 	case errors.Is(err, paging.ErrNoSpace), errors.Is(err, paging.ErrInvalid) && t.buffer != nil: // the page is intact
 		return reason
+	case runner.keepDamaged:
+		return reason
 	}
 
 	c.metrics.DroppedCopies++
+	runner.discardedPages++
 	c.discardPage(t.from, b, t.part)
 	if t.from.kind == paging.TierHBM && c.source(b, t.part) != nil {
 		return paging.ReasonNone

@@ -72,6 +72,8 @@ type Status struct {
 	Incarnation     uint64             `json:"incarnation"`
 	Version         string             `json:"version"`
 	Started         time.Time          `json:"started"`
+	HeapBytes       uint64             `json:"heap_bytes"` // live Go heap, which excludes pages
+	Goroutines      uint64             `json:"goroutines"`
 	State           string             `json:"state"`    // "starting", "ready", "degraded" or "stopping"
 	Problems        []string           `json:"problems"` // one line each, with a suggested fix
 	Attachments     uint32             `json:"attachments"`
@@ -186,6 +188,8 @@ func (c *Client) Status(ctx context.Context) (*Status, error) {
 		Problems:        append([]string{}, resp.GetProblems()...),
 		Attachments:     resp.GetAttachments(),
 		OrphanedClients: resp.GetOrphanedClients(),
+		HeapBytes:       resp.GetHeapBytes(),
+		Goroutines:      resp.GetGoroutines(),
 		Leases:          resp.GetLeases(),
 		OverdueLeases:   resp.GetOverdueLeases(),
 		Reservations:    resp.GetReservations(),

@@ -271,6 +271,16 @@ func (m *Memory) Close() error {
 	return err
 }
 
+// AlignedBytes returns n bytes of garbage-collected memory that start at a multiple of
+// paging.UnitBytes, as direct I/O requires. The capacity is rounded up to such a multiple.
+func AlignedBytes(n int) []byte {
+	const unit = paging.UnitBytes
+	capacity := (n + unit - 1) / unit * unit
+	b := make([]byte, capacity+unit)
+	start := int(-uintptr(unsafe.Pointer(&b[0])) % unit)
+	return b[start : start+n : start+capacity]
+}
+
 // Zero overwrites b with zeros.
 func Zero(b []byte) { clear(b) }
 

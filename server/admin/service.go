@@ -5,6 +5,8 @@ import (
 	"context"
 	"encoding/hex"
 	"fmt"
+	"runtime"
+	runtimemetrics "runtime/metrics"
 	"strconv"
 	"strings"
 
@@ -47,11 +49,16 @@ type Service struct {
 // GetStatus returns the node's health, usage, counters and configuration.
 func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtierv1.GetStatusResponse, error) {
 	m := s.Monitor.Snapshot()
+	liveHeap := []runtimemetrics.Sample{{Name: "/gc/heap/live:bytes"}}
+	runtimemetrics.Read(liveHeap)
+
 	out := &kvtierv1.GetStatusResponse{
 		Node:            s.Identity.Node[:],
 		Incarnation:     s.Identity.Incarnation,
 		Version:         s.Monitor.Version,
 		Started:         timestamppb.New(s.Monitor.Started),
+		HeapBytes:       liveHeap[0].Value.Uint64(),
+		Goroutines:      uint64(runtime.NumGoroutine()),
 		Attachments:     uint32(m.Attachments),
 		OrphanedClients: uint32(m.OrphanedClients),
 		Leases:          uint64(m.Leases),
@@ -221,7 +228,7 @@ func (s *Service) findBlock(ref string) (paging.BlockID, error) {
 		return paging.BlockID{}, fmt.Errorf("no block hash starts with %s: %w", ref, paging.ErrNotFound)
 	case len(found) > 1:
 		return paging.BlockID{}, ambiguousPrefix(ref, "blocks", found,
-			func(b tier.BlockInfo) string { return b.ID.Namespace.String()[:16] + "/" + b.ID.Hash.String()[:16] })
+			func(b tier.BlockInfo) string { return blockRef(b.ID) })
 	}
 	return found[0].ID, nil
 }

@@ -44,6 +44,7 @@ type claimPublisher struct {
 	log       *slog.Logger
 
 	unclaimed atomic.Int64 // blocks beyond the share, as of the last rescan
+	verifying atomic.Bool  // VerifyClaims is running
 	scanMu    sync.Mutex   // serializes rescans; acquired before mu
 
 	// mu also orders the calls of claimer.Set.

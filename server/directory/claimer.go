@@ -83,6 +83,11 @@ type Claimer struct {
 	reconcileRequested bool
 	recordSuspect      bool // the directory may have an outdated record of this node
 	metrics            ClaimerMetrics
+
+	// For Flush.
+	requests          uint64 // calls of Set and RequestReconcile
+	committedRequests uint64 // how many of those the directory has committed
+	committedSequence uint64 // the sequence number at that point
 }
 
 // ClaimerMetrics holds a Claimer's counters.
@@ -143,6 +148,7 @@ func (c *Claimer) Set(k placement.BlockKey, parts paging.PartSet) {
 		c.reconcileRequested = true
 		c.metrics.Overflows++
 	}
+	c.requests++
 	c.mu.Unlock()
 	c.signal()
 }
@@ -151,8 +157,45 @@ func (c *Claimer) Set(k placement.BlockKey, parts paging.PartSet) {
 func (c *Claimer) RequestReconcile() {
 	c.mu.Lock()
 	c.reconcileRequested = true
+	c.requests++
 	c.mu.Unlock()
 	c.signal()
+}
+
+// Flush waits until the local replica reflects all earlier calls of Set and RequestReconcile. It
+// returns paging.ErrUnavailable if ctx ends first.
+func (c *Claimer) Flush(ctx context.Context) error {
+	c.mu.Lock()
+	c.requests++ // so that a reconciliation that is already running is waited for, too
+	target := c.requests
+	c.mu.Unlock()
+	c.signal()
+
+	tick := time.NewTicker(catchUpPollInterval)
+	defer tick.Stop()
+
+	var committed bool
+	var sequence uint64
+	for {
+		if !committed {
+			c.mu.Lock()
+			committed, sequence = c.committedRequests >= target, c.committedSequence
+			c.mu.Unlock()
+		}
+
+		var record dirstate.Node
+		c.cfg.Directory.Read(func(s *dirstate.State) { record, _ = s.Node(c.self) })
+		if committed && uint64(record.Incarnation) == c.cfg.Self.GetIncarnation() && record.Sequence >= sequence {
+			return nil
+		}
+
+		select {
+		case <-ctx.Done():
+			return fmt.Errorf("this node's claims are not reaching the directory; check its quorum: %w",
+				paging.ErrUnavailable)
+		case <-tick.C:
+		}
+	}
 }
 
 // onStateReplaced is called after a snapshot is loaded, which may have rolled the state back.
@@ -253,8 +296,9 @@ func (c *Claimer) syncClaims() error {
 			continue
 		}
 
-		changes, n := c.takePending()
+		changes, n, requests := c.takePending()
 		if n == 0 {
+			c.markCommitted(requests)
 			return nil
 		}
 
@@ -263,8 +307,19 @@ func (c *Claimer) syncClaims() error {
 			c.RequestReconcile() // these changes are no longer pending
 			return err
 		}
+		c.markCommitted(requests)
 	}
 	return nil
+}
+
+// markCommitted records for Flush that the given number of requests have been sent. That does not
+// count while a reconciliation or a rejoin is outstanding.
+func (c *Claimer) markCommitted(requests uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if requests > c.committedRequests && c.joined && !c.reconcileRequested {
+		c.committedRequests, c.committedSequence = requests, c.sequence
+	}
 }
 
 // join registers this incarnation. Its sequence numbers start at 1.
@@ -305,8 +360,9 @@ func (c *Claimer) updateMetrics(f func(*ClaimerMetrics)) {
 }
 
 // takePending removes and encodes up to one proposal of changes. Releases come first, because
-// in a full directory they make the room for the claims.
-func (c *Claimer) takePending() (changes []byte, n int) {
+// in a full directory they make the room for the claims. If no changes remain, it also returns the
+// number of requests so far.
+func (c *Claimer) takePending() (changes []byte, n int, requests uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -331,7 +387,10 @@ func (c *Claimer) takePending() (changes []byte, n int) {
 		c.pending = map[placement.BlockKey]paging.PartSet{}
 		c.pendingGrew = false // a map does not shrink
 	}
-	return append(changes, claims...), n
+	if len(c.pending) == 0 {
+		requests = c.requests
+	}
+	return append(changes, claims...), n, requests
 }
 
 // sendBatch proposes changes until the outcome is known.
@@ -442,7 +501,7 @@ func (c *Claimer) reconcile() error {
 		differ = differ[n:]
 
 		// A repair of many buckets takes long, and must not hide new blocks until it ends.
-		if changes, n := c.takePending(); n > 0 {
+		if changes, n, _ := c.takePending(); n > 0 {
 			if err := c.sendBatch(changes, n); err != nil {
 				return err
 			}

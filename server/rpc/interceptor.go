@@ -35,6 +35,8 @@ var mutatingMethods = map[string]bool{
 	"UndrainNode":     true,
 	"ApplyPlan":       true,
 	"CancelPlan":      true,
+	"VerifyClaims":    true,
+	"ScrubPages":      true,
 }
 
 // interceptor limits, authorizes and measures calls, and converts their errors to gRPC statuses.

@@ -178,6 +178,10 @@ type GetStatusResponse struct {
 	Version string `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
 	// When it started.
 	Started *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=started,proto3" json:"started,omitempty"`
+	// Bytes of the Go heap that were live at the last garbage collection. Pages are not on the heap.
+	HeapBytes uint64 `protobuf:"varint,20,opt,name=heap_bytes,json=heapBytes,proto3" json:"heap_bytes,omitempty"`
+	// Running goroutines.
+	Goroutines uint64 `protobuf:"varint,21,opt,name=goroutines,proto3" json:"goroutines,omitempty"`
 	// "starting", "ready", "degraded" or "stopping".
 	State string `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`
 	// One line per problem, with its remedy. Empty: healthy.
@@ -260,6 +264,20 @@ func (x *GetStatusResponse) GetStarted() *timestamppb.Timestamp {
 		return x.Started
 	}
 	return nil
+}
+
+func (x *GetStatusResponse) GetHeapBytes() uint64 {
+	if x != nil {
+		return x.HeapBytes
+	}
+	return 0
+}
+
+func (x *GetStatusResponse) GetGoroutines() uint64 {
+	if x != nil {
+		return x.Goroutines
+	}
+	return 0
 }
 
 func (x *GetStatusResponse) GetState() string {
@@ -3834,17 +3852,324 @@ func (x *ListAuditResponse) GetRecords() []*AuditRecord {
 	return nil
 }
 
+// VerifyClaimsRequest is the request for VerifyClaims.
+type VerifyClaimsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Node id, 16 bytes. Empty: the responding node.
+	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	// Correct the directory. Otherwise nothing changes.
+	Repair        bool `protobuf:"varint,2,opt,name=repair,proto3" json:"repair,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyClaimsRequest) Reset() {
+	*x = VerifyClaimsRequest{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyClaimsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyClaimsRequest) ProtoMessage() {}
+
+func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyClaimsRequest.ProtoReflect.Descriptor instead.
+func (*VerifyClaimsRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *VerifyClaimsRequest) GetNode() []byte {
+	if x != nil {
+		return x.Node
+	}
+	return nil
+}
+
+func (x *VerifyClaimsRequest) GetRepair() bool {
+	if x != nil {
+		return x.Repair
+	}
+	return false
+}
+
+// VerifyClaimsResponse is the response of VerifyClaims.
+type VerifyClaimsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Blocks that the node stores.
+	Blocks uint64 `protobuf:"varint,1,opt,name=blocks,proto3" json:"blocks,omitempty"`
+	// Stored blocks that should be claimed but are not, so that peers miss them.
+	MissingClaims uint64 `protobuf:"varint,2,opt,name=missing_claims,json=missingClaims,proto3" json:"missing_claims,omitempty"`
+	// Claims for pages that the node does not store.
+	StaleClaims uint64 `protobuf:"varint,3,opt,name=stale_claims,json=staleClaims,proto3" json:"stale_claims,omitempty"`
+	// Discrepancies that a requested repair removed.
+	Repaired uint64 `protobuf:"varint,4,opt,name=repaired,proto3" json:"repaired,omitempty"`
+	// One line for each of the first discrepancies.
+	Details       []string `protobuf:"bytes,5,rep,name=details,proto3" json:"details,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyClaimsResponse) Reset() {
+	*x = VerifyClaimsResponse{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyClaimsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyClaimsResponse) ProtoMessage() {}
+
+func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyClaimsResponse.ProtoReflect.Descriptor instead.
+func (*VerifyClaimsResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *VerifyClaimsResponse) GetBlocks() uint64 {
+	if x != nil {
+		return x.Blocks
+	}
+	return 0
+}
+
+func (x *VerifyClaimsResponse) GetMissingClaims() uint64 {
+	if x != nil {
+		return x.MissingClaims
+	}
+	return 0
+}
+
+func (x *VerifyClaimsResponse) GetStaleClaims() uint64 {
+	if x != nil {
+		return x.StaleClaims
+	}
+	return 0
+}
+
+func (x *VerifyClaimsResponse) GetRepaired() uint64 {
+	if x != nil {
+		return x.Repaired
+	}
+	return 0
+}
+
+func (x *VerifyClaimsResponse) GetDetails() []string {
+	if x != nil {
+		return x.Details
+	}
+	return nil
+}
+
+// ScrubPagesRequest is the request for ScrubPages.
+type ScrubPagesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Node id, 16 bytes. Empty: the responding node.
+	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	// Drop damaged copies. Otherwise nothing changes.
+	Repair bool `protobuf:"varint,2,opt,name=repair,proto3" json:"repair,omitempty"`
+	// next_cursor of the previous response, or 0 to start.
+	Cursor uint64 `protobuf:"varint,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// Stop after the block that reaches this many bytes. The node also stops after about a second.
+	// 0: only that limit applies.
+	MaxBytes      uint64 `protobuf:"varint,4,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScrubPagesRequest) Reset() {
+	*x = ScrubPagesRequest{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScrubPagesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScrubPagesRequest) ProtoMessage() {}
+
+func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScrubPagesRequest.ProtoReflect.Descriptor instead.
+func (*ScrubPagesRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *ScrubPagesRequest) GetNode() []byte {
+	if x != nil {
+		return x.Node
+	}
+	return nil
+}
+
+func (x *ScrubPagesRequest) GetRepair() bool {
+	if x != nil {
+		return x.Repair
+	}
+	return false
+}
+
+func (x *ScrubPagesRequest) GetCursor() uint64 {
+	if x != nil {
+		return x.Cursor
+	}
+	return 0
+}
+
+func (x *ScrubPagesRequest) GetMaxBytes() uint64 {
+	if x != nil {
+		return x.MaxBytes
+	}
+	return 0
+}
+
+// ScrubPagesResponse is the response of ScrubPages. Each copy of a page counts separately.
+type ScrubPagesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Cursor for the next call. 0: the scrub is complete.
+	NextCursor uint64 `protobuf:"varint,1,opt,name=next_cursor,json=nextCursor,proto3" json:"next_cursor,omitempty"`
+	// Pages read.
+	Pages uint64 `protobuf:"varint,2,opt,name=pages,proto3" json:"pages,omitempty"`
+	// Their bytes.
+	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Pages that are corrupt or could not be read.
+	DamagedPages uint64 `protobuf:"varint,4,opt,name=damaged_pages,json=damagedPages,proto3" json:"damaged_pages,omitempty"`
+	// Damaged pages that a requested repair dropped.
+	Repaired uint64 `protobuf:"varint,5,opt,name=repaired,proto3" json:"repaired,omitempty"`
+	// One line for each of the first damaged pages.
+	Details       []string `protobuf:"bytes,6,rep,name=details,proto3" json:"details,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScrubPagesResponse) Reset() {
+	*x = ScrubPagesResponse{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScrubPagesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScrubPagesResponse) ProtoMessage() {}
+
+func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScrubPagesResponse.ProtoReflect.Descriptor instead.
+func (*ScrubPagesResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *ScrubPagesResponse) GetNextCursor() uint64 {
+	if x != nil {
+		return x.NextCursor
+	}
+	return 0
+}
+
+func (x *ScrubPagesResponse) GetPages() uint64 {
+	if x != nil {
+		return x.Pages
+	}
+	return 0
+}
+
+func (x *ScrubPagesResponse) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *ScrubPagesResponse) GetDamagedPages() uint64 {
+	if x != nil {
+		return x.DamagedPages
+	}
+	return 0
+}
+
+func (x *ScrubPagesResponse) GetRepaired() uint64 {
+	if x != nil {
+		return x.Repaired
+	}
+	return 0
+}
+
+func (x *ScrubPagesResponse) GetDetails() []string {
+	if x != nil {
+		return x.Details
+	}
+	return nil
+}
+
 var File_kvtier_v1_admin_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x15kvtier/v1/admin.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x12\n" +
-	"\x10GetStatusRequest\"\x91\x05\n" +
+	"\x10GetStatusRequest\"\xd0\x05\n" +
 	"\x11GetStatusResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\tR\aversion\x124\n" +
-	"\astarted\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\astarted\x12\x14\n" +
+	"\astarted\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\astarted\x12\x1d\n" +
+	"\n" +
+	"heap_bytes\x18\x14 \x01(\x04R\theapBytes\x12\x1e\n" +
+	"\n" +
+	"goroutines\x18\x15 \x01(\x04R\n" +
+	"goroutines\x12\x14\n" +
 	"\x05state\x18\x05 \x01(\tR\x05state\x12\x1a\n" +
 	"\bproblems\x18\x06 \x03(\tR\bproblems\x12 \n" +
 	"\vattachments\x18\a \x01(\rR\vattachments\x12)\n" +
@@ -4122,7 +4447,29 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05since\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\"E\n" +
 	"\x11ListAuditResponse\x120\n" +
-	"\arecords\x18\x01 \x03(\v2\x16.kvtier.v1.AuditRecordR\arecords*\x92\x03\n" +
+	"\arecords\x18\x01 \x03(\v2\x16.kvtier.v1.AuditRecordR\arecords\"A\n" +
+	"\x13VerifyClaimsRequest\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\fR\x04node\x12\x16\n" +
+	"\x06repair\x18\x02 \x01(\bR\x06repair\"\xae\x01\n" +
+	"\x14VerifyClaimsResponse\x12\x16\n" +
+	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12%\n" +
+	"\x0emissing_claims\x18\x02 \x01(\x04R\rmissingClaims\x12!\n" +
+	"\fstale_claims\x18\x03 \x01(\x04R\vstaleClaims\x12\x1a\n" +
+	"\brepaired\x18\x04 \x01(\x04R\brepaired\x12\x18\n" +
+	"\adetails\x18\x05 \x03(\tR\adetails\"t\n" +
+	"\x11ScrubPagesRequest\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\fR\x04node\x12\x16\n" +
+	"\x06repair\x18\x02 \x01(\bR\x06repair\x12\x16\n" +
+	"\x06cursor\x18\x03 \x01(\x04R\x06cursor\x12\x1b\n" +
+	"\tmax_bytes\x18\x04 \x01(\x04R\bmaxBytes\"\xbc\x01\n" +
+	"\x12ScrubPagesResponse\x12\x1f\n" +
+	"\vnext_cursor\x18\x01 \x01(\x04R\n" +
+	"nextCursor\x12\x14\n" +
+	"\x05pages\x18\x02 \x01(\x04R\x05pages\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12#\n" +
+	"\rdamaged_pages\x18\x04 \x01(\x04R\fdamagedPages\x12\x1a\n" +
+	"\brepaired\x18\x05 \x01(\x04R\brepaired\x12\x18\n" +
+	"\adetails\x18\x06 \x03(\tR\adetails*\x92\x03\n" +
 	"\aVerdict\x12\x17\n" +
 	"\x13VERDICT_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10VERDICT_HIT_HERE\x10\x01\x12\x14\n" +
@@ -4140,8 +4487,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x11VERDICT_IN_FLIGHT\x10\f\x12\x13\n" +
 	"\x0fVERDICT_UNKNOWN\x10\r\x12\x16\n" +
 	"\x12VERDICT_LEASE_LOST\x10\x0e\x12\x17\n" +
-	"\x13VERDICT_NOT_CLAIMED\x10\x0f2\x92\n" +
-	"\n" +
+	"\x13VERDICT_NOT_CLAIMED\x10\x0f2\xae\v\n" +
 	"\fAdminService\x12F\n" +
 	"\tGetStatus\x12\x1b.kvtier.v1.GetStatusRequest\x1a\x1c.kvtier.v1.GetStatusResponse\x12F\n" +
 	"\tListTiers\x12\x1b.kvtier.v1.ListTiersRequest\x1a\x1c.kvtier.v1.ListTiersResponse\x12I\n" +
@@ -4161,7 +4507,10 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\tListPlans\x12\x1b.kvtier.v1.ListPlansRequest\x1a\x1c.kvtier.v1.ListPlansResponse\x12I\n" +
 	"\n" +
 	"CancelPlan\x12\x1c.kvtier.v1.CancelPlanRequest\x1a\x1d.kvtier.v1.CancelPlanResponse\x12F\n" +
-	"\tListAudit\x12\x1b.kvtier.v1.ListAuditRequest\x1a\x1c.kvtier.v1.ListAuditResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
+	"\tListAudit\x12\x1b.kvtier.v1.ListAuditRequest\x1a\x1c.kvtier.v1.ListAuditResponse\x12O\n" +
+	"\fVerifyClaims\x12\x1e.kvtier.v1.VerifyClaimsRequest\x1a\x1f.kvtier.v1.VerifyClaimsResponse\x12I\n" +
+	"\n" +
+	"ScrubPages\x12\x1c.kvtier.v1.ScrubPagesRequest\x1a\x1d.kvtier.v1.ScrubPagesResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
 
 var (
 	file_kvtier_v1_admin_proto_rawDescOnce sync.Once
@@ -4176,7 +4525,7 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(Verdict)(0),                    // 0: kvtier.v1.Verdict
 	(*GetStatusRequest)(nil),        // 1: kvtier.v1.GetStatusRequest
@@ -4228,62 +4577,66 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*CancelPlanResponse)(nil),      // 47: kvtier.v1.CancelPlanResponse
 	(*ListAuditRequest)(nil),        // 48: kvtier.v1.ListAuditRequest
 	(*ListAuditResponse)(nil),       // 49: kvtier.v1.ListAuditResponse
-	nil,                             // 50: kvtier.v1.GetStatusResponse.CountersEntry
-	(*timestamppb.Timestamp)(nil),   // 51: google.protobuf.Timestamp
-	(Tier)(0),                       // 52: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 53: google.protobuf.Duration
-	(*PlanStep)(nil),                // 54: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 55: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 56: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 57: kvtier.v1.AuditRecord
+	(*VerifyClaimsRequest)(nil),     // 50: kvtier.v1.VerifyClaimsRequest
+	(*VerifyClaimsResponse)(nil),    // 51: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesRequest)(nil),       // 52: kvtier.v1.ScrubPagesRequest
+	(*ScrubPagesResponse)(nil),      // 53: kvtier.v1.ScrubPagesResponse
+	nil,                             // 54: kvtier.v1.GetStatusResponse.CountersEntry
+	(*timestamppb.Timestamp)(nil),   // 55: google.protobuf.Timestamp
+	(Tier)(0),                       // 56: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 57: google.protobuf.Duration
+	(*PlanStep)(nil),                // 58: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 59: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 60: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 61: kvtier.v1.AuditRecord
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	51, // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	50, // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	55, // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	54, // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
 	4,  // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
 	7,  // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
 	3,  // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
 	7,  // 5: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	52, // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	56, // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
 	8,  // 7: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
 	7,  // 8: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	52, // 9: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	56, // 9: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	13, // 10: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
 	13, // 11: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
 	14, // 12: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	52, // 13: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	53, // 14: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	53, // 15: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	52, // 16: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	56, // 13: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	57, // 14: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	57, // 15: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	56, // 16: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
 	17, // 17: kvtier.v1.ListAttachmentsResponse.attachments:type_name -> kvtier.v1.AttachmentInfo
-	53, // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	53, // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	57, // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	57, // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
 	20, // 20: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	51, // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	55, // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
 	7,  // 22: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	53, // 23: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
+	57, // 23: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
 	21, // 24: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
 	24, // 25: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
 	0,  // 26: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	54, // 27: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	58, // 27: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
 	29, // 28: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
 	30, // 29: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.PlanUnplaced
-	53, // 30: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	53, // 31: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	55, // 32: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	57, // 30: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	57, // 31: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	59, // 32: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
 	32, // 33: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	56, // 34: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	60, // 34: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
 	31, // 35: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
 	33, // 36: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	56, // 37: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	60, // 37: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
 	31, // 38: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	54, // 39: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	56, // 40: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	58, // 39: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	60, // 40: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
 	33, // 41: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
 	33, // 42: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
 	33, // 43: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	51, // 44: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	57, // 45: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	55, // 44: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	61, // 45: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
 	1,  // 46: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
 	5,  // 47: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
 	9,  // 48: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
@@ -4301,25 +4654,29 @@ var file_kvtier_v1_admin_proto_depIdxs = []int32{
 	44, // 60: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
 	46, // 61: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
 	48, // 62: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	2,  // 63: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	6,  // 64: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	10, // 65: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	12, // 66: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	16, // 67: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
-	19, // 68: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	23, // 69: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	26, // 70: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	28, // 71: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	35, // 72: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	37, // 73: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	39, // 74: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	41, // 75: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	43, // 76: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	45, // 77: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	47, // 78: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	49, // 79: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	63, // [63:80] is the sub-list for method output_type
-	46, // [46:63] is the sub-list for method input_type
+	50, // 63: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	52, // 64: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	2,  // 65: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	6,  // 66: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	10, // 67: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	12, // 68: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	16, // 69: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
+	19, // 70: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	23, // 71: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	26, // 72: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	28, // 73: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	35, // 74: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	37, // 75: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	39, // 76: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	41, // 77: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	43, // 78: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	45, // 79: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	47, // 80: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	49, // 81: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	51, // 82: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	53, // 83: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	65, // [65:84] is the sub-list for method output_type
+	46, // [46:65] is the sub-list for method input_type
 	46, // [46:46] is the sub-list for extension type_name
 	46, // [46:46] is the sub-list for extension extendee
 	0,  // [0:46] is the sub-list for field type_name
@@ -4342,7 +4699,7 @@ func file_kvtier_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   50,
+			NumMessages:   54,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

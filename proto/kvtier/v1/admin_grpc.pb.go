@@ -38,6 +38,8 @@ const (
 	AdminService_ListPlans_FullMethodName       = "/kvtier.v1.AdminService/ListPlans"
 	AdminService_CancelPlan_FullMethodName      = "/kvtier.v1.AdminService/CancelPlan"
 	AdminService_ListAudit_FullMethodName       = "/kvtier.v1.AdminService/ListAudit"
+	AdminService_VerifyClaims_FullMethodName    = "/kvtier.v1.AdminService/VerifyClaims"
+	AdminService_ScrubPages_FullMethodName      = "/kvtier.v1.AdminService/ScrubPages"
 )
 
 // AdminServiceClient is the client API for AdminService service.
@@ -84,6 +86,11 @@ type AdminServiceClient interface {
 	CancelPlan(ctx context.Context, in *CancelPlanRequest, opts ...grpc.CallOption) (*CancelPlanResponse, error)
 	// ListAudit returns the audit log, oldest first.
 	ListAudit(ctx context.Context, in *ListAuditRequest, opts ...grpc.CallOption) (*ListAuditResponse, error)
+	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes
+	// that are still being published are not reported.
+	VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error)
+	// ScrubPages verifies the checksums of the next pages of a node. The caller paces the calls.
+	ScrubPages(ctx context.Context, in *ScrubPagesRequest, opts ...grpc.CallOption) (*ScrubPagesResponse, error)
 }
 
 type adminServiceClient struct {
@@ -285,6 +292,26 @@ func (c *adminServiceClient) ListAudit(ctx context.Context, in *ListAuditRequest
 	return out, nil
 }
 
+func (c *adminServiceClient) VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(VerifyClaimsResponse)
+	err := c.cc.Invoke(ctx, AdminService_VerifyClaims_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ScrubPages(ctx context.Context, in *ScrubPagesRequest, opts ...grpc.CallOption) (*ScrubPagesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ScrubPagesResponse)
+	err := c.cc.Invoke(ctx, AdminService_ScrubPages_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServiceServer is the server API for AdminService service.
 // All implementations must embed UnimplementedAdminServiceServer
 // for forward compatibility.
@@ -329,6 +356,11 @@ type AdminServiceServer interface {
 	CancelPlan(context.Context, *CancelPlanRequest) (*CancelPlanResponse, error)
 	// ListAudit returns the audit log, oldest first.
 	ListAudit(context.Context, *ListAuditRequest) (*ListAuditResponse, error)
+	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes
+	// that are still being published are not reported.
+	VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error)
+	// ScrubPages verifies the checksums of the next pages of a node. The caller paces the calls.
+	ScrubPages(context.Context, *ScrubPagesRequest) (*ScrubPagesResponse, error)
 	mustEmbedUnimplementedAdminServiceServer()
 }
 
@@ -389,6 +421,12 @@ func (UnimplementedAdminServiceServer) CancelPlan(context.Context, *CancelPlanRe
 }
 func (UnimplementedAdminServiceServer) ListAudit(context.Context, *ListAuditRequest) (*ListAuditResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListAudit not implemented")
+}
+func (UnimplementedAdminServiceServer) VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method VerifyClaims not implemented")
+}
+func (UnimplementedAdminServiceServer) ScrubPages(context.Context, *ScrubPagesRequest) (*ScrubPagesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ScrubPages not implemented")
 }
 func (UnimplementedAdminServiceServer) mustEmbedUnimplementedAdminServiceServer() {}
 func (UnimplementedAdminServiceServer) testEmbeddedByValue()                      {}
@@ -692,6 +730,42 @@ func _AdminService_ListAudit_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_VerifyClaims_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(VerifyClaimsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).VerifyClaims(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_VerifyClaims_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).VerifyClaims(ctx, req.(*VerifyClaimsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ScrubPages_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ScrubPagesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ScrubPages(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ScrubPages_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ScrubPages(ctx, req.(*ScrubPagesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // AdminService_ServiceDesc is the grpc.ServiceDesc for AdminService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -754,6 +828,14 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListAudit",
 			Handler:    _AdminService_ListAudit_Handler,
+		},
+		{
+			MethodName: "VerifyClaims",
+			Handler:    _AdminService_VerifyClaims_Handler,
+		},
+		{
+			MethodName: "ScrubPages",
+			Handler:    _AdminService_ScrubPages_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

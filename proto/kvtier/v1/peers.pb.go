@@ -2068,7 +2068,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\rsession_bytes\x18\x04 \x01(\x04R\fsessionBytes\":\n" +
 	"\x0eEvacuateTarget\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes2\xa6\x0e\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes2\xc2\x0f\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12R\n" +
 	"\rGetHeldBlocks\x12\x1f.kvtier.v1.GetHeldBlocksRequest\x1a .kvtier.v1.GetHeldBlocksResponse\x12X\n" +
@@ -2091,7 +2091,10 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\bEvacuate\x12\x1a.kvtier.v1.EvacuateRequest\x1a\x1b.kvtier.v1.EvacuateResponse\x12M\n" +
 	"\x0fGetPlanProgress\x12!.kvtier.v1.GetPlanProgressRequest\x1a\x17.kvtier.v1.PlanProgress\x12X\n" +
 	"\x0fGetBlockHistory\x12!.kvtier.v1.GetBlockHistoryRequest\x1a\".kvtier.v1.GetBlockHistoryResponse\x12G\n" +
-	"\rGetNodeStatus\x12\x1f.kvtier.v1.GetNodeStatusRequest\x1a\x15.kvtier.v1.NodeStatus\x12R\n" +
+	"\rGetNodeStatus\x12\x1f.kvtier.v1.GetNodeStatusRequest\x1a\x15.kvtier.v1.NodeStatus\x12O\n" +
+	"\fVerifyClaims\x12\x1e.kvtier.v1.VerifyClaimsRequest\x1a\x1f.kvtier.v1.VerifyClaimsResponse\x12I\n" +
+	"\n" +
+	"ScrubPages\x12\x1c.kvtier.v1.ScrubPagesRequest\x1a\x1d.kvtier.v1.ScrubPagesResponse\x12R\n" +
 	"\rListInstances\x12\x1f.kvtier.v1.ListInstancesRequest\x1a .kvtier.v1.ListInstancesResponse\x12a\n" +
 	"\x12ResolveEventHashes\x12$.kvtier.v1.ResolveEventHashesRequest\x1a%.kvtier.v1.ResolveEventHashesResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
 
@@ -2154,14 +2157,18 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*MigrateSessionRequest)(nil),      // 42: kvtier.v1.MigrateSessionRequest
 	(*CancelMigrationRequest)(nil),     // 43: kvtier.v1.CancelMigrationRequest
 	(*GetBlockHistoryRequest)(nil),     // 44: kvtier.v1.GetBlockHistoryRequest
-	(*GetSessionResponse)(nil),         // 45: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 46: kvtier.v1.RetainSessionResponse
-	(*ShareSessionResponse)(nil),       // 47: kvtier.v1.ShareSessionResponse
-	(*MigrationPlan)(nil),              // 48: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 49: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 50: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 51: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 52: kvtier.v1.NodeStatus
+	(*VerifyClaimsRequest)(nil),        // 45: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 46: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 47: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 48: kvtier.v1.RetainSessionResponse
+	(*ShareSessionResponse)(nil),       // 49: kvtier.v1.ShareSessionResponse
+	(*MigrationPlan)(nil),              // 50: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 51: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 52: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 53: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 54: kvtier.v1.NodeStatus
+	(*VerifyClaimsResponse)(nil),       // 55: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 56: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	33, // 0: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
@@ -2198,32 +2205,36 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	23, // 31: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
 	44, // 32: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
 	24, // 33: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	25, // 34: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	27, // 35: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 36: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 37: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	5,  // 38: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	7,  // 39: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	9,  // 40: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	11, // 41: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	13, // 42: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	15, // 43: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	17, // 44: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	45, // 45: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	46, // 46: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	47, // 47: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
-	48, // 48: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	49, // 49: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	38, // 50: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	20, // 51: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	22, // 52: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	50, // 53: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	51, // 54: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	52, // 55: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	26, // 56: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	28, // 57: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	36, // [36:58] is the sub-list for method output_type
-	14, // [14:36] is the sub-list for method input_type
+	45, // 34: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	46, // 35: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	25, // 36: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	27, // 37: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	1,  // 38: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	3,  // 39: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	5,  // 40: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	7,  // 41: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	9,  // 42: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	11, // 43: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	13, // 44: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	15, // 45: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	17, // 46: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	47, // 47: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	48, // 48: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	49, // 49: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
+	50, // 50: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	51, // 51: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	38, // 52: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	20, // 53: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	22, // 54: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	52, // 55: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	53, // 56: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	54, // 57: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	55, // 58: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	56, // 59: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	26, // 60: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	28, // 61: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	38, // [38:62] is the sub-list for method output_type
+	14, // [14:38] is the sub-list for method input_type
 	14, // [14:14] is the sub-list for extension type_name
 	14, // [14:14] is the sub-list for extension extendee
 	0,  // [0:14] is the sub-list for field type_name

@@ -42,6 +42,8 @@ const (
 	PeerService_GetPlanProgress_FullMethodName    = "/kvtier.v1.PeerService/GetPlanProgress"
 	PeerService_GetBlockHistory_FullMethodName    = "/kvtier.v1.PeerService/GetBlockHistory"
 	PeerService_GetNodeStatus_FullMethodName      = "/kvtier.v1.PeerService/GetNodeStatus"
+	PeerService_VerifyClaims_FullMethodName       = "/kvtier.v1.PeerService/VerifyClaims"
+	PeerService_ScrubPages_FullMethodName         = "/kvtier.v1.PeerService/ScrubPages"
 	PeerService_ListInstances_FullMethodName      = "/kvtier.v1.PeerService/ListInstances"
 	PeerService_ResolveEventHashes_FullMethodName = "/kvtier.v1.PeerService/ResolveEventHashes"
 )
@@ -96,6 +98,10 @@ type PeerServiceClient interface {
 	GetBlockHistory(ctx context.Context, in *GetBlockHistoryRequest, opts ...grpc.CallOption) (*GetBlockHistoryResponse, error)
 	// GetNodeStatus returns the receiver's tiers, traffic and problems.
 	GetNodeStatus(ctx context.Context, in *GetNodeStatusRequest, opts ...grpc.CallOption) (*NodeStatus, error)
+	// VerifyClaims is forwarded to the node to be verified.
+	VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error)
+	// ScrubPages is forwarded to the node to be scrubbed.
+	ScrubPages(ctx context.Context, in *ScrubPagesRequest, opts ...grpc.CallOption) (*ScrubPagesResponse, error)
 	// ListInstances returns the engine instances that are registered with the receiver.
 	ListInstances(ctx context.Context, in *ListInstancesRequest, opts ...grpc.CallOption) (*ListInstancesResponse, error)
 	// ResolveEventHashes maps the 64-bit hashes in engine KV events to block hashes.
@@ -310,6 +316,26 @@ func (c *peerServiceClient) GetNodeStatus(ctx context.Context, in *GetNodeStatus
 	return out, nil
 }
 
+func (c *peerServiceClient) VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(VerifyClaimsResponse)
+	err := c.cc.Invoke(ctx, PeerService_VerifyClaims_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *peerServiceClient) ScrubPages(ctx context.Context, in *ScrubPagesRequest, opts ...grpc.CallOption) (*ScrubPagesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ScrubPagesResponse)
+	err := c.cc.Invoke(ctx, PeerService_ScrubPages_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *peerServiceClient) ListInstances(ctx context.Context, in *ListInstancesRequest, opts ...grpc.CallOption) (*ListInstancesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListInstancesResponse)
@@ -380,6 +406,10 @@ type PeerServiceServer interface {
 	GetBlockHistory(context.Context, *GetBlockHistoryRequest) (*GetBlockHistoryResponse, error)
 	// GetNodeStatus returns the receiver's tiers, traffic and problems.
 	GetNodeStatus(context.Context, *GetNodeStatusRequest) (*NodeStatus, error)
+	// VerifyClaims is forwarded to the node to be verified.
+	VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error)
+	// ScrubPages is forwarded to the node to be scrubbed.
+	ScrubPages(context.Context, *ScrubPagesRequest) (*ScrubPagesResponse, error)
 	// ListInstances returns the engine instances that are registered with the receiver.
 	ListInstances(context.Context, *ListInstancesRequest) (*ListInstancesResponse, error)
 	// ResolveEventHashes maps the 64-bit hashes in engine KV events to block hashes.
@@ -453,6 +483,12 @@ func (UnimplementedPeerServiceServer) GetBlockHistory(context.Context, *GetBlock
 }
 func (UnimplementedPeerServiceServer) GetNodeStatus(context.Context, *GetNodeStatusRequest) (*NodeStatus, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetNodeStatus not implemented")
+}
+func (UnimplementedPeerServiceServer) VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method VerifyClaims not implemented")
+}
+func (UnimplementedPeerServiceServer) ScrubPages(context.Context, *ScrubPagesRequest) (*ScrubPagesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ScrubPages not implemented")
 }
 func (UnimplementedPeerServiceServer) ListInstances(context.Context, *ListInstancesRequest) (*ListInstancesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListInstances not implemented")
@@ -841,6 +877,42 @@ func _PeerService_GetNodeStatus_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _PeerService_VerifyClaims_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(VerifyClaimsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).VerifyClaims(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_VerifyClaims_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).VerifyClaims(ctx, req.(*VerifyClaimsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PeerService_ScrubPages_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ScrubPagesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).ScrubPages(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_ScrubPages_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).ScrubPages(ctx, req.(*ScrubPagesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _PeerService_ListInstances_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListInstancesRequest)
 	if err := dec(in); err != nil {
@@ -963,6 +1035,14 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetNodeStatus",
 			Handler:    _PeerService_GetNodeStatus_Handler,
+		},
+		{
+			MethodName: "VerifyClaims",
+			Handler:    _PeerService_VerifyClaims_Handler,
+		},
+		{
+			MethodName: "ScrubPages",
+			Handler:    _PeerService_ScrubPages_Handler,
 		},
 		{
 			MethodName: "ListInstances",

@@ -146,3 +146,30 @@ func NodeStateName(s kvtierv1.NodeState) string {
 		return "unknown"
 	}
 }
+
+// ClaimedParts returns the parts of a block that a node claims, whatever the node's state.
+func (s *State) ClaimedParts(id placement.NodeID, k placement.BlockKey) paging.PartSet {
+	n := s.nodes[id]
+	if n == nil {
+		return paging.PartSet{}
+	}
+	return s.claims.partsOf(&k, n.number)
+}
+
+// ClaimsOf calls f with each block that a node claims in one of the Shards.
+func (s *State) ClaimsOf(id placement.NodeID, shard int, f func(placement.BlockKey)) {
+	n := s.nodes[id]
+	if n == nil {
+		return
+	}
+
+	// A wide part set takes several adjacent claims.
+	var last *placement.BlockKey
+	slots := s.claims.shards[shard].slots
+	for i := range slots {
+		if number, _ := splitTag(slots[i].node); number == n.number && (last == nil || *last != slots[i].key) {
+			last = &slots[i].key
+			f(*last)
+		}
+	}
+}

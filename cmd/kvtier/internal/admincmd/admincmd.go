@@ -20,6 +20,7 @@ func Commands(out *cli.Output, stderr io.Writer) []*cobra.Command {
 		newUndrain(out),
 		newRebalance(out, stderr),
 		newAudit(out),
+		newVerify(out, stderr),
 		newExplain(out),
 		newSessions(out),
 		newMigrate(out, stderr),

@@ -182,7 +182,7 @@ func newBlocksInspect(out *cli.Output, target *cli.Target) *cobra.Command {
 	}
 
 	cmd.Flags().BoolVar(&verify, "verify", false,
-		"verify the checksums of all stored copies; exit with 1 on a mismatch")
+		"verify the checksums of all stored copies; drop damaged ones and exit with 1")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 			block, pages, err := a.Block(ctx, args[0], verify)

@@ -4,18 +4,20 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"time"
 
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
 // statusLine is a progress line that updates in place on a terminal. Without a terminal, it logs
-// only when a plan pauses or resumes.
+// a line now and then.
 type statusLine struct {
 	w      io.Writer // nil unless the output is a terminal
 	log    io.Writer
 	shown  bool
 	paused bool
+	logged time.Time
 }
 
 func newStatusLine(w io.Writer) *statusLine {
@@ -25,7 +27,7 @@ func newStatusLine(w io.Writer) *statusLine {
 	return &statusLine{log: w}
 }
 
-// showPlan displays a plan's progress.
+// showPlan displays a plan's progress. Without a terminal, it logs when the plan pauses or resumes.
 func (l *statusLine) showPlan(p *admin.PlanStatus) {
 	l.show(planLine(p))
 	if paused := p.State == "paused"; paused != l.paused && !p.Ended() {
@@ -33,6 +35,15 @@ func (l *statusLine) showPlan(p *admin.PlanStatus) {
 		if l.w == nil {
 			fmt.Fprintln(l.log, planLine(p))
 		}
+	}
+}
+
+// showPeriodically displays line. Without a terminal, it logs at most one line per interval.
+func (l *statusLine) showPeriodically(line string, interval time.Duration) {
+	l.show(line)
+	if l.w == nil && time.Since(l.logged) >= interval {
+		l.logged = time.Now()
+		fmt.Fprintln(l.log, line)
 	}
 }
 

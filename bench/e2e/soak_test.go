@@ -1,0 +1,186 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"text/tabwriter"
+	"time"
+
+	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/workload"
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+)
+
+// survivor is the node that the soak test never kills, so that its leaks accumulate.
+const survivor = 0
+
+// resourceUse is one sample of a daemon's resources.
+type resourceUse struct {
+	heapMiB, goroutines, descriptors float64
+}
+
+func (c *faultCluster) resourceUse(node int) resourceUse {
+	s, err := c.Fleet.Status(c.t.Context(), node)
+	c.must(err)
+	descriptors, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", c.Fleet.Nodes[node].Daemon.PID()))
+	c.must(err)
+	return resourceUse{
+		heapMiB:     float64(s.HeapBytes) / (1 << 20),
+		goroutines:  float64(s.Goroutines),
+		descriptors: float64(len(descriptors)),
+	}
+}
+
+// injectRandomFault kills, pauses or partitions a node, undoes that, and describes what it did.
+func (c *faultCluster) injectRandomFault(random *rand.Rand, victim int) string {
+	n := c.Fleet.Nodes[victim]
+	duration := time.Duration(1+random.IntN(12)) * time.Second
+
+	switch kind := random.IntN(4); {
+	case kind == 0 && victim != survivor:
+		c.killAndRestart(victim)
+		return "kill"
+
+	case kind == 1 && c.net != nil:
+		c.net.ip(c.net.hub(), "link set %s down", c.net.port(victim))
+		c.pause(duration)
+		c.net.ip(c.net.hub(), "link set %s up", c.net.port(victim))
+		return fmt.Sprint("partition ", duration)
+
+	case kind == 2 && c.net != nil:
+		c.net.tc("qdisc add dev %s root blackhole", c.net.port(victim))
+		c.pause(duration)
+		c.net.tc("qdisc del dev %s root", c.net.port(victim))
+		return fmt.Sprint("one-way partition ", duration)
+	}
+
+	n.BeginOutage()
+	c.must(syscall.Kill(n.Daemon.PID(), syscall.SIGSTOP))
+	c.pause(duration)
+	c.must(syscall.Kill(n.Daemon.PID(), syscall.SIGCONT))
+	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[victim], c.Namespace()))
+	n.EndOutage()
+	return fmt.Sprint("pause ", duration)
+}
+
+// soakRound appends to a new session, injects a fault, and checks that the session survived.
+func (c *faultCluster) soakRound(random *rand.Rand, round int) (fault string) {
+	ctx, cancel := context.WithTimeout(c.t.Context(), 3*bench.RecoveryTimeout)
+	defer cancel()
+
+	owner, victim := random.IntN(faultNodes), random.IntN(faultNodes)
+	name := fmt.Sprint("soak-", round)
+	hashes, err := c.StoreProbes(ctx, owner, bench.ProbeBlocks, true)
+	c.must(err)
+	e := c.Engines[owner]
+	s, err := e.Client.OpenSession(ctx, client.SessionOptions{Name: name, Namespace: e.Namespace})
+	c.must(err)
+	c.must(s.Append(0, hashes))
+	c.must(s.Wait(ctx))
+	s.Close()
+
+	fault = c.injectRandomFault(random, victim) + " of " + harness.NodeName(victim)
+	c.must(c.Fleet.AwaitStable(ctx))
+	c.checkSessionUsable(ctx, c.awaitOwner(ctx, name), name, hashes)
+	return fault
+}
+
+// The cluster runs under load and random faults for $KVTIER_SOAK, such as "20m". It must serve
+// correct pages, keep every acknowledged append, and not leak memory, goroutines or descriptors.
+func TestSoak(t *testing.T) {
+	skipIfShort(t)
+	duration := 30 * time.Second
+	if text := os.Getenv("KVTIER_SOAK"); text != "" {
+		var err error
+		if duration, err = time.ParseDuration(text); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	var table strings.Builder
+	w := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
+	fmt.Fprintln(w, "time\tfault\trequests\theap MiB/goroutines/descriptors of n1\tn2\tn3")
+	defer func() {
+		w.Flush()
+		t.Logf("\n%s", &table)
+	}()
+
+	c := startFaultCluster(t, nil)
+	random := rand.New(rand.NewPCG(c.Config.Seed, 0))
+	var samples []resourceUse
+	for round, start := 0, time.Now(); time.Since(start) < duration; round++ {
+		fault := c.soakRound(random, round)
+
+		fmt.Fprintf(w, "%v\t%s\t%d", time.Since(start).Round(time.Second), fault, c.Stats.Served.Load())
+		for node := range faultNodes {
+			use := c.resourceUse(node)
+			fmt.Fprintf(w, "\t%.0f/%.0f/%.0f", use.heapMiB, use.goroutines, use.descriptors)
+			if node == survivor {
+				samples = append(samples, use)
+			}
+		}
+		fmt.Fprintln(w)
+	}
+
+	if failed, wrong := c.Stats.Failed.Load(), c.Stats.Wrong.Load(); failed != 0 || wrong != 0 {
+		t.Errorf("%d requests failed, %d pages wrong: %v", failed, wrong, c.Stats.Errors())
+	}
+	c.verifyAllNodes()
+	checkNoGrowth(t, samples)
+}
+
+// verifyAllNodes compares the directory with every node's blocks and scrubs them, under load.
+func (c *faultCluster) verifyAllNodes() {
+	a, err := admin.Open(client.Config{Socket: c.Fleet.Nodes[survivor].Daemon.Socket()})
+	c.must(err)
+	defer a.Close()
+
+	nodes, err := a.Nodes(c.t.Context())
+	c.must(err)
+	for _, n := range nodes {
+		v, err := a.Verify(c.t.Context(), n.Node, admin.VerifyOptions{Scrub: true}, func(admin.Verification) {})
+		if err != nil || v.Discrepancies() > 0 || v.ScrubbedPages == 0 {
+			c.t.Errorf("verify %s: %+v, %v", n.Name, v, err)
+		}
+	}
+}
+
+// checkNoGrowth compares the last quarter of the samples with the second. The first is warm-up.
+func checkNoGrowth(t *testing.T, samples []resourceUse) {
+	quarter := len(samples) / 4
+	if quarter < 5 {
+		t.Log("the run is too short to detect leaks")
+		return
+	}
+
+	for _, resource := range []struct {
+		name  string
+		value func(resourceUse) float64
+		slack float64
+	}{
+		{"heap MiB", func(u resourceUse) float64 { return u.heapMiB }, 32},
+		{"goroutines", func(u resourceUse) float64 { return u.goroutines }, 15},
+		{"descriptors", func(u resourceUse) float64 { return u.descriptors }, 10},
+	} {
+		var values []float64
+		for _, use := range samples {
+			values = append(values, resource.value(use))
+		}
+
+		// Minimums ignore the work that was in progress when a sample was taken.
+		early, late := slices.Min(values[quarter:2*quarter]), slices.Min(values[len(values)-quarter:])
+		if late > early+resource.slack {
+			t.Errorf("%s grew from %.0f to %.0f", resource.name, early, late)
+		}
+	}
+}

@@ -1,0 +1,131 @@
+package admin
+
+import (
+	"context"
+	"encoding/hex"
+	"fmt"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+const (
+	// verifyCallTimeout allows for several scans of an index with millions of blocks.
+	verifyCallTimeout = 2 * time.Minute
+	// scrubCallsPerSecond keeps the bursts of a rate-limited scrub short.
+	scrubCallsPerSecond = 10
+	maxVerifyDetails    = 20
+)
+
+// VerifyOptions selects what Verify does beyond comparing claims.
+type VerifyOptions struct {
+	Scrub          bool  // also verify the checksum of every stored page
+	BytesPerSecond int64 // limits the scrub; 0 is unlimited
+	Repair         bool  // correct the claims and drop damaged pages
+}
+
+// Verification is the result of verifying one node. Each copy of a page counts separately.
+type Verification struct {
+	Blocks        uint64   `json:"blocks"`
+	MissingClaims uint64   `json:"missing_claims"` // stored blocks that peers cannot find
+	StaleClaims   uint64   `json:"stale_claims"`   // claims for pages that are not stored
+	ScrubbedPages uint64   `json:"scrubbed_pages"`
+	ScrubbedBytes uint64   `json:"scrubbed_bytes"`
+	DamagedPages  uint64   `json:"damaged_pages"`
+	Repaired      uint64   `json:"repaired"`
+	Details       []string `json:"details"` // one line for each of the first discrepancies
+}
+
+// Discrepancies returns the number of discrepancies found, including repaired ones.
+func (v *Verification) Discrepancies() uint64 {
+	return v.MissingClaims + v.StaleClaims + v.DamagedPages
+}
+
+func (v *Verification) addDetails(lines []string) {
+	v.Details = append(v.Details, lines...)
+	v.Details = v.Details[:min(len(v.Details), maxVerifyDetails)]
+}
+
+// Verify compares a node's claims in the directory with the blocks that it stores, and optionally
+// scrubs its pages. node is a full ID in hex, or empty for the connected node. progress receives the
+// totals after each step. With an error, the result covers the steps that completed.
+func (c *Client) Verify(
+	ctx context.Context,
+	node string,
+	o VerifyOptions,
+	progress func(Verification),
+) (Verification, error) {
+	v := Verification{Details: []string{}}
+	id, err := hex.DecodeString(node)
+	if err != nil {
+		return v, fmt.Errorf("node ID %q is not hexadecimal: %w", node, paging.ErrInvalid)
+	}
+
+	// A node without quorum cannot check its claims, but its pages can still be scrubbed.
+	claimsErr := c.verifyClaims(ctx, id, o, &v)
+	progress(v)
+	if o.Scrub {
+		if err := c.scrub(ctx, id, o, &v, progress); err != nil {
+			return v, err
+		}
+	}
+	return v, claimsErr
+}
+
+func (c *Client) verifyClaims(ctx context.Context, node []byte, o VerifyOptions, v *Verification) error {
+	ctx, cancel := context.WithTimeout(ctx, verifyCallTimeout)
+	defer cancel()
+
+	resp, err := callUnary(ctx, c, "compare claims", c.service.VerifyClaims,
+		&kvtierv1.VerifyClaimsRequest{Node: node, Repair: o.Repair})
+	v.Blocks = resp.GetBlocks()
+	v.MissingClaims = resp.GetMissingClaims()
+	v.StaleClaims = resp.GetStaleClaims()
+	v.Repaired = resp.GetRepaired()
+	v.addDetails(resp.GetDetails())
+	return err
+}
+
+func (c *Client) scrub(
+	ctx context.Context,
+	node []byte,
+	o VerifyOptions,
+	v *Verification,
+	progress func(Verification),
+) error {
+	req := &kvtierv1.ScrubPagesRequest{Node: node, Repair: o.Repair}
+	if o.BytesPerSecond > 0 {
+		req.MaxBytes = uint64(max(1, o.BytesPerSecond/scrubCallsPerSecond))
+	}
+
+	for {
+		start := time.Now()
+		callCtx, cancel := context.WithTimeout(ctx, verifyCallTimeout)
+		resp, err := callUnary(callCtx, c, "scrub pages", c.service.ScrubPages, req)
+		cancel()
+		if err != nil {
+			return err
+		}
+
+		v.ScrubbedPages += resp.GetPages()
+		v.ScrubbedBytes += resp.GetBytes()
+		v.DamagedPages += resp.GetDamagedPages()
+		v.Repaired += resp.GetRepaired()
+		v.addDetails(resp.GetDetails())
+		progress(*v)
+		if req.Cursor = resp.GetNextCursor(); req.Cursor == 0 {
+			return nil
+		}
+
+		// Each step is paced by itself, so a slow one is not followed by a burst.
+		if o.BytesPerSecond > 0 {
+			share := time.Duration(float64(resp.GetBytes()) / float64(o.BytesPerSecond) * float64(time.Second))
+			select {
+			case <-ctx.Done():
+				return ctx.Err()
+			case <-time.After(share - time.Since(start)):
+			}
+		}
+	}
+}

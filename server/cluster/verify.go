@@ -1,0 +1,179 @@
+package cluster
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
+)
+
+const (
+	// maxDiscrepancies limits the memory of a comparison. Further discrepancies are not reported,
+	// but a repair covers them too.
+	maxDiscrepancies = 1 << 18
+
+	// A discrepancy must survive this many rechecks, each after the change feed has had time to
+	// deliver and the claimer has been flushed.
+	confirmations     = 2
+	changeFeedDelay   = 100 * time.Millisecond
+	claimFlushTimeout = 20 * time.Second
+)
+
+// Discrepancy is a block whose claim in the directory differs from what the node stores.
+type Discrepancy struct {
+	Key     placement.BlockKey
+	ID      paging.BlockID // zero if nothing is stored, because a Key cannot be reversed
+	Stored  paging.PartSet
+	Claimed paging.PartSet
+}
+
+// Stale reports whether the claim names a page that is not stored. Otherwise a claim is missing.
+func (d *Discrepancy) Stale() bool { return !d.Claimed.Minus(d.Stored).IsEmpty() }
+
+// ClaimReport is the result of VerifyClaims.
+type ClaimReport struct {
+	Blocks        int // stored blocks
+	Discrepancies []Discrepancy
+	Repaired      int
+}
+
+// VerifyClaims compares this node's claims in the directory with the blocks that it stores. It is
+// exact under load: changes that are still being published are not reported, and neither are blocks
+// beyond the claim budget. Only with repair does it change the directory.
+//
+// It returns paging.ErrUnavailable without a quorum, or while another call is running.
+func (n *Node) VerifyClaims(ctx context.Context, repair bool) (ClaimReport, error) {
+	p := n.claims
+	if _, ok := n.Directory().Leader(); !ok {
+		return ClaimReport{}, fmt.Errorf("verify claims: the directory has no leader: %w", paging.ErrUnavailable)
+	}
+	if p.verifying.Swap(true) {
+		return ClaimReport{}, fmt.Errorf("verify claims: another verification is running: %w", paging.ErrUnavailable)
+	}
+	defer p.verifying.Store(false)
+
+	if err := p.flush(ctx); err != nil {
+		return ClaimReport{}, err
+	}
+	blocks, suspects := p.findSuspects()
+	if err := p.confirm(ctx, suspects); err != nil {
+		return ClaimReport{}, err
+	}
+
+	report := ClaimReport{Blocks: blocks, Discrepancies: slices.Collect(maps.Values(suspects))}
+	if !repair || len(suspects) == 0 {
+		return report, nil
+	}
+
+	p.log.Warn("repairing claims that differ from the stored blocks", "blocks", len(suspects))
+	p.claimer.RequestReconcile()
+	err := p.confirm(ctx, suspects)
+	report.Repaired = len(report.Discrepancies) - len(suspects)
+	return report, err
+}
+
+// flush waits until the local replica reflects the changes that the tiers have made so far.
+func (p *claimPublisher) flush(ctx context.Context) error {
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(changeFeedDelay):
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, claimFlushTimeout)
+	defer cancel()
+	return p.claimer.Flush(ctx)
+}
+
+// findSuspects scans the tiers and then the directory. Both change meanwhile, so the discrepancies
+// that it returns must be confirmed.
+func (p *claimPublisher) findSuspects() (blocks int, suspects map[placement.BlockKey]Discrepancy) {
+	suspects = map[placement.BlockKey]Discrepancy{}
+	add := func(d Discrepancy) {
+		if len(suspects) < maxDiscrepancies {
+			suspects[d.Key] = d
+		}
+	}
+
+	// Keys are uniform hashes, so 8 bytes are enough to remember a block.
+	var stored []uint64
+	p.hier.HeldBlocks(func(b tier.HeldBlock) {
+		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
+		stored = append(stored, binary.LittleEndian.Uint64(key[:]))
+
+		d := Discrepancy{Key: key, ID: b.ID, Stored: b.Parts, Claimed: p.claimedParts(key)}
+		if p.isFault(&d) {
+			add(d)
+		}
+	})
+	slices.Sort(stored)
+
+	var keys []placement.BlockKey
+	for shard := range dirstate.Shards {
+		keys = keys[:0]
+		p.directory.Read(func(s *dirstate.State) {
+			s.ClaimsOf(p.self, shard, func(key placement.BlockKey) { keys = append(keys, key) })
+		})
+
+		for _, key := range keys {
+			if _, found := slices.BinarySearch(stored, binary.LittleEndian.Uint64(key[:])); !found {
+				add(Discrepancy{Key: key, Claimed: p.claimedParts(key)})
+			}
+		}
+	}
+	return len(stored), suspects
+}
+
+// confirm removes the suspects that change or disappear once pending claims are published.
+func (p *claimPublisher) confirm(ctx context.Context, suspects map[placement.BlockKey]Discrepancy) error {
+	for round := 0; round < confirmations && len(suspects) > 0; round++ {
+		if err := p.flush(ctx); err != nil {
+			return err
+		}
+
+		// Check the claims on both sides of the scan, so that a block that comes and goes during the
+		// scan is not mistaken for one that never changed.
+		claimChanged := func(key placement.BlockKey, d Discrepancy) bool { return p.claimedParts(key) != d.Claimed }
+		maps.DeleteFunc(suspects, claimChanged)
+		if len(suspects) == 0 {
+			break
+		}
+
+		stored := map[placement.BlockKey]paging.PartSet{}
+		p.hier.HeldBlocks(func(b tier.HeldBlock) {
+			key := ClaimKey(b.ID.Namespace, b.ID.Hash)
+			if _, suspect := suspects[key]; suspect {
+				stored[key] = b.Parts
+			}
+		})
+
+		maps.DeleteFunc(suspects, func(key placement.BlockKey, d Discrepancy) bool {
+			return stored[key] != d.Stored || claimChanged(key, d) || !p.isFault(&d)
+		})
+	}
+	return nil
+}
+
+func (p *claimPublisher) claimedParts(key placement.BlockKey) (parts paging.PartSet) {
+	p.directory.Read(func(s *dirstate.State) { parts = s.ClaimedParts(p.self, key) })
+	return parts
+}
+
+// isFault reports whether a claim is wrong, rather than right or left out on purpose.
+func (p *claimPublisher) isFault(d *Discrepancy) bool {
+	if d.Claimed == d.Stored {
+		return false
+	}
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	claimsEverything := !p.overflowed && !p.drained && p.unclaimed.Load() == 0
+	return d.Stale() || claimsEverything || p.claimed.Has(d.Key)
+}

@@ -1,0 +1,148 @@
+package tier
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+)
+
+// maxScrubTime ends a call of Scrub, so that its caller can report progress.
+const maxScrubTime = time.Second
+
+// ScrubRequest selects the next blocks to scrub.
+type ScrubRequest struct {
+	Cursor   uint64 // ScrubResult.Next of the previous call, or 0 to start
+	MaxBytes int64  // stop after the block that reaches this many bytes; 0 means no limit
+	Repair   bool   // drop damaged copies
+}
+
+// ScrubResult is the outcome of one call of Scrub. Each copy of a page counts separately.
+type ScrubResult struct {
+	Next    uint64 // 0 if no blocks remain
+	Pages   int64
+	Bytes   int64
+	Damaged []DamagedPage
+}
+
+// DamagedPage is a copy of a page that is corrupt or could not be read.
+type DamagedPage struct {
+	Block paging.BlockID
+	PageInfo
+}
+
+// Scrub verifies every copy of the next blocks in index order, for about a second at most. A series
+// of calls covers each block that stays stored. Reads yield to fetches and bypass the cache, so
+// without Repair a scrub changes neither what is stored nor the eviction order.
+//
+// It returns paging.ErrInvalid for a bad cursor, paging.ErrClosed, or ctx's error.
+func (h *Hierarchy) Scrub(ctx context.Context, req ScrubRequest) (ScrubResult, error) {
+	if req.Cursor >= math.MaxInt32 {
+		return ScrubResult{}, fmt.Errorf("cursor %d is out of range: %w", req.Cursor, paging.ErrInvalid)
+	}
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	var result ScrubResult
+	index := h.catalog.index
+	v := &verifier{repair: req.Repair}
+	deadline := time.Now().Add(maxScrubTime)
+	for id := blockID(req.Cursor + 1); id <= index.blocks.last; id++ {
+		// Hold a reference across the unlock, because the record may be freed or reused.
+		ref := index.at(id).ref()
+		h.mu.yield(1)
+		if h.life.closed {
+			return ScrubResult{}, paging.ErrClosed
+		}
+		b := index.resolve(ref)
+		if b == nil {
+			continue
+		}
+
+		name := paging.BlockID{Namespace: index.namespaceOf(b).id, Hash: b.hash}
+		for _, page := range h.inspectPagesLocked(ctx, b, v) {
+			result.Pages++
+			result.Bytes += page.Bytes
+			if page.Verdict != verdictOK {
+				result.Damaged = append(result.Damaged, DamagedPage{Block: name, PageInfo: page})
+			}
+		}
+
+		// Interrupted reads say nothing about their pages.
+		if h.life.closed {
+			return ScrubResult{}, paging.ErrClosed
+		}
+		if err := ctx.Err(); err != nil {
+			return ScrubResult{}, err
+		}
+
+		if (req.MaxBytes > 0 && result.Bytes >= req.MaxBytes) || time.Now().After(deadline) {
+			result.Next = uint64(id)
+			break
+		}
+	}
+	return result, nil
+}
+
+// VerifyPage rechecks the block of a page that a peer reported as corrupt, and drops any bad copy.
+func (h *Hierarchy) VerifyPage(ctx context.Context, id paging.PageID) {
+	_, _, _ = h.Block(ctx, id.BlockID, true) // an error means that the block is gone already
+}
+
+const verdictOK = "ok"
+
+// verifier holds the settings and the read buffer of a series of page checks.
+type verifier struct {
+	repair bool
+	buffer []byte
+}
+
+// verifyLocked checks the copy of a page in l, and sets page.Verdict and page.Dropped. The caller has
+// pinned b in RAM. The lock is released while reading.
+func (h *Hierarchy) verifyLocked(ctx context.Context, v *verifier, l *level, b *block, page *PageInfo) {
+	page.Verdict = verdictOK
+	if l == h.catalog.ram {
+		h.verifyRAMLocked(v, b, page)
+		return
+	}
+
+	if int64(len(v.buffer)) < page.Bytes {
+		v.buffer = shm.AlignedBytes(int(page.Bytes))
+	}
+	ref := l.ref(b, page.Part)
+	f := &flow{priority: migrationPriority, keepDamaged: !v.repair}
+	_, err := h.scheduler.readLocked(ctx, f, l, b, page.Part, v.buffer[:page.Bytes])
+	if err == nil {
+		return
+	}
+	v.buffer = nil // an abandoned read may still write to it
+
+	// A read also fails if the page was removed, and its slot reused, while the read was queued.
+	page.Dropped = f.discardedPages > 0
+	if page.Dropped || l.ref(b, page.Part) == ref {
+		page.Verdict = err.Error()
+	}
+}
+
+func (h *Hierarchy) verifyRAMLocked(v *verifier, b *block, page *PageInfo) {
+	c := h.catalog
+	data := c.ram.arena.Bytes(c.ram.ref(b, page.Part), uint32(page.Bytes))
+
+	h.mu.Unlock()
+	sum := paging.Checksum(data)
+	h.mu.Lock()
+	if sum == page.Sum {
+		return
+	}
+
+	page.Verdict = fmt.Sprintf("checksum %016x, want %016x", sum, page.Sum)
+	if v.repair {
+		h.cfg.Logger.Error("dropping a corrupt page from RAM", "block", b.hash.Short(), "part", page.PartName)
+		c.discardPage(c.ram, b, page.Part)
+		page.Dropped = true
+	}
+}
