@@ -64,6 +64,7 @@ func (s *Service) Append(
 
 		// The session's next request may be about to arrive, so copy the pages during the commit.
 		if hasSource && source != s.cfg.Self {
+			//nolint:contextcheck // the copy outlives the call
 			s.runInBackground(func() { s.puller.pull(rec, source, oldLen, added) })
 		}
 
