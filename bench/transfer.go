@@ -64,7 +64,7 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 				return err
 			}
 			at = b.link.Address(i)
-			args = append(args, "--insecure")
+			args = append(args, "--insecure-listener", "peer,gossip")
 		}
 
 		args = append(args, "--peer-listen", at+":0", "--gossip-listen", at+":0")
@@ -108,7 +108,7 @@ func (b *transfer) openStream(ctx context.Context, dir string) error {
 		if node.Program, err = b.link.WrapProgram(0, b.cfg.Node.Program); err != nil {
 			return err
 		}
-		args = []string{"--http-listen", "off", "--listen", b.link.Address(0) + ":0", "--insecure"}
+		args = []string{"--http-listen", "off", "--listen", b.link.Address(0) + ":0", "--insecure-listener", "grpc"}
 		reader.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
 			return b.link.Dial(ctx, 1, network, address)
 		}

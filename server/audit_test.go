@@ -58,6 +58,7 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		cfg := clusterConfig(t, join)
 		cfg.Name = name
 		cfg.Tenants = tenants
+		allowPlaintextPeers(&cfg)
 		return cfg
 	}
 

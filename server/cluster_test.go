@@ -512,7 +512,7 @@ func TestWildcardListeners(t *testing.T) {
 		cfg.Listen = "0.0.0.0:0"
 		cfg.PeerListen = "0.0.0.0:0"
 		cfg.GossipListen = "0.0.0.0:0"
-		cfg.Insecure = true
+		cfg.InsecureListeners = []string{"grpc", "peer", "gossip"}
 		cfg.PeerAdvertise = advertise
 		return startNode(t, cfg)
 	}

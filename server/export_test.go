@@ -10,6 +10,15 @@ import (
 // Attachments returns the node's attachment manager.
 func (s *Server) Attachments() *attach.Manager { return s.attachments.Load() }
 
+// HTTPPatterns returns the patterns of all HTTP routes.
+func (s *Server) HTTPPatterns() (patterns []string) {
+	api, metrics := s.httpRoutes()
+	for _, route := range append(api, metrics...) {
+		patterns = append(patterns, route.Pattern)
+	}
+	return patterns
+}
+
 // Hierarchy returns the node's cache.
 func (s *Server) Hierarchy() *tier.Hierarchy { return s.tiers.hier }
 

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"log/slog"
 	"net"
@@ -9,18 +10,23 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/kvtier/kvtier/server/admission"
 )
 
 // httpServer serves the metrics, health and router endpoints.
 type httpServer struct {
 	listener net.Listener
+	mux      *http.ServeMux
 	server   *http.Server
 }
 
-// newHTTPServer takes ownership of l. It counts connections that do not speak HTTP in refused.
-func newHTTPServer(l net.Listener, mux http.Handler, refused *atomic.Uint64, log *slog.Logger) *httpServer {
+// newHTTPServer takes ownership of l, whose connections must come from a gate. It counts those that
+// do not speak HTTP in refused.
+func newHTTPServer(l net.Listener, refused *atomic.Uint64, log *slog.Logger) *httpServer {
+	mux := http.NewServeMux()
 	tracker := &httpConnTracker{open: map[net.Conn]*connActivity{}, refused: refused}
-	return &httpServer{l, &http.Server{
+	return &httpServer{l, mux, &http.Server{
 		Handler:           tracker.markRequests(mux),
 		ConnContext:       tracker.onConnect,
 		ConnState:         tracker.onStateChange,
@@ -28,7 +34,7 @@ func newHTTPServer(l net.Listener, mux http.Handler, refused *atomic.Uint64, log
 		ReadTimeout:       10 * time.Second,
 		WriteTimeout:      30 * time.Second,
 		IdleTimeout:       2 * time.Minute,
-		MaxHeaderBytes:    16 << 10,
+		MaxHeaderBytes:    8 << 10,
 		ErrorLog:          slog.NewLogLogger(log.Handler(), slog.LevelDebug), // any stranger can fail a TLS handshake
 	}}
 }
@@ -44,6 +50,7 @@ type httpConnTracker struct {
 
 // connActivity records what a connection has sent.
 type connActivity struct {
+	socket      *admission.Conn
 	sentData    bool // guarded by httpConnTracker.mu
 	sentRequest atomic.Bool
 }
@@ -52,7 +59,12 @@ type activityKey struct{}
 
 // onConnect starts tracking a connection.
 func (r *httpConnTracker) onConnect(ctx context.Context, c net.Conn) context.Context {
-	t := new(connActivity)
+	socket := c
+	if secure, ok := c.(*tls.Conn); ok {
+		socket = secure.NetConn()
+	}
+	t := &connActivity{socket: socket.(*admission.Conn)}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.open[c] = t
@@ -62,8 +74,13 @@ func (r *httpConnTracker) onConnect(ctx context.Context, c net.Conn) context.Con
 // markRequests wraps h to record that a connection delivered a valid request.
 func (r *httpConnTracker) markRequests(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
-		if t, ok := req.Context().Value(activityKey{}).(*connActivity); ok {
-			t.sentRequest.Store(true)
+		t := req.Context().Value(activityKey{}).(*connActivity)
+		t.sentRequest.Store(true)
+		t.socket.EndHandshake() // net/http bounds the rest
+
+		// An anonymous connection serves one request. httpGuard undoes this if it authenticates.
+		if t.socket.Anonymous() {
+			w.Header().Set("Connection", "close")
 		}
 		h.ServeHTTP(w, req)
 	})

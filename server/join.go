@@ -37,8 +37,29 @@ type joiner struct {
 	dir       *datadir.Dir
 	identity  datadir.Identity
 	tls       *peer.TLS // nil for plaintext
+	gossipKey []byte    // nil for plaintext
 	addresses config.Addresses
 	record    *datadir.ClusterRecord // nil until a new node has found its cluster
+}
+
+// loadSecrets sets up the protection of the peer port and of gossip. A listener that must admit
+// nobody gets a secret that exists only in this process.
+func (j *joiner) loadSecrets(certs *auth.CertReloader, m config.Membership) (err error) {
+	switch {
+	case j.cfg.GossipKey != "":
+		j.gossipKey, err = auth.ReadGossipKey(j.cfg.GossipKey)
+	case j.cfg.IsClosed(config.GossipListener, m):
+		j.gossipKey, err = auth.ParseGossipKey(auth.NewGossipKey())
+	}
+	if err != nil {
+		return fmt.Errorf("gossip-key: %w", err)
+	}
+
+	if j.cfg.IsClosed(config.PeerListener, m) {
+		j.tls, err = auth.ClosedPeerConfig()
+		return err
+	}
+	return j.useCertificates(certs)
 }
 
 // useCertificates enables mutual TLS if a CA is configured. It rejects a certificate that does not
@@ -168,7 +189,7 @@ type probeResult struct {
 
 func (j *joiner) probe(ctx context.Context, address string) probeResult {
 	intro, err := peer.Discover(ctx,
-		peer.DiscoverConfig{ID: j.identity.Node, Address: address, TLS: j.tls, Insecure: j.cfg.Insecure})
+		peer.DiscoverConfig{ID: j.identity.Node, Address: address, TLS: j.tls, Insecure: j.cfg.AllowsInsecure(config.PeerListener)})
 	return probeResult{intro, address, err}
 }
 

@@ -7,24 +7,30 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"net/http"
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/server/admission"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/config"
 )
 
+// These keep the connections without credentials to about 20 MiB.
+const (
+	maxAnonymousConns = 80
+	maxHandshakeBytes = 48 << 10
+)
+
 // listeners owns the client-facing sockets.
 type listeners struct {
-	unix  *unixSocket
-	fd    *shm.Listener
-	tcp   net.Listener // optional
-	http  *httpServer  // optional
-	https *httpServer  // optional
+	unix    *unixSocket
+	fd      *shm.Listener
+	tcp     net.Listener // optional
+	http    *httpServer  // optional
+	https   *httpServer  // optional
+	metrics *httpServer  // optional
 
-	httpMux     http.ServeMux
-	httpsMux    http.ServeMux // only endpoints that authenticate their callers
+	gate        *admission.Gate // holds the anonymous connections of all the gRPC and HTTP listeners
 	httpRefused atomic.Uint64
 }
 
@@ -35,6 +41,9 @@ func (l *listeners) open(
 	certs *auth.CertReloader,
 	log *slog.Logger,
 ) (err error) {
+	l.gate = admission.NewGate(admission.Limits{
+		Conns: maxAnonymousConns, Timeout: cfg.AuthTimeout, HandshakeBytes: maxHandshakeBytes,
+	})
 	if cfg.Listen != config.Off {
 		if l.tcp, err = listenTCP(ctx, cfg.Listen); err != nil {
 			return fmt.Errorf("listen: %w", err)
@@ -57,26 +66,32 @@ func (l *listeners) open(
 		if err != nil {
 			return fmt.Errorf("http-listen: %w (each node on a machine needs its own address, or off)", err)
 		}
-		l.http = newHTTPServer(tcp, &l.httpMux, &l.httpRefused, log)
+		l.http = newHTTPServer(l.gate.Listen(tcp), &l.httpRefused, log)
 	}
 	if cfg.HTTPSListen != config.Off {
 		tcp, err := listenTCP(ctx, cfg.HTTPSListen)
 		if err != nil {
 			return fmt.Errorf("https-listen: %w", err)
 		}
-		secure := tls.NewListener(tcp, certs.ServerConfig(cfg.TLS.ClientAuth))
-		l.https = newHTTPServer(secure, &l.httpsMux, &l.httpRefused, log)
+		secure := tls.NewListener(l.gate.Listen(tcp), certs.ServerConfig(cfg.TLS.ClientAuth))
+		l.https = newHTTPServer(secure, &l.httpRefused, log)
+	}
+	if cfg.MetricsListen != config.Off {
+		tcp, err := listenTCP(ctx, cfg.MetricsListen)
+		if err != nil {
+			return fmt.Errorf("metrics-listen: %w", err)
+		}
+		l.metrics = newHTTPServer(l.gate.Listen(tcp), &l.httpRefused, log)
 	}
 	return nil
 }
 
 func (l *listeners) close(ctx context.Context) error {
 	var errs []error
-	if l.http != nil {
-		errs = append(errs, l.http.close(ctx))
-	}
-	if l.https != nil {
-		errs = append(errs, l.https.close(ctx))
+	for _, h := range []*httpServer{l.http, l.https, l.metrics} {
+		if h != nil {
+			errs = append(errs, h.close(ctx))
+		}
 	}
 	if l.tcp != nil {
 		// gRPC has already closed it if the node was serving.

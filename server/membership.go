@@ -9,7 +9,6 @@ import (
 	"sync"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/datadir"
@@ -86,6 +85,7 @@ func (m *membership) newClusterNode(j *joiner, tiers *tierSet, rpcListener net.A
 		Incarnation: placement.Incarnation(j.identity.Incarnation),
 		Name:        j.cfg.NodeName(),
 		Cluster:     j.record.Cluster,
+		Key:         j.gossipKey,
 		Bind:        j.cfg.GossipListen,
 		Advertise:   j.addresses.Gossip,
 		Seeds:       j.knownPeers(),
@@ -93,11 +93,6 @@ func (m *membership) newClusterNode(j *joiner, tiers *tierSet, rpcListener net.A
 		Logger:      j.log,
 	}
 
-	if j.cfg.GossipKey != "" {
-		if gossip.Key, err = auth.ReadGossipKey(j.cfg.GossipKey); err != nil {
-			return nil, fmt.Errorf("gossip-key: %w", err)
-		}
-	}
 	if rpcListener != nil && j.addresses.RPC != config.Off {
 		gossip.RPCAddress = cluster.Advertised(j.addresses.RPC, rpcListener)
 	}
@@ -115,7 +110,7 @@ func (m *membership) newClusterNode(j *joiner, tiers *tierSet, rpcListener net.A
 		PeerListen:         j.cfg.PeerListen,
 		PeerAdvertise:      j.addresses.Peer,
 		TLS:                j.tls,
-		Insecure:           j.cfg.Insecure,
+		Insecure:           j.cfg.AllowsInsecure(config.PeerListener),
 		Capacity:           tiers.capacity(),
 		MaxClaims:          int64(j.cfg.MaxClaims),
 		MigrationBandwidth: int64(j.cfg.MigrationBandwidth),

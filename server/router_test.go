@@ -400,6 +400,7 @@ func TestRouterReadOnlyCannotRegister(t *testing.T) {
 func TestRouterInstanceLimitIsFair(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
+	allowPlaintextPeers(&cfg)
 	cfg.HTTPListen = "127.0.0.1:0"
 	cfg.Tenants = twoTenants(t).Tenants
 	n := startNode(t, cfg)
@@ -430,6 +431,7 @@ func TestRouterInstanceLimitIsFair(t *testing.T) {
 	cfg = clusterConfig(t, n.PeerAddr())
 	cfg.HTTPListen = "127.0.0.1:0"
 	cfg.Tenants = twoTenants(t).Tenants
+	allowPlaintextPeers(&cfg)
 	other := startNode(t, cfg)
 	testutil.Eventually(t, "a peer lists the instance", func() bool {
 		_, reply := other.post(t, "/query", map[string]any{"model": "m", "token_ids": []int{1}}, tokenB)

@@ -49,8 +49,9 @@ type Options struct {
 
 // Server is a kvtier node.
 type Server struct {
-	cfg config.Config
-	log *slog.Logger
+	cfg      config.Config
+	log      *slog.Logger
+	warnings []string // about the listeners
 
 	// Resources, in the order that Open acquires them.
 	dir       *datadir.Dir
@@ -116,6 +117,18 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 
 	// Check the advertised addresses before any memory is allocated.
 	clustered := record != nil || s.cfg.WantsCluster()
+	membership := config.Membership{
+		Member:   clustered,
+		HasPeers: s.cfg.Join != "" || (record != nil && len(record.Peers) > 0),
+	}
+	if err := s.cfg.CheckExposure(membership); err != nil {
+		return err
+	}
+	s.warnings = s.cfg.ExposureWarnings(membership)
+	for _, warning := range s.warnings {
+		s.log.Warn(warning)
+	}
+
 	var addresses config.Addresses
 	var peers tier.Peers
 	if clustered {
@@ -164,7 +177,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 
 	if clustered {
 		j := &joiner{cfg: s.cfg, log: s.log, dir: s.dir, identity: s.identity, addresses: addresses, record: record}
-		if err := j.useCertificates(s.certs); err != nil {
+		if err := j.loadSecrets(s.certs, membership); err != nil {
 			return err
 		}
 		if err := s.member.open(ctx, j, &s.tiers, s.Addr()); err != nil {
@@ -180,6 +193,8 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 func (s *Server) buildServices(version string, started time.Time) {
 	hier := s.tiers.hier
 	accounts := newAccounts(s.cfg.Tenants)
+	denials := auth.NewDenials(s.log)
+	requestBytes := accounts.NewLimiter(int64(s.cfg.RequestBytes), "")
 	locator := &locate.Locator{
 		NodeID:       s.identity.Node,
 		NodeName:     s.cfg.NodeName(),
@@ -212,6 +227,8 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Disks:       s.tiers.disks,
 		Attachments: attachments,
 		HTTPRefused: &s.listeners.httpRefused,
+		Gate:        s.listeners.gate,
+		Denials:     denials,
 		Certs:       s.certs,
 		Cluster:     s.member.cluster,
 		Sessions:    s.member.sessions,
@@ -219,8 +236,8 @@ func (s *Server) buildServices(version string, started time.Time) {
 
 	adminService := &admin.Service{
 		Config:      s.cfg,
+		Warnings:    s.warnings,
 		Identity:    s.identity,
-		Accounts:    accounts,
 		Hierarchy:   hier,
 		Attachments: attachments,
 		Locator:     locator,
@@ -238,20 +255,30 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Sessions:          s.member.sessions,
 		Admin:             adminService,
 		Accounts:          accounts,
+		Denials:           denials,
+		Gate:              s.listeners.gate,
 		Certs:             s.certs,
 		RequireClientCert: s.cfg.TLS.ClientAuth,
+		MaxConnections:    s.cfg.MaxConnections,
+		MaxAttachments:    s.cfg.MaxAttachments,
 		MaxCallsInFlight:  s.cfg.MaxCallsInFlight,
+		RequestBytes:      requestBytes,
 		Stats:             s.tracing.handler(),
 		OnRegister:        s.member.announceNamespace,
 	})
 
 	s.monitor.RPC = s.rpc
-	authenticator := auth.HTTPAuthenticator{Accounts: accounts, Certs: s.certs, RequireClientCert: s.cfg.TLS.ClientAuth}
-	s.router = routerapi.New(authenticator, locator, attachments, s.tiers.changes)
+	s.router = routerapi.New(accounts, requestBytes, locator, attachments, s.tiers.changes)
 
-	s.monitor.Register(&s.listeners.httpMux)
-	s.router.Register(&s.listeners.httpMux)
-	s.router.Register(&s.listeners.httpsMux)
+	guard := &httpGuard{
+		authenticator: auth.HTTPAuthenticator{Accounts: accounts, Certs: s.certs, RequireClientCert: s.cfg.TLS.ClientAuth},
+		denials:       denials,
+		connections:   accounts.NewLimiter(maxHTTPConnections, ""),
+	}
+	apiRoutes, metricsRoutes := s.httpRoutes()
+	guard.register(s.listeners.http, apiRoutes)
+	guard.register(s.listeners.https, apiRoutes)
+	guard.register(s.listeners.metrics, metricsRoutes)
 	s.member.queries.enable(adminService, s.router)
 }
 
@@ -301,6 +328,14 @@ func (s *Server) HTTPSAddr() net.Addr {
 	return s.listeners.https.listener.Addr()
 }
 
+// MetricsAddr returns the address of the metrics listener, or nil if there is none.
+func (s *Server) MetricsAddr() net.Addr {
+	if s.listeners.metrics == nil {
+		return nil
+	}
+	return s.listeners.metrics.listener.Addr()
+}
+
 // PeerAddr returns the advertised peer address, or "" on a standalone node.
 func (s *Server) PeerAddr() string {
 	if s.member.cluster == nil {
@@ -326,7 +361,7 @@ func (s *Server) Metrics() metrics.Snapshot { return s.monitor.Snapshot() }
 // Serve handles requests until ctx ends or a listener fails, and then closes the node. It returns
 // nil after a clean shutdown.
 func (s *Server) Serve(ctx context.Context) error {
-	failed := make(chan error, 4) // one per listener
+	failed := make(chan error, 5) // one per listener
 	start := func(name string, serve func() error) {
 		s.workers.Go(func() {
 			if err := serve(); err != nil {
@@ -346,6 +381,9 @@ func (s *Server) Serve(ctx context.Context) error {
 	}
 	if l.https != nil {
 		start("https listener", l.https.serve)
+	}
+	if l.metrics != nil {
+		start("metrics listener", l.metrics.serve)
 	}
 
 	s.attachments.Load().StartFDServer(l.fd) //nolint:contextcheck // runs until Close

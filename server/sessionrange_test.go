@@ -134,8 +134,7 @@ func TestInvalidSessionRanges(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	other := slices.Clone(ns)
-	other[0] ^= 1
+	other := e.register(8192, 1)
 	of := func(session string, from, to uint64) *kvtierv1.SessionRange {
 		return &kvtierv1.SessionRange{Session: session, FromBlock: from, ToBlock: to}
 	}

@@ -12,8 +12,6 @@ import (
 	"strconv"
 	"syscall"
 
-	"golang.org/x/net/netutil"
-
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/datadir"
 )
@@ -125,19 +123,5 @@ func listenTCP(ctx context.Context, addr string) (net.Listener, error) {
 		})
 	}}
 
-	l, err := lc.Listen(ctx, "tcp", addr)
-	if err != nil {
-		return nil, err
-	}
-
-	// Unauthenticated clients can hold connections open. Keep most descriptors for the tiers and
-	// Raft.
-	var files syscall.Rlimit
-	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
-		return nil, errors.Join(err, l.Close())
-	}
-	return netutil.LimitListener(l, int(min(files.Cur/4, maxConns))), nil
+	return lc.Listen(ctx, "tcp", addr)
 }
-
-// maxConns caps a listener's connections regardless of the descriptor limit.
-const maxConns = 16384

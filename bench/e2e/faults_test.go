@@ -62,7 +62,7 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 					Program: daemonBinary(t),
 					RAM:     32 << 20,
 					NVMe:    192 << 20,
-					Args:    []string{"--http-listen", "off", "--insecure"},
+					Args:    []string{"--http-listen", "off", "--insecure-listener", "grpc,peer,gossip"},
 				},
 			},
 		},

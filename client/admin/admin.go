@@ -76,6 +76,7 @@ type Status struct {
 	Goroutines      uint64             `json:"goroutines"`
 	State           string             `json:"state"`    // "starting", "ready", "degraded" or "stopping"
 	Problems        []string           `json:"problems"` // one line each, with a suggested fix
+	Warnings        []string           `json:"warnings"` // risks that the configuration accepts; they do not degrade the state
 	Attachments     uint32             `json:"attachments"`
 	OrphanedClients uint32             `json:"orphaned_clients"` // clients with an fd socket but no Attach stream
 	Leases          uint64             `json:"leases"`
@@ -186,6 +187,7 @@ func (c *Client) Status(ctx context.Context) (*Status, error) {
 		Started:         resp.GetStarted().AsTime(),
 		State:           resp.GetState(),
 		Problems:        append([]string{}, resp.GetProblems()...),
+		Warnings:        append([]string{}, resp.GetWarnings()...),
 		Attachments:     resp.GetAttachments(),
 		OrphanedClients: resp.GetOrphanedClients(),
 		HeapBytes:       resp.GetHeapBytes(),

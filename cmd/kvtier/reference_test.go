@@ -170,7 +170,8 @@ func writeMetricsReference(w io.Writer) {
 	}
 
 	fmt.Fprint(w, "# Metrics reference\n\n",
-		"A node serves Prometheus metrics at `/metrics` on its `http-listen` address. Names that end in\n",
+		"A node serves Prometheus metrics at `/metrics` on its `metrics-listen` and `http-listen`\n",
+		"addresses, together with the standard `go_*` and `process_*` metrics. Names that end in\n",
 		"`_total` are counters, `kvtier_rpc_call_seconds` is a histogram, and the rest are gauges.\n")
 	for _, subsystem := range slices.Sorted(maps.Keys(rowsBySubsystem)) {
 		rows := rowsBySubsystem[subsystem]

@@ -100,6 +100,7 @@ func printReady(out *cli.Output, s *server.Server) error {
 	listen := config.Off
 	http := config.Off
 	https := config.Off
+	metrics := config.Off
 	peers := config.Off
 	gossip := config.Off
 	if a := s.Addr(); a != nil {
@@ -110,6 +111,9 @@ func printReady(out *cli.Output, s *server.Server) error {
 	}
 	if a := s.HTTPSAddr(); a != nil {
 		https = a.String()
+	}
+	if a := s.MetricsAddr(); a != nil {
+		metrics = a.String()
 	}
 
 	if a := s.PeerAddr(); a != "" {
@@ -124,20 +128,21 @@ func printReady(out *cli.Output, s *server.Server) error {
 	if out.IsJSON() {
 		return out.JSON(
 			map[string]any{
-				"state":  "ready",
-				"socket": s.Socket(),
-				"listen": listen,
-				"http":   http,
-				"https":  https,
-				"peers":  peers,
-				"gossip": gossip,
-				"disks":  disks,
-				"pid":    os.Getpid(),
+				"state":   "ready",
+				"socket":  s.Socket(),
+				"listen":  listen,
+				"http":    http,
+				"https":   https,
+				"metrics": metrics,
+				"peers":   peers,
+				"gossip":  gossip,
+				"disks":   disks,
+				"pid":     os.Getpid(),
 			},
 		)
 	}
 
-	_, err := fmt.Fprintf(out.W, "ready socket=%s listen=%s http=%s https=%s peers=%s gossip=%s disks=%s pid=%d\n",
-		s.Socket(), listen, http, https, peers, gossip, disks, os.Getpid())
+	_, err := fmt.Fprintf(out.W, "ready socket=%s listen=%s http=%s https=%s peers=%s gossip=%s disks=%s metrics=%s pid=%d\n",
+		s.Socket(), listen, http, https, peers, gossip, disks, metrics, os.Getpid())
 	return err
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -108,7 +109,7 @@ func Status(err error) error {
 }
 
 func detail(err error) (*kvtierv1.ErrorDetail, codes.Code) {
-	d := &kvtierv1.ErrorDetail{Message: err.Error()}
+	d := &kvtierv1.ErrorDetail{Message: boundedMessage(err)}
 	if after := RetryAfter(err); after > 0 {
 		d.RetryAfter = durationpb.New(after)
 	}
@@ -119,6 +120,20 @@ func detail(err error) (*kvtierv1.ErrorDetail, codes.Code) {
 		}
 	}
 	return d, codes.Unknown
+}
+
+// maxMessageBytes limits an error's text. A status travels in HTTP/2 trailers, at up to six times
+// this size, and clients reset a stream whose trailers exceed 8 KiB.
+const maxMessageBytes = 1200
+
+// boundedMessage returns the text of err as valid UTF-8. Errors may quote a request, so it omits the
+// middle of a long one: the operation is at the start and the cause at the end.
+func boundedMessage(err error) string {
+	text := err.Error()
+	if len(text) > maxMessageBytes {
+		text = text[:maxMessageBytes/2] + " [...] " + text[len(text)-maxMessageBytes/2:]
+	}
+	return strings.ToValidUTF8(text, "?")
 }
 
 // remoteError is an error that another process reported.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 	"github.com/kvtier/kvtier/server/plans"
 )
@@ -59,7 +60,7 @@ func (s *Service) drain(
 		return err
 	}
 
-	id, err := r.Drain(ctx, node, p, m.GetOptions(), s.Accounts.CallerName(ctx))
+	id, err := r.Drain(ctx, node, p, m.GetOptions(), auth.CallerFrom(ctx).String())
 	if err != nil {
 		return err
 	}
@@ -123,7 +124,7 @@ func (s *Service) UndrainNode(
 			out.Name = n.Name
 		}
 	})
-	return out, r.Undrain(ctx, node, s.Accounts.CallerName(ctx))
+	return out, r.Undrain(ctx, node, auth.CallerFrom(ctx).String())
 }
 
 // PlanRebalance proposes session migrations without starting them.
@@ -145,7 +146,7 @@ func (s *Service) ApplyPlan(ctx context.Context, m *kvtierv1.ApplyPlanRequest) (
 	if err != nil {
 		return nil, err
 	}
-	id, err := r.Apply(ctx, m.GetSteps(), m.GetOptions(), s.Accounts.CallerName(ctx))
+	id, err := r.Apply(ctx, m.GetSteps(), m.GetOptions(), auth.CallerFrom(ctx).String())
 	return &kvtierv1.ApplyPlanResponse{Plan: id}, err
 }
 
@@ -183,7 +184,7 @@ func (s *Service) CancelPlan(ctx context.Context, m *kvtierv1.CancelPlanRequest)
 	if err != nil {
 		return nil, err
 	}
-	st, err := r.Cancel(ctx, m.GetPlan(), s.Accounts.CallerName(ctx))
+	st, err := r.Cancel(ctx, m.GetPlan(), auth.CallerFrom(ctx).String())
 	return &kvtierv1.CancelPlanResponse{Status: st}, err
 }
 

@@ -16,7 +16,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
-	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/datadir"
@@ -33,8 +32,8 @@ type Service struct {
 	kvtierv1.UnimplementedAdminServiceServer
 
 	Config      config.Config
+	Warnings    []string // about the configuration
 	Identity    datadir.Identity
-	Accounts    *auth.Accounts
 	Hierarchy   *tier.Hierarchy
 	Attachments *attach.Manager
 	Locator     *locate.Locator
@@ -64,6 +63,7 @@ func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 		Leases:          uint64(m.Leases),
 		OverdueLeases:   uint64(m.OverdueLeases),
 		Reservations:    uint64(m.Reservations),
+		Warnings:        s.Warnings,
 		Counters:        m.Values(),
 		Tiers:           s.tierStatus(&m),
 		Cluster:         s.clusterStatus(),

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/directory"
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 )
@@ -59,7 +60,7 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 		return err
 	}
 
-	if err := d.Audit(stream.Context(), s.Accounts.CallerName(stream.Context()), "directory restored", s.Config.Name,
+	if err := d.Audit(stream.Context(), auth.CallerFrom(stream.Context()).String(), "directory restored", s.Config.Name,
 		"from a saved snapshot"); err != nil {
 		return fmt.Errorf("the directory was restored, but writing the audit record failed: %w", err)
 	}

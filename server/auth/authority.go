@@ -5,6 +5,7 @@ import (
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
+	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/base64"
@@ -16,6 +17,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/peer"
 )
 
 // Default validity periods. Node and client certificates can be rotated without a restart; the CA
@@ -222,6 +224,23 @@ func parseCertificates(b []byte) ([]*x509.Certificate, error) {
 
 // GossipKeyBytes is the length of a gossip key: AES-256.
 const GossipKeyBytes = 32
+
+// ClosedPeerConfig returns TLS settings under which a peer port admits nobody: it trusts no CA.
+func ClosedPeerConfig() (*peer.TLS, error) {
+	_, pair, err := NewAuthority("closed", time.Now(), time.Hour) // nobody verifies it
+	if err != nil {
+		return nil, err
+	}
+	cert, err := tls.X509KeyPair(pair.Cert, pair.Key)
+	if err != nil {
+		return nil, err
+	}
+
+	return &peer.TLS{
+		Certificate: func() (*tls.Certificate, error) { return &cert, nil },
+		Roots:       func() (*x509.CertPool, error) { return x509.NewCertPool(), nil },
+	}, nil
+}
 
 // NewGossipKey returns a random gossip key in base64.
 func NewGossipKey() string {

@@ -1,7 +1,8 @@
 // Package auth identifies callers and divides a node's resources fairly among tenants.
 //
-// [Accounts] maps a Unix user, bearer token or certificate to a [Caller]. [FairLimiter] keeps one
-// tenant from exhausting a shared limit.
+// [Accounts] maps a Unix user, bearer token or certificate to a [Caller]. Every gRPC method and HTTP
+// route names a [Permission], which [Caller.Check] grants or denies. [FairLimiter] keeps one tenant
+// from exhausting a shared limit.
 //
 // # Certificates
 //

@@ -1,11 +1,20 @@
 package auth
 
 import (
-	"fmt"
+	"encoding/json"
+	"errors"
 	"net/http"
 
 	"github.com/kvtier/kvtier/paging"
 )
+
+// Route is an HTTP endpoint. Its handler runs only for callers that have the permission, and gets
+// them from CallerFrom.
+type Route struct {
+	Pattern    string // as for http.ServeMux
+	Permission Permission
+	Handler    http.Handler
+}
 
 // HTTPAuthenticator applies the rules of the gRPC TCP listener to HTTP requests.
 type HTTPAuthenticator struct {
@@ -14,38 +23,49 @@ type HTTPAuthenticator struct {
 	RequireClientCert bool
 }
 
-// Authenticate returns the caller of a request. A bearer token overrides the identity in the client
-// certificate. It returns paging.ErrDenied unless the caller has a tenant or is an administrator.
-func (h HTTPAuthenticator) Authenticate(r *http.Request) (Caller, error) {
-	caller, err := h.connectionCaller(r)
+// Authorize returns the caller of a request, and paging.ErrDenied unless it has permission p.
+func (h HTTPAuthenticator) Authorize(r *http.Request, p Permission) (Caller, error) {
+	// A node that knows no credentials could admit nobody to its metrics, so reading them is open.
+	open := !h.Accounts.HasTenants() && !h.RequireClientCert
+	if p == Public || (p == ReadAdmin && open) {
+		return Caller{}, nil
+	}
+
+	creds := Credentials{Authorization: r.Header.Get("Authorization")}
+	switch {
+	case r.TLS != nil && len(r.TLS.VerifiedChains) > 0:
+		var err error
+		if creds.Identity, err = h.Certs.ClientIdentity(r.TLS.PeerCertificates[0]); err != nil {
+			return Caller{}, err
+		}
+	case h.RequireClientCert:
+		return Caller{}, denied("this node requires a client certificate; present one at its https-listen address")
+	}
+
+	caller, err := h.Accounts.Authenticate(creds)
 	if err != nil {
 		return Caller{}, err
 	}
-	if header := r.Header.Get("Authorization"); header != "" && !h.Accounts.singleTenant {
-		if caller, err = h.Accounts.withToken(caller, header); err != nil {
-			return Caller{}, err
-		}
-	}
-
-	if caller.Tenant == "" && !caller.Admin {
-		return Caller{}, fmt.Errorf("send a bearer token or a client certificate with a tenant: %w", paging.ErrDenied)
-	}
-	return caller, nil
+	return caller, caller.Check(p)
 }
 
-func (h HTTPAuthenticator) connectionCaller(r *http.Request) (Caller, error) {
+// WriteHTTPError responds with err as JSON, under the status that matches its sentinel.
+func WriteHTTPError(w http.ResponseWriter, err error) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(httpStatus(err))
+	_ = json.NewEncoder(w).Encode(map[string]string{"error": err.Error()}) // fails only if the client has gone
+}
+
+func httpStatus(err error) int {
 	switch {
-	case r.TLS != nil && len(r.TLS.VerifiedChains) > 0:
-		identity, err := h.Certs.ClientIdentity(r.TLS.PeerCertificates[0])
-		if err != nil {
-			return Caller{}, err
-		}
-		return h.Accounts.FromIdentity(identity)
-	case h.RequireClientCert:
-		return Caller{}, fmt.Errorf(
-			"this node requires a client certificate; present one at its https-listen address: %w",
-			paging.ErrDenied,
-		)
+	case errors.Is(err, paging.ErrInvalid):
+		return http.StatusBadRequest
+	case errors.Is(err, paging.ErrDenied):
+		return http.StatusForbidden
+	case errors.Is(err, paging.ErrNotFound), errors.Is(err, paging.ErrUnknownNamespace):
+		return http.StatusNotFound
+	case errors.Is(err, paging.ErrNoSpace), errors.Is(err, paging.ErrUnavailable), errors.Is(err, paging.ErrClosed):
+		return http.StatusServiceUnavailable
 	}
-	return h.Accounts.Anonymous(), nil
+	return http.StatusInternalServerError
 }

@@ -59,8 +59,16 @@ func (id Identity) Validate() error {
 		return invalid("role %q: want %s, %s or %s", id.Role, RoleNameEngine, RoleNameOperator, RoleNameReadOnly)
 	case id.Tenant == "" && id.Role == RoleNameEngine:
 		return invalid("the engine role requires a tenant")
-	case id.Tenant != "" && !validName(id.Tenant, maxNameBytes, "-_."):
-		return invalid("tenant %q: want 1 to %d letters, digits, '-', '_' or '.'", id.Tenant, maxNameBytes)
+	case id.Tenant != "":
+		return ValidateTenant(id.Tenant)
+	}
+	return nil
+}
+
+// ValidateTenant returns paging.ErrInvalid unless name can be the name of a tenant.
+func ValidateTenant(name string) error {
+	if !validName(name, maxNameBytes, "-_.") {
+		return invalid("tenant %.80q: want 1 to %d letters, digits, '-', '_' or '.'", name, maxNameBytes)
 	}
 	return nil
 }

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"fmt"
+	"maps"
 	"sync"
 
 	"github.com/kvtier/kvtier/paging"
@@ -11,40 +12,51 @@ import (
 // and the other half are first come, first served, so no tenant can starve the others. A sole
 // tenant can use all permits. It is safe for concurrent use.
 type FairLimiter struct {
-	total       int64
-	share       int64 // permits reserved per tenant
-	multiTenant bool  // more than one tenant is configured
+	configured int64    // permits asked for
+	more       []string // names that get a share without being tenants
 
 	mu           sync.Mutex
+	total        int64
+	share        int64           // permits reserved per tenant
+	hasShare     map[string]bool // nil with a single tenant
 	used         int64
-	unusedShares int64            // reserved permits that their tenants are not using
-	usedBy       map[string]int64 // nil with a single tenant
+	unusedShares int64 // reserved permits that their tenants are not using
+	usedBy       map[string]int64
 }
 
-// NewLimiter returns a limiter with total permits. If there are several tenants, each name in more
-// gets a reserved share too.
+// NewLimiter returns a limiter with total permits, or more if a tenant's share would otherwise be
+// zero. If there are several tenants, each name in more gets a reserved share too. The shares follow
+// Update, so a keeps the limiter for its whole life.
 func (a *Accounts) NewLimiter(total int64, more ...string) *FairLimiter {
-	s := &FairLimiter{total: total, multiTenant: len(a.tenants) > 1}
-	if !s.multiTenant {
-		return s
-	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
 
-	s.usedBy = make(map[string]int64, len(a.tenants)+len(more))
-	for name := range a.tenants {
-		s.usedBy[name] = 0
-	}
-
-	for _, name := range more {
-		s.usedBy[name] = 0
-	}
-
-	s.share = total / 2 / int64(len(s.usedBy))
-	s.unusedShares = s.share * int64(len(s.usedBy))
+	s := &FairLimiter{configured: total, more: more, usedBy: map[string]int64{}}
+	s.divide(a.table.Load().tenants)
+	a.limiters = append(a.limiters, s)
 	return s
 }
 
-// PerTenant reports whether the tenant argument of the other methods matters.
-func (s *FairLimiter) PerTenant() bool { return s.multiTenant }
+// divide recomputes the shares. Permits that are in use stay with their holders.
+func (s *FairLimiter) divide(tenants map[string]bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	s.total, s.hasShare, s.unusedShares = s.configured, nil, 0
+	if len(tenants) <= 1 {
+		return
+	}
+
+	s.hasShare = maps.Clone(tenants)
+	for _, name := range s.more {
+		s.hasShare[name] = true
+	}
+	s.total = max(s.configured, 2*int64(len(s.hasShare)))
+	s.share = s.total / 2 / int64(len(s.hasShare))
+	for name := range s.hasShare {
+		s.unusedShares += s.unusedShareLocked(name)
+	}
+}
 
 // TryAcquire takes n permits, or returns paging.ErrUnavailable without waiting.
 func (s *FairLimiter) TryAcquire(tenant string, n int64) error {
@@ -86,18 +98,17 @@ func (s *FairLimiter) roomLocked(tenant string) int64 {
 
 // unusedShareLocked returns how much of its reserved share the tenant is not using.
 func (s *FairLimiter) unusedShareLocked(tenant string) int64 {
-	used, known := s.usedBy[tenant]
-	if !known {
+	if !s.hasShare[tenant] {
 		return 0
 	}
-	return max(0, s.share-used)
+	return max(0, s.share-s.usedBy[tenant])
 }
 
 func (s *FairLimiter) addLocked(tenant string, n int64) {
 	s.used += n
-	if used, known := s.usedBy[tenant]; known {
-		s.unusedShares -= s.unusedShareLocked(tenant)
-		s.usedBy[tenant] = used + n
-		s.unusedShares += s.unusedShareLocked(tenant)
+	s.unusedShares -= s.unusedShareLocked(tenant)
+	if s.usedBy[tenant] += n; s.usedBy[tenant] == 0 {
+		delete(s.usedBy, tenant)
 	}
+	s.unusedShares += s.unusedShareLocked(tenant)
 }

@@ -29,10 +29,11 @@ type Config struct {
 	SocketGroup string `yaml:"socket-group"`
 
 	// TCP addresses, as host:port. Port 0 in an advertised address means the listener's port.
-	Listen      string `yaml:"listen"`
-	Advertise   string `yaml:"advertise"`
-	HTTPListen  string `yaml:"http-listen"`
-	HTTPSListen string `yaml:"https-listen"`
+	Listen        string `yaml:"listen"`
+	Advertise     string `yaml:"advertise"`
+	HTTPListen    string `yaml:"http-listen"`
+	HTTPSListen   string `yaml:"https-listen"`
+	MetricsListen string `yaml:"metrics-listen"`
 
 	// Tiers. The RAM and HBM budgets include the engines' staging memory.
 	RAMBytes     units.Size    `yaml:"ram"`
@@ -55,14 +56,17 @@ type Config struct {
 	// Limits and timeouts.
 	LeaseTTL         time.Duration `yaml:"lease-ttl"`
 	ShutdownTimeout  time.Duration `yaml:"shutdown-timeout"`
+	AuthTimeout      time.Duration `yaml:"auth-timeout"`
+	MaxConnections   int           `yaml:"max-connections"`
 	MaxAttachments   int           `yaml:"max-attachments"`
 	MaxCallsInFlight int           `yaml:"max-calls-in-flight"`
+	RequestBytes     units.Size    `yaml:"request-memory"`
 	PrefetchBytes    units.Size    `yaml:"prefetch"`
 
 	// Security. Without Tenants, every caller belongs to the tenant "default".
-	Tenants  []Tenant `yaml:"tenants"`
-	TLS      TLS      `yaml:"tls"`
-	Insecure bool     `yaml:"insecure"`
+	Tenants           []Tenant `yaml:"tenants"`
+	TLS               TLS      `yaml:"tls"`
+	InsecureListeners []string `yaml:"insecure-listener"`
 
 	// Cluster. The node is standalone unless Bootstrap or Join is set or Dir records a cluster.
 	Name               string        `yaml:"name"`
@@ -82,6 +86,7 @@ type Config struct {
 
 	// Observability. The log settings are for the program that creates the logger.
 	OTLPEndpoint string `yaml:"otlp-endpoint"`
+	Pprof        bool   `yaml:"pprof"`
 	LogLevel     string `yaml:"log-level"`
 	LogFormat    string `yaml:"log-format"`
 
@@ -123,6 +128,8 @@ const (
 	defaultStagingBytes     = 64 << 20
 	defaultLeaseTTL         = time.Minute
 	defaultShutdownTimeout  = 30 * time.Second
+	defaultAuthTimeout      = 10 * time.Second
+	defaultMaxConnections   = 1024
 	defaultMaxAttachments   = 256
 	defaultMaxCallsInFlight = 1024
 	defaultHTTPListen       = "127.0.0.1:7445"
@@ -130,6 +137,8 @@ const (
 	defaultGossipListen     = "127.0.0.1:7442"
 	defaultClaimsGrace      = 10 * time.Minute
 	minDefaultIndexBytes    = 512 << 20
+	minDefaultRequestBytes  = 128 << 20
+	requestRAMDivisor       = 32
 	indexRAMDivisor         = 32
 	indexDiskDivisor        = 4096
 	prefetchDivisor         = 16 // PrefetchBytes defaults to 1/16 of RAMBytes
@@ -174,6 +183,7 @@ func (c Config) WithDefaults() Config {
 	c.Listen = cmp.Or(c.Listen, Off)
 	c.HTTPListen = cmp.Or(c.HTTPListen, defaultHTTPListen)
 	c.HTTPSListen = cmp.Or(c.HTTPSListen, Off)
+	c.MetricsListen = cmp.Or(c.MetricsListen, Off)
 	c.RAMBytes = cmp.Or(c.RAMBytes, defaultRAMBytes)
 	if c.Dir != "" {
 		c.NVMeBytes = cmp.Or(c.NVMeBytes, defaultNVMeBytes)
@@ -191,8 +201,11 @@ func (c Config) WithDefaults() Config {
 	c.StagingBytes = cmp.Or(c.StagingBytes, max(min(defaultStagingBytes, c.RAMBytes/stagingDivisor), paging.UnitBytes))
 	c.LeaseTTL = cmp.Or(c.LeaseTTL, defaultLeaseTTL)
 	c.ShutdownTimeout = cmp.Or(c.ShutdownTimeout, defaultShutdownTimeout)
+	c.AuthTimeout = cmp.Or(c.AuthTimeout, defaultAuthTimeout)
 	c.MaxAttachments = cmp.Or(c.MaxAttachments, defaultMaxAttachments)
 	c.MaxCallsInFlight = cmp.Or(c.MaxCallsInFlight, defaultMaxCallsInFlight)
+	c.MaxConnections = cmp.Or(c.MaxConnections, max(defaultMaxConnections, 4*c.MaxAttachments))
+	c.RequestBytes = cmp.Or(c.RequestBytes, max(minDefaultRequestBytes, c.RAMBytes/requestRAMDivisor))
 	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, c.RAMBytes/prefetchDivisor)
 	c.PeerListen = cmp.Or(c.PeerListen, defaultPeerListen)
 	c.GossipListen = cmp.Or(c.GossipListen, defaultGossipListen)

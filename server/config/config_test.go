@@ -69,7 +69,7 @@ func TestAcceptedListeners(t *testing.T) {
 		"localhost":    {Listen: "localhost:7440"},
 		"tls, tokens":  {Listen: "0.0.0.0:7440", TLS: secure, Tenants: token},
 		"mutual tls":   {Listen: "[::]:7440", TLS: TLS{Cert: "c", Key: "k", CA: "ca", ClientAuth: true}},
-		"insecure":     {Listen: ":7440", HTTPListen: ":7445", Insecure: true},
+		"insecure":     {Listen: ":7440", HTTPListen: ":7445", InsecureListeners: []string{"grpc", "http"}},
 		"none at all":  {Listen: Off, HTTPListen: Off},
 		"dynamic port": {Listen: "127.0.0.1:0"},
 	} {

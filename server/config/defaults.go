@@ -18,6 +18,8 @@ func ProcessDefaults() Config {
 	c.StagingBytes = 0
 	c.PrefetchBytes = 0
 	c.IndexBytes = 0
+	c.RequestBytes = 0
+	c.MaxConnections = 0
 	c.Origins = map[string]string{}
 	return c
 }

@@ -39,9 +39,11 @@ func (c *Config) Settings() (all []Setting) {
 	f.StringVar(&c.Advertise, "advertise", c.Advertise,
 		"gRPC `host:port` advertised to clients (default: --listen, or its port on the --peer-advertise host)")
 	f.StringVar(&c.HTTPListen, "http-listen", c.HTTPListen,
-		"`host:port` for metrics, health checks and the router API, or off")
+		"`host:port` for the router API, metrics and health checks, with the credentials of the gRPC API, or off")
 	f.StringVar(&c.HTTPSListen, "https-listen", c.HTTPSListen,
-		"`host:port` for the router API over TLS, with the credentials of the gRPC API, or off")
+		"`host:port` for the endpoints of --http-listen over TLS, or off")
+	f.StringVar(&c.MetricsListen, "metrics-listen", c.MetricsListen,
+		"`host:port` for metrics and health checks only, without credentials, or off")
 
 	f.Var(&c.RAMBytes, "ram", "size of the RAM tier, including staging")
 	f.Var(&c.HBMBytes, "hbm", "size of the HBM tier on each device, including device staging; 0 disables it")
@@ -67,16 +69,23 @@ func (c *Config) Settings() (all []Setting) {
 
 	f.DurationVar(&c.LeaseTTL, "lease-ttl", c.LeaseTTL, "default lease lifetime")
 	f.DurationVar(&c.ShutdownTimeout, "shutdown-timeout", c.ShutdownTimeout, "time limit for a graceful shutdown")
+	f.DurationVar(&c.AuthTimeout, "auth-timeout", c.AuthTimeout,
+		"how long a gRPC or HTTP connection may stay open without valid credentials")
+	f.IntVar(&c.MaxConnections, "max-connections", c.MaxConnections,
+		"maximum number of authenticated gRPC connections; 0 means 4 times --max-attachments, at least 1024")
 	f.IntVar(&c.MaxAttachments, "max-attachments", c.MaxAttachments, "maximum number of attached engine processes")
 	f.IntVar(&c.MaxCallsInFlight, "max-calls-in-flight", c.MaxCallsInFlight,
 		"maximum number of concurrent gRPC calls")
+	f.Var(&c.RequestBytes, "request-memory",
+		"memory limit for buffered gRPC and HTTP requests; 0 means 1/32 of --ram, at least 128MiB")
 	f.Var(&c.PrefetchBytes, "prefetch", "maximum bytes in flight for prefetches; 0 means 1/16 of --ram")
 
 	f.StringVar(&c.TLS.Cert, "tls.cert", c.TLS.Cert, "PEM `file` with the node's TLS certificate")
 	f.StringVar(&c.TLS.Key, "tls.key", c.TLS.Key, "PEM `file` with the node's TLS private key")
 	f.StringVar(&c.TLS.CA, "tls.ca", c.TLS.CA, "PEM `file` with the CA that signs client and peer certificates")
 	f.BoolVar(&c.TLS.ClientAuth, "tls.client-auth", c.TLS.ClientAuth, "require a client certificate")
-	f.BoolVar(&c.Insecure, "insecure", c.Insecure, "allow non-loopback listeners without TLS or authentication")
+	f.Var(stringList(&c.InsecureListeners), "insecure-listener",
+		"`listener` that may run without TLS or authentication, repeatable: grpc, http, https, peer or gossip")
 
 	f.StringVar(&c.Name, "name", c.Name, "display `name` of the node (default: the host name)")
 	f.BoolVar(&c.Bootstrap, "bootstrap", c.Bootstrap,
@@ -104,6 +113,7 @@ func (c *Config) Settings() (all []Setting) {
 
 	f.StringVar(&c.OTLPEndpoint, "otlp-endpoint", c.OTLPEndpoint,
 		"`host:port` of an OpenTelemetry gRPC collector (default: no tracing)")
+	f.BoolVar(&c.Pprof, "pprof", c.Pprof, "serve Go profiles under /debug/pprof/ on --http-listen and --https-listen")
 	f.StringVar(&c.LogLevel, "log-level", c.LogLevel, "log `level`: debug, info, warn or error")
 	f.StringVar(&c.LogFormat, "log-format", c.LogFormat, "log `format`: text or json")
 

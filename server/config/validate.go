@@ -24,6 +24,8 @@ const (
 	minRAMBytes        = 1 << 20
 	minNVMeBytes       = 16 << 20
 	minIndexBytes      = 1 << 20
+	minRequestBytes    = 16 << 20
+	maxConnections     = 1 << 20
 	minHBMBytes        = 16 << 20
 	maxSocketPath      = 106 // fits sockaddr_un with the temporary "~" suffix
 	maxTenants         = 1024
@@ -32,6 +34,7 @@ const (
 	maxAttachments     = 4096
 	maxCallsInFlight   = 1 << 16
 	maxShutdownTimeout = 10 * time.Minute
+	maxAuthTimeout     = 10 * time.Minute
 	maxLeaseTTL        = 24 * time.Hour
 	maxFlushAfter      = 24 * time.Hour
 	maxNodeName        = 64
@@ -94,6 +97,9 @@ func (c *Config) validateSizes(p *problems) {
 	if c.IndexBytes < minIndexBytes {
 		p.add("index-memory", "%v is below the minimum of %v", c.IndexBytes, units.Size(minIndexBytes))
 	}
+	if c.RequestBytes < minRequestBytes {
+		p.add("request-memory", "%v is below the minimum of %v", c.RequestBytes, units.Size(minRequestBytes))
+	}
 	if c.PrefetchBytes < 0 || c.PrefetchBytes > c.RAMBytes {
 		p.add("prefetch", "%v is more than ram, %v", c.PrefetchBytes, c.RAMBytes)
 	}
@@ -153,6 +159,7 @@ func (c *Config) validateTimes(p *problems) {
 	}{
 		{"lease-ttl", c.LeaseTTL, 100 * time.Millisecond, maxLeaseTTL},
 		{"shutdown-timeout", c.ShutdownTimeout, 100 * time.Millisecond, maxShutdownTimeout},
+		{"auth-timeout", c.AuthTimeout, 100 * time.Millisecond, maxAuthTimeout},
 		{"flush-after", c.FlushAfter, time.Millisecond, maxFlushAfter},
 	} {
 		if t.d < t.lowest || t.d > t.highest {
@@ -160,6 +167,9 @@ func (c *Config) validateTimes(p *problems) {
 		}
 	}
 
+	if c.MaxConnections < 1 || c.MaxConnections > maxConnections {
+		p.add("max-connections", "%d: want 1 to %d", c.MaxConnections, maxConnections)
+	}
 	if c.MaxAttachments < 1 || c.MaxAttachments > maxAttachments {
 		p.add("max-attachments", "%d: want 1 to %d", c.MaxAttachments, maxAttachments)
 	}
@@ -182,30 +192,24 @@ func (c *Config) validateListeners(p *problems) {
 		p.add("https-listen", "requires tls.cert and tls.key")
 	}
 
-	secure := c.TLS.Cert != "" && (c.hasTokens() || c.TLS.ClientAuth)
-	for _, l := range [...]struct {
-		name, addr string
-		secure     bool
-		remedy     string
-	}{
-		{"listen", c.Listen, secure, "set tls.cert and tls.key, and tokens or tls.client-auth"},
-		{"https-listen", c.HTTPSListen, secure, "set tokens or tls.client-auth"},
-		{"http-listen", c.HTTPListen, false, "listen on 127.0.0.1 behind a proxy"},
-	} {
-		if l.addr == Off {
-			continue
-		}
-
-		local, err := IsLoopback(l.addr)
-		switch {
-		case err != nil:
-			p.add(l.name, "%q: %v", l.addr, err)
-		case !local && !l.secure && !c.Insecure:
-			p.add(l.name, "%s is exposed to the network without TLS and authentication; %s, or set insecure: true",
-				l.addr, l.remedy)
+	for _, name := range c.InsecureListeners {
+		if !slices.Contains(listenerNames, name) {
+			p.add("insecure-listener", "%q: want one of %s", name, strings.Join(listenerNames, ", "))
 		}
 	}
+	for _, l := range [...]struct{ name, addr string }{
+		{"listen", c.Listen}, {"https-listen", c.HTTPSListen},
+		{"http-listen", c.HTTPListen}, {"metrics-listen", c.MetricsListen},
+	} {
+		if _, err := IsLoopback(l.addr); err != nil && l.addr != Off {
+			p.add(l.name, "%q: %v", l.addr, err)
+		}
+	}
+	*p = append(*p, c.CheckExposure(Membership{Member: c.WantsCluster(), HasPeers: c.Join != ""}))
 
+	if c.Pprof && c.HTTPListen == Off && c.HTTPSListen == Off {
+		p.add("pprof", "requires http-listen or https-listen")
+	}
 	if c.OTLPEndpoint != "" {
 		if _, _, err := net.SplitHostPort(c.OTLPEndpoint); err != nil {
 			p.add("otlp-endpoint", "%q: want host:port", c.OTLPEndpoint)
@@ -252,17 +256,10 @@ func (c *Config) validateCluster(p *problems) {
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(addresses)) {
-		local, err := IsLoopback(addresses[name])
+		_, err := IsLoopback(addresses[name])
 		switch {
 		case err != nil:
 			p.add(name, "%q: %v", addresses[name], err)
-		case c.WantsCluster() && name == "peer-listen" && !local && (c.TLS.Cert == "" || c.TLS.CA == "") && !c.Insecure:
-			p.add(name,
-				"%s is exposed to the network without TLS; set tls.cert, tls.key and tls.ca, or set insecure: true",
-				addresses[name])
-		case c.WantsCluster() && name == "gossip-listen" && !local && c.GossipKey == "" && !c.Insecure:
-			p.add(name, "%s is exposed to the network without encryption; set gossip-key, or set insecure: true",
-				addresses[name])
 		case strings.HasPrefix(name, "gossip-") && !ipLiteral(addresses[name]):
 			p.add(name, "%q: want an IP address and a port", addresses[name])
 		}

@@ -100,6 +100,12 @@ func Open(cfg Config) (*Members, error) {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
 
+	if conf.Transport == nil {
+		if conf.Transport, err = listen(conf); err != nil {
+			return nil, fmt.Errorf("gossip on %s: %w", cfg.Bind, err)
+		}
+	}
+
 	m := &Members{
 		cfg:           cfg,
 		own:           &delegate{},

@@ -8,8 +8,10 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
+	"github.com/kvtier/kvtier/server/admission"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -38,6 +40,8 @@ type Monitor struct {
 	Attachments *attach.Manager
 	RPC         *rpc.Server
 	HTTPRefused *atomic.Uint64
+	Gate        *admission.Gate
+	Denials     *auth.Denials
 
 	// These are nil if the node does not have them.
 	Devices  attach.Devices
@@ -52,6 +56,10 @@ type Snapshot struct {
 	Uptime      time.Duration
 	HTTPRefused uint64 // connections that sent data but no valid request
 
+	Denied      uint64 // calls and requests
+	DeniedAdmin uint64 // the administrative ones among them
+
+	Anonymous admission.Metrics
 	RPC       rpc.Metrics
 	TLS       auth.CertStatus // zero without TLS
 	Hierarchy tier.Metrics
@@ -84,12 +92,14 @@ func (m *Monitor) Snapshot() Snapshot {
 		Stats:       m.Attachments.Stats(),
 		Uptime:      time.Since(m.Started),
 		HTTPRefused: m.HTTPRefused.Load(),
+		Anonymous:   m.Gate.Metrics(),
 		RPC:         m.RPC.Metrics(),
 		Hierarchy:   m.Hierarchy.Metrics(),
 		RAM:         m.RAM.Usage(),
 		Disks:       m.Disks.Statuses(),
 	}
 	s.NVMe = disks.Total(s.Disks)
+	s.Denied, s.DeniedAdmin = m.Denials.Counts()
 
 	if m.Certs != nil {
 		s.TLS = m.Certs.Status()
@@ -136,21 +146,28 @@ func (m *Monitor) Collectors() []prometheus.Collector {
 	return append([]prometheus.Collector{&exporter{m}}, m.RPC.Collectors()...)
 }
 
-// Register adds /metrics, the liveness check /healthz and the readiness check /readyz to mux.
-func (m *Monitor) Register(mux *http.ServeMux) {
+// Routes returns /metrics, the liveness check /healthz and the readiness check /readyz. Metrics name
+// tenants and their usage, so they are for administrators.
+func (m *Monitor) Routes() []auth.Route {
 	registry := prometheus.NewPedanticRegistry()
 	registry.MustRegister(m.Collectors()...)
-	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}))
-	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) {
-		_, _ = io.WriteString(w, "ok\n")
-	})
+	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	scrape := promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes})
 
-	// A degraded node is still ready: it serves whatever it has.
-	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
-		if m.Attachments.CheckServing() != nil {
-			http.Error(w, stateStopping, http.StatusServiceUnavailable)
-			return
-		}
-		_, _ = io.WriteString(w, "ok\n")
-	})
+	return []auth.Route{
+		{Pattern: "GET /metrics", Permission: auth.ReadAdmin, Handler: scrape},
+		{Pattern: "GET /healthz", Permission: auth.Public, Handler: http.HandlerFunc(serveLiveness)},
+		{Pattern: "GET /readyz", Permission: auth.Public, Handler: http.HandlerFunc(m.serveReadiness)},
+	}
+}
+
+func serveLiveness(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "ok\n") }
+
+// serveReadiness reports a degraded node as ready: it serves whatever it has.
+func (m *Monitor) serveReadiness(w http.ResponseWriter, _ *http.Request) {
+	if m.Attachments.CheckServing() != nil {
+		http.Error(w, stateStopping, http.StatusServiceUnavailable)
+		return
+	}
+	_, _ = io.WriteString(w, "ok\n")
 }

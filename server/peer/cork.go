@@ -14,6 +14,10 @@ const corkBytes = 256 << 10
 type Cork struct {
 	net.Conn
 
+	// While limitReads is set, at most readLimit more bytes are read. Owned by the reader.
+	limitReads bool
+	readLimit  int
+
 	mu   sync.Mutex // a TLS reader occasionally writes too
 	held bool
 	buf  []byte
@@ -27,6 +31,19 @@ func CorkOf(c net.Conn) *Cork {
 		return below
 	}
 	return nil
+}
+
+// Read implements net.Conn.
+func (c *Cork) Read(p []byte) (int, error) {
+	if !c.limitReads {
+		return c.Conn.Read(p)
+	}
+	if c.readLimit == 0 {
+		return 0, errBadHandshake
+	}
+	n, err := c.Conn.Read(p[:min(len(p), c.readLimit)])
+	c.readLimit -= n
+	return n, err
 }
 
 // Write implements net.Conn. Between Hold and Release, errors may be deferred to a later Write or

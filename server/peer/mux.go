@@ -74,7 +74,7 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 		problems = append(
 			problems,
 			fmt.Errorf(
-				"peer port %s can be reached from other machines without TLS: configure TLS, listen on 127.0.0.1, or set --insecure",
+				"peer port %s can be reached from other machines without TLS: configure TLS, listen on 127.0.0.1, or set --insecure-listener peer",
 				c.Listen,
 			),
 		)

@@ -27,6 +27,9 @@ type TLS struct {
 	IsNode func(*x509.Certificate) error
 }
 
+// maxTLSHandshakeBytes limits what an unverified dialer can make crypto/tls buffer.
+const maxTLSHandshakeBytes = 24 << 10
+
 const nodeDomain = ".node.kvtier"
 
 // NodeName returns the DNS name that binds a certificate to a node ID.
@@ -79,10 +82,13 @@ func (t *TLS) accept(ctx context.Context, c net.Conn) (net.Conn, func(placement.
 
 	conf.ClientAuth = tls.RequireAndVerifyClientCert
 	conf.ClientCAs = roots
-	s := tls.Server(&Cork{Conn: c}, conf)
+	socket := &Cork{Conn: c, limitReads: true, readLimit: maxTLSHandshakeBytes}
+	s := tls.Server(socket, conf)
 	if err := s.HandshakeContext(ctx); err != nil {
 		return nil, nil, err
 	}
+
+	socket.limitReads = false
 	leaf := s.ConnectionState().PeerCertificates[0]
 	return s, func(id placement.NodeID) bool { return t.matchesNode(leaf, id) }, nil
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"time"
@@ -18,29 +17,30 @@ import (
 
 // API serves the router endpoints.
 type API struct {
-	authenticator auth.HTTPAuthenticator
-	attachments   *attach.Manager
-	locator       *locate.Locator
-	calls         chan struct{} // semaphore
-	lookups       *auth.FairLimiter
-	instances     instanceTable
-	eventHashes   *eventHashIndex
+	attachments *attach.Manager
+	locator     *locate.Locator
+	calls       *auth.FairLimiter
+	bodyBytes   *auth.FairLimiter
+	lookups     *auth.FairLimiter
+	instances   instanceTable
+	eventHashes *eventHashIndex
 }
 
-// New returns an API. The caller must call Close before closing the tiers.
+// New returns an API that charges request bodies to bodyBytes. The caller must call Close before
+// closing the tiers.
 func New(
-	authenticator auth.HTTPAuthenticator,
+	accounts *auth.Accounts,
+	bodyBytes *auth.FairLimiter,
 	locator *locate.Locator,
 	attachments *attach.Manager,
 	feed *changefeed.Feed,
 ) *API {
-	accounts := authenticator.Accounts
 	return &API{
-		authenticator: authenticator,
-		locator:       locator,
-		attachments:   attachments,
-		calls:         make(chan struct{}, maxRouterCalls),
-		lookups:       accounts.NewLimiter(maxLookups),
+		locator:     locator,
+		attachments: attachments,
+		calls:       accounts.NewLimiter(maxRouterCalls, ""),
+		bodyBytes:   bodyBytes,
+		lookups:     accounts.NewLimiter(maxLookups),
 		instances: instanceTable{
 			limiter: accounts.NewLimiter(maxInstances, auth.DefaultTenant),
 			all:     map[string]*instance{},
@@ -63,15 +63,20 @@ const (
 	maxLookups     = 1024     // concurrent route lookups; others fail
 )
 
-const queueTimeout = time.Second
+const (
+	queueTimeout      = time.Second
+	queuePollInterval = 2 * time.Millisecond
+)
 
-// Register adds the endpoints to mux.
-func (api *API) Register(mux *http.ServeMux) {
-	mux.HandleFunc("POST /register", jsonHandler(api, api.registerInstance))
-	mux.HandleFunc("POST /unregister", jsonHandler(api, api.unregisterInstance))
-	mux.HandleFunc("GET /route", api.serveRoute)
-	mux.HandleFunc("POST /query", jsonHandler(api, api.queryTokens))
-	mux.HandleFunc("POST /query_by_hash", jsonHandler(api, api.queryHashes))
+// Routes returns the endpoints.
+func (api *API) Routes() []auth.Route {
+	return []auth.Route{
+		{Pattern: "POST /register", Permission: auth.WriteTenant, Handler: jsonHandler(api, api.registerInstance)},
+		{Pattern: "POST /unregister", Permission: auth.WriteTenant, Handler: jsonHandler(api, api.unregisterInstance)},
+		{Pattern: "GET /route", Permission: auth.ReadTenant, Handler: http.HandlerFunc(api.serveRoute)},
+		{Pattern: "POST /query", Permission: auth.ReadTenant, Handler: jsonHandler(api, api.queryTokens)},
+		{Pattern: "POST /query_by_hash", Permission: auth.ReadTenant, Handler: jsonHandler(api, api.queryHashes)},
+	}
 }
 
 func (api *API) queryHashes(ctx context.Context, c auth.Caller, q *routerQuery) (any, error) {
@@ -82,63 +87,62 @@ func (api *API) queryHashes(ctx context.Context, c auth.Caller, q *routerQuery) 
 // tenant than their own.
 func resolveTenant(c auth.Caller, requested string) (string, error) {
 	tenant := cmp.Or(requested, c.Tenant, auth.DefaultTenant)
+	if err := auth.ValidateTenant(tenant); err != nil {
+		return "", err
+	}
 	if tenant != c.Tenant && !c.Admin {
 		return "", fmt.Errorf("tenant_id %q is not the caller's tenant: %w", tenant, paging.ErrDenied)
 	}
 	return tenant, nil
 }
 
-// jsonHandler wraps an endpoint with authentication, a concurrency limit and JSON encoding.
+// jsonHandler wraps an endpoint with the tenant's limits and JSON encoding.
 func jsonHandler[Q any](api *API, handle func(context.Context, auth.Caller, *Q) (any, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		c, err := api.authenticator.Authenticate(r)
-		var out any
-		if err == nil {
-			timer := time.NewTimer(queueTimeout)
-			defer timer.Stop()
-
-			select {
-			case api.calls <- struct{}{}:
-				defer func() { <-api.calls }()
-			case <-timer.C:
-				err = fmt.Errorf("%d router requests are already running; retry later: %w",
-					maxRouterCalls, paging.ErrUnavailable)
-			}
+		c := auth.CallerFrom(r.Context())
+		bodyBytes := int64(maxRouterBody)
+		if r.ContentLength >= 0 {
+			bodyBytes = min(bodyBytes, r.ContentLength)
 		}
 
-		if err == nil {
-			q := new(Q)
-			if err = json.NewDecoder(http.MaxBytesReader(w, r.Body, maxRouterBody)).Decode(q); err != nil {
-				err = invalid("malformed JSON body: %v", err)
-			} else {
-				out, err = handle(r.Context(), c, q)
-			}
+		if err := acquire(api.calls, c.Tenant, 1); err != nil {
+			auth.WriteHTTPError(w, fmt.Errorf("too many router requests; retry later: %w", err))
+			return
 		}
+		defer api.calls.Release(c.Tenant, 1)
+		if err := acquire(api.bodyBytes, c.Tenant, bodyBytes); err != nil {
+			auth.WriteHTTPError(w, fmt.Errorf("too many request bytes in flight (request-memory): %w", err))
+			return
+		}
+		defer api.bodyBytes.Release(c.Tenant, bodyBytes)
 
+		q := new(Q)
+		if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxRouterBody)).Decode(q); err != nil {
+			auth.WriteHTTPError(w, invalid("malformed JSON body: %.200v", err))
+			return
+		}
+		out, err := handle(r.Context(), c, q)
 		writeJSON(w, out, err)
+	}
+}
+
+// acquire takes n permits for a tenant, waiting up to queueTimeout for them.
+func acquire(l *auth.FairLimiter, tenant string, n int64) error {
+	deadline := time.Now().Add(queueTimeout)
+	for {
+		if err := l.TryAcquire(tenant, n); err == nil || time.Now().After(deadline) {
+			return err
+		}
+		time.Sleep(queuePollInterval)
 	}
 }
 
 // writeJSON responds with out, or with err if it is not nil.
 func writeJSON(w http.ResponseWriter, out any, err error) {
-	w.Header().Set("Content-Type", "application/json")
 	if err != nil {
-		w.WriteHeader(httpStatus(err))
-		out = map[string]string{"error": err.Error()}
+		auth.WriteHTTPError(w, err)
+		return
 	}
+	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(out) // fails only if the client has disconnected
-}
-
-func httpStatus(err error) int {
-	switch {
-	case errors.Is(err, paging.ErrInvalid):
-		return http.StatusBadRequest
-	case errors.Is(err, paging.ErrDenied):
-		return http.StatusForbidden
-	case errors.Is(err, paging.ErrNotFound), errors.Is(err, paging.ErrUnknownNamespace):
-		return http.StatusNotFound
-	case errors.Is(err, paging.ErrNoSpace), errors.Is(err, paging.ErrUnavailable), errors.Is(err, paging.ErrClosed):
-		return http.StatusServiceUnavailable
-	}
-	return http.StatusInternalServerError
 }

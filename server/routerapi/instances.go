@@ -159,9 +159,6 @@ type registration struct {
 
 // authorize returns the instance that r describes, or paging.ErrDenied if c may not modify it.
 func (r *registration) authorize(c auth.Caller) (*instance, error) {
-	if c.Role == auth.RoleReadOnly {
-		return nil, fmt.Errorf("the read-only role cannot modify instances: %w", paging.ErrDenied)
-	}
 	tenant, err := resolveTenant(c, r.Tenant)
 	if err != nil {
 		return nil, err

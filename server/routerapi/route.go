@@ -10,6 +10,7 @@ import (
 	"net/http"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/auth"
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -50,12 +51,8 @@ func (api *API) serveRoute(w http.ResponseWriter, r *http.Request) {
 }
 
 func (api *API) lookUpRoute(r *http.Request) (*route, error) {
-	caller, err := api.authenticator.Authenticate(r)
-	if err != nil {
-		return nil, err
-	}
 	params := r.URL.Query()
-	tenant, err := resolveTenant(caller, params.Get("tenant_id"))
+	tenant, err := resolveTenant(auth.CallerFrom(r.Context()), params.Get("tenant_id"))
 	if err != nil {
 		return nil, err
 	}

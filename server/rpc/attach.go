@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/sessions"
 )
 
@@ -32,10 +33,7 @@ type attachServer = grpc.BidiStreamingServer[kvtierv1.AttachRequest, kvtierv1.At
 
 // Attach registers an engine and serves its stream. The attachment lasts as long as the call.
 func (p *pagesService) Attach(stream attachServer) error {
-	caller, err := p.Accounts.RequireEngine(stream.Context())
-	if err != nil {
-		return err
-	}
+	caller := auth.CallerFrom(stream.Context())
 	if !caller.Local {
 		return fmt.Errorf("attach is only available on the Unix socket; use ReadPages and WritePages over TCP: %w",
 			paging.ErrIncompatible)

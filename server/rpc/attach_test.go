@@ -20,9 +20,11 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/paging/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/admission"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/locate"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
 	"github.com/kvtier/kvtier/tier/tiertest"
@@ -96,8 +98,13 @@ func newTestNode(t testing.TB) *testNode {
 	n.Config = Config{
 		Admin:            kvtierv1.UnimplementedAdminServiceServer{},
 		Accounts:         auth.NewAccounts(nil, 0),
+		Denials:          auth.NewDenials(slog.New(slog.DiscardHandler)),
+		Gate:             admission.NewGate(admission.Limits{Conns: 16, Timeout: time.Minute}),
+		MaxConnections:   64,
+		MaxAttachments:   64,
 		MaxCallsInFlight: 64,
 	}
+	n.RequestBytes = n.Accounts.NewLimiter(128 << 20)
 
 	n.Hierarchy, err = tier.Open(t.Context(),
 		tier.Config{Arena: arena, MaxPageBytes: arena.MaxPageBytes(), Peers: n.slow})
@@ -120,6 +127,7 @@ func newTestNode(t testing.TB) *testNode {
 	must(t, err)
 	n.store(t, 0)
 
+	n.Locator = &locate.Locator{Hierarchy: n.Hierarchy}
 	n.server = New(n.Config)
 	path := n.listen(t, "unix", filepath.Join(t.TempDir(), "s"))
 	conn, err := grpc.NewClient("unix:"+path, grpc.WithTransportCredentials(insecure.NewCredentials()))

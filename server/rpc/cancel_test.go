@@ -7,8 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
@@ -32,13 +30,15 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 	node := newTestNode(t)
 	_, id := node.attach(t)
 	p := node.server.pages
-	accounts := node.Accounts
 	granted := func() bool {
 		s := node.Attachments.Stats()
 		return s.Leases+s.AdoptTokens+s.Reservations > 0
 	}
 
-	ctx := cancelledWhen{callContext(accounts.Local(uint32(os.Geteuid()), 1), ""), granted}
+	c := &call{rule: rule{need: auth.UsePages}}
+	c.caller, _ = node.Accounts.Authenticate(auth.Credentials{Local: true, UID: uint32(os.Geteuid())})
+	must(t, node.server.guard.resolve(c, &kvtierv1.FetchRequest{Attachment: id}))
+	ctx := cancelledWhen{context.WithValue(t.Context(), callKey{}, c), granted}
 	_, err := p.Fetch(
 		ctx,
 		&kvtierv1.FetchRequest{
@@ -58,41 +58,27 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 		t.Errorf("reserve: %v, %+v", err, node.Attachments.Stats())
 	}
 
-	ctx.cond = func() bool { return true }
-	if _, err := p.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: id}); !errors.Is(err, context.Canceled) {
-		t.Errorf("already cancelled call: %v", err)
-	}
-
-	expiredCtx, cancel := context.WithDeadline(callContext(accounts.Local(1, 1), ""), time.Unix(1, 0))
+	// The guard does not start a call that is already over.
+	expired, cancel := context.WithDeadline(t.Context(), time.Unix(1, 0))
 	defer cancel()
-
-	if _, err := p.Fetch(expiredCtx, &kvtierv1.FetchRequest{Attachment: id}); !errors.Is(err, paging.ErrExpired) {
+	c.conn, c.firstMessage = &connection{}, time.NewTimer(time.Hour)
+	err = node.server.guard.receive(expired, c, func(any) error { return nil }, &kvtierv1.FetchRequest{Attachment: id})
+	if !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("a call whose deadline passed before it began: %v", err)
 	}
 }
 
 // Control calls time out slightly before the client's deadline. Page calls get all of it.
 func TestDeadlineMargin(t *testing.T) {
-	accounts := auth.NewAccounts(nil, 0)
-	c := newInterceptor(1, accounts)
-	ctx, cancel := context.WithTimeout(callContext(accounts.Local(1, 1), ""), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 
 	end, _ := ctx.Deadline()
 	for method, want := range map[string]time.Duration{"/kvtier.v1.SessionsService/CloseSession": maxDeadlineMargin, "/kvtier.v1.PagesService/Fetch": 0} {
-		var left time.Duration
-		_, err := c.unary(
-			ctx,
-			nil,
-			&grpc.UnaryServerInfo{FullMethod: method},
-			func(ctx context.Context, _ any) (any, error) {
-				own, _ := ctx.Deadline()
-				left = end.Sub(own)
-				return nil, nil
-			},
-		)
-		if err != nil || left != want {
-			t.Errorf("%s ends %v before its caller, want %v (%v)", method, left, want, err)
+		callCtx, cancel := withDeadlineMargin(ctx, method)
+		if own, _ := callCtx.Deadline(); end.Sub(own) != want {
+			t.Errorf("%s ends %v before its caller, want %v", method, end.Sub(own), want)
 		}
+		cancel()
 	}
 }

@@ -2,7 +2,6 @@ package rpc
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -13,24 +12,11 @@ import (
 // clusterService implements kvtierv1.ClusterServiceServer.
 type clusterService struct {
 	kvtierv1.UnimplementedClusterServiceServer
-	locator  *locate.Locator
-	accounts *auth.Accounts
+	locator *locate.Locator
 }
 
 // Locate reports how long a prefix of a chain each node holds.
 func (s *clusterService) Locate(ctx context.Context, m *kvtierv1.LocateRequest) (*kvtierv1.LocateResponse, error) {
-	if err := contextError(ctx); err != nil {
-		return nil, err
-	}
-
-	caller, err := s.accounts.Authenticate(ctx)
-	if err != nil {
-		return nil, err
-	}
-	if caller.Tenant == "" && !caller.Admin {
-		return nil, fmt.Errorf("locate requires a tenant or the operator role: %w", paging.ErrDenied)
-	}
-
 	ns, hashes, err := new(decoder).decodeChain(m)
 	if err != nil {
 		return nil, err
@@ -39,5 +25,5 @@ func (s *clusterService) Locate(ctx context.Context, m *kvtierv1.LocateRequest) 
 	if err != nil {
 		return nil, err
 	}
-	return s.locator.Locate(ctx, caller, ns, hashes, parts, m.GetClaimsOnly())
+	return s.locator.Locate(ctx, auth.CallerFrom(ctx), ns, hashes, parts, m.GetClaimsOnly())
 }

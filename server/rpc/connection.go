@@ -1,47 +1,338 @@
 package rpc
 
 import (
+	"bufio"
+	"errors"
+	"fmt"
 	"net"
 	"sync"
-	"sync/atomic"
+	"time"
+
+	"golang.org/x/net/http2"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/admission"
+	"github.com/kvtier/kvtier/server/auth"
 )
 
-// trackedConn detects when gRPC's writer goroutine has stopped, and so can no longer read page
-// memory. The writer stops either on a failed write, or by closing the connection. The reader also
-// closes it once, so only the second Close proves that the writer has finished.
-type trackedConn struct {
-	net.Conn
-	raw        net.Conn // the socket underneath TLS
-	closes     atomic.Int32
-	doneOnce   sync.Once
-	writerDone chan struct{}
+const (
+	// maxRefusedCalls is how many refusals may wait to be sent before a connection's reader pauses.
+	maxRefusedCalls = 8
+	// maxAnonymousCalls limits the running calls of a connection that has not authenticated.
+	maxAnonymousCalls = 2
+
+	// budgetWait is how long a request waits for its tenant's budget before it is refused.
+	budgetWait         = time.Second
+	budgetPollInterval = 2 * time.Millisecond
+
+	// refusalTimeout is how long a client may leave a refusal unread before it loses its connection.
+	refusalTimeout = 10 * time.Second
+	// revocationLinger lets a client read why its calls ended before its connection is closed.
+	revocationLinger = time.Second
+)
+
+var errRevoked = fmt.Errorf("the credentials of this call were revoked or changed: %w", paging.ErrDenied)
+
+// connection is a client connection. It charges what gRPC buffers to the calls that cause it.
+//
+// gRPC's own flow control is per stream, and opens as wide as a message claims to be long, so it
+// bounds nothing per caller. The connection therefore watches the HTTP/2 frame headers in both
+// directions. gRPC reads it without a buffer, one frame at a time, so a frame's payload is not
+// consumed until its header has been accounted for, and holding back a header applies backpressure.
+type connection struct {
+	net.Conn // above TLS
+	socket   *admission.Conn
+	tracked  *trackedConn // what gRPC uses
+	guard    *guard
+	creds    auth.Credentials // from the handshake
+	denied   error            // set if the certificate's identity was rejected
+
+	// Owned by gRPC's reader.
+	in         frameScanner
+	buffer     *bufio.Reader // nil while the connection is anonymous
+	lastStream uint32        // of the latest HEADERS frame
+
+	out frameScanner // owned by gRPC's writer
+
+	callEnded chan struct{} // wakes the reader
+	closed    chan struct{}
+	closeOnce sync.Once
+
+	mu           sync.Mutex
+	calls        map[uint32]*call // by stream ID, until they end on the wire
+	refusedCalls int              // those among them with a refusal
+	holder       auth.Credentials // of the latest authenticated call
 }
 
-// newTrackedConn wraps c, whose underlying socket is raw.
-func newTrackedConn(c, raw net.Conn) *trackedConn {
-	return &trackedConn{Conn: c, raw: raw, writerDone: make(chan struct{})}
+func newConnection(g *guard, socket *admission.Conn, c net.Conn, creds auth.Credentials, denied error) *connection {
+	conn := &connection{
+		Conn:      c,
+		socket:    socket,
+		guard:     g,
+		creds:     creds,
+		denied:    denied,
+		in:        frameScanner{skip: len(preface)},
+		callEnded: make(chan struct{}, 1),
+		closed:    make(chan struct{}),
+		calls:     map[uint32]*call{},
+	}
+	conn.tracked = newTrackedConn(conn, socket)
+	g.track(conn, true)
+
+	conn.mu.Lock()
+	defer conn.mu.Unlock()
+	if caller, err := g.accounts.Authenticate(creds); err == nil && denied == nil && !caller.Anonymous() {
+		_ = conn.promoteLocked(caller, creds) // each call tries again, and reports the error
+	}
+	return conn
+}
+
+// promoteLocked charges an anonymous connection to the tenant that has authenticated on it.
+func (c *connection) promoteLocked(caller auth.Caller, creds auth.Credentials) error {
+	c.holder = creds
+	if !c.socket.Anonymous() {
+		return nil
+	}
+
+	limiter := callLimiter{c.guard.connections, "connections (max-connections)"}
+	if err := c.guard.acquire(limiter, caller.Tenant); err != nil {
+		return err
+	}
+	c.socket.Promote(func() { limiter.Release(caller.Tenant, 1) })
+	return nil
+}
+
+// open registers the call whose headers were read last, and returns its refusal, if any.
+func (c *connection) open(call *call) error {
+	// Authenticating under the lock ensures that reauthenticate misses no call.
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	if c.calls == nil {
+		call.ended = true
+		return net.ErrClosed
+	}
+	err := c.admitLocked(call)
+	if err != nil {
+		call.refuseLocked(err)
+	}
+	c.calls[c.lastStream] = call
+	return err
+}
+
+func (c *connection) admitLocked(call *call) error {
+	if err := c.guard.authorize(call); err != nil {
+		return err
+	}
+
+	if !call.caller.Anonymous() {
+		if err := c.promoteLocked(call.caller, call.creds); err != nil {
+			return err
+		}
+	} else if c.socket.Anonymous() && len(c.calls)-c.refusedCalls >= maxAnonymousCalls {
+		return c.guard.overloaded("concurrent calls without credentials", paging.ErrUnavailable)
+	}
+
+	err := c.guard.acquire(c.guard.pools[call.rule.pool], call.caller.Tenant)
+	call.hasPermit = err == nil
+	return err
+}
+
+// Read implements io.Reader.
+func (c *connection) Read(b []byte) (n int, err error) {
+	if c.buffer == nil && !c.socket.Anonymous() {
+		c.buffer = bufio.NewReaderSize(c.Conn, readBufferBytes)
+	}
+	if c.buffer != nil {
+		n, err = c.buffer.Read(b)
+	} else {
+		n, err = c.Conn.Read(b)
+	}
+
+	if err := c.in.scan(b[:n], c.beforeReceiving); err != nil {
+		return 0, err
+	}
+	return n, err
+}
+
+// beforeReceiving returns once gRPC may process a frame. An error closes the connection.
+func (c *connection) beforeReceiving(h http2.FrameHeader) error {
+	select {
+	case <-c.closed: // gRPC would keep reading after a failed write
+		return net.ErrClosed
+	default:
+	}
+
+	switch h.Type {
+	case http2.FrameHeaders:
+		c.lastStream = h.StreamID
+		return c.await(func() bool { return c.refusedCalls < maxRefusedCalls })
+	case http2.FrameData:
+		return c.reserve(h.StreamID, int64(h.Length))
+	case http2.FrameRSTStream:
+		c.endCall(h.StreamID)
+	default:
+	}
+	return nil
+}
+
+// reserve charges n bytes to a stream's call. If they do not fit, it ends the call, after which gRPC
+// discards them.
+func (c *connection) reserve(stream uint32, n int64) error {
+	c.mu.Lock()
+	call := c.calls[stream]
+	refused := call != nil && call.refusal != nil
+	c.mu.Unlock()
+	if call == nil {
+		return nil
+	}
+
+	if !refused {
+		// The budget frees up as the tenant's other calls consume their requests.
+		err := call.reserve(n)
+		for waited := time.Duration(0); errors.Is(err, paging.ErrUnavailable) && waited < budgetWait; {
+			time.Sleep(budgetPollInterval)
+			waited += budgetPollInterval
+			err = call.reserve(n)
+		}
+		if err == nil {
+			return nil
+		}
+		if errors.Is(err, paging.ErrUnavailable) {
+			err = c.guard.overloaded("request bytes in flight (request-memory)", err)
+		}
+		call.abort(err)
+	}
+	return c.await(func() bool { return call.ended })
+}
+
+// await pauses the reader until enough refusals have been sent for done, which runs under c.mu, to
+// return true.
+func (c *connection) await(done func() bool) error {
+	var timeout <-chan time.Time
+	for {
+		c.mu.Lock()
+		ok := done()
+		c.mu.Unlock()
+		if ok {
+			return nil
+		}
+
+		if timeout == nil {
+			timeout = time.After(refusalTimeout)
+		}
+		select {
+		case <-c.callEnded:
+		case <-c.closed:
+			return net.ErrClosed
+		case <-timeout:
+			c.tracked.abort()
+			return fmt.Errorf("the client has not read its responses for %v: %w", refusalTimeout, paging.ErrExpired)
+		}
+	}
 }
 
 // Write implements io.Writer.
-func (c *trackedConn) Write(b []byte) (int, error) {
+func (c *connection) Write(b []byte) (int, error) {
+	// Release first, so that a client that has its response finds its permit free.
+	_ = c.out.scan(b, func(h http2.FrameHeader) error {
+		if h.Type == http2.FrameRSTStream || (h.Type == http2.FrameHeaders && h.Flags.Has(http2.FlagHeadersEndStream)) {
+			c.endCall(h.StreamID)
+		}
+		return nil
+	})
+
 	n, err := c.Conn.Write(b)
 	if err != nil {
-		c.markWriterDone()
+		c.endAllCalls()
 	}
 	return n, err
 }
 
 // Close implements net.Conn.
-func (c *trackedConn) Close() error {
-	if c.closes.Add(1) == 2 {
-		c.markWriterDone()
-	}
+func (c *connection) Close() error {
+	c.endAllCalls()
 	return c.Conn.Close()
 }
 
-// markWriterDone is idempotent.
-func (c *trackedConn) markWriterDone() { c.doneOnce.Do(func() { close(c.writerDone) }) }
+// endCall records that a stream has ended on the wire.
+func (c *connection) endCall(stream uint32) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.endCallLocked(stream)
+}
 
-// abort unblocks pending reads and writes. It bypasses the TLS close alert, which would block on a
-// peer that is not reading.
-func (c *trackedConn) abort() { _ = c.raw.Close() }
+func (c *connection) endCallLocked(stream uint32) {
+	call := c.calls[stream]
+	if call == nil {
+		return
+	}
+
+	delete(c.calls, stream)
+	call.ended = true
+	call.releaseIfDoneLocked()
+	if call.refusal != nil {
+		c.refusedCalls--
+	}
+	select {
+	case c.callEnded <- struct{}{}:
+	default:
+	}
+}
+
+// endAllCalls is idempotent. No call can be opened afterwards.
+func (c *connection) endAllCalls() {
+	c.closeOnce.Do(func() {
+		close(c.closed)
+		c.guard.track(c, false)
+
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		for stream := range c.calls {
+			c.endCallLocked(stream)
+		}
+		c.calls = nil
+	})
+}
+
+// reauthenticate aborts the calls whose credentials no longer stand for the same rights, and returns
+// their number. It closes a connection that nobody is entitled to any more.
+func (c *connection) reauthenticate() int {
+	var revoked []*call
+	c.mu.Lock()
+	for _, call := range c.calls {
+		now, _ := c.guard.accounts.Authenticate(call.creds) // anonymous on error
+		was := call.caller
+		if !was.Anonymous() && (now.Tenant != was.Tenant || now.Role != was.Role || now.Admin != was.Admin) {
+			revoked = append(revoked, call)
+		}
+	}
+	c.mu.Unlock()
+
+	for _, call := range revoked {
+		call.abort(errRevoked)
+	}
+	if c.abandoned() {
+		time.AfterFunc(revocationLinger, func() {
+			if c.abandoned() { // the client may have switched to a new token
+				c.tracked.abort()
+			}
+		})
+	}
+	return len(revoked)
+}
+
+// abandoned reports whether the connection counts against a tenant although its latest credentials
+// are revoked and no call is running on others.
+func (c *connection) abandoned() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	holder, _ := c.guard.accounts.Authenticate(c.holder) // anonymous on error
+	for _, call := range c.calls {
+		if call.refusal == nil && !call.caller.Anonymous() {
+			return false
+		}
+	}
+	return holder.Anonymous() && !c.socket.Anonymous()
+}

@@ -6,35 +6,36 @@ import (
 	"fmt"
 	"net"
 	"sync/atomic"
-	"syscall"
 
+	"golang.org/x/sys/unix"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 
+	"github.com/kvtier/kvtier/proto/wire"
+	"github.com/kvtier/kvtier/server/admission"
 	"github.com/kvtier/kvtier/server/auth"
 )
 
 // connInfo is the credentials.AuthInfo of an accepted connection.
 type connInfo struct {
-	auth.Peer
-	conn *trackedConn
+	credentials.CommonAuthInfo
+	conn *connection
 }
 
-// serverCredentials authenticates Unix connections by their peer credentials and TCP connections by
+// AuthType implements credentials.AuthInfo.
+func (connInfo) AuthType() string { return "kvtier" }
+
+// serverCredentials identifies Unix connections by their peer credentials and TCP connections by
 // TLS, if configured.
 type serverCredentials struct {
-	accounts *auth.Accounts
-	tls      credentials.TransportCredentials
-	certs    *auth.CertReloader // nil without TLS
-	refused  *atomic.Uint64     // rejected connections
+	guard   *guard
+	tls     credentials.TransportCredentials
+	certs   *auth.CertReloader // nil without TLS
+	refused *atomic.Uint64     // rejected connections
 }
 
-func newServerCredentials(
-	accounts *auth.Accounts,
-	certs *auth.CertReloader,
-	requireClientCert bool,
-) *serverCredentials {
-	t := &serverCredentials{accounts: accounts, certs: certs, refused: new(atomic.Uint64)}
+func newServerCredentials(g *guard, certs *auth.CertReloader, requireClientCert bool) *serverCredentials {
+	t := &serverCredentials{guard: g, certs: certs, refused: new(atomic.Uint64)}
 	if certs != nil {
 		t.tls = credentials.NewTLS(certs.ServerConfig(requireClientCert))
 	}
@@ -43,48 +44,57 @@ func newServerCredentials(
 
 // ServerHandshake identifies the peer once per connection.
 func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	if uc, ok := conn.(*net.UnixConn); ok {
-		cred, err := peerCredentials(uc)
+	socket := conn.(*admission.Conn) // see Server.Serve
+	socket.NeverBlockWrites()
+
+	var creds auth.Credentials
+	var denied error
+	info := connInfo{CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}}
+	switch _, local := socket.Conn.(*net.UnixConn); {
+	case local:
+		process, err := admission.PeerCredentials(socket.Conn)
 		if err != nil {
 			return nil, nil, fmt.Errorf("peer credentials: %w", err)
 		}
-		info := connInfo{conn: newTrackedConn(t.checkPreface(conn), conn)}
-		info.SecurityLevel = credentials.PrivacyAndIntegrity
-		info.Caller = t.accounts.Local(cred.Uid, cred.Pid)
-		return info.conn, info, nil
-	}
-
-	info := connInfo{Peer: auth.Peer{Caller: t.accounts.Anonymous()}}
-	if t.tls == nil {
+		creds = auth.Credentials{Local: true, UID: process.Uid, PID: process.Pid}
+	case t.tls == nil:
 		info.SecurityLevel = credentials.NoSecurity
-		info.conn = newTrackedConn(t.checkPreface(conn), conn)
-		return info.conn, info, nil
-	}
+	default:
+		secure, tlsInfo, err := t.tls.ServerHandshake(socket)
+		if err != nil {
+			t.refused.Add(1)
+			return nil, nil, err
+		}
+		conn = secure
 
-	secure, tlsInfo, err := t.tls.ServerHandshake(conn)
-	if err != nil {
-		t.refused.Add(1)
-		return nil, nil, err
-	}
-
-	info.SecurityLevel = credentials.PrivacyAndIntegrity
-	if client, ok := tlsInfo.(credentials.TLSInfo); ok && len(client.State.PeerCertificates) > 0 {
 		// crypto/tls has already verified the chain.
-		var identity auth.Identity
-		identity, info.Denied = t.certs.ClientIdentity(client.State.PeerCertificates[0])
-		if info.Denied == nil {
-			info.Caller, info.Denied = t.accounts.FromIdentity(identity)
+		if client, ok := tlsInfo.(credentials.TLSInfo); ok && len(client.State.PeerCertificates) > 0 {
+			creds.Identity, denied = t.certs.ClientIdentity(client.State.PeerCertificates[0])
 		}
 	}
 
+	socket.EndHandshake()
+	if !creds.Local {
+		setUserTimeout(socket.Conn)
+	}
+
 	// A rejected identity keeps its connection, so that its calls can fail with the reason.
-	if info.Denied != nil {
+	if _, err := t.guard.accounts.Authenticate(creds); denied != nil || err != nil {
 		t.refused.Add(1)
 	} else {
-		secure = t.checkPreface(secure)
+		conn = t.checkPreface(conn)
 	}
-	info.conn = newTrackedConn(secure, conn)
-	return info.conn, info, nil
+	info.conn = newConnection(t.guard, socket, conn, creds, denied)
+	return info.conn.tracked, info, nil
+}
+
+// setUserTimeout makes the kernel give up on a peer that acknowledges nothing. gRPC does this itself
+// only for sockets that are not wrapped. If it fails, keepalive pings detect such a peer later.
+func setUserTimeout(tcp net.Conn) {
+	millis := int(wire.ServerKeepalive().Timeout.Milliseconds())
+	_ = admission.Control(tcp, func(fd int) error {
+		return unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, millis)
+	})
 }
 
 // checkPreface wraps c so that it is counted as refused if it does not speak HTTP/2.
@@ -108,24 +118,8 @@ func (t *serverCredentials) Clone() credentials.TransportCredentials { return t 
 // OverrideServerName does nothing on a server.
 func (*serverCredentials) OverrideServerName(string) error { return nil }
 
-func peerCredentials(conn *net.UnixConn) (*syscall.Ucred, error) {
-	raw, err := conn.SyscallConn()
-	if err != nil {
-		return nil, err
-	}
-
-	var cred *syscall.Ucred
-	var credErr error
-	if err := raw.Control(func(fd uintptr) {
-		cred, credErr = syscall.GetsockoptUcred(int(fd), syscall.SOL_SOCKET, syscall.SO_PEERCRED)
-	}); err != nil {
-		return nil, err
-	}
-	return cred, credErr
-}
-
 // connFromContext returns the connection that a call arrived on.
-func connFromContext(ctx context.Context) *trackedConn {
+func connFromContext(ctx context.Context) *connection {
 	p, _ := peer.FromContext(ctx)
 	return p.AuthInfo.(connInfo).conn
 }

@@ -10,6 +10,8 @@ import (
 // Metrics holds the server's counters since startup.
 type Metrics struct {
 	InFlight         int    // running calls, excluding Attach streams
+	Connections      int    // authenticated connections
+	RequestBytes     int64  // charged to request-memory
 	Refused          uint64 // calls rejected by a concurrency limit
 	RefusedPeers     uint64 // connections rejected for their TLS, certificate or HTTP/2 preface
 	ReadPageBytes    uint64 // sent by ReadPages
@@ -20,8 +22,10 @@ type Metrics struct {
 // Metrics returns the current counters.
 func (s *Server) Metrics() Metrics {
 	return Metrics{
-		InFlight:         int(s.interceptor.inFlight.Used()),
-		Refused:          s.interceptor.refused.Load(),
+		InFlight:         int(s.guard.pools[callPool].Used()),
+		Connections:      int(s.guard.connections.Used()),
+		RequestBytes:     s.guard.requestBytes.Used(),
+		Refused:          s.guard.refused.Load(),
 		RefusedPeers:     s.creds.refused.Load(),
 		ReadPageBytes:    s.pages.counters.readPageBytes.Load(),
 		WrittenPageBytes: s.pages.counters.writtenPageBytes.Load(),
@@ -30,7 +34,7 @@ func (s *Server) Metrics() Metrics {
 }
 
 // Collectors returns the per-method latency and error metrics.
-func (s *Server) Collectors() []prometheus.Collector { return s.interceptor.metrics.collectors }
+func (s *Server) Collectors() []prometheus.Collector { return s.guard.metrics.collectors }
 
 // callMetrics holds the series of every method, resolved in advance to keep label lookups off the
 // hit path.

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
 
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
@@ -31,6 +32,43 @@ func (c pageCodec) Marshal(v any) (mem.BufferSlice, error) {
 		return c.CodecV2.Marshal(v)
 	}
 	return mem.BufferSlice{mem.SliceBuffer(m.Head()), m.tracker.newBuffer(m.data)}, nil
+}
+
+// request wraps a message that is being received. A decoding error is reported here, because gRPC
+// would turn it into an internal error.
+type request struct {
+	message   any
+	wireBytes int
+	err       error
+}
+
+// maxPlainRequestBytes limits requests that carry no block hashes or data. Their repeated fields can
+// take thirty times as much memory once decoded.
+const maxPlainRequestBytes = 2 << 20
+
+// Unmarshal implements encoding.CodecV2.
+func (c pageCodec) Unmarshal(data mem.BufferSlice, v any) error {
+	r, ok := v.(*request)
+	if !ok {
+		return c.CodecV2.Unmarshal(data, v)
+	}
+
+	r.wireBytes = data.Len()
+	if r.wireBytes > maxPlainRequestBytes && !mayBeLarge(r.message) {
+		r.err = invalid("the request has %d bytes, at most %d", r.wireBytes, maxPlainRequestBytes)
+	} else if err := c.CodecV2.Unmarshal(data, r.message); err != nil {
+		r.err = invalid("malformed request: %v", err)
+	}
+	return nil
+}
+
+func mayBeLarge(m any) bool {
+	switch m.(type) {
+	case chainRequest, *kvtierv1.AppendSessionRequest, *kvtierv1.CommitRequest,
+		*kvtierv1.AttachRequest, *kvtierv1.WritePagesRequest, *kvtierv1.RestoreSnapshotRequest:
+		return true
+	}
+	return false
 }
 
 // stuckWriteTimeout is how long gRPC may keep writing a cancelled stream's chunk before the

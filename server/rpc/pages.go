@@ -28,37 +28,12 @@ func newPagesService(cfg Config, metrics *callMetrics) *pagesService {
 	return &pagesService{Config: cfg, metrics: metrics, decoders: sync.Pool{New: func() any { return new(decoder) }}}
 }
 
-// findAttachment authenticates the caller and returns its active attachment with the given ID.
-func (p *pagesService) findAttachment(ctx context.Context, b []byte) (*attach.Attachment, error) {
-	caller, err := p.authenticate(ctx)
-	if err != nil {
-		return nil, err
-	}
-	attachment, err := decodeID("attachment", b)
-	if err != nil {
-		return nil, err
-	}
-	return p.Attachments.FindActive(caller, attachment)
-}
-
-// authenticate returns the caller if it may access pages and the call has not expired.
-func (p *pagesService) authenticate(ctx context.Context) (auth.Caller, error) {
-	if err := contextError(ctx); err != nil {
-		return auth.Caller{}, err
-	}
-	return p.Accounts.RequireEngine(ctx)
-}
-
 // RegisterNamespace registers a namespace for the caller's tenant.
 func (p *pagesService) RegisterNamespace(
 	ctx context.Context,
 	m *kvtierv1.RegisterNamespaceRequest,
 ) (*kvtierv1.RegisterNamespaceResponse, error) {
-	caller, err := p.authenticate(ctx)
-	if err != nil {
-		return nil, err
-	}
-
+	caller := auth.CallerFrom(ctx)
 	switch {
 	case m.GetLayout() == nil:
 		return nil, invalid("layout is missing")
@@ -71,19 +46,8 @@ func (p *pagesService) RegisterNamespace(
 		return nil, err
 	}
 
-	attachmentID, err := decodeOptionalID("attachment", m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
 	if err := p.Attachments.CheckServing(); err != nil {
 		return nil, err
-	}
-
-	var att *attach.Attachment
-	if attachmentID != nil {
-		if att, err = p.Attachments.Find(caller, *attachmentID); err != nil {
-			return nil, err
-		}
 	}
 
 	// The tenant is part of the namespace ID, so identical layouts of two tenants never collide.
@@ -97,7 +61,7 @@ func (p *pagesService) RegisterNamespace(
 	}
 
 	resp := &kvtierv1.RegisterNamespaceResponse{NamespaceId: nsID[:]}
-	if att != nil {
+	if att := callFrom(ctx).attachment; att != nil {
 		extent, bytes, err := att.AddNamespace(ctx, nsID, &ns.Layout)
 		if err != nil {
 			return nil, err
@@ -116,7 +80,7 @@ type chain struct {
 	parts     paging.PartSet
 }
 
-// resolveChain decodes m and performs the tenant check for calls without an attachment.
+// resolveChain decodes m for a call without an attachment.
 func (p *pagesService) resolveChain(
 	caller auth.Caller,
 	s *decoder,
@@ -138,10 +102,7 @@ func (p *pagesService) resolveChain(
 
 // Lookup returns the length of the cached prefix without loading or pinning it.
 func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*kvtierv1.LookupResponse, error) {
-	caller, err := p.authenticate(ctx)
-	if err != nil {
-		return nil, err
-	}
+	caller := auth.CallerFrom(ctx)
 	if m.GetSessionRange().GetFromBlock() != 0 {
 		return nil, invalid("session_range starts at block %d, but a lookup must start at block 0",
 			m.GetSessionRange().GetFromBlock())
@@ -174,10 +135,7 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 
 // Fetch loads pages and returns a lease on them.
 func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
+	att := callFrom(ctx).attachment
 	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
 		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
 		return nil, err
@@ -216,11 +174,7 @@ func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kv
 
 // Adopt leases a worker's parts of a group fetch.
 func (p *pagesService) Adopt(ctx context.Context, m *kvtierv1.AdoptRequest) (*kvtierv1.AdoptResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
-
+	att := callFrom(ctx).attachment
 	token, err := decodeID("adopt_token", m.GetAdoptToken())
 	if err != nil {
 		return nil, err
@@ -247,20 +201,13 @@ func (p *pagesService) ListSlots(
 	ctx context.Context,
 	m *kvtierv1.ListSlotsRequest,
 ) (*kvtierv1.ListSlotsResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
+	att := callFrom(ctx).attachment
 	return att.ListSlots(m.GetLeaseId(), int(m.GetFirstRow()))
 }
 
 // Release ends leases.
 func (p *pagesService) Release(ctx context.Context, m *kvtierv1.ReleaseRequest) (*kvtierv1.ReleaseResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
-
+	att := callFrom(ctx).attachment
 	s := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(s)
 
@@ -277,15 +224,10 @@ func (p *pagesService) Release(ctx context.Context, m *kvtierv1.ReleaseRequest) 
 // Renew extends leases.
 func (p *pagesService) Renew(ctx context.Context, m *kvtierv1.RenewRequest) (*kvtierv1.RenewResponse, error) {
 	if isPing(m) {
-		_, err := p.authenticate(ctx)
-		return &kvtierv1.RenewResponse{}, err
+		return &kvtierv1.RenewResponse{}, nil
 	}
 
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
-
+	att := callFrom(ctx).attachment
 	ttl, err := decodeDuration("lease_ttl", m.GetLeaseTtl(), 0, maxLeaseTTL)
 	if err != nil {
 		return nil, err
@@ -295,17 +237,14 @@ func (p *pagesService) Renew(ctx context.Context, m *kvtierv1.RenewRequest) (*kv
 
 // Reserve grants staging slots.
 func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) (*kvtierv1.ReserveResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
-
+	att := callFrom(ctx).attachment
 	s := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(s)
 
 	r := attach.ReserveRequest{Region: m.GetRegionId()}
 	r.First = int(m.GetFirstBlock())
 	r.Durable = m.GetDurable()
+	var err error
 	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
 		return nil, err
 	}
@@ -364,13 +303,10 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 
 // Commit publishes filled pages.
 func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*kvtierv1.CommitResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
-
+	att := callFrom(ctx).attachment
 	var r attach.CommitRequest
 	r.Durable = m.GetDurable()
+	var err error
 	if r.Reservation, err = decodeID("reservation", m.GetReservation()); err != nil {
 		return nil, err
 	}
@@ -397,10 +333,7 @@ func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*
 
 // Abort discards the uncommitted rows of a reservation.
 func (p *pagesService) Abort(ctx context.Context, m *kvtierv1.AbortRequest) (*kvtierv1.AbortResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
+	att := callFrom(ctx).attachment
 	reservation, err := decodeID("reservation", m.GetReservation())
 	if err != nil {
 		return nil, err
@@ -411,10 +344,7 @@ func (p *pagesService) Abort(ctx context.Context, m *kvtierv1.AbortRequest) (*kv
 
 // Prefetch starts loading pages in the background.
 func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest) (*kvtierv1.PrefetchResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
+	att := callFrom(ctx).attachment
 	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
 		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
 		return nil, err
@@ -454,10 +384,7 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 
 // Cancel stops a prefetch.
 func (p *pagesService) Cancel(ctx context.Context, m *kvtierv1.CancelRequest) (*kvtierv1.CancelResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
+	att := callFrom(ctx).attachment
 	att.CancelPrefetch(m.GetTicket())
 	return &kvtierv1.CancelResponse{}, nil
 }
@@ -533,12 +460,9 @@ func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtier
 	return &kvtierv1.PinResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 
-// resolveRetentionTarget authenticates the caller and returns the blocks that m refers to.
+// resolveRetentionTarget returns the blocks that m refers to.
 func (p *pagesService) resolveRetentionTarget(ctx context.Context, m chainRequest) (chain, error) {
-	caller, err := p.authenticate(ctx)
-	if err != nil {
-		return chain{}, err
-	}
+	caller := auth.CallerFrom(ctx)
 	if err := p.Attachments.CheckServing(); err != nil {
 		return chain{}, err
 	}

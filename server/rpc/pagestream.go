@@ -24,14 +24,10 @@ type streamCounters struct {
 	corruptUploads   atomic.Uint64
 }
 
-// admitPageStream authenticates a page stream. It requires a deadline, which bounds how long a
+// admitPageStream returns the caller of a page stream. It requires a deadline, which bounds how long a
 // stalled client can hold pins or buffers.
 func (p *pagesService) admitPageStream(ctx context.Context) (auth.Caller, error) {
-	caller, err := p.authenticate(ctx)
-	if err != nil {
-		return caller, err
-	}
-
+	caller := auth.CallerFrom(ctx)
 	deadline, ok := ctx.Deadline()
 	if !ok {
 		return caller, invalid("a page stream needs a deadline of at most %v", wire.MaxPageStreamDuration)
@@ -90,7 +86,7 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 	// SendMsg only queues the data, so wait for gRPC even after an error.
 	tracker := newChunkTracker()
 	err = p.sendPages(stream, pages, tracker)
-	tracker.wait(ctx, connFromContext(ctx))
+	tracker.wait(ctx, connFromContext(ctx).tracked)
 	return err
 }
 

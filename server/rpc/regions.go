@@ -15,11 +15,7 @@ func (p *pagesService) RegisterRegion(
 	ctx context.Context,
 	m *kvtierv1.RegisterRegionRequest,
 ) (*kvtierv1.RegisterRegionResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
-
+	att := callFrom(ctx).attachment
 	ns, err := decodeNamespaceID(m.GetNamespaceId())
 	if err != nil {
 		return nil, err
@@ -40,10 +36,7 @@ func (p *pagesService) DropRegion(
 	ctx context.Context,
 	m *kvtierv1.DropRegionRequest,
 ) (*kvtierv1.DropRegionResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
+	att := callFrom(ctx).attachment
 	return &kvtierv1.DropRegionResponse{}, att.DropRegion(m.GetRegionId())
 }
 
@@ -52,10 +45,7 @@ func (p *pagesService) FetchInto(
 	ctx context.Context,
 	m *kvtierv1.FetchIntoRequest,
 ) (*kvtierv1.FetchIntoResponse, error) {
-	att, err := p.findAttachment(ctx, m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
+	att := callFrom(ctx).attachment
 	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
 		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
 		return nil, err
@@ -64,6 +54,7 @@ func (p *pagesService) FetchInto(
 	s := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(s)
 
+	var err error
 	r := attach.FetchIntoRequest{Region: m.GetRegionId()}
 	r.First = int(m.GetFirstBlock())
 	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {

@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
+	"github.com/kvtier/kvtier/server/admission"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/datadir"
@@ -26,9 +27,16 @@ import (
 // handshakeTimeout limits connection setup, including TLS.
 const handshakeTimeout = 10 * time.Second
 
-// ioBufferBytes is the read and write buffer size of a busy connection. Page streams run 1.5 times
-// faster than with gRPC's default of 32 KiB. Idle connections hold no buffers.
-const ioBufferBytes = 512 << 10
+// maxHeaderBytes limits the decoded headers of a call.
+const maxHeaderBytes = 8 << 10
+
+// Buffer sizes of a connection. Page streams run 1.5 times faster than with gRPC's defaults of
+// 32 KiB. Only authenticated connections get a read buffer. gRPC takes a write buffer for any
+// connection while it writes, so that size counts towards what anonymous callers can hold.
+const (
+	readBufferBytes  = 512 << 10
+	writeBufferBytes = 128 << 10
+)
 
 // Fixed flow-control windows. Setting them disables gRPC's bandwidth estimator, which would add a
 // ping to every round trip.
@@ -47,11 +55,17 @@ type Config struct {
 	Admin       kvtierv1.AdminServiceServer
 
 	Accounts          *auth.Accounts
+	Denials           *auth.Denials
+	Gate              *admission.Gate    // holds connections until they authenticate
 	Certs             *auth.CertReloader // nil serves TCP without TLS
 	RequireClientCert bool
 
-	// MaxCallsInFlight limits concurrent calls, excluding Attach streams.
+	// Limits, each divided among the tenants. See the settings of the same names.
+	MaxConnections   int
+	MaxAttachments   int
 	MaxCallsInFlight int
+	RequestBytes     *auth.FairLimiter // request-memory, which the router API uses too
+
 	// Stats optionally traces calls.
 	Stats stats.Handler
 	// OnRegister, if set, is called for each registered namespace with the engine's prefill rate in
@@ -68,17 +82,18 @@ var services = []*grpc.ServiceDesc{
 
 // Server serves the gRPC services on any number of listeners.
 type Server struct {
-	grpc        *grpc.Server
-	health      *health.Server
-	pages       *pagesService
-	interceptor *interceptor
-	creds       *serverCredentials
+	grpc   *grpc.Server
+	health *health.Server
+	pages  *pagesService
+	guard  *guard
+	gate   *admission.Gate
+	creds  *serverCredentials
 }
 
 // New returns a server that is not yet serving.
 func New(cfg Config) *Server {
-	c := newInterceptor(cfg.MaxCallsInFlight, cfg.Accounts)
-	creds := newServerCredentials(cfg.Accounts, cfg.Certs, cfg.RequireClientCert)
+	g := newGuard(cfg)
+	creds := newServerCredentials(g, cfg.Certs, cfg.RequireClientCert)
 	opts := []grpc.ServerOption{
 		grpc.Creds(creds),
 		grpc.KeepaliveParams(wire.ServerKeepalive()),
@@ -86,29 +101,29 @@ func New(cfg Config) *Server {
 		grpc.MaxConcurrentStreams(uint32(cfg.MaxCallsInFlight)),
 		grpc.MaxRecvMsgSize(wire.MaxMessageBytes),
 		grpc.ConnectionTimeout(handshakeTimeout),
-		grpc.ReadBufferSize(ioBufferBytes),
-		grpc.WriteBufferSize(ioBufferBytes),
+		grpc.MaxHeaderListSize(maxHeaderBytes),
+		grpc.ReadBufferSize(0), // see connection
+		grpc.WriteBufferSize(writeBufferBytes),
 		grpc.InitialWindowSize(streamWindowBytes),
 		grpc.InitialConnWindowSize(connWindowBytes),
 		grpc.WaitForHandlers(true),
 		grpc.ForceServerCodecV2(pageCodec{encoding.GetCodecV2("proto")}),
-		grpc.UnaryInterceptor(c.unary),
-		grpc.StreamInterceptor(c.stream),
+		grpc.InTapHandle(g.admit),
 	}
 
 	if cfg.Stats != nil {
 		opts = append(opts, grpc.StatsHandler(cfg.Stats))
 	}
 
-	s := &Server{grpc: grpc.NewServer(opts...), health: health.NewServer(), interceptor: c, creds: creds}
-	s.pages = newPagesService(cfg, c.metrics)
-	kvtierv1.RegisterPagesServiceServer(s.grpc, s.pages)
-	kvtierv1.RegisterAdminServiceServer(s.grpc, cfg.Admin)
-	kvtierv1.RegisterClusterServiceServer(s.grpc, &clusterService{locator: cfg.Locator, accounts: cfg.Accounts})
-	kvtierv1.RegisterSessionsServiceServer(s.grpc,
-		&sessionsService{sessions: cfg.Sessions, attachments: cfg.Attachments, accounts: cfg.Accounts})
-	healthv1.RegisterHealthServer(s.grpc, s.health)
-	reflection.Register(s.grpc)
+	s := &Server{grpc: grpc.NewServer(opts...), health: health.NewServer(), guard: g, gate: cfg.Gate, creds: creds}
+	s.pages = newPagesService(cfg, g.metrics)
+	guarded := guardedServer{s.grpc, g}
+	kvtierv1.RegisterPagesServiceServer(guarded, s.pages)
+	kvtierv1.RegisterAdminServiceServer(guarded, cfg.Admin)
+	kvtierv1.RegisterClusterServiceServer(guarded, &clusterService{locator: cfg.Locator})
+	kvtierv1.RegisterSessionsServiceServer(guarded, &sessionsService{sessions: cfg.Sessions, attachments: cfg.Attachments})
+	healthv1.RegisterHealthServer(guarded, s.health)
+	reflection.Register(guarded)
 	s.SetServing(false)
 	return s
 }
@@ -126,7 +141,11 @@ func (s *Server) SetServing(ok bool) {
 }
 
 // Serve accepts connections on l until Stop. It takes ownership of l.
-func (s *Server) Serve(l net.Listener) error { return s.grpc.Serve(l) }
+func (s *Server) Serve(l net.Listener) error { return s.grpc.Serve(s.gate.Listen(l)) }
+
+// Reauthenticate ends the calls and streams whose credentials an update of the accounts has revoked
+// or changed. It returns their number.
+func (s *Server) Reauthenticate() int { return s.guard.reauthenticate() }
 
 // Stop closes the listeners, lets running calls finish until ctx ends, then cancels them and waits
 // for their handlers. Call attach.Manager.BeginShutdown first to end the Attach streams.

@@ -21,62 +21,12 @@ var errStandalone = fmt.Errorf(
 	paging.ErrIncompatible,
 )
 
-// sessionsService implements kvtierv1.SessionsServiceServer. Each handler overwrites the request's
-// tenant and audit identity with authenticated values before passing it on.
+// sessionsService implements kvtierv1.SessionsServiceServer. The guard has already set each
+// request's tenant and requester, and rejects all calls on a standalone node.
 type sessionsService struct {
 	kvtierv1.UnimplementedSessionsServiceServer
 	sessions    *sessions.Service // nil on a standalone node
 	attachments *attach.Manager
-	accounts    *auth.Accounts
-}
-
-// access is the permission that a call needs.
-type access uint8
-
-const (
-	accessRead access = iota
-	accessList        // like accessRead, but an administrator may omit the tenant to see all
-	accessWrite
-)
-
-// authorize checks the caller's permission and sets *tenant to the tenant the call acts for.
-func (s *sessionsService) authorize(ctx context.Context, tenant *string, need access) error {
-	if err := contextError(ctx); err != nil {
-		return err
-	}
-
-	c, err := s.accounts.Authenticate(ctx)
-	if err != nil {
-		return err
-	}
-
-	switch {
-	case c.Admin && c.Role == auth.RoleReadOnly && need == accessWrite:
-		return fmt.Errorf("the read-only role cannot modify sessions: %w", paging.ErrDenied)
-	case c.Admin && (*tenant != "" || need == accessList):
-	// Administrators may act for any tenant.
-	case c.Tenant == "" && c.Admin:
-		return invalid("specify the session's tenant (--tenant)")
-	case c.Tenant == "":
-		return fmt.Errorf("sessions require a tenant or the operator role: %w", paging.ErrDenied)
-	default:
-		*tenant = c.Tenant
-	}
-
-	if s.sessions == nil {
-		return errStandalone
-	}
-	return nil
-}
-
-// auditName returns the caller's name if the call should be audited: it is forced, or an
-// administrator acts for an explicit tenant. It returns "" for an engine's routine calls.
-func (s *sessionsService) auditName(ctx context.Context, tenant string, forced bool) string {
-	c, _ := s.accounts.Authenticate(ctx) // authorize reports the error
-	if forced || (tenant != "" && c.Admin) {
-		return c.String()
-	}
-	return ""
 }
 
 // OpenSession opens a session and optionally subscribes an attachment to its events.
@@ -84,14 +34,9 @@ func (s *sessionsService) OpenSession(
 	ctx context.Context,
 	m *kvtierv1.OpenSessionRequest,
 ) (resp *kvtierv1.OpenSessionResponse, err error) {
-	m.Requester = s.accounts.CallerName(ctx)
-	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
-		return nil, err
-	}
-
-	watcher, err := s.findWatcher(ctx, m)
-	if err != nil {
-		return nil, err
+	watcher := callFrom(ctx).attachment
+	if tenant := auth.CallerFrom(ctx).Tenant; watcher != nil && tenant != m.GetTenant() {
+		return nil, invalid("the attachment belongs to tenant %q, but the session to %q", tenant, m.GetTenant())
 	}
 
 	// Opening can wait for a whole migration, which must not delay shutdown.
@@ -106,33 +51,11 @@ func (s *sessionsService) OpenSession(
 	return resp, err
 }
 
-// findWatcher returns the attachment named in m, or nil if m names none.
-func (s *sessionsService) findWatcher(ctx context.Context, m *kvtierv1.OpenSessionRequest) (*attach.Attachment, error) {
-	attachmentID, err := decodeOptionalID("attachment", m.GetAttachment())
-	if err != nil || attachmentID == nil {
-		return nil, err
-	}
-
-	caller, err := s.accounts.Authenticate(ctx)
-	if err != nil {
-		return nil, err
-	}
-
-	att, err := s.attachments.FindActive(caller, *attachmentID)
-	if err == nil && caller.Tenant != m.GetTenant() {
-		return nil, invalid("the attachment belongs to tenant %q, but the session to %q", caller.Tenant, m.GetTenant())
-	}
-	return att, err
-}
-
 // AppendSession appends block hashes to a session.
 func (s *sessionsService) AppendSession(
 	ctx context.Context,
 	m *kvtierv1.AppendSessionRequest,
 ) (*kvtierv1.AppendSessionResponse, error) {
-	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
-		return nil, err
-	}
 	return s.sessions.Append(ctx, m)
 }
 
@@ -141,9 +64,6 @@ func (s *sessionsService) GetSession(
 	ctx context.Context,
 	m *kvtierv1.GetSessionRequest,
 ) (*kvtierv1.GetSessionResponse, error) {
-	if err := s.authorize(ctx, &m.Tenant, accessRead); err != nil {
-		return nil, err
-	}
 	return s.sessions.Get(ctx, m)
 }
 
@@ -152,9 +72,6 @@ func (s *sessionsService) ListSessions(
 	ctx context.Context,
 	m *kvtierv1.ListSessionsRequest,
 ) (*kvtierv1.ListSessionsResponse, error) {
-	if err := s.authorize(ctx, &m.Tenant, accessList); err != nil {
-		return nil, err
-	}
 	return s.sessions.List(ctx, m)
 }
 
@@ -163,9 +80,6 @@ func (s *sessionsService) ShareSession(
 	ctx context.Context,
 	m *kvtierv1.ShareSessionRequest,
 ) (*kvtierv1.ShareSessionResponse, error) {
-	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
-		return nil, err
-	}
 	return s.sessions.Share(ctx, m)
 }
 
@@ -174,10 +88,6 @@ func (s *sessionsService) RetainSession(
 	ctx context.Context,
 	m *kvtierv1.RetainSessionRequest,
 ) (*kvtierv1.RetainSessionResponse, error) {
-	m.Requester = s.auditName(ctx, m.GetTenant(), false)
-	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
-		return nil, err
-	}
 	return s.sessions.Retain(ctx, m)
 }
 
@@ -186,10 +96,6 @@ func (s *sessionsService) CloseSession(
 	ctx context.Context,
 	m *kvtierv1.CloseSessionRequest,
 ) (*kvtierv1.CloseSessionResponse, error) {
-	m.Requester = s.auditName(ctx, m.GetTenant(), m.GetForced())
-	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
-		return nil, err
-	}
 	return s.sessions.CloseSession(ctx, m)
 }
 
@@ -198,10 +104,6 @@ func (s *sessionsService) CancelMigration(
 	ctx context.Context,
 	m *kvtierv1.CancelMigrationRequest,
 ) (*kvtierv1.CancelMigrationResponse, error) {
-	m.Requester = s.accounts.CallerName(ctx)
-	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
-		return nil, err
-	}
 	return s.sessions.CancelMigration(ctx, m)
 }
 
@@ -210,14 +112,6 @@ func (s *sessionsService) MigrateSession(
 	m *kvtierv1.MigrateSessionRequest,
 	stream kvtierv1.SessionsService_MigrateSessionServer,
 ) error {
-	need := accessWrite
-	if m.GetDryRun() {
-		need = accessRead
-	}
-	m.Requester = s.accounts.CallerName(stream.Context())
-	if err := s.authorize(stream.Context(), &m.Tenant, need); err != nil {
-		return err
-	}
 	return s.attachments.RunUntilShutdown(stream.Context(), func(ctx context.Context) error {
 		return s.sessions.Migrate(ctx, m, stream.Send)
 	})
@@ -228,14 +122,6 @@ func (s *sessionsService) WatchSessions(
 	m *kvtierv1.WatchSessionsRequest,
 	stream kvtierv1.SessionsService_WatchSessionsServer,
 ) error {
-	need := accessList
-	if len(m.GetSessions()) > 0 { // session names are scoped to one tenant
-		need = accessRead
-	}
-	if err := s.authorize(stream.Context(), &m.Tenant, need); err != nil {
-		return err
-	}
-
 	watch, err := s.sessions.Watch(m.GetTenant(), m.GetSessions())
 	if err != nil {
 		return err
@@ -266,14 +152,7 @@ type chainFields struct {
 
 // resolveRange calls resolveSessionRange for the authenticated caller.
 func (p *pagesService) resolveSessionRange(ctx context.Context, r *kvtierv1.SessionRange, f chainFields) error {
-	if r == nil {
-		return nil
-	}
-	c, err := p.authenticate(ctx)
-	if err != nil {
-		return err
-	}
-	return resolveSessionRange(ctx, p.Sessions, c.Tenant, r, f)
+	return resolveSessionRange(ctx, p.Sessions, callFrom(ctx).caller.Tenant, r, f)
 }
 
 // minRangeTimeout is the minimum time allowed to resolve a session range, however short the page

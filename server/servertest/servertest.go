@@ -48,7 +48,7 @@ func Config(t testing.TB) config.Config {
 		RAMBytes: 32 << 20, StagingBytes: 1 << 20, ShutdownTimeout: 40 * time.Second,
 
 		// A busy test machine must not look like a failed node.
-		ElectionTimeout: 4 * time.Second, PeerTimeout: 20 * time.Second,
+		ElectionTimeout: 4 * time.Second, PeerTimeout: 20 * time.Second, AuthTimeout: 10 * time.Minute,
 	}
 }
 

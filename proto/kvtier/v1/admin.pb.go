@@ -186,6 +186,8 @@ type GetStatusResponse struct {
 	State string `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`
 	// One line per problem, with its remedy. Empty: healthy.
 	Problems []string `protobuf:"bytes,6,rep,name=problems,proto3" json:"problems,omitempty"`
+	// Risks that the configuration accepts, such as an insecure listener. They do not degrade the state.
+	Warnings []string `protobuf:"bytes,30,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// Attachments with an open stream.
 	Attachments uint32 `protobuf:"varint,7,opt,name=attachments,proto3" json:"attachments,omitempty"`
 	// Clients whose stream has ended but whose fd socket is still open.
@@ -290,6 +292,13 @@ func (x *GetStatusResponse) GetState() string {
 func (x *GetStatusResponse) GetProblems() []string {
 	if x != nil {
 		return x.Problems
+	}
+	return nil
+}
+
+func (x *GetStatusResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -4159,7 +4168,7 @@ var File_kvtier_v1_admin_proto protoreflect.FileDescriptor
 const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x15kvtier/v1/admin.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x12\n" +
-	"\x10GetStatusRequest\"\xd0\x05\n" +
+	"\x10GetStatusRequest\"\xec\x05\n" +
 	"\x11GetStatusResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
@@ -4171,7 +4180,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"goroutines\x18\x15 \x01(\x04R\n" +
 	"goroutines\x12\x14\n" +
 	"\x05state\x18\x05 \x01(\tR\x05state\x12\x1a\n" +
-	"\bproblems\x18\x06 \x03(\tR\bproblems\x12 \n" +
+	"\bproblems\x18\x06 \x03(\tR\bproblems\x12\x1a\n" +
+	"\bwarnings\x18\x1e \x03(\tR\bwarnings\x12 \n" +
 	"\vattachments\x18\a \x01(\rR\vattachments\x12)\n" +
 	"\x10orphaned_clients\x18\b \x01(\rR\x0forphanedClients\x12\x16\n" +
 	"\x06leases\x18\t \x01(\x04R\x06leases\x12%\n" +

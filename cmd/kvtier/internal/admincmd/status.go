@@ -71,6 +71,9 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 	for _, p := range s.Problems {
 		rows = append(rows, []string{"problem", p})
 	}
+	for _, w := range s.Warnings {
+		rows = append(rows, []string{"warning", w})
+	}
 
 	if err := out.Table(nil, rows); err != nil {
 		return err

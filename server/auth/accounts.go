@@ -1,0 +1,148 @@
+package auth
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// Account holds the credentials of one tenant.
+type Account struct {
+	Tenant string
+	UIDs   []uint32
+	Tokens []Token
+}
+
+// Token is a bearer token and its role.
+type Token struct {
+	Name   string // optional; shown in the audit log
+	Secret string
+	Role   Role
+}
+
+// Credentials is what a caller has presented. The zero value is a TCP connection with nothing.
+type Credentials struct {
+	Local         bool // connected over the Unix socket, as UID and PID
+	UID           uint32
+	PID           int32
+	Identity      Identity // from a verified certificate
+	Authorization string   // the request's header, "Bearer <token>"
+}
+
+// Accounts maps credentials to callers. It is safe for concurrent use.
+type Accounts struct {
+	owner uint32
+	table atomic.Pointer[accountTable]
+
+	mu       sync.Mutex // orders Update with NewLimiter
+	limiters []*FairLimiter
+}
+
+// accountTable is an immutable version of the accounts.
+type accountTable struct {
+	tenants map[string]bool // if empty, every caller belongs to DefaultTenant
+	byUID   map[uint32]string
+
+	// Tokens are looked up by their hash, so that timing reveals nothing about them.
+	byToken map[[sha256.Size]byte]Caller
+}
+
+// NewAccounts builds the credential table. Root and owner, the UID that owns the Unix socket, may
+// always use the AdminService over that socket.
+func NewAccounts(accounts []Account, owner uint32) *Accounts {
+	a := &Accounts{owner: owner}
+	a.Update(accounts)
+	return a
+}
+
+// Update replaces all accounts and divides the limiters anew. It does not affect running calls.
+func (a *Accounts) Update(accounts []Account) {
+	t := &accountTable{
+		tenants: map[string]bool{},
+		byUID:   map[uint32]string{},
+		byToken: map[[sha256.Size]byte]Caller{},
+	}
+	for _, acc := range accounts {
+		t.tenants[acc.Tenant] = true
+		for _, uid := range acc.UIDs {
+			t.byUID[uid] = acc.Tenant
+		}
+		for _, token := range acc.Tokens {
+			t.byToken[sha256.Sum256([]byte(token.Secret))] = Caller{
+				Tenant: acc.Tenant, Role: token.Role, Admin: token.Role.isAdmin(), Token: token.Name,
+			}
+		}
+	}
+
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.table.Store(t)
+	for _, l := range a.limiters {
+		l.divide(t.tenants)
+	}
+}
+
+// HasTenants reports whether any tenant is configured.
+func (a *Accounts) HasTenants() bool { return len(a.table.Load().tenants) > 0 }
+
+// TenantOfUID returns the tenant of a local user, or "" if there is none.
+func (a *Accounts) TenantOfUID(uid uint32) string {
+	c, _ := a.Authenticate(Credentials{Local: true, UID: uid}) // fails only for a token or certificate
+	return c.Tenant
+}
+
+// Authenticate returns the caller that has the given credentials, which may be anonymous. A bearer
+// token overrides the connection's identity. It returns paging.ErrDenied for an unknown token, and
+// for a certificate of a tenant that is not configured.
+func (a *Accounts) Authenticate(creds Credentials) (Caller, error) {
+	t := a.table.Load()
+	c, err := a.connectionCaller(t, creds)
+	if err != nil || creds.Authorization == "" || len(t.tenants) == 0 {
+		return c, err
+	}
+
+	secret, ok := strings.CutPrefix(creds.Authorization, "Bearer ")
+	if !ok {
+		return Caller{}, denied(`authorization header: want "Bearer <token>"`)
+	}
+	holder, ok := t.byToken[sha256.Sum256([]byte(secret))]
+	if !ok {
+		return Caller{}, denied("unknown token")
+	}
+	holder.Local, holder.UID, holder.PID = c.Local, c.UID, c.PID
+	return holder, nil
+}
+
+// connectionCaller returns the caller that a connection's user or certificate stands for.
+func (a *Accounts) connectionCaller(t *accountTable, creds Credentials) (c Caller, err error) {
+	switch id := creds.Identity; {
+	case id.Kind == Node:
+		return Caller{Node: id.Name}, nil
+	case id.Kind == Client:
+		if id.Tenant != "" && len(t.tenants) > 0 && !t.tenants[id.Tenant] {
+			return Caller{}, denied("the certificate's tenant %q is not configured on this node", id.Tenant)
+		}
+		role, err := ParseRole(id.Role)
+		return Caller{Tenant: id.Tenant, Role: role, Admin: role.isAdmin(), Name: id.Name}, err
+	case creds.Local:
+		c = Caller{Local: true, UID: creds.UID, PID: creds.PID, Admin: creds.UID == 0 || creds.UID == a.owner}
+		c.Tenant = t.byUID[creds.UID]
+	}
+
+	if len(t.tenants) == 0 {
+		c.Tenant = DefaultTenant
+	}
+	if c.Tenant != "" {
+		c.Role = RoleEngine
+	}
+	return c, nil
+}
+
+// denied returns a formatted error that wraps paging.ErrDenied.
+func denied(format string, args ...any) error {
+	return fmt.Errorf(format+": %w", append(args, paging.ErrDenied)...)
+}

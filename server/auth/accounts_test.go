@@ -1,0 +1,147 @@
+package auth
+
+import (
+	"errors"
+	"log/slog"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+const (
+	engineToken   = "engine-token-of-a"
+	operatorToken = "operator-token-of-b"
+	readToken     = "read-only-token-of-b"
+)
+
+func testAccounts() *Accounts {
+	return NewAccounts([]Account{
+		{Tenant: "a", UIDs: []uint32{1000}, Tokens: []Token{{Secret: engineToken, Role: RoleEngine}}},
+		{
+			Tenant: "b",
+			UIDs:   []uint32{2000},
+			Tokens: []Token{
+				{Secret: operatorToken, Role: RoleOperator},
+				{Secret: readToken, Role: RoleReadOnly},
+			},
+		},
+	}, 500)
+}
+
+func TestAuthenticate(t *testing.T) {
+	a := testAccounts()
+	open := NewAccounts(nil, 500)
+	local := func(uid uint32) Credentials { return Credentials{Local: true, UID: uid} }
+	engineOf := func(tenant string) Credentials {
+		return Credentials{Identity: Identity{Kind: Client, Name: "e", Role: RoleNameEngine, Tenant: tenant}}
+	}
+
+	for _, c := range []struct {
+		name     string
+		accounts *Accounts
+		creds    Credentials
+		header   string
+		tenant   string // expected for page access; empty if denied
+		admin    bool
+	}{
+		{"uid of a", a, local(1000), "", "a", false},
+		{"unknown uid", a, local(3000), "", "", false},
+		{"root", a, local(0), "", "", true},
+		{"socket owner", a, local(500), "", "", true},
+		{"root, engine token", a, local(0), "Bearer " + engineToken, "a", false},
+		{"uid of a, token of b", a, local(1000), "Bearer " + operatorToken, "b", true},
+		{"tcp without token", a, Credentials{}, "", "", false},
+		{"tcp, engine", a, Credentials{}, "Bearer " + engineToken, "a", false},
+		{"tcp, operator", a, Credentials{}, "Bearer " + operatorToken, "b", true},
+		{"tcp, read-only", a, Credentials{}, "Bearer " + readToken, "", true},
+		{"certificate", a, engineOf("b"), "", "b", false},
+		{"certificate of no tenant here", a, engineOf("c"), "", "", false},
+		{"wrong token", a, local(0), "Bearer " + engineToken + "x", "", false},
+		{"no scheme", a, local(1000), engineToken, "", false},
+		{"open, unix", open, local(3000), "", DefaultTenant, false},
+		{"open, tcp", open, Credentials{}, "", DefaultTenant, false},
+		{"open, some token", open, Credentials{}, "Bearer anything-at-all", DefaultTenant, false},
+	} {
+		c.creds.Authorization = c.header
+		got, _ := c.accounts.Authenticate(c.creds) // on error the caller must have no rights
+		switch err := got.Check(UsePages); {
+		case c.tenant == "" && !errors.Is(err, paging.ErrDenied):
+			t.Errorf("%s: page access as %q, %v, want it denied", c.name, got.Tenant, err)
+		case c.tenant != "" && (err != nil || got.Tenant != c.tenant):
+			t.Errorf("%s: page access as %q, %v, want %q", c.name, got.Tenant, err, c.tenant)
+		}
+		if err := got.Check(ReadAdmin); (err == nil) != c.admin {
+			t.Errorf("%s: admin call: %v, want allowed %v", c.name, err, c.admin)
+		}
+		if got.Check(0) == nil {
+			t.Errorf("%s: may call a method without a rule", c.name)
+		}
+	}
+}
+
+func TestCallerString(t *testing.T) {
+	for want, c := range map[string]Caller{
+		"uid 1000":                        {Local: true, UID: 1000, Admin: true, Tenant: DefaultTenant, Role: RoleEngine},
+		"engine of tenant chat, uid 7":    {Local: true, UID: 7, Tenant: "chat", Role: RoleEngine},
+		"operator of tenant chat, uid 7":  {Local: true, UID: 7, Tenant: "chat", Role: RoleOperator, Admin: true},
+		"operator of tenant chat":         {Tenant: "chat", Role: RoleOperator, Admin: true},
+		"client on-call (operator)":       {Name: "on-call", Role: RoleOperator, Admin: true},
+		"node gpu-7":                      {Node: "gpu-7"},
+		"token ci (operator of tenant x)": {Token: "ci", Role: RoleOperator, Tenant: "x", Admin: true, Local: true},
+	} {
+		if got := c.String(); got != want {
+			t.Errorf("%q, want %q", got, want)
+		}
+	}
+}
+
+// Every denial is counted. The log gets one line per caller and interval, for admin calls only.
+func TestDenialsAreCountedAndRateLimited(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log strings.Builder
+		d := NewDenials(slog.New(slog.NewTextHandler(&log, nil)))
+		for range 1000 {
+			d.Record(Caller{}, "10.0.0.1", "DrainNode", WriteAdmin, paging.ErrDenied)
+		}
+		d.Record(Caller{}, "10.0.0.1", "Fetch", UsePages, paging.ErrDenied)
+		d.Record(Caller{Tenant: "a", Role: RoleEngine}, "uid 7", "GetStatus", ReadAdmin, paging.ErrDenied)
+		time.Sleep(denialLogInterval)
+		d.Record(Caller{}, "10.0.0.1", "DrainNode", WriteAdmin, paging.ErrDenied)
+
+		lines := strings.Split(strings.TrimSpace(log.String()), "\n")
+		if len(lines) != 3 || !strings.Contains(lines[1], "tenant a") || !strings.Contains(lines[2], "suppressed=999") {
+			t.Errorf("log:\n%s", &log)
+		}
+		if all, admin := d.Counts(); all != 1003 || admin != 1002 {
+			t.Errorf("counted %d denials and %d administrative ones", all, admin)
+		}
+	})
+}
+
+// Shares follow the tenants, and permits that are in use stay accounted for.
+func TestLimiterFollowsUpdate(t *testing.T) {
+	a := tenantsOf("a")
+	l := a.NewLimiter(120)
+	if err := l.TryAcquire("a", 30); err != nil {
+		t.Fatal(err)
+	}
+
+	a.Update([]Account{{Tenant: "a"}, {Tenant: "b"}, {Tenant: "c"}})
+	if got := l.Available("a"); got != 50 {
+		t.Errorf("a may take %d more, want all but the two new shares of 20", got)
+	}
+	a.Update([]Account{{Tenant: "b"}, {Tenant: "c"}})
+	l.Release("a", 30)
+	if got := l.Available("b"); got != 90 || l.Used() != 0 {
+		t.Errorf("b may take %d with %d in use, want 90 and 0", got, l.Used())
+	}
+
+	// Even a small limit leaves each tenant a permit.
+	small := a.NewLimiter(1)
+	if err := errors.Join(small.TryAcquire("b", small.Available("b")), small.TryAcquire("c", 1)); err != nil {
+		t.Error(err)
+	}
+}

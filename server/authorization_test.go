@@ -1,0 +1,647 @@
+package server_test
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/dynamicpb"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/config"
+)
+
+// roles is a set of kinds of caller.
+type roles uint16
+
+const (
+	asAnonymous roles = 1 << iota
+	asWrongToken
+	asNode // a cluster member's certificate
+	asEngine
+	asReadOnly
+	asOperator
+	asOwner // the socket's owner, who has no tenant
+
+	noReply // not a role: marks a stream message that gets no response
+
+	operators      = asOperator | asOwner
+	administrators = operators | asReadOnly
+	engines        = asEngine | asOperator
+	tenantWriters  = operators | asEngine
+	tenantReaders  = administrators | asEngine
+	withIdentity   = tenantReaders | asNode
+	everyone       = withIdentity | asAnonymous | asWrongToken
+)
+
+// whoMayCall lists every RPC, every message of a client stream and every HTTP route. The tests in
+// this file fail for one that is missing, and need nothing else to cover it.
+var whoMayCall = map[string]roles{
+	"PagesService.Attach":            engines,
+	"PagesService.Attach.hello":      engines,
+	"PagesService.Attach.fetch":      engines,
+	"PagesService.Attach.adopt":      engines,
+	"PagesService.Attach.release":    engines,
+	"PagesService.Attach.renew":      engines,
+	"PagesService.Attach.revoked":    engines | noReply,
+	"PagesService.Attach.abort":      engines,
+	"PagesService.RegisterNamespace": engines,
+	"PagesService.Lookup":            engines,
+	"PagesService.Fetch":             engines,
+	"PagesService.Adopt":             engines,
+	"PagesService.ListSlots":         engines,
+	"PagesService.Release":           engines,
+	"PagesService.Renew":             engines,
+	"PagesService.Reserve":           engines,
+	"PagesService.Commit":            engines,
+	"PagesService.Abort":             engines,
+	"PagesService.Prefetch":          engines,
+	"PagesService.Cancel":            engines,
+	"PagesService.Retain":            engines,
+	"PagesService.Demote":            engines,
+	"PagesService.Drop":              engines,
+	"PagesService.Pin":               engines,
+	"PagesService.ReadPages":         engines,
+	"PagesService.WritePages":        engines,
+	"PagesService.WritePages.header": engines,
+	"PagesService.WritePages.chunk":  engines,
+	"PagesService.RegisterRegion":    engines,
+	"PagesService.DropRegion":        engines,
+	"PagesService.FetchInto":         engines,
+
+	"ClusterService.Locate": tenantReaders,
+
+	"SessionsService.OpenSession":     tenantWriters,
+	"SessionsService.AppendSession":   tenantWriters,
+	"SessionsService.GetSession":      tenantReaders,
+	"SessionsService.ListSessions":    tenantReaders,
+	"SessionsService.ShareSession":    tenantWriters,
+	"SessionsService.RetainSession":   tenantWriters,
+	"SessionsService.CloseSession":    tenantWriters,
+	"SessionsService.WatchSessions":   tenantReaders,
+	"SessionsService.MigrateSession":  tenantReaders, // read-only callers get only a dry run
+	"SessionsService.CancelMigration": tenantWriters,
+
+	"AdminService.GetStatus":       administrators,
+	"AdminService.ListTiers":       administrators,
+	"AdminService.ListBlocks":      administrators,
+	"AdminService.GetBlock":        administrators,
+	"AdminService.ListAttachments": administrators,
+	"AdminService.ListNodes":       administrators,
+	"AdminService.Explain":         administrators,
+	"AdminService.SaveSnapshot":    administrators,
+	"AdminService.RestoreSnapshot": operators,
+	"AdminService.DrainNode":       operators,
+	"AdminService.UndrainNode":     operators,
+	"AdminService.PlanRebalance":   administrators,
+	"AdminService.ApplyPlan":       operators,
+	"AdminService.GetPlan":         administrators,
+	"AdminService.ListPlans":       administrators,
+	"AdminService.CancelPlan":      operators,
+	"AdminService.ListAudit":       administrators,
+	"AdminService.VerifyClaims":    operators,
+	"AdminService.ScrubPages":      operators,
+
+	"Health.Check":                          everyone,
+	"Health.List":                           everyone,
+	"Health.Watch":                          withIdentity,
+	"ServerReflection.ServerReflectionInfo": withIdentity,
+
+	"GET /healthz":             everyone,
+	"GET /readyz":              everyone,
+	"GET /metrics":             administrators,
+	"GET /debug/pprof/":        administrators,
+	"GET /debug/pprof/profile": administrators,
+	"GET /debug/pprof/trace":   administrators,
+	"GET /route":               tenantReaders,
+	"POST /query":              tenantReaders,
+	"POST /query_by_hash":      tenantReaders,
+	"POST /register":           tenantWriters,
+	"POST /unregister":         tenantWriters,
+}
+
+// rpcMethod is a method of the node's gRPC API.
+type rpcMethod struct{ protoreflect.MethodDescriptor }
+
+// methodsOf returns the methods of the services in the given protobuf packages.
+func methodsOf(packages ...protoreflect.FullName) (all []rpcMethod) {
+	for _, name := range packages {
+		protoregistry.GlobalFiles.RangeFilesByPackage(name, func(f protoreflect.FileDescriptor) bool {
+			for i := range f.Services().Len() {
+				for methods, j := f.Services().Get(i).Methods(), 0; j < methods.Len(); j++ {
+					all = append(all, rpcMethod{methods.Get(j)})
+				}
+			}
+			return true
+		})
+	}
+	slices.SortFunc(all, func(a, b rpcMethod) int { return cmp.Compare(a.FullName(), b.FullName()) })
+	return all
+}
+
+func (m rpcMethod) key() string    { return fmt.Sprintf("%s.%s", m.Parent().Name(), m.Name()) }
+func (m rpcMethod) forPeers() bool { return m.Parent().Name() == "PeerService" }
+
+// messages returns the kinds of message of a client stream.
+func (m rpcMethod) messages() (kinds []protoreflect.FieldDescriptor) {
+	if oneof := m.Input().Oneofs().ByName("message"); oneof != nil && m.IsStreamingClient() {
+		for i := range oneof.Fields().Len() {
+			kinds = append(kinds, oneof.Fields().Get(i))
+		}
+	}
+	return kinds
+}
+
+// call sends requests and returns the first response, which is empty if the call ends without one.
+func (m rpcMethod) call(ctx context.Context, conn *grpc.ClientConn, requests ...proto.Message) (proto.Message, error) {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+
+	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
+		fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name()))
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range requests {
+		_ = stream.SendMsg(r) // RecvMsg reports why it failed
+	}
+	_ = stream.CloseSend()
+
+	response := dynamicpb.NewMessage(m.Output())
+	if err := stream.RecvMsg(response); !errors.Is(err, io.EOF) {
+		return response, err
+	}
+	return response, nil
+}
+
+const tokenC = "the-token-of-tenant-c"
+
+// startGuardedNode starts a cluster of one with three tenants and every listener.
+func startGuardedNode(t testing.TB) (testNode, *authority) {
+	t.Helper()
+	cfg := clusterConfig(t, "")
+	cfg.RAMBytes = 64 << 20
+	cfg.Tenants = append(twoTenants(t).Tenants, config.Tenant{Name: "c", Tokens: []config.Token{{Secret: tokenC}}})
+	cfg.Listen, cfg.HTTPListen, cfg.HTTPSListen, cfg.MetricsListen = anyPort, anyPort, anyPort, anyPort
+	cfg.Pprof = true
+	cfg.ElectionTimeout = 200 * time.Millisecond // a sole voter cannot lose its leadership
+
+	ca := newAuthority(t, "guarded")
+	cfg.TLS = tlsFiles(t)
+	ca.node(cfg.TLS, "n0")
+	return startNode(t, cfg), ca
+}
+
+const anyPort = "127.0.0.1:0"
+
+// request sends an HTTP request and returns the status and the body.
+func request(t testing.TB, c *http.Client, method, url, token, body string) (int, string) {
+	t.Helper()
+	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if token != "" {
+		req.Header.Set("Authorization", "Bearer "+token)
+	}
+	req.Close = true
+
+	resp, err := c.Do(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	reply, err := io.ReadAll(resp.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return resp.StatusCode, string(reply)
+}
+
+// Every method and route admits exactly the roles listed for it, and each denial is counted.
+func TestEveryCallAgainstEveryRole(t *testing.T) {
+	t.Parallel()
+	n, ca := startGuardedNode(t)
+	nodeCert := ca.issue(auth.Identity{Kind: auth.Node, Name: "n1"}, 0)
+
+	unused := maps.Clone(whoMayCall)
+	allowed := func(key string, role roles) bool {
+		if whoMayCall[key] == 0 {
+			t.Fatalf("%s has no entry in whoMayCall", key)
+		}
+		delete(unused, key)
+		return whoMayCall[key]&role != 0
+	}
+
+	// A malformed request shows whether a caller was let in, and cannot change anything.
+	malformed := &emptypb.Empty{}
+	malformed.ProtoReflect().SetUnknown([]byte{0xff})
+
+	var denied, deniedAdmin uint64
+	check := func(key, caller string, role roles, wasDenied bool, result any) {
+		if wasDenied == allowed(key, role) {
+			t.Errorf("%s as %s: %v", key, caller, result)
+		}
+		if wasDenied {
+			denied++
+			if whoMayCall[key]&asEngine == 0 {
+				deniedAdmin++
+			}
+		}
+	}
+
+	for _, c := range []struct {
+		name  string
+		role  roles
+		cert  *auth.KeyPair
+		token string
+	}{
+		{"anonymous", asAnonymous, nil, ""},
+		{"wrong token", asWrongToken, nil, tokenA + "x"},
+		{"node", asNode, nodeCert, ""},
+		{"engine by token", asEngine, nil, tokenB},
+		{"engine by certificate", asEngine, ca.issue(auth.Identity{Kind: auth.Client, Name: "e", Role: "engine", Tenant: "a"}, 0), ""},
+		{"read-only", asReadOnly, nil, tokenRead},
+		{"operator", asOperator, nil, tokenOps},
+		{"owner", asOwner, nil, ""},
+	} {
+		conn := dialTCP(t, n, ca.creds(c.cert), c.token)
+		if c.role == asOwner {
+			conn = dialRaw(t, n.Config.Socket, "")
+		}
+		for _, m := range methodsOf("kvtier.v1", "grpc.health.v1", "grpc.reflection.v1", "grpc.reflection.v1alpha") {
+			if m.forPeers() && c.role != asNode {
+				continue
+			}
+			_, err := m.call(t.Context(), conn, malformed)
+			if m.forPeers() {
+				denied++
+				if status.Code(err) != codes.Unimplemented {
+					t.Errorf("%s is served on the client port: %v", m.key(), err)
+				}
+				continue
+			}
+			if err = kvstatus.Err(err); !kvstatus.FromNode(err) {
+				t.Errorf("%s as %s: %v, want a typed error", m.key(), c.name, err)
+			}
+			check(m.key(), c.name, c.role, errors.Is(err, paging.ErrDenied), err)
+
+			// A stream is authorized once, so its messages cannot differ from it.
+			for _, kind := range m.messages() {
+				if key := m.key() + "." + string(kind.Name()); allowed(key, c.role) != allowed(m.key(), c.role) {
+					t.Errorf("%s differs from its stream", key)
+				}
+			}
+		}
+
+		if c.role == asOwner {
+			continue // HTTP has no local users
+		}
+		https := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.clientConfig(c.cert)}}
+		for _, pattern := range n.HTTPPatterns() {
+			method, path, _ := strings.Cut(pattern, " ")
+			if slow := strings.HasPrefix(path, "/debug/pprof/") && !strings.HasSuffix(path, "/"); slow && allowed(pattern, c.role) {
+				continue
+			}
+
+			code, body := request(t, https, method, "https://"+n.HTTPSAddr().String()+path, c.token, "")
+			check(pattern, c.name, c.role, code == http.StatusForbidden, body)
+			if c.cert == nil {
+				code, body = request(t, http.DefaultClient, method, "http://"+n.HTTPAddr().String()+path, c.token, "")
+				check(pattern, c.name, c.role, code == http.StatusForbidden, body)
+			}
+
+			// The metrics listener serves the same three routes to everyone.
+			want := http.StatusNotFound
+			if path == "/metrics" || path == "/healthz" || path == "/readyz" {
+				want = http.StatusOK
+			}
+			code, body = request(t, http.DefaultClient, method, "http://"+n.MetricsAddr().String()+path, c.token, "")
+			if code != want || (path == "/metrics" && !strings.Contains(body, "\nprocess_open_fds ")) ||
+				(path == "/metrics" && !strings.Contains(body, "\ngo_goroutines ")) {
+				t.Errorf("%s on the metrics listener as %s: %d %.200s", pattern, c.name, code, body)
+			}
+		}
+	}
+
+	if len(unused) > 0 {
+		t.Errorf("whoMayCall lists calls that do not exist: %v", slices.Collect(maps.Keys(unused)))
+	}
+	if m := n.Metrics(); m.Denied != denied || m.DeniedAdmin != deniedAdmin {
+		t.Errorf("counted %d denials, %d administrative; want %d and %d", m.Denied, m.DeniedAdmin, denied, deniedAdmin)
+	}
+}
+
+// holdings is an engine with one of everything that has an ID.
+type holdings struct {
+	*rawEngine
+	fields map[protoreflect.Name]any // a valid value for each request field, by name
+}
+
+// idField matches the request fields that identify something. Each needs a value in newHoldings.
+var idField = regexp.MustCompile(`_ids?$|(adopt_tokens?|ticket|lease|attachment|reservation|sessions?|tenant)$`)
+
+var heldBlocks = blockHashes(0, 4)
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// newHoldings creates a tenant's holdings. Region IDs count per attachment, so regions sets which one
+// is the newest.
+func newHoldings(t testing.TB, n testNode, tenant, token, session string, regions uint32) *holdings {
+	t.Helper()
+	secret := []byte(strings.Repeat(tenant, 16))
+	e := n.attachRaw(t, token, &kvtierv1.Hello{GroupId: session, GroupSecret: secret, Ranks: []uint32{0}})
+	ns := e.register(4096, 1)
+	hashes := packHashes(heldBlocks)
+	e.put(ns, heldBlocks)
+
+	lease := e.fetch(ns, heldBlocks, time.Hour).GetLeaseId()
+	adoptToken := must(e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{
+		Attachment: e.id, NamespaceId: ns, BlockHashes: hashes, ForGroup: true, LeaseTtl: durationpb.New(time.Hour),
+	})).GetAdoptToken()
+	ticket := must(e.pages.Prefetch(e.ctx,
+		&kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: hashes})).GetTicket()
+
+	var region uint32
+	for handle := range regions {
+		mem := must(shm.CreateStaging("region", 4*4096))
+		t.Cleanup(func() { mem.Close() })
+		extent := shm.Extent{ID: paging.ExtentID(handle + 1), Kind: shm.KindFile, Bytes: mem.Size(), FD: mem.FD()}
+		if err := e.fdConn.SendRegion(e.ctx, extent); err != nil {
+			t.Fatal(err)
+		}
+		region = must(e.pages.RegisterRegion(e.ctx, &kvtierv1.RegisterRegionRequest{
+			Attachment: e.id, Handle: handle + 1, NamespaceId: ns, Blocks: 4,
+			Parts: []*kvtierv1.RegionPart{{BlockStride: 4096, Pieces: 1}},
+		})).GetRegionId()
+	}
+
+	h := &holdings{e, map[protoreflect.Name]any{
+		"tenant": tenant, "namespace_id": ns, "session": session, "sessions": session,
+		"attachment": e.id, "previous_attachment": e.id, "group_id": session,
+		"lease_id": lease, "lease_ids": lease, "prefix_lease": lease,
+		"adopt_token": adoptToken, "adopt_tokens": adoptToken,
+		"ticket": ticket, "region_id": region,
+		"reservation": e.reserve(ns, blockHashes(4, 1), 10*time.Minute).GetReservation(),
+
+		"block_hashes": hashes, "protocol_version": uint32(wire.ProtocolVersion), "fork": "fork",
+		"placement": true, "usage": true, "to": "nowhere", "group_secret": secret, "staging_bytes": uint64(4096),
+		"retention": &kvtierv1.Retention{Priority: 1, Ttl: durationpb.New(time.Hour)}, "layout": wireLayout(4096, 1),
+	}}
+	h.openSession()
+	return h
+}
+
+func (h *holdings) openSession() {
+	sessions := kvtierv1.NewSessionsServiceClient(h.conn)
+	name := h.fields["session"].(string)
+	must(sessions.OpenSession(h.ctx, &kvtierv1.OpenSessionRequest{Session: name, NamespaceId: h.fields["namespace_id"].([]byte)}))
+	must(sessions.AppendSession(h.ctx, &kvtierv1.AppendSessionRequest{Session: name, BlockHashes: packHashes(heldBlocks)}))
+}
+
+// set sets a field to value, or appends it to a list.
+func set(m protoreflect.Message, field protoreflect.FieldDescriptor, value any) {
+	if message, ok := value.(proto.Message); ok {
+		value = message.ProtoReflect()
+	}
+	if field.IsList() {
+		m.Clear(field)
+		m.Mutable(field).List().Append(protoreflect.ValueOf(value))
+	} else {
+		m.Set(field, protoreflect.ValueOf(value))
+	}
+}
+
+// validRequest returns a request that refers to the holder's own things.
+func (h *holdings) validRequest(d protoreflect.MessageDescriptor) *dynamicpb.Message {
+	m := dynamicpb.NewMessage(d)
+	for name, value := range h.fields {
+		optional := name == "previous_attachment" || name == "prefix_lease" || name == "group_id" ||
+			(d.Name() == "ReserveRequest" && (name == "reservation" || name == "region_id")) ||
+			(d.Name() == "ReleaseRequest" && name != "attachment")
+		if field := d.Fields().ByName(name); field != nil && !optional {
+			set(m, field, value)
+		}
+	}
+	return m
+}
+
+// probe sends a valid request in which one field holds id, and describes the outcome.
+func (h *holdings) probe(m rpcMethod, kind, field protoreflect.FieldDescriptor, id any) string {
+	req := h.validRequest(field.ContainingMessage())
+	if field.Name() == "session_range" {
+		req.Clear(req.Descriptor().Fields().ByName("block_hashes"))
+		req.Clear(req.Descriptor().Fields().ByName("namespace_id"))
+		id = &kvtierv1.SessionRange{Session: id.(string)}
+	}
+	set(req, field, id)
+	if kind != nil {
+		envelope := dynamicpb.NewMessage(m.Input())
+		set(envelope, kind, req)
+		req = envelope
+	}
+
+	if m.Name() != "Attach" || kind.Name() == "hello" {
+		response, err := m.call(h.ctx, h.conn, req)
+		if err != nil {
+			return describe(kvstatus.Detail(kvstatus.Err(err)).ProtoReflect())
+		}
+		if welcome := response.ProtoReflect().Descriptor().Fields().ByName("welcome"); welcome != nil {
+			return "welcome"
+		}
+		return describe(response.ProtoReflect())
+	}
+
+	// The response to a ping shows that a message without one has been handled.
+	messages := []proto.Message{req}
+	if whoMayCall[m.key()+"."+string(kind.Name())]&noReply != 0 {
+		messages = append(messages, &kvtierv1.AttachRequest{
+			RequestId: 7, Message: &kvtierv1.AttachRequest_Renew{Renew: &kvtierv1.RenewRequest{}},
+		})
+	} else {
+		set(req, m.Input().Fields().ByName("request_id"), uint64(7))
+	}
+	for _, message := range messages {
+		_ = h.stream.SendMsg(message) // Recv reports why it failed
+	}
+	for {
+		if response := must(h.stream.Recv()); response.GetRequestId() == 7 {
+			return describe(response.ProtoReflect())
+		}
+	}
+}
+
+// variable matches what differs between two tenants that do the same things.
+var variable = regexp.MustCompile(`\b[0-9a-f]{8,}\b|session-\w|\b[abcz]\b`)
+
+// describe renders the parts of a response that could reveal something about another tenant.
+func describe(m protoreflect.Message) string {
+	var parts []string
+	m.Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+		values := []protoreflect.Value{v}
+		if field.IsList() {
+			values = nil
+			for i := range v.List().Len() {
+				values = append(values, v.List().Get(i))
+			}
+		}
+
+		for _, v := range values {
+			text := v.String()
+			switch {
+			case field.Message() != nil && field.Message().ParentFile().Package() == "google.protobuf":
+				continue // times
+			case field.Message() != nil:
+				text = describe(v.Message())
+			case field.Kind() == protoreflect.BytesKind && len(v.Bytes()) >= 16:
+				text = fmt.Sprint(len(v.Bytes()), " bytes")
+			case field.Name() == "epoch" || field.Name() == "staging_extent":
+				continue
+			}
+			parts = append(parts, fmt.Sprintf("%s: %s", field.Name(), text))
+		}
+		return true
+	})
+	slices.Sort(parts)
+	return variable.ReplaceAllString("{"+strings.Join(parts, ", ")+"}", "#")
+}
+
+// unknownLike returns an ID of the same form that identifies nothing.
+func unknownLike(id any) any {
+	switch id := id.(type) {
+	case []byte:
+		return append([]byte{^id[0]}, id[1:]...)
+	case uint64:
+		return id ^ 1<<40
+	case string:
+		return id[:len(id)-1] + "z"
+	}
+	return id // a region, which the control does not have either
+}
+
+// Tenant b puts each of a's IDs into every request that has room for it. Tenant c does the same with
+// IDs that do not exist. Both must see the same, and a must notice nothing.
+func TestForeignIDsLookUnknown(t *testing.T) {
+	t.Parallel()
+	n, _ := startGuardedNode(t)
+	victim := newHoldings(t, n, "a", tokenA, "session-a", 2)
+	attacker := newHoldings(t, n, "b", tokenB, "session-b", 1)
+	control := newHoldings(t, n, "c", tokenC, "session-c", 1)
+	before := victim.state(n)
+
+	probes := 0
+	for _, m := range methodsOf("kvtier.v1") {
+		if whoMayCall[m.key()]&asEngine == 0 {
+			continue
+		}
+		kinds := m.messages()
+		if kinds == nil {
+			kinds = append(kinds, nil)
+		}
+
+		for _, kind := range kinds {
+			fields := m.Input().Fields()
+			if kind != nil {
+				fields = kind.Message().Fields()
+			}
+
+			for i := range fields.Len() {
+				field := fields.Get(i)
+				name := protoreflect.Name(strings.TrimSuffix(string(field.Name()), "_range"))
+				if !idField.MatchString(string(name)) {
+					continue
+				}
+				id := victim.fields[name]
+				if id == nil {
+					t.Fatalf("%s has no value in newHoldings", field.FullName())
+				}
+
+				foreign := attacker.probe(m, kind, field, id)
+				unknown := control.probe(m, kind, field, unknownLike(id))
+				if foreign != unknown {
+					t.Errorf("%s, %s:\nforeign: %s\nunknown: %s", m.key(), field.FullName(), foreign, unknown)
+				}
+				probes++
+			}
+		}
+
+		if m.Name() == "CloseSession" {
+			attacker.openSession()
+			control.openSession()
+		}
+	}
+
+	// The router API takes a tenant and a session.
+	for _, pattern := range n.HTTPPatterns() {
+		method, path, _ := strings.Cut(pattern, " ")
+		send := func(token, tenant, session string) string {
+			code, body := request(t, http.DefaultClient, method,
+				fmt.Sprintf("http://%s%s?model=m&tenant_id=%s&session=%s", n.HTTPAddr(), path, tenant, session), token,
+				fmt.Sprintf(`{"model": "m", "tenant_id": %q, "session": %q, "seq_hashes": [1]}`, tenant, session))
+			return variable.ReplaceAllString(fmt.Sprint(code, body), "#")
+		}
+		for _, pair := range [][2]string{
+			{send(tokenB, "a", "session-a"), send(tokenC, "z", "session-z")},
+			{send(tokenB, "", "session-a"), send(tokenC, "", "session-z")},
+		} {
+			if pair[0] != pair[1] {
+				t.Errorf("%s:\nforeign: %s\nunknown: %s", pattern, pair[0], pair[1])
+			}
+		}
+	}
+
+	if after := victim.state(n); after != before || probes < 80 {
+		t.Errorf("after %d probes, tenant a has\n%s\ninstead of\n%s", probes, after, before)
+	}
+	if outcomes := victim.commit(victim.fields["reservation"].([]byte)); len(outcomes) != 1 ||
+		outcomes[0] != byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED) {
+		t.Errorf("tenant a's reservation: %v", outcomes)
+	}
+	must(victim.pages.DropRegion(victim.ctx,
+		&kvtierv1.DropRegionRequest{Attachment: victim.id, RegionId: victim.fields["region_id"].(uint32)}))
+	must(victim.pages.Adopt(victim.ctx,
+		&kvtierv1.AdoptRequest{Attachment: victim.id, AdoptToken: victim.fields["adopt_token"].([]byte)}))
+}
+
+// state describes the holder's session, lease and blocks.
+func (h *holdings) state(n testNode) string {
+	session := must(kvtierv1.NewSessionsServiceClient(h.conn).GetSession(h.ctx,
+		&kvtierv1.GetSessionRequest{Session: h.fields["session"].(string)})).GetSession()
+	renewed := must(h.pages.Renew(h.ctx,
+		&kvtierv1.RenewRequest{Attachment: h.id, LeaseIds: []uint64{h.fields["lease_id"].(uint64)}}))
+	out := fmt.Sprintln(session.GetEpoch(), session.GetBlocks(), session.GetRetention(), renewed.GetUnknown())
+
+	for _, hash := range heldBlocks {
+		id := paging.BlockID{Namespace: paging.NamespaceID(h.fields["namespace_id"].([]byte)), Hash: hash}
+		info, _, err := n.Hierarchy().Block(h.ctx, id, false)
+		out += fmt.Sprintln(info.Priority, info.Hits, info.Leases, info.RAM, err)
+	}
+	return out
+}

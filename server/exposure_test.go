@@ -1,0 +1,86 @@
+package server_test
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"strings"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/member"
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/servertest"
+)
+
+func allowPlaintextPeers(cfg *config.Config) {
+	cfg.InsecureListeners = []string{config.PeerListener, config.GossipListener}
+}
+
+// A single node with tenants needs no certificates, and admits no local user to its peer port.
+func TestPeerPortOfALoneNodeIsClosed(t *testing.T) {
+	t.Parallel()
+	n := startPlaintextNode(t, func(*config.Config) {})
+	ca := newAuthority(t, "stranger")
+	files := tlsFiles(t)
+	ca.node(files, "n1")
+	certs := must(auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)))
+
+	for _, tls := range []*peer.TLS{nil, certs.PeerConfig()} {
+		intro, err := peer.Discover(t.Context(), peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: tls})
+		if err == nil {
+			t.Errorf("a stranger learned %+v", intro)
+		}
+	}
+
+	// Gossip is closed even to somebody who knows the cluster ID.
+	status := must(n.adminClient(t).Status(t.Context()))
+	stranger := must(member.Open(member.Config{
+		ID: placement.NodeID{1}, Incarnation: 1, Cluster: status.Cluster.Cluster, Bind: anyPort, PeerAddress: "127.0.0.1:1",
+		Seeds: []string{n.PeerAddr()}, Find: func(context.Context, []string) []string { return []string{n.GossipAddr()} },
+	}))
+	defer stranger.Close()
+	testutil.Eventually(t, "the stranger's gossip is refused", func() bool { return n.Metrics().Cluster.GossipRefused > 0 })
+	if seen := n.Metrics().Cluster.NodesSeen; seen != 1 {
+		t.Errorf("%d nodes are seen", seen)
+	}
+	if warnings := strings.Join(status.Warnings, "\n"); strings.Count(warnings, "admits no other node") != 2 {
+		t.Errorf("warnings: %s", warnings)
+	}
+}
+
+// A cluster with tenants needs TLS and a gossip key, or an opt-out for each, even on loopback and even
+// if only its data directory says that it has peers.
+func TestLoopbackClusterWithTenantsMustOptOut(t *testing.T) {
+	t.Parallel()
+	first := startPlaintextNode(t, allowPlaintextPeers)
+	second := startPlaintextNode(t, func(cfg *config.Config) {
+		allowPlaintextPeers(cfg)
+		cfg.Bootstrap, cfg.Join = false, first.PeerAddr()
+	})
+	testutil.Eventually(t, "the nodes see each other", func() bool { return first.Metrics().Cluster.NodesSeen == 2 })
+
+	warnings := strings.Join(must(second.adminClient(t).Status(t.Context())).Warnings, "\n")
+	if !strings.Contains(warnings, "(insecure-listener: peer)") || !strings.Contains(warnings, "(insecure-listener: gossip)") {
+		t.Errorf("warnings: %s", warnings)
+	}
+	if err := second.Stop(); err != nil {
+		t.Fatal(err)
+	}
+
+	for _, join := range []string{first.PeerAddr(), ""} {
+		for allowed, refused := range map[string]string{config.PeerListener: "gossip-listen", config.GossipListener: "peer-listen"} {
+			cfg := second.Config
+			cfg.Join, cfg.InsecureListeners = join, []string{allowed}
+			_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
+			if !errors.Is(err, paging.ErrInvalid) || !strings.HasPrefix(err.Error(), refused) {
+				t.Errorf("join %q with only %s opted out: %v", join, allowed, err)
+			}
+		}
+	}
+}

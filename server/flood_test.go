@@ -1,0 +1,253 @@
+package server_test
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"runtime"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/encoding/gzip"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/config"
+)
+
+// heldBytes returns the live heap and the stacks of this process.
+func heldBytes() int64 {
+	var m runtime.MemStats
+	runtime.GC()
+	runtime.GC() // empties the pools
+	runtime.ReadMemStats(&m)
+	return int64(m.HeapAlloc + m.StackInuse)
+}
+
+// unfinishedCalls returns the bytes of a gRPC connection that starts calls with 4 MiB requests and
+// sends only the given number of bytes of each.
+func unfinishedCalls(method, token string, calls, sent int) []byte {
+	out := bytes.NewBufferString(http2.ClientPreface)
+	frames := http2.NewFramer(out, nil)
+	_ = frames.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize}) // responses cannot be sent
+
+	var block bytes.Buffer
+	encoder := hpack.NewEncoder(&block)
+	body := make([]byte, max(sent, 5))
+	binary.BigEndian.PutUint32(body[1:], 4<<20)
+	for i := range uint32(calls) {
+		block.Reset()
+		for _, f := range [][2]string{
+			{":method", "POST"}, {":scheme", "http"}, {":path", method}, {":authority", "n"},
+			{"content-type", "application/grpc"}, {"grpc-timeout", "9999H"}, {"authorization", "Bearer " + token},
+		} {
+			_ = encoder.WriteField(hpack.HeaderField{Name: f[0], Value: f[1]})
+		}
+		_ = frames.WriteHeaders(http2.HeadersFrameParam{StreamID: 2*i + 1, BlockFragment: block.Bytes(), EndHeaders: true})
+		for at := 0; at < sent; at += 16 << 10 {
+			_ = frames.WriteData(2*i+1, false, body[at:min(sent, at+16<<10)])
+		}
+	}
+	return out.Bytes()
+}
+
+// flood is a set of connections that send and never read.
+type flood struct {
+	conns   []net.Conn
+	writers sync.WaitGroup
+}
+
+func (f *flood) add(t *testing.T, network, address string, count int, payload []byte) {
+	for range count {
+		c, err := net.Dial(network, address)
+		if err != nil {
+			t.Fatal(err)
+		}
+		f.conns = append(f.conns, c)
+		f.writers.Go(func() {
+			_ = c.SetWriteDeadline(time.Now().Add(2 * time.Second))
+			_, _ = c.Write(payload) // the node may stop reading or disconnect
+		})
+	}
+}
+
+func (f *flood) stop() {
+	for _, c := range f.conns {
+		c.Close()
+	}
+	f.writers.Wait()
+}
+
+// startPlaintextNode starts a cluster of one with two tenants and the listeners that need no TLS.
+func startPlaintextNode(t *testing.T, change func(*config.Config)) testNode {
+	cfg := clusterConfig(t, "")
+	cfg.Tenants = twoTenants(t).Tenants
+	cfg.Listen, cfg.HTTPListen, cfg.MetricsListen = anyPort, anyPort, anyPort
+	change(&cfg)
+	return startNode(t, cfg)
+}
+
+// Whatever anonymous callers send, on all listeners at once, they hold under 32 MiB, and a tenant can
+// still connect. The measurement includes the attackers' side, and so this test runs alone.
+func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
+	n := startPlaintextNode(t, func(cfg *config.Config) {
+		cfg.TLS = tlsFiles(t)
+		newAuthority(t, "flood").node(cfg.TLS, "n0")
+		cfg.HTTPSListen = anyPort
+	})
+	plain := startPlaintextNode(t, func(*config.Config) {})
+
+	var header strings.Builder
+	header.WriteString("POST /query HTTP/1.1\r\nHost: n\r\n")
+	for i := 0; header.Len() < 12_000; i++ {
+		fmt.Fprintf(&header, "%x:\n", i)
+	}
+	var hello []byte // a 64 KiB ClientHello without its end
+	for i := range 4 {
+		hello = append(append(hello, 22, 3, 1, 11_000>>8, 11_000&0xff), make([]byte, 11_000)...)
+		if i == 0 {
+			copy(hello[5:], []byte{1, 0, 0xff, 0xff})
+		}
+	}
+	cluster := must(n.adminClient(t).Status(t.Context())).Cluster.Cluster
+	gossip := append([]byte("\xf4"+string(rune(len(cluster)))+cluster+"\x0a\x01\x00\x00\x00"), make([]byte, 190<<10)...)
+
+	const lookup, check = "/kvtier.v1.PagesService/Lookup", "/grpc.health.v1.Health/Check"
+	for _, attack := range []struct {
+		name             string
+		node             testNode
+		network, address string
+		conns            int
+		payload          []byte
+	}{
+		{"large requests", plain, "tcp", plain.Addr().String(), 8, unfinishedCalls(lookup, "", 24, 2<<20)},
+		{"many calls", plain, "tcp", plain.Addr().String(), 100, unfinishedCalls(lookup, "", 100, 1000)},
+		{"health checks", plain, "tcp", plain.Addr().String(), 100, unfinishedCalls(check, "", 20, 900)},
+		{"HTTP headers", plain, "tcp", plain.MetricsAddr().String(), 100, []byte(header.String())},
+		{"TLS handshakes", n, "tcp", n.HTTPSAddr().String(), 100, hello},
+	} {
+		before := heldBytes()
+		var f flood
+		f.add(t, attack.network, attack.address, attack.conns, attack.payload)
+		f.add(t, "tcp", n.PeerAddr(), 70, hello)
+		f.add(t, "tcp", n.GossipAddr(), 20, gossip)
+		f.add(t, "unixpacket", n.Config.FDSocket, 100, nil)
+		f.writers.Wait()
+
+		// This connection is accepted after those of the flood.
+		if attack.node == plain {
+			conn := dialTCP(t, plain, insecure.NewCredentials(), tokenA)
+			if err := lookupUnknown(t, conn); !errors.Is(err, paging.ErrUnknownNamespace) {
+				t.Errorf("%s: a tenant's call: %v", attack.name, err)
+			}
+			conn.Close()
+		}
+
+		var held int64
+		for range 2 {
+			held = max(held, heldBytes()-before)
+		}
+		t.Logf("%s: %.1f MiB", attack.name, float64(held)/(1<<20))
+		if held > 32<<20 && !raceEnabled {
+			t.Errorf("%s: anonymous callers hold %d MiB", attack.name, held>>20)
+		}
+
+		f.stop()
+		testutil.Eventually(t, "the connections are gone", func() bool { return attack.node.Metrics().Anonymous.Conns == 0 })
+	}
+}
+
+// A tenant's unfinished requests stay within its share of request-memory, and the rest of the node
+// works.
+func TestTenantCannotTakeAllRequestMemory(t *testing.T) {
+	t.Parallel()
+	n := startPlaintextNode(t, func(cfg *config.Config) { cfg.RequestBytes = 24 << 20 })
+	var f flood
+	defer f.stop()
+	f.add(t, "tcp", n.Addr().String(), 2, unfinishedCalls("/kvtier.v1.PagesService/Lookup", tokenA, 8, 2<<20))
+
+	testutil.Eventually(t, "a call of tenant a is refused", func() bool { return n.Metrics().RPC.Refused > 0 })
+	if held := n.Metrics().RPC.RequestBytes; held > 16<<20 {
+		t.Errorf("tenant a holds %d bytes, more than the common half and its own sixth", held)
+	}
+
+	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	large := &kvtierv1.LookupRequest{NamespaceId: b.register(4096, 1), BlockHashes: packHashes(blockHashes(0, 100_000))}
+	if _, err := b.pages.Lookup(b.ctx, large); err != nil {
+		t.Errorf("3 MiB request of tenant b: %v", err)
+	}
+
+	// Compression would get around the accounting.
+	if _, err := b.pages.Lookup(b.ctx, large, grpc.UseCompressor(gzip.Name)); !errors.Is(kvstatus.Err(err), paging.ErrIncompatible) {
+		t.Errorf("compressed request: %v", err)
+	}
+
+	// A request that can never fit gets a typed error, and its connection stays usable.
+	large.BlockHashes = make([]byte, 20<<20)
+	if _, err := b.pages.Lookup(b.ctx, large); !strings.Contains(fmt.Sprint(err), "request-memory") {
+		t.Errorf("request beyond the share: %v", err)
+	}
+	b.put(large.GetNamespaceId(), blockHashes(0, 4))
+
+	f.stop()
+	testutil.Eventually(t, "everything is returned", func() bool {
+		m := n.Metrics().RPC
+		return m.RequestBytes == 0 && m.InFlight == 0 && m.Connections == 1
+	})
+}
+
+func TestTenantCannotTakeAllConnections(t *testing.T) {
+	t.Parallel()
+	n := startPlaintextNode(t, func(cfg *config.Config) { cfg.MaxConnections = 12 })
+	for i := range 9 { // the common half and its own sixth make 8
+		err := lookupUnknown(t, dialTCP(t, n, insecure.NewCredentials(), tokenA))
+		if refused := strings.Contains(err.Error(), "max-connections"); refused != (i == 8) {
+			t.Errorf("connection %d of tenant a: %v", i, err)
+		}
+	}
+	if err := lookupUnknown(t, dialTCP(t, n, insecure.NewCredentials(), tokenB)); !errors.Is(err, paging.ErrUnknownNamespace) {
+		t.Errorf("tenant b: %v", err)
+	}
+}
+
+func TestTenantCannotTakeAllRouterSlots(t *testing.T) {
+	t.Parallel()
+	n := startPlaintextNode(t, func(*config.Config) {})
+	stalled := []byte("POST /query HTTP/1.1\r\nHost: n\r\nAuthorization: Bearer " + tokenA + "\r\nContent-Length: 100\r\n\r\n{")
+	query := map[string]any{"model": "m", "token_ids": []int{1}}
+
+	var f flood
+	defer f.stop()
+	testutil.Eventually(t, "tenant a is over its limit", func() bool {
+		f.add(t, "tcp", n.HTTPAddr().String(), 32, stalled)
+		status, _ := n.post(t, "/query", query, tokenA)
+		return status == http.StatusServiceUnavailable
+	})
+	if status, reply := n.post(t, "/query", query, tokenB); status != http.StatusOK {
+		t.Errorf("tenant b: %d %s", status, reply)
+	}
+}
+
+// A client with a wrong token learns that from every call, however many and large they are.
+func TestDeniedCallsKeepTheirConnection(t *testing.T) {
+	t.Parallel()
+	n := startPlaintextNode(t, func(*config.Config) {})
+	pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), "not-a-valid-token"))
+	for i := range 200 {
+		_, err := pages.Lookup(t.Context(), &kvtierv1.LookupRequest{BlockHashes: make([]byte, (i%20/19)<<22)})
+		if !errors.Is(kvstatus.Err(err), paging.ErrDenied) {
+			t.Fatalf("call %d: %v", i, err)
+		}
+	}
+}

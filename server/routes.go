@@ -1,0 +1,78 @@
+package server
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/pprof"
+	"slices"
+
+	"github.com/kvtier/kvtier/server/auth"
+)
+
+// maxHTTPConnections limits the authenticated connections of all HTTP listeners.
+const maxHTTPConnections = 4096
+
+// httpRoutes returns the endpoints of http-listen and https-listen, and those of metrics-listen.
+func (s *Server) httpRoutes() (api, metrics []auth.Route) {
+	metrics = s.monitor.Routes()
+	api = slices.Concat(metrics, s.router.Routes())
+	if s.cfg.Pprof {
+		api = append(api,
+			auth.Route{Pattern: "GET /debug/pprof/", Permission: auth.ReadAdmin, Handler: http.HandlerFunc(pprof.Index)},
+			auth.Route{Pattern: "GET /debug/pprof/profile", Permission: auth.ReadAdmin, Handler: http.HandlerFunc(pprof.Profile)},
+			auth.Route{Pattern: "GET /debug/pprof/trace", Permission: auth.ReadAdmin, Handler: http.HandlerFunc(pprof.Trace)},
+		)
+	}
+
+	// Setting metrics-listen is the decision to show metrics to whoever can reach that address.
+	for i := range metrics {
+		metrics[i].Permission = auth.Public
+	}
+	return api, metrics
+}
+
+// httpGuard is the one place where HTTP requests are authorized. It decides before their bodies are
+// read.
+type httpGuard struct {
+	authenticator auth.HTTPAuthenticator
+	denials       *auth.Denials
+	connections   *auth.FairLimiter
+}
+
+// register adds routes to h, which may be nil.
+func (g *httpGuard) register(h *httpServer, routes []auth.Route) {
+	if h == nil {
+		return
+	}
+	for _, route := range routes {
+		h.mux.HandleFunc(route.Pattern, func(w http.ResponseWriter, r *http.Request) {
+			caller, err := g.admit(w, r, route)
+			if err != nil {
+				w.Header().Set("Connection", "close")
+				auth.WriteHTTPError(w, err)
+				return
+			}
+			route.Handler.ServeHTTP(w, r.WithContext(auth.NewContext(r.Context(), &caller)))
+		})
+	}
+}
+
+// admit authorizes a request. The first one that needs credentials charges its connection to the
+// caller's tenant.
+func (g *httpGuard) admit(w http.ResponseWriter, r *http.Request, route auth.Route) (auth.Caller, error) {
+	socket := r.Context().Value(activityKey{}).(*connActivity).socket
+	caller, err := g.authenticator.Authorize(r, route.Permission)
+	if err != nil {
+		g.denials.Record(caller, socket.Source(), route.Pattern, route.Permission, err)
+		return caller, err
+	}
+
+	if route.Permission != auth.Public && socket.Anonymous() {
+		if err := g.connections.TryAcquire(caller.Tenant, 1); err != nil {
+			return caller, fmt.Errorf("too many HTTP connections: %w", err)
+		}
+		socket.Promote(func() { g.connections.Release(caller.Tenant, 1) })
+		w.Header().Del("Connection")
+	}
+	return caller, nil
+}

@@ -1,0 +1,271 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/tap"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/proto/wire"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/locate"
+)
+
+// Sizes of the pools that no setting controls.
+const (
+	maxProbeCalls = 64
+	maxWatches    = 4096
+	maxRenewals   = 4096
+
+	// spareAttachStreams leaves room for streams that are ending while their engines reattach.
+	spareAttachStreams = 64
+)
+
+const (
+	// requestTimeout limits the wait for the first message of a call.
+	requestTimeout = 30 * time.Second
+	// maxDeadlineMargin is the most that is taken off a control call's deadline.
+	maxDeadlineMargin = 500 * time.Millisecond
+	// refusalRetryDelay is suggested to a caller that a limit has turned away.
+	refusalRetryDelay = 20 * time.Millisecond
+
+	pagesPrefix = "/kvtier.v1.PagesService/"
+)
+
+// guard is the one place where calls are authenticated, authorized and limited. It works in two
+// steps. admit decides from a call's headers, before any of its body is buffered. The wrappers that
+// protect adds then resolve each message against the caller's tenant, measure the call and convert
+// its error to a gRPC status.
+type guard struct {
+	accounts    *auth.Accounts
+	denials     *auth.Denials
+	attachments *attach.Manager
+	locator     *locate.Locator
+	standalone  bool
+	metrics     *callMetrics
+
+	// In each limiter, callers without a tenant count as one extra tenant.
+	pools        [numPools]callLimiter
+	connections  *auth.FairLimiter
+	requestBytes *auth.FairLimiter
+	refused      atomic.Uint64
+
+	mu    sync.Mutex
+	conns map[*connection]struct{}
+}
+
+// callLimiter is the limiter of a pool.
+type callLimiter struct {
+	*auth.FairLimiter
+	what string // for error messages
+}
+
+func newGuard(cfg Config) *guard {
+	limiter := func(n int) *auth.FairLimiter { return cfg.Accounts.NewLimiter(int64(n), "") }
+	return &guard{
+		accounts:    cfg.Accounts,
+		denials:     cfg.Denials,
+		attachments: cfg.Attachments,
+		locator:     cfg.Locator,
+		standalone:  cfg.Sessions == nil,
+		metrics:     newCallMetrics(),
+		pools: [numPools]callLimiter{
+			callPool:    {limiter(cfg.MaxCallsInFlight), "calls in flight (max-calls-in-flight)"},
+			attachPool:  {limiter(2*cfg.MaxAttachments + spareAttachStreams), "attach streams (max-attachments)"},
+			watchPool:   {limiter(maxWatches), "session watches"},
+			renewalPool: {limiter(maxRenewals), "renewals in flight"},
+			probePool:   {limiter(maxProbeCalls), "health and reflection calls"},
+		},
+		connections:  limiter(cfg.MaxConnections),
+		requestBytes: cfg.RequestBytes,
+		conns:        map[*connection]struct{}{},
+	}
+}
+
+// admit runs on a connection's reader when a call's headers have arrived.
+//
+// It leaves a refusal for the call's handler to report. If it returned the error, gRPC would never
+// cancel the call's context, and each refused call with a long deadline would leak a timer.
+func (g *guard) admit(ctx context.Context, info *tap.Info) (context.Context, error) {
+	conn := connFromContext(ctx)
+	c := &call{conn: conn, method: info.FullMethodName, rule: rules[info.FullMethodName], creds: conn.creds}
+	if values := info.Header[wire.AuthorizationKey]; len(values) > 0 {
+		c.creds.Authorization = values[0]
+	}
+
+	if err := conn.open(c); errors.Is(err, paging.ErrDenied) {
+		g.denials.Record(c.caller, conn.socket.Source(), c.method, c.rule.need, err)
+	}
+	if c.caller.Anonymous() {
+		clear(info.Header) // a few compressed bytes can expand to hundreds of fields
+	}
+	return context.WithValue(auth.NewContext(ctx, &c.caller), callKey{}, c), nil
+}
+
+// authorize sets c.caller, and returns paging.ErrDenied unless it may call the method.
+func (g *guard) authorize(c *call) (err error) {
+	if err = c.conn.denied; err == nil {
+		c.caller, err = g.accounts.Authenticate(c.creds)
+	}
+	if err != nil && c.rule.need != auth.Public {
+		return err
+	}
+	return c.caller.Check(c.rule.need)
+}
+
+// acquire takes one permit for a tenant, or returns paging.ErrUnavailable with a retry delay.
+func (g *guard) acquire(l callLimiter, tenant string) error {
+	if err := l.TryAcquire(tenant, 1); err != nil {
+		return g.overloaded(l.what, err)
+	}
+	return nil
+}
+
+// overloaded counts a refusal by a limit and returns its error.
+func (g *guard) overloaded(what string, err error) error {
+	g.refused.Add(1)
+	return kvstatus.WithRetry(fmt.Errorf("too many %s: %w", what, err), refusalRetryDelay)
+}
+
+// track adds a connection to those that reauthenticate visits, or removes it.
+func (g *guard) track(c *connection, open bool) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if open {
+		g.conns[c] = struct{}{}
+	} else {
+		delete(g.conns, c)
+	}
+}
+
+// reauthenticate ends the calls whose credentials have lost their rights, and returns their number.
+func (g *guard) reauthenticate() (ended int) {
+	g.mu.Lock()
+	conns := slices.Collect(maps.Keys(g.conns))
+	g.mu.Unlock()
+
+	for _, conn := range conns {
+		ended += conn.reauthenticate()
+	}
+	return ended
+}
+
+// guardedServer registers services with the guard in front of every handler. gRPC's interceptors
+// would not do: a unary one runs only after the whole request has been read.
+type guardedServer struct {
+	*grpc.Server
+	guard *guard
+}
+
+// RegisterService implements grpc.ServiceRegistrar.
+func (s guardedServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	guarded := *desc
+	guarded.Methods = slices.Clone(desc.Methods)
+	guarded.Streams = slices.Clone(desc.Streams)
+	for i, m := range desc.Methods {
+		guarded.Methods[i].Handler = s.guard.protectUnary(m.Handler)
+	}
+	for i, stream := range desc.Streams {
+		guarded.Streams[i].Handler = s.guard.protectStream(stream.Handler, stream.ClientStreams)
+	}
+	s.Server.RegisterService(&guarded, impl)
+}
+
+func (g *guard) protectUnary(handler grpc.MethodHandler) grpc.MethodHandler {
+	return func(srv any, ctx context.Context, recv func(any) error, _ grpc.UnaryServerInterceptor) (resp any, err error) {
+		c := callFrom(ctx)
+		ctx, cancel := withDeadlineMargin(ctx, c.method)
+		defer cancel()
+
+		err = g.run(ctx, c, func() (err error) {
+			resp, err = handler(srv, ctx, func(m any) error { return g.receive(ctx, c, recv, m) }, nil)
+			return err
+		})
+		return resp, err
+	}
+}
+
+// withDeadlineMargin makes a control call time out slightly before its client does. It may wait for
+// other nodes, and the client should learn which one failed instead of seeing only its own deadline.
+func withDeadlineMargin(ctx context.Context, method string) (context.Context, context.CancelFunc) {
+	deadline, ok := ctx.Deadline()
+	if !ok || strings.HasPrefix(method, pagesPrefix) {
+		return ctx, func() {}
+	}
+	return context.WithDeadline(ctx, deadline.Add(-min(time.Until(deadline)/10, maxDeadlineMargin)))
+}
+
+func (g *guard) protectStream(handler grpc.StreamHandler, manyRequests bool) grpc.StreamHandler {
+	return func(srv any, stream grpc.ServerStream) error {
+		ctx := stream.Context()
+		c := callFrom(ctx)
+		c.manyRequests = manyRequests
+		return g.run(ctx, c, func() error { return handler(srv, &guardedStream{stream, g, c}) })
+	}
+}
+
+// guardedStream passes a stream's requests through the guard.
+type guardedStream struct {
+	grpc.ServerStream
+	guard *guard
+	call  *call
+}
+
+// RecvMsg implements grpc.ServerStream.
+func (s *guardedStream) RecvMsg(m any) error {
+	return s.guard.receive(s.Context(), s.call, s.ServerStream.RecvMsg, m)
+}
+
+// run runs the handler of a call that admit has not refused, and returns a gRPC status.
+func (g *guard) run(ctx context.Context, c *call, handler func() error) (err error) {
+	timer := g.metrics.forMethod(c.method).start()
+	if err = c.start(ctx); err == nil {
+		err = handler()
+		c.finish()
+	}
+	timer.end(err)
+	return kvstatus.Status(err)
+}
+
+// receive reads a request into m and resolves it.
+func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m any) error {
+	c.request = request{message: m}
+	if err := recv(&c.request); err != nil {
+		return err
+	}
+	c.received(c.request.wireBytes)
+	if c.request.err != nil {
+		return c.request.err
+	}
+
+	if !c.manyRequests {
+		if err := contextError(ctx); err != nil {
+			return err
+		}
+	}
+	err := g.resolve(c, m)
+	if errors.Is(err, paging.ErrDenied) {
+		g.denials.Record(c.caller, c.conn.socket.Source(), c.method, c.rule.need, err)
+	}
+	return err
+}
+
+// contextError is like ctx.Err, but returns paging.ErrExpired for a missed deadline.
+func contextError(ctx context.Context) error {
+	err := ctx.Err()
+	if errors.Is(err, context.DeadlineExceeded) {
+		return fmt.Errorf("the call's deadline has passed: %w", paging.ErrExpired)
+	}
+	return err
+}

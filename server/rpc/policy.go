@@ -1,0 +1,231 @@
+package rpc
+
+import (
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/kvtier/kvtier/server/auth"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// rule says who may call a method and which limit its calls count against.
+type rule struct {
+	need auth.Permission
+	pool pool
+}
+
+// pool identifies a limit on concurrent calls.
+type pool uint8
+
+const (
+	callPool    pool = iota // max-calls-in-flight
+	attachPool              // Attach streams, including those that have not said hello yet
+	watchPool               // session watches
+	renewalPool             // Renew, which is also the ping: refusing it would make a busy node look hung
+	probePool               // health and reflection
+	numPools
+)
+
+// rules has an entry for every method. One without an entry is denied to everyone.
+var rules = map[string]rule{
+	"/kvtier.v1.PagesService/Attach":            {need: auth.UsePages, pool: attachPool},
+	"/kvtier.v1.PagesService/RegisterNamespace": {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Lookup":            {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Fetch":             {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Adopt":             {need: auth.UsePages},
+	"/kvtier.v1.PagesService/ListSlots":         {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Release":           {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Renew":             {need: auth.UsePages, pool: renewalPool},
+	"/kvtier.v1.PagesService/Reserve":           {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Commit":            {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Abort":             {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Prefetch":          {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Cancel":            {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Retain":            {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Demote":            {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Drop":              {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Pin":               {need: auth.UsePages},
+	"/kvtier.v1.PagesService/ReadPages":         {need: auth.UsePages},
+	"/kvtier.v1.PagesService/WritePages":        {need: auth.UsePages},
+	"/kvtier.v1.PagesService/RegisterRegion":    {need: auth.UsePages},
+	"/kvtier.v1.PagesService/DropRegion":        {need: auth.UsePages},
+	"/kvtier.v1.PagesService/FetchInto":         {need: auth.UsePages},
+
+	"/kvtier.v1.ClusterService/Locate": {need: auth.ReadTenant},
+
+	"/kvtier.v1.SessionsService/OpenSession":     {need: auth.WriteTenant},
+	"/kvtier.v1.SessionsService/AppendSession":   {need: auth.WriteTenant},
+	"/kvtier.v1.SessionsService/GetSession":      {need: auth.ReadTenant},
+	"/kvtier.v1.SessionsService/ListSessions":    {need: auth.ReadTenant},
+	"/kvtier.v1.SessionsService/ShareSession":    {need: auth.WriteTenant},
+	"/kvtier.v1.SessionsService/RetainSession":   {need: auth.WriteTenant},
+	"/kvtier.v1.SessionsService/CloseSession":    {need: auth.WriteTenant},
+	"/kvtier.v1.SessionsService/WatchSessions":   {need: auth.ReadTenant, pool: watchPool},
+	"/kvtier.v1.SessionsService/MigrateSession":  {need: auth.ReadTenant}, // WriteTenant unless it is a dry run
+	"/kvtier.v1.SessionsService/CancelMigration": {need: auth.WriteTenant},
+
+	"/kvtier.v1.AdminService/GetStatus":       {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListTiers":       {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListBlocks":      {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/GetBlock":        {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListAttachments": {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListNodes":       {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/Explain":         {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/SaveSnapshot":    {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/RestoreSnapshot": {need: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/DrainNode":       {need: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/UndrainNode":     {need: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/PlanRebalance":   {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ApplyPlan":       {need: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/GetPlan":         {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListPlans":       {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/CancelPlan":      {need: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/ListAudit":       {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/VerifyClaims":    {need: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/ScrubPages":      {need: auth.WriteAdmin},
+
+	"/grpc.health.v1.Health/Check": {need: auth.Public, pool: probePool},
+	"/grpc.health.v1.Health/List":  {need: auth.Public, pool: probePool},
+	"/grpc.health.v1.Health/Watch": {need: auth.Authenticated, pool: probePool},
+
+	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      {need: auth.Authenticated, pool: probePool},
+	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": {need: auth.Authenticated, pool: probePool},
+}
+
+// resolve binds the IDs in a request to the caller's tenant, before a handler sees it. It goes by
+// field name, so it covers new methods too. A foreign ID gives the same error as an unknown one.
+//
+//   - tenant is overwritten with the tenant that the call acts for. Session names are looked up under
+//     it, and requester is overwritten with the caller's name.
+//   - attachment must be the caller's own. Leases, tickets, reservations, adopt tokens and regions are
+//     looked up in that attachment and nowhere else. So are all IDs on the Attach stream.
+//   - namespace_id must belong to the tenant.
+func (g *guard) resolve(c *call, m any) error {
+	if c.rule.need != auth.UsePages && c.rule.need != auth.ReadTenant && c.rule.need != auth.WriteTenant {
+		return nil // the other methods are not scoped to a tenant
+	}
+
+	tenant := c.caller.Tenant
+	switch r := m.(type) {
+	case *kvtierv1.AttachRequest:
+		return nil
+	case *kvtierv1.WritePagesRequest:
+		m = r.GetHeader()
+	case *kvtierv1.LocateRequest:
+		if c.caller.Admin {
+			return nil
+		}
+	case sessionRequest:
+		if err := bindSessionRequest(c.caller, r); err != nil {
+			return err
+		}
+		if g.standalone {
+			return errStandalone
+		}
+		tenant = r.GetTenant()
+	}
+
+	if err := g.resolveAttachment(c, m); err != nil {
+		return err
+	}
+	if r, ok := m.(interface{ GetNamespaceId() []byte }); ok && len(r.GetNamespaceId()) > 0 {
+		id, err := decodeNamespaceID(r.GetNamespaceId())
+		if err != nil {
+			return err
+		}
+		if ns, err := g.locator.Namespace(id); err != nil || ns.Tenant != tenant {
+			return auth.UnknownNamespace(id)
+		}
+	}
+	return nil
+}
+
+// resolveAttachment sets c.attachment if the request names one.
+func (g *guard) resolveAttachment(c *call, m any) error {
+	r, ok := m.(interface{ GetAttachment() []byte })
+	if !ok {
+		return nil
+	}
+
+	find := g.attachments.FindActive
+	optional := isPing(m)
+	switch m.(type) {
+	case *kvtierv1.RegisterNamespaceRequest:
+		find, optional = g.attachments.Find, true
+	case *kvtierv1.OpenSessionRequest:
+		optional = true
+	}
+	if optional && len(r.GetAttachment()) == 0 {
+		return nil
+	}
+
+	id, err := decodeID("attachment", r.GetAttachment())
+	if err == nil {
+		c.attachment, err = find(c.caller, id)
+	}
+	return err
+}
+
+// sessionRequest is a request that names the tenant it acts for.
+type sessionRequest interface {
+	proto.Message
+	GetTenant() string
+}
+
+// bindSessionRequest overwrites the tenant and the requester in m with authenticated values.
+func bindSessionRequest(caller auth.Caller, m sessionRequest) error {
+	forOthers := caller.Admin && m.GetTenant() != "" // administrators may act for any tenant
+	allTenants := false                              // without a tenant, an administrator sees all
+	audited := true
+
+	switch m := m.(type) {
+	case *kvtierv1.ListSessionsRequest:
+		allTenants = caller.Admin
+	case *kvtierv1.WatchSessionsRequest:
+		allTenants = caller.Admin && len(m.GetSessions()) == 0 // session names are scoped to one tenant
+	case *kvtierv1.MigrateSessionRequest:
+		if err := caller.Check(auth.WriteTenant); err != nil && !m.GetDryRun() {
+			return err
+		}
+
+	// An engine's routine calls are not audited.
+	case *kvtierv1.RetainSessionRequest:
+		audited = forOthers
+	case *kvtierv1.CloseSessionRequest:
+		audited = forOthers || m.GetForced()
+	}
+
+	switch {
+	case forOthers:
+		if err := auth.ValidateTenant(m.GetTenant()); err != nil {
+			return err
+		}
+	case allTenants:
+	case caller.Tenant == "":
+		return invalid("specify the session's tenant (--tenant)")
+	default:
+		setField(m, "tenant", caller.Tenant)
+	}
+
+	requester := ""
+	if audited {
+		requester = caller.String()
+	}
+	setField(m, "requester", requester)
+	return nil
+}
+
+// setField sets a string field if m has it.
+func setField(m proto.Message, name protoreflect.Name, value string) {
+	r := m.ProtoReflect()
+	if field := r.Descriptor().Fields().ByName(name); field != nil {
+		r.Set(field, protoreflect.ValueOfString(value))
+	}
+}
+
+// isPing reports whether req is an empty Renew request, which clients send as a liveness check.
+func isPing(req any) bool {
+	m, ok := req.(*kvtierv1.RenewRequest)
+	return ok && len(m.GetAttachment()) == 0 && len(m.GetLeaseIds()) == 0
+}

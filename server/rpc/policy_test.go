@@ -1,0 +1,90 @@
+package rpc
+
+import (
+	"cmp"
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+)
+
+func TestRulesMatchTheMethods(t *testing.T) {
+	unused := maps.Clone(rules)
+	for service, info := range newTestNode(t).server.grpc.GetServiceInfo() {
+		for _, m := range info.Methods {
+			name := "/" + service + "/" + m.Name
+			if rules[name].need == 0 {
+				t.Errorf("%s has no entry in rules", name)
+			}
+			delete(unused, name)
+		}
+	}
+	if len(unused) > 0 {
+		t.Errorf("rules for methods that do not exist: %v", slices.Collect(maps.Keys(unused)))
+	}
+}
+
+// Engines always act for their own tenant and administrators for the one they name. The audit
+// identity comes from authentication, and an engine's routine calls are not audited.
+func TestBindSessionRequest(t *testing.T) {
+	engine := auth.Caller{Tenant: "a", Role: auth.RoleEngine}
+	operator := auth.Caller{Tenant: "b", Role: auth.RoleOperator, Admin: true}
+	reader := auth.Caller{Tenant: "b", Role: auth.RoleReadOnly, Admin: true}
+	root := auth.Caller{Local: true, Admin: true}
+
+	for i, c := range []struct {
+		caller  auth.Caller
+		request sessionRequest
+		named   string
+		tenant  string
+		audited bool
+		err     error
+	}{
+		{engine, &kvtierv1.OpenSessionRequest{}, "", "a", true, nil},
+		{engine, &kvtierv1.OpenSessionRequest{}, "b", "a", true, nil},
+		{engine, &kvtierv1.ListSessionsRequest{}, "", "a", false, nil},
+		{engine, &kvtierv1.WatchSessionsRequest{}, "", "a", false, nil},
+		{engine, &kvtierv1.RetainSessionRequest{}, "b", "a", false, nil},
+		{engine, &kvtierv1.CloseSessionRequest{}, "b", "a", false, nil},
+		{engine, &kvtierv1.CloseSessionRequest{Forced: true}, "", "a", true, nil},
+		{operator, &kvtierv1.GetSessionRequest{}, "", "b", false, nil},
+		{operator, &kvtierv1.ListSessionsRequest{}, "", "", false, nil},
+		{operator, &kvtierv1.WatchSessionsRequest{}, "", "", false, nil},
+		{operator, &kvtierv1.WatchSessionsRequest{Sessions: []string{"s"}}, "", "b", false, nil},
+		{operator, &kvtierv1.CancelMigrationRequest{}, "a", "a", true, nil},
+		{operator, &kvtierv1.RetainSessionRequest{}, "a", "a", true, nil},
+		{operator, &kvtierv1.CloseSessionRequest{}, "a", "a", true, nil},
+		{operator, &kvtierv1.GetSessionRequest{}, "a/b", "", false, paging.ErrInvalid},
+		{operator, &kvtierv1.GetSessionRequest{}, strings.Repeat("a", 1<<16), "", false, paging.ErrInvalid},
+		{reader, &kvtierv1.MigrateSessionRequest{DryRun: true}, "a", "a", true, nil},
+		{reader, &kvtierv1.MigrateSessionRequest{}, "a", "", false, paging.ErrDenied},
+		{root, &kvtierv1.GetSessionRequest{}, "", "", false, paging.ErrInvalid},
+		{root, &kvtierv1.ListSessionsRequest{}, "", "", false, nil},
+		{root, &kvtierv1.CloseSessionRequest{}, "a", "a", true, nil},
+	} {
+		setField(c.request, "tenant", c.named)
+		setField(c.request, "requester", "forged")
+		if err := bindSessionRequest(c.caller, c.request); cmp.Or(err, c.err) != nil {
+			if !errors.Is(err, c.err) {
+				t.Errorf("case %d: %v, want %v", i, err, c.err)
+			}
+			continue
+		}
+
+		requester, want := "", ""
+		if r, ok := c.request.(interface{ GetRequester() string }); ok {
+			requester = r.GetRequester()
+		}
+		if c.audited {
+			want = c.caller.String()
+		}
+		if c.request.GetTenant() != c.tenant || requester != want {
+			t.Errorf("case %d: acts for %q as %q, want %q as %q", i, c.request.GetTenant(), requester, c.tenant, want)
+		}
+	}
+}
