@@ -141,7 +141,7 @@ func (s *store) open(ctx context.Context) (err error) {
 		}
 		return uint32(i), ok
 	}, nil)
-	return errors.Join(err, s.tier.PutNamespace(&s.ns))
+	return errors.Join(err, s.tier.PutNamespace(&s.ns, 0))
 }
 
 // awaitSegments waits for segment preallocation.

@@ -123,6 +123,10 @@ var whoMayCall = map[string]roles{
 	"AdminService.ListAudit":       administrators,
 	"AdminService.VerifyClaims":    operators,
 	"AdminService.ScrubPages":      operators,
+	"AdminService.Purge":           operators,
+	"AdminService.GetPurgeStatus":  administrators,
+	"AdminService.ListNamespaces":  administrators,
+	"AdminService.ListTenants":     administrators,
 
 	"Health.Check":                          everyone,
 	"Health.List":                           everyone,

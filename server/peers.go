@@ -121,3 +121,33 @@ func (q *peerQueries) ScrubPages(
 	}
 	return q.admin.ScrubLocalPages(ctx, req)
 }
+
+func (q *peerQueries) ListLocalNamespaces(
+	_ context.Context,
+	req *kvtierv1.ListNamespacesRequest,
+) (*kvtierv1.ListNamespacesResponse, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return q.admin.ListLocalNamespaces(req)
+}
+
+func (q *peerQueries) ListLocalTenants(
+	context.Context,
+	*kvtierv1.ListTenantsRequest,
+) (*kvtierv1.ListTenantsResponse, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return q.admin.ListLocalTenants(), nil
+}
+
+func (q *peerQueries) GetLocalPurges(
+	context.Context,
+	*kvtierv1.GetLocalPurgesRequest,
+) (*kvtierv1.GetLocalPurgesResponse, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return q.admin.LocalPurges(), nil
+}

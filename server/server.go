@@ -20,6 +20,7 @@ import (
 	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/server/locate"
 	"github.com/kvtier/kvtier/server/metrics"
+	"github.com/kvtier/kvtier/server/purge"
 	"github.com/kvtier/kvtier/server/routerapi"
 	"github.com/kvtier/kvtier/server/rpc"
 	"github.com/kvtier/kvtier/tier"
@@ -64,6 +65,7 @@ type Server struct {
 
 	// Services. The arenas call back into attachments from their own goroutines, which start earlier.
 	attachments atomic.Pointer[attach.Manager]
+	purges      *purge.Manager
 	rpc         *rpc.Server
 	router      *routerapi.API
 	monitor     *metrics.Monitor
@@ -141,6 +143,9 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	if err := s.tiers.open(ctx, peers, s.extentsAdded); err != nil {
 		return err
 	}
+	if err := s.openPurges(); err != nil {
+		return err
+	}
 
 	// A temporary identity does not claim the disks, which would reset them.
 	var diskOwner string
@@ -184,9 +189,31 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 			return datadir.WithRemediation(s.cfg.Dir, err)
 		}
 		s.workers.Go(func() { j.persistPeersLoop(s.member.cluster.Members(), s.stopWorkers) })
+		s.purges.CatchUp(ctx, s.member.cluster)
+		s.workers.Go(func() { s.purges.Follow(s.stopWorkers) })
 	}
 	s.buildServices(o.Version, started) // the services outlive ctx
 	return s.listeners.unix.publish()
+}
+
+// openPurges applies the saved purges. It must precede the loading of the disks.
+func (s *Server) openPurges() error {
+	saved, err := s.dir.ReadPurges()
+	if errors.Is(err, paging.ErrCorrupt) {
+		// Pages stored since a purge now have an unknown generation. A cluster supplies the list again.
+		s.log.Warn("the list of purges is damaged; pages of namespaces that were ever purged are dropped", "error", err)
+	} else if err != nil {
+		return datadir.WithRemediation(s.cfg.Dir, err)
+	}
+
+	s.purges = purge.New(purge.Config{
+		Hierarchy: s.tiers.hier,
+		Saved:     saved,
+		Save:      s.dir.WritePurges,
+		Logger:    s.log,
+		Cluster:   s.member.peers.cluster.Load,
+	})
+	return nil
 }
 
 // buildServices creates the APIs on top of the tiers and the cluster.
@@ -242,6 +269,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Attachments: attachments,
 		Locator:     locator,
 		Monitor:     s.monitor,
+		Purges:      s.purges,
 		Cluster:     s.member.cluster,
 		Sessions:    s.member.sessions,
 		Plans:       s.member.plans,

@@ -247,7 +247,7 @@ func (c *catalog) removePages(l *level, b *block, parts paging.PartSet, evicted 
 	if bytes = l.freePages(b, parts); bytes > 0 {
 		c.changes.record(c.index.namespaceOf(b), &b.hash)
 		if c.stored(b).IsEmpty() {
-			c.history.append(c.index.hash(b.ns, &b.hash), removalReasonOf(b, evicted))
+			c.history.append(c.index.hash(c.index.namespaceOf(b).current().num, &b.hash), removalReasonOf(b, evicted))
 		}
 	}
 	if cp.units > 0 || cp.pins > 0 {

@@ -100,7 +100,7 @@ const changeStep = 1024
 
 // currentState returns the current state of a changed block.
 func (c *catalog) currentState(x *changedBlock) HeldBlock {
-	if b := c.index.find(x.ns, &x.hash); b != nil {
+	if b := c.index.find(x.ns.current(), &x.hash); b != nil {
 		return c.describeHeld(b)
 	}
 	return HeldBlock{ID: paging.BlockID{Namespace: x.ns.id, Hash: x.hash}}
@@ -115,7 +115,7 @@ func (h *Hierarchy) HeldBlocks(f func(HeldBlock)) {
 		step = step[:0]
 		h.mu.Lock()
 		from = c.index.walk(from, func(b *block) {
-			if !b.has(dropped) && !c.stored(b).IsEmpty() {
+			if c.index.isVisible(b) && !c.stored(b).IsEmpty() {
 				step = append(step, c.describeHeld(b))
 			}
 		})

@@ -37,6 +37,9 @@ type disk struct {
 	// them back. Beyond maxRememberedDrops, whole namespaces are listed, with a zero hash.
 	drops map[paging.BlockID]bool
 
+	eraseAfter uint64 // the purger's request that needs an erase of this disk, or 0
+	erasing    bool
+
 	writes       int       // running write-back batches
 	writingBytes int64     // their size
 	pauseUntil   time.Time // write-back backs off until then after an error

@@ -23,6 +23,7 @@
 //	retention      priorities, timed pins and incomplete blocks
 //	windowTracker  which sliding-window pages are spare
 //	recovery       merges the index of a disk into the catalog
+//	purger         removes and erases the pages of purged namespaces
 //	flusher        write-back and disk eviction
 //	scheduler      all other page transfers, with one fair queue (lane) per disk, bus and network
 //	evictor        slot allocation in RAM and HBM
@@ -51,5 +52,6 @@
 //
 // # Goroutines
 //
-// The flusher has one goroutine from Open to Close. Every running batch and prefetch has its own.
+// The flusher has one goroutine from Open to Close. Every running batch, prefetch and purge has its
+// own.
 package tier

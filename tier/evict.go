@@ -294,6 +294,9 @@ func (e *evictor) waitForSpaceLocked(ctx context.Context, failure allocFailure) 
 // result is nil if the index is at its memory limit and nothing can be evicted.
 func (e *evictor) addBlockLocked(n *namespace, hash *paging.BlockHash, position int, now uint32) *block {
 	c := e.catalog
+	if n.successor != nil {
+		return nil // the caller began before a purge
+	}
 	if b := c.index.find(n, hash); b != nil {
 		return b
 	}

@@ -33,6 +33,7 @@ type Hierarchy struct {
 	evictor      *evictor
 	retention    *retention
 	recovery     *recovery
+	purger       *purger
 	windows      windowTracker
 	prompts      promptTable
 	reservations reservationSet
@@ -77,6 +78,7 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 		scheduler:     h.scheduler,
 		maxIndexBytes: cfg.MaxIndexBytes,
 	}
+	h.purger = &purger{mu: &h.mu, life: h.life, catalog: c, namespaces: h.namespaces, log: cfg.Logger}
 	h.retention = newRetention(c, cfg.IncompleteTimeout)
 	h.windows.catalog = c
 

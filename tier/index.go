@@ -124,6 +124,9 @@ func (x *index) at(id blockID) *block { return x.blocks.at(id) }
 
 func (x *index) namespaceOf(b *block) *namespace { return x.namespaces[b.ns] }
 
+// isVisible reports whether b has been neither dropped nor purged.
+func (x *index) isVisible(b *block) bool { return !b.has(dropped) && x.namespaceOf(b).successor == nil }
+
 // resolve returns the block that ref refers to, or nil if it has been removed or dropped.
 func (x *index) resolve(ref blockRef) *block {
 	if ref.id == 0 {
@@ -253,6 +256,8 @@ func (x *index) describePage(b *block, part int) Page {
 		Bytes: n.bytes[part],
 		Sum:   x.sumsOf(b)[part],
 		Meta:  packMeta(b),
+
+		Generation: n.generation,
 	}
 }
 

@@ -97,7 +97,7 @@ func (h *Hierarchy) Blocks(q BlockQuery) ([]BlockInfo, error) {
 func (q *BlockQuery) matches(c *catalog, b *block) bool {
 	n := c.index.namespaceOf(b)
 	switch {
-	case b.has(dropped),
+	case !c.index.isVisible(b),
 		q.Namespace != nil && n.id != *q.Namespace,
 		q.Tenant != "" && n.tenant.name != q.Tenant,
 		!bytes.HasPrefix(b.hash[:], q.Prefix):
@@ -171,8 +171,8 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 
 	c := h.catalog
 	n := c.index.namespaceOf(b)
+	ref := b.ref()
 	c.ram.pin(b)
-	defer c.unpin(c.ram, b)
 
 	var copies []PageInfo
 	for _, l := range slices.Concat([]*level{c.ram}, c.devices, []*level{c.disk}) {
@@ -195,6 +195,12 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 			}
 			copies = append(copies, page)
 		}
+	}
+
+	// A corrupt RAM copy that is still pinned would take the block's intact copies with it.
+	c.unpin(c.ram, b)
+	if v != nil && v.repair {
+		h.dropCorruptFromRAMLocked(ref, copies)
 	}
 
 	slices.SortStableFunc(copies, func(a, b PageInfo) int { return a.Part - b.Part })

@@ -10,16 +10,17 @@ import (
 type namespace struct {
 	// Immutable.
 
-	id       paging.NamespaceID
-	ns       *paging.Namespace
-	num      uint32
-	tenant   *tenant
-	parts    int
-	all      paging.PartSet
-	plain    bool     // one page per block and part, and no sliding window
-	bytes    []uint32 // page size by part
-	slot     []int64  // slot size by part
-	allSlots int64    // sum of slot
+	id         paging.NamespaceID
+	ns         *paging.Namespace
+	generation uint64
+	num        uint32
+	tenant     *tenant
+	parts      int
+	all        paging.PartSet
+	plain      bool     // one page per block and part, and no sliding window
+	bytes      []uint32 // page size by part
+	slot       []int64  // slot size by part
+	allSlots   int64    // sum of slot
 
 	// The parts with a sliding window, and the longest window. They are only set if the layout also
 	// has full-attention parts.
@@ -30,6 +31,17 @@ type namespace struct {
 	blocks int    // index records, including dropped blocks that are still pinned
 	used   uint32 // last use, Unix seconds
 	refs   int    // references from KeepNamespaces
+
+	// successor is set once a purge has retired the namespace. It then accepts no new blocks.
+	successor *namespace
+}
+
+// current returns the generation that has replaced n, or n itself.
+func (n *namespace) current() *namespace {
+	for n.successor != nil {
+		n = n.successor
+	}
+	return n
 }
 
 func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *tenant) *namespace {

@@ -25,6 +25,7 @@ type namespaceTable struct {
 	tenants       []*tenant // by number
 	nextIdleCheck uint32    // Unix seconds
 	anyExpired    bool
+	purges        paging.PurgeList
 }
 
 func newNamespaceTable(cfg *Config, c *catalog) *namespaceTable {
@@ -57,12 +58,19 @@ func (t *namespaceTable) add(ns *paging.Namespace, id paging.NamespaceID) (previ
 	index := t.catalog.index
 	owner := t.ensureTenant(ns.Tenant)
 	for _, n := range index.namespaces {
-		sameModel := n != nil && n.tenant == owner && n.ns.Layout.Model == ns.Layout.Model
+		sameModel := n != nil && n.successor == nil && n.tenant == owner && n.ns.Layout.Model == ns.Layout.Model
 		if sameModel && (previous == nil || n.used >= previous.used) {
 			previous = n
 		}
 	}
 
+	t.insert(ns, id, owner)
+	return previous, nil
+}
+
+// insert enters a namespace in its current generation, under a free number.
+func (t *namespaceTable) insert(ns *paging.Namespace, id paging.NamespaceID, owner *tenant) *namespace {
+	index := t.catalog.index
 	num := slices.Index(index.namespaces, nil)
 	if num < 0 {
 		num = len(index.namespaces)
@@ -70,9 +78,33 @@ func (t *namespaceTable) add(ns *paging.Namespace, id paging.NamespaceID) (previ
 	}
 	n := newNamespace(ns, id, uint32(num), owner)
 	n.used = nowSeconds()
+	n.generation = t.purges.GenerationOf(id, ns)
 	index.namespaces[num] = n
 	t.byID[id] = n
-	return previous, nil
+	return n
+}
+
+// retire replaces n with an empty namespace in the current generation. n keeps its number until its
+// blocks are gone.
+func (t *namespaceTable) retire(n *namespace) {
+	n.successor = t.insert(n.ns, n.id, n.tenant)
+	n.successor.refs, n.successor.used = n.refs, n.used
+}
+
+// releaseRetired frees the numbers of the retired namespaces that have no blocks left.
+func (t *namespaceTable) releaseRetired() {
+	for num, n := range t.catalog.index.namespaces {
+		if n != nil && n.successor != nil && n.blocks == 0 {
+			t.catalog.index.namespaces[num] = nil
+		}
+	}
+}
+
+// staleOn returns the purged generations that a disk still has a record of.
+func (t *namespaceTable) staleOn(driver Durable) []StoredNamespace {
+	return slices.DeleteFunc(driver.Namespaces(), func(ns StoredNamespace) bool {
+		return ns.Generation == t.purges.GenerationOf(ns.ID(), ns.Namespace)
+	})
 }
 
 func (t *namespaceTable) ensureTenant(name string) *tenant {
@@ -100,6 +132,7 @@ func (t *namespaceTable) expire(now uint32) (writes []func() error) {
 	}
 
 	t.nextIdleCheck = now + 60
+	t.releaseRetired()
 	for id, n := range t.byID {
 		if n.blocks > 0 || n.refs > 0 || n.used+namespaceIdle > now {
 			continue
@@ -110,7 +143,7 @@ func (t *namespaceTable) expire(now uint32) (writes []func() error) {
 		t.anyExpired = true
 		for _, d := range t.catalog.disks {
 			if d.driver != nil {
-				writes = append(writes, d.driver.DropNamespace(id))
+				writes = append(writes, d.driver.DropNamespace(id, n.generation))
 			}
 		}
 	}

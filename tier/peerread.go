@@ -83,6 +83,9 @@ func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockP
 // Layout returns the pages' layout, which the caller must not modify.
 func (r *PeerReader) Layout() *paging.Layout { return &r.ns.ns.Layout }
 
+// Generation returns the generation of the pages; see paging.PurgeList.
+func (r *PeerReader) Generation() uint64 { return r.ns.generation }
+
 // Page returns one part of block i. A page in RAM is returned directly; its bytes are read-only and
 // valid until Close. Otherwise, either load is true and the caller must use Load, or reason
 // explains the miss.

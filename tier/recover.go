@@ -59,7 +59,7 @@ func (h *Hierarchy) AttachDisk(ctx context.Context, i int, driver Durable, progr
 	for _, ns := range driver.Namespaces() {
 		id := ns.ID()
 		h.mu.Lock()
-		_, err := h.namespaces.add(ns, id)
+		_, err := h.namespaces.add(ns.Namespace, id)
 		h.mu.Unlock()
 		if err != nil {
 			h.cfg.Logger.Warn("skipping a namespace found on disk", "disk", d.Name, "error", err)
@@ -77,6 +77,9 @@ func (h *Hierarchy) AttachDisk(ctx context.Context, i int, driver Durable, progr
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.recovery.endLoadingLocked(d, Ready)
+	if d.eraseAfter != 0 || len(h.namespaces.staleOn(driver)) > 0 {
+		h.purger.startLocked(d) // the disk has missed a purge
+	}
 	return nil
 }
 
@@ -192,7 +195,7 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 
 	c, part := r.catalog, rec.ID.Part
 	n := r.namespaces.byID[rec.ID.Namespace]
-	if n == nil || part < 0 || part >= n.parts || rec.Bytes != n.bytes[part] {
+	if n == nil || n.generation != rec.Generation || part < 0 || part >= n.parts || rec.Bytes != n.bytes[part] {
 		return 0, false
 	}
 	if d.drops[rec.ID.BlockID] || d.drops[paging.BlockID{Namespace: n.id}] {

@@ -569,8 +569,8 @@ type slowToForget struct {
 	meanwhile func()
 }
 
-func (d *slowToForget) DropNamespace(id paging.NamespaceID) func() error {
-	write := d.Map.DropNamespace(id)
+func (d *slowToForget) DropNamespace(id paging.NamespaceID, generation uint64) func() error {
+	write := d.Map.DropNamespace(id, generation)
 	return func() error {
 		d.meanwhile()
 		return write()

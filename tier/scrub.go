@@ -106,7 +106,7 @@ type verifier struct {
 func (h *Hierarchy) verifyLocked(ctx context.Context, v *verifier, l *level, b *block, page *PageInfo) {
 	page.Verdict = verdictOK
 	if l == h.catalog.ram {
-		h.verifyRAMLocked(v, b, page)
+		h.verifyRAMLocked(b, page)
 		return
 	}
 
@@ -128,21 +128,31 @@ func (h *Hierarchy) verifyLocked(ctx context.Context, v *verifier, l *level, b *
 	}
 }
 
-func (h *Hierarchy) verifyRAMLocked(v *verifier, b *block, page *PageInfo) {
+func (h *Hierarchy) verifyRAMLocked(b *block, page *PageInfo) {
 	c := h.catalog
 	data := c.ram.arena.Bytes(c.ram.ref(b, page.Part), uint32(page.Bytes))
 
 	h.mu.Unlock()
 	sum := paging.Checksum(data)
 	h.mu.Lock()
-	if sum == page.Sum {
-		return
+	if sum != page.Sum {
+		page.Verdict = fmt.Sprintf("checksum %016x, want %016x", sum, page.Sum)
 	}
+}
 
-	page.Verdict = fmt.Sprintf("checksum %016x, want %016x", sum, page.Sum)
-	if v.repair {
-		h.cfg.Logger.Error("dropping a corrupt page from RAM", "block", b.hash.Short(), "part", page.PartName)
-		c.discardPage(c.ram, b, page.Part)
+// dropCorruptFromRAMLocked removes the RAM pages that failed verification, and marks them as Dropped.
+func (h *Hierarchy) dropCorruptFromRAMLocked(ref blockRef, pages []PageInfo) {
+	c := h.catalog
+	for i := range pages {
+		page := &pages[i]
+		if page.Tier != paging.TierRAM || page.Verdict == verdictOK {
+			continue
+		}
+
 		page.Dropped = true
+		if b := c.index.resolve(ref); b != nil && c.ram.ref(b, page.Part) != 0 {
+			h.cfg.Logger.Error("dropping a corrupt page from RAM", "block", b.hash.Short(), "part", page.PartName)
+			c.discardPage(c.ram, b, page.Part)
+		}
 	}
 }

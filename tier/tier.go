@@ -15,6 +15,8 @@ type Page struct {
 	Bytes uint32     // length, 1 to paging.MaxPageBytes
 	Sum   uint64     // paging.Checksum of the stored bytes
 	Meta  uint64     // a Durable persists it and returns it from Recover; see MetaRank
+
+	Generation uint64 // of its namespace; see paging.PurgeList
 }
 
 // MetaRank maps a Page.Meta to a number that is higher for a more valuable block: by priority, then
@@ -111,6 +113,12 @@ type Record struct {
 	Ref Ref
 }
 
+// StoredNamespace is one generation of a namespace on a disk.
+type StoredNamespace struct {
+	*paging.Namespace
+	Generation uint64
+}
+
 // DurableRefBits is the width of a Durable's refs. The Hierarchy may use the remaining bits.
 const DurableRefBits = 56
 
@@ -140,15 +148,20 @@ type Durable interface {
 	// resets the tier so that it can be reopened empty.
 	Recover(ctx context.Context, keep func(Record) (owner uint32, ok bool), progress func(done, total int64)) error
 
-	// PutNamespace persists a namespace, which Store requires. It is idempotent.
-	PutNamespace(ns *paging.Namespace) error
+	// PutNamespace persists a generation of a namespace, which Store requires. It is idempotent.
+	PutNamespace(ns *paging.Namespace, generation uint64) error
 
-	// DropNamespace removes an empty namespace without blocking. Store then rejects its pages until
-	// the next PutNamespace. Calling write persists the removal.
-	DropNamespace(id paging.NamespaceID) (write func() error)
+	// DropNamespace removes an empty generation of a namespace without blocking. Store then rejects
+	// its pages until the next PutNamespace. Calling write persists the removal.
+	DropNamespace(id paging.NamespaceID, generation uint64) (write func() error)
 
 	// Namespaces returns the persisted namespaces in no particular order.
-	Namespaces() []*paging.Namespace
+	Namespaces() []StoredNamespace
+
+	// Erase durably removes the bytes of all pages that were freed before the call. Other calls may
+	// run concurrently. It returns paging.ErrUnavailable unless the tier is Ready, paging.ErrIO,
+	// paging.ErrClosed or ctx's error.
+	Erase(ctx context.Context) error
 
 	// Reclaim selects a cheap set of movable owners whose eviction frees a slot of the given size,
 	// for when free space is too fragmented. ok is false if there is no such set. Reclaim frees

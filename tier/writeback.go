@@ -338,7 +338,7 @@ func (f *flusher) store(batch *flushBatch) (err error) {
 			return err
 		case errors.Is(err, paging.ErrUnknownNamespace):
 			for _, fb := range batch.blocks {
-				if err := batch.driver.PutNamespace(fb.ns.ns); err != nil {
+				if err := batch.driver.PutNamespace(fb.ns.ns, fb.ns.generation); err != nil {
 					return err
 				}
 			}

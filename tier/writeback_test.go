@@ -393,7 +393,7 @@ func TestRestart(t *testing.T) {
 // A namespace registered during a bypass is persisted with its first block.
 func TestNamespaceWhileBypassed(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		if err := disk.DropNamespace(k.id)(); err != nil {
+		if err := disk.DropNamespace(k.id, 0)(); err != nil {
 			t.Fatal(err)
 		}
 		if out := k.put(

@@ -58,11 +58,7 @@ func TestVerifyFindsAndRepairsADamagedPage(t *testing.T) {
 	}
 	damagePage(t, disk, marker)
 
-	for _, x := range []struct {
-		args string
-		code int
-		want string
-	}{
+	runCommands(t, socket, []commandCase{
 		{"verify", exitOK, "verifying: 0 of 1 nodes done"},
 		{"verify --scrub", exitFailed, "n1: block " + ns.String()[:16] + "/ab00"},
 		{"verify --scrub --max-bandwidth 1MiB/s -o json", exitFailed, `"damaged_pages": 1`},
@@ -70,7 +66,20 @@ func TestVerifyFindsAndRepairsADamagedPage(t *testing.T) {
 		{"verify --scrub", exitOK, "ok"},
 		{"verify --node n9", exitFailed, "not in the cluster"},
 		{"verify --max-bandwidth 1MiB", exitUsage, "requires --scrub"},
-	} {
+	})
+}
+
+// commandCase is a command line with its exit code and a part of its output.
+type commandCase struct {
+	args string
+	code int
+	want string
+}
+
+// runCommands runs the cases in order against one node.
+func runCommands(t *testing.T, socket string, cases []commandCase) {
+	t.Helper()
+	for _, x := range cases {
 		code, stdout, stderr := kvtier(t, append(strings.Fields(x.args), "--socket", socket)...)
 		if code != x.code || !strings.Contains(stdout+stderr, x.want) {
 			t.Errorf("kvtier %s: exit %d, want %d with %q\n%s%s", x.args, code, x.code, x.want, stdout, stderr)

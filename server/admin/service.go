@@ -22,6 +22,7 @@ import (
 	"github.com/kvtier/kvtier/server/locate"
 	"github.com/kvtier/kvtier/server/metrics"
 	"github.com/kvtier/kvtier/server/plans"
+	"github.com/kvtier/kvtier/server/purge"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -38,6 +39,7 @@ type Service struct {
 	Attachments *attach.Manager
 	Locator     *locate.Locator
 	Monitor     *metrics.Monitor
+	Purges      *purge.Manager
 
 	// These are nil on a standalone node.
 	Cluster  *cluster.Node

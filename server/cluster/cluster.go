@@ -244,6 +244,9 @@ func (n *Node) CaughtUp() bool {
 // ID returns the cluster's UUID.
 func (n *Node) ID() string { return n.cfg.Cluster }
 
+// Self returns this node's ID.
+func (n *Node) Self() placement.NodeID { return n.cfg.ID }
+
 // GraceTime returns how long a down node's claims are kept.
 func (n *Node) GraceTime() time.Duration { return n.cfg.GraceTime }
 

@@ -119,6 +119,7 @@ func (n *Node) FetchRemote(
 	firsts = append(firsts, len(pages))
 	s := &sink{n: n, pages: pages, keys: make([]placement.BlockKey, len(pages)), done: done}
 	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: s}
+	req.Generation = n.tier.Load().Generation(ns)
 	r := reachCache{n: n}
 	n.forEachHolders(ns, hashes, func(block int, k placement.BlockKey, holders []dirstate.Holder) {
 		holders = slices.DeleteFunc(slices.Clone(holders),

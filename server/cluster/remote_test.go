@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -216,6 +217,21 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 
 		if took := time.Since(start); took > 3*time.Second {
 			t.Errorf("Close took %v", took)
+		}
+	})
+}
+
+// A node that has applied a purge must not get the pages back from one that has not.
+func TestPeersInDifferentGenerationsShareNothing(t *testing.T) {
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		behind, ahead := tc.Nodes[0], tc.Nodes[1]
+		hashes := chain(1, 0, 4)
+		behind.Write(hashes, 0, clustertest.Page)
+		time.Sleep(time.Second)
+
+		ahead.Tiers.SetPurges(paging.PurgeList{{Generation: 1}})
+		if got := ahead.Read(hashes); got != 0 {
+			t.Errorf("fetched %d purged blocks from a peer", got)
 		}
 	})
 }

@@ -29,6 +29,13 @@ func (s *source) Open(_ context.Context, _ placement.NodeID, r *transport.PageRe
 		return nil, err
 	}
 
+	// One of the two nodes has not applied a purge yet.
+	if reader.Generation() != r.Generation {
+		reader.Close()
+		return nil, fmt.Errorf("namespace %s is in another generation: %w", r.Namespace.Short(),
+			paging.ErrUnknownNamespace)
+	}
+
 	p := &servedPages{request: r, reader: reader}
 	n.checkStaleClaims(r, p)
 	return p, nil

@@ -22,6 +22,7 @@ import (
 const (
 	IdentityFile    = "node.json"
 	ClusterFile     = "cluster.json"
+	PurgeFile       = "purges.json"
 	WriteBudgetFile = "write-budget.json"
 	NVMeDir         = "nvme"
 	DirectoryDir    = "directory"
@@ -113,7 +114,7 @@ func checkContents(path string) error {
 
 	for _, e := range entries {
 		switch e.Name() {
-		case IdentityFile, ClusterFile, WriteBudgetFile, NVMeDir, DirectoryDir, SessionsDir, "lost+found":
+		case IdentityFile, ClusterFile, WriteBudgetFile, PurgeFile, NVMeDir, DirectoryDir, SessionsDir, "lost+found":
 		default:
 			interruptedWrite := atomicfile.IsTemp(e.Name(), IdentityFile) || atomicfile.IsTemp(e.Name(), ClusterFile) ||
 				atomicfile.IsTemp(e.Name(), WriteBudgetFile)

@@ -82,6 +82,10 @@ var rules = map[string]rule{
 	"/kvtier.v1.AdminService/ListPlans":       {need: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/CancelPlan":      {need: auth.WriteAdmin},
 	"/kvtier.v1.AdminService/ListAudit":       {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListNamespaces":  {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListTenants":     {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/Purge":           {need: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/GetPurgeStatus":  {need: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/VerifyClaims":    {need: auth.WriteAdmin},
 	"/kvtier.v1.AdminService/ScrubPages":      {need: auth.WriteAdmin},
 

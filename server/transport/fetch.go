@@ -22,9 +22,10 @@ type WantedPage struct {
 
 // FetchRequest asks for pages of one namespace.
 type FetchRequest struct {
-	Namespace paging.NamespaceID
-	Pages     []WantedPage // at most paging.MaxCallPages; borrowed until return
-	Sink      Sink
+	Namespace  paging.NamespaceID
+	Generation uint64       // sources in another generation serve nothing; see paging.PurgeList
+	Pages      []WantedPage // at most paging.MaxCallPages; borrowed until return
+	Sink       Sink
 }
 
 func (r *FetchRequest) validate() error {
@@ -382,7 +383,7 @@ func (c *fetchCall) drainQueue(source *remote, q *sourceQueue) {
 
 // nextBatch builds the next request from a queue. It returns nil when the queue is empty.
 func (c *fetchCall) nextBatch(q *sourceQueue) *pageBatch {
-	b := &pageBatch{call: c, req: &PageRequest{Namespace: c.req.Namespace}}
+	b := &pageBatch{call: c, req: &PageRequest{Namespace: c.req.Namespace, Generation: c.req.Generation}}
 	for {
 		i, slot, more := c.popPage(q, b.req)
 		if !more {

@@ -11,8 +11,9 @@ import (
 // PageRequest lists pages of one namespace with their expected lengths. Pages are numbered by
 // block, then by part. It is immutable once sent.
 type PageRequest struct {
-	Namespace paging.NamespaceID
-	Blocks    []paging.BlockParts
+	Namespace  paging.NamespaceID
+	Generation uint64 // of the namespace, as the requester knows it
+	Blocks     []paging.BlockParts
 
 	lengths [paging.MaxParts]uint32 // by part; 0 if not requested
 	rows    []uint16                // block of each page
@@ -65,7 +66,7 @@ func (r *PageRequest) add(hash paging.BlockHash, part int, length uint32) {
 
 // Fixed lengths in the encoding of a request.
 const (
-	requestFixedBytes = 32 + 4 + 2 + 2
+	requestFixedBytes = 32 + 4 + 2 + 2 + 8
 	requestPartBytes  = 8
 )
 
@@ -82,9 +83,9 @@ func (r *PageRequest) declaredParts() (declared paging.PartSet) {
 	return declared
 }
 
-// encode serializes the request: namespace, timeout in milliseconds, part count and block count;
-// then each part's number, three zero bytes and length; then each block's hash and part set.
-// Every set has as many words as the highest part needs.
+// encode serializes the request: namespace, timeout in milliseconds, part count, block count and
+// generation; then each part's number, three zero bytes and length; then each block's hash and part
+// set. Every set has as many words as the highest part needs.
 func (r *PageRequest) encode(timeout time.Duration) []byte {
 	declared := r.declaredParts()
 	words := declared.NumWords()
@@ -94,6 +95,7 @@ func (r *PageRequest) encode(timeout time.Duration) []byte {
 	b = binary.LittleEndian.AppendUint32(b, uint32(min(max(timeout.Milliseconds(), 1), 1<<31)))
 	b = binary.LittleEndian.AppendUint16(b, uint16(declared.Len()))
 	b = binary.LittleEndian.AppendUint16(b, uint16(len(r.Blocks)))
+	b = binary.LittleEndian.AppendUint64(b, r.Generation)
 	for _, part := range declared.All() {
 		b = append(b, byte(part), 0, 0, 0)
 		b = binary.LittleEndian.AppendUint32(b, r.lengths[part])
@@ -118,6 +120,7 @@ func decodeRequest(b []byte) (*PageRequest, error) {
 	copy(r.Namespace[:], b)
 	parts := int(binary.LittleEndian.Uint16(b[36:]))
 	blocks := int(binary.LittleEndian.Uint16(b[38:]))
+	r.Generation = binary.LittleEndian.Uint64(b[40:])
 	b = b[requestFixedBytes:]
 	if parts == 0 || parts > paging.MaxParts || blocks == 0 || blocks > maxRequestBlocks ||
 		len(b) < parts*requestPartBytes {

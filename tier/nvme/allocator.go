@@ -113,6 +113,18 @@ func (a *allocator) holeAt(r tier.Ref) (found hole, ok bool) {
 	return found, r < found.end
 }
 
+// holeFrom returns the first free space at or after r.
+func (a *allocator) holeFrom(r tier.Ref) (found hole, ok bool) {
+	if h, ok := a.holeAt(r); ok {
+		return hole{r, h.end}, true
+	}
+	a.holesByStart.AscendGreaterOrEqual(hole{start: r}, func(h hole) bool {
+		found, ok = h, true
+		return false
+	})
+	return found, ok
+}
+
 // bestFit returns the start of the smallest hole that holds the given bytes, or 0.
 func (a *allocator) bestFit(bytes int64) (start tier.Ref) {
 	a.holesBySize.AscendGreaterOrEqual(hole{end: unitsOf(bytes)}, func(h hole) bool {

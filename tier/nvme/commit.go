@@ -175,7 +175,7 @@ func (t *Tier) UpdateMeta(p tier.Page, r tier.Ref) {
 	defer t.mu.Unlock()
 
 	// Queueing under t.mu orders the update before the page's deletion, which cancels it.
-	number, known := t.numbers[p.ID.Namespace]
+	number, known := t.numbers[namespaceKeyOf(&p)]
 	if t.state != tier.Closed && known && t.pageAtLocked(r) != nil {
 		t.queue.update(r, metaUpdate{page: p, namespace: number})
 	}

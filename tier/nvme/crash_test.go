@@ -66,7 +66,7 @@ func (c *crashes) round(t *testing.T) []string {
 	}
 	defer tr.Close()
 
-	if err := tr.PutNamespace(tiertest.Namespace(1)); err != nil {
+	if err := tr.PutNamespace(tiertest.Namespace(1), 0); err != nil {
 		return []string{err.Error()}
 	}
 

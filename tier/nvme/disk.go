@@ -205,6 +205,18 @@ func (f *diskFile) Sync() error {
 	return err
 }
 
+// Zero asks the file system to discard the range, which causes no wear. It writes zeros only where
+// that is not supported.
+func (f *diskFile) Zero(offset, bytes int64) error {
+	for _, mode := range []uint32{unix.FALLOC_FL_ZERO_RANGE, unix.FALLOC_FL_PUNCH_HOLE} {
+		err := unix.Fallocate(f.fd, mode|unix.FALLOC_FL_KEEP_SIZE, offset, bytes)
+		if !errors.Is(err, unix.EOPNOTSUPP) {
+			return err
+		}
+	}
+	return f.writeBounced([][]byte{make([]byte, bytes)}, offset)
+}
+
 func (f *diskFile) Truncate(bytes int64) error { return f.os.Truncate(bytes) }
 
 func (f *diskFile) ReadAt(bufs [][]byte, offset int64) error {

@@ -65,7 +65,7 @@ func TestIndexDiskFull(t *testing.T) {
 	}
 
 	wantBypass(t, tr, p, r, "disk full")
-	if err := tr.PutNamespace(tiertest.Namespace(9)); !errors.Is(err, paging.ErrUnavailable) {
+	if err := tr.PutNamespace(tiertest.Namespace(9), 0); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("put a namespace with a full disk: %v, want %v", err, paging.ErrUnavailable)
 	}
 
@@ -155,14 +155,14 @@ func TestIndexFailsOnNamespaceWrite(t *testing.T) {
 	p, r := mustStore(t, tr, 1, 4096)
 	index.set(unix.EIO)
 	ns := tiertest.Namespace(9)
-	if err := tr.PutNamespace(ns); !errors.Is(err, paging.ErrUnavailable) {
+	if err := tr.PutNamespace(ns, 0); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("put a namespace without a log: %v, want %v", err, paging.ErrUnavailable)
 	}
 
 	wantBypass(t, tr, p, r, "index")
 	index.set(nil)
 	wantState(t, tr, tier.Ready)
-	if err := tr.PutNamespace(ns); err != nil {
+	if err := tr.PutNamespace(ns, 0); err != nil {
 		t.Error(err)
 	}
 	mustStore(t, tr, 2, 4096)
@@ -222,7 +222,7 @@ func TestNamespaceOnHungIndex(t *testing.T) {
 	before := runtime.NumGoroutine()
 	for n := range 10 {
 		answered := make(chan error, 1)
-		go func() { answered <- tr.PutNamespace(tiertest.Namespace(9)) }()
+		go func() { answered <- tr.PutNamespace(tiertest.Namespace(9), 0) }()
 		select {
 		case err := <-answered:
 			if !errors.Is(err, paging.ErrUnavailable) {
@@ -241,7 +241,7 @@ func TestNamespaceOnHungIndex(t *testing.T) {
 	index.on.Store(false)
 	unblock()
 	wantState(t, tr, tier.Ready)
-	if err := tr.PutNamespace(tiertest.Namespace(9)); err != nil {
+	if err := tr.PutNamespace(tiertest.Namespace(9), 0); err != nil {
 		t.Error(err)
 	}
 }

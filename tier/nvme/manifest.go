@@ -133,14 +133,14 @@ func (m *manifest) estimateRecords(stop <-chan struct{}) int64 {
 
 // registered holds the persisted namespaces by number, and the next free number.
 type registered struct {
-	found map[uint32]*paging.Namespace
+	found map[uint32]tier.StoredNamespace
 	next  uint32
 }
 
 // namespaces reads all persisted namespaces. It skips invalid ones, whose pages Recover then drops
 // and counts.
 func (m *manifest) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*registered, error) {
-	r := &registered{found: map[uint32]*paging.Namespace{}, next: 1}
+	r := &registered{found: map[uint32]tier.StoredNamespace{}, next: 1}
 	err := m.Do(stop, func(db *pebble.DB) error {
 		it, err := db.NewIter(
 			&pebble.IterOptions{LowerBound: []byte{namespacePrefix}, UpperBound: []byte{namespacePrefix + 1}},
@@ -152,9 +152,9 @@ func (m *manifest) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*r
 		for ok := it.First(); ok; ok = it.Next() {
 			heartbeat.Add(1)
 			ns, err := paging.DecodeNamespace(it.Value())
-			if key := it.Key(); err == nil && len(key) == 5 {
+			if key := it.Key(); err == nil && len(key) == namespaceKeyBytes {
 				number := binary.BigEndian.Uint32(key[1:])
-				r.found[number] = ns
+				r.found[number] = tier.StoredNamespace{Namespace: ns, Generation: binary.BigEndian.Uint64(key[5:])}
 				r.next = max(r.next, number+1)
 			}
 		}
@@ -183,11 +183,11 @@ func (m *manifest) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*r
 }
 
 // putNamespace persists a namespace under a new number.
-func (m *manifest) putNamespace(number uint32, encoded []byte) error {
+func (m *manifest) putNamespace(number uint32, generation uint64, encoded []byte) error {
 	return m.Do(nil, func(db *pebble.DB) error {
 		b := db.NewBatch()
 		err := errors.Join(
-			b.Set(appendNamespaceKey(nil, number), encoded, nil),
+			b.Set(appendNamespaceKey(nil, number, generation), encoded, nil),
 			b.Set([]byte(counterKey), binary.LittleEndian.AppendUint32(nil, number+1), nil))
 		if err != nil {
 			return err
@@ -196,8 +196,8 @@ func (m *manifest) putNamespace(number uint32, encoded []byte) error {
 	})
 }
 
-func (m *manifest) dropNamespace(number uint32) error {
+func (m *manifest) dropNamespace(number uint32, generation uint64) error {
 	return m.Do(nil, func(db *pebble.DB) error {
-		return db.Delete(appendNamespaceKey(nil, number), pebble.Sync)
+		return db.Delete(appendNamespaceKey(nil, number, generation), pebble.Sync)
 	})
 }

@@ -229,6 +229,10 @@ func (m *memFile) ReadAt(bufs [][]byte, offset int64) error {
 	return nil
 }
 
+func (m *memFile) Zero(offset, bytes int64) error {
+	return m.WriteAt([][]byte{make([]byte, bytes)}, offset)
+}
+
 // Truncate is not supported by the in-memory file system.
 func (m *memFile) Truncate(int64) error { return errors.ErrUnsupported }
 

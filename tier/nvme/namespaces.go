@@ -9,24 +9,32 @@ import (
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
-// namespace caches a registered namespace's id.
+// namespaceKey identifies one generation of a namespace. Each has its own number in the index.
+type namespaceKey struct {
+	id         paging.NamespaceID
+	generation uint64
+}
+
+func namespaceKeyOf(p *tier.Page) namespaceKey { return namespaceKey{p.ID.Namespace, p.Generation} }
+
+// namespace is a registered namespace.
 type namespace struct {
-	id paging.NamespaceID
+	namespaceKey
 	ns *paging.Namespace
 }
 
 // setNamespaces installs the namespaces that Open read from the index.
 func (t *Tier) setNamespaces(known *registered) {
 	for number, ns := range known.found {
-		t.addNamespaceLocked(number, ns.ID(), ns)
+		t.addNamespaceLocked(number, namespaceKey{ns.ID(), ns.Generation}, ns.Namespace)
 	}
 	t.nextNumber = known.next
 }
 
-func (t *Tier) addNamespaceLocked(number uint32, id paging.NamespaceID, ns *paging.Namespace) {
-	t.namespaces[number] = namespace{id: id, ns: ns}
-	if _, ok := t.numbers[id]; !ok {
-		t.numbers[id] = number
+func (t *Tier) addNamespaceLocked(number uint32, key namespaceKey, ns *paging.Namespace) {
+	t.namespaces[number] = namespace{namespaceKey: key, ns: ns}
+	if _, ok := t.numbers[key]; !ok {
+		t.numbers[key] = number
 	}
 	for _, part := range ns.Layout.Parts {
 		t.raiseSegmentLocked(int64(part.PageBytes))
@@ -67,8 +75,9 @@ func (t *Tier) writeNamespace(bypassed <-chan struct{}, write func() error) erro
 
 // PutNamespace implements tier.Durable. Concurrent calls for one namespace may assign it two
 // numbers, which is harmless.
-func (t *Tier) PutNamespace(ns *paging.Namespace) error {
+func (t *Tier) PutNamespace(ns *paging.Namespace, generation uint64) error {
 	id := ns.ID()
+	key := namespaceKey{id, generation}
 	t.mu.Lock()
 	if t.state != tier.Loading {
 		if err := t.stateErrorLocked(); err != nil {
@@ -77,7 +86,7 @@ func (t *Tier) PutNamespace(ns *paging.Namespace) error {
 		}
 	}
 
-	if _, ok := t.numbers[id]; ok {
+	if _, ok := t.numbers[key]; ok {
 		t.mu.Unlock()
 		return nil
 	}
@@ -93,25 +102,27 @@ func (t *Tier) PutNamespace(ns *paging.Namespace) error {
 	if err != nil {
 		return fmt.Errorf("put namespace %s: %w", id.Short(), err)
 	}
-	if err := t.writeNamespace(stop, func() error { return t.manifest.putNamespace(number, encoded) }); err != nil {
+	put := func() error { return t.manifest.putNamespace(number, generation, encoded) }
+	if err := t.writeNamespace(stop, put); err != nil {
 		return fmt.Errorf("put namespace %s: %w: %w", id.Short(), err, paging.ErrUnavailable)
 	}
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.addNamespaceLocked(number, id, clone)
+	t.addNamespaceLocked(number, key, clone)
 	return nil
 }
 
 // DropNamespace implements tier.Durable. The next Recover drops any records that still refer to it.
 // Numbers are never reused, so a later PutNamespace may safely overtake write.
-func (t *Tier) DropNamespace(id paging.NamespaceID) (write func() error) {
+func (t *Tier) DropNamespace(id paging.NamespaceID, generation uint64) (write func() error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
+	key := namespaceKey{id, generation}
 	var numbers []uint32
 	for number, n := range t.namespaces {
-		if n.id == id {
+		if n.namespaceKey == key {
 			numbers = append(numbers, number)
 		}
 	}
@@ -123,7 +134,7 @@ func (t *Tier) DropNamespace(id paging.NamespaceID) (write func() error) {
 		return func() error { return err }
 	}
 
-	delete(t.numbers, id)
+	delete(t.numbers, key)
 	for _, number := range numbers {
 		delete(t.namespaces, number)
 	}
@@ -131,7 +142,8 @@ func (t *Tier) DropNamespace(id paging.NamespaceID) (write func() error) {
 	stop := t.bypassed
 	return func() error {
 		for _, number := range numbers {
-			if err := t.writeNamespace(stop, func() error { return t.manifest.dropNamespace(number) }); err != nil {
+			drop := func() error { return t.manifest.dropNamespace(number, generation) }
+			if err := t.writeNamespace(stop, drop); err != nil {
 				return fmt.Errorf("drop namespace %s: %w: %w", id.Short(), err, paging.ErrUnavailable)
 			}
 		}
@@ -140,12 +152,12 @@ func (t *Tier) DropNamespace(id paging.NamespaceID) (write func() error) {
 }
 
 // Namespaces implements tier.Durable.
-func (t *Tier) Namespaces() []*paging.Namespace {
+func (t *Tier) Namespaces() []tier.StoredNamespace {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	list := make([]*paging.Namespace, 0, len(t.numbers))
-	for _, number := range t.numbers {
-		list = append(list, t.namespaces[number].ns)
+	list := make([]tier.StoredNamespace, 0, len(t.numbers))
+	for key, number := range t.numbers {
+		list = append(list, tier.StoredNamespace{Namespace: t.namespaces[number].ns, Generation: key.generation})
 	}
 	return list
 }

@@ -68,7 +68,7 @@ func mustOpenOnly(t testing.TB, cfg Config) *Tier {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { tr.Close() })
-	if err := tr.PutNamespace(tiertest.Namespace(1)); err != nil {
+	if err := tr.PutNamespace(tiertest.Namespace(1), 0); err != nil {
 		t.Fatal(err)
 	}
 	return tr
@@ -170,7 +170,7 @@ func subject(fresh func(t *testing.T, budget int64), config func() Config) tiert
 			}
 
 			for _, ns := range namespaces {
-				if err := tr.PutNamespace(ns); err != nil {
+				if err := tr.PutNamespace(ns, 0); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -73,9 +73,12 @@ func refOfKey(key []byte) (tier.Ref, bool) {
 	return tier.Ref(binary.BigEndian.Uint64(key[1:])), true
 }
 
-func appendNamespaceKey(b []byte, number uint32) []byte {
+const namespaceKeyBytes = 1 + 4 + 8
+
+func appendNamespaceKey(b []byte, number uint32, generation uint64) []byte {
 	b = append(b, namespacePrefix)
-	return binary.BigEndian.AppendUint32(b, number)
+	b = binary.BigEndian.AppendUint32(b, number)
+	return binary.BigEndian.AppendUint64(b, generation)
 }
 
 // appendRecord appends the encoding of r.

@@ -112,7 +112,7 @@ func (r *recovery) restoreRecord(key, value []byte) {
 		return
 	}
 
-	id, ok := t.restoreSlot(&rec)
+	ns, ok := t.restoreSlot(&rec)
 	if !ok {
 		t.counters.recordsDropped.Add(1)
 		r.removes = append(r.removes, rec.ref)
@@ -120,15 +120,15 @@ func (r *recovery) restoreRecord(key, value []byte) {
 	}
 
 	// A page that is rejected from here on keeps its slot until its record is deleted.
-	if paging.StorageKey(id, rec.hash, int(rec.part)) != rec.key { // the record is inconsistent
+	if paging.StorageKey(ns.id, rec.hash, int(rec.part)) != rec.key { // the record is inconsistent
 		t.counters.recordsDropped.Add(1)
 		t.Free(rec.ref)
 		return
 	}
 
 	page := tier.Page{
-		ID:  paging.PageID{BlockID: paging.BlockID{Namespace: id, Hash: rec.hash}, Part: int(rec.part)},
-		Key: rec.key, Bytes: rec.bytes, Sum: rec.sum, Meta: rec.meta,
+		ID:  paging.PageID{BlockID: paging.BlockID{Namespace: ns.id, Hash: rec.hash}, Part: int(rec.part)},
+		Key: rec.key, Bytes: rec.bytes, Sum: rec.sum, Meta: rec.meta, Generation: ns.generation,
 	}
 
 	owner, ok := r.keep(tier.Record{Page: page, Ref: rec.ref})
@@ -146,7 +146,7 @@ func (r *recovery) restoreRecord(key, value []byte) {
 }
 
 // restoreSlot makes a record's page loadable and returns its namespace.
-func (t *Tier) restoreSlot(rec *record) (paging.NamespaceID, bool) {
+func (t *Tier) restoreSlot(rec *record) (namespaceKey, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -154,13 +154,13 @@ func (t *Tier) restoreSlot(rec *record) (paging.NamespaceID, bool) {
 	t.nextSegment = max(t.nextSegment, id+1)
 	ns, known := t.namespaces[rec.namespace]
 	if !known || !t.alloc.claim(rec.ref, rec.bytes, 0) {
-		return paging.NamespaceID{}, false
+		return namespaceKey{}, false
 	}
 
 	t.segments[id].written = rec.ref
 	t.pageBytes += int64(rec.bytes)
 	t.pages++
-	return ns.id, true
+	return ns.namespaceKey, true
 }
 
 // fitBudget puts the segments found by Open into service, after shrinking them if the budget was

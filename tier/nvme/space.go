@@ -18,7 +18,7 @@ import (
 // Reserved owner ids.
 const (
 	deadOwner    = ^uint32(0)    // freed, but its record is not deleted yet
-	badSlotOwner = deadOwner - 1 // a write to the slot failed
+	badSlotOwner = deadOwner - 1 // a write to the slot failed, or it is being erased
 )
 
 // segment is an open, preallocated file.
@@ -64,7 +64,7 @@ type space struct {
 
 	changed chan struct{} // closed and replaced when space may have been freed
 
-	numbers    map[paging.NamespaceID]uint32
+	numbers    map[namespaceKey]uint32
 	namespaces map[uint32]namespace
 	nextNumber uint32
 }
@@ -79,7 +79,7 @@ func (s *space) init(segmentBytes int64) {
 	s.pinned = map[tier.Ref]int32{}
 	s.deleted = map[tier.Ref]struct{}{}
 	s.changed = make(chan struct{})
-	s.numbers = map[paging.NamespaceID]uint32{}
+	s.numbers = map[namespaceKey]uint32{}
 	s.namespaces = map[uint32]namespace{}
 }
 

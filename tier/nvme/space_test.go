@@ -122,7 +122,7 @@ func TestNamespaceRaisesSegments(t *testing.T) {
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	ns := tiertest.Namespace(2)
 	ns.Layout.Parts[0].PageBytes = 2 * testSegment
-	if err := tr.PutNamespace(ns); err != nil {
+	if err := tr.PutNamespace(ns, 0); err != nil {
 		t.Fatal(err)
 	}
 	mustStore(t, tr, 1, 2*testSegment)

@@ -84,7 +84,7 @@ func (t *Tier) newCall(pages []tier.Page, src [][]byte, owners []uint32, refs []
 			return nil, fmt.Errorf("store: invalid part %d or owner %d: %w", p.ID.Part, owners[i], paging.ErrInvalid)
 		}
 
-		number, ok := t.numbers[p.ID.Namespace]
+		number, ok := t.numbers[namespaceKeyOf(p)]
 		if !ok {
 			return nil, fmt.Errorf("store into %s: %w", p.ID.Namespace.Short(), paging.ErrUnknownNamespace)
 		}

@@ -37,6 +37,8 @@ type file interface {
 	ReadAt(bufs [][]byte, offset int64) error
 	// WriteAt writes bufs consecutively, starting each on a unit boundary.
 	WriteAt(bufs [][]byte, offset int64) error
+	// Zero makes a range read as zeros. It need not be durable before Sync.
+	Zero(offset, bytes int64) error
 	// Sync makes what was written durable.
 	Sync() error
 	// Truncate shortens the file. It need not be durable.

@@ -145,7 +145,7 @@ func (s Subject) namespaces(t *testing.T) {
 	}
 
 	for range 2 {
-		if err := d.PutNamespace(second); err != nil {
+		if err := d.PutNamespace(second, 0); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -165,7 +165,7 @@ func (s Subject) namespaces(t *testing.T) {
 	}
 
 	d.Free(refs[0])
-	write := d.DropNamespace(second.ID())
+	write := d.DropNamespace(second.ID(), 0)
 	if err := d.Store(
 		t.Context(),
 		[]tier.Page{p},
@@ -179,7 +179,7 @@ func (s Subject) namespaces(t *testing.T) {
 		t.Errorf("store into a namespace that was dropped: got %v, want %v", err, paging.ErrUnknownNamespace)
 	}
 
-	if err := d.PutNamespace(second); err != nil {
+	if err := d.PutNamespace(second, 0); err != nil {
 		t.Fatal(err)
 	}
 	if err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs); err != nil {
@@ -199,7 +199,7 @@ func (s Subject) namespaces(t *testing.T) {
 
 	checkNamespaces(t, d, first.ID(), second.ID())
 	d.Free(refs[0])
-	if err := d.DropNamespace(second.ID())(); err != nil {
+	if err := d.DropNamespace(second.ID(), 0)(); err != nil {
 		t.Fatal(err)
 	}
 	d = s.restart(t, d)

@@ -22,7 +22,12 @@ type Map struct {
 	pages      map[tier.Ref]*mapPage
 	used       int64
 	pageBytes  int64
-	namespaces map[paging.NamespaceID]*paging.Namespace
+	namespaces map[namespaceKey]*paging.Namespace
+}
+
+type namespaceKey struct {
+	id         paging.NamespaceID
+	generation uint64
 }
 
 type mapPage struct {
@@ -37,7 +42,7 @@ var _ tier.Durable = (*Map)(nil)
 func NewMap(kind paging.Tier, budgetBytes int64) *Map {
 	return &Map{
 		kind: kind, budget: budgetBytes, next: 1,
-		pages: map[tier.Ref]*mapPage{}, namespaces: map[paging.NamespaceID]*paging.Namespace{},
+		pages: map[tier.Ref]*mapPage{}, namespaces: map[namespaceKey]*paging.Namespace{},
 	}
 }
 
@@ -87,7 +92,7 @@ func (m *Map) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners
 		if len(src[i]) != int(p.Bytes) || p.Bytes == 0 {
 			return fmt.Errorf("page has %d bytes but its source has %d: %w", p.Bytes, len(src[i]), paging.ErrInvalid)
 		}
-		if m.namespaces[p.ID.Namespace] == nil {
+		if m.namespaces[namespaceKey{p.ID.Namespace, p.Generation}] == nil {
 			return paging.ErrUnknownNamespace
 		}
 	}
@@ -262,33 +267,40 @@ func (m *Map) Recover(
 }
 
 // PutNamespace implements tier.Durable.
-func (m *Map) PutNamespace(ns *paging.Namespace) error {
+func (m *Map) PutNamespace(ns *paging.Namespace, generation uint64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.state == tier.Closed {
 		return paging.ErrClosed
 	}
-	m.namespaces[ns.ID()] = ns
+	m.namespaces[namespaceKey{ns.ID(), generation}] = ns
 	return nil
 }
 
 // DropNamespace implements tier.Durable.
-func (m *Map) DropNamespace(id paging.NamespaceID) (write func() error) {
+func (m *Map) DropNamespace(id paging.NamespaceID, generation uint64) (write func() error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	delete(m.namespaces, id)
+	delete(m.namespaces, namespaceKey{id, generation})
 	return func() error { return nil }
 }
 
 // Namespaces implements tier.Durable.
-func (m *Map) Namespaces() []*paging.Namespace {
+func (m *Map) Namespaces() []tier.StoredNamespace {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	list := make([]*paging.Namespace, 0, len(m.namespaces))
-	for _, ns := range m.namespaces {
-		list = append(list, ns)
+	list := make([]tier.StoredNamespace, 0, len(m.namespaces))
+	for key, ns := range m.namespaces {
+		list = append(list, tier.StoredNamespace{Namespace: ns, Generation: key.generation})
 	}
 	return list
+}
+
+// Erase implements tier.Durable. A Map keeps nothing of a freed page.
+func (m *Map) Erase(context.Context) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.readyLocked()
 }
 
 // Reclaim implements tier.Durable. It selects the oldest pages.

@@ -15,7 +15,7 @@ func TestMap(t *testing.T) {
 		Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
 			last = tiertest.NewMap(paging.TierNVMe, budget)
 			for _, ns := range namespaces {
-				if err := last.PutNamespace(ns); err != nil {
+				if err := last.PutNamespace(ns, 0); err != nil {
 					t.Fatal(err)
 				}
 			}

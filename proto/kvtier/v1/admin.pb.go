@@ -4163,6 +4163,756 @@ func (x *ScrubPagesResponse) GetDetails() []string {
 	return nil
 }
 
+// ListNamespacesRequest is the request for ListNamespaces.
+type ListNamespacesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only these namespaces.
+	Selector      *NamespaceSelector `protobuf:"bytes,1,opt,name=selector,proto3" json:"selector,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListNamespacesRequest) Reset() {
+	*x = ListNamespacesRequest{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListNamespacesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListNamespacesRequest) ProtoMessage() {}
+
+func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
+func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
+}
+
+func (x *ListNamespacesRequest) GetSelector() *NamespaceSelector {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+// ListNamespacesResponse is the response of ListNamespaces.
+type ListNamespacesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In order of tenant, model and id.
+	Namespaces []*NamespaceStatus `protobuf:"bytes,1,rep,name=namespaces,proto3" json:"namespaces,omitempty"`
+	// Names of the nodes whose usage is missing because they did not respond.
+	UnreachableNodes []string `protobuf:"bytes,2,rep,name=unreachable_nodes,json=unreachableNodes,proto3" json:"unreachable_nodes,omitempty"`
+	// There are more than 1,024 namespaces, and the smallest are left out.
+	Truncated     bool `protobuf:"varint,3,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListNamespacesResponse) Reset() {
+	*x = ListNamespacesResponse{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListNamespacesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListNamespacesResponse) ProtoMessage() {}
+
+func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
+func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceStatus {
+	if x != nil {
+		return x.Namespaces
+	}
+	return nil
+}
+
+func (x *ListNamespacesResponse) GetUnreachableNodes() []string {
+	if x != nil {
+		return x.UnreachableNodes
+	}
+	return nil
+}
+
+func (x *ListNamespacesResponse) GetTruncated() bool {
+	if x != nil {
+		return x.Truncated
+	}
+	return false
+}
+
+// StorageUsage is a total over all nodes. A block on two nodes counts twice.
+type StorageUsage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Blocks.
+	Blocks uint64 `protobuf:"varint,1,opt,name=blocks,proto3" json:"blocks,omitempty"`
+	// Bytes of pages in HBM.
+	HbmBytes uint64 `protobuf:"varint,2,opt,name=hbm_bytes,json=hbmBytes,proto3" json:"hbm_bytes,omitempty"`
+	// Bytes of pages in RAM.
+	RamBytes uint64 `protobuf:"varint,3,opt,name=ram_bytes,json=ramBytes,proto3" json:"ram_bytes,omitempty"`
+	// Bytes of pages on disk.
+	NvmeBytes uint64 `protobuf:"varint,4,opt,name=nvme_bytes,json=nvmeBytes,proto3" json:"nvme_bytes,omitempty"`
+	// Sessions.
+	Sessions      uint64 `protobuf:"varint,5,opt,name=sessions,proto3" json:"sessions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StorageUsage) Reset() {
+	*x = StorageUsage{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StorageUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StorageUsage) ProtoMessage() {}
+
+func (x *StorageUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StorageUsage.ProtoReflect.Descriptor instead.
+func (*StorageUsage) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
+}
+
+func (x *StorageUsage) GetBlocks() uint64 {
+	if x != nil {
+		return x.Blocks
+	}
+	return 0
+}
+
+func (x *StorageUsage) GetHbmBytes() uint64 {
+	if x != nil {
+		return x.HbmBytes
+	}
+	return 0
+}
+
+func (x *StorageUsage) GetRamBytes() uint64 {
+	if x != nil {
+		return x.RamBytes
+	}
+	return 0
+}
+
+func (x *StorageUsage) GetNvmeBytes() uint64 {
+	if x != nil {
+		return x.NvmeBytes
+	}
+	return 0
+}
+
+func (x *StorageUsage) GetSessions() uint64 {
+	if x != nil {
+		return x.Sessions
+	}
+	return 0
+}
+
+// NamespaceStatus describes one namespace.
+type NamespaceStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Namespace id, 32 bytes.
+	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	// Tenant.
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Model of the layout.
+	Model string `protobuf:"bytes,3,opt,name=model,proto3" json:"model,omitempty"`
+	// Tokens per block.
+	BlockTokens uint32 `protobuf:"varint,4,opt,name=block_tokens,json=blockTokens,proto3" json:"block_tokens,omitempty"`
+	// Bytes of all pages of a block.
+	BlockBytes uint64 `protobuf:"varint,5,opt,name=block_bytes,json=blockBytes,proto3" json:"block_bytes,omitempty"`
+	// What is stored.
+	Usage         *StorageUsage `protobuf:"bytes,6,opt,name=usage,proto3" json:"usage,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NamespaceStatus) Reset() {
+	*x = NamespaceStatus{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NamespaceStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NamespaceStatus) ProtoMessage() {}
+
+func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NamespaceStatus.ProtoReflect.Descriptor instead.
+func (*NamespaceStatus) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *NamespaceStatus) GetNamespaceId() []byte {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return nil
+}
+
+func (x *NamespaceStatus) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *NamespaceStatus) GetModel() string {
+	if x != nil {
+		return x.Model
+	}
+	return ""
+}
+
+func (x *NamespaceStatus) GetBlockTokens() uint32 {
+	if x != nil {
+		return x.BlockTokens
+	}
+	return 0
+}
+
+func (x *NamespaceStatus) GetBlockBytes() uint64 {
+	if x != nil {
+		return x.BlockBytes
+	}
+	return 0
+}
+
+func (x *NamespaceStatus) GetUsage() *StorageUsage {
+	if x != nil {
+		return x.Usage
+	}
+	return nil
+}
+
+// ListTenantsRequest is the request for ListTenants.
+type ListTenantsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListTenantsRequest) Reset() {
+	*x = ListTenantsRequest{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListTenantsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListTenantsRequest) ProtoMessage() {}
+
+func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
+func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
+}
+
+// ListTenantsResponse is the response of ListTenants.
+type ListTenantsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In order of name.
+	Tenants []*TenantStatus `protobuf:"bytes,1,rep,name=tenants,proto3" json:"tenants,omitempty"`
+	// Names of the nodes whose usage is missing because they did not respond.
+	UnreachableNodes []string `protobuf:"bytes,2,rep,name=unreachable_nodes,json=unreachableNodes,proto3" json:"unreachable_nodes,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *ListTenantsResponse) Reset() {
+	*x = ListTenantsResponse{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListTenantsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListTenantsResponse) ProtoMessage() {}
+
+func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
+func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
+}
+
+func (x *ListTenantsResponse) GetTenants() []*TenantStatus {
+	if x != nil {
+		return x.Tenants
+	}
+	return nil
+}
+
+func (x *ListTenantsResponse) GetUnreachableNodes() []string {
+	if x != nil {
+		return x.UnreachableNodes
+	}
+	return nil
+}
+
+// TenantStatus describes one tenant.
+type TenantStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Whether the responding node accepts engines of this tenant. Otherwise its data is left over.
+	Configured bool `protobuf:"varint,2,opt,name=configured,proto3" json:"configured,omitempty"`
+	// What is stored.
+	Usage *StorageUsage `protobuf:"bytes,3,opt,name=usage,proto3" json:"usage,omitempty"`
+	// Quota per device on the responding node, in bytes. 0: none.
+	HbmQuotaBytes uint64 `protobuf:"varint,4,opt,name=hbm_quota_bytes,json=hbmQuotaBytes,proto3" json:"hbm_quota_bytes,omitempty"`
+	// RAM quota on the responding node, in bytes. 0: none.
+	RamQuotaBytes uint64 `protobuf:"varint,5,opt,name=ram_quota_bytes,json=ramQuotaBytes,proto3" json:"ram_quota_bytes,omitempty"`
+	// Disk quota on the responding node, in bytes. 0: none.
+	NvmeQuotaBytes uint64 `protobuf:"varint,6,opt,name=nvme_quota_bytes,json=nvmeQuotaBytes,proto3" json:"nvme_quota_bytes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *TenantStatus) Reset() {
+	*x = TenantStatus{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TenantStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TenantStatus) ProtoMessage() {}
+
+func (x *TenantStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TenantStatus.ProtoReflect.Descriptor instead.
+func (*TenantStatus) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
+}
+
+func (x *TenantStatus) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *TenantStatus) GetConfigured() bool {
+	if x != nil {
+		return x.Configured
+	}
+	return false
+}
+
+func (x *TenantStatus) GetUsage() *StorageUsage {
+	if x != nil {
+		return x.Usage
+	}
+	return nil
+}
+
+func (x *TenantStatus) GetHbmQuotaBytes() uint64 {
+	if x != nil {
+		return x.HbmQuotaBytes
+	}
+	return 0
+}
+
+func (x *TenantStatus) GetRamQuotaBytes() uint64 {
+	if x != nil {
+		return x.RamQuotaBytes
+	}
+	return 0
+}
+
+func (x *TenantStatus) GetNvmeQuotaBytes() uint64 {
+	if x != nil {
+		return x.NvmeQuotaBytes
+	}
+	return 0
+}
+
+// PurgeRequest is the request for Purge.
+type PurgeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What to purge. It may only be empty if all is set.
+	Selector *NamespaceSelector `protobuf:"bytes,1,opt,name=selector,proto3" json:"selector,omitempty"`
+	// Purge every namespace.
+	All           bool `protobuf:"varint,2,opt,name=all,proto3" json:"all,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeRequest) Reset() {
+	*x = PurgeRequest{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeRequest) ProtoMessage() {}
+
+func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
+func (*PurgeRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *PurgeRequest) GetSelector() *NamespaceSelector {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+func (x *PurgeRequest) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
+}
+
+// PurgeResponse is the response of Purge.
+type PurgeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A node has applied the purge once it reports at least this generation.
+	Generation    uint64 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeResponse) Reset() {
+	*x = PurgeResponse{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeResponse) ProtoMessage() {}
+
+func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
+func (*PurgeResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
+}
+
+func (x *PurgeResponse) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+// GetPurgeStatusRequest is the request for GetPurgeStatus.
+type GetPurgeStatusRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetPurgeStatusRequest) Reset() {
+	*x = GetPurgeStatusRequest{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetPurgeStatusRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetPurgeStatusRequest) ProtoMessage() {}
+
+func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetPurgeStatusRequest.ProtoReflect.Descriptor instead.
+func (*GetPurgeStatusRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
+}
+
+// GetPurgeStatusResponse is the response of GetPurgeStatus.
+type GetPurgeStatusResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Generation of the most recent purge. 0: there has been none.
+	Generation uint64 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
+	// In order of name.
+	Nodes         []*NodePurgeStatus `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetPurgeStatusResponse) Reset() {
+	*x = GetPurgeStatusResponse{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetPurgeStatusResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetPurgeStatusResponse) ProtoMessage() {}
+
+func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetPurgeStatusResponse.ProtoReflect.Descriptor instead.
+func (*GetPurgeStatusResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
+}
+
+func (x *GetPurgeStatusResponse) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *GetPurgeStatusResponse) GetNodes() []*NodePurgeStatus {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+// NodePurgeStatus is one node's progress.
+type NodePurgeStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Node id, 16 bytes.
+	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	// Its name.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Generation of the most recent purge that it has applied. Such pages no longer hit.
+	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
+	// It is still removing purged pages or erasing their bytes.
+	Erasing bool `protobuf:"varint,4,opt,name=erasing,proto3" json:"erasing,omitempty"`
+	// Disks that are out of service. They are erased when they return.
+	OfflineDisks []string `protobuf:"bytes,5,rep,name=offline_disks,json=offlineDisks,proto3" json:"offline_disks,omitempty"`
+	// Why the node cannot be asked, or cannot record the purge.
+	Error         string `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodePurgeStatus) Reset() {
+	*x = NodePurgeStatus{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodePurgeStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodePurgeStatus) ProtoMessage() {}
+
+func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodePurgeStatus.ProtoReflect.Descriptor instead.
+func (*NodePurgeStatus) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
+}
+
+func (x *NodePurgeStatus) GetNode() []byte {
+	if x != nil {
+		return x.Node
+	}
+	return nil
+}
+
+func (x *NodePurgeStatus) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *NodePurgeStatus) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *NodePurgeStatus) GetErasing() bool {
+	if x != nil {
+		return x.Erasing
+	}
+	return false
+}
+
+func (x *NodePurgeStatus) GetOfflineDisks() []string {
+	if x != nil {
+		return x.OfflineDisks
+	}
+	return nil
+}
+
+func (x *NodePurgeStatus) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
 var File_kvtier_v1_admin_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_admin_proto_rawDesc = "" +
@@ -4479,7 +5229,65 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12#\n" +
 	"\rdamaged_pages\x18\x04 \x01(\x04R\fdamagedPages\x12\x1a\n" +
 	"\brepaired\x18\x05 \x01(\x04R\brepaired\x12\x18\n" +
-	"\adetails\x18\x06 \x03(\tR\adetails*\x92\x03\n" +
+	"\adetails\x18\x06 \x03(\tR\adetails\"Q\n" +
+	"\x15ListNamespacesRequest\x128\n" +
+	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\"\x9f\x01\n" +
+	"\x16ListNamespacesResponse\x12:\n" +
+	"\n" +
+	"namespaces\x18\x01 \x03(\v2\x1a.kvtier.v1.NamespaceStatusR\n" +
+	"namespaces\x12+\n" +
+	"\x11unreachable_nodes\x18\x02 \x03(\tR\x10unreachableNodes\x12\x1c\n" +
+	"\ttruncated\x18\x03 \x01(\bR\ttruncated\"\x9b\x01\n" +
+	"\fStorageUsage\x12\x16\n" +
+	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12\x1b\n" +
+	"\thbm_bytes\x18\x02 \x01(\x04R\bhbmBytes\x12\x1b\n" +
+	"\tram_bytes\x18\x03 \x01(\x04R\bramBytes\x12\x1d\n" +
+	"\n" +
+	"nvme_bytes\x18\x04 \x01(\x04R\tnvmeBytes\x12\x1a\n" +
+	"\bsessions\x18\x05 \x01(\x04R\bsessions\"\xd5\x01\n" +
+	"\x0fNamespaceStatus\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x14\n" +
+	"\x05model\x18\x03 \x01(\tR\x05model\x12!\n" +
+	"\fblock_tokens\x18\x04 \x01(\rR\vblockTokens\x12\x1f\n" +
+	"\vblock_bytes\x18\x05 \x01(\x04R\n" +
+	"blockBytes\x12-\n" +
+	"\x05usage\x18\x06 \x01(\v2\x17.kvtier.v1.StorageUsageR\x05usage\"\x14\n" +
+	"\x12ListTenantsRequest\"u\n" +
+	"\x13ListTenantsResponse\x121\n" +
+	"\atenants\x18\x01 \x03(\v2\x17.kvtier.v1.TenantStatusR\atenants\x12+\n" +
+	"\x11unreachable_nodes\x18\x02 \x03(\tR\x10unreachableNodes\"\xeb\x01\n" +
+	"\fTenantStatus\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
+	"\n" +
+	"configured\x18\x02 \x01(\bR\n" +
+	"configured\x12-\n" +
+	"\x05usage\x18\x03 \x01(\v2\x17.kvtier.v1.StorageUsageR\x05usage\x12&\n" +
+	"\x0fhbm_quota_bytes\x18\x04 \x01(\x04R\rhbmQuotaBytes\x12&\n" +
+	"\x0fram_quota_bytes\x18\x05 \x01(\x04R\rramQuotaBytes\x12(\n" +
+	"\x10nvme_quota_bytes\x18\x06 \x01(\x04R\x0envmeQuotaBytes\"Z\n" +
+	"\fPurgeRequest\x128\n" +
+	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x12\x10\n" +
+	"\x03all\x18\x02 \x01(\bR\x03all\"/\n" +
+	"\rPurgeResponse\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x01 \x01(\x04R\n" +
+	"generation\"\x17\n" +
+	"\x15GetPurgeStatusRequest\"j\n" +
+	"\x16GetPurgeStatusResponse\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x01 \x01(\x04R\n" +
+	"generation\x120\n" +
+	"\x05nodes\x18\x02 \x03(\v2\x1a.kvtier.v1.NodePurgeStatusR\x05nodes\"\xae\x01\n" +
+	"\x0fNodePurgeStatus\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x03 \x01(\x04R\n" +
+	"generation\x12\x18\n" +
+	"\aerasing\x18\x04 \x01(\bR\aerasing\x12#\n" +
+	"\roffline_disks\x18\x05 \x03(\tR\fofflineDisks\x12\x14\n" +
+	"\x05error\x18\x06 \x01(\tR\x05error*\x92\x03\n" +
 	"\aVerdict\x12\x17\n" +
 	"\x13VERDICT_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10VERDICT_HIT_HERE\x10\x01\x12\x14\n" +
@@ -4497,7 +5305,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x11VERDICT_IN_FLIGHT\x10\f\x12\x13\n" +
 	"\x0fVERDICT_UNKNOWN\x10\r\x12\x16\n" +
 	"\x12VERDICT_LEASE_LOST\x10\x0e\x12\x17\n" +
-	"\x13VERDICT_NOT_CLAIMED\x10\x0f2\xae\v\n" +
+	"\x13VERDICT_NOT_CLAIMED\x10\x0f2\xe6\r\n" +
 	"\fAdminService\x12F\n" +
 	"\tGetStatus\x12\x1b.kvtier.v1.GetStatusRequest\x1a\x1c.kvtier.v1.GetStatusResponse\x12F\n" +
 	"\tListTiers\x12\x1b.kvtier.v1.ListTiersRequest\x1a\x1c.kvtier.v1.ListTiersResponse\x12I\n" +
@@ -4517,7 +5325,11 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\tListPlans\x12\x1b.kvtier.v1.ListPlansRequest\x1a\x1c.kvtier.v1.ListPlansResponse\x12I\n" +
 	"\n" +
 	"CancelPlan\x12\x1c.kvtier.v1.CancelPlanRequest\x1a\x1d.kvtier.v1.CancelPlanResponse\x12F\n" +
-	"\tListAudit\x12\x1b.kvtier.v1.ListAuditRequest\x1a\x1c.kvtier.v1.ListAuditResponse\x12O\n" +
+	"\tListAudit\x12\x1b.kvtier.v1.ListAuditRequest\x1a\x1c.kvtier.v1.ListAuditResponse\x12U\n" +
+	"\x0eListNamespaces\x12 .kvtier.v1.ListNamespacesRequest\x1a!.kvtier.v1.ListNamespacesResponse\x12L\n" +
+	"\vListTenants\x12\x1d.kvtier.v1.ListTenantsRequest\x1a\x1e.kvtier.v1.ListTenantsResponse\x12:\n" +
+	"\x05Purge\x12\x17.kvtier.v1.PurgeRequest\x1a\x18.kvtier.v1.PurgeResponse\x12U\n" +
+	"\x0eGetPurgeStatus\x12 .kvtier.v1.GetPurgeStatusRequest\x1a!.kvtier.v1.GetPurgeStatusResponse\x12O\n" +
 	"\fVerifyClaims\x12\x1e.kvtier.v1.VerifyClaimsRequest\x1a\x1f.kvtier.v1.VerifyClaimsResponse\x12I\n" +
 	"\n" +
 	"ScrubPages\x12\x1c.kvtier.v1.ScrubPagesRequest\x1a\x1d.kvtier.v1.ScrubPagesResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
@@ -4535,7 +5347,7 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 66)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(Verdict)(0),                    // 0: kvtier.v1.Verdict
 	(*GetStatusRequest)(nil),        // 1: kvtier.v1.GetStatusRequest
@@ -4591,105 +5403,133 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*VerifyClaimsResponse)(nil),    // 51: kvtier.v1.VerifyClaimsResponse
 	(*ScrubPagesRequest)(nil),       // 52: kvtier.v1.ScrubPagesRequest
 	(*ScrubPagesResponse)(nil),      // 53: kvtier.v1.ScrubPagesResponse
-	nil,                             // 54: kvtier.v1.GetStatusResponse.CountersEntry
-	(*timestamppb.Timestamp)(nil),   // 55: google.protobuf.Timestamp
-	(Tier)(0),                       // 56: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 57: google.protobuf.Duration
-	(*PlanStep)(nil),                // 58: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 59: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 60: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 61: kvtier.v1.AuditRecord
+	(*ListNamespacesRequest)(nil),   // 54: kvtier.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 55: kvtier.v1.ListNamespacesResponse
+	(*StorageUsage)(nil),            // 56: kvtier.v1.StorageUsage
+	(*NamespaceStatus)(nil),         // 57: kvtier.v1.NamespaceStatus
+	(*ListTenantsRequest)(nil),      // 58: kvtier.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),     // 59: kvtier.v1.ListTenantsResponse
+	(*TenantStatus)(nil),            // 60: kvtier.v1.TenantStatus
+	(*PurgeRequest)(nil),            // 61: kvtier.v1.PurgeRequest
+	(*PurgeResponse)(nil),           // 62: kvtier.v1.PurgeResponse
+	(*GetPurgeStatusRequest)(nil),   // 63: kvtier.v1.GetPurgeStatusRequest
+	(*GetPurgeStatusResponse)(nil),  // 64: kvtier.v1.GetPurgeStatusResponse
+	(*NodePurgeStatus)(nil),         // 65: kvtier.v1.NodePurgeStatus
+	nil,                             // 66: kvtier.v1.GetStatusResponse.CountersEntry
+	(*timestamppb.Timestamp)(nil),   // 67: google.protobuf.Timestamp
+	(Tier)(0),                       // 68: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 69: google.protobuf.Duration
+	(*PlanStep)(nil),                // 70: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 71: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 72: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 73: kvtier.v1.AuditRecord
+	(*NamespaceSelector)(nil),       // 74: kvtier.v1.NamespaceSelector
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	55, // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	54, // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	67, // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	66, // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
 	4,  // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
 	7,  // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
 	3,  // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
 	7,  // 5: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	56, // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	68, // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
 	8,  // 7: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
 	7,  // 8: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	56, // 9: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	68, // 9: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	13, // 10: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
 	13, // 11: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
 	14, // 12: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	56, // 13: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	57, // 14: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	57, // 15: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	56, // 16: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	68, // 13: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	69, // 14: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	69, // 15: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	68, // 16: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
 	17, // 17: kvtier.v1.ListAttachmentsResponse.attachments:type_name -> kvtier.v1.AttachmentInfo
-	57, // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	57, // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	69, // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	69, // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
 	20, // 20: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	55, // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	67, // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
 	7,  // 22: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	57, // 23: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
+	69, // 23: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
 	21, // 24: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
 	24, // 25: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
 	0,  // 26: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	58, // 27: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	70, // 27: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
 	29, // 28: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
 	30, // 29: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.PlanUnplaced
-	57, // 30: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	57, // 31: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	59, // 32: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	69, // 30: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	69, // 31: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	71, // 32: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
 	32, // 33: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	60, // 34: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	72, // 34: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
 	31, // 35: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
 	33, // 36: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	60, // 37: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	72, // 37: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
 	31, // 38: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	58, // 39: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	60, // 40: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	70, // 39: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	72, // 40: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
 	33, // 41: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
 	33, // 42: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
 	33, // 43: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	55, // 44: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	61, // 45: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	1,  // 46: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	5,  // 47: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	9,  // 48: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	11, // 49: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	15, // 50: kvtier.v1.AdminService.ListAttachments:input_type -> kvtier.v1.ListAttachmentsRequest
-	18, // 51: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	22, // 52: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	25, // 53: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	27, // 54: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	34, // 55: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	36, // 56: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	38, // 57: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	40, // 58: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	42, // 59: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	44, // 60: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	46, // 61: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	48, // 62: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	50, // 63: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	52, // 64: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	2,  // 65: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	6,  // 66: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	10, // 67: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	12, // 68: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	16, // 69: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
-	19, // 70: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	23, // 71: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	26, // 72: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	28, // 73: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	35, // 74: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	37, // 75: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	39, // 76: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	41, // 77: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	43, // 78: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	45, // 79: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	47, // 80: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	49, // 81: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	51, // 82: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	53, // 83: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	65, // [65:84] is the sub-list for method output_type
-	46, // [46:65] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	67, // 44: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	73, // 45: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	74, // 46: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	57, // 47: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	56, // 48: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	60, // 49: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	56, // 50: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	74, // 51: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	65, // 52: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	1,  // 53: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	5,  // 54: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	9,  // 55: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	11, // 56: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	15, // 57: kvtier.v1.AdminService.ListAttachments:input_type -> kvtier.v1.ListAttachmentsRequest
+	18, // 58: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	22, // 59: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	25, // 60: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	27, // 61: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	34, // 62: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	36, // 63: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	38, // 64: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	40, // 65: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	42, // 66: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	44, // 67: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	46, // 68: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	48, // 69: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	54, // 70: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	58, // 71: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	61, // 72: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	63, // 73: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	50, // 74: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	52, // 75: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	2,  // 76: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	6,  // 77: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	10, // 78: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	12, // 79: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	16, // 80: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
+	19, // 81: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	23, // 82: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	26, // 83: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	28, // 84: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	35, // 85: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	37, // 86: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	39, // 87: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	41, // 88: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	43, // 89: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	45, // 90: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	47, // 91: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	49, // 92: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	55, // 93: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	59, // 94: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	62, // 95: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	64, // 96: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	51, // 97: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	53, // 98: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	76, // [76:99] is the sub-list for method output_type
+	53, // [53:76] is the sub-list for method input_type
+	53, // [53:53] is the sub-list for extension type_name
+	53, // [53:53] is the sub-list for extension extendee
+	0,  // [0:53] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }
@@ -4709,7 +5549,7 @@ func file_kvtier_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   54,
+			NumMessages:   66,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -38,6 +38,10 @@ const (
 	AdminService_ListPlans_FullMethodName       = "/kvtier.v1.AdminService/ListPlans"
 	AdminService_CancelPlan_FullMethodName      = "/kvtier.v1.AdminService/CancelPlan"
 	AdminService_ListAudit_FullMethodName       = "/kvtier.v1.AdminService/ListAudit"
+	AdminService_ListNamespaces_FullMethodName  = "/kvtier.v1.AdminService/ListNamespaces"
+	AdminService_ListTenants_FullMethodName     = "/kvtier.v1.AdminService/ListTenants"
+	AdminService_Purge_FullMethodName           = "/kvtier.v1.AdminService/Purge"
+	AdminService_GetPurgeStatus_FullMethodName  = "/kvtier.v1.AdminService/GetPurgeStatus"
 	AdminService_VerifyClaims_FullMethodName    = "/kvtier.v1.AdminService/VerifyClaims"
 	AdminService_ScrubPages_FullMethodName      = "/kvtier.v1.AdminService/ScrubPages"
 )
@@ -86,6 +90,16 @@ type AdminServiceClient interface {
 	CancelPlan(ctx context.Context, in *CancelPlanRequest, opts ...grpc.CallOption) (*CancelPlanResponse, error)
 	// ListAudit returns the audit log, oldest first.
 	ListAudit(ctx context.Context, in *ListAuditRequest, opts ...grpc.CallOption) (*ListAuditResponse, error)
+	// ListNamespaces lists the namespaces of the cluster with their usage.
+	ListNamespaces(ctx context.Context, in *ListNamespacesRequest, opts ...grpc.CallOption) (*ListNamespacesResponse, error)
+	// ListTenants lists the tenants of the cluster with their usage.
+	ListTenants(ctx context.Context, in *ListTenantsRequest, opts ...grpc.CallOption) (*ListTenantsResponse, error)
+	// Purge invalidates the pages of some namespaces on every node and closes their sessions. It
+	// returns once the purge is recorded; GetPurgeStatus shows its progress. It fails with NOT_FOUND
+	// if the selector matches nothing.
+	Purge(ctx context.Context, in *PurgeRequest, opts ...grpc.CallOption) (*PurgeResponse, error)
+	// GetPurgeStatus reports how far each node has come with the purges so far.
+	GetPurgeStatus(ctx context.Context, in *GetPurgeStatusRequest, opts ...grpc.CallOption) (*GetPurgeStatusResponse, error)
 	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes
 	// that are still being published are not reported.
 	VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error)
@@ -292,6 +306,46 @@ func (c *adminServiceClient) ListAudit(ctx context.Context, in *ListAuditRequest
 	return out, nil
 }
 
+func (c *adminServiceClient) ListNamespaces(ctx context.Context, in *ListNamespacesRequest, opts ...grpc.CallOption) (*ListNamespacesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListNamespacesResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListNamespaces_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListTenants(ctx context.Context, in *ListTenantsRequest, opts ...grpc.CallOption) (*ListTenantsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListTenantsResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListTenants_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) Purge(ctx context.Context, in *PurgeRequest, opts ...grpc.CallOption) (*PurgeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PurgeResponse)
+	err := c.cc.Invoke(ctx, AdminService_Purge_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) GetPurgeStatus(ctx context.Context, in *GetPurgeStatusRequest, opts ...grpc.CallOption) (*GetPurgeStatusResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetPurgeStatusResponse)
+	err := c.cc.Invoke(ctx, AdminService_GetPurgeStatus_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(VerifyClaimsResponse)
@@ -356,6 +410,16 @@ type AdminServiceServer interface {
 	CancelPlan(context.Context, *CancelPlanRequest) (*CancelPlanResponse, error)
 	// ListAudit returns the audit log, oldest first.
 	ListAudit(context.Context, *ListAuditRequest) (*ListAuditResponse, error)
+	// ListNamespaces lists the namespaces of the cluster with their usage.
+	ListNamespaces(context.Context, *ListNamespacesRequest) (*ListNamespacesResponse, error)
+	// ListTenants lists the tenants of the cluster with their usage.
+	ListTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error)
+	// Purge invalidates the pages of some namespaces on every node and closes their sessions. It
+	// returns once the purge is recorded; GetPurgeStatus shows its progress. It fails with NOT_FOUND
+	// if the selector matches nothing.
+	Purge(context.Context, *PurgeRequest) (*PurgeResponse, error)
+	// GetPurgeStatus reports how far each node has come with the purges so far.
+	GetPurgeStatus(context.Context, *GetPurgeStatusRequest) (*GetPurgeStatusResponse, error)
 	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes
 	// that are still being published are not reported.
 	VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error)
@@ -421,6 +485,18 @@ func (UnimplementedAdminServiceServer) CancelPlan(context.Context, *CancelPlanRe
 }
 func (UnimplementedAdminServiceServer) ListAudit(context.Context, *ListAuditRequest) (*ListAuditResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListAudit not implemented")
+}
+func (UnimplementedAdminServiceServer) ListNamespaces(context.Context, *ListNamespacesRequest) (*ListNamespacesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListNamespaces not implemented")
+}
+func (UnimplementedAdminServiceServer) ListTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListTenants not implemented")
+}
+func (UnimplementedAdminServiceServer) Purge(context.Context, *PurgeRequest) (*PurgeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Purge not implemented")
+}
+func (UnimplementedAdminServiceServer) GetPurgeStatus(context.Context, *GetPurgeStatusRequest) (*GetPurgeStatusResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetPurgeStatus not implemented")
 }
 func (UnimplementedAdminServiceServer) VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method VerifyClaims not implemented")
@@ -730,6 +806,78 @@ func _AdminService_ListAudit_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_ListNamespaces_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListNamespacesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListNamespaces(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListNamespaces_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListNamespaces(ctx, req.(*ListNamespacesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListTenants_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListTenantsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListTenants(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListTenants_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListTenants(ctx, req.(*ListTenantsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_Purge_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PurgeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).Purge(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_Purge_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).Purge(ctx, req.(*PurgeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_GetPurgeStatus_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetPurgeStatusRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).GetPurgeStatus(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_GetPurgeStatus_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).GetPurgeStatus(ctx, req.(*GetPurgeStatusRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_VerifyClaims_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(VerifyClaimsRequest)
 	if err := dec(in); err != nil {
@@ -828,6 +976,22 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListAudit",
 			Handler:    _AdminService_ListAudit_Handler,
+		},
+		{
+			MethodName: "ListNamespaces",
+			Handler:    _AdminService_ListNamespaces_Handler,
+		},
+		{
+			MethodName: "ListTenants",
+			Handler:    _AdminService_ListTenants_Handler,
+		},
+		{
+			MethodName: "Purge",
+			Handler:    _AdminService_Purge_Handler,
+		},
+		{
+			MethodName: "GetPurgeStatus",
+			Handler:    _AdminService_GetPurgeStatus_Handler,
 		},
 		{
 			MethodName: "VerifyClaims",

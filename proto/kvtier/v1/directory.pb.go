@@ -548,6 +548,7 @@ type DirectoryCommand struct {
 	//	*DirectoryCommand_UndrainNode
 	//	*DirectoryCommand_AppendAudit
 	//	*DirectoryCommand_SetPlanOptions
+	//	*DirectoryCommand_PurgeNamespaces
 	Command       isDirectoryCommand_Command `protobuf_oneof:"command"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -773,6 +774,15 @@ func (x *DirectoryCommand) GetSetPlanOptions() *SetPlanOptions {
 	return nil
 }
 
+func (x *DirectoryCommand) GetPurgeNamespaces() *PurgeNamespaces {
+	if x != nil {
+		if x, ok := x.Command.(*DirectoryCommand_PurgeNamespaces); ok {
+			return x.PurgeNamespaces
+		}
+	}
+	return nil
+}
+
 type isDirectoryCommand_Command interface {
 	isDirectoryCommand_Command()
 }
@@ -867,6 +877,11 @@ type DirectoryCommand_SetPlanOptions struct {
 	SetPlanOptions *SetPlanOptions `protobuf:"bytes,21,opt,name=set_plan_options,json=setPlanOptions,proto3,oneof"`
 }
 
+type DirectoryCommand_PurgeNamespaces struct {
+	// Start a new generation of some namespaces.
+	PurgeNamespaces *PurgeNamespaces `protobuf:"bytes,30,opt,name=purge_namespaces,json=purgeNamespaces,proto3,oneof"`
+}
+
 func (*DirectoryCommand_JoinNode) isDirectoryCommand_Command() {}
 
 func (*DirectoryCommand_SetNodeState) isDirectoryCommand_Command() {}
@@ -902,6 +917,8 @@ func (*DirectoryCommand_UndrainNode) isDirectoryCommand_Command() {}
 func (*DirectoryCommand_AppendAudit) isDirectoryCommand_Command() {}
 
 func (*DirectoryCommand_SetPlanOptions) isDirectoryCommand_Command() {}
+
+func (*DirectoryCommand_PurgeNamespaces) isDirectoryCommand_Command() {}
 
 // Tick moves the clock of the state machine.
 type Tick struct {
@@ -4022,7 +4039,9 @@ type SnapshotHeader struct {
 	// Claim budget in force. 0: the reader's own.
 	MaxClaims int64 `protobuf:"varint,6,opt,name=max_claims,json=maxClaims,proto3" json:"max_claims,omitempty"`
 	// Highest epoch of any closed or expired session. New sessions start above it.
-	ClosedEpoch   uint64 `protobuf:"varint,7,opt,name=closed_epoch,json=closedEpoch,proto3" json:"closed_epoch,omitempty"`
+	ClosedEpoch uint64 `protobuf:"varint,7,opt,name=closed_epoch,json=closedEpoch,proto3" json:"closed_epoch,omitempty"`
+	// Purges in force, oldest first.
+	Purges        []*PurgeRecord `protobuf:"bytes,10,rep,name=purges,proto3" json:"purges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4104,6 +4123,13 @@ func (x *SnapshotHeader) GetClosedEpoch() uint64 {
 		return x.ClosedEpoch
 	}
 	return 0
+}
+
+func (x *SnapshotHeader) GetPurges() []*PurgeRecord {
+	if x != nil {
+		return x.Purges
+	}
+	return nil
 }
 
 // NodeRecord is a node in a snapshot.
@@ -4419,11 +4445,186 @@ func (x *SnapshotEnd) GetStateHash() []byte {
 	return nil
 }
 
+// NamespaceSelector selects namespaces. An empty field matches everything.
+type NamespaceSelector struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Tenant.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Model of the layout.
+	Model string `protobuf:"bytes,2,opt,name=model,proto3" json:"model,omitempty"`
+	// Namespace id, 32 bytes.
+	NamespaceId   []byte `protobuf:"bytes,3,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NamespaceSelector) Reset() {
+	*x = NamespaceSelector{}
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NamespaceSelector) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NamespaceSelector) ProtoMessage() {}
+
+func (x *NamespaceSelector) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NamespaceSelector.ProtoReflect.Descriptor instead.
+func (*NamespaceSelector) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{44}
+}
+
+func (x *NamespaceSelector) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *NamespaceSelector) GetModel() string {
+	if x != nil {
+		return x.Model
+	}
+	return ""
+}
+
+func (x *NamespaceSelector) GetNamespaceId() []byte {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return nil
+}
+
+// PurgeNamespaces invalidates all pages of the selected namespaces and closes their sessions.
+type PurgeNamespaces struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What to purge.
+	Selector *NamespaceSelector `protobuf:"bytes,1,opt,name=selector,proto3" json:"selector,omitempty"`
+	// Who asked, for the audit log.
+	Requester     string `protobuf:"bytes,2,opt,name=requester,proto3" json:"requester,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeNamespaces) Reset() {
+	*x = PurgeNamespaces{}
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeNamespaces) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeNamespaces) ProtoMessage() {}
+
+func (x *PurgeNamespaces) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeNamespaces.ProtoReflect.Descriptor instead.
+func (*PurgeNamespaces) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{45}
+}
+
+func (x *PurgeNamespaces) GetSelector() *NamespaceSelector {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+func (x *PurgeNamespaces) GetRequester() string {
+	if x != nil {
+		return x.Requester
+	}
+	return ""
+}
+
+// PurgeRecord gives the selected namespaces a generation, unless a later record selects them too.
+type PurgeRecord struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What was purged.
+	Selector *NamespaceSelector `protobuf:"bytes,1,opt,name=selector,proto3" json:"selector,omitempty"`
+	// Pages of any other generation are invalid.
+	Generation    uint64 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeRecord) Reset() {
+	*x = PurgeRecord{}
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeRecord) ProtoMessage() {}
+
+func (x *PurgeRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeRecord.ProtoReflect.Descriptor instead.
+func (*PurgeRecord) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{46}
+}
+
+func (x *PurgeRecord) GetSelector() *NamespaceSelector {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+func (x *PurgeRecord) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
 var File_kvtier_v1_directory_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\n" +
-	"\x19kvtier/v1/directory.proto\x12\tkvtier.v1\x1a\x15kvtier/v1/types.proto\"\xd2\t\n" +
+	"\x19kvtier/v1/directory.proto\x12\tkvtier.v1\x1a\x15kvtier/v1/types.proto\"\x9b\n" +
+	"\n" +
 	"\x10DirectoryCommand\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x1e\n" +
@@ -4452,7 +4653,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x0eset_plan_state\x18\x12 \x01(\v2\x17.kvtier.v1.SetPlanStateH\x00R\fsetPlanState\x12;\n" +
 	"\fundrain_node\x18\x13 \x01(\v2\x16.kvtier.v1.UndrainNodeH\x00R\vundrainNode\x12;\n" +
 	"\fappend_audit\x18\x14 \x01(\v2\x16.kvtier.v1.AppendAuditH\x00R\vappendAudit\x12E\n" +
-	"\x10set_plan_options\x18\x15 \x01(\v2\x19.kvtier.v1.SetPlanOptionsH\x00R\x0esetPlanOptionsB\t\n" +
+	"\x10set_plan_options\x18\x15 \x01(\v2\x19.kvtier.v1.SetPlanOptionsH\x00R\x0esetPlanOptions\x12G\n" +
+	"\x10purge_namespaces\x18\x1e \x01(\v2\x1a.kvtier.v1.PurgeNamespacesH\x00R\x0fpurgeNamespacesB\t\n" +
 	"\acommand\"\x06\n" +
 	"\x04Tick\"\xcd\x01\n" +
 	"\bJoinNode\x12\x12\n" +
@@ -4683,7 +4885,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\asession\x18\a \x01(\v2\x18.kvtier.v1.SessionRecordH\x00R\asession\x12+\n" +
 	"\x04plan\x18\b \x01(\v2\x15.kvtier.v1.PlanRecordH\x00R\x04plan\x12/\n" +
 	"\x05audit\x18\t \x01(\v2\x17.kvtier.v1.AuditRecordsH\x00R\x05auditB\b\n" +
-	"\x06record\"\xde\x01\n" +
+	"\x06record\"\x8e\x02\n" +
 	"\x0eSnapshotHeader\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x12\x1e\n" +
 	"\vnow_unix_ms\x18\x02 \x01(\x03R\tnowUnixMs\x12\x18\n" +
@@ -4692,7 +4894,9 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\blog_term\x18\x05 \x01(\x04R\alogTerm\x12\x1d\n" +
 	"\n" +
 	"max_claims\x18\x06 \x01(\x03R\tmaxClaims\x12!\n" +
-	"\fclosed_epoch\x18\a \x01(\x04R\vclosedEpoch\"\xfa\x01\n" +
+	"\fclosed_epoch\x18\a \x01(\x04R\vclosedEpoch\x12.\n" +
+	"\x06purges\x18\n" +
+	" \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\"\xfa\x01\n" +
 	"\n" +
 	"NodeRecord\x12+\n" +
 	"\x06joined\x18\x01 \x01(\v2\x13.kvtier.v1.JoinNodeR\x06joined\x12*\n" +
@@ -4714,7 +4918,19 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\aresults\x18\x02 \x01(\fR\aresults\",\n" +
 	"\vSnapshotEnd\x12\x1d\n" +
 	"\n" +
-	"state_hash\x18\x01 \x01(\fR\tstateHash*}\n" +
+	"state_hash\x18\x01 \x01(\fR\tstateHash\"d\n" +
+	"\x11NamespaceSelector\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
+	"\x05model\x18\x02 \x01(\tR\x05model\x12!\n" +
+	"\fnamespace_id\x18\x03 \x01(\fR\vnamespaceId\"i\n" +
+	"\x0fPurgeNamespaces\x128\n" +
+	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x12\x1c\n" +
+	"\trequester\x18\x02 \x01(\tR\trequester\"g\n" +
+	"\vPurgeRecord\x128\n" +
+	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x02 \x01(\x04R\n" +
+	"generation*}\n" +
 	"\tNodeState\x12\x1a\n" +
 	"\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rNODE_STATE_UP\x10\x01\x12\x13\n" +
@@ -4778,61 +4994,64 @@ func file_kvtier_v1_directory_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_kvtier_v1_directory_proto_goTypes = []any{
-	(NodeState)(0),           // 0: kvtier.v1.NodeState
-	(SessionState)(0),        // 1: kvtier.v1.SessionState
-	(Cordon)(0),              // 2: kvtier.v1.Cordon
-	(PlanKind)(0),            // 3: kvtier.v1.PlanKind
-	(PlanState)(0),           // 4: kvtier.v1.PlanState
-	(StepKind)(0),            // 5: kvtier.v1.StepKind
-	(StepState)(0),           // 6: kvtier.v1.StepState
-	(DirectoryResult)(0),     // 7: kvtier.v1.DirectoryResult
-	(*DirectoryCommand)(nil), // 8: kvtier.v1.DirectoryCommand
-	(*Tick)(nil),             // 9: kvtier.v1.Tick
-	(*JoinNode)(nil),         // 10: kvtier.v1.JoinNode
-	(*TierCapacity)(nil),     // 11: kvtier.v1.TierCapacity
-	(*SetNodeState)(nil),     // 12: kvtier.v1.SetNodeState
-	(*RemoveNode)(nil),       // 13: kvtier.v1.RemoveNode
-	(*PutNamespace)(nil),     // 14: kvtier.v1.PutNamespace
-	(*RemoveNamespace)(nil),  // 15: kvtier.v1.RemoveNamespace
-	(*ClaimBatch)(nil),       // 16: kvtier.v1.ClaimBatch
-	(*ClaimRepair)(nil),      // 17: kvtier.v1.ClaimRepair
-	(*DropClaims)(nil),       // 18: kvtier.v1.DropClaims
-	(*SessionCommand)(nil),   // 19: kvtier.v1.SessionCommand
-	(*OpenSession)(nil),      // 20: kvtier.v1.OpenSession
-	(*SessionChain)(nil),     // 21: kvtier.v1.SessionChain
-	(*AppendSession)(nil),    // 22: kvtier.v1.AppendSession
-	(*CloseSession)(nil),     // 23: kvtier.v1.CloseSession
-	(*RetainSession)(nil),    // 24: kvtier.v1.RetainSession
-	(*PrepareMigration)(nil), // 25: kvtier.v1.PrepareMigration
-	(*FreezeMigration)(nil),  // 26: kvtier.v1.FreezeMigration
-	(*CommitMigration)(nil),  // 27: kvtier.v1.CommitMigration
-	(*AbortMigration)(nil),   // 28: kvtier.v1.AbortMigration
-	(*TakeOver)(nil),         // 29: kvtier.v1.TakeOver
-	(*ExpireSessions)(nil),   // 30: kvtier.v1.ExpireSessions
-	(*SessionRecord)(nil),    // 31: kvtier.v1.SessionRecord
-	(*PlanOptions)(nil),      // 32: kvtier.v1.PlanOptions
-	(*PlanStep)(nil),         // 33: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),       // 34: kvtier.v1.PlanRecord
-	(*StartPlan)(nil),        // 35: kvtier.v1.StartPlan
-	(*UpdatePlanSteps)(nil),  // 36: kvtier.v1.UpdatePlanSteps
-	(*StepResult)(nil),       // 37: kvtier.v1.StepResult
-	(*StartPlanRound)(nil),   // 38: kvtier.v1.StartPlanRound
-	(*SetPlanState)(nil),     // 39: kvtier.v1.SetPlanState
-	(*SetPlanOptions)(nil),   // 40: kvtier.v1.SetPlanOptions
-	(*UndrainNode)(nil),      // 41: kvtier.v1.UndrainNode
-	(*AppendAudit)(nil),      // 42: kvtier.v1.AppendAudit
-	(*AuditRecord)(nil),      // 43: kvtier.v1.AuditRecord
-	(*AuditRecords)(nil),     // 44: kvtier.v1.AuditRecords
-	(*DirectoryRecord)(nil),  // 45: kvtier.v1.DirectoryRecord
-	(*SnapshotHeader)(nil),   // 46: kvtier.v1.SnapshotHeader
-	(*NodeRecord)(nil),       // 47: kvtier.v1.NodeRecord
-	(*NamespaceRecord)(nil),  // 48: kvtier.v1.NamespaceRecord
-	(*ClaimsRecord)(nil),     // 49: kvtier.v1.ClaimsRecord
-	(*RequestsRecord)(nil),   // 50: kvtier.v1.RequestsRecord
-	(*SnapshotEnd)(nil),      // 51: kvtier.v1.SnapshotEnd
-	(Tier)(0),                // 52: kvtier.v1.Tier
+	(NodeState)(0),            // 0: kvtier.v1.NodeState
+	(SessionState)(0),         // 1: kvtier.v1.SessionState
+	(Cordon)(0),               // 2: kvtier.v1.Cordon
+	(PlanKind)(0),             // 3: kvtier.v1.PlanKind
+	(PlanState)(0),            // 4: kvtier.v1.PlanState
+	(StepKind)(0),             // 5: kvtier.v1.StepKind
+	(StepState)(0),            // 6: kvtier.v1.StepState
+	(DirectoryResult)(0),      // 7: kvtier.v1.DirectoryResult
+	(*DirectoryCommand)(nil),  // 8: kvtier.v1.DirectoryCommand
+	(*Tick)(nil),              // 9: kvtier.v1.Tick
+	(*JoinNode)(nil),          // 10: kvtier.v1.JoinNode
+	(*TierCapacity)(nil),      // 11: kvtier.v1.TierCapacity
+	(*SetNodeState)(nil),      // 12: kvtier.v1.SetNodeState
+	(*RemoveNode)(nil),        // 13: kvtier.v1.RemoveNode
+	(*PutNamespace)(nil),      // 14: kvtier.v1.PutNamespace
+	(*RemoveNamespace)(nil),   // 15: kvtier.v1.RemoveNamespace
+	(*ClaimBatch)(nil),        // 16: kvtier.v1.ClaimBatch
+	(*ClaimRepair)(nil),       // 17: kvtier.v1.ClaimRepair
+	(*DropClaims)(nil),        // 18: kvtier.v1.DropClaims
+	(*SessionCommand)(nil),    // 19: kvtier.v1.SessionCommand
+	(*OpenSession)(nil),       // 20: kvtier.v1.OpenSession
+	(*SessionChain)(nil),      // 21: kvtier.v1.SessionChain
+	(*AppendSession)(nil),     // 22: kvtier.v1.AppendSession
+	(*CloseSession)(nil),      // 23: kvtier.v1.CloseSession
+	(*RetainSession)(nil),     // 24: kvtier.v1.RetainSession
+	(*PrepareMigration)(nil),  // 25: kvtier.v1.PrepareMigration
+	(*FreezeMigration)(nil),   // 26: kvtier.v1.FreezeMigration
+	(*CommitMigration)(nil),   // 27: kvtier.v1.CommitMigration
+	(*AbortMigration)(nil),    // 28: kvtier.v1.AbortMigration
+	(*TakeOver)(nil),          // 29: kvtier.v1.TakeOver
+	(*ExpireSessions)(nil),    // 30: kvtier.v1.ExpireSessions
+	(*SessionRecord)(nil),     // 31: kvtier.v1.SessionRecord
+	(*PlanOptions)(nil),       // 32: kvtier.v1.PlanOptions
+	(*PlanStep)(nil),          // 33: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),        // 34: kvtier.v1.PlanRecord
+	(*StartPlan)(nil),         // 35: kvtier.v1.StartPlan
+	(*UpdatePlanSteps)(nil),   // 36: kvtier.v1.UpdatePlanSteps
+	(*StepResult)(nil),        // 37: kvtier.v1.StepResult
+	(*StartPlanRound)(nil),    // 38: kvtier.v1.StartPlanRound
+	(*SetPlanState)(nil),      // 39: kvtier.v1.SetPlanState
+	(*SetPlanOptions)(nil),    // 40: kvtier.v1.SetPlanOptions
+	(*UndrainNode)(nil),       // 41: kvtier.v1.UndrainNode
+	(*AppendAudit)(nil),       // 42: kvtier.v1.AppendAudit
+	(*AuditRecord)(nil),       // 43: kvtier.v1.AuditRecord
+	(*AuditRecords)(nil),      // 44: kvtier.v1.AuditRecords
+	(*DirectoryRecord)(nil),   // 45: kvtier.v1.DirectoryRecord
+	(*SnapshotHeader)(nil),    // 46: kvtier.v1.SnapshotHeader
+	(*NodeRecord)(nil),        // 47: kvtier.v1.NodeRecord
+	(*NamespaceRecord)(nil),   // 48: kvtier.v1.NamespaceRecord
+	(*ClaimsRecord)(nil),      // 49: kvtier.v1.ClaimsRecord
+	(*RequestsRecord)(nil),    // 50: kvtier.v1.RequestsRecord
+	(*SnapshotEnd)(nil),       // 51: kvtier.v1.SnapshotEnd
+	(*NamespaceSelector)(nil), // 52: kvtier.v1.NamespaceSelector
+	(*PurgeNamespaces)(nil),   // 53: kvtier.v1.PurgeNamespaces
+	(*PurgeRecord)(nil),       // 54: kvtier.v1.PurgeRecord
+	(Tier)(0),                 // 55: kvtier.v1.Tier
 }
 var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	10, // 0: kvtier.v1.DirectoryCommand.join_node:type_name -> kvtier.v1.JoinNode
@@ -4853,57 +5072,61 @@ var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	41, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
 	42, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
 	40, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
-	11, // 18: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
-	52, // 19: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
-	0,  // 20: kvtier.v1.SetNodeState.state:type_name -> kvtier.v1.NodeState
-	20, // 21: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
-	22, // 22: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
-	23, // 23: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
-	24, // 24: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
-	25, // 25: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
-	26, // 26: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
-	27, // 27: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
-	28, // 28: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
-	29, // 29: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
-	24, // 30: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
-	21, // 31: kvtier.v1.OpenSession.chain:type_name -> kvtier.v1.SessionChain
-	21, // 32: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
-	52, // 33: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
-	21, // 34: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
-	1,  // 35: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
-	21, // 36: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
-	24, // 37: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
-	52, // 38: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
-	5,  // 39: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
-	6,  // 40: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
-	3,  // 41: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
-	32, // 42: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
-	33, // 43: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
-	4,  // 44: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
-	34, // 45: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
-	37, // 46: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
-	6,  // 47: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
-	33, // 48: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
-	4,  // 49: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
-	32, // 50: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
-	43, // 51: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
-	46, // 52: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
-	47, // 53: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
-	48, // 54: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
-	49, // 55: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
-	50, // 56: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
-	51, // 57: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
-	31, // 58: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
-	34, // 59: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
-	44, // 60: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
-	10, // 61: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
-	0,  // 62: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
-	2,  // 63: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
-	64, // [64:64] is the sub-list for method output_type
-	64, // [64:64] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	53, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
+	11, // 19: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
+	55, // 20: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
+	0,  // 21: kvtier.v1.SetNodeState.state:type_name -> kvtier.v1.NodeState
+	20, // 22: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
+	22, // 23: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
+	23, // 24: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
+	24, // 25: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
+	25, // 26: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
+	26, // 27: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
+	27, // 28: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
+	28, // 29: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
+	29, // 30: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
+	24, // 31: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
+	21, // 32: kvtier.v1.OpenSession.chain:type_name -> kvtier.v1.SessionChain
+	21, // 33: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
+	55, // 34: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
+	21, // 35: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
+	1,  // 36: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
+	21, // 37: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
+	24, // 38: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
+	55, // 39: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
+	5,  // 40: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
+	6,  // 41: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
+	3,  // 42: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
+	32, // 43: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
+	33, // 44: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
+	4,  // 45: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
+	34, // 46: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
+	37, // 47: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
+	6,  // 48: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
+	33, // 49: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
+	4,  // 50: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
+	32, // 51: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
+	43, // 52: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
+	46, // 53: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
+	47, // 54: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
+	48, // 55: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
+	49, // 56: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
+	50, // 57: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
+	51, // 58: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
+	31, // 59: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
+	34, // 60: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
+	44, // 61: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
+	54, // 62: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
+	10, // 63: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
+	0,  // 64: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
+	2,  // 65: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
+	52, // 66: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
+	52, // 67: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
+	68, // [68:68] is the sub-list for method output_type
+	68, // [68:68] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_directory_proto_init() }
@@ -4931,6 +5154,7 @@ func file_kvtier_v1_directory_proto_init() {
 		(*DirectoryCommand_UndrainNode)(nil),
 		(*DirectoryCommand_AppendAudit)(nil),
 		(*DirectoryCommand_SetPlanOptions)(nil),
+		(*DirectoryCommand_PurgeNamespaces)(nil),
 	}
 	file_kvtier_v1_directory_proto_msgTypes[11].OneofWrappers = []any{
 		(*SessionCommand_Open)(nil),
@@ -4960,7 +5184,7 @@ func file_kvtier_v1_directory_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_directory_proto_rawDesc), len(file_kvtier_v1_directory_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   44,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

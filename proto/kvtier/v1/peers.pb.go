@@ -1949,6 +1949,98 @@ func (x *EvacuateTarget) GetBytes() uint64 {
 	return 0
 }
 
+// GetLocalPurgesRequest is the request of PeerService.GetLocalPurges.
+type GetLocalPurgesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetLocalPurgesRequest) Reset() {
+	*x = GetLocalPurgesRequest{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetLocalPurgesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetLocalPurgesRequest) ProtoMessage() {}
+
+func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetLocalPurgesRequest.ProtoReflect.Descriptor instead.
+func (*GetLocalPurgesRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{33}
+}
+
+// GetLocalPurgesResponse is the response of PeerService.GetLocalPurges.
+type GetLocalPurgesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Oldest first.
+	Purges []*PurgeRecord `protobuf:"bytes,1,rep,name=purges,proto3" json:"purges,omitempty"`
+	// Progress, without the node's id and name.
+	Status        *NodePurgeStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetLocalPurgesResponse) Reset() {
+	*x = GetLocalPurgesResponse{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetLocalPurgesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetLocalPurgesResponse) ProtoMessage() {}
+
+func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetLocalPurgesResponse.ProtoReflect.Descriptor instead.
+func (*GetLocalPurgesResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *GetLocalPurgesResponse) GetPurges() []*PurgeRecord {
+	if x != nil {
+		return x.Purges
+	}
+	return nil
+}
+
+func (x *GetLocalPurgesResponse) GetStatus() *NodePurgeStatus {
+	if x != nil {
+		return x.Status
+	}
+	return nil
+}
+
 var File_kvtier_v1_peers_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_peers_proto_rawDesc = "" +
@@ -2068,7 +2160,11 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\rsession_bytes\x18\x04 \x01(\x04R\fsessionBytes\":\n" +
 	"\x0eEvacuateTarget\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes2\xc2\x0f\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\x17\n" +
+	"\x15GetLocalPurgesRequest\"|\n" +
+	"\x16GetLocalPurgesResponse\x12.\n" +
+	"\x06purges\x18\x01 \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\x122\n" +
+	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status2\xc8\x11\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12R\n" +
 	"\rGetHeldBlocks\x12\x1f.kvtier.v1.GetHeldBlocksRequest\x1a .kvtier.v1.GetHeldBlocksResponse\x12X\n" +
@@ -2091,7 +2187,10 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\bEvacuate\x12\x1a.kvtier.v1.EvacuateRequest\x1a\x1b.kvtier.v1.EvacuateResponse\x12M\n" +
 	"\x0fGetPlanProgress\x12!.kvtier.v1.GetPlanProgressRequest\x1a\x17.kvtier.v1.PlanProgress\x12X\n" +
 	"\x0fGetBlockHistory\x12!.kvtier.v1.GetBlockHistoryRequest\x1a\".kvtier.v1.GetBlockHistoryResponse\x12G\n" +
-	"\rGetNodeStatus\x12\x1f.kvtier.v1.GetNodeStatusRequest\x1a\x15.kvtier.v1.NodeStatus\x12O\n" +
+	"\rGetNodeStatus\x12\x1f.kvtier.v1.GetNodeStatusRequest\x1a\x15.kvtier.v1.NodeStatus\x12Z\n" +
+	"\x13ListLocalNamespaces\x12 .kvtier.v1.ListNamespacesRequest\x1a!.kvtier.v1.ListNamespacesResponse\x12Q\n" +
+	"\x10ListLocalTenants\x12\x1d.kvtier.v1.ListTenantsRequest\x1a\x1e.kvtier.v1.ListTenantsResponse\x12U\n" +
+	"\x0eGetLocalPurges\x12 .kvtier.v1.GetLocalPurgesRequest\x1a!.kvtier.v1.GetLocalPurgesResponse\x12O\n" +
 	"\fVerifyClaims\x12\x1e.kvtier.v1.VerifyClaimsRequest\x1a\x1f.kvtier.v1.VerifyClaimsResponse\x12I\n" +
 	"\n" +
 	"ScrubPages\x12\x1c.kvtier.v1.ScrubPagesRequest\x1a\x1d.kvtier.v1.ScrubPagesResponse\x12R\n" +
@@ -2110,7 +2209,7 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_peers_proto_rawDescData
 }
 
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*ProposeRequest)(nil),             // 0: kvtier.v1.ProposeRequest
 	(*ProposeResponse)(nil),            // 1: kvtier.v1.ProposeResponse
@@ -2145,99 +2244,115 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*SharedRun)(nil),                  // 30: kvtier.v1.SharedRun
 	(*TierUse)(nil),                    // 31: kvtier.v1.TierUse
 	(*EvacuateTarget)(nil),             // 32: kvtier.v1.EvacuateTarget
-	(Tier)(0),                          // 33: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 34: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 35: kvtier.v1.SessionRecord
-	(*EngineInstance)(nil),             // 36: kvtier.v1.EngineInstance
-	(*TierAmount)(nil),                 // 37: kvtier.v1.TierAmount
-	(*MigrationProgress)(nil),          // 38: kvtier.v1.MigrationProgress
-	(*GetSessionRequest)(nil),          // 39: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 40: kvtier.v1.RetainSessionRequest
-	(*ShareSessionRequest)(nil),        // 41: kvtier.v1.ShareSessionRequest
-	(*MigrateSessionRequest)(nil),      // 42: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 43: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 44: kvtier.v1.GetBlockHistoryRequest
-	(*VerifyClaimsRequest)(nil),        // 45: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 46: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 47: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 48: kvtier.v1.RetainSessionResponse
-	(*ShareSessionResponse)(nil),       // 49: kvtier.v1.ShareSessionResponse
-	(*MigrationPlan)(nil),              // 50: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 51: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 52: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 53: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 54: kvtier.v1.NodeStatus
-	(*VerifyClaimsResponse)(nil),       // 55: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 56: kvtier.v1.ScrubPagesResponse
+	(*GetLocalPurgesRequest)(nil),      // 33: kvtier.v1.GetLocalPurgesRequest
+	(*GetLocalPurgesResponse)(nil),     // 34: kvtier.v1.GetLocalPurgesResponse
+	(Tier)(0),                          // 35: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 36: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 37: kvtier.v1.SessionRecord
+	(*EngineInstance)(nil),             // 38: kvtier.v1.EngineInstance
+	(*TierAmount)(nil),                 // 39: kvtier.v1.TierAmount
+	(*MigrationProgress)(nil),          // 40: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 41: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 42: kvtier.v1.NodePurgeStatus
+	(*GetSessionRequest)(nil),          // 43: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 44: kvtier.v1.RetainSessionRequest
+	(*ShareSessionRequest)(nil),        // 45: kvtier.v1.ShareSessionRequest
+	(*MigrateSessionRequest)(nil),      // 46: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 47: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 48: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 49: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 50: kvtier.v1.ListTenantsRequest
+	(*VerifyClaimsRequest)(nil),        // 51: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 52: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 53: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 54: kvtier.v1.RetainSessionResponse
+	(*ShareSessionResponse)(nil),       // 55: kvtier.v1.ShareSessionResponse
+	(*MigrationPlan)(nil),              // 56: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 57: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 58: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 59: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 60: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 61: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 62: kvtier.v1.ListTenantsResponse
+	(*VerifyClaimsResponse)(nil),       // 63: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 64: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
-	33, // 0: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	33, // 1: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	33, // 2: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	34, // 3: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	35, // 4: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	35, // 0: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	35, // 1: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	35, // 2: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	36, // 3: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	37, // 4: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
 	29, // 5: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
 	31, // 6: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
 	30, // 7: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
 	32, // 8: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
 	32, // 9: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	36, // 10: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	37, // 11: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierAmount
-	38, // 12: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	33, // 13: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	0,  // 14: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	2,  // 15: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	4,  // 16: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	6,  // 17: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	8,  // 18: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	10, // 19: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	12, // 20: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	14, // 21: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	16, // 22: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	39, // 23: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	40, // 24: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	41, // 25: kvtier.v1.PeerService.ShareSession:input_type -> kvtier.v1.ShareSessionRequest
-	42, // 26: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	43, // 27: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	18, // 28: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	19, // 29: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	21, // 30: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	23, // 31: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	44, // 32: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	24, // 33: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	45, // 34: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	46, // 35: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	25, // 36: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	27, // 37: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 38: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 39: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	5,  // 40: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	7,  // 41: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	9,  // 42: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	11, // 43: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	13, // 44: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	15, // 45: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	17, // 46: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	47, // 47: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	48, // 48: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	49, // 49: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
-	50, // 50: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	51, // 51: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	38, // 52: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	20, // 53: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	22, // 54: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	52, // 55: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	53, // 56: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	54, // 57: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	55, // 58: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	56, // 59: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	26, // 60: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	28, // 61: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	38, // [38:62] is the sub-list for method output_type
-	14, // [14:38] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	38, // 10: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	39, // 11: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierAmount
+	40, // 12: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	35, // 13: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	41, // 14: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	42, // 15: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	0,  // 16: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	2,  // 17: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	4,  // 18: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	6,  // 19: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	8,  // 20: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	10, // 21: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	12, // 22: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	14, // 23: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	16, // 24: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	43, // 25: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	44, // 26: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	45, // 27: kvtier.v1.PeerService.ShareSession:input_type -> kvtier.v1.ShareSessionRequest
+	46, // 28: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	47, // 29: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	18, // 30: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	19, // 31: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	21, // 32: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	23, // 33: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	48, // 34: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	24, // 35: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	49, // 36: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	50, // 37: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	33, // 38: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	51, // 39: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	52, // 40: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	25, // 41: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	27, // 42: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	1,  // 43: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	3,  // 44: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	5,  // 45: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	7,  // 46: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	9,  // 47: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	11, // 48: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	13, // 49: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	15, // 50: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	17, // 51: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	53, // 52: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	54, // 53: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	55, // 54: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
+	56, // 55: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	57, // 56: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	40, // 57: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	20, // 58: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	22, // 59: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	58, // 60: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	59, // 61: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	60, // 62: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	61, // 63: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	62, // 64: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	34, // 65: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	63, // 66: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	64, // 67: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	26, // 68: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	28, // 69: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	43, // [43:70] is the sub-list for method output_type
+	16, // [16:43] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -2256,7 +2371,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -22,30 +22,33 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	PeerService_Propose_FullMethodName            = "/kvtier.v1.PeerService/Propose"
-	PeerService_GetHeldBlocks_FullMethodName      = "/kvtier.v1.PeerService/GetHeldBlocks"
-	PeerService_GetMissingParts_FullMethodName    = "/kvtier.v1.PeerService/GetMissingParts"
-	PeerService_PullBlocks_FullMethodName         = "/kvtier.v1.PeerService/PullBlocks"
-	PeerService_ProbeBandwidth_FullMethodName     = "/kvtier.v1.PeerService/ProbeBandwidth"
-	PeerService_PutSessionHashes_FullMethodName   = "/kvtier.v1.PeerService/PutSessionHashes"
-	PeerService_GetSessionHashes_FullMethodName   = "/kvtier.v1.PeerService/GetSessionHashes"
-	PeerService_NotifyOwner_FullMethodName        = "/kvtier.v1.PeerService/NotifyOwner"
-	PeerService_GetSessionUsage_FullMethodName    = "/kvtier.v1.PeerService/GetSessionUsage"
-	PeerService_GetSession_FullMethodName         = "/kvtier.v1.PeerService/GetSession"
-	PeerService_RetainSession_FullMethodName      = "/kvtier.v1.PeerService/RetainSession"
-	PeerService_ShareSession_FullMethodName       = "/kvtier.v1.PeerService/ShareSession"
-	PeerService_StartMigration_FullMethodName     = "/kvtier.v1.PeerService/StartMigration"
-	PeerService_CancelMigration_FullMethodName    = "/kvtier.v1.PeerService/CancelMigration"
-	PeerService_GetMigration_FullMethodName       = "/kvtier.v1.PeerService/GetMigration"
-	PeerService_GetNodeUsage_FullMethodName       = "/kvtier.v1.PeerService/GetNodeUsage"
-	PeerService_Evacuate_FullMethodName           = "/kvtier.v1.PeerService/Evacuate"
-	PeerService_GetPlanProgress_FullMethodName    = "/kvtier.v1.PeerService/GetPlanProgress"
-	PeerService_GetBlockHistory_FullMethodName    = "/kvtier.v1.PeerService/GetBlockHistory"
-	PeerService_GetNodeStatus_FullMethodName      = "/kvtier.v1.PeerService/GetNodeStatus"
-	PeerService_VerifyClaims_FullMethodName       = "/kvtier.v1.PeerService/VerifyClaims"
-	PeerService_ScrubPages_FullMethodName         = "/kvtier.v1.PeerService/ScrubPages"
-	PeerService_ListInstances_FullMethodName      = "/kvtier.v1.PeerService/ListInstances"
-	PeerService_ResolveEventHashes_FullMethodName = "/kvtier.v1.PeerService/ResolveEventHashes"
+	PeerService_Propose_FullMethodName             = "/kvtier.v1.PeerService/Propose"
+	PeerService_GetHeldBlocks_FullMethodName       = "/kvtier.v1.PeerService/GetHeldBlocks"
+	PeerService_GetMissingParts_FullMethodName     = "/kvtier.v1.PeerService/GetMissingParts"
+	PeerService_PullBlocks_FullMethodName          = "/kvtier.v1.PeerService/PullBlocks"
+	PeerService_ProbeBandwidth_FullMethodName      = "/kvtier.v1.PeerService/ProbeBandwidth"
+	PeerService_PutSessionHashes_FullMethodName    = "/kvtier.v1.PeerService/PutSessionHashes"
+	PeerService_GetSessionHashes_FullMethodName    = "/kvtier.v1.PeerService/GetSessionHashes"
+	PeerService_NotifyOwner_FullMethodName         = "/kvtier.v1.PeerService/NotifyOwner"
+	PeerService_GetSessionUsage_FullMethodName     = "/kvtier.v1.PeerService/GetSessionUsage"
+	PeerService_GetSession_FullMethodName          = "/kvtier.v1.PeerService/GetSession"
+	PeerService_RetainSession_FullMethodName       = "/kvtier.v1.PeerService/RetainSession"
+	PeerService_ShareSession_FullMethodName        = "/kvtier.v1.PeerService/ShareSession"
+	PeerService_StartMigration_FullMethodName      = "/kvtier.v1.PeerService/StartMigration"
+	PeerService_CancelMigration_FullMethodName     = "/kvtier.v1.PeerService/CancelMigration"
+	PeerService_GetMigration_FullMethodName        = "/kvtier.v1.PeerService/GetMigration"
+	PeerService_GetNodeUsage_FullMethodName        = "/kvtier.v1.PeerService/GetNodeUsage"
+	PeerService_Evacuate_FullMethodName            = "/kvtier.v1.PeerService/Evacuate"
+	PeerService_GetPlanProgress_FullMethodName     = "/kvtier.v1.PeerService/GetPlanProgress"
+	PeerService_GetBlockHistory_FullMethodName     = "/kvtier.v1.PeerService/GetBlockHistory"
+	PeerService_GetNodeStatus_FullMethodName       = "/kvtier.v1.PeerService/GetNodeStatus"
+	PeerService_ListLocalNamespaces_FullMethodName = "/kvtier.v1.PeerService/ListLocalNamespaces"
+	PeerService_ListLocalTenants_FullMethodName    = "/kvtier.v1.PeerService/ListLocalTenants"
+	PeerService_GetLocalPurges_FullMethodName      = "/kvtier.v1.PeerService/GetLocalPurges"
+	PeerService_VerifyClaims_FullMethodName        = "/kvtier.v1.PeerService/VerifyClaims"
+	PeerService_ScrubPages_FullMethodName          = "/kvtier.v1.PeerService/ScrubPages"
+	PeerService_ListInstances_FullMethodName       = "/kvtier.v1.PeerService/ListInstances"
+	PeerService_ResolveEventHashes_FullMethodName  = "/kvtier.v1.PeerService/ResolveEventHashes"
 )
 
 // PeerServiceClient is the client API for PeerService service.
@@ -98,6 +101,12 @@ type PeerServiceClient interface {
 	GetBlockHistory(ctx context.Context, in *GetBlockHistoryRequest, opts ...grpc.CallOption) (*GetBlockHistoryResponse, error)
 	// GetNodeStatus returns the receiver's tiers, traffic and problems.
 	GetNodeStatus(ctx context.Context, in *GetNodeStatusRequest, opts ...grpc.CallOption) (*NodeStatus, error)
+	// ListLocalNamespaces returns the receiver's own usage.
+	ListLocalNamespaces(ctx context.Context, in *ListNamespacesRequest, opts ...grpc.CallOption) (*ListNamespacesResponse, error)
+	// ListLocalTenants returns the receiver's own usage.
+	ListLocalTenants(ctx context.Context, in *ListTenantsRequest, opts ...grpc.CallOption) (*ListTenantsResponse, error)
+	// GetLocalPurges returns the purges that the receiver has applied, and its progress.
+	GetLocalPurges(ctx context.Context, in *GetLocalPurgesRequest, opts ...grpc.CallOption) (*GetLocalPurgesResponse, error)
 	// VerifyClaims is forwarded to the node to be verified.
 	VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error)
 	// ScrubPages is forwarded to the node to be scrubbed.
@@ -316,6 +325,36 @@ func (c *peerServiceClient) GetNodeStatus(ctx context.Context, in *GetNodeStatus
 	return out, nil
 }
 
+func (c *peerServiceClient) ListLocalNamespaces(ctx context.Context, in *ListNamespacesRequest, opts ...grpc.CallOption) (*ListNamespacesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListNamespacesResponse)
+	err := c.cc.Invoke(ctx, PeerService_ListLocalNamespaces_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *peerServiceClient) ListLocalTenants(ctx context.Context, in *ListTenantsRequest, opts ...grpc.CallOption) (*ListTenantsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListTenantsResponse)
+	err := c.cc.Invoke(ctx, PeerService_ListLocalTenants_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *peerServiceClient) GetLocalPurges(ctx context.Context, in *GetLocalPurgesRequest, opts ...grpc.CallOption) (*GetLocalPurgesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetLocalPurgesResponse)
+	err := c.cc.Invoke(ctx, PeerService_GetLocalPurges_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *peerServiceClient) VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(VerifyClaimsResponse)
@@ -406,6 +445,12 @@ type PeerServiceServer interface {
 	GetBlockHistory(context.Context, *GetBlockHistoryRequest) (*GetBlockHistoryResponse, error)
 	// GetNodeStatus returns the receiver's tiers, traffic and problems.
 	GetNodeStatus(context.Context, *GetNodeStatusRequest) (*NodeStatus, error)
+	// ListLocalNamespaces returns the receiver's own usage.
+	ListLocalNamespaces(context.Context, *ListNamespacesRequest) (*ListNamespacesResponse, error)
+	// ListLocalTenants returns the receiver's own usage.
+	ListLocalTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error)
+	// GetLocalPurges returns the purges that the receiver has applied, and its progress.
+	GetLocalPurges(context.Context, *GetLocalPurgesRequest) (*GetLocalPurgesResponse, error)
 	// VerifyClaims is forwarded to the node to be verified.
 	VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error)
 	// ScrubPages is forwarded to the node to be scrubbed.
@@ -483,6 +528,15 @@ func (UnimplementedPeerServiceServer) GetBlockHistory(context.Context, *GetBlock
 }
 func (UnimplementedPeerServiceServer) GetNodeStatus(context.Context, *GetNodeStatusRequest) (*NodeStatus, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetNodeStatus not implemented")
+}
+func (UnimplementedPeerServiceServer) ListLocalNamespaces(context.Context, *ListNamespacesRequest) (*ListNamespacesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListLocalNamespaces not implemented")
+}
+func (UnimplementedPeerServiceServer) ListLocalTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListLocalTenants not implemented")
+}
+func (UnimplementedPeerServiceServer) GetLocalPurges(context.Context, *GetLocalPurgesRequest) (*GetLocalPurgesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetLocalPurges not implemented")
 }
 func (UnimplementedPeerServiceServer) VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method VerifyClaims not implemented")
@@ -877,6 +931,60 @@ func _PeerService_GetNodeStatus_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _PeerService_ListLocalNamespaces_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListNamespacesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).ListLocalNamespaces(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_ListLocalNamespaces_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).ListLocalNamespaces(ctx, req.(*ListNamespacesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PeerService_ListLocalTenants_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListTenantsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).ListLocalTenants(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_ListLocalTenants_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).ListLocalTenants(ctx, req.(*ListTenantsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PeerService_GetLocalPurges_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetLocalPurgesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).GetLocalPurges(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_GetLocalPurges_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).GetLocalPurges(ctx, req.(*GetLocalPurgesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _PeerService_VerifyClaims_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(VerifyClaimsRequest)
 	if err := dec(in); err != nil {
@@ -1035,6 +1143,18 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetNodeStatus",
 			Handler:    _PeerService_GetNodeStatus_Handler,
+		},
+		{
+			MethodName: "ListLocalNamespaces",
+			Handler:    _PeerService_ListLocalNamespaces_Handler,
+		},
+		{
+			MethodName: "ListLocalTenants",
+			Handler:    _PeerService_ListLocalTenants_Handler,
+		},
+		{
+			MethodName: "GetLocalPurges",
+			Handler:    _PeerService_GetLocalPurges_Handler,
 		},
 		{
 			MethodName: "VerifyClaims",

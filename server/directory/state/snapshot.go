@@ -54,6 +54,7 @@ func (s *State) Snapshot() *Snapshot {
 			NowUnixMs:   s.nowMillis,
 			Applied:     s.applied,
 			ClosedEpoch: s.sessions.closed,
+			Purges:      EncodePurges(s.purges),
 		},
 		claims:    s.claims.capture(),
 		sessions:  s.sessions.freeze(),
@@ -313,7 +314,10 @@ func (s *State) restore(_ int, record *kvtierv1.DirectoryRecord) error {
 			s.maxClaims = r.Header.GetMaxClaims()
 			s.maxClaimsFromLeader = true
 		}
-		return nil
+
+		var err error
+		s.purges, err = DecodePurges(r.Header.GetPurges())
+		return err
 	case *kvtierv1.DirectoryRecord_Node:
 		return s.restoreNode(r.Node)
 	case *kvtierv1.DirectoryRecord_Namespace:

@@ -79,6 +79,7 @@ type State struct {
 	requests   dedupTable
 	plans      map[planID]*Plan
 	auditLog   auditLog
+	purges     paging.PurgeList
 }
 
 // New returns an empty state. maxClaims applies until a command carries the leader's budget.
@@ -157,6 +158,8 @@ func (s *State) apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 		return s.undrainNode(c.UndrainNode), nil
 	case *kvtierv1.DirectoryCommand_AppendAudit:
 		return s.appendAudit(c.AppendAudit), nil
+	case *kvtierv1.DirectoryCommand_PurgeNamespaces:
+		return s.purgeNamespaces(c.PurgeNamespaces), nil
 	}
 	return Invalid, fmt.Errorf("unknown directory command; upgrade this node: %w", paging.ErrIncompatible)
 }

@@ -115,7 +115,7 @@ DIRECTORY_RESULT_NOT_OWNER: DirectoryResult
 DIRECTORY_RESULT_OWNER_ALIVE: DirectoryResult
 
 class DirectoryCommand(_message.Message):
-    __slots__ = ("request_id", "now_unix_ms", "max_claims", "join_node", "set_node_state", "remove_node", "put_namespace", "remove_namespace", "claim_batch", "claim_repair", "drop_claims", "tick", "session", "expire_sessions", "start_plan", "update_plan_steps", "start_plan_round", "set_plan_state", "undrain_node", "append_audit", "set_plan_options")
+    __slots__ = ("request_id", "now_unix_ms", "max_claims", "join_node", "set_node_state", "remove_node", "put_namespace", "remove_namespace", "claim_batch", "claim_repair", "drop_claims", "tick", "session", "expire_sessions", "start_plan", "update_plan_steps", "start_plan_round", "set_plan_state", "undrain_node", "append_audit", "set_plan_options", "purge_namespaces")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NOW_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     MAX_CLAIMS_FIELD_NUMBER: _ClassVar[int]
@@ -137,6 +137,7 @@ class DirectoryCommand(_message.Message):
     UNDRAIN_NODE_FIELD_NUMBER: _ClassVar[int]
     APPEND_AUDIT_FIELD_NUMBER: _ClassVar[int]
     SET_PLAN_OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    PURGE_NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     request_id: bytes
     now_unix_ms: int
     max_claims: int
@@ -158,7 +159,8 @@ class DirectoryCommand(_message.Message):
     undrain_node: UndrainNode
     append_audit: AppendAudit
     set_plan_options: SetPlanOptions
-    def __init__(self, request_id: _Optional[bytes] = ..., now_unix_ms: _Optional[int] = ..., max_claims: _Optional[int] = ..., join_node: _Optional[_Union[JoinNode, _Mapping]] = ..., set_node_state: _Optional[_Union[SetNodeState, _Mapping]] = ..., remove_node: _Optional[_Union[RemoveNode, _Mapping]] = ..., put_namespace: _Optional[_Union[PutNamespace, _Mapping]] = ..., remove_namespace: _Optional[_Union[RemoveNamespace, _Mapping]] = ..., claim_batch: _Optional[_Union[ClaimBatch, _Mapping]] = ..., claim_repair: _Optional[_Union[ClaimRepair, _Mapping]] = ..., drop_claims: _Optional[_Union[DropClaims, _Mapping]] = ..., tick: _Optional[_Union[Tick, _Mapping]] = ..., session: _Optional[_Union[SessionCommand, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., start_plan: _Optional[_Union[StartPlan, _Mapping]] = ..., update_plan_steps: _Optional[_Union[UpdatePlanSteps, _Mapping]] = ..., start_plan_round: _Optional[_Union[StartPlanRound, _Mapping]] = ..., set_plan_state: _Optional[_Union[SetPlanState, _Mapping]] = ..., undrain_node: _Optional[_Union[UndrainNode, _Mapping]] = ..., append_audit: _Optional[_Union[AppendAudit, _Mapping]] = ..., set_plan_options: _Optional[_Union[SetPlanOptions, _Mapping]] = ...) -> None: ...
+    purge_namespaces: PurgeNamespaces
+    def __init__(self, request_id: _Optional[bytes] = ..., now_unix_ms: _Optional[int] = ..., max_claims: _Optional[int] = ..., join_node: _Optional[_Union[JoinNode, _Mapping]] = ..., set_node_state: _Optional[_Union[SetNodeState, _Mapping]] = ..., remove_node: _Optional[_Union[RemoveNode, _Mapping]] = ..., put_namespace: _Optional[_Union[PutNamespace, _Mapping]] = ..., remove_namespace: _Optional[_Union[RemoveNamespace, _Mapping]] = ..., claim_batch: _Optional[_Union[ClaimBatch, _Mapping]] = ..., claim_repair: _Optional[_Union[ClaimRepair, _Mapping]] = ..., drop_claims: _Optional[_Union[DropClaims, _Mapping]] = ..., tick: _Optional[_Union[Tick, _Mapping]] = ..., session: _Optional[_Union[SessionCommand, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., start_plan: _Optional[_Union[StartPlan, _Mapping]] = ..., update_plan_steps: _Optional[_Union[UpdatePlanSteps, _Mapping]] = ..., start_plan_round: _Optional[_Union[StartPlanRound, _Mapping]] = ..., set_plan_state: _Optional[_Union[SetPlanState, _Mapping]] = ..., undrain_node: _Optional[_Union[UndrainNode, _Mapping]] = ..., append_audit: _Optional[_Union[AppendAudit, _Mapping]] = ..., set_plan_options: _Optional[_Union[SetPlanOptions, _Mapping]] = ..., purge_namespaces: _Optional[_Union[PurgeNamespaces, _Mapping]] = ...) -> None: ...
 
 class Tick(_message.Message):
     __slots__ = ()
@@ -652,7 +654,7 @@ class DirectoryRecord(_message.Message):
     def __init__(self, header: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., node: _Optional[_Union[NodeRecord, _Mapping]] = ..., namespace: _Optional[_Union[NamespaceRecord, _Mapping]] = ..., claims: _Optional[_Union[ClaimsRecord, _Mapping]] = ..., requests: _Optional[_Union[RequestsRecord, _Mapping]] = ..., end: _Optional[_Union[SnapshotEnd, _Mapping]] = ..., session: _Optional[_Union[SessionRecord, _Mapping]] = ..., plan: _Optional[_Union[PlanRecord, _Mapping]] = ..., audit: _Optional[_Union[AuditRecords, _Mapping]] = ...) -> None: ...
 
 class SnapshotHeader(_message.Message):
-    __slots__ = ("version", "now_unix_ms", "applied", "log_index", "log_term", "max_claims", "closed_epoch")
+    __slots__ = ("version", "now_unix_ms", "applied", "log_index", "log_term", "max_claims", "closed_epoch", "purges")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NOW_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     APPLIED_FIELD_NUMBER: _ClassVar[int]
@@ -660,6 +662,7 @@ class SnapshotHeader(_message.Message):
     LOG_TERM_FIELD_NUMBER: _ClassVar[int]
     MAX_CLAIMS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    PURGES_FIELD_NUMBER: _ClassVar[int]
     version: int
     now_unix_ms: int
     applied: int
@@ -667,7 +670,8 @@ class SnapshotHeader(_message.Message):
     log_term: int
     max_claims: int
     closed_epoch: int
-    def __init__(self, version: _Optional[int] = ..., now_unix_ms: _Optional[int] = ..., applied: _Optional[int] = ..., log_index: _Optional[int] = ..., log_term: _Optional[int] = ..., max_claims: _Optional[int] = ..., closed_epoch: _Optional[int] = ...) -> None: ...
+    purges: _containers.RepeatedCompositeFieldContainer[PurgeRecord]
+    def __init__(self, version: _Optional[int] = ..., now_unix_ms: _Optional[int] = ..., applied: _Optional[int] = ..., log_index: _Optional[int] = ..., log_term: _Optional[int] = ..., max_claims: _Optional[int] = ..., closed_epoch: _Optional[int] = ..., purges: _Optional[_Iterable[_Union[PurgeRecord, _Mapping]]] = ...) -> None: ...
 
 class NodeRecord(_message.Message):
     __slots__ = ("joined", "state", "since_unix_ms", "sequence", "gap", "number", "cordon")
@@ -716,3 +720,29 @@ class SnapshotEnd(_message.Message):
     STATE_HASH_FIELD_NUMBER: _ClassVar[int]
     state_hash: bytes
     def __init__(self, state_hash: _Optional[bytes] = ...) -> None: ...
+
+class NamespaceSelector(_message.Message):
+    __slots__ = ("tenant", "model", "namespace_id")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    model: str
+    namespace_id: bytes
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., namespace_id: _Optional[bytes] = ...) -> None: ...
+
+class PurgeNamespaces(_message.Message):
+    __slots__ = ("selector", "requester")
+    SELECTOR_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
+    selector: NamespaceSelector
+    requester: str
+    def __init__(self, selector: _Optional[_Union[NamespaceSelector, _Mapping]] = ..., requester: _Optional[str] = ...) -> None: ...
+
+class PurgeRecord(_message.Message):
+    __slots__ = ("selector", "generation")
+    SELECTOR_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    selector: NamespaceSelector
+    generation: int
+    def __init__(self, selector: _Optional[_Union[NamespaceSelector, _Mapping]] = ..., generation: _Optional[int] = ...) -> None: ...

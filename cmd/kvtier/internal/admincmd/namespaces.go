@@ -1,0 +1,156 @@
+package admincmd
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+)
+
+// selectorFlags holds the flags that select namespaces.
+type selectorFlags struct{ tenant, model, namespace string }
+
+func (f *selectorFlags) bind(cmd *cobra.Command) {
+	flags := cmd.Flags()
+	flags.StringVar(&f.tenant, "tenant", "", "select the namespaces of this `tenant`")
+	flags.StringVar(&f.model, "model", "", "select the namespaces of this `model`, as shown by kvtier namespaces")
+	flags.StringVar(&f.namespace, "namespace", "", "select the namespace with this `id` or unique prefix")
+}
+
+// resolve returns the selector. An empty value is refused, because an unset shell variable must not
+// widen the selection.
+func (f *selectorFlags) resolve(ctx context.Context, cmd *cobra.Command, a *admin.Client) (paging.Selector, error) {
+	for name, value := range map[string]string{"tenant": f.tenant, "model": f.model, "namespace": f.namespace} {
+		if cmd.Flags().Changed(name) && value == "" {
+			return paging.Selector{}, cli.Usagef("--%s must not be empty", name)
+		}
+	}
+
+	id, err := findNamespace(ctx, a, f.namespace)
+	if err == nil && f.namespace != "" && id == (paging.NamespaceID{}) {
+		err = fmt.Errorf("namespace %s: %w", f.namespace, paging.ErrUnknownNamespace)
+	}
+	return paging.Selector{Tenant: f.tenant, Model: f.model, Namespace: id}, err
+}
+
+func newNamespaces(out *cli.Output, stderr io.Writer) *cobra.Command {
+	var target cli.Target
+	var filter selectorFlags
+	cmd := &cobra.Command{
+		Use:   "namespaces",
+		Short: "List the cached models and how much each stores",
+		Long: `List the namespaces of the cluster. A namespace holds the pages of one tenant for one model
+and KV layout. Usage is summed over all nodes, so a block on two nodes counts twice.`,
+		Example: "  kvtier namespaces\n  kvtier namespaces --tenant chat -o json",
+		Args:    cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				selector, err := filter.resolve(ctx, cmd, a)
+				if err != nil {
+					return err
+				}
+				list, err := a.Namespaces(ctx, selector)
+				if err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(list)
+				}
+				return printNamespaces(out, stderr, list)
+			})
+		},
+	}
+
+	target.Bind(cmd)
+	filter.bind(cmd)
+	return cmd
+}
+
+var usageHeader = []string{"blocks", "hbm", "ram", "nvme", "sessions"}
+
+func usageCells(u admin.StorageUsage) []string {
+	return []string{
+		fmt.Sprint(u.Blocks),
+		units.FormatBytes(int64(u.HBMBytes)),
+		units.FormatBytes(int64(u.RAMBytes)),
+		units.FormatBytes(int64(u.NVMeBytes)),
+		fmt.Sprint(u.Sessions),
+	}
+}
+
+func printNamespaces(out *cli.Output, stderr io.Writer, list *admin.NamespaceList) error {
+	var rows [][]string
+	for _, ns := range list.Namespaces {
+		rows = append(rows, append([]string{ns.Namespace[:16], ns.Tenant, ns.Model}, usageCells(ns.StorageUsage)...))
+	}
+	err := out.Table(append([]string{"namespace", "tenant", "model"}, usageHeader...), rows)
+
+	if list.Truncated {
+		fmt.Fprintln(stderr, "the smallest namespaces are not shown; narrow the list with --tenant or --model")
+	}
+	warnUnreachable(stderr, list.UnreachableNodes)
+	return err
+}
+
+func warnUnreachable(stderr io.Writer, nodes []string) {
+	if len(nodes) > 0 {
+		fmt.Fprintln(stderr, "usage does not include unreachable nodes:", strings.Join(nodes, ", "))
+	}
+}
+
+func newTenants(out *cli.Output, stderr io.Writer) *cobra.Command {
+	var target cli.Target
+	cmd := &cobra.Command{
+		Use:   "tenants",
+		Short: "List the tenants with their usage and quotas",
+		Long: `List the tenants that are configured or still have data. Usage is summed over all nodes.
+Quotas apply to each node, and are shown as configured on the connected one.`,
+		Example: "  kvtier tenants",
+		Args:    cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				list, err := a.Tenants(ctx)
+				if err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(list)
+				}
+
+				var rows [][]string
+				for _, t := range list.Tenants {
+					rows = append(rows, append(append([]string{t.Name}, usageCells(t.StorageUsage)...), quotaCell(&t)))
+				}
+				defer warnUnreachable(stderr, list.UnreachableNodes)
+				return out.Table(append(append([]string{"tenant"}, usageHeader...), "quota per node"), rows)
+			})
+		},
+	}
+
+	target.Bind(cmd)
+	return cmd
+}
+
+func quotaCell(t *admin.TenantStatus) string {
+	if !t.Configured {
+		return "not configured"
+	}
+
+	var quotas []string
+	for i, bytes := range []uint64{t.HBMQuotaBytes, t.RAMQuotaBytes, t.NVMeQuotaBytes} {
+		if bytes > 0 {
+			quotas = append(quotas, []string{"hbm ", "ram ", "nvme "}[i]+units.FormatBytes(int64(bytes)))
+		}
+	}
+	if len(quotas) == 0 {
+		return "none"
+	}
+	return strings.Join(quotas, ", ")
+}

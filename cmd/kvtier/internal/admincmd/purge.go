@@ -1,0 +1,227 @@
+package admincmd
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging"
+)
+
+const (
+	purgePollInterval = 100 * time.Millisecond
+	// pendingGrace is how long purge waits for a node that has not applied the purge.
+	pendingGrace = 10 * time.Second
+)
+
+// purgeOutput is the JSON output of purge.
+type purgeOutput struct {
+	Matched *admin.NamespaceList `json:"matched"` // usage before the purge; null with --status
+	Purge   *admin.PurgeStatus   `json:"purge"`   // null after a dry run
+}
+
+type purgeCommand struct {
+	out    *cli.Output
+	stderr io.Writer
+
+	filter                   selectorFlags
+	all, dryRun, yes, status bool
+	timeout                  time.Duration
+}
+
+func newPurge(out *cli.Output, stderr io.Writer) *cobra.Command {
+	var target cli.Target
+	p := &purgeCommand{out: out, stderr: stderr}
+	cmd := &cobra.Command{
+		Use:   "purge",
+		Short: "Remove a model's or a tenant's cache from every node",
+		Long: `Remove the selected namespaces' pages from HBM, RAM and NVMe on every node, erase their bytes
+from the disks, and close their sessions. Current readers finish, and engines can store again
+at once. Reset the engines' own prefix caches first, or they will store the same pages again.
+
+A node that is unreachable may serve its own copies until it reconnects, and then purges them.
+It is listed as pending, and the exit code is 1. Use --status to check on it later.`,
+		Example: `  kvtier purge --model meta-llama/Llama-3.1-70B --dry-run
+  kvtier purge --tenant batch --yes
+  kvtier purge --tenant chat --model Qwen/Qwen3-8B
+  kvtier purge --status`,
+		Args: cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := p.checkFlags(); err != nil {
+				return err
+			}
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error { return p.run(ctx, cmd, a) })
+		},
+	}
+
+	target.Bind(cmd)
+	p.filter.bind(cmd)
+	flags := cmd.Flags()
+	flags.BoolVar(&p.all, "all", false, "select every namespace")
+	flags.BoolVar(&p.dryRun, "dry-run", false, "show what would be purged without changing anything")
+	flags.BoolVarP(&p.yes, "yes", "y", false, "do not ask for confirmation")
+	flags.BoolVar(&p.status, "status", false, "show the progress of the latest purge instead of starting one")
+	flags.DurationVar(&p.timeout, "timeout", 30*time.Minute, "how long to wait for the disks to be erased")
+	return cmd
+}
+
+func (p *purgeCommand) checkFlags() error {
+	selected := p.filter != selectorFlags{}
+	switch {
+	case p.status && (selected || p.all || p.dryRun):
+		return cli.Usagef("--status cannot be combined with a selection or --dry-run")
+	case selected && p.all:
+		return cli.Usagef("--all cannot be combined with --model, --tenant or --namespace")
+	case !selected && !p.all && !p.status:
+		return cli.Usagef("select what to purge with --model, --tenant, --namespace or --all")
+	}
+	return nil
+}
+
+func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Client) error {
+	if p.status {
+		status, err := a.PurgeStatus(ctx, 0)
+		if err != nil {
+			return err
+		}
+		return p.report(purgeOutput{Purge: status})
+	}
+
+	selector, err := p.filter.resolve(ctx, cmd, a)
+	if err != nil {
+		return err
+	}
+	matched, err := a.Namespaces(ctx, selector)
+	if err != nil {
+		return err
+	}
+	if len(matched.Namespaces) == 0 && !p.all {
+		return fmt.Errorf("nothing matches %v; see kvtier namespaces", selector)
+	}
+
+	if !p.out.IsJSON() {
+		if err := printNamespaces(p.out, p.stderr, matched); err != nil {
+			return err
+		}
+	}
+	if p.dryRun {
+		return p.report(purgeOutput{Matched: matched})
+	}
+	if err := p.confirm(ctx, selector); err != nil {
+		return err
+	}
+
+	generation, err := a.Purge(ctx, selector)
+	if err != nil {
+		return err
+	}
+	status, err := p.await(ctx, a, generation)
+	if err != nil {
+		return fmt.Errorf("%w\nthe purge continues in the background; see kvtier purge --status", err)
+	}
+	return p.report(purgeOutput{Matched: matched, Purge: status})
+}
+
+func (p *purgeCommand) confirm(ctx context.Context, selector paging.Selector) error {
+	if p.yes {
+		return nil
+	}
+	if !cli.IsTerminal(os.Stdin) {
+		return cli.Usagef("nothing was purged: confirm with --yes, or run the command in a terminal")
+	}
+
+	fmt.Fprintf(p.stderr, "Purge %v on every node? This cannot be undone. [y/N] ", selector)
+	answers := make(chan string, 1)
+	go func() {
+		line, _ := bufio.NewReader(os.Stdin).ReadString('\n')
+		answers <- strings.ToLower(strings.TrimSpace(line))
+	}()
+
+	select {
+	case answer := <-answers:
+		if answer == "y" || answer == "yes" {
+			return nil
+		}
+	case <-ctx.Done():
+	}
+	return errors.New("nothing was purged")
+}
+
+// await polls until every node is done, or until those that are not have had their time.
+func (p *purgeCommand) await(ctx context.Context, a *admin.Client, generation uint64) (*admin.PurgeStatus, error) {
+	line := newStatusLine(p.stderr)
+	defer line.close()
+
+	for start := time.Now(); ; {
+		status, err := a.PurgeStatus(ctx, generation)
+		if err != nil {
+			return nil, err
+		}
+
+		counts := map[string]int{}
+		for _, n := range status.Nodes {
+			counts[n.State]++
+		}
+		line.showPeriodically(fmt.Sprintf("purging: %d of %d nodes done, %d erasing, %d pending",
+			counts[admin.PurgeDone], len(status.Nodes), counts[admin.PurgeErasing], counts[admin.PurgePending]),
+			5*time.Second)
+
+		waited := time.Since(start)
+		waiting := counts[admin.PurgeErasing] > 0 || (counts[admin.PurgePending] > 0 && waited < pendingGrace)
+		if !waiting || waited >= p.timeout {
+			return status, nil
+		}
+
+		select {
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		case <-time.After(purgePollInterval):
+		}
+	}
+}
+
+// report prints the result, and returns an error unless every node is done.
+func (p *purgeCommand) report(result purgeOutput) error {
+	var rows [][]string
+	var errs []error
+	for i := 0; result.Purge != nil && i < len(result.Purge.Nodes); i++ {
+		n := &result.Purge.Nodes[i]
+		note := n.Error
+		if len(n.OfflineDisks) > 0 {
+			note = "offline disks are erased when they return: " + strings.Join(n.OfflineDisks, ", ")
+		}
+		rows = append(rows, []string{n.Name, n.State, note})
+
+		switch n.State {
+		case admin.PurgePending:
+			errs = append(errs, fmt.Errorf("node %s is pending: it may serve purged pages until it reconnects", n.Name))
+		case admin.PurgeErasing:
+			errs = append(errs, fmt.Errorf("node %s no longer serves purged pages, but is still erasing them", n.Name))
+		}
+	}
+
+	var err error
+	switch {
+	case p.out.IsJSON():
+		err = p.out.JSON(result)
+	case result.Purge == nil:
+		_, err = fmt.Fprintln(p.out.W, "dry run: nothing was purged")
+	case result.Purge.Generation == 0:
+		_, err = fmt.Fprintln(p.out.W, "nothing has been purged")
+	default:
+		err = p.out.Table([]string{"node", "purge", "note"}, rows)
+	}
+	if result.Purge != nil && result.Purge.Generation == 0 {
+		return err
+	}
+	return errors.Join(append(errs, err)...)
+}

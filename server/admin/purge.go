@@ -1,0 +1,69 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+)
+
+// Purge records a purge, unless its selector matches nothing.
+func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtierv1.PurgeResponse, error) {
+	selector, err := dirstate.DecodeSelector(req.GetSelector())
+	if err != nil {
+		return nil, err
+	}
+	if req.GetAll() != (selector == paging.Selector{}) {
+		return nil, invalid("a purge needs either a selector or all")
+	}
+
+	if !req.GetAll() {
+		matches, err := s.ListNamespaces(ctx, &kvtierv1.ListNamespacesRequest{Selector: req.GetSelector()})
+		if err != nil {
+			return nil, err
+		}
+		if len(matches.GetNamespaces()) == 0 {
+			return nil, fmt.Errorf("nothing matches %v; see kvtier namespaces: %w", selector, paging.ErrNotFound)
+		}
+	}
+
+	generation, err := s.Purges.Purge(ctx, selector, auth.CallerFrom(ctx).String())
+	return &kvtierv1.PurgeResponse{Generation: generation}, err
+}
+
+// GetPurgeStatus returns the progress of every node.
+func (s *Service) GetPurgeStatus(
+	ctx context.Context,
+	_ *kvtierv1.GetPurgeStatusRequest,
+) (*kvtierv1.GetPurgeStatusResponse, error) {
+	list, own := s.Purges.Status()
+	own.Node, own.Name = s.Identity.Node[:], s.Locator.Self().Name
+	out := &kvtierv1.GetPurgeStatusResponse{Generation: list.Latest(), Nodes: []*kvtierv1.NodePurgeStatus{own}}
+
+	get := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.GetLocalPurgesResponse, error) {
+		return peer.GetLocalPurges(ctx, &kvtierv1.GetLocalPurgesRequest{})
+	}
+	for _, r := range callPeers(ctx, s, get) {
+		status := cmp.Or(r.value.GetStatus(), &kvtierv1.NodePurgeStatus{})
+		status.Node, status.Name = r.node.GetNode(), r.node.GetName()
+		if r.err != nil {
+			status.Error = r.err.Error()
+		}
+		out.Nodes = append(out.Nodes, status)
+		out.Generation = max(out.GetGeneration(), status.GetGeneration())
+	}
+
+	slices.SortFunc(out.Nodes, func(a, b *kvtierv1.NodePurgeStatus) int { return cmp.Compare(a.GetName(), b.GetName()) })
+	return out, nil
+}
+
+// LocalPurges returns the purges that this node has applied, and its progress.
+func (s *Service) LocalPurges() *kvtierv1.GetLocalPurgesResponse {
+	list, status := s.Purges.Status()
+	return &kvtierv1.GetLocalPurgesResponse{Purges: dirstate.EncodePurges(list), Status: status}
+}

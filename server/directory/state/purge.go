@@ -1,0 +1,111 @@
+package state
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// maxSelectorBytes keeps a full PurgeList within one snapshot record and one message between peers.
+const maxSelectorBytes = 768
+
+// EncodeSelector returns the wire form of s.
+func EncodeSelector(s paging.Selector) *kvtierv1.NamespaceSelector {
+	m := &kvtierv1.NamespaceSelector{Tenant: s.Tenant, Model: s.Model}
+	if s.Namespace != (paging.NamespaceID{}) {
+		m.NamespaceId = s.Namespace[:]
+	}
+	return m
+}
+
+// DecodeSelector is the inverse of EncodeSelector. It returns paging.ErrInvalid.
+func DecodeSelector(m *kvtierv1.NamespaceSelector) (paging.Selector, error) {
+	s := paging.Selector{Tenant: m.GetTenant(), Model: m.GetModel()}
+	if len(s.Tenant)+len(s.Model) > maxSelectorBytes {
+		return s, fmt.Errorf("tenant and model exceed %d bytes: %w", maxSelectorBytes, paging.ErrInvalid)
+	}
+
+	// An ID of zeros would select everything.
+	id := m.GetNamespaceId()
+	copy(s.Namespace[:], id)
+	if len(id) != 0 && (len(id) != len(s.Namespace) || s.Namespace == paging.NamespaceID{}) {
+		return s, fmt.Errorf("namespace_id is not a namespace id of 32 bytes: %w", paging.ErrInvalid)
+	}
+	return s, nil
+}
+
+// EncodePurges returns the wire form of list.
+func EncodePurges(list paging.PurgeList) (records []*kvtierv1.PurgeRecord) {
+	for _, p := range list {
+		records = append(records, &kvtierv1.PurgeRecord{Selector: EncodeSelector(p.Selector), Generation: p.Generation})
+	}
+	return records
+}
+
+// DecodePurges is the inverse of EncodePurges. It returns paging.ErrCorrupt.
+func DecodePurges(records []*kvtierv1.PurgeRecord) (list paging.PurgeList, err error) {
+	for _, r := range records {
+		selector, err := DecodeSelector(r.GetSelector())
+		if err != nil || r.GetGeneration() <= list.Latest() || len(list) == paging.MaxPurges {
+			return nil, fmt.Errorf("purge record: %w", paging.ErrCorrupt)
+		}
+		list = append(list, paging.Purge{Selector: selector, Generation: r.GetGeneration()})
+	}
+	return list, nil
+}
+
+// Purges returns the purges in force.
+func (s *State) Purges() paging.PurgeList { return s.purges }
+
+// HasApplied reports whether a recent command with this request ID has been applied.
+func (s *State) HasApplied(id RequestID) bool {
+	_, done := s.requests.results[id]
+	return done
+}
+
+// purgeNamespaces records a purge and closes the sessions of the selected namespaces. Each node
+// removes its own pages and claims when it sees the new list.
+func (s *State) purgeNamespaces(c *kvtierv1.PurgeNamespaces) Result {
+	selector, err := DecodeSelector(c.GetSelector())
+	if err != nil {
+		return Invalid
+	}
+	list, err := s.purges.With(selector, s.nowMillis)
+	if err != nil {
+		return Full
+	}
+	s.purges = list
+
+	var closing []string
+	models := map[paging.NamespaceID]string{}
+	s.EachSession(func(rec *Session) bool {
+		id := paging.NamespaceID(rec.GetNamespaceId())
+		if _, cached := models[id]; !cached {
+			models[id] = s.modelOf(id)
+		}
+		if selector.Covers(paging.Selector{Tenant: TenantOf(rec.GetSession()), Model: models[id], Namespace: id}) {
+			closing = append(closing, rec.GetSession())
+		}
+		return true
+	})
+
+	slices.Sort(closing)
+	for _, name := range closing {
+		s.sessions.remove(name)
+	}
+
+	s.audit(c.GetRequester(), "purge", selector.String(),
+		fmt.Sprintf("generation %d, closed sessions: %d", list.Latest(), len(closing)))
+	return OK
+}
+
+// modelOf returns the model of a namespace, or "" if it is unknown.
+func (s *State) modelOf(id paging.NamespaceID) string {
+	ns, err := paging.DecodeNamespace(s.namespaces[id].GetNamespace())
+	if err != nil {
+		return ""
+	}
+	return ns.Layout.Model
+}

@@ -1,0 +1,151 @@
+package nvme
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+)
+
+const (
+	// eraseStepBytes limits how much free space Erase withholds from writers at a time.
+	eraseStepBytes    = 16 << 20
+	erasePollInterval = 10 * time.Millisecond
+)
+
+// Erase implements tier.Durable.
+//
+// Space that a Store allocates in the meantime is skipped, because the Store overwrites all of it.
+// If a write fails, that no longer holds, and so Erase fails too.
+func (t *Tier) Erase(ctx context.Context) error {
+	t.mu.Lock()
+	err := t.stateErrorLocked()
+	if err == nil {
+		t.workers.Add(1) // Close must not release the files under us
+		defer t.workers.Done()
+	}
+	ids := slices.Sorted(maps.Keys(t.segments))
+	t.mu.Unlock()
+	if err != nil {
+		return err
+	}
+
+	writeErrors := t.counters.writeErrors.Load()
+	for _, id := range ids {
+		if err := t.eraseSegment(ctx, id); err != nil {
+			return err
+		}
+	}
+	if t.counters.writeErrors.Load() != writeErrors {
+		return fmt.Errorf("a write failed during the erase: %w", paging.ErrIO)
+	}
+	return nil
+}
+
+func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) error {
+	if err := t.awaitDeletes(ctx, id); err != nil {
+		return err
+	}
+
+	// Each step holds a slot, which keeps writers out and the segment from being deleted.
+	var held tier.Ref
+	defer func() { t.releaseErased(held) }()
+
+	var seg *segment
+	for from := refOf(paging.Location{Extent: id}); ctx.Err() == nil; {
+		next, bytes, found, err := t.claimFreeSpace(from)
+		if err != nil {
+			return err
+		}
+		if next == 0 {
+			break
+		}
+
+		t.releaseErased(held)
+		held, seg, from = next, found, next+unitsOf(bytes)
+		if err := seg.file.Zero(int64(locationOf(next).Offset), int64(bytes)); err != nil {
+			return segmentError("erase", id, err)
+		}
+	}
+
+	if seg == nil || ctx.Err() != nil {
+		return ctx.Err()
+	}
+
+	// The kernel reports a failed write to one sync only, so the committer must learn of this one.
+	if err := seg.file.Sync(); err != nil {
+		seg.syncFailures.Add(1)
+		return segmentError("sync", id, err)
+	}
+	return nil
+}
+
+// awaitDeletes waits until the pages of a segment that have been freed so far are free space. Their
+// records must be deleted first, and running reads must end.
+func (t *Tier) awaitDeletes(ctx context.Context, id paging.ExtentID) error {
+	var dead []tier.Ref
+	t.mu.Lock()
+	if s := t.alloc.segments[id]; s != nil {
+		for r, slot := range s.slotsFrom(s.whole.start) {
+			if slot.owner == deadOwner {
+				dead = append(dead, r)
+			}
+		}
+	}
+	t.mu.Unlock()
+
+	for {
+		t.mu.Lock()
+		err := t.stateErrorLocked()
+		dead = slices.DeleteFunc(dead, func(r tier.Ref) bool {
+			slot := t.alloc.slotAt(r)
+			return slot == nil || slot.owner != deadOwner
+		})
+		t.mu.Unlock()
+		if err != nil || len(dead) == 0 {
+			return err
+		}
+
+		t.queue.expedite()
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(erasePollInterval):
+		}
+	}
+}
+
+// claimFreeSpace allocates the first free space at or after from in the same segment. It returns ref
+// 0 if there is none.
+func (t *Tier) claimFreeSpace(from tier.Ref) (r tier.Ref, bytes uint32, seg *segment, err error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	id := locationOf(from).Extent
+	h, ok := t.alloc.holeFrom(from)
+	if err := t.stateErrorLocked(); err != nil || !ok || locationOf(h.start).Extent != id {
+		return 0, 0, nil, err
+	}
+
+	// The slot is out of service. Counting it as dead makes a Store wait for it instead of evicting.
+	bytes = uint32(min(int64(h.units())*paging.UnitBytes, eraseStepBytes))
+	t.alloc.claim(h.start, bytes, badSlotOwner)
+	t.deadBytes += int64(bytes)
+	return h.start, bytes, t.segments[id], nil
+}
+
+func (t *Tier) releaseErased(r tier.Ref) {
+	if r == 0 {
+		return
+	}
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.deadBytes -= int64(t.alloc.slotAt(r).bytes)
+	t.alloc.free(r)
+	t.notifySpaceLocked()
+}

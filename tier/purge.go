@@ -1,0 +1,240 @@
+package tier
+
+import (
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// A purge takes effect in three steps:
+//
+//  1. SetPurges replaces each affected namespace with a successor in the new generation. The index
+//     finds blocks by namespace, so all of them miss at once, and engines can store them again.
+//  2. The purger drops the blocks of the retired namespace. Readers keep the pages that they hold.
+//  3. The purger erases the free space of each disk, and then deletes the disk's record of the old
+//     generation. If the node stops first, that record makes the next AttachDisk resume the work.
+
+// purgePollInterval is how often the purger checks on running writes and on unavailable disks.
+const purgePollInterval = 100 * time.Millisecond
+
+// purger removes the pages of retired namespaces. Its fields are guarded by the indexLock.
+type purger struct {
+	mu         *indexLock
+	life       *lifecycle
+	catalog    *catalog
+	namespaces *namespaceTable
+	log        *slog.Logger
+
+	requested uint64 // counts the calls of startLocked
+	swept     uint64 // the value of requested that the last sweep covers
+	running   bool
+}
+
+// SetPurges brings every namespace into the generation that list gives it. Pages of any other
+// generation miss from then on, and are removed in the background; see PurgeProgress. Writes and
+// loads that began earlier are discarded. The caller must not modify list afterwards.
+func (h *Hierarchy) SetPurges(list paging.PurgeList) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	t := h.namespaces
+	if h.life.closed || slices.Equal(t.purges, list) {
+		return
+	}
+
+	t.purges = list
+	for _, n := range slices.Clone(h.catalog.index.namespaces) {
+		if n != nil && n.successor == nil && n.generation != t.purges.GenerationOf(n.id, n.ns) {
+			t.retire(n)
+		}
+	}
+
+	// Evicted pages stay in free space until it is reused, so even a disk that lists no purged page
+	// may contain some. Before the first namespace, this is just the list being restored at startup.
+	if len(h.catalog.index.namespaces) > 0 {
+		h.purger.startLocked(h.catalog.disks...)
+	}
+}
+
+// Generation returns the current generation of a namespace, or 0 if it is not registered.
+func (h *Hierarchy) Generation(id paging.NamespaceID) uint64 {
+	h.mu.lockForHit()
+	defer h.mu.Unlock()
+	if n := h.namespaces.byID[id]; n != nil {
+		return n.generation
+	}
+	return 0
+}
+
+// PurgeProgress is the work that remains after SetPurges.
+type PurgeProgress struct {
+	Dropping     bool     // blocks are still being removed
+	ErasingDisks []string // disks that may still contain purged bytes
+	OfflineDisks []string // the same for disks that cannot be written; they are erased when they return
+}
+
+// PurgeProgress reports how far the removal of purged pages has come.
+func (h *Hierarchy) PurgeProgress() PurgeProgress {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	progress := PurgeProgress{Dropping: h.purger.swept < h.purger.requested}
+	for _, d := range h.catalog.disks {
+		switch {
+		case d.eraseAfter == 0:
+		case d.state == Ready || d.state == Loading:
+			progress.ErasingDisks = append(progress.ErasingDisks, d.Name)
+		default:
+			progress.OfflineDisks = append(progress.OfflineDisks, d.Name)
+		}
+	}
+	return progress
+}
+
+// startLocked schedules a sweep, followed by an erase of the given disks.
+func (p *purger) startLocked(disks ...*disk) {
+	p.requested++
+	for _, d := range disks {
+		d.eraseAfter = p.requested
+	}
+	if !p.running && !p.life.closed {
+		p.running = true
+		p.life.workers.Go(p.run)
+	}
+}
+
+func (p *purger) run() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	defer func() { p.running = false }()
+
+	for !p.life.closed {
+		if request := p.requested; p.swept < request {
+			p.sweepLocked()
+			p.swept = request
+			continue
+		}
+
+		// AttachDisk restarts the purger for a disk that is detached now.
+		waiting := false
+		for _, d := range p.catalog.disks {
+			if d.eraseAfter != 0 && d.eraseAfter <= p.swept && d.state == Ready && !d.erasing {
+				d.erasing = true
+				p.life.workers.Go(func() { p.erase(d) })
+			}
+			waiting = waiting || (d.eraseAfter != 0 && d.driver != nil)
+		}
+		if !waiting {
+			return
+		}
+		p.mu.wait(p.life.accepting, nil, purgePollInterval)
+	}
+}
+
+// sweepLocked drops all blocks of retired namespaces, and waits until none is being written to a
+// disk. It releases the lock now and then.
+func (p *purger) sweepLocked() {
+	c := p.catalog
+	isFlushing := func(b *block) bool { return b.ramCopy != 0 && c.ram.copyOf(b).has(flushing) }
+
+	var writing []blockRef
+	for from := blockID(1); from != 0 && !p.life.closed; p.mu.letOthersRun() {
+		from = c.index.walk(from, func(b *block) {
+			if c.index.namespaceOf(b).successor == nil {
+				return
+			}
+			if isFlushing(b) {
+				writing = append(writing, b.ref())
+			}
+			c.drop(b)
+		})
+	}
+
+	for _, ref := range writing {
+		for b := c.index.at(ref.id); b.epoch == ref.epoch && isFlushing(b) && !p.life.closed; {
+			p.mu.wait(p.life.accepting, c.spaceFreed.next(), purgePollInterval)
+		}
+	}
+	p.namespaces.releaseRetired()
+}
+
+// erase clears the free space of one disk and deletes its records of earlier generations.
+func (p *purger) erase(d *disk) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	defer func() { d.erasing = false }()
+
+	driver, request := d.driver, d.eraseAfter
+	if driver == nil || request > p.swept {
+		return
+	}
+
+	p.mu.Unlock()
+	err := driver.Erase(p.life.accepting)
+	p.mu.Lock()
+
+	// After another purge, the records must stay until the next erase.
+	if err == nil && d.driver == driver && d.eraseAfter == request {
+		var writes []func() error
+		for _, stale := range p.namespaces.staleOn(driver) {
+			writes = append(writes, driver.DropNamespace(stale.ID(), stale.Generation))
+		}
+
+		p.mu.Unlock()
+		for i := 0; i < len(writes) && err == nil; i++ {
+			err = writes[i]()
+		}
+		p.mu.Lock()
+	}
+
+	switch {
+	case err != nil && !p.life.closed:
+		p.log.Warn("failed to erase purged pages; will retry", "disk", d.Name, "error", err)
+		p.mu.wait(p.life.accepting, nil, eraseRetryDelay)
+	case err == nil && d.eraseAfter == request:
+		d.eraseAfter = 0
+	}
+}
+
+const eraseRetryDelay = 10 * time.Second
+
+// NamespaceUsage is what this node stores of one namespace.
+type NamespaceUsage struct {
+	ID        paging.NamespaceID
+	Namespace *paging.Namespace // must not be modified
+	Blocks    int64
+	Bytes     map[paging.Tier]int64 // page bytes
+}
+
+// NamespaceUsage returns the usage of the selected namespaces, unordered. It scans the whole index.
+func (h *Hierarchy) NamespaceUsage(s paging.Selector) []NamespaceUsage {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	c := h.catalog
+	var all []NamespaceUsage
+	position := map[*namespace]int{}
+	for id, n := range h.namespaces.byID {
+		if s.Matches(id, n.ns) {
+			position[n] = len(all)
+			all = append(all, NamespaceUsage{ID: id, Namespace: n.ns, Bytes: map[paging.Tier]int64{}})
+		}
+	}
+
+	h.eachBlockLocked(func(b *block) {
+		n := c.index.namespaceOf(b)
+		i, selected := position[n]
+		if !selected || b.has(dropped) || c.stored(b).IsEmpty() {
+			return
+		}
+		all[i].Blocks++
+		for _, l := range c.levels {
+			if parts := l.parts(b); !parts.IsEmpty() {
+				all[i].Bytes[l.kind] += n.bytesOf(parts)
+			}
+		}
+	})
+	return all
+}

@@ -1,0 +1,135 @@
+package tier_test
+
+import (
+	"context"
+	"runtime"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+var purgeEverything = paging.PurgeList{{Generation: 7}}
+
+func (k *kit) purgeIsDone() bool {
+	p := k.PurgeProgress()
+	return !p.Dropping && len(p.ErasingDisks) == 0
+}
+
+func TestPurgeFencesReadersAndWriters(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+		onDisk, leased, flushing, reserved := chain(1, 0, 4), chain(2, 0, 4), chain(3, 0, 1), chain(4, 0, 1)
+		k.toDisk(onDisk)
+		k.put(leased, 0, paging.PartSet{}, tier.CommitOptions{})
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: leased})
+
+		// One block is on its way to the disk, and another is being written by an engine.
+		resume := make(chan struct{})
+		disk.SetStore(func(context.Context, []tier.Page) error { <-resume; return nil })
+		k.put(flushing, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.RequestFlush(k.id, flushing)
+		res, _, _, err := k.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: k.id, Hashes: reserved, Deadline: time.Now().Add(time.Minute)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer res.Abort()
+		synctest.Wait()
+
+		k.SetPurges(purgeEverything)
+		res.Commit(t.Context(), []tier.CommitRow{k.row(res, 0, reserved[0], k.ns.Layout.AllParts())}, tier.CommitOptions{})
+		for _, hashes := range [][]paging.BlockHash{onDisk, leased, flushing, reserved} {
+			if k.usable(hashes) != 0 {
+				t.Errorf("block %s hits after the purge", hashes[0].Short())
+			}
+		}
+
+		// A block that is stored again at once must survive the removal of its predecessor.
+		if out := k.put(leased, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+			t.Errorf("store after the purge: %v", out)
+		}
+		time.Sleep(time.Second)
+		if k.purgeIsDone() {
+			t.Error("the purge is done while a purged page is being written")
+		}
+
+		close(resume)
+		time.Sleep(time.Minute)
+		k.verify(pinned, leased)
+		pinned.Release()
+		if !k.purgeIsDone() || k.usable(leased) != 4 || k.usable(flushing) != 0 || disk.Usage().Pages != 4 {
+			t.Errorf("progress %+v, %d pages on disk", k.PurgeProgress(), disk.Usage().Pages)
+		}
+		if stored := disk.Namespaces(); len(stored) != 1 || stored[0].Generation != 7 {
+			t.Errorf("the disk lists %+v", stored)
+		}
+	})
+}
+
+func TestPurgeReachesADiskThatReturns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
+		k := open(t, plain(pageBytes), 1<<20, tier.Config{}, disk)
+		hashes := chain(1, 0, 4)
+		k.toDisk(hashes)
+		k.DetachDisk(0)
+		disk.Close()
+
+		k.SetPurges(purgeEverything)
+		time.Sleep(time.Second)
+		if p := k.PurgeProgress(); len(p.OfflineDisks) != 1 {
+			t.Errorf("progress without the disk: %+v", p)
+		}
+
+		disk = disk.Reopen()
+		if err := k.AttachDisk(t.Context(), 0, disk, nil); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		if k.usable(hashes) != 0 || disk.Usage().Pages != 0 || len(disk.Namespaces()) != 0 || !k.purgeIsDone() {
+			t.Errorf("%d blocks hit, progress %+v", k.usable(hashes), k.PurgeProgress())
+		}
+	})
+}
+
+// BenchmarkPurge purges a million blocks, and compares another namespace's fetches meanwhile with
+// those on an idle node.
+func BenchmarkPurge(b *testing.B) {
+	for b.Loop() {
+		d := &emptyDisk{ns: plain(256 << 10), pages: 1 << 20}
+		d.Durable = tiertest.NewMap(paging.TierNVMe, 1<<50)
+		k := open(b, plain(pageBytes), 1<<20, tier.Config{}, d)
+		hashes := chain(1, 0, 16)
+		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		runtime.GC()
+
+		fetchP99 := func(more func(fetches int) bool) time.Duration {
+			var times []time.Duration
+			for more(len(times)) {
+				time.Sleep(100 * time.Microsecond)
+				start := time.Now()
+				pinned, err := k.Fetch(b.Context(), tier.FetchRequest{Namespace: k.id, Hashes: hashes})
+				if err != nil {
+					b.Fatal(err)
+				}
+				pinned.Release()
+				times = append(times, time.Since(start))
+			}
+			slices.Sort(times)
+			return times[len(times)*99/100]
+		}
+		idle := fetchP99(func(fetches int) bool { return fetches < 1000 })
+
+		start := time.Now()
+		k.SetPurges(paging.PurgeList{{Selector: paging.Selector{Namespace: d.ns.ID()}, Generation: 1}})
+		b.ReportMetric(float64(time.Since(start).Microseconds()), "µs-to-stop-hits")
+		busy := fetchP99(func(fetches int) bool { return fetches == 0 || k.PurgeProgress().Dropping })
+		b.ReportMetric(time.Since(start).Seconds(), "s-to-drop")
+		b.ReportMetric(float64(idle.Microseconds()), "µs-p99-idle")
+		b.ReportMetric(float64(busy.Microseconds()), "µs-p99-purging")
+	}
+}
