@@ -385,7 +385,6 @@ def test_settings_that_change_pages_are_in_the_namespace(
         {"json_model_override_args": longer.replace("yarn", "dynamic"), "context_length": 999},
         {"mm_process_config": {"image": {"max_pixels": 999}}},
         {"image_processor_backend": "pil"},
-        {"image_processor_backend": "pil"},
         {"enable_precise_embedding_interpolation": True},
     ]
     found = [[finds(model_path="org/none", **storage) for storage in settings] for _ in range(2)]
@@ -437,12 +436,12 @@ def test_retrained_adapter_misses(finds: Any, tmp_path: Path) -> None:
     assert not finds(**settings)
 
 
-def test_lookup_larger_than_call_limit(backend: Any) -> None:
+def test_lookup_of_a_long_prompt(backend: Any) -> None:
     storage = backend(pool("page_first"), model_name="long")
     hashes = [f"{i:064x}" for i in range((1 << 16) + 2)]
     assert all(storage.batch_set_v1([hashes[0], hashes[-1]], indices([0, 1])))
     assert storage.batch_exists(hashes) == 1
-    assert storage.batch_exists([*hashes[-1:], *hashes]) == 2
+    assert storage.batch_exists([hashes[-1], *hashes[:-1]]) == 2
 
 
 def test_latent_pages_are_written_by_one_rank(backend: Any) -> None:
