@@ -47,6 +47,10 @@ type Config struct {
 	// DevicePool requests access to the node's HBM tier, if it has one. It requires Socket. See
 	// Client.Pool.
 	DevicePool bool
+	// ReleasePoolExtent is called when the node recalls an extent that Pool.Descriptor has exported.
+	// It must unmap the extent from the device and close the descriptor before it returns. If it is
+	// nil, such extents stay charged to the tenant, unused, until the client closes.
+	ReleasePoolExtent func(id paging.ExtentID)
 	// Device is the GPU that the engine runs on: its UUID, or the node's name for it, such as "cuda:3".
 	// By default, the node's devices are assigned to the ranks in order.
 	Device string

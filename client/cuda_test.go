@@ -39,21 +39,21 @@ func (t *cudaTier) Close() error { return errors.Join(t.Arena.Close(), t.device.
 func cudaDrivers(library string) server.Drivers {
 	d := servertest.Drivers()
 	var pool *hbm.Arena
-	d.HBM = func(ctx context.Context, cfg config.Config, name config.Device, log *slog.Logger, added func(string)) (attach.HBM, error) {
+	d.HBM = func(ctx context.Context, cfg config.Config, name config.Device, log *slog.Logger, changed func(string)) (attach.HBM, error) {
 		device, err := cuda.Open(cuda.Config{Library: library, Ordinal: name.Ordinal})
 		if err != nil {
 			return nil, err
 		}
 		if pool, err = hbm.Open(ctx,
-			hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log}); err != nil {
+			hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Changed: changed, Logger: log}); err != nil {
 			return nil, errors.Join(err, device.Close())
 		}
 		return &cudaTier{pool, device}, nil
 	}
 
-	d.RAM = func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (attach.RAM, error) {
+	d.RAM = func(ctx context.Context, cfg config.Config, log *slog.Logger, changed func(string)) (attach.RAM, error) {
 		return ram.Open(ctx,
-			ram.Config{BudgetBytes: int64(cfg.RAMBytes), Added: added, Logger: log, Mapped: pool.Register})
+			ram.Config{BudgetBytes: int64(cfg.RAMBytes), Changed: changed, Logger: log, Mapped: pool.Register})
 	}
 	return d
 }

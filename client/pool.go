@@ -23,7 +23,7 @@ type Pool struct {
 
 // Descriptor returns a new file descriptor for an extent, to import into a device. The caller must
 // close it. It returns ErrInvalid if the extent is not part of a GPU pool or does not arrive within
-// a second.
+// a second. See also Config.ReleasePoolExtent.
 func (p *Pool) Descriptor(ctx context.Context, id paging.ExtentID) (*os.File, error) {
 	m, err := p.extents.Await(ctx, id)
 	if err != nil {
@@ -38,6 +38,7 @@ func (p *Pool) Descriptor(ctx context.Context, id paging.ExtentID) (*os.File, er
 		return nil, fmt.Errorf("extent %d: the attachment ended: %w", id, paging.ErrUnavailable)
 	}
 	defer p.extents.Unref([]*shmmap.Mapping{m})
+	p.extents.MarkExported(m)
 	return shm.Duplicate(m.File)
 }
 

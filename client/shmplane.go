@@ -121,6 +121,7 @@ func (p *shmPlane) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) error 
 	}
 
 	p.fdConn = fdConn
+	fdConn.OnUnmap = p.unmapExtent
 	var pool *shmmap.PoolRange
 	if p.client.cfg.DevicePool {
 		if pool, err = shmmap.NewPool(w); err != nil {
@@ -195,6 +196,24 @@ func (p *shmPlane) receiveExtents() {
 			extents[i].Discard()
 		}
 	}
+}
+
+// unmapExtent gives back an extent that the node has recalled. The node only recalls extents that no
+// lease refers to.
+func (p *shmPlane) unmapExtent(id paging.ExtentID) {
+	p.extents.Remove(id, func(exported bool) {
+		if exported {
+			release := p.client.cfg.ReleasePoolExtent
+			if release == nil {
+				return // the application's import keeps the memory alive
+			}
+			release(id)
+		}
+
+		ctx, cancel := context.WithTimeout(p.Ctx, p.client.cfg.CallTimeout)
+		defer cancel()
+		_ = p.fdConn.SendUnmapped(ctx, id) // on failure the extent stays charged until the socket closes
+	})
 }
 
 // handleEvent dispatches node events and responses whose caller gave up. It runs on the stream's

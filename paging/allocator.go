@@ -13,6 +13,9 @@ import (
 // gaps between them stay large enough to reuse.
 const grainUnits = 16
 
+// GrainBytes is the alignment of slabs. Slots of a multiple of it are packed without padding.
+const GrainBytes = grainUnits * UnitBytes
+
 // Location is the start of a slot: an extent and a byte offset that is a multiple of UnitBytes.
 type Location struct {
 	Extent ExtentID
@@ -329,6 +332,14 @@ func (a *Allocator) Owner(p Location) (uint32, bool) {
 		return 0, false
 	}
 	return a.slabs.at(s).owner(i), true
+}
+
+// SetOwner changes the owner of the allocated slot at p, if there is one.
+func (a *Allocator) SetOwner(p Location, owner uint32) {
+	if s, i, ok := a.locate(p); ok {
+		sl := a.slabs.at(s)
+		sl.setMetadata(i, owner, sl.slack(i))
+	}
 }
 
 // SlotSize returns the size in bytes of the allocated slot at p, or 0 if there is none.

@@ -15,6 +15,9 @@ const (
 	MaxSaltBytes     = 1024  // cache salt
 	MaxRanks         = 65536 // tensor × pipeline × context parallel
 	MaxBlocksPerPage = 65536 // least common multiple over the parts of a layout
+
+	// MaxNamespaceBytes limits a namespace's encoding, which every node of a cluster stores.
+	MaxNamespaceBytes = 64 << 10
 )
 
 // namespaceVersion is the version of the canonical encoding. Changing it changes every namespace
@@ -168,6 +171,11 @@ func (n *Namespace) Validate() error {
 		return fmt.Errorf("%w: tenant is not UTF-8", ErrInvalid)
 	case len(n.Salt) > MaxSaltBytes:
 		return fmt.Errorf("%w: salt has %d bytes, want at most %d", ErrInvalid, len(n.Salt), MaxSaltBytes)
+	}
+
+	if size := len(EncodeNamespace(n)); size > MaxNamespaceBytes {
+		return badLayout("its encoding has %d bytes, want at most %d; shorten the part names, "+
+			"or omit the ranks of parts that every rank reads", size, MaxNamespaceBytes)
 	}
 	return nil
 }

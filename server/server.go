@@ -140,7 +140,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		peers = &s.member.peers
 	}
 
-	if err := s.tiers.open(ctx, peers, s.extentsAdded); err != nil {
+	if err := s.tiers.open(ctx, peers, s.extentsChanged); err != nil {
 		return err
 	}
 	if err := s.openPurges(); err != nil {
@@ -323,9 +323,9 @@ func newAccounts(tenants []config.Tenant) *auth.Accounts {
 	return auth.NewAccounts(accounts, uint32(os.Geteuid()))
 }
 
-func (s *Server) extentsAdded(tenant string) {
+func (s *Server) extentsChanged(tenant string) {
 	if m := s.attachments.Load(); m != nil {
-		m.ExtentsAdded(tenant)
+		m.ExtentsChanged(tenant)
 	}
 }
 

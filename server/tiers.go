@@ -21,15 +21,15 @@ import (
 
 // Drivers open the storage tiers. The server closes what they return.
 //
-// An arena must call added whenever it assigns memory to a tenant, without holding its own locks.
+// An arena must call changed whenever a tenant gains or loses memory, without holding its own locks.
 type Drivers struct {
 	// RAM is required.
-	RAM func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(tenant string)) (attach.RAM, error)
+	RAM func(ctx context.Context, cfg config.Config, log *slog.Logger, changed func(tenant string)) (attach.RAM, error)
 	// Devices resolves Config.Devices without opening them, and fails if one does not exist.
 	Devices func(cfg config.Config) (attach.Devices, error)
 	// HBM opens the tier on one device, if Config.HBMBytes is set. It is opened before RAM and closed
 	// after it.
-	HBM func(ctx context.Context, cfg config.Config, device config.Device, log *slog.Logger, added func(tenant string)) (attach.HBM, error)
+	HBM func(ctx context.Context, cfg config.Config, device config.Device, log *slog.Logger, changed func(tenant string)) (attach.HBM, error)
 	// NVMe is used if Config.NVMeBytes is set.
 	NVMe disks.OpenFunc
 }
@@ -49,13 +49,13 @@ type tierSet struct {
 
 // open opens the memory tiers and the hierarchy, but does not start the disks. peers is nil on a
 // standalone node. The caller must call close even if open fails.
-func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(tenant string)) error {
-	devices, err := t.openDevices(ctx, extentsAdded)
+func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsChanged func(tenant string)) error {
+	devices, err := t.openDevices(ctx, extentsChanged)
 	if err != nil {
 		return err
 	}
 
-	ram, err := t.opts.Drivers.RAM(ctx, t.cfg, t.opts.Logger, extentsAdded)
+	ram, err := t.opts.Drivers.RAM(ctx, t.cfg, t.opts.Logger, extentsChanged)
 	if err != nil {
 		return fmt.Errorf("ram tier: %w", err)
 	}
@@ -66,15 +66,6 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(
 	}
 	t.disks = disks.New(t.cfg, t.opts.Drivers.NVMe, t.opts.Logger)
 
-	quotas := map[string]tier.Quota{}
-	for _, tenant := range t.cfg.Tenants {
-		quotas[tenant.Name] = tier.Quota{
-			RAMBytes:    int64(tenant.RAMBytes),
-			DiskBytes:   int64(tenant.NVMeBytes),
-			DeviceBytes: int64(tenant.HBMBytes),
-		}
-	}
-
 	t.hier, err = tier.Open(ctx, tier.Config{
 		Arena:         t.ram,
 		Disks:         t.disks.Configs(),
@@ -83,7 +74,7 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(
 		TrackChanges:  true,
 		RAMPolicy:     t.cfg.Policy,
 		DiskPolicy:    t.cfg.Policy,
-		Quotas:        quotas,
+		Quotas:        t.cfg.Quotas(),
 		MaxPageBytes:  t.ram.MaxPageBytes(),
 		MaxIndexBytes: int64(t.cfg.IndexBytes),
 		FlushDelay:    t.cfg.FlushAfter,
@@ -97,7 +88,7 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(
 }
 
 // openDevices opens the HBM tier on every device. It leaves out devices that fail, unless all do.
-func (t *tierSet) openDevices(ctx context.Context, extentsAdded func(tenant string)) (opened []tier.Device, _ error) {
+func (t *tierSet) openDevices(ctx context.Context, extentsChanged func(tenant string)) (opened []tier.Device, _ error) {
 	if t.cfg.HBMBytes == 0 {
 		return nil, nil
 	}
@@ -108,7 +99,7 @@ func (t *tierSet) openDevices(ctx context.Context, extentsAdded func(tenant stri
 	var errs []error
 	for _, d := range t.devices {
 		log := t.opts.Logger.With("device", d.String())
-		hbm, err := t.opts.Drivers.HBM(ctx, t.cfg, d.Device, log, extentsAdded)
+		hbm, err := t.opts.Drivers.HBM(ctx, t.cfg, d.Device, log, extentsChanged)
 		if err != nil {
 			log.Error("failed to open the HBM tier on a device", "error", err)
 			errs = append(errs, fmt.Errorf("hbm tier on %v: %w", d, err))

@@ -134,7 +134,9 @@ type emptyDisk struct {
 	pages int
 }
 
-func (d *emptyDisk) Namespaces() []tier.StoredNamespace { return []tier.StoredNamespace{{Namespace: d.ns}} }
+func (d *emptyDisk) Namespaces() []tier.StoredNamespace {
+	return []tier.StoredNamespace{{Namespace: d.ns}}
+}
 
 func (d *emptyDisk) Recover(
 	ctx context.Context,

@@ -23,14 +23,14 @@ type Config struct {
 	RAMPolicy  string // eviction policy for RAM and HBM (default: DefaultPolicy)
 	DiskPolicy string // eviction policy for the disk (default: DefaultPolicy)
 
-	// Quotas holds per-tenant limits. Unlisted tenants are unlimited. The arena enforces the RAM
-	// quotas from its own configuration.
+	// Quotas lists the tenants and their shares; see Hierarchy.SetQuotas. The arenas must have been
+	// opened with the same ones.
 	Quotas map[string]Quota
 
 	// MaxPageBytes is the largest page that RegisterNamespace accepts. 0 disables the check.
 	MaxPageBytes int64
-	// MaxNamespaces limits the registered namespaces (default: 65,536). Empty, unreferenced
-	// namespaces expire after 24 hours without use.
+	// MaxNamespaces limits the registered namespaces (default: 65,536), which tenants share by
+	// paging.WithinShare. Empty, unreferenced namespaces expire after 24 hours without use.
 	MaxNamespaces int
 	// MaxIndexBytes limits the memory of the index; see IndexBytesPerBlock. At the limit, new blocks
 	// evict old ones even if the tiers have space. 0 means unlimited.
@@ -43,13 +43,6 @@ type Config struct {
 	IncompleteTimeout time.Duration
 
 	Logger *slog.Logger // receives state changes; optional
-}
-
-// Quota limits a tenant's use of each tier, in slot bytes. 0 means unlimited.
-type Quota struct {
-	RAMBytes    int64
-	DiskBytes   int64 // on all disks together
-	DeviceBytes int64 // per device
 }
 
 // Config defaults.
@@ -79,7 +72,7 @@ func (c Config) withDefaults() (Config, error) {
 
 	c.RAMPolicy = cmp.Or(c.RAMPolicy, DefaultPolicy)
 	c.DiskPolicy = cmp.Or(c.DiskPolicy, DefaultPolicy)
-	c.MaxNamespaces = cmp.Or(c.MaxNamespaces, 65536)
+	c.MaxNamespaces = cmp.Or(c.MaxNamespaces, paging.MaxNamespaces)
 	c.FlushDelay = cmp.Or(c.FlushDelay, DefaultFlushDelay)
 	c.IncompleteTimeout = cmp.Or(c.IncompleteTimeout, time.Minute)
 	if c.Logger == nil {

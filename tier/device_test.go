@@ -178,7 +178,8 @@ func TestDevicePromotes(t *testing.T) {
 
 		first := k.fetchToHBM(hashes)
 		k.served(first, paging.TierRAM)
-		if first.Usable != 8 || first.Slots[0].Extent != device.Extents(k.ns.Tenant)[0].ID {
+		extents, _ := device.NewMapper(k.ns.Tenant).Update()
+		if first.Usable != 8 || first.Slots[0].Extent != extents[0].ID {
 			t.Fatalf("usable %d, slot %+v", first.Usable, first.Slots[0])
 		}
 		if m := k.Metrics(); m.PromotedPages != 8 || m.DeviceBytes != 8*devicePage || m.DeviceBlocks != 8 ||

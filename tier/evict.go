@@ -55,8 +55,9 @@ const (
 	// since each may search the whole level.
 	maxAllocFailures = 16
 
-	maxWritebackWait   = time.Minute      // for a caller without a deadline
-	growthPollInterval = time.Millisecond // an arena does not signal that it has grown
+	maxWritebackWait    = time.Minute      // for a caller without a deadline
+	recallWritebackWait = time.Second      // a recalled dirty block is dropped if the disk is slower
+	growthPollInterval  = time.Millisecond // an arena does not signal that it has grown
 )
 
 // writebackDeadline returns how long a call may wait for write-back: half of its time, which leaves
@@ -116,13 +117,22 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 			return 0, allocFailure{reason: paging.ReasonIO}
 		case errors.Is(err, paging.ErrOverQuota):
 			failure.reason = paging.ReasonOverQuota
+		case errors.Is(err, ErrPageTooLarge):
+			return 0, failure
 		case errors.Is(err, ErrGrowing):
+			e.evictRecalledLocked(l)
 			failure.retryAfter = growthPollInterval
 			if time.Now().Before(opt.waitUntil) {
 				return 0, failure
 			}
+		case errors.Is(err, ErrRecalling):
+			e.evictRecalledLocked(l)
+			if time.Now().Before(opt.waitUntil) {
+				failure.retryAfter = growthPollInterval
+			}
 		default:
-			share.capacity = max(share.capacity, share.used())
+			// The tenant may have lost extents since its usage peaked.
+			share.capacity = max(min(share.capacity, l.arena.HeldBy(n.tenant.name)), share.used())
 		}
 
 		victims, parts := e.chooseVictimsLocked(l, n, part, failure.reason, round)
@@ -159,6 +169,28 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 	return 0, failure
 }
 
+// evictRecalledLocked evicts blocks from the extents that the level's arena is taking back. Those
+// that are pinned, or can reach a lower level first, leave afterwards.
+func (e *evictor) evictRecalledLocked(l *level) {
+	c := e.catalog
+	for _, owner := range l.arena.TakeRecalled() {
+		b := c.index.at(owner)
+		if l.copyOf(b) == nil {
+			continue // only reserved so far, or already evicted
+		}
+
+		e.mu.work += workPerAlloc
+		all := c.index.namespaceOf(b).all
+		switch {
+		case !l.evictable(b), l == c.ram && e.flusher.expediteLocked(b, all, time.Now().Add(recallWritebackWait)):
+			l.copyOf(b).flags |= evictPending
+		case l != c.ram && e.offloadVictimLocked(l, b):
+		case l.evictable(b):
+			c.evict(l, b, all)
+		}
+	}
+}
+
 // chooseVictimsLocked returns the blocks and parts to evict next for a page of n. round counts the
 // earlier attempts for this page.
 func (e *evictor) chooseVictimsLocked(
@@ -185,7 +217,7 @@ func (e *evictor) chooseVictimsLocked(
 		return nil, parts
 	}
 
-	// Empty a slab of another page size, or an extent of a tenant that exceeds its share.
+	// Empty a slab of another page size.
 	owners, _ := l.arena.Reclaim(n.tenant.name, n.bytes[part], func(owner uint32) bool {
 		return owner != 0 && l.evictable(index.at(owner)) && index.at(owner).priority <= priority
 	})
@@ -302,7 +334,7 @@ func (e *evictor) addBlockLocked(n *namespace, hash *paging.BlockHash, position 
 	}
 
 	for tries := 0; !c.index.hasRoom(n, e.maxIndexBytes); tries++ {
-		if tries == maxEvictions || !e.evictColdestBlockLocked() {
+		if tries == maxEvictions || !e.evictForIndexLocked(n.tenant) {
 			return nil
 		}
 	}
@@ -313,11 +345,17 @@ func (e *evictor) addBlockLocked(n *namespace, hash *paging.BlockHash, position 
 	return b
 }
 
-// evictColdestBlockLocked evicts one block of the tenant that uses the most index memory. It takes
-// the slowest level's victim, from every level.
-func (e *evictor) evictColdestBlockLocked() bool {
+// evictForIndexLocked evicts one block of the tenant that uses the most index memory. If that tenant
+// has pinned all of its blocks, the writer gives up one of its own.
+func (e *evictor) evictForIndexLocked(writer *tenant) bool {
+	charged := e.catalog.index.chargedTo
+	return e.evictColdestBlockLocked(slices.Index(charged, slices.Max(charged))) ||
+		e.evictColdestBlockLocked(writer.num)
+}
+
+// evictColdestBlockLocked evicts a tenant's victim in the slowest level from every level.
+func (e *evictor) evictColdestBlockLocked(tenant int) bool {
 	c := e.catalog
-	tenant := slices.Index(c.index.chargedTo, slices.Max(c.index.chargedTo))
 	for _, slowest := range slices.Backward(c.levels) {
 		victim, parts := slowest.victim(slowest.shares[tenant], nil)
 		if victim == nil {

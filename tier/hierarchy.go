@@ -37,7 +37,7 @@ type Hierarchy struct {
 	windows      windowTracker
 	prompts      promptTable
 	reservations reservationSet
-	prefetches   int // that are loading
+	prefetches   int64 // that are loading
 	metrics      Metrics
 }
 
@@ -59,6 +59,10 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 
 	c := newCatalog(&cfg, &h.metrics)
 	h.catalog = c
+	if err := h.CheckQuotas(cfg.Quotas); err != nil {
+		return nil, err
+	}
+
 	h.life = newLifecycle(ctx, &h.mu)
 	h.namespaces = newNamespaceTable(&cfg, c)
 	h.scheduler = newScheduler(&cfg, h.life, c)
@@ -125,9 +129,9 @@ func (h *Hierarchy) eachBlockLocked(visit func(b *block)) {
 	}
 }
 
-// Tick expires reservations, incomplete blocks, pins, prefetches and idle namespaces, and notices
-// failed devices. Call it a few times per second. Commit enforces reservation deadlines even without
-// it.
+// Tick expires reservations, incomplete blocks, pins, prefetches and idle namespaces, drains
+// recalled extents, and notices failed devices. Call it a few times per second. Commit enforces
+// reservation deadlines even without it.
 func (h *Hierarchy) Tick() {
 	now := time.Now()
 	h.mu.Lock()
@@ -138,7 +142,9 @@ func (h *Hierarchy) Tick() {
 
 	h.reservations.expireLocked(now)
 	h.retention.expire(uint32(now.Unix()), func() { h.mu.yield(4) })
+	h.evictor.evictRecalledLocked(h.catalog.ram)
 	for _, l := range h.catalog.devices {
+		h.evictor.evictRecalledLocked(l)
 		if !l.failed && l.arena.Usage().State == Bypass {
 			l.failed = true
 			h.eachBlockLocked(func(b *block) {

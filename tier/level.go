@@ -81,6 +81,9 @@ type share struct {
 func (s *share) stored() int64 { return s.pinned + s.dirty + s.clean }
 func (s *share) used() int64   { return s.stored() + s.reserved }
 
+// unguaranteed returns the stored bytes that no quota protects from other tenants.
+func (s *share) unguaranteed() int64 { return max(0, s.stored()-s.quota) }
+
 // counter returns the counter that c's bytes belong in.
 func (s *share) counter(c *blockCopy) *int64 {
 	switch {
@@ -94,28 +97,46 @@ func (s *share) counter(c *blockCopy) *int64 {
 
 // addTenant creates the share of the next tenant number.
 func (l *level) addTenant(quota int64) {
-	s := &share{quota: quota, limit: l.budget}
-	if quota > 0 {
-		s.limit = min(quota, l.budget)
-	}
-
+	s := new(share)
 	var err error
-	s.policy, err = policy.New(l.policyName, max(1, s.limit), &l.nodes)
+	s.policy, err = policy.New(l.policyName, max(1, l.limitFor(quota)), &l.nodes)
 	check.That(err == nil, "Open did not validate the policy name")
+	l.setQuota(s, quota)
 	l.shares = append(l.shares, s)
 }
 
-func (l *level) shareOf(b *block) *share { return l.shares[l.index.namespaceOf(b).tenant.num] }
+func (l *level) limitFor(quota int64) int64 {
+	if quota > 0 {
+		return min(quota, l.budget)
+	}
+	return l.budget
+}
 
-// largestShare returns the share that stores the most, or nil if there are no tenants.
-func (l *level) largestShare() (largest *share) {
-	for _, s := range l.shares {
-		if largest == nil || s.stored() > largest.stored() {
-			largest = s
+func (l *level) setQuota(s *share, quota int64) {
+	if limit := l.limitFor(quota); limit != s.limit {
+		s.limit, s.capacity = limit, 0
+		s.policy.Resize(max(1, limit))
+	}
+	s.quota = quota
+}
+
+// assured returns the bytes that a tenant can expect however much the others want.
+func (l *level) assured(s *share) int64 {
+	if s.quota > 0 {
+		return s.limit
+	}
+
+	rest, sharers := l.budget, int64(0)
+	for _, other := range l.shares {
+		rest -= other.quota
+		if other.quota == 0 {
+			sharers++
 		}
 	}
-	return largest
+	return max(0, rest) / sharers
 }
+
+func (l *level) shareOf(b *block) *share { return l.shares[l.index.namespaceOf(b).tenant.num] }
 
 // used returns the stored and reserved bytes of all tenants.
 func (l *level) used() (bytes int64) {

@@ -204,11 +204,12 @@ func (h *Hierarchy) Metrics() Metrics {
 
 // TenantUsage is a tenant's use of each tier, in slot bytes.
 type TenantUsage struct {
-	Tenant      string
-	RAMBytes    int64 // includes reserved slots
-	DiskBytes   int64
-	DeviceBytes int64 // on all devices; includes reserved slots
-	Quota       Quota
+	Tenant       string
+	RAMBytes     int64 // includes reserved slots
+	RAMHeldBytes int64 // the extents that are charged to the tenant
+	DiskBytes    int64
+	DeviceBytes  int64 // on all devices; includes reserved slots
+	Quota        Quota
 }
 
 // Tenants returns the usage of every tenant, in order of first registration.
@@ -220,10 +221,11 @@ func (h *Hierarchy) Tenants() []TenantUsage {
 	usages := make([]TenantUsage, len(h.namespaces.tenants))
 	for i, t := range h.namespaces.tenants {
 		usages[i] = TenantUsage{
-			Tenant:    t.name,
-			RAMBytes:  c.ram.shares[i].used(),
-			DiskBytes: c.disk.shares[i].stored(),
-			Quota:     t.quota,
+			Tenant:       t.name,
+			RAMBytes:     c.ram.shares[i].used(),
+			RAMHeldBytes: c.ram.arena.HeldBy(t.name),
+			DiskBytes:    c.disk.shares[i].stored(),
+			Quota:        t.quota,
 		}
 		for _, l := range c.devices {
 			usages[i].DeviceBytes += l.shares[i].used()

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
 )
 
 // tenant identifies a tenant. Its usage is in each level's share with the same number.
@@ -12,6 +13,10 @@ type tenant struct {
 	name  string
 	num   int
 	quota Quota
+
+	namespaces paging.NamespaceUsage
+	newest     map[string]*namespace // by model: the one that was registered last
+	prefetches int64                 // that are loading
 }
 
 // namespaceTable holds the registered namespaces and their tenants. Guarded by the indexLock.
@@ -22,6 +27,8 @@ type namespaceTable struct {
 	maxCount     int
 
 	byID          map[paging.NamespaceID]*namespace
+	usage         paging.NamespaceUsage
+	freeNumbers   []int     // nil entries of index.namespaces
 	tenants       []*tenant // by number
 	nextIdleCheck uint32    // Unix seconds
 	anyExpired    bool
@@ -38,11 +45,12 @@ func newNamespaceTable(cfg *Config, c *catalog) *namespaceTable {
 	}
 }
 
-// add registers ns. For a new namespace, it returns the most recently used one with the same tenant
+// add registers ns. For a new namespace, it returns the most recently registered one with the same tenant
 // and model, if any.
 func (t *namespaceTable) add(ns *paging.Namespace, id paging.NamespaceID) (previous *namespace, err error) {
 	if n, known := t.byID[id]; known {
 		n.used = nowSeconds()
+		n.tenant.newest[ns.Layout.Model] = n
 		return nil, nil
 	}
 	for _, p := range ns.Layout.Parts {
@@ -51,31 +59,32 @@ func (t *namespaceTable) add(ns *paging.Namespace, id paging.NamespaceID) (previ
 				"increase the RAM budget or the maximum page size", paging.ErrBadLayout, p.Name, p.PageBytes, t.maxPageBytes)
 		}
 	}
-	if len(t.byID) >= t.maxCount {
-		return nil, fmt.Errorf("limit of %d namespaces reached: %w", len(t.byID), paging.ErrNoSpace)
-	}
 
-	index := t.catalog.index
 	owner := t.ensureTenant(ns.Tenant)
-	for _, n := range index.namespaces {
-		sameModel := n != nil && n.successor == nil && n.tenant == owner && n.ns.Layout.Model == ns.Layout.Model
-		if sameModel && (previous == nil || n.used >= previous.used) {
-			previous = n
-		}
+	size := int64(len(paging.EncodeNamespace(ns)))
+	if !t.usage.Admits(owner.namespaces, size, int64(t.maxCount)) {
+		return nil, fmt.Errorf("tenant %q has used up its share of namespaces (%d, with %v of layouts); "+
+			"use fewer salts and layouts, or wait a day for unused ones to expire: %w",
+			owner.name, owner.namespaces.Count, units.Size(owner.namespaces.Bytes), paging.ErrOverQuota)
 	}
+	t.usage.Add(1, size)
+	owner.namespaces.Add(1, size)
 
-	t.insert(ns, id, owner)
+	previous = owner.newest[ns.Layout.Model]
+	owner.newest[ns.Layout.Model] = t.insert(ns, id, owner)
 	return previous, nil
 }
 
 // insert enters a namespace in its current generation, under a free number.
 func (t *namespaceTable) insert(ns *paging.Namespace, id paging.NamespaceID, owner *tenant) *namespace {
 	index := t.catalog.index
-	num := slices.Index(index.namespaces, nil)
-	if num < 0 {
-		num = len(index.namespaces)
+	num := len(index.namespaces)
+	if last := len(t.freeNumbers) - 1; last >= 0 {
+		num, t.freeNumbers = t.freeNumbers[last], t.freeNumbers[:last]
+	} else {
 		index.namespaces = append(index.namespaces, nil)
 	}
+
 	n := newNamespace(ns, id, uint32(num), owner)
 	n.used = nowSeconds()
 	n.generation = t.purges.GenerationOf(id, ns)
@@ -89,15 +98,23 @@ func (t *namespaceTable) insert(ns *paging.Namespace, id paging.NamespaceID, own
 func (t *namespaceTable) retire(n *namespace) {
 	n.successor = t.insert(n.ns, n.id, n.tenant)
 	n.successor.refs, n.successor.used = n.refs, n.used
+	if model := n.ns.Layout.Model; n.tenant.newest[model] == n {
+		n.tenant.newest[model] = n.successor
+	}
 }
 
 // releaseRetired frees the numbers of the retired namespaces that have no blocks left.
 func (t *namespaceTable) releaseRetired() {
 	for num, n := range t.catalog.index.namespaces {
 		if n != nil && n.successor != nil && n.blocks == 0 {
-			t.catalog.index.namespaces[num] = nil
+			t.releaseNumber(num)
 		}
 	}
+}
+
+func (t *namespaceTable) releaseNumber(num int) {
+	t.catalog.index.namespaces[num] = nil
+	t.freeNumbers = append(t.freeNumbers, num)
 }
 
 // staleOn returns the purged generations that a disk still has a record of.
@@ -107,6 +124,19 @@ func (t *namespaceTable) staleOn(driver Durable) []StoredNamespace {
 	})
 }
 
+func (t *namespaceTable) remove(n *namespace) {
+	size := int64(len(paging.EncodeNamespace(n.ns)))
+	t.usage.Add(-1, size)
+	n.tenant.namespaces.Add(-1, size)
+	if n.tenant.newest[n.ns.Layout.Model] == n {
+		delete(n.tenant.newest, n.ns.Layout.Model)
+	}
+
+	t.releaseNumber(int(n.num))
+	delete(t.byID, n.id)
+	t.anyExpired = true
+}
+
 func (t *namespaceTable) ensureTenant(name string) *tenant {
 	for _, known := range t.tenants {
 		if known.name == name {
@@ -114,7 +144,7 @@ func (t *namespaceTable) ensureTenant(name string) *tenant {
 		}
 	}
 
-	added := &tenant{name: name, num: len(t.tenants), quota: t.quotas[name]}
+	added := &tenant{name: name, num: len(t.tenants), quota: t.quotas[name], newest: map[string]*namespace{}}
 	t.tenants = append(t.tenants, added)
 	t.catalog.addTenant(added.quota)
 	return added
@@ -138,9 +168,7 @@ func (t *namespaceTable) expire(now uint32) (writes []func() error) {
 			continue
 		}
 
-		t.catalog.index.namespaces[n.num] = nil
-		delete(t.byID, id)
-		t.anyExpired = true
+		t.remove(n)
 		for _, d := range t.catalog.disks {
 			if d.driver != nil {
 				writes = append(writes, d.driver.DropNamespace(id, n.generation))
@@ -154,7 +182,7 @@ func (t *namespaceTable) expire(now uint32) (writes []func() error) {
 // be modified afterwards. A disk stores the namespace along with its first page.
 //
 // It returns paging.ErrBadLayout (including for pages larger than an extent), paging.ErrInvalid,
-// paging.ErrNoSpace (MaxNamespaces reached) or paging.ErrClosed.
+// paging.ErrOverQuota (the tenant has its share of MaxNamespaces) or paging.ErrClosed.
 func (h *Hierarchy) RegisterNamespace(ns *paging.Namespace) (paging.NamespaceID, error) {
 	if err := ns.Validate(); err != nil {
 		return paging.NamespaceID{}, err

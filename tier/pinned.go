@@ -1,6 +1,8 @@
 package tier
 
 import (
+	"sync/atomic"
+
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -21,6 +23,8 @@ type PinnedPages struct {
 	level *level    // RAM or a device
 	ids   []blockID // per row; 0 if not pinned
 	refs  []Ref     // parallel to Slots
+
+	released atomic.Bool
 }
 
 func newPinnedPages(h *Hierarchy, l *level, parts paging.PartSet, rows int) *PinnedPages {
@@ -49,7 +53,7 @@ func (pinned *PinnedPages) Page(row, column int) []byte {
 // Ref returns a page's ref in the target tier, or 0. It is valid until Release.
 func (pinned *PinnedPages) Ref(row, column int) Ref { return pinned.refs[row*pinned.Columns+column] }
 
-// Intact reports whether no slot has been reused since Fetch. It is meaningless after Release.
+// Intact reports whether no slot has been reused since Fetch. Call it before Release.
 func (pinned *PinnedPages) Intact() bool {
 	for i, r := range pinned.refs {
 		if r != 0 && pinned.level.arena.Slot(r, pinned.Slots[i].Bytes, 0).Generation != pinned.Slots[i].Generation {
@@ -61,6 +65,10 @@ func (pinned *PinnedPages) Intact() bool {
 
 // Release unpins the pages and reports whether they stayed intact (see Intact). It is idempotent.
 func (pinned *PinnedPages) Release() (intact bool) {
+	if pinned.released.Swap(true) {
+		return true // the extents may be gone
+	}
+
 	h := pinned.h
 	intact = pinned.Intact()
 	h.mu.Lock()

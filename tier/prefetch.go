@@ -8,8 +8,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// maxLoadingPrefetches limits the prefetches that load at the same time.
-const maxLoadingPrefetches = 1024
+// maxLoadingPrefetches limits the prefetches that load at the same time. One tenant can have 1,024.
+const maxLoadingPrefetches = 1365
 
 // PrefetchRequest describes a Prefetch.
 type PrefetchRequest struct {
@@ -76,6 +76,7 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	h.life.workers.Add(1)
 	h.metrics.Prefetches++
 	h.prefetches++
+	f.ns.tenant.prefetches++
 
 	ctx, cancel := context.WithDeadline(h.life.accepting, req.Deadline)
 	p := &PrefetchHandle{h: h, target: f.target, cancel: cancel, ended: make(chan struct{})}
@@ -116,7 +117,7 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 		if !wanted.IsEmpty() && (b == nil || !p.target.parts(b).Contains(wanted)) {
 			notResident++
 		}
-		if room < 0 || (notResident > 0 && h.prefetches > maxLoadingPrefetches) {
+		if room < 0 || (notResident > 0 && !paging.WithinShare(l.ns.tenant.prefetches, h.prefetches, 0, maxLoadingPrefetches)) {
 			l.limit = min(l.limit, i)
 		}
 	}
@@ -179,6 +180,7 @@ func (p *PrefetchHandle) loadLocked(l *loader) {
 	}
 
 	l.releaseLocked()
+	l.ns.tenant.prefetches--
 	h.recycleFetch(l.fetch)
 	h.prefetches--
 	p.done = true

@@ -96,7 +96,11 @@ func (r *retention) pin(b *block, until uint32) bool {
 	bytes := r.catalog.index.namespaceOf(b).slotsOf(r.catalog.stored(b))
 	old, _ := r.pins.get(ram, b)
 	more := bytes - old.bytes
-	if r.pins.totalBytes+more > ram.budget/pinShare || r.pins.bytes[share]+more > share.limit/pinShare {
+
+	// The pins of other tenants do not count against a tenant's own part of RAM.
+	own := r.pins.bytes[share] + more
+	nodeFull := r.pins.totalBytes+more > ram.budget/pinShare
+	if own > share.limit/pinShare || (nodeFull && own > ram.assured(share)/pinShare) {
 		return false
 	}
 

@@ -87,13 +87,21 @@ const AnyNUMANode = -1
 // use. It also matches paging.ErrNoSpace.
 var ErrGrowing = fmt.Errorf("memory is still being allocated: %w", paging.ErrNoSpace)
 
+// ErrRecalling means that memory is being moved to the tenant, but too slowly to wait for while the
+// tenant has anything to evict. It also matches paging.ErrNoSpace.
+var ErrRecalling = fmt.Errorf("memory is being recalled from another tenant: %w", paging.ErrNoSpace)
+
+// ErrPageTooLarge means that no eviction can make space for a page. It also matches
+// paging.ErrNoSpace.
+var ErrPageTooLarge = fmt.Errorf("page is larger than an extent: %w", paging.ErrNoSpace)
+
 // Arena is a tier whose pages are read and written in place.
 type Arena interface {
 	Tier
 
 	// Alloc allocates a slot in the tenant's extents without blocking. It prefers memory on
-	// numaNode, but uses any other before it fails with ErrGrowing, paging.ErrNoSpace or
-	// paging.ErrOverQuota.
+	// numaNode, but uses any other before it fails with ErrGrowing, ErrRecalling, ErrPageTooLarge,
+	// paging.ErrNoSpace or paging.ErrOverQuota.
 	Alloc(tenant string, bytes, owner uint32, numaNode int) (Ref, error)
 
 	// Bytes returns the first n bytes of a slot, aligned to paging.UnitBytes. The slice's capacity
@@ -103,8 +111,24 @@ type Arena interface {
 	// Slot returns the descriptor that an engine needs to read the page in place.
 	Slot(r Ref, n uint32, sum uint64) paging.Slot
 
-	// Reclaim is like Durable.Reclaim, limited to space that the tenant may use.
+	// Reclaim is like Durable.Reclaim, limited to the tenant's own extents.
 	Reclaim(tenant string, bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool)
+
+	// TakeRecalled returns owners whose slots are in extents that the arena is taking back. The caller
+	// should free them. Those that it does not free are returned again later.
+	TakeRecalled() (owners []uint32)
+
+	// HeldBy returns the bytes of extents that are charged to a tenant.
+	HeldBy(tenant string) int64
+
+	// CheckQuotas returns paging.ErrInvalid if the arena cannot guarantee the quotas.
+	CheckQuotas(quotas map[string]int64) error
+
+	// SetQuotas replaces the list of tenants, unless CheckQuotas fails. A quota, in slot bytes, is
+	// both a limit and a guarantee. A tenant with quota 0 has no limit and a small guarantee, and an
+	// unlisted one has neither. Memory that tenants hold beyond their new shares is recalled when
+	// another needs it.
+	SetQuotas(quotas map[string]int64) error
 }
 
 // Record is a page found by Recover.

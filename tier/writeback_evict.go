@@ -23,7 +23,7 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 
 	unwritten := slices.Index(batch.refs, 0)
 	first := c.index.at(batch.owners[unwritten])
-	if fragmented && f.reclaimLocked(batch.driver, batch.pages[unwritten].Bytes, bytes, first.priority) {
+	if fragmented && f.reclaimLocked(batch.driver, batch.pages[unwritten].Bytes, bytes, first) {
 		return true
 	}
 
@@ -62,13 +62,22 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 	return shortage[batch.disk.num] < bytes
 }
 
-// reclaimLocked evicts the blocks that a driver selects to free slots for pages of one size.
-func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, maxPriority uint8) (evicted bool) {
+// reclaimLocked evicts the blocks that a driver selects to free slots for pages of one size. They
+// belong to the tenant that is writing, or to one that exceeds its quota by more.
+func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, writing *block) (evicted bool) {
 	c := f.catalog
+	writer := c.disk.shareOf(writing)
+	movable := func(owner uint32) bool {
+		if owner == 0 || !c.disk.evictable(c.index.at(owner)) {
+			return false
+		}
+		b := c.index.at(owner)
+		s := c.disk.shareOf(b)
+		return b.priority <= writing.priority && (s == writer || s.unguaranteed() > writer.unguaranteed())
+	}
+
 	for bytes > 0 {
-		owners, _ := driver.Reclaim(pageBytes, func(owner uint32) bool {
-			return owner != 0 && c.disk.evictable(c.index.at(owner)) && c.index.at(owner).priority <= maxPriority
-		})
+		owners, _ := driver.Reclaim(pageBytes, movable)
 		if len(owners) == 0 {
 			break
 		}
@@ -98,19 +107,24 @@ func (f *flusher) evictForQuotaLocked(s *share, bytes int64) bool {
 	return true
 }
 
-// donorLocked picks the tenant to evict from: the writer if it has its fair share of the disks, and
-// otherwise the largest user.
+// donorLocked picks the tenant to evict from. Quotas are guaranteed, so only what lies beyond them
+// counts: the writer evicts its own blocks if it has an equal share of that, and otherwise those of
+// the largest user.
 func (f *flusher) donorLocked(writer *share) *share {
 	var total, users int64
+	largest := writer
 	for _, s := range f.catalog.disk.shares {
-		total += s.stored()
-		if s.stored() > 0 || s == writer {
+		total += s.unguaranteed()
+		if s.unguaranteed() > 0 || s == writer {
 			users++
+		}
+		if s.unguaranteed() > largest.unguaranteed() {
+			largest = s
 		}
 	}
 
-	if writer.stored() >= total/users {
+	if writer.unguaranteed() >= total/users {
 		return writer
 	}
-	return f.catalog.disk.largestShare()
+	return largest
 }

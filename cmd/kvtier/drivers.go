@@ -38,7 +38,7 @@ func (d *drivers) openHBM(
 	c config.Config,
 	name config.Device,
 	log *slog.Logger,
-	added func(tenant string),
+	changed func(tenant string),
 ) (attach.HBM, error) {
 	device, err := doctor.OpenDevice(doctor.LocalHost(), name, int64(c.HBMBytes), log)
 	if err != nil {
@@ -49,7 +49,7 @@ func (d *drivers) openHBM(
 		Device:      device,
 		BudgetBytes: int64(c.HBMBytes),
 		Quotas:      map[string]int64{},
-		Added:       added,
+		Changed:     changed,
 		Logger:      log,
 	}
 
@@ -73,12 +73,12 @@ func (d *drivers) openRAM(
 	ctx context.Context,
 	c config.Config,
 	log *slog.Logger,
-	added func(tenant string),
+	changed func(tenant string),
 ) (attach.RAM, error) {
 	cfg := ram.Config{
 		BudgetBytes: int64(c.RAMBytes), Quotas: map[string]int64{}, HugePages: c.HugePages,
 		NUMANodes: c.NUMANodes, Topology: os.DirFS("/"),
-		FreeMemory: doctor.LocalHost().FreeMemory, Added: added, Logger: log,
+		FreeMemory: doctor.LocalHost().FreeMemory, Changed: changed, Logger: log,
 	}
 
 	if d.hbm != nil {

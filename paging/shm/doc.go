@@ -35,6 +35,8 @@
 //	                             (32 bits each) and size (64 bits); descriptors in SCM_RIGHTS
 //	3 ack      client to daemon  sequence, number of descriptors received
 //	4 done     client to daemon  no payload; the client's devices have stopped reading
+//	5 unmap    daemon to client  id of an empty extent to unmap (32 bits)
+//	6 unmapped client to daemon  that id, once the mapping and the descriptors are gone
 //
 // Methods are not safe for concurrent use unless documented otherwise.
 package shm

@@ -29,6 +29,12 @@ type Peer struct {
 // FDConn is one connection on the fd socket. One goroutine may receive (RecvHello, RecvExtents,
 // Wait) while others send.
 type FDConn struct {
+	// OnUnmap, if set, is called by RecvExtents when the daemon recalls an extent. The client answers
+	// with SendUnmapped.
+	OnUnmap func(paging.ExtentID)
+	// OnUnmapped, if set, is called by Wait with each such answer.
+	OnUnmapped func(paging.ExtentID)
+
 	conn *net.UnixConn
 	peer Peer
 
@@ -162,6 +168,17 @@ func (c *FDConn) sendExtents(ctx context.Context, extents []Extent) error {
 	return err
 }
 
+// SendUnmap asks the client to unmap an extent and close its descriptors. It is safe for concurrent
+// use.
+func (c *FDConn) SendUnmap(ctx context.Context, id paging.ExtentID) error {
+	return c.send(ctx, &frame{kind: frameUnmap, extent: id}, nil)
+}
+
+// SendUnmapped confirms that this process no longer has an extent. It is safe for concurrent use.
+func (c *FDConn) SendUnmapped(ctx context.Context, id paging.ExtentID) error {
+	return c.send(ctx, &frame{kind: frameUnmapped, extent: id}, nil)
+}
+
 // removeUnacked removes a frame from the unacknowledged list and returns its descriptor count, or 0
 // if it was not listed.
 func (c *FDConn) removeUnacked(seq uint32) uint32 {
@@ -183,6 +200,12 @@ func (c *FDConn) removeUnacked(seq uint32) uint32 {
 // connection only serves to signal that this process is alive.
 func (c *FDConn) RecvExtents(ctx context.Context) ([]Extent, error) {
 	f, fds, err := c.recv(ctx)
+	for err == nil && f.kind == frameUnmap && len(fds) == 0 {
+		if c.OnUnmap != nil {
+			c.OnUnmap(f.extent)
+		}
+		f, fds, err = c.recv(ctx)
+	}
 	if err != nil {
 		closeAll(ctx, fds)
 		return nil, err
@@ -215,6 +238,10 @@ func (c *FDConn) Wait(ctx context.Context, received func(Extent)) error {
 		f, fds, err := c.recv(ctx)
 		if err == nil && f.kind == frameDone && len(fds) == 0 {
 			c.finished = true
+			continue
+		}
+		if err == nil && f.kind == frameUnmapped && len(fds) == 0 && c.OnUnmapped != nil {
+			c.OnUnmapped(f.extent)
 			continue
 		}
 		if err == nil && received != nil && f.carriesRegions(fds) {

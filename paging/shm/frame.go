@@ -50,19 +50,22 @@ var frameMagic = [4]byte{'K', 'V', 'T', 'H'}
 type frameKind uint16
 
 const (
-	frameHello   frameKind = 1
-	frameExtents frameKind = 2
-	frameAck     frameKind = 3
-	frameDone    frameKind = 4
+	frameHello    frameKind = 1
+	frameExtents  frameKind = 2
+	frameAck      frameKind = 3
+	frameDone     frameKind = 4
+	frameUnmap    frameKind = 5
+	frameUnmapped frameKind = 6
 )
 
 // frame is one message on the fd socket. The kind determines which fields are set.
 type frame struct {
 	kind       frameKind
-	attachment AttachmentID // hello
-	seq        uint32       // extents, ack
-	extents    []Extent     // extents, without descriptors
-	count      uint32       // ack
+	attachment AttachmentID    // hello
+	seq        uint32          // extents, ack
+	extents    []Extent        // extents, without descriptors
+	count      uint32          // ack
+	extent     paging.ExtentID // unmap, unmapped
 }
 
 func appendFrame(b []byte, f *frame) []byte {
@@ -86,6 +89,8 @@ func appendFrame(b []byte, f *frame) []byte {
 	case frameAck:
 		b = le.AppendUint32(b, f.seq)
 		b = le.AppendUint32(b, f.count)
+	case frameUnmap, frameUnmapped:
+		b = le.AppendUint32(b, uint32(f.extent))
 	}
 	le.PutUint32(b[start-4:], uint32(len(b)-start))
 	return b
@@ -115,6 +120,8 @@ func decodeFrame(b []byte) (*frame, error) {
 	case f.kind == frameAck && len(p) == 8:
 		f.seq = le.Uint32(p)
 		f.count = le.Uint32(p[4:])
+	case (f.kind == frameUnmap || f.kind == frameUnmapped) && len(p) == 4:
+		f.extent = paging.ExtentID(le.Uint32(p))
 	case f.kind == frameDone && len(p) == 0:
 	case f.kind == frameExtents && len(p) >= 8:
 		return f, f.decodeExtents(p)

@@ -147,6 +147,7 @@ func (a *Attachment) Detach() {
 	a.namespaces = nil
 	for _, rsv := range reservations {
 		rsv.leaveRegion()
+		a.recordQuota().release(rsv.pages)
 	}
 	a.mu.Unlock()
 

@@ -16,11 +16,40 @@ type deviceStaging struct {
 	slots *paging.Allocator
 }
 
-// newDeviceStaging allocates up to wanted bytes, halving the size until it fits the HBM budget.
-func (p *memoryPool) newDeviceStaging(hbm HBM, wanted uint64) (deviceStaging, error) {
+// chargedMemory is device staging that counts against a tenant's share until it is closed.
+type chargedMemory struct {
+	tier.SharedMemory
+	release func()
+}
+
+// Close implements tier.SharedMemory.
+func (m chargedMemory) Close() error {
+	defer m.release()
+	return m.SharedMemory.Close()
+}
+
+// allocDeviceStaging allocates within the tenant's share, or returns paging.ErrNoSpace.
+func (p *memoryPool) allocDeviceStaging(hbm HBM, tenant string, bytes int64) (tier.SharedMemory, error) {
+	mem, err := hbm.NewStaging(bytes)
+	if err != nil {
+		return nil, err
+	}
+
+	// The device rounds the size up, so it is only known now.
+	limiter, charged := p.deviceLimiters[hbm], mem.Bytes()
+	if err := limiter.TryAcquire(tenant, charged); err != nil {
+		//nolint:errorlint // must not also match ErrUnavailable
+		return nil, errors.Join(fmt.Errorf("%v: %w", err, paging.ErrNoSpace), mem.Close())
+	}
+	return chargedMemory{mem, func() { limiter.Release(tenant, charged) }}, nil
+}
+
+// newDeviceStaging allocates up to wanted bytes, halving the size until it fits the tenant's share
+// of the HBM budget.
+func (p *memoryPool) newDeviceStaging(hbm HBM, tenant string, wanted uint64) (deviceStaging, error) {
 	bytes := int64(min(roundUpToUnit(wanted), 1<<46))
 	for {
-		mem, err := hbm.NewStaging(bytes)
+		mem, err := p.allocDeviceStaging(hbm, tenant, bytes)
 		if errors.Is(err, paging.ErrNoSpace) && bytes > paging.UnitBytes {
 			bytes = roundUpToUnit(bytes / 2)
 			continue

@@ -8,19 +8,20 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/tier/arena"
 )
 
-// mappableExtents returns all memory that the engine is allowed to map.
-func (a *Attachment) mappableExtents() []shm.Extent {
-	all := append(a.mgr.memory.ram.Extents(a.caller.Tenant), a.privateExtents()...)
+// newMappers returns a Mapper for each arena that the engine is allowed to map.
+func (a *Attachment) newMappers() []arena.Mapper {
+	mappers := []arena.Mapper{a.mgr.memory.ram.NewMapper(a.caller.Tenant)}
 	if a.hbm != nil {
-		all = append(all, a.hbm.Extents(a.caller.Tenant)...)
+		mappers = append(mappers, a.hbm.NewMapper(a.caller.Tenant))
 	}
-	return all
+	return mappers
 }
 
 // connectFD registers the attachment's only fd socket connection. The returned channel is signaled
-// whenever there may be new extents to send.
+// whenever there may be extents to send or recall.
 func (a *Attachment) connectFD() (<-chan struct{}, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -32,7 +33,6 @@ func (a *Attachment) connectFD() (<-chan struct{}, error) {
 		return nil, fmt.Errorf("attachment already has an fd socket connection: %w", paging.ErrInvalid)
 	}
 
-	a.addMappers(1)
 	a.wakeSender = make(chan struct{}, 1)
 	a.wakeSender <- struct{}{}
 	return a.wakeSender, nil
@@ -43,24 +43,15 @@ func (a *Attachment) disconnectFD() {
 	a.mu.Lock()
 	a.wakeSender = nil
 	a.mu.Unlock()
-	a.addMappers(-1)
 	a.endStream(errFDConnClosed)
 	a.maybeFree()
 }
 
-// extentsAdded wakes the descriptor sender, if there is one.
-func (a *Attachment) extentsAdded() {
+// extentsChanged wakes the descriptor sender, if there is one.
+func (a *Attachment) extentsChanged() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	wake(a.wakeSender)
-}
-
-// addMappers adjusts the arenas' count of processes that may map the tenant's memory.
-func (a *Attachment) addMappers(change int) {
-	a.mgr.memory.ram.AddMappers(a.caller.Tenant, change)
-	if a.hbm != nil {
-		a.hbm.AddMappers(a.caller.Tenant, change)
-	}
 }
 
 // deviceIdlePollInterval is how often fences are rechecked after the fd socket has closed.

@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/tier/arena"
 )
 
 const (
@@ -81,11 +82,18 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 		}
 	}
 
+	mappers := a.newMappers()
+	conn.OnUnmapped = func(id paging.ExtentID) {
+		for _, m := range mappers {
+			m.Unmapped(id)
+		}
+	}
+
 	ctx, cancel := context.WithCancel(a.ctx)
 	sent := make(chan struct{})
 	go func() {
 		defer close(sent)
-		s.sendExtentsLoop(ctx, a, conn, deliver)
+		s.sendExtentsLoop(ctx, a, conn, mappers, deliver)
 	}()
 
 	for {
@@ -104,6 +112,9 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 			err = a.awaitDeviceIdle(conn)
 		}
 		if err == nil {
+			for _, m := range mappers {
+				m.Close()
+			}
 			a.disconnectFD()
 		} else if s.ctx.Err() == nil {
 			// Without proof that the process has stopped reading, its slots must never be reused.
@@ -142,16 +153,22 @@ func (s *fdServer) handshake(conn *shm.FDConn) (*Attachment, <-chan struct{}, er
 	return a, deliver, err
 }
 
-// sendExtentsLoop sends new extents to the engine each time deliver is signaled.
-func (s *fdServer) sendExtentsLoop(ctx context.Context, a *Attachment, conn *shm.FDConn, deliver <-chan struct{}) {
-	sent := map[descriptorKey]bool{}
+// sendExtentsLoop updates the engine's extents each time deliver is signaled.
+func (s *fdServer) sendExtentsLoop(
+	ctx context.Context,
+	a *Attachment,
+	conn *shm.FDConn,
+	mappers []arena.Mapper,
+	deliver <-chan struct{},
+) {
+	sentPrivate := map[paging.ExtentID]bool{}
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-deliver:
 		}
-		if err := s.sendNewExtents(ctx, a, conn, sent); err != nil {
+		if err := s.sendUpdates(ctx, a, conn, mappers, sentPrivate); err != nil {
 			if ctx.Err() == nil {
 				a.endStream(fmt.Errorf("send descriptors: %w", err))
 			}
@@ -160,18 +177,14 @@ func (s *fdServer) sendExtentsLoop(ctx context.Context, a *Attachment, conn *shm
 	}
 }
 
-// descriptorKey identifies a sent descriptor. An HBM pool extent has two, of different kinds.
-type descriptorKey struct {
-	id   paging.ExtentID
-	kind shm.Kind
-}
-
-// sendNewExtents sends the descriptors not yet in have, then announces them on the Attach stream.
-func (s *fdServer) sendNewExtents(
+// sendUpdates asks the engine to unmap recalled extents. It also sends new descriptors, and then
+// announces those on the Attach stream.
+func (s *fdServer) sendUpdates(
 	ctx context.Context,
 	a *Attachment,
 	conn *shm.FDConn,
-	sent map[descriptorKey]bool,
+	mappers []arena.Mapper,
+	sentPrivate map[paging.ExtentID]bool,
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, sendTimeout)
 	defer cancel()
@@ -180,8 +193,18 @@ func (s *fdServer) sendNewExtents(
 	defer a.sendFDMu.Unlock()
 
 	var unsent []shm.Extent
-	for _, e := range a.mappableExtents() {
-		if !sent[descriptorKey{e.ID, e.Kind}] {
+	for _, m := range mappers {
+		added, recalled := m.Update()
+		unsent = append(unsent, added...)
+		for _, id := range recalled {
+			if err := conn.SendUnmap(ctx, id); err != nil {
+				return err
+			}
+		}
+	}
+	for _, e := range a.privateExtents() {
+		if !sentPrivate[e.ID] {
+			sentPrivate[e.ID] = true
 			unsent = append(unsent, e)
 		}
 	}
@@ -195,7 +218,6 @@ func (s *fdServer) sendNewExtents(
 
 	var added []*kvtierv1.Extent
 	for _, e := range unsent {
-		sent[descriptorKey{e.ID, e.Kind}] = true
 		if e.Kind != shm.KindPoolTable && e.Kind != shm.KindFences { // these hold no pages
 			added = append(added, &kvtierv1.Extent{Id: uint32(e.ID), Arena: arenaOf(e.Kind), Bytes: uint64(e.Bytes)})
 		}

@@ -179,7 +179,7 @@ func (a *Attachment) grantLease(
 		table:     table,
 		namespace: r.Namespace,
 		endBlock:  resolved.First + pages.Usable,
-		pages:     len(pages.Slots),
+		pages:     recordPages + len(pages.Slots),
 		bytes:     bytes,
 	}, ttl)
 	if err != nil && resp.AdoptToken != nil {
@@ -240,7 +240,7 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 		table:     table,
 		namespace: fetch.namespace,
 		endBlock:  fetch.first + fetch.usable,
-		pages:     table.rows() * parts.Len(),
+		pages:     recordPages + table.rows()*parts.Len(),
 		bytes:     table.pageBytes(),
 	}, a.mgr.cfg.LeaseTTL)
 	if err != nil {

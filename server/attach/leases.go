@@ -15,8 +15,25 @@ const maxLeases = 65536
 // costs about 50 bytes of bookkeeping even when the page itself is shared.
 const maxLeasedPages = 2 * paging.MaxCallPages
 
-// maxNodePages is the same limit for the whole node: about 3 GB of bookkeeping.
-const maxNodePages = 2 * maxLeasedPages
+// The node's records of leases, adopt tokens, reservations and prefetches are counted in pages too.
+// They may take about a fifth as much memory as the RAM tier, but between 100 MB and 3 GB.
+const (
+	ramBytesPerRecordPage = 256
+	minNodePages          = 1 << 21
+	maxNodePages          = 2 * maxLeasedPages
+
+	recordPages = 16 // the fixed cost of a record
+	rowPages    = 3  // the cost of a block in a reservation or prefetch
+)
+
+// nodePageLimit returns the node-wide limit on pages in records.
+func nodePageLimit(ramBytes int64) int64 {
+	return min(max(ramBytes/ramBytesPerRecordPage, minNodePages), maxNodePages)
+}
+
+// requestPages returns the cost of a reservation or prefetch. It is capped, so that even a small
+// node accepts the longest prompt.
+func requestPages(blocks int) int { return min(recordPages+rowPages*blocks, minNodePages/2) }
 
 // leaseQuota charges a tenant's leased pages against the node-wide limit. The zero value is
 // unlimited.
@@ -26,24 +43,29 @@ type leaseQuota struct {
 }
 
 // acquire charges pages to the tenant, or returns paging.ErrUnavailable without waiting.
-func (b *leaseQuota) acquire(pages int) error {
+func (b leaseQuota) acquire(pages int) error {
 	if b.limiter == nil {
 		return nil
 	}
 	if err := b.limiter.TryAcquire(b.tenant, int64(pages)); err != nil {
-		return fmt.Errorf("too many pages in leases and adopt tokens; release some: %w", err)
+		return fmt.Errorf("too many pages in leases, adopt tokens and reservations; release some: %w", err)
 	}
 	return nil
 }
 
 // release undoes acquire.
-func (b *leaseQuota) release(pages int) {
+func (b leaseQuota) release(pages int) {
 	if b.limiter != nil {
 		b.limiter.Release(b.tenant, int64(pages))
 	}
 }
 
-// AdmitFetch checks the size of a fetch. It charges a large one to the tenant's lease quota until
+// recordQuota returns the share of the node's records that belongs to the attachment's tenant.
+func (a *Attachment) recordQuota() leaseQuota {
+	return leaseQuota{a.mgr.groups.pageLimiter, a.caller.Tenant}
+}
+
+// AdmitFetch checks the size of a fetch. It charges a large one to the tenant until
 // done is called, because the slot table takes memory even if every block misses. It returns
 // paging.ErrInvalid or paging.ErrUnavailable.
 func (m *Manager) AdmitFetch(tenant string, blocks int, parts paging.PartSet) (done func(), err error) {
@@ -55,7 +77,7 @@ func (m *Manager) AdmitFetch(tenant string, blocks int, parts paging.PartSet) (d
 	}
 
 	pages := blocks * parts.Len()
-	quota := leaseQuota{limiter: m.groups.pageLimiter, tenant: tenant}
+	quota := leaseQuota{limiter: m.fetchLimiter, tenant: tenant}
 	if err := quota.acquire(pages); err != nil {
 		return nil, err
 	}

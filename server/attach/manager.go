@@ -48,27 +48,30 @@ type Manager struct {
 	cancel      context.CancelFunc
 	workers     sync.WaitGroup
 
-	attachments    registry
-	groups         groupTable
-	memory         memoryPool
-	prefetchBudget prefetchBudget
-	fdServer       fdServer
-	counters       counters
-	lastID         atomic.Uint64
+	attachments     registry
+	groups          groupTable
+	memory          memoryPool
+	fetchLimiter    *auth.FairLimiter // pages in the slot tables of large running fetches
+	prefetchLimiter *auth.FairLimiter // bytes that prefetches have in flight
+	fdServer        fdServer
+	counters        counters
+	lastID          atomic.Uint64
 }
 
 // NewManager returns a Manager. The caller must call Sweep periodically, and Close before closing
 // the tiers.
 func NewManager(o Options) *Manager {
 	maxAttachments := int64(o.Config.MaxAttachments)
+	recordLimit := nodePageLimit(int64(o.Config.RAMBytes))
 	m := &Manager{
-		cfg:            o.Config,
-		log:            o.Logger,
-		hier:           o.Hierarchy,
-		devices:        o.Devices,
-		attachments:    registry{limiter: o.Accounts.NewLimiter(maxAttachments), byID: map[ID]*Attachment{}},
-		groups:         groupTable{pageLimiter: o.Accounts.NewLimiter(maxNodePages)},
-		prefetchBudget: prefetchBudget{limit: int64(o.Config.PrefetchBytes)},
+		cfg:             o.Config,
+		log:             o.Logger,
+		hier:            o.Hierarchy,
+		devices:         o.Devices,
+		attachments:     registry{limiter: o.Accounts.NewLimiter(maxAttachments), byID: map[ID]*Attachment{}},
+		groups:          groupTable{pageLimiter: o.Accounts.NewLimiter(recordLimit)},
+		fetchLimiter:    o.Accounts.NewLimiter(max(recordLimit, paging.MaxCallPages)),
+		prefetchLimiter: o.Accounts.NewLimiter(int64(o.Config.PrefetchBytes)),
 		memory: memoryPool{
 			ram:            o.RAM,
 			log:            o.Logger,
@@ -77,6 +80,13 @@ func NewManager(o Options) *Manager {
 			defaultStaging: int64(o.Config.StagingBytes),
 			maxStaging:     roundUpToUnit(int64(o.Config.MaxStagingBytes())),
 		},
+	}
+
+	m.memory.deviceLimiters = map[HBM]*auth.FairLimiter{}
+	for _, d := range o.Devices {
+		if d.HBM != nil {
+			m.memory.deviceLimiters[d.HBM] = o.Accounts.NewLimiter(d.HBM.StagingAvailable())
+		}
 	}
 
 	m.ctx, m.cancel = context.WithCancel(context.Background())
@@ -159,7 +169,7 @@ func (m *Manager) Attach(
 	a.autoStaging = hello.GetStagingBytes() == 0
 	err = a.growStagingUpTo(ctx, m.memory.initialStagingSize(caller.Tenant, hello.GetStagingBytes()), paging.UnitBytes)
 	if err == nil && a.hbm != nil && hello.GetDeviceStagingBytes() > 0 {
-		a.device, err = m.memory.newDeviceStaging(a.hbm, hello.GetDeviceStagingBytes())
+		a.device, err = m.memory.newDeviceStaging(a.hbm, caller.Tenant, hello.GetDeviceStagingBytes())
 	}
 	if err == nil && hello.GetFences() {
 		err = a.fences.open(m.memory.nextExtentID())
@@ -263,11 +273,11 @@ func (m *Manager) ChargeStaging(tenant string, bytes int64) (release func(), err
 	return func() { m.memory.releaseRAM(tenant, bytes) }, nil
 }
 
-// ExtentsAdded sends a tenant's new arena memory to its engines.
-func (m *Manager) ExtentsAdded(tenant string) {
+// ExtentsChanged sends a tenant's new arena memory to its engines, and recalls retired memory.
+func (m *Manager) ExtentsChanged(tenant string) {
 	for _, a := range m.attachments.all() {
 		if a.caller.Tenant == tenant {
-			a.extentsAdded()
+			a.extentsChanged()
 		}
 	}
 }

@@ -7,20 +7,17 @@ import (
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/arena"
 )
 
 // Mappable is an arena whose memory engines can map.
 type Mappable interface {
-	// Extents returns a tenant's memory. The descriptors stay valid while the tenant has a connected
-	// process. An HBM extent is two descriptors: its generation table, then its memory.
-	Extents(tenant string) []shm.Extent
-	// AddMappers adjusts the number of processes that may have mapped a tenant's memory. While it is
-	// positive, that memory is not reassigned to another tenant.
-	AddMappers(tenant string, change int)
+	// NewMapper tracks the memory that is sent to one process of a tenant. An HBM extent is two
+	// descriptors: its generation table, then its memory.
+	NewMapper(tenant string) arena.Mapper
 }
 
 // RAM is the driver of the RAM tier.
@@ -45,6 +42,8 @@ type HBM interface {
 	Pool() tier.Pool
 	// NewStaging allocates engine-writable memory within the budget, or returns paging.ErrNoSpace.
 	NewStaging(bytes int64) (tier.SharedMemory, error)
+	// StagingAvailable returns how many bytes NewStaging can currently allocate.
+	StagingAvailable() int64
 	// NewRegion imports memory exported by an engine. The caller keeps ownership of f.
 	NewRegion(f *os.File, bytes int64) (tier.SharedMemory, error)
 }
@@ -54,8 +53,9 @@ type HBM interface {
 type memoryPool struct {
 	ram            RAM
 	log            *slog.Logger
-	stagingLimiter *auth.FairLimiter // bytes of the RAM budget used outside the arena
-	stagingBudget  int64             // the total of stagingLimiter
+	stagingLimiter *auth.FairLimiter         // bytes of the RAM budget used outside the arena
+	stagingBudget  int64                     // the total of stagingLimiter
+	deviceLimiters map[HBM]*auth.FairLimiter // bytes of device staging
 	defaultStaging int64
 	maxStaging     int64 // per attachment
 	extentCount    atomic.Uint32
@@ -79,11 +79,11 @@ func (a *Attachment) describeArenas() []*kvtierv1.Arena {
 
 	pool := device.HBM.Pool()
 	onDevice := func(id uint32) *kvtierv1.Arena {
-		arena := &kvtierv1.Arena{Id: id, Device: pool.Driver, DeviceName: pool.Name, SlotAlignBytes: paging.UnitBytes}
+		described := &kvtierv1.Arena{Id: id, Device: pool.Driver, DeviceName: pool.Name, SlotAlignBytes: paging.UnitBytes}
 		if pool.UUID != ([16]byte{}) {
-			arena.DeviceUuid = pool.UUID[:]
+			described.DeviceUuid = pool.UUID[:]
 		}
-		return arena
+		return described
 	}
 
 	hbm := onDevice(poolArena)

@@ -10,6 +10,9 @@ import (
 	"github.com/kvtier/kvtier/server/sessions"
 )
 
+// maxAnnouncedExtents limits the announcements kept for an engine that is not reading its stream.
+const maxAnnouncedExtents = 1 << 14
+
 // outbox buffers notifications for an engine until its stream handler sends them. Its size is
 // bounded even if the engine stops reading.
 type outbox struct {
@@ -37,6 +40,7 @@ func (o *outbox) addExtents(extents []*kvtierv1.Extent) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.extents = append(o.extents, extents...)
+	o.extents = o.extents[max(0, len(o.extents)-maxAnnouncedExtents):]
 	wake(o.signal)
 }
 

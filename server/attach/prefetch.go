@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"fmt"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -42,19 +41,32 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	// Take a share of the node's budget for prefetched pages in flight. It limits how many blocks load
 	// at a time, not how many the request covers.
 	blockBytes := meanBlockBytes(layout, req.Parts, len(req.Hashes))
-	budget := &a.mgr.prefetchBudget
-	blocks := budget.acquireUpTo(min(len(req.Hashes), int(budget.limit/4/blockBytes)+1), blockBytes)
+	budget, tenant := a.mgr.prefetchLimiter, a.caller.Tenant
+	wanted := min(int64(len(req.Hashes)), int64(a.mgr.cfg.PrefetchBytes)/4/blockBytes+1)
+	blocks := int(min(wanted, budget.Available(tenant)/blockBytes))
 	resp := &kvtierv1.PrefetchResponse{
 		RequestedBlocks: uint32(len(req.Hashes)),
 		RefusedBlocks:   uint32(len(req.Hashes)),
 	}
-	if blocks == 0 {
-		return resp, nil
+	if blocks == 0 || budget.TryAcquire(tenant, int64(blocks)*blockBytes) != nil {
+		return resp, nil //nolint:nilerr // refusing a prefetch is not an error
 	}
 
 	req.MaxLoadingBytes = int64(blocks) * blockBytes
 	unused := int64(blocks) * blockBytes
-	defer func() { budget.release(unused) }()
+	defer func() { budget.Release(tenant, unused) }()
+
+	// The request itself is kept in memory until it has loaded.
+	quota, pages := a.recordQuota(), requestPages(len(req.Hashes))
+	if quota.acquire(pages) != nil {
+		return resp, nil //nolint:nilerr // as above
+	}
+	loading := false
+	defer func() {
+		if !loading {
+			quota.release(pages)
+		}
+	}()
 
 	handle, err := a.startPrefetch(req, layout)
 	if err != nil {
@@ -77,9 +89,11 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	// The admitted blocks stay charged to the budget until they have been loaded.
 	inFlight := int64(min(handle.admitted, blocks)) * blockBytes
 	unused -= inFlight
+	loading = true
 	a.mgr.workers.Go(func() {
 		a.prefetches.trackProgress(ctx, p, a.outbox.signal)
-		budget.release(inFlight)
+		budget.Release(tenant, inFlight)
+		quota.release(pages)
 	})
 
 	resp.Ticket = ticket
@@ -173,25 +187,6 @@ func (a *Attachment) CancelPrefetch(ticket uint64) {
 		p.stop()
 	}
 }
-
-// prefetchBudget limits the bytes that all prefetches of a node have in flight.
-type prefetchBudget struct {
-	limit int64
-	used  atomic.Int64
-}
-
-// acquireUpTo charges as many of the blocks as fit and returns their number.
-func (b *prefetchBudget) acquireUpTo(blocks int, blockBytes int64) int {
-	for {
-		used := b.used.Load()
-		fit := min(int64(blocks), max(0, b.limit-used)/blockBytes)
-		if b.used.CompareAndSwap(used, used+fit*blockBytes) {
-			return int(fit)
-		}
-	}
-}
-
-func (b *prefetchBudget) release(bytes int64) { b.used.Add(-bytes) }
 
 // prefetch is one ticket. The hierarchy pins its pages until they are used or the deadline passes.
 type prefetch struct {

@@ -25,6 +25,7 @@ type reservation struct {
 	rows       []reservationRow
 	open       int // rows not yet committed or aborted
 	space      *tier.Reservation
+	pages      int      // charged to the tenant's records while it is in Attachment.reservations
 	onDevice   bool     // staged in device memory
 	region     *region  // region that already holds the pages; nil if they are staged
 	blocks     []uint32 // region block for each block hash
@@ -191,7 +192,7 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 		return nil, err
 	}
 
-	rsv := &reservation{parts: req.Parts, deadline: r.Deadline}
+	rsv := &reservation{parts: req.Parts, deadline: r.Deadline, pages: requestPages(len(req.Hashes))}
 	if err := a.acquireSource(rsv, r); err != nil {
 		return nil, err
 	}
@@ -278,6 +279,10 @@ func (a *Attachment) openReservation(
 			token.Short(), paging.ErrInvalid)
 	}
 
+	if err := a.recordQuota().acquire(rsv.pages); err != nil {
+		return nil, err
+	}
+
 	// After the first row that does not fit, return all later rows too: a chain with a gap cannot
 	// be used as a prefix.
 	full := false
@@ -302,6 +307,7 @@ func (a *Attachment) openReservation(
 
 	if len(rsv.rows) == 0 {
 		rsv.space.Abort()
+		a.recordQuota().release(rsv.pages)
 		return nil, nil
 	}
 
@@ -511,9 +517,14 @@ func (a *Attachment) finishRowsLocked(token ID, rsv *reservation, rows []uint32)
 		rsv.space.Abort() // does not affect committed rows
 		rsv.leaveRegion()
 		if a.reservations[token] == rsv {
-			delete(a.reservations, token)
+			a.removeReservationLocked(token, rsv)
 		}
 	}
+}
+
+func (a *Attachment) removeReservationLocked(token ID, rsv *reservation) {
+	delete(a.reservations, token)
+	a.recordQuota().release(rsv.pages)
 }
 
 // Abort discards the uncommitted rows of a reservation. Unknown tokens are ignored.
@@ -521,7 +532,7 @@ func (a *Attachment) Abort(token ID) {
 	a.mu.Lock()
 	rsv, ok := a.reservations[token]
 	if ok {
-		delete(a.reservations, token)
+		a.removeReservationLocked(token, rsv)
 		a.finishRowsLocked(token, rsv, rsv.openRows())
 	}
 	a.mu.Unlock()

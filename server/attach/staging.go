@@ -192,7 +192,7 @@ func (a *Attachment) growStaging(ctx context.Context, bytes int64) error {
 		a.mgr.memory.freeStaging([]stagingExtent{e})
 		return err
 	}
-	a.extentsAdded()
+	a.extentsChanged()
 	return nil
 }
 

@@ -442,6 +442,32 @@ func TestLostNodeIsRemoved(t *testing.T) {
 	})
 }
 
+// The leader's refusal of a forwarded command is final.
+func TestRefusedCommandIsNotRetried(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		huge := tiertest.Namespace(8)
+		huge.Salt = make([]byte, 1<<20)
+		for _, m := range tc.Nodes {
+			for _, c := range []*kvtierv1.DirectoryCommand{dirstate.PutNamespaceCommand(huge), {}} {
+				_, err := m.Cluster.Directory().Propose(t.Context(), c)
+				if !errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrUnavailable) {
+					t.Errorf("got %v, want only ErrInvalid", err)
+				}
+			}
+		}
+
+		// Nor does a refused namespace hold up the next one.
+		next := tiertest.Namespace(9)
+		tc.Nodes[1].Cluster.Announce(huge)
+		tc.Nodes[1].Cluster.Announce(next)
+		tc.Eventually(time.Second, "the next namespace is announced", func() (known bool) {
+			tc.Nodes[1].Cluster.Directory().Read(func(s *dirstate.State) { _, known = s.Namespace(next.ID()) })
+			return known
+		})
+	})
+}
+
 // A namespace expires a day after its last announcement. An announcement that fails without a
 // quorum is retried.
 func TestNamespaceExpiry(t *testing.T) {

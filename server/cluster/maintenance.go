@@ -30,7 +30,8 @@ type announcer struct {
 	pending chan *paging.Namespace
 	next    time.Time // when to renew all namespaces
 
-	lastCheck time.Time // last check for namespaces missing from the directory
+	lastCheck   time.Time // last check for namespaces missing from the directory
+	lastWarning time.Time
 }
 
 // scheduleRetry moves the next full announcement forward to at most delay from now.
@@ -49,8 +50,9 @@ func (n *Node) Announce(ns *paging.Namespace) {
 	}
 }
 
-// maintenanceLoop runs periodic work until Close.
-func (n *Node) maintenanceLoop() {
+// announceLoop announces namespaces until Close. There may be tens of thousands, so it is separate
+// from the leader's tasks.
+func (n *Node) announceLoop() {
 	tick := time.NewTicker(maintenanceInterval)
 	defer tick.Stop()
 
@@ -59,18 +61,31 @@ func (n *Node) maintenanceLoop() {
 		case <-n.ctx.Done():
 			return
 		case ns := <-n.announcer.pending:
-			if !n.announce(ns) {
+			if n.announce(ns) != nil {
 				n.announcer.scheduleRetry(time.Now(), announceRetryDelay)
 			}
 		case now := <-tick.C:
-			if !now.Before(n.announcer.next) ||
-				(now.Sub(n.announcer.lastCheck) >= namespaceScanInterval && n.hasUnannounced()) {
+			renew := !now.Before(n.announcer.next)
+			if renew {
 				n.announcer.next = now.Add(announceInterval)
-				if !n.announceAll() {
-					n.announcer.scheduleRetry(time.Now(), announceRetryDelay)
-				}
 			}
+			if (renew || now.Sub(n.announcer.lastCheck) >= namespaceScanInterval) && n.announceAll(renew) != nil {
+				n.announcer.scheduleRetry(time.Now(), announceRetryDelay)
+			}
+		}
+	}
+}
 
+// maintenanceLoop runs the leader's periodic work until Close.
+func (n *Node) maintenanceLoop() {
+	tick := time.NewTicker(maintenanceInterval)
+	defer tick.Stop()
+
+	for {
+		select {
+		case <-n.ctx.Done():
+			return
+		case now := <-tick.C:
 			if leader, ok := n.Directory().Leader(); ok && leader == n.cfg.ID {
 				n.runLeaderTasks(now)
 			}
@@ -84,39 +99,43 @@ func (n *Node) propose(c *kvtierv1.DirectoryCommand) (dirstate.Result, error) {
 	return n.Directory().Propose(ctx, c)
 }
 
-func (n *Node) announce(ns *paging.Namespace) bool {
-	r, err := n.propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_PutNamespace{
-		PutNamespace: &kvtierv1.PutNamespace{Namespace: paging.EncodeNamespace(ns)}}})
-	if err != nil || r != dirstate.OK {
-		if n.ctx.Err() == nil && !errors.Is(err, paging.ErrUnavailable) {
-			n.log.Warn("failed to announce namespace", "namespace", ns.ID().Short(), "result", r.String(), "err", err)
-		}
-		return false
+// announce publishes a namespace. It returns an error only if trying again could help: a refusal is
+// logged instead, and must not hold up other namespaces.
+func (n *Node) announce(ns *paging.Namespace) (err error) {
+	var admitted bool
+	n.Directory().Read(func(s *dirstate.State) { admitted = s.AdmitsNamespace(ns) })
+
+	result := dirstate.Full
+	if admitted {
+		result, err = n.propose(dirstate.PutNamespaceCommand(ns))
 	}
-	return true
+	if errors.Is(err, paging.ErrUnavailable) || errors.Is(err, paging.ErrClosed) {
+		return err
+	}
+
+	if now := time.Now(); result != dirstate.OK && now.Sub(n.announcer.lastWarning) >= namespaceScanInterval {
+		n.announcer.lastWarning = now
+		n.log.Warn("the directory refused a namespace, which cannot have sessions; its tenant may have too many",
+			"namespace", ns.ID().Short(), "tenant", ns.Tenant, "result", result.String(), "err", err)
+	}
+	return nil
 }
 
-// hasUnannounced reports whether a local namespace is missing from the directory, for example after
-// a clock jump expired it.
-func (n *Node) hasUnannounced() (found bool) {
+// announceAll announces the local namespaces that are missing from the directory, for example after
+// a clock jump expired them. With renew, it announces the others too.
+func (n *Node) announceAll(renew bool) error {
 	n.announcer.lastCheck = time.Now()
-	all := n.tier.Load().Namespaces()
-	n.Directory().Read(func(s *dirstate.State) {
-		for _, ns := range all {
-			_, known := s.Namespace(ns.ID())
-			found = found || !known
-		}
-	})
-	return found
-}
-
-func (n *Node) announceAll() bool {
 	for _, ns := range n.tier.Load().Namespaces() {
-		if !n.announce(ns) {
-			return false
+		id, known := ns.ID(), false
+		n.Directory().Read(func(s *dirstate.State) { _, known = s.Namespace(id) })
+		if known && !renew {
+			continue
+		}
+		if err := n.announce(ns); err != nil {
+			return err
 		}
 	}
-	return true
+	return nil
 }
 
 // runLeaderTasks updates node states and removes expired namespaces.

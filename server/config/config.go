@@ -100,9 +100,9 @@ type Tenant struct {
 	Name      string     `yaml:"name" help:"1 to 64 letters, digits, '-', '_' or '.'"`
 	UIDs      []uint32   `yaml:"uids" help:"local users that act as this tenant on the Unix socket"`
 	Tokens    []Token    `yaml:"tokens" help:"bearer tokens of this tenant"`
-	RAMBytes  units.Size `yaml:"ram" help:"quota in the RAM tier (default: unlimited)"`
-	NVMeBytes units.Size `yaml:"nvme" help:"quota on all disks together (default: unlimited)"`
-	HBMBytes  units.Size `yaml:"hbm" help:"quota in the HBM of each device (default: unlimited)"`
+	RAMBytes  units.Size `yaml:"ram" help:"RAM that is guaranteed to the tenant, and its limit (default: a fair share of the rest)"`
+	NVMeBytes units.Size `yaml:"nvme" help:"the same for all disks together"`
+	HBMBytes  units.Size `yaml:"hbm" help:"the same for the HBM of each device"`
 }
 
 // Token is a bearer token.
@@ -147,6 +147,19 @@ const (
 
 // MaxStagingBytes returns the staging limit of one attachment.
 func (c *Config) MaxStagingBytes() units.Size { return c.RAMBytes / stagingDivisor }
+
+// Quotas returns every tenant's share of the tiers.
+func (c *Config) Quotas() map[string]tier.Quota {
+	quotas := make(map[string]tier.Quota, len(c.Tenants))
+	for _, t := range c.Tenants {
+		quotas[t.Name] = tier.Quota{
+			RAMBytes:    int64(t.RAMBytes),
+			DiskBytes:   int64(t.NVMeBytes),
+			DeviceBytes: int64(t.HBMBytes),
+		}
+	}
+	return quotas
+}
 
 // DiskPaths returns the directory of each disk: NVMeDirs, or else one under Dir. It is empty without
 // an NVMe tier.

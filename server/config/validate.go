@@ -370,8 +370,8 @@ func (c *Config) validateTenants(p *problems) {
 		if t.HBMBytes < 0 || t.HBMBytes > c.HBMBytes {
 			p.add(at+".hbm", "%v is more than hbm, %v", t.HBMBytes, c.HBMBytes)
 		}
-		if t.NVMeBytes < 0 || t.NVMeBytes > c.NVMeBytes {
-			p.add(at+".nvme", "%v is more than nvme, %v", t.NVMeBytes, c.NVMeBytes)
+		if t.NVMeBytes < 0 || t.NVMeBytes > c.TotalDiskBytes() {
+			p.add(at+".nvme", "%v is more than nvme, %v", t.NVMeBytes, c.TotalDiskBytes())
 		}
 	}
 }

@@ -28,6 +28,9 @@ type Directory struct {
 	// One permit per goroutine that is waiting for Raft.
 	slots chan struct{}
 
+	// Each tenant's share of the proposals that start here, and of those that this node commits.
+	nodeGate, leaderGate proposalGate
+
 	current  atomic.Pointer[replica]
 	readable atomic.Pointer[fsm]    // see readableFSM
 	stalled  atomic.Pointer[string] // why the replica is isolated, if it is
@@ -48,6 +51,8 @@ func Open(cfg Config) (*Directory, error) {
 	}
 
 	d := &Directory{cfg: cfg, log: cfg.Logger, slots: make(chan struct{}, maxProposals), feed: newSessionFeed()}
+	d.nodeGate.contendedLimit = contendedOnNode
+	d.leaderGate.contendedLimit = contendedOnLeader
 	d.retiring.wake = make(chan struct{}, 1)
 	d.retiring.nodes = map[placement.NodeID]*retirement{}
 	d.ctx, d.cancel = context.WithCancel(context.Background())

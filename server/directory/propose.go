@@ -29,7 +29,8 @@ const (
 // is unknown. To make that safe, it sets a request ID on c unless c has one or is sequenced.
 //
 // It returns paging.ErrUnavailable if there is no quorum or ctx ends. The command may then still
-// take effect.
+// take effect. A command that the leader can never accept fails at once, with paging.ErrInvalid or
+// paging.ErrIncompatible.
 func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (dirstate.Result, error) {
 	if !sequenced(c) && len(c.GetRequestId()) == 0 {
 		c.RequestId = make([]byte, len(dirstate.RequestID{}))
@@ -41,8 +42,18 @@ func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (
 		return dirstate.Invalid, fmt.Errorf("directory command: %w", err)
 	}
 
+	if err := checkCommandSize(b); err != nil {
+		return dirstate.Invalid, err
+	}
+
 	ctx, cancel := withDeadline(ctx)
 	defer cancel()
+
+	leave, err := d.nodeGate.enter(ctx, tenantOf(c))
+	if err != nil {
+		return dirstate.Invalid, err
+	}
+	defer leave()
 
 	start := time.Now()
 	delays := backoff.ExponentialBackOff{InitialInterval: minRetryDelay, Multiplier: 2, MaxInterval: maxRetryDelay}
@@ -104,6 +115,9 @@ func (d *Directory) propose(ctx context.Context, command []byte) (dirstate.Resul
 	}
 	if leader != d.cfg.ID {
 		r, err := d.cfg.Peers.Forward(ctx, leader, command)
+		if errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrIncompatible) {
+			return dirstate.Invalid, fmt.Errorf("leader %s refused the command: %w", leader.Short(), err)
+		}
 		if err != nil {
 			return dirstate.Invalid, fmt.Errorf("forward to leader %s: %w: %w",
 				leader.Short(), err, paging.ErrUnavailable)
@@ -113,12 +127,19 @@ func (d *Directory) propose(ctx context.Context, command []byte) (dirstate.Resul
 	return d.ProposeHere(ctx, command)
 }
 
+func checkCommandSize(command []byte) error {
+	if len(command) > maxCommandBytes {
+		return fmt.Errorf("directory command of %d bytes, more than %d: %w",
+			len(command), maxCommandBytes, paging.ErrInvalid)
+	}
+	return nil
+}
+
 // ProposeHere timestamps and commits an encoded command. It returns paging.ErrUnavailable unless
 // this node is the leader.
 func (d *Directory) ProposeHere(ctx context.Context, command []byte) (dirstate.Result, error) {
-	if len(command) > maxCommandBytes {
-		return dirstate.Invalid, fmt.Errorf("directory command of %d bytes, more than %d: %w",
-			len(command), maxCommandBytes, paging.ErrInvalid)
+	if err := checkCommandSize(command); err != nil {
+		return dirstate.Invalid, err
 	}
 
 	if reason := d.Stalled(); reason != "" {
@@ -129,6 +150,12 @@ func (d *Directory) ProposeHere(ctx context.Context, command []byte) (dirstate.R
 	if err := proto.Unmarshal(command, &c); err != nil || c.GetCommand() == nil {
 		return dirstate.Invalid, fmt.Errorf("malformed or unknown directory command: %w", paging.ErrInvalid)
 	}
+
+	leave, err := d.leaderGate.enter(ctx, tenantOf(&c))
+	if err != nil {
+		return dirstate.Invalid, err
+	}
+	defer leave()
 
 	r := d.current.Load()
 	if r.raft.State() != raft.Leader { // only the leader may advance the clock

@@ -404,6 +404,8 @@ var (
 	)
 	tenantDesc = prometheus.NewDesc("kvtier_tenant_bytes", "Slot bytes used by a tenant in a tier.",
 		[]string{"tenant", "tier"}, nil)
+	tenantHeldDesc = prometheus.NewDesc("kvtier_tenant_ram_held_bytes",
+		"RAM charged to a tenant, including recalled memory that it has not unmapped.", []string{"tenant"}, nil)
 	migrationsDesc = prometheus.NewDesc("kvtier_sessions_migrations_total",
 		"Finished outgoing session migrations, by outcome.", []string{"outcome"}, nil)
 	portRefusedDesc = prometheus.NewDesc("kvtier_peer_port_refused_total", "Peer connections refused, by reason.",
@@ -422,7 +424,8 @@ func (e *exporter) Describe(ch chan<- *prometheus.Desc) {
 	}
 	for _, d := range []*prometheus.Desc{
 		hitBlocksDesc, hitTokensDesc, evictedBlocksDesc, missesDesc, transferPagesDesc, transferBytesDesc,
-		usageDesc, readyDesc, deviceBytesDesc, deviceReadyDesc, tenantDesc, migrationsDesc, portRefusedDesc, infoDesc,
+		usageDesc, readyDesc, deviceBytesDesc, deviceReadyDesc, tenantDesc, tenantHeldDesc, migrationsDesc,
+		portRefusedDesc, infoDesc,
 	} {
 		ch <- d
 	}
@@ -493,6 +496,7 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 
 	for _, t := range e.monitor.Hierarchy.Tenants() {
 		gauge(tenantDesc, float64(t.RAMBytes), t.Tenant, "ram")
+		gauge(tenantHeldDesc, float64(t.RAMHeldBytes), t.Tenant)
 		gauge(tenantDesc, float64(t.DiskBytes), t.Tenant, "nvme")
 		if m.HBM != nil {
 			gauge(tenantDesc, float64(t.DeviceBytes), t.Tenant, "hbm")

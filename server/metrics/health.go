@@ -38,12 +38,16 @@ func (m *Monitor) tierProblems() (out []string) {
 	check := func(t paging.Tier, u tier.Usage) {
 		if u.State == tier.Bypass {
 			out = append(out, fmt.Sprintf("tier %v is bypassed: %s", t, u.Reason))
+		} else if u.Impaired {
+			out = append(out, fmt.Sprintf("tier %v: %s", t, u.Reason))
 		}
 	}
 
 	for _, d := range m.Devices {
 		if u := d.Usage(); u.State == tier.Bypass && m.Devices.HasHBM() {
 			out = append(out, fmt.Sprintf("tier hbm is bypassed on device %v: %s", d, u.Reason))
+		} else if u.Impaired {
+			out = append(out, fmt.Sprintf("tier hbm on device %v: %s", d, u.Reason))
 		}
 	}
 

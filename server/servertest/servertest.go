@@ -81,7 +81,7 @@ func (d *drivers) openHBM(
 	cfg config.Config,
 	name config.Device,
 	log *slog.Logger,
-	added func(string),
+	changed func(string),
 ) (attach.HBM, error) {
 	device, err := host.Open(
 		host.Config{Ordinal: name.Ordinal, MemoryBytes: int64(cfg.HBMBytes) + 1<<20, PageSum: paging.Checksum},
@@ -89,8 +89,13 @@ func (d *drivers) openHBM(
 	if err != nil {
 		return nil, err
 	}
+
+	quotas := map[string]int64{}
+	for _, t := range cfg.Tenants {
+		quotas[t.Name] = int64(t.HBMBytes)
+	}
 	arena, err := hbm.Open(ctx,
-		hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log})
+		hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Quotas: quotas, Changed: changed, Logger: log})
 	if err != nil {
 		return nil, errors.Join(err, device.Close())
 	}
@@ -102,7 +107,7 @@ func (d *drivers) openRAM(
 	ctx context.Context,
 	cfg config.Config,
 	log *slog.Logger,
-	added func(string),
+	changed func(string),
 ) (attach.RAM, error) {
 	quotas := map[string]int64{}
 	for _, t := range cfg.Tenants {
@@ -113,7 +118,7 @@ func (d *drivers) openRAM(
 		BudgetBytes: int64(cfg.RAMBytes),
 		Quotas:      quotas,
 		HugePages:   cfg.HugePages,
-		Added:       added,
+		Changed:     changed,
 		Logger:      log,
 	}
 

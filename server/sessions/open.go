@@ -154,7 +154,10 @@ func (s *Service) create(
 			return s.sessionLimitError(req.GetSession())
 		case dirstate.Unknown: // the namespace, or this node, is not in the directory yet
 			if !announced {
-				s.cluster.Announce(known)
+				if err := s.announce(ctx, known); err != nil {
+					return fmt.Errorf("session %q: %w", req.GetSession(), err)
+				}
+				continue
 			}
 
 			select {
@@ -167,6 +170,22 @@ func (s *Service) create(
 			return err
 		}
 	}
+}
+
+// announce adds a namespace to the directory. The node's background announcements will not do,
+// because they may be queued behind those of another tenant.
+func (s *Service) announce(ctx context.Context, ns *paging.Namespace) error {
+	result, err := s.records.directory().Propose(ctx, dirstate.PutNamespaceCommand(ns))
+	switch {
+	case err != nil:
+		return err
+	case result == dirstate.Full:
+		return fmt.Errorf("tenant %q has used up its share of the cluster's namespaces; "+
+			"use fewer salts and layouts, or wait for unused ones to expire: %w", ns.Tenant, paging.ErrOverQuota)
+	case result != dirstate.OK:
+		return fmt.Errorf("the directory rejected the namespace (%v): %w", result, paging.ErrInvalid)
+	}
+	return nil
 }
 
 // sessionLimitError explains why the directory refused a new session on this node.

@@ -33,12 +33,15 @@ type Config[M Memory] struct {
 
 	// BudgetBytes is the hard limit on extents plus staging.
 	BudgetBytes int64
-	// ExtentBytes is the size of each extent.
+	// ExtentBytes is the size of the largest extent.
 	ExtentBytes int64
+	// FixedSize gives every extent that size. Otherwise they shrink as tenants are added.
+	FixedSize bool
+	// TableBytes returns Memory.FirstOffset for an extent size. It is optional (default: 0).
+	TableBytes func(extentBytes int64) int64
 	// ReservedBytes is the part of the budget kept for staging.
 	ReservedBytes int64
-	// Quotas limits each tenant's slot bytes. Tenants with a quota are guaranteed one extent.
-	// Unlisted tenants, and those with 0, are unlimited.
+	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
 
 	// NUMANodes lists the nodes that the extents are assigned to in turn. It is optional.
@@ -46,117 +49,93 @@ type Config[M Memory] struct {
 	// Creators is the number of extents created concurrently (default: 1).
 	Creators int
 
-	// Create allocates an extent and may be slow. poolIndex is unique among live extents and less
-	// than the planned extent count.
-	Create func(ctx context.Context, poolIndex, numaNode int) (M, error)
+	// Create allocates an extent and may be slow.
+	Create func(ctx context.Context, bytes int64, numaNode int) (M, error)
 	// Check returns an error if the machine cannot spare the given bytes. It runs before each
 	// Create.
 	Check func(bytes int64) error
-	// ID derives an extent's public id from its sequence number and pool index.
+	// ID derives an extent's public id from its sequence number and its pool index, which is
+	// unique among live extents. With FixedSize, it is less than the extent count at full size.
 	ID func(number uint32, poolIndex int) paging.ExtentID
-	// Descriptors returns what to send to an engine for an extent, in order.
+	// Descriptors returns what to send to an engine for an extent, in order. The pages are in the
+	// last one.
 	Descriptors func(id paging.ExtentID, m M) []shm.Extent
 
-	// Added is called, without locks held, after a tenant receives an extent. It is optional.
-	Added  func(tenant string)
-	Logger *slog.Logger
+	// Changed is called, without locks held, when a tenant's Mappers have an update. It is optional.
+	Changed func(tenant string)
+	Logger  *slog.Logger
 }
 
 // Arena manages a tier's extents and slots. It implements all of tier.Arena except access to the
 // bytes, and is safe for concurrent use.
 type Arena[M Memory] struct {
 	// Immutable.
-	cfg     Config[M]
-	planned int   // extent count at full size
-	first   int64 // offset of the first slot of an extent
-	cancel  context.CancelFunc
-	workers sync.WaitGroup
-	grow    chan struct{} // wakes growLoop
-	notify  chan struct{} // wakes notifyLoop
+	cfg      Config[M]
+	capacity int64 // the part of the budget for extents
+	cancel   context.CancelFunc
+	workers  sync.WaitGroup
+	grow     chan struct{} // wakes growLoop
+	release  chan struct{} // wakes releaseLoop
+	notify   chan struct{} // wakes notifyLoop
 
 	table atomic.Pointer[[]*extent[M]] // indexed by number; copy-on-write, so hits need no lock
 
 	mu struct {
 		sync.Mutex
-		closed       bool
-		next         uint32
-		poolIndexes  []bool       // pool indexes in use
-		extents      int          // includes retired extents and those being created
-		live         int          // extents that can hold pages
-		pool         []*extent[M] // not assigned to a tenant
-		retired      []*extent[M] // waiting to be unmapped
-		tenants      map[string]*tenant[M]
+		closed      bool
+		sequence    uint32 // of the newest extent
+		poolIndexes []bool // pool indexes in use
+		allocated   int64  // bytes of all extents, from before creation until they are free
+		creating    int64  // the part of allocated that is being created
+		grown       bool   // the budget has been filled once
+		growError   string // why growth is paused
+
+		spareBytes int64        // size of new spares
+		spares     []*extent[M] // not assigned to a tenant
+		recalled   []*extent[M] // draining, retired or closed
+
+		tenants  []*tenant[M]
+		byName   map[string]*tenant[M]
+		requests []*tenant[M] // waiting for growLoop to create their pending extent
+		toNotify map[string]bool
+
 		stagingBytes int64
-		growError    string // why growth is paused
-		toNotify     map[string]bool
 	}
 }
 
-// extent is one contiguous allocation.
-type extent[M Memory] struct {
-	number    uint32
-	id        paging.ExtentID
-	poolIndex int
-	node      int // index into Config.NUMANodes
-	mem       M
-	gens      shm.Generations
-	tenant    *tenant[M] // current or last owner, or nil; guarded by Arena.mu
-	slots     int        // allocated slots; guarded by Arena.mu
-}
-
-// allocator returns the allocator of an extent that belongs to a tenant.
-func (e *extent[M]) allocator() *paging.Allocator { return e.tenant.allocs[e.node] }
-
-// tenant holds one tenant's extents. Guarded by Arena.mu.
-type tenant[M Memory] struct {
-	name        string
-	quota       int64
-	allocs      []*paging.Allocator // one per NUMA node
-	used        int64               // bytes of slots in use
-	extents     []*extent[M]
-	mappers     int  // processes that may have its extents mapped
-	nextReclaim int  // index into allocs
-	needsExtent bool // asked for an extent and has not received one
-}
-
-// allocAnywhere allocates in the tenant's extents on any NUMA node.
-func (t *tenant[M]) allocAnywhere(bytes, owner uint32) (paging.Location, bool) {
-	for _, alloc := range t.allocs {
-		if p, ok := alloc.Alloc(uint64(bytes), owner); ok {
-			return p, true
-		}
-	}
-	return paging.Location{}, false
-}
-
-// Open creates the first extent and continues with the others in the background. It fails if Check
-// rejects the whole budget or Create fails.
+// Open creates the first extent and continues with the others in the background. It fails if
+// CheckQuotas rejects the quotas, Check rejects the whole budget, or Create fails.
 func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	if len(cfg.NUMANodes) == 0 {
 		cfg.NUMANodes = []int{tier.AnyNUMANode}
 	}
 
-	a := &Arena[M]{cfg: cfg, planned: int((cfg.BudgetBytes - cfg.ReservedBytes) / cfg.ExtentBytes),
-		grow: make(chan struct{}, 1), notify: make(chan struct{}, 1)}
-	a.mu.tenants = map[string]*tenant[M]{}
-	a.mu.toNotify = map[string]bool{}
-	a.mu.next = 1
-	a.mu.poolIndexes = make([]bool, a.planned)
-	for name := range cfg.Quotas {
-		a.tenantLocked(name)
+	a := &Arena[M]{
+		cfg:      cfg,
+		capacity: cfg.BudgetBytes - cfg.ReservedBytes,
+		grow:     make(chan struct{}, 1),
+		release:  make(chan struct{}, 1),
+		notify:   make(chan struct{}, 1),
 	}
-
+	if cfg.FixedSize || len(cfg.Quotas) == 0 {
+		a.capacity -= a.capacity % cfg.ExtentBytes // staging gets the remainder
+	}
+	a.capacity -= a.capacity % paging.UnitBytes
+	a.mu.spareBytes = cfg.ExtentBytes
+	a.mu.byName = map[string]*tenant[M]{}
+	a.mu.toNotify = map[string]bool{}
 	a.table.Store(&[]*extent[M]{nil})
+
+	if err := a.SetQuotas(cfg.Quotas); err != nil {
+		return nil, err
+	}
 	if err := cfg.Check(cfg.BudgetBytes); err != nil {
 		return nil, err
 	}
-
-	a.mu.extents = 1
-	if err := a.create(ctx); err != nil {
+	if err := a.create(ctx, a.startCreateLocked(a.mu.spareBytes, nil)); err != nil {
 		return nil, err
 	}
 
-	a.first = (*a.table.Load())[1].mem.FirstOffset()
 	growing, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	a.cancel = cancel
 
@@ -164,6 +143,7 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	for range max(cfg.Creators, 1) {
 		a.workers.Go(func() { a.growLoop(growing) })
 	}
+	a.workers.Go(func() { a.releaseLoop(growing) })
 	a.workers.Go(func() { a.notifyLoop(growing) })
 	return a, nil
 }
@@ -172,7 +152,7 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 func (a *Arena[M]) Kind() paging.Tier { return a.cfg.Kind }
 
 // MaxPageBytes returns the largest page that fits in an extent.
-func (a *Arena[M]) MaxPageBytes() int64 { return a.cfg.ExtentBytes - a.first }
+func (a *Arena[M]) MaxPageBytes() int64 { return a.slotSpace(a.cfg.ExtentBytes) }
 
 // refOf packs the extent number (high 32 bits) and the offset in units (low 32 bits). Extents are
 // numbered from 1, so a ref is never 0.
@@ -215,63 +195,59 @@ func (e *extent[M]) incrementGenerations(offset uint64, bytes int64) {
 	}
 }
 
-func (a *Arena[M]) tenantLocked(name string) *tenant[M] {
-	t := a.mu.tenants[name]
-	if t == nil {
-		t = &tenant[M]{name: name, quota: a.cfg.Quotas[name]}
-		for range a.cfg.NUMANodes {
-			t.allocs = append(t.allocs, paging.NewAllocator())
-		}
-		a.mu.tenants[name] = t
-	}
-	return t
-}
-
 func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) (paging.Location, error) {
 	size := SlotSize(bytes)
 	if t.quota > 0 && t.used+size > t.quota {
 		return paging.Location{}, paging.ErrOverQuota
 	}
-
 	if int64(bytes) > a.MaxPageBytes() {
-		return paging.Location{}, paging.ErrNoSpace
+		return paging.Location{}, tier.ErrPageTooLarge
 	}
 
-	p, ok := a.allocOnNodeLocked(t, bytes, owner, numaNode)
+	// Try the preferred NUMA node, then the tenant's other extents, then any spare.
+	var p paging.Location
+	ok := false
+	if node := slices.Index(a.cfg.NUMANodes, numaNode); node >= 0 && len(a.cfg.NUMANodes) > 1 {
+		local := t.allocs[node : node+1]
+		p, ok = a.allocInLocked(local, bytes, owner)
+		if !ok && a.assignSpareLocked(t, size, node) {
+			p, ok = a.allocInLocked(local, bytes, owner)
+		}
+	}
 	if !ok {
-		p, ok = t.allocAnywhere(bytes, owner)
+		p, ok = a.allocInLocked(t.allocs, bytes, owner)
 	}
-	if !ok && a.requestExtentLocked(t) {
-		p, ok = t.allocAnywhere(bytes, owner)
-	}
-	if !ok && a.growingForLocked(t) {
-		return paging.Location{}, tier.ErrGrowing
+	if !ok && a.assignSpareLocked(t, size, tier.AnyNUMANode) {
+		p, ok = a.allocInLocked(t.allocs, bytes, owner)
 	}
 	if !ok {
-		return paging.Location{}, paging.ErrNoSpace
+		return paging.Location{}, a.requestExtentLocked(t, size)
 	}
 
 	t.used += size
-	(*a.table.Load())[p.Extent].slots++
 	return p, nil
 }
 
-// allocOnNodeLocked allocates on one NUMA node, if the arena spans it and others.
-func (a *Arena[M]) allocOnNodeLocked(t *tenant[M], bytes, owner uint32, numaNode int) (paging.Location, bool) {
-	node := slices.Index(a.cfg.NUMANodes, numaNode)
-	if node < 0 || len(a.cfg.NUMANodes) == 1 {
-		return paging.Location{}, false
-	}
-	if p, ok := t.allocs[node].Alloc(uint64(bytes), owner); ok {
-		return p, true
-	}
+// allocInLocked allocates a slot from the first of allocs that has one in an extent in service.
+func (a *Arena[M]) allocInLocked(allocs []*paging.Allocator, bytes, owner uint32) (paging.Location, bool) {
+	for _, alloc := range allocs {
+		for {
+			p, ok := alloc.Alloc(uint64(bytes), owner)
+			if !ok {
+				break
+			}
 
-	// Locality alone does not justify more extents than the tenant's quota can fill.
-	coversQuota := t.quota > 0 && int64(len(t.extents))*a.cfg.ExtentBytes >= t.quota
-	if coversQuota || !a.assignExtentLocked(t, func(e *extent[M]) bool { return e.node == node }) {
-		return paging.Location{}, false
+			e := (*a.table.Load())[p.Extent]
+			if e.state == inService {
+				e.slots++
+				return p, true
+			}
+			alloc.SetOwner(p, 0)
+			e.parked = append(e.parked, p)
+			e.parkedBytes += int64(bytes)
+		}
 	}
-	return t.allocs[node].Alloc(uint64(bytes), owner)
+	return paging.Location{}, false
 }
 
 // Free implements tier.Tier.
@@ -294,8 +270,8 @@ func (a *Arena[M]) freeLocked(r tier.Ref) {
 	e.tenant.used -= int64(e.allocator().SlotSize(p))
 	e.allocator().Free(p)
 	e.slots--
-	if e.slots == 0 {
-		a.recycleLocked()
+	if e.slots == 0 && e.state == draining {
+		a.retireLocked(e)
 	}
 }
 
@@ -318,16 +294,24 @@ func (a *Arena[M]) Usage() tier.Usage {
 		return u
 	}
 
-	tables := int64(a.mu.extents) * a.first
-	u.HeldBytes = int64(a.mu.extents)*a.cfg.ExtentBytes + a.mu.stagingBytes
-	u.Growing = a.mu.live < a.planned
-	u.UsedBytes = tables + a.mu.stagingBytes
+	if unreturned := a.unreturnedLocked(); unreturned != "" && u.Reason == "" {
+		u.Reason, u.Impaired = unreturned, true
+	}
+
+	u.Growing = !a.mu.grown
+	u.HeldBytes = a.mu.allocated + a.mu.stagingBytes
+	u.UsedBytes = a.mu.stagingBytes
+	for _, e := range *a.table.Load() {
+		if e != nil {
+			u.UsedBytes += e.size - a.slotSpace(e.size)
+			u.PageBytes -= e.parkedBytes
+			u.Pages += int64(e.slots)
+		}
+	}
 	for _, t := range a.mu.tenants {
+		u.UsedBytes += t.used
 		for _, alloc := range t.allocs {
-			s := alloc.Usage()
-			u.UsedBytes += int64(s.UsedBytes)
-			u.PageBytes += int64(s.PageBytes)
-			u.Pages += int64(s.Slots)
+			u.PageBytes += int64(alloc.Usage().PageBytes)
 		}
 	}
 	return u
@@ -350,14 +334,13 @@ func (a *Arena[M]) Stop() {
 // idempotent.
 func (a *Arena[M]) Close() error {
 	a.mu.Lock()
-	all := slices.Concat(*a.table.Load(), a.mu.retired)
+	all := *a.table.Load()
 	a.table.Store(&[]*extent[M]{nil})
-	a.mu.retired = nil
 	a.mu.Unlock()
 
 	var errs []error
 	for _, e := range all {
-		if e != nil {
+		if e != nil && e.state != closed {
 			if err := e.mem.Close(); err != nil {
 				errs = append(errs, fmt.Errorf("close extent %d: %w", e.id, err))
 			}

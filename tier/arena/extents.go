@@ -1,7 +1,6 @@
 package arena
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -9,85 +8,186 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // growRetryInterval is the delay before retrying a failed extent allocation.
 const growRetryInterval = 5 * time.Second
 
-// create allocates one extent, which the caller has already counted in mu.extents.
-func (a *Arena[M]) create(ctx context.Context) error {
-	a.mu.Lock()
-	poolIndex := slices.Index(a.mu.poolIndexes, false) // that count guarantees a free index
+// maxSequence keeps the ids of RAM extents below those of HBM and staging.
+const maxSequence = 1<<30 - 1
+
+// extentState is the lifecycle stage of an extent; the package comment describes the last three.
+type extentState uint8
+
+const (
+	spare extentState = iota
+	inService
+	draining
+	retired
+	closed
+)
+
+// extent is one contiguous allocation.
+type extent[M Memory] struct {
+	// Immutable.
+	id        paging.ExtentID
+	poolIndex int
+	node      int // index into Config.NUMANodes
+	size      int64
+	mem       M
+	gens      shm.Generations
+
+	// Guarded by Arena.mu.
+	state   extentState
+	tenant  *tenant[M] // nil for a spare, and then set once
+	slots   int        // allocated slots
+	mappers int        // processes that have not confirmed unmapping it
+	shared  bool       // a process has received its descriptor
+	recall[M]
+}
+
+// number identifies the extent in refs and allocators. Unlike the id, it is reused.
+func (e *extent[M]) number() paging.ExtentID { return paging.ExtentID(e.poolIndex + 1) }
+
+// allocator returns the allocator of an extent that belongs to a tenant.
+func (e *extent[M]) allocator() *paging.Allocator { return e.tenant.allocs[e.node] }
+
+// growStep is one slow operation of growLoop. The zero value means that there is nothing to do.
+type growStep[M Memory] struct {
+	discard   *extent[M] // a spare to free
+	bytes     int64      // or the size of an extent to create
+	poolIndex int
+	tenant    *tenant[M] // who gets it; nil for a spare
+}
+
+// nextStepLocked serves the tenants that wait for an extent, in order, and then fills the budget
+// with spares.
+func (a *Arena[M]) nextStepLocked() growStep[M] {
+	for len(a.mu.requests) > 0 {
+		t := a.mu.requests[0]
+		i := slices.IndexFunc(a.mu.spares, func(e *extent[M]) bool { return e.size == t.pending })
+		switch {
+		case i >= 0:
+			a.mu.requests = a.mu.requests[1:]
+			t.pending = 0
+			a.assignLocked(a.takeSpareLocked(i), t)
+		case a.mu.allocated+t.pending <= a.capacity:
+			a.mu.requests = a.mu.requests[1:]
+			return a.startCreateLocked(t.pending, t)
+		case len(a.mu.spares) > 0:
+			e := a.takeSpareLocked(len(a.mu.spares) - 1)
+			e.state = closed
+			return growStep[M]{discard: e}
+		default:
+			return growStep[M]{} // the memory is in a spare that is being created or freed
+		}
+	}
+
+	if a.mu.allocated+a.mu.spareBytes <= a.capacity {
+		return a.startCreateLocked(a.mu.spareBytes, nil)
+	}
+	return growStep[M]{}
+}
+
+// startCreateLocked charges a new extent to the budget.
+func (a *Arena[M]) startCreateLocked(bytes int64, t *tenant[M]) growStep[M] {
+	poolIndex := slices.Index(a.mu.poolIndexes, false)
+	if poolIndex < 0 {
+		poolIndex = len(a.mu.poolIndexes)
+		a.mu.poolIndexes = append(a.mu.poolIndexes, false)
+	}
+
 	a.mu.poolIndexes[poolIndex] = true
-	creating := min(a.mu.extents-a.mu.live, max(a.cfg.Creators, 1))
+	a.mu.allocated += bytes
+	a.mu.creating += bytes
+	return growStep[M]{bytes: bytes, poolIndex: poolIndex, tenant: t}
+}
+
+// create allocates the extent that startCreateLocked has charged.
+func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
+	// The extents that are being created concurrently draw on the same free memory.
+	a.mu.Lock()
+	creating := a.mu.creating
 	a.mu.Unlock()
 
-	// The extents that are being created concurrently draw on the same free memory.
 	var m M
-	node := poolIndex % len(a.cfg.NUMANodes)
-	err := a.cfg.Check(int64(creating) * a.cfg.ExtentBytes)
+	node := step.poolIndex % len(a.cfg.NUMANodes)
+	err := a.cfg.Check(creating)
 	if err == nil {
-		m, err = a.cfg.Create(ctx, poolIndex, a.cfg.NUMANodes[node])
+		m, err = a.cfg.Create(ctx, step.bytes, a.cfg.NUMANodes[node])
 	}
 
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
+	a.mu.creating -= step.bytes
+	if step.tenant != nil {
+		step.tenant.pending = 0
+	}
 	if err != nil {
-		a.mu.extents--
-		a.mu.poolIndexes[poolIndex] = false
+		a.mu.allocated -= step.bytes
+		a.mu.poolIndexes[step.poolIndex] = false
 		return err
 	}
 
+	a.mu.sequence = a.mu.sequence%maxSequence + 1
 	e := &extent[M]{
-		number:    a.mu.next,
-		id:        a.cfg.ID(a.mu.next, poolIndex),
-		poolIndex: poolIndex,
+		id:        a.cfg.ID(a.mu.sequence, step.poolIndex),
+		poolIndex: step.poolIndex,
 		node:      node,
+		size:      step.bytes,
 		mem:       m,
 		gens:      m.Generations(),
 	}
-
-	a.mu.next++
-	a.mu.live++
-	table := slices.Clone(*a.table.Load())
-	table = append(table, e)
-	a.table.Store(&table)
-	a.mu.pool = append(a.mu.pool, e)
+	a.setTableLocked(e.number(), e)
 	a.mu.growError = ""
+	a.mu.grown = a.mu.grown || a.mu.allocated-a.mu.creating+a.mu.spareBytes > a.capacity
+
+	if step.tenant != nil {
+		a.assignLocked(e, step.tenant)
+	} else {
+		a.mu.spares = append(a.mu.spares, e)
+	}
 	return nil
 }
 
-// growLoop creates extents up to the budget and replaces retired ones.
+func (a *Arena[M]) setTableLocked(number paging.ExtentID, e *extent[M]) {
+	table := make([]*extent[M], len(a.mu.poolIndexes)+1)
+	copy(table, *a.table.Load())
+	table[number] = e
+	a.table.Store(&table)
+}
+
+// growLoop creates extents up to the budget and replaces recalled ones.
 func (a *Arena[M]) growLoop(ctx context.Context) {
 	for ctx.Err() == nil {
-		a.unmapRetired()
 		a.mu.Lock()
-		a.recycleLocked()
-		want := a.mu.extents < a.planned
-		if want {
-			a.mu.extents++
-		}
+		step := a.nextStepLocked()
 		a.mu.Unlock()
 
-		var pause <-chan time.Time
-		if want {
-			err := a.create(ctx)
-			if err == nil {
-				continue
+		switch {
+		case step.discard != nil:
+			a.closeMemory(step.discard)
+			a.mu.Lock()
+			a.forgetLocked(step.discard)
+			a.mu.Unlock()
+		case step.bytes > 0:
+			wake(a.grow) // there may be work for another creator
+			if err := a.create(ctx, step); err != nil {
+				a.pauseGrowth(ctx, err)
 			}
-			a.growFailed(ctx, err)
-			pause = time.After(growRetryInterval)
-		}
-
-		select {
-		case <-pause:
-		case <-a.grow:
-		case <-ctx.Done():
+		default:
+			select {
+			case <-a.grow:
+			case <-ctx.Done():
+			}
 		}
 	}
 }
 
-func (a *Arena[M]) growFailed(ctx context.Context, err error) {
+// pauseGrowth reports a failed allocation and waits until it is time to retry.
+func (a *Arena[M]) pauseGrowth(ctx context.Context, err error) {
 	a.mu.Lock()
 	repeated := a.mu.growError == err.Error()
 	a.mu.growError = err.Error()
@@ -95,71 +195,91 @@ func (a *Arena[M]) growFailed(ctx context.Context, err error) {
 	if !repeated && ctx.Err() == nil {
 		a.cfg.Logger.Warn(a.cfg.Name+" cannot grow", "error", err)
 	}
+
+	select {
+	case <-time.After(growRetryInterval):
+	case <-ctx.Done():
+	}
 }
 
-// requestExtentLocked gives a tenant that is out of space any extent from the pool. If there is
-// none, it tries to have another tenant's empty extent replaced.
-func (a *Arena[M]) requestExtentLocked(t *tenant[M]) bool {
-	if a.assignExtentLocked(t, func(*extent[M]) bool { return true }) {
-		return true
+// requestExtentLocked has an extent created or recalled for a tenant that no spare suits. It returns
+// the error for Alloc.
+func (a *Arena[M]) requestExtentLocked(t *tenant[M], slot int64) error {
+	now := time.Now()
+	if t.pending == 0 {
+		t.pending = a.nextExtentBytesLocked(t, slot, a.roomLocked(t))
+		if t.pending == 0 {
+			return a.recallForLocked(t, slot, now)
+		}
+		t.wanted = 0
+		a.mu.requests = append(a.mu.requests, t)
+		wake(a.grow)
 	}
 
-	t.needsExtent = true
-	if a.mayTakeExtentLocked(t) {
-		a.recycleLocked()
+	// A tenant that grows at another's expense does not stall for every extent.
+	switch {
+	case a.mu.growError != "":
+		return paging.ErrNoSpace
+	case !t.waitUntil.IsZero() && now.After(t.waitUntil):
+		return tier.ErrRecalling
 	}
-	return false
+	return tier.ErrGrowing
 }
 
-// assignExtentLocked gives a tenant a suitable extent from the pool, if one is available to it.
-func (a *Arena[M]) assignExtentLocked(t *tenant[M], suitable func(*extent[M]) bool) bool {
-	// Only the tenant's own former extent or a fresh one will do. Others must be replaced first.
-	i := slices.IndexFunc(
-		a.mu.pool,
-		func(e *extent[M]) bool { return (e.tenant == t || e.tenant == nil) && suitable(e) },
-	)
-	if i < 0 || !a.mayTakeExtentLocked(t) {
+// assignSpareLocked gives a tenant a spare for slots of the given size, if one suits it and it has
+// room. node is an index into Config.NUMANodes, or tier.AnyNUMANode.
+func (a *Arena[M]) assignSpareLocked(t *tenant[M], slot int64, node int) bool {
+	if len(a.mu.spares) == 0 {
 		return false
 	}
 
-	e := a.mu.pool[i]
-	if t.allocs[e.node].AddExtent(
-		paging.ExtentID(e.number),
-		uint64(a.first),
-		uint64(a.cfg.ExtentBytes-a.first),
-	) != nil {
-		return false // unreachable: extent numbers are unique
+	limit := min(a.roomLocked(t), a.mu.spareBytes)
+	i := slices.IndexFunc(a.mu.spares, func(e *extent[M]) bool {
+		return e.size <= limit && (node == tier.AnyNUMANode || e.node == node) && a.suits(t, e.size, slot)
+	})
+	if i >= 0 {
+		a.assignLocked(a.takeSpareLocked(i), t)
 	}
+	return i >= 0
+}
 
-	a.mu.pool = slices.Delete(a.mu.pool, i, i+1)
-	e.tenant = t
+func (a *Arena[M]) takeSpareLocked(i int) *extent[M] {
+	e := a.mu.spares[i]
+	a.mu.spares = slices.Delete(a.mu.spares, i, i+1)
+	return e
+}
+
+// assignLocked gives a tenant an extent that nobody has had before.
+func (a *Arena[M]) assignLocked(e *extent[M], t *tenant[M]) {
+	e.tenant, e.state = t, inService
+	first := e.mem.FirstOffset()
+	_ = e.allocator().AddExtent(e.number(), uint64(first), uint64(e.size-first)) // numbers are unique
+
 	t.extents = append(t.extents, e)
-	t.needsExtent = false
-	a.mu.toNotify[t.name] = true
-	wake(a.notify)
-	return true
+	t.held += e.size
+	t.wanted, t.waitUntil = 0, time.Time{}
+	a.notifyLocked(t)
 }
 
-// mayTakeExtentLocked reports whether t can take another extent and still leave those that are
-// guaranteed to other tenants.
-func (a *Arena[M]) mayTakeExtentLocked(t *tenant[M]) bool {
-	unassigned := len(a.mu.pool) + a.planned - a.mu.live
-	return len(t.extents) == 0 || unassigned > a.owedLocked(t)
-}
-
-// growingForLocked reports whether an extent that t may take is being created.
-func (a *Arena[M]) growingForLocked(t *tenant[M]) bool {
-	return a.mu.live < a.planned && a.mu.growError == "" && a.mayTakeExtentLocked(t)
-}
-
-// owedLocked returns the number of other tenants that have a quota but no extent yet.
-func (a *Arena[M]) owedLocked(t *tenant[M]) (n int) {
-	for name := range a.cfg.Quotas {
-		if x := a.mu.tenants[name]; x != t && len(x.extents) == 0 {
-			n++
-		}
+// closeMemory unmaps an extent, which is slow.
+func (a *Arena[M]) closeMemory(e *extent[M]) {
+	if err := e.mem.Close(); err != nil {
+		a.cfg.Logger.Warn("failed to unmap extent", "extent", uint32(e.id), "error", err)
 	}
-	return n
+}
+
+// forgetLocked returns the memory of a closed extent to the budget.
+func (a *Arena[M]) forgetLocked(e *extent[M]) {
+	if e.tenant != nil {
+		e.tenant.held -= e.size
+		e.recipient.wantedUntil = time.Now().Add(claimTimeout)
+		a.mu.recalled = slices.DeleteFunc(a.mu.recalled, func(x *extent[M]) bool { return x == e })
+	}
+
+	a.setTableLocked(e.number(), nil)
+	a.mu.poolIndexes[e.poolIndex] = false
+	a.mu.allocated -= e.size
+	wake(a.grow)
 }
 
 func wake(c chan struct{}) {
@@ -169,95 +289,12 @@ func wake(c chan struct{}) {
 	}
 }
 
-// recycleLocked retires empty extents of other tenants while a tenant needs one, so that growLoop
-// can replace them. Extents that may still be mapped stay, because closing them would free no
-// memory.
-func (a *Arena[M]) recycleLocked() {
-	for _, t := range a.mu.tenants {
-		if !t.needsExtent {
-			continue
-		}
-		if e := a.spareLocked(t); e != nil {
-			a.retireLocked(e)
-		}
-	}
+func (a *Arena[M]) notifyLocked(t *tenant[M]) {
+	a.mu.toNotify[t.name] = true
+	wake(a.notify)
 }
 
-// spareLocked returns another tenant's empty extent that can be replaced for t, or nil.
-func (a *Arena[M]) spareLocked(t *tenant[M]) *extent[M] {
-	if a.mu.extents-len(a.mu.retired) < a.planned {
-		return nil // a new extent is already coming
-	}
-
-	for _, e := range a.mu.pool {
-		if e.tenant != nil && e.tenant != t && e.tenant.mappers == 0 {
-			return e
-		}
-	}
-
-	for _, x := range a.mu.tenants {
-		if x == t || x.mappers > 0 || len(x.extents) <= a.shareLocked() {
-			continue
-		}
-		if i := slices.IndexFunc(x.extents, func(e *extent[M]) bool { return e.slots == 0 }); i >= 0 {
-			return x.extents[i]
-		}
-	}
-	return nil
-}
-
-// shareLocked returns an active tenant's fair share, in extents.
-func (a *Arena[M]) shareLocked() int {
-	n := 0
-	for _, t := range a.mu.tenants {
-		if len(t.extents) > 0 || t.needsExtent {
-			n++
-		}
-	}
-	return a.planned / max(1, n)
-}
-
-// retireLocked takes an empty extent out of service. Unmapping is slow, so growLoop does it.
-func (a *Arena[M]) retireLocked(e *extent[M]) {
-	if i := slices.Index(a.mu.pool, e); i >= 0 {
-		a.mu.pool = slices.Delete(a.mu.pool, i, i+1)
-	} else if e.allocator().RemoveExtent(paging.ExtentID(e.number)) != nil {
-		return // unreachable: the extent is empty
-	} else {
-		e.tenant.extents = slices.DeleteFunc(e.tenant.extents, func(x *extent[M]) bool { return x == e })
-	}
-
-	table := slices.Clone(*a.table.Load())
-	table[e.number] = nil
-	a.table.Store(&table)
-	a.mu.live--
-	a.mu.retired = append(a.mu.retired, e)
-	wake(a.grow)
-}
-
-// unmapRetired frees the retired extents.
-func (a *Arena[M]) unmapRetired() {
-	a.mu.Lock()
-	retired := a.mu.retired
-	a.mu.retired = nil
-	a.mu.Unlock()
-
-	for _, e := range retired {
-		if err := e.mem.Close(); err != nil {
-			a.cfg.Logger.Warn("failed to unmap extent", "extent", uint32(e.id), "error", err)
-		}
-	}
-
-	a.mu.Lock()
-	defer a.mu.Unlock()
-
-	a.mu.extents -= len(retired)
-	for _, e := range retired {
-		a.mu.poolIndexes[e.poolIndex] = false
-	}
-}
-
-// notifyLoop calls Config.Added for tenants that received extents.
+// notifyLoop calls Config.Changed for tenants whose extents have changed.
 func (a *Arena[M]) notifyLoop(ctx context.Context) {
 	for {
 		select {
@@ -272,44 +309,10 @@ func (a *Arena[M]) notifyLoop(ctx context.Context) {
 		a.mu.Unlock()
 
 		for tenant := range tenants {
-			if a.cfg.Added != nil {
-				a.cfg.Added(tenant)
+			if a.cfg.Changed != nil {
+				a.cfg.Changed(tenant)
 			}
 		}
-	}
-}
-
-// Extents returns a tenant's extents in ascending id order. The arena owns the descriptors, which
-// stay valid until Close.
-func (a *Arena[M]) Extents(name string) []shm.Extent {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-
-	t := a.mu.tenants[name]
-	if t == nil || a.mu.closed {
-		return nil
-	}
-
-	list := make([]shm.Extent, 0, len(t.extents))
-	for _, e := range t.extents {
-		list = append(list, a.cfg.Descriptors(e.id, e.mem)...)
-	}
-	slices.SortStableFunc(list, func(x, y shm.Extent) int { return cmp.Compare(x.ID, y.ID) })
-	return list
-}
-
-// AddMappers adds delta to the number of processes that may have a tenant's extents mapped. While
-// there are any, its extents are not recycled.
-func (a *Arena[M]) AddMappers(name string, delta int) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.mu.closed {
-		return
-	}
-	t := a.tenantLocked(name)
-	t.mappers += delta
-	if t.mappers == 0 {
-		a.recycleLocked()
 	}
 }
 
@@ -336,7 +339,7 @@ func (a *Arena[M]) StagingAvailable() int64 {
 }
 
 func (a *Arena[M]) stagingAvailableLocked() int64 {
-	return a.cfg.BudgetBytes - int64(a.planned)*a.cfg.ExtentBytes - a.mu.stagingBytes
+	return a.cfg.BudgetBytes - a.capacity - a.mu.stagingBytes
 }
 
 // ReleaseStaging undoes ReserveStaging.
@@ -344,81 +347,4 @@ func (a *Arena[M]) ReleaseStaging(bytes int64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.mu.stagingBytes -= bytes
-}
-
-// Reclaim implements tier.Arena.
-func (a *Arena[M]) Reclaim(name string, bytes uint32, movable func(owner uint32) bool) ([]uint32, bool) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-
-	if a.mu.closed {
-		return nil, false
-	}
-
-	t := a.tenantLocked(name)
-
-	// First look for space in the tenant's own extents. The NUMA nodes take turns.
-	for range t.allocs {
-		t.nextReclaim = (t.nextReclaim + 1) % len(t.allocs)
-		if owners, ok := t.allocs[t.nextReclaim].Reclaim(uint64(bytes), movable); ok && len(owners) > 0 {
-			return owners, true
-		}
-	}
-
-	// Otherwise, a tenant below its fair share may empty an extent of the largest tenant. That
-	// space only becomes usable once the extent has been replaced.
-	if !t.needsExtent || len(t.extents) >= a.shareLocked() || a.mu.extents-len(a.mu.retired) < a.planned {
-		return nil, false
-	}
-
-	donor := a.donorLocked(t)
-	if donor == nil {
-		return nil, false
-	}
-
-	byUse := slices.Clone(donor.extents)
-	slices.SortFunc(byUse, func(x, y *extent[M]) int { return x.slots - y.slots })
-	for _, e := range byUse {
-		if owners, ok := e.owners(movable); ok {
-			return owners, len(owners) > 0
-		}
-	}
-	return nil, false
-}
-
-// donorLocked returns the unmapped tenant that exceeds its fair share the most, or nil.
-func (a *Arena[M]) donorLocked(t *tenant[M]) (donor *tenant[M]) {
-	most := a.shareLocked()
-	for _, x := range a.mu.tenants {
-		if x != t && x.mappers == 0 && len(x.extents) > most {
-			donor = x
-			most = len(x.extents)
-		}
-	}
-	return donor
-}
-
-// owners returns the owners of the extent's slots, or false if any is not movable.
-func (e *extent[M]) owners(movable func(owner uint32) bool) ([]uint32, bool) {
-	seen := map[uint32]bool{}
-	var list []uint32
-	for at := e.mem.FirstOffset(); at < e.mem.Size(); {
-		p := paging.Location{Extent: paging.ExtentID(e.number), Offset: uint64(at)}
-		owner, used := e.allocator().Owner(p)
-		if !used {
-			at += paging.UnitBytes
-			continue
-		}
-
-		at += int64(e.allocator().SlotSize(p))
-		if seen[owner] {
-			continue
-		}
-		if !movable(owner) {
-			return nil, false
-		}
-		seen[owner] = true
-		list = append(list, owner)
-	}
-	return list, true
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/arena"
 )
 
 // Config configures an Arena. Zero values select the defaults.
@@ -19,19 +20,20 @@ type Config struct {
 	// paging.MaxPageBytes).
 	MaxPageBytes int64
 	// ExtentBytes is the extent size, rounded up to the device's granularity (default: 1/8 of the
-	// budget, up to 1 GiB, but at least MaxPageBytes).
+	// budget, up to 1 GiB, but at least MaxPageBytes). The default shrinks as far as the tenants in
+	// Quotas need, and larger pages then stay out of HBM.
 	ExtentBytes int64
 	// StagingBytes is the part of the budget kept for device staging (default: 1/8; negative for
 	// none).
 	StagingBytes int64
-	// Quotas limits each tenant's slot bytes; see arena.Config.
+	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
 	// Tenant is the tenant that Store allocates for (default: "default").
 	Tenant string
 	// FreeMemory, if set, returns the available host memory in bytes. It is for host devices.
 	FreeMemory func() (int64, error)
-	// Added, if set, is called without locks held after a tenant receives an extent.
-	Added func(tenant string)
+	// Changed, if set, is called without locks held when a tenant gains or loses an extent.
+	Changed func(tenant string)
 	// Logger, if set, receives state changes.
 	Logger *slog.Logger
 }
@@ -73,11 +75,15 @@ func (c Config) withDefaults() (Config, error) {
 		c.StagingBytes = 0
 	}
 
+	granule := max(c.Device.Info().GranuleBytes, paging.UnitBytes)
 	if c.ExtentBytes == 0 {
 		c.ExtentBytes = max(min(extentBytes, (c.BudgetBytes-c.StagingBytes)/minExtents), c.MaxPageBytes)
+		if len(c.Quotas) > 0 {
+			c.ExtentBytes = c.sharedExtentBytes(granule)
+			c.MaxPageBytes = min(c.MaxPageBytes, c.ExtentBytes)
+		}
 	}
 
-	granule := max(c.Device.Info().GranuleBytes, paging.UnitBytes)
 	c.ExtentBytes = (c.ExtentBytes + granule - 1) / granule * granule
 	if c.ExtentBytes < c.MaxPageBytes || c.ExtentBytes > c.BudgetBytes-c.StagingBytes {
 		bad(
@@ -101,4 +107,20 @@ func (c Config) withDefaults() (Config, error) {
 		return c, fmt.Errorf("hbm tier: %w: %w", errors.Join(errs...), paging.ErrInvalid)
 	}
 	return c, nil
+}
+
+// sharedExtentBytes returns an extent size, up to ExtentBytes, at which every tenant can have its
+// guarantee. Engines address the pool by extent index, so the size cannot change later.
+func (c Config) sharedExtentBytes(granule int64) int64 {
+	capacity := c.BudgetBytes - c.StagingBytes
+	smallest := (capacity/maxExtents/granule + 1) * granule
+	size := min(c.ExtentBytes, arena.SharedExtentBytes(capacity, len(c.Quotas), c.MaxPageBytes))
+
+	// Each guarantee is rounded up to whole extents.
+	for ; ; size /= 2 {
+		size = max(size-size%granule, smallest)
+		if size == smallest || arena.MinCapacity(c.Quotas, size) <= capacity {
+			return size
+		}
+	}
 }

@@ -70,13 +70,14 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 		Name:          "HBM tier",
 		BudgetBytes:   cfg.BudgetBytes,
 		ExtentBytes:   cfg.ExtentBytes,
+		FixedSize:     true,
 		ReservedBytes: cfg.StagingBytes,
 		Quotas:        cfg.Quotas,
 		Create:        cfg.create,
 		Check:         cfg.check,
 		ID:            extentID,
 		Descriptors:   descriptors,
-		Added:         cfg.Added,
+		Changed:       cfg.Changed,
 		Logger:        cfg.Logger,
 	})
 	return a, err

@@ -222,7 +222,7 @@ func TestExtentDescriptors(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	list := a.Extents("x")
+	list, _ := a.NewMapper("x").Update()
 	if len(list) != 2 || list[0].Kind != shm.KindPoolTable || list[1].Kind != shm.KindPool || list[0].ID != list[1].ID {
 		t.Fatalf("handed over: %+v", list)
 	}

@@ -76,7 +76,7 @@ type populator interface {
 }
 
 // create allocates an extent.
-func (c *Config) create(ctx context.Context, _, _ int) (_ *memory, err error) {
+func (c *Config) create(ctx context.Context, _ int64, _ int) (_ *memory, err error) {
 	m := new(memory)
 	if m.mem, err = c.Device.Alloc(c.ExtentBytes, gpu.Pool); err != nil {
 		return nil, fmt.Errorf("hbm tier: extent of %d bytes on %s: %w",

@@ -60,13 +60,15 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 		Name:          "RAM tier",
 		BudgetBytes:   cfg.BudgetBytes,
 		ExtentBytes:   cfg.ExtentBytes,
+		FixedSize:     cfg.fixedSize,
+		TableBytes:    shm.GenTableBytes,
 		ReservedBytes: cfg.StagingBytes,
 		Quotas:        cfg.Quotas,
 		NUMANodes:     nodes,
 		Creators:      min(max(len(nodes), int(cfg.BudgetBytes/bytesPerCreator)), maxCreators),
 		Create:        cfg.create,
 		Check:         cfg.checkMemory,
-		Added:         cfg.Added,
+		Changed:       cfg.Changed,
 		Logger:        cfg.Logger,
 		ID:            func(number uint32, _ int) paging.ExtentID { return paging.ExtentID(number) },
 		Descriptors: func(id paging.ExtentID, m *memory) []shm.Extent {
@@ -103,8 +105,8 @@ func (c *Config) checkMemory(bytes int64) error {
 }
 
 // create allocates and populates an extent.
-func (c *Config) create(ctx context.Context, _, numaNode int) (*memory, error) {
-	mem, err := c.createExtent("kvtier-ram", c.ExtentBytes,
+func (c *Config) create(ctx context.Context, bytes int64, numaNode int) (*memory, error) {
+	mem, err := c.createExtent("kvtier-ram", bytes,
 		shm.Options{HugePages: c.HugePages, NUMANode: numaNode})
 	if err != nil {
 		return nil, fmt.Errorf("ram tier: %w", err)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/tier/arena"
 )
 
 // Config configures an Arena. Zero values select the defaults.
@@ -17,13 +18,13 @@ type Config struct {
 	// MaxPageBytes is the largest supported page (default: 1/16 of the budget, up to
 	// paging.MaxPageBytes).
 	MaxPageBytes int64
-	// ExtentBytes is the extent size (default: 1/8 of the budget, up to 1 GiB, but enough for
-	// MaxPageBytes).
+	// ExtentBytes fixes the extent size. By default it is 1/8 of the budget, up to 1 GiB, but enough
+	// for MaxPageBytes, and shrinks with the number of tenants.
 	ExtentBytes int64
 	// StagingBytes is the part of the budget kept for staging (default: 1/4, up to 2 GiB; negative
-	// for none).
+	// for none). The default gives up to half of that to Quotas that need it.
 	StagingBytes int64
-	// Quotas limits each tenant's slot bytes; see arena.Config.
+	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
 	// Tenant is the tenant that Store allocates for (default: "default").
 	Tenant string
@@ -43,11 +44,12 @@ type Config struct {
 	// Mapped, if set, is called with each new extent before it is used. release is called before
 	// the extent is unmapped.
 	Mapped func(extent []byte) (release func())
-	// Added, if set, is called without locks held after a tenant receives an extent.
-	Added func(tenant string)
+	// Changed, if set, is called without locks held when a tenant gains or loses an extent.
+	Changed func(tenant string)
 	// Logger, if set, receives state changes.
 	Logger *slog.Logger
 
+	fixedSize    bool
 	createExtent func(name string, bytes int64, o shm.Options) (*shm.Memory, error) // replaced by tests
 }
 
@@ -83,10 +85,13 @@ func (c Config) withDefaults() (Config, error) {
 	switch {
 	case c.StagingBytes == 0:
 		c.StagingBytes = min(c.BudgetBytes/stagingShare, max(maxDefaultStaging, c.BudgetBytes/minStagingShare))
+		left := (c.BudgetBytes - arena.MinCapacity(c.Quotas, c.ExtentBytes)) &^ (paging.UnitBytes - 1)
+		c.StagingBytes = min(c.StagingBytes, max(c.StagingBytes/2, left))
 	case c.StagingBytes < 0:
 		c.StagingBytes = 0
 	}
 
+	c.fixedSize = c.ExtentBytes != 0
 	if c.ExtentBytes == 0 {
 		c.ExtentBytes = max(min(extentBytes, c.BudgetBytes/minExtents), minExtentBytes(c.MaxPageBytes))
 	}

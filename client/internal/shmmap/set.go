@@ -37,7 +37,11 @@ type Mapping struct {
 	Size        uint64
 	Generations shm.Generations // not set for staging memory
 	first       uint64          // offset of the first slot, past the generation table
-	refs        int             // guarded by Set.mu
+
+	// Guarded by Set.mu.
+	refs       int
+	exported   bool   // the application has a copy of File
+	onUnmapped func() // set by Remove
 }
 
 // Page returns the memory of a slot that Resolve has validated, or nil if it is on a GPU.
@@ -240,11 +244,36 @@ func (s *Set) Await(ctx context.Context, id paging.ExtentID) (*Mapping, error) {
 	}
 }
 
-// Ref adds a reference to each mapping. It returns false if the set has been retired.
+// Remove drops the set's reference to an extent that the node has recalled, and calls onUnmapped
+// once it is unmapped. exported reports whether MarkExported was called for it.
+func (s *Set) Remove(id paging.ExtentID, onUnmapped func(exported bool)) {
+	s.mu.Lock()
+	m := s.lookup(id)
+	if m == nil || m.staging {
+		s.mu.Unlock()
+		return
+	}
+
+	next := maps.Clone(*s.byID.Load())
+	delete(next, id)
+	s.byID.Store(&next)
+	m.onUnmapped = func() { onUnmapped(m.exported) }
+	s.unrefAndUnlock([]*Mapping{m})
+}
+
+// MarkExported records that the application has its own descriptor of a referenced mapping.
+func (s *Set) MarkExported(m *Mapping) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	m.exported = true
+}
+
+// Ref adds a reference to each mapping. It returns false if the set has been retired, or one of them
+// has been unmapped.
 func (s *Set) Ref(ms []*Mapping) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.retired {
+	if s.retired || slices.ContainsFunc(ms, func(m *Mapping) bool { return m.refs == 0 }) {
 		return false
 	}
 	for _, m := range ms {
@@ -301,6 +330,9 @@ func (s *Set) unrefAndUnlock(ms []*Mapping) {
 
 	for _, m := range ended {
 		_ = m.close()
+		if m.onUnmapped != nil {
+			m.onUnmapped()
+		}
 	}
 
 	if idle {

@@ -124,8 +124,8 @@ func (in *inspection) visit(_ int, record *kvtierv1.DirectoryRecord) error {
 		if err != nil {
 			return err
 		}
-		if len(in.Namespaces) >= maxNamespaces {
-			return fmt.Errorf("more than %d namespaces: %w", maxNamespaces, paging.ErrCorrupt)
+		if len(in.Namespaces) >= paging.MaxNamespaces {
+			return fmt.Errorf("more than %d namespaces: %w", paging.MaxNamespaces, paging.ErrCorrupt)
 		}
 		in.Namespaces = append(in.Namespaces, NamespaceSummary{ID: ns.ID(), Tenant: ns.Tenant, Model: ns.Layout.Model})
 		return nil

@@ -314,8 +314,9 @@ func (s *State) openSession(name string, node placement.NodeID, rec *Session, c 
 	if _, known := s.namespaces[ns]; !known {
 		return Unknown
 	}
-	if limit := c.GetMaxSessions(); s.sessions.count >= maxSessions ||
-		(limit > 0 && s.sessions.tenants[TenantOf(name)].sessions >= int(limit)) {
+
+	own, limit := int64(s.sessions.tenants[TenantOf(name)].sessions), int64(c.GetMaxSessions())
+	if (limit > 0 && own >= limit) || !paging.WithinShare(own, int64(s.sessions.count), 1, maxSessions) {
 		return Full
 	}
 

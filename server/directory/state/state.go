@@ -3,7 +3,6 @@ package state
 import (
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -12,11 +11,10 @@ import (
 
 // Size limits. A command that would exceed one is rejected.
 const (
-	maxNodes      = 1024 // including dead nodes
-	maxNamespaces = 65536
-	maxRequests   = 65536 // entries in the dedupTable
-	maxNameBytes  = 64
-	maxAddrBytes  = 256
+	maxNodes     = 1024  // including dead nodes
+	maxRequests  = 65536 // entries in the dedupTable
+	maxNameBytes = 64
+	maxAddrBytes = 256
 )
 
 // Result is the outcome of a command.
@@ -80,6 +78,8 @@ type State struct {
 	plans      map[planID]*Plan
 	auditLog   auditLog
 	purges     paging.PurgeList
+
+	namespaceTotals namespaceTotals
 }
 
 // New returns an empty state. maxClaims applies until a command carries the leader's budget.
@@ -289,42 +289,5 @@ func (s *State) removeNode(c *kvtierv1.RemoveNode) Result {
 
 	delete(s.nodes, id)
 	s.numbers[n.number] = nil
-	return OK
-}
-
-func (s *State) putNamespace(c *kvtierv1.PutNamespace) Result {
-	ns, err := paging.DecodeNamespace(c.GetNamespace())
-	if err != nil {
-		return Invalid
-	}
-
-	id := ns.ID()
-	if rec, known := s.namespaces[id]; known {
-		if s.nowMillis-rec.GetSinceUnixMs() >= namespaceRenewInterval.Milliseconds() {
-			s.namespaces[id] = &kvtierv1.NamespaceRecord{Namespace: rec.GetNamespace(), SinceUnixMs: s.nowMillis}
-		}
-		return OK
-	}
-	if len(s.namespaces) >= maxNamespaces {
-		return Full
-	}
-	s.namespaces[id] = &kvtierv1.NamespaceRecord{Namespace: slices.Clone(c.GetNamespace()), SinceUnixMs: s.nowMillis}
-	return OK
-}
-
-// namespaceRenewInterval is the granularity of namespace announcement times.
-const namespaceRenewInterval = time.Hour
-
-func (s *State) removeNamespace(c *kvtierv1.RemoveNamespace) Result {
-	var id paging.NamespaceID
-	if len(c.GetNamespaceId()) != len(id) {
-		return Invalid
-	}
-	copy(id[:], c.GetNamespaceId())
-	if rec, known := s.namespaces[id]; known && c.GetPutBeforeUnixMs() != 0 &&
-		rec.GetSinceUnixMs() >= c.GetPutBeforeUnixMs() {
-		return Stale // announced again in the meantime
-	}
-	delete(s.namespaces, id)
 	return OK
 }

@@ -414,3 +414,37 @@ func TestUnknownCommandStopsTheReplica(t *testing.T) {
 }
 
 func randomSteps() int { return testutil.Rounds(4000, 100_000) }
+
+// The shares must also hold on a replica that was restored from a snapshot.
+func TestTenantCannotTakeAllNamespaces(t *testing.T) {
+	s := New(1)
+	namespace := func(tenant string, n int) *paging.Namespace {
+		ns := &paging.Namespace{Tenant: tenant, Salt: make([]byte, 60<<10)}
+		ns.Layout.Layers = uint32(n)
+		return ns
+	}
+	put := func(tenant string, n int) Result {
+		r, _ := s.Apply(PutNamespaceCommand(namespace(tenant, n)))
+		return r
+	}
+
+	n := 0
+	for n < 1000 && put("hostile", n) == OK {
+		n++
+	}
+	s = throughSnapshot(t, s)
+	if got := put("hostile", n); got != Full || s.AdmitsNamespace(namespace("hostile", n)) {
+		t.Fatalf("namespace %d of one tenant: %v", n, got)
+	}
+	if got := put("hostile", 0); got != OK {
+		t.Errorf("renewing at the limit: %v", got)
+	}
+
+	id := namespace("hostile", 0).ID()
+	_, _ = s.Apply(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
+		RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:]},
+	}})
+	if again, other := put("hostile", n), put("other", 0); again != OK || other != OK {
+		t.Errorf("after a removal: %v; another tenant: %v", again, other)
+	}
+}

@@ -8,6 +8,7 @@ import mmap
 import os
 import threading
 import time
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
@@ -169,6 +170,21 @@ class ExtentSet:
         finally:
             for extent in extents:
                 os.close(extent.fd)
+
+    def remove(self, extent: int) -> None:
+        """Unmap an extent that the node has recalled, and tell the node. No lease refers to it."""
+        with self._changed:
+            fd_conn = self._fd_conn
+            mapping = self._by_id.pop(extent, None)
+        if fd_conn is None or mapping is None:
+            return
+
+        pool = mapping.pool
+        del mapping  # unmaps a RAM extent, or the generation table of a pool extent
+        if pool is None:
+            fd_conn.send_unmapped(extent)
+        else:
+            pool.remove(extent, partial(fd_conn.send_unmapped, extent))
 
     def retire(self) -> None:
         """Drop all mappings. Those still in use are unmapped when their last user is collected."""

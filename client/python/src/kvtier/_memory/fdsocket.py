@@ -35,6 +35,8 @@ _HELLO = 1
 _EXTENTS = 2
 _ACK = 3
 _DONE = 4
+_UNMAP = 5
+_UNMAPPED = 6
 _HEADER = struct.Struct("<4sHHI")
 _ENTRY = struct.Struct("<IIQ")
 _MAX_FRAME = _HEADER.size + 8 + MAX_EXTENTS * _ENTRY.size
@@ -128,8 +130,20 @@ class FDConn:
         except OSError as e:
             raise UnavailableError(f"fd socket: {e}") from e
 
-    def receive(self) -> list[Extent]:
-        """Wait for one frame, acknowledge it and return its extents. Raises UnavailableError on EOF."""
+    def send_unmapped(self, extent: int) -> None:
+        """Confirm that a recalled extent is unmapped. If that fails, it stays charged to the tenant."""
+        with contextlib.suppress(OSError):
+            self._socket.send(frame(_UNMAPPED, struct.pack("<I", extent)))
+
+    def receive(self) -> list[Extent] | int:
+        """Wait for one frame.
+
+        Returns:
+            New extents, which have been acknowledged, or the ID of an extent that the node recalls.
+
+        Raises:
+            UnavailableError: The node closed the socket.
+        """
         control_bytes = socket.CMSG_SPACE(MAX_EXTENTS * array.array("i").itemsize)
         packet, control, flags, _ = self._socket.recvmsg(_MAX_FRAME + 1, control_bytes, socket.MSG_CMSG_CLOEXEC)
         descriptors = _parse_fds(control)
@@ -138,6 +152,8 @@ class FDConn:
                 raise UnavailableError("the node closed the fd socket")
             if flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC):
                 raise InvalidError("fd socket message was truncated: raise the open file limit (ulimit -n)")
+            if packet == frame(_UNMAP, packet[-4:]) and not descriptors:
+                return int.from_bytes(packet[-4:], "little")
             sequence, entries = decode_extents(packet)
             if len(descriptors) != len(entries):
                 raise InvalidError(f"{len(entries)} extents came with {len(descriptors)} descriptors")

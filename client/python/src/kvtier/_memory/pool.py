@@ -108,8 +108,15 @@ class PoolMapping(ABC):
             )
         self._map(extent, self.address + (1 + index) * self.pool.extent_bytes)
 
+    def remove(self, extent: int, on_unmapped: Callable[[], None]) -> None:
+        """Unmap an extent and call on_unmapped, possibly later. Its position can then be reused."""
+        self._unmap(self.address + (1 + extent % _MAX_POOL_EXTENTS) * self.pool.extent_bytes, on_unmapped)
+
     @abstractmethod
     def _map(self, extent: Extent, address: int) -> None: ...
+
+    @abstractmethod
+    def _unmap(self, address: int, on_unmapped: Callable[[], None]) -> None: ...
 
     @abstractmethod
     def synchronize(self) -> None:
@@ -147,6 +154,11 @@ class HostPoolMapping(PoolMapping):
             raise UnavailableError(f"map extent {extent.id}: {e.strerror}") from e
         with contextlib.suppress(OSError):
             self._memory.madvise(mmap.MADV_DONTDUMP, address - self.address, extent.bytes)
+
+    def _unmap(self, address: int, on_unmapped: Callable[[], None]) -> None:
+        flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
+        if _mmap(address, self.pool.extent_bytes, mmap.PROT_READ, flags, -1, 0) == address:
+            on_unmapped()
 
     def synchronize(self) -> None:
         pass
@@ -214,6 +226,51 @@ _SYNC_RETRY_DELAYS = (0, 0.1, 1, 10, 60)  # seconds; back off because each try c
 _SYNC_RETRY_INTERVAL = 60.0  # seconds between rounds of retries
 
 
+class _CudaExtents:
+    """The extents that are mapped in a GPU pool's range. Methods raise CudaError.
+
+    One of them is also mapped at the start of the range; see PoolMapping. The descriptors are kept
+    so that another can take its place when it is recalled.
+    """
+
+    def __init__(self, device: Device, pool: Pool) -> None:
+        self._device = device
+        self._pool = pool
+        self._lock = threading.Lock()
+        self._fds: dict[int, int] = {}  # by address
+        self._aliased: int | None = None  # address of the extent that is mapped twice
+
+    def map(self, fd: int, address: int) -> None:
+        """Map an extent. The caller keeps ownership of fd."""
+        with self._lock:
+            self._device.map(fd, address, self._pool.extent_bytes)
+            self._fds[address] = os.dup(fd)
+            self._ensure_alias()
+
+    def unmap(self, address: int) -> None:
+        with self._lock:
+            self._unmap(address)
+            self._ensure_alias()
+
+    def unmap_all(self) -> None:
+        with self._lock:
+            for address in list(self._fds):
+                self._unmap(address)
+
+    def _unmap(self, address: int) -> None:
+        os.close(self._fds.pop(address))
+        self._device.unmap(address, self._pool.extent_bytes)
+        if address == self._aliased:
+            self._aliased = None
+            self._device.unmap(self._pool.address, self._pool.extent_bytes)
+
+    def _ensure_alias(self) -> None:
+        if self._aliased is None and self._fds:
+            address, fd = next(iter(self._fds.items()))
+            self._device.map(fd, self._pool.address, self._pool.extent_bytes)
+            self._aliased = address
+
+
 class CudaPoolMapping(PoolMapping):
     """A pool in GPU memory.
 
@@ -238,9 +295,9 @@ class CudaPoolMapping(PoolMapping):
             ) from e
 
         super().__init__(arena, self._device.ordinal, address)
-        self._mapped: list[int] = []
+        self._extents = _CudaExtents(self._device, self.pool)
         self._callbacks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        args = (self._device, self._callbacks, self._mapped, self.pool, fd_conn)
+        args = (self._device, self._callbacks, self._extents, self.pool, fd_conn)
         threading.Thread(target=_release_loop, args=args, name="kvtier-device", daemon=True).start()
 
     def _map(self, extent: Extent, address: int) -> None:
@@ -251,13 +308,21 @@ class CudaPoolMapping(PoolMapping):
                     "not support: attach without device_pool, or use the Go client"
                 )
 
-        # The first extent is also mapped at the start of the range; see PoolMapping.
-        for target in (address,) if self._mapped else (self.address, address):
-            try:
-                self._device.map(extent.fd, target, extent.bytes)
-            except CudaError as e:
-                raise UnavailableError(f"map extent {extent.id} of the device pool: {e}") from e
-            self._mapped.append(target)
+        try:
+            self._extents.map(extent.fd, address)
+        except CudaError as e:
+            raise UnavailableError(f"map extent {extent.id} of the device pool: {e}") from e
+
+    def _unmap(self, address: int, on_unmapped: Callable[[], None]) -> None:
+        extents = self._extents  # the callback must not keep self alive
+
+        def unmap() -> None:
+            with contextlib.suppress(CudaError):  # the extent then stays charged to the tenant
+                with CAPTURES.not_capturing():
+                    extents.unmap(address)
+                on_unmapped()
+
+        self.after_sync(unmap)
 
     def synchronize(self) -> None:
         with CAPTURES.not_capturing():
@@ -280,7 +345,7 @@ class CudaPoolMapping(PoolMapping):
 def _release_loop(
     device: Device,
     callbacks: queue.SimpleQueue[Callable[[], None] | None],
-    mapped: list[int],
+    extents: _CudaExtents,
     pool: Pool,
     fd_conn: FDConn,  # kept open until everything is unmapped
 ) -> None:
@@ -301,8 +366,7 @@ def _release_loop(
                 continue
             # Errors mean that the device has failed and there is nothing left to free.
             with contextlib.suppress(CudaError), CAPTURES.not_capturing():
-                for address in mapped:
-                    device.unmap(address, pool.extent_bytes)
+                extents.unmap_all()
                 device.free(pool.address, pool.size)
                 device.close()
             return

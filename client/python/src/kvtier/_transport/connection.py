@@ -521,7 +521,11 @@ class Connection:
     def _receive_extents(self, fd_conn: FDConn) -> None:
         try:
             assert self.extents is not None
-            self.extents.add(fd_conn.receive())
+            received = fd_conn.receive()
+            if isinstance(received, int):
+                self.extents.remove(received)
+            else:
+                self.extents.add(received)
         except (OSError, KvtierError) as e:
             self.fail(e if isinstance(e, KvtierError) else UnavailableError(f"fd socket: {e}"))
 

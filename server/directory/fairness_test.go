@@ -1,0 +1,62 @@
+package directory
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+func TestProposalGate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := &proposalGate{contendedLimit: contendedOnNode}
+
+		// flood makes many proposals that take a second each, and returns how many start at once.
+		flood := func(during func()) int64 {
+			var started atomic.Int64
+			var calls sync.WaitGroup
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second/2)
+			defer cancel()
+			for range 2 * maxProposals {
+				calls.Go(func() {
+					leave, err := g.enter(ctx, "hostile")
+					if err == nil {
+						started.Add(1)
+						time.Sleep(time.Second)
+						leave()
+					} else if !errors.Is(err, paging.ErrUnavailable) {
+						t.Error(err)
+					}
+				})
+			}
+			synctest.Wait()
+			during()
+			calls.Wait()
+			return started.Load()
+		}
+		proposeAtOnce := func() {
+			start := time.Now()
+			leave, err := g.enter(t.Context(), "other")
+			if err != nil || time.Since(start) > 0 {
+				t.Fatalf("the other tenant waited %v: %v", time.Since(start), err)
+			}
+			leave()
+		}
+
+		if got := flood(proposeAtOnce); got != maxTenantProposals {
+			t.Errorf("a sole tenant had %d proposals in flight, want %d", got, maxTenantProposals)
+		}
+		if got := flood(proposeAtOnce); got != contendedOnNode {
+			t.Errorf("a competing tenant had %d proposals in flight, want %d", got, contendedOnNode)
+		}
+		time.Sleep(2 * tenantIdleTimeout)
+		if got := flood(func() {}); got != maxTenantProposals {
+			t.Errorf("after the other tenant left: %d proposals in flight, want %d", got, maxTenantProposals)
+		}
+	})
+}

@@ -1,0 +1,293 @@
+package server_test
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/servertest"
+)
+
+const sharePage = 64 << 10
+
+func tokenOf(tenant int) string { return fmt.Sprintf("the-token-of-tenant-%d", tenant) }
+
+// configWithQuotas returns a node with one tenant per RAM quota, named t0, t1 and so on.
+func configWithQuotas(t testing.TB, ram units.Size, quotas ...units.Size) config.Config {
+	t.Helper()
+	cfg := servertest.Config(t)
+	cfg.RAMBytes, cfg.StagingBytes = ram, 0
+	for i, quota := range quotas {
+		cfg.Tenants = append(cfg.Tenants,
+			config.Tenant{Name: fmt.Sprint("t", i), Tokens: []config.Token{{Secret: tokenOf(i)}}, RAMBytes: quota})
+	}
+	return cfg
+}
+
+// tenantClient is a well-behaved engine with one namespace.
+type tenantClient struct {
+	*client.Client
+	ns paging.NamespaceID
+}
+
+func (n testNode) tenantClient(t testing.TB, tenant int, cfg client.Config) tenantClient {
+	t.Helper()
+	cfg.Token = tokenOf(tenant)
+	c := n.client(t, cfg)
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(sharePage, 1))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return tenantClient{c, ns}
+}
+
+// read verifies the leading blocks that are cached, and returns their number.
+func (c tenantClient) read(t testing.TB, hashes []paging.BlockHash) int {
+	t.Helper()
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: c.ns, Hashes: hashes, Timeout: time.Minute})
+	if err != nil {
+		t.Fatal(err)
+	}
+	checkLease(t, l, hashes, 1)
+	return l.Usable
+}
+
+func (n testNode) tenantUsage(tenant int) (ram, hbm int64) {
+	for _, u := range n.Hierarchy().Tenants() {
+		if u.Tenant == fmt.Sprint("t", tenant) {
+			return u.RAMBytes, u.DeviceBytes
+		}
+	}
+	return 0, 0
+}
+
+// The first tenant takes all it can and never unmaps anything.
+func TestFiftyTenantsCanStore(t *testing.T) {
+	t.Parallel()
+	for _, quota := range []units.Size{0, 8 << 20} {
+		t.Run(fmt.Sprint("quota ", quota), func(t *testing.T) {
+			quotas := make([]units.Size, 50)
+			for i := range quotas {
+				quotas[i] = quota
+			}
+			n := startNode(t, configWithQuotas(t, 512<<20, quotas...))
+
+			hog := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{StagingBytes: 16 << 20})
+			hogNS := hog.register(1<<20, 1)
+			for at := 0; at < 400; at += 8 {
+				if r := hog.reserve(hogNS, blockHashes(at, 8), time.Minute); len(r.GetReservation()) > 0 {
+					hog.commit(r.GetReservation())
+				}
+			}
+			if ram, _ := n.tenantUsage(0); quota == 0 && ram < 200<<20 {
+				t.Fatalf("test is ineffective: the first tenant took only %d bytes", ram)
+			}
+
+			for tenant := 1; tenant < len(quotas); tenant++ {
+				c := n.tenantClient(t, tenant, client.Config{})
+				hashes := blockHashes(0, 4)
+				write(t, c.Client, c.ns, hashes)
+				if got := c.read(t, hashes); got != len(hashes) {
+					t.Errorf("tenant %d reads %d of %d blocks", tenant, got, len(hashes))
+				}
+			}
+		})
+	}
+}
+
+func TestImpossibleGuaranteesAreRefused(t *testing.T) {
+	t.Parallel()
+	for name, change := range map[string]func(*config.Config){
+		"RAM": func(c *config.Config) { c.Tenants[0].RAMBytes, c.Tenants[1].RAMBytes = 16<<20, 16<<20 },
+		"HBM": func(c *config.Config) {
+			c.HBMBytes, c.Tenants[0].HBMBytes, c.Tenants[1].HBMBytes = 16<<20, 8<<20, 8<<20
+		},
+		"NVMe": func(c *config.Config) {
+			c.Dir, c.NVMeBytes, c.Tenants[0].NVMeBytes, c.Tenants[1].NVMeBytes = t.TempDir(), 64<<20, 40<<20, 40<<20
+		},
+	} {
+		cfg := configWithQuotas(t, 32<<20, 0, 0)
+		change(&cfg)
+		_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
+		if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), name+" tier: cannot guarantee") {
+			t.Errorf("%s: got %v, want a refusal", name, err)
+		}
+	}
+}
+
+// Both tenants stay attached, so memory only moves because the client unmaps it.
+func TestEqualTenantsGetEqualShares(t *testing.T) {
+	t.Parallel()
+	cfg := configWithQuotas(t, 32<<20, 0, 0)
+	cfg.HBMBytes = 16 << 20
+	n := startNode(t, cfg)
+
+	at := 0
+	use := func(c tenantClient) {
+		hashes := blockHashes(at, 8)
+		at += len(hashes)
+		write(t, c.Client, c.ns, hashes)
+		l, err := c.Fetch(t.Context(),
+			client.FetchRequest{Namespace: c.ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: time.Minute})
+		if err != nil {
+			t.Fatal(err)
+		}
+		checkLease(t, l, hashes, 1)
+	}
+
+	first := n.tenantClient(t, 0, client.Config{DevicePool: true})
+	testutil.Eventually(t, "the first tenant has most of the memory", func() bool {
+		use(first)
+		ram, hbm := n.tenantUsage(0)
+		return ram >= 19<<20 && hbm >= 12<<20
+	})
+
+	second := n.tenantClient(t, 1, client.Config{DevicePool: true})
+	testutil.Eventually(t, "the shares are equal", func() bool {
+		use(first)
+		use(second)
+		ram0, hbm0 := n.tenantUsage(0)
+		ram1, hbm1 := n.tenantUsage(1)
+		return min(ram0, ram1) >= 10<<20 && min(hbm0, hbm1) >= 6<<20
+	})
+}
+
+// The victim's working set is twice its quota, so every byte taken from it would cost hits.
+func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
+	t.Parallel()
+	const quotaBlocks, requests = 128, 2000
+	hits := func(attack bool) (hits int) {
+		n := startNode(t, configWithQuotas(t, 32<<20, quotaBlocks*sharePage, 0))
+		victim := n.tenantClient(t, 0, client.Config{})
+
+		// The attacker starts first, mixes page sizes, keeps its leases and never unmaps.
+		step := func(int) {}
+		if attack {
+			e := n.attachRaw(t, tokenOf(1), &kvtierv1.Hello{StagingBytes: 1 << 40})
+			namespaces := [][]byte{e.register(4096, 1), e.register(200<<10, 1), e.register(1<<20, 1)}
+			step = func(i int) {
+				ns, hashes := namespaces[i%len(namespaces)], blockHashes(2*i, 2)
+				if r := e.reserve(ns, hashes, time.Minute); len(r.GetReservation()) > 0 {
+					e.commit(r.GetReservation())
+				}
+				if i%7 == 0 {
+					e.fetch(ns, hashes, time.Minute)
+				}
+			}
+			for i := range 100 {
+				step(requests + i)
+			}
+		}
+
+		r := rand.New(rand.NewPCG(1, 2))
+		for i := range requests {
+			block := blockHashes(min(r.IntN(2*quotaBlocks), r.IntN(2*quotaBlocks)), 1)
+			if victim.read(t, block) == 1 {
+				hits++
+			} else {
+				write(t, victim.Client, victim.ns, block)
+			}
+			if i%8 == 0 {
+				step(i / 8)
+			}
+		}
+		return hits
+	}
+
+	alone, attacked := hits(false), hits(true)
+	t.Logf("hits in %d requests: %d alone, %d under attack", requests, alone, attacked)
+	if alone < requests/2 || alone > requests*3/4 {
+		t.Fatalf("test is ineffective: %d hits do not depend on the cache size", alone)
+	}
+	if attacked*100 <= alone*99 {
+		t.Errorf("the attack lowered the hits from %d to %d", alone, attacked)
+	}
+}
+
+func TestTenantCannotTakeAllRecords(t *testing.T) {
+	t.Parallel()
+	n := startNode(t, configWithQuotas(t, 32<<20, 0, 0))
+	hostile := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{})
+	ns := hostile.register(4096, 16)
+	hostile.put(ns, blockHashes(0, 1))
+
+	// One hit keeps a table of 65,536 slots alive.
+	request := &kvtierv1.FetchRequest{
+		Attachment:  hostile.id,
+		NamespaceId: ns,
+		BlockHashes: packHashes(blockHashes(0, 4096)),
+		Mode:        kvtierv1.FetchMode_FETCH_MODE_SET,
+	}
+	var err error
+	for leases := 0; err == nil; leases++ {
+		if leases > 32 {
+			t.Fatal("a tenant holds 100 MB of lease records on a node with 32 MiB")
+		}
+		_, err = hostile.pages.Fetch(hostile.ctx, request)
+	}
+	if !errors.Is(kvstatus.Err(err), paging.ErrUnavailable) {
+		t.Fatalf("fetch beyond the share: %v", err)
+	}
+
+	other := n.tenantClient(t, 1, client.Config{})
+	write(t, other.Client, other.ns, blockHashes(0, 4))
+	if got := other.read(t, blockHashes(0, 4)); got != 4 {
+		t.Errorf("the other tenant reads %d of 4 blocks", got)
+	}
+}
+
+func TestTenantCannotTakeAllDeviceStaging(t *testing.T) {
+	t.Parallel()
+	cfg := configWithQuotas(t, 32<<20, 0, 0)
+	cfg.HBMBytes = 16 << 20
+	n := startNode(t, cfg)
+	hello := func() *kvtierv1.Hello {
+		return &kvtierv1.Hello{StagingBytes: 4096, DevicePool: true, DeviceStagingBytes: 1 << 30}
+	}
+
+	var err error
+	for err == nil {
+		err = n.attachError(t, tokenOf(0), hello())
+	}
+	if !errors.Is(err, paging.ErrNoSpace) {
+		t.Errorf("attach beyond the share: %v", err)
+	}
+	if err := n.attachError(t, tokenOf(1), hello()); err != nil {
+		t.Errorf("the other tenant: %v", err)
+	}
+}
+
+// Memory moves back and forth while both tenants read in place.
+func TestRecallUnderLoad(t *testing.T) {
+	t.Parallel()
+	n := startNode(t, configWithQuotas(t, 16<<20, 0, 0))
+	var tenants sync.WaitGroup
+	for tenant := range 2 {
+		c := n.tenantClient(t, tenant, client.Config{})
+		tenants.Go(func() {
+			for round := range 4 {
+				all := blockHashes(1000*round+tenant*500, 160)
+				for at := 0; at < len(all); at += 8 {
+					write(t, c.Client, c.ns, all[at:at+8])
+					c.read(t, all[at:at+8])
+				}
+				if _, err := c.Drop(t.Context(), c.ns, all); err != nil {
+					t.Error(err)
+				}
+			}
+		})
+	}
+	tenants.Wait()
+}

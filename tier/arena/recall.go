@@ -1,0 +1,381 @@
+package arena
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/tier"
+)
+
+const (
+	// recallWait is how long a writer waits for a recalled extent before it evicts its own blocks.
+	recallWait = 200 * time.Millisecond
+	// recallTimeout is how long a recall may take before nobody counts on it any more.
+	recallTimeout = time.Second
+	// drainTimeout is when an extent whose pages stay pinned returns to service.
+	drainTimeout = time.Minute
+	// unmapReportDelay is when an extent that is still mapped is reported to the operator.
+	unmapReportDelay = 5 * time.Second
+	// claimTimeout is how long freed memory is kept for the tenant that it was recalled for.
+	claimTimeout = 2 * time.Second
+
+	recallSearchInterval = 100 * time.Millisecond
+	drainScanInterval    = 50 * time.Millisecond
+	maxOwnersPerScan     = 1024 // bounds the time under the hierarchy's lock
+	maxSlowDrains        = 4    // per tenant
+)
+
+// recall is the state of an extent that is being taken back. Guarded by Arena.mu.
+type recall[M Memory] struct {
+	recipient  *tenant[M]
+	recalledAt time.Time // stays set if the extent returns to service
+	retiredAt  time.Time
+	overdue    bool // retired for longer than recallTimeout
+	reported   bool
+
+	// The allocator cannot exclude an extent, so slots that it picks in a draining one are parked.
+	parked      []paging.Location
+	parkedBytes int64 // page bytes
+
+	scanOffset int64
+	nextScan   time.Time
+}
+
+// recallForLocked recalls extents for a tenant that has no room for another, and returns the error
+// for Alloc.
+func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) error {
+	var incoming int64
+	for _, e := range a.mu.recalled {
+		if e.recipient == t && now.Sub(e.recalledAt) < recallTimeout {
+			incoming += e.size
+		}
+	}
+
+	if !now.Before(t.nextRecall) {
+		limit := a.capacity
+		if !a.mayBorrowLocked(t) {
+			limit = t.guarantee - t.held
+		}
+
+		want := a.nextExtentBytesLocked(t, slot, limit)
+		for room := a.roomLocked(t); incoming == 0 || room+incoming < want; {
+			e := a.chooseRecallLocked(t, slot, want, now)
+			if e == nil {
+				t.nextRecall = now.Add(recallSearchInterval)
+				break
+			}
+			a.startRecallLocked(e, t, want, now)
+			incoming += e.size
+		}
+	}
+
+	switch {
+	case incoming == 0:
+		return paging.ErrNoSpace
+	case now.Before(t.waitUntil):
+		return tier.ErrGrowing
+	}
+	return tier.ErrRecalling
+}
+
+// chooseRecallLocked returns the extent to recall so that t can get one of want bytes, or nil.
+func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.Time) *extent[M] {
+	// The tenant's own extents are no use if they are too small for its pages.
+	tooSmall := func(e *extent[M]) bool { return a.slotSpace(e.size) < slot }
+	if _, willing := a.donatableLocked(t, now); willing {
+		noneFits := !slices.ContainsFunc(t.extents, func(e *extent[M]) bool { return !tooSmall(e) })
+		hopeless := a.nextExtentBytesLocked(t, slot, t.held+a.roomLocked(t)) == 0
+		e := cheapestExtent(t, func(e *extent[M]) bool { return tooSmall(e) && (e.slots == 0 || noneFits) })
+		if e != nil && !hopeless {
+			return e
+		}
+	}
+	if want == 0 {
+		return nil
+	}
+
+	var best *extent[M]
+	var bestExcess int64
+	for _, donor := range a.mu.tenants {
+		active, willing := a.donatableLocked(donor, now)
+		excess := active - donor.guarantee
+		if donor == t || !willing || excess <= 0 {
+			continue
+		}
+
+		// Among equals, a donor must stay at least as large as the recipient becomes. Otherwise the
+		// memory would move back and forth.
+		entitled := donor.quota > 0 || t.held+want <= t.guarantee
+		e := cheapestExtent(donor, func(e *extent[M]) bool {
+			return e.slots == 0 || entitled || active-e.size >= max(donor.guarantee, t.held+want)
+		})
+		switch {
+		case e == nil:
+		case e.slots == 0:
+			return e
+		case excess > bestExcess:
+			best, bestExcess = e, excess
+		}
+	}
+	return best
+}
+
+// donatableLocked returns the bytes of t's extents that are in service, and whether t keeps up with
+// the recalls that it already has.
+func (a *Arena[M]) donatableLocked(t *tenant[M], now time.Time) (active int64, willing bool) {
+	active = t.held
+	slowDrains, overdue := 0, false
+	for _, e := range a.mu.recalled {
+		if e.tenant != t {
+			continue
+		}
+		active -= e.size
+		overdue = overdue || e.overdue
+		if e.state == draining && now.Sub(e.recalledAt) >= recallTimeout {
+			slowDrains++
+		}
+	}
+	return active, !overdue && slowDrains < maxSlowDrains
+}
+
+// cheapestExtent returns the eligible extent of t that is the easiest to drain, or nil. One that has
+// failed to drain comes last. The newest wins a tie.
+func cheapestExtent[M Memory](t *tenant[M], eligible func(*extent[M]) bool) (best *extent[M]) {
+	for _, e := range t.extents {
+		if e.state != inService || !eligible(e) {
+			continue
+		}
+		if e.slots == 0 {
+			return e
+		}
+		if best == nil || cmp.Or(e.recalledAt.Compare(best.recalledAt), cmp.Compare(e.slots, best.slots)) <= 0 {
+			best = e
+		}
+	}
+	return best
+}
+
+func (a *Arena[M]) startRecallLocked(e *extent[M], recipient *tenant[M], want int64, now time.Time) {
+	e.state = draining
+	e.recall = recall[M]{recipient: recipient, recalledAt: now}
+	a.mu.recalled = append(a.mu.recalled, e)
+
+	recipient.wanted = want
+	recipient.wantedUntil = now.Add(claimTimeout)
+	if recipient.waitUntil.IsZero() {
+		recipient.waitUntil = now.Add(recallWait)
+	}
+
+	if e.slots == 0 {
+		a.retireLocked(e)
+	}
+	wake(a.release)
+}
+
+// TakeRecalled implements tier.Arena.
+func (a *Arena[M]) TakeRecalled() (owners []uint32) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.mu.closed || len(a.mu.recalled) == 0 {
+		return nil
+	}
+
+	now := time.Now()
+	for _, e := range a.mu.recalled {
+		if e.state != draining || now.Before(e.nextScan) {
+			continue
+		}
+
+		e.scanOffset = max(e.scanOffset, e.mem.FirstOffset())
+		for e.scanOffset < e.size && len(owners) < maxOwnersPerScan {
+			p := paging.Location{Extent: e.number(), Offset: uint64(e.scanOffset)}
+			if owner, _ := e.allocator().Owner(p); owner != 0 {
+				owners = append(owners, owner)
+			}
+			e.scanOffset += max(int64(e.allocator().SlotSize(p)), paging.UnitBytes)
+		}
+		if e.scanOffset >= e.size {
+			e.scanOffset, e.nextScan = 0, now.Add(drainScanInterval)
+		}
+	}
+	return owners
+}
+
+// unpark returns the parked slots of an extent to its allocator.
+func (e *extent[M]) unpark() {
+	for _, p := range e.parked {
+		e.allocator().Free(p)
+	}
+	e.parked, e.parkedBytes = nil, 0
+}
+
+// retireLocked takes a drained extent out of service and has its tenant's processes unmap it.
+func (a *Arena[M]) retireLocked(e *extent[M]) {
+	t := e.tenant
+	e.unpark()
+	_ = t.allocs[e.node].RemoveExtent(e.number()) // cannot fail: the extent is empty
+	t.extents = slices.DeleteFunc(t.extents, func(x *extent[M]) bool { return x == e })
+
+	e.state, e.retiredAt = retired, time.Now()
+	a.notifyLocked(t)
+	wake(a.release)
+}
+
+// releaseLoop frees retired extents and enforces the deadlines of recalls.
+func (a *Arena[M]) releaseLoop(ctx context.Context) {
+	var watcher shm.FreeWatcher[*extent[M]]
+	defer watcher.Close()
+
+	for {
+		unmapped, poll := a.reviewRecalls(time.Now())
+		for _, e := range unmapped {
+			a.closeRetired(e, &watcher)
+		}
+
+		freed := watcher.TakeFreed()
+		a.mu.Lock()
+		for _, e := range freed {
+			a.forgetLocked(e)
+		}
+		a.mu.Unlock()
+
+		var next <-chan time.Time
+		if poll > 0 {
+			next = time.After(poll)
+		}
+		select {
+		case <-next:
+		case <-a.release:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// reviewRecalls returns the retired extents that every process has unmapped, and when to look
+// again, or 0 if there is nothing to wait for.
+func (a *Arena[M]) reviewRecalls(now time.Time) (unmapped []*extent[M], poll time.Duration) {
+	var late []*extent[M]
+	a.mu.Lock()
+
+	for _, t := range a.mu.tenants {
+		if now.After(t.wantedUntil) {
+			t.wanted, t.waitUntil = 0, time.Time{}
+		} else {
+			poll = recallSearchInterval
+		}
+	}
+
+	a.mu.recalled = slices.DeleteFunc(a.mu.recalled, func(e *extent[M]) bool {
+		stuck := e.state == draining && now.Sub(e.recalledAt) >= drainTimeout
+		if stuck {
+			e.unpark()
+			e.state = inService
+		}
+		return stuck
+	})
+
+	for _, e := range a.mu.recalled {
+		poll = cmp.Or(poll, recallSearchInterval)
+		if e.state == draining {
+			continue
+		}
+
+		age := now.Sub(e.retiredAt)
+		e.overdue = age >= recallTimeout
+		if e.state == retired && e.mappers == 0 {
+			e.state = closed
+			unmapped = append(unmapped, e)
+		}
+		if e.state == closed && !e.overdue {
+			poll = time.Millisecond
+		}
+		if age >= unmapReportDelay && !e.reported {
+			e.reported = true
+			late = append(late, e)
+		}
+	}
+	a.mu.Unlock()
+
+	for _, e := range late {
+		a.cfg.Logger.Warn(a.cfg.Name+": a process has not unmapped recalled memory, which stays charged to its tenant",
+			"tenant", e.tenant.name, "extent", uint32(e.id), "bytes", e.size)
+	}
+	return unmapped, poll
+}
+
+// closeRetired drops the node's own references to an extent. If other processes had it, their word
+// is not enough: it stays charged until the kernel frees it. Device memory offers no such proof.
+func (a *Arena[M]) closeRetired(e *extent[M], watcher *shm.FreeWatcher[*extent[M]]) {
+	watched := false
+	if descriptors := a.cfg.Descriptors(e.id, e.mem); e.shared {
+		var err error
+		if watched, err = watcher.Add(descriptors[len(descriptors)-1].FD, e); err != nil {
+			a.cfg.Logger.Warn(a.cfg.Name+": cannot verify that recalled memory is freed; trusting the clients",
+				"tenant", e.tenant.name, "error", err)
+		}
+	}
+
+	a.closeMemory(e)
+	if !watched {
+		a.mu.Lock()
+		defer a.mu.Unlock()
+		a.forgetLocked(e)
+	}
+}
+
+// unreturnedLocked describes the memory that tenants have failed to unmap, or returns "".
+func (a *Arena[M]) unreturnedLocked() string {
+	bytes := map[string]int64{}
+	for _, e := range a.mu.recalled {
+		if e.reported {
+			bytes[e.tenant.name] += e.size
+		}
+	}
+
+	var lines []string
+	for name, n := range bytes {
+		lines = append(lines, fmt.Sprintf(
+			"a process of tenant %q still maps %v of recalled memory; resume or stop it to rebalance the shares",
+			name, units.Size(n)))
+	}
+	slices.Sort(lines)
+	return strings.Join(lines, "; ")
+}
+
+// Reclaim implements tier.Arena.
+func (a *Arena[M]) Reclaim(name string, bytes uint32, movable func(owner uint32) bool) ([]uint32, bool) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.mu.closed {
+		return nil, false
+	}
+
+	// Space is stranded. Evicting cannot help in extents that are smaller than the page, so exchange
+	// those, one at a time.
+	t := a.tenantLocked(name)
+	slot, now := SlotSize(bytes), time.Now()
+	if active, _ := a.donatableLocked(t, now); active == t.held && t.pending == 0 {
+		want := a.nextExtentBytesLocked(t, slot, t.held)
+		e := cheapestExtent(t, func(e *extent[M]) bool { return a.slotSpace(e.size) < slot })
+		if e != nil && want > 0 {
+			a.startRecallLocked(e, t, want, now)
+		}
+	}
+
+	// The NUMA nodes take turns.
+	for range t.allocs {
+		t.nextReclaim = (t.nextReclaim + 1) % len(t.allocs)
+		if owners, ok := t.allocs[t.nextReclaim].Reclaim(uint64(bytes), movable); ok && len(owners) > 0 {
+			return owners, true
+		}
+	}
+	return nil, false
+}

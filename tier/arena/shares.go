@@ -1,0 +1,260 @@
+package arena
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+)
+
+const (
+	// A quota counts slots. Its guarantee adds this much for generation tables and unusable gaps.
+	overheadShare = 32
+	overheadBytes = 4 * paging.UnitBytes
+
+	// Tenants without a quota are guaranteed equal parts of 1/floorShare of what the quotas leave.
+	floorShare    = 4
+	minFloorBytes = 128 << 10
+
+	// An equal share consists of this many extents, so that shares can be balanced finely.
+	extentsPerShare = 16
+	maxSmallExtents = 1024 // each needs a descriptor
+	hugePageBytes   = 2 << 20
+
+	// A spare is used if its gap after the last slot is at most this fraction of it.
+	maxGapShare      = 4
+	maxQuotaGapShare = 2 * overheadShare
+)
+
+// tenant holds one tenant's extents. Guarded by Arena.mu.
+type tenant[M Memory] struct {
+	name      string
+	quota     int64 // limit on used; 0 for none
+	guarantee int64 // never lent to others; with a quota, also the limit on held
+
+	allocs      []*paging.Allocator // one per NUMA node
+	nextReclaim int                 // index into allocs
+	extents     []*extent[M]        // in service or draining
+	used        int64               // bytes of slots in use
+	held        int64               // bytes of extents, including recalled ones that are not free yet
+	pending     int64               // size of the extent that is being created for it, or 0
+
+	// The tenant's claim on memory that is being recalled for it.
+	wanted      int64
+	wantedUntil time.Time
+	waitUntil   time.Time // until when its writers should wait rather than evict
+	nextRecall  time.Time // after a search that found nothing to recall
+}
+
+func (a *Arena[M]) tenantLocked(name string) *tenant[M] {
+	t := a.mu.byName[name]
+	if t != nil {
+		return t
+	}
+
+	t = &tenant[M]{name: name}
+	for range a.cfg.NUMANodes {
+		t.allocs = append(t.allocs, paging.NewAllocator())
+	}
+	a.mu.byName[name] = t
+	a.mu.tenants = append(a.mu.tenants, t)
+
+	if !a.cfg.FixedSize {
+		size := min(a.cfg.ExtentBytes, SharedExtentBytes(a.capacity, len(a.mu.tenants), hugePageBytes))
+		if size < a.cfg.ExtentBytes && size > hugePageBytes {
+			size -= size % hugePageBytes
+		}
+		a.mu.spareBytes = size
+	}
+	return t
+}
+
+// SharedExtentBytes returns the largest extent size that lets tenants share capacity bytes evenly.
+// It goes below preferredMin only if a tenant's minimum guarantee does.
+func SharedExtentBytes(capacity int64, tenants int, preferredMin int64) int64 {
+	if tenants <= 1 {
+		return capacity
+	}
+	share := capacity / int64(tenants)
+	size := max(share/extentsPerShare, min(preferredMin, share/floorShare), capacity/maxSmallExtents)
+	return roundUp(size, paging.UnitBytes)
+}
+
+// MinCapacity returns the bytes of extents that the guarantees of all tenants need. fixedBytes is
+// the extent size if that is fixed, and otherwise 0.
+func MinCapacity(quotas map[string]int64, fixedBytes int64) (bytes int64) {
+	for _, quota := range quotas {
+		bytes += minGuarantee(quota, fixedBytes)
+	}
+	return bytes
+}
+
+func minGuarantee(quota, fixedBytes int64) int64 {
+	switch {
+	case fixedBytes > 0:
+		return roundUp(max(quota, 1), fixedBytes)
+	case quota == 0:
+		return minFloorBytes
+	}
+	return roundUp(quota+quota/overheadShare+overheadBytes, paging.UnitBytes)
+}
+
+func roundUp(n, multiple int64) int64 { return (n + multiple - 1) / multiple * multiple }
+
+func (a *Arena[M]) fixedBytes() int64 {
+	if a.cfg.FixedSize {
+		return a.cfg.ExtentBytes
+	}
+	return 0
+}
+
+// CheckQuotas implements tier.Arena.
+func (a *Arena[M]) CheckQuotas(quotas map[string]int64) error {
+	var total int64
+	for name, quota := range quotas {
+		if quota < 0 || quota > a.cfg.BudgetBytes {
+			return fmt.Errorf("%s: the quota of tenant %q is %v, want 0 to %v: %w",
+				a.cfg.Name, name, units.Size(quota), units.Size(a.cfg.BudgetBytes), paging.ErrInvalid)
+		}
+		total += quota
+	}
+
+	if need := MinCapacity(quotas, a.fixedBytes()); need > a.capacity {
+		return fmt.Errorf("%s: cannot guarantee the shares of %d tenants: their quotas total %v and need %v "+
+			"with overhead, but staging leaves %v of %v for pages; lower the quotas or enlarge the tier: %w",
+			a.cfg.Name, len(quotas), units.Size(total), units.Size(need), units.Size(a.capacity),
+			units.Size(a.cfg.BudgetBytes), paging.ErrInvalid)
+	}
+	return nil
+}
+
+// SetQuotas implements tier.Arena.
+func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
+	if err := a.CheckQuotas(quotas); err != nil {
+		return err
+	}
+
+	rest, sharers := a.capacity, int64(0)
+	for _, quota := range quotas {
+		if quota > 0 {
+			rest -= minGuarantee(quota, a.fixedBytes())
+		} else {
+			sharers++
+		}
+	}
+	floor := rest / floorShare / max(sharers, 1)
+	floor -= floor % max(a.fixedBytes(), paging.UnitBytes)
+
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	for _, t := range a.mu.tenants {
+		t.quota, t.guarantee, t.nextRecall = 0, 0, time.Time{}
+	}
+	for name, quota := range quotas {
+		t := a.tenantLocked(name)
+		t.quota, t.guarantee = quota, minGuarantee(quota, a.fixedBytes())
+		if quota == 0 {
+			t.guarantee = max(t.guarantee, floor)
+		}
+	}
+	return nil
+}
+
+// HeldBy implements tier.Arena.
+func (a *Arena[M]) HeldBy(name string) int64 {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if t := a.mu.byName[name]; t != nil {
+		return t.held
+	}
+	return 0
+}
+
+// roomLocked returns how many more bytes of extents t may take now. It can be negative.
+func (a *Arena[M]) roomLocked(t *tenant[M]) int64 {
+	own := t.held + t.pending
+	unheld, lendable := a.capacity-own, a.capacity-own
+	for _, x := range a.mu.tenants {
+		if x == t {
+			continue
+		}
+
+		// Memory that was recalled for a smaller tenant must not go back to a larger one.
+		claim := x.held + x.pending
+		unheld -= claim
+		if claim+x.wanted <= own {
+			claim += x.wanted
+		}
+		lendable -= max(claim, x.guarantee)
+	}
+
+	// After SetQuotas, others may still hold part of a new guarantee.
+	guaranteed := min(t.guarantee-own, unheld)
+	if !a.mayBorrowLocked(t) {
+		return guaranteed
+	}
+	return max(guaranteed, lendable)
+}
+
+// mayBorrowLocked reports whether t may grow beyond its guarantee.
+func (a *Arena[M]) mayBorrowLocked(t *tenant[M]) bool {
+	return t.quota == 0 && !slices.ContainsFunc(a.mu.recalled, func(e *extent[M]) bool {
+		return e.tenant == t && e.overdue
+	})
+}
+
+// slotSpace returns the bytes that an extent of the given size has for slots.
+func (a *Arena[M]) slotSpace(extentBytes int64) int64 {
+	if a.cfg.TableBytes == nil {
+		return extentBytes
+	}
+	return extentBytes - a.cfg.TableBytes(extentBytes)
+}
+
+// suits reports whether an extent of the given size holds t's slots without wasting much.
+func (a *Arena[M]) suits(t *tenant[M], extentBytes, slot int64) bool {
+	space := a.slotSpace(extentBytes)
+	switch {
+	case space < slot:
+		return false
+	case a.cfg.FixedSize:
+		return true
+	case t.quota > 0:
+		return space%slot <= space/maxQuotaGapShare
+	}
+	return extentBytes == a.cfg.ExtentBytes || space%slot <= space/maxGapShare
+}
+
+// nextExtentBytesLocked returns the size of t's next extent for slots of the given size, or 0 if no
+// useful one fits in room.
+func (a *Arena[M]) nextExtentBytesLocked(t *tenant[M], slot, room int64) int64 {
+	spare := a.mu.spareBytes
+	switch {
+	case room >= spare && a.suits(t, spare, slot):
+		return spare
+	case a.cfg.FixedSize || room < slot:
+		return 0
+	case room < spare/maxGapShare && t.held >= t.guarantee:
+		return 0 // not worth a descriptor
+	}
+
+	// Make it a whole number of slots. Their slabs are padded, and the table grows with the size.
+	for slots := max(1, min(room, spare)/slot); slots > 0; slots -= max(1, slots/overheadShare) {
+		space := slots * slot
+		if slots > 1 && slot%paging.GrainBytes != 0 {
+			space = roundUp(space+space/maxQuotaGapShare, paging.UnitBytes)
+		}
+
+		size := space
+		for a.slotSpace(size) < space {
+			size += space - a.slotSpace(size)
+		}
+		if size <= room {
+			return size
+		}
+	}
+	return 0
+}

@@ -1,0 +1,88 @@
+package tier
+
+import (
+	"fmt"
+	"maps"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+)
+
+// Quota is a tenant's share of each tier, in slot bytes. It is both a limit and a guarantee. With 0,
+// the tenant shares what the quotas leave equally with the other such tenants.
+type Quota struct {
+	RAMBytes    int64
+	DiskBytes   int64 // on all disks together
+	DeviceBytes int64 // per device
+}
+
+// of returns the quota in one tier.
+func (q Quota) of(kind paging.Tier) int64 {
+	switch kind {
+	case paging.TierRAM:
+		return q.RAMBytes
+	case paging.TierHBM:
+		return q.DeviceBytes
+	}
+	return q.DiskBytes
+}
+
+func quotasIn(l *level, quotas map[string]Quota) map[string]int64 {
+	bytes := make(map[string]int64, len(quotas))
+	for name, q := range quotas {
+		bytes[name] = q.of(l.kind)
+	}
+	return bytes
+}
+
+// CheckQuotas returns paging.ErrInvalid if some tier cannot guarantee the quotas. quotas must list
+// every tenant, including those with a zero Quota.
+func (h *Hierarchy) CheckQuotas(quotas map[string]Quota) error {
+	c := h.catalog
+	for _, l := range c.levels {
+		if l.arena == nil {
+			continue
+		}
+		if err := l.arena.CheckQuotas(quotasIn(l, quotas)); err != nil {
+			return err
+		}
+	}
+
+	left := c.disk.budget
+	for _, q := range quotas {
+		left -= q.DiskBytes
+		if q.DiskBytes < 0 || (left < 0 && len(c.disks) > 0) {
+			return fmt.Errorf("NVMe tier: cannot guarantee quotas that total more than its %v; "+
+				"lower them or enlarge the tier: %w", units.Size(c.disk.budget), paging.ErrInvalid)
+		}
+	}
+	return nil
+}
+
+// SetQuotas replaces the tenants' quotas in every tier. If CheckQuotas fails, it returns that error
+// and changes nothing.
+//
+// No block is evicted at once. A tenant above its new share shrinks when it writes, or when another
+// tenant needs the space.
+func (h *Hierarchy) SetQuotas(quotas map[string]Quota) error {
+	if err := h.CheckQuotas(quotas); err != nil {
+		return err
+	}
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	h.namespaces.quotas = maps.Clone(quotas)
+	for _, t := range h.namespaces.tenants {
+		t.quota = quotas[t.name]
+	}
+	for _, l := range h.catalog.levels {
+		for _, t := range h.namespaces.tenants {
+			l.setQuota(l.shares[t.num], t.quota.of(l.kind))
+		}
+		if l.arena != nil {
+			_ = l.arena.SetQuotas(quotasIn(l, quotas)) // checked above
+		}
+	}
+	return nil
+}

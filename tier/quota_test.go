@@ -1,0 +1,155 @@
+package tier_test
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+// asTenant returns a kit for the same Hierarchy and layout, as another tenant.
+func (k *kit) asTenant(name string) *kit {
+	k.t.Helper()
+	other, ns := *k, *k.ns
+	ns.Tenant = name
+	other.ns = &ns
+
+	var err error
+	if other.id, err = k.RegisterNamespace(&ns); err != nil {
+		k.t.Fatal(err)
+	}
+	return &other
+}
+
+func TestTenantCannotTakeAllNamespaces(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct{ maxCount, parts int }{"count": {1024, 1}, "bytes": {0, 60}} {
+		t.Run(name, func(t *testing.T) {
+			k := open(t, plain(4096), 1<<20, tier.Config{MaxNamespaces: c.maxCount})
+			register := func(tenant string, salt int) error {
+				ns := plain(4096)
+				ns.Tenant, ns.Salt, ns.Layout.Parts = tenant, fmt.Append(nil, salt), nil
+				for part := range c.parts {
+					ns.Layout.Parts = append(ns.Layout.Parts,
+						paging.Part{Name: fmt.Sprint(part, strings.Repeat("x", 1000)), PageBytes: 4096, BlocksPerPage: 1})
+				}
+				_, err := k.RegisterNamespace(ns)
+				return err
+			}
+
+			var err error
+			for salt := 0; err == nil && salt < 2000; salt++ {
+				err = register("hostile", salt)
+			}
+			if !errors.Is(err, paging.ErrOverQuota) {
+				t.Fatalf("registering without end: %v", err)
+			}
+			for tenant := range 50 {
+				if err := errors.Join(register(fmt.Sprint(tenant), 0), register(fmt.Sprint(tenant), 1)); err != nil {
+					t.Fatalf("tenant %d: %v", tenant, err)
+				}
+			}
+
+			c.parts = 70
+			if err := register("0", 2); !errors.Is(err, paging.ErrBadLayout) {
+				t.Errorf("a layout of 70 KB: %v", err)
+			}
+		})
+	}
+}
+
+// The tenant with the quota is the largest user of the disk, and still loses nothing.
+func TestDiskQuotaIsGuaranteed(t *testing.T) {
+	t.Parallel()
+	const page = 64 << 10
+	ns := plain(page)
+	quotas := map[string]tier.Quota{ns.Tenant: {DiskBytes: 48 * page}, "hostile": {}}
+	k := &kit{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant, "hostile")}
+	k.start(tier.Config{Arena: k.ram, Quotas: quotas}, tiertest.NewMap(paging.TierNVMe, 64*page))
+	hostile := k.asTenant("hostile")
+
+	for i := range 48 {
+		k.put(chain(i, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+	}
+	for i := range 100 {
+		hostile.put(chain(i, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+	}
+
+	if usage := k.Tenants(); usage[0].DiskBytes != 48*page || usage[1].DiskBytes == 0 {
+		t.Errorf("disk usage after the flood: %+v", usage)
+	}
+}
+
+func TestPinsOfOneTenantLeaveRoomForAnother(t *testing.T) {
+	t.Parallel()
+	const page = 64 << 10
+	k := &kit{t: t, ns: plain(page), ram: openSharedRAM(t, "a", "b")}
+	k.start(tier.Config{Arena: k.ram})
+
+	for _, c := range []struct {
+		tenant string
+		blocks int
+		want   paging.ItemOutcome
+	}{{"a", 80, paging.ItemClipped}, {"b", 8, paging.ItemAccepted}} {
+		tenant, hashes := k.asTenant(c.tenant), chain(1, 0, c.blocks)
+		tenant.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		if out, err := k.Pin(tenant.id, hashes, time.Hour); err != nil || out[c.blocks-1] != c.want {
+			t.Errorf("tenant %s pins %d blocks: %v, %v", c.tenant, c.blocks, out, err)
+		}
+	}
+}
+
+func openSharedRAM(t *testing.T, tenants ...string) *ram.Arena {
+	t.Helper()
+	quotas := map[string]int64{}
+	for _, name := range tenants {
+		quotas[name] = 0
+	}
+	a, err := ram.Open(t.Context(), ram.Config{BudgetBytes: 16 << 20, StagingBytes: -1, Quotas: quotas})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { a.Close() })
+	return a
+}
+
+// A new tenant's quota is taken from the old one, whose dirty blocks reach the disk first.
+func TestSetQuotasMovesMemoryWithoutLosingBlocks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const page, blocks = 64 << 10, 200
+		ns := plain(page)
+		old := &kit{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant)}
+		old.start(tier.Config{Arena: old.ram}, tiertest.NewMap(paging.TierNVMe, 64<<20))
+		for i := range blocks {
+			old.put(chain(i, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{})
+		}
+
+		tooMuch := map[string]tier.Quota{ns.Tenant: {RAMBytes: 1 << 20}, "new": {DiskBytes: 65 << 20}}
+		if err := old.SetQuotas(tooMuch); !errors.Is(err, paging.ErrInvalid) || old.Tenants()[0].Quota.RAMBytes != 0 {
+			t.Errorf("a disk quota beyond the disk: %v, %+v", err, old.Tenants())
+		}
+		if err := old.SetQuotas(map[string]tier.Quota{ns.Tenant: {}, "new": {RAMBytes: 12 << 20}}); err != nil {
+			t.Fatal(err)
+		}
+
+		added := old.asTenant("new")
+		for i := range blocks {
+			added.put(chain(i, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{})
+		}
+		if got := old.Tenants()[1].RAMBytes; got != 12<<20 {
+			t.Errorf("the new tenant has %d bytes of RAM, want its quota", got)
+		}
+		for i := range blocks {
+			if old.usable(chain(i, 0, 1)) != 1 {
+				t.Fatalf("block %d of the old tenant is lost", i)
+			}
+		}
+	})
+}

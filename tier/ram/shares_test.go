@@ -1,0 +1,308 @@
+package ram
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/tier"
+)
+
+const mib = 1 << 20
+
+// sharedArena plays the part of the hierarchy for several tenants. It runs in fake time.
+type sharedArena struct {
+	*Arena
+	t      *testing.T
+	pages  map[uint32]storedPage // by owner
+	owners map[paging.ExtentID]string
+	next   uint32
+}
+
+type storedPage struct {
+	tenant string
+	ref    tier.Ref
+	bytes  uint32
+	pinned bool
+}
+
+func withTenants(t *testing.T, budget int64, quotas map[string]int64, test func(*testing.T, *sharedArena)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		a := open(t, Config{BudgetBytes: budget, StagingBytes: -1, Quotas: quotas})
+		synctest.Wait()
+		test(t, &sharedArena{Arena: a, t: t, pages: map[uint32]storedPage{}, owners: map[paging.ExtentID]string{}})
+	})
+}
+
+// store allocates one page, waiting for extents to be created and recalled.
+func (s *sharedArena) store(tenant string, bytes uint32) error {
+	s.next++
+	for {
+		ref, err := s.Alloc(tenant, bytes, s.next, tier.AnyNUMANode)
+		if u := s.Usage(); u.HeldBytes > u.BudgetBytes {
+			s.t.Fatalf("held %d of %d bytes", u.HeldBytes, u.BudgetBytes)
+		}
+		if err == nil {
+			id := s.Slot(ref, bytes, 0).Extent
+			if owner, seen := s.owners[id]; seen && owner != tenant {
+				s.t.Fatalf("extent %d of %s was reused for %s", id, owner, tenant)
+			}
+			s.owners[id] = tenant
+			s.pages[s.next] = storedPage{tenant: tenant, ref: ref, bytes: bytes}
+			return nil
+		}
+		if !errors.Is(err, tier.ErrGrowing) && !errors.Is(err, tier.ErrRecalling) {
+			return err
+		}
+
+		for _, owner := range s.TakeRecalled() {
+			if !s.pages[owner].pinned {
+				s.free(owner)
+			}
+		}
+		time.Sleep(20 * time.Millisecond)
+	}
+}
+
+func (s *sharedArena) free(owner uint32) {
+	s.Free(s.pages[owner].ref)
+	delete(s.pages, owner)
+}
+
+// fill stores pages until the tenant gets no more, and returns the last error.
+func (s *sharedArena) fill(tenant string, bytes uint32) (err error) {
+	time.Sleep(time.Second) // outlasts the backoff of an earlier failure
+	for err == nil {
+		err = s.store(tenant, bytes)
+	}
+	return err
+}
+
+func (s *sharedArena) stored(tenant string) (bytes int64) {
+	for _, p := range s.pages {
+		if p.tenant == tenant {
+			bytes += int64(p.bytes)
+		}
+	}
+	return bytes
+}
+
+func (s *sharedArena) wantStored(tenant string, low, high int64) {
+	s.t.Helper()
+	if got := s.stored(tenant); got < low || got > high {
+		s.t.Errorf("%s stores %d KiB, want %d to %d", tenant, got>>10, low>>10, high>>10)
+	}
+}
+
+func TestQuotaIsNeverLent(t *testing.T) {
+	for _, page := range []uint32{4 << 10, 68 << 10, 640 << 10, mib, 3 * mib} {
+		withTenants(t, 64*mib, map[string]int64{"a": 24 * mib, "greedy": 0}, func(t *testing.T, s *sharedArena) {
+			_ = s.fill("greedy", mib)
+			s.NewMapper("greedy").Update() // and it never unmaps
+			s.wantStored("greedy", 32*mib, 40*mib)
+
+			_ = s.fill("a", page)
+			s.wantStored("a", 24*mib*98/100, 24*mib) // odd sizes lose a little to padding
+		})
+	}
+}
+
+func TestEqualTenantsConverge(t *testing.T) {
+	pages := map[string]uint32{"a": 64 << 10, "b": 640 << 10, "c": 3 * mib}
+	withTenants(t, 96*mib, map[string]int64{"a": 0, "b": 0, "c": 0}, func(t *testing.T, s *sharedArena) {
+		for range 2 {
+			for _, tenant := range []string{"a", "b", "c"} {
+				_ = s.fill(tenant, pages[tenant])
+			}
+		}
+		for tenant := range pages {
+			s.wantStored(tenant, 26*mib, 36*mib)
+		}
+
+		// The shares are stable: further attempts recall nothing.
+		extents := len(s.owners)
+		for tenant, page := range pages {
+			_ = s.fill(tenant, page)
+		}
+		if len(s.owners) != extents {
+			t.Errorf("%d extents were replaced although the shares were equal", len(s.owners)-extents)
+		}
+	})
+}
+
+func TestEmptyExtentsMoveToWhoeverNeedsThem(t *testing.T) {
+	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(_ *testing.T, s *sharedArena) {
+		_ = s.fill("a", 64<<10)
+		for owner := range s.pages {
+			s.free(owner)
+		}
+		_ = s.fill("b", 64<<10)
+		s.wantStored("b", 52*mib, 56*mib) // all but the guarantee of a
+	})
+}
+
+// A tenant whose extents are all smaller than its new pages exchanges them.
+func TestTenantSwitchesToLargerPages(t *testing.T) {
+	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 48 * mib}, func(t *testing.T, s *sharedArena) {
+		_ = s.fill("a", 64<<10)
+		time.Sleep(time.Second)
+		if err := s.store("a", 4*mib); err != nil {
+			t.Errorf("store a large page: %v", err)
+		}
+	})
+}
+
+func TestPinnedExtentIsSkipped(t *testing.T) {
+	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
+		_ = s.fill("a", 64<<10)
+		for _, owner := range []uint32{s.next - 1, s.next - 40} { // in the newest extents, which go first
+			p := s.pages[owner]
+			p.pinned = true
+			s.pages[owner] = p
+		}
+		_ = s.fill("b", 64<<10)
+		s.wantStored("b", 28*mib, 34*mib)
+
+		// The draining extents get no new pages, until the recall is given up.
+		before := s.stored("a")
+		_ = s.fill("a", 64<<10)
+		s.wantStored("a", before, before+64<<10)
+		time.Sleep(2 * time.Minute)
+		_ = s.fill("a", 64<<10)
+		s.wantStored("a", 30*mib, 36*mib)
+
+		if u := s.Usage(); u.PageBytes != s.stored("a")+s.stored("b") || u.Pages != int64(len(s.pages)) {
+			t.Errorf("usage %+v does not match the %d stored pages", u, len(s.pages))
+		}
+	})
+}
+
+// A process confirms the unmap, or disconnects, but keeps the memory.
+func TestKeptMemoryStaysCharged(t *testing.T) {
+	for _, how := range []string{"ignores", "lies", "disconnects"} {
+		t.Run(how, func(t *testing.T) {
+			withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
+				_ = s.fill("a", 64<<10)
+				held := s.HeldBy("a")
+				mapper := s.NewMapper("a")
+				extents, _ := mapper.Update()
+				var kept []*shm.Memory
+				for _, e := range extents {
+					m, err := shm.MapReadOnly(e.FD, e.Bytes)
+					if err != nil {
+						t.Fatal(err)
+					}
+					kept = append(kept, m)
+				}
+
+				for range 8 {
+					_ = s.fill("b", 64<<10)
+					_, recalled := mapper.Update()
+					switch how {
+					case "lies":
+						for _, id := range recalled {
+							mapper.Unmapped(id)
+						}
+					case "disconnects":
+						mapper.Close()
+					}
+				}
+				s.wantStored("b", 7*mib, 8*mib) // its guarantee
+				if got := s.HeldBy("a"); got != held {
+					t.Errorf("a is charged %d bytes, but maps %d", got, held)
+				}
+				if u := s.Usage(); !u.Impaired || !strings.Contains(u.Reason, `tenant "a" still maps`) {
+					t.Errorf("usage does not name the holder: %+v", u)
+				}
+
+				mapper.Close()
+				for _, m := range kept {
+					m.Close()
+				}
+				_ = s.fill("b", 64<<10)
+				s.wantStored("b", 30*mib, 34*mib)
+				if u := s.Usage(); u.Impaired {
+					t.Errorf("still impaired: %s", u.Reason)
+				}
+			})
+		})
+	}
+}
+
+// A descriptor that is being sent must not be closed, or its number could come to mean another
+// tenant's memory.
+func TestUnmappedNeedsARecall(t *testing.T) {
+	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
+		_ = s.fill("a", 64<<10)
+		mapper := s.NewMapper("a")
+		extents, _ := mapper.Update()
+		inodes := func() (all []uint64) {
+			for _, e := range extents {
+				var st unix.Stat_t
+				_ = unix.Fstat(e.FD, &st)
+				all = append(all, st.Ino)
+			}
+			return all
+		}
+
+		before := inodes()
+		for _, e := range extents {
+			mapper.Unmapped(e.ID)
+		}
+		_ = s.fill("b", 64<<10)
+		if !slices.Equal(inodes(), before) {
+			t.Error("a descriptor was closed before its recall was reported")
+		}
+	})
+}
+
+func TestSetQuotas(t *testing.T) {
+	withTenants(t, 64*mib, map[string]int64{"a": 48 * mib}, func(t *testing.T, s *sharedArena) {
+		_ = s.fill("a", 64<<10)
+		err := s.SetQuotas(map[string]int64{"a": 48 * mib, "b": 16 * mib})
+		if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "cannot guarantee") {
+			t.Errorf("quotas that leave nothing for overhead: %v", err)
+		}
+
+		if err := s.SetQuotas(map[string]int64{"a": 16 * mib, "b": 44 * mib}); err != nil {
+			t.Fatal(err)
+		}
+		_ = s.fill("b", 64<<10)
+		s.wantStored("b", 44*mib, 44*mib)
+		_ = s.fill("a", 64<<10)
+		s.wantStored("a", 16*mib, 20*mib)
+	})
+}
+
+// Whatever the others have done, a tenant can fill its quota.
+func TestRandomTenantsKeepTheGuarantee(t *testing.T) {
+	quotas := map[string]int64{"victim": 8 * mib, "t0": 4 * mib, "t1": 0, "t2": 0, "t3": 0}
+	for seed := range uint64(4) {
+		withTenants(t, 32*mib, quotas, func(_ *testing.T, s *sharedArena) {
+			r := rand.New(rand.NewPCG(seed, 0))
+			for range 600 {
+				tenant := fmt.Sprint("t", r.IntN(5)) // t4 is not listed
+				if s.store(tenant, uint32(4096<<r.IntN(10)+r.IntN(4096))) == nil {
+					continue
+				}
+				for owner, p := range s.pages {
+					if p.tenant == tenant && owner%3 != 0 {
+						s.free(owner)
+					}
+				}
+			}
+			_ = s.fill("victim", 64<<10)
+			s.wantStored("victim", 8*mib, 8*mib)
+		})
+	}
+}
