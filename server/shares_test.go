@@ -86,6 +86,7 @@ func TestFiftyTenantsCanStore(t *testing.T) {
 
 			hog := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{StagingBytes: 16 << 20})
 			hogNS := hog.register(1<<20, 1)
+			testutil.Eventually(t, "all extents exist", func() bool { return !n.Metrics().RAM.Growing })
 			for at := 0; at < 400; at += 8 {
 				if r := hog.reserve(hogNS, blockHashes(at, 8), time.Minute); len(r.GetReservation()) > 0 {
 					hog.commit(r.GetReservation())

@@ -37,6 +37,8 @@ type Config[M Memory] struct {
 	ExtentBytes int64
 	// FixedSize gives every extent that size. Otherwise they shrink as tenants are added.
 	FixedSize bool
+	// HugePages prefers sizes that are multiples of 2 MiB.
+	HugePages bool
 	// TableBytes returns Memory.FirstOffset for an extent size. It is optional (default: 0).
 	TableBytes func(extentBytes int64) int64
 	// ReservedBytes is the part of the budget kept for staging.
@@ -222,6 +224,15 @@ func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) 
 	}
 	if !ok {
 		return paging.Location{}, a.requestExtentLocked(t, size)
+	}
+
+	// An extent that has to be made to measure takes time, so order the next one early. Only a quota
+	// makes sure that no other tenant could have used the memory.
+	firstSlot := (*a.table.Load())[p.Extent].slots == 1
+	if firstSlot && t.quota > 0 && t.pending == 0 {
+		if next := a.nextExtentBytesLocked(t, size, a.roomLocked(t)); next != a.mu.spareBytes {
+			a.orderExtentLocked(t, next)
+		}
 	}
 
 	t.used += size

@@ -206,14 +206,8 @@ func (a *Arena[M]) pauseGrowth(ctx context.Context, err error) {
 // the error for Alloc.
 func (a *Arena[M]) requestExtentLocked(t *tenant[M], slot int64) error {
 	now := time.Now()
-	if t.pending == 0 {
-		t.pending = a.nextExtentBytesLocked(t, slot, a.roomLocked(t))
-		if t.pending == 0 {
-			return a.recallForLocked(t, slot, now)
-		}
-		t.wanted = 0
-		a.mu.requests = append(a.mu.requests, t)
-		wake(a.grow)
+	if t.pending == 0 && !a.orderExtentLocked(t, a.nextExtentBytesLocked(t, slot, a.roomLocked(t))) {
+		return a.recallForLocked(t, slot, now)
 	}
 
 	// A tenant that grows at another's expense does not stall for every extent.
@@ -224,6 +218,17 @@ func (a *Arena[M]) requestExtentLocked(t *tenant[M], slot int64) error {
 		return tier.ErrRecalling
 	}
 	return tier.ErrGrowing
+}
+
+// orderExtentLocked has growLoop create an extent for a tenant, unless bytes is 0.
+func (a *Arena[M]) orderExtentLocked(t *tenant[M], bytes int64) (ordered bool) {
+	if bytes == 0 {
+		return false
+	}
+	t.pending, t.wanted = bytes, 0
+	a.mu.requests = append(a.mu.requests, t)
+	wake(a.grow)
+	return true
 }
 
 // assignSpareLocked gives a tenant a spare for slots of the given size, if one suits it and it has

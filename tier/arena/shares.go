@@ -2,6 +2,7 @@ package arena
 
 import (
 	"fmt"
+	"math/bits"
 	"slices"
 	"time"
 
@@ -20,7 +21,7 @@ const (
 
 	// An equal share consists of this many extents, so that shares can be balanced finely.
 	extentsPerShare = 16
-	maxSmallExtents = 1024 // each needs a descriptor
+	maxSmallExtents = 512 // before rounding; each needs a descriptor
 	hugePageBytes   = 2 << 20
 
 	// A spare is used if its gap after the last slot is at most this fraction of it.
@@ -61,14 +62,22 @@ func (a *Arena[M]) tenantLocked(name string) *tenant[M] {
 	a.mu.byName[name] = t
 	a.mu.tenants = append(a.mu.tenants, t)
 
-	if !a.cfg.FixedSize {
-		size := min(a.cfg.ExtentBytes, SharedExtentBytes(a.capacity, len(a.mu.tenants), hugePageBytes))
-		if size < a.cfg.ExtentBytes && size > hugePageBytes {
-			size -= size % hugePageBytes
-		}
-		a.mu.spareBytes = size
-	}
+	a.mu.spareBytes = a.spareBytesFor(len(a.mu.tenants))
 	return t
+}
+
+// spareBytesFor returns the size of the spares of an arena with that many tenants.
+func (a *Arena[M]) spareBytesFor(tenants int) int64 {
+	size := SharedExtentBytes(a.capacity, tenants, hugePageBytes)
+	switch {
+	case a.cfg.FixedSize || size >= a.cfg.ExtentBytes:
+		return a.cfg.ExtentBytes
+	case a.cfg.HugePages && size >= hugePageBytes:
+		return size - size%hugePageBytes
+	}
+
+	// Most page sizes are powers of two, and those then leave no gap.
+	return a.sizeForSpace(1 << (bits.Len64(uint64(size)) - 1))
 }
 
 // SharedExtentBytes returns the largest extent size that lets tenants share capacity bytes evenly.
@@ -214,6 +223,15 @@ func (a *Arena[M]) slotSpace(extentBytes int64) int64 {
 	return extentBytes - a.cfg.TableBytes(extentBytes)
 }
 
+// sizeForSpace is the inverse of slotSpace.
+func (a *Arena[M]) sizeForSpace(space int64) int64 {
+	size := space
+	for a.slotSpace(size) < space {
+		size += space - a.slotSpace(size)
+	}
+	return size
+}
+
 // suits reports whether an extent of the given size holds t's slots without wasting much.
 func (a *Arena[M]) suits(t *tenant[M], extentBytes, slot int64) bool {
 	space := a.slotSpace(extentBytes)
@@ -241,16 +259,16 @@ func (a *Arena[M]) nextExtentBytesLocked(t *tenant[M], slot, room int64) int64 {
 		return 0 // not worth a descriptor
 	}
 
-	// Make it a whole number of slots. Their slabs are padded, and the table grows with the size.
+	// Make it a whole number of slots. Slabs of odd sizes are padded.
 	for slots := max(1, min(room, spare)/slot); slots > 0; slots -= max(1, slots/overheadShare) {
 		space := slots * slot
 		if slots > 1 && slot%paging.GrainBytes != 0 {
 			space = roundUp(space+space/maxQuotaGapShare, paging.UnitBytes)
 		}
 
-		size := space
-		for a.slotSpace(size) < space {
-			size += space - a.slotSpace(size)
+		size := a.sizeForSpace(space)
+		if a.cfg.HugePages && roundUp(size, hugePageBytes) <= room {
+			size = roundUp(size, hugePageBytes)
 		}
 		if size <= room {
 			return size

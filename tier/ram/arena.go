@@ -61,6 +61,7 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 		BudgetBytes:   cfg.BudgetBytes,
 		ExtentBytes:   cfg.ExtentBytes,
 		FixedSize:     cfg.fixedSize,
+		HugePages:     cfg.HugePages,
 		TableBytes:    shm.GenTableBytes,
 		ReservedBytes: cfg.StagingBytes,
 		Quotas:        cfg.Quotas,

@@ -269,3 +269,18 @@ def test_cuda_pool(nodes: Nodes, tmp_path: Path) -> None:
     done = subprocess.run(child, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     assert "device pool: cuda, Stub GPU 0" in done.stdout
+
+
+@pytest.mark.parametrize("device", ["host", pytest.param("cuda:0", marks=pytest.mark.e2e)])
+def test_recalled_memory_is_unmapped(nodes: Nodes, tmp_path: Path, request: pytest.FixtureRequest, device: str) -> None:
+    """Both tenants stay attached, so the second gets its share only if the first unmaps RAM and HBM."""
+    if device != "host":
+        request.getfixturevalue("stub_driver")
+    tokens = ["a" * 20, "b" * 20]
+    config = tmp_path / "config.yaml"
+    config.write_text("tenants:\n" + "".join(f"  - {{name: {t[0]}, tokens: [{{secret: {t}}}]}}\n" for t in tokens))
+    node = nodes(ram="32MiB", hbm="32MiB", device=device, config=str(config), http_listen="127.0.0.1:0")
+
+    child = [sys.executable, Path(__file__).with_name("shares_child.py"), node.socket, str(node.http_port), *tokens]
+    done = subprocess.run(child, capture_output=True, text=True, timeout=180)
+    assert done.returncode == 0, done.stderr

@@ -39,7 +39,7 @@ class NoSpaceError(KvtierError):
 class OverQuotaError(KvtierError):
     """The tenant's quota is used up."""
 
-    advice = "raise the tenant's quota in the node's configuration, or drop unused blocks"
+    advice = "release what the tenant no longer needs, or raise its quota in the node's configuration"
 
 
 class CorruptError(KvtierError):
