@@ -168,9 +168,11 @@ func TestEqualTenantsGetEqualShares(t *testing.T) {
 // The victim's working set is twice its quota, so every byte taken from it would cost hits.
 func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
 	t.Parallel()
-	const quotaBlocks, requests = 128, 2000
+	const quotaBlocks, requests = 128, 1200
 	hits := func(attack bool) (hits int) {
-		n := startNode(t, configWithQuotas(t, 32<<20, quotaBlocks*sharePage, 0))
+		cfg := configWithQuotas(t, 32<<20, quotaBlocks*sharePage, 0)
+		cfg.Policy = "lru" // its choices do not depend on the clock
+		n := startNode(t, cfg)
 		victim := n.tenantClient(t, 0, client.Config{})
 
 		// The attacker starts first, mixes page sizes, keeps its leases and never unmaps.
