@@ -203,6 +203,26 @@ func (r *replica) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) (*k
 	return &kvtierv1.ProposeResponse{Result: uint32(res)}, err
 }
 
+// ReplicaStatus implements directory.Peers.
+func (r *replica) ReplicaStatus(
+	ctx context.Context,
+	node placement.NodeID,
+	confirmQuorum bool,
+) (*directory.ReplicaStatus, error) {
+	return r.clients.For(node).GetReplicaStatus(ctx, &kvtierv1.GetReplicaStatusRequest{ConfirmQuorum: confirmQuorum})
+}
+
+// GetReplicaStatus implements the PeerService.
+func (r *replica) GetReplicaStatus(
+	ctx context.Context,
+	req *kvtierv1.GetReplicaStatusRequest,
+) (*kvtierv1.GetReplicaStatusResponse, error) {
+	if r.dir == nil {
+		return nil, paging.ErrUnavailable
+	}
+	return r.dir.ReplicaStatus(ctx, req.GetConfirmQuorum()), nil
+}
+
 // Members implements directory.Peers. It reports every node as alive, so that restarts do not
 // change the voter set.
 func (r *replica) Members() []placement.Member {
@@ -258,7 +278,7 @@ func (r *replica) handle(ctx context.Context, req *replicaRequest) (a replicaRes
 	case "memory":
 		a = r.memoryStats()
 	case "save":
-		r.startSnapshots()
+		r.startSnapshots(ctx)
 	case "saved":
 		close(r.saving)
 		a = <-r.saved
@@ -496,13 +516,13 @@ func (r *replica) flushLogCache(ctx context.Context) error {
 }
 
 // startSnapshots writes snapshots continuously until the "saved" request.
-func (r *replica) startSnapshots() {
+func (r *replica) startSnapshots(ctx context.Context) {
 	r.saving = make(chan struct{})
 	r.saved = make(chan replicaResponse, 1)
 	go func() {
 		var a replicaResponse
 		for done := false; !done && a.Error == ""; {
-			if err := r.writeSnapshot(); err != nil {
+			if err := r.writeSnapshot(ctx); err != nil {
 				a.Error = err.Error()
 			}
 			a.Count++
@@ -516,13 +536,13 @@ func (r *replica) startSnapshots() {
 	}()
 }
 
-func (r *replica) writeSnapshot() (err error) {
+func (r *replica) writeSnapshot(ctx context.Context) (err error) {
 	f, err := os.Create(r.cfg.Dir + ".saved")
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, f.Close(), os.Remove(f.Name())) }()
-	return r.dir.SaveSnapshot(f)
+	return r.dir.SaveSnapshot(ctx, f)
 }
 
 // memoryStats returns the heap size and the pauses since the previous call.

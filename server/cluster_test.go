@@ -445,8 +445,8 @@ func TestDirectorySnapshot(t *testing.T) {
 		func() bool { return fetchPrefix(t, c2, ns, hashes, 1) == 20 })
 }
 
-// A node with a replica but no cluster.json may neither bootstrap nor join, until the replica is
-// removed too.
+// A node with a replica but neither copy of cluster.json may neither bootstrap nor join, until the
+// replica is removed too.
 func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
 	t.Parallel()
 	other := startNode(t, clusterConfig(t, ""))
@@ -457,7 +457,7 @@ func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
 
 	record := filepath.Join(mine.Config.Dir, "cluster.json")
 	replica := filepath.Join(mine.Config.Dir, "directory")
-	if err := os.Remove(record); err != nil {
+	if err := errors.Join(os.Remove(record), os.Remove(record+".bak")); err != nil {
 		t.Fatal(err)
 	}
 
@@ -467,7 +467,7 @@ func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
 		cfg.Join = join
 		if _, err := server.Open(t.Context(), cfg,
 			server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) ||
-			!strings.Contains(err.Error(), replica) {
+			!strings.Contains(err.Error(), "remove cluster.json and directory/") {
 			t.Errorf("join %q: %v", join, err)
 		}
 

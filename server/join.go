@@ -82,22 +82,15 @@ func (j *joiner) useCertificates(certs *auth.CertReloader) error {
 
 // resolveCluster sets and persists j.record: the recorded cluster, a new one, or that of the seeds.
 func (j *joiner) resolveCluster(ctx context.Context) error {
-	hasReplica := j.dir.Has(datadir.DirectoryDir)
 	switch {
 	case j.record != nil:
 		if err := j.checkDuplicateID(ctx); err != nil {
 			return err
 		}
-		if len(j.record.Peers) > 0 && !hasReplica {
-			j.log.Warn("directory replica is missing and will be restored from the other voters; "+
-				"if there are none, follow the quorum recovery procedure",
-				"directory", j.dir.Path(datadir.DirectoryDir), "nodes", j.record.Peers)
+		if !j.dir.Has(datadir.DirectoryDir) {
+			j.log.Warn("directory replica is missing; the node starts with an empty one and copies the state "+
+				"from the leader, if there is one", "directory", j.dir.Path(datadir.DirectoryDir), "nodes", j.record.Peers)
 		}
-	case hasReplica:
-		// The replica may belong to a different cluster, whose Raft log would never converge with
-		// this one.
-		return fmt.Errorf("%s holds a directory replica but %s is missing; restore that file or remove %s/ as well: %w",
-			j.dir.Path(datadir.DirectoryDir), datadir.ClusterFile, datadir.DirectoryDir, paging.ErrIncompatible)
 	case j.cfg.Bootstrap:
 		j.record = &datadir.ClusterRecord{Cluster: uuid.NewString()}
 	default:

@@ -1,7 +1,7 @@
 package server_test
 
 import (
-	"bytes"
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -10,7 +10,9 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/directory"
 )
 
 // threeVoters is a cluster in which each node has unique blocks on disk.
@@ -101,34 +103,68 @@ func wipeClusterState(t *testing.T, cfg *config.Config) {
 }
 
 // After two of three voters are lost, the documented procedure turns the survivor into a new
-// cluster that the others can join, without losing any block on disk.
+// cluster that the others can join. It keeps the sessions, even though the survivor has restarted
+// and so has not applied its log, and every block on disk.
 func TestRecoveryFromLostQuorum(t *testing.T) {
 	t.Parallel()
 	w := startThreeVoters(t)
-	w.stop(t, 1, 2)
+	before := w.appendToSession(t, 0, 10)
+	w.stop(t, 1, 2, 0)
+	w.restart(t, 0, func(*config.Config) {})
+
 	c := w.nodes[0].client(t, client.Config{Engine: "test"})
-	if got := fetchPrefix(t, c, w.ns, w.hashes[:10], 2); got != 10 {
-		t.Errorf("%d of its own blocks without a quorum", got)
-	}
+	w.register(t, c)
+	testutil.Eventually(t, "the survivor serves its own blocks",
+		func() bool { return fetchPrefix(t, c, w.ns, w.hashes[:10], 2) == 10 })
 	if err := c.Close(); err != nil {
 		t.Error(err)
 	}
 
-	var saved bytes.Buffer
-	if _, err := w.nodes[0].adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil {
-		t.Fatal(err)
+	options := server.RecoverOptions{Dir: w.nodes[0].Config.Dir, Requester: "test"}
+	if _, err := server.RecoverCluster(options); !errors.Is(err, paging.ErrUnavailable) {
+		t.Errorf("recovery of a running node: %v", err)
 	}
 
 	w.stop(t, 0)
-	w.restart(t, 0, func(cfg *config.Config) { wipeClusterState(t, cfg); cfg.Bootstrap = true })
-	if nodes, _, err := w.nodes[0].adminClient(t).RestoreSnapshot(t.Context(), &saved); err != nil || nodes != 3 {
-		t.Fatal(nodes, err)
+	r, err := server.RecoverCluster(options)
+	if err != nil || r.Sessions != 1 || r.NewCluster == r.OldCluster {
+		t.Fatalf("%+v, %v", r, err)
+	}
+	if saved, err := directory.PlanRecovery(filepath.Join(r.Backup, "directory"), r.Node); err != nil ||
+		saved.LastIndex != r.LastIndex || saved.Epoch != r.Epoch {
+		t.Errorf("the backup holds %+v, %v", saved, err)
 	}
 
+	w.restart(t, 0, func(*config.Config) {})
 	for _, i := range []int{1, 2} {
 		w.restart(t, i, func(cfg *config.Config) { wipeClusterState(t, cfg); cfg.Join = w.nodes[0].PeerAddr() })
 	}
 	w.awaitHealthy(t)
+
+	// The lost voters could have granted any number of epochs in the meantime.
+	if after := w.appendToSession(t, 10, 20); after.Blocks != 10 || after.Epoch < before.Epoch+1<<30 {
+		t.Errorf("the session is %+v, and was %+v", after, before)
+	}
+}
+
+// appendToSession opens a session at node 0, appends a range of blocks and returns the session as
+// it was opened.
+func (w *threeVoters) appendToSession(t *testing.T, from, to int) client.SessionInfo {
+	t.Helper()
+	c := w.nodes[0].client(t, client.Config{Engine: "test"})
+	w.register(t, c)
+	var s *client.Session
+	testutil.Eventually(t, "the session opens", func() bool {
+		var err error
+		s, err = c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: w.ns})
+		return err == nil
+	})
+
+	opened := s.Info()
+	if err := errors.Join(s.Append(uint64(from), w.hashes[from:to]), s.Wait(t.Context()), c.Close()); err != nil {
+		t.Fatal(err)
+	}
+	return opened
 }
 
 // All nodes restart at new addresses and find each other through one seed.

@@ -111,6 +111,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	if err := disks.CheckDefault(s.cfg); err != nil {
 		return err
 	}
+	s.dir.RepairRecords(s.log)
 
 	record, err := datadir.ReadCluster(s.cfg.Dir)
 	if err != nil {

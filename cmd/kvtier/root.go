@@ -80,7 +80,7 @@ same machine read them without copying, and the nodes of a cluster share them.
 	})
 
 	root.PersistentFlags().VarP(&out.Format, "output", "o", "output `format`: table or json")
-	root.AddCommand(newServe(out, stderr), doctor.Command(out))
+	root.AddCommand(newServe(out, stderr), doctor.Command(out), newCluster(out))
 	root.AddCommand(admincmd.Commands(out, stderr)...)
 	root.AddCommand(benchcmd.Commands(out, stderr)...)
 	return root

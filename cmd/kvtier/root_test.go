@@ -138,7 +138,7 @@ func TestPolicyMatchesKnownHitRates(t *testing.T) {
 
 func TestEveryVerbHasHelp(t *testing.T) {
 	for _, args := range []string{"serve", "status", "tiers", "blocks", "blocks list", "blocks inspect", "doctor", "demo", "bench",
-		"bench policy", "bench replay", "bench local", "bench nvme", "bench commit", "bench index", "bench crash", "bench directory", "bench remote", "bench stream", "cert", "cert ca", "cert issue", "cert gossip-key", "snapshot", "snapshot inspect"} {
+		"bench policy", "bench replay", "bench local", "bench nvme", "bench commit", "bench index", "bench crash", "bench directory", "bench remote", "bench stream", "cert", "cert ca", "cert issue", "cert gossip-key", "snapshot", "snapshot inspect", "cluster", "cluster recover"} {
 		code, stdout, _ := kvtier(t, append(strings.Fields(args), "--help")...)
 		if code != exitOK || !strings.Contains(stdout, "Usage:") || !strings.Contains(stdout, "--output") {
 			t.Errorf("kvtier %s --help: exit %d\n%s", args, code, stdout)

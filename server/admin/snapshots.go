@@ -23,7 +23,7 @@ func (s *Service) SaveSnapshot(_ *kvtierv1.SaveSnapshotRequest, stream kvtierv1.
 	if s.Cluster == nil {
 		return errStandalone
 	}
-	return s.Cluster.Directory().SaveSnapshot(snapshotWriter{stream})
+	return s.Cluster.Directory().SaveSnapshot(stream.Context(), snapshotWriter{stream})
 }
 
 // snapshotWriter adapts a SaveSnapshot stream to io.Writer.

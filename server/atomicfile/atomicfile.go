@@ -34,11 +34,16 @@ func Write(path string, replace bool, fill func(*os.File) error) error {
 	}
 
 	// The new name survives a crash only once the directory is synced.
-	d, err := os.Open(dir)
+	return Sync(dir)
+}
+
+// Sync makes a file's contents or a directory's entries durable.
+func Sync(path string) error {
+	f, err := os.Open(path)
 	if err != nil {
 		return err
 	}
-	return errors.Join(d.Sync(), d.Close())
+	return errors.Join(f.Sync(), f.Close())
 }
 
 // WriteBytes is like Write for contents that are already in memory.

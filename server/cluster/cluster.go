@@ -236,10 +236,10 @@ func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 }
 
 // CaughtUp reports whether the local replica has applied everything committed before this process
-// started. That is the case once it contains this incarnation's join.
+// started. That is the case once it contains this incarnation's join, unless it is damaged.
 func (n *Node) CaughtUp() bool {
 	rec, ok := n.nodeRecord(n.cfg.ID)
-	return ok && rec.Incarnation == n.cfg.Incarnation
+	return ok && rec.Incarnation == n.cfg.Incarnation && !n.Directory().Rebuilding()
 }
 
 // ID returns the cluster's UUID.
@@ -365,6 +365,15 @@ func (p *directoryPeers) Forward(
 		return dirstate.Invalid, err
 	}
 	return dirstate.Result(resp.GetResult()), nil
+}
+
+// ReplicaStatus implements directory.Peers.
+func (p *directoryPeers) ReplicaStatus(
+	ctx context.Context,
+	node placement.NodeID,
+	confirmQuorum bool,
+) (*directory.ReplicaStatus, error) {
+	return p.rpcClients.For(node).GetReplicaStatus(ctx, &kvtierv1.GetReplicaStatusRequest{ConfirmQuorum: confirmQuorum})
 }
 
 // Members implements directory.Peers.

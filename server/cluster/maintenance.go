@@ -149,6 +149,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 			records = append(records, placement.NodeRecord{
 				ID: x.ID, Incarnation: x.Incarnation, Status: placement.NodeStatus(x.State),
 				For: time.Duration(clock-x.SinceMillis) * time.Millisecond, Claims: x.Claims, Drained: x.Drained(),
+				Cordoned:   x.Cordoned(),
 				Responsive: now.Sub(n.Directory().LastContact(x.ID)) < n.cfg.DownAfter,
 			})
 		}

@@ -33,6 +33,17 @@ func (s peerService) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) 
 	return &kvtierv1.ProposeResponse{Result: uint32(result)}, err
 }
 
+func (s peerService) GetReplicaStatus(
+	ctx context.Context,
+	req *kvtierv1.GetReplicaStatusRequest,
+) (*kvtierv1.GetReplicaStatusResponse, error) {
+	d := s.node.Directory()
+	if d == nil {
+		return nil, errStarting
+	}
+	return d.ReplicaStatus(ctx, req.GetConfirmQuorum()), nil
+}
+
 func (s peerService) ProbeBandwidth(
 	ctx context.Context,
 	_ *kvtierv1.ProbeBandwidthRequest,

@@ -1,11 +1,9 @@
 package datadir
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"path/filepath"
 
 	"github.com/kvtier/kvtier/paging"
@@ -26,28 +24,22 @@ func ReadCluster(dir string) (*ClusterRecord, error) {
 		return nil, nil
 	}
 
-	path := filepath.Join(dir, ClusterFile)
-	b, err := os.ReadFile(path)
+	var r ClusterRecord
+	err := readRecord(dir, ClusterFile, &r)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	} else if err != nil {
 		return nil, err
 	}
 
-	var r ClusterRecord
-	if err := json.Unmarshal(b, &r); err != nil {
-		return nil, fmt.Errorf("%s is corrupt (%w); restore it or use an empty directory: %w",
-			path, err, paging.ErrIncompatible)
-	}
-
 	if r.Format != clusterFormat || r.Cluster == "" {
 		return nil, fmt.Errorf("%s has format %d, this version reads %d: %w",
-			path, r.Format, clusterFormat, paging.ErrIncompatible)
+			filepath.Join(dir, ClusterFile), r.Format, clusterFormat, paging.ErrIncompatible)
 	}
 	return &r, nil
 }
 
 // WriteCluster durably replaces the cluster record.
 func (d *Dir) WriteCluster(clusterID string, peers []string) error {
-	return d.writeJSON(ClusterFile, ClusterRecord{Format: clusterFormat, Cluster: clusterID, Peers: peers})
+	return d.writeRecord(ClusterFile, ClusterRecord{Format: clusterFormat, Cluster: clusterID, Peers: peers})
 }

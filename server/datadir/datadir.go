@@ -3,7 +3,6 @@ package datadir
 import (
 	"crypto/rand"
 	"encoding/hex"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -27,6 +26,8 @@ const (
 	NVMeDir         = "nvme"
 	DirectoryDir    = "directory"
 	SessionsDir     = "sessions"
+	QuarantineDir   = "quarantine"
+	BackupDir       = "backup"
 )
 
 // SocketLockSuffix is appended to a socket's path to name its lock file.
@@ -113,14 +114,7 @@ func checkContents(path string) error {
 	}
 
 	for _, e := range entries {
-		switch e.Name() {
-		case IdentityFile, ClusterFile, WriteBudgetFile, PurgeFile, NVMeDir, DirectoryDir, SessionsDir, "lost+found":
-		default:
-			interruptedWrite := atomicfile.IsTemp(e.Name(), IdentityFile) || atomicfile.IsTemp(e.Name(), ClusterFile) ||
-				atomicfile.IsTemp(e.Name(), WriteBudgetFile)
-			if interruptedWrite || isSocketEntry(filepath.Join(path, e.Name()), e) {
-				continue
-			}
+		if !isOwnEntry(e.Name()) && !isSocketEntry(filepath.Join(path, e.Name()), e) {
 			return fmt.Errorf("data directory %s contains foreign file %s; %s: %w",
 				path, e.Name(), remedy, paging.ErrIncompatible)
 		}
@@ -131,6 +125,16 @@ func checkContents(path string) error {
 		return nil
 	}
 	return err
+}
+
+// isOwnEntry reports whether a node creates an entry, if only during an interrupted write.
+func isOwnEntry(name string) bool {
+	dirs := []string{NVMeDir, DirectoryDir, SessionsDir, QuarantineDir, BackupDir, "lost+found"}
+	files := []string{
+		IdentityFile, IdentityFile + copySuffix, ClusterFile, ClusterFile + copySuffix, PurgeFile, WriteBudgetFile,
+	}
+	return slices.Contains(dirs, name) ||
+		slices.ContainsFunc(files, func(file string) bool { return name == file || atomicfile.IsTemp(name, file) })
 }
 
 // isEmptyFile distinguishes kvtier's lock files, which are empty, from those of other programs.
@@ -152,17 +156,10 @@ func isSocketEntry(path string, e fs.DirEntry) bool {
 
 func readIdentity(dir string) (Identity, error) {
 	path := filepath.Join(dir, IdentityFile)
-	b, err := os.ReadFile(path)
-	if err != nil {
+	var r identityRecord
+	if err := readRecord(dir, IdentityFile, &r); err != nil {
 		return Identity{}, err
 	}
-
-	var r identityRecord
-	if err := json.Unmarshal(b, &r); err != nil {
-		return Identity{}, fmt.Errorf("%s is corrupt (%w); restore it or use an empty directory: %w",
-			path, err, paging.ErrIncompatible)
-	}
-
 	if r.Format != identityFormat {
 		return Identity{}, fmt.Errorf("%s has format %d, this version reads %d: %w",
 			path, r.Format, identityFormat, paging.ErrIncompatible)
@@ -174,6 +171,9 @@ func readIdentity(dir string) (Identity, error) {
 	}
 	return Identity{Node: placement.NodeID(node), Incarnation: r.Incarnation}, nil
 }
+
+// Identity returns the identity of the last run, or fs.ErrNotExist if there was none.
+func (d *Dir) Identity() (Identity, error) { return readIdentity(d.path) }
 
 // BumpIncarnation returns the identity for this run. It is persisted first, so that no two runs
 // share an incarnation.
@@ -192,15 +192,7 @@ func (d *Dir) BumpIncarnation() (Identity, error) {
 		id.Incarnation++
 	}
 	record := identityRecord{Format: identityFormat, Node: hex.EncodeToString(id.Node[:]), Incarnation: id.Incarnation}
-	return id, d.writeJSON(IdentityFile, record)
-}
-
-func (d *Dir) writeJSON(name string, v any) error {
-	err := atomicfile.Write(d.Path(name), true, func(f *os.File) error { return json.NewEncoder(f).Encode(v) })
-	if err != nil {
-		return fmt.Errorf("write %s: %w", name, err)
-	}
-	return nil
+	return id, d.writeRecord(IdentityFile, record)
 }
 
 // WithRemediation adds advice to an error caused by a full or read-only file system.

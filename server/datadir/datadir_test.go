@@ -1,7 +1,11 @@
 package datadir
 
 import (
+	"bytes"
 	"errors"
+	"fmt"
+	"hash/crc32"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -42,12 +46,17 @@ func TestIdentitySurvivesRestart(t *testing.T) {
 }
 
 func TestForeignDirectoriesAreNotModified(t *testing.T) {
+	checksummed := func(fields string) string {
+		sum := crc32.Checksum([]byte(fields), crc32.MakeTable(crc32.Castagnoli))
+		return fmt.Sprintf("%s,\"checksum\":\"%08x\"}\n", fields, sum)
+	}
+
 	for name, files := range map[string]map[string]string{
 		"foreign files": {"thesis.tex": "text"},
 		"foreign lock":  {"their.lock": "17"},
-		"newer format":  {IdentityFile: `{"format":2,"node":"00112233445566778899aabbccddeeff","incarnation":3}`},
+		"newer format":  {IdentityFile: checksummed(`{"format":2,"node":"00112233445566778899aabbccddeeff","incarnation":3`)},
 		"damaged":       {IdentityFile: `{"format":`},
-		"short id":      {IdentityFile: `{"format":1,"node":"0011","incarnation":3}`},
+		"short id":      {IdentityFile: checksummed(`{"format":1,"node":"0011","incarnation":3`)},
 	} {
 		dir := t.TempDir()
 		for file, text := range files {
@@ -70,6 +79,72 @@ func TestForeignDirectoriesAreNotModified(t *testing.T) {
 				t.Errorf("%s: %s is %q now, %v", name, file, got, err)
 			}
 		}
+	}
+}
+
+// A damaged identity file is restored from its copy. With both damaged, the error gives the remedy.
+func TestDamagedRecordsAreRestored(t *testing.T) {
+	faults := map[string]func(path string, intact []byte) error{
+		"deleted":   func(path string, _ []byte) error { return os.Remove(path) },
+		"truncated": func(path string, intact []byte) error { return os.WriteFile(path, intact[:len(intact)/2], 0o600) },
+		"another digit": func(path string, intact []byte) error {
+			return os.WriteFile(path, bytes.Replace(intact, []byte("1"), []byte("3"), 1), 0o600)
+		},
+	}
+	check := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	for fault, damage := range faults {
+		for _, name := range []string{IdentityFile, ClusterFile} {
+			path := t.TempDir()
+			dir, err := Open(path)
+			check(err)
+			_, err = dir.BumpIncarnation()
+			check(errors.Join(err, dir.WriteCluster("cluster", nil), os.Mkdir(dir.Path(DirectoryDir), 0o700)))
+			dir.Close()
+
+			intact, err := os.ReadFile(dir.Path(name))
+			check(errors.Join(err, damage(dir.Path(name), intact)))
+			dir, err = Open(path)
+			check(err)
+			dir.RepairRecords(slog.New(slog.DiscardHandler))
+			dir.Close()
+			kept, _ := os.ReadDir(dir.Path(QuarantineDir))
+			if got, _ := os.ReadFile(dir.Path(name)); !bytes.Equal(got, intact) || (len(kept) == 0) != (fault == "deleted") {
+				t.Errorf("%s %s: restored %q, kept %v", name, fault, got, kept)
+			}
+
+			check(errors.Join(damage(dir.Path(name), intact), damage(dir.Path(name+copySuffix), intact)))
+			_, identityErr := readIdentity(path)
+			_, clusterErr := ReadCluster(path)
+			err = errors.Join(identityErr, clusterErr)
+			if !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), "remove "+name) {
+				t.Errorf("%s and its copy %s: %v", name, fault, err)
+			}
+		}
+	}
+}
+
+func TestQuarantineIsBounded(t *testing.T) {
+	path := filepath.Join(t.TempDir(), SessionsDir)
+	var kept string
+	for range maxQuarantined + 2 {
+		err := os.Mkdir(path, 0o700)
+		if err == nil {
+			kept, err = Quarantine(path)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	entries, err := os.ReadDir(filepath.Dir(kept))
+	if err != nil || len(entries) > maxQuarantined || entries[len(entries)-1].Name() != filepath.Base(kept) {
+		t.Errorf("kept %v, %v; want at most %d, ending with %s", entries, err, maxQuarantined, kept)
 	}
 }
 

@@ -2,11 +2,13 @@ package directory
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"os"
+	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -17,10 +19,15 @@ import (
 // maxBackupBytes limits a restored snapshot to about 300 million claims.
 const maxBackupBytes = 8 << 30
 
-// SaveSnapshot writes the local replica's state, which may lag behind the leader's. It does not
-// block commands.
-func (d *Directory) SaveSnapshot(w io.Writer) error {
-	snap, index, term, err := d.current.Load().fsm.snapshot()
+// SaveSnapshot writes a state that includes everything committed before the call. It does not block
+// commands. It returns paging.ErrUnavailable, before writing anything, if no quorum confirms what
+// has been committed or if this replica does not catch up.
+func (d *Directory) SaveSnapshot(ctx context.Context, w io.Writer) error {
+	f, err := d.awaitCommitted(ctx)
+	if err != nil {
+		return err
+	}
+	snap, index, term, err := f.snapshot()
 	if err != nil {
 		return err
 	}
@@ -30,6 +37,70 @@ func (d *Directory) SaveSnapshot(w io.Writer) error {
 		return err
 	}
 	return buffered.Flush()
+}
+
+// A backup waits for an election and for the replica to catch up.
+const (
+	saveTimeout      = 5 * time.Second
+	savePollInterval = 20 * time.Millisecond
+)
+
+// awaitCommitted returns the state machine once it has applied everything committed before the call.
+func (d *Directory) awaitCommitted(ctx context.Context) (*fsm, error) {
+	ctx, cancel := context.WithTimeout(ctx, max(saveTimeout, d.cfg.StallTimeout))
+	defer cancel()
+
+	poll := time.NewTicker(savePollInterval)
+	defer poll.Stop()
+
+	var committed uint64
+	for {
+		if err := d.Err(); err != nil {
+			return nil, fmt.Errorf("this replica stopped: %w; save on another node: %w", err, paging.ErrUnavailable)
+		}
+		if reason := d.Stalled(); reason != "" {
+			return nil, fmt.Errorf("%s; save on another node: %w", reason, paging.ErrUnavailable)
+		}
+
+		if committed == 0 {
+			committed = d.committedIndex(ctx)
+		}
+		f := d.current.Load().fsm
+		if committed != 0 && f.index.Load() >= committed {
+			return f, nil
+		}
+
+		select {
+		case <-poll.C:
+			continue
+		case <-ctx.Done():
+		}
+
+		if committed != 0 {
+			return nil, fmt.Errorf("a snapshot would omit committed changes: this replica has applied the log up to "+
+				"index %d of %d; try again, or save on the leader: %w", f.reached.Load(), committed, paging.ErrUnavailable)
+		}
+		reason := cmp.Or(d.NoQuorum(), "no leader confirmed a quorum; if it is permanently lost, "+RecoveryAdvice)
+		return nil, fmt.Errorf("cannot tell whether a snapshot would omit committed changes: %s: %w",
+			reason, paging.ErrUnavailable)
+	}
+}
+
+// committedIndex asks the leader for an index that covers everything committed before the call. It
+// returns 0 on failure.
+func (d *Directory) committedIndex(ctx context.Context) uint64 {
+	leader, known := d.Leader()
+	if !known {
+		return 0
+	}
+	if leader == d.cfg.ID {
+		return d.ReplicaStatus(ctx, true).GetConfirmedIndex()
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, d.cfg.StallTimeout)
+	defer cancel()
+	status, _ := d.cfg.Peers.ReplicaStatus(ctx, leader, true) // the caller retries
+	return status.GetConfirmedIndex()
 }
 
 // RestoreSnapshot replaces the whole cluster's state with a saved snapshot, after validating it. It

@@ -39,7 +39,7 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		}
 
 		var saved bytes.Buffer
-		if err := w.node(steady).SaveSnapshot(&saved); err != nil {
+		if err := w.node(steady).SaveSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
 
@@ -100,7 +100,7 @@ func TestRestoreRefused(t *testing.T) {
 		leader := w.leader(t, 5*time.Second)
 		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
 		var saved, big, later bytes.Buffer
-		if err := w.node(leader).SaveSnapshot(&saved); err != nil {
+		if err := w.node(leader).SaveSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
 

@@ -60,7 +60,7 @@ func TestLongRestore(t *testing.T) {
 					old,
 				).applyChange(
 					w.node(old).current.Load(),
-					placement.Change{Kind: placement.HandOver, Node: leader},
+					w.change(placement.HandOver, leader),
 					0,
 				); err != nil {
 					t.Fatal(err)
@@ -71,7 +71,7 @@ func TestLongRestore(t *testing.T) {
 				d := w.node(leader)
 				w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "saved"), 5*time.Second)
 				var saved bytes.Buffer
-				if err := d.SaveSnapshot(&saved); err != nil {
+				if err := d.SaveSnapshot(t.Context(), &saved); err != nil {
 					t.Fatal(err)
 				}
 

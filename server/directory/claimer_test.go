@@ -363,7 +363,7 @@ func TestClaimsAfterTwoRestores(t *testing.T) {
 		id := statetest.NodeID(2)
 		saved := func() *bytes.Buffer {
 			b := &bytes.Buffer{}
-			if err := w.node(w.leader(t, 5*time.Second)).SaveSnapshot(b); err != nil {
+			if err := w.node(w.leader(t, 5*time.Second)).SaveSnapshot(t.Context(), b); err != nil {
 				t.Fatal(err)
 			}
 			return b

@@ -32,6 +32,13 @@ func (c *clock) observe(now time.Time, millis int64, live bool) {
 	c.synced = c.synced || live
 }
 
+// reset forgets the directory's time, which came from a damaged replica.
+func (c *clock) reset() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.last = time.Time{}
+}
+
 // next returns the timestamp for a command, in Unix milliseconds.
 func (c *clock) next(now time.Time) int64 {
 	c.mu.Lock()

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"path/filepath"
 	"slices"
 	"sync"
 	"testing"
@@ -37,6 +38,7 @@ type network struct {
 	gone  time.Duration                // reported downtime of failed nodes
 	conns map[net.Conn][2]placement.NodeID
 	lose  func() bool // optional; drops the response to a forwarded command
+	root  string      // if set, replicas keep real files under it
 	bytes int64       // overrides snapshotBytes
 }
 
@@ -104,6 +106,19 @@ func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command
 	return r, err
 }
 
+func (n *testNode) ReplicaStatus(ctx context.Context, id placement.NodeID, confirm bool) (*ReplicaStatus, error) {
+	n.net.mu.Lock()
+	peer := n.net.nodes[id]
+	reachable := peer.up && n.up && !n.net.cut[pair(n.id, id)]
+	d := peer.dir
+	n.net.mu.Unlock()
+
+	if !reachable {
+		return nil, errors.New("unreachable")
+	}
+	return d.ReplicaStatus(ctx, confirm), nil
+}
+
 func (n *testNode) Members() []placement.Member {
 	n.net.mu.Lock()
 	slow := n.net.slow
@@ -166,7 +181,17 @@ func (w *network) dropLocked(match func([2]placement.NodeID) bool) {
 
 func newCluster(t *testing.T, n int) *network {
 	t.Helper()
+	return newClusterIn(t, n, "")
+}
+
+func (w *network) dirOf(id placement.NodeID) string {
+	return filepath.Join(w.root, id.String(), "directory")
+}
+
+func newClusterIn(t *testing.T, n int, root string) *network {
+	t.Helper()
 	w := &network{
+		root:  root,
 		gone:  time.Hour,
 		nodes: map[placement.NodeID]*testNode{},
 		cut:   map[[2]placement.NodeID]bool{},
@@ -212,18 +237,23 @@ func (w *network) node(id placement.NodeID) *Directory {
 	return w.nodes[id].dir
 }
 
+// change returns a configuration change for the replica that a node runs.
+func (w *network) change(kind placement.ChangeKind, id placement.NodeID) placement.Change {
+	return placement.Change{Kind: kind, Node: id, Instance: w.node(id).current.Load().id.instance}
+}
+
 func (w *network) start(t *testing.T, id placement.NodeID, bootstrap bool) {
 	t.Helper()
 	w.mu.Lock()
 	n := w.nodes[id]
 	w.mu.Unlock()
 
-	d, err := Open(Config{
-		ID: id, Dir: t.TempDir(), Peers: n, Bootstrap: bootstrap, snapshotBytes: w.bytes,
-		OpenStores: func(string) (*Stores, error) {
-			return n.disk.open()
-		},
-	})
+	cfg := Config{ID: id, Dir: w.dirOf(id), Peers: n, Bootstrap: bootstrap, snapshotBytes: w.bytes}
+	if w.root == "" {
+		cfg.Dir = t.TempDir()
+		cfg.OpenStores = func(string) (*Stores, error) { return n.disk.open() }
+	}
+	d, err := Open(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -503,7 +533,7 @@ func TestInterruptedHandOver(t *testing.T) {
 			w.setDeaf(old, others[0], true)
 			d := w.node(old)
 			for range 1 + connPool { // use up the stale pooled connections
-				if err := d.applyChange(d.current.Load(), placement.Change{Kind: placement.HandOver, Node: others[0]},
+				if err := d.applyChange(d.current.Load(), w.change(placement.HandOver, others[0]),
 					0); err == nil {
 					t.Error("leadership was transferred to an unresponsive node")
 				}
@@ -539,7 +569,7 @@ func TestLeadershipFlaps(t *testing.T) {
 			if to == last {
 				to = statetest.NodeID(1 + (changes+1)%3)
 			}
-			if err := d.applyChange(d.current.Load(), placement.Change{Kind: placement.HandOver, Node: to},
+			if err := d.applyChange(d.current.Load(), w.change(placement.HandOver, to),
 				0); err != nil {
 				t.Fatal(err)
 			}

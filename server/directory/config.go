@@ -7,18 +7,13 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"os"
-	"path/filepath"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
-	wal "github.com/hashicorp/raft-wal"
-	"github.com/hashicorp/raft-wal/fs"
-	"github.com/hashicorp/raft-wal/metadb"
-	"github.com/hashicorp/raft-wal/types"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/datadir"
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -31,6 +26,8 @@ type Peers interface {
 	Dial(ctx context.Context, node placement.NodeID) (net.Conn, error)
 	// Forward calls ProposeHere on the leader.
 	Forward(ctx context.Context, leader placement.NodeID, command []byte) (dirstate.Result, error)
+	// ReplicaStatus calls ReplicaStatus on another node.
+	ReplicaStatus(ctx context.Context, node placement.NodeID, confirmQuorum bool) (*ReplicaStatus, error)
 	// Members returns the nodes known to gossip, including this one.
 	Members() []placement.Member
 }
@@ -45,6 +42,9 @@ type Config struct {
 
 	// OpenStores opens Raft's storage. The default keeps it in files under Dir.
 	OpenStores func(dir string) (*Stores, error)
+	// Quarantine moves damaged storage aside and returns where it is kept. OpenStores must then
+	// return empty storage. The default is datadir.Quarantine.
+	Quarantine func(dir string) (kept string, err error)
 	// Clock is the local wall clock. The default is time.Now.
 	Clock func() time.Time
 
@@ -106,49 +106,10 @@ func (c Config) withDefaults() (Config, error) {
 	if c.OpenStores == nil {
 		c.OpenStores = openStores
 	}
+	if c.Quarantine == nil {
+		c.Quarantine = datadir.Quarantine
+	}
 	return c, nil
-}
-
-// Stores is Raft's persistent storage.
-type Stores struct {
-	Log       raft.LogStore
-	Stable    raft.StableStore
-	Snapshots raft.SnapshotStore
-	Close     func() error
-}
-
-// retainedSnapshots is the number of snapshots kept: the last, and the one
-// before it in case the last cannot be read.
-const retainedSnapshots = 2
-
-func openStores(dir string) (*Stores, error) { return openStoresOn(fs.New(), dir) }
-
-func openStoresOn(files types.VFS, dir string) (*Stores, error) {
-	if err := os.MkdirAll(filepath.Join(dir, "log"), 0o700); err != nil {
-		return nil, fmt.Errorf("directory log: %w", err)
-	}
-
-	// raft-wal does not close its metadata store. Own it here, or reopening the log in this process
-	// would block on its file lock.
-	meta := &metadb.BoltMetaDB{}
-	logDir := filepath.Join(dir, "log")
-	segments := openSegments(logDir, files)
-	if err := segments.repairWAL(meta); err != nil {
-		return nil, errors.Join(fmt.Errorf("directory log in %s: %w", dir, err), meta.Close())
-	}
-
-	log, err := wal.Open(logDir, wal.WithMetaStore(meta), wal.WithSegmentFiler(segments),
-		wal.WithLogger(hclog.NewNullLogger())) // errors are returned anyway
-	if err != nil {
-		return nil, errors.Join(fmt.Errorf("directory log in %s: %w", dir, err), meta.Close())
-	}
-
-	done := func() error { return errors.Join(log.Close(), meta.Close()) }
-	snapshots, err := raft.NewFileSnapshotStoreWithLogger(dir, retainedSnapshots, hclog.NewNullLogger())
-	if err != nil {
-		return nil, errors.Join(fmt.Errorf("directory snapshots in %s: %w", dir, err), done())
-	}
-	return &Stores{Log: log, Stable: log, Snapshots: snapshots, Close: done}, nil
 }
 
 // Raft tuning. Pipelining is off because of hashicorp/raft#612, where a follower that rejects one
@@ -170,9 +131,9 @@ const (
 	commitTimeout = 10 * time.Millisecond
 )
 
-func (c *Config) raft() *raft.Config {
+func (c *Config) raft(self replicaID) *raft.Config {
 	rc := raft.DefaultConfig()
-	rc.LocalID = serverID(c.ID)
+	rc.LocalID = self.raftID()
 	rc.HeartbeatTimeout = c.ElectionTimeout
 	rc.ElectionTimeout = c.ElectionTimeout
 	rc.LeaderLeaseTimeout = c.ElectionTimeout * 4 / 5
@@ -187,7 +148,3 @@ func (c *Config) raft() *raft.Config {
 	rc.Logger = hclog.New(&hclog.LoggerOptions{Level: hclog.Error, Output: newLogWriter(c.Logger), DisableTime: true})
 	return rc
 }
-
-func serverID(id placement.NodeID) raft.ServerID { return raft.ServerID(id.String()) }
-
-func nodeOf(id raft.ServerID) (placement.NodeID, error) { return placement.ParseNodeID(string(id)) }

@@ -1,6 +1,7 @@
 package directory
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -36,13 +37,22 @@ type Directory struct {
 	stalled  atomic.Pointer[string] // why the replica is isolated, if it is
 	failed   atomic.Pointer[error]  // a permanent failure, if any
 
+	// Integrity checks and repair.
+	checkpoints chan checkpoint        // from the state machine to digestLoop
+	digestCost  atomic.Int64           // duration of the last digest
+	dispute     atomic.Pointer[string] // see Status.Dispute
+	damage      atomic.Pointer[damage] // set from detection until the new replica has caught up
+	rebuilds    atomic.Int64
+
 	clock      clock
 	retiring   retiringVoters
 	feed       *SessionFeed
 	onReplaced atomic.Pointer[func()] // optional; called after a snapshot is loaded
 }
 
-// Open starts the replica. If the disk hangs for OpenTimeout, it returns paging.ErrIO and releases
+// Open starts the replica. Damaged storage is not an error; see Rebuilding.
+//
+// If the disk hangs for OpenTimeout, it returns paging.ErrIO and releases
 // its resources in the background once the disk responds.
 func Open(cfg Config) (*Directory, error) {
 	cfg, err := cfg.withDefaults()
@@ -53,6 +63,7 @@ func Open(cfg Config) (*Directory, error) {
 	d := &Directory{cfg: cfg, log: cfg.Logger, slots: make(chan struct{}, maxProposals), feed: newSessionFeed()}
 	d.nodeGate.contendedLimit = contendedOnNode
 	d.leaderGate.contendedLimit = contendedOnLeader
+	d.checkpoints = make(chan checkpoint, 1)
 	d.retiring.wake = make(chan struct{}, 1)
 	d.retiring.nodes = map[placement.NodeID]*retirement{}
 	d.ctx, d.cancel = context.WithCancel(context.Background())
@@ -66,6 +77,7 @@ func Open(cfg Config) (*Directory, error) {
 	d.setReplica(r)
 	d.loops.Go(d.watchdogLoop)
 	d.loops.Go(d.leaderLoop)
+	d.loops.Go(d.digestLoop)
 	return d, nil
 }
 
@@ -83,6 +95,9 @@ func (d *Directory) readableFSM() *fsm {
 	f := d.readable.Load()
 	current := d.current.Load().fsm
 	if f == current || current.reached.Load() < f.reached.Load() {
+		return f
+	}
+	if damage := d.damage.Load(); damage != nil && !damage.repairedAt(current.reached.Load()) {
 		return f
 	}
 	if d.readable.CompareAndSwap(f, current) {
@@ -120,6 +135,9 @@ func (d *Directory) Err() error {
 
 // Stalled returns why the replica is temporarily isolated, or "".
 func (d *Directory) Stalled() string {
+	if damage := d.damage.Load(); damage != nil && damage.target == 0 {
+		return damage.String()
+	}
 	if reason := d.stalled.Load(); reason != nil {
 		return *reason
 	}
@@ -179,48 +197,51 @@ func (d *Directory) LongestApply() time.Duration {
 
 // Leader returns the current leader, if this replica knows one.
 func (d *Directory) Leader() (placement.NodeID, bool) {
-	_, id := d.current.Load().raft.LeaderWithID()
-	if id == "" {
+	_, raftID := d.current.Load().raft.LeaderWithID()
+	if raftID == "" || d.awaitsReset() {
 		return placement.NodeID{}, false
 	}
-	node, err := nodeOf(id)
-	return node, err == nil
+	id, err := parseReplicaID(raftID)
+	return id.node, err == nil
 }
 
 // LastContact returns when a node last responded to this replica as its leader, or the zero time.
-func (d *Directory) LastContact(node placement.NodeID) time.Time {
-	at, _ := d.current.Load().transport.lastContact(serverID(node))
-	return at
+func (d *Directory) LastContact(node placement.NodeID) (last time.Time) {
+	r := d.current.Load()
+	servers, _ := r.configuration()
+	for _, s := range servers {
+		if s.node != node {
+			continue
+		}
+		if at, _ := r.transport.lastContact(s.raftID()); at.After(last) {
+			last = at
+		}
+	}
+	return last
 }
 
 // NoQuorum describes the missing voters and the remedy if there is no leader and too few voters are
 // alive to elect one. Otherwise it returns "".
 func (d *Directory) NoQuorum() string {
-	f := d.current.Load().raft.GetConfiguration()
-	if _, led := d.Leader(); led || f.Error() != nil {
+	if _, led := d.Leader(); led {
 		return ""
 	}
 
-	seen := map[raft.ServerID]bool{serverID(d.cfg.ID): true}
+	seen := map[placement.NodeID]bool{}
 	for _, m := range d.cfg.Peers.Members() {
-		seen[serverID(m.ID)] = m.Seen || m.ID == d.cfg.ID
+		seen[m.ID] = m.Seen
 	}
 
 	voters, gone := 0, []string{}
-	for _, s := range f.Configuration().Servers {
-		if s.Suffrage != raft.Voter {
+	servers, _ := d.current.Load().configuration()
+	for _, s := range servers {
+		if !s.voter {
 			continue
 		}
 
 		voters++
-		if id, err := nodeOf(s.ID); err == nil && !seen[s.ID] {
-			name := id.Short()
-			d.Read(func(st *dirstate.State) {
-				if n, ok := st.Node(id); ok && n.Name != "" {
-					name = n.Name
-				}
-			})
-			gone = append(gone, name)
+		if !seen[s.node] && s.node != d.cfg.ID {
+			gone = append(gone, d.nodeName(s.node))
 		}
 	}
 
@@ -231,11 +252,23 @@ func (d *Directory) NoQuorum() string {
 	slices.Sort(gone)
 	return fmt.Sprintf(
 		"no quorum: %d of %d voters are unreachable: %s; "+
-			"start them or, if they are permanently lost, see quorum recovery in docs/guides/cluster.md",
+			"start them or, if they are permanently lost, %s",
 		len(gone),
 		voters,
 		strings.Join(gone, ", "),
+		RecoveryAdvice,
 	)
+}
+
+// RecoveryAdvice is the remedy for a permanently lost quorum.
+const RecoveryAdvice = `stop a node with an intact replica and run "kvtier cluster recover" there ` +
+	"(see quorum recovery in docs/guides/cluster.md)"
+
+// nodeName returns a node's display name.
+func (d *Directory) nodeName(id placement.NodeID) string {
+	var node dirstate.Node
+	d.Read(func(s *dirstate.State) { node, _ = s.Node(id) })
+	return cmp.Or(node.Name, id.Short())
 }
 
 // Status describes a replica for operators.
@@ -250,6 +283,10 @@ type Status struct {
 	Applied   uint64 // log index of the last command visible to Read; 0 right after a snapshot
 	ApplyLag  uint64 // local log entries not yet applied
 	Stalled   string
+
+	Rebuilding bool   // see Directory.Rebuilding
+	Rebuilds   int64  // completed since Open
+	Dispute    string // a disagreement between replicas that no majority decides, with its remedy
 }
 
 // Status returns the replica's current status.
@@ -260,16 +297,20 @@ func (d *Directory) Status() Status {
 	if last := r.raft.LastIndex(); last > s.Applied {
 		s.ApplyLag = last - s.Applied
 	}
-	if f := r.raft.GetConfiguration(); f.Error() == nil {
-		for _, server := range f.Configuration().Servers {
-			s.Replicas++
-			if server.Suffrage == raft.Voter {
-				s.Voters++
-				if id, err := nodeOf(server.ID); err == nil {
-					s.VoterIDs = append(s.VoterIDs, id)
-				}
-				s.Voter = s.Voter || server.ID == serverID(d.cfg.ID)
-			}
+
+	s.Rebuilding = d.Rebuilding()
+	s.Rebuilds = d.rebuilds.Load()
+	if dispute := d.dispute.Load(); dispute != nil {
+		s.Dispute = *dispute
+	}
+
+	servers, _ := r.configuration()
+	s.Replicas = len(servers)
+	for _, server := range servers {
+		if server.voter {
+			s.Voters++
+			s.VoterIDs = append(s.VoterIDs, server.node)
+			s.Voter = s.Voter || (server.replicaID == r.id && !d.awaitsReset())
 		}
 	}
 	return s

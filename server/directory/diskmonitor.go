@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -149,8 +148,8 @@ func (s monitoredStable) SetUint64(key []byte, val uint64) error {
 	return nil
 }
 
-// monitoredSnapshots reports snapshot read failures to a diskMonitor. During startup Raft falls
-// back to an older snapshot. Later it might panic, so it gets an empty one instead of an error.
+// monitoredSnapshots reports snapshot read failures to a diskMonitor. After startup Raft might
+// panic on an error, so it gets an empty snapshot instead.
 type monitoredSnapshots struct {
 	raft.SnapshotStore
 	disk *diskMonitor
@@ -160,13 +159,15 @@ type monitoredSnapshots struct {
 // Open implements raft.SnapshotStore.
 func (s monitoredSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	meta, r, err := s.SnapshotStore.Open(id)
-	if err == nil {
+	switch {
+	case err == nil:
 		s.fsm.snapshotIndex.Store(meta.Index)
-	}
-
-	// A missing snapshot has just been superseded.
-	if err == nil || !s.fsm.started.Load() || errors.Is(err, fs.ErrNotExist) || errors.Is(err, paging.ErrNotFound) {
-		return meta, r, err
+		return meta, r, nil
+	case !s.fsm.started.Load():
+		s.fsm.restoreErr = err // Raft only logs it
+		return nil, nil, err
+	case errors.Is(err, paging.ErrNotFound): // just superseded
+		return nil, nil, err
 	}
 	_ = s.disk.fail(err)
 	return &raft.SnapshotMeta{ID: id}, io.NopCloser(strings.NewReader("")), nil

@@ -10,4 +10,7 @@
 //   - The leader manages the set of voters (leader.go).
 //   - A replica whose disk hangs or fails isolates itself and restarts Raft when the disk recovers
 //     (diskmonitor.go).
+//   - Stored data is verified (stores.go), and replicas compare digests of their state (digest.go).
+//     A replica that fails either check is replaced by a new one (rebuild.go).
+//   - Recover founds a new cluster on one replica after the quorum is lost.
 package directory

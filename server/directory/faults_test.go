@@ -58,7 +58,7 @@ func TestFollowerCannotSaveItsTerm(t *testing.T) {
 			old,
 		).applyChange(
 			w.node(old).current.Load(),
-			placement.Change{Kind: placement.HandOver, Node: others[1]},
+			w.change(placement.HandOver, others[1]),
 			0,
 		); err != nil {
 			t.Fatal(err)
@@ -334,7 +334,7 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 		w.voters(t, 3)
 		leader := w.leader(t, 5*time.Second)
 		var saved bytes.Buffer
-		if err := w.node(leader).SaveSnapshot(&saved); err != nil {
+		if err := w.node(leader).SaveSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
 
@@ -344,7 +344,7 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 		disk.snapshots = lostSnapshots{whole}
 		w.start(t, leader, false)
 		w.agree(t, 10*time.Second)
-		to := placement.Change{Kind: placement.HandOver, Node: leader}
+		to := w.change(placement.HandOver, leader)
 		if now := w.node(w.leader(t, 5*time.Second)); now != w.node(leader) {
 			testutil.EventuallyWithin(t, 10*time.Second, "lead of the node with the bad disk",
 				func() bool { return now.applyChange(now.current.Load(), to, 0) == nil })

@@ -34,10 +34,13 @@ type fsm struct {
 	// last.
 	reached, snapshotIndex atomic.Uint64
 
+	digests     digestHistory
+	checkpoints chan<- checkpoint // nil disables digests
+
 	millis atomic.Int64 // the state machine's clock
 
 	disk       *diskMonitor
-	started    atomic.Bool // until then, Raft can fall back to an older snapshot
+	started    atomic.Bool // until then, Raft tolerates a snapshot that fails to load
 	restoreErr error       // why a snapshot failed to load during startup
 
 	applied struct { // since the last snapshot
@@ -91,6 +94,11 @@ func (f *fsm) apply(l *raft.Log) any {
 		f.index.Store(l.Index)
 		f.reached.Store(l.Index)
 		touched = f.mu.state.TakeChangedSessions()
+
+		// Skip the digest while the last one is waiting, as happens when a log is replayed.
+		if c.GetTick().GetDigest() && len(f.checkpoints) < cap(f.checkpoints) {
+			f.checkpoints <- checkpoint{fsm: f, index: l.Index, state: f.mu.state.Checkpoint()}
+		}
 	}
 	if err != nil && healthy {
 		f.mu.err = fmt.Errorf("directory entry %d: %w", l.Index, err)

@@ -49,12 +49,13 @@ func (d *Directory) leaderLoop() {
 			continue // no follower data for this term yet
 		}
 
-		if !d.commitTick(r) {
+		if !d.commitTick(r, leader.digestDue(d.digestInterval())) {
 			continue
 		}
 
+		running := d.runningInstances(r)
 		for range maxChangesPerTick {
-			if !d.reconfigure(r, &leader) {
+			if !d.reconfigure(r, &leader, running) {
 				break
 			}
 		}
@@ -65,9 +66,10 @@ func (d *Directory) leaderLoop() {
 type leaderState struct {
 	term          uint64
 	since         time.Time
-	lastIndex     uint64                         // at the latest tick
-	previousIndex uint64                         // at the tick before; a follower that has it is caught up
-	followed      map[placement.NodeID]time.Time // when each replica was last caught up
+	lastIndex     uint64                  // at the latest tick
+	previousIndex uint64                  // at the tick before; a follower that has it is caught up
+	followed      map[replicaID]time.Time // when each replica was last caught up
+	lastDigest    time.Time
 }
 
 // advance updates the state on each tick.
@@ -80,29 +82,61 @@ func (l *leaderState) advance(r *raft.Raft) {
 	l.lastIndex = last
 }
 
+// digestDue reports whether the next tick should request a digest, and assumes that it does.
+func (l *leaderState) digestDue(interval time.Duration) bool {
+	due := time.Since(l.lastDigest) >= interval
+	if due {
+		l.lastDigest = time.Now()
+	}
+	return due
+}
+
+// runningInstances returns the instance of each node's replica, as far as it is known. A replica
+// that responds to Raft is evidently running. Other live nodes are asked.
+func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
+	running := map[placement.NodeID]uint64{}
+	responding := map[placement.NodeID]bool{}
+	servers, _ := r.configuration()
+	for _, s := range servers { // in the order in which they were added, so the latest wins
+		at, _ := r.transport.lastContact(s.raftID())
+		if !responding[s.node] {
+			running[s.node] = s.instance
+			responding[s.node] = time.Since(at) < d.cfg.ElectionTimeout
+		}
+	}
+	running[d.cfg.ID] = r.id.instance
+
+	silent := func(node placement.NodeID) bool { return !responding[node] }
+	for node, status := range d.pollReplicas(silent, false, max(d.cfg.ElectionTimeout, leaderInterval/2)) {
+		if status.GetInstance() != 0 {
+			running[node] = status.GetInstance()
+		}
+	}
+	return running
+}
+
 // followerStatus reports whether a replica is caught up and has responded within the election
 // timeout.
-func (d *Directory) followerStatus(r *replica, l *leaderState, id placement.NodeID) placement.Replica {
-	lastContact, matchIndex := r.transport.lastContact(serverID(id))
+func (d *Directory) followerStatus(r *replica, l *leaderState, id replicaID) placement.Replica {
+	lastContact, matchIndex := r.transport.lastContact(id.raftID())
 	if time.Since(lastContact) < d.cfg.ElectionTimeout && matchIndex >= l.previousIndex {
-		return placement.Replica{ID: id, Follows: true}
+		return placement.Replica{ID: id.node, Instance: id.instance, Follows: true}
 	}
 	last := l.followed[id]
 	if last.Before(l.since) {
 		last = l.since
 	}
-	return placement.Replica{ID: id, Away: time.Since(last)}
+	return placement.Replica{ID: id.node, Instance: id.instance, Away: time.Since(last)}
 }
 
 // commitTick proposes a tick, which advances the directory's clock and proves that this leader can
 // commit.
-func (d *Directory) commitTick(r *replica) bool {
+func (d *Directory) commitTick(r *replica, digest bool) bool {
 	reached := r.fsm.reached.Load()
 	ctx, cancel := context.WithTimeout(d.ctx, d.cfg.StallTimeout)
 	defer cancel()
 
-	_, err := d.Propose(ctx,
-		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{}}})
+	_, err := d.Propose(ctx, tickCommand(digest))
 
 	// A leader that cannot commit isolates itself: its disk may be failing in a way that no single
 	// call shows. One that is restoring or replaying its log is merely busy.
@@ -113,26 +147,31 @@ func (d *Directory) commitTick(r *replica) bool {
 	return err == nil
 }
 
+func tickCommand(digest bool) *kvtierv1.DirectoryCommand {
+	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{Digest: digest}}}
+}
+
 // reconfigure makes at most one configuration change and reports whether more may be needed.
-func (d *Directory) reconfigure(r *replica, l *leaderState) bool {
-	f := r.raft.GetConfiguration()
-	if f.Error() != nil {
-		return false
+// running is the result of runningInstances.
+func (d *Directory) reconfigure(r *replica, l *leaderState, running map[placement.NodeID]uint64) bool {
+	servers, index := r.configuration()
+	var replicas []placement.Replica
+	followed := map[replicaID]time.Time{}
+	for _, s := range servers {
+		x := d.followerStatus(r, l, s.replicaID)
+		x.Voter = s.voter
+		x.Superseded = running[s.node] != s.instance
+		x.Drained = d.retiring.isRetiring(s.node)
+		replicas = append(replicas, x)
+		followed[s.replicaID] = time.Now().Add(-x.Away)
 	}
 
-	var replicas []placement.Replica
-	followed := map[placement.NodeID]time.Time{}
-	for _, s := range f.Configuration().Servers {
-		id, err := nodeOf(s.ID)
-		if err != nil {
-			d.log.Error("Raft configuration contains an invalid node ID", "id", string(s.ID))
-			return false
+	// A node can be added only once its Raft ID is known.
+	var members []placement.Member
+	for _, m := range d.cfg.Peers.Members() {
+		if m.Instance = running[m.ID]; m.Instance != 0 {
+			members = append(members, m)
 		}
-		x := d.followerStatus(r, l, id)
-		x.Voter = s.Suffrage == raft.Voter
-		x.Drained = d.retiring.isRetiring(id)
-		replicas = append(replicas, x)
-		followed[id] = time.Now().Add(-x.Away)
 	}
 
 	l.followed = followed
@@ -145,25 +184,26 @@ func (d *Directory) reconfigure(r *replica, l *leaderState) bool {
 		}
 	})
 
-	change, needed := placement.NextChange(replicas, d.cfg.Peers.Members(), d.cfg.ID, d.cfg.ReplaceAfter)
+	change, needed := placement.NextChange(replicas, members, d.cfg.ID, d.cfg.ReplaceAfter)
 	if !needed {
 		d.retiring.markRetired(replicas, d.cfg.ID)
 		return false
 	}
-	if err := d.applyChange(r, change, f.Index()); err != nil {
+	if err := d.applyChange(r, change, index); err != nil {
 		d.log.Warn("failed to change the directory configuration",
 			"change", change.Kind.String(), "node", change.Node.Short(), "err", err)
 		return false
 	}
 
 	d.log.Info("directory configuration changed",
-		"change", change.Kind.String(), "node", change.Node.Short(), "reason", change.Reason)
+		"change", change.Kind.String(), "node", change.Node.Short(),
+		"instance", fmt.Sprintf("%016x", change.Instance), "reason", change.Reason)
 	return change.Kind != placement.HandOver
 }
 
 // applyChange makes a change, provided that the configuration is still at index.
 func (d *Directory) applyChange(r *replica, c placement.Change, index uint64) error {
-	id := serverID(c.Node)
+	id := replicaID{c.Node, c.Instance}.raftID()
 	at := raft.ServerAddress(id)
 	switch c.Kind {
 	case placement.AddReplica:

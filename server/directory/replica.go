@@ -10,13 +10,13 @@ import (
 
 	"github.com/cenkalti/backoff/v5"
 	"github.com/hashicorp/raft"
-	wal "github.com/hashicorp/raft-wal"
 
 	"github.com/kvtier/kvtier/paging"
 )
 
 // replica is one Raft instance. After a disk failure, the Directory closes it and opens a new one.
 type replica struct {
+	id              replicaID
 	raft            *raft.Raft
 	fsm             *fsm
 	transport       *raftTransport
@@ -117,7 +117,14 @@ func (d *Directory) openFirst(bootstrap bool) (*replica, error) {
 		}
 	}
 	r, err := d.open(bootstrap)
-	if errors.Is(err, paging.ErrIO) || errors.Is(err, syscall.EIO) || errors.Is(err, wal.ErrCorrupt) {
+	if isDamage(err) {
+		// The node must still serve its cache. An empty replica stands in until the rebuild.
+		d.markDamaged(err)
+		memory := raft.NewInmemStore()
+		noClose := func() error { return nil }
+		return d.openOn(&Stores{Log: memory, Stable: memory, Snapshots: raft.NewDiscardSnapshotStore(), Close: noClose}, false)
+	}
+	if errors.Is(err, paging.ErrIO) || errors.Is(err, syscall.EIO) {
 		return nil, fmt.Errorf("%w; %s", err, diskAdvice)
 	}
 	return r, err
@@ -128,10 +135,20 @@ func (d *Directory) open(bootstrap bool) (*replica, error) {
 	if err != nil {
 		return nil, err
 	}
+	return d.openOn(st, bootstrap)
+}
+
+// openOn starts a Raft instance, which takes ownership of st.
+func (d *Directory) openOn(st *Stores, bootstrap bool) (*replica, error) {
+	id, err := loadReplicaID(d.cfg.ID, st.Stable)
+	if err != nil {
+		return nil, errors.Join(fmt.Errorf("directory in %s: %w: %w", d.cfg.Dir, err, paging.ErrIO), st.Close())
+	}
 
 	r := &replica{
+		id:        id,
 		stores:    st,
-		transport: newRaftTransport(&d.cfg),
+		transport: newRaftTransport(d.cfg.Peers, id),
 		opened:    time.Now(),
 		restoring: make(chan struct{}, 1),
 	}
@@ -144,6 +161,8 @@ func (d *Directory) open(bootstrap bool) (*replica, error) {
 	})
 
 	r.fsm.disk = r.disk
+	r.fsm.checkpoints = d.checkpoints
+	r.transport.isolated.Store(d.awaitsReset())
 	if err := d.start(r, bootstrap); err != nil {
 		if failure := r.disk.failure(); failure != nil {
 			err = failure // the root cause
@@ -155,7 +174,7 @@ func (d *Directory) open(bootstrap bool) (*replica, error) {
 }
 
 func (d *Directory) start(r *replica, bootstrap bool) error {
-	conf := d.cfg.raft()
+	conf := d.cfg.raft(r.id)
 	log := &logCache{monitoredLog: monitoredLog{r.stores.Log, r.disk}}
 	stable := monitoredStable{r.stores.Stable, r.disk}
 	snapshots := monitoredSnapshots{r.stores.Snapshots, r.disk, r.fsm}
@@ -165,9 +184,7 @@ func (d *Directory) start(r *replica, bootstrap bool) error {
 			return err
 		}
 		if !known {
-			self := raft.Server{ID: conf.LocalID, Address: raft.ServerAddress(conf.LocalID)}
-			err := raft.BootstrapCluster(conf, log, stable, snapshots, r.transport,
-				raft.Configuration{Servers: []raft.Server{self}})
+			err := raft.BootstrapCluster(conf, log, stable, snapshots, r.transport, r.id.asOnlyVoter())
 			if err != nil {
 				return err
 			}
@@ -236,7 +253,8 @@ const (
 )
 
 // watchdogLoop isolates the replica when its disk hangs or fails, and restarts Raft when it
-// recovers. Without this, a leader with a hung disk would stay leader forever.
+// recovers. Without this, a leader with a hung disk would stay leader forever. It also rebuilds a
+// damaged replica.
 func (d *Directory) watchdogLoop() {
 	var next time.Time // earliest time of the next restart
 	delays := backoff.ExponentialBackOff{InitialInterval: minReopenDelay, Multiplier: 2, MaxInterval: maxReopenDelay}
@@ -253,6 +271,7 @@ func (d *Directory) watchdogLoop() {
 
 		d.readableFSM() // switch over even if there are no readers
 		r := d.current.Load()
+		d.finishRebuild(r)
 		d.syncClock(r)
 		if err := r.limitLogBytes(d.cfg.snapshotBytes); err != nil {
 			d.log.Error("failed to update the snapshot threshold", "err", err)
@@ -260,6 +279,8 @@ func (d *Directory) watchdogLoop() {
 
 		switch took, failure := r.disk.oldest(), r.disk.failure(); {
 		case d.Err() != nil:
+		case d.awaitsReset():
+			d.resetDamaged(r)
 		case took > d.cfg.StallTimeout:
 			d.isolate(
 				fmt.Sprintf("stalled disk: a write to the directory log in %s has been blocked for over %v",
@@ -323,7 +344,9 @@ func (d *Directory) restart(old *replica) (took time.Duration) {
 	case err == nil:
 		d.setReplica(r)
 		d.stalled.Store(nil)
-		d.log.Info("disk recovered; directory replica is rejoining")
+		d.log.Info("directory replica is rejoining", "raft_id", r.id.String())
+	case isDamage(err):
+		d.markDamaged(err)
 	case errors.Is(err, paging.ErrIncompatible):
 		d.Fail(fmt.Errorf("restart after its disk failed: %w", err))
 	default:

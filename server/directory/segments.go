@@ -2,18 +2,26 @@ package directory
 
 import (
 	"bytes"
+	"encoding/binary"
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
 	"time"
 
 	"github.com/hashicorp/raft-wal/segment"
 	"github.com/hashicorp/raft-wal/types"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/zeebo/xxh3"
 )
 
-// segments works around a bug in raft-wal v0.4.0, which seals a truncated segment without writing
-// its index. The segment would be unreadable after a restart, so a deposed leader could never start
-// again. Such a segment is scanned like an unsealed one instead.
+// segments adds a checksum to every entry. raft-wal checks only its last batch, and only when it
+// opens; its verifier package merely reports mismatches, and v0.4.0 cannot reopen a log that has a
+// custom codec.
+//
+// It also works around a bug in v0.4.0, which seals a truncated segment without writing its index.
+// The segment would be unreadable after a restart, so a deposed leader could never start again.
+// Such a segment is scanned like an unsealed one instead.
 type segments struct {
 	*segment.Filer
 	files types.VFS
@@ -29,7 +37,60 @@ func (s segments) Open(info types.SegmentInfo) (types.SegmentReader, error) {
 	if info.IndexStart == 0 {
 		return s.RecoverTail(info)
 	}
-	return s.Filer.Open(info)
+	r, err := s.Filer.Open(info)
+	return checksumReader{r}, err
+}
+
+// Create implements types.SegmentFiler.
+func (s segments) Create(info types.SegmentInfo) (types.SegmentWriter, error) {
+	w, err := s.Filer.Create(info)
+	return checksumWriter{w}, err
+}
+
+// RecoverTail implements types.SegmentFiler.
+func (s segments) RecoverTail(info types.SegmentInfo) (types.SegmentWriter, error) {
+	w, err := s.Filer.RecoverTail(info)
+	return checksumWriter{w}, err
+}
+
+const entryChecksumBytes = 8
+
+// entryChecksum covers the index too, so that an entry is invalid at any other position.
+func entryChecksum(index uint64, data []byte) uint64 { return xxh3.HashSeed(data, index) }
+
+// checksumReader verifies and removes the checksum at the end of each entry.
+type checksumReader struct{ types.SegmentReader }
+
+// GetLog implements types.SegmentReader.
+func (r checksumReader) GetLog(index uint64) (*types.PooledBuffer, error) {
+	entry, err := r.SegmentReader.GetLog(index)
+	if err != nil {
+		return nil, err
+	}
+
+	end := len(entry.Bs) - entryChecksumBytes
+	if end < 0 || binary.LittleEndian.Uint64(entry.Bs[end:]) != entryChecksum(index, entry.Bs[:end]) {
+		_ = entry.Close() // only returns the buffer to its pool
+		return nil, fmt.Errorf("the entry fails its checksum: %w", paging.ErrCorrupt)
+	}
+	entry.Bs = entry.Bs[:end]
+	return entry, nil
+}
+
+// checksumWriter appends a checksum to each entry.
+type checksumWriter struct{ types.SegmentWriter }
+
+// Append implements types.SegmentWriter. It modifies entries.
+func (w checksumWriter) Append(entries []types.LogEntry) error {
+	for i, entry := range entries {
+		entries[i].Data = binary.LittleEndian.AppendUint64(entry.Data, entryChecksum(entry.Index, entry.Data))
+	}
+	return w.SegmentWriter.Append(entries)
+}
+
+// GetLog implements types.SegmentReader.
+func (w checksumWriter) GetLog(index uint64) (*types.PooledBuffer, error) {
+	return checksumReader{w.SegmentWriter}.GetLog(index)
 }
 
 // repairWAL prepares the log for opening.

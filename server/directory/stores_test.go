@@ -3,7 +3,6 @@ package directory
 import (
 	"errors"
 	"net"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -12,7 +11,6 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
-	"github.com/hashicorp/raft-wal/metadb"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/directory/statetest"
@@ -125,13 +123,10 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 		}
 
 		closed(open().Close())
-		meta := &metadb.BoltMetaDB{}
-		at := filepath.Join(dir, "log")
-		state, err := meta.Load(at)
-		if err != nil {
-			t.Fatal(err)
-		}
-
+		meta, err := readManifest(dir)
+		closed(err)
+		state, err := meta.Load(dir)
+		closed(err)
 		state.Segments[0].SizeLimit = 4096
 		closed(errors.Join(meta.CommitState(state), meta.Close()))
 

@@ -2,6 +2,7 @@ package directory
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -14,12 +15,10 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
-
-	"github.com/kvtier/kvtier/server/placement"
 )
 
 // errIsolated fails all RPCs to and from an isolated replica.
-var errIsolated = errors.New("replica is isolated because its disk is hung or failing")
+var errIsolated = errors.New("replica is isolated because its storage is hung, failing or damaged")
 
 // raftTransport is a Raft transport that can be switched off. A leader with a hung disk keeps
 // sending heartbeats and so prevents an election (hashicorp/raft#503). Isolating it lets the others
@@ -40,9 +39,9 @@ type contact struct {
 	matchIndex atomic.Uint64 // last log entry that the follower is known to have
 }
 
-func newRaftTransport(cfg *Config) *raftTransport {
+func newRaftTransport(peers Peers, self replicaID) *raftTransport {
 	ctx, cancel := context.WithCancel(context.Background())
-	layer := &streamLayer{peers: cfg.Peers, ctx: ctx, cancel: cancel, self: cfg.ID, dialed: map[*dialedConn]struct{}{}}
+	layer := &streamLayer{peers: peers, ctx: ctx, cancel: cancel, self: self, dialed: map[*dialedConn]struct{}{}}
 	t := &raftTransport{
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 			ServerAddressProvider: byID{}, Logger: hclog.NewNullLogger(), Stream: layer,
@@ -229,7 +228,7 @@ func (t *raftTransport) Close() error {
 	return err
 }
 
-// byID uses node IDs as Raft addresses. Peers resolves them, so a cluster recovers even if all its
+// byID uses Raft IDs as Raft addresses. Peers resolves them, so a cluster recovers even if all its
 // addresses change.
 type byID struct{}
 
@@ -239,11 +238,14 @@ func (byID) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
 }
 
 // streamLayer implements raft.StreamLayer on Peers.
+//
+// Raft's messages do not name their receiver, so a connection starts with the instance that it is
+// meant for. Otherwise a new replica would vote and acknowledge entries as its predecessor.
 type streamLayer struct {
 	peers  Peers
 	ctx    context.Context // ends with Close
 	cancel context.CancelFunc
-	self   placement.NodeID
+	self   replicaID
 
 	mu     sync.Mutex
 	closed bool
@@ -254,7 +256,19 @@ type streamLayer struct {
 // for RPC timeouts.
 type dialedConn struct {
 	net.Conn
-	s *streamLayer
+	s       *streamLayer
+	preface []byte // not yet sent
+}
+
+// Write implements net.Conn. The preface is sent here, so that Raft's deadline applies to it.
+func (c *dialedConn) Write(b []byte) (int, error) {
+	if preface := c.preface; preface != nil {
+		c.preface = nil
+		if _, err := c.Conn.Write(preface); err != nil {
+			return 0, err
+		}
+	}
+	return c.Conn.Write(b)
 }
 
 // Close implements net.Conn.
@@ -265,19 +279,47 @@ func (c *dialedConn) Close() error {
 	return c.Conn.Close()
 }
 
-func (s *streamLayer) track(c net.Conn) (net.Conn, error) {
+func (s *streamLayer) track(c net.Conn, to replicaID) (net.Conn, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
 		return nil, errors.Join(errIsolated, c.Close())
 	}
-	d := &dialedConn{c, s}
+	d := &dialedConn{Conn: c, s: s, preface: binary.LittleEndian.AppendUint64(nil, to.instance)}
 	s.dialed[d] = struct{}{}
 	return d, nil
 }
 
 // Accept implements net.Listener.
-func (s *streamLayer) Accept() (net.Conn, error) { return s.peers.Accept(s.ctx) }
+func (s *streamLayer) Accept() (net.Conn, error) {
+	c, err := s.peers.Accept(s.ctx)
+	if err != nil {
+		return nil, err
+	}
+	return &acceptedConn{Conn: c, instance: s.self.instance}, nil
+}
+
+// acceptedConn is an incoming connection. Reads fail if it is meant for another instance.
+type acceptedConn struct {
+	net.Conn
+	instance uint64
+	checked  bool
+}
+
+// Read implements net.Conn.
+func (c *acceptedConn) Read(b []byte) (int, error) {
+	if !c.checked {
+		var wanted uint64
+		if err := binary.Read(c.Conn, binary.LittleEndian, &wanted); err != nil {
+			return 0, err
+		}
+		if wanted != c.instance {
+			return 0, errors.New("the connection is meant for a superseded replica")
+		}
+		c.checked = true
+	}
+	return c.Conn.Read(b)
+}
 
 // Close implements net.Listener.
 func (s *streamLayer) Close() error {
@@ -294,28 +336,19 @@ func (s *streamLayer) Close() error {
 }
 
 // Addr implements net.Listener.
-func (s *streamLayer) Addr() net.Addr { return nodeAddr(s.self) }
+func (s *streamLayer) Addr() net.Addr { return s.self }
 
 // Dial implements raft.StreamLayer.
 func (s *streamLayer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	id, err := nodeOf(raft.ServerID(address))
+	id, err := parseReplicaID(raft.ServerID(address))
 	if err != nil {
 		return nil, fmt.Errorf("dial replica: %w", err)
 	}
 	ctx, cancel := context.WithTimeout(s.ctx, timeout)
 	defer cancel()
-	c, err := s.peers.Dial(ctx, id)
+	c, err := s.peers.Dial(ctx, id.node)
 	if err != nil {
 		return nil, err
 	}
-	return s.track(c)
+	return s.track(c, id)
 }
-
-// nodeAddr is a node id as a network address.
-type nodeAddr placement.NodeID
-
-// Network implements net.Addr.
-func (nodeAddr) Network() string { return "kvtier" }
-
-// String implements net.Addr.
-func (a nodeAddr) String() string { return placement.NodeID(a).String() }

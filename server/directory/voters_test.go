@@ -100,7 +100,7 @@ func TestTwoVotersDoNotStay(t *testing.T) {
 			func() bool { return w.node(first).Status().Replicas == 3 })
 		d := w.node(first)
 		if err := d.applyChange(d.current.Load(),
-			placement.Change{Kind: placement.Promote, Node: statetest.NodeID(2)}, 0); err != nil {
+			w.change(placement.Promote, statetest.NodeID(2)), 0); err != nil {
 			t.Fatal(err)
 		}
 

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"io/fs"
 	"log/slog"
-	"os"
 	"path/filepath"
 	"time"
 
@@ -30,17 +29,19 @@ type budgetFile struct {
 	failing bool
 }
 
+// budgetRecord is the JSON form of the file.
+type budgetRecord struct {
+	Disks map[string]tier.WriteHistory `json:"disks"`
+}
+
 func loadBudgets(cfg config.Config, log *slog.Logger) *budgetFile {
 	f := &budgetFile{path: filepath.Join(cfg.Dir, datadir.WriteBudgetFile), log: log}
 	if cfg.NVMeWriteBudget == 0 || cfg.Dir == "" {
 		return f
 	}
 
-	var histories map[string]tier.WriteHistory
-	text, err := os.ReadFile(f.path)
-	if err == nil {
-		err = json.Unmarshal(text, &histories)
-	}
+	var record budgetRecord
+	err := atomicfile.ReadJSON(f.path, &record)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		log.Warn("cannot read the write budgets; they start unspent", "file", f.path, "error", err)
 	}
@@ -48,7 +49,7 @@ func loadBudgets(cfg config.Config, log *slog.Logger) *budgetFile {
 	f.byDisk = map[string]*tier.WriteBudget{}
 	for _, disk := range cfg.DiskPaths() {
 		f.byDisk[disk] = tier.NewWriteBudget(int64(cfg.NVMeWriteBudget))
-		f.byDisk[disk].Restore(histories[disk])
+		f.byDisk[disk].Restore(record.Disks[disk])
 	}
 	return f
 }
@@ -80,7 +81,7 @@ func (f *budgetFile) save() error {
 	if err != nil || bytes.Equal(text, f.saved) {
 		return err
 	}
-	if err := atomicfile.WriteBytes(f.path, text, true); err != nil {
+	if err := atomicfile.WriteJSON(f.path, budgetRecord{Disks: histories}); err != nil {
 		return err
 	}
 	f.saved = text

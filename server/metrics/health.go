@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -107,10 +108,19 @@ func (m *Monitor) clusterProblems() (out []string) {
 	}
 	if status.Stalled != "" {
 		out = append(out, "directory: "+status.Stalled)
+	} else if status.Rebuilding {
+		out = append(out, "directory: this replica was damaged and is being rebuilt; sessions on this node wait for it")
 	}
+	if status.Dispute != "" {
+		out = append(out, "directory: "+status.Dispute)
+	}
+	out = append(out, m.Sessions.Problems()...)
 
 	if reason := d.NoQuorum(); reason != "" {
 		out = append(out, "directory: "+reason+"; reads continue, but session ownership cannot change")
+	} else if !status.HasLeader && status.Replicas == 0 && status.Stalled == "" {
+		out = append(out, "directory: no leader has reached this empty replica yet; if the quorum is permanently lost, "+
+			directory.RecoveryAdvice)
 	} else if !status.HasLeader {
 		out = append(out, "directory: no leader; reads continue, but session ownership cannot change")
 	} else if down := m.unreachableVoters(status.VoterIDs); len(down) > 0 {

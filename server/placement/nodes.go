@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"cmp"
 	"slices"
 	"time"
 )
@@ -24,6 +25,7 @@ type NodeRecord struct {
 	For         time.Duration // how long it has had this status
 	Claims      int64
 	Drained     bool // stays departed even while it is alive
+	Cordoned    bool // drained or being drained
 	Responsive  bool // recently responded to Raft, which overrides gossip
 }
 
@@ -80,8 +82,29 @@ func NextNodeActions(
 			out = append(out, NodeAction{kind, r})
 		}
 	}
+	out = keepCordoned(out)
 	slices.SortStableFunc(out, func(a, b NodeAction) int { return int(a.Kind) - int(b.Kind) })
 	return out
+}
+
+// maxStoppedCordoned limits the records that are kept of long-stopped cordoned nodes, which must
+// leave room in the directory for new nodes.
+const maxStoppedCordoned = 512
+
+// keepCordoned drops the actions that would forget a cordoned node, which would then return to
+// service when it starts. Beyond maxStoppedCordoned, those stopped longest are forgotten anyway.
+func keepCordoned(actions []NodeAction) (out []NodeAction) {
+	var stopped []NodeAction
+	for _, action := range actions {
+		if action.Kind == Forget && action.Node.Cordoned {
+			stopped = append(stopped, action)
+		} else {
+			out = append(out, action)
+		}
+	}
+
+	slices.SortStableFunc(stopped, func(a, b NodeAction) int { return cmp.Compare(b.Node.For, a.Node.For) })
+	return append(out, stopped[:max(0, len(stopped)-maxStoppedCordoned)]...)
 }
 
 func actionFor(r *NodeRecord, m Member, self bool, p NodeTimeouts) NodeActionKind {

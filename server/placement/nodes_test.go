@@ -43,6 +43,7 @@ func TestNodes(t *testing.T) {
 				switch f[i] {
 				case "drained":
 					r.Drained = true
+					r.Cordoned = true
 				case "answers":
 					r.Responsive = true
 				case "claims":
@@ -78,4 +79,24 @@ func TestNodes(t *testing.T) {
 		}
 		return out.String()
 	})
+}
+
+// A drained node stays drained however long it is stopped, until such nodes crowd the directory.
+func TestStoppedDrainedNodesAreRemembered(t *testing.T) {
+	timeouts := NodeTimeouts{DownAfter: time.Second, GraceTime: time.Minute, ForgetAfter: time.Hour}
+	var records []NodeRecord
+	for i := range maxStoppedCordoned + 1 {
+		if actions := NextNodeActions(records, nil, NodeID{}, time.Hour, timeouts); len(actions) > 0 {
+			t.Fatalf("with %d drained nodes: %v", i, actions)
+		}
+		records = append(records, NodeRecord{
+			ID: NodeID{1, byte(i), byte(i >> 8)}, Status: Departed, For: time.Duration(i+1) * time.Hour,
+			Drained: true, Cordoned: true,
+		})
+	}
+
+	actions := NextNodeActions(records, nil, NodeID{}, time.Hour, timeouts)
+	if len(actions) != 1 || actions[0] != (NodeAction{Forget, records[maxStoppedCordoned]}) {
+		t.Errorf("got %v, want the oldest node forgotten", actions)
+	}
 }

@@ -13,11 +13,17 @@ type Member struct {
 	Seen bool          // currently alive
 	Gone time.Duration // downtime; 0 while Seen
 	Left bool          // announced its departure
+
+	Instance uint64 // of the replica that it runs; see Replica
 }
 
-// Replica is a member of the Raft configuration.
+// Replica is a member of the Raft configuration. A node that loses its Raft state returns as a new
+// instance, so the configuration can briefly hold several replicas of one node.
 type Replica struct {
-	ID      NodeID
+	ID         NodeID
+	Instance   uint64
+	Superseded bool // another replica has taken its place, so it will never respond again
+
 	Voter   bool
 	Follows bool          // responsive and caught up
 	Away    time.Duration // time since it last followed, within the current term
@@ -44,10 +50,18 @@ func (k ChangeKind) String() string {
 
 // Change is one change of the directory's configuration.
 type Change struct {
-	Kind   ChangeKind
-	Node   NodeID
-	Reason string
+	Kind     ChangeKind
+	Node     NodeID
+	Instance uint64
+	Reason   string
 }
+
+func (r Replica) change(kind ChangeKind, reason string) Change {
+	return Change{Kind: kind, Node: r.ID, Instance: r.Instance, Reason: reason}
+}
+
+// is reports whether r is the replica that a node runs.
+func (r Replica) is(node NodeID) bool { return r.ID == node && !r.Superseded }
 
 // votersFor returns the desired number of voters for n nodes. Two nodes get one voter, because two
 // voters would tolerate no failure either.
@@ -71,6 +85,7 @@ func votersFor(n int) int {
 //   - An even number of voters adds no fault tolerance, so it is only a transitional step.
 //   - A voter that has been away for replaceAfter is demoted once its replacement is promoted, or
 //     if another voter is drained.
+//   - A superseded replica is treated like one whose node has left.
 //   - A drained node hands over the leadership, then its vote. Without a replacement it keeps the
 //     vote, unless stopping all drained nodes would lose the quorum.
 func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter time.Duration) (Change, bool) {
@@ -84,7 +99,7 @@ func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter 
 		func(a, b Replica) int { return bytes.Compare(a.ID[:], b.ID[:]) })
 	in := make(map[NodeID]bool, len(replicas))
 	for _, r := range replicas {
-		in[r.ID] = true
+		in[r.ID] = in[r.ID] || !r.Superseded
 	}
 
 	if c, ok := addNewMember(members, in); ok {
@@ -94,7 +109,7 @@ func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter 
 	v := electorate{byID: byID, self: self, replaceAfter: replaceAfter}
 	for _, r := range replicas {
 		// Nodes that will not come back do not count towards the cluster size.
-		if byID[r.ID].Left || ((r.Drained || r.Unknown) && v.lost(r)) {
+		if v.left(r) || ((r.Drained || r.Unknown) && v.lost(r)) {
 			continue
 		}
 		known++
@@ -112,7 +127,7 @@ func addNewMember(members []Member, in map[NodeID]bool) (Change, bool) {
 		func(a, b Member) int { return bytes.Compare(a.ID[:], b.ID[:]) })
 	for _, m := range members {
 		if m.Seen && !m.Left && !in[m.ID] {
-			return Change{AddReplica, m.ID, "it joined"}, true
+			return Replica{ID: m.ID, Instance: m.Instance}.change(AddReplica, "it joined"), true
 		}
 	}
 	return Change{}, false
@@ -130,30 +145,33 @@ type electorate struct {
 	drained       int // drained voters that are not lost
 	following     int // voters that follow the log, including the leader
 	leaderDrained bool
-	candidates    []NodeID // non-voters eligible for promotion
+	candidates    []Replica // non-voters eligible for promotion
 }
+
+// left reports whether a replica is gone for good.
+func (v *electorate) left(r Replica) bool { return r.Superseded || v.byID[r.ID].Left }
 
 // follows reports whether a replica is currently following the log.
 func (v *electorate) follows(r Replica) bool {
-	return r.ID == v.self || (r.Follows && !v.byID[r.ID].Left)
+	return r.is(v.self) || (r.Follows && !v.left(r))
 }
 
 // lost reports whether a replica has left or has been away for too long.
 func (v *electorate) lost(r Replica) bool {
-	return !v.follows(r) && (v.byID[r.ID].Left || r.Away >= v.replaceAfter)
+	return !v.follows(r) && (v.left(r) || r.Away >= v.replaceAfter)
 }
 
 func (v *electorate) count(replicas []Replica) {
 	for _, r := range replicas {
 		if !r.Voter {
 			if v.follows(r) && v.byID[r.ID].Seen && !r.Drained {
-				v.candidates = append(v.candidates, r.ID)
+				v.candidates = append(v.candidates, r)
 			}
 			continue
 		}
 
 		v.voters++
-		v.leaderDrained = v.leaderDrained || (r.ID == v.self && r.Drained)
+		v.leaderDrained = v.leaderDrained || (r.is(v.self) && r.Drained)
 		if v.follows(r) {
 			v.following++
 		}
@@ -176,7 +194,8 @@ func (v *electorate) keepsQuorum(c Change, replicas []Replica) bool {
 		return v.following+1 >= quorum(v.voters+1)
 	case Demote:
 		rest := v.following
-		if v.follows(replicas[slices.IndexFunc(replicas, func(r Replica) bool { return r.ID == c.Node })]) {
+		i := slices.IndexFunc(replicas, func(r Replica) bool { return r.ID == c.Node && r.Instance == c.Instance })
+		if v.follows(replicas[i]) {
 			rest--
 		}
 		return rest >= quorum(v.voters-1)
@@ -190,12 +209,12 @@ func (v *electorate) keepsQuorum(c Change, replicas []Replica) bool {
 func CanStopDrained(replicas []Replica, self NodeID) bool {
 	voters, stay := 0, 0
 	for _, r := range replicas {
-		if r.ID == self && r.Drained {
+		if r.is(self) && r.Drained {
 			return false
 		}
 		if r.Voter {
 			voters++
-			if !r.Drained && (r.Follows || r.ID == self) {
+			if !r.Drained && (r.Follows || r.is(self)) {
 				stay++
 			}
 		}
@@ -209,11 +228,11 @@ func (v *electorate) next(replicas []Replica) (Change, bool) {
 
 	// Promote first, but a lone candidate only if the result can end up odd.
 	if healthy < v.want && (len(v.candidates) > 1 || (len(v.candidates) == 1 && (even || v.gone+v.drained > 0))) {
-		return Change{Promote, v.candidates[0], "more responsive voters are needed"}, true
+		return v.candidates[0].change(Promote, "more responsive voters are needed"), true
 	}
 	if even || v.voters > v.want || (v.drained > 0 && healthy > 0) {
 		if i := slices.IndexFunc(replicas, func(r Replica) bool { return r.Voter && v.lost(r) }); i >= 0 {
-			return Change{Demote, replicas[i].ID, "it is unresponsive"}, true
+			return replicas[i].change(Demote, "it is unresponsive"), true
 		}
 	}
 
@@ -229,8 +248,9 @@ func (v *electorate) next(replicas []Replica) (Change, bool) {
 	}
 
 	for _, r := range replicas {
-		if m := v.byID[r.ID]; !r.Voter && r.ID != v.self && (m.Left || (r.Unknown && !m.Seen)) {
-			return Change{RemoveReplica, r.ID, "it has left permanently"}, true
+		stopped := !v.byID[r.ID].Seen && (r.Unknown || (r.Drained && v.lost(r)))
+		if !r.Voter && !r.is(v.self) && (v.left(r) || stopped) {
+			return r.change(RemoveReplica, "it has left permanently"), true
 		}
 	}
 	return Change{}, false
@@ -239,7 +259,7 @@ func (v *electorate) next(replicas []Replica) (Change, bool) {
 // demoteSurplus demotes the least useful voter: an unresponsive one, else a drained one, else the
 // highest ID.
 func (v *electorate) demoteSurplus(replicas []Replica) (Change, bool) {
-	rest := slices.DeleteFunc(slices.Clone(replicas), func(r Replica) bool { return !r.Voter || r.ID == v.self })
+	rest := slices.DeleteFunc(slices.Clone(replicas), func(r Replica) bool { return !r.Voter || r.is(v.self) })
 	if len(rest) == 0 {
 		return Change{}, false
 	}
@@ -257,7 +277,7 @@ func (v *electorate) demoteSurplus(replicas []Replica) (Change, bool) {
 	least := slices.MinFunc(rest, func(a, b Replica) int {
 		return cmp.Or(cmp.Compare(usefulness(a), usefulness(b)), bytes.Compare(b.ID[:], a.ID[:]))
 	})
-	return Change{Demote, least.ID, "fewer voters are enough"}, true
+	return least.change(Demote, "fewer voters are enough"), true
 }
 
 // retireDrained moves the leadership off a drained leader, or demotes a drained voter.
@@ -270,7 +290,7 @@ func (v *electorate) retireDrained(replicas []Replica, healthy int) (Change, boo
 		if i < 0 {
 			return Change{}, false
 		}
-		return Change{HandOver, replicas[i].ID, "the leader is drained"}, true
+		return replicas[i].change(HandOver, "the leader is drained"), true
 	}
 
 	// Keep the vote if it has no replacement and losing it is harmless, or if it is needed right
@@ -281,7 +301,7 @@ func (v *electorate) retireDrained(replicas []Replica, healthy int) (Change, boo
 
 	for _, r := range replicas {
 		if r.Voter && r.Drained && !v.lost(r) {
-			return Change{Demote, r.ID, "it is drained and can be stopped"}, true
+			return r.change(Demote, "it is drained and can be stopped"), true
 		}
 	}
 	return Change{}, false

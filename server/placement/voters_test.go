@@ -13,8 +13,8 @@ import (
 
 // TestVoters runs scripts with one node per line: "1 voter", "2 follower", or "3" for a member that
 // is not a replica. Optional flags are "seen" (the default), "gone 12s", "left", "silent 12s"
-// (gossip only), "unseen" (Raft only), "drained" and "forgotten" (no node record). Node 1 leads by
-// default.
+// (gossip only), "unseen" (Raft only), "drained", "forgotten" (no node record) and "superseded"
+// (the node now runs another replica). Node 1 leads by default.
 func TestVoters(t *testing.T) {
 	datadriven.RunTest(t, "testdata/voters", func(t *testing.T, d *datadriven.TestData) string {
 		leader := 1
@@ -36,6 +36,10 @@ func TestVoters(t *testing.T) {
 					r.Voter = true
 				case "drained":
 					r.Drained = true
+				case "superseded":
+					r.Instance = 1
+					r.Superseded = true
+					r.Follows = false
 				case "forgotten":
 					r.Unknown = true
 				case "left":
@@ -192,7 +196,7 @@ func changed(replicas []Replica, c Change) []Replica {
 	var out []Replica
 	for _, r := range replicas {
 		switch {
-		case r.ID != c.Node:
+		case r.ID != c.Node || r.Instance != c.Instance:
 			out = append(out, r)
 		case c.Kind == RemoveReplica:
 		default:

@@ -20,6 +20,7 @@ func (s *Service) Append(
 	ctx context.Context,
 	req *kvtierv1.AppendSessionRequest,
 ) (*kvtierv1.AppendSessionResponse, error) {
+	s.awaitRebuild(ctx)
 	fullName, hashes, err := s.parseRequest(req.GetTenant(), req.GetSession(), req.GetBlockHashes())
 	if err != nil {
 		return nil, err
@@ -27,6 +28,12 @@ func (s *Service) Append(
 	source, hasSource := dirstate.DecodeNodeID(req.GetSource())
 	if !hasSource && len(req.GetSource()) > 0 {
 		return nil, fmt.Errorf("source node id of %d bytes: %w", len(req.GetSource()), paging.ErrInvalid)
+	}
+
+	// With a stale record and a damaged Store, an append could overwrite committed hashes on the backup.
+	if !s.caughtUp() {
+		return nil, fmt.Errorf("session %q: the local directory replica is behind: %w",
+			req.GetSession(), paging.ErrUnavailable)
 	}
 
 	rec, state, release, err := s.hashes.lockOwned(ctx, fullName)

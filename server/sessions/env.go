@@ -96,12 +96,12 @@ func (e *env) mayFollowRequest(rec *dirstate.Session, to placement.NodeID) bool 
 }
 
 // caughtUp reports whether the replica has applied everything committed before this process
-// started.
+// started, or before it was last rebuilt.
 func (e *env) caughtUp() bool {
 	if !e.caught.Load() && e.cluster.CaughtUp() {
 		e.caught.Store(true)
 	}
-	return e.caught.Load()
+	return e.caught.Load() && !e.directory().Rebuilding()
 }
 
 // awaitCaughtUp waits for the replica to replay its log after a restart. Until then it shows stale

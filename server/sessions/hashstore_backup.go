@@ -62,6 +62,11 @@ func (h *hashStore) persistAndReplicateLocked(
 	if err == nil {
 		err = h.cfg.Store.Put(fullName, state.epoch, first, hashes)
 	}
+	if errors.Is(err, errGap) { // the Store was damaged and has lost the earlier hashes
+		if hashes, err = state.chain.Hashes(0, end.Blocks); err == nil {
+			err = h.cfg.Store.Put(fullName, state.epoch, 0, hashes)
+		}
+	}
 	if e := <-sent; e != nil {
 		h.log.Warn("failed to back up session hashes", "session", fullName, "node", second.Short(), "err", e)
 		state.backup = placement.NodeID{}

@@ -354,11 +354,10 @@ func TestHashesAreLost(t *testing.T) {
 		a.grow("s", 1, 1501, 1)
 
 		// The owner is permanently down, and the engine has only part of the chain.
+		a.Crash()
 		second.Crash()
 		second.wipeStore()
 		second.Start()
-		second.waitCaughtUp("s")
-		a.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !other.svc.isServing(a.ID) })
 		got := other.mustOpen("s",
 			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(1, 0, 1100)) })

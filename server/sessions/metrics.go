@@ -19,6 +19,9 @@ type Metrics struct {
 	TakenOver      int64 // sessions taken over from failed owners
 	LostBlocks     int64 // blocks whose hashes could not be recovered in a takeover
 
+	StoreResets int64 // damaged stores that were replaced
+	Restored    int64 // sessions whose missing hashes were restored
+
 	// Outgoing migrations by outcome.
 	MigrationsDone, MigrationsAborted, MigrationsSuperseded int64
 	Migrating                                               int           // running or queued
@@ -31,6 +34,7 @@ func (s *Service) Metrics() Metrics {
 	out := Metrics{
 		Appends: s.appends.Load(), AppendedBlocks: s.appendedBlocks.Load(),
 		TakenOver: s.hashes.takenOver.Load(), LostBlocks: s.hashes.lostBlocks.Load(),
+		StoreResets: s.cfg.Store.resets.Load(), Restored: s.repairer.restored.Load(),
 	}
 
 	e, running := s.migrator.stats()

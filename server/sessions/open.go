@@ -24,6 +24,7 @@ const catchUpPollInterval = 5 * time.Millisecond
 // Other errors are paging.ErrInvalid, paging.ErrUnknownNamespace, paging.ErrOverQuota,
 // paging.ErrUnavailable, and paging.ErrLost if neither the cluster nor the request has the hashes.
 func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*kvtierv1.OpenSessionResponse, error) {
+	s.awaitRebuild(ctx)
 	fullName, engineHashes, err := s.parseRequest(req.GetTenant(), req.GetSession(), req.GetBlockHashes())
 	if err != nil {
 		return nil, err

@@ -24,7 +24,7 @@ func (p peerService) PutSessionHashes(
 	ctx context.Context,
 	req *kvtierv1.PutSessionHashesRequest,
 ) (*kvtierv1.PutSessionHashesResponse, error) {
-	if err := p.service.ready(); err != nil {
+	if err := p.service.running(); err != nil {
 		return nil, err
 	}
 	return &kvtierv1.PutSessionHashesResponse{}, p.service.hashes.storeBackup(ctx, req)
@@ -34,7 +34,7 @@ func (p peerService) GetSessionHashes(
 	_ context.Context,
 	req *kvtierv1.GetSessionHashesRequest,
 ) (*kvtierv1.GetSessionHashesResponse, error) {
-	if err := p.service.ready(); err != nil {
+	if err := p.service.running(); err != nil {
 		return nil, err
 	}
 

@@ -200,6 +200,10 @@ func (r *reconciler) maintenanceLoop() {
 		case <-r.ctx.Done():
 			return
 		case now := <-tick.C:
+			if r.directory().Rebuilding() {
+				continue // its records may be wrong
+			}
+
 			// While the replica replays its log, it shows migrations that ended long ago.
 			if !resumed && r.caughtUp() {
 				resumed = true

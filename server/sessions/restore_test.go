@@ -22,7 +22,7 @@ func TestHashesOutliveTheDirectory(t *testing.T) {
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
 		var saved bytes.Buffer
-		if err := a.Cluster.Directory().SaveSnapshot(&saved); err != nil {
+		if err := a.Cluster.Directory().SaveSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
 
@@ -56,7 +56,7 @@ func TestAppendAfterARestore(t *testing.T) {
 			owner.mustOpen(session, nil)
 			owner.grow(session, 1, 0, 10)
 			var saved bytes.Buffer
-			if err := tc.Leader().Cluster.Directory().SaveSnapshot(&saved); err != nil {
+			if err := tc.Leader().Cluster.Directory().SaveSnapshot(t.Context(), &saved); err != nil {
 				t.Fatal(err)
 			}
 

@@ -3,6 +3,7 @@ package sessions
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"strings"
@@ -62,6 +63,7 @@ type Service struct {
 	migrator   *migrator
 	reconciler *reconciler
 	puller     *blockPuller
+	repairer   *hashRepairer
 
 	started chan struct{} // closed by Start
 	mu      sync.Mutex    // orders cancel with starting goroutines in loops
@@ -95,6 +97,7 @@ func New(cfg Config) *Service {
 	s.hashes = newHashStore(s.env, s.records)
 	s.migrator = newMigrator(s.env, s.records, s.hashes)
 	s.reconciler = newReconciler(s.env, s.records, s.hashes, s.migrator)
+	s.repairer = &hashRepairer{hashStore: s.hashes}
 	s.puller = newBlockPuller(s.env)
 	return s
 }
@@ -106,6 +109,7 @@ func (s *Service) Start(c *cluster.Node, h *tier.Hierarchy) {
 	close(s.started)
 	s.loops.Go(s.reconciler.followLoop)
 	s.loops.Go(s.reconciler.maintenanceLoop)
+	s.loops.Go(s.repairer.repairLoop)
 }
 
 // Close stops all background work. Running migrations resume after the next start. Close the
@@ -127,7 +131,28 @@ func (s *Service) runInBackground(f func()) {
 	}
 }
 
+// ready returns an error unless the service is running and can trust the directory replica.
 func (s *Service) ready() error {
+	if err := s.running(); err != nil {
+		return err
+	}
+	if s.directory().Rebuilding() {
+		return errRebuilding
+	}
+	return nil
+}
+
+var errRebuilding = fmt.Errorf("the local directory replica is damaged and not yet rebuilt; see kvtier status: %w",
+	paging.ErrUnavailable)
+
+// awaitRebuild waits briefly for a damaged replica to be rebuilt, which usually takes seconds.
+func (s *Service) awaitRebuild(ctx context.Context) {
+	if errors.Is(s.ready(), errRebuilding) {
+		_ = s.awaitCaughtUp(ctx) // ready reports a failure
+	}
+}
+
+func (s *Service) running() error {
 	select {
 	case <-s.started:
 	default:

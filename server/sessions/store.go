@@ -2,12 +2,15 @@ package sessions
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"log/slog"
 	"math"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -19,12 +22,20 @@ import (
 
 // Store persists session block hashes by session and epoch. It is safe for concurrent use, but the
 // caller must serialize writes to one session. If the disk stops accepting writes, reads still
-// work.
+// work. A damaged database is replaced, so the Store may lose hashes but keeps working.
 //
 // A chain is stored in chunks: full segments of paging.SegmentBlocks hashes, then one chunk per
 // later append. The key is the session name, a zero byte, the epoch and the first position (both 8
 // bytes, big-endian). The value is the packed hashes. Epoch 0 holds a fork that is being created.
-type Store struct{ db *pebbledb.DB }
+type Store struct {
+	cfg    pebbledb.Config
+	resets atomic.Int64 // damaged databases that were replaced
+
+	mu       sync.RWMutex // held exclusively only to replace or close the database
+	db       *pebbledb.DB
+	unusable error // why db is nil
+	damage   error // why the files must be quarantined, until they are
+}
 
 // storeCacheBytes can be small, because active sessions are cached by hashStore.
 const storeCacheBytes = 8 << 20
@@ -36,18 +47,35 @@ var errGap = fmt.Errorf("preceding hashes are not stored: %w", paging.ErrNotFoun
 // log may be nil. A full, failed or hung disk returns paging.ErrIO, along with ENOSPC if it is
 // full.
 func OpenStore(dir string, fs vfs.FS, log *slog.Logger) (*Store, error) {
-	db, err := pebbledb.Open(nil, pebbledb.Config{FS: fs, Dir: dir, CacheBytes: storeCacheBytes, Log: log})
-	if err != nil {
+	s := &Store{cfg: pebbledb.Config{
+		FS:         cmp.Or(fs, vfs.Default),
+		Dir:        dir,
+		CacheBytes: storeCacheBytes,
+		Log:        cmp.Or(log, slog.New(slog.DiscardHandler)),
+	}}
+
+	var err error
+	if s.db, err = s.openLocked(); err != nil {
 		return nil, fmt.Errorf("open session store: %w: %w", paging.ErrIO, err)
 	}
-	return &Store{db}, nil
+	return s, nil
 }
 
 // closeTimeout is how long Close waits for the disk.
 const closeTimeout = 10 * time.Second
 
 // Close closes the store. If it cannot be written, it is abandoned as it is.
-func (s *Store) Close() error { return s.db.Close(closeTimeout) }
+func (s *Store) Close() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	db := s.db
+	s.db, s.unusable = nil, paging.ErrClosed
+	if db == nil {
+		return nil
+	}
+	return db.Close(closeTimeout)
+}
 
 func chunkKey(session string, epoch, first uint64) []byte {
 	k := make([]byte, 0, len(session)+17)
@@ -110,7 +138,9 @@ func (s *Store) Drop(session string, before uint64) error {
 // write runs op with a timeout. op may keep running afterwards, so it must own the memory that it
 // uses.
 func (s *Store) write(session string, op func(p chunkDB) error) error {
-	err := s.db.Write(func(db *pebble.DB) error { return op(chunkDB{db}) })
+	err := s.use(func(db *pebbledb.DB) error {
+		return db.Write(func(db *pebble.DB) error { return op(chunkDB{db}) })
+	})
 	if err != nil && !errors.Is(err, errGap) {
 		return storeError(session, err)
 	}
@@ -123,8 +153,11 @@ func storeError(session string, err error) error {
 
 // Hashes returns the stored chain, which may be empty. Its tail may come from a failed Put and not
 // be durable.
-func (s *Store) Hashes(session string, epoch uint64) ([]paging.BlockHash, error) {
-	hashes, err := chunkDB{s.db.Pebble()}.read(session, epoch, 0, math.MaxUint64)
+func (s *Store) Hashes(session string, epoch uint64) (hashes []paging.BlockHash, err error) {
+	err = s.use(func(db *pebbledb.DB) (err error) {
+		hashes, err = chunkDB{db.Pebble()}.read(session, epoch, 0, math.MaxUint64)
+		return err
+	})
 	if err != nil {
 		return nil, storeError(session, err)
 	}
@@ -132,8 +165,12 @@ func (s *Store) Hashes(session string, epoch uint64) ([]paging.BlockHash, error)
 }
 
 // has reports whether the hash at a position is stored.
-func (s *Store) has(session string, epoch, at uint64) bool {
-	return chunkDB{s.db.Pebble()}.has(session, epoch, at)
+func (s *Store) has(session string, epoch, at uint64) (found bool) {
+	_ = s.use(func(db *pebbledb.DB) error { // an unusable store has nothing
+		found = chunkDB{db.Pebble()}.has(session, epoch, at)
+		return nil
+	})
+	return found
 }
 
 // Epochs returns a session's stored epochs in ascending order.
@@ -151,25 +188,19 @@ func (s *Store) Epochs(session string) (epochs []uint64, err error) {
 // Each calls f for every stored session and epoch.
 func (s *Store) Each(f func(session string, epoch uint64)) error { return s.each(nil, nil, f) }
 
-func (s *Store) each(lower, upper []byte, f func(session string, epoch uint64)) (err error) {
-	it, err := s.db.Pebble().NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
+func (s *Store) each(lower, upper []byte, f func(session string, epoch uint64)) error {
+	// Collect first, because f may use the Store.
+	var chains []storedChain
+	err := s.use(func(db *pebbledb.DB) (err error) {
+		chains, err = chunkDB{db.Pebble()}.chains(lower, upper)
+		return err
+	})
 	if err != nil {
 		return fmt.Errorf("scan session store: %w: %w", paging.ErrIO, err)
 	}
-	defer func() { err = errors.Join(err, it.Close()) }()
 
-	for ok := it.First(); ok; {
-		session, epoch, _, fits := parseKey(it.Key())
-		if !fits {
-			ok = it.Next()
-			continue
-		}
-		f(session, epoch)
-		ok = it.SeekGE(chunkKey(session, epoch, math.MaxUint64))
-	}
-
-	if err := it.Error(); err != nil {
-		return fmt.Errorf("scan session store: %w: %w", paging.ErrIO, err)
+	for _, c := range chains {
+		f(c.session, c.epoch)
 	}
 	return nil
 }
@@ -202,6 +233,30 @@ func (s *Store) longestVerified(
 
 // chunkDB implements the chunk layout on one Pebble instance.
 type chunkDB struct{ *pebble.DB }
+
+type storedChain struct {
+	session string
+	epoch   uint64
+}
+
+// chains lists the chains in a range of keys.
+func (p chunkDB) chains(lower, upper []byte) (chains []storedChain, err error) {
+	it, err := p.NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
+	if err != nil {
+		return nil, err
+	}
+
+	for ok := it.First(); ok; {
+		session, epoch, _, fits := parseKey(it.Key())
+		if !fits {
+			ok = it.Next()
+			continue
+		}
+		chains = append(chains, storedChain{session, epoch})
+		ok = it.SeekGE(chunkKey(session, epoch, math.MaxUint64))
+	}
+	return chains, it.Close() // includes any read error
+}
 
 func (p chunkDB) put(session string, epoch, first uint64, hashes []paging.BlockHash) error {
 	from := first / paging.SegmentBlocks * paging.SegmentBlocks

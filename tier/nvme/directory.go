@@ -132,6 +132,11 @@ func checkDirectory(vol volume, path string) (formatted bool, err error) {
 	}
 
 	formatted = contains(entries, formatName)
+	if !formatted && contains(entries, lockName) && contains(entries, indexName) && contains(entries, segmentDir) {
+		return false, fmt.Errorf("%s is missing; %s: %w",
+			filepath.Join(path, formatName), discardAdvice(path), paging.ErrIncompatible)
+	}
+
 	for _, e := range entries {
 		switch e.name {
 		case lockName, formatName, formatName + tmpSuffix, "lost+found":
@@ -154,10 +159,15 @@ func checkDirectory(vol volume, path string) (formatted bool, err error) {
 		return false, err
 	}
 	if string(text) != formatText {
-		return false, fmt.Errorf("%s has format %.40q, but this version reads %q; the directory was not modified: %w",
-			filepath.Join(path, formatName), text, formatText, paging.ErrIncompatible)
+		return false, fmt.Errorf("%s has format %.40q, but this version reads %q; %s: %w",
+			filepath.Join(path, formatName), text, formatText, discardAdvice(path), paging.ErrIncompatible)
 	}
 	return true, nil
+}
+
+// discardAdvice is the remedy for a directory whose format is unknown.
+func discardAdvice(path string) string {
+	return fmt.Sprintf("the directory was not modified; to discard its cached pages, remove the contents of %s", path)
 }
 
 func checkSegments(entries []entry, path string) error {

@@ -24,6 +24,7 @@ type Config struct {
 	FS            vfs.FS // default: the OS file system
 	Dir           string
 	MustExist     bool         // fail instead of creating the database
+	ReadOnly      bool         // never modify the files
 	CacheBytes    int64        // block cache size
 	HeadroomBytes int64        // free space required before reopening (default: 16 MiB)
 	Log           *slog.Logger // receives failures and recoveries; optional

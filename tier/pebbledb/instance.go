@@ -71,6 +71,7 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, leaked bool, err error) {
 		FS:                          in.fs,
 		Logger:                      logger{in},
 		ErrorIfNotExists:            d.cfg.MustExist,
+		ReadOnly:                    d.cfg.ReadOnly,
 		FormatMajorVersion:          format,
 		CacheSize:                   d.cfg.CacheBytes,
 		MaxOpenFiles:                openFiles,

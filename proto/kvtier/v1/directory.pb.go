@@ -922,7 +922,9 @@ func (*DirectoryCommand_PurgeNamespaces) isDirectoryCommand_Command() {}
 
 // Tick moves the clock of the state machine.
 type Tick struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Every replica computes a digest of its state after this entry, to compare it with the others.
+	Digest        bool `protobuf:"varint,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -955,6 +957,13 @@ func (x *Tick) ProtoReflect() protoreflect.Message {
 // Deprecated: Use Tick.ProtoReflect.Descriptor instead.
 func (*Tick) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Tick) GetDigest() bool {
+	if x != nil {
+		return x.Digest
+	}
+	return false
 }
 
 // JoinNode announces that a node has started.
@@ -4655,8 +4664,9 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\fappend_audit\x18\x14 \x01(\v2\x16.kvtier.v1.AppendAuditH\x00R\vappendAudit\x12E\n" +
 	"\x10set_plan_options\x18\x15 \x01(\v2\x19.kvtier.v1.SetPlanOptionsH\x00R\x0esetPlanOptions\x12G\n" +
 	"\x10purge_namespaces\x18\x1e \x01(\v2\x1a.kvtier.v1.PurgeNamespacesH\x00R\x0fpurgeNamespacesB\t\n" +
-	"\acommand\"\x06\n" +
-	"\x04Tick\"\xcd\x01\n" +
+	"\acommand\"\x1e\n" +
+	"\x04Tick\x12\x16\n" +
+	"\x06digest\x18\x01 \x01(\bR\x06digest\"\xcd\x01\n" +
 	"\bJoinNode\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x12\n" +

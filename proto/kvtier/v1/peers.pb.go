@@ -116,6 +116,190 @@ func (x *ProposeResponse) GetResult() uint32 {
 	return 0
 }
 
+// GetReplicaStatusRequest is the request of PeerService.GetReplicaStatus.
+type GetReplicaStatusRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Ask a leader to prove that it has a quorum, by committing an entry.
+	ConfirmQuorum bool `protobuf:"varint,1,opt,name=confirm_quorum,json=confirmQuorum,proto3" json:"confirm_quorum,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetReplicaStatusRequest) Reset() {
+	*x = GetReplicaStatusRequest{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetReplicaStatusRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetReplicaStatusRequest) ProtoMessage() {}
+
+func (x *GetReplicaStatusRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetReplicaStatusRequest.ProtoReflect.Descriptor instead.
+func (*GetReplicaStatusRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *GetReplicaStatusRequest) GetConfirmQuorum() bool {
+	if x != nil {
+		return x.ConfirmQuorum
+	}
+	return false
+}
+
+// GetReplicaStatusResponse is the response of PeerService.GetReplicaStatus.
+type GetReplicaStatusResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Random number that forms the Raft ID together with the node ID. 0: the replica is damaged.
+	Instance uint64 `protobuf:"fixed64,1,opt,name=instance,proto3" json:"instance,omitempty"`
+	// The most recent digests, oldest first.
+	Digests []*StateDigest `protobuf:"bytes,2,rep,name=digests,proto3" json:"digests,omitempty"`
+	// The replica disagrees with a voter, and no majority decides between them.
+	Disputed bool `protobuf:"varint,3,opt,name=disputed,proto3" json:"disputed,omitempty"`
+	// A log index that covers everything committed before the call. 0: no quorum was confirmed.
+	ConfirmedIndex uint64 `protobuf:"varint,4,opt,name=confirmed_index,json=confirmedIndex,proto3" json:"confirmed_index,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *GetReplicaStatusResponse) Reset() {
+	*x = GetReplicaStatusResponse{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetReplicaStatusResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetReplicaStatusResponse) ProtoMessage() {}
+
+func (x *GetReplicaStatusResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetReplicaStatusResponse.ProtoReflect.Descriptor instead.
+func (*GetReplicaStatusResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *GetReplicaStatusResponse) GetInstance() uint64 {
+	if x != nil {
+		return x.Instance
+	}
+	return 0
+}
+
+func (x *GetReplicaStatusResponse) GetDigests() []*StateDigest {
+	if x != nil {
+		return x.Digests
+	}
+	return nil
+}
+
+func (x *GetReplicaStatusResponse) GetDisputed() bool {
+	if x != nil {
+		return x.Disputed
+	}
+	return false
+}
+
+func (x *GetReplicaStatusResponse) GetConfirmedIndex() uint64 {
+	if x != nil {
+		return x.ConfirmedIndex
+	}
+	return 0
+}
+
+// StateDigest summarizes a replica's state. Two digests are comparable if their indexes and
+// versions are equal.
+type StateDigest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Last log entry applied.
+	Index uint64 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	// Format version of the hashed state.
+	Version uint32 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	// SHA-256, 32 bytes.
+	Hash          []byte `protobuf:"bytes,3,opt,name=hash,proto3" json:"hash,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StateDigest) Reset() {
+	*x = StateDigest{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StateDigest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StateDigest) ProtoMessage() {}
+
+func (x *StateDigest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StateDigest.ProtoReflect.Descriptor instead.
+func (*StateDigest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *StateDigest) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *StateDigest) GetVersion() uint32 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *StateDigest) GetHash() []byte {
+	if x != nil {
+		return x.Hash
+	}
+	return nil
+}
+
 // GetHeldBlocksRequest is the request of PeerService.GetHeldBlocks.
 type GetHeldBlocksRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -129,7 +313,7 @@ type GetHeldBlocksRequest struct {
 
 func (x *GetHeldBlocksRequest) Reset() {
 	*x = GetHeldBlocksRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[2]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -141,7 +325,7 @@ func (x *GetHeldBlocksRequest) String() string {
 func (*GetHeldBlocksRequest) ProtoMessage() {}
 
 func (x *GetHeldBlocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[2]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -154,7 +338,7 @@ func (x *GetHeldBlocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHeldBlocksRequest.ProtoReflect.Descriptor instead.
 func (*GetHeldBlocksRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{2}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *GetHeldBlocksRequest) GetNamespaceId() []byte {
@@ -184,7 +368,7 @@ type GetHeldBlocksResponse struct {
 
 func (x *GetHeldBlocksResponse) Reset() {
 	*x = GetHeldBlocksResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[3]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -196,7 +380,7 @@ func (x *GetHeldBlocksResponse) String() string {
 func (*GetHeldBlocksResponse) ProtoMessage() {}
 
 func (x *GetHeldBlocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[3]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -209,7 +393,7 @@ func (x *GetHeldBlocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHeldBlocksResponse.ProtoReflect.Descriptor instead.
 func (*GetHeldBlocksResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{3}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GetHeldBlocksResponse) GetParts() []uint64 {
@@ -244,7 +428,7 @@ type GetMissingPartsRequest struct {
 
 func (x *GetMissingPartsRequest) Reset() {
 	*x = GetMissingPartsRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[4]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -256,7 +440,7 @@ func (x *GetMissingPartsRequest) String() string {
 func (*GetMissingPartsRequest) ProtoMessage() {}
 
 func (x *GetMissingPartsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[4]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -269,7 +453,7 @@ func (x *GetMissingPartsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMissingPartsRequest.ProtoReflect.Descriptor instead.
 func (*GetMissingPartsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{4}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GetMissingPartsRequest) GetNamespace() []byte {
@@ -311,7 +495,7 @@ type GetMissingPartsResponse struct {
 
 func (x *GetMissingPartsResponse) Reset() {
 	*x = GetMissingPartsResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[5]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -323,7 +507,7 @@ func (x *GetMissingPartsResponse) String() string {
 func (*GetMissingPartsResponse) ProtoMessage() {}
 
 func (x *GetMissingPartsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[5]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -336,7 +520,7 @@ func (x *GetMissingPartsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMissingPartsResponse.ProtoReflect.Descriptor instead.
 func (*GetMissingPartsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{5}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetMissingPartsResponse) GetParts() []uint64 {
@@ -365,7 +549,7 @@ type PullBlocksRequest struct {
 
 func (x *PullBlocksRequest) Reset() {
 	*x = PullBlocksRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[6]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -377,7 +561,7 @@ func (x *PullBlocksRequest) String() string {
 func (*PullBlocksRequest) ProtoMessage() {}
 
 func (x *PullBlocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[6]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -390,7 +574,7 @@ func (x *PullBlocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullBlocksRequest.ProtoReflect.Descriptor instead.
 func (*PullBlocksRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{6}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PullBlocksRequest) GetNamespace() []byte {
@@ -441,7 +625,7 @@ type PullBlocksResponse struct {
 
 func (x *PullBlocksResponse) Reset() {
 	*x = PullBlocksResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[7]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -453,7 +637,7 @@ func (x *PullBlocksResponse) String() string {
 func (*PullBlocksResponse) ProtoMessage() {}
 
 func (x *PullBlocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[7]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -466,7 +650,7 @@ func (x *PullBlocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullBlocksResponse.ProtoReflect.Descriptor instead.
 func (*PullBlocksResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PullBlocksResponse) GetBytes() uint64 {
@@ -494,7 +678,7 @@ type ProbeBandwidthRequest struct {
 
 func (x *ProbeBandwidthRequest) Reset() {
 	*x = ProbeBandwidthRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[8]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -506,7 +690,7 @@ func (x *ProbeBandwidthRequest) String() string {
 func (*ProbeBandwidthRequest) ProtoMessage() {}
 
 func (x *ProbeBandwidthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[8]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -519,7 +703,7 @@ func (x *ProbeBandwidthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeBandwidthRequest.ProtoReflect.Descriptor instead.
 func (*ProbeBandwidthRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ProbeBandwidthRequest) GetPadding() []byte {
@@ -540,7 +724,7 @@ type ProbeBandwidthResponse struct {
 
 func (x *ProbeBandwidthResponse) Reset() {
 	*x = ProbeBandwidthResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[9]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -552,7 +736,7 @@ func (x *ProbeBandwidthResponse) String() string {
 func (*ProbeBandwidthResponse) ProtoMessage() {}
 
 func (x *ProbeBandwidthResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[9]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -565,7 +749,7 @@ func (x *ProbeBandwidthResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeBandwidthResponse.ProtoReflect.Descriptor instead.
 func (*ProbeBandwidthResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ProbeBandwidthResponse) GetBytesPerSecond() float64 {
@@ -592,7 +776,7 @@ type PutSessionHashesRequest struct {
 
 func (x *PutSessionHashesRequest) Reset() {
 	*x = PutSessionHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[10]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -604,7 +788,7 @@ func (x *PutSessionHashesRequest) String() string {
 func (*PutSessionHashesRequest) ProtoMessage() {}
 
 func (x *PutSessionHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[10]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -617,7 +801,7 @@ func (x *PutSessionHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutSessionHashesRequest.ProtoReflect.Descriptor instead.
 func (*PutSessionHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PutSessionHashesRequest) GetSession() string {
@@ -657,7 +841,7 @@ type PutSessionHashesResponse struct {
 
 func (x *PutSessionHashesResponse) Reset() {
 	*x = PutSessionHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -669,7 +853,7 @@ func (x *PutSessionHashesResponse) String() string {
 func (*PutSessionHashesResponse) ProtoMessage() {}
 
 func (x *PutSessionHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -682,7 +866,7 @@ func (x *PutSessionHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutSessionHashesResponse.ProtoReflect.Descriptor instead.
 func (*PutSessionHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{14}
 }
 
 // GetSessionHashesRequest is the request of PeerService.GetSessionHashes.
@@ -703,7 +887,7 @@ type GetSessionHashesRequest struct {
 
 func (x *GetSessionHashesRequest) Reset() {
 	*x = GetSessionHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -715,7 +899,7 @@ func (x *GetSessionHashesRequest) String() string {
 func (*GetSessionHashesRequest) ProtoMessage() {}
 
 func (x *GetSessionHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -728,7 +912,7 @@ func (x *GetSessionHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionHashesRequest.ProtoReflect.Descriptor instead.
 func (*GetSessionHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GetSessionHashesRequest) GetSession() string {
@@ -770,7 +954,7 @@ type GetSessionHashesResponse struct {
 
 func (x *GetSessionHashesResponse) Reset() {
 	*x = GetSessionHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -782,7 +966,7 @@ func (x *GetSessionHashesResponse) String() string {
 func (*GetSessionHashesResponse) ProtoMessage() {}
 
 func (x *GetSessionHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -795,7 +979,7 @@ func (x *GetSessionHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionHashesResponse.ProtoReflect.Descriptor instead.
 func (*GetSessionHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *GetSessionHashesResponse) GetBlockHashes() []byte {
@@ -816,7 +1000,7 @@ type NotifyOwnerRequest struct {
 
 func (x *NotifyOwnerRequest) Reset() {
 	*x = NotifyOwnerRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -828,7 +1012,7 @@ func (x *NotifyOwnerRequest) String() string {
 func (*NotifyOwnerRequest) ProtoMessage() {}
 
 func (x *NotifyOwnerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -841,7 +1025,7 @@ func (x *NotifyOwnerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotifyOwnerRequest.ProtoReflect.Descriptor instead.
 func (*NotifyOwnerRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *NotifyOwnerRequest) GetRecord() *SessionRecord {
@@ -860,7 +1044,7 @@ type NotifyOwnerResponse struct {
 
 func (x *NotifyOwnerResponse) Reset() {
 	*x = NotifyOwnerResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -872,7 +1056,7 @@ func (x *NotifyOwnerResponse) String() string {
 func (*NotifyOwnerResponse) ProtoMessage() {}
 
 func (x *NotifyOwnerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -885,7 +1069,7 @@ func (x *NotifyOwnerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotifyOwnerResponse.ProtoReflect.Descriptor instead.
 func (*NotifyOwnerResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{18}
 }
 
 // GetSessionUsageRequest is the request of PeerService.GetSessionUsage.
@@ -899,7 +1083,7 @@ type GetSessionUsageRequest struct {
 
 func (x *GetSessionUsageRequest) Reset() {
 	*x = GetSessionUsageRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -911,7 +1095,7 @@ func (x *GetSessionUsageRequest) String() string {
 func (*GetSessionUsageRequest) ProtoMessage() {}
 
 func (x *GetSessionUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -924,7 +1108,7 @@ func (x *GetSessionUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionUsageRequest.ProtoReflect.Descriptor instead.
 func (*GetSessionUsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GetSessionUsageRequest) GetSessions() []string {
@@ -945,7 +1129,7 @@ type GetSessionUsageResponse struct {
 
 func (x *GetSessionUsageResponse) Reset() {
 	*x = GetSessionUsageResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -957,7 +1141,7 @@ func (x *GetSessionUsageResponse) String() string {
 func (*GetSessionUsageResponse) ProtoMessage() {}
 
 func (x *GetSessionUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -970,7 +1154,7 @@ func (x *GetSessionUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionUsageResponse.ProtoReflect.Descriptor instead.
 func (*GetSessionUsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *GetSessionUsageResponse) GetSessions() []*SessionUsage {
@@ -993,7 +1177,7 @@ type GetMigrationRequest struct {
 
 func (x *GetMigrationRequest) Reset() {
 	*x = GetMigrationRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1005,7 +1189,7 @@ func (x *GetMigrationRequest) String() string {
 func (*GetMigrationRequest) ProtoMessage() {}
 
 func (x *GetMigrationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1018,7 +1202,7 @@ func (x *GetMigrationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMigrationRequest.ProtoReflect.Descriptor instead.
 func (*GetMigrationRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetMigrationRequest) GetSession() string {
@@ -1046,7 +1230,7 @@ type GetNodeUsageRequest struct {
 
 func (x *GetNodeUsageRequest) Reset() {
 	*x = GetNodeUsageRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1058,7 +1242,7 @@ func (x *GetNodeUsageRequest) String() string {
 func (*GetNodeUsageRequest) ProtoMessage() {}
 
 func (x *GetNodeUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1071,7 +1255,7 @@ func (x *GetNodeUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeUsageRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeUsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetNodeUsageRequest) GetHotWindowMs() uint64 {
@@ -1100,7 +1284,7 @@ type GetNodeUsageResponse struct {
 
 func (x *GetNodeUsageResponse) Reset() {
 	*x = GetNodeUsageResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1112,7 +1296,7 @@ func (x *GetNodeUsageResponse) String() string {
 func (*GetNodeUsageResponse) ProtoMessage() {}
 
 func (x *GetNodeUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1125,7 +1309,7 @@ func (x *GetNodeUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeUsageResponse.ProtoReflect.Descriptor instead.
 func (*GetNodeUsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetNodeUsageResponse) GetTiers() []*TierUse {
@@ -1184,7 +1368,7 @@ type EvacuateRequest struct {
 
 func (x *EvacuateRequest) Reset() {
 	*x = EvacuateRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1196,7 +1380,7 @@ func (x *EvacuateRequest) String() string {
 func (*EvacuateRequest) ProtoMessage() {}
 
 func (x *EvacuateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1209,7 +1393,7 @@ func (x *EvacuateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateRequest.ProtoReflect.Descriptor instead.
 func (*EvacuateRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *EvacuateRequest) GetPlan() []byte {
@@ -1281,7 +1465,7 @@ type EvacuateResponse struct {
 
 func (x *EvacuateResponse) Reset() {
 	*x = EvacuateResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1293,7 +1477,7 @@ func (x *EvacuateResponse) String() string {
 func (*EvacuateResponse) ProtoMessage() {}
 
 func (x *EvacuateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1306,7 +1490,7 @@ func (x *EvacuateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateResponse.ProtoReflect.Descriptor instead.
 func (*EvacuateResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *EvacuateResponse) GetEnded() bool {
@@ -1383,7 +1567,7 @@ type GetPlanProgressRequest struct {
 
 func (x *GetPlanProgressRequest) Reset() {
 	*x = GetPlanProgressRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1395,7 +1579,7 @@ func (x *GetPlanProgressRequest) String() string {
 func (*GetPlanProgressRequest) ProtoMessage() {}
 
 func (x *GetPlanProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1408,7 +1592,7 @@ func (x *GetPlanProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanProgressRequest.ProtoReflect.Descriptor instead.
 func (*GetPlanProgressRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetPlanProgressRequest) GetPlan() []byte {
@@ -1427,7 +1611,7 @@ type GetNodeStatusRequest struct {
 
 func (x *GetNodeStatusRequest) Reset() {
 	*x = GetNodeStatusRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1439,7 +1623,7 @@ func (x *GetNodeStatusRequest) String() string {
 func (*GetNodeStatusRequest) ProtoMessage() {}
 
 func (x *GetNodeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1452,7 +1636,7 @@ func (x *GetNodeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{27}
 }
 
 // ListInstancesRequest is the request of PeerService.ListInstances.
@@ -1468,7 +1652,7 @@ type ListInstancesRequest struct {
 
 func (x *ListInstancesRequest) Reset() {
 	*x = ListInstancesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1480,7 +1664,7 @@ func (x *ListInstancesRequest) String() string {
 func (*ListInstancesRequest) ProtoMessage() {}
 
 func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1493,7 +1677,7 @@ func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesRequest.ProtoReflect.Descriptor instead.
 func (*ListInstancesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListInstancesRequest) GetTenant() string {
@@ -1521,7 +1705,7 @@ type ListInstancesResponse struct {
 
 func (x *ListInstancesResponse) Reset() {
 	*x = ListInstancesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1533,7 +1717,7 @@ func (x *ListInstancesResponse) String() string {
 func (*ListInstancesResponse) ProtoMessage() {}
 
 func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1546,7 +1730,7 @@ func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesResponse.ProtoReflect.Descriptor instead.
 func (*ListInstancesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListInstancesResponse) GetInstances() []*EngineInstance {
@@ -1569,7 +1753,7 @@ type ResolveEventHashesRequest struct {
 
 func (x *ResolveEventHashesRequest) Reset() {
 	*x = ResolveEventHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1581,7 +1765,7 @@ func (x *ResolveEventHashesRequest) String() string {
 func (*ResolveEventHashesRequest) ProtoMessage() {}
 
 func (x *ResolveEventHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1594,7 +1778,7 @@ func (x *ResolveEventHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveEventHashesRequest.ProtoReflect.Descriptor instead.
 func (*ResolveEventHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ResolveEventHashesRequest) GetNamespaceId() []byte {
@@ -1622,7 +1806,7 @@ type ResolveEventHashesResponse struct {
 
 func (x *ResolveEventHashesResponse) Reset() {
 	*x = ResolveEventHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1634,7 +1818,7 @@ func (x *ResolveEventHashesResponse) String() string {
 func (*ResolveEventHashesResponse) ProtoMessage() {}
 
 func (x *ResolveEventHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1647,7 +1831,7 @@ func (x *ResolveEventHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveEventHashesResponse.ProtoReflect.Descriptor instead.
 func (*ResolveEventHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ResolveEventHashesResponse) GetBlockHashes() []byte {
@@ -1674,7 +1858,7 @@ type SessionUsage struct {
 
 func (x *SessionUsage) Reset() {
 	*x = SessionUsage{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1686,7 +1870,7 @@ func (x *SessionUsage) String() string {
 func (*SessionUsage) ProtoMessage() {}
 
 func (x *SessionUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1699,7 +1883,7 @@ func (x *SessionUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionUsage.ProtoReflect.Descriptor instead.
 func (*SessionUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SessionUsage) GetTiers() []*TierAmount {
@@ -1751,7 +1935,7 @@ type SharedRun struct {
 
 func (x *SharedRun) Reset() {
 	*x = SharedRun{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1763,7 +1947,7 @@ func (x *SharedRun) String() string {
 func (*SharedRun) ProtoMessage() {}
 
 func (x *SharedRun) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1776,7 +1960,7 @@ func (x *SharedRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedRun.ProtoReflect.Descriptor instead.
 func (*SharedRun) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SharedRun) GetBefore() uint32 {
@@ -1838,7 +2022,7 @@ type TierUse struct {
 
 func (x *TierUse) Reset() {
 	*x = TierUse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1850,7 +2034,7 @@ func (x *TierUse) String() string {
 func (*TierUse) ProtoMessage() {}
 
 func (x *TierUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1863,7 +2047,7 @@ func (x *TierUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierUse.ProtoReflect.Descriptor instead.
 func (*TierUse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TierUse) GetTier() Tier {
@@ -1907,7 +2091,7 @@ type EvacuateTarget struct {
 
 func (x *EvacuateTarget) Reset() {
 	*x = EvacuateTarget{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1919,7 +2103,7 @@ func (x *EvacuateTarget) String() string {
 func (*EvacuateTarget) ProtoMessage() {}
 
 func (x *EvacuateTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1932,7 +2116,7 @@ func (x *EvacuateTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateTarget.ProtoReflect.Descriptor instead.
 func (*EvacuateTarget) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *EvacuateTarget) GetNode() []byte {
@@ -1958,7 +2142,7 @@ type GetLocalPurgesRequest struct {
 
 func (x *GetLocalPurgesRequest) Reset() {
 	*x = GetLocalPurgesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1970,7 +2154,7 @@ func (x *GetLocalPurgesRequest) String() string {
 func (*GetLocalPurgesRequest) ProtoMessage() {}
 
 func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1983,7 +2167,7 @@ func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesRequest.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{36}
 }
 
 // GetLocalPurgesResponse is the response of PeerService.GetLocalPurges.
@@ -1999,7 +2183,7 @@ type GetLocalPurgesResponse struct {
 
 func (x *GetLocalPurgesResponse) Reset() {
 	*x = GetLocalPurgesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2011,7 +2195,7 @@ func (x *GetLocalPurgesResponse) String() string {
 func (*GetLocalPurgesResponse) ProtoMessage() {}
 
 func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2024,7 +2208,7 @@ func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesResponse.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GetLocalPurgesResponse) GetPurges() []*PurgeRecord {
@@ -2049,7 +2233,18 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0eProposeRequest\x12\x18\n" +
 	"\acommand\x18\x01 \x01(\fR\acommand\")\n" +
 	"\x0fProposeResponse\x12\x16\n" +
-	"\x06result\x18\x01 \x01(\rR\x06result\"\\\n" +
+	"\x06result\x18\x01 \x01(\rR\x06result\"@\n" +
+	"\x17GetReplicaStatusRequest\x12%\n" +
+	"\x0econfirm_quorum\x18\x01 \x01(\bR\rconfirmQuorum\"\xad\x01\n" +
+	"\x18GetReplicaStatusResponse\x12\x1a\n" +
+	"\binstance\x18\x01 \x01(\x06R\binstance\x120\n" +
+	"\adigests\x18\x02 \x03(\v2\x16.kvtier.v1.StateDigestR\adigests\x12\x1a\n" +
+	"\bdisputed\x18\x03 \x01(\bR\bdisputed\x12'\n" +
+	"\x0fconfirmed_index\x18\x04 \x01(\x04R\x0econfirmedIndex\"Q\n" +
+	"\vStateDigest\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\rR\aversion\x12\x12\n" +
+	"\x04hash\x18\x03 \x01(\fR\x04hash\"\\\n" +
 	"\x14GetHeldBlocksRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"T\n" +
@@ -2164,9 +2359,10 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x15GetLocalPurgesRequest\"|\n" +
 	"\x16GetLocalPurgesResponse\x12.\n" +
 	"\x06purges\x18\x01 \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\x122\n" +
-	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status2\xc8\x11\n" +
+	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status2\xa5\x12\n" +
 	"\vPeerService\x12@\n" +
-	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12R\n" +
+	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
+	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
 	"\rGetHeldBlocks\x12\x1f.kvtier.v1.GetHeldBlocksRequest\x1a .kvtier.v1.GetHeldBlocksResponse\x12X\n" +
 	"\x0fGetMissingParts\x12!.kvtier.v1.GetMissingPartsRequest\x1a\".kvtier.v1.GetMissingPartsResponse\x12I\n" +
 	"\n" +
@@ -2209,150 +2405,156 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_peers_proto_rawDescData
 }
 
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*ProposeRequest)(nil),             // 0: kvtier.v1.ProposeRequest
 	(*ProposeResponse)(nil),            // 1: kvtier.v1.ProposeResponse
-	(*GetHeldBlocksRequest)(nil),       // 2: kvtier.v1.GetHeldBlocksRequest
-	(*GetHeldBlocksResponse)(nil),      // 3: kvtier.v1.GetHeldBlocksResponse
-	(*GetMissingPartsRequest)(nil),     // 4: kvtier.v1.GetMissingPartsRequest
-	(*GetMissingPartsResponse)(nil),    // 5: kvtier.v1.GetMissingPartsResponse
-	(*PullBlocksRequest)(nil),          // 6: kvtier.v1.PullBlocksRequest
-	(*PullBlocksResponse)(nil),         // 7: kvtier.v1.PullBlocksResponse
-	(*ProbeBandwidthRequest)(nil),      // 8: kvtier.v1.ProbeBandwidthRequest
-	(*ProbeBandwidthResponse)(nil),     // 9: kvtier.v1.ProbeBandwidthResponse
-	(*PutSessionHashesRequest)(nil),    // 10: kvtier.v1.PutSessionHashesRequest
-	(*PutSessionHashesResponse)(nil),   // 11: kvtier.v1.PutSessionHashesResponse
-	(*GetSessionHashesRequest)(nil),    // 12: kvtier.v1.GetSessionHashesRequest
-	(*GetSessionHashesResponse)(nil),   // 13: kvtier.v1.GetSessionHashesResponse
-	(*NotifyOwnerRequest)(nil),         // 14: kvtier.v1.NotifyOwnerRequest
-	(*NotifyOwnerResponse)(nil),        // 15: kvtier.v1.NotifyOwnerResponse
-	(*GetSessionUsageRequest)(nil),     // 16: kvtier.v1.GetSessionUsageRequest
-	(*GetSessionUsageResponse)(nil),    // 17: kvtier.v1.GetSessionUsageResponse
-	(*GetMigrationRequest)(nil),        // 18: kvtier.v1.GetMigrationRequest
-	(*GetNodeUsageRequest)(nil),        // 19: kvtier.v1.GetNodeUsageRequest
-	(*GetNodeUsageResponse)(nil),       // 20: kvtier.v1.GetNodeUsageResponse
-	(*EvacuateRequest)(nil),            // 21: kvtier.v1.EvacuateRequest
-	(*EvacuateResponse)(nil),           // 22: kvtier.v1.EvacuateResponse
-	(*GetPlanProgressRequest)(nil),     // 23: kvtier.v1.GetPlanProgressRequest
-	(*GetNodeStatusRequest)(nil),       // 24: kvtier.v1.GetNodeStatusRequest
-	(*ListInstancesRequest)(nil),       // 25: kvtier.v1.ListInstancesRequest
-	(*ListInstancesResponse)(nil),      // 26: kvtier.v1.ListInstancesResponse
-	(*ResolveEventHashesRequest)(nil),  // 27: kvtier.v1.ResolveEventHashesRequest
-	(*ResolveEventHashesResponse)(nil), // 28: kvtier.v1.ResolveEventHashesResponse
-	(*SessionUsage)(nil),               // 29: kvtier.v1.SessionUsage
-	(*SharedRun)(nil),                  // 30: kvtier.v1.SharedRun
-	(*TierUse)(nil),                    // 31: kvtier.v1.TierUse
-	(*EvacuateTarget)(nil),             // 32: kvtier.v1.EvacuateTarget
-	(*GetLocalPurgesRequest)(nil),      // 33: kvtier.v1.GetLocalPurgesRequest
-	(*GetLocalPurgesResponse)(nil),     // 34: kvtier.v1.GetLocalPurgesResponse
-	(Tier)(0),                          // 35: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 36: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 37: kvtier.v1.SessionRecord
-	(*EngineInstance)(nil),             // 38: kvtier.v1.EngineInstance
-	(*TierAmount)(nil),                 // 39: kvtier.v1.TierAmount
-	(*MigrationProgress)(nil),          // 40: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 41: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 42: kvtier.v1.NodePurgeStatus
-	(*GetSessionRequest)(nil),          // 43: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 44: kvtier.v1.RetainSessionRequest
-	(*ShareSessionRequest)(nil),        // 45: kvtier.v1.ShareSessionRequest
-	(*MigrateSessionRequest)(nil),      // 46: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 47: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 48: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 49: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 50: kvtier.v1.ListTenantsRequest
-	(*VerifyClaimsRequest)(nil),        // 51: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 52: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 53: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 54: kvtier.v1.RetainSessionResponse
-	(*ShareSessionResponse)(nil),       // 55: kvtier.v1.ShareSessionResponse
-	(*MigrationPlan)(nil),              // 56: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 57: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 58: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 59: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 60: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 61: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 62: kvtier.v1.ListTenantsResponse
-	(*VerifyClaimsResponse)(nil),       // 63: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 64: kvtier.v1.ScrubPagesResponse
+	(*GetReplicaStatusRequest)(nil),    // 2: kvtier.v1.GetReplicaStatusRequest
+	(*GetReplicaStatusResponse)(nil),   // 3: kvtier.v1.GetReplicaStatusResponse
+	(*StateDigest)(nil),                // 4: kvtier.v1.StateDigest
+	(*GetHeldBlocksRequest)(nil),       // 5: kvtier.v1.GetHeldBlocksRequest
+	(*GetHeldBlocksResponse)(nil),      // 6: kvtier.v1.GetHeldBlocksResponse
+	(*GetMissingPartsRequest)(nil),     // 7: kvtier.v1.GetMissingPartsRequest
+	(*GetMissingPartsResponse)(nil),    // 8: kvtier.v1.GetMissingPartsResponse
+	(*PullBlocksRequest)(nil),          // 9: kvtier.v1.PullBlocksRequest
+	(*PullBlocksResponse)(nil),         // 10: kvtier.v1.PullBlocksResponse
+	(*ProbeBandwidthRequest)(nil),      // 11: kvtier.v1.ProbeBandwidthRequest
+	(*ProbeBandwidthResponse)(nil),     // 12: kvtier.v1.ProbeBandwidthResponse
+	(*PutSessionHashesRequest)(nil),    // 13: kvtier.v1.PutSessionHashesRequest
+	(*PutSessionHashesResponse)(nil),   // 14: kvtier.v1.PutSessionHashesResponse
+	(*GetSessionHashesRequest)(nil),    // 15: kvtier.v1.GetSessionHashesRequest
+	(*GetSessionHashesResponse)(nil),   // 16: kvtier.v1.GetSessionHashesResponse
+	(*NotifyOwnerRequest)(nil),         // 17: kvtier.v1.NotifyOwnerRequest
+	(*NotifyOwnerResponse)(nil),        // 18: kvtier.v1.NotifyOwnerResponse
+	(*GetSessionUsageRequest)(nil),     // 19: kvtier.v1.GetSessionUsageRequest
+	(*GetSessionUsageResponse)(nil),    // 20: kvtier.v1.GetSessionUsageResponse
+	(*GetMigrationRequest)(nil),        // 21: kvtier.v1.GetMigrationRequest
+	(*GetNodeUsageRequest)(nil),        // 22: kvtier.v1.GetNodeUsageRequest
+	(*GetNodeUsageResponse)(nil),       // 23: kvtier.v1.GetNodeUsageResponse
+	(*EvacuateRequest)(nil),            // 24: kvtier.v1.EvacuateRequest
+	(*EvacuateResponse)(nil),           // 25: kvtier.v1.EvacuateResponse
+	(*GetPlanProgressRequest)(nil),     // 26: kvtier.v1.GetPlanProgressRequest
+	(*GetNodeStatusRequest)(nil),       // 27: kvtier.v1.GetNodeStatusRequest
+	(*ListInstancesRequest)(nil),       // 28: kvtier.v1.ListInstancesRequest
+	(*ListInstancesResponse)(nil),      // 29: kvtier.v1.ListInstancesResponse
+	(*ResolveEventHashesRequest)(nil),  // 30: kvtier.v1.ResolveEventHashesRequest
+	(*ResolveEventHashesResponse)(nil), // 31: kvtier.v1.ResolveEventHashesResponse
+	(*SessionUsage)(nil),               // 32: kvtier.v1.SessionUsage
+	(*SharedRun)(nil),                  // 33: kvtier.v1.SharedRun
+	(*TierUse)(nil),                    // 34: kvtier.v1.TierUse
+	(*EvacuateTarget)(nil),             // 35: kvtier.v1.EvacuateTarget
+	(*GetLocalPurgesRequest)(nil),      // 36: kvtier.v1.GetLocalPurgesRequest
+	(*GetLocalPurgesResponse)(nil),     // 37: kvtier.v1.GetLocalPurgesResponse
+	(Tier)(0),                          // 38: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 39: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 40: kvtier.v1.SessionRecord
+	(*EngineInstance)(nil),             // 41: kvtier.v1.EngineInstance
+	(*TierAmount)(nil),                 // 42: kvtier.v1.TierAmount
+	(*MigrationProgress)(nil),          // 43: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 44: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 45: kvtier.v1.NodePurgeStatus
+	(*GetSessionRequest)(nil),          // 46: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 47: kvtier.v1.RetainSessionRequest
+	(*ShareSessionRequest)(nil),        // 48: kvtier.v1.ShareSessionRequest
+	(*MigrateSessionRequest)(nil),      // 49: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 50: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 51: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 52: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 53: kvtier.v1.ListTenantsRequest
+	(*VerifyClaimsRequest)(nil),        // 54: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 55: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 56: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 57: kvtier.v1.RetainSessionResponse
+	(*ShareSessionResponse)(nil),       // 58: kvtier.v1.ShareSessionResponse
+	(*MigrationPlan)(nil),              // 59: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 60: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 61: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 62: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 63: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 64: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 65: kvtier.v1.ListTenantsResponse
+	(*VerifyClaimsResponse)(nil),       // 66: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 67: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
-	35, // 0: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	35, // 1: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	35, // 2: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	36, // 3: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	37, // 4: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	29, // 5: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	31, // 6: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	30, // 7: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	32, // 8: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	32, // 9: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	38, // 10: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	39, // 11: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierAmount
-	40, // 12: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	35, // 13: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	41, // 14: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	42, // 15: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	0,  // 16: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	2,  // 17: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	4,  // 18: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	6,  // 19: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	8,  // 20: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	10, // 21: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	12, // 22: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	14, // 23: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	16, // 24: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	43, // 25: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	44, // 26: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	45, // 27: kvtier.v1.PeerService.ShareSession:input_type -> kvtier.v1.ShareSessionRequest
-	46, // 28: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	47, // 29: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	18, // 30: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	19, // 31: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	21, // 32: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	23, // 33: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	48, // 34: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	24, // 35: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	49, // 36: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	50, // 37: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	33, // 38: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	51, // 39: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	52, // 40: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	25, // 41: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	27, // 42: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 43: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 44: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	5,  // 45: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	7,  // 46: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	9,  // 47: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	11, // 48: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	13, // 49: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	15, // 50: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	17, // 51: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	53, // 52: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	54, // 53: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	55, // 54: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
-	56, // 55: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	57, // 56: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	40, // 57: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	20, // 58: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	22, // 59: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	58, // 60: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	59, // 61: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	60, // 62: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	61, // 63: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	62, // 64: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	34, // 65: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	63, // 66: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	64, // 67: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	26, // 68: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	28, // 69: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	43, // [43:70] is the sub-list for method output_type
-	16, // [16:43] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	4,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
+	38, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	38, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	38, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	39, // 4: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	40, // 5: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	32, // 6: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	34, // 7: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	33, // 8: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	35, // 9: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
+	35, // 10: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
+	41, // 11: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	42, // 12: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierAmount
+	43, // 13: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	38, // 14: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	44, // 15: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	45, // 16: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	0,  // 17: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	2,  // 18: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	5,  // 19: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	7,  // 20: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	9,  // 21: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	11, // 22: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	13, // 23: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	15, // 24: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	17, // 25: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	19, // 26: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	46, // 27: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	47, // 28: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	48, // 29: kvtier.v1.PeerService.ShareSession:input_type -> kvtier.v1.ShareSessionRequest
+	49, // 30: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	50, // 31: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	21, // 32: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	22, // 33: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	24, // 34: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	26, // 35: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	51, // 36: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	27, // 37: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	52, // 38: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	53, // 39: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	36, // 40: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	54, // 41: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	55, // 42: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	28, // 43: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	30, // 44: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	1,  // 45: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	3,  // 46: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	6,  // 47: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	8,  // 48: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	10, // 49: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	12, // 50: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	14, // 51: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	16, // 52: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	18, // 53: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	20, // 54: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	56, // 55: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	57, // 56: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	58, // 57: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
+	59, // 58: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	60, // 59: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	43, // 60: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	23, // 61: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	25, // 62: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	61, // 63: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	62, // 64: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	63, // 65: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	64, // 66: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	65, // 67: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	37, // 68: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	66, // 69: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	67, // 70: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	29, // 71: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	31, // 72: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	45, // [45:73] is the sub-list for method output_type
+	17, // [17:45] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -2371,7 +2573,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   35,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

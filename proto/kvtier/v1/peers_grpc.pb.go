@@ -23,6 +23,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	PeerService_Propose_FullMethodName             = "/kvtier.v1.PeerService/Propose"
+	PeerService_GetReplicaStatus_FullMethodName    = "/kvtier.v1.PeerService/GetReplicaStatus"
 	PeerService_GetHeldBlocks_FullMethodName       = "/kvtier.v1.PeerService/GetHeldBlocks"
 	PeerService_GetMissingParts_FullMethodName     = "/kvtier.v1.PeerService/GetMissingParts"
 	PeerService_PullBlocks_FullMethodName          = "/kvtier.v1.PeerService/PullBlocks"
@@ -60,6 +61,8 @@ const (
 type PeerServiceClient interface {
 	// Propose commits a directory command. The receiver must be the leader.
 	Propose(ctx context.Context, in *ProposeRequest, opts ...grpc.CallOption) (*ProposeResponse, error)
+	// GetReplicaStatus identifies the receiver's directory replica and returns its recent digests.
+	GetReplicaStatus(ctx context.Context, in *GetReplicaStatusRequest, opts ...grpc.CallOption) (*GetReplicaStatusResponse, error)
 	// GetHeldBlocks reports which parts of the given blocks the receiver holds.
 	GetHeldBlocks(ctx context.Context, in *GetHeldBlocksRequest, opts ...grpc.CallOption) (*GetHeldBlocksResponse, error)
 	// GetMissingParts reports which of the caller's block parts the receiver does not hold.
@@ -129,6 +132,16 @@ func (c *peerServiceClient) Propose(ctx context.Context, in *ProposeRequest, opt
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ProposeResponse)
 	err := c.cc.Invoke(ctx, PeerService_Propose_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *peerServiceClient) GetReplicaStatus(ctx context.Context, in *GetReplicaStatusRequest, opts ...grpc.CallOption) (*GetReplicaStatusResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetReplicaStatusResponse)
+	err := c.cc.Invoke(ctx, PeerService_GetReplicaStatus_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -404,6 +417,8 @@ func (c *peerServiceClient) ResolveEventHashes(ctx context.Context, in *ResolveE
 type PeerServiceServer interface {
 	// Propose commits a directory command. The receiver must be the leader.
 	Propose(context.Context, *ProposeRequest) (*ProposeResponse, error)
+	// GetReplicaStatus identifies the receiver's directory replica and returns its recent digests.
+	GetReplicaStatus(context.Context, *GetReplicaStatusRequest) (*GetReplicaStatusResponse, error)
 	// GetHeldBlocks reports which parts of the given blocks the receiver holds.
 	GetHeldBlocks(context.Context, *GetHeldBlocksRequest) (*GetHeldBlocksResponse, error)
 	// GetMissingParts reports which of the caller's block parts the receiver does not hold.
@@ -471,6 +486,9 @@ type UnimplementedPeerServiceServer struct{}
 
 func (UnimplementedPeerServiceServer) Propose(context.Context, *ProposeRequest) (*ProposeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Propose not implemented")
+}
+func (UnimplementedPeerServiceServer) GetReplicaStatus(context.Context, *GetReplicaStatusRequest) (*GetReplicaStatusResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetReplicaStatus not implemented")
 }
 func (UnimplementedPeerServiceServer) GetHeldBlocks(context.Context, *GetHeldBlocksRequest) (*GetHeldBlocksResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetHeldBlocks not implemented")
@@ -585,6 +603,24 @@ func _PeerService_Propose_Handler(srv interface{}, ctx context.Context, dec func
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeerServiceServer).Propose(ctx, req.(*ProposeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PeerService_GetReplicaStatus_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetReplicaStatusRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).GetReplicaStatus(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_GetReplicaStatus_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).GetReplicaStatus(ctx, req.(*GetReplicaStatusRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1067,6 +1103,10 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Propose",
 			Handler:    _PeerService_Propose_Handler,
+		},
+		{
+			MethodName: "GetReplicaStatus",
+			Handler:    _PeerService_GetReplicaStatus_Handler,
 		},
 		{
 			MethodName: "GetHeldBlocks",

@@ -36,7 +36,7 @@ type Snapshot struct {
 	nodes      []*kvtierv1.NodeRecord
 	namespaces []*kvtierv1.NamespaceRecord
 	requests   []request
-	claims     *capture
+	claims     *capture // nil in a Checkpoint
 	sessions   *[Shards]map[string]*Session
 	plans      []*Plan
 	audit      []*kvtierv1.AuditRecords
@@ -48,6 +48,12 @@ type Snapshot struct {
 
 // Snapshot captures the state cheaply. The caller must call Write or Close.
 func (s *State) Snapshot() *Snapshot {
+	snap := s.snapshotWithoutClaims()
+	snap.claims = s.claims.capture()
+	return snap
+}
+
+func (s *State) snapshotWithoutClaims() *Snapshot {
 	snap := &Snapshot{
 		header: &kvtierv1.SnapshotHeader{
 			Version:     snapshotVersion,
@@ -56,7 +62,6 @@ func (s *State) Snapshot() *Snapshot {
 			ClosedEpoch: s.sessions.closed,
 			Purges:      EncodePurges(s.purges),
 		},
-		claims:    s.claims.capture(),
 		sessions:  s.sessions.freeze(),
 		requests:  s.requests.all(),
 		plans:     s.Plans(),
@@ -197,6 +202,10 @@ func (snap *Snapshot) records() func(yield func(*kvtierv1.DirectoryRecord) bool)
 			if !yield(&kvtierv1.DirectoryRecord{Record: &kvtierv1.DirectoryRecord_Audit{Audit: a}}) {
 				return
 			}
+		}
+
+		if snap.claims == nil {
+			return
 		}
 
 		var claims []claim

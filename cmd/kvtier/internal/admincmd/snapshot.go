@@ -156,7 +156,10 @@ func newSnapshotSave(out *cli.Output) *cobra.Command {
 		Use:   "save FILE",
 		Short: "Save a node's replica of the directory to a file",
 		Long: `Write the node's replica of the directory to a new file: nodes, namespaces, claims,
-sessions, plans and the audit log. This works on a running cluster and needs no quorum.`,
+sessions, plans and the audit log. It includes everything committed before the command.
+
+That takes a quorum to confirm. Without one, or if the node does not catch up, the command
+fails and writes no file. To recover from a lost quorum, use "kvtier cluster recover".`,
 		Example: "  kvtier snapshot save directory.snap",
 		Args:    cli.OneArg("the file to write"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -208,8 +211,8 @@ func newSnapshotRestore(out *cli.Output) *cobra.Command {
 Nodes then register again and rebuild their claims from what they hold.
 
 Sessions opened since the snapshot are lost, migrated sessions return to their earlier
-owner, and newer audit records are discarded. Use this to rebuild a cluster that has
-permanently lost quorum. If other nodes are already running, --force is required.`,
+owner, and newer audit records are discarded. Use this only if no replica is intact;
+otherwise "kvtier cluster recover" loses less. If other nodes are running, --force is required.`,
 		Example: "  kvtier snapshot restore directory.snap\n  kvtier snapshot restore directory.snap --force",
 		Args:    cli.OneArg("a snapshot file"),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -163,8 +163,10 @@ class DirectoryCommand(_message.Message):
     def __init__(self, request_id: _Optional[bytes] = ..., now_unix_ms: _Optional[int] = ..., max_claims: _Optional[int] = ..., join_node: _Optional[_Union[JoinNode, _Mapping]] = ..., set_node_state: _Optional[_Union[SetNodeState, _Mapping]] = ..., remove_node: _Optional[_Union[RemoveNode, _Mapping]] = ..., put_namespace: _Optional[_Union[PutNamespace, _Mapping]] = ..., remove_namespace: _Optional[_Union[RemoveNamespace, _Mapping]] = ..., claim_batch: _Optional[_Union[ClaimBatch, _Mapping]] = ..., claim_repair: _Optional[_Union[ClaimRepair, _Mapping]] = ..., drop_claims: _Optional[_Union[DropClaims, _Mapping]] = ..., tick: _Optional[_Union[Tick, _Mapping]] = ..., session: _Optional[_Union[SessionCommand, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., start_plan: _Optional[_Union[StartPlan, _Mapping]] = ..., update_plan_steps: _Optional[_Union[UpdatePlanSteps, _Mapping]] = ..., start_plan_round: _Optional[_Union[StartPlanRound, _Mapping]] = ..., set_plan_state: _Optional[_Union[SetPlanState, _Mapping]] = ..., undrain_node: _Optional[_Union[UndrainNode, _Mapping]] = ..., append_audit: _Optional[_Union[AppendAudit, _Mapping]] = ..., set_plan_options: _Optional[_Union[SetPlanOptions, _Mapping]] = ..., purge_namespaces: _Optional[_Union[PurgeNamespaces, _Mapping]] = ...) -> None: ...
 
 class Tick(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("digest",)
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    digest: bool
+    def __init__(self, digest: bool = ...) -> None: ...
 
 class JoinNode(_message.Message):
     __slots__ = ("node", "incarnation", "name", "peer_address", "rpc_address", "capacity")

@@ -1,0 +1,479 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/workload"
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+)
+
+// fileKind is a kind of file that a node writes.
+type fileKind struct {
+	glob     string // relative to the node's directory
+	empty    bool   // it has no bits to flip and cannot be shorter
+	rebuilds bool   // damage makes the node rebuild its directory replica
+
+	// If set, damage stops the node with an error that ends in remedy and the path of clear. The
+	// test then removes that directory's contents.
+	remedy, clear string
+}
+
+func fileKinds() []fileKind {
+	kinds := []fileKind{
+		{glob: "data/node.json"},
+		{glob: "data/node.json.bak"},
+		{glob: "data/cluster.json"},
+		{glob: "data/cluster.json.bak"},
+		{glob: "data/write-budget.json"},
+		{glob: "data/purges.json"},
+		{glob: "data/directory/log/*.wal", rebuilds: true},
+		{glob: "data/directory/log/manifest.json", rebuilds: true},
+		{glob: "data/directory/log/end", rebuilds: true},
+		{glob: "data/directory/snapshots/*/meta.json", rebuilds: true},
+		{glob: "data/directory/snapshots/*/state.bin", rebuilds: true},
+		{glob: "data/nvme/FORMAT", remedy: "remove the contents of ", clear: "data/nvme"},
+		{glob: "data/nvme/OWNER"},
+		{glob: "data/nvme/LOCK", empty: true},
+		{glob: "data/nvme/segments/*.seg"},
+		{glob: "*.sock.lock", empty: true},
+	}
+	for _, database := range []string{"data/sessions/", "data/nvme/index/"} {
+		kinds = append(kinds,
+			fileKind{glob: database + "*.sst"},
+			fileKind{glob: database + "*.log"},
+			fileKind{glob: database + "MANIFEST-*"},
+			fileKind{glob: database + "OPTIONS-*"},
+			fileKind{glob: database + "marker.manifest.*", empty: true},
+			fileKind{glob: database + "marker.format-version.*", empty: true})
+	}
+	return kinds
+}
+
+// fileFaults damage a file in the middle of its used part, since some files are preallocated.
+var fileFaults = []struct {
+	name   string
+	damage func(path string, used []byte) error
+}{
+	{"flipped", func(path string, used []byte) error {
+		f, err := os.OpenFile(path, os.O_WRONLY, 0)
+		if err != nil {
+			return err
+		}
+		_, err = f.WriteAt([]byte{used[len(used)/2] ^ 1}, int64(len(used)/2))
+		return errors.Join(err, f.Close())
+	}},
+	{"truncated", func(path string, used []byte) error { return os.Truncate(path, int64(len(used)/2)) }},
+	{"deleted", func(path string, _ []byte) error { return os.Remove(path) }},
+}
+
+// shortCases run with -short.
+var shortCases = []string{
+	"data/directory/log/*.wal truncated on the leader",
+	"data/sessions/*.sst flipped on a follower",
+	"data/node.json deleted on a follower",
+}
+
+// TestCorruptionMatrix damages every kind of file in every way, on the leader and on a follower, one
+// node at a time. The node must repair itself or stop with a remedy that works. Afterwards each
+// session has its one owner and every acknowledged append, and no page is wrong.
+func TestCorruptionMatrix(t *testing.T) {
+	c := startSessionCluster(t)
+
+	// A purge makes every node save the list of purges.
+	engine, _ := c.connect(0)
+	_, err := engine.RegisterNamespace(t.Context(), workload.NewNamespace("purged", 16, 4<<10))
+	c.must(errors.Join(err, engine.Close()))
+	c.run(true, "", "purge", "--model", "kvtier/purged", "--yes", "--socket", c.Nodes[0].Daemon.Socket())
+
+	// A restore makes every replica store a Raft snapshot.
+	var saved bytes.Buffer
+	leader := c.admin(c.awaitHealthy())
+	_, err = leader.SaveSnapshot(t.Context(), &saved)
+	c.must(err)
+	_, _, err = leader.RestoreSnapshot(t.Context(), &saved)
+	c.must(err)
+	c.awaitHealthy()
+
+	for _, kind := range fileKinds() {
+		for _, fault := range fileFaults {
+			for offset, role := range []string{"the leader", "a follower"} {
+				name := fmt.Sprintf("%s %s on %s", kind.glob, fault.name, role)
+				if (kind.empty && fault.name != "deleted") || (testing.Short() && !slices.Contains(shortCases, name)) {
+					continue
+				}
+
+				// The cases share the cluster, so one failure invalidates the rest.
+				passed := t.Run(strings.ReplaceAll(name, "/", ":"), func(t *testing.T) {
+					c.t = t
+					c.appendEverywhere()
+					c.damageAndRestart((c.awaitHealthy()+offset)%len(c.Nodes), kind, fault.damage)
+				})
+				if c.t = t; !passed {
+					c.logTails()
+					return
+				}
+			}
+		}
+	}
+	c.appendEverywhere()
+}
+
+func (c *sessionCluster) damageAndRestart(victim int, kind fileKind, damage func(string, []byte) error) {
+	node := c.Nodes[victim]
+	c.must(node.Daemon.Kill())
+
+	// Pebble writes its first table when it reopens, and the write budget is saved on shutdown.
+	paths, _ := filepath.Glob(filepath.Join(node.Config.Dir, kind.glob))
+	if len(paths) == 0 {
+		c.must(c.start(victim))
+		c.must(node.Daemon.Stop(c.t.Context()))
+		paths, _ = filepath.Glob(filepath.Join(node.Config.Dir, kind.glob))
+	}
+	c.checkFileKinds(node.Config.Dir)
+
+	damaged := 0
+	for _, path := range paths {
+		contents, err := os.ReadFile(path)
+		c.must(err)
+		if used := bytes.TrimRight(contents, "\x00"); len(used) > 0 || kind.empty {
+			c.must(damage(path, used))
+			damaged++
+		}
+	}
+	if damaged == 0 {
+		c.t.Fatal("the node has no such file")
+	}
+
+	err := c.start(victim)
+	if kind.remedy != "" {
+		dir := filepath.Join(node.Config.Dir, kind.clear)
+		if err == nil || !strings.Contains(err.Error(), kind.remedy+dir) {
+			c.t.Fatalf("the node did not stop with its remedy: %v", err)
+		}
+		c.must(errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700)))
+		err = c.start(victim)
+	}
+	c.must(err)
+
+	// The local cache serves at once. Only damage to its own files may cost it pages.
+	hits := c.fetch(victim, c.newest(victim))
+	if !strings.HasPrefix(kind.glob, "data/nvme") && hits != blocksPerRound {
+		c.t.Errorf("%d of %d local blocks hit", hits, blocksPerRound)
+	}
+
+	c.awaitHealthy()
+	c.checkOwners()
+	for _, chain := range c.chains {
+		c.fetch(victim, chain[max(0, len(chain)-16*blocksPerRound):])
+	}
+
+	// A flip can land in padding, which is harmless. The other faults always lose data.
+	status, err := c.Status(c.t.Context(), victim)
+	c.must(err)
+	rebuilds := status.Counters["kvtier_directory_rebuilds_total"]
+	kept, _ := filepath.Glob(filepath.Join(node.Config.Dir, "data/quarantine/directory-*"))
+	mayBeHarmless := strings.Contains(c.t.Name(), "flipped")
+	if (rebuilds > 0 && (!kind.rebuilds || len(kept) == 0)) || (rebuilds == 0 && kind.rebuilds && !mayBeHarmless) {
+		c.t.Errorf("the replica was rebuilt %v times, and %d damaged ones were kept", rebuilds, len(kept))
+	}
+}
+
+// checkFileKinds fails if a stopped node has a file that the matrix does not cover.
+func (c *sessionCluster) checkFileKinds(dir string) {
+	// The node never reads its log, its quarantine or what an interrupted write leaves behind.
+	known := []string{"serve.log", "data/quarantine", "data/.*.json*", "data/directory/log/.manifest.json*"}
+	for _, kind := range fileKinds() {
+		known = append(known, kind.glob)
+	}
+
+	c.must(fs.WalkDir(os.DirFS(dir), ".", func(path string, entry fs.DirEntry, err error) error {
+		isKnown := slices.ContainsFunc(known, func(glob string) bool {
+			matches, _ := filepath.Match(glob, path)
+			return matches
+		})
+		switch {
+		case err != nil:
+			return err
+		case isKnown && entry.IsDir():
+			return fs.SkipDir
+		case !isKnown && entry.Type().IsRegular() && !strings.Contains(path, "tmp"):
+			c.t.Errorf("the node wrote %s, which is missing from fileKinds", path)
+		}
+		return nil
+	}))
+}
+
+// The lost-quorum procedure in docs/guides/cluster.md keeps the sessions of a survivor that has
+// restarted and so has applied nothing.
+func TestLostQuorumProcedure(t *testing.T) {
+	c := startSessionCluster(t)
+	c.appendEverywhere()
+	c.awaitHealthy()
+	before, err := c.Status(t.Context(), 2)
+	c.must(err)
+	for _, node := range c.Nodes {
+		c.must(node.Daemon.Kill())
+	}
+	c.must(c.start(2))
+
+	survivor := c.Nodes[2]
+	data := filepath.Join(survivor.Config.Dir, "data")
+	file := filepath.Join(t.TempDir(), "saved")
+	c.run(false, "kvtier cluster recover", "snapshot", "save", file, "--socket", survivor.Daemon.Socket())
+	if _, err := os.Stat(file); err == nil {
+		t.Error("the failed save left a file")
+	}
+	c.run(false, "must be stopped", "cluster", "recover", "--dir", data)
+	c.must(survivor.Daemon.Stop(t.Context()))
+	c.run(true, `"sessions": 3`, "cluster", "recover", "--dir", data, "--dry-run", "-o", "json")
+	if _, err := os.Stat(filepath.Join(data, "backup")); err == nil {
+		t.Error("the dry run wrote a backup")
+	}
+	c.run(true, "may be lost", "cluster", "recover", "--dir", data)
+
+	c.must(c.start(2))
+	for i, node := range c.Nodes[:2] {
+		data := filepath.Join(node.Config.Dir, "data")
+		c.must(errors.Join(os.Remove(filepath.Join(data, "cluster.json")), os.RemoveAll(filepath.Join(data, "directory"))))
+		node.Config.Args = slices.DeleteFunc(node.Config.Args, func(arg string) bool { return arg == "--bootstrap" })
+		node.Config.SetFlags("--join", survivor.Daemon.ReadyField("peers"))
+		c.must(c.start(i))
+	}
+
+	c.awaitHealthy()
+	if after, err := c.Status(t.Context(), 0); err != nil || after.Cluster.Cluster == before.Cluster.Cluster {
+		t.Errorf("the cluster kept its ID: %v", err)
+	}
+	c.epoch += 1 << 32
+	c.checkOwners()
+	c.appendEverywhere()
+}
+
+const (
+	blocksPerRound = 4
+	repairTimeout  = 2 * time.Minute
+)
+
+// sessionCluster is three nodes, each of which owns one session named after it.
+type sessionCluster struct {
+	*harness.Fleet
+	t      *testing.T
+	chains [3][]paging.BlockHash // acknowledged
+	epoch  uint64
+}
+
+func startSessionCluster(t *testing.T) *sessionCluster {
+	cfg := harness.NodeConfig{
+		Program: daemonBinary(t), RAM: 32 << 20, NVMe: 32 << 20,
+		Args: []string{"--http-listen", "off", "--nvme-write-budget", "1TiB"},
+	}
+	fleet, err := harness.StartFleet(t.Context(), cfg, clusterTempDir(t), 3, false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		for _, node := range fleet.Nodes {
+			_ = node.Daemon.Kill()
+		}
+	})
+
+	c := &sessionCluster{Fleet: fleet, t: t, epoch: 1}
+	c.awaitHealthy()
+	return c
+}
+
+func (c *sessionCluster) must(err error) {
+	c.t.Helper()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+func (c *sessionCluster) logTails() {
+	for i, node := range c.Nodes {
+		c.t.Logf("log of %s:\n%s", harness.NodeName(i), node.Daemon.LogTail())
+	}
+}
+
+func (c *sessionCluster) start(node int) error {
+	daemon, err := harness.StartDaemon(c.t.Context(), c.Nodes[node].Config)
+	if err == nil {
+		c.Nodes[node].Daemon = daemon
+	}
+	return err
+}
+
+// run runs the CLI and checks its exit status and output.
+func (c *sessionCluster) run(succeeds bool, want string, args ...string) {
+	c.t.Helper()
+	cmd := exec.CommandContext(c.t.Context(), daemonBinary(c.t), args...)
+	cmd.Env = harness.CleanEnv(os.Environ())
+	if out, err := cmd.CombinedOutput(); (err == nil) != succeeds || !strings.Contains(string(out), want) {
+		c.t.Fatalf("%v: %v, want %q in:\n%s", args, err, want, out)
+	}
+}
+
+func (c *sessionCluster) admin(node int) *admin.Client {
+	a, err := admin.Open(client.Config{Socket: c.Nodes[node].Daemon.Socket(), CallTimeout: time.Minute})
+	c.must(err)
+	c.t.Cleanup(func() { _ = a.Close() })
+	return a
+}
+
+// connect attaches an engine. The caller must close it.
+func (c *sessionCluster) connect(node int) (*client.Client, paging.NamespaceID) {
+	engine, err := client.Open(c.t.Context(), client.Config{
+		Socket:       c.Nodes[node].Daemon.Socket(),
+		StallTimeout: time.Minute, CallTimeout: time.Minute, DialTimeout: time.Minute,
+	})
+	c.must(err)
+	ns, err := engine.RegisterNamespace(c.t.Context(), workload.NewNamespace("corruption", 16, 4<<10))
+	c.must(err)
+	return engine, ns
+}
+
+// awaitHealthy waits until all nodes vote, have no problem and have caught up. It returns the
+// leader.
+func (c *sessionCluster) awaitHealthy() (leader int) {
+	c.t.Helper()
+	ctx, cancel := context.WithTimeout(c.t.Context(), repairTimeout)
+	defer cancel()
+
+	var target uint64
+	var last *admin.Status
+	err := harness.Poll(ctx, func() (bool, error) {
+		leader = -1
+		lowest := ^uint64(0)
+		for i := range c.Nodes {
+			s, err := c.Status(ctx, i)
+			if err != nil {
+				return false, nil //nolint:nilerr // a busy node may time out
+			}
+			last = s
+			if len(s.Problems) > 0 || !s.Cluster.Voter || s.Cluster.Voters != 3 || s.Cluster.Replicas != 3 {
+				return false, nil
+			}
+
+			lowest = min(lowest, s.Cluster.Applied)
+			if s.Cluster.Role == "leader" {
+				leader = i
+				if target == 0 {
+					target = s.Cluster.Applied
+				}
+			}
+		}
+		return leader >= 0 && target > 0 && lowest >= target, nil
+	})
+	if err != nil && last != nil {
+		c.t.Fatalf("the cluster is not healthy: %q, %+v", last.Problems, last.Cluster)
+	}
+	c.must(err)
+	return leader
+}
+
+func pageOf(ns paging.NamespaceID, hash paging.BlockHash) paging.PageID {
+	return paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: hash}}
+}
+
+func (c *sessionCluster) newest(node int) []paging.BlockHash {
+	return c.chains[node][len(c.chains[node])-blocksPerRound:]
+}
+
+// appendEverywhere durably stores new blocks on each node and appends them to its session. Opening
+// the session makes the node verify its stored hashes against the directory.
+func (c *sessionCluster) appendEverywhere() {
+	ctx, cancel := context.WithTimeout(c.t.Context(), repairTimeout)
+	defer cancel()
+
+	for node, chain := range c.chains {
+		var hashes []paging.BlockHash
+		for i := range blocksPerRound {
+			hashes = append(hashes, workload.TraceBlock(uint64(node<<32+len(chain)+i)))
+		}
+
+		engine, ns := c.connect(node)
+		outcomes, err := engine.WriteBlocks(ctx,
+			client.ReserveRequest{Namespace: ns, Hashes: hashes, Timeout: time.Minute},
+			client.CommitOptions{Durable: true},
+			func(row, _ int, dst []byte) error { workload.Content{}.Fill(dst, pageOf(ns, hashes[row])); return nil })
+		if err != nil || slices.ContainsFunc(outcomes, func(o client.Outcome) bool { return o != client.OutcomeCommitted }) {
+			c.t.Fatalf("durable write: %v, %v", outcomes, err)
+		}
+
+		var session *client.Session
+		c.must(harness.Poll(ctx, func() (bool, error) {
+			session, err = engine.OpenSession(ctx, client.SessionOptions{Name: harness.NodeName(node), Namespace: ns})
+			if errors.Is(err, paging.ErrUnavailable) {
+				return false, nil // an election
+			}
+			return true, err
+		}))
+		if info := session.Info(); info.Blocks != uint64(len(chain)) || info.Epoch != c.epoch {
+			c.t.Fatalf("the session is %+v, want %d blocks at epoch %d", info, len(chain), c.epoch)
+		}
+
+		c.must(errors.Join(session.Append(uint64(len(chain)), hashes), session.Wait(ctx), engine.Close()))
+		c.chains[node] = append(chain, hashes...)
+	}
+}
+
+// fetch verifies the blocks that hit at a node and returns their number.
+func (c *sessionCluster) fetch(node int, hashes []paging.BlockHash) (hits int) {
+	engine, ns := c.connect(node)
+	defer engine.Close()
+
+	for one := range slices.Chunk(hashes, 1) {
+		lease, err := engine.Fetch(c.t.Context(), client.FetchRequest{Namespace: ns, Hashes: one, Timeout: time.Minute})
+		c.must(err)
+		if page, hit := lease.Page(0, 0); hit {
+			if (workload.Content{}).Check(page.Bytes(), pageOf(ns, one[0])) >= 0 {
+				c.t.Fatal("wrong page")
+			}
+			c.must(page.Close())
+			hits++
+		}
+		c.must(lease.Release(c.t.Context()))
+	}
+	return hits
+}
+
+// checkOwners checks that every replica shows each session whole and on its own node.
+func (c *sessionCluster) checkOwners() {
+	for node := range c.Nodes {
+		a := c.admin(node)
+		var sessions []client.SessionInfo
+		testutil.EventuallyWithin(c.t, repairTimeout, "the list of sessions", func() bool {
+			var err error
+			sessions, _, err = a.Sessions(c.t.Context(), client.SessionFilter{})
+			return err == nil
+		})
+
+		var got, want []string
+		for _, s := range sessions {
+			got = append(got, fmt.Sprint(s.Session, " ", s.OwnerName, " ", s.Epoch, " ", s.Blocks))
+		}
+		for i, chain := range c.chains {
+			want = append(want, fmt.Sprint(harness.NodeName(i), " ", harness.NodeName(i), " ", c.epoch, " ", len(chain)))
+		}
+		if slices.Sort(got); !slices.Equal(got, want) {
+			c.t.Fatalf("%s shows %q, want %q", harness.NodeName(node), got, want)
+		}
+	}
+}

@@ -1,0 +1,150 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"os/user"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/server"
+)
+
+func newCluster(out *cli.Output) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "cluster",
+		Short: "Manage the cluster as a whole",
+		Args:  cli.NoArgs,
+		RunE:  cli.ShowHelp,
+	}
+	cmd.AddCommand(newClusterRecover(out))
+	return cmd
+}
+
+func newClusterRecover(out *cli.Output) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "recover",
+		Short: "Found a new cluster on one node after the quorum is permanently lost",
+		Long: `Make a stopped node the only voter of a new cluster. Use this only if most voters are
+permanently lost, and run it on one node only: the survivor whose --dry-run shows the highest
+term and log index.
+
+The node's whole Raft log is verified, backed up and kept. The cluster gets a new ID, so
+nodes of the old one cannot interfere, and every session moves to a new epoch. Changes that
+never reached this node, such as later session appends and purges, are lost.
+
+The data directory comes from --dir, KVTIER_DIR or the configuration file, as for serve.`,
+		Example: "  kvtier cluster recover --dir /var/lib/kvtier --dry-run\n  kvtier cluster recover --dir /var/lib/kvtier",
+		Args:    cli.NoArgs,
+	}
+
+	loadConfig := cli.ConfigFlags(cmd)
+	hideSettingsExcept(cmd, "config", "dir")
+	var o server.RecoverOptions
+	cmd.Flags().BoolVar(&o.DryRun, "dry-run", false, "verify the log and show what would be kept, but change nothing")
+	cmd.Flags().StringVar(&o.BackupDir, "backup-dir", "",
+		"write the backup under this `directory` (default: backup in the data directory)")
+
+	cmd.RunE = func(*cobra.Command, []string) error {
+		c, err := loadConfig()
+		if err != nil {
+			return err
+		}
+		if o.Dir = c.WithDefaults().Dir; o.Dir == "" {
+			return cli.Usagef("cluster recover needs the node's data directory; set --dir")
+		}
+
+		o.Requester = localUser()
+		result, err := server.RecoverCluster(o)
+		if err != nil {
+			return err
+		}
+		return printRecovery(out, result, o.DryRun)
+	}
+	return cmd
+}
+
+// hideSettingsExcept keeps the node's other settings out of a command's help. They are still
+// accepted, so that the command can be given the same arguments as serve.
+func hideSettingsExcept(cmd *cobra.Command, shown ...string) {
+	cmd.Flags().VisitAll(func(flag *pflag.Flag) { flag.Hidden = !slices.Contains(shown, flag.Name) })
+}
+
+// localUser names the caller for the audit log.
+func localUser() string {
+	if u, err := user.Current(); err == nil {
+		return "user " + u.Username
+	}
+	return fmt.Sprintf("uid %d", os.Geteuid())
+}
+
+// recoveryOutput is the JSON output of "cluster recover".
+type recoveryOutput struct {
+	DryRun       bool      `json:"dry_run"`
+	Node         string    `json:"node"`
+	OldCluster   string    `json:"old_cluster"`
+	NewCluster   string    `json:"new_cluster,omitempty"`
+	Backup       string    `json:"backup,omitempty"`
+	LastLogIndex uint64    `json:"last_log_index"`
+	LastLogTerm  uint64    `json:"last_log_term"`
+	LastChange   time.Time `json:"last_change"`
+	Sessions     int       `json:"sessions"`
+	SessionEpoch uint64    `json:"session_epoch"`
+	Claims       int64     `json:"claims"`
+	OtherNodes   []string  `json:"other_nodes"`
+	Warning      string    `json:"warning"`
+}
+
+func printRecovery(out *cli.Output, r *server.Recovery, dryRun bool) error {
+	found := recoveryOutput{
+		DryRun:       dryRun,
+		Node:         r.Node.String(),
+		OldCluster:   r.OldCluster,
+		NewCluster:   r.NewCluster,
+		Backup:       r.Backup,
+		LastLogIndex: r.LastIndex,
+		LastLogTerm:  r.LastTerm,
+		LastChange:   r.LastChange.UTC(),
+		Sessions:     r.Sessions,
+		SessionEpoch: r.Epoch,
+		Claims:       r.Claims,
+		OtherNodes:   []string{},
+		Warning: fmt.Sprintf("session appends, purges and other changes after log index %d may be lost, "+
+			"even if they were acknowledged", r.LastIndex),
+	}
+	for _, n := range r.Nodes {
+		if n.ID != r.Node {
+			found.OtherNodes = append(found.OtherNodes, cmp.Or(n.Name, n.ID.Short()))
+		}
+	}
+	if out.IsJSON() {
+		return out.JSON(&found)
+	}
+
+	rows := [][]string{
+		{"node", r.Node.Short()},
+		{"last log index", fmt.Sprintf("%d (term %d, %s)", r.LastIndex, r.LastTerm, found.LastChange.Format(time.RFC3339))},
+		{"sessions", fmt.Sprintf("%d, fenced at epoch %d", r.Sessions, r.Epoch)},
+		{"claims", fmt.Sprint(r.Claims)},
+		{"other nodes", cmp.Or(strings.Join(found.OtherNodes, ", "), "none")},
+		{"old cluster", r.OldCluster},
+	}
+	next := "Dry run: nothing was changed."
+	if !dryRun {
+		rows = append(rows, []string{"new cluster", r.NewCluster}, []string{"backup", r.Backup})
+		next = "Recovered. Start this node. Then stop each other node, remove cluster.json and directory/ from\n" +
+			"its data directory, and start it with --join set to this node's peer address."
+	}
+
+	if err := out.Table(nil, rows); err != nil {
+		return err
+	}
+	_, err := fmt.Fprintf(out.W, "\nWarning: %s.\n%s\n", found.Warning, next)
+	return err
+}

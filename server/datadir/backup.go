@@ -1,0 +1,51 @@
+package datadir
+
+import (
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/kvtier/kvtier/server/atomicfile"
+)
+
+// BackUpCluster durably copies ClusterFile and DirectoryDir into a new directory under parent, and
+// returns its path. An empty parent means BackupDir. No replica may be running.
+func (d *Dir) BackUpCluster(parent string) (path string, err error) {
+	if parent == "" {
+		parent = d.Path(BackupDir)
+	}
+	path = filepath.Join(parent, withTimestamp("recover"))
+	if err := d.copyCluster(path); err != nil {
+		_ = os.RemoveAll(path) // an incomplete backup must not look usable
+		return "", fmt.Errorf("back up to %s: %w", path, WithRemediation(parent, err))
+	}
+	return path, nil
+}
+
+func (d *Dir) copyCluster(to string) error {
+	record, err := ReadCluster(d.path)
+	if err != nil {
+		return err
+	}
+	if err := os.MkdirAll(to, 0o700); err != nil {
+		return err
+	}
+	if err := atomicfile.WriteJSON(filepath.Join(to, ClusterFile), record); err != nil {
+		return err
+	}
+	if err := os.CopyFS(filepath.Join(to, DirectoryDir), os.DirFS(d.Path(DirectoryDir))); err != nil {
+		return err
+	}
+
+	err = filepath.WalkDir(to, func(path string, _ fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		return atomicfile.Sync(path)
+	})
+	if err != nil {
+		return err
+	}
+	return atomicfile.Sync(filepath.Dir(to))
+}

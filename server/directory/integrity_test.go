@@ -1,0 +1,485 @@
+package directory
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hashicorp/raft"
+	walfs "github.com/hashicorp/raft-wal/fs"
+	"github.com/hashicorp/raft-wal/types"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/directory/statetest"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// readFiles returns the contents of every file under dir.
+func readFiles(t *testing.T, dir string) map[string]string {
+	t.Helper()
+	files := map[string]string{}
+	must(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
+		if err != nil || entry.IsDir() {
+			return err
+		}
+		b, err := os.ReadFile(path)
+		files[path] = string(b)
+		return err
+	}))
+	return files
+}
+
+// writeSmallStores creates stores with a vote, a snapshot, a sealed segment and a tail.
+func writeSmallStores(t *testing.T, dir string) {
+	t.Helper()
+	must(t, createStores(dir))
+	meta, err := readManifest(dir)
+	must(t, err)
+	first := types.SegmentInfo{BaseIndex: 1, MinIndex: 1, Codec: 1, SizeLimit: 256, CreateTime: time.Now()}
+	must(t, meta.CommitState(types.PersistentState{NextSegmentID: 1, Segments: []types.SegmentInfo{first}}))
+
+	st, err := openStores(dir)
+	must(t, err)
+	must(t, st.Stable.SetUint64([]byte("CurrentTerm"), 7))
+	for index := uint64(1); index <= 7; index++ {
+		must(t, st.Log.StoreLog(&raft.Log{Index: index, Term: 7, Data: []byte("default/s")}))
+	}
+
+	_, transport := raft.NewInmemTransport("")
+	sink, err := st.Snapshots.Create(1, 2, 7, replicaID{statetest.NodeID(1), 1}.asOnlyVoter(), 1, transport)
+	must(t, err)
+	_, err = sink.Write([]byte("the state"))
+	must(t, errors.Join(err, sink.Close(), st.Log.DeleteRange(1, 1), st.Close()))
+
+	// Drop the tail's preallocated space.
+	for path, contents := range readFiles(t, filepath.Join(dir, logDir)) {
+		if len(contents) > 1<<20 {
+			must(t, os.Truncate(path, int64(len(strings.TrimRight(contents[:4096], "\x00"))+16)))
+		}
+	}
+}
+
+// describeStores returns everything that Raft would read from the stores.
+func describeStores(dir string) (_ string, err error) {
+	st, err := openReadOnly(walfs.New(), dir)
+	if err != nil {
+		return "", err
+	}
+	defer func() { err = errors.Join(err, st.Close()) }()
+
+	term, _ := st.Stable.GetUint64([]byte("CurrentTerm"))
+	first, _ := st.Log.FirstIndex()
+	last, _ := st.Log.LastIndex()
+	out := fmt.Sprintln(term)
+	for index := first; index <= last; index++ {
+		var entry raft.Log
+		err = errors.Join(err, st.Log.GetLog(index, &entry))
+		out += fmt.Sprintln(entry)
+	}
+
+	snapshots, _ := st.Snapshots.List()
+	for _, listed := range snapshots {
+		meta, r, err := st.Snapshots.Open(listed.ID)
+		if err != nil {
+			return "", err
+		}
+		contents, _ := io.ReadAll(r)
+		out += fmt.Sprintln(*meta, contents, r.Close())
+	}
+	return out, err
+}
+
+// Whichever byte is flipped, wherever a file is cut and whichever is deleted, the stores either
+// report damage or return exactly what was written.
+func TestDamagedStoresAreNeverBelieved(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	writeSmallStores(t, dir)
+	want, err := describeStores(dir)
+	must(t, err)
+
+	files := readFiles(t, dir)
+	if len(files) != 6 {
+		t.Fatalf("got %v, want a manifest, an end mark, two segments and a snapshot", slices.Collect(maps.Keys(files)))
+	}
+	for path, intact := range files {
+		check := func(what string, mustDetect bool) {
+			got, err := describeStores(dir)
+			if !isDamage(err) && (mustDetect || err != nil || got != want) {
+				t.Fatalf("%s, %s: %v\n%s", path, what, err, got)
+			}
+		}
+
+		for at := range len(intact) {
+			flipped := []byte(intact)
+			flipped[at] ^= 1 << (at % 8)
+			must(t, os.WriteFile(path, flipped, 0o600))
+			check(fmt.Sprint("flip in byte ", at), false)
+
+			if at%8 == 0 {
+				must(t, os.WriteFile(path, []byte(intact[:at]), 0o600))
+				check(fmt.Sprint("cut at ", at), at == 0)
+			}
+		}
+
+		// Opening for writing must leave the evidence alone.
+		must(t, os.Remove(path))
+		check("deleted", true)
+		before := readFiles(t, dir)
+		if st, err := openStores(dir); err == nil {
+			must(t, st.Close()) // a snapshot's contents are verified later
+		} else if !maps.Equal(before, readFiles(t, dir)) {
+			t.Errorf("opening without %s changed the files", path)
+		}
+		must(t, os.WriteFile(path, []byte(intact), 0o600))
+	}
+}
+
+// newClusterOnDisk returns n replicas with real files, whose logs contain the node name "needle".
+func newClusterOnDisk(t *testing.T, n int) *network {
+	t.Helper()
+	w := newClusterIn(t, n, t.TempDir())
+	w.voters(t, 1+2*(n/3))
+	w.propose(t, statetest.NodeID(1), statetest.Join(statetest.NodeID(50), 1, "needle"), 5*time.Second)
+	w.agree(t, 10*time.Second)
+	return w
+}
+
+// flipInLog flips a bit of the name "needle" in a replica's log, and returns a function that reports
+// whether the damaged segment exists under a directory.
+func (w *network) flipInLog(t *testing.T, id placement.NodeID) (existsUnder func(pattern string) bool) {
+	t.Helper()
+	head := func(path string) []byte {
+		f, err := os.Open(path)
+		must(t, err)
+		defer f.Close()
+		b, err := io.ReadAll(io.LimitReader(f, 64<<10))
+		must(t, err)
+		return b
+	}
+
+	segments, _ := filepath.Glob(filepath.Join(w.dirOf(id), logDir, "*.wal"))
+	f, err := os.OpenFile(segments[0], os.O_WRONLY, 0)
+	must(t, err)
+	_, err = f.WriteAt([]byte("o"), int64(bytes.Index(head(segments[0]), []byte("needle"))))
+	must(t, errors.Join(err, f.Close()))
+
+	return func(pattern string) bool {
+		found, _ := filepath.Glob(filepath.Join(w.dirOf(id), "..", pattern, logDir, "*.wal"))
+		return len(found) > 0 && bytes.Contains(head(found[0]), []byte("oeedle"))
+	}
+}
+
+// awaitReplaced waits until a node's new replica has taken over the vote of its old one.
+func (w *network) awaitReplaced(t *testing.T, old replicaID) {
+	t.Helper()
+	d := w.node(old.node)
+	testutil.EventuallyWithin(t, time.Minute, "a new replica that votes", func() bool {
+		s := d.Status()
+		return d.current.Load().id != old && !s.Rebuilding && s.Voter && s.Replicas == 3
+	})
+
+	// The log shows how it joined.
+	r := d.current.Load()
+	var suffrages []raft.ServerSuffrage
+	for index := range r.raft.LastIndex() {
+		var entry raft.Log
+		must(t, r.stores.Log.GetLog(index+1, &entry))
+		if entry.Type != raft.LogConfiguration {
+			continue
+		}
+		for _, s := range raft.DecodeConfiguration(entry.Data).Servers {
+			if s.ID == r.id.raftID() {
+				suffrages = append(suffrages, s.Suffrage)
+			}
+		}
+	}
+	if suffrages[0] != raft.Nonvoter {
+		t.Errorf("the new replica was %v", suffrages)
+	}
+	w.voters(t, 3)
+	w.agree(t, 10*time.Second)
+}
+
+// diverge changes a replica's state behind Raft's back, as a memory error would.
+func (w *network) diverge(t *testing.T, id placement.NodeID, name string) {
+	t.Helper()
+	f := w.node(id).current.Load().fsm
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	changed := editSnapshot(f.mu.state, func(*kvtierv1.SnapshotHeader) {})
+	state, err := dirstate.Restore(bytes.NewReader(changed), DefaultMaxClaims)
+	must(t, err)
+	_, err = state.Apply(statetest.Join(statetest.NodeID(50), 1, name))
+	must(t, err)
+
+	// Undo the count of commands, so that only the name differs.
+	changed = editSnapshot(state, func(h *kvtierv1.SnapshotHeader) { h.Applied-- })
+	f.mu.state, err = dirstate.Restore(bytes.NewReader(changed), DefaultMaxClaims)
+	must(t, err)
+}
+
+func TestDamagedReplicaIsRebuilt(t *testing.T) {
+	t.Parallel()
+	faults := map[string]func(*testing.T, *network, placement.NodeID) (check func() bool){
+		"flipped bit": func(t *testing.T, w *network, id placement.NodeID) func() bool {
+			w.kill(t, id)
+			existsUnder := w.flipInLog(t, id)
+			w.start(t, id, true)
+			return func() bool { return existsUnder("quarantine/*") && w.node(id).Status().Rebuilds == 1 }
+		},
+		"flipped bit while running": func(t *testing.T, w *network, id placement.NodeID) func() bool {
+			existsUnder := w.flipInLog(t, id)
+			r := w.node(id).current.Load()
+			for index := range r.raft.LastIndex() { // as if a follower needed the old entries
+				must(t, monitoredLog{r.stores.Log, r.disk}.GetLog(index+1, &raft.Log{}))
+			}
+			return func() bool { return existsUnder("quarantine/*") }
+		},
+		"diverged state": func(t *testing.T, w *network, id placement.NodeID) func() bool {
+			w.diverge(t, id, "other")
+			return func() bool {
+				kept, _ := filepath.Glob(filepath.Join(w.dirOf(id), "../quarantine/*"))
+				return len(kept) == 1 && w.node(id).Status().Rebuilds == 1
+			}
+		},
+		"deleted replica": func(t *testing.T, w *network, id placement.NodeID) func() bool {
+			w.kill(t, id)
+			must(t, os.RemoveAll(w.dirOf(id)))
+			w.start(t, id, false)
+			return func() bool { return true }
+		},
+	}
+
+	for name, inject := range faults {
+		for _, role := range []string{"leader", "follower"} {
+			t.Run(name+"/"+role, func(t *testing.T) {
+				t.Parallel()
+				synctest.Test(t, func(t *testing.T) {
+					w := newClusterOnDisk(t, 3)
+					id := w.leader(t, 5*time.Second)
+					if role == "follower" {
+						id = w.upOther(id).cfg.ID
+					}
+
+					old := w.node(id).current.Load().id
+					check := inject(t, w, id)
+					w.awaitReplaced(t, old)
+					if !check() {
+						t.Errorf("the damaged files were not kept, or the rebuild not counted: %+v", w.node(id).Status())
+					}
+
+					// The healthy replicas stay as they are, also in later comparisons.
+					time.Sleep(3 * minDigestInterval)
+					for _, n := range w.upNodes() {
+						if s := n.dir.Status(); s.Dispute != "" || s.Rebuilding || (n.id != id && s.Rebuilds > 0) {
+							t.Errorf("node %s: %+v", n.id.Short(), s)
+						}
+					}
+					if got := w.node(id).nodeName(statetest.NodeID(50)); got != "needle" {
+						t.Errorf("the rebuilt replica has the name %q", got)
+					}
+				})
+			})
+		}
+	}
+}
+
+// A damaged replica resets nothing until a majority exists without it.
+func TestDamagedReplicaWaitsForAMajority(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newClusterOnDisk(t, 3)
+		damaged, stopped := statetest.NodeID(2), statetest.NodeID(3)
+		old := w.node(damaged).current.Load().id
+		w.kill(t, damaged)
+		w.kill(t, stopped)
+		existsUnder := w.flipInLog(t, damaged)
+		w.start(t, damaged, false)
+
+		time.Sleep(time.Minute)
+		d := w.node(damaged)
+		if reason := d.Stalled(); !d.Rebuilding() || !strings.Contains(reason, "kvtier cluster recover") ||
+			!strings.Contains(reason, "corrupt") {
+			t.Errorf("Stalled() = %q", reason)
+		}
+		if !existsUnder("directory") || existsUnder("quarantine/*") {
+			t.Error("the replica was reset")
+		}
+		if _, err := PlanRecovery(w.dirOf(damaged), damaged); !errors.Is(err, paging.ErrCorrupt) {
+			t.Errorf("recovery from the damaged replica: %v", err)
+		}
+
+		w.start(t, stopped, false)
+		w.awaitReplaced(t, old)
+	})
+}
+
+// A replica that has lost its log must not vote as its predecessor. It could elect a node that
+// lacks a committed entry.
+func TestEmptyReplicaCannotElectAStaleLeader(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newClusterOnDisk(t, 3)
+		leader, wiped, stale := statetest.NodeID(1), statetest.NodeID(2), statetest.NodeID(3)
+		w.kill(t, stale)
+		w.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "acknowledged"), 5*time.Second)
+		w.kill(t, leader)
+		w.kill(t, wiped)
+		must(t, os.RemoveAll(w.dirOf(wiped)))
+
+		w.start(t, wiped, false)
+		w.start(t, stale, false)
+		time.Sleep(10 * time.Second)
+		if _, elected := w.node(stale).Leader(); elected {
+			t.Fatal("a leader was elected without the committed entry")
+		}
+
+		w.start(t, leader, false)
+		testutil.EventuallyWithin(t, 20*time.Second, "the entry on the new replica",
+			func() bool { return w.node(wiped).nodeName(statetest.NodeID(51)) == "acknowledged" })
+	})
+}
+
+func TestDisagreementWithoutAMajorityResetsNothing(t *testing.T) {
+	t.Parallel()
+	for _, nodes := range []int{2, 3} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newClusterOnDisk(t, nodes)
+			for i := 2; i <= nodes; i++ {
+				w.diverge(t, statetest.NodeID(i), fmt.Sprint("version", i))
+			}
+
+			time.Sleep(4 * minDigestInterval)
+			for _, n := range w.upNodes() {
+				if s := n.dir.Status(); s.Rebuilding || s.Rebuilds > 0 {
+					t.Errorf("node %s of %d was reset", n.id.Short(), nodes)
+				}
+			}
+			if dispute := w.node(statetest.NodeID(2)).Status().Dispute; !strings.Contains(dispute, "cluster recover") {
+				t.Errorf("%d nodes: the dispute is %q", nodes, dispute)
+			}
+		})
+	}
+}
+
+func TestOnlyComparableDigestsAreJudged(t *testing.T) {
+	digest := func(index uint64, version uint32, hash string) []*kvtierv1.StateDigest {
+		return []*kvtierv1.StateDigest{{Index: index, Version: version, Hash: []byte(hash)}}
+	}
+	own := digest(10, 1, "a")
+	for name, c := range map[string]struct {
+		second, third []*kvtierv1.StateDigest
+		want          verdict
+	}{
+		"one agrees":      {digest(10, 1, "a"), digest(10, 1, "b"), agreed},
+		"both differ":     {digest(10, 1, "b"), digest(10, 1, "b"), outvoted},
+		"one is silent":   {digest(10, 1, "b"), nil, disputed},
+		"another index":   {digest(11, 1, "b"), digest(11, 1, "b"), undecided},
+		"another version": {digest(10, 2, "b"), digest(10, 2, "b"), undecided},
+	} {
+		byVoter := map[placement.NodeID][]*kvtierv1.StateDigest{{1}: own, {2}: c.second, {3}: c.third}
+		if got := judgeDigests(own, byVoter, 3); got.verdict != c.want {
+			t.Errorf("%s: verdict %d, want %d", name, got.verdict, c.want)
+		}
+	}
+}
+
+// A snapshot has everything committed before the call, or is not written at all.
+func TestSaveSnapshotOmitsNothing(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newCluster(t, 3)
+		w.voters(t, 3)
+		leader, follower := statetest.NodeID(1), statetest.NodeID(3)
+		refused := func(when, want string) {
+			t.Helper()
+			var saved bytes.Buffer
+			err := w.node(follower).SaveSnapshot(context.Background(), &saved)
+			if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), want) || saved.Len() > 0 {
+				t.Errorf("%s: wrote %d bytes: %v", when, saved.Len(), err)
+			}
+		}
+
+		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "just now"), 5*time.Second)
+		var saved bytes.Buffer
+		must(t, w.node(follower).SaveSnapshot(t.Context(), &saved))
+		if summary, err := dirstate.InspectSnapshot(&saved); err != nil || len(summary.Nodes) != 1 {
+			t.Errorf("a follower saved %+v, %v", summary, err)
+		}
+
+		w.setMute(follower, true)
+		refused("behind the leader", "would omit")
+		w.setMute(follower, false)
+
+		w.kill(t, leader)
+		w.kill(t, statetest.NodeID(2))
+		refused("without a quorum", "kvtier cluster recover")
+		w.kill(t, follower)
+		w.start(t, follower, false)
+		refused("after a restart", "kvtier cluster recover")
+	})
+}
+
+// Recovery keeps the snapshot and the log after it. Its dry run changes nothing.
+func TestRecoverKeepsTheWholeLog(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newClusterOnDisk(t, 3)
+		survivor := statetest.NodeID(3)
+		must(t, w.node(survivor).current.Load().raft.Snapshot().Error())
+		w.propose(t, survivor, statetest.Join(statetest.NodeID(51), 1, "after the snapshot"), 5*time.Second)
+		w.agree(t, 5*time.Second)
+		for _, n := range w.upNodes() {
+			w.kill(t, n.id)
+		}
+
+		dir := w.dirOf(survivor)
+		before := readFiles(t, dir)
+		plan, err := PlanRecovery(dir, survivor)
+		must(t, err)
+		if want := w.node(survivor).current.Load().raft.LastIndex(); plan.LastIndex != want || len(plan.Nodes) != 2 {
+			t.Errorf("planned %+v, want index %d and 2 nodes", plan, want)
+		}
+		if !maps.Equal(before, readFiles(t, dir)) {
+			t.Error("the dry run changed the files")
+		}
+
+		// Repeating it, as after a crash, is harmless.
+		for range 2 {
+			time.Sleep(time.Second) // snapshots are named after the time
+			if done, err := Recover(dir, survivor, "test"); err != nil || done.LastIndex != plan.LastIndex {
+				t.Fatalf("recovered %+v, %v", done, err)
+			}
+		}
+
+		w.start(t, survivor, false)
+		w.propose(t, survivor, statetest.Join(statetest.NodeID(52), 1, "alone"), 5*time.Second)
+		w.node(survivor).Read(func(s *dirstate.State) {
+			if len(s.Nodes()) != 3 || s.ClosedEpoch() <= plan.Epoch {
+				t.Errorf("%d nodes, closed epoch %d", len(s.Nodes()), s.ClosedEpoch())
+			}
+		})
+	})
+}

@@ -1,0 +1,132 @@
+package directory
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// resetInterval is how often a damaged replica looks for a healthy majority.
+const resetInterval = 500 * time.Millisecond
+
+// damage tracks the repair of a replica that failed a checksum or was outvoted. It is immutable.
+//
+//  1. The replica isolates itself, and its files stay in place.
+//  2. Once a leader has committed an entry without it, the files are quarantined and an empty
+//     replica starts. The leader adds that like any new replica, as a non-voter (see replicaID).
+//  3. Reads switch to the new replica when it has applied that entry.
+type damage struct {
+	cause    string
+	obstacle string    // why the replica has not been reset, once that was tried
+	tried    time.Time // when it was tried last
+	target   uint64    // the entry of step 2, or 0 before
+}
+
+// String describes the damage for operators.
+func (m *damage) String() string {
+	if m.obstacle == "" {
+		return "this replica is damaged and will be rebuilt: " + m.cause
+	}
+	return fmt.Sprintf("this replica is damaged (%s) and was not reset: %s", m.cause, m.obstacle)
+}
+
+// repairedAt reports whether a new replica that has applied index has caught up.
+func (m *damage) repairedAt(index uint64) bool { return m.target != 0 && index >= m.target }
+
+// Rebuilding reports whether the replica was found damaged and its replacement has not caught up
+// yet. Read then shows an empty, stale or wrong state, which is good enough only for hints.
+func (d *Directory) Rebuilding() bool { return d.damage.Load() != nil }
+
+// awaitsReset reports whether the current Raft instance is damaged, or stands in for one that is.
+func (d *Directory) awaitsReset() bool {
+	damage := d.damage.Load()
+	return damage != nil && damage.target == 0
+}
+
+// markDamaged takes the replica out of the cluster until it is rebuilt.
+func (d *Directory) markDamaged(cause error) {
+	d.damage.Store(&damage{cause: strings.ReplaceAll(cause.Error(), "\n", "; ")})
+	d.dispute.Store(nil)
+	if r := d.current.Load(); r != nil { // nil during Open
+		r.transport.isolated.Store(true)
+	}
+	d.log.Error("directory replica is damaged; the local cache keeps serving", "cause", cause)
+}
+
+// resetDamaged replaces a damaged replica with an empty one, if the cluster can refill it.
+func (d *Directory) resetDamaged(old *replica) {
+	next := *d.damage.Load()
+	if time.Since(next.tried) < resetInterval {
+		return
+	}
+
+	target, kept, err := d.quarantineIfSafe(old)
+	if err != nil {
+		// Gossip and the election need a moment after a start, so the first failure is no news.
+		if !next.tried.IsZero() && next.obstacle != err.Error() && d.ctx.Err() == nil {
+			next.obstacle = err.Error()
+			d.log.Error("damaged directory replica was not reset", "reason", err)
+		}
+		next.tried = time.Now()
+		d.damage.Store(&next)
+		return
+	}
+
+	d.log.Warn("rebuilding the directory replica from the leader", "damaged_files", kept)
+	reason := "this replica is being rebuilt"
+	d.stalled.Store(&reason) // if restart fails, the watchdog retries it
+	next.target = target
+	d.damage.Store(&next)
+	d.clock.reset()
+	d.restart(old)
+}
+
+var errNoHealthyMajority = errors.New("no healthy majority is reachable; start the other voters or, if they " +
+	"are lost or damaged too, " + RecoveryAdvice + "; if no replica is intact, restore a saved snapshot")
+
+// quarantineIfSafe closes a damaged replica and moves its files aside, provided that a healthy
+// majority exists without it. It returns that majority's commit index and the files' new path.
+func (d *Directory) quarantineIfSafe(old *replica) (target uint64, kept string, err error) {
+	everyNode := func(placement.NodeID) bool { return true }
+	for _, status := range d.pollReplicas(everyNode, true, d.cfg.StallTimeout) {
+		if !status.GetDisputed() {
+			target = max(target, status.GetConfirmedIndex())
+		}
+	}
+	if target == 0 {
+		return 0, "", errNoHealthyMajority
+	}
+
+	if err := old.close(d.cfg.StallTimeout / 2); err != nil {
+		d.log.Warn("failed to close the damaged directory replica", "err", err)
+	}
+	kept, err = d.cfg.Quarantine(d.cfg.Dir)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return 0, "", fmt.Errorf("stop the node, move %s elsewhere and start it again: %w", d.cfg.Dir, err)
+	}
+	return target, kept, nil
+}
+
+// finishRebuild ends a rebuild once reads have switched to r.
+func (d *Directory) finishRebuild(r *replica) {
+	damage := d.damage.Load()
+	caughtUp := damage != nil && !r.closed && damage.repairedAt(r.fsm.reached.Load()) && d.readableFSM() == r.fsm
+	if !caughtUp || !d.damage.CompareAndSwap(damage, nil) {
+		return
+	}
+
+	d.rebuilds.Add(1)
+	d.log.Info("directory replica was rebuilt", "raft_id", r.id.String())
+	d.loops.Go(func() {
+		ctx, cancel := context.WithTimeout(d.ctx, defaultProposeTimeout)
+		defer cancel()
+		if err := d.Audit(ctx, "cluster", "replica rebuilt", d.nodeName(d.cfg.ID), damage.cause); err != nil {
+			d.log.Warn("failed to record the rebuild in the audit log", "err", err)
+		}
+	})
+}

@@ -1,0 +1,108 @@
+package server
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"syscall"
+
+	"github.com/google/uuid"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// RecoverOptions configures RecoverCluster.
+type RecoverOptions struct {
+	Dir       string // the survivor's data directory
+	BackupDir string // receives the backup; the default is inside Dir
+	Requester string // recorded in the audit log
+	DryRun    bool   // verify and report, but change nothing
+}
+
+// Recovery is the result of RecoverCluster.
+type Recovery struct {
+	*directory.Recovery
+	Node       placement.NodeID
+	OldCluster string
+	NewCluster string // empty in a dry run
+	Backup     string // path of the backup; empty in a dry run
+}
+
+// RecoverCluster turns a stopped node into the only voter of a new cluster, which has everything in
+// that node's Raft log. Use it only if the quorum is permanently lost.
+//
+// It changes nothing if it returns paging.ErrUnavailable because the node is running,
+// paging.ErrNotFound because there is no replica, or paging.ErrCorrupt because that is damaged.
+func RecoverCluster(o RecoverOptions) (*Recovery, error) {
+	// Check first, because Open would create the directory.
+	record, err := datadir.ReadCluster(o.Dir)
+	if err != nil {
+		return nil, err
+	}
+	if record == nil {
+		return nil, fmt.Errorf("%s is not the data directory of a cluster member; check --dir: %w",
+			o.Dir, paging.ErrNotFound)
+	}
+
+	dir, err := datadir.Open(o.Dir)
+	if errors.Is(err, paging.ErrUnavailable) {
+		return nil, fmt.Errorf("the node must be stopped first: %w", err)
+	} else if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+
+	identity, err := dir.Identity()
+	if err != nil {
+		return nil, err
+	}
+
+	result := &Recovery{Node: identity.Node, OldCluster: record.Cluster}
+	replica := dir.Path(datadir.DirectoryDir)
+	if result.Recovery, err = directory.PlanRecovery(replica, identity.Node); err != nil {
+		return nil, fmt.Errorf("cannot recover from %s, and nothing was changed; use another node or, if no "+
+			"replica is intact, restore a saved snapshot (see docs/guides/cluster.md): %w", replica, err)
+	}
+	if o.DryRun {
+		return result, nil
+	}
+
+	if err := checkOwnership(o.Dir); err != nil {
+		return nil, err
+	}
+	if result.Backup, err = dir.BackUpCluster(o.BackupDir); err != nil {
+		return nil, fmt.Errorf("nothing was changed: %w", err)
+	}
+
+	// Change the cluster ID first. After a crash in between, the node is merely alone. In the other
+	// order, it would lead the old cluster with a forked log.
+	dir.RepairRecords(slog.New(slog.DiscardHandler))
+	result.NewCluster = uuid.NewString()
+	if err = dir.WriteCluster(result.NewCluster, nil); err == nil {
+		result.Recovery, err = directory.Recover(replica, identity.Node, o.Requester)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("recovery is incomplete; run it again, or restore the backup in %s: %w",
+			result.Backup, datadir.WithRemediation(o.Dir, err))
+	}
+	return result, nil
+}
+
+// checkOwnership refuses to write files that the node could not read afterwards, as would happen
+// under sudo.
+func checkOwnership(dir string) error {
+	info, err := os.Stat(filepath.Join(dir, datadir.DirectoryDir))
+	if err != nil {
+		return err
+	}
+	if owner := int(info.Sys().(*syscall.Stat_t).Uid); owner != os.Geteuid() {
+		return fmt.Errorf("the node's files belong to user %d; run this command as that user (sudo -u '#%d'): %w",
+			owner, owner, paging.ErrDenied)
+	}
+	return nil
+}

@@ -1,0 +1,148 @@
+package sessions
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// Damage to any file leaves a store that works and returns no wrong hash.
+func TestDamagedStoreIsReplaced(t *testing.T) {
+	t.Parallel()
+	if os.Getenv(childEnv) == "" { // Pebble leaks goroutines if it finds damage while it opens
+		inChild(t)
+		return
+	}
+
+	const sessions, blocks = 20, 200
+	name := func(i int) string { return fmt.Sprintf("t/s%02d", i) }
+	check := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	// Reopening moves the first half into a table. The second stays in the log.
+	original := filepath.Join(t.TempDir(), "sessions")
+	for half := range 2 {
+		s, err := OpenStore(original, nil, nil)
+		check(err)
+		for i := half; i < sessions; i += 2 {
+			check(s.Put(name(i), 1, 0, testHashes(byte(i), 0, blocks)))
+		}
+		check(s.Close())
+	}
+
+	files, err := os.ReadDir(original)
+	check(err)
+	for _, file := range files {
+		intact, err := os.ReadFile(filepath.Join(original, file.Name()))
+		check(err)
+		versions := map[string][]byte{"deleted": nil}
+		if len(intact) > 0 {
+			versions["cut"] = intact[:len(intact)/2]
+			for _, at := range []int{1, len(intact) / 2, len(intact) - 2} {
+				flipped := slices.Clone(intact)
+				flipped[at] ^= 0x10
+				versions[fmt.Sprint("flipped at ", at)] = flipped
+			}
+		}
+
+		for fault, contents := range versions {
+			dir := filepath.Join(t.TempDir(), "sessions")
+			check(os.CopyFS(dir, os.DirFS(original)))
+			check(os.Remove(filepath.Join(dir, file.Name())))
+			if contents != nil {
+				check(os.WriteFile(filepath.Join(dir, file.Name()), contents, 0o600))
+			}
+
+			s, err := OpenStore(dir, nil, nil)
+			if err != nil {
+				t.Errorf("%s %s: %v", file.Name(), fault, err)
+				continue
+			}
+			kept := 0
+			for i := range sessions {
+				got, err := s.Hashes(name(i), 1)
+				if err != nil || !slices.Equal(got, testHashes(byte(i), 0, len(got))) {
+					t.Errorf("%s %s: session %d: %d hashes, %v", file.Name(), fault, i, len(got), err)
+				}
+				kept += len(got) / blocks
+			}
+
+			// One bad block must not cost the sessions in other blocks, which may have no backup.
+			oneBlock := strings.HasSuffix(file.Name(), ".sst") && strings.HasSuffix(fault, fmt.Sprint(" ", len(intact)/2))
+			quarantined, _ := filepath.Glob(filepath.Join(dir, "../quarantine/*", file.Name()))
+			if oneBlock && (kept < sessions*2/3 || len(quarantined) != 1) {
+				t.Errorf("%s %s: kept %d sessions, quarantined %v", file.Name(), fault, kept, quarantined)
+			}
+			check(s.Put("t/new", 1, 0, testHashes(1, 0, 1)))
+			check(s.Close())
+		}
+	}
+}
+
+// stored reports whether a node's own store has a session's whole chain.
+func (m *testNode) stored(session string, want []paging.BlockHash) bool {
+	hashes, err := m.store.Hashes("t/"+session, m.svc.records.get("t/"+session).GetEpoch())
+	return err == nil && slices.Equal(hashes, want)
+}
+
+// The owner and the backup each restore a lost store from the other, without waiting for the
+// session to be used. So they can lose their stores in turn.
+func TestLostStoresAreRestoredInTurn(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		owner, backup := tc.Nodes[0], tc.Nodes[1]
+		owner.mustOpen("s", nil)
+		owner.grow("s", 1, 0, 100)
+
+		for _, m := range []*testNode{backup, owner, backup} {
+			m.Crash()
+			m.wipeStore()
+			m.Start()
+			tc.Eventually(20*time.Second, "the restored hashes",
+				func() bool { return m.stored("s", chain(1, 0, 100)) && len(m.svc.Problems()) == 0 })
+		}
+
+		// An append fills a store that was emptied under a cached session.
+		owner.grow("s", 1, 100, 1)
+		if err := owner.store.Drop("t/s", 1<<62); err != nil {
+			t.Fatal(err)
+		}
+		owner.grow("s", 1, 101, 1)
+		if !owner.stored("s", chain(1, 0, 102)) {
+			t.Error("the append did not restore the earlier hashes")
+		}
+	})
+}
+
+// Hashes that cannot be restored are reported until their other copy returns.
+func TestMissingHashesAreReported(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		owner, backup := tc.Nodes[0], tc.Nodes[1]
+		owner.mustOpen("s", nil)
+		owner.grow("s", 1, 0, 100)
+		backup.Crash()
+		owner.Crash()
+		owner.wipeStore()
+		owner.Start()
+
+		time.Sleep(time.Minute)
+		if problems := owner.svc.Problems(); len(problems) != 1 || !strings.Contains(problems[0], "of 1 session") {
+			t.Errorf("problems: %q", problems)
+		}
+
+		backup.Start()
+		tc.Eventually(2*time.Minute, "the restored hashes",
+			func() bool { return owner.stored("s", chain(1, 0, 100)) && len(owner.svc.Problems()) == 0 })
+	})
+}

@@ -1,0 +1,146 @@
+package sessions
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"strings"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/tier/pebbledb"
+)
+
+// salvageBatchBytes limits the memory for copying chunks out of a damaged database.
+const salvageBatchBytes = 1 << 20
+
+// use runs op on the database. If op finds it damaged, use replaces it and runs op again.
+func (s *Store) use(op func(*pebbledb.DB) error) error {
+	db, err := s.tryUse(op)
+	if err == nil || db == nil || !errors.Is(pebbledb.ClassifyError(err), paging.ErrCorrupt) {
+		return err
+	}
+	s.replace(db, err)
+	_, err = s.tryUse(op)
+	return err
+}
+
+// tryUse runs op and returns the database that it ran on, or nil if there is none.
+func (s *Store) tryUse(op func(*pebbledb.DB) error) (*pebbledb.DB, error) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if s.db == nil {
+		return nil, s.unusable
+	}
+	return s.db, op(s.db)
+}
+
+// check replaces the database if a compaction has found it damaged, and retries a replacement that
+// failed. It returns why the store is unusable, if it is.
+func (s *Store) check() error {
+	db, err := s.tryUse(func(db *pebbledb.DB) error {
+		if db.Counts.Corrupt.Load() > 0 {
+			return fmt.Errorf("a table fails its checksum: %w", paging.ErrCorrupt)
+		}
+		return db.Failed()
+	})
+	if db != nil && !errors.Is(err, paging.ErrCorrupt) {
+		return err
+	}
+
+	s.replace(db, err)
+	_, err = s.tryUse((*pebbledb.DB).Failed)
+	return err
+}
+
+// replace swaps a damaged database for a new one, unless another caller already has. A nil damaged
+// repeats an attempt that failed.
+func (s *Store) replace(damaged *pebbledb.DB, cause error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.db != damaged || errors.Is(s.unusable, paging.ErrClosed) {
+		return
+	}
+
+	if damaged != nil {
+		_ = damaged.Close(closeTimeout) // on failure it is fenced off from its files
+		s.damage = cause
+	}
+	s.db, s.unusable = s.openLocked()
+}
+
+// openLocked opens the database. A damaged one is quarantined and replaced by one that holds what
+// could still be read. The rest is restored from other nodes; see hashRepairer.
+func (s *Store) openLocked() (*pebbledb.DB, error) {
+	if s.damage == nil {
+		// Without its manifest, Pebble would take the database for a new one.
+		cfg := s.cfg
+		names, _ := cfg.FS.List(cfg.Dir)
+		cfg.MustExist = slices.ContainsFunc(names, func(name string) bool { return strings.HasSuffix(name, ".sst") })
+
+		db, err := pebbledb.Open(nil, cfg)
+		if !errors.Is(err, paging.ErrCorrupt) && !errors.Is(err, paging.ErrNotFound) {
+			return db, err
+		}
+		s.damage = err
+	}
+
+	kept, err := datadir.Quarantine(s.cfg.Dir)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("it is damaged (%w); stop the node and move %s elsewhere: %w", s.damage, s.cfg.Dir, err)
+	}
+	s.cfg.Log.Error("session store is damaged; rebuilding it from other nodes", "cause", s.damage, "damaged_files", kept)
+	s.damage = nil
+	s.resets.Add(1)
+
+	db, err := pebbledb.Open(nil, s.cfg)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.salvage(kept, db); err != nil {
+		s.cfg.Log.Warn("could not salvage the damaged session store", "err", err)
+	}
+	return db, nil
+}
+
+// salvage copies the chunks before the first unreadable block of a database, and those after the
+// last. They may be the only copy, and are verified before use like any other.
+func (s *Store) salvage(from string, to *pebbledb.DB) error {
+	damaged, err := pebbledb.Open(nil, pebbledb.Config{FS: s.cfg.FS, Dir: from, MustExist: true, ReadOnly: true})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = damaged.Close(closeTimeout) }() // nothing was written
+
+	return to.Do(nil, func(db *pebble.DB) error {
+		return errors.Join(
+			copyReadable(damaged.Pebble(), db, (*pebble.Iterator).First, (*pebble.Iterator).Next),
+			copyReadable(damaged.Pebble(), db, (*pebble.Iterator).Last, (*pebble.Iterator).Prev))
+	})
+}
+
+// copyReadable copies entries in one direction until a read fails.
+func copyReadable(from, to *pebble.DB, start, advance func(*pebble.Iterator) bool) error {
+	it, err := from.NewIter(nil)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = it.Close() }() // a read error is expected
+
+	batch := to.NewBatch()
+	for ok := start(it); ok; ok = advance(it) {
+		if err := batch.Set(it.Key(), it.Value(), nil); err != nil {
+			return err
+		}
+		if batch.Len() >= salvageBatchBytes {
+			if err := errors.Join(batch.Commit(pebble.NoSync), batch.Close()); err != nil {
+				return err
+			}
+			batch = to.NewBatch()
+		}
+	}
+	return errors.Join(batch.Commit(pebble.Sync), batch.Close())
+}
