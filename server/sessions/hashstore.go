@@ -188,7 +188,7 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 // publishLocked makes the committed prefix visible to lock-free readers.
 func (state *sessionState) publishLocked() {
 	hashes, _ := state.chain.Hashes(0, state.applied.Blocks) // never fails: the chain has them
-	state.committed.Store(&committed{state.epoch, state.sequence, hashes})
+	state.committed.Store(&committed{state.epoch, state.sequence, state.applied, hashes})
 }
 
 // committedHashes returns the cached, committed hashes of an owned session, and whether they are up
@@ -304,7 +304,22 @@ type sessionState struct {
 // committed is an immutable snapshot of a chain's committed prefix.
 type committed struct {
 	epoch, sequence uint64
+	end             paging.SessionEnd
 	hashes          []paging.BlockHash
+}
+
+// acknowledgedEnd returns the end of rec's chain, including the appends that this node has
+// acknowledged but its replica does not show yet.
+func (h *hashStore) acknowledgedEnd(rec *dirstate.Session) paging.SessionEnd {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	if state := h.mu.cache[rec.GetSession()]; state != nil {
+		if c := state.committed.Load(); c != nil && c.epoch == rec.GetEpoch() && c.sequence > rec.GetSequence() {
+			return c.end
+		}
+	}
+	return endOf(rec.GetChain())
 }
 
 // stageAppend makes the current chain the pending append, under a new request ID.

@@ -39,9 +39,15 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 	}
 
 	// Each case either returns or changes the record, which is then examined again.
-	for {
+	for first := true; ; first = false {
 		rec := s.records.get(fullName)
 		switch {
+		case first && ownerOf(rec) == s.cfg.Self && s.records.isOutdated(ctx, rec):
+			// Another node has just closed the session or taken it over.
+			if !s.records.awaitChange(ctx, rec) {
+				return nil, fmt.Errorf("session %q: the local directory replica is behind; try again: %w",
+					req.GetSession(), paging.ErrUnavailable)
+			}
 		case rec == nil:
 			if err := s.create(ctx, fullName, ns, req); err != nil {
 				return nil, err

@@ -4,10 +4,13 @@ import (
 	"bytes"
 	"context"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"sync"
+
+	"google.golang.org/protobuf/proto"
 
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 
@@ -16,7 +19,8 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Get describes a session and, on request, its hashes, tier usage and block locations.
+// Get describes a session and, on request, its hashes, tier usage and block locations. The answer
+// includes every acknowledged append, unless the owner is unreachable.
 func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kvtierv1.GetSessionResponse, error) {
 	fullName, _, err := s.parseRequest(req.GetTenant(), req.GetSession(), nil)
 	if err != nil {
@@ -27,17 +31,31 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 	if rec == nil {
 		return nil, s.unknownSessionError(fullName)
 	}
-	if owner := ownerOf(
-		rec,
-	); owner != s.cfg.Self && s.cluster.Reachable(owner) &&
-		(req.GetPlacement() || req.GetUsage()) {
-		if a, err := s.cluster.Peer(owner).GetSession(ctx, req); err == nil {
-			return a, nil
+
+	// Only the owner knows the latest append: replicas learn of it after the engine does.
+	for range maxOwnerLookups {
+		owner := ownerOf(rec)
+		if owner == s.cfg.Self || !s.cluster.Reachable(owner) {
+			break
 		}
-		// The owner did not respond. Return what is known locally.
+
+		resp, err := s.getFromOwner(ctx, owner, req)
+		if err == nil || errors.Is(err, paging.ErrInvalid) {
+			return resp, err
+		}
+		if !errors.Is(err, paging.ErrMoved) && !errors.Is(err, paging.ErrNotFound) {
+			break // the owner did not respond, so return what is known locally
+		}
+
+		s.records.awaitChange(ctx, rec)
+		if rec = s.records.get(fullName); rec == nil {
+			return nil, s.unknownSessionError(fullName)
+		}
 	}
 
 	out := &kvtierv1.GetSessionResponse{Session: s.sessionInfo(rec)}
+	end := s.hashes.acknowledgedEnd(rec)
+	out.Session.Blocks, out.Session.Tokens = end.Blocks, end.Tokens
 	if req.GetToBlock() == 0 && !req.GetPlacement() && !req.GetUsage() {
 		return out, nil
 	}
@@ -66,6 +84,47 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 		out.Runs = s.placementRuns(rec, hashes)
 	}
 	return out, nil
+}
+
+// maxOwnerLookups limits how often Get follows a session that has moved.
+const maxOwnerLookups = 2
+
+// getFromOwner forwards a request, in as many calls as its hashes need.
+func (s *Service) getFromOwner(
+	ctx context.Context,
+	owner placement.NodeID,
+	req *kvtierv1.GetSessionRequest,
+) (out *kvtierv1.GetSessionResponse, err error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+
+	part := proto.CloneOf(req)
+	for {
+		if req.GetToBlock() > part.FromBlock {
+			part.ToBlock = part.FromBlock + min(req.GetToBlock()-part.FromBlock, hashesPerCall)
+		}
+		resp, err := s.cluster.Peer(owner).GetSession(ctx, part)
+		switch {
+		case err != nil:
+			return nil, err
+		case out == nil:
+			out = resp
+		case resp.GetSession().GetEpoch() != out.GetSession().GetEpoch():
+			return nil, paging.ErrMoved // closed and reopened between two calls
+		default:
+			out.BlockHashes = append(out.BlockHashes, resp.GetBlockHashes()...)
+		}
+
+		to := min(req.GetToBlock(), out.GetSession().GetBlocks())
+		if part.ToBlock >= to {
+			return out, nil
+		}
+		if to-req.GetFromBlock() > maxCallHashes {
+			return nil, fmt.Errorf("block range %d to %d has more than %d blocks: %w",
+				req.GetFromBlock(), to, maxCallHashes, paging.ErrInvalid)
+		}
+		part.FromBlock, part.Usage, part.Placement = part.ToBlock, false, false
+	}
 }
 
 // Hashes returns a session's namespace and its block hashes in the range [from, to), where to 0

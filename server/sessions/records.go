@@ -113,6 +113,31 @@ func (v *recordView) awaitEpochAfter(ctx context.Context, fullName string, epoch
 	_, _ = v.await(ctx, fullName, func(rec *dirstate.Session) bool { return rec.GetEpoch() > epoch })
 }
 
+// awaitChange waits for the replica to show that a session has moved or was closed since rec, and
+// reports whether it does.
+func (v *recordView) awaitChange(ctx context.Context, rec *dirstate.Session) bool {
+	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
+	defer cancel()
+	_, err := v.await(ctx, rec.GetSession(),
+		func(latest *dirstate.Session) bool { return latest.GetEpoch() != rec.GetEpoch() })
+	return err == nil
+}
+
+// confirmTimeout limits each step of finding out whether the replica's record is out of date.
+const confirmTimeout = time.Second
+
+// isOutdated asks the leader whether this node has lost a session that rec says it owns. Without a
+// quorum nothing can have changed recently, so it returns false.
+func (v *recordView) isOutdated(ctx context.Context, rec *dirstate.Session) bool {
+	if !v.directory().Status().HasLeader {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
+	defer cancel()
+	result, _ := v.propose(ctx, rec.GetSession(), v.cfg.Self, rec.GetEpoch(), &kvtierv1.SessionCommand{})
+	return result == dirstate.Unknown || result == dirstate.NotOwner || result == dirstate.Stale
+}
+
 // propose commits a session command. It returns the directory's result, and an error unless that is
 // OK.
 func (v *recordView) propose(

@@ -1,13 +1,16 @@
 package sessions
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"testing"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -141,6 +144,50 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 			nil); got.GetLostBlocks() != 0 ||
 			(err != nil && !errors.Is(err, paging.ErrUnavailable)) {
 			t.Errorf("%v, %v", got, err)
+		}
+	})
+}
+
+// Every node reports an append as soon as it is acknowledged, also with more hashes than fit in one
+// call between peers.
+func TestGetIncludesAcknowledgedAppends(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		owner := tc.Nodes[2]
+		owner.mustOpen("s", nil)
+		var all []paging.BlockHash
+		for _, n := range []int{1, 1, 1, hashesPerCall, 1, 1} {
+			for _, reader := range tc.Nodes {
+				added := chain(1, len(all), n)
+				if _, err := owner.append("s", len(all), added); err != nil {
+					t.Fatal(err)
+				}
+				all = append(all, added...)
+
+				got, err := reader.svc.Get(t.Context(),
+					&kvtierv1.GetSessionRequest{Session: "s", Tenant: "t", ToBlock: math.MaxUint64})
+				if err != nil || got.GetSession().GetBlocks() != uint64(len(all)) ||
+					!bytes.Equal(got.GetBlockHashes(), paging.PackHashes(all)) {
+					t.Fatalf("node %d has %d of %d blocks: %v", reader.Index, got.GetSession().GetBlocks(), len(all), err)
+				}
+			}
+		}
+	})
+}
+
+// Reopening a session that another node has just closed starts a new one.
+func TestOpenRightAfterCloseElsewhere(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		owner := tc.Nodes[2]
+		owner.mustOpen("s", nil)
+		owner.grow("s", 1, 0, 10)
+		tc.Leader().closeSession("s")
+		if owner.svc.records.get("t/s") == nil {
+			t.Fatal("test setup: the owner's replica shows the close already")
+		}
+		if blocks := owner.mustOpen("s", nil).GetSession().GetBlocks(); blocks != 0 {
+			t.Errorf("the session has %d blocks", blocks)
 		}
 	})
 }

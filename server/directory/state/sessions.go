@@ -228,6 +228,8 @@ func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
 		r = freezeMigration(rec, next, change.Freeze)
 	case *kvtierv1.SessionCommand_Abort:
 		r = abortMigration(rec, next, change.Abort)
+	case nil:
+		return OK // the owner only wants to know that it still is
 	default:
 		return Invalid
 	}
