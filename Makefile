@@ -27,7 +27,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
 .PHONY: build static demo demo-engine demo-migration bench gpu-check clean help \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
-	test-engines test-all soak torture engines \
+	test-engines test-all soak torture fuzz engines \
 	lint lint-go lint-python fmt docs docs-reference proto proto-python proto-check ptx ptx-check attn attn-check
 
 # --- Build and run
@@ -178,6 +178,12 @@ ROUNDS ?= 200
 torture: ## Run the randomized and crash tests for hours, with the race detector
 	KVTIER_TORTURE=$(ROUNDS) KVTIER_SEED=$(SEED) \
 		$(MAKE) test-race RACE_FLAGS='-tags e2e,pebblegozstd -count=1 -timeout 12h'
+
+FUZZTIME ?= 2m
+
+fuzz: ## Fuzz the gRPC services and the router API of a running node, for FUZZTIME each
+	$(GO) test ./server -run '^$$' -fuzz '^FuzzServices$$' -fuzztime $(FUZZTIME) -fuzzminimizetime 1x
+	$(GO) test ./server -run '^$$' -fuzz '^FuzzRouterAPI$$' -fuzztime $(FUZZTIME) -fuzzminimizetime 1x
 
 # --- Lint and documentation
 

@@ -178,11 +178,8 @@ func (m rpcMethod) messages() (kinds []protoreflect.FieldDescriptor) {
 	return kinds
 }
 
-// call sends requests and returns the first response, which is empty if the call ends without one.
-func (m rpcMethod) call(ctx context.Context, conn *grpc.ClientConn, requests ...proto.Message) (proto.Message, error) {
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
-
+// start begins a call and sends all its requests.
+func (m rpcMethod) start(ctx context.Context, conn *grpc.ClientConn, requests []proto.Message) (grpc.ClientStream, error) {
 	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
 		fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name()))
 	if err != nil {
@@ -191,8 +188,18 @@ func (m rpcMethod) call(ctx context.Context, conn *grpc.ClientConn, requests ...
 	for _, r := range requests {
 		_ = stream.SendMsg(r) // RecvMsg reports why it failed
 	}
-	_ = stream.CloseSend()
+	return stream, stream.CloseSend()
+}
 
+// call sends requests and returns the first response, which is empty if the call ends without one.
+func (m rpcMethod) call(ctx context.Context, conn *grpc.ClientConn, requests ...proto.Message) (proto.Message, error) {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+
+	stream, err := m.start(ctx, conn, requests)
+	if err != nil {
+		return nil, err
+	}
 	response := dynamicpb.NewMessage(m.Output())
 	if err := stream.RecvMsg(response); !errors.Is(err, io.EOF) {
 		return response, err
@@ -450,11 +457,22 @@ func (h *holdings) validRequest(d protoreflect.MessageDescriptor) *dynamicpb.Mes
 		optional := name == "previous_attachment" || name == "prefix_lease" || name == "group_id" ||
 			(d.Name() == "ReserveRequest" && (name == "reservation" || name == "region_id")) ||
 			(d.Name() == "ReleaseRequest" && name != "attachment")
-		if field := d.Fields().ByName(name); field != nil && !optional {
+		if field := d.Fields().ByName(name); field != nil && !optional && fits(field, value) {
 			set(m, field, value)
 		}
 	}
 	return m
+}
+
+// fits reports whether value has the type of a field or its elements.
+func fits(field protoreflect.FieldDescriptor, value any) bool {
+	switch value := value.(type) {
+	case proto.Message:
+		return field.Message() == value.ProtoReflect().Descriptor()
+	case []byte:
+		return field.Kind() == protoreflect.BytesKind
+	}
+	return field.Kind().String() == fmt.Sprintf("%T", value)
 }
 
 // probe sends a valid request in which one field holds id, and describes the outcome.

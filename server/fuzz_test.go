@@ -1,0 +1,220 @@
+package server_test
+
+import (
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"math"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/dynamicpb"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// fuzzCallTimeout ends the calls that would wait for an event, such as a watch.
+const fuzzCallTimeout = 100 * time.Millisecond
+
+// mutate replaces about one field in three with a boundary value or a random one.
+func (h *holdings) mutate(r *rand.Rand, m protoreflect.Message, depth int) {
+	fields := m.Descriptor().Fields()
+	for i := range fields.Len() {
+		switch field := fields.Get(i); {
+		case r.IntN(3) > 0 || field.IsMap() || (field.Message() != nil && depth == 0):
+		case r.IntN(8) == 0:
+			m.Clear(field)
+		case field.IsList():
+			for range 1 + r.IntN(3) {
+				m.Mutable(field).List().Append(h.randomValue(r, field, depth))
+			}
+		default:
+			m.Set(field, h.randomValue(r, field, depth))
+		}
+	}
+}
+
+func pick[T any](r *rand.Rand, from ...T) T { return from[r.IntN(len(from))] }
+
+func (h *holdings) randomValue(r *rand.Rand, field protoreflect.FieldDescriptor, depth int) protoreflect.Value {
+	n := pick(r, 0, 1, 2, 4, 100, 4096, 1<<20, math.MaxInt32, math.MaxUint32, math.MaxInt64, math.MaxUint64, r.Uint64())
+	switch field.Kind() {
+	case protoreflect.MessageKind:
+		m := h.validRequest(field.Message())
+		h.mutate(r, m, depth-1)
+		return protoreflect.ValueOf(m)
+	case protoreflect.BoolKind:
+		return protoreflect.ValueOf(n&1 == 1)
+	case protoreflect.EnumKind:
+		return protoreflect.ValueOf(protoreflect.EnumNumber(pick(r, int32(r.IntN(5)), int32(n))))
+	case protoreflect.StringKind:
+		return protoreflect.ValueOf(pick(r, "", "b", "session-b", "b/session-b", "n0", "\x00", "ffff", "../..", "0/0",
+			strings.Repeat("é\n", 20_000)))
+	case protoreflect.BytesKind:
+		b := make([]byte, pick(r, 0, 1, 4, 16, 31, 32, 128, 4096))
+		for i := range b {
+			b[i] = byte(n >> (i % 8 * 8))
+		}
+		return protoreflect.ValueOf(b)
+	case protoreflect.DoubleKind:
+		return protoreflect.ValueOf(pick(r, 0, -1, 0.5, 1e-300, 1e300, math.NaN(), math.Inf(1)))
+	case protoreflect.Int32Kind, protoreflect.Sint32Kind, protoreflect.Sfixed32Kind:
+		return protoreflect.ValueOf(int32(n))
+	case protoreflect.Int64Kind, protoreflect.Sint64Kind, protoreflect.Sfixed64Kind:
+		return protoreflect.ValueOf(int64(n))
+	case protoreflect.Uint32Kind, protoreflect.Fixed32Kind:
+		return protoreflect.ValueOf(uint32(n))
+	default:
+		return protoreflect.ValueOf(n)
+	}
+}
+
+// randomRequests returns the requests of one call: valid ones with some fields replaced.
+func (h *holdings) randomRequests(r *rand.Rand, m rpcMethod) (requests []proto.Message) {
+	kinds := m.messages()
+	if kinds == nil {
+		req := h.validRequest(m.Input())
+		h.mutate(r, req, 4)
+		return []proto.Message{req}
+	}
+
+	// A stream starts with its first kind of message, usually a valid one.
+	for i := range 1 + r.IntN(5) {
+		kind := kinds[min(i, 1)*r.IntN(len(kinds))]
+		body := h.validRequest(kind.Message())
+		if i > 0 || r.IntN(3) == 0 {
+			h.mutate(r, body, 3)
+		}
+
+		req := dynamicpb.NewMessage(m.Input())
+		set(req, kind, body)
+		if id := m.Input().Fields().ByName("request_id"); id != nil {
+			set(req, id, uint64(i+1))
+		}
+		requests = append(requests, req)
+	}
+	return requests
+}
+
+// drain makes a call and reads all its responses.
+func (m rpcMethod) drain(ctx context.Context, conn *grpc.ClientConn, requests []proto.Message) error {
+	stream, err := m.start(ctx, conn, requests)
+	for err == nil {
+		err = stream.RecvMsg(&emptypb.Empty{})
+	}
+	if errors.Is(err, io.EOF) {
+		return nil
+	}
+	return err
+}
+
+// FuzzServices sends requests to every gRPC method of a running node, as an operator and as a peer.
+// Each call must succeed or fail with a typed error. seed selects the mutations. If it is odd, raw is
+// appended to the last request's encoding, where it overrides fields or corrupts the message.
+func FuzzServices(f *testing.F) {
+	methods := methodsOf("kvtier.v1")
+	for i := range methods {
+		for seed := range uint64(4) {
+			f.Add(uint8(i), seed, []byte{})
+		}
+	}
+
+	n, ca := startGuardedNode(f)
+	h := newHoldings(f, n, "b", tokenOps, "session-b", 1)
+	peerConn := dialPeerService(f, n, ca)
+
+	f.Fuzz(func(t *testing.T, method uint8, seed uint64, raw []byte) {
+		m := methods[int(method)%len(methods)]
+		requests := h.randomRequests(rand.New(rand.NewPCG(seed, uint64(method))), m)
+		if seed%2 == 0 {
+			raw = nil
+		}
+		last := &emptypb.Empty{}
+		last.ProtoReflect().SetUnknown(append(must(proto.Marshal(requests[len(requests)-1])), raw...))
+
+		conn := h.conn
+		if m.forPeers() {
+			// Peers are trusted to send messages that parse and fit.
+			conn = peerConn
+			if proto.Unmarshal(must(proto.Marshal(last)), requests[0]) != nil || proto.Size(last) > 1<<20 {
+				return
+			}
+		}
+		requests[len(requests)-1] = last
+
+		ctx, cancel := context.WithTimeout(t.Context(), fuzzCallTimeout)
+		defer cancel()
+		err := m.drain(ctx, conn, requests)
+		deadline, _ := ctx.Deadline()
+		if err == nil || !time.Now().Before(deadline) {
+			return
+		}
+
+		if typed := kvstatus.Err(err); !kvstatus.FromNode(typed) || status.Code(err) == codes.Unknown {
+			t.Errorf("%s: untyped error %v", m.key(), err)
+		} else if errors.Is(typed, paging.ErrIO) {
+			t.Errorf("%s: %v", m.key(), err)
+		}
+	})
+}
+
+// FuzzRouterAPI sends bodies to every route of the router API. None may cause a server error.
+func FuzzRouterAPI(f *testing.F) {
+	n, _ := startGuardedNode(f)
+	newHoldings(f, n, "b", tokenB, "session-b", 0)
+	routes := slices.DeleteFunc(n.HTTPPatterns(), func(p string) bool { return whoMayCall[p]&asEngine == 0 })
+	for i := range routes {
+		f.Add(uint8(i), `{"model": "m", "token_ids": [1, 2], "seq_hashes": [-1], "session": "session-b", "block_size": 16}`)
+		f.Add(uint8(i), `{"instance_id": "i", "modelname": "m", "type": "vLLM", "url": "http://e:1", "dp_rank": 1}`)
+		f.Add(uint8(i), `{"model_name": "m", "tenant_id": "../a", "cache_salt": "s", "block_hash": null}`)
+	}
+
+	f.Fuzz(func(t *testing.T, route uint8, body string) {
+		method, path, _ := strings.Cut(routes[int(route)%len(routes)], " ")
+		code, reply := request(t, http.DefaultClient, method, "http://"+n.HTTPAddr().String()+path+"?model=m", tokenOps, body)
+		if code == http.StatusInternalServerError {
+			t.Errorf("%s: %s", path, reply)
+		}
+	})
+}
+
+// dialPeerService connects to n's PeerService as another node of its cluster.
+func dialPeerService(t testing.TB, n testNode, ca *authority) *grpc.ClientConn {
+	files := tlsFiles(t)
+	ca.node(files, "n1")
+	certs := must(auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)))
+	intro := must(peer.Discover(t.Context(), peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: certs.PeerConfig()}))
+
+	mux := must(peer.OpenMux(peer.MuxConfig{
+		ID: placement.NodeID{1}, Cluster: intro.Cluster, Listen: anyPort, TLS: certs.PeerConfig(), HandshakeTimeout: time.Minute,
+		Resolve: func(placement.NodeID) (string, bool) { return n.PeerAddr(), true },
+	}))
+	conn := must(grpc.NewClient("passthrough:peer", grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			return mux.DialKind(ctx, intro.Node, peer.RPC)
+		})))
+	t.Cleanup(func() {
+		conn.Close()
+		mux.Close()
+	})
+	must(kvtierv1.NewPeerServiceClient(conn).GetNodeStatus(t.Context(), &kvtierv1.GetNodeStatusRequest{}, grpc.WaitForReady(true)))
+	return conn
+}
