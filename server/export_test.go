@@ -19,6 +19,9 @@ func (s *Server) HTTPPatterns() (patterns []string) {
 	return patterns
 }
 
+// MigrationRate returns the current limit on migrations, in bytes per second.
+func (s *Server) MigrationRate() int64 { return s.member.cluster.RateLimiter().Rate() }
+
 // Hierarchy returns the node's cache.
 func (s *Server) Hierarchy() *tier.Hierarchy { return s.tiers.hier }
 

@@ -46,12 +46,16 @@ type Options struct {
 	Drivers Drivers
 	Logger  *slog.Logger // nil discards the log
 	Version string       // shown in status and metrics
+
+	// LogLevel, if set, is the level of Logger. Reload changes it.
+	LogLevel *slog.LevelVar
 }
 
 // Server is a kvtier node.
 type Server struct {
 	cfg      config.Config
 	log      *slog.Logger
+	live     liveConfig
 	warnings []string // about the listeners
 
 	// Resources, in the order that Open acquires them.
@@ -66,6 +70,7 @@ type Server struct {
 	// Services. The arenas call back into attachments from their own goroutines, which start earlier.
 	attachments atomic.Pointer[attach.Manager]
 	purges      *purge.Manager
+	accounts    *auth.Accounts
 	rpc         *rpc.Server
 	router      *routerapi.API
 	monitor     *metrics.Monitor
@@ -220,7 +225,8 @@ func (s *Server) openPurges() error {
 // buildServices creates the APIs on top of the tiers and the cluster.
 func (s *Server) buildServices(version string, started time.Time) {
 	hier := s.tiers.hier
-	accounts := newAccounts(s.cfg.Tenants)
+	accounts := auth.NewAccounts(accountsOf(s.cfg.Tenants), uint32(os.Geteuid()))
+	s.accounts, s.live.cfg = accounts, s.cfg
 	denials := auth.NewDenials(s.log)
 	requestBytes := accounts.NewLimiter(int64(s.cfg.RequestBytes), "")
 	locator := &locate.Locator{
@@ -257,13 +263,14 @@ func (s *Server) buildServices(version string, started time.Time) {
 		HTTPRefused: &s.listeners.httpRefused,
 		Gate:        s.listeners.gate,
 		Denials:     denials,
+		Config:      s.live.currentStatus,
 		Certs:       s.certs,
 		Cluster:     s.member.cluster,
 		Sessions:    s.member.sessions,
 	}
 
 	adminService := &admin.Service{
-		Config:      s.cfg,
+		Config:      s.live.current,
 		Warnings:    s.warnings,
 		Identity:    s.identity,
 		Hierarchy:   hier,
@@ -311,8 +318,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 	s.member.queries.enable(adminService, s.router)
 }
 
-func newAccounts(tenants []config.Tenant) *auth.Accounts {
-	var accounts []auth.Account
+func accountsOf(tenants []config.Tenant) (accounts []auth.Account) {
 	for _, t := range tenants {
 		a := auth.Account{Tenant: t.Name, UIDs: t.UIDs}
 		for _, token := range t.Tokens {
@@ -321,7 +327,7 @@ func newAccounts(tenants []config.Tenant) *auth.Accounts {
 		}
 		accounts = append(accounts, a)
 	}
-	return auth.NewAccounts(accounts, uint32(os.Geteuid()))
+	return accounts
 }
 
 func (s *Server) extentsChanged(tenant string) {

@@ -21,11 +21,10 @@ const (
 //
 // It is safe for concurrent use. A nil WriteBudget is unlimited.
 type WriteBudget struct {
+	mu          sync.Mutex
 	bytesPerDay int64
-
-	mu      sync.Mutex
-	history WriteHistory
-	spent   int64 // sum of history.Bytes
+	history     WriteHistory
+	spent       int64 // sum of history.Bytes
 }
 
 // WriteHistory is the state of a WriteBudget that outlives a restart.
@@ -42,6 +41,13 @@ func NewWriteBudget(bytesPerDay int64) *WriteBudget {
 		return nil
 	}
 	return &WriteBudget{bytesPerDay: bytesPerDay}
+}
+
+// SetLimit changes the bytes per day, which must be positive. b must not be nil.
+func (b *WriteBudget) SetLimit(bytesPerDay int64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.bytesPerDay = bytesPerDay
 }
 
 // Allows reports whether a write fits the budget. It reserves nothing.

@@ -7,6 +7,8 @@ import (
 	"io"
 	"log/slog"
 	"os"
+	"os/signal"
+	"syscall"
 
 	"github.com/spf13/cobra"
 
@@ -27,6 +29,9 @@ Each setting can be given as a flag (--tls-cert), an environment variable (KVTIE
 or a key in the configuration file (cert under tls), in that order of precedence. Tenants
 can be defined only in the file. Unknown keys are errors.
 
+SIGHUP or a change to the file reloads the tenants, their quotas and tokens, the rate limits
+and the log level. "kvtier status" reports an invalid file and changes that need a restart.
+
 A line starting with "ready" is printed once clients can connect. Large disk indexes keep
 loading after that.`,
 		Example: "  kvtier serve --ram 16GiB --nvme 200GiB\n  kvtier serve --config /etc/kvtier/kvtier.yaml --print-config",
@@ -36,6 +41,10 @@ loading after that.`,
 	loadConfig := cli.ConfigFlags(cmd)
 	printOnly := cmd.Flags().Bool("print-config", false, "print every setting with its value and origin, and exit")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		// SIGHUP stays handled until the process exits, so that it cannot interrupt a start or a flush.
+		hangups := make(chan os.Signal, 1)
+		signal.Notify(hangups, syscall.SIGHUP)
+
 		c, err := loadConfig()
 		if err != nil {
 			return err
@@ -43,7 +52,7 @@ loading after that.`,
 		if *printOnly {
 			return printConfig(out, c)
 		}
-		return serve(cmd.Context(), c, out, stderr)
+		return serve(cmd.Context(), c, loadConfig, hangups, out, stderr)
 	}
 	return cmd
 }
@@ -60,9 +69,16 @@ func printConfig(out *cli.Output, c *config.Config) error {
 	return out.Table([]string{"setting", "value", "origin"}, rows)
 }
 
-// serve runs a node until ctx ends.
-func serve(ctx context.Context, c *config.Config, out *cli.Output, stderr io.Writer) error {
-	log := newLogger(c, stderr)
+// serve runs a node with configuration c until ctx ends. It uses load to reload the configuration.
+func serve(
+	ctx context.Context,
+	c *config.Config,
+	load func() (*config.Config, error),
+	hangups <-chan os.Signal,
+	out *cli.Output,
+	stderr io.Writer,
+) error {
+	log, level := newLogger(c, stderr)
 	if err := doctor.Preflight(ctx, *c, log); err != nil {
 		return err
 	}
@@ -74,7 +90,7 @@ func serve(ctx context.Context, c *config.Config, out *cli.Output, stderr io.Wri
 
 	s, err := server.Open(ctx, *c, server.Options{
 		Drivers: nodeDrivers(),
-		Logger:  log, Version: version,
+		Logger:  log, LogLevel: level, Version: version,
 	})
 	if err != nil {
 		return err
@@ -82,17 +98,18 @@ func serve(ctx context.Context, c *config.Config, out *cli.Output, stderr io.Wri
 	if err := printReady(out, s); err != nil {
 		return errors.Join(err, s.Close()) //nolint:contextcheck // Close bounds itself
 	}
+	go s.WatchConfig(ctx, load, hangups)
 	return s.Serve(ctx)
 }
 
-func newLogger(c *config.Config, w io.Writer) *slog.Logger {
-	var level slog.Level
+func newLogger(c *config.Config, w io.Writer) (*slog.Logger, *slog.LevelVar) {
+	level := new(slog.LevelVar)
 	_ = level.UnmarshalText([]byte(c.LogLevel)) // load has checked it
 	opts := &slog.HandlerOptions{Level: level}
 	if c.LogFormat == "json" {
-		return slog.New(slog.NewJSONHandler(w, opts))
+		return slog.New(slog.NewJSONHandler(w, opts)), level
 	}
-	return slog.New(slog.NewTextHandler(w, opts))
+	return slog.New(slog.NewTextHandler(w, opts)), level
 }
 
 // printReady prints the node's addresses. Scripts wait for this line.

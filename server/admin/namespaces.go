@@ -231,7 +231,7 @@ func (s *Service) ListTenants(ctx context.Context, req *kvtierv1.ListTenantsRequ
 	}
 	s.eachSession(func(rec *dirstate.Session) { totals.get(dirstate.TenantOf(rec.GetSession())).Usage.Sessions++ })
 
-	configured := s.Config.Tenants
+	configured := s.Config().Tenants
 	if len(configured) == 0 {
 		totals.get(auth.DefaultTenant).Configured = true
 	}

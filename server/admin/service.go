@@ -32,8 +32,8 @@ import (
 type Service struct {
 	kvtierv1.UnimplementedAdminServiceServer
 
-	Config      config.Config
-	Warnings    []string // about the configuration
+	Config      func() config.Config // returns the one in effect
+	Warnings    []string             // about the configuration
 	Identity    datadir.Identity
 	Hierarchy   *tier.Hierarchy
 	Attachments *attach.Manager
@@ -72,7 +72,7 @@ func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 	}
 
 	out.State, out.Problems = s.Monitor.Health()
-	for _, f := range s.Config.Fields() {
+	for _, f := range s.Config().Fields() {
 		out.Config = append(out.Config, &kvtierv1.ConfigValue{Name: f.Name, Value: f.Value, Origin: f.Origin})
 	}
 	return out, nil

@@ -12,10 +12,10 @@ import (
 // and the other half are first come, first served, so no tenant can starve the others. A sole
 // tenant can use all permits. It is safe for concurrent use.
 type FairLimiter struct {
-	configured int64    // permits asked for
-	more       []string // names that get a share without being tenants
+	more []string // names that get a share without being tenants
 
 	mu           sync.Mutex
+	configured   int64 // permits asked for
 	total        int64
 	share        int64           // permits reserved per tenant
 	hasShare     map[string]bool // nil with a single tenant
@@ -42,17 +42,28 @@ func (s *FairLimiter) divide(tenants map[string]bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	s.total, s.hasShare, s.unusedShares = s.configured, nil, 0
-	if len(tenants) <= 1 {
-		return
+	s.hasShare = nil
+	if len(tenants) > 1 {
+		s.hasShare = maps.Clone(tenants)
+		for _, name := range s.more {
+			s.hasShare[name] = true
+		}
 	}
+	s.divideLocked()
+}
 
-	s.hasShare = maps.Clone(tenants)
-	for _, name := range s.more {
-		s.hasShare[name] = true
-	}
+// SetTotal changes the number of permits. Those in use stay with their holders.
+func (s *FairLimiter) SetTotal(total int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.configured = total
+	s.divideLocked()
+}
+
+func (s *FairLimiter) divideLocked() {
+	s.unusedShares = 0
 	s.total = max(s.configured, 2*int64(len(s.hasShare)))
-	s.share = s.total / 2 / int64(len(s.hasShare))
+	s.share = s.total / 2 / max(1, int64(len(s.hasShare)))
 	for name := range s.hasShare {
 		s.unusedShares += s.unusedShareLocked(name)
 	}

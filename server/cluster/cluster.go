@@ -108,18 +108,19 @@ type Node struct {
 	log  *slog.Logger
 	tier atomic.Pointer[tier.Hierarchy] // set by Start
 
-	mux        *peer.Mux
-	rpcServer  *peer.Server
-	rpcClients *peer.Clients
-	members    Members
-	gossip     atomic.Pointer[Members] // same as members, for callbacks that can run during New
-	directory  atomic.Pointer[directory.Directory]
-	pages      *transport.Transport
-	claimer    atomic.Pointer[directory.Claimer] // set by Start; peers may request pages earlier
-	claims     *claimPublisher                   // set by Start
-	hints      *hints
-	expected   pullSources
-	limiter    *RateLimiter
+	mux                *peer.Mux
+	rpcServer          *peer.Server
+	rpcClients         *peer.Clients
+	members            Members
+	gossip             atomic.Pointer[Members] // same as members, for callbacks that can run during New
+	directory          atomic.Pointer[directory.Directory]
+	pages              *transport.Transport
+	claimer            atomic.Pointer[directory.Claimer] // set by Start; peers may request pages earlier
+	claims             *claimPublisher                   // set by Start
+	hints              *hints
+	expected           pullSources
+	limiter            *RateLimiter
+	migrationBandwidth atomic.Int64 // bytes per second
 
 	opened            time.Time
 	ctx               context.Context // ends with Close
@@ -137,6 +138,7 @@ type Node struct {
 func New(cfg Config) (_ *Node, err error) {
 	cfg = cfg.withDefaults()
 	n := &Node{cfg: cfg, log: cfg.Logger, opened: time.Now(), suspectPages: make(chan paging.PageID, maxSuspectPages)}
+	n.migrationBandwidth.Store(cfg.MigrationBandwidth)
 	n.limiter = newDynamicLimiter(n.migrationRate)
 	n.announcer.pending = make(chan *paging.Namespace, maxPendingNamespaces)
 	n.ctx, n.cancel = context.WithCancel(context.Background())

@@ -126,8 +126,13 @@ func (l *RateLimiter) adjust(delta int64) time.Duration {
 // computes that from its own replica, so the limit survives a leader change.
 func (n *Node) RateLimiter() *RateLimiter { return n.limiter }
 
+// SetMigrationBandwidth replaces Config.MigrationBandwidth, also for running migrations.
+func (n *Node) SetMigrationBandwidth(bytesPerSecond int64) {
+	n.migrationBandwidth.Store(bytesPerSecond)
+}
+
 func (n *Node) migrationRate() int64 {
-	rate := n.cfg.MigrationBandwidth
+	rate := n.migrationBandwidth.Load()
 	if d := n.Directory(); d != nil {
 		var share int64
 		d.Read(func(s *dirstate.State) { share = s.MigrationRate(n.cfg.ID) })

@@ -107,9 +107,10 @@ type Tenant struct {
 
 // Token is a bearer token.
 type Token struct {
-	Name   string `yaml:"name" help:"optional name shown in the audit log"`
-	Secret string `yaml:"secret" help:"the token, at least 16 characters"`
-	Role   string `yaml:"role" help:"engine (default), operator or read-only"`
+	Name       string `yaml:"name" help:"optional name shown in the audit log"`
+	Secret     string `yaml:"secret" help:"the token, at least 16 characters"`
+	SecretFile string `yaml:"secret-file" help:"file that holds the token instead, relative to the configuration file"`
+	Role       string `yaml:"role" help:"engine (default), operator or read-only"`
 }
 
 // TLS holds the paths of the node's PEM files. TLS is disabled if Cert is empty.

@@ -6,6 +6,7 @@ import (
 	"io"
 	"log/slog"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -109,7 +110,47 @@ func (l Loader) readFile(c *Config, all []Setting) []error {
 	if err != nil {
 		return []error{fmt.Errorf("configuration file: %w", err)}
 	}
-	return readYAML(c, all, l.File, data)
+	return append(readYAML(c, all, l.File, data), c.readSecrets(filepath.Dir(l.File))...)
+}
+
+// maxSecretFileBytes guards against a secret-file that names the wrong file.
+const maxSecretFileBytes = 4096
+
+// readSecrets fills in the tokens that are kept in files. Relative paths start at dir.
+func (c *Config) readSecrets(dir string) []error {
+	var p problems
+	for i, t := range c.Tenants {
+		for j := range t.Tokens {
+			token := &t.Tokens[j]
+			name := fmt.Sprintf("tenants[%d].tokens[%d]", i, j)
+			switch {
+			case token.SecretFile == "":
+			case token.Secret != "":
+				p.add(name, "set either secret or secret-file")
+			default:
+				var err error
+				if token.Secret, err = readSecretFile(dir, token.SecretFile); err != nil {
+					p.add(name+".secret-file", "%v", err)
+				}
+			}
+		}
+	}
+	return p
+}
+
+func readSecretFile(dir, path string) (string, error) {
+	if !filepath.IsAbs(path) {
+		path = filepath.Join(dir, path)
+	}
+	info, err := os.Stat(path)
+	if err != nil {
+		return "", err
+	}
+	if !info.Mode().IsRegular() || info.Size() > maxSecretFileBytes {
+		return "", fmt.Errorf("%s is not a regular file of at most %d bytes", path, maxSecretFileBytes)
+	}
+	secret, err := os.ReadFile(path)
+	return strings.TrimSpace(string(secret)), err
 }
 
 // readYAML applies the contents of a configuration file.

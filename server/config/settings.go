@@ -6,6 +6,8 @@ import (
 	"strings"
 
 	"github.com/spf13/pflag"
+
+	"github.com/kvtier/kvtier/paging/units"
 )
 
 // tenantsKey is the only setting that has no flag. It can be set only in the file.
@@ -136,7 +138,13 @@ func (c Config) Fields() (fields []Field) {
 	}
 	var tenants []string
 	for _, t := range c.Tenants {
-		tenants = append(tenants, fmt.Sprintf("%s (%d uids, %d tokens)", t.Name, len(t.UIDs), len(t.Tokens)))
+		text := fmt.Sprintf("%s (%d uids, %d tokens", t.Name, len(t.UIDs), len(t.Tokens))
+		for i, quota := range []units.Size{t.HBMBytes, t.RAMBytes, t.NVMeBytes} {
+			if quota > 0 {
+				text += fmt.Sprintf(", %s %v", []string{"hbm", "ram", "nvme"}[i], quota)
+			}
+		}
+		tenants = append(tenants, text+")")
 	}
 	return append(fields, Field{tenantsKey, strings.Join(tenants, ", "), cmp.Or(c.Origins[tenantsKey], originDefault)})
 }

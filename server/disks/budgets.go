@@ -54,6 +54,14 @@ func loadBudgets(cfg config.Config, log *slog.Logger) *budgetFile {
 	return f
 }
 
+// SetWriteBudget changes the bytes per day of each disk. It does nothing if the disks were started
+// without a budget.
+func (m *Manager) SetWriteBudget(bytesPerDay int64) {
+	for _, budget := range m.budgets.byDisk {
+		budget.SetLimit(bytesPerDay)
+	}
+}
+
 // saveLoop saves the budgets periodically, and once more when ctx ends.
 func (f *budgetFile) saveLoop(ctx context.Context) {
 	for stopped := len(f.byDisk) == 0; !stopped; {

@@ -25,7 +25,7 @@ const certExpiryWarning = 14 * 24 * time.Hour
 
 // Health returns "ready", "degraded" or "stopping", and one line per problem for the operator.
 func (m *Monitor) Health() (state string, problems []string) {
-	problems = slices.Concat(m.tierProblems(), m.certificateProblems(), m.clusterProblems(), m.Attachments.Problems())
+	problems = slices.Concat(m.configProblems(), m.tierProblems(), m.certificateProblems(), m.clusterProblems(), m.Attachments.Problems())
 	switch {
 	case m.Attachments.CheckServing() != nil:
 		return stateStopping, problems
@@ -33,6 +33,17 @@ func (m *Monitor) Health() (state string, problems []string) {
 		return stateDegraded, problems
 	}
 	return stateReady, nil
+}
+
+func (m *Monitor) configProblems() (out []string) {
+	status := m.Config()
+	if status.Error != "" {
+		out = append(out, "config: reload failed, still using the previous configuration: "+status.Error)
+	}
+	if len(status.NeedsRestart) > 0 {
+		out = append(out, "config: restart the node to apply the change of "+strings.Join(status.NeedsRestart, ", "))
+	}
+	return out
 }
 
 func (m *Monitor) tierProblems() (out []string) {

@@ -42,6 +42,7 @@ type Monitor struct {
 	HTTPRefused *atomic.Uint64
 	Gate        *admission.Gate
 	Denials     *auth.Denials
+	Config      func() ConfigStatus
 
 	// These are nil if the node does not have them.
 	Devices  attach.Devices
@@ -59,6 +60,7 @@ type Snapshot struct {
 	Denied      uint64 // calls and requests
 	DeniedAdmin uint64 // the administrative ones among them
 
+	Config    ConfigStatus
 	Anonymous admission.Metrics
 	RPC       rpc.Metrics
 	TLS       auth.CertStatus // zero without TLS
@@ -69,6 +71,13 @@ type Snapshot struct {
 	HBM       *tier.Usage           // nil without the tier
 	Devices   map[string]tier.Usage // the parts of HBM, by device name
 	Cluster   ClusterSnapshot       // zero on a standalone node
+}
+
+// ConfigStatus describes the reloads of the configuration.
+type ConfigStatus struct {
+	Reloads, Failures uint64
+	Error             string   // why the latest reload failed, if it did
+	NeedsRestart      []string // changed settings that are not in effect
 }
 
 // ClusterSnapshot holds the statistics of a cluster member.
@@ -92,6 +101,7 @@ func (m *Monitor) Snapshot() Snapshot {
 		Stats:       m.Attachments.Stats(),
 		Uptime:      time.Since(m.Started),
 		HTTPRefused: m.HTTPRefused.Load(),
+		Config:      m.Config(),
 		Anonymous:   m.Gate.Metrics(),
 		RPC:         m.RPC.Metrics(),
 		Hierarchy:   m.Hierarchy.Metrics(),

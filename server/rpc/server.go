@@ -143,6 +143,13 @@ func (s *Server) SetServing(ok bool) {
 // Serve accepts connections on l until Stop. It takes ownership of l.
 func (s *Server) Serve(l net.Listener) error { return s.grpc.Serve(s.gate.Listen(l)) }
 
+// SetLimits changes the limits of Config. Running calls are not affected.
+func (s *Server) SetLimits(maxConnections, maxCallsInFlight int, requestBytes int64) {
+	s.guard.connections.SetTotal(int64(maxConnections))
+	s.guard.pools[callPool].SetTotal(int64(maxCallsInFlight))
+	s.guard.requestBytes.SetTotal(requestBytes)
+}
+
 // Reauthenticate ends the calls and streams whose credentials an update of the accounts has revoked
 // or changed. It returns their number.
 func (s *Server) Reauthenticate() int { return s.guard.reauthenticate() }

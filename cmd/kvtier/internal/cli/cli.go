@@ -19,11 +19,21 @@ var Version = "dev"
 func ConfigFlags(cmd *cobra.Command) (load func() (*config.Config, error)) {
 	config.BindFlags(cmd.Flags())
 	file := cmd.Flags().String("config", "", "YAML configuration `file` (env KVTIER_CONFIG)")
+	var fromPipe *config.Config
 	return func() (*config.Config, error) {
+		if fromPipe != nil {
+			return fromPipe, nil
+		}
+
 		loader := config.Loader{File: cmp.Or(*file, os.Getenv("KVTIER_CONFIG")), Env: os.Environ(), Flags: cmd.Flags()}
 		c, err := loader.Load()
 		if err != nil {
 			return nil, &UsageError{Err: err}
+		}
+
+		// A pipe, as in --config <(...), can be read only once.
+		if info, err := os.Stat(loader.File); err == nil && !info.Mode().IsRegular() {
+			fromPipe = c
 		}
 		return c, nil
 	}

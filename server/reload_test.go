@@ -1,0 +1,174 @@
+package server_test
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/config"
+)
+
+// reload changes a copy of the configuration that the node started with, and loads it.
+func (n testNode) reload(change func(*config.Config)) error {
+	cfg := n.Config
+	cfg.Tenants = slices.Clone(cfg.Tenants)
+	change(&cfg)
+	return n.Reload(cfg)
+}
+
+// Replacing a token ends every kind of stream that uses it, and no other.
+func TestRevokingATokenEndsItsStreams(t *testing.T) {
+	t.Parallel()
+	n := startPlaintextNode(t, func(*config.Config) {})
+	a := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
+	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	ns := a.register(4096, 1)
+	a.put(ns, blockHashes(0, 4))
+
+	remote := dialTCP(t, n, insecure.NewCredentials(), tokenA)
+	watch := must(kvtierv1.NewSessionsServiceClient(remote).WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{}))
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+	defer cancel()
+	upload := must(kvtierv1.NewPagesServiceClient(remote).WritePages(ctx))
+	testutil.Eventually(t, "the upload waits for its header", func() bool { return n.Metrics().RPC.InFlight == 1 })
+
+	const rotated = "the-new-token-of-tenant-a"
+	if err := n.reload(func(cfg *config.Config) { cfg.Tenants[0].Tokens = []config.Token{{Secret: rotated}} }); err != nil {
+		t.Fatal(err)
+	}
+
+	for name, stream := range map[string]grpc.ClientStream{"attach": a.stream, "watch": watch, "upload": upload} {
+		var err error
+		for err == nil {
+			err = stream.RecvMsg(&emptypb.Empty{})
+		}
+		if !errors.Is(kvstatus.Err(err), paging.ErrDenied) {
+			t.Errorf("%s stream: %v", name, err)
+		}
+	}
+	testutil.Eventually(t, "only tenant b is attached and connected", func() bool {
+		m := n.Metrics()
+		return m.Attachments == 1 && m.RPC.Connections == 1 && m.RPC.InFlight == 0
+	})
+
+	if err := lookupUnknown(t, dialTCP(t, n, insecure.NewCredentials(), tokenA)); !errors.Is(err, paging.ErrDenied) {
+		t.Errorf("the old token: %v", err)
+	}
+	if status, _ := n.post(t, "/query", map[string]any{"model": "m"}, tokenA); status != http.StatusForbidden {
+		t.Errorf("the old token over HTTP: %d", status)
+	}
+	b.put(b.register(4096, 1), blockHashes(0, 4))
+	again := n.attachRaw(t, rotated, &kvtierv1.Hello{})
+	if hits := again.fetch(again.register(4096, 1), blockHashes(0, 4), time.Minute).GetUsableBlocks(); hits != 4 {
+		t.Errorf("the new token finds %d of the tenant's 4 blocks", hits)
+	}
+}
+
+// A tenant that is added can store at once, and a changed quota applies to its next writes.
+func TestReloadTenantsAndQuotas(t *testing.T) {
+	t.Parallel()
+	n := startNode(t, twoTenants(t))
+	withQuota := func(ram units.Size) {
+		t.Helper()
+		if err := n.reload(func(cfg *config.Config) {
+			cfg.Tenants = append(cfg.Tenants, config.Tenant{Name: "c", Tokens: []config.Token{{Secret: tokenC}}, RAMBytes: ram})
+		}); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	withQuota(1 << 20)
+	c := n.client(t, client.Config{Token: tokenC})
+	ns := must(c.RegisterNamespace(t.Context(), testNamespace(64<<10, 1)))
+	fill := func(from int) (stored int) {
+		hashes := blockHashes(from, 48)
+		for hash := range slices.Chunk(hashes, 1) {
+			write(t, c, ns, hash)
+		}
+		for hash := range slices.Chunk(hashes, 1) {
+			stored += must(c.Lookup(t.Context(), ns, hash, paging.PartSet{})).Usable
+		}
+		return stored
+	}
+
+	if stored := fill(0); stored == 0 || stored > 16 {
+		t.Errorf("%d blocks of 64 KiB within 1 MiB", stored)
+	}
+	withQuota(4 << 20)
+	testutil.Eventually(t, "3 MiB fit within 4 MiB", func() bool { return fill(0) == 48 })
+}
+
+func TestReloadLimits(t *testing.T) {
+	t.Parallel()
+	n := startPlaintextNode(t, func(cfg *config.Config) { cfg.NVMeWriteBudget = 1 << 30 })
+	if err := n.reload(func(cfg *config.Config) {
+		cfg.NVMeWriteBudget, cfg.MigrationBandwidth, cfg.MaxConnections = 2<<30, 5<<20, 6
+	}); err != nil {
+		t.Fatal(err)
+	}
+
+	if budget, rate := n.Metrics().Disks[0].WriteBudgetBytes, n.MigrationRate(); budget != 2<<30 || rate != 5<<20 {
+		t.Errorf("write budget %d, migration rate %d", budget, rate)
+	}
+	var err error
+	for range 5 {
+		err = lookupUnknown(t, dialTCP(t, n, insecure.NewCredentials(), tokenA))
+	}
+	if !strings.Contains(err.Error(), "max-connections") {
+		t.Errorf("the fifth connection of a tenant: %v", err)
+	}
+}
+
+// What cannot be applied is shown in the status until it is put right, and the rest keeps working.
+func TestReloadReportsWhatItCannotApply(t *testing.T) {
+	t.Parallel()
+	n := startNode(t, twoTenants(t))
+	admin := n.adminClient(t)
+
+	for _, c := range []struct {
+		name     string
+		change   func(*config.Config)
+		rejected bool
+		problem  string
+	}{
+		{"short token", func(cfg *config.Config) { cfg.Tenants[0].Tokens = []config.Token{{Secret: "x"}} }, true, "at least 16"},
+		{"quotas beyond the tier", func(cfg *config.Config) {
+			cfg.Tenants[0].RAMBytes, cfg.Tenants[1].RAMBytes, cfg.Tenants[0].Tokens = 20<<20, 20<<20, nil
+		}, true, "cannot guarantee"},
+		{"quota that needs more RAM", func(cfg *config.Config) {
+			cfg.RAMBytes, cfg.Tenants[0].RAMBytes = 1<<30, 512<<20
+		}, true, "changing ram needs a restart"},
+		{"size", func(cfg *config.Config) { cfg.RAMBytes = 1 << 30 }, false, "restart the node to apply the change of ram"},
+		{"no tenants", func(cfg *config.Config) { cfg.Tenants = nil }, false, "the change of tenants"},
+		{"put right", func(*config.Config) {}, false, ""},
+	} {
+		if err := n.reload(c.change); (err != nil) != c.rejected {
+			t.Errorf("%s: %v", c.name, err)
+		}
+		problems := strings.Join(must(admin.Status(t.Context())).Problems, "\n")
+		if !strings.Contains(problems, c.problem) || (c.problem == "" && problems != "") {
+			t.Errorf("%s: problems %q, want %q", c.name, problems, c.problem)
+		}
+
+		if err := lookupUnknown(t, dialRaw(t, n.Config.Socket, tokenA)); !errors.Is(err, paging.ErrUnknownNamespace) {
+			t.Errorf("%s: tenant a: %v", c.name, err)
+		}
+		if err := lookupUnknown(t, dialRaw(t, n.Config.Socket, "")); !errors.Is(err, paging.ErrDenied) {
+			t.Errorf("%s: without a token: %v", c.name, err)
+		}
+	}
+}
