@@ -13,13 +13,15 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/loglimit"
 	"github.com/kvtier/kvtier/tier/arena"
 )
 
 const (
-	handshakeTimeout = 10 * time.Second // for the client to identify its attachment
-	sendTimeout      = 30 * time.Second // for the client to receive descriptors
-	acceptRetryDelay = 100 * time.Millisecond
+	handshakeTimeout   = 10 * time.Second // for the client to identify its attachment
+	sendTimeout        = 30 * time.Second // for the client to receive descriptors
+	refusalLogInterval = 10 * time.Second
+	acceptRetryDelay   = 100 * time.Millisecond
 )
 
 // fdServer serves the fd socket. It passes memory descriptors to engines, and treats the end of a
@@ -32,6 +34,9 @@ type fdServer struct {
 	handshakes  *auth.FairLimiter // connections that have not identified their attachment yet
 	conns       *auth.FairLimiter // identified connections, which can outlive their attachment
 	refused     atomic.Uint64
+
+	logMu      sync.Mutex
+	logLimiter loglimit.Limiter
 }
 
 // serve accepts connections until l is closed, and runs their handlers on workers.
@@ -70,7 +75,7 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 	handshakeDone()
 	if err != nil {
 		s.refused.Add(1)
-		s.log.Warn("refused fd socket connection", "pid", conn.Peer().PID, "uid", conn.Peer().UID, "error", err)
+		s.logRefusal(conn.Peer(), err)
 		return
 	}
 	defer s.conns.Release(a.caller.Tenant, 1)
@@ -124,6 +129,16 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 	}
 }
 
+// logRefusal logs a failed handshake, at most once per refusalLogInterval.
+func (s *fdServer) logRefusal(process shm.Peer, err error) {
+	s.logMu.Lock()
+	suppressed, allowed := s.logLimiter.Allow("", time.Now())
+	s.logMu.Unlock()
+	if allowed {
+		s.log.Warn("refused fd socket connection", "pid", process.PID, "uid", process.UID, "error", err, "suppressed", suppressed)
+	}
+}
+
 // closeConn closes conn and logs any error.
 func (s *fdServer) closeConn(t *shm.FDConn) {
 	if err := t.Close(); err != nil {
@@ -167,6 +182,11 @@ func (s *fdServer) sendExtentsLoop(
 		case <-ctx.Done():
 			return
 		case <-deliver:
+		}
+
+		// The stream may have ended because the engine's credentials were revoked.
+		if a.Err() != nil {
+			return
 		}
 		if err := s.sendUpdates(ctx, a, conn, mappers, sentPrivate); err != nil {
 			if ctx.Err() == nil {

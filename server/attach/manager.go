@@ -20,6 +20,7 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/loglimit"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -96,6 +97,7 @@ func NewManager(o Options) *Manager {
 		log:         o.Logger,
 		accounts:    o.Accounts,
 		attachments: &m.attachments,
+		logLimiter:  loglimit.Limiter{Interval: refusalLogInterval},
 		handshakes:  o.Accounts.NewLimiter(maxAttachments, ""),
 		conns:       o.Accounts.NewLimiter(2 * maxAttachments),
 	}
