@@ -24,7 +24,7 @@ type nodeEntry struct {
 	target    bool      // may receive data
 	held      TierBytes // bytes that cannot be evicted
 	limit     TierBytes // maximum for held
-	bytes     int64     // sum of held
+	bytes     int64     // of sessions
 	hot       int64
 	traffic   int64
 	load      float64 // excess over the fair share; 0.2 is 20%
@@ -63,7 +63,7 @@ func newLedger(u *Usage, o Options) (*ledger, error) {
 			heapIndex: -1,
 		}
 
-		e.bytes = e.held.Sum()
+		e.bytes = e.held.Sum() - n.Stationary
 		for t, b := range n.Budget {
 			e.limit[t] = int64(l.opts.Fill * float64(b))
 		}

@@ -45,6 +45,10 @@ type NodeUsage struct {
 	// that are cold or replicated.
 	Evictable TierBytes
 
+	// Stationary is the part of Used that is not evictable and belongs to no session. It takes up
+	// room, but is no load to balance: it cools within minutes, and the sessions would move back.
+	Stationary int64
+
 	BytesPerSecond    int64 // link bandwidth; 0 if unknown
 	HitBytesPerSecond int64 // hit throughput, including that of its sessions
 
@@ -87,7 +91,7 @@ type Usage struct {
 
 // Weights defines the load that a rebalance evens out. The zero value considers only bytes.
 type Weights struct {
-	Bytes       float64 // bytes that cannot be evicted
+	Bytes       float64 // bytes of sessions
 	HotSessions float64 // sessions used within Options.HotWindow
 	HitTraffic  float64 // hit throughput
 }

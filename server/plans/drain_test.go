@@ -622,3 +622,52 @@ func TestDrainConfirmsCopiesBeyondTheClaimBudget(t *testing.T) {
 		}
 	})
 }
+
+func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		target := tc.Running(x)[0]
+		populate(x, target)
+
+		// Chain 1 belongs to a session, 3 exists only here, and the target already has 4.
+		retention := paging.Retention{Priority: 90, TTL: time.Hour, RefreshOnHit: true}
+		for _, c := range []int{1, 3, 4} {
+			x.Tiers.Retain(tc.NamespaceID, chain(c, 2), retention)
+			x.Tiers.Pin(tc.NamespaceID, chain(c, 1), time.Hour)
+		}
+		check := func(c int) bool {
+			got, _ := target.Tiers.Settings(tc.NamespaceID, chain(c, 3))
+			return len(got) == 2 && got[0].Retention == retention && got[0].Pin > 50*time.Minute && got[1].Pin == 0
+		}
+
+		id, err := target.runner.Apply(t.Context(), []*kvtierv1.PlanStep{{
+			Kind: kvtierv1.StepKind_STEP_KIND_MOVE, Session: "t/a", Epoch: 1, From: x.ID[:], To: target.ID[:],
+		}}, nil, "operator")
+		if err != nil {
+			t.Fatal(err)
+		}
+		target.mustEnd(id, done)
+		tc.Eventually(time.Minute, "the settings follow the session", func() bool { return check(1) })
+
+		if p := target.mustEnd(target.drain(x, nil), done); p.GetReason() != "" || !check(3) || !check(4) {
+			t.Errorf("the settings did not follow the drain: %q", p.GetReason())
+		}
+	})
+}
+
+func TestDrainReportsLostBlockSettings(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		target := tc.Running(x)[0]
+		x.put(3, 10)
+		x.Tiers.Retain(tc.NamespaceID, chain(3, 2), paging.Retention{Priority: 90})
+		time.Sleep(2 * defaultHotWindow)
+
+		p := target.mustEnd(target.drain(x, &kvtierv1.PlanOptions{DropCold: true}), done)
+		if !strings.Contains(p.GetReason(), "priority or pin of 2 blocks") {
+			t.Errorf("reason: %q", p.GetReason())
+		}
+	})
+}

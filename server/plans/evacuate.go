@@ -234,14 +234,36 @@ func (e *evacuation) run(ctx context.Context) {
 	if ctx.Err() != nil || !e.planActive() {
 		return
 	}
-	if lost := e.describeLost(left); lost != "" {
-		reason = strings.TrimSuffix(lost+"; "+reason, "; ")
+	for _, note := range []string{e.copySettings(ctx), e.describeLost(left)} {
+		if note != "" {
+			reason = strings.TrimSuffix(note+"; "+reason, "; ")
+		}
 	}
 
 	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
 		p.Ended = true
 		p.Reason = reason
 	})
+}
+
+// copySettings passes the priorities and pins of local blocks on to a node that has a copy. It asks
+// the nodes themselves, because a full directory does not list every copy. It describes what could
+// not be passed on, or returns "".
+func (e *evacuation) copySettings(ctx context.Context) string {
+	peers := e.r.holdings().up
+	lost := 0
+	for ns, settings := range e.r.tier.AllSettings() {
+		for peer := range peers {
+			settings = e.r.cluster.CopySettings(ctx, peer, ns, settings)
+		}
+		lost += len(settings)
+	}
+
+	if lost == 0 {
+		return ""
+	}
+	return fmt.Sprintf("the priority or pin of %s was not preserved: no other node has a copy, or room to pin it",
+		units.Count(lost, "block"))
 }
 
 // describeLost summarizes the unreadable blocks, except those in left, which may still be read

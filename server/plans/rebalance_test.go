@@ -274,3 +274,40 @@ func TestPlanWithoutASilentNode(t *testing.T) {
 		tc.Net.Heal()
 	})
 }
+
+// Blocks outside sessions are hot for a minute. If they counted as load, the first plan would move
+// too many sessions and a later one would move them back.
+func TestRebalanceConverges(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		for i := range 12 {
+			x.session(fmt.Sprint("s", i), 10+i, 20)
+		}
+		x.put(100, 240)
+
+		plan := func() (steps []*kvtierv1.PlanStep) {
+			proposal, err := x.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{})
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, s := range proposal.GetSteps() {
+				steps = append(steps, s.GetStep())
+			}
+			return steps
+		}
+
+		steps := plan()
+		id, err := x.runner.Apply(t.Context(), steps, nil, "operator")
+		if err != nil || len(steps) != 8 {
+			t.Fatalf("%d steps, want 8: %v", len(steps), err)
+		}
+		x.mustEnd(id, done)
+		for _, wait := range []time.Duration{0, 3 * time.Minute} {
+			time.Sleep(wait)
+			if again := plan(); len(again) != 0 {
+				t.Errorf("after %v, the next plan has %d steps", wait, len(again))
+			}
+		}
+	})
+}

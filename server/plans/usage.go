@@ -315,8 +315,8 @@ func (r *Runner) gatherUsage(
 	// Concurrently with the node queries, which may use up the timeout.
 	sessions, usage, err := r.gatherSessions(ctx, only)
 	calls.Wait()
-	slices.SortFunc(u.Nodes, func(resp, b placement.NodeUsage) int { return slices.Compare(resp.ID[:], b.ID[:]) })
-	slices.SortFunc(silent, func(resp, b placement.Unplaced) int { return slices.Compare(resp.Node[:], b.Node[:]) })
+	slices.SortFunc(u.Nodes, func(a, b placement.NodeUsage) int { return slices.Compare(a.ID[:], b.ID[:]) })
+	slices.SortFunc(silent, func(a, b placement.Unplaced) int { return slices.Compare(a.Node[:], b.Node[:]) })
 	u.Sessions = sessions
 	apportionTraffic(u, usage, hotWindow(o.GetHotWindowMs()))
 	applyShared(u, shared)
@@ -354,6 +354,7 @@ func decodeUsage(x *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse) {
 		stays := min(free, hot)
 		hot -= stays
 		x.Evictable[t] = free - stays
+		x.Stationary += stays
 	}
 }
 
@@ -384,7 +385,7 @@ func (r *Runner) gatherSessions(
 	if usage, err = r.cfg.Sessions.SessionUsage(ctx, names); err != nil {
 		return nil, nil, fmt.Errorf("get session usage: %w", err)
 	}
-	slices.SortFunc(out, func(resp, b placement.SessionUsage) int { return cmp.Compare(resp.ID, b.ID) })
+	slices.SortFunc(out, func(a, b placement.SessionUsage) int { return cmp.Compare(a.ID, b.ID) })
 	return out, usage, nil
 }
 

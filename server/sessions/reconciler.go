@@ -17,6 +17,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/migrate"
 	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
 )
 
 const (
@@ -167,17 +168,37 @@ func (r *reconciler) abortOrphanedMigrations(now time.Time) {
 func (r *reconciler) onArrival(rec *dirstate.Session) {
 	r.hashes.needsRepair.Store(true) // the new epoch has no backup yet
 	hashes, err := r.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch())
-	if err == nil {
-		r.retainBlocks(rec, hashes)
+	if err != nil || rec.GetRetention().GetPriority() == 0 {
+		return
 	}
+
+	// Merge, because the previous owner may already have passed on higher priorities of single blocks.
+	settings := make([]tier.BlockSettings, len(hashes))
+	for i := range hashes {
+		settings[i] = tier.BlockSettings{Hash: hashes[i], Retention: retentionOf(rec.GetRetention())}
+	}
+	_, _ = r.tier.MergeSettings(namespaceOf(rec), settings) // fails only if no block is here
 }
 
-// onDeparture lets the retention of a session's local blocks expire after it has migrated away.
+// onDeparture passes the settings of a session's blocks to its new owner, and lets the session's
+// retention expire here.
 func (r *reconciler) onDeparture(rec *dirstate.Session) {
+	hashes, err := r.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch()-1)
+	if err != nil {
+		return
+	}
+
+	// The new owner applies the session's own retention itself.
+	settings, _ := r.tier.Settings(namespaceOf(rec), hashes) // fails only if no block is here
+	settings = slices.DeleteFunc(settings, func(s tier.BlockSettings) bool {
+		return s.Pin == 0 && uint32(s.Retention.Priority) <= rec.GetRetention().GetPriority()
+	})
+	if len(settings) > 0 {
+		r.migrator.copySettings(rec, settings)
+	}
+
 	if residual := residualRetention(rec.GetRetention()); residual != nil {
-		if hashes, err := r.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch()-1); err == nil {
-			r.applyRetention(rec, residual, hashes)
-		}
+		r.applyRetention(rec, residual, hashes)
 	}
 }
 

@@ -11,6 +11,8 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -190,4 +192,18 @@ func (s *Service) touch(rec *dirstate.Session) {
 		defer cancel()
 		_ = s.hashes.refresh(ctx, fullName, true) // the next hit tries again
 	})
+}
+
+// copySettings passes the priorities and pins of blocks to a session's new owner, and reports those
+// that it could not apply.
+func (m *migrator) copySettings(rec *dirstate.Session, settings []tier.BlockSettings) {
+	lost := len(m.cluster.CopySettings(m.ctx, placement.NodeID(rec.GetOwner()), namespaceOf(rec), settings))
+	if lost == 0 || m.ctx.Err() != nil {
+		return
+	}
+
+	m.log.Warn("the session's new owner did not apply the priority or pin of some blocks",
+		"session", rec.GetSession(), "blocks", lost)
+	m.auditFailure("cluster", "block settings lost", rec.GetSession(),
+		fmt.Sprintf("the priority or pin of %d blocks was not preserved", lost))
 }

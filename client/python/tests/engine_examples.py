@@ -129,5 +129,5 @@ def test_bench_runs_every_measurement() -> None:
     """The benchmark verifies its own pages. Exit code 1 (target missed) is expected on a busy machine."""
     output = run_script(["-m", "kvtier.bench", f"--kvtier={BINARY}", "--rounds=20", "--tokens=256"], ends=(0, 1))
     assert "not measured" not in output
-    for what in ("fetch of 64 local pages", "store, 128 pages", "FetchInto", "prefix of 256", "miss overhead, vLLM"):
+    for what in ("fetch of 64 local pages", "store, 128 pages", "FetchInto", "prefix of 256", "vLLM miss TTFT"):
         assert re.search(rf"^{what}.* \d", output, re.MULTILINE), output

@@ -3240,7 +3240,7 @@ func (x *UndrainNodeResponse) GetName() string {
 // PlanRebalanceRequest sets the weights of a node's load. If all are 0, only bytes count.
 type PlanRebalanceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Weight of stored bytes that cannot be evicted.
+	// Weight of the bytes of sessions.
 	WeightBytes float64 `protobuf:"fixed64,1,opt,name=weight_bytes,json=weightBytes,proto3" json:"weight_bytes,omitempty"`
 	// Weight of recently used sessions.
 	WeightHotSessions float64 `protobuf:"fixed64,2,opt,name=weight_hot_sessions,json=weightHotSessions,proto3" json:"weight_hot_sessions,omitempty"`

@@ -667,6 +667,189 @@ func (x *PullBlocksResponse) GetReasons() []byte {
 	return nil
 }
 
+// BlockSettings is what clients have set on one block.
+type BlockSettings struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Block hash, 32 bytes.
+	BlockHash []byte `protobuf:"bytes,1,opt,name=block_hash,json=blockHash,proto3" json:"block_hash,omitempty"`
+	// Retention priority.
+	Priority uint32 `protobuf:"varint,2,opt,name=priority,proto3" json:"priority,omitempty"`
+	// Time until the priority reverts to 0. 0: never.
+	TtlSeconds uint32 `protobuf:"varint,3,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
+	// A hit restarts the TTL.
+	RefreshOnHit bool `protobuf:"varint,4,opt,name=refresh_on_hit,json=refreshOnHit,proto3" json:"refresh_on_hit,omitempty"`
+	// Time for which the block stays pinned in RAM.
+	PinSeconds    uint32 `protobuf:"varint,5,opt,name=pin_seconds,json=pinSeconds,proto3" json:"pin_seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BlockSettings) Reset() {
+	*x = BlockSettings{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BlockSettings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BlockSettings) ProtoMessage() {}
+
+func (x *BlockSettings) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BlockSettings.ProtoReflect.Descriptor instead.
+func (*BlockSettings) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *BlockSettings) GetBlockHash() []byte {
+	if x != nil {
+		return x.BlockHash
+	}
+	return nil
+}
+
+func (x *BlockSettings) GetPriority() uint32 {
+	if x != nil {
+		return x.Priority
+	}
+	return 0
+}
+
+func (x *BlockSettings) GetTtlSeconds() uint32 {
+	if x != nil {
+		return x.TtlSeconds
+	}
+	return 0
+}
+
+func (x *BlockSettings) GetRefreshOnHit() bool {
+	if x != nil {
+		return x.RefreshOnHit
+	}
+	return false
+}
+
+func (x *BlockSettings) GetPinSeconds() uint32 {
+	if x != nil {
+		return x.PinSeconds
+	}
+	return 0
+}
+
+// MergeBlockSettingsRequest is the request of PeerService.MergeBlockSettings.
+type MergeBlockSettingsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Namespace ID, 32 bytes.
+	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	// At most 8,192. A stronger setting that a block already has is kept.
+	Blocks        []*BlockSettings `protobuf:"bytes,2,rep,name=blocks,proto3" json:"blocks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MergeBlockSettingsRequest) Reset() {
+	*x = MergeBlockSettingsRequest{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MergeBlockSettingsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MergeBlockSettingsRequest) ProtoMessage() {}
+
+func (x *MergeBlockSettingsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MergeBlockSettingsRequest.ProtoReflect.Descriptor instead.
+func (*MergeBlockSettingsRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *MergeBlockSettingsRequest) GetNamespaceId() []byte {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return nil
+}
+
+func (x *MergeBlockSettingsRequest) GetBlocks() []*BlockSettings {
+	if x != nil {
+		return x.Blocks
+	}
+	return nil
+}
+
+// MergeBlockSettingsResponse is the response of PeerService.MergeBlockSettings.
+type MergeBlockSettingsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Per block. False if the receiver lacks the block or has no room to pin it.
+	Applied       []bool `protobuf:"varint,1,rep,packed,name=applied,proto3" json:"applied,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MergeBlockSettingsResponse) Reset() {
+	*x = MergeBlockSettingsResponse{}
+	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MergeBlockSettingsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MergeBlockSettingsResponse) ProtoMessage() {}
+
+func (x *MergeBlockSettingsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MergeBlockSettingsResponse.ProtoReflect.Descriptor instead.
+func (*MergeBlockSettingsResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *MergeBlockSettingsResponse) GetApplied() []bool {
+	if x != nil {
+		return x.Applied
+	}
+	return nil
+}
+
 // ProbeBandwidthRequest is the request of PeerService.ProbeBandwidth.
 type ProbeBandwidthRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -678,7 +861,7 @@ type ProbeBandwidthRequest struct {
 
 func (x *ProbeBandwidthRequest) Reset() {
 	*x = ProbeBandwidthRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -690,7 +873,7 @@ func (x *ProbeBandwidthRequest) String() string {
 func (*ProbeBandwidthRequest) ProtoMessage() {}
 
 func (x *ProbeBandwidthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[11]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -703,7 +886,7 @@ func (x *ProbeBandwidthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeBandwidthRequest.ProtoReflect.Descriptor instead.
 func (*ProbeBandwidthRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ProbeBandwidthRequest) GetPadding() []byte {
@@ -724,7 +907,7 @@ type ProbeBandwidthResponse struct {
 
 func (x *ProbeBandwidthResponse) Reset() {
 	*x = ProbeBandwidthResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -736,7 +919,7 @@ func (x *ProbeBandwidthResponse) String() string {
 func (*ProbeBandwidthResponse) ProtoMessage() {}
 
 func (x *ProbeBandwidthResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[12]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -749,7 +932,7 @@ func (x *ProbeBandwidthResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeBandwidthResponse.ProtoReflect.Descriptor instead.
 func (*ProbeBandwidthResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ProbeBandwidthResponse) GetBytesPerSecond() float64 {
@@ -776,7 +959,7 @@ type PutSessionHashesRequest struct {
 
 func (x *PutSessionHashesRequest) Reset() {
 	*x = PutSessionHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -788,7 +971,7 @@ func (x *PutSessionHashesRequest) String() string {
 func (*PutSessionHashesRequest) ProtoMessage() {}
 
 func (x *PutSessionHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[13]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -801,7 +984,7 @@ func (x *PutSessionHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutSessionHashesRequest.ProtoReflect.Descriptor instead.
 func (*PutSessionHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PutSessionHashesRequest) GetSession() string {
@@ -841,7 +1024,7 @@ type PutSessionHashesResponse struct {
 
 func (x *PutSessionHashesResponse) Reset() {
 	*x = PutSessionHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -853,7 +1036,7 @@ func (x *PutSessionHashesResponse) String() string {
 func (*PutSessionHashesResponse) ProtoMessage() {}
 
 func (x *PutSessionHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[14]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -866,7 +1049,7 @@ func (x *PutSessionHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutSessionHashesResponse.ProtoReflect.Descriptor instead.
 func (*PutSessionHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{17}
 }
 
 // GetSessionHashesRequest is the request of PeerService.GetSessionHashes.
@@ -887,7 +1070,7 @@ type GetSessionHashesRequest struct {
 
 func (x *GetSessionHashesRequest) Reset() {
 	*x = GetSessionHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -899,7 +1082,7 @@ func (x *GetSessionHashesRequest) String() string {
 func (*GetSessionHashesRequest) ProtoMessage() {}
 
 func (x *GetSessionHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[15]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -912,7 +1095,7 @@ func (x *GetSessionHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionHashesRequest.ProtoReflect.Descriptor instead.
 func (*GetSessionHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GetSessionHashesRequest) GetSession() string {
@@ -954,7 +1137,7 @@ type GetSessionHashesResponse struct {
 
 func (x *GetSessionHashesResponse) Reset() {
 	*x = GetSessionHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -966,7 +1149,7 @@ func (x *GetSessionHashesResponse) String() string {
 func (*GetSessionHashesResponse) ProtoMessage() {}
 
 func (x *GetSessionHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[16]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -979,7 +1162,7 @@ func (x *GetSessionHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionHashesResponse.ProtoReflect.Descriptor instead.
 func (*GetSessionHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GetSessionHashesResponse) GetBlockHashes() []byte {
@@ -1000,7 +1183,7 @@ type NotifyOwnerRequest struct {
 
 func (x *NotifyOwnerRequest) Reset() {
 	*x = NotifyOwnerRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1012,7 +1195,7 @@ func (x *NotifyOwnerRequest) String() string {
 func (*NotifyOwnerRequest) ProtoMessage() {}
 
 func (x *NotifyOwnerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[17]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1025,7 +1208,7 @@ func (x *NotifyOwnerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotifyOwnerRequest.ProtoReflect.Descriptor instead.
 func (*NotifyOwnerRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *NotifyOwnerRequest) GetRecord() *SessionRecord {
@@ -1044,7 +1227,7 @@ type NotifyOwnerResponse struct {
 
 func (x *NotifyOwnerResponse) Reset() {
 	*x = NotifyOwnerResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1056,7 +1239,7 @@ func (x *NotifyOwnerResponse) String() string {
 func (*NotifyOwnerResponse) ProtoMessage() {}
 
 func (x *NotifyOwnerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[18]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1069,7 +1252,7 @@ func (x *NotifyOwnerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotifyOwnerResponse.ProtoReflect.Descriptor instead.
 func (*NotifyOwnerResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{21}
 }
 
 // GetSessionUsageRequest is the request of PeerService.GetSessionUsage.
@@ -1083,7 +1266,7 @@ type GetSessionUsageRequest struct {
 
 func (x *GetSessionUsageRequest) Reset() {
 	*x = GetSessionUsageRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1095,7 +1278,7 @@ func (x *GetSessionUsageRequest) String() string {
 func (*GetSessionUsageRequest) ProtoMessage() {}
 
 func (x *GetSessionUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[19]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1108,7 +1291,7 @@ func (x *GetSessionUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionUsageRequest.ProtoReflect.Descriptor instead.
 func (*GetSessionUsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetSessionUsageRequest) GetSessions() []string {
@@ -1129,7 +1312,7 @@ type GetSessionUsageResponse struct {
 
 func (x *GetSessionUsageResponse) Reset() {
 	*x = GetSessionUsageResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1141,7 +1324,7 @@ func (x *GetSessionUsageResponse) String() string {
 func (*GetSessionUsageResponse) ProtoMessage() {}
 
 func (x *GetSessionUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[20]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1154,7 +1337,7 @@ func (x *GetSessionUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSessionUsageResponse.ProtoReflect.Descriptor instead.
 func (*GetSessionUsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetSessionUsageResponse) GetSessions() []*SessionUsage {
@@ -1177,7 +1360,7 @@ type GetMigrationRequest struct {
 
 func (x *GetMigrationRequest) Reset() {
 	*x = GetMigrationRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1189,7 +1372,7 @@ func (x *GetMigrationRequest) String() string {
 func (*GetMigrationRequest) ProtoMessage() {}
 
 func (x *GetMigrationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[21]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1202,7 +1385,7 @@ func (x *GetMigrationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMigrationRequest.ProtoReflect.Descriptor instead.
 func (*GetMigrationRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetMigrationRequest) GetSession() string {
@@ -1230,7 +1413,7 @@ type GetNodeUsageRequest struct {
 
 func (x *GetNodeUsageRequest) Reset() {
 	*x = GetNodeUsageRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1242,7 +1425,7 @@ func (x *GetNodeUsageRequest) String() string {
 func (*GetNodeUsageRequest) ProtoMessage() {}
 
 func (x *GetNodeUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[22]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1255,7 +1438,7 @@ func (x *GetNodeUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeUsageRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeUsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetNodeUsageRequest) GetHotWindowMs() uint64 {
@@ -1284,7 +1467,7 @@ type GetNodeUsageResponse struct {
 
 func (x *GetNodeUsageResponse) Reset() {
 	*x = GetNodeUsageResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1296,7 +1479,7 @@ func (x *GetNodeUsageResponse) String() string {
 func (*GetNodeUsageResponse) ProtoMessage() {}
 
 func (x *GetNodeUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[23]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1309,7 +1492,7 @@ func (x *GetNodeUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeUsageResponse.ProtoReflect.Descriptor instead.
 func (*GetNodeUsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetNodeUsageResponse) GetTiers() []*TierUse {
@@ -1368,7 +1551,7 @@ type EvacuateRequest struct {
 
 func (x *EvacuateRequest) Reset() {
 	*x = EvacuateRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1380,7 +1563,7 @@ func (x *EvacuateRequest) String() string {
 func (*EvacuateRequest) ProtoMessage() {}
 
 func (x *EvacuateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[24]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1393,7 +1576,7 @@ func (x *EvacuateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateRequest.ProtoReflect.Descriptor instead.
 func (*EvacuateRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *EvacuateRequest) GetPlan() []byte {
@@ -1465,7 +1648,7 @@ type EvacuateResponse struct {
 
 func (x *EvacuateResponse) Reset() {
 	*x = EvacuateResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1477,7 +1660,7 @@ func (x *EvacuateResponse) String() string {
 func (*EvacuateResponse) ProtoMessage() {}
 
 func (x *EvacuateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[25]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1490,7 +1673,7 @@ func (x *EvacuateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateResponse.ProtoReflect.Descriptor instead.
 func (*EvacuateResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *EvacuateResponse) GetEnded() bool {
@@ -1567,7 +1750,7 @@ type GetPlanProgressRequest struct {
 
 func (x *GetPlanProgressRequest) Reset() {
 	*x = GetPlanProgressRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1579,7 +1762,7 @@ func (x *GetPlanProgressRequest) String() string {
 func (*GetPlanProgressRequest) ProtoMessage() {}
 
 func (x *GetPlanProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[26]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1592,7 +1775,7 @@ func (x *GetPlanProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanProgressRequest.ProtoReflect.Descriptor instead.
 func (*GetPlanProgressRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetPlanProgressRequest) GetPlan() []byte {
@@ -1611,7 +1794,7 @@ type GetNodeStatusRequest struct {
 
 func (x *GetNodeStatusRequest) Reset() {
 	*x = GetNodeStatusRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1623,7 +1806,7 @@ func (x *GetNodeStatusRequest) String() string {
 func (*GetNodeStatusRequest) ProtoMessage() {}
 
 func (x *GetNodeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[27]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1636,7 +1819,7 @@ func (x *GetNodeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{30}
 }
 
 // ListInstancesRequest is the request of PeerService.ListInstances.
@@ -1652,7 +1835,7 @@ type ListInstancesRequest struct {
 
 func (x *ListInstancesRequest) Reset() {
 	*x = ListInstancesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1664,7 +1847,7 @@ func (x *ListInstancesRequest) String() string {
 func (*ListInstancesRequest) ProtoMessage() {}
 
 func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[28]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1677,7 +1860,7 @@ func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesRequest.ProtoReflect.Descriptor instead.
 func (*ListInstancesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListInstancesRequest) GetTenant() string {
@@ -1705,7 +1888,7 @@ type ListInstancesResponse struct {
 
 func (x *ListInstancesResponse) Reset() {
 	*x = ListInstancesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1717,7 +1900,7 @@ func (x *ListInstancesResponse) String() string {
 func (*ListInstancesResponse) ProtoMessage() {}
 
 func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[29]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1730,7 +1913,7 @@ func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesResponse.ProtoReflect.Descriptor instead.
 func (*ListInstancesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListInstancesResponse) GetInstances() []*EngineInstance {
@@ -1753,7 +1936,7 @@ type ResolveEventHashesRequest struct {
 
 func (x *ResolveEventHashesRequest) Reset() {
 	*x = ResolveEventHashesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1765,7 +1948,7 @@ func (x *ResolveEventHashesRequest) String() string {
 func (*ResolveEventHashesRequest) ProtoMessage() {}
 
 func (x *ResolveEventHashesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[30]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1778,7 +1961,7 @@ func (x *ResolveEventHashesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveEventHashesRequest.ProtoReflect.Descriptor instead.
 func (*ResolveEventHashesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ResolveEventHashesRequest) GetNamespaceId() []byte {
@@ -1806,7 +1989,7 @@ type ResolveEventHashesResponse struct {
 
 func (x *ResolveEventHashesResponse) Reset() {
 	*x = ResolveEventHashesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1818,7 +2001,7 @@ func (x *ResolveEventHashesResponse) String() string {
 func (*ResolveEventHashesResponse) ProtoMessage() {}
 
 func (x *ResolveEventHashesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[31]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1831,7 +2014,7 @@ func (x *ResolveEventHashesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveEventHashesResponse.ProtoReflect.Descriptor instead.
 func (*ResolveEventHashesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ResolveEventHashesResponse) GetBlockHashes() []byte {
@@ -1858,7 +2041,7 @@ type SessionUsage struct {
 
 func (x *SessionUsage) Reset() {
 	*x = SessionUsage{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1870,7 +2053,7 @@ func (x *SessionUsage) String() string {
 func (*SessionUsage) ProtoMessage() {}
 
 func (x *SessionUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[32]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1883,7 +2066,7 @@ func (x *SessionUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionUsage.ProtoReflect.Descriptor instead.
 func (*SessionUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SessionUsage) GetTiers() []*TierAmount {
@@ -1935,7 +2118,7 @@ type SharedRun struct {
 
 func (x *SharedRun) Reset() {
 	*x = SharedRun{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1947,7 +2130,7 @@ func (x *SharedRun) String() string {
 func (*SharedRun) ProtoMessage() {}
 
 func (x *SharedRun) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[33]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1960,7 +2143,7 @@ func (x *SharedRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedRun.ProtoReflect.Descriptor instead.
 func (*SharedRun) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *SharedRun) GetBefore() uint32 {
@@ -2022,7 +2205,7 @@ type TierUse struct {
 
 func (x *TierUse) Reset() {
 	*x = TierUse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2034,7 +2217,7 @@ func (x *TierUse) String() string {
 func (*TierUse) ProtoMessage() {}
 
 func (x *TierUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[34]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2047,7 +2230,7 @@ func (x *TierUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierUse.ProtoReflect.Descriptor instead.
 func (*TierUse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *TierUse) GetTier() Tier {
@@ -2091,7 +2274,7 @@ type EvacuateTarget struct {
 
 func (x *EvacuateTarget) Reset() {
 	*x = EvacuateTarget{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2103,7 +2286,7 @@ func (x *EvacuateTarget) String() string {
 func (*EvacuateTarget) ProtoMessage() {}
 
 func (x *EvacuateTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[35]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2116,7 +2299,7 @@ func (x *EvacuateTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvacuateTarget.ProtoReflect.Descriptor instead.
 func (*EvacuateTarget) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *EvacuateTarget) GetNode() []byte {
@@ -2142,7 +2325,7 @@ type GetLocalPurgesRequest struct {
 
 func (x *GetLocalPurgesRequest) Reset() {
 	*x = GetLocalPurgesRequest{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2154,7 +2337,7 @@ func (x *GetLocalPurgesRequest) String() string {
 func (*GetLocalPurgesRequest) ProtoMessage() {}
 
 func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[36]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2167,7 +2350,7 @@ func (x *GetLocalPurgesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesRequest.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{39}
 }
 
 // GetLocalPurgesResponse is the response of PeerService.GetLocalPurges.
@@ -2183,7 +2366,7 @@ type GetLocalPurgesResponse struct {
 
 func (x *GetLocalPurgesResponse) Reset() {
 	*x = GetLocalPurgesResponse{}
-	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2195,7 +2378,7 @@ func (x *GetLocalPurgesResponse) String() string {
 func (*GetLocalPurgesResponse) ProtoMessage() {}
 
 func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_peers_proto_msgTypes[37]
+	mi := &file_kvtier_v1_peers_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2391,7 @@ func (x *GetLocalPurgesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLocalPurgesResponse.ProtoReflect.Descriptor instead.
 func (*GetLocalPurgesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GetLocalPurgesResponse) GetPurges() []*PurgeRecord {
@@ -2266,7 +2449,21 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\"D\n" +
 	"\x12PullBlocksResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x18\n" +
-	"\areasons\x18\x02 \x01(\fR\areasons\"1\n" +
+	"\areasons\x18\x02 \x01(\fR\areasons\"\xb2\x01\n" +
+	"\rBlockSettings\x12\x1d\n" +
+	"\n" +
+	"block_hash\x18\x01 \x01(\fR\tblockHash\x12\x1a\n" +
+	"\bpriority\x18\x02 \x01(\rR\bpriority\x12\x1f\n" +
+	"\vttl_seconds\x18\x03 \x01(\rR\n" +
+	"ttlSeconds\x12$\n" +
+	"\x0erefresh_on_hit\x18\x04 \x01(\bR\frefreshOnHit\x12\x1f\n" +
+	"\vpin_seconds\x18\x05 \x01(\rR\n" +
+	"pinSeconds\"p\n" +
+	"\x19MergeBlockSettingsRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x120\n" +
+	"\x06blocks\x18\x02 \x03(\v2\x18.kvtier.v1.BlockSettingsR\x06blocks\"6\n" +
+	"\x1aMergeBlockSettingsResponse\x12\x18\n" +
+	"\aapplied\x18\x01 \x03(\bR\aapplied\"1\n" +
 	"\x15ProbeBandwidthRequest\x12\x18\n" +
 	"\apadding\x18\x01 \x01(\fR\apadding\"B\n" +
 	"\x16ProbeBandwidthResponse\x12(\n" +
@@ -2359,14 +2556,15 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x15GetLocalPurgesRequest\"|\n" +
 	"\x16GetLocalPurgesResponse\x12.\n" +
 	"\x06purges\x18\x01 \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\x122\n" +
-	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status2\xa5\x12\n" +
+	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status2\x88\x13\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
 	"\rGetHeldBlocks\x12\x1f.kvtier.v1.GetHeldBlocksRequest\x1a .kvtier.v1.GetHeldBlocksResponse\x12X\n" +
 	"\x0fGetMissingParts\x12!.kvtier.v1.GetMissingPartsRequest\x1a\".kvtier.v1.GetMissingPartsResponse\x12I\n" +
 	"\n" +
-	"PullBlocks\x12\x1c.kvtier.v1.PullBlocksRequest\x1a\x1d.kvtier.v1.PullBlocksResponse\x12U\n" +
+	"PullBlocks\x12\x1c.kvtier.v1.PullBlocksRequest\x1a\x1d.kvtier.v1.PullBlocksResponse\x12a\n" +
+	"\x12MergeBlockSettings\x12$.kvtier.v1.MergeBlockSettingsRequest\x1a%.kvtier.v1.MergeBlockSettingsResponse\x12U\n" +
 	"\x0eProbeBandwidth\x12 .kvtier.v1.ProbeBandwidthRequest\x1a!.kvtier.v1.ProbeBandwidthResponse\x12[\n" +
 	"\x10PutSessionHashes\x12\".kvtier.v1.PutSessionHashesRequest\x1a#.kvtier.v1.PutSessionHashesResponse\x12[\n" +
 	"\x10GetSessionHashes\x12\".kvtier.v1.GetSessionHashesRequest\x1a#.kvtier.v1.GetSessionHashesResponse\x12L\n" +
@@ -2405,7 +2603,7 @@ func file_kvtier_v1_peers_proto_rawDescGZIP() []byte {
 	return file_kvtier_v1_peers_proto_rawDescData
 }
 
-var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_kvtier_v1_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*ProposeRequest)(nil),             // 0: kvtier.v1.ProposeRequest
 	(*ProposeResponse)(nil),            // 1: kvtier.v1.ProposeResponse
@@ -2418,143 +2616,149 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*GetMissingPartsResponse)(nil),    // 8: kvtier.v1.GetMissingPartsResponse
 	(*PullBlocksRequest)(nil),          // 9: kvtier.v1.PullBlocksRequest
 	(*PullBlocksResponse)(nil),         // 10: kvtier.v1.PullBlocksResponse
-	(*ProbeBandwidthRequest)(nil),      // 11: kvtier.v1.ProbeBandwidthRequest
-	(*ProbeBandwidthResponse)(nil),     // 12: kvtier.v1.ProbeBandwidthResponse
-	(*PutSessionHashesRequest)(nil),    // 13: kvtier.v1.PutSessionHashesRequest
-	(*PutSessionHashesResponse)(nil),   // 14: kvtier.v1.PutSessionHashesResponse
-	(*GetSessionHashesRequest)(nil),    // 15: kvtier.v1.GetSessionHashesRequest
-	(*GetSessionHashesResponse)(nil),   // 16: kvtier.v1.GetSessionHashesResponse
-	(*NotifyOwnerRequest)(nil),         // 17: kvtier.v1.NotifyOwnerRequest
-	(*NotifyOwnerResponse)(nil),        // 18: kvtier.v1.NotifyOwnerResponse
-	(*GetSessionUsageRequest)(nil),     // 19: kvtier.v1.GetSessionUsageRequest
-	(*GetSessionUsageResponse)(nil),    // 20: kvtier.v1.GetSessionUsageResponse
-	(*GetMigrationRequest)(nil),        // 21: kvtier.v1.GetMigrationRequest
-	(*GetNodeUsageRequest)(nil),        // 22: kvtier.v1.GetNodeUsageRequest
-	(*GetNodeUsageResponse)(nil),       // 23: kvtier.v1.GetNodeUsageResponse
-	(*EvacuateRequest)(nil),            // 24: kvtier.v1.EvacuateRequest
-	(*EvacuateResponse)(nil),           // 25: kvtier.v1.EvacuateResponse
-	(*GetPlanProgressRequest)(nil),     // 26: kvtier.v1.GetPlanProgressRequest
-	(*GetNodeStatusRequest)(nil),       // 27: kvtier.v1.GetNodeStatusRequest
-	(*ListInstancesRequest)(nil),       // 28: kvtier.v1.ListInstancesRequest
-	(*ListInstancesResponse)(nil),      // 29: kvtier.v1.ListInstancesResponse
-	(*ResolveEventHashesRequest)(nil),  // 30: kvtier.v1.ResolveEventHashesRequest
-	(*ResolveEventHashesResponse)(nil), // 31: kvtier.v1.ResolveEventHashesResponse
-	(*SessionUsage)(nil),               // 32: kvtier.v1.SessionUsage
-	(*SharedRun)(nil),                  // 33: kvtier.v1.SharedRun
-	(*TierUse)(nil),                    // 34: kvtier.v1.TierUse
-	(*EvacuateTarget)(nil),             // 35: kvtier.v1.EvacuateTarget
-	(*GetLocalPurgesRequest)(nil),      // 36: kvtier.v1.GetLocalPurgesRequest
-	(*GetLocalPurgesResponse)(nil),     // 37: kvtier.v1.GetLocalPurgesResponse
-	(Tier)(0),                          // 38: kvtier.v1.Tier
-	(*SessionChain)(nil),               // 39: kvtier.v1.SessionChain
-	(*SessionRecord)(nil),              // 40: kvtier.v1.SessionRecord
-	(*EngineInstance)(nil),             // 41: kvtier.v1.EngineInstance
-	(*TierAmount)(nil),                 // 42: kvtier.v1.TierAmount
-	(*MigrationProgress)(nil),          // 43: kvtier.v1.MigrationProgress
-	(*PurgeRecord)(nil),                // 44: kvtier.v1.PurgeRecord
-	(*NodePurgeStatus)(nil),            // 45: kvtier.v1.NodePurgeStatus
-	(*GetSessionRequest)(nil),          // 46: kvtier.v1.GetSessionRequest
-	(*RetainSessionRequest)(nil),       // 47: kvtier.v1.RetainSessionRequest
-	(*ShareSessionRequest)(nil),        // 48: kvtier.v1.ShareSessionRequest
-	(*MigrateSessionRequest)(nil),      // 49: kvtier.v1.MigrateSessionRequest
-	(*CancelMigrationRequest)(nil),     // 50: kvtier.v1.CancelMigrationRequest
-	(*GetBlockHistoryRequest)(nil),     // 51: kvtier.v1.GetBlockHistoryRequest
-	(*ListNamespacesRequest)(nil),      // 52: kvtier.v1.ListNamespacesRequest
-	(*ListTenantsRequest)(nil),         // 53: kvtier.v1.ListTenantsRequest
-	(*VerifyClaimsRequest)(nil),        // 54: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 55: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 56: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 57: kvtier.v1.RetainSessionResponse
-	(*ShareSessionResponse)(nil),       // 58: kvtier.v1.ShareSessionResponse
-	(*MigrationPlan)(nil),              // 59: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 60: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 61: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 62: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 63: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 64: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 65: kvtier.v1.ListTenantsResponse
-	(*VerifyClaimsResponse)(nil),       // 66: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 67: kvtier.v1.ScrubPagesResponse
+	(*BlockSettings)(nil),              // 11: kvtier.v1.BlockSettings
+	(*MergeBlockSettingsRequest)(nil),  // 12: kvtier.v1.MergeBlockSettingsRequest
+	(*MergeBlockSettingsResponse)(nil), // 13: kvtier.v1.MergeBlockSettingsResponse
+	(*ProbeBandwidthRequest)(nil),      // 14: kvtier.v1.ProbeBandwidthRequest
+	(*ProbeBandwidthResponse)(nil),     // 15: kvtier.v1.ProbeBandwidthResponse
+	(*PutSessionHashesRequest)(nil),    // 16: kvtier.v1.PutSessionHashesRequest
+	(*PutSessionHashesResponse)(nil),   // 17: kvtier.v1.PutSessionHashesResponse
+	(*GetSessionHashesRequest)(nil),    // 18: kvtier.v1.GetSessionHashesRequest
+	(*GetSessionHashesResponse)(nil),   // 19: kvtier.v1.GetSessionHashesResponse
+	(*NotifyOwnerRequest)(nil),         // 20: kvtier.v1.NotifyOwnerRequest
+	(*NotifyOwnerResponse)(nil),        // 21: kvtier.v1.NotifyOwnerResponse
+	(*GetSessionUsageRequest)(nil),     // 22: kvtier.v1.GetSessionUsageRequest
+	(*GetSessionUsageResponse)(nil),    // 23: kvtier.v1.GetSessionUsageResponse
+	(*GetMigrationRequest)(nil),        // 24: kvtier.v1.GetMigrationRequest
+	(*GetNodeUsageRequest)(nil),        // 25: kvtier.v1.GetNodeUsageRequest
+	(*GetNodeUsageResponse)(nil),       // 26: kvtier.v1.GetNodeUsageResponse
+	(*EvacuateRequest)(nil),            // 27: kvtier.v1.EvacuateRequest
+	(*EvacuateResponse)(nil),           // 28: kvtier.v1.EvacuateResponse
+	(*GetPlanProgressRequest)(nil),     // 29: kvtier.v1.GetPlanProgressRequest
+	(*GetNodeStatusRequest)(nil),       // 30: kvtier.v1.GetNodeStatusRequest
+	(*ListInstancesRequest)(nil),       // 31: kvtier.v1.ListInstancesRequest
+	(*ListInstancesResponse)(nil),      // 32: kvtier.v1.ListInstancesResponse
+	(*ResolveEventHashesRequest)(nil),  // 33: kvtier.v1.ResolveEventHashesRequest
+	(*ResolveEventHashesResponse)(nil), // 34: kvtier.v1.ResolveEventHashesResponse
+	(*SessionUsage)(nil),               // 35: kvtier.v1.SessionUsage
+	(*SharedRun)(nil),                  // 36: kvtier.v1.SharedRun
+	(*TierUse)(nil),                    // 37: kvtier.v1.TierUse
+	(*EvacuateTarget)(nil),             // 38: kvtier.v1.EvacuateTarget
+	(*GetLocalPurgesRequest)(nil),      // 39: kvtier.v1.GetLocalPurgesRequest
+	(*GetLocalPurgesResponse)(nil),     // 40: kvtier.v1.GetLocalPurgesResponse
+	(Tier)(0),                          // 41: kvtier.v1.Tier
+	(*SessionChain)(nil),               // 42: kvtier.v1.SessionChain
+	(*SessionRecord)(nil),              // 43: kvtier.v1.SessionRecord
+	(*EngineInstance)(nil),             // 44: kvtier.v1.EngineInstance
+	(*TierAmount)(nil),                 // 45: kvtier.v1.TierAmount
+	(*MigrationProgress)(nil),          // 46: kvtier.v1.MigrationProgress
+	(*PurgeRecord)(nil),                // 47: kvtier.v1.PurgeRecord
+	(*NodePurgeStatus)(nil),            // 48: kvtier.v1.NodePurgeStatus
+	(*GetSessionRequest)(nil),          // 49: kvtier.v1.GetSessionRequest
+	(*RetainSessionRequest)(nil),       // 50: kvtier.v1.RetainSessionRequest
+	(*ShareSessionRequest)(nil),        // 51: kvtier.v1.ShareSessionRequest
+	(*MigrateSessionRequest)(nil),      // 52: kvtier.v1.MigrateSessionRequest
+	(*CancelMigrationRequest)(nil),     // 53: kvtier.v1.CancelMigrationRequest
+	(*GetBlockHistoryRequest)(nil),     // 54: kvtier.v1.GetBlockHistoryRequest
+	(*ListNamespacesRequest)(nil),      // 55: kvtier.v1.ListNamespacesRequest
+	(*ListTenantsRequest)(nil),         // 56: kvtier.v1.ListTenantsRequest
+	(*VerifyClaimsRequest)(nil),        // 57: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 58: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 59: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 60: kvtier.v1.RetainSessionResponse
+	(*ShareSessionResponse)(nil),       // 61: kvtier.v1.ShareSessionResponse
+	(*MigrationPlan)(nil),              // 62: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 63: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 64: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 65: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 66: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 67: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 68: kvtier.v1.ListTenantsResponse
+	(*VerifyClaimsResponse)(nil),       // 69: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 70: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	4,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
-	38, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
-	38, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
-	38, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
-	39, // 4: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
-	40, // 5: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
-	32, // 6: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
-	34, // 7: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
-	33, // 8: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
-	35, // 9: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
-	35, // 10: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
-	41, // 11: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	42, // 12: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierAmount
-	43, // 13: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
-	38, // 14: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
-	44, // 15: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
-	45, // 16: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
-	0,  // 17: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
-	2,  // 18: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
-	5,  // 19: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
-	7,  // 20: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
-	9,  // 21: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
-	11, // 22: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
-	13, // 23: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
-	15, // 24: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
-	17, // 25: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
-	19, // 26: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
-	46, // 27: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
-	47, // 28: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
-	48, // 29: kvtier.v1.PeerService.ShareSession:input_type -> kvtier.v1.ShareSessionRequest
-	49, // 30: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
-	50, // 31: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
-	21, // 32: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
-	22, // 33: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
-	24, // 34: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
-	26, // 35: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	51, // 36: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
-	27, // 37: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
-	52, // 38: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	53, // 39: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	36, // 40: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	54, // 41: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	55, // 42: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	28, // 43: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	30, // 44: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 45: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 46: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	6,  // 47: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	8,  // 48: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	10, // 49: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	12, // 50: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	14, // 51: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	16, // 52: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	18, // 53: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	20, // 54: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	56, // 55: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	57, // 56: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	58, // 57: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
-	59, // 58: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	60, // 59: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	43, // 60: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	23, // 61: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	25, // 62: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	61, // 63: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	62, // 64: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	63, // 65: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	64, // 66: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	65, // 67: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	37, // 68: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	66, // 69: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	67, // 70: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	29, // 71: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	31, // 72: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	45, // [45:73] is the sub-list for method output_type
-	17, // [17:45] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	41, // 1: kvtier.v1.GetHeldBlocksResponse.tiers:type_name -> kvtier.v1.Tier
+	41, // 2: kvtier.v1.GetMissingPartsRequest.tier:type_name -> kvtier.v1.Tier
+	41, // 3: kvtier.v1.PullBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	11, // 4: kvtier.v1.MergeBlockSettingsRequest.blocks:type_name -> kvtier.v1.BlockSettings
+	42, // 5: kvtier.v1.GetSessionHashesRequest.chain:type_name -> kvtier.v1.SessionChain
+	43, // 6: kvtier.v1.NotifyOwnerRequest.record:type_name -> kvtier.v1.SessionRecord
+	35, // 7: kvtier.v1.GetSessionUsageResponse.sessions:type_name -> kvtier.v1.SessionUsage
+	37, // 8: kvtier.v1.GetNodeUsageResponse.tiers:type_name -> kvtier.v1.TierUse
+	36, // 9: kvtier.v1.GetNodeUsageResponse.shared:type_name -> kvtier.v1.SharedRun
+	38, // 10: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
+	38, // 11: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
+	44, // 12: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
+	45, // 13: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierAmount
+	46, // 14: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
+	41, // 15: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
+	47, // 16: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord
+	48, // 17: kvtier.v1.GetLocalPurgesResponse.status:type_name -> kvtier.v1.NodePurgeStatus
+	0,  // 18: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
+	2,  // 19: kvtier.v1.PeerService.GetReplicaStatus:input_type -> kvtier.v1.GetReplicaStatusRequest
+	5,  // 20: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
+	7,  // 21: kvtier.v1.PeerService.GetMissingParts:input_type -> kvtier.v1.GetMissingPartsRequest
+	9,  // 22: kvtier.v1.PeerService.PullBlocks:input_type -> kvtier.v1.PullBlocksRequest
+	12, // 23: kvtier.v1.PeerService.MergeBlockSettings:input_type -> kvtier.v1.MergeBlockSettingsRequest
+	14, // 24: kvtier.v1.PeerService.ProbeBandwidth:input_type -> kvtier.v1.ProbeBandwidthRequest
+	16, // 25: kvtier.v1.PeerService.PutSessionHashes:input_type -> kvtier.v1.PutSessionHashesRequest
+	18, // 26: kvtier.v1.PeerService.GetSessionHashes:input_type -> kvtier.v1.GetSessionHashesRequest
+	20, // 27: kvtier.v1.PeerService.NotifyOwner:input_type -> kvtier.v1.NotifyOwnerRequest
+	22, // 28: kvtier.v1.PeerService.GetSessionUsage:input_type -> kvtier.v1.GetSessionUsageRequest
+	49, // 29: kvtier.v1.PeerService.GetSession:input_type -> kvtier.v1.GetSessionRequest
+	50, // 30: kvtier.v1.PeerService.RetainSession:input_type -> kvtier.v1.RetainSessionRequest
+	51, // 31: kvtier.v1.PeerService.ShareSession:input_type -> kvtier.v1.ShareSessionRequest
+	52, // 32: kvtier.v1.PeerService.StartMigration:input_type -> kvtier.v1.MigrateSessionRequest
+	53, // 33: kvtier.v1.PeerService.CancelMigration:input_type -> kvtier.v1.CancelMigrationRequest
+	24, // 34: kvtier.v1.PeerService.GetMigration:input_type -> kvtier.v1.GetMigrationRequest
+	25, // 35: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
+	27, // 36: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
+	29, // 37: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
+	54, // 38: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
+	30, // 39: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
+	55, // 40: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	56, // 41: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
+	39, // 42: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	57, // 43: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	58, // 44: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	31, // 45: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	33, // 46: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	1,  // 47: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	3,  // 48: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	6,  // 49: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	8,  // 50: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	10, // 51: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	13, // 52: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	15, // 53: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	17, // 54: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	19, // 55: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	21, // 56: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	23, // 57: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	59, // 58: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	60, // 59: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	61, // 60: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
+	62, // 61: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	63, // 62: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	46, // 63: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	26, // 64: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	28, // 65: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	64, // 66: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	65, // 67: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	66, // 68: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	67, // 69: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	68, // 70: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	40, // 71: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	69, // 72: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	70, // 73: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	32, // 74: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	34, // 75: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	47, // [47:76] is the sub-list for method output_type
+	18, // [18:47] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_peers_proto_init() }
@@ -2573,7 +2777,7 @@ func file_kvtier_v1_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_peers_proto_rawDesc), len(file_kvtier_v1_peers_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   38,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -27,6 +27,7 @@ const (
 	PeerService_GetHeldBlocks_FullMethodName       = "/kvtier.v1.PeerService/GetHeldBlocks"
 	PeerService_GetMissingParts_FullMethodName     = "/kvtier.v1.PeerService/GetMissingParts"
 	PeerService_PullBlocks_FullMethodName          = "/kvtier.v1.PeerService/PullBlocks"
+	PeerService_MergeBlockSettings_FullMethodName  = "/kvtier.v1.PeerService/MergeBlockSettings"
 	PeerService_ProbeBandwidth_FullMethodName      = "/kvtier.v1.PeerService/ProbeBandwidth"
 	PeerService_PutSessionHashes_FullMethodName    = "/kvtier.v1.PeerService/PutSessionHashes"
 	PeerService_GetSessionHashes_FullMethodName    = "/kvtier.v1.PeerService/GetSessionHashes"
@@ -69,6 +70,8 @@ type PeerServiceClient interface {
 	GetMissingParts(ctx context.Context, in *GetMissingPartsRequest, opts ...grpc.CallOption) (*GetMissingPartsResponse, error)
 	// PullBlocks makes the receiver fetch blocks from the caller over a bulk connection.
 	PullBlocks(ctx context.Context, in *PullBlocksRequest, opts ...grpc.CallOption) (*PullBlocksResponse, error)
+	// MergeBlockSettings applies priorities and pins to the receiver's copies of blocks.
+	MergeBlockSettings(ctx context.Context, in *MergeBlockSettingsRequest, opts ...grpc.CallOption) (*MergeBlockSettingsResponse, error)
 	// ProbeBandwidth discards its payload, so that the caller can time the link.
 	ProbeBandwidth(ctx context.Context, in *ProbeBandwidthRequest, opts ...grpc.CallOption) (*ProbeBandwidthResponse, error)
 	// PutSessionHashes stores a backup of a session's block hashes.
@@ -172,6 +175,16 @@ func (c *peerServiceClient) PullBlocks(ctx context.Context, in *PullBlocksReques
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PullBlocksResponse)
 	err := c.cc.Invoke(ctx, PeerService_PullBlocks_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *peerServiceClient) MergeBlockSettings(ctx context.Context, in *MergeBlockSettingsRequest, opts ...grpc.CallOption) (*MergeBlockSettingsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MergeBlockSettingsResponse)
+	err := c.cc.Invoke(ctx, PeerService_MergeBlockSettings_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -425,6 +438,8 @@ type PeerServiceServer interface {
 	GetMissingParts(context.Context, *GetMissingPartsRequest) (*GetMissingPartsResponse, error)
 	// PullBlocks makes the receiver fetch blocks from the caller over a bulk connection.
 	PullBlocks(context.Context, *PullBlocksRequest) (*PullBlocksResponse, error)
+	// MergeBlockSettings applies priorities and pins to the receiver's copies of blocks.
+	MergeBlockSettings(context.Context, *MergeBlockSettingsRequest) (*MergeBlockSettingsResponse, error)
 	// ProbeBandwidth discards its payload, so that the caller can time the link.
 	ProbeBandwidth(context.Context, *ProbeBandwidthRequest) (*ProbeBandwidthResponse, error)
 	// PutSessionHashes stores a backup of a session's block hashes.
@@ -498,6 +513,9 @@ func (UnimplementedPeerServiceServer) GetMissingParts(context.Context, *GetMissi
 }
 func (UnimplementedPeerServiceServer) PullBlocks(context.Context, *PullBlocksRequest) (*PullBlocksResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PullBlocks not implemented")
+}
+func (UnimplementedPeerServiceServer) MergeBlockSettings(context.Context, *MergeBlockSettingsRequest) (*MergeBlockSettingsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method MergeBlockSettings not implemented")
 }
 func (UnimplementedPeerServiceServer) ProbeBandwidth(context.Context, *ProbeBandwidthRequest) (*ProbeBandwidthResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ProbeBandwidth not implemented")
@@ -675,6 +693,24 @@ func _PeerService_PullBlocks_Handler(srv interface{}, ctx context.Context, dec f
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeerServiceServer).PullBlocks(ctx, req.(*PullBlocksRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _PeerService_MergeBlockSettings_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MergeBlockSettingsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).MergeBlockSettings(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_MergeBlockSettings_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).MergeBlockSettings(ctx, req.(*MergeBlockSettingsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1119,6 +1155,10 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PullBlocks",
 			Handler:    _PeerService_PullBlocks_Handler,
+		},
+		{
+			MethodName: "MergeBlockSettings",
+			Handler:    _PeerService_MergeBlockSettings_Handler,
 		},
 		{
 			MethodName: "ProbeBandwidth",

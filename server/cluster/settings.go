@@ -1,0 +1,87 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
+)
+
+const copySettingsTimeout = 10 * time.Second
+
+// CopySettings gives the priorities and pins of local blocks to the copies of those blocks on a
+// peer. It returns the settings that the peer did not apply, because it lacks the block, has no room
+// for the pin or did not respond.
+func (n *Node) CopySettings(
+	ctx context.Context,
+	node placement.NodeID,
+	ns paging.NamespaceID,
+	settings []tier.BlockSettings,
+) (remaining []tier.BlockSettings) {
+	var err error
+	for chunk := range slices.Chunk(settings, MaxCallBlocks) {
+		req := &kvtierv1.MergeBlockSettingsRequest{NamespaceId: ns[:]}
+		for i := range chunk {
+			s := &chunk[i]
+			req.Blocks = append(req.Blocks, &kvtierv1.BlockSettings{
+				BlockHash:    s.Hash[:],
+				Priority:     uint32(s.Retention.Priority),
+				TtlSeconds:   uint32(s.Retention.TTL / time.Second),
+				RefreshOnHit: s.Retention.RefreshOnHit,
+				PinSeconds:   uint32(s.Pin / time.Second),
+			})
+		}
+
+		// One failure stands for the remaining chunks too.
+		var resp *kvtierv1.MergeBlockSettingsResponse
+		if err == nil {
+			callCtx, cancel := context.WithTimeout(ctx, copySettingsTimeout)
+			resp, err = n.Peer(node).MergeBlockSettings(callCtx, req)
+			cancel()
+		}
+		for i, applied := 0, resp.GetApplied(); i < len(chunk); i++ {
+			if i >= len(applied) || !applied[i] {
+				remaining = append(remaining, chunk[i])
+			}
+		}
+	}
+	return remaining
+}
+
+func (s peerService) MergeBlockSettings(
+	_ context.Context,
+	req *kvtierv1.MergeBlockSettingsRequest,
+) (*kvtierv1.MergeBlockSettingsResponse, error) {
+	h := s.node.tier.Load()
+	if h == nil {
+		return nil, errStarting
+	}
+	if n := len(req.GetNamespaceId()); n != len(paging.NamespaceID{}) {
+		return nil, fmt.Errorf("namespace ID has %d bytes: %w", n, paging.ErrInvalid)
+	}
+
+	var settings []tier.BlockSettings
+	for _, b := range req.GetBlocks() {
+		if n := len(b.GetBlockHash()); n != paging.HashBytes {
+			return nil, fmt.Errorf("block hash has %d bytes: %w", n, paging.ErrInvalid)
+		}
+		settings = append(settings, tier.BlockSettings{
+			Hash: paging.BlockHash(b.GetBlockHash()),
+			Pin:  time.Duration(b.GetPinSeconds()) * time.Second,
+			Retention: paging.Retention{
+				Priority:     uint8(min(b.GetPriority(), math.MaxUint8)),
+				TTL:          time.Duration(b.GetTtlSeconds()) * time.Second,
+				RefreshOnHit: b.GetRefreshOnHit(),
+			},
+		})
+	}
+
+	applied, err := h.MergeSettings(paging.NamespaceID(req.GetNamespaceId()), settings)
+	return &kvtierv1.MergeBlockSettingsResponse{Applied: applied}, err
+}
