@@ -61,6 +61,7 @@ type PageInfo struct {
 type BlockQuery struct {
 	Namespace *paging.NamespaceID
 	Tenant    string
+	Model     string
 	Tier      paging.Tier // only blocks with a page in this tier
 	After     uint64      // continue after the block with this Cursor
 	Prefix    []byte      // only hashes with this prefix
@@ -100,6 +101,7 @@ func (q *BlockQuery) matches(c *catalog, b *block) bool {
 	case !c.index.isVisible(b),
 		q.Namespace != nil && n.id != *q.Namespace,
 		q.Tenant != "" && n.tenant.name != q.Tenant,
+		q.Model != "" && n.ns.Layout.Model != q.Model,
 		!bytes.HasPrefix(b.hash[:], q.Prefix):
 		return false
 	}

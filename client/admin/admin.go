@@ -271,7 +271,7 @@ func decodeTiers(in []*kvtierv1.TierStatus) []TierStatus {
 
 // BlocksRequest selects the blocks to list. Zero fields match everything.
 type BlocksRequest struct {
-	Namespace paging.NamespaceID
+	paging.Selector
 	Tier      paging.Tier
 	Limit     int    // default 100, maximum 10,000
 	PageToken string // from the previous call
@@ -281,6 +281,8 @@ type BlocksRequest struct {
 // last page.
 func (c *Client) Blocks(ctx context.Context, r BlocksRequest) ([]BlockInfo, string, error) {
 	req := &kvtierv1.ListBlocksRequest{
+		Tenant:    r.Tenant,
+		Model:     r.Model,
 		Tier:      kvtierv1.Tier(r.Tier),
 		PageSize:  uint32(max(r.Limit, 0)),
 		PageToken: r.PageToken,

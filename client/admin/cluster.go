@@ -77,6 +77,8 @@ type NodeStatus struct {
 	Reachable   bool         `json:"reachable"` // used as a source for reads
 	Self        bool         `json:"self"`      // the node that was queried
 	Leader      bool         `json:"leader"`
+	Voter       bool         `json:"voter"`
+	Version     string       `json:"version"` // empty if the node did not respond
 	PeerAddress string       `json:"peer_address"`
 	RPCAddress  string       `json:"rpc_address"`
 	Claims      uint64       `json:"claims"`
@@ -115,6 +117,8 @@ func (c *Client) Nodes(ctx context.Context) ([]NodeStatus, error) {
 			Reachable:   n.GetReachable(),
 			Self:        n.GetSelf(),
 			Leader:      n.GetLeader(),
+			Voter:       n.GetVoter(),
+			Version:     n.GetVersion(),
 			PeerAddress: n.GetPeerAddress(),
 			RPCAddress:  n.GetRpcAddress(),
 			Claims:      n.GetClaims(),

@@ -9,10 +9,10 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
-// version is set at link time.
-var version = "dev"
-
 func main() {
+	if version == "dev" {
+		version = moduleVersion()
+	}
 	cli.Version = version
 	os.Exit(run(os.Args[1:], os.Stdout, os.Stderr))
 }

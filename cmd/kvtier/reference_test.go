@@ -88,7 +88,7 @@ func writeCLIReference(w io.Writer) {
 		// Flags shared by many commands are documented once.
 		var shared *pflag.FlagSet
 		switch {
-		case cmd.Flag("address") != nil:
+		case cmd.Flag("context") != nil:
 			shared = connection.PersistentFlags()
 			fmt.Fprint(w, "\nAccepts the [connection flags](#connection-flags).\n")
 		case cmd.Flag("config") != nil:

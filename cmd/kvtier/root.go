@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"os/signal"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -74,14 +75,36 @@ same machine read them without copying, and the nodes of a cluster share them.
 
 	root.SetOut(stdout)
 	root.SetErr(stderr)
-	root.CompletionOptions.HiddenDefaultCmd = true
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		return cli.Usagef("%w (see %s --help)", err, cmd.CommandPath())
 	})
 
-	root.PersistentFlags().VarP(&out.Format, "output", "o", "output `format`: table or json")
-	root.AddCommand(newServe(out, stderr), doctor.Command(out), newCluster(out))
+	root.PersistentFlags().VarP(&out.Format, "output", "o", "output `format`: table, json or yaml")
+	_ = root.RegisterFlagCompletionFunc("output",
+		cobra.FixedCompletions([]string{"table", "json", "yaml"}, cobra.ShellCompDirectiveNoFileComp))
+
+	root.AddCommand(newServe(out, stderr), doctor.Command(out), newCluster(out), cli.ContextCommand(out), newVersion(out))
 	root.AddCommand(admincmd.Commands(out, stderr)...)
 	root.AddCommand(benchcmd.Commands(out, stderr)...)
+	groupCommands(root)
 	return root
+}
+
+// commandGroups are the sections of the help. Other commands appear under "Additional Commands".
+var commandGroups = []struct{ title, commands string }{
+	{"Set up:", "serve doctor cert cluster"},
+	{"Inspect:", "status health top nodes tiers tenants namespaces blocks sessions explain audit"},
+	{"Operate:", "drain undrain migrate rebalance purge verify snapshot"},
+	{"Evaluate:", "demo bench capacity trace"},
+}
+
+func groupCommands(root *cobra.Command) {
+	for _, group := range commandGroups {
+		root.AddGroup(&cobra.Group{ID: group.title, Title: group.title})
+		for _, cmd := range root.Commands() {
+			if slices.Contains(strings.Fields(group.commands), cmd.Name()) {
+				cmd.GroupID = group.title
+			}
+		}
+	}
 }

@@ -44,7 +44,7 @@ func TestExitCodes(t *testing.T) {
 		{"zzzzzzzz", exitUsage, "see kvtier --help"},
 		{"status now", exitUsage, "takes no argument"},
 		{"status --sockt x", exitUsage, "unknown flag"},
-		{"status -o xml", exitUsage, "neither table nor json"},
+		{"status -o xml", exitUsage, "not table, json or yaml"},
 		{"status --socket a --address b", exitUsage, "mutually exclusive"},
 		{"status --token @/absent", exitUsage, "--token"},
 		{"status --address h:1 --tls-ca /absent", exitUsage, "--tls-ca"},

@@ -132,8 +132,10 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 	}
 
 	leader, hasLeader := d.Leader()
+	voters := d.Status().VoterIDs
 	for id, x := range out {
 		x.Self = id == s.Identity.Node
+		x.Voter = slices.Contains(voters, id)
 		x.Leader = hasLeader && id == leader
 		x.Reachable = x.Self || s.Cluster.Reachable(id)
 		if p, ok := peers[id]; ok {
@@ -146,6 +148,7 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 // FillUsage sets x's tier usage, traffic and problems to those of this node.
 func (s *Service) FillUsage(x *kvtierv1.NodeStatus) {
 	m := s.Monitor.Snapshot()
+	x.Version = s.Monitor.Version
 	x.Tiers = s.tierStatus(&m)
 	_, x.Problems = s.Monitor.Health()
 	x.Traffic = &kvtierv1.NodeTraffic{
@@ -174,6 +177,7 @@ func (s *Service) collectUsage(ctx context.Context, nodes map[placement.NodeID]*
 
 		wg.Go(func() {
 			if a, err := s.Cluster.Peer(id).GetNodeStatus(ctx, &kvtierv1.GetNodeStatusRequest{}); err == nil {
+				x.Version = a.GetVersion()
 				x.Tiers = a.GetTiers()
 				x.Traffic = a.GetTraffic()
 				x.Problems = a.GetProblems()

@@ -106,7 +106,12 @@ func invalid(format string, args ...any) error {
 // ListBlocks lists blocks in index order. The page token is the cursor of the previous page's last
 // block.
 func (s *Service) ListBlocks(_ context.Context, m *kvtierv1.ListBlocksRequest) (*kvtierv1.ListBlocksResponse, error) {
-	q := tier.BlockQuery{Tier: paging.Tier(m.GetTier()), Limit: int(m.GetPageSize())}
+	q := tier.BlockQuery{
+		Tenant: m.GetTenant(),
+		Model:  m.GetModel(),
+		Tier:   paging.Tier(m.GetTier()),
+		Limit:  int(m.GetPageSize()),
+	}
 	if b := m.GetNamespaceId(); len(b) > 0 {
 		if len(b) != len(paging.NamespaceID{}) {
 			return nil, invalid("namespace_id has %d bytes, want 32", len(b))

@@ -30,7 +30,8 @@ const envPrefix = "KVTIER_"
 
 // otherEnv lists the variables with the KVTIER_ prefix that belong to clients or the tests.
 var otherEnv = []string{
-	"KVTIER_CONFIG", "KVTIER_ADDRESS", "KVTIER_TOKEN", "KVTIER_CA", "KVTIER_ENGINE_URL", CUDALibraryEnv,
+	"KVTIER_CONFIG", "KVTIER_ADDRESS", "KVTIER_TOKEN", "KVTIER_CONTEXT", "KVTIER_TLS", "KVTIER_TLS_NAME",
+	"KVTIER_SOAK", "KVTIER_ENGINE_URL", CUDALibraryEnv,
 	"KVTIER_FAILPOINTS", "KVTIER_TORTURE", "KVTIER_SEED", "KVTIER_BIN", "KVTIER_CUDA_STUB",
 }
 

@@ -1139,7 +1139,11 @@ type ListBlocksRequest struct {
 	// Maximum blocks to return. 0: 100. At most 10,000.
 	PageSize uint32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// next_page_token of the previous response. Empty: the first page.
-	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Only this tenant. Empty: all.
+	Tenant string `protobuf:"bytes,5,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Only this model. Empty: all.
+	Model         string `protobuf:"bytes,6,opt,name=model,proto3" json:"model,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1198,6 +1202,20 @@ func (x *ListBlocksRequest) GetPageSize() uint32 {
 func (x *ListBlocksRequest) GetPageToken() string {
 	if x != nil {
 		return x.PageToken
+	}
+	return ""
+}
+
+func (x *ListBlocksRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *ListBlocksRequest) GetModel() string {
+	if x != nil {
+		return x.Model
 	}
 	return ""
 }
@@ -1967,7 +1985,11 @@ type NodeStatus struct {
 	// Its load. Absent: it did not respond in time.
 	Traffic *NodeTraffic `protobuf:"bytes,15,opt,name=traffic,proto3" json:"traffic,omitempty"`
 	// One line per problem, with its remedy.
-	Problems      []string `protobuf:"bytes,16,rep,name=problems,proto3" json:"problems,omitempty"`
+	Problems []string `protobuf:"bytes,16,rep,name=problems,proto3" json:"problems,omitempty"`
+	// Whether it votes in Raft elections.
+	Voter bool `protobuf:"varint,17,opt,name=voter,proto3" json:"voter,omitempty"`
+	// Version of its program. Empty: it did not respond in time.
+	Version       string `protobuf:"bytes,18,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2112,6 +2134,20 @@ func (x *NodeStatus) GetProblems() []string {
 		return x.Problems
 	}
 	return nil
+}
+
+func (x *NodeStatus) GetVoter() bool {
+	if x != nil {
+		return x.Voter
+	}
+	return false
+}
+
+func (x *NodeStatus) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
 }
 
 // NodeTraffic holds a node's current load and its counters since startup.
@@ -5022,13 +5058,15 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\bfailures\x18\f \x01(\x04R\bfailures\x12\x16\n" +
 	"\x06resets\x18\r \x01(\x04R\x06resets\x12,\n" +
 	"\x12write_budget_bytes\x18\x0e \x01(\x04R\x10writeBudgetBytes\x127\n" +
-	"\x18write_budget_spent_bytes\x18\x0f \x01(\x04R\x15writeBudgetSpentBytes\"\x97\x01\n" +
+	"\x18write_budget_spent_bytes\x18\x0f \x01(\x04R\x15writeBudgetSpentBytes\"\xc5\x01\n" +
 	"\x11ListBlocksRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12#\n" +
 	"\x04tier\x18\x02 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1b\n" +
 	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageToken\"j\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\x12\x16\n" +
+	"\x06tenant\x18\x05 \x01(\tR\x06tenant\x12\x14\n" +
+	"\x05model\x18\x06 \x01(\tR\x05model\"j\n" +
 	"\x12ListBlocksResponse\x12,\n" +
 	"\x06blocks\x18\x01 \x03(\v2\x14.kvtier.v1.BlockInfoR\x06blocks\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"H\n" +
@@ -5082,7 +5120,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\forphaned_for\x18\v \x01(\v2\x19.google.protobuf.DurationR\vorphanedFor\"\x12\n" +
 	"\x10ListNodesRequest\"@\n" +
 	"\x11ListNodesResponse\x12+\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\x8a\x04\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\xba\x04\n" +
 	"\n" +
 	"NodeStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
@@ -5102,7 +5140,9 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05tiers\x18\r \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\x125\n" +
 	"\bdistance\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\bdistance\x120\n" +
 	"\atraffic\x18\x0f \x01(\v2\x16.kvtier.v1.NodeTrafficR\atraffic\x12\x1a\n" +
-	"\bproblems\x18\x10 \x03(\tR\bproblems\"\xd4\x01\n" +
+	"\bproblems\x18\x10 \x03(\tR\bproblems\x12\x14\n" +
+	"\x05voter\x18\x11 \x01(\bR\x05voter\x12\x18\n" +
+	"\aversion\x18\x12 \x01(\tR\aversion\"\xd4\x01\n" +
 	"\vNodeTraffic\x12 \n" +
 	"\vattachments\x18\x01 \x01(\rR\vattachments\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\x04R\x06leases\x12\x18\n" +

@@ -55,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--address", default="", help="host:port of a node on another machine")
     parser.add_argument("--token", default=os.environ.get("KVTIER_TOKEN", ""), help="bearer token; also KVTIER_TOKEN")
     parser.add_argument(
-        "--tls-ca", default="", help="PEM file of the CA that signed the node's certificate; also KVTIER_CA"
+        "--tls-ca", default="", help="PEM file of the CA that signed the node's certificate; also KVTIER_TLS_CA"
     )
     parser.add_argument("--tls-cert", default="", help="PEM file of the client certificate")
     parser.add_argument("--tls-key", default="", help="PEM file of the client certificate's private key")

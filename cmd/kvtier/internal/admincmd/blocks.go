@@ -35,17 +35,17 @@ type blockList struct {
 }
 
 func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
-	var namespace, tierName string
+	var filter selectorFlags
+	var tierName string
 	var limit int
 	cmd := &cobra.Command{
 		Use:     "list",
-		Short:   "List blocks by namespace and hash",
+		Short:   "List the blocks of the connected node",
 		Example: "  kvtier blocks list --tier nvme --limit 20",
 		Args:    cli.NoArgs,
 	}
 
-	cmd.Flags().StringVar(&namespace, "namespace", "",
-		"filter by namespace `id` or a unique prefix of at least 4 hex digits")
+	filter.bind(cmd)
 	cmd.Flags().StringVar(&tierName, "tier", "", "filter by `tier`: hbm, ram or nvme")
 	cmd.Flags().IntVarP(&limit, "limit", "n", 100, "maximum number of blocks; 0 for all")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -55,7 +55,7 @@ func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
 		}
 
 		return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-			if req.Namespace, err = findNamespace(ctx, a, namespace); err != nil {
+			if req.Selector, err = filter.resolve(ctx, cmd, a); err != nil {
 				return err
 			}
 			all, err := listBlocks(ctx, a, req, limit)
@@ -71,16 +71,26 @@ func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
 	return cmd
 }
 
-// findNamespace resolves --namespace. It returns the zero ID if the flag is empty.
+// findNamespace resolves --namespace, an ID prefix or a model. It returns the zero ID if the flag is empty.
 func findNamespace(ctx context.Context, a *admin.Client, text string) (paging.NamespaceID, error) {
 	if text == "" {
 		return paging.NamespaceID{}, nil
 	}
 	id, err := a.Namespace(ctx, text)
-	if errors.Is(err, paging.ErrInvalid) {
-		err = cli.Usagef("--namespace: %w", err)
+	if !errors.Is(err, paging.ErrInvalid) {
+		return id, err
 	}
-	return id, err
+
+	// It is no ID, or an ambiguous one. A model's name will do if it has only one namespace.
+	list, listErr := a.Namespaces(ctx, paging.Selector{Model: text})
+	switch {
+	case listErr != nil || len(list.Namespaces) == 0:
+		return id, cli.Usagef("--namespace: %w", err)
+	case len(list.Namespaces) > 1:
+		return id, cli.Usagef("--namespace: model %s has %d namespaces; choose an ID from kvtier namespaces --model %[1]s",
+			text, len(list.Namespaces))
+	}
+	return a.Namespace(ctx, list.Namespaces[0].Namespace)
 }
 
 func blocksRequest(tierName string, limit int) (admin.BlocksRequest, error) {
@@ -138,6 +148,7 @@ func printBlocks(out *cli.Output, all blockList) error {
 			rows,
 			[]string{
 				b.Name[:min(16, len(b.Name))],
+				b.Namespace[:min(16, len(b.Namespace))],
 				b.Tenant,
 				b.Model,
 				tierNames(b.Tiers),
@@ -151,7 +162,8 @@ func printBlocks(out *cli.Output, all blockList) error {
 		)
 	}
 
-	err := out.Table(strings.Fields("block tenant model tiers position bytes hits priority leases idle"), rows)
+	header := strings.Fields("block namespace tenant model tiers position bytes hits priority leases idle")
+	err := out.Table(header, rows)
 	if all.More && err == nil {
 		_, err = fmt.Fprintln(out.W, "output truncated; use --limit 0 to list all blocks")
 	}

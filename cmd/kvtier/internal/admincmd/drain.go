@@ -72,6 +72,8 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
   kvtier drain gpu-7 --status
   kvtier drain gpu-7 --drop-cold -o json`,
 		Args: cli.OneArg("a node"),
+
+		ValidArgsFunction: target.CompleteNodes,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			o, err := limits.options()
 			if err != nil {
@@ -324,6 +326,8 @@ func newUndrain(out *cli.Output) *cobra.Command {
 blocks again and accepts new sessions. Data that was already moved is not moved back.`,
 		Example: "  kvtier undrain gpu-7",
 		Args:    cli.OneArg("a node"),
+
+		ValidArgsFunction: target.CompleteNodes,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				name, err := a.Undrain(ctx, args[0])

@@ -136,7 +136,7 @@ func TestUnresponsiveNode(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for i, want := range []string{"a up 1m0s unhealthy", "b unresponsive - no", "c left 1m0s no"} {
+	for i, want := range []string{"a up 1m0s no - unhealthy", "b unresponsive - no", "c left 1m0s no"} {
 		if line := strings.Join(strings.Fields(strings.Split(b.String(), "\n")[i+1]),
 			" "); !strings.HasPrefix(line, want) {
 			t.Errorf("%q, want %q", line, want)

@@ -36,7 +36,7 @@ requires --namespace, which determines the hash algorithm.`,
 	}
 
 	cmd.Flags().StringVar(&namespace, "namespace", "",
-		"namespace `id` or a unique prefix of it (default: the one that contains the block)")
+		"namespace `id`, a unique prefix of it, or a model name (default: the one that contains the block)")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		var req admin.ExplainRequest
 		tokens, isFile, err := readTokens(args[0])

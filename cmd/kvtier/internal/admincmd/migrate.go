@@ -30,7 +30,7 @@ func newMigrate(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var tierName string
 	var cancel bool
 	cmd := &cobra.Command{
-		Use:   "migrate SESSION --to NODE",
+		Use:   "migrate [TENANT/]SESSION --to NODE",
 		Short: "Migrate a live session and its pages to another node",
 		Long: `Migrate a session while its engine keeps running. Missing pages are pre-copied in rounds.
 Appends then pause for a few milliseconds while the rest is copied and ownership changes.
@@ -43,7 +43,9 @@ The migration continues if this command is interrupted. Use --cancel to abort it
   kvtier migrate chat-42 --cancel`,
 		Args: cli.OneArg("a session"),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			r.Session = args[0]
+			if r.Tenant, r.Session, err = parseSession(args[0], r.Tenant); err != nil {
+				return err
+			}
 			r.MaxBytesPerSecond = int64(limit)
 			if r.Tier, err = parseTargetTier(tierName); err != nil {
 				return err
@@ -70,6 +72,7 @@ The migration continues if this command is interrupted. Use --cancel to abort it
 	flags.DurationVar(&r.Deadline, "deadline", 10*time.Minute, "abort the migration if it takes longer than this")
 	flags.StringVar(&tierName, "tier", "ram", "destination `tier` on the target: ram or hbm")
 	flags.BoolVar(&cancel, "cancel", false, "abort the session's running migration")
+	target.CompleteNodeFlag(cmd, "to")
 	return cmd
 }
 

@@ -1,6 +1,7 @@
 package admincmd
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -17,8 +18,11 @@ func newNodes(out *cli.Output) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "nodes",
 		Short: "List the cluster's nodes and their usage",
-		Long: `List the nodes as seen by the node you connect to, with their state (up, down, draining or
-left), reachability, tier usage, number of claimed blocks and any problems.`,
+		Long: `List the nodes as seen by the node you connect to, with their state, Raft vote, version,
+reachability, tier usage, number of claimed blocks and any problems.
+
+The state is up, draining, left (drained), down, unresponsive (not yet recorded as down), or
+unknown (seen by gossip, but not yet in the directory).`,
 		Example: "  kvtier nodes\n  kvtier nodes --address 10.0.0.7:7440 -o json",
 		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -63,6 +67,8 @@ func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
 				n.Node[:min(8, len(n.Node))],
 				state,
 				since,
+				yesNo(n.Voter),
+				cmp.Or(n.Version, "-"),
 				reachability(n),
 				tierUsage(n, "hbm"),
 				tierUsage(n, "ram"),
@@ -75,8 +81,8 @@ func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
 		)
 	}
 
-	if err := out.Table(strings.Fields("name id state since reachable hbm ram nvme claims rtt peer-address note"),
-		rows); err != nil {
+	header := strings.Fields("name id state since voter version reachable hbm ram nvme claims rtt peer-address note")
+	if err := out.Table(header, rows); err != nil {
 		return err
 	}
 
@@ -121,6 +127,13 @@ func reachability(n *admin.NodeStatus) string {
 		return "unhealthy"
 	}
 	return "yes"
+}
+
+func yesNo(b bool) string {
+	if b {
+		return "yes"
+	}
+	return "no"
 }
 
 func formatRTT(n *admin.NodeStatus) string {

@@ -19,19 +19,27 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
+// newSessions returns "sessions", which is also short for "sessions list".
 func newSessions(out *cli.Output) *cobra.Command {
 	var target cli.Target
+	cmd := newSessionsList(&target, out)
+	cmd.Use = "sessions"
+	cmd.Example = "  kvtier sessions\n  kvtier sessions show chat-42"
+
+	target.Bind(cmd)
+	cmd.AddCommand(newSessionsList(&target, out), newSessionsShow(&target, out), newSessionsClose(&target, out))
+	return cmd
+}
+
+func newSessionsList(target *cli.Target, out *cli.Output) *cobra.Command {
 	var f client.SessionFilter
 	cmd := &cobra.Command{
-		Use:   "sessions",
+		Use:   "list",
 		Short: "List sessions and their owners",
 		Long: `List the cluster's sessions with their owner, epoch, length, bytes per tier, retention
 priority, state (active, migrating or frozen) and idle time.`,
-		Example: `  kvtier sessions
-  kvtier sessions --node gpu-7 --idle 10m
-  kvtier sessions show chat-42
-  kvtier sessions --state migrating -o json`,
-		Args: cli.NoArgs,
+		Example: "  kvtier sessions list --node gpu-7 --idle 10m\n  kvtier sessions list --state migrating -o json",
+		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			f.Usage = true
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
@@ -47,15 +55,27 @@ priority, state (active, migrating or frozen) and idle time.`,
 		},
 	}
 
-	target.Bind(cmd)
 	flags := cmd.Flags()
 	flags.StringVar(&f.Tenant, "tenant", "", "filter by `tenant`")
 	flags.StringVar(&f.Node, "node", "", "filter by owning `node` (name or ID prefix)")
 	flags.StringVar(&f.State, "state", "", "filter by `state`: active, migrating or frozen")
 	flags.DurationVar(&f.Idle, "idle", 0, "show only sessions idle for at least this long")
 	flags.IntVar(&f.Limit, "limit", 100, "maximum number of sessions; 0 for all")
-	cmd.AddCommand(newSessionsShow(&target, out), newSessionsClose(&target, out))
+	target.CompleteNodeFlag(cmd, "node")
 	return cmd
+}
+
+// parseSession accepts "NAME" and "TENANT/NAME", the form in plans and the audit log. tenantFlag is
+// the value of --tenant.
+func parseSession(text, tenantFlag string) (tenant, name string, err error) {
+	tenant, name, qualified := strings.Cut(text, "/")
+	switch {
+	case !qualified:
+		return tenantFlag, text, nil
+	case tenantFlag != "" && tenantFlag != tenant:
+		return "", "", cli.Usagef("session %s does not belong to --tenant %s", text, tenantFlag)
+	}
+	return tenant, name, nil
 }
 
 func printSessions(out *cli.Output, sessions []client.SessionInfo, more bool) error {
@@ -143,13 +163,18 @@ func sessionHistory(ctx context.Context, a *admin.Client, session string) ([]adm
 func newSessionsShow(target *cli.Target, out *cli.Output) *cobra.Command {
 	var tenant string
 	cmd := &cobra.Command{
-		Use:     "show SESSION",
+		Use:     "show [TENANT/]SESSION",
 		Short:   "Show a session and the locations of its blocks",
 		Example: "  kvtier sessions show chat-42\n  kvtier sessions show chat-42 --tenant blue -o json",
 		Args:    cli.OneArg("a session"),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			tenant, name, err := parseSession(args[0], tenant)
+			if err != nil {
+				return err
+			}
+
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				s, err := a.Session(ctx, tenant, args[0])
+				s, err := a.Session(ctx, tenant, name)
 				if err != nil {
 					return err
 				}
@@ -271,16 +296,21 @@ func retentionText(s *sessionOutput) string {
 func newSessionsClose(target *cli.Target, out *cli.Output) *cobra.Command {
 	var tenant string
 	cmd := &cobra.Command{
-		Use:     "close SESSION",
+		Use:     "close [TENANT/]SESSION",
 		Short:   "Close a session; its blocks stay cached until evicted",
 		Example: "  kvtier sessions close chat-42\n  kvtier sessions close chat-42 --tenant blue",
 		Args:    cli.OneArg("a session"),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			tenant, name, err := parseSession(args[0], tenant)
+			if err != nil {
+				return err
+			}
+
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				if _, err := a.Session(ctx, tenant, args[0]); errors.Is(err, paging.ErrNotFound) {
+				if _, err := a.Session(ctx, tenant, name); errors.Is(err, paging.ErrNotFound) {
 					return err // closing is idempotent and would hide a typo
 				}
-				if err := a.CloseSession(ctx, tenant, args[0]); err != nil {
+				if err := a.CloseSession(ctx, tenant, name); err != nil {
 					return err
 				}
 				if out.IsJSON() {

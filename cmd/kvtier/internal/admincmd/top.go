@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/charmbracelet/x/ansi"
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/client"
@@ -47,8 +48,9 @@ func newTop(out *cli.Output) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "top",
 		Short: "Show a live view of nodes, traffic, migrations and drains",
-		Long: `Show each node's tier usage, engines, leases and traffic, and the progress of drains,
-rebalances and migrations. With --once, or without a terminal, print a single sample.`,
+		Long: `Show how full each node's tiers are, its engines and traffic, and the progress of drains,
+rebalances and migrations. Press q to quit. With --once, or without a terminal, print a
+single sample.`,
 		Example: "  kvtier top\n  kvtier top --interval 5s\n  kvtier top --once -o json",
 		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -72,57 +74,59 @@ rebalances and migrations. With --once, or without a terminal, print a single sa
 }
 
 func top(ctx context.Context, out *cli.Output, a *admin.Client, interval time.Duration, once bool) error {
-	before, err := a.Nodes(ctx)
+	nodes, err := a.Nodes(ctx)
 	if err != nil {
 		return err
 	}
 
-	last := time.Now()
-	tick := time.NewTicker(interval)
-	defer tick.Stop()
-
-	for {
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return nil
-		}
-
-		status, err := a.Status(ctx)
-		if err != nil {
-			return err
-		}
-
-		nodes, err := a.Nodes(ctx)
-		if err != nil {
-			return err
-		}
-
-		sample := topOutput{
-			Problems: collectProblems(nodes),
-			Moves:    []client.SessionInfo{},
-			Plans:    []admin.PlanStatus{},
-		}
-
-		sample.Nodes, sample.Traffic = computeTraffic(before, nodes, time.Since(last))
-		before = nodes
-		last = time.Now()
-		if status.Cluster != nil {
-			if err := sample.addOperations(ctx, a); err != nil {
-				return err
-			}
-		}
-
-		if out.IsJSON() {
-			return out.JSON(sample)
-		}
-		if !once {
-			fmt.Fprint(out.W, "\x1b[H\x1b[2J") // home, clear
-		}
-		if err := printTop(out, &sample); err != nil || once {
-			return err
-		}
+	sampler := &topSampler{client: a, before: nodes, sampled: time.Now()}
+	if !once {
+		return runTopScreen(ctx, out, sampler, interval)
 	}
+
+	sample, err := sampler.next(ctx, interval)
+	switch {
+	case ctx.Err() != nil:
+		return nil
+	case err != nil:
+		return err
+	case out.IsJSON():
+		return out.JSON(sample)
+	}
+	return printTop(out, sample)
+}
+
+// topSampler turns the nodes' counters into rates.
+type topSampler struct {
+	client  *admin.Client
+	before  []admin.NodeStatus
+	sampled time.Time
+}
+
+// next waits for interval and returns a sample.
+func (s *topSampler) next(ctx context.Context, interval time.Duration) (*topOutput, error) {
+	select {
+	case <-time.After(interval):
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+
+	status, err := s.client.Status(ctx)
+	if err != nil {
+		return nil, err
+	}
+	nodes, err := s.client.Nodes(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	sample := &topOutput{Problems: collectProblems(nodes), Moves: []client.SessionInfo{}, Plans: []admin.PlanStatus{}}
+	sample.Nodes, sample.Traffic = computeTraffic(s.before, nodes, time.Since(s.sampled))
+	s.before, s.sampled = nodes, time.Now()
+	if status.Cluster == nil {
+		return sample, nil
+	}
+	return sample, sample.addOperations(ctx, s.client)
 }
 
 // addOperations fetches the running migrations and plans.
@@ -181,50 +185,55 @@ func ratesOf(t admin.NodeTraffic, took time.Duration) topTraffic {
 	}
 }
 
+const (
+	topColumns   = 80
+	topNameWidth = 20 // what the other columns leave
+)
+
+// printTop prints a sample in at most topColumns columns.
 func printTop(out *cli.Output, sample *topOutput) error {
-	fmt.Fprintf(
-		out.W,
-		"%s  %d nodes  %d engines, %d leases  %.0f fetches/s, %.0f blocks/s hit (%.0f %%), %s/s from other nodes\n\n",
-		time.Now().Format(time.TimeOnly),
-		len(sample.Nodes),
-		sample.Traffic.Attachments,
-		sample.Traffic.Leases,
-		sample.Traffic.FetchesPerS,
-		sample.Traffic.HitBlocksPerS,
-		100*sample.Traffic.HitRate,
-		units.FormatBytes(int64(sample.Traffic.RemoteBytesPS)),
-	)
+	all := &sample.Traffic
+	fmt.Fprintf(out.W, "%s  %s (* is the leader), %s, %s\n", time.Now().Format(time.TimeOnly),
+		units.Count(len(sample.Nodes), "node"), units.Count(int(all.Attachments), "engine"),
+		units.Count(int(all.Leases), "lease"))
+	fmt.Fprintf(out.W, "%.0f fetches/s, %.0f blocks/s hit (%.0f%%), %s/s from peers\n\n",
+		all.FetchesPerS, all.HitBlocksPerS, 100*all.HitRate, units.FormatBytes(int64(all.RemoteBytesPS)))
+
 	var rows [][]string
 	for i := range sample.Nodes {
 		n := &sample.Nodes[i]
-		mark := ""
+
+		// Generated names differ at the end, so keep that.
+		name := ansi.TruncateLeft(n.Name, ansi.StringWidth(n.Name)-topNameWidth, "")
 		if n.Leader {
-			mark = "leader"
+			name += "*"
+		}
+		state := displayState(&n.NodeStatus)
+		if n.Seen && !n.Reachable {
+			state = reachability(&n.NodeStatus)
 		}
 
-		rows = append(
-			rows,
-			[]string{
-				n.Name,
-				displayState(&n.NodeStatus),
-				reachability(&n.NodeStatus),
-				tierBar(&n.NodeStatus, "hbm"),
-				tierBar(&n.NodeStatus, "ram"),
-				tierBar(&n.NodeStatus, "nvme"),
-				fmt.Sprint(n.Now.Attachments),
-				fmt.Sprint(n.Now.Leases),
-				fmt.Sprintf("%.0f", n.Now.FetchesPerS),
-				fmt.Sprintf("%.0f %%", 100*n.Now.HitRate),
-				mark,
-			},
-		)
+		rows = append(rows, []string{
+			name,
+			state,
+			tierPercent(&n.NodeStatus, "hbm"),
+			tierPercent(&n.NodeStatus, "ram"),
+			tierPercent(&n.NodeStatus, "nvme"),
+			fmt.Sprint(n.Now.Attachments),
+			fmt.Sprintf("%.0f", n.Now.FetchesPerS),
+			fmt.Sprintf("%.0f%%", 100*n.Now.HitRate),
+		})
 	}
-
-	if err := out.Table(strings.Fields("node state reachable hbm ram nvme engines leases fetches/s hits note"),
-		rows); err != nil {
+	if err := out.Table(strings.Fields("node state hbm ram nvme engines fetches/s hits"), rows); err != nil {
 		return err
 	}
-	return printOperations(out.W, sample)
+
+	var operations strings.Builder
+	if err := printOperations(&operations, sample); err != nil {
+		return err
+	}
+	_, err := fmt.Fprint(out.W, ansi.Wrap(operations.String(), topColumns, ""))
+	return err
 }
 
 func printOperations(w io.Writer, sample *topOutput) error {
@@ -255,15 +264,12 @@ func printOperations(w io.Writer, sample *topOutput) error {
 	return err
 }
 
-// tierBar draws a tier's usage as a bar.
-func tierBar(n *admin.NodeStatus, tier string) string {
+// tierPercent formats how full a tier is.
+func tierPercent(n *admin.NodeStatus, tier string) string {
 	for _, t := range n.Tiers {
-		if t.Tier != tier || t.BudgetBytes == 0 {
-			continue
+		if t.Tier == tier && t.BudgetBytes > 0 {
+			return fmt.Sprintf("%d%%", 100*t.PageBytes/t.BudgetBytes)
 		}
-		const width = 10
-		full := min(width, int(width*t.PageBytes/t.BudgetBytes))
-		return strings.Repeat("#", full) + strings.Repeat(".", width-full) + " " + units.FormatBytes(int64(t.PageBytes))
 	}
 	return "-"
 }

@@ -74,6 +74,7 @@ discrepancy remains or a node could not be verified.`,
 	flags.BoolVar(&options.Scrub, "scrub", false, "also verify the checksum of every stored page")
 	flags.Var(&bandwidth, "max-bandwidth", "per-node read limit of the scrub; 0 is unlimited")
 	flags.BoolVar(&options.Repair, "repair", false, "correct the directory and drop damaged pages")
+	target.CompleteNodeFlag(cmd, "node")
 	return cmd
 }
 

@@ -7,18 +7,16 @@ import (
 // The TLS server name defaults to the host, even if the address comes from the environment.
 func TestServerNameComesFromTheAddress(t *testing.T) {
 	for address, want := range map[string]string{"node1:7440": "node1", "[2001:db8::1]:7440": "2001:db8::1", "127.0.0.1:7440": "127.0.0.1"} {
-		t.Setenv("KVTIER_ADDRESS", address)
-		cfg, err := (&Target{tls: true}).config()
+		cfg, err := connection{TLS: true}.tlsConfig(address)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if cfg.TLS.ServerName != want {
-			t.Errorf("%s: the certificate must name %q, want %q", address, cfg.TLS.ServerName, want)
+		if cfg.ServerName != want {
+			t.Errorf("%s: the certificate must name %q, want %q", address, cfg.ServerName, want)
 		}
 	}
 
-	t.Setenv("KVTIER_ADDRESS", "node1")
-	if _, err := (&Target{tls: true}).config(); err == nil {
+	if _, err := (connection{TLS: true}).tlsConfig("node1"); err == nil {
 		t.Error("an address without a port was accepted")
 	}
 }

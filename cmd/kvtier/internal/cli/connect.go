@@ -9,9 +9,13 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"path/filepath"
+	"strconv"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
@@ -20,55 +24,118 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// Target selects the node that a command connects to: from flags, then the environment, then the
-// user's default socket.
-type Target struct {
-	socket, address, token          string
-	tlsCA, tlsCert, tlsKey, tlsName string
-	tls                             bool
+// endpointTimeout is how long one of several endpoints has to respond before the next is tried.
+const endpointTimeout = 3 * time.Second
+
+// connection describes how to reach a node. It comes from flags, the environment or a saved context.
+type connection struct {
+	Socket    string   `yaml:"socket,omitempty"`
+	Addresses []string `yaml:"addresses,omitempty"`
+	Token     string   `yaml:"token,omitempty"`
+	TLS       bool     `yaml:"tls,omitempty"`
+	TLSCA     string   `yaml:"tls-ca,omitempty"`
+	TLSCert   string   `yaml:"tls-cert,omitempty"`
+	TLSKey    string   `yaml:"tls-key,omitempty"`
+	TLSName   string   `yaml:"tls-name,omitempty"`
 }
 
-// Bind adds the connection flags to cmd and its subcommands.
-func (t *Target) Bind(cmd *cobra.Command) {
-	flags := cmd.PersistentFlags()
-	flags.StringVar(&t.socket, "socket", "", "`path` of the node's Unix socket (env KVTIER_SOCKET)")
-	flags.StringVar(&t.address, "address", "",
-		"connect to this `host:port` instead of the Unix socket (env KVTIER_ADDRESS)")
-	flags.StringVar(&t.token, "token", "", "bearer `token`, or @file to read it from a file (env KVTIER_TOKEN)")
-	flags.BoolVar(&t.tls, "tls", false, "use TLS with the system's root CAs")
-	flags.StringVar(&t.tlsCA, "tls-ca", "", "use TLS with the CA in this PEM `file` (env KVTIER_CA)")
-	flags.StringVar(&t.tlsCert, "tls-cert", "", "PEM `file` with the client certificate")
-	flags.StringVar(&t.tlsKey, "tls-key", "", "PEM `file` with the client's private key")
-	flags.StringVar(&t.tlsName, "tls-name", "",
-		"expected server `name` in the node's certificate (default: the --address host)")
+func (c *connection) bind(flags *pflag.FlagSet) {
+	flags.StringVar(&c.Socket, "socket", "", "`path` of the node's Unix socket (env KVTIER_SOCKET)")
+	flags.StringSliceVar(&c.Addresses, "address", nil,
+		"connect to this `host:port`, or to the first of several that responds (env KVTIER_ADDRESS)")
+	flags.StringVar(&c.Token, "token", "", "bearer `token`, or @file to read it from a file (env KVTIER_TOKEN)")
+	flags.BoolVar(&c.TLS, "tls", false, "use TLS with the system's root CAs (env KVTIER_TLS)")
+	flags.StringVar(&c.TLSCA, "tls-ca", "", "use TLS with the CA in this PEM `file` (env KVTIER_TLS_CA)")
+	flags.StringVar(&c.TLSCert, "tls-cert", "", "PEM `file` with the client certificate (env KVTIER_TLS_CERT)")
+	flags.StringVar(&c.TLSKey, "tls-key", "", "PEM `file` with the client's private key (env KVTIER_TLS_KEY)")
+	flags.StringVar(&c.TLSName, "tls-name", "",
+		"expected `name` in the node's certificate, if not the --address host (env KVTIER_TLS_NAME)")
 }
 
-// config resolves the target. Its errors are usage errors.
-func (t *Target) config() (client.Config, error) {
-	cfg := client.Config{Engine: "kvtier", EngineVersion: Version, Socket: t.socket, Address: t.address}
-	if cfg.Socket != "" && cfg.Address != "" {
-		return cfg, Usagef("--socket and --address are mutually exclusive")
+func connectionFromEnv() (c connection, err error) {
+	c = connection{
+		Addresses: strings.FieldsFunc(os.Getenv("KVTIER_ADDRESS"), func(r rune) bool { return r == ',' || r == ' ' }),
+		Token:     os.Getenv("KVTIER_TOKEN"),
+		TLSCA:     os.Getenv("KVTIER_TLS_CA"),
+		TLSCert:   os.Getenv("KVTIER_TLS_CERT"),
+		TLSKey:    os.Getenv("KVTIER_TLS_KEY"),
+		TLSName:   os.Getenv("KVTIER_TLS_NAME"),
 	}
-	if cfg.Socket == "" && cfg.Address == "" {
-		cfg.Address = os.Getenv("KVTIER_ADDRESS")
-		if cfg.Address == "" {
-			cfg.Socket = cmp.Or(os.Getenv("KVTIER_SOCKET"), config.DefaultSocket())
+	if len(c.Addresses) == 0 {
+		c.Socket = os.Getenv("KVTIER_SOCKET")
+	}
+	if c.TLS, err = strconv.ParseBool(cmp.Or(os.Getenv("KVTIER_TLS"), "false")); err != nil {
+		return c, Usagef("KVTIER_TLS must be true or false")
+	}
+	return c, nil
+}
+
+func (c connection) hasEndpoint() bool { return c.Socket != "" || len(c.Addresses) > 0 }
+
+// over returns c with its unset fields taken from base.
+func (c connection) over(base connection) connection {
+	if !c.hasEndpoint() {
+		c.Socket, c.Addresses = base.Socket, base.Addresses
+	}
+	c.Token = cmp.Or(c.Token, base.Token)
+	c.TLS = c.TLS || base.TLS
+	c.TLSCA = cmp.Or(c.TLSCA, base.TLSCA)
+	c.TLSCert = cmp.Or(c.TLSCert, base.TLSCert)
+	c.TLSKey = cmp.Or(c.TLSKey, base.TLSKey)
+	c.TLSName = cmp.Or(c.TLSName, base.TLSName)
+	return c
+}
+
+// makePathsAbsolute lets a saved connection work from any directory.
+func (c *connection) makePathsAbsolute() (err error) {
+	tokenFile, isFile := strings.CutPrefix(c.Token, "@")
+	if !isFile {
+		tokenFile = ""
+	}
+
+	for _, path := range []*string{&c.Socket, &c.TLSCA, &c.TLSCert, &c.TLSKey, &tokenFile} {
+		if *path == "" {
+			continue
+		}
+		if *path, err = filepath.Abs(*path); err != nil {
+			return err
 		}
 	}
+	if isFile {
+		c.Token = "@" + tokenFile
+	}
+	return nil
+}
 
-	err := config.CheckSocketDir(cfg.Socket)
+// configs returns one client configuration per endpoint. Its errors are usage errors.
+func (c connection) configs() ([]client.Config, error) {
+	if c.Socket != "" && len(c.Addresses) > 0 {
+		return nil, Usagef("--socket and --address are mutually exclusive")
+	}
+
+	token, err := readSecret(c.Token)
 	if err != nil {
-		return cfg, &UsageError{Err: err}
+		return nil, Usagef("--token: %w", err)
 	}
-	if cfg.Token, err = readSecret(cmp.Or(t.token, os.Getenv("KVTIER_TOKEN"))); err != nil {
-		return cfg, &UsageError{Err: fmt.Errorf("--token: %w", err)}
-	}
-	if cfg.Address != "" {
-		if cfg.TLS, err = t.tlsConfig(cfg.Address); err != nil {
-			return cfg, &UsageError{Err: err}
+	cfg := client.Config{Engine: "kvtier", EngineVersion: Version, Token: token}
+
+	if len(c.Addresses) == 0 {
+		cfg.Socket = cmp.Or(c.Socket, config.DefaultSocket())
+		if err := config.CheckSocketDir(cfg.Socket); err != nil {
+			return nil, &UsageError{Err: err}
 		}
+		return []client.Config{cfg}, nil
 	}
-	return cfg, nil
+
+	var all []client.Config
+	for _, address := range c.Addresses {
+		cfg.Address = address
+		if cfg.TLS, err = c.tlsConfig(address); err != nil {
+			return nil, &UsageError{Err: err}
+		}
+		all = append(all, cfg)
+	}
+	return all, nil
 }
 
 // readSecret returns text, or the contents of the file if text has the form @file.
@@ -82,29 +149,28 @@ func readSecret(text string) (string, error) {
 }
 
 // tlsConfig returns the TLS configuration for address, or nil for plaintext.
-func (t *Target) tlsConfig(address string) (*tls.Config, error) {
-	ca := cmp.Or(t.tlsCA, os.Getenv("KVTIER_CA"))
-	if ca == "" && !t.tls && t.tlsCert == "" {
+func (c connection) tlsConfig(address string) (*tls.Config, error) {
+	if c.TLSCA == "" && !c.TLS && c.TLSCert == "" {
 		return nil, nil //nolint:nilnil // plaintext
 	}
 
-	cfg := &tls.Config{MinVersion: tls.VersionTLS13, ServerName: t.tlsName}
-	if ca != "" {
-		pem, err := os.ReadFile(ca)
+	cfg := &tls.Config{MinVersion: tls.VersionTLS13, ServerName: c.TLSName}
+	if c.TLSCA != "" {
+		pem, err := os.ReadFile(c.TLSCA)
 		if err != nil {
 			return nil, fmt.Errorf("--tls-ca: %w", err)
 		}
 		cfg.RootCAs = x509.NewCertPool()
 		if !cfg.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("--tls-ca: %s holds no certificate", ca)
+			return nil, fmt.Errorf("--tls-ca: %s holds no certificate", c.TLSCA)
 		}
 	}
 
-	if (t.tlsCert == "") != (t.tlsKey == "") {
+	if (c.TLSCert == "") != (c.TLSKey == "") {
 		return nil, errors.New("--tls-cert and --tls-key must be used together")
 	}
-	if t.tlsCert != "" {
-		pair, err := tls.LoadX509KeyPair(t.tlsCert, t.tlsKey)
+	if c.TLSCert != "" {
+		pair, err := tls.LoadX509KeyPair(c.TLSCert, c.TLSKey)
 		if err != nil {
 			return nil, fmt.Errorf("--tls-cert: %w", err)
 		}
@@ -121,23 +187,118 @@ func (t *Target) tlsConfig(address string) (*tls.Config, error) {
 	return cfg, nil
 }
 
+// Target selects the node that a command connects to: from flags, then the environment, then the
+// current context, and finally the user's default socket.
+type Target struct {
+	flags   connection
+	context string
+}
+
+// Bind adds the connection flags to cmd and its subcommands.
+func (t *Target) Bind(cmd *cobra.Command) {
+	t.flags.bind(cmd.PersistentFlags())
+	cmd.PersistentFlags().StringVar(&t.context, "context", "",
+		"use the saved connection with this `name` (env KVTIER_CONTEXT)")
+	_ = cmd.RegisterFlagCompletionFunc("context", completeContexts) // the flag exists
+}
+
+// resolve combines the sources. Credentials are never taken from a source whose endpoint is not used,
+// except that those in the environment apply to --address and --socket.
+func (t *Target) resolve() (connection, error) {
+	env, err := connectionFromEnv()
+	if err != nil {
+		return env, err
+	}
+
+	name, given := t.context, t.flags
+	if name == "" {
+		name, given = os.Getenv("KVTIER_CONTEXT"), t.flags.over(env)
+		if given.hasEndpoint() {
+			return given, nil
+		}
+	}
+
+	file, err := loadContexts()
+	if err != nil {
+		return given, &UsageError{Err: err}
+	}
+	if name = cmp.Or(name, file.Current); name == "" {
+		return given, nil
+	}
+	saved, err := file.find(name)
+	return given.over(saved), err
+}
+
 // Run connects to the node and calls do. If the node is unreachable, the error includes a
 // diagnosis.
+//
+// Among several endpoints, it uses the first that responds. do runs at most once, because it may not
+// be safe to repeat.
 func (t *Target) Run(ctx context.Context, do func(context.Context, *admin.Client) error) error {
-	cfg, err := t.config()
+	c, err := t.resolve()
 	if err != nil {
 		return err
 	}
+	endpoints, err := c.configs()
+	if err != nil {
+		return err
+	}
+	if len(endpoints) == 1 {
+		_, err := runAt(ctx, endpoints[0], do)
+		return err
+	}
 
+	probe := func(ctx context.Context, a *admin.Client) error {
+		ctx, cancel := context.WithTimeout(ctx, endpointTimeout)
+		defer cancel()
+		_, err := a.Status(ctx)
+		return err
+	}
+
+	errs := []error{errors.New("no endpoint responded")}
+	for _, cfg := range endpoints {
+		reached, err := runAt(ctx, cfg, probe)
+		if reached || ctx.Err() != nil {
+			_, err := runAt(ctx, cfg, do)
+			return err
+		}
+		errs = append(errs, fmt.Errorf("%s: %w", cfg.Address, err))
+	}
+	return errors.Join(errs...)
+}
+
+// runAt calls do with a client for one endpoint. reached is false if the node did not respond.
+func runAt(ctx context.Context, cfg client.Config, do func(context.Context, *admin.Client) error) (reached bool, _ error) {
 	adminClient, err := admin.Open(cfg)
 	if err != nil {
-		return &UsageError{Err: err}
+		return true, &UsageError{Err: err}
 	}
 	defer adminClient.Close() //nolint:errcheck // nothing to flush
 
 	err = do(ctx, adminClient)
 	if errors.Is(err, paging.ErrUnavailable) && !kvstatus.FromNode(err) {
-		return diagnoseConnection(ctx, cfg, err)
+		return false, diagnoseConnection(ctx, cfg, err)
 	}
-	return err
+	return !errors.Is(err, paging.ErrExpired) && !errors.Is(err, context.DeadlineExceeded), err
+}
+
+// CompleteNodeFlag makes the shell suggest node names for a flag of cmd.
+func (t *Target) CompleteNodeFlag(cmd *cobra.Command, flag string) {
+	_ = cmd.RegisterFlagCompletionFunc(flag, t.CompleteNodes) // fails only for an unknown flag
+}
+
+// CompleteNodes is a cobra.CompletionFunc that suggests the names of the cluster's nodes.
+func (t *Target) CompleteNodes(cmd *cobra.Command, _ []string, _ string) (names []string, _ cobra.ShellCompDirective) {
+	ctx, cancel := context.WithTimeout(cmd.Context(), endpointTimeout)
+	defer cancel()
+
+	// Without a node to ask, there are no suggestions.
+	_ = t.Run(ctx, func(ctx context.Context, a *admin.Client) error {
+		nodes, err := a.Nodes(ctx)
+		for _, n := range nodes {
+			names = append(names, n.Name)
+		}
+		return err
+	})
+	return names, cobra.ShellCompDirectiveNoFileComp
 }

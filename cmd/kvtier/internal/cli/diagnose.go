@@ -109,7 +109,7 @@ func explainHandshake(err error, used bool) string {
 		errors.Is(err, syscall.ECONNRESET):
 		return notGRPC
 	case errors.As(err, &plain) && used:
-		return "it does not use TLS; omit --tls, --tls-ca and KVTIER_CA"
+		return "it does not use TLS; omit --tls, --tls-ca and KVTIER_TLS_CA"
 	}
 	return ""
 }

@@ -7,8 +7,10 @@ import (
 	"os"
 	"strings"
 	"text/tabwriter"
+	"unicode"
 
 	"golang.org/x/sys/unix"
+	"sigs.k8s.io/yaml"
 )
 
 // Format is the value of the --output flag.
@@ -25,27 +27,36 @@ func (f *Format) String() string {
 // Set implements pflag.Value.
 func (f *Format) Set(s string) error {
 	switch s {
-	case "table", "json":
+	case "table", "json", "yaml":
 		*f = Format(s)
 		return nil
 	}
-	return fmt.Errorf("%q is neither table nor json", s)
+	return fmt.Errorf("%q is not table, json or yaml", s)
 }
 
 // Type implements pflag.Value.
 func (f *Format) Type() string { return "string" }
 
-// Output prints a command's result as a table or as JSON.
+// Output prints a command's result as a table, or in a structured format.
 type Output struct {
 	W      io.Writer
 	Format Format
 }
 
-// IsJSON reports whether JSON output was requested.
-func (o *Output) IsJSON() bool { return o.Format == "json" }
+// IsJSON reports whether JSON or YAML was requested.
+func (o *Output) IsJSON() bool { return o.Format == "json" || o.Format == "yaml" }
 
-// JSON prints v as indented JSON.
+// JSON prints v as YAML if that was requested, and otherwise as indented JSON. Both use the JSON
+// field names.
 func (o *Output) JSON(v any) error {
+	if o.Format == "yaml" {
+		text, err := yaml.Marshal(v)
+		if err == nil {
+			_, err = o.W.Write(text)
+		}
+		return err
+	}
+
 	enc := json.NewEncoder(o.W)
 	enc.SetIndent("", "  ")
 	return enc.Encode(v)
@@ -53,14 +64,36 @@ func (o *Output) JSON(v any) error {
 
 // Table prints aligned rows under an optional header.
 func (o *Output) Table(header []string, rows [][]string) error {
-	tw := tabwriter.NewWriter(o.W, 0, 8, 2, ' ', 0)
+	var table strings.Builder
+	tw := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
 	if len(header) > 0 {
 		fmt.Fprintln(tw, strings.ToUpper(strings.Join(header, "\t")))
 	}
 	for _, row := range rows {
-		fmt.Fprintln(tw, strings.TrimRight(strings.Join(row, "\t"), "\t"))
+		// Tenants choose some of these strings, and must not control the operator's terminal.
+		cells := make([]string, len(row))
+		for i, cell := range row {
+			cells[i] = strings.Map(printable, cell)
+		}
+		fmt.Fprintln(tw, strings.Join(cells, "\t"))
 	}
-	return tw.Flush()
+	if err := tw.Flush(); err != nil {
+		return err
+	}
+
+	for line := range strings.Lines(table.String()) {
+		if _, err := fmt.Fprintln(o.W, strings.TrimRight(line, " \n")); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func printable(r rune) rune {
+	if unicode.IsControl(r) {
+		return ' '
+	}
+	return r
 }
 
 // IsTerminal reports whether f is a terminal.

@@ -55,9 +55,9 @@ def cluster_tls(settings: dict[str, Any]) -> grpc.ChannelCredentials | None:
     Returns:
         Credentials for connecting to other nodes, or None if TLS is not configured.
     """
-    ca = str(settings.pop("tls_ca", "") or os.environ.get("KVTIER_CA", ""))
-    cert = str(settings.pop("tls_cert", ""))
-    key = str(settings.pop("tls_key", ""))
+    ca = str(settings.pop("tls_ca", "") or os.environ.get("KVTIER_TLS_CA", ""))
+    cert = str(settings.pop("tls_cert", "") or os.environ.get("KVTIER_TLS_CERT", ""))
+    key = str(settings.pop("tls_key", "") or os.environ.get("KVTIER_TLS_KEY", ""))
     if bool(cert) != bool(key):
         raise InvalidError("tls_cert and tls_key must be set together")
     if not ca and not cert:

@@ -1,0 +1,41 @@
+package admincmd
+
+import (
+	"strings"
+	"testing"
+
+	tea "charm.land/bubbletea/v2"
+
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+)
+
+func TestTopFitsTheTerminalAndQuits(t *testing.T) {
+	busy := topTraffic{FetchesPerS: 1e7, HitBlocksPerS: 1e9, HitRate: 1, RemoteBytesPS: 1e11, Leases: 1e7, Attachments: 9999}
+	node := topNode{Now: busy, NodeStatus: admin.NodeStatus{
+		Name: "ip-10-120-33-17.us-west-2.compute.internal", State: "up", Leader: true,
+		Tiers: []admin.TierStatus{{Tier: "hbm", BudgetBytes: 1, PageBytes: 1}, {Tier: "ram", BudgetBytes: 1, PageBytes: 1}},
+	}}
+	sample := &topOutput{Nodes: []topNode{node}, Traffic: busy, Problems: []string{strings.Repeat("a problem ", 30)}}
+
+	var text strings.Builder
+	if err := printTop(&cli.Output{W: &text}, sample); err != nil {
+		t.Fatal(err)
+	}
+	screen := &topScreen{}
+	screen.Update(tea.WindowSizeMsg{Width: topColumns, Height: 7})
+	screen.Update(topFrame{text: text.String()})
+
+	lines := strings.Split(screen.View().Content, "\n")
+	if len(lines) != 7 || !strings.Contains(lines[4], "compute.internal*") {
+		t.Errorf("screen:\n%s", screen.View().Content)
+	}
+	for line := range strings.SplitSeq(text.String(), "\n") {
+		if len(line) > topColumns {
+			t.Errorf("%d columns: %s", len(line), line)
+		}
+	}
+	if _, cmd := screen.Update(tea.KeyPressMsg{Code: 'q', Text: "q"}); cmd == nil || cmd() != (tea.QuitMsg{}) {
+		t.Error("q does not quit")
+	}
+}
