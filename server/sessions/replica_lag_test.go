@@ -18,27 +18,28 @@ import (
 // the session.
 func TestNoNotFoundDuringLogReplay(t *testing.T) {
 	t.Parallel()
-	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[0]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 10)
 		a.Crash()
+
+		// A replica applies its log only once it hears from a leader.
+		tc.Net.Isolate(a.Index, len(tc.Nodes), true)
 		a.Start()
-		refused := 0
-		for ; ; time.Sleep(time.Millisecond) {
+		appended := func() bool {
 			_, err := a.append("s", 10, chain(1, 10, 1))
-			if err == nil {
-				break
-			}
-			refused++
-			if errors.Is(err, paging.ErrNotFound) || !errors.Is(err, paging.ErrUnavailable) {
+			if errors.Is(err, paging.ErrNotFound) || (err != nil && !errors.Is(err, paging.ErrUnavailable)) {
 				t.Fatalf("after the start: %v", err)
 			}
+			return err == nil
+		}
+		if appended() {
+			t.Fatal("an isolated node acknowledged an append")
 		}
 
-		if refused == 0 {
-			t.Error("test setup: the log was read at once")
-		}
+		tc.Net.Heal()
+		tc.Eventually(time.Minute, "the append succeeds", appended)
 	})
 }
 
