@@ -31,6 +31,7 @@ type HeldBlock struct {
 	Disk     paging.PartSet // parts on disk
 	Used     uint32         // last use, Unix seconds
 	Position uint32         // position in its chain
+	Tenant   uint32         // numbers the tenants of this Hierarchy from 0
 }
 
 // record adds a block to the change feed.
@@ -134,5 +135,6 @@ func (c *catalog) describeHeld(b *block) HeldBlock {
 		Disk:     c.disk.parts(b),
 		Used:     b.lastUsed,
 		Position: b.position,
+		Tenant:   uint32(c.index.namespaceOf(b).tenant.num),
 	}
 }

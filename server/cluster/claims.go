@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"log/slog"
-	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -32,8 +31,9 @@ const (
 // claimPublisher decides which local blocks this node claims, and passes the changes to a Claimer.
 //
 // A large cluster stores more blocks than the directory can list, so each node claims only its most
-// recently used blocks, within a fair share. A new block displaces the coldest claim in the same
-// batch, and so becomes visible as quickly as in an empty directory.
+// recently used blocks, within a fair share that its tenants divide equally. A new block displaces
+// the largest tenant's coldest claim in the same batch, and so becomes visible as quickly as in an
+// empty directory.
 //
 // The change feed does not report hits. While the share is nearly full, a periodic rescan therefore
 // updates the ranks, claims blocks that became hot again and fills any room that has appeared.
@@ -77,7 +77,7 @@ func (p *claimPublisher) start(self *kvtierv1.JoinNode, feed *changefeed.Feed) (
 }
 
 func rankOf(b *tier.HeldBlock) claimset.Rank {
-	return claimset.Rank{Used: b.Used, Position: b.Position}
+	return claimset.Rank{Tenant: b.Tenant, Used: b.Used, Position: b.Position}
 }
 
 // publishChanges is the changefeed.Handler.
@@ -189,9 +189,9 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 
 	// Blocks come in no particular order. Without a cutoff, many cold ones would be claimed only to
 	// be displaced a moment later.
-	cutoff, blocks, allFit := p.findCutoff(limit)
+	cutoffs, blocks := p.findCutoffs(limit)
 	p.hier.HeldBlocks(func(b tier.HeldBlock) {
-		if b.Used < cutoff {
+		if b.Used < cutoffs[b.Tenant] {
 			return
 		}
 		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
@@ -210,7 +210,7 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 	p.claimed.RemoveStale()
 
 	var unclaimed int64
-	if !allFit && !p.drained {
+	if len(cutoffs) > 0 && !p.drained {
 		unclaimed = max(0, blocks-int64(p.claimed.Len()))
 	}
 	if p.unclaimed.Swap(unclaimed) == 0 && unclaimed > 0 {
@@ -224,21 +224,15 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 	}
 }
 
-// findCutoff counts the stored blocks, and returns the time of last use below which none fits limit.
-func (p *claimPublisher) findCutoff(limit int64) (cutoff uint32, blocks int64, allFit bool) {
-	costBySecond := map[uint32]int64{}
+// findCutoffs counts the stored blocks, and returns the times of last use below which none fits
+// limit.
+func (p *claimPublisher) findCutoffs(limit int64) (cutoffs claimset.Cutoffs, blocks int64) {
+	census := claimset.Census{}
 	p.hier.HeldBlocks(func(b tier.HeldBlock) {
-		costBySecond[b.Used] += dirstate.ClaimCost(b.Parts)
+		census.Add(rankOf(&b), dirstate.ClaimCost(b.Parts))
 		blocks++
 	})
-
-	for _, second := range slices.Backward(slices.Sorted(maps.Keys(costBySecond))) {
-		limit -= costBySecond[second]
-		if limit < 0 {
-			return second, blocks, false
-		}
-	}
-	return 0, blocks, true
+	return census.Cutoffs(limit), blocks
 }
 
 // claimLocked publishes a block that a rescan found. It reads the parts again, because the change
@@ -261,11 +255,11 @@ func (p *claimPublisher) Held(buckets *dirstate.Buckets, f func(placement.BlockK
 
 	// Computing a key is the main cost of the scan, so skip blocks that are too cold to be claimed.
 	p.mu.Lock()
-	cutoff := p.claimed.Coldest().Used
+	cutoffs := p.claimed.Coldest()
 	p.mu.Unlock()
 
 	p.hier.HeldBlocks(func(b tier.HeldBlock) {
-		if b.Used < cutoff {
+		if b.Used < cutoffs[b.Tenant] {
 			return
 		}
 		key := ClaimKey(b.ID.Namespace, b.ID.Hash)

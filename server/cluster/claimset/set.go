@@ -5,13 +5,15 @@ package claimset
 import (
 	"cmp"
 	"container/heap"
+	"maps"
 	"slices"
 
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Rank orders blocks from cold to hot.
+// Rank orders the blocks of one tenant from cold to hot.
 type Rank struct {
+	Tenant   uint32 // a small number
 	Used     uint32 // time of the last use
 	Batch    uint32 // orders uses at the same time; higher is later
 	Position uint32 // in the chain; a block is useless without those before it
@@ -25,22 +27,45 @@ func (r Rank) colderThan(other Rank) bool {
 	) < 0
 }
 
-// Set holds the hottest blocks whose total cost is within a limit. It is not safe for concurrent
-// use.
+// Set holds the hottest blocks whose total cost is within a limit. When it is full, the tenant with
+// the highest cost gives way, so a busy tenant cannot displace a quiet one below an equal share. It
+// is not safe for concurrent use.
 type Set struct {
-	members  rankHeap
+	tenants  []*rankHeap // by Rank.Tenant
+	index    map[placement.BlockKey]position
 	cost     int64
 	limit    int64
 	released func(placement.BlockKey)
 }
 
+// position locates a member.
+type position struct{ tenant, at uint32 }
+
 // New returns an empty set. It calls released for each block that stops being a member.
 func New(limit int64, released func(placement.BlockKey)) *Set {
-	return &Set{members: rankHeap{index: map[placement.BlockKey]int32{}}, limit: limit, released: released}
+	return &Set{index: map[placement.BlockKey]position{}, limit: limit, released: released}
+}
+
+// membersOf returns the members of one tenant.
+func (s *Set) membersOf(tenant uint32) *rankHeap {
+	for int(tenant) >= len(s.tenants) {
+		s.tenants = append(s.tenants, &rankHeap{index: s.index})
+	}
+	return s.tenants[tenant]
+}
+
+// largest returns the members of the tenant with the highest cost. The given ones win a tie.
+func (s *Set) largest(members *rankHeap) *rankHeap {
+	for _, other := range s.tenants {
+		if other.cost > members.cost {
+			members = other
+		}
+	}
+	return members
 }
 
 // Len returns the number of members.
-func (s *Set) Len() int { return s.members.Len() }
+func (s *Set) Len() int { return len(s.index) }
 
 // Cost returns the total cost of the members.
 func (s *Set) Cost() int64 { return s.cost }
@@ -51,66 +76,87 @@ func (s *Set) Limit() int64 { return s.limit }
 // SetLimit changes the limit and releases the coldest members that exceed it.
 func (s *Set) SetLimit(limit int64) {
 	s.limit = max(limit, 0)
-	s.trim()
+	s.trim(s.membersOf(0))
 }
 
 // Has reports whether a block is a member.
 func (s *Set) Has(key placement.BlockKey) bool {
-	_, ok := s.members.index[key]
+	_, ok := s.index[key]
 	return ok
 }
 
-// Coldest returns the lowest rank of any member, or the zero Rank if there is none.
-func (s *Set) Coldest() Rank {
-	if s.Len() == 0 {
-		return Rank{}
+// Cutoffs holds a time of last use for each tenant.
+type Cutoffs map[uint32]uint32
+
+// Coldest returns the earliest time of last use among each tenant's members.
+func (s *Set) Coldest() Cutoffs {
+	coldest := Cutoffs{}
+	for tenant, members := range s.tenants {
+		if members.Len() > 0 {
+			coldest[uint32(tenant)] = members.entries[0].rank.Used
+		}
 	}
-	return s.members.entries[0].rank
+	return coldest
 }
 
-// Admits reports whether a new block fits, or is hot enough to displace a member.
+// Admits reports whether a new block fits, or can displace a member.
 func (s *Set) Admits(rank Rank, cost int64) bool {
-	return s.cost+cost <= s.limit || (cost <= s.limit && s.Coldest().colderThan(rank))
+	if s.cost+cost <= s.limit || cost > s.limit {
+		return cost <= s.limit
+	}
+	own := s.membersOf(rank.Tenant)
+	return own.cost+cost < s.largest(own).cost || (own.Len() > 0 && own.entries[0].rank.colderThan(rank))
 }
 
-// Offer adds or updates a block, displacing colder ones, and reports whether it is now a member. A
+// Offer adds or updates a block, displacing others, and reports whether it is now a member. A
 // member's rank never falls. cost must be from 1 to 255.
 func (s *Set) Offer(key placement.BlockKey, rank Rank, cost int64) bool {
-	at, isMember := s.members.index[key]
+	members := s.membersOf(rank.Tenant)
+	pos, isMember := s.index[key]
 	switch {
 	case isMember:
-		e := &s.members.entries[at]
-		s.cost += cost - int64(e.cost)
+		members = s.tenants[pos.tenant]
+		e := &members.entries[pos.at]
+		s.charge(members, cost-int64(e.cost))
 		e.cost = uint8(cost)
 		e.stale = false
 		if e.rank.colderThan(rank) {
+			rank.Tenant = pos.tenant
 			e.rank = rank
-			heap.Fix(&s.members, int(at))
+			heap.Fix(members, int(pos.at))
 		}
 	case s.Admits(rank, cost):
-		s.cost += cost
-		heap.Push(&s.members, entry{key: key, rank: rank, cost: uint8(cost)})
+		s.charge(members, cost)
+		heap.Push(members, entry{key: key, rank: rank, cost: uint8(cost)})
 	default:
 		return false
 	}
 
-	s.trim()
+	s.trim(members)
 	return s.Has(key)
+}
+
+func (s *Set) charge(members *rankHeap, cost int64) {
+	s.cost += cost
+	members.cost += cost
 }
 
 // Remove releases a block if it is a member.
 func (s *Set) Remove(key placement.BlockKey) {
-	if at, ok := s.members.index[key]; ok {
-		s.cost -= int64(s.members.entries[at].cost)
-		heap.Remove(&s.members, int(at))
+	if pos, ok := s.index[key]; ok {
+		members := s.tenants[pos.tenant]
+		s.charge(members, -int64(members.entries[pos.at].cost))
+		heap.Remove(members, int(pos.at))
 		s.released(key)
 	}
 }
 
 // MarkStale marks every member as stale until it is offered again.
 func (s *Set) MarkStale() {
-	for i := range s.members.entries {
-		s.members.entries[i].stale = true
+	for _, members := range s.tenants {
+		for i := range members.entries {
+			members.entries[i].stale = true
+		}
 	}
 }
 
@@ -118,9 +164,11 @@ func (s *Set) MarkStale() {
 func (s *Set) RemoveStale() {
 	// Collect first: a removal reorders the heap.
 	var stale []placement.BlockKey
-	for _, e := range slices.Backward(s.members.entries) {
-		if e.stale {
-			stale = append(stale, e.key)
+	for _, members := range s.tenants {
+		for _, e := range slices.Backward(members.entries) {
+			if e.stale {
+				stale = append(stale, e.key)
+			}
 		}
 	}
 
@@ -129,10 +177,48 @@ func (s *Set) RemoveStale() {
 	}
 }
 
-func (s *Set) trim() {
+// trim releases the largest tenant's coldest members until the set is within its limit.
+func (s *Set) trim(grown *rankHeap) {
 	for s.cost > s.limit {
-		s.Remove(s.members.entries[0].key)
+		s.Remove(s.largest(grown).entries[0].key)
 	}
+}
+
+// Census totals the costs of blocks by tenant and time of last use.
+type Census map[uint32]map[uint32]int64
+
+// Add counts a block.
+func (c Census) Add(rank Rank, cost int64) {
+	if c[rank.Tenant] == nil {
+		c[rank.Tenant] = map[uint32]int64{}
+	}
+	c[rank.Tenant][rank.Used] += cost
+}
+
+// Cutoffs returns the times of last use below which no block would stay in a Set with the given
+// limit. It omits the tenants whose blocks all fit.
+func (c Census) Cutoffs(limit int64) Cutoffs {
+	totals := map[uint32]int64{}
+	for tenant, costs := range c {
+		for _, cost := range costs {
+			totals[tenant] += cost
+		}
+	}
+
+	// Small tenants leave the rest of their equal share to the larger ones.
+	cutoffs := Cutoffs{}
+	bySize := slices.SortedFunc(maps.Keys(c), func(a, b uint32) int { return cmp.Compare(totals[a], totals[b]) })
+	for i, tenant := range bySize {
+		share := min(totals[tenant], limit/int64(len(bySize)-i))
+		limit -= share
+		for _, used := range slices.Backward(slices.Sorted(maps.Keys(c[tenant]))) {
+			if share -= c[tenant][used]; share < 0 {
+				cutoffs[tenant] = used
+				break
+			}
+		}
+	}
+	return cutoffs
 }
 
 type entry struct {
@@ -142,10 +228,11 @@ type entry struct {
 	stale bool
 }
 
-// rankHeap is a heap.Interface with the coldest entry first and an index by key.
+// rankHeap is a heap.Interface of one tenant's members, with the coldest first.
 type rankHeap struct {
 	entries []entry
-	index   map[placement.BlockKey]int32
+	cost    int64
+	index   map[placement.BlockKey]position // that of the Set
 }
 
 func (h *rankHeap) Len() int { return len(h.entries) }
@@ -154,13 +241,13 @@ func (h *rankHeap) Less(i, j int) bool { return h.entries[i].rank.colderThan(h.e
 
 func (h *rankHeap) Swap(i, j int) {
 	h.entries[i], h.entries[j] = h.entries[j], h.entries[i]
-	h.index[h.entries[i].key] = int32(i)
-	h.index[h.entries[j].key] = int32(j)
+	h.index[h.entries[i].key] = position{h.entries[i].rank.Tenant, uint32(i)}
+	h.index[h.entries[j].key] = position{h.entries[j].rank.Tenant, uint32(j)}
 }
 
 func (h *rankHeap) Push(x any) {
 	e := x.(entry)
-	h.index[e.key] = int32(len(h.entries))
+	h.index[e.key] = position{e.rank.Tenant, uint32(len(h.entries))}
 	h.entries = append(h.entries, e)
 }
 

@@ -1,6 +1,7 @@
 package claimset
 
 import (
+	"maps"
 	"testing"
 
 	"github.com/kvtier/kvtier/server/placement"
@@ -45,5 +46,26 @@ func TestColdestMembersAreReleased(t *testing.T) {
 	s.SetLimit(0)
 	if released != "ah" || s.Cost() != 0 || s.Len() != 0 {
 		t.Errorf("released %q, leaving a cost of %d; want the stale member, then the other", released, s.Cost())
+	}
+}
+
+func TestBusyTenantKeepsToAnEqualShare(t *testing.T) {
+	s, census := New(100, func(placement.BlockKey) {}), Census{}
+	offer := func(tenant uint32, from, blocks int) {
+		for used := from; used < from+blocks; used++ {
+			rank := Rank{Tenant: tenant, Used: uint32(used)}
+			s.Offer(placement.BlockKey{byte(tenant), byte(used)}, rank, 1)
+			census.Add(rank, 1)
+		}
+	}
+
+	offer(0, 0, 20)
+	offer(1, 100, 150) // hotter than all others
+	offer(2, 0, 60)
+	if got, want := s.Coldest(), (Cutoffs{0: 0, 1: 210, 2: 20}); !maps.Equal(got, want) {
+		t.Errorf("coldest members: %v, want %v, which is 20, 40 and 40 blocks", got, want)
+	}
+	if got, want := census.Cutoffs(100), (Cutoffs{1: 209, 2: 19}); !maps.Equal(got, want) {
+		t.Errorf("cutoffs: %v, want %v", got, want)
 	}
 }
