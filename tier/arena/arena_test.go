@@ -1,0 +1,93 @@
+package arena
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// emptyMemory is an extent without pages. All of them share one generation table.
+type emptyMemory struct {
+	size  int64
+	table []byte
+}
+
+func (m emptyMemory) Size() int64                  { return m.size }
+func (m emptyMemory) FirstOffset() int64           { return shm.GenTableBytes(m.size) }
+func (m emptyMemory) Generations() shm.Generations { return shm.TableOf(m.table) }
+func (m emptyMemory) Close() error                 { return nil }
+
+// A node of 1 TiB keeps its large extents with 50 tenants, and balances them.
+func TestLargeNode(t *testing.T) {
+	const gib, page = 1 << 30, 5 << 20
+	budget := int64(1024 * gib)
+	if testing.Short() {
+		budget /= 8
+	}
+
+	synctest.Test(t, func(t *testing.T) {
+		quotas := map[string]int64{}
+		for i := range 50 {
+			quotas[fmt.Sprint(i)] = 0
+		}
+		table := make([]byte, shm.GenTableBytes(gib))
+		a, err := Open(t.Context(), Config[emptyMemory]{
+			BudgetBytes: budget,
+			ExtentBytes: gib,
+			TableBytes:  shm.GenTableBytes,
+			Quotas:      quotas,
+			Creators:    8,
+			Create: func(_ context.Context, bytes int64, _ int) (emptyMemory, error) {
+				time.Sleep(time.Second)
+				return emptyMemory{bytes, table}, nil
+			},
+			Check:       func(int64) error { return nil },
+			ID:          func(sequence uint32, _ int) paging.ExtentID { return paging.ExtentID(sequence) },
+			Descriptors: func(paging.ExtentID, emptyMemory) []shm.Extent { return nil },
+			Logger:      slog.New(slog.DiscardHandler),
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer a.Stop()
+
+		refs := []tier.Ref{0} // by owner
+		fill := func(tenant string) {
+			for {
+				ref, err := a.Alloc(tenant, page, uint32(len(refs)), tier.AnyNUMANode)
+				switch {
+				case err == nil:
+					refs = append(refs, ref)
+				case errors.Is(err, tier.ErrGrowing), errors.Is(err, tier.ErrRecalling):
+					for _, owner := range a.TakeRecalled() {
+						a.Free(refs[owner])
+					}
+					time.Sleep(100 * time.Millisecond)
+				default:
+					return
+				}
+			}
+		}
+
+		// The other 48 keep a quarter of an equal share each.
+		fill("0")
+		fill("1")
+		want := budget * 38 / 100
+		for _, tenant := range []string{"0", "1"} {
+			if held := a.HeldBy(tenant); held < want-2*gib || held > want+2*gib {
+				t.Errorf("tenant %s holds %d GiB, want about %d", tenant, held/gib, want/gib)
+			}
+		}
+		if extents := len(*a.table.Load()); extents > 1100 {
+			t.Errorf("%d extents", extents)
+		}
+	})
+}
