@@ -117,7 +117,8 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 		if !wanted.IsEmpty() && (b == nil || !p.target.parts(b).Contains(wanted)) {
 			notResident++
 		}
-		if room < 0 || (notResident > 0 && !paging.WithinShare(l.ns.tenant.prefetches, h.prefetches, 0, maxLoadingPrefetches)) {
+		if room < 0 ||
+			(notResident > 0 && !paging.WithinShare(l.ns.tenant.prefetches, h.prefetches, 0, maxLoadingPrefetches)) {
 			l.limit = min(l.limit, i)
 		}
 	}

@@ -37,8 +37,14 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 				ns := plain(4096)
 				ns.Tenant, ns.Salt, ns.Layout.Parts = tenant, fmt.Append(nil, salt), nil
 				for part := range c.parts {
-					ns.Layout.Parts = append(ns.Layout.Parts,
-						paging.Part{Name: fmt.Sprint(part, strings.Repeat("x", 1000)), PageBytes: 4096, BlocksPerPage: 1})
+					ns.Layout.Parts = append(
+						ns.Layout.Parts,
+						paging.Part{
+							Name:          fmt.Sprint(part, strings.Repeat("x", 1000)),
+							PageBytes:     4096,
+							BlocksPerPage: 1,
+						},
+					)
 				}
 				_, err := k.RegisterNamespace(ns)
 				return err

@@ -79,7 +79,12 @@ func (a *Attachment) describeArenas() []*kvtierv1.Arena {
 
 	pool := device.HBM.Pool()
 	onDevice := func(id uint32) *kvtierv1.Arena {
-		described := &kvtierv1.Arena{Id: id, Device: pool.Driver, DeviceName: pool.Name, SlotAlignBytes: paging.UnitBytes}
+		described := &kvtierv1.Arena{
+			Id:             id,
+			Device:         pool.Driver,
+			DeviceName:     pool.Name,
+			SlotAlignBytes: paging.UnitBytes,
+		}
 		if pool.UUID != ([16]byte{}) {
 			described.DeviceUuid = pool.UUID[:]
 		}

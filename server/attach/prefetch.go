@@ -49,7 +49,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 		RefusedBlocks:   uint32(len(req.Hashes)),
 	}
 	if blocks == 0 || budget.TryAcquire(tenant, int64(blocks)*blockBytes) != nil {
-		return resp, nil //nolint:nilerr // refusing a prefetch is not an error
+		return resp, nil
 	}
 
 	req.MaxLoadingBytes = int64(blocks) * blockBytes
@@ -59,7 +59,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	// The request itself is kept in memory until it has loaded.
 	quota, pages := a.recordQuota(), requestPages(len(req.Hashes))
 	if quota.acquire(pages) != nil {
-		return resp, nil //nolint:nilerr // as above
+		return resp, nil
 	}
 	loading := false
 	defer func() {

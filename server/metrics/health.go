@@ -130,8 +130,11 @@ func (m *Monitor) clusterProblems() (out []string) {
 	if reason := d.NoQuorum(); reason != "" {
 		out = append(out, "directory: "+reason+"; reads continue, but session ownership cannot change")
 	} else if !status.HasLeader && status.Replicas == 0 && status.Stalled == "" {
-		out = append(out, "directory: no leader has reached this empty replica yet; if the quorum is permanently lost, "+
-			directory.RecoveryAdvice)
+		out = append(
+			out,
+			"directory: no leader has reached this empty replica yet; if the quorum is permanently lost, "+
+				directory.RecoveryAdvice,
+		)
 	} else if !status.HasLeader {
 		out = append(out, "directory: no leader; reads continue, but session ownership cannot change")
 	} else if down := m.unreachableVoters(status.VoterIDs); len(down) > 0 {
