@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"sync/atomic"
 	"time"
 
@@ -110,9 +112,22 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 	return nil
 }
 
+// findFDSocket returns the path of the fd socket as this process sees it.
+func findFDSocket(grpcSocket string, w *kvtierv1.Welcome) string {
+	if name := w.GetFdSocketName(); name != "" {
+		if target, err := filepath.EvalSymlinks(grpcSocket); err == nil {
+			beside := filepath.Join(filepath.Dir(target), name)
+			if _, err := os.Stat(beside); err == nil {
+				return beside
+			}
+		}
+	}
+	return w.GetFdSocket()
+}
+
 // openFDSocket connects to the fd socket named in w and prepares to map the node's extents.
 func (p *shmPlane) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) error {
-	fdConn, err := shm.DialFD(ctx, w.GetFdSocket())
+	fdConn, err := shm.DialFD(ctx, findFDSocket(p.client.cfg.Socket, w))
 	if errors.Is(err, paging.ErrDenied) {
 		return fmt.Errorf("attach: %w", err)
 	}

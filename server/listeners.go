@@ -50,7 +50,7 @@ func (l *listeners) open(
 		}
 	}
 
-	gid, err := socketGroup(cfg.SocketGroup)
+	gid, err := cfg.SocketGID()
 	if err != nil {
 		return err
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/server/admin"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/server/disks"
@@ -198,6 +199,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		s.purges.CatchUp(ctx, s.member.cluster)
 		s.workers.Go(func() { s.purges.Follow(s.stopWorkers) })
 	}
+	s.checkAdvertisedName(addresses.RPC)
 	s.buildServices(o.Version, started) // the services outlive ctx
 	return s.listeners.unix.publish()
 }
@@ -220,6 +222,21 @@ func (s *Server) openPurges() error {
 		Cluster:   s.member.peers.cluster.Load,
 	})
 	return nil
+}
+
+// checkAdvertisedName warns if clients that are sent to this node could not verify its certificate.
+func (s *Server) checkAdvertisedName(advertised string) {
+	if s.certs == nil || s.member.cluster == nil || s.Addr() == nil || advertised == config.Off {
+		return
+	}
+
+	host, _, _ := net.SplitHostPort(cluster.Advertised(advertised, s.Addr()))
+	if cert, err := s.certs.Certificate(); err == nil && cert.Leaf.VerifyHostname(host) != nil {
+		warning := fmt.Sprintf("advertise: the certificate is not valid for %s, so clients must set a TLS server name; "+
+			"set advertise to a name in the certificate", host)
+		s.warnings = append(s.warnings, warning)
+		s.log.Warn(warning)
+	}
 }
 
 // buildServices creates the APIs on top of the tiers and the cluster.

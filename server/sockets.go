@@ -7,9 +7,7 @@ import (
 	"io/fs"
 	"net"
 	"os"
-	"os/user"
 	"path/filepath"
-	"strconv"
 	"syscall"
 
 	"github.com/kvtier/kvtier/paging"
@@ -18,27 +16,6 @@ import (
 
 // socketMode lets the owner and the group use a socket.
 const socketMode = 0o660
-
-// defaultGroup owns the sockets if it exists.
-const defaultGroup = "kvtier"
-
-// socketGroup returns the group ID for the sockets, or -1 to keep that of the process.
-func socketGroup(name string) (int, error) {
-	wanted := name
-	if wanted == "" {
-		wanted = defaultGroup
-	}
-
-	g, err := user.LookupGroup(wanted)
-	if err != nil {
-		if name == "" {
-			return -1, nil
-		}
-		return -1, fmt.Errorf("socket-group %q: %w; create the group or choose another: %w",
-			name, err, paging.ErrInvalid)
-	}
-	return strconv.Atoi(g.Gid)
-}
 
 // unixSocket is a listener with a lock file, which distinguishes a socket in use from one left by a
 // crash.

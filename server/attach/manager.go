@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -207,6 +208,9 @@ func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 		LeaseTtl:        durationpb.New(m.cfg.LeaseTTL),
 	}
 
+	if filepath.Dir(m.cfg.FDSocket) == filepath.Dir(m.cfg.Socket) {
+		w.FdSocketName = filepath.Base(m.cfg.FDSocket)
+	}
 	if a.device.mem != nil {
 		w.DeviceStagingExtent = uint32(a.device.id)
 		w.DeviceStagingBytes = uint64(a.device.mem.Bytes())

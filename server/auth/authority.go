@@ -104,7 +104,7 @@ func (a *Authority) Cluster() string { return a.cluster }
 // CertRequest describes a certificate to issue.
 type CertRequest struct {
 	Identity Identity // Cluster is set by Issue
-	// Hosts are the DNS names and IP addresses that clients reach a node by.
+	// Hosts are the DNS names and IP addresses that clients reach a node by. A name may start with "*.".
 	Hosts []string
 	// Names are additional DNS names, for example one that binds the certificate to a node ID.
 	Names    []string
@@ -154,7 +154,7 @@ func (a *Authority) Issue(r CertRequest, now time.Time) (*KeyPair, error) {
 	for _, h := range r.Hosts {
 		if ip := net.ParseIP(h); ip != nil {
 			template.IPAddresses = append(template.IPAddresses, ip)
-		} else if validName(h, 253, "-.") {
+		} else if validName(strings.TrimPrefix(h, "*."), 253, "-.") {
 			template.DNSNames = append(template.DNSNames, strings.ToLower(h))
 		} else {
 			return nil, invalid("host %q is neither an IP address nor a DNS name", h)

@@ -57,14 +57,15 @@ func ReadAuthority(certPath, keyPath string) (*Authority, error) {
 	return a, nil
 }
 
-// readSecret reads a file, or returns paging.ErrInvalid if other users can access it.
+// readSecret reads a file, or returns paging.ErrInvalid if everyone can access it. Its group may
+// read it, which is how Kubernetes gives a Secret to a pod that does not run as root.
 func readSecret(path string) ([]byte, error) {
 	info, err := os.Stat(path)
 	if err != nil {
 		return nil, err
 	}
-	if info.Mode().Perm()&0o077 != 0 {
-		return nil, fmt.Errorf("%s is accessible to other users (%v); run chmod 600 on it: %w",
+	if info.Mode().Perm()&0o027 != 0 {
+		return nil, fmt.Errorf("%s is accessible to other users (%v); run chmod 600 on it, or mount its Secret with defaultMode 0440: %w",
 			path, info.Mode().Perm(), paging.ErrInvalid)
 	}
 	return readSmallFile(path)

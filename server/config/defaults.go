@@ -1,12 +1,17 @@
 package config
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
+	"os/user"
 	"path/filepath"
+	"strconv"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/kvtier/kvtier/paging"
 )
 
 // ProcessDefaults returns the defaults of the kvtier command, whose paths depend on the user.
@@ -65,6 +70,27 @@ func CheckSocketDir(socket string) error {
 		)
 	}
 	return nil
+}
+
+// defaultGroup may use the sockets, if it exists.
+const defaultGroup = "kvtier"
+
+// SocketGID returns the group ID for the sockets, or -1 to keep that of the process. A numeric
+// SocketGroup need not exist in the group database, which containers often lack.
+func (c *Config) SocketGID() (int, error) {
+	if gid, err := strconv.ParseUint(c.SocketGroup, 10, 31); err == nil {
+		return int(gid), nil
+	}
+
+	g, err := user.LookupGroup(cmp.Or(c.SocketGroup, defaultGroup))
+	switch {
+	case err == nil:
+		return strconv.Atoi(g.Gid)
+	case c.SocketGroup == "":
+		return -1, nil
+	}
+	return -1, fmt.Errorf("socket-group %q: %w; create the group or give its numeric ID: %w",
+		c.SocketGroup, err, paging.ErrInvalid)
 }
 
 // DefaultDir returns the current user's default data directory.

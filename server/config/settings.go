@@ -36,7 +36,7 @@ func (c *Config) Settings() (all []Setting) {
 	f.StringVar(&c.FDSocket, "fd-socket", c.FDSocket,
 		"`path` of the socket that passes memory descriptors (default: kvtier-fd.sock next to --socket)")
 	f.StringVar(&c.SocketGroup, "socket-group", c.SocketGroup,
-		"`group` allowed to use the sockets (default: kvtier if it exists, else the process's group)")
+		"name or ID of the `group` allowed to use the sockets (default: kvtier if it exists, else the process's group)")
 	f.StringVar(&c.Listen, "listen", c.Listen, "gRPC `host:port` for remote clients, or off")
 	f.StringVar(&c.Advertise, "advertise", c.Advertise,
 		"gRPC `host:port` advertised to clients (default: --listen, or its port on the --peer-advertise host)")

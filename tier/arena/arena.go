@@ -56,6 +56,9 @@ type Config[M Memory] struct {
 	// Check returns an error if the machine cannot spare the given bytes. It runs before each
 	// Create.
 	Check func(bytes int64) error
+	// StartSmall lets Open succeed although Check rejects the whole budget. The arena then grows as
+	// far as Check allows.
+	StartSmall bool
 	// ID derives an extent's public id from its sequence number and its pool index, which is
 	// unique among live extents. With FixedSize, it is less than the extent count at full size.
 	ID func(number uint32, poolIndex int) paging.ExtentID
@@ -106,7 +109,8 @@ type Arena[M Memory] struct {
 }
 
 // Open creates the first extent and continues with the others in the background. It fails if
-// CheckQuotas rejects the quotas, Check rejects the whole budget, or Create fails.
+// CheckQuotas rejects the quotas, Check rejects the whole budget (see StartSmall), or the first
+// extent cannot be created.
 func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	if len(cfg.NUMANodes) == 0 {
 		cfg.NUMANodes = []int{tier.AnyNUMANode}
@@ -131,7 +135,7 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	if err := a.SetQuotas(cfg.Quotas); err != nil {
 		return nil, err
 	}
-	if err := cfg.Check(cfg.BudgetBytes); err != nil {
+	if err := cfg.Check(cfg.BudgetBytes); err != nil && !cfg.StartSmall {
 		return nil, err
 	}
 	if err := a.create(ctx, a.startCreateLocked(a.mu.spareBytes, nil)); err != nil {
@@ -299,6 +303,7 @@ func (a *Arena[M]) Usage() tier.Usage {
 	defer a.mu.Unlock()
 
 	u := tier.Usage{State: tier.Ready, BudgetBytes: a.cfg.BudgetBytes, Reason: a.mu.growError}
+	u.Impaired = u.Reason != ""
 	if a.mu.closed {
 		u.State = tier.Closed
 		u.Reason = ""

@@ -109,6 +109,10 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 	// The extents that are being created concurrently draw on the same free memory.
 	a.mu.Lock()
 	creating := a.mu.creating
+	if a.cfg.StartSmall && !a.mu.grown {
+		// Staging is allocated later without a check, so leave room for it.
+		creating += max(0, a.cfg.ReservedBytes-a.mu.stagingBytes)
+	}
 	a.mu.Unlock()
 
 	var m M

@@ -42,8 +42,8 @@ func (m *memory) Close() error {
 var _ tier.Arena = (*Arena)(nil)
 
 // Open creates the first extent and continues with the others in the background. It returns
-// paging.ErrInvalid for a bad Config, and paging.ErrNoSpace if the machine cannot supply the whole
-// budget.
+// paging.ErrInvalid for a bad Config, and paging.ErrNoSpace if the machine cannot supply even the
+// staging memory and one extent. If it cannot supply the rest yet, the arena grows when it can.
 func Open(ctx context.Context, cfg Config) (*Arena, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -69,6 +69,7 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 		Creators:      min(max(len(nodes), int(cfg.BudgetBytes/bytesPerCreator)), maxCreators),
 		Create:        cfg.create,
 		Check:         cfg.checkMemory,
+		StartSmall:    true,
 		Changed:       cfg.Changed,
 		Logger:        cfg.Logger,
 		ID:            func(number uint32, _ int) paging.ExtentID { return paging.ExtentID(number) },

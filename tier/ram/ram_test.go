@@ -3,6 +3,7 @@ package ram
 import (
 	"errors"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"go.uber.org/goleak"
@@ -88,11 +89,18 @@ func TestBudget(t *testing.T) {
 		t.Errorf("held %d after giving back, want %d", got, want)
 	}
 
-	free = 32 << 20
-	_, err := Open(t.Context(), cfg)
-	if !errors.Is(err, paging.ErrNoSpace) ||
-		!strings.Contains(err.Error(), "67108864 bytes are needed and 32505856 are available") {
-		t.Errorf("a budget of twice the free memory: %v", err)
+	// With half of the budget free, the arena starts with what fits next to staging.
+	var calls atomic.Int64
+	cfg.FreeMemory = func() (int64, error) { return 32<<20 - max(0, calls.Add(1)-2)*(8<<20), nil }
+	small := open(t, cfg)
+	testutil.Eventually(t, "growth pauses", func() bool { return small.Usage().Impaired })
+	if u := small.Usage(); u.HeldBytes == 0 || u.HeldBytes >= 48<<20 {
+		t.Errorf("held %d with 32 MiB free", u.HeldBytes)
+	}
+
+	cfg.FreeMemory = func() (int64, error) { return 16 << 20, nil }
+	if _, err := Open(t.Context(), cfg); !errors.Is(err, paging.ErrNoSpace) {
+		t.Errorf("no room even for staging: %v", err)
 	}
 
 	for name, bad := range map[string]Config{

@@ -512,3 +512,14 @@ def test_wait_ready_is_notified_without_polling(freezable_node: Node) -> None:
         thread.join(60)
         assert not thread.is_alive(), "close must wake the waiter"
         assert [type(e) for e in errors] == [kvtier.ClosedError]
+
+
+def test_socket_directory_at_another_path(nodes: Nodes) -> None:
+    """A container may mount the socket directory elsewhere than the node has it."""
+    node = nodes()
+    moved = node.directory.rename(f"{node.directory}m")
+    try:
+        with kvtier.Client(socket=str(moved / "k.sock"), dial_timeout=20.0, call_timeout=20.0, stall_timeout=20.0) as c:
+            c.register(LAYOUT)
+    finally:
+        moved.rename(node.directory)

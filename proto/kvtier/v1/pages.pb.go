@@ -1174,6 +1174,9 @@ type Welcome struct {
 	Incarnation uint64 `protobuf:"varint,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// Path of the fd socket.
 	FdSocket string `protobuf:"bytes,5,opt,name=fd_socket,json=fdSocket,proto3" json:"fd_socket,omitempty"`
+	// Its file name, if it is in the directory of the gRPC socket. Clients look for it there first,
+	// because their container may have that directory mounted at another path.
+	FdSocketName string `protobuf:"bytes,15,opt,name=fd_socket_name,json=fdSocketName,proto3" json:"fd_socket_name,omitempty"`
 	// Tenant of the attachment, as authenticated.
 	Tenant string `protobuf:"bytes,6,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// Arenas that slots may refer to.
@@ -1257,6 +1260,13 @@ func (x *Welcome) GetIncarnation() uint64 {
 func (x *Welcome) GetFdSocket() string {
 	if x != nil {
 		return x.FdSocket
+	}
+	return ""
+}
+
+func (x *Welcome) GetFdSocketName() string {
+	if x != nil {
+		return x.FdSocketName
 	}
 	return ""
 }
@@ -5351,7 +5361,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x1d\n" +
 	"\n" +
 	"from_block\x18\x02 \x01(\x04R\tfromBlock\x12\x19\n" +
-	"\bto_block\x18\x03 \x01(\x04R\atoBlock\"\x97\x04\n" +
+	"\bto_block\x18\x03 \x01(\x04R\atoBlock\"\xbd\x04\n" +
 	"\aWelcome\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5359,7 +5369,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x10protocol_version\x18\x02 \x01(\rR\x0fprotocolVersion\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12\x1b\n" +
-	"\tfd_socket\x18\x05 \x01(\tR\bfdSocket\x12\x16\n" +
+	"\tfd_socket\x18\x05 \x01(\tR\bfdSocket\x12$\n" +
+	"\x0efd_socket_name\x18\x0f \x01(\tR\ffdSocketName\x12\x16\n" +
 	"\x06tenant\x18\x06 \x01(\tR\x06tenant\x12(\n" +
 	"\x06arenas\x18\a \x03(\v2\x10.kvtier.v1.ArenaR\x06arenas\x12%\n" +
 	"\x0estaging_extent\x18\b \x01(\rR\rstagingExtent\x12#\n" +

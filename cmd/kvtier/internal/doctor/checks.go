@@ -70,6 +70,7 @@ func allChecks(c *config.Config) []check {
 		{"locked memory", false, checkLocked},
 		{"open files", true, checkFiles},
 		{"socket directory", false, checkSocketDir},
+		{"socket group", false, checkSocketGroup},
 		{"data directory", false, checkDataDir},
 		{"advertised addresses", false, checkAdvertised},
 		{"disk paths", true, checkDiskPaths},
@@ -123,6 +124,17 @@ func checkKernel(_ context.Context, h *Host, _ *config.Config) finding {
 // overheadBytes is the memory a node needs in addition to its arenas.
 const overheadBytes = 256 << 20
 
+func checkSocketGroup(_ context.Context, _ *Host, c *config.Config) finding {
+	switch gid, err := c.SocketGID(); {
+	case err != nil:
+		return fail("create the group or give its numeric ID", "no group is named %q", c.SocketGroup)
+	case gid < 0:
+		return ok("engines need the group of the node's process")
+	default:
+		return ok("engines need group %d", gid)
+	}
+}
+
 func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 	need := int64(c.RAMBytes) + hostDeviceBytes(h, c) + overheadBytes
 	room, err := h.availableMemory()
@@ -131,26 +143,40 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 	}
 
 	where := "the machine has " + units.FormatBytes(room) + " available"
-	if left, at, limited := h.cgroupHeadroom(); limited && left < room {
-		room = left
-		where = fmt.Sprintf("%s leaves %s", at, units.FormatBytes(left))
+	total, totalWhere := room, where
+	if m, _ := h.meminfo(); m.MemTotalBytes != nil {
+		total = int64(*m.MemTotalBytes)
+		totalWhere = "the machine has " + units.FormatBytes(total)
+	}
+	for _, group := range h.cgroupLimits() {
+		if group.free < room {
+			room, where = group.free, fmt.Sprintf("%s leaves %s", group.file, units.FormatBytes(group.free))
+		}
+		if group.total < total {
+			total, totalWhere = group.total, fmt.Sprintf("%s allows %s", group.file, units.FormatBytes(group.total))
+		}
 	}
 	if c.HugePages && freeHugePageBytes(h) >= int64(c.RAMBytes) {
 		need -= int64(c.RAMBytes) // the arena comes out of the reserved pages
 	}
 
-	if room < need {
+	// Only a budget that can never fit is an error. Memory that others use now may come free.
+	if total < need {
 		device := hostDeviceBytes(h, c)
-		fits := max(room-overheadBytes-device, 0) >> 20 << 20
+		fits := max(total-overheadBytes-device, 0) >> 20 << 20
 		return fail(
-			fmt.Sprintf("lower ram to %s or raise the limit", strings.ReplaceAll(units.FormatBytes(fits), " ", "")),
+			fmt.Sprintf("lower ram to %s or raise the limit", units.Size(fits)),
 			"%s; ram %s plus %s of overhead need %s, and the index up to %s",
-			where,
+			totalWhere,
 			units.FormatBytes(int64(c.RAMBytes)),
 			units.FormatBytes(overheadBytes+device),
 			units.FormatBytes(need),
 			units.FormatBytes(maxIndexBytes(c)),
 		)
+	}
+	if room < need {
+		return warn("free some memory, lower ram or raise the limit",
+			"%s of the %s needed; the RAM tier starts smaller and grows as memory comes free", where, units.FormatBytes(need))
 	}
 
 	// The index grows with the number of blocks, so a node with large pages may never need all of it.

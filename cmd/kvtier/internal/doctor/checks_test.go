@@ -161,18 +161,39 @@ func TestChecksDetectProblems(t *testing.T) {
 			c.RAMBytes = 8 << 30
 			c.HugePages = false
 			files(h, "sys/fs/cgroup/app/memory.max", "2147483648\n")
-		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max leaves 1 GiB", "lower ram to 768MiB"},
+		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max allows 2 GiB", "lower ram to 1792MiB"},
+		{"memory in use for now", func(h *Host, c *config.Config) {
+			c.HugePages = false
+			files(h, "sys/fs/cgroup/app/memory.current", "16106127360\n")
+			files(h, "sys/fs/cgroup/app/memory.stat", "file 15032385536\nshmem 15032385536\nactive_file 0\n")
+		}, "memory", verdictWarn, "leaves 1 GiB of the 1.2 GiB needed; the RAM tier starts smaller", "free some"},
+		{"page cache", func(h *Host, c *config.Config) {
+			c.HugePages = false
+			files(h, "sys/fs/cgroup/app/memory.current", "17179869184\n")
+			files(h, "sys/fs/cgroup/app/memory.stat", "active_file 1073741824\ninactive_file 2147483648\n")
+		}, "memory", verdictOK, "leaves 3 GiB", ""},
+		{"page cache of a sibling, cgroup version 1", func(h *Host, c *config.Config) {
+			c.HugePages = false
+			files(h, "proc/self/cgroup", "3:memory:/pod/node\n")
+			files(h, "sys/fs/cgroup/memory/pod/memory.limit_in_bytes", "4294967296\n")
+			files(h, "sys/fs/cgroup/memory/pod/memory.usage_in_bytes", "4294967296\n")
+			files(h, "sys/fs/cgroup/memory/pod/memory.stat", "inactive_file 4096\ntotal_inactive_file 3221225472\n")
+		}, "memory", verdictOK, "leaves 3 GiB", ""},
+		{"unknown socket group", func(_ *Host, c *config.Config) { c.SocketGroup = "no-such-group" },
+			"socket group", verdictFail, "no-such-group", "numeric"},
+		{"numeric socket group", func(_ *Host, c *config.Config) { c.SocketGroup = "21000" },
+			"socket group", verdictOK, "21000", ""},
 		{"limit of a parent group", func(h *Host, c *config.Config) {
 			c.HugePages = false
 			files(h, "proc/self/cgroup", "0::/app/inner\n")
 			files(h, "sys/fs/cgroup/app/memory.max", "1073741825\n")
-		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max leaves", "lower ram"},
+		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max allows", "lower ram"},
 		{"cgroup version 1", func(h *Host, c *config.Config) {
 			c.HugePages = false
 			files(h, "proc/self/cgroup", "3:cpu,memory:/old\n")
 			files(h, "sys/fs/cgroup/memory/old/memory.limit_in_bytes", "536870912\n")
 			files(h, "sys/fs/cgroup/memory/old/memory.usage_in_bytes", "0\n")
-		}, "memory", verdictFail, "memory.limit_in_bytes leaves 512 MiB", "lower ram"},
+		}, "memory", verdictFail, "memory.limit_in_bytes allows 512 MiB", "lower ram"},
 		{"no huge pages", func(h *Host, _ *config.Config) {
 			h.canCollapse = never
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")

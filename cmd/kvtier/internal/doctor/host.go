@@ -236,61 +236,74 @@ func (h *Host) hugePages() (total, free, pageBytes int64, err error) {
 // FreeMemory returns the bytes available to this process, taking its cgroup limits into account.
 func (h *Host) FreeMemory() (int64, error) {
 	room, err := h.availableMemory()
-	if left, _, limited := h.cgroupHeadroom(); limited && left < room {
-		room = left
+	for _, group := range h.cgroupLimits() {
+		room = min(room, group.free)
 	}
 	return room, err
 }
 
-// cgroupHeadroom returns how much more memory the process's cgroup may use, and the file that sets
-// the limit. ok is false if there is no limit.
-func (h *Host) cgroupHeadroom() (room int64, where string, ok bool) {
-	text, err := fs.ReadFile(h.files, "proc/self/cgroup")
-	if err != nil {
-		return 0, "", false
-	}
-
-	for line := range strings.Lines(string(text)) {
-		parts := strings.SplitN(strings.TrimSpace(line), ":", 3)
-		if len(parts) != 3 {
-			continue
-		}
-
-		// Hierarchy 0 is cgroup v2. In v1, the memory controller has its own hierarchy.
-		switch {
-		case parts[0] == "0":
-			room, where, ok = h.minHeadroom("sys/fs/cgroup", parts[2], "memory.max", "memory.current", room, where, ok)
-		case strings.Contains(","+parts[1]+",", ",memory,"):
-			room, where, ok = h.minHeadroom("sys/fs/cgroup/memory", parts[2], "memory.limit_in_bytes",
-				"memory.usage_in_bytes", room, where, ok)
-		}
-	}
-	return room, where, ok
+// memoryLimit is the limit of a cgroup.
+type memoryLimit struct {
+	file        string // that sets it
+	total, free int64
 }
 
-// minHeadroom lowers room to the smallest headroom of a cgroup and its ancestors.
-func (h *Host) minHeadroom(
-	root, group, limitFile, usedFile string,
-	room int64,
-	where string,
-	ok bool,
-) (int64, string, bool) {
+// cgroupLayout names the memory controller's files in one version of cgroups.
+type cgroupLayout struct {
+	root, limitFile, usedFile string
+	statPrefix                string // of the memory.stat keys that include descendants
+}
+
+var (
+	cgroupV1 = cgroupLayout{"sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"}
+	cgroupV2 = cgroupLayout{"sys/fs/cgroup", "memory.max", "memory.current", ""}
+)
+
+// cgroupLimits returns the memory limits of the process's cgroup and its ancestors.
+func (h *Host) cgroupLimits() (limits []memoryLimit) {
+	text, _ := fs.ReadFile(h.files, "proc/self/cgroup") // without it there are none
+	for line := range strings.Lines(string(text)) {
+		// Hierarchy 0 is cgroup v2. In v1, the memory controller has its own hierarchy.
+		switch parts := strings.SplitN(strings.TrimSpace(line), ":", 3); {
+		case len(parts) != 3:
+		case parts[0] == "0":
+			limits = append(limits, h.limitsAbove(cgroupV2, parts[2])...)
+		case strings.Contains(","+parts[1]+",", ",memory,"):
+			limits = append(limits, h.limitsAbove(cgroupV1, parts[2])...)
+		}
+	}
+	return limits
+}
+
+func (h *Host) limitsAbove(layout cgroupLayout, group string) (limits []memoryLimit) {
 	for dir := path.Clean("/" + group); ; dir = path.Dir(dir) {
-		at := path.Join(root, dir)
-		limit, err := h.readInt(path.Join(at, limitFile))
-		if err == nil && limit < 1<<60 {
-			used, _ := h.readInt(path.Join(at, usedFile))
-			if left := limit - used; !ok || left < room {
-				room = left
-				where = "/" + path.Join(at, limitFile)
-				ok = true
-			}
+		at := path.Join(layout.root, dir)
+		file := path.Join(at, layout.limitFile)
+		if limit, err := h.readInt(file); err == nil && limit < 1<<60 {
+			used, _ := h.readInt(path.Join(at, layout.usedFile))
+			used = max(0, used-h.pageCacheBytes(layout, at))
+			limits = append(limits, memoryLimit{"/" + file, limit, limit - used})
 		}
 
 		if dir == "/" {
-			return room, where, ok
+			return limits
 		}
 	}
+}
+
+// pageCacheBytes returns the part of a cgroup's usage that the kernel can reclaim, such as model
+// weights that were read once. It counts the file LRU lists, because the "file" and "cache" totals
+// include shared memory.
+func (h *Host) pageCacheBytes(layout cgroupLayout, dir string) (bytes int64) {
+	stat, _ := fs.ReadFile(h.files, path.Join(dir, "memory.stat")) // without it, all usage counts
+	for line := range strings.Lines(string(stat)) {
+		key, value, _ := strings.Cut(strings.TrimSpace(line), " ")
+		if key == layout.statPrefix+"active_file" || key == layout.statPrefix+"inactive_file" {
+			n, _ := strconv.ParseInt(value, 10, 64)
+			bytes += n
+		}
+	}
+	return bytes
 }
 
 // readInt reads a file that contains one number. It fails for "max".

@@ -17,6 +17,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 import grpc
@@ -95,6 +96,12 @@ class TrackedTicket(Protocol):
     def finish(self, reason: Reason) -> None: ...
 
 
+def _find_fd_socket(grpc_socket: str, welcome: pb.Welcome) -> str:
+    """Return the path of the fd socket as this process sees it."""
+    beside = Path(grpc_socket).resolve().parent / welcome.fd_socket_name
+    return str(beside) if welcome.fd_socket_name and beside.exists() else welcome.fd_socket
+
+
 def _revoked_error(lease_id: int) -> ExpiredError:
     return ExpiredError(f"lease {lease_id} was revoked by the node: fetch again")
 
@@ -111,6 +118,7 @@ class Connection:
         self.timeouts = timeouts
         self.metadata = target.metadata
         self._on_recover = on_recover
+        self._socket = target.socket
         self.streamed = not target.socket
         self._stall_timeout = timeouts.stall  # connect_remote adds the round-trip time
         self.error: KvtierError | None = None
@@ -213,7 +221,7 @@ class Connection:
         self.tenant = welcome.tenant
         self.node = welcome.node
         self.ttl = from_duration(welcome.lease_ttl) or _DEFAULT_TTL
-        self._fd_conn = FDConn(welcome.fd_socket, welcome.attachment, self.timeouts.dial)
+        self._fd_conn = FDConn(_find_fd_socket(self._socket, welcome), welcome.attachment, self.timeouts.dial)
         pool = map_pool(welcome.arenas, self._fd_conn) if device_pool else None
         self.extents = ExtentSet(self._fd_conn, pool, self.timeouts.dial)
 

@@ -199,12 +199,13 @@ class SessionRange(_message.Message):
     def __init__(self, session: _Optional[str] = ..., from_block: _Optional[int] = ..., to_block: _Optional[int] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("attachment", "protocol_version", "node", "incarnation", "fd_socket", "tenant", "arenas", "staging_extent", "staging_bytes", "lease_ttl", "device_staging_extent", "device_staging_bytes", "fence_extent", "fence_slots")
+    __slots__ = ("attachment", "protocol_version", "node", "incarnation", "fd_socket", "fd_socket_name", "tenant", "arenas", "staging_extent", "staging_bytes", "lease_ttl", "device_staging_extent", "device_staging_bytes", "fence_extent", "fence_slots")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     FD_SOCKET_FIELD_NUMBER: _ClassVar[int]
+    FD_SOCKET_NAME_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     ARENAS_FIELD_NUMBER: _ClassVar[int]
     STAGING_EXTENT_FIELD_NUMBER: _ClassVar[int]
@@ -219,6 +220,7 @@ class Welcome(_message.Message):
     node: bytes
     incarnation: int
     fd_socket: str
+    fd_socket_name: str
     tenant: str
     arenas: _containers.RepeatedCompositeFieldContainer[Arena]
     staging_extent: int
@@ -228,7 +230,7 @@ class Welcome(_message.Message):
     device_staging_bytes: int
     fence_extent: int
     fence_slots: int
-    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., fd_socket: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., staging_extent: _Optional[int] = ..., staging_bytes: _Optional[int] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., device_staging_extent: _Optional[int] = ..., device_staging_bytes: _Optional[int] = ..., fence_extent: _Optional[int] = ..., fence_slots: _Optional[int] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., fd_socket: _Optional[str] = ..., fd_socket_name: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., staging_extent: _Optional[int] = ..., staging_bytes: _Optional[int] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., device_staging_extent: _Optional[int] = ..., device_staging_bytes: _Optional[int] = ..., fence_extent: _Optional[int] = ..., fence_slots: _Optional[int] = ...) -> None: ...
 
 class Arena(_message.Message):
     __slots__ = ("id", "tier", "device", "slot_align_bytes", "extent_bytes", "max_extents", "device_uuid", "device_name")

@@ -1,0 +1,88 @@
+package server_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/credentials"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/servertest"
+)
+
+// An engine sees the socket directory at another path than the node, and the group has no name.
+func TestSocketsInAContainer(t *testing.T) {
+	t.Parallel()
+	cfg := servertest.Config(t)
+	gid := os.Getegid()
+	if os.Geteuid() == 0 {
+		gid = 21000
+	}
+	cfg.SocketGroup = fmt.Sprint(gid)
+	n := startNode(t, cfg)
+
+	for _, path := range []string{n.Config.Socket, n.Config.FDSocket} {
+		if got := must(os.Stat(path)).Sys().(*syscall.Stat_t).Gid; int(got) != gid {
+			t.Errorf("%s has group %d, want %d", path, got, gid)
+		}
+	}
+
+	dir := filepath.Dir(cfg.Socket)
+	if err := os.Rename(dir, dir+"m"); err != nil {
+		t.Fatal(err)
+	}
+	defer os.Rename(dir+"m", dir)
+	c := must(client.Open(t.Context(), withLongTimeouts(client.Config{Socket: filepath.Join(dir+"m", filepath.Base(cfg.Socket))})))
+	defer c.Close()
+	write(t, c, must(c.RegisterNamespace(t.Context(), testNamespace(4096, 1))), blockHashes(0, 4))
+}
+
+// The kubelet keeps a Secret's files behind a symbolic link, which it swaps to rotate them.
+func TestCertificateFromAMountedSecret(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t, "c")
+	dir := t.TempDir()
+	mount := func(version string) {
+		pair := must(ca.ca.Issue(auth.CertRequest{
+			Identity: auth.Identity{Kind: auth.Node, Name: version}, Hosts: []string{"*.kvtier.svc"}, Validity: time.Hour,
+		}, time.Now()))
+		errs := []error{os.Mkdir(filepath.Join(dir, version), 0o755)}
+		for name, data := range map[string][]byte{
+			"tls.crt": pair.Cert, "tls.key": pair.Key, "ca.crt": ca.pair.Cert, "gossip.key": []byte(auth.NewGossipKey()),
+		} {
+			errs = append(errs, os.WriteFile(filepath.Join(dir, version, name), data, 0o440))
+			_ = os.Symlink(filepath.Join("..data", name), filepath.Join(dir, name)) // exists the second time
+		}
+		link := filepath.Join(dir, "..data")
+		if err := errors.Join(errors.Join(errs...), os.Symlink(version, link+"_tmp"), os.Rename(link+"_tmp", link)); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	mount("first")
+	n := startPlaintextNode(t, func(cfg *config.Config) {
+		cfg.TLS = config.TLS{Cert: dir + "/tls.crt", Key: dir + "/tls.key", CA: dir + "/ca.crt"}
+		cfg.GossipKey = dir + "/gossip.key"
+	})
+	mount("second")
+	testutil.Eventually(t, "the certificate is rotated", func() bool { return n.Metrics().TLS.Identity.Name == "second" })
+
+	conf := ca.clientConfig(nil)
+	conf.ServerName = "pod-7.kvtier.svc"
+	if err := statusOf(t, dialTCP(t, n, credentials.NewTLS(conf), tokenOps)); err != nil {
+		t.Error(err)
+	}
+	if warnings := must(n.adminClient(t).Status(t.Context())).Warnings; len(warnings) != 1 ||
+		!strings.Contains(warnings[0], "not valid for 127.0.0.1") {
+		t.Errorf("warnings: %q", warnings)
+	}
+}
