@@ -2,23 +2,12 @@ package bench
 
 import (
 	"fmt"
-	"math/rand/v2"
-	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
-
-// Request routing strategies.
-const (
-	RouteRandom     = "random"
-	RouteRoundRobin = "round-robin"
-)
-
-// Routes returns the supported routing strategies.
-func Routes() []string { return []string{RouteRandom, RouteRoundRobin} }
 
 // SimulateConfig configures "bench replay --simulate".
 type SimulateConfig struct {
@@ -27,7 +16,7 @@ type SimulateConfig struct {
 	Capacity    int64 // blocks per node
 	BlockTokens int64
 	Nodes       int
-	Route       string // one of Routes
+	Route       string // one of sim.Routes
 	NoDirectory bool   // disables remote hits
 	Seed        uint64 // seeds random routing
 }
@@ -35,15 +24,12 @@ type SimulateConfig struct {
 // Simulate replays a trace through a cluster's eviction policies and replica selection, without
 // data or networking.
 func Simulate(cfg SimulateConfig) (*SimulateReport, error) {
-	if !slices.Contains(Routes(), cfg.Route) {
-		return nil, fmt.Errorf("route %q: want one of %v", cfg.Route, Routes())
+	route, err := sim.NewRoute(cfg.Route, cfg.Nodes, cfg.Seed, cfg.Trace.Requests)
+	if err != nil {
+		return nil, err
 	}
 
-	random := rand.New(rand.NewPCG(cfg.Seed, 0))
-	c := sim.Cluster{Nodes: cfg.Nodes, Route: func(i int) int { return i % cfg.Nodes }}
-	if cfg.Route == RouteRandom {
-		c.Route = func(int) int { return random.IntN(cfg.Nodes) }
-	}
+	c := sim.Cluster{Nodes: cfg.Nodes, Route: route}
 	if !cfg.NoDirectory {
 		c.Source = leastLoaded
 	}

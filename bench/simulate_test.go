@@ -19,7 +19,7 @@ func TestSimulatedDirectory(t *testing.T) {
 		Capacity:    5859,
 		BlockTokens: DefaultBlockTokens,
 		Nodes:       10,
-		Route:       RouteRandom,
+		Route:       "random",
 		Seed:        1,
 	}
 

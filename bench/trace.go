@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"math"
 	"os"
 	"path/filepath"
 	"strings"
@@ -82,13 +81,10 @@ func readTrace(r io.Reader, compressed bool) ([]sim.Request, error) {
 // maxTraceBytes limits the decompressed size of a trace. Public traces are tens of MiB.
 const maxTraceBytes = 1 << 30
 
-// unlimited is a capacity at which nothing is evicted.
-const unlimited = math.MaxInt64 / 2
-
 // Best simulates the first n requests with an unlimited cache, giving an upper bound on the hit
 // rate.
 func (t *Trace) Best(n, blockTokens int) (sim.Result, error) {
-	return sim.Replay("lru", unlimited, sim.Trace{Requests: t.Requests[:n], BlockTokens: int64(blockTokens)})
+	return sim.Replay("lru", sim.Unlimited, sim.Trace{Requests: t.Requests[:n], BlockTokens: int64(blockTokens)})
 }
 
 // Chain returns the blocks of request i. Every durableEvery-th request is durable; zero means none.

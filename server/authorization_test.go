@@ -122,6 +122,7 @@ var whoMayCall = map[string]roles{
 	"AdminService.CancelPlan":      operators,
 	"AdminService.ListAudit":       administrators,
 	"AdminService.VerifyClaims":    operators,
+	"AdminService.RecordTrace":     operators,
 	"AdminService.ScrubPages":      operators,
 	"AdminService.Purge":           operators,
 	"AdminService.GetPurgeStatus":  administrators,

@@ -15,6 +15,7 @@ import (
 func (h *Hierarchy) Lookup(ns paging.NamespaceID, hashes []paging.BlockHash, parts paging.PartSet) (Prefix, error) {
 	f := h.newFetch(FetchRequest{Namespace: ns, Hashes: hashes, Parts: parts})
 	defer h.recycleFetch(f)
+	h.observePrompt(&f.req)
 
 	h.mu.lockForHit()
 	defer h.mu.Unlock()
@@ -54,6 +55,7 @@ func (h *Hierarchy) Lookup(ns paging.NamespaceID, hashes []paging.BlockHash, par
 func (h *Hierarchy) Fetch(ctx context.Context, req FetchRequest) (*PinnedPages, error) {
 	f := h.newFetch(req)
 	defer h.recycleFetch(f)
+	h.observePrompt(&f.req)
 
 	pinned, err := f.run(ctx)
 	if pinned == nil {

@@ -7,6 +7,7 @@ import (
 	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -22,6 +23,8 @@ type Hierarchy struct {
 	headFirst bool // the RAM policy expects the head of a chain first
 	copiers   copierPool
 	fetches   sync.Pool // of *fetch
+
+	observer atomic.Pointer[PromptObserver]
 
 	// mu guards everything below, including the state of the components.
 	mu           indexLock

@@ -86,6 +86,7 @@ var rules = map[string]rule{
 	"/kvtier.v1.AdminService/ListTenants":     {need: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/Purge":           {need: auth.WriteAdmin},
 	"/kvtier.v1.AdminService/GetPurgeStatus":  {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/RecordTrace":     {need: auth.WriteAdmin},
 	"/kvtier.v1.AdminService/VerifyClaims":    {need: auth.WriteAdmin},
 	"/kvtier.v1.AdminService/ScrubPages":      {need: auth.WriteAdmin},
 

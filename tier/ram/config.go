@@ -68,6 +68,11 @@ const (
 	maxCreators     = 8
 )
 
+// DefaultStagingBytes returns the part of a budget that is kept for staging, and so holds no pages.
+func DefaultStagingBytes(budget int64) int64 {
+	return min(budget/stagingShare, max(maxDefaultStaging, budget/minStagingShare))
+}
+
 func (c Config) withDefaults() (Config, error) {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
@@ -84,7 +89,7 @@ func (c Config) withDefaults() (Config, error) {
 
 	switch {
 	case c.StagingBytes == 0:
-		c.StagingBytes = min(c.BudgetBytes/stagingShare, max(maxDefaultStaging, c.BudgetBytes/minStagingShare))
+		c.StagingBytes = DefaultStagingBytes(c.BudgetBytes)
 		left := (c.BudgetBytes - arena.MinCapacity(c.Quotas, c.ExtentBytes)) &^ (paging.UnitBytes - 1)
 		c.StagingBytes = min(c.StagingBytes, max(c.StagingBytes/2, left))
 	case c.StagingBytes < 0:

@@ -3897,6 +3897,207 @@ func (x *ListAuditResponse) GetRecords() []*AuditRecord {
 	return nil
 }
 
+// RecordTraceRequest is the request for RecordTrace.
+type RecordTraceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only these namespaces.
+	Selector *NamespaceSelector `protobuf:"bytes,1,opt,name=selector,proto3" json:"selector,omitempty"`
+	// Stop after this long. Required; at most 24 hours.
+	Duration *durationpb.Duration `protobuf:"bytes,2,opt,name=duration,proto3" json:"duration,omitempty"`
+	// Stop after this many requests. Required.
+	MaxRequests   uint64 `protobuf:"varint,3,opt,name=max_requests,json=maxRequests,proto3" json:"max_requests,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordTraceRequest) Reset() {
+	*x = RecordTraceRequest{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordTraceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordTraceRequest) ProtoMessage() {}
+
+func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordTraceRequest.ProtoReflect.Descriptor instead.
+func (*RecordTraceRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *RecordTraceRequest) GetSelector() *NamespaceSelector {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+func (x *RecordTraceRequest) GetDuration() *durationpb.Duration {
+	if x != nil {
+		return x.Duration
+	}
+	return nil
+}
+
+func (x *RecordTraceRequest) GetMaxRequests() uint64 {
+	if x != nil {
+		return x.MaxRequests
+	}
+	return 0
+}
+
+// RecordTraceResponse is one message of RecordTrace. The first is empty.
+type RecordTraceResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The next request.
+	Request *TraceRequest `protobuf:"bytes,1,opt,name=request,proto3" json:"request,omitempty"`
+	// Last message only: the limit that ended the recording.
+	Limit string `protobuf:"bytes,2,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Last message only: calls that were left out because the caller read too slowly.
+	DroppedCalls  uint64 `protobuf:"varint,3,opt,name=dropped_calls,json=droppedCalls,proto3" json:"dropped_calls,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordTraceResponse) Reset() {
+	*x = RecordTraceResponse{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordTraceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordTraceResponse) ProtoMessage() {}
+
+func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordTraceResponse.ProtoReflect.Descriptor instead.
+func (*RecordTraceResponse) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *RecordTraceResponse) GetRequest() *TraceRequest {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+func (x *RecordTraceResponse) GetLimit() string {
+	if x != nil {
+		return x.Limit
+	}
+	return ""
+}
+
+func (x *RecordTraceResponse) GetDroppedCalls() uint64 {
+	if x != nil {
+		return x.DroppedCalls
+	}
+	return 0
+}
+
+// TraceRequest is one recorded prompt.
+type TraceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Time since the recording began.
+	TimestampMs uint32 `protobuf:"varint,1,opt,name=timestamp_ms,json=timestampMs,proto3" json:"timestamp_ms,omitempty"`
+	// Sequence number of the tenant.
+	Tenant uint32 `protobuf:"varint,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Tokens per block.
+	BlockTokens uint32 `protobuf:"varint,3,opt,name=block_tokens,json=blockTokens,proto3" json:"block_tokens,omitempty"`
+	// Sequence numbers of the blocks. Equal numbers mean equal prefixes.
+	Blocks        []uint32 `protobuf:"varint,4,rep,packed,name=blocks,proto3" json:"blocks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TraceRequest) Reset() {
+	*x = TraceRequest{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TraceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TraceRequest) ProtoMessage() {}
+
+func (x *TraceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TraceRequest.ProtoReflect.Descriptor instead.
+func (*TraceRequest) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *TraceRequest) GetTimestampMs() uint32 {
+	if x != nil {
+		return x.TimestampMs
+	}
+	return 0
+}
+
+func (x *TraceRequest) GetTenant() uint32 {
+	if x != nil {
+		return x.Tenant
+	}
+	return 0
+}
+
+func (x *TraceRequest) GetBlockTokens() uint32 {
+	if x != nil {
+		return x.BlockTokens
+	}
+	return 0
+}
+
+func (x *TraceRequest) GetBlocks() []uint32 {
+	if x != nil {
+		return x.Blocks
+	}
+	return nil
+}
+
 // VerifyClaimsRequest is the request for VerifyClaims.
 type VerifyClaimsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3910,7 +4111,7 @@ type VerifyClaimsRequest struct {
 
 func (x *VerifyClaimsRequest) Reset() {
 	*x = VerifyClaimsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3922,7 +4123,7 @@ func (x *VerifyClaimsRequest) String() string {
 func (*VerifyClaimsRequest) ProtoMessage() {}
 
 func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3935,7 +4136,7 @@ func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *VerifyClaimsRequest) GetNode() []byte {
@@ -3971,7 +4172,7 @@ type VerifyClaimsResponse struct {
 
 func (x *VerifyClaimsResponse) Reset() {
 	*x = VerifyClaimsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3983,7 +4184,7 @@ func (x *VerifyClaimsResponse) String() string {
 func (*VerifyClaimsResponse) ProtoMessage() {}
 
 func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3996,7 +4197,7 @@ func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsResponse.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *VerifyClaimsResponse) GetBlocks() uint64 {
@@ -4052,7 +4253,7 @@ type ScrubPagesRequest struct {
 
 func (x *ScrubPagesRequest) Reset() {
 	*x = ScrubPagesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4064,7 +4265,7 @@ func (x *ScrubPagesRequest) String() string {
 func (*ScrubPagesRequest) ProtoMessage() {}
 
 func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4077,7 +4278,7 @@ func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesRequest.ProtoReflect.Descriptor instead.
 func (*ScrubPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ScrubPagesRequest) GetNode() []byte {
@@ -4129,7 +4330,7 @@ type ScrubPagesResponse struct {
 
 func (x *ScrubPagesResponse) Reset() {
 	*x = ScrubPagesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4141,7 +4342,7 @@ func (x *ScrubPagesResponse) String() string {
 func (*ScrubPagesResponse) ProtoMessage() {}
 
 func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4154,7 +4355,7 @@ func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesResponse.ProtoReflect.Descriptor instead.
 func (*ScrubPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ScrubPagesResponse) GetNextCursor() uint64 {
@@ -4210,7 +4411,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4222,7 +4423,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4235,7 +4436,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ListNamespacesRequest) GetSelector() *NamespaceSelector {
@@ -4260,7 +4461,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4272,7 +4473,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4285,7 +4486,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceStatus {
@@ -4328,7 +4529,7 @@ type StorageUsage struct {
 
 func (x *StorageUsage) Reset() {
 	*x = StorageUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4340,7 +4541,7 @@ func (x *StorageUsage) String() string {
 func (*StorageUsage) ProtoMessage() {}
 
 func (x *StorageUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4353,7 +4554,7 @@ func (x *StorageUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageUsage.ProtoReflect.Descriptor instead.
 func (*StorageUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *StorageUsage) GetBlocks() uint64 {
@@ -4412,7 +4613,7 @@ type NamespaceStatus struct {
 
 func (x *NamespaceStatus) Reset() {
 	*x = NamespaceStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4424,7 +4625,7 @@ func (x *NamespaceStatus) String() string {
 func (*NamespaceStatus) ProtoMessage() {}
 
 func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4437,7 +4638,7 @@ func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceStatus.ProtoReflect.Descriptor instead.
 func (*NamespaceStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *NamespaceStatus) GetNamespaceId() []byte {
@@ -4491,7 +4692,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4503,7 +4704,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4516,7 +4717,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 // ListTenantsResponse is the response of ListTenants.
@@ -4532,7 +4733,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4544,7 +4745,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4557,7 +4758,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*TenantStatus {
@@ -4595,7 +4796,7 @@ type TenantStatus struct {
 
 func (x *TenantStatus) Reset() {
 	*x = TenantStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4607,7 +4808,7 @@ func (x *TenantStatus) String() string {
 func (*TenantStatus) ProtoMessage() {}
 
 func (x *TenantStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4620,7 +4821,7 @@ func (x *TenantStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStatus.ProtoReflect.Descriptor instead.
 func (*TenantStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *TenantStatus) GetName() string {
@@ -4678,7 +4879,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4690,7 +4891,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4703,7 +4904,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *PurgeRequest) GetSelector() *NamespaceSelector {
@@ -4731,7 +4932,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4743,7 +4944,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4756,7 +4957,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *PurgeResponse) GetGeneration() uint64 {
@@ -4775,7 +4976,7 @@ type GetPurgeStatusRequest struct {
 
 func (x *GetPurgeStatusRequest) Reset() {
 	*x = GetPurgeStatusRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4787,7 +4988,7 @@ func (x *GetPurgeStatusRequest) String() string {
 func (*GetPurgeStatusRequest) ProtoMessage() {}
 
 func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4800,7 +5001,7 @@ func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 // GetPurgeStatusResponse is the response of GetPurgeStatus.
@@ -4816,7 +5017,7 @@ type GetPurgeStatusResponse struct {
 
 func (x *GetPurgeStatusResponse) Reset() {
 	*x = GetPurgeStatusResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4828,7 +5029,7 @@ func (x *GetPurgeStatusResponse) String() string {
 func (*GetPurgeStatusResponse) ProtoMessage() {}
 
 func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4841,7 +5042,7 @@ func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *GetPurgeStatusResponse) GetGeneration() uint64 {
@@ -4879,7 +5080,7 @@ type NodePurgeStatus struct {
 
 func (x *NodePurgeStatus) Reset() {
 	*x = NodePurgeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4891,7 +5092,7 @@ func (x *NodePurgeStatus) String() string {
 func (*NodePurgeStatus) ProtoMessage() {}
 
 func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4904,7 +5105,7 @@ func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodePurgeStatus.ProtoReflect.Descriptor instead.
 func (*NodePurgeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *NodePurgeStatus) GetNode() []byte {
@@ -5247,7 +5448,20 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05since\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\"E\n" +
 	"\x11ListAuditResponse\x120\n" +
-	"\arecords\x18\x01 \x03(\v2\x16.kvtier.v1.AuditRecordR\arecords\"A\n" +
+	"\arecords\x18\x01 \x03(\v2\x16.kvtier.v1.AuditRecordR\arecords\"\xa8\x01\n" +
+	"\x12RecordTraceRequest\x128\n" +
+	"\bselector\x18\x01 \x01(\v2\x1c.kvtier.v1.NamespaceSelectorR\bselector\x125\n" +
+	"\bduration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12!\n" +
+	"\fmax_requests\x18\x03 \x01(\x04R\vmaxRequests\"\x83\x01\n" +
+	"\x13RecordTraceResponse\x121\n" +
+	"\arequest\x18\x01 \x01(\v2\x17.kvtier.v1.TraceRequestR\arequest\x12\x14\n" +
+	"\x05limit\x18\x02 \x01(\tR\x05limit\x12#\n" +
+	"\rdropped_calls\x18\x03 \x01(\x04R\fdroppedCalls\"\x84\x01\n" +
+	"\fTraceRequest\x12!\n" +
+	"\ftimestamp_ms\x18\x01 \x01(\rR\vtimestampMs\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\rR\x06tenant\x12!\n" +
+	"\fblock_tokens\x18\x03 \x01(\rR\vblockTokens\x12\x16\n" +
+	"\x06blocks\x18\x04 \x03(\rR\x06blocks\"A\n" +
 	"\x13VerifyClaimsRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x16\n" +
 	"\x06repair\x18\x02 \x01(\bR\x06repair\"\xae\x01\n" +
@@ -5345,7 +5559,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x11VERDICT_IN_FLIGHT\x10\f\x12\x13\n" +
 	"\x0fVERDICT_UNKNOWN\x10\r\x12\x16\n" +
 	"\x12VERDICT_LEASE_LOST\x10\x0e\x12\x17\n" +
-	"\x13VERDICT_NOT_CLAIMED\x10\x0f2\xe6\r\n" +
+	"\x13VERDICT_NOT_CLAIMED\x10\x0f2\xb6\x0e\n" +
 	"\fAdminService\x12F\n" +
 	"\tGetStatus\x12\x1b.kvtier.v1.GetStatusRequest\x1a\x1c.kvtier.v1.GetStatusResponse\x12F\n" +
 	"\tListTiers\x12\x1b.kvtier.v1.ListTiersRequest\x1a\x1c.kvtier.v1.ListTiersResponse\x12I\n" +
@@ -5369,7 +5583,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x0eListNamespaces\x12 .kvtier.v1.ListNamespacesRequest\x1a!.kvtier.v1.ListNamespacesResponse\x12L\n" +
 	"\vListTenants\x12\x1d.kvtier.v1.ListTenantsRequest\x1a\x1e.kvtier.v1.ListTenantsResponse\x12:\n" +
 	"\x05Purge\x12\x17.kvtier.v1.PurgeRequest\x1a\x18.kvtier.v1.PurgeResponse\x12U\n" +
-	"\x0eGetPurgeStatus\x12 .kvtier.v1.GetPurgeStatusRequest\x1a!.kvtier.v1.GetPurgeStatusResponse\x12O\n" +
+	"\x0eGetPurgeStatus\x12 .kvtier.v1.GetPurgeStatusRequest\x1a!.kvtier.v1.GetPurgeStatusResponse\x12N\n" +
+	"\vRecordTrace\x12\x1d.kvtier.v1.RecordTraceRequest\x1a\x1e.kvtier.v1.RecordTraceResponse0\x01\x12O\n" +
 	"\fVerifyClaims\x12\x1e.kvtier.v1.VerifyClaimsRequest\x1a\x1f.kvtier.v1.VerifyClaimsResponse\x12I\n" +
 	"\n" +
 	"ScrubPages\x12\x1c.kvtier.v1.ScrubPagesRequest\x1a\x1d.kvtier.v1.ScrubPagesResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
@@ -5387,7 +5602,7 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 66)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 69)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(Verdict)(0),                    // 0: kvtier.v1.Verdict
 	(*GetStatusRequest)(nil),        // 1: kvtier.v1.GetStatusRequest
@@ -5439,137 +5654,145 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*CancelPlanResponse)(nil),      // 47: kvtier.v1.CancelPlanResponse
 	(*ListAuditRequest)(nil),        // 48: kvtier.v1.ListAuditRequest
 	(*ListAuditResponse)(nil),       // 49: kvtier.v1.ListAuditResponse
-	(*VerifyClaimsRequest)(nil),     // 50: kvtier.v1.VerifyClaimsRequest
-	(*VerifyClaimsResponse)(nil),    // 51: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesRequest)(nil),       // 52: kvtier.v1.ScrubPagesRequest
-	(*ScrubPagesResponse)(nil),      // 53: kvtier.v1.ScrubPagesResponse
-	(*ListNamespacesRequest)(nil),   // 54: kvtier.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 55: kvtier.v1.ListNamespacesResponse
-	(*StorageUsage)(nil),            // 56: kvtier.v1.StorageUsage
-	(*NamespaceStatus)(nil),         // 57: kvtier.v1.NamespaceStatus
-	(*ListTenantsRequest)(nil),      // 58: kvtier.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),     // 59: kvtier.v1.ListTenantsResponse
-	(*TenantStatus)(nil),            // 60: kvtier.v1.TenantStatus
-	(*PurgeRequest)(nil),            // 61: kvtier.v1.PurgeRequest
-	(*PurgeResponse)(nil),           // 62: kvtier.v1.PurgeResponse
-	(*GetPurgeStatusRequest)(nil),   // 63: kvtier.v1.GetPurgeStatusRequest
-	(*GetPurgeStatusResponse)(nil),  // 64: kvtier.v1.GetPurgeStatusResponse
-	(*NodePurgeStatus)(nil),         // 65: kvtier.v1.NodePurgeStatus
-	nil,                             // 66: kvtier.v1.GetStatusResponse.CountersEntry
-	(*timestamppb.Timestamp)(nil),   // 67: google.protobuf.Timestamp
-	(Tier)(0),                       // 68: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 69: google.protobuf.Duration
-	(*PlanStep)(nil),                // 70: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 71: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 72: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 73: kvtier.v1.AuditRecord
-	(*NamespaceSelector)(nil),       // 74: kvtier.v1.NamespaceSelector
+	(*RecordTraceRequest)(nil),      // 50: kvtier.v1.RecordTraceRequest
+	(*RecordTraceResponse)(nil),     // 51: kvtier.v1.RecordTraceResponse
+	(*TraceRequest)(nil),            // 52: kvtier.v1.TraceRequest
+	(*VerifyClaimsRequest)(nil),     // 53: kvtier.v1.VerifyClaimsRequest
+	(*VerifyClaimsResponse)(nil),    // 54: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesRequest)(nil),       // 55: kvtier.v1.ScrubPagesRequest
+	(*ScrubPagesResponse)(nil),      // 56: kvtier.v1.ScrubPagesResponse
+	(*ListNamespacesRequest)(nil),   // 57: kvtier.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 58: kvtier.v1.ListNamespacesResponse
+	(*StorageUsage)(nil),            // 59: kvtier.v1.StorageUsage
+	(*NamespaceStatus)(nil),         // 60: kvtier.v1.NamespaceStatus
+	(*ListTenantsRequest)(nil),      // 61: kvtier.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),     // 62: kvtier.v1.ListTenantsResponse
+	(*TenantStatus)(nil),            // 63: kvtier.v1.TenantStatus
+	(*PurgeRequest)(nil),            // 64: kvtier.v1.PurgeRequest
+	(*PurgeResponse)(nil),           // 65: kvtier.v1.PurgeResponse
+	(*GetPurgeStatusRequest)(nil),   // 66: kvtier.v1.GetPurgeStatusRequest
+	(*GetPurgeStatusResponse)(nil),  // 67: kvtier.v1.GetPurgeStatusResponse
+	(*NodePurgeStatus)(nil),         // 68: kvtier.v1.NodePurgeStatus
+	nil,                             // 69: kvtier.v1.GetStatusResponse.CountersEntry
+	(*timestamppb.Timestamp)(nil),   // 70: google.protobuf.Timestamp
+	(Tier)(0),                       // 71: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 72: google.protobuf.Duration
+	(*PlanStep)(nil),                // 73: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 74: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 75: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 76: kvtier.v1.AuditRecord
+	(*NamespaceSelector)(nil),       // 77: kvtier.v1.NamespaceSelector
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	67, // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	66, // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	70, // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	69, // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
 	4,  // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
 	7,  // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
 	3,  // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
 	7,  // 5: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	68, // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	71, // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
 	8,  // 7: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
 	7,  // 8: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	68, // 9: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	71, // 9: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	13, // 10: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
 	13, // 11: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
 	14, // 12: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	68, // 13: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	69, // 14: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	69, // 15: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	68, // 16: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	71, // 13: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	72, // 14: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	72, // 15: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	71, // 16: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
 	17, // 17: kvtier.v1.ListAttachmentsResponse.attachments:type_name -> kvtier.v1.AttachmentInfo
-	69, // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	69, // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	72, // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	72, // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
 	20, // 20: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	67, // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	70, // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
 	7,  // 22: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	69, // 23: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
+	72, // 23: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
 	21, // 24: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
 	24, // 25: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
 	0,  // 26: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	70, // 27: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	73, // 27: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
 	29, // 28: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
 	30, // 29: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.PlanUnplaced
-	69, // 30: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	69, // 31: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	71, // 32: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	72, // 30: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	72, // 31: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	74, // 32: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
 	32, // 33: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	72, // 34: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	75, // 34: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
 	31, // 35: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
 	33, // 36: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	72, // 37: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	75, // 37: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
 	31, // 38: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	70, // 39: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	72, // 40: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	73, // 39: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	75, // 40: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
 	33, // 41: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
 	33, // 42: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
 	33, // 43: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	67, // 44: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	73, // 45: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	74, // 46: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	57, // 47: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
-	56, // 48: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	60, // 49: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	56, // 50: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	74, // 51: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	65, // 52: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
-	1,  // 53: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	5,  // 54: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	9,  // 55: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	11, // 56: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	15, // 57: kvtier.v1.AdminService.ListAttachments:input_type -> kvtier.v1.ListAttachmentsRequest
-	18, // 58: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	22, // 59: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	25, // 60: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	27, // 61: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	34, // 62: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	36, // 63: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	38, // 64: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	40, // 65: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	42, // 66: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	44, // 67: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	46, // 68: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	48, // 69: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	54, // 70: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	58, // 71: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	61, // 72: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	63, // 73: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	50, // 74: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	52, // 75: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	2,  // 76: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	6,  // 77: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	10, // 78: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	12, // 79: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	16, // 80: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
-	19, // 81: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	23, // 82: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	26, // 83: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	28, // 84: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	35, // 85: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	37, // 86: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	39, // 87: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	41, // 88: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	43, // 89: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	45, // 90: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	47, // 91: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	49, // 92: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	55, // 93: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	59, // 94: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	62, // 95: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	64, // 96: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	51, // 97: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	53, // 98: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	76, // [76:99] is the sub-list for method output_type
-	53, // [53:76] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	70, // 44: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	76, // 45: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	77, // 46: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	72, // 47: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	52, // 48: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
+	77, // 49: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	60, // 50: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	59, // 51: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	63, // 52: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	59, // 53: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	77, // 54: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	68, // 55: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	1,  // 56: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	5,  // 57: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	9,  // 58: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	11, // 59: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	15, // 60: kvtier.v1.AdminService.ListAttachments:input_type -> kvtier.v1.ListAttachmentsRequest
+	18, // 61: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	22, // 62: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	25, // 63: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	27, // 64: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	34, // 65: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	36, // 66: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	38, // 67: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	40, // 68: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	42, // 69: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	44, // 70: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	46, // 71: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	48, // 72: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	57, // 73: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	61, // 74: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	64, // 75: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	66, // 76: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	50, // 77: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	53, // 78: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	55, // 79: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	2,  // 80: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	6,  // 81: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	10, // 82: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	12, // 83: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	16, // 84: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
+	19, // 85: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	23, // 86: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	26, // 87: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	28, // 88: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	35, // 89: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	37, // 90: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	39, // 91: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	41, // 92: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	43, // 93: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	45, // 94: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	47, // 95: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	49, // 96: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	58, // 97: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	62, // 98: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	65, // 99: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	67, // 100: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	51, // 101: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	54, // 102: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	56, // 103: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	80, // [80:104] is the sub-list for method output_type
+	56, // [56:80] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }
@@ -5589,7 +5812,7 @@ func file_kvtier_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   66,
+			NumMessages:   69,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -42,6 +42,7 @@ const (
 	AdminService_ListTenants_FullMethodName     = "/kvtier.v1.AdminService/ListTenants"
 	AdminService_Purge_FullMethodName           = "/kvtier.v1.AdminService/Purge"
 	AdminService_GetPurgeStatus_FullMethodName  = "/kvtier.v1.AdminService/GetPurgeStatus"
+	AdminService_RecordTrace_FullMethodName     = "/kvtier.v1.AdminService/RecordTrace"
 	AdminService_VerifyClaims_FullMethodName    = "/kvtier.v1.AdminService/VerifyClaims"
 	AdminService_ScrubPages_FullMethodName      = "/kvtier.v1.AdminService/ScrubPages"
 )
@@ -100,6 +101,9 @@ type AdminServiceClient interface {
 	Purge(ctx context.Context, in *PurgeRequest, opts ...grpc.CallOption) (*PurgeResponse, error)
 	// GetPurgeStatus reports how far each node has come with the purges so far.
 	GetPurgeStatus(ctx context.Context, in *GetPurgeStatusRequest, opts ...grpc.CallOption) (*GetPurgeStatusResponse, error)
+	// RecordTrace streams the prompts that this node is asked for, with sequence numbers in place of
+	// hashes and tenants. One recording runs at a time.
+	RecordTrace(ctx context.Context, in *RecordTraceRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordTraceResponse], error)
 	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes
 	// that are still being published are not reported.
 	VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error)
@@ -346,6 +350,25 @@ func (c *adminServiceClient) GetPurgeStatus(ctx context.Context, in *GetPurgeSta
 	return out, nil
 }
 
+func (c *adminServiceClient) RecordTrace(ctx context.Context, in *RecordTraceRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordTraceResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &AdminService_ServiceDesc.Streams[3], AdminService_RecordTrace_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[RecordTraceRequest, RecordTraceResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type AdminService_RecordTraceClient = grpc.ServerStreamingClient[RecordTraceResponse]
+
 func (c *adminServiceClient) VerifyClaims(ctx context.Context, in *VerifyClaimsRequest, opts ...grpc.CallOption) (*VerifyClaimsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(VerifyClaimsResponse)
@@ -420,6 +443,9 @@ type AdminServiceServer interface {
 	Purge(context.Context, *PurgeRequest) (*PurgeResponse, error)
 	// GetPurgeStatus reports how far each node has come with the purges so far.
 	GetPurgeStatus(context.Context, *GetPurgeStatusRequest) (*GetPurgeStatusResponse, error)
+	// RecordTrace streams the prompts that this node is asked for, with sequence numbers in place of
+	// hashes and tenants. One recording runs at a time.
+	RecordTrace(*RecordTraceRequest, grpc.ServerStreamingServer[RecordTraceResponse]) error
 	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes
 	// that are still being published are not reported.
 	VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error)
@@ -497,6 +523,9 @@ func (UnimplementedAdminServiceServer) Purge(context.Context, *PurgeRequest) (*P
 }
 func (UnimplementedAdminServiceServer) GetPurgeStatus(context.Context, *GetPurgeStatusRequest) (*GetPurgeStatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetPurgeStatus not implemented")
+}
+func (UnimplementedAdminServiceServer) RecordTrace(*RecordTraceRequest, grpc.ServerStreamingServer[RecordTraceResponse]) error {
+	return status.Error(codes.Unimplemented, "method RecordTrace not implemented")
 }
 func (UnimplementedAdminServiceServer) VerifyClaims(context.Context, *VerifyClaimsRequest) (*VerifyClaimsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method VerifyClaims not implemented")
@@ -878,6 +907,17 @@ func _AdminService_GetPurgeStatus_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_RecordTrace_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(RecordTraceRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(AdminServiceServer).RecordTrace(m, &grpc.GenericServerStream[RecordTraceRequest, RecordTraceResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type AdminService_RecordTraceServer = grpc.ServerStreamingServer[RecordTraceResponse]
+
 func _AdminService_VerifyClaims_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(VerifyClaimsRequest)
 	if err := dec(in); err != nil {
@@ -1016,6 +1056,11 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "DrainNode",
 			Handler:       _AdminService_DrainNode_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "RecordTrace",
+			Handler:       _AdminService_RecordTrace_Handler,
 			ServerStreams: true,
 		},
 	},

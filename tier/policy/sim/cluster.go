@@ -2,6 +2,7 @@ package sim
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/kvtier/kvtier/tier/policy"
 )
@@ -10,6 +11,8 @@ import (
 // one node.
 type Cluster struct {
 	Nodes int // 1 to 1,024
+	// DiskCapacity gives each node a second cache of this many blocks, which sees the same accesses.
+	DiskCapacity int64
 	// Route picks the node that serves a request.
 	Route func(request int) int
 	// Source picks which holder to read a block from. load counts the blocks of this request
@@ -22,6 +25,8 @@ type Cluster struct {
 type ClusterResult struct {
 	Result
 	LocalHits, RemoteHits int64 // together they equal Hits
+	DiskHits              int64 // hits that the source had only on disk
+	DiskWrites            int64 // blocks
 }
 
 const maxClusterNodes = 1024
@@ -40,11 +45,18 @@ func ReplayCluster(name string, capacity int64, t Trace, c Cluster) (ClusterResu
 
 	s := clusterReplay{Cluster: c, trace: t, res: &res, headFirst: policy.HeadFirst(name), load: make([]int64, c.Nodes)}
 	for range c.Nodes {
-		p, err := policy.New(name, capacity, nil)
-		if err != nil {
-			return res, err
+		var n levels
+		for i, blocks := range []int64{capacity, c.DiskCapacity} {
+			if i > 0 && blocks == 0 {
+				break
+			}
+			p, err := policy.New(name, blocks, nil)
+			if err != nil {
+				return res, err
+			}
+			n = append(n, &cache{policy: p, capacity: blocks, ids: make(map[uint64]policy.ID)})
 		}
-		s.nodes = append(s.nodes, &cache{policy: p, capacity: capacity, ids: make(map[uint64]policy.ID)})
+		s.nodes = append(s.nodes, n)
 	}
 
 	for i := range t.Requests {
@@ -52,9 +64,23 @@ func ReplayCluster(name string, capacity int64, t Trace, c Cluster) (ClusterResu
 	}
 
 	for _, n := range s.nodes {
-		res.Evicted += n.evicted
+		res.Evicted += n[0].evicted
+		if len(n) > 1 {
+			res.DiskWrites += n[1].inserted
+		}
 	}
 	return res, nil
+}
+
+// levels holds a simulated node's caches: RAM, and optionally a disk.
+type levels []*cache
+
+// levelOf returns the index of the first cache that has a block, or -1.
+func (n levels) levelOf(block uint64) int {
+	return slices.IndexFunc(n, func(c *cache) bool {
+		_, ok := c.ids[block]
+		return ok
+	})
 }
 
 type clusterReplay struct {
@@ -62,7 +88,7 @@ type clusterReplay struct {
 	trace     Trace
 	res       *ClusterResult
 	headFirst bool
-	nodes     []*cache
+	nodes     []levels
 	load      []int64
 	holders   []int
 	sources   []int // source node of each prefix block
@@ -85,6 +111,9 @@ func (s *clusterReplay) serve(node int, q *Request) {
 		}
 
 		s.sources = append(s.sources, source)
+		if s.nodes[source].levelOf(block) > 0 {
+			s.res.DiskHits++
+		}
 		if source == node {
 			local++
 		} else {
@@ -104,7 +133,8 @@ func (s *clusterReplay) serve(node int, q *Request) {
 		}
 		if i < len(s.sources) && s.sources[i] != node {
 			source := s.nodes[s.sources[i]]
-			source.policy.Hit(source.ids[chain[i]], policy.Access{Position: int32(i)})
+			c := source[source.levelOf(chain[i])]
+			c.policy.Hit(c.ids[chain[i]], policy.Access{Position: int32(i)})
 		}
 	}
 
@@ -112,14 +142,15 @@ func (s *clusterReplay) serve(node int, q *Request) {
 		if !s.headFirst {
 			i = len(chain) - 1 - i
 		}
-		s.nodes[node].access(chain[i],
-			policy.Access{Key: chain[i], Weight: 1, Position: int32(i), Length: int32(len(chain))})
+		for _, c := range s.nodes[node] {
+			c.access(chain[i], policy.Access{Key: chain[i], Weight: 1, Position: int32(i), Length: int32(len(chain))})
+		}
 	}
 }
 
 // find returns the node to read a block from, or -1.
 func (s *clusterReplay) find(node int, block uint64) int {
-	if _, ok := s.nodes[node].ids[block]; ok {
+	if s.nodes[node].levelOf(block) >= 0 {
 		return node
 	}
 	if s.Source == nil {
@@ -128,7 +159,7 @@ func (s *clusterReplay) find(node int, block uint64) int {
 
 	s.holders = s.holders[:0]
 	for i, n := range s.nodes {
-		if _, ok := n.ids[block]; ok {
+		if n.levelOf(block) >= 0 {
 			s.holders = append(s.holders, i)
 		}
 	}

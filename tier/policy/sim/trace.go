@@ -17,7 +17,8 @@ type Request struct {
 	Timestamp    int64    `json:"timestamp"` // ms
 	InputTokens  int64    `json:"input_length"`
 	OutputTokens int64    `json:"output_length"`
-	Blocks       []uint64 `json:"hash_ids"` // prompt blocks; equal ids mean equal prefixes
+	Blocks       []uint64 `json:"hash_ids"`     // prompt blocks; equal ids mean equal prefixes
+	BlockTokens  int64    `json:"block_tokens"` // set by "kvtier trace record"; otherwise 0
 }
 
 // traceLine is a Request whose timestamp is still in the unit of its trace.
@@ -46,7 +47,7 @@ func ParseTrace(data []byte) ([]Request, error) {
 		if math.Abs(r.Time) > math.MaxInt64/1000 {
 			return nil, fmt.Errorf("trace line %d: timestamp out of range", line)
 		}
-		if r.InputTokens < 0 || r.OutputTokens < 0 {
+		if r.InputTokens < 0 || r.OutputTokens < 0 || r.BlockTokens < 0 {
 			return nil, fmt.Errorf("trace line %d: negative length", line)
 		}
 		lines = append(lines, r)
@@ -65,6 +66,9 @@ func ParseTrace(data []byte) ([]Request, error) {
 	}
 	return reqs, nil
 }
+
+// Unlimited is a capacity at which nothing is evicted.
+const Unlimited = math.MaxInt64 / 2
 
 // Trace is a request sequence and its interpretation.
 type Trace struct {
@@ -176,6 +180,7 @@ type cache struct {
 	keys     []uint64             // by ID
 	free     []policy.ID
 	evicted  int64
+	inserted int64
 }
 
 // access hits or inserts a block, then evicts down to the capacity.
@@ -196,6 +201,7 @@ func (c *cache) access(key uint64, a policy.Access) {
 
 	c.ids[key], c.keys[id] = id, key
 	c.policy.Insert(id, a)
+	c.inserted++
 	for c.policy.Used() > c.capacity {
 		victim, ok := c.policy.Victim(0, nil)
 		if !ok {

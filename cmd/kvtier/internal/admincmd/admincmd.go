@@ -23,6 +23,7 @@ func Commands(out *cli.Output, stderr io.Writer) []*cobra.Command {
 		newUndrain(out),
 		newRebalance(out, stderr),
 		newAudit(out),
+		newTrace(out, stderr),
 		newVerify(out, stderr),
 		newExplain(out),
 		newSessions(out),

@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
 // simulation holds the flags of "bench replay --simulate".
@@ -24,8 +25,8 @@ func (s *simulation) bind(flags *pflag.FlagSet) {
 	flags.Int64Var(&s.cfg.Capacity, "capacity", 5859, "capacity of each simulated node in `blocks`")
 	flags.StringVar(&s.cfg.Policy, "policy", "lru_rev",
 		"simulated eviction policy: "+strings.Join(policy.Names(), ", "))
-	flags.StringVar(&s.cfg.Route, "route", bench.RouteRandom,
-		"simulated request routing: "+strings.Join(bench.Routes(), " or "))
+	flags.StringVar(&s.cfg.Route, "route", sim.RouteRandom,
+		"simulated request routing: "+strings.Join(sim.Routes(), ", "))
 	flags.BoolVar(&s.cfg.NoDirectory, "no-directory", false, "simulate nodes that cannot read from each other")
 }
 
@@ -64,8 +65,8 @@ func (s *simulation) check(flagSet *pflag.FlagSet) error {
 		return cli.Usagef("--nodes: 1 to 1024; --capacity: at least 1")
 	case !slices.Contains(policy.Names(), c.Policy):
 		return cli.Usagef("--policy: %q: want one of %s", c.Policy, strings.Join(policy.Names(), ", "))
-	case !slices.Contains(bench.Routes(), c.Route):
-		return cli.Usagef("--route: %q: want one of %s", c.Route, strings.Join(bench.Routes(), ", "))
+	case !slices.Contains(sim.Routes(), c.Route):
+		return cli.Usagef("--route: %q: want one of %s", c.Route, strings.Join(sim.Routes(), ", "))
 	}
 	return nil
 }

@@ -1,0 +1,203 @@
+// Package capacity predicts what a cache of a given size is worth for a trace.
+//
+// It replays the trace through the real eviction policies, without page data. Each node has a RAM
+// and a disk level, which see the same requests and evict independently, as in the daemon. Disks are
+// assumed to keep up; a Point's Stages show whether they would. The engines' own prefix caches are
+// not modelled, so some of the predicted hits would also have been hits without kvtier.
+package capacity
+
+import (
+	"cmp"
+	"context"
+	"runtime"
+	"slices"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvtier/kvtier/tier/policy/sim"
+	"github.com/kvtier/kvtier/tier/ram"
+)
+
+// Assumptions describes the model and the cluster. Rates are per node and per second.
+type Assumptions struct {
+	BytesPerToken int64  `json:"bytes_per_token"`
+	BlockTokens   int64  `json:"block_tokens"`
+	Nodes         int    `json:"nodes"`
+	Route         string `json:"route"` // one of sim.Routes
+	Policy        string `json:"policy"`
+
+	PrefillTokens  float64 `json:"prefill_tokens_per_s"`
+	GPULoadBytes   int64   `json:"gpu_load_bytes_per_s"` // RAM to GPU
+	DiskReadBytes  int64   `json:"nvme_read_bytes_per_s"`
+	DiskWriteBytes int64   `json:"nvme_write_bytes_per_s"`
+	NetworkBytes   int64   `json:"network_bytes_per_s"`
+}
+
+// Config describes a sweep.
+type Config struct {
+	Assumptions
+	TraceName string
+	Requests  []sim.Request
+
+	RAM, NVMe     []int64 // bytes per node; every combination is simulated
+	TargetHitRate float64 // 0 for none
+}
+
+// Stage is the load on one step of the pipeline.
+type Stage struct {
+	Name string `json:"name"`
+	// Utilization is the fraction of the trace's duration for which the stage is busy on an average
+	// node. Above 1, it cannot keep up.
+	Utilization float64 `json:"utilization"`
+}
+
+// Point is the prediction for one size.
+type Point struct {
+	RAMBytes  int64 `json:"ram_bytes"`
+	NVMeBytes int64 `json:"nvme_bytes"`
+
+	HitRate      float64 `json:"hit_rate"` // fraction of prompt tokens
+	BlockHitRate float64 `json:"block_hit_rate"`
+	// SavedSeconds is the prefill time that hits avoid, less the time to load them, over the whole
+	// trace. One second stands for all GPUs of one node.
+	SavedSeconds  float64 `json:"gpu_seconds_saved"`
+	SavedFraction float64 `json:"gpu_time_saved"` // of the prefill time without a cache
+
+	DiskWriteBytesPerDay float64 `json:"nvme_write_bytes_per_day"` // per node
+	Stages               []Stage `json:"stages"`
+	Limit                Stage   `json:"limiting_stage"` // the busiest of Stages
+}
+
+// Report is the result of a sweep.
+type Report struct {
+	Trace       string      `json:"trace"`
+	Requests    int         `json:"requests"`
+	Seconds     float64     `json:"trace_seconds"`
+	Assumptions Assumptions `json:"assumptions"`
+
+	BestHitRate float64 `json:"best_hit_rate"` // with unlimited capacity
+	Points      []Point `json:"points"`        // by RAM, then NVMe
+
+	TargetHitRate float64 `json:"target_hit_rate"`
+	// Smallest is the point with the least RAM, and then the least NVMe, that reaches the target.
+	// It is nil if there is no target or no such point.
+	Smallest *Point `json:"smallest"`
+}
+
+// maxParallel bounds the memory of a sweep.
+const maxParallel = 4
+
+// Sweep simulates every size. It calls progress after each, never concurrently.
+func Sweep(ctx context.Context, cfg Config, progress func(done, total int64)) (*Report, error) {
+	best, err := cfg.replay(sim.Unlimited, 0)
+	if err != nil {
+		return nil, err
+	}
+
+	report := &Report{
+		Trace:         cfg.TraceName,
+		Requests:      len(cfg.Requests),
+		Seconds:       cfg.seconds(),
+		Assumptions:   cfg.Assumptions,
+		BestHitRate:   best.TokenHitRate(),
+		TargetHitRate: cfg.TargetHitRate,
+	}
+	for _, ramBytes := range slices.Compact(slices.Sorted(slices.Values(cfg.RAM))) {
+		for _, nvmeBytes := range slices.Compact(slices.Sorted(slices.Values(cfg.NVMe))) {
+			report.Points = append(report.Points, Point{RAMBytes: ramBytes, NVMeBytes: nvmeBytes})
+		}
+	}
+
+	var mu sync.Mutex
+	var done int64
+	var runs errgroup.Group
+	runs.SetLimit(min(runtime.GOMAXPROCS(0), maxParallel))
+	for i := range report.Points {
+		runs.Go(func() error {
+			if err := ctx.Err(); err != nil {
+				return err
+			}
+			err := cfg.predict(&report.Points[i])
+
+			mu.Lock()
+			defer mu.Unlock()
+			done++
+			progress(done, int64(len(report.Points)))
+			return err
+		})
+	}
+	if err := runs.Wait(); err != nil {
+		return nil, err
+	}
+
+	reaches := func(p Point) bool { return cfg.TargetHitRate > 0 && p.HitRate >= cfg.TargetHitRate }
+	if i := slices.IndexFunc(report.Points, reaches); i >= 0 {
+		report.Smallest = &report.Points[i]
+	}
+	return report, nil
+}
+
+// seconds returns the duration of the trace.
+func (c *Config) seconds() float64 {
+	return float64(c.Requests[len(c.Requests)-1].Timestamp-c.Requests[0].Timestamp) / 1000
+}
+
+func (c *Config) replay(ramBlocks, diskBlocks int64) (sim.ClusterResult, error) {
+	route, err := sim.NewRoute(c.Route, c.Nodes, 1, c.Requests)
+	if err != nil {
+		return sim.ClusterResult{}, err
+	}
+
+	cluster := sim.Cluster{Nodes: c.Nodes, Route: route, DiskCapacity: diskBlocks}
+	cluster.Source = func(holders []int, load []int64) int {
+		return slices.MinFunc(holders, func(a, b int) int { return cmp.Compare(load[a], load[b]) })
+	}
+	return sim.ReplayCluster(c.Policy, ramBlocks, sim.Trace{Requests: c.Requests, BlockTokens: c.BlockTokens}, cluster)
+}
+
+// predict fills in a point whose sizes are set.
+func (c *Config) predict(p *Point) error {
+	blockBytes := c.BytesPerToken * c.BlockTokens
+	usableRAM := p.RAMBytes - ram.DefaultStagingBytes(p.RAMBytes)
+	result, err := c.replay(max(1, usableRAM/blockBytes), p.NVMeBytes/blockBytes)
+	if err != nil {
+		return err
+	}
+	p.HitRate, p.BlockHitRate = result.TokenHitRate(), result.HitRate()
+
+	seconds := func(blocks, bytesPerSecond int64) float64 {
+		return float64(blocks) * float64(blockBytes) / float64(bytesPerSecond)
+	}
+	gpuLoad := seconds(result.Hits, c.GPULoadBytes)
+	diskRead := seconds(result.DiskHits, c.DiskReadBytes)
+	network := seconds(result.RemoteHits, c.NetworkBytes)
+
+	// The loads of one request are counted as if they did not overlap, which understates the saving.
+	p.SavedSeconds = max(0, float64(result.HitTokens)/c.PrefillTokens-gpuLoad-diskRead-network)
+	if result.InputTokens > 0 {
+		p.SavedFraction = p.SavedSeconds / (float64(result.InputTokens) / c.PrefillTokens)
+	}
+
+	// Without timestamps, only the order of the stages is known.
+	p.Stages = []Stage{
+		{"prefill", float64(result.InputTokens-result.HitTokens) / c.PrefillTokens},
+		{"gpu load", gpuLoad},
+		{"nvme read", diskRead},
+		{"nvme write", seconds(result.DiskWrites, c.DiskWriteBytes)},
+		{"network", network},
+	}
+	busiest := slices.MaxFunc(p.Stages, func(a, b Stage) int { return cmp.Compare(a.Utilization, b.Utilization) })
+	perNodeSecond := 0.0
+	if c.seconds() > 0 {
+		perNodeSecond = 1 / (c.seconds() * float64(c.Nodes))
+	}
+	for i := range p.Stages {
+		p.Stages[i].Utilization *= perNodeSecond
+	}
+
+	const secondsPerDay = 24 * 60 * 60
+	p.Limit = Stage{busiest.Name, busiest.Utilization * perNodeSecond}
+	p.DiskWriteBytesPerDay = float64(result.DiskWrites) * float64(blockBytes) * perNodeSecond * secondsPerDay
+	return nil
+}

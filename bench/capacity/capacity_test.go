@@ -1,0 +1,88 @@
+package capacity
+
+import (
+	"math"
+	"strings"
+	"testing"
+
+	"github.com/kvtier/kvtier/tier/policy/sim"
+)
+
+func TestBytesPerToken(t *testing.T) {
+	const llama70B = `"num_hidden_layers": 80, "num_attention_heads": 64, "num_key_value_heads": 8, "hidden_size": 8192`
+	for _, x := range []struct {
+		config, kvDType string
+		want            int64 // 0 for an error
+	}{
+		{`{` + llama70B + `, "torch_dtype": "bfloat16"}`, "", 320 << 10},
+		{`{` + llama70B + `}`, "fp8_e4m3", 160 << 10},
+		{`{"dtype": "float32", "text_config": {` + llama70B + `}}`, "", 640 << 10},
+		{`{"num_hidden_layers": 61, "kv_lora_rank": 512, "qk_rope_head_dim": 64}`, "", 61 * 576 * 2},
+		{`{"n_layer": 12, "n_head": 12, "n_embd": 768}`, "", 36 << 10},
+		{`{"num_hidden_layers": 2, "num_attention_heads": 4, "head_dim": 8,
+			"layer_types": ["sliding_attention", "full_attention"]}`, "", 2 * 4 * 8 * 2},
+		{`{}`, "", 0},
+		{`{` + llama70B + `}`, "int3", 0},
+	} {
+		if got, err := BytesPerToken([]byte(x.config), x.kvDType); got != x.want || (err != nil) != (x.want == 0) {
+			t.Errorf("%s: got %d, %v; want %d", x.config, got, err, x.want)
+		}
+	}
+}
+
+// cycle asks for 100 one-block prompts twice, one per second. A block is 1 MiB.
+func cycle(target float64) Config {
+	cfg := Config{
+		TraceName: "<cycle>", RAM: []int64{200 << 20, 20 << 20}, NVMe: []int64{0, 100 << 20}, TargetHitRate: target,
+		Assumptions: Assumptions{
+			BytesPerToken: 1 << 10, BlockTokens: 1 << 10, Nodes: 1, Route: sim.RoutePrefix, Policy: "lru",
+			PrefillTokens: 10 << 10, GPULoadBytes: 100 << 20, DiskReadBytes: 50 << 20, DiskWriteBytes: 1 << 20,
+			NetworkBytes: 1,
+		},
+	}
+	for i := range int64(200) {
+		cfg.Requests = append(cfg.Requests,
+			sim.Request{Timestamp: 1000 * i, InputTokens: 1 << 10, Blocks: []uint64{uint64(i % 100)}})
+	}
+	return cfg
+}
+
+func TestSweep(t *testing.T) {
+	report, err := Sweep(t.Context(), cycle(0.5), func(int64, int64) {})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	// 100 hits avoid 10 s of prefill. Loading them takes 1 s, and 2 s more from the disk.
+	for i, want := range []struct {
+		hitRate, saved, writesPerDay float64
+		limit                        string
+	}{
+		{0, 0, 0, "prefill"},
+		{0.5, 7, 100 << 20 * 86400.0 / 199, "nvme write"},
+		{0.5, 9, 0, "prefill"},
+		{0.5, 9, 100 << 20 * 86400.0 / 199, "nvme write"},
+	} {
+		p := report.Points[i]
+		if p.HitRate != want.hitRate || math.Abs(p.SavedSeconds-want.saved) > 1e-9 ||
+			math.Abs(p.DiskWriteBytesPerDay-want.writesPerDay) > 1 || p.Limit.Name != want.limit {
+			t.Errorf("point %d is %+v, want %+v", i, p, want)
+		}
+	}
+	if report.Smallest != &report.Points[1] {
+		t.Errorf("the smallest configuration is %+v", report.Smallest)
+	}
+
+	var page strings.Builder
+	if err := report.WriteHTML(&page); err != nil || strings.Count(page.String(), "<svg") != 3 ||
+		strings.Contains(page.String(), "<cycle>") {
+		t.Errorf("%v:\n%s", err, &page)
+	}
+}
+
+func TestUnreachableTarget(t *testing.T) {
+	report, err := Sweep(t.Context(), cycle(0.9), func(int64, int64) {})
+	if err != nil || report.Smallest != nil || !strings.Contains(report.Conclusion(), "best possible hit rate for this trace is 50.0%") {
+		t.Errorf("%+v, %v", report, err)
+	}
+}

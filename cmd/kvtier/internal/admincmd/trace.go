@@ -1,0 +1,98 @@
+package admincmd
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging/units"
+)
+
+func newTrace(out *cli.Output, stderr io.Writer) *cobra.Command {
+	var target cli.Target
+	var filter selectorFlags
+	var options admin.TraceOptions
+	record := &cobra.Command{
+		Use:   "record [FILE]",
+		Short: "Record the prompts that a node is asked for, anonymized",
+		Long: `Record a trace for kvtier capacity from the connected node, to a new file or to standard
+output. Block hashes and tenants are replaced by sequence numbers, so the trace shows only
+which requests share a prefix. It needs the operator role. Interrupting keeps what was recorded.
+
+The lookups and fetches for one prompt count as one request. So does a prompt that is repeated,
+or is a prefix of another, within two seconds.`,
+		Example: "  kvtier trace record prod.jsonl --duration 1h\n  kvtier trace record --model Qwen/Qwen3-8B --max-requests 1000",
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) == 0 {
+				return nil
+			}
+			return cli.OneArg("the file to write")(cmd, args)
+		},
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if options.Duration <= 0 || options.MaxRequests == 0 {
+				return cli.Usagef("--duration and --max-requests must be positive")
+			}
+
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) (err error) {
+				if options.Selector, err = filter.resolve(ctx, cmd, a); err != nil {
+					return err
+				}
+				if len(args) == 0 || args[0] == "-" {
+					_, err := recordTrace(ctx, a, options, out.W, stderr)
+					return err
+				}
+				return recordTraceFile(ctx, a, options, args[0], stderr)
+			})
+		},
+	}
+
+	filter.bind(record)
+	record.Flags().DurationVar(&options.Duration, "duration", 10*time.Minute, "stop after this long, at most 24h")
+	record.Flags().Uint64Var(&options.MaxRequests, "max-requests", 100000, "stop after this many requests")
+
+	cmd := &cobra.Command{Use: "trace", Short: "Record traces for capacity planning", Args: cli.NoArgs, RunE: cli.ShowHelp}
+	target.Bind(cmd)
+	cmd.AddCommand(record)
+	return cmd
+}
+
+// recordTraceFile writes a new file, and removes it again if nothing was recorded.
+func recordTraceFile(ctx context.Context, a *admin.Client, o admin.TraceOptions, path string, stderr io.Writer) error {
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return &cli.UsageError{Err: err}
+	}
+
+	requests, err := recordTrace(ctx, a, o, f, stderr)
+	if requests == 0 {
+		os.Remove(path)
+	}
+	return errors.Join(err, f.Close())
+}
+
+func recordTrace(ctx context.Context, a *admin.Client, o admin.TraceOptions, w, stderr io.Writer) (uint64, error) {
+	o.Started = func() { fmt.Fprintf(stderr, "recording for up to %v; interrupt to stop early\n", o.Duration) }
+	encoder := json.NewEncoder(w)
+	summary, err := a.RecordTrace(ctx, o, func(r *admin.TraceRequest) error { return encoder.Encode(r) })
+	if err != nil && ctx.Err() == nil {
+		return summary.Requests, err
+	}
+
+	line := "recorded " + units.Count(int(summary.Requests), "request")
+	if summary.Limit != "" {
+		line += ", up to the limit on " + summary.Limit
+	}
+	if summary.DroppedCalls > 0 {
+		line += fmt.Sprintf("; %d calls were left out because the recording could not keep up", summary.DroppedCalls)
+	}
+	fmt.Fprintln(stderr, line)
+	return summary.Requests, nil
+}

@@ -1,0 +1,187 @@
+package benchcmd
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/bench/capacity"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/atomicfile"
+	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/policy/sim"
+)
+
+// defaultBytesPerToken is Llama 70B in bfloat16.
+const defaultBytesPerToken = 320 << 10
+
+type capacityFlags struct {
+	cfg capacity.Config
+
+	trace, modelConfig, kvDType, html     string
+	bytesPerToken                         units.Size
+	ram, nvme                             []string
+	gpuLoad, diskRead, diskWrite, network cli.Bandwidth
+}
+
+func newCapacity(out *cli.Output, stderr io.Writer) *cobra.Command {
+	f := &capacityFlags{
+		bytesPerToken: defaultBytesPerToken,
+		gpuLoad:       100 << 30, diskRead: 20 << 30, diskWrite: 10 << 30, network: 10 << 30,
+	}
+	cmd := &cobra.Command{
+		Use:   "capacity --trace FILE",
+		Short: "Predict hit rate and GPU time saved for RAM and NVMe sizes",
+		Long: `Replay a trace through the eviction policy for every combination of --ram and --nvme, without
+starting a node. Report the token hit rate, the GPU time saved, the disk writes per day and
+the busiest stage of the pipeline. The defaults describe one 8-GPU server with Llama 70B.
+
+Record a trace with kvtier trace record, or use one in the Mooncake JSON Lines format. The
+exit code is 1 if no size reaches --target-hit-rate.`,
+		Example: `  kvtier capacity --trace conversation --nodes 4
+  kvtier capacity --trace prod.jsonl --model-config config.json --target-hit-rate 0.3
+  kvtier capacity --trace prod.jsonl --ram 256GiB,1TiB --nvme 0,8TiB,30TB --html report.html`,
+		Args: cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := f.load(cmd); err != nil {
+				return &cli.UsageError{Err: err}
+			}
+
+			bar := newProgress(stderr, "capacity")
+			report, err := capacity.Sweep(cmd.Context(), f.cfg, bar.update)
+			bar.close()
+			if err != nil {
+				return err
+			}
+			return f.print(out, report)
+		},
+	}
+
+	flags := cmd.Flags()
+	flags.StringVar(&f.trace, "trace", "", "trace `file`, or "+bench.FullTrace+" for the built-in one")
+	flags.Int64Var(&f.cfg.BlockTokens, "block-tokens", 0, "tokens per block of the trace (default: as recorded, or 512)")
+	flags.StringVar(&f.modelConfig, "model-config", "", "the model's config.json `file`, instead of --bytes-per-token")
+	flags.StringVar(&f.kvDType, "kv-dtype", "", "data `type` of the KV cache, such as fp8 (default: the model's)")
+	flags.Var(&f.bytesPerToken, "bytes-per-token", "KV cache size of one token, over all layers and ranks")
+	flags.IntVar(&f.cfg.Nodes, "nodes", 1, "number of nodes")
+	flags.StringVar(&f.cfg.Route, "route", sim.RoutePrefix, "request routing: "+strings.Join(sim.Routes(), ", "))
+	flags.StringVar(&f.cfg.Policy, "policy", policy.Default, "eviction policy: "+strings.Join(policy.Names(), ", "))
+	flags.StringSliceVar(&f.ram, "ram", strings.Fields("64GiB 128GiB 256GiB 512GiB 1TiB"), "RAM `sizes` per node")
+	flags.StringSliceVar(&f.nvme, "nvme", strings.Fields("0 2TiB 8TiB 30TB"), "NVMe `sizes` per node, over all disks")
+	flags.Float64Var(&f.cfg.PrefillTokens, "prefill-rate", 20000, "`tokens` per second that one node's GPUs prefill")
+	flags.Var(&f.gpuLoad, "gpu-bandwidth", "RAM to GPU bandwidth per node")
+	flags.Var(&f.diskRead, "nvme-read-bandwidth", "disk read bandwidth per node")
+	flags.Var(&f.diskWrite, "nvme-write-bandwidth", "disk write bandwidth per node")
+	flags.Var(&f.network, "network-bandwidth", "network bandwidth per node")
+	flags.Float64Var(&f.cfg.TargetHitRate, "target-hit-rate", 0, "find the smallest size with this token hit `fraction`")
+	flags.StringVar(&f.html, "html", "", "also write a report with plots to this `file`")
+	return cmd
+}
+
+// load validates the flags and completes f.cfg.
+func (f *capacityFlags) load(cmd *cobra.Command) (err error) {
+	c := &f.cfg
+	c.BytesPerToken = int64(f.bytesPerToken)
+	c.GPULoadBytes, c.NetworkBytes = int64(f.gpuLoad), int64(f.network)
+	c.DiskReadBytes, c.DiskWriteBytes = int64(f.diskRead), int64(f.diskWrite)
+
+	switch {
+	case f.trace == "":
+		return errors.New("--trace is required; record one with kvtier trace record, or use " + bench.FullTrace)
+	case f.modelConfig != "" && cmd.Flags().Changed("bytes-per-token"):
+		return errors.New("--model-config and --bytes-per-token are mutually exclusive")
+	case f.modelConfig == "" && f.kvDType != "":
+		return errors.New("--kv-dtype requires --model-config")
+	case !(c.TargetHitRate >= 0 && c.TargetHitRate <= 1):
+		return errors.New("--target-hit-rate must be a fraction from 0 to 1")
+	case c.Nodes < 1 || c.Nodes > 1024:
+		return errors.New("--nodes must be 1 to 1024")
+	case !(c.PrefillTokens > 0) || min(c.GPULoadBytes, c.NetworkBytes, c.DiskReadBytes, c.DiskWriteBytes) <= 0:
+		return errors.New("--prefill-rate and the bandwidths must be positive")
+	case c.BytesPerToken <= 0 || c.BytesPerToken > 1<<30 || c.BlockTokens < 0 || c.BlockTokens > 1<<20:
+		return errors.New("--bytes-per-token or --block-tokens is out of range")
+	case !slices.Contains(sim.Routes(), c.Route):
+		return fmt.Errorf("--route %q: want one of %s", c.Route, strings.Join(sim.Routes(), ", "))
+	case !slices.Contains(policy.Names(), c.Policy):
+		return fmt.Errorf("--policy %q: want one of %s", c.Policy, strings.Join(policy.Names(), ", "))
+	}
+
+	if c.RAM, err = parseSizes("ram", f.ram, 1); err != nil {
+		return err
+	}
+	if c.NVMe, err = parseSizes("nvme", f.nvme, 0); err != nil {
+		return err
+	}
+	if f.modelConfig != "" {
+		text, err := os.ReadFile(f.modelConfig)
+		if err == nil {
+			c.BytesPerToken, err = capacity.BytesPerToken(text, f.kvDType)
+		}
+		if err != nil {
+			return fmt.Errorf("--model-config %s: %w", f.modelConfig, err)
+		}
+	}
+	return f.loadTrace()
+}
+
+func (f *capacityFlags) loadTrace() error {
+	trace, err := bench.OpenTrace(f.trace)
+	if err != nil {
+		return err
+	}
+
+	recorded := trace.Requests[0].BlockTokens
+	mixed := slices.ContainsFunc(trace.Requests, func(r sim.Request) bool { return r.BlockTokens != recorded })
+	if mixed && f.cfg.BlockTokens == 0 {
+		return errors.New("the trace mixes block sizes; record one model at a time with kvtier trace record --model")
+	}
+
+	f.cfg.TraceName, f.cfg.Requests = trace.Name, trace.Requests
+	f.cfg.BlockTokens = cmp.Or(f.cfg.BlockTokens, recorded, bench.DefaultBlockTokens)
+	return nil
+}
+
+func parseSizes(flag string, texts []string, minimum int64) (sizes []int64, _ error) {
+	for _, text := range texts {
+		size, err := units.ParseSize(text)
+		if err != nil {
+			return nil, fmt.Errorf("--%s: %w", flag, err)
+		}
+		sizes = append(sizes, int64(size))
+	}
+	if len(sizes) == 0 || slices.Min(sizes) < minimum {
+		return nil, fmt.Errorf("--%s needs at least one size, and RAM cannot be 0", flag)
+	}
+	return sizes, nil
+}
+
+func (f *capacityFlags) print(out *cli.Output, report *capacity.Report) (err error) {
+	if f.html != "" {
+		if err := atomicfile.Write(f.html, true, func(file *os.File) error { return report.WriteHTML(file) }); err != nil {
+			return fmt.Errorf("--html: %w", err)
+		}
+	}
+
+	if out.IsJSON() {
+		err = out.JSON(report)
+	} else {
+		fmt.Fprintf(out.W, "%s\n\n", strings.Join(report.Inputs(), "\n"))
+		err = out.Table(report.Header(), report.Rows())
+	}
+
+	if report.TargetHitRate > 0 && report.Smallest == nil {
+		return errors.Join(err, errors.New(report.Conclusion()))
+	}
+	if !out.IsJSON() {
+		fmt.Fprintf(out.W, "\n%s\n", report.Conclusion())
+	}
+	return err
+}

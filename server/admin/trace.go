@@ -1,0 +1,25 @@
+package admin
+
+import (
+	"context"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/tracerecord"
+)
+
+// RecordTrace streams the prompts that this node is asked for, anonymized.
+func (s *Service) RecordTrace(req *kvtierv1.RecordTraceRequest, stream kvtierv1.AdminService_RecordTraceServer) error {
+	selector, err := dirstate.DecodeSelector(req.GetSelector())
+	if err != nil {
+		return err
+	}
+
+	o := tracerecord.Options{Selector: selector, Duration: req.GetDuration().AsDuration(), MaxRequests: req.GetMaxRequests()}
+	if o.Duration <= 0 || o.Duration > tracerecord.MaxDuration || o.MaxRequests == 0 {
+		return invalid("a trace needs a duration of at most %v and a positive request limit", tracerecord.MaxDuration)
+	}
+	return s.Attachments.RunUntilShutdown(stream.Context(), func(ctx context.Context) error {
+		return tracerecord.Record(ctx, s.Hierarchy, o, stream.Send)
+	})
+}

@@ -1,0 +1,153 @@
+// Package tracerecord captures the prompts that engines look up on a node, for capacity planning.
+//
+// A trace keeps which requests share a prefix, and nothing else: block hashes and tenants are
+// replaced by sequence numbers.
+package tracerecord
+
+import (
+	"context"
+	"fmt"
+	"hash/maphash"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tier"
+)
+
+const (
+	// MaxDuration and maxBlocks bound a recording. Each distinct block takes about 40 bytes.
+	MaxDuration = 24 * time.Hour
+	maxBlocks   = 4 << 20
+
+	// Prompts are dropped rather than making engines wait.
+	maxQueuedPrompts = 4096
+	maxQueuedBlocks  = 1 << 20
+
+	// An engine looks a prompt up, and then each of its ranks fetches it. Calls that end in a block of
+	// a prompt that was recorded within this time count as the same request.
+	repeatWindow = 2 * time.Second
+)
+
+// Options limits a recording.
+type Options struct {
+	Selector    paging.Selector
+	Duration    time.Duration
+	MaxRequests uint64
+}
+
+// prompt is an observed call.
+type prompt struct {
+	at   time.Duration // since the start
+	ns   *paging.Namespace
+	keys []uint64
+}
+
+// Record sends the requests that h receives until a limit is reached, and then a summary. It returns
+// paging.ErrUnavailable if another recording is running, or the error of ctx or send.
+func Record(ctx context.Context, h *tier.Hierarchy, o Options, send func(*kvtierv1.RecordTraceResponse) error) error {
+	start := time.Now()
+	seed := maphash.MakeSeed()
+	queue := make(chan prompt, maxQueuedPrompts)
+	var queuedBlocks atomic.Int64
+	var dropped atomic.Uint64
+
+	stop, ok := h.ObservePrompts(func(id paging.NamespaceID, ns *paging.Namespace, hashes []paging.BlockHash) {
+		if !o.Selector.Matches(id, ns) {
+			return
+		}
+		if queuedBlocks.Load() > maxQueuedBlocks {
+			dropped.Add(1)
+			return
+		}
+
+		p := prompt{at: time.Since(start), ns: ns, keys: make([]uint64, len(hashes))}
+		for i := range hashes {
+			p.keys[i] = maphash.Comparable(seed, paging.BlockID{Namespace: id, Hash: hashes[i]})
+		}
+		select {
+		case queue <- p:
+			queuedBlocks.Add(int64(len(hashes)))
+		default:
+			dropped.Add(1)
+		}
+	})
+	if !ok {
+		return fmt.Errorf("another trace is being recorded on this node: %w", paging.ErrUnavailable)
+	}
+	defer stop()
+
+	// An empty message tells the caller that recording has begun.
+	if err := send(&kvtierv1.RecordTraceResponse{}); err != nil {
+		return err
+	}
+
+	finish := func(limit string) error {
+		return send(&kvtierv1.RecordTraceResponse{Limit: limit, DroppedCalls: dropped.Load()})
+	}
+	timeout := time.NewTimer(o.Duration)
+	defer timeout.Stop()
+
+	numbers := numbering{blocks: map[uint64]numberedBlock{}, tenants: map[string]uint32{}}
+	for recorded := uint64(0); recorded < o.MaxRequests; {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-timeout.C:
+			return finish("duration")
+		case p := <-queue:
+			queuedBlocks.Add(-int64(len(p.keys)))
+			if len(numbers.blocks)+len(p.keys) > maxBlocks {
+				return finish("distinct blocks")
+			}
+			if request := numbers.anonymize(&p); request != nil {
+				if err := send(&kvtierv1.RecordTraceResponse{Request: request}); err != nil {
+					return err
+				}
+				recorded++
+			}
+		}
+	}
+	return finish("requests")
+}
+
+// numbering assigns sequence numbers in order of first appearance.
+type numbering struct {
+	blocks  map[uint64]numberedBlock
+	tenants map[string]uint32
+}
+
+type numberedBlock struct {
+	number     uint32
+	recordedMs uint32 // time of the last request that contained it
+}
+
+// anonymize converts a prompt to a request, or returns nil if it repeats a recent one.
+func (n *numbering) anonymize(p *prompt) *kvtierv1.TraceRequest {
+	now := uint32(p.at.Milliseconds())
+	last, seen := n.blocks[p.keys[len(p.keys)-1]]
+	if seen && int64(now)-int64(last.recordedMs) < repeatWindow.Milliseconds() {
+		return nil
+	}
+
+	if _, known := n.tenants[p.ns.Tenant]; !known {
+		n.tenants[p.ns.Tenant] = uint32(len(n.tenants))
+	}
+	request := &kvtierv1.TraceRequest{
+		TimestampMs: now,
+		Tenant:      n.tenants[p.ns.Tenant],
+		BlockTokens: uint32(p.ns.Layout.BlockTokens),
+	}
+
+	for _, key := range p.keys {
+		block, known := n.blocks[key]
+		if !known {
+			block.number = uint32(len(n.blocks))
+		}
+		block.recordedMs = now
+		n.blocks[key] = block
+		request.Blocks = append(request.Blocks, block.number)
+	}
+	return request
+}
