@@ -251,7 +251,9 @@ func TestLostQuorumProcedure(t *testing.T) {
 	c.must(c.start(2))
 	for i, node := range c.Nodes[:2] {
 		data := filepath.Join(node.Config.Dir, "data")
-		c.must(errors.Join(os.Remove(filepath.Join(data, "cluster.json")), os.RemoveAll(filepath.Join(data, "directory"))))
+		c.must(
+			errors.Join(os.Remove(filepath.Join(data, "cluster.json")), os.RemoveAll(filepath.Join(data, "directory"))),
+		)
 		node.Config.Args = slices.DeleteFunc(node.Config.Args, func(arg string) bool { return arg == "--bootstrap" })
 		node.Config.SetFlags("--join", survivor.Daemon.ReadyField("peers"))
 		c.must(c.start(i))
@@ -413,7 +415,8 @@ func (c *sessionCluster) appendEverywhere() {
 			client.ReserveRequest{Namespace: ns, Hashes: hashes, Timeout: time.Minute},
 			client.CommitOptions{Durable: true},
 			func(row, _ int, dst []byte) error { workload.Content{}.Fill(dst, pageOf(ns, hashes[row])); return nil })
-		if err != nil || slices.ContainsFunc(outcomes, func(o client.Outcome) bool { return o != client.OutcomeCommitted }) {
+		if err != nil ||
+			slices.ContainsFunc(outcomes, func(o client.Outcome) bool { return o != client.OutcomeCommitted }) {
 			c.t.Fatalf("durable write: %v, %v", outcomes, err)
 		}
 
@@ -432,6 +435,14 @@ func (c *sessionCluster) appendEverywhere() {
 		c.must(errors.Join(session.Append(uint64(len(chain)), hashes), session.Wait(ctx), engine.Close()))
 		c.chains[node] = append(chain, hashes...)
 	}
+
+	// An append succeeds without a backup if that node is slow. The owner then assigns a new one.
+	a := c.admin(0)
+	testutil.EventuallyWithin(c.t, repairTimeout, "a backup of every session", func() bool {
+		sessions, _, err := a.Sessions(ctx, client.SessionFilter{})
+		return err == nil && len(sessions) == len(c.chains) && !slices.ContainsFunc(sessions,
+			func(s client.SessionInfo) bool { return s.BackupName == "" || s.Blocks != uint64(len(c.chains[0])) })
+	})
 }
 
 // fetch verifies the blocks that hit at a node and returns their number.
@@ -470,7 +481,10 @@ func (c *sessionCluster) checkOwners() {
 			got = append(got, fmt.Sprint(s.Session, " ", s.OwnerName, " ", s.Epoch, " ", s.Blocks))
 		}
 		for i, chain := range c.chains {
-			want = append(want, fmt.Sprint(harness.NodeName(i), " ", harness.NodeName(i), " ", c.epoch, " ", len(chain)))
+			want = append(
+				want,
+				fmt.Sprint(harness.NodeName(i), " ", harness.NodeName(i), " ", c.epoch, " ", len(chain)),
+			)
 		}
 		if slices.Sort(got); !slices.Equal(got, want) {
 			c.t.Fatalf("%s shows %q, want %q", harness.NodeName(node), got, want)

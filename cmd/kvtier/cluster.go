@@ -129,7 +129,10 @@ func printRecovery(out *cli.Output, r *server.Recovery, dryRun bool) error {
 
 	rows := [][]string{
 		{"node", r.Node.Short()},
-		{"last log index", fmt.Sprintf("%d (term %d, %s)", r.LastIndex, r.LastTerm, found.LastChange.Format(time.RFC3339))},
+		{
+			"last log index",
+			fmt.Sprintf("%d (term %d, %s)", r.LastIndex, r.LastTerm, found.LastChange.Format(time.RFC3339)),
+		},
 		{"sessions", fmt.Sprintf("%d, fenced at epoch %d", r.Sessions, r.Epoch)},
 		{"claims", fmt.Sprint(r.Claims)},
 		{"other nodes", cmp.Or(strings.Join(found.OtherNodes, ", "), "none")},

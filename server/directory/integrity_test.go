@@ -105,7 +105,7 @@ func describeStores(dir string) (_ string, err error) {
 			return "", err
 		}
 		contents, _ := io.ReadAll(r)
-		out += fmt.Sprintln(*meta, contents, r.Close())
+		out += fmt.Sprintln(*meta, string(contents), r.Close())
 	}
 	return out, err
 }
@@ -132,6 +132,10 @@ func TestDamagedStoresAreNeverBelieved(t *testing.T) {
 		}
 
 		for at := range len(intact) {
+			if testing.Short() && at%5 != 0 && len(intact) > 400 {
+				continue
+			}
+
 			flipped := []byte(intact)
 			flipped[at] ^= 1 << (at % 8)
 			must(t, os.WriteFile(path, flipped, 0o600))
@@ -287,7 +291,10 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 					check := inject(t, w, id)
 					w.awaitReplaced(t, old)
 					if !check() {
-						t.Errorf("the damaged files were not kept, or the rebuild not counted: %+v", w.node(id).Status())
+						t.Errorf(
+							"the damaged files were not kept, or the rebuild not counted: %+v",
+							w.node(id).Status(),
+						)
 					}
 
 					// The healthy replicas stay as they are, also in later comparisons.

@@ -122,7 +122,10 @@ func (d *Directory) openFirst(bootstrap bool) (*replica, error) {
 		d.markDamaged(err)
 		memory := raft.NewInmemStore()
 		noClose := func() error { return nil }
-		return d.openOn(&Stores{Log: memory, Stable: memory, Snapshots: raft.NewDiscardSnapshotStore(), Close: noClose}, false)
+		return d.openOn(
+			&Stores{Log: memory, Stable: memory, Snapshots: raft.NewDiscardSnapshotStore(), Close: noClose},
+			false,
+		)
 	}
 	if errors.Is(err, paging.ErrIO) || errors.Is(err, syscall.EIO) {
 		return nil, fmt.Errorf("%w; %s", err, diskAdvice)

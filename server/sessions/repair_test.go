@@ -55,6 +55,13 @@ func TestDamagedStoreIsReplaced(t *testing.T) {
 			}
 		}
 
+		// Pebble does not report these as corruption.
+		for _, setting := range []string{"comparer=", "merger=", "wal_dir="} {
+			if strings.Contains(string(intact), setting) {
+				versions["another "+setting] = []byte(strings.Replace(string(intact), setting, setting+"x", 1))
+			}
+		}
+
 		for fault, contents := range versions {
 			dir := filepath.Join(t.TempDir(), "sessions")
 			check(os.CopyFS(dir, os.DirFS(original)))
@@ -78,7 +85,8 @@ func TestDamagedStoreIsReplaced(t *testing.T) {
 			}
 
 			// One bad block must not cost the sessions in other blocks, which may have no backup.
-			oneBlock := strings.HasSuffix(file.Name(), ".sst") && strings.HasSuffix(fault, fmt.Sprint(" ", len(intact)/2))
+			oneBlock := strings.HasSuffix(file.Name(), ".sst") &&
+				strings.HasSuffix(fault, fmt.Sprint(" ", len(intact)/2))
 			quarantined, _ := filepath.Glob(filepath.Join(dir, "../quarantine/*", file.Name()))
 			if oneBlock && (kept < sessions*2/3 || len(quarantined) != 1) {
 				t.Errorf("%s %s: kept %d sessions, quarantined %v", file.Name(), fault, kept, quarantined)

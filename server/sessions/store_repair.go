@@ -92,7 +92,13 @@ func (s *Store) openLocked() (*pebbledb.DB, error) {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("it is damaged (%w); stop the node and move %s elsewhere: %w", s.damage, s.cfg.Dir, err)
 	}
-	s.cfg.Log.Error("session store is damaged; rebuilding it from other nodes", "cause", s.damage, "damaged_files", kept)
+	s.cfg.Log.Error(
+		"session store is damaged; rebuilding it from other nodes",
+		"cause",
+		s.damage,
+		"damaged_files",
+		kept,
+	)
 	s.damage = nil
 	s.resets.Add(1)
 

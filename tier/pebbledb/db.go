@@ -280,7 +280,8 @@ func ClassifyError(err error) error {
 }
 
 // damageText matches the errors for damaged files that Pebble does not mark as corruption.
-var damageText = regexp.MustCompile(`object size mismatch|unknown to the objstorage provider`)
+var damageText = regexp.MustCompile(`object size mismatch|unknown to the objstorage provider|` +
+	`(comparer|merger) name from file|may contain relevant WALs`) // the OPTIONS file has no checksum
 
 // isDamage reports whether err proves that the database's files are damaged or incomplete. A failed
 // system call does not, whatever Pebble concluded from it, because it may succeed later.

@@ -293,6 +293,30 @@ func TestNoTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 	w.must(OK, at(9000+rejoinMillis, takeOver(2, 1, 2, 13)))
 }
 
+// After a recovery, no command of an earlier epoch is accepted, including epochs that only the lost
+// voters knew.
+func TestRecoveryFencesEarlierEpochs(t *testing.T) {
+	w := newSessionFixture(t)
+	w.must(OK, w.open(1))
+	w.must(OK, appendTo(1, 1, 1, 5))
+	w.must(OK, prepare(1, 1, 1, 2))
+	w.must(OK, freeze(1, 1, 1))
+
+	epoch := w.s.FenceSessions("test", 9)
+	w.must(Stale, appendTo(1, 1, 2, 6))
+	w.must(Stale, commitMove(1, 1, 1))
+	w.must(Stale, appendTo(2, 1000, 1, 6))
+	w.must(Invalid, appendTo(1, epoch, 1, 4)) // the blocks are kept
+	w.must(OK, appendTo(1, epoch, 1, 6))      // and the freeze has ended
+
+	unknown := w.open(2)
+	unknown.GetSession().Session = "known only to the lost voters"
+	w.must(OK, unknown)
+	if rec, _ := w.s.Session(unknown.GetSession().GetSession()); rec.GetEpoch() <= epoch {
+		t.Errorf("a new session has epoch %d, the fence is %d", rec.GetEpoch(), epoch)
+	}
+}
+
 func TestForkedSession(t *testing.T) {
 	w := newSessionFixture(t)
 	w.must(OK, w.open(1))
@@ -475,6 +499,7 @@ func (w *sessionFixture) throughSnapshot() {
 	var b bytes.Buffer
 	snap := w.s.Snapshot()
 	hash := w.s.Hash()
+	checkpoint := w.s.Checkpoint()
 	w.must(OK, appendOrOpen(w)) // must not appear in the snapshot
 	if err := snap.Write(&b); err != nil {
 		w.t.Fatal(err)
@@ -486,6 +511,9 @@ func (w *sessionFixture) throughSnapshot() {
 	}
 	if s.Hash() != hash {
 		w.t.Fatal("the restored state differs")
+	}
+	if digestOf(w.t, checkpoint) != digestOf(w.t, s.Checkpoint()) {
+		w.t.Fatal("the restored state has another digest")
 	}
 	w.s = s
 }

@@ -1,0 +1,55 @@
+package state
+
+import (
+	"bytes"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory/statetest"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+func digestOf(t *testing.T, c *Checkpoint) string {
+	t.Helper()
+	digest, err := c.Digest()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(digest)
+}
+
+// A replica that has loaded a snapshot must agree with one that has applied the log.
+func TestDigestSurvivesASnapshot(t *testing.T) {
+	s := New(1 << 40)
+	for i, c := range everyCommand() {
+		var saved bytes.Buffer
+		if _, err := s.Apply(c); err != nil {
+			t.Fatal(err)
+		}
+		if err := s.Snapshot().Write(&saved); err != nil {
+			t.Fatal(err)
+		}
+		if digestOf(t, s.Checkpoint()) != digestOf(t, mustRestore(t, saved.Bytes()).Checkpoint()) {
+			t.Fatalf("the digests differ after command %d", i)
+		}
+	}
+}
+
+func TestDigestCoversSessionsAndClaims(t *testing.T) {
+	digestWith := func(session string, key int) string {
+		w := newSessionFixture(t)
+		open := w.open(1)
+		open.GetSession().Session = session
+		changes := AppendChange(nil, statetest.SpreadKey(key), paging.PartsOf(0))
+		for _, c := range []*kvtierv1.DirectoryCommand{open, statetest.ClaimBatch(placement.NodeID{1}, 1, 1, changes)} {
+			w.must(OK, c)
+		}
+		return digestOf(t, w.s.Checkpoint())
+	}
+
+	base := digestWith("s", 1)
+	if base != digestWith("s", 1) || base == digestWith("r", 1) || base == digestWith("s", 2) {
+		t.Error("the digest must change exactly when a session or a claim does")
+	}
+}
