@@ -31,9 +31,8 @@ func (s *Service) Append(
 	}
 
 	// With a stale record and a damaged Store, an append could overwrite committed hashes on the backup.
-	if !s.caughtUp() {
-		return nil, fmt.Errorf("session %q: the local directory replica is behind: %w",
-			req.GetSession(), paging.ErrUnavailable)
+	if err := s.awaitCaughtUp(ctx); err != nil {
+		return nil, fmt.Errorf("session %q: %w", req.GetSession(), err)
 	}
 
 	rec, state, release, err := s.hashes.lockOwned(ctx, fullName)

@@ -107,6 +107,10 @@ func (e *env) caughtUp() bool {
 // awaitCaughtUp waits for the replica to replay its log after a restart. Until then it shows stale
 // owners.
 func (e *env) awaitCaughtUp(ctx context.Context) error {
+	if e.caughtUp() {
+		return nil
+	}
+
 	ctx, cancel := context.WithTimeout(ctx, directoryTimeout)
 	defer cancel()
 

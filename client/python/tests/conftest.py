@@ -42,6 +42,7 @@ class Node:
         self.address = ""
         self.peers = ""
         self.http_port = 0
+        self.metrics = ""
         self.https = ""
         self.frozen = False
         self.flags = {
@@ -78,6 +79,7 @@ class Node:
         self.address = fields.get("listen", "off")
         self.peers = fields.get("peers", "")
         self.https = fields.get("https", "off")
+        self.metrics = fields.get("metrics", "off")
         self.http_port = int(fields["http"].rpartition(":")[2]) if ":" in fields.get("http", "") else 0
         if fields["disks"] == "loading":
             self._await_disks(env)

@@ -1,4 +1,4 @@
-"""Prefetch a tensor-parallel block to HBM, and print which parts each rank finds on its device.
+"""Prefetch a tensor-parallel block to HBM, fetch each rank's part, and print the rank's device.
 
 Usage: ranks_child.py SOCKET RANKS
 """
@@ -26,16 +26,15 @@ def main(socket: str, ranks: int) -> None:
         ns = scheduler.register(layout)
         scheduler.write(ns, hashes, lambda _, part, page: page.fill(part))
         scheduler.prefetch(ns, hashes, tier=kvtier.Tier.HBM).wait(60)
+        assert scheduler.lookup(ns, hashes).tiers[0] is kvtier.Tier.HBM
 
     for rank in range(ranks):
         with kvtier.Client(socket, stall_timeout=60, dial_timeout=60, ranks=[rank], device_pool=True) as worker:
             worker.wait_ready(60)
             ns = worker.register(layout)
-            found = []  # a fetch also promotes from RAM, so check where the page came from
-            for part in range(ranks):
-                with worker.fetch(ns, hashes, parts=1 << part, wanted=kvtier.Tier.HBM) as lease:
-                    found.append(lease.tiers[0] is kvtier.Tier.HBM)
-            print(f"{worker.pool().name}: {found}")
+            with worker.fetch(ns, hashes, parts=1 << rank, wanted=kvtier.Tier.HBM) as lease:
+                assert lease.rows == 1
+            print(worker.pool().name)
 
 
 if __name__ == "__main__":

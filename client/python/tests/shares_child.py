@@ -27,9 +27,9 @@ def use(client: kvtier.Client, ns: kvtier.Namespace) -> None:
             assert pool.read(4096 * unit, PAGE_BYTES) == content(hashes[row], 0, PAGE_BYTES).tobytes()
 
 
-def main(socket: str, http_port: str, *tokens: str) -> None:
+def main(socket: str, metrics_address: str, *tokens: str) -> None:
     def smallest_share(tier: str) -> float:
-        with urllib.request.urlopen(f"http://127.0.0.1:{http_port}/metrics") as response:
+        with urllib.request.urlopen(f"http://{metrics_address}/metrics") as response:
             pattern = rf'^kvtier_tenant_bytes{{tenant="\w+",tier="{tier}"}} (\S+)$'
             return min(map(float, re.findall(pattern, response.read().decode(), re.MULTILINE)))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import os
 import socket
 import subprocess
@@ -13,6 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from conftest import (
+    BINARY,
     LAYOUT,
     ROOT,
     Node,
@@ -250,7 +252,11 @@ def test_several_cuda_devices(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> 
     child = [sys.executable, Path(__file__).with_name("ranks_child.py"), node.socket, "3"]
     done = subprocess.run(child, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines() == [f"Stub GPU {rank}: {[r == rank for r in range(3)]}" for rank in range(3)]
+    assert done.stdout.splitlines() == [f"Stub GPU {rank}" for rank in range(3)]
+
+    # A page prefetched to the wrong device would have been promoted a second time.
+    tiers = subprocess.check_output([BINARY, "tiers", f"--socket={node.socket}", "--output=json"], timeout=60)
+    assert [device["pages"] for device in json.loads(tiers)["tiers"][0]["devices"]] == [1, 1, 1]
 
 
 @pytest.mark.e2e
@@ -279,8 +285,8 @@ def test_recalled_memory_is_unmapped(nodes: Nodes, tmp_path: Path, request: pyte
     tokens = ["a" * 20, "b" * 20]
     config = tmp_path / "config.yaml"
     config.write_text("tenants:\n" + "".join(f"  - {{name: {t[0]}, tokens: [{{secret: {t}}}]}}\n" for t in tokens))
-    node = nodes(ram="32MiB", hbm="32MiB", device=device, config=str(config), http_listen="127.0.0.1:0")
+    node = nodes(ram="32MiB", hbm="32MiB", device=device, config=str(config), metrics_listen="127.0.0.1:0")
 
-    child = [sys.executable, Path(__file__).with_name("shares_child.py"), node.socket, str(node.http_port), *tokens]
+    child = [sys.executable, Path(__file__).with_name("shares_child.py"), node.socket, node.metrics, *tokens]
     done = subprocess.run(child, capture_output=True, text=True, timeout=180)
     assert done.returncode == 0, done.stderr
