@@ -511,7 +511,7 @@ func (e *cudaEngine) checkIPCRegion(library string, ns paging.NamespaceID, hashe
 		e.t.Fatal(err)
 	}
 
-	e.t.Setenv("KVTIER_STUB_VMM", "0")
+	e.t.Setenv("CUDA_STUB_VMM", "0")
 	engine := newCUDAEngine(e.t, plain, e.c)
 	if _, err := engine.device.Reserve(2 << 20); !errors.Is(err, gpu.ErrUnsupported) {
 		e.t.Fatalf("this device does not export by handles: %v", err)

@@ -17,7 +17,7 @@ import (
 // Runs on the stub CUDA driver in gpu/cuda/testdata/stub.
 func TestOnCUDA(t *testing.T) {
 	library := testutil.CUDAStub(t)
-	t.Setenv("KVTIER_STUB_MEMORY", strconv.Itoa(64<<20)) // read when the library is loaded
+	t.Setenv("CUDA_STUB_MEMORY", strconv.Itoa(64<<20)) // read when the library is loaded
 	device := func(t *testing.T) gpu.Device {
 		d, err := cuda.Open(cuda.Config{Library: library})
 		if err != nil {

@@ -247,7 +247,7 @@ def stub_driver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.e2e
 @pytest.mark.usefixtures("stub_driver")
 def test_several_cuda_devices(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("KVTIER_STUB_DEVICES", "3")
+    monkeypatch.setenv("CUDA_STUB_DEVICES", "3")
     node = nodes(hbm="32MiB", device="all")
     child = [sys.executable, Path(__file__).with_name("ranks_child.py"), node.socket, "3"]
     done = subprocess.run(child, capture_output=True, text=True, timeout=120)

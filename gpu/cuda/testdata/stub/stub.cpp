@@ -78,12 +78,12 @@ std::recursive_mutex lock_;
 //   - capture=1: a graph capture is active in global mode.
 //   - pace=n: a stream advances by n operations per query.
 //
-// KVTIER_STUB_DEVICES, KVTIER_STUB_MEMORY (in bytes) and KVTIER_STUB_VMM=0 configure other processes.
+// CUDA_STUB_DEVICES, CUDA_STUB_MEMORY (in bytes) and CUDA_STUB_VMM=0 configure other processes.
 long from_env(const char *name, long otherwise) {
   const char *v = getenv(name);
   return v ? atol(v) : otherwise;
 }
-const std::map<std::string, long> defaults{{"devices", from_env("KVTIER_STUB_DEVICES", 1)}, {"version", 12080}, {"memory", from_env("KVTIER_STUB_MEMORY", 1l << 30)}, {"batch", 1}, {"vmm", from_env("KVTIER_STUB_VMM", 1)}, {"fd", 1}, {"eager", 0}, {"wait", 0}, {"capture", 0}, {"pace", 0}, {"compute", 9}};
+const std::map<std::string, long> defaults{{"devices", from_env("CUDA_STUB_DEVICES", 1)}, {"version", 12080}, {"memory", from_env("CUDA_STUB_MEMORY", 1l << 30)}, {"batch", 1}, {"vmm", from_env("CUDA_STUB_VMM", 1)}, {"fd", 1}, {"eager", 0}, {"wait", 0}, {"capture", 0}, {"pace", 0}, {"compute", 9}};
 std::map<std::string, long> settings = defaults;
 struct Fault {
   std::string call;
