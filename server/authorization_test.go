@@ -180,7 +180,11 @@ func (m rpcMethod) messages() (kinds []protoreflect.FieldDescriptor) {
 }
 
 // start begins a call and sends all its requests.
-func (m rpcMethod) start(ctx context.Context, conn *grpc.ClientConn, requests []proto.Message) (grpc.ClientStream, error) {
+func (m rpcMethod) start(
+	ctx context.Context,
+	conn *grpc.ClientConn,
+	requests []proto.Message,
+) (grpc.ClientStream, error) {
 	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
 		fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name()))
 	if err != nil {
@@ -215,7 +219,8 @@ func startGuardedNode(t testing.TB) (testNode, *authority) {
 	t.Helper()
 	cfg := clusterConfig(t, "")
 	cfg.RAMBytes = 64 << 20
-	cfg.Tenants = append(twoTenants(t).Tenants, config.Tenant{Name: "c", Tokens: []config.Token{{Secret: tokenC}}})
+	cfg.Tenants = twoTenants(t).Tenants
+	cfg.Tenants = append(cfg.Tenants, config.Tenant{Name: "c", Tokens: []config.Token{{Secret: tokenC}}})
 	cfg.Listen, cfg.HTTPListen, cfg.HTTPSListen, cfg.MetricsListen = anyPort, anyPort, anyPort, anyPort
 	cfg.Pprof = true
 	cfg.ElectionTimeout = 200 * time.Millisecond // a sole voter cannot lose its leadership
@@ -334,7 +339,9 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		https := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.clientConfig(c.cert)}}
 		for _, pattern := range n.HTTPPatterns() {
 			method, path, _ := strings.Cut(pattern, " ")
-			if slow := strings.HasPrefix(path, "/debug/pprof/") && !strings.HasSuffix(path, "/"); slow && allowed(pattern, c.role) {
+			if slow := strings.HasPrefix(path, "/debug/pprof/") &&
+				!strings.HasSuffix(path, "/"); slow &&
+				allowed(pattern, c.role) {
 				continue
 			}
 
@@ -434,8 +441,18 @@ func newHoldings(t testing.TB, n testNode, tenant, token, session string, region
 func (h *holdings) openSession() {
 	sessions := kvtierv1.NewSessionsServiceClient(h.conn)
 	name := h.fields["session"].(string)
-	must(sessions.OpenSession(h.ctx, &kvtierv1.OpenSessionRequest{Session: name, NamespaceId: h.fields["namespace_id"].([]byte)}))
-	must(sessions.AppendSession(h.ctx, &kvtierv1.AppendSessionRequest{Session: name, BlockHashes: packHashes(heldBlocks)}))
+	must(
+		sessions.OpenSession(
+			h.ctx,
+			&kvtierv1.OpenSessionRequest{Session: name, NamespaceId: h.fields["namespace_id"].([]byte)},
+		),
+	)
+	must(
+		sessions.AppendSession(
+			h.ctx,
+			&kvtierv1.AppendSessionRequest{Session: name, BlockHashes: packHashes(heldBlocks)},
+		),
+	)
 }
 
 // set sets a field to value, or appends it to a list.

@@ -41,7 +41,12 @@ func TestSocketsInAContainer(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer os.Rename(dir+"m", dir)
-	c := must(client.Open(t.Context(), withLongTimeouts(client.Config{Socket: filepath.Join(dir+"m", filepath.Base(cfg.Socket))})))
+	c := must(
+		client.Open(
+			t.Context(),
+			withLongTimeouts(client.Config{Socket: filepath.Join(dir+"m", filepath.Base(cfg.Socket))}),
+		),
+	)
 	defer c.Close()
 	write(t, c, must(c.RegisterNamespace(t.Context(), testNamespace(4096, 1))), blockHashes(0, 4))
 }
@@ -53,7 +58,12 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 	dir := t.TempDir()
 	mount := func(version string) {
 		pair := must(ca.ca.Issue(auth.CertRequest{
-			Identity: auth.Identity{Kind: auth.Node, Name: version}, Hosts: []string{"*.kvtier.svc"}, Validity: time.Hour,
+			Identity: auth.Identity{
+				Kind: auth.Node,
+				Name: version,
+			},
+			Hosts:    []string{"*.kvtier.svc"},
+			Validity: time.Hour,
 		}, time.Now()))
 		errs := []error{os.Mkdir(filepath.Join(dir, version), 0o755)}
 		for name, data := range map[string][]byte{
@@ -63,7 +73,11 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 			_ = os.Symlink(filepath.Join("..data", name), filepath.Join(dir, name)) // exists the second time
 		}
 		link := filepath.Join(dir, "..data")
-		if err := errors.Join(errors.Join(errs...), os.Symlink(version, link+"_tmp"), os.Rename(link+"_tmp", link)); err != nil {
+		if err := errors.Join(
+			errors.Join(errs...),
+			os.Symlink(version, link+"_tmp"),
+			os.Rename(link+"_tmp", link),
+		); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -74,7 +88,11 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 		cfg.GossipKey = dir + "/gossip.key"
 	})
 	mount("second")
-	testutil.Eventually(t, "the certificate is rotated", func() bool { return n.Metrics().TLS.Identity.Name == "second" })
+	testutil.Eventually(
+		t,
+		"the certificate is rotated",
+		func() bool { return n.Metrics().TLS.Identity.Name == "second" },
+	)
 
 	conf := ca.clientConfig(nil)
 	conf.ServerName = "pod-7.kvtier.svc"

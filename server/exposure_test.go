@@ -29,10 +29,15 @@ func TestPeerPortOfALoneNodeIsClosed(t *testing.T) {
 	ca := newAuthority(t, "stranger")
 	files := tlsFiles(t)
 	ca.node(files, "n1")
-	certs := must(auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)))
+	certs := must(
+		auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)),
+	)
 
 	for _, tls := range []*peer.TLS{nil, certs.PeerConfig()} {
-		intro, err := peer.Discover(t.Context(), peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: tls})
+		intro, err := peer.Discover(
+			t.Context(),
+			peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: tls},
+		)
 		if err == nil {
 			t.Errorf("a stranger learned %+v", intro)
 		}
@@ -41,11 +46,24 @@ func TestPeerPortOfALoneNodeIsClosed(t *testing.T) {
 	// Gossip is closed even to somebody who knows the cluster ID.
 	status := must(n.adminClient(t).Status(t.Context()))
 	stranger := must(member.Open(member.Config{
-		ID: placement.NodeID{1}, Incarnation: 1, Cluster: status.Cluster.Cluster, Bind: anyPort, PeerAddress: "127.0.0.1:1",
-		Seeds: []string{n.PeerAddr()}, Find: func(context.Context, []string) []string { return []string{n.GossipAddr()} },
+		ID: placement.NodeID{
+			1,
+		},
+		Incarnation: 1,
+		Cluster:     status.Cluster.Cluster,
+		Bind:        anyPort,
+		PeerAddress: "127.0.0.1:1",
+		Seeds: []string{
+			n.PeerAddr(),
+		},
+		Find: func(context.Context, []string) []string { return []string{n.GossipAddr()} },
 	}))
 	defer stranger.Close()
-	testutil.Eventually(t, "the stranger's gossip is refused", func() bool { return n.Metrics().Cluster.GossipRefused > 0 })
+	testutil.Eventually(
+		t,
+		"the stranger's gossip is refused",
+		func() bool { return n.Metrics().Cluster.GossipRefused > 0 },
+	)
 	if seen := n.Metrics().Cluster.NodesSeen; seen != 1 {
 		t.Errorf("%d nodes are seen", seen)
 	}
@@ -66,7 +84,8 @@ func TestLoopbackClusterWithTenantsMustOptOut(t *testing.T) {
 	testutil.Eventually(t, "the nodes see each other", func() bool { return first.Metrics().Cluster.NodesSeen == 2 })
 
 	warnings := strings.Join(must(second.adminClient(t).Status(t.Context())).Warnings, "\n")
-	if !strings.Contains(warnings, "(insecure-listener: peer)") || !strings.Contains(warnings, "(insecure-listener: gossip)") {
+	if !strings.Contains(warnings, "(insecure-listener: peer)") ||
+		!strings.Contains(warnings, "(insecure-listener: gossip)") {
 		t.Errorf("warnings: %s", warnings)
 	}
 	if err := second.Stop(); err != nil {

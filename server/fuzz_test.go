@@ -182,14 +182,24 @@ func FuzzRouterAPI(f *testing.F) {
 	newHoldings(f, n, "b", tokenB, "session-b", 0)
 	routes := slices.DeleteFunc(n.HTTPPatterns(), func(p string) bool { return whoMayCall[p]&asEngine == 0 })
 	for i := range routes {
-		f.Add(uint8(i), `{"model": "m", "token_ids": [1, 2], "seq_hashes": [-1], "session": "session-b", "block_size": 16}`)
+		f.Add(
+			uint8(i),
+			`{"model": "m", "token_ids": [1, 2], "seq_hashes": [-1], "session": "session-b", "block_size": 16}`,
+		)
 		f.Add(uint8(i), `{"instance_id": "i", "modelname": "m", "type": "vLLM", "url": "http://e:1", "dp_rank": 1}`)
 		f.Add(uint8(i), `{"model_name": "m", "tenant_id": "../a", "cache_salt": "s", "block_hash": null}`)
 	}
 
 	f.Fuzz(func(t *testing.T, route uint8, body string) {
 		method, path, _ := strings.Cut(routes[int(route)%len(routes)], " ")
-		code, reply := request(t, http.DefaultClient, method, "http://"+n.HTTPAddr().String()+path+"?model=m", tokenOps, body)
+		code, reply := request(
+			t,
+			http.DefaultClient,
+			method,
+			"http://"+n.HTTPAddr().String()+path+"?model=m",
+			tokenOps,
+			body,
+		)
 		if code == http.StatusInternalServerError {
 			t.Errorf("%s: %s", path, reply)
 		}
@@ -200,12 +210,25 @@ func FuzzRouterAPI(f *testing.F) {
 func dialPeerService(t testing.TB, n testNode, ca *authority) *grpc.ClientConn {
 	files := tlsFiles(t)
 	ca.node(files, "n1")
-	certs := must(auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)))
-	intro := must(peer.Discover(t.Context(), peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: certs.PeerConfig()}))
+	certs := must(
+		auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)),
+	)
+	intro := must(
+		peer.Discover(
+			t.Context(),
+			peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: certs.PeerConfig()},
+		),
+	)
 
 	mux := must(peer.OpenMux(peer.MuxConfig{
-		ID: placement.NodeID{1}, Cluster: intro.Cluster, Listen: anyPort, TLS: certs.PeerConfig(), HandshakeTimeout: time.Minute,
-		Resolve: func(placement.NodeID) (string, bool) { return n.PeerAddr(), true },
+		ID: placement.NodeID{
+			1,
+		},
+		Cluster:          intro.Cluster,
+		Listen:           anyPort,
+		TLS:              certs.PeerConfig(),
+		HandshakeTimeout: time.Minute,
+		Resolve:          func(placement.NodeID) (string, bool) { return n.PeerAddr(), true },
 	}))
 	conn := must(grpc.NewClient("passthrough:peer", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
@@ -215,6 +238,14 @@ func dialPeerService(t testing.TB, n testNode, ca *authority) *grpc.ClientConn {
 		conn.Close()
 		mux.Close()
 	})
-	must(kvtierv1.NewPeerServiceClient(conn).GetNodeStatus(t.Context(), &kvtierv1.GetNodeStatusRequest{}, grpc.WaitForReady(true)))
+	must(
+		kvtierv1.NewPeerServiceClient(
+			conn,
+		).GetNodeStatus(
+			t.Context(),
+			&kvtierv1.GetNodeStatusRequest{},
+			grpc.WaitForReady(true),
+		),
+	)
 	return conn
 }

@@ -34,7 +34,7 @@ func newHTTPServer(l net.Listener, refused *atomic.Uint64, log *slog.Logger) *ht
 		ReadTimeout:       10 * time.Second,
 		WriteTimeout:      30 * time.Second,
 		IdleTimeout:       2 * time.Minute,
-		MaxHeaderBytes:    8 << 10,
+		MaxHeaderBytes:    4 << 10,                                           // net/http allows 4 KiB more
 		ErrorLog:          slog.NewLogLogger(log.Handler(), slog.LevelDebug), // any stranger can fail a TLS handshake
 	}}
 }

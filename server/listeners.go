@@ -15,9 +15,9 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// These keep the connections without credentials to about 20 MiB.
+// These keep the connections without credentials to about 10 MiB.
 const (
-	maxAnonymousConns = 80
+	maxAnonymousConns = 64
 	maxHandshakeBytes = 48 << 10
 )
 

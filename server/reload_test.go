@@ -40,22 +40,28 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 	a.put(ns, blockHashes(0, 4))
 
 	remote := dialTCP(t, n, insecure.NewCredentials(), tokenA)
-	watch := must(kvtierv1.NewSessionsServiceClient(remote).WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{}))
+	watch := must(
+		kvtierv1.NewSessionsServiceClient(remote).WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{}),
+	)
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	upload := must(kvtierv1.NewPagesServiceClient(remote).WritePages(ctx))
 	testutil.Eventually(t, "the upload waits for its header", func() bool { return n.Metrics().RPC.InFlight == 1 })
 
 	const rotated = "the-new-token-of-tenant-a"
-	if err := n.reload(func(cfg *config.Config) { cfg.Tenants[0].Tokens = []config.Token{{Secret: rotated}} }); err != nil {
+	if err := n.reload(
+		func(cfg *config.Config) { cfg.Tenants[0].Tokens = []config.Token{{Secret: rotated}} },
+	); err != nil {
 		t.Fatal(err)
 	}
 
 	for name, stream := range map[string]grpc.ClientStream{"attach": a.stream, "watch": watch, "upload": upload} {
-		var err error
-		for err == nil {
-			err = stream.RecvMsg(&emptypb.Empty{})
-		}
+		err := withoutWaiting(t, func() (err error) {
+			for err == nil {
+				err = stream.RecvMsg(&emptypb.Empty{})
+			}
+			return err
+		})
 		if !errors.Is(kvstatus.Err(err), paging.ErrDenied) {
 			t.Errorf("%s stream: %v", name, err)
 		}
@@ -85,7 +91,10 @@ func TestReloadTenantsAndQuotas(t *testing.T) {
 	withQuota := func(ram units.Size) {
 		t.Helper()
 		if err := n.reload(func(cfg *config.Config) {
-			cfg.Tenants = append(cfg.Tenants, config.Tenant{Name: "c", Tokens: []config.Token{{Secret: tokenC}}, RAMBytes: ram})
+			cfg.Tenants = append(
+				cfg.Tenants,
+				config.Tenant{Name: "c", Tokens: []config.Token{{Secret: tokenC}}, RAMBytes: ram},
+			)
 		}); err != nil {
 			t.Fatal(err)
 		}

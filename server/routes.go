@@ -17,10 +17,23 @@ func (s *Server) httpRoutes() (api, metrics []auth.Route) {
 	metrics = s.monitor.Routes()
 	api = slices.Concat(metrics, s.router.Routes())
 	if s.cfg.Pprof {
-		api = append(api,
-			auth.Route{Pattern: "GET /debug/pprof/", Permission: auth.ReadAdmin, Handler: http.HandlerFunc(pprof.Index)},
-			auth.Route{Pattern: "GET /debug/pprof/profile", Permission: auth.ReadAdmin, Handler: http.HandlerFunc(pprof.Profile)},
-			auth.Route{Pattern: "GET /debug/pprof/trace", Permission: auth.ReadAdmin, Handler: http.HandlerFunc(pprof.Trace)},
+		api = append(
+			api,
+			auth.Route{
+				Pattern:    "GET /debug/pprof/",
+				Permission: auth.ReadAdmin,
+				Handler:    http.HandlerFunc(pprof.Index),
+			},
+			auth.Route{
+				Pattern:    "GET /debug/pprof/profile",
+				Permission: auth.ReadAdmin,
+				Handler:    http.HandlerFunc(pprof.Profile),
+			},
+			auth.Route{
+				Pattern:    "GET /debug/pprof/trace",
+				Permission: auth.ReadAdmin,
+				Handler:    http.HandlerFunc(pprof.Trace),
+			},
 		)
 	}
 

@@ -232,8 +232,11 @@ func (s *Server) checkAdvertisedName(advertised string) {
 
 	host, _, _ := net.SplitHostPort(cluster.Advertised(advertised, s.Addr()))
 	if cert, err := s.certs.Certificate(); err == nil && cert.Leaf.VerifyHostname(host) != nil {
-		warning := fmt.Sprintf("advertise: the certificate is not valid for %s, so clients must set a TLS server name; "+
-			"set advertise to a name in the certificate", host)
+		warning := fmt.Sprintf(
+			"advertise: the certificate is not valid for %s, so clients must set a TLS server name; "+
+				"set advertise to a name in the certificate",
+			host,
+		)
 		s.warnings = append(s.warnings, warning)
 		s.log.Warn(warning)
 	}
@@ -324,9 +327,13 @@ func (s *Server) buildServices(version string, started time.Time) {
 	s.router = routerapi.New(accounts, requestBytes, locator, attachments, s.tiers.changes)
 
 	guard := &httpGuard{
-		authenticator: auth.HTTPAuthenticator{Accounts: accounts, Certs: s.certs, RequireClientCert: s.cfg.TLS.ClientAuth},
-		denials:       denials,
-		connections:   accounts.NewLimiter(maxHTTPConnections, ""),
+		authenticator: auth.HTTPAuthenticator{
+			Accounts:          accounts,
+			Certs:             s.certs,
+			RequireClientCert: s.cfg.TLS.ClientAuth,
+		},
+		denials:     denials,
+		connections: accounts.NewLimiter(maxHTTPConnections, ""),
 	}
 	apiRoutes, metricsRoutes := s.httpRoutes()
 	guard.register(s.listeners.http, apiRoutes)

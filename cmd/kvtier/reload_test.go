@@ -39,7 +39,11 @@ func TestServeReloads(t *testing.T) {
 	if err := syscall.Kill(os.Getpid(), syscall.SIGHUP); err != nil {
 		t.Fatal(err)
 	}
-	testutil.Eventually(t, "SIGHUP reloads", func() bool { return strings.Contains(log.String(), "reloaded the configuration") })
+	testutil.Eventually(
+		t,
+		"SIGHUP reloads",
+		func() bool { return strings.Contains(log.String(), "reloaded the configuration") },
+	)
 
 	replace(secret, "the-second-token-of-a\n")
 	await("the-first-token-of-a", "unknown token")

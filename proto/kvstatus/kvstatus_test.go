@@ -7,6 +7,7 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
+	"strings"
 	"testing"
 	"time"
 
@@ -122,5 +123,15 @@ func TestBareStatus(t *testing.T) {
 func TestUnknownCodeIsIncompatible(t *testing.T) {
 	if err := FromDetail(&kvtierv1.ErrorDetail{Code: 999, Message: "new"}); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("got %v, want incompatible", err)
+	}
+}
+
+// An error that quotes a long or binary request still fits in the trailers and keeps its type.
+func TestLongMessageKeepsItsType(t *testing.T) {
+	err := Err(Status(fmt.Errorf("open %s: %w", strings.Repeat("é\xff", 1<<16), paging.ErrInvalid)))
+	text := err.Error()
+	if !FromNode(err) || len(text) > 1300 || !strings.HasPrefix(text, "open ") ||
+		!strings.HasSuffix(text, paging.ErrInvalid.Error()) {
+		t.Errorf("%d bytes: %.100q", len(text), text)
 	}
 }

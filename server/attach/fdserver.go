@@ -135,7 +135,17 @@ func (s *fdServer) logRefusal(process shm.Peer, err error) {
 	suppressed, allowed := s.logLimiter.Allow("", time.Now())
 	s.logMu.Unlock()
 	if allowed {
-		s.log.Warn("refused fd socket connection", "pid", process.PID, "uid", process.UID, "error", err, "suppressed", suppressed)
+		s.log.Warn(
+			"refused fd socket connection",
+			"pid",
+			process.PID,
+			"uid",
+			process.UID,
+			"error",
+			err,
+			"suppressed",
+			suppressed,
+		)
 	}
 }
 

@@ -65,8 +65,12 @@ func readSecret(path string) ([]byte, error) {
 		return nil, err
 	}
 	if info.Mode().Perm()&0o027 != 0 {
-		return nil, fmt.Errorf("%s is accessible to other users (%v); run chmod 600 on it, or mount its Secret with defaultMode 0440: %w",
-			path, info.Mode().Perm(), paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"%s is accessible to other users (%v); run chmod 600 on it, or mount its Secret with defaultMode 0440: %w",
+			path,
+			info.Mode().Perm(),
+			paging.ErrInvalid,
+		)
 	}
 	return readSmallFile(path)
 }

@@ -86,7 +86,10 @@ func (c *Config) closes(e exposure, m Membership) bool {
 
 // IsClosed reports whether PeerListener or GossipListener must admit nobody.
 func (c *Config) IsClosed(listener string, m Membership) bool {
-	return slices.ContainsFunc(c.exposures(m), func(e exposure) bool { return e.listener == listener && c.closes(e, m) })
+	return slices.ContainsFunc(
+		c.exposures(m),
+		func(e exposure) bool { return e.listener == listener && c.closes(e, m) },
+	)
 }
 
 // CheckExposure returns paging.ErrInvalid for each unprotected listener that is not opted out. c must

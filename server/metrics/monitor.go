@@ -161,7 +161,10 @@ func (m *Monitor) Collectors() []prometheus.Collector {
 func (m *Monitor) Routes() []auth.Route {
 	registry := prometheus.NewPedanticRegistry()
 	registry.MustRegister(m.Collectors()...)
-	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	registry.MustRegister(
+		collectors.NewGoCollector(),
+		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
+	)
 	scrape := promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes})
 
 	return []auth.Route{

@@ -121,7 +121,10 @@ func New(cfg Config) *Server {
 	kvtierv1.RegisterPagesServiceServer(guarded, s.pages)
 	kvtierv1.RegisterAdminServiceServer(guarded, cfg.Admin)
 	kvtierv1.RegisterClusterServiceServer(guarded, &clusterService{locator: cfg.Locator})
-	kvtierv1.RegisterSessionsServiceServer(guarded, &sessionsService{sessions: cfg.Sessions, attachments: cfg.Attachments})
+	kvtierv1.RegisterSessionsServiceServer(
+		guarded,
+		&sessionsService{sessions: cfg.Sessions, attachments: cfg.Attachments},
+	)
 	healthv1.RegisterHealthServer(guarded, s.health)
 	reflection.Register(guarded)
 	s.SetServing(false)

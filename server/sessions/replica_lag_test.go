@@ -169,7 +169,13 @@ func TestGetIncludesAcknowledgedAppends(t *testing.T) {
 					&kvtierv1.GetSessionRequest{Session: "s", Tenant: "t", ToBlock: math.MaxUint64})
 				if err != nil || got.GetSession().GetBlocks() != uint64(len(all)) ||
 					!bytes.Equal(got.GetBlockHashes(), paging.PackHashes(all)) {
-					t.Fatalf("node %d has %d of %d blocks: %v", reader.Index, got.GetSession().GetBlocks(), len(all), err)
+					t.Fatalf(
+						"node %d has %d of %d blocks: %v",
+						reader.Index,
+						got.GetSession().GetBlocks(),
+						len(all),
+						err,
+					)
 				}
 			}
 		}

@@ -175,8 +175,12 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 		)
 	}
 	if room < need {
-		return warn("free some memory, lower ram or raise the limit",
-			"%s of the %s needed; the RAM tier starts smaller and grows as memory comes free", where, units.FormatBytes(need))
+		return warn(
+			"free some memory, lower ram or raise the limit",
+			"%s of the %s needed; the RAM tier starts smaller and grows as memory comes free",
+			where,
+			units.FormatBytes(need),
+		)
 	}
 
 	// The index grows with the number of blocks, so a node with large pages may never need all of it.
