@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -362,7 +363,7 @@ func (c *sessionCluster) awaitHealthy() (leader int) {
 	var last *admin.Status
 	err := harness.Poll(ctx, func() (bool, error) {
 		leader = -1
-		lowest := ^uint64(0)
+		lowest, highest := ^uint64(0), uint64(0)
 		for i := range c.Nodes {
 			s, err := c.Status(ctx, i)
 			if err != nil {
@@ -373,14 +374,14 @@ func (c *sessionCluster) awaitHealthy() (leader int) {
 				return false, nil
 			}
 
-			lowest = min(lowest, s.Cluster.Applied)
+			lowest, highest = min(lowest, s.Cluster.Applied), max(highest, s.Cluster.Applied)
 			if s.Cluster.Role == "leader" {
 				leader = i
-				if target == 0 {
-					target = s.Cluster.Applied
-				}
 			}
 		}
+
+		// Even the leader may still be replaying its log.
+		target = cmp.Or(target, highest)
 		return leader >= 0 && target > 0 && lowest >= target, nil
 	})
 	if err != nil && last != nil {

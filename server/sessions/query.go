@@ -53,6 +53,14 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 		}
 	}
 
+	// After a restart, rec may come from an old snapshot.
+	if !s.caughtUp() {
+		if err := s.awaitCaughtUp(ctx); err != nil {
+			return nil, fmt.Errorf("session %q: %w", req.GetSession(), err)
+		}
+		return s.Get(ctx, req)
+	}
+
 	out := &kvtierv1.GetSessionResponse{Session: s.sessionInfo(rec)}
 	end := s.hashes.acknowledgedEnd(rec)
 	out.Session.Blocks, out.Session.Tokens = end.Blocks, end.Tokens
@@ -232,7 +240,13 @@ const (
 
 // List lists sessions in order of tenant and name. An empty tenant means all.
 func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (*kvtierv1.ListSessionsResponse, error) {
+	s.awaitRebuild(ctx)
 	if err := s.ready(); err != nil {
+		return nil, err
+	}
+
+	// A replica that has not replayed its log would present old records, or none, as the truth.
+	if err := s.awaitCaughtUp(ctx); err != nil {
 		return nil, err
 	}
 

@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // Damage to any file leaves a store that works and returns no wrong hash.
@@ -152,5 +154,24 @@ func TestMissingHashesAreReported(t *testing.T) {
 		backup.Start()
 		tc.Eventually(2*time.Minute, "the restored hashes",
 			func() bool { return owner.stored("s", chain(1, 0, 100)) && len(owner.svc.Problems()) == 0 })
+	})
+}
+
+// A node that has restarted without a quorum has applied nothing. It must not report that there are
+// no sessions.
+func TestListFailsBeforeTheLogIsReplayed(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		survivor := tc.Nodes[0]
+		survivor.mustOpen("s", nil)
+		for _, m := range tc.Nodes {
+			m.Crash()
+		}
+
+		survivor.Start()
+		resp, err := survivor.svc.List(t.Context(), &kvtierv1.ListSessionsRequest{})
+		if !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("listed %v, %v", resp, err)
+		}
 	})
 }
