@@ -69,12 +69,15 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 
 		args = append(args, "--peer-listen", at+":0", "--gossip-listen", at+":0")
 		if i == 0 {
-			args = append(args, "--bootstrap")
+			args = append(args, "--join", at+":1") // its own port is not known yet, hence the forced init
 		} else {
 			args = append(args, "--join", b.daemons[0].ReadyField("peers"))
 			node.NVMe = 64 << 20
 		}
 		if err := b.start(ctx, node, filepath.Join(dir, name), args); err != nil {
+			return err
+		}
+		if err := harness.InitCluster(ctx, b.daemons[i].Socket(), 1, i == 0); err != nil {
 			return err
 		}
 	}

@@ -110,6 +110,7 @@ var whoMayCall = map[string]roles{
 	"AdminService.GetBlock":        administrators,
 	"AdminService.ListAttachments": administrators,
 	"AdminService.ListNodes":       administrators,
+	"AdminService.InitCluster":     operators,
 	"AdminService.Explain":         administrators,
 	"AdminService.SaveSnapshot":    administrators,
 	"AdminService.RestoreSnapshot": operators,

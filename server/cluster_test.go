@@ -2,10 +2,8 @@ package server_test
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
@@ -106,22 +104,6 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 	nodes[1] = startNode(t, again)
 	testutil.Eventually(t, "the restarted node's blocks are available",
 		func() bool { return fetchPrefix(t, clients[2], ns, own, 2) == 20 })
-}
-
-func TestJoinWithUnreachableSeed(t *testing.T) {
-	t.Parallel()
-	cfg := clusterConfig(t, "127.0.0.1:1")
-
-	// Cancel after the first failed join. A timeout could interrupt opening the disk tier instead.
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	log := slog.New(slog.NewTextHandler(logTrigger{"cannot join the cluster yet", cancel}, nil))
-	if _, err := server.Open(ctx, cfg, server.Options{Drivers: servertest.Drivers(), Logger: log}); err == nil {
-		t.Fatal("Open succeeded without a reachable seed")
-	}
-	if _, err := os.Stat(filepath.Join(cfg.Dir, "cluster.json")); !os.IsNotExist(err) {
-		t.Errorf("cluster.json: %v", err)
-	}
 }
 
 // adminClient connects to the node's AdminService.

@@ -27,3 +27,9 @@ func (s *Server) Hierarchy() *tier.Hierarchy { return s.tiers.hier }
 
 // Sweep enforces deadlines on a node that is not serving.
 func (s *Server) Sweep() { s.sweep(time.Now()) }
+
+// JoinError returns why the node is in no cluster, or nil if it is in one.
+func (s *Server) JoinError() error {
+	_, err := s.member.ref.Require()
+	return err
+}

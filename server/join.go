@@ -1,36 +1,35 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
+	"net/netip"
 	"slices"
 	"sync"
 	"time"
-
-	"github.com/kvtier/kvtier/server/loglimit"
-
-	"github.com/google/uuid"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/discovery"
+	"github.com/kvtier/kvtier/server/loglimit"
 	"github.com/kvtier/kvtier/server/peer"
 )
 
 const (
-	joinTimeout               = time.Minute
-	joinRetryInterval         = 500 * time.Millisecond
 	duplicateCheckTimeout     = time.Second
 	foreignClusterLogInterval = time.Hour
 	maxConcurrentProbes       = 8
 	maxRecordedPeers          = 16 // one reachable peer is enough to rejoin
 )
 
-// joiner determines which cluster a node belongs to and keeps the cluster record up to date.
+// joiner holds what a node needs to reach its cluster, and keeps the cluster record up to date.
 type joiner struct {
 	cfg       config.Config
 	log       *slog.Logger
@@ -80,75 +79,22 @@ func (j *joiner) useCertificates(certs *auth.CertReloader) error {
 	return nil
 }
 
-// resolveCluster sets and persists j.record: the recorded cluster, a new one, or that of the seeds.
-func (j *joiner) resolveCluster(ctx context.Context) error {
-	switch {
-	case j.record != nil:
-		if err := j.checkDuplicateID(ctx); err != nil {
-			return err
-		}
-		if !j.dir.Has(datadir.DirectoryDir) {
-			j.log.Warn("directory replica is missing; the node starts with an empty one and copies the state "+
-				"from the leader, if there is one", "directory", j.dir.Path(datadir.DirectoryDir), "nodes", j.record.Peers)
-		}
-	case j.cfg.Bootstrap:
-		j.record = &datadir.ClusterRecord{Cluster: uuid.NewString()}
-	default:
-		seed, err := j.awaitSeed(ctx)
-		if err != nil {
-			return err
-		}
-
-		// The seed may advertise a different address than the one it was reached at, so resolve
-		// again.
-		j.record = &datadir.ClusterRecord{Cluster: seed.Cluster, Peers: []string{seed.address}}
-		if j.addresses, err = j.cfg.ResolveAddresses(ctx, j.record, seed.Gossip); err != nil {
-			return err
-		}
-	}
-	return j.dir.WriteCluster(j.record.Cluster, j.record.Peers)
+// resolver prefers IPv6 if the node's peer address is an IPv6 one.
+func (j *joiner) resolver() discovery.Resolver {
+	own, _ := netip.ParseAddrPort(cmp.Or(j.cfg.PeerAdvertise, j.cfg.PeerListen))
+	return discovery.Resolver{PreferIPv6: own.Addr().Is6() && !own.Addr().IsUnspecified()}
 }
 
-// awaitSeed probes the seeds until one responds or joinTimeout passes.
-func (j *joiner) awaitSeed(ctx context.Context) (probeResult, error) {
-	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
-	defer cancel()
-
-	tick := time.NewTicker(joinRetryInterval)
-	defer tick.Stop()
-
-	var lastErr error
-	for {
-		var errs []error
-		for _, seed := range j.cfg.Seeds() {
-			result := j.probe(ctx, seed)
-			if result.err == nil {
-				return result, nil
-			}
-			errs = append(errs, result.err)
-		}
-
-		if lastErr == nil {
-			j.log.Warn("cannot join the cluster yet; retrying", "timeout", joinTimeout, "err", errors.Join(errs...))
-		}
-
-		// A round cut short by the deadline would hide the real cause.
-		if lastErr == nil || ctx.Err() == nil {
-			lastErr = errors.Join(errs...)
-		}
-
-		select {
-		case <-ctx.Done():
-			if errors.Is(lastErr, paging.ErrDenied) {
-				return probeResult{}, fmt.Errorf("join: %w", lastErr)
-			}
-			return probeResult{}, fmt.Errorf(
-				"join: no seed responded; start the first node with --bootstrap and check that its peer port is reachable: %w",
-				lastErr,
-			)
-		case <-tick.C:
-		}
+// checkRestart checks a node that belongs to a cluster already.
+func (j *joiner) checkRestart(ctx context.Context) error {
+	if err := j.checkDuplicateID(ctx); err != nil {
+		return err
 	}
+	if !j.dir.Has(datadir.DirectoryDir) && len(j.record.Peers) > 0 {
+		j.log.Warn("directory replica is missing; the node starts with an empty one and copies the state "+
+			"from the leader, if there is one", "directory", j.dir.Path(datadir.DirectoryDir), "nodes", j.record.Peers)
+	}
+	return nil
 }
 
 func (j *joiner) knownPeers() []string { return slices.Concat(j.cfg.Seeds(), j.record.Peers) }
@@ -186,8 +132,14 @@ func (j *joiner) probe(ctx context.Context, address string) probeResult {
 	return probeResult{intro, address, err}
 }
 
-// probeAll probes the first maxConcurrentProbes addresses in parallel.
+// probeAll probes up to maxConcurrentProbes of the addresses, chosen at random, in parallel.
 func (j *joiner) probeAll(ctx context.Context, addresses []string) []probeResult {
+	addresses, err := j.resolver().Resolve(ctx, addresses)
+	if err != nil {
+		j.log.Debug("seed did not resolve", "err", err)
+	}
+	rand.Shuffle(len(addresses), func(a, b int) { addresses[a], addresses[b] = addresses[b], addresses[a] })
+
 	results := make([]probeResult, min(len(addresses), maxConcurrentProbes))
 	var wg sync.WaitGroup
 	for i := range results {
@@ -206,6 +158,7 @@ func (j *joiner) gossipResolver() func(context.Context, []string) []string {
 			switch {
 			case r.err != nil:
 				j.log.Debug("seed did not respond", "address", r.address, "err", r.err)
+			case r.Gossip == "": // it has not joined yet, or is starting
 			case r.Cluster != j.record.Cluster:
 				if suppressed, ok := limiter.Allow(r.address, time.Now()); ok {
 					j.log.Warn("seed belongs to another cluster", "address", r.address,

@@ -9,42 +9,38 @@ import (
 	"sync"
 
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/server/member"
+	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/plans"
 	"github.com/kvtier/kvtier/server/sessions"
 )
 
-// membership owns the components that only a cluster member has.
+// membership owns the components that only a cluster member has. They exist from the start, but the
+// cluster itself may be joined much later.
 type membership struct {
-	cluster      *cluster.Node
+	ref          *cluster.Ref // nil on a standalone node
+	joiner       *joiner
+	formation    *formation // nil if the cluster was known at startup
+	peerAddress  string     // advertised until the node has joined
 	sessions     *sessions.Service
 	sessionStore *sessions.Store
 	plans        *plans.Runner
+	cluster      *cluster.Node // for close; everything else uses ref
 
 	peers   deferredPeers
 	queries peerQueries
 	prefill prefillRates
 }
 
-// open joins the cluster. rpcListener is the address of the gRPC TCP listener, or nil. The caller
-// must call close even if open fails.
-func (m *membership) open(ctx context.Context, j *joiner, tiers *tierSet, rpcListener net.Addr) (err error) {
-	firstStart := j.record == nil
-	if err := j.resolveCluster(ctx); err != nil {
-		return err
-	}
-	defer func() {
-		// A node that never got a replica has not joined, and may be pointed at another cluster
-		// next time.
-		if err != nil && firstStart && !j.dir.Has(datadir.DirectoryDir) {
-			err = errors.Join(err, os.Remove(j.dir.Path(datadir.ClusterFile)))
-		}
-	}()
-
+// open creates the services, which refuse calls until enter. The caller must call close even if open
+// fails.
+func (m *membership) open(j *joiner, tiers *tierSet) (err error) {
+	m.ref, m.joiner = &m.peers.cluster, j
 	if m.sessionStore, err = sessions.OpenStore(j.dir.Path(datadir.SessionsDir), nil, j.log); err != nil {
 		return err
 	}
@@ -59,8 +55,27 @@ func (m *membership) open(ctx context.Context, j *joiner, tiers *tierSet, rpcLis
 		},
 	)
 	m.plans = plans.New(plans.Config{Self: j.identity.Node, Sessions: m.sessions, Tiers: tiers.usage, Logger: j.log})
+	return nil
+}
 
-	m.cluster, err = m.newClusterNode(j, tiers, rpcListener) // outlives ctx
+// enter records the joiner's cluster and starts this node in it. port is the peer port if it is open
+// already, and rpcListener the address of the gRPC TCP listener, if any.
+func (m *membership) enter(port *peer.Mux, tiers *tierSet, rpcListener net.Addr) (err error) {
+	j := m.joiner
+	firstStart := !j.dir.Has(datadir.ClusterFile)
+	if err := j.dir.WriteCluster(j.record.Cluster, j.record.Peers); err != nil {
+		return err
+	}
+	defer func() {
+		// A node that never got a replica has not joined, and may be pointed at another cluster next
+		// time. An elected founder must keep the cluster's ID, which others may have learned.
+		elected := port != nil && len(j.record.Peers) == 0
+		if err != nil && firstStart && !elected && !j.dir.Has(datadir.DirectoryDir) {
+			err = errors.Join(err, os.Remove(j.dir.Path(datadir.ClusterFile)))
+		}
+	}()
+
+	m.cluster, err = m.newClusterNode(port, tiers, rpcListener)
 	if _, ok := errors.AsType[*cluster.DuplicateNodeIDError](err); ok {
 		return j.explainDuplicateID(err)
 	}
@@ -73,13 +88,19 @@ func (m *membership) open(ctx context.Context, j *joiner, tiers *tierSet, rpcLis
 
 	m.sessions.Start(m.cluster, tiers.hier)
 	m.plans.Start(m.cluster, tiers.hier)
-	m.peers.cluster.Store(m.cluster)
-	j.log.Info("joined cluster", "cluster", j.record.Cluster, "bootstrapped", firstStart && j.cfg.Bootstrap,
+	m.ref.Set(m.cluster)
+	j.log.Info("joined cluster", "cluster", j.record.Cluster, "created", firstStart && len(j.record.Peers) == 0,
 		"peer_address", m.cluster.PeerAddress())
 	return nil
 }
 
-func (m *membership) newClusterNode(j *joiner, tiers *tierSet, rpcListener net.Addr) (_ *cluster.Node, err error) {
+// initCluster implements admin.Service.CreateCluster.
+func (m *membership) initCluster(ctx context.Context, req *kvtierv1.InitClusterRequest) (*kvtierv1.InitClusterResponse, error) {
+	return m.formation.initCluster(ctx, req)
+}
+
+func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcListener net.Addr) (*cluster.Node, error) {
+	j := m.joiner
 	gossip := member.Config{
 		ID:          j.identity.Node,
 		Incarnation: placement.Incarnation(j.identity.Incarnation),
@@ -97,8 +118,9 @@ func (m *membership) newClusterNode(j *joiner, tiers *tierSet, rpcListener net.A
 		gossip.RPCAddress = cluster.Advertised(j.addresses.RPC, rpcListener)
 	}
 
-	// A node that has ever seen a peer must not bootstrap: it would fork the cluster's Raft history.
-	bootstrap := j.cfg.Bootstrap && len(j.record.Peers) == 0
+	// Only a founder has no peers on record. Once it has seen one, it must not bootstrap again: that
+	// would fork the cluster's Raft history.
+	bootstrap := len(j.record.Peers) == 0
 	return cluster.New(cluster.Config{
 		ID:                 gossip.ID,
 		Incarnation:        gossip.Incarnation,
@@ -107,6 +129,7 @@ func (m *membership) newClusterNode(j *joiner, tiers *tierSet, rpcListener net.A
 		RPCAddress:         gossip.RPCAddress,
 		Dir:                j.dir.Path(datadir.DirectoryDir),
 		Bootstrap:          bootstrap,
+		Port:               port,
 		PeerListen:         j.cfg.PeerListen,
 		PeerAdvertise:      j.addresses.Peer,
 		TLS:                j.tls,
@@ -132,9 +155,13 @@ func (m *membership) newClusterNode(j *joiner, tiers *tierSet, rpcListener net.A
 
 // announceNamespace publishes a newly registered namespace. It does nothing on a standalone node.
 func (m *membership) announceNamespace(ns *paging.Namespace, prefillRate float64) {
-	if m.cluster != nil {
-		m.cluster.Announce(ns)
+	if m.ref != nil {
 		m.prefill.set(ns.ID(), prefillRate)
+	}
+
+	// A node announces all of its namespaces when it joins.
+	if node := m.ref.Node(); node != nil {
+		node.Announce(ns)
 	}
 }
 
@@ -147,6 +174,9 @@ func (m *membership) close() (err error) {
 	}
 	if m.cluster != nil {
 		err = m.cluster.Close()
+	}
+	if m.formation != nil {
+		err = errors.Join(err, m.formation.port.Close())
 	}
 
 	if m.sessionStore != nil {

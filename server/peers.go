@@ -15,18 +15,18 @@ import (
 
 // deferredPeers lets the hierarchy be opened before the cluster, so that a node that cannot read
 // its data directory never joins. Until the cluster is set, it finds nothing.
-type deferredPeers struct{ cluster atomic.Pointer[cluster.Node] }
+type deferredPeers struct{ cluster cluster.Ref }
 
 // Locate implements tier.Peers.
 func (p *deferredPeers) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet) {
-	if c := p.cluster.Load(); c != nil {
+	if c := p.cluster.Node(); c != nil {
 		c.Locate(ns, hashes, peerParts)
 	}
 }
 
 // HasUnreachableHolder implements tier.Peers.
 func (p *deferredPeers) HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash) bool {
-	c := p.cluster.Load()
+	c := p.cluster.Node()
 	return c != nil && c.HasUnreachableHolder(ns, hash)
 }
 
@@ -37,7 +37,7 @@ func (p *deferredPeers) FetchRemote(
 	pages []tier.RemotePage,
 	done func(int, uint64, error),
 ) {
-	if c := p.cluster.Load(); c != nil {
+	if c := p.cluster.Node(); c != nil {
 		c.FetchRemote(ctx, ns, pages, done)
 		return
 	}
@@ -49,18 +49,12 @@ func (p *deferredPeers) FetchRemote(
 var errStarting = fmt.Errorf("node is starting: %w", paging.ErrUnavailable)
 
 // peerQueries routes the admin and router methods of the PeerService. The peer port opens before
-// those services exist, so calls fail until enable is called.
+// those services know the cluster, so calls fail until ready is set.
 type peerQueries struct {
 	kvtierv1.UnimplementedPeerServiceServer
 	ready  atomic.Bool
 	admin  *admin.Service
 	router *routerapi.API
-}
-
-func (q *peerQueries) enable(a *admin.Service, r *routerapi.API) {
-	q.admin = a
-	q.router = r
-	q.ready.Store(true)
 }
 
 func (q *peerQueries) GetNodeStatus(_ context.Context, _ *kvtierv1.GetNodeStatusRequest) (*kvtierv1.NodeStatus, error) {

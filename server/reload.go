@@ -86,8 +86,8 @@ func (s *Server) apply(cfg *config.Config) error {
 
 	s.rpc.SetLimits(cfg.MaxConnections, cfg.MaxCallsInFlight, int64(cfg.RequestBytes))
 	s.tiers.disks.SetWriteBudget(int64(cfg.NVMeWriteBudget))
-	if s.member.cluster != nil {
-		s.member.cluster.SetMigrationBandwidth(int64(cfg.MigrationBandwidth))
+	if node := s.member.ref.Node(); node != nil {
+		node.SetMigrationBandwidth(int64(cfg.MigrationBandwidth))
 	}
 	if level := s.tiers.opts.LogLevel; level != nil {
 		_ = level.UnmarshalText([]byte(cfg.LogLevel)) // the loader has checked it

@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/google/uuid"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/admin"
 	"github.com/kvtier/kvtier/server/attach"
@@ -21,6 +23,7 @@ import (
 	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/server/locate"
 	"github.com/kvtier/kvtier/server/metrics"
+	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/purge"
 	"github.com/kvtier/kvtier/server/routerapi"
 	"github.com/kvtier/kvtier/server/rpc"
@@ -78,13 +81,14 @@ type Server struct {
 
 	workers     sync.WaitGroup
 	stopWorkers chan struct{}
+	stopJoining context.CancelFunc // nil unless the node had to look for its cluster
 	closeOnce   sync.Once
 	closeErr    error
 	closed      chan struct{}
 }
 
-// Open validates cfg, opens the tiers, binds the sockets and joins the cluster, if any. ctx limits
-// only the startup. Clients can connect afterwards and are served once Serve runs. On error, Open
+// Open validates cfg, opens the tiers, binds the sockets and joins the cluster, if it exists yet. ctx
+// limits only the startup. Clients can connect afterwards and are served once Serve runs. On error, Open
 // releases everything it acquired.
 func Open(ctx context.Context, cfg config.Config, o Options) (*Server, error) {
 	if err := cfg.Validate(); err != nil {
@@ -141,7 +145,9 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	var addresses config.Addresses
 	var peers tier.Peers
 	if clustered {
-		if addresses, err = s.cfg.ResolveAddresses(ctx, record); err != nil {
+		// Until a join address resolves, a wildcard listener may have no address to advertise.
+		addresses, err = s.cfg.ResolveAddresses(ctx, record)
+		if err != nil && (record != nil || !s.cfg.AwaitsDNS(ctx)) {
 			return err
 		}
 		peers = &s.member.peers
@@ -192,16 +198,65 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		if err := j.loadSecrets(s.certs, membership); err != nil {
 			return err
 		}
-		if err := s.member.open(ctx, j, &s.tiers, s.Addr()); err != nil {
+		if err := s.member.open(j, &s.tiers); err != nil {
 			return datadir.WithRemediation(s.cfg.Dir, err)
 		}
-		s.workers.Go(func() { j.persistPeersLoop(s.member.cluster.Members(), s.stopWorkers) })
-		s.purges.CatchUp(ctx, s.member.cluster)
-		s.workers.Go(func() { s.purges.Follow(s.stopWorkers) })
 	}
 	s.checkAdvertisedName(addresses.RPC)
 	s.buildServices(o.Version, started) // the services outlive ctx
+	if clustered {
+		if err := s.findCluster(ctx); err != nil {
+			return err
+		}
+	}
 	return s.listeners.unix.publish()
+}
+
+// findCluster enters the recorded cluster, a new one with Bootstrap, or that of the join addresses. If
+// those have none yet, the node starts without it and keeps trying.
+func (s *Server) findCluster(ctx context.Context) error {
+	j := s.member.joiner
+	switch {
+	case j.record != nil:
+		if err := j.checkRestart(ctx); err != nil {
+			return err
+		}
+		return s.enterCluster(ctx, nil)
+	case s.cfg.Bootstrap:
+		j.record = &datadir.ClusterRecord{Cluster: uuid.NewString()}
+		return s.enterCluster(ctx, nil)
+	}
+
+	f, err := openFormation(j, s.member.ref, s.enterCluster)
+	if err != nil {
+		return err
+	}
+	s.member.formation = f
+	s.member.peerAddress = cluster.Advertised(j.addresses.Peer, f.port.Addr())
+	if err := f.tryFirst(ctx); err != nil {
+		return err
+	}
+
+	loopCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	s.stopJoining = cancel
+	s.workers.Go(func() { f.joinLoop(loopCtx) })
+	return nil
+}
+
+// enterCluster starts the node in the joiner's cluster. port is the peer port if it is open already.
+func (s *Server) enterCluster(ctx context.Context, port *peer.Mux) error {
+	if err := s.member.enter(port, &s.tiers, s.Addr()); err != nil { //nolint:contextcheck // outlives ctx
+		return datadir.WithRemediation(s.cfg.Dir, err)
+	}
+
+	node := s.member.ref.Node()
+	node.SetPlacement(s.attachments.Load().Placement)
+	node.SetMigrationBandwidth(int64(s.live.current().MigrationBandwidth))
+	s.member.queries.ready.Store(true)
+	s.workers.Go(func() { s.member.joiner.persistPeersLoop(node.Members(), s.stopWorkers) })
+	s.purges.CatchUp(ctx, node)
+	s.workers.Go(func() { s.purges.Follow(s.stopWorkers) })
+	return nil
 }
 
 // openPurges applies the saved purges. It must precede the loading of the disks.
@@ -219,14 +274,14 @@ func (s *Server) openPurges() error {
 		Saved:     saved,
 		Save:      s.dir.WritePurges,
 		Logger:    s.log,
-		Cluster:   s.member.peers.cluster.Load,
+		Cluster:   s.member.peers.cluster.Node,
 	})
 	return nil
 }
 
 // checkAdvertisedName warns if clients that are sent to this node could not verify its certificate.
 func (s *Server) checkAdvertisedName(advertised string) {
-	if s.certs == nil || s.member.cluster == nil || s.Addr() == nil || advertised == config.Off {
+	if s.certs == nil || s.member.ref == nil || s.Addr() == nil || advertised == config.Off {
 		return
 	}
 
@@ -253,7 +308,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		NodeID:       s.identity.Node,
 		NodeName:     s.cfg.NodeName(),
 		Hierarchy:    hier,
-		Cluster:      s.member.cluster,
+		Cluster:      s.member.ref,
 		QueryTimeout: s.cfg.PeerTimeout / 2,
 	}
 
@@ -267,9 +322,6 @@ func (s *Server) buildServices(version string, started time.Time) {
 	})
 
 	s.attachments.Store(attachments)
-	if s.member.cluster != nil {
-		s.member.cluster.SetPlacement(attachments.Placement)
-	}
 
 	s.monitor = &metrics.Monitor{
 		NodeID:      s.identity.Node,
@@ -285,7 +337,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Denials:     denials,
 		Config:      s.live.currentStatus,
 		Certs:       s.certs,
-		Cluster:     s.member.cluster,
+		Cluster:     s.member.ref,
 		Sessions:    s.member.sessions,
 	}
 
@@ -298,9 +350,11 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Locator:     locator,
 		Monitor:     s.monitor,
 		Purges:      s.purges,
-		Cluster:     s.member.cluster,
+		Cluster:     s.member.ref,
 		Sessions:    s.member.sessions,
 		Plans:       s.member.plans,
+
+		CreateCluster: s.member.initCluster,
 	}
 
 	s.rpc = rpc.New(rpc.Config{
@@ -339,7 +393,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 	guard.register(s.listeners.http, apiRoutes)
 	guard.register(s.listeners.https, apiRoutes)
 	guard.register(s.listeners.metrics, metricsRoutes)
-	s.member.queries.enable(adminService, s.router)
+	s.member.queries.admin, s.member.queries.router = adminService, s.router
 }
 
 func accountsOf(tenants []config.Tenant) (accounts []auth.Account) {
@@ -397,18 +451,18 @@ func (s *Server) MetricsAddr() net.Addr {
 
 // PeerAddr returns the advertised peer address, or "" on a standalone node.
 func (s *Server) PeerAddr() string {
-	if s.member.cluster == nil {
-		return ""
+	if node := s.member.ref.Node(); node != nil {
+		return node.PeerAddress()
 	}
-	return s.member.cluster.PeerAddress()
+	return s.member.peerAddress
 }
 
-// GossipAddr returns the advertised gossip address, or "" on a standalone node.
+// GossipAddr returns the advertised gossip address, or "" if the node is in no cluster.
 func (s *Server) GossipAddr() string {
-	if s.member.cluster == nil {
-		return ""
+	if node := s.member.ref.Node(); node != nil {
+		return node.Members().Address()
 	}
-	return s.member.cluster.Members().Address()
+	return ""
 }
 
 // Socket returns the path of the gRPC Unix socket.
@@ -450,10 +504,16 @@ func (s *Server) Serve(ctx context.Context) error {
 	s.log.Info("node is serving", "node", s.identity.Node.Short(), "incarnation", s.identity.Incarnation,
 		"socket", s.cfg.Socket)
 
+	var joinFailed <-chan error
+	if s.member.formation != nil {
+		joinFailed = s.member.formation.failed
+	}
+
 	var err error
 	select {
 	case <-ctx.Done():
 	case err = <-failed:
+	case err = <-joinFailed:
 	case <-s.closed:
 	}
 	return errors.Join(err, s.Close()) //nolint:contextcheck // shutdown has its own timeout
@@ -525,6 +585,11 @@ func (s *Server) release(ctx context.Context) error {
 		s.rpc.Stop(ctx)
 	}
 
+	// Entering a cluster starts workers, so it must end first.
+	if s.stopJoining != nil {
+		s.stopJoining()
+		s.member.formation.stop()
+	}
 	close(s.stopWorkers)
 	s.workers.Wait()
 

@@ -1,11 +1,9 @@
 package server_test
 
 import (
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -315,17 +313,18 @@ func TestClusterMutualTLS(t *testing.T) {
 		"no certificate":         {bare, "it uses TLS and this node does not"},
 		"plaintext seed":         {nodeConfig(ca, "three", plain.PeerAddr()), "this node uses TLS and it does not"},
 		"a client's certificate": {clientCert, "needs a node certificate"},
-		"closed port":            {nodeConfig(ca, "three", "127.0.0.1:1"), "no seed responded"},
+		"closed port":            {nodeConfig(ca, "three", "127.0.0.1:1"), "cannot ask every join address"},
 	} {
 		joins.Go(func() {
-			// Give up after the first full round of join attempts, however long startup takes.
-			ctx, cancel := context.WithCancel(t.Context())
-			defer cancel()
-			log := slog.New(slog.NewTextHandler(logTrigger{"cannot join the cluster yet", cancel}, nil))
-			s, err := server.Open(ctx, c.cfg, server.Options{Drivers: servertest.Drivers(), Logger: log})
+			s, err := server.Open(t.Context(), c.cfg, server.Options{Drivers: servertest.Drivers()})
 			if err == nil {
-				t.Errorf("%s: joined (%v)", what, s.Close())
-			} else if !strings.Contains(err.Error(), c.want) {
+				defer s.Close()
+				if err = s.JoinError(); err == nil {
+					t.Errorf("%s: joined", what)
+					return
+				}
+			}
+			if !strings.Contains(err.Error(), c.want) {
 				t.Errorf("%s: %v, want %q", what, err, c.want)
 			}
 		})
@@ -340,17 +339,4 @@ func TestClusterMutualTLS(t *testing.T) {
 	write(t, local, ns, more)
 	testutil.Eventually(t, "the other node sees the new blocks",
 		func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) })
-}
-
-// logTrigger is a log destination that calls fire when a line contains text.
-type logTrigger struct {
-	text string
-	fire func()
-}
-
-func (l logTrigger) Write(line []byte) (int, error) {
-	if strings.Contains(string(line), l.text) {
-		l.fire()
-	}
-	return len(line), nil
 }

@@ -87,13 +87,11 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 	for i := range faultNodes {
 		cfg := c.Config.Node
 		cfg.Dir = filepath.Join(dir, harness.NodeName(i))
-		at := fmt.Sprintf("127.0.0.%d", i+11)
 		if c.net != nil {
-			at = c.net.address(i)
 			cfg.Program = c.net.wrap(i, cfg.Program, dir)
 		}
 
-		cfg.Args = append(slices.Clone(cfg.Args), c.addresses(i, at)...)
+		cfg.Args = append(slices.Clone(cfg.Args), c.memberArgs(i)...)
 		n, err := harness.StartNode(t.Context(), cfg)
 		if err != nil {
 			t.Fatal(err)
@@ -101,6 +99,10 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 		c.Fleet.Nodes = append(c.Fleet.Nodes, n)
 	}
 
+	// One call creates the cluster, and the others make their nodes join it without delay.
+	for _, n := range c.Fleet.Nodes {
+		c.must(harness.InitCluster(t.Context(), n.Daemon.Socket(), faultNodes, false))
+	}
 	if err := c.OpenEngines(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -114,20 +116,27 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 // These ports are outside the ephemeral range.
 const peerPort, gossipPort = 27441, 27442
 
-func (c *faultCluster) addresses(i int, at string) []string {
-	args := []string{
-		"--name",
-		harness.NodeName(i),
-		"--peer-listen",
-		fmt.Sprintf("%s:%d", at, peerPort),
-		"--gossip-listen",
-		fmt.Sprintf("%s:%d", at, gossipPort),
+// address returns the address of a port of node i.
+func (c *faultCluster) address(i, port int) string {
+	if c.net != nil {
+		return fmt.Sprintf("%s:%d", c.net.address(i), port)
+	}
+	return fmt.Sprintf("127.0.0.%d:%d", i+11, port)
+}
+
+// memberArgs returns the cluster settings of node i. All nodes have the same join addresses.
+func (c *faultCluster) memberArgs(i int) []string {
+	var join []string
+	for node := range faultNodes {
+		join = append(join, c.address(node, peerPort))
 	}
 
-	if i == 0 {
-		return append(args, "--bootstrap")
+	return []string{
+		"--name", harness.NodeName(i),
+		"--peer-listen", c.address(i, peerPort),
+		"--gossip-listen", c.address(i, gossipPort),
+		"--join", strings.Join(join, ","),
 	}
-	return append(args, "--join", c.Fleet.Nodes[0].Daemon.ReadyField("peers"))
 }
 
 // startLoad sends random trace requests to every node until close is called.
@@ -389,7 +398,9 @@ func (c *faultCluster) changeAddress() (failover, recovery time.Duration) {
 	v := o.Victim
 	n := c.Fleet.Nodes[v]
 	n.BeginOutage()
-	n.Config.SetFlags(c.addresses(v, c.net.altAddress(v))[:6]...)
+	n.Config.SetFlags(
+		"--peer-listen", fmt.Sprintf("%s:%d", c.net.altAddress(v), peerPort),
+		"--gossip-listen", fmt.Sprintf("%s:%d", c.net.altAddress(v), gossipPort))
 	start := time.Now()
 	c.must(n.Crash(c.t.Context(), func() error {
 		c.net.ip(c.net.namespace(v), "address del %s/24 dev eth0", c.net.address(v))
@@ -425,7 +436,7 @@ func (c *faultCluster) sendGarbage() (failover, recovery time.Duration) {
 	return c.timeFailover(o.Victim), c.timeRejoin(o.Victim, o)
 }
 
-// joinForeignNode bootstraps a separate cluster and then tries to join its node to this one.
+// joinForeignNode creates a separate cluster and then tries to join its node to this one.
 func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
 	o, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
 	c.must(err)
@@ -434,11 +445,12 @@ func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
 	cfg.Program = c.net.wrapIn(c.net.hub(), daemonBinary(c.t), cfg.Dir)
 	cfg.Args = append(slices.Clone(cfg.Args), "--name", "stranger", "--peer-listen",
 		fmt.Sprintf("10.77.0.254:%d", peerPort), "--gossip-listen", fmt.Sprintf("10.77.0.254:%d", gossipPort))
-	for _, args := range [][]string{{"--bootstrap"}, {"--join", c.Fleet.Nodes[0].Daemon.ReadyField("peers")}} {
+	for _, join := range []string{fmt.Sprintf("10.77.0.254:%d", peerPort), c.Fleet.Nodes[0].Daemon.ReadyField("peers")} {
 		attempt := cfg
-		attempt.Args = append(slices.Clone(cfg.Args), args...)
+		attempt.Args = append(slices.Clone(cfg.Args), "--join", join)
 		d, err := harness.StartDaemon(c.t.Context(), attempt)
 		c.must(err)
+		c.must(harness.InitCluster(c.t.Context(), d.Socket(), 1, false))
 		c.pause(faultDuration)
 		s, err := c.Fleet.Status(c.t.Context(), o.Victim)
 		c.must(err)

@@ -8,6 +8,10 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/paging"
 )
 
 // Fleet is a set of local nodes, either clustered or standalone. Only its individual nodes are safe
@@ -72,6 +76,24 @@ func MemberArgs(i int, seedAddr string) []string {
 		return append(args, "--bootstrap")
 	}
 	return append(args, "--join", seedAddr)
+}
+
+// InitCluster creates a cluster through the node at socket, once the given number of nodes respond.
+// With force, it ignores the join addresses that do not.
+func InitCluster(ctx context.Context, socket string, nodes int, force bool) error {
+	adminClient, err := admin.Open(client.Config{Socket: socket})
+	if err != nil {
+		return err
+	}
+	defer adminClient.Close() //nolint:errcheck // nothing to flush
+
+	return Poll(ctx, func() (bool, error) {
+		_, err := adminClient.InitCluster(ctx, admin.InitOptions{Expect: nodes, Force: force})
+		if errors.Is(err, paging.ErrUnavailable) {
+			return false, nil
+		}
+		return true, err
+	})
 }
 
 // Close stops all nodes concurrently, or kills them if ctx has ended.

@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"io"
 	"os"
 	"os/user"
 	"slices"
@@ -16,14 +17,14 @@ import (
 	"github.com/kvtier/kvtier/server"
 )
 
-func newCluster(out *cli.Output) *cobra.Command {
+func newCluster(out *cli.Output, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cluster",
 		Short: "Manage the cluster as a whole",
 		Args:  cli.NoArgs,
 		RunE:  cli.ShowHelp,
 	}
-	cmd.AddCommand(newClusterRecover(out))
+	cmd.AddCommand(newClusterInit(out, stderr), newClusterRecover(out))
 	return cmd
 }
 

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -135,7 +136,7 @@ func printReady(out *cli.Output, s *server.Server) error {
 
 	if a := s.PeerAddr(); a != "" {
 		peers = a
-		gossip = s.GossipAddr()
+		gossip = cmp.Or(s.GossipAddr(), "pending")
 	}
 	disks := config.Off
 	if m := s.Metrics(); len(m.Disks) > 0 {

@@ -48,7 +48,7 @@ func (s *Service) localHistory(
 
 	for _, g := range removals {
 		h := &kvtierv1.BlockHistory{Cause: kvtierv1.AbsenceCause(g.Reason), Parts: g.Held.Parts.Words()}
-		h.Unclaimed = s.Cluster != nil && !s.Cluster.WouldClaim(&g.Held)
+		h.Unclaimed = s.Cluster.Node() != nil && !s.Cluster.Node().WouldClaim(&g.Held)
 		if g.Reason != tier.RemovalUnknown {
 			h.At = timestamppb.New(g.At)
 		}
@@ -185,8 +185,8 @@ func (s *Service) namespaceByPrefix(digits string) (paging.NamespaceID, error) {
 }
 
 func (s *Service) isClaimed(id paging.NamespaceID, hash paging.BlockHash) (claimed bool) {
-	if s.Cluster != nil {
-		s.Cluster.Holders(id, []paging.BlockHash{hash},
+	if s.Cluster.Node() != nil {
+		s.Cluster.Node().Holders(id, []paging.BlockHash{hash},
 			func(_ int, holders []dirstate.Holder) { claimed = len(holders) > 0 })
 	}
 	return claimed
@@ -256,7 +256,7 @@ func (x *explanation) nameOf(id placement.NodeID) string {
 	name, ok := x.nodes[id]
 	if !ok {
 		name = id.Short()
-		if info, known := x.svc.Cluster.Members().View().Find(id); known && info.Name != "" {
+		if info, known := x.svc.Cluster.Node().Members().View().Find(id); known && info.Name != "" {
 			name = info.Name
 		}
 		x.nodes[id] = name
@@ -293,7 +293,7 @@ func (x *explanation) collect(ctx context.Context) {
 	if a, err := s.localHistory(x.id, x.hashes); err == nil {
 		x.recordHistory(self.Name, a)
 	}
-	if s.Cluster != nil {
+	if s.Cluster.Node() != nil {
 		x.collectFromPeers(ctx)
 	}
 }
@@ -330,8 +330,8 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 			}
 		}
 
-		if x.svc.Cluster != nil {
-			x.svc.Cluster.Holders(id, hashes, func(i int, holders []dirstate.Holder) {
+		if x.svc.Cluster.Node() != nil {
+			x.svc.Cluster.Node().Holders(id, hashes, func(i int, holders []dirstate.Holder) {
 				if len(holders) > 0 {
 					x.others[at[i]] = ns
 				}
@@ -343,7 +343,7 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 // collectFromPeers compares the directory's claims with what the peers actually hold.
 func (x *explanation) collectFromPeers(ctx context.Context) {
 	s := x.svc
-	s.Cluster.Holders(x.id, x.hashes, func(i int, holders []dirstate.Holder) { x.claims[i] = slices.Clone(holders) })
+	s.Cluster.Node().Holders(x.id, x.hashes, func(i int, holders []dirstate.Holder) { x.claims[i] = slices.Clone(holders) })
 	actual := map[placement.NodeID]*locate.Holding{}
 	for _, p := range s.Locator.VerifiedHoldings(ctx, x.id, x.hashes) {
 		actual[p.Node.ID] = p
@@ -366,7 +366,7 @@ func (x *explanation) collectFromPeers(ctx context.Context) {
 	}
 
 	// Holders omits nodes that are marked down.
-	s.Cluster.Directory().Read(func(state *dirstate.State) {
+	s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
 		for i := range x.hashes {
 			state.ClaimedByDown(cluster.ClaimKey(x.id, x.hashes[i]), func(node placement.NodeID) {
 				x.unreachable[i] = x.nameOf(node)
@@ -385,7 +385,7 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 	defer cancel()
 
 	var others []placement.NodeInfo
-	for _, info := range s.Cluster.Members().View().Nodes {
+	for _, info := range s.Cluster.Node().Members().View().Nodes {
 		if info.ID != s.Identity.Node {
 			others = append(others, info)
 		}
@@ -395,7 +395,7 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 	var wg sync.WaitGroup
 	for k, info := range others {
 		wg.Go(func() {
-			a, err := s.Cluster.Peer(info.ID).GetBlockHistory(ctx, req)
+			a, err := s.Cluster.Node().Peer(info.ID).GetBlockHistory(ctx, req)
 			if err == nil && len(a.GetBlocks()) == len(x.hashes) {
 				responses[k] = a
 			}
@@ -405,7 +405,7 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 	wg.Wait()
 
 	// A member missing from gossip was not asked, so the history is incomplete.
-	s.Cluster.Directory().Read(func(state *dirstate.State) {
+	s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
 		for _, r := range state.Nodes() {
 			if r.ID != s.Identity.Node &&
 				!slices.ContainsFunc(others, func(o placement.NodeInfo) bool { return o.ID == r.ID }) {

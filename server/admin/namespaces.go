@@ -38,7 +38,7 @@ func callPeers[T any](
 	s *Service,
 	call func(context.Context, kvtierv1.PeerServiceClient) (T, error),
 ) []*peerResponse[T] {
-	if s.Cluster == nil {
+	if s.Cluster.Node() == nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, peerScanTimeout)
@@ -54,7 +54,7 @@ func callPeers[T any](
 		r := &peerResponse[T]{node: node, err: errNodeDown}
 		responses = append(responses, r)
 		if node.GetSeen() {
-			calls.Go(func() { r.value, r.err = call(ctx, s.Cluster.Peer(id)) })
+			calls.Go(func() { r.value, r.err = call(ctx, s.Cluster.Node().Peer(id)) })
 		}
 	}
 	calls.Wait()
@@ -175,8 +175,8 @@ func (s *Service) ListNamespaces(
 
 // eachSession visits the sessions in the local replica, releasing its lock after each shard.
 func (s *Service) eachSession(visit func(*dirstate.Session)) {
-	for shard := 0; s.Cluster != nil && shard < dirstate.Shards; shard++ {
-		s.Cluster.Directory().Read(func(state *dirstate.State) {
+	for shard := 0; s.Cluster.Node() != nil && shard < dirstate.Shards; shard++ {
+		s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
 			state.SessionShard(shard, func(rec *dirstate.Session) bool {
 				visit(rec)
 				return true

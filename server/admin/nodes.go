@@ -19,16 +19,16 @@ import (
 
 // clusterStatus returns this node's view of the cluster, or nil if it is standalone.
 func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
-	if s.Cluster == nil {
+	if s.Cluster.Node() == nil {
 		return nil
 	}
 
-	d := s.Cluster.Directory()
+	d := s.Cluster.Node().Directory()
 	st := d.Status()
-	claims := s.Cluster.Claims()
+	claims := s.Cluster.Node().Claims()
 	self := s.Locator.Self()
 	out := &kvtierv1.ClusterStatus{
-		Cluster:             s.Cluster.ID(),
+		Cluster:             s.Cluster.Node().ID(),
 		Name:                self.Name,
 		Role:                st.Role,
 		Voter:               st.Voter,
@@ -39,21 +39,21 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 		Stalled:             st.Stalled,
 		PendingClaims:       uint64(claims.Pending),
 		RefusedClaimBatches: uint64(claims.Full),
-		PeerAddress:         s.Cluster.PeerAddress(),
-		UnclaimedBlocks:     uint64(s.Cluster.Unclaimed()),
+		PeerAddress:         s.Cluster.Node().PeerAddress(),
+		UnclaimedBlocks:     uint64(s.Cluster.Node().Unclaimed()),
 	}
 
 	if st.HasLeader {
 		out.Leader = st.Leader[:]
 	}
 
-	for _, m := range s.Cluster.Members().View().Nodes {
+	for _, m := range s.Cluster.Node().Members().View().Nodes {
 		if m.Seen {
 			out.NodesSeen++
 		}
 	}
 
-	for _, p := range s.Cluster.Pages().Peers() {
+	for _, p := range s.Cluster.Node().Pages().Peers() {
 		if p.Unhealthy {
 			out.UnhealthyPeers++
 		}
@@ -69,7 +69,7 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 
 // ListNodes lists the nodes of the cluster, as this node sees them.
 func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (*kvtierv1.ListNodesResponse, error) {
-	if s.Cluster == nil {
+	if s.Cluster.Node() == nil {
 		self := s.Locator.Self()
 		x := &kvtierv1.NodeStatus{
 			Node:        self.ID[:],
@@ -97,7 +97,7 @@ func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (
 // knownNodes merges the directory's nodes with those seen by gossip.
 func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 	out := map[placement.NodeID]*kvtierv1.NodeStatus{}
-	d := s.Cluster.Directory()
+	d := s.Cluster.Node().Directory()
 	d.Read(func(state *dirstate.State) {
 		for _, x := range state.Nodes() {
 			out[x.ID] = &kvtierv1.NodeStatus{
@@ -113,7 +113,7 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 		}
 	})
 
-	for _, m := range s.Cluster.Members().View().Nodes {
+	for _, m := range s.Cluster.Node().Members().View().Nodes {
 		x := out[m.ID]
 		if x == nil {
 			x = &kvtierv1.NodeStatus{Node: m.ID[:], Name: m.Name, Incarnation: uint64(m.Incarnation), State: "unknown"}
@@ -127,7 +127,7 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 	}
 
 	peers := map[placement.NodeID]transport.PeerState{}
-	for _, p := range s.Cluster.Pages().Peers() {
+	for _, p := range s.Cluster.Node().Pages().Peers() {
 		peers[p.Node] = p
 	}
 
@@ -137,7 +137,7 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 		x.Self = id == s.Identity.Node
 		x.Voter = slices.Contains(voters, id)
 		x.Leader = hasLeader && id == leader
-		x.Reachable = x.Self || s.Cluster.Reachable(id)
+		x.Reachable = x.Self || s.Cluster.Node().Reachable(id)
 		if p, ok := peers[id]; ok {
 			x.Distance = durationpb.New(p.RTT)
 		}
@@ -176,7 +176,7 @@ func (s *Service) collectUsage(ctx context.Context, nodes map[placement.NodeID]*
 		}
 
 		wg.Go(func() {
-			if a, err := s.Cluster.Peer(id).GetNodeStatus(ctx, &kvtierv1.GetNodeStatusRequest{}); err == nil {
+			if a, err := s.Cluster.Node().Peer(id).GetNodeStatus(ctx, &kvtierv1.GetNodeStatusRequest{}); err == nil {
 				x.Version = a.GetVersion()
 				x.Tiers = a.GetTiers()
 				x.Traffic = a.GetTraffic()

@@ -20,10 +20,10 @@ const (
 	planReportInterval = time.Second
 )
 
-// planRunner returns the plan runner, or an error on a standalone node.
+// planRunner returns the plan runner, or an error if the node is in no cluster.
 func (s *Service) planRunner() (*plans.Runner, error) {
-	if s.Plans == nil {
-		return nil, errStandalone
+	if _, err := s.Cluster.Require(); err != nil {
+		return nil, err
 	}
 	return s.Plans, nil
 }
@@ -119,7 +119,7 @@ func (s *Service) UndrainNode(
 	}
 
 	out := &kvtierv1.UndrainNodeResponse{Node: node[:], Name: node.Short()}
-	s.Cluster.Directory().Read(func(st *dirstate.State) {
+	s.Cluster.Node().Directory().Read(func(st *dirstate.State) {
 		if n, ok := st.Node(node); ok && n.Name != "" {
 			out.Name = n.Name
 		}

@@ -22,6 +22,11 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 		return nil, invalid("a purge needs either a selector or all")
 	}
 
+	// A purge that only this node knew of would be forgotten when it joins.
+	if reason := s.Cluster.Waiting(); reason != "" {
+		return nil, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
+	}
+
 	if !req.GetAll() {
 		matches, err := s.ListNamespaces(ctx, &kvtierv1.ListNamespacesRequest{Selector: req.GetSelector()})
 		if err != nil {

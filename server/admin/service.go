@@ -42,9 +42,12 @@ type Service struct {
 	Purges      *purge.Manager
 
 	// These are nil on a standalone node.
-	Cluster  *cluster.Node
+	Cluster  *cluster.Ref
 	Sessions *sessions.Service
 	Plans    *plans.Runner
+
+	// CreateCluster implements InitCluster on a node that has not joined yet.
+	CreateCluster func(context.Context, *kvtierv1.InitClusterRequest) (*kvtierv1.InitClusterResponse, error)
 }
 
 // GetStatus returns the node's health, usage, counters and configuration.

@@ -16,14 +16,12 @@ import (
 // snapshotChunkBytes is the payload size of one snapshot message.
 const snapshotChunkBytes = 256 << 10
 
-var errStandalone = fmt.Errorf("this node is not a cluster member: %w", paging.ErrUnavailable)
-
 // SaveSnapshot streams this node's replica of the cluster directory.
 func (s *Service) SaveSnapshot(_ *kvtierv1.SaveSnapshotRequest, stream kvtierv1.AdminService_SaveSnapshotServer) error {
-	if s.Cluster == nil {
-		return errStandalone
+	if _, err := s.Cluster.Require(); err != nil {
+		return err
 	}
-	return s.Cluster.Directory().SaveSnapshot(stream.Context(), snapshotWriter{stream})
+	return s.Cluster.Node().Directory().SaveSnapshot(stream.Context(), snapshotWriter{stream})
 }
 
 // snapshotWriter adapts a SaveSnapshot stream to io.Writer.
@@ -45,15 +43,15 @@ func (p snapshotWriter) Write(b []byte) (n int, err error) {
 
 // RestoreSnapshot replaces the cluster directory. It must be called on the leader.
 func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotServer) error {
-	if s.Cluster == nil {
-		return errStandalone
+	if _, err := s.Cluster.Require(); err != nil {
+		return err
 	}
 
-	d := s.Cluster.Directory()
+	d := s.Cluster.Node().Directory()
 	awaitLeader(stream.Context(), d)
 	err := d.RestoreSnapshot(stream.Context(), &snapshotReader{stream: stream})
 	if leader, hasLeader := d.Leader(); errors.Is(err, paging.ErrUnavailable) && hasLeader {
-		info, _ := s.Cluster.Members().View().Find(leader)
+		info, _ := s.Cluster.Node().Members().View().Find(leader)
 		return fmt.Errorf("%w; retry on the leader, %s (%s)", err, info.Name, leader.Short())
 	}
 	if err != nil {

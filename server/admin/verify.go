@@ -55,10 +55,10 @@ func (s *Service) peerFor(node []byte) (kvtierv1.PeerServiceClient, error) {
 	if !ok {
 		return nil, invalid("node has %d bytes, want a node id of 16", len(node))
 	}
-	if s.Cluster == nil || s.knownNodes()[id] == nil {
+	if s.Cluster.Node() == nil || s.knownNodes()[id] == nil {
 		return nil, fmt.Errorf("node %s is not in the cluster: %w", id.Short(), paging.ErrNotFound)
 	}
-	return s.Cluster.Peer(id), nil
+	return s.Cluster.Node().Peer(id), nil
 }
 
 // checkDisksLoaded fails while the inventory is incomplete, which would make a verification pass
@@ -83,12 +83,12 @@ func (s *Service) VerifyLocalClaims(
 	}
 
 	out := &kvtierv1.VerifyClaimsResponse{}
-	if s.Cluster == nil {
+	if s.Cluster.Node() == nil {
 		s.Hierarchy.HeldBlocks(func(tier.HeldBlock) { out.Blocks++ })
 		return out, nil
 	}
 
-	report, err := s.Cluster.VerifyClaims(ctx, req.GetRepair())
+	report, err := s.Cluster.Node().VerifyClaims(ctx, req.GetRepair())
 	if err != nil {
 		return nil, err
 	}

@@ -64,6 +64,9 @@ type Config struct {
 	Insecure      bool
 	Network       peer.Network // nil means TCP
 
+	// Port, if set, is a peer port that was opened without a cluster. The Node takes it over.
+	Port *peer.Mux
+
 	// Gossip starts the gossip layer once the peer port is open. The Node closes the result.
 	Gossip func(peerAddress string) (Members, error)
 	// Capacity is the budget of each tier.
@@ -151,7 +154,9 @@ func New(cfg Config) (_ *Node, err error) {
 	if n.hints, err = newHints(); err != nil {
 		return nil, err
 	}
-	if n.mux, err = peer.OpenMux(peer.MuxConfig{
+	if n.mux = cfg.Port; n.mux != nil {
+		n.mux.Join(peer.Membership{Cluster: cfg.Cluster, Resolve: n.resolve, Gossip: n.gossipAddress})
+	} else if n.mux, err = peer.OpenMux(peer.MuxConfig{
 		ID: cfg.ID, Cluster: cfg.Cluster, Listen: cfg.PeerListen, TLS: cfg.TLS, Insecure: cfg.Insecure,
 		Resolve: n.resolve, Gossip: n.gossipAddress, Network: cfg.Network, Logger: cfg.Logger,
 	}); err != nil {

@@ -203,6 +203,11 @@ func (c *Config) ResolveAddresses(
 	return resolved.chooseAddresses(routesTo(ctx, nodes), machineAddresses(ctx))
 }
 
+// AwaitsDNS reports whether the node has join addresses, but no route to any of them yet.
+func (c *Config) AwaitsDNS(ctx context.Context) bool {
+	return c.Join != "" && len(routesTo(ctx, c.Seeds())) == 0
+}
+
 // resolveHost replaces the host name in addr with its IP address, because a machine's own name
 // often maps to loopback. An unresolvable name is left for the listener to reject.
 func resolveHost(ctx context.Context, addr string) string {

@@ -91,8 +91,9 @@ func (c *Config) Settings() (all []Setting) {
 
 	f.StringVar(&c.Name, "name", c.Name, "display `name` of the node (default: the host name)")
 	f.BoolVar(&c.Bootstrap, "bootstrap", c.Bootstrap,
-		"create a new cluster; ignored if the node is already a member of one")
-	f.StringVar(&c.Join, "join", c.Join, "peer addresses (`host:port,...`) of the cluster to join")
+		"create a loopback cluster without kvtier cluster init; ignored if the node is a member of one")
+	f.StringVar(&c.Join, "join", c.Join,
+		"peer addresses (`host:port,...`) of the cluster's nodes; a DNS name may stand for several, including this one")
 	f.StringVar(&c.PeerListen, "peer-listen", c.PeerListen, "`host:port` for connections from other nodes")
 	f.StringVar(&c.PeerAdvertise, "peer-advertise", c.PeerAdvertise,
 		"peer `host:port` advertised to other nodes (default: --peer-listen, with a wildcard host resolved)")

@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -226,6 +227,12 @@ func (c *Config) validateCluster(p *problems) {
 	}
 	if c.Bootstrap && c.Join != "" {
 		p.add("bootstrap", "cannot be combined with join")
+	}
+
+	// As a permanent setting, it would split the cluster when the node loses its data directory.
+	if local, err := IsLoopback(cmp.Or(c.PeerAdvertise, c.PeerListen)); c.Bootstrap && err == nil && !local {
+		p.add("bootstrap", "is only for loopback clusters; give every node the same join addresses and run "+
+			"kvtier cluster init once")
 	}
 	if len(c.Name) > maxNodeName {
 		p.add("name", "%d bytes, at most %d", len(c.Name), maxNodeName)

@@ -25,7 +25,7 @@ type Locator struct {
 	NodeID    placement.NodeID
 	NodeName  string
 	Hierarchy *tier.Hierarchy
-	Cluster   *cluster.Node // nil on a standalone node
+	Cluster   *cluster.Ref // nil on a standalone node
 
 	// QueryTimeout limits a query to peers on behalf of a waiting client. Slower peers are omitted.
 	QueryTimeout time.Duration
@@ -40,8 +40,8 @@ type Holding struct {
 
 // Self describes the local node.
 func (l *Locator) Self() placement.NodeInfo {
-	if l.Cluster != nil {
-		if info, ok := l.Cluster.Members().View().Find(l.NodeID); ok {
+	if l.Cluster.Node() != nil {
+		if info, ok := l.Cluster.Node().Members().View().Find(l.NodeID); ok {
 			return info
 		}
 	}
@@ -55,8 +55,8 @@ func (l *Locator) Namespace(id paging.NamespaceID) (*paging.Namespace, error) {
 	}
 
 	var encoded []byte
-	if l.Cluster != nil {
-		l.Cluster.Directory().Read(func(s *dirstate.State) {
+	if l.Cluster.Node() != nil {
+		l.Cluster.Node().Directory().Read(func(s *dirstate.State) {
 			b, _ := s.Namespace(id)
 			encoded = slices.Clone(b)
 		})
@@ -74,13 +74,13 @@ func (l *Locator) Namespaces() map[paging.NamespaceID]*paging.Namespace {
 		out[ns.ID()] = ns
 	}
 
-	if l.Cluster == nil {
+	if l.Cluster.Node() == nil {
 		return out
 	}
 
 	// Copy under the directory's lock and decode outside it.
 	encoded := map[paging.NamespaceID][]byte{}
-	l.Cluster.Directory().Read(func(s *dirstate.State) {
+	l.Cluster.Node().Directory().Read(func(s *dirstate.State) {
 		s.Namespaces(func(id paging.NamespaceID, b []byte, _ int64) { encoded[id] = slices.Clone(b) })
 	})
 
@@ -173,7 +173,7 @@ func (l *Locator) findHoldings(
 		out = append(out, &Holding{Node: l.Self(), Parts: held, Tiers: tiers})
 	}
 	switch {
-	case l.Cluster == nil:
+	case l.Cluster.Node() == nil:
 		return out
 	case claimsOnly:
 		return append(out, l.claimedHoldings(ns, hashes)...)
@@ -184,11 +184,11 @@ func (l *Locator) findHoldings(
 // claimedHoldings returns the claims of reachable peers, ordered by node ID.
 func (l *Locator) claimedHoldings(ns paging.NamespaceID, hashes []paging.BlockHash) []*Holding {
 	byNode := map[placement.NodeID]*Holding{}
-	view := l.Cluster.Members().View()
-	l.Cluster.Holders(ns, hashes, func(i int, holders []dirstate.Holder) {
+	view := l.Cluster.Node().Members().View()
+	l.Cluster.Node().Holders(ns, hashes, func(i int, holders []dirstate.Holder) {
 		for _, h := range holders {
 			if byNode[h.Node] == nil {
-				if h.Node == l.NodeID || !l.Cluster.Reachable(h.Node) {
+				if h.Node == l.NodeID || !l.Cluster.Node().Reachable(h.Node) {
 					continue
 				}
 				info, _ := view.Find(h.Node)
@@ -213,7 +213,7 @@ func (l *Locator) VerifiedHoldings(ctx context.Context, ns paging.NamespaceID, h
 	var wg sync.WaitGroup
 	for _, h := range holdings {
 		wg.Go(func() {
-			if parts, tiers, err := l.Cluster.HeldBy(ctx, h.Node.ID, ns, hashes); err == nil {
+			if parts, tiers, err := l.Cluster.Node().HeldBy(ctx, h.Node.ID, ns, hashes); err == nil {
 				h.Parts = parts
 				h.Tiers = tiers
 			}
@@ -229,7 +229,7 @@ func (l *Locator) QueryPeers(
 	ctx context.Context,
 	query func(context.Context, placement.NodeID, kvtierv1.PeerServiceClient),
 ) {
-	if l.Cluster == nil {
+	if l.Cluster.Node() == nil {
 		return
 	}
 
@@ -237,9 +237,9 @@ func (l *Locator) QueryPeers(
 	defer cancel()
 
 	var wg sync.WaitGroup
-	for _, info := range l.Cluster.Members().View().Nodes {
-		if info.ID != l.NodeID && l.Cluster.Reachable(info.ID) {
-			wg.Go(func() { query(ctx, info.ID, l.Cluster.Peer(info.ID)) })
+	for _, info := range l.Cluster.Node().Members().View().Nodes {
+		if info.ID != l.NodeID && l.Cluster.Node().Reachable(info.ID) {
+			wg.Go(func() { query(ctx, info.ID, l.Cluster.Node().Peer(info.ID)) })
 		}
 	}
 	wg.Wait()

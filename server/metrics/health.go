@@ -10,11 +10,15 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/directory"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
 const (
+	stateJoining  = "joining"
+	stateDraining = "draining"
+	stateDrained  = "drained"
 	stateReady    = "ready"
 	stateDegraded = "degraded"
 	stateStopping = "stopping"
@@ -23,12 +27,24 @@ const (
 // certExpiryWarning is how long before its expiry a certificate is reported.
 const certExpiryWarning = 14 * 24 * time.Hour
 
-// Health returns "ready", "degraded" or "stopping", and one line per problem for the operator.
+// Health returns the node's state, as in GetStatusResponse, and one line per problem for the operator.
 func (m *Monitor) Health() (state string, problems []string) {
 	problems = slices.Concat(m.configProblems(), m.tierProblems(), m.certificateProblems(), m.clusterProblems(), m.Attachments.Problems())
+
+	var cordoned, drained bool
+	if node := m.Cluster.Node(); node != nil {
+		node.Directory().Read(func(s *dirstate.State) { cordoned, drained = s.NodeCordoned(m.NodeID) })
+	}
+
 	switch {
 	case m.Attachments.CheckServing() != nil:
 		return stateStopping, problems
+	case m.Cluster.Waiting() != "":
+		return stateJoining, problems
+	case drained:
+		return stateDrained, problems
+	case cordoned:
+		return stateDraining, problems
 	case len(problems) > 0:
 		return stateDegraded, problems
 	}
@@ -108,11 +124,14 @@ func (m *Monitor) certificateProblems() (out []string) {
 }
 
 func (m *Monitor) clusterProblems() (out []string) {
-	if m.Cluster == nil {
+	if reason := m.Cluster.Waiting(); reason != "" {
+		return []string{"cluster: " + reason}
+	}
+	if m.Cluster.Node() == nil {
 		return nil
 	}
 
-	d := m.Cluster.Directory()
+	d := m.Cluster.Node().Directory()
 	status := d.Status()
 	if err := d.Err(); err != nil {
 		out = append(out, "directory: this replica stopped: "+err.Error())
@@ -143,11 +162,11 @@ func (m *Monitor) clusterProblems() (out []string) {
 			strings.Join(down, ", "), status.Voters-len(down), status.Voters, units.Count(margin, "more failure")))
 	}
 
-	if m.Cluster.Members().GossipBlocked() {
+	if m.Cluster.Node().Members().GossipBlocked() {
 		out = append(out, "gossip: peers are reachable but do not gossip; "+
 			"check that gossip-key matches and that the gossip-listen port is open for UDP and TCP")
 	}
-	if m.Cluster.Claims().Refused > 0 {
+	if m.Cluster.Node().Claims().Refused > 0 {
 		out = append(out, "directory: this node's claims are rejected; "+
 			"another process uses its node ID, or its data directory was restored from an older copy")
 	}
@@ -155,7 +174,7 @@ func (m *Monitor) clusterProblems() (out []string) {
 }
 
 func (m *Monitor) unreachableVoters(voters []placement.NodeID) (names []string) {
-	view := m.Cluster.Members().View()
+	view := m.Cluster.Node().Members().View()
 	for _, id := range voters {
 		if info, known := view.Find(id); !known || !info.Seen {
 			names = append(names, cmp.Or(info.Name, id.Short()))

@@ -47,7 +47,7 @@ type Monitor struct {
 	// These are nil if the node does not have them.
 	Devices  attach.Devices
 	Certs    *auth.CertReloader
-	Cluster  *cluster.Node
+	Cluster  *cluster.Ref
 	Sessions *sessions.Service
 }
 
@@ -122,14 +122,14 @@ func (m *Monitor) Snapshot() Snapshot {
 		}
 	}
 
-	if m.Cluster != nil {
+	if m.Cluster.Node() != nil {
 		s.Cluster = m.clusterSnapshot()
 	}
 	return s
 }
 
 func (m *Monitor) clusterSnapshot() ClusterSnapshot {
-	c := m.Cluster
+	c := m.Cluster.Node()
 	s := ClusterSnapshot{
 		Directory:     c.Directory().Status(),
 		Claims:        c.Claims(),

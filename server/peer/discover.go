@@ -16,24 +16,26 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Introduction tells a joining node which cluster it has reached.
+// Introduction tells a joining node which cluster it has reached. The request has the same format,
+// with at most Founder set.
 type Introduction struct {
-	Cluster string           // the cluster's UUID
+	Cluster string           // the cluster's UUID; empty if the node has none yet
 	Node    placement.NodeID // the responding node
-	Gossip  string           // its gossip address, host:port
+	Gossip  string           // its gossip address, host:port; empty while it starts
+	Founder string           // peer address of the node that may create its cluster; see package discovery
 }
 
 func (intro *Introduction) encode() []byte {
-	b := []byte{byte(len(intro.Cluster))}
-	b = append(b, intro.Cluster...)
-	b = append(b, byte(len(intro.Gossip)))
-	b = append(b, intro.Gossip...)
+	var b []byte
+	for _, s := range []string{intro.Cluster, intro.Gossip, intro.Founder} {
+		b = append(append(b, byte(len(s))), s...)
+	}
 	return binary.LittleEndian.AppendUint64(b, paging.Checksum(b))
 }
 
 func readIntroduction(r io.Reader) (intro Introduction, err error) {
 	var encoded []byte
-	for _, s := range []*string{&intro.Cluster, &intro.Gossip} {
+	for _, s := range []*string{&intro.Cluster, &intro.Gossip, &intro.Founder} {
 		var length [1]byte
 		if _, err := io.ReadFull(r, length[:]); err != nil {
 			return intro, err
@@ -50,7 +52,7 @@ func readIntroduction(r io.Reader) (intro Introduction, err error) {
 	if _, err := io.ReadFull(r, sum[:]); err != nil {
 		return intro, err
 	}
-	if binary.LittleEndian.Uint64(sum[:]) != paging.Checksum(encoded) || intro.Cluster == "" {
+	if binary.LittleEndian.Uint64(sum[:]) != paging.Checksum(encoded) {
 		return intro, errBadHandshake
 	}
 	return intro, nil
@@ -59,7 +61,17 @@ func readIntroduction(r io.Reader) (intro Introduction, err error) {
 // serveDiscovery serves a discovery connection.
 func (m *Mux) serveDiscovery(l *Conn) {
 	_ = l.SetDeadline(time.Now().Add(m.cfg.HandshakeTimeout)) // on a broken connection the write fails anyway
-	intro := Introduction{Cluster: m.cfg.Cluster, Gossip: m.cfg.Gossip()}
+	request, err := readIntroduction(l)
+	if err != nil {
+		return
+	}
+
+	var intro Introduction
+	if membership := m.membership(); membership.Cluster != "" {
+		intro = Introduction{Cluster: membership.Cluster, Gossip: membership.Gossip()}
+	} else {
+		intro.Founder = m.cfg.Reserve(request.Founder)
+	}
 	_, _ = l.Write(intro.encode()) // the dialer reports any failure
 }
 
@@ -91,32 +103,42 @@ func Discover(ctx context.Context, cfg DiscoverConfig) (Introduction, error) {
 		m.cfg.Network = &TCP{allowRemote: local || cfg.TLS != nil || cfg.Insecure}
 	}
 
+	return m.Discover(ctx, cfg.Address, "")
+}
+
+// ErrSelf means that an address leads to the caller's own peer port.
+var ErrSelf = errors.New("the address is this node's own")
+
+// Discover is like the function Discover, but returns ErrSelf for this port's own address. If founder
+// is set, it asks a node without a cluster to reserve itself for the node at that peer address.
+func (m *Mux) Discover(ctx context.Context, address, founder string) (Introduction, error) {
 	ctx, cancel := context.WithTimeout(ctx, discoverTimeout)
 	defer cancel()
 
-	intro, err := m.requestIntroduction(ctx, cfg.Address)
+	intro, err := m.requestIntroduction(ctx, address, founder)
+	refused, _ := errors.AsType[*RefusedError](err)
 	switch {
 	case err == nil:
 		return intro, nil
+	case refused != nil && refused.Reason == SameNode && refused.Node == m.processID:
+		return intro, ErrSelf
 	case errors.Is(err, paging.ErrDenied), errors.Is(err, paging.ErrIncompatible):
-		return intro, fmt.Errorf("node at %s: %w", cfg.Address, err)
+		return intro, fmt.Errorf("node at %s: %w", address, err)
 	}
-	return intro, fmt.Errorf("node at %s: %w: %w", cfg.Address, paging.ErrUnavailable, err)
+	return intro, fmt.Errorf("node at %s: %w: %w", address, paging.ErrUnavailable, err)
 }
 
 // IsDuplicate reports whether a different process with this node's ID is listening at address. It
 // waits at most 3 s.
 func (m *Mux) IsDuplicate(ctx context.Context, address string) bool {
-	ctx, cancel := context.WithTimeout(ctx, discoverTimeout)
-	defer cancel()
-	_, err := m.requestIntroduction(ctx, address)
+	_, err := m.Discover(ctx, address, "")
 	var refused *RefusedError
-	return errors.As(err, &refused) && refused.Reason == SameNode && refused.Node != m.processID
+	return errors.As(err, &refused) && refused.Reason == SameNode
 }
 
 const discoverTimeout = 3 * time.Second
 
-func (m *Mux) requestIntroduction(ctx context.Context, address string) (intro Introduction, err error) {
+func (m *Mux) requestIntroduction(ctx context.Context, address, founder string) (intro Introduction, err error) {
 	raw, err := m.cfg.Network.Dial(ctx, address)
 	if err != nil {
 		return intro, err
@@ -146,6 +168,9 @@ func (m *Mux) requestIntroduction(ctx context.Context, address string) (intro In
 		return intro, &RefusedError{Reason: w.refusal, Node: w.node}
 	}
 
+	if _, err := conn.Write((&Introduction{Founder: founder}).encode()); err != nil {
+		return intro, err
+	}
 	if intro, err = readIntroduction(conn); err == nil {
 		intro.Node = w.node
 	}

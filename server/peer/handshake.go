@@ -249,7 +249,7 @@ func (m *Mux) validateHello(h *hello, certMatches func(placement.NodeID) bool) w
 	version, compatible := m.cfg.Versions.negotiate(h.versions)
 	joining := h.kind == discover && h.cluster == ""
 	switch {
-	case h.cluster != m.cfg.Cluster && !joining:
+	case (h.cluster == "" || h.cluster != m.membership().Cluster) && !joining:
 		// Do not reveal this node's ID to another cluster.
 		return welcome{refusal: WrongCluster}
 	case !compatible:
@@ -271,7 +271,7 @@ func (m *Mux) validateHello(h *hello, certMatches func(placement.NodeID) bool) w
 
 // clientHandshake sends a hello and checks the welcome.
 func (m *Mux) clientHandshake(c net.Conn, kind Kind, to placement.NodeID) (version uint16, err error) {
-	h := hello{kind: kind, versions: m.cfg.Versions, from: m.cfg.ID, to: to, cluster: m.cfg.Cluster}
+	h := hello{kind: kind, versions: m.cfg.Versions, from: m.cfg.ID, to: to, cluster: m.membership().Cluster}
 	if _, err := c.Write(h.encode()); err != nil {
 		return 0, err
 	}

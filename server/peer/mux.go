@@ -29,7 +29,7 @@ const (
 // MuxConfig configures a Mux.
 type MuxConfig struct {
 	ID      placement.NodeID
-	Cluster string // cluster UUID, 1 to 255 bytes; other clusters are refused
+	Cluster string // cluster UUID, up to 255 bytes; other clusters are refused
 	Listen  string // host:port; port 0 picks a free port
 	// TLS secures all connections. If it is nil, only loopback addresses may be used, unless
 	// Insecure is set.
@@ -40,6 +40,10 @@ type MuxConfig struct {
 	Resolve func(placement.NodeID) (address string, known bool)
 	// Gossip returns this node's gossip address for joining nodes. If nil, discovery is disabled.
 	Gossip func() string
+	// Reserve is set, instead of Cluster, Resolve and Gossip, by a node that has no cluster yet. The Mux
+	// then serves only discovery until Join is called. Reserve receives the founder that a request
+	// names, if any, and returns the founder to report.
+	Reserve func(founder string) string
 	// MaxConns limits incoming connections of all kinds. The default is 1,024.
 	MaxConns int
 	// HandshakeTimeout limits the time from connect to welcome. The default is 3 s.
@@ -55,10 +59,10 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 	if c.ID == (placement.NodeID{}) {
 		problems = append(problems, errors.New("ID is zero"))
 	}
-	if c.Cluster == "" || len(c.Cluster) > maxClusterBytes {
+	if (c.Cluster == "" && c.Reserve == nil) || len(c.Cluster) > maxClusterBytes {
 		problems = append(problems, fmt.Errorf("cluster id of %d bytes, want 1 to %d", len(c.Cluster), maxClusterBytes))
 	}
-	if c.Resolve == nil {
+	if c.Resolve == nil && c.Reserve == nil {
 		problems = append(problems, errors.New("config field Resolve is nil"))
 	}
 
@@ -120,7 +124,8 @@ type Mux struct {
 	cancel    context.CancelFunc
 	running   sync.WaitGroup
 
-	raft chan net.Conn // waiting for Accept
+	raft   chan net.Conn              // waiting for Accept
+	joined atomic.Pointer[Membership] // see membership
 
 	accepted    atomic.Int64
 	dialed      atomic.Int64
@@ -174,11 +179,28 @@ func OpenMux(cfg MuxConfig) (*Mux, error) {
 		m.cancel()
 		return nil, fmt.Errorf("peer port on %s: %w", cfg.Listen, err)
 	}
-	if cfg.Gossip != nil {
+	if cfg.Gossip != nil || cfg.Reserve != nil {
 		m.mu.serve[discover] = m.serveDiscovery
 	}
 	m.running.Go(m.acceptLoop)
 	return m, nil
+}
+
+// Membership holds the settings of MuxConfig that depend on the cluster.
+type Membership struct {
+	Cluster string
+	Resolve func(placement.NodeID) (address string, known bool)
+	Gossip  func() string
+}
+
+// Join makes a Mux that was opened without a cluster serve one. Call it once, before dialing.
+func (m *Mux) Join(membership Membership) { m.joined.Store(&membership) }
+
+func (m *Mux) membership() Membership {
+	if joined := m.joined.Load(); joined != nil {
+		return *joined
+	}
+	return Membership{m.cfg.Cluster, m.cfg.Resolve, m.cfg.Gossip}
 }
 
 // ID returns the local node's ID.
@@ -254,7 +276,7 @@ func (m *Mux) DialKind(ctx context.Context, node placement.NodeID, kind Kind) (*
 		return nil, fmt.Errorf("peer port: %w", paging.ErrClosed)
 	}
 
-	address, known := m.cfg.Resolve(node)
+	address, known := m.membership().Resolve(node)
 	if !known {
 		return nil, fmt.Errorf("resolve address of node %s: %w", node.Short(), paging.ErrUnavailable)
 	}

@@ -122,7 +122,7 @@ func chooseEngine(byNode map[placement.NodeID][]*instance, session string) (node
 // unknown session and for one of another tenant or model.
 func (api *API) findOwner(tenant, model, session string) (owner *sessionOwner, err error) {
 	var rec *dirstate.Session
-	if cluster := api.locator.Cluster; cluster != nil && session != "" {
+	if cluster := api.locator.Cluster.Node(); cluster != nil && session != "" {
 		if !cluster.CaughtUp() {
 			return nil, fmt.Errorf("the local directory replica is behind; ask another node: %w", paging.ErrUnavailable)
 		}
@@ -141,10 +141,10 @@ func (api *API) findOwner(tenant, model, session string) (owner *sessionOwner, e
 
 // nodeRecord returns the directory's record of a node. A standalone node has only a name.
 func (api *API) nodeRecord(id placement.NodeID) (node dirstate.Node) {
-	if api.locator.Cluster == nil {
+	if api.locator.Cluster.Node() == nil {
 		return dirstate.Node{Name: api.locator.NodeName}
 	}
-	api.locator.Cluster.Directory().Read(func(s *dirstate.State) { node, _ = s.Node(id) })
+	api.locator.Cluster.Node().Directory().Read(func(s *dirstate.State) { node, _ = s.Node(id) })
 	return node
 }
 

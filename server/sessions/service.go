@@ -156,7 +156,7 @@ func (s *Service) running() error {
 	select {
 	case <-s.started:
 	default:
-		return fmt.Errorf("this node is starting: %w", paging.ErrUnavailable)
+		return fmt.Errorf("this node has not joined a cluster yet; see kvtier status: %w", paging.ErrUnavailable)
 	}
 	if s.ctx.Err() != nil {
 		return fmt.Errorf("this node is shutting down: %w", paging.ErrClosed)

@@ -27,6 +27,7 @@ const (
 	AdminService_GetBlock_FullMethodName        = "/kvtier.v1.AdminService/GetBlock"
 	AdminService_ListAttachments_FullMethodName = "/kvtier.v1.AdminService/ListAttachments"
 	AdminService_ListNodes_FullMethodName       = "/kvtier.v1.AdminService/ListNodes"
+	AdminService_InitCluster_FullMethodName     = "/kvtier.v1.AdminService/InitCluster"
 	AdminService_Explain_FullMethodName         = "/kvtier.v1.AdminService/Explain"
 	AdminService_SaveSnapshot_FullMethodName    = "/kvtier.v1.AdminService/SaveSnapshot"
 	AdminService_RestoreSnapshot_FullMethodName = "/kvtier.v1.AdminService/RestoreSnapshot"
@@ -66,6 +67,10 @@ type AdminServiceClient interface {
 	ListAttachments(ctx context.Context, in *ListAttachmentsRequest, opts ...grpc.CallOption) (*ListAttachmentsResponse, error)
 	// ListNodes lists the nodes of the cluster, as this node sees them.
 	ListNodes(ctx context.Context, in *ListNodesRequest, opts ...grpc.CallOption) (*ListNodesResponse, error)
+	// InitCluster creates the cluster, unless this node or one at its join addresses belongs to one. It
+	// is safe to repeat and to call on several nodes at once. It fails with UNAVAILABLE if a join
+	// address cannot be asked, too few nodes respond or another node is creating the cluster.
+	InitCluster(ctx context.Context, in *InitClusterRequest, opts ...grpc.CallOption) (*InitClusterResponse, error)
 	// Explain reports why blocks hit or miss the cache.
 	Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error)
 	// SaveSnapshot streams this node's replica of the directory.
@@ -173,6 +178,16 @@ func (c *adminServiceClient) ListNodes(ctx context.Context, in *ListNodesRequest
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListNodesResponse)
 	err := c.cc.Invoke(ctx, AdminService_ListNodes_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) InitCluster(ctx context.Context, in *InitClusterRequest, opts ...grpc.CallOption) (*InitClusterResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(InitClusterResponse)
+	err := c.cc.Invoke(ctx, AdminService_InitCluster_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -408,6 +423,10 @@ type AdminServiceServer interface {
 	ListAttachments(context.Context, *ListAttachmentsRequest) (*ListAttachmentsResponse, error)
 	// ListNodes lists the nodes of the cluster, as this node sees them.
 	ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error)
+	// InitCluster creates the cluster, unless this node or one at its join addresses belongs to one. It
+	// is safe to repeat and to call on several nodes at once. It fails with UNAVAILABLE if a join
+	// address cannot be asked, too few nodes respond or another node is creating the cluster.
+	InitCluster(context.Context, *InitClusterRequest) (*InitClusterResponse, error)
 	// Explain reports why blocks hit or miss the cache.
 	Explain(context.Context, *ExplainRequest) (*ExplainResponse, error)
 	// SaveSnapshot streams this node's replica of the directory.
@@ -478,6 +497,9 @@ func (UnimplementedAdminServiceServer) ListAttachments(context.Context, *ListAtt
 }
 func (UnimplementedAdminServiceServer) ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListNodes not implemented")
+}
+func (UnimplementedAdminServiceServer) InitCluster(context.Context, *InitClusterRequest) (*InitClusterResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method InitCluster not implemented")
 }
 func (UnimplementedAdminServiceServer) Explain(context.Context, *ExplainRequest) (*ExplainResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Explain not implemented")
@@ -658,6 +680,24 @@ func _AdminService_ListNodes_Handler(srv interface{}, ctx context.Context, dec f
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).ListNodes(ctx, req.(*ListNodesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_InitCluster_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(InitClusterRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).InitCluster(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_InitCluster_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).InitCluster(ctx, req.(*InitClusterRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -984,6 +1024,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListNodes",
 			Handler:    _AdminService_ListNodes_Handler,
+		},
+		{
+			MethodName: "InitCluster",
+			Handler:    _AdminService_InitCluster_Handler,
 		},
 		{
 			MethodName: "Explain",

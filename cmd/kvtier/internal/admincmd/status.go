@@ -67,7 +67,9 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 			)
 		}
 	}
-	rows = append(rows, clusterRows(s.Cluster)...)
+	if s.State != "joining" { // the problems explain that state
+		rows = append(rows, clusterRows(s.Cluster)...)
+	}
 	for _, p := range s.Problems {
 		rows = append(rows, []string{"problem", p})
 	}

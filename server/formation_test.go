@@ -1,0 +1,86 @@
+package server_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+)
+
+// A node without a cluster serves its cache, explains what is missing and creates nothing unasked.
+func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
+	t.Parallel()
+	n := startNode(t, clusterConfig(t, "127.0.0.1:1"))
+	a, c := n.adminClient(t), n.client(t, client.Config{Engine: "test"})
+	ns := must(c.RegisterNamespace(t.Context(), testNamespace(10000, 1)))
+	write(t, c, ns, blockHashes(0, 5))
+	if got := fetchPrefix(t, c, ns, blockHashes(0, 5), 1); got != 5 {
+		t.Errorf("fetched %d blocks, want 5", got)
+	}
+
+	status := must(a.Status(t.Context()))
+	if status.State != "joining" || !strings.Contains(fmt.Sprint(status.Problems), "kvtier cluster init") {
+		t.Errorf("%s: %q", status.State, status.Problems)
+	}
+	if _, _, err := a.Sessions(t.Context(), client.SessionFilter{}); !errors.Is(err, paging.ErrUnavailable) {
+		t.Errorf("sessions: %v", err)
+	}
+
+	for want, options := range map[string]admin.InitOptions{
+		"cannot ask every join address": {},
+		"found 1 of 2":                  {Force: true, Expect: 2},
+	} {
+		_, err := a.InitCluster(t.Context(), options)
+		if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), want) {
+			t.Errorf("%+v: %v, want %q", options, err, want)
+		}
+	}
+	if _, err := os.Stat(filepath.Join(n.Config.Dir, "cluster.json")); !os.IsNotExist(err) {
+		t.Errorf("cluster.json: %v", err)
+	}
+
+	// What the node cached before becomes part of the cluster.
+	if result := must(a.InitCluster(t.Context(), admin.InitOptions{Force: true})); !result.Created {
+		t.Errorf("%+v", result)
+	}
+	testutil.Eventually(t, "the blocks are claimed", func() bool { return n.Metrics().Cluster.DirectoryClaims == 5 })
+	if result := must(a.InitCluster(t.Context(), admin.InitOptions{})); result.Created {
+		t.Errorf("repeated: %+v", result)
+	}
+}
+
+// The founders do not list each other, only a third node, which lists neither of them.
+func TestSimultaneousInitsCreateOneCluster(t *testing.T) {
+	t.Parallel()
+	shared := startNode(t, clusterConfig(t, "127.0.0.1:1"))
+	founders := []testNode{
+		startNode(t, clusterConfig(t, shared.PeerAddr())),
+		startNode(t, clusterConfig(t, shared.PeerAddr())),
+	}
+
+	clients := []*admin.Client{founders[0].adminClient(t), founders[1].adminClient(t)}
+	results := make([]admin.InitResult, len(founders))
+	testutil.Eventually(t, "both calls succeed", func() bool {
+		var calls sync.WaitGroup
+		for i, a := range clients {
+			if results[i].Cluster == "" {
+				calls.Go(func() { results[i], _ = a.InitCluster(t.Context(), admin.InitOptions{Expect: 2}) })
+			}
+		}
+		calls.Wait()
+		return results[0].Cluster != "" && results[1].Cluster != ""
+	})
+
+	if results[0].Cluster != results[1].Cluster || results[0].Created == results[1].Created {
+		t.Fatalf("%+v", results)
+	}
+	testutil.Eventually(t, "all nodes are members", func() bool { return shared.Metrics().Cluster.NodesSeen == 3 })
+}
