@@ -169,7 +169,10 @@ func (f *formation) enterLocked(ctx context.Context, record *datadir.ClusterReco
 }
 
 // initCluster creates the cluster unless it exists. See AdminService.InitCluster for its errors.
-func (f *formation) initCluster(ctx context.Context, req *kvtierv1.InitClusterRequest) (*kvtierv1.InitClusterResponse, error) {
+func (f *formation) initCluster(
+	ctx context.Context,
+	req *kvtierv1.InitClusterRequest,
+) (*kvtierv1.InitClusterResponse, error) {
 	release, err := f.acquire(ctx)
 	if err != nil {
 		return nil, err

@@ -127,8 +127,15 @@ type probeResult struct {
 }
 
 func (j *joiner) probe(ctx context.Context, address string) probeResult {
-	intro, err := peer.Discover(ctx,
-		peer.DiscoverConfig{ID: j.identity.Node, Address: address, TLS: j.tls, Insecure: j.cfg.AllowsInsecure(config.PeerListener)})
+	intro, err := peer.Discover(
+		ctx,
+		peer.DiscoverConfig{
+			ID:       j.identity.Node,
+			Address:  address,
+			TLS:      j.tls,
+			Insecure: j.cfg.AllowsInsecure(config.PeerListener),
+		},
+	)
 	return probeResult{intro, address, err}
 }
 

@@ -95,7 +95,10 @@ func (m *membership) enter(port *peer.Mux, tiers *tierSet, rpcListener net.Addr)
 }
 
 // initCluster implements admin.Service.CreateCluster.
-func (m *membership) initCluster(ctx context.Context, req *kvtierv1.InitClusterRequest) (*kvtierv1.InitClusterResponse, error) {
+func (m *membership) initCluster(
+	ctx context.Context,
+	req *kvtierv1.InitClusterRequest,
+) (*kvtierv1.InitClusterResponse, error) {
 	return m.formation.initCluster(ctx, req)
 }
 

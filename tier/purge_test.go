@@ -41,7 +41,11 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 		synctest.Wait()
 
 		k.SetPurges(purgeEverything)
-		res.Commit(t.Context(), []tier.CommitRow{k.row(res, 0, reserved[0], k.ns.Layout.AllParts())}, tier.CommitOptions{})
+		res.Commit(
+			t.Context(),
+			[]tier.CommitRow{k.row(res, 0, reserved[0], k.ns.Layout.AllParts())},
+			tier.CommitOptions{},
+		)
 		for _, hashes := range [][]paging.BlockHash{onDisk, leased, flushing, reserved} {
 			if k.usable(hashes) != 0 {
 				t.Errorf("block %s hits after the purge", hashes[0].Short())

@@ -82,7 +82,8 @@ func TestSweep(t *testing.T) {
 
 func TestUnreachableTarget(t *testing.T) {
 	report, err := Sweep(t.Context(), cycle(0.9), func(int64, int64) {})
-	if err != nil || report.Smallest != nil || !strings.Contains(report.Conclusion(), "best possible hit rate for this trace is 50.0%") {
+	if err != nil || report.Smallest != nil ||
+		!strings.Contains(report.Conclusion(), "best possible hit rate for this trace is 50.0%") {
 		t.Errorf("%+v, %v", report, err)
 	}
 }

@@ -112,7 +112,12 @@ func TestResponsesAreDecoded(t *testing.T) {
 
 	blocks, next, err := a.Blocks(t.Context(),
 		BlocksRequest{
-			Selector: paging.Selector{Namespace: paging.NamespaceID{9}}, Tier: paging.TierRAM, Limit: 5, PageToken: "here",
+			Selector: paging.Selector{
+				Namespace: paging.NamespaceID{9},
+			},
+			Tier:      paging.TierRAM,
+			Limit:     5,
+			PageToken: "here",
 		})
 	if err != nil || next != "next" || len(blocks) != 1 {
 		t.Fatalf("blocks %v, next %q, %v", blocks, next, err)

@@ -40,7 +40,11 @@ type TraceSummary struct {
 
 // RecordTrace calls write with each prompt that engines look up on the connected node, until a limit
 // is reached. It needs the operator role. With an error, the summary covers what was written.
-func (c *Client) RecordTrace(ctx context.Context, o TraceOptions, write func(*TraceRequest) error) (TraceSummary, error) {
+func (c *Client) RecordTrace(
+	ctx context.Context,
+	o TraceOptions,
+	write func(*TraceRequest) error,
+) (TraceSummary, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 

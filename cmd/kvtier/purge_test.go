@@ -14,7 +14,11 @@ func TestPurgeCommands(t *testing.T) {
 		{"purge --all --tenant default", exitUsage, "cannot be combined"},
 		{"purge --tenant= --model kvtier-test --yes", exitUsage, "--tenant must not be empty"},
 		{"purge --model other --yes", exitFailed, `nothing matches model "other"`},
-		{"purge --namespace 0000000000000000000000000000000000000000000000000000000000000000 --yes", exitFailed, "unknown"},
+		{
+			"purge --namespace 0000000000000000000000000000000000000000000000000000000000000000 --yes",
+			exitFailed,
+			"unknown",
+		},
 		{"purge --model kvtier-test --dry-run", exitOK, "nothing was purged"},
 		{"namespaces -o json", exitOK, `"blocks": 1`},
 		{"purge --model kvtier-test --yes", exitOK, "done"},

@@ -83,7 +83,13 @@ same machine read them without copying, and the nodes of a cluster share them.
 	_ = root.RegisterFlagCompletionFunc("output",
 		cobra.FixedCompletions([]string{"table", "json", "yaml"}, cobra.ShellCompDirectiveNoFileComp))
 
-	root.AddCommand(newServe(out, stderr), doctor.Command(out), newCluster(out, stderr), cli.ContextCommand(out), newVersion(out))
+	root.AddCommand(
+		newServe(out, stderr),
+		doctor.Command(out),
+		newCluster(out, stderr),
+		cli.ContextCommand(out),
+		newVersion(out),
+	)
 	root.AddCommand(admincmd.Commands(out, stderr)...)
 	root.AddCommand(benchcmd.Commands(out, stderr)...)
 	groupCommands(root)

@@ -160,7 +160,18 @@ func printReady(out *cli.Output, s *server.Server) error {
 		)
 	}
 
-	_, err := fmt.Fprintf(out.W, "ready socket=%s listen=%s http=%s https=%s peers=%s gossip=%s disks=%s metrics=%s pid=%d\n",
-		s.Socket(), listen, http, https, peers, gossip, disks, metrics, os.Getpid())
+	_, err := fmt.Fprintf(
+		out.W,
+		"ready socket=%s listen=%s http=%s https=%s peers=%s gossip=%s disks=%s metrics=%s pid=%d\n",
+		s.Socket(),
+		listen,
+		http,
+		https,
+		peers,
+		gossip,
+		disks,
+		metrics,
+		os.Getpid(),
+	)
 	return err
 }

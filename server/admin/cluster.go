@@ -10,7 +10,10 @@ import (
 )
 
 // InitCluster creates the cluster, unless it exists.
-func (s *Service) InitCluster(ctx context.Context, req *kvtierv1.InitClusterRequest) (*kvtierv1.InitClusterResponse, error) {
+func (s *Service) InitCluster(
+	ctx context.Context,
+	req *kvtierv1.InitClusterRequest,
+) (*kvtierv1.InitClusterResponse, error) {
 	if s.Cluster == nil {
 		return nil, fmt.Errorf("this node is standalone; restart it with --join: %w", paging.ErrIncompatible)
 	}
@@ -21,7 +24,13 @@ func (s *Service) InitCluster(ctx context.Context, req *kvtierv1.InitClusterRequ
 	resp, err := s.CreateCluster(ctx, req)
 	if resp.GetCreated() {
 		// The cluster exists even if this fails.
-		_ = s.Cluster.Node().Directory().Audit(ctx, auth.CallerFrom(ctx).String(), "cluster created", resp.GetCluster(), "")
+		_ = s.Cluster.Node().Directory().Audit(
+			ctx,
+			auth.CallerFrom(ctx).String(),
+			"cluster created",
+			resp.GetCluster(),
+			"",
+		)
 	}
 	return resp, err
 }

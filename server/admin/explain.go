@@ -343,7 +343,11 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 // collectFromPeers compares the directory's claims with what the peers actually hold.
 func (x *explanation) collectFromPeers(ctx context.Context) {
 	s := x.svc
-	s.Cluster.Node().Holders(x.id, x.hashes, func(i int, holders []dirstate.Holder) { x.claims[i] = slices.Clone(holders) })
+	s.Cluster.Node().Holders(
+		x.id,
+		x.hashes,
+		func(i int, holders []dirstate.Holder) { x.claims[i] = slices.Clone(holders) },
+	)
 	actual := map[placement.NodeID]*locate.Holding{}
 	for _, p := range s.Locator.VerifiedHoldings(ctx, x.id, x.hashes) {
 		actual[p.Node.ID] = p

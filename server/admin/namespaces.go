@@ -215,7 +215,10 @@ func (s *Service) ListLocalTenants() *kvtierv1.ListTenantsResponse {
 }
 
 // ListTenants lists the tenants that are configured here or have data on any node.
-func (s *Service) ListTenants(ctx context.Context, req *kvtierv1.ListTenantsRequest) (*kvtierv1.ListTenantsResponse, error) {
+func (s *Service) ListTenants(
+	ctx context.Context,
+	req *kvtierv1.ListTenantsRequest,
+) (*kvtierv1.ListTenantsResponse, error) {
 	out := &kvtierv1.ListTenantsResponse{}
 	totals := s.localTenants()
 	list := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.ListTenantsResponse, error) {

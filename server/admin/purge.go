@@ -63,7 +63,10 @@ func (s *Service) GetPurgeStatus(
 		out.Generation = max(out.GetGeneration(), status.GetGeneration())
 	}
 
-	slices.SortFunc(out.Nodes, func(a, b *kvtierv1.NodePurgeStatus) int { return cmp.Compare(a.GetName(), b.GetName()) })
+	slices.SortFunc(
+		out.Nodes,
+		func(a, b *kvtierv1.NodePurgeStatus) int { return cmp.Compare(a.GetName(), b.GetName()) },
+	)
 	return out, nil
 }
 

@@ -15,7 +15,11 @@ func (s *Service) RecordTrace(req *kvtierv1.RecordTraceRequest, stream kvtierv1.
 		return err
 	}
 
-	o := tracerecord.Options{Selector: selector, Duration: req.GetDuration().AsDuration(), MaxRequests: req.GetMaxRequests()}
+	o := tracerecord.Options{
+		Selector:    selector,
+		Duration:    req.GetDuration().AsDuration(),
+		MaxRequests: req.GetMaxRequests(),
+	}
 	if o.Duration <= 0 || o.Duration > tracerecord.MaxDuration || o.MaxRequests == 0 {
 		return invalid("a trace needs a duration of at most %v and a positive request limit", tracerecord.MaxDuration)
 	}

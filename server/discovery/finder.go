@@ -222,7 +222,11 @@ func (f *Finder) Elect(ctx context.Context, s Survey, e Election) (err error) {
 	reserved := f.ask(ctx, addresses, e.Self)
 	switch {
 	case len(reserved.Members) > 0:
-		return fmt.Errorf("the node at %s has just joined a cluster: %w", reserved.Members[0].Address, paging.ErrUnavailable)
+		return fmt.Errorf(
+			"the node at %s has just joined a cluster: %w",
+			reserved.Members[0].Address,
+			paging.ErrUnavailable,
+		)
 	case len(reserved.errs) > 0:
 		return fmt.Errorf("%s: %w", reserved.failures(), paging.ErrUnavailable)
 	}

@@ -49,7 +49,11 @@ func newNodes(views ...[]int) []*testNode {
 				return peer.Introduction{}, paging.ErrUnavailable
 			}
 			holder := nodes[j].Reserve(founder)
-			return peer.Introduction{Node: placement.NodeID{byte(j)}, Founder: holder, Cluster: *nodes[j].cluster.Load()}, nil
+			return peer.Introduction{
+				Node:    placement.NodeID{byte(j)},
+				Founder: holder,
+				Cluster: *nodes[j].cluster.Load(),
+			}, nil
 		}
 		nodes[i] = n
 	}
@@ -145,7 +149,11 @@ func TestResolveExpandsNames(t *testing.T) {
 	}
 
 	r.PreferIPv6 = true
-	if got, err := r.Resolve(t.Context(), []string{"all:1"}); !slices.Equal(got, []string{"[fd00::1]:1"}) || err != nil {
+	if got, err := r.Resolve(
+		t.Context(),
+		[]string{"all:1"},
+	); !slices.Equal(got, []string{"[fd00::1]:1"}) ||
+		err != nil {
 		t.Errorf("%v, %v", got, err)
 	}
 }

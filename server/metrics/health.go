@@ -29,7 +29,13 @@ const certExpiryWarning = 14 * 24 * time.Hour
 
 // Health returns the node's state, as in GetStatusResponse, and one line per problem for the operator.
 func (m *Monitor) Health() (state string, problems []string) {
-	problems = slices.Concat(m.configProblems(), m.tierProblems(), m.certificateProblems(), m.clusterProblems(), m.Attachments.Problems())
+	problems = slices.Concat(
+		m.configProblems(),
+		m.tierProblems(),
+		m.certificateProblems(),
+		m.clusterProblems(),
+		m.Attachments.Problems(),
+	)
 
 	var cordoned, drained bool
 	if node := m.Cluster.Node(); node != nil {

@@ -31,7 +31,8 @@ func TestDiscover(t *testing.T) {
 
 	open("one:1", func() string { return "one:2" })
 	got, err := Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "one:1", Network: net})
-	if want := (Introduction{Cluster: "the-cluster", Node: placement.NodeID{1}, Gossip: "one:2"}); err != nil || got != want {
+	if want := (Introduction{Cluster: "the-cluster", Node: placement.NodeID{1}, Gossip: "one:2"}); err != nil ||
+		got != want {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}
 	if _, err := Discover(

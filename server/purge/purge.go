@@ -85,7 +85,12 @@ func (m *Manager) Purge(ctx context.Context, s paging.Selector, requester string
 	return list.Latest(), nil
 }
 
-func (m *Manager) propose(ctx context.Context, node *cluster.Node, s paging.Selector, requester string) (uint64, error) {
+func (m *Manager) propose(
+	ctx context.Context,
+	node *cluster.Node,
+	s paging.Selector,
+	requester string,
+) (uint64, error) {
 	var id dirstate.RequestID
 	_, _ = rand.Read(id[:]) // never fails
 	result, err := node.Directory().Propose(ctx, &kvtierv1.DirectoryCommand{

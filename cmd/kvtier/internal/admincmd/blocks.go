@@ -87,8 +87,11 @@ func findNamespace(ctx context.Context, a *admin.Client, text string) (paging.Na
 	case listErr != nil || len(list.Namespaces) == 0:
 		return id, cli.Usagef("--namespace: %w", err)
 	case len(list.Namespaces) > 1:
-		return id, cli.Usagef("--namespace: model %s has %d namespaces; choose an ID from kvtier namespaces --model %[1]s",
-			text, len(list.Namespaces))
+		return id, cli.Usagef(
+			"--namespace: model %s has %d namespaces; choose an ID from kvtier namespaces --model %[1]s",
+			text,
+			len(list.Namespaces),
+		)
 	}
 	return a.Namespace(ctx, list.Namespaces[0].Namespace)
 }

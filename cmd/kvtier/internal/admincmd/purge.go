@@ -59,7 +59,10 @@ It is listed as pending, and the exit code is 1. Use --status to check on it lat
 			if err := p.checkFlags(); err != nil {
 				return err
 			}
-			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error { return p.run(ctx, cmd, a) })
+			return target.Run(
+				cmd.Context(),
+				func(ctx context.Context, a *admin.Client) error { return p.run(ctx, cmd, a) },
+			)
 		},
 	}
 

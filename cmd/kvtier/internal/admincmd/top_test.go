@@ -11,10 +11,22 @@ import (
 )
 
 func TestTopFitsTheTerminalAndQuits(t *testing.T) {
-	busy := topTraffic{FetchesPerS: 1e7, HitBlocksPerS: 1e9, HitRate: 1, RemoteBytesPS: 1e11, Leases: 1e7, Attachments: 9999}
+	busy := topTraffic{
+		FetchesPerS:   1e7,
+		HitBlocksPerS: 1e9,
+		HitRate:       1,
+		RemoteBytesPS: 1e11,
+		Leases:        1e7,
+		Attachments:   9999,
+	}
 	node := topNode{Now: busy, NodeStatus: admin.NodeStatus{
-		Name: "ip-10-120-33-17.us-west-2.compute.internal", State: "up", Leader: true,
-		Tiers: []admin.TierStatus{{Tier: "hbm", BudgetBytes: 1, PageBytes: 1}, {Tier: "ram", BudgetBytes: 1, PageBytes: 1}},
+		Name:   "ip-10-120-33-17.us-west-2.compute.internal",
+		State:  "up",
+		Leader: true,
+		Tiers: []admin.TierStatus{
+			{Tier: "hbm", BudgetBytes: 1, PageBytes: 1},
+			{Tier: "ram", BudgetBytes: 1, PageBytes: 1},
+		},
 	}}
 	sample := &topOutput{Nodes: []topNode{node}, Traffic: busy, Problems: []string{strings.Repeat("a problem ", 30)}}
 

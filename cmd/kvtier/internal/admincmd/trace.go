@@ -58,7 +58,12 @@ or is a prefix of another, within two seconds.`,
 	record.Flags().DurationVar(&options.Duration, "duration", 10*time.Minute, "stop after this long, at most 24h")
 	record.Flags().Uint64Var(&options.MaxRequests, "max-requests", 100000, "stop after this many requests")
 
-	cmd := &cobra.Command{Use: "trace", Short: "Record traces for capacity planning", Args: cli.NoArgs, RunE: cli.ShowHelp}
+	cmd := &cobra.Command{
+		Use:   "trace",
+		Short: "Record traces for capacity planning",
+		Args:  cli.NoArgs,
+		RunE:  cli.ShowHelp,
+	}
 	target.Bind(cmd)
 	cmd.AddCommand(record)
 	return cmd

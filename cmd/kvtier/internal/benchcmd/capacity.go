@@ -67,7 +67,12 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 
 	flags := cmd.Flags()
 	flags.StringVar(&f.trace, "trace", "", "trace `file`, or "+bench.FullTrace+" for the built-in one")
-	flags.Int64Var(&f.cfg.BlockTokens, "block-tokens", 0, "tokens per block of the trace (default: as recorded, or 512)")
+	flags.Int64Var(
+		&f.cfg.BlockTokens,
+		"block-tokens",
+		0,
+		"tokens per block of the trace (default: as recorded, or 512)",
+	)
 	flags.StringVar(&f.modelConfig, "model-config", "", "the model's config.json `file`, instead of --bytes-per-token")
 	flags.StringVar(&f.kvDType, "kv-dtype", "", "data `type` of the KV cache, such as fp8 (default: the model's)")
 	flags.Var(&f.bytesPerToken, "bytes-per-token", "KV cache size of one token, over all layers and ranks")
@@ -81,7 +86,12 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 	flags.Var(&f.diskRead, "nvme-read-bandwidth", "disk read bandwidth per node")
 	flags.Var(&f.diskWrite, "nvme-write-bandwidth", "disk write bandwidth per node")
 	flags.Var(&f.network, "network-bandwidth", "network bandwidth per node")
-	flags.Float64Var(&f.cfg.TargetHitRate, "target-hit-rate", 0, "find the smallest size with this token hit `fraction`")
+	flags.Float64Var(
+		&f.cfg.TargetHitRate,
+		"target-hit-rate",
+		0,
+		"find the smallest size with this token hit `fraction`",
+	)
 	flags.StringVar(&f.html, "html", "", "also write a report with plots to this `file`")
 	return cmd
 }
@@ -165,7 +175,11 @@ func parseSizes(flag string, texts []string, minimum int64) (sizes []int64, _ er
 
 func (f *capacityFlags) print(out *cli.Output, report *capacity.Report) (err error) {
 	if f.html != "" {
-		if err := atomicfile.Write(f.html, true, func(file *os.File) error { return report.WriteHTML(file) }); err != nil {
+		if err := atomicfile.Write(
+			f.html,
+			true,
+			func(file *os.File) error { return report.WriteHTML(file) },
+		); err != nil {
 			return fmt.Errorf("--html: %w", err)
 		}
 	}

@@ -268,7 +268,11 @@ func (t *Target) Run(ctx context.Context, do func(context.Context, *admin.Client
 }
 
 // runAt calls do with a client for one endpoint. reached is false if the node did not respond.
-func runAt(ctx context.Context, cfg client.Config, do func(context.Context, *admin.Client) error) (reached bool, _ error) {
+func runAt(
+	ctx context.Context,
+	cfg client.Config,
+	do func(context.Context, *admin.Client) error,
+) (reached bool, _ error) {
 	adminClient, err := admin.Open(cfg)
 	if err != nil {
 		return true, &UsageError{Err: err}

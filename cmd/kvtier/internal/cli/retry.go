@@ -15,7 +15,11 @@ import (
 
 // RunUntil is like Run, but repeats do until it succeeds or ctx ends, even while no node responds. It
 // gives up at once on errors that waiting cannot fix, and prints each new reason to wait on progress.
-func (t *Target) RunUntil(ctx context.Context, progress io.Writer, do func(context.Context, *admin.Client) error) error {
+func (t *Target) RunUntil(
+	ctx context.Context,
+	progress io.Writer,
+	do func(context.Context, *admin.Client) error,
+) error {
 	// The jitter separates callers that get in each other's way.
 	delays := backoff.ExponentialBackOff{
 		InitialInterval:     100 * time.Millisecond,
