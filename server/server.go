@@ -245,7 +245,7 @@ func (s *Server) findCluster(ctx context.Context) error {
 
 // enterCluster starts the node in the joiner's cluster. port is the peer port if it is open already.
 func (s *Server) enterCluster(ctx context.Context, port *peer.Mux) error {
-	if err := s.member.enter(port, &s.tiers, s.Addr()); err != nil { //nolint:contextcheck // outlives ctx
+	if err := s.member.enter(port, &s.tiers, s.Addr()); err != nil {
 		return datadir.WithRemediation(s.cfg.Dir, err)
 	}
 

@@ -5,6 +5,7 @@ package main
 import (
 	"os"
 	"os/exec"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -157,6 +158,13 @@ func (p *pair) nodeState(name string) string {
 	return ""
 }
 
+// reportsBackground reports whether stderr says that an operation outlives its command. The wording
+// depends on whether the node's confirmation arrived before the signal.
+func reportsBackground(stderr, operation string) bool {
+	message := regexp.MustCompile("interrupted: " + operation + " (continues|may have started) in the background")
+	return message.MatchString(stderr) && !strings.Contains(stderr, "context")
+}
+
 // After Ctrl-C, a migration or drain continues, and the printed monitor and cancel commands work.
 func TestInterruptedCommandsContinue(t *testing.T) {
 	p := startPair(t)
@@ -177,9 +185,7 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	move := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", p.first)
 	testutil.Eventually(t, "the session moves", func() bool { return p.state() == "migrating" })
 	code, stderr := move.interrupt()
-	if code != exitFailed ||
-		!strings.Contains(stderr, "interrupted: the migration of session chat-42 to n2 continues in the background") ||
-		strings.Contains(stderr, "context") {
+	if code != exitFailed || !reportsBackground(stderr, "the migration of session chat-42") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
 
@@ -195,8 +201,7 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
 	testutil.Eventually(t, "the node is drained", func() bool { return p.state() == "migrating" })
 	code, stderr = drain.interrupt()
-	if code != exitFailed || !strings.Contains(stderr, "interrupted: the drain of n1 continues in the background") ||
-		strings.Contains(stderr, "context") {
+	if code != exitFailed || !reportsBackground(stderr, "the drain of n1") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
 	if code, out := runSuggested(stderr,
@@ -209,8 +214,7 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	again := startChild(t, "drain", "n1", "--socket", p.first)
 	testutil.Eventually(t, "the drain's plan is printed again",
 		func() bool { return strings.Contains(again.out.String(), "plan:") })
-	if code, stderr := again.interrupt(); code != exitFailed ||
-		!strings.Contains(stderr, "continues in the background") {
+	if code, stderr := again.interrupt(); code != exitFailed || !reportsBackground(stderr, "the drain of n1") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
 

@@ -74,7 +74,7 @@ func describeNamespace(id paging.NamespaceID, ns *paging.Namespace) *kvtierv1.Na
 		NamespaceId: id[:],
 		Tenant:      ns.Tenant,
 		Model:       ns.Layout.Model,
-		BlockTokens: uint32(ns.Layout.BlockTokens),
+		BlockTokens: ns.Layout.BlockTokens,
 		BlockBytes:  ns.Layout.BytesOf(ns.Layout.AllParts()),
 		Usage:       &kvtierv1.StorageUsage{},
 	}

@@ -137,7 +137,7 @@ func (n *numbering) anonymize(p *prompt) *kvtierv1.TraceRequest {
 	request := &kvtierv1.TraceRequest{
 		TimestampMs: now,
 		Tenant:      n.tenants[p.ns.Tenant],
-		BlockTokens: uint32(p.ns.Layout.BlockTokens),
+		BlockTokens: p.ns.Layout.BlockTokens,
 	}
 
 	for _, key := range p.keys {

@@ -130,6 +130,15 @@ func stillRunningError(ctx context.Context, err error, what, watch, end string) 
 	return fmt.Errorf("%s: %s in the background\nto monitor: %s\nto cancel:  %s", reason, what, watch, end)
 }
 
+// continues describes an operation whose command has stopped. A command can be interrupted after the
+// node has started the operation but before it has said so.
+func continues(confirmed bool) string {
+	if confirmed {
+		return "continues"
+	}
+	return "may have started"
+}
+
 // errIncomplete reports a plan that ended with work remaining.
 var errIncomplete = errors.New("did not complete")
 
@@ -172,8 +181,8 @@ func drain(
 
 	line.close()
 	if err != nil {
-		if started && !isRejection(err) {
-			return stillRunningError(ctx, err, fmt.Sprintf("the drain of %s continues", node),
+		if !dryRun && !isRejection(err) && (started || ctx.Err() != nil) {
+			return stillRunningError(ctx, err, fmt.Sprintf("the drain of %s %s", node, continues(started)),
 				"kvtier drain "+node+" --status", "kvtier undrain "+node)
 		}
 		return err

@@ -127,13 +127,13 @@ func migrate(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Cl
 
 	line.close()
 	if err != nil {
-		if plan != nil && !r.DryRun {
+		if !r.DryRun && (plan != nil || ctx.Err() != nil) {
 			sessionArgs := r.Session
 			if r.Tenant != "" {
 				sessionArgs += " --tenant " + r.Tenant
 			}
 			return stillRunningError(ctx, err,
-				fmt.Sprintf("the migration of session %s to %s continues", r.Session, plan.TargetName),
+				fmt.Sprintf("the migration of session %s %s", r.Session, continues(plan != nil)),
 				"kvtier sessions show "+sessionArgs, "kvtier migrate "+sessionArgs+" --cancel")
 		}
 		return err

@@ -86,8 +86,6 @@ func top(ctx context.Context, out *cli.Output, a *admin.Client, interval time.Du
 
 	sample, err := sampler.next(ctx, interval)
 	switch {
-	case ctx.Err() != nil:
-		return nil
 	case err != nil:
 		return err
 	case out.IsJSON():
