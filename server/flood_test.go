@@ -18,7 +18,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
@@ -38,14 +40,20 @@ func heldBytes() int64 {
 // unfinishedCalls returns the bytes of a gRPC connection that starts calls with 4 MiB requests and
 // sends only the given number of bytes of each.
 func unfinishedCalls(method, token string, calls, sent int) []byte {
+	body := make([]byte, max(sent, 5))
+	binary.BigEndian.PutUint32(body[1:], 4<<20)
+	return rawCalls(method, token, calls, body[:sent], false)
+}
+
+// rawCalls returns the bytes of a gRPC connection that sends body on each of its calls and accepts no
+// response. If complete is false, the requests never end.
+func rawCalls(method, token string, calls int, body []byte, complete bool) []byte {
 	out := bytes.NewBufferString(http2.ClientPreface)
 	frames := http2.NewFramer(out, nil)
 	_ = frames.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize}) // responses cannot be sent
 
 	var block bytes.Buffer
 	encoder := hpack.NewEncoder(&block)
-	body := make([]byte, max(sent, 5))
-	binary.BigEndian.PutUint32(body[1:], 4<<20)
 	for i := range uint32(calls) {
 		block.Reset()
 		for _, f := range [][2]string{
@@ -57,8 +65,9 @@ func unfinishedCalls(method, token string, calls, sent int) []byte {
 		_ = frames.WriteHeaders(
 			http2.HeadersFrameParam{StreamID: 2*i + 1, BlockFragment: block.Bytes(), EndHeaders: true},
 		)
-		for at := 0; at < sent; at += 16 << 10 {
-			_ = frames.WriteData(2*i+1, false, body[at:min(sent, at+16<<10)])
+		for at := 0; at < len(body); at += 16 << 10 {
+			end := min(len(body), at+16<<10)
+			_ = frames.WriteData(2*i+1, complete && end == len(body), body[at:end])
 		}
 	}
 	return out.Bytes()
@@ -195,14 +204,8 @@ func TestTenantCannotTakeAllRequestMemory(t *testing.T) {
 	}
 
 	// Compression would get around the accounting.
-	if _, err := b.pages.Lookup(
-		b.ctx,
-		large,
-		grpc.UseCompressor(gzip.Name),
-	); !errors.Is(
-		kvstatus.Err(err),
-		paging.ErrIncompatible,
-	) {
+	_, err := b.pages.Lookup(b.ctx, large, grpc.UseCompressor(gzip.Name))
+	if !errors.Is(kvstatus.Err(err), paging.ErrIncompatible) {
 		t.Errorf("compressed request: %v", err)
 	}
 
@@ -220,6 +223,33 @@ func TestTenantCannotTakeAllRequestMemory(t *testing.T) {
 	})
 }
 
+// Small requests can have large responses, which stay in memory until the client reads them.
+func TestUnreadResponsesAreBounded(t *testing.T) {
+	t.Parallel()
+	n := startPlaintextNode(t, func(cfg *config.Config) { cfg.RequestBytes = 24 << 20 })
+
+	const blocks = 1 << 15 // 1 MiB of hashes
+	a := n.client(t, client.Config{Token: tokenA})
+	ns := must(a.RegisterNamespace(t.Context(), testNamespace(4096, 1)))
+	session := must(a.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns}))
+	defer session.Close()
+	appendAll(t, session, blockHashes(0, blocks))
+
+	request := must(proto.Marshal(&kvtierv1.GetSessionRequest{Session: "s", ToBlock: blocks}))
+	body := append(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(request))), request...)
+	var f flood
+	defer f.stop()
+	f.add(t, "tcp", n.Addr().String(), 1, rawCalls("/kvtier.v1.SessionsService/GetSession", tokenA, 24, body, true))
+
+	testutil.Eventually(t, "a response is refused", func() bool { return n.Metrics().RPC.Refused > 0 })
+	if held := n.Metrics().RPC.RequestBytes; held < 1<<20 || held > 16<<20 {
+		t.Errorf("tenant a is charged %d bytes, want 1 to 16 MiB", held)
+	}
+
+	f.stop()
+	testutil.Eventually(t, "everything is returned", func() bool { return n.Metrics().RPC.RequestBytes == 0 })
+}
+
 func TestTenantCannotTakeAllConnections(t *testing.T) {
 	t.Parallel()
 	n := startPlaintextNode(t, func(cfg *config.Config) { cfg.MaxConnections = 12 })
@@ -229,13 +259,8 @@ func TestTenantCannotTakeAllConnections(t *testing.T) {
 			t.Errorf("connection %d of tenant a: %v", i, err)
 		}
 	}
-	if err := lookupUnknown(
-		t,
-		dialTCP(t, n, insecure.NewCredentials(), tokenB),
-	); !errors.Is(
-		err,
-		paging.ErrUnknownNamespace,
-	) {
+	err := lookupUnknown(t, dialTCP(t, n, insecure.NewCredentials(), tokenB))
+	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("tenant b: %v", err)
 	}
 }

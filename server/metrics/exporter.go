@@ -73,7 +73,7 @@ var scalarSeries = []series{
 		func(m *Snapshot) float64 { return float64(m.RPC.Refused) }},
 	{"rpc_connections", "Authenticated gRPC connections.",
 		func(m *Snapshot) float64 { return float64(m.RPC.Connections) }},
-	{"rpc_request_bytes", "Buffered gRPC and HTTP requests, as charged to request-memory.",
+	{"rpc_request_bytes", "Buffered requests and unread gRPC responses, as charged to request-memory.",
 		func(m *Snapshot) float64 { return float64(m.RPC.RequestBytes) }},
 	{"auth_anonymous_connections", "gRPC and HTTP connections that have not authenticated.",
 		func(m *Snapshot) float64 { return float64(m.Anonymous.Conns) }},

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
@@ -144,6 +145,31 @@ func (c *call) reserve(n int64) error {
 	}
 	c.buffered += n
 	c.overhead += frameOverheadBytes
+	return nil
+}
+
+// chargeResponse accounts for a unary response, which gRPC buffers until the client has read it. If
+// the response does not fit, the caller must discard it, which the client handles like a lost one.
+// It does not wait for the budget, because the response would stay in memory meanwhile.
+func (c *call) chargeResponse(resp any) error {
+	if c.rule.need == auth.ReadAdmin || c.rule.need == auth.WriteAdmin {
+		return nil // operators must be able to inspect a node whose budget is used up
+	}
+	n := chargeFor(int64(proto.Size(resp.(proto.Message))))
+	if n == 0 {
+		return nil
+	}
+
+	c.conn.mu.Lock()
+	defer c.conn.mu.Unlock()
+
+	// The handler is done with the request, so the response takes over its charge.
+	if more := n - c.charged; more > 0 {
+		if err := c.conn.guard.requestBytes.TryAcquire(c.caller.Tenant, more); err != nil {
+			return c.conn.guard.overloaded("unread response bytes (request-memory)", err)
+		}
+		c.charged = n
+	}
 	return nil
 }
 

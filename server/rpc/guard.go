@@ -190,7 +190,10 @@ func (g *guard) protectUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 
 		err = g.run(ctx, c, func() (err error) {
 			resp, err = handler(srv, ctx, func(m any) error { return g.receive(ctx, c, recv, m) }, nil)
-			return err
+			if err != nil {
+				return err
+			}
+			return c.chargeResponse(resp)
 		})
 		return resp, err
 	}
