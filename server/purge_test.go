@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"io/fs"
 	"os"
@@ -177,4 +178,17 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 	third.writeDurably(t, third.purged, hashes)
 	testutil.Eventually(t, "the nodes share the new generation",
 		func() bool { return fetchPrefix(t, first.Client, first.purged, hashes, 1) == 4 })
+
+	// A node that restarts without a quorum does not know the other nodes, so it cannot vouch for them.
+	for _, n := range nodes {
+		if err := n.Stop(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	alone := startNode(t, nodes[0].Config).adminClient(t)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+	defer cancel()
+	if status, err := alone.PurgeStatus(ctx, 0); err == nil {
+		t.Errorf("purge status without a directory: got %+v, want an error", status)
+	}
 }

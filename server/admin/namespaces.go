@@ -21,6 +21,9 @@ const (
 	maxListedNamespaces = 1024
 	// peerScanTimeout allows a peer to scan an index with millions of blocks.
 	peerScanTimeout = 5 * time.Second
+
+	catchUpTimeout      = 5 * time.Second
+	catchUpPollInterval = 20 * time.Millisecond
 )
 
 // peerResponse is the outcome of a call to one other node.
@@ -59,6 +62,23 @@ func callPeers[T any](
 	}
 	calls.Wait()
 	return responses
+}
+
+// awaitCaughtUp waits briefly for the directory replica, which is incomplete after a restart until
+// the node reaches a quorum. It returns paging.ErrUnavailable on timeout.
+func (s *Service) awaitCaughtUp(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
+	defer cancel()
+
+	for node := s.Cluster.Node(); node != nil && !node.CaughtUp(); {
+		select {
+		case <-time.After(catchUpPollInterval):
+		case <-ctx.Done():
+			return fmt.Errorf("the local directory replica is behind; ask another node, or see kvtier status: %w",
+				paging.ErrUnavailable)
+		}
+	}
+	return nil
 }
 
 func addUsage(total, u *kvtierv1.StorageUsage) {

@@ -46,6 +46,11 @@ func (s *Service) GetPurgeStatus(
 	ctx context.Context,
 	_ *kvtierv1.GetPurgeStatusRequest,
 ) (*kvtierv1.GetPurgeStatusResponse, error) {
+	// Without the directory, the result would omit the nodes that are down and look complete.
+	if err := s.awaitCaughtUp(ctx); err != nil {
+		return nil, err
+	}
+
 	list, own := s.Purges.Status()
 	own.Node, own.Name = s.Identity.Node[:], s.Locator.Self().Name
 	out := &kvtierv1.GetPurgeStatusResponse{Generation: list.Latest(), Nodes: []*kvtierv1.NodePurgeStatus{own}}
