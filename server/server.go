@@ -261,10 +261,12 @@ func (s *Server) enterCluster(ctx context.Context, port *peer.Mux) error {
 
 // openPurges applies the saved purges. It must precede the loading of the disks.
 func (s *Server) openPurges() error {
-	saved, err := s.dir.ReadPurges()
+	saved, err := s.dir.LoadPurges(s.log)
 	if errors.Is(err, paging.ErrCorrupt) {
-		// Pages stored since a purge now have an unknown generation. A cluster supplies the list again.
-		s.log.Warn("the list of purges is damaged; pages of namespaces that were ever purged are dropped", "error", err)
+		// Pages stored since a purge now have an unknown generation, and are dropped. A cluster supplies
+		// the list again.
+		s.log.Warn("the list of purges is lost; on a standalone node, repeat any purge that a disk has missed",
+			"error", err)
 	} else if err != nil {
 		return datadir.WithRemediation(s.cfg.Dir, err)
 	}

@@ -44,6 +44,7 @@ func fileKinds() []fileKind {
 		{glob: "data/cluster.json.bak"},
 		{glob: "data/write-budget.json"},
 		{glob: "data/purges.json"},
+		{glob: "data/purges.json.bak"},
 		{glob: "data/directory/log/*.wal", rebuilds: true},
 		{glob: "data/directory/log/manifest.json", rebuilds: true},
 		{glob: "data/directory/log/end", rebuilds: true},

@@ -131,7 +131,8 @@ func checkContents(path string) error {
 func isOwnEntry(name string) bool {
 	dirs := []string{NVMeDir, DirectoryDir, SessionsDir, QuarantineDir, BackupDir, "lost+found"}
 	files := []string{
-		IdentityFile, IdentityFile + copySuffix, ClusterFile, ClusterFile + copySuffix, PurgeFile, WriteBudgetFile,
+		IdentityFile, IdentityFile + copySuffix, ClusterFile, ClusterFile + copySuffix,
+		PurgeFile, PurgeFile + copySuffix, WriteBudgetFile,
 	}
 	return slices.Contains(dirs, name) ||
 		slices.ContainsFunc(files, func(file string) bool { return name == file || atomicfile.IsTemp(name, file) })

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -42,6 +43,40 @@ func TestIdentitySurvivesRestart(t *testing.T) {
 	}
 	if after.Node != before.Node || after.Incarnation != before.Incarnation+1 {
 		t.Errorf("identity after restart = %+v, before = %+v", after, before)
+	}
+}
+
+func TestPurgesSurviveTheLossOfOneCopy(t *testing.T) {
+	dir, err := Open(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer dir.Close()
+
+	want := paging.PurgeList{{Selector: paging.Selector{Model: "m"}, Generation: 7}}
+	if err := dir.WritePurges(want); err != nil {
+		t.Fatal(err)
+	}
+
+	// The copies are damaged in turn, so each step depends on the repair in the one before.
+	log := slog.New(slog.DiscardHandler)
+	truncate := func(path string) error { return os.Truncate(path, 9) }
+	for _, damage := range []func(string) error{os.Remove, truncate} {
+		for _, name := range []string{PurgeFile, PurgeFile + copySuffix} {
+			if err := damage(dir.Path(name)); err != nil {
+				t.Fatal(err)
+			}
+			if got, err := dir.LoadPurges(log); err != nil || !slices.Equal(got, want) {
+				t.Fatalf("%s is damaged: got %v, %v, want %v", name, got, err, want)
+			}
+		}
+	}
+
+	if err := errors.Join(os.Remove(dir.Path(PurgeFile)), truncate(dir.Path(PurgeFile+copySuffix))); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := dir.LoadPurges(log); !errors.Is(err, paging.ErrCorrupt) {
+		t.Errorf("both copies are damaged: got %v, want %v", err, paging.ErrCorrupt)
 	}
 }
 

@@ -1,10 +1,12 @@
 package datadir
 
 import (
+	"cmp"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/atomicfile"
@@ -25,22 +27,50 @@ type purgeEntry struct {
 	Generation uint64 `json:"generation"`
 }
 
-// ReadPurges returns the saved purges, if any. It returns paging.ErrCorrupt for a damaged file, and
-// paging.ErrIncompatible for an unknown format.
-func (d *Dir) ReadPurges() (paging.PurgeList, error) {
+// LoadPurges returns the saved purges, if any, and repairs a damaged copy from the other one. Without
+// the list, a disk that was offline during a purge would serve the purged pages again.
+//
+// It returns paging.ErrCorrupt if no copy is intact, and paging.ErrIncompatible for an unknown format.
+func (d *Dir) LoadPurges(log *slog.Logger) (paging.PurgeList, error) {
 	if d.path == "" {
 		return nil, nil
 	}
 
-	var record purgeRecord
-	if err := atomicfile.ReadJSON(d.Path(PurgeFile), &record); errors.Is(err, fs.ErrNotExist) {
+	list, err := readPurges(d.Path(PurgeFile))
+	backup, backupErr := readPurges(d.Path(PurgeFile + copySuffix))
+	missing := errors.Is(err, fs.ErrNotExist)
+	switch {
+	case err == nil && backupErr == nil:
+		return list, nil
+	case err == nil: // only the second copy is damaged
+	case !missing && !errors.Is(err, paging.ErrCorrupt):
+		return nil, err
+	case backupErr == nil:
+		list = backup
+	case !missing:
+		return nil, err
+	case errors.Is(backupErr, fs.ErrNotExist): // nothing was ever purged
 		return nil, nil
-	} else if err != nil {
+	default:
+		return nil, backupErr
+	}
+
+	log.Warn("one copy of the list of purges is damaged; rewriting it", "damage", cmp.Or(err, backupErr))
+	if err := d.WritePurges(list); err != nil {
+		log.Error("cannot repair the list of purges; using its intact copy", "error", err)
+	}
+	return list, nil
+}
+
+// readPurges reads one copy of PurgeFile.
+func readPurges(path string) (paging.PurgeList, error) {
+	var record purgeRecord
+	if err := atomicfile.ReadJSON(path, &record); err != nil {
 		return nil, err
 	}
 	if record.Format != purgeFormat {
 		return nil, fmt.Errorf("%s has format %d, this version reads %d: %w",
-			d.Path(PurgeFile), record.Format, purgeFormat, paging.ErrIncompatible)
+			path, record.Format, purgeFormat, paging.ErrIncompatible)
 	}
 
 	var list paging.PurgeList
@@ -48,7 +78,7 @@ func (d *Dir) ReadPurges() (paging.PurgeList, error) {
 		p := paging.Purge{Selector: paging.Selector{Tenant: e.Tenant, Model: e.Model}, Generation: e.Generation}
 		id, err := hex.DecodeString(e.Namespace)
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w: %w", d.Path(PurgeFile), err, paging.ErrCorrupt)
+			return nil, fmt.Errorf("%s: %w: %w", path, err, paging.ErrCorrupt)
 		}
 		copy(p.Namespace[:], id)
 		list = append(list, p)
@@ -56,7 +86,7 @@ func (d *Dir) ReadPurges() (paging.PurgeList, error) {
 	return list, nil
 }
 
-// WritePurges durably replaces the saved purges. Without a directory, it does nothing.
+// WritePurges durably replaces both copies of the saved purges. Without a directory, it does nothing.
 func (d *Dir) WritePurges(list paging.PurgeList) error {
 	if d.path == "" {
 		return nil
@@ -70,5 +100,5 @@ func (d *Dir) WritePurges(list paging.PurgeList) error {
 		}
 		record.Purges = append(record.Purges, e)
 	}
-	return atomicfile.WriteJSON(d.Path(PurgeFile), record)
+	return d.writeRecord(PurgeFile, record)
 }

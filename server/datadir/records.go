@@ -12,8 +12,8 @@ import (
 	"github.com/kvtier/kvtier/server/atomicfile"
 )
 
-// copySuffix names the second copy of IdentityFile or ClusterFile. Nothing else can rebuild these
-// records, so each is stored twice.
+// copySuffix names the second copy of IdentityFile, ClusterFile or PurgeFile. A node may have no other
+// way to rebuild these records, so each is stored twice.
 const copySuffix = ".bak"
 
 // readRecord reads IdentityFile or ClusterFile, or its copy if the file is damaged. It returns
