@@ -212,7 +212,9 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 // describePlace formats the location of a page for operators.
 func (c *catalog) describePlace(l *level, ref Ref) string {
 	if l == c.disk {
-		return fmt.Sprintf("disk %d segment %d unit %d", c.disks.of(ref).num, driverRef(ref)>>32, uint32(ref))
+		segment := driverRef(ref) >> DurableOffsetBits
+		offset := uint64(ref&(1<<DurableOffsetBits-1)) * paging.UnitBytes
+		return fmt.Sprintf("disk %d segment %d offset %d", c.disks.of(ref).num, segment, offset)
 	}
 
 	slot := l.arena.Slot(ref, 0, 0)

@@ -146,6 +146,10 @@ type StoredNamespace struct {
 // DurableRefBits is the width of a Durable's refs. The Hierarchy may use the remaining bits.
 const DurableRefBits = 56
 
+// DurableOffsetBits is the width of the offset in a Durable's ref. The offset counts units of
+// paging.UnitBytes, and the bits above it hold the segment number.
+const DurableOffsetBits = DurableRefBits - 32
+
 // Durable is a tier whose pages and namespaces survive a restart. Its refs use only the low
 // DurableRefBits bits.
 type Durable interface {

@@ -45,7 +45,7 @@ func newRecord(p *tier.Page, namespace uint32, ref tier.Ref) record {
 
 // refUnitBits is the width of the offset in a ref, which limits the size of a segment.
 const (
-	refUnitBits     = tier.DurableRefBits - 32
+	refUnitBits     = tier.DurableOffsetBits
 	maxSegmentBytes = (1<<refUnitBits - 1) * paging.UnitBytes // leaves a gap between the refs of two segments
 )
 
