@@ -57,7 +57,7 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsChanged fun
 
 	ram, err := t.opts.Drivers.RAM(ctx, t.cfg, t.opts.Logger, extentsChanged)
 	if err != nil {
-		return fmt.Errorf("ram tier: %w", err)
+		return err // names the tier
 	}
 
 	t.ram = ram

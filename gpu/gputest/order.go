@@ -135,7 +135,7 @@ func testFreeUnderWork(e *env) {
 	h := e.host(4096)
 	e.ok(s.Fill(slot.Addr(), 4096, 0))
 	e.sync(s)
-	e.ok(s.Await(slot.Addr(), 1)) // nothing behind it runs
+	e.ok(s.Await(slot.Addr(), 1)) // blocks all later work on s
 	e.ok(s.Copy([]gpu.Copy{{Dst: a.Addr(), Src: h.Addr(), Bytes: 4096}}))
 	for name, m := range map[string]gpu.Mem{"slot": slot, "destination": a, "source": h.Mem} {
 		e.want(m.Free(), gpu.ErrBusy, "Free of the "+name)
@@ -154,7 +154,7 @@ func testFreeUnderWork(e *env) {
 }
 
 // release signals a slot from a separate stream, as the daemon does for a dead engine. Create that
-// stream before any other waits, because creating it may synchronize the device.
+// stream before another one starts to wait, because creating it may synchronize the device.
 func (e *env) release(owner gpu.Stream, slot gpu.Addr, value uint64) {
 	e.Helper()
 	e.ok(owner.Signal(slot, value))
@@ -176,7 +176,7 @@ func testFenceContext(e *env) {
 	cancel()
 	e.want(f.Wait(ctx), context.Canceled, "Wait with a context that ended")
 	if done, err := f.Done(); done || err != nil {
-		e.Errorf("Done before the slot was raised: %v, %v", done, err)
+		e.Errorf("Done before the slot was signalled: %v, %v", done, err)
 	}
 
 	e.release(owner, slot.Addr(), 1)
@@ -224,9 +224,8 @@ func testTimeline(e *env) {
 	}
 
 	e.sync(s1)
-	if got := e.get(s1, slots.Addr(),
-		16); binary.LittleEndian.Uint64(got) != 50 ||
-		binary.LittleEndian.Uint64(got[8:]) != 50 {
+	got := e.get(s1, slots.Addr(), 16)
+	if binary.LittleEndian.Uint64(got) != 50 || binary.LittleEndian.Uint64(got[8:]) != 50 {
 		e.Errorf("slots: % x", got)
 	}
 
@@ -267,7 +266,7 @@ func testHostTimeline(e *env) {
 	e.free(a, h)
 }
 
-// A wait for an engine that never signals ends when the owner raises the slot.
+// A wait for an engine that never signals ends when the owner signals the slot.
 func testReleaseDeadWaiter(e *env) {
 	defer e.done()
 
@@ -333,7 +332,7 @@ func (e *env) oneStream(id byte) error {
 		}
 
 		if !bytes.Equal(b, want) {
-			return errors.New("bytes of another stream")
+			return errors.New("read bytes that another stream wrote")
 		}
 	}
 	return errors.Join(h.Free(), s.Close())

@@ -101,15 +101,15 @@ type Tenant struct {
 	UIDs      []uint32   `yaml:"uids" help:"local users that act as this tenant on the Unix socket"`
 	Tokens    []Token    `yaml:"tokens" help:"bearer tokens of this tenant"`
 	RAMBytes  units.Size `yaml:"ram" help:"RAM that is guaranteed to the tenant, and its limit (default: a fair share of the rest)"`
-	NVMeBytes units.Size `yaml:"nvme" help:"the same for all disks together"`
-	HBMBytes  units.Size `yaml:"hbm" help:"the same for the HBM of each device"`
+	NVMeBytes units.Size `yaml:"nvme" help:"disk space that is guaranteed to the tenant, and its limit, over all disks"`
+	HBMBytes  units.Size `yaml:"hbm" help:"HBM that is guaranteed to the tenant, and its limit, on each device"`
 }
 
 // Token is a bearer token.
 type Token struct {
 	Name       string `yaml:"name" help:"optional name shown in the audit log"`
 	Secret     string `yaml:"secret" help:"the token, at least 16 characters"`
-	SecretFile string `yaml:"secret-file" help:"file that holds the token instead, relative to the configuration file"`
+	SecretFile string `yaml:"secret-file" help:"file that holds the token, instead of secret; relative to the configuration file"`
 	Role       string `yaml:"role" help:"engine (default), operator or read-only"`
 }
 

@@ -51,7 +51,8 @@ func (c *Config) Settings() (all []Setting) {
 	f.Var(&c.HBMBytes, "hbm", "size of the HBM tier on each device, including device staging; 0 disables it")
 	f.Var(stringList(&c.Devices), "device",
 		"`GPU` to serve, repeatable: all, cuda:N, host:N (emulated), or auto (cuda:0, or host:0 without a GPU)")
-	f.Var(&c.NVMeBytes, "nvme", "size of the NVMe tier on each disk; with 0, the node stores nothing on disk")
+	f.Var(&c.NVMeBytes, "nvme",
+		"size of the NVMe tier on each disk; 0 stores nothing on disk, and is only for standalone nodes")
 	f.Var(stringList(&c.NVMeDirs), "nvme-dir",
 		"existing `directory` on a cache disk; repeatable (default: nvme under --dir)")
 	f.IntVar(&c.NVMeReadDepth, "nvme-read-depth", c.NVMeReadDepth, "concurrent reads per disk")
@@ -79,7 +80,7 @@ func (c *Config) Settings() (all []Setting) {
 	f.IntVar(&c.MaxCallsInFlight, "max-calls-in-flight", c.MaxCallsInFlight,
 		"maximum number of concurrent gRPC calls")
 	f.Var(&c.RequestBytes, "request-memory",
-		"memory limit for buffered gRPC and HTTP requests; 0 means 1/32 of --ram, at least 128MiB")
+		"memory limit for buffered requests and unread gRPC responses; 0 means 1/32 of --ram, at least 128MiB")
 	f.Var(&c.PrefetchBytes, "prefetch", "maximum bytes in flight for prefetches; 0 means 1/16 of --ram")
 
 	f.StringVar(&c.TLS.Cert, "tls.cert", c.TLS.Cert, "PEM `file` with the node's TLS certificate")

@@ -19,7 +19,7 @@ import (
 // maxBackupBytes limits a restored snapshot to about 300 million claims.
 const maxBackupBytes = 8 << 30
 
-// SaveSnapshot writes a state that includes everything committed before the call. It does not block
+// SaveSnapshot writes a snapshot that includes everything committed before the call. It does not block
 // commands. It returns paging.ErrUnavailable, before writing anything, if no quorum confirms what
 // has been committed or if this replica does not catch up.
 func (d *Directory) SaveSnapshot(ctx context.Context, w io.Writer) error {
@@ -39,7 +39,7 @@ func (d *Directory) SaveSnapshot(ctx context.Context, w io.Writer) error {
 	return buffered.Flush()
 }
 
-// A backup waits for an election and for the replica to catch up.
+// SaveSnapshot may have to wait for an election, and for the replica to catch up.
 const (
 	saveTimeout      = 5 * time.Second
 	savePollInterval = 20 * time.Millisecond
@@ -147,11 +147,8 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 		defer func() { <-current.restoring }()
 
 		// No timeout: awaitRaft applies ctx.
-		return outcome{
-			err: raftError(
-				current.raft.Restore(&raft.SnapshotMeta{Version: raft.SnapshotVersionMax, Size: size}, f, 0),
-			),
-		}
+		meta := &raft.SnapshotMeta{Version: raft.SnapshotVersionMax, Size: size}
+		return outcome{err: raftError(current.raft.Restore(meta, f, 0))}
 	})
 
 	if restored.err != nil {
@@ -215,9 +212,9 @@ type contextReader struct {
 	r   io.Reader
 }
 
-func (u contextReader) Read(p []byte) (int, error) {
-	if err := u.ctx.Err(); err != nil {
+func (c contextReader) Read(p []byte) (int, error) {
+	if err := c.ctx.Err(); err != nil {
 		return 0, err
 	}
-	return u.r.Read(p)
+	return c.r.Read(p)
 }

@@ -88,7 +88,8 @@ func (d *Directory) resetDamaged(old *replica) {
 
 var errNoHealthyMajority = errors.New("no healthy majority is reachable; start the other voters or, if they " +
 	"are lost or damaged too, " + RecoveryAdvice + "; if no replica is intact, move cluster.json and " +
-	"directory/ elsewhere, start one node with --bootstrap and restore a saved snapshot, if you have one")
+	"directory/ elsewhere, run \"kvtier cluster init --force\" on one node and restore a saved snapshot, " +
+	"if you have one")
 
 // quarantineIfSafe closes a damaged replica and moves its files aside, provided that a healthy
 // majority exists without it. It returns that majority's commit index and the files' new path.

@@ -35,7 +35,7 @@ func CheckPaths(cfg config.Config) error {
 	for _, path := range cfg.NVMeDirs {
 		disk := locate(path)
 		if disk.overlaps(dataDir) && !disk.equals(defaultDisk) {
-			refuse("%s overlaps the data directory %s; use separate directories", path, cfg.Dir)
+			refuse("%s overlaps the data directory %s", path, cfg.Dir)
 		}
 
 		for i, other := range earlier {

@@ -141,6 +141,7 @@ func (w *blockWriter) reserveBlock(ctx context.Context, block int) error {
 
 // commitBlock commits the current block if it is complete and intact, and aborts it otherwise.
 func (w *blockWriter) commitBlock(ctx context.Context) error {
+	// Take the block's state, and reset it for the next one.
 	reservation := w.reservation
 	block := w.block
 	complete := w.have == w.want && !w.corrupt
@@ -149,6 +150,7 @@ func (w *blockWriter) commitBlock(ctx context.Context) error {
 	w.want = paging.PartSet{}
 	w.have = paging.PartSet{}
 	w.corrupt = false
+
 	switch {
 	case reservation == nil:
 		return nil

@@ -1,6 +1,7 @@
 package ram
 
 import (
+	"fmt"
 	"io/fs"
 	"slices"
 	"strconv"
@@ -54,7 +55,7 @@ func (c *Config) checkNUMANodes(nodes []int) error {
 	for _, node := range nodes {
 		mem, err := c.createExtent("kvtier-probe", paging.UnitBytes, shm.Options{NUMANode: node})
 		if err != nil {
-			return err
+			return fmt.Errorf("cannot use NUMA node %d; check that it exists and that mbind is allowed: %w", node, err)
 		}
 		if err := mem.Close(); err != nil {
 			return err

@@ -45,7 +45,7 @@ func TestAllocPrefersTheNUMANode(t *testing.T) {
 	}
 	a.Free(refs...)
 	close(proceed)
-	grown(t, a)
+	awaitFullSize(t, a)
 
 	expect := func(pages, preferred, want int) {
 		t.Helper()

@@ -26,8 +26,8 @@ func open(t *testing.T, cfg Config) *Arena {
 	return a
 }
 
-// grown waits until all extents exist.
-func grown(t *testing.T, a *Arena) *Arena {
+// awaitFullSize waits until all extents exist.
+func awaitFullSize(t *testing.T, a *Arena) *Arena {
 	t.Helper()
 	testutil.Eventually(t, "all extents exist", func() bool { return !a.Usage().Growing })
 	return a
@@ -40,11 +40,11 @@ func TestConformance(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return grown(t, a)
+		return awaitFullSize(t, a)
 	}})
 }
 
-func TestGenerationsAreRaisedBeforeReuse(t *testing.T) {
+func TestGenerationIncrementsBeforeReuse(t *testing.T) {
 	a := open(t, Config{BudgetBytes: 8 << 20, StagingBytes: -1})
 	r, err := a.Alloc("x", 64<<10, 1, tier.AnyNUMANode)
 	if err != nil {
@@ -54,7 +54,7 @@ func TestGenerationsAreRaisedBeforeReuse(t *testing.T) {
 	old := a.Slot(r, 64<<10, 0)
 	a.Free(r)
 	if got := a.Slot(r, 64<<10, 0).Generation; got != old.Generation {
-		t.Errorf("freeing raised the generation from %d to %d: the bytes are still there", old.Generation, got)
+		t.Errorf("Free changed the generation from %d to %d, although the page is intact", old.Generation, got)
 	}
 
 	// Slots of another size that cover the old one make it stale too.
@@ -72,7 +72,7 @@ func TestGenerationsAreRaisedBeforeReuse(t *testing.T) {
 func TestBudget(t *testing.T) {
 	free := int64(1 << 30)
 	cfg := Config{BudgetBytes: 64 << 20, MarginBytes: 1 << 20, FreeMemory: func() (int64, error) { return free, nil }}
-	a := grown(t, open(t, cfg))
+	a := awaitFullSize(t, open(t, cfg))
 	if err := a.ReserveStaging(16 << 20); err != nil {
 		t.Errorf("a quarter of the budget for staging: %v", err)
 	}
@@ -86,7 +86,7 @@ func TestBudget(t *testing.T) {
 
 	a.ReleaseStaging(16 << 20)
 	if got, want := a.Usage().HeldBytes, int64(48<<20); got != want {
-		t.Errorf("held %d after giving back, want %d", got, want)
+		t.Errorf("held %d after releasing staging, want %d", got, want)
 	}
 
 	// With half of the budget free, the arena starts with what fits next to staging.
@@ -105,11 +105,11 @@ func TestBudget(t *testing.T) {
 
 	for name, bad := range map[string]Config{
 		"no budget":      {},
-		"long pages":     {BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
-		"short extents":  {BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 4 << 20},
+		"large pages":    {BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
+		"small extents":  {BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 4 << 20},
 		"negative":       {BudgetBytes: 64 << 20, MarginBytes: -1},
-		"longest page":   {BudgetBytes: 64 << 20, MaxPageBytes: paging.MaxPageBytes + 1},
-		"staging is all": {BudgetBytes: 64 << 20, StagingBytes: 64 << 20},
+		"oversized page": {BudgetBytes: 64 << 20, MaxPageBytes: paging.MaxPageBytes + 1},
+		"only staging":   {BudgetBytes: 64 << 20, StagingBytes: 64 << 20},
 	} {
 		if _, err := Open(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
@@ -117,7 +117,7 @@ func TestBudget(t *testing.T) {
 	}
 }
 
-func TestLongestPageFits(t *testing.T) {
+func TestLargestPageFits(t *testing.T) {
 	a := open(t, Config{BudgetBytes: 64 << 20, MaxPageBytes: 20 << 20, StagingBytes: -1})
 	if _, err := a.Alloc("x", 20<<20, 1, tier.AnyNUMANode); err != nil {
 		t.Errorf("a page of MaxPageBytes: %v", err)
@@ -137,10 +137,10 @@ func fill(t *testing.T, a *Arena, tenant string, bytes uint32) (refs []tier.Ref,
 }
 
 func TestGrowthWaitsForMemory(t *testing.T) {
-	asked := 0
+	calls := 0
 	a := open(t, Config{BudgetBytes: 64 << 20, StagingBytes: -1, FreeMemory: func() (int64, error) {
-		asked++
-		if asked > 3 {
+		calls++
+		if calls > 3 {
 			return 0, nil
 		}
 		return 1 << 40, nil

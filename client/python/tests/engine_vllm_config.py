@@ -52,7 +52,7 @@ def layout(config: Any, caches: Any) -> kvtier.Layout:
 
 
 def test_layouts_differ(config: Any, caches: Any) -> None:
-    same = layout(config, caches)
+    original = layout(config, caches)
     for changes in (
         {"model_config__dtype": torch.bfloat16},
         {"model_config__revision": "2"},
@@ -61,44 +61,46 @@ def test_layouts_differ(config: Any, caches: Any) -> None:
         {"cache_config__prefix_caching_hash_algo": "sha256_cbor"},
         {"parallel_config__tensor_parallel_size": 2},
     ):
-        assert layout(changed(config, **changes), caches) != same, changes
+        assert layout(changed(config, **changes), caches) != original, changes
 
 
 def test_image_preprocessing_changes_layout(config: Any, caches: Any) -> None:
     """vLLM hashes an image before preprocessing."""
     from vllm.config import MultiModalConfig
 
-    def space(**media: Any) -> Any:
+    def layout_with(**media: Any) -> Any:
         created = MultiModalConfig(**media)
         return layout(changed(config, model_config__multimodal_config=created), caches)
 
     seen = [
-        space(),
-        space(mm_processor_kwargs={"size": {"shortest_edge": 224}}),
-        space(mm_processor_kwargs={"size": {"shortest_edge": 448}}),
-        space(media_io_kwargs={"video": {"num_frames": 8}}),
-        space(video_pruning_rate=0.5),
-        space(mm_encoder_attn_dtype="fp8"),
+        layout_with(),
+        layout_with(mm_processor_kwargs={"size": {"shortest_edge": 224}}),
+        layout_with(mm_processor_kwargs={"size": {"shortest_edge": 448}}),
+        layout_with(media_io_kwargs={"video": {"num_frames": 8}}),
+        layout_with(video_pruning_rate=0.5),
+        layout_with(mm_encoder_attn_dtype="fp8"),
     ]
     assert len(set(seen)) == len(seen)
 
-    for alike in (
+    for irrelevant in (
         {"mm_processor_kwargs": {"device": "cpu"}},
         {"mm_processor_cache_gb": 1},
         {"limit_per_prompt": {"image": 2}},
         {"skip_mm_profiling": True},
     ):
-        assert space(**alike) == seen[0], alike
+        assert layout_with(**irrelevant) == seen[0], irrelevant
 
 
 def test_quantization_config_changes_layout(config: Any, caches: Any) -> None:
     from vllm.config.quantization import resolve_quantization_config
 
     seen: Any = []
-    for message in (None, {"ignore": ["re:.*down_proj"]}, {"linear": "int8_per_channel_static"}, None):
-        own = resolve_quantization_config("fp8_per_tensor", message)
-        there = changed(config, model_config__quantization="fp8_per_tensor", model_config__quantization_config=own)
-        seen.append(layout(there, caches))
+    for settings in (None, {"ignore": ["re:.*down_proj"]}, {"linear": "int8_per_channel_static"}, None):
+        resolved = resolve_quantization_config("fp8_per_tensor", settings)
+        variant = changed(
+            config, model_config__quantization="fp8_per_tensor", model_config__quantization_config=resolved
+        )
+        seen.append(layout(variant, caches))
     assert len(set(seen)) == 3
     assert seen[0] == seen[3]
 
@@ -107,22 +109,22 @@ def test_salts_cover_media_and_lora_settings(config: Any) -> None:
     from vllm.config import LoRAConfig, MultiModalConfig
 
     image = SimpleNamespace(lora_request=None, mm_features=["0-image-0"])
-    for gigabytes, prefixes, known in ((0, False, False), (0, True, True), (4, False, True)):
-        there = changed(
+    for cache_gb, prefix_caching, cacheable in ((0, False, False), (0, True, True), (4, False, True)):
+        variant = changed(
             config,
-            model_config__multimodal_config=MultiModalConfig(mm_processor_cache_gb=gigabytes),
-            cache_config__enable_prefix_caching=prefixes,
+            model_config__multimodal_config=MultiModalConfig(mm_processor_cache_gb=cache_gb),
+            cache_config__enable_prefix_caching=prefix_caching,
         )
-        assert (HashSalts.from_config(there).for_request(image) is not None) is known
+        assert (HashSalts.from_config(variant).for_request(image) is not None) is cacheable
 
     assert (
         HashSalts.from_config(changed(config, cache_config__enable_prefix_caching=False)).for_request(image) is not None
     )
     applied = []
     for modules in (None, ["q_proj", "v_proj"], ["v_proj", "q_proj"], ["q_proj"], []):
-        there = copy.copy(config)
-        object.__setattr__(there, "lora_config", LoRAConfig(target_modules=modules))
-        applied.append(HashSalts.from_config(there)._lora_settings)
+        variant = copy.copy(config)
+        object.__setattr__(variant, "lora_config", LoRAConfig(target_modules=modules))
+        applied.append(HashSalts.from_config(variant)._lora_settings)
     assert applied[1] == applied[2]
     assert len(set(applied)) == 4
 
@@ -132,16 +134,16 @@ def test_block_shape_and_release_change_layout(config: Any, caches: Any, monkeyp
     (group,) = caches.kv_cache_groups
     spec = group.kv_cache_spec
     half = spec.num_kv_heads * spec.head_size * spec.dtype.itemsize
-    apart = dataclasses.replace(spec, num_head_slots=2, state_content_bytes=half)
-    assert apart.page_size_bytes == spec.page_size_bytes
+    split_spec = dataclasses.replace(spec, num_head_slots=2, state_content_bytes=half)
+    assert split_spec.page_size_bytes == spec.page_size_bytes
 
-    theirs = dataclasses.replace(caches, kv_cache_groups=[dataclasses.replace(group, kv_cache_spec=apart)])
-    mine = layout(config, caches)
-    assert layout(config, theirs) != mine
+    split_caches = dataclasses.replace(caches, kv_cache_groups=[dataclasses.replace(group, kv_cache_spec=split_spec)])
+    original = layout(config, caches)
+    assert layout(config, split_caches) != original
     monkeypatch.setattr("vllm.__version__", "0.32.9+cpu")
-    assert layout(config, caches) == mine
+    assert layout(config, caches) == original
     monkeypatch.setattr("vllm.__version__", "0.33.0")
-    assert layout(config, caches) != mine
+    assert layout(config, caches) != original
 
 
 @pytest.mark.parametrize(
@@ -154,32 +156,32 @@ def test_max_model_len_changes_layout_for_scaled_rope(
     seen: Any = []
     longrope = {"rope_type": "longrope", "short_factor": [1.0] * 8, "long_factor": [2.0] * 8}
     common = {"hidden_size": 64, "num_attention_heads": 4, "max_position_embeddings": 4096, "pad_token_id": 0}
-    of: Any = {
+    hf_config: Any = {
         "longrope": lambda: hf.Phi3Config(**common, original_max_position_embeddings=1024, rope_parameters=longrope),
         "dynamic": lambda: hf.LlamaConfig(**common, rope_parameters={"rope_type": "dynamic", "factor": 2.0}),
         "llama4": lambda: hf.Llama4TextConfig(**common),
     }[model]()
 
-    for longest in lengths:
-        there = changed(config, model_config__hf_config=of, model_config__max_model_len=longest)
-        seen.append(layout(there, caches))
+    for max_model_len in lengths:
+        variant = changed(config, model_config__hf_config=hf_config, model_config__max_model_len=max_model_len)
+        seen.append(layout(variant, caches))
 
     assert seen[0] != seen[-1]
     assert len(set(seen)) == 2
     if model == "longrope":
         assert (seen[0], seen[2]) == (seen[1], seen[3])
 
-    of.max_model_len = longest
+    hf_config.max_model_len = max_model_len
     if model == "llama4":
-        of.attn_temperature_tuning = not of.attn_temperature_tuning
-    assert layout(there, caches) == seen[-1], "keys that workers add while loading must not change the layout"
+        hf_config.attn_temperature_tuning = not hf_config.attn_temperature_tuning
+    assert layout(variant, caches) == seen[-1], "keys that workers add while loading must not change the layout"
 
 
 def test_changed_weights_under_same_name_change_layout(config: Any, caches: Any, tmp_path: Path) -> None:
     seen: Any = set()
     for seed in (1, 2):
-        at = checkpoint(tmp_path / "model", models.make("gqa", seed=seed))
-        seen.add(layout(changed(config, model_config__model=at), caches).revision)
+        path = checkpoint(tmp_path / "model", models.make("gqa", seed=seed))
+        seen.add(layout(changed(config, model_config__model=path), caches).revision)
     assert len(seen) == 2
 
 
@@ -230,7 +232,7 @@ def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
     with pytest.raises(kvtier.IncompatibleError, match="recompute"):
         KvtierConnector(failing, KVConnectorRole.SCHEDULER, caches)
 
-    around = changed(
+    enclosing = changed(
         config,
         kv_transfer_config__kv_connector="MultiConnector",
         kv_transfer_config__kv_load_failure_policy="fail",
@@ -246,8 +248,8 @@ def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
         },
     )
 
-    with set_current_vllm_config(around), pytest.raises(kvtier.IncompatibleError, match="enclosing connector"):
-        MultiConnector(around, KVConnectorRole.WORKER, caches)
+    with set_current_vllm_config(enclosing), pytest.raises(kvtier.IncompatibleError, match="enclosing connector"):
+        MultiConnector(enclosing, KVConnectorRole.WORKER, caches)
     compat.check_interface(KvtierConnector, compat.CONNECTOR)
     newer = type("Newer", (), {"__abstractmethods__": frozenset({"teleport_kv"})})
     with pytest.raises(kvtier.IncompatibleError, match=r"teleport_kv.*works with vLLM"):
@@ -259,8 +261,8 @@ def test_renamed_vllm_fields_are_reported_at_startup(monkeypatch: pytest.MonkeyP
 
     from kvtier.vllm.connector import KvtierConnector
 
-    hashes = [name for name in output.SchedulerOutput.__dataclass_fields__ if name != "kv_connector_block_state"]
-    newer = dataclasses.make_dataclass("SchedulerOutput", hashes)
+    fields = [name for name in output.SchedulerOutput.__dataclass_fields__ if name != "kv_connector_block_state"]
+    newer = dataclasses.make_dataclass("SchedulerOutput", fields)
     monkeypatch.setattr(output, "SchedulerOutput", newer)
     with pytest.raises(kvtier.IncompatibleError, match=r"no kv_connector_block_state in SchedulerOutput; .*vLLM 0\.32"):
         compat.check_interface(KvtierConnector, compat.CONNECTOR)
@@ -270,8 +272,8 @@ def test_remote_checkpoint_is_identified_by_url(config: Any, caches: Any, weight
     """vLLM replaces the model path with a local copy of the config."""
     seen: Any = set()
     for url in ("s3://models/a", "s3://models/a", "s3://models/b"):
-        there = changed(config, model_config__model=weights, model_config__model_weights=url)
-        seen.add(layout(there, caches))
+        variant = changed(config, model_config__model=weights, model_config__model_weights=url)
+        seen.add(layout(variant, caches))
     assert {layout.model for layout in seen} == {"s3://models/a", "s3://models/b"}
     assert len(seen) == 2
 

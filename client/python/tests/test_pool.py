@@ -59,22 +59,22 @@ def test_pages_are_read_in_place(client: kvtier.Client) -> None:
     assert (pool.device, pool.ordinal, len(pool.uuid)) == ("host", 0, 16)
     assert pool.size == (1 + pool.max_extents) * pool.extent_bytes
 
-    for come_from in (Tier.RAM, Tier.HBM):
+    for source_tier in (Tier.RAM, Tier.HBM):
         with fetch_to_hbm(client, ns, hashes) as lease:
-            assert (lease.usable_blocks, set(lease.tiers)) == (20, {come_from})
+            assert (lease.usable_blocks, set(lease.tiers)) == (20, {source_tier})
             assert_pages(lease, hashes)
-            whole = lease.pool()
-            assert (whole.ctypes.data, whole.size) == (pool.address, pool.size)
+            memory = lease.pool()
+            assert (memory.ctypes.data, memory.size) == (pool.address, pool.size)
 
             for part, size in enumerate((16 << 10, 4096)):
                 table = lease.block_table(part)
                 assert (table.dtype, table.shape) == (np.int32, (20,))
-                for name, unit in zip(hashes, table.astype(np.int64), strict=True):
-                    assert np.array_equal(whole[4096 * unit :][:size], content(name, part, size))
+                for block_hash, unit in zip(hashes, table.astype(np.int64), strict=True):
+                    assert np.array_equal(memory[4096 * unit :][:size], content(block_hash, part, size))
 
             with pytest.raises(ValueError, match="read-only"):
-                whole[0] = 1
-            del whole
+                memory[0] = 1
+            del memory
 
 
 def test_blocks_without_pages(client: kvtier.Client) -> None:
@@ -218,13 +218,13 @@ def test_invalid_pool_requests(node: Node, client: kvtier.Client, shared_node: N
         with pytest.raises(kvtier.InvalidError, match="device_pool=True"):
             plain.pool()
 
-    with local_client(shared_node, device_pool=True) as without:  # everything else works without an HBM tier
-        ns = without.register(LAYOUT)
+    with local_client(shared_node, device_pool=True) as no_hbm:  # everything else works without an HBM tier
+        ns = no_hbm.register(LAYOUT)
         with pytest.raises(kvtier.InvalidError, match="none"):
-            fetch_to_hbm(without, ns, hashes)
+            fetch_to_hbm(no_hbm, ns, hashes)
         with pytest.raises(kvtier.InvalidError, match="--hbm"):
-            without.pool()
-        write(without, ns, hashes)
+            no_hbm.pool()
+        write(no_hbm, ns, hashes)
 
     with pytest.raises(kvtier.InvalidError, match="local clients"):
         remote_client(node, device_pool=True)

@@ -174,8 +174,9 @@ func clusterRows(c *admin.ClusterStatus) [][]string {
 		{"name", fmt.Sprintf("%s, peer address %s", c.Name, c.PeerAddress)},
 		{
 			"directory",
-			fmt.Sprintf("%s; this node: %s; %d voters, %d replicas; %d entries applied, %d behind",
-				leader, role, c.Voters, c.Replicas, c.Applied, c.ApplyLag),
+			fmt.Sprintf("%s; this node: %s; %s, %s; %d entries applied, %d behind",
+				leader, role, units.Count(int(c.Voters), "voter"), units.Count(int(c.Replicas), "replica"),
+				c.Applied, c.ApplyLag),
 		},
 		{"nodes", fmt.Sprintf("%d total, %d live, %d unhealthy", c.Nodes, c.NodesSeen, c.UnhealthyPeers)},
 		{

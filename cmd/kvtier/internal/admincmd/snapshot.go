@@ -196,7 +196,7 @@ func createFile(path string, write func(*os.File) (int64, error)) (n int64, err 
 	})
 
 	if !opened {
-		return 0, cli.Usagef("%w", err)
+		return 0, cli.Usagef("cannot create %s: %w", path, err)
 	}
 	return n, err
 }

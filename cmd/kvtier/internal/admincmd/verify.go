@@ -156,7 +156,7 @@ func verifyProgress(rows []nodeVerification, o admin.VerifyOptions) string {
 	if o.Scrub {
 		line += fmt.Sprintf(", %s of %s scrubbed", units.FormatBytes(int64(scrubbed)), units.FormatBytes(int64(stored)))
 	}
-	return fmt.Sprintf("%s, %d discrepancies", line, found)
+	return line + ", " + units.Count(int(found), "discrepancy")
 }
 
 func printVerification(out *cli.Output, rows []nodeVerification, o admin.VerifyOptions) error {
@@ -219,11 +219,12 @@ func verificationResult(rows []nodeVerification, o admin.VerifyOptions) error {
 		}
 	}
 
+	count := units.Count(int(remaining), "discrepancy")
 	switch {
 	case remaining > 0 && o.Repair:
-		errs = append(errs, fmt.Errorf("%d discrepancies could not be repaired; see kvtier status", remaining))
+		errs = append(errs, fmt.Errorf("%s could not be repaired; see kvtier status", count))
 	case remaining > 0:
-		errs = append(errs, fmt.Errorf("found %d discrepancies; run again with --repair to fix them", remaining))
+		errs = append(errs, fmt.Errorf("found %s; run again with --repair", count))
 	}
 	return errors.Join(errs...)
 }

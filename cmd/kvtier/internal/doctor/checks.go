@@ -359,7 +359,8 @@ func checkDir(h *Host, dir, setting string) finding {
 
 func checkDiskPaths(_ context.Context, _ *Host, c *config.Config) finding {
 	if err := disks.CheckPaths(*c); err != nil {
-		return fail("give each disk its own directory", "%s", strings.ReplaceAll(err.Error(), "\n", "; "))
+		found := strings.NewReplacer("\n", "; ", ": "+paging.ErrInvalid.Error(), "").Replace(err.Error())
+		return fail("give each disk its own directory", "%s", found)
 	}
 	return ok("%s", units.Count(len(c.DiskPaths()), "disk"))
 }

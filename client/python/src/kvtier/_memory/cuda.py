@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any
 
 _LIBRARY = "libcuda.so.1"
-_POSIX_FD = 1
-_DEVICE = 1
-_READ = 1
+_POSIX_FD = 1  # CU_MEM_HANDLE_TYPE_POSIX_FILE_DESCRIPTOR
+_DEVICE = 1  # CU_MEM_LOCATION_TYPE_DEVICE
+_READ = 1  # CU_MEM_ACCESS_FLAGS_PROT_READ
 _CAPTURING = range(900, 908)  # the CUDA_ERROR_STREAM_CAPTURE_* codes
 _RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 
@@ -100,12 +100,12 @@ class Device:
 
     def _find_ordinal(self, uuid: bytes) -> int:
         count = ctypes.c_int()
-        number = ctypes.c_int()
+        handle = ctypes.c_int()
         found = ctypes.create_string_buffer(16)
         self._driver("cuDeviceGetCount", ctypes.byref(count))
         for ordinal in range(count.value):
-            self._driver("cuDeviceGet", ctypes.byref(number), ordinal)
-            self._driver("cuDeviceGetUuid", found, number)
+            self._driver("cuDeviceGet", ctypes.byref(handle), ordinal)
+            self._driver("cuDeviceGetUuid", found, handle)
             if found.raw == uuid:
                 return ordinal
         raise CudaError(f"device {uuid.hex()} is not among the {count.value} visible devices")
@@ -174,8 +174,10 @@ class Device:
         return buffer.raw
 
     def synchronize(self) -> None:
-        """Wait for all queued work. Device failures are ignored, because a failed device reads
-        nothing.
+        """Wait for all queued work.
+
+        Device failures are ignored: a failed device has stopped reading pages, which is all that
+        callers wait for.
 
         Raises:
             CudaError: A graph capture was in progress and is now invalid.

@@ -38,7 +38,16 @@ class Blocks:
     """
 
     def __init__(self, layers: Mapping[str, int], caches: Mapping[str, torch.Tensor], count: int) -> None:
-        """layers gives each layer's bytes per block. Raises IncompatibleError if they are not contiguous."""
+        """Build the views.
+
+        Args:
+            layers: Bytes per block of each layer in the group.
+            caches: vLLM's KV cache tensors, by layer name.
+            count: Number of blocks.
+
+        Raises:
+            IncompatibleError: A layer's blocks are not contiguous.
+        """
         self.count = count
         self.page_bytes = sum(layers.values())
         self.slot_bytes = -(-self.page_bytes // UNIT_BYTES) * UNIT_BYTES
@@ -103,7 +112,7 @@ def _append_layer(view: torch.Tensor, rows: torch.Tensor) -> torch.Tensor | None
 
 
 def _runs(continues: npt.NDArray[np.bool_]) -> Iterator[tuple[int, int]]:
-    """Yield the start and end of each run, given whether each item after the first continues one."""
+    """Yield the start and end of each run. continues[i] says whether item i + 1 extends the run of item i."""
     return itertools.pairwise([0, *(np.flatnonzero(~continues) + 1).tolist(), len(continues) + 1])
 
 
@@ -127,17 +136,18 @@ class Copier(Protocol):
 
 
 class HostCopier:
-    """Copies for a KV cache in host memory. numpy, unlike torch, starts no threads beside the model's."""
+    """Copies for a KV cache in host memory. Uses numpy, since torch's threads would slow the model."""
 
     def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, staging: ByteArray) -> None:
-        for own, pages in self._pairs(blocks, ids, addresses):
-            pages[:] = own
+        for cache, pages in self._pairs(blocks, ids, addresses):
+            pages[:] = cache
 
     def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
-        for own, pages in self._pairs(blocks, ids, addresses):
-            own[:] = pages
+        for cache, pages in self._pairs(blocks, ids, addresses):
+            cache[:] = pages
 
     def _pairs(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> Iterator[tuple[ByteArray, ByteArray]]:
+        """Yield matching views of vLLM's cache and the node's pages, for each run that is contiguous in both."""
         blocks.check(ids)
         for start, end in _runs((np.diff(ids) == 1) & (np.diff(addresses) == blocks.slot_bytes)):
             for view, pages in blocks.split(_slots(blocks, addresses[start], end - start)):
@@ -183,11 +193,11 @@ class DeviceCopier:
             if not self._pinned:
                 pin = self._device.type != "cpu"
                 self._pinned = [torch.empty_like(self._buffer, device="cpu", pin_memory=pin) for _ in range(2)]
-            turns = itertools.cycle([(pinned, self._module.Event()) for pinned in self._pinned])
+            buffers = itertools.cycle([(pinned, self._module.Event()) for pinned in self._pinned])
 
             for index, sources, batch in self._batches(blocks, ids, addresses):
                 # Fill one pinned buffer while the other is being transferred.
-                pinned, transferred = next(turns)
+                pinned, transferred = next(buffers)
                 transferred.synchronize()
                 slot = blocks.slot_bytes
                 for start, end in _runs(np.diff(sources) == slot):
