@@ -166,7 +166,7 @@ func TestAuditRecordsTokenName(t *testing.T) {
 
 	a.expectRecord(operator, "drain started", drain)
 	a.expectRecord(operator, "node undrained",
-		func() error { _, err := adminClient.Undrain(t.Context(), "third"); return err })
+		func() error { _, _, err := adminClient.Undrain(t.Context(), "third"); return err })
 
 	var saved bytes.Buffer
 	if _, err := adminClient.SaveSnapshot(t.Context(), &saved); err != nil {

@@ -25,6 +25,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -111,6 +112,8 @@ var whoMayCall = map[string]roles{
 	"AdminService.ListAttachments": administrators,
 	"AdminService.ListNodes":       administrators,
 	"AdminService.InitCluster":     operators,
+	"AdminService.RemoveNode":      operators,
+	"AdminService.GetHealth":       administrators,
 	"AdminService.Explain":         administrators,
 	"AdminService.SaveSnapshot":    administrators,
 	"AdminService.RestoreSnapshot": operators,
@@ -262,6 +265,10 @@ func request(t testing.TB, c *http.Client, method, url, token, body string) (int
 func TestEveryCallAgainstEveryRole(t *testing.T) {
 	t.Parallel()
 	n, ca := startGuardedNode(t)
+	testutil.Eventually(t, "the node is ready", func() bool {
+		code, _ := request(t, http.DefaultClient, http.MethodGet, "http://"+n.MetricsAddr().String()+"/readyz", "", "")
+		return code == http.StatusOK
+	})
 	nodeCert := ca.issue(auth.Identity{Kind: auth.Node, Name: "n1"}, 0)
 
 	unused := maps.Clone(whoMayCall)

@@ -104,3 +104,30 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 		t.Errorf("warnings: %q", warnings)
 	}
 }
+
+func TestNodeAdvertisesTheNameInItsCertificate(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t, "c")
+	pair := must(ca.ca.Issue(auth.CertRequest{
+		Identity: auth.Identity{Kind: auth.Node, Name: "a"},
+		Hosts:    []string{"localhost"},
+		Validity: time.Hour,
+	}, time.Now()))
+
+	n := startPlaintextNode(t, func(cfg *config.Config) {
+		cfg.TLS = tlsFiles(t)
+		if err := errors.Join(
+			os.WriteFile(cfg.TLS.Cert, pair.Cert, 0o600),
+			os.WriteFile(cfg.TLS.Key, pair.Key, 0o600),
+			os.WriteFile(cfg.TLS.CA, ca.pair.Cert, 0o600),
+		); err != nil {
+			t.Fatal(err)
+		}
+	})
+
+	a := n.adminClient(t)
+	testutil.Eventually(t, "the name is advertised", func() bool {
+		nodes := must(a.Nodes(t.Context()))
+		return len(nodes) == 1 && strings.HasPrefix(nodes[0].RPCAddress, "localhost:")
+	})
+}

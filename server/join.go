@@ -7,8 +7,10 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"net"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -23,6 +25,7 @@ import (
 )
 
 const (
+	nameLookupTimeout         = time.Second
 	duplicateCheckTimeout     = time.Second
 	foreignClusterLogInterval = time.Hour
 	maxConcurrentProbes       = 8
@@ -83,6 +86,30 @@ func (j *joiner) useCertificates(certs *auth.CertReloader) error {
 func (j *joiner) resolver() discovery.Resolver {
 	own, _ := netip.ParseAddrPort(cmp.Or(j.cfg.PeerAdvertise, j.cfg.PeerListen))
 	return discovery.Resolver{PreferIPv6: own.Addr().Is6() && !own.Addr().IsUnspecified()}
+}
+
+// findOwnName returns one of names that resolves to ip and to no other node, or "".
+func (j *joiner) findOwnName(ctx context.Context, names []string, ip string) string {
+	ctx, cancel := context.WithTimeout(ctx, nameLookupTimeout)
+	defer cancel()
+
+	// A single join name stands for all nodes, even while it lists only this one.
+	var service string
+	if seeds := j.cfg.Seeds(); len(seeds) == 1 {
+		host, _, _ := net.SplitHostPort(seeds[0])
+		service, _, _ = strings.Cut(host, ".")
+	}
+
+	for _, name := range names {
+		if label, _, _ := strings.Cut(name, "."); label == "*" || label == service {
+			continue
+		}
+		found, _ := j.resolver().Resolve(ctx, []string{net.JoinHostPort(name, "0")}) // empty on error
+		if slices.Equal(found, []string{net.JoinHostPort(ip, "0")}) {
+			return name
+		}
+	}
+	return ""
 }
 
 // checkRestart checks a node that belongs to a cluster already.

@@ -32,9 +32,10 @@ type membership struct {
 	plans        *plans.Runner
 	cluster      *cluster.Node // for close; everything else uses ref
 
-	peers   deferredPeers
-	queries peerQueries
-	prefill prefillRates
+	peers     deferredPeers
+	queries   peerQueries
+	prefill   prefillRates
+	readiness readiness
 }
 
 // open creates the services, which refuse calls until enter. The caller must call close even if open

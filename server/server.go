@@ -80,8 +80,8 @@ type Server struct {
 	monitor     *metrics.Monitor
 
 	workers     sync.WaitGroup
-	stopWorkers chan struct{}
-	stopJoining context.CancelFunc // nil unless the node had to look for its cluster
+	ctx         context.Context // ends when the workers must stop
+	stopWorkers context.CancelFunc
 	closeOnce   sync.Once
 	closeErr    error
 	closed      chan struct{}
@@ -97,7 +97,8 @@ func Open(ctx context.Context, cfg config.Config, o Options) (*Server, error) {
 	if o.Logger == nil {
 		o.Logger = slog.New(slog.DiscardHandler)
 	}
-	s := &Server{cfg: cfg.WithDefaults(), log: o.Logger, stopWorkers: make(chan struct{}), closed: make(chan struct{})}
+	s := &Server{cfg: cfg.WithDefaults(), log: o.Logger, closed: make(chan struct{})}
+	s.ctx, s.stopWorkers = context.WithCancel(context.Background())
 	if err := s.open(ctx, o); err != nil {
 		return nil, errors.Join(err, s.release(context.WithoutCancel(ctx)))
 	}
@@ -202,7 +203,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 			return datadir.WithRemediation(s.cfg.Dir, err)
 		}
 	}
-	s.checkAdvertisedName(addresses.RPC)
+	s.checkAdvertisedName(ctx)
 	s.buildServices(o.Version, started) // the services outlive ctx
 	if clustered {
 		if err := s.findCluster(ctx); err != nil {
@@ -237,9 +238,7 @@ func (s *Server) findCluster(ctx context.Context) error {
 		return err
 	}
 
-	loopCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	s.stopJoining = cancel
-	s.workers.Go(func() { f.joinLoop(loopCtx) })
+	s.workers.Go(func() { f.joinLoop(s.ctx) }) //nolint:contextcheck // outlives ctx
 	return nil
 }
 
@@ -253,9 +252,10 @@ func (s *Server) enterCluster(ctx context.Context, port *peer.Mux) error {
 	node.SetPlacement(s.attachments.Load().Placement)
 	node.SetMigrationBandwidth(int64(s.live.current().MigrationBandwidth))
 	s.member.queries.ready.Store(true)
-	s.workers.Go(func() { s.member.joiner.persistPeersLoop(node.Members(), s.stopWorkers) })
+	s.workers.Go(func() { s.member.joiner.persistPeersLoop(node.Members(), s.ctx.Done()) })
+	s.workers.Go(func() { s.member.readiness.run(s.ctx, node, s.member.sessions, s.log) }) //nolint:contextcheck // outlives ctx
 	s.purges.CatchUp(ctx, node)
-	s.workers.Go(func() { s.purges.Follow(s.stopWorkers) })
+	s.workers.Go(func() { s.purges.Follow(s.ctx.Done()) })
 	return nil
 }
 
@@ -281,22 +281,30 @@ func (s *Server) openPurges() error {
 	return nil
 }
 
-// checkAdvertisedName warns if clients that are sent to this node could not verify its certificate.
-func (s *Server) checkAdvertisedName(advertised string) {
-	if s.certs == nil || s.member.ref == nil || s.Addr() == nil || advertised == config.Off {
+// checkAdvertisedName makes sure that clients that are sent to this node can verify its certificate. It
+// advertises one of the certificate's names instead of an address that is not in it, or else warns.
+func (s *Server) checkAdvertisedName(ctx context.Context) {
+	j := s.member.joiner
+	if s.certs == nil || j == nil || s.Addr() == nil || j.addresses.RPC == config.Off {
 		return
 	}
 
-	host, _, _ := net.SplitHostPort(cluster.Advertised(advertised, s.Addr()))
-	if cert, err := s.certs.Certificate(); err == nil && cert.Leaf.VerifyHostname(host) != nil {
-		warning := fmt.Sprintf(
-			"advertise: the certificate is not valid for %s, so clients must set a TLS server name; "+
-				"set advertise to a name in the certificate",
-			host,
-		)
-		s.warnings = append(s.warnings, warning)
-		s.log.Warn(warning)
+	host, port, _ := net.SplitHostPort(cluster.Advertised(j.addresses.RPC, s.Addr()))
+	cert, err := s.certs.Certificate()
+	if err != nil || cert.Leaf.VerifyHostname(host) == nil {
+		return
 	}
+
+	if name := j.findOwnName(ctx, cert.Leaf.DNSNames, host); name != "" && s.cfg.Advertise == "" {
+		j.cfg.Advertise = net.JoinHostPort(name, port)
+		j.addresses.RPC = j.cfg.Advertise
+		return
+	}
+
+	warning := fmt.Sprintf("advertise: the certificate is not valid for %s, so clients must set a TLS server name; "+
+		"set advertise to a name in the certificate", host)
+	s.warnings = append(s.warnings, warning)
+	s.log.Warn(warning)
 }
 
 // buildServices creates the APIs on top of the tiers and the cluster.
@@ -338,6 +346,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Gate:        s.listeners.gate,
 		Denials:     denials,
 		Config:      s.live.currentStatus,
+		NotReady:    s.member.notReady,
 		Certs:       s.certs,
 		Cluster:     s.member.ref,
 		Sessions:    s.member.sessions,
@@ -526,7 +535,7 @@ func (s *Server) sweepLoop() {
 	defer tick.Stop()
 	for {
 		select {
-		case <-s.stopWorkers:
+		case <-s.ctx.Done():
 			return
 		case now := <-tick.C:
 			s.sweep(now)
@@ -588,11 +597,10 @@ func (s *Server) release(ctx context.Context) error {
 	}
 
 	// Entering a cluster starts workers, so it must end first.
-	if s.stopJoining != nil {
-		s.stopJoining()
+	s.stopWorkers()
+	if s.member.formation != nil {
 		s.member.formation.stop()
 	}
-	close(s.stopWorkers)
 	s.workers.Wait()
 
 	// Leave the cluster before dropping the engines' leases. An incoming migration could otherwise

@@ -348,10 +348,12 @@ func (c *sessionCluster) connect(node int) (*client.Client, paging.NamespaceID) 
 		StallTimeout: time.Minute, CallTimeout: time.Minute, DialTimeout: time.Minute,
 	})
 	c.must(err)
-	ns, err := engine.RegisterNamespace(c.t.Context(), workload.NewNamespace("corruption", 16, 4<<10))
+	ns, err := engine.RegisterNamespace(c.t.Context(), sessionNamespace())
 	c.must(err)
 	return engine, ns
 }
+
+func sessionNamespace() paging.Namespace { return workload.NewNamespace("corruption", 16, 4<<10) }
 
 // awaitHealthy waits until all nodes vote, have no problem and have caught up. It returns the
 // leader.

@@ -34,7 +34,7 @@ func (c *faultCluster) undrain(via, node int) {
 	c.must(err)
 	defer adminClient.Close()
 	c.must(harness.Poll(c.t.Context(), func() (bool, error) {
-		_, err := adminClient.Undrain(c.t.Context(), harness.NodeName(node))
+		_, _, err := adminClient.Undrain(c.t.Context(), harness.NodeName(node))
 		return err == nil, nil
 	}))
 }

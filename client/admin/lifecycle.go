@@ -27,3 +27,42 @@ func (c *Client) InitCluster(ctx context.Context, o InitOptions) (InitResult, er
 	resp, err := callUnary(ctx, c, "cluster init", c.service.InitCluster, req)
 	return InitResult{Cluster: resp.GetCluster(), Created: resp.GetCreated(), Nodes: int(resp.GetNodes())}, err
 }
+
+// RemoveNode removes a stopped node, given by name or ID prefix, and returns its name. It returns
+// ErrInvalid if the node is running or needed for the quorum, and ErrUnavailable without a quorum. It
+// can take 20 s to confirm that the node has stopped.
+func (c *Client) RemoveNode(ctx context.Context, node string) (name string, err error) {
+	resp, err := callUnary(ctx, c, "remove "+node, c.service.RemoveNode, &kvtierv1.RemoveNodeRequest{Node: node})
+	return resp.GetName(), err
+}
+
+// Health describes the cluster as a whole.
+type Health struct {
+	Healthy          bool     `json:"healthy"` // there are no problems
+	Quorum           bool     `json:"quorum"`
+	FailureTolerance int      `json:"failure_tolerance"` // voters that can fail without a loss of quorum
+	Voters           int      `json:"voters"`            // 0 if the node is in no cluster
+	HealthyVoters    int      `json:"healthy_voters"`
+	Nodes            int      `json:"nodes"` // except those that are drained and stopped
+	ReadyNodes       int      `json:"ready_nodes"`
+	Problems         []string `json:"problems"`
+}
+
+// Health checks the cluster. An unhealthy one is not an error.
+func (c *Client) Health(ctx context.Context) (*Health, error) {
+	resp, err := callUnary(ctx, c, "health", c.service.GetHealth, &kvtierv1.GetHealthRequest{})
+	if err != nil {
+		return nil, err
+	}
+
+	return &Health{
+		Healthy:          len(resp.GetProblems()) == 0,
+		Quorum:           resp.GetQuorum(),
+		FailureTolerance: int(resp.GetFailureTolerance()),
+		Voters:           int(resp.GetVoters()),
+		HealthyVoters:    int(resp.GetHealthyVoters()),
+		Nodes:            int(resp.GetNodes()),
+		ReadyNodes:       int(resp.GetReadyNodes()),
+		Problems:         append([]string{}, resp.GetProblems()...),
+	}, nil
+}

@@ -241,9 +241,11 @@ func (c *Client) DrainStatus(ctx context.Context, node string) (*PlanStatus, err
 }
 
 // Undrain returns a draining or drained node to service and returns its name. It is idempotent.
-func (c *Client) Undrain(ctx context.Context, node string) (name string, err error) {
+//
+// wasCordoned is false if the node was neither draining nor drained.
+func (c *Client) Undrain(ctx context.Context, node string) (name string, wasCordoned bool, err error) {
 	resp, err := callUnary(ctx, c, "undrain "+node, c.service.UndrainNode, &kvtierv1.UndrainNodeRequest{Node: node})
-	return resp.GetName(), err
+	return resp.GetName(), resp.GetWasCordoned(), err
 }
 
 // RebalanceRequest defines the load to balance. If all weights are 0, only bytes count.

@@ -3,10 +3,16 @@ package admin
 import (
 	"context"
 	"fmt"
+	"slices"
+	"sync"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
 )
 
 // InitCluster creates the cluster, unless it exists.
@@ -33,4 +39,93 @@ func (s *Service) InitCluster(
 		)
 	}
 	return resp, err
+}
+
+// RemoveNode removes a stopped node from the cluster.
+func (s *Service) RemoveNode(ctx context.Context, req *kvtierv1.RemoveNodeRequest) (*kvtierv1.RemoveNodeResponse, error) {
+	node, err := s.Cluster.Require()
+	if err != nil {
+		return nil, err
+	}
+	id, err := s.Sessions.FindNode(req.GetNode())
+	if err != nil {
+		return nil, err
+	}
+
+	resp := &kvtierv1.RemoveNodeResponse{Node: id[:], Name: node.Directory().NodeName(id)}
+	return resp, node.RemoveNode(ctx, id, auth.CallerFrom(ctx).String())
+}
+
+// healthTimeout is the least time that nodes and the quorum get to respond to a health check.
+const healthTimeout = 3 * time.Second
+
+// GetHealth reports whether the cluster is whole, and how many failures it can tolerate.
+func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (*kvtierv1.GetHealthResponse, error) {
+	node := s.Cluster.Node()
+	if node == nil {
+		if reason := s.Monitor.NotReady(); reason != "" {
+			return &kvtierv1.GetHealthResponse{Nodes: 1, Problems: []string{reason}}, nil
+		}
+		return &kvtierv1.GetHealthResponse{Nodes: 1, ReadyNodes: 1}, nil
+	}
+
+	// A dead node makes each of these wait, so they run together.
+	timeout := max(healthTimeout, s.Locator.QueryTimeout)
+	d := node.Directory()
+	nodes := s.knownNodes()
+	var votes directory.Votes
+	var checks sync.WaitGroup
+	checks.Go(func() { votes = d.PollVotes() })
+	checks.Go(func() { s.collectUsage(ctx, nodes, timeout) })
+	barrierCtx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	quorumErr := d.Barrier(barrierCtx)
+	checks.Wait()
+
+	out := &kvtierv1.GetHealthResponse{
+		Quorum:        quorumErr == nil,
+		Voters:        uint32(votes.Total()),
+		HealthyVoters: uint32(len(votes.Healthy)),
+	}
+	if quorumErr != nil {
+		out.Problems = append(out.Problems, "the directory cannot commit: "+quorumErr.Error())
+	} else {
+		out.FailureTolerance = uint32(max(0, votes.Tolerance()))
+	}
+
+	for _, id := range votes.Silent {
+		out.Problems = append(out.Problems, fmt.Sprintf("voter %s (%s) is not working", d.NodeName(id), id.Short()))
+	}
+	if change := node.PendingVoteChange(votes); change != "" && len(votes.Silent) == 0 {
+		out.Problems = append(out.Problems, change)
+	}
+	addNodeHealth(out, nodes)
+	if n := len(s.Sessions.SingleCopies()); n > 0 {
+		out.Problems = append(out.Problems,
+			fmt.Sprintf("the block hashes of %s have only one copy", units.Count(n, "session")))
+	}
+	return out, nil
+}
+
+// addNodeHealth counts the nodes and lists those that are not ready. A drained node may be stopped.
+func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[placement.NodeID]*kvtierv1.NodeStatus) {
+	var problems []string
+	for _, n := range nodes {
+		responded := n.GetTraffic() != nil
+		switch {
+		case !responded && n.GetDrained():
+			continue
+		case !responded:
+			problems = append(problems, fmt.Sprintf("node %[1]s is not responding; start it or, if it is gone "+
+				"for good, run kvtier nodes remove %[1]s", n.GetName()))
+		case n.GetNotReady() != "":
+			problems = append(problems, fmt.Sprintf("node %s is not ready: %s", n.GetName(), n.GetNotReady()))
+		default:
+			out.ReadyNodes++
+		}
+		out.Nodes++
+	}
+
+	slices.Sort(problems)
+	out.Problems = append(out.Problems, problems...)
 }

@@ -86,7 +86,7 @@ func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (
 
 	// Membership comes from the local replica, usage from each node itself.
 	nodes := s.knownNodes()
-	s.collectUsage(ctx, nodes)
+	s.collectUsage(ctx, nodes, s.Locator.QueryTimeout)
 	out := &kvtierv1.ListNodesResponse{Nodes: slices.Collect(maps.Values(nodes))}
 	slices.SortFunc(out.Nodes, func(a, b *kvtierv1.NodeStatus) int {
 		return cmp.Or(cmp.Compare(a.GetName(), b.GetName()), slices.Compare(a.GetNode(), b.GetNode()))
@@ -97,9 +97,13 @@ func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (
 // knownNodes merges the directory's nodes with those seen by gossip.
 func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 	out := map[placement.NodeID]*kvtierv1.NodeStatus{}
+	removed := map[placement.NodeID]bool{}
 	d := s.Cluster.Node().Directory()
 	d.Read(func(state *dirstate.State) {
-		for _, x := range state.Nodes() {
+		for _, x := range state.AllNodes() {
+			if removed[x.ID] = x.Removed; x.Removed {
+				continue
+			}
 			out[x.ID] = &kvtierv1.NodeStatus{
 				Node:        x.ID[:],
 				Name:        x.Name,
@@ -109,12 +113,16 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 				PeerAddress: x.PeerAddress,
 				RpcAddress:  x.RPCAddress,
 				Claims:      uint64(x.Claims),
+				Drained:     x.Drained(),
 			}
 		}
 	})
 
 	for _, m := range s.Cluster.Node().Members().View().Nodes {
 		x := out[m.ID]
+		if x == nil && m.ID != s.Identity.Node && (!m.Seen || removed[m.ID]) {
+			continue // gossip remembers nodes that the cluster has forgotten
+		}
 		if x == nil {
 			x = &kvtierv1.NodeStatus{Node: m.ID[:], Name: m.Name, Incarnation: uint64(m.Incarnation), State: "unknown"}
 			out[m.ID] = x
@@ -149,6 +157,7 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 func (s *Service) FillUsage(x *kvtierv1.NodeStatus) {
 	m := s.Monitor.Snapshot()
 	x.Version = s.Monitor.Version
+	x.NotReady = s.Monitor.NotReady()
 	x.Tiers = s.tierStatus(&m)
 	_, x.Problems = s.Monitor.Health()
 	x.Traffic = &kvtierv1.NodeTraffic{
@@ -162,8 +171,8 @@ func (s *Service) FillUsage(x *kvtierv1.NodeStatus) {
 }
 
 // collectUsage fills in the usage of every node that responds in time.
-func (s *Service) collectUsage(ctx context.Context, nodes map[placement.NodeID]*kvtierv1.NodeStatus) {
-	ctx, cancel := context.WithTimeout(ctx, s.Locator.QueryTimeout)
+func (s *Service) collectUsage(ctx context.Context, nodes map[placement.NodeID]*kvtierv1.NodeStatus, timeout time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
 	var wg sync.WaitGroup
@@ -181,6 +190,7 @@ func (s *Service) collectUsage(ctx context.Context, nodes map[placement.NodeID]*
 				x.Tiers = a.GetTiers()
 				x.Traffic = a.GetTraffic()
 				x.Problems = a.GetProblems()
+				x.NotReady = a.GetNotReady()
 			}
 		})
 	}

@@ -118,11 +118,17 @@ func (s *Service) UndrainNode(
 		return nil, err
 	}
 
+	// The drain may have been started through another node just now.
+	if err := s.Cluster.Node().Directory().Barrier(ctx); err != nil {
+		return nil, err
+	}
+
 	out := &kvtierv1.UndrainNodeResponse{Node: node[:], Name: node.Short()}
 	s.Cluster.Node().Directory().Read(func(st *dirstate.State) {
 		if n, ok := st.Node(node); ok && n.Name != "" {
 			out.Name = n.Name
 		}
+		out.WasCordoned, _ = st.NodeCordoned(node)
 	})
 	return out, r.Undrain(ctx, node, auth.CallerFrom(ctx).String())
 }

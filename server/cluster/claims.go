@@ -57,7 +57,11 @@ type claimPublisher struct {
 }
 
 // start joins the directory. It returns a function that stops publishing.
-func (p *claimPublisher) start(self *kvtierv1.JoinNode, feed *changefeed.Feed) (stop func(), err error) {
+func (p *claimPublisher) start(
+	self *kvtierv1.JoinNode,
+	predecessors func(context.Context) ([]*kvtierv1.Predecessor, error),
+	feed *changefeed.Feed,
+) (stop func(), err error) {
 	p.claimed = claimset.New(0, func(k placement.BlockKey) { p.claimer.Set(k, paging.PartSet{}) })
 
 	// The claimer's first scan must wait for the subscription, or a change in between would be lost.
@@ -65,10 +69,11 @@ func (p *claimPublisher) start(self *kvtierv1.JoinNode, feed *changefeed.Feed) (
 	defer p.scanMu.Unlock()
 
 	p.claimer, err = directory.NewClaimer(directory.ClaimerConfig{
-		Directory: p.directory,
-		Self:      self,
-		Inventory: p,
-		Logger:    p.log,
+		Directory:    p.directory,
+		Self:         self,
+		Inventory:    p,
+		Predecessors: predecessors,
+		Logger:       p.log,
 	})
 	if err != nil {
 		return nil, err
@@ -127,7 +132,7 @@ func (p *claimPublisher) updateLimit() int64 {
 	p.directory.Read(func(s *dirstate.State) {
 		budget = s.MaxClaims()
 		_, p.drained = s.NodeCordoned(p.self)
-		for _, node := range s.Nodes() {
+		for _, node := range s.AllNodes() {
 			if node.ID == p.self {
 				continue
 			}

@@ -222,10 +222,7 @@ func Advertised(advertise string, at net.Addr) string {
 func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 	n.tier.Store(h)
 	n.claims = &claimPublisher{self: n.cfg.ID, hier: h, directory: n.Directory(), log: n.log}
-	stopPublishing, err := n.claims.start(&kvtierv1.JoinNode{
-		Node: n.cfg.ID[:], Incarnation: uint64(n.cfg.Incarnation), Name: n.cfg.Name,
-		PeerAddress: n.PeerAddress(), RpcAddress: n.cfg.RPCAddress, Capacity: n.cfg.Capacity,
-	}, feed)
+	stopPublishing, err := n.claims.start(n.registration(), n.findPredecessors, feed)
 	if err != nil {
 		return err
 	}
@@ -240,6 +237,14 @@ func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 	n.loops.Go(n.announceLoop)
 	n.loops.Go(n.watchDuplicateID)
 	return nil
+}
+
+// registration returns this node's record for the directory.
+func (n *Node) registration() *kvtierv1.JoinNode {
+	return &kvtierv1.JoinNode{
+		Node: n.cfg.ID[:], Incarnation: uint64(n.cfg.Incarnation), Name: n.cfg.Name,
+		PeerAddress: n.PeerAddress(), RpcAddress: n.cfg.RPCAddress, Capacity: n.cfg.Capacity,
+	}
 }
 
 // CaughtUp reports whether the local replica has applied everything committed before this process

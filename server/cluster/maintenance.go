@@ -86,6 +86,7 @@ func (n *Node) maintenanceLoop() {
 		case <-n.ctx.Done():
 			return
 		case now := <-tick.C:
+			n.rejoinIfRemoved()
 			if leader, ok := n.Directory().Leader(); ok && leader == n.cfg.ID {
 				n.runLeaderTasks(now)
 			}
@@ -145,11 +146,12 @@ func (n *Node) runLeaderTasks(now time.Time) {
 	var before int64
 	n.Directory().Read(func(s *dirstate.State) {
 		clock := s.NowMillis()
-		for _, x := range s.Nodes() {
+		for _, x := range s.AllNodes() {
 			records = append(records, placement.NodeRecord{
 				ID: x.ID, Incarnation: x.Incarnation, Status: placement.NodeStatus(x.State),
 				For: time.Duration(clock-x.SinceMillis) * time.Millisecond, Claims: x.Claims, Drained: x.Drained(),
-				Cordoned:   x.Cordoned(),
+				Cordoned:   x.Cordoned() && !x.Removed,
+				Removed:    x.Removed,
 				Responsive: now.Sub(n.Directory().LastContact(x.ID)) < n.cfg.DownAfter,
 			})
 		}
@@ -189,6 +191,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 // applyNodeAction proposes the commands for an action and reports whether they were committed.
 func (n *Node) applyNodeAction(action placement.NodeAction) bool {
 	id := action.Node.ID
+	name := n.Directory().NodeName(id)
 	inc := uint64(action.Node.Incarnation)
 	setState := func(s kvtierv1.NodeState) []*kvtierv1.DirectoryCommand {
 		return []*kvtierv1.DirectoryCommand{{Command: &kvtierv1.DirectoryCommand_SetNodeState{
@@ -225,6 +228,6 @@ func (n *Node) applyNodeAction(action placement.NodeAction) bool {
 			return false
 		}
 	}
-	n.log.Info("node record changed", "node", id.Short(), "action", action.Kind.String())
+	n.log.Info("node record changed", "name", name, "node", id.Short(), "action", action.Kind.String())
 	return true
 }

@@ -10,6 +10,8 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
@@ -28,6 +30,10 @@ type ClaimerConfig struct {
 	Directory *Directory
 	Self      *kvtierv1.JoinNode // this node's record, with the current incarnation
 	Inventory Inventory
+
+	// Predecessors, if set, returns the nodes that this one replaces. It is called before each attempt
+	// to join, which is retried if it returns paging.ErrUnavailable.
+	Predecessors func(context.Context) ([]*kvtierv1.Predecessor, error)
 
 	// BatchInterval is the minimum time between batches. The default is 5 ms. After an idle period,
 	// a change waits only 1 ms.
@@ -323,8 +329,15 @@ func (c *Claimer) markCommitted(requests uint64) {
 }
 
 // join registers this incarnation. Its sequence numbers start at 1.
-func (c *Claimer) join() error {
-	r, err := c.propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: c.cfg.Self}})
+func (c *Claimer) join() (err error) {
+	self := proto.CloneOf(c.cfg.Self)
+	if c.cfg.Predecessors != nil {
+		if self.Predecessors, err = c.cfg.Predecessors(c.ctx); err != nil {
+			return err
+		}
+	}
+
+	r, err := c.propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: self}})
 	if err != nil {
 		return err
 	}

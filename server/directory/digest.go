@@ -69,6 +69,7 @@ func (d *Directory) ReplicaStatus(ctx context.Context, confirmQuorum bool) *Repl
 	}
 
 	status := &ReplicaStatus{Instance: r.id.instance, Digests: r.fsm.digests.all(), Disputed: d.dispute.Load() != nil}
+	status.Isolated = d.Stalled() != ""
 	if confirmQuorum {
 		tick, _ := proto.Marshal(tickCommand(false)) // never fails
 		if _, err := d.ProposeHere(ctx, tick); err == nil && r == d.current.Load() {
@@ -183,7 +184,7 @@ func (d *Directory) compareDigests() (verified uint64) {
 func (d *Directory) nodeNames(nodes []placement.NodeID) string {
 	var names []string
 	for _, node := range nodes {
-		names = append(names, d.nodeName(node))
+		names = append(names, d.NodeName(node))
 	}
 	slices.Sort(names)
 	return strings.Join(names, ", ")

@@ -241,7 +241,7 @@ func (d *Directory) NoQuorum() string {
 
 		voters++
 		if !seen[s.node] && s.node != d.cfg.ID {
-			gone = append(gone, d.nodeName(s.node))
+			gone = append(gone, d.NodeName(s.node))
 		}
 	}
 
@@ -264,8 +264,8 @@ func (d *Directory) NoQuorum() string {
 const RecoveryAdvice = `stop a node with an intact replica and run "kvtier cluster recover" there ` +
 	"(see quorum recovery in docs/guides/cluster.md)"
 
-// nodeName returns a node's display name.
-func (d *Directory) nodeName(id placement.NodeID) string {
+// NodeName returns a node's display name.
+func (d *Directory) NodeName(id placement.NodeID) string {
 	var node dirstate.Node
 	d.Read(func(s *dirstate.State) { node, _ = s.Node(id) })
 	return cmp.Or(node.Name, id.Short())

@@ -304,7 +304,7 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 							t.Errorf("node %s: %+v", n.id.Short(), s)
 						}
 					}
-					if got := w.node(id).nodeName(statetest.NodeID(50)); got != "needle" {
+					if got := w.node(id).NodeName(statetest.NodeID(50)); got != "needle" {
 						t.Errorf("the rebuilt replica has the name %q", got)
 					}
 				})
@@ -365,7 +365,7 @@ func TestEmptyReplicaCannotElectAStaleLeader(t *testing.T) {
 
 		w.start(t, leader, false)
 		testutil.EventuallyWithin(t, 20*time.Second, "the entry on the new replica",
-			func() bool { return w.node(wiped).nodeName(statetest.NodeID(51)) == "acknowledged" })
+			func() bool { return w.node(wiped).NodeName(statetest.NodeID(51)) == "acknowledged" })
 	})
 }
 

@@ -3,6 +3,7 @@ package directory
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -104,6 +105,11 @@ func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
 			responding[s.node] = time.Since(at) < d.cfg.ElectionTimeout
 		}
 	}
+
+	// A removed node loses its replica at once, unless it proves to be alive.
+	d.Read(func(s *dirstate.State) {
+		maps.DeleteFunc(running, func(node placement.NodeID, _ uint64) bool { return s.NodeRemoved(node) && !responding[node] })
+	})
 	running[d.cfg.ID] = r.id.instance
 
 	silent := func(node placement.NodeID) bool { return !responding[node] }
@@ -191,12 +197,12 @@ func (d *Directory) reconfigure(r *replica, l *leaderState, running map[placemen
 	}
 	if err := d.applyChange(r, change, index); err != nil {
 		d.log.Warn("failed to change the directory configuration",
-			"change", change.Kind.String(), "node", change.Node.Short(), "err", err)
+			"change", change.Kind.String(), "name", d.NodeName(change.Node), "node", change.Node.Short(), "err", err)
 		return false
 	}
 
 	d.log.Info("directory configuration changed",
-		"change", change.Kind.String(), "node", change.Node.Short(),
+		"change", change.Kind.String(), "name", d.NodeName(change.Node), "node", change.Node.Short(),
 		"instance", fmt.Sprintf("%016x", change.Instance), "reason", change.Reason)
 	return change.Kind != placement.HandOver
 }

@@ -127,7 +127,7 @@ func (d *Directory) finishRebuild(r *replica) {
 	d.loops.Go(func() {
 		ctx, cancel := context.WithTimeout(d.ctx, defaultProposeTimeout)
 		defer cancel()
-		if err := d.Audit(ctx, "cluster", "replica rebuilt", d.nodeName(d.cfg.ID), damage.cause); err != nil {
+		if err := d.Audit(ctx, "cluster", "replica rebuilt", d.NodeName(d.cfg.ID), damage.cause); err != nil {
 			d.log.Warn("failed to record the rebuild in the audit log", "err", err)
 		}
 	})

@@ -259,6 +259,7 @@ const (
 // recovers. Without this, a leader with a hung disk would stay leader forever. It also rebuilds a
 // damaged replica.
 func (d *Directory) watchdogLoop() {
+	var leaders leaderLog
 	var next time.Time // earliest time of the next restart
 	delays := backoff.ExponentialBackOff{InitialInterval: minReopenDelay, Multiplier: 2, MaxInterval: maxReopenDelay}
 	delay := delays.NextBackOff()
@@ -276,6 +277,7 @@ func (d *Directory) watchdogLoop() {
 		r := d.current.Load()
 		d.finishRebuild(r)
 		d.syncClock(r)
+		leaders.observe(d, r)
 		if err := r.limitLogBytes(d.cfg.snapshotBytes); err != nil {
 			d.log.Error("failed to update the snapshot threshold", "err", err)
 		}

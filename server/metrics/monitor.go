@@ -43,6 +43,7 @@ type Monitor struct {
 	Gate        *admission.Gate
 	Denials     *auth.Denials
 	Config      func() ConfigStatus
+	NotReady    func() string // why the node is not ready yet, or ""
 
 	// These are nil if the node does not have them.
 	Devices  attach.Devices
@@ -180,6 +181,12 @@ func serveLiveness(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteStri
 func (m *Monitor) serveReadiness(w http.ResponseWriter, _ *http.Request) {
 	if m.Attachments.CheckServing() != nil {
 		http.Error(w, stateStopping, http.StatusServiceUnavailable)
+		return
+	}
+
+	// The reason can name addresses, and this endpoint needs no credentials.
+	if m.NotReady() != "" {
+		http.Error(w, "not ready; see kvtier health", http.StatusServiceUnavailable)
 		return
 	}
 	_, _ = io.WriteString(w, "ok\n")

@@ -26,6 +26,7 @@ type NodeRecord struct {
 	Claims      int64
 	Drained     bool // stays departed even while it is alive
 	Cordoned    bool // drained or being drained
+	Removed     bool // gone for good, whatever gossip still says
 	Responsive  bool // recently responded to Raft, which overrides gossip
 }
 
@@ -111,6 +112,12 @@ func actionFor(r *NodeRecord, m Member, self bool, p NodeTimeouts) NodeActionKin
 	alive := self || (!m.Left && (m.Seen || r.Responsive))
 	serves := r.Status == Up || r.Status == Draining
 	switch {
+	case r.Removed && r.Claims > 0:
+		return DropClaims
+	case r.Removed && r.For >= p.GraceTime: // until then, the record names the heir of its sessions
+		return Forget
+	case r.Removed:
+		return 0
 	case alive && (r.Status == Down || (r.Status == Departed && !r.Drained)):
 		return MarkUp
 	case alive:

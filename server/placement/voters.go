@@ -77,6 +77,15 @@ func votersFor(n int) int {
 	return 0
 }
 
+// ExpectedVoters returns how many healthy voters NextChange arrives at, at least, with some running
+// nodes of which some are not drained.
+func ExpectedVoters(running, undrained int) int {
+	if want := votersFor(running); undrained >= quorum(want) {
+		return want
+	}
+	return 1
+}
+
 // NextChange returns the next Raft configuration change for the leader self, if any. The caller
 // applies it and asks again. The rules are:
 //
@@ -87,7 +96,8 @@ func votersFor(n int) int {
 //     if another voter is drained.
 //   - A superseded replica is treated like one whose node has left.
 //   - A drained node hands over the leadership, then its vote. Without a replacement it keeps the
-//     vote, unless stopping all drained nodes would lose the quorum.
+//     vote, unless stopping all drained nodes would lose the quorum. On the same terms, it fills a
+//     vacancy that no other node can.
 func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter time.Duration) (Change, bool) {
 	byID := make(map[NodeID]Member, len(members))
 	known := 0
@@ -117,6 +127,7 @@ func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter 
 
 	v.want = votersFor(known)
 	v.count(replicas)
+	v.addDrainedCandidates(replicas)
 	c, ok := v.next(replicas)
 	return c, ok && v.keepsQuorum(c, replicas)
 }
@@ -181,6 +192,21 @@ func (v *electorate) count(replicas []Replica) {
 			v.gone++
 		case r.Drained:
 			v.drained++
+		}
+	}
+}
+
+// addDrainedCandidates lets drained nodes fill the vacancies that remain after all other candidates.
+// Otherwise three nodes, of which one is drained and replaced, could never tolerate a failure again.
+func (v *electorate) addDrainedCandidates(replicas []Replica) {
+	if undrained := v.voters - v.gone - v.drained + len(v.candidates); undrained < quorum(v.want) {
+		return
+	}
+
+	for _, r := range replicas {
+		vacant := v.voters-v.gone+len(v.candidates) < v.want
+		if vacant && !r.Voter && r.Drained && v.follows(r) && v.byID[r.ID].Seen {
+			v.candidates = append(v.candidates, r)
 		}
 	}
 }

@@ -72,6 +72,8 @@ var rules = map[string]rule{
 	"/kvtier.v1.AdminService/ListAttachments": {need: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/ListNodes":       {need: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/InitCluster":     {need: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/RemoveNode":      {need: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/GetHealth":       {need: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/Explain":         {need: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/SaveSnapshot":    {need: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/RestoreSnapshot": {need: auth.WriteAdmin},

@@ -29,6 +29,7 @@ const (
 type hashRepairer struct {
 	*hashStore
 
+	compared atomic.Bool            // the Store has been compared with the directory since the start
 	restored atomic.Int64           // sessions
 	missing  atomic.Int64           // sessions that are yet to be restored
 	storeErr atomic.Pointer[string] // why the Store is unusable, if it is
@@ -66,6 +67,7 @@ func (r *hashRepairer) repairLoop() {
 			delays.Reset()
 		}
 		r.missing.Store(int64(len(missing)))
+		r.compared.Store(true)
 
 		if len(missing) > 0 && !time.Now().Before(retryAt) {
 			missing = r.restoreAll(missing, retryAt.IsZero())

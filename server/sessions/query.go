@@ -354,7 +354,6 @@ func (s *Service) FindNode(name string) (placement.NodeID, error) {
 		return found[0].ID, nil
 	}
 
-	// A node whose identity was reset shares its name with its former record.
 	candidates := make([]string, len(found))
 	for i, n := range found {
 		candidates[i] = fmt.Sprintf("%x (%s)", n.ID[:], dirstate.NodeStateName(n.State))

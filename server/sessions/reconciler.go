@@ -24,8 +24,9 @@ const (
 	maintenanceInterval  = 250 * time.Millisecond
 	expireInterval       = 10 * time.Second
 	sweepInterval        = 30 * time.Second
-	repairInterval       = time.Second // while some sessions have no backup
-	sweepGrace           = time.Minute // newer hashes may not be in any record yet
+	repairInterval       = time.Second     // while some sessions have no backup
+	repairRetryDelay     = 3 * time.Second // after no node accepted a backup
+	sweepGrace           = time.Minute     // newer hashes may not be in any record yet
 	takeOverTimeout      = 10 * time.Second
 	takeOverRetryDelay   = 2 * time.Second        // each attempt reads all of a session's hashes
 	maxExpire            = 1024                   // sessions per command
@@ -215,7 +216,8 @@ func (r *reconciler) maintenanceLoop() {
 	var candidates map[string]uint64
 	repairShard, expireShard := 0, 0 // next shard for each incremental scan
 	more := false                    // the expiry scan is unfinished
-	var cordoned []placement.NodeID
+	var members map[placement.NodeID]bool
+	var retryRepairAt time.Time // zero unless a repair has failed
 	for {
 		select {
 		case <-r.ctx.Done():
@@ -228,6 +230,7 @@ func (r *reconciler) maintenanceLoop() {
 			// While the replica replays its log, it shows migrations that ended long ago.
 			if !resumed && r.caughtUp() {
 				resumed = true
+				r.hashes.needsRepair.Store(true)
 				r.reconcile(nil, true, true)
 			}
 
@@ -251,13 +254,16 @@ func (r *reconciler) maintenanceLoop() {
 				r.hashes.needsRepair.Store(true)
 			}
 
-			if now.Sub(lastRepair) >= repairInterval &&
-				(r.hashes.needsRepair.Swap(false) || r.cordonedChanged(&cordoned)) {
+			retry := !retryRepairAt.IsZero() && now.After(retryRepairAt)
+			if resumed && now.Sub(lastRepair) >= repairInterval &&
+				(r.hashes.needsRepair.Swap(false) || r.membersChanged(&members) || retry) {
 				lastRepair = now
-				shard, more := r.repairBackups(repairShard)
-				repairShard = shard
+				shard, more, blocked := r.repairBackups(repairShard)
+				repairShard, retryRepairAt = shard, time.Time{}
 				if more {
 					r.hashes.needsRepair.Store(true)
+				} else if blocked {
+					retryRepairAt = time.Now().Add(repairRetryDelay)
 				}
 			}
 		}
@@ -336,25 +342,25 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 	return shard % dirstate.Shards, shard < dirstate.Shards
 }
 
-// cordonedChanged updates the list of cordoned nodes and reports whether it changed. Their backups
-// must move elsewhere.
-func (r *reconciler) cordonedChanged(before *[]placement.NodeID) bool {
-	var now []placement.NodeID
+// membersChanged updates the set of nodes, with whether each is cordoned, and reports whether it
+// changed. Backups must leave removed and cordoned nodes, and may now find a place on a new one.
+func (r *reconciler) membersChanged(before *map[placement.NodeID]bool) bool {
+	now := map[placement.NodeID]bool{}
 	r.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
-			if n.Cordoned() {
-				now = append(now, n.ID)
-			}
+			now[n.ID] = n.Cordoned()
 		}
 	})
-	same := slices.Equal(now, *before)
+	same := maps.Equal(now, *before)
 	*before = now
 	return !same
 }
 
-// repairBackups assigns new backups to local sessions whose backup is missing, down or cordoned. It
-// starts at a shard, and returns where to resume and whether more work is waiting.
-func (r *reconciler) repairBackups(from int) (next int, more bool) {
+// repairBackups assigns new backups to local sessions whose backup is missing, down or cordoned, and
+// to those that this node inherits from a removed owner. It starts at a shard, and returns where to
+// resume, whether more work is waiting and whether some of it needs a node that is unavailable.
+func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
+	nodes := r.roster()
 	var all []string
 	for i := range dirstate.Shards {
 		next = (from + i) % dirstate.Shards
@@ -364,15 +370,7 @@ func (r *reconciler) repairBackups(from int) (next int, more bool) {
 
 		r.directory().Read(func(dir *dirstate.State) {
 			dir.SessionShard(next, func(rec *dirstate.Session) bool {
-				var second placement.NodeID
-				copy(second[:], rec.GetBackup())
-				node, ok := dir.Node(second)
-				gone := !ok || node.State == kvtierv1.NodeState_NODE_STATE_DOWN ||
-					node.State == kvtierv1.NodeState_NODE_STATE_LEFT ||
-					node.Cordoned()
-				if ownerOf(rec) == r.cfg.Self && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE &&
-					rec.GetChain().GetBlocks() > 0 &&
-					gone {
+				if nodes.mustRepair(rec, r.cfg.Self) {
 					all = append(all, rec.GetSession())
 				}
 				return len(all) < maxRepairsPerPass
@@ -381,7 +379,7 @@ func (r *reconciler) repairBackups(from int) (next int, more bool) {
 	}
 
 	if len(all) == 0 || r.hashes.chooseBackup(all[0], placement.NodeID{}) == (placement.NodeID{}) {
-		return next, false // there is no other node
+		return next, false, len(all) > 0 && len(nodes.up) > 1 // no other node is reachable
 	}
 
 	var repairedAny, refused atomic.Bool
@@ -390,13 +388,13 @@ func (r *reconciler) repairBackups(from int) (next int, more bool) {
 	for _, fullName := range all {
 		running.Go(func() error {
 			if refused.Load() {
-				return nil // the next sweep triggers a retry
+				return nil // the caller retries
 			}
 
 			ctx, cancel := context.WithTimeout(r.ctx, callTimeout)
 			defer cancel()
 
-			err := r.hashes.refresh(ctx, fullName, false)
+			err := r.repairBackup(ctx, fullName)
 			if err == nil {
 				repairedAny.Store(true)
 			} else if !errors.Is(err, paging.ErrMoved) && !errors.Is(err, paging.ErrNotFound) && r.ctx.Err() == nil {
@@ -409,5 +407,18 @@ func (r *reconciler) repairBackups(from int) (next int, more bool) {
 		})
 	}
 	_ = running.Wait() // failures are logged above
-	return next, repairedAny.Load() && !refused.Load() && len(all) >= maxRepairsPerPass
+	return next, repairedAny.Load() && !refused.Load() && len(all) >= maxRepairsPerPass, refused.Load()
+}
+
+// repairBackup gives a session a new backup, after taking it over if its owner is gone.
+func (r *reconciler) repairBackup(ctx context.Context, fullName string) error {
+	if rec := r.records.get(fullName); rec != nil && ownerOf(rec) != r.cfg.Self {
+		if r.isServing(ownerOf(rec)) {
+			return paging.ErrMoved
+		}
+		if err := r.hashes.takeOver(ctx, rec, nil, "", true); err != nil {
+			return err
+		}
+	}
+	return r.hashes.refresh(ctx, fullName, false)
 }

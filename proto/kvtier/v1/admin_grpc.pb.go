@@ -28,6 +28,8 @@ const (
 	AdminService_ListAttachments_FullMethodName = "/kvtier.v1.AdminService/ListAttachments"
 	AdminService_ListNodes_FullMethodName       = "/kvtier.v1.AdminService/ListNodes"
 	AdminService_InitCluster_FullMethodName     = "/kvtier.v1.AdminService/InitCluster"
+	AdminService_RemoveNode_FullMethodName      = "/kvtier.v1.AdminService/RemoveNode"
+	AdminService_GetHealth_FullMethodName       = "/kvtier.v1.AdminService/GetHealth"
 	AdminService_Explain_FullMethodName         = "/kvtier.v1.AdminService/Explain"
 	AdminService_SaveSnapshot_FullMethodName    = "/kvtier.v1.AdminService/SaveSnapshot"
 	AdminService_RestoreSnapshot_FullMethodName = "/kvtier.v1.AdminService/RestoreSnapshot"
@@ -71,6 +73,11 @@ type AdminServiceClient interface {
 	// is safe to repeat and to call on several nodes at once. It fails with UNAVAILABLE if a join
 	// address cannot be asked, too few nodes respond or another node is creating the cluster.
 	InitCluster(ctx context.Context, in *InitClusterRequest, opts ...grpc.CallOption) (*InitClusterResponse, error)
+	// RemoveNode removes a stopped node for good. It fails with INVALID_ARGUMENT if the node is running
+	// or needed for the quorum.
+	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
+	// GetHealth checks the whole cluster.
+	GetHealth(ctx context.Context, in *GetHealthRequest, opts ...grpc.CallOption) (*GetHealthResponse, error)
 	// Explain reports why blocks hit or miss the cache.
 	Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error)
 	// SaveSnapshot streams this node's replica of the directory.
@@ -188,6 +195,26 @@ func (c *adminServiceClient) InitCluster(ctx context.Context, in *InitClusterReq
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(InitClusterResponse)
 	err := c.cc.Invoke(ctx, AdminService_InitCluster_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RemoveNodeResponse)
+	err := c.cc.Invoke(ctx, AdminService_RemoveNode_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) GetHealth(ctx context.Context, in *GetHealthRequest, opts ...grpc.CallOption) (*GetHealthResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetHealthResponse)
+	err := c.cc.Invoke(ctx, AdminService_GetHealth_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -427,6 +454,11 @@ type AdminServiceServer interface {
 	// is safe to repeat and to call on several nodes at once. It fails with UNAVAILABLE if a join
 	// address cannot be asked, too few nodes respond or another node is creating the cluster.
 	InitCluster(context.Context, *InitClusterRequest) (*InitClusterResponse, error)
+	// RemoveNode removes a stopped node for good. It fails with INVALID_ARGUMENT if the node is running
+	// or needed for the quorum.
+	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
+	// GetHealth checks the whole cluster.
+	GetHealth(context.Context, *GetHealthRequest) (*GetHealthResponse, error)
 	// Explain reports why blocks hit or miss the cache.
 	Explain(context.Context, *ExplainRequest) (*ExplainResponse, error)
 	// SaveSnapshot streams this node's replica of the directory.
@@ -500,6 +532,12 @@ func (UnimplementedAdminServiceServer) ListNodes(context.Context, *ListNodesRequ
 }
 func (UnimplementedAdminServiceServer) InitCluster(context.Context, *InitClusterRequest) (*InitClusterResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method InitCluster not implemented")
+}
+func (UnimplementedAdminServiceServer) RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RemoveNode not implemented")
+}
+func (UnimplementedAdminServiceServer) GetHealth(context.Context, *GetHealthRequest) (*GetHealthResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetHealth not implemented")
 }
 func (UnimplementedAdminServiceServer) Explain(context.Context, *ExplainRequest) (*ExplainResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Explain not implemented")
@@ -698,6 +736,42 @@ func _AdminService_InitCluster_Handler(srv interface{}, ctx context.Context, dec
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).InitCluster(ctx, req.(*InitClusterRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_RemoveNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RemoveNodeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).RemoveNode(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_RemoveNode_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).RemoveNode(ctx, req.(*RemoveNodeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_GetHealth_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetHealthRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).GetHealth(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_GetHealth_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).GetHealth(ctx, req.(*GetHealthRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1028,6 +1102,14 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "InitCluster",
 			Handler:    _AdminService_InitCluster_Handler,
+		},
+		{
+			MethodName: "RemoveNode",
+			Handler:    _AdminService_RemoveNode_Handler,
+		},
+		{
+			MethodName: "GetHealth",
+			Handler:    _AdminService_GetHealth_Handler,
 		},
 		{
 			MethodName: "Explain",

@@ -980,7 +980,9 @@ type JoinNode struct {
 	// Address of its gRPC port. Empty: none.
 	RpcAddress string `protobuf:"bytes,5,opt,name=rpc_address,json=rpcAddress,proto3" json:"rpc_address,omitempty"`
 	// Tier budgets.
-	Capacity      []*TierCapacity `protobuf:"bytes,6,rep,name=capacity,proto3" json:"capacity,omitempty"`
+	Capacity []*TierCapacity `protobuf:"bytes,6,rep,name=capacity,proto3" json:"capacity,omitempty"`
+	// Stopped nodes of the same name. They are marked as removed, and pass on their drain state.
+	Predecessors  []*Predecessor `protobuf:"bytes,7,rep,name=predecessors,proto3" json:"predecessors,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1057,6 +1059,68 @@ func (x *JoinNode) GetCapacity() []*TierCapacity {
 	return nil
 }
 
+func (x *JoinNode) GetPredecessors() []*Predecessor {
+	if x != nil {
+		return x.Predecessors
+	}
+	return nil
+}
+
+// Predecessor is a node that another replaces.
+type Predecessor struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Node id, 16 bytes.
+	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	// Only while the node is in this incarnation.
+	Incarnation   uint64 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Predecessor) Reset() {
+	*x = Predecessor{}
+	mi := &file_kvtier_v1_directory_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Predecessor) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Predecessor) ProtoMessage() {}
+
+func (x *Predecessor) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_directory_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Predecessor.ProtoReflect.Descriptor instead.
+func (*Predecessor) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Predecessor) GetNode() []byte {
+	if x != nil {
+		return x.Node
+	}
+	return nil
+}
+
+func (x *Predecessor) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
+}
+
 // TierCapacity is the budget of one tier of a node.
 type TierCapacity struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1070,7 +1134,7 @@ type TierCapacity struct {
 
 func (x *TierCapacity) Reset() {
 	*x = TierCapacity{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[3]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1082,7 +1146,7 @@ func (x *TierCapacity) String() string {
 func (*TierCapacity) ProtoMessage() {}
 
 func (x *TierCapacity) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[3]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1095,7 +1159,7 @@ func (x *TierCapacity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierCapacity.ProtoReflect.Descriptor instead.
 func (*TierCapacity) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{3}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *TierCapacity) GetTier() Tier {
@@ -1127,7 +1191,7 @@ type SetNodeState struct {
 
 func (x *SetNodeState) Reset() {
 	*x = SetNodeState{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[4]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1139,7 +1203,7 @@ func (x *SetNodeState) String() string {
 func (*SetNodeState) ProtoMessage() {}
 
 func (x *SetNodeState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[4]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1152,7 +1216,7 @@ func (x *SetNodeState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetNodeState.ProtoReflect.Descriptor instead.
 func (*SetNodeState) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{4}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SetNodeState) GetNode() []byte {
@@ -1176,18 +1240,23 @@ func (x *SetNodeState) GetState() NodeState {
 	return NodeState_NODE_STATE_UNSPECIFIED
 }
 
-// RemoveNode removes a node that has no claims left.
+// RemoveNode deletes the record of a node that has no claims left. With a requester, it marks a node
+// as removed instead.
 type RemoveNode struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Node id, 16 bytes.
-	Node          []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	// The operator, for the audit log.
+	Requester string `protobuf:"bytes,2,opt,name=requester,proto3" json:"requester,omitempty"`
+	// With a requester: only while the node is in this incarnation.
+	Incarnation   uint64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RemoveNode) Reset() {
 	*x = RemoveNode{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[5]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1199,7 +1268,7 @@ func (x *RemoveNode) String() string {
 func (*RemoveNode) ProtoMessage() {}
 
 func (x *RemoveNode) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[5]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1212,7 +1281,7 @@ func (x *RemoveNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNode.ProtoReflect.Descriptor instead.
 func (*RemoveNode) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{5}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *RemoveNode) GetNode() []byte {
@@ -1220,6 +1289,20 @@ func (x *RemoveNode) GetNode() []byte {
 		return x.Node
 	}
 	return nil
+}
+
+func (x *RemoveNode) GetRequester() string {
+	if x != nil {
+		return x.Requester
+	}
+	return ""
+}
+
+func (x *RemoveNode) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
 }
 
 // PutNamespace makes a namespace known to every node.
@@ -1233,7 +1316,7 @@ type PutNamespace struct {
 
 func (x *PutNamespace) Reset() {
 	*x = PutNamespace{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[6]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1245,7 +1328,7 @@ func (x *PutNamespace) String() string {
 func (*PutNamespace) ProtoMessage() {}
 
 func (x *PutNamespace) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[6]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1258,7 +1341,7 @@ func (x *PutNamespace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutNamespace.ProtoReflect.Descriptor instead.
 func (*PutNamespace) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{6}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PutNamespace) GetNamespace() []byte {
@@ -1281,7 +1364,7 @@ type RemoveNamespace struct {
 
 func (x *RemoveNamespace) Reset() {
 	*x = RemoveNamespace{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[7]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1293,7 +1376,7 @@ func (x *RemoveNamespace) String() string {
 func (*RemoveNamespace) ProtoMessage() {}
 
 func (x *RemoveNamespace) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[7]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1306,7 +1389,7 @@ func (x *RemoveNamespace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNamespace.ProtoReflect.Descriptor instead.
 func (*RemoveNamespace) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{7}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RemoveNamespace) GetNamespaceId() []byte {
@@ -1344,7 +1427,7 @@ type ClaimBatch struct {
 
 func (x *ClaimBatch) Reset() {
 	*x = ClaimBatch{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[8]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1356,7 +1439,7 @@ func (x *ClaimBatch) String() string {
 func (*ClaimBatch) ProtoMessage() {}
 
 func (x *ClaimBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[8]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1369,7 +1452,7 @@ func (x *ClaimBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimBatch.ProtoReflect.Descriptor instead.
 func (*ClaimBatch) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{8}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ClaimBatch) GetNode() []byte {
@@ -1421,7 +1504,7 @@ type ClaimRepair struct {
 
 func (x *ClaimRepair) Reset() {
 	*x = ClaimRepair{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[9]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1433,7 +1516,7 @@ func (x *ClaimRepair) String() string {
 func (*ClaimRepair) ProtoMessage() {}
 
 func (x *ClaimRepair) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[9]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1446,7 +1529,7 @@ func (x *ClaimRepair) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRepair.ProtoReflect.Descriptor instead.
 func (*ClaimRepair) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{9}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ClaimRepair) GetNode() []byte {
@@ -1508,7 +1591,7 @@ type DropClaims struct {
 
 func (x *DropClaims) Reset() {
 	*x = DropClaims{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[10]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1520,7 +1603,7 @@ func (x *DropClaims) String() string {
 func (*DropClaims) ProtoMessage() {}
 
 func (x *DropClaims) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[10]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1533,7 +1616,7 @@ func (x *DropClaims) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropClaims.ProtoReflect.Descriptor instead.
 func (*DropClaims) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{10}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DropClaims) GetNode() []byte {
@@ -1594,7 +1677,7 @@ type SessionCommand struct {
 
 func (x *SessionCommand) Reset() {
 	*x = SessionCommand{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[11]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1606,7 +1689,7 @@ func (x *SessionCommand) String() string {
 func (*SessionCommand) ProtoMessage() {}
 
 func (x *SessionCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[11]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1619,7 +1702,7 @@ func (x *SessionCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionCommand.ProtoReflect.Descriptor instead.
 func (*SessionCommand) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{11}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SessionCommand) GetSession() string {
@@ -1819,7 +1902,7 @@ type OpenSession struct {
 
 func (x *OpenSession) Reset() {
 	*x = OpenSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[12]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1831,7 +1914,7 @@ func (x *OpenSession) String() string {
 func (*OpenSession) ProtoMessage() {}
 
 func (x *OpenSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[12]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1844,7 +1927,7 @@ func (x *OpenSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSession.ProtoReflect.Descriptor instead.
 func (*OpenSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{12}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *OpenSession) GetNamespaceId() []byte {
@@ -1908,7 +1991,7 @@ type SessionChain struct {
 
 func (x *SessionChain) Reset() {
 	*x = SessionChain{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[13]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1920,7 +2003,7 @@ func (x *SessionChain) String() string {
 func (*SessionChain) ProtoMessage() {}
 
 func (x *SessionChain) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[13]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1933,7 +2016,7 @@ func (x *SessionChain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionChain.ProtoReflect.Descriptor instead.
 func (*SessionChain) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{13}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SessionChain) GetBlocks() uint64 {
@@ -1989,7 +2072,7 @@ type AppendSession struct {
 
 func (x *AppendSession) Reset() {
 	*x = AppendSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2001,7 +2084,7 @@ func (x *AppendSession) String() string {
 func (*AppendSession) ProtoMessage() {}
 
 func (x *AppendSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[14]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2014,7 +2097,7 @@ func (x *AppendSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendSession.ProtoReflect.Descriptor instead.
 func (*AppendSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{14}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AppendSession) GetSequence() uint64 {
@@ -2058,7 +2141,7 @@ type CloseSession struct {
 
 func (x *CloseSession) Reset() {
 	*x = CloseSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2070,7 +2153,7 @@ func (x *CloseSession) String() string {
 func (*CloseSession) ProtoMessage() {}
 
 func (x *CloseSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[15]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2083,7 +2166,7 @@ func (x *CloseSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseSession.ProtoReflect.Descriptor instead.
 func (*CloseSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{15}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CloseSession) GetForced() bool {
@@ -2115,7 +2198,7 @@ type RetainSession struct {
 
 func (x *RetainSession) Reset() {
 	*x = RetainSession{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2127,7 +2210,7 @@ func (x *RetainSession) String() string {
 func (*RetainSession) ProtoMessage() {}
 
 func (x *RetainSession) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[16]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2140,7 +2223,7 @@ func (x *RetainSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetainSession.ProtoReflect.Descriptor instead.
 func (*RetainSession) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{16}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RetainSession) GetPriority() uint32 {
@@ -2187,7 +2270,7 @@ type PrepareMigration struct {
 
 func (x *PrepareMigration) Reset() {
 	*x = PrepareMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2199,7 +2282,7 @@ func (x *PrepareMigration) String() string {
 func (*PrepareMigration) ProtoMessage() {}
 
 func (x *PrepareMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2212,7 +2295,7 @@ func (x *PrepareMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareMigration.ProtoReflect.Descriptor instead.
 func (*PrepareMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{17}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PrepareMigration) GetMigration() []byte {
@@ -2275,7 +2358,7 @@ type FreezeMigration struct {
 
 func (x *FreezeMigration) Reset() {
 	*x = FreezeMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2287,7 +2370,7 @@ func (x *FreezeMigration) String() string {
 func (*FreezeMigration) ProtoMessage() {}
 
 func (x *FreezeMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2300,7 +2383,7 @@ func (x *FreezeMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreezeMigration.ProtoReflect.Descriptor instead.
 func (*FreezeMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{18}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FreezeMigration) GetMigration() []byte {
@@ -2321,7 +2404,7 @@ type CommitMigration struct {
 
 func (x *CommitMigration) Reset() {
 	*x = CommitMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2333,7 +2416,7 @@ func (x *CommitMigration) String() string {
 func (*CommitMigration) ProtoMessage() {}
 
 func (x *CommitMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2346,7 +2429,7 @@ func (x *CommitMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitMigration.ProtoReflect.Descriptor instead.
 func (*CommitMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{19}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CommitMigration) GetMigration() []byte {
@@ -2367,7 +2450,7 @@ type AbortMigration struct {
 
 func (x *AbortMigration) Reset() {
 	*x = AbortMigration{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2379,7 +2462,7 @@ func (x *AbortMigration) String() string {
 func (*AbortMigration) ProtoMessage() {}
 
 func (x *AbortMigration) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2392,7 +2475,7 @@ func (x *AbortMigration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortMigration.ProtoReflect.Descriptor instead.
 func (*AbortMigration) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{20}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *AbortMigration) GetMigration() []byte {
@@ -2417,7 +2500,7 @@ type TakeOver struct {
 
 func (x *TakeOver) Reset() {
 	*x = TakeOver{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2429,7 +2512,7 @@ func (x *TakeOver) String() string {
 func (*TakeOver) ProtoMessage() {}
 
 func (x *TakeOver) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[21]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2442,7 +2525,7 @@ func (x *TakeOver) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeOver.ProtoReflect.Descriptor instead.
 func (*TakeOver) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{21}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *TakeOver) GetChain() *SessionChain {
@@ -2480,7 +2563,7 @@ type ExpireSessions struct {
 
 func (x *ExpireSessions) Reset() {
 	*x = ExpireSessions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2492,7 +2575,7 @@ func (x *ExpireSessions) String() string {
 func (*ExpireSessions) ProtoMessage() {}
 
 func (x *ExpireSessions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[22]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2505,7 +2588,7 @@ func (x *ExpireSessions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireSessions.ProtoReflect.Descriptor instead.
 func (*ExpireSessions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{22}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ExpireSessions) GetSessions() []string {
@@ -2573,7 +2656,7 @@ type SessionRecord struct {
 
 func (x *SessionRecord) Reset() {
 	*x = SessionRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2585,7 +2668,7 @@ func (x *SessionRecord) String() string {
 func (*SessionRecord) ProtoMessage() {}
 
 func (x *SessionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[23]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2598,7 +2681,7 @@ func (x *SessionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRecord.ProtoReflect.Descriptor instead.
 func (*SessionRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{23}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SessionRecord) GetSession() string {
@@ -2768,7 +2851,7 @@ type PlanOptions struct {
 
 func (x *PlanOptions) Reset() {
 	*x = PlanOptions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2780,7 +2863,7 @@ func (x *PlanOptions) String() string {
 func (*PlanOptions) ProtoMessage() {}
 
 func (x *PlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[24]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2793,7 +2876,7 @@ func (x *PlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
 func (*PlanOptions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{24}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PlanOptions) GetNodeBytesPerSecond() uint64 {
@@ -2862,7 +2945,7 @@ type PlanStep struct {
 
 func (x *PlanStep) Reset() {
 	*x = PlanStep{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2874,7 +2957,7 @@ func (x *PlanStep) String() string {
 func (*PlanStep) ProtoMessage() {}
 
 func (x *PlanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[25]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2887,7 +2970,7 @@ func (x *PlanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanStep.ProtoReflect.Descriptor instead.
 func (*PlanStep) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{25}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PlanStep) GetKind() StepKind {
@@ -3006,7 +3089,7 @@ type PlanRecord struct {
 
 func (x *PlanRecord) Reset() {
 	*x = PlanRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3018,7 +3101,7 @@ func (x *PlanRecord) String() string {
 func (*PlanRecord) ProtoMessage() {}
 
 func (x *PlanRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[26]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3031,7 +3114,7 @@ func (x *PlanRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRecord.ProtoReflect.Descriptor instead.
 func (*PlanRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{26}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PlanRecord) GetPlan() []byte {
@@ -3151,7 +3234,7 @@ type StartPlan struct {
 
 func (x *StartPlan) Reset() {
 	*x = StartPlan{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3163,7 +3246,7 @@ func (x *StartPlan) String() string {
 func (*StartPlan) ProtoMessage() {}
 
 func (x *StartPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[27]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3176,7 +3259,7 @@ func (x *StartPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartPlan.ProtoReflect.Descriptor instead.
 func (*StartPlan) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *StartPlan) GetPlan() *PlanRecord {
@@ -3201,7 +3284,7 @@ type UpdatePlanSteps struct {
 
 func (x *UpdatePlanSteps) Reset() {
 	*x = UpdatePlanSteps{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3213,7 +3296,7 @@ func (x *UpdatePlanSteps) String() string {
 func (*UpdatePlanSteps) ProtoMessage() {}
 
 func (x *UpdatePlanSteps) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3226,7 +3309,7 @@ func (x *UpdatePlanSteps) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePlanSteps.ProtoReflect.Descriptor instead.
 func (*UpdatePlanSteps) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *UpdatePlanSteps) GetPlan() []byte {
@@ -3267,7 +3350,7 @@ type StepResult struct {
 
 func (x *StepResult) Reset() {
 	*x = StepResult{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3279,7 +3362,7 @@ func (x *StepResult) String() string {
 func (*StepResult) ProtoMessage() {}
 
 func (x *StepResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[29]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3292,7 +3375,7 @@ func (x *StepResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StepResult.ProtoReflect.Descriptor instead.
 func (*StepResult) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *StepResult) GetStep() uint32 {
@@ -3340,7 +3423,7 @@ type StartPlanRound struct {
 
 func (x *StartPlanRound) Reset() {
 	*x = StartPlanRound{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3352,7 +3435,7 @@ func (x *StartPlanRound) String() string {
 func (*StartPlanRound) ProtoMessage() {}
 
 func (x *StartPlanRound) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3365,7 +3448,7 @@ func (x *StartPlanRound) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartPlanRound.ProtoReflect.Descriptor instead.
 func (*StartPlanRound) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StartPlanRound) GetPlan() []byte {
@@ -3419,7 +3502,7 @@ type SetPlanState struct {
 
 func (x *SetPlanState) Reset() {
 	*x = SetPlanState{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3431,7 +3514,7 @@ func (x *SetPlanState) String() string {
 func (*SetPlanState) ProtoMessage() {}
 
 func (x *SetPlanState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3444,7 +3527,7 @@ func (x *SetPlanState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPlanState.ProtoReflect.Descriptor instead.
 func (*SetPlanState) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SetPlanState) GetPlan() []byte {
@@ -3511,7 +3594,7 @@ type SetPlanOptions struct {
 
 func (x *SetPlanOptions) Reset() {
 	*x = SetPlanOptions{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3523,7 +3606,7 @@ func (x *SetPlanOptions) String() string {
 func (*SetPlanOptions) ProtoMessage() {}
 
 func (x *SetPlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3536,7 +3619,7 @@ func (x *SetPlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPlanOptions.ProtoReflect.Descriptor instead.
 func (*SetPlanOptions) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SetPlanOptions) GetPlan() []byte {
@@ -3573,7 +3656,7 @@ type UndrainNode struct {
 
 func (x *UndrainNode) Reset() {
 	*x = UndrainNode{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3585,7 +3668,7 @@ func (x *UndrainNode) String() string {
 func (*UndrainNode) ProtoMessage() {}
 
 func (x *UndrainNode) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[33]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3598,7 +3681,7 @@ func (x *UndrainNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNode.ProtoReflect.Descriptor instead.
 func (*UndrainNode) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *UndrainNode) GetNode() []byte {
@@ -3632,7 +3715,7 @@ type AppendAudit struct {
 
 func (x *AppendAudit) Reset() {
 	*x = AppendAudit{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3644,7 +3727,7 @@ func (x *AppendAudit) String() string {
 func (*AppendAudit) ProtoMessage() {}
 
 func (x *AppendAudit) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[34]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3657,7 +3740,7 @@ func (x *AppendAudit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAudit.ProtoReflect.Descriptor instead.
 func (*AppendAudit) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *AppendAudit) GetRequester() string {
@@ -3709,7 +3792,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3721,7 +3804,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[35]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3734,7 +3817,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -3790,7 +3873,7 @@ type AuditRecords struct {
 
 func (x *AuditRecords) Reset() {
 	*x = AuditRecords{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3802,7 +3885,7 @@ func (x *AuditRecords) String() string {
 func (*AuditRecords) ProtoMessage() {}
 
 func (x *AuditRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[36]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3815,7 +3898,7 @@ func (x *AuditRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecords.ProtoReflect.Descriptor instead.
 func (*AuditRecords) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AuditRecords) GetRecords() []*AuditRecord {
@@ -3849,7 +3932,7 @@ type DirectoryRecord struct {
 
 func (x *DirectoryRecord) Reset() {
 	*x = DirectoryRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3861,7 +3944,7 @@ func (x *DirectoryRecord) String() string {
 func (*DirectoryRecord) ProtoMessage() {}
 
 func (x *DirectoryRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[37]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3874,7 +3957,7 @@ func (x *DirectoryRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DirectoryRecord.ProtoReflect.Descriptor instead.
 func (*DirectoryRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DirectoryRecord) GetRecord() isDirectoryRecord_Record {
@@ -4057,7 +4140,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4069,7 +4152,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[38]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4082,7 +4165,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SnapshotHeader) GetVersion() uint32 {
@@ -4157,14 +4240,18 @@ type NodeRecord struct {
 	// Its number in claim records.
 	Number uint32 `protobuf:"varint,6,opt,name=number,proto3" json:"number,omitempty"`
 	// Drain state, which determines the node's state when it returns.
-	Cordon        Cordon `protobuf:"varint,7,opt,name=cordon,proto3,enum=kvtier.v1.Cordon" json:"cordon,omitempty"`
+	Cordon Cordon `protobuf:"varint,7,opt,name=cordon,proto3,enum=kvtier.v1.Cordon" json:"cordon,omitempty"`
+	// It is gone for good.
+	Removed bool `protobuf:"varint,8,opt,name=removed,proto3" json:"removed,omitempty"`
+	// Id of the node that replaced it, 16 bytes. Empty: none.
+	Successor     []byte `protobuf:"bytes,9,opt,name=successor,proto3" json:"successor,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4176,7 +4263,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[39]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4189,7 +4276,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *NodeRecord) GetJoined() *JoinNode {
@@ -4241,6 +4328,20 @@ func (x *NodeRecord) GetCordon() Cordon {
 	return Cordon_CORDON_UNSPECIFIED
 }
 
+func (x *NodeRecord) GetRemoved() bool {
+	if x != nil {
+		return x.Removed
+	}
+	return false
+}
+
+func (x *NodeRecord) GetSuccessor() []byte {
+	if x != nil {
+		return x.Successor
+	}
+	return nil
+}
+
 // NamespaceRecord is a namespace in a snapshot.
 type NamespaceRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4254,7 +4355,7 @@ type NamespaceRecord struct {
 
 func (x *NamespaceRecord) Reset() {
 	*x = NamespaceRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4266,7 +4367,7 @@ func (x *NamespaceRecord) String() string {
 func (*NamespaceRecord) ProtoMessage() {}
 
 func (x *NamespaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[40]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4279,7 +4380,7 @@ func (x *NamespaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceRecord.ProtoReflect.Descriptor instead.
 func (*NamespaceRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *NamespaceRecord) GetNamespace() []byte {
@@ -4311,7 +4412,7 @@ type ClaimsRecord struct {
 
 func (x *ClaimsRecord) Reset() {
 	*x = ClaimsRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4323,7 +4424,7 @@ func (x *ClaimsRecord) String() string {
 func (*ClaimsRecord) ProtoMessage() {}
 
 func (x *ClaimsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[41]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4336,7 +4437,7 @@ func (x *ClaimsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimsRecord.ProtoReflect.Descriptor instead.
 func (*ClaimsRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ClaimsRecord) GetShard() uint32 {
@@ -4366,7 +4467,7 @@ type RequestsRecord struct {
 
 func (x *RequestsRecord) Reset() {
 	*x = RequestsRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4378,7 +4479,7 @@ func (x *RequestsRecord) String() string {
 func (*RequestsRecord) ProtoMessage() {}
 
 func (x *RequestsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[42]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4391,7 +4492,7 @@ func (x *RequestsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestsRecord.ProtoReflect.Descriptor instead.
 func (*RequestsRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RequestsRecord) GetRequestIds() []byte {
@@ -4419,7 +4520,7 @@ type SnapshotEnd struct {
 
 func (x *SnapshotEnd) Reset() {
 	*x = SnapshotEnd{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4431,7 +4532,7 @@ func (x *SnapshotEnd) String() string {
 func (*SnapshotEnd) ProtoMessage() {}
 
 func (x *SnapshotEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[43]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4444,7 +4545,7 @@ func (x *SnapshotEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotEnd.ProtoReflect.Descriptor instead.
 func (*SnapshotEnd) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *SnapshotEnd) GetStateHash() []byte {
@@ -4469,7 +4570,7 @@ type NamespaceSelector struct {
 
 func (x *NamespaceSelector) Reset() {
 	*x = NamespaceSelector{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4481,7 +4582,7 @@ func (x *NamespaceSelector) String() string {
 func (*NamespaceSelector) ProtoMessage() {}
 
 func (x *NamespaceSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[44]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4494,7 +4595,7 @@ func (x *NamespaceSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceSelector.ProtoReflect.Descriptor instead.
 func (*NamespaceSelector) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *NamespaceSelector) GetTenant() string {
@@ -4531,7 +4632,7 @@ type PurgeNamespaces struct {
 
 func (x *PurgeNamespaces) Reset() {
 	*x = PurgeNamespaces{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4543,7 +4644,7 @@ func (x *PurgeNamespaces) String() string {
 func (*PurgeNamespaces) ProtoMessage() {}
 
 func (x *PurgeNamespaces) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[45]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4556,7 +4657,7 @@ func (x *PurgeNamespaces) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeNamespaces.ProtoReflect.Descriptor instead.
 func (*PurgeNamespaces) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *PurgeNamespaces) GetSelector() *NamespaceSelector {
@@ -4586,7 +4687,7 @@ type PurgeRecord struct {
 
 func (x *PurgeRecord) Reset() {
 	*x = PurgeRecord{}
-	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4598,7 +4699,7 @@ func (x *PurgeRecord) String() string {
 func (*PurgeRecord) ProtoMessage() {}
 
 func (x *PurgeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_directory_proto_msgTypes[46]
+	mi := &file_kvtier_v1_directory_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4611,7 +4712,7 @@ func (x *PurgeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRecord.ProtoReflect.Descriptor instead.
 func (*PurgeRecord) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PurgeRecord) GetSelector() *NamespaceSelector {
@@ -4666,7 +4767,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x10purge_namespaces\x18\x1e \x01(\v2\x1a.kvtier.v1.PurgeNamespacesH\x00R\x0fpurgeNamespacesB\t\n" +
 	"\acommand\"\x1e\n" +
 	"\x04Tick\x12\x16\n" +
-	"\x06digest\x18\x01 \x01(\bR\x06digest\"\xcd\x01\n" +
+	"\x06digest\x18\x01 \x01(\bR\x06digest\"\x89\x02\n" +
 	"\bJoinNode\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x12\n" +
@@ -4674,17 +4775,23 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\fpeer_address\x18\x04 \x01(\tR\vpeerAddress\x12\x1f\n" +
 	"\vrpc_address\x18\x05 \x01(\tR\n" +
 	"rpcAddress\x123\n" +
-	"\bcapacity\x18\x06 \x03(\v2\x17.kvtier.v1.TierCapacityR\bcapacity\"I\n" +
+	"\bcapacity\x18\x06 \x03(\v2\x17.kvtier.v1.TierCapacityR\bcapacity\x12:\n" +
+	"\fpredecessors\x18\a \x03(\v2\x16.kvtier.v1.PredecessorR\fpredecessors\"C\n" +
+	"\vPredecessor\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
+	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\"I\n" +
 	"\fTierCapacity\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"p\n" +
 	"\fSetNodeState\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12*\n" +
-	"\x05state\x18\x03 \x01(\x0e2\x14.kvtier.v1.NodeStateR\x05state\" \n" +
+	"\x05state\x18\x03 \x01(\x0e2\x14.kvtier.v1.NodeStateR\x05state\"`\n" +
 	"\n" +
 	"RemoveNode\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\fR\x04node\",\n" +
+	"\x04node\x18\x01 \x01(\fR\x04node\x12\x1c\n" +
+	"\trequester\x18\x02 \x01(\tR\trequester\x12 \n" +
+	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\",\n" +
 	"\fPutNamespace\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\"a\n" +
 	"\x0fRemoveNamespace\x12!\n" +
@@ -4906,7 +5013,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"max_claims\x18\x06 \x01(\x03R\tmaxClaims\x12!\n" +
 	"\fclosed_epoch\x18\a \x01(\x04R\vclosedEpoch\x12.\n" +
 	"\x06purges\x18\n" +
-	" \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\"\xfa\x01\n" +
+	" \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\"\xb2\x02\n" +
 	"\n" +
 	"NodeRecord\x12+\n" +
 	"\x06joined\x18\x01 \x01(\v2\x13.kvtier.v1.JoinNodeR\x06joined\x12*\n" +
@@ -4915,7 +5022,9 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\bsequence\x18\x04 \x01(\x04R\bsequence\x12\x10\n" +
 	"\x03gap\x18\x05 \x01(\bR\x03gap\x12\x16\n" +
 	"\x06number\x18\x06 \x01(\rR\x06number\x12)\n" +
-	"\x06cordon\x18\a \x01(\x0e2\x11.kvtier.v1.CordonR\x06cordon\"S\n" +
+	"\x06cordon\x18\a \x01(\x0e2\x11.kvtier.v1.CordonR\x06cordon\x12\x18\n" +
+	"\aremoved\x18\b \x01(\bR\aremoved\x12\x1c\n" +
+	"\tsuccessor\x18\t \x01(\fR\tsuccessor\"S\n" +
 	"\x0fNamespaceRecord\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\"\n" +
 	"\rsince_unix_ms\x18\x02 \x01(\x03R\vsinceUnixMs\"<\n" +
@@ -5004,7 +5113,7 @@ func file_kvtier_v1_directory_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_kvtier_v1_directory_proto_goTypes = []any{
 	(NodeState)(0),            // 0: kvtier.v1.NodeState
 	(SessionState)(0),         // 1: kvtier.v1.SessionState
@@ -5017,126 +5126,128 @@ var file_kvtier_v1_directory_proto_goTypes = []any{
 	(*DirectoryCommand)(nil),  // 8: kvtier.v1.DirectoryCommand
 	(*Tick)(nil),              // 9: kvtier.v1.Tick
 	(*JoinNode)(nil),          // 10: kvtier.v1.JoinNode
-	(*TierCapacity)(nil),      // 11: kvtier.v1.TierCapacity
-	(*SetNodeState)(nil),      // 12: kvtier.v1.SetNodeState
-	(*RemoveNode)(nil),        // 13: kvtier.v1.RemoveNode
-	(*PutNamespace)(nil),      // 14: kvtier.v1.PutNamespace
-	(*RemoveNamespace)(nil),   // 15: kvtier.v1.RemoveNamespace
-	(*ClaimBatch)(nil),        // 16: kvtier.v1.ClaimBatch
-	(*ClaimRepair)(nil),       // 17: kvtier.v1.ClaimRepair
-	(*DropClaims)(nil),        // 18: kvtier.v1.DropClaims
-	(*SessionCommand)(nil),    // 19: kvtier.v1.SessionCommand
-	(*OpenSession)(nil),       // 20: kvtier.v1.OpenSession
-	(*SessionChain)(nil),      // 21: kvtier.v1.SessionChain
-	(*AppendSession)(nil),     // 22: kvtier.v1.AppendSession
-	(*CloseSession)(nil),      // 23: kvtier.v1.CloseSession
-	(*RetainSession)(nil),     // 24: kvtier.v1.RetainSession
-	(*PrepareMigration)(nil),  // 25: kvtier.v1.PrepareMigration
-	(*FreezeMigration)(nil),   // 26: kvtier.v1.FreezeMigration
-	(*CommitMigration)(nil),   // 27: kvtier.v1.CommitMigration
-	(*AbortMigration)(nil),    // 28: kvtier.v1.AbortMigration
-	(*TakeOver)(nil),          // 29: kvtier.v1.TakeOver
-	(*ExpireSessions)(nil),    // 30: kvtier.v1.ExpireSessions
-	(*SessionRecord)(nil),     // 31: kvtier.v1.SessionRecord
-	(*PlanOptions)(nil),       // 32: kvtier.v1.PlanOptions
-	(*PlanStep)(nil),          // 33: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),        // 34: kvtier.v1.PlanRecord
-	(*StartPlan)(nil),         // 35: kvtier.v1.StartPlan
-	(*UpdatePlanSteps)(nil),   // 36: kvtier.v1.UpdatePlanSteps
-	(*StepResult)(nil),        // 37: kvtier.v1.StepResult
-	(*StartPlanRound)(nil),    // 38: kvtier.v1.StartPlanRound
-	(*SetPlanState)(nil),      // 39: kvtier.v1.SetPlanState
-	(*SetPlanOptions)(nil),    // 40: kvtier.v1.SetPlanOptions
-	(*UndrainNode)(nil),       // 41: kvtier.v1.UndrainNode
-	(*AppendAudit)(nil),       // 42: kvtier.v1.AppendAudit
-	(*AuditRecord)(nil),       // 43: kvtier.v1.AuditRecord
-	(*AuditRecords)(nil),      // 44: kvtier.v1.AuditRecords
-	(*DirectoryRecord)(nil),   // 45: kvtier.v1.DirectoryRecord
-	(*SnapshotHeader)(nil),    // 46: kvtier.v1.SnapshotHeader
-	(*NodeRecord)(nil),        // 47: kvtier.v1.NodeRecord
-	(*NamespaceRecord)(nil),   // 48: kvtier.v1.NamespaceRecord
-	(*ClaimsRecord)(nil),      // 49: kvtier.v1.ClaimsRecord
-	(*RequestsRecord)(nil),    // 50: kvtier.v1.RequestsRecord
-	(*SnapshotEnd)(nil),       // 51: kvtier.v1.SnapshotEnd
-	(*NamespaceSelector)(nil), // 52: kvtier.v1.NamespaceSelector
-	(*PurgeNamespaces)(nil),   // 53: kvtier.v1.PurgeNamespaces
-	(*PurgeRecord)(nil),       // 54: kvtier.v1.PurgeRecord
-	(Tier)(0),                 // 55: kvtier.v1.Tier
+	(*Predecessor)(nil),       // 11: kvtier.v1.Predecessor
+	(*TierCapacity)(nil),      // 12: kvtier.v1.TierCapacity
+	(*SetNodeState)(nil),      // 13: kvtier.v1.SetNodeState
+	(*RemoveNode)(nil),        // 14: kvtier.v1.RemoveNode
+	(*PutNamespace)(nil),      // 15: kvtier.v1.PutNamespace
+	(*RemoveNamespace)(nil),   // 16: kvtier.v1.RemoveNamespace
+	(*ClaimBatch)(nil),        // 17: kvtier.v1.ClaimBatch
+	(*ClaimRepair)(nil),       // 18: kvtier.v1.ClaimRepair
+	(*DropClaims)(nil),        // 19: kvtier.v1.DropClaims
+	(*SessionCommand)(nil),    // 20: kvtier.v1.SessionCommand
+	(*OpenSession)(nil),       // 21: kvtier.v1.OpenSession
+	(*SessionChain)(nil),      // 22: kvtier.v1.SessionChain
+	(*AppendSession)(nil),     // 23: kvtier.v1.AppendSession
+	(*CloseSession)(nil),      // 24: kvtier.v1.CloseSession
+	(*RetainSession)(nil),     // 25: kvtier.v1.RetainSession
+	(*PrepareMigration)(nil),  // 26: kvtier.v1.PrepareMigration
+	(*FreezeMigration)(nil),   // 27: kvtier.v1.FreezeMigration
+	(*CommitMigration)(nil),   // 28: kvtier.v1.CommitMigration
+	(*AbortMigration)(nil),    // 29: kvtier.v1.AbortMigration
+	(*TakeOver)(nil),          // 30: kvtier.v1.TakeOver
+	(*ExpireSessions)(nil),    // 31: kvtier.v1.ExpireSessions
+	(*SessionRecord)(nil),     // 32: kvtier.v1.SessionRecord
+	(*PlanOptions)(nil),       // 33: kvtier.v1.PlanOptions
+	(*PlanStep)(nil),          // 34: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),        // 35: kvtier.v1.PlanRecord
+	(*StartPlan)(nil),         // 36: kvtier.v1.StartPlan
+	(*UpdatePlanSteps)(nil),   // 37: kvtier.v1.UpdatePlanSteps
+	(*StepResult)(nil),        // 38: kvtier.v1.StepResult
+	(*StartPlanRound)(nil),    // 39: kvtier.v1.StartPlanRound
+	(*SetPlanState)(nil),      // 40: kvtier.v1.SetPlanState
+	(*SetPlanOptions)(nil),    // 41: kvtier.v1.SetPlanOptions
+	(*UndrainNode)(nil),       // 42: kvtier.v1.UndrainNode
+	(*AppendAudit)(nil),       // 43: kvtier.v1.AppendAudit
+	(*AuditRecord)(nil),       // 44: kvtier.v1.AuditRecord
+	(*AuditRecords)(nil),      // 45: kvtier.v1.AuditRecords
+	(*DirectoryRecord)(nil),   // 46: kvtier.v1.DirectoryRecord
+	(*SnapshotHeader)(nil),    // 47: kvtier.v1.SnapshotHeader
+	(*NodeRecord)(nil),        // 48: kvtier.v1.NodeRecord
+	(*NamespaceRecord)(nil),   // 49: kvtier.v1.NamespaceRecord
+	(*ClaimsRecord)(nil),      // 50: kvtier.v1.ClaimsRecord
+	(*RequestsRecord)(nil),    // 51: kvtier.v1.RequestsRecord
+	(*SnapshotEnd)(nil),       // 52: kvtier.v1.SnapshotEnd
+	(*NamespaceSelector)(nil), // 53: kvtier.v1.NamespaceSelector
+	(*PurgeNamespaces)(nil),   // 54: kvtier.v1.PurgeNamespaces
+	(*PurgeRecord)(nil),       // 55: kvtier.v1.PurgeRecord
+	(Tier)(0),                 // 56: kvtier.v1.Tier
 }
 var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	10, // 0: kvtier.v1.DirectoryCommand.join_node:type_name -> kvtier.v1.JoinNode
-	12, // 1: kvtier.v1.DirectoryCommand.set_node_state:type_name -> kvtier.v1.SetNodeState
-	13, // 2: kvtier.v1.DirectoryCommand.remove_node:type_name -> kvtier.v1.RemoveNode
-	14, // 3: kvtier.v1.DirectoryCommand.put_namespace:type_name -> kvtier.v1.PutNamespace
-	15, // 4: kvtier.v1.DirectoryCommand.remove_namespace:type_name -> kvtier.v1.RemoveNamespace
-	16, // 5: kvtier.v1.DirectoryCommand.claim_batch:type_name -> kvtier.v1.ClaimBatch
-	17, // 6: kvtier.v1.DirectoryCommand.claim_repair:type_name -> kvtier.v1.ClaimRepair
-	18, // 7: kvtier.v1.DirectoryCommand.drop_claims:type_name -> kvtier.v1.DropClaims
+	13, // 1: kvtier.v1.DirectoryCommand.set_node_state:type_name -> kvtier.v1.SetNodeState
+	14, // 2: kvtier.v1.DirectoryCommand.remove_node:type_name -> kvtier.v1.RemoveNode
+	15, // 3: kvtier.v1.DirectoryCommand.put_namespace:type_name -> kvtier.v1.PutNamespace
+	16, // 4: kvtier.v1.DirectoryCommand.remove_namespace:type_name -> kvtier.v1.RemoveNamespace
+	17, // 5: kvtier.v1.DirectoryCommand.claim_batch:type_name -> kvtier.v1.ClaimBatch
+	18, // 6: kvtier.v1.DirectoryCommand.claim_repair:type_name -> kvtier.v1.ClaimRepair
+	19, // 7: kvtier.v1.DirectoryCommand.drop_claims:type_name -> kvtier.v1.DropClaims
 	9,  // 8: kvtier.v1.DirectoryCommand.tick:type_name -> kvtier.v1.Tick
-	19, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
-	30, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
-	35, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
-	36, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
-	38, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
-	39, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
-	41, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
-	42, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
-	40, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
-	53, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
-	11, // 19: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
-	55, // 20: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
-	0,  // 21: kvtier.v1.SetNodeState.state:type_name -> kvtier.v1.NodeState
-	20, // 22: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
-	22, // 23: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
-	23, // 24: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
-	24, // 25: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
-	25, // 26: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
-	26, // 27: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
-	27, // 28: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
-	28, // 29: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
-	29, // 30: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
-	24, // 31: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
-	21, // 32: kvtier.v1.OpenSession.chain:type_name -> kvtier.v1.SessionChain
-	21, // 33: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
-	55, // 34: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
-	21, // 35: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
-	1,  // 36: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
-	21, // 37: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
-	24, // 38: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
-	55, // 39: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
-	5,  // 40: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
-	6,  // 41: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
-	3,  // 42: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
-	32, // 43: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
-	33, // 44: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
-	4,  // 45: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
-	34, // 46: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
-	37, // 47: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
-	6,  // 48: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
-	33, // 49: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
-	4,  // 50: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
-	32, // 51: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
-	43, // 52: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
-	46, // 53: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
-	47, // 54: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
-	48, // 55: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
-	49, // 56: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
-	50, // 57: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
-	51, // 58: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
-	31, // 59: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
-	34, // 60: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
-	44, // 61: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
-	54, // 62: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
-	10, // 63: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
-	0,  // 64: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
-	2,  // 65: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
-	52, // 66: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
-	52, // 67: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
-	68, // [68:68] is the sub-list for method output_type
-	68, // [68:68] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	20, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
+	31, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
+	36, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
+	37, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
+	39, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
+	40, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
+	42, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
+	43, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
+	41, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
+	54, // 18: kvtier.v1.DirectoryCommand.purge_namespaces:type_name -> kvtier.v1.PurgeNamespaces
+	12, // 19: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
+	11, // 20: kvtier.v1.JoinNode.predecessors:type_name -> kvtier.v1.Predecessor
+	56, // 21: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
+	0,  // 22: kvtier.v1.SetNodeState.state:type_name -> kvtier.v1.NodeState
+	21, // 23: kvtier.v1.SessionCommand.open:type_name -> kvtier.v1.OpenSession
+	23, // 24: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
+	24, // 25: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
+	25, // 26: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
+	26, // 27: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
+	27, // 28: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
+	28, // 29: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
+	29, // 30: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
+	30, // 31: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
+	25, // 32: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
+	22, // 33: kvtier.v1.OpenSession.chain:type_name -> kvtier.v1.SessionChain
+	22, // 34: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
+	56, // 35: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
+	22, // 36: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
+	1,  // 37: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
+	22, // 38: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
+	25, // 39: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
+	56, // 40: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
+	5,  // 41: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
+	6,  // 42: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
+	3,  // 43: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind
+	33, // 44: kvtier.v1.PlanRecord.options:type_name -> kvtier.v1.PlanOptions
+	34, // 45: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
+	4,  // 46: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
+	35, // 47: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
+	38, // 48: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
+	6,  // 49: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
+	34, // 50: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
+	4,  // 51: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
+	33, // 52: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
+	44, // 53: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
+	47, // 54: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
+	48, // 55: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
+	49, // 56: kvtier.v1.DirectoryRecord.namespace:type_name -> kvtier.v1.NamespaceRecord
+	50, // 57: kvtier.v1.DirectoryRecord.claims:type_name -> kvtier.v1.ClaimsRecord
+	51, // 58: kvtier.v1.DirectoryRecord.requests:type_name -> kvtier.v1.RequestsRecord
+	52, // 59: kvtier.v1.DirectoryRecord.end:type_name -> kvtier.v1.SnapshotEnd
+	32, // 60: kvtier.v1.DirectoryRecord.session:type_name -> kvtier.v1.SessionRecord
+	35, // 61: kvtier.v1.DirectoryRecord.plan:type_name -> kvtier.v1.PlanRecord
+	45, // 62: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
+	55, // 63: kvtier.v1.SnapshotHeader.purges:type_name -> kvtier.v1.PurgeRecord
+	10, // 64: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
+	0,  // 65: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
+	2,  // 66: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
+	53, // 67: kvtier.v1.PurgeNamespaces.selector:type_name -> kvtier.v1.NamespaceSelector
+	53, // 68: kvtier.v1.PurgeRecord.selector:type_name -> kvtier.v1.NamespaceSelector
+	69, // [69:69] is the sub-list for method output_type
+	69, // [69:69] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_directory_proto_init() }
@@ -5166,7 +5277,7 @@ func file_kvtier_v1_directory_proto_init() {
 		(*DirectoryCommand_SetPlanOptions)(nil),
 		(*DirectoryCommand_PurgeNamespaces)(nil),
 	}
-	file_kvtier_v1_directory_proto_msgTypes[11].OneofWrappers = []any{
+	file_kvtier_v1_directory_proto_msgTypes[12].OneofWrappers = []any{
 		(*SessionCommand_Open)(nil),
 		(*SessionCommand_Append)(nil),
 		(*SessionCommand_Close)(nil),
@@ -5177,7 +5288,7 @@ func file_kvtier_v1_directory_proto_init() {
 		(*SessionCommand_Abort)(nil),
 		(*SessionCommand_TakeOver)(nil),
 	}
-	file_kvtier_v1_directory_proto_msgTypes[37].OneofWrappers = []any{
+	file_kvtier_v1_directory_proto_msgTypes[38].OneofWrappers = []any{
 		(*DirectoryRecord_Header)(nil),
 		(*DirectoryRecord_Node)(nil),
 		(*DirectoryRecord_Namespace)(nil),
@@ -5194,7 +5305,7 @@ func file_kvtier_v1_directory_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_directory_proto_rawDesc), len(file_kvtier_v1_directory_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   47,
+			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -173,8 +173,10 @@ type GetReplicaStatusResponse struct {
 	Disputed bool `protobuf:"varint,3,opt,name=disputed,proto3" json:"disputed,omitempty"`
 	// A log index that covers everything committed before the call. 0: no quorum was confirmed.
 	ConfirmedIndex uint64 `protobuf:"varint,4,opt,name=confirmed_index,json=confirmedIndex,proto3" json:"confirmed_index,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The replica takes no part in Raft for now, because its disk hangs or fails.
+	Isolated      bool `protobuf:"varint,10,opt,name=isolated,proto3" json:"isolated,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetReplicaStatusResponse) Reset() {
@@ -233,6 +235,13 @@ func (x *GetReplicaStatusResponse) GetConfirmedIndex() uint64 {
 		return x.ConfirmedIndex
 	}
 	return 0
+}
+
+func (x *GetReplicaStatusResponse) GetIsolated() bool {
+	if x != nil {
+		return x.Isolated
+	}
+	return false
 }
 
 // StateDigest summarizes a replica's state. Two digests are comparable if their indexes and
@@ -2418,12 +2427,14 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0fProposeResponse\x12\x16\n" +
 	"\x06result\x18\x01 \x01(\rR\x06result\"@\n" +
 	"\x17GetReplicaStatusRequest\x12%\n" +
-	"\x0econfirm_quorum\x18\x01 \x01(\bR\rconfirmQuorum\"\xad\x01\n" +
+	"\x0econfirm_quorum\x18\x01 \x01(\bR\rconfirmQuorum\"\xc9\x01\n" +
 	"\x18GetReplicaStatusResponse\x12\x1a\n" +
 	"\binstance\x18\x01 \x01(\x06R\binstance\x120\n" +
 	"\adigests\x18\x02 \x03(\v2\x16.kvtier.v1.StateDigestR\adigests\x12\x1a\n" +
 	"\bdisputed\x18\x03 \x01(\bR\bdisputed\x12'\n" +
-	"\x0fconfirmed_index\x18\x04 \x01(\x04R\x0econfirmedIndex\"Q\n" +
+	"\x0fconfirmed_index\x18\x04 \x01(\x04R\x0econfirmedIndex\x12\x1a\n" +
+	"\bisolated\x18\n" +
+	" \x01(\bR\bisolated\"Q\n" +
 	"\vStateDigest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x12\n" +

@@ -399,6 +399,20 @@ func (s *State) prunePlans() {
 	delete(s.plans, planID(first.GetPlan()))
 }
 
+// cancelDrain cancels a node's running drain, if it has one.
+func (s *State) cancelDrain(id placement.NodeID, requester, reason string) {
+	for key, p := range s.plans {
+		if !PlanEnded(p) && p.GetKind() == drainPlan && bytes.Equal(p.GetNode(), id[:]) { // at most one
+			next := copyPlan(p)
+			next.State = planCancelled
+			next.Reason = reason
+			s.endPlan(next, requester)
+			s.plans[key] = next
+		}
+	}
+	s.prunePlans()
+}
+
 func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 	id, ok := DecodeNodeID(c.GetNode())
 	if !ok || c.GetRequester() == "" {
@@ -406,22 +420,12 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 	}
 
 	n := s.nodes[id]
-	if n == nil {
+	if n == nil || n.Removed {
 		return Unknown
 	}
 
-	for key, p := range s.plans {
-		if !PlanEnded(p) && p.GetKind() == drainPlan && bytes.Equal(p.GetNode(), id[:]) { // at most one
-			next := copyPlan(p)
-			next.State = planCancelled
-			// This text is replicated state; changing it needs a new snapshot version.
-			next.Reason = "the node is to take part again"
-			s.endPlan(next, c.GetRequester())
-			s.plans[key] = next
-		}
-	}
-
-	s.prunePlans()
+	// This text is replicated state; changing it needs a new snapshot version.
+	s.cancelDrain(id, c.GetRequester(), "the node is to take part again")
 	if n.Cordon == kvtierv1.Cordon_CORDON_UNSPECIFIED {
 		return OK
 	}

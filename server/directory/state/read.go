@@ -61,8 +61,13 @@ func (s *State) LocateAll(keys []placement.BlockKey, counts []int, holders []Hol
 	return counts, holders
 }
 
-// Nodes returns copies of all node records in order of id.
+// Nodes returns copies of the node records in order of id, except those of removed nodes.
 func (s *State) Nodes() []Node {
+	return slices.DeleteFunc(s.AllNodes(), func(n Node) bool { return n.Removed })
+}
+
+// AllNodes is like Nodes, but includes removed nodes.
+func (s *State) AllNodes() []Node {
 	out := make([]Node, 0, len(s.nodes))
 	for _, n := range s.numbers {
 		if n != nil {

@@ -506,6 +506,9 @@ func (s *State) takeOver(c *kvtierv1.SessionCommand, node placement.NodeID, rec 
 
 	next := NextOwner(rec, node)
 	next.Chain = proto.CloneOf(t.GetChain())
+	if owner, _ := DecodeNodeID(rec.GetOwner()); s.nodes[owner] != nil && s.nodes[owner].Successor == node {
+		next.Pinned = next.Pinned || rec.GetPinned() // to the operator, it is the same node
+	}
 	if t.GetRequester() != "" { // an automatic takeover is not a use
 		next.UsedUnixMs = s.nowMillis
 	}

@@ -105,6 +105,11 @@ func (n *Node) record() *kvtierv1.NodeRecord {
 		joined.Capacity = append(joined.Capacity, &kvtierv1.TierCapacity{Tier: t.Tier, Bytes: t.Bytes})
 	}
 
+	var successor []byte
+	if n.Successor != (placement.NodeID{}) {
+		successor = slices.Clone(n.Successor[:])
+	}
+
 	return &kvtierv1.NodeRecord{
 		Joined:      joined,
 		State:       n.State,
@@ -113,6 +118,8 @@ func (n *Node) record() *kvtierv1.NodeRecord {
 		Gap:         n.Gap,
 		Number:      uint32(n.number),
 		Cordon:      n.Cordon,
+		Removed:     n.Removed,
+		Successor:   successor,
 	}
 }
 
@@ -384,10 +391,12 @@ func (s *State) restoreNode(r *kvtierv1.NodeRecord) error {
 		Sequence:    r.GetSequence(),
 		Gap:         r.GetGap(),
 		Cordon:      r.GetCordon(),
+		Removed:     r.GetRemoved(),
 		number:      uint16(number),
 		digests:     new([BucketCount]uint64),
 	}
 
+	copy(n.Successor[:], r.GetSuccessor())
 	for _, t := range j.GetCapacity() {
 		n.Capacity = append(n.Capacity, TierBytes{t.GetTier(), t.GetBytes()})
 	}

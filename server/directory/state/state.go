@@ -44,6 +44,8 @@ type Node struct {
 	Gap         bool   // claims may be missing; the node must repair them
 	Claims      int64  // claims held
 	Cordon      kvtierv1.Cordon
+	Removed     bool             // gone for good; see removal.go
+	Successor   placement.NodeID // the node that replaced it, if any
 
 	number  uint16
 	digests *[BucketCount]uint64
@@ -202,6 +204,9 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 	for _, t := range c.GetCapacity() {
 		n.Capacity = append(n.Capacity, TierBytes{t.GetTier(), t.GetBytes()})
 	}
+
+	n.Removed, n.Successor = false, placement.NodeID{}
+	s.replacePredecessors(n, c.GetPredecessors())
 	s.markAlive(n)
 	return OK
 }
@@ -260,6 +265,9 @@ func (s *State) setNodeState(c *kvtierv1.SetNodeState) Result {
 		c.GetState() == kvtierv1.NodeState_NODE_STATE_UNSPECIFIED {
 		return Invalid
 	}
+	if n.Removed {
+		return Stale // only the node itself can show that it is alive
+	}
 
 	switch c.GetState() {
 	case kvtierv1.NodeState_NODE_STATE_UP: // must not undo a cordon
@@ -274,6 +282,10 @@ func (s *State) setNodeState(c *kvtierv1.SetNodeState) Result {
 }
 
 func (s *State) removeNode(c *kvtierv1.RemoveNode) Result {
+	if c.GetRequester() != "" {
+		return s.removeOnRequest(c)
+	}
+
 	id, ok := DecodeNodeID(c.GetNode())
 	if !ok {
 		return Invalid

@@ -13,6 +13,7 @@ import (
 func Commands(out *cli.Output, stderr io.Writer) []*cobra.Command {
 	return []*cobra.Command{
 		newStatus(out),
+		newHealth(out, stderr),
 		newTiers(out),
 		newBlocks(out),
 		newNamespaces(out, stderr),

@@ -339,13 +339,18 @@ blocks again and accepts new sessions. Data that was already moved is not moved 
 		ValidArgsFunction: target.CompleteNodes,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				name, err := a.Undrain(ctx, args[0])
+				name, wasCordoned, err := a.Undrain(ctx, args[0])
 				if err != nil {
 					return err
 				}
 				if out.IsJSON() {
 					return out.JSON(map[string]string{"undrained": name})
 				}
+				if !wasCordoned {
+					_, err = fmt.Fprintf(out.W, "node %s was not drained; nothing changed\n", name)
+					return err
+				}
+
 				nodes, _ := a.Nodes(ctx) // only refines the message
 				_, err = fmt.Fprintln(out.W, undrainMessage(name, nodes))
 				return err

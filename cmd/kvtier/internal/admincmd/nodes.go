@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -39,7 +40,43 @@ unknown (seen by gossip, but not yet in the directory).`,
 		},
 	}
 	target.Bind(cmd)
+	cmd.AddCommand(newNodesRemove(out, &target))
 	return cmd
+}
+
+// removeTimeout leaves the cluster time to confirm that a node has stopped.
+const removeTimeout = time.Minute
+
+func newNodesRemove(out *cli.Output, target *cli.Target) *cobra.Command {
+	return &cobra.Command{
+		Use:   "remove NODE",
+		Short: "Remove a stopped node from the cluster",
+		Long: `Remove a node that is gone for good. Its vote and its claims are dropped, and other nodes take
+over its sessions. A node that returns under the same name needs no removal, even if it is wiped.
+
+The command changes nothing if the node is running, or if the cluster has no quorum without it.
+To retire a running node, drain and stop it first.`,
+		Example: "  kvtier nodes remove gpu-7",
+		Args:    cli.OneArg("a node"),
+
+		ValidArgsFunction: target.CompleteNodes,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			ctx, cancel := context.WithTimeout(cmd.Context(), removeTimeout)
+			defer cancel()
+
+			return target.Run(ctx, func(ctx context.Context, a *admin.Client) error {
+				name, err := a.RemoveNode(ctx, args[0])
+				if err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(map[string]string{"removed": name})
+				}
+				_, err = fmt.Fprintf(out.W, "removed node %s\n", name)
+				return err
+			})
+		},
+	}
 }
 
 func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {

@@ -157,6 +157,7 @@ func newSnapshotSave(out *cli.Output) *cobra.Command {
 		Short: "Save a node's replica of the directory to a file",
 		Long: `Write the node's replica of the directory to a new file: nodes, namespaces, claims,
 sessions, plans and the audit log. It includes everything committed before the command.
+If FILE is -, the snapshot goes to standard output.
 
 That takes a quorum to confirm. Without one, or if the node does not catch up, the command
 fails and writes no file. To recover from a lost quorum, use "kvtier cluster recover".`,
@@ -164,6 +165,11 @@ fails and writes no file. To recover from a lost quorum, use "kvtier cluster rec
 		Args:    cli.OneArg("the file to write"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				if args[0] == "-" {
+					_, err := a.SaveSnapshot(ctx, out.W)
+					return err
+				}
+
 				bytes, err := createFile(args[0], func(f *os.File) (int64, error) { return a.SaveSnapshot(ctx, f) })
 				if err != nil {
 					return err

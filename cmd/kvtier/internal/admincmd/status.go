@@ -2,6 +2,7 @@ package admincmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -22,13 +23,18 @@ type statusOutput struct {
 func newStatus(out *cli.Output) *cobra.Command {
 	var target cli.Target
 	cmd := &cobra.Command{
-		Use:     "status",
-		Short:   "Show a node's health, tiers and attached engines",
+		Use:   "status",
+		Short: "Show a node's health, tiers and attached engines",
+		Long: `Show a node's health, tiers and attached engines. The state is ready, degraded, joining (it
+has no cluster yet), draining, drained or stopping.
+
+The exit code is 1 if the node does not respond, or if its cluster has no leader, as without a
+quorum. To check the whole cluster, use "kvtier health".`,
 		Example: "  kvtier status\n  kvtier status -o json",
 		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				s, err := a.Status(ctx)
+				s, err := statusWithLeader(ctx, a)
 				if err != nil {
 					return err
 				}
@@ -38,14 +44,36 @@ func newStatus(out *cli.Output) *cobra.Command {
 					return err
 				}
 				if out.IsJSON() {
-					return out.JSON(statusOutput{s, attached})
+					err = out.JSON(statusOutput{s, attached})
+				} else {
+					err = printStatus(out, s, attached)
 				}
-				return printStatus(out, s, attached)
+				if err == nil && lacksLeader(s) {
+					return errors.New("the directory has no leader; see kvtier health")
+				}
+				return err
 			})
 		},
 	}
 	target.Bind(cmd)
 	return cmd
+}
+
+// electionWait is how long "status" waits for an election before it reports a missing leader.
+const electionWait = 2 * time.Second
+
+// lacksLeader reports whether the node knows the cluster's voters, but no leader among them.
+func lacksLeader(s *admin.Status) bool {
+	return s.Cluster != nil && s.Cluster.Voters > 0 && s.Cluster.Leader == ""
+}
+
+func statusWithLeader(ctx context.Context, a *admin.Client) (*admin.Status, error) {
+	for deadline := time.Now().Add(electionWait); ; time.Sleep(electionWait / 20) {
+		s, err := a.Status(ctx)
+		if err != nil || !lacksLeader(s) || time.Now().After(deadline) {
+			return s, err
+		}
+	}
 }
 
 func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentInfo) error {

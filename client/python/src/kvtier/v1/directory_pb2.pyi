@@ -169,20 +169,30 @@ class Tick(_message.Message):
     def __init__(self, digest: bool = ...) -> None: ...
 
 class JoinNode(_message.Message):
-    __slots__ = ("node", "incarnation", "name", "peer_address", "rpc_address", "capacity")
+    __slots__ = ("node", "incarnation", "name", "peer_address", "rpc_address", "capacity", "predecessors")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     PEER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     RPC_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     CAPACITY_FIELD_NUMBER: _ClassVar[int]
+    PREDECESSORS_FIELD_NUMBER: _ClassVar[int]
     node: bytes
     incarnation: int
     name: str
     peer_address: str
     rpc_address: str
     capacity: _containers.RepeatedCompositeFieldContainer[TierCapacity]
-    def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., peer_address: _Optional[str] = ..., rpc_address: _Optional[str] = ..., capacity: _Optional[_Iterable[_Union[TierCapacity, _Mapping]]] = ...) -> None: ...
+    predecessors: _containers.RepeatedCompositeFieldContainer[Predecessor]
+    def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., peer_address: _Optional[str] = ..., rpc_address: _Optional[str] = ..., capacity: _Optional[_Iterable[_Union[TierCapacity, _Mapping]]] = ..., predecessors: _Optional[_Iterable[_Union[Predecessor, _Mapping]]] = ...) -> None: ...
+
+class Predecessor(_message.Message):
+    __slots__ = ("node", "incarnation")
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    node: bytes
+    incarnation: int
+    def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class TierCapacity(_message.Message):
     __slots__ = ("tier", "bytes")
@@ -203,10 +213,14 @@ class SetNodeState(_message.Message):
     def __init__(self, node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[NodeState, str]] = ...) -> None: ...
 
 class RemoveNode(_message.Message):
-    __slots__ = ("node",)
+    __slots__ = ("node", "requester", "incarnation")
     NODE_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
     node: bytes
-    def __init__(self, node: _Optional[bytes] = ...) -> None: ...
+    requester: str
+    incarnation: int
+    def __init__(self, node: _Optional[bytes] = ..., requester: _Optional[str] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class PutNamespace(_message.Message):
     __slots__ = ("namespace",)
@@ -676,7 +690,7 @@ class SnapshotHeader(_message.Message):
     def __init__(self, version: _Optional[int] = ..., now_unix_ms: _Optional[int] = ..., applied: _Optional[int] = ..., log_index: _Optional[int] = ..., log_term: _Optional[int] = ..., max_claims: _Optional[int] = ..., closed_epoch: _Optional[int] = ..., purges: _Optional[_Iterable[_Union[PurgeRecord, _Mapping]]] = ...) -> None: ...
 
 class NodeRecord(_message.Message):
-    __slots__ = ("joined", "state", "since_unix_ms", "sequence", "gap", "number", "cordon")
+    __slots__ = ("joined", "state", "since_unix_ms", "sequence", "gap", "number", "cordon", "removed", "successor")
     JOINED_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     SINCE_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
@@ -684,6 +698,8 @@ class NodeRecord(_message.Message):
     GAP_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     CORDON_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     joined: JoinNode
     state: NodeState
     since_unix_ms: int
@@ -691,7 +707,9 @@ class NodeRecord(_message.Message):
     gap: bool
     number: int
     cordon: Cordon
-    def __init__(self, joined: _Optional[_Union[JoinNode, _Mapping]] = ..., state: _Optional[_Union[NodeState, str]] = ..., since_unix_ms: _Optional[int] = ..., sequence: _Optional[int] = ..., gap: bool = ..., number: _Optional[int] = ..., cordon: _Optional[_Union[Cordon, str]] = ...) -> None: ...
+    removed: bool
+    successor: bytes
+    def __init__(self, joined: _Optional[_Union[JoinNode, _Mapping]] = ..., state: _Optional[_Union[NodeState, str]] = ..., since_unix_ms: _Optional[int] = ..., sequence: _Optional[int] = ..., gap: bool = ..., number: _Optional[int] = ..., cordon: _Optional[_Union[Cordon, str]] = ..., removed: bool = ..., successor: _Optional[bytes] = ...) -> None: ...
 
 class NamespaceRecord(_message.Message):
     __slots__ = ("namespace", "since_unix_ms")

@@ -1,0 +1,282 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+)
+
+const (
+	rolloutNodes    = 3
+	sessionsPerNode = 4
+)
+
+// rollout is a cluster whose nodes all have the same join addresses.
+type rollout struct {
+	*sessionCluster
+	subnet int
+
+	mu           sync.Mutex
+	acknowledged map[string][]paging.BlockHash
+}
+
+// address returns a loopback address of its own for each host. The process ID keeps concurrent runs
+// apart.
+func (r *rollout) address(host, port int) string {
+	return fmt.Sprintf("127.%d.%d.%d:%d", 1+os.Getpid()%250, r.subnet, host+1, port)
+}
+
+func startRollout(t *testing.T, subnet int) *rollout {
+	r := &rollout{
+		sessionCluster: &sessionCluster{Fleet: &harness.Fleet{}, t: t},
+		subnet:         subnet,
+		acknowledged:   map[string][]paging.BlockHash{},
+	}
+	t.Cleanup(func() {
+		if t.Failed() {
+			r.logTails()
+		}
+		for _, node := range r.Nodes {
+			_ = node.Daemon.Kill()
+		}
+	})
+
+	var join []string
+	for i := range rolloutNodes {
+		join = append(join, r.address(i, peerPort))
+	}
+	for i := range rolloutNodes {
+		node, err := harness.StartNode(t.Context(), harness.NodeConfig{
+			Program: daemonBinary(t), Dir: clusterTempDir(t), RAM: 32 << 20, NVMe: 32 << 20,
+			Args: []string{
+				"--http-listen", "off", "--metrics-listen", "127.0.0.1:0",
+				"--name", harness.NodeName(i), "--join", strings.Join(join, ","),
+				"--peer-listen", r.address(i, peerPort), "--gossip-listen", r.address(i, gossipPort),
+			},
+		})
+		r.must(err)
+		r.Nodes = append(r.Nodes, node)
+
+		if r.probe(i, "/healthz") != http.StatusOK || r.probe(i, "/readyz") != http.StatusServiceUnavailable {
+			t.Fatal("a node without a cluster must be live, but not ready")
+		}
+	}
+
+	r.runOn(0, false, "has not joined a cluster", "health")
+	r.runOn(0, false, "found 3 of 4", "cluster", "init", "--expect", "4", "--timeout", "3s")
+	r.runOn(1, true, "created cluster", "cluster", "init", "--expect", "3", "--timeout", "2m")
+	r.runOn(2, true, "already exists", "cluster", "init")
+	for i := range r.Nodes {
+		r.awaitReady(i)
+	}
+	return r
+}
+
+func (r *rollout) runOn(node int, succeeds bool, want string, args ...string) {
+	r.t.Helper()
+	r.run(succeeds, want, append(args, "--socket", r.Nodes[node].Daemon.Socket())...)
+}
+
+func (r *rollout) probe(node int, path string) int {
+	url := "http://" + r.Nodes[node].Daemon.ReadyField("metrics") + path
+	req, err := http.NewRequestWithContext(r.t.Context(), http.MethodGet, url, nil)
+	r.must(err)
+	resp, err := http.DefaultClient.Do(req)
+	r.must(err)
+	defer resp.Body.Close()
+	return resp.StatusCode
+}
+
+func (r *rollout) awaitReady(node int) {
+	r.t.Helper()
+	testutil.EventuallyWithin(r.t, repairTimeout, "readiness of "+harness.NodeName(node),
+		func() bool { return r.probe(node, "/readyz") == http.StatusOK })
+}
+
+// wipe kills a node, deletes its data directory, starts it again and waits only for /readyz.
+func (r *rollout) wipe(node int) {
+	r.t.Helper()
+	start := time.Now()
+	r.must(r.Nodes[node].Daemon.Kill())
+	r.must(os.RemoveAll(filepath.Join(r.Nodes[node].Config.Dir, "data")))
+	r.must(r.start(node))
+	r.awaitReady(node)
+	r.t.Logf("%s was ready %v after it was killed", harness.NodeName(node), time.Since(start).Round(time.Millisecond))
+}
+
+// appendTo adds one block to a session through the node at socket. It never supplies the chain, so
+// only the cluster's own copies can preserve it.
+func (r *rollout) appendTo(ctx context.Context, socket, name string) error {
+	engine, err := client.Open(ctx, client.Config{Socket: socket})
+	if err != nil {
+		return err
+	}
+	defer engine.Close()
+
+	ns, err := engine.RegisterNamespace(ctx, sessionNamespace())
+	if err != nil {
+		return err
+	}
+	session, err := engine.OpenSession(ctx, client.SessionOptions{Name: name, Namespace: ns})
+	if err != nil {
+		return err
+	}
+
+	r.mu.Lock()
+	chain := r.acknowledged[name]
+	r.mu.Unlock()
+
+	// After an unknown outcome, the same block is appended again.
+	next := paging.BlockHash(sha256.Sum256(fmt.Append(nil, name, len(chain))))
+	if err := errors.Join(session.Append(uint64(len(chain)), []paging.BlockHash{next}), session.Wait(ctx)); err != nil {
+		return err
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.acknowledged[name] = append(chain, next)
+	return nil
+}
+
+// openSessions gives each node sessions with one block.
+func (r *rollout) openSessions() {
+	for i, node := range r.Nodes {
+		for k := range sessionsPerNode {
+			name := fmt.Sprintf("s%d-%d", i, k)
+			testutil.EventuallyWithin(r.t, repairTimeout, "the first append",
+				func() bool { return r.appendTo(r.t.Context(), node.Daemon.Socket(), name) == nil })
+		}
+	}
+
+	// An append succeeds without a backup if that node is slow.
+	r.runOn(0, true, "3 of 3 healthy", "health", "--wait")
+}
+
+// checkSessions verifies that every session starts with its acknowledged blocks.
+func (r *rollout) checkSessions() {
+	r.t.Helper()
+	sessions, _, err := r.admin(0).Sessions(r.t.Context(), client.SessionFilter{})
+	if err != nil || len(sessions) != len(r.acknowledged) {
+		r.t.Fatalf("%d of %d sessions are left: %v", len(sessions), len(r.acknowledged), err)
+	}
+
+	for _, s := range sessions {
+		owner := 0
+		for owner < rolloutNodes-1 && harness.NodeName(owner) != s.OwnerName {
+			owner++
+		}
+		r.checkSession(owner, s.Session)
+	}
+}
+
+func (r *rollout) checkSession(owner int, name string) {
+	r.t.Helper()
+	engine, ns := r.connect(owner)
+	defer engine.Close()
+
+	// Opening verifies the stored hashes against the directory.
+	var session *client.Session
+	var err error
+	testutil.EventuallyWithin(r.t, repairTimeout, "opening session "+name, func() bool {
+		session, err = engine.OpenSession(r.t.Context(), client.SessionOptions{Name: name, Namespace: ns})
+		return !errors.Is(err, paging.ErrUnavailable)
+	})
+	r.must(err)
+
+	want := r.acknowledged[name]
+	if got := session.Info().Blocks; got < uint64(len(want)) {
+		r.t.Fatalf("session %s has %d blocks, but %d were acknowledged", name, got, len(want))
+	}
+
+	// A repeated append fails if its hashes differ from the stored ones.
+	r.must(errors.Join(session.Append(0, want), session.Wait(r.t.Context())))
+}
+
+// Every node is wiped in turn, with /readyz as the only gate. One session per node is appended to all
+// the time. The others are idle, so that nothing but the cluster itself restores their copies.
+func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
+	r := startRollout(t, 1)
+	r.openSessions()
+
+	ctx, stop := context.WithCancel(t.Context())
+	var load sync.WaitGroup
+	defer load.Wait()
+	defer stop()
+	for i, node := range r.Nodes {
+		socket := node.Daemon.Socket()
+		load.Go(func() {
+			for ctx.Err() == nil {
+				attempt, cancel := context.WithTimeout(ctx, 5*time.Second)
+				_ = r.appendTo(attempt, socket, fmt.Sprintf("s%d-0", i)) // fails while the node is replaced
+				cancel()
+				time.Sleep(50 * time.Millisecond)
+			}
+		})
+	}
+
+	for i := range r.Nodes {
+		r.wipe(i)
+	}
+
+	// Like pods, the nodes now return at new addresses, where only gossip can tell that the old ones are dead.
+	for i := 0; i < len(r.Nodes) && !testing.Short(); i++ {
+		r.Nodes[i].Config.SetFlags(
+			"--peer-listen", r.address(rolloutNodes+i, peerPort), "--gossip-listen", r.address(rolloutNodes+i, gossipPort),
+			"--join", r.Nodes[(i+1)%rolloutNodes].Daemon.ReadyField("peers"))
+		r.wipe(i)
+	}
+	stop()
+	load.Wait()
+
+	r.runOn(0, true, `"failure_tolerance": 1`, "health", "--wait", "-o", "json")
+	r.checkSessions()
+	if nodes, err := r.admin(0).Nodes(t.Context()); err != nil || len(nodes) != rolloutNodes {
+		t.Errorf("%d nodes are listed: %v", len(nodes), err)
+	}
+	t.Logf("a busy session has %d acknowledged appends", len(r.acknowledged["s0-0"]))
+}
+
+func TestDrainedNodeStaysDrainedAndReady(t *testing.T) {
+	r := startRollout(t, 2)
+	r.openSessions()
+	r.runOn(0, true, "was not drained", "undrain", "n3")
+	r.runOn(0, true, "", "drain", "n3")
+
+	// The drained node must take its predecessor's vote, or wiping the next node would lose the quorum.
+	r.wipe(2)
+	r.runOn(2, true, `"state": "drained"`, "status", "-o", "json")
+	r.wipe(0)
+	r.runOn(0, true, "back in service", "undrain", "n3")
+	r.runOn(0, true, "3 of 3 healthy", "health", "--wait")
+	r.checkSessions()
+
+	r.must(r.Nodes[1].Daemon.Kill())
+	r.runOn(0, false, "node n2 is not responding", "health")
+	r.runOn(0, false, "quorum", "nodes", "remove", "n3")
+
+	r.must(r.Nodes[2].Daemon.Kill())
+	testutil.EventuallyWithin(t, repairTimeout, "the loss of the leader", func() bool {
+		status, err := r.Status(t.Context(), 0)
+		return err == nil && status.Cluster.Leader == ""
+	})
+	r.runOn(0, false, "no leader", "status")
+	r.runOn(0, false, "no quorum", "nodes", "remove", "n3")
+	if code := r.probe(0, "/readyz"); code != http.StatusOK {
+		t.Errorf("/readyz returns %d without a quorum", code)
+	}
+}

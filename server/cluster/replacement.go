@@ -1,0 +1,170 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+const (
+	// stopCheckTimeout is how long gossip gets to confirm that a silent node has stopped.
+	stopCheckTimeout  = 20 * time.Second
+	stopCheckInterval = 250 * time.Millisecond
+)
+
+// hasStopped reports whether a node is certainly not running: another node has its address, or it
+// answers neither this node nor, according to gossip, any other. It waits while that is unclear.
+func (n *Node) hasStopped(ctx context.Context, id placement.NodeID) bool {
+	ctx, cancel := context.WithTimeout(ctx, stopCheckTimeout)
+	defer cancel()
+
+	for {
+		address, _ := n.resolve(id)
+		intro, err := n.mux.Discover(ctx, address, "")
+		info, _ := n.members.View().Find(id)
+		switch {
+		case err == nil:
+			return intro.Node != id
+		case ctx.Err() != nil:
+			return false
+		case errors.Is(err, peer.ErrSelf) || !info.Seen:
+			return true
+		}
+
+		select {
+		case <-ctx.Done():
+			return false
+		case <-time.After(stopCheckInterval):
+		}
+	}
+}
+
+// findPredecessors returns the stopped nodes with this node's name, if this node is new to the
+// directory. It implements directory.ClaimerConfig.Predecessors.
+func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, error) {
+	if _, known := n.nodeRecord(n.cfg.ID); known {
+		return nil, nil
+	}
+	if err := n.Directory().Barrier(ctx); err != nil {
+		return nil, err
+	}
+	if _, known := n.nodeRecord(n.cfg.ID); known || n.cfg.Name == "" {
+		return nil, nil
+	}
+
+	var namesakes []dirstate.Node
+	n.Directory().Read(func(s *dirstate.State) { namesakes = s.Nodes() })
+	namesakes = slices.DeleteFunc(namesakes, func(x dirstate.Node) bool { return x.Name != n.cfg.Name })
+
+	stopped := make([]bool, len(namesakes))
+	var checks sync.WaitGroup
+	for i := range namesakes {
+		checks.Go(func() { stopped[i] = n.hasStopped(ctx, namesakes[i].ID) })
+	}
+	checks.Wait()
+
+	// A name that running nodes share, such as a host name, does not identify a predecessor.
+	shared := slices.Contains(stopped, false)
+	if shared {
+		n.log.Warn("another running node has this node's name; commands need their IDs", "name", n.cfg.Name)
+	}
+
+	var predecessors []*kvtierv1.Predecessor
+	for i, x := range namesakes {
+		if stopped[i] && (!shared || x.PeerAddress == n.PeerAddress()) {
+			n.log.Info("replacing a stopped node of the same name", "name", x.Name, "node", x.ID.Short())
+			predecessors = append(predecessors, &kvtierv1.Predecessor{Node: x.ID[:], Incarnation: uint64(x.Incarnation)})
+		}
+	}
+	return predecessors, nil
+}
+
+// rejoinIfRemoved registers this node again if it was taken for dead, as in a partition.
+func (n *Node) rejoinIfRemoved() {
+	if rec, _ := n.nodeRecord(n.cfg.ID); !rec.Removed || rec.Incarnation != n.cfg.Incarnation {
+		return
+	}
+
+	n.log.Warn("this node was removed or replaced while it was unreachable; joining again")
+	join := &kvtierv1.DirectoryCommand_JoinNode{JoinNode: n.registration()}
+	_, _ = n.propose(&kvtierv1.DirectoryCommand{Command: join}) // the next tick retries
+}
+
+// RemoveNode removes a stopped node from the cluster for good. It changes nothing if it returns
+// paging.ErrNotFound, or paging.ErrInvalid because the node is running or needed for the quorum.
+// Without a quorum, it returns paging.ErrUnavailable.
+func (n *Node) RemoveNode(ctx context.Context, id placement.NodeID, requester string) error {
+	// A command that is proposed without a quorum might take effect later, so check that first.
+	d := n.Directory()
+	votes := d.PollVotes()
+	if votes.Tolerance() < 0 {
+		return fmt.Errorf("no quorum: %d of %d voters are healthy; start the others or, if they are permanently "+
+			"lost, %s: %w", len(votes.Healthy), votes.Total(), directory.RecoveryAdvice, paging.ErrUnavailable)
+	}
+
+	rec, known := n.nodeRecord(id)
+	if !known {
+		return fmt.Errorf("node %s is not in the cluster: %w", id.Short(), paging.ErrNotFound)
+	}
+	if slices.Contains(votes.Healthy, id) && votes.Tolerance() == 0 {
+		return fmt.Errorf("removing node %s would lose quorum: it is a voter, and only %d of %d are healthy: %w",
+			rec.Name, len(votes.Healthy), votes.Total(), paging.ErrInvalid)
+	}
+	if id == n.cfg.ID || !n.hasStopped(ctx, id) {
+		return fmt.Errorf("node %s is running and would join again; drain and stop it first: %w",
+			rec.Name, paging.ErrInvalid)
+	}
+
+	result, err := d.Propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNode{
+		RemoveNode: &kvtierv1.RemoveNode{Node: id[:], Incarnation: uint64(rec.Incarnation), Requester: requester},
+	}})
+	if err != nil {
+		return err
+	}
+	if result != dirstate.OK {
+		return fmt.Errorf("node %s has just restarted; stop it first: %w", rec.Name, paging.ErrInvalid)
+	}
+
+	_ = d.Barrier(ctx) // only so that the caller's next query shows the removal
+	return nil
+}
+
+// PendingVoteChange describes the change of voters that must happen before another node may be
+// stopped, or returns "". It does not count voters that the running nodes cannot replace.
+func (n *Node) PendingVoteChange(votes directory.Votes) (change string) {
+	var running, undrained int
+	n.Directory().Read(func(s *dirstate.State) {
+		for _, id := range votes.Silent {
+			if rec, _ := s.Node(id); id == n.cfg.ID || rec.Successor == n.cfg.ID {
+				change = "the vote of this node's predecessor has not been replaced yet"
+			}
+		}
+
+		for _, m := range n.members.View().Nodes {
+			if !m.Seen || s.NodeRemoved(m.ID) || slices.Contains(votes.Silent, m.ID) {
+				continue
+			}
+			running++
+			if _, drained := s.NodeCordoned(m.ID); !drained {
+				undrained++
+			}
+		}
+	})
+
+	want := placement.ExpectedVoters(running, undrained)
+	if change == "" && (len(votes.Healthy) < want || votes.Total()%2 == 0) {
+		change = fmt.Sprintf("the voters are changing: %d of %d are healthy, and the running nodes can provide %d",
+			len(votes.Healthy), votes.Total(), want)
+	}
+	return change
+}

@@ -1,0 +1,53 @@
+package state
+
+import (
+	"testing"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory/statetest"
+)
+
+func TestSuccessorReplacesItsPredecessor(t *testing.T) {
+	s := New(100)
+	apply := func(c *kvtierv1.DirectoryCommand, want Result) {
+		t.Helper()
+		if got, err := s.Apply(c); got != want || err != nil {
+			t.Fatalf("%v: %v, %v; want %v", c, got, err, want)
+		}
+	}
+
+	old, successor := statetest.NodeID(1), statetest.NodeID(2)
+	setState := func(state kvtierv1.NodeState) *kvtierv1.DirectoryCommand {
+		return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{
+			SetNodeState: &kvtierv1.SetNodeState{Node: old[:], Incarnation: 2, State: state},
+		}}
+	}
+	replace := func(incarnation uint64) *kvtierv1.DirectoryCommand {
+		c := statetest.Join(successor, 1, "a")
+		c.GetJoinNode().Predecessors = []*kvtierv1.Predecessor{{Node: old[:], Incarnation: incarnation}}
+		return c
+	}
+	apply(statetest.Join(old, 2, "a"), OK)
+	apply(setState(kvtierv1.NodeState_NODE_STATE_DRAINING), OK)
+
+	apply(replace(1), OK)
+	if s.NodeRemoved(old) {
+		t.Fatal("a node that had restarted was replaced")
+	}
+
+	apply(replace(2), OK)
+	s = throughSnapshot(t, s)
+	if nodes := s.Nodes(); len(nodes) != 1 || nodes[0].ID != successor || !nodes[0].Cordoned() {
+		t.Errorf("nodes: %+v", nodes)
+	}
+	if n, _ := s.Node(old); n.Successor != successor {
+		t.Errorf("predecessor: %+v", n)
+	}
+
+	// Outdated gossip cannot bring the node back, but the node itself can.
+	apply(setState(kvtierv1.NodeState_NODE_STATE_UP), Stale)
+	apply(statetest.Join(old, 2, "a"), OK)
+	if len(s.Nodes()) != 2 {
+		t.Errorf("nodes: %+v", s.Nodes())
+	}
+}

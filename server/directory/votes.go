@@ -1,0 +1,107 @@
+package directory
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// Barrier waits until the local replica has applied everything that was committed before the call.
+// It needs a quorum, and fails like Propose.
+func (d *Directory) Barrier(ctx context.Context) error {
+	ctx, cancel := withDeadline(ctx)
+	defer cancel()
+
+	var id dirstate.RequestID
+	_, _ = rand.Read(id[:]) // never fails
+	tick := tickCommand(false)
+	tick.RequestId = id[:]
+	if _, err := d.Propose(ctx, tick); err != nil {
+		return err
+	}
+
+	for {
+		var applied bool
+		d.Read(func(s *dirstate.State) { applied = s.HasApplied(id) })
+		if applied {
+			return nil
+		}
+
+		select {
+		case <-ctx.Done():
+			return fmt.Errorf("the local directory replica is behind: %w", paging.ErrUnavailable)
+		case <-time.After(catchUpPollInterval):
+		}
+	}
+}
+
+// Votes lists the voters of the Raft configuration. A node that has lost its replica can be in both
+// lists.
+type Votes struct {
+	Healthy []placement.NodeID
+	Silent  []placement.NodeID // they did not respond, or their replica is isolated or gone
+}
+
+// Total returns the number of voters.
+func (v Votes) Total() int { return len(v.Healthy) + len(v.Silent) }
+
+// Tolerance returns how many more voters can fail without a loss of quorum. It is negative if the
+// quorum is lost.
+func (v Votes) Tolerance() int { return len(v.Healthy) - (v.Total()/2 + 1) }
+
+// PollVotes asks every voter whether it works. Gossip would take seconds to notice a failure.
+func (d *Directory) PollVotes() (v Votes) {
+	r := d.current.Load()
+	servers, _ := r.configuration()
+	servers = slices.DeleteFunc(servers, func(s server) bool { return !s.voter })
+
+	isVoter := func(node placement.NodeID) bool {
+		return slices.ContainsFunc(servers, func(s server) bool { return s.node == node })
+	}
+	statuses := d.pollReplicas(isVoter, false, d.cfg.StallTimeout)
+
+	for _, s := range servers {
+		healthy := statuses[s.node].GetInstance() == s.instance && !statuses[s.node].GetIsolated()
+		if s.node == d.cfg.ID {
+			healthy = s.replicaID == r.id && d.Stalled() == "" && d.Err() == nil
+		}
+
+		if healthy {
+			v.Healthy = append(v.Healthy, s.node)
+		} else {
+			v.Silent = append(v.Silent, s.node)
+		}
+	}
+	return v
+}
+
+// leaderLog logs changes of the leader. It is owned by watchdogLoop.
+type leaderLog struct {
+	leader placement.NodeID // zero if there is none
+	name   string
+}
+
+// observe logs the current leader if it is news. A new replica learns the leader's name later than its
+// ID, and then logs it again.
+func (l *leaderLog) observe(d *Directory, r *replica) {
+	var now leaderLog
+	if leader, ok := d.Leader(); ok {
+		now = leaderLog{leader, d.NodeName(leader)}
+	}
+
+	switch {
+	case now == *l:
+	case now.name == "":
+		d.log.Warn("directory has no leader", "previous", l.name)
+	default:
+		d.log.Info("directory has a new leader", "leader", now.name, "node", now.leader.Short(),
+			"term", r.raft.CurrentTerm())
+	}
+	*l = now
+}
