@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -186,9 +187,21 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 		}
 	}
 	alone := startNode(t, nodes[0].Config).adminClient(t)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-	defer cancel()
-	if status, err := alone.PurgeStatus(ctx, 0); err == nil {
-		t.Errorf("purge status without a directory: got %+v, want an error", status)
+	queries := map[string]func(context.Context) (any, error){
+		"purge status": func(ctx context.Context) (any, error) { return alone.PurgeStatus(ctx, 0) },
+		"namespaces":   func(ctx context.Context) (any, error) { return alone.Namespaces(ctx, paging.Selector{}) },
+		"tenants":      func(ctx context.Context) (any, error) { return alone.Tenants(ctx) },
+		"audit":        func(ctx context.Context) (any, error) { return alone.Audit(ctx, time.Time{}, 100) },
 	}
+	var calls sync.WaitGroup
+	for name, query := range queries {
+		calls.Go(func() {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			if got, err := query(ctx); err == nil {
+				t.Errorf("%s without a directory: got %+v, want an error", name, got)
+			}
+		})
+	}
+	calls.Wait()
 }

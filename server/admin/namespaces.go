@@ -152,6 +152,9 @@ func (s *Service) ListNamespaces(
 	if err != nil {
 		return nil, err
 	}
+	if err := s.awaitCaughtUp(ctx); err != nil {
+		return nil, err
+	}
 
 	// The directory also knows the namespaces of nodes that are down.
 	byID := map[string]*kvtierv1.NamespaceStatus{}
@@ -239,6 +242,10 @@ func (s *Service) ListTenants(
 	ctx context.Context,
 	req *kvtierv1.ListTenantsRequest,
 ) (*kvtierv1.ListTenantsResponse, error) {
+	if err := s.awaitCaughtUp(ctx); err != nil {
+		return nil, err
+	}
+
 	out := &kvtierv1.ListTenantsResponse{}
 	totals := s.localTenants()
 	list := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.ListTenantsResponse, error) {

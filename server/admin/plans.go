@@ -180,6 +180,9 @@ func (s *Service) ListPlans(ctx context.Context, _ *kvtierv1.ListPlansRequest) (
 	if err != nil {
 		return nil, err
 	}
+	if err := s.awaitCaughtUp(ctx); err != nil {
+		return nil, err
+	}
 	all, err := r.Running(ctx)
 	return &kvtierv1.ListPlansResponse{Plans: all}, err
 }
@@ -201,9 +204,12 @@ const (
 )
 
 // ListAudit returns audit log records.
-func (s *Service) ListAudit(_ context.Context, m *kvtierv1.ListAuditRequest) (*kvtierv1.ListAuditResponse, error) {
+func (s *Service) ListAudit(ctx context.Context, m *kvtierv1.ListAuditRequest) (*kvtierv1.ListAuditResponse, error) {
 	r, err := s.planRunner()
 	if err != nil {
+		return nil, err
+	}
+	if err := s.awaitCaughtUp(ctx); err != nil {
 		return nil, err
 	}
 

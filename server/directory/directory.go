@@ -261,8 +261,8 @@ func (d *Directory) NoQuorum() string {
 }
 
 // RecoveryAdvice is the remedy for a permanently lost quorum.
-const RecoveryAdvice = `stop a node with an intact replica and run "kvtier cluster recover" there ` +
-	"(see quorum recovery in docs/guides/cluster.md)"
+const RecoveryAdvice = `stop a node with an intact replica and run "kvtier cluster recover" there, ` +
+	"unless that was already done on another node (see quorum recovery in docs/guides/cluster.md)"
 
 // NodeName returns a node's display name.
 func (d *Directory) NodeName(id placement.NodeID) string {
