@@ -19,15 +19,16 @@ PYPROTO   := $(TOOLS)/protoc-python
 PTXAS     := $(TOOLS)/ptxas
 MKDOCS    := $(TOOLS)/mkdocs
 NGINX     := $(TOOLS)/nginx
+K8S       := $(TOOLS)/kubernetes
 CUDA_STUB := bin/libcuda-stub.so
 GPU_CHECK := bin/gpu-check
 
 PIP_INSTALL := bin/pip install -q --disable-pip-version-check
 LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
-.PHONY: build static demo demo-engine demo-migration bench gpu-check clean help \
+.PHONY: build static demo demo-engine demo-migration bench gpu-check dist clean help \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
-	test-engines test-all soak torture fuzz engines \
+	test-engines test-deploy test-all soak torture fuzz engines \
 	lint lint-go lint-python fmt docs docs-reference proto proto-python proto-check ptx ptx-check attn attn-check
 
 # --- Build and run
@@ -65,8 +66,12 @@ gpu-check: build $(CUDA_STUB) ## Package bin/gpu-check; copy it to a GPU machine
 	cp gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h gpu/cuda/kernels/*.ptx.gz $(GPU_CHECK)/kernels/
 	@test $$(du -sm $(GPU_CHECK) | cut -f1) -le 64 || { echo "$(GPU_CHECK) exceeds 64 MiB"; exit 1; }
 
-clean: ## Remove bin/
-	rm -rf bin
+dist: $(K8S)/ready ## Build archives, deb and rpm packages and the Python wheel into dist/
+	$(K8S)/bin/goreleaser release --snapshot --clean --parallelism 2
+	cp bin/wheels/*.whl dist/
+
+clean: ## Remove bin/ and dist/
+	rm -rf bin dist
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z%0-9-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' Makefile
@@ -165,7 +170,12 @@ test-engine-latest: build $(CUDA_STUB) $(LATEST)/ready ## Test the vLLM adapters
 	$(LATEST_PYTEST) $(addprefix client/python/tests/,$(tests-scheduling) engine_vllm_tier.py)
 	$(LATEST_PYTEST) client/python/tests/engine_vllm_triton.py
 
-test-all: test test-race test-engines test-e2e ptx-check ## Run every test level
+# Needs root for crun, and micromamba for the Kubernetes programs. It builds for two architectures.
+test-deploy: build dist $(K8S)/ready ## Test the image, the Helm chart and the packages
+	{ command -v buildah && command -v crun; } >/dev/null || { apt-get update -qq && apt-get install -y -qq buildah crun; }
+	PATH="$$PATH:$(CURDIR)/$(K8S)/bin" $(WITH_DAEMON) $(GO_TEST) -tags deploy -count=1 -timeout 30m $(TESTFLAGS) ./deploy
+
+test-all: test test-race test-engines test-e2e test-deploy ptx-check ## Run every test level
 
 SOAK ?= 20m
 
@@ -284,6 +294,12 @@ $(PYPROTO)/ready: PACKAGES := grpcio-tools==1.76.0
 # NVIDIA's assembler has its own licence. It is used for checks and never shipped.
 $(PTXAS)/ready: PACKAGES := --no-deps nvidia-cuda-nvcc==13.5.37
 $(MKDOCS)/ready: PACKAGES := -r docs/requirements.txt
+
+$(K8S)/ready:
+	@command -v micromamba >/dev/null || { echo "install micromamba and try again"; exit 1; }
+	micromamba create -y -q -p $(CURDIR)/$(K8S) -c conda-forge \
+		kubernetes-helm kubernetes-server kubernetes-client etcd goreleaser
+	touch $@
 
 $(TOOLS)/%/ready:
 	$(PYTHON) -m venv $(@D)

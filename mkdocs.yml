@@ -39,6 +39,7 @@ nav:
       - guides/disks.md
       - guides/session-routing.md
       - guides/routers.md
+      - guides/kubernetes.md
       - guides/capacity.md
       - guides/benchmarks.md
   - Reference:

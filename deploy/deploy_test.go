@@ -1,0 +1,202 @@
+//go:build deploy
+
+package deploy
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+const chart = "helm/kvtier"
+
+// createTLSSecrets follows docs/guides/kubernetes.md.
+func createTLSSecrets(t *testing.T) {
+	guide, err := os.ReadFile("../docs/guides/kubernetes.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, script, _ := strings.Cut(string(guide), "```sh\nkvtier cert ca")
+	script, _, _ = strings.Cut(script, "```")
+
+	t.Setenv("PATH", filepath.Dir(os.Getenv("KVTIER_BIN"))+":"+os.Getenv("PATH"))
+	run(t, "sh", "-ec", "cd "+t.TempDir()+"\nkvtier cert ca"+script)
+}
+
+func TestChart(t *testing.T) {
+	startAPIServer(t)
+	createTLSSecrets(t)
+	run(t, "kubectl", "create", "secret", "generic", "tokens", "--from-literal=chat=a-token-of-the-chat-tenant")
+	run(t, "helm", "lint", "--strict", chart, "-f", "testdata/values.yaml")
+	run(t, "helm", "install", "kvtier", chart, "-f", "testdata/values.yaml")
+
+	t.Run("rollout", testRollout)
+
+	t.Run("upgrade keeps the gossip key and does not run init", func(t *testing.T) {
+		key := func() string { return run(t, "kubectl", "get", "secret/kvtier-gossip", "-o", "jsonpath={.data}") }
+		before := key()
+		run(t, "helm", "upgrade", "kvtier", chart, "-f", "testdata/values.yaml", "--set", "gpus.enabled=true",
+			"--set", "vllmExample.enabled=true,vllmExample.image=vllm,statePath=,ipv6=true")
+		if key() != before || strings.Contains(run(t, "helm", "get", "manifest", "kvtier"), "kind: Job") {
+			t.Error("the upgrade replaced the key or created a Job")
+		}
+		run(t, "kubectl", "get", "deployment/kvtier-vllm")
+	})
+
+	t.Run("custom resources", func(t *testing.T) {
+		text := run(t, "helm", "template", "kvtier", chart, "--set", "podMonitor.enabled=true,tls.issuerRef.name=ca")
+		for _, want := range []string{"kind: PodMonitor", "kvtier://kvtier/node/kvtier", "client/init?role=operator"} {
+			if !strings.Contains(text, want) {
+				t.Errorf("%q is not rendered", want)
+			}
+		}
+	})
+
+	t.Run("the schema refuses bad values", func(t *testing.T) {
+		for _, value := range []string{"rma=1Gi", "ram=lots", "init.expect=0", "disks.paths={nvme}", "config.bootstrap=true"} {
+			if exec.Command("helm", "template", chart, "--set", value).Run() == nil {
+				t.Errorf("%s is accepted", value)
+			}
+		}
+	})
+}
+
+// testRollout starts three nodes from the installed objects, and then wipes each in turn. Like the
+// DaemonSet controller, it waits only for the readiness probe.
+func testRollout(t *testing.T) {
+	img := buildImage(t)
+	daemonSet := get[workload](t, "daemonset/kvtier")
+
+	// Unix socket paths must be short.
+	dir, err := os.MkdirTemp("", "kvt")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { os.RemoveAll(dir) })
+
+	var servers []*server
+	var hosts []byte
+	for i := range 3 {
+		s := &server{name: fmt.Sprint("gpu-", i), ip: fmt.Sprint("127.0.77.", i+1), hosts: dir + "/hosts", image: img}
+		s.dir = filepath.Join(dir, s.name)
+		servers = append(servers, s)
+		hosts = fmt.Appendf(hosts, "%s kvtier.default.svc\n", s.ip)
+	}
+	writeFile(t, dir+"/hosts", hosts, 0o644)
+
+	var pods []*pod
+	for _, s := range servers {
+		p := s.startPod(t, daemonSet)
+		waitFor(t, s.name+" is live", func() bool { return p.passes(t, p.container.LivenessProbe) })
+		if p.passes(t, p.container.ReadinessProbe) {
+			t.Fatalf("%s is ready before the cluster exists", s.name)
+		}
+		pods = append(pods, p)
+	}
+
+	job := servers[0].startPod(t, get[workload](t, "job/kvtier-init"))
+	if <-job.exited; job.err != nil {
+		t.Fatalf("the init Job failed: %v", job.err)
+	}
+	awaitReady := func(p *pod) {
+		waitFor(t, p.server.name+" is ready", func() bool { return p.passes(t, p.container.ReadinessProbe) })
+	}
+	for _, p := range pods {
+		awaitReady(p)
+	}
+
+	// Each node owns a session that grows before every step.
+	acknowledged := map[string]uint64{}
+	for _, s := range servers {
+		appendBlock(t, s, s.name, acknowledged)
+	}
+	for i, s := range servers {
+		appendBlock(t, s, "extra-"+s.name, acknowledged)
+		pods[i].stop(t)
+		if err := os.RemoveAll(s.dir); err != nil {
+			t.Fatal(err)
+		}
+		pods[i] = s.startPod(t, daemonSet)
+		awaitReady(pods[i])
+	}
+	for name := range acknowledged {
+		appendBlock(t, servers[0], name, acknowledged)
+	}
+
+	socket := "--socket=" + servers[1].socket()
+	run(t, "kvtier", "health", "--wait", socket)
+	if nodes := run(t, "kvtier", "nodes", socket); strings.Count(nodes, "gpu-") != 3 {
+		t.Errorf("the dead records were not replaced:\n%s", nodes)
+	}
+}
+
+func (s *server) socket() string { return filepath.Join(s.dir, "run/kvtier/kvtier.sock") }
+
+// appendBlock checks that a session has all its acknowledged blocks, and appends one more. Like an
+// engine pod, it reaches the sockets by another path than the node does.
+func appendBlock(t *testing.T, s *server, name string, acknowledged map[string]uint64) {
+	t.Helper()
+	c, err := client.Open(t.Context(), client.Config{
+		Socket: s.socket(), Engine: "test", Token: "a-token-of-the-chat-tenant",
+		CallTimeout: time.Minute, DialTimeout: time.Minute, StallTimeout: time.Minute,
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+
+	ns, err := c.RegisterNamespace(t.Context(), paging.Namespace{Layout: tiertest.Namespace(1).Layout})
+	if err != nil {
+		t.Fatal(err)
+	}
+	session, err := c.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer session.Close()
+
+	blocks := acknowledged[name]
+	if got := session.Info().Blocks; got != blocks {
+		t.Fatalf("session %s has %d blocks, but %d were acknowledged", name, got, blocks)
+	}
+	if err := session.Append(blocks, []paging.BlockHash{{byte(blocks + 1)}}); err != nil {
+		t.Fatal(err)
+	}
+	if err := session.Wait(t.Context()); err != nil {
+		t.Fatalf("append to %s: %v", name, err)
+	}
+	acknowledged[name]++
+}
+
+// TestReleaseFiles checks the output of "make dist".
+func TestReleaseFiles(t *testing.T) {
+	find := func(pattern string) string {
+		found, _ := filepath.Glob("../dist/" + pattern)
+		if len(found) != 1 {
+			t.Fatalf("%s matches %q", pattern, found)
+		}
+		return found[0]
+	}
+
+	find("kvtier-*.whl")
+	for arch, machine := range map[string]string{"amd64": "X86-64", "arm64": "AArch64"} {
+		find("*_linux_" + arch + ".rpm")
+		dir := t.TempDir()
+		run(t, "tar", "-xf", find("*_linux_"+arch+".tar.gz"), "-C", dir, "kvtier")
+		run(t, "dpkg-deb", "-x", find("*_linux_"+arch+".deb"), dir)
+		run(t, "cmp", dir+"/kvtier", dir+"/usr/bin/kvtier")
+		run(t, "cmp", "kvtier.service", dir+"/usr/lib/systemd/system/kvtier.service")
+		run(t, os.Getenv("KVTIER_BIN"), "serve", "--print-config", "--config", dir+"/etc/kvtier/kvtier.yaml")
+		if header := run(t, "readelf", "-h", dir+"/kvtier"); !strings.Contains(header, machine) {
+			t.Errorf("the %s binary is for another machine:\n%s", arch, header)
+		}
+	}
+}

@@ -1,0 +1,3 @@
+// Package deploy holds the deployment files. Its only Go code is their tests; run them with
+// "make test-deploy".
+package deploy

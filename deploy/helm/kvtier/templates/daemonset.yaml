@@ -1,0 +1,130 @@
+{{- $ip := ternary "[$(POD_IP)]" "$(POD_IP)" .Values.ipv6 }}
+{{- $restartOn := list (include "kvtier.settings" .) .Values.config (empty .Values.tenants) }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: {{ include "kvtier.name" . }}
+  labels: {{- include "kvtier.nodeLabels" . | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "kvtier.nodeLabels" . | nindent 6 }}
+  # A node turns ready only once the cluster can lose the next one.
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
+  template:
+    metadata:
+      labels: {{- include "kvtier.nodeLabels" . | nindent 8 }}
+      annotations:
+        checksum/settings: {{ toJson $restartOn | sha256sum }}
+        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      # Must exceed shutdown-timeout, during which the node flushes dirty pages to disk.
+      terminationGracePeriodSeconds: 45
+      securityContext:
+        {{- include "kvtier.podSecurity" . | nindent 8 }}
+        supplementalGroups: [{{ .Values.socket.group | int64 }}]
+      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      affinity: {{ toJson .Values.affinity }}
+      tolerations: {{ toJson .Values.tolerations }}
+      priorityClassName: {{ .Values.priorityClassName | quote }}
+      {{- if and .Values.gpus.enabled .Values.gpus.runtimeClassName }}
+      runtimeClassName: {{ .Values.gpus.runtimeClassName }}
+      {{- end }}
+
+      {{- if .Values.volumePermissions.enabled }}
+      initContainers:
+        - name: volume-permissions
+          image: {{ .Values.volumePermissions.image }}
+          command: [chown, "65532:{{ .Values.socket.group | int64 }}"]
+          args:
+            {{- range include "kvtier.writableMounts" . | fromYamlArray }}
+            - {{ .mountPath }}
+            {{- end }}
+          securityContext:
+            runAsNonRoot: false
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [CHOWN]}
+          volumeMounts: {{- include "kvtier.writableMounts" . | nindent 12 }}
+      {{- end }}
+
+      containers:
+        - name: kvtier
+          image: {{ include "kvtier.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args:
+            - serve
+            - --config=/etc/kvtier/config/kvtier.yaml
+            - --name=$(NODE_NAME)
+            - "--listen={{ $ip }}:7440"
+            - "--peer-listen={{ $ip }}:7441"
+            - "--gossip-listen={{ $ip }}:7442"
+            - "--metrics-listen={{ $ip }}:7446"
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            {{- if .Values.gpus.enabled }}
+            # Requesting nvidia.com/gpu instead would take the GPUs away from the engines.
+            - {name: NVIDIA_VISIBLE_DEVICES, value: all}
+            - {name: NVIDIA_DRIVER_CAPABILITIES, value: compute}
+            {{- end }}
+          ports:
+            - {name: grpc, containerPort: 7440}
+            - {name: peer, containerPort: 7441}
+            - {name: gossip-tcp, containerPort: 7442}
+            - {name: gossip-udp, containerPort: 7442, protocol: UDP}
+            - {name: metrics, containerPort: 7446}
+          startupProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 2
+            failureThreshold: 150
+          livenessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          resources: {{ toJson .Values.resources }}
+          securityContext: {{- include "kvtier.containerSecurity" . | nindent 12 }}
+          volumeMounts:
+            {{- include "kvtier.writableMounts" . | nindent 12 }}
+            - {name: config, mountPath: /etc/kvtier/config, readOnly: true}
+            - {name: tls, mountPath: /etc/kvtier/tls, readOnly: true}
+            - {name: gossip, mountPath: /etc/kvtier/gossip, readOnly: true}
+            {{- if .Values.tokenSecret }}
+            - {name: tokens, mountPath: /etc/kvtier/tokens, readOnly: true}
+            {{- end }}
+
+      volumes:
+        - name: state
+          {{- if .Values.statePath }}
+          hostPath: {path: {{ .Values.statePath | quote }}, type: DirectoryOrCreate}
+          {{- else }}
+          emptyDir: {}
+          {{- end }}
+        - name: sockets
+          hostPath: {path: {{ .Values.socket.path | quote }}, type: DirectoryOrCreate}
+        {{- range $i, $path := .Values.disks.paths }}
+        # Not created if missing, which would put the cache on the root file system.
+        - name: disk-{{ $i }}
+          hostPath: {path: {{ $path | quote }}, type: Directory}
+        {{- end }}
+        - name: config
+          configMap: {name: {{ include "kvtier.name" . }}}
+        - name: tls
+          secret: {secretName: {{ .Values.tls.nodeSecret }}, defaultMode: 0440}
+        - name: gossip
+          secret:
+            secretName: {{ .Values.tls.gossipKeySecret | default (printf "%s-gossip" (include "kvtier.name" .)) }}
+            defaultMode: 0440
+        {{- with .Values.tokenSecret }}
+        - name: tokens
+          secret: {secretName: {{ . }}, defaultMode: 0440}
+        {{- end }}

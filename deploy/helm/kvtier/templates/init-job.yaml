@@ -1,0 +1,43 @@
+{{- /* Not a post-install hook: "helm install --wait" runs those only once the nodes are ready. */}}
+{{- if and .Values.init.enabled .Release.IsInstall }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ include "kvtier.name" . }}-init
+  labels: {{- include "kvtier.labels" . | nindent 4 }}
+spec:
+  backoffLimit: 10
+  template:
+    metadata:
+      labels:
+        {{- include "kvtier.labels" . | nindent 8 }}
+        app.kubernetes.io/component: init
+    spec:
+      restartPolicy: OnFailure
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext: {{- include "kvtier.podSecurity" . | nindent 8 }}
+      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      tolerations: {{ toJson .Values.tolerations }}
+      containers:
+        - name: init
+          image: {{ include "kvtier.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args:
+            - cluster
+            - init
+            - --expect={{ .Values.init.expect | int }}
+            - --timeout=10m
+            - --address={{ include "kvtier.host" . }}:7440
+            - --tls-ca=/etc/kvtier/tls/ca.crt
+            - --tls-cert=/etc/kvtier/tls/tls.crt
+            - --tls-key=/etc/kvtier/tls/tls.key
+          resources:
+            requests: {cpu: 10m, memory: 64Mi}
+          securityContext: {{- include "kvtier.containerSecurity" . | nindent 12 }}
+          volumeMounts:
+            - {name: tls, mountPath: /etc/kvtier/tls, readOnly: true}
+      volumes:
+        - name: tls
+          secret: {secretName: {{ .Values.tls.operatorSecret }}, defaultMode: 0440}
+{{- end }}

@@ -1,0 +1,14 @@
+{{- if .Values.podMonitor.enabled }}
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ include "kvtier.name" . }}
+  labels:
+    {{- include "kvtier.labels" . | nindent 4 }}
+    {{- with .Values.podMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec:
+  selector:
+    matchLabels: {{- include "kvtier.nodeLabels" . | nindent 6 }}
+  podMetricsEndpoints:
+    - {port: metrics, interval: {{ .Values.podMonitor.interval }}}
+{{- end }}

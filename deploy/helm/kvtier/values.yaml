@@ -1,0 +1,82 @@
+# No image is published. Build one from deploy/Dockerfile and push it to your registry.
+image:
+  repository: kvtier
+  tag: ""  # default: the chart's appVersion
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+init:
+  # Create the cluster with a Job, on install only.
+  enabled: true
+  # The number of nodes to wait for. It must not exceed the number of servers that the pods run on.
+  expect: 3
+
+# Size of the RAM tier. Keep the memory limit above it; "kvtier doctor" shows the overhead.
+ram: 16Gi
+resources:
+  requests: {cpu: "2", memory: 20Gi}
+  limits: {memory: 20Gi}
+
+# Host directory for the node's identity and Raft state. If empty, every new pod is a wiped node.
+statePath: /var/lib/kvtier
+
+disks:
+  # Size of the NVMe tier on each disk; "0" for none.
+  size: 100Gi
+  # An empty host directory on each cache disk. Without any, the cache is kept under statePath.
+  paths: []
+
+gpus:
+  # Keep an HBM tier on the server's GPUs. They stay schedulable, so lower the engines' memory use.
+  enabled: false
+  hbm: 4Gi  # on each GPU
+  runtimeClassName: nvidia
+
+socket:
+  # Host directory of the sockets. Engines mount it, and need this group.
+  path: /run/kvtier
+  group: 65532
+
+tls:
+  # Secrets with tls.crt, tls.key and ca.crt, for the nodes and for the init Job.
+  nodeSecret: kvtier-node-tls
+  operatorSecret: kvtier-operator-tls
+  # Set issuerRef to have cert-manager create and renew both Secrets.
+  issuerRef: {}
+  # A Secret with the key gossip.key. If empty, the chart generates one on install. Tools that only
+  # render the chart, such as Argo CD, would generate a new key each time, so they must set this.
+  gossipKeySecret: ""
+
+# As in the configuration file. Changes apply without a restart.
+tenants: []
+# A Secret to mount at /etc/kvtier/tokens, for the tenants' secret-file settings.
+tokenSecret: ""
+
+# Further keys of the configuration file. Changing them restarts the pods.
+config: {}
+
+# Host directories belong to root, so an init container gives them to the node's user.
+volumePermissions:
+  enabled: true
+  image: docker.io/library/busybox:1.37
+
+podMonitor:
+  enabled: false
+  interval: 30s
+  labels: {}
+
+ipv6: false  # set if pod IPs are IPv6 addresses
+nodeSelector: {}
+affinity: {}
+tolerations:
+  - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+priorityClassName: ""
+podAnnotations: {}
+
+# An example vLLM server that uses the node on its own machine.
+vllmExample:
+  enabled: false
+  # A vLLM image with the kvtier Python package installed.
+  image: ""
+  model: HuggingFaceTB/SmolLM2-135M-Instruct
+  gpus: 1

@@ -1,0 +1,24 @@
+#!/bin/sh
+# Usage: rootfs.sh BINARY DIR
+#
+# Assembles the image's files from this machine. DIR/system belongs to root, and DIR/writable to the
+# user that runs the node.
+set -eu
+binary=$1
+system=$2/system
+writable=$2/writable
+
+install -D "$binary" "$system/usr/bin/kvtier"
+
+# The binary loads the CUDA driver at run time. Both need parts of the C library, and nothing else.
+libraries=$(ldd "$binary" | grep -o '/[^ ]*')
+libdir=$(dirname "$(echo "$libraries" | grep '/libc\.so')")
+for file in $libraries "$libdir/libm.so.6" "$libdir/librt.so.1"; do
+	install -D "$file" "$system$file"
+done
+
+install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$system/etc/ssl/certs/ca-certificates.crt"
+printf 'root:x:0:0::/:\nkvtier:x:65532:65532::/:\n' >"$system/etc/passwd"
+printf 'root:x:0:\nkvtier:x:65532:\n' >"$system/etc/group"
+install -d "$system/run" "$system/var/lib"
+install -d -m 750 "$writable/run/kvtier" "$writable/var/lib/kvtier"

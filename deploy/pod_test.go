@@ -1,0 +1,233 @@
+//go:build deploy
+
+package deploy
+
+import (
+	"crypto/rand"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// This file stands in for the kubelet. It runs a pod template's container from the real image with
+// crun, on the host's loopback network.
+
+// workload holds the parts of a DaemonSet or Job that running its pod needs.
+type workload struct {
+	Spec struct{ Template struct{ Spec podSpec } }
+}
+
+type podSpec struct {
+	SecurityContext struct {
+		RunAsUser, RunAsGroup int
+		SupplementalGroups    []int
+	}
+	InitContainers, Containers []containerSpec
+	Volumes                    []struct {
+		Name      string
+		HostPath  *struct{ Path string }
+		ConfigMap *struct{ Name string }
+		Secret    *struct {
+			SecretName  string
+			DefaultMode os.FileMode
+		}
+	}
+}
+
+type containerSpec struct {
+	Command, Args []string
+	Env           []struct {
+		Name, Value string
+		ValueFrom   struct{ FieldRef struct{ FieldPath string } }
+	}
+	Ports []struct {
+		Name          string
+		ContainerPort int
+	}
+	VolumeMounts []struct {
+		Name, MountPath string
+		ReadOnly        bool
+	}
+	LivenessProbe, ReadinessProbe probe
+}
+
+type probe struct{ HTTPGet struct{ Path, Port string } }
+
+// image is an unpacked container image.
+type image struct {
+	rootfs string
+	config struct{ Env, Entrypoint []string }
+}
+
+// buildImage builds the Dockerfile with buildah. The build stage is replaced by its script, run on
+// this machine, so that no base image has to be pulled.
+func buildImage(t *testing.T) *image {
+	dir := t.TempDir()
+	run(t, "image/rootfs.sh", os.Getenv("KVTIER_BIN"), dir+"/build/rootfs")
+
+	buildah := func(args ...string) string {
+		global := []string{"--storage-driver=vfs", "--root", dir + "/storage", "--runroot", dir + "/run"}
+		return strings.TrimSpace(run(t, "buildah", append(global, args...)...))
+	}
+	buildah("build", "--isolation=chroot", "--build-context", "build="+dir+"/build", "-f", "Dockerfile", "-t", "kvtier", ".")
+
+	var details struct {
+		OCIv1 struct{ Config json.RawMessage }
+	}
+	img := &image{rootfs: buildah("mount", buildah("from", "--pull-never", "kvtier"))}
+	if err := json.Unmarshal([]byte(buildah("inspect", "--type=image", "kvtier")), &details); err != nil {
+		t.Fatal(err)
+	}
+	if err := json.Unmarshal(details.OCIv1.Config, &img.config); err != nil {
+		t.Fatal(err)
+	}
+	if !strings.Contains(string(details.OCIv1.Config), `"65532:65532"`) {
+		t.Errorf("the image runs as root: %s", details.OCIv1.Config)
+	}
+
+	t.Logf("image size: %s", strings.Fields(run(t, "du", "-s", "--apparent-size", "--block-size=MB", img.rootfs))[0])
+	return img
+}
+
+// server is a machine that pods run on.
+type server struct {
+	name, ip string
+	dir      string // its host paths are under this directory
+	hosts    string // the pods' /etc/hosts
+	image    *image
+}
+
+// pod is a running container.
+type pod struct {
+	*process
+	id        string
+	server    *server
+	container containerSpec
+}
+
+// prepareVolumes returns the directory of each volume.
+func (s *server) prepareVolumes(t *testing.T, spec *podSpec) map[string]string {
+	dirs := map[string]string{}
+	for _, v := range spec.Volumes {
+		dir := t.TempDir()
+		switch {
+		case v.HostPath != nil:
+			dir = filepath.Join(s.dir, v.HostPath.Path)
+		case v.ConfigMap != nil:
+			for name, text := range get[struct{ Data map[string]string }](t, "configmap/"+v.ConfigMap.Name).Data {
+				writeFile(t, filepath.Join(dir, name), []byte(text), 0o644)
+			}
+		case v.Secret != nil:
+			for name, data := range get[struct{ Data map[string][]byte }](t, "secret/"+v.Secret.SecretName).Data {
+				writeFile(t, filepath.Join(dir, name), data, v.Secret.DefaultMode)
+			}
+			run(t, "chgrp", "-R", fmt.Sprint(spec.SecurityContext.RunAsGroup), dir)
+		}
+
+		if err := os.MkdirAll(dir, 0o755); err != nil {
+			t.Fatal(err)
+		}
+		dirs[v.Name] = dir
+	}
+
+	// The init container's image is not available, so run its command here.
+	for _, c := range spec.InitContainers {
+		var paths []string
+		for _, m := range c.VolumeMounts {
+			paths = append(paths, m.MountPath, dirs[m.Name])
+		}
+		command := strings.Fields(strings.NewReplacer(paths...).Replace(strings.Join(append(c.Command, c.Args...), " ")))
+		run(t, command[0], command[1:]...)
+	}
+	return dirs
+}
+
+func (s *server) startPod(t *testing.T, w workload) *pod {
+	spec := &w.Spec.Template.Spec
+	c := spec.Containers[0]
+
+	fields := map[string]string{"spec.nodeName": s.name, "status.podIP": s.ip}
+	env := append([]string{}, s.image.config.Env...)
+	var references []string
+	for _, e := range c.Env {
+		value := e.Value + fields[e.ValueFrom.FieldRef.FieldPath]
+		env = append(env, e.Name+"="+value)
+		references = append(references, "$("+e.Name+")", value)
+	}
+	args := append([]string{}, s.image.config.Entrypoint...)
+	for _, arg := range c.Args {
+		args = append(args, strings.NewReplacer(references...).Replace(arg))
+	}
+
+	type object = map[string]any
+	bind := func(source, destination, mode string) object {
+		return object{"type": "bind", "source": source, "destination": destination, "options": []string{"rbind", mode}}
+	}
+	mounts := []object{
+		{"type": "proc", "source": "proc", "destination": "/proc"},
+		{"type": "tmpfs", "source": "tmpfs", "destination": "/dev"},
+		bind(s.hosts, "/etc/hosts", "ro"),
+	}
+	volumes := s.prepareVolumes(t, spec)
+	for _, m := range c.VolumeMounts {
+		mounts = append(mounts, bind(volumes[m.Name], m.MountPath, map[bool]string{true: "ro", false: "rw"}[m.ReadOnly]))
+	}
+
+	user := spec.SecurityContext
+	config, err := json.Marshal(object{
+		"ociVersion": "1.0.2",
+		"root":       object{"path": s.image.rootfs, "readonly": true},
+		"mounts":     mounts,
+		"linux":      object{"namespaces": []object{{"type": "pid"}, {"type": "mount"}, {"type": "ipc"}}},
+		"process": object{
+			"args": args, "env": env, "cwd": "/", "noNewPrivileges": true, "capabilities": object{},
+			"user": object{"uid": user.RunAsUser, "gid": user.RunAsGroup, "additionalGids": user.SupplementalGroups},
+		},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	bundle := t.TempDir()
+	writeFile(t, bundle+"/config.json", config, 0o600)
+
+	// crun refuses hosts that mount both cgroup versions, so hide the second in a private namespace.
+	p := &pod{id: "kvtier-test-" + rand.Text(), server: s, container: c}
+	const script = `umount /sys/fs/cgroup/unified 2>/dev/null; exec crun --cgroup-manager=disabled run --bundle "$0" "$1"`
+	p.process = start(t, "unshare", "--mount", "sh", "-c", script, bundle, p.id)
+	t.Cleanup(func() { exec.Command("crun", "--cgroup-manager=disabled", "delete", "--force", p.id).Run() })
+	return p
+}
+
+// stop sends SIGTERM and waits for a clean exit.
+func (p *pod) stop(t *testing.T) {
+	run(t, "crun", "--cgroup-manager=disabled", "kill", p.id, "TERM")
+	if <-p.exited; p.err != nil {
+		t.Fatalf("the pod on %s ended with %v", p.server.name, p.err)
+	}
+}
+
+// passes runs an HTTP probe. The pod must be running.
+func (p *pod) passes(t *testing.T, check probe) bool {
+	select {
+	case <-p.exited:
+		t.Fatalf("the pod on %s has exited: %v", p.server.name, p.err)
+	default:
+	}
+
+	for _, port := range p.container.Ports {
+		if port.Name != check.HTTPGet.Port {
+			continue
+		}
+		resp, err := http.Get(fmt.Sprintf("http://%s:%d%s", p.server.ip, port.ContainerPort, check.HTTPGet.Path))
+		if err == nil {
+			resp.Body.Close()
+			return resp.StatusCode == http.StatusOK
+		}
+	}
+	return false
+}
