@@ -42,6 +42,12 @@ nav:
       - guides/kubernetes.md
       - guides/capacity.md
       - guides/benchmarks.md
+  - Runbooks:
+      - runbooks/install.md
+      - runbooks/upgrade.md
+      - runbooks/replace-node.md
+      - runbooks/lost-quorum.md
+      - runbooks/rotate-certificates.md
   - Reference:
       - reference/cli.md
       - reference/configuration.md

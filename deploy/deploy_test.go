@@ -157,7 +157,7 @@ func appendBlock(t *testing.T, s *server, name string, acknowledged map[string]u
 	if err != nil {
 		t.Fatal(err)
 	}
-	session, err := c.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns})
+	session, err := c.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns, Bring: true})
 	if err != nil {
 		t.Fatal(err)
 	}
