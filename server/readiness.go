@@ -70,7 +70,7 @@ func (r *readiness) check(ctx context.Context, node *cluster.Node, service *sess
 	if !node.CaughtUp() {
 		return reasonBehind
 	}
-	if change := node.PendingVoteChange(node.Directory().PollVotes()); change != "" {
+	if change := node.PendingVoteChange(node.Directory().PollVotes(ctx)); change != "" {
 		return change
 	}
 	if !service.StoreComplete() {

@@ -238,7 +238,7 @@ func (s *Server) findCluster(ctx context.Context) error {
 		return err
 	}
 
-	s.workers.Go(func() { f.joinLoop(s.ctx) }) //nolint:contextcheck // outlives ctx
+	s.workers.Go(func() { f.joinLoop(s.ctx) })
 	return nil
 }
 
@@ -253,7 +253,7 @@ func (s *Server) enterCluster(ctx context.Context, port *peer.Mux) error {
 	node.SetMigrationBandwidth(int64(s.live.current().MigrationBandwidth))
 	s.member.queries.ready.Store(true)
 	s.workers.Go(func() { s.member.joiner.persistPeersLoop(node.Members(), s.ctx.Done()) })
-	s.workers.Go(func() { s.member.readiness.run(s.ctx, node, s.member.sessions, s.log) }) //nolint:contextcheck // outlives ctx
+	s.workers.Go(func() { s.member.readiness.run(s.ctx, node, s.member.sessions, s.log) })
 	s.purges.CatchUp(ctx, node)
 	s.workers.Go(func() { s.purges.Follow(s.ctx.Done()) })
 	return nil

@@ -236,8 +236,13 @@ func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
 	// Like pods, the nodes now return at new addresses, where only gossip can tell that the old ones are dead.
 	for i := 0; i < len(r.Nodes) && !testing.Short(); i++ {
 		r.Nodes[i].Config.SetFlags(
-			"--peer-listen", r.address(rolloutNodes+i, peerPort), "--gossip-listen", r.address(rolloutNodes+i, gossipPort),
-			"--join", r.Nodes[(i+1)%rolloutNodes].Daemon.ReadyField("peers"))
+			"--peer-listen",
+			r.address(rolloutNodes+i, peerPort),
+			"--gossip-listen",
+			r.address(rolloutNodes+i, gossipPort),
+			"--join",
+			r.Nodes[(i+1)%rolloutNodes].Daemon.ReadyField("peers"),
+		)
 		r.wipe(i)
 	}
 	stop()

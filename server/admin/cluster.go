@@ -42,7 +42,10 @@ func (s *Service) InitCluster(
 }
 
 // RemoveNode removes a stopped node from the cluster.
-func (s *Service) RemoveNode(ctx context.Context, req *kvtierv1.RemoveNodeRequest) (*kvtierv1.RemoveNodeResponse, error) {
+func (s *Service) RemoveNode(
+	ctx context.Context,
+	req *kvtierv1.RemoveNodeRequest,
+) (*kvtierv1.RemoveNodeResponse, error) {
 	node, err := s.Cluster.Require()
 	if err != nil {
 		return nil, err
@@ -75,7 +78,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 	nodes := s.knownNodes()
 	var votes directory.Votes
 	var checks sync.WaitGroup
-	checks.Go(func() { votes = d.PollVotes() })
+	checks.Go(func() { votes = d.PollVotes(ctx) })
 	checks.Go(func() { s.collectUsage(ctx, nodes, timeout) })
 	barrierCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()

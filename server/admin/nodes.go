@@ -171,7 +171,11 @@ func (s *Service) FillUsage(x *kvtierv1.NodeStatus) {
 }
 
 // collectUsage fills in the usage of every node that responds in time.
-func (s *Service) collectUsage(ctx context.Context, nodes map[placement.NodeID]*kvtierv1.NodeStatus, timeout time.Duration) {
+func (s *Service) collectUsage(
+	ctx context.Context,
+	nodes map[placement.NodeID]*kvtierv1.NodeStatus,
+	timeout time.Duration,
+) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 

@@ -83,7 +83,10 @@ func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, e
 	for i, x := range namesakes {
 		if stopped[i] && (!shared || x.PeerAddress == n.PeerAddress()) {
 			n.log.Info("replacing a stopped node of the same name", "name", x.Name, "node", x.ID.Short())
-			predecessors = append(predecessors, &kvtierv1.Predecessor{Node: x.ID[:], Incarnation: uint64(x.Incarnation)})
+			predecessors = append(
+				predecessors,
+				&kvtierv1.Predecessor{Node: x.ID[:], Incarnation: uint64(x.Incarnation)},
+			)
 		}
 	}
 	return predecessors, nil
@@ -106,7 +109,7 @@ func (n *Node) rejoinIfRemoved() {
 func (n *Node) RemoveNode(ctx context.Context, id placement.NodeID, requester string) error {
 	// A command that is proposed without a quorum might take effect later, so check that first.
 	d := n.Directory()
-	votes := d.PollVotes()
+	votes := d.PollVotes(ctx)
 	if votes.Tolerance() < 0 {
 		return fmt.Errorf("no quorum: %d of %d voters are healthy; start the others or, if they are permanently "+
 			"lost, %s: %w", len(votes.Healthy), votes.Total(), directory.RecoveryAdvice, paging.ErrUnavailable)

@@ -82,12 +82,13 @@ func (d *Directory) ReplicaStatus(ctx context.Context, confirmQuorum bool) *Repl
 // pollReplicas asks the selected live nodes for their status in parallel, and returns the responses
 // that arrive in time.
 func (d *Directory) pollReplicas(
+	ctx context.Context,
 	selected func(placement.NodeID) bool,
 	confirmQuorum bool,
 	timeout time.Duration,
 ) map[placement.NodeID]*ReplicaStatus {
 	members := d.cfg.Peers.Members()
-	ctx, cancel := context.WithTimeout(d.ctx, timeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
 	var mu sync.Mutex
@@ -148,7 +149,7 @@ func (d *Directory) compareDigests() (verified uint64) {
 	}
 
 	own := r.fsm.digests.all()
-	statuses := d.pollReplicas(isVoter, false, d.cfg.StallTimeout)
+	statuses := d.pollReplicas(d.ctx, isVoter, false, d.cfg.StallTimeout)
 	statuses[d.cfg.ID] = &ReplicaStatus{Instance: r.id.instance, Digests: own}
 	byVoter := map[placement.NodeID][]*kvtierv1.StateDigest{}
 	for _, voter := range voters {

@@ -108,12 +108,15 @@ func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
 
 	// A removed node loses its replica at once, unless it proves to be alive.
 	d.Read(func(s *dirstate.State) {
-		maps.DeleteFunc(running, func(node placement.NodeID, _ uint64) bool { return s.NodeRemoved(node) && !responding[node] })
+		maps.DeleteFunc(
+			running,
+			func(node placement.NodeID, _ uint64) bool { return s.NodeRemoved(node) && !responding[node] },
+		)
 	})
 	running[d.cfg.ID] = r.id.instance
 
 	silent := func(node placement.NodeID) bool { return !responding[node] }
-	for node, status := range d.pollReplicas(silent, false, max(d.cfg.ElectionTimeout, leaderInterval/2)) {
+	for node, status := range d.pollReplicas(d.ctx, silent, false, max(d.cfg.ElectionTimeout, leaderInterval/2)) {
 		if status.GetInstance() != 0 {
 			running[node] = status.GetInstance()
 		}

@@ -95,7 +95,7 @@ var errNoHealthyMajority = errors.New("no healthy majority is reachable; start t
 // majority exists without it. It returns that majority's commit index and the files' new path.
 func (d *Directory) quarantineIfSafe(old *replica) (target uint64, kept string, err error) {
 	everyNode := func(placement.NodeID) bool { return true }
-	for _, status := range d.pollReplicas(everyNode, true, d.cfg.StallTimeout) {
+	for _, status := range d.pollReplicas(d.ctx, everyNode, true, d.cfg.StallTimeout) {
 		if !status.GetDisputed() {
 			target = max(target, status.GetConfirmedIndex())
 		}

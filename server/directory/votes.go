@@ -56,7 +56,7 @@ func (v Votes) Total() int { return len(v.Healthy) + len(v.Silent) }
 func (v Votes) Tolerance() int { return len(v.Healthy) - (v.Total()/2 + 1) }
 
 // PollVotes asks every voter whether it works. Gossip would take seconds to notice a failure.
-func (d *Directory) PollVotes() (v Votes) {
+func (d *Directory) PollVotes(ctx context.Context) (v Votes) {
 	r := d.current.Load()
 	servers, _ := r.configuration()
 	servers = slices.DeleteFunc(servers, func(s server) bool { return !s.voter })
@@ -64,7 +64,7 @@ func (d *Directory) PollVotes() (v Votes) {
 	isVoter := func(node placement.NodeID) bool {
 		return slices.ContainsFunc(servers, func(s server) bool { return s.node == node })
 	}
-	statuses := d.pollReplicas(isVoter, false, d.cfg.StallTimeout)
+	statuses := d.pollReplicas(ctx, isVoter, false, d.cfg.StallTimeout)
 
 	for _, s := range servers {
 		healthy := statuses[s.node].GetInstance() == s.instance && !statuses[s.node].GetIsolated()

@@ -61,7 +61,12 @@ in a healthy cluster of one or two nodes.`,
 	}
 
 	target.Bind(cmd)
-	cmd.Flags().BoolVar(&wait, "wait", false, "retry until the cluster is healthy, even while the node does not respond")
+	cmd.Flags().BoolVar(
+		&wait,
+		"wait",
+		false,
+		"retry until the cluster is healthy, even while the node does not respond",
+	)
 	cmd.Flags().DurationVar(&timeout, "timeout", 5*time.Minute, "how long to wait at most")
 	return cmd
 }
