@@ -224,3 +224,6 @@ linters:
     rules:
       - path: _test\.go
         linters: [errcheck, unparam, contextcheck, revive]
+      # What contextcheck reports across packages depends on the state of the linter's cache.
+      - linters: [nolintlint]
+        text: is unused for linter "contextcheck"

@@ -74,7 +74,17 @@ func buildImage(t *testing.T) *image {
 		global := []string{"--storage-driver=vfs", "--root", dir + "/storage", "--runroot", dir + "/run"}
 		return strings.TrimSpace(run(t, "buildah", append(global, args...)...))
 	}
-	buildah("build", "--isolation=chroot", "--build-context", "build="+dir+"/build", "-f", "Dockerfile", "-t", "kvtier", ".")
+	buildah(
+		"build",
+		"--isolation=chroot",
+		"--build-context",
+		"build="+dir+"/build",
+		"-f",
+		"Dockerfile",
+		"-t",
+		"kvtier",
+		".",
+	)
 
 	var details struct {
 		OCIv1 struct{ Config json.RawMessage }
@@ -141,7 +151,9 @@ func (s *server) prepareVolumes(t *testing.T, spec *podSpec) map[string]string {
 		for _, m := range c.VolumeMounts {
 			paths = append(paths, m.MountPath, dirs[m.Name])
 		}
-		command := strings.Fields(strings.NewReplacer(paths...).Replace(strings.Join(append(c.Command, c.Args...), " ")))
+		command := strings.Fields(
+			strings.NewReplacer(paths...).Replace(strings.Join(append(c.Command, c.Args...), " ")),
+		)
 		run(t, command[0], command[1:]...)
 	}
 	return dirs
@@ -175,7 +187,10 @@ func (s *server) startPod(t *testing.T, w workload) *pod {
 	}
 	volumes := s.prepareVolumes(t, spec)
 	for _, m := range c.VolumeMounts {
-		mounts = append(mounts, bind(volumes[m.Name], m.MountPath, map[bool]string{true: "ro", false: "rw"}[m.ReadOnly]))
+		mounts = append(
+			mounts,
+			bind(volumes[m.Name], m.MountPath, map[bool]string{true: "ro", false: "rw"}[m.ReadOnly]),
+		)
 	}
 
 	user := spec.SecurityContext

@@ -29,8 +29,11 @@ func newRunbookSite(t *testing.T) *runbookSite {
 
 	s := &runbookSite{t: t, net: network, dir: t.TempDir()}
 	repository, _ := filepath.Abs("../..")
-	setup := fmt.Sprintf("mkdir bin; ln -s %s bin/kvtier; ln -s %s/deploy deploy; cp %[2]s/bench/e2e/testdata/runbook/* bin\n",
-		daemonBinary(t), repository)
+	setup := fmt.Sprintf(
+		"mkdir bin; ln -s %s bin/kvtier; ln -s %s/deploy deploy; cp %[2]s/bench/e2e/testdata/runbook/* bin\n",
+		daemonBinary(t),
+		repository,
+	)
 	setup += "echo 127.0.0.1 localhost > hosts\n"
 	for i := range faultNodes {
 		setup += fmt.Sprintf("echo %s gpu-%d >> hosts\n", network.address(i), i+1)
