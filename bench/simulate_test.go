@@ -27,29 +27,30 @@ func TestSimulatedDirectory(t *testing.T) {
 		cfg.Trace = &Trace{Name: trace.Name, Requests: trace.Requests[:4000]}
 	}
 
-	with, err := Simulate(cfg)
-	if err != nil || with.Err() != nil {
-		t.Fatal(err, with.Err())
+	withDirectory, err := Simulate(cfg)
+	if err != nil || withDirectory.Err() != nil {
+		t.Fatal(err, withDirectory.Err())
 	}
 
-	again, err := Simulate(cfg)
-	if err != nil || !reflect.DeepEqual(with, again) {
-		t.Errorf("results differ for the same seed: %+v, %+v", with, again)
+	repeated, err := Simulate(cfg)
+	if err != nil || !reflect.DeepEqual(withDirectory, repeated) {
+		t.Errorf("results differ for the same seed: %+v, %+v", withDirectory, repeated)
 	}
 
 	cfg.NoDirectory = true
-	without, err := Simulate(cfg)
-	if err != nil || without.Err() != nil {
-		t.Fatal(err, without.Err())
+	noDirectory, err := Simulate(cfg)
+	if err != nil || noDirectory.Err() != nil {
+		t.Fatal(err, noDirectory.Err())
 	}
 	if testing.Short() {
-		if with.Hit < 2*without.Hit {
-			t.Errorf("hit rate %v with a directory, %v without", with.Hit, without.Hit)
+		if withDirectory.Hit < 2*noDirectory.Hit {
+			t.Errorf("hit rate %v with a directory, %v without", withDirectory.Hit, noDirectory.Hit)
 		}
 		return
 	}
 
-	if with.Hit < .35 || without.Hit < .09 || without.Hit > .11 {
-		t.Errorf("hit rate %v with a directory, want at least .35; %v without, want about .1", with.Hit, without.Hit)
+	if withDirectory.Hit < .35 || noDirectory.Hit < .09 || noDirectory.Hit > .11 {
+		t.Errorf("hit rate %v with a directory, want at least .35; %v without, want about .1",
+			withDirectory.Hit, noDirectory.Hit)
 	}
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// stored returns a client and a request for a stored chain of the given length.
-func stored(b testing.TB, blocks int) (*client.Client, client.FetchRequest) {
+// storeChain returns a client and a request for a stored chain of the given length.
+func storeChain(b testing.TB, blocks int) (*client.Client, client.FetchRequest) {
 	b.Helper()
 	n := startTestNode(b)
 	c := open(b, client.Config{Socket: n.socket})
@@ -23,7 +23,7 @@ func stored(b testing.TB, blocks int) (*client.Client, client.FetchRequest) {
 
 // The baseline for Fetch: an empty call on the same stream.
 func BenchmarkEmptyCall(b *testing.B) {
-	c, _ := stored(b, 1)
+	c, _ := storeChain(b, 1)
 	b.ReportAllocs()
 	for b.Loop() {
 		if err := c.Renew(b.Context(), 0); err != nil {
@@ -33,7 +33,7 @@ func BenchmarkEmptyCall(b *testing.B) {
 }
 
 func BenchmarkFetch64(b *testing.B) {
-	c, request := stored(b, 64)
+	c, request := storeChain(b, 64)
 	b.ReportAllocs()
 	for b.Loop() {
 		lease, err := c.Fetch(b.Context(), request)
@@ -48,7 +48,7 @@ func BenchmarkFetch64(b *testing.B) {
 }
 
 func BenchmarkFetch64Parallel(b *testing.B) {
-	c, request := stored(b, 64)
+	c, request := storeChain(b, 64)
 	b.ReportAllocs()
 	b.SetParallelism(8)
 	b.RunParallel(func(pb *testing.PB) {
@@ -65,7 +65,7 @@ func BenchmarkFetch64Parallel(b *testing.B) {
 
 // Opening and closing the view of one page.
 func BenchmarkPage(b *testing.B) {
-	c, request := stored(b, 64)
+	c, request := storeChain(b, 64)
 	lease, err := c.Fetch(b.Context(), request)
 	if err != nil {
 		b.Fatal(err)
@@ -87,7 +87,7 @@ func BenchmarkPage(b *testing.B) {
 }
 
 func TestPageDoesNotAllocate(t *testing.T) {
-	c, request := stored(t, 64)
+	c, request := storeChain(t, 64)
 	lease, err := c.Fetch(t.Context(), request)
 	if err != nil {
 		t.Fatal(err)

@@ -90,9 +90,9 @@ func TestPartsAreColumns(t *testing.T) {
 		t.Error("the view's checksum does not match its bytes")
 	}
 
-	for _, at := range [][2]int{{-1, 1}, {8, 1}, {0, -1}, {0, 2}, {0, 64}, {0, 1 << 40}} {
-		if _, ok := lease.Page(at[0], at[1]); ok {
-			t.Errorf("a view of row %d part %d", at[0], at[1])
+	for _, index := range [][2]int{{-1, 1}, {8, 1}, {0, -1}, {0, 2}, {0, 64}, {0, 1 << 40}} {
+		if _, ok := lease.Page(index[0], index[1]); ok {
+			t.Errorf("got a view of out-of-range row %d part %d", index[0], index[1])
 		}
 	}
 }
@@ -338,10 +338,10 @@ func TestCloseReportsOpenViews(t *testing.T) {
 	}
 
 	n.mu.Lock()
-	ended := n.fdConnsClosed
+	closed := n.fdConnsClosed
 	n.mu.Unlock()
 
-	if ended != 0 {
+	if closed != 0 {
 		t.Error("the fd socket closed while a view is open")
 	}
 	if err := view.Close(); err != nil {
@@ -404,7 +404,7 @@ func TestLastViewAcknowledgesRevocation(t *testing.T) {
 	unused := fetch(t, c, ns, hashes)
 	view, _ := used.Page(1, 0)
 	n.revoke()
-	answered := func(id uint64) bool {
+	acknowledged := func(id uint64) bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		for _, got := range n.revoked {
@@ -415,12 +415,12 @@ func TestLastViewAcknowledgesRevocation(t *testing.T) {
 		return false
 	}
 
-	testutil.Eventually(t, "acknowledgement of the lease without views", func() bool { return answered(unused.ID) })
-	if answered(used.ID) {
+	testutil.Eventually(t, "acknowledgement of the lease without views", func() bool { return acknowledged(unused.ID) })
+	if acknowledged(used.ID) {
 		t.Fatal("revocation acknowledged while a view is open")
 	}
 	if _, ok := used.Page(0, 0); ok {
-		t.Error("a new view of a revoked lease")
+		t.Error("a revoked lease returned a new view")
 	}
 	if err := used.Err(); !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("a revoked lease: got error %v", err)
@@ -433,7 +433,7 @@ func TestLastViewAcknowledgesRevocation(t *testing.T) {
 		t.Errorf("the view of a revoked lease: %v", err)
 	}
 
-	testutil.Eventually(t, "acknowledgement after the last view", func() bool { return answered(used.ID) })
+	testutil.Eventually(t, "acknowledgement after the last view", func() bool { return acknowledged(used.ID) })
 	for _, lease := range []*client.Lease{used, unused} {
 		if err := lease.Release(t.Context()); err != nil {
 			t.Errorf("release after revocation: %v", err)

@@ -81,43 +81,46 @@ func TestCUDAEndToEnd(t *testing.T) {
 	}
 
 	fresh := chain(2, 5)
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: fresh, Tier: client.TierHBM})
-	if err != nil || a.Rows() != 5 {
+	reservation, err := c.Reserve(t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: fresh, Tier: client.TierHBM})
+	if err != nil || reservation.Rows() != 5 {
 		t.Fatalf("%v", err)
 	}
 
 	for row, name := range fresh {
 		for part := range 2 {
-			slot, _ := a.Slot(row, part)
+			slot, _ := reservation.Slot(row, part)
 			page := make([]byte, slot.Bytes)
 			fillPage(name, part, page)
 			e.put(slot, page)
 		}
 	}
 
-	if out, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil || out[4] != client.OutcomeCommitted {
+	if out, err := reservation.Commit(t.Context(), client.CommitOptions{}); err != nil ||
+		out[4] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", out, err)
 	}
 
-	up := fetchToHBM(t, c, ns, fresh)
-	if up.Usable != 5 || up.Tiers[0] != client.TierHBM {
-		t.Errorf("%d blocks from %v after a commit on the device", up.Usable, up.Tiers)
+	hbmLease := fetchToHBM(t, c, ns, fresh)
+	if hbmLease.Usable != 5 || hbmLease.Tiers[0] != client.TierHBM {
+		t.Errorf("%d blocks from %v after a commit on the device", hbmLease.Usable, hbmLease.Tiers)
 	}
 
-	e.check(up, fresh)
+	e.check(hbmLease, fresh)
 	e.checkInvalidRegion(ns)
 	e.checkFences(ns, chain(3, 3))
 	e.checkRegion(ns, chain(4, 5))
 	e.checkIPCRegion(library, ns, chain(6, 5))
 	kv := chain(5, 6)
 	attend(t, c, kv, writeKV(t, c, kv), e.stream, e.host, e.deviceAddr)
-	down := fetch(t, c, ns, fresh)
-	if err := errors.Join(readAll(down, fresh, 2), down.Release(t.Context()), up.Release(t.Context())); err != nil {
+	ramLease := fetch(t, c, ns, fresh)
+	if err := errors.Join(readAll(ramLease, fresh, 2), ramLease.Release(t.Context()),
+		hbmLease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 
 	e.close()
-	testutil.Eventually(t, "no lease waits",
+	testutil.Eventually(t, "all leases to be released",
 		func() bool { return n.Metrics().FencedLeases == 0 && n.Metrics().Leases == 0 })
 }
 
@@ -262,17 +265,18 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 	}
 
 	const gate, written, read = 0, 1, 2
-	at := func(slot int) gpu.Addr { return slots.Addr() + gpu.Addr(8*slot) }
-	a, err := e.c.Reserve(e.t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes, Tier: client.TierHBM})
-	if err != nil || a.Rows() != len(hashes) {
+	fenceAddr := func(slot int) gpu.Addr { return slots.Addr() + gpu.Addr(8*slot) }
+	reservation, err := e.c.Reserve(e.t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Tier: client.TierHBM})
+	if err != nil || reservation.Rows() != len(hashes) {
 		e.t.Fatal(err)
 	}
 
-	errs := []error{e.stream.Await(at(gate), 1)}
+	errs := []error{e.stream.Await(fenceAddr(gate), 1)}
 	offset := 0
 	for row, name := range hashes {
 		for part := range 2 {
-			slot, _ := a.Slot(row, part)
+			slot, _ := reservation.Slot(row, part)
 			fillPage(name, part, e.bytes[offset:offset+int(slot.Bytes)])
 			errs = append(
 				errs,
@@ -290,24 +294,25 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		}
 	}
 
-	if err := errors.Join(append(errs, e.stream.Signal(at(written), 1))...); err != nil {
+	if err := errors.Join(append(errs, e.stream.Signal(fenceAddr(written), 1))...); err != nil {
 		e.t.Fatal(err)
 	}
 
 	early := fences.At(written, 1)
 	early.Timeout = time.Millisecond
-	if _, err := a.Commit(e.t.Context(), client.CommitOptions{Wait: early}); !errors.Is(err, paging.ErrExpired) {
+	if _, err := reservation.Commit(e.t.Context(),
+		client.CommitOptions{Wait: early}); !errors.Is(err, paging.ErrExpired) {
 		e.t.Errorf("commit before the device has written: %v", err)
 	}
 
-	answer := make(chan error, 1)
+	done := make(chan error, 1)
 	go func() {
-		_, err := a.Commit(e.t.Context(), client.CommitOptions{Wait: fences.At(written, 1)})
-		answer <- err
+		_, err := reservation.Commit(e.t.Context(), client.CommitOptions{Wait: fences.At(written, 1)})
+		done <- err
 	}()
 
 	fences.Raise(gate, 1)
-	if err := errors.Join(gpu.Sync(e.t.Context(), e.stream), <-answer); err != nil {
+	if err := errors.Join(gpu.Sync(e.t.Context(), e.stream), <-done); err != nil {
 		e.t.Fatal(err)
 	}
 
@@ -319,11 +324,11 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 	e.check(lease, hashes)
 	slot, _ := lease.Slot(0, 0)
 	err = errors.Join(
-		e.stream.Await(at(gate), 2),
+		e.stream.Await(fenceAddr(gate), 2),
 		e.stream.Copy(
 			[]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}},
 		),
-		e.stream.Signal(at(read), 1),
+		e.stream.Signal(fenceAddr(read), 1),
 		lease.ReleaseAfter(e.t.Context(), fences.At(read, 1)),
 	)
 	if err != nil {
@@ -417,18 +422,18 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.t.Error(err)
 	}
 
-	// pages copies the pages of a block between the region and the start of e.bytes.
-	pages := func(block int, in bool) {
+	// copyPages copies the pages of a block between the region and the start of e.bytes.
+	copyPages := func(block int, toRegion bool) {
 		e.t.Helper()
-		at := mem.Addr() + gpu.Addr(block*page0/2)
+		addr := mem.Addr() + gpu.Addr(block*page0/2)
 		batch := []gpu.Copy{
-			{Dst: at, Src: e.host.Addr(), Bytes: page0 / 2},
-			{Dst: at + blocks*page0/2, Src: e.host.Addr() + page0/2, Bytes: page0 / 2},
+			{Dst: addr, Src: e.host.Addr(), Bytes: page0 / 2},
+			{Dst: addr + blocks*page0/2, Src: e.host.Addr() + page0/2, Bytes: page0 / 2},
 			{Dst: mem.Addr() + gpu.Addr(blocks*page0+block*page1), Src: e.host.Addr() + page0, Bytes: page1},
 		}
 
 		for i := range batch {
-			if !in {
+			if !toRegion {
 				batch[i].Dst, batch[i].Src = batch[i].Src, batch[i].Dst
 			}
 		}
@@ -443,15 +448,15 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 	for i, name := range hashes {
 		fillPage(name, 0, e.bytes[:page0])
 		fillPage(name, 1, e.bytes[page0:][:page1])
-		pages(from[i], true)
+		copyPages(from[i], true)
 	}
 
-	a, err := e.c.Reserve(e.t.Context(),
+	reservation, err := e.c.Reserve(e.t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: from, Tier: client.TierHBM})
 	if err != nil {
 		e.t.Fatal(err)
 	}
-	if out, err := a.Commit(e.t.Context(),
+	if out, err := reservation.Commit(e.t.Context(),
 		client.CommitOptions{}); err != nil ||
 		out[len(out)-1] != client.OutcomeCommitted {
 		e.t.Fatalf("%v, %v", out, err)
@@ -485,7 +490,7 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 		}
 
 		for i, name := range hashes {
-			pages(to[i], false)
+			copyPages(to[i], false)
 			if err := errors.Join(checkPage(name, 0, e.bytes[:page0]),
 				checkPage(name, 1, e.bytes[page0:][:page1])); err != nil {
 				e.t.Errorf("from %v: %v", tier, err)
@@ -514,7 +519,7 @@ func (e *cudaEngine) checkIPCRegion(library string, ns paging.NamespaceID, hashe
 	e.t.Setenv("CUDA_STUB_VMM", "0")
 	engine := newCUDAEngine(e.t, plain, e.c)
 	if _, err := engine.device.Reserve(2 << 20); !errors.Is(err, gpu.ErrUnsupported) {
-		e.t.Fatalf("this device does not export by handles: %v", err)
+		e.t.Fatalf("Reserve without VMM support: got %v, want ErrUnsupported", err)
 	}
 	engine.checkRegion(ns, hashes)
 	engine.close()

@@ -45,12 +45,12 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 	for streamed, cfg := range daemonConfigs(n) {
 		c := open(t, cfg)
 		ns := register(t, c)
-		mine := hashes[:30]
+		half := hashes[:30]
 		if streamed {
-			mine = hashes[30:]
+			half = hashes[30:]
 		}
-		write(t, c, ns, mine)
-		write(t, c, ns, mine) // rewriting existing blocks succeeds
+		write(t, c, ns, half)
+		write(t, c, ns, half) // rewriting existing blocks succeeds
 	}
 
 	for streamed, cfg := range daemonConfigs(n) {
@@ -96,7 +96,7 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 		}
 
 		if _, ok := set.Page(1, 0); ok {
-			t.Errorf("streamed=%v: a page of a block that is not stored", streamed)
+			t.Errorf("streamed=%v: got a page of a block that is not stored", streamed)
 		}
 		set.ReleaseAsync()
 	}
@@ -176,7 +176,7 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 	testutil.Eventually(t, "demotion", func() bool {
 		prefix, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
 		return err == nil && prefix.Usable == 8 &&
-			!slices.ContainsFunc(prefix.Tiers, func(at client.Tier) bool { return at != client.TierNVMe })
+			!slices.ContainsFunc(prefix.Tiers, func(tier client.Tier) bool { return tier != client.TierNVMe })
 	})
 
 	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: hashes, Priority: 50})

@@ -470,13 +470,13 @@ func (a *testAttachment) serve(m *kvtierv1.AttachRequest) error {
 // revoke revokes all leases.
 func (n *testNode) revoke() {
 	n.mu.Lock()
-	backlog := map[*testAttachment][]uint64{}
+	leaseIDs := map[*testAttachment][]uint64{}
 	for _, a := range n.attachments {
-		backlog[a] = slices.Collect(maps.Keys(a.leases))
+		leaseIDs[a] = slices.Collect(maps.Keys(a.leases))
 	}
 	n.mu.Unlock()
 
-	for a, ids := range backlog {
+	for a, ids := range leaseIDs {
 		a.send(&kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Revocation{
 			Revocation: &kvtierv1.Revocation{
 				LeaseIds: ids,

@@ -281,7 +281,7 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 		ttl = r.GetTtl().AsDuration()
 	}
 
-	at := &testReservation{until: time.Now().Add(ttl)}
+	reservation := &testReservation{until: time.Now().Add(ttl)}
 	seen := map[paging.BlockHash]bool{}
 	for i, name := range hashes {
 		pages := layout.PagesAt(int(r.GetFirstBlock())+i, parts)
@@ -300,19 +300,19 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 			break
 		}
 		resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED)
-		resp.Slots = at.grant(a, layout, parts, pages, testKey{ns: ns, name: name}, resp.Slots)
+		resp.Slots = reservation.grant(a, layout, parts, pages, testKey{ns: ns, name: name}, resp.Slots)
 	}
 
-	if len(at.open) > 0 {
+	if len(reservation.open) > 0 {
 		token := r.GetReservation()
 		resp.Reservation = token
-		a.reservations[string(token)] = at
+		a.reservations[string(token)] = reservation
 	}
 	return resp, nil
 }
 
 // grant adds a row to the reservation and its slot references to refs.
-func (at *testReservation) grant(
+func (reservation *testReservation) grant(
 	a *testAttachment,
 	layout *paging.Layout,
 	parts, pages paging.PartSet,
@@ -341,9 +341,9 @@ func (at *testReservation) grant(
 		}
 		refs = paging.AppendSlot(refs, slot)
 	}
-	at.keys = append(at.keys, keys)
-	at.slots = append(at.slots, slots)
-	at.open = append(at.open, true)
+	reservation.keys = append(reservation.keys, keys)
+	reservation.slots = append(reservation.slots, slots)
+	reservation.open = append(reservation.open, true)
 	return refs
 }
 
@@ -360,8 +360,8 @@ func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 	}
 
 	n.mu.Lock()
-	at := a.reservations[string(r.GetReservation())]
-	if at == nil {
+	reservation := a.reservations[string(r.GetReservation())]
+	if reservation == nil {
 		n.mu.Unlock()
 		return nil, kvstatus.Status(fmt.Errorf("reservation: %w", paging.ErrClosed))
 	}
@@ -374,22 +374,22 @@ func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 	resp := &kvtierv1.CommitResponse{}
 	for _, row := range rows {
 		outcome := kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED
-		if time.Now().After(at.until) {
+		if time.Now().After(reservation.until) {
 			resp.Outcomes = append(resp.Outcomes, byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_EXPIRED))
 			continue
 		}
 
-		for i, key := range at.keys[row] {
-			s := at.slots[row][i]
-			same, err := n.storeLocked(key, a.staging.mem.Bytes()[s.Offset:s.Offset+uint64(s.Bytes)])
+		for i, key := range reservation.keys[row] {
+			s := reservation.slots[row][i]
+			pageOutcome, err := n.storeLocked(key, a.staging.mem.Bytes()[s.Offset:s.Offset+uint64(s.Bytes)])
 			if err != nil {
 				n.mu.Unlock()
 				return nil, kvstatus.Status(err)
 			}
-			outcome = max(outcome, same)
+			outcome = max(outcome, pageOutcome)
 			a.staging.free = append(a.staging.free, s.Offset)
 		}
-		at.open[row] = false
+		reservation.open[row] = false
 		resp.Outcomes = append(resp.Outcomes, byte(outcome))
 	}
 	n.mu.Unlock()
@@ -436,9 +436,9 @@ func (a *testAttachment) abort(token []byte) {
 	a.node.mu.Lock()
 	defer a.node.mu.Unlock()
 
-	if at := a.reservations[string(token)]; at != nil {
-		for row, open := range at.open {
-			for _, s := range at.slots[row] {
+	if reservation := a.reservations[string(token)]; reservation != nil {
+		for row, open := range reservation.open {
+			for _, s := range reservation.slots[row] {
 				if open {
 					a.staging.free = append(a.staging.free, s.Offset)
 				}
@@ -523,9 +523,9 @@ func (n *testNode) ReadPages(
 
 	hashes := unpack(r.GetBlockHashes())
 	first := int(r.GetFirstBlock())
-	if of := r.GetSessionRange(); of != nil && len(hashes) == 0 {
-		hashes = n.sessions.rangeOf(of)
-		first = int(of.GetFromBlock())
+	if sessionRange := r.GetSessionRange(); sessionRange != nil && len(hashes) == 0 {
+		hashes = n.sessions.rangeOf(sessionRange)
+		first = int(sessionRange.GetFromBlock())
 	}
 
 	resp, keys := n.chooseLocked(ns, layout, parts, hashes, first, r.GetMode())

@@ -80,7 +80,7 @@ func TestNodeRestart(t *testing.T) {
 
 	for _, l := range []*client.Lease{lease, other} {
 		if _, ok := l.Page(0, 0); ok {
-			t.Error("a new view on an old extent")
+			t.Error("got a new view of an extent of the stopped node")
 		}
 		if err := l.Err(); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("a lease of an ended attachment: got error %v", err)
@@ -134,7 +134,7 @@ func TestReattachReportsPreviousAttachment(t *testing.T) {
 		return n.previous
 	}
 
-	ended := func() int {
+	closedFDConns := func() int {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return n.fdConnsClosed
@@ -146,7 +146,7 @@ func TestReattachReportsPreviousAttachment(t *testing.T) {
 		t.Errorf("previous attachment not reported although no view is open: %x", got)
 	}
 
-	testutil.Eventually(t, "end of the first fd socket", func() bool { return ended() == 1 })
+	testutil.Eventually(t, "end of the first fd socket", func() bool { return closedFDConns() == 1 })
 
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
@@ -163,14 +163,14 @@ func TestReattachReportsPreviousAttachment(t *testing.T) {
 	if got := hellos()[2]; len(got) != 0 {
 		t.Errorf("previous attachment reported while a view is open: %x", got)
 	}
-	if ended() != 1 {
+	if closedFDConns() != 1 {
 		t.Error("the fd socket closed while a view is open")
 	}
 
 	if err := view.Close(); err != nil {
 		t.Error(err)
 	}
-	testutil.Eventually(t, "end of the second fd socket", func() bool { return ended() == 2 })
+	testutil.Eventually(t, "end of the second fd socket", func() bool { return closedFDConns() == 2 })
 }
 
 func TestOpenFailsIfNodeRejectsClient(t *testing.T) {
@@ -313,16 +313,16 @@ func TestAbandonedFetchIsReleased(t *testing.T) {
 	c := open(t, localConfig(n))
 	ns := register(t, c)
 	write(t, c, ns, chain(1, 4))
-	late := func() bool {
+	granted := func() bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return n.lastLease == 1
 	}
 
 	// Retry until the request is sent before its deadline.
-	for within := 20 * time.Millisecond; !late(); within *= 2 {
+	for timeout := 20 * time.Millisecond; !granted(); timeout *= 2 {
 		n.frozen.close()
-		ctx, cancel := context.WithTimeout(t.Context(), within)
+		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		_, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 		cancel()
 		if !errors.Is(err, paging.ErrExpired) || !errors.Is(err, context.DeadlineExceeded) {

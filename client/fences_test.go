@@ -37,16 +37,16 @@ const fencedBlocks = 4
 // fencedEngine has a region with pages of part 0, a device, and fences on it.
 type fencedEngine struct {
 	*client.Client
-	t      *testing.T
-	ns     paging.NamespaceID
-	fences *client.Fences
-	region *client.Region
-	memory []byte // of the region
-	device gpu.Device
-	stream gpu.Stream
-	mem    gpu.Mem // memory, as the device sees it
-	own    gpu.Mem // a private buffer of the same size
-	slots  gpu.Mem
+	t       *testing.T
+	ns      paging.NamespaceID
+	fences  *client.Fences
+	region  *client.Region
+	memory  []byte // of the region
+	device  gpu.Device
+	stream  gpu.Stream
+	mem     gpu.Mem // memory, as the device sees it
+	scratch gpu.Mem // a private buffer of the same size
+	slots   gpu.Mem
 }
 
 const fencedPage = 16 << 10
@@ -91,7 +91,7 @@ func newFencedEngineAt(t *testing.T, cfg client.Config) *fencedEngine {
 	e.ok(err)
 	e.mem, err = e.device.Register(e.memory)
 	e.ok(err)
-	e.own, err = e.device.Alloc(fencedBlocks*fencedPage, gpu.Private)
+	e.scratch, err = e.device.Alloc(fencedBlocks*fencedPage, gpu.Private)
 	e.ok(err)
 	e.slots, err = e.device.Register(e.fences.Memory)
 	e.ok(err)
@@ -115,7 +115,7 @@ func (e *fencedEngine) sync() {
 
 func (e *fencedEngine) close() {
 	e.t.Helper()
-	e.ok(e.mem.Free(), e.own.Free(), e.slots.Free(), e.stream.Close(), e.device.Close(), e.fences.Close(),
+	e.ok(e.mem.Free(), e.scratch.Free(), e.slots.Free(), e.stream.Close(), e.device.Close(), e.fences.Close(),
 		e.fences.Close())
 }
 
@@ -174,31 +174,31 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 	e := newFencedEngine(t, n)
 	hashes := chain(1, fencedBlocks)
 	e.write(hashes)
-	late := func() { // the engine's last write, which must precede the node's
+	queueLateWrite := func() { // the engine's last write, which must precede the node's
 		e.ok(e.stream.Await(e.slot(slotGate), 1), e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee),
 			e.stream.Signal(e.slot(engineDone), 1))
 	}
 
-	late()
+	queueLateWrite()
 	e.ok(e.stream.Await(e.slot(nodeDone), 1),
-		e.stream.Copy([]gpu.Copy{{Dst: e.own.Addr(), Src: e.mem.Addr(), Bytes: e.mem.Size()}}))
-	answer := make(chan error, 1)
+		e.stream.Copy([]gpu.Copy{{Dst: e.scratch.Addr(), Src: e.mem.Addr(), Bytes: e.mem.Size()}}))
+	done := make(chan error, 1)
 	go func() {
 		got, err := e.fetchInto(hashes, e.fences.At(engineDone, 1), e.fences.At(nodeDone, 1))
 		if err == nil && got.Usable != fencedBlocks {
 			err = errors.New("not all blocks were copied")
 		}
-		answer <- err
+		done <- err
 	}()
 
 	testutil.Eventually(t, "the call to reach the node", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	e.fences.Raise(slotGate, 1)
 	e.sync() // waits for the fence, not for the response
-	if !bytes.Equal(e.own.Bytes(), e.pages(hashes)) {
+	if !bytes.Equal(e.scratch.Bytes(), e.pages(hashes)) {
 		t.Error("the engine read wrong bytes between the fences")
 	}
 
-	e.ok(<-answer)
+	e.ok(<-done)
 
 	// Negative control: without the fence, the engine's late write wins.
 	got, err := e.fetchInto(hashes, nil, nil)
@@ -206,7 +206,7 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 		t.Fatalf("%+v, %v", got, err)
 	}
 
-	late()
+	queueLateWrite()
 	e.sync() // its gate is open
 	if bytes.Count(e.memory, []byte{0xee}) != len(e.memory) {
 		t.Error("the late write would not have been noticed")
@@ -222,42 +222,42 @@ func TestCommitBetweenFences(t *testing.T) {
 	n := startFenced(t)
 	e := newFencedEngine(t, n)
 	hashes := chain(2, fencedBlocks)
-	copy(e.own.Bytes(), e.pages(hashes))
+	copy(e.scratch.Bytes(), e.pages(hashes))
 	e.ok(
 		e.stream.Await(e.slot(slotGate), 1),
-		e.stream.Copy([]gpu.Copy{{Dst: e.mem.Addr(), Src: e.own.Addr(), Bytes: e.mem.Size()}}),
+		e.stream.Copy([]gpu.Copy{{Dst: e.mem.Addr(), Src: e.scratch.Addr(), Bytes: e.mem.Size()}}),
 		e.stream.Signal(e.slot(engineDone), 1),
 		e.stream.Await(e.slot(nodeDone), 2),
 		e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee),
 	)
-	a, err := e.Reserve(t.Context(),
+	reservation, err := e.Reserve(t.Context(),
 		client.ReserveRequest{Namespace: e.ns, Hashes: hashes, Region: e.region, Blocks: []int{0, 1, 2, 3}})
 	e.ok(err)
-	defer a.Abort(context.WithoutCancel(t.Context()))
+	defer reservation.Abort(context.WithoutCancel(t.Context()))
 
 	// The first commit times out. The rows stay open and the signal is still raised.
 	early := e.fences.At(engineDone, 1)
 	early.Timeout = time.Millisecond
-	if _, err := a.Commit(t.Context(),
+	if _, err := reservation.Commit(t.Context(),
 		client.CommitOptions{Wait: early, Signal: e.fences.At(nodeDone, 1)}); !errors.Is(err, paging.ErrExpired) ||
 		e.fences.Load(nodeDone) != 1 {
 		t.Errorf("commit before the engine has written: %v, slot at %d", err, e.fences.Load(nodeDone))
 	}
 
-	answer := make(chan error, 1)
+	done := make(chan error, 1)
 	go func() {
-		out, err := a.Commit(t.Context(),
+		out, err := reservation.Commit(t.Context(),
 			client.CommitOptions{Wait: e.fences.At(engineDone, 1), Signal: e.fences.At(nodeDone, 2)})
 		if err == nil && out[fencedBlocks-1] != client.OutcomeCommitted {
 			err = errors.New("not committed")
 		}
-		answer <- err
+		done <- err
 	}()
 
 	testutil.Eventually(t, "the call to reach the node", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	e.fences.Raise(slotGate, 1)
 	e.sync()
-	e.ok(<-answer)
+	e.ok(<-done)
 	if bytes.Count(e.memory, []byte{0xee}) != len(e.memory) {
 		t.Error("the blocks were not used again after the signal")
 	}
@@ -302,16 +302,16 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	slot, _ := lease.Slot(0, 0)
 	pool, err := e.Pool()
 	e.ok(err, view.Close(), lease.ReleaseAfter(t.Context(), never))
-	at := pool.Memory[pool.Offset(slot):][:slot.Bytes]
+	pageBytes := pool.Memory[pool.Offset(slot):][:slot.Bytes]
 
 	// Many calls waiting for fences must not block other work.
 	never.Timeout = time.Minute
-	waiting, stop := context.WithCancel(t.Context())
+	waitCtx, stop := context.WithCancel(t.Context())
 	ended := make(chan error, 8)
 	for range cap(ended) {
 		go func() {
 			_, err := e.FetchInto(
-				waiting,
+				waitCtx,
 				client.FetchIntoRequest{
 					Namespace: e.ns,
 					Hashes:    hashes,
@@ -326,27 +326,28 @@ func TestEngineThatNeverSignals(t *testing.T) {
 
 	testutil.Eventually(t, "the calls to block", func() bool { return n.Metrics().RPC.InFlight == cap(ended) })
 	for i := range 60 { // more than the pool holds
-		mine := chain(100+i, 40)
-		other.write(mine)
-		up := fetchToHBM(t, other.Client, other.ns, mine)
-		if up.Usable == 0 {
-			t.Fatalf("round %d: %+v", i, up.Misses)
+		otherHashes := chain(100+i, 40)
+		other.write(otherHashes)
+		hbmLease := fetchToHBM(t, other.Client, other.ns, otherHashes)
+		if hbmLease.Usable == 0 {
+			t.Fatalf("round %d: %+v", i, hbmLease.Misses)
 		}
-		e.ok(up.Release(t.Context()))
-		got, err := other.fetchInto(mine[:fencedBlocks], nil, nil)
-		if err != nil || got.Usable != fencedBlocks || !bytes.Equal(other.memory, other.pages(mine[:fencedBlocks])) {
+		e.ok(hbmLease.Release(t.Context()))
+		got, err := other.fetchInto(otherHashes[:fencedBlocks], nil, nil)
+		if err != nil || got.Usable != fencedBlocks ||
+			!bytes.Equal(other.memory, other.pages(otherHashes[:fencedBlocks])) {
 			t.Fatalf("round %d: %+v, %v", i, got, err)
 		}
 	}
 
 	m := n.Metrics()
 	if m.FencedLeases != 1 || m.Leases != 1 || m.FencesExpired != 1 || m.LeasedBytes == 0 {
-		t.Errorf("%d leases wait, %d are held, %d bytes, %d fences expired",
+		t.Errorf("%d leases wait for a fence, %d are held, %d bytes, %d fences expired",
 			m.FencedLeases, m.Leases, m.LeasedBytes, m.FencesExpired)
 	}
 
-	if err := checkPage(hashes[0], 0, at); err != nil {
-		t.Errorf("a page that is still read: %v", err)
+	if err := checkPage(hashes[0], 0, pageBytes); err != nil {
+		t.Errorf("a page that the device is still reading: %v", err)
 	}
 
 	stop()
@@ -365,15 +366,15 @@ func TestEngineThatNeverSignals(t *testing.T) {
 
 	again := fetchToHBM(t, e.Client, e.ns, hashes)
 	e.ok(again.ReleaseAfter(t.Context(), e.fences.At(neverRaised, 2)))
-	testutil.Eventually(t, "another lease waits", func() bool { return n.Metrics().FencedLeases == 1 })
+	testutil.Eventually(t, "another lease to wait for its fence", func() bool { return n.Metrics().FencedLeases == 1 })
 
 	// Closing the client does not release a page that its device is still reading.
 	e.ok(e.Close())
 	testutil.Eventually(t, "the detach", func() bool { return n.Metrics().Attachments == 1 })
 	for i := range 20 {
-		mine := chain(200+i, 40)
-		other.write(mine)
-		e.ok(fetchToHBM(t, other.Client, other.ns, mine).Release(t.Context()))
+		otherHashes := chain(200+i, 40)
+		other.write(otherHashes)
+		e.ok(fetchToHBM(t, other.Client, other.ns, otherHashes).Release(t.Context()))
 	}
 
 	if m := n.Metrics(); m.Leases != 1 || m.FencedLeases != 1 {
@@ -390,7 +391,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 // lossyProxy is a Unix socket proxy that can drop what a client sends.
 type lossyProxy struct {
 	listener net.Listener
-	deaf     atomic.Bool
+	dropping atomic.Bool
 	mu       sync.Mutex
 	conns    []net.Conn
 }
@@ -435,7 +436,7 @@ func (w *lossyProxy) forward(to, from net.Conn) {
 		if err != nil {
 			return
 		}
-		if !w.deaf.Load() {
+		if !w.dropping.Load() {
 			_, _ = to.Write(b[:n])
 		}
 	}
@@ -480,7 +481,7 @@ func TestFencedReleaseLostInTransit(t *testing.T) {
 	}
 
 	lease := fetchToHBM(t, c, ns, hashes)
-	w.deaf.Store(true)
+	w.dropping.Store(true)
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
 
@@ -489,7 +490,7 @@ func TestFencedReleaseLostInTransit(t *testing.T) {
 	}
 
 	w.cut()
-	w.deaf.Store(false)
+	w.dropping.Store(false)
 	testutil.Eventually(t, "the reconnect",
 		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
 	if m := n.Metrics(); m.Leases != 1 {
@@ -529,7 +530,7 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 		ended <- err
 	}()
 
-	testutil.Eventually(t, "the node waits", func() bool { return n.Metrics().RPC.InFlight > 0 })
+	testutil.Eventually(t, "the call to block", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	w.hangUp()
 	if err := <-ended; !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("the call ended with %v", err)
@@ -635,12 +636,12 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 
 	const blocks = 800 // 12.5 MiB
 	hashes := chain(1, blocks)
-	for at := 0; at < blocks; at += 100 {
+	for first := 0; first < blocks; first += 100 {
 		_, err := c.WriteBlocks(
 			t.Context(),
-			client.ReserveRequest{Namespace: ns, Hashes: hashes[at : at+100], First: at},
+			client.ReserveRequest{Namespace: ns, Hashes: hashes[first : first+100], First: first},
 			client.CommitOptions{Durable: true},
-			func(row, part int, dst []byte) error { fillPage(hashes[at+row], part, dst); return nil },
+			func(row, part int, dst []byte) error { fillPage(hashes[first+row], part, dst); return nil },
 		)
 		if err != nil {
 			t.Fatal(err)
@@ -675,9 +676,9 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	where := make([]int, blocks)
-	for i := range where {
-		where[i] = i
+	blockIDs := make([]int, blocks)
+	for i := range blockIDs {
+		blockIDs[i] = i
 	}
 
 	got, err := c.FetchInto(
@@ -686,7 +687,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 			Namespace: ns,
 			Hashes:    hashes,
 			Region:    region,
-			Blocks:    where,
+			Blocks:    blockIDs,
 			Timeout:   30 * time.Second,
 		},
 	)

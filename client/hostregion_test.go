@@ -62,11 +62,12 @@ func (h hostRows) request(ns paging.NamespaceID) client.RegionRequest {
 
 // pieces returns the sections of the file that hold a page.
 func (h hostRows) pieces(row, part int) []*io.SectionReader {
-	at := int64(row * hostRow)
+	offset := int64(row * hostRow)
 	if part == 1 {
-		return []*io.SectionReader{io.NewSectionReader(h, at+part0/2, part1)}
+		return []*io.SectionReader{io.NewSectionReader(h, offset+part0/2, part1)}
 	}
-	return []*io.SectionReader{io.NewSectionReader(h, at, part0/2), io.NewSectionReader(h, at+hostRow/2, part0/2)}
+	return []*io.SectionReader{io.NewSectionReader(h, offset, part0/2),
+		io.NewSectionReader(h, offset+hostRow/2, part0/2)}
 }
 
 func (h hostRows) fill(row int, name paging.BlockHash) {
@@ -75,8 +76,8 @@ func (h hostRows) fill(row int, name paging.BlockHash) {
 		page := make([]byte, size)
 		fillPage(name, part, page)
 		for _, piece := range h.pieces(row, part) {
-			_, at, n := piece.Outer()
-			if _, err := h.WriteAt(page[:n], at); err != nil {
+			_, offset, n := piece.Outer()
+			if _, err := h.WriteAt(page[:n], offset); err != nil {
 				h.t.Fatal(err)
 			}
 			page = page[n:]
@@ -111,13 +112,13 @@ func (h hostRows) store(
 	o client.CommitOptions,
 ) []client.Outcome {
 	h.t.Helper()
-	a, err := c.Reserve(h.t.Context(),
+	reservation, err := c.Reserve(h.t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows})
 	if err != nil {
 		h.t.Fatal(err)
 	}
 
-	out, err := a.Commit(h.t.Context(), o)
+	out, err := reservation.Commit(h.t.Context(), o)
 	if err != nil {
 		h.t.Fatal(err)
 	}
@@ -155,14 +156,14 @@ func TestHostRegion(t *testing.T) {
 		t.Errorf("%d blocks, %v", lease.Usable, err)
 	}
 
-	back := []int{4, 5, 6, 9, 10, 2, 0}
+	dstRows := []int{4, 5, 6, 9, 10, 2, 0}
 	got, err := c.FetchInto(
 		t.Context(),
 		client.FetchIntoRequest{
 			Namespace: ns,
 			Hashes:    chain(1, 7),
 			Region:    region,
-			Blocks:    back,
+			Blocks:    dstRows,
 			Timeout:   20 * time.Second,
 		},
 	)
@@ -171,7 +172,7 @@ func TestHostRegion(t *testing.T) {
 	}
 
 	for i, name := range hashes {
-		h.check(back[i], name)
+		h.check(dstRows[i], name)
 	}
 
 	h.check(0, hashes[1]) // a missing block leaves its row untouched
@@ -213,22 +214,22 @@ func TestHostRegion(t *testing.T) {
 	}
 
 	// Truncating the file fails only the affected rows, and the node must not extend it.
-	const left = 6 * hostRow
-	if err := h.Truncate(left); err != nil {
+	const truncatedSize = 6 * hostRow
+	if err := h.Truncate(truncatedSize); err != nil {
 		t.Fatal(err)
 	}
 
 	got, err = c.FetchInto(t.Context(),
-		client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: back[:6]})
+		client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: dstRows[:6]})
 	if err != nil || got.Usable != 2 || len(got.Tiers) != 2 || len(got.Misses) != 1 ||
 		got.Misses[0] != (client.MissRange{Block: 2, Count: 4, Reason: client.ReasonIO}) {
 		t.Errorf("fetch into a truncated file: %+v, %v", got, err)
 	}
 
-	h.check(back[0], hashes[0])
-	h.check(back[1], hashes[1])
-	if st, err := h.Stat(); err != nil || st.Size() != left {
-		t.Errorf("the file has %d bytes now, and had %d: %v", st.Size(), left, err)
+	h.check(dstRows[0], hashes[0])
+	h.check(dstRows[1], hashes[1])
+	if st, err := h.Stat(); err != nil || st.Size() != truncatedSize {
+		t.Errorf("the file has %d bytes now, and had %d: %v", st.Size(), truncatedSize, err)
 	}
 	if out := h.store(c, ns, region, chain(4, 2), []int{1, 9},
 		client.CommitOptions{}); out[0] != client.OutcomeCommitted ||
@@ -264,7 +265,7 @@ func TestHostRegionAfterARestart(t *testing.T) {
 
 	hashes := chain(1, 3)
 	rows := []int{0, 1, 2}
-	back := []int{7, 9, 8}
+	dstRows := []int{7, 9, 8}
 	for i, name := range hashes {
 		h.fill(rows[i], name)
 	}
@@ -284,26 +285,26 @@ func TestHostRegionAfterARestart(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	into := client.FetchIntoRequest{
+	request := client.FetchIntoRequest{
 		Namespace: ns,
 		Hashes:    hashes,
 		Region:    region,
-		Blocks:    back,
+		Blocks:    dstRows,
 		Timeout:   20 * time.Second,
 	}
 
-	if _, err := c.FetchInto(t.Context(), into); err == nil {
+	if _, err := c.FetchInto(t.Context(), request); err == nil {
 		t.Error("a region survived the restart")
 	}
-	if into.Region, err = c.RegisterRegion(t.Context(), h.request(ns)); err != nil {
+	if request.Region, err = c.RegisterRegion(t.Context(), h.request(ns)); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := c.FetchInto(t.Context(), into); err != nil || got.Usable != 3 || got.Tiers[0] != client.TierNVMe {
+	if got, err := c.FetchInto(t.Context(), request); err != nil || got.Usable != 3 || got.Tiers[0] != client.TierNVMe {
 		t.Fatalf("%+v, %v", got, err)
 	}
 
 	for i, name := range hashes {
-		h.check(back[i], name)
+		h.check(dstRows[i], name)
 	}
 }
 
@@ -323,7 +324,7 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 	hashes := chain(1, 8)
 	rows := []int{0, 1, 2, 3, 4, 5, 6, 7}
 	write(t, c, ns, hashes)
-	into := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows}
+	request := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows}
 	repair := func() {
 		if err := errors.Join(h.Truncate(0), h.Truncate(hostBlocks*hostRow),
 			shm.Allocate(t.Context(), h.File, hostBlocks*hostRow)); err != nil {
@@ -331,9 +332,9 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 		}
 	}
 
-	var cutting sync.WaitGroup
+	var truncator sync.WaitGroup
 	stop := make(chan struct{})
-	cutting.Go(func() {
+	truncator.Go(func() {
 		for {
 			select {
 			case <-stop:
@@ -344,29 +345,29 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 		}
 	})
 
-	cut := 0
+	truncated := 0
 	for i := range 200 {
-		got, err := c.FetchInto(t.Context(), into)
+		got, err := c.FetchInto(t.Context(), request)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if got.Usable < len(hashes) {
-			cut++
+			truncated++
 		}
 		h.store(c, ns, region, chain(2+i, 2), []int{10, 11}, client.CommitOptions{})
 	}
 
 	close(stop)
-	cutting.Wait()
+	truncator.Wait()
 	repair()
-	if got, err := c.FetchInto(t.Context(), into); err != nil || got.Usable != len(hashes) {
+	if got, err := c.FetchInto(t.Context(), request); err != nil || got.Usable != len(hashes) {
 		t.Errorf("after restoring the file: %+v, %v", got, err)
 	}
 
 	for i, name := range hashes {
 		h.check(rows[i], name)
 	}
-	t.Logf("%d of 200 copies hit a truncated file", cut)
+	t.Logf("%d of 200 copies hit a truncated file", truncated)
 }
 
 func TestHostRegionRefused(t *testing.T) {
@@ -392,29 +393,29 @@ func TestHostRegionRefused(t *testing.T) {
 	defer pipe.Close()
 	defer other.Close()
 
-	same := "/proc/self/fd/" + strconv.Itoa(int(h.Fd()))
-	only, err := os.Open(same)
+	fdPath := "/proc/self/fd/" + strconv.Itoa(int(h.Fd()))
+	readOnly, err := os.Open(fdPath)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer only.Close()
+	defer readOnly.Close()
 
-	appended, err := os.OpenFile(same, os.O_RDWR|os.O_APPEND, 0)
+	appended, err := os.OpenFile(fdPath, os.O_RDWR|os.O_APPEND, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer appended.Close()
 
-	for name, spoil := range map[string]func(r *client.RegionRequest){
+	for name, mutate := range map[string]func(r *client.RegionRequest){
 		"on a disk":      func(r *client.RegionRequest) { r.File = disk },
 		"pipe":           func(r *client.RegionRequest) { r.File = pipe },
-		"read-only":      func(r *client.RegionRequest) { r.File = only },
+		"read-only":      func(r *client.RegionRequest) { r.File = readOnly },
 		"append mode":    func(r *client.RegionRequest) { r.File = appended },
 		"other length":   func(r *client.RegionRequest) { r.Bytes += hostRow },
 		"beyond the end": func(r *client.RegionRequest) { r.Blocks++ },
 	} {
 		bad := h.request(ns)
-		spoil(&bad)
+		mutate(&bad)
 		var fs syscall.Statfs_t
 		if bad.File == disk && syscall.Fstatfs(int(disk.Fd()), &fs) == nil && fs.Type == tmpfs {
 			t.Log("the temporary directory is in memory here")

@@ -66,9 +66,10 @@ func TestPagesOnTheDevice(t *testing.T) {
 			if !ok {
 				t.Fatalf("no slot of row %d", row)
 			}
-			at := pool.Offset(slot)
-			if err := checkPage(name, 1, pool.Memory[at:at+int64(slot.Bytes)]); err != nil || at%pool.UnitBytes != 0 {
-				t.Errorf("row %d at %d of the pool: %v", row, at, err)
+			offset := pool.Offset(slot)
+			if err := checkPage(name, 1, pool.Memory[offset:offset+int64(slot.Bytes)]); err != nil ||
+				offset%pool.UnitBytes != 0 {
+				t.Errorf("row %d at %d of the pool: %v", row, offset, err)
 			}
 		}
 
@@ -140,16 +141,16 @@ func writeKV(t *testing.T, c *client.Client, hashes []paging.BlockHash) (pages [
 }
 
 // attend runs attention in place over fetched pages and one freshly written device staging page,
-// using a single block table. at maps a slot to its device address, and own is 64 KiB of registered
-// memory.
+// using a single block table. deviceAddr maps a slot to its device address, and scratch is 64 KiB of
+// registered memory.
 func attend(
 	t *testing.T,
 	c *client.Client,
 	hashes []paging.BlockHash,
 	pages []byte,
 	s gpu.Stream,
-	own gpu.Mem,
-	at func(paging.Slot, gpu.Access) gpu.Addr,
+	scratch gpu.Mem,
+	deviceAddr func(paging.Slot, gpu.Access) gpu.Addr,
 ) {
 	t.Helper()
 	ns, err := c.RegisterNamespace(t.Context(), kvNamespace())
@@ -158,7 +159,7 @@ func attend(
 	}
 
 	lease := fetchToHBM(t, c, ns, hashes)
-	open, err := c.Reserve(t.Context(),
+	reservation, err := c.Reserve(t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: chain(99, 1), Tier: client.TierHBM})
 	if err != nil || lease.Usable != len(hashes) {
 		t.Fatalf("%d blocks, %v", lease.Usable, err)
@@ -169,20 +170,20 @@ func attend(
 		t.Fatal(err)
 	}
 
-	working, _ := open.Slot(0, 0)
-	if at := pool.Offset(working); at < int64(pool.MaxExtents)*pool.ExtentBytes {
-		t.Errorf("device staging page at %d overlaps the extents", at)
+	stagingSlot, _ := reservation.Slot(0, 0)
+	if offset := pool.Offset(stagingSlot); offset < int64(pool.MaxExtents)*pool.ExtentBytes {
+		t.Errorf("device staging page at %d overlaps the extents", offset)
 	}
 
-	base := at(working, gpu.ReadWrite) - gpu.Addr(pool.Offset(working))
+	base := deviceAddr(stagingSlot, gpu.ReadWrite) - gpu.Addr(pool.Offset(stagingSlot))
 	a := gpu.Attention{
 		Layout:   kvLayout,
 		QHeads:   8,
 		QType:    gpu.FP32,
 		MaxPages: len(hashes) + 1,
 		SeqLens:  []int32{int32(kvLayout.Tokens*(len(hashes)+1) - 5)},
-		Q:        own.Addr() + 32<<10,
-		Out:      own.Addr() + 48<<10,
+		Q:        scratch.Addr() + 32<<10,
+		Out:      scratch.Addr() + 48<<10,
 		Pool:     base,
 		Pages:    int((int64(pool.MaxExtents)*pool.ExtentBytes + pool.DeviceStagingBytes) / pool.UnitBytes),
 	}
@@ -193,32 +194,32 @@ func attend(
 	want.Layout = kvLayout
 	want.Pages = len(hashes) + 1
 	for row := range want.Pages {
-		slot := working
+		slot := stagingSlot
 		if row < len(hashes) {
 			slot, _ = lease.Slot(row, 0)
-			at(slot, gpu.ReadOnly)
+			deviceAddr(slot, gpu.ReadOnly)
 		}
 		a.Table = append(a.Table, int32(pool.Offset(slot)/pool.UnitBytes))
 		want.Table = append(want.Table, int32(row))
 	}
 
 	r := rand.New(rand.NewPCG(3, 4))
-	page := own.Bytes()[:kvLayout.PageStride]
-	q := own.Bytes()[32<<10:][:a.QBytes()]
-	out := own.Bytes()[48<<10:][:a.OutBytes()]
+	page := scratch.Bytes()[:kvLayout.PageStride]
+	q := scratch.Bytes()[32<<10:][:a.QBytes()]
+	out := scratch.Bytes()[48<<10:][:a.OutBytes()]
 	fillKV(r, page)
 	for i := 0; i < len(q); i += 4 {
 		gpu.FP32.Store(q[i:], float32(r.NormFloat64()))
 	}
 
-	write := []gpu.Copy{{Dst: base + gpu.Addr(pool.Offset(working)), Src: own.Addr(), Bytes: int64(len(page))}}
+	write := []gpu.Copy{{Dst: base + gpu.Addr(pool.Offset(stagingSlot)), Src: scratch.Addr(), Bytes: int64(len(page))}}
 	if err := errors.Join(s.Copy(write), s.Launch(&a), gpu.Sync(t.Context(), s)); err != nil {
 		t.Fatal(err)
 	}
 	if rel := gpu.RelativeError(out, want.Reference(q, slices.Concat(pages, page))); !(rel < 3e-6) {
 		t.Errorf("relative error %.2g", rel)
 	}
-	if err := errors.Join(open.Abort(t.Context()), lease.Release(t.Context())); err != nil {
+	if err := errors.Join(reservation.Abort(t.Context()), lease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 }
@@ -245,7 +246,7 @@ func TestAttentionInPlace(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	own, err := d.Register(memory.Bytes())
+	scratch, err := d.Register(memory.Bytes())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -265,14 +266,14 @@ func TestAttentionInPlace(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		attend(t, c, hashes, pages, s, own,
+		attend(t, c, hashes, pages, s, scratch,
 			func(s paging.Slot, _ gpu.Access) gpu.Addr { return mapped.Addr() + gpu.Addr(pool.Offset(s)) })
 		if err := mapped.Free(); err != nil {
 			t.Error(err)
 		}
 	}
 
-	if err := errors.Join(own.Free(), s.Close(), d.Close(), memory.Close()); err != nil {
+	if err := errors.Join(scratch.Free(), s.Close(), d.Close(), memory.Close()); err != nil {
 		t.Error(err)
 	}
 }
@@ -298,7 +299,7 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 		t.Errorf("after the daemon stopped: %v", err)
 	}
 
-	again := servertest.Start(t, n.Config, servertest.Drivers())
+	restarted := servertest.Start(t, n.Config, servertest.Drivers())
 	testutil.Eventually(t, "attached again", func() bool { return c.Ready(t.Context()) == nil })
 	write(t, c, ns, hashes)
 	next := fetchToHBM(t, c, ns, hashes)
@@ -307,7 +308,7 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
-	testutil.Eventually(t, "no lease left", func() bool { return again.Metrics().Leases == 0 })
+	testutil.Eventually(t, "no lease left", func() bool { return restarted.Metrics().Leases == 0 })
 }
 
 // Slot may race with a release or the end of the attachment.
@@ -347,8 +348,9 @@ func TestWriteOnTheDevice(t *testing.T) {
 	c := open(t, cfg)
 	ns := register(t, c)
 	hashes := chain(1, 8)
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes, Tier: client.TierHBM})
-	if err != nil || a.Rows() != 8 {
+	reservation, err := c.Reserve(t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Tier: client.TierHBM})
+	if err != nil || reservation.Rows() != 8 {
 		t.Fatalf("%v", err)
 	}
 
@@ -357,18 +359,18 @@ func TestWriteOnTheDevice(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for row := range a.Rows() {
+	for row := range reservation.Rows() {
 		for part := range 2 {
-			page := a.Page(row, part)
+			page := reservation.Page(row, part)
 			fillPage(hashes[row], part, page)
-			slot, ok := a.Slot(row, part)
-			if at := pool.Offset(slot); !ok || &pool.Memory[at] != &page[0] {
-				t.Fatalf("device staging page at %d is outside the pool's range", at)
+			slot, ok := reservation.Slot(row, part)
+			if offset := pool.Offset(slot); !ok || &pool.Memory[offset] != &page[0] {
+				t.Fatalf("device staging page at %d is outside the pool's range", offset)
 			}
 		}
 	}
 
-	outcomes, err := a.Commit(t.Context(), client.CommitOptions{})
+	outcomes, err := reservation.Commit(t.Context(), client.CommitOptions{})
 	if err != nil || outcomes[0] != client.OutcomeCommitted || outcomes[7] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", outcomes, err)
 	}
@@ -378,9 +380,9 @@ func TestWriteOnTheDevice(t *testing.T) {
 		t.Errorf("%d blocks from %v after a commit on the device", lease.Usable, lease.Tiers)
 	}
 
-	down := fetch(t, c, ns, hashes)
-	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()), readAll(down, hashes, 2),
-		down.Release(t.Context())); err != nil {
+	ramLease := fetch(t, c, ns, hashes)
+	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()), readAll(ramLease, hashes, 2),
+		ramLease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 
@@ -408,22 +410,22 @@ func TestWriteOnTheDevice(t *testing.T) {
 }
 
 // startWithDevice starts a node whose HBM tier is device, a wrapper around the real tier, which it
-// stores in below. It also returns a client config with the device pool enabled.
-func startWithDevice(t *testing.T, below *attach.HBM, device attach.HBM) (*servertest.Node, client.Config) {
+// stores in inner. It also returns a client config with the device pool enabled.
+func startWithDevice(t *testing.T, inner *attach.HBM, device attach.HBM) (*servertest.Node, client.Config) {
 	t.Helper()
 	conf := servertest.Config(t)
 	drivers := servertest.Drivers()
 	conf.HBMBytes = 32 << 20
 	openHBM := drivers.HBM
 	drivers.HBM = func(ctx context.Context, cfg config.Config, name config.Device, log *slog.Logger, added func(string)) (_ attach.HBM, err error) {
-		*below, err = openHBM(ctx, cfg, name, log, added)
+		*inner, err = openHBM(ctx, cfg, name, log, added)
 		return device, err
 	}
 
 	n := servertest.Start(t, conf, drivers)
-	face := daemonConfigs(n)[false]
-	face.DevicePool = true
-	return n, face
+	clientCfg := daemonConfigs(n)[false]
+	clientCfg.DevicePool = true
+	return n, clientCfg
 }
 
 // engineMemory returns emulated device memory and a descriptor for it.
@@ -462,8 +464,8 @@ func TestRegion(t *testing.T) {
 	t.Parallel()
 
 	device := new(recordingHBM)
-	n, face := startWithDevice(t, &device.HBM, device)
-	c := open(t, face)
+	n, clientCfg := startWithDevice(t, &device.HBM, device)
+	c := open(t, clientCfg)
 	ns := register(t, c)
 	const blocks, page0, page1 = 16, 16 << 10, 4096
 	mem, file := engineMemory(t, blocks*(page0+page1))
@@ -483,7 +485,7 @@ func TestRegion(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	at := func(block, part int) [][]byte { // the pieces of a page
+	pieces := func(block, part int) [][]byte { // the pieces of a page
 		if part == 1 {
 			return [][]byte{mem.Bytes()[blocks*page0+block*page1:][:page1]}
 		}
@@ -492,19 +494,19 @@ func TestRegion(t *testing.T) {
 	}
 
 	hashes := chain(1, 6)
-	where := []int{3, 0, 15, 7, 8, 1}
+	srcBlocks := []int{3, 0, 15, 7, 8, 1}
 	for i, name := range hashes {
 		for part, size := range []int{page0, page1} {
 			page := make([]byte, size)
 			fillPage(name, part, page)
-			for _, piece := range at(where[i], part) {
+			for _, piece := range pieces(srcBlocks[i], part) {
 				page = page[copy(piece, page):]
 			}
 		}
 	}
 
-	a, err := c.Reserve(t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: where})
+	reservation, err := c.Reserve(t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: srcBlocks})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -512,7 +514,8 @@ func TestRegion(t *testing.T) {
 		t.Errorf("drop with an open reservation: %v", err)
 	}
 
-	if out, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil || out[5] != client.OutcomeCommitted {
+	if out, err := reservation.Commit(t.Context(), client.CommitOptions{}); err != nil ||
+		out[5] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", out, err)
 	}
 
@@ -522,14 +525,14 @@ func TestRegion(t *testing.T) {
 		t.Error(err)
 	}
 
-	back := []int{4, 5, 6, 9, 10, 11, 12}
+	dstBlocks := []int{4, 5, 6, 9, 10, 11, 12}
 	got, err := c.FetchInto(
 		t.Context(),
 		client.FetchIntoRequest{
 			Namespace: ns,
 			Hashes:    chain(1, 7),
 			Region:    region,
-			Blocks:    back,
+			Blocks:    dstBlocks,
 			Timeout:   20 * time.Second,
 		},
 	)
@@ -539,7 +542,7 @@ func TestRegion(t *testing.T) {
 
 	for i, name := range hashes {
 		for part := range 2 {
-			if err := checkPage(name, part, slices.Concat(at(back[i], part)...)); err != nil {
+			if err := checkPage(name, part, slices.Concat(pieces(dstBlocks[i], part)...)); err != nil {
 				t.Error(err)
 			}
 		}
@@ -558,7 +561,7 @@ func TestRegion(t *testing.T) {
 			Namespace: ns,
 			Hashes:    hashes,
 			Region:    region,
-			Blocks:    back[:6],
+			Blocks:    dstBlocks[:6],
 			Timeout:   20 * time.Second,
 		},
 	); err != nil ||
@@ -569,7 +572,7 @@ func TestRegion(t *testing.T) {
 
 	for i, name := range hashes {
 		for part := range 2 {
-			if err := checkPage(name, part, slices.Concat(at(back[i], part)...)); err != nil {
+			if err := checkPage(name, part, slices.Concat(pieces(dstBlocks[i], part)...)); err != nil {
 				t.Errorf("after damage: %v", err)
 			}
 		}
@@ -580,7 +583,7 @@ func TestRegion(t *testing.T) {
 	}
 
 	// Invalid geometries are rejected at registration.
-	for name, spoil := range map[string]func(r *client.RegionRequest){
+	for name, mutate := range map[string]func(r *client.RegionRequest){
 		"beyond the end": func(r *client.RegionRequest) { r.Blocks = 17 },
 		"wrong stride": func(r *client.RegionRequest) {
 			r.Parts = []client.RegionPart{{Part: 1, BlockStride: 1 << 40}}
@@ -596,7 +599,7 @@ func TestRegion(t *testing.T) {
 		"other length": func(r *client.RegionRequest) { r.Bytes += 4096 },
 	} {
 		bad := request
-		spoil(&bad)
+		mutate(&bad)
 		if _, err := c.RegisterRegion(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v", name, err)
 		}

@@ -72,9 +72,9 @@ func TestStreamedRanges(t *testing.T) {
 	write(t, local, ns, hashes[:35])
 	openSession(t, local, ns, hashes)
 	for _, x := range []struct {
-		from, to     uint64
-		usable       int
-		short, from0 int // length and start of the last miss range
+		from, to          uint64
+		usable            int
+		missed, firstMiss int // length and start of the last miss range
 	}{
 		{32, 0, 3, 5, 3}, // the last blocks are not stored
 		{2, 7, 5, 0, 0},
@@ -87,15 +87,15 @@ func TestStreamedRanges(t *testing.T) {
 			t.Fatalf("blocks %d to %d: %v", x.from, x.to, err)
 		}
 
-		short := client.MissRange{}
+		miss := client.MissRange{}
 		for _, s := range lease.Misses {
-			short.Count += s.Count
-			if short.Block == 0 || s.Block < short.Block {
-				short.Block = s.Block
+			miss.Count += s.Count
+			if miss.Block == 0 || s.Block < miss.Block {
+				miss.Block = s.Block
 			}
 		}
 
-		if lease.Usable != x.usable || short.Count != x.short || short.Block != x.from0 {
+		if lease.Usable != x.usable || miss.Count != x.missed || miss.Block != x.firstMiss {
 			t.Errorf("blocks %d to %d: %d usable, %v", x.from, x.to, lease.Usable, lease.Misses)
 		}
 		if err := errors.Join(readAll(lease, hashes[x.from:], 2), lease.Release(t.Context())); err != nil {
@@ -134,9 +134,9 @@ func TestFetchIntoByRange(t *testing.T) {
 		cfg.Dir = t.TempDir()
 	})
 
-	face := daemonConfigs(n)[false]
-	face.DevicePool = true
-	c := open(t, face)
+	clientCfg := daemonConfigs(n)[false]
+	clientCfg.DevicePool = true
+	c := open(t, clientCfg)
 	ns := register(t, c)
 	hashes := chain(1, 12)
 	write(t, c, ns, hashes[:10])
@@ -164,25 +164,27 @@ func TestFetchIntoByRange(t *testing.T) {
 		return mem.Bytes()[block*page0:][:page0]
 	}
 
-	into := func(from uint64, where ...int) (*client.FetchIntoResult, error) {
+	fetchInto := func(from uint64, blockIDs ...int) (*client.FetchIntoResult, error) {
 		return c.FetchInto(
 			t.Context(),
-			client.FetchIntoRequest{Session: "s", From: from, Region: region, Blocks: where, Timeout: 20 * time.Second},
+			client.FetchIntoRequest{
+				Session: "s", From: from, Region: region, Blocks: blockIDs, Timeout: 20 * time.Second,
+			},
 		)
 	}
 
 	for _, x := range []struct {
-		from   uint64
-		where  []int
-		usable int
+		from     uint64
+		blockIDs []int
+		usable   int
 	}{{4, []int{9, 2, 15}, 3}, {8, []int{1, 0, 3, 4}, 2}, {0, []int{5}, 1}} {
 		clear(mem.Bytes())
-		got, err := into(x.from, x.where...)
+		got, err := fetchInto(x.from, x.blockIDs...)
 		if err != nil || got.Usable != x.usable {
-			t.Fatalf("from %d into %v: %+v, %v", x.from, x.where, got, err)
+			t.Fatalf("from %d into %v: %+v, %v", x.from, x.blockIDs, got, err)
 		}
 
-		for i, block := range x.where {
+		for i, block := range x.blockIDs {
 			for part := range 2 {
 				if err := checkPage(hashes[x.from+uint64(i)], part, page(block, part)); (err == nil) != (i < x.usable) {
 					t.Errorf("block %d of the session in block %d: %v", x.from+uint64(i), block, err)
@@ -191,8 +193,8 @@ func TestFetchIntoByRange(t *testing.T) {
 		}
 	}
 
-	if _, err := into(11, 0, 1); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("past its end: %v", err)
+	if _, err := fetchInto(11, 0, 1); !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("range past the end of the session: %v", err)
 	}
 
 	r := client.FetchIntoRequest{Session: "s", Hashes: hashes[:1], Namespace: ns, Region: region, Blocks: []int{1}}

@@ -20,11 +20,11 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 	t.Parallel()
 
 	device := new(recordingHBM)
-	_, face := startWithDevice(t, &device.HBM, device)
-	c := open(t, face)
-	const blocks, page0, page1, covers = 8, 16 << 10, 4096, 4
+	_, cfg := startWithDevice(t, &device.HBM, device)
+	c := open(t, cfg)
+	const blocks, page0, page1, blocksPerPage = 8, 16 << 10, 4096, 4
 	layout := testNamespace()
-	layout.Layout.Parts[1].BlocksPerPage = covers
+	layout.Layout.Parts[1].BlocksPerPage = blocksPerPage
 	ns, err := c.RegisterNamespace(t.Context(), layout)
 	if err != nil {
 		t.Fatal(err)
@@ -46,18 +46,18 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 	}
 
 	hashes := chain(1, blocks)
-	where := []int{0, 1, 2, 3, 4, 5, 6, 7}
+	blockIDs := []int{0, 1, 2, 3, 4, 5, 6, 7}
 	for i, name := range hashes {
 		fillPage(name, 0, mem.Bytes()[i*page0:][:page0])
 		fillPage(name, 1, mem.Bytes()[blocks*page0+i*page1:][:page1])
 	}
 
-	a, err := c.Reserve(t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: where})
+	reservation, err := c.Reserve(t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: blockIDs})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if out, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil || !out[blocks-1].Stored() {
+	if out, err := reservation.Commit(t.Context(), client.CommitOptions{}); err != nil || !out[blocks-1].Stored() {
 		t.Fatalf("%v, %v", out, err)
 	}
 
@@ -67,7 +67,7 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 	}
 
 	lease := fetchToHBM(t, c, ns, hashes) // so that the device keeps them while RAM does not
-	adminClient, err := admin.Open(face)
+	adminClient, err := admin.Open(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -98,16 +98,16 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 			Namespace: ns,
 			Hashes:    hashes,
 			Region:    region,
-			Blocks:    where,
+			Blocks:    blockIDs,
 			Timeout:   20 * time.Second,
 		},
 	)
-	if err != nil || got.Usable != covers {
-		t.Fatalf("%+v, %v; want %d blocks", got, err, covers)
+	if err != nil || got.Usable != blocksPerPage {
+		t.Fatalf("%+v, %v; want %d blocks", got, err, blocksPerPage)
 	}
 
-	errs := []error{checkPage(hashes[covers-1], 1, mem.Bytes()[blocks*page0+(covers-1)*page1:][:page1])}
-	for i, name := range hashes[:covers] {
+	errs := []error{checkPage(hashes[blocksPerPage-1], 1, mem.Bytes()[blocks*page0+(blocksPerPage-1)*page1:][:page1])}
+	for i, name := range hashes[:blocksPerPage] {
 		errs = append(errs, checkPage(name, 0, mem.Bytes()[i*page0:][:page0]))
 	}
 
@@ -135,8 +135,8 @@ func TestFetchIntoStopsBeforeCorruptPage(t *testing.T) {
 	t.Parallel()
 
 	device := &corruptingHBM{page: 3}
-	_, face := startWithDevice(t, &device.HBM, device)
-	c := open(t, face)
+	_, cfg := startWithDevice(t, &device.HBM, device)
+	c := open(t, cfg)
 	ns := register(t, c)
 	hashes := chain(1, 6)
 	write(t, c, ns, hashes)
@@ -155,9 +155,9 @@ func TestFetchIntoStopsBeforeCorruptPage(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	into := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: []int{0, 1, 2, 3, 4, 5}}
+	request := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: []int{0, 1, 2, 3, 4, 5}}
 	for _, reason := range []client.Reason{client.ReasonCorrupt, client.ReasonNotFound} {
-		got, err := c.FetchInto(t.Context(), into)
+		got, err := c.FetchInto(t.Context(), request)
 		if err != nil || got.Usable != 3 || got.Misses[0].Reason != reason || got.Misses[0].Block != 3 {
 			t.Errorf("%+v, %v; want 3 blocks, then %v", got, err, reason)
 		}

@@ -144,14 +144,14 @@ func (s *testSessions) AppendSession(
 		return nil, err
 	}
 
-	at := 32 * int(r.GetFirstBlock())
+	offset := 32 * int(r.GetFirstBlock())
 	switch {
 	case r.GetEpoch() != x.event.GetEpoch():
 		return nil, kvstatus.Status(fmt.Errorf("epoch %d: %w", r.GetEpoch(), paging.ErrMoved))
-	case at > len(x.hashes):
+	case offset > len(x.hashes):
 		return nil, kvstatus.Status(fmt.Errorf("gap: %w", paging.ErrInvalid))
 	}
-	x.hashes = append(x.hashes[:at], r.GetBlockHashes()...)
+	x.hashes = append(x.hashes[:offset], r.GetBlockHashes()...)
 	return &kvtierv1.AppendSessionResponse{Blocks: uint64(len(x.hashes) / 32)}, nil
 }
 
@@ -234,7 +234,7 @@ func (s *testSessions) refuseAppends(reason error) {
 	s.refuse = reason
 }
 
-func (s *testSessions) has(name string) []byte {
+func (s *testSessions) hashesOf(name string) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Clone(s.byName[name].hashes)
@@ -258,7 +258,7 @@ func openTestSession(t *testing.T, c *client.Client, name string) *client.Sessio
 	return s
 }
 
-func flushed(t *testing.T, s *client.Session) error {
+func waitForAppends(t *testing.T, s *client.Session) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -286,13 +286,13 @@ func localAndRemote(t *testing.T, test func(t *testing.T, n *testNode, s *testSe
 func TestAppendsAreRetriedInOrder(t *testing.T) {
 	t.Parallel()
 
-	localAndRemote(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
+	localAndRemote(t, func(t *testing.T, _ *testNode, service *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
 		hashes := chain(1, 100)
 		for _, reason := range []error{paging.ErrFrozen, paging.ErrUnavailable, paging.ErrNoSpace} {
-			at.refuseAppends(reason)
-			had, _ := s.Blocks()
-			for i := had; i < had+10; i++ { // one at a time, each twice
+			service.refuseAppends(reason)
+			before, _ := s.Blocks()
+			for i := before; i < before+10; i++ { // one at a time, each twice
 				for range 2 {
 					if err := s.Append(i, hashes[i:i+1]); err != nil {
 						t.Fatal(err)
@@ -300,16 +300,16 @@ func TestAppendsAreRetriedInOrder(t *testing.T) {
 				}
 			}
 
-			if has, waiting := s.Blocks(); has != had || waiting != 10 {
-				t.Errorf("%v: %d blocks appended and %d queued, want %d and 10", reason, has, waiting, had)
+			if appended, queued := s.Blocks(); appended != before || queued != 10 {
+				t.Errorf("%v: %d blocks appended and %d queued, want %d and 10", reason, appended, queued, before)
 			}
 
-			at.refuseAppends(nil)
-			if err := flushed(t, s); err != nil {
+			service.refuseAppends(nil)
+			if err := waitForAppends(t, s); err != nil {
 				t.Fatalf("%v: %v", reason, err)
 			}
-			if got := at.has("s"); !bytes.Equal(got, pack(hashes[:had+10])) {
-				t.Errorf("%v: the session has %d bytes of hashes, not the first %d blocks", reason, len(got), had+10)
+			if got := service.hashesOf("s"); !bytes.Equal(got, pack(hashes[:before+10])) {
+				t.Errorf("%v: the session has %d bytes of hashes, not the first %d blocks", reason, len(got), before+10)
 			}
 		}
 
@@ -323,14 +323,14 @@ func TestAppendsAreRetriedInOrder(t *testing.T) {
 func TestAppendsEndAtTheLimit(t *testing.T) {
 	t.Parallel()
 
-	localAndRemote(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
+	localAndRemote(t, func(t *testing.T, _ *testNode, service *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
-		at.refuseAppends(paging.ErrOverQuota)
+		service.refuseAppends(paging.ErrOverQuota)
 		hashes := chain(1, 11)
 		if err := s.Append(0, hashes[:10]); err != nil {
 			t.Fatal(err)
 		}
-		if err := flushed(t, s); !errors.Is(err, paging.ErrOverQuota) {
+		if err := waitForAppends(t, s); !errors.Is(err, paging.ErrOverQuota) {
 			t.Errorf("Wait: %v", err)
 		}
 
@@ -347,10 +347,10 @@ func TestBufferOfAppendsIsBounded(t *testing.T) {
 	t.Parallel()
 
 	n := newTestNode(t)
-	at := withSessions(n)
+	service := withSessions(n)
 	n.start(t)
 	s := openTestSession(t, open(t, localConfig(n)), "s")
-	at.refuseAppends(paging.ErrUnavailable)
+	service.refuseAppends(paging.ErrUnavailable)
 	hashes := chain(1, paging.MaxCallBlocks)
 	if err := s.Append(0, hashes); err != nil {
 		t.Fatal(err)
@@ -360,11 +360,11 @@ func TestBufferOfAppendsIsBounded(t *testing.T) {
 		t.Errorf("append beyond the queue limit: %v", err)
 	}
 
-	at.refuseAppends(nil)
-	if err := flushed(t, s); err != nil {
+	service.refuseAppends(nil)
+	if err := waitForAppends(t, s); err != nil {
 		t.Fatal(err)
 	}
-	if got := at.has("s"); !bytes.Equal(got, pack(hashes)) {
+	if got := service.hashesOf("s"); !bytes.Equal(got, pack(hashes)) {
 		t.Errorf("the session has %d bytes of hashes", len(got))
 	}
 }
@@ -373,10 +373,10 @@ func TestBufferOfAppendsIsBounded(t *testing.T) {
 func TestSessionAfterTheNodeRestarts(t *testing.T) {
 	t.Parallel()
 
-	localAndRemote(t, func(t *testing.T, n *testNode, at *testSessions, c *client.Client) {
+	localAndRemote(t, func(t *testing.T, n *testNode, service *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
 		hashes := chain(1, 20)
-		if err := errors.Join(s.Append(0, hashes[:10]), flushed(t, s)); err != nil {
+		if err := errors.Join(s.Append(0, hashes[:10]), waitForAppends(t, s)); err != nil {
 			t.Fatal(err)
 		}
 
@@ -386,23 +386,23 @@ func TestSessionAfterTheNodeRestarts(t *testing.T) {
 		}
 
 		n.start(t)
-		if err := flushed(t, s); err != nil {
+		if err := waitForAppends(t, s); err != nil {
 			t.Fatal(err)
 		}
-		if got := at.has("s"); !bytes.Equal(got, pack(hashes)) {
+		if got := service.hashesOf("s"); !bytes.Equal(got, pack(hashes)) {
 			t.Errorf("the session has %d bytes of hashes", len(got))
 		}
 
-		at.mu.Lock()
-		opens := at.opens
-		attached := len(at.attached["s"]) > 0
-		at.mu.Unlock()
+		service.mu.Lock()
+		opens := service.opens
+		attached := len(service.attached["s"]) > 0
+		service.mu.Unlock()
 
 		if opens < 2 && attached {
 			t.Errorf("opened %d times, want again after the restart", opens)
 		}
 
-		at.publish(
+		service.publish(
 			t,
 			"s",
 			&kvtierv1.SessionEvent{
@@ -436,25 +436,25 @@ func awaitEvent(t *testing.T, s *client.Session, wanted func(client.SessionEvent
 func TestSessionMigration(t *testing.T) {
 	t.Parallel()
 
-	localAndRemote(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
+	localAndRemote(t, func(t *testing.T, _ *testNode, service *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
 		hashes := chain(1, 30)
-		if err := errors.Join(s.Append(0, hashes[:10]), flushed(t, s)); err != nil {
+		if err := errors.Join(s.Append(0, hashes[:10]), waitForAppends(t, s)); err != nil {
 			t.Fatal(err)
 		}
 
-		at.publish(t, "s",
+		service.publish(t, "s",
 			&kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: testOwner, Epoch: 3})
-		if err := errors.Join(s.Append(10, hashes[10:20]), flushed(t, s)); err != nil {
-			t.Errorf("after it came back: %v", err)
+		if err := errors.Join(s.Append(10, hashes[10:20]), waitForAppends(t, s)); err != nil {
+			t.Errorf("append after the session migrated back: %v", err)
 		}
 
-		at.refuseAppends(paging.ErrFrozen)
+		service.refuseAppends(paging.ErrFrozen)
 		if err := s.Append(20, hashes[20:]); err != nil {
 			t.Fatal(err)
 		}
 
-		at.publish(
+		service.publish(
 			t,
 			"s",
 			&kvtierv1.SessionEvent{
@@ -464,16 +464,16 @@ func TestSessionMigration(t *testing.T) {
 				Epoch:        4,
 			},
 		)
-		if err := flushed(t, s); !errors.Is(err, paging.ErrMoved) {
+		if err := waitForAppends(t, s); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("owned by another node: %v", err)
 		}
 
 		awaitEvent(t, s, func(e client.SessionEvent) bool { return e.Epoch == 4 && e.OwnerAddress == "10.0.0.2:7440" })
 		if first, rest := s.Pending(); first != 20 || !slices.Equal(rest, hashes[20:]) {
-			t.Errorf("%d blocks are left from %d on", len(rest), first)
+			t.Errorf("%d blocks pending from position %d", len(rest), first)
 		}
 		if err := s.Append(30, chain(1, 31)[30:]); !errors.Is(err, paging.ErrMoved) {
-			t.Errorf("an append after that: %v", err)
+			t.Errorf("append after the migration: %v", err)
 		}
 
 		s.Close()
@@ -487,12 +487,12 @@ func TestSessionMigration(t *testing.T) {
 func TestSessionEnds(t *testing.T) {
 	t.Parallel()
 
-	localAndRemote(t, func(t *testing.T, n *testNode, at *testSessions, c *client.Client) {
+	localAndRemote(t, func(t *testing.T, n *testNode, service *testSessions, c *client.Client) {
 		short := openTestSession(t, c, "short")
 		gone := openTestSession(t, c, "gone")
 		away := openTestSession(t, c, "away")
 		for _, s := range []*client.Session{short, gone, away} {
-			if err := errors.Join(s.Append(0, chain(1, 10)), flushed(t, s)); err != nil {
+			if err := errors.Join(s.Append(0, chain(1, 10)), waitForAppends(t, s)); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -507,7 +507,7 @@ func TestSessionEnds(t *testing.T) {
 			t.Errorf("opened twice: %v", err)
 		}
 
-		at.publish(t, "gone", nil)
+		service.publish(t, "gone", nil)
 		awaitEvent(t, gone, func(e client.SessionEvent) bool { return e.Gone })
 		testutil.Eventually(t, "appending to stop", func() bool { return gone.Err() != nil })
 		if err := gone.Append(10, chain(1, 11)[10:]); !errors.Is(err, paging.ErrNotFound) {
@@ -515,25 +515,25 @@ func TestSessionEnds(t *testing.T) {
 		}
 
 		n.stop()
-		at.mu.Lock()
-		at.byName["short"].hashes = at.byName["short"].hashes[:32*4]
-		at.byName["away"].event = &kvtierv1.SessionEvent{Session: "away", Owner: otherOwner, Epoch: 2}
-		at.mu.Unlock()
+		service.mu.Lock()
+		service.byName["short"].hashes = service.byName["short"].hashes[:32*4]
+		service.byName["away"].event = &kvtierv1.SessionEvent{Session: "away", Owner: otherOwner, Epoch: 2}
+		service.mu.Unlock()
 
 		n.start(t)
 		for s, want := range map[*client.Session]error{short: paging.ErrLost, away: paging.ErrMoved} {
 			if err := s.Append(10, chain(1, 11)[10:]); err != nil && !errors.Is(err, want) {
 				t.Error(err)
 			}
-			if err := flushed(t, s); !errors.Is(err, want) {
+			if err := waitForAppends(t, s); !errors.Is(err, want) {
 				t.Errorf("%v, want %v", err, want)
 			}
 		}
 
 		short.Close()
 		again := openTestSession(t, c, "short")
-		if has, _ := again.Blocks(); has != 4 {
-			t.Errorf("reopened session has %d blocks, want 4", has)
+		if appended, _ := again.Blocks(); appended != 4 {
+			t.Errorf("reopened session has %d blocks, want 4", appended)
 		}
 		if err := c.Close(); err != nil {
 			t.Error(err)
@@ -552,7 +552,7 @@ func TestOneWatchForAllSessions(t *testing.T) {
 	t.Parallel()
 
 	n := newTestNode(t)
-	at := withSessions(n)
+	service := withSessions(n)
 	n.start(t)
 	cfg := localConfig(n)
 	cfg.Socket = ""
@@ -564,10 +564,10 @@ func TestOneWatchForAllSessions(t *testing.T) {
 
 	last := openTestSession(t, c, "last")
 	awaitEvent(t, last, func(client.SessionEvent) bool { return true })
-	at.mu.Lock()
-	defer at.mu.Unlock()
+	service.mu.Lock()
+	defer service.mu.Unlock()
 
-	if at.watches >= 50 {
-		t.Errorf("%d watches for 51 sessions", at.watches)
+	if service.watches >= 50 {
+		t.Errorf("%d watches for 51 sessions", service.watches)
 	}
 }

@@ -21,7 +21,7 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 	ns := register(t, c)
 	hashes := chain(1, 4)
 	write(t, c, ns, hashes)
-	answered := func(id uint64) bool {
+	acknowledged := func(id uint64) bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return slices.Contains(n.revoked, id)
@@ -40,8 +40,8 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 		}
 
 		n.revoke()
-		testutil.Eventually(t, "acknowledgement of the unread lease", func() bool { return answered(unread.ID) })
-		if answered(read.ID) || n.leaseCount() != 1 {
+		testutil.Eventually(t, "acknowledgement of the unread lease", func() bool { return acknowledged(unread.ID) })
+		if acknowledged(read.ID) || n.leaseCount() != 1 {
 			t.Errorf("%s: revocation acknowledged while a device is reading", what)
 		}
 		if _, ok := read.Slot(0, 0); ok || !errors.Is(read.Err(), paging.ErrExpired) {
@@ -63,12 +63,12 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 	testutil.Eventually(t, "the reconnect",
 		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
 	n.mu.Lock()
-	ended := n.fdConnsClosed
+	closed := n.fdConnsClosed
 	previous := n.previous[len(n.previous)-1]
 	n.mu.Unlock()
 
-	if ended != 0 || previous != nil {
-		t.Errorf("while a device is reading: %d fd sockets closed, attachment %x reported as unused", ended, previous)
+	if closed != 0 || previous != nil {
+		t.Errorf("while a device is reading: %d fd sockets closed, attachment %x reported as unused", closed, previous)
 	}
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)

@@ -186,7 +186,7 @@ func TestExtentSetIdle(t *testing.T) {
 	held := []*shmmap.Mapping{mustMapping(t, set, fuzzRAM)}
 	staged := []*shmmap.Mapping{mustMapping(t, set, fuzzStaging)}
 	if !set.Ref(held) || !set.Ref(staged) {
-		t.Fatal("not held")
+		t.Fatal("Ref failed before Retire")
 	}
 
 	set.Retire()
@@ -195,7 +195,7 @@ func TestExtentSetIdle(t *testing.T) {
 		t.Error("idle while a reader holds a reference")
 	}
 	if set.Ref(held) {
-		t.Error("held after retire")
+		t.Error("Ref succeeded after Retire")
 	}
 
 	if _, err := set.Await(t.Context(), 7); !errors.Is(err, paging.ErrUnavailable) {

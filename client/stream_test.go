@@ -345,17 +345,17 @@ func TestStreamsUseBothLanes(t *testing.T) {
 	hashes := chain(1, 4)
 	write(t, c, ns, hashes)
 	const streams = 4
-	var all sync.WaitGroup // done once all streams have started
-	all.Add(streams)
+	var started sync.WaitGroup // done once all streams have started
+	started.Add(streams)
 	var mu sync.Mutex
-	from := map[string]int{}
+	streamsByAddr := map[string]int{}
 	n.onRead = func(ctx context.Context) {
 		p, _ := peer.FromContext(ctx)
 		mu.Lock()
-		from[p.Addr.String()]++
+		streamsByAddr[p.Addr.String()]++
 		mu.Unlock()
-		all.Done()
-		all.Wait()
+		started.Done()
+		started.Wait()
 	}
 
 	var fetches sync.WaitGroup
@@ -372,8 +372,8 @@ func TestStreamsUseBothLanes(t *testing.T) {
 	}
 
 	fetches.Wait()
-	if len(from) != 2 {
-		t.Errorf("streams by connection: %v, want 2 connections", from)
+	if len(streamsByAddr) != 2 {
+		t.Errorf("streams by connection: %v, want 2 connections", streamsByAddr)
 	}
 }
 

@@ -98,16 +98,16 @@ func TestRenewalIsBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	var at []time.Duration
+	var renewedAt []time.Duration
 	for d := time.Duration(0); d < 2*time.Second; d += 10 * time.Millisecond {
 		l.renewDueLeases(begin.Add(d))
 		for range takeOutbox(l.mux).Renewals {
-			at = append(at, d/time.Millisecond)
+			renewedAt = append(renewedAt, d/time.Millisecond)
 		}
 	}
 
-	if !slices.Equal(at, []time.Duration{50, 100, 150, 200, 250}) {
-		t.Errorf("renewed after %d ms", at)
+	if !slices.Equal(renewedAt, []time.Duration{50, 100, 150, 200, 250}) {
+		t.Errorf("renewed after %d ms", renewedAt)
 	}
 	if next := l.nextRenewal(); !next.IsZero() {
 		t.Errorf("renewal scheduled at %v after MaxHold", next)

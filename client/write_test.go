@@ -15,18 +15,18 @@ import (
 
 func reserve(t testing.TB, c *client.Client, r client.ReserveRequest) *client.Reservation {
 	t.Helper()
-	a, err := c.Reserve(t.Context(), r)
+	reservation, err := c.Reserve(t.Context(), r)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { a.Abort(context.Background()) })
-	return a
+	t.Cleanup(func() { reservation.Abort(context.Background()) })
+	return reservation
 }
 
-func fillRow(a *client.Reservation, row int, hashes []paging.BlockHash) {
+func fillRow(reservation *client.Reservation, row int, hashes []paging.BlockHash) {
 	for part := range 2 {
-		if dst := a.Page(row, part); dst != nil {
-			fillPage(hashes[a.Block(row)], part, dst)
+		if dst := reservation.Page(row, part); dst != nil {
+			fillPage(hashes[reservation.Block(row)], part, dst)
 		}
 	}
 }
@@ -41,32 +41,32 @@ func TestReservationRowByRow(t *testing.T) {
 			ns := register(t, c)
 			hashes := chain(1, 6)
 			write(t, c, ns, hashes[2:3])
-			a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
-			if a.Rows() != 5 || a.Outcomes[2] != client.OutcomeExists || a.Block(2) != 3 {
-				t.Fatalf("%d rows, outcomes %v", a.Rows(), a.Outcomes)
+			reservation := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
+			if reservation.Rows() != 5 || reservation.Outcomes[2] != client.OutcomeExists || reservation.Block(2) != 3 {
+				t.Fatalf("%d rows, outcomes %v", reservation.Rows(), reservation.Outcomes)
 			}
 
-			if got := len(a.Page(0, 0)); got != 16<<10 {
+			if got := len(reservation.Page(0, 0)); got != 16<<10 {
 				t.Errorf("page of %d bytes", got)
 			}
-			if a.Page(5, 0) != nil || a.Page(0, 2) != nil || a.Page(-1, 0) != nil {
+			if reservation.Page(5, 0) != nil || reservation.Page(0, 2) != nil || reservation.Page(-1, 0) != nil {
 				t.Error("got a buffer for a page that was not granted")
 			}
 
-			for row := range a.Rows() {
-				fillRow(a, row, hashes)
+			for row := range reservation.Rows() {
+				fillRow(reservation, row, hashes)
 			}
 
-			outcomes, err := a.Commit(t.Context(), client.CommitOptions{Rows: []int{3, 0}})
+			outcomes, err := reservation.Commit(t.Context(), client.CommitOptions{Rows: []int{3, 0}})
 			if err != nil || len(outcomes) != 2 || outcomes[0] != client.OutcomeCommitted {
 				t.Fatalf("commit: %v, %v", outcomes, err)
 			}
-			if a.Page(3, 0) != nil {
+			if reservation.Page(3, 0) != nil {
 				t.Error("got a buffer for a committed row")
 			}
 
 			for what, rows := range map[string][]int{"committed": {1, 3}, "twice": {1, 1}} {
-				if _, err := a.Commit(
+				if _, err := reservation.Commit(
 					t.Context(),
 					client.CommitOptions{Rows: rows},
 				); !errors.Is(
@@ -78,7 +78,7 @@ func TestReservationRowByRow(t *testing.T) {
 			}
 
 			for what, rows := range map[string][]int{"out of range": {9}, "negative": {-1}, "none": {}} {
-				if _, err := a.Commit(
+				if _, err := reservation.Commit(
 					t.Context(),
 					client.CommitOptions{Rows: rows},
 				); !errors.Is(
@@ -89,13 +89,14 @@ func TestReservationRowByRow(t *testing.T) {
 				}
 			}
 
-			if outcomes, err = a.Commit(t.Context(), client.CommitOptions{}); err != nil || len(outcomes) != 3 {
+			if outcomes, err = reservation.Commit(t.Context(), client.CommitOptions{}); err != nil ||
+				len(outcomes) != 3 {
 				t.Fatalf("commit of the rest: %v, %v", outcomes, err)
 			}
-			if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
+			if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
 				t.Errorf("commit after the last row: %v", err)
 			}
-			if err := a.Abort(t.Context()); err != nil {
+			if err := reservation.Abort(t.Context()); err != nil {
 				t.Errorf("abort after the last row: %v", err)
 			}
 
@@ -119,15 +120,15 @@ func TestAbortPublishesNothing(t *testing.T) {
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 4)})
-	if err := a.Abort(t.Context()); err != nil {
+	reservation := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 4)})
+	if err := reservation.Abort(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if a.Page(0, 0) != nil {
-		t.Error("memory of an aborted reservation")
+	if reservation.Page(0, 0) != nil {
+		t.Error("got a buffer from an aborted reservation")
 	}
 
-	if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
+	if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("commit after abort: %v", err)
 	}
 	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); err != nil || p.Usable != 0 {
@@ -142,14 +143,14 @@ func TestCommitRetryAfterOverload(t *testing.T) {
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 2)})
+	reservation := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 2)})
 	n.overloaded.Store(true)
-	if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
+	if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("commit to an overloaded node: %v", err)
 	}
 
 	n.overloaded.Store(false)
-	if outcomes, err := a.Commit(t.Context(),
+	if outcomes, err := reservation.Commit(t.Context(),
 		client.CommitOptions{}); err != nil ||
 		outcomes[1] != client.OutcomeCommitted {
 		t.Errorf("commit again: %v, %v", outcomes, err)
@@ -163,30 +164,30 @@ func TestCommitAfterTheDeadline(t *testing.T) {
 	c := open(t, localConfig(n))
 	ns := register(t, c)
 	hashes := chain(1, 2)
-	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes, TTL: time.Nanosecond})
-	outcomes, err := a.Commit(t.Context(), client.CommitOptions{})
+	reservation := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes, TTL: time.Nanosecond})
+	outcomes, err := reservation.Commit(t.Context(), client.CommitOptions{})
 	if err != nil || outcomes[0] != client.OutcomeExpired {
 		t.Fatalf("commit: %v, %v", outcomes, err)
 	}
 
 	n.mu.Lock()
-	for _, at := range n.attachments {
-		if len(at.reservations) != 1 {
-			t.Errorf("%d reservations open: its staging must stay until the client ends it", len(at.reservations))
+	for _, attachment := range n.attachments {
+		if len(attachment.reservations) != 1 {
+			t.Errorf("%d reservations open, want 1 until the client aborts it", len(attachment.reservations))
 		}
 	}
 	n.mu.Unlock()
 
-	if err := a.Abort(t.Context()); err != nil {
+	if err := reservation.Abort(t.Context()); err != nil {
 		t.Error(err)
 	}
 
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
-	for _, at := range n.attachments {
-		if len(at.reservations) != 0 {
-			t.Errorf("%d reservations open after abort", len(at.reservations))
+	for _, attachment := range n.attachments {
+		if len(attachment.reservations) != 0 {
+			t.Errorf("%d reservations open after abort", len(attachment.reservations))
 		}
 	}
 }
@@ -196,16 +197,16 @@ func TestReservationAcrossRestart(t *testing.T) {
 	c := open(t, localConfig(n))
 	ns := register(t, c)
 	hashes := chain(1, 2)
-	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
+	reservation := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 	n.stop()
 	testutil.Eventually(t, "end of the attachment",
 		func() bool { return c.Renew(t.Context(), 0) != nil && c.Metrics().MappedBytes == 0 })
-	fillRow(a, 0, hashes) // the memory is still mapped
-	if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
+	fillRow(reservation, 0, hashes) // the memory is still mapped
+	if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("commit to a node that is gone: %v", err)
 	}
 
-	if err := a.Abort(t.Context()); err != nil {
+	if err := reservation.Abort(t.Context()); err != nil {
 		t.Errorf("abort: %v", err)
 	}
 	testutil.Eventually(t, "unmapping", func() bool { return mapped(t) == 0 })
@@ -337,13 +338,13 @@ func TestAbandonedReserveIsAborted(t *testing.T) {
 	}
 
 	n.hangReserve.Store(false)
-	testutil.Eventually(t, "staging", func() bool {
-		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes})
+	testutil.Eventually(t, "staging space to be freed", func() bool {
+		reservation, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes})
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer a.Abort(t.Context())
-		return a.Rows() == len(hashes)
+		defer reservation.Abort(t.Context())
+		return reservation.Rows() == len(hashes)
 	})
 }
 
@@ -357,17 +358,17 @@ func TestDaemonReserveCancelledAtAnyPoint(t *testing.T) {
 	hashes := chain(1, 30)
 	start := time.Now()
 	reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes}).Abort(t.Context())
-	whole := time.Since(start)
+	callDuration := time.Since(start)
 	held := 0
 	for i := 0; i < 400 || (held == 0 && i < 4000); i++ { // sweep the cancellation across the call
 		ctx, cancel := context.WithCancel(t.Context())
-		stop := time.AfterFunc(time.Duration(i)*whole/200, cancel)
-		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes})
+		stop := time.AfterFunc(time.Duration(i)*callDuration/200, cancel)
+		reservation, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 		stop.Stop()
 		cancel()
 		if err == nil {
-			held += a.Rows()
-			err = a.Abort(t.Context())
+			held += reservation.Rows()
+			err = reservation.Abort(t.Context())
 		}
 		if err != nil && !errors.Is(err, context.Canceled) {
 			t.Fatal(err)

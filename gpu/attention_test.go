@@ -28,8 +28,8 @@ func TestAttentionRejectsInvalidFields(t *testing.T) {
 
 	nan := float32(math.NaN())
 	for name, c := range map[string]struct {
-		spoil func(a *Attention)
-		want  error
+		mutate func(a *Attention)
+		want   error
 	}{
 		"7 heads over 2":   {func(a *Attention) { a.QHeads = 7 }, ErrShape},
 		"no query heads":   {func(a *Attention) { a.QHeads = 0 }, ErrShape},
@@ -52,7 +52,7 @@ func TestAttentionRejectsInvalidFields(t *testing.T) {
 		"layout":           {func(a *Attention) { a.HeadStride = 16 }, ErrStride},
 	} {
 		a := small()
-		c.spoil(a)
+		c.mutate(a)
 		err := a.Validate()
 		if !errors.Is(err, c.want) || !errors.Is(err, ErrArgument) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
@@ -124,9 +124,9 @@ func TestSpansCoverEveryRow(t *testing.T) {
 		spans = append(spans, s)
 	}
 
-	covered := func(at Addr, n int64) bool {
+	covered := func(addr Addr, n int64) bool {
 		for _, s := range spans {
-			if at >= s.Addr && at+Addr(n) <= s.Addr+Addr(s.Bytes) {
+			if addr >= s.Addr && addr+Addr(n) <= s.Addr+Addr(s.Bytes) {
 				return true
 			}
 		}
@@ -151,8 +151,8 @@ func TestSpansCoverEveryRow(t *testing.T) {
 
 func TestPageSumRejectsInvalidFields(t *testing.T) {
 	for name, c := range map[string]struct {
-		spoil func(p *PageSum)
-		want  error
+		mutate func(p *PageSum)
+		want   error
 	}{
 		"no bytes":  {func(p *PageSum) { p.Bytes = 0 }, ErrShape},
 		"20 bytes":  {func(p *PageSum) { p.Bytes = 20 }, ErrShape},
@@ -165,7 +165,7 @@ func TestPageSumRejectsInvalidFields(t *testing.T) {
 		if err := p.Validate(); err != nil {
 			t.Fatal(err)
 		}
-		c.spoil(p)
+		c.mutate(p)
 		if err := p.Validate(); !errors.Is(err, c.want) || !errors.Is(err, ErrArgument) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
 		}

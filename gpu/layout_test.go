@@ -32,8 +32,8 @@ func checkRows(t *testing.T, name string, l Layout) {
 	}
 
 	seen := make([]bool, l.PoolBytes(2))
-	mark := func(at int64, dim int) {
-		for i := at; i < at+int64(dim*l.Type.Size()); i++ {
+	mark := func(offset int64, dim int) {
+		for i := offset; i < offset+int64(dim*l.Type.Size()); i++ {
 			if seen[i] {
 				t.Fatalf("%s %+v: byte %d belongs to two rows", name, l, i)
 			}
@@ -71,8 +71,8 @@ func TestSeparatePlanes(t *testing.T) {
 
 func TestLayoutRejectsInvalidFields(t *testing.T) {
 	for name, c := range map[string]struct {
-		spoil func(l *Layout)
-		want  error
+		mutate func(l *Layout)
+		want   error
 	}{
 		"no type":    {func(l *Layout) { l.Type = 0 }, ErrShape},
 		"tokens 8":   {func(l *Layout) { l.Tokens = 8 }, ErrShape},
@@ -104,7 +104,7 @@ func TestLayoutRejectsInvalidFields(t *testing.T) {
 		"K and V the same":     {func(l *Layout) { l.VOffset = l.KOffset }, ErrStride},
 	} {
 		l := NHD(BF16, 64, 8, 128)
-		c.spoil(&l)
+		c.mutate(&l)
 		if err := l.Validate(); !errors.Is(err, c.want) || !errors.Is(err, ErrArgument) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
 		}

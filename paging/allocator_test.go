@@ -179,22 +179,22 @@ func TestAllocatorWaste(t *testing.T) {
 // Space that one class frees is fully usable by another.
 func TestAllocatorClassesGrowAndShrink(t *testing.T) {
 	a := extents(t, 0, 64*mib, 64*mib)
-	fill := func(size uint64) (places []Location) {
+	fill := func(size uint64) (locations []Location) {
 		for {
 			p, ok := a.Alloc(size, 1)
 			if !ok {
-				return places
+				return locations
 			}
-			places = append(places, p)
+			locations = append(locations, p)
 		}
 	}
 
 	for _, size := range []uint64{4096, 69_632, 2 * mib, 65_536, 40 * mib, 300_000} {
-		places := fill(size)
+		locations := fill(size)
 		if got, want := a.Usage().UsedBytes, uint64(128*mib)*9/10; got < want && size < 40*mib {
 			t.Errorf("pages of %d bytes fill %d of %d bytes after another class has left", size, got, 128*mib)
 		}
-		for _, p := range places {
+		for _, p := range locations {
 			a.Free(p)
 		}
 		a.verify(t)

@@ -13,7 +13,7 @@ func TestBuf(t *testing.T) {
 	b := NewBuf([]byte("page"), func(p []byte) {
 		freed++
 		if len(p) != 4 {
-			t.Errorf("%d bytes given back", len(p))
+			t.Errorf("%d bytes freed", len(p))
 		}
 	})
 
@@ -24,7 +24,7 @@ func TestBuf(t *testing.T) {
 
 	b.Release()
 	if freed != 1 {
-		t.Fatalf("given back %d times", freed)
+		t.Fatalf("freed %d times", freed)
 	}
 
 	for i, misuse := range []func(){func() { b.Ref() }, b.Release, func() { b.Ref() }, b.Release} {
@@ -36,13 +36,13 @@ func TestBuf(t *testing.T) {
 }
 
 func TestBufUseAfterFree(t *testing.T) {
-	var given []byte
-	b := NewBuf(bytes.Repeat([]byte{1}, 64), func(p []byte) { given = p })
+	var released []byte
+	b := NewBuf(bytes.Repeat([]byte{1}, 64), func(p []byte) { released = p })
 	b.Release()
 	if got := panics(func() { b.Bytes() }); got != check.Enabled {
-		t.Errorf("Bytes after the end panics: %v, want %v", got, check.Enabled)
+		t.Errorf("Bytes after the last Release panics: %v, want %v", got, check.Enabled)
 	}
-	if poisoned := given[0] != 1; poisoned != check.Enabled {
+	if poisoned := released[0] != 1; poisoned != check.Enabled {
 		t.Errorf("the memory is overwritten: %v, want %v", poisoned, check.Enabled)
 	}
 }
@@ -64,7 +64,7 @@ func TestBufConcurrently(t *testing.T) {
 	b.Release()
 	wg.Wait()
 	if len(freed) != 1 {
-		t.Errorf("given back %d times", len(freed))
+		t.Errorf("freed %d times", len(freed))
 	}
 }
 

@@ -47,7 +47,7 @@ func BenchmarkCopyChecksum(b *testing.B) {
 	for _, size := range benchSizes {
 		b.Run(fmt.Sprintf("%dKiB", size>>10), func(b *testing.B) {
 			batch := max(1, (2<<20)/size)
-			var ours, bound time.Duration
+			var fused, baseline time.Duration
 			b.SetBytes(int64(size * batch))
 			b.ReportAllocs()
 			for b.Loop() {
@@ -59,15 +59,15 @@ func BenchmarkCopyChecksum(b *testing.B) {
 					xxh3.Hash(dst)
 				}
 
-				bound += time.Since(start)
+				baseline += time.Since(start)
 				b.StartTimer()
 				start = time.Now()
 				for range batch {
 					CopyChecksum(memory.next(size), source.next(size))
 				}
-				ours += time.Since(start)
+				fused += time.Since(start)
 			}
-			b.ReportMetric(float64(bound)/float64(ours), "×copy+xxh3")
+			b.ReportMetric(float64(baseline)/float64(fused), "×copy+xxh3")
 		})
 	}
 }

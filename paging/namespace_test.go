@@ -226,7 +226,7 @@ func TestFromEngineHash(t *testing.T) {
 			t.Errorf("%d bytes: %v", n, err)
 		}
 		if n == 32 && name != BlockHash(h[:32]) {
-			t.Error("32 bytes are changed")
+			t.Error("a 32-byte hash was modified")
 		}
 		if err == nil {
 			seen[name]++
@@ -367,7 +367,7 @@ func TestDecodeNamespaceRejectsBadInput(t *testing.T) {
 	}
 
 	if _, err := DecodeNamespace(append(good[:len(good):len(good)], 0)); !errors.Is(err, ErrCorrupt) {
-		t.Errorf("a byte more: %v", err)
+		t.Errorf("trailing byte: %v", err)
 	}
 
 	next := bytes.Clone(good)

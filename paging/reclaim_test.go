@@ -11,29 +11,29 @@ func none(uint32) bool { return false }
 
 // fill allocates pages of one size until there is no room; owners count up.
 func fill(a *Allocator, size uint64, owner uint32) []Location {
-	var places []Location
+	var locations []Location
 	for {
 		p, ok := a.Alloc(size, owner)
 		if !ok {
-			return places
+			return locations
 		}
-		places = append(places, p)
+		locations = append(locations, p)
 		owner++
 	}
 }
 
 func TestReclaimPicksEmptiestSlab(t *testing.T) {
 	a := extents(t, 0, 64*mib, 64*mib, 64*mib)
-	places := fill(a, 64<<10, 0)
-	if len(places) != 3*64*16 {
-		t.Fatalf("%d pages fit", len(places))
+	locations := fill(a, 64<<10, 0)
+	if len(locations) != 3*64*16 {
+		t.Fatalf("%d pages fit", len(locations))
 	}
 
 	// Leave two pages in the slab or extent of the last page.
-	last := places[len(places)-1]
+	last := locations[len(locations)-1]
 	s, _, _ := a.locate(last)
 	var kept []uint32
-	for i, p := range places {
+	for i, p := range locations {
 		if q, _, _ := a.locate(p); q == s {
 			if len(kept) < 2 {
 				kept = append(kept, uint32(i))
@@ -110,25 +110,25 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 	for _, seed := range seeds(t, 30) {
 		r := rand.New(rand.NewPCG(seed, 5))
 		a := extents(t, 8192, 4*mib, 4*mib-12*UnitBytes, 6*mib)
-		places := map[uint32]Location{}
+		locations := map[uint32]Location{}
 		owner := uint32(0)
 		for range 3000 {
 			if p, ok := a.Alloc(sizes[r.IntN(len(sizes))], owner); ok {
-				places[owner] = p
+				locations[owner] = p
 				owner++
 			} else {
 				for range 5 {
 					o := r.Uint32N(owner)
-					if p, ok := places[o]; ok {
+					if p, ok := locations[o]; ok {
 						a.Free(p)
-						delete(places, o)
+						delete(locations, o)
 					}
 				}
 			}
 		}
 
-		stays := r.Uint32N(20) + 2
-		movable := func(o uint32) bool { return o%stays != 0 }
+		pinnedEvery := r.Uint32N(20) + 2
+		movable := func(o uint32) bool { return o%pinnedEvery != 0 }
 		size := sizes[r.IntN(len(sizes))] * (1 + r.Uint64N(4))
 		a.releaseSpares()
 		want := cheapest(a, unitsOf(size), movable)
@@ -142,7 +142,7 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 
 		got := 0
 		for _, o := range owners {
-			got += int(a.SlotSize(places[o]) / UnitBytes)
+			got += int(a.SlotSize(locations[o]) / UnitBytes)
 		}
 
 		if !ok || got != want {
@@ -189,37 +189,37 @@ func cheapest(a *Allocator, units uint32, movable func(uint32) bool) int {
 // One call scans a bounded number of slots, and later calls resume.
 func TestReclaimIsBoundedAndResumes(t *testing.T) {
 	a := extents(t, 0, 256*mib, 256*mib, 256*mib)
-	places := fill(a, 4096, 0)
-	if len(places) != 3*256*256 {
-		t.Fatalf("%d pages", len(places))
+	locations := fill(a, 4096, 0)
+	if len(locations) != 3*256*256 {
+		t.Fatalf("%d pages", len(locations))
 	}
 
 	// The last page of each slab is unmovable, except in one slab of the last extent.
-	turn := uint32(0)
-	for i, p := range places {
+	movableOwner := uint32(0)
+	for i, p := range locations {
 		if p.Extent == 3 {
-			turn = uint32(i)
+			movableOwner = uint32(i)
 		}
 	}
 
-	s, _, _ := a.locate(places[turn])
-	stays := map[uint32]bool{}
+	s, _, _ := a.locate(locations[movableOwner])
+	pinned := map[uint32]bool{}
 	for i := range a.slabs.size {
 		if i != s {
-			stays[a.slabs.at(i).owner(a.slabs.at(i).slots-1)] = true
+			pinned[a.slabs.at(i).owner(a.slabs.at(i).slots-1)] = true
 		}
 	}
 
 	calls := 0
 	for {
-		looked := 0
-		owners, ok := a.Reclaim(mib, func(o uint32) bool { looked++; return !stays[o] })
+		scanned := 0
+		owners, ok := a.Reclaim(mib, func(o uint32) bool { scanned++; return !pinned[o] })
 		calls++
-		if looked > reclaimHardLimit+256 {
-			t.Fatalf("call %d looked at %d slots", calls, looked)
+		if scanned > reclaimHardLimit+256 {
+			t.Fatalf("call %d looked at %d slots", calls, scanned)
 		}
 		if ok {
-			if len(owners) != 256 || !slices.Contains(owners, turn) {
+			if len(owners) != 256 || !slices.Contains(owners, movableOwner) {
 				t.Errorf("reclaim of %d owners", len(owners))
 			}
 			break
@@ -238,12 +238,12 @@ func TestReclaimIsBoundedAndResumes(t *testing.T) {
 // The saved cursor may be stale when the next call starts.
 func TestReclaimResumesAfterChange(t *testing.T) {
 	a := extents(t, 0, 512*mib)
-	places := fill(a, 4096, 0)
+	locations := fill(a, 4096, 0)
 	if _, ok := a.Reclaim(2*mib, func(o uint32) bool { return o%256 != 255 }); ok || a.cursor.grain == 0 {
 		t.Fatalf("reclaim %v, stopped at %+v: want in the middle", ok, a.cursor)
 	}
 
-	for _, p := range places {
+	for _, p := range locations {
 		a.Free(p)
 	}
 

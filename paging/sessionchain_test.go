@@ -9,40 +9,40 @@ import (
 )
 
 func sessionHashes(n int) []BlockHash {
-	names := make([]BlockHash, n)
-	for i := range names {
-		binary.LittleEndian.PutUint64(names[i][:], uint64(i)+1)
+	hashes := make([]BlockHash, n)
+	for i := range hashes {
+		binary.LittleEndian.PutUint64(hashes[i][:], uint64(i)+1)
 	}
-	return names
+	return hashes
 }
 
 // The running hash does not depend on how appends are batched.
 func TestSessionChainRunningHash(t *testing.T) {
-	names := sessionHashes(3*SegmentBlocks + 7)
-	plain := func(n int) [32]byte {
+	hashes := sessionHashes(3*SegmentBlocks + 7)
+	referenceHash := func(n int) [32]byte {
 		var b []byte
-		for _, name := range names[:n] {
+		for _, name := range hashes[:n] {
 			b = append(b, name[:]...)
 		}
 		return blake3.Sum256(b)
 	}
 
-	for _, step := range []int{1, 7, SegmentBlocks, SegmentBlocks + 1, len(names)} {
+	for _, step := range []int{1, 7, SegmentBlocks, SegmentBlocks + 1, len(hashes)} {
 		c := NewSessionChain()
-		for at := 0; at < len(names); at += step {
-			c.Append(names[at:min(at+step, len(names))], uint64(16*(min(at+step, len(names))-at)))
+		for index := 0; index < len(hashes); index += step {
+			c.Append(hashes[index:min(index+step, len(hashes))], uint64(16*(min(index+step, len(hashes))-index)))
 		}
 
 		want := SessionEnd{
-			Blocks:      uint64(len(names)),
-			Tokens:      uint64(16 * len(names)),
-			Tip:         names[len(names)-1],
-			Hash:        plain(len(names)),
-			SegmentHash: plain(3 * SegmentBlocks),
+			Blocks:      uint64(len(hashes)),
+			Tokens:      uint64(16 * len(hashes)),
+			Tip:         hashes[len(hashes)-1],
+			Hash:        referenceHash(len(hashes)),
+			SegmentHash: referenceHash(3 * SegmentBlocks),
 		}
 
 		if c.End() != want {
-			t.Errorf("by %d: %+v, want %+v", step, c.End(), want)
+			t.Errorf("batches of %d: %+v, want %+v", step, c.End(), want)
 		}
 	}
 
@@ -52,12 +52,12 @@ func TestSessionChainRunningHash(t *testing.T) {
 }
 
 func TestVerifiedPrefix(t *testing.T) {
-	names := sessionHashes(2*SegmentBlocks + 5)
+	hashes := sessionHashes(2*SegmentBlocks + 5)
 	c := NewSessionChain()
-	end := c.Append(names, 1)
-	wrong := func(at int) []BlockHash {
-		out := append([]BlockHash(nil), names...)
-		out[at][31]++
+	end := c.Append(hashes, 1)
+	corruptAt := func(index int) []BlockHash {
+		out := append([]BlockHash(nil), hashes...)
+		out[index][31]++
 		return out
 	}
 
@@ -65,33 +65,35 @@ func TestVerifiedPrefix(t *testing.T) {
 		names []BlockHash
 		want  uint64
 	}{
-		"all":                               {names, 2*SegmentBlocks + 5},
-		"more than all":                     {append(names[:len(names):len(names)], BlockHash{9}), 2*SegmentBlocks + 5},
-		"the open segment is lost":          {names[:2*SegmentBlocks], 2 * SegmentBlocks},
-		"half of the open segment":          {names[:2*SegmentBlocks+2], 2 * SegmentBlocks},
-		"a full segment is lost":            {names[:2*SegmentBlocks-1], 0},
+		"all": {hashes, 2*SegmentBlocks + 5},
+		"more than all": {
+			append(hashes[:len(hashes):len(hashes)], BlockHash{9}), 2*SegmentBlocks + 5,
+		},
+		"the open segment is lost":          {hashes[:2*SegmentBlocks], 2 * SegmentBlocks},
+		"half of the open segment":          {hashes[:2*SegmentBlocks+2], 2 * SegmentBlocks},
+		"a full segment is lost":            {hashes[:2*SegmentBlocks-1], 0},
 		"nothing":                           {nil, 0},
-		"wrong hash in the partial segment": {wrong(2*SegmentBlocks + 1), 2 * SegmentBlocks},
-		"wrong hash in a full segment":      {wrong(3), 0},
+		"wrong hash in the partial segment": {corruptAt(2*SegmentBlocks + 1), 2 * SegmentBlocks},
+		"wrong hash in a full segment":      {corruptAt(3), 0},
 	} {
 		if got := VerifiedPrefix(x.names, end); got != x.want {
-			t.Errorf("%s: %d blocks proved, want %d", what, got, x.want)
+			t.Errorf("%s: %d blocks verified, want %d", what, got, x.want)
 		}
 	}
 
 	short := NewSessionChain()
-	if got := VerifiedPrefix(names[:3], short.Append(names[:3], 1)); got != 3 {
+	if got := VerifiedPrefix(hashes[:3], short.Append(hashes[:3], 1)); got != 3 {
 		t.Errorf("a short session: %d", got)
 	}
 
 	fork, err := c.Fork(SegmentBlocks+1, 9)
-	if err != nil || fork.End().Blocks != SegmentBlocks+1 || VerifiedPrefix(names, fork.End()) != SegmentBlocks+1 {
+	if err != nil || fork.End().Blocks != SegmentBlocks+1 || VerifiedPrefix(hashes, fork.End()) != SegmentBlocks+1 {
 		t.Errorf("fork: %+v, %v", fork, err)
 	}
 	if _, err := c.Fork(end.Blocks+1, 0); !errors.Is(err, ErrInvalid) {
 		t.Errorf("a fork longer than the chain: %v", err)
 	}
-	if got, err := c.Hashes(1, 3); err != nil || len(got) != 2 || got[0] != names[1] {
+	if got, err := c.Hashes(1, 3); err != nil || len(got) != 2 || got[0] != hashes[1] {
 		t.Errorf("names: %v, %v", got, err)
 	}
 }

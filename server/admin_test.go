@@ -229,7 +229,7 @@ func TestIDPrefixes(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	c := n.client(t, client.Config{Engine: "test"})
 	a := n.adminClient(t)
-	begins := map[string]paging.Namespace{} // by 4-digit prefix, until two collide
+	byPrefix := map[string]paging.Namespace{} // by 4-digit prefix, until two collide
 	var ids []string
 	var digits string
 	for i := 0; ids == nil; i++ {
@@ -237,8 +237,8 @@ func TestIDPrefixes(t *testing.T) {
 		ns.Layout.Model = strconv.Itoa(i)
 		ns.Tenant = "default"
 		digits = ns.ID().String()[:4]
-		other, known := begins[digits]
-		begins[digits] = ns
+		other, known := byPrefix[digits]
+		byPrefix[digits] = ns
 		if !known {
 			continue
 		}
@@ -261,7 +261,7 @@ func TestIDPrefixes(t *testing.T) {
 			}
 		}
 		if b, _, err := a.Block(t.Context(), id[:16]+"/"+name[:16], false); err != nil || b.Namespace != id {
-			t.Errorf("its block: %+v, %v", b, err)
+			t.Errorf("block by ID prefix: %+v, %v", b, err)
 		}
 	}
 
@@ -277,7 +277,7 @@ func TestIDPrefixes(t *testing.T) {
 		t.Errorf("same hash in two namespaces: %v", err)
 	}
 	if _, err := a.Namespace(t.Context(), ids[0][:16]+"0000"); !errors.Is(err, paging.ErrUnknownNamespace) {
-		t.Errorf("none: %v", err)
+		t.Errorf("prefix without a match: %v", err)
 	}
 
 	for _, bad := range []string{"", "abc", "wxyz", name + "00"} {

@@ -22,25 +22,25 @@ type auditor struct {
 }
 
 // expectRecord runs an operation and checks that it is audited with the right actor.
-func (a *auditor) expectRecord(who, what string, do func() error) {
+func (a *auditor) expectRecord(actor, action string, do func() error) {
 	a.t.Helper()
 	if err := do(); err != nil {
-		a.t.Errorf("%s: %v", what, err)
+		a.t.Errorf("%s: %v", action, err)
 		return
 	}
 
-	var new []admin.AuditRecord
-	testutil.Eventually(a.t, "a record of "+what, func() bool {
+	var unseen []admin.AuditRecord
+	testutil.Eventually(a.t, "a record of "+action, func() bool {
 		records, err := a.admin.Audit(a.t.Context(), time.Time{}, 10_000)
 		if err != nil {
 			a.t.Fatal(err)
 		}
 
-		new = records[min(a.seen, len(records)):]
-		for _, r := range new {
-			if r.Action == what {
-				if r.Requester != who {
-					a.t.Errorf("%s of %s: by %q, want %q", what, r.Subject, r.Requester, who)
+		unseen = records[min(a.seen, len(records)):]
+		for _, r := range unseen {
+			if r.Action == action {
+				if r.Requester != actor {
+					a.t.Errorf("%s of %s: by %q, want %q", action, r.Subject, r.Requester, actor)
 				}
 				a.seen = len(records)
 				return true
@@ -206,8 +206,8 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 	cfg.TLS.ClientAuth = true
 	ca.node(cfg.TLS, "one")
 	n := startNode(t, cfg)
-	shown := ca.issue(auth.Identity{Kind: auth.Client, Name: "maria", Role: auth.RoleNameOperator, Tenant: "a"}, 0)
-	cert, err := tls.X509KeyPair(shown.Cert, shown.Key)
+	pair := ca.issue(auth.Identity{Kind: auth.Client, Name: "maria", Role: auth.RoleNameOperator, Tenant: "a"}, 0)
+	cert, err := tls.X509KeyPair(pair.Cert, pair.Key)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -35,8 +35,8 @@ func benchmarkFetch(b *testing.B, unary bool) {
 	}
 
 	hashes := blockHashes(0, 10240)
-	for at := 0; at < len(hashes); at += 64 {
-		for _, o := range write(b, c, ns, hashes[at:at+64]) {
+	for offset := 0; offset < len(hashes); offset += 64 {
+		for _, o := range write(b, c, ns, hashes[offset:offset+64]) {
 			if o != client.OutcomeCommitted {
 				b.Fatal(o)
 			}
@@ -44,7 +44,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 	}
 
 	var empty, fetch []time.Duration
-	at := 0
+	offset := 0
 	b.ReportAllocs()
 	for b.Loop() {
 		start := time.Now()
@@ -53,7 +53,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 		}
 
 		empty = append(empty, time.Since(start))
-		req := client.FetchRequest{Namespace: ns, Hashes: hashes[at : at+64]}
+		req := client.FetchRequest{Namespace: ns, Hashes: hashes[offset : offset+64]}
 		start = time.Now()
 		l, err := c.Fetch(b.Context(), req)
 		fetch = append(fetch, time.Since(start))
@@ -61,11 +61,11 @@ func benchmarkFetch(b *testing.B, unary bool) {
 			b.Fatal(err)
 		}
 		l.ReleaseAsync()
-		at = (at + 64) % len(hashes)
+		offset = (offset + 64) % len(hashes)
 	}
 
-	mid := func(d []time.Duration) time.Duration { slices.Sort(d); return d[len(d)/2] }
-	e, f := mid(empty), mid(fetch)
+	median := func(d []time.Duration) time.Duration { slices.Sort(d); return d[len(d)/2] }
+	e, f := median(empty), median(fetch)
 	b.ReportMetric(float64(e.Nanoseconds())/1e3, "empty-us")
 	b.ReportMetric(float64(f.Nanoseconds())/1e3, "fetch-us")
 	b.ReportMetric(float64(f)/float64(e), "ratio")

@@ -202,9 +202,9 @@ func TestExplain(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "every block is located", func() bool {
-		at, usable, err := c2.Locate(t.Context(), ns, hashes[:3], false)
-		return err == nil && usable == 3 && len(at) == 2 && at[0].Usable == 2 && at[0].Tiers[client.TierRAM] == 1 &&
-			at[0].Tiers[client.TierNVMe] == 2
+		locations, usable, err := c2.Locate(t.Context(), ns, hashes[:3], false)
+		return err == nil && usable == 3 && len(locations) == 2 && locations[0].Usable == 2 &&
+			locations[0].Tiers[client.TierRAM] == 1 && locations[0].Tiers[client.TierNVMe] == 2
 	})
 
 	verdict := func(name paging.BlockHash) string {
@@ -216,13 +216,13 @@ func TestExplain(t *testing.T) {
 	}
 
 	for i, seen := 0, false; !seen; i++ { // a stale claim lasts only milliseconds, so retry until one is observed
-		left := blockHashes(1000+i, 1)
-		write(t, c2, ns, left)
-		testutil.Eventually(t, "the block is claimed", func() bool { return verdict(left[0]) == "hit_remote" })
-		if _, err := c2.Drop(t.Context(), ns, left); err != nil {
+		stale := blockHashes(1000+i, 1)
+		write(t, c2, ns, stale)
+		testutil.Eventually(t, "the block is claimed", func() bool { return verdict(stale[0]) == "hit_remote" })
+		if _, err := c2.Drop(t.Context(), ns, stale); err != nil {
 			t.Fatal(err)
 		}
-		seen = verdict(left[0]) == "claim_outdated"
+		seen = verdict(stale[0]) == "claim_outdated"
 		if i == 100 {
 			t.Fatal("never observed a stale claim")
 		}
@@ -284,7 +284,7 @@ func TestExplainNamespaceOnOneNode(t *testing.T) {
 
 	for name, n := range map[string]testNode{"the node that serves it": first, "the other": second} {
 		a := n.adminClient(t)
-		testutil.Eventually(t, name+" knows", func() bool {
+		testutil.Eventually(t, name+" reports never_stored", func() bool {
 			x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: blockHashes(0, 1)})
 			return err == nil && x.Blocks[0].Verdict == "never_stored"
 		})
@@ -432,19 +432,19 @@ func TestDirectorySnapshot(t *testing.T) {
 func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
 	t.Parallel()
 	other := startNode(t, clusterConfig(t, ""))
-	mine := startNode(t, clusterConfig(t, ""))
-	if err := mine.Stop(); err != nil {
+	node := startNode(t, clusterConfig(t, ""))
+	if err := node.Stop(); err != nil {
 		t.Fatal(err)
 	}
 
-	record := filepath.Join(mine.Config.Dir, "cluster.json")
-	replica := filepath.Join(mine.Config.Dir, "directory")
+	record := filepath.Join(node.Config.Dir, "cluster.json")
+	replica := filepath.Join(node.Config.Dir, "directory")
 	if err := errors.Join(os.Remove(record), os.Remove(record+".bak")); err != nil {
 		t.Fatal(err)
 	}
 
 	for _, join := range []string{"", other.PeerAddr()} {
-		cfg := mine.Config
+		cfg := node.Config
 		cfg.Bootstrap = join == ""
 		cfg.Join = join
 		if _, err := server.Open(t.Context(), cfg,
@@ -462,11 +462,11 @@ func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	cfg := mine.Config
+	cfg := node.Config
 	cfg.Bootstrap = false
 	cfg.Join = other.PeerAddr()
 	adminClient := startNode(t, cfg).adminClient(t)
-	testutil.Eventually(t, "both know both", func() bool {
+	testutil.Eventually(t, "both nodes are up", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
@@ -535,14 +535,14 @@ func TestListenFailurePreventsJoin(t *testing.T) {
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen = "127.0.0.1:0"
 	first := startNode(t, cfg)
-	for what, take := range map[string]func(*config.Config){
+	for what, reuseAddress := range map[string]func(*config.Config){
 		"socket":      func(cfg *config.Config) { cfg.Socket = first.Config.Socket },
 		"fd-socket":   func(cfg *config.Config) { cfg.FDSocket = first.Config.FDSocket },
 		"listen":      func(cfg *config.Config) { cfg.Listen = first.HTTPAddr().String() },
 		"http-listen": func(cfg *config.Config) { cfg.HTTPListen = first.HTTPAddr().String() },
 	} {
 		cfg := clusterConfig(t, first.PeerAddr())
-		take(&cfg)
+		reuseAddress(&cfg)
 		if s, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); err == nil {
 			t.Fatal(errors.Join(fmt.Errorf("%s: two nodes share one address", what), s.Close()))
 		}

@@ -23,11 +23,11 @@ import (
 func rounds(t testing.TB, n int) int {
 	t.Helper()
 	if s := os.Getenv("KVTIER_TORTURE"); s != "" {
-		more, err := strconv.Atoi(s)
+		override, err := strconv.Atoi(s)
 		if err != nil {
 			t.Fatalf("KVTIER_TORTURE: %v", err)
 		}
-		return max(n, more)
+		return max(n, override)
 	}
 	return testutil.Rounds(max(2, n/4), n)
 }
@@ -39,12 +39,12 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	const writers, readers = 6, 6
 	hashes := blockHashes(0, 3)
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	errs := make(chan error, writers+readers)
 	hits := make(chan int, readers)
 	run := func(f func(c *client.Client, ns paging.NamespaceID) error) {
 		c := n.client(t, client.Config{StagingBytes: 256 << 10})
-		all.Go(func() {
+		wg.Go(func() {
 			ns, err := c.RegisterNamespace(t.Context(), testNamespace(16<<10, 2))
 			if err == nil {
 				err = f(c, ns)
@@ -53,10 +53,10 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 		})
 	}
 
-	many := rounds(t, 60)
+	iterations := rounds(t, 60)
 	for k := range writers {
 		run(func(c *client.Client, ns paging.NamespaceID) error {
-			for i := range many {
+			for i := range iterations {
 				_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
 					client.CommitOptions{},
 					func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
@@ -76,7 +76,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 			found := 0
 			defer func() { hits <- found }()
 
-			for range many {
+			for range iterations {
 				l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 				if err != nil {
 					return err
@@ -103,7 +103,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 		})
 	}
 
-	all.Wait()
+	wg.Wait()
 	total := 0
 	for range writers + readers {
 		if err := <-errs; err != nil {
@@ -143,10 +143,10 @@ func TestParallelPageStreams(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	errs := make(chan error, 32)
 	for range cap(errs) {
-		all.Go(func() {
+		wg.Go(func() {
 			s, err := pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 			if err != nil {
 				errs <- err
@@ -156,7 +156,7 @@ func TestParallelPageStreams(t *testing.T) {
 		})
 	}
 
-	all.Wait()
+	wg.Wait()
 	for range cap(errs) {
 		if err := <-errs; err != nil {
 			t.Error(err)
@@ -174,22 +174,22 @@ func checkStream(recv func() (*kvtierv1.ReadPagesResponse, error), pages, pageBy
 	}
 
 	for page := range pages {
-		var whole []byte
+		var data []byte
 		var sum uint64
-		for len(whole) < pageBytes {
+		for len(data) < pageBytes {
 			m, err := recv()
 			if err != nil {
 				return err
 			}
-			if c := m.GetChunk(); int(c.GetBlock()) != page || int(c.GetOffset()) != len(whole) {
+			if c := m.GetChunk(); int(c.GetBlock()) != page || int(c.GetOffset()) != len(data) {
 				return fmt.Errorf("chunk of block %d at %d, want block %d at %d",
-					c.GetBlock(), c.GetOffset(), page, len(whole))
+					c.GetBlock(), c.GetOffset(), page, len(data))
 			}
-			whole = append(whole, m.GetChunk().GetData()...)
+			data = append(data, m.GetChunk().GetData()...)
 			sum = m.GetChunk().GetChecksum()
 		}
 
-		if paging.Checksum(whole) != sum {
+		if paging.Checksum(data) != sum {
 			return fmt.Errorf("page %d does not match its checksum", page)
 		}
 	}

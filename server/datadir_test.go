@@ -16,7 +16,7 @@ import (
 // A file named like a lock is foreign unless it is regular and empty.
 func TestForeignLockFileIsRefused(t *testing.T) {
 	t.Parallel()
-	for what, make := range map[string]func(path string) error{
+	for what, create := range map[string]func(path string) error{
 		"not empty": func(path string) error { return os.WriteFile(path, []byte("17\n"), 0o600) },
 		"a directory": func(path string) error {
 			return errors.Join(os.Mkdir(path, 0o700), os.WriteFile(filepath.Join(path, "pid"), nil, 0o600))
@@ -27,7 +27,7 @@ func TestForeignLockFileIsRefused(t *testing.T) {
 		if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 			t.Fatal(err)
 		}
-		if err := make(filepath.Join(cfg.Dir, "other.lock")); err != nil {
+		if err := create(filepath.Join(cfg.Dir, "other.lock")); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := server.Open(t.Context(), cfg,
@@ -43,11 +43,11 @@ func TestForeignLockFileIsRefused(t *testing.T) {
 func TestSocketsInTheDataDirectory(t *testing.T) {
 	t.Parallel()
 	cfg := twoTiers(t)
-	elsewhere := cfg.Socket
-	for _, at := range []string{"k.sock", "run/k.sock", "run/k.sock", "k.sock", elsewhere} {
-		cfg.Socket = at
-		if at != elsewhere {
-			cfg.Socket = filepath.Join(cfg.Dir, at)
+	outsideSocket := cfg.Socket
+	for _, socket := range []string{"k.sock", "run/k.sock", "run/k.sock", "k.sock", outsideSocket} {
+		cfg.Socket = socket
+		if socket != outsideSocket {
+			cfg.Socket = filepath.Join(cfg.Dir, socket)
 		}
 
 		n := startNode(t, cfg)
@@ -58,9 +58,9 @@ func TestSocketsInTheDataDirectory(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		for _, left := range []string{"k.sock", "kvtier-fd.sock", "kvtier-fd.sock~"} {
+		for _, staleSocket := range []string{"k.sock", "kvtier-fd.sock", "kvtier-fd.sock~"} {
 			l, err := net.ListenUnix("unixpacket",
-				&net.UnixAddr{Name: filepath.Join(filepath.Dir(cfg.Socket), left), Net: "unixpacket"})
+				&net.UnixAddr{Name: filepath.Join(filepath.Dir(cfg.Socket), staleSocket), Net: "unixpacket"})
 			if err != nil {
 				t.Fatal(err)
 			}

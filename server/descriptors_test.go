@@ -66,7 +66,7 @@ func lingeringFD(t *testing.T) int {
 func TestRegionFDWithBlockingClose(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	over := make(chan struct{}, 2)
+	detached := make(chan struct{}, 2)
 	for _, kind := range []shm.Kind{
 		shm.KindRegion, // rejected on arrival, because there is no device
 		shm.KindFile,   // closed when the engine detaches
@@ -82,11 +82,11 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 		go func() {
 			a.ReceiveRegionFD(shm.Extent{ID: 1, Kind: kind, Bytes: 4096, FD: fd})
 			a.Detach()
-			over <- struct{}{}
+			detached <- struct{}{}
 		}()
 	}
 
-	<-over // the second engine detaches immediately
+	<-detached // the second engine detaches immediately
 	other := n.attachRaw(t, "", &kvtierv1.Hello{})
 	other.reserve(other.register(4096, 1), blockHashes(0, 4), 50*time.Millisecond)
 	testutil.Eventually(t, "the reservation of another engine expires",
@@ -94,7 +94,7 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}
-	<-over
+	<-detached
 }
 
 // Descriptors that are never registered are evicted to make room for later ones.
@@ -109,14 +109,14 @@ func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 	}
 
 	const regions = 17
-	var ends [regions]*os.File // read ends; the node has the write ends
-	for i := range ends {
+	var readEnds [regions]*os.File // read ends; the node has the write ends
+	for i := range readEnds {
 		var fds [2]int
 		if err := unix.Pipe2(fds[:], unix.O_CLOEXEC|unix.O_NONBLOCK); err != nil {
 			t.Fatal(err)
 		}
-		ends[i] = os.NewFile(uintptr(fds[0]), "pipe")
-		defer ends[i].Close()
+		readEnds[i] = os.NewFile(uintptr(fds[0]), "pipe")
+		defer readEnds[i].Close()
 		a.ReceiveRegionFD(shm.Extent{ID: paging.ExtentID(i + 1), Kind: shm.KindFile, Bytes: 4096, FD: fds[1]})
 	}
 
@@ -126,10 +126,10 @@ func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 	}
 
 	for _, i := range []int{0, regions - 1} {
-		if err := ends[i].SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
+		if err := readEnds[i].SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := ends[i].Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
+		if _, err := readEnds[i].Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
 			t.Errorf("region %d is still open: %v", i+1, err)
 		}
 	}

@@ -68,14 +68,14 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 // manualDeadline is a context that the test can expire.
 type manualDeadline struct {
 	context.Context
-	over chan struct{}
+	expiredCh chan struct{}
 }
 
-func (l *manualDeadline) Done() <-chan struct{} { return l.over }
+func (l *manualDeadline) Done() <-chan struct{} { return l.expiredCh }
 
 func (l *manualDeadline) Err() error {
 	select {
-	case <-l.over:
+	case <-l.expiredCh:
 		return context.DeadlineExceeded
 	default:
 		return nil
@@ -126,7 +126,7 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 
 	testutil.Eventually(t, "the node finishes the commit",
 		func() bool { return n.Metrics().Hierarchy.CommittedBlocks == 1 })
-	close(ctx.over)
+	close(ctx.expiredCh)
 	if err := <-ended; !errors.Is(err, paging.ErrExpired) && !errors.Is(err, context.DeadlineExceeded) {
 		t.Fatalf("commit blocked by the disk: %v", err)
 	}
@@ -187,7 +187,7 @@ func TestDiskMetrics(t *testing.T) {
 		}
 	}
 
-	for name, least := range map[string]float64{
+	for name, minimum := range map[string]float64{
 		"kvtier_nvme_reads_total":             1,
 		"kvtier_nvme_read_bytes_total":        10 * diskPage,
 		"kvtier_nvme_read_seconds_total":      1e-6,
@@ -200,8 +200,8 @@ func TestDiskMetrics(t *testing.T) {
 		"kvtier_tier_load_waits_total":        1,
 		"kvtier_tier_load_wait_seconds_total": 1e-6,
 	} {
-		if values[name] < least {
-			t.Errorf("%s is %v, want at least %v", name, values[name], least)
+		if values[name] < minimum {
+			t.Errorf("%s is %v, want at least %v", name, values[name], minimum)
 		}
 	}
 }
@@ -369,7 +369,7 @@ func TestStartWithADamagedIndex(t *testing.T) {
 	t.Parallel()
 
 	// Offsets among the page records, and at the start.
-	for file, place := range map[string]int{"*.sst": 8000, "MANIFEST-*": 20} {
+	for file, offset := range map[string]int{"*.sst": 8000, "MANIFEST-*": 20} {
 		t.Run(file, func(t *testing.T) {
 			cfg := twoTiers(t)
 			n := startNode(t, cfg)
@@ -392,7 +392,7 @@ func TestStartWithADamagedIndex(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				b[place] ^= 1
+				b[offset] ^= 1
 				if err := os.WriteFile(name, b, 0o600); err != nil {
 					t.Fatal(err)
 				}

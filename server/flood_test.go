@@ -65,9 +65,9 @@ func rawCalls(method, token string, calls int, body []byte, complete bool) []byt
 		_ = frames.WriteHeaders(
 			http2.HeadersFrameParam{StreamID: 2*i + 1, BlockFragment: block.Bytes(), EndHeaders: true},
 		)
-		for at := 0; at < len(body); at += 16 << 10 {
-			end := min(len(body), at+16<<10)
-			_ = frames.WriteData(2*i+1, complete && end == len(body), body[at:end])
+		for offset := 0; offset < len(body); offset += 16 << 10 {
+			end := min(len(body), offset+16<<10)
+			_ = frames.WriteData(2*i+1, complete && end == len(body), body[offset:end])
 		}
 	}
 	return out.Bytes()
@@ -217,7 +217,7 @@ func TestTenantCannotTakeAllRequestMemory(t *testing.T) {
 	b.put(large.GetNamespaceId(), blockHashes(0, 4))
 
 	f.stop()
-	testutil.Eventually(t, "everything is returned", func() bool {
+	testutil.Eventually(t, "all request memory is released", func() bool {
 		m := n.Metrics().RPC
 		return m.RequestBytes == 0 && m.InFlight == 0 && m.Connections == 1
 	})
@@ -247,7 +247,7 @@ func TestUnreadResponsesAreBounded(t *testing.T) {
 	}
 
 	f.stop()
-	testutil.Eventually(t, "everything is returned", func() bool { return n.Metrics().RPC.RequestBytes == 0 })
+	testutil.Eventually(t, "all request memory is released", func() bool { return n.Metrics().RPC.RequestBytes == 0 })
 }
 
 func TestTenantCannotTakeAllConnections(t *testing.T) {

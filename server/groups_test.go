@@ -189,7 +189,7 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	ns := e.register(4096, 1)
 	hashes := blockHashes(0, 2)
 	e.put(ns, hashes)
-	decide := func() *kvtierv1.FetchResponse {
+	fetchForGroup := func() *kvtierv1.FetchResponse {
 		res, err := e.pages.Fetch(e.ctx,
 			&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes), ForGroup: true})
 		if err != nil {
@@ -199,7 +199,7 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 		return res
 	}
 
-	dropped := decide()
+	dropped := fetchForGroup()
 	if _, err := e.pages.Release(e.ctx,
 		&kvtierv1.ReleaseRequest{Attachment: e.id, AdoptTokens: [][]byte{dropped.GetAdoptToken()}}); err != nil {
 		t.Fatal(err)
@@ -208,7 +208,7 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 		t.Errorf("dropped: %d tokens, %d bytes", m.AdoptTokens, m.Hierarchy.LeasedBytes)
 	}
 
-	kept := decide()
+	kept := fetchForGroup()
 
 	// The token is useless to another group, or without the secret.
 	other := n.attachRaw(t, "", &kvtierv1.Hello{GroupId: "h", GroupSecret: secret})

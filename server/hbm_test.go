@@ -84,9 +84,9 @@ func TestHBMOnlyBlocksAreShared(t *testing.T) {
 		}
 	}
 
-	at, usable, err := clients[1].Locate(t.Context(), ns, hot, true)
+	locations, usable, err := clients[1].Locate(t.Context(), ns, hot, true)
 	if err != nil || usable != hotBlocks {
-		t.Errorf("locate: %+v, %d, %v", at, usable, err)
+		t.Errorf("locate: %+v, %d, %v", locations, usable, err)
 	}
 	if err := clients[0].Close(); err != nil {
 		t.Error(err)
@@ -95,14 +95,14 @@ func TestHBMOnlyBlocksAreShared(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	again := startNode(t, nodes[0].Config)
-	c := again.client(t, client.Config{Engine: "test"})
+	restarted := startNode(t, nodes[0].Config)
+	c := restarted.client(t, client.Config{Engine: "test"})
 	if _, err := c.RegisterNamespace(t.Context(), testNamespace(64<<10, 1)); err != nil {
 		t.Fatal(err)
 	}
-	if got := fetchPrefix(t, c, ns, hot, 1); got != hotBlocks || again.Metrics().Hierarchy.RemotePages != 0 {
+	if got := fetchPrefix(t, c, ns, hot, 1); got != hotBlocks || restarted.Metrics().Hierarchy.RemotePages != 0 {
 		t.Errorf("%d of %d blocks after a restart, %d from the other node",
-			got, hotBlocks, again.Metrics().Hierarchy.RemotePages)
+			got, hotBlocks, restarted.Metrics().Hierarchy.RemotePages)
 	}
 }
 

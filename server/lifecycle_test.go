@@ -81,8 +81,8 @@ func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 // churnRAM writes enough blocks to evict everything that is evictable.
 func churnRAM(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, total int) {
 	t.Helper()
-	for at := 0; at < total/bytesPerBlock; at += 8 {
-		hashes := blockHashes(1<<20+at, 8)
+	for first := 0; first < total/bytesPerBlock; first += 8 {
+		hashes := blockHashes(1<<20+first, 8)
 		for len(hashes) > 0 {
 			o := e.put(ns, hashes)
 			done := len(o)
@@ -124,8 +124,8 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 	}
 
 	// The attachment is unusable, even from a new connection.
-	again := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, ""))
-	if _, err := again.Fetch(
+	newClient := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, ""))
+	if _, err := newClient.Fetch(
 		t.Context(),
 		&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes)},
 	); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
@@ -195,15 +195,15 @@ func TestRAMFullOfLeases(t *testing.T) {
 	ns := e.register(256<<10, 1)
 	var leases []uint64
 	full := false
-	for at := 0; !full && at < 1000; at++ {
-		hashes := blockHashes(at, 1)
+	for first := 0; !full && first < 1000; first++ {
+		hashes := blockHashes(first, 1)
 		switch o := e.put(ns, hashes)[0]; o {
 		case committed:
 			leases = append(leases, e.fetch(ns, hashes, time.Minute).GetLeaseId())
 		case noSpace:
 			full = true
 		default:
-			t.Fatalf("block %d: outcome %d", at, o)
+			t.Fatalf("block %d: outcome %d", first, o)
 		}
 	}
 
@@ -329,11 +329,11 @@ func TestClientSurvivesRestart(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	again := startNode(t, cfg)
+	restarted := startNode(t, cfg)
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
 
-	testutil.Eventually(t, "the client attaches", func() bool { return again.Metrics().Attachments == 1 })
+	testutil.Eventually(t, "the client attaches", func() bool { return restarted.Metrics().Attachments == 1 })
 	if err := c.Ready(ctx); err != nil {
 		t.Fatal(err)
 	}
@@ -372,11 +372,11 @@ func TestSlotReuseChangesGeneration(t *testing.T) {
 	churnRAM(t, other, ns, childPage, 64<<20)
 	lost := 0
 	for i, s := range slots {
-		right := bytes.Equal(e.slotBytes(s), wantPage(childPage, hashes[i], 0))
-		same := shm.GenerationsOf(e.awaitExtent(uint32(s.Extent)).Bytes()).Load(s.Offset) == s.Generation
-		if !same {
+		intact := bytes.Equal(e.slotBytes(s), wantPage(childPage, hashes[i], 0))
+		sameGeneration := shm.GenerationsOf(e.awaitExtent(uint32(s.Extent)).Bytes()).Load(s.Offset) == s.Generation
+		if !sameGeneration {
 			lost++
-		} else if !right {
+		} else if !intact {
 			t.Errorf("page %d changed without a new generation", i)
 		}
 	}

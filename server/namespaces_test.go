@@ -66,7 +66,7 @@ func TestIdleEngineKeepsNamespaces(t *testing.T) {
 		}
 
 		if err := known(ids[attach.MaxKeptNamespaces]); !errors.Is(err, paging.ErrUnknownNamespace) {
-			t.Errorf("one beyond the bound: %v, want %v", err, paging.ErrUnknownNamespace)
+			t.Errorf("first namespace over the limit: %v, want %v", err, paging.ErrUnknownNamespace)
 		}
 
 		att.Detach()

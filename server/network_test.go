@@ -256,8 +256,8 @@ func TestStalledReaderIsCancelledAtDeadline(t *testing.T) {
 	e := n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 4 << 20})
 	ns := e.register(1<<20, 1)
 	hashes := blockHashes(0, 12)
-	for at := range hashes {
-		e.put(ns, hashes[at:at+1])
+	for i := range hashes {
+		e.put(ns, hashes[i:i+1])
 	}
 
 	conn := dialTCP(t, n, insecure.NewCredentials(), "")

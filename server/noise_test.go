@@ -50,10 +50,10 @@ func noiseBytes(round int) int {
 // wait for handshake timeouts.
 func sendNoise(t *testing.T, network, address, preface string, seed uint64, rounds int) {
 	t.Helper()
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for round := range rounds {
 		b := append([]byte(preface), noise(seed+uint64(round), noiseBytes(round))...)
-		all.Go(func() {
+		wg.Go(func() {
 			conn, err := net.Dial(network, address)
 			if err != nil {
 				t.Error(err)
@@ -67,8 +67,8 @@ func sendNoise(t *testing.T, network, address, preface string, seed uint64, roun
 			}
 
 			_, _ = conn.Write(b) // the other side may have closed it by then
-			if half, can := conn.(interface{ CloseWrite() error }); can && (round%2 == 0 || testing.Short()) {
-				_ = half.CloseWrite()
+			if halfCloser, ok := conn.(interface{ CloseWrite() error }); ok && (round%2 == 0 || testing.Short()) {
+				_ = halfCloser.CloseWrite()
 			}
 
 			for {
@@ -84,7 +84,7 @@ func sendNoise(t *testing.T, network, address, preface string, seed uint64, roun
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 }
 
 // sendNoiseUDP is like sendNoise, with datagrams.
@@ -180,7 +180,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 
 	rounds := rounds(t, 20)
 	type target struct{ network, address, preface string }
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, port := range []struct {
 		what    string
 		count   func() uint64
@@ -197,7 +197,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			{"udp", n.GossipAddr(), ""}, {"udp", n.GossipAddr(), label + "\x04"}, {"udp", n.GossipAddr(), label + "\x07"}, {"udp", n.GossipAddr(), label + "\x09"},
 		}},
 	} {
-		counted := port.count()
+		countBefore := port.count()
 		var done sync.WaitGroup
 		for j, x := range port.targets {
 			seed := uint64(1000*i + 100*j)
@@ -210,23 +210,23 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			})
 		}
 
-		all.Go(func() {
+		wg.Go(func() {
 			done.Wait()
 
 			// Noise can be valid by chance, and UDP packets can be lost.
 			want := uint64(rounds * len(port.targets) * 9 / 10)
 			tick := time.NewTicker(10 * time.Millisecond)
 			defer tick.Stop()
-			for deadline := time.Now().Add(closeTimeout); port.count() < counted+want; <-tick.C {
+			for deadline := time.Now().Add(closeTimeout); port.count() < countBefore+want; <-tick.C {
 				if time.Now().After(deadline) {
-					t.Errorf("%s: %d are counted, want %d", port.what, port.count()-counted, want)
+					t.Errorf("%s: %d are counted, want %d", port.what, port.count()-countBefore, want)
 					return
 				}
 			}
 		})
 	}
 
-	all.Wait()
+	wg.Wait()
 
 	const allowed = 256 << 20
 	if more := processBytes() - memory; more > allowed {

@@ -65,20 +65,20 @@ func TestPagesComeBackFromDiskAndSurviveARestart(t *testing.T) {
 	read := func(n testNode) {
 		t.Helper()
 		fromDisk := n.Metrics().Hierarchy.DiskHitBlocks
-		for at := 0; at < len(hashes); at += 50 {
+		for offset := 0; offset < len(hashes); offset += 50 {
 			l, err := c.Fetch(
 				t.Context(),
 				client.FetchRequest{
 					Namespace: ns,
-					Hashes:    hashes[at : at+50],
+					Hashes:    hashes[offset : offset+50],
 					Mode:      client.ModeSet,
 					Timeout:   10 * time.Second,
 				},
 			)
 			if err != nil || l.Usable != 50 {
-				t.Fatalf("from %d on: %+v, %v", at, l, err)
+				t.Fatalf("fetch from block %d: %+v, %v", offset, l, err)
 			}
-			checkLease(t, l, hashes[at:at+50], 1)
+			checkLease(t, l, hashes[offset:offset+50], 1)
 		}
 
 		if n.Metrics().Hierarchy.DiskHitBlocks == fromDisk {
@@ -92,14 +92,14 @@ func TestPagesComeBackFromDiskAndSurviveARestart(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	again := startNode(t, cfg)
+	restarted := startNode(t, cfg)
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(t, "the client reattaches", func() bool { return again.Metrics().Attachments == 1 })
-	read(again)
-	if m := again.Metrics(); m.Hierarchy.Blocks != first.Hierarchy.Blocks || m.Hierarchy.CorruptPages != 0 {
+	testutil.Eventually(t, "the client reattaches", func() bool { return restarted.Metrics().Attachments == 1 })
+	read(restarted)
+	if m := restarted.Metrics(); m.Hierarchy.Blocks != first.Hierarchy.Blocks || m.Hierarchy.CorruptPages != 0 {
 		t.Errorf("%d blocks after the restart, %d before", m.Hierarchy.Blocks, first.Hierarchy.Blocks)
 	}
 }
@@ -117,7 +117,7 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 	}
 
 	if l.Usable == 0 || l.Usable == len(hashes) || l.Misses[0].Reason != client.ReasonTimeout {
-		t.Errorf("without time: %d usable, %v", l.Usable, l.Misses)
+		t.Errorf("zero timeout: %d usable, %v", l.Usable, l.Misses)
 	}
 
 	for _, tier := range l.Tiers {
@@ -137,7 +137,7 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 
 	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:100], Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 100 {
-		t.Fatalf("with time: %+v, %v", l, err)
+		t.Fatalf("with a timeout: %+v, %v", l, err)
 	}
 
 	checkLease(t, l, hashes[:100], 1)
@@ -260,7 +260,7 @@ func TestPrefetch(t *testing.T) {
 
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: cold[:ticket.Admitted]})
 	if err != nil || l.Usable != ticket.Admitted {
-		t.Fatalf("fetch without time: %+v, %v", l, err)
+		t.Fatalf("fetch with zero timeout: %+v, %v", l, err)
 	}
 
 	checkLease(t, l, cold, 1)
@@ -368,12 +368,12 @@ func TestFetchIntoFullRAM(t *testing.T) {
 	ns, hashes := overfillRAM(t, n, c, 400)
 	var leases []*client.Lease
 	full := false
-	for at := 0; at+20 <= len(hashes) && !full; at += 20 {
+	for first := 0; first+20 <= len(hashes) && !full; first += 20 {
 		l, err := c.Fetch(
 			t.Context(),
 			client.FetchRequest{
 				Namespace: ns,
-				Hashes:    hashes[at : at+20],
+				Hashes:    hashes[first : first+20],
 				Mode:      client.ModeSet,
 				Timeout:   10 * time.Second,
 			},
@@ -426,9 +426,9 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 	otherLayout := salted
 	otherSalt.Salt = []byte("s2")
 	otherLayout.Layout.KVDType += "_scaled"
-	usable := func(of paging.Namespace) int {
+	usable := func(namespace paging.Namespace) int {
 		t.Helper()
-		id, err := c.RegisterNamespace(t.Context(), of)
+		id, err := c.RegisterNamespace(t.Context(), namespace)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -464,7 +464,7 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	again := startNode(t, cfg)
-	c = again.client(t, client.Config{})
+	restarted := startNode(t, cfg)
+	c = restarted.client(t, client.Config{})
 	check("after a restart")
 }

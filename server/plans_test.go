@@ -117,7 +117,7 @@ func TestDrainByAnOperator(t *testing.T) {
 	if !started {
 		t.Errorf("the audit log lacks the drain's actor: %+v", records)
 	}
-	if name, was, err := adminClient.Undrain(t.Context(), "second"); err != nil || !was || name != "second" {
+	if name, drained, err := adminClient.Undrain(t.Context(), "second"); err != nil || !drained || name != "second" {
 		t.Errorf("undrain: %q, %v", name, err)
 	}
 

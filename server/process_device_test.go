@@ -107,8 +107,8 @@ func hold(ctx context.Context, c *client.Client, hashes []paging.BlockHash) (*he
 
 	for row := range hashes {
 		slot, ok := lease.Slot(row, 0)
-		view, there := lease.Page(row, 0)
-		if !ok || !there {
+		view, hasPage := lease.Page(row, 0)
+		if !ok || !hasPage {
 			return nil, fmt.Errorf("row %d has no page: %w", row, lease.Err())
 		}
 		h.table = append(h.table, int32(h.pool.Offset(slot)/h.pool.UnitBytes))
@@ -266,8 +266,8 @@ func runFenced(mode, socket string) error {
 		for _, v := range h.views {
 			err = errors.Join(err, v.Close())
 		}
-		fences, open := c.Fences(ctx)
-		if err = errors.Join(err, open); err == nil {
+		fences, fencesErr := c.Fences(ctx)
+		if err = errors.Join(err, fencesErr); err == nil {
 			err = h.lease.ReleaseAfter(ctx, fences.At(0, 1))
 		}
 	}
@@ -288,8 +288,8 @@ func closeSockets() error {
 	}
 
 	for _, f := range files {
-		to, err := os.Readlink("/proc/self/fd/" + f.Name())
-		if fd, bad := strconv.Atoi(f.Name()); err == nil && bad == nil && strings.HasPrefix(to, "socket:") {
+		link, err := os.Readlink("/proc/self/fd/" + f.Name())
+		if fd, parseErr := strconv.Atoi(f.Name()); err == nil && parseErr == nil && strings.HasPrefix(link, "socket:") {
 			if err := syscall.Shutdown(fd, syscall.SHUT_RDWR); err != nil && !errors.Is(err, syscall.ENOTCONN) {
 				return err
 			}
@@ -374,13 +374,13 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	dies := n.child(t, "decoding")
-	stays := n.child(t, "decoding")
-	broadcast(t, "decode", "right 1", dies, stays)
-	pass := func(from int) { // more than fits in the pool
+	victim := n.child(t, "decoding")
+	survivor := n.child(t, "decoding")
+	broadcast(t, "decode", "right 1", victim, survivor)
+	churnPool := func(from int) { // more than fits in the pool
 		t.Helper()
-		for at := from; at < from+2*devicePool/int(decodedLayout.PageStride); at += 256 {
-			hashes := blockHashes(at, 256)
+		for first := from; first < from+2*devicePool/int(decodedLayout.PageStride); first += 256 {
+			hashes := blockHashes(first, 256)
 			if err := writeKV(t.Context(), c, ns, hashes); err != nil {
 				t.Fatal(err)
 			}
@@ -396,30 +396,30 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 		}
 	}
 
-	for _, e := range []*child{dies, stays} {
+	for _, e := range []*child{victim, survivor} {
 		fmt.Fprintln(e.in, "decode")
 	}
 
-	pass(1000)
+	churnPool(1000)
 	if n.Metrics().Hierarchy.DeviceBlocks >= 2*devicePool/decodedLayout.PageStride || n.Metrics().Leases != 2 {
 		t.Errorf("%d blocks in HBM and %d leases; want evictions, with the leases kept",
 			n.Metrics().Hierarchy.DeviceBlocks, n.Metrics().Leases)
 	}
 
-	if line := stays.line(t); line != "right 1" {
+	if line := survivor.line(t); line != "right 1" {
 		t.Errorf("second engine: %q", line)
 	}
 
-	fmt.Fprintln(dies.in, strings.Repeat("decode\n", 100))
-	dies.signal(t, syscall.SIGKILL)
+	fmt.Fprintln(victim.in, strings.Repeat("decode\n", 100))
+	victim.signal(t, syscall.SIGKILL)
 	testutil.Eventually(t, "the lease of the dead engine ends", func() bool {
 		m := n.Metrics()
 		return m.Leases == 1 && m.Attachments == 2 && m.OrphanedClients == 0
 	})
 
-	fmt.Fprintln(stays.in, "decode")
-	pass(10000)
-	if line := stays.line(t); line != "right 1" {
+	fmt.Fprintln(survivor.in, "decode")
+	churnPool(10000)
+	if line := survivor.line(t); line != "right 1" {
 		t.Errorf("surviving engine: %q", line)
 	}
 }
@@ -440,12 +440,12 @@ func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for mode, waits := range map[string]func(m *metrics.Snapshot) bool{
+	for mode, isWaiting := range map[string]func(m *metrics.Snapshot) bool{
 		"unfinished": func(m *metrics.Snapshot) bool { return m.OrphanedClients == 1 },
 		"fenced":     func(m *metrics.Snapshot) bool { return m.FencedLeases == 1 },
 	} {
 		engine := n.child(t, mode)
-		testutil.Eventually(t, mode+": it waits", func() bool { m := n.Metrics(); return waits(&m) })
+		testutil.Eventually(t, mode+": the release is deferred", func() bool { m := n.Metrics(); return isWaiting(&m) })
 		hashes := blockHashes(1000, 256)
 		for range 5 { // give a premature release time to happen
 			if err := writeKV(t.Context(), c, ns, hashes); err != nil {
@@ -453,7 +453,7 @@ func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 			}
 		}
 
-		if m := n.Metrics(); m.Leases != 1 || !waits(&m) {
+		if m := n.Metrics(); m.Leases != 1 || !isWaiting(&m) {
 			t.Errorf("%s: %d leases while the process lives", mode, m.Leases)
 		}
 

@@ -48,7 +48,7 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 		blocks[i] = i
 	}
 
-	once := func(round int) error {
+	copyOnce := func(round int) error {
 		got, err := c.FetchInto(ctx,
 			client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: blocks})
 		if err != nil || got.Usable != len(hashes) {
@@ -72,12 +72,12 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 		return err
 	}
 
-	if err := once(0); err != nil {
+	if err := copyOnce(0); err != nil {
 		return err
 	}
 
 	go func() { // runs until the process is killed
-		for round := 1; once(round) == nil; round++ {
+		for round := 1; copyOnce(round) == nil; round++ {
 		}
 	}()
 	return nil
@@ -86,14 +86,14 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 // rowsOpen counts this process's descriptors for such files.
 func rowsOpen(t *testing.T) (n int) {
 	t.Helper()
-	all, err := os.ReadDir("/proc/self/fd")
+	fds, err := os.ReadDir("/proc/self/fd")
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	for _, fd := range all {
-		to, err := os.Readlink(filepath.Join("/proc/self/fd", fd.Name()))
-		if err == nil && strings.Contains(to, rowsFile) {
+	for _, fd := range fds {
+		target, err := os.Readlink(filepath.Join("/proc/self/fd", fd.Name()))
+		if err == nil && strings.Contains(target, rowsFile) {
 			n++
 		}
 	}

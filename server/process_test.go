@@ -255,7 +255,7 @@ func TestEngineKilled(t *testing.T) {
 			}
 
 			c.signal(t, syscall.SIGKILL)
-			testutil.Eventually(t, mode+" leaves nothing", func() bool {
+			testutil.Eventually(t, mode+": all resources are released", func() bool {
 				m := n.Metrics()
 				return m.Attachments == 1 && m.OrphanedClients == 0 && m.Leases == 0 && m.Reservations == 0 &&
 					m.StagingBytes == base.StagingBytes && m.Hierarchy.LeasedBytes == 0 && m.Hierarchy.Reservations == 0

@@ -123,8 +123,8 @@ func (e *rawEngine) awaitExtent(id uint32) *shm.Memory {
 func (e *rawEngine) slots(packed []byte) []paging.Slot {
 	e.t.Helper()
 	var out []paging.Slot
-	for at := 0; at < len(packed); at += paging.SlotBytes {
-		s, err := paging.DecodeSlot(packed[at:])
+	for offset := 0; offset < len(packed); offset += paging.SlotBytes {
+		s, err := paging.DecodeSlot(packed[offset:])
 		if err != nil {
 			e.t.Fatal(err)
 		}

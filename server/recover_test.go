@@ -184,7 +184,7 @@ func TestAllAddressesChange(t *testing.T) {
 func TestAddressReusedByAnotherCluster(t *testing.T) {
 	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
-	gone := startNode(t, clusterConfig(t, first.PeerAddr()))
+	moved := startNode(t, clusterConfig(t, first.PeerAddr()))
 	seen := func(n testNode, want uint32) func() bool {
 		a := n.adminClient(t)
 		return func() bool {
@@ -193,19 +193,19 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 		}
 	}
 
-	testutil.Eventually(t, "both see both", seen(first, 2))
-	peers := gone.PeerAddr()
-	gossip := gone.GossipAddr()
-	if err := gone.Stop(); err != nil {
+	testutil.Eventually(t, "the first node sees both nodes", seen(first, 2))
+	peers := moved.PeerAddr()
+	gossip := moved.GossipAddr()
+	if err := moved.Stop(); err != nil {
 		t.Fatal(err)
 	}
 
 	cfg := clusterConfig(t, "")
 	cfg.PeerListen = peers
 	cfg.GossipListen = gossip
-	thief := startNode(t, cfg)
+	usurper := startNode(t, cfg)
 	testutil.Eventually(t, "traffic for the stopped node is refused", func() bool {
-		m := thief.Metrics().Cluster
+		m := usurper.Metrics().Cluster
 		refused := m.GossipRefused
 		for _, n := range m.Port.Refused {
 			refused += n
@@ -213,15 +213,15 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 		return refused > 0
 	})
 
-	cfg = gone.Config
+	cfg = moved.Config
 	cfg.Bootstrap = false
 	cfg.Join = ""
-	gone = startNode(t, cfg)
+	moved = startNode(t, cfg)
 	testutil.Eventually(t, "the node is found at its new address", seen(first, 2))
-	testutil.Eventually(t, "the node finds the first node", seen(gone, 2))
+	testutil.Eventually(t, "the node finds the first node", seen(moved, 2))
 
 	// A busy node may drop out of gossip for a moment, so only too many nodes are an error.
-	for want, n := range map[uint32]testNode{1: thief, 2: first} {
+	for want, n := range map[uint32]testNode{1: usurper, 2: first} {
 		if s, err := n.adminClient(t).Status(t.Context()); err != nil || s.Cluster.NodesSeen > want {
 			t.Errorf("a cluster of %d nodes has the status %+v, %v", want, s.Cluster, err)
 		}

@@ -142,7 +142,7 @@ func TestReloadLimits(t *testing.T) {
 	}
 }
 
-// What cannot be applied is shown in the status until it is put right, and the rest keeps working.
+// Settings that cannot be applied show in the status until they are fixed. The node keeps working.
 func TestReloadReportsWhatItCannotApply(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, twoTenants(t))

@@ -188,11 +188,11 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	}
 
 	// Once the client ends the reservation, its staging memory is reused.
-	var again bool
-	for round := 100; round < 130 && !again; round++ {
+	var reused bool
+	for round := 100; round < 130 && !reused; round++ {
 		r := e.reserve(ns, blockHashes(10*round, 16), time.Minute)
 		for _, s := range e.slots(r.GetSlots()) {
-			again = again || seen[s]
+			reused = reused || seen[s]
 		}
 		if _, err := e.pages.Abort(e.ctx,
 			&kvtierv1.AbortRequest{Attachment: e.id, Reservation: r.GetReservation()}); err != nil {
@@ -200,7 +200,7 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 		}
 	}
 
-	if !again {
+	if !reused {
 		t.Error("staging was not reused after the reservation ended")
 	}
 }
@@ -235,16 +235,16 @@ func TestStagingOfOnePage(t *testing.T) {
 	cfg.RAMBytes = 64 << 20
 	n := startNode(t, cfg)
 	const pageBytes, shared, own, clients = 4096, 800, 200, 8
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	errs := make(chan error, clients)
 	for k := range clients {
 		c := n.client(t, client.Config{StagingBytes: pageBytes})
-		all.Go(func() {
+		wg.Go(func() {
 			errs <- writeInRounds(t, c, pageBytes, append(blockHashes(0, shared), blockHashes(10000*(k+1), own)...))
 		})
 	}
 
-	all.Wait()
+	wg.Wait()
 	for range clients {
 		if err := <-errs; err != nil {
 			t.Error(err)

@@ -235,14 +235,14 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		tokens[i] = uint32(i * 41)
 	}
 
-	for i, spice := range [][]paging.ExtraKey{nil, {paging.ExtraTagged("cache_salt", "new")}, {paging.ExtraText("old")}} {
+	for i, salt := range [][]paging.ExtraKey{nil, {paging.ExtraTagged("cache_salt", "new")}, {paging.ExtraText("old")}} {
 		layout := testNamespace(10000, 1)
 		layout.Layout.HashAlgorithm = paging.HashVLLMSHA256
 		ns, err := c.RegisterNamespace(t.Context(), layout)
 		if err != nil {
 			t.Fatal(err)
 		}
-		eventHashes, err := paging.HashTokens(&layout.Layout, tokens, spice...)
+		eventHashes, err := paging.HashTokens(&layout.Layout, tokens, salt...)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -344,7 +344,7 @@ func TestRouterRequiresToken(t *testing.T) {
 
 	query["tenant_id"] = "b"
 	if status, _ := n.post(t, "/query", query, secret); status != http.StatusForbidden {
-		t.Errorf("another tenant's: %d", status)
+		t.Errorf("query for another tenant: %d", status)
 	}
 }
 
@@ -419,13 +419,13 @@ func TestRouterInstanceLimitIsFair(t *testing.T) {
 		return status
 	}
 
-	taken := 0
-	for register(tokenA, fmt.Sprint(taken)) == http.StatusOK {
-		taken++
+	registered := 0
+	for register(tokenA, fmt.Sprint(registered)) == http.StatusOK {
+		registered++
 	}
 
-	if taken < 100 || register(tokenB, "theirs") != http.StatusOK {
-		t.Errorf("tenant a has %d, and b has no room", taken)
+	if registered < 100 || register(tokenB, "theirs") != http.StatusOK {
+		t.Errorf("tenant a has %d, and b has no room", registered)
 	}
 
 	cfg = clusterConfig(t, n.PeerAddr())

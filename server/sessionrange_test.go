@@ -135,7 +135,7 @@ func TestInvalidSessionRanges(t *testing.T) {
 	}
 
 	other := e.register(8192, 1)
-	of := func(session string, from, to uint64) *kvtierv1.SessionRange {
+	span := func(session string, from, to uint64) *kvtierv1.SessionRange {
 		return &kvtierv1.SessionRange{Session: session, FromBlock: from, ToBlock: to}
 	}
 
@@ -143,13 +143,13 @@ func TestInvalidSessionRanges(t *testing.T) {
 		request *kvtierv1.FetchRequest
 		want    error
 	}{
-		"names and a range":    {&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, SessionRange: of("s", 0, 0)}, paging.ErrInvalid},
-		"another namespace":    {&kvtierv1.FetchRequest{NamespaceId: other, SessionRange: of("s", 0, 0)}, paging.ErrInvalid},
-		"past its end":         {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("s", 0, 11)}, paging.ErrInvalid},
-		"turned round":         {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("s", 5, 4)}, paging.ErrInvalid},
-		"of nothing":           {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("s", 10, 0)}, paging.ErrNotFound},
-		"no such session":      {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("t", 0, 0)}, paging.ErrNotFound},
-		"invalid session name": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("a/b", 0, 0)}, paging.ErrInvalid},
+		"names and a range":    {&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, SessionRange: span("s", 0, 0)}, paging.ErrInvalid},
+		"another namespace":    {&kvtierv1.FetchRequest{NamespaceId: other, SessionRange: span("s", 0, 0)}, paging.ErrInvalid},
+		"past its end":         {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 0, 11)}, paging.ErrInvalid},
+		"turned round":         {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 5, 4)}, paging.ErrInvalid},
+		"of nothing":           {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 10, 0)}, paging.ErrNotFound},
+		"no such session":      {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("t", 0, 0)}, paging.ErrNotFound},
+		"invalid session name": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("a/b", 0, 0)}, paging.ErrInvalid},
 	} {
 		x.request.Attachment = e.id
 		if _, err := e.pages.Fetch(e.ctx, x.request); !errors.Is(kvstatus.Err(err), x.want) {
@@ -176,7 +176,7 @@ func TestInvalidSessionRanges(t *testing.T) {
 	}
 
 	if _, err := e.pages.Lookup(e.ctx,
-		&kvtierv1.LookupRequest{SessionRange: of("s", 1, 0)}); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
+		&kvtierv1.LookupRequest{SessionRange: span("s", 1, 0)}); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
 		t.Errorf("lookup not starting at block 0: %v", err)
 	}
 }

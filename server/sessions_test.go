@@ -21,15 +21,15 @@ import (
 // local and streamed reads on both nodes.
 func TestSessionLifecycle(t *testing.T) {
 	t.Parallel()
-	listens := func(name, join string) config.Config {
+	nodeConfig := func(name, join string) config.Config {
 		cfg := clusterConfig(t, join)
 		cfg.Name = name
 		cfg.Listen = "127.0.0.1:0"
 		return cfg
 	}
 
-	first := startNode(t, listens("first", ""))
-	second := startNode(t, listens("second", first.PeerAddr()))
+	first := startNode(t, nodeConfig("first", ""))
+	second := startNode(t, nodeConfig("second", first.PeerAddr()))
 	engines := map[string]*client.Client{
 		"first":  first.client(t, client.Config{Engine: "test"}),
 		"second": second.client(t, client.Config{Engine: "test"}),
@@ -69,13 +69,13 @@ func TestSessionLifecycle(t *testing.T) {
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
 
-	for _, by := range []client.FetchRequest{{Namespace: ns, Session: "s"}, {Namespace: ns, Session: "s", From: 150, To: 180}} {
+	for _, req := range []client.FetchRequest{{Namespace: ns, Session: "s"}, {Namespace: ns, Session: "s", From: 150, To: 180}} {
 		for name, c := range engines {
-			l, err := c.Fetch(t.Context(), withTimeout(by))
-			if err != nil || l.Rows != max(30, 200-170*min(int(by.To), 1)) {
-				t.Fatalf("%s, blocks %d to %d: %v, %v", name, by.From, by.To, l, err)
+			l, err := c.Fetch(t.Context(), withTimeout(req))
+			if err != nil || l.Rows != max(30, 200-170*min(int(req.To), 1)) {
+				t.Fatalf("%s, blocks %d to %d: %v, %v", name, req.From, req.To, l, err)
 			}
-			checkLease(t, l, hashes[by.From:], 2)
+			checkLease(t, l, hashes[req.From:], 2)
 		}
 	}
 
@@ -111,9 +111,9 @@ func TestSessionLifecycle(t *testing.T) {
 	})
 
 	write(t, engines["first"], ns, hashes[200:210])
-	taken := s.Append(200, hashes[200:210])
-	if taken != nil && !errors.Is(taken, paging.ErrMoved) {
-		t.Fatal(taken)
+	appendErr := s.Append(200, hashes[200:210])
+	if appendErr != nil && !errors.Is(appendErr, paging.ErrMoved) {
+		t.Fatal(appendErr)
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -133,21 +133,21 @@ func TestSessionLifecycle(t *testing.T) {
 		}
 	}
 
-	at, rest := s.Pending()
-	if taken != nil && at == 200 && len(rest) == 0 { // the event arrived before the append
-		rest = hashes[200:210]
+	position, pending := s.Pending()
+	if appendErr != nil && position == 200 && len(pending) == 0 { // the event arrived before the append
+		pending = hashes[200:210]
 	}
 
-	there, err := engines["second"].OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
+	resumed, err := engines["second"].OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer there.Close()
+	defer resumed.Close()
 
-	if err := there.Append(at, rest); err != nil {
+	if err := resumed.Append(position, pending); err != nil {
 		t.Fatal(err)
 	}
-	if err := there.Wait(ctx); err != nil {
+	if err := resumed.Wait(ctx); err != nil {
 		t.Fatal(err)
 	}
 
@@ -188,10 +188,10 @@ func TestSessionLifecycle(t *testing.T) {
 	if err := adminClient.CloseSession(ctx, "", "s"); err != nil {
 		t.Fatal(err)
 	}
-	if err := there.Append(210, hashes[210:211]); err != nil && !errors.Is(err, paging.ErrNotFound) {
+	if err := resumed.Append(210, hashes[210:211]); err != nil && !errors.Is(err, paging.ErrNotFound) {
 		t.Fatal(err)
 	}
-	if err := there.Wait(ctx); !errors.Is(err, paging.ErrNotFound) {
+	if err := resumed.Wait(ctx); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("after it was closed: %v", err)
 	}
 }
@@ -264,7 +264,7 @@ func TestSessionEvents(t *testing.T) {
 		t.Errorf("opened: %v", s)
 	}
 
-	e.awaitSessionEvent("how it is",
+	e.awaitSessionEvent("initial state",
 		func(ev *kvtierv1.SessionEvent) bool { return ev.GetSession() == "s" && ev.GetEpoch() == 1 })
 	watch, err := c.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"s", "other"}})
 	if err != nil {
@@ -291,7 +291,7 @@ func TestSessionEvents(t *testing.T) {
 		t.Fatalf("append: %v, %v", r, err)
 	}
 
-	e.awaitSessionEvent("what was appended", func(ev *kvtierv1.SessionEvent) bool { return ev.GetBlocks() == 40 })
+	e.awaitSessionEvent("append event", func(ev *kvtierv1.SessionEvent) bool { return ev.GetBlocks() == 40 })
 	got, err := c.GetSession(t.Context(),
 		&kvtierv1.GetSessionRequest{Session: "s", FromBlock: 10, ToBlock: 20, Usage: true, Placement: true})
 	if err != nil || string(got.GetBlockHashes()) != string(packHashes(hashes[10:20])) ||
@@ -307,7 +307,7 @@ func TestSessionEvents(t *testing.T) {
 		t.Error(err)
 	}
 
-	e.awaitSessionEvent("its end", func(ev *kvtierv1.SessionEvent) bool { return ev.GetGone() })
+	e.awaitSessionEvent("close event", func(ev *kvtierv1.SessionEvent) bool { return ev.GetGone() })
 
 	// An idle watch is ended by shutdown itself, not by the later forced close.
 	idle, err := c.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"other"}})

@@ -87,8 +87,8 @@ func TestFiftyTenantsCanStore(t *testing.T) {
 			hog := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{StagingBytes: 16 << 20})
 			hogNS := hog.register(1<<20, 1)
 			testutil.Eventually(t, "all extents exist", func() bool { return !n.Metrics().RAM.Growing })
-			for at := 0; at < 400; at += 8 {
-				if r := hog.reserve(hogNS, blockHashes(at, 8), time.Minute); len(r.GetReservation()) > 0 {
+			for first := 0; first < 400; first += 8 {
+				if r := hog.reserve(hogNS, blockHashes(first, 8), time.Minute); len(r.GetReservation()) > 0 {
 					hog.commit(r.GetReservation())
 				}
 			}
@@ -135,10 +135,10 @@ func TestEqualTenantsGetEqualShares(t *testing.T) {
 	cfg.HBMBytes = 16 << 20
 	n := startNode(t, cfg)
 
-	at := 0
+	nextBlock := 0
 	use := func(c tenantClient) {
-		hashes := blockHashes(at, 8)
-		at += len(hashes)
+		hashes := blockHashes(nextBlock, 8)
+		nextBlock += len(hashes)
 		write(t, c.Client, c.ns, hashes)
 		l, err := c.Fetch(t.Context(),
 			client.FetchRequest{Namespace: c.ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: time.Minute})
@@ -282,9 +282,9 @@ func TestRecallUnderLoad(t *testing.T) {
 		tenants.Go(func() {
 			for round := range 4 {
 				all := blockHashes(1000*round+tenant*500, 160)
-				for at := 0; at < len(all); at += 8 {
-					write(t, c.Client, c.ns, all[at:at+8])
-					c.read(t, all[at:at+8])
+				for first := 0; first < len(all); first += 8 {
+					write(t, c.Client, c.ns, all[first:first+8])
+					c.read(t, all[first:first+8])
 				}
 				if _, err := c.Drop(t.Context(), c.ns, all); err != nil {
 					t.Error(err)

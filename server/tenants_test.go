@@ -178,8 +178,8 @@ func TestTenantQuota(t *testing.T) {
 	nsA := a.register(256<<10, 1)
 	nsB := b.register(256<<10, 1)
 	var outcome byte
-	for at := 0; at < 100 && outcome == 0; at++ {
-		hashes := blockHashes(at, 1)
+	for block := 0; block < 100 && outcome == 0; block++ {
+		hashes := blockHashes(block, 1)
 		if o := a.put(nsA, hashes)[0]; o != committed {
 			outcome = o
 			break
@@ -228,7 +228,7 @@ func TestTenantCannotTakeAllAttachments(t *testing.T) {
 			}
 
 			if !errors.Is(err, c.want) {
-				t.Errorf("tenant A attaches for ever: %v, want %v", err, c.want)
+				t.Errorf("tenant A attaching beyond its share: %v, want %v", err, c.want)
 			}
 			b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
 			b.put(b.register(4096, 1), blockHashes(0, 4))
@@ -247,9 +247,9 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	nsA := a.register(4096, 1)
 	nsB := b.register(4096, 1)
-	never := &kvtierv1.Fence{Value: 1, Timeout: durationpb.New(time.Minute)}
+	unsignalled := &kvtierv1.Fence{Value: 1, Timeout: durationpb.New(time.Minute)}
 	_, err := a.pages.Commit(a.ctx,
-		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: never})
+		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: unsignalled})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) { // waiting would give ErrExpired
 		t.Errorf("fenced commit of an unknown reservation: %v", err)
 	}
@@ -267,7 +267,7 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 				&kvtierv1.CommitRequest{
 					Attachment:  a.id,
 					Reservation: reservation,
-					Wait:        never,
+					Wait:        unsignalled,
 				},
 			) // cancelled, or refused
 		})

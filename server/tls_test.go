@@ -42,13 +42,13 @@ func newAuthority(t testing.TB, cluster string) *authority {
 	return &authority{t, ca, pair}
 }
 
-func (a *authority) issue(id auth.Identity, past time.Duration) *auth.KeyPair {
+func (a *authority) issue(id auth.Identity, age time.Duration) *auth.KeyPair {
 	a.t.Helper()
 	r := auth.CertRequest{Identity: id, Validity: time.Hour}
 	if id.Kind == auth.Node {
 		r.Hosts = []string{"127.0.0.1"}
 	}
-	pair, err := a.ca.Issue(r, time.Now().Add(-past))
+	pair, err := a.ca.Issue(r, time.Now().Add(-age))
 	if err != nil {
 		a.t.Fatal(err)
 	}
@@ -104,7 +104,7 @@ func TestCertificateAuthorization(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t, "c")
 	foreign := newAuthority(t, "c")
-	elsewhere := newAuthority(t, "d")
+	otherCluster := newAuthority(t, "d")
 	cfg := twoTenants(t)
 	cfg.TLS = tlsFiles(t)
 	cfg.Listen = "127.0.0.1:0"
@@ -118,7 +118,7 @@ func TestCertificateAuthorization(t *testing.T) {
 	engine := holder(auth.RoleNameEngine, "a")
 	for _, c := range []struct {
 		name         string
-		shown        *auth.KeyPair
+		keyPair      *auth.KeyPair
 		token        string
 		pages, admin error // expected from a Lookup in an unknown namespace, and from GetStatus
 		refused      bool  // counted as a refused connection; these cases come last
@@ -133,11 +133,11 @@ func TestCertificateAuthorization(t *testing.T) {
 		{"unknown tenant", ca.issue(holder(auth.RoleNameOperator, "z"), 0), tokenOps, paging.ErrDenied, paging.ErrDenied, true},
 		{"expired", ca.issue(engine, 2*time.Hour), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
 		{"another authority", foreign.issue(engine, 0), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
-		{"another cluster", elsewhere.issue(engine, 0), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
+		{"another cluster", otherCluster.issue(engine, 0), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
 		{"none", nil, tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
 	} {
 		before := n.Metrics().RPC.RefusedPeers
-		conn := dialTCP(t, n, ca.creds(c.shown), c.token)
+		conn := dialTCP(t, n, ca.creds(c.keyPair), c.token)
 		if err := lookupUnknown(t, conn); !errors.Is(err, c.pages) {
 			t.Errorf("%s: lookup: %v, want %v", c.name, err, c.pages)
 		}
@@ -159,7 +159,7 @@ func TestCertificateAuthorization(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.Hierarchy.Namespaces != 0 || m.Attachments != 0 {
-		t.Errorf("something was changed: %+v", m)
+		t.Errorf("the calls changed the node's state: %+v", m)
 	}
 }
 
@@ -219,7 +219,7 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	}
 
 	if err := statusOf(t, early); err != nil {
-		t.Errorf("connected before: %v", err)
+		t.Errorf("connection opened before the reload: %v", err)
 	}
 }
 
@@ -255,17 +255,17 @@ func TestClusterMutualTLS(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t, "c")
 	foreign := newAuthority(t, "c")
-	elsewhere := newAuthority(t, "d")
+	otherCluster := newAuthority(t, "d")
 	key := filepath.Join(t.TempDir(), "gossip.key")
 	if err := os.WriteFile(key, []byte(auth.NewGossipKey()), 0o600); err != nil {
 		t.Fatal(err)
 	}
 
-	nodeConfig := func(by *authority, name, join string) config.Config {
+	nodeConfig := func(issuer *authority, name, join string) config.Config {
 		cfg := clusterConfig(t, join)
 		cfg.TLS = tlsFiles(t)
 		cfg.GossipKey = key
-		by.node(cfg.TLS, name)
+		issuer.node(cfg.TLS, name)
 		return cfg
 	}
 
@@ -294,13 +294,14 @@ func TestClusterMutualTLS(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	half := nodeConfig(foreign, "three", first.PeerAddr()) // trusts the right CA but presents a foreign certificate
-	if err := os.WriteFile(half.TLS.CA, ca.pair.Cert, 0o600); err != nil {
+	// Trusts the right CA but presents a foreign certificate.
+	foreignCert := nodeConfig(foreign, "three", first.PeerAddr())
+	if err := os.WriteFile(foreignCert.TLS.CA, ca.pair.Cert, 0o600); err != nil {
 		t.Fatal(err)
 	}
 
-	bare := clusterConfig(t, first.PeerAddr())
-	bare.GossipKey = key
+	noTLS := clusterConfig(t, first.PeerAddr())
+	noTLS.GossipKey = key
 	plain := startNode(t, clusterConfig(t, ""))
 	var joins sync.WaitGroup
 	for what, c := range map[string]struct {
@@ -308,9 +309,9 @@ func TestClusterMutualTLS(t *testing.T) {
 		want string
 	}{
 		"another authority":      {nodeConfig(foreign, "three", first.PeerAddr()), "its certificate is not signed by this node's tls.ca"},
-		"its certificate alone":  {half, "it rejected this node's certificate"},
-		"another cluster":        {nodeConfig(elsewhere, "three", first.PeerAddr()), "it may belong to another cluster"},
-		"no certificate":         {bare, "it uses TLS and this node does not"},
+		"its certificate alone":  {foreignCert, "it rejected this node's certificate"},
+		"another cluster":        {nodeConfig(otherCluster, "three", first.PeerAddr()), "it may belong to another cluster"},
+		"no certificate":         {noTLS, "it uses TLS and this node does not"},
 		"plaintext seed":         {nodeConfig(ca, "three", plain.PeerAddr()), "this node uses TLS and it does not"},
 		"a client's certificate": {clientCert, "needs a node certificate"},
 		"closed port":            {nodeConfig(ca, "three", "127.0.0.1:1"), "cannot ask every join address"},

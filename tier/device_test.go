@@ -70,7 +70,7 @@ func (k *kit) fetchToHBM(hashes []paging.BlockHash) *tier.PinnedPages {
 	return k.fetch(ctx, tier.FetchRequest{Hashes: hashes, Target: paging.TierHBM})
 }
 
-func (k *kit) served(pinned *tier.PinnedPages, want paging.Tier) {
+func (k *kit) checkServedFrom(pinned *tier.PinnedPages, want paging.Tier) {
 	k.t.Helper()
 	for i, got := range pinned.Tiers {
 		if got != want {
@@ -102,11 +102,11 @@ func (d *slowGather) Free(refs ...tier.Ref) {
 // A row with pending device I/O is neither reopened nor freed until that I/O ends, even at
 // shutdown.
 func TestGatherWithPendingIO(t *testing.T) {
-	for _, stops := range []bool{false, true} {
+	for _, shutdown := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			device := &slowGather{Arena: openDevice(t, 2*32*devicePage), done: make(chan struct{})}
 			k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
-			k.leaky = stops // quarantined slots stay allocated
+			k.leaky = shutdown // quarantined slots stay allocated
 			before := k.ram.Usage().UsedBytes
 			hashes := chain(1, 0, 2)
 			a, _, _, err := k.Reserve(
@@ -143,7 +143,7 @@ func TestGatherWithPendingIO(t *testing.T) {
 			if len(device.taken) != 1 || slices.Contains(device.freed, device.taken[0]) {
 				t.Errorf("given %v, freed %v", device.taken, device.freed)
 			}
-			if stops {
+			if shutdown {
 				ctx, cancel := context.WithCancel(t.Context())
 				cancel()
 				_ = k.Close(ctx)
@@ -154,11 +154,11 @@ func TestGatherWithPendingIO(t *testing.T) {
 			if o := <-outcome; o != paging.OutcomeNotReached {
 				t.Errorf("outcome %v", o)
 			}
-			if freed := slices.Contains(device.freed, device.taken[0]); freed == stops {
-				t.Errorf("the node stops: %v; the slot is free: %v", stops, freed)
+			if freed := slices.Contains(device.freed, device.taken[0]); freed == shutdown {
+				t.Errorf("shutdown: %v; the slot is free: %v", shutdown, freed)
 			}
-			if used := k.ram.Usage().UsedBytes - before; (used == devicePage) != stops {
-				t.Errorf("the node stops: %v; %d bytes of RAM stay in use", stops, used)
+			if used := k.ram.Usage().UsedBytes - before; (used == devicePage) != shutdown {
+				t.Errorf("shutdown: %v; %d bytes of RAM stay in use", shutdown, used)
 			}
 		})
 	}
@@ -170,38 +170,38 @@ func TestDevicePromotes(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
-		if near, err := k.Fetch(k.t.Context(),
-			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true}); near != nil ||
+		if noWait, err := k.Fetch(k.t.Context(),
+			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true}); noWait != nil ||
 			err != nil {
 			t.Fatalf("NoWait returned pages that still need promotion: %v", err)
 		}
 
 		first := k.fetchToHBM(hashes)
-		k.served(first, paging.TierRAM)
+		k.checkServedFrom(first, paging.TierRAM)
 		extents, _ := device.NewMapper(k.ns.Tenant).Update()
 		if first.Usable != 8 || first.Slots[0].Extent != extents[0].ID {
 			t.Fatalf("usable %d, slot %+v", first.Usable, first.Slots[0])
 		}
 		if m := k.Metrics(); m.PromotedPages != 8 || m.DeviceBytes != 8*devicePage || m.DeviceBlocks != 8 ||
 			m.LeasedBytes != 0 {
-			t.Errorf("after the first: %+v", m)
+			t.Errorf("after the first fetch: %+v", m)
 		}
 
-		near, err := k.Fetch(k.t.Context(),
+		noWait, err := k.Fetch(k.t.Context(),
 			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true})
-		if err != nil || near == nil {
+		if err != nil || noWait == nil {
 			t.Fatalf("pages on the device were not granted at once: %v", err)
 		}
 
-		k.served(near, paging.TierHBM)
+		k.checkServedFrom(noWait, paging.TierHBM)
 		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); ram.IsEmpty() {
-			t.Error("the lower copy went")
+			t.Error("promotion removed the RAM copy")
 		}
-		if !first.Release() || !near.Release() {
+		if !first.Release() || !noWait.Release() {
 			t.Error("a slot was reused under its lease")
 		}
 		if m := k.Metrics(); m.DeviceHitBlocks != 8 || m.RAMHitBlocks != 8 || m.PromotedPages != 8 {
-			t.Errorf("after the second: %+v", m)
+			t.Errorf("after the second fetch: %+v", m)
 		}
 	})
 }
@@ -211,7 +211,7 @@ func TestDeviceIsSmallerThanThePrefix(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		hashes := chain(1, 0, 50)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
-		k.fetchToHBM(hashes[30:]).Release() // the tail is there
+		k.fetchToHBM(hashes[30:]).Release() // make the tail resident
 		pinned := k.fetchToHBM(hashes)
 		if pinned.Usable < 20 || pinned.Usable > 32 {
 			t.Errorf("got %d of 50 blocks with space for 32", pinned.Usable)
@@ -240,15 +240,15 @@ func TestDeviceHasTheLastCopy(t *testing.T) {
 		}
 
 		pinned := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes[last : last+1], First: last})
-		k.served(pinned, paging.TierHBM)
+		k.checkServedFrom(pinned, paging.TierHBM)
 		if m := k.Metrics(); m.OffloadedPages != 1 {
-			t.Errorf("%d pages came down", m.OffloadedPages)
+			t.Errorf("%d pages offloaded, want 1", m.OffloadedPages)
 		}
 
 		pinned.Release()
-		lowered := k.Metrics().OffloadedPages
+		offloaded := k.Metrics().OffloadedPages
 		k.fetchToHBM(chain(2, 0, 32)).Release() // fill HBM with other blocks
-		if m := k.Metrics(); m.OffloadedPages == lowered {
+		if m := k.Metrics(); m.OffloadedPages == offloaded {
 			t.Error("nothing was offloaded before eviction")
 		}
 		if got := k.usable(hashes); got != 8 {
@@ -272,15 +272,15 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			down := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}) // compares every byte
-			if down.Usable != 4 {
-				t.Errorf("usable %d", down.Usable)
+			inRAM := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}) // compares every byte
+			if inRAM.Usable != 4 {
+				t.Errorf("usable %d", inRAM.Usable)
 			}
 
-			down.Release()
+			inRAM.Release()
 			if m := k.Metrics(); m.CorruptPages != 1 || m.OffloadedPages != 3 || m.LoadedPages != 1 ||
 				m.DroppedCopies != 1 {
-				t.Errorf("corrupt %d, lowered %d, loaded %d, dropped %d",
+				t.Errorf("corrupt %d, offloaded %d, loaded %d, dropped %d",
 					m.CorruptPages, m.OffloadedPages, m.LoadedPages, m.DroppedCopies)
 			}
 
@@ -315,21 +315,21 @@ func TestRAMCopyIsDamaged(t *testing.T) {
 // Retention applies to blocks that are already in HBM.
 func TestRetentionOnTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-		dear := chain(1, 0, 16)
+		retained := chain(1, 0, 16)
 		plain := chain(2, 0, 16)
 		more := chain(3, 0, 8)
-		for _, hashes := range [][]paging.BlockHash{dear, plain, more} {
+		for _, hashes := range [][]paging.BlockHash{retained, plain, more} {
 			k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		}
 
-		k.fetchToHBM(dear).Release()
+		k.fetchToHBM(retained).Release()
 		k.fetchToHBM(plain).Release()
-		if _, err := k.Retain(k.id, dear, paging.Retention{Priority: 90}); err != nil {
+		if _, err := k.Retain(k.id, retained, paging.Retention{Priority: 90}); err != nil {
 			t.Fatal(err)
 		}
 
 		k.fetchToHBM(more).Release()
-		for i, name := range dear {
+		for i, name := range retained {
 			if k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
 				t.Errorf("block %d left the device before others", i)
 			}
@@ -365,12 +365,12 @@ func TestDeviceDropUnderLease(t *testing.T) {
 // alone.
 func TestCommitFromTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		working, err := device.NewStaging(8 * devicePage)
+		staging, err := device.NewStaging(8 * devicePage)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		memory := k.mapStaging(working)
+		memory := k.mapStaging(staging)
 		hashes := chain(1, 0, 5)
 		a, _, _, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
@@ -383,10 +383,10 @@ func TestCommitFromTheDevice(t *testing.T) {
 		for i, name := range hashes { // each page in two pieces, the second one first
 			page := k.content(name, 0)
 			half := len(page) / 2
-			at := i * devicePage
-			copy(memory[at+half:], page[:half])
-			copy(memory[at:], page[half:])
-			base := working.Addr() + uint64(at)
+			offset := i * devicePage
+			copy(memory[offset+half:], page[:half])
+			copy(memory[offset:], page[half:])
+			base := staging.Addr() + uint64(offset)
 			rows = append(
 				rows,
 				tier.CommitRow{
@@ -405,11 +405,11 @@ func TestCommitFromTheDevice(t *testing.T) {
 			t.Fatalf("outcomes %v, %v", out, err)
 		}
 
-		rows[3].Device[0][0].Addr = working.Addr() + 3*devicePage + devicePage/2
+		rows[3].Device[0][0].Addr = staging.Addr() + 3*devicePage + devicePage/2
 		if out, err = a.Commit(t.Context(), rows[3:4],
 			tier.CommitOptions{}); err != nil ||
 			out[0] != paging.OutcomeCommitted {
-			t.Fatalf("again: %v, %v", out, err)
+			t.Fatalf("retried commit: %v, %v", out, err)
 		}
 
 		clear(memory)
@@ -418,14 +418,14 @@ func TestCommitFromTheDevice(t *testing.T) {
 		}
 
 		pinned := k.fetchToHBM(hashes)
-		k.served(pinned, paging.TierHBM)
+		k.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
 		if m := k.Metrics(); m.PromotedPages != 0 || m.DeviceBlocks != 5 {
 			t.Errorf("filled %d pages, %d blocks on the device", m.PromotedPages, m.DeviceBlocks)
 		}
 		if _, err := a.Commit(
 			t.Context(),
-			[]tier.CommitRow{{Row: 0, Device: [][]tier.Span{{{Addr: working.Addr(), Bytes: 100}}}}},
+			[]tier.CommitRow{{Row: 0, Device: [][]tier.Span{{{Addr: staging.Addr(), Bytes: 100}}}}},
 			tier.CommitOptions{},
 		); !errors.Is(
 			err,
@@ -434,33 +434,33 @@ func TestCommitFromTheDevice(t *testing.T) {
 			t.Errorf("a page of another length: %v", err)
 		}
 
-		k.scatter(pinned, device, working, memory)
-		if err := working.Close(); err != nil {
+		k.scatter(pinned, device, staging, memory)
+		if err := staging.Close(); err != nil {
 			t.Error(err)
 		}
 	})
 }
 
 // scatter copies pages from HBM and RAM into engine memory.
-func (k *kit) scatter(_ *tier.PinnedPages, device *hbm.Arena, working tier.SharedMemory, memory []byte) {
+func (k *kit) scatter(_ *tier.PinnedPages, device *hbm.Arena, staging tier.SharedMemory, memory []byte) {
 	k.t.Helper()
 	hashes := chain(1, 0, 2)
-	up := k.fetchToHBM(hashes[:1])
-	down := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes[1:], First: 1})
-	defer up.Release()
-	defer down.Release()
+	inHBM := k.fetchToHBM(hashes[:1])
+	inRAM := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes[1:], First: 1})
+	defer inHBM.Release()
+	defer inRAM.Release()
 
 	errs := make([]error, 2)
 	to := [][]tier.Span{
-		{{Addr: working.Addr(), Bytes: devicePage}},
+		{{Addr: staging.Addr(), Bytes: devicePage}},
 		{
-			{Addr: working.Addr() + devicePage, Bytes: 100},
-			{Addr: working.Addr() + 4*devicePage, Bytes: devicePage - 100},
+			{Addr: staging.Addr() + devicePage, Bytes: 100},
+			{Addr: staging.Addr() + 4*devicePage, Bytes: devicePage - 100},
 		},
 	}
 
-	pages := []tier.Page{{Bytes: devicePage, Sum: up.Slots[0].Sum}, {Bytes: devicePage, Sum: down.Slots[0].Sum}}
-	device.Scatter(pages, []tier.Ref{up.Ref(0, 0), 0}, [][]byte{nil, down.Page(0, 0)}, to, errs)
+	pages := []tier.Page{{Bytes: devicePage, Sum: inHBM.Slots[0].Sum}, {Bytes: devicePage, Sum: inRAM.Slots[0].Sum}}
+	device.Scatter(pages, []tier.Ref{inHBM.Ref(0, 0), 0}, [][]byte{nil, inRAM.Page(0, 0)}, to, errs)
 	if errs[0] != nil || errs[1] != nil {
 		k.t.Fatal(errs)
 	}
@@ -486,20 +486,20 @@ func (k *kit) mapStaging(s tier.SharedMemory) []byte {
 
 // deviceRows lays out the blocks' pages consecutively in device staging.
 func (k *kit) deviceRows(
-	working tier.SharedMemory,
+	staging tier.SharedMemory,
 	memory []byte,
 	hashes []paging.BlockHash,
 	variant byte,
 ) (rows []tier.CommitRow) {
 	for i, name := range hashes {
 		page := k.content(name, 0)
-		at := copy(memory[i*devicePage:], page) - 1 + i*devicePage
-		memory[at] ^= variant
+		offset := copy(memory[i*devicePage:], page) - 1 + i*devicePage
+		memory[offset] ^= variant
 		rows = append(
 			rows,
 			tier.CommitRow{
 				Row:    i,
-				Device: [][]tier.Span{{{Addr: working.Addr() + uint64(i*devicePage), Bytes: devicePage}}},
+				Device: [][]tier.Span{{{Addr: staging.Addr() + uint64(i*devicePage), Bytes: devicePage}}},
 			},
 		)
 	}
@@ -520,13 +520,13 @@ func (k *kit) reserveOnDevice(hashes []paging.BlockHash, ttl time.Duration) (*ti
 // abort or expiry.
 func TestReserveOnTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		working, err := device.NewStaging(8 * devicePage)
+		staging, err := device.NewStaging(8 * devicePage)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer working.Close()
+		defer staging.Close()
 
-		memory := k.mapStaging(working)
+		memory := k.mapStaging(staging)
 		before := device.Usage().UsedBytes
 		hashes := chain(1, 0, 5)
 		a, out := k.reserveOnDevice(hashes, time.Minute)
@@ -545,7 +545,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 			t.Errorf("reserve on a full device: %v", out)
 		}
 
-		rows := k.deviceRows(working, memory, hashes, 0)
+		rows := k.deviceRows(staging, memory, hashes, 0)
 		if _, err := a.Commit(
 			t.Context(),
 			[]tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePage]}}},
@@ -573,7 +573,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 		}
 
 		pinned := k.fetchToHBM(hashes[:3])
-		k.served(pinned, paging.TierHBM)
+		k.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
 		full.Release()
 		a.Abort()
@@ -583,7 +583,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 
 		late, _ := k.reserveOnDevice(chain(4, 0, 2), time.Second)
 		time.Sleep(2 * time.Second)
-		if out, err := late.Commit(t.Context(), k.deviceRows(working, memory, chain(4, 0, 2), 0),
+		if out, err := late.Commit(t.Context(), k.deviceRows(staging, memory, chain(4, 0, 2), 0),
 			tier.CommitOptions{}); err != nil ||
 			out[0] != paging.OutcomeExpired {
 			t.Errorf("after the deadline: %v, %v", out, err)
@@ -598,19 +598,19 @@ func TestReserveOnTheDevice(t *testing.T) {
 // A row on the device that is committed twice is compared with what is stored.
 func TestDuplicateFromTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		working, err := device.NewStaging(8 * devicePage)
+		staging, err := device.NewStaging(8 * devicePage)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer working.Close()
+		defer staging.Close()
 
-		memory := k.mapStaging(working)
+		memory := k.mapStaging(staging)
 		hashes := chain(1, 0, 2)
 		a, _ := k.reserveOnDevice(hashes, time.Minute)
 		defer a.Abort()
 
 		for i, want := range []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent} {
-			rows := k.deviceRows(working, memory, hashes, byte(i/2))
+			rows := k.deviceRows(staging, memory, hashes, byte(i/2))
 			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
 			if err != nil || out[0] != want || out[1] != want {
 				t.Errorf("commit %d: %v, %v, want %v", i, out, err, want)
@@ -635,7 +635,9 @@ func TestDemoteFromTheDevice(t *testing.T) {
 		func(t *testing.T, k *kit, _ *hbm.Arena) {
 			hashes := chain(1, 0, 4)
 			k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-			on := func(i int) paging.PartSet { return k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[i]}) }
+			inHBM := func(i int) paging.PartSet {
+				return k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[i]})
+			}
 			demote := func(from paging.Tier, want paging.ItemOutcome) {
 				t.Helper()
 				out, err := k.Demote(k.id, hashes, from)
@@ -647,16 +649,16 @@ func TestDemoteFromTheDevice(t *testing.T) {
 			pinned := k.fetchToHBM(hashes)
 			demote(paging.TierHBM, paging.ItemDeferred)
 			k.verify(pinned, hashes)
-			if on(0).IsEmpty() {
-				t.Error("a leased copy went")
+			if inHBM(0).IsEmpty() {
+				t.Error("a leased HBM copy was removed")
 			}
 
 			pinned.Release()
 			if ram, _ := k.Resident(
 				paging.BlockID{Namespace: k.id, Hash: hashes[0]},
-			); !on(0).IsEmpty() ||
+			); !inHBM(0).IsEmpty() ||
 				ram.IsEmpty() {
-				t.Errorf("after the lease: %#x on the device, %#x in RAM", on(0), ram)
+				t.Errorf("after the lease: %#x on the device, %#x in RAM", inHBM(0), ram)
 			}
 
 			demote(paging.TierHBM, paging.ItemAccepted)
@@ -664,14 +666,14 @@ func TestDemoteFromTheDevice(t *testing.T) {
 			demote(paging.TierRAM, paging.ItemAccepted)
 			if ram, _ := k.Resident(
 				paging.BlockID{Namespace: k.id, Hash: hashes[0]},
-			); on(0).IsEmpty() ||
+			); inHBM(0).IsEmpty() ||
 				!ram.IsEmpty() {
-				t.Errorf("demoted from RAM: %#x on the device, %#x in RAM", on(0), ram)
+				t.Errorf("demoted from RAM: %#x on the device, %#x in RAM", inHBM(0), ram)
 			}
 
 			demote(paging.TierHBM, paging.ItemAccepted)
-			if !on(0).IsEmpty() || k.usable(hashes) != 4 {
-				t.Errorf("%#x on the device, usable %d", on(0), k.usable(hashes))
+			if !inHBM(0).IsEmpty() || k.usable(hashes) != 4 {
+				t.Errorf("%#x on the device, usable %d", inHBM(0), k.usable(hashes))
 			}
 			if _, err := k.Demote(k.id, hashes, paging.TierNVMe); !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("demote from the disk: %v", err)

@@ -11,14 +11,14 @@ import (
 	"github.com/kvtier/kvtier/tier/hbm"
 )
 
-// gated is a device that can block offloads and observe them.
-type gated struct {
+// gatedDevice is a device that can block offloads and observe them.
+type gatedDevice struct {
 	*hbm.Arena
 	open chan struct{} // LoadAll waits on it, if set
 	load func()        // called by LoadAll, if set
 }
 
-func (d *gated) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+func (d *gatedDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
 	if d.open != nil {
 		<-d.open
 	}
@@ -45,7 +45,7 @@ func (k *kit) onlyOnDevice(hashes []paging.BlockHash) paging.BlockHash {
 // A second Demote must not start a second offload.
 func TestDemoteDuringOffload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		device := &gated{Arena: openDevice(t, 2*32*devicePage), open: make(chan struct{})}
+		device := &gatedDevice{Arena: openDevice(t, 2*32*devicePage), open: make(chan struct{})}
 		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
@@ -67,7 +67,7 @@ func TestDemoteDuringOffload(t *testing.T) {
 // Another caller may drop a corrupt page during verification, even without a disk.
 func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		device := &gated{Arena: openDevice(t, 2*32*devicePage)}
+		device := &gatedDevice{Arena: openDevice(t, 2*32*devicePage)}
 		k := open(t, layouts()["ranks"], 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 		hashes := chain(1, 0, 1)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
@@ -84,11 +84,11 @@ func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 // A block can be rewritten while its corrupt HBM copy is still leased.
 func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		working, err := device.NewStaging(devicePage)
+		staging, err := device.NewStaging(devicePage)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer working.Close()
+		defer staging.Close()
 
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
@@ -104,7 +104,7 @@ func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
 		}
 		defer a.Abort()
 
-		if out, err := a.Commit(t.Context(), k.deviceRows(working, k.mapStaging(working), last, 0),
+		if out, err := a.Commit(t.Context(), k.deviceRows(staging, k.mapStaging(staging), last, 0),
 			tier.CommitOptions{}); err != nil ||
 			out[0] != paging.OutcomeCommitted {
 			t.Fatalf("commit: %v, %v", out, err)
@@ -121,7 +121,7 @@ func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
 // A fetch to a failed device misses immediately instead of retrying until its deadline.
 func TestFetchToAFailedDevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		device := &failing{Arena: openDevice(t, 2*32*devicePage)}
+		device := &failingDevice{Arena: openDevice(t, 2*32*devicePage)}
 		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
@@ -136,20 +136,20 @@ func TestFetchToAFailedDevice(t *testing.T) {
 	})
 }
 
-// failing is a device that can be made to fail.
-type failing struct {
+// failingDevice is a device that can be made to fail.
+type failingDevice struct {
 	*hbm.Arena
 	failed bool
 }
 
-func (d *failing) Alloc(tenant string, bytes, owner uint32, numaNode int) (tier.Ref, error) {
+func (d *failingDevice) Alloc(tenant string, bytes, owner uint32, numaNode int) (tier.Ref, error) {
 	if d.failed {
 		return 0, paging.ErrNoSpace
 	}
 	return d.Arena.Alloc(tenant, bytes, owner, numaNode)
 }
 
-func (d *failing) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+func (d *failingDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
 	if !d.failed {
 		d.Arena.LoadAll(pages, refs, dst, errs)
 		return
@@ -198,7 +198,7 @@ func TestOffloadWithPendingIO(t *testing.T) {
 		clear(device.copies[0])
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: others, Resident: true})
 		if pinned.Usable == 0 {
-			t.Error("nothing is there")
+			t.Error("no block is resident")
 		}
 
 		pinned.Release()

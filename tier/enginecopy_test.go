@@ -84,20 +84,20 @@ func TestCommitFromAnEngine(t *testing.T) {
 		copy(r.page(i), k.content(name, 0))
 	}
 
-	whole := r.b
+	untruncated := r.b
 	r.b = r.b[:4*rowPage+100] // cut in the middle of the fifth row
 	a, rows := k.reserveRows(hashes, r, time.Minute)
 	out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
 	if err != nil || !all(out[:4], paging.OutcomeCommitted) || !all(out[4:], paging.OutcomeNotReached) ||
 		k.usable(hashes) != 4 {
-		t.Fatalf("outcomes %v, %v, %d blocks are there", out, err, k.usable(hashes))
+		t.Fatalf("outcomes %v, %v, %d blocks usable", out, err, k.usable(hashes))
 	}
 
-	r.b = whole
+	r.b = untruncated
 	if out, err = a.Commit(t.Context(), rows[4:],
 		tier.CommitOptions{}); err != nil || !all(out, paging.OutcomeCommitted) ||
 		k.usable(hashes) != 6 {
-		t.Errorf("again: %v, %v", out, err)
+		t.Errorf("retried commit: %v, %v", out, err)
 	}
 
 	r.b[0] ^= 1
@@ -126,10 +126,10 @@ func TestCommitDiscardsReadsAfterDeadline(t *testing.T) {
 
 	out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
 	if err != nil || !all(out, paging.OutcomeExpired) || k.usable(hashes) != 0 {
-		t.Errorf("%v, %v, %d blocks are there", out, err, k.usable(hashes))
+		t.Errorf("%v, %v, %d blocks usable", out, err, k.usable(hashes))
 	}
 	if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
-		t.Errorf("the blocks can be written by others: %v", out)
+		t.Errorf("rewriting the expired blocks: %v", out)
 	}
 }
 
@@ -147,7 +147,7 @@ func TestWriteToEngine(t *testing.T) {
 
 	for i, name := range hashes {
 		if string(r.page(i)) != string(k.content(name, 0)) {
-			t.Errorf("row %d has other bytes", i)
+			t.Errorf("row %d has wrong bytes", i)
 		}
 	}
 
@@ -181,7 +181,7 @@ func TestWriteToEngine(t *testing.T) {
 
 	pinned.Release()
 	if r.pieces.Load() != pieces || slices.Max(r.b) != 0 {
-		t.Error("something is written after the call")
+		t.Error("engine memory was written after WriteTo returned")
 	}
 }
 

@@ -24,7 +24,7 @@ func twoSizes() *paging.Namespace {
 // A full disk evicts about as much as is written. A partial block left by a crash must not cause a
 // whole segment to be reclaimed.
 func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
-	const budget, per = 16 << 20, 12
+	const budget, chainBlocks = 16 << 20, 12
 	for name, part := range map[string]paging.PartSet{"whole blocks": {}, "long pages": paging.PartsOf(0), "short pages": paging.PartMask(2)} {
 		t.Run(name, func(t *testing.T) {
 			d, err := nvme.Open(t.Context(), nvme.Config{Dir: t.TempDir(), BudgetBytes: budget})
@@ -35,19 +35,19 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 			t.Cleanup(func() { d.Close() })
 			k := open(t, twoSizes(), 2<<20, tier.Config{}, d)
 			for i := range 4 {
-				k.put(chain(1, i*per, per), i*per, part, tier.CommitOptions{Durable: true})
+				k.put(chain(1, i*chainBlocks, chainBlocks), i*chainBlocks, part, tier.CommitOptions{Durable: true})
 			}
 
 			var hashes []paging.BlockHash
-			for i := range 3 * budget / (80 << 10) / per {
-				was := k.onDisk(hashes)
-				next := chain(2+i, 0, per)
+			for i := range 3 * budget / (80 << 10) / chainBlocks {
+				before := k.onDisk(hashes)
+				next := chain(2+i, 0, chainBlocks)
 				k.put(next, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 
 				// Concurrent batches may overshoot a little. A segment holds pages of up to 64 blocks.
-				if gone := was - k.onDisk(hashes); gone > 3*per || k.onDisk(next) < per {
+				if evicted := before - k.onDisk(hashes); evicted > 3*chainBlocks || k.onDisk(next) < chainBlocks {
 					t.Errorf("evicted %d of %d blocks from disk for %d new ones, %d of them stored",
-						gone, was, per, k.onDisk(next))
+						evicted, before, chainBlocks, k.onDisk(next))
 				}
 				hashes = append(hashes, next...)
 			}
@@ -61,10 +61,10 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 
 // The same holds for RAM.
 func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
-	const budget, per = 64 << 20, 12
+	const budget, chainBlocks = 64 << 20, 12
 	k := open(t, twoSizes(), budget, tier.Config{})
 	for i := range 8 {
-		k.put(chain(1, i*per, per), i*per, paging.PartMask(2), tier.CommitOptions{})
+		k.put(chain(1, i*chainBlocks, chainBlocks), i*chainBlocks, paging.PartMask(2), tier.CommitOptions{})
 	}
 
 	present := func(hashes []paging.BlockHash) (n int) {
@@ -77,13 +77,13 @@ func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 	}
 
 	var hashes []paging.BlockHash
-	for i := range 2 * budget / (80 << 10) / per {
-		was := present(hashes)
-		next := chain(2+i, 0, per)
+	for i := range 2 * budget / (80 << 10) / chainBlocks {
+		before := present(hashes)
+		next := chain(2+i, 0, chainBlocks)
 		k.put(next, 0, paging.PartSet{}, tier.CommitOptions{})
-		if gone := was - present(hashes); gone > per+1 || present(next) < per {
+		if evicted := before - present(hashes); evicted > chainBlocks+1 || present(next) < chainBlocks {
 			t.Errorf("evicted %d of %d blocks from RAM for %d new ones, %d of them stored",
-				gone, was, per, present(next))
+				evicted, before, chainBlocks, present(next))
 		}
 		hashes = append(hashes, next...)
 	}

@@ -29,8 +29,8 @@ func longPrefix(
 			disk,
 		)
 		hashes := chain(1, 0, 150)
-		for at := 0; at < len(hashes); at += 30 {
-			k.toDiskAt(hashes[at:at+30], at)
+		for first := 0; first < len(hashes); first += 30 {
+			k.toDiskAt(hashes[first:first+30], first)
 		}
 		f(t, k, disk, hashes)
 		synctest.Wait()
@@ -64,10 +64,10 @@ func TestChunkedFetch(t *testing.T) {
 			t.Fatalf("%d of %d blocks, %v", pinned.Usable, len(hashes), pinned.Misses)
 		}
 
-		k.served(pinned, paging.TierNVMe)
+		k.checkServedFrom(pinned, paging.TierNVMe)
 		for row, name := range hashes {
 			if !bytes.Equal(pinned.Page(row, 0), k.content(name, 0)) {
-				t.Fatalf("row %d has other bytes", row)
+				t.Fatalf("row %d has wrong bytes", row)
 			}
 		}
 
@@ -87,7 +87,7 @@ func TestChunkedFetch(t *testing.T) {
 		}
 
 		again := k.fetchToHBM(hashes) // resident now, so not chunked
-		k.served(again, paging.TierHBM)
+		k.checkServedFrom(again, paging.TierHBM)
 		if !pinned.Release() || !again.Release() || k.Metrics().Holds != before.Holds {
 			t.Errorf("%d holds are left", k.Metrics().Holds)
 		}
@@ -102,7 +102,7 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 		if pinned.Usable < 90 || pinned.Usable > 100 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
 			t.Errorf("%d blocks on a device for 100: %v", pinned.Usable, pinned.Misses)
 		}
-		k.counted(pinned, before)
+		k.checkRowCounts(pinned, before)
 		pinned.Release()
 	})
 
@@ -113,9 +113,9 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 		before := k.Metrics()
 		pinned := k.fetchToHBM(hashes)
 		if pinned.Usable != 70 || pinned.Misses[0].Reason != paging.ReasonNotFound {
-			t.Errorf("%d blocks before one that is not there: %v", pinned.Usable, pinned.Misses)
+			t.Errorf("%d blocks before the missing one: %v", pinned.Usable, pinned.Misses)
 		}
-		k.counted(pinned, before)
+		k.checkRowCounts(pinned, before)
 		pinned.Release()
 	})
 
@@ -127,26 +127,26 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonCancelled {
 			t.Errorf("%d blocks of a call that was cancelled: %v", pinned.Usable, pinned.Misses)
 		}
-		k.counted(pinned, before)
+		k.checkRowCounts(pinned, before)
 		pinned.Release()
 	})
 }
 
-// counted checks that every row is counted exactly once, as a hit or a miss.
-func (k *kit) counted(pinned *tier.PinnedPages, before tier.Metrics) {
+// checkRowCounts checks that every row is counted exactly once, as a hit or a miss.
+func (k *kit) checkRowCounts(pinned *tier.PinnedPages, before tier.Metrics) {
 	k.t.Helper()
-	at := pinned.Usable
+	end := pinned.Usable
 	for _, s := range pinned.Misses {
-		if s.Block != at {
+		if s.Block != end {
 			k.t.Errorf("misses %v after %d blocks", pinned.Misses, pinned.Usable)
 		}
-		at += s.Count
+		end += s.Count
 	}
 
 	m := k.Metrics()
-	if asked, missed := m.RequestedBlocks-before.RequestedBlocks, m.MissedBlocks-before.MissedBlocks; at != 150 ||
-		asked != 150 ||
+	if requested, missed := m.RequestedBlocks-before.RequestedBlocks, m.MissedBlocks-before.MissedBlocks; end != 150 ||
+		requested != 150 ||
 		missed != int64(150-pinned.Usable) {
-		k.t.Errorf("misses end at %d; %d blocks were asked for, %d missed", at, asked, missed)
+		k.t.Errorf("misses end at %d; %d blocks requested, %d missed", end, requested, missed)
 	}
 }

@@ -722,10 +722,10 @@ func TestReservationEndsWhileARowFails(t *testing.T) {
 	}
 
 	if n := k.ram.Usage().Pages; n != 0 {
-		t.Errorf("%d slots stay set aside", n)
+		t.Errorf("%d slots are still reserved", n)
 	}
 	if out := k.put(chain(1, 0, 2), 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
-		t.Errorf("the blocks again: %v", out)
+		t.Errorf("rewriting the blocks: %v", out)
 	}
 }
 

@@ -70,16 +70,16 @@ func TestBlockListAgainstSlice(t *testing.T) {
 	var model []blockID
 	for range 5000 {
 		id := 1 + rng.Uint32N(8)
-		switch at := slices.Index(model, id); {
-		case at < 0:
+		switch pos := slices.Index(model, id); {
+		case pos < 0:
 			list.pushBack(id, 10)
 			model = append(model, id)
 		case rng.IntN(2) == 0:
 			list.remove(id)
-			model = slices.Delete(model, at, at+1)
+			model = slices.Delete(model, pos, pos+1)
 		default:
 			list.expedite(id)
-			model = slices.Insert(slices.Delete(model, at, at+1), 0, id)
+			model = slices.Insert(slices.Delete(model, pos, pos+1), 0, id)
 		}
 
 		var got []blockID

@@ -106,9 +106,9 @@ func TestCloseDuringVerify(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 1)
 		k.toDisk(hashes)
-		settled := make(chan struct{})
+		readDone := make(chan struct{})
 		k.leaky = true // the slot of the abandoned read is not reused
-		disk.SetLoad(func(context.Context, tier.Page) error { <-settled; return nil })
+		disk.SetLoad(func(context.Context, tier.Page) error { <-readDone; return nil })
 		var verified, closed atomic.Bool
 		go func() {
 			_, _, _ = k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, true)
@@ -128,10 +128,10 @@ func TestCloseDuringVerify(t *testing.T) {
 			t.Errorf("closed %v, verified %v while the disk reads", closed.Load(), verified.Load())
 		}
 
-		close(settled)
+		close(readDone)
 		synctest.Wait()
 		if !closed.Load() || !verified.Load() {
-			t.Errorf("closed %v, verified %v when it has read", closed.Load(), verified.Load())
+			t.Errorf("closed %v, verified %v after the read", closed.Load(), verified.Load())
 		}
 	})
 }
@@ -179,7 +179,7 @@ func TestWrongArguments(t *testing.T) {
 		}
 
 		if m := k.Metrics(); m.RequestedBlocks != 0 || m.Blocks != 0 || m.Holds != 0 {
-			t.Errorf("something happened: %+v", m)
+			t.Errorf("invalid calls had side effects: %+v", m)
 		}
 	})
 

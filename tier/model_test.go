@@ -40,14 +40,14 @@ func layouts() map[string]*paging.Namespace {
 // Everything served must be in the model. If ample is set, everything in the model must be served.
 type world struct {
 	*kit
-	rng    *rand.Rand
-	ample  bool
-	faulty *tiertest.Faulty
-	device *hbm.Arena // nil: none
-	stored map[paging.BlockHash]paging.PartSet
-	holds  []held
-	tries  []openReservation
-	ahead  []*tier.PrefetchHandle
+	rng          *rand.Rand
+	ample        bool
+	faulty       *tiertest.Faulty
+	device       *hbm.Arena // nil: none
+	stored       map[paging.BlockHash]paging.PartSet
+	holds        []held
+	reservations []openReservation
+	prefetches   []*tier.PrefetchHandle
 }
 
 type held struct {
@@ -56,11 +56,11 @@ type held struct {
 }
 
 type openReservation struct {
-	a      *tier.Reservation
-	hashes []paging.BlockHash
-	out    []paging.Outcome
-	parts  paging.PartSet
-	gone   map[paging.BlockHash]bool // dropped since Reserve, so their commits are discarded
+	a             *tier.Reservation
+	hashes        []paging.BlockHash
+	out           []paging.Outcome
+	parts         paging.PartSet
+	droppedHashes map[paging.BlockHash]bool // dropped since Reserve, so their commits are discarded
 }
 
 const (
@@ -137,11 +137,11 @@ func randomDevice(t *testing.T, ns *paging.Namespace, budget, device int64, disk
 			w.release(0)
 		}
 
-		for _, x := range w.tries {
+		for _, x := range w.reservations {
 			x.a.Abort()
 		}
 
-		for _, p := range w.ahead {
+		for _, p := range w.prefetches {
 			p.Cancel()
 		}
 
@@ -170,8 +170,8 @@ func (w *world) step() {
 		w.release(w.rng.IntN(len(w.holds)))
 	case op < 65:
 		w.reserve()
-	case op < 75 && len(w.tries) > 0:
-		w.finish(w.rng.IntN(len(w.tries)))
+	case op < 75 && len(w.reservations) > 0:
+		w.finish(w.rng.IntN(len(w.reservations)))
 	case op < 85:
 		w.retention()
 	case op < 90:
@@ -213,13 +213,13 @@ func (w *world) store() {
 // applyOutcome checks a write outcome and updates the model.
 func (w *world) applyOutcome(name paging.BlockHash, position int, parts paging.PartSet, o paging.Outcome) {
 	w.t.Helper()
-	at := w.ns.Layout.PagesAt(position, parts)
+	pages := w.ns.Layout.PagesAt(position, parts)
 	switch o {
 	case paging.OutcomeCommitted, paging.OutcomeNotDurable:
-		w.stored[name] = w.stored[name].Union(at)
+		w.stored[name] = w.stored[name].Union(pages)
 	case paging.OutcomeExists:
-		if !w.stored[name].Contains(at) {
-			w.t.Fatalf("block %x exists with parts %v, stored were %v", number(name), at, w.stored[name])
+		if !w.stored[name].Contains(pages) {
+			w.t.Fatalf("block %x exists with parts %v, stored were %v", number(name), pages, w.stored[name])
 		}
 	case paging.OutcomeNoSpace, paging.OutcomeNotReached:
 		if w.ample {
@@ -303,17 +303,17 @@ func (w *world) checkGrant(pinned *tier.PinnedPages, req tier.FetchRequest) {
 		w.t.Fatalf("%d rows granted, usable %d", granted, pinned.Usable)
 	}
 
-	short := 0
+	missed := 0
 	for i, s := range pinned.Misses {
 		if s.Reason == paging.ReasonNone || s.Count < 1 ||
 			(i > 0 && s.Block < pinned.Misses[i-1].Block+pinned.Misses[i-1].Count) {
 			w.t.Fatalf("misses %+v", pinned.Misses)
 		}
-		short += s.Count
+		missed += s.Count
 	}
 
-	if short+granted != len(req.Hashes) {
-		w.t.Fatalf("%d rows granted and %d short of %d", granted, short, len(req.Hashes))
+	if missed+granted != len(req.Hashes) {
+		w.t.Fatalf("%d rows granted and %d missed of %d", granted, missed, len(req.Hashes))
 	}
 	if w.ample && req.Mode == tier.ModePrefix {
 		if best := l.UsablePrefix(req.First, len(req.Hashes), req.Parts, have); pinned.Usable != best {
@@ -354,13 +354,13 @@ func (w *world) reserve() {
 	}
 
 	if a != nil {
-		w.tries = append(w.tries, openReservation{a, hashes, out, parts, map[paging.BlockHash]bool{}})
+		w.reservations = append(w.reservations, openReservation{a, hashes, out, parts, map[paging.BlockHash]bool{}})
 	}
 }
 
 // finish commits some rows of a reservation, and then ends it or not.
 func (w *world) finish(i int) {
-	x := w.tries[i]
+	x := w.reservations[i]
 	var rows []tier.CommitRow
 	for row, o := range x.out {
 		switch w.rng.IntN(4) {
@@ -382,7 +382,7 @@ func (w *world) finish(i int) {
 	for j, o := range got {
 		switch name := x.hashes[rows[j].Row]; o {
 		case paging.OutcomeCommitted:
-			if !x.gone[name] {
+			if !x.droppedHashes[name] {
 				w.stored[name] = w.stored[name].Union(x.a.Parts(rows[j].Row))
 			}
 		case paging.OutcomeDuplicate, paging.OutcomeExpired, paging.OutcomeNotReached:
@@ -393,7 +393,7 @@ func (w *world) finish(i int) {
 
 	if w.rng.IntN(2) == 0 {
 		x.a.Abort()
-		w.tries = append(w.tries[:i], w.tries[i+1:]...)
+		w.reservations = append(w.reservations[:i], w.reservations[i+1:]...)
 	}
 }
 
@@ -435,15 +435,15 @@ func (w *world) retention() {
 // dropped removes a block from the model and from open reservations.
 func (w *world) dropped(name paging.BlockHash, o paging.ItemOutcome) {
 	delete(w.stored, name)
-	for _, x := range w.tries {
-		x.gone[name] = x.gone[name] || o != paging.ItemMissing
+	for _, x := range w.reservations {
+		x.droppedHashes[name] = x.droppedHashes[name] || o != paging.ItemMissing
 	}
 }
 
 func (w *world) prefetch() {
-	if len(w.ahead) > 4 {
-		w.ahead[0].Cancel()
-		w.ahead = w.ahead[1:]
+	if len(w.prefetches) > 4 {
+		w.prefetches[0].Cancel()
+		w.prefetches = w.prefetches[1:]
 	}
 
 	hashes, first := w.pick()
@@ -476,7 +476,7 @@ func (w *world) prefetch() {
 			}
 		}
 	}
-	w.ahead = append(w.ahead, p)
+	w.prefetches = append(w.prefetches, p)
 }
 
 var errDisk = errors.New("test: the disk fails")
@@ -489,7 +489,7 @@ func (w *world) fault() {
 
 	w.clearFaults()
 	var calls atomic.Int64
-	one := func(err error) error {
+	everyThird := func(err error) error {
 		if calls.Add(1)%3 == 0 {
 			return err
 		}
@@ -504,7 +504,7 @@ func (w *world) fault() {
 			func(context.Context, tier.Page) error { time.Sleep(50 * time.Millisecond); return paging.ErrIO },
 		)
 	case 2:
-		w.faulty.SetStore(func(context.Context, []tier.Page) error { return one(errDisk) })
+		w.faulty.SetStore(func(context.Context, []tier.Page) error { return everyThird(errDisk) })
 	case 3:
 		w.faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
 		w.faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })

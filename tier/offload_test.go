@@ -41,7 +41,7 @@ func (k *kit) serve(hashes []paging.BlockHash) (pages int) {
 
 			pages++
 			if string(b) != string(k.content(name, part)) {
-				k.t.Fatalf("block %x part %d: other bytes", number(name), part)
+				k.t.Fatalf("block %x part %d: wrong bytes", number(name), part)
 			}
 		}
 	}
@@ -50,23 +50,23 @@ func (k *kit) serve(hashes []paging.BlockHash) (pages int) {
 
 // HBM hits keep a block's RAM and disk copies from being evicted.
 func TestHBMHitsRefreshLowerTiers(t *testing.T) {
-	for _, below := range []paging.Tier{paging.TierRAM, paging.TierNVMe} {
-		t.Run(below.String(), func(t *testing.T) {
+	for _, lower := range []paging.Tier{paging.TierRAM, paging.TierNVMe} {
+		t.Run(lower.String(), func(t *testing.T) {
 			var disks []tier.Durable
-			if below == paging.TierNVMe {
+			if lower == paging.TierNVMe {
 				disks = append(disks, tiertest.NewMap(paging.TierNVMe, 100*devicePage))
 			}
 			withDevice(
 				t,
 				tier.Config{},
-				func(t *testing.T, k *kit, _ *hbm.Arena) { hitsCountBelow(t, k, below) },
+				func(t *testing.T, k *kit, _ *hbm.Arena) { checkHitsRefreshTier(t, k, lower) },
 				disks...)
 		})
 	}
 }
 
-func hitsCountBelow(t *testing.T, k *kit, below paging.Tier) {
-	durable := tier.CommitOptions{Durable: below == paging.TierNVMe}
+func checkHitsRefreshTier(t *testing.T, k *kit, lower paging.Tier) {
+	durable := tier.CommitOptions{Durable: lower == paging.TierNVMe}
 	hot := chain(1, 0, 8)
 	k.put(hot, 0, paging.PartSet{}, durable)
 	k.fetchToHBM(hot).Release()
@@ -79,14 +79,14 @@ func hitsCountBelow(t *testing.T, k *kit, below paging.Tier) {
 	for i := range 30 {
 		time.Sleep(time.Second)
 		pinned := k.fetchToHBM(hot)
-		k.served(pinned, paging.TierHBM)
+		k.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
 		k.put(chain(2, 10*i, 10), 10*i, paging.PartSet{}, durable)
 	}
 
 	for i, name := range hot {
-		if ram, disk := k.residency(name); ram != (below == paging.TierRAM) || disk != (below == paging.TierNVMe) {
-			t.Errorf("block %d: in RAM %v, on disk %v, want it in %v", i, ram, disk, below)
+		if ram, disk := k.residency(name); ram != (lower == paging.TierRAM) || disk != (lower == paging.TierNVMe) {
+			t.Errorf("block %d: in RAM %v, on disk %v, want it in %v", i, ram, disk, lower)
 		}
 	}
 }
@@ -99,7 +99,7 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 		pinned := k.fetchToHBM(hashes)
 		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
 		id := paging.BlockID{Namespace: k.id, Hash: last[0]}
-		told := func() (parts paging.PartSet) {
+		reportedParts := func() (parts paging.PartSet) {
 			t.Helper()
 			changed, _, err := k.Changes(t.Context(), nil)
 			if err != nil {
@@ -115,8 +115,8 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 			return paging.PartSet{}
 		}
 
-		if parts := told(); parts != paging.PartsOf(0) {
-			t.Errorf("parts %v are told", parts)
+		if parts := reportedParts(); parts != paging.PartsOf(0) {
+			t.Errorf("the change feed reports parts %v", parts)
 		}
 
 		listed := false
@@ -128,14 +128,14 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 			t.Errorf("listed %v, parts %v in %v, %v", listed, held[0], tiers[0], err)
 		}
 
-		gone, _, err := k.History(k.id, last)
-		if err != nil || gone[0].Held.Parts != paging.PartsOf(0) {
-			t.Errorf("history: %+v, %v", gone, err)
+		history, _, err := k.History(k.id, last)
+		if err != nil || history[0].Held.Parts != paging.PartsOf(0) {
+			t.Errorf("history: %+v, %v", history, err)
 		}
 
 		before := k.Metrics()
 		if k.serve(last) != 1 {
-			t.Error("other nodes do not get it")
+			t.Error("the block was not served to a peer")
 		}
 		if m := k.Metrics(); m.OffloadedPages != before.OffloadedPages+1 || m.EvictedBlocks != before.EvictedBlocks {
 			t.Errorf("offloaded %d pages and evicted %d blocks",
@@ -143,7 +143,7 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 		}
 
 		pinned.Damaged(int(number(last[0])&0xff), 0)
-		if parts := told(); !parts.IsEmpty() || k.serve(last) != 0 {
+		if parts := reportedParts(); !parts.IsEmpty() || k.serve(last) != 0 {
 			t.Errorf("the change feed reports parts %v of a corrupt copy", parts)
 		}
 		pinned.Release()

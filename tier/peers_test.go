@@ -15,27 +15,27 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// neighbour implements tier.Peers by reading directly from a second Hierarchy.
-type neighbour struct {
+// fakePeer implements tier.Peers by reading directly from a second Hierarchy.
+type fakePeer struct {
 	*kit
-	brought atomic.Int64
+	fetchedPages atomic.Int64
 	// before runs before each page is copied and may fail it.
 	before func(ctx context.Context, p tier.RemotePage) error
 }
 
 // Locate implements tier.Peers.
-func (n *neighbour) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, elsewhere []paging.PartSet) {
+func (n *fakePeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, remoteParts []paging.PartSet) {
 	held, _, err := n.Held(ns, hashes, paging.PartSet{})
 	if err == nil {
-		copy(elsewhere, held)
+		copy(remoteParts, held)
 	}
 }
 
 // HasUnreachableHolder implements tier.Peers.
-func (n *neighbour) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
+func (n *fakePeer) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
 
 // FetchRemote implements tier.Peers.
-func (n *neighbour) FetchRemote(
+func (n *fakePeer) FetchRemote(
 	ctx context.Context,
 	ns paging.NamespaceID,
 	pages []tier.RemotePage,
@@ -43,12 +43,12 @@ func (n *neighbour) FetchRemote(
 ) {
 	for i, p := range pages {
 		sum, err := n.copy(ctx, ns, p)
-		n.brought.Add(1)
+		n.fetchedPages.Add(1)
 		done(i, sum, err)
 	}
 }
 
-func (n *neighbour) copy(ctx context.Context, ns paging.NamespaceID, p tier.RemotePage) (uint64, error) {
+func (n *fakePeer) copy(ctx context.Context, ns paging.NamespaceID, p tier.RemotePage) (uint64, error) {
 	if n.before != nil {
 		if err := n.before(ctx, p); err != nil {
 			return 0, err
@@ -74,7 +74,7 @@ func (n *neighbour) copy(ctx context.Context, ns paging.NamespaceID, p tier.Remo
 
 // inPair runs a test in fake time with two nodes as in inBubble; the first reads
 // from the second.
-func inPair(t *testing.T, test func(t *testing.T, k *kit, far *neighbour)) {
+func inPair(t *testing.T, test func(t *testing.T, k *kit, peer *fakePeer)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		node := func(cfg tier.Config) *kit {
@@ -84,16 +84,16 @@ func inPair(t *testing.T, test func(t *testing.T, k *kit, far *neighbour)) {
 			k.faulty = disk
 			return k
 		}
-		far := &neighbour{kit: node(tier.Config{})}
-		test(t, node(tier.Config{Peers: far, TrackChanges: true}), far)
+		peer := &fakePeer{kit: node(tier.Config{})}
+		test(t, node(tier.Config{Peers: peer, TrackChanges: true}), peer)
 	})
 }
 
 // Pages from peers are flushed like locally written ones.
 func TestRemotePagesAreFlushed(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 3)
-		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		synctest.Wait() // the write-back loop is idle
 		k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}).Release()
 		time.Sleep(tier.DefaultFlushDelay + 2*time.Second)
@@ -104,11 +104,11 @@ func TestRemotePagesAreFlushed(t *testing.T) {
 }
 
 func TestFetchFromAnotherNode(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 8)
 		k.put(hashes[:2], 0, paging.PartSet{}, tier.CommitOptions{})
-		far.put(hashes[2:4], 2, paging.PartSet{}, tier.CommitOptions{})
-		far.toDisk(hashes[4:6])
+		peer.put(hashes[2:4], 2, paging.PartSet{}, tier.CommitOptions{})
+		peer.toDisk(hashes[4:6])
 
 		p, err := k.Lookup(k.id, hashes, paging.PartSet{})
 		if err != nil || p.Usable != 6 ||
@@ -145,13 +145,13 @@ func TestFetchFromAnotherNode(t *testing.T) {
 		}
 
 		pinned.Release()
-		if ram, _ := far.residency(hashes[4]); ram {
+		if ram, _ := peer.residency(hashes[4]); ram {
 			t.Error("serving a peer loaded the page into the source's RAM")
 		}
 
 		pinned = k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:6], Resident: true})
-		if pinned.Usable != 6 || far.brought.Load() != 4 {
-			t.Errorf("second fetch: usable %d, %d pages read from the peer in total", pinned.Usable, far.brought.Load())
+		if pinned.Usable != 6 || peer.fetchedPages.Load() != 4 {
+			t.Errorf("second fetch: usable %d, %d pages read from the peer", pinned.Usable, peer.fetchedPages.Load())
 		}
 
 		pinned.Release()
@@ -160,20 +160,20 @@ func TestFetchFromAnotherNode(t *testing.T) {
 			m.RequestedBlocks != m.RAMHitBlocks+m.DiskHitBlocks+m.RemoteHitBlocks+m.MissedBlocks {
 			t.Errorf("metrics: %+v", m)
 		}
-		if s := far.Metrics(); s.ServedPages != 4 || s.Holds != 0 {
+		if s := peer.Metrics(); s.ServedPages != 4 || s.Holds != 0 {
 			t.Errorf("served %d pages, holds %d", s.ServedPages, s.Holds)
 		}
 	})
 }
 
 func TestLocalFetchSkipsPeers(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 2)
-		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		for _, req := range []tier.FetchRequest{{Hashes: hashes, Resident: true}} {
 			pinned := k.fetch(t.Context(), req)
 			pinned.Release()
-			if pinned.Usable != 0 || far.brought.Load() != 0 {
+			if pinned.Usable != 0 || peer.fetchedPages.Load() != 0 {
 				t.Errorf("%+v: usable %d", req, pinned.Usable)
 			}
 		}
@@ -188,10 +188,10 @@ func TestRemoteMissReasons(t *testing.T) {
 		paging.ReasonIO:          paging.ErrIO,
 		paging.ReasonStopping:    paging.ErrClosed,
 	} {
-		inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+		inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 			hashes := chain(1, 0, 4)
-			far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
-			far.before = func(_ context.Context, p tier.RemotePage) error {
+			peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+			peer.before = func(_ context.Context, p tier.RemotePage) error {
 				if p.Hash == hashes[2] {
 					return err
 				}
@@ -202,7 +202,7 @@ func TestRemoteMissReasons(t *testing.T) {
 			pinned.Release()
 			if pinned.Usable != 2 || len(pinned.Misses) == 0 || pinned.Misses[0].Block != 2 ||
 				pinned.Misses[0].Reason != want {
-				t.Errorf("%v: usable %d, short %v", err, pinned.Usable, pinned.Misses)
+				t.Errorf("%v: usable %d, misses %v", err, pinned.Usable, pinned.Misses)
 			}
 			synctest.Wait()
 			if in, _ := k.residency(hashes[3]); !in {
@@ -214,10 +214,10 @@ func TestRemoteMissReasons(t *testing.T) {
 
 // A corrupt disk copy is dropped and the block is read from a peer.
 func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 3)
 		k.toDisk(hashes)
-		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.faulty.SetLoad(func(_ context.Context, p tier.Page) error {
 			if p.ID.Hash == hashes[1] {
 				return paging.ErrCorrupt
@@ -229,7 +229,7 @@ func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
 		pinned.Release()
 		if pinned.Usable != 3 ||
 			!slices.Equal(pinned.Tiers, []paging.Tier{paging.TierNVMe, paging.TierRemote, paging.TierNVMe}) {
-			t.Fatalf("usable %d from %v, short %v", pinned.Usable, pinned.Tiers, pinned.Misses)
+			t.Fatalf("usable %d from %v, misses %v", pinned.Usable, pinned.Tiers, pinned.Misses)
 		}
 		if m := k.Metrics(); m.CorruptPages != 1 || m.DroppedCopies != 1 {
 			t.Errorf("corrupt %d, dropped %d", m.CorruptPages, m.DroppedCopies)
@@ -239,15 +239,15 @@ func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
 
 // If the disk is unavailable, the block is read from a peer.
 func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 3)
 		k.toDisk(hashes)
-		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
 		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		pinned.Release()
 		if pinned.Usable != 3 {
-			t.Fatalf("usable %d, short %v", pinned.Usable, pinned.Misses)
+			t.Fatalf("usable %d, misses %v", pinned.Usable, pinned.Misses)
 		}
 
 		time.Sleep(2 * tier.DefaultFlushDelay)
@@ -259,11 +259,11 @@ func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
 
 // If the fetch that started a peer read gives up, a waiting fetch takes over.
 func TestWaiterTakesOverRemoteLoad(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 2)
-		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		var calls atomic.Int64
-		far.before = func(ctx context.Context, _ tier.RemotePage) error {
+		peer.before = func(ctx context.Context, _ tier.RemotePage) error {
 			if calls.Add(1) > 2 {
 				return nil
 			}
@@ -293,10 +293,10 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 }
 
 func TestConcurrentFetchesShareRemoteLoad(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 4)
-		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
-		far.before = func(context.Context, tier.RemotePage) error { time.Sleep(time.Millisecond); return nil }
+		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.before = func(context.Context, tier.RemotePage) error { time.Sleep(time.Millisecond); return nil }
 		var wg sync.WaitGroup
 		for range 8 {
 			wg.Go(func() {
@@ -309,17 +309,17 @@ func TestConcurrentFetchesShareRemoteLoad(t *testing.T) {
 		}
 
 		wg.Wait()
-		if n := far.brought.Load(); n != 4 {
-			t.Errorf("%d pages brought, want 4", n)
+		if n := peer.fetchedPages.Load(); n != 4 {
+			t.Errorf("%d pages read from the peer, want 4", n)
 		}
 	})
 }
 
 // A local write and a peer read of the same block exclude each other.
 func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 2)
-		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		a, out, _, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)})
 		if err != nil || out[0] != paging.OutcomeGranted {
@@ -335,28 +335,28 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 		a.Abort()
 
 		gate := make(chan struct{})
-		far.before = func(context.Context, tier.RemotePage) error { <-gate; return nil }
+		peer.before = func(context.Context, tier.RemotePage) error { <-gate; return nil }
 		var wg sync.WaitGroup
 		wg.Go(func() { k.usable(hashes) })
 		synctest.Wait()
 		_, out, retry, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil || !all(out, paging.OutcomeInFlight) || retry <= 0 {
-			t.Errorf("being brought: %v, again in %v, %v", out, retry, err)
+			t.Errorf("during a peer read: %v, retry in %v, %v", out, retry, err)
 		}
 
 		close(gate)
 		wg.Wait()
 		if got := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{}); !all(got, paging.OutcomeExists) {
-			t.Errorf("brought: %v", got)
+			t.Errorf("after the peer read: %v", got)
 		}
 	})
 }
 
 func TestPrefetchFromAnotherNode(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 4)
-		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		p, err := k.Prefetch(
 			tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
 		)
@@ -382,10 +382,10 @@ func TestPrefetchFromAnotherNode(t *testing.T) {
 
 // Close ends prefetches that wait for other nodes.
 func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 4)
-		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
-		far.before = func(ctx context.Context, _ tier.RemotePage) error { <-ctx.Done(); return ctx.Err() }
+		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.before = func(ctx context.Context, _ tier.RemotePage) error { <-ctx.Done(); return ctx.Err() }
 		if _, err := k.Prefetch(
 			tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)},
 		); err != nil {
@@ -404,8 +404,8 @@ func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 
 // The change feed converges to the stored set.
 func TestChangeFeedConverges(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
-		told := map[paging.BlockHash]paging.PartSet{}
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
+		reported := map[paging.BlockHash]paging.PartSet{}
 		drain := func() {
 			synctest.Wait()
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
@@ -420,14 +420,14 @@ func TestChangeFeedConverges(t *testing.T) {
 					t.Fatal(missed, err)
 				}
 				for _, x := range held {
-					told[x.ID.Hash] = x.Parts
+					reported[x.ID.Hash] = x.Parts
 				}
 			}
 		}
 
 		for round := range 40 {
 			k.put(chain(round, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{})
-			far.put(chain(1000+round, 0, 4), 0, paging.PartSet{}, tier.CommitOptions{})
+			peer.put(chain(1000+round, 0, 4), 0, paging.PartSet{}, tier.CommitOptions{})
 			k.usable(chain(1000+round, 0, 4))
 			if round%5 == 0 {
 				if _, err := k.Drop(k.id, chain(round, 10, 5)); err != nil {
@@ -439,21 +439,21 @@ func TestChangeFeedConverges(t *testing.T) {
 
 		have := map[paging.BlockHash]paging.PartSet{}
 		k.HeldBlocks(func(x tier.HeldBlock) { have[x.ID.Hash] = x.Parts })
-		for name, parts := range told {
+		for name, parts := range reported {
 			if parts != have[name] {
-				t.Errorf("block %x: told %v, holds %v", number(name), parts, have[name])
+				t.Errorf("block %x: reported %v, holds %v", number(name), parts, have[name])
 			}
 		}
 
-		if len(have) == 0 || len(have) >= len(told) {
-			t.Errorf("%d blocks stored, %d reported: nothing was evicted", len(have), len(told))
+		if len(have) == 0 || len(have) >= len(reported) {
+			t.Errorf("%d blocks stored, %d reported: nothing was evicted", len(have), len(reported))
 		}
 
-		gone, complete, err := k.History(k.id,
+		history, complete, err := k.History(k.id,
 			[]paging.BlockHash{chain(0, 12, 1)[0], chain(0, 0, 1)[0], chain(9999, 0, 1)[0]})
-		if err != nil || !complete || gone[0].Reason != tier.Dropped || gone[1].Reason != tier.Evicted ||
-			gone[2].Reason != tier.RemovalUnknown {
-			t.Errorf("history: %v, %v", gone, err)
+		if err != nil || !complete || history[0].Reason != tier.Dropped || history[1].Reason != tier.Evicted ||
+			history[2].Reason != tier.RemovalUnknown {
+			t.Errorf("history: %v, %v", history, err)
 		}
 	})
 }
@@ -555,7 +555,7 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 		}
 
 		if _, onDisk := k.residency(hashes[0]); onDisk {
-			t.Error("it stays for ever")
+			t.Error("the block was not evicted after the reader closed")
 		}
 	})
 }
@@ -612,10 +612,10 @@ func TestServingDisplacesNothing(t *testing.T) {
 // A part read from a peer completes the block.
 func TestMissingPartFromAnotherNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		far := &neighbour{kit: open(t, layouts()["ranks"], 1<<20, tier.Config{})}
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Peers: far})
+		peer := &fakePeer{kit: open(t, layouts()["ranks"], 1<<20, tier.Config{})}
+		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Peers: peer})
 		hashes := chain(1, 0, 1)
-		far.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		a, _, _, err := k.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
@@ -650,20 +650,20 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 
 // While a fetch reads from peers, other callers must not cancel its disk loads.
 func TestDiskLoadsSurviveDuringRemoteLoad(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		busy := chain(2, 0, 8)
 		hashes := chain(1, 0, 2)
 		k.toDisk(busy)
 		k.toDisk(hashes[:1])
-		far.put(hashes[1:], 1, paging.PartSet{}, tier.CommitOptions{})
-		far.before = func(context.Context, tier.RemotePage) error { time.Sleep(100 * time.Millisecond); return nil }
+		peer.put(hashes[1:], 1, paging.PartSet{}, tier.CommitOptions{})
+		peer.before = func(context.Context, tier.RemotePage) error { time.Sleep(100 * time.Millisecond); return nil }
 		k.faulty.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
 		var wg sync.WaitGroup
 		defer wg.Wait()
 
-		fetch := func(hashes []paging.BlockHash, patience time.Duration, want int) {
+		fetch := func(hashes []paging.BlockHash, timeout time.Duration, want int) {
 			wg.Go(func() {
-				pinned := k.fetch(within(t, patience), tier.FetchRequest{Hashes: hashes})
+				pinned := k.fetch(within(t, timeout), tier.FetchRequest{Hashes: hashes})
 				defer pinned.Release()
 				if pinned.Usable != want {
 					t.Errorf("usable %d of %d, %v", pinned.Usable, want, pinned.Misses)
@@ -678,32 +678,32 @@ func TestDiskLoadsSurviveDuringRemoteLoad(t *testing.T) {
 	})
 }
 
-// forgetful drops a local block during Locate.
-type forgetful struct {
-	*neighbour
-	lose func()
+// droppingPeer drops a local block during Locate.
+type droppingPeer struct {
+	*fakePeer
+	onLocate func()
 }
 
-func (f *forgetful) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, elsewhere []paging.PartSet) {
-	f.lose()
-	f.neighbour.Locate(ns, hashes, elsewhere)
+func (f *droppingPeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, remoteParts []paging.PartSet) {
+	f.onLocate()
+	f.fakePeer.Locate(ns, hashes, remoteParts)
 }
 
 // A block that is removed during Locate must not be requested from a peer that lacks it.
 func TestBlockRemovedDuringLocate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		far := &forgetful{neighbour: &neighbour{kit: open(t, plain(pageBytes), 1<<20, tier.Config{})}}
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{Peers: far})
+		peer := &droppingPeer{fakePeer: &fakePeer{kit: open(t, plain(pageBytes), 1<<20, tier.Config{})}}
+		k := open(t, plain(pageBytes), 1<<20, tier.Config{Peers: peer})
 		hashes := chain(1, 0, 3)
 		k.put(hashes[:2], 0, paging.PartSet{}, tier.CommitOptions{})
-		far.lose = func() {
+		peer.onLocate = func() {
 			if _, err := k.Drop(k.id, hashes[1:2]); err != nil {
 				t.Error(err)
 			}
 		}
 
-		if got := k.usable(hashes); got != 1 || far.brought.Load() != 0 {
-			t.Errorf("usable %d, %d pages asked of a node that has none", got, far.brought.Load())
+		if got := k.usable(hashes); got != 1 || peer.fetchedPages.Load() != 0 {
+			t.Errorf("usable %d, %d pages requested from a peer that has none", got, peer.fetchedPages.Load())
 		}
 	})
 }

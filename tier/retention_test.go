@@ -38,7 +38,7 @@ func TestPin(t *testing.T) {
 		outcomes(t, out, err, paging.ItemAccepted)
 		k.put(chain(2, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		out, err = k.Pin(k.id, chain(2, 0, 10), 48*time.Hour)
-		if err != nil || !all16(out[:6], paging.ItemClipped) || !all16(out[6:], paging.ItemClipped) {
+		if err != nil || !allItems(out[:6], paging.ItemClipped) || !allItems(out[6:], paging.ItemClipped) {
 			t.Errorf("pin beyond the share, and for too long: %v, %v", out, err)
 		}
 
@@ -92,7 +92,7 @@ func TestPinCountsLaterParts(t *testing.T) {
 		}
 
 		k.CheckInvariants()
-		if out, err = k.Pin(k.id, hashes, 0); err != nil || !all16(out, paging.ItemAccepted) {
+		if out, err = k.Pin(k.id, hashes, 0); err != nil || !allItems(out, paging.ItemAccepted) {
 			t.Errorf("unpin: %v, %v", out, err)
 		}
 		if got := k.Metrics().PinnedBytes; got != 0 {
@@ -101,7 +101,7 @@ func TestPinCountsLaterParts(t *testing.T) {
 	})
 }
 
-func all16(out []paging.ItemOutcome, want paging.ItemOutcome) bool {
+func allItems(out []paging.ItemOutcome, want paging.ItemOutcome) bool {
 	return !slices.ContainsFunc(out, func(o paging.ItemOutcome) bool { return o != want })
 }
 
@@ -120,17 +120,17 @@ func TestPinLoadsFromDisk(t *testing.T) {
 // Priorities determine eviction order until their TTL expires.
 func TestRetainOrdersEviction(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
-		dear := chain(1, 0, 10)
-		passing := chain(2, 0, 10)
-		k.put(dear, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 90}})
-		k.put(passing, 0, paging.PartSet{}, tier.CommitOptions{})
-		out, err := k.Retain(k.id, passing, paging.Retention{Priority: 90, TTL: time.Minute})
+		retained := chain(1, 0, 10)
+		expiring := chain(2, 0, 10)
+		k.put(retained, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 90}})
+		k.put(expiring, 0, paging.PartSet{}, tier.CommitOptions{})
+		out, err := k.Retain(k.id, expiring, paging.Retention{Priority: 90, TTL: time.Minute})
 		outcomes(t, out, err, paging.ItemAccepted)
 		for c := 3; c < 6; c++ {
 			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
 		}
 
-		if a, b := k.usable(dear), k.usable(passing); a != 10 || b != 10 {
+		if a, b := k.usable(retained), k.usable(expiring); a != 10 || b != 10 {
 			t.Errorf("usable %d and %d of the retained blocks", a, b)
 		}
 
@@ -139,13 +139,13 @@ func TestRetainOrdersEviction(t *testing.T) {
 			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
 		}
 
-		if a, b := k.usable(dear), k.usable(passing); a != 10 || b != 0 {
-			t.Errorf("usable %d and %d after the time of the second", a, b)
+		if a, b := k.usable(retained), k.usable(expiring); a != 10 || b != 0 {
+			t.Errorf("usable %d and %d after the second chain's TTL", a, b)
 		}
 
-		out, err = k.Retain(k.id, dear, paging.Retention{Priority: 101})
+		out, err = k.Retain(k.id, retained, paging.Retention{Priority: 101})
 		outcomes(t, out, err, paging.ItemClipped)
-		out, err = k.Demote(k.id, dear, paging.TierRAM)
+		out, err = k.Demote(k.id, retained, paging.TierRAM)
 		outcomes(t, out, err, paging.ItemRejected) // no disk
 	})
 }
@@ -175,7 +175,7 @@ func TestHitAfterTTL(t *testing.T) {
 	}
 
 	plain := tier.CommitOptions{Durable: true}
-	late := func(k *kit, hashes []paging.BlockHash) {
+	hitAfterTTL := func(k *kit, hashes []paging.BlockHash) {
 		time.Sleep(2 * time.Minute)
 		if got := k.usable(hashes); got != len(hashes) {
 			k.t.Fatalf("usable %d of %d", got, len(hashes))
@@ -192,7 +192,7 @@ func TestHitAfterTTL(t *testing.T) {
 			other := chain(2, 0, 10)
 			k.put(hit, 0, paging.PartSet{}, retained)
 			k.put(other, 0, paging.PartSet{}, plain)
-			late(k, hit)
+			hitAfterTTL(k, hit)
 			k.put(chain(3, 0, ramPages-12), 0, paging.PartSet{}, plain)
 			if a, b := k.usable(hit), k.usable(other); a != 10 || b == 10 {
 				t.Errorf("usable %d of those that were hit, %d of the others", a, b)
@@ -211,7 +211,7 @@ func TestHitAfterTTL(t *testing.T) {
 				k.put(chain(c, 0, 40), 0, paging.PartSet{}, plain)
 			}
 			if a, b := k.usable(old), k.usable(other); a == 10 || b != 10 {
-				t.Errorf("usable %d of those whose time is over, %d of the others", a, b)
+				t.Errorf("usable %d of the expired blocks, %d of the others", a, b)
 			}
 		})
 	})
@@ -232,7 +232,7 @@ func TestHitAfterTTL(t *testing.T) {
 				}
 			}
 
-			late(k, hit)
+			hitAfterTTL(k, hit)
 			if _, err := k.Demote(k.id, hit, paging.TierRAM); err != nil { // reports the RAM hits to the disk policy
 				t.Fatal(err)
 			}
@@ -273,8 +273,8 @@ func TestDemote(t *testing.T) {
 	})
 }
 
-// ready waits for the end of a prefetch.
-func ready(t *testing.T, p *tier.PrefetchHandle) (rows []int, reason paging.Reason) {
+// awaitReadyRows waits for the end of a prefetch.
+func awaitReadyRows(t *testing.T, p *tier.PrefetchHandle) (rows []int, reason paging.Reason) {
 	t.Helper()
 	for {
 		got, done, reason, err := p.Next(t.Context())
@@ -293,7 +293,7 @@ func TestPrefetch(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 10)
 		k.toDisk(hashes)
-		promote := func(hashes []paging.BlockHash) *tier.PrefetchHandle {
+		prefetch := func(hashes []paging.BlockHash) *tier.PrefetchHandle {
 			p, err := k.Prefetch(
 				tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
 			)
@@ -303,8 +303,8 @@ func TestPrefetch(t *testing.T) {
 			return p
 		}
 
-		p := promote(hashes)
-		if rows, reason := ready(t, p); p.Admitted != 10 || len(rows) != 10 || reason != paging.ReasonNone {
+		p := prefetch(hashes)
+		if rows, reason := awaitReadyRows(t, p); p.Admitted != 10 || len(rows) != 10 || reason != paging.ReasonNone {
 			t.Errorf("admitted %d, ready %v, %v", p.Admitted, rows, reason)
 		}
 
@@ -322,8 +322,8 @@ func TestPrefetch(t *testing.T) {
 
 		k.toDisk(chain(5, 0, 30))
 		time.Sleep(time.Minute)
-		p = promote(chain(5, 0, 30)) // a quarter of RAM, and no more
-		if rows, _ := ready(t, p); p.Admitted != 16 || p.Refused != 14 || len(rows) != 16 {
+		p = prefetch(chain(5, 0, 30)) // a quarter of RAM, and no more
+		if rows, _ := awaitReadyRows(t, p); p.Admitted != 16 || p.Refused != 14 || len(rows) != 16 {
 			t.Errorf("admitted %d, refused %d, ready %d", p.Admitted, p.Refused, len(rows))
 		}
 
@@ -375,7 +375,7 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 		pinned.Release()
 		p.Cancel()
 		p.Cancel()
-		if _, reason := ready(t, p); reason != paging.ReasonNone {
+		if _, reason := awaitReadyRows(t, p); reason != paging.ReasonNone {
 			t.Errorf("ended for %v", reason)
 		}
 	})
@@ -406,7 +406,7 @@ func TestPrefetchCancel(t *testing.T) {
 		if got, want := k.Metrics().InFlightBytes, int64(pageBytes); got != want {
 			t.Errorf("%d bytes in flight after the cancel, want one batch, %d", got, want)
 		}
-		if rows, reason := ready(t, p); len(rows) != 0 || reason != paging.ReasonCancelled {
+		if rows, reason := awaitReadyRows(t, p); len(rows) != 0 || reason != paging.ReasonCancelled {
 			t.Errorf("ready %v, %v", rows, reason)
 		}
 
@@ -547,7 +547,7 @@ func TestCancelledFetchKeepsSharedLoads(t *testing.T) {
 		}
 
 		k.fetch(within(t, time.Millisecond), tier.FetchRequest{Hashes: hashes}).Release()
-		if rows, reason := ready(t, p); len(rows) != 12 || reason != paging.ReasonNone {
+		if rows, reason := awaitReadyRows(t, p); len(rows) != 12 || reason != paging.ReasonNone {
 			t.Errorf("prefetched %v, %v", rows, reason)
 		}
 
@@ -563,16 +563,16 @@ func TestCancelledFetchKeepsSharedLoads(t *testing.T) {
 	})
 }
 
-// slowToForget is a disk with slow namespace deletes.
-type slowToForget struct {
+// slowDropDisk is a disk with slow namespace deletes.
+type slowDropDisk struct {
 	*tiertest.Map
-	meanwhile func()
+	duringDrop func()
 }
 
-func (d *slowToForget) DropNamespace(id paging.NamespaceID, generation uint64) func() error {
+func (d *slowDropDisk) DropNamespace(id paging.NamespaceID, generation uint64) func() error {
 	write := d.Map.DropNamespace(id, generation)
 	return func() error {
-		d.meanwhile()
+		d.duringDrop()
 		return write()
 	}
 }
@@ -580,7 +580,7 @@ func (d *slowToForget) DropNamespace(id paging.NamespaceID, generation uint64) f
 // Re-registering a namespace while it is being deleted must not lose new blocks.
 func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &slowToForget{Map: tiertest.NewMap(paging.TierNVMe, 4<<20)}
+		disk := &slowDropDisk{Map: tiertest.NewMap(paging.TierNVMe, 4<<20)}
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{}, disk)
 		for i := range 3 { // other namespaces expire before and after it
 			if _, err := k.RegisterNamespace(tiertest.Namespace(10 + i)); err != nil {
@@ -589,7 +589,7 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 		}
 
 		hashes, calls := chain(1, 0, 2), 0
-		disk.meanwhile = func() {
+		disk.duringDrop = func() {
 			calls++
 			if calls > 1 {
 				return
@@ -613,7 +613,7 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 		time.Sleep(25 * time.Hour)
 		k.Tick()
 		if calls != 4 {
-			t.Errorf("%d namespaces were forgotten, want 4", calls)
+			t.Errorf("%d namespaces were dropped, want 4", calls)
 		}
 		if err := k.Close(within(t, time.Minute)); err != nil {
 			t.Fatal(err)

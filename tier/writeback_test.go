@@ -29,21 +29,21 @@ func (k *kit) onDisk(hashes []paging.BlockHash) (n int) {
 // priority 50, or on request.
 func TestWritebackTriggers(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		quiet := chain(1, 0, 1)
+		idle := chain(1, 0, 1)
 		hit := chain(2, 0, 1)
-		dear := chain(3, 0, 1)
-		sure := chain(4, 0, 1)
-		k.put(quiet, 0, paging.PartSet{}, tier.CommitOptions{})
+		important := chain(3, 0, 1)
+		durable := chain(4, 0, 1)
+		k.put(idle, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.put(hit, 0, paging.PartSet{}, tier.CommitOptions{})
-		k.put(dear, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
-		k.put(sure, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		k.put(important, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
+		k.put(durable, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		k.usable(hit)
 		time.Sleep(time.Second)
 		if got := []int{
-			k.onDisk(quiet),
+			k.onDisk(idle),
 			k.onDisk(hit),
-			k.onDisk(dear),
-			k.onDisk(sure),
+			k.onDisk(important),
+			k.onDisk(durable),
 		}; !slices.Equal(
 			got,
 			[]int{0, 1, 1, 1},
@@ -52,7 +52,7 @@ func TestWritebackTriggers(t *testing.T) {
 		}
 
 		time.Sleep(10 * time.Second)
-		if k.onDisk(quiet) != 1 {
+		if k.onDisk(idle) != 1 {
 			t.Error("not on disk after FlushAfter")
 		}
 		if got := disk.Stores.Load(); got > 6 { // two may be repeated after storing the namespace
@@ -69,7 +69,7 @@ func TestRequestFlush(t *testing.T) {
 		for round, want := range [][]paging.PartSet{{paging.PartSet{}, paging.PartSet{}, paging.PartSet{}}, {paging.PartsOf(0), paging.PartsOf(0), paging.PartSet{}}} {
 			saved, err := k.RequestFlush(k.id, hashes)
 			if err != nil || !slices.Equal(saved, want) {
-				t.Errorf("asked %d times before: %v, %v", round, saved, err)
+				t.Errorf("round %d: %v, %v", round, saved, err)
 			}
 			time.Sleep(time.Second)
 		}
@@ -580,7 +580,7 @@ func TestDurableDuplicateWaits(t *testing.T) {
 		}
 
 		if _, disk := k.residency(hashes[0]); !disk {
-			t.Error("it is not on disk")
+			t.Error("the block is not on disk")
 		}
 	})
 }

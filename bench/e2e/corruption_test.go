@@ -454,11 +454,12 @@ func (c *sessionCluster) fetch(node int, hashes []paging.BlockHash) (hits int) {
 	engine, ns := c.connect(node)
 	defer engine.Close()
 
-	for one := range slices.Chunk(hashes, 1) {
-		lease, err := engine.Fetch(c.t.Context(), client.FetchRequest{Namespace: ns, Hashes: one, Timeout: time.Minute})
+	for block := range slices.Chunk(hashes, 1) {
+		lease, err := engine.Fetch(c.t.Context(),
+			client.FetchRequest{Namespace: ns, Hashes: block, Timeout: time.Minute})
 		c.must(err)
 		if page, hit := lease.Page(0, 0); hit {
-			if (workload.Content{}).Check(page.Bytes(), pageOf(ns, one[0])) >= 0 {
+			if (workload.Content{}).Check(page.Bytes(), pageOf(ns, block[0])) >= 0 {
 				c.t.Fatal("wrong page")
 			}
 			c.must(page.Close())

@@ -33,9 +33,9 @@ func TestDemoCluster(t *testing.T) {
 		Requests: 240,
 		Node:     harness.NodeConfig{Program: daemonBinary(t)},
 		TempDir:  dir,
-		Progress: func(done, of int64) {
+		Progress: func(done, steps int64) {
 			last = done
-			total = of
+			total = steps
 		},
 	})
 	if err != nil {

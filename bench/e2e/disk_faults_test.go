@@ -19,7 +19,7 @@ const testDiskBytes = 640 << 20
 func mountDisk(t *testing.T, dir string) {
 	t.Helper()
 	image := filepath.Join(dir, "disk")
-	at := filepath.Join(dir, "data")
+	mountPoint := filepath.Join(dir, "data")
 	f, err := os.Create(image)
 	if err != nil {
 		t.Fatal(err)
@@ -29,23 +29,24 @@ func mountDisk(t *testing.T, dir string) {
 	}
 
 	f.Close()
-	if err := os.Mkdir(at, 0o700); err != nil {
+	if err := os.Mkdir(mountPoint, 0o700); err != nil {
 		t.Fatal(err)
 	}
 
-	for _, args := range [][]string{{"mkfs.ext4", "-q", "-F", image}, {"mount", "-o", "loop,noatime", image, at}} {
+	for _, args := range [][]string{{"mkfs.ext4", "-q", "-F", image},
+		{"mount", "-o", "loop,noatime", image, mountPoint}} {
 		if text, err := exec.Command(args[0], args[1:]...).CombinedOutput(); err != nil {
 			t.Skipf("cannot mount a loopback file system: %v: %v %s", args, err, text)
 		}
 	}
 
 	t.Cleanup(func() {
-		if text, err := exec.Command("umount", at).CombinedOutput(); err != nil {
+		if text, err := exec.Command("umount", mountPoint).CombinedOutput(); err != nil {
 			t.Errorf("umount: %v %s", err, text)
 		}
 	})
 
-	if err := os.Remove(filepath.Join(at, "lost+found")); err != nil {
+	if err := os.Remove(filepath.Join(mountPoint, "lost+found")); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -72,13 +73,13 @@ func (c *faultCluster) fillDisk(role bench.KillTarget) (failover, recovery time.
 func (c *faultCluster) freezeDisk() (failover, recovery time.Duration) {
 	o, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
 	c.must(err)
-	at := c.dataDir(o.Victim)
-	c.must(exec.Command("fsfreeze", "--freeze", at).Run())
+	mountPoint := c.dataDir(o.Victim)
+	c.must(exec.Command("fsfreeze", "--freeze", mountPoint).Run())
 	thawed := false
 	thaw := func() {
 		if !thawed {
 			thawed = true
-			if err := exec.Command("fsfreeze", "--unfreeze", at).Run(); err != nil {
+			if err := exec.Command("fsfreeze", "--unfreeze", mountPoint).Run(); err != nil {
 				c.t.Errorf("unfreeze: %v", err)
 			}
 		}

@@ -61,10 +61,10 @@ func (c *faultCluster) drainWithFault(number, node int, f migrationFault) (attem
 	copying := make(chan struct{})
 	done := make(chan error, 1)
 	go func() {
-		begun := false
+		started := false
 		done <- c.drainVia(ctx, other, node, func(p *admin.PlanStatus) {
-			if !begun && p.CopiedBytes > 0 {
-				begun = true
+			if !started && p.CopiedBytes > 0 {
+				started = true
 				close(copying)
 			}
 		})
@@ -88,10 +88,10 @@ func (c *faultCluster) drainWithFault(number, node int, f migrationFault) (attem
 	}
 
 	recovery = time.Since(start)
-	if at := c.awaitOwner(ctx, name); at == node {
+	if owner := c.awaitOwner(ctx, name); owner == node {
 		c.t.Errorf("%s: the drained node still owns the session", f.name)
 	} else {
-		c.checkSessionUsable(ctx, at, name, hashes)
+		c.checkSessionUsable(ctx, owner, name, hashes)
 	}
 
 	c.must(c.AwaitFetch(ctx, other, unique))

@@ -74,12 +74,12 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 
 	dir := clusterTempDir(t)
 	for i := range faultNodes {
-		at := filepath.Join(dir, harness.NodeName(i))
-		if err := os.Mkdir(at, 0o700); err != nil {
+		nodeDir := filepath.Join(dir, harness.NodeName(i))
+		if err := os.Mkdir(nodeDir, 0o700); err != nil {
 			t.Fatal(err)
 		}
 		if prepare != nil {
-			prepare(i, at)
+			prepare(i, nodeDir)
 		}
 	}
 
@@ -347,8 +347,8 @@ func (c *faultCluster) rollingRestart() (failover, recovery time.Duration) {
 		start := time.Now()
 		c.must(workload.AwaitReattach(ctx, c.Engines[i], c.Namespace()))
 		for j := range c.Engines {
-			for at := 0; at < len(unique); at += bench.ProbeBlocks {
-				c.must(c.AwaitFetch(ctx, j, unique[at:at+bench.ProbeBlocks]))
+			for first := 0; first < len(unique); first += bench.ProbeBlocks {
+				c.must(c.AwaitFetch(ctx, j, unique[first:first+bench.ProbeBlocks]))
 			}
 		}
 		n.EndOutage()

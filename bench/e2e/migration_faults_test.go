@@ -101,13 +101,13 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 	copying := make(chan struct{})
 	done := make(chan string, 1)
 	go func() {
-		begun := false
+		started := false
 		last, err := adminClient.MigrateSession(
 			ctx,
 			client.MigrateRequest{Session: name, To: harness.NodeName(target), MaxBytesPerSecond: copyRate},
 			func(_ *client.MigrationPlan, p *client.MigrationProgress) {
-				if !begun && p != nil && p.State == "copying" {
-					begun = true
+				if !started && p != nil && p.State == "copying" {
+					started = true
 					close(copying)
 				}
 			},
@@ -125,8 +125,8 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 
 	select {
 	case <-copying:
-	case why := <-done:
-		c.t.Fatalf("migration ended before copying: %s", why)
+	case outcome := <-done:
+		c.t.Fatalf("migration ended before copying: %s", outcome)
 	}
 
 	c.pause(faultDelay)
@@ -174,10 +174,10 @@ func (c *faultCluster) awaitOwner(ctx context.Context, session string) (owner in
 }
 
 // checkSessionUsable opens the session on a node, appends to it and verifies its blocks.
-func (c *faultCluster) checkSessionUsable(ctx context.Context, at int, session string, hashes []paging.BlockHash) {
+func (c *faultCluster) checkSessionUsable(ctx context.Context, node int, session string, hashes []paging.BlockHash) {
 	c.t.Helper()
-	e := c.Engines[at]
-	more, err := c.StoreProbes(ctx, at, 1, false)
+	e := c.Engines[node]
+	more, err := c.StoreProbes(ctx, node, 1, false)
 	c.must(err)
 	s, err := e.Client.OpenSession(ctx, client.SessionOptions{Name: session, Namespace: e.Namespace})
 	c.must(err)

@@ -104,14 +104,14 @@ func (n *diskNode) store(prompts int) {
 func (n *diskNode) wantHits(what string, hashes []paging.BlockHash, want uint64) {
 	n.t.Helper()
 	var hits uint64
-	for one := range slices.Chunk(hashes, 1) {
+	for block := range slices.Chunk(hashes, 1) {
 		lease, err := n.client.Fetch(
 			n.t.Context(),
-			client.FetchRequest{Namespace: n.ns, Hashes: one, Timeout: time.Minute},
+			client.FetchRequest{Namespace: n.ns, Hashes: block, Timeout: time.Minute},
 		)
 		n.must(err)
 		if page, hit := lease.Page(0, 0); hit {
-			if (workload.Content{}).Check(page.Bytes(), n.pageID(one[0])) >= 0 {
+			if (workload.Content{}).Check(page.Bytes(), n.pageID(block[0])) >= 0 {
 				n.t.Fatalf("%s: wrong page", what)
 			}
 			n.must(page.Close())

@@ -50,9 +50,9 @@ func (n *testNet) address(i int) string    { return fmt.Sprintf("10.77.0.%d", i+
 func (n *testNet) altAddress(i int) string { return fmt.Sprintf("10.77.0.%d", i+101) }
 
 // ip runs "ip" in a namespace.
-func (n *testNet) ip(space, format string, args ...any) {
+func (n *testNet) ip(netns, format string, args ...any) {
 	n.t.Helper()
-	n.run(space, "ip "+fmt.Sprintf(format, args...))
+	n.run(netns, "ip "+fmt.Sprintf(format, args...))
 }
 
 // tc runs "tc" in the hub, where a port's egress is its node's ingress.
@@ -61,9 +61,9 @@ func (n *testNet) tc(format string, args ...any) {
 	n.run(n.hub(), "tc "+fmt.Sprintf(format, args...))
 }
 
-func (n *testNet) run(space, command string) {
+func (n *testNet) run(netns, command string) {
 	n.t.Helper()
-	args := append([]string{"netns", "exec", space}, strings.Fields(command)...)
+	args := append([]string{"netns", "exec", netns}, strings.Fields(command)...)
 	if text, err := exec.Command("ip", args...).CombinedOutput(); err != nil {
 		n.t.Fatalf("%s: %v %s", command, err, text)
 	}
@@ -74,10 +74,10 @@ func (n *testNet) wrap(i int, program, dir string) string {
 	return n.wrapIn(n.namespace(i), program, dir)
 }
 
-func (n *testNet) wrapIn(space, program, dir string) string {
+func (n *testNet) wrapIn(netns, program, dir string) string {
 	n.t.Helper()
-	path := filepath.Join(dir, "in-"+space)
-	text := fmt.Sprintf("#!/bin/sh\nexec ip netns exec %s %s \"$@\"\n", space, program)
+	path := filepath.Join(dir, "in-"+netns)
+	text := fmt.Sprintf("#!/bin/sh\nexec ip netns exec %s %s \"$@\"\n", netns, program)
 	if err := os.WriteFile(path, []byte(text), 0o700); err != nil {
 		n.t.Fatal(err)
 	}

@@ -67,9 +67,9 @@ func TestReplayReachesOptimalHitRate(t *testing.T) {
 	t.Parallel()
 	cfg := smallReplay(t)
 	var last, total int64
-	cfg.Progress = func(done, of int64) {
+	cfg.Progress = func(done, steps int64) {
 		last = done
-		total = of
+		total = steps
 	}
 
 	r := mustReplay(t, cfg)

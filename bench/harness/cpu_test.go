@@ -12,9 +12,9 @@ func TestProcessCPU(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	own := SelfCPU()
+	start := SelfCPU()
 	x := uint64(1)
-	for SelfCPU()-own < 100*time.Millisecond {
+	for SelfCPU()-start < 100*time.Millisecond {
 		for range 1 << 20 {
 			x = x*31 + 1
 		}
@@ -26,6 +26,6 @@ func TestProcessCPU(t *testing.T) {
 
 	after, err := ProcessCPU(os.Getpid())
 	if elapsed := after - before; err != nil || elapsed < 80*time.Millisecond || elapsed > 5*time.Second {
-		t.Errorf("used %v of CPU, ProcessCPU reported %v (error: %v)", SelfCPU()-own, elapsed, err)
+		t.Errorf("used %v of CPU, ProcessCPU reported %v (error: %v)", SelfCPU()-start, elapsed, err)
 	}
 }

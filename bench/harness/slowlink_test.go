@@ -16,12 +16,12 @@ func TestSlowLinkCleansUpOnError(t *testing.T) {
 		t.Fatalf("created a link with an invalid rate: %+v", l)
 	}
 
-	spaces, err := os.ReadDir("/run/netns")
+	namespaces, err := os.ReadDir("/run/netns")
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
 
-	for _, s := range spaces {
+	for _, s := range namespaces {
 		if strings.HasPrefix(s.Name(), fmt.Sprintf("kvtier%d-", os.Getpid())) {
 			t.Errorf("leaked namespace %s", s.Name())
 		}

@@ -20,8 +20,8 @@ func TestContentRoundTrip(t *testing.T) {
 	for _, n := range []int{0, 1, 7, 8, 31, 32, 33, 4096, 65537} {
 		page := make([]byte, n)
 		c.Fill(page, testPage(1, 0))
-		if at := c.Check(page, testPage(1, 0)); at != -1 {
-			t.Errorf("%d-byte page: unexpected mismatch at offset %d", n, at)
+		if offset := c.Check(page, testPage(1, 0)); offset != -1 {
+			t.Errorf("%d-byte page: unexpected mismatch at offset %d", n, offset)
 		}
 	}
 }
@@ -60,9 +60,9 @@ func TestContentDetectsBitFlips(t *testing.T) {
 	for range 2000 {
 		bit := rng.IntN(len(page) * 8)
 		page[bit/8] ^= 1 << (bit % 8)
-		at := c.Check(page, testPage(1, 0))
-		if at < 0 || at > bit/8 || bit/8 >= at+32 {
-			t.Fatalf("flipped bit %d (byte %d): found at %d", bit, bit/8, at)
+		offset := c.Check(page, testPage(1, 0))
+		if offset < 0 || offset > bit/8 || bit/8 >= offset+32 {
+			t.Fatalf("flipped bit %d (byte %d): found at %d", bit, bit/8, offset)
 		}
 		page[bit/8] ^= 1 << (bit % 8)
 	}
@@ -92,8 +92,8 @@ func TestContentOfKeysAndValues(t *testing.T) {
 	page := make([]byte, 4096)
 	id := paging.PageID{Part: 1}
 	c.Fill(page, id)
-	if at := c.Check(page, id); at != -1 {
-		t.Errorf("unexpected mismatch at offset %d", at)
+	if offset := c.Check(page, id); offset != -1 {
+		t.Errorf("unexpected mismatch at offset %d", offset)
 	}
 
 	id.Part = 2
@@ -109,7 +109,7 @@ func TestContentOfKeysAndValues(t *testing.T) {
 
 	page[100] ^= 1
 	id.Part = 1
-	if at := c.Check(page, id); at != 96 {
-		t.Errorf("a flipped bit was found at %d, want 96", at)
+	if offset := c.Check(page, id); offset != 96 {
+		t.Errorf("a flipped bit was found at %d, want 96", offset)
 	}
 }

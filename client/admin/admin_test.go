@@ -67,7 +67,7 @@ func (*adminNode) ListAttachments(
 	return nil, ctx.Err()
 }
 
-func openTestAdmin(t *testing.T, within time.Duration) (*Client, *adminNode) {
+func openTestAdmin(t *testing.T, callTimeout time.Duration) (*Client, *adminNode) {
 	t.Helper()
 	socket := filepath.Join(t.TempDir(), "s")
 	l, err := net.Listen("unix", socket)
@@ -80,7 +80,7 @@ func openTestAdmin(t *testing.T, within time.Duration) (*Client, *adminNode) {
 	kvtierv1.RegisterAdminServiceServer(server, node)
 	done := make(chan error)
 	go func() { done <- server.Serve(l) }()
-	a, err := Open(client.Config{Socket: socket, CallTimeout: within})
+	a, err := Open(client.Config{Socket: socket, CallTimeout: callTimeout})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -148,8 +148,8 @@ func TestAdminErrors(t *testing.T) {
 		t.Errorf("denied: %v", err)
 	}
 
-	hasty, _ := openTestAdmin(t, 10*time.Millisecond)
-	if _, err := hasty.Attachments(
+	impatient, _ := openTestAdmin(t, 10*time.Millisecond)
+	if _, err := impatient.Attachments(
 		t.Context(),
 	); !errors.Is(err, paging.ErrExpired) &&
 		!errors.Is(err, context.DeadlineExceeded) {

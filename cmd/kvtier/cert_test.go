@@ -19,7 +19,7 @@ type certOutput struct {
 
 func TestCert(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "certs")
-	made := func(args ...string) certOutput {
+	runCert := func(args ...string) certOutput {
 		t.Helper()
 		code, stdout, stderr := kvtier(t, append(args, "--dir", dir, "-o", "json")...)
 		var c certOutput
@@ -29,18 +29,19 @@ func TestCert(t *testing.T) {
 		return c
 	}
 
-	ca := made("cert", "ca", "--cluster", "prod")
+	ca := runCert("cert", "ca", "--cluster", "prod")
 	if left := time.Until(ca.NotAfter); left < 9*365*24*time.Hour || ca.Cluster != "prod" {
 		t.Errorf("authority: %+v", ca)
 	}
 
-	node := made("cert", "issue", "--node", "a", "--host", "a.example.org", "--host", "10.0.0.1", "--valid-for", "48h")
+	node := runCert("cert", "issue", "--node", "a", "--host", "a.example.org", "--host", "10.0.0.1",
+		"--valid-for", "48h")
 	if left := time.Until(node.NotAfter); node.Identity != "kvtier://prod/node/a" || left > 48*time.Hour ||
 		left < 47*time.Hour {
 		t.Errorf("node: %+v", node)
 	}
 
-	engine := made("cert", "issue", "--client", "vllm", "--tenant", "chat")
+	engine := runCert("cert", "issue", "--client", "vllm", "--tenant", "chat")
 	if engine.Identity != "kvtier://prod/client/vllm?role=engine&tenant=chat" {
 		t.Errorf("client: %+v", engine)
 	}

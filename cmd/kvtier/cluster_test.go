@@ -35,14 +35,14 @@ func TestClusterCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	names, err := paging.HashTokens(&layout, []uint32{1, 2, 3, 4})
+	hashes, err := paging.HashTokens(&layout, []uint32{1, 2, 3, 4})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	nothing := func(int, int, []byte) error { return nil }
-	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names[:1]},
-		client.CommitOptions{}, nothing); err != nil {
+	noFill := func(int, int, []byte) error { return nil }
+	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes[:1]},
+		client.CommitOptions{}, noFill); err != nil {
 		t.Fatal(err)
 	}
 
@@ -72,13 +72,14 @@ func TestClusterCommands(t *testing.T) {
 		{"nodes -o json", exitOK, `"n1"`},
 		{"status", exitOK, "voter"},
 		{"status -o json", exitOK, `"cluster"`},
-		{"explain " + names[0].String(), exitOK, "hit here"},
+		{"explain " + hashes[0].String(), exitOK, "hit here"},
 		{"explain " + prompt, exitUsage, "--namespace"},
-		{"explain " + names[0].String()[:16], exitOK, "hit here"},
+		{"explain " + hashes[0].String()[:16], exitOK, "hit here"},
 		{"explain " + prompt + "x", exitUsage, prompt + "x is neither a file"},
 		{"explain --namespace " + ns.String()[:16] + " " + prompt, exitOK, "1 of 2 blocks could be served"},
-		{"explain --namespace " + ns.String()[:16] + " " + names[0].String()[:4], exitOK, "1 of 1 blocks could be served"},
-		{"blocks list --namespace " + ns.String()[:4], exitOK, names[0].String()[:16]},
+		{"explain --namespace " + ns.String()[:16] + " " + hashes[0].String()[:4], exitOK,
+			"1 of 1 blocks could be served"},
+		{"blocks list --namespace " + ns.String()[:4], exitOK, hashes[0].String()[:16]},
 		{"explain --namespace kvtier-test " + prompt, exitOK, "1 of 2 blocks could be served"},
 		{"blocks list --model kvtier-test --tenant default", exitOK, ns.String()[:16]},
 		{"blocks list --model other -o json", exitOK, `"blocks": []`},
@@ -94,7 +95,7 @@ func TestClusterCommands(t *testing.T) {
 		{"undrain n1", exitOK, "was not drained"},
 		{"snapshot restore " + saved, exitOK, "1 node"},
 		{"snapshot restore " + prompt, exitFailed, "not a directory snapshot"},
-		{"explain " + names[0].String(), exitOK, "hit here"},
+		{"explain " + hashes[0].String(), exitOK, "hit here"},
 	} {
 		code, stdout, stderr := kvtier(t, append(strings.Fields(x.args), "--socket", socket)...)
 		if code != x.code || !strings.Contains(stdout+stderr, x.want) {

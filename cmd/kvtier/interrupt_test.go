@@ -26,12 +26,12 @@ type child struct {
 
 func startChild(t *testing.T, args ...string) *child {
 	t.Helper()
-	printed := func() *lockedBuffer { return &lockedBuffer{first: make(chan struct{})} }
+	newBuffer := func() *lockedBuffer { return &lockedBuffer{first: make(chan struct{})} }
 	c := &child{
 		t:      t,
 		cmd:    exec.CommandContext(t.Context(), os.Args[0], args...),
-		out:    printed(),
-		errors: printed(),
+		out:    newBuffer(),
+		errors: newBuffer(),
 		ended:  make(chan error, 1),
 	}
 
@@ -111,12 +111,12 @@ func startPair(t *testing.T) *pair {
 		t.Fatal(err)
 	}
 
-	names := make([]paging.BlockHash, 400)
-	for i := range names {
-		names[i] = paging.BlockHash{byte(i), byte(1 + i>>8)}
+	hashes := make([]paging.BlockHash, 400)
+	for i := range hashes {
+		hashes[i] = paging.BlockHash{byte(i), byte(1 + i>>8)}
 	}
 
-	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names},
+	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
 		client.CommitOptions{}, func(_, _ int, dst []byte) error { clear(dst); return nil }); err != nil {
 		t.Fatal(err)
 	}
@@ -127,7 +127,7 @@ func startPair(t *testing.T) *pair {
 	}
 	defer s.Close()
 
-	if err := s.Append(0, names[:200]); err != nil {
+	if err := s.Append(0, hashes[:200]); err != nil {
 		t.Fatal(err)
 	}
 	if err := s.Wait(t.Context()); err != nil {
@@ -170,13 +170,13 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	p := startPair(t)
 
 	// runSuggested runs the command that follows the given label in stderr.
-	runSuggested := func(stderr, line string) (code int, out string) {
+	runSuggested := func(stderr, label string) (code int, out string) {
 		t.Helper()
-		_, command, found := strings.Cut(stderr, line)
+		_, command, found := strings.Cut(stderr, label)
 		command, _, _ = strings.Cut(command, "\n")
-		args, isOurs := strings.CutPrefix(strings.TrimSpace(command), "kvtier ")
-		if !found || !isOurs {
-			t.Fatalf("no %q in\n%s", line, stderr)
+		args, isKvtier := strings.CutPrefix(strings.TrimSpace(command), "kvtier ")
+		if !found || !isKvtier {
+			t.Fatalf("no %q in\n%s", label, stderr)
 		}
 		code, stdout, stderr := kvtier(t, append(strings.Fields(args), "--socket", p.first)...)
 		return code, stdout + stderr
@@ -199,7 +199,7 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	testutil.Eventually(t, "the migration ends", func() bool { return p.state() == "active" })
 
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
-	testutil.Eventually(t, "the node is drained", func() bool { return p.state() == "migrating" })
+	testutil.Eventually(t, "the drain starts migrating", func() bool { return p.state() == "migrating" })
 	code, stderr = drain.interrupt()
 	if code != exitFailed || !reportsBackground(stderr, "the drain of n1") {
 		t.Errorf("exit %d\n%s", code, stderr)
@@ -210,7 +210,7 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 		t.Errorf("the operation stopped: exit %d\n%s", code, out)
 	}
 
-	watch := stderr
+	drainStderr := stderr
 	again := startChild(t, "drain", "n1", "--socket", p.first)
 	testutil.Eventually(t, "the drain's plan is printed again",
 		func() bool { return strings.Contains(again.out.String(), "plan:") })
@@ -226,7 +226,7 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 		func() bool { return p.nodeState("n1") == "up" && p.state() == "active" })
 
 	// Checking the status must not start another drain.
-	if code, out := runSuggested(watch, "to monitor:"); code != exitOK || !strings.Contains(out, "cancelled: ") ||
+	if code, out := runSuggested(drainStderr, "to monitor:"); code != exitOK || !strings.Contains(out, "cancelled: ") ||
 		p.nodeState("n1") != "up" {
 		t.Errorf("exit %d, node %s\n%s", code, p.nodeState("n1"), out)
 	}
@@ -254,7 +254,7 @@ func TestKilledCommandsContinue(t *testing.T) {
 	testutil.Eventually(t, "the session moves", func() bool { return sent() > 0 })
 	kill(move)
 	before := sent()
-	testutil.Eventually(t, "it continues", func() bool { return sent() > before })
+	testutil.Eventually(t, "the migration continues", func() bool { return sent() > before })
 	if code, out, stderr := kvtier(t, "migrate", "chat-42", "--cancel", "--socket", p.first); code != exitOK {
 		t.Errorf("exit %d\n%s%s", code, out, stderr)
 	}
@@ -262,7 +262,7 @@ func TestKilledCommandsContinue(t *testing.T) {
 	testutil.Eventually(t, "the migration ends", func() bool { return p.state() == "active" })
 
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
-	testutil.Eventually(t, "the node is drained", func() bool { return p.state() == "migrating" })
+	testutil.Eventually(t, "the drain starts migrating", func() bool { return p.state() == "migrating" })
 	kill(drain)
 	if code, out, stderr := kvtier(t, "drain", "n1", "--max-bandwidth", "1GiB", "--socket",
 		p.first); code != exitOK ||

@@ -18,8 +18,8 @@ func damagePage(t *testing.T, dir string, page []byte) {
 	found := false
 	err := filepath.WalkDir(dir, func(path string, _ os.DirEntry, _ error) error {
 		data, _ := os.ReadFile(path)
-		at := bytes.Index(data, page)
-		if at < 0 || found {
+		offset := bytes.Index(data, page)
+		if offset < 0 || found {
 			return nil
 		}
 
@@ -29,7 +29,7 @@ func damagePage(t *testing.T, dir string, page []byte) {
 			return err
 		}
 		defer f.Close()
-		if _, err := f.WriteAt([]byte{page[0] ^ 1}, int64(at)); err != nil {
+		if _, err := f.WriteAt([]byte{page[0] ^ 1}, int64(offset)); err != nil {
 			return err
 		}
 		return f.Sync()

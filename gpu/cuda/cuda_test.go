@@ -162,7 +162,7 @@ func TestTensorByHandle(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := d.Import(f, size+1, gpu.ReadWrite); !errors.Is(err, gpu.ErrArgument) {
-		t.Errorf("more than the allocation has: %v", err)
+		t.Errorf("import larger than the allocation: %v", err)
 	}
 	if got := d.Stats(); got != before {
 		t.Errorf("leaked: %+v, before %+v", got, before)

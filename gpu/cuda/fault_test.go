@@ -224,7 +224,7 @@ func TestScratchOutOfMemory(t *testing.T) {
 
 	stubSet("memory", 0)
 	if _, err := d.Alloc(4096, gpu.Private); !errors.Is(err, gpu.ErrNoMemory) {
-		t.Errorf("there is still memory: %v", err)
+		t.Errorf("Alloc on a full device: %v", err)
 	}
 
 	largest := make([]gpu.Copy, gpu.MaxBatch)
@@ -353,8 +353,8 @@ func TestFaultInsideAKernel(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	under := *m.(*mem) // free it directly while the launch is queued
-	if err := d.do(under.release); err != nil {
+	alias := *m.(*mem) // free it directly while the launch is queued
+	if err := d.do(alias.release); err != nil {
 		t.Fatal(err)
 	}
 
@@ -382,8 +382,8 @@ func TestContextRule(t *testing.T) {
 			errs <- err
 			return
 		}
-		var at uint64
-		errs <- d.lib.call(memAlloc, uintptr(unsafe.Pointer(&at)), 4096)
+		var addr uint64
+		errs <- d.lib.call(memAlloc, uintptr(unsafe.Pointer(&addr)), 4096)
 	}()
 
 	var e *Error
@@ -516,7 +516,7 @@ func TestShimNoticesPlantedFaults(t *testing.T) {
 		rel, err := attentionOn(t, lib)
 		t.Logf("%s: relative error %.2g, %v", name, rel, err)
 		if err == nil && rel <= 1e-5 {
-			t.Errorf("%s: not noticed", name)
+			t.Errorf("%s: the injected bug was not detected", name)
 		}
 	}
 

@@ -300,8 +300,8 @@ func TestOwnerKilled(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	theirs := os.NewFile(uintptr(pair[1]), "socket")
-	cmd, out := start(t, "owner", theirs)
+	childSocket := os.NewFile(uintptr(pair[1]), "socket")
+	cmd, out := start(t, "owner", childSocket)
 	expect(t, out, "sent")
 	oob := make([]byte, 64)
 	_, n, _, _, err := syscall.Recvmsg(pair[0], make([]byte, 1), oob, 0)
@@ -337,19 +337,19 @@ func TestOwnerKilled(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	again, err := d.Import(f, poolBytes, gpu.ReadOnly)
+	reimported, err := d.Import(f, poolBytes, gpu.ReadOnly)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	for _, m := range []gpu.Mem{pool, again} {
+	for _, m := range []gpu.Mem{pool, reimported} {
 		if got, err := deviceBytes(d, s, 0, m); err != nil || bytes.Count(got, []byte{0x33}) != poolBytes {
 			t.Errorf("after the owner's death: %#x, %v", got[0], err)
 		}
 	}
 
-	if err := errors.Join(f.Close(), theirs.Close(), syscall.Close(pair[0]), pool.Free(), again.Free(), s.Close(),
-		d.Close()); err != nil {
+	if err := errors.Join(f.Close(), childSocket.Close(), syscall.Close(pair[0]), pool.Free(), reimported.Free(),
+		s.Close(), d.Close()); err != nil {
 		t.Error(err)
 	}
 }

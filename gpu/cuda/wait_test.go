@@ -79,12 +79,12 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 				waiting = d.waiting
 				d.mu.Unlock()
 				if len(ended) > 0 {
-					t.Fatalf("it did not wait: %v", <-ended)
+					t.Fatalf("the call did not block in the driver: %v", <-ended)
 				}
 			}
 
 			if err := d.Close(); !errors.Is(err, gpu.ErrBusy) {
-				t.Errorf("close meanwhile: %v", err)
+				t.Errorf("Close during a blocked call: %v", err)
 			}
 
 			go func() { ended <- streams[2].Signal(slot.Addr(), 1) }()

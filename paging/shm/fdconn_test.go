@@ -127,9 +127,9 @@ func TestSendManyExtents(t *testing.T) {
 	before := descriptorsOpen(t)
 	mustNil(t, daemon.SendExtents(t.Context(), extents))
 	for got := 0; got < n; {
-		some, err := client.RecvExtents(t.Context())
+		batch, err := client.RecvExtents(t.Context())
 		mustNil(t, err)
-		for _, e := range some {
+		for _, e := range batch {
 			got++
 			if e.ID != paging.ExtentID(got) {
 				t.Fatalf("extent %d at place %d", e.ID, got)
@@ -183,7 +183,7 @@ func TestFDConnEndsWithAKilledClient(t *testing.T) {
 
 // Protocol violations must not be mistaken for a hangup, which would end the quarantine.
 func TestViolationIsNotHangup(t *testing.T) {
-	for what, pretend := range map[string]func(*FDConn) error{
+	for what, violate := range map[string]func(*FDConn) error{
 		"an empty packet":           func(c *FDConn) error { _, err := c.conn.Write(nil); return err },
 		"half-close":                func(c *FDConn) error { return c.conn.CloseWrite() },
 		"unexpected frame":          func(c *FDConn) error { return c.send(context.Background(), &frame{kind: frameAck, seq: 1}, nil) },
@@ -202,7 +202,7 @@ func TestViolationIsNotHangup(t *testing.T) {
 				mustNil(t, daemon.SendExtents(t.Context(), []Extent{e, e, e}))
 			}
 
-			mustNil(t, pretend(client))
+			mustNil(t, violate(client))
 			wantError(t, "the violation", daemon.Wait(t.Context(), nil), paging.ErrInvalid)
 			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 			defer cancel()
@@ -398,9 +398,9 @@ func TestCancelledSenderDoesNotAffectOthers(t *testing.T) {
 		sent++
 	}
 
-	const patient = 8
-	results := make(chan error, patient)
-	for range patient {
+	const blockedSenders = 8
+	results := make(chan error, blockedSenders)
+	for range blockedSenders {
 		go func() { results <- hello(t.Context()) }()
 	}
 
@@ -410,13 +410,13 @@ func TestCancelledSenderDoesNotAffectOthers(t *testing.T) {
 		cancel()
 	}
 
-	for range sent + patient {
+	for range sent + blockedSenders {
 		if _, err := client.RecvHello(t.Context(), time.Minute); err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	for range patient {
+	for range blockedSenders {
 		mustNil(t, <-results)
 	}
 }

@@ -23,34 +23,34 @@ func TestFencesOfTwoMappings(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	ours := FencesOf(m.Bytes())
-	theirs := FencesOf(other.Bytes())
-	if ours.Slots() != 511 {
-		t.Errorf("%d slots", ours.Slots())
+	writer := FencesOf(m.Bytes())
+	reader := FencesOf(other.Bytes())
+	if writer.Slots() != 511 {
+		t.Errorf("%d slots", writer.Slots())
 	}
 
-	var raisers sync.WaitGroup
-	for by := range 4 {
-		raisers.Go(func() {
+	var writers sync.WaitGroup
+	for worker := range 4 {
+		writers.Go(func() {
 			for v := range uint64(1000) {
-				ours.Advance(510, 4*v+uint64(by))
+				writer.Advance(510, 4*v+uint64(worker))
 			}
 		})
 	}
 
 	last := uint64(0)
 	for last < 3999 {
-		v := theirs.Load(510)
+		v := reader.Load(510)
 		if v < last {
 			t.Fatalf("slot fell from %d to %d", last, v)
 		}
 		last = v
 	}
 
-	raisers.Wait()
-	theirs.Advance(510, 7)
-	if v := ours.Load(510); v != 3999 || ours.Load(509) != 0 {
-		t.Errorf("slots are %d and %d", ours.Load(509), v)
+	writers.Wait()
+	reader.Advance(510, 7)
+	if v := writer.Load(510); v != 3999 || writer.Load(509) != 0 {
+		t.Errorf("slots are %d and %d", writer.Load(509), v)
 	}
 	if err := errors.Join(other.Close(), m.Close()); err != nil {
 		t.Error(err)
@@ -65,7 +65,7 @@ func TestFenceIsAwaited(t *testing.T) {
 
 		start := time.Now()
 		if err := f.Await(ctx, 1, 0); err != nil || time.Since(start) != 0 {
-			t.Errorf("reached before: %v after %v", err, time.Since(start))
+			t.Errorf("fence already signalled: %v after %v", err, time.Since(start))
 		}
 
 		time.AfterFunc(time.Second, func() { f.Advance(1, 4) })

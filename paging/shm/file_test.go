@@ -29,35 +29,35 @@ func inMemory(t *testing.T, flags int) *os.File {
 		t.Fatal(err)
 	}
 
-	again, err := os.OpenFile(f.Name(), flags, 0)
+	reopened, err := os.OpenFile(f.Name(), flags, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = again.Close() }) // usually closed by its new owner
-	return again
+	t.Cleanup(func() { _ = reopened.Close() }) // usually closed by its new owner
+	return reopened
 }
 
 // sharedFile returns the engine's and the daemon's handle to one file.
-func sharedFile(t *testing.T) (mine *os.File, theirs *File) {
+func sharedFile(t *testing.T) (engineFile *os.File, daemonFile *File) {
 	t.Helper()
-	mine = inMemory(t, os.O_RDWR)
-	sent, err := Duplicate(mine)
+	engineFile = inMemory(t, os.O_RDWR)
+	sent, err := Duplicate(engineFile)
 	if err == nil {
-		err = Allocate(t.Context(), mine, fileBytes)
+		err = Allocate(t.Context(), engineFile, fileBytes)
 	}
 	if err == nil {
-		theirs, err = OpenFile(sent, fileBytes)
+		daemonFile, err = OpenFile(sent, fileBytes)
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = theirs.Close() })
-	return mine, theirs
+	t.Cleanup(func() { _ = daemonFile.Close() })
+	return engineFile, daemonFile
 }
 
 // Accessing a truncated file returns an error and does not regrow it.
 func TestTruncatedFile(t *testing.T) {
-	mine, f := sharedFile(t)
+	engineFile, f := sharedFile(t)
 	got := make([]byte, 3)
 	if _, err := f.WriteAt([]byte("abc"), 5000); err != nil {
 		t.Error(err)
@@ -66,7 +66,7 @@ func TestTruncatedFile(t *testing.T) {
 		t.Errorf("%q, %v", got, err)
 	}
 
-	if err := mine.Truncate(4096); err != nil {
+	if err := engineFile.Truncate(4096); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := f.ReadAt(got, 5000); !errors.Is(err, paging.ErrIO) {
@@ -82,20 +82,20 @@ func TestTruncatedFile(t *testing.T) {
 	if _, err := f.WriteAt(got, 4094); !errors.Is(err, paging.ErrIO) {
 		t.Errorf("write over the end: %v", err)
 	}
-	if st, err := mine.Stat(); err != nil || st.Size() != 4096 {
-		t.Errorf("it has %d bytes now: %v", st.Size(), err)
+	if st, err := engineFile.Stat(); err != nil || st.Size() != 4096 {
+		t.Errorf("the file has %d bytes: %v", st.Size(), err)
 	}
 }
 
 // The daemon must never fill a hole, because it would be charged for the memory.
 func TestFileWithHoles(t *testing.T) {
-	mine, f := sharedFile(t)
+	engineFile, f := sharedFile(t)
 	page := make([]byte, 4096)
 	if _, err := f.WriteAt(page, 8192); err != nil {
 		t.Error(err)
 	}
 
-	fd := int(mine.Fd())
+	fd := int(engineFile.Fd())
 	punch := uint32(unix.FALLOC_FL_PUNCH_HOLE | unix.FALLOC_FL_KEEP_SIZE)
 	if err := unix.Fallocate(fd, punch, 8192, 4096); err != nil {
 		t.Fatal(err)
@@ -111,7 +111,7 @@ func TestFileWithHoles(t *testing.T) {
 		t.Errorf("write to a hole masked by allocation past the end: %v", err)
 	}
 	if got, err := f.extent(); err != nil || got.allocated != fileBytes-4096+4<<20 {
-		t.Errorf("%d bytes of it are in memory: %v", got.allocated, err)
+		t.Errorf("%d bytes are allocated: %v", got.allocated, err)
 	}
 
 	if _, err := f.ReadAt(page, 8192); err != nil {
@@ -121,12 +121,12 @@ func TestFileWithHoles(t *testing.T) {
 
 // The sender can still set O_APPEND on the shared file description.
 func TestFileSwitchedToAppend(t *testing.T) {
-	mine, f := sharedFile(t)
-	if _, err := unix.FcntlInt(mine.Fd(), unix.F_SETFL, unix.O_APPEND); err != nil {
+	engineFile, f := sharedFile(t)
+	if _, err := unix.FcntlInt(engineFile.Fd(), unix.F_SETFL, unix.O_APPEND); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := f.WriteAt([]byte("abc"), 0); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("a write that went to the end: %v", err)
+		t.Errorf("write with O_APPEND set: %v", err)
 	}
 }
 

@@ -36,9 +36,9 @@ var children = map[string]func(fd int) string{
 
 // process is a child that lives until the test ends it.
 type process struct {
-	cmd   *exec.Cmd
-	stdin io.WriteCloser
-	said  string
+	cmd       *exec.Cmd
+	stdin     io.WriteCloser
+	firstLine string
 }
 
 // start starts a child with one descriptor, as the given user if uid is not 0,
@@ -69,7 +69,7 @@ func start(t *testing.T, child string, fd *os.File, uid int) *process {
 
 	line := make([]byte, 4096)
 	n, err := stdout.Read(line)
-	p := &process{cmd: cmd, stdin: stdin, said: strings.TrimSpace(string(line[:n]))}
+	p := &process{cmd: cmd, stdin: stdin, firstLine: strings.TrimSpace(string(line[:n]))}
 	t.Cleanup(p.end)
 	if err != nil {
 		t.Fatalf("child %s: %v", child, err)
@@ -111,14 +111,14 @@ func descriptorsOpen(t *testing.T) int {
 
 // attack tries every way to modify or shrink an extent and returns those that worked.
 func attack(fd int) string {
-	var did []string
+	var succeeded []string
 	try := func(what string, err error) {
 		if err == nil {
-			did = append(did, what)
+			succeeded = append(succeeded, what)
 		}
 	}
 
-	assault := func(how string, fd int) {
+	tryAll := func(how string, fd int) {
 		w, err := unix.Mmap(fd, 0, 4096, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 		try(how+": map writable", err)
 		if err == nil {
@@ -127,7 +127,7 @@ func attack(fd int) string {
 
 		b, err := unix.Mmap(fd, 0, 4096, unix.PROT_READ, unix.MAP_SHARED)
 		if err != nil {
-			did = append(did, how+": CANNOT map read-only: "+err.Error())
+			succeeded = append(succeeded, how+": CANNOT map read-only: "+err.Error())
 			return
 		}
 		defer unix.Munmap(b)
@@ -144,21 +144,21 @@ func attack(fd int) string {
 		try(how+": add a seal", err)
 	}
 
-	assault("descriptor", fd)
+	tryAll("descriptor", fd)
 	path := "/proc/self/fd/" + strconv.Itoa(fd)
 	for _, flags := range []int{unix.O_RDWR, unix.O_RDWR | unix.O_TRUNC} {
-		again, err := unix.Open(path, flags, 0)
+		reopened, err := unix.Open(path, flags, 0)
 		if err != nil {
 			continue // the open already failed
 		}
-		assault("re-opened", again)
-		unix.Close(again)
+		tryAll("re-opened", reopened)
+		unix.Close(reopened)
 	}
 
-	if len(did) == 0 {
+	if len(succeeded) == 0 {
 		return "nothing"
 	}
-	return strings.Join(did, ", ")
+	return strings.Join(succeeded, ", ")
 }
 
 func mustNil(t testing.TB, err error) {

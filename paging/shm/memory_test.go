@@ -47,7 +47,7 @@ func TestExtentIsSharedAndReadOnly(t *testing.T) {
 
 	Zero(m.Bytes()[5000:5021])
 	if !bytes.Equal(r.Bytes(), make([]byte, size)) {
-		t.Error("Zero left something")
+		t.Error("Zero left nonzero bytes")
 	}
 }
 
@@ -66,7 +66,7 @@ func TestExtentSealsResistAttack(t *testing.T) {
 	}
 
 	for _, uid := range uids {
-		if got := start(t, "attack", f, uid).said; got != "nothing" {
+		if got := start(t, "attack", f, uid).firstLine; got != "nothing" {
 			t.Errorf("child with uid %d: %s", uid, got)
 		}
 	}
@@ -76,11 +76,11 @@ func TestExtentSealsResistAttack(t *testing.T) {
 	}
 
 	// Negative control: the attack works on unsealed memory.
-	weak, err := memfd("unsealed", 1<<20, 0)
+	unsealed, err := memfd("unsealed", 1<<20, 0)
 	mustNil(t, err)
-	defer weak.Close()
+	defer unsealed.Close()
 
-	if got := attack(int(duplicate(t, weak.FD()).Fd())); got == "nothing" {
+	if got := attack(int(duplicate(t, unsealed.FD()).Fd())); got == "nothing" {
 		t.Error("the attack fails on unsealed memory too: it proves nothing")
 	}
 }
@@ -118,9 +118,9 @@ func TestMapRejectsUnsealedMemory(t *testing.T) {
 	mustNil(t, err)
 	defer s.Close()
 
-	bare, err := memfd("unsealed", size, 0)
+	unsealed, err := memfd("unsealed", size, 0)
 	mustNil(t, err)
-	defer bare.Close()
+	defer unsealed.Close()
 
 	file, err := os.CreateTemp(t.TempDir(), "")
 	mustNil(t, err)
@@ -140,8 +140,8 @@ func TestMapRejectsUnsealedMemory(t *testing.T) {
 		want error
 	}{
 		{"staging as extent", s.FD(), size, MapReadOnly, paging.ErrIncompatible},
-		{"unsealed memory", bare.FD(), size, MapReadOnly, paging.ErrIncompatible},
-		{"unsealed memory as staging", bare.FD(), size, MapReadWrite, paging.ErrIncompatible},
+		{"unsealed memory", unsealed.FD(), size, MapReadOnly, paging.ErrIncompatible},
+		{"unsealed memory as staging", unsealed.FD(), size, MapReadWrite, paging.ErrIncompatible},
 		{"a file", int(file.Fd()), size, MapReadOnly, paging.ErrIncompatible},
 		{"a directory", int(dir.Fd()), size, MapReadOnly, paging.ErrIncompatible},
 		{"larger than said", m.FD(), size - 4096, MapReadOnly, paging.ErrIncompatible},
@@ -166,7 +166,7 @@ func TestMapRejectsUnsealedMemory(t *testing.T) {
 func TestMapRejectsHugetlb(t *testing.T) {
 	fd, err := unix.MemfdCreate("huge", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING|unix.MFD_HUGETLB|unix.MFD_HUGE_2MB)
 	if err != nil {
-		t.Skipf("this kernel has none: %v", err)
+		t.Skipf("hugetlb is unavailable: %v", err)
 	}
 	defer unix.Close(fd)
 	mustNil(t, unix.Ftruncate(fd, hugeBytes))
@@ -333,8 +333,8 @@ func TestGenerations(t *testing.T) {
 	mustNil(t, err)
 	defer r.Close()
 
-	own := GenerationsOf(m.Bytes())
-	theirs := GenerationsOf(r.Bytes())
+	writer := GenerationsOf(m.Bytes())
+	reader := GenerationsOf(r.Bytes())
 	first := GenTableBytes(size)
 	if first%paging.UnitBytes != 0 || first < size/paging.UnitBytes*8 ||
 		first >= size/paging.UnitBytes*8+paging.UnitBytes {
@@ -342,11 +342,11 @@ func TestGenerations(t *testing.T) {
 	}
 
 	for _, off := range []uint64{uint64(first), uint64(first) + 4096, size - 4096} {
-		if got := theirs.Load(off); got != 0 {
+		if got := reader.Load(off); got != 0 {
 			t.Errorf("a new slot has generation %d", got)
 		}
-		if got := own.Increment(off); got != 1 || theirs.Load(off) != 1 || theirs.Load(off+100) != 1 {
-			t.Errorf("generation %d, the reader sees %d", got, theirs.Load(off))
+		if got := writer.Increment(off); got != 1 || reader.Load(off) != 1 || reader.Load(off+100) != 1 {
+			t.Errorf("generation %d, the reader sees %d", got, reader.Load(off))
 		}
 	}
 
@@ -372,9 +372,9 @@ func TestGenerationsConcurrently(t *testing.T) {
 	off := uint64(GenTableBytes(size))
 	var wg sync.WaitGroup
 	wg.Go(func() {
-		own := GenerationsOf(m.Bytes())
+		writer := GenerationsOf(m.Bytes())
 		for range rounds {
-			own.Increment(off)
+			writer.Increment(off)
 		}
 	})
 

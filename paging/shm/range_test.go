@@ -21,7 +21,7 @@ func TestRange(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	working, err := CreateStaging("kvtier-test", 2*paging.UnitBytes)
+	staging, err := CreateStaging("kvtier-test", 2*paging.UnitBytes)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -31,7 +31,7 @@ func TestRange(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	b, err := r.MapReadWrite(12*paging.UnitBytes, working.FD(), working.Size())
+	b, err := r.MapReadWrite(12*paging.UnitBytes, staging.FD(), staging.Size())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -39,7 +39,7 @@ func TestRange(t *testing.T) {
 	copy(extent.Bytes(), "in the pool")
 	copy(r.Bytes()[12*paging.UnitBytes:], "by the engine")
 	if !bytes.HasPrefix(r.Bytes()[8*paging.UnitBytes:12*paging.UnitBytes], []byte("in the pool")) ||
-		!bytes.HasPrefix(working.Bytes(), []byte("by the engine")) {
+		!bytes.HasPrefix(staging.Bytes(), []byte("by the engine")) {
 		t.Error("the range does not show what is mapped in it")
 	}
 
@@ -47,7 +47,7 @@ func TestRange(t *testing.T) {
 		"beyond the end":       func() (*Memory, error) { return r.MapReadOnly(13*paging.UnitBytes, extent.FD(), extent.Size()) },
 		"not on a unit":        func() (*Memory, error) { return r.MapReadOnly(100, extent.FD(), extent.Size()) },
 		"a pool for writing":   func() (*Memory, error) { return r.MapReadWrite(0, extent.FD(), 5*paging.UnitBytes) },
-		"staging as an extent": func() (*Memory, error) { return r.MapReadOnly(0, working.FD(), working.Size()) },
+		"staging as an extent": func() (*Memory, error) { return r.MapReadOnly(0, staging.FD(), staging.Size()) },
 	} {
 		if _, err := bad(); !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrIncompatible) {
 			t.Errorf("%s: %v", name, err)
@@ -62,7 +62,7 @@ func TestRange(t *testing.T) {
 	if err != nil || !bytes.HasPrefix(again.Bytes(), []byte("in the pool")) {
 		t.Errorf("mapped again: %v", err)
 	}
-	if err := errors.Join(again.Close(), b.Close(), r.Close(), r.Close(), extent.Close(), working.Close()); err != nil {
+	if err := errors.Join(again.Close(), b.Close(), r.Close(), r.Close(), extent.Close(), staging.Close()); err != nil {
 		t.Error(err)
 	}
 }

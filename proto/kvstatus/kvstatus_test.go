@@ -36,8 +36,8 @@ func TestRoundTripKeepsSentinelTextAndRetry(t *testing.T) {
 		if d := RetryAfter(got); d != 250*time.Millisecond {
 			t.Errorf("%v: retry after %v, want 250ms", r.err, d)
 		}
-		if back := FromDetail(Detail(err)); !errors.Is(back, want) {
-			t.Errorf("detail of %v came back as %v", err, back)
+		if decoded := FromDetail(Detail(err)); !errors.Is(decoded, want) {
+			t.Errorf("detail of %v came back as %v", err, decoded)
 		}
 
 		if code := status.Code(Status(err)); code != r.code {
@@ -52,7 +52,7 @@ func TestSentinelsStayDistinct(t *testing.T) {
 		t.Error("a corrupt page came back as an identity mismatch")
 	}
 	if got := Err(Status(fmt.Errorf("x: %w", paging.ErrIdentity))); !errors.Is(got, paging.ErrCorrupt) {
-		t.Error("an identity mismatch is not a corruption any more")
+		t.Error("an identity mismatch no longer matches ErrCorrupt")
 	}
 }
 
@@ -70,22 +70,22 @@ func TestTableIsComplete(t *testing.T) {
 		}
 	}
 
-	ours := 0
+	inTable := 0
 	codesSeen := map[kvtierv1.ErrorCode]bool{}
 	for _, r := range table {
 		codesSeen[r.detail] = true
 		if !errors.Is(r.err, context.Canceled) && !errors.Is(r.err, context.DeadlineExceeded) {
-			ours++
+			inTable++
 		}
 	}
 
-	if ours != sentinels {
-		t.Errorf("the table has %d sentinels, package paging %d", ours, sentinels)
+	if inTable != sentinels {
+		t.Errorf("the table has %d sentinels, package paging %d", inTable, sentinels)
 	}
 
 	for n, name := range kvtierv1.ErrorCode_name {
 		if !codesSeen[kvtierv1.ErrorCode(n)] {
-			t.Errorf("%s is in no row of the table", name)
+			t.Errorf("%s is missing from the table", name)
 		}
 	}
 }

@@ -15,16 +15,16 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 )
 
-// countingListener counts the connections that were made.
+// countingListener counts accepted connections.
 type countingListener struct {
 	net.Listener
-	made atomic.Int32
+	accepted atomic.Int32
 }
 
 func (l *countingListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
 	if err == nil {
-		l.made.Add(1)
+		l.accepted.Add(1)
 	}
 	return conn, err
 }
@@ -91,7 +91,7 @@ func idleChannel(t *testing.T, streaming bool) {
 	}
 
 	check("after 15 minutes")
-	if n := listener.made.Load(); n != 1 {
+	if n := listener.accepted.Load(); n != 1 {
 		t.Errorf("%d connections, want the first one only", n)
 	}
 

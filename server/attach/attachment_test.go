@@ -56,10 +56,10 @@ func TestStagingCloseExcludesDescriptorSends(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	a, gone := &Attachment{}, false
+	a, freed := &Attachment{}, false
 	a.mgr = &Manager{
 		memory: memoryPool{stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0), ram: &observedRAM{onRelease: func() {
-			gone = true
+			freed = true
 			if a.sendFDMu.TryLock() {
 				t.Error("staging was closed without holding sendFDMu")
 			}
@@ -76,7 +76,7 @@ func TestStagingCloseExcludesDescriptorSends(t *testing.T) {
 	}
 
 	a.endCommit(ID{}, &reservation{open: 1}, nil)
-	if !gone {
+	if !freed {
 		t.Error("staging was not freed")
 	}
 }
@@ -88,23 +88,23 @@ func TestFreedStagingIsEmpty(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	kept, err := syscall.Dup(mem.FD())
+	dupFD, err := syscall.Dup(mem.FD())
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer func() { _ = syscall.Close(kept) }()
+	defer func() { _ = syscall.Close(dupFD) }()
 
 	mem.Bytes()[0] = 1
 	blocks := func() int64 {
 		var s syscall.Stat_t
-		if err := syscall.Fstat(kept, &s); err != nil {
+		if err := syscall.Fstat(dupFD, &s); err != nil {
 			t.Fatal(err)
 		}
 		return s.Blocks
 	}
 
 	if blocks() == 0 {
-		t.Fatal("staging that was written to has no memory")
+		t.Fatal("no blocks are allocated after a write to staging")
 	}
 
 	n := &memoryPool{stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0), ram: &observedRAM{onRelease: func() {}}}

@@ -67,7 +67,7 @@ func TestLeaseDeadlineCountsAndNeverFrees(t *testing.T) {
 		t.Errorf("remove: ok %v, bytes %d, overdue %d", ok, ls.bytes, ls.overdue)
 	}
 	if _, ok := ls.remove(7); ok || ls.renew(7, at(1)) {
-		t.Error("a lease that ended is still held")
+		t.Error("a removed lease is still in the table")
 	}
 }
 
@@ -260,8 +260,8 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 	}
 
 	a, b := engine(), engine()
-	lease := func(subset *Attachment, pages int) (id uint64, err error) {
-		return subset.addLease(&lease{pins: &fakePins{}, pages: pages}, time.Minute)
+	lease := func(attachment *Attachment, pages int) (id uint64, err error) {
+		return attachment.addLease(&lease{pins: &fakePins{}, pages: pages}, time.Minute)
 	}
 
 	if _, err := lease(a, 6); err != nil {
@@ -322,12 +322,12 @@ func TestGroupFetchWithManyRanks(t *testing.T) {
 
 	l := &paging.Layout{Parts: make([]paging.Part, paging.MaxParts)}
 	l.Parts[1].Ranks = []uint32{3, 7}
-	left := g.partsByRankLocked(l, l.AllParts())
-	if len(left) != len(ranks) || left[3] != l.AllParts() || left[4] != l.AllParts().Without(1) {
-		t.Errorf("%d readers, rank 3 reads %v, rank 4 %v", len(left), left[3], left[4])
+	pending := g.partsByRankLocked(l, l.AllParts())
+	if len(pending) != len(ranks) || pending[3] != l.AllParts() || pending[4] != l.AllParts().Without(1) {
+		t.Errorf("%d readers, rank 3 reads %v, rank 4 %v", len(pending), pending[3], pending[4])
 	}
 
-	d := &groupFetch{pending: left}
+	d := &groupFetch{pending: pending}
 	d.markAdopted(l.AllParts(), ranks[:1000])
 	d.markAdopted(l.AllParts().Without(0), ranks[1000:])
 	if len(d.pending) != len(ranks)-1000 || d.pending[1001] != paging.PartsOf(0) {

@@ -131,12 +131,12 @@ func TestLimiterFollowsUpdate(t *testing.T) {
 
 	a.Update([]Account{{Tenant: "a"}, {Tenant: "b"}, {Tenant: "c"}})
 	if got := l.Available("a"); got != 50 {
-		t.Errorf("a may take %d more, want all but the two new shares of 20", got)
+		t.Errorf("tenant a has %d available, want 50 (two new tenants reserve 20 each)", got)
 	}
 	a.Update([]Account{{Tenant: "b"}, {Tenant: "c"}})
 	l.Release("a", 30)
 	if got := l.Available("b"); got != 90 || l.Used() != 0 {
-		t.Errorf("b may take %d with %d in use, want 90 and 0", got, l.Used())
+		t.Errorf("tenant b has %d available with %d in use, want 90 and 0", got, l.Used())
 	}
 
 	// Even a small limit leaves each tenant a permit.

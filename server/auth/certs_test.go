@@ -166,8 +166,8 @@ func TestFilesAreNotReplacedByAccident(t *testing.T) {
 		}
 	}
 
-	if left, err := os.ReadDir(dir); err != nil || len(left) != 2 {
-		t.Errorf("left behind: %v (%v)", left, err)
+	if entries, err := os.ReadDir(dir); err != nil || len(entries) != 2 {
+		t.Errorf("left behind: %v (%v)", entries, err)
 	}
 }
 
@@ -280,7 +280,7 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 
 	first := f.issue(ca, caPair, node("first"))
 	s := f.open()
-	look := func() CertStatus {
+	reloadStatus := func() CertStatus {
 		f.advance(ReloadInterval)
 		return s.Status()
 	}
@@ -289,10 +289,10 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 	if s.Status().Identity.Name != "first" || !inUse(s, first) {
 		t.Error("files were reloaded before the interval passed")
 	}
-	if st := look(); st.Identity.Name != "second" || st.Reloads != 1 || !inUse(s, second) {
+	if st := reloadStatus(); st.Identity.Name != "second" || st.Reloads != 1 || !inUse(s, second) {
 		t.Errorf("new files: %+v", st)
 	}
-	if st := look(); st.Reloads != 1 {
+	if st := reloadStatus(); st.Reloads != 1 {
 		t.Errorf("the same files again: %+v", st)
 	}
 
@@ -303,16 +303,16 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 	}
 
 	f.put(f.files.Key, third.Key)
-	if st := look(); st.Failures != 0 || st.Reason != "" || !inUse(s, second) {
+	if st := reloadStatus(); st.Failures != 0 || st.Reason != "" || !inUse(s, second) {
 		t.Errorf("half of a pair: %+v", st)
 	}
 
 	f.put(f.files.Cert, third.Cert)
-	if st := look(); st.Identity.Name != "third" || st.Failures != 0 || st.Reloads != 2 {
+	if st := reloadStatus(); st.Identity.Name != "third" || st.Failures != 0 || st.Reloads != 2 {
 		t.Errorf("both halves: %+v", st)
 	}
 
-	for what, spoil := range map[string]func(){
+	for what, corrupt := range map[string]func(){
 		"no certificate":  func() { f.put(f.files.Cert, []byte("no certificate")) },
 		"another's key":   func() { f.put(f.files.Key, first.Key) },
 		"empty authority": func() { f.put(f.files.CA, nil) },
@@ -335,15 +335,15 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 		"unknown word in name": func() { f.put(f.files.Cert, certWithUnknownParam(t, ca, third)) },
 	} {
 		f.issue(ca, caPair, node("good"))
-		before := look()
+		before := reloadStatus()
 		if before.Reason != "" || before.Identity.Name != "good" {
 			t.Fatalf("%s: before: %+v", what, before)
 		}
 
 		f.log.Reset()
-		spoil()
+		corrupt()
 		for range 4 {
-			look()
+			reloadStatus()
 		}
 
 		st := s.Status()
@@ -380,7 +380,7 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 	f.put(f.files.Cert, caPair.Cert)
 	if _, err := LoadCerts(f.files, nil); !errors.Is(err, paging.ErrInvalid) ||
 		!strings.Contains(err.Error(), f.files.Cert) {
-		t.Errorf("another's certificate: %v", err)
+		t.Errorf("certificate that does not match the key: %v", err)
 	}
 
 	f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "a"}})
@@ -389,7 +389,7 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := s.Roots(); err == nil {
-		t.Error("roots without an authority")
+		t.Error("Roots succeeded without a CA")
 	}
 
 	conf, err := s.ServerConfig(false).GetConfigForClient(&tls.ClientHelloInfo{})
@@ -402,7 +402,7 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 func TestReloadWithHungFileSystem(t *testing.T) {
 	f := newFixture(t)
 	ca, caPair := newCA(t, "c")
-	mine := f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "n"}, Validity: 24 * time.Hour})
+	current := f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "n"}, Validity: 24 * time.Hour})
 	s := f.open()
 	s.timeout = reloadTimeout
 	if err := errors.Join(os.Remove(f.files.CA), unix.Mkfifo(f.files.CA, 0o600)); err != nil {
@@ -411,8 +411,8 @@ func TestReloadWithHungFileSystem(t *testing.T) {
 
 	for range 20 {
 		f.advance(ReloadInterval)
-		if !inUse(s, mine) {
-			t.Fatal("another certificate is in use")
+		if !inUse(s, current) {
+			t.Fatal("the certificate in use has changed")
 		}
 
 		// Only the first caller waits for the reload. A later wait would hang the test.

@@ -19,8 +19,8 @@ func tenantsOf(names ...string) *Accounts {
 
 // Each tenant can always use its reserved share, and a sole tenant can use everything.
 func TestFairLimiter(t *testing.T) {
-	for _, only := range []*Accounts{tenantsOf(), tenantsOf("a")} {
-		s := only.NewLimiter(100, "")
+	for _, accounts := range []*Accounts{tenantsOf(), tenantsOf("a")} {
+		s := accounts.NewLimiter(100, "")
 		if err := s.TryAcquire("a", 100); err != nil {
 			t.Errorf("sole tenant acquiring all permits: %v", err)
 		}
@@ -45,10 +45,10 @@ func TestFairLimiter(t *testing.T) {
 			continue
 		}
 
-		room := s.Available(name)
+		available := s.Available(name)
 		err := s.TryAcquire(name, n)
-		if (err == nil) != (n <= room) {
-			t.Fatalf("acquire %d for %q with %d available: %v", n, name, room, err)
+		if (err == nil) != (n <= available) {
+			t.Fatalf("acquire %d for %q with %d available: %v", n, name, available, err)
 		}
 		if err != nil && name != names[4] && used[name]+n <= share {
 			t.Fatalf("%q holds %d and was denied %d within its share: %v", name, used[name], n, err)

@@ -41,15 +41,15 @@ func TestPeersAreNodesOfTheCluster(t *testing.T) {
 	two := placement.NodeID{2}
 	ca, caPair := newCA(t, "c")
 	foreign, _ := newCA(t, "c")
-	elsewhere, elsewherePair := newCA(t, "d")
-	ours := newFixture(t)
-	ours.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
+	otherCA, otherPair := newCA(t, "d")
+	localFiles := newFixture(t)
+	localFiles.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
 	for _, c := range []struct {
 		what    string
-		by      *Authority
-		with    *KeyPair // the CA that it trusts
+		issuer  *Authority
+		trusted *KeyPair // the CA that it trusts
 		request CertRequest
-		past    time.Duration // age of the certificate
+		age     time.Duration // age of the certificate
 		refusal peer.Refusal
 		dialed  bool // by node one
 	}{
@@ -59,26 +59,29 @@ func TestPeersAreNodesOfTheCluster(t *testing.T) {
 		{"a client", ca, caPair, CertRequest{Identity: Identity{Kind: Client, Name: "two", Role: RoleNameOperator}}, 0, peer.WrongName, false},
 		{"expired", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Validity: time.Hour}, 2 * time.Hour, peer.NoTLS, false},
 		{"another authority", foreign, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NoTLS, false},
-		{"another cluster", elsewhere, elsewherePair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NoTLS, false},
+		{
+			"another cluster", otherCA, otherPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}},
+			0, peer.NoTLS, false,
+		},
 	} {
 		t.Run(c.what, func(t *testing.T) {
 			f := newFixture(t)
-			f.advance(-c.past)
-			f.issue(c.by, c.with, c.request)
-			theirs, err := LoadCerts(f.files, nil)
+			f.advance(-c.age)
+			f.issue(c.issuer, c.trusted, c.request)
+			remoteCerts, err := LoadCerts(f.files, nil)
 			if err != nil {
 				t.Fatal(err)
 			}
 
-			careless := theirs.PeerConfig() // accepts anything, so that every refusal comes from node one
-			careless.IsNode = func(*x509.Certificate) error { return nil }
+			permissive := remoteCerts.PeerConfig() // accepts anything, so that every refusal comes from node one
+			permissive.IsNode = func(*x509.Certificate) error { return nil }
 			addresses := map[placement.NodeID]string{}
-			a := openPeerPort(t, one, ours.open().PeerConfig(), addresses)
-			b := openPeerPort(t, two, careless, addresses)
+			a := openPeerPort(t, one, localFiles.open().PeerConfig(), addresses)
+			b := openPeerPort(t, two, permissive, addresses)
 			addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
 			conn, err := b.Dial(t.Context(), one)
 			if (err == nil) != (c.refusal == peer.NotRefused) {
-				t.Fatalf("dials: %v", err)
+				t.Fatalf("dial to node one: %v", err)
 			}
 
 			if err == nil {
@@ -90,7 +93,7 @@ func TestPeersAreNodesOfTheCluster(t *testing.T) {
 
 			conn, err = a.Dial(t.Context(), two)
 			if (err == nil) != c.dialed {
-				t.Fatalf("is dialed: %v", err)
+				t.Fatalf("dial from node one: %v", err)
 			}
 			if err == nil {
 				closeAll(t, conn)
@@ -111,15 +114,15 @@ func closeAll(t *testing.T, conns ...net.Conn) {
 // Clusters stay separate even if they share a CA.
 func TestOneAuthorityTwoClusters(t *testing.T) {
 	ca, caPair := newCA(t, "c")
-	same, err := LoadAuthority(caPair.Cert, caPair.Key)
+	sharedCA, err := LoadAuthority(caPair.Cert, caPair.Key)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	same.cluster = "d"
+	sharedCA.cluster = "d"
 	f, g := newFixture(t), newFixture(t)
 	f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
-	g.issue(same, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}})
+	g.issue(sharedCA, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}})
 	addresses := map[placement.NodeID]string{}
 	one := placement.NodeID{1}
 	two := placement.NodeID{2}
@@ -175,11 +178,11 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 	defer closeAll(t, c0, s0)
 
 	for _, step := range []struct {
-		by       *Authority
-		believed *KeyPair
+		issuer  *Authority
+		trusted *KeyPair
 	}{{old, both}, {next, both}, {next, nextPair}} {
 		for _, f := range files {
-			f.issue(step.by, step.believed, CertRequest{Identity: Identity{Kind: Node, Name: "n"}})
+			f.issue(step.issuer, step.trusted, CertRequest{Identity: Identity{Kind: Node, Name: "n"}})
 			f.advance(ReloadInterval)
 		}
 		c, s := connect()

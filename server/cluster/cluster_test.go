@@ -22,10 +22,10 @@ import (
 )
 
 var (
-	onePart = paging.PartsOf(0)
-	rank0   = paging.PartsOf(0)
-	rank1   = paging.PartsOf(1)
-	bothTwo = rank0.Union(rank1)
+	onePart   = paging.PartsOf(0)
+	rank0     = paging.PartsOf(0)
+	rank1     = paging.PartsOf(1)
+	bothRanks = rank0.Union(rank1)
 )
 
 func TestNodesAreOneCache(t *testing.T) {
@@ -41,10 +41,10 @@ func TestNodesAreOneCache(t *testing.T) {
 		tc.waitForClaims()
 		for _, m := range tc.Nodes {
 			if got := m.usable(tc.NamespaceID, hashes); got != 20 {
-				t.Errorf("node %d: %d of a chain on three nodes", m.Index, got)
+				t.Errorf("node %d: got %d blocks of a chain spread over three nodes", m.Index, got)
 			}
 			if got := m.usable(tc.tpID, hashes); got != 20 {
-				t.Errorf("node %d: %d of a chain whose parts are on different nodes", m.Index, got)
+				t.Errorf("node %d: got %d blocks of a chain whose parts are on different nodes", m.Index, got)
 			}
 		}
 		tc.waitForClaims()
@@ -66,7 +66,7 @@ func TestCloseIsolatedLeader(t *testing.T) {
 				if _, err := leader.Cluster.Directory().Propose(ctx,
 					joinCommand(9)); !errors.Is(err, paging.ErrUnavailable) &&
 					!errors.Is(err, paging.ErrClosed) {
-					t.Errorf("proposed to a leader that is closed: %v", err)
+					t.Errorf("proposal to a closed leader: %v", err)
 				}
 			})
 		}
@@ -94,48 +94,48 @@ func joinCommand(id byte) *kvtierv1.DirectoryCommand {
 // caller waits that long.
 func TestBrokenDataPort(t *testing.T) {
 	t.Parallel()
-	for _, way := range []struct {
+	for _, direction := range []struct {
 		name     string
 		to, from bool
 	}{{"both ways", true, true}, {"outbound", false, true}, {"inbound", true, false}} {
-		t.Run(way.name, func(t *testing.T) {
+		t.Run(direction.name, func(t *testing.T) {
 			withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 				local := tc.Nodes[0]
 				broken := tc.Nodes[1]
 				other := tc.Nodes[2]
-				alone := chain(1, 0, 60)
-				both := chain(2, 0, 60)
-				broken.put(tc.NamespaceID, alone, 0, onePart)
-				broken.put(tc.NamespaceID, both, 0, onePart)
-				other.put(tc.NamespaceID, both, 0, onePart)
+				unreplicated := chain(1, 0, 60)
+				replicated := chain(2, 0, 60)
+				broken.put(tc.NamespaceID, unreplicated, 0, onePart)
+				broken.put(tc.NamespaceID, replicated, 0, onePart)
+				other.put(tc.NamespaceID, replicated, 0, onePart)
 				tc.waitForClaims()
-				local.usable(tc.NamespaceID, alone[:1])
+				local.usable(tc.NamespaceID, unreplicated[:1])
 				tc.Gossip.Freeze(true)
-				tc.Net.SetCut(local.Index, broken.Index, way.to)
-				tc.Net.SetCut(broken.Index, local.Index, way.from)
+				tc.Net.SetCut(local.Index, broken.Index, direction.to)
+				tc.Net.SetCut(broken.Index, local.Index, direction.from)
 				start := time.Now()
 				for i := 1; local.Cluster.Reachable(broken.ID); i++ {
 					if time.Since(start) > 2*time.Second {
 						t.Fatal("the node is still used after 2 s")
 					}
-					local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: alone[i : i+1], First: i},
+					local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: unreplicated[i : i+1], First: i},
 						200*time.Millisecond)
 				}
 
-				got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: alone}, time.Second)
+				got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: unreplicated}, time.Second)
 				if got.took > 50*time.Millisecond {
 					t.Errorf("an unhealthy node delayed a fetch by %v", got.took)
 				}
-				if got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: both},
-					time.Second); got.usable != len(both) ||
+				if got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: replicated},
+					time.Second); got.usable != len(replicated) ||
 					got.took > 50*time.Millisecond {
 					t.Errorf("%d of %d blocks that another node has, in %v: %v",
-						got.usable, len(both), got.took, got.misses)
+						got.usable, len(replicated), got.took, got.misses)
 				}
 
 				tc.Net.Heal()
 				tc.Eventually(10*time.Second, "the node is used again",
-					func() bool { return local.usable(tc.NamespaceID, alone) == len(alone) })
+					func() bool { return local.usable(tc.NamespaceID, unreplicated) == len(unreplicated) })
 			})
 		})
 	}
@@ -166,38 +166,42 @@ func TestDivergentCopies(t *testing.T) {
 func TestMinority(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
-		var side, rest []*testNode // side has one voter and one non-voter
+		var minority, majority []*testNode // minority has one voter and one non-voter
 		for _, m := range tc.Nodes {
 			voter := m.Cluster.Directory().Status().Voter
-			if have := len(side); (have == 0 && voter) || (have == 1 && !voter) {
-				side = append(side, m)
+			if have := len(minority); (have == 0 && voter) || (have == 1 && !voter) {
+				minority = append(minority, m)
 			} else {
-				rest = append(rest, m)
+				majority = append(majority, m)
 			}
 		}
 
 		own := chain(1, 0, 8)
-		known := chain(2, 0, 8)
-		far := chain(3, 0, 8)
+		reachable := chain(2, 0, 8)
+		unreachable := chain(3, 0, 8)
 		fresh := chain(4, 0, 8)
-		side[0].put(tc.NamespaceID, own, 0, onePart)
-		side[1].put(tc.NamespaceID, known, 0, onePart)
-		rest[2].put(tc.NamespaceID, far, 0, onePart)
+		minority[0].put(tc.NamespaceID, own, 0, onePart)
+		minority[1].put(tc.NamespaceID, reachable, 0, onePart)
+		majority[2].put(tc.NamespaceID, unreachable, 0, onePart)
 		tc.waitForClaims()
-		for _, a := range side {
-			for _, b := range rest {
+		for _, a := range minority {
+			for _, b := range majority {
 				tc.Net.SetCut(a.Index, b.Index, true)
 				tc.Net.SetCut(b.Index, a.Index, true)
 			}
 		}
 
 		time.Sleep(2 * clustertest.MaxFailureDelay)
-		m := side[0]
+		m := minority[0]
 		for _, x := range []struct {
 			what   string
 			hashes []paging.BlockHash
 			want   int
-		}{{"its own", own, 8}, {"of a node that it reaches", known, 8}, {"of a node that it does not reach", far, 0}} {
+		}{
+			{"its own", own, 8},
+			{"of a node that it reaches", reachable, 8},
+			{"of a node that it does not reach", unreachable, 0},
+		} {
 			got, _ := m.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: x.hashes}, time.Second)
 			if got.usable != x.want || got.took > 100*time.Millisecond {
 				t.Errorf("blocks %s: %d in %v, want %d", x.what, got.usable, got.took, x.want)
@@ -224,14 +228,14 @@ func TestMinority(t *testing.T) {
 		if got := m.usable(tc.NamespaceID, fresh); got != 8 {
 			t.Errorf("%d of 8 blocks that were stored without a quorum", got)
 		}
-		if got := rest[0].usable(tc.NamespaceID, far); got != 8 {
+		if got := majority[0].usable(tc.NamespaceID, unreachable); got != 8 {
 			t.Errorf("majority: got %d of 8 blocks", got)
 		}
 
 		tc.Net.Heal()
 		tc.waitForClaims()
 		tc.Eventually(10*time.Second, "the minority's new blocks to become visible",
-			func() bool { return rest[2].usable(tc.NamespaceID, fresh) == 8 })
+			func() bool { return majority[2].usable(tc.NamespaceID, fresh) == 8 })
 	})
 }
 
@@ -268,7 +272,7 @@ func TestRollingRestart(t *testing.T) {
 			time.Sleep(time.Second)
 			m.Start()
 			tc.Leader()
-			tc.Eventually(repairPeriod, "the blocks of all nodes are seen by all", func() bool {
+			tc.Eventually(repairPeriod, "every node to fetch all blocks", func() bool {
 				for _, x := range tc.Nodes {
 					if got, ok := x.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: kept},
 						time.Second); !ok ||
@@ -287,14 +291,14 @@ func TestRollingRestart(t *testing.T) {
 func TestGraceTime(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(tc *testCluster) { tc.GraceTime = time.Minute }, func(t *testing.T, tc *testCluster) {
-		local, gone := tc.Nodes[0], tc.Nodes[2]
+		local, victim := tc.Nodes[0], tc.Nodes[2]
 		hashes := chain(1, 0, 50)
-		gone.put(tc.NamespaceID, hashes, 0, onePart)
+		victim.put(tc.NamespaceID, hashes, 0, onePart)
 		tc.waitForClaims()
 		claims := func() (n int64, state kvtierv1.NodeState) {
 			local.Cluster.Directory().Read(func(s *dirstate.State) {
 				for _, x := range s.Nodes() {
-					if x.ID == gone.ID {
+					if x.ID == victim.ID {
 						n = x.Claims
 						state = x.State
 					}
@@ -312,21 +316,21 @@ func TestGraceTime(t *testing.T) {
 			}
 		}
 
-		gone.Shutdown()
+		victim.Shutdown()
 		time.Sleep(10 * time.Second)
-		gone.Start()
+		victim.Start()
 		never("claims were dropped despite a timely restart", 20*time.Second,
 			func() bool { n, _ := claims(); return n != 50 })
-		if m := gone.Cluster.Claimer().Metrics(); m.Compares == 0 || m.RepairedBuckets > 0 {
+		if m := victim.Cluster.Claimer().Metrics(); m.Compares == 0 || m.RepairedBuckets > 0 {
 			t.Errorf("after a restart: %+v", m)
 		}
 
-		gone.Crash()
+		victim.Crash()
 		time.Sleep(clustertest.MaxFailureDelay + clustertest.GossipInterval)
 		if got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes},
 			time.Second); got.usable != 0 ||
 			got.took > time.Millisecond {
-			t.Errorf("%d blocks of a node that is gone, in %v", got.usable, got.took)
+			t.Errorf("got %d blocks from a crashed node in %v", got.usable, got.took)
 		}
 
 		tc.Eventually(10*time.Second, "the node to be marked down", func() bool {
@@ -337,7 +341,7 @@ func TestGraceTime(t *testing.T) {
 		never("claims were dropped before the grace time", 55*time.Second,
 			func() bool { n, _ := claims(); return n != 50 })
 		tc.Eventually(15*time.Second, "its claims are dropped", func() bool { n, _ := claims(); return n == 0 })
-		gone.Start()
+		victim.Start()
 		tc.waitForClaims()
 	})
 }
@@ -526,10 +530,10 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 		hashes := chain(1, 0, 8)
 		leader.put(tc.NamespaceID, hashes, 0, onePart)
 		tc.waitForClaims()
-		const at = "10.0.0.9:7441"
-		see := leader.Cluster.Members().(*clustertest.Member).ReportDuplicate
-		for _, harmless := range []string{leader.Cluster.PeerAddress(), at} {
-			see(harmless)
+		const duplicateAddr = "10.0.0.9:7441"
+		reportDuplicate := leader.Cluster.Members().(*clustertest.Member).ReportDuplicate
+		for _, harmless := range []string{leader.Cluster.PeerAddress(), duplicateAddr} {
+			reportDuplicate(harmless)
 			time.Sleep(10 * time.Second)
 			if err := leader.Cluster.Directory().Err(); err != nil {
 				t.Fatalf("duplicate reported at %s: %v", harmless, err)
@@ -539,7 +543,7 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 		duplicate, err := peer.OpenMux(peer.MuxConfig{
 			ID:      leader.ID,
 			Cluster: "test",
-			Listen:  at,
+			Listen:  duplicateAddr,
 			Network: tc.Net.Port(8),
 			Resolve: func(placement.NodeID) (string, bool) { return "", false },
 			Gossip:  func() string { return "gossip" },
@@ -549,11 +553,11 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 		}
 		defer duplicate.Close()
 
-		see(at)
+		reportDuplicate(duplicateAddr)
 		tc.Eventually(5*time.Second, "the replica to stop",
 			func() bool { return leader.Cluster.Directory().Err() != nil })
 		var reason *cluster.DuplicateNodeIDError
-		if err := leader.Cluster.Directory().Err(); !errors.As(err, &reason) || reason.Address != at {
+		if err := leader.Cluster.Directory().Err(); !errors.As(err, &reason) || reason.Address != duplicateAddr {
 			t.Errorf("replica error: %v", err)
 		}
 
@@ -571,7 +575,7 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 		defer cancel()
 
 		if _, err := rest[0].Cluster.Directory().Propose(ctx, joinCommand(9)); err != nil {
-			t.Errorf("a command of another node: %v", err)
+			t.Errorf("proposal on another node: %v", err)
 		}
 		if _, err := leader.Cluster.Directory().Propose(ctx,
 			joinCommand(10)); !errors.Is(err, paging.ErrUnavailable) ||

@@ -140,35 +140,35 @@ func (tc *testCluster) waitForClaims() {
 }
 
 // page returns one writer's copy of a page. Each writer produces different, equally valid bytes.
-func (tc *testCluster) page(ns paging.NamespaceID, name paging.BlockHash, part, writer int) []byte {
+func (tc *testCluster) page(ns paging.NamespaceID, hash paging.BlockHash, part, writer int) []byte {
 	b := make([]byte, pageBytes)
-	tiertest.FillPage(b, ns, pageNumber(name, part, writer))
+	tiertest.FillPage(b, ns, pageNumber(hash, part, writer))
 	return b
 }
 
-func pageNumber(name paging.BlockHash, part, writer int) uint64 {
-	return binary.LittleEndian.Uint64(name[:])<<8 | uint64(part)<<4 | uint64(writer)
+func pageNumber(hash paging.BlockHash, part, writer int) uint64 {
+	return binary.LittleEndian.Uint64(hash[:])<<8 | uint64(part)<<4 | uint64(writer)
 }
 
 // verifyPage checks that b is a complete copy from a single writer.
-func (tc *testCluster) verifyPage(ns paging.NamespaceID, name paging.BlockHash, part int, b []byte) error {
+func (tc *testCluster) verifyPage(ns paging.NamespaceID, hash paging.BlockHash, part int, b []byte) error {
 	if len(b) != pageBytes {
 		return fmt.Errorf("%d bytes", len(b))
 	}
 	writer := int(binary.LittleEndian.Uint64(b) & 15)
-	if string(b) != string(tc.page(ns, name, part, writer)) {
-		return fmt.Errorf("wrong bytes of part %d of block %s", part, name.Short())
+	if string(b) != string(tc.page(ns, hash, part, writer)) {
+		return fmt.Errorf("wrong bytes of part %d of block %s", part, hash.Short())
 	}
 	return nil
 }
 
 // put writes blocks with this node as the writer and returns how many it now holds.
 func (m *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, first int, parts paging.PartSet) int {
-	h, leave, ok := m.Acquire()
+	h, release, ok := m.Acquire()
 	if !ok {
 		return 0
 	}
-	defer leave()
+	defer release()
 
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
@@ -237,11 +237,11 @@ type fetchResult struct {
 
 // fetch fetches, verifies and releases blocks. It returns false if the node is down.
 func (m *testNode) fetch(req tier.FetchRequest, within time.Duration) (fetchResult, bool) {
-	h, leave, ok := m.Acquire()
+	h, release, ok := m.Acquire()
 	if !ok {
 		return fetchResult{}, false
 	}
-	defer leave()
+	defer release()
 
 	ctx, cancel := context.WithTimeout(context.Background(), within)
 	defer cancel()

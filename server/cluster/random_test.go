@@ -81,7 +81,7 @@ func (m *testNode) runLoad(r *rand.Rand, stop <-chan struct{}) {
 		ns, parts := m.tc.NamespaceID, onePart
 		if r.IntN(2) == 0 {
 			ns = m.tc.tpID
-			parts = []paging.PartSet{rank0, rank1, bothTwo}[r.IntN(3)]
+			parts = []paging.PartSet{rank0, rank1, bothRanks}[r.IntN(3)]
 		}
 
 		c := r.IntN(chains)
@@ -235,7 +235,7 @@ func (tc *testCluster) checkUnion(r *rand.Rand) {
 		for _, x := range []struct {
 			ns  paging.NamespaceID
 			all paging.PartSet
-		}{{tc.NamespaceID, onePart}, {tc.tpID, bothTwo}} {
+		}{{tc.NamespaceID, onePart}, {tc.tpID, bothRanks}} {
 			want := tc.union(x.ns, hashes, x.all)
 			got, ok := m.fetch(tier.FetchRequest{Namespace: x.ns, Hashes: hashes}, 5*time.Second)
 
@@ -256,6 +256,6 @@ func (tc *testCluster) checkUnion(r *rand.Rand) {
 	}
 }
 
-func hasNoSpaceMiss(short []paging.MissRange) bool {
-	return slices.ContainsFunc(short, func(s paging.MissRange) bool { return s.Reason == paging.ReasonNoSpace })
+func hasNoSpaceMiss(misses []paging.MissRange) bool {
+	return slices.ContainsFunc(misses, func(s paging.MissRange) bool { return s.Reason == paging.ReasonNoSpace })
 }

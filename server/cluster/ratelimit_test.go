@@ -25,9 +25,9 @@ func TestRateLimiterIsShared(t *testing.T) {
 		p := newDynamicLimiter(rate.Load)
 		rate.Store(1000)
 		ctx, cancel := context.WithCancel(t.Context())
-		var all sync.WaitGroup
+		var consumers sync.WaitGroup
 		for i := range 4 {
-			all.Go(func() { consume(ctx, p, int64(30+i), &sum) })
+			consumers.Go(func() { consume(ctx, p, int64(30+i), &sum) })
 		}
 
 		for _, x := range []struct {
@@ -46,7 +46,7 @@ func TestRateLimiterIsShared(t *testing.T) {
 		}
 
 		cancel()
-		all.Wait()
+		consumers.Wait()
 		time.Sleep(time.Hour)
 		sum.Store(0)
 		ctx, cancel = context.WithTimeout(t.Context(), 10*time.Second)
@@ -68,9 +68,9 @@ func TestRateLimiterCancelAndRateChange(t *testing.T) {
 		wait := func(within time.Duration, bytes int64) (time.Duration, error) {
 			ctx, cancel := context.WithTimeout(t.Context(), within)
 			defer cancel()
-			begun := time.Now()
+			start := time.Now()
 			err := p.Wait(ctx, bytes)
-			return time.Since(begun), err
+			return time.Since(start), err
 		}
 
 		rate.Store(1)
@@ -89,14 +89,14 @@ func TestRateLimiterCancelAndRateChange(t *testing.T) {
 		rate.Store(1)
 		time.AfterFunc(3*time.Second, func() { rate.Store(0) })
 		if took, err := wait(time.Minute, 1<<20); err != nil || took > 4*time.Second {
-			t.Errorf("a MiB while the limit is taken away: %v, %v", took, err)
+			t.Errorf("1 MiB while the limit is removed: %v, %v", took, err)
 		}
 
 		rate.Store(1000)
 		if took, err := wait(time.Minute,
 			1000); err != nil || took < 500*time.Millisecond ||
 			took > 1100*time.Millisecond {
-			t.Errorf("a second's worth after that: %v, %v", took, err)
+			t.Errorf("1000 bytes at 1000 B/s: %v, %v", took, err)
 		}
 
 		var none *RateLimiter
@@ -110,7 +110,7 @@ func TestRateLimiterRefund(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		p := NewRateLimiter(100)
-		begun := time.Now()
+		start := time.Now()
 		for _, bytes := range []int64{100, 50, 100} {
 			if err := p.Wait(t.Context(), bytes); err != nil {
 				t.Fatal(err)
@@ -120,7 +120,7 @@ func TestRateLimiterRefund(t *testing.T) {
 			}
 		}
 
-		if took := time.Since(begun); took < 1950*time.Millisecond || took > 2050*time.Millisecond {
+		if took := time.Since(start); took < 1950*time.Millisecond || took > 2050*time.Millisecond {
 			t.Errorf("net 200 bytes at 100 B/s took %v", took)
 		}
 	})

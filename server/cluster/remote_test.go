@@ -18,17 +18,17 @@ func TestStaleClaimIsWithdrawn(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		local := tc.Nodes[0]
 		owner := tc.Nodes[1]
-		name := chain(1, 0, 1)
+		hashes := chain(1, 0, 1)
 		owner.put(tc.NamespaceID, chain(2, 0, 10), 0, onePart)
 		tc.waitForClaims()
 		time.Sleep(10 * time.Second) // let the last reconciliation finish
-		owner.Cluster.Claimer().Set(cluster.ClaimKey(tc.NamespaceID, name[0]), onePart)
+		owner.Cluster.Claimer().Set(cluster.ClaimKey(tc.NamespaceID, hashes[0]), onePart)
 		tc.Eventually(time.Second, "the claim is seen", func() bool { return local.claimDiff(owner) != "" })
 		for start := time.Now(); local.claimDiff(owner) != ""; time.Sleep(100 * time.Millisecond) {
 			if time.Since(start) > 20*time.Second {
 				t.Fatal("the wrong claim is still there")
 			}
-			if got := local.usable(tc.NamespaceID, name); got != 0 {
+			if got := local.usable(tc.NamespaceID, hashes); got != 0 {
 				t.Fatalf("fetched %d nonexistent blocks", got)
 			}
 		}
@@ -180,8 +180,8 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		local := tc.Nodes[0]
 		owner := tc.Nodes[1]
 		hung := chain(1, 0, 6)
-		fine := chain(2, 0, 6)
-		for _, hashes := range [][]paging.BlockHash{hung, fine} {
+		readable := chain(2, 0, 6)
+		for _, hashes := range [][]paging.BlockHash{hung, readable} {
 			owner.put(tc.NamespaceID, hashes, 0, onePart)
 			owner.change(
 				func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, hashes, paging.TierRAM); return err },
@@ -189,15 +189,15 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		}
 
 		tc.waitForClaims()
-		letGo := make(chan struct{})
-		defer close(letGo)
+		unblock := make(chan struct{})
+		defer close(unblock)
 
 		owner.FaultyDisk.SetLoad(func(ctx context.Context, p tier.Page) error {
 			if p.ID.Hash[4] != 1 {
 				return nil
 			}
 			<-ctx.Done()
-			return paging.WithPendingIO(paging.ErrExpired, letGo)
+			return paging.WithPendingIO(paging.ErrExpired, unblock)
 		})
 
 		for range 3 {
@@ -209,7 +209,7 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		}
 
 		tc.Eventually(10*time.Second, "other pages are read",
-			func() bool { return local.usable(tc.NamespaceID, fine) == 6 })
+			func() bool { return local.usable(tc.NamespaceID, readable) == 6 })
 		start := time.Now()
 		if err := owner.Cluster.Close(); err != nil {
 			t.Error(err)

@@ -17,31 +17,31 @@ func TestReplicateTo(t *testing.T) {
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		hashes := chain(1, 0, 6)
 		for i := range hashes[:4] {
-			tc.Nodes[0].put(tc.tpID, hashes[i:i+1], i, bothTwo)
+			tc.Nodes[0].put(tc.tpID, hashes[i:i+1], i, bothRanks)
 		}
 
-		tc.Nodes[1].put(tc.tpID, hashes[:1], 0, bothTwo)
+		tc.Nodes[1].put(tc.tpID, hashes[:1], 0, bothRanks)
 		tc.Nodes[1].put(tc.tpID, hashes[1:2], 1, rank0)
 		blocks := make([]cluster.Block, len(hashes))
 		for i := range blocks {
-			blocks[i] = cluster.Block{Hash: hashes[i], Parts: bothTwo, Position: uint32(i)}
+			blocks[i] = cluster.Block{Hash: hashes[i], Parts: bothRanks, Position: uint32(i)}
 		}
 
 		source := tc.Nodes[0].Cluster
 		target := tc.Nodes[1]
-		lacks := make([]paging.PartSet, len(blocks))
-		if err := source.MissingParts(t.Context(), target.ID, tc.tp, blocks, lacks); err != nil {
+		missing := make([]paging.PartSet, len(blocks))
+		if err := source.MissingParts(t.Context(), target.ID, tc.tp, blocks, missing); err != nil {
 			t.Fatal(err)
 		}
 
-		for i, want := range []paging.PartSet{{}, rank1, bothTwo, bothTwo, bothTwo, bothTwo} {
-			if lacks[i] != want {
-				t.Errorf("block %d: lacks %v, want %v", i, lacks[i], want)
+		for i, want := range []paging.PartSet{{}, rank1, bothRanks, bothRanks, bothRanks, bothRanks} {
+			if missing[i] != want {
+				t.Errorf("block %d: lacks %v, want %v", i, missing[i], want)
 			}
 		}
 
 		before := target.Tiers.Metrics()
-		bytes, reason, err := source.ReplicateTo(t.Context(), target.ID, tc.tp, blocks[1:], bothTwo, paging.TierRAM)
+		bytes, reason, err := source.ReplicateTo(t.Context(), target.ID, tc.tp, blocks[1:], bothRanks, paging.TierRAM)
 		if err != nil || bytes != 5*pageBytes {
 			t.Fatalf("%d bytes, %v", bytes, err)
 		}
@@ -74,7 +74,7 @@ func TestReplicateTo(t *testing.T) {
 			placement.NodeID{77},
 			tc.tp,
 			blocks,
-			lacks,
+			missing,
 		); !errors.Is(
 			err,
 			paging.ErrUnavailable,

@@ -11,9 +11,9 @@ import (
 
 // The advertised addresses follow from the listeners and the routes to other nodes.
 func TestAdvertised(t *testing.T) {
-	there := route{"10.0.0.1:7441", netip.MustParseAddr("10.0.0.2"), true}
-	there6 := route{"[fd00::1]:7441", netip.MustParseAddr("fd00::2"), true}
-	here := route{"127.0.0.1:7451", netip.MustParseAddr("127.0.0.1"), false}
+	remoteRoute := route{"10.0.0.1:7441", netip.MustParseAddr("10.0.0.2"), true}
+	remoteRoute6 := route{"[fd00::1]:7441", netip.MustParseAddr("fd00::2"), true}
+	localRoute := route{"127.0.0.1:7451", netip.MustParseAddr("127.0.0.1"), false}
 	primary := []netip.Addr{netip.MustParseAddr("fd00::5"), netip.MustParseAddr("192.168.1.5")}
 	for name, c := range map[string]struct {
 		cfg     Config
@@ -24,39 +24,39 @@ func TestAdvertised(t *testing.T) {
 	}{
 		"loopback alone": {want: Addresses{RPC: Off}, primary: primary},
 		"loopback on one machine": {
-			cfg: Config{Listen: "127.0.0.1:7440"}, routes: []route{here}, primary: primary, want: Addresses{},
+			cfg: Config{Listen: "127.0.0.1:7440"}, routes: []route{localRoute}, primary: primary, want: Addresses{},
 		},
-		"loopback, others elsewhere": {routes: []route{here, there}, primary: primary, err: "peer-listen: loopback address 127.0.0.1 is unreachable from the node at 10.0.0.1:7441; listen on an address such as 10.0.0.2"},
+		"loopback, others elsewhere": {routes: []route{localRoute, remoteRoute}, primary: primary, err: "peer-listen: loopback address 127.0.0.1 is unreachable from the node at 10.0.0.1:7441; listen on an address such as 10.0.0.2"},
 		"loopback gossip, others elsewhere": {
 			cfg:    Config{PeerListen: "10.0.0.2:7441"},
-			routes: []route{there},
+			routes: []route{remoteRoute},
 			err:    "gossip-listen: loopback address 127.0.0.1",
 		},
 		"loopback advertised, others elsewhere": {
 			cfg:    Config{PeerListen: ":7441", PeerAdvertise: "localhost:7441", GossipListen: "10.0.0.2:7442"},
-			routes: []route{there},
+			routes: []route{remoteRoute},
 			err:    "peer-listen: loopback address localhost",
 		},
 		"one address": {
 			cfg:     Config{PeerListen: "10.0.0.2:7441", GossipListen: "10.0.0.2:7442", Listen: "10.0.0.2:7440"},
-			routes:  []route{there},
+			routes:  []route{remoteRoute},
 			primary: primary,
 			want:    Addresses{},
 		},
 		"gRPC for this machine only": {
 			cfg:    Config{PeerListen: "10.0.0.2:7441", GossipListen: "10.0.0.2:7442", Listen: "127.0.0.1:7440"},
-			routes: []route{there},
+			routes: []route{remoteRoute},
 			want:   Addresses{RPC: Off},
 		},
 		"wildcard uses the route's source": {
 			cfg:     Config{PeerListen: "0.0.0.0:7441", GossipListen: "[::]:7442", Listen: ":7440"},
-			routes:  []route{here, there},
+			routes:  []route{localRoute, remoteRoute},
 			primary: primary,
 			want:    Addresses{"10.0.0.2:0", "10.0.0.2:0", "10.0.0.2:0"},
 		},
 		"all of IPv4": {
 			cfg:     Config{PeerListen: "[::]:7441", GossipListen: "0.0.0.0:7442"},
-			routes:  []route{there6},
+			routes:  []route{remoteRoute6},
 			primary: primary,
 			want:    Addresses{"[fd00::2]:0", "192.168.1.5:0", Off},
 		},
@@ -67,7 +67,7 @@ func TestAdvertised(t *testing.T) {
 		},
 		"all addresses, others here": {
 			cfg:     Config{PeerListen: "0.0.0.0:7441", GossipListen: "0.0.0.0:7442"},
-			routes:  []route{here},
+			routes:  []route{localRoute},
 			primary: primary,
 			want:    Addresses{"127.0.0.1:0", "127.0.0.1:0", Off},
 		},
@@ -77,12 +77,12 @@ func TestAdvertised(t *testing.T) {
 		},
 		"explicit addresses": {
 			cfg:    Config{PeerListen: ":7441", PeerAdvertise: "gpu-7:17441", GossipListen: "0.0.0.0:7442", GossipAdvertise: "203.0.113.7:0", Listen: ":7440"},
-			routes: []route{there},
+			routes: []route{remoteRoute},
 			want:   Addresses{"gpu-7:17441", "203.0.113.7:0", "gpu-7:0"},
 		},
 		"gRPC behind another address": {
 			cfg:    Config{PeerListen: "10.0.0.2:7441", GossipListen: "10.0.0.2:7442", Listen: "127.0.0.1:7440", Advertise: "gpu-7.example:443"},
-			routes: []route{there},
+			routes: []route{remoteRoute},
 			want:   Addresses{RPC: "gpu-7.example:443"},
 		},
 	} {

@@ -87,7 +87,7 @@ func TestFieldsHideSecretsAndShowOrigins(t *testing.T) {
 
 	byName := map[string]Field{}
 	for _, f := range cfg.Fields() {
-		if _, twice := byName[f.Name]; twice || f.Name == "" {
+		if _, duplicate := byName[f.Name]; duplicate || f.Name == "" {
 			t.Errorf("field %q is duplicated or unnamed", f.Name)
 		}
 		if strings.Contains(f.Value, "secret") {

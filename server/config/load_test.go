@@ -67,7 +67,7 @@ func TestSocketInASharedDirectory(t *testing.T) {
 	other := t.TempDir()
 	for _, c := range []struct {
 		what    string
-		made    func() error
+		setup   func() error
 		refused bool
 	}{
 		{"nothing there yet", func() error { return nil }, false},
@@ -75,7 +75,7 @@ func TestSocketInASharedDirectory(t *testing.T) {
 		{"others may write", func() error { return os.Chmod(dir, 0o777) }, true},
 		{"a link", func() error { return errors.Join(os.Remove(dir), os.Symlink(other, dir)) }, true},
 	} {
-		if err := c.made(); err != nil {
+		if err := c.setup(); err != nil {
 			t.Fatal(err)
 		}
 		if err := CheckSocketDir(socket); (err != nil) != c.refused {

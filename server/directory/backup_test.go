@@ -27,15 +27,15 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		r := rand.New(rand.NewPCG(testutil.Seed(t), 6))
 		steady := statetest.NodeID(1)
 		restarted := statetest.NodeID(2)
-		shelves := map[placement.NodeID]*fakeInventory{}
+		inventories := map[placement.NodeID]*fakeInventory{}
 		claimers := map[placement.NodeID]*Claimer{}
 		for _, id := range []placement.NodeID{steady, restarted} {
-			shelves[id] = &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
+			inventories[id] = &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 			for range 500 {
-				shelves[id].set(statetest.RandomKey(r, 100_000), paging.PartsOf(0))
+				inventories[id].set(statetest.RandomKey(r, 100_000), paging.PartsOf(0))
 			}
-			claimers[id] = claimerFor(t, w, id, 1, shelves[id])
-			w.waitForClaims(t, id, shelves[id], 10*time.Second)
+			claimers[id] = claimerFor(t, w, id, 1, inventories[id])
+			w.waitForClaims(t, id, inventories[id], 10*time.Second)
 		}
 
 		var saved bytes.Buffer
@@ -44,8 +44,8 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		}
 
 		claimers[restarted].Close()
-		claimers[restarted] = claimerFor(t, w, restarted, 2, shelves[restarted])
-		for id, s := range shelves {
+		claimers[restarted] = claimerFor(t, w, restarted, 2, inventories[restarted])
+		for id, s := range inventories {
 			for range 300 {
 				k := statetest.RandomKey(r, 100_000)
 				parts := paging.PartMask(r.Uint64N(2))
@@ -66,7 +66,7 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		for id, s := range shelves {
+		for id, s := range inventories {
 			w.waitForClaims(t, id, s, 15*time.Second)
 		}
 
@@ -78,7 +78,7 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		})
 
 		// New claims still work.
-		for id, s := range shelves {
+		for id, s := range inventories {
 			k := statetest.RandomKey(r, 100_000)
 			s.set(k, paging.PartMask(3))
 			claimers[id].Set(k, paging.PartMask(3))
@@ -99,7 +99,7 @@ func TestRestoreRefused(t *testing.T) {
 		w.voters(t, 3)
 		leader := w.leader(t, 5*time.Second)
 		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
-		var saved, big, later bytes.Buffer
+		var saved, big, newerVersion bytes.Buffer
 		if err := w.node(leader).SaveSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
@@ -108,33 +108,33 @@ func TestRestoreRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		later.Write(editSnapshot(dirstate.New(1), func(h *kvtierv1.SnapshotHeader) { h.Version++ }))
+		newerVersion.Write(editSnapshot(dirstate.New(1), func(h *kvtierv1.SnapshotHeader) { h.Version++ }))
 		w.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "after"), 5*time.Second)
 		w.agree(t, 5*time.Second)
 
-		whole := saved.Bytes()
-		flipped := slices.Clone(whole)
+		intact := saved.Bytes()
+		flipped := slices.Clone(intact)
 		flipped[len(flipped)/2] ^= 4
 		d := w.node(leader)
 		d.cfg.MaxClaims = 999 // nothing was claimed yet
-		ended, cancel := context.WithCancel(t.Context())
+		cancelled, cancel := context.WithCancel(t.Context())
 		cancel()
 		for what, c := range map[string]struct {
 			ctx  context.Context
-			at   *Directory
-			from []byte
+			node *Directory
+			data []byte
 			want error
 		}{
-			"a follower":    {t.Context(), w.upOther(leader), whole, paging.ErrUnavailable},
+			"a follower":    {t.Context(), w.otherRunning(leader), intact, paging.ErrUnavailable},
 			"a bit":         {t.Context(), d, flipped, paging.ErrCorrupt},
-			"cut":           {t.Context(), d, whole[:len(whole)-1], paging.ErrCorrupt},
-			"trailing data": {t.Context(), d, append(slices.Clone(whole), 0), paging.ErrCorrupt},
+			"cut":           {t.Context(), d, intact[:len(intact)-1], paging.ErrCorrupt},
+			"trailing data": {t.Context(), d, append(slices.Clone(intact), 0), paging.ErrCorrupt},
 			"nothing":       {t.Context(), d, nil, paging.ErrCorrupt},
-			"later":         {t.Context(), d, later.Bytes(), paging.ErrIncompatible},
+			"later":         {t.Context(), d, newerVersion.Bytes(), paging.ErrIncompatible},
 			"many claims":   {t.Context(), d, big.Bytes(), paging.ErrNoSpace},
-			"caller ended":  {ended, d, whole, context.Canceled},
+			"caller ended":  {cancelled, d, intact, context.Canceled},
 		} {
-			if err := c.at.RestoreSnapshot(c.ctx, bytes.NewReader(c.from)); !errors.Is(err, c.want) {
+			if err := c.node.RestoreSnapshot(c.ctx, bytes.NewReader(c.data)); !errors.Is(err, c.want) {
 				t.Errorf("%s: %v, want %v", what, err, c.want)
 			}
 		}
@@ -142,15 +142,15 @@ func TestRestoreRefused(t *testing.T) {
 		for _, n := range w.upNodes() {
 			n.dir.Read(func(s *dirstate.State) {
 				if !hasNode(s, statetest.NodeID(51)) {
-					t.Errorf("node %s went back", n.id.Short())
+					t.Errorf("node %s reverted to an older state", n.id.Short())
 				}
 			})
 		}
 	})
 }
 
-// upOther returns a running node other than id.
-func (w *network) upOther(id placement.NodeID) *Directory {
+// otherRunning returns a running node other than id.
+func (w *network) otherRunning(id placement.NodeID) *Directory {
 	for _, n := range w.upNodes() {
 		if n.id != id {
 			return n.dir

@@ -19,23 +19,23 @@ import (
 // slowSnapshots delays reading the first snapshot that is opened.
 type slowSnapshots struct {
 	raft.SnapshotStore
-	by atomic.Int64
+	delay atomic.Int64
 }
 
 func (s *slowSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	meta, r, err := s.SnapshotStore.Open(id)
-	return meta, &slowReader{r, time.Duration(s.by.Swap(0))}, err
+	return meta, &slowReader{r, time.Duration(s.delay.Swap(0))}, err
 }
 
-// slowReader takes a while before the first byte.
+// slowReader delays the first read.
 type slowReader struct {
 	io.ReadCloser
-	by time.Duration
+	delay time.Duration
 }
 
 func (r *slowReader) Read(b []byte) (int, error) {
-	time.Sleep(r.by)
-	r.by = 0
+	time.Sleep(r.delay)
+	r.delay = 0
 	return r.ReadCloser.Read(b)
 }
 
@@ -51,7 +51,7 @@ func TestLongRestore(t *testing.T) {
 				leader := statetest.NodeID(1 + int(old[0])%3)
 				w.kill(t, leader)
 				slow := &slowSnapshots{SnapshotStore: w.disk(leader).snapshots}
-				slow.by.Store(int64(5 * time.Second))
+				slow.delay.Store(int64(5 * time.Second))
 				w.disk(leader).snapshots = slow
 				w.start(t, leader, false)
 				w.voters(t, 3)
@@ -121,14 +121,15 @@ func TestLongReplay(t *testing.T) {
 		w.disk(id).read = func() { time.Sleep(3 * time.Millisecond) } // slow but steady progress
 		w.start(t, id, false)
 		d := w.node(id)
-		took := testutil.EventuallyWithin(t, time.Minute, "all that was committed", func() (all bool) {
+		took := testutil.EventuallyWithin(t, time.Minute, "the log to be replayed", func() (replayed bool) {
 			if reason := d.Stalled(); reason != "" {
 				t.Fatal(reason)
 			}
 			d.Read(func(s *dirstate.State) {
-				all = hasNode(s, statetest.NodeID(50)) && nodeRecord(s, statetest.NodeID(50)).Incarnation == entries
+				replayed = hasNode(s, statetest.NodeID(50)) &&
+					nodeRecord(s, statetest.NodeID(50)).Incarnation == entries
 			})
-			return all
+			return replayed
 		})
 
 		if took < 2*d.cfg.StallTimeout {

@@ -154,8 +154,8 @@ func TestManyClaimsAtOnce(t *testing.T) {
 			}
 
 			w.mu.Lock()
-			answers := 0
-			w.lose = func() bool { answers++; return answers%2 == 1 }
+			responses := 0
+			w.lose = func() bool { responses++; return responses%2 == 1 }
 			w.mu.Unlock()
 
 			const claims = 3*maxBatchesPerProposal*dirstate.MaxBatchChanges/2 + 1
@@ -210,7 +210,7 @@ func TestEntriesOfAProposal(t *testing.T) {
 	}
 
 	if !bytes.Equal(got, changes) {
-		t.Error("the entries hold other changes")
+		t.Error("the entries do not add up to the original changes")
 	}
 	if entries, err := entriesOf(statetest.Join(o.id, 1, "n")); err != nil || len(entries) != 1 {
 		t.Errorf("a join takes %d entries: %v", len(entries), err)
@@ -311,14 +311,14 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 		}
 
 		late := statetest.RandomKey(r, 1000)
-		var way sync.WaitGroup
-		way.Go(func() {
+		var inFlight sync.WaitGroup
+		inFlight.Go(func() {
 			time.Sleep(sequenceWaitTimeout / 2)
 			batch(2, late)
 		})
 
 		digests, err := c.awaitDigests()
-		way.Wait()
+		inFlight.Wait()
 		_, want := dirstate.ClaimDigest(late, paging.PartsOf(0))
 		if err != nil || digests == nil || digests[bucketOf(&late)] != want {
 			t.Errorf("got digests that lack the batch in flight: %v", err)

@@ -73,19 +73,19 @@ func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, err
 		return nil, fmt.Errorf("%s cannot reach %s", n.id.Short(), id.Short())
 	}
 
-	here, there := net.Pipe()
+	clientEnd, serverEnd := net.Pipe()
 	if !deaf {
 		select {
-		case peer.accept <- there:
+		case peer.accept <- serverEnd:
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
 	}
 
 	w.mu.Lock()
-	w.conns[here], w.conns[there] = pair(n.id, id), pair(n.id, id)
+	w.conns[clientEnd], w.conns[serverEnd] = pair(n.id, id), pair(n.id, id)
 	w.mu.Unlock()
-	return here, nil
+	return clientEnd, nil
 }
 
 func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command []byte) (dirstate.Result, error) {
@@ -346,16 +346,16 @@ func (w *network) voters(t *testing.T, want int) {
 
 func (w *network) propose(
 	t *testing.T,
-	at placement.NodeID,
+	via placement.NodeID,
 	c *kvtierv1.DirectoryCommand,
 	within time.Duration,
 ) dirstate.Result {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), within)
 	defer cancel()
-	r, err := w.node(at).Propose(ctx, c)
+	r, err := w.node(via).Propose(ctx, c)
 	if err != nil {
-		t.Fatalf("propose at %s: %v", at.Short(), err)
+		t.Fatalf("propose at %s: %v", via.Short(), err)
 	}
 	return r
 }
@@ -485,7 +485,7 @@ func TestLeaderDiskHangs(t *testing.T) {
 		}
 
 		w.nodes[old].disk.setHang(false)
-		testutil.EventuallyWithin(t, 10*time.Second, "return of the old leader",
+		testutil.EventuallyWithin(t, 10*time.Second, "the old leader to rejoin",
 			func() bool { return w.node(old).Stalled() == "" })
 		w.agree(t, 10*time.Second)
 	})
@@ -543,7 +543,7 @@ func TestInterruptedHandOver(t *testing.T) {
 			w.propose(t, others[1], statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
 			t.Logf("resumed after %v", time.Since(start))
 			w.setDeaf(old, others[0], false)
-			testutil.EventuallyWithin(t, 20*time.Second, "return of the old leader",
+			testutil.EventuallyWithin(t, 20*time.Second, "the old leader to rejoin",
 				func() bool { return w.node(old).Stalled() == "" })
 			w.propose(t, old, statetest.Join(statetest.NodeID(51), uint64(round+1), "n"), 10*time.Second)
 			w.agree(t, 10*time.Second)
@@ -601,16 +601,16 @@ func TestReplicaThatWasAwayCatchesUpAtOnce(t *testing.T) {
 		w.mu.Unlock()
 
 		leader := w.leader(t, 5*time.Second)
-		away := statetest.NodeID(1)
-		if away == leader {
-			away = statetest.NodeID(2)
+		offline := statetest.NodeID(1)
+		if offline == leader {
+			offline = statetest.NodeID(2)
 		}
 
 		for _, d := range []time.Duration{3 * time.Second, 15 * time.Second, 5 * time.Minute} {
-			w.kill(t, away)
+			w.kill(t, offline)
 			time.Sleep(d)
 			w.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(d), "n"), 5*time.Second)
-			w.start(t, away, false)
+			w.start(t, offline, false)
 			w.agree(t, 2*time.Second)
 		}
 	})

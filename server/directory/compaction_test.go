@@ -21,12 +21,12 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
 		leader := w.leader(t, 5*time.Second)
-		var away = statetest.NodeID(1)
-		if away == leader {
-			away = statetest.NodeID(2)
+		var offline = statetest.NodeID(1)
+		if offline == leader {
+			offline = statetest.NodeID(2)
 		}
 
-		w.kill(t, away)
+		w.kill(t, offline)
 		w.leader(t, 5*time.Second)
 		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
 
@@ -48,20 +48,20 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 			t.Fatalf("the leader's log starts at %d (%v) and was not compacted", first, err)
 		}
 
-		w.start(t, away, false)
+		w.start(t, offline, false)
 		w.agree(t, 10*time.Second)
-		snapshots, err := w.disk(away).snapshots.List()
+		snapshots, err := w.disk(offline).snapshots.List()
 		if err != nil || len(snapshots) == 0 || snapshots[0].Index < 500 {
-			t.Fatalf("it caught up without a snapshot: %+v, %v", snapshots, err)
+			t.Fatalf("the follower caught up without a snapshot: %+v, %v", snapshots, err)
 		}
 
 		// The node is a voter and forms a quorum with the leader.
 		for _, n := range w.upNodes() {
-			if n.id != leader && n.id != away {
+			if n.id != leader && n.id != offline {
 				w.kill(t, n.id)
 			}
 		}
-		w.propose(t, away, statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
+		w.propose(t, offline, statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
 		w.agree(t, 10*time.Second)
 	})
 }

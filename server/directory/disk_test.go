@@ -18,13 +18,13 @@ type testDisk struct {
 	*raft.InmemStore
 	snapshots raft.SnapshotStore
 
-	mu     sync.Mutex
-	hang   chan struct{} // if set, writes block on it
-	refuse int           // number of appends to fail
-	broken error         // if set, all writes return it
-	reads  int           // countdown to a failing read; 0 disables it
-	shut   int           // number of opens to fail
-	read   func()        // optional hook for entry reads
+	mu        sync.Mutex
+	hang      chan struct{} // if set, writes block on it
+	refuse    int           // number of appends to fail
+	broken    error         // if set, all writes return it
+	reads     int           // countdown to a failing read; 0 disables it
+	failOpens int           // number of opens to fail
+	read      func()        // optional hook for entry reads
 }
 
 func newTestDisk() *testDisk {
@@ -35,8 +35,8 @@ func newTestDisk() *testDisk {
 func (s *testDisk) open() (*Stores, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.shut > 0 {
-		s.shut--
+	if s.failOpens > 0 {
+		s.failOpens--
 		return nil, errors.New("open refused by the test")
 	}
 	return &Stores{Log: s, Stable: s, Snapshots: s.snapshots, Close: func() error { return nil }}, nil
@@ -158,7 +158,7 @@ type cachedFiles struct {
 }
 
 type cachedFile struct {
-	of          *cachedFiles
+	parent      *cachedFiles
 	cache, disk []byte
 	dirty       [][2]int // ranges that the next sync writes
 }
@@ -169,7 +169,7 @@ func (f *cachedFiles) failSyncs(n int) {
 	f.fail = n
 }
 
-func (f *cachedFiles) failsStill() bool {
+func (f *cachedFiles) hasPendingFailure() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.fail > 0
@@ -197,7 +197,7 @@ func (f *cachedFiles) Create(_, name string, _ uint64) (types.WritableFile, erro
 	if f.files[name] != nil {
 		return nil, fs.ErrExist
 	}
-	f.files[name] = &cachedFile{of: f}
+	f.files[name] = &cachedFile{parent: f}
 	return f.files[name], nil
 }
 
@@ -221,36 +221,36 @@ func (f *cachedFiles) OpenWriter(_, name string) (types.WritableFile, error) {
 	return nil, fs.ErrNotExist
 }
 
-func (f *cachedFile) ReadAt(b []byte, at int64) (int, error) {
-	f.of.mu.Lock()
-	defer f.of.mu.Unlock()
-	n := copy(b, f.cache[min(int(at), len(f.cache)):])
+func (f *cachedFile) ReadAt(b []byte, offset int64) (int, error) {
+	f.parent.mu.Lock()
+	defer f.parent.mu.Unlock()
+	n := copy(b, f.cache[min(int(offset), len(f.cache)):])
 	if n < len(b) {
 		return n, io.EOF
 	}
 	return n, nil
 }
 
-func (f *cachedFile) WriteAt(b []byte, at int64) (int, error) {
-	f.of.mu.Lock()
-	defer f.of.mu.Unlock()
-	end := int(at) + len(b)
-	if more := end - len(f.cache); more > 0 {
-		f.cache = append(f.cache, make([]byte, more)...)
-		f.disk = append(f.disk, make([]byte, more)...)
+func (f *cachedFile) WriteAt(b []byte, offset int64) (int, error) {
+	f.parent.mu.Lock()
+	defer f.parent.mu.Unlock()
+	end := int(offset) + len(b)
+	if growth := end - len(f.cache); growth > 0 {
+		f.cache = append(f.cache, make([]byte, growth)...)
+		f.disk = append(f.disk, make([]byte, growth)...)
 	}
-	f.dirty = append(f.dirty, [2]int{int(at), end})
-	return copy(f.cache[at:], b), nil
+	f.dirty = append(f.dirty, [2]int{int(offset), end})
+	return copy(f.cache[offset:], b), nil
 }
 
 func (f *cachedFile) Sync() error {
-	f.of.mu.Lock()
-	defer f.of.mu.Unlock()
+	f.parent.mu.Lock()
+	defer f.parent.mu.Unlock()
 
 	dirty := f.dirty
 	f.dirty = nil
-	if f.of.fail > 0 {
-		f.of.fail--
+	if f.parent.fail > 0 {
+		f.parent.fail--
 		return syscall.EIO
 	}
 

@@ -34,7 +34,7 @@ func (w *network) rejoins(t *testing.T, id placement.NodeID, repair func()) {
 	}
 
 	repair()
-	testutil.EventuallyWithin(t, 10*time.Second, "return of the replica", func() bool { return d.Stalled() == "" })
+	testutil.EventuallyWithin(t, 10*time.Second, "the replica to rejoin", func() bool { return d.Stalled() == "" })
 	w.agree(t, 10*time.Second)
 }
 
@@ -84,7 +84,7 @@ func TestLeaderDiskFails(t *testing.T) {
 				t.Errorf("%v: committed after %v, more than 2 s", fault, took)
 			}
 
-			if now := w.leader(t, time.Second); now == old {
+			if current := w.leader(t, time.Second); current == old {
 				t.Errorf("%v: the node with the broken disk leads", fault)
 			}
 			w.rejoins(t, old, func() { w.disk(old).setBroken(nil) })
@@ -102,7 +102,7 @@ func TestLeaderRefusesOneAppend(t *testing.T) {
 			leader := w.leader(t, 10*time.Second)
 			w.disk(leader).setRefuse(1)
 			w.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
-			testutil.EventuallyWithin(t, 10*time.Second, "return of the replica",
+			testutil.EventuallyWithin(t, 10*time.Second, "the replica to rejoin",
 				func() bool { return w.node(leader).Stalled() == "" })
 			w.agree(t, 10*time.Second)
 		}
@@ -133,7 +133,7 @@ func TestEntryCannotBeRead(t *testing.T) {
 		w.rejoins(t, id, func() {
 			w.node(id).Read(func(s *dirstate.State) {
 				if len(s.Nodes()) > 20 {
-					t.Errorf("%d nodes are known: what follows the entry was applied", len(s.Nodes()))
+					t.Errorf("%d nodes are known: entries after the unreadable one were applied", len(s.Nodes()))
 				}
 			})
 		})
@@ -219,8 +219,8 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 				}
 			}
 
-			if files.failsStill() {
-				t.Error("nothing failed")
+			if files.hasPendingFailure() {
+				t.Error("the injected sync failure was not triggered")
 			}
 		}
 
@@ -259,7 +259,7 @@ func TestReadsDoNotGoBack(t *testing.T) {
 		w.disk(id).setRefuse(1)
 		testutil.EventuallyWithin(t, 5*time.Second, "broken disk", func() bool { return d.Stalled() != "" })
 		w.setMute(id, true) // keep the new instance from learning the commit index
-		testutil.EventuallyWithin(t, 5*time.Second, "another run", func() bool { return d.current.Load() != first })
+		testutil.EventuallyWithin(t, 5*time.Second, "Raft to restart", func() bool { return d.current.Load() != first })
 		for range 100 {
 			if !knows(statetest.NodeID(50)) {
 				t.Fatal("Read went back to an older state")
@@ -288,15 +288,15 @@ func TestDiskThatOnlyRefusesAppends(t *testing.T) {
 		w := newCluster(t, 1)
 		id := statetest.NodeID(1)
 		d := w.node(id)
-		runs := map[*replica]bool{}
+		replicas := map[*replica]bool{}
 		w.disk(id).setRefuse(1 << 30)
 		for range 1200 {
-			runs[d.current.Load()] = true
+			replicas[d.current.Load()] = true
 			time.Sleep(100 * time.Millisecond)
 		}
 
-		if len(runs) < 5 || len(runs) > 10 {
-			t.Errorf("it was opened %d times in 2 minutes", len(runs))
+		if len(replicas) < 5 || len(replicas) > 10 {
+			t.Errorf("the log was opened %d times in 2 minutes", len(replicas))
 		}
 		w.disk(id).setRefuse(0)
 		w.propose(t, id, statetest.Join(statetest.NodeID(50), 1, "after"), maxReopenDelay+5*time.Second)
@@ -312,7 +312,7 @@ func TestLogIsOpenedUntilItWorks(t *testing.T) {
 		leader := w.leader(t, 5*time.Second)
 		disk := w.disk(leader)
 		disk.mu.Lock()
-		disk.shut = 10
+		disk.failOpens = 10
 		disk.mu.Unlock()
 
 		disk.setHang(true)
@@ -340,17 +340,17 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 
 		w.kill(t, leader)
 		disk := w.disk(leader)
-		whole := disk.snapshots
-		disk.snapshots = lostSnapshots{whole}
+		healthy := disk.snapshots
+		disk.snapshots = lostSnapshots{healthy}
 		w.start(t, leader, false)
 		w.agree(t, 10*time.Second)
 		to := w.change(placement.HandOver, leader)
-		if now := w.node(w.leader(t, 5*time.Second)); now != w.node(leader) {
-			testutil.EventuallyWithin(t, 10*time.Second, "lead of the node with the bad disk",
-				func() bool { return now.applyChange(now.current.Load(), to, 0) == nil })
+		if current := w.node(w.leader(t, 5*time.Second)); current != w.node(leader) {
+			testutil.EventuallyWithin(t, 10*time.Second, "the handover to the node with the bad disk",
+				func() bool { return current.applyChange(current.current.Load(), to, 0) == nil })
 		}
 
-		testutil.EventuallyWithin(t, 5*time.Second, "its lead",
+		testutil.EventuallyWithin(t, 5*time.Second, "the node to become leader",
 			func() bool { return w.leader(t, 5*time.Second) == leader })
 		if err := w.node(leader).RestoreSnapshot(t.Context(), &saved); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("restore: %v", err)
@@ -361,7 +361,7 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 		w.rejoins(t, leader, func() {
 			disk.mu.Lock()
 			defer disk.mu.Unlock()
-			disk.snapshots = whole
+			disk.snapshots = healthy
 		})
 	})
 }
@@ -391,7 +391,7 @@ func TestReadLatestEndsInTime(t *testing.T) {
 		}
 
 		if took := time.Since(start); took > time.Second {
-			t.Errorf("it took %v, its deadline was 1 s", took)
+			t.Errorf("ReadLatest took %v, its deadline was 1 s", took)
 		}
 	})
 }
@@ -400,12 +400,12 @@ func TestReadLatestEndsInTime(t *testing.T) {
 func TestNoResponseAfterIsolation(t *testing.T) {
 	for _, cut := range []bool{false, true} {
 		l := &raftTransport{done: make(chan struct{})}
-		answers := make(chan raft.RPCResponse, 1)
-		l.dispatch(raft.RPC{RespChan: answers}, func(rpc raft.RPC) {
+		responses := make(chan raft.RPCResponse, 1)
+		l.dispatch(raft.RPC{RespChan: responses}, func(rpc raft.RPC) {
 			l.isolated.Store(cut) // simulate a disk failure during the RPC
 			rpc.Respond(&raft.RequestVoteResponse{Granted: true}, nil)
 		})
-		if a := <-answers; (a.Response == nil) != cut || errors.Is(a.Error, errIsolated) != cut {
+		if a := <-responses; (a.Response == nil) != cut || errors.Is(a.Error, errIsolated) != cut {
 			t.Errorf("cut %v: %+v", cut, a)
 		}
 	}

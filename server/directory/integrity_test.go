@@ -131,19 +131,19 @@ func TestDamagedStoresAreNeverBelieved(t *testing.T) {
 			}
 		}
 
-		for at := range len(intact) {
-			if testing.Short() && at%5 != 0 && len(intact) > 400 {
+		for offset := range len(intact) {
+			if testing.Short() && offset%5 != 0 && len(intact) > 400 {
 				continue
 			}
 
 			flipped := []byte(intact)
-			flipped[at] ^= 1 << (at % 8)
+			flipped[offset] ^= 1 << (offset % 8)
 			must(t, os.WriteFile(path, flipped, 0o600))
-			check(fmt.Sprint("flip in byte ", at), false)
+			check(fmt.Sprint("flip in byte ", offset), false)
 
-			if at%8 == 0 {
-				must(t, os.WriteFile(path, []byte(intact[:at]), 0o600))
-				check(fmt.Sprint("cut at ", at), at == 0)
+			if offset%8 == 0 {
+				must(t, os.WriteFile(path, []byte(intact[:offset]), 0o600))
+				check(fmt.Sprint("cut at ", offset), offset == 0)
 			}
 		}
 
@@ -284,7 +284,7 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 					w := newClusterOnDisk(t, 3)
 					id := w.leader(t, 5*time.Second)
 					if role == "follower" {
-						id = w.upOther(id).cfg.ID
+						id = w.otherRunning(id).cfg.ID
 					}
 
 					old := w.node(id).current.Load().id

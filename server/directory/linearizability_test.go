@@ -238,7 +238,7 @@ func (r *recorder) read(i int) {
 // injectFaults kills leaders, cuts links and hangs disks, one fault at a time.
 func (r *recorder) injectFaults(t *testing.T) {
 	random := rand.New(rand.NewPCG(r.seed, 300))
-	pause := func(least int) { time.Sleep(time.Duration(least+random.IntN(400)) * time.Millisecond) }
+	pause := func(minMillis int) { time.Sleep(time.Duration(minMillis+random.IntN(400)) * time.Millisecond) }
 	for round := random.IntN(len(r.faults)); !r.done(); round++ {
 		pause(200)
 		victim := r.victim(random)

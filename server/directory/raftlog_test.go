@@ -34,7 +34,7 @@ func TestRaftLinesAreLimited(t *testing.T) {
 		got := out.String()
 		for text, want := range map[string]int{"peer=aa": 3, "peer=bb": 3, "failed to commit": 1, "suppressed=29": 4, "\n": 7} {
 			if n := strings.Count(got, text); n != want {
-				t.Errorf("%q is there %d times, want %d", text, n, want)
+				t.Errorf("%q was logged %d times, want %d", text, n, want)
 			}
 		}
 	})

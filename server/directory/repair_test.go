@@ -15,11 +15,11 @@ import (
 // countingInventory counts scans.
 type countingInventory struct {
 	*fakeInventory
-	looks atomic.Int64
+	scans atomic.Int64
 }
 
 func (l *countingInventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
-	l.looks.Add(1)
+	l.scans.Add(1)
 	l.fakeInventory.Held(buckets, f)
 }
 
@@ -43,8 +43,8 @@ func TestRepairLimitsInventoryScans(t *testing.T) {
 		defer c.Close()
 
 		w.waitForClaims(t, id, s.fakeInventory, time.Minute)
-		if m, looks := c.Metrics(), s.looks.Load(); m.Batches < 30 || looks > 1+dirstate.BucketCount/bucketsPerScan {
-			t.Errorf("%d entries, the inventory was read %d times", m.Batches, looks)
+		if m, scans := c.Metrics(), s.scans.Load(); m.Batches < 30 || scans > 1+dirstate.BucketCount/bucketsPerScan {
+			t.Errorf("%d entries, the inventory was read %d times", m.Batches, scans)
 		}
 	})
 }

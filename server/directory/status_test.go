@@ -27,22 +27,22 @@ func TestAppliedCanBeRead(t *testing.T) {
 		var proposing sync.WaitGroup
 		d.Read(func(*dirstate.State) { // nothing is applied meanwhile
 			raft := d.current.Load().raft
-			shown := d.Status().Applied
-			handed := raft.AppliedIndex()
+			visible := d.Status().Applied
+			dispatched := raft.AppliedIndex()
 			proposing.Go(func() { w.propose(t, id, statetest.Join(statetest.NodeID(8), 1, "b"), 5*time.Second) })
-			for raft.AppliedIndex() == handed {
+			for raft.AppliedIndex() == dispatched {
 				runtime.Gosched()
 			}
 
-			if st := d.Status(); st.Applied != shown || st.ApplyLag == 0 {
-				t.Errorf("entry %d is said to be applied, %d are behind, and Read shows %d",
-					st.Applied, st.ApplyLag, shown)
+			if st := d.Status(); st.Applied != visible || st.ApplyLag == 0 {
+				t.Errorf("Status has Applied %d and ApplyLag %d, but Read shows entry %d",
+					st.Applied, st.ApplyLag, visible)
 			}
 		})
 
 		proposing.Wait()
 		if st := d.Status(); st.ApplyLag != 0 {
-			t.Errorf("%d are behind at the end", st.ApplyLag)
+			t.Errorf("ApplyLag = %d after the proposal, want 0", st.ApplyLag)
 		}
 	})
 }
@@ -63,9 +63,9 @@ func TestFailDuringARestart(t *testing.T) {
 		testutil.EventuallyWithin(t, 10*time.Second, "a replica that is cut off",
 			func() bool { return d.Stalled() != "" })
 		w.disk(statetest.NodeID(1)).setHang(false)
-		testutil.EventuallyWithin(t, 10*time.Second, "another run", func() bool { return d.Stalled() == "" })
+		testutil.EventuallyWithin(t, 10*time.Second, "Raft to restart", func() bool { return d.Stalled() == "" })
 		if !d.current.Load().transport.isolated.Load() {
-			t.Error("it takes part again")
+			t.Error("the failed replica rejoined the cluster")
 		}
 	})
 }
@@ -86,7 +86,8 @@ func TestLostQuorumIsReported(t *testing.T) {
 		w.propose(t, first, statetest.Join(statetest.NodeID(50), 1, "by two"), 5*time.Second)
 		w.kill(t, statetest.NodeID(2))
 		d := w.node(first)
-		testutil.EventuallyWithin(t, 5*time.Second, "no leader", func() bool { _, led := d.Leader(); return !led })
+		testutil.EventuallyWithin(t, 5*time.Second, "no leader",
+			func() bool { _, hasLeader := d.Leader(); return !hasLeader })
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 

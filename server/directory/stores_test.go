@@ -115,20 +115,20 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 			return st
 		}
 
-		closed := func(err error) {
+		check := func(err error) {
 			t.Helper()
 			if err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		closed(open().Close())
+		check(open().Close())
 		meta, err := readManifest(dir)
-		closed(err)
+		check(err)
 		state, err := meta.Load(dir)
-		closed(err)
+		check(err)
 		state.Segments[0].SizeLimit = 4096
-		closed(errors.Join(meta.CommitState(state), meta.Close()))
+		check(errors.Join(meta.CommitState(state), meta.Close()))
 
 		entry := func(i uint64) *raft.Log { return &raft.Log{Index: i, Term: 1, Data: make([]byte, 1000)} }
 		st := open()
@@ -142,7 +142,7 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 			}
 		}
 
-		closed(st.Close()) // before the segment is replaced, perhaps
+		check(st.Close()) // before the segment is replaced, perhaps
 		for _, f := range files.files {
 			if c.torn {
 				f.cache[len(f.cache)-100]++ // in the last entry
@@ -151,8 +151,8 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 
 		for last := c.kept; last < c.kept+2; last++ {
 			st := open()
-			if now, err := st.Log.LastIndex(); err != nil || now != last {
-				t.Errorf("%s: last entry %d, want %d, %v", c.what, now, last, err)
+			if got, err := st.Log.LastIndex(); err != nil || got != last {
+				t.Errorf("%s: last entry %d, want %d, %v", c.what, got, last, err)
 			}
 			if err := st.Log.StoreLog(entry(last + 1)); err != nil {
 				t.Fatalf("%s: entry %d: %v", c.what, last+1, err)
@@ -164,7 +164,7 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 					t.Errorf("%s: entry %d: %v, %v", c.what, i+1, l.Index, err)
 				}
 			}
-			closed(st.Close())
+			check(st.Close())
 			files.losePower()
 		}
 	}
@@ -174,29 +174,29 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 	t.Parallel()
 	const opening, writing, slow = "the log is opened", "the first entry is written", "the disk is only slow"
-	for _, at := range []string{opening, writing, slow} {
+	for _, scenario := range []string{opening, writing, slow} {
 		synctest.Test(t, func(t *testing.T) {
-			const takes = 40 * time.Second
-			answers := make(chan struct{})
+			const openDelay = 40 * time.Second
+			unblock := make(chan struct{})
 			var closed atomic.Int64
 			n := &testNode{
 				id: statetest.NodeID(1), net: &network{}, accept: make(chan net.Conn), up: true,
 				disk: newTestDisk(),
 			}
 
-			if at == writing {
-				n.disk.hang = answers
+			if scenario == writing {
+				n.disk.hang = unblock
 			}
 
 			dir := t.TempDir()
 			start := time.Now()
 			d, err := Open(
 				Config{ID: n.id, Dir: dir, Peers: n, Bootstrap: true, OpenStores: func(string) (*Stores, error) {
-					switch at {
+					switch scenario {
 					case slow:
-						time.Sleep(takes)
+						time.Sleep(openDelay)
 					case opening:
-						<-answers
+						<-unblock
 					}
 
 					return &Stores{
@@ -211,9 +211,9 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 				}},
 			)
 			took := time.Since(start)
-			if at == slow {
-				if err != nil || took < takes {
-					t.Errorf("%s: %v after %v", at, err, took)
+			if scenario == slow {
+				if err != nil || took < openDelay {
+					t.Errorf("%s: %v after %v", scenario, err, took)
 				} else if err := d.Close(); err != nil {
 					t.Error(err)
 				}
@@ -221,23 +221,23 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 			}
 
 			if !errors.Is(err, paging.ErrIO) || took != time.Minute {
-				t.Fatalf("%s: %v after %v, want %v after 1m", at, err, took, paging.ErrIO)
+				t.Fatalf("%s: %v after %v, want %v after 1m", scenario, err, took, paging.ErrIO)
 			}
 
 			for _, want := range []string{dir, "1m0s", "is not responding", "restart the node"} {
 				if !strings.Contains(err.Error(), want) {
-					t.Errorf("%s: %q does not say %q", at, err, want)
+					t.Errorf("%s: %q does not say %q", scenario, err, want)
 				}
 			}
 
 			if closed.Load() != 0 {
-				t.Errorf("%s: closed during a running call", at)
+				t.Errorf("%s: closed during a running call", scenario)
 			}
 
-			close(answers)
+			close(unblock)
 			time.Sleep(10 * time.Second)
 			if closed.Load() != 1 {
-				t.Errorf("%s: closed %d times when the disk answered, want once", at, closed.Load())
+				t.Errorf("%s: closed %d times when the disk answered, want once", scenario, closed.Load())
 			}
 		})
 	}

@@ -10,16 +10,17 @@ func TestLimiter(t *testing.T) {
 	s := Limiter{Interval: time.Minute}
 	start := time.UnixMilli(1)
 	for _, c := range []struct {
-		after time.Duration
-		kind  string
-		more  int
-		due   bool
+		after      time.Duration
+		kind       string
+		suppressed int
+		allowed    bool
 	}{
 		{0, "a", 0, true}, {time.Second, "a", 0, false}, {2 * time.Second, "b", 0, true}, {59 * time.Second, "a", 0, false},
 		{time.Minute, "a", 2, true}, {61 * time.Second, "b", 0, false}, {3 * time.Minute, "a", 0, true}, {3 * time.Minute, "b", 1, true},
 	} {
-		if more, due := s.Allow(c.kind, start.Add(c.after)); more != c.more || due != c.due {
-			t.Errorf("%s after %v: %d, %v, want %d, %v", c.kind, c.after, more, due, c.more, c.due)
+		if suppressed, allowed := s.Allow(c.kind, start.Add(c.after)); suppressed != c.suppressed ||
+			allowed != c.allowed {
+			t.Errorf("%s after %v: %d, %v, want %d, %v", c.kind, c.after, suppressed, allowed, c.suppressed, c.allowed)
 		}
 	}
 

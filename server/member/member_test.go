@@ -25,18 +25,18 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // fabric is an in-memory network: packets may be dropped, streams are pipes.
 type fabric struct {
-	mu   sync.Mutex
-	at   map[string]*fakeTransport
-	cut  map[string]bool // unreachable addresses
-	side map[string]bool // one side of a partition
-	free int
-	key  byte // gossip key for new nodes
+	mu         sync.Mutex
+	transports map[string]*fakeTransport
+	cut        map[string]bool // unreachable addresses
+	side       map[string]bool // one side of a partition
+	lastHost   int
+	key        byte // gossip key for new nodes
 }
 
 func newFabric(t *testing.T) *fabric {
 	// Runs last: probes that the library left running end by their timeouts.
 	t.Cleanup(func() { time.Sleep(2 * streamTimeout) })
-	return &fabric{at: map[string]*fakeTransport{}, cut: map[string]bool{}, key: 7}
+	return &fabric{transports: map[string]*fakeTransport{}, cut: map[string]bool{}, key: 7}
 }
 
 // fakeTransport is one node's memberlist.Transport.
@@ -50,12 +50,12 @@ type fakeTransport struct {
 func (f *fabric) attach() *fakeTransport {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.free++
+	f.lastHost++
 	w := &fakeTransport{
-		f: f, addr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, byte(f.free)), Port: 7442},
+		f: f, addr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, byte(f.lastHost)), Port: 7442},
 		packets: make(chan *memberlist.Packet, 1024), streams: make(chan net.Conn, 64),
 	}
-	f.at[w.addr.String()] = w
+	f.transports[w.addr.String()] = w
 	return w
 }
 
@@ -65,7 +65,7 @@ func (f *fabric) reach(from, to string) *fakeTransport {
 	if f.cut[from] || f.cut[to] || f.side[from] != f.side[to] {
 		return nil
 	}
-	return f.at[to]
+	return f.transports[to]
 }
 
 func (f *fabric) setCut(addr string, cut bool) {
@@ -106,10 +106,10 @@ func (w *fakeTransport) DialTimeout(to string, _ time.Duration) (net.Conn, error
 	if peer == nil {
 		return nil, fmt.Errorf("%s is not reachable", to)
 	}
-	here, there := net.Pipe()
+	clientEnd, serverEnd := net.Pipe()
 	select {
-	case peer.streams <- there:
-		return here, nil
+	case peer.streams <- serverEnd:
+		return clientEnd, nil
 	default:
 		return nil, fmt.Errorf("%s does not accept", to)
 	}
@@ -118,7 +118,7 @@ func (w *fakeTransport) DialTimeout(to string, _ time.Duration) (net.Conn, error
 func (w *fakeTransport) Shutdown() error {
 	w.f.mu.Lock()
 	defer w.f.mu.Unlock()
-	delete(w.f.at, w.addr.String())
+	delete(w.f.transports, w.addr.String())
 	return nil
 }
 
@@ -187,9 +187,9 @@ func TestNodesFindEachOtherAndSeeADeath(t *testing.T) {
 		all := []*Members{first}
 		var last string
 		for i := 2; i <= 5; i++ {
-			m, at := open(t, f, i, "c", 1, addr)
+			m, nodeAddr := open(t, f, i, "c", 1, addr)
 			all = append(all, m)
-			last = at
+			last = nodeAddr
 		}
 
 		testutil.EventuallyWithin(t, 10*time.Second, "view of five nodes",
@@ -198,7 +198,7 @@ func TestNodesFindEachOtherAndSeeADeath(t *testing.T) {
 		took := testutil.EventuallyWithin(t, 10*time.Second, "view of four nodes",
 			func() bool { return seen(first) == 4 && seen(all[3]) == 4 })
 		if took > 5*time.Second {
-			t.Errorf("a dead node was seen after %v, more than 5 s", took)
+			t.Errorf("the failure was detected after %v, more than 5 s", took)
 		}
 
 		dead, ok := first.View().Find(placement.NodeID{5})
@@ -219,11 +219,11 @@ func TestLongSplitHeals(t *testing.T) {
 			f := newFabric(t)
 			first, addr := open(t, f, 1, "c", 1)
 			all := []*Members{first}
-			at := []string{addr}
+			addrs := []string{addr}
 			for i := 2; i <= 4; i++ {
-				m, own := open(t, f, i, "c", 1, addr)
+				m, nodeAddr := open(t, f, i, "c", 1, addr)
 				all = append(all, m)
-				at = append(at, own)
+				addrs = append(addrs, nodeAddr)
 			}
 
 			sees := func(want ...int) func() bool {
@@ -233,7 +233,7 @@ func TestLongSplitHeals(t *testing.T) {
 			}
 
 			testutil.EventuallyWithin(t, 10*time.Second, "view of four nodes", sees(4, 4, 4, 4))
-			f.split(at[:side])
+			f.split(addrs[:side])
 			testutil.EventuallyWithin(t, 10*time.Second, "split", sees([][]int{{1, 3, 3, 3}, {2, 2, 2, 2}}[side-1]...))
 			time.Sleep(5 * time.Minute)
 			f.split(nil)
@@ -257,7 +257,7 @@ func TestLostNodeWhoseAddressIsTaken(t *testing.T) {
 	}})
 
 	if lost, alone := m.lostPeers(); !slices.Equal(lost, []string{"a:3"}) || alone {
-		t.Errorf("it looks for %q, alone %v; want a:3, not alone", lost, alone)
+		t.Errorf("lostPeers() = %q, %v; want a:3, false", lost, alone)
 	}
 }
 
@@ -273,16 +273,16 @@ func TestLargestCluster(t *testing.T) {
 		f := newFabric(t)
 		first, addr := open(t, f, 1, "c", 1)
 		all := []*Members{first}
-		at := []string{addr}
+		addrs := []string{addr}
 		for i := 2; i <= size; i++ {
-			m, own := open(t, f, i, "c", 1, addr)
+			m, nodeAddr := open(t, f, i, "c", 1, addr)
 			all = append(all, m)
-			at = append(at, own)
+			addrs = append(addrs, nodeAddr)
 		}
 
-		everybody := func(among, want int) func() bool {
+		allSee := func(observers, want int) func() bool {
 			return func() bool {
-				for _, m := range all[:among] {
+				for _, m := range all[:observers] {
 					if seen(m) != want {
 						return false
 					}
@@ -291,16 +291,16 @@ func TestLargestCluster(t *testing.T) {
 			}
 		}
 
-		testutil.EventuallyWithin(t, 30*time.Second, "view of all nodes everywhere", everybody(size, size))
-		f.setCut(at[size-1], true)
-		t.Logf("one is dead: seen by all after %v",
-			testutil.EventuallyWithin(t, 15*time.Second, "death that all have seen", everybody(size-1, size-1)))
-		for _, a := range at[size/2:] {
+		testutil.EventuallyWithin(t, 30*time.Second, "view of all nodes everywhere", allSee(size, size))
+		f.setCut(addrs[size-1], true)
+		t.Logf("one failure was detected by all nodes after %v",
+			testutil.EventuallyWithin(t, 15*time.Second, "all nodes to detect the failure", allSee(size-1, size-1)))
+		for _, a := range addrs[size/2:] {
 			f.setCut(a, true)
 		}
 
-		t.Logf("half are: after %v",
-			testutil.EventuallyWithin(t, 30*time.Second, "view of the other half", everybody(size/2, size/2)))
+		t.Logf("the loss of half the nodes was detected after %v",
+			testutil.EventuallyWithin(t, 30*time.Second, "view of the other half", allSee(size/2, size/2)))
 	})
 }
 
@@ -326,18 +326,18 @@ func TestRestartOnAnotherAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFabric(t)
 		first, addr := open(t, f, 1, "c", 1)
-		_, third := open(t, f, 3, "c", 1, addr)
-		second, old := open(t, f, 2, "c", 1, addr)
+		_, thirdAddr := open(t, f, 3, "c", 1, addr)
+		second, oldAddr := open(t, f, 2, "c", 1, addr)
 		testutil.EventuallyWithin(t, 10*time.Second, "view of three", func() bool { return seen(first) == 3 })
-		f.setCut(old, true)
+		f.setCut(oldAddr, true)
 		if err := second.Close(); err != nil {
 			t.Fatal(err)
 		}
 
-		_, now := open(t, f, 2, "c", 2, addr, third)
+		_, newAddr := open(t, f, 2, "c", 2, addr, thirdAddr)
 		testutil.EventuallyWithin(t, 5*time.Second, "the node at its new address", func() bool {
 			n, ok := first.View().Find(placement.NodeID{2})
-			return ok && n.Seen && n.Incarnation == 2 && n.PeerAddress == now
+			return ok && n.Seen && n.Incarnation == 2 && n.PeerAddress == newAddr
 		})
 	})
 }
@@ -347,24 +347,24 @@ func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFabric(t)
 		first, addr := open(t, f, 1, "c", 1)
-		third, other := open(t, f, 3, "c", 1, addr)
+		third, thirdAddr := open(t, f, 3, "c", 1, addr)
 		testutil.EventuallyWithin(t, 10*time.Second, "view of two",
 			func() bool { return seen(first) == 2 && seen(third) == 2 })
 		before, _ := third.View().Find(placement.NodeID{1})
 		for range 2 { // it is started again
-			twin, _ := open(t, f, 1, "c", 9, other)
-			<-twin.JoinAttempted()
+			duplicate, _ := open(t, f, 1, "c", 9, thirdAddr)
+			<-duplicate.JoinAttempted()
 			select {
-			case at := <-twin.Duplicates():
-				if at != addr {
-					t.Errorf("duplicate reported at %s, want %s", at, addr)
+			case reported := <-duplicate.Duplicates():
+				if reported != addr {
+					t.Errorf("duplicate reported at %s, want %s", reported, addr)
 				}
 			default:
 				t.Error("the duplicate was not notified on its first join")
 			}
 
 			time.Sleep(time.Minute)
-			if err := twin.Close(); err != nil {
+			if err := duplicate.Close(); err != nil {
 				t.Error(err)
 			}
 			time.Sleep(time.Minute)
@@ -372,7 +372,7 @@ func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 
 		for _, m := range []*Members{first, third} {
 			if n, _ := m.View().Find(placement.NodeID{1}); !n.Seen || n.Incarnation != 1 || n.PeerAddress != addr {
-				t.Errorf("the node itself is %+v", n)
+				t.Errorf("the original node is %+v", n)
 			}
 		}
 
@@ -483,9 +483,9 @@ func TestMetadataFitsOrIsRefused(t *testing.T) {
 			t.Fatalf("%d bytes of metadata for a name of %d", len(b), n)
 		}
 
-		back, err := decodeMeta(b)
-		if err != nil || back != m {
-			t.Fatalf("%+v came back as %+v: %v", m, back, err)
+		decoded, err := decodeMeta(b)
+		if err != nil || decoded != m {
+			t.Fatalf("%+v was decoded as %+v: %v", m, decoded, err)
 		}
 	}
 }
@@ -497,8 +497,8 @@ func TestMetaOfALaterVersion(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if back, err := decodeMeta(append(b, 2)); err != nil || back != m {
-		t.Errorf("%+v came back as %+v: %v", m, back, err)
+	if decoded, err := decodeMeta(append(b, 2)); err != nil || decoded != m {
+		t.Errorf("%+v was decoded as %+v: %v", m, decoded, err)
 	}
 }
 

@@ -25,7 +25,7 @@ type cluster struct {
 
 	chain  int // blocks of the session
 	has    map[int]bool
-	asked  *Action
+	query  *Action
 	copies []int // blocks of the running copy
 	copy   Action
 
@@ -41,23 +41,23 @@ func (c *cluster) do(actions []Action) {
 	for _, a := range actions {
 		switch a.Kind {
 		case Prepare, Freeze, Commit, Abort:
-			if a.Kind == Commit && c.lacking() != nil {
-				c.t.Fatalf("seed %d: a commit while the target lacks %v", c.seed, c.lacking())
+			if a.Kind == Commit && c.missing() != nil {
+				c.t.Fatalf("seed %d: a commit while the target lacks %v", c.seed, c.missing())
 			}
 			c.inFlight = append(c.inFlight, a)
 		case Query:
-			c.asked = &a
+			c.query = &a
 		case Copy:
-			c.copy, c.copies = a, c.lacking()
+			c.copy, c.copies = a, c.missing()
 		case Stop, Release:
-			c.asked = nil
+			c.query = nil
 			c.copies = nil
 			c.copy = Action{}
 		}
 	}
 }
 
-func (c *cluster) lacking() (out []int) {
+func (c *cluster) missing() (out []int) {
 	for b := range c.chain {
 		if !c.has[b] {
 			out = append(out, b)
@@ -94,7 +94,7 @@ func (c *cluster) apply(a Action) {
 		legal = false
 	}
 
-	if was, seen := c.owners[x.Epoch]; seen && was != x.Owner {
+	if previous, seen := c.owners[x.Epoch]; seen && previous != x.Owner {
 		c.t.Fatalf("seed %d: two owners at epoch %d", c.seed, x.Epoch)
 	}
 
@@ -113,7 +113,7 @@ func (c *cluster) restart() {
 	m, actions, ok := Resume(c.record, nodeA, Limits{}, c.now)
 	c.m = m
 	c.running = ok
-	c.asked = nil
+	c.query = nil
 	c.copies = nil
 	c.copy = Action{}
 	c.do(actions)
@@ -133,15 +133,15 @@ func (c *cluster) turn(faults bool) {
 		if !faults || r.IntN(8) > 0 { // else it is lost
 			c.apply(a)
 		}
-	case n < 5 && c.asked != nil:
-		a := *c.asked
-		c.asked = nil
+	case n < 5 && c.query != nil:
+		a := *c.query
+		c.query = nil
 		if !c.targetUp {
 			c.step(Event{Kind: Failed, Number: a.Number, Failure: Unreachable})
 			return
 		}
-		lacks := len(c.lacking())
-		c.step(Event{Kind: Answered, Number: a.Number, Blocks: lacks, Bytes: int64(lacks) * blockBytes})
+		missingBlocks := len(c.missing())
+		c.step(Event{Kind: Answered, Number: a.Number, Blocks: missingBlocks, Bytes: int64(missingBlocks) * blockBytes})
 	case n < 8 && len(c.copies) > 0 && c.targetUp:
 		for range min(20, len(c.copies)) {
 			c.has[c.copies[0]] = true
@@ -154,7 +154,7 @@ func (c *cluster) turn(faults bool) {
 			c.step(Event{Kind: Copied, Number: a.Number, Bytes: sent - c.m.progress.Sent})
 		}
 	case n == 8 && c.record.Phase != Frozen && c.record.Owner == nodeA && c.sourceUp && c.quorum:
-		c.chain++ // the engine appends; the log takes it
+		c.chain++ // the engine appends a block and the append commits
 	case n == 9 && faults:
 		c.fault()
 	default:
@@ -175,7 +175,7 @@ func (c *cluster) fault() {
 	case 0: // the source is killed
 		c.sourceUp = false
 		c.running = false
-		c.asked = nil
+		c.query = nil
 		c.copies = nil
 	case 1:
 		if !c.sourceUp {
@@ -234,7 +234,7 @@ func newCluster(t *testing.T, seed uint64) *cluster {
 // Under any faults, each epoch has one owner and no commit precedes a complete copy. Once the
 // faults stop, the session becomes active on the source or the target in bounded time.
 func TestRandomMigrations(t *testing.T) {
-	ends := map[placement.NodeID]int{}
+	finalOwners := map[placement.NodeID]int{}
 	for seed := range uint64(3000) {
 		c := newCluster(t, seed)
 		for range c.r.IntN(300) {
@@ -259,11 +259,11 @@ func TestRandomMigrations(t *testing.T) {
 			((x.Owner != nodeA || x.Epoch != 1) && (x.Owner != nodeB || x.Epoch != 2)) {
 			t.Fatalf("seed %d: after %d turns without a fault: %+v, machine %v", seed, turns, x, c.m.Progress())
 		}
-		ends[x.Owner]++
+		finalOwners[x.Owner]++
 	}
 
-	if ends[nodeA] < 300 || ends[nodeB] < 300 {
-		t.Errorf("outcomes %v do not cover both success and abort", ends)
+	if finalOwners[nodeA] < 300 || finalOwners[nodeB] < 300 {
+		t.Errorf("outcomes %v do not cover both success and abort", finalOwners)
 	}
 }
 
@@ -272,16 +272,16 @@ func TestRandomMigrationsSendOnce(t *testing.T) {
 	done := 0
 	for seed := range uint64(300) {
 		c := newCluster(t, seed)
-		lacked := len(c.lacking())
+		missing := len(c.missing())
 		first := c.chain
 		for turns := 0; c.running && turns < 5000; turns++ {
 			c.turn(false)
 		}
 
 		p := c.m.Progress()
-		lacked += c.chain - first
-		if p.State == Done && (c.moved != lacked || p.Sent != int64(lacked)*blockBytes || p.Missing != p.Sent) {
-			t.Errorf("seed %d: %d blocks were lacking, %d were sent; %+v", seed, lacked, c.moved, p)
+		missing += c.chain - first
+		if p.State == Done && (c.moved != missing || p.Sent != int64(missing)*blockBytes || p.Missing != p.Sent) {
+			t.Errorf("seed %d: %d blocks were missing, %d were sent; %+v", seed, missing, c.moved, p)
 		}
 		if p.State != Done && p.State != Aborted {
 			t.Fatalf("seed %d: %+v", seed, p)

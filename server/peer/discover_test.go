@@ -13,11 +13,11 @@ import (
 
 func TestDiscover(t *testing.T) {
 	net := new(peertest.Pipes)
-	open := func(at string, gossip func() string) *Mux {
+	open := func(address string, gossip func() string) *Mux {
 		m, err := OpenMux(MuxConfig{
 			ID:      placement.NodeID{1},
 			Cluster: "the-cluster",
-			Listen:  at,
+			Listen:  address,
 			Network: net,
 			Gossip:  gossip,
 			Resolve: func(placement.NodeID) (string, bool) { return "", false },
@@ -69,13 +69,13 @@ func TestDiscover(t *testing.T) {
 // Only a different process with the same ID is a duplicate.
 func TestIsDuplicate(t *testing.T) {
 	net := new(peertest.Pipes)
-	open := func(id byte, at string) *Mux {
+	open := func(id byte, address string) *Mux {
 		m, err := OpenMux(MuxConfig{
 			ID:      placement.NodeID{id},
 			Cluster: "the-cluster",
-			Listen:  at,
+			Listen:  address,
 			Network: net,
-			Gossip:  func() string { return at },
+			Gossip:  func() string { return address },
 			Resolve: func(placement.NodeID) (string, bool) { return "", false },
 		})
 		if err != nil {

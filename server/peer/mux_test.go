@@ -97,16 +97,16 @@ func TestClosedMux(t *testing.T) {
 	}
 
 	if _, err := b.mux.Dial(t.Context(), a.id); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("dial a closed one: %v, want %v", err, paging.ErrUnavailable)
+		t.Errorf("dial a closed node: %v, want %v", err, paging.ErrUnavailable)
 	}
 	if _, err := b.mux.Dial(t.Context(), placement.NodeID{77}); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("dial an unknown one: %v, want %v", err, paging.ErrUnavailable)
+		t.Errorf("dial an unknown node: %v, want %v", err, paging.ErrUnavailable)
 	}
 }
 
 // TestRefusals dials node 1 with each kind of invalid handshake.
 func TestRefusals(t *testing.T) {
-	right := hello{
+	valid := hello{
 		kind:     Raft,
 		versions: Versions{oldestVersion, Version},
 		from:     placement.NodeID{2},
@@ -130,7 +130,7 @@ func TestRefusals(t *testing.T) {
 	} {
 		cl := newCluster(t, new(peertest.Pipes))
 		n := cl.add(1, nil)
-		h := right
+		h := valid
 		c.change(&h)
 		conn, err := cl.net.Dial(t.Context(), n.mux.Addr().String())
 		if err != nil {
@@ -200,9 +200,9 @@ func TestDialerSeesRefusals(t *testing.T) {
 func TestForeignBytes(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
 		n := c.add(1, nil)
-		counted := "malformed"
+		reason := "malformed"
 		if c.ca != nil {
-			counted = "tls"
+			reason = "tls"
 		}
 
 		network := n.mux.cfg.Network
@@ -238,7 +238,7 @@ func TestForeignBytes(t *testing.T) {
 		}
 
 		testutil.Eventually(t, "every connection to be counted", func() bool {
-			return n.mux.Metrics().Refused[counted] == rounds*int64(len(inputs)) && n.mux.Metrics().Conns == 0
+			return n.mux.Metrics().Refused[reason] == rounds*int64(len(inputs)) && n.mux.Metrics().Conns == 0
 		})
 	})
 }
@@ -248,21 +248,21 @@ func TestSlowHandshake(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, new(peertest.Pipes))
 		n := c.add(1, func(m *MuxConfig) { m.HandshakeTimeout = 3 * time.Second })
-		for _, said := range []string{"", "kvtp", "kvtp\x02"} {
+		for _, prefix := range []string{"", "kvtp", "kvtp\x02"} {
 			start := time.Now()
 			conn, err := c.net.Dial(t.Context(), n.mux.Addr().String())
 			if err != nil {
 				t.Fatal(err)
 			}
-			if _, err := conn.Write([]byte(said)); err != nil {
+			if _, err := conn.Write([]byte(prefix)); err != nil {
 				t.Fatal(err)
 			}
 
 			if _, err := conn.Read(make([]byte, 1)); err == nil {
-				t.Error("answered")
+				t.Error("an incomplete hello got a response")
 			}
 			if took := time.Since(start); took != 3*time.Second {
-				t.Errorf("%q timed out after %v", said, took)
+				t.Errorf("%q timed out after %v", prefix, took)
 			}
 			closeQuietly(conn)
 		}
@@ -279,14 +279,14 @@ func TestTooManyConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, new(peertest.Pipes))
 		n := c.add(1, func(m *MuxConfig) { m.MaxConns = maxHandshakes + 40 })
-		open := func(say []byte) net.Conn {
+		open := func(greeting []byte) net.Conn {
 			conn, err := c.net.Dial(t.Context(), n.mux.Addr().String())
 			if err != nil {
 				t.Fatal(err)
 			}
 			t.Cleanup(func() { closeQuietly(conn) })
-			if say != nil {
-				_, _ = conn.Write(say)
+			if greeting != nil {
+				_, _ = conn.Write(greeting)
 			}
 			return conn
 		}

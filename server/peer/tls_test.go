@@ -45,7 +45,7 @@ func TestCertificates(t *testing.T) {
 			b := cl.add(2, func(m *MuxConfig) { m.TLS = c.tls })
 			conn, err := b.mux.Dial(t.Context(), a.id)
 			if (err == nil) != (c.refusal == NotRefused) {
-				t.Fatalf("dialed: %v", err)
+				t.Fatalf("dial to node 1: %v", err)
 			}
 			if err == nil {
 				closeQuietly(conn)
@@ -56,7 +56,7 @@ func TestCertificates(t *testing.T) {
 
 			conn, err = a.mux.Dial(t.Context(), b.id)
 			if (err == nil) != c.dialed {
-				t.Fatalf("was dialed: %v", err)
+				t.Fatalf("dial from node 1: %v", err)
 			}
 			if err == nil {
 				closeQuietly(conn)

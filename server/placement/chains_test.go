@@ -11,38 +11,38 @@ import (
 )
 
 // blockBytes derives a block's size from its hash.
-func blockBytes(name paging.BlockHash) (b TierBytes) {
-	n := binary.LittleEndian.Uint64(name[:])
+func blockBytes(hash paging.BlockHash) (b TierBytes) {
+	n := binary.LittleEndian.Uint64(hash[:])
 	b[n%3] = int64((n >> 8) % 1000)
 	return b
 }
 
-func sumOf(names []paging.BlockHash) (sum TierBytes) {
-	for _, name := range names {
-		sum = sum.plus(blockBytes(name))
+func sumOf(hashes []paging.BlockHash) (sum TierBytes) {
+	for _, hash := range hashes {
+		sum = sum.plus(blockBytes(hash))
 	}
 	return sum
 }
 
 // randomChains returns sessions in two namespaces, most of them forks of earlier ones.
-func randomChains(r *rand.Rand, sessions int) (spaces []paging.NamespaceID, chains [][]paging.BlockHash) {
+func randomChains(r *rand.Rand, sessions int) (namespaces []paging.NamespaceID, chains [][]paging.BlockHash) {
 	for i := range sessions {
 		ns := paging.NamespaceID{byte(r.IntN(2))}
-		var names []paging.BlockHash
+		var hashes []paging.BlockHash
 		if j := r.IntN(i + 1); j < i && r.IntN(4) > 0 {
-			ns = spaces[j]
-			names = slices.Clone(chains[j][:r.IntN(len(chains[j])+1)])
+			ns = namespaces[j]
+			hashes = slices.Clone(chains[j][:r.IntN(len(chains[j])+1)])
 		}
 
 		for range r.IntN(30) * r.IntN(3) {
-			var name paging.BlockHash
-			binary.LittleEndian.PutUint64(name[:], r.Uint64())
-			names = append(names, name)
+			var hash paging.BlockHash
+			binary.LittleEndian.PutUint64(hash[:], r.Uint64())
+			hashes = append(hashes, hash)
 		}
-		spaces = append(spaces, ns)
-		chains = append(chains, names)
+		namespaces = append(namespaces, ns)
+		chains = append(chains, hashes)
 	}
-	return spaces, chains
+	return namespaces, chains
 }
 
 // Chains agrees with a block-by-block computation of the total and shared bytes.
@@ -50,13 +50,13 @@ func TestChains(t *testing.T) {
 	shared := 0
 	for seed := range uint64(500) {
 		r := rand.New(rand.NewPCG(seed, 1))
-		spaces, chains := randomChains(r, 1+r.IntN(30))
+		namespaces, chains := randomChains(r, 1+r.IntN(30))
 		c := &Chains{}
 		users := map[paging.BlockID]int{}
-		for i, names := range chains {
-			c.Add(fmt.Sprint(i), spaces[i], names, func(from, to int) TierBytes { return sumOf(names[from:to]) })
-			for _, name := range names {
-				users[paging.BlockID{Namespace: spaces[i], Hash: name}]++
+		for i, hashes := range chains {
+			c.Add(fmt.Sprint(i), namespaces[i], hashes, func(from, to int) TierBytes { return sumOf(hashes[from:to]) })
+			for _, hash := range hashes {
+				users[paging.BlockID{Namespace: namespaces[i], Hash: hash}]++
 			}
 		}
 
@@ -79,28 +79,28 @@ func TestChains(t *testing.T) {
 			for _, session := range x.Sessions {
 				var i int
 				_, _ = fmt.Sscan(session, &i)
-				for at := k; at >= 0; at = runs[at].Parent {
-					got[i] = got[i].plus(runs[at].Bytes)
+				for run := k; run >= 0; run = runs[run].Parent {
+					got[i] = got[i].plus(runs[run].Bytes)
 				}
-				if n := slices.Index(chains[i], x.Tip.Hash); n < 0 || spaces[i] != x.Tip.Namespace {
+				if n := slices.Index(chains[i], x.Tip.Hash); n < 0 || namespaces[i] != x.Tip.Namespace {
 					t.Errorf("seed %d: session %d does not contain the tip of its run", seed, i)
 				}
 			}
 		}
 
-		for i, names := range chains {
+		for i, hashes := range chains {
 			n := 0
-			for n < len(names) && users[paging.BlockID{Namespace: spaces[i], Hash: names[n]}] > 1 {
+			for n < len(hashes) && users[paging.BlockID{Namespace: namespaces[i], Hash: hashes[n]}] > 1 {
 				n++
 			}
-			if want := sumOf(names[:n]); got[i] != want {
+			if want := sumOf(hashes[:n]); got[i] != want {
 				t.Errorf("seed %d: session %d shares %v, want %v", seed, i, got[i], want)
 			}
 		}
 
 		shared += len(runs)
-		if few := c.Shared(len(runs) / 2); len(few) != len(runs)/2 {
-			t.Errorf("seed %d: %d runs of at most %d", seed, len(few), len(runs)/2)
+		if limited := c.Shared(len(runs) / 2); len(limited) != len(runs)/2 {
+			t.Errorf("seed %d: %d runs of at most %d", seed, len(limited), len(runs)/2)
 		}
 		if t.Failed() {
 			return
@@ -114,14 +114,14 @@ func TestChains(t *testing.T) {
 
 // Blocks beyond the index limit count once per session.
 func TestChainsAreBounded(t *testing.T) {
-	names := make([]paging.BlockHash, 100)
-	for i := range names {
-		binary.LittleEndian.PutUint64(names[i][:], uint64(i+1))
+	hashes := make([]paging.BlockHash, 100)
+	for i := range hashes {
+		binary.LittleEndian.PutUint64(hashes[i][:], uint64(i+1))
 	}
 
 	c := &Chains{}
 	add := func(session string) {
-		c.Add(session, paging.NamespaceID{}, names,
+		c.Add(session, paging.NamespaceID{}, hashes,
 			func(from, to int) TierBytes { return TierBytes{RAM: int64(to - from)} })
 	}
 
@@ -140,12 +140,12 @@ func TestChainsWithInvalidHashes(t *testing.T) {
 		r := rand.New(rand.NewPCG(seed, 2))
 		c := &Chains{}
 		for i := range 10 {
-			names := make([]paging.BlockHash, r.IntN(12))
-			for k := range names {
-				names[k][0] = byte(r.IntN(20))
+			hashes := make([]paging.BlockHash, r.IntN(12))
+			for k := range hashes {
+				hashes[k][0] = byte(r.IntN(20))
 			}
-			c.Add(fmt.Sprint(i), paging.NamespaceID{}, names,
-				func(from, to int) TierBytes { return sumOf(names[from:to]) })
+			c.Add(fmt.Sprint(i), paging.NamespaceID{}, hashes,
+				func(from, to int) TierBytes { return sumOf(hashes[from:to]) })
 		}
 
 		c.Bytes()

@@ -14,7 +14,7 @@ import (
 // "seen" (the default), "gone 12s", "left", "unseen" (unknown to gossip), "drained" and "answers"
 // (reachable by Raft). Node 1 leads, by default for an hour. The timeouts are 5 s, 1 min and 24 h.
 func TestNodes(t *testing.T) {
-	patience := NodeTimeouts{DownAfter: 5 * time.Second, GraceTime: time.Minute, ForgetAfter: 24 * time.Hour}
+	timeouts := NodeTimeouts{DownAfter: 5 * time.Second, GraceTime: time.Minute, ForgetAfter: 24 * time.Hour}
 	statuses := map[string]NodeStatus{"up": Up, "down": Down, "draining": Draining, "left": Departed}
 	datadriven.RunTest(t, "testdata/nodes", func(t *testing.T, d *datadriven.TestData) string {
 		watched := "1h"
@@ -38,7 +38,7 @@ func TestNodes(t *testing.T) {
 
 			r := NodeRecord{ID: NodeID{byte(n)}, Incarnation: 1, Status: statuses[f[1]], For: duration(f[2])}
 			m := Member{ID: r.ID, Seen: true}
-			heard := true
+			inGossip := true
 			for i := 3; i < len(f); i++ {
 				switch f[i] {
 				case "drained":
@@ -59,18 +59,18 @@ func TestNodes(t *testing.T) {
 					m.Seen = false
 					m.Left = true
 				case "unseen":
-					heard = false
+					inGossip = false
 				}
 			}
 
 			records = append(records, r)
-			if heard {
+			if inGossip {
 				members = append(members, m)
 			}
 		}
 
 		var out strings.Builder
-		for _, x := range NextNodeActions(records, members, NodeID{1}, duration(watched), patience) {
+		for _, x := range NextNodeActions(records, members, NodeID{1}, duration(watched), timeouts) {
 			fmt.Fprintf(&out, "%d: %v\n", x.Node.ID[0], x.Kind)
 		}
 

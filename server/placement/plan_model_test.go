@@ -70,31 +70,31 @@ func (n *NodeUsage) put(b TierBytes) {
 func (w *clusterModel) move(m *Move) {
 	s := w.session(m.Session)
 	a, b := w.node[m.From], w.node[m.To]
-	left, targetTiers := s.Bytes, m.Tiers
+	freed, targetTiers := s.Bytes, m.Tiers
 	b.put(m.Tiers)
 	s.Owner = m.To
 	s.Epoch++
 	for _, r := range s.Shared {
 		x := w.runAt(r, m.From)
 		if x >= 0 && w.runAt(r, m.To) < 0 {
-			var at TierBytes
+			var runBytes TierBytes
 			size := w.u.Shared[r].Bytes
 			for _, t := range []int{NVMe, RAM, HBM} {
-				at[t] = min(size, targetTiers[t])
-				size -= at[t]
+				runBytes[t] = min(size, targetTiers[t])
+				size -= runBytes[t]
 			}
-			targetTiers = targetTiers.minus(at)
-			w.u.Shared[r].At = append(w.u.Shared[r].At, RunAt{m.To, at})
+			targetTiers = targetTiers.minus(runBytes)
+			w.u.Shared[r].At = append(w.u.Shared[r].At, RunAt{m.To, runBytes})
 		}
 
 		if x >= 0 && w.users(r, m.From) == 0 {
-			left = left.plus(w.u.Shared[r].At[x].Bytes)
+			freed = freed.plus(w.u.Shared[r].At[x].Bytes)
 			w.u.Shared[r].At = slices.Delete(w.u.Shared[r].At, x, x+1)
 		}
 	}
 
 	s.Bytes = targetTiers
-	a.Evictable = a.Evictable.plus(left)
+	a.Evictable = a.Evictable.plus(freed)
 	a.HitBytesPerSecond -= s.HitBytesPerSecond
 	b.HitBytesPerSecond += s.HitBytesPerSecond
 }
@@ -154,7 +154,7 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 			t.Fatalf("move %+v of %+v", m, s)
 		}
 		if want := w.lacks(s, m.To); m.Bytes != want || m.Tiers.Sum() != want {
-			t.Fatalf("move of %d bytes that land as %v, want %d", m.Bytes, m.Tiers, want)
+			t.Fatalf("move of %d bytes into tiers %v, want %d", m.Bytes, m.Tiers, want)
 		}
 
 		fits(m.To, m.Tiers)
@@ -182,6 +182,6 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 	}
 
 	if p.Bytes != bytes {
-		t.Errorf("a plan of %d bytes says %d", bytes, p.Bytes)
+		t.Errorf("the steps total %d bytes, but Plan.Bytes is %d", bytes, p.Bytes)
 	}
 }

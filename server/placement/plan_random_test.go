@@ -32,10 +32,10 @@ func randomUsage(r *rand.Rand, nodes, sessions int) *Usage {
 	}
 
 	for i := range sessions {
-		at := (favourite + r.IntN(spread)) % nodes
+		owner := (favourite + r.IntN(spread)) % nodes
 		s := SessionUsage{
 			ID:    SessionID(fmt.Sprint("s", i)),
-			Owner: u.Nodes[at].ID,
+			Owner: u.Nodes[owner].ID,
 			Epoch: Epoch(1 + r.IntN(5)),
 			Bytes: TierBytes{
 				r.Int64N(2) * r.Int64N(1<<12),
@@ -51,7 +51,7 @@ func randomUsage(r *rand.Rand, nodes, sessions int) *Usage {
 			s.Shared = append(s.Shared, int32(r.IntN(len(u.Shared))))
 		}
 
-		n := &u.Nodes[at]
+		n := &u.Nodes[owner]
 		n.Used = n.Used.plus(s.Bytes)
 		n.HitBytesPerSecond += s.HitBytesPerSecond
 		for _, run := range s.Shared {
@@ -134,7 +134,7 @@ func TestRandomRebalance(t *testing.T) {
 			t.Errorf("seed %d: the most loaded node was %.2f above its share and is %.2f", seed, before, now)
 		}
 		if p2, _ := PlanRebalance(after, o); !p2.Empty() {
-			t.Fatalf("seed %d: after a plan of %d moves another one of %d: %s",
+			t.Fatalf("seed %d: a plan of %d moves is followed by one of %d: %s",
 				seed, len(p.Moves), len(p2.Moves), planText(p2))
 		}
 
@@ -181,7 +181,7 @@ func noPingPong(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan, o Op
 }
 
 func TestRandomDrain(t *testing.T) {
-	placed, stayed := 0, 0
+	placed, unplaced := 0, 0
 	for seed := range uint64(600) {
 		r := rand.New(rand.NewPCG(seed, 2))
 		u := randomUsage(r, 2+r.IntN(10), r.IntN(200))
@@ -215,37 +215,37 @@ func TestRandomDrain(t *testing.T) {
 		after := applyPlan(u, p)
 		checkDrained(t, u, after, drained, p)
 		if p2, _ := PlanDrain(after, nodes, o); !p2.Empty() {
-			t.Fatalf("seed %d: after a plan another one: %s", seed, planText(p2))
+			t.Fatalf("seed %d: the follow-up plan is not empty: %s", seed, planText(p2))
 		}
 
 		placed += len(p.Moves)
-		stayed += len(p.Unplaced)
+		unplaced += len(p.Unplaced)
 		if t.Failed() {
 			t.Fatalf("seed %d", seed)
 		}
 	}
 
-	if placed < 1000 || stayed < 100 {
-		t.Errorf("%d placed and %d not: one of the two is not tested", placed, stayed)
+	if placed < 1000 || unplaced < 100 {
+		t.Errorf("%d placed and %d unplaced: too few to cover both cases", placed, unplaced)
 	}
 }
 
 // checkDrained verifies that exactly the unplaced data remains on the drained nodes.
 func checkDrained(t *testing.T, before, after *Usage, drained map[NodeID]bool, p *Plan) {
 	t.Helper()
-	stay := map[SessionID]bool{}
+	unplacedSessions := map[SessionID]bool{}
 	sole := map[NodeID]int64{}
 	for _, x := range p.Unplaced {
 		if x.Session != "" {
-			stay[x.Session] = true
+			unplacedSessions[x.Session] = true
 		} else {
 			sole[x.Node] += x.Bytes
 		}
 	}
 
 	for i := range after.Sessions {
-		if s := &after.Sessions[i]; drained[s.Owner] != stay[s.ID] {
-			t.Errorf("session %s is at %d; it stays: %v", s.ID, s.Owner[0], stay[s.ID])
+		if s := &after.Sessions[i]; drained[s.Owner] != unplacedSessions[s.ID] {
+			t.Errorf("session %s is on node %d; reported as unplaced: %v", s.ID, s.Owner[0], unplacedSessions[s.ID])
 		}
 	}
 
@@ -280,12 +280,12 @@ func bigUsage(nodes, sessions int) *Usage {
 	r := rand.New(rand.NewPCG(1, 1))
 	w := clusterModel{u: u}
 	for i := range sessions {
-		at := r.IntN(nodes)
+		owner := r.IntN(nodes)
 		if i%10 >= 6 {
-			at = r.IntN(nodes / 5)
+			owner = r.IntN(nodes / 5)
 		}
 
-		n := &u.Nodes[at]
+		n := &u.Nodes[owner]
 		s := SessionUsage{
 			ID:                SessionID(fmt.Sprintf("session-%07d", i)),
 			Owner:             n.ID,
@@ -317,7 +317,9 @@ const planGoal = 2 * time.Second
 
 // BenchmarkPlan reports the planning time as a fraction of planGoal.
 func BenchmarkPlan(b *testing.B) {
-	ofGoal := func(b *testing.B) { b.ReportMetric(float64(b.Elapsed())/float64(b.N)/float64(planGoal), "of-goal") }
+	reportGoalFraction := func(b *testing.B) {
+		b.ReportMetric(float64(b.Elapsed())/float64(b.N)/float64(planGoal), "of-goal")
+	}
 	u := bigUsage(1000, 1_000_000)
 	o := Options{Weights: Weights{1, 0.5, 0.5}}
 	b.Run("rebalance", func(b *testing.B) {
@@ -329,7 +331,7 @@ func BenchmarkPlan(b *testing.B) {
 			}
 			b.ReportMetric(float64(len(p.Moves)), "moves")
 		}
-		ofGoal(b)
+		reportGoalFraction(b)
 	})
 
 	b.Run("drain", func(b *testing.B) {
@@ -346,7 +348,7 @@ func BenchmarkPlan(b *testing.B) {
 			}
 			b.ReportMetric(float64(len(p.Moves)), "moves")
 		}
-		ofGoal(b)
+		reportGoalFraction(b)
 	})
 }
 

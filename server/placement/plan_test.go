@@ -134,9 +134,9 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 			var r SharedRun
 			for _, w := range f[1:] {
 				node, bytes, _ := strings.Cut(w, ":")
-				at := RunAt{NodeID{byte(atoi(t, node))}, parseTiers(t, bytes)}
-				r.Bytes = at.Bytes.Sum()
-				r.At = append(r.At, at)
+				location := RunAt{NodeID{byte(atoi(t, node))}, parseTiers(t, bytes)}
+				r.Bytes = location.Bytes.Sum()
+				r.At = append(r.At, location)
 			}
 			u.Shared = append(u.Shared, r)
 		case "session":

@@ -70,12 +70,12 @@ func healthScript(t *testing.T, d *datadriven.TestData) string {
 	var out strings.Builder
 	for line := range strings.Lines(d.Input) {
 		f := strings.Fields(line)
-		at, err := time.ParseDuration(f[1])
+		offset, err := time.ParseDuration(f[1])
 		if err != nil {
 			d.Fatalf(t, "%q: %v", line, err)
 		}
 
-		now := start.Add(at)
+		now := start.Add(offset)
 		switch f[0] {
 		case "fail":
 			h = h.Failed(now)

@@ -99,26 +99,26 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 		}
 
 		self := NodeID{1}
-		counts := func() (voters, answer, good, staying int) {
+		counts := func() (voters, responsive, healthy, undrained int) {
 			for _, x := range replicas {
 				if x.Follows && !x.Drained {
-					staying++
+					undrained++
 				}
 				if x.Voter {
 					voters++
 					if x.Follows {
-						answer++
+						responsive++
 						if !x.Drained {
-							good++
+							healthy++
 						}
 					}
 				}
 			}
-			return voters, answer, good, staying
+			return voters, responsive, healthy, undrained
 		}
 
 		before := describe(replicas)
-		had, answered, _, _ := counts()
+		votersBefore, responsiveBefore, _, _ := counts()
 		ended := false
 		for range 40 {
 			c, ok := NextChange(replicas, members, self, 10*time.Second)
@@ -127,18 +127,18 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 				break
 			}
 
-			voters, answer, _, _ := counts()
+			voters, responsive, _, _ := counts()
 			if to := replicas[slices.IndexFunc(replicas, func(x Replica) bool { return x.ID == c.Node })]; (c.Kind == Promote || c.Kind == HandOver) &&
 				(!to.Follows) {
-				t.Fatalf("%s %d, which does not follow: %s", c.Kind, c.Node[0], before)
+				t.Fatalf("%s %d, which is not following the leader: %s", c.Kind, c.Node[0], before)
 			}
 			if c.Kind == HandOver {
 				self = c.Node
 			}
 
 			replicas = changed(replicas, c)
-			if v, a, _, _ := counts(); answer > voters/2 && a <= v/2 {
-				t.Fatalf("%s %d takes the quorum: %s", c.Kind, c.Node[0], before)
+			if v, a, _, _ := counts(); responsive > voters/2 && a <= v/2 {
+				t.Fatalf("%s %d loses the quorum: %s", c.Kind, c.Node[0], before)
 			}
 			if slices.ContainsFunc(replicas, func(x Replica) bool { return x.ID == self && !x.Voter }) {
 				t.Fatalf("the leader has no vote: %s", before)
@@ -149,21 +149,21 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 			t.Fatalf("never settles: %s", before)
 		}
 
-		voters, answer, good, staying := counts()
+		voters, responsive, healthy, undrained := counts()
 
 		// It will recover or be replaced.
 		wait := slices.ContainsFunc(replicas, func(x Replica) bool { return x.Away == time.Second })
-		if !wait && voters%2 == 0 && answer > voters/2 {
+		if !wait && voters%2 == 0 && responsive > voters/2 {
 			t.Fatalf("%s becomes %s: an even number of voters", before, describe(replicas))
 		}
-		if wait || staying == 0 || answered <= had/2 {
+		if wait || undrained == 0 || responsiveBefore <= votersBefore/2 {
 			continue
 		}
 		if down > 0 {
 			settled++
 		}
 
-		if good <= voters/2 ||
+		if healthy <= voters/2 ||
 			slices.ContainsFunc(replicas, func(x Replica) bool { return x.ID == self && x.Drained }) {
 			t.Fatalf("%s, drained %v, becomes %s, led by %d: the drained nodes are still needed",
 				before, replicas, describe(replicas), self[0])
@@ -171,7 +171,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 	}
 
 	if settled < 1000 {
-		t.Errorf("%d cases only in which a node was gone", settled)
+		t.Errorf("only %d cases had a failed node", settled)
 	}
 }
 

@@ -87,7 +87,7 @@ func TestDrainWaitsForDisks(t *testing.T) {
 		y.Start()
 		for c, n := range map[int]int{1: 40, 3: 300} {
 			if got := y.has(c, n); got != n {
-				t.Errorf("%d of %d blocks of chain %d outlived both nodes", got, n, c)
+				t.Errorf("%d of %d blocks of chain %d survived the crash of both nodes", got, n, c)
 			}
 		}
 	})
@@ -102,7 +102,7 @@ func TestDrainOfTheBackup(t *testing.T) {
 			a.session(name, 10+int(name[1]), 20)
 		}
 
-		second := func(name string) (id [16]byte) {
+		backupOf := func(name string) (id [16]byte) {
 			a.Cluster.Directory().Read(func(s *dirstate.State) {
 				rec, _ := s.Session("t/" + name)
 				id = idOf(rec.GetBackup())
@@ -111,10 +111,10 @@ func TestDrainOfTheBackup(t *testing.T) {
 		}
 
 		time.Sleep(40 * time.Second)
-		x := tc.Nodes[second("s0")[0]-1]
+		x := tc.Nodes[backupOf("s0")[0]-1]
 		a.mustEnd(a.drain(x, &kvtierv1.PlanOptions{}), done)
 		for _, name := range []string{"s0", "s1", "s2", "s3", "s4", "s5"} {
-			if id := second(name); id == x.ID || id == ([16]byte{}) {
+			if id := backupOf(name); id == x.ID || id == ([16]byte{}) {
 				t.Errorf("the hashes of %s are stored by node %x", name, id[:1])
 			}
 		}
@@ -177,7 +177,7 @@ func TestDrainOfABrokenDisk(t *testing.T) {
 		}
 
 		if n := rest[0].fetch(3, 300); n != 100 {
-			t.Errorf("the first %d blocks are there", n)
+			t.Errorf("fetched a prefix of %d blocks, want 100", n)
 		}
 	})
 }

@@ -19,10 +19,10 @@ func TestDecideWithLaggingReplica(t *testing.T) {
 		{Kind: moveKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
 	}}
 
-	at := ownership{from, 3}
+	current := ownership{from, 3}
 	v := &observation{
 		node:    func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
-		session: func(string) (ownership, bool) { return at, true },
+		session: func(string) (ownership, bool) { return current, true },
 		moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, State: "done", Owner: to[:], Epoch: 4}},
 	}
 
@@ -30,7 +30,7 @@ func TestDecideWithLaggingReplica(t *testing.T) {
 		t.Errorf("before the replica shows it: %+v", d)
 	}
 
-	at = ownership{to, 4}
+	current = ownership{to, 4}
 	if d := decide(p, v); len(d.results) != 1 || d.results[0].GetState() != stepDone {
 		t.Errorf("after the replica shows it: %+v", d)
 	}
@@ -91,7 +91,7 @@ func TestBackupsBlockDrain(t *testing.T) {
 	for _, c := range []struct {
 		sessions sessionCount
 		stall    time.Duration
-		turn     kvtierv1.PlanState
+		state    kvtierv1.PlanState
 		reason   string
 	}{
 		{sessionCount{backups: 3}, 0, 0, ""},
@@ -105,7 +105,7 @@ func TestBackupsBlockDrain(t *testing.T) {
 			blockedFor: c.stall,
 			evacuated:  &kvtierv1.EvacuateResponse{Ended: true},
 		})
-		if d.newState != c.turn || !strings.Contains(d.reason, c.reason) || d.replan || d.evacuate {
+		if d.newState != c.state || !strings.Contains(d.reason, c.reason) || d.replan || d.evacuate {
 			t.Errorf("%+v after %v: %+v", c.sessions, c.stall, d)
 		}
 	}

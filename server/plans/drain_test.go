@@ -114,7 +114,7 @@ func TestDrain(t *testing.T) {
 
 		for _, name := range []string{"a", "b"} {
 			if o := rest[0].owner(name); o == x || o == nil {
-				t.Errorf("session %s is not elsewhere", name)
+				t.Errorf("session %s was not moved off the drained node", name)
 			}
 		}
 
@@ -126,7 +126,7 @@ func TestDrain(t *testing.T) {
 
 		for _, want := range []string{"operator: drain started", "operator: session moved", "cluster: drain done", "cluster: node left"} {
 			if !slices.Contains(trail, want) {
-				t.Errorf("%q is not in the trail %q", want, trail)
+				t.Errorf("%q is not in the audit trail %q", want, trail)
 			}
 		}
 
@@ -145,7 +145,7 @@ func TestDrain(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		tc.Eventually(20*time.Second, "the node is up and claims", func() bool {
+		tc.Eventually(20*time.Second, "the node to be up and publish claims", func() bool {
 			var n dirstate.Node
 			rest[0].Cluster.Directory().Read(func(s *dirstate.State) { n, _ = s.Node(x.ID) })
 			return n.State == nodeUp && n.Claims > 0
@@ -216,14 +216,14 @@ func TestUndrainDuringDrain(t *testing.T) {
 
 		rest[0].mustEnd(id, cancelled)
 		tc.Eventually(10*time.Second, "all migrations to end", func() bool {
-			still := true
+			allActive := true
 			for _, name := range []string{"t/a", "t/b"} {
 				rest[0].Cluster.Directory().Read(func(s *dirstate.State) {
 					rec, _ := s.Session(name)
-					still = still && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE
+					allActive = allActive && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE
 				})
 			}
-			return still && rest[0].StateOf(x.ID) == nodeUp
+			return allActive && rest[0].StateOf(x.ID) == nodeUp
 		})
 		mustHave(t, tc.Nodes)
 	})
@@ -291,7 +291,7 @@ func TestLeaderDiesDuringDrain(t *testing.T) {
 
 		tc.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(x.ID) == left })
 		leader.Start()
-		tc.Eventually(20*time.Second, "it is back, and knows the others", func() bool {
+		tc.Eventually(20*time.Second, "the old leader to rejoin and reach its peers", func() bool {
 			return rest[0].StateOf(leader.ID) == nodeUp &&
 				!slices.ContainsFunc(rest, func(m *testNode) bool { return !leader.Cluster.Reachable(m.ID) })
 		})
@@ -334,9 +334,9 @@ func TestDeadline(t *testing.T) {
 		rest := tc.Running(x)
 		populate(x, rest[0])
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 6000})
-		begun := time.Now()
+		start := time.Now()
 		p := rest[0].mustEnd(id, failed)
-		if took := time.Since(begun); took > 10*time.Second {
+		if took := time.Since(start); took > 10*time.Second {
 			t.Errorf("a deadline of 6 s took %v", took)
 		}
 
@@ -382,7 +382,7 @@ func TestDropCold(t *testing.T) {
 
 		checkDrained(t, tc, x)
 		if n := rest[0].fetch(5, 50); n != 0 {
-			t.Errorf("%d cold blocks are elsewhere", n)
+			t.Errorf("%d cold blocks were copied, want 0", n)
 		}
 	})
 }
@@ -395,7 +395,7 @@ func TestBandwidth(t *testing.T) {
 		rest := tc.Running(x)
 		x.put(3, 500)
 		const rate = 200 << 10
-		begun := time.Now()
+		start := time.Now()
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{TotalBytesPerSecond: rate})
 		if p := rest[0].mustEnd(id, done); p.GetCopiedBytes() != 500*pageBytes {
 			t.Fatalf("%v", p)
@@ -404,7 +404,7 @@ func TestBandwidth(t *testing.T) {
 		ideal := float64(500*pageBytes) / rate
 
 		// Allow for planning and verification.
-		if took := time.Since(begun).Seconds(); took < ideal/1.05 || took > ideal*1.05+1.5 {
+		if took := time.Since(start).Seconds(); took < ideal/1.05 || took > ideal*1.05+1.5 {
 			t.Errorf("%.1f s, want %.1f s", took, ideal)
 		}
 	})
@@ -443,7 +443,7 @@ func TestRebalance(t *testing.T) {
 		}
 
 		tc.Eventually(10*time.Second, "the migration to finish",
-			func() bool { at, _ := rest[0].runner.session(steps[0].GetSession()); return at.epoch == 2 })
+			func() bool { current, _ := rest[0].runner.session(steps[0].GetSession()); return current.epoch == 2 })
 		id, err := rest[0].runner.Apply(t.Context(), steps, nil, "operator")
 		if err != nil {
 			t.Fatal(err)
@@ -455,12 +455,12 @@ func TestRebalance(t *testing.T) {
 
 		p := rest[0].mustEnd(id, done)
 		for i, s := range p.GetSteps() {
-			at, known := rest[0].runner.session(s.GetSession())
+			current, known := rest[0].runner.session(s.GetSession())
 			want := stepDone
 			if i < 2 {
 				want = stepSkipped
 			}
-			if s.GetState() != want || (i > 1 && (!known || at.owner != idOf(s.GetTo()))) {
+			if s.GetState() != want || (i > 1 && (!known || current.owner != idOf(s.GetTo()))) {
 				t.Errorf("step %d: %v", i, s)
 			}
 		}
@@ -477,7 +477,7 @@ func TestRebalance(t *testing.T) {
 			t.Errorf("follow-up plan, want at most the two skipped steps: %v, %v", again, err)
 		}
 
-		tc.Eventually(5*time.Second, "another node knows of it", func() bool {
+		tc.Eventually(5*time.Second, "another node to see that the plan is done", func() bool {
 			st, err := rest[1].runner.Status(context.Background(), nil)
 			return err == nil && st.GetRecord().GetState() == done
 		})
@@ -569,9 +569,9 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 			}
 		}()
 
-		begun := time.Now()
+		start := time.Now()
 		p := rest[0].waitForPlan(rest[0].drain(x, nil), 2*time.Minute)
-		took := time.Since(begun)
+		took := time.Since(start)
 		before := int(written.Load())
 		close(stop)
 		<-ended
@@ -582,7 +582,7 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 
 		checkDrained(t, tc, x)
 		if got := rest[0].fetch(9, before); got < before-25 { // half a second
-			t.Errorf("%d of %d blocks that were written meanwhile are elsewhere", got, before)
+			t.Errorf("%d of %d blocks written during the drain were copied", got, before)
 		}
 	})
 }

@@ -81,7 +81,7 @@ func chain(c, n int) []paging.BlockHash { return clustertest.Chain(c, 0, n) }
 // put writes a chain and waits until every running node sees its claims.
 func (m *testNode) put(c, n int) {
 	m.tc.T.Helper()
-	names := chain(c, n)
+	hashes := chain(c, n)
 	m.write(c, 0, n)
 	m.tc.Eventually(10*time.Second, "claims", func() bool {
 		all := true
@@ -90,7 +90,7 @@ func (m *testNode) put(c, n int) {
 				continue
 			}
 			other.Cluster.Directory().Read(func(s *dirstate.State) {
-				for _, name := range names {
+				for _, name := range hashes {
 					all = all && len(s.Locate(cluster.ClaimKey(m.tc.NamespaceID, name), nil)) > 0
 				}
 			})
@@ -132,11 +132,11 @@ func (m *testNode) session(name string, c, n int) {
 
 // owner returns a session's owner according to this node's replica.
 func (m *testNode) owner(name string) *testNode {
-	at, known := m.runner.session("t/" + name)
+	current, known := m.runner.session("t/" + name)
 	if !known {
 		return nil
 	}
-	return m.tc.Nodes[at.owner[0]-1]
+	return m.tc.Nodes[current.owner[0]-1]
 }
 
 // drain starts draining a node and returns the plan ID.

@@ -24,11 +24,11 @@ func TestDrainOfManySmallSessions(t *testing.T) {
 				x.session(fmt.Sprint("s", i), 10+i, 2)
 			}
 
-			begun := time.Now()
+			start := time.Now()
 			id := tc.Running(x)[0].drain(x, o)
 			tc.Eventually(time.Minute, "all sessions have moved",
 				func() bool { return tc.Leader().runner.countSessions(x.ID, false).owned == 0 })
-			if took := time.Since(begun); took > 3*time.Second {
+			if took := time.Since(start); took > 3*time.Second {
 				t.Errorf("options %v: 200 sessions moved in %v", o, took)
 			}
 			tc.Running(x)[0].mustEnd(id, done)
@@ -76,7 +76,7 @@ func TestMigrationConcurrency(t *testing.T) {
 		})
 
 		if !slices.Equal(d.start, c.want) {
-			t.Errorf("%v of %v, %v: %v begin, want %v", c.kind, c.bytes, c.options, d.start, c.want)
+			t.Errorf("%v of %v, %v: started steps %v, want %v", c.kind, c.bytes, c.options, d.start, c.want)
 		}
 	}
 }
@@ -111,8 +111,8 @@ func TestDrainWhileASessionLeaves(t *testing.T) {
 func TestDrainOfATargetWhoseSourceDied(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
-		lead, x := tc.Leader(), tc.Follower()
-		y := tc.Running(x, lead)[0]
+		leader, x := tc.Leader(), tc.Follower()
+		y := tc.Running(x, leader)[0]
 		x.session("a", 1, 400)
 		if err := x.svc.StartMigration(t.Context(), "t/a", y.ID, 40<<10, 10*time.Minute); err != nil {
 			t.Fatal(err)
@@ -120,8 +120,8 @@ func TestDrainOfATargetWhoseSourceDied(t *testing.T) {
 
 		time.Sleep(time.Second)
 		x.Crash()
-		lead.mustEnd(lead.drain(y, nil), done)
-		if o := lead.owner("a"); o == x || o == y {
+		leader.mustEnd(leader.drain(y, nil), done)
+		if o := leader.owner("a"); o == x || o == y {
 			t.Errorf("the session is at node %d", o.Index)
 		}
 	})
@@ -131,24 +131,24 @@ func TestDrainOfATargetWhoseSourceDied(t *testing.T) {
 func TestDrainWhileATargetIsOutOfReach(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
-		lead, x := tc.Leader(), tc.Follower()
-		rest := tc.Running(lead, x)
+		leader, x := tc.Leader(), tc.Follower()
+		rest := tc.Running(leader, x)
 		for i := range 9 {
 			x.session(fmt.Sprint("s", i), 10+i, 20)
 		}
 
 		tc.Net.SetCut(x.Index, rest[0].Index, true)
 		tc.Net.SetCut(rest[0].Index, x.Index, true)
-		id := lead.drain(x, nil)
-		if !slices.ContainsFunc(lead.runner.plan(id).GetSteps(),
+		id := leader.drain(x, nil)
+		if !slices.ContainsFunc(leader.runner.plan(id).GetSteps(),
 			func(s *kvtierv1.PlanStep) bool { return s.GetKind() == moveKind && idOf(s.GetTo()) == rest[0].ID }) {
 			t.Fatal("no step uses the unreachable target")
 		}
 
-		p := lead.mustEnd(id, done)
+		p := leader.mustEnd(id, done)
 		t.Logf("%v: %q", time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs())*time.Millisecond, p.GetReason())
 		for i := range 9 {
-			if o := lead.owner(fmt.Sprint("s", i)); o == x || o == rest[0] {
+			if o := leader.owner(fmt.Sprint("s", i)); o == x || o == rest[0] {
 				t.Errorf("session %d is at node %d", i, o.Index)
 			}
 		}
@@ -159,15 +159,15 @@ func TestDrainWhileATargetIsOutOfReach(t *testing.T) {
 func TestDrainWithBlockedTakeover(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
-		lead, x := tc.Leader(), tc.Follower()
+		leader, x := tc.Leader(), tc.Follower()
 		x.session("a", 1, 400)
-		y := tc.Running(x, lead)[0]
+		y := tc.Running(x, leader)[0]
 		if err := x.svc.StartMigration(t.Context(), "t/a", y.ID, 40<<10, 10*time.Minute); err != nil {
 			t.Fatal(err)
 		}
 
 		time.Sleep(time.Second)
-		for _, m := range tc.Running(x, y, lead) {
+		for _, m := range tc.Running(x, y, leader) {
 			tc.Net.SetCut(m.Index, y.Index, true)
 		}
 
@@ -176,14 +176,14 @@ func TestDrainWithBlockedTakeover(t *testing.T) {
 		}
 
 		x.Crash()
-		if p := lead.mustEnd(
-			lead.drain(y, nil),
+		if p := leader.mustEnd(
+			leader.drain(y, nil),
 			failed,
 		); !strings.Contains(
 			p.GetReason(),
 			"cannot take over 1 session",
 		) {
-			t.Errorf("it ended with %q", p.GetReason())
+			t.Errorf("the drain ended with %q", p.GetReason())
 		}
 	})
 }

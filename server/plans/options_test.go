@@ -19,7 +19,7 @@ func TestUpdateRunningDrain(t *testing.T) {
 		x := tc.Follower()
 		rest := tc.Running(x)
 		x.put(3, 1000)
-		begun := time.Now()
+		start := time.Now()
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 600_000}) // takes 200 s
 		time.Sleep(10 * time.Second)
 		if again := rest[1].drain(x,
@@ -38,7 +38,7 @@ func TestUpdateRunningDrain(t *testing.T) {
 		if o := p.GetOptions(); o.GetDeadlineMs() != 600_000 || o.GetNodeBytesPerSecond() != 1<<20 {
 			t.Errorf("%v", o)
 		}
-		if took := time.Since(begun); took > 20*time.Second {
+		if took := time.Since(start); took > 20*time.Second {
 			t.Errorf("a drain whose limit was raised after 10 s took %v", took)
 		}
 	})
@@ -58,10 +58,10 @@ func TestEnableDropColdDuringDrain(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		begun := time.Now()
+		start := time.Now()
 		p := rest[0].mustEnd(id, done)
-		if took := time.Since(begun); took > 10*time.Second || rest[0].has(3, 1000)+rest[1].has(3, 1000) == 1000 {
-			t.Errorf("it took %v: %v", took, p.GetReason())
+		if took := time.Since(start); took > 10*time.Second || rest[0].has(3, 1000)+rest[1].has(3, 1000) == 1000 {
+			t.Errorf("the drain took %v: %v", took, p.GetReason())
 		}
 	})
 }
@@ -82,10 +82,10 @@ func TestUpdateDrainAfterLeaderChange(t *testing.T) {
 		leader.Crash()
 		tc.Leader()
 		time.Sleep(5 * time.Second)
-		begun := time.Now()
+		start := time.Now()
 		rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
 		rest[0].mustEnd(id, done)
-		if took := time.Since(begun); took > 20*time.Second {
+		if took := time.Since(start); took > 20*time.Second {
 			t.Errorf("a drain whose limit was raised took another %v", took)
 		}
 	})

@@ -12,7 +12,7 @@ import (
 type trafficMeter struct {
 	nodes []*testNode
 	base  []int64
-	at    []time.Time
+	times []time.Time
 	bytes [][]int64 // per sample and node
 }
 
@@ -30,7 +30,7 @@ func (f *trafficMeter) sample() {
 	for i, m := range f.nodes {
 		row[i] = m.Tiers.Metrics().RemoteBytes - f.base[i]
 	}
-	f.at = append(f.at, time.Now())
+	f.times = append(f.times, time.Now())
 	f.bytes = append(f.bytes, row)
 }
 
@@ -52,11 +52,11 @@ func (f *trafficMeter) peakRate(node int, window time.Duration) (peak float64) {
 		return n
 	}
 
-	for i, j := 0, 0; j < len(f.at); j++ {
-		for f.at[j].Sub(f.at[i+1]) >= window {
+	for i, j := 0, 0; j < len(f.times); j++ {
+		for f.times[j].Sub(f.times[i+1]) >= window {
 			i++
 		}
-		if took := f.at[j].Sub(f.at[i]); took >= window {
+		if took := f.times[j].Sub(f.times[i]); took >= window {
 			peak = max(peak, float64(sum(f.bytes[j])-sum(f.bytes[i]))/took.Seconds())
 		}
 	}
@@ -167,10 +167,10 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 			}
 		}
 
-		f.sampleUntil(tc, "five have moved", func() bool {
+		f.sampleUntil(tc, "five sessions to move", func() bool {
 			n := 0
 			for _, name := range names[:6] {
-				if at, _ := rest[0].runner.session("t/" + name); at.owner == to {
+				if current, _ := rest[0].runner.session("t/" + name); current.owner == to {
 					n++
 				}
 			}
@@ -179,7 +179,7 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 
 		f.checkLimit(t, "migrations", -1, limit)
 		id := rest[0].drain(x, nil)
-		f.sampleUntil(tc, "it is drained", func() bool { return rest[0].runner.plan(id).GetState() == done })
+		f.sampleUntil(tc, "the drain to finish", func() bool { return rest[0].runner.plan(id).GetState() == done })
 		f.checkLimit(t, "migrations and a drain", -1, limit)
 		if rate := tc.Nodes[0].Cluster.RateLimiter().ChunkBytes(
 			1 << 30,

@@ -79,15 +79,15 @@ func TestRebalanceIsCancelled(t *testing.T) {
 		waitStable(tc, rest[0])
 		moved := 0
 		for i, s := range p.GetSteps() {
-			at, _ := rest[0].runner.session(s.GetSession())
+			current, _ := rest[0].runner.session(s.GetSession())
 			if s.GetState() == stepDone {
 				moved++
 			}
 			if want := idOf(
 				steps[i].GetFrom(),
-			); (s.GetState() == stepSkipped && at.owner != want) ||
-				(s.GetState() == stepDone && at.owner == want) {
-				t.Errorf("step %d is %v, and the session at node %d", i, s.GetState(), at.owner[0]-1)
+			); (s.GetState() == stepSkipped && current.owner != want) ||
+				(s.GetState() == stepDone && current.owner == want) {
+				t.Errorf("step %d is %v, and the session at node %d", i, s.GetState(), current.owner[0]-1)
 			}
 		}
 
@@ -148,14 +148,14 @@ func TestLeaderDiesDuringRebalance(t *testing.T) {
 		leader.Crash()
 		p := rest[0].waitForPlan(id, 10*time.Minute)
 		for i, s := range p.GetSteps() {
-			at, _ := rest[0].runner.session(s.GetSession())
+			current, _ := rest[0].runner.session(s.GetSession())
 			to := idOf(steps[i].GetTo())
 
 			// Only steps that target the failed node may fail.
-			if (s.GetState() == stepDone && (at.owner != to || at.epoch != 2)) ||
+			if (s.GetState() == stepDone && (current.owner != to || current.epoch != 2)) ||
 				(s.GetState() != stepDone && to != leader.ID) {
 				t.Errorf("step %d is %v (%s), the session at node %d since epoch %d",
-					i, s.GetState(), s.GetReason(), at.owner[0]-1, at.epoch)
+					i, s.GetState(), s.GetReason(), current.owner[0]-1, current.epoch)
 			}
 		}
 
@@ -185,7 +185,7 @@ func TestPlanPauses(t *testing.T) {
 		}
 
 		victim.Crash()
-		tc.Eventually(20*time.Second, "it pauses",
+		tc.Eventually(20*time.Second, "the plan to pause",
 			func() bool { return tc.Leader().runner.plan(id).GetState() == paused })
 		name := fmt.Sprint("node", victim.Index)
 		if st, err := tc.Leader().runner.Status(context.Background(),
@@ -195,7 +195,7 @@ func TestPlanPauses(t *testing.T) {
 		}
 
 		victim.Start()
-		tc.Eventually(30*time.Second, "it to resume",
+		tc.Eventually(30*time.Second, "the plan to resume",
 			func() bool { s := tc.Leader().runner.plan(id).GetState(); return s == running || s == done })
 		p := tc.Leader().waitForPlan(id, 10*time.Minute)
 		for i, s := range p.GetSteps() {
@@ -220,12 +220,12 @@ func TestDriverMovedTheSessionBefore(t *testing.T) {
 
 		tc.Eventually(time.Minute, "the migration to finish", func() bool { return leader.owner("a") == rest[0] })
 		time.Sleep(5 * time.Second) // let the miss hints expire
-		at, _ := leader.runner.session("t/a")
+		current, _ := leader.runner.session("t/a")
 		id, err := leader.runner.Apply(t.Context(), []*kvtierv1.PlanStep{
 			{
 				Kind:    moveKind,
 				Session: "t/a",
-				Epoch:   at.epoch,
+				Epoch:   current.epoch,
 				From:    rest[0].ID[:],
 				To:      rest[1].ID[:],
 				Bytes:   100 * pageBytes,

@@ -16,28 +16,28 @@ import (
 )
 
 // grow opens a session with the first blocks of chain c and appends n blocks of another chain.
-func (m *testNode) grow(name string, c, first, of, n int) {
+func (m *testNode) grow(name string, c, first, suffixChain, n int) {
 	m.tc.T.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
 
-	m.write(of, first, n)
+	m.write(suffixChain, first, n)
 	a, err := m.svc.Open(ctx,
 		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 
-	names := append(chain(c, first), chain(of, first+n)[first:]...)
+	hashes := append(chain(c, first), chain(suffixChain, first+n)[first:]...)
 	var packed []byte
-	has := a.GetSession().GetBlocks()
-	for _, x := range names[has:] {
+	existing := a.GetSession().GetBlocks()
+	for _, x := range hashes[existing:] {
 		packed = append(packed, x[:]...)
 	}
 
 	if _, err := m.svc.Append(
 		ctx,
-		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", FirstBlock: has, BlockHashes: packed},
+		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", FirstBlock: existing, BlockHashes: packed},
 	); err != nil {
 		m.tc.T.Fatal(err)
 	}
@@ -45,11 +45,11 @@ func (m *testNode) grow(name string, c, first, of, n int) {
 
 func (m *testNode) fork(name, fork string, blocks uint64) {
 	m.tc.T.Helper()
-	m.tc.Eventually(10*time.Second, "the append to be applied", func() (has bool) {
+	m.tc.Eventually(10*time.Second, "the append to be applied", func() (existing bool) {
 		m.Cluster.Directory().Read(
-			func(s *dirstate.State) { x, _ := s.Session("t/" + name); has = x.GetChain().GetBlocks() >= blocks },
+			func(s *dirstate.State) { x, _ := s.Session("t/" + name); existing = x.GetChain().GetBlocks() >= blocks },
 		)
-		return has
+		return existing
 	})
 
 	if _, err := m.svc.Share(m.tc.T.Context(),
@@ -164,12 +164,12 @@ func shareAll(chains [][]paging.BlockHash) (*placement.Usage, []*kvtierv1.Shared
 	c := &placement.Chains{}
 	node := placement.NodeID{1}
 	u := &placement.Usage{Nodes: []placement.NodeUsage{{ID: node}}}
-	for i, names := range chains {
+	for i, hashes := range chains {
 		id := placement.SessionID(fmt.Sprint("tenant/session", i))
-		c.Add(string(id), paging.NamespaceID{}, names,
+		c.Add(string(id), paging.NamespaceID{}, hashes,
 			func(from, to int) placement.TierBytes { return placement.TierBytes{placement.RAM: int64(to - from)} })
 		u.Sessions = append(u.Sessions,
-			placement.SessionUsage{ID: id, Owner: node, Bytes: placement.TierBytes{placement.RAM: int64(len(names))}})
+			placement.SessionUsage{ID: id, Owner: node, Bytes: placement.TierBytes{placement.RAM: int64(len(hashes))}})
 	}
 
 	report := encodeShared(c)
@@ -200,8 +200,8 @@ func TestSharedIsBounded(t *testing.T) {
 		if len(s.Shared) > 0 {
 			sharing++
 		}
-		if alone := s.Bytes.Sum(); alone != int64(10-10*len(s.Shared)) {
-			t.Fatalf("session %s has %d runs, and %d blocks alone", s.ID, len(s.Shared), alone)
+		if unshared := s.Bytes.Sum(); unshared != int64(10-10*len(s.Shared)) {
+			t.Fatalf("session %s has %d runs, and %d unshared blocks", s.ID, len(s.Shared), unshared)
 		}
 	}
 
@@ -215,7 +215,7 @@ func TestSharedIsBounded(t *testing.T) {
 
 	u, _ = shareAll(generations)
 	if last := u.Sessions[99]; len(last.Shared) != maxSharedDepth || last.Bytes.Sum() != 100-maxSharedDepth {
-		t.Errorf("the last of 100 generations has %d runs, and %d blocks alone", len(last.Shared), last.Bytes.Sum())
+		t.Errorf("the last of 100 generations has %d runs, and %d unshared blocks", len(last.Shared), last.Bytes.Sum())
 	}
 	applyShared(u, map[placement.NodeID][]*kvtierv1.SharedRun{{1}: {{Before: 7}}}) // malformed
 }

@@ -29,7 +29,7 @@ func (tc *testCluster) stopDrained(nodes ...*testNode) {
 		if !m.commits(time.Second) {
 			tc.T.Errorf("node %d: cannot commit after the drained nodes stopped", m.Index)
 		}
-		if now, ok := m.Cluster.Directory().Leader(); !ok || now != leader {
+		if current, ok := m.Cluster.Directory().Leader(); !ok || current != leader {
 			tc.T.Errorf("node %d: another node leads after drained nodes were stopped", m.Index)
 		}
 	}
@@ -162,7 +162,7 @@ func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 			p.GetEndedUnixMs()-p.GetStartedUnixMs(),
 		) * time.Millisecond; took < retireVoterTimeout ||
 			!strings.Contains(p.GetReason(), "quorum") {
-			t.Errorf("it ended after %v: %q", took, p.GetReason())
+			t.Errorf("the drain ended after %v: %q", took, p.GetReason())
 		}
 
 		if n := y.has(9, 50); n != 50 {
@@ -188,7 +188,7 @@ func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 			p.GetReason(),
 			"quorum",
 		) {
-			t.Errorf("it ended with %q", p.GetReason())
+			t.Errorf("the drain ended with %q", p.GetReason())
 		}
 	})
 }
@@ -216,12 +216,12 @@ func TestVoteTransferIsRetried(t *testing.T) {
 
 			y.Raft.Hang(false)
 			if p := y.mustEnd(id, done); p.GetReason() != "" {
-				t.Errorf("cut %v: it ended with %q", cut, p.GetReason())
+				t.Errorf("cut %v: the drain ended with %q", cut, p.GetReason())
 			}
 
 			tc.stopDrained(x)
 			if n := y.has(1, 40); n != 40 {
-				t.Errorf("cut %v: %d of 40 blocks are elsewhere", cut, n)
+				t.Errorf("cut %v: %d of 40 blocks were copied", cut, n)
 			}
 		})
 	}

@@ -270,12 +270,12 @@ func TestStreamServesEachMessageType(t *testing.T) {
 		t.Errorf("adopt: %v", adopted)
 	}
 
-	waits := &kvtierv1.ReleaseRequest{
+	fenced := &kvtierv1.ReleaseRequest{
 		LeaseIds: []uint64{adopted.GetLeaseId()},
 		Wait:     &kvtierv1.Fence{Slot: 3, Value: 4},
 	}
 
-	send(t, s, 51, releaseMessage(waits))
+	send(t, s, 51, releaseMessage(fenced))
 	if m := recv(t, s); m.GetRequestId() != 51 || m.GetRelease() == nil || node.Attachments.Stats().FencedLeases != 1 {
 		t.Errorf("release after a fence: %v", m)
 	}
@@ -288,7 +288,7 @@ func TestStreamServesEachMessageType(t *testing.T) {
 			r.Wait = &kvtierv1.Fence{Slot: 3, Value: 4, Timeout: durationpb.New(2 * time.Minute)}
 		},
 	} {
-		bad := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{3}, Wait: waits.GetWait()}
+		bad := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{3}, Wait: fenced.GetWait()}
 		corrupt(bad)
 		send(t, s, 52, releaseMessage(bad))
 		if m := recv(t, s); m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_INVALID {

@@ -76,8 +76,8 @@ func TestDeadlineMargin(t *testing.T) {
 	end, _ := ctx.Deadline()
 	for method, want := range map[string]time.Duration{"/kvtier.v1.SessionsService/CloseSession": maxDeadlineMargin, "/kvtier.v1.PagesService/Fetch": 0} {
 		callCtx, cancel := withDeadlineMargin(ctx, method)
-		if own, _ := callCtx.Deadline(); end.Sub(own) != want {
-			t.Errorf("%s ends %v before its caller, want %v", method, end.Sub(own), want)
+		if callDeadline, _ := callCtx.Deadline(); end.Sub(callDeadline) != want {
+			t.Errorf("%s ends %v before its caller, want %v", method, end.Sub(callDeadline), want)
 		}
 		cancel()
 	}

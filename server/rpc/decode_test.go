@@ -42,7 +42,7 @@ func TestDecodeHashes(t *testing.T) {
 		hashes, err := s.decodeHashes(c.b)
 		if c.want == "" {
 			if err != nil || len(hashes) != len(c.b)/32 {
-				t.Errorf("%s: %d names, %v", c.name, len(hashes), err)
+				t.Errorf("%s: %d hashes, %v", c.name, len(hashes), err)
 			}
 			continue
 		}
@@ -61,7 +61,7 @@ func TestDuplicatesAreFoundWithReusedDecoder(t *testing.T) {
 			t.Fatalf("%d hashes: duplicate not found", n)
 		}
 		if _, err := s.decodeHashes(packedHashes(n)); err != nil {
-			t.Fatalf("%d names: %v", n, err)
+			t.Fatalf("%d hashes: %v", n, err)
 		}
 	}
 }
@@ -178,7 +178,7 @@ func FuzzFetchRequest(f *testing.F) {
 		case err != nil && !errors.Is(err, paging.ErrInvalid):
 			t.Errorf("%v is not ErrInvalid", err)
 		case err == nil && (len(r.Hashes) == 0 || len(r.Hashes) > paging.MaxCallBlocks || r.Timeout < 0 || r.Timeout > maxFetchTimeout):
-			t.Errorf("accepted %d names, timeout %v", len(r.Hashes), r.Timeout)
+			t.Errorf("accepted %d hashes, timeout %v", len(r.Hashes), r.Timeout)
 		}
 	})
 }

@@ -79,10 +79,10 @@ func TestChunkTrackerWait(t *testing.T) {
 			page := make([]byte, 4096)
 			marshalChunk(t, tracker, page, wire.Chunk{}).Free()
 			queued := marshalChunk(t, tracker, page, wire.Chunk{})[1]
-			ours, theirs := net.Pipe()
-			defer theirs.Close()
+			serverEnd, clientEnd := net.Pipe()
+			defer clientEnd.Close()
 
-			conn := newTrackedConn(ours, ours)
+			conn := newTrackedConn(serverEnd, serverEnd)
 			go func() { _, _ = conn.Write([]byte("never read")) }()
 
 			ctx, cancel := context.WithCancel(t.Context())
@@ -111,7 +111,7 @@ func TestChunkTrackerWait(t *testing.T) {
 			}
 
 			time.Sleep(time.Minute)
-			if closed := ours.SetDeadline(time.Time{}) != nil; closed != (c.want == stuckWriteTimeout) {
+			if closed := serverEnd.SetDeadline(time.Time{}) != nil; closed != (c.want == stuckWriteTimeout) {
 				t.Errorf("%s: connection closed = %v", c.name, closed)
 			}
 		})

@@ -30,9 +30,9 @@ func (p *fragmentedConn) Read(b []byte) (int, error) {
 func TestPrefaceConn(t *testing.T) {
 	good := append([]byte(preface), 0, 0, 18, settingsType, 0, 0, 0, 0, 0)
 	timeout := errors.New("too slow")
-	change := func(at int) []byte {
+	flipByte := func(offset int) []byte {
 		b := bytes.Clone(good)
-		b[at] ^= 1
+		b[offset] ^= 1
 		return b
 	}
 
@@ -54,9 +54,9 @@ func TestPrefaceConn(t *testing.T) {
 		{"half a preface", good[:10], io.EOF, 1},
 		{"a preface", good[:len(preface)], timeout, 1},
 		{"a preface and noise", append([]byte(preface), noise...), io.EOF, 1},
-		{"wrong last byte", change(prefaceBytes - 1), io.EOF, 1},
-		{"wrong kind of frame", change(len(preface) + 3), io.EOF, 1},
-		{"other length", change(len(preface) + 2), io.EOF, 0},
+		{"wrong last byte", flipByte(prefaceBytes - 1), io.EOF, 1},
+		{"wrong kind of frame", flipByte(len(preface) + 3), io.EOF, 1},
+		{"other length", flipByte(len(preface) + 2), io.EOF, 0},
 	} {
 		for _, limit := range []int{1, 7, 1000} {
 			var refused atomic.Uint64

@@ -24,7 +24,7 @@ func TestDryRunEstimate(t *testing.T) {
 			tc.Net.SetDelay(x[0], x[1], time.Millisecond)
 		}
 
-		ask := func(limit uint64) *kvtierv1.MigrationPlan {
+		dryRun := func(limit uint64) *kvtierv1.MigrationPlan {
 			t.Helper()
 			_, plan, err := tc.Nodes[2].migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) {
 				r.DryRun = true
@@ -37,7 +37,7 @@ func TestDryRunEstimate(t *testing.T) {
 		}
 
 		recompute := time.Duration(n*tc.Namespace.Layout.BlockTokens) * time.Second / prefill
-		first := ask(0)
+		first := dryRun(0)
 		if first.GetCopyTime().AsDuration() <= 0 || first.GetCopyTime().AsDuration() > time.Second ||
 			first.GetRecomputeTime().AsDuration() != recompute ||
 			first.GetRecomputeIsCheaper() {
@@ -45,7 +45,7 @@ func TestDryRunEstimate(t *testing.T) {
 		}
 
 		const slow = 100 * pageBytes // five seconds
-		if p := ask(slow); p.GetCopyTime().AsDuration() != n/100*time.Second || !p.GetRecomputeIsCheaper() {
+		if p := dryRun(slow); p.GetCopyTime().AsDuration() != n/100*time.Second || !p.GetRecomputeIsCheaper() {
 			t.Errorf("with a limit: %v", p)
 		}
 		if got := b.Tiers.Metrics(); got.RemotePages != 0 || got.MigratedBlocks != 0 {
@@ -64,7 +64,7 @@ func TestDryRunEstimate(t *testing.T) {
 
 		b.mustMove("s", a)
 		tc.owner("s", a)
-		if again := ask(
+		if again := dryRun(
 			0,
 		); again.GetMissingBlocks() != n || again.GetCopyTime().AsDuration() > time.Second ||
 			again.GetRecomputeIsCheaper() {

@@ -17,13 +17,13 @@ func TestRequesterIsAudited(t *testing.T) {
 		a := tc.Nodes[0]
 		b := tc.Nodes[1]
 		c := tc.Nodes[2]
-		by := func(what string) string {
+		requesterOf := func(action string) string {
 			t.Helper()
 			var requester string
-			tc.Eventually(10*time.Second, what, func() bool {
+			tc.Eventually(10*time.Second, action, func() bool {
 				a.Cluster.Directory().Read(func(s *dirstate.State) {
 					s.Audit(func(r *dirstate.AuditRecord) {
-						if r.GetAction() == what {
+						if r.GetAction() == action {
 							requester = r.GetRequester()
 						}
 					})
@@ -33,9 +33,10 @@ func TestRequesterIsAudited(t *testing.T) {
 			return requester
 		}
 
-		want := func(what, requester string) {
+		want := func(action, requester string) {
 			t.Helper()
-			tc.Eventually(10*time.Second, what+" by "+requester, func() bool { return by(what) == requester })
+			tc.Eventually(10*time.Second, action+" by "+requester,
+				func() bool { return requesterOf(action) == requester })
 		}
 
 		b.mustOpen("s", nil)
@@ -55,7 +56,7 @@ func TestRequesterIsAudited(t *testing.T) {
 		want("session moved", "engine of t")
 		tc.owner("s", b)
 		b.Crash()
-		tc.Eventually(30*time.Second, "it is taken over", func() bool {
+		tc.Eventually(30*time.Second, "the takeover", func() bool {
 			_, err := c.open("s", func(r *kvtierv1.OpenSessionRequest) { r.Requester = "another engine of t" })
 			return err == nil
 		})

@@ -20,7 +20,7 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 		b.mustOpen("own", nil)
 		b.cordon()
 
-		if _, err := b.open("s", bring); !errors.Is(err, paging.ErrMoved) {
+		if _, err := b.open("s", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("a request on a draining node must be referred to the owner: %v", err)
 		}
 		if _, err := b.open("new",

@@ -120,7 +120,7 @@ func (tc *testCluster) waitIdle() {
 
 func (tc *testCluster) waitIdleWithin(d time.Duration) {
 	tc.T.Helper()
-	tc.Eventually(d, "nothing is held", func() bool {
+	tc.Eventually(d, "migration resources to be released", func() bool {
 		for _, m := range tc.Nodes {
 			if !m.IsUp() {
 				continue
@@ -156,29 +156,29 @@ var allStates = []string{
 // acknowledged chain.
 func TestKilledAtEachState(t *testing.T) {
 	t.Parallel()
-	few := map[string][]string{
+	defaultStates := map[string][]string{
 		"source": {"copying", "final copy", "committing"},
 		"target": {"checking", "freezing", "final"},
 	}
 
 	for v, victim := range []string{"source", "target", "leader", "requester"} {
 		for _, comesBack := range []bool{false, true} {
-			which := allStates
+			states := allStates
 			if os.Getenv("KVTIER_TORTURE") == "" && comesBack == (v%2 == 0) {
-				which = few[victim] // the full matrix is too slow
+				states = defaultStates[victim] // the full matrix is too slow
 			}
-			if testing.Short() && len(which) > 0 {
-				which = which[(2*v+1)%len(which):][:1]
+			if testing.Short() && len(states) > 0 {
+				states = states[(2*v+1)%len(states):][:1]
 			}
-			if len(which) > 0 {
+			if len(states) > 0 {
 				t.Run(fmt.Sprintf("%s, comes back: %v", strings.ReplaceAll(victim, " ", "-"), comesBack),
-					func(t *testing.T) { killedAtStates(t, victim, comesBack, which) })
+					func(t *testing.T) { killedAtStates(t, victim, comesBack, states) })
 			}
 		}
 	}
 }
 
-func killedAtStates(t *testing.T, victim string, comesBack bool, which []string) {
+func killedAtStates(t *testing.T, victim string, comesBack bool, states []string) {
 	type hit struct{ session, state string }
 	var hits chan hit // must be created inside the synctest bubble
 	appended := make(map[string]int)
@@ -189,15 +189,15 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 		x.configure = func(c *Config) {
 			c.Logger = slog.New(&stateHook{hook: func(session, state string) {
 				source := tc.Nodes[slices.IndexFunc(tc.Nodes, func(m *testNode) bool { return m.ID == c.Self })]
-				at, _, _ := strings.Cut(strings.TrimPrefix(session, "at-"), ".")
+				crashState, _, _ := strings.Cut(strings.TrimPrefix(session, "at-"), ".")
 				switch {
-				case at == "final-copy" && state == "freezing" && appended[session] == 0:
+				case crashState == "final-copy" && state == "freezing" && appended[session] == 0:
 					appended[session] = 1 // late enough to need a final copy
 					source.put(chain(6, 80, 1), 80)
 					if _, err := source.append(session, 80, chain(6, 80, 1)); err != nil {
 						t.Error(err)
 					}
-				case at == "aborting" && state == "copying":
+				case crashState == "aborting" && state == "copying":
 					source.svc.migrator.abortLocal("t/" + session)
 				}
 
@@ -211,23 +211,23 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 
 	withCluster(t, 5, setup, func(t *testing.T, tc *testCluster) {
 		for i, state := range allStates {
-			if !slices.Contains(which, state) {
+			if !slices.Contains(states, state) {
 				continue
 			}
 
 			state = strings.ReplaceAll(state, " ", "-")
 			leader := tc.Leader()
-			var free []*testNode
+			var followers []*testNode
 			for _, m := range tc.Nodes {
 				if m != leader {
-					free = append(free, m)
+					followers = append(followers, m)
 				}
 			}
 
-			source := free[i%4]
-			target := free[(i+1)%4]
-			requester := free[(i+2)%4]
-			taker := free[(i+3)%4]
+			source := followers[i%4]
+			target := followers[(i+1)%4]
+			requester := followers[(i+2)%4]
+			taker := followers[(i+3)%4]
 			session := "at-" + state
 			source.mustOpen(session, nil)
 			source.grow(session, 1+i, 0, 80) // "final copy" is the sixth
@@ -236,11 +236,11 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 					func(m *testNode) bool { return m.svc.records.get("t/"+session).GetChain().GetBlocks() != 80 })
 			})
 
-			told := make(chan error, 1)
+			migrateErr := make(chan error, 1)
 			go func() {
 				_, _, err := requester.migrate(session, target,
 					func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 400 * pageBytes })
-				told <- err
+				migrateErr <- err
 			}()
 
 			deadline := time.After(20 * time.Second)
@@ -263,7 +263,7 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 			}
 
 			tc.checkConverged(session, taker, chain(1+i, 0, 80+appended[session]))
-			<-told
+			<-migrateErr
 			if !comesBack {
 				dead.Start()
 				dead.waitCaughtUp(session)
@@ -321,7 +321,7 @@ func TestAppendInEachState(t *testing.T) {
 }
 
 // staleAppends makes former owners propose appends and counts how many are accepted.
-func staleAppends(t *testing.T) (taken int) {
+func staleAppends(t *testing.T) (accepted int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[0]
 		b := tc.Nodes[1]
@@ -335,9 +335,9 @@ func staleAppends(t *testing.T) (taken int) {
 		tc.owner("s", c)
 		for _, late := range []*testNode{a, b} {
 			x := late.svc.records.get("t/s")
-			more := paging.NewSessionChain()
-			more.Append(chain(1, 0, 21), x.GetChain().GetTokens())
-			end := more.Append(chain(9, 21, 1), uint64(tc.Namespace.Layout.BlockTokens))
+			extended := paging.NewSessionChain()
+			extended.Append(chain(1, 0, 21), x.GetChain().GetTokens())
+			end := extended.Append(chain(9, 21, 1), uint64(tc.Namespace.Layout.BlockTokens))
 			_, err := late.svc.records.propose(
 				t.Context(),
 				"t/s",
@@ -347,13 +347,13 @@ func staleAppends(t *testing.T) (taken int) {
 					Append: &kvtierv1.AppendSession{Sequence: x.GetSequence() + 1, Chain: chainOf(end)}}},
 			)
 			if err == nil {
-				taken++
+				accepted++
 			} else if !errors.Is(err, paging.ErrMoved) {
 				t.Error(err)
 			}
 		}
 	})
-	return taken
+	return accepted
 }
 
 // The directory fences appends from an older epoch.
@@ -410,7 +410,7 @@ func TestLinkDuringCopy(t *testing.T) {
 		}
 
 		tc.Net.Heal()
-		tc.Eventually(30*time.Second, "joined", func() bool {
+		tc.Eventually(30*time.Second, "the nodes to reconnect", func() bool {
 			return a.Cluster.Reachable(b.ID) && b.Cluster.Reachable(a.ID) && a.svc.isServing(b.ID) &&
 				b.svc.isServing(a.ID)
 		})
@@ -437,7 +437,7 @@ func TestInvalidMigrationsAreRejected(t *testing.T) {
 		a.grow("s", 1, 0, 20)
 		down.mustOpen("lost", nil)
 		down.Crash()
-		tc.Eventually(30*time.Second, "one is down",
+		tc.Eventually(30*time.Second, "the node to be marked down",
 			func() bool { return !a.svc.isServing(down.ID) && !b.svc.isServing(down.ID) })
 		if err := a.svc.StartMigration(t.Context(), "t/lost", b.ID, 0,
 			time.Minute); !errors.Is(err, paging.ErrUnavailable) ||
@@ -449,9 +449,9 @@ func TestInvalidMigrationsAreRejected(t *testing.T) {
 			to   placement.NodeID
 			want error
 		}{{a.ID, paging.ErrInvalid}, {down.ID, paging.ErrUnavailable}, {placement.NodeID{9}, paging.ErrNotFound}} {
-			for _, asked := range []*testNode{a, b} {
-				if err := asked.svc.StartMigration(t.Context(), "t/s", c.to, 0, time.Minute); !errors.Is(err, c.want) {
-					t.Errorf("to %s, asked at node %d: %v, want %v", c.to.Short(), asked.Index, err, c.want)
+			for _, via := range []*testNode{a, b} {
+				if err := via.svc.StartMigration(t.Context(), "t/s", c.to, 0, time.Minute); !errors.Is(err, c.want) {
+					t.Errorf("to %s, requested via node %d: %v, want %v", c.to.Short(), via.Index, err, c.want)
 				}
 			}
 		}
@@ -506,7 +506,7 @@ func TestCloseDuringMigration(t *testing.T) {
 			time.Sleep(pause)
 			tc.Nodes[2].closeSession(session)
 			tc.waitIdle()
-			tc.Eventually(5*time.Second, "it is gone everywhere", func() bool {
+			tc.Eventually(5*time.Second, "all replicas to show the close", func() bool {
 				return !slices.ContainsFunc(tc.Nodes,
 					func(m *testNode) bool { return m.svc.records.get("t/"+session) != nil })
 			})
@@ -557,7 +557,7 @@ func TestQuorumIsLost(t *testing.T) {
 				}
 
 				tc.Net.Heal()
-				tc.Eventually(30*time.Second, "joined", func() bool {
+				tc.Eventually(30*time.Second, "the nodes to reconnect", func() bool {
 					for _, m := range tc.Nodes {
 						for _, o := range tc.Nodes {
 							if !m.svc.isServing(o.ID) || (m != o && !m.Cluster.Reachable(o.ID)) {

@@ -64,7 +64,7 @@ func TestHashesOfARange(t *testing.T) {
 			}
 		}
 
-		tc.Eventually(10*time.Second, "both know of all", func() bool {
+		tc.Eventually(10*time.Second, "both replicas to show all blocks", func() bool {
 			return a.svc.records.get("t/s").GetChain().GetBlocks() == blocks &&
 				b.svc.records.get("t/s").GetChain().GetBlocks() == blocks
 		})
@@ -101,8 +101,8 @@ func TestHashesOfARange(t *testing.T) {
 		}
 
 		runtime.ReadMemStats(&after)
-		if each := (after.TotalAlloc - before.TotalAlloc) / calls; each > 32*blocks/10 {
-			t.Errorf("ten hashes of %d take %d bytes", blocks, each)
+		if perCall := (after.TotalAlloc - before.TotalAlloc) / calls; perCall > 32*blocks/10 {
+			t.Errorf("reading 10 of %d hashes allocates %d bytes", blocks, perCall)
 		}
 	})
 }
@@ -157,8 +157,8 @@ func TestBackupAfterALongSplit(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[3], tc.Nodes[4]
-		if state := tc.Leader(); state == a || state == b {
-			t.Fatal("test setup: the part that is cut off leads")
+		if leader := tc.Leader(); leader == a || leader == b {
+			t.Fatal("test setup: the leader is in the minority partition")
 		}
 
 		a.mustOpen("s", nil)
@@ -171,7 +171,7 @@ func TestBackupAfterALongSplit(t *testing.T) {
 			}
 		}
 
-		tc.Eventually(30*time.Second, "a sees b alone",
+		tc.Eventually(30*time.Second, "node a to choose b as its backup",
 			func() bool { return a.svc.hashes.chooseBackup("t/s", placement.NodeID{}) == b.ID })
 		kept := func() int {
 			hashes, err := b.store.Hashes("t/s", 1)
@@ -187,16 +187,16 @@ func TestBackupAfterALongSplit(t *testing.T) {
 
 		time.Sleep(3 * time.Minute)
 		if kept() != 0 {
-			t.Fatal("test setup: the backup has the hashes still")
+			t.Fatal("test setup: the backup still has the hashes")
 		}
 
 		tc.Net.Heal()
 		tc.Eventually(30*time.Second, "an append",
 			func() bool { _, err := a.append("s", 0, chain(1, 0, 10)); return err == nil })
-		if second := a.backup("s"); second == nil {
+		if backup := a.backup("s"); backup == nil {
 			t.Error("no backup")
-		} else if hashes, err := second.store.Hashes("t/s", 1); err != nil || len(hashes) != 10 {
-			t.Errorf("recorded backup %d has %d hashes, %v", second.Index, len(hashes), err)
+		} else if hashes, err := backup.store.Hashes("t/s", 1); err != nil || len(hashes) != 10 {
+			t.Errorf("recorded backup %d has %d hashes, %v", backup.Index, len(hashes), err)
 		}
 	})
 }

@@ -65,11 +65,11 @@ func (r *recorder) add(client int, call int64, q opInput, a opOutput) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.clock++
-	sure := 0
-	if !a.sure {
-		sure = 1
+	column := 0
+	if !a.known {
+		column = 1
 	}
-	r.counts[q.verb][sure]++
+	r.counts[q.verb][column]++
 	r.ops = append(r.ops, porcupine.Operation{ClientId: client, Input: q, Output: a, Call: call, Return: r.clock})
 }
 
@@ -89,8 +89,11 @@ type pending struct {
 
 // refused reports whether err guarantees that the operation had no effect.
 func refused(err error) bool {
-	for _, is := range []error{paging.ErrFrozen, paging.ErrMoved, paging.ErrNotFound, paging.ErrInvalid, paging.ErrNoSpace, paging.ErrOverQuota, paging.ErrUnknownNamespace} {
-		if errors.Is(err, is) {
+	for _, sentinel := range []error{
+		paging.ErrFrozen, paging.ErrMoved, paging.ErrNotFound, paging.ErrInvalid,
+		paging.ErrNoSpace, paging.ErrOverQuota, paging.ErrUnknownNamespace,
+	} {
+		if errors.Is(err, sentinel) {
 			return true
 		}
 	}
@@ -118,7 +121,7 @@ func (c *client) try(
 			c.add(c.id, call, q, a)
 			return a, nil
 		case refused(err):
-			if q.verb == opOpen || q.verb == opBring { // another node may have taken the session since
+			if q.verb == opOpen || q.verb == opOpenMigrate { // another node may have taken the session since
 				c.add(c.id, call, q, opOutput{})
 			}
 			return a, err
@@ -130,41 +133,41 @@ func (c *client) try(
 }
 
 func (c *client) run() {
-	at := c.random.IntN(linearNodes)
+	node := c.random.IntN(linearNodes)
 	for !c.done() {
 		time.Sleep(time.Duration(c.random.IntN(400)) * time.Millisecond)
 		c.read()
 		if c.random.IntN(8) == 0 {
-			at = c.random.IntN(linearNodes)
+			node = c.random.IntN(linearNodes)
 		}
 
-		p := c.runs[at].Load()
+		p := c.runs[node].Load()
 		if p == nil {
-			at = c.random.IntN(linearNodes)
+			node = c.random.IntN(linearNodes)
 			continue
 		}
 
 		switch n := c.random.IntN(100); {
 		case n < 60:
-			c.append(at, p)
+			c.append(node, p)
 		case n < 80:
 			v := opOpen
 			if c.random.IntN(3) == 0 {
-				v = opBring
+				v = opOpenMigrate
 			}
-			c.openAt(at, v)
+			c.openAt(node, v)
 		case n < 98:
 			c.move(p, c.random.IntN(linearNodes))
 		default:
-			q := opInput{session: c.session, verb: opClose, node: at}
+			q := opInput{session: c.session, verb: opClose, node: node}
 			_, _ = c.try(3, q, func(ctx context.Context, p *process) (opOutput, error) {
 				_, err := p.svc.CloseSession(ctx, &kvtierv1.CloseSessionRequest{Session: c.name, Tenant: "t"})
-				return opOutput{sure: true}, err
+				return opOutput{known: true}, err
 			})
 		}
 
 		if x := p.svc.records.get("t/" + c.name); x != nil && c.random.IntN(3) > 0 {
-			at = c.tc.indexOf(x)
+			node = c.tc.indexOf(x)
 		}
 	}
 	c.flushUnknown()
@@ -183,7 +186,7 @@ func (c *client) flushUnknown() {
 }
 
 // append extends the chain as a node sees it.
-func (c *client) append(at int, p *process) {
+func (c *client) append(node int, p *process) {
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 	_, hashes, err := p.svc.Hashes(ctx, "t", c.name, 0, 0)
 	cancel()
@@ -196,14 +199,14 @@ func (c *client) append(at int, p *process) {
 		blocks = binary.BigEndian.AppendUint32(blocks, c.tag.Add(1))
 	}
 
-	q := opInput{session: c.session, verb: opAppend, node: at, first: len(hashes), blocks: string(blocks)}
-	if c.random.IntN(4) == 0 && q.first > 0 { // some of it is there already
+	q := opInput{session: c.session, verb: opAppend, node: node, first: len(hashes), blocks: string(blocks)}
+	if c.random.IntN(4) == 0 && q.first > 0 { // overlap the existing chain
 		q.first--
 		q.blocks = tagsOf(hashes[q.first:]) + q.blocks
 	}
 
 	fresh := hashesOfTags(q.first, q.blocks)
-	c.tc.Nodes[at].storeSome(p, fresh, q.first)
+	c.tc.Nodes[node].storeSome(p, fresh, q.first)
 	_, _ = c.try(1+c.random.IntN(3), q, func(ctx context.Context, p *process) (opOutput, error) {
 		a, err := p.svc.Append(
 			ctx,
@@ -214,7 +217,7 @@ func (c *client) append(at int, p *process) {
 				BlockHashes: paging.PackHashes(fresh),
 			},
 		)
-		return opOutput{sure: true, blocks: int(a.GetBlocks()), epoch: a.GetEpoch()}, err
+		return opOutput{known: true, blocks: int(a.GetBlocks()), epoch: a.GetEpoch()}, err
 	})
 }
 
@@ -246,27 +249,27 @@ func (m *testNode) storeSome(p *process, hashes []paging.BlockHash, first int) {
 	_, _ = a.Commit(ctx, rows, tier.CommitOptions{}) // best effort
 }
 
-func (c *client) openAt(at int, v verb) {
-	q := opInput{session: c.session, verb: v, node: at}
-	if v == opBring && !c.moving[c.session].TryLock() {
+func (c *client) openAt(node int, v verb) {
+	q := opInput{session: c.session, verb: v, node: node}
+	if v == opOpenMigrate && !c.moving[c.session].TryLock() {
 		return
 	}
 
 	_, _ = c.try(2, q, func(ctx context.Context, p *process) (opOutput, error) {
 		r := &kvtierv1.OpenSessionRequest{Session: c.name, Tenant: "t", NamespaceId: c.tc.NamespaceID[:]}
-		if v == opBring {
+		if v == opOpenMigrate {
 			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
 		}
 		a, err := p.svc.Open(ctx, r)
 		return opOutput{
-			sure:      true,
+			known:     true,
 			epoch:     a.GetSession().GetEpoch(),
 			takenOver: a.GetTakenOver(),
 			lost:      int(a.GetLostBlocks()),
 		}, err
 	})
 
-	if v == opBring {
+	if v == opOpenMigrate {
 		c.moving[c.session].Unlock()
 	}
 }
@@ -279,13 +282,13 @@ func (c *client) move(p *process, to int) {
 	}
 	defer c.moving[c.session].Unlock()
 
-	q := opInput{session: c.session, verb: migrates, node: to}
+	q := opInput{session: c.session, verb: opMigrate, node: to}
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 
 	call := c.tick()
 	var last *kvtierv1.MigrationProgress
-	begun := false
+	started := false
 	err := p.svc.Migrate(
 		ctx,
 		&kvtierv1.MigrateSessionRequest{
@@ -295,7 +298,7 @@ func (c *client) move(p *process, to int) {
 			FollowsRequest: to != 0,
 		},
 		func(a *kvtierv1.MigrateSessionResponse) error {
-			begun = true
+			started = true
 			last = a.GetProgress()
 			if c.random.IntN(8) == 0 {
 				_, _ = p.svc.CancelMigration(ctx, &kvtierv1.CancelMigrationRequest{Session: c.name, Tenant: "t"})
@@ -306,8 +309,8 @@ func (c *client) move(p *process, to int) {
 	switch {
 	// Without a pause, the outcome was only inferred.
 	case err == nil && last.GetState() == migrate.Done.String() && last.GetPause() != nil:
-		c.add(c.id, call, q, opOutput{sure: true})
-	case !begun && refused(err):
+		c.add(c.id, call, q, opOutput{known: true})
+	case !started && refused(err):
 	default: // even an aborted one: a delayed prepare may resume after a restart
 		c.open = append(c.open, pending{call, q})
 	}
@@ -320,7 +323,7 @@ func (c *client) read() {
 		return
 	}
 
-	a := opOutput{sure: true}
+	a := opOutput{known: true}
 	call := c.tick()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
@@ -348,12 +351,14 @@ func (tc *testCluster) indexOf(x *dirstate.Session) int { return int(x.GetOwner(
 // injectFaults crashes nodes, disrupts links and hangs disks, one fault at a time.
 func (r *recorder) injectFaults() {
 	random := rand.New(rand.NewPCG(r.seed, 300))
-	pause := func(least, more int) { time.Sleep(time.Duration(least+random.IntN(more)) * time.Millisecond) }
+	pause := func(minMillis, jitterMillis int) {
+		time.Sleep(time.Duration(minMillis+random.IntN(jitterMillis)) * time.Millisecond)
+	}
 	for round := random.IntN(5); !r.done(); round++ {
 		pause(500, 1500)
 		victim := random.IntN(linearNodes)
-		if state := r.tc.Leader(); random.IntN(2) == 0 {
-			victim = state.Index
+		if leader := r.tc.Leader(); random.IntN(2) == 0 {
+			victim = leader.Index
 		}
 
 		m := r.tc.Nodes[victim]
@@ -430,8 +435,8 @@ func linearHistory(t *testing.T, seed uint64, operations int) (history []porcupi
 			seed,
 			r.counts[opAppend],
 			r.counts[opOpen],
-			r.counts[opBring],
-			r.counts[migrates],
+			r.counts[opOpenMigrate],
+			r.counts[opMigrate],
 			r.counts[opClose],
 			r.counts[opRead],
 		)

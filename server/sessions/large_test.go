@@ -24,7 +24,7 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		tc.Eventually(10*time.Second, "half of it is copied", func() bool {
+		tc.Eventually(10*time.Second, "half of the session to be copied", func() bool {
 			p, err := a.svc.MigrationProgress(t.Context(), a.ID, "t/s")
 			return err == nil && !p.GetEnded() && b.Tiers.Metrics().MigratedBlocks >= n/2
 		})

@@ -58,30 +58,30 @@ func TestSessionIDReuse(t *testing.T) {
 	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 16 }, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		epoch := uint64(0)
-		for i, at := range []*testNode{a, a, b, a} {
-			got := at.mustOpen("s", nil).GetSession()
+		for i, owner := range []*testNode{a, a, b, a} {
+			got := owner.mustOpen("s", nil).GetSession()
 			if got.GetBlocks() != 0 || got.GetEpoch() <= epoch {
 				t.Fatalf("open number %d: %v", i+1, got)
 			}
 			if i == 1 {
-				at.Crash()
-				at.Start()
-				at.waitCaughtUp("s")
-				got = at.mustOpen("s", nil).GetSession()
+				owner.Crash()
+				owner.Start()
+				owner.waitCaughtUp("s")
+				got = owner.mustOpen("s", nil).GetSession()
 				if got.GetBlocks() != 0 {
 					t.Fatalf("after a restart: %v", got)
 				}
 			}
 
 			epoch = got.GetEpoch()
-			at.grow("s", 1+i, 0, 1100-i)
+			owner.grow("s", 1+i, 0, 1100-i)
 			if i == 2 {
 				b.mustMove("s", a)
 				epoch++
-				at = a
+				owner = a
 			}
 
-			at.closeSession("s")
+			owner.closeSession("s")
 			tc.Eventually(time.Second, "all replicas to show the close", func() bool {
 				return !slices.ContainsFunc(tc.Nodes, func(m *testNode) bool { return m.svc.records.get("t/s") != nil })
 			})
@@ -100,7 +100,7 @@ func TestClosedMigrationLeavesNothing(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		tc.Eventually(5*time.Second, "it is copied", func() bool {
+		tc.Eventually(5*time.Second, "the copy to start", func() bool {
 			p, err := a.svc.MigrationProgress(t.Context(), a.ID, "t/s")
 			return err == nil && p.GetState() == migrate.Copying.String()
 		})
@@ -142,19 +142,19 @@ func TestLateClose(t *testing.T) {
 		}
 
 		b.grow("s", 1, 0, 1)
-		far := tc.Nodes[2]
+		lagging := tc.Nodes[2]
 		tc.Eventually(time.Second, "all replicas to show the session",
-			func() bool { return far.svc.records.get("t/s") != nil })
+			func() bool { return lagging.svc.records.get("t/s") != nil })
 		for _, m := range tc.Nodes[:2] {
-			tc.Net.SetDelay(m.Index, far.Index, 300*time.Millisecond)
+			tc.Net.SetDelay(m.Index, lagging.Index, 300*time.Millisecond)
 		}
 
 		b.mustOpen("new", nil)
-		if far.svc.records.get("t/new") != nil {
+		if lagging.svc.records.get("t/new") != nil {
 			t.Fatal("the replica is not lagging")
 		}
 
-		far.closeSession("new")
+		lagging.closeSession("new")
 		if b.svc.records.get("t/new") != nil &&
 			!errors.Is(
 				func() error { _, err := b.append("new", 0, chain(3, 0, 1)); return err }(),
@@ -291,17 +291,17 @@ func TestHashesAreLost(t *testing.T) {
 		a := tc.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 1500)
-		var second *testNode
+		var backup *testNode
 		tc.Eventually(time.Second, "a backup", func() bool {
 			for _, m := range tc.Nodes {
 				if a.get("s").GetBackupName() == "node"+string(rune('0'+m.Index)) {
-					second = m
+					backup = m
 				}
 			}
-			return second != nil
+			return backup != nil
 		})
 
-		other := tc.Nodes[1-second.Index]
+		other := tc.Nodes[1-backup.Index]
 		restart := func(ms ...*testNode) {
 			t.Helper()
 			for _, m := range ms {
@@ -319,7 +319,7 @@ func TestHashesAreLost(t *testing.T) {
 			t.Fatalf("lost at the owner: %d, %v", len(hashes), err)
 		}
 
-		restart(second)
+		restart(backup)
 		a.grow("s", 1, 1500, 1)
 		a.Crash()
 		a.wipeStore()
@@ -329,7 +329,7 @@ func TestHashesAreLost(t *testing.T) {
 			t.Fatalf("lost at the backup, then at the owner: %d, %v", len(hashes), err)
 		}
 
-		restart(a, second)
+		restart(a, backup)
 		if _, err := a.append("s", 1501, chain(1, 1501, 1)); !errors.Is(err, paging.ErrLost) {
 			t.Fatalf("lost at both: %v", err)
 		}
@@ -340,7 +340,7 @@ func TestHashesAreLost(t *testing.T) {
 			err,
 			paging.ErrLost,
 		) {
-			t.Fatalf("given another chain: %v", err)
+			t.Fatalf("open with a different chain: %v", err)
 		}
 
 		if got, err := a.open(
@@ -348,16 +348,16 @@ func TestHashesAreLost(t *testing.T) {
 			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(1, 0, 1501)) },
 		); err != nil ||
 			got.GetSession().GetBlocks() != 1501 {
-			t.Fatalf("given by the engine: %v, %v", got, err)
+			t.Fatalf("open with the engine's hashes: %v, %v", got, err)
 		}
 
 		a.grow("s", 1, 1501, 1)
 
 		// The owner is permanently down, and the engine has only part of the chain.
 		a.Crash()
-		second.Crash()
-		second.wipeStore()
-		second.Start()
+		backup.Crash()
+		backup.wipeStore()
+		backup.Start()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !other.svc.isServing(a.ID) })
 		got := other.mustOpen("s",
 			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(1, 0, 1100)) })
@@ -379,7 +379,7 @@ func TestFormerOwnerKeepsHashes(t *testing.T) {
 		a.grow("s", 1, 0, 700)
 		for _, m := range tc.Nodes {
 			if m != a && m.svc.cfg.Store.Drop("t/s", ^uint64(0)) != nil {
-				t.Fatal("drop")
+				t.Fatal("cannot drop the stored hashes")
 			}
 		}
 
@@ -401,12 +401,12 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 		a := tc.Nodes[3]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
-		var second, taker *testNode
+		var backup, taker *testNode
 		tc.Eventually(time.Second, "a backup", func() bool { return a.get("s").GetBackupName() != "" })
 		for _, m := range tc.Nodes[:3] {
 			switch n, _ := m.svc.cfg.Store.Hashes("t/s", 1); {
 			case len(n) == 100:
-				second = m
+				backup = m
 			default:
 				taker = m
 			}
@@ -414,7 +414,7 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 
 		a.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !taker.svc.isServing(a.ID) })
-		tc.Net.SetCut(taker.Index, second.Index, true)
+		tc.Net.SetCut(taker.Index, backup.Index, true)
 		if _, err := taker.open("s",
 			nil); !errors.Is(err, paging.ErrUnavailable) &&
 			!errors.Is(err, paging.ErrExpired) {
@@ -422,8 +422,8 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 		}
 
 		tc.Net.Heal()
-		tc.Eventually(30*time.Second, "joined",
-			func() bool { return taker.Cluster.Reachable(second.ID) && taker.svc.isServing(second.ID) })
+		tc.Eventually(30*time.Second, "the nodes to reconnect",
+			func() bool { return taker.Cluster.Reachable(backup.ID) && taker.svc.isServing(backup.ID) })
 		if got := taker.mustOpen("s", nil); got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 100 {
 			t.Errorf("%v", got)
 		}
@@ -443,7 +443,7 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 		before := b.svc.records.get("t/s")
 		tc.Gossip.Freeze(true) // keep it marked down
 		tc.Net.Heal()
-		tc.Eventually(10*time.Second, "it appends",
+		tc.Eventually(10*time.Second, "the owner to append",
 			func() bool { _, err := a.append("s", 10, chain(1, 10, 3)); return err == nil })
 		tc.Eventually(time.Second, "the append to replicate",
 			func() bool { return b.svc.records.get("t/s").GetChain().GetBlocks() == 13 })
@@ -459,7 +459,7 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 		}
 
 		tc.Gossip.Freeze(false)
-		tc.Eventually(10*time.Second, "it is recorded as up",
+		tc.Eventually(10*time.Second, "the owner to be marked up",
 			func() bool { _, err := b.open("s", nil); return errors.Is(err, paging.ErrMoved) })
 		a.grow("s", 1, 13, 1)
 	})
@@ -482,7 +482,7 @@ func TestOpenReportsCommittedBlocksOnly(t *testing.T) {
 		}
 
 		tc.Net.Heal()
-		tc.Eventually(30*time.Second, "it is appended", func() bool {
+		tc.Eventually(30*time.Second, "the append to succeed", func() bool {
 			got, err := a.append("s", 10, chain(1, 10, 4))
 			return err == nil && got.GetBlocks() == 14
 		})
@@ -515,20 +515,20 @@ func TestConcurrentCalls(t *testing.T) {
 		}
 
 		calls.Wait()
-		won := -1
+		winner := -1
 		for i, err := range shared {
-			if err == nil && won >= 0 {
+			if err == nil && winner >= 0 {
 				t.Errorf("two forks of one name: %v", shared)
 			} else if err == nil {
-				won = i
+				winner = i
 			}
 		}
 
 		a.Crash()
 		a.Start()
 		a.waitCaughtUp("f")
-		if hashes, err := a.hashes("f"); err != nil || !slices.Equal(hashes, chain(1+won%2, 0, 30+won)) {
-			t.Errorf("fork %d: %d hashes, %v", won, len(hashes), err)
+		if hashes, err := a.hashes("f"); err != nil || !slices.Equal(hashes, chain(1+winner%2, 0, 30+winner)) {
+			t.Errorf("fork %d: %d hashes, %v", winner, len(hashes), err)
 		}
 
 		a.Crash()
@@ -657,8 +657,8 @@ func TestBackupRejectsWrites(t *testing.T) {
 		time.Sleep(sweepInterval + 5*time.Second)
 		before := a.Cluster.Directory().Status().Applied
 		time.Sleep(sweepInterval)
-		if more := a.Cluster.Directory().Status().Applied - before; more > maxRepairsPerPass/2 {
-			t.Errorf("%d log entries in %v while idle", more, sweepInterval)
+		if added := a.Cluster.Directory().Status().Applied - before; added > maxRepairsPerPass/2 {
+			t.Errorf("%d log entries in %v while idle", added, sweepInterval)
 		}
 	})
 }

@@ -81,7 +81,7 @@ func TestLongCopy(t *testing.T) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 900)
-		begun := time.Now()
+		start := time.Now()
 		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 45 * pageBytes })
 		if err != nil || p.GetState() != migrate.Done.String() || p.GetRound() != 1 ||
 			p.GetSentBytes() != 900*pageBytes ||
@@ -89,8 +89,8 @@ func TestLongCopy(t *testing.T) {
 			t.Errorf("%v, %v", p, err)
 		}
 
-		if took := time.Since(begun); took < 15*time.Second {
-			t.Errorf("test setup: it took %v", took)
+		if took := time.Since(start); took < 15*time.Second {
+			t.Errorf("test setup: the migration took only %v", took)
 		}
 		tc.owner("s", b)
 	})
@@ -112,7 +112,7 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 		a, b := tc.Nodes[1], tc.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 600) // most of it is on disk
-		begun := time.Now()
+		start := time.Now()
 
 		// So slow that no page reaches the target, which has no HBM.
 		a.begin(
@@ -129,7 +129,7 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 		a.Crash()
 		a.Start()
 		var o migrationOptions
-		tc.Eventually(10*time.Second, "it to resume", func() bool {
+		tc.Eventually(10*time.Second, "the migration to resume", func() bool {
 			a.svc.migrator.mu.Lock()
 			defer a.svc.migrator.mu.Unlock()
 			v := a.svc.migrator.running["t/s"]
@@ -139,16 +139,16 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 			return v != nil
 		})
 
-		if off := o.deadline.Sub(
-			begun.Add(40 * time.Second),
+		if drift := o.deadline.Sub(
+			start.Add(40 * time.Second),
 		).Abs(); o.rate != 1 || o.tier != paging.TierHBM || o.requester != "maria" ||
-			off > 2*time.Second {
-			t.Errorf("%+v, %v off its deadline", o, off)
+			drift > 2*time.Second {
+			t.Errorf("%+v, %v off its deadline", o, drift)
 		}
 
-		tc.Eventually(time.Minute, "it ends", func() bool { return !a.svc.migrator.isRunning("t/s") })
-		if took := time.Since(begun); took < 38*time.Second || took > 43*time.Second {
-			t.Errorf("it was aborted after %v, not 40 s", took)
+		tc.Eventually(time.Minute, "the migration to end", func() bool { return !a.svc.migrator.isRunning("t/s") })
+		if took := time.Since(start); took < 38*time.Second || took > 43*time.Second {
+			t.Errorf("the migration was aborted after %v, not 40 s", took)
 		}
 		tc.owner("s", a)
 	})
@@ -181,13 +181,13 @@ func TestDeadlineCountsTheWait(t *testing.T) {
 			a.grow(s, 1+i, 0, 300)
 		}
 
-		begun := time.Now()
+		start := time.Now()
 		a.begin("first", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 15 * pageBytes})
 		a.begin("second", b,
 			&kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes, Deadline: durationpb.New(30 * time.Second)})
-		tc.Eventually(2*time.Minute, "both end",
+		tc.Eventually(2*time.Minute, "both migrations to end",
 			func() bool { return !a.svc.migrator.isRunning("t/first") && !a.svc.migrator.isRunning("t/second") })
-		if took := time.Since(begun); took < 29*time.Second || took > 32*time.Second {
+		if took := time.Since(start); took < 29*time.Second || took > 32*time.Second {
 			t.Errorf("the second was aborted after %v, not 30 s", took)
 		}
 		tc.owner("first", b)
@@ -232,7 +232,7 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 				change(r)
 			})
 			if err == nil && p.GetState() == migrate.Done.String() {
-				t.Fatal("it moved")
+				t.Fatal("the migration succeeded, want a failure")
 			}
 		}
 

@@ -35,8 +35,8 @@ func (v verb) String() string {
 const (
 	opAppend verb = iota
 	opOpen
-	opBring // an open that migrates the session
-	migrates
+	opOpenMigrate // an open that migrates the session
+	opMigrate
 	opClose
 	opRead
 )
@@ -71,7 +71,7 @@ func tagged(blocks string) string {
 
 func (out opOutput) String() string {
 	switch {
-	case !out.sure:
+	case !out.known:
 		return "not known"
 	case out.exists:
 		return fmt.Sprintf("owner %d, epoch %d, %d blocks, hash %x", out.owner, out.epoch, out.blocks, out.hash[:3])
@@ -84,9 +84,9 @@ func (o modelState) String() string {
 		o.exists, o.owner, o.epoch, o.epochIsLowerBound, len(o.blocks)/tagBytes, tagged(o.blocks))
 }
 
-// opOutput is an operation's result. If sure is false, it may or may not have taken effect.
+// opOutput is an operation's result. If known is false, it may or may not have taken effect.
 type opOutput struct {
-	sure         bool
+	known        bool
 	blocks, lost int
 	epoch        uint64
 	takenOver    bool
@@ -123,17 +123,17 @@ func (o modelState) withOwner(to, blocks int) modelState {
 
 // withBlocks returns o after an append. ok is false on divergence or a gap.
 func (o modelState) withBlocks(first int, blocks string) (next modelState, fresh, ok bool) {
-	at := first * tagBytes
-	if !o.exists || at > len(o.blocks) {
+	offset := first * tagBytes
+	if !o.exists || offset > len(o.blocks) {
 		return o, false, false
 	}
-	both := min(len(o.blocks)-at, len(blocks))
-	if o.blocks[at:at+both] != blocks[:both] {
+	overlap := min(len(o.blocks)-offset, len(blocks))
+	if o.blocks[offset:offset+overlap] != blocks[:overlap] {
 		return o, false, false
 	}
 	next = o
-	next.blocks += blocks[both:]
-	return next, both < len(blocks), true
+	next.blocks += blocks[overlap:]
+	return next, overlap < len(blocks), true
 }
 
 // step returns the possible states after an operation.
@@ -143,9 +143,9 @@ func (o modelState) step(in opInput, out opOutput) (next []modelState) {
 	case opAppend:
 		x, fresh, ok := o.withBlocks(in.first, in.blocks)
 		switch {
-		case !out.sure && ok && fresh:
+		case !out.known && ok && fresh:
 			return []modelState{o, x}
-		case !out.sure || (ok && !fresh): // a former owner may acknowledge a pure repeat
+		case !out.known || (ok && !fresh): // a former owner may acknowledge a pure repeat
 			return []modelState{o}
 		case ok && o.owner == in.node && out.blocks == len(x.blocks)/tagBytes:
 			if x, ok = x.atEpoch(out.epoch); ok {
@@ -153,36 +153,36 @@ func (o modelState) step(in opInput, out opOutput) (next []modelState) {
 			}
 		}
 		return nil
-	case opOpen, opBring:
+	case opOpen, opOpenMigrate:
 		created := modelState{exists: true, owner: in.node, epoch: o.epoch + 1, epochIsLowerBound: true}
 		switch {
-		case out.sure && out.takenOver:
+		case out.known && out.takenOver:
 			if o.exists && o.owner != in.node && out.lost <= n && out.epoch > o.epoch {
 				return []modelState{o.withOwner(in.node, n-out.lost)}
 			}
 			return nil
-		case !o.exists && out.sure && out.epoch > o.epoch:
+		case !o.exists && out.known && out.epoch > o.epoch:
 			created, _ = created.atEpoch(out.epoch)
 			return []modelState{created}
 		case !o.exists: // a lagging replica may report an earlier session of the same name
 			return []modelState{o, created}
-		case o.exists && o.owner != in.node && (!out.sure || in.verb == opBring):
+		case o.exists && o.owner != in.node && (!out.known || in.verb == opOpenMigrate):
 			return []modelState{o, o.withOwner(in.node, n)}
 		}
 		return []modelState{o}
-	case migrates:
+	case opMigrate:
 		switch {
-		case o.exists && o.owner != in.node && out.sure:
+		case o.exists && o.owner != in.node && out.known:
 			return []modelState{o.withOwner(in.node, n)}
 		case o.exists && o.owner != in.node:
 			return []modelState{o, o.withOwner(in.node, n)}
-		case out.sure:
+		case out.known:
 			return nil
 		}
 		return []modelState{o}
 	case opClose:
 		gone := modelState{epoch: o.epoch, epochIsLowerBound: o.epochIsLowerBound}
-		if out.sure {
+		if out.known {
 			return []modelState{gone}
 		}
 		return []modelState{o, gone}
@@ -278,13 +278,13 @@ func stuckAt(history []porcupine.Operation, info porcupine.LinearizationInfo) st
 		fmt.Fprintf(out, "  client %d, %d to %d: %v: %v\n", op.ClientId, op.Call, op.Return, op.Input, op.Output)
 	}
 
-	in := map[int]bool{}
+	ordered := map[int]bool{}
 	out := &strings.Builder{}
 	fmt.Fprintf(out, "session %d: %d of %d operations can be ordered; the last:\n",
 		history[0].Input.(opInput).session, len(best), len(history))
 	states := []modelState{{}}
 	for k, i := range best {
-		in[i] = true
+		ordered[i] = true
 		var next []modelState
 		for _, o := range states {
 			next = append(next, o.step(history[i].Input.(opInput), history[i].Output.(opOutput))...)
@@ -298,12 +298,12 @@ func stuckAt(history []porcupine.Operation, info porcupine.LinearizationInfo) st
 	fmt.Fprintf(out, "leaves %v; the next:\n", states)
 	var rest []int
 	for i := range history {
-		if !in[i] {
+		if !ordered[i] {
 			rest = append(rest, i)
 		}
 	}
 
-	slices.SortFunc(rest, func(out, b int) int { return cmp.Compare(history[out].Return, history[b].Return) })
+	slices.SortFunc(rest, func(a, b int) int { return cmp.Compare(history[a].Return, history[b].Return) })
 	for _, i := range rest[:min(len(rest), 8)] {
 		show(out, i)
 	}
@@ -346,14 +346,14 @@ func TestRandomSessions(t *testing.T) {
 // The checker rejects known-bad histories.
 func TestViolationsAreFound(t *testing.T) {
 	op := func(call, ret int64, in opInput, out opOutput) porcupine.Operation {
-		out.sure = true
+		out.known = true
 		return porcupine.Operation{Input: in, Output: out, Call: call, Return: ret}
 	}
 
 	tags := func(s string) string { return strings.Repeat("\x00", 3) + s }
 	open := op(1, 2, opInput{verb: opOpen}, opOutput{epoch: 1})
 	add := op(3, 4, opInput{verb: opAppend, blocks: tags("a")}, opOutput{blocks: 1, epoch: 1})
-	move := op(5, 6, opInput{verb: migrates, node: 1}, opOutput{})
+	move := op(5, 6, opInput{verb: opMigrate, node: 1}, opOutput{})
 	read := func(call int64, owner int, epoch uint64, blocks string) porcupine.Operation {
 		return op(call, call+1, opInput{verb: opRead},
 			opOutput{exists: true, owner: owner, epoch: epoch, blocks: len(blocks) / tagBytes, hash: hashOf(blocks)})

@@ -47,7 +47,7 @@ func TestExpiryWaitsForMigration(t *testing.T) {
 		})
 
 		if _, err := b.append("s", 200, chain(1, 200, 1)); !errors.Is(err, paging.ErrNotFound) {
-			t.Errorf("an append after it: %v", err)
+			t.Errorf("append after expiry: %v", err)
 		}
 		tc.waitIdle()
 	})
@@ -110,8 +110,8 @@ func TestMassExpiry(t *testing.T) {
 			a.Cluster.Directory().Read(func(s *dirstate.State) { n = s.Sessions() })
 			return n
 		}
-		tc.Eventually(20*time.Second, "the first ends", func() bool { return left() < 1+n })
-		tc.Eventually(time.Second, "all end", func() bool { return left() == 1 })
+		tc.Eventually(20*time.Second, "the first session to expire", func() bool { return left() < 1+n })
+		tc.Eventually(time.Second, "all sessions with a TTL to expire", func() bool { return left() == 1 })
 	})
 }
 

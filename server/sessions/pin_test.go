@@ -9,7 +9,9 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-func bring(r *kvtierv1.OpenSessionRequest) { r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE }
+func migrateOnOpen(r *kvtierv1.OpenSessionRequest) {
+	r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
+}
 
 func followRequest(r *kvtierv1.MigrateSessionRequest) { r.FollowsRequest = true }
 
@@ -29,7 +31,7 @@ func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
 				tc.owner("s", b)
 				b.grow("s", 1, 10, 1)
 
-				if _, err := a.open("s", bring); !errors.Is(err, paging.ErrMoved) {
+				if _, err := a.open("s", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
 					t.Fatalf("open at the former owner: %v", err)
 				}
 				if _, _, err := a.migrate("s", a, followRequest); !errors.Is(err, paging.ErrMoved) {
@@ -38,13 +40,13 @@ func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
 
 				disable(b)
 				tc.Eventually(time.Minute, "the pin to yield", func() bool {
-					_, err := a.open("s", bring)
+					_, err := a.open("s", migrateOnOpen)
 					return err == nil
 				})
 				tc.owner("s", a)
 
 				// The session follows its requests again.
-				if info := c.mustOpen("s", bring).GetSession(); info.GetPinned() {
+				if info := c.mustOpen("s", migrateOnOpen).GetSession(); info.GetPinned() {
 					t.Errorf("still pinned: %v", info)
 				}
 			})

@@ -50,10 +50,10 @@ func TestDamagedStoreIsReplaced(t *testing.T) {
 		versions := map[string][]byte{"deleted": nil}
 		if len(intact) > 0 {
 			versions["cut"] = intact[:len(intact)/2]
-			for _, at := range []int{1, len(intact) / 2, len(intact) - 2} {
+			for _, offset := range []int{1, len(intact) / 2, len(intact) - 2} {
 				flipped := slices.Clone(intact)
-				flipped[at] ^= 0x10
-				versions[fmt.Sprint("flipped at ", at)] = flipped
+				flipped[offset] ^= 0x10
+				versions[fmt.Sprint("flipped at ", offset)] = flipped
 			}
 		}
 

@@ -66,9 +66,9 @@ func TestRepeatedAppendToAClosedSession(t *testing.T) {
 // An engine can open a migrated session on the target even if the target's replica lags.
 func TestOpenOnLaggingTarget(t *testing.T) {
 	t.Parallel()
-	cut := func(tc *testCluster, yes bool) {
-		tc.Net.SetCut(0, 2, yes)
-		tc.Net.SetCut(2, 0, yes)
+	cut := func(tc *testCluster, isCut bool) {
+		tc.Net.SetCut(0, 2, isCut)
+		tc.Net.SetCut(2, 0, isCut)
 	}
 
 	withCluster(t, 3, func(tc *testCluster) {
@@ -93,7 +93,7 @@ func TestOpenOnLaggingTarget(t *testing.T) {
 		b.svc.records.mu.Unlock()
 
 		if b.svc.records.get("t/s").GetEpoch() != 1 {
-			t.Fatal("test setup: the replica shows it already")
+			t.Fatal("test setup: the replica already shows the migration")
 		}
 
 		go func() {

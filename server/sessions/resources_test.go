@@ -77,8 +77,8 @@ func TestSingleNodeHasNoBackup(t *testing.T) {
 		a := tc.Nodes[0]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 3)
-		if second := a.get("s").GetBackupName(); second != "" {
-			t.Errorf("the backup is %q", second)
+		if backup := a.get("s").GetBackupName(); backup != "" {
+			t.Errorf("the backup is %q", backup)
 		}
 	})
 }

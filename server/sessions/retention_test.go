@@ -14,14 +14,14 @@ func TestPrioritiesEndWithTheirSession(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
-		kept := func(m *testNode, priority int, fades bool) func() bool {
+		hasPriority := func(m *testNode, priority int, hasTTL bool) func() bool {
 			return func() bool {
 				all, err := m.Tiers.Blocks(tier.BlockQuery{Limit: 100})
 				if err != nil || len(all) != 10 {
 					t.Fatalf("%d blocks: %v", len(all), err)
 				}
 				for _, x := range all {
-					if x.Priority != priority || (x.Retained > 0) != fades || x.Retained > residualRetentionTTL {
+					if x.Priority != priority || (x.Retained > 0) != hasTTL || x.Retained > residualRetentionTTL {
 						return false
 					}
 				}
@@ -31,22 +31,22 @@ func TestPrioritiesEndWithTheirSession(t *testing.T) {
 
 		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
 		a.grow("s", 1, 0, 10)
-		tc.Eventually(time.Second, "blocks with the priority of their session", kept(a, 70, false))
+		tc.Eventually(time.Second, "blocks with the priority of their session", hasPriority(a, 70, false))
 		a.mustMove("s", b)
-		tc.Eventually(5*time.Second, "the same at the new owner", kept(b, 70, false))
-		tc.Eventually(5*time.Second, "a TTL on the old owner", kept(a, 70, true))
+		tc.Eventually(5*time.Second, "the priority on the new owner", hasPriority(b, 70, false))
+		tc.Eventually(5*time.Second, "a TTL on the old owner", hasPriority(a, 70, true))
 		tc.Nodes[2].closeSession("s")
-		tc.Eventually(time.Second, "a TTL after the close", kept(b, 70, true))
+		tc.Eventually(time.Second, "a TTL after the close", hasPriority(b, 70, true))
 
 		b.mustOpen("other", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 60} })
 		b.grow("other", 1, 0, 10)
-		tc.Eventually(time.Second, "a priority again", kept(b, 60, false))
+		tc.Eventually(time.Second, "a priority again", hasPriority(b, 60, false))
 		if _, err := b.svc.Retain(
 			t.Context(),
 			&kvtierv1.RetainSessionRequest{Session: "other", Tenant: "t", Retention: &kvtierv1.Retention{}},
 		); err != nil {
 			t.Fatal(err)
 		}
-		tc.Eventually(time.Second, "the priority to be reset", kept(b, 0, false))
+		tc.Eventually(time.Second, "the priority to be reset", hasPriority(b, 0, false))
 	})
 }

@@ -34,7 +34,7 @@ func TestSessionGrows(t *testing.T) {
 		}
 
 		if r, err := a.append("s", 0, chain(1, 0, 1150)); err != nil || r.GetBlocks() != 1150 {
-			t.Errorf("the same again: %v, %v", r, err)
+			t.Errorf("repeated append: %v, %v", r, err)
 		}
 		if _, err := a.append("s", 1151, chain(1, 1151, 1)); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("a gap: %v", err)
@@ -125,7 +125,7 @@ func TestSessionMigrates(t *testing.T) {
 
 		// Migrating back copies only the new blocks.
 		if p := b.mustMove("s", a); p.GetSentBytes() != 5*pageBytes {
-			t.Errorf("back: %v", p)
+			t.Errorf("migration back: %v", p)
 		}
 
 		a.grow("s", 1, 305, 1)
@@ -150,19 +150,19 @@ func TestAppendsDuringMigration(t *testing.T) {
 		a.grow("s", 1, 0, 200)
 		done := make(chan *kvtierv1.MigrationProgress)
 		go func() { done <- a.mustMove("s", b) }()
-		at, n := a, 200
+		owner, n := a, 200
 		var longest time.Duration
 		last := time.Now()
 		for range 200 {
-			at.put(chain(1, n, 1), n)
-			_, err := at.append("s", n, chain(1, n, 1))
+			owner.put(chain(1, n, 1), n)
+			_, err := owner.append("s", n, chain(1, n, 1))
 			switch {
 			case err == nil:
 				n++
 				longest = max(longest, time.Since(last))
 				last = time.Now()
 			case errors.Is(err, paging.ErrMoved):
-				at = b
+				owner = b
 			case !errors.Is(err, paging.ErrFrozen):
 				t.Fatal(err)
 			}
@@ -170,8 +170,8 @@ func TestAppendsDuringMigration(t *testing.T) {
 		}
 
 		p := <-done
-		if at != b {
-			t.Fatal("it did not move")
+		if owner != b {
+			t.Fatal("the session did not migrate")
 		}
 
 		t.Logf("pause %v, longest time without an append %v", p.GetPause().AsDuration(), longest)
@@ -192,9 +192,9 @@ func TestTakeOver(t *testing.T) {
 		a, b := tc.Nodes[2], tc.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 1500)
-		second := tc.Nodes[0].get("s").GetBackupName()
+		backup := tc.Nodes[0].get("s").GetBackupName()
 		tc.Eventually(time.Second, "a backup to be recorded",
-			func() bool { second = tc.Nodes[0].get("s").GetBackupName(); return second != "" })
+			func() bool { backup = tc.Nodes[0].get("s").GetBackupName(); return backup != "" })
 		a.Crash()
 		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("while its owner is not known to be down: %v", err)
@@ -229,8 +229,8 @@ func TestTakeOver(t *testing.T) {
 // for it until the grace time ends or an engine opens the session.
 func TestTakenOverByTheTarget(t *testing.T) {
 	t.Parallel()
-	for _, what := range []string{"the owner comes back", "it stays away", "an engine asks"} {
-		t.Run(what, func(t *testing.T) {
+	for _, scenario := range []string{"the owner comes back", "it stays away", "an engine asks"} {
+		t.Run(scenario, func(t *testing.T) {
 			withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 				a, b := tc.Nodes[2], tc.Nodes[1]
 				a.mustOpen("s", nil)
@@ -248,7 +248,7 @@ func TestTakenOverByTheTarget(t *testing.T) {
 				}
 
 				tc.Eventually(20*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
-				switch what {
+				switch scenario {
 				case "the owner comes back":
 					time.Sleep(time.Minute)
 					a.Start()
@@ -386,7 +386,7 @@ func TestMigrationIsCancelled(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := b.svc.StartMigration(t.Context(), "t/s", b.ID, 0, time.Minute); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("a second migration of it: %v", err)
+			t.Errorf("concurrent second migration: %v", err)
 		}
 
 		time.Sleep(time.Second)
@@ -400,7 +400,7 @@ func TestMigrationIsCancelled(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		tc.Eventually(5*time.Second, "it ended", func() bool {
+		tc.Eventually(5*time.Second, "the migration to end", func() bool {
 			p, err = b.svc.MigrationProgress(t.Context(), a.ID, "t/s")
 			return err == nil && p.GetEnded()
 		})
@@ -423,7 +423,7 @@ func TestMigrationEndIsReportedPromptly(t *testing.T) {
 		source := tc.Nodes[0]
 		source.mustOpen("s", nil)
 		source.grow("s", 1, 0, 128)
-		for _, asked := range []*testNode{tc.Nodes[2], source} {
+		for _, via := range []*testNode{tc.Nodes[2], source} {
 			ended := make(chan time.Time, 1)
 			go func() {
 				for t.Context().Err() == nil {
@@ -439,14 +439,14 @@ func TestMigrationEndIsReportedPromptly(t *testing.T) {
 				}
 			}()
 
-			p, _, err := asked.migrate("s", tc.Nodes[1],
+			p, _, err := via.migrate("s", tc.Nodes[1],
 				func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 300 << 10 })
 			if err != nil || p.GetState() != migrate.Done.String() {
-				t.Fatalf("move asked of node %d: %v, %v", asked.Index, p, err)
+				t.Fatalf("migration requested via node %d: %v, %v", via.Index, p, err)
 			}
 
 			if late := time.Since(<-ended); late > time.Millisecond {
-				t.Errorf("node %d reported the end %v late", asked.Index, late)
+				t.Errorf("node %d reported the end %v late", via.Index, late)
 			}
 
 			tc.owner("s", tc.Nodes[1])

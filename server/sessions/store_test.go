@@ -143,7 +143,7 @@ func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, verified, err := s.longestVerified("t/s", end); err != nil || verified != 1024 {
-		t.Errorf("%d proven, %v", verified, err)
+		t.Errorf("%d verified, %v", verified, err)
 	}
 }
 
@@ -209,9 +209,9 @@ func TestHashesCannotBeWritten(t *testing.T) {
 		return
 	}
 
-	var fullName atomic.Bool
+	var diskFull atomic.Bool
 	s := testStore(t, errorfs.Wrap(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
-		if fullName.Load() && op.Kind.ReadOrWrite() == errorfs.OpIsWrite {
+		if diskFull.Load() && op.Kind.ReadOrWrite() == errorfs.OpIsWrite {
 			return errorfs.ErrInjected
 		}
 		return nil
@@ -221,7 +221,7 @@ func TestHashesCannotBeWritten(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	fullName.Store(true)
+	diskFull.Store(true)
 	for range 2 {
 		if err := s.Put("t/s", 1, 3, testHashes(1, 3, 5)); !errors.Is(err, paging.ErrIO) {
 			t.Errorf("write to a failed disk: %v", err)
@@ -249,10 +249,10 @@ func TestHashesAfterAFullDisk(t *testing.T) {
 			return op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData || op.Kind == errorfs.OpFileSyncTo
 		},
 	} {
-		var fullName atomic.Bool
+		var diskFull atomic.Bool
 		mem := vfs.NewMem()
 		s := testStore(t, errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
-			if fullName.Load() && fails(op) {
+			if diskFull.Load() && fails(op) {
 				return syscall.ENOSPC
 			}
 			return nil
@@ -262,7 +262,7 @@ func TestHashesAfterAFullDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		fullName.Store(true)
+		diskFull.Store(true)
 		for range 3 {
 			if err := s.Put("t/s", 1, 3, testHashes(1, 3, 5)); !errors.Is(err, paging.ErrIO) {
 				t.Errorf("%s fail: Put succeeded on a full disk: %v", what, err)
@@ -272,7 +272,7 @@ func TestHashesAfterAFullDisk(t *testing.T) {
 			}
 		}
 
-		fullName.Store(false)
+		diskFull.Store(false)
 		err := s.Put("t/s", 1, 3, testHashes(1, 3, 5))
 		for tick, end := time.NewTicker(10*time.Millisecond), time.Now().Add(20*time.Second); err != nil && time.Now().Before(end); <-tick.C {
 			err = s.Put("t/s", 1, 3, testHashes(1, 3, 5))
@@ -307,10 +307,10 @@ func TestHashesOnAFullDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	left := mem.CrashClone(vfs.CrashCloneCfg{}) // drops the file lock
+	crashed := mem.CrashClone(vfs.CrashCloneCfg{}) // drops the file lock
 	opened := make(chan error, 1)
 	go func() {
-		_, err := OpenStore("names", errorfs.Wrap(left, errorfs.InjectorFunc(func(op errorfs.Op) error {
+		_, err := OpenStore("names", errorfs.Wrap(crashed, errorfs.InjectorFunc(func(op errorfs.Op) error {
 			if op.Kind.ReadOrWrite() == errorfs.OpIsWrite && strings.HasSuffix(op.Path, ".sst") {
 				return syscall.ENOSPC
 			}
@@ -328,7 +328,7 @@ func TestHashesOnAFullDisk(t *testing.T) {
 		t.Fatal("no answer after 20 s")
 	}
 
-	s := testStore(t, copyOf(t, left))
+	s := testStore(t, copyOf(t, crashed))
 	if got, err := s.Hashes("t/s", 1); err != nil || !slices.Equal(got, testHashes(1, 0, 100)) {
 		t.Errorf("%d hashes, %v", len(got), err)
 	}

@@ -12,7 +12,7 @@ import (
 func TestUsageWithUnresponsiveOwner(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
-		polledAt := tc.Nodes[0]
+		caller := tc.Nodes[0]
 		for i, m := range tc.Nodes {
 			session := string(rune('a' + i))
 			m.mustOpen(session, nil)
@@ -22,7 +22,7 @@ func TestUsageWithUnresponsiveOwner(t *testing.T) {
 		all := []string{"t/a", "t/b", "t/c", "t/d", "t/missing"}
 		tc.Eventually(10*time.Second, "all sessions are known", func() bool {
 			for _, fullName := range all[:4] {
-				if polledAt.svc.records.get(fullName).GetChain().GetBlocks() != 100 {
+				if caller.svc.records.get(fullName).GetChain().GetBlocks() != 100 {
 					return false
 				}
 			}
@@ -30,12 +30,12 @@ func TestUsageWithUnresponsiveOwner(t *testing.T) {
 		})
 
 		silent := tc.Nodes[1]
-		tc.Net.SetCut(polledAt.Index, silent.Index, true)
-		tc.Net.SetCut(silent.Index, polledAt.Index, true)
+		tc.Net.SetCut(caller.Index, silent.Index, true)
+		tc.Net.SetCut(silent.Index, caller.Index, true)
 		ctx, cancel := context.WithTimeout(t.Context(), 4*time.Second)
 		defer cancel()
 
-		got, err := polledAt.svc.SessionUsage(ctx, all)
+		got, err := caller.svc.SessionUsage(ctx, all)
 		if err != nil || len(got) != 4 {
 			t.Fatalf("%d sessions, %v", len(got), err)
 		}
@@ -67,7 +67,7 @@ func TestChainsOfForks(t *testing.T) {
 		m.grow("b", 2, 60, 10)
 		tc.Eventually(10*time.Second, "the fork is known",
 			func() bool { return m.svc.records.get("t/b").GetChain().GetBlocks() == 70 })
-		late, cancel := context.WithCancel(t.Context())
+		cancelled, cancel := context.WithCancel(t.Context())
 		cancel()
 		check := func(ctx context.Context, want int64) {
 			got, err := m.svc.Chains(ctx, []string{"t/a", "t/b", "t/missing"})
@@ -76,7 +76,7 @@ func TestChainsOfForks(t *testing.T) {
 			}
 		}
 		check(t.Context(), 110)
-		check(late, 170)
+		check(cancelled, 170)
 	})
 }
 
@@ -90,23 +90,23 @@ func TestMigrationIsNotAUse(t *testing.T) {
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 40)
 		used := time.Now()
-		idle := func(at *testNode) {
+		checkIdle := func(owner *testNode) {
 			t.Helper()
-			tc.owner("s", at)
+			tc.owner("s", owner)
 			tc.Eventually(time.Minute, "a backup to be recorded",
-				func() bool { return len(at.svc.records.get("t/s").GetBackup()) > 0 })
-			if i, since := at.get("s").GetIdle().AsDuration(), time.Since(used); i > since || i < since-time.Second {
+				func() bool { return len(owner.svc.records.get("t/s").GetBackup()) > 0 })
+			if i, since := owner.get("s").GetIdle().AsDuration(), time.Since(used); i > since || i < since-time.Second {
 				t.Errorf("idle for %v, want %v", i, since)
 			}
 		}
 
 		time.Sleep(time.Minute)
 		a.mustMove("s", b)
-		idle(b)
+		checkIdle(b)
 		b.begin("s", c, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes})
 		time.Sleep(2 * time.Second)
 		b.Crash()
-		idle(c)
+		checkIdle(c)
 		c.grow("s", 1, 40, 1)
 		tc.Eventually(time.Second, "an append counts as an access",
 			func() bool { return c.get("s").GetIdle().AsDuration() < 2*time.Second })

@@ -124,7 +124,7 @@ func BenchmarkPages(b *testing.B) {
 			}
 
 			b.SetBytes(2 * benchArena)
-			var mine, theirs, mineCPU, theirsCPU time.Duration
+			var fetchTime, plainTime, fetchCPU, plainCPU time.Duration
 			first := true
 			for b.Loop() {
 				t0, c0 := time.Now(), cpuTime()
@@ -140,18 +140,18 @@ func BenchmarkPages(b *testing.B) {
 					continue
 				}
 
-				theirs += t1.Sub(t0)
-				mine += t2.Sub(t1)
-				theirsCPU = theirsCPU + c1 - c0
-				mineCPU = mineCPU + c2 - c1
+				plainTime += t1.Sub(t0)
+				fetchTime += t2.Sub(t1)
+				plainCPU = plainCPU + c1 - c0
+				fetchCPU = fetchCPU + c2 - c1
 			}
 
-			rounds := float64(b.N-1) * benchArena / 1e9
-			b.ReportMetric(rounds/mine.Seconds(), "GB/s")
-			b.ReportMetric(rounds/theirs.Seconds(), "plain-GB/s")
-			b.ReportMetric(theirs.Seconds()/mine.Seconds(), "ratio")
-			b.ReportMetric(mineCPU.Seconds()/theirsCPU.Seconds(), "cpu-ratio")
-			b.ReportMetric(mineCPU.Seconds()/rounds, "cpu-s/GB")
+			gigabytes := float64(b.N-1) * benchArena / 1e9
+			b.ReportMetric(gigabytes/fetchTime.Seconds(), "GB/s")
+			b.ReportMetric(gigabytes/plainTime.Seconds(), "plain-GB/s")
+			b.ReportMetric(plainTime.Seconds()/fetchTime.Seconds(), "ratio")
+			b.ReportMetric(fetchCPU.Seconds()/plainCPU.Seconds(), "cpu-ratio")
+			b.ReportMetric(fetchCPU.Seconds()/gigabytes, "cpu-s/GB")
 		})
 	}
 }
@@ -219,8 +219,8 @@ func newPlainCopy(b *testing.B, src []byte, page int) *plainCopy {
 
 func (p *plainCopy) copy(b *testing.B, dst []byte) {
 	p.ask <- struct{}{}
-	for at := 0; at < len(dst); at += paging.ChunkBytes {
-		chunk := dst[at:][:paging.ChunkBytes]
+	for offset := 0; offset < len(dst); offset += paging.ChunkBytes {
+		chunk := dst[offset:][:paging.ChunkBytes]
 		for got := 0; got < len(chunk); {
 			n, err := p.conn.Read(chunk[got:])
 			if err != nil {
@@ -228,7 +228,7 @@ func (p *plainCopy) copy(b *testing.B, dst []byte) {
 			}
 			got += n
 		}
-		if xxh3.Hash(chunk) != p.sums[at/paging.ChunkBytes] {
+		if xxh3.Hash(chunk) != p.sums[offset/paging.ChunkBytes] {
 			b.Fatal("wrong bytes")
 		}
 	}

@@ -151,29 +151,29 @@ func TestNextVersion(t *testing.T) {
 func TestCertificatesReload(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	var mu sync.Mutex
-	now := peertest.NewAuthority(t)
+	authority := peertest.NewAuthority(t)
 	current := func(id placement.NodeID) func() *peer.TLS {
 		issued := map[*peertest.Authority]*peer.TLS{}
 		return func() *peer.TLS {
 			mu.Lock()
 			defer mu.Unlock()
-			if issued[now] == nil {
-				issued[now] = issueTLS(now, peer.NodeName(id), nil)
+			if issued[authority] == nil {
+				issued[authority] = issueTLS(authority, peer.NodeName(id), nil)
 			}
-			return issued[now]
+			return issued[authority]
 		}
 	}
 
-	tlsOf := func(m *peer.MuxConfig, _ *Config) {
-		of := current(m.ID)
+	configureTLS := func(m *peer.MuxConfig, _ *Config) {
+		currentTLS := current(m.ID)
 		m.TLS = &peer.TLS{
-			Certificate: func() (*tls.Certificate, error) { return of().Certificate() },
-			Roots:       func() (*x509.CertPool, error) { return of().Roots() },
+			Certificate: func() (*tls.Certificate, error) { return currentTLS().Certificate() },
+			Roots:       func() (*x509.CertPool, error) { return currentTLS().Roots() },
 		}
 	}
 
-	a := c.add(1, tlsOf)
-	b := c.add(2, tlsOf)
+	a := c.add(1, configureTLS)
+	b := c.add(2, configureTLS)
 	for round := range 2 {
 		a.src.put(hashOf(round), 0, 100000, false)
 		sink := newSink(t, want(round, 0, 100000, a))
@@ -186,7 +186,7 @@ func TestCertificatesReload(t *testing.T) {
 
 		closeQuietly(conn)
 		mu.Lock()
-		now = peertest.NewAuthority(t)
+		authority = peertest.NewAuthority(t)
 		mu.Unlock()
 	}
 }

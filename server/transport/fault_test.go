@@ -35,9 +35,11 @@ func TestCutMidPage(t *testing.T) {
 			b.src.put(hashOf(i), 0, size, i%2 == 0)
 		}
 
-		for _, at := range []int64{welcomeBytes + 1, welcomeBytes + headerBytes + 100000, welcomeBytes + 1<<20 + headerBytes + 20, 3 << 20} {
+		for _, offset := range []int64{
+			welcomeBytes + 1, welcomeBytes + headerBytes + 100000, welcomeBytes + 1<<20 + headerBytes + 20, 3 << 20,
+		} {
 			m.onRead(func(address string, k *tap, _ []byte) error {
-				if address == a.address() && k.kind == peer.Bulk && k.read.Load() > at {
+				if address == a.address() && k.kind == peer.Bulk && k.read.Load() > offset {
 					return errCutHere
 				}
 				return nil
@@ -51,17 +53,17 @@ func TestCutMidPage(t *testing.T) {
 
 			if r := sink.result(2); !errors.Is(r.Err, paging.ErrUnavailable) {
 				t.Errorf("cut at %d: page held only by the broken source: %v, want %v",
-					at, r.Err, paging.ErrUnavailable)
+					offset, r.Err, paging.ErrUnavailable)
 			}
 
 			if local.Reachable(a.id) {
-				t.Errorf("cut at %d: the broken source is still healthy", at)
+				t.Errorf("cut at %d: the broken source is still healthy", offset)
 			}
 
 			m.onRead(nil)
 			time.Sleep(10 * time.Second)
 			if !local.Reachable(a.id) {
-				t.Errorf("cut at %d: the source did not recover", at)
+				t.Errorf("cut at %d: the source did not recover", offset)
 			}
 		}
 	})
@@ -78,25 +80,25 @@ func TestFlippedBit(t *testing.T) {
 		t.Fatal(err) // corruption reports need a control connection
 	}
 
-	for _, at := range []int64{headerBytes, 65535, 200000, headerBytes + size - 1} {
-		flip(m, a, at)
-		alone := newSink(t, want(0, 0, size, a))
-		fetch(t, local, alone)
-		if r := alone.result(0); !errors.Is(r.Err, paging.ErrCorrupt) {
-			t.Errorf("bit of byte %d flipped: %v, want %v", at, r.Err, paging.ErrCorrupt)
+	for _, offset := range []int64{headerBytes, 65535, 200000, headerBytes + size - 1} {
+		flip(m, a, offset)
+		oneSource := newSink(t, want(0, 0, size, a))
+		fetch(t, local, oneSource)
+		if r := oneSource.result(0); !errors.Is(r.Err, paging.ErrCorrupt) {
+			t.Errorf("bit of byte %d flipped: %v, want %v", offset, r.Err, paging.ErrCorrupt)
 		}
 		if p := <-a.src.corruptionReports; p.Hash != hashOf(0) || p.Part != 0 || p.Namespace != ns {
 			t.Errorf("corruption report names %+v", p)
 		}
 
-		flip(m, a, at)
-		both := newSink(t, want(1, 0, size, a, b))
+		flip(m, a, offset)
+		twoSources := newSink(t, want(1, 0, size, a, b))
 		local.remote(b.id).assigned.Add(1 << 30) // so that the other is chosen first
-		fetch(t, local, both)
+		fetch(t, local, twoSources)
 		local.remote(b.id).assigned.Add(-1 << 30)
-		both.checkPage(0)
-		if r := both.result(0); r.From != b.id {
-			t.Errorf("bit of byte %d flipped: the page came from %s", at, r.From.Short())
+		twoSources.checkPage(0)
+		if r := twoSources.result(0); r.From != b.id {
+			t.Errorf("bit of byte %d flipped: the page came from %s", offset, r.From.Short())
 		}
 		<-a.src.corruptionReports
 	}
@@ -107,18 +109,18 @@ func TestFlippedBit(t *testing.T) {
 
 	// A corrupt header closes the connection.
 	flip(m, a, 20)
-	both := newSink(t, want(1, 0, size, a, b))
+	twoSources := newSink(t, want(1, 0, size, a, b))
 	local.remote(b.id).assigned.Add(1 << 30)
-	fetch(t, local, both)
+	fetch(t, local, twoSources)
 	local.remote(b.id).assigned.Add(-1 << 30)
-	both.checkPage(0)
+	twoSources.checkPage(0)
 	if got := local.Metrics().Violations; got != 1 {
 		t.Errorf("%d violations counted, want 1", got)
 	}
 }
 
 // flip corrupts one bit at the given offset of the next page frame from n.
-func flip(m *faultyNetwork, n *node, at int64) {
+func flip(m *faultyNetwork, n *node, offset int64) {
 	var mu sync.Mutex // there are several connections
 	var target *tap   // the connection that carries the frame
 	var base int64
@@ -136,7 +138,7 @@ func flip(m *faultyNetwork, n *node, at int64) {
 			target = k
 			base = begin
 		}
-		if off := base + at - begin; target == k && off >= 0 && off < int64(len(b)) {
+		if off := base + offset - begin; target == k && off >= 0 && off < int64(len(b)) {
 			b[off] ^= 4
 			done = true
 		}
@@ -158,15 +160,15 @@ func TestSourceChanges(t *testing.T) {
 		return nil
 	})
 
-	alone := newSink(t, want(0, 0, size, a))
-	fetch(t, local, alone)
-	if r := alone.result(0); !errors.Is(r.Err, paging.ErrCorrupt) {
+	oneSource := newSink(t, want(0, 0, size, a))
+	fetch(t, local, oneSource)
+	if r := oneSource.result(0); !errors.Is(r.Err, paging.ErrCorrupt) {
 		t.Errorf("%v, want %v", r.Err, paging.ErrCorrupt)
 	}
 
-	both := newSink(t, want(0, 0, size, a, b))
-	fetch(t, local, both)
-	both.checkPage(0)
+	twoSources := newSink(t, want(0, 0, size, a, b))
+	fetch(t, local, twoSources)
+	twoSources.checkPage(0)
 }
 
 // rawBulk opens a bulk connection that the test drives directly.
@@ -210,18 +212,18 @@ func TestSlowReaderIsDisconnected(t *testing.T) {
 		}
 
 		// Read slowly: less than 1 MiB in 5 s.
-		taken := 0
+		bytesRead := 0
 		for {
 			time.Sleep(time.Second)
 			n, err := slow.Read(make([]byte, 1000))
-			taken += n
+			bytesRead += n
 			if err != nil {
 				break
 			}
 		}
 
-		if took := time.Since(start); took > 6*time.Second || taken > 6000 {
-			t.Errorf("cut after %v and %d bytes", took, taken)
+		if took := time.Since(start); took > 6*time.Second || bytesRead > 6000 {
+			t.Errorf("cut after %v and %d bytes", took, bytesRead)
 		}
 
 		synctest.Wait()
@@ -435,16 +437,16 @@ func TestBlackHole(t *testing.T) {
 			t.Error("the source did not recover")
 		}
 
-		back := newSink(t, want(5, 0, 2<<20, a))
-		fetch(t, local, back)
-		back.checkAllPages()
+		recovered := newSink(t, want(5, 0, 2<<20, a))
+		fetch(t, local, recovered)
+		recovered.checkAllPages()
 	})
 }
 
 // A failure is detected even without active fetches.
 func TestSilentPeerIsNoticed(t *testing.T) {
-	for _, how := range []string{"black hole", "closed"} {
-		t.Run(how, func(t *testing.T) {
+	for _, failure := range []string{"black hole", "closed"} {
+		t.Run(failure, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				m, a, _, local := inMemory(t, defaultTimeouts)
 				a.src.put(hashOf(0), 0, 70000, false)
@@ -456,7 +458,7 @@ func TestSilentPeerIsNoticed(t *testing.T) {
 					t.Fatal("an idle peer was marked unhealthy")
 				}
 
-				if how == "closed" {
+				if failure == "closed" {
 					if err := errors.Join(a.Close(), a.mux.Close()); err != nil {
 						t.Fatal(err)
 					}
@@ -572,14 +574,14 @@ func TestStaleConnectionIsRetried(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m, a, _, local := inMemory(t, defaultTimeouts)
 		a.src.put(hashOf(0), 0, 70000, false)
-		again := func() Result {
+		fetchPage := func() Result {
 			sink := newSink(t, want(0, 0, 70000, a))
 			fetch(t, local, sink)
 			return sink.result(0)
 		}
 
 		for range 2 { // each connection
-			if r := again(); r.Err != nil {
+			if r := fetchPage(); r.Err != nil {
 				t.Fatal(r.Err)
 			}
 			synctest.Wait() // until the connection is idle
@@ -598,13 +600,13 @@ func TestStaleConnectionIsRetried(t *testing.T) {
 			return cut
 		})
 
-		if r := again(); r.Err != nil || cuts != 2 || local.Metrics().PeerFailures != 0 || !local.Reachable(a.id) {
+		if r := fetchPage(); r.Err != nil || cuts != 2 || local.Metrics().PeerFailures != 0 || !local.Reachable(a.id) {
 			t.Errorf("%v after %d connections ended, %d peer failures", r.Err, cuts, local.Metrics().PeerFailures)
 		}
 
 		m.onWrite(func(k *tap) bool { return k.kind == peer.Bulk })
-		if r := again(); !errors.Is(r.Err, paging.ErrUnavailable) || local.Metrics().PeerFailures != 1 {
-			t.Errorf("%v where every connection ends, %d peer failures", r.Err, local.Metrics().PeerFailures)
+		if r := fetchPage(); !errors.Is(r.Err, paging.ErrUnavailable) || local.Metrics().PeerFailures != 1 {
+			t.Errorf("%v when every connection breaks, %d peer failures", r.Err, local.Metrics().PeerFailures)
 		}
 	})
 }
@@ -623,10 +625,13 @@ func TestSourceRestart(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		again := c.add(1, func(m *peer.MuxConfig, cfg *Config) { defaultTimeouts(m, cfg); m.Listen = "10.0.0.77:7441" })
-		again.src.put(hashOf(0), 0, 70000, false)
+		restarted := c.add(1, func(m *peer.MuxConfig, cfg *Config) {
+			defaultTimeouts(m, cfg)
+			m.Listen = "10.0.0.77:7441"
+		})
+		restarted.src.put(hashOf(0), 0, 70000, false)
 		time.Sleep(2 * time.Second)
-		sink = newSink(t, want(0, 0, 70000, again))
+		sink = newSink(t, want(0, 0, 70000, restarted))
 		fetch(t, local, sink)
 		sink.checkAllPages()
 	})

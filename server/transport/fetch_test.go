@@ -244,21 +244,21 @@ func TestConcurrentFetchesAreDeduplicated(t *testing.T) {
 	const calls = 5
 	hold := make(chan struct{})
 	a.src.open = func() error { <-hold; return nil }
-	trays := make([]*testSink, calls)
+	sinks := make([]*testSink, calls)
 	var wg sync.WaitGroup
-	for i := range trays {
-		trays[i] = newSink(t, want(0, 0, 300000, a))
-		wg.Go(func() { fetch(t, local, trays[i]) })
+	for i := range sinks {
+		sinks[i] = newSink(t, want(0, 0, 300000, a))
+		wg.Go(func() { fetch(t, local, sinks[i]) })
 	}
 
 	testutil.Eventually(t, "the others to join", func() bool { return local.Metrics().PagesJoined == calls-1 })
 	close(hold)
 	wg.Wait()
-	var own int
-	for _, sink := range trays {
+	var leaders int
+	for _, sink := range sinks {
 		sink.checkPage(0)
 		if r := sink.result(0); !r.Joined {
-			own++
+			leaders++
 		} else if sink.slots[0] != nil {
 			t.Error("a follower requested a slot")
 		}
@@ -269,8 +269,8 @@ func TestConcurrentFetchesAreDeduplicated(t *testing.T) {
 		"the source to count",
 		func() bool { return a.Metrics().PagesSent > 0 },
 	) // after its write, which may return late
-	if sent := a.Metrics().PagesSent; own != 1 || sent != 1 {
-		t.Errorf("%d calls led the fetch and the page was sent %d times", own, sent)
+	if sent := a.Metrics().PagesSent; leaders != 1 || sent != 1 {
+		t.Errorf("%d calls led the fetch and the page was sent %d times", leaders, sent)
 	}
 
 	if len(local.flights.followers) != 0 {
@@ -310,7 +310,7 @@ func TestFollowerTakesOver(t *testing.T) {
 	close(hold)
 	wg.Wait()
 	if r := first.result(0); !errors.Is(r.Err, context.Canceled) {
-		t.Errorf("the first: %v", r.Err)
+		t.Errorf("cancelled leader: %v", r.Err)
 	}
 
 	second.checkAllPages()
@@ -363,10 +363,10 @@ func TestClosedTransport(t *testing.T) {
 			t.Errorf("running fetch: %v, want %v", r.Err, paging.ErrClosed)
 		}
 		if err := local.Fetch(t.Context(), sink.req); !errors.Is(err, paging.ErrClosed) {
-			t.Errorf("a fetch after: %v, want %v", err, paging.ErrClosed)
+			t.Errorf("fetch after Close: %v, want %v", err, paging.ErrClosed)
 		}
 		if err := local.callPeer(t.Context(), a); !errors.Is(err, paging.ErrClosed) {
-			t.Errorf("a call after: %v, want %v", err, paging.ErrClosed)
+			t.Errorf("call after Close: %v, want %v", err, paging.ErrClosed)
 		}
 		testutil.Eventually(t, "the source to unpin its pages", func() bool { return a.src.pins.Load() == 0 })
 	})

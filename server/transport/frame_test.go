@@ -49,32 +49,32 @@ func TestFrameBounds(t *testing.T) {
 	}
 
 	var scratch [headerBytes]byte
-	for as, kinds := range accepts {
+	for receiver, kinds := range accepts {
 		for kind := range frameKind(64) {
-			most, ok := as.maxPayload(kind)
+			limit, ok := receiver.maxPayload(kind)
 			if ok != slices.Contains(kinds, kind) {
-				t.Errorf("role %d takes frames of kind %d: %v", as, kind, ok)
+				t.Errorf("role %d accepts frames of kind %d: %v", receiver, kind, ok)
 			}
 			if !ok {
 				continue
 			}
 
-			h := header{kind: kind, length: most}
-			if _, err := readHeader(bytes.NewReader(encodeHeader(h)), as, scratch[:], 0); err != nil {
-				t.Errorf("role %d, kind %d, %d bytes: %v", as, kind, most, err)
+			h := header{kind: kind, length: limit}
+			if _, err := readHeader(bytes.NewReader(encodeHeader(h)), receiver, scratch[:], 0); err != nil {
+				t.Errorf("role %d, kind %d, %d bytes: %v", receiver, kind, limit, err)
 			}
 
 			h.length++
 			if _, err := readHeader(
 				bytes.NewReader(encodeHeader(h)),
-				as,
+				receiver,
 				scratch[:],
 				0,
 			); !errors.Is(
 				err,
 				paging.ErrInvalid,
 			) {
-				t.Errorf("role %d, kind %d, %d bytes: %v, want %v", as, kind, h.length, err, paging.ErrInvalid)
+				t.Errorf("role %d, kind %d, %d bytes: %v, want %v", receiver, kind, h.length, err, paging.ErrInvalid)
 			}
 		}
 	}
@@ -231,7 +231,7 @@ func TestReasonsAreSentinels(t *testing.T) {
 	}
 
 	if errors.Is(&PageError{Reason: paging.ReasonCorrupt}, paging.ErrIdentity) {
-		t.Error("every corruption is an identity mismatch")
+		t.Error("ReasonCorrupt matches ErrIdentity")
 	}
 	if got := reasonOf(paging.ErrIdentity); got != paging.ReasonIdentity {
 		t.Errorf("reason of %v is %v", paging.ErrIdentity, got)
@@ -270,10 +270,10 @@ func FuzzDecoders(f *testing.F) {
 			t.Errorf("report %x encodes to %x", b, encodeCorruptionReport(&p))
 		}
 
-		var again []byte
-		if eachMissing(b, func(m missingPage) error { again = appendMissing(again, m); return nil }) == nil &&
-			len(again) != len(b) {
-			t.Errorf("list %x encodes to %x", b, again)
+		var encoded []byte
+		if eachMissing(b, func(m missingPage) error { encoded = appendMissing(encoded, m); return nil }) == nil &&
+			len(encoded) != len(b) {
+			t.Errorf("list %x encodes to %x", b, encoded)
 		}
 		if len(b) >= headerBytes {
 			if h, err := parseHeader(b); err == nil && !bytes.Equal(encodeHeader(h), b[:headerBytes]) {
@@ -304,15 +304,15 @@ func connWithInput(b []byte) *peer.Conn {
 // seal fixes up the frame checksums in b, so that the fuzzer gets past them.
 func seal(b []byte) []byte {
 	b = bytes.Clone(b)
-	for at := 0; at+headerBytes <= len(b); {
-		h, _ := parseHeader(b[at:])
-		rest := b[at+headerBytes:]
+	for offset := 0; offset+headerBytes <= len(b); {
+		h, _ := parseHeader(b[offset:])
+		rest := b[offset+headerBytes:]
 		h.length = min(h.length&0xffff, uint32(len(rest)))
 		if h.kind != framePage && h.length > 0 {
 			h.value = paging.Checksum(rest[:h.length])
 		}
-		h.put(b[at:])
-		at += headerBytes + int(h.length)
+		h.put(b[offset:])
+		offset += headerBytes + int(h.length)
 	}
 	return b
 }

@@ -260,8 +260,8 @@ func hashOf(i int) (n paging.BlockHash) {
 }
 
 // pattern fills b so that every 4 KiB is unique to the node, block and part.
-func pattern(b []byte, node byte, name paging.BlockHash, part int) {
-	x := binary.LittleEndian.Uint64(name[:])*0x9e3779b97f4a7c15 + uint64(part)<<32 + uint64(node)<<56
+func pattern(b []byte, node byte, hash paging.BlockHash, part int) {
+	x := binary.LittleEndian.Uint64(hash[:])*0x9e3779b97f4a7c15 + uint64(part)<<32 + uint64(node)<<56
 	var unit [4096]byte
 	for i := 0; i < len(unit); i += 8 {
 		x ^= x << 13
@@ -483,8 +483,8 @@ func (sink *testSink) checkAllPages() {
 }
 
 // want builds a WantedPage.
-func want(name, part, bytes int, owners ...*node) WantedPage {
-	w := WantedPage{Hash: hashOf(name), Part: part, Bytes: uint32(bytes)}
+func want(block, part, bytes int, owners ...*node) WantedPage {
+	w := WantedPage{Hash: hashOf(block), Part: part, Bytes: uint32(bytes)}
 	for _, n := range owners {
 		w.Owners = append(w.Owners, n.id)
 	}

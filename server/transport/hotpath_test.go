@@ -52,7 +52,7 @@ func TestFetchAllocations(t *testing.T) {
 		t.Skip("meaningful only without the race detector")
 	}
 
-	const most = 1024
+	const maxPages = 1024
 	fetches := func(page int) func(pages int) float64 {
 		r := &arenaSource{mem: make([]byte, page*8), page: page}
 		for i := range 8 {
@@ -63,7 +63,7 @@ func TestFetchAllocations(t *testing.T) {
 		c := newCluster(t, nil)
 		c.add(1, func(_ *peer.MuxConfig, cfg *Config) { cfg.Source = r })
 		local := c.add(2, nil)
-		d := &arenaSink{mem: make([]byte, most*page), page: page}
+		d := &arenaSink{mem: make([]byte, maxPages*page), page: page}
 		owners := []placement.NodeID{{1}}
 		return func(pages int) float64 {
 			req := &FetchRequest{Namespace: ns, Sink: d}
@@ -135,13 +135,13 @@ func TestBatchUnderTLS(t *testing.T) {
 		}
 	}
 
-	here, there := net.Pipe()
-	defer here.Close()
-	defer there.Close()
+	serverEnd, clientEnd := net.Pipe()
+	defer serverEnd.Close()
+	defer clientEnd.Close()
 
-	raw := &countingConn{Conn: here}
+	raw := &countingConn{Conn: serverEnd}
 	server := tls.Server(&peer.Cork{Conn: raw}, conf(placement.NodeID{1}))
-	client := tls.Client(there, conf(placement.NodeID{1}))
+	client := tls.Client(clientEnd, conf(placement.NodeID{1}))
 	page := make([]byte, 16<<10)
 	pattern(page, 1, hashOf(0), 0)
 	const pages = maxBatchFrames
@@ -151,11 +151,11 @@ func TestBatchUnderTLS(t *testing.T) {
 		_, err := io.ReadFull(client, got)
 		for i := 0; i < pages && err == nil; i++ {
 			part := got[i*(headerBytes+len(page)):]
-			if h, bad := parseHeader(
+			if h, parseErr := parseHeader(
 				part,
-			); bad != nil || h.index != uint32(i) ||
+			); parseErr != nil || h.index != uint32(i) ||
 				paging.Checksum(part[headerBytes:][:len(page)]) != paging.Checksum(page) {
-				err = errors.Join(bad, errors.New("wrong frame"))
+				err = errors.Join(parseErr, errors.New("wrong frame"))
 			}
 		}
 		read <- err
@@ -193,6 +193,6 @@ func TestBatchUnderTLS(t *testing.T) {
 		t.Errorf("a batch that could not be written: %v", err)
 	}
 	if _, err := server.Write(page); !errors.Is(err, errInjected) {
-		t.Errorf("a write after it: %v", err)
+		t.Errorf("write after the failure: %v", err)
 	}
 }

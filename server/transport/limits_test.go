@@ -37,18 +37,18 @@ func TestBudget(t *testing.T) {
 			synctest.Wait()
 		}
 
-		gaveUp, cancel := context.WithCancel(t.Context())
+		abandoned, cancel := context.WithCancel(t.Context())
 		take(t.Context(), 80)
-		take(gaveUp, 90)
+		take(abandoned, 90)
 		take(t.Context(), 10) // fits, but must wait its turn
-		poke := make(chan struct{}, 1)
-		last := b.enqueue(10, poke)
-		gone := b.enqueue(10, nil)
+		notify := make(chan struct{}, 1)
+		last := b.enqueue(10, notify)
+		withdrawn := b.enqueue(10, nil)
 		if last.isGranted() {
 			t.Error("a small request overtook earlier ones")
 		}
 
-		b.withdraw(gone)
+		b.withdraw(withdrawn)
 		cancel()
 		synctest.Wait()
 		b.release(60)
@@ -59,7 +59,7 @@ func TestBudget(t *testing.T) {
 		}
 
 		select {
-		case <-poke:
+		case <-notify:
 		default:
 			t.Error("the ticket holder was not notified")
 		}
@@ -130,13 +130,13 @@ func TestServingIsBounded(t *testing.T) {
 		cfg.LoadBytes = load
 	})
 
-	var mostPinned, mostBuffered, loading, mostLoading atomic.Int64
+	var peakPinned, peakBuffered, loading, peakLoading atomic.Int64
 	a.src.load = func(context.Context, *storedPage) error {
-		storeMax(&mostLoading, loading.Add(1))
+		storeMax(&peakLoading, loading.Add(1))
 		runtime.Gosched()
 		m := a.Metrics()
-		storeMax(&mostPinned, m.PinnedBytes)
-		storeMax(&mostBuffered, m.BufferedBytes)
+		storeMax(&peakPinned, m.PinnedBytes)
+		storeMax(&peakBuffered, m.BufferedBytes)
 		loading.Add(-1)
 		return nil
 	}
@@ -158,9 +158,9 @@ func TestServingIsBounded(t *testing.T) {
 	}
 
 	wg.Wait()
-	if mostPinned.Load() > serve || mostBuffered.Load() > load || mostLoading.Load() > loadWorkers {
+	if peakPinned.Load() > serve || peakBuffered.Load() > load || peakLoading.Load() > loadWorkers {
 		t.Errorf("%d bytes pinned, %d buffered, %d loads at a time, more than %d, %d and %d",
-			mostPinned.Load(), mostBuffered.Load(), mostLoading.Load(), serve, load, loadWorkers)
+			peakPinned.Load(), peakBuffered.Load(), peakLoading.Load(), serve, load, loadWorkers)
 	}
 
 	a.src.put(hashOf(99), 0, 1<<20, true) // larger than both limits
@@ -181,7 +181,7 @@ func TestServingInOrder(t *testing.T) {
 		loads := make(chan struct{})
 		a.src.load = func(ctx context.Context, _ *storedPage) error { <-loads; return nil }
 		first := newSink(t, want(1, 0, short, a))
-		waits := newSink(t, want(0, 0, long, a))
+		large := newSink(t, want(0, 0, long, a))
 		last := newSink(t, want(1, 0, short, a))
 		var order []string
 		var mu sync.Mutex
@@ -190,7 +190,7 @@ func TestServingInOrder(t *testing.T) {
 			name string
 			from *node
 			sink *testSink
-		}{{"short", b, first}, {"long", local, waits}, {"short again", b, last}} {
+		}{{"short", b, first}, {"long", local, large}, {"short again", b, last}} {
 			call.sink.arrived = func(int, Result) {
 				mu.Lock()
 				defer mu.Unlock()
@@ -217,7 +217,7 @@ func TestServingInOrder(t *testing.T) {
 			t.Errorf("served: %v", order)
 		}
 
-		for _, sink := range []*testSink{first, waits, last} {
+		for _, sink := range []*testSink{first, large, last} {
 			sink.checkAllPages()
 		}
 	})
@@ -228,16 +228,16 @@ func TestSlowDiskReaderHasItsShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const page, load = 64 << 10, 512 << 10
 		_, a, b, local := inMemory(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.LoadBytes = load })
-		var asked [][3]int
+		var requested [][3]int
 		var pages []WantedPage
 		for i := range 20 {
 			a.src.put(hashOf(i), 0, page, true)
-			asked = append(asked, [3]int{i, 0, page})
+			requested = append(requested, [3]int{i, 0, page})
 			pages = append(pages, want(i, 0, page, a))
 		}
 
 		slow := rawBulk(t, b, a)
-		sendRequest(t, slow, 1, requestOf(asked...))
+		sendRequest(t, slow, 1, requestOf(requested...))
 		synctest.Wait()
 		if got := a.Metrics(); got.BufferedBytes > load/4 || got.PagesLoaded != load/4/page {
 			t.Errorf("loaded %d pages and buffered %d bytes for a stalled peer", got.PagesLoaded, got.BufferedBytes)

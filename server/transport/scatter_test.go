@@ -19,26 +19,26 @@ func TestScatter(t *testing.T) {
 	}
 	defer l.Close()
 
-	there, err := n.Dial(t.Context(), l.Addr().String())
+	sender, err := n.Dial(t.Context(), l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer there.Close()
+	defer sender.Close()
 
-	here, err := l.Accept()
+	receiver, err := l.Accept()
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer here.Close()
+	defer receiver.Close()
 
-	s := newScatterReader(here)
+	s := newScatterReader(receiver)
 	if s.raw == nil {
 		t.Fatal("readv is not used on a TCP connection")
 	}
 
 	a := make([]byte, 6)
 	b := make([]byte, 4)
-	if _, err := there.Write([]byte("framehead")); err != nil {
+	if _, err := sender.Write([]byte("framehead")); err != nil {
 		t.Fatal(err)
 	}
 
@@ -57,17 +57,17 @@ func TestScatter(t *testing.T) {
 	if s.to[0] != nil || s.to[1] != nil {
 		t.Error("the reader retains the buffers")
 	}
-	if err := here.SetReadDeadline(time.Unix(1, 0)); err != nil {
+	if err := receiver.SetReadDeadline(time.Unix(1, 0)); err != nil {
 		t.Fatal(err)
 	}
 
 	if k, err := s.readInto(a, b); k != 0 || !errors.Is(err, os.ErrDeadlineExceeded) || !isTimeout(err) {
 		t.Errorf("past the deadline: %d bytes, %v", k, err)
 	}
-	if err := here.SetReadDeadline(time.Time{}); err != nil {
+	if err := receiver.SetReadDeadline(time.Time{}); err != nil {
 		t.Fatal(err)
 	}
-	if err := there.Close(); err != nil {
+	if err := sender.Close(); err != nil {
 		t.Fatal(err)
 	}
 

@@ -82,10 +82,10 @@ func TestSplicedPagesWithStalledReceiver(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the page to be sent", func() bool { return a.Metrics().PagesSent > 0 })
-	over, cancel := context.WithTimeout(t.Context(), 2*timeout)
+	pastDeadline, cancel := context.WithTimeout(t.Context(), 2*timeout)
 	defer cancel()
 
-	<-over.Done()
+	<-pastDeadline.Done()
 	if a.src.pins.Load() == 0 && a.Metrics().Timeouts == 0 {
 		t.Error("the page was unpinned at the request deadline")
 	}

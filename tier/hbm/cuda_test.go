@@ -37,7 +37,7 @@ func testFullDevice(t *testing.T, d gpu.Device) {
 		t.Fatalf("the device has %d bytes", got)
 	}
 
-	a := grown(t, open(t, Config{Device: d, BudgetBytes: 32 << 20}))
+	a := awaitFullSize(t, open(t, Config{Device: d, BudgetBytes: 32 << 20}))
 	var engine []gpu.Mem
 	for size := int64(16 << 20); size >= 4096; {
 		m, err := d.Alloc(size, gpu.Private)

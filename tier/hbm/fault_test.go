@@ -14,23 +14,23 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// dying is a device whose streams fail every call once it is lost.
-type dying struct {
+// losableDevice is a device whose streams fail every call once it is lost.
+type losableDevice struct {
 	gpu.Device
 	lost atomic.Bool
 }
 
-type dyingStream struct {
+type losableStream struct {
 	gpu.Stream
-	dev *dying
+	dev *losableDevice
 }
 
-func (d *dying) NewStream() (gpu.Stream, error) {
+func (d *losableDevice) NewStream() (gpu.Stream, error) {
 	s, err := d.Device.NewStream()
-	return &dyingStream{s, d}, err
+	return &losableStream{s, d}, err
 }
 
-func (s *dyingStream) Copy(batch []gpu.Copy) error {
+func (s *losableStream) Copy(batch []gpu.Copy) error {
 	if s.dev.lost.Load() {
 		return gpu.ErrLost
 	}
@@ -39,8 +39,8 @@ func (s *dyingStream) Copy(batch []gpu.Copy) error {
 
 // Losing the device fails the whole batch and bypasses the tier.
 func TestDeviceLost(t *testing.T) {
-	d := &dying{Device: hostDevice(t, false)}
-	a := grown(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
+	d := &losableDevice{Device: hostDevice(t, false)}
+	a := awaitFullSize(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
 	b := newBatch(t, a, nil, 65536, 65536, 4096)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
 	b.ok(t, "fill")
@@ -73,43 +73,43 @@ func TestDeviceLost(t *testing.T) {
 	}
 }
 
-// halting is a device whose streams can stall, and can fail Record or Launch.
-type halting struct {
+// stallingDevice is a device whose streams can stall, and can fail Record or Launch.
+type stallingDevice struct {
 	gpu.Device
 	gate         gpu.Mem // streams resume when it is set to 1
 	halt         atomic.Bool
 	record, sums error
 }
 
-type haltingStream struct {
+type stallingStream struct {
 	gpu.Stream
-	dev *halting
+	dev *stallingDevice
 }
 
-func (d *halting) NewStream() (gpu.Stream, error) {
+func (d *stallingDevice) NewStream() (gpu.Stream, error) {
 	s, err := d.Device.NewStream()
-	return &haltingStream{s, d}, err
+	return &stallingStream{s, d}, err
 }
 
-func (s *haltingStream) stall() error {
+func (s *stallingStream) stall() error {
 	if s.dev.halt.Swap(false) {
 		return s.Await(s.dev.gate.Addr(), 1)
 	}
 	return nil
 }
 
-func (s *haltingStream) Copy(batch []gpu.Copy) error {
+func (s *stallingStream) Copy(batch []gpu.Copy) error {
 	return errors.Join(s.stall(), s.Stream.Copy(batch))
 }
 
-func (s *haltingStream) Launch(k gpu.Kernel) error {
+func (s *stallingStream) Launch(k gpu.Kernel) error {
 	if s.dev.sums != nil {
 		return s.dev.sums
 	}
 	return errors.Join(s.stall(), s.Stream.Launch(k))
 }
 
-func (s *haltingStream) Record() (gpu.Fence, error) {
+func (s *stallingStream) Record() (gpu.Fence, error) {
 	if s.dev.record != nil {
 		return nil, s.dev.record
 	}
@@ -122,8 +122,8 @@ func TestCopiesAfterAFailure(t *testing.T) {
 	for _, c := range []struct {
 		name         string
 		record, sums error
-		to           func(at tier.Span) [][]tier.Span
-		stands       time.Duration
+		to           func(span tier.Span) [][]tier.Span
+		stallTime    time.Duration
 		late, broken bool
 	}{
 		{"the sums are refused", nil, gpu.ErrDriver, nil, time.Second, false, true},
@@ -131,18 +131,18 @@ func TestCopiesAfterAFailure(t *testing.T) {
 		{"no fence", gpu.ErrLost, nil, nil, time.Second, true, true},
 		{"no fence after a failure", gpu.ErrLost, gpu.ErrLost, nil, time.Second, true, true},
 		{"an engine has filled the device", nil, gpu.ErrNoMemory, nil, time.Second, false, false},
-		{"unregistered memory", nil, nil, func(at tier.Span) [][]tier.Span { return [][]tier.Span{{at}, {unknown}} }, time.Second, false, false},
-		{"device full, slow copies", nil, nil, func(at tier.Span) [][]tier.Span { return [][]tier.Span{{at}, {unknown}} }, 2 * batchTimeout, true, true},
+		{"unregistered memory", nil, nil, func(span tier.Span) [][]tier.Span { return [][]tier.Span{{span}, {unknown}} }, time.Second, false, false},
+		{"device full, slow copies", nil, nil, func(span tier.Span) [][]tier.Span { return [][]tier.Span{{span}, {unknown}} }, 2 * batchTimeout, true, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				d := &halting{Device: hostDevice(t, false)}
+				d := &stallingDevice{Device: hostDevice(t, false)}
 				var err error
 				if d.gate, err = d.Alloc(4096, gpu.Private); err != nil {
 					t.Fatal(err)
 				}
 
-				a := grown(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
+				a := awaitFullSize(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
 				engine, err := a.NewStaging(65536)
 				if err != nil {
 					t.Fatal(err)
@@ -160,7 +160,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 				d.halt.Store(true)
 				d.record = c.record
 				d.sums = c.sums
-				time.AfterFunc(c.stands, func() { binary.LittleEndian.PutUint64(d.gate.Bytes(), 1) })
+				time.AfterFunc(c.stallTime, func() { binary.LittleEndian.PutUint64(d.gate.Bytes(), 1) })
 				a.Scatter(b.pages[:len(to)], b.refs[:len(to)], make([][]byte, len(to)), to, b.errs[:len(to)])
 				if b.errs[len(to)-1] == nil {
 					t.Error("no error")
@@ -168,7 +168,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 
 				done := paging.PendingIO(b.errs[0])
 				if (done != nil) != c.late {
-					t.Errorf("settled %v: %v", done == nil, b.errs[0])
+					t.Errorf("no pending I/O %v: %v", done == nil, b.errs[0])
 				}
 
 				clear(memory)
@@ -225,7 +225,7 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 		t.Errorf("%+v", u)
 	}
 	if _, err := a.NewStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("working pages without memory: %v", err)
+		t.Errorf("staging on a full device: %v", err)
 	}
 
 	b := newBatch(t, a, nil, 4096)
@@ -235,7 +235,7 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 
 // Device staging has its own budget, which Close refunds.
 func TestDeviceStagingIsBounded(t *testing.T) {
-	a := grown(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20, StagingBytes: 1 << 20}))
+	a := awaitFullSize(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20, StagingBytes: 1 << 20}))
 	before := a.Usage().HeldBytes
 	w, err := a.NewStaging(1 << 20)
 	if err != nil {
@@ -252,6 +252,6 @@ func TestDeviceStagingIsBounded(t *testing.T) {
 		t.Error(err)
 	}
 	if u := a.Usage(); u.HeldBytes != before {
-		t.Errorf("held %d after giving back, before %d", u.HeldBytes, before)
+		t.Errorf("held %d after closing the staging, before %d", u.HeldBytes, before)
 	}
 }

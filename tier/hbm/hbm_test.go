@@ -50,8 +50,8 @@ func open(t *testing.T, cfg Config) *Arena {
 	return a
 }
 
-// grown waits until all extents exist.
-func grown(t *testing.T, a *Arena) *Arena {
+// awaitFullSize waits until all extents exist.
+func awaitFullSize(t *testing.T, a *Arena) *Arena {
 	t.Helper()
 	testutil.Eventually(t, "all extents exist", func() bool { return !a.Usage().Growing })
 	return a
@@ -73,7 +73,7 @@ func conformance(t *testing.T, device func(t *testing.T) gpu.Device) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return grown(t, a)
+		return awaitFullSize(t, a)
 	}})
 }
 
@@ -135,10 +135,10 @@ func newBatch(t *testing.T, a *Arena, memory []byte, sizes ...uint32) *batch {
 	for i, size := range sizes {
 		p, content := tiertest.Page(ns, uint64(i), size)
 		if memory != nil {
-			at := memory[:size:size]
+			slot := memory[:size:size]
 			memory = memory[arena.SlotSize(size):]
-			copy(at, content)
-			content = at
+			copy(slot, content)
+			content = slot
 		}
 
 		r, err := a.Alloc("default", size, uint32(i+1), tier.AnyNUMANode)
@@ -164,7 +164,7 @@ func (b *batch) ok(t *testing.T, what string) {
 // Batches work with registered and unregistered memory, and a modified slot is detected on the way
 // out.
 func TestBatches(t *testing.T) {
-	a := grown(t, open(t, Config{Device: hostDevice(t, true), BudgetBytes: 64 << 20}))
+	a := awaitFullSize(t, open(t, Config{Device: hostDevice(t, true), BudgetBytes: 64 << 20}))
 	ram, err := shm.CreateExtent("kvtier-test", 32<<20, shm.Options{NUMANode: -1})
 	if err != nil {
 		t.Fatal(err)
@@ -216,7 +216,7 @@ func TestBatches(t *testing.T) {
 
 // Extent ids encode their pool index, and each table precedes its extent.
 func TestExtentDescriptors(t *testing.T) {
-	a := grown(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20}))
+	a := awaitFullSize(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20}))
 	r, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode)
 	if err != nil {
 		t.Fatal(err)
@@ -224,7 +224,7 @@ func TestExtentDescriptors(t *testing.T) {
 
 	list, _ := a.NewMapper("x").Update()
 	if len(list) != 2 || list[0].Kind != shm.KindPoolTable || list[1].Kind != shm.KindPool || list[0].ID != list[1].ID {
-		t.Fatalf("handed over: %+v", list)
+		t.Fatalf("extent descriptors: %+v", list)
 	}
 
 	s := a.Slot(r, 4096, 0)

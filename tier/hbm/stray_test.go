@@ -13,24 +13,24 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// strayed is an unsealed device that simulates a stray engine write after a given number of calls.
-type strayed struct {
+// strayWriteDevice is an unsealed device that simulates a stray engine write after a given number of calls.
+type strayWriteDevice struct {
 	gpu.Device
 	at    gpu.Addr
 	after int // 0 disables the write
 }
 
-type strayedStream struct {
+type strayWriteStream struct {
 	gpu.Stream
-	dev *strayed
+	dev *strayWriteDevice
 }
 
-func (d *strayed) NewStream() (gpu.Stream, error) {
+func (d *strayWriteDevice) NewStream() (gpu.Stream, error) {
 	s, err := d.Device.NewStream()
-	return &strayedStream{s, d}, err
+	return &strayWriteStream{s, d}, err
 }
 
-func (s *strayedStream) stray() error {
+func (s *strayWriteStream) stray() error {
 	if s.dev.after == 0 {
 		return nil
 	}
@@ -41,18 +41,18 @@ func (s *strayedStream) stray() error {
 	return s.Fill(s.dev.at, 3, 0x5a)
 }
 
-func (s *strayedStream) Copy(batch []gpu.Copy) error {
+func (s *strayWriteStream) Copy(batch []gpu.Copy) error {
 	return errors.Join(s.Stream.Copy(batch), s.stray())
 }
 
-func (s *strayedStream) Launch(k gpu.Kernel) error {
+func (s *strayWriteStream) Launch(k gpu.Kernel) error {
 	return errors.Join(s.Stream.Launch(k), s.stray())
 }
 
 // Whenever a stray write lands during an offload, the page either arrives intact or is rejected.
 func TestStrayWriteDuringOffload(t *testing.T) {
-	d := &strayed{Device: hostDevice(t, true)}
-	a := grown(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
+	d := &strayWriteDevice{Device: hostDevice(t, true)}
+	a := awaitFullSize(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
 	memory, err := shm.CreateExtent("kvtier-test", 1<<20, shm.Options{NUMANode: -1})
 	if err != nil {
 		t.Fatal(err)

@@ -135,7 +135,7 @@ func TestCorruptPageWithHungIndex(t *testing.T) {
 		t.Errorf("got %v, want %v", err, paging.ErrCorrupt)
 	}
 	if !tr.identifying.Load() {
-		t.Error("the index was not asked, or did not hang")
+		t.Error("the index was not queried, or did not hang")
 	}
 }
 
@@ -160,7 +160,7 @@ func TestShortReads(t *testing.T) {
 			}
 			got := make([]byte, bytes)
 			if err := f.readWhole(short, [][]byte{got}, 0); err != nil || !slices.Equal(got, disk[:bytes]) {
-				t.Fatalf("%d bytes in pieces of %d: other bytes, %v", bytes, piece, err)
+				t.Fatalf("%d bytes in pieces of %d: wrong bytes, %v", bytes, piece, err)
 			}
 		}
 	}
@@ -183,7 +183,7 @@ func TestFlippedBit(t *testing.T) {
 		t.Errorf("load of a flipped bit: got %v, want %v", err, paging.ErrCorrupt)
 	}
 	if m := tr.Metrics(); m.Corrupt != 1 || m.Identity != 0 {
-		t.Errorf("counted %d corrupt, %d of other pages, want 1 and 0", m.Corrupt, m.Identity)
+		t.Errorf("counted %d corrupt, %d identity mismatches, want 1 and 0", m.Corrupt, m.Identity)
 	}
 
 	mustLoad(t, tr, 0, pages[0], found[pages[0]])
@@ -216,7 +216,7 @@ func TestExchangedPages(t *testing.T) {
 	}
 
 	if m := tr.Metrics(); m.Corrupt != 2 || m.Identity != 2 {
-		t.Errorf("counted %d corrupt, %d of other pages, want 2 and 2", m.Corrupt, m.Identity)
+		t.Errorf("counted %d corrupt, %d identity mismatches, want 2 and 2", m.Corrupt, m.Identity)
 	}
 	mustLoad(t, tr, 1, pages[1], found[pages[1]])
 }
@@ -270,7 +270,7 @@ func TestTruncatedSegment(t *testing.T) {
 		t.Errorf("%d pages in a segment without a unit", len(found))
 	}
 	if _, r := mustStore(t, tr, 100, 20_480); locationOf(r).Extent == locationOf(refs[0]).Extent {
-		t.Errorf("segment %d came back", locationOf(r).Extent)
+		t.Errorf("segment %d was reused", locationOf(r).Extent)
 	}
 }
 
@@ -323,14 +323,14 @@ func TestMissingSegment(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
 	pages, refs := onDisk(t, cfg, 30, 20_480) // 12 a segment
-	gone := locationOf(refs[0]).Extent
-	if err := os.Remove(filepath.Join(cfg.Dir, segmentName(gone))); err != nil {
+	missing := locationOf(refs[0]).Extent
+	if err := os.Remove(filepath.Join(cfg.Dir, segmentName(missing))); err != nil {
 		t.Fatal(err)
 	}
 
 	tr, found := reopen(t, cfg)
 	for i, p := range pages {
-		if _, ok := found[p]; ok != (locationOf(refs[i]).Extent != gone) {
+		if _, ok := found[p]; ok != (locationOf(refs[i]).Extent != missing) {
 			t.Errorf("page %d of segment %d: found %v", i, locationOf(refs[i]).Extent, ok)
 		}
 	}
@@ -338,8 +338,8 @@ func TestMissingSegment(t *testing.T) {
 	// The number of the lost segment is not used again.
 	more := fill(t, tr, 1000, 20_480)
 	for _, r := range more {
-		if locationOf(r).Extent == gone {
-			t.Fatalf("segment %d came back", gone)
+		if locationOf(r).Extent == missing {
+			t.Fatalf("segment %d was reused", missing)
 		}
 	}
 
@@ -347,9 +347,9 @@ func TestMissingSegment(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	_, again := reopen(t, cfg)
-	if want := len(found) + len(more); len(again) != want {
-		t.Errorf("%d pages after another restart, want %d", len(again), want)
+	_, reopened := reopen(t, cfg)
+	if want := len(found) + len(more); len(reopened) != want {
+		t.Errorf("%d pages after another restart, want %d", len(reopened), want)
 	}
 }
 
@@ -361,21 +361,21 @@ func TestForeignRecords(t *testing.T) {
 	p, r := mustStore(t, tr, 1, 4096)
 	m := tr.manifest
 	good := record{ref: refOf(paging.Location{Extent: 1, Offset: 4096}), namespace: 1, bytes: 4096}
-	taken := good
+	overrunning := good
 	unknown := good
 	outside := good
 	inside := good
-	confused := good
-	taken.ref = r + 100
-	taken.bytes = 8192 // beyond the end of the segment
+	wrongKey := good
+	overrunning.ref = r + 100
+	overrunning.bytes = 8192 // beyond the end of the segment
 	unknown.namespace = 99
 	unknown.ref = r + 2
 	outside.ref = refOf(paging.Location{Extent: 1, Offset: 1 << 30})
 	inside.ref = r + 5
 	inside.bytes = 4096 * 4
-	confused.ref = r + 4
-	confused.key = p.Key // the key of another page
-	if err := m.commit([]record{taken, unknown, outside, inside, confused}, nil); err != nil {
+	wrongKey.ref = r + 4
+	wrongKey.key = p.Key // the key of another page
+	if err := m.commit([]record{overrunning, unknown, outside, inside, wrongKey}, nil); err != nil {
 		t.Fatal(err)
 	}
 
@@ -402,17 +402,17 @@ func TestForeignRecords(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	again, found := reopen(t, memConfig(mem, nil))
+	reopened, found := reopen(t, memConfig(mem, nil))
 	if len(found) != 1 || found[p] != r {
 		t.Errorf("recovered %d pages, want the 1 that was stored", len(found))
 	}
-	if n := again.Metrics().RecordsDropped; n != 9 {
+	if n := reopened.Metrics().RecordsDropped; n != 9 {
 		t.Errorf("%d records dropped, want 9", n)
 	}
 
-	mustLoad(t, again, 1, p, r)
-	testutil.Eventually(t, "records removed", func() bool { return again.Usage().DeadBytes == 0 })
-	if err := again.Close(); err != nil {
+	mustLoad(t, reopened, 1, p, r)
+	testutil.Eventually(t, "records removed", func() bool { return reopened.Usage().DeadBytes == 0 })
+	if err := reopened.Close(); err != nil {
 		t.Fatal(err)
 	}
 

@@ -48,7 +48,7 @@ func TestFailpointNeighbourPage(t *testing.T) {
 	}
 
 	if wrong == 0 {
-		t.Error("all bytes are right")
+		t.Error("the failpoint caused no wrong read")
 	}
 }
 
@@ -74,6 +74,6 @@ func TestFailpointPublishFirst(t *testing.T) {
 	}
 
 	if problems == 0 {
-		t.Error("10 crashes show nothing")
+		t.Error("10 crashes did not expose the failpoint")
 	}
 }

@@ -49,12 +49,12 @@ func TestHungRead(t *testing.T) {
 	good, goodRef := mustStore(t, tr, 2, testSegment) // in another segment
 	release := make(chan struct{})
 	begun := make(chan struct{})
-	begins := sync.OnceFunc(func() { close(begun) })
+	markBegun := sync.OnceFunc(func() { close(begun) })
 	name := segmentName(locationOf(hungRef).Extent)
 	f.set(func(f *faults) {
 		f.before = func(file string) error {
 			if file == name {
-				begins()
+				markBegun()
 				<-release
 			}
 			return nil
@@ -73,8 +73,8 @@ func TestHungRead(t *testing.T) {
 		t.Fatalf("load of a page that hangs: got %v, want %v", err, paging.ErrExpired)
 	}
 
-	settled := paging.PendingIO(err)
-	if settled == nil {
+	ioDone := paging.PendingIO(err)
+	if ioDone == nil {
 		t.Fatal("the read is still running, but PendingIO is nil")
 	}
 
@@ -96,13 +96,13 @@ func TestHungRead(t *testing.T) {
 	}
 
 	select {
-	case <-settled:
+	case <-ioDone:
 		t.Error("PendingIO completed while the read was running")
 	default:
 	}
 
 	close(release)
-	<-settled
+	<-ioDone
 	testutil.Eventually(t, "the slot is free", func() bool { return tr.Usage().DeadBytes == 0 })
 	testutil.Eventually(t, "the hang is over", func() bool { return tr.Metrics().HungReads == 0 })
 }
@@ -131,7 +131,7 @@ func TestAllReadersHang(t *testing.T) {
 	cancel()
 	close(release)
 	wg.Wait()
-	testutil.Eventually(t, "loads again", func() bool {
+	testutil.Eventually(t, "loads succeed again", func() bool {
 		_, err := load(t.Context(), tr, p, r)
 		return err == nil
 	})
@@ -147,14 +147,14 @@ func TestHungWrite(t *testing.T) {
 	release := make(chan struct{})
 	begun := make(chan struct{})
 	unblock := sync.OnceFunc(func() { close(release) })
-	begins := sync.OnceFunc(func() { close(begun) })
+	markBegun := sync.OnceFunc(func() { close(begun) })
 	t.Cleanup(unblock) // before Close
 	var hang atomic.Bool
 	hang.Store(true)
 	f.set(func(f *faults) {
 		f.write = func(name string, _ int64) error {
 			if hang.Load() && strings.HasSuffix(name, segSuffix) {
-				begins()
+				markBegun()
 				<-release
 			}
 			return nil
@@ -174,15 +174,15 @@ func TestHungWrite(t *testing.T) {
 		t.Fatalf("store that hangs: ref %d, %v, want %v", refs[0], err, paging.ErrExpired)
 	}
 
-	settled := paging.PendingIO(err)
-	if settled == nil {
+	ioDone := paging.PendingIO(err)
+	if ioDone == nil {
 		t.Fatal("the write is still running, but PendingIO is nil")
 	}
 
 	wantBypass(t, tr, p, r, "write has been hung")
 	hang.Store(false)
 	unblock()
-	<-settled
+	<-ioDone
 	wantState(t, tr, tier.Ready)
 	mustStore(t, tr, 3, 4096)
 	if u := tr.Usage(); u.Pages != 2 || u.InFlightBytes != 0 {
@@ -285,7 +285,7 @@ func TestBatchWithAnError(t *testing.T) {
 	}
 
 	if len(found) == 4 {
-		t.Error("all pages are there")
+		t.Error("all pages were stored despite the write error")
 	}
 }
 
@@ -319,7 +319,7 @@ func TestNoRoomToGrow(t *testing.T) {
 	cfg := memConfig(vfs.NewMem(), f)
 	cfg.growWait = time.Millisecond
 	tr := mustOpen(t, cfg)
-	testutil.Eventually(t, "the reserve is written", func() bool { return tr.Metrics().SegmentsAdded == 2 })
+	testutil.Eventually(t, "the segments are preallocated", func() bool { return tr.Metrics().SegmentsAdded == 2 })
 	free.Store(0)
 	n := len(fill(t, tr, 0, 65_536))
 	if n != 2*testSegment/65_536 {
@@ -328,11 +328,11 @@ func TestNoRoomToGrow(t *testing.T) {
 
 	u := tr.Usage()
 	if u.State != tier.Ready || !strings.Contains(u.Reason, "cannot grow") {
-		t.Errorf("state %v, reason %q, want ready and a remark", u.State, u.Reason)
+		t.Errorf("state %v, reason %q, want ready with a reason", u.State, u.Reason)
 	}
 
 	free.Store(1 << 40)
-	testutil.Eventually(t, "it grows again", func() bool { return tr.Usage().HeldBytes > 2*testSegment })
+	testutil.Eventually(t, "the tier grows again", func() bool { return tr.Usage().HeldBytes > 2*testSegment })
 	mustStore(t, tr, 1000, 65_536)
 }
 
@@ -388,7 +388,7 @@ func TestSmallFileSystem(t *testing.T) {
 		t.Fatal("nothing stored")
 	}
 	if u := tr.Usage(); u.State != tier.Ready || !strings.Contains(u.Reason, "cannot grow") || u.HeldBytes > 12<<20 {
-		t.Errorf("%+v, want ready with a remark", u)
+		t.Errorf("%+v, want ready with a reason", u)
 	}
 
 	if err := os.Remove(ballast); err != nil {
@@ -396,7 +396,7 @@ func TestSmallFileSystem(t *testing.T) {
 	}
 
 	held := tr.Usage().HeldBytes
-	testutil.Eventually(t, "it grows", func() bool { return tr.Usage().HeldBytes > held })
+	testutil.Eventually(t, "the tier grows", func() bool { return tr.Usage().HeldBytes > held })
 	if more := fill(t, tr, 1000, 65_536); len(more) == 0 {
 		t.Error("no space after the ballast file was removed")
 	}
@@ -467,8 +467,8 @@ func TestWrittenBeforeAFailedSync(t *testing.T) {
 	t.Parallel()
 	f := &faults{}
 	tr := mustOpen(t, memConfig(vfs.NewMem(), f))
-	_, place := mustStore(t, tr, 1, 4096)
-	name := segmentName(locationOf(place).Extent)
+	_, ref := mustStore(t, tr, 1, 4096)
+	name := segmentName(locationOf(ref).Extent)
 	syncing := make(chan struct{})
 	fail := make(chan struct{})
 	var syncs atomic.Int32
@@ -542,7 +542,7 @@ func TestUnwritableSlot(t *testing.T) {
 		t.Errorf("%d pages failed and %d bypasses, want 1 and 0", failed, m.Bypasses)
 	}
 	if u := tr.Usage(); u.DeadBytes != 20_000 || u.InFlightBytes != 0 {
-		t.Errorf("usage %+v, want the length of a page that is not used", u)
+		t.Errorf("usage %+v, want one page of dead bytes", u)
 	}
 
 	fail(func(string, int64) bool { return true })

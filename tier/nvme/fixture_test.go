@@ -54,8 +54,8 @@ func makeFixture(t *testing.T, name string) {
 		mustStore(t, tr, uint64(n), bytes)
 	}
 
-	_, gone := mustStore(t, tr, 99, 4096)
-	tr.Free(gone)
+	_, freed := mustStore(t, tr, 99, 4096)
+	tr.Free(freed)
 	if err := tr.Close(); err != nil {
 		t.Fatal(err)
 	}

@@ -78,11 +78,11 @@ func TestIndexDiskFull(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	again, found := reopen(t, memConfig(mem, nil))
+	reopened, found := reopen(t, memConfig(mem, nil))
 	if len(found) != 1 || found[q] == 0 {
 		t.Errorf("after a restart %d pages, want the one stored last", len(found))
 	}
-	mustLoad(t, again, 3, q, found[q])
+	mustLoad(t, reopened, 3, q, found[q])
 }
 
 // After a log write error, a new index instance has all acknowledged records.
@@ -128,7 +128,7 @@ func TestIndexDies(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	again, found := reopen(t, memConfig(mem, nil))
+	reopened, found := reopen(t, memConfig(mem, nil))
 	if len(found) != len(want) {
 		t.Errorf("%d pages after a restart, want %d", len(found), len(want))
 	}
@@ -137,7 +137,7 @@ func TestIndexDies(t *testing.T) {
 		if found[p] != r {
 			t.Errorf("page %d moved from %d to %d", pageNumber(p), r, found[p])
 		}
-		mustLoad(t, again, pageNumber(p), p, r)
+		mustLoad(t, reopened, pageNumber(p), p, r)
 	}
 }
 
@@ -203,8 +203,8 @@ func TestOpenThatCannotFlush(t *testing.T) {
 		}
 
 		index.set(nil)
-		again, found := reopen(t, cfg)
-		mustLoad(t, again, 1, p, found[p])
+		reopened, found := reopen(t, cfg)
+		mustLoad(t, reopened, 1, p, found[p])
 	}
 }
 
@@ -221,10 +221,10 @@ func TestNamespaceOnHungIndex(t *testing.T) {
 	index.on.Store(true)
 	before := runtime.NumGoroutine()
 	for n := range 10 {
-		answered := make(chan error, 1)
-		go func() { answered <- tr.PutNamespace(tiertest.Namespace(9), 0) }()
+		result := make(chan error, 1)
+		go func() { result <- tr.PutNamespace(tiertest.Namespace(9), 0) }()
 		select {
-		case err := <-answered:
+		case err := <-result:
 			if !errors.Is(err, paging.ErrUnavailable) {
 				t.Errorf("put a namespace %d: %v, want %v", n, err, paging.ErrUnavailable)
 			}

@@ -29,24 +29,24 @@ func TestKill(t *testing.T) {
 	rng := rand.New(rand.NewPCG(seed, 0))
 	dir := filepath.Join(t.TempDir(), "tier")
 	for round := range testutil.Rounds(1, 4) {
-		must := runAndKill(t, dir, uint64(round)<<32, 20+rng.IntN(400))
+		acknowledged := runAndKill(t, dir, uint64(round)<<32, 20+rng.IntN(400))
 		tr, found := reopen(t, Config{Dir: dir, BudgetBytes: testBudget, SegmentBytes: testSegment})
-		there := map[uint64]bool{}
+		recovered := map[uint64]bool{}
 		for p, r := range found {
-			there[pageNumber(p)] = true
+			recovered[pageNumber(p)] = true
 			mustLoad(t, tr, pageNumber(p), p, r)
 			if pageNumber(p)%3 == 0 {
 				tr.Free(r)
 			}
 		}
 
-		for n := range must {
-			if !there[n] {
+		for n := range acknowledged {
+			if !recovered[n] {
 				t.Errorf("round %d: page %x was stored and is gone", round, n)
 			}
 		}
 
-		if len(must) == 0 {
+		if len(acknowledged) == 0 {
 			t.Errorf("round %d: nothing was stored", round)
 		}
 		if err := tr.Close(); err != nil {
@@ -69,7 +69,7 @@ func runAndKill(t *testing.T, dir string, first uint64, lines int) map[uint64]bo
 		t.Fatal(err)
 	}
 
-	must := map[uint64]bool{}
+	acknowledged := map[uint64]bool{}
 	scanner := bufio.NewScanner(out)
 	for scanner.Scan() {
 		var sign rune
@@ -78,9 +78,9 @@ func runAndKill(t *testing.T, dir string, first uint64, lines int) map[uint64]bo
 			t.Fatalf("the child says %q", scanner.Text())
 		}
 
-		must[n] = true
+		acknowledged[n] = true
 		if sign == '-' {
-			delete(must, n)
+			delete(acknowledged, n)
 		}
 
 		lines--
@@ -94,7 +94,7 @@ func runAndKill(t *testing.T, dir string, first uint64, lines int) map[uint64]bo
 	if err := cmd.Wait(); err == nil || lines > 0 {
 		t.Fatalf("the child ended by itself, %d lines early: %v", lines, err)
 	}
-	return must
+	return acknowledged
 }
 
 // killMe stores and frees pages until it is killed.

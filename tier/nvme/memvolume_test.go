@@ -273,12 +273,12 @@ func (m *memFile) WriteAt(bufs [][]byte, offset int64) error {
 	}
 
 	for _, b := range bufs {
-		whole := make([]byte, roundUp(len(b)))
-		copy(whole, b)
-		if _, err := m.f.WriteAt(whole, offset); err != nil {
+		padded := make([]byte, roundUp(len(b)))
+		copy(padded, b)
+		if _, err := m.f.WriteAt(padded, offset); err != nil {
 			return err
 		}
-		offset += int64(len(whole))
+		offset += int64(len(padded))
 	}
 	return nil
 }

@@ -221,8 +221,8 @@ func TestShortBypass(t *testing.T) {
 		if !errors.Is(err, paging.ErrUnavailable) || refs[0] != 0 {
 			t.Errorf("ref %d, not %v", refs[0], paging.ErrUnavailable)
 		}
-		if settled := paging.PendingIO(err); settled != nil {
-			<-settled
+		if ioDone := paging.PendingIO(err); ioDone != nil {
+			<-ioDone
 		}
 	})
 }

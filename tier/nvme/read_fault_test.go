@@ -17,8 +17,8 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// underRAM opens a Hierarchy on top of the disk.
-func underRAM(t *testing.T, cfg Config) (h *tier.Hierarchy, stop func()) {
+// openHierarchy opens a Hierarchy on top of the disk.
+func openHierarchy(t *testing.T, cfg Config) (h *tier.Hierarchy, stop func()) {
 	t.Helper()
 	disk, err := Open(t.Context(), cfg)
 	if err != nil {
@@ -47,21 +47,21 @@ func TestReadsFailForAWhile(t *testing.T) {
 	t.Parallel()
 	f := &faults{}
 	cfg := memConfig(vfs.NewMem(), f)
-	h, stop := underRAM(t, cfg)
+	h, stop := openHierarchy(t, cfg)
 	ns, err := h.RegisterNamespace(tiertest.Namespace(1))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	names := make([]paging.BlockHash, 100)
+	hashes := make([]paging.BlockHash, 100)
 	rows := make([]tier.CommitRow, 100)
-	for i := range names {
-		binary.LittleEndian.PutUint64(names[i][:], uint64(i+1))
+	for i := range hashes {
+		binary.LittleEndian.PutUint64(hashes[i][:], uint64(i+1))
 		rows[i] = tier.CommitRow{Row: i, Src: [][]byte{make([]byte, 4096)}}
 	}
 
 	a, _, _, err := h.Reserve(t.Context(),
-		tier.ReserveRequest{Namespace: ns, Hashes: names, Deadline: time.Now().Add(time.Minute)})
+		tier.ReserveRequest{Namespace: ns, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -70,30 +70,30 @@ func TestReadsFailForAWhile(t *testing.T) {
 	}
 
 	a.Abort()
-	if _, err := h.Demote(ns, names, paging.TierRAM); err != nil {
+	if _, err := h.Demote(ns, hashes, paging.TierRAM); err != nil {
 		t.Fatal(err)
 	}
 
-	want := func(usable int) {
+	wantUsable := func(usable int) {
 		t.Helper()
-		hold, err := h.Fetch(t.Context(), tier.FetchRequest{Namespace: ns, Hashes: names, Mode: tier.ModeSet})
+		pinned, err := h.Fetch(t.Context(), tier.FetchRequest{Namespace: ns, Hashes: hashes, Mode: tier.ModeSet})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if hold.Usable != usable {
-			t.Errorf("%d blocks are usable, want %d: %+v", hold.Usable, usable, hold.Misses)
+		if pinned.Usable != usable {
+			t.Errorf("%d blocks are usable, want %d: %+v", pinned.Usable, usable, pinned.Misses)
 		}
-		hold.Release()
+		pinned.Release()
 	}
 
 	f.set(func(f *faults) { f.before = func(string) error { return unix.EIO } })
-	want(0)
+	wantUsable(0)
 	f.set(func(f *faults) { f.before = nil })
-	want(len(names))
+	wantUsable(len(hashes))
 	stop()
-	h, stop = underRAM(t, cfg)
+	h, stop = openHierarchy(t, cfg)
 	defer stop()
-	want(len(names))
+	wantUsable(len(hashes))
 }
 
 // A location that fails twice while others are readable returns ErrIO. A single failure is retried.
@@ -118,7 +118,7 @@ func TestBadSector(t *testing.T) {
 	mustLoad(t, tr, 1, p, r)
 	fails.Store(2)
 	if _, err := load(t.Context(), tr, p, r); !errors.Is(err, paging.ErrIO) || errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("a bad place: %v, want %v", err, paging.ErrIO)
+		t.Errorf("load from a bad sector: %v, want %v", err, paging.ErrIO)
 	}
 	mustLoad(t, tr, 2, q, good)
 }

@@ -46,7 +46,7 @@ func TestIdleSegmentsAreDeleted(t *testing.T) {
 	}
 
 	tr.Free(refs...)
-	testutil.Eventually(t, "segments given back",
+	testutil.Eventually(t, "idle segments are deleted",
 		func() bool { return tr.Usage().HeldBytes == cfg.PreallocateBytes && files() == cfg.PreallocateBytes })
 	if m := tr.Metrics(); m.SegmentsAdded-m.SegmentsRemoved != 1 {
 		t.Errorf("%d segments added, %d removed, want one more", m.SegmentsAdded, m.SegmentsRemoved)
@@ -91,8 +91,8 @@ func TestPagesLongerThanSegments(t *testing.T) {
 	if !ok {
 		t.Fatal("nothing to reclaim")
 	}
-	if most := 5 * testSegment / 4096; len(owners) > most {
-		t.Errorf("Reclaim selected %d pages, want at most %d", len(owners), most)
+	if limit := 5 * testSegment / 4096; len(owners) > limit {
+		t.Errorf("Reclaim selected %d pages, want at most %d", len(owners), limit)
 	}
 
 	for _, o := range owners {
@@ -110,7 +110,8 @@ func TestPagesLongerThanSegments(t *testing.T) {
 func TestPageLongerThanBudget(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
-	testutil.Eventually(t, "the reserve is written", func() bool { return tr.Usage().HeldBytes == 2*testSegment })
+	testutil.Eventually(t, "the segments are preallocated",
+		func() bool { return tr.Usage().HeldBytes == 2*testSegment })
 	if _, _, err := store(t.Context(), tr, 1, testBudget+1); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("store of more than the budget: %v, want %v", err, paging.ErrNoSpace)
 	}
@@ -160,8 +161,8 @@ func TestAlignment(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
 	tr := mustOpen(t, cfg)
-	if remark := tr.Usage().Reason; remark != "" {
-		t.Skipf("no direct I/O here: %s", remark)
+	if reason := tr.Usage().Reason; reason != "" {
+		t.Skipf("no direct I/O here: %s", reason)
 	}
 
 	mem := arena(t, 2, 64<<10)
@@ -328,7 +329,7 @@ func TestCloseEndsTheWaitForTheCap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPacer(DefaultWriteDepth, 1)
 		if !p.beginWrite(1 << 20) {
-			t.Fatal("the first write waits for nothing and was refused")
+			t.Fatal("the first write was refused")
 		}
 
 		p.endWrite(1 << 20)

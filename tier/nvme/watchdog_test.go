@@ -19,11 +19,11 @@ import (
 // hungOpen is a volume whose Open blocks until released.
 type hungOpen struct {
 	volume
-	answer chan struct{}
+	release chan struct{}
 }
 
 func (v hungOpen) Open(name string) (file, error) {
-	<-v.answer
+	<-v.release
 	return v.volume.Open(name)
 }
 
@@ -61,9 +61,9 @@ func testHungDiskDuringOpen(t *testing.T, where string) {
 	}
 
 	index.on.Store(where == "namespaces")
-	answer := func() { close(index.closed) }
+	unblock := func() { close(index.closed) }
 	if where != "records" {
-		time.AfterFunc(releaseTimeout/2, answer) // Open waits for the cleanup
+		time.AfterFunc(releaseTimeout/2, unblock) // Open waits for the cleanup
 	}
 
 	tr, err := Open(t.Context(), cfg)
@@ -79,7 +79,7 @@ func testHungDiskDuringOpen(t *testing.T, where string) {
 			t.Errorf("returned after %v; it waited for a hung read", d)
 		}
 
-		answer()
+		unblock()
 		if err := tr.Close(); err != nil {
 			t.Error(err)
 		}
@@ -128,10 +128,10 @@ func TestHungDirectory(t *testing.T) {
 	for _, op := range []string{"create", "rename", "remove"} {
 		t.Run(op, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				answer := make(chan struct{})
+				unblock := make(chan struct{})
 				f := &faults{change: func(o, name string) error {
 					if o == op && strings.Contains(name, segSuffix) {
-						<-answer
+						<-unblock
 					}
 					return nil
 				}}
@@ -153,7 +153,7 @@ func TestHungDirectory(t *testing.T) {
 					t.Errorf("bypass after %v for the reason %q", d, reason)
 				}
 
-				close(answer)
+				close(unblock)
 				wantState(t, tr, tier.Ready)
 				mustStore(t, tr, 1000, 65_536)
 			})
@@ -166,20 +166,20 @@ func TestHangDetectionIgnoresWallClock(t *testing.T) {
 	t.Parallel()
 	var c ioClock
 	c.begin()
-	if c.hangs(clockSet(t, time.Now(), time.Hour), time.Minute) {
+	if c.hangs(shiftWallClock(t, time.Now(), time.Hour), time.Minute) {
 		t.Error("a new I/O counts as hung after the clock jumped forward")
 	}
-	if !c.hangs(clockSet(t, time.Now().Add(time.Hour), -2*time.Hour), time.Minute) {
+	if !c.hangs(shiftWallClock(t, time.Now().Add(time.Hour), -2*time.Hour), time.Minute) {
 		t.Error("an hour-old I/O does not count as hung after the clock jumped back")
 	}
 }
 
-// clockSet returns the current time with only its wall clock reading shifted.
-func clockSet(t *testing.T, now time.Time, by time.Duration) time.Time {
-	set := now
-	*(*int64)(unsafe.Pointer(&set)) += int64(by/time.Second) << 30 // the wall seconds of a monotonic time.Time
-	if set.Sub(now) != 0 || set.Unix()-now.Unix() != int64(by/time.Second) {
+// shiftWallClock returns the current time with only its wall clock reading shifted.
+func shiftWallClock(t *testing.T, now time.Time, shift time.Duration) time.Time {
+	shifted := now
+	*(*int64)(unsafe.Pointer(&shifted)) += int64(shift/time.Second) << 30 // the wall seconds of a monotonic time.Time
+	if shifted.Sub(now) != 0 || shifted.Unix()-now.Unix() != int64(shift/time.Second) {
 		t.Fatal("the layout of time.Time has changed")
 	}
-	return set
+	return shifted
 }

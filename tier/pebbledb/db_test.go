@@ -29,24 +29,24 @@ func TestMain(m *testing.M) {
 // disk is an in-memory disk whose syncs and directory listings can fail.
 type disk struct {
 	*vfs.MemFS
-	syncs, lists atomic.Bool
-	looks        atomic.Int32 // free space queries
-	probes       atomic.Int32 // probe writes
+	failSyncs, failLists atomic.Bool
+	usageQueries         atomic.Int32 // free space queries
+	probes               atomic.Int32 // probe writes
 }
 
 // MaybeError implements errorfs.Injector.
 func (d *disk) MaybeError(op errorfs.Op) error {
 	switch op.Kind {
 	case errorfs.OpFileSync, errorfs.OpFileSyncData, errorfs.OpFileSyncTo:
-		if d.syncs.Load() && strings.HasSuffix(op.Path, ".log") {
+		if d.failSyncs.Load() && strings.HasSuffix(op.Path, ".log") {
 			return syscall.ENOSPC
 		}
 	case errorfs.OpList:
-		if d.lists.Load() {
+		if d.failLists.Load() {
 			return syscall.EIO
 		}
 	case errorfs.OpGetDiskUsage:
-		d.looks.Add(1)
+		d.usageQueries.Add(1)
 	case errorfs.OpCreate:
 		if strings.HasSuffix(op.Path, "probe") {
 			d.probes.Add(1)
@@ -57,7 +57,7 @@ func (d *disk) MaybeError(op errorfs.Op) error {
 
 func (d *disk) String() string { return "disk" }
 
-func (d *disk) room(bytes uint64) {
+func (d *disk) setFreeBytes(bytes uint64) {
 	d.TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: bytes, TotalBytes: 1 << 40})
 }
 
@@ -108,46 +108,47 @@ func TestReopenAfterFailure(t *testing.T) {
 
 	fail := func() {
 		t.Helper()
-		d.syncs.Store(true)
+		d.failSyncs.Store(true)
 		if err := put(db, "lost"); err == nil {
 			t.Error("a write whose sync failed was reported as successful")
 		}
-		d.syncs.Store(false)
+		d.failSyncs.Store(false)
 	}
 
-	tries := func() {
+	awaitRetries := func() {
 		t.Helper()
-		before := d.looks.Load()
-		testutil.Eventually(t, "it is tried often", func() bool { return d.looks.Load() > before+3*maxLeakedInstances })
+		before := d.usageQueries.Load()
+		testutil.Eventually(t, "reopening is retried repeatedly",
+			func() bool { return d.usageQueries.Load() > before+3*maxLeakedInstances })
 	}
 
-	back := func(key string) {
+	awaitRecovery := func(key string) {
 		t.Helper()
-		testutil.Eventually(t, "it is back", func() bool { return db.Failed() == nil })
+		testutil.Eventually(t, "the database is reopened", func() bool { return db.Failed() == nil })
 		if err := put(db, key); err != nil {
 			t.Error(err)
 		}
 	}
 
-	d.room(defaultHeadroomBytes - 1)
+	d.setFreeBytes(defaultHeadroomBytes - 1)
 	fail()
-	tries()
+	awaitRetries()
 	if err := db.Failed(); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("without room: %v, want %v", err, paging.ErrNoSpace)
 	}
 
-	d.room(defaultHeadroomBytes)
-	back("second")
+	d.setFreeBytes(defaultHeadroomBytes)
+	awaitRecovery("second")
 
-	d.lists.Store(true)
+	d.failLists.Store(true)
 	fail()
-	tries()
+	awaitRetries()
 	if err := db.Failed(); !errors.Is(err, paging.ErrIO) {
 		t.Errorf("on a disk that fails: %v, want %v", err, paging.ErrIO)
 	}
 
-	d.lists.Store(false)
-	back("third")
+	d.failLists.Store(false)
+	awaitRecovery("third")
 
 	if err := db.Close(time.Minute); err != nil {
 		t.Error(err)
@@ -178,9 +179,9 @@ func TestLeakedInstancesAreBounded(t *testing.T) {
 	testutil.Eventually(t, "reopening stops", func() bool {
 		err := db.Failed()
 		if err == nil {
-			d.syncs.Store(true)
+			d.failSyncs.Store(true)
 			_ = put(db, "lost")
-			d.syncs.Store(false)
+			d.failSyncs.Store(false)
 		}
 		return err != nil && strings.Contains(err.Error(), "restart the node")
 	})
@@ -234,7 +235,7 @@ func TestWriteOnAFullDisk(t *testing.T) {
 	}
 
 	close(hold)
-	testutil.Eventually(t, "writes are taken", func() bool { return put(db, "key") == nil })
+	testutil.Eventually(t, "writes are accepted", func() bool { return put(db, "key") == nil })
 	if err := db.Close(time.Minute); err != nil {
 		t.Error(err)
 	}
@@ -254,33 +255,33 @@ func TestClosed(t *testing.T) {
 	}
 }
 
-// endingFS injects Close and Stat errors, which errorfs does not support.
-type endingFS struct {
+// closeFaultFS injects Close and Stat errors, which errorfs does not support.
+type closeFaultFS struct {
 	vfs.FS
 	inject func(op errorfs.Op) error
 }
 
-type endingFile struct {
+type closeFaultFile struct {
 	vfs.File
 	name   string
 	inject func(op errorfs.Op) error
 }
 
-func (fs endingFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
+func (fs closeFaultFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	f, err := fs.FS.Create(name, c)
-	return endingFile{f, name, fs.inject}, err
+	return closeFaultFile{f, name, fs.inject}, err
 }
 
-func (fs endingFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
+func (fs closeFaultFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	f, err := fs.FS.ReuseForWrite(from, to, c)
-	return endingFile{f, to, fs.inject}, err
+	return closeFaultFile{f, to, fs.inject}, err
 }
 
-func (f endingFile) Close() error {
+func (f closeFaultFile) Close() error {
 	return errors.Join(f.File.Close(), f.inject(errorfs.Op{Kind: errorfs.OpFileClose, Path: f.name}))
 }
 
-func (f endingFile) Stat() (vfs.FileInfo, error) {
+func (f closeFaultFile) Stat() (vfs.FileInfo, error) {
 	info, err := f.File.Stat()
 	return info, errors.Join(err, f.inject(errorfs.Op{Kind: errorfs.OpFileStat, Path: f.name}))
 }
@@ -325,7 +326,7 @@ func TestLogRotationFailure(t *testing.T) {
 				Dir:        "db",
 				maxBackoff: time.Millisecond,
 				Stall:      func() { stalls <- struct{}{} },
-				FS:         errorfs.Wrap(endingFS{vfs.NewMem(), inject}, errorfs.InjectorFunc(inject)),
+				FS:         errorfs.Wrap(closeFaultFS{vfs.NewMem(), inject}, errorfs.InjectorFunc(inject)),
 			})
 			if err != nil {
 				t.Fatal(err)
@@ -353,7 +354,7 @@ func TestLogRotationFailure(t *testing.T) {
 				t.Error("nothing failed")
 			}
 
-			testutil.Eventually(t, "it is back", func() bool { return db.Failed() == nil })
+			testutil.Eventually(t, "the database is reopened", func() bool { return db.Failed() == nil })
 			if err := put(db, "third"); err != nil {
 				t.Error(err)
 			}

@@ -51,15 +51,15 @@ func BenchmarkTurnover(b *testing.B) {
 }
 
 func BenchmarkDensity(b *testing.B) {
-	var of [classes]classStats
-	for c := range of {
+	var stats [classes]classStats
+	for c := range stats {
 		for a := range ages {
-			of[c].hits[a], of[c].survived[a] = float64((c*a)%17), float64((c*a)%1009)
+			stats[c].hits[a], stats[c].survived[a] = float64((c*a)%17), float64((c*a)%1009)
 		}
 	}
 	var d density
 	b.ReportAllocs()
 	for b.Loop() {
-		d.compute(&of, 2)
+		d.compute(&stats, 2)
 	}
 }

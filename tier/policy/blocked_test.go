@@ -40,7 +40,7 @@ func TestVictimIsNeverBlocked(t *testing.T) {
 // Blocking and unblocking every block preserves the eviction order.
 func TestOrderSurvivesBlocking(t *testing.T) {
 	const blocks = recheckLimit
-	for _, told := range []bool{false, true} {
+	for _, notified := range []bool{false, true} {
 		p, err := New("lru_rev", blocks, nil)
 		if err != nil {
 			t.Fatal(err)
@@ -53,7 +53,7 @@ func TestOrderSurvivesBlocking(t *testing.T) {
 		if id, ok := p.Victim(0, func(ID) bool { return true }); ok {
 			t.Fatalf("Victim returned blocked block %d", id)
 		}
-		if told {
+		if notified {
 			for id := range ID(blocks) {
 				p.Unblock(blocks - 1 - id)
 			}
@@ -62,7 +62,7 @@ func TestOrderSurvivesBlocking(t *testing.T) {
 		for want := range ID(blocks) {
 			got, ok := p.Victim(0, nil)
 			if !ok || got != want {
-				t.Fatalf("told %v: victim %d (%v), want %d", told, got, ok, want)
+				t.Fatalf("notified %v: victim %d (%v), want %d", notified, got, ok, want)
 			}
 			p.Evict(got)
 		}

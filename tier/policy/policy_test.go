@@ -78,7 +78,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 	p := newPolicy(t, name, capacity)
 	m := model{map[ID]int64{}, map[ID]uint8{}, map[ID]int64{}, map[ID]bool{}}
 	now := int64(1)
-	leave := func(id ID) {
+	forget := func(id ID) {
 		delete(m.weight, id)
 		delete(m.level, id)
 		delete(m.expires, id)
@@ -117,7 +117,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 			p.Retain(id, priority, expires)
 		case op == 6:
 			p.Remove(id)
-			leave(id)
+			forget(id)
 		case op == 7:
 			if m.blocked[id] {
 				delete(m.blocked, id)
@@ -149,7 +149,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 				t.Fatalf("victim %d has rank %d, there is one of rank %d", victim, got, best)
 			}
 			p.Evict(victim)
-			leave(victim)
+			forget(victim)
 		}
 
 		if p.Len() != len(m.weight) || p.Used() != m.used() {
@@ -322,7 +322,7 @@ func TestRetainedHits(t *testing.T) {
 
 // Each call examines a bounded number of blocks, and repeated calls find the only evictable one.
 func TestVictimIsBounded(t *testing.T) {
-	const n, most = 5000, scanLimit + 2*recheckLimit + 1
+	const n, limit = 5000, scanLimit + 2*recheckLimit + 1
 	each(t, func(t *testing.T, name string) {
 		p := newPolicy(t, name, n)
 		for id := range ID(n) {
@@ -331,15 +331,15 @@ func TestVictimIsBounded(t *testing.T) {
 		}
 
 		free := none
-		asked := 0
-		blocked := func(id ID) bool { asked++; return id != free }
+		checks := 0
+		blocked := func(id ID) bool { checks++; return id != free }
 		for range n {
-			asked = 0
+			checks = 0
 			if id, ok := p.Victim(0, blocked); ok {
 				t.Fatalf("Victim = %d, but all are blocked", id)
 			}
-			if asked > most {
-				t.Fatalf("asked %d times, want at most %d", asked, most)
+			if checks > limit {
+				t.Fatalf("examined %d blocks, want at most %d", checks, limit)
 			}
 		}
 
@@ -354,8 +354,8 @@ func TestVictimIsBounded(t *testing.T) {
 				}
 			}
 
-			if most := n/recheckLimit + 2; calls > most {
-				t.Errorf("found %d after %d calls, want at most %d", free, calls, most)
+			if limit := n/recheckLimit + 2; calls > limit {
+				t.Errorf("found %d after %d calls, want at most %d", free, calls, limit)
 			}
 		}
 	})

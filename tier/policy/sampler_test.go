@@ -82,32 +82,32 @@ func TestSamplerHazard(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	var s sampler
 	key := uint64(0)
-	again := map[uint32][]uint64{}
+	reusesByTick := map[uint32][]uint64{}
 	for tick := range uint32(1000) {
 		for range 10 {
 			key++
 			s.record(sample{mix(key), tick, 3}, 1, 1000)
 			if r.Float64() < .3 {
-				again[tick+100] = append(again[tick+100], key)
+				reusesByTick[tick+100] = append(reusesByTick[tick+100], key)
 			}
 		}
-		for _, k := range again[tick] {
+		for _, k := range reusesByTick[tick] {
 			s.record(sample{mix(k), tick, 4}, 1, 1000)
 		}
 	}
 
 	s.advance(999)
-	at := ageOf(100)
+	reuseAge := ageOf(100)
 	for a := range ages {
 		hits := s.stats[3].hits[a]
 		survived := s.stats[3].survived[a]
 		switch {
-		case a == at:
+		case a == reuseAge:
 			if got := hits / (hits + survived); math.Abs(got-.3) > .02 {
 				t.Errorf("probability of a use at age %d = %.3f, want .3", a, got)
 			}
 		case hits != 0:
-			t.Errorf("%v hits at age %d, want all at %d", hits, a, at)
+			t.Errorf("%v hits at age %d, want all at %d", hits, a, reuseAge)
 		}
 	}
 }
@@ -137,18 +137,18 @@ func TestSamplerCountsOnce(t *testing.T) {
 
 func TestDensityFallsWithAgeAndRisesWithUses(t *testing.T) {
 	r := rand.New(rand.NewPCG(3, 4))
-	var of [classes]classStats
-	for c := range of {
+	var stats [classes]classStats
+	for c := range stats {
 		for a := range ages {
-			of[c].hits[a] = float64(r.IntN(30))
-			of[c].survived[a] = float64(r.IntN(1000))
+			stats[c].hits[a] = float64(r.IntN(30))
+			stats[c].survived[a] = float64(r.IntN(1000))
 		}
-		of[c].blocks = 1000
-		of[c].requests = 30
+		stats[c].blocks = 1000
+		stats[c].requests = 30
 	}
 
 	var d density
-	d.compute(&of, 2)
+	d.compute(&stats, 2)
 	for c := range d {
 		for a := range ages {
 			if a > 0 && d[c][a] > d[c][a-1]*(1+1e-12) {
@@ -165,12 +165,12 @@ func TestDensityFallsWithAgeAndRisesWithUses(t *testing.T) {
 // it.
 func TestEnvelope(t *testing.T) {
 	var hazard, slopes [ages]float64
-	at := ageOf(64)
-	hazard[at] = .5
+	reuseAge := ageOf(64)
+	hazard[reuseAge] = .5
 	envelope(&hazard, &slopes)
 	want := .5 / (64 + 16*.75)
 	for a := range ages {
-		if a > at {
+		if a > reuseAge {
 			want = 0
 		}
 		if math.Abs(slopes[a]-want) > 1e-12 {

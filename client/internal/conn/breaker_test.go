@@ -9,50 +9,50 @@ import (
 const testInterval = 8 * time.Millisecond
 
 // run feeds up to n on-time ticks and returns the first action.
-func (b *circuitBreaker) run(now *time.Time, n, asked int, heard uint64) breakerAction {
+func (b *circuitBreaker) run(now *time.Time, n, inFlight int, responses uint64) breakerAction {
 	for range n {
 		*now = now.Add(b.interval)
-		if v := b.tick(*now, asked, heard); v != actionNone {
-			return v
+		if action := b.tick(*now, inFlight, responses); action != actionNone {
+			return action
 		}
 	}
 	return actionNone
 }
 
 func TestBreakerPingsTripsAndResets(t *testing.T) {
-	s := circuitBreaker{interval: testInterval}
+	b := circuitBreaker{interval: testInterval}
 	now := time.Unix(1, 0)
-	s.tick(now, 0, 7)
-	s.tick(now.Add(testInterval), 0, 7)
+	b.tick(now, 0, 7)
+	b.tick(now.Add(testInterval), 0, 7)
 	now = now.Add(testInterval)
 	start := now
-	if v := s.run(&now, 10, 1, 7); v != actionPing {
-		t.Fatalf("first %v, want a ping", v)
+	if action := b.run(&now, 10, 1, 7); action != actionPing {
+		t.Fatalf("first %v, want a ping", action)
 	}
 
-	if v := s.run(&now, 10, 1, 7); v != actionTrip {
-		t.Fatalf("then %v, want a trip", v)
+	if action := b.run(&now, 10, 1, 7); action != actionTrip {
+		t.Fatalf("then %v, want a trip", action)
 	}
 	if d := now.Sub(start); d > 48*time.Millisecond {
 		t.Errorf("a silent node delayed calls for %v", d)
 	}
-	if v := s.run(&now, 100, 0, 7); v != actionNone || !s.open {
-		t.Errorf("while silent: %v, open %v", v, s.open)
+	if action := b.run(&now, 100, 0, 7); action != actionNone || !b.open {
+		t.Errorf("while silent: %v, open %v", action, b.open)
 	}
 
-	if v := s.run(&now, 1, 0, 8); v != actionReset || s.open {
-		t.Errorf("after a response: %v, open %v", v, s.open)
+	if action := b.run(&now, 1, 0, 8); action != actionReset || b.open {
+		t.Errorf("after a response: %v, open %v", action, b.open)
 	}
-	if v := s.run(&now, 100, 0, 8); v != actionNone {
-		t.Errorf("with no calls in flight: %v", v)
+	if action := b.run(&now, 100, 0, 8); action != actionNone {
+		t.Errorf("with no calls in flight: %v", action)
 	}
 }
 
 func TestBreakerAcceptsAnyResponse(t *testing.T) {
-	s := circuitBreaker{interval: testInterval}
+	b := circuitBreaker{interval: testInterval}
 	now := time.Unix(1, 0)
-	for heard := range uint64(1000) {
-		if v := s.run(&now, stallTicks-2, 1, heard); v == actionTrip {
+	for responses := range uint64(1000) {
+		if action := b.run(&now, stallTicks-2, 1, responses); action == actionTrip {
 			t.Fatal("tripped although the node responded every few ticks")
 		}
 	}
@@ -60,30 +60,30 @@ func TestBreakerAcceptsAnyResponse(t *testing.T) {
 
 // A descheduled process cannot judge whether the node is running.
 func TestBreakerIgnoresLateTicks(t *testing.T) {
-	s := circuitBreaker{interval: testInterval}
+	b := circuitBreaker{interval: testInterval}
 	now := time.Unix(1, 0)
-	s.tick(now, 1, 1)
+	b.tick(now, 1, 1)
 	for range 1000 {
 		now = now.Add(3 * testInterval)
-		if v := s.tick(now, 1, 1); v != actionNone {
-			t.Fatalf("%v after late ticks only", v)
+		if action := b.tick(now, 1, 1); action != actionNone {
+			t.Fatalf("%v after late ticks only", action)
 		}
 	}
 
-	if v := s.run(&now, 10, 1, 1); v != actionPing {
-		t.Errorf("%v after on-time ticks, want a ping", v)
+	if action := b.run(&now, 10, 1, 1); action != actionPing {
+		t.Errorf("%v after on-time ticks, want a ping", action)
 	}
 }
 
 func TestBreakerPauseClearsSilence(t *testing.T) {
-	s := circuitBreaker{interval: testInterval}
+	b := circuitBreaker{interval: testInterval}
 	now := time.Unix(1, 0)
-	s.tick(now, 1, 1)
-	s.run(&now, stallTicks-2, 1, 1)
-	s.pause()
+	b.tick(now, 1, 1)
+	b.run(&now, stallTicks-2, 1, 1)
+	b.pause()
 	now = now.Add(time.Hour)
-	s.tick(now, 1, 1)
-	if v := s.run(&now, stallTicks-2, 1, 1); v == actionTrip {
+	b.tick(now, 1, 1)
+	if action := b.run(&now, stallTicks-2, 1, 1); action == actionTrip {
 		t.Error("silence before the pause was counted")
 	}
 }
@@ -91,18 +91,18 @@ func TestBreakerPauseClearsSilence(t *testing.T) {
 // With the default timeout, a hung node delays a call by at most 50 ms.
 func TestBreakerTripsWithin50ms(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := circuitBreaker{interval: DefaultStallTimeout / (stallTicks + 1)}
-		timer := time.NewTicker(s.interval)
+		b := circuitBreaker{interval: DefaultStallTimeout / (stallTicks + 1)}
+		timer := time.NewTicker(b.interval)
 		defer timer.Stop()
 
-		s.tick(time.Now(), 0, 1)
-		time.Sleep(s.interval + 1) // the worst moment: right after a tick
-		s.tick(time.Now(), 0, 1)
-		asked := time.Now()
-		for s.tick(<-timer.C, 1, 1) != actionTrip {
+		b.tick(time.Now(), 0, 1)
+		time.Sleep(b.interval + 1) // the worst moment: right after a tick
+		b.tick(time.Now(), 0, 1)
+		start := time.Now()
+		for b.tick(<-timer.C, 1, 1) != actionTrip {
 		}
 
-		if d := time.Since(asked); d > 50*time.Millisecond {
+		if d := time.Since(start); d > 50*time.Millisecond {
 			t.Errorf("a silent node delayed a call for %v", d)
 		}
 	})

@@ -223,8 +223,8 @@ def remote_client(node: Node, **overrides: object) -> kvtier.Client:
 
 def leases(node: Node) -> int:
     """Return the node's lease count, including leases of disconnected clients."""
-    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics") as answer:
-        found = re.search(r"^kvtier_server_leases (\d+)$", answer.read().decode(), re.MULTILINE)
+    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics") as response:
+        found = re.search(r"^kvtier_server_leases (\d+)$", response.read().decode(), re.MULTILINE)
     assert found is not None
     return int(found[1])
 

@@ -33,10 +33,10 @@ def node() -> Iterator[Node]:
     created.close()
 
 
-def run_script(args: list[str], ends: tuple[int, ...] = (0,), **settings: str) -> str:
+def run_script(args: list[str], exit_codes: tuple[int, ...] = (0,), **settings: str) -> str:
     env = {**os.environ, "VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", **settings}
     done = subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=1200, env=env)
-    assert done.returncode in ends, done.stderr[-6000:]
+    assert done.returncode in exit_codes, done.stderr[-6000:]
     return done.stdout
 
 
@@ -61,15 +61,15 @@ def run_until_hit(script: str, node: Node, hit: int, **settings: str) -> list[tu
 def test_pretrained_model_output_is_unchanged_by_hits(node: Node) -> None:
     """The reference is plain transformers."""
     try:
-        at = example.pretrained()
+        model_path = example.pretrained()
     except ConnectionError as e:
         pytest.skip(str(e))
 
-    tokenizer = transformers.AutoTokenizer.from_pretrained(at)
-    calls = argparse.Namespace(text=EXAMPLES.parent / "LICENSE", question=QUESTION)
-    ids = torch.tensor([example.prompt(tokenizer, calls)])
-    alone = transformers.AutoModelForCausalLM.from_pretrained(at, dtype=torch.float32).eval()
-    out = alone.generate(ids, attention_mask=torch.ones_like(ids), max_new_tokens=24, do_sample=False)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(model_path)
+    args = argparse.Namespace(text=EXAMPLES.parent / "LICENSE", question=QUESTION)
+    ids = torch.tensor([example.prompt(tokenizer, args)])
+    reference = transformers.AutoModelForCausalLM.from_pretrained(model_path, dtype=torch.float32).eval()
+    out = reference.generate(ids, attention_mask=torch.ones_like(ids), max_new_tokens=24, do_sample=False)
     want = tokenizer.decode(out[0, ids.shape[1] :], skip_special_tokens=True)
     assert "license" in want.lower(), want
 
@@ -92,11 +92,11 @@ class BlockedDownloads(http.server.BaseHTTPRequestHandler):
 
 
 def test_random_weights_are_used_without_hub(node: Node, tmp_path: Path) -> None:
-    nowhere = {"HF_ENDPOINT": "http://127.0.0.1:9", "HF_HOME": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}
+    offline_env = {"HF_ENDPOINT": "http://127.0.0.1:9", "HF_HOME": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}
     with http.server.HTTPServer(("127.0.0.1", 0), BlockedDownloads) as hub:
         threading.Thread(target=hub.serve_forever, daemon=True).start()
-        filtered = {**nowhere, "HF_ENDPOINT": f"http://127.0.0.1:{hub.server_port}"}
-        output = run_script([str(EXAMPLES / "transformers_prefix.py"), f"--socket={node.socket}"], **filtered)
+        blocked_env = {**offline_env, "HF_ENDPOINT": f"http://127.0.0.1:{hub.server_port}"}
+        output = run_script([str(EXAMPLES / "transformers_prefix.py"), f"--socket={node.socket}"], **blocked_env)
         hub.shutdown()
 
     assert "cannot download" in output
@@ -104,18 +104,20 @@ def test_random_weights_are_used_without_hub(node: Node, tmp_path: Path) -> None
     assert "Random weights" in output
     ((first, length, answer),) = parse_answers(output)
     assert first == 0
-    full = (length - 1) // 32 * 32
-    assert run_until_hit("transformers_prefix.py", node, full, **nowhere) == [(full, length, answer)]
+    cached_tokens = (length - 1) // 32 * 32
+    assert run_until_hit("transformers_prefix.py", node, cached_tokens, **offline_env) == [
+        (cached_tokens, length, answer)
+    ]
 
 
 def test_vllm(node: Node) -> None:
     output = run_script([str(EXAMPLES / "vllm_prefix.py"), f"--socket={node.socket}"])
     (first, length, answer), second = parse_answers(output)
     assert first == 0
-    full = (length - 1) // 128 * 128
-    if second[0] != full:
-        second = run_until_hit("vllm_prefix.py", node, full)[-1]
-    assert second == (full, length, answer)
+    cached_tokens = (length - 1) // 128 * 128
+    if second[0] != cached_tokens:
+        second = run_until_hit("vllm_prefix.py", node, cached_tokens)[-1]
+    assert second == (cached_tokens, length, answer)
 
 
 @pytest.mark.parametrize("script", ["transformers_demo.py", "vllm_demo.py"])
@@ -127,7 +129,7 @@ def test_demos_hit_every_prefix(script: str) -> None:
 
 def test_bench_runs_every_measurement() -> None:
     """The benchmark verifies its own pages. Exit code 1 (target missed) is expected on a busy machine."""
-    output = run_script(["-m", "kvtier.bench", f"--kvtier={BINARY}", "--rounds=20", "--tokens=256"], ends=(0, 1))
+    output = run_script(["-m", "kvtier.bench", f"--kvtier={BINARY}", "--rounds=20", "--tokens=256"], exit_codes=(0, 1))
     assert "not measured" not in output
     for what in ("fetch of 64 local pages", "store, 128 pages", "FetchInto", "prefix of 256", "vLLM miss TTFT"):
         assert re.search(rf"^{what}.* \d", output, re.MULTILINE), output

@@ -75,8 +75,8 @@ def adapter(node: Node) -> Iterator[Callable[..., Any]]:
 
 
 def keys(count: int, seed: int, **changes: Any) -> list[Any]:
-    created = {"model_name": "org/model", "kv_rank": ObjectKey.ComputeKVRank(1, 0, 1, 0), **changes}
-    return [ObjectKey(chunk_hash=seed.to_bytes(16, "big") + i.to_bytes(16, "big"), **created) for i in range(count)]
+    fields = {"model_name": "org/model", "kv_rank": ObjectKey.ComputeKVRank(1, 0, 1, 0), **changes}
+    return [ObjectKey(chunk_hash=seed.to_bytes(16, "big") + i.to_bytes(16, "big"), **fields) for i in range(count)]
 
 
 def memory(count: int, seed: int | None = None, dtype: torch.dtype = DTYPE) -> list[Any]:
@@ -154,10 +154,10 @@ def test_store_lookup_and_load(adapter: Any) -> None:
     )
     assert lookup(l2_adapter, [hashes[5], *hashes[:5]]) == [1, 2, 3, 4, 5]
 
-    into = memory(5)
-    assert not same(into, objects[:5])
-    assert load(l2_adapter, hashes[:5], into) == [0, 1, 2, 3, 4]
-    assert same(into, objects[:5])
+    buffers = memory(5)
+    assert not same(buffers, objects[:5])
+    assert load(l2_adapter, hashes[:5], buffers) == [0, 1, 2, 3, 4]
+    assert same(buffers, objects[:5])
     assert l2_adapter.report_status()["locked_keys"] == 5
 
     l2_adapter.submit_unlock(hashes)
@@ -175,9 +175,9 @@ def test_lock_keeps_deleted_object_until_unlock(adapter: Any) -> None:
 
     l2_adapter.delete(hashes)
     assert lookup(l2_adapter, hashes) == []
-    into = memory(2)
-    assert load(l2_adapter, hashes, into) == [0, 1], "locked before it was deleted"
-    assert same(into, objects)
+    buffers = memory(2)
+    assert load(l2_adapter, hashes, buffers) == [0, 1], "locked before it was deleted"
+    assert same(buffers, objects)
 
     l2_adapter.submit_unlock(hashes)
     assert load(l2_adapter, hashes, memory(2)) == [0]
@@ -239,34 +239,34 @@ def test_disk_is_read_on_load_not_on_lookup(adapter: Any) -> None:
     assert lookup(l2_adapter, [*hashes, *keys(1, seed=35)]) == [0, 1]
     assert (tiers(), l2_adapter.report_status()["locked_keys"]) == ({kvtier.Tier.NVME}, 0)
 
-    go = threading.Event()
-    into = memory(2)
+    resume = threading.Event()
+    buffers = memory(2)
     for _ in range(4):
-        l2_adapter._loaders.submit(go.wait, 60)  # occupy the loader threads
+        l2_adapter._loaders.submit(resume.wait, 60)  # occupy the loader threads
 
-    task = l2_adapter.submit_load_task(hashes, into)
-    until = time.monotonic() + 0.2
-    eventually("the fetch timeout to pass", lambda: time.monotonic() > until)
-    go.set()
+    task = l2_adapter.submit_load_task(hashes, buffers)
+    deadline = time.monotonic() + 0.2
+    eventually("the fetch timeout to pass", lambda: time.monotonic() > deadline)
+    resume.set()
     wait(l2_adapter.get_load_event_fd())
     assert l2_adapter.query_load_result(task).get_indices_list() == [], "queueing time counts against the fetch timeout"
 
     l2_adapter._fetch_timeout = 20.0
-    assert load(l2_adapter, hashes, into) == [0, 1]
-    assert same(into, objects)
+    assert load(l2_adapter, hashes, buffers) == [0, 1]
+    assert same(buffers, objects)
 
 
 def test_load_does_not_wait_for_stores(adapter: Any) -> None:
     l2_adapter = adapter()
     hashes = keys(2, seed=33)
-    room = threading.Event()
+    resume = threading.Event()
     store(l2_adapter, hashes, memory(2, seed=33))
-    waiting = [l2_adapter._storers.submit(room.wait, 30) for _ in range(8)]
+    waiting = [l2_adapter._storers.submit(resume.wait, 30) for _ in range(8)]
     try:
         assert load(l2_adapter, hashes, memory(2)) == [0, 1]
-        assert not any(l2_adapter.done() for l2_adapter in waiting)
+        assert not any(future.done() for future in waiting)
     finally:
-        room.set()
+        resume.set()
 
 
 def test_store_waits_for_staging(adapter: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -305,9 +305,9 @@ def test_locks_are_bounded(adapter: Any, monkeypatch: pytest.MonkeyPatch) -> Non
     assert lookup(l2_adapter, hashes[2:]) == [0, 1]
     assert l2_adapter.report_status()["locked_keys"] == 3
 
-    into = memory(4)
-    assert load(l2_adapter, hashes, into) == [0, 1, 2, 3], "an object whose lock was dropped is fetched again"
-    assert same(into, objects)
+    buffers = memory(4)
+    assert load(l2_adapter, hashes, buffers) == [0, 1, 2, 3], "an object whose lock was dropped is fetched again"
+    assert same(buffers, objects)
     monkeypatch.setattr(module, "_MAX_TASKS", 0)
     assert not store(l2_adapter, hashes, objects).is_successful()
     assert lookup(l2_adapter, hashes) == []
@@ -327,7 +327,7 @@ def test_node_killed_and_restarted(adapter: Any, node: Node) -> None:
     assert lookup(l2_adapter, hashes) == [0, 1, 2]
 
     node.kill()
-    eventually("the leases end with the node", lambda: load(l2_adapter, hashes, memory(3)) == [])
+    eventually("the leases to end after the node exits", lambda: load(l2_adapter, hashes, memory(3)) == [])
     assert not store(l2_adapter, keys(1, seed=7), memory(1, seed=7)).is_successful()
     assert lookup(l2_adapter, hashes) == []
 
@@ -335,10 +335,10 @@ def test_node_killed_and_restarted(adapter: Any, node: Node) -> None:
     assert not l2_adapter.report_status()["is_healthy"]
     node.start()
     l2_adapter._client.wait_ready(10)
-    into = memory(3)
+    buffers = memory(3)
     assert lookup(l2_adapter, hashes) == [0, 1, 2]
-    assert load(l2_adapter, hashes, into) == [0, 1, 2]
-    assert same(into, objects)
+    assert load(l2_adapter, hashes, buffers) == [0, 1, 2]
+    assert same(buffers, objects)
 
 
 def test_storage_manager_stores_and_prefetches(node: Node) -> None:
@@ -408,9 +408,9 @@ def test_invalid_config_and_interface_are_rejected(adapter: Any, monkeypatch: py
         adapter()
 
     monkeypatch.undo()
-    with monkeypatch.context() as other:
-        other.delitem(sys.modules, "kvtier.lmcache")
-        other.setitem(sys.modules, "lmcache.v1.platform.event_notifier", None)
+    with monkeypatch.context() as patch:
+        patch.delitem(sys.modules, "kvtier.lmcache")
+        patch.setitem(sys.modules, "lmcache.v1.platform.event_notifier", None)
         with pytest.raises(kvtier.IncompatibleError, match=r"event_notifier.*works with LMCache 0\.5"):
             importlib.import_module("kvtier.lmcache")
 

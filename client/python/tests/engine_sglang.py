@@ -221,8 +221,8 @@ def test_single_keys(backend: Any) -> None:
 
 def test_nothing_is_shared_between_models_types_layouts_and_ranks(backend: Any) -> None:
     host = pool("page_first")
-    later = pool("page_first")
-    later.start_layer = 1
+    later_stage = pool("page_first")
+    later_stage.start_layer = 1
     hashes = keys(4, seed=5)
     storage = backend(host, model_name="apart")
     assert all(storage.batch_set_v1(hashes, indices([0, 1, 2, 3])))
@@ -232,7 +232,7 @@ def test_nothing_is_shared_between_models_types_layouts_and_ranks(backend: Any) 
         "rank": backend(host, model_name="apart", tp_rank=1, tp_size=2),
         "size": backend(host, model_name="apart", tp_size=2),
         "stage": backend(host, model_name="apart", pp_size=2),
-        "first layer": backend(later, model_name="apart"),
+        "first layer": backend(later_stage, model_name="apart"),
         "layout": backend(pool("page_first_direct"), model_name="apart"),
         "type": backend(pool("page_first", torch.bfloat16), model_name="apart"),
         "salt": backend(host, model_name="apart", extra={"salt": "x"}),
@@ -282,21 +282,21 @@ def test_clear_hides_pages_from_all_ranks(backend: Any, engine: Any) -> None:
     assert all(storage.batch_set_v1(hashes[:2], indices([2, 3])))
     assert backend(host, model_name="cleared").batch_exists(hashes) == 2, "a re-created backend keeps the salt"
     engine()
-    assert storage.batch_exists(hashes) == 4, "in an engine that was not cleared"
+    assert storage.batch_exists(hashes) == 4, "an engine that was not cleared still hits"
 
 
 @pytest.mark.parametrize("reported", [{"weight_version": "2"}, {"model_path": "org/none", "load_format": "auto"}])
 def test_weight_update_hides_old_pages(backend: Any, engine: Any, reported: dict[str, str]) -> None:
     """SGLang logs every update from disk and every named version."""
-    serves = engine()
+    context = engine()
     host = pool("page_first")
     hashes = keys(2, seed=52)
     storage = backend(host, model_name=f"updated/{min(reported)}")
     assert storage.batch_set_v1(hashes, indices([0, 1])) == [True] * 2
 
-    serves.override("test", schedule_policy="fcfs")
+    context.override("test", schedule_policy="fcfs")
     assert storage.batch_exists(hashes) == 2, "unrelated overrides keep the pages"
-    serves.override("test", **reported)
+    context.override("test", **reported)
     assert storage.batch_exists(hashes) == 0
     assert storage.batch_set_v1(hashes, indices([0, 1])) == [False] * 2, "stores fail until the cache is flushed"
 
@@ -369,7 +369,7 @@ def test_settings_that_change_pages_are_in_the_namespace(
     finds: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     scales = tmp_path / "scales.json"
-    longer = '{"rope_scaling": {"rope_type": "yarn", "factor": 4.0}}'
+    yarn_rope = '{"rope_scaling": {"rope_type": "yarn", "factor": 4.0}}'
     scales.write_text("1")
     settings: list[dict[str, Any]] = [
         {},
@@ -380,20 +380,22 @@ def test_settings_that_change_pages_are_in_the_namespace(
         {"quantization": "fp8"},
         {"revision": "v2"},
         {"load_format": "dummy"},
-        {"json_model_override_args": longer},
-        {"json_model_override_args": longer.replace("yarn", "dynamic")},
-        {"json_model_override_args": longer.replace("yarn", "dynamic"), "context_length": 999},
+        {"json_model_override_args": yarn_rope},
+        {"json_model_override_args": yarn_rope.replace("yarn", "dynamic")},
+        {"json_model_override_args": yarn_rope.replace("yarn", "dynamic"), "context_length": 999},
         {"mm_process_config": {"image": {"max_pixels": 999}}},
         {"image_processor_backend": "pil"},
         {"enable_precise_embedding_interpolation": True},
     ]
-    found = [[finds(model_path="org/none", **storage) for storage in settings] for _ in range(2)]
+    found = [[finds(model_path="org/none", **overrides) for overrides in settings] for _ in range(2)]
     assert found == [[False] * len(settings), [True] * len(settings)]
-    assert finds(model_path="org/none", context_length=999, schedule_policy="fcfs"), "pages do not depend on these"
+    assert finds(model_path="org/none", context_length=999, schedule_policy="fcfs"), (
+        "pages do not depend on these settings"
+    )
 
     monkeypatch.setenv("SGLANG_RUN_ID", "2")
     monkeypatch.setenv("SGLANG_PORT", "2")
-    assert finds(model_path="org/none"), "nor on these"
+    assert finds(model_path="org/none"), "pages do not depend on these variables"
 
 
 @pytest.mark.parametrize(
@@ -415,10 +417,10 @@ def test_variables_that_change_pages_are_in_the_namespace(engine: Any, monkeypat
 def test_hub_weights_are_read_from_hub_cache(finds: Any, tmp_path: Path) -> None:
     cache = tmp_path / "models--org--model"
     (cache / "refs").mkdir(parents=True)
-    for at, revision in enumerate(("main", "v2")):
-        (cache / "snapshots" / f"{at:040x}").mkdir(parents=True)
-        (cache / "snapshots" / f"{at:040x}" / "model.safetensors").write_bytes(b"%d" % at * 10_000)
-        (cache / "refs" / revision).write_text(f"{at:040x}")
+    for commit, revision in enumerate(("main", "v2")):
+        (cache / "snapshots" / f"{commit:040x}").mkdir(parents=True)
+        (cache / "snapshots" / f"{commit:040x}" / "model.safetensors").write_bytes(b"%d" % commit * 10_000)
+        (cache / "refs" / revision).write_text(f"{commit:040x}")
     model = {"model_path": "org/model", "download_dir": str(tmp_path)}
     assert [finds(**model), finds(**model), finds(**model, revision="v2")] == [False, True, False]
     (cache / "refs" / "main").write_text(f"{1:040x}")
@@ -501,38 +503,37 @@ class TestSessions:
         yield created(bootstrap="true", name="only", **CLUSTER)
         created.close()
 
-    def info(self, before: list[str] | None, message: Any) -> HiCacheStorageExtraInfo:
-        return HiCacheStorageExtraInfo(prefix_keys=before, extra_info={"kvtier": message})
+    def info(self, prefix_keys: list[str] | None, params: Any) -> HiCacheStorageExtraInfo:
+        return HiCacheStorageExtraInfo(prefix_keys=prefix_keys, extra_info={"kvtier": params})
 
     def test_pages_are_appended_as_they_are_stored(self, backend: Any, node: Node) -> None:
         host = pool("page_first")
         storage = backend(host, model_name="chat")
         hashes = keys(12, seed=30)
-        message = {"session": "chat", "priority": 70}
-        assert storage.batch_exists(hashes[:6], self.info([], message)) == 0
+        params = {"session": "chat", "priority": 70}
+        assert storage.batch_exists(hashes[:6], self.info([], params)) == 0
         length = lambda: info(storage._client, "chat") and info(storage._client, "chat").blocks  # noqa: E731
         eventually("the session to open on first lookup", lambda: length() == 0)
-        assert all(storage.batch_set_v1(hashes[:4], indices([0, 1, 2, 3]), self.info([], message)))
+        assert all(storage.batch_set_v1(hashes[:4], indices([0, 1, 2, 3]), self.info([], params)))
 
         eventually("appends", lambda: length() == 4)
-        assert all(storage.batch_set_v1(hashes[4:8], indices([4, 5, 6, 7]), self.info(hashes[:4], message)))
+        assert all(storage.batch_set_v1(hashes[4:8], indices([4, 5, 6, 7]), self.info(hashes[:4], params)))
         eventually("appends", lambda: length() == 8)
         assert set(priorities(node).values()) == {70}
 
         kv = PoolTransfer(name=PoolName.KV, keys=hashes[8:10], host_indices=indices([8, 9]))
-        assert storage.batch_set_v2([kv], self.info(hashes[:8], message))[PoolName.KV] == [True, True]
+        assert storage.batch_set_v2([kv], self.info(hashes[:8], params))[PoolName.KV] == [True, True]
         eventually("appends", lambda: length() == 10)
         second_storage = backend(host, model_name="chat")  # another process of the engine: the next turn
-        assert second_storage.batch_exists(hashes, self.info([], message)) == 10
+        assert second_storage.batch_exists(hashes, self.info([], params)) == 10
         assert (
-            second_storage.batch_get_v1(hashes[:10], indices(list(range(10, 20))), self.info([], message))
-            == [True] * 10
+            second_storage.batch_get_v1(hashes[:10], indices(list(range(10, 20))), self.info([], params)) == [True] * 10
         )
-        assert all(second_storage.batch_set_v1(hashes[10:], indices([10, 11]), self.info(hashes[:10], message)))
+        assert all(second_storage.batch_set_v1(hashes[10:], indices([10, 11]), self.info(hashes[:10], params)))
 
         eventually("appends", lambda: length() == 12)
         rank = backend(host, model_name="chat", tp_rank=1, tp_size=2)
-        assert all(rank.batch_set_v1(hashes[:2], indices([0, 1]), self.info([], message)))
+        assert all(rank.batch_set_v1(hashes[:2], indices([0, 1]), self.info([], params)))
         eventually("each rank has a session of its own", lambda: info(storage._client, "chat.tp1") is not None)
 
     def test_first_lookup_opens_session(self, backend: Any, caplog: pytest.LogCaptureFixture) -> None:
@@ -555,9 +556,9 @@ class TestSessions:
         for _ in range(2):
             assert storage.batch_set_v1(hashes, indices([0, 1]), self.info([], {"sesion": "x"})) == [True] * 2
             assert storage.batch_set_v1(hashes, indices([0, 1]), self.info(None, {"session": "x"})) == [True] * 2
-        message = [line for line in caplog.messages if "without a session" in line]
-        assert len(message) == 2
-        assert "hicache_storage_pass_prefix_keys" in message[1]
+        warnings = [line for line in caplog.messages if "without a session" in line]
+        assert len(warnings) == 2
+        assert "hicache_storage_pass_prefix_keys" in warnings[1]
 
     def test_open_sessions_are_bounded(self, backend: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(sglang_sessions, "MAX_SESSIONS", 2)
@@ -604,7 +605,7 @@ def test_example_settings_are_valid_server_args(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.syspath_prepend(str(Path(__file__).parents[3] / "examples"))
     from sglang_prefix import settings
 
-    reported = ServerArgs(**settings("/model", "/run/k.sock"))
-    assert reported.hicache_storage_backend == "dynamic"
+    server_args = ServerArgs(**settings("/model", "/run/k.sock"))
+    assert server_args.hicache_storage_backend == "dynamic"
     with pytest.raises(TypeError, match="hicache_storage_bakend"):
         ServerArgs(hicache_storage_bakend="dynamic")

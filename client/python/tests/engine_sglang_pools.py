@@ -45,8 +45,8 @@ def hybrid(backend: Any) -> Iterator[Any]:  # noqa: F811
 
     def make(host: Any, pools: dict[Any, Any], **changes: Any) -> Any:
         storage = backend(host, **changes)
-        for name, each in {PoolName.KV: host, **pools}.items():
-            storage.register_mem_host_pool_v2(each, name)
+        for name, host_pool in {PoolName.KV: host, **pools}.items():
+            storage.register_mem_host_pool_v2(host_pool, name)
         storage.on_host_pools_registered()
         return storage
 
@@ -180,20 +180,20 @@ def test_auxiliary_pools_of_mla_model_hit_on_every_rank(hybrid: Any) -> None:
     pools = {PoolName.MAMBA: state, PoolName.DRAFT: draft, PoolName.SWA: draft}
     hashes = keys(2, seed=24)
     settings = [{"model_name": "k", "is_mla_model": True, "tp_rank": rank, "tp_size": 2} for rank in (0, 1)]
-    ranks = [hybrid(host, pools, **storage) for storage in settings]
+    ranks = [hybrid(host, pools, **overrides) for overrides in settings]
     ranks[0].batch_set_v1(hashes, indices([0, 1]))
     transfers = [
         PoolTransfer(PoolName.MAMBA, slots(0, 1), keys=hashes),
         PoolTransfer(PoolName.DRAFT, indices([0, 1]), keys=hashes),
     ]
 
-    for storage, message in zip(ranks, settings, strict=True):
+    for storage, rank_settings in zip(ranks, settings, strict=True):
         assert storage.batch_exists_v2(hashes, transfers).kv_hit_pages == 0
-        skips = not storage._config.is_storage_writer
-        self = types.SimpleNamespace(backup_skip=skips, storage_backend=storage, storage_backend_type="dynamic")
-        mine = [t for t in transfers if HybridCacheController.should_backup(self, t)]
-        assert len(mine) == 2 - message["tp_rank"]
-        assert storage.batch_set_v2(mine) == {t.name: [True, True] for t in mine}
+        skip_backup = not storage._config.is_storage_writer
+        self = types.SimpleNamespace(backup_skip=skip_backup, storage_backend=storage, storage_backend_type="dynamic")
+        backups = [t for t in transfers if HybridCacheController.should_backup(self, t)]
+        assert len(backups) == 2 - rank_settings["tp_rank"]
+        assert storage.batch_set_v2(backups) == {t.name: [True, True] for t in backups}
 
     assert [storage.batch_exists_v2(hashes, transfers).kv_hit_pages for storage in ranks] == [2, 2]
     assert ranks[1].batch_get_v2(transfers) == {t.name: [True, True] for t in transfers}

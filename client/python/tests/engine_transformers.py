@@ -220,10 +220,10 @@ def test_missing_page_inside_window_is_not_zero_filled(client: kvtier.Client, mo
     assert_same_output(model, prefixes, ids)
     tensor = kvtier.Lease.tensor
 
-    def without(self: kvtier.Lease, row: int, part: int = 0, **how: object) -> torch.Tensor | None:
-        return None if (row, part) == (7, 1) else tensor(self, row, part, **how)
+    def tensor_with_gap(self: kvtier.Lease, row: int, part: int = 0, **kwargs: object) -> torch.Tensor | None:
+        return None if (row, part) == (7, 1) else tensor(self, row, part, **kwargs)
 
-    monkeypatch.setattr(kvtier.Lease, "tensor", without)
+    monkeypatch.setattr(kvtier.Lease, "tensor", tensor_with_gap)
     assert_same_output(model, prefixes, ids, hit_tokens=0)
     assert "block 7 part window-40 is missing" in prefixes.stats.last_error
 
@@ -262,7 +262,7 @@ def test_node_killed_restarted_and_absent(nodes: Nodes) -> None:
         node.kill()
         # The engine keeps producing the same tokens after the node dies.
         assert torch.equal(prefixes.generate(ids, **models.options()), want)
-        eventually("loss", lambda: not client.attached)
+        eventually("the disconnect", lambda: not client.attached)
         hit = prefixes.restore(ids)
         assert hit.tokens == 0
         assert "kvtier serve" in hit.error or "ended" in hit.error or "lost" in hit.error, hit.error
@@ -336,9 +336,9 @@ def test_length_dependent_rope(client: kvtier.Client, kind: str) -> None:
     model = models.length_dependent_rope(kind).eval()
     ids = models.prompt(160, seed=9940)
 
-    def fresh(ask: Any, tokens: int) -> torch.Tensor:
+    def fresh(generate: Any, tokens: int) -> torch.Tensor:
         model(ids[:, :1])  # reset the scaling left by the longest prompt so far
-        out: torch.Tensor = ask(ids[:, :tokens], **models.options())
+        out: torch.Tensor = generate(ids[:, :tokens], **models.options())
         return out
 
     want = {tokens: fresh(model.generate, tokens) for tokens in (60, 80, 96, 160)}
@@ -363,18 +363,18 @@ class Packed(torch.nn.Module):
 
 
 def test_fingerprint_covers_buffers(client: kvtier.Client) -> None:
-    created = [models.make("gqa", seed=96) for _ in range(2)]
-    for model in created:
+    quantized = [models.make("gqa", seed=96) for _ in range(2)]
+    for model in quantized:
         attention = model.model.layers[0].self_attn
         attention.k_proj = Packed(attention.k_proj)
 
-    first, second = (PrefixCache(client, model, block_tokens=BLOCK) for model in created)
+    first, second = (PrefixCache(client, model, block_tokens=BLOCK) for model in quantized)
     ids = models.prompt(70, seed=9950)
-    assert_same_output(created[0], first, ids, hit_tokens=0)
-    assert_same_output(created[1], second, ids, hit_tokens=64)
-    created[1].model.layers[0].self_attn.k_proj.qweight.neg_()
-    assert_same_output(created[1], second, ids, hit_tokens=0)
-    assert_same_output(created[1], PrefixCache(client, created[1], block_tokens=BLOCK), ids, hit_tokens=64)
+    assert_same_output(quantized[0], first, ids, hit_tokens=0)
+    assert_same_output(quantized[1], second, ids, hit_tokens=64)
+    quantized[1].model.layers[0].self_attn.k_proj.qweight.neg_()
+    assert_same_output(quantized[1], second, ids, hit_tokens=0)
+    assert_same_output(quantized[1], PrefixCache(client, quantized[1], block_tokens=BLOCK), ids, hit_tokens=64)
 
 
 def test_model_on_two_devices(client: kvtier.Client) -> None:

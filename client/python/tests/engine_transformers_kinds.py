@@ -123,25 +123,25 @@ def test_casting_after_load_changes_namespace(client: kvtier.Client, tmp_path: P
     model = seeded(lambda: models.llama(layers=1))
     model.save_pretrained(tmp_path)
     load = type(model).from_pretrained
-    hashes = [
-        PrefixCache(client, created, model_id="m").layout.revision
-        for created in (
+    revisions = [
+        PrefixCache(client, loaded, model_id="m").layout.revision
+        for loaded in (
             load(tmp_path, dtype=torch.bfloat16),
             load(tmp_path, dtype=torch.bfloat16),
             load(tmp_path, dtype=torch.float32).to(torch.bfloat16),
         )
     ]
-    assert hashes[0] == hashes[1] != hashes[2]
+    assert revisions[0] == revisions[1] != revisions[2]
 
 
 def test_one_changed_embedding_changes_namespace(client: kvtier.Client) -> None:
-    hashes = set()
+    revisions = set()
     for word in range(300, 304):
         model = seeded(lambda: models.llama(layers=1, vocab_size=2048))
         with torch.no_grad():
             model.model.embed_tokens.weight[word] *= 1.01
-        hashes.add(PrefixCache(client, model).layout.revision)
-    assert len(hashes) == 4
+        revisions.add(PrefixCache(client, model).layout.revision)
+    assert len(revisions) == 4
 
 
 def test_temporarily_altered_model_bypasses_cache(client: kvtier.Client) -> None:
@@ -155,31 +155,29 @@ def test_temporarily_altered_model_bypasses_cache(client: kvtier.Client) -> None
     other = models.prompt(70, seed=221)
     steer = torch.randn(256)
 
-    def unused() -> Any:
+    def assert_bypassed() -> Any:
         hit = prefixes.restore(ids)
         assert (hit.tokens, hit.error) == (0, "")
         model(other, past_key_values=hit.cache, use_cache=True)
         assert prefixes.save(other, hit.cache) == 0
         return hit.cache
 
-    created = []
+    caches = []
     with torch.autocast("cpu", dtype=torch.bfloat16):
-        created.append(unused())
+        caches.append(assert_bypassed())
 
     model.train()
-    created.append(unused())
+    caches.append(assert_bypassed())
     model.eval()
     for hook in (
         model.model.layers[0].register_forward_hook(lambda _, args, out: out + steer),
         model.model.layers[1].register_forward_pre_hook(lambda _, args: (args[0] + steer, *args[1:])),
     ):
-        created.append(unused())
+        caches.append(assert_bypassed())
         assert torch.equal(prefixes.generate(ids, **models.options(8)), models.greedy(model, ids, 8))
         hook.remove()
 
-    assert [prefixes.save(other, cache) for cache in created] == [0] * 4, (
-        "caches from the altered model are never saved"
-    )
+    assert [prefixes.save(other, cache) for cache in caches] == [0] * 4, "caches from the altered model are never saved"
     assert prefixes.restore(other).tokens == 0
     assert (prefixes.restore(ids).tokens, prefixes.stats.failed_saves) == (64, 0)
 

@@ -51,9 +51,9 @@ def model() -> Any:
     return models.make("gqa")
 
 
-def checkpoint(at: Path, model: Any) -> str:
-    model.save_pretrained(at)
-    return str(at)
+def checkpoint(directory: Path, model: Any) -> str:
+    model.save_pretrained(directory)
+    return str(directory)
 
 
 @pytest.fixture(scope="module")
@@ -88,7 +88,7 @@ def clear_vllm_cache(llm: Any) -> None:
     assert llm.reset_prefix_cache()
 
 
-def stored(llm: Any, node: Node, ids: list[int]) -> None:
+def wait_until_stored(llm: Any, node: Node, ids: list[int]) -> None:
     """Wait for the prompt's full blocks, which are committed after vLLM responds."""
     with local_client(node, staging_bytes=1 << 20) as client:
         ns = namespace(llm, client)
@@ -107,13 +107,13 @@ def restart(llm: Any, node: Node) -> None:
 
 def changed(config: Any, **changes: Any) -> Any:
     """Copy vLLM's configuration with overrides given as section__field."""
-    created = copy.copy(config)
+    result = copy.copy(config)
     for path, value in changes.items():
-        part, _, name = path.partition("__")
-        inner = copy.copy(getattr(created, part))
+        section, _, name = path.partition("__")
+        inner = copy.copy(getattr(result, section))
         object.__setattr__(inner, name, value)
-        object.__setattr__(created, part, inner)
-    return created
+        object.__setattr__(result, section, inner)
+    return result
 
 
 def namespace(llm: Any, client: kvtier.Client) -> kvtier.Namespace:
@@ -140,7 +140,7 @@ def test_same_tokens_cold_and_warm(llm: Any, node: Node, model: Any, tokens: int
     want = oracle(model, ids)
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 0)]
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, (tokens - 1) // BLOCK * BLOCK)]
 
@@ -154,7 +154,7 @@ def test_concurrent_requests_with_shared_prefixes(llm: Any, node: Node, model: A
         got = generate(llm, prompts)
         assert [tokens for tokens, _ in got] == want
         for ids in prompts:
-            stored(llm, node, ids)
+            wait_until_stored(llm, node, ids)
     assert [hit for _, hit in got] == [(len(ids) - 1) // BLOCK * BLOCK for ids in prompts]
 
 
@@ -163,7 +163,7 @@ def test_second_turn_hits_the_answer_of_the_first(llm: Any, node: Node, model: A
     clear_vllm_cache(llm)
     ((answer, _),) = generate(llm, [ids], new=80)
     turn = ids + answer + prompt(20, seed=5501)
-    stored(llm, node, (ids + answer)[:128])
+    wait_until_stored(llm, node, (ids + answer)[:128])
     clear_vllm_cache(llm)
     assert generate(llm, [turn]) == [(oracle(model, turn), 128)]
 
@@ -185,7 +185,7 @@ def test_failed_load_is_recomputed(llm: Any, node: Node, model: Any, monkeypatch
     want = oracle(model, ids)
     clear_vllm_cache(llm)
     generate(llm, [ids])
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
     clear_vllm_cache(llm)
     failed = connector_scheduler(llm).metrics.values["failed_loads"]
     with monkeypatch.context() as patch:
@@ -204,7 +204,7 @@ def test_damaged_page_changes_the_tokens(llm: Any, node: Node, model: Any) -> No
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 0)]
 
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
     with local_client(node) as client:
         ns = namespace(llm, client)
         hashes = vllm_hashes(llm, ids)
@@ -230,7 +230,7 @@ def test_node_killed_and_restarted(llm: Any, node: Node, model: Any) -> None:
     want = oracle(model, ids)
     clear_vllm_cache(llm)
     generate(llm, [ids])
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
 
     with local_client(node, staging_bytes=1 << 20) as client:
         ns = namespace(llm, client)
@@ -278,22 +278,22 @@ def test_interruption_during_load(
     want = oracle(model, ids)
     clear_vllm_cache(llm)
     generate(llm, [ids])
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
     clear_vllm_cache(llm)
     loader = get_kv_transfer_group().worker._loader
-    begun = threading.Event()
+    started = threading.Event()
     resume = threading.Event()
     real = loader._copy
 
     def copy(*args: Any) -> None:
-        begun.set()
+        started.set()
         assert resume.wait(60)
         real(*args)
 
     monkeypatch.setattr(loader, "_copy", copy)
     name = llm.llm_engine.add_request("loads", {"prompt_token_ids": ids}, sampling(NEW, None))
     tokens = []
-    while not begun.is_set():
+    while not started.is_set():
         assert llm.llm_engine.has_unfinished_requests(), "the request should be waiting for its load"
         llm.llm_engine.step()
 
@@ -325,7 +325,7 @@ def test_new_weights_in_a_running_engine(llm: Any, node: Node, model: Any) -> No
     want = oracle(model, ids)
     clear_vllm_cache(llm)
     generate(llm, [ids])
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 96)], "control"
 
@@ -337,11 +337,11 @@ def test_new_weights_in_a_running_engine(llm: Any, node: Node, model: Any) -> No
         assert hit == 0
         assert new != want
 
-        def again() -> bool:
+        def hits() -> bool:
             clear_vllm_cache(llm)
             return generate(llm, [ids]) == [(new, 96)]
 
-        eventually("a hit with the new weights", again)
+        eventually("a hit with the new weights", hits)
     finally:
         llm.apply_model(negate)
         connector_scheduler(llm)._salts = HashSalts()
@@ -360,7 +360,7 @@ def test_second_engine_hits_and_leaks_no_lease_when_killed(llm: Any, node: Node,
     long = prompt(4096, seed=9501)
     clear_vllm_cache(llm)
     generate(llm, [ids])
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
     done = run(
         weights, node.socket, [ids, long], max_model_len=4200, max_num_batched_tokens=1024, die_loading_at_last=True
     )
@@ -383,7 +383,7 @@ def test_different_salt_misses(llm: Any, node: Node, model: Any) -> None:
     want = oracle(model, ids)
     clear_vllm_cache(llm)
     generate(llm, [ids])
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
     clear_vllm_cache(llm)
     (out,) = llm.generate([{"prompt_token_ids": ids, "cache_salt": "other"}], sampling(NEW, None), use_tqdm=False)
     assert (list(out.outputs[0].token_ids), out.num_cached_tokens or 0) == (want, 0)

@@ -21,7 +21,16 @@ import msgspec
 import pytest
 import zmq
 from conftest import Node, Nodes, eventually, local_client
-from engine_vllm import checkpoint, clear_vllm_cache, connector_scheduler, drive, namespace, prompt, stored, vllm_hashes
+from engine_vllm import (
+    checkpoint,
+    clear_vllm_cache,
+    connector_scheduler,
+    drive,
+    namespace,
+    prompt,
+    vllm_hashes,
+    wait_until_stored,
+)
 from engine_vllm_child import BLOCK, engine, generate
 from vllm.config import KVEventsConfig
 from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored, KVEventBatch, ZmqEventPublisher
@@ -45,11 +54,11 @@ def node() -> Iterator[Node]:
 class Router:
     """A subscriber that replays any events published before it connected."""
 
-    def __init__(self, at: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.sub = zmq.Context.instance().socket(zmq.SUB)
-        self.sub.connect(f"ipc://{at}/events")
+        self.sub.connect(f"ipc://{directory}/events")
         self.sub.setsockopt_string(zmq.SUBSCRIBE, "kv@")
-        self.replay_at = f"ipc://{at}/replay"
+        self.replay_endpoint = f"ipc://{directory}/replay"
         self.decoder = msgspec.msgpack.Decoder(KVEventBatch)
         self.batches: dict[int, bytes] = {}
 
@@ -67,7 +76,7 @@ class Router:
     def replay(self, start: int) -> dict[int, bytes]:
         replay_socket = zmq.Context.instance().socket(zmq.DEALER)
         replay_socket.setsockopt(zmq.RCVTIMEO, 10_000)
-        replay_socket.connect(self.replay_at)
+        replay_socket.connect(self.replay_endpoint)
         replay_socket.send_multipart([b"", start.to_bytes(8, "big")])
         out: dict[int, bytes] = {}
 
@@ -83,16 +92,19 @@ class Router:
 
 
 @pytest.fixture(scope="module")
-def at(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("ev")
 
 
 @pytest.fixture(scope="module")
-def llm(node: Node, at: Path) -> Iterator[Any]:
+def llm(node: Node, directory: Path) -> Iterator[Any]:
     events = KVEventsConfig(
-        enable_kv_cache_events=True, endpoint=f"ipc://{at}/events", replay_endpoint=f"ipc://{at}/replay", topic=TOPIC
+        enable_kv_cache_events=True,
+        endpoint=f"ipc://{directory}/events",
+        replay_endpoint=f"ipc://{directory}/replay",
+        topic=TOPIC,
     )
-    weights = checkpoint(at / "model", models.make("gqa"))
+    weights = checkpoint(directory / "model", models.make("gqa"))
     created = engine(
         weights,
         node.socket,
@@ -106,8 +118,8 @@ def llm(node: Node, at: Path) -> Iterator[Any]:
 
 
 @pytest.fixture
-def router(at: Path, llm: Any) -> Iterator[Router]:
-    created = Router(at)
+def router(directory: Path, llm: Any) -> Iterator[Router]:
+    created = Router(directory)
     yield created
     created.close()
 
@@ -117,13 +129,13 @@ def filter_events(events: list[Any], kind: type, medium: str | None) -> list[Any
 
 
 def event_hashes(events: list[Any]) -> list[int]:
-    return [one for event in events for one in event.block_hashes]
+    return [block_hash for event in events for block_hash in event.block_hashes]
 
 
 def test_stored_events_match_vllm_format(llm: Any, node: Node, router: Router) -> None:
     ids = prompt(100, seed=1)
     generate(llm, [ids])
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
     drive(llm)
     eventually("batches", lambda: filter_events(router.poll(), BlockStored, "CPU"))
     events = router.poll()
@@ -169,7 +181,7 @@ def prompt_events(router: Router, ids: list[int]) -> list[Any]:
 def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> None:
     ids = prompt(130, seed=3)
     generate(llm, [ids])
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
     drive(llm)
     hashes = vllm_hashes(llm, ids)
     want = {int.from_bytes(name, "big") & (1 << 64) - 1 for name in hashes}
@@ -185,8 +197,8 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
         events = router.poll()
         assert want <= set(event_hashes(filter_events(events, BlockRemoved, "CPU")))
 
-        for one in want:  # the store precedes the removal, so a router never sees the block as absent
-            order = [e.medium for e in events if not isinstance(e, AllBlocksCleared) and one in e.block_hashes]
+        for block_hash in want:  # the store precedes the removal, so a router never sees the block as absent
+            order = [e.medium for e in events if not isinstance(e, AllBlocksCleared) and block_hash in e.block_hashes]
             assert order[-2:] == ["STORAGE", "CPU"]
 
         client.drop(ns, hashes)
@@ -199,10 +211,13 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
     clear_vllm_cache(llm)
     generate(llm, [ids])
     drive(llm)
-    again = [
-        one for event in filter_events(router.poll(), BlockStored, "CPU") for one in event.block_hashes if one in want
+    announced = [
+        block_hash
+        for event in filter_events(router.poll(), BlockStored, "CPU")
+        for block_hash in event.block_hashes
+        if block_hash in want
     ]
-    assert sorted(again) == sorted([*want, *want]), "blocks stored again are announced again"
+    assert sorted(announced) == sorted([*want, *want]), "blocks stored again are announced again"
 
 
 def blocks(announcer: Any, want: set[int]) -> list[Any]:
@@ -214,14 +229,18 @@ def test_loaded_blocks_are_announced_once(llm: Any, node: Node, router: Router) 
     """This includes blocks that another engine stored."""
     ids = prompt(100, seed=4)
     generate(llm, [ids])
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
     drive(llm)
     want = {int.from_bytes(name, "big") & (1 << 64) - 1 for name in vllm_hashes(llm, ids)}
     clear_vllm_cache(llm)
     assert generate(llm, [ids])[0][1] == 96
 
     drive(llm)
-    reported = [one for one in event_hashes(filter_events(router.poll(), BlockStored, "CPU")) if one in want]
+    reported = [
+        block_hash
+        for block_hash in event_hashes(filter_events(router.poll(), BlockStored, "CPU"))
+        if block_hash in want
+    ]
     assert sorted(reported) == sorted(want)
     with connector_scheduler(llm).announcer._lock:
         connector_scheduler(llm).announcer._announced.clear()  # as in an engine that has not seen them
@@ -229,7 +248,11 @@ def test_loaded_blocks_are_announced_once(llm: Any, node: Node, router: Router) 
     clear_vllm_cache(llm)
     assert generate(llm, [ids])[0][1] == 96
     drive(llm)
-    reported = [one for one in event_hashes(filter_events(router.poll(), BlockStored, "CPU")) if one in want]
+    reported = [
+        block_hash
+        for block_hash in event_hashes(filter_events(router.poll(), BlockStored, "CPU"))
+        if block_hash in want
+    ]
     assert sorted(reported) == sorted([*want, *want])
 
 
@@ -237,7 +260,7 @@ def test_connector_reset_announces_removals(llm: Any, node: Node, router: Router
     """vLLM resets the connector even when its own blocks are in use and stay cached."""
     ids = prompt(100, seed=7)
     generate(llm, [ids])
-    stored(llm, node, ids)
+    wait_until_stored(llm, node, ids)
     drive(llm)
     want = {int.from_bytes(name, "big") & (1 << 64) - 1 for name in vllm_hashes(llm, ids)}
     assert connector_scheduler(llm).reset()
@@ -263,9 +286,9 @@ def test_announced_blocks_are_bounded(llm: Any, router: Router, monkeypatch: pyt
 class Llmd:
     """llm-d's index, running in a subprocess."""
 
-    def __init__(self, at: Path) -> None:
-        args = [str(LLMD), f"ipc://{at}/events", f"ipc://{at}/replay", str(BLOCK)]
-        with open(at / "llmd.log", "w") as log:
+    def __init__(self, directory: Path) -> None:
+        args = [str(LLMD), f"ipc://{directory}/events", f"ipc://{directory}/replay", str(BLOCK)]
+        with open(directory / "llmd.log", "w") as log:
             self._process = subprocess.Popen(args, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True)
 
     def cached_blocks(self, ids: list[int]) -> dict[str, int]:
@@ -284,21 +307,21 @@ class Llmd:
 class Dynamo:
     """Dynamo's indexer, running in a subprocess."""
 
-    def __init__(self, at: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
             self.port = probe.getsockname()[1]
 
         args = [sys.executable, "-m", "dynamo.indexer", "--port", str(self.port), "--threads", "1"]
-        with open(at / "dynamo.log", "w") as log:
+        with open(directory / "dynamo.log", "w") as log:
             self._process = subprocess.Popen(
                 args, env={**os.environ, "PYTHONPATH": str(DYNAMO)}, stdout=log, stderr=log
             )
 
         registration = {
             "instance_id": 7,
-            "endpoint": f"ipc://{at}/events",
-            "replay_endpoint": f"ipc://{at}/replay",
+            "endpoint": f"ipc://{directory}/events",
+            "replay_endpoint": f"ipc://{directory}/replay",
             "model_name": "model",
             "block_size": BLOCK,
         }
@@ -347,21 +370,21 @@ def drop(llm: Any, node: Node, ids: list[int]) -> None:
         client.drop(namespace(llm, client), vllm_hashes(llm, ids))
 
 
-def test_llmd_tracks_block_locations(llm: Any, node: Node, at: Path) -> None:
+def test_llmd_tracks_block_locations(llm: Any, node: Node, directory: Path) -> None:
     before = prompt(70, seed=1)
     ids = prompt(130, seed=2)
     generate(llm, [before])
-    stored(llm, node, before)
+    wait_until_stored(llm, node, before)
     drive(llm)
-    router = Llmd(at)
+    router = Llmd(directory)
 
     try:
         eventually("earlier events to be replayed", lambda: router.cached_blocks(before).get("cpu") == 2)
         generate(llm, [ids])
-        stored(llm, node, ids)
+        wait_until_stored(llm, node, ids)
         drive(llm)
-        eventually("live", lambda: router.cached_blocks(ids) == {"gpu": 4, "cpu": 4, "all": 4})
-        assert router.cached_blocks([*ids[:64], *before])["cpu"] == 2, "a prefix of it"
+        eventually("live events to be indexed", lambda: router.cached_blocks(ids) == {"gpu": 4, "cpu": 4, "all": 4})
+        assert router.cached_blocks([*ids[:64], *before])["cpu"] == 2, "a partial prefix must match"
         assert not router.cached_blocks(prompt(70, seed=3))
         demote(llm, node, ids)
 
@@ -382,27 +405,29 @@ def test_llmd_tracks_block_locations(llm: Any, node: Node, at: Path) -> None:
         router.close()
 
 
-def test_dynamo_tracks_block_locations_and_agrees_with_node(llm: Any, node: Node, at: Path) -> None:
-    router = Dynamo(at)
+def test_dynamo_tracks_block_locations_and_agrees_with_node(llm: Any, node: Node, directory: Path) -> None:
+    router = Dynamo(directory)
     try:
         ids = prompt(130, seed=11)
         generate(llm, [ids])
-        stored(llm, node, ids)
+        wait_until_stored(llm, node, ids)
         drive(llm)
-        eventually("live", lambda: router.cached_blocks(ids).get("cpu") == 128)
+        eventually("live events to be indexed", lambda: router.cached_blocks(ids).get("cpu") == 128)
         assert llm.reset_prefix_cache()  # emits AllBlocksCleared, so later events describe only kvtier
         generate(llm, [prompt(40, seed=12)])
         eventually("cleared", lambda: not router.cached_blocks(ids))
         ids = prompt(100, seed=13)
         generate(llm, [ids])
-        stored(llm, node, ids)
+        wait_until_stored(llm, node, ids)
         drive(llm)
-        eventually("live", lambda: router.cached_blocks(ids).get("longest_matched") == 96)
+        eventually("live events to be indexed", lambda: router.cached_blocks(ids).get("longest_matched") == 96)
         model = llm.llm_engine.vllm_config.model_config.model
-        for calls in (ids, ids[:70], [*ids[:40], *prompt(60, seed=14)], prompt(60, seed=15)):
-            mine = list(post(node.http_port, "/query", {"model_name": model, "token_ids": calls})["instances"].values())
-            theirs = router.cached_blocks(calls)
-            assert [{**theirs, "gpu": 0, "dp": {"0": 0}}] == mine if theirs else not mine, (
+        for tokens in (ids, ids[:70], [*ids[:40], *prompt(60, seed=14)], prompt(60, seed=15)):
+            node_matches = list(
+                post(node.http_port, "/query", {"model_name": model, "token_ids": tokens})["instances"].values()
+            )
+            dynamo_match = router.cached_blocks(tokens)
+            assert [{**dynamo_match, "gpu": 0, "dp": {"0": 0}}] == node_matches if dynamo_match else not node_matches, (
                 "the node must agree with Dynamo"
             )
     finally:

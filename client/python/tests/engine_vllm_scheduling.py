@@ -75,7 +75,7 @@ def prompt(tokens: int, seed: int = 0) -> list[int]:
 
 
 @contextlib.contextmanager
-def held(owner: Any, method: str) -> Iterator[threading.Event]:
+def blocked(owner: Any, method: str) -> Iterator[threading.Event]:
     """Make calls to a method wait until the block ends. The event is set by the first call."""
     called = threading.Event()
     resume = threading.Event()
@@ -100,7 +100,11 @@ def fail(*_: Any, **__: Any) -> Any:
 
 def stored_chain(engine: SimulatedEngine) -> tuple[kvtier.Client, kvtier.Namespace, list[bytes]]:
     """Return what is needed to address the blocks of the engine's first request."""
-    return engine.ours.link.client, engine.ours.link.namespace(), list(engine.requests["0"].block_hashes)
+    return (
+        engine.connector_scheduler.link.client,
+        engine.connector_scheduler.link.namespace(),
+        list(engine.requests["0"].block_hashes),
+    )
 
 
 # Models and parallelism.
@@ -135,7 +139,7 @@ def test_second_engine_loads_the_prefix(start: Start, node: Node, model: str, pa
 def test_latent_attention_is_stored_once_for_all_ranks(start: Start, node: Node) -> None:
     engine = start(node, MODELS["mla"], engine={"tensor_parallel_size": 4})
     engine.run(prompt(330))
-    (part,) = engine.ours.link.layout.parts
+    (part,) = engine.connector_scheduler.link.layout.parts
     assert part.ranks == (0, 1, 2, 3)
     assert engine.metric("saved_bytes") == 10 * part.page_bytes
 
@@ -170,7 +174,7 @@ def test_random_traffic(
         request = engine.add(prompt(rng.randrange(33, 250), i % 3) + prompt(rng.randrange(30), i), rng.randrange(1, 60))
         for _ in range(rng.randrange(6)):
             engine.step()
-            assert engine.metric("borrowed_blocks") <= engine.ours._loans.capacity
+            assert engine.metric("borrowed_blocks") <= engine.connector_scheduler._loans.capacity
         if i % 5 == 0:
             engine.core.abort_requests([request.request_id])
         if i % 9 == 0:
@@ -240,7 +244,7 @@ def test_borrowed_prefixes_need_no_blocks_of_the_engine(start: Start, node: Node
     engine.erase()
     for tokens in prompts:
         engine.add(tokens)
-    with held(Loader, "_run"):
+    with blocked(Loader, "_run"):
         engine.until(lambda: engine.metric("borrowed_blocks") == 60)
         assert engine.pool.get_num_free_blocks() == 29
     engine.drain()
@@ -278,7 +282,7 @@ def test_borrowed_pages_outlive_the_request_that_loaded_them(start: Start, node:
 
 def wait_for_lost_lease(engine: SimulatedEngine) -> None:
     ((lease, _),) = engine.workers[0].connector.worker._table._loans.values()
-    eventually("the worker notices", lambda: lease.ended and not engine.ours.link.client.attached)
+    eventually("the worker notices", lambda: lease.ended and not engine.connector_scheduler.link.client.attached)
 
 
 @pytest.mark.parametrize("stop", [Node.kill, Node.stop])
@@ -340,11 +344,11 @@ def test_abort_during_load_saves_nothing(start: Start, node: Node, mode: str) ->
     engine = start(node, load_mode=mode)
     engine.run(prompt(200))
     engine.erase()
-    with held(Loader, "_run") as loading:
+    with blocked(Loader, "_run") as loading:
         request = engine.add(prompt(200))
         engine.until(loading.is_set)
         engine.core.abort_requests([request.request_id])
-        assert len(engine.ours._saves) == 0, "its blocks are not filled"
+        assert len(engine.connector_scheduler._saves) == 0, "blocks that were never loaded must not be saved"
     engine.drain()
     eventually("all leases end", lambda: leases(node) == 0)
 
@@ -372,13 +376,13 @@ def test_unanswered_fetch_becomes_a_miss(start: Start, node: Node, monkeypatch: 
     engine = start(node)
     engine.run(prompt(200))
     engine.erase()
-    with held(fetcher.Fetcher, "_run") as fetching:
+    with blocked(fetcher.Fetcher, "_run") as fetching:
         request = engine.add(prompt(200))
         engine.until(fetching.is_set)
-        engine.ours._requests[request.request_id].fetch.submitted -= 3600
+        engine.connector_scheduler._requests[request.request_id].fetch.submitted -= 3600
         engine.drain()
     assert (engine.first_computed[request.request_id], engine.metric("failed_fetches")) == (0, 1)
-    engine.ours._fetcher.close()
+    engine.connector_scheduler._fetcher.close()
     eventually("the late lease ends", lambda: leases(node) == 0)
 
 
@@ -390,7 +394,10 @@ def test_queued_requests_pin_a_bounded_number_of_prefixes(start: Start, node: No
     for tokens in prompts:
         engine.add(tokens)
     engine.step()
-    assert sum(tracked.fetch.future is not None for tracked in engine.ours._requests.values()) == fetcher.MAX_FETCHES
+    assert (
+        sum(tracked.fetch.future is not None for tracked in engine.connector_scheduler._requests.values())
+        == fetcher.MAX_FETCHES
+    )
     engine.drain()
     assert engine.metric("loads") == len(prompts)
 
@@ -406,7 +413,7 @@ def test_waiting_request_prefetches(start: Start, nodes: Nodes) -> None:
     engine.add(prompt(5), new=50)
     waiting = engine.add(prompt(200))
     engine.step()
-    assert engine.ours._requests[waiting.request_id].fetch is None
+    assert engine.connector_scheduler._requests[waiting.request_id].fetch is None
     eventually("pages in RAM", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.RAM})
 
 
@@ -416,13 +423,13 @@ def test_waiting_request_prefetches(start: Start, nodes: Nodes) -> None:
 @pytest.mark.parametrize("model", ["full", "full+mamba"])
 def test_slow_saves_neither_block_steps_nor_lose_blocks(start: Start, node: Node, model: str) -> None:
     engine = start(node, MODELS[model], engine={"num_gpu_blocks_override": 20, "max_model_len": 352})
-    with held(Saver, "_run"):
+    with blocked(Saver, "_run"):
         engine.until(engine.add(prompt(330)).is_finished)
         assert engine.core.reset_prefix_cache(), "pending saves must not prevent a reset"
 
         # This request needs the blocks that are waiting to be saved.
         other = engine.add(prompt(330, seed=1))
-        engine.until(lambda: not engine.ours._fetcher._active and not engine.ours._queued)
+        engine.until(lambda: not engine.connector_scheduler._fetcher._active and not engine.connector_scheduler._queued)
         for _ in range(20):
             engine.step()
         assert not other.is_finished()
@@ -434,19 +441,19 @@ def test_skipped_blocks_are_retried(start: Start, node: Node, monkeypatch: pytes
     engine = start(node, engine={"tensor_parallel_size": 2})
     saver = engine.workers[1].connector.worker.saver
     request = engine.add(prompt(100), new=20)
-    engine.ours._requests[request.request_id].chain.retry_delay = delay
+    engine.connector_scheduler._requests[request.request_id].chain.retry_delay = delay
 
-    def settle() -> None:
+    def drain_savers() -> None:
         for worker in engine.workers:
             worker.connector.worker.saver.drain()
 
     with monkeypatch.context() as patch:
         patch.setattr(saver._copier, "save", fail)
         engine.until(lambda: request.num_output_tokens)
-        settle()
+        drain_savers()
     for _ in range(4):
         engine.step()
-        settle()
+        drain_savers()
     assert (engine.metric("skipped_blocks"), engine.metric("retried_blocks")) == (3, 0 if delay else 3)
     assert engine.run(prompt(100)) == [96]
 
@@ -468,7 +475,7 @@ def test_reset_hides_blocks_of_old_weights(start: Start, node: Node) -> None:
     assert engine.run(prompt(100)) == [96]
 
     engine.erase()
-    with held(Loader, "_run") as loading:
+    with blocked(Loader, "_run") as loading:
         engine.add(prompt(200))
         engine.until(loading.is_set)
         assert not engine.scheduler.reset_connector_cache()
@@ -481,7 +488,7 @@ def test_request_that_cannot_be_identified_bypasses_the_cache(
     engine = start(node)
     engine.run(prompt(100))
     for salt in (lambda _: None, fail):
-        monkeypatch.setattr(engine.ours._salts, "for_request", salt)
+        monkeypatch.setattr(engine.connector_scheduler._salts, "for_request", salt)
         assert engine.run(prompt(200)) == [0]
     assert engine.metric("saved_bytes") == 3 * PAGE
 
@@ -494,9 +501,9 @@ def test_decode_engine_waits_for_the_handover(start: Start, nodes: Nodes, model:
     first, second = pair(nodes)
     prefill = start(first, MODELS[model], role="kv_producer")
     decode = start(second, MODELS[model], role="kv_consumer", handover_timeout=100)
-    with held(Saver, "_run"):
+    with blocked(Saver, "_run"):
         prefill.until(prefill.add(prompt(330), new=1).is_finished)
-        assert prefill.params["0"]["kvtier_handover"]["node"] == prefill.ours.link.client.node.hex()
+        assert prefill.params["0"]["kvtier_handover"]["node"] == prefill.connector_scheduler.link.client.node.hex()
         assert decode.run(prompt(330)) == [0], "control: without the handover it does not wait"
 
         decode.erase()
@@ -639,7 +646,7 @@ def test_routed_engine_registers_and_opens_the_headers_session(start: Start, nod
     engine = start(node, engine_url="http://10.0.0.1:8000/")
     engine.add(list(range(2 * BLOCK + 1)), session_id="chat")
     engine.drain()
-    eventually("appends", lambda: getattr(info(engine.ours.link.client, "chat"), "blocks", 0) == 2)
+    eventually("appends", lambda: getattr(info(engine.connector_scheduler.link.client, "chat"), "blocks", 0) == 2)
 
     with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/route?session=chat&model={weights}") as response:
         route = json.load(response)

@@ -32,81 +32,81 @@ def weights(tmp_path_factory: pytest.TempPathFactory, model: Any) -> str:
 
 
 @pytest.fixture(scope="module")
-def both() -> Iterator[tuple[Node, Node]]:
+def cluster_nodes() -> Iterator[tuple[Node, Node]]:
     created = Nodes()
     yield pair(created)
     created.close()
 
 
 @pytest.fixture(scope="module")
-def clustered(both: tuple[Node, Node], weights: str) -> Iterator[Any]:
+def llm(cluster_nodes: tuple[Node, Node], weights: str) -> Iterator[Any]:
     """An engine on the first node of a two-node cluster."""
-    created = engine(weights, both[0].socket, num_gpu_blocks_override=40, max_model_len=1088)
+    created = engine(weights, cluster_nodes[0].socket, num_gpu_blocks_override=40, max_model_len=1088)
     yield created
     created.llm_engine.engine_core.shutdown()
 
 
-def length(clustered: Any, session: str, blocks: int) -> kvtier.SessionInfo:
-    client = connector_scheduler(clustered).link.client
+def wait_for_blocks(llm: Any, session: str, blocks: int) -> kvtier.SessionInfo:
+    client = connector_scheduler(llm).link.client
     eventually("appends", lambda: getattr(info(client, session), "blocks", None) == blocks)
     return kvtier.session_info(client, session)
 
 
-def test_two_turns(clustered: Any, both: tuple[Node, Node], model: Any) -> None:
+def test_two_turns(llm: Any, cluster_nodes: tuple[Node, Node], model: Any) -> None:
     ids = prompt(100, seed=8500)
     params = {"session": "chat", "priority": 70, "ttl": 3600}
-    ((answer, _),) = generate(clustered, [ids], new=64, params=params)
-    drive(clustered)
-    assert length(clustered, "chat", 5).tokens == 160
+    ((answer, _),) = generate(llm, [ids], new=64, params=params)
+    drive(llm)
+    assert wait_for_blocks(llm, "chat", 5).tokens == 160
 
-    hashes = [name.hex() for name in vllm_hashes(clustered, (ids + answer)[:160])]
-    assert {priorities(both[0]).get(name) for name in hashes} == {70}
-    clear_vllm_cache(clustered)
+    hashes = [name.hex() for name in vllm_hashes(llm, (ids + answer)[:160])]
+    assert {priorities(cluster_nodes[0]).get(name) for name in hashes} == {70}
+    clear_vllm_cache(llm)
     turn = ids + answer + prompt(40, seed=8501)
-    assert generate(clustered, [turn], params=params) == [(oracle(model, turn), 160)]
+    assert generate(llm, [turn], params=params) == [(oracle(model, turn), 160)]
 
-    drive(clustered)
-    length(clustered, "chat", (len(turn) + NEW - 1) // BLOCK)
-    assert not connector_scheduler(clustered)._saves
-    eventually("the tracker to drop the session", lambda: not connector_scheduler(clustered)._sessions._live)
+    drive(llm)
+    wait_for_blocks(llm, "chat", (len(turn) + NEW - 1) // BLOCK)
+    assert not connector_scheduler(llm)._saves
+    eventually("the tracker to drop the session", lambda: not connector_scheduler(llm)._sessions._live)
 
 
-def test_regenerated_response(clustered: Any) -> None:
+def test_regenerated_response(llm: Any) -> None:
     ids = prompt(64, seed=8600)
     params = {"session": "again"}
-    generate(clustered, [ids + prompt(64, seed=8601)], params=params)
-    drive(clustered)
-    length(clustered, "again", 4)
-    eventually("the tracker to drop the session", lambda: not connector_scheduler(clustered)._sessions._live)
+    generate(llm, [ids + prompt(64, seed=8601)], params=params)
+    drive(llm)
+    wait_for_blocks(llm, "again", 4)
+    eventually("the tracker to drop the session", lambda: not connector_scheduler(llm)._sessions._live)
     other = ids + prompt(33, seed=8602)
-    generate(clustered, [other], params=params)
-    drive(clustered)
-    length(clustered, "again", 3)
-    kvtier.append_session(connector_scheduler(clustered).link.client, "again", 0, vllm_hashes(clustered, other))
+    generate(llm, [other], params=params)
+    drive(llm)
+    wait_for_blocks(llm, "again", 3)
+    kvtier.append_session(connector_scheduler(llm).link.client, "again", 0, vllm_hashes(llm, other))
 
 
-def test_migration_during_decode(clustered: Any, both: tuple[Node, Node], model: Any) -> None:
+def test_migration_during_decode(llm: Any, cluster_nodes: tuple[Node, Node], model: Any) -> None:
     """Decoding continues through FROZEN and MOVED, and the new owner receives all blocks."""
     ids = prompt(100, seed=8700)
     steps = 0
     moved = []
-    clustered.llm_engine.add_request("moving", {"prompt_token_ids": ids}, sampling(200, {"session": "moving"}))
+    llm.llm_engine.add_request("moving", {"prompt_token_ids": ids}, sampling(200, {"session": "moving"}))
     tokens: list[int] = []
-    while clustered.llm_engine.has_unfinished_requests():
+    while llm.llm_engine.has_unfinished_requests():
         steps += 1
         if steps == 40:
             mover = threading.Thread(
-                target=lambda: moved.append(move(connector_scheduler(clustered).link.client, "moving", "second"))
+                target=lambda: moved.append(move(connector_scheduler(llm).link.client, "moving", "second"))
             )
             mover.start()
-        for out in clustered.llm_engine.step():
+        for out in llm.llm_engine.step():
             tokens = list(out.outputs[0].token_ids)
 
-    drive(clustered)
+    drive(llm)
     mover.join(30)
     assert moved, "the session must have migrated"
     assert tokens == oracle(model, ids, 200)
-    assert length(clustered, "moving", 299 // BLOCK).owner_name == "second"
+    assert wait_for_blocks(llm, "moving", 299 // BLOCK).owner_name == "second"
 
 
 def migrate(node: Node, session: str, to: str) -> None:
@@ -121,59 +121,61 @@ def migrate(node: Node, session: str, to: str) -> None:
     eventually("the migration", moved)
 
 
-def test_session_continues_on_another_node(clustered: Any, both: tuple[Node, Node], model: Any, weights: str) -> None:
+def test_session_continues_on_another_node(
+    llm: Any, cluster_nodes: tuple[Node, Node], model: Any, weights: str
+) -> None:
     """After `kvtier migrate`, the second turn recomputes nothing of the first."""
     ids = prompt(100, seed=8750)
     params = {"session": "abroad"}
-    ((answer, _),) = generate(clustered, [ids], new=64, params=params)
-    drive(clustered)
-    length(clustered, "abroad", 5)
-    migrate(both[0], "abroad", "second")
-    assert length(clustered, "abroad", 5).owner_name == "second"
+    ((answer, _),) = generate(llm, [ids], new=64, params=params)
+    drive(llm)
+    wait_for_blocks(llm, "abroad", 5)
+    migrate(cluster_nodes[0], "abroad", "second")
+    assert wait_for_blocks(llm, "abroad", 5).owner_name == "second"
 
     turn = ids + answer + prompt(40, seed=8752)
-    with local_client(both[1], staging_bytes=1 << 20) as there:
-        tiers = there.lookup(
-            there.register(connector_scheduler(clustered).link.layout), vllm_hashes(clustered, turn)
-        ).tiers[:5]
+    with local_client(cluster_nodes[1], staging_bytes=1 << 20) as client:
+        tiers = client.lookup(client.register(connector_scheduler(llm).link.layout), vllm_hashes(llm, turn)).tiers[:5]
 
-    assert set(tiers) <= {kvtier.Tier.RAM, kvtier.Tier.NVME}, "its pages have moved"
-    first, _ = child(weights, both[1].socket, [turn], params=params)
+    assert set(tiers) <= {kvtier.Tier.RAM, kvtier.Tier.NVME}, "the pages must be on the new owner"
+    first, _ = child(weights, cluster_nodes[1].socket, [turn], params=params)
     assert first == [[oracle(model, turn), 160]]
 
 
-def test_engines_at_two_nodes_share_a_prefix(clustered: Any, both: tuple[Node, Node], model: Any, weights: str) -> None:
+def test_engines_at_two_nodes_share_a_prefix(
+    llm: Any, cluster_nodes: tuple[Node, Node], model: Any, weights: str
+) -> None:
     """Without a session, the second node fetches the prefix from the first on demand."""
     shared = prompt(130, seed=8751)
-    generate(clustered, [shared])
-    drive(clustered)
-    hashes = vllm_hashes(clustered, shared)
-    with local_client(both[1], staging_bytes=1 << 20) as there:
-        ns = there.register(connector_scheduler(clustered).link.layout)
-        eventually("the directory to list the blocks", lambda: there.lookup(ns, hashes).usable_blocks == len(hashes))
-        assert set(there.lookup(ns, hashes).tiers) == {kvtier.Tier.REMOTE}
+    generate(llm, [shared])
+    drive(llm)
+    hashes = vllm_hashes(llm, shared)
+    with local_client(cluster_nodes[1], staging_bytes=1 << 20) as client:
+        ns = client.register(connector_scheduler(llm).link.layout)
+        eventually("the directory to list the blocks", lambda: client.lookup(ns, hashes).usable_blocks == len(hashes))
+        assert set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.REMOTE}
 
     turn = shared + prompt(30, seed=8753)
-    first, _ = child(weights, both[1].socket, [turn])
+    first, _ = child(weights, cluster_nodes[1].socket, [turn])
     assert first == [[oracle(model, turn), 128]]
 
 
 def test_invalid_session_params_are_logged_and_ignored(
-    clustered: Any, model: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    llm: Any, model: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logging.getLogger("vllm"), "handlers", [caplog.handler])
     monkeypatch.setattr("kvtier.vllm.logs._REPEAT_INTERVAL", 3600)
     caplog.set_level(logging.WARNING, "vllm")
     ids = prompt(70, seed=8800)
     for _ in range(2):
-        assert generate(clustered, [ids], params={"sesion": "chat"})[0][0] == oracle(model, ids)
+        assert generate(llm, [ids], params={"sesion": "chat"})[0][0] == oracle(model, ids)
     assert len([line for line in caplog.messages if "opening a session failed" in line]) == 1
 
 
-def test_two_ranks(both: tuple[Node, Node], model: Any, weights: str) -> None:
+def test_two_ranks(cluster_nodes: tuple[Node, Node], model: Any, weights: str) -> None:
     """Tokens match cold and warm, and blocks are appended once both ranks have saved them."""
     ids = prompt(100, seed=8900)
-    cold, warm = child(weights, both[0].socket, [ids], tensor_parallel_size=2, params={"session": "ranks"})
+    cold, warm = child(weights, cluster_nodes[0].socket, [ids], tensor_parallel_size=2, params={"session": "ranks"})
     assert (cold, warm) == ([[oracle(model, ids), 0]], [[oracle(model, ids), 96]])
-    with local_client(both[0]) as client:
+    with local_client(cluster_nodes[0]) as client:
         eventually("appends", lambda: getattr(info(client, "ranks"), "blocks", None) == 3)

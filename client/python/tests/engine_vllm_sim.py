@@ -125,8 +125,8 @@ class SimulatedWorker:
         self.config.compilation_config = copy.copy(config.compilation_config)
         self.rank = rank
         stage, self.shard = divmod(rank, config.parallel_config.tensor_parallel_size)
-        mine = np.array_split(range(len(model)), config.parallel_config.pipeline_parallel_size)[stage]
-        self.layers = {f"model.layers.{i}.attn": model[i] for i in mine}
+        layer_ids = np.array_split(range(len(model)), config.parallel_config.pipeline_parallel_size)[stage]
+        self.layers = {f"model.layers.{i}.attn": model[i] for i in layer_ids}
         self.sequences: dict[str, _Sequence] = {}
 
     def get_kv_cache_spec(self) -> dict[str, Any]:
@@ -171,7 +171,7 @@ class SimulatedWorker:
             for table, ids in zip(sequence.tables, added or (), strict=False):
                 table[0 if name in getattr(cached, "resumed_req_ids", ()) else len(table) :] = ids
 
-        # Like vLLM's runner, overwrite new blocks before the connector hears of the step.
+        # Like vLLM's runner, overwrite new blocks before the connector sees the step.
         for cache in self.caches.values():
             cache[step.new_block_ids_to_zero or []] = 0
         self.hooks.pre_forward(step)
@@ -205,9 +205,9 @@ class SimulatedWorker:
     def _attend(self, name: str, table: list[int], size: int, sequence: _Sequence, end: int) -> None:
         layer = self.layers[name]
         cache = self.caches[name]
-        own = cache.view(torch.int32).numpy().view(np.uint32)  # block, head, token, word
+        words = cache.view(torch.int32).numpy().view(np.uint32)  # block, head, token, word
         seed = zlib.crc32(f"{name} {0 if layer.kind == 'mla' else self.shard}".encode())
-        offsets = np.arange(own[0, :, :1].size, dtype=np.uint32).reshape(own.shape[1], 1, -1)
+        offsets = np.arange(words[0, :, :1].size, dtype=np.uint32).reshape(words.shape[1], 1, -1)
         want = (np.array(sequence.digests, np.uint32) ^ np.uint32(seed))[None, :, None] + offsets
 
         def pieces(start: int, stop: int) -> Any:
@@ -222,7 +222,7 @@ class SimulatedWorker:
             if not np.array_equal(block[:, slots], values):
                 raise WrongPageError(f"rank {self.rank}, {name}, position {index}, block {table[index]}")
         for index, slots, values in pieces(end - 1 if layer.kind == "mamba" else sequence.computed, end):
-            own[table[index], :, slots] = values
+            words[table[index], :, slots] = values
 
     def shutdown(self) -> None:
         if hasattr(self, "connector"):
@@ -303,12 +303,12 @@ class SimulatedEngine:
         return list(self.requests[name].all_token_ids)
 
     @property
-    def ours(self) -> Any:
+    def connector_scheduler(self) -> Any:
         """The connector's scheduler side."""
         return self.scheduler.connector.scheduler
 
     def metric(self, name: str) -> float:
-        return self.ours.metrics.values[name]
+        return self.connector_scheduler.metrics.values[name]
 
     def add(self, prompt: list[int], new: int = 4, params: Any = None, **fields: Any) -> Any:
         sampling = SamplingParams(max_tokens=new, ignore_eos=True, extra_args={"kv_transfer_params": params})
@@ -355,7 +355,7 @@ class SimulatedEngine:
                 cache.zero_()
 
     def wait_attached(self) -> None:
-        for side in (self.ours, *(worker.connector.worker for worker in self.workers)):
+        for side in (self.connector_scheduler, *(worker.connector.worker for worker in self.workers)):
             side.link.client.wait_ready(60)
 
     def close(self) -> None:

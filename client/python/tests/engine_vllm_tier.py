@@ -48,8 +48,8 @@ def node() -> Iterator[Node]:
 
 
 def metrics(node: Node) -> str:
-    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics", timeout=10) as answer:
-        text: str = answer.read().decode()
+    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics", timeout=10) as response:
+        text: str = response.read().decode()
         return text
 
 
@@ -146,12 +146,12 @@ class Engine:
         """Repeat vLLM's prefix lookup until it resolves, and return the number of leading hits."""
         seen: list[Any] = []
 
-        def calls() -> bool:
+        def resolved() -> bool:
             seen[:] = [self.manager.lookup(key, context) for key in keys]
             return not {LookupResult.RETRY, LookupResult.HIT_PENDING} & set(seen)
 
         deadline = time.monotonic() + 20
-        while not calls():
+        while not resolved():
             assert time.monotonic() < deadline, seen
             self.step()
             time.sleep(0.002)
@@ -226,13 +226,13 @@ def test_cache_reset_hides_stored_chunks(engine: Any) -> None:
     driver = engine("org/reset", events=True)
     hashes = keys(3, seed=5)
     driver.store("a", hashes)
-    waits = driver.request("waits")
-    assert driver.hits(waits, hashes) == 3
+    pending = driver.request("waits")
+    assert driver.hits(pending, hashes) == 3
 
     driver.events()
     driver.manager.reset_cache()
     assert driver.events() == [(hashes, True)]
-    assert driver.hits(waits, hashes) == driver.hits(driver.request("b"), hashes) == 0
+    assert driver.hits(pending, hashes) == driver.hits(driver.request("b"), hashes) == 0
 
     driver.store("c", hashes)
     other = engine("org/reset")
@@ -245,15 +245,15 @@ def test_cache_reset_hides_stored_chunks(engine: Any) -> None:
 def test_load_does_not_wait_for_stores(engine: Any) -> None:
     driver = engine("org/busy")
     hashes = keys(2, seed=6)
-    room = threading.Event()
+    resume = threading.Event()
     driver.store("a", hashes)
     driver.clear_host_region()
-    waiting = [driver.tier._storers.submit(room.wait, 30) for _ in range(8)]
+    waiting = [driver.tier._storers.submit(resume.wait, 30) for _ in range(8)]
     try:
         assert driver.hits(driver.request("b"), hashes) == 2
-        assert not any(driver.done() for driver in waiting)
+        assert not any(future.done() for future in waiting)
     finally:
-        room.set()
+        resume.set()
 
 
 def test_thread_exhaustion_fails_only_at_startup(engine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -282,13 +282,13 @@ def test_full_node_does_not_hold_rows(nodes: Nodes, monkeypatch: pytest.MonkeyPa
     from kvtier._transport.connection import Connection
 
     node = nodes(ram="32MiB")
-    given = []
+    timeouts = []
     real = Connection.unary
 
-    def unary(self: Any, method: Any, request: Any, operation: str, *overrides: Any) -> Any:
+    def unary(self: Any, method: Any, request: Any, operation: str, *args: Any) -> Any:
         if operation == "reserve":
-            given.append(request.timeout.ToTimedelta().total_seconds())
-        return real(self, method, request, operation, *overrides)
+            timeouts.append(request.timeout.ToTimedelta().total_seconds())
+        return real(self, method, request, operation, *args)
 
     driver = Engine(offloading(node, "org/full"))
     try:
@@ -302,7 +302,7 @@ def test_full_node_does_not_hold_rows(nodes: Nodes, monkeypatch: pytest.MonkeyPa
             monkeypatch.setattr(Connection, "unary", unary)
             driver.store("a", keys(1, seed=8))
             assert driver.tier.failed_jobs == 1
-            assert 0 < sum(given) <= 1
+            assert 0 < sum(timeouts) <= 1
             del held
     finally:
         driver.close()
@@ -366,13 +366,13 @@ def test_drain_waits_for_running_jobs_and_fails_queued_ones(engine: Any, monkeyp
 
     monkeypatch.setattr(module, "_TRANSFER_THREADS", 1)
     driver = engine("org/drain")
-    go = threading.Event()
-    begun = threading.Event()
+    resume = threading.Event()
+    started = threading.Event()
     real = driver.tier._store
 
     def slow(*a: Any) -> Any:
-        begun.set()
-        assert go.wait(20)
+        started.set()
+        assert resume.wait(20)
         return real(*a)
 
     monkeypatch.setattr(driver.tier, "_store", slow)
@@ -385,15 +385,15 @@ def test_drain_waits_for_running_jobs_and_fails_queued_ones(engine: Any, monkeyp
         jobs.append((context, hashes))
 
     driver.step()
-    assert begun.wait(20)
-    drained = threading.Thread(target=driver.tier.drain_jobs)
-    drained.start()
-    drained.join(0.05)
-    assert drained.is_alive(), "drain must wait for a running copy"
+    assert started.wait(20)
+    drainer = threading.Thread(target=driver.tier.drain_jobs)
+    drainer.start()
+    drainer.join(0.05)
+    assert drainer.is_alive(), "drain must wait for a running copy"
 
-    go.set()
-    drained.join(20)
-    assert not drained.is_alive()
+    resume.set()
+    drainer.join(20)
+    assert not drainer.is_alive()
     results = {result.job_id: result.success for result in driver.tier.get_finished_jobs()}
     assert sorted(results.values()) == [False, True]
 
@@ -430,12 +430,12 @@ def test_node_killed_and_restarted(engine: Any, node: Node) -> None:
     assert driver.hits(driver.request("b"), hashes) == 0
 
     context = driver.request("c")
-    overrides = keys(2, seed=61)
-    driver.manager.prepare_store(overrides, context, **STORE_OPTIONS)
-    driver.manager.complete_store(overrides, context, **STORE_OPTIONS)
+    new_keys = keys(2, seed=61)
+    driver.manager.prepare_store(new_keys, context, **STORE_OPTIONS)
+    driver.manager.complete_store(new_keys, context, **STORE_OPTIONS)
     driver.run_until_idle()
     assert driver.tier.failed_jobs == 1
-    assert driver.hits(driver.request("d"), overrides) == 2, "the host region still has them"
+    assert driver.hits(driver.request("d"), new_keys) == 2, "the host region still has them"
 
     node.start()
     driver.tier._client.wait_ready(10)
@@ -444,9 +444,9 @@ def test_node_killed_and_restarted(engine: Any, node: Node) -> None:
     assert all(np.array_equal(a, content(k)) for a, k in zip(driver.load(context, hashes), hashes, strict=True))
 
 
-@pytest.mark.parametrize("taken_back", [True, False])
+@pytest.mark.parametrize("fenced", [True, False])
 def test_fence_protects_rows_reused_while_node_hangs(
-    engine: Any, node: Node, monkeypatch: pytest.MonkeyPatch, taken_back: bool
+    engine: Any, node: Node, monkeypatch: pytest.MonkeyPatch, fenced: bool
 ) -> None:
     """The node hangs before reading the rows, vLLM overwrites them, and the node resumes.
 
@@ -454,18 +454,18 @@ def test_fence_protects_rows_reused_while_node_hangs(
     """
     from kvtier._transport.connection import Connection
 
-    driver = engine(f"org/hangs-{taken_back}", stall_timeout=0.3)
+    driver = engine(f"org/hangs-{fenced}", stall_timeout=0.3)
     assert driver.tier._host is not None, "the region's descriptor was found"
     (key,) = keys(1, seed=70)
     context = driver.request("a")
     real = Connection.unary
     calls = []
 
-    def hang(self: Any, method: Any, request: Any, operation: str, *overrides: Any) -> Any:
+    def hang(self: Any, method: Any, request: Any, operation: str, *args: Any) -> Any:
         if operation != "commit":
-            return real(self, method, request, operation, *overrides)
+            return real(self, method, request, operation, *args)
         node.freeze()
-        if not taken_back:
+        if not fenced:
             request.ClearField("abort_fence")
         calls.append(method.future(request, timeout=30, metadata=self.metadata))
         raise kvtier.UnavailableError("the node does not answer")
@@ -489,7 +489,7 @@ def test_fence_protects_rows_reused_while_node_hangs(
     ns = driver.tier._namespace()
     name = kvtier.hashing.block_hash(bytes(key))
     client.wait_ready(20)
-    if taken_back:
+    if fenced:
         eventually("the node to reject the copy", lambda: "kvtier_tier_gather_errors_total 1" in metrics(node))
         assert client.lookup(ns, [name]).usable_blocks == 0
         return

@@ -15,7 +15,7 @@ from engine_vllm_child import BLOCK, ENVIRONMENT, options
 
 import kvtier
 
-OURS = "kvtier.vllm_tier"
+TIER_MODULE = "kvtier.vllm_tier"
 
 
 @pytest.fixture(scope="module")
@@ -36,8 +36,13 @@ def configured(node: Node, weights: str) -> Callable[..., Any]:
     os.environ.update(ENVIRONMENT)
     from vllm.engine.arg_utils import EngineArgs
 
-    def make(module: str | None = OURS, **flags: Any) -> Any:
-        tier = {"type": "KvtierTier", "module_path": OURS, "endpoint": f"unix://{node.socket}", "stall_timeout": 3}
+    def make(module: str | None = TIER_MODULE, **flags: Any) -> Any:
+        tier = {
+            "type": "KvtierTier",
+            "module_path": TIER_MODULE,
+            "endpoint": f"unix://{node.socket}",
+            "stall_timeout": 3,
+        }
         transfer = {
             "kv_connector": "OffloadingConnector",
             "kv_connector_module_path": module,
@@ -58,9 +63,9 @@ def caches(**spec: Any) -> Any:
     """Build the model's KV cache config as vLLM's core does."""
     from vllm.v1.kv_cache_interface import FullAttentionSpec, KVCacheConfig, KVCacheGroupSpec
 
-    created = FullAttentionSpec(block_size=BLOCK, num_kv_heads=2, head_size=32, dtype=torch.float32, **spec)
+    attention = FullAttentionSpec(block_size=BLOCK, num_kv_heads=2, head_size=32, dtype=torch.float32, **spec)
     layers = [f"model.layers.{i}.self_attn.attn" for i in range(4)]
-    return KVCacheConfig(40, [], [KVCacheGroupSpec(layers, created)], kv_cache_layout="LBHNC", hash_block_size=BLOCK)
+    return KVCacheConfig(40, [], [KVCacheGroupSpec(layers, attention)], kv_cache_layout="LBHNC", hash_block_size=BLOCK)
 
 
 def connector(config: Any, blocks: Any = None) -> Any:
@@ -97,9 +102,9 @@ def test_settings_that_change_kv_cache_change_namespace(configured: Any) -> None
     }
 
     for modules in (["q_proj"], ["v_proj"]):
-        there = changed(plain)
-        object.__setattr__(there, "lora_config", LoRAConfig(target_modules=modules))
-        seen[f"--lora-target-modules {modules}"] = namespace(there)
+        variant = changed(plain)
+        object.__setattr__(variant, "lora_config", LoRAConfig(target_modules=modules))
+        seen[f"--lora-target-modules {modules}"] = namespace(variant)
     assert len(set(seen.values())) == len(seen), seen
     assert namespace(configured()) == seen["plain"], "identical engines share a namespace"
 
@@ -144,13 +149,13 @@ def test_vllm_resolves_connector_by_name(configured: Any) -> None:
         name: getattr(config.kv_transfer_config, name)
         for name in ("kv_connector", "kv_connector_module_path", "kv_role", "kv_connector_extra_config")
     }
-    around = changed(
+    multi_config = changed(
         config,
         kv_transfer_config__kv_connector="MultiConnector",
         kv_transfer_config__kv_connector_module_path=None,
         kv_transfer_config__kv_connector_extra_config={"connectors": [child]},
     )
-    multi: Any = KVConnectorFactory.create_connector(around, KVConnectorRole.SCHEDULER, caches())
+    multi: Any = KVConnectorFactory.create_connector(multi_config, KVConnectorRole.SCHEDULER, caches())
 
     try:
         assert [type(inner) for inner in multi.sub_connectors] == [connector_class]

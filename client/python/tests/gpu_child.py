@@ -80,20 +80,20 @@ def kernel_outlives_the_last_tensor(client: kvtier.Client, ns: kvtier.Namespace,
 
 def releases_wait_for_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
     """Nothing synchronizes the device during a capture, and leases are released afterwards."""
-    mine, dropped, others = (client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10) for _ in range(3))
+    own_lease, dropped, thread_lease = (client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10) for _ in range(3))
     before = stub_counter("cuCtxSynchronize")
-    release = threading.Thread(target=others.release)
+    release = threading.Thread(target=thread_lease.release)
     with client.capturing():
         del dropped
         release.start()
-        for use in (mine.check, mine.release):
+        for use in (own_lease.check, own_lease.release):
             with pytest.raises(kvtier.InvalidError, match=r"after the Client\.capturing"):
                 use()
         time.sleep(0.1)
         assert (stub_counter("cuCtxSynchronize"), len(client._reconnector.conn.leases)) == (before, 3)
 
     release.join()
-    mine.release()
+    own_lease.release()
     eventually("the leases end", lambda: not client._reconnector.conn.leases)
 
 
@@ -165,9 +165,9 @@ def main(socket: str, other_token: str) -> None:
         pool_is_mapped_during_capture(socket, other_token, hashes)
 
         with kvtier.Client(socket, token=other_token, device_pool=True, stall_timeout=3, call_timeout=20) as other:
-            ns_of_other = other.register(LAYOUT)  # its extents have different pool indexes
-            write(other, ns_of_other, hashes)
-            read_in_place(other, ns_of_other, hashes)
+            other_ns = other.register(LAYOUT)  # its extents have different pool indexes
+            write(other, other_ns, hashes)
+            read_in_place(other, other_ns, hashes)
         kernel_outlives_the_last_tensor(client, ns, hashes)
 
     for what in ("ranges", "reserved", "handles", "contexts"):

@@ -50,25 +50,25 @@ def test_arrays_round_trip_with_dtype(shared_node: Node) -> None:
             ns, hashes, lambda block, part, page: content(hashes[block], part, sizes[part]).view(np.float32)
         )
         with connected.fetch(ns, hashes) as lease:
-            assert_pages = lease.page(2, dtype=np.float16, shape=(2, -1))
-            assert np.array_equal(assert_pages.reshape(-1).view(np.uint8), content(hashes[2], 0, PAGE))
+            array = lease.page(2, dtype=np.float16, shape=(2, -1))
+            assert np.array_equal(array.reshape(-1).view(np.uint8), content(hashes[2], 0, PAGE))
             for dtype, shape in ((np.dtype("V3"), None), (np.float32, (7, 7))):
                 with pytest.raises(kvtier.InvalidError, match=f"a page of {PAGE} bytes.*layout"):
                     lease.page(0, dtype=dtype, shape=shape)
-            del assert_pages
+            del array
 
 
 @pytest.mark.parametrize("name", ["", "XDG_RUNTIME_DIR", "TMPDIR", "KVTIER_SOCKET"])
 def test_default_socket_matches_cli(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """The CLI's connection error names its default socket, for root and for other users."""
-    for each in ("XDG_RUNTIME_DIR", "TMPDIR", "KVTIER_SOCKET", "KVTIER_ADDRESS"):
-        monkeypatch.delenv(each, raising=False)
+    for variable in ("XDG_RUNTIME_DIR", "TMPDIR", "KVTIER_SOCKET", "KVTIER_ADDRESS"):
+        monkeypatch.delenv(variable, raising=False)
     if name:
         monkeypatch.setenv(name, "/nonexistent/here")
 
-    with tempfile.TemporaryDirectory(prefix="kvt") as at:
-        os.chmod(at, 0o755)
-        command = shutil.copy(BINARY, at)  # so that the other user can execute it
+    with tempfile.TemporaryDirectory(prefix="kvt") as directory:
+        os.chmod(directory, 0o755)
+        command = shutil.copy(BINARY, directory)  # so that the other user can execute it
         for user in {os.geteuid(), 65534 if os.geteuid() == 0 else os.geteuid()}:
             monkeypatch.setattr(os, "geteuid", lambda user=user: user)
             other = {"user": user, "group": user, "extra_groups": []} if os.getuid() != user else {}
@@ -78,13 +78,13 @@ def test_default_socket_matches_cli(monkeypatch: pytest.MonkeyPatch, name: str) 
 
 def test_world_writable_socket_directory_is_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
-    at = tmp_path / f"kvtier-{os.geteuid()}"
-    at.mkdir()
-    at.chmod(0o777)
+    directory = tmp_path / f"kvtier-{os.geteuid()}"
+    directory.mkdir()
+    directory.chmod(0o777)
     with pytest.raises(kvtier.DeniedError, match="could impersonate"):
-        kvtier.Client(str(at / "kvtier.sock"))
-    at.chmod(0o700)
-    with kvtier.Client(str(at / "kvtier.sock")) as connected:
+        kvtier.Client(str(directory / "kvtier.sock"))
+    directory.chmod(0o700)
+    with kvtier.Client(str(directory / "kvtier.sock")) as connected:
         assert not connected.attached
 
 

@@ -51,12 +51,12 @@ def test_set_of_blocks(client: kvtier.Client) -> None:
     hashes = chain(20 + client.streamed, 9)
     ns = client.register(LAYOUT)
     write(client, ns, hashes)
-    calls = [hashes[5], chain(99, 1)[0], hashes[3]]
-    with client.fetch(ns, calls, mode=kvtier.Mode.SET) as lease:
+    requested = [hashes[5], chain(99, 1)[0], hashes[3]]
+    with client.fetch(ns, requested, mode=kvtier.Mode.SET) as lease:
         assert (lease.usable_blocks, lease.rows) == (2, 3)
         assert lease.page(1, 0) is None
         for row in (0, 2):
-            assert np.array_equal(lease.page(row, 1), content(calls[row], 1, 4096))
+            assert np.array_equal(lease.page(row, 1), content(requested[row], 1, 4096))
 
 
 def test_nothing_stored(client: kvtier.Client) -> None:
@@ -109,14 +109,14 @@ def test_lease_ends_with_the_last_array(shared_node: Node) -> None:
 
         with pytest.raises(kvtier.ViewsInUseError, match="drop every array"):
             lease.release()
-        number = lease.id
+        lease_id = lease.id
         del lease
         gc.collect()
-        assert number in conn.leases, "an array made from it still exists"
+        assert lease_id in conn.leases, "an array made from it still exists"
         assert np.array_equal(slice_.view(np.uint8), content(hashes[2], 0, 16 << 10)[100:200])
 
         del slice_
-        assert number not in conn.leases, "the last array is gone"
+        assert lease_id not in conn.leases, "the last array is gone"
         # The node has seen the release, so the drop is not deferred.
         eventually(
             "release", lambda: set(client.drop(ns, hashes)) <= {kvtier.ItemOutcome.ACCEPTED, kvtier.ItemOutcome.MISSING}
@@ -344,7 +344,7 @@ def test_namespaces_are_registered_again(shared_node: Node, monkeypatch: pytest.
         ns = client.register(LAYOUT)
         register = client._register
         calls = []
-        monkeypatch.setattr(client, "_register", lambda *what: calls.append(what) or register(*what))
+        monkeypatch.setattr(client, "_register", lambda *args: calls.append(args) or register(*args))
         client.lookup(ns, chain(81, 1))
         assert not calls
 

@@ -31,7 +31,7 @@ def test_restart_serves_from_nvme_and_keeps_old_views(nodes: Nodes) -> None:
         page = lease.page(3)
         reservation = client.reserve(ns, chain(2, 1))
         node.stop()
-        eventually("loss", lambda: not client.attached)
+        eventually("the disconnect", lambda: not client.attached)
 
         with pytest.raises(kvtier.UnavailableError):
             client.fetch(ns, hashes)
@@ -75,16 +75,16 @@ def test_durable_write_gets_longer_reserve_timeout(shared_node: Node, monkeypatc
     """A non-durable write waits at most one second for space."""
     with local_client(shared_node) as client:
         ns = client.register(LAYOUT)
-        reported = []
+        timeouts = []
         reserve = client.reserve
-        monkeypatch.setattr(client, "reserve", lambda *a, **k: (reported.append(k["timeout"]), reserve(*a, **k))[1])
+        monkeypatch.setattr(client, "reserve", lambda *a, **k: (timeouts.append(k["timeout"]), reserve(*a, **k))[1])
         for durable in (False, True):
             write(client, ns, chain(420, 2), durable=durable, timeout=30)
         write(client, ns, chain(420, 2), durable=True)
 
-    assert reported[0] == 1
-    assert 20 < reported[1] <= 30
-    assert reported[2] == 20
+    assert timeouts[0] == 1
+    assert 20 < timeouts[1] <= 30
+    assert timeouts[2] == 20
 
 
 def test_killed_node_misses_until_reconnect(nodes: Nodes) -> None:
@@ -95,7 +95,7 @@ def test_killed_node_misses_until_reconnect(nodes: Nodes) -> None:
         write(client, ns, hashes, durable=True)
         node.kill()
         for each in (client, other):
-            eventually("loss", lambda each=each: not each.attached)
+            eventually("the disconnect", lambda each=each: not each.attached)
             with pytest.raises(kvtier.UnavailableError):
                 each.lookup(ns, hashes)
 
@@ -170,14 +170,14 @@ def test_tenant_isolation(tmp_path: Path, nodes: Nodes) -> None:
 
     with local_client(node, token=secrets["a"], **small) as a, local_client(node, token=secrets["b"], **small) as b:
         assert (a.tenant, b.tenant) == ("a", "b")
-        mine = a.register(LAYOUT)
-        other = b.register(LAYOUT)
-        assert mine.id != other.id
-        write(a, mine, hashes)
-        assert a.lookup(mine, hashes).usable_blocks == 4
-        assert b.lookup(other, hashes).usable_blocks == 0
+        ns_a = a.register(LAYOUT)
+        ns_b = b.register(LAYOUT)
+        assert ns_a.id != ns_b.id
+        write(a, ns_a, hashes)
+        assert a.lookup(ns_a, hashes).usable_blocks == 4
+        assert b.lookup(ns_b, hashes).usable_blocks == 0
         with pytest.raises(kvtier.UnknownNamespaceError):
-            b.fetch(mine, hashes)
+            b.fetch(ns_a, hashes)
     with pytest.raises(kvtier.DeniedError):
         local_client(node, token="wrong-token-wrong-token-wrong-token")
 
@@ -275,9 +275,9 @@ def test_check_reports_node_failure(
     node = nodes()
     fetch = kvtier.Client.fetch
 
-    def killed(self: kvtier.Client, *calls: object, **how: object) -> kvtier.Lease:
+    def killed(self: kvtier.Client, *args: object, **kwargs: object) -> kvtier.Lease:
         node.kill()
-        return fetch(self, *calls, **how)
+        return fetch(self, *args, **kwargs)
 
     monkeypatch.setattr(kvtier.Client, "fetch", killed)
     assert check.main(["--socket", node.socket]) == 1
@@ -299,7 +299,7 @@ def test_remote_client_detects_node_exit(nodes: Nodes) -> None:
         ns = client.register(LAYOUT)
         write(client, ns, chain(1, 3))
         node.kill()
-        eventually("loss", lambda: not client.attached)
+        eventually("the disconnect", lambda: not client.attached)
         with pytest.raises(kvtier.UnavailableError):
             client.fetch(ns, chain(1, 3))
 
@@ -334,7 +334,7 @@ def test_abandoned_reserve_frees_staging(freezable_node: Node) -> None:
             with client.reserve(ns, chain(1, 8)) as reservation:
                 return reservation.rows == 8
 
-        eventually("room", granted)
+        eventually("free staging space", granted)
 
 
 def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -343,9 +343,9 @@ def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest
     with local_client(node) as client, remote_client(node) as remote:
         held = [(each, each._connection(), each.register(LAYOUT)) for each in (client, remote)]
         reservations = [client.reserve(held[0][2], chain(i, 1)) for i in range(32)]
-        own = [remote.reserve(held[1][2], chain(100 + i, 1)) for i in range(4)]
-        wrong: list[BaseException] = []
-        start = threading.Barrier(len(reservations) + len(own) + 1)
+        remote_reservations = [remote.reserve(held[1][2], chain(100 + i, 1)) for i in range(4)]
+        unexpected: list[BaseException] = []
+        start = threading.Barrier(len(reservations) + len(remote_reservations) + 1)
 
         def commit(reservation: kvtier.Reservation) -> None:
             start.wait()
@@ -355,9 +355,11 @@ def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest
             except kvtier.KvtierError:
                 pass
             except BaseException as e:
-                wrong.append(e)
+                unexpected.append(e)
 
-        threads = [threading.Thread(target=commit, args=(reservation,)) for reservation in reservations + own]
+        threads = [
+            threading.Thread(target=commit, args=(reservation,)) for reservation in reservations + remote_reservations
+        ]
         for thread in threads:
             thread.start()
 
@@ -366,7 +368,7 @@ def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest
         for thread in threads:
             thread.join(30)
 
-        assert not wrong, wrong
+        assert not unexpected, unexpected
         for each, conn, ns in held:
             eventually("the connection to close", lambda conn=conn: conn._wake_fd < 0)
             # Simulate a thread that got the connection just before.
@@ -406,11 +408,11 @@ def test_releases_reach_node_after_it_recovers(freezable_node: Node) -> None:
 
         client.wait_ready(30)
 
-        def whole() -> bool:
-            with client.reserve(ns, chain(5, 64)) as all_of_it:
-                return all_of_it.rows > 8
+        def staging_is_free() -> bool:
+            with client.reserve(ns, chain(5, 64)) as reservation:
+                return reservation.rows > 8
 
-        eventually("all of the staging", whole)
+        eventually("the whole staging area to be free", staging_is_free)
         client.drop(ns, hashes)
         eventually("the group fetch to be released", lambda: client.lookup(ns, hashes).tiers[0] is kvtier.Tier.NONE)
         assert client.attachment == attachment, "the client must not have reconnected"
@@ -422,8 +424,8 @@ def test_rows_are_closed_after_ambiguous_commit(freezable_node: Node) -> None:
     with local_client(node, stall_timeout=0.2, staging_bytes=256 << 10) as client:
         client.wait_ready(30)
         ns = client.register(LAYOUT)
-        name = chain(1, 1)
-        reservation = client.reserve(ns, name)
+        hashes = chain(1, 1)
+        reservation = client.reserve(ns, hashes)
         for part in range(2):
             reservation.page(0, part)[:] = 1
 
@@ -441,7 +443,7 @@ def test_rows_are_closed_after_ambiguous_commit(freezable_node: Node) -> None:
         with pytest.raises(kvtier.InvalidError, match="no row"):
             reservation.commit()
         reservation.abort()
-        write(client, ns, name)
+        write(client, ns, hashes)
 
 
 def test_commit_can_be_retried_after_overload(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -471,7 +473,7 @@ def test_wait_ready_is_notified_without_polling(freezable_node: Node) -> None:
     """A missed notification would block until the timeout."""
     node = freezable_node
 
-    def waits(client: kvtier.Client) -> threading.Thread:
+    def start_waiter(client: kvtier.Client) -> threading.Thread:
         errors.clear()
 
         def wait() -> None:
@@ -491,23 +493,23 @@ def test_wait_ready_is_notified_without_polling(freezable_node: Node) -> None:
         with pytest.raises(kvtier.UnavailableError):
             client.fetch(ns, chain(1, 1))
 
-        thread = waits(client)
+        thread = start_waiter(client)
         node.thaw()
         thread.join(60)
         assert not thread.is_alive(), "recovery must wake the waiter"
         assert not errors
 
         node.kill()
-        eventually("loss", lambda: not client.attached)
-        thread = waits(client)
+        eventually("the disconnect", lambda: not client.attached)
+        thread = start_waiter(client)
         node.start()
         thread.join(60)
         assert not thread.is_alive(), "a reconnect must wake the waiter"
         assert not errors
 
         node.kill()
-        eventually("loss", lambda: not client.attached)
-        thread = waits(client)
+        eventually("the disconnect", lambda: not client.attached)
+        thread = start_waiter(client)
         client.close()
         thread.join(60)
         assert not thread.is_alive(), "close must wake the waiter"

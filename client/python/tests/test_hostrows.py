@@ -16,32 +16,32 @@ from kvtier.hostrows import HostRows
 
 
 def test_store_after_close_fails(shared_node: Node) -> None:
-    with local_client(shared_node, fences=True) as created, open(os.memfd_create("rows"), "wb") as file:
+    with local_client(shared_node, fences=True) as client, open(os.memfd_create("rows"), "wb") as file:
         file.truncate(4096)
-        rows = HostRows(created, file.fileno(), 4096, 1)
+        rows = HostRows(client, file.fileno(), 4096, 1)
         rows.close()
         with pytest.raises(kvtier.ClosedError):
-            rows.store(created.register(LAYOUT), chain(602, 1), [0])
+            rows.store(client.register(LAYOUT), chain(602, 1), [0])
 
 
 def test_slow_call_does_not_reinstate_old_attachment(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise two calls could share a fence, and an overwritten row could be stored."""
-    looked = threading.Event()
-    used = threading.Event()
+    got_connection = threading.Event()
+    fence_acquired = threading.Event()
     with local_client(shared_node, fences=True) as client, open(os.memfd_create("rows"), "wb") as file:
         file.truncate(4096)
         ns = client.register(changed(parts=(kvtier.Part("kv", 4096),)))
         rows = HostRows(client, file.fileno(), 4096, 1)
-        attached = client._local_connection
+        local_connection = client._local_connection
         assert rows.store(ns, chain(603, 1), [0])[0].stored
 
         lost = client._connection()
 
         def slow(operation: str) -> Connection:
-            conn = attached(operation)
-            if not looked.is_set():
-                looked.set()
-                used.wait(1)  # the others may have to wait for this call
+            conn = local_connection(operation)
+            if not got_connection.is_set():
+                got_connection.set()
+                fence_acquired.wait(1)  # the others may have to wait for this call
             return conn
 
         def store() -> None:
@@ -51,14 +51,14 @@ def test_slow_call_does_not_reinstate_old_attachment(shared_node: Node, monkeypa
         monkeypatch.setattr(client, "_local_connection", slow)
         late = threading.Thread(target=store)
         late.start()
-        assert looked.wait(60)
+        assert got_connection.wait(60)
 
         lost.fail(kvtier.UnavailableError("lost"))
         eventually("another attachment", lambda: client.attached and client._connection() is not lost)
-        one = rows._acquire_fence(ns)
-        used.set()
+        first = rows._acquire_fence(ns)
+        fence_acquired.set()
         late.join()
-        other = rows._acquire_fence(ns)
-        assert one[0] is other[0]
-        assert one[3] != other[3]
+        second = rows._acquire_fence(ns)
+        assert first[0] is second[0]
+        assert first[3] != second[3]
         rows.close()

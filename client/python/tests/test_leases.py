@@ -24,15 +24,15 @@ def test_overdue_lease_is_renewed_and_then_revoked(nodes: Nodes) -> None:
         start = time.monotonic()
         ttl = 2.0
         held = client.fetch(ns, hashes, ttl=ttl)
-        doomed = careless.fetch(ns, hashes, ttl=0.4)
-        page = doomed.page(0)
-        eventually("revocation", lambda: doomed.ended is not None)
-        assert isinstance(doomed.ended, kvtier.ExpiredError)
+        overdue = careless.fetch(ns, hashes, ttl=0.4)
+        page = overdue.page(0)
+        eventually("revocation", lambda: overdue.ended is not None)
+        assert isinstance(overdue.ended, kvtier.ExpiredError)
 
         with pytest.raises(kvtier.ExpiredError, match="fetch again"):
-            doomed.page(1)
+            overdue.page(1)
         assert np.array_equal(page, content(hashes[0], 0, page.size)), "existing views stay readable"
-        doomed.check()
+        overdue.check()
         eventually("the TTL to pass", lambda: time.monotonic() > start + 1.5 * ttl)
         assert held.ended is None, "a held lease is renewed automatically"
 
@@ -74,9 +74,9 @@ def test_revoked_lease_reports_loss_after_last_array(shared_node: Node) -> None:
         intact.check()
         intact.release()
 
-        for ask in (lease.check, lease.release):
+        for call in (lease.check, lease.release):
             with pytest.raises(kvtier.LostError):
-                ask()
+                call()
 
 
 def test_many_revocations_before_registration(shared_node: Node) -> None:
@@ -100,10 +100,10 @@ def test_release_is_atomic_with_view_creation(shared_node: Node, monkeypatch: py
         ns = client.register(LAYOUT)
         hashes = chain(302, 2)
         write(client, ns, hashes)
-        looked = LeaseState.has_views.fget
-        for moment in range(1, 4):
+        has_views = LeaseState.has_views.fget
+        for race_at_check in range(1, 4):
             lease = client.fetch(ns, hashes)
-            looks = []
+            checks = []
             created = []
             failed = []
 
@@ -116,11 +116,14 @@ def test_release_is_atomic_with_view_creation(shared_node: Node, monkeypatch: py
             other = threading.Thread(target=make)
 
             def viewed(
-                hold: LeaseState, looks: list = looks, moment: int = moment, other: threading.Thread = other
+                state: LeaseState,
+                checks: list = checks,
+                race_at_check: int = race_at_check,
+                other: threading.Thread = other,
             ) -> bool:
-                found = looked(hold)
-                looks.append(found)
-                if len(looks) == moment:
+                found = has_views(state)
+                checks.append(found)
+                if len(checks) == race_at_check:
                     other.start()
                     other.join(0.5)  # it may have to wait for the release
                 return found
@@ -133,6 +136,6 @@ def test_release_is_atomic_with_view_creation(shared_node: Node, monkeypatch: py
                 except kvtier.ViewsInUseError:
                     released = False
 
-            if len(looks) >= moment:
+            if len(checks) >= race_at_check:
                 other.join()
-                assert (bool(created), bool(failed)) == (not released, released), moment
+                assert (bool(created), bool(failed)) == (not released, released), race_at_check

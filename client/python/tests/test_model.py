@@ -49,14 +49,14 @@ class Machine(RuleBasedStateMachine):
     def reserve_fill_some_and_abort(self, number: int, blocks: int, rows: set[int]) -> None:
         hashes = chain(number, blocks)
         with self.local.reserve(self.ns[self.local], hashes) as reservation:
-            mine = [row for row in sorted(rows) if row < reservation.rows]
-            for row in mine:
+            filled = [row for row in sorted(rows) if row < reservation.rows]
+            for row in filled:
                 for part in range(2):
                     page = reservation.page(row, part)
                     page[:] = content(hashes[reservation.blocks[row]], part, page.size)
-            if mine:
-                assert set(reservation.commit(mine)) == {kvtier.WriteOutcome.COMMITTED}
-            self.stored |= {(number, reservation.blocks[row]) for row in mine}
+            if filled:
+                assert set(reservation.commit(filled)) == {kvtier.WriteOutcome.COMMITTED}
+            self.stored |= {(number, reservation.blocks[row]) for row in filled}
 
     @rule(number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), streamed=st.booleans())
     def fetch(self, number: int, blocks: int, streamed: bool) -> None:
@@ -84,8 +84,8 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: self.leases)
     @rule(data=st.data(), wait=st.booleans())
     def release(self, data: st.DataObject, wait: bool) -> None:
-        at = data.draw(st.integers(0, len(self.leases) - 1))
-        lease, hashes = self.leases.pop(at)
+        index = data.draw(st.integers(0, len(self.leases) - 1))
+        lease, hashes = self.leases.pop(index)
         try:
             lease.release(wait)
         except kvtier.ViewsInUseError:
@@ -120,8 +120,8 @@ class Machine(RuleBasedStateMachine):
 
 def test_random_operations(nodes: Nodes) -> None:
     node = nodes(listen="127.0.0.1:0", ram="256MiB")
-    with local_client(node) as near, remote_client(node) as remote:
-        Machine.local = near
+    with local_client(node) as local, remote_client(node) as remote:
+        Machine.local = local
         Machine.remote = remote
         run_state_machine_as_test(
             Machine,

@@ -18,11 +18,11 @@ def test_migration_during_appends(nodes: Nodes) -> None:
     first = nodes(name="first", bootstrap="true", **CLUSTER)
     second = nodes(name="second", join=first.peers, **CLUSTER)
     hashes = chain(1, 40)
-    with local_client(first) as here, local_client(second) as there:
-        ns = here.register(LAYOUT)
-        there.register(LAYOUT)
-        write(here, ns, hashes[:30])
-        with kvtier.Session(here, "s", ns, retention=kvtier.Retention(50)) as session:
+    with local_client(first) as source, local_client(second) as target:
+        ns = source.register(LAYOUT)
+        target.register(LAYOUT)
+        write(source, ns, hashes[:30])
+        with kvtier.Session(source, "s", ns, retention=kvtier.Retention(50)) as session:
             session.append(0, hashes[:20])
             session.append(10, hashes[10:30])
             session.wait(60)
@@ -34,43 +34,43 @@ def test_migration_during_appends(nodes: Nodes) -> None:
             events: list[kvtier.SessionEvent] = []
             watcher = threading.Thread(
                 target=lambda: [
-                    events.append(e) for e in iter_until(kvtier.watch(here, ["s"]), lambda e: e.epoch == 2 or e.gone)
+                    events.append(e) for e in iter_until(kvtier.watch(source, ["s"]), lambda e: e.epoch == 2 or e.gone)
                 ]
             )
             watcher.start()
 
             def moved() -> bool:
                 try:  # the second node takes a moment to appear in the directory
-                    return list(kvtier.migrate(here, "s", "second"))[-1].state == "done"
+                    return list(kvtier.migrate(source, "s", "second"))[-1].state == "done"
                 except kvtier.NotFoundError:
                     return False
 
             eventually("the migration", moved)
             watcher.join(60)
             assert events[-1].owner_address == second.address
-            write(here, ns, hashes[30:35], first=30)
+            write(source, ns, hashes[30:35], first=30)
             session.append(30, hashes[30:35])
 
             with pytest.raises(kvtier.MovedError):
                 session.wait(60)
             assert session.pending_blocks() == (30, hashes[30:35])
             with pytest.raises(kvtier.MovedError):
-                kvtier.Session(here, "s", ns)
+                kvtier.Session(source, "s", ns)
 
-        with kvtier.Session(there, "s", ns) as session:
+        with kvtier.Session(target, "s", ns) as session:
             first_block = 30
             rest = hashes[30:35]
             session.append(first_block, rest)
             session.wait(60)
             assert (session.blocks, session.info.epoch) == (35, 2)
 
-        with there.fetch(ns, hashes[:30]) as lease:  # the pages are already resident
+        with target.fetch(ns, hashes[:30]) as lease:  # the pages are already resident
             assert lease.usable_blocks == 30
             assert_pages(lease, hashes)
 
         with pytest.raises(kvtier.MovedError, match="pinned"):
-            kvtier.Session(here, "s", ns, bring=True)
-        kvtier.close_session(there, "s")
+            kvtier.Session(source, "s", ns, bring=True)
+        kvtier.close_session(target, "s")
 
 
 def iter_until(events, stop):

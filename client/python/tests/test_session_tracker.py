@@ -61,8 +61,8 @@ def engines() -> Iterator[object]:
         return created[-1]
 
     yield make
-    for tracked in created:
-        tracked.close()
+    for engine in created:
+        engine.close()
 
 
 def pair(nodes: Nodes, **flags: str) -> tuple[Node, Node]:
@@ -92,7 +92,7 @@ def info(client: kvtier.Client, session: str) -> kvtier.SessionInfo | None:
 def priorities(node: Node) -> dict[str, int]:
     args = [str(BINARY), "blocks", "list", "--socket", node.socket, "-o", "json"]
     listed = json.loads(subprocess.run(args, capture_output=True, text=True, check=True, timeout=30).stdout)
-    return {tracked["name"]: tracked["priority"] for tracked in listed["blocks"]}
+    return {block["name"]: block["priority"] for block in listed["blocks"]}
 
 
 def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:
@@ -143,11 +143,11 @@ def test_concurrent_branches_do_not_restart_session(nodes: Nodes, engines) -> No
     engine = engines(nodes(name="only", bootstrap="true", **CLUSTER))
     hashes = chain(4, 20)
     other = chain(5, 20)
-    tracked = engine.request(SessionParams("agent"), hashes[:10])
-    two = engine.request(SessionParams("agent"), hashes[:6] + other[6:12])
-    engine.save(tracked, hashes[10:14], 10)
-    two.end()
-    tracked.end()
+    first = engine.request(SessionParams("agent"), hashes[:10])
+    second = engine.request(SessionParams("agent"), hashes[:6] + other[6:12])
+    engine.save(first, hashes[10:14], 10)
+    second.end()
+    first.end()
     engine.wait_for_blocks("agent", 14)
     kvtier.append_session(engine.client, "agent", 0, hashes[:14])
 
@@ -174,7 +174,7 @@ def owner(engine: Engine) -> tuple[str, int]:
     return known.owner_name, known.epoch
 
 
-def ended(engine: Engine) -> None:
+def wait_for_session_error(engine: Engine) -> None:
     """Wait until the engine notices that its session was closed or migrated."""
     tracked = engine.tracker._live["talk"]
     eventually("the session error", lambda: tracked.session is not None and tracked.session.error is not None)
@@ -182,8 +182,8 @@ def ended(engine: Engine) -> None:
 
 def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = pair(nodes)
-    here = engines(first)
-    there = engines(second)
+    first_engine = engines(first)
+    second_engine = engines(second)
     hashes = chain(6, 40)
     calls = []
 
@@ -196,55 +196,55 @@ def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.Mon
     monkeypatch.setattr(tracking, "session_info", flaky_session_info)
     monkeypatch.setattr(tracking, "_MAX_OWNER_CLIENTS", 1)
     # Left over from a finished session.
-    unused = here.tracker._owners["another:1"] = here.client.beside(second.address)
-    session_request = here.request(SessionParams("talk", RETENTION), hashes[:20])
-    here.wait_for_blocks("talk", 20)
-    move(here.client, "talk", "second")
-    here.save(session_request, hashes[20:24], 20)
-    ended(here)
-    here.save(session_request, hashes[24:27], 24)
+    unused = first_engine.tracker._owners["another:1"] = first_engine.client.beside(second.address)
+    session_request = first_engine.request(SessionParams("talk", RETENTION), hashes[:20])
+    first_engine.wait_for_blocks("talk", 20)
+    move(first_engine.client, "talk", "second")
+    first_engine.save(session_request, hashes[20:24], 20)
+    wait_for_session_error(first_engine)
+    first_engine.save(session_request, hashes[24:27], 24)
     eventually("the owner lookup", lambda: calls)
-    here.save(session_request, hashes[27:30], 27)
-    there.wait_for_blocks("talk", 30)
-    assert list(here.tracker._owners) == [second.address]
+    first_engine.save(session_request, hashes[27:30], 27)
+    second_engine.wait_for_blocks("talk", 30)
+    assert list(first_engine.tracker._owners) == [second.address]
 
     with pytest.raises(kvtier.ClosedError):
         unused.wait_ready(0)
     session_request.end()
-    there.wait_for_blocks("talk", 30)  # appended at its new owner
-    assert owner(there) == ("second", 2)
+    second_engine.wait_for_blocks("talk", 30)  # appended at its new owner
+    assert owner(second_engine) == ("second", 2)
 
-    there.request(SessionParams("talk", RETENTION), hashes[:35]).end()
-    there.wait_for_blocks("talk", 35)
+    second_engine.request(SessionParams("talk", RETENTION), hashes[:35]).end()
+    second_engine.wait_for_blocks("talk", 35)
 
 
 @pytest.mark.e2e
 def test_requests_do_not_undo_a_migration(nodes: Nodes, engines) -> None:
-    here, there = map(engines, pair(nodes))
+    first_engine, second_engine = map(engines, pair(nodes))
 
     def take_turn(engine: Engine, hashes: list[bytes]) -> None:
         request = engine.request(SessionParams("talk"), hashes)
-        for each in (here, there):
+        for each in (first_engine, second_engine):
             each.wait_for_blocks("talk", len(hashes))
         request.end()
         eventually("the tracker to drop the session", lambda: not engine.tracker._live)
 
-    take_turn(here, chain(6, 5))
-    move(here.client, "talk", "second")
-    take_turn(here, chain(6, 8))
-    assert owner(there) == ("second", 2)
+    take_turn(first_engine, chain(6, 5))
+    move(first_engine.client, "talk", "second")
+    take_turn(first_engine, chain(6, 8))
+    assert owner(second_engine) == ("second", 2)
 
     # An edited history recreates the session.
-    take_turn(there, chain(7, 3))
-    take_turn(here, chain(7, 4))
-    assert owner(there)[0] == "second"
+    take_turn(second_engine, chain(7, 3))
+    take_turn(first_engine, chain(7, 4))
+    assert owner(second_engine)[0] == "second"
 
 
-def secured(nodes: Nodes, at: Path, **listeners: str) -> tuple[Node, Node, dict[str, str]]:
+def secured(nodes: Nodes, directory: Path, **listeners: str) -> tuple[Node, Node, dict[str, str]]:
     """Start two nodes that require mTLS, and return them with an engine's TLS settings."""
 
     def cert(*args: str) -> None:
-        subprocess.run([str(BINARY), "cert", *args], check=True, capture_output=True, timeout=30, cwd=at)
+        subprocess.run([str(BINARY), "cert", *args], check=True, capture_output=True, timeout=30, cwd=directory)
 
     cert("ca", "--dir", ".")
     cert("gossip-key", "--file", "gossip.key")
@@ -259,67 +259,67 @@ def secured(nodes: Nodes, at: Path, **listeners: str) -> tuple[Node, Node, dict[
             "tls_ca": "ca.pem",
             "gossip_key": "gossip.key",
         }
-        flags = {flag: str(at / file) for flag, file in files.items()}
+        flags = {flag: str(directory / file) for flag, file in files.items()}
         created.append(nodes(name=name, tls_client_auth="true", **joins, **flags, **CLUSTER, **listeners))
-    mine = {"tls_ca": "ca.pem", "tls_cert": "client-engine.pem", "tls_key": "client-engine-key.pem"}
-    return created[0], created[1], {key: str(at / file) for key, file in mine.items()}
+    client_files = {"tls_ca": "ca.pem", "tls_cert": "client-engine.pem", "tls_key": "client-engine-key.pem"}
+    return created[0], created[1], {key: str(directory / file) for key, file in client_files.items()}
 
 
 @pytest.mark.e2e
 def test_migration_during_request_with_mtls(nodes: Nodes, engines, tmp_path: Path) -> None:
     first, second, files = secured(nodes, tmp_path)
-    shown = [word for key, file in files.items() for word in (f"--{key.replace('_', '-')}", file)]
-    assert check.main(["--address", first.address, *shown]) == 0
+    tls_flags = [word for key, file in files.items() for word in (f"--{key.replace('_', '-')}", file)]
+    assert check.main(["--address", first.address, *tls_flags]) == 0
     hashes = chain(12, 20)
-    there = engines(second)
-    for session, has, settings in (
+    second_engine = engines(second)
+    for session, want_blocks, settings in (
         ("without", 10, {"dial_timeout": 4.0}),
         ("with", 20, {"cluster_tls": cluster_tls(dict(files))}),
     ):
-        here = engines(first, **settings)
-        session_request = here.request(SessionParams(session), hashes[:10])
-        here.wait_for_blocks(session, 10)
-        move(here.client, session, "second")
-        here.save(session_request, hashes[10:], 10)
+        first_engine = engines(first, **settings)
+        session_request = first_engine.request(SessionParams(session), hashes[:10])
+        first_engine.wait_for_blocks(session, 10)
+        move(first_engine.client, session, "second")
+        first_engine.save(session_request, hashes[10:], 10)
         session_request.end()
-        eventually("the tracker to drop the session", lambda here=here: not here.tracker._live)
-        there.wait_for_blocks(session, has)
+        eventually("the tracker to drop the session", lambda first_engine=first_engine: not first_engine.tracker._live)
+        second_engine.wait_for_blocks(session, want_blocks)
 
 
 @pytest.mark.e2e
 def test_pending_migration_does_not_block_other_sessions(nodes: Nodes, engines) -> None:
     first, second = pair(nodes)
-    here = engines(first)
-    there = engines(second)
-    there.request(SessionParams("talk"), chain(13, 5)).end()
-    there.wait_for_blocks("talk", 5)
-    eventually("the session to replicate", lambda: here.blocks("talk") == 5)
-    moves = threading.Event()
+    first_engine = engines(first)
+    second_engine = engines(second)
+    second_engine.request(SessionParams("talk"), chain(13, 5)).end()
+    second_engine.wait_for_blocks("talk", 5)
+    eventually("the session to replicate", lambda: first_engine.blocks("talk") == 5)
+    resume = threading.Event()
 
     for _ in range(32):
-        here.tracker._migrators.submit(moves.wait, 30)
-    here.request(SessionParams("talk"), chain(13, 8)).end()
-    here.request(SessionParams("another"), chain(14, 5)).end()
-    here.wait_for_blocks("another", 5)
-    assert here.blocks("talk") == 5
+        first_engine.tracker._migrators.submit(resume.wait, 30)
+    first_engine.request(SessionParams("talk"), chain(13, 8)).end()
+    first_engine.request(SessionParams("another"), chain(14, 5)).end()
+    first_engine.wait_for_blocks("another", 5)
+    assert first_engine.blocks("talk") == 5
 
-    moves.set()
-    here.wait_for_blocks("talk", 8)
-    eventually("the session to migrate back", lambda: owner(here) == ("first", 2))
+    resume.set()
+    first_engine.wait_for_blocks("talk", 8)
+    eventually("the session to migrate back", lambda: owner(first_engine) == ("first", 2))
 
 
 @pytest.mark.e2e
 def test_request_without_bring_appends_at_owner(nodes: Nodes, engines) -> None:
     first, second = pair(nodes)
-    here = engines(first)
-    there = engines(second)
+    first_engine = engines(first)
+    second_engine = engines(second)
     hashes = chain(7, 20)
-    there.request(SessionParams("talk"), hashes[:10]).end()
-    there.wait_for_blocks("talk", 10)
-    eventually("the session to replicate", lambda: here.blocks("talk") == 10)
-    here.request(SessionParams("talk", bring=False), hashes[:15]).end()
-    there.wait_for_blocks("talk", 15)
-    assert owner(there) == ("second", 1)
+    second_engine.request(SessionParams("talk"), hashes[:10]).end()
+    second_engine.wait_for_blocks("talk", 10)
+    eventually("the session to replicate", lambda: first_engine.blocks("talk") == 10)
+    first_engine.request(SessionParams("talk", bring=False), hashes[:15]).end()
+    second_engine.wait_for_blocks("talk", 15)
+    assert owner(second_engine) == ("second", 1)
 
 
 def test_appends_queue_while_node_is_unavailable(nodes: Nodes, engines) -> None:
@@ -349,12 +349,12 @@ def test_closed_session_is_recreated(nodes: Nodes, engines, monkeypatch: pytest.
     hashes = chain(9, 20)
     session_request = engine.request(SessionParams("talk"), hashes[:10])
     engine.wait_for_blocks("talk", 10)
-    for at in range(10, 20, 2):  # more often than the recovery limit, but outside its window
+    for first in range(10, 20, 2):  # more often than the recovery limit, but outside its window
         kvtier.close_session(engine.client, "talk")
-        engine.save(session_request, hashes[at : at + 1], at)
-        ended(engine)
-        engine.save(session_request, hashes[at + 1 : at + 2], at + 1)
-        engine.wait_for_blocks("talk", at + 2)
+        engine.save(session_request, hashes[first : first + 1], first)
+        wait_for_session_error(engine)
+        engine.save(session_request, hashes[first + 1 : first + 2], first + 1)
+        engine.wait_for_blocks("talk", first + 2)
     session_request.end()
 
 
@@ -399,7 +399,7 @@ def test_concurrent_sessions_are_bounded(nodes: Nodes, engines, monkeypatch: pyt
     assert engine.tracker.begin(SessionParams("s0"), []) is not None, "an existing session accepts more requests"
     assert requests[1] is not None
     requests[1].end()
-    eventually("room", lambda: engine.tracker.begin(SessionParams("s3"), []) is not None)
+    eventually("a free session slot", lambda: engine.tracker.begin(SessionParams("s3"), []) is not None)
 
 
 @pytest.mark.parametrize(

@@ -100,13 +100,13 @@ def test_streamed_fetch_returns_partial_result_on_timeout(
             if lease.usable_blocks:
                 break
 
-        have = lease.usable_blocks
-        assert 0 < have < 60
-        assert lease.rows == (have if mode is kvtier.Mode.PREFIX else 60)
-        assert sum(s.count for s in lease.misses if s.reason is kvtier.Reason.TIMEOUT) == 60 - have
-        assert client.read_budget.used == have << 20, "unused budget must be released"
+        usable = lease.usable_blocks
+        assert 0 < usable < 60
+        assert lease.rows == (usable if mode is kvtier.Mode.PREFIX else 60)
+        assert sum(s.count for s in lease.misses if s.reason is kvtier.Reason.TIMEOUT) == 60 - usable
+        assert client.read_budget.used == usable << 20, "unused budget must be released"
 
-        for row in range(have):
+        for row in range(usable):
             page = lease.page(row)
             assert np.array_equal(page, content(hashes[row], 0, page.size))
 
@@ -199,17 +199,17 @@ def test_close_during_reconnect(shared_node: Node, monkeypatch: pytest.MonkeyPat
     eventually("the connection", lambda: client.attached)
     reconnector = client._reconnector
     lost = client._connection()
-    begun = threading.Event()
+    started = threading.Event()
     connect = client._reconnector._connect
 
     def late() -> Connection:
-        begun.set()
+        started.set()
         assert reconnector._closing.wait(60)
         return connect()
 
     monkeypatch.setattr(reconnector, "_connect", late)
     lost.fail(kvtier.UnavailableError("lost"))
-    assert begun.wait(60)
+    assert started.wait(60)
     closing = threading.Thread(target=client.close, daemon=True)
     closing.start()
     closing.join(60)
@@ -223,18 +223,18 @@ def test_close_while_reconnecting_to_hung_node(nodes: Nodes, monkeypatch: pytest
     for i in range(3):
         client.register(changed(model=f"model {i}"))
 
-    hangs = threading.Event()
+    frozen = threading.Event()
     owner = client if where == "_register" else client._reconnector
     real = getattr(owner, where)
 
-    def hang(*calls: Any) -> Any:
+    def hang(*args: Any) -> Any:
         node.freeze()
-        hangs.set()
-        return real(*calls)
+        frozen.set()
+        return real(*args)
 
     monkeypatch.setattr(owner, where, hang)
     client._connection().fail(kvtier.UnavailableError("lost"))
-    assert hangs.wait(60)
+    assert frozen.wait(60)
     closing = threading.Thread(target=client.close, daemon=True)
     closing.start()
     closing.join(60)
@@ -246,21 +246,21 @@ def test_reconnect_registers_all_namespaces(nodes: Nodes, monkeypatch: pytest.Mo
     node = nodes()
     calls = []
     with local_client(node) as client:
-        spaces = [client.register(changed(model=f"model {i}")) for i in range(3)]
+        namespaces = [client.register(changed(model=f"model {i}")) for i in range(3)]
         register = client._register
 
-        def hang(*what: Any) -> kvtier.Namespace:
-            calls.append(what)
+        def hang(*args: Any) -> kvtier.Namespace:
+            calls.append(args)
             if len(calls) == 2:
                 raise kvtier.ExpiredError("no answer")
-            return register(*what)
+            return register(*args)
 
         monkeypatch.setattr(client, "_register", hang)
         node.kill()
         node.start()
         eventually("all namespaces are registered again", lambda: len(calls) == 5)
         client.wait_ready(60)
-        for ns in spaces:
+        for ns in namespaces:
             assert client.lookup(ns, chain(1, 1)).usable_blocks == 0
 
 
@@ -312,14 +312,14 @@ def test_interrupted_fetch_leaks_no_lease(nodes: Nodes) -> None:
         write(client, ns, hashes)
         mux = client._connection().mux
 
-        def raise_it(*_: object) -> None:
+        def raise_interrupt(*_: object) -> None:
             raise _InterruptError
 
         def interrupt() -> None:
             eventually("the call", lambda: mux.waiting)
             signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
-        before = signal.signal(signal.SIGUSR1, raise_it)
+        before = signal.signal(signal.SIGUSR1, raise_interrupt)
         node.freeze()
         thread = threading.Thread(target=interrupt)
         try:
@@ -350,31 +350,31 @@ class _Relay:
     def _accept(self) -> None:
         with contextlib.suppress(OSError):
             while True:
-                near = self._listener.accept()[0]
+                downstream = self._listener.accept()[0]
                 upstream = socket.create_connection(self._to)
-                for one, other in ((near, upstream), (upstream, near)):
+                for source, sink in ((downstream, upstream), (upstream, downstream)):
                     pipe: queue.Queue[tuple[float, bytes]] = queue.Queue(1)
-                    threading.Thread(target=self._read, args=(one, pipe), daemon=True).start()
-                    threading.Thread(target=self._write, args=(pipe, other, one is upstream), daemon=True).start()
+                    threading.Thread(target=self._read, args=(source, pipe), daemon=True).start()
+                    threading.Thread(target=self._write, args=(pipe, sink, source is upstream), daemon=True).start()
 
-    def _read(self, one: socket.socket, pipe: queue.Queue[tuple[float, bytes]]) -> None:
+    def _read(self, source: socket.socket, pipe: queue.Queue[tuple[float, bytes]]) -> None:
         data = b"?"
         while data:
             try:
-                data = one.recv(1 << 16)
+                data = source.recv(1 << 16)
             except OSError:
                 data = b""
             pipe.put((time.monotonic() + self._delay, data))
 
-    def _write(self, pipe: queue.Queue[tuple[float, bytes]], other: socket.socket, down: bool) -> None:
+    def _write(self, pipe: queue.Queue[tuple[float, bytes]], sink: socket.socket, to_client: bool) -> None:
         while True:
             due, data = pipe.get()
-            time.sleep(max(due - time.monotonic(), 0) + (0.1 if down and self.slow else 0))
+            time.sleep(max(due - time.monotonic(), 0) + (0.1 if to_client and self.slow else 0))
             if not data:
                 break
             with contextlib.suppress(OSError):
-                other.sendall(data)
-        other.close()
+                sink.sendall(data)
+        sink.close()
 
     def close(self) -> None:
         self._listener.close()
@@ -493,13 +493,13 @@ def test_cleanup_after_cancel_runs_off_event_loop(shared_node: Node, monkeypatch
     def record_calls(owner: type, name: str) -> None:
         end = getattr(owner, name)
 
-        def record(one: Any) -> None:
+        def record(instance: Any) -> None:
             ended.append((owner, threading.current_thread() is threading.main_thread()))
-            end(one)
+            end(instance)
 
         monkeypatch.setattr(owner, name, record)
 
-    async def give_up(call: Any) -> None:
+    async def cancel_when_done(call: Any) -> None:
         futures.clear()
         task = asyncio.ensure_future(call)
         while not futures:
@@ -513,12 +513,12 @@ def test_cleanup_after_cancel_runs_off_event_loop(shared_node: Node, monkeypatch
         monkeypatch.setattr(asyncio, "wrap_future", wrapped)
         settings = {"stall_timeout": 30, "dial_timeout": 30}
         record_calls(kvtier.Client, "close")
-        await give_up(AsyncClient.open(shared_node.socket, **settings))
+        await cancel_when_done(AsyncClient.open(shared_node.socket, **settings))
         eventually("the client to close", lambda: ended)
         async with await AsyncClient.open(shared_node.socket, **settings) as client:
             ns = await client.register(LAYOUT)
             record_calls(kvtier.Reservation, "abort")
-            await give_up(client.reserve(ns, chain(730, 1)))
+            await cancel_when_done(client.reserve(ns, chain(730, 1)))
             eventually("the reservation to abort", lambda: len(ended) > 1)
 
     asyncio.run(run())

@@ -43,11 +43,11 @@ def extra_keys(keys: list | None) -> list[hashing.ExtraKey]:
 
 @pytest.mark.parametrize("v", vectors("vllm_block_chain"), ids=lambda v: v["name"])
 def test_vllm_chain_agrees_with_the_vectors(v: dict) -> None:
-    receiver = hashing.VLLMChain("vllm/" + v["algo"], v["seed"])
+    hasher = hashing.VLLMChain("vllm/" + v["algo"], v["seed"])
     keys = v["extra_keys_per_block"] or []
     got = []
     for i, block in enumerate(hashing.full_blocks(v["tokens"], v["block_size"])):
-        got.append(receiver.next(block, extra_keys(keys[i] if i < len(keys) else None)).hex())
+        got.append(hasher.next(block, extra_keys(keys[i] if i < len(keys) else None)).hex())
     assert got == v["expected_hex"]
 
 
@@ -58,10 +58,10 @@ def test_vllm_none_hash_agrees_with_the_vectors(v: dict) -> None:
 
 @pytest.mark.parametrize("v", vectors("sglang_page_chain"), ids=lambda v: v["name"])
 def test_sglang_chain_agrees_with_the_vectors(v: dict) -> None:
-    receiver = hashing.SGLangChain()
+    hasher = hashing.SGLangChain()
     size = v["page_size"]
     tokens = v["tokens"]
-    assert [receiver.next(tokens[at : at + size]).hex() for at in range(0, len(tokens), size)] == v["expected_hex"]
+    assert [hasher.next(tokens[i : i + size]).hex() for i in range(0, len(tokens), size)] == v["expected_hex"]
 
 
 def test_checksum_vectors_agree_with_the_go_package() -> None:
@@ -175,32 +175,32 @@ def test_status_detail_round_trip() -> None:
 
 @given(st.lists(st.tuples(st.floats(0.001, 0.1), st.booleans(), st.booleans()), max_size=60))
 def test_breaker_counts_only_on_time_ticks(ticks: list[tuple[float, bool, bool]]) -> None:
-    stall = CircuitBreaker(0.008)
+    breaker = CircuitBreaker(0.008)
     now = 0.0
-    heard = 0
+    responses = 0
     silent = 0.0
-    for gap, busy, speaks in ticks:
+    for gap, busy, responded in ticks:
         now += gap
-        heard += speaks
-        was_open = stall.open
-        verdict = stall.tick(now, int(busy), heard)
-        silent = 0.0 if speaks else silent + gap
-        if verdict is BreakerAction.TRIP:
+        responses += responded
+        was_open = breaker.open
+        action = breaker.tick(now, int(busy), responses)
+        silent = 0.0 if responded else silent + gap
+        if action is BreakerAction.TRIP:
             assert not was_open
             assert silent >= (STALL_TICKS - 1) * 0.006
 
-        if verdict is BreakerAction.RESET:
+        if action is BreakerAction.RESET:
             assert was_open
-            assert speaks or heard
-        assert stall.open == ((was_open or verdict is BreakerAction.TRIP) and verdict is not BreakerAction.RESET)
+            assert responded or responses
+        assert breaker.open == ((was_open or action is BreakerAction.TRIP) and action is not BreakerAction.RESET)
 
 
 def test_breaker_pings_trips_and_resets() -> None:
-    stall = CircuitBreaker(0.008)
-    verdicts = [stall.tick(i * 0.008, 1, 7) for i in range(8)]
-    assert verdicts.index(BreakerAction.PING) < verdicts.index(BreakerAction.TRIP)
-    assert stall.open
-    assert stall.tick(1.0, 0, 8) is BreakerAction.RESET
+    breaker = CircuitBreaker(0.008)
+    actions = [breaker.tick(i * 0.008, 1, 7) for i in range(8)]
+    assert actions.index(BreakerAction.PING) < actions.index(BreakerAction.TRIP)
+    assert breaker.open
+    assert breaker.tick(1.0, 0, 8) is BreakerAction.RESET
     late = CircuitBreaker(0.008)
     assert {late.tick(i * 0.05, 1, 7) for i in range(50)} == {BreakerAction.NONE}, "late ticks prove nothing"
 
@@ -303,7 +303,7 @@ def make_receiver(blocks: int) -> _stream._PageReceiver:
 
 def page_chunks(block: int, part: int, cut: int, damage: bool = False) -> list[pb.ReadPagesResponse]:
     page = np.full(LAYOUT.parts[part].page_bytes, block + 1, np.uint8)
-    total = hashing.page_checksum(page)
+    checksum = hashing.page_checksum(page)
     if damage:
         page[7] ^= 1
 
@@ -311,7 +311,7 @@ def page_chunks(block: int, part: int, cut: int, damage: bool = False) -> list[p
     return [
         pb.ReadPagesResponse(
             chunk=pb.PageChunk(
-                block=block, part=part, offset=a, data=page[a:b].tobytes(), page_bytes=page.size, checksum=total
+                block=block, part=part, offset=a, data=page[a:b].tobytes(), page_bytes=page.size, checksum=checksum
             )
         )
         for a, b in itertools.pairwise(cuts)
@@ -349,7 +349,9 @@ def test_truncated_prefix_has_all_required_pages(data: st.DataObject) -> None:
     def needed(usable: int) -> set[tuple[int, int]]:
         rows = range(usable)
         ends = {i: [r for r in rows if (first + r + 1) % part.blocks_per_page == 0] for i, part in enumerate(parts)}
-        return {(r, i) for i, at in ends.items() for r in at if r >= usable - (parts[i].last_blocks or usable)}
+        return {
+            (r, i) for i, page_rows in ends.items() for r in page_rows if r >= usable - (parts[i].last_blocks or usable)
+        }
 
     sent = needed(blocks)
     damaged = data.draw(st.sets(st.sampled_from(sorted(sent)), max_size=3)) if sent else set()
@@ -359,15 +361,15 @@ def test_truncated_prefix_has_all_required_pages(data: st.DataObject) -> None:
     page = np.ones(4096, np.uint8)
 
     for block, part in sorted(sent):
-        total = hashing.page_checksum(page) ^ ((block, part) in damaged)
-        chunk = pb.PageChunk(block=block, part=part, data=page.tobytes(), page_bytes=page.size, checksum=total)
+        checksum = hashing.page_checksum(page) ^ ((block, part) in damaged)
+        chunk = pb.PageChunk(block=block, part=part, data=page.tobytes(), page_bytes=page.size, checksum=checksum)
         receiver.handle(pb.ReadPagesResponse(chunk=chunk))
 
     receiver.finish()
     lease = receiver.lease(_stream._BudgetShare(_stream.Budget(0), 0))
     step = max(per for _, per in kinds)
-    whole = [n for n in range(0, blocks + 1, step) if needed(n) <= sent - damaged]
-    assert (lease.usable_blocks, lease.rows) == (whole[-1], whole[-1])
+    valid_lengths = [n for n in range(0, blocks + 1, step) if needed(n) <= sent - damaged]
+    assert (lease.usable_blocks, lease.rows) == (valid_lengths[-1], valid_lengths[-1])
     for row, part in needed(lease.usable_blocks):
         assert lease.page(row, part) is not None
 
@@ -375,20 +377,20 @@ def test_truncated_prefix_has_all_required_pages(data: st.DataObject) -> None:
 @given(st.lists(st.integers(0, 7), max_size=10))
 def test_out_of_order_chunks_are_rejected(order: list[int]) -> None:
     receiver = make_receiver(2)
-    assert_pages = [piece for block in range(2) for part in range(2) for piece in page_chunks(block, part, 1000)]
-    whole: set[int] = set()
+    chunks = [piece for block in range(2) for part in range(2) for piece in page_chunks(block, part, 1000)]
+    complete: set[int] = set()
     last = -1
-    for at in order:
-        begins = at % 2 == 0
-        page = at // 2
-        if page in whole or (not begins and last != at - 1):
+    for index in order:
+        starts_page = index % 2 == 0
+        page = index // 2
+        if page in complete or (not starts_page and last != index - 1):
             with pytest.raises(kvtier.InvalidError):
-                receiver.handle(assert_pages[at])
+                receiver.handle(chunks[index])
             return
-        receiver.handle(assert_pages[at])
-        last = at
-        if not begins:
-            whole.add(page)
+        receiver.handle(chunks[index])
+        last = index
+        if not starts_page:
+            complete.add(page)
 
 
 @given(st.binary(max_size=64))

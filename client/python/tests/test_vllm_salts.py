@@ -18,7 +18,7 @@ def request(lora: Any = None, images: tuple[str, ...] = ()) -> SimpleNamespace:
     return SimpleNamespace(lora_request=lora, mm_features=images)
 
 
-def adapter(at: Path, weights: bytes) -> None:
+def adapter(directory: Path, weights: bytes) -> None:
     """Write a checkpoint of two tensors, of which only the second varies."""
     same = bytes(1 << 20)
     header = json.dumps(
@@ -27,10 +27,10 @@ def adapter(at: Path, weights: bytes) -> None:
             "v": {"dtype": "U8", "shape": [len(weights)], "data_offsets": [len(same), len(same) + len(weights)]},
         }
     ).encode()
-    at.mkdir(exist_ok=True)
-    new = at / "new"
+    directory.mkdir(exist_ok=True)
+    new = directory / "new"
     new.write_bytes(len(header).to_bytes(8, "little") + header + same + weights)
-    os.replace(new, at / "adapter_model.safetensors")
+    os.replace(new, directory / "adapter_model.safetensors")
 
 
 def test_adapter_weights_are_part_of_block_hashes(tmp_path: Path) -> None:
@@ -65,8 +65,8 @@ def test_adapter_target_layers_change_salt(tmp_path: Path) -> None:
     tuned = request(lora)
     plain = request()
     seen = [
-        (created.for_request(tuned), created.for_request(plain))
-        for created in (HashSalts("q"), HashSalts("v"), HashSalts("q"))
+        (salts.for_request(tuned), salts.for_request(plain))
+        for salts in (HashSalts("q"), HashSalts("v"), HashSalts("q"))
     ]
     assert seen[0] == seen[2]
     assert seen[0][0] != seen[1][0]
@@ -110,7 +110,7 @@ def test_checkpoint_sampling_is_bounded(tmp_path: Path, monkeypatch: pytest.Monk
         with (tmp_path / f"{i}.bin").open("wb") as file:
             file.truncate(32 << 20)
     read = os.pread
-    places = []
-    monkeypatch.setattr(os, "pread", lambda *at: (places.append(at), read(*at))[1])
+    reads = []
+    monkeypatch.setattr(os, "pread", lambda *args: (reads.append(args), read(*args))[1])
     assert checkpoint_digest(str(tmp_path))
-    assert 4000 < len(places) <= 4096
+    assert 4000 < len(reads) <= 4096

@@ -63,9 +63,9 @@ def main(binary: str) -> None:
                 assert node.stdout is not None
                 line = node.stdout.readline()
                 assert line.startswith("ready"), f"{binary} serve did not start: {line!r}"
-                message = dict(word.split("=", 1) for word in line.split() if "=" in word)
+                fields = dict(word.split("=", 1) for word in line.split() if "=" in word)
                 assert check.main(["--socket", socket]) == 0
-                use(socket, message["listen"])
+                use(socket, fields["listen"])
             finally:
                 node.terminate()
                 node.wait(60)

@@ -58,24 +58,24 @@ func TestPTXMatchesSourceHashes(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	var now []byte
+	var current []byte
 	for line := range strings.Lines(string(list)) {
 		_, name, _ := strings.Cut(strings.TrimSpace(line), "  ")
 		text, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)
 		}
-		now = fmt.Appendf(now, "%x  %s\n", sha256.Sum256(text), name)
+		current = fmt.Appendf(current, "%x  %s\n", sha256.Sum256(text), name)
 	}
 
 	if sources, err := filepath.Glob(
 		"*.cu",
 	); err != nil || len(sources) == 0 ||
-		bytes.Count(now, []byte(".cu\n")) != len(sources) {
+		bytes.Count(current, []byte(".cu\n")) != len(sources) {
 		t.Errorf("sources.sha256 names other files than %v, %v", sources, err)
 	}
-	if !bytes.Equal(now, list) {
-		t.Errorf("the kernel sources have changed; run make ptx and commit the result\n%s", now)
+	if !bytes.Equal(current, list) {
+		t.Errorf("the kernel sources have changed; run make ptx and commit the result\n%s", current)
 	}
 }
 

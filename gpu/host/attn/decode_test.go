@@ -348,7 +348,7 @@ func TestPrefetchCoversWhatComesNext(t *testing.T) {
 
 func checkPrefetch(t *testing.T, name string, l *gpu.Layout, streams int) {
 	a := newPrefetchPlan(l, int64(streams))
-	at := func(token int) blockPos {
+	posOf := func(token int) blockPos {
 		k, v := l.Row(0, token, 0)
 		return blockPos{token: token, n: blockTokens, k: k, v: v}
 	}
@@ -374,7 +374,7 @@ func checkPrefetch(t *testing.T, name string, l *gpu.Layout, streams int) {
 			}
 		}
 
-		k, v := a.targets(head, at(0), at(blockTokens))
+		k, v := a.targets(head, posOf(0), posOf(blockTokens))
 		for i := range streams {
 			add(got, k+int64(i)*a.second, blockTokens*row/streams)
 			if l.KOffset != l.VOffset {

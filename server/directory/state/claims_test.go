@@ -45,23 +45,23 @@ func TestClaimTable(t *testing.T) {
 	r := rand.New(rand.NewPCG(testutil.Seed(t), 2))
 	var table claimTable
 	model := map[modelKey]uint64{}
-	type moment struct {
+	type capturedView struct {
 		capture *capture
 		model   map[modelKey]uint64
 		next    int // shard
 		count   int
 	}
 
-	var moments []*moment
+	var views []*capturedView
 	for range 200_000 {
 		mk := modelKey{1 + r.IntN(4), statetest.RandomKey(r, 3000)}
 		parts := r.Uint64N(3)
-		if r.IntN(1000) == 0 && len(moments) < 3 {
-			moments = append(moments, &moment{capture: table.capture(), model: maps.Clone(model)})
+		if r.IntN(1000) == 0 && len(views) < 3 {
+			views = append(views, &capturedView{capture: table.capture(), model: maps.Clone(model)})
 		}
-		if len(moments) > 0 && r.IntN(10) == 0 { // a shard of one of them is read
-			i := r.IntN(len(moments))
-			m := moments[i]
+		if len(views) > 0 && r.IntN(10) == 0 { // read the next shard of one capture
+			i := r.IntN(len(views))
+			m := views[i]
 			m.capture.read(m.next, nil)
 			claims := m.capture.take(m.next)
 			if !slices.IsSortedFunc(claims, compareClaims) {
@@ -78,10 +78,10 @@ func TestClaimTable(t *testing.T) {
 			m.next++
 			if m.next == Shards {
 				if m.count != len(m.model) {
-					t.Fatalf("%d claims of one moment, want %d", m.count, len(m.model))
+					t.Fatalf("the capture has %d claims, want %d", m.count, len(m.model))
 				}
 				m.capture.end()
-				moments = slices.Delete(moments, i, i+1)
+				views = slices.Delete(views, i, i+1)
 			}
 		}
 
@@ -138,7 +138,7 @@ func TestPopularBlocks(t *testing.T) {
 		claims := slices.DeleteFunc(slices.Clone(s.slots), func(c claim) bool { return c.node == 0 })
 		if !slices.IsSortedFunc(claims, compareClaims) || len(claims) != s.used || s.used != count*len(keys) ||
 			s.slots[len(s.slots)-1].node != 0 {
-			t.Fatalf("%d claims out of order, or a shard without an end", s.used)
+			t.Fatalf("%d claims out of order, or the shard's last slot is not empty", s.used)
 		}
 	}
 
@@ -196,13 +196,13 @@ func benchmarkLocate(b *testing.B, claims int) {
 	var counts []int
 	var holders []Holder
 	b.ReportAllocs()
-	at := 0
+	offset := 0
 	for b.Loop() {
-		counts, holders = s.LocateAll(keys[at:at+512], counts[:0], holders[:0])
+		counts, holders = s.LocateAll(keys[offset:offset+512], counts[:0], holders[:0])
 		if len(holders) != 512 {
 			b.Fatal("a present block was not found")
 		}
-		at = (at + 512) % len(keys)
+		offset = (offset + 512) % len(keys)
 	}
 	b.ReportMetric(float64(after.HeapAlloc-before.HeapAlloc)/float64(claims), "bytes/claim")
 }
@@ -217,11 +217,11 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 	s := filled(claims)
 	o := &owner{id: statetest.NodeID(1), incarnation: 1, sequence: s.Nodes()[0].Sequence}
 	r := rand.New(rand.NewPCG(1, 2))
-	var turns [2][]byte // alternating batches that overwrite each other
+	var batches [2][]byte // alternating batches that overwrite each other
 	for range MaxBatchChanges {
 		k := statetest.SpreadKey(r.IntN(2 * claims))
-		for i := range turns {
-			turns[i] = AppendChange(turns[i], k, paging.PartsOf(i))
+		for i := range batches {
+			batches[i] = AppendChange(batches[i], k, paging.PartsOf(i))
 		}
 	}
 
@@ -234,7 +234,7 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 
 		o.sequence++
 		if r, err := s.Apply(
-			statetest.ClaimBatch(o.id, o.incarnation, o.sequence, turns[o.sequence%2]),
+			statetest.ClaimBatch(o.id, o.incarnation, o.sequence, batches[o.sequence%2]),
 		); r != OK ||
 			err != nil {
 			b.Fatal(r, err)
@@ -256,22 +256,22 @@ func TestRestoreTakesNoLongerThanClaiming(t *testing.T) {
 		s.setClaim(n, k, 0, 1)
 	}
 
-	claimed := cpuTime(t) - start
+	claimTime := cpuTime(t) - start
 	var b bytes.Buffer
 	if err := s.Snapshot().Write(&b); err != nil {
 		t.Fatal(err)
 	}
 
 	took := time.Duration(math.MaxInt64)
-	for try := 0; took > 10*claimed+100*time.Millisecond; try++ {
+	for try := 0; took > 10*claimTime+100*time.Millisecond; try++ {
 		if try == 10 { // allow for garbage collection
-			t.Fatalf("restored in %v what was claimed in %v", took, claimed)
+			t.Fatalf("Restore took %v, inserting the claims took %v", took, claimTime)
 		}
 		start = cpuTime(t)
-		again, err := Restore(bytes.NewReader(b.Bytes()), s.MaxClaims())
+		restored, err := Restore(bytes.NewReader(b.Bytes()), s.MaxClaims())
 		took = min(took, cpuTime(t)-start)
-		if err != nil || again.Claims() != s.Claims() || again.Hash() != s.Hash() {
-			t.Fatalf("%v, %d claims of %d", err, again.Claims(), s.Claims())
+		if err != nil || restored.Claims() != s.Claims() || restored.Hash() != s.Hash() {
+			t.Fatalf("%v, %d claims of %d", err, restored.Claims(), s.Claims())
 		}
 	}
 }

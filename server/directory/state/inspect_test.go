@@ -78,19 +78,19 @@ func TestInspectSnapshot(t *testing.T) {
 	}
 
 	// A corrupt snapshot returns an error and a partial summary.
-	whole := b.Bytes()
-	for what, bytesOf := range map[string][]byte{
-		"cut":           whole[:len(whole)-3],
-		"trailing data": append(slices.Clone(whole), 1),
+	intact := b.Bytes()
+	for what, data := range map[string][]byte{
+		"cut":           intact[:len(intact)-3],
+		"trailing data": append(slices.Clone(intact), 1),
 		"empty":         nil,
-		"a bit":         statetest.FlipBit(whole, len(whole)-5),
+		"a bit":         statetest.FlipBit(intact, len(intact)-5),
 	} {
-		part, err := InspectSnapshot(bytes.NewReader(bytesOf))
-		if !errors.Is(err, paging.ErrCorrupt) || part == nil {
-			t.Errorf("%s: %+v, %v", what, part, err)
+		partial, err := InspectSnapshot(bytes.NewReader(data))
+		if !errors.Is(err, paging.ErrCorrupt) || partial == nil {
+			t.Errorf("%s: %+v, %v", what, partial, err)
 		}
-		if what == "cut" && part.Claims != want.Claims {
-			t.Errorf("%s: %d claims found, want %d", what, part.Claims, want.Claims)
+		if what == "cut" && partial.Claims != want.Claims {
+			t.Errorf("%s: %d claims found, want %d", what, partial.Claims, want.Claims)
 		}
 	}
 

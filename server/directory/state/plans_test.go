@@ -110,10 +110,10 @@ func everyPlanCommand(a, b *owner) []*kvtierv1.DirectoryCommand {
 
 	drain := startDrain(1, 0, step)
 	drain.GetStartPlan().Plan.Node = a.id[:]
-	back := undrain(0)
-	back.GetUndrainNode().Node = b.id[:]
+	undrainB := undrain(0)
+	undrainB.GetUndrainNode().Node = b.id[:]
 	return []*kvtierv1.DirectoryCommand{
-		back,
+		undrainB,
 		drain,
 		planOptions(1, 2000),
 		stepResult(1, 1, 0, stepDone),
@@ -254,7 +254,7 @@ func TestDrainOfANode(t *testing.T) {
 		t.Fatalf("%+v", n)
 	}
 
-	w.must(OK, undrain(2)) // in the middle
+	w.must(OK, undrain(2)) // during the drain
 	if n := w.node(2); n.State != up || w.plan(3).GetState() != planCancelled {
 		t.Fatalf("%+v, %v", n, w.plan(3))
 	}
@@ -405,16 +405,16 @@ func TestRandomPlanCommands(t *testing.T) {
 		}
 
 		c.NowUnixMs = int64(i)
-		before, had := w.s.Plan(planN(plan))
-		was := w.node(node)
+		before, existed := w.s.Plan(planN(plan))
+		nodeBefore := w.node(node)
 		got, err := w.s.Apply(c)
-		also, otherErr := other.s.Apply(c)
-		if err != nil || otherErr != nil || got != also {
-			t.Fatalf("step %d: %v, %v and %v, %v", i, got, err, also, otherErr)
+		otherResult, otherErr := other.s.Apply(c)
+		if err != nil || otherErr != nil || got != otherResult {
+			t.Fatalf("step %d: %v, %v and %v, %v", i, got, err, otherResult, otherErr)
 		}
 
 		results[got]++
-		if after, has := w.s.Plan(planN(plan)); had && has && after.GetRound() == before.GetRound() {
+		if after, exists := w.s.Plan(planN(plan)); existed && exists && after.GetRound() == before.GetRound() {
 			for k, x := range before.GetSteps() {
 				if y := after.GetSteps()[k]; StepEnded(x) && y.GetState() != x.GetState() {
 					t.Fatalf("step %d: %v became %v by %v", i, x, y, c)
@@ -422,11 +422,11 @@ func TestRandomPlanCommands(t *testing.T) {
 			}
 		}
 
-		if now := w.node(
+		if nodeAfter := w.node(
 			node,
-		); was.Cordoned() && now.State == kvtierv1.NodeState_NODE_STATE_UP &&
+		); nodeBefore.Cordoned() && nodeAfter.State == kvtierv1.NodeState_NODE_STATE_UP &&
 			c.GetUndrainNode() == nil {
-			t.Fatalf("step %d: node %d is up by %v", i, node, c)
+			t.Fatalf("step %d: cordoned node %d was marked up by %v", i, node, c)
 		}
 
 		running := map[string]bool{}
@@ -448,7 +448,7 @@ func TestRandomPlanCommands(t *testing.T) {
 
 	for _, want := range []Result{OK, Stale, Gap, Unknown, Full, Invalid} {
 		if results[want] == 0 {
-			t.Errorf("no command answered %v: %v", want, results)
+			t.Errorf("no command returned %v: %v", want, results)
 		}
 	}
 }

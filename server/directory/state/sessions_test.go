@@ -184,10 +184,10 @@ func TestSessionMoves(t *testing.T) {
 	w := newSessionFixture(t)
 	w.must(Unknown, appendTo(1, 1, 1, 1))
 	w.must(OK, w.open(1))
-	w.must(OK, w.open(1))       // again
-	w.must(NotOwner, w.open(2)) // another's
+	w.must(OK, w.open(1))       // a retry
+	w.must(NotOwner, w.open(2)) // owned by another node
 	w.must(OK, appendTo(1, 1, 1, 1))
-	w.must(OK, appendTo(1, 1, 1, 1)) // again
+	w.must(OK, appendTo(1, 1, 1, 1)) // a retry
 	w.must(Stale, appendTo(1, 1, 1, 2))
 	w.must(Gap, appendTo(1, 1, 3, 3))
 	w.must(NotOwner, appendTo(2, 1, 2, 2))
@@ -199,7 +199,7 @@ func TestSessionMoves(t *testing.T) {
 	w.must(OK, nodeState(3, kvtierv1.NodeState_NODE_STATE_DRAINING))
 	w.must(Full, prepare(1, 1, 1, 3)) // to a node that drains
 	w.must(OK, prepare(1, 1, 1, 2))
-	w.must(OK, prepare(1, 1, 1, 2))       // again
+	w.must(OK, prepare(1, 1, 1, 2))       // a retry
 	w.must(NotOwner, prepare(1, 1, 2, 4)) // two at once
 	w.must(NotOwner, commitMove(1, 1, 1)) // not frozen
 	w.must(OK, appendTo(1, 1, 2, 2))
@@ -216,7 +216,7 @@ func TestSessionMoves(t *testing.T) {
 	w.must(OK, prepare(2, 2, 3, 4))
 	w.must(OK, freeze(2, 2, 3))
 	w.must(OK, abort(2, 2, 3))
-	w.must(OK, abort(2, 2, 3)) // again
+	w.must(OK, abort(2, 2, 3)) // a retry
 	w.must(OK, appendTo(2, 2, 2, 4))
 
 	w.must(OwnerAlive, takeOver(4, 2, 2, 4))
@@ -259,7 +259,7 @@ func TestSessionMoves(t *testing.T) {
 		),
 	)
 	if w.s.Sessions() != 0 {
-		t.Error("it is still there")
+		t.Error("the session still exists after a forced close")
 	}
 }
 
@@ -278,19 +278,19 @@ func TestDrainedTargetTakesOver(t *testing.T) {
 // A recent append protects a session from takeover, even if its owner is marked down.
 func TestNoTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 	w := newSessionFixture(t)
-	at := func(ms int64, c *kvtierv1.DirectoryCommand) *kvtierv1.DirectoryCommand {
+	atMillis := func(ms int64, c *kvtierv1.DirectoryCommand) *kvtierv1.DirectoryCommand {
 		c.NowUnixMs = ms
 		return c
 	}
 
-	w.must(OK, at(1000, w.open(1)))
-	w.must(OK, at(2000, appendTo(1, 1, 1, 10)))
-	w.must(OK, at(7000, nodeState(1, kvtierv1.NodeState_NODE_STATE_DOWN)))
-	w.must(OK, at(9000, appendTo(1, 1, 2, 13)))
-	w.must(Stale, at(9001, takeOver(2, 1, 1, 10))) // based on a stale record
-	w.must(OwnerAlive, at(9002, takeOver(2, 1, 2, 13)))
-	w.must(OwnerAlive, at(9000+rejoinMillis-1, takeOver(2, 1, 2, 13)))
-	w.must(OK, at(9000+rejoinMillis, takeOver(2, 1, 2, 13)))
+	w.must(OK, atMillis(1000, w.open(1)))
+	w.must(OK, atMillis(2000, appendTo(1, 1, 1, 10)))
+	w.must(OK, atMillis(7000, nodeState(1, kvtierv1.NodeState_NODE_STATE_DOWN)))
+	w.must(OK, atMillis(9000, appendTo(1, 1, 2, 13)))
+	w.must(Stale, atMillis(9001, takeOver(2, 1, 1, 10))) // based on a stale record
+	w.must(OwnerAlive, atMillis(9002, takeOver(2, 1, 2, 13)))
+	w.must(OwnerAlive, atMillis(9000+rejoinMillis-1, takeOver(2, 1, 2, 13)))
+	w.must(OK, atMillis(9000+rejoinMillis, takeOver(2, 1, 2, 13)))
 }
 
 // After a recovery, no command of an earlier epoch is accepted, including epochs that only the lost
@@ -356,7 +356,7 @@ func TestSessionsExpire(t *testing.T) {
 	w.must(OK, used)
 	w.must(OK, expire)
 	if w.s.Sessions() != 1 {
-		t.Fatal("a session that was used meanwhile is gone")
+		t.Fatal("a session that was used in the meantime was expired")
 	}
 
 	expire.GetExpireSessions().UsedUnixMs[0] = 100
@@ -391,14 +391,14 @@ func TestSessionRecordIsSmall(t *testing.T) {
 
 	w := newSessionFixture(t)
 	w.must(OK, w.open(1))
-	asked := prepare(1, 1, 1, 2)
-	p := asked.GetSession().GetPrepare()
+	request := prepare(1, 1, 1, 2)
+	p := request.GetSession().GetPrepare()
 	p.Requester = strings.Repeat("m", 200)
 	p.BytesPerSecond = 1 << 40
 	p.Tier = kvtierv1.Tier_TIER_HBM
 	p.TimeoutMs = 1 << 62
-	asked.NowUnixMs = 1 << 41
-	w.must(OK, asked)
+	request.NowUnixMs = 1 << 41
+	w.must(OK, request)
 	y, _ := w.s.Session("s")
 	x.MigrationRequester = y.GetMigrationRequester()
 	x.MigrationBytesPerSecond = y.GetMigrationBytesPerSecond()
@@ -421,12 +421,12 @@ func TestRandomSessionCommands(t *testing.T) {
 	results := map[Result]int{}
 	for i := range 60_000 {
 		name := fmt.Sprint("s", r.IntN(5))
-		before, had := w.s.Session(name)
+		before, existed := w.s.Session(name)
 		epoch := uint64(1)
 		sequence := uint64(1)
 		blocks := uint64(0)
 		node := byte(1 + r.IntN(4))
-		if had {
+		if existed {
 			epoch = max(1, before.GetEpoch()+uint64(r.IntN(3))-1)
 			sequence = before.GetSequence() + uint64(r.IntN(3))
 			blocks = before.GetChain().GetBlocks() + uint64(r.IntN(3))
@@ -467,13 +467,13 @@ func TestRandomSessionCommands(t *testing.T) {
 		}
 
 		results[got]++
-		after, has := w.s.Session(name)
+		after, exists := w.s.Session(name)
 		switch {
-		case had && !has:
-			t.Fatalf("seed %d, step %d: gone by %v", seed, i, c)
-		case !had || before == after:
+		case existed && !exists:
+			t.Fatalf("seed %d, step %d: session deleted by %v", seed, i, c)
+		case !existed || before == after:
 		case got != OK:
-			t.Fatalf("seed %d, step %d: changed by %v, which answered %v", seed, i, c, got)
+			t.Fatalf("seed %d, step %d: changed by %v, which returned %v", seed, i, c, got)
 		case bytes.Equal(before.GetOwner(), after.GetOwner()) != (before.GetEpoch() == after.GetEpoch()) || after.GetEpoch() > before.GetEpoch()+1:
 			t.Fatalf("seed %d, step %d: %v became %v by %v", seed, i, before, after, c)
 		case after.GetSequence() != before.GetSequence() && after.GetEpoch() == before.GetEpoch() &&
@@ -488,7 +488,7 @@ func TestRandomSessionCommands(t *testing.T) {
 
 	for _, want := range []Result{OK, Stale, Gap, Unknown, Frozen, NotOwner, OwnerAlive, Full, Invalid} {
 		if results[want] == 0 {
-			t.Errorf("no command answered %v: %v", want, results)
+			t.Errorf("no command returned %v: %v", want, results)
 		}
 	}
 }
@@ -599,7 +599,7 @@ func TestReusedNameGetsHigherEpoch(t *testing.T) {
 // aborted migration's requester is cleared, and an engine's own close is not audited.
 func TestAuditNamesRequester(t *testing.T) {
 	w := newSessionFixture(t)
-	last := func(want string) {
+	checkLastAudit := func(want string) {
 		t.Helper()
 		var got string
 		w.s.Audit(func(r *AuditRecord) { got = r.GetRequester() + ": " + r.GetAction() + " " + r.GetOutcome() })
@@ -608,14 +608,14 @@ func TestAuditNamesRequester(t *testing.T) {
 		}
 	}
 
-	by := func(who string, c *kvtierv1.DirectoryCommand) *kvtierv1.DirectoryCommand {
-		c.GetSession().GetPrepare().Requester = who
+	requestedBy := func(requester string, c *kvtierv1.DirectoryCommand) *kvtierv1.DirectoryCommand {
+		c.GetSession().GetPrepare().Requester = requester
 		return c
 	}
 
-	nodes := func(i byte) string { return w.s.nameOf(nodeN(i)) }
+	nodeName := func(i byte) string { return w.s.nameOf(nodeN(i)) }
 	w.must(OK, w.open(1))
-	w.must(OK, by("maria", prepare(1, 1, 1, 2)))
+	w.must(OK, requestedBy("maria", prepare(1, 1, 1, 2)))
 	var b bytes.Buffer
 	if err := w.s.Snapshot().Write(&b); err != nil {
 		t.Fatal(err)
@@ -628,14 +628,14 @@ func TestAuditNamesRequester(t *testing.T) {
 
 	w.must(OK, freeze(1, 1, 1))
 	w.must(OK, commitMove(1, 1, 1))
-	last("maria: session moved from " + nodes(1) + " to " + nodes(2) + ", epoch 2")
+	checkLastAudit("maria: session moved from " + nodeName(1) + " to " + nodeName(2) + ", epoch 2")
 
-	w.must(OK, by("maria", prepare(2, 2, 2, 3)))
+	w.must(OK, requestedBy("maria", prepare(2, 2, 2, 3)))
 	w.must(OK, abort(2, 2, 2))
 	w.must(OK, prepare(2, 2, 3, 3))
 	w.must(OK, freeze(2, 2, 3))
 	w.must(OK, commitMove(2, 2, 3))
-	last("cluster: session moved from " + nodes(2) + " to " + nodes(3) + ", epoch 3")
+	checkLastAudit("cluster: session moved from " + nodeName(2) + " to " + nodeName(3) + ", epoch 3")
 
 	// Two plans have the step: all replicas name the same one.
 	w.must(OK, startDrain(9, 3, moveStep("s", 3, 4)))
@@ -643,28 +643,31 @@ func TestAuditNamesRequester(t *testing.T) {
 	w.must(OK, prepare(3, 3, 4, 4))
 	w.must(OK, freeze(3, 3, 4))
 	w.must(OK, commitMove(3, 3, 4))
-	last("operator: session moved from " + nodes(3) + " to " + nodes(4) + ", epoch 4, drain of " + nodes(3))
+	checkLastAudit("operator: session moved from " + nodeName(3) + " to " + nodeName(4) +
+		", epoch 4, drain of " + nodeName(3))
 
 	w.must(OK, nodeState(4, kvtierv1.NodeState_NODE_STATE_DOWN))
-	take := takeOver(1, 4, 0, 0)
-	take.GetSession().GetTakeOver().Requester = "engine of tenant t"
-	w.must(OK, take)
-	last("engine of tenant t: session taken over from " + nodes(4) + " to " + nodes(1) + ", epoch 5")
+	takeover := takeOver(1, 4, 0, 0)
+	takeover.GetSession().GetTakeOver().Requester = "engine of tenant t"
+	w.must(OK, takeover)
+	checkLastAudit("engine of tenant t: session taken over from " + nodeName(4) + " to " + nodeName(1) + ", epoch 5")
 
-	closed := func(epoch uint64, who string) *kvtierv1.DirectoryCommand {
+	forceClose := func(epoch uint64, requester string) *kvtierv1.DirectoryCommand {
 		return change(
 			2,
 			epoch,
 			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true, Requester: who}},
+				Change: &kvtierv1.SessionCommand_Close{
+					Close: &kvtierv1.CloseSession{Forced: true, Requester: requester},
+				},
 			},
 		)
 	}
 
-	w.must(OK, closed(5, "maria"))
-	last("maria: session closed by force owner " + nodes(1) + ", epoch 5")
-	w.must(OK, closed(5, "paul")) // nothing is there any more
+	w.must(OK, forceClose(5, "maria"))
+	checkLastAudit("maria: session closed by force owner " + nodeName(1) + ", epoch 5")
+	w.must(OK, forceClose(5, "paul")) // already closed
 	w.must(OK, w.open(1))
-	w.must(OK, closed(7, ""))
-	last("maria: session closed by force owner " + nodes(1) + ", epoch 5")
+	w.must(OK, forceClose(7, ""))
+	checkLastAudit("maria: session closed by force owner " + nodeName(1) + ", epoch 5")
 }

@@ -162,7 +162,7 @@ func (w *modelTest) step(t *testing.T) {
 		c, _ := w.batch(i, 5)
 		c.GetClaimBatch().Sequence += 1 + uint64(w.r.IntN(3))
 		if r := w.apply(c); r != Gap {
-			t.Fatalf("batch ahead of its turn: %v", r)
+			t.Fatalf("batch after a sequence gap: %v", r)
 		}
 		w.repair(t, i)
 	case p < 90:
@@ -293,9 +293,9 @@ func TestDamagedSnapshotIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	whole := buf.Bytes()
+	intact := buf.Bytes()
 	for range 200 {
-		b := bytes.Clone(whole)
+		b := bytes.Clone(intact)
 		if w.r.IntN(2) == 0 {
 			b = b[:w.r.IntN(len(b))]
 		} else {
@@ -358,7 +358,7 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 	}
 
 	o := w.owners[0]
-	down := func(state kvtierv1.NodeState) Result {
+	setState := func(state kvtierv1.NodeState) Result {
 		return w.apply(
 			&kvtierv1.DirectoryCommand{
 				Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
@@ -368,7 +368,7 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 		)
 	}
 
-	down(kvtierv1.NodeState_NODE_STATE_DOWN)
+	setState(kvtierv1.NodeState_NODE_STATE_DOWN)
 	if got := s.Locate(k, nil); len(got) != 1 || got[0].Node != w.owners[1].id {
 		t.Fatalf("holders while node 0 is down: %v", got)
 	}
@@ -393,12 +393,12 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 		t.Fatalf("a node with claims was removed: %v", r)
 	}
 
-	down(kvtierv1.NodeState_NODE_STATE_UP)
+	setState(kvtierv1.NodeState_NODE_STATE_UP)
 	if r := drop(); r != Stale {
 		t.Fatalf("claims of a node that is up were dropped: %v", r)
 	}
 
-	down(kvtierv1.NodeState_NODE_STATE_DOWN)
+	setState(kvtierv1.NodeState_NODE_STATE_DOWN)
 	if r := drop(); r != OK || s.Claims() != 1 {
 		t.Fatalf("drop: %v, %d claims left", r, s.Claims())
 	}
@@ -409,7 +409,7 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 
 func TestUnknownCommandStopsTheReplica(t *testing.T) {
 	if _, err := New(1).Apply(&kvtierv1.DirectoryCommand{}); !errors.Is(err, paging.ErrIncompatible) {
-		t.Fatalf("a command of no kind: %v", err)
+		t.Fatalf("empty command: %v", err)
 	}
 }
 

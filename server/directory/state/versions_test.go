@@ -51,7 +51,7 @@ func everyCommand() []*kvtierv1.DirectoryCommand {
 	id := ns.ID()
 	ns.Salt = []byte("s")
 	salted := paging.EncodeNamespace(&ns)
-	up := kvtierv1.NodeState_NODE_STATE_DRAINING
+	draining := kvtierv1.NodeState_NODE_STATE_DRAINING
 	down := kvtierv1.NodeState_NODE_STATE_DOWN
 	joinA := statetest.Join(a.id, a.incarnation, "a")
 	joinA.RequestId = bytes.Repeat([]byte{7}, 16)
@@ -90,7 +90,7 @@ func everyCommand() []*kvtierv1.DirectoryCommand {
 		}}},
 		{
 			Command: &kvtierv1.DirectoryCommand_SetNodeState{
-				SetNodeState: &kvtierv1.SetNodeState{Node: b.id[:], Incarnation: 1, State: up},
+				SetNodeState: &kvtierv1.SetNodeState{Node: b.id[:], Incarnation: 1, State: draining},
 			},
 		},
 		{
@@ -269,7 +269,7 @@ func FuzzApply(f *testing.F) {
 			r1, err1 := one.Apply(proto.CloneOf(c))
 			r2, err2 := two.Apply(c)
 			if r1 != r2 || (err1 == nil) != (err2 == nil) {
-				t.Fatalf("one answers %v, %v, the other %v, %v", r1, err1, r2, err2)
+				t.Fatalf("one replica returned %v, %v, the other %v, %v", r1, err1, r2, err2)
 			}
 			if err1 != nil {
 				return // both stop
@@ -324,6 +324,6 @@ func checkCounts(t *testing.T, s *State) {
 	}
 
 	if len(claims) != 0 {
-		t.Fatalf("claims of nodes that are not there: %v", claims)
+		t.Fatalf("claims of unknown nodes: %v", claims)
 	}
 }

@@ -46,7 +46,7 @@ func TestClusterWithRoomForAll(t *testing.T) {
 	}
 
 	c.Source = nil
-	alone, err := ReplayCluster("lru_rev", 1<<40, tr, c)
+	isolated, err := ReplayCluster("lru_rev", 1<<40, tr, c)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -64,9 +64,9 @@ func TestClusterWithRoomForAll(t *testing.T) {
 		hits += r.Hits
 	}
 
-	if alone.Hits != hits || alone.RemoteHits != 0 || hits >= want.Hits {
+	if isolated.Hits != hits || isolated.RemoteHits != 0 || hits >= want.Hits {
 		t.Errorf("without a directory: %d hits, the nodes by themselves %d, with a directory %d",
-			alone.Hits, hits, want.Hits)
+			isolated.Hits, hits, want.Hits)
 	}
 }
 
@@ -79,9 +79,9 @@ func TestClusterByHand(t *testing.T) {
 		{InputTokens: 2, Blocks: []uint64{1, 2}},
 	}}
 
-	at := []int{0, 1, 0, 0}
+	nodeOf := []int{0, 1, 0, 0}
 	got, err := ReplayCluster("lru_rev", 2, tr,
-		Cluster{Nodes: 2, Route: func(i int) int { return at[i] }, Source: first})
+		Cluster{Nodes: 2, Route: func(i int) int { return nodeOf[i] }, Source: first})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -116,27 +116,27 @@ func TestGolden(t *testing.T) {
 		"synthetic_500.jsonl",
 		short.Synthetic,
 	)
-	whole := shortTrace{BlockTokens: 512, Capacity: map[string]map[string]rates{}}
+	fullTrace := shortTrace{BlockTokens: 512, Capacity: map[string]map[string]rates{}}
 	for c, raw := range long.Trace {
 		if c == "infinite" {
-			if err := json.Unmarshal(raw, &whole.Infinite); err != nil {
+			if err := json.Unmarshal(raw, &fullTrace.Infinite); err != nil {
 				t.Fatal(err)
 			}
 			continue
 		}
-		of := map[string]rates{}
-		if err := json.Unmarshal(raw, &of); err != nil {
+		byPolicy := map[string]rates{}
+		if err := json.Unmarshal(raw, &byPolicy); err != nil {
 			t.Fatal(err)
 		}
-		whole.Capacity[c] = of
+		fullTrace.Capacity[c] = byPolicy
 	}
 
 	if check.Enabled {
-		whole.Capacity = nil
+		fullTrace.Capacity = nil
 	}
 
-	entries += golden(t, conversation, whole)
-	if want := 2*(1+2*9) + 1 + 7*len(whole.Capacity); entries != want {
+	entries += golden(t, conversation, fullTrace)
+	if want := 2*(1+2*9) + 1 + 7*len(fullTrace.Capacity); entries != want {
 		t.Errorf("compared %d entries, want %d", entries, want)
 	}
 }
@@ -161,13 +161,13 @@ func golden(t *testing.T, file string, g shortTrace) int {
 	})
 
 	entries := 1
-	for c, of := range g.Capacity {
+	for c, byPolicy := range g.Capacity {
 		capacity, err := strconv.ParseInt(c, 10, 64)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		for name, want := range of {
+		for name, want := range byPolicy {
 			entries++
 			t.Run(file+"/"+c+"/"+name, func(t *testing.T) {
 				t.Parallel()

@@ -195,15 +195,15 @@ func BenchmarkReplay(b *testing.B) {
 	for _, name := range policy.Names() {
 		b.Run(name, func(b *testing.B) {
 			b.ReportAllocs()
-			offers := int64(0)
+			accesses := int64(0)
 			for b.Loop() {
 				r, err := Replay(name, 5859, tr)
 				if err != nil {
 					b.Fatal(err)
 				}
-				offers += r.Blocks
+				accesses += r.Blocks
 			}
-			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(offers), "ns/access")
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(accesses), "ns/access")
 		})
 	}
 }

@@ -115,9 +115,9 @@ func TestUndrainMessage(t *testing.T) {
 		{Node: "0badcafe01", State: "down"},
 	}
 
-	for name, again := range map[string]bool{"a": true, "b": false, "c": false, "0badcafe": false, "new": true} {
-		if got := undrainMessage(name, nodes); strings.Contains(got, "back in service") != again ||
-			strings.Contains(got, "when it restarts") == again {
+	for name, inService := range map[string]bool{"a": true, "b": false, "c": false, "0badcafe": false, "new": true} {
+		if got := undrainMessage(name, nodes); strings.Contains(got, "back in service") != inService ||
+			strings.Contains(got, "when it restarts") == inService {
 			t.Errorf("%s: %s", name, got)
 		}
 	}

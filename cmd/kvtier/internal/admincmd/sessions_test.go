@@ -74,7 +74,7 @@ func TestPrintedSessions(t *testing.T) {
 	var b bytes.Buffer
 	text := &cli.Output{W: &b}
 	js := &cli.Output{W: &b, Format: "json"}
-	take := func(name string, err error) {
+	checkGolden := func(name string, err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatal(err)
@@ -84,8 +84,8 @@ func TestPrintedSessions(t *testing.T) {
 	}
 
 	all := someSessions()
-	take("sessions.txt", printSessions(text, all, true))
-	take("sessions.json", js.JSON(map[string]any{"sessions": all, "more": false}))
+	checkGolden("sessions.txt", printSessions(text, all, true))
+	checkGolden("sessions.json", js.JSON(map[string]any{"sessions": all, "more": false}))
 	detail := &sessionOutput{
 		SessionDetail: &client.SessionDetail{
 			SessionInfo: all[0],
@@ -111,10 +111,10 @@ func TestPrintedSessions(t *testing.T) {
 		},
 	}
 
-	take("session.txt", printSession(text, detail, nil))
-	take("session.json", js.JSON(detail))
-	lonely := &sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: all[1]}, History: []admin.AuditRecord{}}
-	take("session-lonely.txt", printSession(text, lonely, nil))
+	checkGolden("session.txt", printSession(text, detail, nil))
+	checkGolden("session.json", js.JSON(detail))
+	minimal := &sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: all[1]}, History: []admin.AuditRecord{}}
+	checkGolden("session-lonely.txt", printSession(text, minimal, nil))
 	plan := &client.MigrationPlan{
 		Session:            all[0],
 		TargetName:         "gpu-8",
@@ -128,9 +128,9 @@ func TestPrintedSessions(t *testing.T) {
 	}
 
 	printMigrationPlan(text, plan, true)
-	take("migrate-dry-run.txt", nil)
+	checkGolden("migrate-dry-run.txt", nil)
 	b.WriteString(migrationLine(all[0].Move) + "\n")
-	take("migrate-line.txt", nil)
+	checkGolden("migrate-line.txt", nil)
 	done := &client.MigrationProgress{
 		State:        "done",
 		Ended:        true,
@@ -142,7 +142,7 @@ func TestPrintedSessions(t *testing.T) {
 		Epoch:        4,
 	}
 
-	take("migrate.json", js.JSON(migrateOutput{Plan: plan, Move: done, Moved: done.Moved()}))
+	checkGolden("migrate.json", js.JSON(migrateOutput{Plan: plan, Move: done, Moved: done.Moved()}))
 	sample := topOutput{
 		Nodes: []topNode{
 			{
@@ -183,8 +183,8 @@ func TestPrintedSessions(t *testing.T) {
 			},
 		},
 	}
-	take("top.json", js.JSON(sample))
-	take("top-rest.txt", printOperations(&b, &sample))
+	checkGolden("top.json", js.JSON(sample))
+	checkGolden("top-rest.txt", printOperations(&b, &sample))
 }
 
 func TestBackupStatus(t *testing.T) {
@@ -226,11 +226,11 @@ func TestTopTraffic(t *testing.T) {
 		node("b", 2, admin.NodeTraffic{Fetches: 5, Leases: 3}),
 	}
 
-	each, all := computeTraffic(before, now, 2*time.Second)
-	if x := each[0].Now; x.FetchesPerS != 10 || x.HitBlocksPerS != 37.5 || x.HitRate != .75 || x.Leases != 2 {
+	perNode, all := computeTraffic(before, now, 2*time.Second)
+	if x := perNode[0].Now; x.FetchesPerS != 10 || x.HitBlocksPerS != 37.5 || x.HitRate != .75 || x.Leases != 2 {
 		t.Errorf("node a: %+v", x)
 	}
-	if x := each[1].Now; x.FetchesPerS != 0 || x.Leases != 3 {
+	if x := perNode[1].Now; x.FetchesPerS != 0 || x.Leases != 3 {
 		t.Errorf("restarted node b: %+v", x)
 	}
 	if all.FetchesPerS != 10 || all.HitRate != .75 || all.Leases != 5 {

@@ -14,6 +14,6 @@ func TestRestoreOfLiveClusterRequiresForce(t *testing.T) {
 	}
 	if err := checkRestorable(&admin.ClusterStatus{NodesSeen: 3}); err == nil ||
 		!strings.Contains(err.Error(), "--force") {
-		t.Errorf("of three nodes: %v", err)
+		t.Errorf("restore with three live nodes: got %v, want an error that mentions --force", err)
 	}
 }

@@ -324,7 +324,7 @@ func TestCheckAdvertised(t *testing.T) {
 
 // A node with existing data restarts on a disk that has become too small, with a warning.
 func TestServeWarnsOfASmallDisk(t *testing.T) {
-	here, err := os.Getwd()
+	cwd, err := os.Getwd()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -332,7 +332,7 @@ func TestServeWarnsOfASmallDisk(t *testing.T) {
 	h, cfg := goodHost(t), goodConfig()
 	cfg.NVMeBytes = 1 << 40
 	cfg.Dir = "data" // relative path
-	h.files.(fstest.MapFS)[strings.TrimPrefix(filepath.Join(here, "data", "nvme", "1"), "/")] = &fstest.MapFile{
+	h.files.(fstest.MapFS)[strings.TrimPrefix(filepath.Join(cwd, "data", "nvme", "1"), "/")] = &fstest.MapFile{
 		Data: []byte("pages"),
 	}
 
