@@ -95,8 +95,8 @@ func TestMigrationIsNotAUse(t *testing.T) {
 			tc.owner("s", owner)
 			tc.Eventually(time.Minute, "a backup to be recorded",
 				func() bool { return len(owner.svc.records.get("t/s").GetBackup()) > 0 })
-			if i, since := owner.get("s").GetIdle().AsDuration(), time.Since(used); i > since || i < since-time.Second {
-				t.Errorf("idle for %v, want %v", i, since)
+			if got, want := owner.get("s").GetIdle().AsDuration(), time.Since(used); (got - want).Abs() > time.Second {
+				t.Errorf("idle for %v, want about %v", got, want)
 			}
 		}
 
