@@ -188,17 +188,15 @@ func TestDiskMetrics(t *testing.T) {
 	}
 
 	for name, minimum := range map[string]float64{
-		"kvtier_nvme_reads_total":             1,
-		"kvtier_nvme_read_bytes_total":        10 * diskPage,
-		"kvtier_nvme_read_seconds_total":      1e-6,
-		"kvtier_nvme_writes_total":            1,
-		"kvtier_nvme_written_bytes_total":     300 * diskPage,
-		"kvtier_nvme_write_seconds_total":     1e-6,
-		"kvtier_nvme_commits_total":           1,
-		"kvtier_nvme_commit_seconds_total":    1e-6,
-		"kvtier_nvme_segments":                1,
-		"kvtier_tier_load_waits_total":        1,
-		"kvtier_tier_load_wait_seconds_total": 1e-6,
+		"kvtier_nvme_reads_total":          1,
+		"kvtier_nvme_read_bytes_total":     10 * diskPage,
+		"kvtier_nvme_read_seconds_total":   1e-6,
+		"kvtier_nvme_writes_total":         1,
+		"kvtier_nvme_written_bytes_total":  300 * diskPage,
+		"kvtier_nvme_write_seconds_total":  1e-6,
+		"kvtier_nvme_commits_total":        1,
+		"kvtier_nvme_commit_seconds_total": 1e-6,
+		"kvtier_nvme_segments":             1,
 	} {
 		if values[name] < minimum {
 			t.Errorf("%s is %v, want at least %v", name, values[name], minimum)

@@ -51,7 +51,7 @@ func TestIdleEngineKeepsNamespaces(t *testing.T) {
 		}
 
 		known := func(id paging.NamespaceID) error {
-			_, err := s.Hierarchy().Lookup(id, blockHashes(0, 1), paging.PartSet{})
+			_, err := s.Hierarchy().Lookup(tier.FetchRequest{Namespace: id, Hashes: blockHashes(0, 1)})
 			return err
 		}
 

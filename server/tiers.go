@@ -77,6 +77,7 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsChanged fun
 		Quotas:        t.cfg.Quotas(),
 		MaxPageBytes:  t.ram.MaxPageBytes(),
 		MaxIndexBytes: int64(t.cfg.IndexBytes),
+		PrefillRate:   float64(t.cfg.PrefillRate),
 		FlushDelay:    t.cfg.FlushAfter,
 		Logger:        t.opts.Logger,
 	})

@@ -92,7 +92,7 @@ func BenchmarkLookup64(b *testing.B) {
 	hashes := chain(3, 0, 64)
 	b.ReportAllocs()
 	for b.Loop() {
-		if p, err := k.Lookup(k.id, hashes, paging.PartSet{}); err != nil || p.Usable != 64 {
+		if p, err := k.Lookup(tier.FetchRequest{Namespace: k.id, Hashes: hashes}); err != nil || p.Usable != 64 {
 			b.Fatal(p, err)
 		}
 	}

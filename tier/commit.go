@@ -48,7 +48,7 @@ func (res *Reservation) Commit(ctx context.Context, rows []CommitRow, opt Commit
 
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.flusher.awaitDurableLocked(ctx, res.publishLocked(rows, out, opt))
+	res.awaitDurableLocked(ctx, res.publishLocked(rows, out, opt))
 	return out, nil
 }
 
@@ -323,6 +323,7 @@ func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.
 	clear(row.ramSlots)
 	clear(row.deviceSlots)
 
+	h.countCommitLocked(res.ns, b, row, now)
 	h.metrics.CommittedBlocks++
 	h.metrics.CommittedPages += int64(len(row.sums))
 	h.metrics.CommittedBytes += res.ns.bytesOf(row.parts)

@@ -42,14 +42,19 @@ type Config struct {
 	// IncompleteTimeout is how long a block waits for its remaining parts (default: 60 s).
 	IncompleteTimeout time.Duration
 
+	// PrefillRate estimates Traffic.PrefillSaved for engines that report no rate, in tokens per second
+	// (default: DefaultPrefillRate).
+	PrefillRate float64
+
 	Logger *slog.Logger // receives state changes; optional
 }
 
 // Config defaults.
 const (
-	DefaultPolicy     = policy.Default
-	DefaultFlushDelay = 10 * time.Second
-	DefaultReadDepth  = 32
+	DefaultPolicy      = policy.Default
+	DefaultFlushDelay  = 10 * time.Second
+	DefaultReadDepth   = 32
+	DefaultPrefillRate = 10_000
 )
 
 // Config limits.
@@ -75,6 +80,7 @@ func (c Config) withDefaults() (Config, error) {
 	c.MaxNamespaces = cmp.Or(c.MaxNamespaces, paging.MaxNamespaces)
 	c.FlushDelay = cmp.Or(c.FlushDelay, DefaultFlushDelay)
 	c.IncompleteTimeout = cmp.Or(c.IncompleteTimeout, time.Minute)
+	c.PrefillRate = cmp.Or(c.PrefillRate, DefaultPrefillRate)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

@@ -315,10 +315,7 @@ func (e *evictor) waitForSpaceLocked(ctx context.Context, failure allocFailure) 
 		return false
 	}
 
-	start := time.Now()
-	e.catalog.metrics.WritebackStalls++
 	e.mu.wait(ctx, e.catalog.spaceFreed.next(), failure.retryAfter)
-	e.catalog.metrics.WritebackStallTime += time.Since(start)
 	return true
 }
 

@@ -47,8 +47,6 @@ func (h *Hierarchy) CheckInvariants() {
 	m := &h.metrics
 	must(m.RequestedBlocks == m.DeviceHitBlocks+m.RAMHitBlocks+m.DiskHitBlocks+m.RemoteHitBlocks+m.MissedBlocks,
 		"blocks requested: %+v", *m)
-	must(m.RequestedTokens == m.DeviceHitTokens+m.RAMHitTokens+m.DiskHitTokens+m.RemoteHitTokens+m.MissedTokens,
-		"tokens requested: %+v", *m)
 
 	held := int64(0)
 	for _, pin := range h.retention.prefetches.byCopy {

@@ -10,10 +10,11 @@ import (
 )
 
 // Lookup reports how much of a chain could be served, and from which tiers. It pins nothing, so the
-// result is only a hint. An empty parts selects all parts. It returns paging.ErrUnknownNamespace,
-// paging.ErrInvalid or paging.ErrClosed.
-func (h *Hierarchy) Lookup(ns paging.NamespaceID, hashes []paging.BlockHash, parts paging.PartSet) (Prefix, error) {
-	f := h.newFetch(FetchRequest{Namespace: ns, Hashes: hashes, Parts: parts})
+// result is only a hint. It uses the request's Namespace, Hashes and Parts; Mode and Uncounted only
+// affect Traffic. It returns paging.ErrUnknownNamespace, paging.ErrInvalid or paging.ErrClosed.
+func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
+	hashes := req.Hashes
+	f := h.newFetch(FetchRequest{Namespace: req.Namespace, Hashes: hashes, Parts: req.Parts})
 	defer h.recycleFetch(f)
 	h.observePrompt(&f.req)
 
@@ -43,6 +44,13 @@ func (h *Hierarchy) Lookup(ns paging.NamespaceID, hashes []paging.BlockHash, par
 	// An engine that finds nothing usable does not fetch, so a lookup counts too.
 	f.recordPromptLocked()
 	h.metrics.Lookups++
+	if countsTokens(&req, f.ns) {
+		available := p.Tiers[:p.Usable]
+		if req.Mode == ModeSet {
+			available = p.Tiers
+		}
+		h.countMissesLocked(f.ns, hashes, f.missesLocked(p.Usable, available), true)
+	}
 	return p, nil
 }
 
@@ -89,6 +97,8 @@ type fetch struct {
 	limit     int // rows from here on have been given up
 	usable    int // rows in the current plan; equals limit in ModeSet
 	pinnedEnd int // no row from here on holds a pin
+
+	grantedBytes int64
 
 	peerParts      []paging.PartSet // per row, what peers claim to have; nil if not looked up
 	unreachableRow int              // 1 + the first missing row, if an unreachable peer has it; else 0
@@ -148,11 +158,21 @@ func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
 		f.keepResidentLocked(paging.ReasonTimeout)
 	default:
 		f.h.mu.applyHits()
-		newLoader(ctx, f).runLocked()
+		f.loadLocked(ctx)
 	}
 
 	f.recordPromptLocked()
 	return f.grantLocked(), nil
+}
+
+// loadLocked brings in the pages that are not resident, and times the wait.
+func (f *fetch) loadLocked(ctx context.Context) {
+	l := newLoader(ctx, f)
+	if !f.req.Migration {
+		l.flow.clock = startWaitClock(&f.ns.traffic().ReadWait)
+		defer l.flow.clock.charge()
+	}
+	l.runLocked()
 }
 
 // beginLocked validates the request and makes the first plan.
@@ -495,18 +515,37 @@ func (f *fetch) grantLocked() *PinnedPages {
 		}
 	}
 
-	blockTokens := int64(f.ns.ns.Layout.BlockTokens)
 	if f.req.Mode == ModePrefix {
-		pinned.Tokens = uint64(rows) * uint64(blockTokens)
+		pinned.Tokens = uint64(rows) * uint64(f.ns.ns.Layout.BlockTokens)
 	}
-	pinned.Misses = f.missesLocked(pinned.Tiers)
+	pinned.Misses = f.missesLocked(0, pinned.Tiers)
 	h.metrics.Holds++
 	if !f.req.Migration {
-		h.metrics.countFetch(blockTokens, len(f.rows), pinned)
+		h.metrics.countFetch(len(f.rows), pinned)
+		f.countTrafficLocked(pinned)
 	} else if f.target == h.catalog.ram {
 		h.metrics.MigratedBlocks += int64(pinned.Usable)
 	}
 	return pinned
+}
+
+func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
+	f.ns.traffic().ReadBytes += f.grantedBytes
+	if !countsTokens(&f.req, f.ns) {
+		return
+	}
+
+	c, hits := f.h.catalog, pinned.Tiers
+	if f.req.ForGroup && len(c.devices) > 0 {
+		hits = slices.Clone(hits)
+		for i, tier := range hits {
+			f.yieldLocked()
+			if tier == paging.TierRAM && f.rows[i].ready && c.onDevices(f.blockLocked(i)).Contains(f.wantedLocked(i)) {
+				hits[i] = paging.TierHBM
+			}
+		}
+	}
+	f.h.countDeliveryLocked(f.ns, &f.req, hits, pinned.Misses)
 }
 
 func (f *fetch) grantRowLocked(pinned *PinnedPages, i int) {
@@ -518,6 +557,7 @@ func (f *fetch) grantRowLocked(pinned *PinnedPages, i int) {
 		if wanted.Has(part) {
 			pinned.refs[i*pinned.Columns+column] = refs[part]
 			pinned.Slots[i*pinned.Columns+column] = paging.Slot{Bytes: f.ns.bytes[part], Sum: sums[part]}
+			f.grantedBytes += int64(f.ns.bytes[part])
 		}
 	}
 
@@ -533,9 +573,10 @@ func (f *fetch) grantRowLocked(pinned *PinnedPages, i int) {
 	pinned.ids[i] = b.id
 }
 
-// missesLocked groups the missed rows into ranges by reason.
-func (f *fetch) missesLocked(tiers []paging.Tier) (ranges []paging.MissRange) {
-	for i := range f.rows {
+// missesLocked groups the missed rows into ranges by reason. Those are the rows from first on that
+// have no source in tiers.
+func (f *fetch) missesLocked(first int, tiers []paging.Tier) (ranges []paging.MissRange) {
+	for i := first; i < len(f.rows); i++ {
 		if i < len(tiers) && tiers[i] != paging.TierNone {
 			continue
 		}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"runtime"
 	"slices"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 )
@@ -69,7 +70,12 @@ func (res *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []
 		h.mu.yield(2)
 	}
 	h.mu.Unlock()
+
+	start := time.Now()
 	h.cfg.Devices[res.device.device].Gather(g.pages, g.from, g.refs, g.host, g.errs)
+	h.mu.Lock()
+	res.countWaitLocked(StageDevice, start)
+	h.mu.Unlock()
 
 	// After an error the device may still be writing. Wait for it, but no longer than ctx or Close
 	// allow.

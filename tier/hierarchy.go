@@ -39,6 +39,8 @@ type Hierarchy struct {
 	purger       *purger
 	windows      windowTracker
 	prompts      promptTable
+	lookupMisses missTable
+	firstPages   firstPageTable
 	reservations reservationSet
 	prefetches   int64 // that are loading
 	metrics      Metrics

@@ -154,7 +154,7 @@ func TestWrongArguments(t *testing.T) {
 		bad := *k.ns
 		bad.Layout.Parts = []paging.Part{{Name: "p", BlocksPerPage: 1}}
 		_, badLayout := k.RegisterNamespace(&bad)
-		_, lookup := k.Lookup(paging.NamespaceID{}, hashes, paging.PartSet{})
+		_, lookup := k.Lookup(tier.FetchRequest{Namespace: paging.NamespaceID{}, Hashes: hashes})
 		for _, x := range []struct {
 			what string
 			err  error

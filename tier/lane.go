@@ -19,6 +19,7 @@ const (
 type flow struct {
 	ctx      context.Context // bounds reads from peers
 	priority int
+	clock    *waitClock   // nil unless an engine is waiting
 	queues   []*flowQueue // one per lane that the flow has used
 
 	transfers    []*transfer // that the flow has waited for; may include finished ones
@@ -109,6 +110,7 @@ type laneLimits struct {
 // bus, or the network. It decides what runs next and does no I/O. Guarded by the indexLock.
 type lane struct {
 	laneLimits
+	stage        Stage
 	waiting      []*flowQueue // queues that are not empty, least recently served first
 	queuedPages  int64
 	running      int // batches
@@ -145,6 +147,9 @@ func (l *lane) nextBatch() *transferBatch {
 			q.queuedBytes -= t.bytes
 			if t.state == transferQueued {
 				t.state = transferRunning
+				for _, w := range t.waiters {
+					w.flow.clock.addRunning(l.stage, 1)
+				}
 				batch.transfers = append(batch.transfers, t)
 				batch.bytes += t.bytes
 			}

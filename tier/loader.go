@@ -106,12 +106,7 @@ func (l *loader) waitForTransfersLocked() {
 		l.flow.wakeAt = l.flow.pendingPages * 3 / 4
 	}
 
-	start := time.Now()
 	l.h.mu.wait(l.ctx, l.flow.progress.next(), cutoffInterval)
-	if !l.alloc.prefetch {
-		l.h.metrics.LoadWaits++
-		l.h.metrics.LoadWaitTime += time.Since(start)
-	}
 }
 
 // collectLocked processes the transfers that have ended.

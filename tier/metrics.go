@@ -9,41 +9,30 @@ import (
 // Metrics holds a Hierarchy's counters since Open and its current gauges. Every snapshot satisfies:
 //
 //	RequestedBlocks = DeviceHitBlocks + RAMHitBlocks + DiskHitBlocks + RemoteHitBlocks + MissedBlocks
-//	RequestedTokens = DeviceHitTokens + RAMHitTokens + DiskHitTokens + RemoteHitTokens + MissedTokens
 //	PrefetchBlocks  = PrefetchUseful + PrefetchLate + PrefetchWasted + blocks still pinned by prefetches
 type Metrics struct {
 	// Reads, counted at the end of each Fetch.
-	Lookups            int64 // calls
-	Fetches            int64 // calls
-	RequestedBlocks    int64
-	DeviceHitBlocks    int64 // served from HBM
-	RAMHitBlocks       int64 // served or promoted from RAM
-	DiskHitBlocks      int64 // needed a disk read
-	RemoteHitBlocks    int64 // needed a peer read
-	MissedBlocks       int64
-	MigratedBlocks     int64 // fetched for a migration; not counted as requests
-	RequestedTokens    int64 // the same counts in tokens
-	DeviceHitTokens    int64
-	RAMHitTokens       int64
-	DiskHitTokens      int64
-	RemoteHitTokens    int64
-	MissedTokens       int64
-	Misses             [paging.NumReasons]int64 // missed blocks by reason
-	LoadWaits          int64                    // times a Fetch waited for loads
-	LoadWaitTime       time.Duration
-	WritebackStalls    int64 // times a Fetch or Reserve waited for write-back
-	WritebackStallTime time.Duration
-	LoadedPages        int64 // read from disk
-	LoadedBytes        int64
-	RemotePages        int64 // received from peers
-	RemoteBytes        int64
-	RemoteFailedPages  int64 // requested from peers but not received
-	ServedPages        int64 // requested by peers and found
-	ServedAbsentPages  int64 // requested by peers and not found
-	CorruptPages       int64 // loads that failed their checksum
-	IdentityPages      int64 // loads that found another page's bytes
-	LoadErrors         int64 // other load failures
-	DroppedCopies      int64 // page copies dropped after a failed load
+	Lookups           int64 // calls
+	Fetches           int64 // calls
+	RequestedBlocks   int64
+	DeviceHitBlocks   int64 // served from HBM
+	RAMHitBlocks      int64 // served or promoted from RAM
+	DiskHitBlocks     int64 // needed a disk read
+	RemoteHitBlocks   int64 // needed a peer read
+	MissedBlocks      int64
+	MigratedBlocks    int64                    // fetched for a migration; not counted as requests
+	Misses            [paging.NumReasons]int64 // missed blocks by reason
+	LoadedPages       int64                    // read from disk
+	LoadedBytes       int64
+	RemotePages       int64 // received from peers
+	RemoteBytes       int64
+	RemoteFailedPages int64 // requested from peers but not received
+	ServedPages       int64 // requested by peers and found
+	ServedAbsentPages int64 // requested by peers and not found
+	CorruptPages      int64 // loads that failed their checksum
+	IdentityPages     int64 // loads that found another page's bytes
+	LoadErrors        int64 // other load failures
+	DroppedCopies     int64 // page copies dropped after a failed load
 
 	// Writes.
 	Reserves            int64 // calls
@@ -117,23 +106,19 @@ type Metrics struct {
 }
 
 // countFetch counts the result of a fetch of the given number of blocks.
-func (m *Metrics) countFetch(blockTokens int64, requested int, result *PinnedPages) {
+func (m *Metrics) countFetch(requested int, result *PinnedPages) {
 	var hits [paging.TierRemote + 1]int64
 	for _, tier := range result.Tiers {
 		hits[tier]++
 	}
 
-	add := func(blocks, tokens *int64, n int64) {
-		*blocks += n
-		*tokens += n * blockTokens
-	}
 	m.Fetches++
-	add(&m.RequestedBlocks, &m.RequestedTokens, int64(requested))
-	add(&m.DeviceHitBlocks, &m.DeviceHitTokens, hits[paging.TierHBM])
-	add(&m.RAMHitBlocks, &m.RAMHitTokens, hits[paging.TierRAM])
-	add(&m.DiskHitBlocks, &m.DiskHitTokens, hits[paging.TierNVMe])
-	add(&m.RemoteHitBlocks, &m.RemoteHitTokens, hits[paging.TierRemote])
-	add(&m.MissedBlocks, &m.MissedTokens, int64(requested-result.Usable))
+	m.RequestedBlocks += int64(requested)
+	m.DeviceHitBlocks += hits[paging.TierHBM]
+	m.RAMHitBlocks += hits[paging.TierRAM]
+	m.DiskHitBlocks += hits[paging.TierNVMe]
+	m.RemoteHitBlocks += hits[paging.TierRemote]
+	m.MissedBlocks += int64(requested - result.Usable)
 	for _, miss := range result.Misses {
 		m.Misses[miss.Reason] += int64(miss.Count)
 	}

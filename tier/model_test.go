@@ -417,7 +417,7 @@ func (w *world) retention() {
 		out, err = w.Retain(w.id, hashes,
 			paging.Retention{Priority: uint8(w.rng.IntN(120)), TTL: time.Duration(w.rng.IntN(3)) * time.Second})
 	case 4:
-		_, err = w.Lookup(w.id, hashes, paging.PartSet{})
+		_, err = w.Lookup(tier.FetchRequest{Namespace: w.id, Hashes: hashes})
 	case 5:
 		w.serve(hashes)
 	}

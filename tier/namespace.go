@@ -32,6 +32,9 @@ type namespace struct {
 	used   uint32 // last use, Unix seconds
 	refs   int    // references from KeepNamespaces
 
+	counters    *Traffic // of its model; nil until the first read or write
+	prefillRate float64  // tokens per second, as an engine last reported it; 0 if unknown
+
 	// successor is set once a purge has retired the namespace. It then accepts no new blocks.
 	successor *namespace
 }

@@ -16,6 +16,7 @@ type tenant struct {
 
 	namespaces paging.NamespaceUsage
 	newest     map[string]*namespace // by model: the one that was registered last
+	traffic    map[string]*Traffic   // by ModelName
 	prefetches int64                 // that are loading
 }
 
@@ -145,6 +146,7 @@ func (t *namespaceTable) ensureTenant(name string) *tenant {
 	}
 
 	added := &tenant{name: name, num: len(t.tenants), quota: t.quotas[name], newest: map[string]*namespace{}}
+	added.traffic = map[string]*Traffic{}
 	t.tenants = append(t.tenants, added)
 	t.catalog.addTenant(added.quota)
 	return added

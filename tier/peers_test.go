@@ -110,7 +110,7 @@ func TestFetchFromAnotherNode(t *testing.T) {
 		peer.put(hashes[2:4], 2, paging.PartSet{}, tier.CommitOptions{})
 		peer.toDisk(hashes[4:6])
 
-		p, err := k.Lookup(k.id, hashes, paging.PartSet{})
+		p, err := k.Lookup(tier.FetchRequest{Namespace: k.id, Hashes: hashes})
 		if err != nil || p.Usable != 6 ||
 			!slices.Equal(
 				p.Tiers,

@@ -34,6 +34,11 @@ type FetchRequest struct {
 	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
 	// It yields to engines' loads, and is never cut short for being slow.
 	Migration bool
+	// Uncounted leaves the request out of the token counts; see Traffic.
+	Uncounted bool
+	// ForGroup says that the pages are pinned on behalf of ranks, which read blocks from HBM if they
+	// are there. Those then count as HBM hits.
+	ForGroup bool
 	// PrefillRate is how fast the caller can compute the blocks instead, in tokens per second. Blocks
 	// that would load more slowly miss with paging.ReasonTooSlow. 0 disables this.
 	PrefillRate float64

@@ -94,8 +94,13 @@ func (h *Hierarchy) Reserve(
 		}
 
 		if failure.failed() {
-			if h.reservations.expireLocked(time.Now()) || h.evictor.waitForSpaceLocked(ctx, failure) {
+			if h.reservations.expireLocked(time.Now()) || res.waitForSpaceLocked(ctx, failure) {
 				continue
+			}
+			if failure.reason == paging.ReasonOverQuota {
+				res.ns.traffic().OverQuotaWrites++
+			} else {
+				res.ns.traffic().NoSpaceWrites++
 			}
 			break
 		}
@@ -107,6 +112,7 @@ func (h *Hierarchy) Reserve(
 	}
 
 	h.metrics.Reserves++
+	res.ns.traffic().Writes++
 	h.metrics.ReservedBlocks += int64(granted)
 	res.recordStepLocked(req.Hashes)
 	if granted > 0 {
@@ -322,7 +328,25 @@ func (res *Reservation) flushExistingLocked(ctx context.Context, out []paging.Ou
 		}
 		res.h.mu.yield(4)
 	}
-	res.h.flusher.awaitDurableLocked(ctx, writes)
+	res.awaitDurableLocked(ctx, writes)
+}
+
+// waitForSpaceLocked is the evictor's, and counts the wait.
+func (res *Reservation) waitForSpaceLocked(ctx context.Context, failure allocFailure) bool {
+	defer res.countWaitLocked(StageQueue, time.Now())
+	return res.h.evictor.waitForSpaceLocked(ctx, failure)
+}
+
+// awaitDurableLocked is the flusher's, and counts the wait.
+func (res *Reservation) awaitDurableLocked(ctx context.Context, writes []durableWrite) {
+	if len(writes) > 0 {
+		defer res.countWaitLocked(StageDisk, time.Now())
+		res.h.flusher.awaitDurableLocked(ctx, writes)
+	}
+}
+
+func (res *Reservation) countWaitLocked(stage Stage, start time.Time) {
+	res.ns.traffic().WriteWait[stage] += time.Since(start)
 }
 
 // Parts returns the parts reserved for a row, which Commit must supply. It is empty if the row was not

@@ -216,6 +216,7 @@ func (r *retention) expire(now uint32, yield func()) {
 			b.flags &^= incomplete
 		default:
 			c.metrics.IncompleteBlocks++
+			c.index.namespaceOf(b).traffic().IncompleteBlocks++
 			c.drop(b)
 		}
 		yield()

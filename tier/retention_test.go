@@ -366,10 +366,8 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 			m.PrefetchUseful+m.PrefetchWasted != 0 {
 			t.Errorf("usable %d; prefetched %d, late %d, useful %d, wasted %d",
 				pinned.Usable, m.PrefetchBlocks, m.PrefetchLate, m.PrefetchUseful, m.PrefetchWasted)
-		} else if m.LoadWaits == 0 || m.LoadWaitTime < time.Second ||
-			m.LoadWaitTime > 3*time.Second {
-			t.Errorf("a fetch that waited for 12 loads of a second: %d waits, %v",
-				m.LoadWaits, m.LoadWaitTime)
+		} else if waited := k.Traffic()[0].ReadWait[tier.StageDisk]; waited < time.Second || waited > 3*time.Second {
+			t.Errorf("a fetch of 12 loads that take a second waited %v for the disk", waited)
 		}
 
 		pinned.Release()
@@ -491,7 +489,7 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if p, err := k.Lookup(id, chain(1, 0, 3), paging.PartSet{}); err != nil || p.Usable != 0 {
+			if p, err := k.Lookup(tier.FetchRequest{Namespace: id, Hashes: chain(1, 0, 3)}); err != nil || p.Usable != 0 {
 				t.Errorf("usable %d under the other layout, %v", p.Usable, err)
 			}
 		}

@@ -109,20 +109,20 @@ func newScheduler(cfg *Config, life *lifecycle, c *catalog) *scheduler {
 		limits := laneLimits{depth: d.ReadDepth, batchPages: 64, batchBytes: 512 << 10}
 		limits.flowBytes = int64(d.ReadDepth) * (128 << 10)
 		limits.flowPages = d.ReadDepth * 4
-		s.disks = append(s.disks, &lane{laneLimits: limits})
+		s.disks = append(s.disks, &lane{laneLimits: limits, stage: StageDisk})
 	}
 
 	// One device batch is prepared while the other runs. Each takes a few milliseconds at most.
 	for range cfg.Devices {
 		limits := laneLimits{depth: 2, batchPages: 256, batchBytes: 64 << 20}
-		s.toDevice = append(s.toDevice, &lane{laneLimits: limits})
-		s.fromDevice = append(s.fromDevice, &lane{laneLimits: limits})
+		s.toDevice = append(s.toDevice, &lane{laneLimits: limits, stage: StageDevice})
+		s.fromDevice = append(s.fromDevice, &lane{laneLimits: limits, stage: StageDevice})
 	}
 
 	// The peer transport splits a batch by source node and does its own flow control.
 	limits := laneLimits{depth: 256, batchPages: maxLoadingPages, batchBytes: math.MaxInt64, flowBytes: math.MaxInt64}
 	limits.flowPages = math.MaxInt
-	s.network = &lane{laneLimits: limits}
+	s.network = &lane{laneLimits: limits, stage: StageNetwork}
 	return s
 }
 
@@ -178,6 +178,8 @@ func (s *scheduler) addWaiterLocked(w waiter, t *transfer) {
 	f.pendingBytes += t.bytes
 	if t.state == transferQueued {
 		f.queueOn(t.lane).push(t)
+	} else {
+		f.clock.addRunning(t.lane.stage, 1)
 	}
 
 	if len(f.transfers) > 2*f.pendingPages {
@@ -193,6 +195,9 @@ func (s *scheduler) withdrawLocked(f *flow, firstRow int) {
 		t.waiters = slices.DeleteFunc(t.waiters, func(w waiter) bool { return w.flow == f && w.row >= firstRow })
 		f.pendingPages -= before - len(t.waiters)
 		f.pendingBytes -= int64(before-len(t.waiters)) * t.bytes
+		if t.state == transferRunning {
+			f.clock.addRunning(t.lane.stage, len(t.waiters)-before)
+		}
 		if len(t.waiters) == 0 {
 			s.cancelLocked(t)
 		}
@@ -407,6 +412,11 @@ func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable
 // flow whose batch ran it, or nil if it never ran.
 func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err error) {
 	c, b := s.catalog, t.block
+	if t.state == transferRunning {
+		for _, w := range t.waiters {
+			w.flow.clock.addRunning(t.lane.stage, -1)
+		}
+	}
 	t.state = transferDone
 	if t.to != nil {
 		key := copyKey{b.id, t.to}

@@ -160,14 +160,7 @@ func (s *Service) FillUsage(x *kvtierv1.NodeStatus) {
 	x.NotReady = s.Monitor.NotReady()
 	x.Tiers = s.tierStatus(&m)
 	_, x.Problems = s.Monitor.Health()
-	x.Traffic = &kvtierv1.NodeTraffic{
-		Attachments:     uint32(m.Attachments),
-		Leases:          uint64(m.Leases),
-		Fetches:         uint64(m.Hierarchy.Fetches),
-		RequestedBlocks: uint64(m.Hierarchy.RequestedBlocks),
-		MissedBlocks:    uint64(m.Hierarchy.MissedBlocks),
-		RemoteBytes:     uint64(m.Hierarchy.RemoteBytes),
-	}
+	x.Traffic = s.nodeTraffic(&m)
 }
 
 // collectUsage fills in the usage of every node that responds in time.

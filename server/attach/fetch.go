@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -13,13 +14,12 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// FetchRequest asks for a lease on pages.
+// FetchRequest asks for a lease on pages. With ForGroup, the response also has an adopt token.
 type FetchRequest struct {
 	tier.FetchRequest
 	PrefixLease uint64        // lease on the preceding blocks of the chain; 0 if none
 	Timeout     time.Duration // how long to wait for loads; 0 fetches only resident pages
 	TTL         time.Duration // lease lifetime; 0 uses the node's default
-	ForGroup    bool          // also return an adopt token for the group's ranks
 }
 
 // TryFetch serves a fetch that needs no I/O. Otherwise it returns false without pinning or counting
@@ -72,6 +72,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 		return req, nil, a.noHBMError()
 	}
 	req.Device = a.deviceIndex()
+	req.Uncounted = r.Uncounted || (a.followsRankZero() && !r.ForGroup)
 
 	if layout, err = a.resolveLayout(r.Namespace); err != nil {
 		return req, nil, err
@@ -93,6 +94,9 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	}
 	return req, layout, err
 }
+
+// followsRankZero reports whether the attachment only has ranks that repeat the reads of rank 0.
+func (a *Attachment) followsRankZero() bool { return len(a.ranks) > 0 && !slices.Contains(a.ranks, 0) }
 
 // prefixLeaseEnd returns the chain position after the last block of r.PrefixLease.
 func (a *Attachment) prefixLeaseEnd(r *FetchRequest) (int, error) {

@@ -63,11 +63,15 @@ func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtie
 		return nil, err
 	}
 
+	// Chunks overlap, so only the final result counts.
+	r.Parts, r.Uncounted = x.parts, a.followsRankZero()
+	a.mgr.hier.CountDelivery(&r.FetchRequest, x.tiers[:x.done], x.misses)
+
 	return &kvtierv1.FetchIntoResponse{
 		UsableBlocks: uint32(x.done),
 		UsableTokens: uint64(x.done) * uint64(layout.BlockTokens),
-		Tiers:        x.tiers,
-		Misses:       x.misses,
+		Tiers:        AppendEnums(nil, x.tiers),
+		Misses:       EncodeMisses(x.misses, 0),
 	}, nil
 }
 
@@ -96,9 +100,9 @@ type regionCopy struct {
 	fence    *fencedCall
 	deadline time.Time // for loads, if the request has a timeout
 
-	done   int                   // leading blocks copied so far
-	tiers  []byte                // source tier of each block
-	misses []*kvtierv1.MissRange // from the latest chunk
+	done   int                // leading blocks copied so far
+	tiers  []paging.Tier      // source tier of each block
+	misses []paging.MissRange // from the latest chunk
 }
 
 func (x *regionCopy) run(ctx context.Context) error {
@@ -118,7 +122,7 @@ func (x *regionCopy) run(ctx context.Context) error {
 		if err := x.copyChunk(ctx, paging.TierRAM, hashes[x.done:]); err != nil {
 			return err
 		}
-		ramFull := len(x.misses) > 0 && paging.Reason(x.misses[0].GetReason()) == paging.ReasonNoSpace
+		ramFull := len(x.misses) > 0 && x.misses[0].Reason == paging.ReasonNoSpace
 		if x.done == before || !ramFull || !x.splittable() {
 			break
 		}
@@ -151,7 +155,7 @@ func (x *regionCopy) countLeadingInHBM() (int, error) {
 		}
 	}
 
-	p, err := x.hier.Lookup(r.Namespace, r.Hashes, x.parts)
+	p, err := x.hier.Lookup(tier.FetchRequest{Namespace: r.Namespace, Hashes: r.Hashes, Parts: x.parts, Uncounted: true})
 	if err != nil || r.First != 0 {
 		return 0, err
 	}
@@ -182,6 +186,7 @@ func (x *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 		Device:      x.request.Device,
 		NUMANodes:   x.request.NUMANodes,
 		PrefillRate: x.request.PrefillRate,
+		Uncounted:   true,
 		Resident:    via == paging.TierHBM || x.request.Timeout <= 0,
 	})
 	if err != nil {
@@ -194,8 +199,11 @@ func (x *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 		return err
 	}
 
-	x.tiers = AppendEnums(x.tiers[:min(x.done, len(x.tiers))], h.Tiers)
-	x.misses = EncodeMisses(h.Misses, x.done)
+	x.tiers = append(x.tiers[:min(x.done, len(x.tiers))], h.Tiers...)
+	x.misses = slices.Clone(h.Misses)
+	for i := range x.misses {
+		x.misses[i].Block += x.done
+	}
 	if x.region.file != nil {
 		x.writeToFile(ctx, h)
 		return nil
@@ -237,7 +245,9 @@ func (x *regionCopy) scatter(h *tier.PinnedPages, device bool) (firstBad int, er
 
 	errs := make([]error, len(b.pages))
 	if len(b.pages) > 0 {
+		start := time.Now()
 		x.hbm.Scatter(b.pages, b.refs, b.host, b.dst, errs)
+		x.hier.CountReadWait(x.request.Namespace, tier.StageDevice, time.Since(start))
 	}
 
 	firstBad = len(h.Tiers)
@@ -278,7 +288,7 @@ func (x *regionCopy) truncate(rows int, reason paging.Reason) {
 		x.done += rows
 	}
 	x.tiers = x.tiers[:x.done]
-	x.misses = EncodeMisses([]paging.MissRange{{Reason: reason, Count: len(x.request.Blocks) - x.done}}, x.done)
+	x.misses = []paging.MissRange{{Block: x.done, Count: len(x.request.Blocks) - x.done, Reason: reason}}
 }
 
 // scatterBatch holds the parallel argument slices of one Scatter call.

@@ -4,15 +4,15 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/tier"
 )
 
 func TestFullDirectoryListsTheHottestBlocks(t *testing.T) {
 	withCluster(t, 2, func(tc *testCluster) { tc.MaxClaims = 64 }, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		sees := func(n *testNode, prompt int) bool {
-			p, err := n.Tiers.Lookup(tc.NamespaceID, chain(prompt, 0, 5), paging.PartSet{})
+			p, err := n.Tiers.Lookup(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: chain(prompt, 0, 5)})
 			return err == nil && p.Usable == 5
 		}
 		writePrompts := func(writer, reader *testNode, from, to int) {

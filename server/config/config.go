@@ -86,6 +86,7 @@ type Config struct {
 
 	// Observability. The log settings are for the program that creates the logger.
 	OTLPEndpoint string `yaml:"otlp-endpoint"`
+	PrefillRate  int    `yaml:"prefill-rate"` // tokens per second
 	Pprof        bool   `yaml:"pprof"`
 	LogLevel     string `yaml:"log-level"`
 	LogFormat    string `yaml:"log-format"`
@@ -228,6 +229,7 @@ func (c Config) WithDefaults() Config {
 	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, directory.DefaultElectionTimeout)
 	c.PeerTimeout = cmp.Or(c.PeerTimeout, transport.DefaultStallTimeout)
 	c.MaxSessions = cmp.Or(c.MaxSessions, sessions.DefaultLimit)
+	c.PrefillRate = cmp.Or(c.PrefillRate, tier.DefaultPrefillRate)
 	c.LogLevel = cmp.Or(c.LogLevel, "info")
 	c.LogFormat = cmp.Or(c.LogFormat, "text")
 	return c

@@ -110,18 +110,6 @@ var scalarSeries = []series{
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.MissedBlocks) }},
 	{"tier_migrated_blocks_total", "Blocks migrated to this node; not counted as hits or misses.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.MigratedBlocks) }},
-	{"tier_requested_tokens_total", "Tokens requested by fetches.",
-		func(m *Snapshot) float64 { return float64(m.Hierarchy.RequestedTokens) }},
-	{"tier_missed_tokens_total", "Requested tokens that missed the cache.",
-		func(m *Snapshot) float64 { return float64(m.Hierarchy.MissedTokens) }},
-	{"tier_load_waits_total", "Times a fetch waited for a disk read.",
-		func(m *Snapshot) float64 { return float64(m.Hierarchy.LoadWaits) }},
-	{"tier_writeback_stalls_total", "Times a fetch or reservation waited for write-back.",
-		func(m *Snapshot) float64 { return float64(m.Hierarchy.WritebackStalls) }},
-	{"tier_load_wait_seconds_total", "Time fetches spent waiting for disk reads.",
-		func(m *Snapshot) float64 { return m.Hierarchy.LoadWaitTime.Seconds() }},
-	{"tier_writeback_stall_seconds_total", "Time fetches and reservations spent waiting for write-back.",
-		func(m *Snapshot) float64 { return m.Hierarchy.WritebackStallTime.Seconds() }},
 	{"tier_gather_errors_total", "Committed blocks that could not be read from engine or device memory.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.GatherErrors) }},
 	{"tier_device_queue_pages", "Pages queued for a device copy.",
@@ -396,8 +384,6 @@ var (
 	}()
 	hitBlocksDesc = prometheus.NewDesc("kvtier_tier_hit_blocks_total",
 		"Blocks served from the cache, by source tier.", []string{"tier"}, nil)
-	hitTokensDesc = prometheus.NewDesc("kvtier_tier_hit_tokens_total",
-		"Tokens served from the cache, by source tier.", []string{"tier"}, nil)
 	evictedBlocksDesc = prometheus.NewDesc("kvtier_tier_evicted_blocks_total", "Blocks evicted, by tier.",
 		[]string{"tier"}, nil)
 	missesDesc = prometheus.NewDesc("kvtier_tier_miss_reason_blocks_total", "Missed blocks, by reason.",
@@ -439,7 +425,7 @@ func (e *exporter) Describe(ch chan<- *prometheus.Desc) {
 		ch <- d
 	}
 	for _, d := range []*prometheus.Desc{
-		hitBlocksDesc, hitTokensDesc, evictedBlocksDesc, missesDesc, transferPagesDesc, transferBytesDesc,
+		hitBlocksDesc, evictedBlocksDesc, missesDesc, transferPagesDesc, transferBytesDesc,
 		usageDesc, readyDesc, deviceBytesDesc, deviceReadyDesc, tenantDesc, tenantHeldDesc, migrationsDesc,
 		portRefusedDesc, infoDesc,
 	} {
@@ -471,12 +457,10 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 	// Per-tier series exist only for the tiers that the node has.
 	h := &m.Hierarchy
 	counter(hitBlocksDesc, h.RAMHitBlocks, "ram")
-	counter(hitTokensDesc, h.RAMHitTokens, "ram")
 	counter(evictedBlocksDesc, h.EvictedBlocks, "ram")
 	collectUsage(gauge, "ram", &m.RAM)
 	if m.HBM != nil {
 		counter(hitBlocksDesc, h.DeviceHitBlocks, "hbm")
-		counter(hitTokensDesc, h.DeviceHitTokens, "hbm")
 		counter(evictedBlocksDesc, h.DeviceEvictedBlocks, "hbm")
 		collectUsage(gauge, "hbm", m.HBM)
 		for name, u := range m.Devices {
@@ -487,14 +471,12 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 
 	if len(m.Disks) > 0 {
 		counter(hitBlocksDesc, h.DiskHitBlocks, "nvme")
-		counter(hitTokensDesc, h.DiskHitTokens, "nvme")
 		counter(evictedBlocksDesc, h.DiskEvictedBlocks, "nvme")
 		collectUsage(gauge, "nvme", &m.NVMe.Usage)
 		collectDisks(ch, m.Disks)
 	}
 	if m.Cluster.NodesSeen > 0 {
 		counter(hitBlocksDesc, h.RemoteHitBlocks, "remote")
-		counter(hitTokensDesc, h.RemoteHitTokens, "remote")
 		x := &m.Cluster.Sessions
 		counter(migrationsDesc, x.MigrationsDone, "done")
 		counter(migrationsDesc, x.MigrationsAborted, "aborted")

@@ -273,7 +273,8 @@ const maxFetchTimeout = 10 * time.Minute
 
 // decodeFetch overwrites r with the contents of m.
 func (s *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) (err error) {
-	*r = attach.FetchRequest{PrefixLease: m.GetPrefixLease(), ForGroup: m.GetForGroup()}
+	*r = attach.FetchRequest{PrefixLease: m.GetPrefixLease()}
+	r.ForGroup, r.Uncounted = m.GetForGroup(), m.GetUncounted()
 	r.First = int(m.GetFirstBlock())
 	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
 		return err

@@ -2,9 +2,16 @@ package rpc
 
 import (
 	"cmp"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	dto "github.com/prometheus/client_model/go"
+	"google.golang.org/grpc/status"
+
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // Metrics holds the server's counters since startup.
@@ -36,36 +43,51 @@ func (s *Server) Metrics() Metrics {
 // Collectors returns the per-method latency and error metrics.
 func (s *Server) Collectors() []prometheus.Collector { return s.guard.metrics.collectors }
 
-// callMetrics holds the series of every method, resolved in advance to keep label lookups off the
-// hit path.
+// FetchLatency returns the histogram of all calls that read pages.
+func (s *Server) FetchLatency() []*kvtierv1.LatencyBucket { return s.guard.metrics.fetchLatency() }
+
+// callMetrics holds the series of every method.
 type callMetrics struct {
 	collectors []prometheus.Collector
 	byMethod   map[string]*methodMetrics
 	other      *methodMetrics
+	reads      []*methodMetrics // the methods that fetch pages
 
 	// Messages on the Attach stream.
 	fetch, adopt, release, renew *methodMetrics
 }
 
+// methodMetrics creates a method's series when it is first called, and then keeps its histogram, so
+// that the hit path needs no label lookup.
 type methodMetrics struct {
-	latency prometheus.Observer
-	errors  prometheus.Counter
+	name    string
+	latency func() prometheus.Observer
+	called  atomic.Bool
+	errors  *prometheus.CounterVec
 }
+
+// latencyBuckets range from 8 microseconds to 33 seconds.
+var latencyBuckets = prometheus.ExponentialBuckets(8e-6, 2, 23)
 
 func newCallMetrics() *callMetrics {
 	latency := prometheus.NewHistogramVec(prometheus.HistogramOpts{
 		Name:    "kvtier_rpc_call_seconds",
 		Help:    "Call latency by method. Messages on the Attach stream have the prefix stream/.",
-		Buckets: prometheus.ExponentialBuckets(1e-6, 2, 25),
+		Buckets: latencyBuckets,
 	}, []string{"method"})
 
 	failures := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "kvtier_rpc_errors_total",
-		Help: "Failed calls by method.",
-	}, []string{"method"})
+		Help: "Failed calls by method and gRPC status code.",
+	}, []string{"method", "code"})
 
 	series := func(method string) *methodMetrics {
-		return &methodMetrics{latency.WithLabelValues(method), failures.WithLabelValues(method)}
+		m := &methodMetrics{name: method, errors: failures}
+		m.latency = sync.OnceValue(func() prometheus.Observer {
+			m.called.Store(true)
+			return latency.WithLabelValues(method)
+		})
+		return m
 	}
 
 	m := &callMetrics{
@@ -87,11 +109,40 @@ func newCallMetrics() *callMetrics {
 			m.byMethod[prefix+stream.StreamName] = series(stream.StreamName)
 		}
 	}
+
+	m.reads = []*methodMetrics{
+		m.fetch,
+		m.byMethod[kvtierv1.PagesService_Fetch_FullMethodName],
+		m.byMethod[kvtierv1.PagesService_FetchInto_FullMethodName],
+		m.byMethod[kvtierv1.PagesService_ReadPages_FullMethodName],
+	}
 	return m
 }
 
 func (m *callMetrics) forMethod(fullName string) *methodMetrics {
 	return cmp.Or(m.byMethod[fullName], m.other)
+}
+
+func (m *callMetrics) fetchLatency() []*kvtierv1.LatencyBucket {
+	buckets := make([]*kvtierv1.LatencyBucket, len(latencyBuckets))
+	for i, bound := range latencyBuckets {
+		buckets[i] = &kvtierv1.LatencyBucket{MaxSeconds: bound}
+	}
+
+	for _, method := range m.reads {
+		var sample dto.Metric
+		if !method.called.Load() || method.latency().(prometheus.Metric).Write(&sample) != nil {
+			continue
+		}
+
+		var faster uint64
+		for i, b := range sample.GetHistogram().GetBucket() {
+			buckets[i].Calls += b.GetCumulativeCount() - faster
+			faster = b.GetCumulativeCount()
+		}
+		buckets[len(buckets)-1].Calls += sample.GetHistogram().GetSampleCount() - faster
+	}
+	return buckets
 }
 
 // callTimer measures one call.
@@ -103,8 +154,8 @@ type callTimer struct {
 func (m *methodMetrics) start() callTimer { return callTimer{m, time.Now()} }
 
 func (t callTimer) end(err error) {
-	t.method.latency.Observe(time.Since(t.start).Seconds())
+	t.method.latency().Observe(time.Since(t.start).Seconds())
 	if err != nil {
-		t.method.errors.Inc()
+		t.method.errors.WithLabelValues(t.method.name, status.Code(kvstatus.Status(err)).String()).Inc()
 	}
 }

@@ -121,7 +121,14 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 		return nil, err
 	}
 
-	res, err := p.Hierarchy.Lookup(c.namespace, c.hashes, c.parts)
+	mode, err := decodeMode(m.GetMode())
+	if err != nil {
+		return nil, err
+	}
+
+	res, err := p.Hierarchy.Lookup(tier.FetchRequest{
+		Namespace: c.namespace, Hashes: c.hashes, Parts: c.parts, Mode: mode, Uncounted: m.GetUncounted(),
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -84,9 +84,10 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 	}
 
 	// SendMsg only queues the data, so wait for gRPC even after an error.
-	tracker := newChunkTracker()
+	start, tracker := time.Now(), newChunkTracker()
 	err = p.sendPages(stream, pages, tracker)
 	tracker.wait(ctx, connFromContext(ctx).tracked)
+	p.Hierarchy.CountReadWait(req.Namespace, tier.StageNetwork, time.Since(start))
 	return err
 }
 
@@ -116,6 +117,7 @@ func (p *pagesService) resolveRead(
 
 	return &tier.FetchRequest{
 		PrefillRate: rate,
+		Uncounted:   m.GetUncounted(),
 		Namespace:   c.namespace,
 		Hashes:      c.hashes,
 		First:       int(m.GetFirstBlock()),

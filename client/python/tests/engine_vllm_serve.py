@@ -193,7 +193,7 @@ def test_readme_serve_command(node: Node, weights: str, tmp_path: Path) -> None:
             assert server.complete(ids) == first
 
         assert (cold["kvtier_hit_tokens"], warm["kvtier_hit_tokens"]) == (0, CACHED_TOKENS)
-        assert metric_total(node, "kvtier_tier_hit_tokens_total") == CACHED_TOKENS
+        assert metric_total(node, "kvtier_cache_hit_tokens_total") == CACHED_TOKENS
         assert router_hit(node, weights, ids) == CACHED_TOKENS
         assert "kvtier: caching" in server.log()
 

@@ -2539,7 +2539,14 @@ type NodeTraffic struct {
 	// Blocks missed.
 	MissedBlocks uint64 `protobuf:"varint,5,opt,name=missed_blocks,json=missedBlocks,proto3" json:"missed_blocks,omitempty"`
 	// Bytes of pages that came from other nodes.
-	RemoteBytes   uint64 `protobuf:"varint,6,opt,name=remote_bytes,json=remoteBytes,proto3" json:"remote_bytes,omitempty"`
+	RemoteBytes uint64 `protobuf:"varint,6,opt,name=remote_bytes,json=remoteBytes,proto3" json:"remote_bytes,omitempty"`
+	// The total of all models.
+	Usage *CacheUsage `protobuf:"bytes,7,opt,name=usage,proto3" json:"usage,omitempty"`
+	// In order of tenant and model. A tenant's models beyond the first 32 share the name "(other)".
+	Models []*ModelUsage `protobuf:"bytes,8,rep,name=models,proto3" json:"models,omitempty"`
+	// Duration of Fetch, FetchInto and ReadPages calls, in ascending order. The bounds are the same on
+	// all nodes.
+	FetchLatency  []*LatencyBucket `protobuf:"bytes,9,rep,name=fetch_latency,json=fetchLatency,proto3" json:"fetch_latency,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2616,6 +2623,356 @@ func (x *NodeTraffic) GetRemoteBytes() uint64 {
 	return 0
 }
 
+func (x *NodeTraffic) GetUsage() *CacheUsage {
+	if x != nil {
+		return x.Usage
+	}
+	return nil
+}
+
+func (x *NodeTraffic) GetModels() []*ModelUsage {
+	if x != nil {
+		return x.Models
+	}
+	return nil
+}
+
+func (x *NodeTraffic) GetFetchLatency() []*LatencyBucket {
+	if x != nil {
+		return x.FetchLatency
+	}
+	return nil
+}
+
+// LatencyBucket is one bucket of a histogram.
+type LatencyBucket struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Upper bound in seconds. The last bucket also holds all slower calls.
+	MaxSeconds float64 `protobuf:"fixed64,1,opt,name=max_seconds,json=maxSeconds,proto3" json:"max_seconds,omitempty"`
+	// Calls in this bucket alone.
+	Calls         uint64 `protobuf:"varint,2,opt,name=calls,proto3" json:"calls,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LatencyBucket) Reset() {
+	*x = LatencyBucket{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LatencyBucket) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LatencyBucket) ProtoMessage() {}
+
+func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LatencyBucket.ProtoReflect.Descriptor instead.
+func (*LatencyBucket) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *LatencyBucket) GetMaxSeconds() float64 {
+	if x != nil {
+		return x.MaxSeconds
+	}
+	return 0
+}
+
+func (x *LatencyBucket) GetCalls() uint64 {
+	if x != nil {
+		return x.Calls
+	}
+	return 0
+}
+
+// ModelUsage is the use of the cache by one tenant's model, in all its namespaces.
+type ModelUsage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Tenant.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Model of the layout, shortened if it is very long.
+	Model string `protobuf:"bytes,2,opt,name=model,proto3" json:"model,omitempty"`
+	// Its counters.
+	Usage         *CacheUsage `protobuf:"bytes,3,opt,name=usage,proto3" json:"usage,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ModelUsage) Reset() {
+	*x = ModelUsage{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ModelUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ModelUsage) ProtoMessage() {}
+
+func (x *ModelUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ModelUsage.ProtoReflect.Descriptor instead.
+func (*ModelUsage) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *ModelUsage) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *ModelUsage) GetModel() string {
+	if x != nil {
+		return x.Model
+	}
+	return ""
+}
+
+func (x *ModelUsage) GetUsage() *CacheUsage {
+	if x != nil {
+		return x.Usage
+	}
+	return nil
+}
+
+// CacheUsage counts what engines have asked of one node since its start. A token of a prompt counts
+// once, even if the engine looks it up first or several ranks read it.
+type CacheUsage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The sum of all hit and missed tokens.
+	RequestedTokens uint64 `protobuf:"varint,1,opt,name=requested_tokens,json=requestedTokens,proto3" json:"requested_tokens,omitempty"`
+	// Tokens served from HBM.
+	HbmHitTokens uint64 `protobuf:"varint,2,opt,name=hbm_hit_tokens,json=hbmHitTokens,proto3" json:"hbm_hit_tokens,omitempty"`
+	// Tokens served from RAM.
+	RamHitTokens uint64 `protobuf:"varint,3,opt,name=ram_hit_tokens,json=ramHitTokens,proto3" json:"ram_hit_tokens,omitempty"`
+	// Tokens read from a disk.
+	NvmeHitTokens uint64 `protobuf:"varint,4,opt,name=nvme_hit_tokens,json=nvmeHitTokens,proto3" json:"nvme_hit_tokens,omitempty"`
+	// Tokens read from another node.
+	PeerHitTokens uint64 `protobuf:"varint,5,opt,name=peer_hit_tokens,json=peerHitTokens,proto3" json:"peer_hit_tokens,omitempty"`
+	// Missed tokens by reason, such as "not_found" or "timeout".
+	MissedTokens map[string]uint64 `protobuf:"bytes,6,rep,name=missed_tokens,json=missedTokens,proto3" json:"missed_tokens,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// Page bytes that engines fetched.
+	ReadBytes uint64 `protobuf:"varint,7,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
+	// Page bytes that engines committed.
+	WrittenBytes uint64 `protobuf:"varint,8,opt,name=written_bytes,json=writtenBytes,proto3" json:"written_bytes,omitempty"`
+	// Hit tokens divided by the engine's prefill rate, or else by the node's prefill-rate setting.
+	PrefillSecondsSaved float64 `protobuf:"fixed64,9,opt,name=prefill_seconds_saved,json=prefillSecondsSaved,proto3" json:"prefill_seconds_saved,omitempty"`
+	// Time that fetches waited.
+	ReadWait *WaitTimes `protobuf:"bytes,10,opt,name=read_wait,json=readWait,proto3" json:"read_wait,omitempty"`
+	// Time that reservations and commits waited.
+	WriteWait     *WaitTimes `protobuf:"bytes,11,opt,name=write_wait,json=writeWait,proto3" json:"write_wait,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CacheUsage) Reset() {
+	*x = CacheUsage{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CacheUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CacheUsage) ProtoMessage() {}
+
+func (x *CacheUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CacheUsage.ProtoReflect.Descriptor instead.
+func (*CacheUsage) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *CacheUsage) GetRequestedTokens() uint64 {
+	if x != nil {
+		return x.RequestedTokens
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetHbmHitTokens() uint64 {
+	if x != nil {
+		return x.HbmHitTokens
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetRamHitTokens() uint64 {
+	if x != nil {
+		return x.RamHitTokens
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetNvmeHitTokens() uint64 {
+	if x != nil {
+		return x.NvmeHitTokens
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetPeerHitTokens() uint64 {
+	if x != nil {
+		return x.PeerHitTokens
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetMissedTokens() map[string]uint64 {
+	if x != nil {
+		return x.MissedTokens
+	}
+	return nil
+}
+
+func (x *CacheUsage) GetReadBytes() uint64 {
+	if x != nil {
+		return x.ReadBytes
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetWrittenBytes() uint64 {
+	if x != nil {
+		return x.WrittenBytes
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetPrefillSecondsSaved() float64 {
+	if x != nil {
+		return x.PrefillSecondsSaved
+	}
+	return 0
+}
+
+func (x *CacheUsage) GetReadWait() *WaitTimes {
+	if x != nil {
+		return x.ReadWait
+	}
+	return nil
+}
+
+func (x *CacheUsage) GetWriteWait() *WaitTimes {
+	if x != nil {
+		return x.WriteWait
+	}
+	return nil
+}
+
+// WaitTimes divides the time that calls waited by what they waited for. The parts do not overlap.
+type WaitTimes struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// For free space, or behind other transfers.
+	Queue *durationpb.Duration `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// For a disk.
+	Disk *durationpb.Duration `protobuf:"bytes,2,opt,name=disk,proto3" json:"disk,omitempty"`
+	// For pages from a peer or to a remote client.
+	Network *durationpb.Duration `protobuf:"bytes,3,opt,name=network,proto3" json:"network,omitempty"`
+	// For copies to or from a device.
+	Device        *durationpb.Duration `protobuf:"bytes,4,opt,name=device,proto3" json:"device,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WaitTimes) Reset() {
+	*x = WaitTimes{}
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WaitTimes) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WaitTimes) ProtoMessage() {}
+
+func (x *WaitTimes) ProtoReflect() protoreflect.Message {
+	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WaitTimes.ProtoReflect.Descriptor instead.
+func (*WaitTimes) Descriptor() ([]byte, []int) {
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *WaitTimes) GetQueue() *durationpb.Duration {
+	if x != nil {
+		return x.Queue
+	}
+	return nil
+}
+
+func (x *WaitTimes) GetDisk() *durationpb.Duration {
+	if x != nil {
+		return x.Disk
+	}
+	return nil
+}
+
+func (x *WaitTimes) GetNetwork() *durationpb.Duration {
+	if x != nil {
+		return x.Network
+	}
+	return nil
+}
+
+func (x *WaitTimes) GetDevice() *durationpb.Duration {
+	if x != nil {
+		return x.Device
+	}
+	return nil
+}
+
 // ExplainRequest is the request for Explain.
 type ExplainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2633,7 +2990,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2645,7 +3002,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[27]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2658,7 +3015,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ExplainRequest) GetNamespaceId() []byte {
@@ -2701,7 +3058,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2713,7 +3070,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[28]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2726,7 +3083,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ExplainResponse) GetNamespaceId() []byte {
@@ -2781,7 +3138,7 @@ type BlockExplanation struct {
 
 func (x *BlockExplanation) Reset() {
 	*x = BlockExplanation{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2793,7 +3150,7 @@ func (x *BlockExplanation) String() string {
 func (*BlockExplanation) ProtoMessage() {}
 
 func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[29]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2806,7 +3163,7 @@ func (x *BlockExplanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockExplanation.ProtoReflect.Descriptor instead.
 func (*BlockExplanation) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *BlockExplanation) GetBlockHash() []byte {
@@ -2846,7 +3203,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2858,7 +3215,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2871,7 +3228,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 // SaveSnapshotResponse is one chunk of a snapshot.
@@ -2885,7 +3242,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2897,7 +3254,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[31]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2910,7 +3267,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -2931,7 +3288,7 @@ type RestoreSnapshotRequest struct {
 
 func (x *RestoreSnapshotRequest) Reset() {
 	*x = RestoreSnapshotRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2943,7 +3300,7 @@ func (x *RestoreSnapshotRequest) String() string {
 func (*RestoreSnapshotRequest) ProtoMessage() {}
 
 func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[32]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2956,7 +3313,7 @@ func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RestoreSnapshotRequest) GetData() []byte {
@@ -2979,7 +3336,7 @@ type RestoreSnapshotResponse struct {
 
 func (x *RestoreSnapshotResponse) Reset() {
 	*x = RestoreSnapshotResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2991,7 +3348,7 @@ func (x *RestoreSnapshotResponse) String() string {
 func (*RestoreSnapshotResponse) ProtoMessage() {}
 
 func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[33]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3004,7 +3361,7 @@ func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RestoreSnapshotResponse) GetNodes() uint32 {
@@ -3038,7 +3395,7 @@ type PlannedStep struct {
 
 func (x *PlannedStep) Reset() {
 	*x = PlannedStep{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3050,7 +3407,7 @@ func (x *PlannedStep) String() string {
 func (*PlannedStep) ProtoMessage() {}
 
 func (x *PlannedStep) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[34]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3063,7 +3420,7 @@ func (x *PlannedStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlannedStep.ProtoReflect.Descriptor instead.
 func (*PlannedStep) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PlannedStep) GetStep() *PlanStep {
@@ -3112,7 +3469,7 @@ type PlanUnplaced struct {
 
 func (x *PlanUnplaced) Reset() {
 	*x = PlanUnplaced{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3124,7 +3481,7 @@ func (x *PlanUnplaced) String() string {
 func (*PlanUnplaced) ProtoMessage() {}
 
 func (x *PlanUnplaced) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[35]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3137,7 +3494,7 @@ func (x *PlanUnplaced) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanUnplaced.ProtoReflect.Descriptor instead.
 func (*PlanUnplaced) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PlanUnplaced) GetSession() string {
@@ -3187,7 +3544,7 @@ type PlanProposal struct {
 
 func (x *PlanProposal) Reset() {
 	*x = PlanProposal{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3199,7 +3556,7 @@ func (x *PlanProposal) String() string {
 func (*PlanProposal) ProtoMessage() {}
 
 func (x *PlanProposal) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[36]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3212,7 +3569,7 @@ func (x *PlanProposal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProposal.ProtoReflect.Descriptor instead.
 func (*PlanProposal) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PlanProposal) GetSteps() []*PlannedStep {
@@ -3269,7 +3626,7 @@ type PlanProgress struct {
 
 func (x *PlanProgress) Reset() {
 	*x = PlanProgress{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3281,7 +3638,7 @@ func (x *PlanProgress) String() string {
 func (*PlanProgress) ProtoMessage() {}
 
 func (x *PlanProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[37]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3294,7 +3651,7 @@ func (x *PlanProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanProgress.ProtoReflect.Descriptor instead.
 func (*PlanProgress) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PlanProgress) GetBytes() uint64 {
@@ -3347,7 +3704,7 @@ type PlanStatus struct {
 
 func (x *PlanStatus) Reset() {
 	*x = PlanStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3359,7 +3716,7 @@ func (x *PlanStatus) String() string {
 func (*PlanStatus) ProtoMessage() {}
 
 func (x *PlanStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[38]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3372,7 +3729,7 @@ func (x *PlanStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanStatus.ProtoReflect.Descriptor instead.
 func (*PlanStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PlanStatus) GetRecord() *PlanRecord {
@@ -3411,7 +3768,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3423,7 +3780,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[39]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3436,7 +3793,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DrainNodeRequest) GetNode() string {
@@ -3476,7 +3833,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3488,7 +3845,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[40]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3501,7 +3858,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DrainNodeResponse) GetMessage() isDrainNodeResponse_Message {
@@ -3558,7 +3915,7 @@ type UndrainNodeRequest struct {
 
 func (x *UndrainNodeRequest) Reset() {
 	*x = UndrainNodeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3570,7 +3927,7 @@ func (x *UndrainNodeRequest) String() string {
 func (*UndrainNodeRequest) ProtoMessage() {}
 
 func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[41]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3583,7 +3940,7 @@ func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*UndrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *UndrainNodeRequest) GetNode() string {
@@ -3608,7 +3965,7 @@ type UndrainNodeResponse struct {
 
 func (x *UndrainNodeResponse) Reset() {
 	*x = UndrainNodeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3620,7 +3977,7 @@ func (x *UndrainNodeResponse) String() string {
 func (*UndrainNodeResponse) ProtoMessage() {}
 
 func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3633,7 +3990,7 @@ func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*UndrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *UndrainNodeResponse) GetNode() []byte {
@@ -3680,7 +4037,7 @@ type PlanRebalanceRequest struct {
 
 func (x *PlanRebalanceRequest) Reset() {
 	*x = PlanRebalanceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3692,7 +4049,7 @@ func (x *PlanRebalanceRequest) String() string {
 func (*PlanRebalanceRequest) ProtoMessage() {}
 
 func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[43]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3705,7 +4062,7 @@ func (x *PlanRebalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceRequest.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PlanRebalanceRequest) GetWeightBytes() float64 {
@@ -3768,7 +4125,7 @@ type PlanRebalanceResponse struct {
 
 func (x *PlanRebalanceResponse) Reset() {
 	*x = PlanRebalanceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3780,7 +4137,7 @@ func (x *PlanRebalanceResponse) String() string {
 func (*PlanRebalanceResponse) ProtoMessage() {}
 
 func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[44]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3793,7 +4150,7 @@ func (x *PlanRebalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRebalanceResponse.ProtoReflect.Descriptor instead.
 func (*PlanRebalanceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *PlanRebalanceResponse) GetProposal() *PlanProposal {
@@ -3816,7 +4173,7 @@ type ApplyPlanRequest struct {
 
 func (x *ApplyPlanRequest) Reset() {
 	*x = ApplyPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3828,7 +4185,7 @@ func (x *ApplyPlanRequest) String() string {
 func (*ApplyPlanRequest) ProtoMessage() {}
 
 func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[45]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3841,7 +4198,7 @@ func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ApplyPlanRequest) GetSteps() []*PlanStep {
@@ -3869,7 +4226,7 @@ type ApplyPlanResponse struct {
 
 func (x *ApplyPlanResponse) Reset() {
 	*x = ApplyPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3881,7 +4238,7 @@ func (x *ApplyPlanResponse) String() string {
 func (*ApplyPlanResponse) ProtoMessage() {}
 
 func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[46]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3894,7 +4251,7 @@ func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ApplyPlanResponse) GetPlan() []byte {
@@ -3917,7 +4274,7 @@ type GetPlanRequest struct {
 
 func (x *GetPlanRequest) Reset() {
 	*x = GetPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3929,7 +4286,7 @@ func (x *GetPlanRequest) String() string {
 func (*GetPlanRequest) ProtoMessage() {}
 
 func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[47]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3942,7 +4299,7 @@ func (x *GetPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanRequest.ProtoReflect.Descriptor instead.
 func (*GetPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *GetPlanRequest) GetPlan() []byte {
@@ -3970,7 +4327,7 @@ type GetPlanResponse struct {
 
 func (x *GetPlanResponse) Reset() {
 	*x = GetPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3982,7 +4339,7 @@ func (x *GetPlanResponse) String() string {
 func (*GetPlanResponse) ProtoMessage() {}
 
 func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[48]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3995,7 +4352,7 @@ func (x *GetPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPlanResponse.ProtoReflect.Descriptor instead.
 func (*GetPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *GetPlanResponse) GetStatus() *PlanStatus {
@@ -4014,7 +4371,7 @@ type ListPlansRequest struct {
 
 func (x *ListPlansRequest) Reset() {
 	*x = ListPlansRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4026,7 +4383,7 @@ func (x *ListPlansRequest) String() string {
 func (*ListPlansRequest) ProtoMessage() {}
 
 func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[49]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4039,7 +4396,7 @@ func (x *ListPlansRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansRequest.ProtoReflect.Descriptor instead.
 func (*ListPlansRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 // ListPlansResponse is the response of ListPlans.
@@ -4053,7 +4410,7 @@ type ListPlansResponse struct {
 
 func (x *ListPlansResponse) Reset() {
 	*x = ListPlansResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4065,7 +4422,7 @@ func (x *ListPlansResponse) String() string {
 func (*ListPlansResponse) ProtoMessage() {}
 
 func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[50]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4078,7 +4435,7 @@ func (x *ListPlansResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPlansResponse.ProtoReflect.Descriptor instead.
 func (*ListPlansResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ListPlansResponse) GetPlans() []*PlanStatus {
@@ -4099,7 +4456,7 @@ type CancelPlanRequest struct {
 
 func (x *CancelPlanRequest) Reset() {
 	*x = CancelPlanRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4111,7 +4468,7 @@ func (x *CancelPlanRequest) String() string {
 func (*CancelPlanRequest) ProtoMessage() {}
 
 func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[51]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4124,7 +4481,7 @@ func (x *CancelPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanRequest.ProtoReflect.Descriptor instead.
 func (*CancelPlanRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *CancelPlanRequest) GetPlan() []byte {
@@ -4145,7 +4502,7 @@ type CancelPlanResponse struct {
 
 func (x *CancelPlanResponse) Reset() {
 	*x = CancelPlanResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4157,7 +4514,7 @@ func (x *CancelPlanResponse) String() string {
 func (*CancelPlanResponse) ProtoMessage() {}
 
 func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[52]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4170,7 +4527,7 @@ func (x *CancelPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelPlanResponse.ProtoReflect.Descriptor instead.
 func (*CancelPlanResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *CancelPlanResponse) GetStatus() *PlanStatus {
@@ -4193,7 +4550,7 @@ type ListAuditRequest struct {
 
 func (x *ListAuditRequest) Reset() {
 	*x = ListAuditRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4205,7 +4562,7 @@ func (x *ListAuditRequest) String() string {
 func (*ListAuditRequest) ProtoMessage() {}
 
 func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[53]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4218,7 +4575,7 @@ func (x *ListAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditRequest.ProtoReflect.Descriptor instead.
 func (*ListAuditRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ListAuditRequest) GetSince() *timestamppb.Timestamp {
@@ -4246,7 +4603,7 @@ type ListAuditResponse struct {
 
 func (x *ListAuditResponse) Reset() {
 	*x = ListAuditResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4258,7 +4615,7 @@ func (x *ListAuditResponse) String() string {
 func (*ListAuditResponse) ProtoMessage() {}
 
 func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[54]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4271,7 +4628,7 @@ func (x *ListAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditResponse.ProtoReflect.Descriptor instead.
 func (*ListAuditResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListAuditResponse) GetRecords() []*AuditRecord {
@@ -4296,7 +4653,7 @@ type RecordTraceRequest struct {
 
 func (x *RecordTraceRequest) Reset() {
 	*x = RecordTraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4308,7 +4665,7 @@ func (x *RecordTraceRequest) String() string {
 func (*RecordTraceRequest) ProtoMessage() {}
 
 func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[55]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4321,7 +4678,7 @@ func (x *RecordTraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceRequest.ProtoReflect.Descriptor instead.
 func (*RecordTraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RecordTraceRequest) GetSelector() *NamespaceSelector {
@@ -4360,7 +4717,7 @@ type RecordTraceResponse struct {
 
 func (x *RecordTraceResponse) Reset() {
 	*x = RecordTraceResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4372,7 +4729,7 @@ func (x *RecordTraceResponse) String() string {
 func (*RecordTraceResponse) ProtoMessage() {}
 
 func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[56]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4385,7 +4742,7 @@ func (x *RecordTraceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTraceResponse.ProtoReflect.Descriptor instead.
 func (*RecordTraceResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RecordTraceResponse) GetRequest() *TraceRequest {
@@ -4426,7 +4783,7 @@ type TraceRequest struct {
 
 func (x *TraceRequest) Reset() {
 	*x = TraceRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4438,7 +4795,7 @@ func (x *TraceRequest) String() string {
 func (*TraceRequest) ProtoMessage() {}
 
 func (x *TraceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[57]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4451,7 +4808,7 @@ func (x *TraceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRequest.ProtoReflect.Descriptor instead.
 func (*TraceRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *TraceRequest) GetTimestampMs() uint32 {
@@ -4495,7 +4852,7 @@ type VerifyClaimsRequest struct {
 
 func (x *VerifyClaimsRequest) Reset() {
 	*x = VerifyClaimsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4507,7 +4864,7 @@ func (x *VerifyClaimsRequest) String() string {
 func (*VerifyClaimsRequest) ProtoMessage() {}
 
 func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[58]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4520,7 +4877,7 @@ func (x *VerifyClaimsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *VerifyClaimsRequest) GetNode() []byte {
@@ -4556,7 +4913,7 @@ type VerifyClaimsResponse struct {
 
 func (x *VerifyClaimsResponse) Reset() {
 	*x = VerifyClaimsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4568,7 +4925,7 @@ func (x *VerifyClaimsResponse) String() string {
 func (*VerifyClaimsResponse) ProtoMessage() {}
 
 func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[59]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4581,7 +4938,7 @@ func (x *VerifyClaimsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClaimsResponse.ProtoReflect.Descriptor instead.
 func (*VerifyClaimsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *VerifyClaimsResponse) GetBlocks() uint64 {
@@ -4637,7 +4994,7 @@ type ScrubPagesRequest struct {
 
 func (x *ScrubPagesRequest) Reset() {
 	*x = ScrubPagesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4649,7 +5006,7 @@ func (x *ScrubPagesRequest) String() string {
 func (*ScrubPagesRequest) ProtoMessage() {}
 
 func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[60]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4662,7 +5019,7 @@ func (x *ScrubPagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesRequest.ProtoReflect.Descriptor instead.
 func (*ScrubPagesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ScrubPagesRequest) GetNode() []byte {
@@ -4714,7 +5071,7 @@ type ScrubPagesResponse struct {
 
 func (x *ScrubPagesResponse) Reset() {
 	*x = ScrubPagesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4726,7 +5083,7 @@ func (x *ScrubPagesResponse) String() string {
 func (*ScrubPagesResponse) ProtoMessage() {}
 
 func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[61]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4739,7 +5096,7 @@ func (x *ScrubPagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubPagesResponse.ProtoReflect.Descriptor instead.
 func (*ScrubPagesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ScrubPagesResponse) GetNextCursor() uint64 {
@@ -4795,7 +5152,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4807,7 +5164,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[62]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4820,7 +5177,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ListNamespacesRequest) GetSelector() *NamespaceSelector {
@@ -4845,7 +5202,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4857,7 +5214,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[63]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4870,7 +5227,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceStatus {
@@ -4913,7 +5270,7 @@ type StorageUsage struct {
 
 func (x *StorageUsage) Reset() {
 	*x = StorageUsage{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4925,7 +5282,7 @@ func (x *StorageUsage) String() string {
 func (*StorageUsage) ProtoMessage() {}
 
 func (x *StorageUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[64]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4938,7 +5295,7 @@ func (x *StorageUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageUsage.ProtoReflect.Descriptor instead.
 func (*StorageUsage) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *StorageUsage) GetBlocks() uint64 {
@@ -4997,7 +5354,7 @@ type NamespaceStatus struct {
 
 func (x *NamespaceStatus) Reset() {
 	*x = NamespaceStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5009,7 +5366,7 @@ func (x *NamespaceStatus) String() string {
 func (*NamespaceStatus) ProtoMessage() {}
 
 func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[65]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5022,7 +5379,7 @@ func (x *NamespaceStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceStatus.ProtoReflect.Descriptor instead.
 func (*NamespaceStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *NamespaceStatus) GetNamespaceId() []byte {
@@ -5076,7 +5433,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5088,7 +5445,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[66]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5101,7 +5458,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 // ListTenantsResponse is the response of ListTenants.
@@ -5117,7 +5474,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5129,7 +5486,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[67]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5142,7 +5499,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*TenantStatus {
@@ -5180,7 +5537,7 @@ type TenantStatus struct {
 
 func (x *TenantStatus) Reset() {
 	*x = TenantStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5192,7 +5549,7 @@ func (x *TenantStatus) String() string {
 func (*TenantStatus) ProtoMessage() {}
 
 func (x *TenantStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[68]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5205,7 +5562,7 @@ func (x *TenantStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStatus.ProtoReflect.Descriptor instead.
 func (*TenantStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *TenantStatus) GetName() string {
@@ -5263,7 +5620,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5275,7 +5632,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[69]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5288,7 +5645,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *PurgeRequest) GetSelector() *NamespaceSelector {
@@ -5316,7 +5673,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5328,7 +5685,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[70]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5341,7 +5698,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *PurgeResponse) GetGeneration() uint64 {
@@ -5360,7 +5717,7 @@ type GetPurgeStatusRequest struct {
 
 func (x *GetPurgeStatusRequest) Reset() {
 	*x = GetPurgeStatusRequest{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5372,7 +5729,7 @@ func (x *GetPurgeStatusRequest) String() string {
 func (*GetPurgeStatusRequest) ProtoMessage() {}
 
 func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[71]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5385,7 +5742,7 @@ func (x *GetPurgeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 // GetPurgeStatusResponse is the response of GetPurgeStatus.
@@ -5401,7 +5758,7 @@ type GetPurgeStatusResponse struct {
 
 func (x *GetPurgeStatusResponse) Reset() {
 	*x = GetPurgeStatusResponse{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5413,7 +5770,7 @@ func (x *GetPurgeStatusResponse) String() string {
 func (*GetPurgeStatusResponse) ProtoMessage() {}
 
 func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[72]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5426,7 +5783,7 @@ func (x *GetPurgeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPurgeStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetPurgeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *GetPurgeStatusResponse) GetGeneration() uint64 {
@@ -5464,7 +5821,7 @@ type NodePurgeStatus struct {
 
 func (x *NodePurgeStatus) Reset() {
 	*x = NodePurgeStatus{}
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5476,7 +5833,7 @@ func (x *NodePurgeStatus) String() string {
 func (*NodePurgeStatus) ProtoMessage() {}
 
 func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvtier_v1_admin_proto_msgTypes[73]
+	mi := &file_kvtier_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5489,7 +5846,7 @@ func (x *NodePurgeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodePurgeStatus.ProtoReflect.Descriptor instead.
 func (*NodePurgeStatus) Descriptor() ([]byte, []int) {
-	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *NodePurgeStatus) GetNode() []byte {
@@ -5751,14 +6108,50 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05voter\x18\x11 \x01(\bR\x05voter\x12\x18\n" +
 	"\aversion\x18\x12 \x01(\tR\aversion\x12\x1b\n" +
 	"\tnot_ready\x18\x1e \x01(\tR\bnotReady\x12\x18\n" +
-	"\adrained\x18\x1f \x01(\bR\adrained\"\xd4\x01\n" +
+	"\adrained\x18\x1f \x01(\bR\adrained\"\xef\x02\n" +
 	"\vNodeTraffic\x12 \n" +
 	"\vattachments\x18\x01 \x01(\rR\vattachments\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\x04R\x06leases\x12\x18\n" +
 	"\afetches\x18\x03 \x01(\x04R\afetches\x12)\n" +
 	"\x10requested_blocks\x18\x04 \x01(\x04R\x0frequestedBlocks\x12#\n" +
 	"\rmissed_blocks\x18\x05 \x01(\x04R\fmissedBlocks\x12!\n" +
-	"\fremote_bytes\x18\x06 \x01(\x04R\vremoteBytes\"n\n" +
+	"\fremote_bytes\x18\x06 \x01(\x04R\vremoteBytes\x12+\n" +
+	"\x05usage\x18\a \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\x12-\n" +
+	"\x06models\x18\b \x03(\v2\x15.kvtier.v1.ModelUsageR\x06models\x12=\n" +
+	"\rfetch_latency\x18\t \x03(\v2\x18.kvtier.v1.LatencyBucketR\ffetchLatency\"F\n" +
+	"\rLatencyBucket\x12\x1f\n" +
+	"\vmax_seconds\x18\x01 \x01(\x01R\n" +
+	"maxSeconds\x12\x14\n" +
+	"\x05calls\x18\x02 \x01(\x04R\x05calls\"g\n" +
+	"\n" +
+	"ModelUsage\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
+	"\x05model\x18\x02 \x01(\tR\x05model\x12+\n" +
+	"\x05usage\x18\x03 \x01(\v2\x15.kvtier.v1.CacheUsageR\x05usage\"\xc2\x04\n" +
+	"\n" +
+	"CacheUsage\x12)\n" +
+	"\x10requested_tokens\x18\x01 \x01(\x04R\x0frequestedTokens\x12$\n" +
+	"\x0ehbm_hit_tokens\x18\x02 \x01(\x04R\fhbmHitTokens\x12$\n" +
+	"\x0eram_hit_tokens\x18\x03 \x01(\x04R\framHitTokens\x12&\n" +
+	"\x0fnvme_hit_tokens\x18\x04 \x01(\x04R\rnvmeHitTokens\x12&\n" +
+	"\x0fpeer_hit_tokens\x18\x05 \x01(\x04R\rpeerHitTokens\x12L\n" +
+	"\rmissed_tokens\x18\x06 \x03(\v2'.kvtier.v1.CacheUsage.MissedTokensEntryR\fmissedTokens\x12\x1d\n" +
+	"\n" +
+	"read_bytes\x18\a \x01(\x04R\treadBytes\x12#\n" +
+	"\rwritten_bytes\x18\b \x01(\x04R\fwrittenBytes\x122\n" +
+	"\x15prefill_seconds_saved\x18\t \x01(\x01R\x13prefillSecondsSaved\x121\n" +
+	"\tread_wait\x18\n" +
+	" \x01(\v2\x14.kvtier.v1.WaitTimesR\breadWait\x123\n" +
+	"\n" +
+	"write_wait\x18\v \x01(\v2\x14.kvtier.v1.WaitTimesR\twriteWait\x1a?\n" +
+	"\x11MissedTokensEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd3\x01\n" +
+	"\tWaitTimes\x12/\n" +
+	"\x05queue\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05queue\x12-\n" +
+	"\x04disk\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x04disk\x123\n" +
+	"\anetwork\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\anetwork\x121\n" +
+	"\x06device\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06device\"n\n" +
 	"\x0eExplainRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x16\n" +
@@ -6015,7 +6408,7 @@ func file_kvtier_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_kvtier_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
+var file_kvtier_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 80)
 var file_kvtier_v1_admin_proto_goTypes = []any{
 	(Verdict)(0),                    // 0: kvtier.v1.Verdict
 	(*GetStatusRequest)(nil),        // 1: kvtier.v1.GetStatusRequest
@@ -6045,179 +6438,195 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*ListNodesResponse)(nil),       // 25: kvtier.v1.ListNodesResponse
 	(*NodeStatus)(nil),              // 26: kvtier.v1.NodeStatus
 	(*NodeTraffic)(nil),             // 27: kvtier.v1.NodeTraffic
-	(*ExplainRequest)(nil),          // 28: kvtier.v1.ExplainRequest
-	(*ExplainResponse)(nil),         // 29: kvtier.v1.ExplainResponse
-	(*BlockExplanation)(nil),        // 30: kvtier.v1.BlockExplanation
-	(*SaveSnapshotRequest)(nil),     // 31: kvtier.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),    // 32: kvtier.v1.SaveSnapshotResponse
-	(*RestoreSnapshotRequest)(nil),  // 33: kvtier.v1.RestoreSnapshotRequest
-	(*RestoreSnapshotResponse)(nil), // 34: kvtier.v1.RestoreSnapshotResponse
-	(*PlannedStep)(nil),             // 35: kvtier.v1.PlannedStep
-	(*PlanUnplaced)(nil),            // 36: kvtier.v1.PlanUnplaced
-	(*PlanProposal)(nil),            // 37: kvtier.v1.PlanProposal
-	(*PlanProgress)(nil),            // 38: kvtier.v1.PlanProgress
-	(*PlanStatus)(nil),              // 39: kvtier.v1.PlanStatus
-	(*DrainNodeRequest)(nil),        // 40: kvtier.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),       // 41: kvtier.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),      // 42: kvtier.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),     // 43: kvtier.v1.UndrainNodeResponse
-	(*PlanRebalanceRequest)(nil),    // 44: kvtier.v1.PlanRebalanceRequest
-	(*PlanRebalanceResponse)(nil),   // 45: kvtier.v1.PlanRebalanceResponse
-	(*ApplyPlanRequest)(nil),        // 46: kvtier.v1.ApplyPlanRequest
-	(*ApplyPlanResponse)(nil),       // 47: kvtier.v1.ApplyPlanResponse
-	(*GetPlanRequest)(nil),          // 48: kvtier.v1.GetPlanRequest
-	(*GetPlanResponse)(nil),         // 49: kvtier.v1.GetPlanResponse
-	(*ListPlansRequest)(nil),        // 50: kvtier.v1.ListPlansRequest
-	(*ListPlansResponse)(nil),       // 51: kvtier.v1.ListPlansResponse
-	(*CancelPlanRequest)(nil),       // 52: kvtier.v1.CancelPlanRequest
-	(*CancelPlanResponse)(nil),      // 53: kvtier.v1.CancelPlanResponse
-	(*ListAuditRequest)(nil),        // 54: kvtier.v1.ListAuditRequest
-	(*ListAuditResponse)(nil),       // 55: kvtier.v1.ListAuditResponse
-	(*RecordTraceRequest)(nil),      // 56: kvtier.v1.RecordTraceRequest
-	(*RecordTraceResponse)(nil),     // 57: kvtier.v1.RecordTraceResponse
-	(*TraceRequest)(nil),            // 58: kvtier.v1.TraceRequest
-	(*VerifyClaimsRequest)(nil),     // 59: kvtier.v1.VerifyClaimsRequest
-	(*VerifyClaimsResponse)(nil),    // 60: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesRequest)(nil),       // 61: kvtier.v1.ScrubPagesRequest
-	(*ScrubPagesResponse)(nil),      // 62: kvtier.v1.ScrubPagesResponse
-	(*ListNamespacesRequest)(nil),   // 63: kvtier.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 64: kvtier.v1.ListNamespacesResponse
-	(*StorageUsage)(nil),            // 65: kvtier.v1.StorageUsage
-	(*NamespaceStatus)(nil),         // 66: kvtier.v1.NamespaceStatus
-	(*ListTenantsRequest)(nil),      // 67: kvtier.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),     // 68: kvtier.v1.ListTenantsResponse
-	(*TenantStatus)(nil),            // 69: kvtier.v1.TenantStatus
-	(*PurgeRequest)(nil),            // 70: kvtier.v1.PurgeRequest
-	(*PurgeResponse)(nil),           // 71: kvtier.v1.PurgeResponse
-	(*GetPurgeStatusRequest)(nil),   // 72: kvtier.v1.GetPurgeStatusRequest
-	(*GetPurgeStatusResponse)(nil),  // 73: kvtier.v1.GetPurgeStatusResponse
-	(*NodePurgeStatus)(nil),         // 74: kvtier.v1.NodePurgeStatus
-	nil,                             // 75: kvtier.v1.GetStatusResponse.CountersEntry
-	(*timestamppb.Timestamp)(nil),   // 76: google.protobuf.Timestamp
-	(Tier)(0),                       // 77: kvtier.v1.Tier
-	(*durationpb.Duration)(nil),     // 78: google.protobuf.Duration
-	(*PlanStep)(nil),                // 79: kvtier.v1.PlanStep
-	(*PlanRecord)(nil),              // 80: kvtier.v1.PlanRecord
-	(*PlanOptions)(nil),             // 81: kvtier.v1.PlanOptions
-	(*AuditRecord)(nil),             // 82: kvtier.v1.AuditRecord
-	(*NamespaceSelector)(nil),       // 83: kvtier.v1.NamespaceSelector
+	(*LatencyBucket)(nil),           // 28: kvtier.v1.LatencyBucket
+	(*ModelUsage)(nil),              // 29: kvtier.v1.ModelUsage
+	(*CacheUsage)(nil),              // 30: kvtier.v1.CacheUsage
+	(*WaitTimes)(nil),               // 31: kvtier.v1.WaitTimes
+	(*ExplainRequest)(nil),          // 32: kvtier.v1.ExplainRequest
+	(*ExplainResponse)(nil),         // 33: kvtier.v1.ExplainResponse
+	(*BlockExplanation)(nil),        // 34: kvtier.v1.BlockExplanation
+	(*SaveSnapshotRequest)(nil),     // 35: kvtier.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),    // 36: kvtier.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),  // 37: kvtier.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil), // 38: kvtier.v1.RestoreSnapshotResponse
+	(*PlannedStep)(nil),             // 39: kvtier.v1.PlannedStep
+	(*PlanUnplaced)(nil),            // 40: kvtier.v1.PlanUnplaced
+	(*PlanProposal)(nil),            // 41: kvtier.v1.PlanProposal
+	(*PlanProgress)(nil),            // 42: kvtier.v1.PlanProgress
+	(*PlanStatus)(nil),              // 43: kvtier.v1.PlanStatus
+	(*DrainNodeRequest)(nil),        // 44: kvtier.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),       // 45: kvtier.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),      // 46: kvtier.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),     // 47: kvtier.v1.UndrainNodeResponse
+	(*PlanRebalanceRequest)(nil),    // 48: kvtier.v1.PlanRebalanceRequest
+	(*PlanRebalanceResponse)(nil),   // 49: kvtier.v1.PlanRebalanceResponse
+	(*ApplyPlanRequest)(nil),        // 50: kvtier.v1.ApplyPlanRequest
+	(*ApplyPlanResponse)(nil),       // 51: kvtier.v1.ApplyPlanResponse
+	(*GetPlanRequest)(nil),          // 52: kvtier.v1.GetPlanRequest
+	(*GetPlanResponse)(nil),         // 53: kvtier.v1.GetPlanResponse
+	(*ListPlansRequest)(nil),        // 54: kvtier.v1.ListPlansRequest
+	(*ListPlansResponse)(nil),       // 55: kvtier.v1.ListPlansResponse
+	(*CancelPlanRequest)(nil),       // 56: kvtier.v1.CancelPlanRequest
+	(*CancelPlanResponse)(nil),      // 57: kvtier.v1.CancelPlanResponse
+	(*ListAuditRequest)(nil),        // 58: kvtier.v1.ListAuditRequest
+	(*ListAuditResponse)(nil),       // 59: kvtier.v1.ListAuditResponse
+	(*RecordTraceRequest)(nil),      // 60: kvtier.v1.RecordTraceRequest
+	(*RecordTraceResponse)(nil),     // 61: kvtier.v1.RecordTraceResponse
+	(*TraceRequest)(nil),            // 62: kvtier.v1.TraceRequest
+	(*VerifyClaimsRequest)(nil),     // 63: kvtier.v1.VerifyClaimsRequest
+	(*VerifyClaimsResponse)(nil),    // 64: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesRequest)(nil),       // 65: kvtier.v1.ScrubPagesRequest
+	(*ScrubPagesResponse)(nil),      // 66: kvtier.v1.ScrubPagesResponse
+	(*ListNamespacesRequest)(nil),   // 67: kvtier.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 68: kvtier.v1.ListNamespacesResponse
+	(*StorageUsage)(nil),            // 69: kvtier.v1.StorageUsage
+	(*NamespaceStatus)(nil),         // 70: kvtier.v1.NamespaceStatus
+	(*ListTenantsRequest)(nil),      // 71: kvtier.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),     // 72: kvtier.v1.ListTenantsResponse
+	(*TenantStatus)(nil),            // 73: kvtier.v1.TenantStatus
+	(*PurgeRequest)(nil),            // 74: kvtier.v1.PurgeRequest
+	(*PurgeResponse)(nil),           // 75: kvtier.v1.PurgeResponse
+	(*GetPurgeStatusRequest)(nil),   // 76: kvtier.v1.GetPurgeStatusRequest
+	(*GetPurgeStatusResponse)(nil),  // 77: kvtier.v1.GetPurgeStatusResponse
+	(*NodePurgeStatus)(nil),         // 78: kvtier.v1.NodePurgeStatus
+	nil,                             // 79: kvtier.v1.GetStatusResponse.CountersEntry
+	nil,                             // 80: kvtier.v1.CacheUsage.MissedTokensEntry
+	(*timestamppb.Timestamp)(nil),   // 81: google.protobuf.Timestamp
+	(Tier)(0),                       // 82: kvtier.v1.Tier
+	(*durationpb.Duration)(nil),     // 83: google.protobuf.Duration
+	(*PlanStep)(nil),                // 84: kvtier.v1.PlanStep
+	(*PlanRecord)(nil),              // 85: kvtier.v1.PlanRecord
+	(*PlanOptions)(nil),             // 86: kvtier.v1.PlanOptions
+	(*AuditRecord)(nil),             // 87: kvtier.v1.AuditRecord
+	(*NamespaceSelector)(nil),       // 88: kvtier.v1.NamespaceSelector
 }
 var file_kvtier_v1_admin_proto_depIdxs = []int32{
-	76, // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
-	75, // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
+	81, // 0: kvtier.v1.GetStatusResponse.started:type_name -> google.protobuf.Timestamp
+	79, // 1: kvtier.v1.GetStatusResponse.counters:type_name -> kvtier.v1.GetStatusResponse.CountersEntry
 	4,  // 2: kvtier.v1.GetStatusResponse.config:type_name -> kvtier.v1.ConfigValue
 	7,  // 3: kvtier.v1.GetStatusResponse.tiers:type_name -> kvtier.v1.TierStatus
 	3,  // 4: kvtier.v1.GetStatusResponse.cluster:type_name -> kvtier.v1.ClusterStatus
 	7,  // 5: kvtier.v1.ListTiersResponse.tiers:type_name -> kvtier.v1.TierStatus
-	77, // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
+	82, // 6: kvtier.v1.TierStatus.tier:type_name -> kvtier.v1.Tier
 	8,  // 7: kvtier.v1.TierStatus.disks:type_name -> kvtier.v1.DiskStatus
 	7,  // 8: kvtier.v1.TierStatus.devices:type_name -> kvtier.v1.TierStatus
-	77, // 9: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
+	82, // 9: kvtier.v1.ListBlocksRequest.tier:type_name -> kvtier.v1.Tier
 	13, // 10: kvtier.v1.ListBlocksResponse.blocks:type_name -> kvtier.v1.BlockInfo
 	13, // 11: kvtier.v1.GetBlockResponse.block:type_name -> kvtier.v1.BlockInfo
 	14, // 12: kvtier.v1.GetBlockResponse.pages:type_name -> kvtier.v1.PageInfo
-	77, // 13: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
-	78, // 14: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
-	78, // 15: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
-	77, // 16: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
+	82, // 13: kvtier.v1.BlockInfo.tiers:type_name -> kvtier.v1.Tier
+	83, // 14: kvtier.v1.BlockInfo.idle:type_name -> google.protobuf.Duration
+	83, // 15: kvtier.v1.BlockInfo.retention_left:type_name -> google.protobuf.Duration
+	82, // 16: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
 	17, // 17: kvtier.v1.ListAttachmentsResponse.attachments:type_name -> kvtier.v1.AttachmentInfo
-	78, // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	78, // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
+	83, // 18: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
+	83, // 19: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
 	26, // 20: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
-	76, // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
+	81, // 21: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
 	7,  // 22: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
-	78, // 23: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
+	83, // 23: kvtier.v1.NodeStatus.distance:type_name -> google.protobuf.Duration
 	27, // 24: kvtier.v1.NodeStatus.traffic:type_name -> kvtier.v1.NodeTraffic
-	30, // 25: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
-	0,  // 26: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
-	79, // 27: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
-	35, // 28: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	36, // 29: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.PlanUnplaced
-	78, // 30: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	78, // 31: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
-	80, // 32: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	38, // 33: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
-	81, // 34: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
-	37, // 35: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	39, // 36: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
-	81, // 37: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
-	37, // 38: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
-	79, // 39: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
-	81, // 40: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
-	39, // 41: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	39, // 42: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
-	39, // 43: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
-	76, // 44: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
-	82, // 45: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
-	83, // 46: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	78, // 47: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
-	58, // 48: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
-	83, // 49: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	66, // 50: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
-	65, // 51: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
-	69, // 52: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
-	65, // 53: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
-	83, // 54: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
-	74, // 55: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
-	1,  // 56: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
-	5,  // 57: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
-	9,  // 58: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
-	11, // 59: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
-	15, // 60: kvtier.v1.AdminService.ListAttachments:input_type -> kvtier.v1.ListAttachmentsRequest
-	24, // 61: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
-	18, // 62: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
-	20, // 63: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
-	22, // 64: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
-	28, // 65: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
-	31, // 66: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
-	33, // 67: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
-	40, // 68: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
-	42, // 69: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
-	44, // 70: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
-	46, // 71: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
-	48, // 72: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
-	50, // 73: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
-	52, // 74: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
-	54, // 75: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
-	63, // 76: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
-	67, // 77: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
-	70, // 78: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
-	72, // 79: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
-	56, // 80: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
-	59, // 81: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	61, // 82: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	2,  // 83: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
-	6,  // 84: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
-	10, // 85: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
-	12, // 86: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
-	16, // 87: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
-	25, // 88: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
-	19, // 89: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
-	21, // 90: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
-	23, // 91: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
-	29, // 92: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
-	32, // 93: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
-	34, // 94: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
-	41, // 95: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
-	43, // 96: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
-	45, // 97: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
-	47, // 98: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
-	49, // 99: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
-	51, // 100: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
-	53, // 101: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
-	55, // 102: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
-	64, // 103: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	68, // 104: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
-	71, // 105: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
-	73, // 106: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
-	57, // 107: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
-	60, // 108: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	62, // 109: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	83, // [83:110] is the sub-list for method output_type
-	56, // [56:83] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	30, // 25: kvtier.v1.NodeTraffic.usage:type_name -> kvtier.v1.CacheUsage
+	29, // 26: kvtier.v1.NodeTraffic.models:type_name -> kvtier.v1.ModelUsage
+	28, // 27: kvtier.v1.NodeTraffic.fetch_latency:type_name -> kvtier.v1.LatencyBucket
+	30, // 28: kvtier.v1.ModelUsage.usage:type_name -> kvtier.v1.CacheUsage
+	80, // 29: kvtier.v1.CacheUsage.missed_tokens:type_name -> kvtier.v1.CacheUsage.MissedTokensEntry
+	31, // 30: kvtier.v1.CacheUsage.read_wait:type_name -> kvtier.v1.WaitTimes
+	31, // 31: kvtier.v1.CacheUsage.write_wait:type_name -> kvtier.v1.WaitTimes
+	83, // 32: kvtier.v1.WaitTimes.queue:type_name -> google.protobuf.Duration
+	83, // 33: kvtier.v1.WaitTimes.disk:type_name -> google.protobuf.Duration
+	83, // 34: kvtier.v1.WaitTimes.network:type_name -> google.protobuf.Duration
+	83, // 35: kvtier.v1.WaitTimes.device:type_name -> google.protobuf.Duration
+	34, // 36: kvtier.v1.ExplainResponse.blocks:type_name -> kvtier.v1.BlockExplanation
+	0,  // 37: kvtier.v1.BlockExplanation.verdict:type_name -> kvtier.v1.Verdict
+	84, // 38: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
+	39, // 39: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
+	40, // 40: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.PlanUnplaced
+	83, // 41: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
+	83, // 42: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
+	85, // 43: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
+	42, // 44: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
+	86, // 45: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
+	41, // 46: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	43, // 47: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus
+	86, // 48: kvtier.v1.PlanRebalanceRequest.options:type_name -> kvtier.v1.PlanOptions
+	41, // 49: kvtier.v1.PlanRebalanceResponse.proposal:type_name -> kvtier.v1.PlanProposal
+	84, // 50: kvtier.v1.ApplyPlanRequest.steps:type_name -> kvtier.v1.PlanStep
+	86, // 51: kvtier.v1.ApplyPlanRequest.options:type_name -> kvtier.v1.PlanOptions
+	43, // 52: kvtier.v1.GetPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	43, // 53: kvtier.v1.ListPlansResponse.plans:type_name -> kvtier.v1.PlanStatus
+	43, // 54: kvtier.v1.CancelPlanResponse.status:type_name -> kvtier.v1.PlanStatus
+	81, // 55: kvtier.v1.ListAuditRequest.since:type_name -> google.protobuf.Timestamp
+	87, // 56: kvtier.v1.ListAuditResponse.records:type_name -> kvtier.v1.AuditRecord
+	88, // 57: kvtier.v1.RecordTraceRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	83, // 58: kvtier.v1.RecordTraceRequest.duration:type_name -> google.protobuf.Duration
+	62, // 59: kvtier.v1.RecordTraceResponse.request:type_name -> kvtier.v1.TraceRequest
+	88, // 60: kvtier.v1.ListNamespacesRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	70, // 61: kvtier.v1.ListNamespacesResponse.namespaces:type_name -> kvtier.v1.NamespaceStatus
+	69, // 62: kvtier.v1.NamespaceStatus.usage:type_name -> kvtier.v1.StorageUsage
+	73, // 63: kvtier.v1.ListTenantsResponse.tenants:type_name -> kvtier.v1.TenantStatus
+	69, // 64: kvtier.v1.TenantStatus.usage:type_name -> kvtier.v1.StorageUsage
+	88, // 65: kvtier.v1.PurgeRequest.selector:type_name -> kvtier.v1.NamespaceSelector
+	78, // 66: kvtier.v1.GetPurgeStatusResponse.nodes:type_name -> kvtier.v1.NodePurgeStatus
+	1,  // 67: kvtier.v1.AdminService.GetStatus:input_type -> kvtier.v1.GetStatusRequest
+	5,  // 68: kvtier.v1.AdminService.ListTiers:input_type -> kvtier.v1.ListTiersRequest
+	9,  // 69: kvtier.v1.AdminService.ListBlocks:input_type -> kvtier.v1.ListBlocksRequest
+	11, // 70: kvtier.v1.AdminService.GetBlock:input_type -> kvtier.v1.GetBlockRequest
+	15, // 71: kvtier.v1.AdminService.ListAttachments:input_type -> kvtier.v1.ListAttachmentsRequest
+	24, // 72: kvtier.v1.AdminService.ListNodes:input_type -> kvtier.v1.ListNodesRequest
+	18, // 73: kvtier.v1.AdminService.InitCluster:input_type -> kvtier.v1.InitClusterRequest
+	20, // 74: kvtier.v1.AdminService.RemoveNode:input_type -> kvtier.v1.RemoveNodeRequest
+	22, // 75: kvtier.v1.AdminService.GetHealth:input_type -> kvtier.v1.GetHealthRequest
+	32, // 76: kvtier.v1.AdminService.Explain:input_type -> kvtier.v1.ExplainRequest
+	35, // 77: kvtier.v1.AdminService.SaveSnapshot:input_type -> kvtier.v1.SaveSnapshotRequest
+	37, // 78: kvtier.v1.AdminService.RestoreSnapshot:input_type -> kvtier.v1.RestoreSnapshotRequest
+	44, // 79: kvtier.v1.AdminService.DrainNode:input_type -> kvtier.v1.DrainNodeRequest
+	46, // 80: kvtier.v1.AdminService.UndrainNode:input_type -> kvtier.v1.UndrainNodeRequest
+	48, // 81: kvtier.v1.AdminService.PlanRebalance:input_type -> kvtier.v1.PlanRebalanceRequest
+	50, // 82: kvtier.v1.AdminService.ApplyPlan:input_type -> kvtier.v1.ApplyPlanRequest
+	52, // 83: kvtier.v1.AdminService.GetPlan:input_type -> kvtier.v1.GetPlanRequest
+	54, // 84: kvtier.v1.AdminService.ListPlans:input_type -> kvtier.v1.ListPlansRequest
+	56, // 85: kvtier.v1.AdminService.CancelPlan:input_type -> kvtier.v1.CancelPlanRequest
+	58, // 86: kvtier.v1.AdminService.ListAudit:input_type -> kvtier.v1.ListAuditRequest
+	67, // 87: kvtier.v1.AdminService.ListNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
+	71, // 88: kvtier.v1.AdminService.ListTenants:input_type -> kvtier.v1.ListTenantsRequest
+	74, // 89: kvtier.v1.AdminService.Purge:input_type -> kvtier.v1.PurgeRequest
+	76, // 90: kvtier.v1.AdminService.GetPurgeStatus:input_type -> kvtier.v1.GetPurgeStatusRequest
+	60, // 91: kvtier.v1.AdminService.RecordTrace:input_type -> kvtier.v1.RecordTraceRequest
+	63, // 92: kvtier.v1.AdminService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	65, // 93: kvtier.v1.AdminService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	2,  // 94: kvtier.v1.AdminService.GetStatus:output_type -> kvtier.v1.GetStatusResponse
+	6,  // 95: kvtier.v1.AdminService.ListTiers:output_type -> kvtier.v1.ListTiersResponse
+	10, // 96: kvtier.v1.AdminService.ListBlocks:output_type -> kvtier.v1.ListBlocksResponse
+	12, // 97: kvtier.v1.AdminService.GetBlock:output_type -> kvtier.v1.GetBlockResponse
+	16, // 98: kvtier.v1.AdminService.ListAttachments:output_type -> kvtier.v1.ListAttachmentsResponse
+	25, // 99: kvtier.v1.AdminService.ListNodes:output_type -> kvtier.v1.ListNodesResponse
+	19, // 100: kvtier.v1.AdminService.InitCluster:output_type -> kvtier.v1.InitClusterResponse
+	21, // 101: kvtier.v1.AdminService.RemoveNode:output_type -> kvtier.v1.RemoveNodeResponse
+	23, // 102: kvtier.v1.AdminService.GetHealth:output_type -> kvtier.v1.GetHealthResponse
+	33, // 103: kvtier.v1.AdminService.Explain:output_type -> kvtier.v1.ExplainResponse
+	36, // 104: kvtier.v1.AdminService.SaveSnapshot:output_type -> kvtier.v1.SaveSnapshotResponse
+	38, // 105: kvtier.v1.AdminService.RestoreSnapshot:output_type -> kvtier.v1.RestoreSnapshotResponse
+	45, // 106: kvtier.v1.AdminService.DrainNode:output_type -> kvtier.v1.DrainNodeResponse
+	47, // 107: kvtier.v1.AdminService.UndrainNode:output_type -> kvtier.v1.UndrainNodeResponse
+	49, // 108: kvtier.v1.AdminService.PlanRebalance:output_type -> kvtier.v1.PlanRebalanceResponse
+	51, // 109: kvtier.v1.AdminService.ApplyPlan:output_type -> kvtier.v1.ApplyPlanResponse
+	53, // 110: kvtier.v1.AdminService.GetPlan:output_type -> kvtier.v1.GetPlanResponse
+	55, // 111: kvtier.v1.AdminService.ListPlans:output_type -> kvtier.v1.ListPlansResponse
+	57, // 112: kvtier.v1.AdminService.CancelPlan:output_type -> kvtier.v1.CancelPlanResponse
+	59, // 113: kvtier.v1.AdminService.ListAudit:output_type -> kvtier.v1.ListAuditResponse
+	68, // 114: kvtier.v1.AdminService.ListNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	72, // 115: kvtier.v1.AdminService.ListTenants:output_type -> kvtier.v1.ListTenantsResponse
+	75, // 116: kvtier.v1.AdminService.Purge:output_type -> kvtier.v1.PurgeResponse
+	77, // 117: kvtier.v1.AdminService.GetPurgeStatus:output_type -> kvtier.v1.GetPurgeStatusResponse
+	61, // 118: kvtier.v1.AdminService.RecordTrace:output_type -> kvtier.v1.RecordTraceResponse
+	64, // 119: kvtier.v1.AdminService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	66, // 120: kvtier.v1.AdminService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	94, // [94:121] is the sub-list for method output_type
+	67, // [67:94] is the sub-list for method input_type
+	67, // [67:67] is the sub-list for extension type_name
+	67, // [67:67] is the sub-list for extension extendee
+	0,  // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_admin_proto_init() }
@@ -6227,7 +6636,7 @@ func file_kvtier_v1_admin_proto_init() {
 	}
 	file_kvtier_v1_directory_proto_init()
 	file_kvtier_v1_types_proto_init()
-	file_kvtier_v1_admin_proto_msgTypes[40].OneofWrappers = []any{
+	file_kvtier_v1_admin_proto_msgTypes[44].OneofWrappers = []any{
 		(*DrainNodeResponse_Proposal)(nil),
 		(*DrainNodeResponse_Status)(nil),
 	}
@@ -6237,7 +6646,7 @@ func file_kvtier_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvtier_v1_admin_proto_rawDesc), len(file_kvtier_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   75,
+			NumMessages:   80,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

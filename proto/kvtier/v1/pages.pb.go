@@ -1851,7 +1851,11 @@ type LookupRequest struct {
 	// Part set that must be present. Empty: all parts of the layout.
 	Parts []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
 	// A session's blocks from its start, as an alternative to block_hashes.
-	SessionRange  *SessionRange `protobuf:"bytes,4,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
+	SessionRange *SessionRange `protobuf:"bytes,4,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
+	// How the caller will fetch. With SET, stored blocks after the first gap do not count as misses.
+	Mode FetchMode `protobuf:"varint,5,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
+	// Leave the call out of the hit rate, because it serves no prompt or repeats another one.
+	Uncounted     bool `protobuf:"varint,6,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1912,6 +1916,20 @@ func (x *LookupRequest) GetSessionRange() *SessionRange {
 		return x.SessionRange
 	}
 	return nil
+}
+
+func (x *LookupRequest) GetMode() FetchMode {
+	if x != nil {
+		return x.Mode
+	}
+	return FetchMode_FETCH_MODE_UNSPECIFIED
+}
+
+func (x *LookupRequest) GetUncounted() bool {
+	if x != nil {
+		return x.Uncounted
+	}
+	return false
 }
 
 // LookupResponse is the response of Lookup.
@@ -2009,8 +2027,10 @@ type FetchRequest struct {
 	// The engine's prefill rate. Blocks that would load more slowly miss with REASON_TOO_SLOW. 0: load
 	// whatever can arrive in time.
 	PrefillTokensPerSecond float64 `protobuf:"fixed64,13,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// Leave the call out of the hit rate, because it repeats another one for the same prompt.
+	Uncounted     bool `protobuf:"varint,14,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchRequest) Reset() {
@@ -2132,6 +2152,13 @@ func (x *FetchRequest) GetPrefillTokensPerSecond() float64 {
 		return x.PrefillTokensPerSecond
 	}
 	return 0
+}
+
+func (x *FetchRequest) GetUncounted() bool {
+	if x != nil {
+		return x.Uncounted
+	}
+	return false
 }
 
 // FetchResponse describes a lease.
@@ -4202,8 +4229,10 @@ type ReadPagesRequest struct {
 	// The engine's prefill rate. Blocks that would load more slowly miss with REASON_TOO_SLOW. 0: load
 	// whatever can arrive in time.
 	PrefillTokensPerSecond float64 `protobuf:"fixed64,7,opt,name=prefill_tokens_per_second,json=prefillTokensPerSecond,proto3" json:"prefill_tokens_per_second,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// Leave the call out of the hit rate, because it repeats another one for the same prompt.
+	Uncounted     bool `protobuf:"varint,8,opt,name=uncounted,proto3" json:"uncounted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadPagesRequest) Reset() {
@@ -4283,6 +4312,13 @@ func (x *ReadPagesRequest) GetPrefillTokensPerSecond() float64 {
 		return x.PrefillTokensPerSecond
 	}
 	return 0
+}
+
+func (x *ReadPagesRequest) GetUncounted() bool {
+	if x != nil {
+		return x.Uncounted
+	}
+	return false
 }
 
 // ReadPagesResponse is the header (first message) or a page chunk.
@@ -5418,16 +5454,18 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12%\n" +
 	"\x0estaging_extent\x18\x02 \x01(\rR\rstagingExtent\x12#\n" +
-	"\rstaging_bytes\x18\x03 \x01(\x04R\fstagingBytes\"\xad\x01\n" +
+	"\rstaging_bytes\x18\x03 \x01(\x04R\fstagingBytes\"\xf5\x01\n" +
 	"\rLookupRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
 	"\x05parts\x18\x03 \x03(\x04B\x02\x10\x00R\x05parts\x12<\n" +
-	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"p\n" +
+	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x12(\n" +
+	"\x04mode\x18\x05 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1c\n" +
+	"\tuncounted\x18\x06 \x01(\bR\tuncounted\"p\n" +
 	"\x0eLookupResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xb1\x04\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xcf\x04\n" +
 	"\fFetchRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5446,7 +5484,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vfirst_block\x18\v \x01(\rR\n" +
 	"firstBlock\x12<\n" +
 	"\rsession_range\x18\f \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x129\n" +
-	"\x19prefill_tokens_per_second\x18\r \x01(\x01R\x16prefillTokensPerSecond\"\xe8\x02\n" +
+	"\x19prefill_tokens_per_second\x18\r \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
+	"\tuncounted\x18\x0e \x01(\bR\tuncounted\"\xe8\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\blease_id\x18\x01 \x01(\x04R\aleaseId\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12#\n" +
@@ -5605,7 +5644,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12<\n" +
 	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\")\n" +
 	"\vPinResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xb6\x02\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xd4\x02\n" +
 	"\x10ReadPagesRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x18\n" +
@@ -5614,7 +5653,8 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vfirst_block\x18\x05 \x01(\rR\n" +
 	"firstBlock\x12<\n" +
 	"\rsession_range\x18\x06 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x129\n" +
-	"\x19prefill_tokens_per_second\x18\a \x01(\x01R\x16prefillTokensPerSecond\"\x82\x01\n" +
+	"\x19prefill_tokens_per_second\x18\a \x01(\x01R\x16prefillTokensPerSecond\x12\x1c\n" +
+	"\tuncounted\x18\b \x01(\bR\tuncounted\"\x82\x01\n" +
 	"\x11ReadPagesResponse\x124\n" +
 	"\x06header\x18\x01 \x01(\v2\x1a.kvtier.v1.ReadPagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +
@@ -5869,99 +5909,100 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	67, // 27: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
 	71, // 28: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
 	9,  // 29: kvtier.v1.LookupRequest.session_range:type_name -> kvtier.v1.SessionRange
-	1,  // 30: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
-	70, // 31: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
-	67, // 32: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
-	67, // 33: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
-	9,  // 34: kvtier.v1.FetchRequest.session_range:type_name -> kvtier.v1.SessionRange
-	23, // 35: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
-	67, // 36: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	72, // 37: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	6,  // 38: kvtier.v1.ReleaseRequest.wait:type_name -> kvtier.v1.Fence
-	67, // 39: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	67, // 40: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	67, // 41: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	70, // 42: kvtier.v1.ReserveRequest.tier:type_name -> kvtier.v1.Tier
-	67, // 43: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	43, // 44: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	6,  // 45: kvtier.v1.CommitRequest.wait:type_name -> kvtier.v1.Fence
-	6,  // 46: kvtier.v1.CommitRequest.signal:type_name -> kvtier.v1.Fence
-	6,  // 47: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
-	70, // 48: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	67, // 49: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	9,  // 50: kvtier.v1.PrefetchRequest.session_range:type_name -> kvtier.v1.SessionRange
-	72, // 51: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	67, // 52: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	43, // 53: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	9,  // 54: kvtier.v1.RetainRequest.session_range:type_name -> kvtier.v1.SessionRange
-	70, // 55: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	9,  // 56: kvtier.v1.DemoteRequest.session_range:type_name -> kvtier.v1.SessionRange
-	9,  // 57: kvtier.v1.DropRequest.session_range:type_name -> kvtier.v1.SessionRange
-	67, // 58: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	9,  // 59: kvtier.v1.PinRequest.session_range:type_name -> kvtier.v1.SessionRange
-	1,  // 60: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	9,  // 61: kvtier.v1.ReadPagesRequest.session_range:type_name -> kvtier.v1.SessionRange
-	54, // 62: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	55, // 63: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	23, // 64: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	57, // 65: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	55, // 66: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	43, // 67: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	60, // 68: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	67, // 69: kvtier.v1.FetchIntoRequest.timeout:type_name -> google.protobuf.Duration
-	9,  // 70: kvtier.v1.FetchIntoRequest.session_range:type_name -> kvtier.v1.SessionRange
-	6,  // 71: kvtier.v1.FetchIntoRequest.wait:type_name -> kvtier.v1.Fence
-	6,  // 72: kvtier.v1.FetchIntoRequest.signal:type_name -> kvtier.v1.Fence
-	23, // 73: kvtier.v1.FetchIntoResponse.misses:type_name -> kvtier.v1.MissRange
-	4,  // 74: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	17, // 75: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	19, // 76: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	21, // 77: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
-	24, // 78: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
-	26, // 79: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
-	28, // 80: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
-	30, // 81: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
-	32, // 82: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	34, // 83: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	36, // 84: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	38, // 85: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	41, // 86: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	44, // 87: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	46, // 88: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	48, // 89: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	50, // 90: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	52, // 91: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	56, // 92: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	59, // 93: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	62, // 94: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
-	64, // 95: kvtier.v1.PagesService.FetchInto:input_type -> kvtier.v1.FetchIntoRequest
-	7,  // 96: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	18, // 97: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	20, // 98: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	22, // 99: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
-	25, // 100: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
-	27, // 101: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
-	29, // 102: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
-	31, // 103: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
-	33, // 104: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	35, // 105: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	37, // 106: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	39, // 107: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	42, // 108: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	45, // 109: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	47, // 110: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	49, // 111: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	51, // 112: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	53, // 113: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	58, // 114: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	61, // 115: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	63, // 116: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
-	65, // 117: kvtier.v1.PagesService.FetchInto:output_type -> kvtier.v1.FetchIntoResponse
-	96, // [96:118] is the sub-list for method output_type
-	74, // [74:96] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	1,  // 30: kvtier.v1.LookupRequest.mode:type_name -> kvtier.v1.FetchMode
+	1,  // 31: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
+	70, // 32: kvtier.v1.FetchRequest.wanted_tier:type_name -> kvtier.v1.Tier
+	67, // 33: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
+	67, // 34: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
+	9,  // 35: kvtier.v1.FetchRequest.session_range:type_name -> kvtier.v1.SessionRange
+	23, // 36: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
+	67, // 37: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
+	72, // 38: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	6,  // 39: kvtier.v1.ReleaseRequest.wait:type_name -> kvtier.v1.Fence
+	67, // 40: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	67, // 41: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	67, // 42: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	70, // 43: kvtier.v1.ReserveRequest.tier:type_name -> kvtier.v1.Tier
+	67, // 44: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	43, // 45: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	6,  // 46: kvtier.v1.CommitRequest.wait:type_name -> kvtier.v1.Fence
+	6,  // 47: kvtier.v1.CommitRequest.signal:type_name -> kvtier.v1.Fence
+	6,  // 48: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
+	70, // 49: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	67, // 50: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	9,  // 51: kvtier.v1.PrefetchRequest.session_range:type_name -> kvtier.v1.SessionRange
+	72, // 52: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	67, // 53: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	43, // 54: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	9,  // 55: kvtier.v1.RetainRequest.session_range:type_name -> kvtier.v1.SessionRange
+	70, // 56: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	9,  // 57: kvtier.v1.DemoteRequest.session_range:type_name -> kvtier.v1.SessionRange
+	9,  // 58: kvtier.v1.DropRequest.session_range:type_name -> kvtier.v1.SessionRange
+	67, // 59: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	9,  // 60: kvtier.v1.PinRequest.session_range:type_name -> kvtier.v1.SessionRange
+	1,  // 61: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	9,  // 62: kvtier.v1.ReadPagesRequest.session_range:type_name -> kvtier.v1.SessionRange
+	54, // 63: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	55, // 64: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	23, // 65: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	57, // 66: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	55, // 67: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	43, // 68: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	60, // 69: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	67, // 70: kvtier.v1.FetchIntoRequest.timeout:type_name -> google.protobuf.Duration
+	9,  // 71: kvtier.v1.FetchIntoRequest.session_range:type_name -> kvtier.v1.SessionRange
+	6,  // 72: kvtier.v1.FetchIntoRequest.wait:type_name -> kvtier.v1.Fence
+	6,  // 73: kvtier.v1.FetchIntoRequest.signal:type_name -> kvtier.v1.Fence
+	23, // 74: kvtier.v1.FetchIntoResponse.misses:type_name -> kvtier.v1.MissRange
+	4,  // 75: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	17, // 76: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	19, // 77: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	21, // 78: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
+	24, // 79: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
+	26, // 80: kvtier.v1.PagesService.ListSlots:input_type -> kvtier.v1.ListSlotsRequest
+	28, // 81: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
+	30, // 82: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
+	32, // 83: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	34, // 84: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	36, // 85: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	38, // 86: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	41, // 87: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	44, // 88: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	46, // 89: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	48, // 90: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	50, // 91: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	52, // 92: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	56, // 93: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	59, // 94: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	62, // 95: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
+	64, // 96: kvtier.v1.PagesService.FetchInto:input_type -> kvtier.v1.FetchIntoRequest
+	7,  // 97: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	18, // 98: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	20, // 99: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	22, // 100: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
+	25, // 101: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
+	27, // 102: kvtier.v1.PagesService.ListSlots:output_type -> kvtier.v1.ListSlotsResponse
+	29, // 103: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
+	31, // 104: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
+	33, // 105: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	35, // 106: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	37, // 107: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	39, // 108: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	42, // 109: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	45, // 110: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	47, // 111: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	49, // 112: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	51, // 113: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	53, // 114: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	58, // 115: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	61, // 116: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	63, // 117: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
+	65, // 118: kvtier.v1.PagesService.FetchInto:output_type -> kvtier.v1.FetchIntoResponse
+	97, // [97:119] is the sub-list for method output_type
+	75, // [75:97] is the sub-list for method input_type
+	75, // [75:75] is the sub-list for extension type_name
+	75, // [75:75] is the sub-list for extension extendee
+	0,  // [0:75] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }

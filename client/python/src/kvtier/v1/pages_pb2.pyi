@@ -311,16 +311,20 @@ class RegisterNamespaceResponse(_message.Message):
     def __init__(self, namespace_id: _Optional[bytes] = ..., staging_extent: _Optional[int] = ..., staging_bytes: _Optional[int] = ...) -> None: ...
 
 class LookupRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "session_range")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "session_range", "mode", "uncounted")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
+    UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     parts: _containers.RepeatedScalarFieldContainer[int]
     session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    mode: FetchMode
+    uncounted: bool
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., uncounted: bool = ...) -> None: ...
 
 class LookupResponse(_message.Message):
     __slots__ = ("usable_blocks", "usable_tokens", "tiers")
@@ -333,7 +337,7 @@ class LookupResponse(_message.Message):
     def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_hashes", "prefix_lease", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "session_range", "prefill_tokens_per_second")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "prefix_lease", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "session_range", "prefill_tokens_per_second", "uncounted")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
@@ -347,6 +351,7 @@ class FetchRequest(_message.Message):
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
     block_hashes: bytes
@@ -360,7 +365,8 @@ class FetchRequest(_message.Message):
     first_block: int
     session_range: SessionRange
     prefill_tokens_per_second: float
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., prefix_lease: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ...) -> None: ...
+    uncounted: bool
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., prefix_lease: _Optional[int] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "misses", "adopt_token", "lease_ttl", "parts", "remaining_rows")
@@ -688,7 +694,7 @@ class PinResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class ReadPagesRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "first_block", "session_range", "prefill_tokens_per_second")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "first_block", "session_range", "prefill_tokens_per_second", "uncounted")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
@@ -696,6 +702,7 @@ class ReadPagesRequest(_message.Message):
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     PREFILL_TOKENS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
     block_hashes: bytes
     parts: _containers.RepeatedScalarFieldContainer[int]
@@ -703,7 +710,8 @@ class ReadPagesRequest(_message.Message):
     first_block: int
     session_range: SessionRange
     prefill_tokens_per_second: float
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ...) -> None: ...
+    uncounted: bool
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[_Iterable[int]] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., prefill_tokens_per_second: _Optional[float] = ..., uncounted: bool = ...) -> None: ...
 
 class ReadPagesResponse(_message.Message):
     __slots__ = ("header", "chunk")

@@ -1,0 +1,300 @@
+package tier
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// Traffic counts what engines have asked of the cache since Open, and what they got.
+//
+// Every token of a prompt counts once, as a hit or as a miss, however many calls it takes:
+//
+//   - A hit counts when a fetch delivers it. What a lookup finds may be gone by then.
+//   - A miss counts in a lookup too, because an engine then fetches only the hits. Further lookups
+//     and one fetch that run into the same miss do not count it again.
+//   - Ranks that read different parts of the same blocks count only in the call with part 0.
+//   - Calls with FetchRequest.Uncounted, prefetches and migrations count no tokens.
+type Traffic struct {
+	HitTokens    [paging.TierRemote + 1]int64 // by the slowest tier that had to be read
+	MissedTokens [paging.NumReasons]int64
+	PrefillSaved float64 // estimated seconds that computing the hits would have taken
+
+	Reads        int64 // lookups and fetches that count tokens
+	ReadBytes    int64 // of the pages granted to any rank
+	Writes       int64 // calls of Reserve
+	WrittenBytes int64 // of the committed pages
+
+	// Evidence of misconfigured engines.
+	OverQuotaWrites  int64 // calls of Reserve that the tenant's quota cut short
+	NoSpaceWrites    int64 // calls of Reserve that a full tier cut short
+	IncompleteBlocks int64 // dropped because parts did not arrive in time
+	RehashedPrompts  int64 // began with known KV data under a new hash
+
+	ReadWait, WriteWait WaitTimes
+}
+
+// Hits returns the hit tokens of all tiers.
+func (t *Traffic) Hits() int64 { return sum(t.HitTokens[:]) }
+
+// Requested returns the tokens that hit or missed.
+func (t *Traffic) Requested() int64 { return t.Hits() + sum(t.MissedTokens[:]) }
+
+// Add adds other's counters to t's.
+func (t *Traffic) Add(other *Traffic) { t.addScaled(other, 1) }
+
+// Since returns what was counted after an earlier copy of t was made.
+func (t Traffic) Since(earlier *Traffic) Traffic {
+	t.addScaled(earlier, -1)
+	return t
+}
+
+func (t *Traffic) addScaled(other *Traffic, sign int64) {
+	addEach(t.HitTokens[:], other.HitTokens[:], sign)
+	addEach(t.MissedTokens[:], other.MissedTokens[:], sign)
+	addEach(t.ReadWait[:], other.ReadWait[:], sign)
+	addEach(t.WriteWait[:], other.WriteWait[:], sign)
+	t.PrefillSaved += float64(sign) * other.PrefillSaved
+	t.Reads += sign * other.Reads
+	t.ReadBytes += sign * other.ReadBytes
+	t.Writes += sign * other.Writes
+	t.WrittenBytes += sign * other.WrittenBytes
+	t.OverQuotaWrites += sign * other.OverQuotaWrites
+	t.NoSpaceWrites += sign * other.NoSpaceWrites
+	t.IncompleteBlocks += sign * other.IncompleteBlocks
+	t.RehashedPrompts += sign * other.RehashedPrompts
+}
+
+func addEach[T ~int64](to, from []T, sign int64) {
+	for i := range to {
+		to[i] += T(sign) * from[i]
+	}
+}
+
+func sum(values []int64) (total int64) {
+	for _, v := range values {
+		total += v
+	}
+	return total
+}
+
+// Tenants choose model names, so each tenant has its own limit on those that are counted separately.
+const (
+	// MaxModelsPerTenant is that limit. A model takes its place with its first read or write, and
+	// keeps it until Close.
+	MaxModelsPerTenant = 32
+	// OtherModels is the name under which a tenant's further models are counted.
+	OtherModels = "(other)"
+
+	maxModelNameRunes = 96
+)
+
+// ModelName returns the name under which a model's traffic is counted: printable UTF-8 of limited
+// length.
+func ModelName(model string) string {
+	printable := []rune(strings.Map(func(r rune) rune {
+		if !unicode.IsPrint(r) {
+			return unicode.ReplacementChar
+		}
+		return r
+	}, model))
+
+	// Long names are usually paths, which differ at the end.
+	if len(printable) > maxModelNameRunes {
+		return "..." + string(printable[len(printable)-maxModelNameRunes:])
+	}
+	return string(printable)
+}
+
+// traffic returns the counters of n's model. The indexLock must be held.
+func (n *namespace) traffic() *Traffic {
+	if n.counters != nil {
+		return n.counters
+	}
+
+	models, name := n.tenant.traffic, ModelName(n.ns.Layout.Model)
+	if models[name] == nil && len(models) >= MaxModelsPerTenant {
+		name = OtherModels
+	}
+	if models[name] == nil {
+		models[name] = new(Traffic)
+	}
+	n.counters = models[name]
+	return n.counters
+}
+
+// ModelTraffic is the traffic of one tenant's model, in all its namespaces.
+type ModelTraffic struct {
+	Tenant string
+	Model  string // a result of ModelName, or OtherModels
+	Traffic
+}
+
+// Traffic returns the counters of all models, in order of tenant and model. They never decrease.
+func (h *Hierarchy) Traffic() (all []ModelTraffic) {
+	h.mu.Lock()
+	for _, t := range h.namespaces.tenants {
+		for model, traffic := range t.traffic {
+			all = append(all, ModelTraffic{t.name, model, *traffic})
+		}
+	}
+	h.mu.Unlock()
+
+	slices.SortFunc(all, func(a, b ModelTraffic) int {
+		return cmp.Or(cmp.Compare(a.Tenant, b.Tenant), cmp.Compare(a.Model, b.Model))
+	})
+	return all
+}
+
+// ActiveNamespaces returns the namespaces that engines have read or written since the given time,
+// unordered. The caller must not modify them.
+func (h *Hierarchy) ActiveNamespaces(since time.Time) (active []*paging.Namespace) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, n := range h.namespaces.byID {
+		if n.counters != nil && int64(n.used) >= since.Unix() {
+			active = append(active, n.ns)
+		}
+	}
+	return active
+}
+
+// CountDelivery counts the tokens of a request that its caller has served through Uncounted fetches.
+// hits has the source tier of each block that was delivered.
+func (h *Hierarchy) CountDelivery(req *FetchRequest, hits []paging.Tier, misses []paging.MissRange) {
+	h.mu.lockForHit()
+	defer h.mu.Unlock()
+	if n := h.namespaces.byID[req.Namespace]; n != nil && countsTokens(req, n) {
+		h.countDeliveryLocked(n, req, hits, misses)
+	}
+}
+
+// CountReadWait adds time that a reader has waited for pinned pages to be copied or sent to it.
+func (h *Hierarchy) CountReadWait(id paging.NamespaceID, stage Stage, waited time.Duration) {
+	h.mu.lockForHit()
+	defer h.mu.Unlock()
+	if n := h.namespaces.byID[id]; n != nil {
+		n.traffic().ReadWait[stage] += waited
+	}
+}
+
+func countsTokens(req *FetchRequest, n *namespace) bool {
+	return !req.Uncounted && !req.Migration && n.orAll(req.Parts).Has(0)
+}
+
+func (h *Hierarchy) countDeliveryLocked(
+	n *namespace,
+	req *FetchRequest,
+	hits []paging.Tier,
+	misses []paging.MissRange,
+) {
+	var blocks [paging.TierRemote + 1]int64
+	for _, tier := range hits {
+		blocks[tier]++
+	}
+	blocks[paging.TierNone] = 0
+
+	// Loads that must complete carry no rate, so the namespace remembers the latest one.
+	if req.PrefillRate >= 1 {
+		n.prefillRate = req.PrefillRate
+	}
+
+	t, blockTokens := n.traffic(), int64(n.ns.Layout.BlockTokens)
+	addEach(t.HitTokens[:], blocks[:], blockTokens)
+	t.PrefillSaved += float64(sum(blocks[:])*blockTokens) / cmp.Or(n.prefillRate, h.cfg.PrefillRate)
+	h.countMissesLocked(n, req.Hashes, misses, false)
+}
+
+// countMissesLocked counts one read and its misses, except for those that a lookup has just counted.
+func (h *Hierarchy) countMissesLocked(n *namespace, hashes []paging.BlockHash, misses []paging.MissRange, lookup bool) {
+	t := n.traffic()
+	t.Reads++
+	if len(misses) == 0 {
+		return
+	}
+
+	now := nowSeconds()
+	counted, total := 0, 0
+	for _, miss := range misses {
+		key := h.catalog.index.hash(n.num, &hashes[miss.Block])
+		counted = max(counted, h.lookupMisses.find(key, now, !lookup))
+
+		repeated := min(counted, miss.Count)
+		counted -= repeated
+		total += miss.Count
+		t.MissedTokens[miss.Reason] += int64(miss.Count-repeated) * int64(n.ns.Layout.BlockTokens)
+	}
+
+	if lookup {
+		h.lookupMisses.add(h.catalog.index.hash(n.num, &hashes[misses[0].Block]), now, total)
+	}
+}
+
+// missTable remembers how many blocks recent lookups have counted as misses, by the index.hash of the
+// first one. It is direct-mapped, so an entry may be lost at any time. Guarded by the indexLock.
+type missTable [4096]struct {
+	key    uint64
+	at     uint32 // Unix seconds
+	blocks int32
+}
+
+// missLifetimeSeconds is how long calls that miss the same block are taken to be for the same prompt.
+const missLifetimeSeconds = 10
+
+// find returns the number of blocks of an entry, or 0, and removes it if asked to.
+func (t *missTable) find(key uint64, now uint32, remove bool) (blocks int) {
+	e := &t[key%uint64(len(t))]
+	if e.key != key || now-e.at > missLifetimeSeconds {
+		return 0
+	}
+
+	blocks = int(e.blocks)
+	if remove {
+		e.blocks = 0
+	}
+	return blocks
+}
+
+// add creates or extends an entry. Repeating a lookup does not prolong its life.
+func (t *missTable) add(key uint64, now uint32, blocks int) {
+	e := &t[key%uint64(len(t))]
+	known := t.find(key, now, false)
+	if known == 0 {
+		e.key, e.at = key, now
+	}
+	e.blocks = int32(max(known, blocks))
+}
+
+// firstPageTable remembers the hashes under which the first pages of recent prompts were stored, by
+// checksum. Equal tokens produce equal KV data, so a known page under a new hash shows that engines
+// disagree about hashes. It is direct-mapped. Guarded by the indexLock.
+type firstPageTable [1024]struct {
+	model    *Traffic
+	checksum uint64
+	hash     paging.BlockHash
+}
+
+// add records a page and reports whether it was known under another hash.
+func (t *firstPageTable) add(model *Traffic, checksum uint64, hash *paging.BlockHash) (rehashed bool) {
+	e := &t[checksum%uint64(len(t))]
+	rehashed = e.model == model && e.checksum == checksum && e.hash != *hash
+	e.model, e.checksum, e.hash = model, checksum, *hash
+	return rehashed
+}
+
+// countCommitLocked counts a row that has been published as b.
+func (h *Hierarchy) countCommitLocked(n *namespace, b *block, row *reservationRow, now uint32) {
+	t := n.traffic()
+	t.WrittenBytes += n.bytesOf(row.parts)
+
+	// If the block misses again, that is another prompt.
+	h.lookupMisses.find(h.catalog.index.hash(n.num, &b.hash), now, true)
+
+	if b.position == 0 && row.parts.Has(0) && h.firstPages.add(t, row.sums[0], &b.hash) {
+		t.RehashedPrompts++
+	}
+}

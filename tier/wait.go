@@ -1,0 +1,61 @@
+package tier
+
+import "time"
+
+// Stage is what a caller waits for.
+type Stage uint8
+
+// Stages, in the order in which they take the blame for time in which several are busy.
+const (
+	StageNetwork Stage = iota // pages from a peer, or to a remote client
+	StageDisk                 // disk reads, or the writes of a durable commit
+	StageDevice               // copies to or from a device
+	StageQueue                // a turn at one of the above, or free space
+
+	// NumStages is the length of an array indexed by Stage.
+	NumStages = iota
+)
+
+// String returns the name used in metrics.
+func (s Stage) String() string { return [...]string{"network", "disk", "device", "queue"}[s] }
+
+// WaitTimes divides elapsed time among the stages.
+type WaitTimes [NumStages]time.Duration
+
+// waitClock times one caller's wait. Transfers overlap, so each moment is charged to the first stage
+// in which one of them is running, and the parts add up to the elapsed time. A nil clock does
+// nothing. Guarded by the indexLock.
+type waitClock struct {
+	total   *WaitTimes
+	running [StageQueue]int // transfers
+	stage   Stage
+	since   time.Time
+}
+
+func startWaitClock(total *WaitTimes) *waitClock {
+	return &waitClock{total: total, stage: StageQueue, since: time.Now()}
+}
+
+// addRunning notes that transfers have started or, if delta is negative, ended.
+func (c *waitClock) addRunning(stage Stage, delta int) {
+	if c == nil {
+		return
+	}
+
+	c.running[stage] += delta
+	current := StageNetwork
+	for current < StageQueue && c.running[current] == 0 {
+		current++
+	}
+	if current != c.stage {
+		c.charge()
+		c.stage = current
+	}
+}
+
+// charge adds the time since the previous call to the current stage.
+func (c *waitClock) charge() {
+	now := time.Now()
+	c.total[c.stage] += now.Sub(c.since)
+	c.since = now
+}
