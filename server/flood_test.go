@@ -246,8 +246,13 @@ func TestUnreadResponsesAreBounded(t *testing.T) {
 		t.Errorf("tenant a is charged %d bytes, want 1 to 16 MiB", held)
 	}
 
-	f.stop()
-	testutil.Eventually(t, "all request memory is released", func() bool { return n.Metrics().RPC.RequestBytes == 0 })
+	// The node closes the connection after 30 seconds.
+	if testing.Short() {
+		f.stop()
+	}
+	testutil.EventuallyWithin(t, 3*time.Minute, "all request memory is released", func() bool {
+		return n.Metrics().RPC.RequestBytes == 0
+	})
 }
 
 func TestTenantCannotTakeAllConnections(t *testing.T) {

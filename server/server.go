@@ -375,6 +375,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Locator:           locator,
 		Sessions:          s.member.sessions,
 		Admin:             adminService,
+		Logger:            s.log,
 		Accounts:          accounts,
 		Denials:           denials,
 		Gate:              s.listeners.gate,

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -156,6 +157,22 @@ func (s *attachStream) send(m *kvtierv1.AttachResponse) error {
 	return s.stream.SendMsg(m)
 }
 
+// sendLease sends the response to a Fetch or an Adopt. If it does not fit in the tenant's budget for
+// unread responses, the lease is released and only that request fails.
+func (s *attachStream) sendLease(m *kvtierv1.AttachResponse) error {
+	err := s.send(m)
+	if !errors.Is(err, paging.ErrUnavailable) {
+		return err
+	}
+
+	var tokens []attach.ID
+	if token := m.GetFetch().GetAdoptToken(); len(token) > 0 {
+		tokens = append(tokens, attach.ID(token))
+	}
+	s.att.Release([]uint64{cmp.Or(m.GetFetch().GetLeaseId(), m.GetAdopt().GetLeaseId())}, tokens, nil)
+	return s.sendError(m.GetRequestId(), err)
+}
+
 // readLoop receives and serves messages. It reports the first receive on result, waits for the
 // handler to close attached, and finally reports the error that ended the stream.
 func (s *attachStream) readLoop(result chan<- error, attached <-chan struct{}) {
@@ -268,7 +285,7 @@ func (s *attachStream) serveFetch(request uint64, m *kvtierv1.FetchRequest) erro
 			timer.end(err)
 			return s.sendError(request, err)
 		case done:
-			err := s.send(r.fetchReply.envelope(request))
+			err := s.sendLease(r.fetchReply.envelope(request))
 			timer.end(err)
 			return err
 		}
@@ -327,7 +344,7 @@ func (s *attachStream) fetchSlow(request uint64, m *kvtierv1.FetchRequest) error
 		}
 		return err
 	}
-	return s.send(reply.envelope(request))
+	return s.sendLease(reply.envelope(request))
 }
 
 func (s *attachStream) serveAdopt(request uint64, m *kvtierv1.AdoptRequest) error {
@@ -351,7 +368,7 @@ func (s *attachStream) serveAdopt(request uint64, m *kvtierv1.AdoptRequest) erro
 		return s.sendError(request, err)
 	}
 
-	err = s.send(&kvtierv1.AttachResponse{RequestId: request, Message: &kvtierv1.AttachResponse_Adopt{Adopt: out}})
+	err = s.sendLease(&kvtierv1.AttachResponse{RequestId: request, Message: &kvtierv1.AttachResponse_Adopt{Adopt: out}})
 	timer.end(err)
 	return err
 }

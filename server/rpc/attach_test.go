@@ -97,6 +97,7 @@ func newTestNode(t testing.TB) *testNode {
 	n := &testNode{slow: make(slowPeers)}
 	n.Config = Config{
 		Admin:            kvtierv1.UnimplementedAdminServiceServer{},
+		Logger:           slog.New(slog.DiscardHandler),
 		Accounts:         auth.NewAccounts(nil, 0),
 		Denials:          auth.NewDenials(slog.New(slog.DiscardHandler)),
 		Gate:             admission.NewGate(admission.Limits{Conns: 16, Timeout: time.Minute}),

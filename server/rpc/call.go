@@ -8,7 +8,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
@@ -48,11 +47,13 @@ type call struct {
 	// Guarded by conn.mu.
 	refusal   error // why the call was refused or aborted
 	hasPermit bool
+	finished  bool         // the handler has returned
 	ended     bool         // on the wire
 	stream    serverStream // set while the handler runs
 	buffered  int64        // request bytes that gRPC or the handler holds
 	overhead  int64        // frameOverheadBytes for each of their frames
-	charged   int64
+	charged   int64        // for the request bytes and their overhead
+	backlog   backlog
 }
 
 // serverStream is the part of gRPC's transport stream that its public interface omits. Writing the
@@ -98,6 +99,7 @@ func (c *call) finish() {
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
 	c.stream = nil
+	c.finished = true
 	c.releaseIfDoneLocked()
 }
 
@@ -148,31 +150,6 @@ func (c *call) reserve(n int64) error {
 	return nil
 }
 
-// chargeResponse accounts for a unary response, which gRPC buffers until the client has read it. If
-// the response does not fit, the caller must discard it, which the client handles like a lost one.
-// It does not wait for the budget, because the response would stay in memory meanwhile.
-func (c *call) chargeResponse(resp any) error {
-	if c.rule.need == auth.ReadAdmin || c.rule.need == auth.WriteAdmin {
-		return nil // operators must be able to inspect a node whose budget is used up
-	}
-	n := chargeFor(int64(proto.Size(resp.(proto.Message))))
-	if n == 0 {
-		return nil
-	}
-
-	c.conn.mu.Lock()
-	defer c.conn.mu.Unlock()
-
-	// The handler is done with the request, so the response takes over its charge.
-	if more := n - c.charged; more > 0 {
-		if err := c.conn.guard.requestBytes.TryAcquire(c.caller.Tenant, more); err != nil {
-			return c.conn.guard.overloaded("unread response bytes (request-memory)", err)
-		}
-		c.charged = n
-	}
-	return nil
-}
-
 // chargeFor returns what a call that buffers n bytes is charged.
 func chargeFor(n int64) int64 {
 	return (max(0, n-freeRequestBytes) + chargeStepBytes - 1) / chargeStepBytes * chargeStepBytes
@@ -195,7 +172,14 @@ func (c *call) received(n int) {
 	c.refundLocked(chargeFor(c.buffered + c.overhead))
 }
 
-// refundLocked lowers the call's charge to at most keep bytes.
+// requestDone refunds the request of a unary call, whose handler has returned a response.
+func (c *call) requestDone() {
+	c.conn.mu.Lock()
+	defer c.conn.mu.Unlock()
+	c.refundLocked(0)
+}
+
+// refundLocked lowers the charge for the call's requests to at most keep bytes.
 func (c *call) refundLocked(keep int64) {
 	if c.charged > keep {
 		c.conn.guard.requestBytes.Release(c.caller.Tenant, c.charged-keep)
@@ -208,6 +192,7 @@ func (c *call) releaseIfDoneLocked() {
 		return
 	}
 	c.refundLocked(0)
+	c.sentLocked(c.backlog.unsent)
 	if c.hasPermit {
 		c.conn.guard.pools[c.rule.pool].Release(c.caller.Tenant, 1)
 		c.hasPermit = false

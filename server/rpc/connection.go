@@ -62,6 +62,7 @@ type connection struct {
 	calls        map[uint32]*call // by stream ID, until they end on the wire
 	refusedCalls int              // those among them with a refusal
 	holder       auth.Credentials // of the latest authenticated call
+	readCheck    *time.Timer      // runs checkReading
 }
 
 func newConnection(g *guard, socket *admission.Conn, c net.Conn, creds auth.Credentials, denied error) *connection {
@@ -81,6 +82,7 @@ func newConnection(g *guard, socket *admission.Conn, c net.Conn, creds auth.Cred
 
 	conn.mu.Lock()
 	defer conn.mu.Unlock()
+	conn.readCheck = time.AfterFunc(readCheckInterval, conn.checkReading)
 	if caller, err := g.accounts.Authenticate(creds); err == nil && denied == nil && !caller.Anonymous() {
 		_ = conn.promoteLocked(caller, creds) // each call tries again, and reports the error
 	}
@@ -236,7 +238,11 @@ func (c *connection) await(done func() bool) error {
 func (c *connection) Write(b []byte) (int, error) {
 	// Release first, so that a client that has its response finds its permit free.
 	_ = c.out.scan(b, func(h http2.FrameHeader) error {
-		if h.Type == http2.FrameRSTStream || (h.Type == http2.FrameHeaders && h.Flags.Has(http2.FlagHeadersEndStream)) {
+		isStatus := h.Type == http2.FrameHeaders && h.Flags.Has(http2.FlagHeadersEndStream)
+		switch {
+		case h.Type == http2.FrameData:
+			c.sent(h.StreamID, int64(h.Length))
+		case h.Type == http2.FrameRSTStream || isStatus:
 			c.endCall(h.StreamID)
 		}
 		return nil
@@ -292,11 +298,12 @@ func (c *connection) endAllCalls() {
 			c.endCallLocked(stream)
 		}
 		c.calls = nil
+		c.readCheck.Stop()
 	})
 }
 
 // reauthenticate aborts the calls whose credentials no longer stand for the same rights, and returns
-// their number. It closes a connection that nobody is entitled to any more.
+// their number. It closes a connection whose credentials have all been revoked.
 func (c *connection) reauthenticate() int {
 	var revoked []*call
 	c.mu.Lock()

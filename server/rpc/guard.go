@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
 	"strings"
@@ -13,6 +14,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/tap"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
@@ -20,6 +22,7 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/locate"
+	"github.com/kvtier/kvtier/server/loglimit"
 )
 
 // Sizes of the pools that no setting controls.
@@ -54,6 +57,7 @@ type guard struct {
 	locator     *locate.Locator
 	standalone  bool
 	metrics     *callMetrics
+	log         *slog.Logger
 
 	// In each limiter, callers without a tenant count as one extra tenant.
 	pools        [numPools]callLimiter
@@ -61,8 +65,9 @@ type guard struct {
 	requestBytes *auth.FairLimiter
 	refused      atomic.Uint64
 
-	mu    sync.Mutex
-	conns map[*connection]struct{}
+	mu        sync.Mutex
+	conns     map[*connection]struct{}
+	stallLogs loglimit.Limiter // by tenant
 }
 
 // callLimiter is the limiter of a pool.
@@ -79,6 +84,7 @@ func newGuard(cfg Config) *guard {
 		attachments: cfg.Attachments,
 		locator:     cfg.Locator,
 		standalone:  cfg.Sessions == nil,
+		log:         cfg.Logger,
 		metrics:     newCallMetrics(),
 		pools: [numPools]callLimiter{
 			callPool:    {limiter(cfg.MaxCallsInFlight), "calls in flight (max-calls-in-flight)"},
@@ -90,6 +96,7 @@ func newGuard(cfg Config) *guard {
 		connections:  limiter(cfg.MaxConnections),
 		requestBytes: cfg.RequestBytes,
 		conns:        map[*connection]struct{}{},
+		stallLogs:    loglimit.Limiter{Interval: time.Minute},
 	}
 }
 
@@ -193,7 +200,8 @@ func (g *guard) protectUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 			if err != nil {
 				return err
 			}
-			return c.chargeResponse(resp)
+			c.requestDone()
+			return c.queueResponse(resp.(proto.Message))
 		})
 		return resp, err
 	}
@@ -218,7 +226,7 @@ func (g *guard) protectStream(handler grpc.StreamHandler, manyRequests bool) grp
 	}
 }
 
-// guardedStream passes a stream's requests through the guard.
+// guardedStream passes a stream's messages through the guard.
 type guardedStream struct {
 	grpc.ServerStream
 	guard *guard
@@ -228,6 +236,17 @@ type guardedStream struct {
 // RecvMsg implements grpc.ServerStream.
 func (s *guardedStream) RecvMsg(m any) error {
 	return s.guard.receive(s.Context(), s.call, s.ServerStream.RecvMsg, m)
+}
+
+// SendMsg implements grpc.ServerStream. See call.queueResponse for its errors.
+func (s *guardedStream) SendMsg(m any) error {
+	// A chunkMessage is exempt: it points into pinned pages, and its stream has a deadline.
+	if response, ok := m.(proto.Message); ok {
+		if err := s.call.queueResponse(response); err != nil {
+			return err
+		}
+	}
+	return s.ServerStream.SendMsg(m)
 }
 
 // run runs the handler of a call that admit has not refused, and returns a gRPC status.

@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"log/slog"
 	"net"
 	"time"
 
@@ -45,6 +46,10 @@ const (
 	connWindowBytes   = 4 << 20
 )
 
+// streamWorkers is the number of goroutines that are kept for running handlers, which saves each call
+// the cost of growing a new stack. gRPC starts a goroutine if all of them are busy.
+const streamWorkers = 64
+
 // Config holds the dependencies of a Server. Fields are required unless noted.
 type Config struct {
 	Identity    datadir.Identity
@@ -53,6 +58,7 @@ type Config struct {
 	Locator     *locate.Locator
 	Sessions    *sessions.Service // nil on a standalone node
 	Admin       kvtierv1.AdminServiceServer
+	Logger      *slog.Logger
 
 	Accounts          *auth.Accounts
 	Denials           *auth.Denials
@@ -106,6 +112,7 @@ func New(cfg Config) *Server {
 		grpc.WriteBufferSize(writeBufferBytes),
 		grpc.InitialWindowSize(streamWindowBytes),
 		grpc.InitialConnWindowSize(connWindowBytes),
+		grpc.NumStreamWorkers(streamWorkers),
 		grpc.WaitForHandlers(true),
 		grpc.ForceServerCodecV2(pageCodec{encoding.GetCodecV2("proto")}),
 		grpc.InTapHandle(g.admit),

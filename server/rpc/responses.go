@@ -1,0 +1,118 @@
+package rpc
+
+import (
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvtier/kvtier/server/auth"
+)
+
+// gRPC keeps a response in memory until the client's flow-control window lets it through, however
+// long that takes. This file bounds those bytes and that time.
+//
+// Once a response is queued, gRPC sends even the call's status behind it. Closing the connection is
+// therefore the only way to get the memory back from a client that does not read.
+
+const (
+	// readCheckInterval is how often a connection checks that its client reads its responses.
+	readCheckInterval = 15 * time.Second
+	// minReadBytes is how much of each call's backlog the client must read between two checks.
+	minReadBytes = 64 << 10
+)
+
+// backlog is what gRPC holds of one call's responses. Guarded by connection.mu.
+type backlog struct {
+	unsent  int64 // bytes that are queued but not yet written to the connection
+	charged int64 // to the tenant's request-memory
+	due     int64 // bytes that must be written before the next check
+}
+
+// queueResponse accounts for a response that the handler is about to pass to gRPC. If it does not fit
+// in the tenant's budget, the result is paging.ErrUnavailable and the response must be discarded.
+// It does not wait for the budget, because the response would stay in memory meanwhile.
+func (c *call) queueResponse(m proto.Message) error {
+	n := int64(proto.Size(m)) + messagePrefixBytes
+
+	// Small responses always pass: gRPC blocks a stream's sender once 64 KiB are queued. Operators
+	// must be able to inspect a node whose budget is used up.
+	free := n <= freeRequestBytes || c.rule.need == auth.ReadAdmin || c.rule.need == auth.WriteAdmin
+
+	c.conn.mu.Lock()
+	defer c.conn.mu.Unlock()
+	if c.ended {
+		return nil // gRPC discards the response
+	}
+
+	b := &c.backlog
+	if more := chargeFor(b.unsent+n) - b.charged; more > 0 && !free {
+		if err := c.conn.guard.requestBytes.TryAcquire(c.caller.Tenant, more); err != nil {
+			return c.conn.guard.overloaded("unread response bytes (request-memory)", err)
+		}
+		b.charged += more
+	}
+	b.unsent += n
+	return nil
+}
+
+// sentLocked records that n bytes of the call's responses have left gRPC's queue. Page data is not
+// part of the backlog, so n may exceed it.
+func (c *call) sentLocked(n int64) {
+	b := &c.backlog
+	b.unsent = max(0, b.unsent-n)
+	b.due = max(0, b.due-n)
+
+	if keep := chargeFor(b.unsent); b.charged > keep {
+		c.conn.guard.requestBytes.Release(c.caller.Tenant, b.charged-keep)
+		b.charged = keep
+	}
+}
+
+// sent records a DATA frame of n bytes that is being written to a stream.
+func (c *connection) sent(stream uint32, n int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if call := c.calls[stream]; call != nil {
+		call.sentLocked(n)
+	}
+}
+
+// checkReading closes the connection if any call's responses have not been read since the previous
+// check. Otherwise it schedules the next one.
+func (c *connection) checkReading() {
+	c.mu.Lock()
+	var stalled *call
+	for _, call := range c.calls {
+		b := &call.backlog
+		if b.due > 0 {
+			stalled = call
+		}
+
+		b.due = min(b.unsent, minReadBytes)
+		if call.finished {
+			b.due = max(b.due, 1) // its status is still to be sent
+		}
+	}
+	if stalled == nil && c.calls != nil {
+		c.readCheck.Reset(readCheckInterval)
+	}
+	c.mu.Unlock()
+
+	if stalled != nil {
+		c.guard.reportStalled(stalled)
+		c.tracked.abort()
+	}
+}
+
+// reportStalled counts and logs a connection that is closed because the client did not read c.
+func (g *guard) reportStalled(c *call) {
+	g.refused.Add(1)
+
+	g.mu.Lock()
+	suppressed, ok := g.stallLogs.Allow(c.caller.Tenant, time.Now())
+	g.mu.Unlock()
+	if ok {
+		g.log.Warn("closing a connection whose client does not read its responses",
+			"tenant", c.caller.Tenant, "source", c.conn.socket.Source(), "method", c.method, "suppressed", suppressed)
+	}
+}
