@@ -53,6 +53,8 @@ type Options struct {
 
 	// LogLevel, if set, is the level of Logger. Reload changes it.
 	LogLevel *slog.LevelVar
+	// LoadStarted is optional; see tier.Config.
+	LoadStarted chan<- struct{}
 }
 
 // Server is a kvtier node.

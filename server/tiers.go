@@ -80,6 +80,7 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsChanged fun
 		PrefillRate:   float64(t.cfg.PrefillRate),
 		FlushDelay:    t.cfg.FlushAfter,
 		Logger:        t.opts.Logger,
+		LoadStarted:   t.opts.LoadStarted,
 	})
 	if err != nil {
 		return fmt.Errorf("tiers: %w", err)

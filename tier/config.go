@@ -47,6 +47,9 @@ type Config struct {
 	PrefillRate float64
 
 	Logger *slog.Logger // receives state changes; optional
+	// LoadStarted, if set, is signaled when a fetch or prefetch starts to load pages. A signal that
+	// would block is dropped.
+	LoadStarted chan<- struct{}
 }
 
 // Config defaults.

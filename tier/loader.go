@@ -44,6 +44,11 @@ const (
 )
 
 func newLoader(ctx context.Context, f *fetch) *loader {
+	select {
+	case f.h.cfg.LoadStarted <- struct{}{}:
+	default:
+	}
+
 	now := time.Now()
 	l := &loader{fetch: f}
 	l.ctx, l.cancel = f.h.life.untilClose(ctx)

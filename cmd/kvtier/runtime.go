@@ -53,13 +53,34 @@ func gcPercent(liveBytes, scannableBytes uint64) int {
 	return int(min(max(100*headroom/max(liveBytes, 1), minGCPercent), defaultGCPercent))
 }
 
-const minMaxProcs = 8
+const (
+	loadingMaxProcs  = 8
+	loadIdleInterval = time.Minute
+)
 
-// raiseMaxProcs gives the Go scheduler spare threads on a small machine, unless GOMAXPROCS is set.
-// While all its threads are busy, as during a long load, it polls the network only every 10 ms, and
-// other engines' calls wait long enough to time out.
-func raiseMaxProcs() {
-	if os.Getenv("GOMAXPROCS") == "" && runtime.GOMAXPROCS(0) < minMaxProcs {
-		runtime.GOMAXPROCS(minMaxProcs)
+// tuneMaxProcs gives the Go scheduler spare threads on a small machine while pages are being loaded,
+// unless GOMAXPROCS is set. It runs until ctx ends.
+//
+// While all its threads are busy, as during a long load, the scheduler polls the network only every
+// 10 ms, and other engines' calls wait long enough to time out. At other times the spare threads only
+// cause context switches, which slow a RAM hit by about a fifth on two cores.
+func tuneMaxProcs(ctx context.Context, loadStarted <-chan struct{}) {
+	if os.Getenv("GOMAXPROCS") != "" || runtime.GOMAXPROCS(0) >= loadingMaxProcs {
+		return
+	}
+	defer runtime.SetDefaultGOMAXPROCS()
+
+	idle := time.NewTimer(loadIdleInterval)
+	defer idle.Stop()
+	for {
+		select {
+		case <-loadStarted:
+			runtime.GOMAXPROCS(loadingMaxProcs) // cheap if the value does not change
+			idle.Reset(loadIdleInterval)
+		case <-idle.C:
+			runtime.SetDefaultGOMAXPROCS()
+		case <-ctx.Done():
+			return
+		}
 	}
 }

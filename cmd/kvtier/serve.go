@@ -86,12 +86,14 @@ func serve(
 
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	raiseMaxProcs()
+	loadStarted := make(chan struct{}, 1)
+	go tuneMaxProcs(ctx, loadStarted)
 	go tuneGC(ctx)
 
 	s, err := server.Open(ctx, *c, server.Options{
 		Drivers: nodeDrivers(),
 		Logger:  log, LogLevel: level, Version: version,
+		LoadStarted: loadStarted,
 	})
 	if err != nil {
 		return err
