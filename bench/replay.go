@@ -71,10 +71,6 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 	}
 	defer func() { err = errors.Join(err, n.Close(ctx)) }()
 
-	if cfg.Stream { // keep the same port across restarts
-		n.Config.SetFlags("--listen", n.Daemon.ReadyField("listen"))
-	}
-
 	r := &replay{cfg: &cfg, node: n, ledger: workload.NewLedger()}
 	if r.best, err = cfg.Trace.Best(r.requests(), cfg.BlockTokens); err != nil {
 		return nil, err

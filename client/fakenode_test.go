@@ -1,7 +1,6 @@
 package client_test
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"fmt"
@@ -19,6 +18,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/loopback"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -34,7 +34,8 @@ type testNode struct {
 
 	dir          string
 	socket       string
-	address      string // TCP listener address; set once started
+	port         *loopback.Port
+	address      string // of port, which is kept across restarts
 	slotBytes    int64  // slot size in extents and staging
 	extentBytes  int64
 	stagingBytes int64
@@ -126,14 +127,23 @@ func newTestNode(t testing.TB) *testNode {
 
 func makeNode() (*testNode, error) {
 	dir, err := os.MkdirTemp("", "kvc") // short: a socket path has at most 107 bytes
+	if err != nil {
+		return nil, err
+	}
+
+	port, err := loopback.Reserve()
+	if err != nil {
+		return nil, err
+	}
 	return &testNode{
-		dir: dir, socket: filepath.Join(dir, "s"),
+		dir: dir, socket: filepath.Join(dir, "s"), port: port, address: port.Address.String(),
 		slotBytes: 16 << 10, extentBytes: 1 << 20, stagingBytes: 1 << 20, ttl: time.Minute,
-	}, err
+	}, nil
 }
 
 func (n *testNode) remove() {
 	n.stop()
+	n.port.Close()
 	os.RemoveAll(n.dir)
 }
 
@@ -175,12 +185,11 @@ func (n *testNode) run() error {
 		return err
 	}
 
-	tcp, err := net.Listen("tcp", cmp.Or(n.address, "127.0.0.1:0"))
+	tcp, err := net.Listen("tcp", n.address)
 	if err != nil {
 		return err
 	}
 
-	n.address = tcp.Addr().String()
 	if n.handoff, err = shm.ListenFD(filepath.Join(n.dir, "fd"), 0o600, -1); err != nil {
 		return err
 	}

@@ -3,11 +3,10 @@
 package deploy
 
 import (
-	"context"
 	"crypto/rand"
 	"encoding/json"
 	"fmt"
-	"net"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -16,6 +15,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
 const waitTimeout = 5 * time.Minute
@@ -83,24 +83,19 @@ func start(t *testing.T, name string, args ...string) *process {
 	return p
 }
 
-func freePort(t *testing.T) int {
+func reservePort(t *testing.T) int {
 	t.Helper()
-	l, err := new(net.ListenConfig).Listen(context.Background(), "tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().(*net.TCPAddr).Port
+	return int(netip.MustParseAddrPort(testutil.ReserveAddress(t)).Port())
 }
 
 // startAPIServer runs etcd and kube-apiserver on loopback, and points kubectl and helm at them.
 func startAPIServer(t *testing.T) {
 	dir := t.TempDir()
-	etcd := fmt.Sprintf("http://127.0.0.1:%d", freePort(t))
+	etcd := fmt.Sprintf("http://127.0.0.1:%d", reservePort(t))
 	start(t, "etcd", "--data-dir", dir+"/etcd", "--listen-client-urls", etcd, "--advertise-client-urls", etcd,
-		"--listen-peer-urls", fmt.Sprintf("http://127.0.0.1:%d", freePort(t)))
+		"--listen-peer-urls", fmt.Sprintf("http://127.0.0.1:%d", reservePort(t)))
 
-	token, port := rand.Text(), fmt.Sprint(freePort(t))
+	token, port := rand.Text(), fmt.Sprint(reservePort(t))
 	writeFile(t, dir+"/tokens.csv", []byte(token+",admin,1,system:masters\n"), 0o600)
 	run(t, "openssl", "genrsa", "-out", dir+"/sa.key", "2048")
 	start(t, "kube-apiserver", "--etcd-servers", etcd, "--cert-dir", dir, "--token-auth-file", dir+"/tokens.csv",

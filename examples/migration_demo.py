@@ -26,7 +26,7 @@ from typing import Any
 
 from demo import Node, wait
 from model import NAME, checkpoint, long_prompt
-from proxy import Proxy, accepts_connections, free_address, site_config
+from proxy import Proxy, accepts_connections, reserve_address, site_config
 from vllm_demo import BLOCK, ENVIRONMENT
 
 SESSION = "chat-42"
@@ -42,7 +42,7 @@ class Engine:
 
     def __init__(self, weights: str, node: Node, log: Path) -> None:
         self.node = node
-        self.address = free_address()
+        self.address = reserve_address()
         self._log = log
 
         transfer = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import re
 import socket
 import subprocess
@@ -14,10 +15,17 @@ _NGINX = _ROOT / "bin" / "tools" / "nginx"  # installed by make
 _TEMP_PATHS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 
-def free_address() -> str:
-    """Return a loopback host:port for a server that cannot choose its own port."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return f"127.0.0.1:{free.getsockname()[1]}"
+def reserve_address() -> str:
+    """Return a loopback host:port for a server that cannot choose its own port.
+
+    The port stays bound until the program exits, so that Linux does not assign it to another socket.
+    A server can still listen on it with SO_REUSEADDR.
+    """
+    holder = socket.socket()
+    atexit.register(holder.close)
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    return f"127.0.0.1:{holder.getsockname()[1]}"
 
 
 def accepts_connections(address: str) -> bool:
@@ -38,7 +46,7 @@ class Proxy:
     """An nginx process that keeps its files in directory."""
 
     def __init__(self, directory: Path, site: str) -> None:
-        address = free_address()
+        address = reserve_address()
         self.url = f"http://{address}"
         self.access_log = directory / "kvtier.log"
 

@@ -562,28 +562,18 @@ func TestListenFailurePreventsJoin(t *testing.T) {
 func TestFailedStartReleasesItsPorts(t *testing.T) {
 	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
-	free, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-
 	cfg := clusterConfig(t, first.PeerAddr())
-	cfg.HTTPListen = free.Addr().String()
+	cfg.HTTPListen = testutil.ReserveAddress(t)
 	cfg.PeerListen = first.PeerAddr()
-	if err := free.Close(); err != nil {
-		t.Fatal(err)
-	}
 	if s, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); err == nil {
 		t.Fatal(errors.Join(errors.New("two nodes on one peer port"), s.Close()))
 	}
 
-	again, err := new(net.ListenConfig).Listen(t.Context(), "tcp", cfg.HTTPListen)
-	if err != nil {
-		t.Fatalf("rebinding http-listen after a failed start: %v", err)
-	}
-	if err := again.Close(); err != nil {
-		t.Error(err)
-	}
+	// A child process of another test holds a copy of every socket between its fork and its exec.
+	testutil.Eventually(t, "the http-listen address is free again", func() bool {
+		again, err := new(net.ListenConfig).Listen(t.Context(), "tcp", cfg.HTTPListen)
+		return err == nil && again.Close() == nil
+	})
 }
 
 // RestoreSnapshot waits for a leader, so it works immediately after startup.

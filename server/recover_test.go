@@ -184,7 +184,10 @@ func TestAllAddressesChange(t *testing.T) {
 func TestAddressReusedByAnotherCluster(t *testing.T) {
 	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
-	moved := startNode(t, clusterConfig(t, first.PeerAddr()))
+	peers, gossip := testutil.ReserveAddress(t), testutil.ReserveAddress(t)
+	cfg := clusterConfig(t, first.PeerAddr())
+	cfg.PeerListen, cfg.GossipListen = peers, gossip
+	moved := startNode(t, cfg)
 	seen := func(n testNode, want uint32) func() bool {
 		a := n.adminClient(t)
 		return func() bool {
@@ -194,18 +197,15 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the first node sees both nodes", seen(first, 2))
-	peers := moved.PeerAddr()
-	gossip := moved.GossipAddr()
 	if err := moved.Stop(); err != nil {
 		t.Fatal(err)
 	}
 
-	cfg := clusterConfig(t, "")
-	cfg.PeerListen = peers
-	cfg.GossipListen = gossip
-	usurper := startNode(t, cfg)
+	cfg = clusterConfig(t, "")
+	cfg.PeerListen, cfg.GossipListen = peers, gossip
+	stranger := startNode(t, cfg)
 	testutil.Eventually(t, "traffic for the stopped node is refused", func() bool {
-		m := usurper.Metrics().Cluster
+		m := stranger.Metrics().Cluster
 		refused := m.GossipRefused
 		for _, n := range m.Port.Refused {
 			refused += n
@@ -214,6 +214,7 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 	})
 
 	cfg = moved.Config
+	cfg.PeerListen, cfg.GossipListen = anyPort, anyPort
 	cfg.Bootstrap = false
 	cfg.Join = ""
 	moved = startNode(t, cfg)
@@ -221,7 +222,7 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 	testutil.Eventually(t, "the node finds the first node", seen(moved, 2))
 
 	// A busy node may drop out of gossip for a moment, so only too many nodes are an error.
-	for want, n := range map[uint32]testNode{1: usurper, 2: first} {
+	for want, n := range map[uint32]testNode{1: stranger, 2: first} {
 		if s, err := n.adminClient(t).Status(t.Context()); err != nil || s.Cluster.NodesSeen > want {
 			t.Errorf("a cluster of %d nodes has the status %+v, %v", want, s.Cluster, err)
 		}

@@ -4,12 +4,12 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"net"
 	"os/exec"
 	"strconv"
 	"time"
 
 	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/paging/loopback"
 )
 
 const iperfSeconds = "1"
@@ -21,12 +21,13 @@ func IPerfLoopback(ctx context.Context) (float64, error) {
 	if path == "" {
 		return 0, nil
 	}
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	reserved, err := loopback.Reserve()
 	if err != nil {
 		return 0, err
 	}
-	port := strconv.Itoa(l.Addr().(*net.TCPAddr).Port)
-	_ = l.Close()
+	defer reserved.Close()
+
+	port := strconv.Itoa(int(reserved.Address.Port()))
 	return runIPerf(ctx, "127.0.0.1", port, []string{path}, []string{path})
 }
 

@@ -49,17 +49,8 @@ func StartFleet(ctx context.Context, cfg NodeConfig, dir string, size int, stand
 		}
 
 		f.Nodes = append(f.Nodes, n)
-		if standalone {
-			continue
-		}
-
-		peerAddr := n.Daemon.ReadyField("peers")
-
-		// Pin the ports so that the node keeps its addresses across restarts.
-		n.Config.SetFlags("--peer-listen", peerAddr, "--gossip-listen",
-			n.Daemon.ReadyField("gossip"))
 		if i == 0 {
-			seedAddr = peerAddr
+			seedAddr = n.Daemon.ReadyField("peers")
 		}
 	}
 	return f, nil

@@ -3,12 +3,14 @@ package harness
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/loopback"
 )
 
 // StopTimeout limits a daemon's graceful shutdown.
@@ -19,6 +21,7 @@ const StopTimeout = 40 * time.Second
 // restart.
 type Node struct {
 	Config NodeConfig
+	ports  []*loopback.Port
 
 	mu            sync.Mutex
 	Daemon        *Daemon
@@ -28,15 +31,42 @@ type Node struct {
 	LongestOutage time.Duration // longest outage, kill to ready
 }
 
-// StartNode starts a daemon and waits until it is ready.
-func StartNode(ctx context.Context, cfg NodeConfig) (*Node, error) {
-	d, err := StartDaemon(ctx, cfg)
-	if err != nil {
+// StartNode starts a daemon and waits until it is ready. Each loopback.AnyPort in cfg.Args is replaced
+// with a reserved port, so that the node keeps its addresses across restarts.
+func StartNode(ctx context.Context, cfg NodeConfig) (_ *Node, err error) {
+	n := &Node{Config: cfg, up: make(chan struct{})}
+	close(n.up)
+	defer func() {
+		if err != nil {
+			n.releasePorts()
+		}
+	}()
+
+	n.Config.Args = slices.Clone(cfg.Args)
+	for i, arg := range cfg.Args {
+		if arg != loopback.AnyPort {
+			continue
+		}
+		port, err := loopback.Reserve()
+		if err != nil {
+			return nil, err
+		}
+		n.ports = append(n.ports, port)
+		n.Config.Args[i] = port.Address.String()
+	}
+
+	if n.Daemon, err = StartDaemon(ctx, n.Config); err != nil {
 		return nil, err
 	}
-	n := &Node{Config: cfg, Daemon: d, up: make(chan struct{})}
-	close(n.up)
 	return n, nil
+}
+
+func (n *Node) releasePorts() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for _, port := range n.ports {
+		port.Close()
+	}
 }
 
 // State is a snapshot of a node's availability.
@@ -125,6 +155,8 @@ func (n *Node) EndOutage() {
 
 // Close stops the daemon, or kills it if ctx has ended.
 func (n *Node) Close(ctx context.Context) error {
+	defer n.releasePorts()
+
 	n.mu.Lock()
 	d := n.Daemon
 	n.mu.Unlock()

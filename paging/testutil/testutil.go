@@ -7,6 +7,8 @@ import (
 	"strconv"
 	"testing"
 	"time"
+
+	"github.com/kvtier/kvtier/paging/loopback"
 )
 
 // hangTimeout is long enough that only a hung test reaches it, even on a busy machine.
@@ -57,4 +59,16 @@ func Rounds(short, full int) int {
 		return full * factor
 	}
 	return full
+}
+
+// ReserveAddress returns a loopback host:port that no other socket gets until the test ends, even
+// while no server listens on it.
+func ReserveAddress(t testing.TB) string {
+	t.Helper()
+	port, err := loopback.Reserve()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(port.Close)
+	return port.Address.String()
 }

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import subprocess
 import sys
 import urllib.error
@@ -20,7 +19,7 @@ import engine_models as models
 import msgspec
 import pytest
 import zmq
-from conftest import Node, Nodes, eventually, local_client
+from conftest import ROOT, Node, Nodes, eventually, local_client
 from engine_vllm import (
     checkpoint,
     clear_vllm_cache,
@@ -38,6 +37,10 @@ from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStor
 import kvtier
 import kvtier.vllm.events as connector_events
 from kvtier.vllm.salts import HashSalts
+
+sys.path.insert(0, str(ROOT / "examples"))
+
+from proxy import reserve_address
 
 TOPIC = "kv@pod-0@model"
 LLMD = Path(sys.prefix) / "llmd"
@@ -308,9 +311,7 @@ class Dynamo:
     """Dynamo's indexer, running in a subprocess."""
 
     def __init__(self, directory: Path) -> None:
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.port = probe.getsockname()[1]
+        self.port = int(reserve_address().rpartition(":")[2])
 
         args = [sys.executable, "-m", "dynamo.indexer", "--port", str(self.port), "--threads", "1"]
         with open(directory / "dynamo.log", "w") as log:
