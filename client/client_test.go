@@ -172,10 +172,8 @@ func TestStoppingNodeIsUnavailable(t *testing.T) {
 		c := open(t, cfg)
 		ns := register(t, c)
 		n.stopping.Store(true)
-		if _, err := c.Fetch(
-			t.Context(),
-			client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)},
-		); !errors.Is(
+		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
+		if !errors.Is(
 			err,
 			paging.ErrUnavailable,
 		) {
@@ -234,8 +232,8 @@ func TestArgumentsAreChecked(t *testing.T) {
 		}
 	}
 
-	if _, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, paging.MaxCallBlocks+1),
-		paging.PartSet{}); err == nil ||
+	_, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, paging.MaxCallBlocks+1), paging.PartSet{})
+	if err == nil ||
 		!strings.Contains(err.Error(), "1048576") {
 		t.Errorf("the error does not name the limit: %v", err)
 	}
@@ -365,9 +363,8 @@ func TestReleaseWithOpenViews(t *testing.T) {
 	lease := fetch(t, c, ns, chain(1, 4))
 	a, _ := lease.Page(0, 0)
 	b, _ := lease.Page(1, 1)
-	if err := lease.Release(
-		t.Context(),
-	); !errors.Is(err, paging.ErrInvalid) ||
+	err := lease.Release(t.Context())
+	if !errors.Is(err, paging.ErrInvalid) ||
 		!strings.Contains(err.Error(), "2 views") {
 		t.Errorf("release with two views open: %v", err)
 	}
@@ -648,12 +645,8 @@ func TestRetentionCalls(t *testing.T) {
 	if _, err := c.Demote(t.Context(), ns, chain(1, 1), client.TierRAM); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("demote: %v", err)
 	}
-	if _, err := c.Retain(
-		t.Context(),
-		ns,
-		chain(1, 1),
-		client.Retention{Priority: 50},
-	); !errors.Is(
+	_, err = c.Retain(t.Context(), ns, chain(1, 1), client.Retention{Priority: 50})
+	if !errors.Is(
 		err,
 		paging.ErrIncompatible,
 	) {
@@ -680,8 +673,8 @@ func TestRanksInAnyOrder(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if a := reserve(t, c,
-		client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)}); !a.Parts.Has(0) ||
+	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)})
+	if !a.Parts.Has(0) ||
 		!a.Parts.Has(1) {
 		t.Errorf("ranks %v write parts %v", cfg.Ranks, a.Parts)
 	}

@@ -150,9 +150,8 @@ func (c *Config) validate() error {
 		}
 	}
 
-	if n := len(
-		c.GroupSecret,
-	); (c.Group != "" || n > 0) &&
+	n := len(c.GroupSecret)
+	if (c.Group != "" || n > 0) &&
 		(n < wire.MinSecretBytes || n > wire.MaxSecretBytes) {
 		bad("GroupSecret has %d bytes, want %d to %d", n, wire.MinSecretBytes, wire.MaxSecretBytes)
 	}

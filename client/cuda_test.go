@@ -44,8 +44,9 @@ func cudaDrivers(library string) server.Drivers {
 		if err != nil {
 			return nil, err
 		}
-		if pool, err = hbm.Open(ctx,
-			hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Changed: changed, Logger: log}); err != nil {
+		pool, err = hbm.Open(ctx,
+			hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Changed: changed, Logger: log})
+		if err != nil {
 			return nil, errors.Join(err, device.Close())
 		}
 		return &cudaTier{pool, device}, nil
@@ -114,8 +115,8 @@ func TestCUDAEndToEnd(t *testing.T) {
 	kv := chain(5, 6)
 	attend(t, c, kv, writeKV(t, c, kv), e.stream, e.host, e.deviceAddr)
 	ramLease := fetch(t, c, ns, fresh)
-	if err := errors.Join(readAll(ramLease, fresh, 2), ramLease.Release(t.Context()),
-		hbmLease.Release(t.Context())); err != nil {
+	err = errors.Join(readAll(ramLease, fresh, 2), ramLease.Release(t.Context()), hbmLease.Release(t.Context()))
+	if err != nil {
 		t.Error(err)
 	}
 
@@ -163,8 +164,9 @@ func newCUDAEngine(t *testing.T, library string, c *client.Client) *cudaEngine {
 		t.Fatal(err)
 	}
 
-	if e.bytes, err = syscall.Mmap(-1, 0, 64<<10, syscall.PROT_READ|syscall.PROT_WRITE,
-		syscall.MAP_PRIVATE|syscall.MAP_ANON); err != nil {
+	e.bytes, err = syscall.Mmap(-1, 0, 64<<10, syscall.PROT_READ|syscall.PROT_WRITE,
+		syscall.MAP_PRIVATE|syscall.MAP_ANON)
+	if err != nil {
 		t.Fatal(err)
 	}
 
@@ -196,9 +198,8 @@ func (e *cudaEngine) deviceAddr(s paging.Slot, access gpu.Access) gpu.Addr {
 			bytes = pool.DeviceStagingBytes
 		}
 		if e.space == nil {
-			if e.space, err = e.device.Reserve(
-				int64(pool.MaxExtents)*pool.ExtentBytes + pool.DeviceStagingBytes,
-			); err != nil {
+			e.space, err = e.device.Reserve(int64(pool.MaxExtents)*pool.ExtentBytes + pool.DeviceStagingBytes)
+			if err != nil {
 				e.t.Fatal(err)
 			}
 		}
@@ -234,8 +235,8 @@ func (e *cudaEngine) check(lease *client.Lease, hashes []paging.BlockHash) {
 			err := e.stream.Copy(
 				[]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}},
 			)
-			if err := errors.Join(err, gpu.Sync(e.t.Context(), e.stream),
-				checkPage(name, part, e.bytes[:slot.Bytes])); err != nil {
+			err = errors.Join(err, gpu.Sync(e.t.Context(), e.stream), checkPage(name, part, e.bytes[:slot.Bytes]))
+			if err != nil {
 				e.t.Fatal(err)
 			}
 
@@ -300,8 +301,8 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 
 	early := fences.At(written, 1)
 	early.Timeout = time.Millisecond
-	if _, err := reservation.Commit(e.t.Context(),
-		client.CommitOptions{Wait: early}); !errors.Is(err, paging.ErrExpired) {
+	_, err = reservation.Commit(e.t.Context(), client.CommitOptions{Wait: early})
+	if !errors.Is(err, paging.ErrExpired) {
 		e.t.Errorf("commit before the device has written: %v", err)
 	}
 
@@ -336,8 +337,8 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 	}
 
 	fences.Raise(gate, 2)
-	if err := errors.Join(gpu.Sync(e.t.Context(), e.stream),
-		checkPage(hashes[0], 0, e.bytes[:slot.Bytes])); err != nil {
+	err = errors.Join(gpu.Sync(e.t.Context(), e.stream), checkPage(hashes[0], 0, e.bytes[:slot.Bytes]))
+	if err != nil {
 		e.t.Fatal(err)
 	}
 	if fences.Load(read) != 1 {
@@ -456,16 +457,16 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 	if err != nil {
 		e.t.Fatal(err)
 	}
-	if out, err := reservation.Commit(e.t.Context(),
-		client.CommitOptions{}); err != nil ||
+	out, err := reservation.Commit(e.t.Context(), client.CommitOptions{})
+	if err != nil ||
 		out[len(out)-1] != client.OutcomeCommitted {
 		e.t.Fatalf("%v, %v", out, err)
 	}
 
 	for _, tier := range []client.Tier{client.TierHBM, client.TierRAM} {
 		if tier == client.TierRAM {
-			if out, err := e.c.Demote(e.t.Context(), ns, hashes,
-				client.TierHBM); err != nil ||
+			out, err := e.c.Demote(e.t.Context(), ns, hashes, client.TierHBM)
+			if err != nil ||
 				out[0] != client.ItemAccepted {
 				e.t.Fatalf("demote: %v, %v", out, err)
 			}
@@ -491,8 +492,8 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 
 		for i, name := range hashes {
 			copyPages(to[i], false)
-			if err := errors.Join(checkPage(name, 0, e.bytes[:page0]),
-				checkPage(name, 1, e.bytes[page0:][:page1])); err != nil {
+			err := errors.Join(checkPage(name, 0, e.bytes[:page0]), checkPage(name, 1, e.bytes[page0:][:page1]))
+			if err != nil {
 				e.t.Errorf("from %v: %v", tier, err)
 			}
 		}
@@ -535,8 +536,8 @@ func (e *cudaEngine) close() {
 	if e.space != nil {
 		errs = append(errs, e.space.Free())
 	}
-	if err := errors.Join(
-		append(errs, e.host.Free(), e.stream.Close(), e.device.Close(), syscall.Munmap(e.bytes))...); err != nil {
+	err := errors.Join(append(errs, e.host.Free(), e.stream.Close(), e.device.Close(), syscall.Munmap(e.bytes))...)
+	if err != nil {
 		e.t.Error(err)
 	}
 }

@@ -117,14 +117,12 @@ func TestDaemonPrefixLease(t *testing.T) {
 		t.Fatalf("blocks after a lease: %+v, %v", tail, err)
 	}
 
-	if err := errors.Join(readAll(tail, hashes[12:], 2), tail.Release(t.Context()),
-		head.Release(t.Context())); err != nil {
+	err = errors.Join(readAll(tail, hashes[12:], 2), tail.Release(t.Context()), head.Release(t.Context()))
+	if err != nil {
 		t.Error(err)
 	}
-	if _, err := c.Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hashes[12:], PrefixLease: head.ID},
-	); !errors.Is(
+	_, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[12:], PrefixLease: head.ID})
+	if !errors.Is(
 		err,
 		paging.ErrNotFound,
 	) {
@@ -241,10 +239,8 @@ func TestDaemonRestart(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if _, err := c.Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hashes},
-	); !errors.Is(
+	_, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
+	if !errors.Is(
 		err,
 		paging.ErrUnavailable,
 	) {

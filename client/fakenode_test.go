@@ -406,12 +406,13 @@ func (n *testNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 	}
 	n.mu.Unlock()
 
-	if err := a.send(
+	err = a.send(
 		&kvtierv1.AttachResponse{
 			RequestId: first.GetRequestId(),
 			Message:   &kvtierv1.AttachResponse_Welcome{Welcome: welcome},
 		},
-	); err != nil {
+	)
+	if err != nil {
 		return err
 	}
 

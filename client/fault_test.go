@@ -223,10 +223,8 @@ func TestBreaker(t *testing.T) {
 
 	// The Unavailable counter below proves that these calls were never sent.
 	for range 1000 {
-		if _, err := c.Fetch(
-			t.Context(),
-			client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)},
-		); !errors.Is(
+		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
+		if !errors.Is(
 			err,
 			paging.ErrUnavailable,
 		) {

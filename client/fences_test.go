@@ -238,8 +238,8 @@ func TestCommitBetweenFences(t *testing.T) {
 	// The first commit times out. The rows stay open and the signal is still raised.
 	early := e.fences.At(engineDone, 1)
 	early.Timeout = time.Millisecond
-	if _, err := reservation.Commit(t.Context(),
-		client.CommitOptions{Wait: early, Signal: e.fences.At(nodeDone, 1)}); !errors.Is(err, paging.ErrExpired) ||
+	_, err = reservation.Commit(t.Context(), client.CommitOptions{Wait: early, Signal: e.fences.At(nodeDone, 1)})
+	if !errors.Is(err, paging.ErrExpired) ||
 		e.fences.Load(nodeDone) != 1 {
 		t.Errorf("commit before the engine has written: %v, slot at %d", err, e.fences.Load(nodeDone))
 	}
@@ -280,8 +280,8 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	clear(e.memory)
 	never := e.fences.At(neverRaised, 1)
 	never.Timeout = time.Millisecond
-	if _, err := e.fetchInto(hashes, never,
-		e.fences.At(nodeDone, 1)); !errors.Is(err, paging.ErrExpired) ||
+	_, err := e.fetchInto(hashes, never, e.fences.At(nodeDone, 1))
+	if !errors.Is(err, paging.ErrExpired) ||
 		e.fences.Load(nodeDone) != 1 {
 		t.Errorf("fence timeout: %v, slot at %d", err, e.fences.Load(nodeDone))
 	}

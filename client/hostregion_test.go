@@ -145,8 +145,8 @@ func TestHostRegion(t *testing.T) {
 		h.fill(rows[i], name)
 	}
 
-	if out := h.store(c, ns, region, hashes, rows,
-		client.CommitOptions{}); out[0] != client.OutcomeCommitted ||
+	out := h.store(c, ns, region, hashes, rows, client.CommitOptions{})
+	if out[0] != client.OutcomeCommitted ||
 		out[5] != client.OutcomeCommitted {
 		t.Fatalf("%v", out)
 	}
@@ -177,10 +177,11 @@ func TestHostRegion(t *testing.T) {
 
 	h.check(0, hashes[1]) // a missing block leaves its row untouched
 
-	if _, err := c.FetchInto(
+	_, err = c.FetchInto(
 		t.Context(),
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:3], Region: region, Blocks: []int{5, 2, 5}},
-	); !errors.Is(
+	)
+	if !errors.Is(
 		err,
 		paging.ErrInvalid,
 	) {
@@ -270,8 +271,8 @@ func TestHostRegionAfterARestart(t *testing.T) {
 		h.fill(rows[i], name)
 	}
 
-	if out := h.store(c, ns, region, hashes, rows,
-		client.CommitOptions{Durable: true}); out[0] != client.OutcomeCommitted ||
+	out := h.store(c, ns, region, hashes, rows, client.CommitOptions{Durable: true})
+	if out[0] != client.OutcomeCommitted ||
 		out[2] != client.OutcomeCommitted {
 		t.Fatalf("%v", out)
 	}
@@ -326,8 +327,9 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 	write(t, c, ns, hashes)
 	request := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows}
 	repair := func() {
-		if err := errors.Join(h.Truncate(0), h.Truncate(hostBlocks*hostRow),
-			shm.Allocate(t.Context(), h.File, hostBlocks*hostRow)); err != nil {
+		err := errors.Join(h.Truncate(0), h.Truncate(hostBlocks*hostRow),
+			shm.Allocate(t.Context(), h.File, hostBlocks*hostRow))
+		if err != nil {
 			t.Error(err)
 		}
 	}
@@ -421,8 +423,8 @@ func TestHostRegionRefused(t *testing.T) {
 			t.Log("the temporary directory is in memory here")
 			continue
 		}
-		if _, err := c.RegisterRegion(t.Context(),
-			bad); !errors.Is(err, paging.ErrInvalid) &&
+		_, err := c.RegisterRegion(t.Context(), bad)
+		if !errors.Is(err, paging.ErrInvalid) &&
 			!errors.Is(err, paging.ErrIncompatible) {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -432,7 +434,7 @@ func TestHostRegionRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Reserve(
+	_, err = c.Reserve(
 		t.Context(),
 		client.ReserveRequest{
 			Namespace: ns,
@@ -441,7 +443,8 @@ func TestHostRegionRefused(t *testing.T) {
 			Blocks:    []int{1},
 			Tier:      client.TierHBM,
 		},
-	); !errors.Is(
+	)
+	if !errors.Is(
 		err,
 		paging.ErrInvalid,
 	) {

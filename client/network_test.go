@@ -137,10 +137,8 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 		n.frozen.close()
 		start := time.Now()
 		for range 3 {
-			if _, err := c.Fetch(
-				t.Context(),
-				client.FetchRequest{Namespace: ns, Hashes: hashes},
-			); !errors.Is(
+			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
+			if !errors.Is(
 				err,
 				paging.ErrUnavailable,
 			) {
@@ -161,8 +159,8 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 		reservations := make([]*client.Reservation, 3)
 		for i := range reservations {
 			var err error
-			if reservations[i], err = c.Reserve(t.Context(),
-				client.ReserveRequest{Namespace: ns, Hashes: chain(2+i, 4)}); err != nil {
+			reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2+i, 4)})
+			if err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -204,8 +202,8 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 		reservations := make([]*client.Reservation, 3)
 		for i := range reservations {
 			var err error
-			if reservations[i], err = c.Reserve(t.Context(),
-				client.ReserveRequest{Namespace: ns, Hashes: chain(i, 1)}); err != nil {
+			reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(i, 1)})
+			if err != nil {
 				t.Fatal(err)
 			}
 		}

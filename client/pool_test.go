@@ -84,10 +84,11 @@ func TestPagesOnTheDevice(t *testing.T) {
 	}
 
 	plain := open(t, daemonConfigs(n)[false])
-	if _, err := plain.Fetch(
+	_, err := plain.Fetch(
 		t.Context(),
 		client.FetchRequest{Namespace: register(t, plain), Hashes: hashes, Wanted: client.TierHBM},
-	); !errors.Is(
+	)
+	if !errors.Is(
 		err,
 		paging.ErrInvalid,
 	) {
@@ -303,8 +304,9 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 	testutil.Eventually(t, "attached again", func() bool { return c.Ready(t.Context()) == nil })
 	write(t, c, ns, hashes)
 	next := fetchToHBM(t, c, ns, hashes)
-	if err := errors.Join(readAll(next, hashes, 2), checkPage(hashes[0], 0, view.Bytes()), view.Close(),
-		next.Release(t.Context())); err != nil {
+	err := errors.Join(readAll(next, hashes, 2), checkPage(hashes[0], 0, view.Bytes()), view.Close(),
+		next.Release(t.Context()))
+	if err != nil {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
@@ -381,27 +383,29 @@ func TestWriteOnTheDevice(t *testing.T) {
 	}
 
 	ramLease := fetch(t, c, ns, hashes)
-	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()), readAll(ramLease, hashes, 2),
-		ramLease.Release(t.Context())); err != nil {
+	err = errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()), readAll(ramLease, hashes, 2),
+		ramLease.Release(t.Context()))
+	if err != nil {
 		t.Error(err)
 	}
 
 	if m := n.Metrics(); m.Hierarchy.PromotedPages != 0 || m.Hierarchy.GatherErrors != 0 {
 		t.Errorf("filled %d pages, %d rows failed", m.Hierarchy.PromotedPages, m.Hierarchy.GatherErrors)
 	}
-	if out, err := c.Demote(t.Context(), ns, hashes,
-		client.TierHBM); err != nil || out[0] != client.ItemAccepted ||
+	out, err := c.Demote(t.Context(), ns, hashes, client.TierHBM)
+	if err != nil || out[0] != client.ItemAccepted ||
 		n.Metrics().Hierarchy.DeviceBlocks != 0 {
 		t.Errorf("demote from the device: %v, %v, %d blocks stay", out, err, n.Metrics().Hierarchy.DeviceBlocks)
 	}
 
-	if _, err := open(
+	_, err = open(
 		t,
 		daemonConfigs(n)[false],
 	).Reserve(
 		t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: chain(2, 1), Tier: client.TierHBM},
-	); !errors.Is(
+	)
+	if !errors.Is(
 		err,
 		paging.ErrInvalid,
 	) {
@@ -555,7 +559,7 @@ func TestRegion(t *testing.T) {
 
 	clear(mem.Bytes())
 	device.Bytes(device.gathered[2*2], page0)[100] ^= 1 // part 0 of the third block
-	if got, err = c.FetchInto(
+	got, err = c.FetchInto(
 		t.Context(),
 		client.FetchIntoRequest{
 			Namespace: ns,
@@ -564,7 +568,8 @@ func TestRegion(t *testing.T) {
 			Blocks:    dstBlocks[:6],
 			Timeout:   20 * time.Second,
 		},
-	); err != nil ||
+	)
+	if err != nil ||
 		got.Usable != 6 || got.Tiers[1] != client.TierHBM || got.Tiers[2] != client.TierRAM ||
 		len(got.Misses) != 0 {
 		t.Fatalf("%+v, %v", got, err)
@@ -605,20 +610,22 @@ func TestRegion(t *testing.T) {
 		}
 	}
 
-	if _, err := c.FetchInto(
+	_, err = c.FetchInto(
 		t.Context(),
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{16}},
-	); !errors.Is(
+	)
+	if !errors.Is(
 		err,
 		paging.ErrInvalid,
 	) {
 		t.Errorf("a block out of range: %v", err)
 	}
 
-	if _, err := c.FetchInto(
+	_, err = c.FetchInto(
 		t.Context(),
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:3], Region: region, Blocks: []int{5, 2, 5}},
-	); !errors.Is(
+	)
+	if !errors.Is(
 		err,
 		paging.ErrInvalid,
 	) {
@@ -628,10 +635,11 @@ func TestRegion(t *testing.T) {
 	if err := errors.Join(region.Drop(t.Context()), region.Drop(t.Context())); err != nil {
 		t.Error(err)
 	}
-	if _, err := c.FetchInto(
+	_, err = c.FetchInto(
 		t.Context(),
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{1}},
-	); !errors.Is(
+	)
+	if !errors.Is(
 		err,
 		paging.ErrNotFound,
 	) {

@@ -221,9 +221,8 @@ func (s *testSessions) publish(t *testing.T, name string, e *kvtierv1.SessionEve
 	a.sendMu.Lock()
 	defer a.sendMu.Unlock()
 
-	if err := a.stream.Send(
-		&kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Session{Session: e}},
-	); err != nil {
+	err := a.stream.Send(&kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Session{Session: e}})
+	if err != nil {
 		t.Fatal(err)
 	}
 }
@@ -497,10 +496,8 @@ func TestSessionEnds(t *testing.T) {
 			}
 		}
 
-		if _, err := c.OpenSession(
-			t.Context(),
-			client.SessionOptions{Name: "short"},
-		); !errors.Is(
+		_, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "short"})
+		if !errors.Is(
 			err,
 			paging.ErrInvalid,
 		) {

@@ -167,9 +167,8 @@ func TestExtentIsReadOnly(t *testing.T) {
 	}
 
 	// A read(2) into the mapping fails with EFAULT, whereas a direct write would crash the test.
-	if _, err := r.Read(
-		mustMapping(t, set, fuzzRAM).Page(paging.Slot{Offset: 4096, Bytes: 1}),
-	); !errors.Is(
+	_, err = r.Read(mustMapping(t, set, fuzzRAM).Page(paging.Slot{Offset: 4096, Bytes: 1}))
+	if !errors.Is(
 		err,
 		unix.EFAULT,
 	) {

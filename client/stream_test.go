@@ -57,10 +57,8 @@ func TestStreamedPages(t *testing.T) {
 	if got := remote.Metrics(); got.PrivateBytes != 0 || got.StreamedBytes != 60*(16<<10+4096) {
 		t.Errorf("%d private bytes left, %d streamed", got.PrivateBytes, got.StreamedBytes)
 	}
-	if _, err := remote.Prefetch(
-		t.Context(),
-		client.PrefetchRequest{Namespace: ns, Hashes: hashes},
-	); !errors.Is(
+	_, err := remote.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: hashes})
+	if !errors.Is(
 		err,
 		paging.ErrInvalid,
 	) {
@@ -142,8 +140,9 @@ func TestStreamedMissHoldsNothing(t *testing.T) {
 			first.Usable, second.Usable, second.Misses)
 	}
 
-	if err := errors.Join(readAll(first, hashes, 2), readAll(second, hashes, 2), first.Release(t.Context()),
-		second.Release(t.Context())); err != nil {
+	err := errors.Join(readAll(first, hashes, 2), readAll(second, hashes, 2), first.Release(t.Context()),
+		second.Release(t.Context()))
+	if err != nil {
 		t.Error(err)
 	}
 
@@ -210,8 +209,8 @@ func TestStreamedFetchIsLimitedByBudget(t *testing.T) {
 	if second.ID != 0 || second.Usable != 0 {
 		t.Errorf("over budget: %d blocks", second.Usable)
 	}
-	if err := errors.Join(readAll(first, hashes, 2), first.Release(t.Context()),
-		second.Release(t.Context())); err != nil {
+	err := errors.Join(readAll(first, hashes, 2), first.Release(t.Context()), second.Release(t.Context()))
+	if err != nil {
 		t.Error(err)
 	}
 
@@ -272,10 +271,8 @@ func TestStreamedResponsesAreValidated(t *testing.T) {
 		n.mangle = mangle
 		n.mu.Unlock()
 
-		if _, err := c.Fetch(
-			t.Context(),
-			client.FetchRequest{Namespace: ns, Hashes: hashes},
-		); !errors.Is(
+		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
+		if !errors.Is(
 			err,
 			paging.ErrInvalid,
 		) {
@@ -324,10 +321,8 @@ func TestStreamedFetchEndsWithItsContext(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := c.Fetch(
-		ctx,
-		client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)},
-	); !errors.Is(
+	_, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
+	if !errors.Is(
 		err,
 		context.Canceled,
 	) {
@@ -421,8 +416,8 @@ func TestStreamsDoNotUseFreedFrames(t *testing.T) {
 				t.Error(err)
 				return
 			}
-			if err := errors.Join(readAll(lease, hashes, 2),
-				lease.Release(t.Context())); err != nil ||
+			err = errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()))
+			if err != nil ||
 				lease.Usable != length {
 				t.Errorf("%d blocks: %v", lease.Usable, err)
 			}

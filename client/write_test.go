@@ -66,10 +66,8 @@ func TestReservationRowByRow(t *testing.T) {
 			}
 
 			for what, rows := range map[string][]int{"committed": {1, 3}, "twice": {1, 1}} {
-				if _, err := reservation.Commit(
-					t.Context(),
-					client.CommitOptions{Rows: rows},
-				); !errors.Is(
+				_, err := reservation.Commit(t.Context(), client.CommitOptions{Rows: rows})
+				if !errors.Is(
 					err,
 					paging.ErrClosed,
 				) {
@@ -78,10 +76,8 @@ func TestReservationRowByRow(t *testing.T) {
 			}
 
 			for what, rows := range map[string][]int{"out of range": {9}, "negative": {-1}, "none": {}} {
-				if _, err := reservation.Commit(
-					t.Context(),
-					client.CommitOptions{Rows: rows},
-				); !errors.Is(
+				_, err := reservation.Commit(t.Context(), client.CommitOptions{Rows: rows})
+				if !errors.Is(
 					err,
 					paging.ErrInvalid,
 				) {
@@ -150,8 +146,8 @@ func TestCommitRetryAfterOverload(t *testing.T) {
 	}
 
 	n.overloaded.Store(false)
-	if outcomes, err := reservation.Commit(t.Context(),
-		client.CommitOptions{}); err != nil ||
+	outcomes, err := reservation.Commit(t.Context(), client.CommitOptions{})
+	if err != nil ||
 		outcomes[1] != client.OutcomeCommitted {
 		t.Errorf("commit again: %v, %v", outcomes, err)
 	}
@@ -327,10 +323,8 @@ func TestAbandonedReserveIsAborted(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
 
-	if _, err := c.Reserve(
-		ctx,
-		client.ReserveRequest{Namespace: ns, Hashes: hashes},
-	); !errors.Is(
+	_, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes})
+	if !errors.Is(
 		err,
 		context.DeadlineExceeded,
 	) {

@@ -92,9 +92,8 @@ func VerifiedPrefix(hashes []BlockHash, end SessionEnd) (blocks uint64) {
 		return 0
 	}
 
-	if n := uint64(
-		len(hashes),
-	); end.Blocks > full && n >= end.Blocks &&
+	n := uint64(len(hashes))
+	if end.Blocks > full && n >= end.Blocks &&
 		c.Append(hashes[full:end.Blocks], 0).Hash == end.Hash {
 		blocks = end.Blocks
 	}

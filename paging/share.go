@@ -4,7 +4,7 @@ package paging
 // tenants together hold total of capacity.
 //
 // Three quarters are first come, first served. The last quarter goes only to tenants that hold at
-// most 1/256 of the capacity, so at least 64 tenants get that much whatever the others do. The rule
+// most 1/256 of the capacity, so at least 64 tenants get that much regardless of the others. The rule
 // needs no list of tenants, so every node of a cluster reaches the same decision.
 func WithinShare(own, total, n, capacity int64) bool {
 	if total+n <= capacity-capacity/4 {

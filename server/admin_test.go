@@ -92,8 +92,8 @@ func TestAdmin(t *testing.T) {
 	}
 
 	for name, want := range map[string]error{"abc": paging.ErrInvalid, "zzzzzz": paging.ErrInvalid, strings.Repeat("f", 64): paging.ErrNotFound} {
-		if _, err := admin.GetBlock(t.Context(),
-			&kvtierv1.GetBlockRequest{BlockHash: name}); !errors.Is(kvstatus.Err(err), want) {
+		_, err := admin.GetBlock(t.Context(), &kvtierv1.GetBlockRequest{BlockHash: name})
+		if !errors.Is(kvstatus.Err(err), want) {
 			t.Errorf("block %s: %v, want %v", name, err, want)
 		}
 	}

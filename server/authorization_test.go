@@ -347,8 +347,8 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		https := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.clientConfig(c.cert)}}
 		for _, pattern := range n.HTTPPatterns() {
 			method, path, _ := strings.Cut(pattern, " ")
-			if slow := strings.HasPrefix(path, "/debug/pprof/") &&
-				!strings.HasSuffix(path, "/"); slow &&
+			slow := strings.HasPrefix(path, "/debug/pprof/") && !strings.HasSuffix(path, "/")
+			if slow &&
 				allowed(pattern, c.role) {
 				continue
 			}

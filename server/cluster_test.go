@@ -160,12 +160,13 @@ func TestExplain(t *testing.T) {
 	if _, err := c2.Drop(t.Context(), ns, hashes[3:4]); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c1.WriteBlocks(
+	_, err = c1.WriteBlocks(
 		t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: hashes[6:7], Parts: paging.PartsOf(0)},
 		client.CommitOptions{},
 		func(row, part int, dst []byte) error { fillPage(dst, hashes[6], part); return nil },
-	); err != nil {
+	)
+	if err != nil {
 		t.Fatal(err)
 	}
 
@@ -350,11 +351,12 @@ func TestExplainRemovedBlock(t *testing.T) {
 		revoked = m.GetRevocation().GetLeaseIds()
 	}
 
-	if err := e.stream.Send(
+	err := e.stream.Send(
 		&kvtierv1.AttachRequest{
 			Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: revoked}},
 		},
-	); err != nil {
+	)
+	if err != nil {
 		t.Fatal(err)
 	}
 
@@ -447,8 +449,8 @@ func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
 		cfg := node.Config
 		cfg.Bootstrap = join == ""
 		cfg.Join = join
-		if _, err := server.Open(t.Context(), cfg,
-			server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) ||
+		_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
+		if !errors.Is(err, paging.ErrIncompatible) ||
 			!strings.Contains(err.Error(), "remove cluster.json and directory/") {
 			t.Errorf("join %q: %v", join, err)
 		}

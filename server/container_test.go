@@ -73,11 +73,8 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 			_ = os.Symlink(filepath.Join("..data", name), filepath.Join(dir, name)) // exists the second time
 		}
 		link := filepath.Join(dir, "..data")
-		if err := errors.Join(
-			errors.Join(errs...),
-			os.Symlink(version, link+"_tmp"),
-			os.Rename(link+"_tmp", link),
-		); err != nil {
+		err := errors.Join(errors.Join(errs...), os.Symlink(version, link+"_tmp"), os.Rename(link+"_tmp", link))
+		if err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -116,11 +113,12 @@ func TestNodeAdvertisesTheNameInItsCertificate(t *testing.T) {
 
 	n := startPlaintextNode(t, func(cfg *config.Config) {
 		cfg.TLS = tlsFiles(t)
-		if err := errors.Join(
+		err := errors.Join(
 			os.WriteFile(cfg.TLS.Cert, pair.Cert, 0o600),
 			os.WriteFile(cfg.TLS.Key, pair.Key, 0o600),
 			os.WriteFile(cfg.TLS.CA, ca.pair.Cert, 0o600),
-		); err != nil {
+		)
+		if err != nil {
 			t.Fatal(err)
 		}
 	})

@@ -30,8 +30,8 @@ func TestForeignLockFileIsRefused(t *testing.T) {
 		if err := create(filepath.Join(cfg.Dir, "other.lock")); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := server.Open(t.Context(), cfg,
-			server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) ||
+		_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
+		if !errors.Is(err, paging.ErrIncompatible) ||
 			!strings.Contains(err.Error(), "other.lock") {
 			t.Errorf("%s: %v", what, err)
 		}
@@ -75,8 +75,8 @@ func TestSocketsInTheDataDirectory(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(cfg.Dir, "notes"), []byte("text"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := server.Open(t.Context(), cfg,
-		server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) ||
+	_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
+	if !errors.Is(err, paging.ErrIncompatible) ||
 		!strings.Contains(err.Error(), "contains foreign file notes; move it elsewhere") {
 		t.Error(err)
 	}

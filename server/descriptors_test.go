@@ -120,8 +120,8 @@ func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 		a.ReceiveRegionFD(shm.Extent{ID: paging.ExtentID(i + 1), Kind: shm.KindFile, Bytes: 4096, FD: fds[1]})
 	}
 
-	if _, err := a.RegisterRegion(t.Context(), paging.NamespaceID{},
-		&kvtierv1.RegisterRegionRequest{Handle: regions}); !errors.Is(err, paging.ErrUnknownNamespace) {
+	_, err = a.RegisterRegion(t.Context(), paging.NamespaceID{}, &kvtierv1.RegisterRegionRequest{Handle: regions})
+	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("registering the last descriptor with an unknown namespace: %v", err)
 	}
 

@@ -226,8 +226,8 @@ func TestUnknownDiskFormatIsNotModified(t *testing.T) {
 
 	before := readTree(t, cfg.Dir)
 	for range 2 {
-		if _, err := server.Open(t.Context(), cfg,
-			server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) {
+		_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
+		if !errors.Is(err, paging.ErrIncompatible) {
 			t.Fatalf("got %v, want incompatible", err)
 		}
 	}

@@ -43,7 +43,7 @@ func TestPeerPortOfALoneNodeIsClosed(t *testing.T) {
 		}
 	}
 
-	// Gossip is closed even to somebody who knows the cluster ID.
+	// Gossip is closed even to a caller that knows the cluster ID.
 	status := must(n.adminClient(t).Status(t.Context()))
 	stranger := must(member.Open(member.Config{
 		ID: placement.NodeID{

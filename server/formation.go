@@ -191,7 +191,7 @@ func (f *formation) initCluster(
 		return &kvtierv1.InitClusterResponse{Cluster: f.ref.Node().ID()}, nil
 	}
 
-	// A cancelled survey finds nobody, which must not pass for a forced election.
+	// A cancelled survey finds no nodes. With --force, that would wrongly elect this node.
 	var others []string
 	for _, n := range survey.Waiting {
 		others = append(others, n.Address)

@@ -35,7 +35,7 @@ func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
 	}
 
 	for want, options := range map[string]admin.InitOptions{
-		"cannot ask every join address": {},
+		"not every join address responded": {},
 		"found 1 of 2":                  {Force: true, Expect: 2},
 	} {
 		_, err := a.InitCluster(t.Context(), options)

@@ -200,8 +200,9 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	}
 
 	dropped := fetchForGroup()
-	if _, err := e.pages.Release(e.ctx,
-		&kvtierv1.ReleaseRequest{Attachment: e.id, AdoptTokens: [][]byte{dropped.GetAdoptToken()}}); err != nil {
+	_, err := e.pages.Release(e.ctx,
+		&kvtierv1.ReleaseRequest{Attachment: e.id, AdoptTokens: [][]byte{dropped.GetAdoptToken()}})
+	if err != nil {
 		t.Fatal(err)
 	}
 	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != 0 {
@@ -212,10 +213,11 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 
 	// The token is useless to another group, or without the secret.
 	other := n.attachRaw(t, "", &kvtierv1.Hello{GroupId: "h", GroupSecret: secret})
-	if _, err := other.pages.Adopt(
+	_, err = other.pages.Adopt(
 		other.ctx,
 		&kvtierv1.AdoptRequest{Attachment: other.id, AdoptToken: kept.GetAdoptToken()},
-	); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
+	)
+	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("adopt by another group: %v", err)
 	}
 

@@ -44,8 +44,8 @@ type joiner struct {
 	record    *datadir.ClusterRecord // nil until a new node has found its cluster
 }
 
-// loadSecrets sets up the protection of the peer port and of gossip. A listener that must admit
-// nobody gets a secret that exists only in this process.
+// loadSecrets sets up the protection of the peer port and of gossip. A listener that must reject
+// all connections gets a secret that exists only in this process.
 func (j *joiner) loadSecrets(certs *auth.CertReloader, m config.Membership) (err error) {
 	switch {
 	case j.cfg.GossipKey != "":

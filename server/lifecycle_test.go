@@ -125,10 +125,11 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 
 	// The attachment is unusable, even from a new connection.
 	newClient := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, ""))
-	if _, err := newClient.Fetch(
+	_, err := newClient.Fetch(
 		t.Context(),
 		&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes)},
-	); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
+	)
+	if !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
 		t.Errorf("fetch by an attachment without stream: %v", err)
 	}
 
@@ -349,8 +350,8 @@ func TestTwoNodesOnOneSocketOrDirectory(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	startNode(t, cfg)
-	if _, err := server.Open(t.Context(), cfg,
-		server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrUnavailable) {
+	_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
+	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("second node on the socket: %v, want unavailable", err)
 	}
 }

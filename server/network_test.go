@@ -67,8 +67,8 @@ func certificate(t testing.TB) (config.TLS, *x509.CertPool) {
 	if err := os.WriteFile(files.Cert, certPEM, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(files.Key, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
-		0o600); err != nil {
+	err = os.WriteFile(files.Key, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}), 0o600)
+	if err != nil {
 		t.Fatal(err)
 	}
 
@@ -313,8 +313,8 @@ func TestBrokenUploads(t *testing.T) {
 		}
 
 		header := &kvtierv1.WritePagesHeader{NamespaceId: ns, BlockHashes: packHashes(hashes)}
-		if err := s.Send(
-			&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}}); err != nil {
+		err = s.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})
+		if err != nil {
 			return nil, err
 		}
 

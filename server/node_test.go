@@ -169,10 +169,8 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Reservations != 0 {
 		t.Errorf("metrics after release: leases %d, bytes %d, reservations %d", m.Leases, m.LeasedBytes, m.Reservations)
 	}
-	if _, err := c.Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: hashes},
-	); !errors.Is(err, paging.ErrUnknownNamespace) {
+	_, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: hashes})
+	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("fetch from an unknown namespace: %v", err)
 	}
 }

@@ -100,8 +100,8 @@ func sendNoiseUDP(t *testing.T, address, preface string, seed uint64, rounds int
 	defer tick.Stop()
 
 	for round := range rounds {
-		if _, err := conn.Write(
-			append([]byte(preface), noise(seed+uint64(round), min(noiseBytes(round), 32<<10))...)); err != nil {
+		_, err := conn.Write(append([]byte(preface), noise(seed+uint64(round), min(noiseBytes(round), 32<<10))...))
+		if err != nil {
 			t.Error(err)
 		}
 		<-tick.C

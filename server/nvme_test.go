@@ -353,8 +353,8 @@ func TestTwoNodesOnOneDirectory(t *testing.T) {
 	second := servertest.Config(t)
 	second.Dir = cfg.Dir
 	second.NVMeBytes = cfg.NVMeBytes
-	if _, err := server.Open(t.Context(), second,
-		server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrUnavailable) {
+	_, err := server.Open(t.Context(), second, server.Options{Drivers: servertest.Drivers()})
+	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("second node on the directory: %v, want unavailable", err)
 	}
 }
@@ -442,11 +442,8 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 
 	check := func(when string) {
 		t.Helper()
-		if own, salt, layout := usable(
-			salted,
-		), usable(
-			otherSalt,
-		), usable(otherLayout); own != len(hashes) || salt != 0 ||
+		own, salt, layout := usable(salted), usable(otherSalt), usable(otherLayout)
+		if own != len(hashes) || salt != 0 ||
 			layout != 0 {
 			t.Errorf("%s: %d of %d blocks under their own salt, %d under another, %d under another layout",
 				when, own, len(hashes), salt, layout)

@@ -55,17 +55,19 @@ func TestDrainByAnOperator(t *testing.T) {
 	})
 
 	var move *client.MigrationPlan
-	if _, err := adminClient.MigrateSession(t.Context(),
+	_, err = adminClient.MigrateSession(t.Context(),
 		client.MigrateRequest{Session: "s", To: "first", DryRun: true},
-		func(p *client.MigrationPlan, _ *client.MigrationProgress) { move = p }); err != nil {
+		func(p *client.MigrationPlan, _ *client.MigrationProgress) { move = p })
+	if err != nil {
 		t.Fatal(err)
 	}
 
 	if move.MissingTokens == 0 || move.RecomputeS != float64(move.MissingTokens)/1000 {
 		t.Errorf("plan with a prefill rate of 1000 tokens/s: %+v", move)
 	}
-	if _, err := adminClient.Drain(t.Context(), "missing", admin.PlanOptions{}, false,
-		func(*admin.Proposal, *admin.PlanStatus) {}); !errors.Is(err, paging.ErrNotFound) {
+	_, err = adminClient.Drain(t.Context(), "missing", admin.PlanOptions{}, false,
+		func(*admin.Proposal, *admin.PlanStatus) {})
+	if !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("drain of an unknown node: %v", err)
 	}
 

@@ -158,8 +158,8 @@ func (d *decoder) decode(ctx context.Context, h *heldPages, hashes []paging.Bloc
 
 	want := plain.Reference(q, all)
 	for range decodeTimes {
-		if err := errors.Join(d.stream.Fill(a.Out, a.OutBytes(), 0xff), d.stream.Launch(&a),
-			gpu.Sync(ctx, d.stream)); err != nil {
+		err := errors.Join(d.stream.Fill(a.Out, a.OutBytes(), 0xff), d.stream.Launch(&a), gpu.Sync(ctx, d.stream))
+		if err != nil {
 			return err
 		}
 		if rel := gpu.RelativeError(d.own.Bytes()[32<<10:][:a.OutBytes()], want); !(rel < 3e-6) {

@@ -324,12 +324,8 @@ func TestNodeKilled(t *testing.T) {
 		if err := node.cmd.Wait(); err == nil {
 			t.Error("the node was not killed")
 		}
-		if _, err := c.Lookup(
-			t.Context(),
-			ns,
-			blockHashes(0, 1),
-			paging.PartSet{},
-		); !errors.Is(
+		_, err = c.Lookup(t.Context(), ns, blockHashes(0, 1), paging.PartSet{})
+		if !errors.Is(
 			err,
 			paging.ErrUnavailable,
 		) {

@@ -49,9 +49,8 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 	testutil.Eventually(t, "the upload waits for its header", func() bool { return n.Metrics().RPC.InFlight == 1 })
 
 	const rotated = "the-new-token-of-tenant-a"
-	if err := n.reload(
-		func(cfg *config.Config) { cfg.Tenants[0].Tokens = []config.Token{{Secret: rotated}} },
-	); err != nil {
+	err := n.reload(func(cfg *config.Config) { cfg.Tenants[0].Tokens = []config.Token{{Secret: rotated}} })
+	if err != nil {
 		t.Fatal(err)
 	}
 

@@ -57,9 +57,8 @@ func TestRemoveNode(t *testing.T) {
 	if err := second.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	if health := must(
-		a.Health(t.Context()),
-	); health.Healthy ||
+	health := must(a.Health(t.Context()))
+	if health.Healthy ||
 		!strings.Contains(health.Problems[0], "nodes remove b") {
 		t.Errorf("%+v", health)
 	}

@@ -55,10 +55,8 @@ func TestCommitAfterDeadline(t *testing.T) {
 	if got := a.commit(r.GetReservation()); !bytes.Equal(got, bytes.Repeat([]byte{expired}, 4)) {
 		t.Errorf("late commit: %v, want all expired", got)
 	}
-	if _, err := a.pages.Commit(
-		a.ctx,
-		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: r.GetReservation()},
-	); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
+	_, err := a.pages.Commit(a.ctx, &kvtierv1.CommitRequest{Attachment: a.id, Reservation: r.GetReservation()})
+	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("the reservation is still open after its commit: %v", err)
 	}
 
@@ -88,8 +86,8 @@ func TestCommitByAnotherAttachment(t *testing.T) {
 		t.Errorf("commit by another attachment: %v, want not found", err)
 	}
 
-	if _, err := b.pages.Abort(b.ctx,
-		&kvtierv1.AbortRequest{Attachment: b.id, Reservation: r.GetReservation()}); err != nil {
+	_, err = b.pages.Abort(b.ctx, &kvtierv1.AbortRequest{Attachment: b.id, Reservation: r.GetReservation()})
+	if err != nil {
 		t.Errorf("abort of an unknown reservation: %v, want success", err)
 	}
 	if got := a.commit(r.GetReservation()); !bytes.Equal(got, []byte{committed}) {
@@ -194,8 +192,8 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 		for _, s := range e.slots(r.GetSlots()) {
 			reused = reused || seen[s]
 		}
-		if _, err := e.pages.Abort(e.ctx,
-			&kvtierv1.AbortRequest{Attachment: e.id, Reservation: r.GetReservation()}); err != nil {
+		_, err := e.pages.Abort(e.ctx, &kvtierv1.AbortRequest{Attachment: e.id, Reservation: r.GetReservation()})
+		if err != nil {
 			t.Fatal(err)
 		}
 	}

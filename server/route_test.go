@@ -96,12 +96,8 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 		{"", "model=m&session=s", http.StatusForbidden, "token"},
 		{tokenA, "session=s", http.StatusBadRequest, "model"},
 	} {
-		if status, body := n.getRoute(
-			t,
-			nil,
-			c.token,
-			c.params,
-		); status != c.status ||
+		status, body := n.getRoute(t, nil, c.token, c.params)
+		if status != c.status ||
 			!strings.Contains(body, c.body) {
 			t.Errorf("%s with token %q: got %d %s, want %d %s", c.params, c.token, status, body, c.status, c.body)
 		}

@@ -171,8 +171,8 @@ func TestRouterAPI(t *testing.T) {
 	// An uncached prompt.
 	second.awaitResponse(t, want, map[string]any{"model": "m", "token_ids": tokens[1:], "block_size": 16})
 	for _, id := range []string{"vllm-2", "vllm-3", "vllm-4"} {
-		if _, reply := first.post(t, "/unregister", map[string]any{"instance_id": id, "dp_rank": 0},
-			""); !strings.Contains(reply, id) {
+		_, reply := first.post(t, "/unregister", map[string]any{"instance_id": id, "dp_rank": 0}, "")
+		if !strings.Contains(reply, id) {
 			t.Errorf("unregister %s: %s", id, reply)
 		}
 	}
@@ -210,12 +210,8 @@ func TestRouterAPI(t *testing.T) {
 	}
 
 	register["instance_id"] = "vllm-1"
-	if _, reply := second.post(
-		t,
-		"/unregister",
-		register,
-		"",
-	); reply != fmt.Sprintln(
+	_, reply := second.post(t, "/unregister", register, "")
+	if reply != fmt.Sprintln(
 		`{"removed_instances":["vllm-1|default|0"],"status":"unregistered successfully"}`,
 	) {
 		t.Errorf("unregister: %s", reply)
@@ -301,8 +297,8 @@ func TestRouterLimitsConcurrency(t *testing.T) {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { _ = c.Close() })
-		if _, err := c.Write(
-			[]byte("POST /query_by_hash HTTP/1.1\r\nHost: n\r\nContent-Length: 100\r\n\r\n{")); err != nil {
+		_, err = c.Write([]byte("POST /query_by_hash HTTP/1.1\r\nHost: n\r\nContent-Length: 100\r\n\r\n{"))
+		if err != nil {
 			t.Fatal(err)
 		}
 	}

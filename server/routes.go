@@ -37,7 +37,7 @@ func (s *Server) httpRoutes() (api, metrics []auth.Route) {
 		)
 	}
 
-	// Setting metrics-listen is the decision to show metrics to whoever can reach that address.
+	// The metrics listener needs no credentials: an operator opts into that by setting metrics-listen.
 	for i := range metrics {
 		metrics[i].Permission = auth.Public
 	}

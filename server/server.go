@@ -175,8 +175,8 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		diskOwner = s.identity.Node.String()
 	}
 	if files := s.cfg.TLS; files.Cert != "" {
-		if s.certs, err = auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA},
-			s.log); err != nil {
+		s.certs, err = auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, s.log)
+		if err != nil {
 			return fmt.Errorf("tls: %w", err)
 		}
 	}

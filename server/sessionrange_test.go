@@ -40,17 +40,14 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	}
 
 	all := client.SessionRange{Session: "long"}
-	if d, err := c.Session(ctx, "",
-		"long"); err != nil || d.Blocks != blocks || d.Tokens != 1_000_000 || d.AbsentBlocks != blocks-stored ||
+	d, err := c.Session(ctx, "", "long")
+	if err != nil || d.Blocks != blocks || d.Tokens != 1_000_000 || d.AbsentBlocks != blocks-stored ||
 		len(d.Runs) != 2 {
 		t.Errorf("%+v, %v", d, err)
 	}
 
-	if p, err := c.LookupSession(
-		ctx,
-		all,
-		paging.PartSet{},
-	); err != nil || p.Usable != stored ||
+	p, err := c.LookupSession(ctx, all, paging.PartSet{})
+	if err != nil || p.Usable != stored ||
 		len(p.Tiers) != blocks {
 		t.Errorf("lookup: %d usable of %d, %v", p.Usable, len(p.Tiers), err)
 	}
@@ -157,12 +154,13 @@ func TestInvalidSessionRanges(t *testing.T) {
 		}
 
 		x.request.Attachment = nil
-		if err := e.stream.Send(
+		err := e.stream.Send(
 			&kvtierv1.AttachRequest{
 				RequestId: 7,
 				Message:   &kvtierv1.AttachRequest_Fetch{Fetch: x.request},
 			},
-		); err != nil {
+		)
+		if err != nil {
 			t.Fatal(err)
 		}
 
@@ -175,8 +173,8 @@ func TestInvalidSessionRanges(t *testing.T) {
 		}
 	}
 
-	if _, err := e.pages.Lookup(e.ctx,
-		&kvtierv1.LookupRequest{SessionRange: span("s", 1, 0)}); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
+	_, err := e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{SessionRange: span("s", 1, 0)})
+	if !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
 		t.Errorf("lookup not starting at block 0: %v", err)
 	}
 }

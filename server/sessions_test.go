@@ -79,8 +79,8 @@ func TestSessionLifecycle(t *testing.T) {
 		}
 	}
 
-	if _, err := engines["first"].Fetch(t.Context(),
-		client.FetchRequest{Namespace: ns, Session: "missing"}); !errors.Is(err, paging.ErrNotFound) {
+	_, err = engines["first"].Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "missing"})
+	if !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("unknown session: %v", err)
 	}
 
@@ -179,8 +179,8 @@ func TestSessionLifecycle(t *testing.T) {
 		len(detail.AtOwner) == 0 {
 		t.Errorf("%+v, %v", detail, err)
 	}
-	if list, more, err := adminClient.Sessions(ctx,
-		client.SessionFilter{Usage: true, Node: second.Config.Name}); err != nil || len(list) != 1 ||
+	list, more, err := adminClient.Sessions(ctx, client.SessionFilter{Usage: true, Node: second.Config.Name})
+	if err != nil || len(list) != 1 ||
 		more {
 		t.Errorf("%+v, %v, %v", list, more, err)
 	}
@@ -248,10 +248,11 @@ func TestSessionEvents(t *testing.T) {
 	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
 	c := kvtierv1.NewSessionsServiceClient(e.conn)
-	if _, err := c.OpenSession(
+	_, err := c.OpenSession(
 		t.Context(),
 		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: make([]byte, 16)},
-	); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
+	)
+	if !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
 		t.Errorf("open with an unknown attachment: %v", err)
 	}
 
@@ -336,8 +337,8 @@ func TestNoSessionsWithoutACluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.OpenSession(t.Context(),
-		client.SessionOptions{Name: "s", Namespace: ns}); !errors.Is(err, paging.ErrIncompatible) {
+	_, err = c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
+	if !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("%v", err)
 	}
 }

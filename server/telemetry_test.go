@@ -16,8 +16,8 @@ import (
 func TestTracesReachTheCollector(t *testing.T) {
 	var exports atomic.Int64
 	collector := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
-		if method, _ := grpc.MethodFromServerStream(
-			s); method == "/opentelemetry.proto.collector.trace.v1.TraceService/Export" {
+		method, _ := grpc.MethodFromServerStream(s)
+		if method == "/opentelemetry.proto.collector.trace.v1.TraceService/Export" {
 			exports.Add(1)
 		}
 		var m emptypb.Empty // retains the payload as unknown fields

@@ -91,19 +91,18 @@ func TestTenantIsolation(t *testing.T) {
 	}
 
 	for what, ns := range map[string][]byte{"read": nsA, "drop": nsA} {
-		if _, err := b.pages.Drop(
-			b.ctx,
-			&kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)},
-		); !errors.Is(kvstatus.Err(err), paging.ErrUnknownNamespace) {
+		_, err := b.pages.Drop(b.ctx, &kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
+		if !errors.Is(kvstatus.Err(err), paging.ErrUnknownNamespace) {
 			t.Errorf("%s of A's blocks: %v", what, err)
 		}
 	}
 
 	// B tries to use A's attachment, lease and reservation IDs.
-	if _, err := b.pages.Fetch(
+	_, err = b.pages.Fetch(
 		b.ctx,
 		&kvtierv1.FetchRequest{Attachment: a.id, NamespaceId: nsA, BlockHashes: packHashes(hashes)},
-	); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
+	)
+	if !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
 		t.Errorf("fetch with A's attachment: %v", err)
 	}
 
@@ -111,10 +110,11 @@ func TestTenantIsolation(t *testing.T) {
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("B released A's lease: %d held", m.Leases)
 	}
-	if _, err := b.pages.Commit(
+	_, err = b.pages.Commit(
 		b.ctx,
 		&kvtierv1.CommitRequest{Attachment: b.id, Reservation: reservation.GetReservation()},
-	); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
+	)
+	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("commit of A's reservation: %v", err)
 	}
 
@@ -275,8 +275,9 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 
 	testutil.Eventually(t, "tenant A reaches its call limit", func() bool { return n.Metrics().RPC.Refused > 0 })
 	for range 20 {
-		if _, err := b.pages.Lookup(b.ctx,
-			&kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(blockHashes(0, 4))}); err != nil {
+		_, err := b.pages.Lookup(b.ctx,
+			&kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(blockHashes(0, 4))})
+		if err != nil {
 			t.Fatalf("lookup of tenant B: %v", err)
 		}
 	}

@@ -213,8 +213,8 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 		t.Errorf("by the new authority: %v", err)
 	}
 
-	if err := statusOf(t,
-		dialTCP(t, n, next.creds(ca.issue(operator, 0)), "")); !errors.Is(err, paging.ErrUnavailable) {
+	err = statusOf(t, dialTCP(t, n, next.creds(ca.issue(operator, 0)), ""))
+	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("by the old authority: %v", err)
 	}
 
@@ -288,9 +288,10 @@ func TestClusterMutualTLS(t *testing.T) {
 
 	clientCert := nodeConfig(ca, "three", first.PeerAddr())
 	pair := ca.issue(auth.Identity{Kind: auth.Client, Name: "three", Role: auth.RoleNameOperator}, 0)
-	if err := auth.WriteFiles(
+	err := auth.WriteFiles(
 		[]auth.File{{Path: clientCert.TLS.Key, Bytes: pair.Key}, {Path: clientCert.TLS.Cert, Bytes: pair.Cert}},
-		true); err != nil {
+		true)
+	if err != nil {
 		t.Fatal(err)
 	}
 
@@ -314,7 +315,7 @@ func TestClusterMutualTLS(t *testing.T) {
 		"no certificate":         {noTLS, "it uses TLS and this node does not"},
 		"plaintext seed":         {nodeConfig(ca, "three", plain.PeerAddr()), "this node uses TLS and it does not"},
 		"a client's certificate": {clientCert, "needs a node certificate"},
-		"closed port":            {nodeConfig(ca, "three", "127.0.0.1:1"), "cannot ask every join address"},
+		"closed port":            {nodeConfig(ca, "three", "127.0.0.1:1"), "not every join address responded"},
 	} {
 		joins.Go(func() {
 			s, err := server.Open(t.Context(), c.cfg, server.Options{Drivers: servertest.Drivers()})

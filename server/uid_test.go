@@ -26,8 +26,8 @@ func dialAs(uid int) func(context.Context, string) (net.Conn, error) {
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 
-		if _, _, errno := syscall.RawSyscall(syscall.SYS_SETRESUID, ^uintptr(0), uintptr(uid),
-			^uintptr(0)); errno != 0 {
+		_, _, errno := syscall.RawSyscall(syscall.SYS_SETRESUID, ^uintptr(0), uintptr(uid), ^uintptr(0))
+		if errno != 0 {
 			return nil, errno
 		}
 		defer func() {
@@ -72,8 +72,8 @@ func TestTenantByUser(t *testing.T) {
 		hello := &kvtierv1.Hello{ProtocolVersion: 1, StagingBytes: 4096}
 
 		// If already refused, Recv returns the reason.
-		if err := s.Send(
-			&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}}); err != nil &&
+		err = s.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}})
+		if err != nil &&
 			!errors.Is(err, io.EOF) {
 			t.Fatal(err)
 		}

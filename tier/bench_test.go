@@ -20,12 +20,8 @@ import (
 func resident(tb testing.TB, blocks int) *kit {
 	k := open(tb, plain(4096), int64(blocks)*4096*9/8+1<<20, tier.Config{})
 	for c := range blocks / 64 {
-		if out := k.put(
-			chain(c, 0, 64),
-			0,
-			paging.PartSet{},
-			tier.CommitOptions{},
-		); !all(
+		out := k.put(chain(c, 0, 64), 0, paging.PartSet{}, tier.CommitOptions{})
+		if !all(
 			out,
 			paging.OutcomeCommitted,
 		) {
@@ -214,8 +210,8 @@ func BenchmarkDisk(b *testing.B) {
 					rows[j] = tier.CommitRow{Row: j, Src: [][]byte{page}}
 				}
 
-				if out, err := a.Commit(b.Context(), rows,
-					tier.CommitOptions{}); err != nil ||
+				out, err := a.Commit(b.Context(), rows, tier.CommitOptions{})
+				if err != nil ||
 					!all(out, paging.OutcomeCommitted) {
 					b.Fatal(out, err)
 				}

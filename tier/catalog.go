@@ -12,7 +12,7 @@ import (
 //   - A block has a record as long as it has a copy in some level, or a reservation.
 //   - All readable copies of a page have the checksum that the index holds.
 //   - A dirty RAM copy pins a disk copy, which is empty until it is written. The disk policy thus
-//     sees every access from the start, whatever the order and timing of write-back.
+//     sees every access from the start, regardless of the order and timing of write-back.
 //
 // It makes no decisions and does no I/O. Guarded by the indexLock.
 type catalog struct {

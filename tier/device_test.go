@@ -406,8 +406,8 @@ func TestCommitFromTheDevice(t *testing.T) {
 		}
 
 		rows[3].Device[0][0].Addr = staging.Addr() + 3*devicePage + devicePage/2
-		if out, err = a.Commit(t.Context(), rows[3:4],
-			tier.CommitOptions{}); err != nil ||
+		out, err = a.Commit(t.Context(), rows[3:4], tier.CommitOptions{})
+		if err != nil ||
 			out[0] != paging.OutcomeCommitted {
 			t.Fatalf("retried commit: %v, %v", out, err)
 		}
@@ -423,11 +423,12 @@ func TestCommitFromTheDevice(t *testing.T) {
 		if m := k.Metrics(); m.PromotedPages != 0 || m.DeviceBlocks != 5 {
 			t.Errorf("filled %d pages, %d blocks on the device", m.PromotedPages, m.DeviceBlocks)
 		}
-		if _, err := a.Commit(
+		_, err = a.Commit(
 			t.Context(),
 			[]tier.CommitRow{{Row: 0, Device: [][]tier.Span{{{Addr: staging.Addr(), Bytes: 100}}}}},
 			tier.CommitOptions{},
-		); !errors.Is(
+		)
+		if !errors.Is(
 			err,
 			paging.ErrInvalid,
 		) {
@@ -546,11 +547,12 @@ func TestReserveOnTheDevice(t *testing.T) {
 		}
 
 		rows := k.deviceRows(staging, memory, hashes, 0)
-		if _, err := a.Commit(
+		_, err = a.Commit(
 			t.Context(),
 			[]tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePage]}}},
 			tier.CommitOptions{},
-		); !errors.Is(
+		)
+		if !errors.Is(
 			err,
 			paging.ErrInvalid,
 		) {
@@ -654,9 +656,8 @@ func TestDemoteFromTheDevice(t *testing.T) {
 			}
 
 			pinned.Release()
-			if ram, _ := k.Resident(
-				paging.BlockID{Namespace: k.id, Hash: hashes[0]},
-			); !inHBM(0).IsEmpty() ||
+			ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]})
+			if !inHBM(0).IsEmpty() ||
 				ram.IsEmpty() {
 				t.Errorf("after the lease: %#x on the device, %#x in RAM", inHBM(0), ram)
 			}

@@ -94,15 +94,15 @@ func TestCommitFromAnEngine(t *testing.T) {
 	}
 
 	r.b = untruncated
-	if out, err = a.Commit(t.Context(), rows[4:],
-		tier.CommitOptions{}); err != nil || !all(out, paging.OutcomeCommitted) ||
+	out, err = a.Commit(t.Context(), rows[4:], tier.CommitOptions{})
+	if err != nil || !all(out, paging.OutcomeCommitted) ||
 		k.usable(hashes) != 6 {
 		t.Errorf("retried commit: %v, %v", out, err)
 	}
 
 	r.b[0] ^= 1
-	if out, err = a.Commit(t.Context(), rows[:2],
-		tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeDuplicateDivergent ||
+	out, err = a.Commit(t.Context(), rows[:2], tier.CommitOptions{})
+	if err != nil || out[0] != paging.OutcomeDuplicateDivergent ||
 		out[1] != paging.OutcomeDuplicate {
 		t.Errorf("a second commit: %v, %v", out, err)
 	}
@@ -194,10 +194,8 @@ func TestDamagedPageToAnEngine(t *testing.T) {
 	pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 	pinned.Page(1, 0)[7000] ^= 4
 	for range 2 { // the second time it is dropped already
-		if reason := pinned.WriteTo(
-			t.Context(),
-			r.to,
-		); !slices.Equal(
+		reason := pinned.WriteTo(t.Context(), r.to)
+		if !slices.Equal(
 			reason,
 			[]paging.Reason{paging.ReasonNone, paging.ReasonCorrupt, paging.ReasonNone},
 		) {

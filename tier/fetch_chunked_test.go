@@ -40,12 +40,8 @@ func longPrefix(
 // toDiskAt is toDisk for a part of a chain.
 func (k *kit) toDiskAt(hashes []paging.BlockHash, first int) {
 	k.t.Helper()
-	if out := k.put(
-		hashes,
-		first,
-		paging.PartSet{},
-		tier.CommitOptions{Durable: true},
-	); !all(
+	out := k.put(hashes, first, paging.PartSet{}, tier.CommitOptions{Durable: true})
+	if !all(
 		out,
 		paging.OutcomeCommitted,
 	) {

@@ -145,8 +145,8 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 }
 
 func rejected(out []paging.ItemOutcome, err error) error {
-	if i := slices.IndexFunc(out,
-		func(o paging.ItemOutcome) bool { return o != paging.ItemRejected }); err == nil &&
+	i := slices.IndexFunc(out, func(o paging.ItemOutcome) bool { return o != paging.ItemRejected })
+	if err == nil &&
 		i >= 0 {
 		return fmt.Errorf("outcome %d is %d", i, out[i])
 	}

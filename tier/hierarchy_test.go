@@ -41,12 +41,8 @@ const ramPages = 63
 // toDisk stores a chain and leaves it on disk only.
 func (k *kit) toDisk(hashes []paging.BlockHash) {
 	k.t.Helper()
-	if out := k.put(
-		hashes,
-		0,
-		paging.PartSet{},
-		tier.CommitOptions{Durable: true},
-	); !all(
+	out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+	if !all(
 		out,
 		paging.OutcomeCommitted,
 	) {
@@ -117,9 +113,8 @@ func TestFetchDeadline(t *testing.T) {
 			t.Errorf("usable %d after %v", pinned.Usable, d)
 		}
 
-		if want := []paging.MissRange{
-			{Block: 0, Count: 20, Reason: paging.ReasonTimeout},
-		}; !slices.Equal(
+		want := []paging.MissRange{{Block: 0, Count: 20, Reason: paging.ReasonTimeout}}
+		if !slices.Equal(
 			pinned.Misses,
 			want,
 		) {
@@ -166,12 +161,8 @@ func TestFullOfLeases(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		k.toDisk(chain(9, 0, 1))
 		hashes := chain(1, 0, ramPages)
-		if out := k.put(
-			hashes,
-			0,
-			paging.PartSet{},
-			tier.CommitOptions{Durable: true},
-		); !all(
+		out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		if !all(
 			out,
 			paging.OutcomeCommitted,
 		) {
@@ -211,12 +202,8 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
-		if out := k.put(
-			hashes[50:],
-			50,
-			paging.PartSet{},
-			tier.CommitOptions{Durable: true},
-		); !all(
+		out := k.put(hashes[50:], 50, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		if !all(
 			out,
 			paging.OutcomeCommitted,
 		) {
@@ -271,12 +258,8 @@ func TestPrefixWaitsForWriteback(t *testing.T) {
 			hashes []paging.BlockHash
 			first  int
 		}{{chain(2, 0, 35), 0}, {hashes[20:], 20}} {
-			if out := k.put(
-				x.hashes,
-				x.first,
-				paging.PartSet{},
-				tier.CommitOptions{},
-			); !all(
+			out := k.put(x.hashes, x.first, paging.PartSet{}, tier.CommitOptions{})
+			if !all(
 				out,
 				paging.OutcomeCommitted,
 			) {
@@ -328,12 +311,8 @@ func TestFailedLoads(t *testing.T) {
 			if m.CorruptPages+m.IdentityPages+m.LoadErrors != 1 || (m.DroppedCopies == 1) == test.kept {
 				t.Errorf("%v: counted %+v", test.err, m)
 			}
-			if out := k.put(
-				hashes[6:7],
-				6,
-				paging.PartSet{},
-				tier.CommitOptions{},
-			); (out[0] == paging.OutcomeCommitted) == test.kept {
+			out := k.put(hashes[6:7], 6, paging.PartSet{}, tier.CommitOptions{})
+			if (out[0] == paging.OutcomeCommitted) == test.kept {
 				t.Errorf("%v: storing it again: %v", test.err, out)
 			}
 		})
@@ -391,11 +370,12 @@ func TestCommitTwice(t *testing.T) {
 			t.Errorf("another reservation: %v, wait %v, %v", out, wait, err)
 		}
 
-		if _, err := a.Commit(
+		_, err = a.Commit(
 			t.Context(),
 			[]tier.CommitRow{{Row: 1, Src: [][]byte{make([]byte, 3)}}},
 			tier.CommitOptions{},
-		); !errors.Is(
+		)
+		if !errors.Is(
 			err,
 			paging.ErrInvalid,
 		) {
@@ -522,8 +502,8 @@ func TestDrop(t *testing.T) {
 		hashes := chain(1, 0, 3)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:1]})
-		if out, err := k.Drop(k.id,
-			chain(1, 0, 4)); err != nil ||
+		out, err := k.Drop(k.id, chain(1, 0, 4))
+		if err != nil ||
 			!slices.Equal(
 				out,
 				[]paging.ItemOutcome{paging.ItemDeferred, paging.ItemAccepted, paging.ItemAccepted, paging.ItemMissing},
@@ -570,8 +550,9 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if _, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, name[0], paging.PartsOf(0))},
-			tier.CommitOptions{}); err != nil {
+		_, err = a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, name[0], paging.PartsOf(0))},
+			tier.CommitOptions{})
+		if err != nil {
 			t.Fatal(err)
 		}
 
@@ -585,10 +566,8 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 			disk != paging.PartsOf(0) {
 			t.Errorf("parts %v in RAM, %v on disk", ram, disk)
 		}
-		if pinned := k.fetch(
-			t.Context(),
-			tier.FetchRequest{Hashes: name, Parts: paging.PartsOf(0)},
-		); pinned.Usable != 1 {
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: name, Parts: paging.PartsOf(0)})
+		if pinned.Usable != 1 {
 			t.Errorf("usable %d", pinned.Usable)
 		} else {
 			pinned.Release()
@@ -627,8 +606,8 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 				rows = append(rows, k.row(a, i, hashes[i], parts))
 			}
 
-			if out, err := a.Commit(t.Context(), rows,
-				tier.CommitOptions{}); err != nil ||
+			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
+			if err != nil ||
 				!all(out, paging.OutcomeCommitted) {
 				t.Fatalf("rank %d: %v, %v", rank, out, err)
 			}

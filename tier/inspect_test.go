@@ -88,11 +88,8 @@ func TestVerify(t *testing.T) {
 		if _, onDisk := k.residency(name); !onDisk {
 			t.Error("the good copy in RAM was not written again")
 		}
-		if _, _, err = k.Block(
-			t.Context(),
-			paging.BlockID{Namespace: k.id},
-			false,
-		); !errors.Is(
+		_, _, err = k.Block(t.Context(), paging.BlockID{Namespace: k.id}, false)
+		if !errors.Is(
 			err,
 			paging.ErrNotFound,
 		) {

@@ -197,9 +197,8 @@ func bypassed(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 	}
 
 	for _, name := range hashes {
-		if _, onDisk := k.residency(
-			name,
-		); onDisk ||
+		_, onDisk := k.residency(name)
+		if onDisk ||
 			k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
 			t.Fatalf("block %x is not on the device only", number(name))
 		}

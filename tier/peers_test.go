@@ -386,9 +386,10 @@ func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 		hashes := chain(1, 0, 4)
 		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		peer.before = func(ctx context.Context, _ tier.RemotePage) error { <-ctx.Done(); return ctx.Err() }
-		if _, err := k.Prefetch(
+		_, err := k.Prefetch(
 			tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)},
-		); err != nil {
+		)
+		if err != nil {
 			t.Fatal(err)
 		}
 
@@ -489,8 +490,8 @@ func TestPeerReader(t *testing.T) {
 		}
 
 		dst := make([]byte, pageBytes)
-		if sum, err = s.Load(t.Context(), 1, 0,
-			dst); err != nil || paging.Checksum(dst) != sum ||
+		sum, err = s.Load(t.Context(), 1, 0, dst)
+		if err != nil || paging.Checksum(dst) != sum ||
 			string(dst) != string(k.content(hashes[1], 0)) {
 			t.Errorf("load: %v", err)
 		}
@@ -502,10 +503,8 @@ func TestPeerReader(t *testing.T) {
 
 		s.Close()
 		s.Close()
-		if _, err := k.OpenPeerReader(
-			paging.NamespaceID{1},
-			[]paging.BlockParts{{}},
-		); !errors.Is(
+		_, err = k.OpenPeerReader(paging.NamespaceID{1}, []paging.BlockParts{{}})
+		if !errors.Is(
 			err,
 			paging.ErrUnknownNamespace,
 		) {
@@ -630,8 +629,9 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if _, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, hashes[0], paging.PartsOf(0))},
-			tier.CommitOptions{}); err != nil {
+		_, err = a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, hashes[0], paging.PartsOf(0))},
+			tier.CommitOptions{})
+		if err != nil {
 			t.Fatal(err)
 		}
 

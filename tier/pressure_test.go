@@ -107,12 +107,8 @@ func (k *kit) demote(hashes []paging.BlockHash) {
 // putOnDisk stores blocks on disk only.
 func (k *kit) putOnDisk(hashes []paging.BlockHash) {
 	k.t.Helper()
-	if out := k.put(
-		hashes,
-		0,
-		paging.PartSet{},
-		tier.CommitOptions{Durable: true},
-	); !all(
+	out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+	if !all(
 		out,
 		paging.OutcomeCommitted,
 	) {
@@ -435,12 +431,8 @@ func TestRefusedDurableCommitDoesNotBlockOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disks := []tier.Disk{{BudgetBytes: mib, WriteBudget: tier.NewWriteBudget(32 * kib)}}
 		k := open(t, plain(64*kib), mib, tier.Config{Disks: disks}, newDisk(mib))
-		if out := k.put(
-			chain(1, 0, 1),
-			0,
-			paging.PartSet{},
-			tier.CommitOptions{Durable: true},
-		); out[0] != paging.OutcomeNotDurable {
+		out := k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		if out[0] != paging.OutcomeNotDurable {
 			t.Errorf("a block larger than the budget: %v", out)
 		}
 		k.withNamespace(plain(4 * kib)).putOnDisk(chain(2, 0, 1))

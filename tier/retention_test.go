@@ -332,9 +332,8 @@ func TestPrefetch(t *testing.T) {
 		if m := k.Metrics(); m.PrefetchWasted != 16 || m.PrefetchPinnedBytes != 0 {
 			t.Errorf("wasted %d, held %d after the deadline", m.PrefetchWasted, m.PrefetchPinnedBytes)
 		}
-		if _, err := k.Prefetch(
-			tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()},
-		); !errors.Is(
+		_, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()})
+		if !errors.Is(
 			err,
 			paging.ErrExpired,
 		) {
@@ -445,12 +444,8 @@ func TestTenants(t *testing.T) {
 		}
 
 		for c := range 4 {
-			if out := a.put(
-				chain(c, 0, 20),
-				0,
-				paging.PartSet{},
-				tier.CommitOptions{Durable: true},
-			); !all(
+			out := a.put(chain(c, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+			if !all(
 				out,
 				paging.OutcomeCommitted,
 			) {
@@ -595,12 +590,8 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 			if _, err := k.RegisterNamespace(k.ns); err != nil {
 				t.Error(err)
 			}
-			if out := k.put(
-				hashes,
-				0,
-				paging.PartSet{},
-				tier.CommitOptions{Durable: true},
-			); !all(
+			out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+			if !all(
 				out,
 				paging.OutcomeCommitted,
 			) {

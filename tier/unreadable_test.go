@@ -23,8 +23,8 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 		}
 
 		start := time.Now()
-		if out := k.put(hashes[1:], 1, paging.PartSet{},
-			tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) ||
+		out := k.put(hashes[1:], 1, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		if !all(out, paging.OutcomeCommitted) ||
 			time.Since(start) > time.Second {
 			t.Errorf("stored again: %v, after %v", out, time.Since(start))
 		}

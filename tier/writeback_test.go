@@ -39,12 +39,8 @@ func TestWritebackTriggers(t *testing.T) {
 		k.put(durable, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		k.usable(hit)
 		time.Sleep(time.Second)
-		if got := []int{
-			k.onDisk(idle),
-			k.onDisk(hit),
-			k.onDisk(important),
-			k.onDisk(durable),
-		}; !slices.Equal(
+		got := []int{k.onDisk(idle), k.onDisk(hit), k.onDisk(important), k.onDisk(durable)}
+		if !slices.Equal(
 			got,
 			[]int{0, 1, 1, 1},
 		) {
@@ -81,10 +77,8 @@ func TestRequestFlush(t *testing.T) {
 
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
 	k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{})
-	if saved, err := k.RequestFlush(
-		k.id,
-		chain(1, 0, 2),
-	); err != nil ||
+	saved, err := k.RequestFlush(k.id, chain(1, 0, 2))
+	if err != nil ||
 		!slices.Equal(saved, []paging.PartSet{paging.PartsOf(0), {}}) {
 		t.Errorf("without a disk: %v, %v", saved, err)
 	}
@@ -96,12 +90,8 @@ func TestWritePressure(t *testing.T) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(10 * time.Millisecond); return nil })
 		hashes := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
-			if out := k.put(
-				hashes[i:i+20],
-				i,
-				paging.PartSet{},
-				tier.CommitOptions{},
-			); !all(
+			out := k.put(hashes[i:i+20], i, paging.PartSet{}, tier.CommitOptions{})
+			if !all(
 				out,
 				paging.OutcomeCommitted,
 			) {
@@ -145,12 +135,8 @@ func TestBypass(t *testing.T) {
 		disk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
 		hashes := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
-			if out := k.put(
-				hashes[i:i+20],
-				i,
-				paging.PartSet{},
-				tier.CommitOptions{Durable: i == 100},
-			); !all(
+			out := k.put(hashes[i:i+20], i, paging.PartSet{}, tier.CommitOptions{Durable: i == 100})
+			if !all(
 				out,
 				map[bool]paging.Outcome{false: paging.OutcomeCommitted, true: paging.OutcomeNotDurable}[i == 100],
 			) {
@@ -178,12 +164,8 @@ func TestBypass(t *testing.T) {
 func TestStoreErrors(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
-		if out := k.put(
-			chain(1, 0, 3),
-			0,
-			paging.PartSet{},
-			tier.CommitOptions{Durable: true},
-		); !all(
+		out := k.put(chain(1, 0, 3), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		if !all(
 			out,
 			paging.OutcomeNotDurable,
 		) {
@@ -332,10 +314,8 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 		if d := time.Since(start); d > 4*time.Second {
 			t.Errorf("closed after %v", d)
 		}
-		if _, err := k.Fetch(
-			t.Context(),
-			tier.FetchRequest{Namespace: k.id, Hashes: hashes},
-		); !errors.Is(
+		_, err := k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: hashes})
+		if !errors.Is(
 			err,
 			paging.ErrClosed,
 		) {
@@ -396,12 +376,8 @@ func TestNamespaceWhileBypassed(t *testing.T) {
 		if err := disk.DropNamespace(k.id, 0)(); err != nil {
 			t.Fatal(err)
 		}
-		if out := k.put(
-			chain(1, 0, 2),
-			0,
-			paging.PartSet{},
-			tier.CommitOptions{Durable: true},
-		); !all(
+		out := k.put(chain(1, 0, 2), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		if !all(
 			out,
 			paging.OutcomeCommitted,
 		) {
@@ -420,12 +396,8 @@ func TestDirtyBlocksStay(t *testing.T) {
 		old := chain(1, 0, 5)
 		k.put(old, 0, paging.PartSet{}, tier.CommitOptions{})
 		for c := 2; c < 10; c++ {
-			if out := k.put(
-				chain(c, 0, 20),
-				0,
-				paging.PartSet{},
-				tier.CommitOptions{Durable: true},
-			); !all(
+			out := k.put(chain(c, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+			if !all(
 				out,
 				paging.OutcomeCommitted,
 			) {
@@ -495,8 +467,8 @@ func TestDurableCommitFailsFast(t *testing.T) {
 		k := open(t, ns, 1<<20,
 			tier.Config{Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: pageBytes / 2}}}, disk)
 		start := time.Now()
-		if out := k.put(chain(1, 0, 1), 0, paging.PartSet{},
-			tier.CommitOptions{Durable: true}); out[0] != paging.OutcomeNotDurable ||
+		out := k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		if out[0] != paging.OutcomeNotDurable ||
 			time.Since(start) > 0 {
 			t.Errorf("over the quota: %v after %v", out, time.Since(start))
 		}
@@ -537,12 +509,8 @@ func TestHungWriteIsABypass(t *testing.T) {
 		disk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
 		hashes := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
-			if out := k.put(
-				hashes[i:i+20],
-				i,
-				paging.PartSet{},
-				tier.CommitOptions{Durable: i == 0},
-			); !all(
+			out := k.put(hashes[i:i+20], i, paging.PartSet{}, tier.CommitOptions{Durable: i == 0})
+			if !all(
 				out,
 				map[bool]paging.Outcome{false: paging.OutcomeCommitted, true: paging.OutcomeNotDurable}[i == 0],
 			) {
@@ -572,8 +540,8 @@ func TestDurableDuplicateWaits(t *testing.T) {
 			durable bool
 			want    paging.Outcome
 		}{{false, paging.OutcomeCommitted}, {true, paging.OutcomeDuplicate}} {
-			if out, err := a.Commit(t.Context(), rows,
-				tier.CommitOptions{Durable: c.durable}); err != nil ||
+			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{Durable: c.durable})
+			if err != nil ||
 				out[0] != c.want {
 				t.Fatalf("durable %v: %v, %v", c.durable, out, err)
 			}
@@ -650,11 +618,8 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		reserve(name, paging.PartMask(2), false)
 		start := time.Now()
 		go func() {
-			if out := reserve(
-				name,
-				paging.PartsOf(0),
-				true,
-			); out[0] != paging.OutcomeExists ||
+			out := reserve(name, paging.PartsOf(0), true)
+			if out[0] != paging.OutcomeExists ||
 				time.Since(start) > 2*time.Second {
 				t.Errorf("%v after %v", out, time.Since(start))
 			}

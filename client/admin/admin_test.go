@@ -149,9 +149,8 @@ func TestAdminErrors(t *testing.T) {
 	}
 
 	impatient, _ := openTestAdmin(t, 10*time.Millisecond)
-	if _, err := impatient.Attachments(
-		t.Context(),
-	); !errors.Is(err, paging.ErrExpired) &&
+	_, err := impatient.Attachments(t.Context())
+	if !errors.Is(err, paging.ErrExpired) &&
 		!errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("unresponsive node: %v", err)
 	}

@@ -61,13 +61,14 @@ func (c *Client) RecordTrace(
 			summary.Limit, summary.DroppedCalls = m.GetLimit(), m.GetDroppedCalls()
 			return summary, nil
 		case r != nil:
-			if err := write(&TraceRequest{
+			err := write(&TraceRequest{
 				Timestamp:   r.GetTimestampMs(),
 				InputTokens: uint64(len(r.GetBlocks())) * uint64(r.GetBlockTokens()),
 				Blocks:      r.GetBlocks(),
 				BlockTokens: r.GetBlockTokens(),
 				Tenant:      r.GetTenant(),
-			}); err != nil {
+			})
+			if err != nil {
 				return summary, err
 			}
 			summary.Requests++

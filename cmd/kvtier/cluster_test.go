@@ -41,8 +41,9 @@ func TestClusterCommands(t *testing.T) {
 	}
 
 	noFill := func(int, int, []byte) error { return nil }
-	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes[:1]},
-		client.CommitOptions{}, noFill); err != nil {
+	_, err = c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes[:1]},
+		client.CommitOptions{}, noFill)
+	if err != nil {
 		t.Fatal(err)
 	}
 

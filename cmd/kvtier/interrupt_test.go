@@ -116,8 +116,9 @@ func startPair(t *testing.T) *pair {
 		hashes[i] = paging.BlockHash{byte(i), byte(1 + i>>8)}
 	}
 
-	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
-		client.CommitOptions{}, func(_, _ int, dst []byte) error { clear(dst); return nil }); err != nil {
+	_, err = c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
+		client.CommitOptions{}, func(_, _ int, dst []byte) error { clear(dst); return nil })
+	if err != nil {
 		t.Fatal(err)
 	}
 
@@ -264,8 +265,8 @@ func TestKilledCommandsContinue(t *testing.T) {
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
 	testutil.Eventually(t, "the drain starts migrating", func() bool { return p.state() == "migrating" })
 	kill(drain)
-	if code, out, stderr := kvtier(t, "drain", "n1", "--max-bandwidth", "1GiB", "--socket",
-		p.first); code != exitOK ||
+	code, out, stderr := kvtier(t, "drain", "n1", "--max-bandwidth", "1GiB", "--socket", p.first)
+	if code != exitOK ||
 		!strings.Contains(out, "drain of n1: done") {
 		t.Errorf("exit %d\n%s%s", code, out, stderr)
 	}

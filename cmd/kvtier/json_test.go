@@ -161,11 +161,12 @@ func (cannedNode) DrainNode(
 	m *kvtierv1.DrainNodeRequest,
 	s grpc.ServerStreamingServer[kvtierv1.DrainNodeResponse],
 ) error {
-	if err := s.Send(
+	err := s.Send(
 		&kvtierv1.DrainNodeResponse{
 			Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: cannedProposal()},
 		},
-	); err != nil ||
+	)
+	if err != nil ||
 		m.GetDryRun() {
 		return err
 	}
@@ -316,8 +317,8 @@ func (cannedNode) MigrateSession(
 		RecomputeIsCheaper: true,
 	}
 
-	if err := s.Send(
-		&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Plan{Plan: plan}}); err != nil ||
+	err := s.Send(&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Plan{Plan: plan}})
+	if err != nil ||
 		m.GetDryRun() {
 		return err
 	}

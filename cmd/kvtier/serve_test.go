@@ -229,10 +229,8 @@ func TestReadyLine(t *testing.T) {
 		PID                          int
 	}
 
-	if err := json.Unmarshal(
-		[]byte(out.String()),
-		&ready,
-	); err != nil || ready.State != "ready" || ready.PID != os.Getpid() || strings.HasSuffix(ready.Listen, ":0") ||
+	err := json.Unmarshal([]byte(out.String()), &ready)
+	if err != nil || ready.State != "ready" || ready.PID != os.Getpid() || strings.HasSuffix(ready.Listen, ":0") ||
 		ready.Peers != "off" {
 		t.Errorf("%s: %v", out.String(), err)
 	}

@@ -76,8 +76,8 @@ func (s *stream) copyHostToHost(batch []gpu.Copy) error {
 			part := []gpu.Copy{
 				{Dst: c.Dst + gpu.Addr(at), Src: c.Src + gpu.Addr(at), Bytes: min(launchBytes, c.Bytes-at)},
 			}
-			if err := s.submit("copy", spans(part), cost{2, 16},
-				func() error { return s.copyByKernel(part) }); err != nil {
+			err := s.submit("copy", spans(part), cost{2, 16}, func() error { return s.copyByKernel(part) })
+			if err != nil {
 				return err
 			}
 		}
@@ -128,8 +128,8 @@ func (s *stream) copyParts(batch []gpu.Copy, n int, queue func(part []gpu.Copy) 
 	}
 
 	for part := range slices.Chunk(batch, n) {
-		if err := s.submit("copy", spans(part), cost{operations: int64(len(part))},
-			func() error { return queue(part) }); err != nil {
+		err := s.submit("copy", spans(part), cost{operations: int64(len(part))}, func() error { return queue(part) })
+		if err != nil {
 			return err
 		}
 	}

@@ -135,8 +135,8 @@ func TestTensorByHandle(t *testing.T) {
 	if k.Addr() != v.Addr() || k.Size() != size {
 		t.Errorf("one allocation at %#x and %#x, of %d bytes", k.Addr(), v.Addr(), k.Size())
 	}
-	if err := errors.Join(s.Fill(k.Addr(), size, 7), k.Free(), s.Fill(v.Addr()+size-1, 1, 8),
-		gpu.Sync(t.Context(), s)); err != nil {
+	err = errors.Join(s.Fill(k.Addr(), size, 7), k.Free(), s.Fill(v.Addr()+size-1, 1, 8), gpu.Sync(t.Context(), s))
+	if err != nil {
 		t.Fatal(err)
 	}
 

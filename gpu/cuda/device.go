@@ -104,8 +104,8 @@ func Open(cfg Config) (gpu.Device, error) {
 func (d *Device) granularity() error {
 	var granule uint64
 	prop := d.property()
-	if err := d.lib.call(memGetGranularity, uintptr(unsafe.Pointer(&granule)), uintptr(unsafe.Pointer(&prop)),
-		0); err != nil {
+	err := d.lib.call(memGetGranularity, uintptr(unsafe.Pointer(&granule)), uintptr(unsafe.Pointer(&prop)), 0)
+	if err != nil {
 		return err
 	}
 	d.info.GranuleBytes = int64(granule)
@@ -181,15 +181,15 @@ func (d *Device) load(module string, names ...string) error {
 				if err != nil {
 					return err
 				}
-				if err := d.lib.call(moduleLoad, uintptr(unsafe.Pointer(&m)), uintptr(unsafe.Pointer(&text[0])), 0, 0,
-					0); err != nil {
+				err = d.lib.call(moduleLoad, uintptr(unsafe.Pointer(&m)), uintptr(unsafe.Pointer(&text[0])), 0, 0, 0)
+				if err != nil {
 					return fmt.Errorf("%w: module %s: %w", gpu.ErrDriver, module, err)
 				}
 			}
 
 			symbol := cString(name)
-			if err := d.lib.call(moduleGetFunction, uintptr(unsafe.Pointer(&f)), m,
-				uintptr(unsafe.Pointer(&symbol[0]))); err != nil {
+			err := d.lib.call(moduleGetFunction, uintptr(unsafe.Pointer(&f)), m, uintptr(unsafe.Pointer(&symbol[0])))
+			if err != nil {
 				return fmt.Errorf("%w: kernel %s: %w", gpu.ErrDriver, name, err)
 			}
 			return nil

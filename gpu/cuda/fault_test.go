@@ -58,8 +58,9 @@ func TestDriverTooOld(t *testing.T) {
 	}
 
 	old := filepath.Join(t.TempDir(), "libcuda.so.1")
-	if err := os.WriteFile(old,
-		bytes.ReplaceAll(library, []byte("cuGetProcAddress_v2"), []byte("cuGetProcAddress_v0")), 0o600); err != nil {
+	err = os.WriteFile(old,
+		bytes.ReplaceAll(library, []byte("cuGetProcAddress_v2"), []byte("cuGetProcAddress_v0")), 0o600)
+	if err != nil {
 		t.Fatal(err)
 	}
 
@@ -68,9 +69,8 @@ func TestDriverTooOld(t *testing.T) {
 		if c.path == stub.path {
 			stubSet("version", 11000)
 		}
-		if _, err := Open(
-			Config{Library: c.path},
-		); !errors.Is(err, gpu.ErrDriver) ||
+		_, err := Open(Config{Library: c.path})
+		if !errors.Is(err, gpu.ErrDriver) ||
 			!strings.Contains(err.Error(), c.lacks) {
 			t.Errorf("open: %v", err)
 		}
@@ -456,8 +456,8 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 	default:
 	}
 
-	if err := errors.Join(other.Signal(slot.Addr(), 1), gpu.Sync(t.Context(), other), <-queued,
-		gpu.Sync(t.Context(), s)); err != nil {
+	err = errors.Join(other.Signal(slot.Addr(), 1), gpu.Sync(t.Context(), other), <-queued, gpu.Sync(t.Context(), s))
+	if err != nil {
 		t.Fatal(err)
 	}
 

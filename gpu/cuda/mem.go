@@ -134,8 +134,9 @@ func (m *mem) allocPlain() error {
 // allocExportable creates and maps a VMM allocation. It cleans up on error.
 func (m *mem) allocExportable() error {
 	prop := m.dev.property()
-	if err := m.dev.lib.call(memCreate, uintptr(unsafe.Pointer(&m.handle)), uintptr(m.size),
-		uintptr(unsafe.Pointer(&prop)), 0); err != nil {
+	err := m.dev.lib.call(memCreate, uintptr(unsafe.Pointer(&m.handle)), uintptr(m.size),
+		uintptr(unsafe.Pointer(&prop)), 0)
+	if err != nil {
 		return err
 	}
 
@@ -227,8 +228,8 @@ func (d *Device) Register(b []byte) (gpu.Mem, error) {
 			return err
 		}
 
-		if err := d.lib.call(memHostGetDevicePointer, uintptr(unsafe.Pointer(&m.at)), uintptr(unsafe.Pointer(&b[0])),
-			0); err != nil {
+		err := d.lib.call(memHostGetDevicePointer, uintptr(unsafe.Pointer(&m.at)), uintptr(unsafe.Pointer(&b[0])), 0)
+		if err != nil {
 			return errors.Join(err, d.lib.unregisterHost(b))
 		}
 		return nil

@@ -111,10 +111,11 @@ func childReader(d gpu.Device, s gpu.Stream, pool, slots gpu.Mem) error {
 
 	fmt.Println("reading")
 	for end := time.Now().Add(time.Minute); time.Now().Before(end); {
-		if err := errors.Join(
+		err := errors.Join(
 			s.Launch(&gpu.PageSum{Pages: []gpu.Addr{pool.Addr()}, Bytes: poolBytes, Out: sum.Addr()}),
 			gpu.Sync(context.Background(), s),
-		); err != nil {
+		)
+		if err != nil {
 			return err
 		}
 	}
@@ -195,8 +196,9 @@ func newOwner(t *testing.T) *owner {
 		o.files = append(o.files, f)
 	}
 
-	if err := errors.Join(o.s.Fill(o.slots.Addr(), poolBytes, 0), o.s.Fill(o.pool.Addr(), poolBytes, 0x11),
-		gpu.Sync(t.Context(), o.s)); err != nil {
+	err = errors.Join(o.s.Fill(o.slots.Addr(), poolBytes, 0), o.s.Fill(o.pool.Addr(), poolBytes, 0x11),
+		gpu.Sync(t.Context(), o.s))
+	if err != nil {
 		t.Fatal(err)
 	}
 	return o
@@ -204,8 +206,8 @@ func newOwner(t *testing.T) *owner {
 
 func (o *owner) end(t *testing.T) {
 	t.Helper()
-	if err := errors.Join(o.files[0].Close(), o.files[1].Close(), o.pool.Free(), o.slots.Free(), o.s.Close(),
-		o.Close()); err != nil {
+	err := errors.Join(o.files[0].Close(), o.files[1].Close(), o.pool.Free(), o.slots.Free(), o.s.Close(), o.Close())
+	if err != nil {
 		t.Error(err)
 	}
 }
@@ -215,8 +217,9 @@ func TestEnginesReadInPlace(t *testing.T) {
 	o := newOwner(t)
 	for i := range 2 {
 		v := byte(0x11 * (i + 1))
-		if err := errors.Join(o.s.Fill(o.slots.Addr(), 16, 0), o.s.Fill(o.pool.Addr(), poolBytes, v),
-			o.s.Signal(o.slots.Addr(), 1), gpu.Sync(t.Context(), o.s)); err != nil {
+		err := errors.Join(o.s.Fill(o.slots.Addr(), 16, 0), o.s.Fill(o.pool.Addr(), poolBytes, v),
+			o.s.Signal(o.slots.Addr(), 1), gpu.Sync(t.Context(), o.s))
+		if err != nil {
 			t.Fatal(err)
 		}
 
@@ -285,8 +288,9 @@ func TestEngineKilledWhileReading(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := errors.Join(release.Signal(o.slots.Addr()+8, 1), f.Wait(t.Context()), gpu.Sync(t.Context(), release),
-		release.Close()); err != nil {
+	err = errors.Join(release.Signal(o.slots.Addr()+8, 1), f.Wait(t.Context()), gpu.Sync(t.Context(), release),
+		release.Close())
+	if err != nil {
 		t.Fatal(err)
 	}
 	o.end(t)
@@ -348,8 +352,9 @@ func TestOwnerKilled(t *testing.T) {
 		}
 	}
 
-	if err := errors.Join(f.Close(), childSocket.Close(), syscall.Close(pair[0]), pool.Free(), reimported.Free(),
-		s.Close(), d.Close()); err != nil {
+	err = errors.Join(f.Close(), childSocket.Close(), syscall.Close(pair[0]), pool.Free(), reimported.Free(),
+		s.Close(), d.Close())
+	if err != nil {
 		t.Error(err)
 	}
 }

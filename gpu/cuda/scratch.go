@@ -106,8 +106,8 @@ func (x *scratch) allocate(lib *library) error {
 	if err != nil {
 		return err
 	}
-	if err := lib.call(memHostRegister, uintptr(unsafe.Pointer(&host[0])), uintptr(len(host)),
-		registerPortable); err != nil {
+	err = lib.call(memHostRegister, uintptr(unsafe.Pointer(&host[0])), uintptr(len(host)), registerPortable)
+	if err != nil {
 		return errors.Join(err, syscall.Munmap(host))
 	}
 

@@ -68,9 +68,8 @@ func TestNoPageSumNoKernel(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.Launch(
-		&gpu.PageSum{Pages: []gpu.Addr{0}, Bytes: 16},
-	); !errors.Is(err, gpu.ErrUnsupported) ||
+	err = s.Launch(&gpu.PageSum{Pages: []gpu.Addr{0}, Bytes: 16})
+	if !errors.Is(err, gpu.ErrUnsupported) ||
 		slices.Contains(d.Info().Kernels, gpu.PageSumKernel) {
 		t.Errorf("%v, kernels %v", err, d.Info().Kernels)
 	}

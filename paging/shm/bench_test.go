@@ -66,8 +66,8 @@ func BenchmarkSendExtent(b *testing.B) {
 
 	daemon, client := pair(b)
 	for b.Loop() {
-		if err := daemon.SendExtents(b.Context(),
-			[]Extent{{ID: 1, Kind: KindRAM, Bytes: size, FD: m.FD()}}); err != nil {
+		err := daemon.SendExtents(b.Context(), []Extent{{ID: 1, Kind: KindRAM, Bytes: size, FD: m.FD()}})
+		if err != nil {
 			b.Fatal(err)
 		}
 

@@ -70,8 +70,8 @@ func TestFenceIsAwaited(t *testing.T) {
 
 		time.AfterFunc(time.Second, func() { f.Advance(1, 4) })
 		time.AfterFunc(2*time.Second, func() { f.Advance(1, 6) })
-		if err := f.Await(ctx, 1,
-			5); err != nil || time.Since(start) < 2*time.Second ||
+		err := f.Await(ctx, 1, 5)
+		if err != nil || time.Since(start) < 2*time.Second ||
 			time.Since(start) > 2*time.Second+maxFencePoll {
 			t.Errorf("%v after %v", err, time.Since(start))
 		}

@@ -55,8 +55,8 @@ func (r *Range) mapShared(offset int64, fd int, bytes int64, wantSeals, prot int
 	}
 
 	data := r.data[offset : offset+bytes : offset+bytes]
-	if _, err := unix.MmapPtr(fd, 0, unsafe.Pointer(&data[0]), uintptr(bytes), prot,
-		unix.MAP_SHARED|unix.MAP_FIXED); err != nil {
+	_, err := unix.MmapPtr(fd, 0, unsafe.Pointer(&data[0]), uintptr(bytes), prot, unix.MAP_SHARED|unix.MAP_FIXED)
+	if err != nil {
 		return nil, fmt.Errorf("map %d bytes at %d of a range: %w: %w", bytes, offset, paging.ErrIO, err)
 	}
 	return &Memory{data: data, fd: -1, parent: r}, nil

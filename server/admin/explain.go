@@ -140,11 +140,8 @@ func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvt
 func (s *Service) namespaceOfBlock(hash paging.BlockHash) (id paging.NamespaceID, err error) {
 	all := s.Locator.Namespaces()
 	for id := range all {
-		if held, _, err := s.Hierarchy.Held(
-			id,
-			[]paging.BlockHash{hash},
-			paging.PartSet{},
-		); err == nil &&
+		held, _, err := s.Hierarchy.Held(id, []paging.BlockHash{hash}, paging.PartSet{})
+		if err == nil &&
 			!held[0].IsEmpty() {
 			return id, nil
 		}

@@ -58,13 +58,14 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 		return err
 	}
 
-	if err := d.Audit(
+	err = d.Audit(
 		stream.Context(),
 		auth.CallerFrom(stream.Context()).String(),
 		"directory restored",
 		s.Config().Name,
 		"from a saved snapshot",
-	); err != nil {
+	)
+	if err != nil {
 		return fmt.Errorf("the directory was restored, but writing the audit record failed: %w", err)
 	}
 

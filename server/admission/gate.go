@@ -2,8 +2,8 @@
 //
 // A [Gate] holds a fixed number of anonymous connections, each for a limited time. When it is full,
 // a new connection replaces the oldest one of the source that holds the most, so idle connections
-// lock nobody out and a flood mostly displaces itself. A connection leaves the gate when its
-// protocol has authenticated it; from then on it counts against its tenant instead.
+// cannot block new clients, and a flood mostly closes its own connections. A connection leaves the
+// gate when its protocol has authenticated it; from then on it counts against its tenant instead.
 package admission
 
 import (

@@ -315,8 +315,8 @@ func TestGroupFetchWithManyRanks(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := gs.join(groupKey{"t", "g"}, []byte("0123456789abcdef"),
-		[]uint32{5000}); !errors.Is(err, paging.ErrInvalid) {
+	_, err = gs.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), []uint32{5000})
+	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("join over the rank limit: %v", err)
 	}
 

@@ -40,8 +40,8 @@ func TestRegionRejectsOverlappingParts(t *testing.T) {
 		"in pieces, overlapping": {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 4 * page, Pieces: 2, PieceStride: page}, paging.ErrInvalid},
 	} {
 		r := region{layout: &paging.Layout{Parts: []paging.Part{{PageBytes: page}, {PageBytes: page}}}, blocks: blocks}
-		if err := r.setLayout([]*kvtierv1.RegionPart{{BlockStride: 2 * page}, c.second},
-			100*page); !errors.Is(err, c.want) {
+		err := r.setLayout([]*kvtierv1.RegionPart{{BlockStride: 2 * page}, c.second}, 100*page)
+		if !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
 		}
 	}

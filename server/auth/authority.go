@@ -225,9 +225,9 @@ func parseCertificates(b []byte) ([]*x509.Certificate, error) {
 // GossipKeyBytes is the length of a gossip key: AES-256.
 const GossipKeyBytes = 32
 
-// ClosedPeerConfig returns TLS settings under which a peer port admits nobody: it trusts no CA.
+// ClosedPeerConfig returns TLS settings under which a peer port rejects every peer: it trusts no CA.
 func ClosedPeerConfig() (*peer.TLS, error) {
-	_, pair, err := NewAuthority("closed", time.Now(), time.Hour) // nobody verifies it
+	_, pair, err := NewAuthority("closed", time.Now(), time.Hour) // never verified
 	if err != nil {
 		return nil, err
 	}

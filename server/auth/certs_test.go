@@ -94,8 +94,8 @@ func TestInvalidCertRequests(t *testing.T) {
 		}
 	}
 
-	if _, err := ca.Issue(CertRequest{Identity: node},
-		time.Now().Add(2*AuthorityValidity)); !errors.Is(err, paging.ErrInvalid) {
+	_, err := ca.Issue(CertRequest{Identity: node}, time.Now().Add(2*AuthorityValidity))
+	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("issue after the CA expired: %v", err)
 	}
 

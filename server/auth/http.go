@@ -25,7 +25,7 @@ type HTTPAuthenticator struct {
 
 // Authorize returns the caller of a request, and paging.ErrDenied unless it has permission p.
 func (h HTTPAuthenticator) Authorize(r *http.Request, p Permission) (Caller, error) {
-	// A node that knows no credentials could admit nobody to its metrics, so reading them is open.
+	// Without tenants or client certificates no caller can authenticate, so admin reads are open.
 	open := !h.Accounts.HasTenants() && !h.RequireClientCert
 	if p == Public || (p == ReadAdmin && open) {
 		return Caller{}, nil

@@ -9,8 +9,8 @@ import (
 	"github.com/kvtier/kvtier/server/loglimit"
 )
 
-// Permission is what a gRPC method or an HTTP route requires of its caller. Nobody has the zero
-// Permission.
+// Permission is what a gRPC method or an HTTP route requires of its caller. The zero value
+// denies every caller.
 type Permission uint8
 
 // Permissions. An administrator is root or the socket's owner on the Unix socket, or has the

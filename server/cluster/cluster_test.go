@@ -63,8 +63,8 @@ func TestCloseIsolatedLeader(t *testing.T) {
 			waiting.Go(func() {
 				ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 				defer cancel()
-				if _, err := leader.Cluster.Directory().Propose(ctx,
-					joinCommand(9)); !errors.Is(err, paging.ErrUnavailable) &&
+				_, err := leader.Cluster.Directory().Propose(ctx, joinCommand(9))
+				if !errors.Is(err, paging.ErrUnavailable) &&
 					!errors.Is(err, paging.ErrClosed) {
 					t.Errorf("proposal to a closed leader: %v", err)
 				}
@@ -153,8 +153,8 @@ func TestDivergentCopies(t *testing.T) {
 			tc.waitForClaims()
 			tc.Net.SetDelay(1, 0, time.Duration(c)*time.Millisecond)
 			time.AfterFunc(time.Duration(c)*time.Millisecond+100*time.Microsecond, func() { tc.Net.Reset(0, 1+c%2) })
-			if got, _ := tc.Nodes[0].fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes},
-				5*time.Second); got.usable != 20 {
+			got, _ := tc.Nodes[0].fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, 5*time.Second)
+			if got.usable != 20 {
 				t.Errorf("chain %d: %d blocks, %v", c, got.usable, got.misses)
 			}
 			time.Sleep(500 * time.Millisecond) // let the prober reconnect
@@ -214,10 +214,8 @@ func TestMinority(t *testing.T) {
 		if _, err := m.Cluster.Directory().Propose(ctx, joinCommand(9)); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("proposal in the minority: %v", err)
 		}
-		if err := m.Cluster.Directory().ReadLatest(
-			ctx,
-			func(*dirstate.State) {},
-		); !errors.Is(
+		err := m.Cluster.Directory().ReadLatest(ctx, func(*dirstate.State) {})
+		if !errors.Is(
 			err,
 			paging.ErrUnavailable,
 		) {
@@ -274,8 +272,8 @@ func TestRollingRestart(t *testing.T) {
 			tc.Leader()
 			tc.Eventually(repairPeriod, "every node to fetch all blocks", func() bool {
 				for _, x := range tc.Nodes {
-					if got, ok := x.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: kept},
-						time.Second); !ok ||
+					got, ok := x.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: kept}, time.Second)
+					if !ok ||
 						got.usable != len(kept) {
 						return false
 					}
@@ -327,8 +325,8 @@ func TestGraceTime(t *testing.T) {
 
 		victim.Crash()
 		time.Sleep(clustertest.MaxFailureDelay + clustertest.GossipInterval)
-		if got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes},
-			time.Second); got.usable != 0 ||
+		got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, time.Second)
+		if got.usable != 0 ||
 			got.took > time.Millisecond {
 			t.Errorf("got %d blocks from a crashed node in %v", got.usable, got.took)
 		}
@@ -364,9 +362,8 @@ func TestGossipFailureAloneDoesNotMarkDown(t *testing.T) {
 
 		tc.Gossip.Mute(x.Index, true)
 		time.Sleep(time.Minute)
-		if info, _ := leader.Cluster.Members().View().Find(
-			x.ID,
-		); info.Seen ||
+		info, _ := leader.Cluster.Members().View().Find(x.ID)
+		if info.Seen ||
 			state() != kvtierv1.NodeState_NODE_STATE_UP {
 			t.Errorf("seen by gossip: %v, recorded as %v", info.Seen, state())
 		}
@@ -577,8 +574,8 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 		if _, err := rest[0].Cluster.Directory().Propose(ctx, joinCommand(9)); err != nil {
 			t.Errorf("proposal on another node: %v", err)
 		}
-		if _, err := leader.Cluster.Directory().Propose(ctx,
-			joinCommand(10)); !errors.Is(err, paging.ErrUnavailable) ||
+		_, err = leader.Cluster.Directory().Propose(ctx, joinCommand(10))
+		if !errors.Is(err, paging.ErrUnavailable) ||
 			!errors.As(err, &reason) {
 			t.Errorf("proposal on the duplicate: %v", err)
 		}

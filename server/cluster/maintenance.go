@@ -181,8 +181,9 @@ func (n *Node) runLeaderTasks(now time.Time) {
 	}
 
 	for _, id := range stale {
-		if _, err := n.propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
-			RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:], PutBeforeUnixMs: before}}}); err != nil {
+		_, err := n.propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
+			RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:], PutBeforeUnixMs: before}}})
+		if err != nil {
 			return
 		}
 	}

@@ -201,8 +201,8 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		})
 
 		for range 3 {
-			if got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hung},
-				500*time.Millisecond); got.usable != 0 ||
+			got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hung}, 500*time.Millisecond)
+			if got.usable != 0 ||
 				got.took > 600*time.Millisecond {
 				t.Errorf("%d blocks from a disk that hangs, in %v", got.usable, got.took)
 			}

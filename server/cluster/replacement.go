@@ -166,7 +166,7 @@ func (n *Node) PendingVoteChange(votes directory.Votes) (change string) {
 
 	want := placement.ExpectedVoters(running, undrained)
 	if change == "" && (len(votes.Healthy) < want || votes.Total()%2 == 0) {
-		change = fmt.Sprintf("the voters are changing: %d of %d are healthy, and the running nodes can provide %d",
+		change = fmt.Sprintf("the voters are changing: %d of %d are healthy, and the target is %d",
 			len(votes.Healthy), votes.Total(), want)
 	}
 	return change

@@ -69,13 +69,8 @@ func TestReplicateTo(t *testing.T) {
 		if target.Cluster.PullSourceCount() != 0 {
 			t.Error("pull sources leaked")
 		}
-		if err := source.MissingParts(
-			t.Context(),
-			placement.NodeID{77},
-			tc.tp,
-			blocks,
-			missing,
-		); !errors.Is(
+		err = source.MissingParts(t.Context(), placement.NodeID{77}, tc.tp, blocks, missing)
+		if !errors.Is(
 			err,
 			paging.ErrUnavailable,
 		) {
@@ -113,12 +108,8 @@ func TestHeldBy(t *testing.T) {
 			}
 		}
 
-		if _, _, err := caller.Cluster.HeldBy(
-			t.Context(),
-			holder.ID,
-			paging.NamespaceID{},
-			hashes,
-		); !errors.Is(
+		_, _, err = caller.Cluster.HeldBy(t.Context(), holder.ID, paging.NamespaceID{}, hashes)
+		if !errors.Is(
 			err,
 			paging.ErrUnknownNamespace,
 		) {
@@ -128,12 +119,8 @@ func TestHeldBy(t *testing.T) {
 		if parts, _, err := caller.Cluster.HeldBy(t.Context(), holder.ID, tc.tpID, nil); err != nil || len(parts) != 0 {
 			t.Errorf("no hashes: %v, %v", parts, err)
 		}
-		if _, _, err := caller.Cluster.HeldBy(
-			t.Context(),
-			placement.NodeID{88},
-			tc.tpID,
-			hashes,
-		); !errors.Is(
+		_, _, err = caller.Cluster.HeldBy(t.Context(), placement.NodeID{88}, tc.tpID, hashes)
+		if !errors.Is(
 			err,
 			paging.ErrUnavailable,
 		) {

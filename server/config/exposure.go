@@ -78,13 +78,13 @@ func (c *Config) exposures(m Membership) (all []exposure) {
 	return all
 }
 
-// closes reports whether the node protects an exposed listener by admitting nobody to it. A cluster
-// of one does that, so that it needs no certificates.
+// closes reports whether the node protects an exposed listener by rejecting all connections. A
+// single-node cluster does that, so that it needs no certificates.
 func (c *Config) closes(e exposure, m Membership) bool {
 	return e.local && !m.HasPeers && !c.AllowsInsecure(e.listener)
 }
 
-// IsClosed reports whether PeerListener or GossipListener must admit nobody.
+// IsClosed reports whether PeerListener or GossipListener must reject all connections.
 func (c *Config) IsClosed(listener string, m Membership) bool {
 	return slices.ContainsFunc(
 		c.exposures(m),

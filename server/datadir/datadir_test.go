@@ -149,9 +149,8 @@ func TestDamagedRecordsAreRestored(t *testing.T) {
 			dir.RepairRecords(slog.New(slog.DiscardHandler))
 			dir.Close()
 			kept, _ := os.ReadDir(dir.Path(QuarantineDir))
-			if got, _ := os.ReadFile(
-				dir.Path(name),
-			); !bytes.Equal(got, intact) ||
+			got, _ := os.ReadFile(dir.Path(name))
+			if !bytes.Equal(got, intact) ||
 				(len(kept) == 0) != (fault == "deleted") {
 				t.Errorf("%s %s: restored %q, kept %v", name, fault, got, kept)
 			}

@@ -56,13 +56,8 @@ func TestLongRestore(t *testing.T) {
 				w.start(t, leader, false)
 				w.voters(t, 3)
 				w.agree(t, 5*time.Second)
-				if err := w.node(
-					old,
-				).applyChange(
-					w.node(old).current.Load(),
-					w.change(placement.HandOver, leader),
-					0,
-				); err != nil {
+				err := w.node(old).applyChange(w.node(old).current.Load(), w.change(placement.HandOver, leader), 0)
+				if err != nil {
 					t.Fatal(err)
 				}
 
@@ -84,7 +79,7 @@ func TestLongRestore(t *testing.T) {
 					w.kill(t, leader)
 				}
 
-				err := <-done
+				err = <-done
 				if took := time.Since(start); took < 5*time.Second {
 					t.Errorf("test setup: restored in %v", took)
 				}

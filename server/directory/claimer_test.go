@@ -200,9 +200,8 @@ func TestEntriesOfAProposal(t *testing.T) {
 		if err := proto.Unmarshal(b, &c); err != nil {
 			t.Fatal(err)
 		}
-		if n := len(
-			c.GetClaimBatch().GetChanges(),
-		); c.GetClaimBatch().GetSequence() != uint64(7+i) ||
+		n := len(c.GetClaimBatch().GetChanges())
+		if c.GetClaimBatch().GetSequence() != uint64(7+i) ||
 			n > dirstate.MaxBatchChanges*dirstate.ChangeBytes {
 			t.Errorf("entry %d has sequence %d and %d bytes of changes", i, c.GetClaimBatch().GetSequence(), n)
 		}

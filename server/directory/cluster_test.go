@@ -472,12 +472,8 @@ func TestLeaderDiskHangs(t *testing.T) {
 			t.Error("the old leader does not report a stalled disk")
 		}
 
-		if err := w.node(
-			old,
-		).ReadLatest(
-			t.Context(),
-			func(*dirstate.State) {},
-		); !errors.Is(
+		err := w.node(old).ReadLatest(t.Context(), func(*dirstate.State) {})
+		if !errors.Is(
 			err,
 			paging.ErrUnavailable,
 		) {
@@ -533,8 +529,8 @@ func TestInterruptedHandOver(t *testing.T) {
 			w.setDeaf(old, others[0], true)
 			d := w.node(old)
 			for range 1 + connPool { // use up the stale pooled connections
-				if err := d.applyChange(d.current.Load(), w.change(placement.HandOver, others[0]),
-					0); err == nil {
+				err := d.applyChange(d.current.Load(), w.change(placement.HandOver, others[0]), 0)
+				if err == nil {
 					t.Error("leadership was transferred to an unresponsive node")
 				}
 			}
@@ -569,8 +565,8 @@ func TestLeadershipFlaps(t *testing.T) {
 			if to == last {
 				to = statetest.NodeID(1 + (changes+1)%3)
 			}
-			if err := d.applyChange(d.current.Load(), w.change(placement.HandOver, to),
-				0); err != nil {
+			err := d.applyChange(d.current.Load(), w.change(placement.HandOver, to), 0)
+			if err != nil {
 				t.Fatal(err)
 			}
 
@@ -631,24 +627,16 @@ func TestMinorityRefuses(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
 
-		if _, err := w.node(
-			old,
-		).Propose(
-			ctx,
-			statetest.Join(old, 9, "minority"),
-		); !errors.Is(
+		_, err := w.node(old).Propose(ctx, statetest.Join(old, 9, "minority"))
+		if !errors.Is(
 			err,
 			paging.ErrUnavailable,
 		) {
 			t.Fatalf("the minority accepted an ownership change: %v", err)
 		}
 
-		if err := w.node(
-			old,
-		).ReadLatest(
-			t.Context(),
-			func(*dirstate.State) {},
-		); !errors.Is(
+		err = w.node(old).ReadLatest(t.Context(), func(*dirstate.State) {})
+		if !errors.Is(
 			err,
 			paging.ErrUnavailable,
 		) {

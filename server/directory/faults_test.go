@@ -54,13 +54,8 @@ func TestFollowerCannotSaveItsTerm(t *testing.T) {
 		}
 
 		w.disk(others[0]).setBroken(syscall.EROFS)
-		if err := w.node(
-			old,
-		).applyChange(
-			w.node(old).current.Load(),
-			w.change(placement.HandOver, others[1]),
-			0,
-		); err != nil {
+		err := w.node(old).applyChange(w.node(old).current.Load(), w.change(placement.HandOver, others[1]), 0)
+		if err != nil {
 			t.Fatal(err)
 		}
 		w.propose(t, others[1], statetest.Join(statetest.NodeID(50), 1, "after"), 5*time.Second)
@@ -212,8 +207,8 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 		for i := range 5 {
 			files.failSyncs(1)
 			for j := range 3 {
-				if r, err := d.Propose(t.Context(),
-					statetest.Join(statetest.NodeID(10*i+j+2), 1, "n")); err != nil ||
+				r, err := d.Propose(t.Context(), statetest.Join(statetest.NodeID(10*i+j+2), 1, "n"))
+				if err != nil ||
 					r != dirstate.OK {
 					t.Fatalf("command %d after fault %d: %v, %v", j, i, r, err)
 				}
@@ -378,12 +373,8 @@ func TestReadLatestEndsInTime(t *testing.T) {
 		defer cancel()
 
 		start := time.Now()
-		if err := w.node(
-			statetest.NodeID(1),
-		).ReadLatest(
-			ctx,
-			func(*dirstate.State) {},
-		); !errors.Is(
+		err := w.node(statetest.NodeID(1)).ReadLatest(ctx, func(*dirstate.State) {})
+		if !errors.Is(
 			err,
 			paging.ErrUnavailable,
 		) {

@@ -73,8 +73,8 @@ func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 
 		for i := uint64(1); i <= kept+1; i++ {
 			var l raft.Log
-			if err := st.Log.GetLog(i,
-				&l); err != nil || l.Index != i || l.Term != 1+i/(kept+1) ||
+			err := st.Log.GetLog(i, &l)
+			if err != nil || l.Index != i || l.Term != 1+i/(kept+1) ||
 				l.Data[0] != byte(i) {
 				t.Errorf("entry %d: %+v, %v", i, l, err)
 			}

@@ -99,8 +99,8 @@ func TestTwoVotersDoNotStay(t *testing.T) {
 		testutil.EventuallyWithin(t, 10*time.Second, "a third replica",
 			func() bool { return w.node(first).Status().Replicas == 3 })
 		d := w.node(first)
-		if err := d.applyChange(d.current.Load(),
-			w.change(placement.Promote, statetest.NodeID(2)), 0); err != nil {
+		err := d.applyChange(d.current.Load(), w.change(placement.Promote, statetest.NodeID(2)), 0)
+		if err != nil {
 			t.Fatal(err)
 		}
 

@@ -155,7 +155,7 @@ func (s Survey) Seed() (Node, error) {
 
 // failures describes, in one line, the addresses that could not be asked.
 func (s Survey) failures() string {
-	text := "cannot ask every join address"
+	text := "not every join address responded"
 	for _, err := range s.errs[:min(len(s.errs), maxReportedErrors)] {
 		text += fmt.Sprintf("; %q", err)
 	}

@@ -22,7 +22,7 @@
 // # Invariants
 //
 // The directory accepts a commit only from the owner, in the current epoch, for the frozen session
-// of this migration. So there is always one owner, whatever a Machine does.
+// of this migration. So there is always one owner, even if a Machine misbehaves.
 //
 // A Machine commits only after the target has confirmed, after the freeze, that it is missing
 // nothing. While the commit's outcome is unknown, the session stays frozen and the commit is

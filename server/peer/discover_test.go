@@ -35,10 +35,8 @@ func TestDiscover(t *testing.T) {
 		got != want {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}
-	if _, err := Discover(
-		t.Context(),
-		DiscoverConfig{ID: placement.NodeID{9}, Address: "missing:1", Network: net},
-	); !errors.Is(
+	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "missing:1", Network: net})
+	if !errors.Is(
 		err,
 		paging.ErrUnavailable,
 	) {
@@ -46,19 +44,15 @@ func TestDiscover(t *testing.T) {
 	}
 
 	var refused *RefusedError
-	if _, err := Discover(
-		t.Context(),
-		DiscoverConfig{ID: placement.NodeID{1}, Address: "one:1", Network: net},
-	); !errors.As(err, &refused) || refused.Reason != SameNode ||
+	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{1}, Address: "one:1", Network: net})
+	if !errors.As(err, &refused) || refused.Reason != SameNode ||
 		!errors.Is(err, paging.ErrDenied) {
 		t.Errorf("the node itself: %v", err)
 	}
 
 	open("closed:1", nil)
-	if _, err := Discover(
-		t.Context(),
-		DiscoverConfig{ID: placement.NodeID{9}, Address: "closed:1", Network: net},
-	); !errors.Is(
+	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "closed:1", Network: net})
+	if !errors.Is(
 		err,
 		paging.ErrUnavailable,
 	) {

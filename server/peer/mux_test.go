@@ -173,19 +173,19 @@ func TestDialerSeesRefusals(t *testing.T) {
 	c.setAddress(placement.NodeID{4}, a.mux.Addr().String()) // node 1 now has node 4's address
 	b := c.add(5, nil)
 	var refused *RefusedError
-	if _, err := stranger.mux.Dial(t.Context(),
-		a.id); !errors.As(err, &refused) || refused.Reason != WrongCluster ||
+	_, err := stranger.mux.Dial(t.Context(), a.id)
+	if !errors.As(err, &refused) || refused.Reason != WrongCluster ||
 		!errors.Is(err, paging.ErrDenied) {
 		t.Errorf("another cluster: %v", err)
 	}
 
-	if _, err := newer.mux.Dial(t.Context(),
-		a.id); !errors.As(err, &refused) || refused.Reason != WrongVersion ||
+	_, err = newer.mux.Dial(t.Context(), a.id)
+	if !errors.As(err, &refused) || refused.Reason != WrongVersion ||
 		!errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("another version: %v", err)
 	}
-	if _, err := b.mux.Dial(t.Context(),
-		placement.NodeID{4}); !errors.As(err, &refused) || refused.Reason != WrongNode ||
+	_, err = b.mux.Dial(t.Context(), placement.NodeID{4})
+	if !errors.As(err, &refused) || refused.Reason != WrongNode ||
 		!errors.Is(err, paging.ErrDenied) {
 		t.Errorf("a stolen address: %v", err)
 	}
@@ -299,11 +299,12 @@ func TestTooManyConnections(t *testing.T) {
 		if got := n.mux.Metrics(); got.Conns != maxHandshakes || got.Refused["overloaded"] != 1 {
 			t.Errorf("%d connections in their handshakes, %d refused", got.Conns, got.Refused["overloaded"])
 		}
-		if w, err := readWelcome(
+		w, err := readWelcome(
 			open(
 				(&hello{kind: Control, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode(),
 			),
-		); err != nil ||
+		)
+		if err != nil ||
 			w.refusal != NotRefused {
 			t.Errorf("dial while idle connections fill the handshake limit: %+v, %v", w, err)
 		}

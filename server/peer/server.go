@@ -23,7 +23,7 @@ const (
 	maxCalls = 64
 	// shortCallTimeout is the longest deadline that still counts as a short call.
 	shortCallTimeout = 5 * time.Second
-	// maxCallTimeout caps a handler's run time, whatever the caller's deadline.
+	// maxCallTimeout caps a handler's run time, regardless of the caller's deadline.
 	maxCallTimeout = 2 * time.Minute
 	// maxMessageBytes limits requests and responses.
 	maxMessageBytes = 1 << 20

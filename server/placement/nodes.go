@@ -26,7 +26,7 @@ type NodeRecord struct {
 	Claims      int64
 	Drained     bool // stays departed even while it is alive
 	Cordoned    bool // drained or being drained
-	Removed     bool // gone for good, whatever gossip still says
+	Removed     bool // permanently removed, even if gossip still lists it
 	Responsive  bool // recently responded to Raft, which overrides gossip
 }
 

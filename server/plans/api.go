@@ -22,9 +22,8 @@ import (
 const maxOptionDuration = 30 * 24 * time.Hour
 
 func checkOptions(opts *kvtierv1.PlanOptions) error {
-	if limit := uint64(
-		maxOptionDuration.Milliseconds(),
-	); opts.GetDeadlineMs() > limit ||
+	limit := uint64(maxOptionDuration.Milliseconds())
+	if opts.GetDeadlineMs() > limit ||
 		opts.GetHotWindowMs() > limit {
 		return fmt.Errorf("deadline and hot window must be at most %v: %w", maxOptionDuration, paging.ErrInvalid)
 	}

@@ -431,14 +431,14 @@ func TestRebalance(t *testing.T) {
 		}
 
 		// Sessions that migrate or close in the meantime are skipped.
-		if err := x.svc.StartMigration(t.Context(), steps[0].GetSession(), other(rest, steps[0]).ID, 0,
-			time.Minute); err != nil {
+		err = x.svc.StartMigration(t.Context(), steps[0].GetSession(), other(rest, steps[0]).ID, 0, time.Minute)
+		if err != nil {
 			t.Fatal(err)
 		}
 
 		_, closed, _ := strings.Cut(steps[1].GetSession(), "/")
-		if _, err := x.svc.CloseSession(t.Context(),
-			&kvtierv1.CloseSessionRequest{Tenant: "t", Session: closed}); err != nil {
+		_, err = x.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: closed})
+		if err != nil {
 			t.Fatal(err)
 		}
 
@@ -504,10 +504,8 @@ func TestStopBeginsNoEvacuation(t *testing.T) {
 		id := rest[0].drain(x, slow)
 		tc.Eventually(5*time.Second, "the node knows of its drain", func() bool { return x.runner.plan(id) != nil })
 		x.runner.Close()
-		if _, err := x.runner.ensureEvacuation(
-			t.Context(),
-			&kvtierv1.EvacuateRequest{Plan: id, Attempt: 100},
-		); !errors.Is(
+		_, err := x.runner.ensureEvacuation(t.Context(), &kvtierv1.EvacuateRequest{Plan: id, Attempt: 100})
+		if !errors.Is(
 			err,
 			paging.ErrClosed,
 		) {

@@ -133,13 +133,14 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 	obs := d.observe(ctx, p)
 	dec := decide(p, obs)
 	if len(dec.results) > 0 {
-		if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{
+		_, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{
 			UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{
 				Plan:    d.plan,
 				Round:   p.GetRound(),
 				Results: dec.results,
 			},
-		}}); err != nil {
+		}})
+		if err != nil {
 			return false // no quorum; try again later
 		}
 	}
@@ -206,8 +207,9 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 		}
 	}
 
-	if _, err := d.r.propose(ctx,
-		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: c}}); err == nil {
+	_, err := d.r.propose(ctx,
+		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: c}})
+	if err == nil {
 		d.r.log.Info("plan changed",
 			"plan", fmt.Sprintf("%x", d.plan[:4]), "state", dec.newState.String(), "reason", c.GetReason())
 	}
@@ -230,8 +232,8 @@ func (d *driver) confirmNoSessions(ctx context.Context, p *dirstate.Plan) bool {
 // if the node did not report its bytes.
 func (r *Runner) remainingWork(ctx context.Context, p *dirstate.Plan) (sessions, bytes uint64, known bool) {
 	node := idOf(p.GetNode())
-	if resp, err := r.usageAt(ctx, node,
-		&kvtierv1.GetNodeUsageRequest{HotWindowMs: p.GetOptions().GetHotWindowMs()}); err == nil {
+	resp, err := r.usageAt(ctx, node, &kvtierv1.GetNodeUsageRequest{HotWindowMs: p.GetOptions().GetHotWindowMs()})
+	if err == nil {
 		known = true
 		bytes = resp.GetUnreplicatedHotBytes()
 		if !p.GetOptions().GetDropCold() {
@@ -387,8 +389,8 @@ func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision
 		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
 		err := d.r.cfg.Sessions.StartMigration(callCtx, step.GetSession(), w.to, dec.rate, d.stepTimeout(p))
 		if err != nil {
-			if m, progressErr := d.r.cfg.Sessions.MigrationProgress(callCtx, w.from,
-				step.GetSession()); progressErr == nil &&
+			m, progressErr := d.r.cfg.Sessions.MigrationProgress(callCtx, w.from, step.GetSession())
+			if progressErr == nil &&
 				!m.GetEnded() {
 				err = nil // already started, perhaps by a previous leader
 			}
@@ -416,8 +418,9 @@ func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision
 	if len(results) == 0 {
 		return false
 	}
-	if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{
-		UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{Plan: d.plan, Round: p.GetRound(), Results: results}}}); err != nil {
+	_, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{
+		UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{Plan: d.plan, Round: p.GetRound(), Results: results}}})
+	if err != nil {
 		d.r.log.Warn("failed to record plan progress", "err", err)
 	}
 	return true
@@ -513,14 +516,15 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 	}
 
 	d.nextAttempt()
-	if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_StartPlanRound{
+	_, err = d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_StartPlanRound{
 		StartPlanRound: &kvtierv1.StartPlanRound{
 			Plan:        d.plan,
 			Round:       p.GetRound() + 1,
 			Steps:       stepsOf(toProposal(plan)),
 			CopiedBytes: uint64(d.copied),
 		},
-	}}); err != nil {
+	}})
+	if err != nil {
 		d.r.log.Warn("cannot replan drain: committing the round failed", "err", err)
 		return
 	}
@@ -611,11 +615,8 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 	if took := now.Sub(d.samples[0].at).Seconds(); took > 0 {
 		live.BytesPerSecond = uint64(max(0, float64(int64(live.GetDoneBytes())-d.samples[0].bytes)/took))
 	}
-	if rest := int64(
-		live.GetBytes(),
-	) - int64(
-		live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copied),
-	); rest > 0 &&
+	rest := int64(live.GetBytes()) - int64(live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copied))
+	if rest > 0 &&
 		live.GetBytesPerSecond() > 0 {
 		live.TimeRemaining = durationpb.New(
 			time.Duration(float64(rest) / float64(live.GetBytesPerSecond()) * float64(time.Second)),

@@ -118,14 +118,15 @@ func (m *testNode) session(name string, c, n int) {
 	defer cancel()
 
 	m.put(c, n)
-	if _, err := m.svc.Open(ctx,
-		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]}); err != nil {
+	_, err := m.svc.Open(ctx,
+		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]})
+	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 
 	packed := paging.PackHashes(chain(c, n))
-	if _, err := m.svc.Append(ctx,
-		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockHashes: packed}); err != nil {
+	_, err = m.svc.Append(ctx, &kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockHashes: packed})
+	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 }

@@ -176,10 +176,8 @@ func TestDrainWithBlockedTakeover(t *testing.T) {
 		}
 
 		x.Crash()
-		if p := leader.mustEnd(
-			leader.drain(y, nil),
-			failed,
-		); !strings.Contains(
+		p := leader.mustEnd(leader.drain(y, nil), failed)
+		if !strings.Contains(
 			p.GetReason(),
 			"cannot take over 1 session",
 		) {

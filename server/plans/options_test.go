@@ -22,8 +22,8 @@ func TestUpdateRunningDrain(t *testing.T) {
 		start := time.Now()
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 600_000}) // takes 200 s
 		time.Sleep(10 * time.Second)
-		if again := rest[1].drain(x,
-			nil); string(again) != string(id) ||
+		again := rest[1].drain(x, nil)
+		if string(again) != string(id) ||
 			rest[0].runner.plan(id).GetOptions().GetNodeBytesPerSecond() != 20<<10 {
 			t.Errorf("a request without options changed the plan: %v", rest[0].runner.plan(id))
 		}
@@ -53,8 +53,9 @@ func TestEnableDropColdDuringDrain(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
 		time.Sleep(10 * time.Second)
-		if _, err := rest[0].runner.Drain(context.Background(), x.ID, nil, &kvtierv1.PlanOptions{DropCold: true},
-			"operator"); err != nil {
+		_, err := rest[0].runner.Drain(context.Background(), x.ID, nil, &kvtierv1.PlanOptions{DropCold: true},
+			"operator")
+		if err != nil {
 			t.Fatal(err)
 		}
 

@@ -181,9 +181,8 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 		id := rest[0].drain(x, nil)
 		f.sampleUntil(tc, "the drain to finish", func() bool { return rest[0].runner.plan(id).GetState() == done })
 		f.checkLimit(t, "migrations and a drain", -1, limit)
-		if rate := tc.Nodes[0].Cluster.RateLimiter().ChunkBytes(
-			1 << 30,
-		); x.Cluster.RateLimiter().ChunkBytes(1<<30) != limit/10 ||
+		rate := tc.Nodes[0].Cluster.RateLimiter().ChunkBytes(1 << 30)
+		if x.Cluster.RateLimiter().ChunkBytes(1<<30) != limit/10 ||
 			(tc.Nodes[0] != x && rate != 1<<30) {
 			t.Errorf("steps of %d bytes at a node without a limit", rate)
 		}

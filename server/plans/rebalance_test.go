@@ -83,9 +83,8 @@ func TestRebalanceIsCancelled(t *testing.T) {
 			if s.GetState() == stepDone {
 				moved++
 			}
-			if want := idOf(
-				steps[i].GetFrom(),
-			); (s.GetState() == stepSkipped && current.owner != want) ||
+			want := idOf(steps[i].GetFrom())
+			if (s.GetState() == stepSkipped && current.owner != want) ||
 				(s.GetState() == stepDone && current.owner == want) {
 				t.Errorf("step %d is %v, and the session at node %d", i, s.GetState(), current.owner[0]-1)
 			}
@@ -188,8 +187,8 @@ func TestPlanPauses(t *testing.T) {
 		tc.Eventually(20*time.Second, "the plan to pause",
 			func() bool { return tc.Leader().runner.plan(id).GetState() == paused })
 		name := fmt.Sprint("node", victim.Index)
-		if st, err := tc.Leader().runner.Status(context.Background(),
-			id); err != nil ||
+		st, err := tc.Leader().runner.Status(context.Background(), id)
+		if err != nil ||
 			st.GetRecord().GetReason() != "target node "+name+" is down" {
 			t.Errorf("%v, %v", st.GetRecord().GetReason(), err)
 		}

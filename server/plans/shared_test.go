@@ -35,10 +35,11 @@ func (m *testNode) grow(name string, c, first, suffixChain, n int) {
 		packed = append(packed, x[:]...)
 	}
 
-	if _, err := m.svc.Append(
+	_, err = m.svc.Append(
 		ctx,
 		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", FirstBlock: existing, BlockHashes: packed},
-	); err != nil {
+	)
+	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 }
@@ -52,8 +53,9 @@ func (m *testNode) fork(name, fork string, blocks uint64) {
 		return existing
 	})
 
-	if _, err := m.svc.Share(m.tc.T.Context(),
-		&kvtierv1.ShareSessionRequest{Session: name, Tenant: "t", Fork: fork, Blocks: blocks}); err != nil {
+	_, err := m.svc.Share(m.tc.T.Context(),
+		&kvtierv1.ShareSessionRequest{Session: name, Tenant: "t", Fork: fork, Blocks: blocks})
+	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 }
@@ -150,8 +152,8 @@ func TestRebalanceOfForks(t *testing.T) {
 		if got := y.Tiers.Metrics().RemoteBytes - before; got != int64(plan.GetBytes()) {
 			t.Errorf("%d bytes were copied, the plan said %d", got, plan.GetBytes())
 		}
-		if again, err := y.runner.ProposeRebalance(t.Context(),
-			&kvtierv1.PlanRebalanceRequest{WeightBytes: 1}); err != nil ||
+		again, err := y.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
+		if err != nil ||
 			len(again.GetSteps()) != 0 {
 			t.Errorf("the next plan: %v, %v", again, err)
 		}

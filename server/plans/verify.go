@@ -270,8 +270,9 @@ func (e *evacuation) queryCapacity(ctx context.Context, h *holdings) map[placeme
 	rooms := map[placement.NodeID]int64{}
 	for id := range h.up {
 		calls.Go(func() {
-			if usage, err := e.r.usageAt(ctx, id,
-				&kvtierv1.GetNodeUsageRequest{HotWindowMs: uint64(since.Milliseconds())}); err == nil {
+			usage, err := e.r.usageAt(ctx, id,
+				&kvtierv1.GetNodeUsageRequest{HotWindowMs: uint64(since.Milliseconds())})
+			if err == nil {
 				mu.Lock()
 				defer mu.Unlock()
 				rooms[id] = capacityOf(usage)

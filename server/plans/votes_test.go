@@ -158,9 +158,8 @@ func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 		time.Sleep(retireVoterTimeout / 2)
 		x.write(9, 0, 50)
 		p := x.mustEnd(id, done)
-		if took := time.Duration(
-			p.GetEndedUnixMs()-p.GetStartedUnixMs(),
-		) * time.Millisecond; took < retireVoterTimeout ||
+		took := time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs()) * time.Millisecond
+		if took < retireVoterTimeout ||
 			!strings.Contains(p.GetReason(), "quorum") {
 			t.Errorf("the drain ended after %v: %q", took, p.GetReason())
 		}
@@ -181,10 +180,8 @@ func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		defer y.Raft.Hang(false)
 
-		if p := x.mustEnd(
-			x.drain(x, &kvtierv1.PlanOptions{DeadlineMs: 12_000}),
-			done,
-		); !strings.Contains(
+		p := x.mustEnd(x.drain(x, &kvtierv1.PlanOptions{DeadlineMs: 12_000}), done)
+		if !strings.Contains(
 			p.GetReason(),
 			"quorum",
 		) {

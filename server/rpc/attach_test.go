@@ -341,8 +341,8 @@ func TestSlowFetchesAreBoundedAndEndAtTheirTimeout(t *testing.T) {
 	}
 
 	send(t, s, 1000, fetchMessage(slowHashes(), time.Minute))
-	if m := recv(t,
-		s); m.GetRequestId() != 1000 || m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_UNAVAILABLE ||
+	m := recv(t, s)
+	if m.GetRequestId() != 1000 || m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_UNAVAILABLE ||
 		m.GetError().GetRetryAfter() == nil {
 		t.Errorf("one slow fetch too many: %v", m)
 	}

@@ -108,8 +108,8 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 			m.GetSessionRange().GetFromBlock())
 	}
 
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil})
+	if err != nil {
 		return nil, err
 	}
 
@@ -143,8 +143,9 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 // Fetch loads pages and returns a lease on them.
 func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
 	att := callFrom(ctx).attachment
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
+	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()})
+	if err != nil {
 		return nil, err
 	}
 
@@ -352,8 +353,9 @@ func (p *pagesService) Abort(ctx context.Context, m *kvtierv1.AbortRequest) (*kv
 // Prefetch starts loading pages in the background.
 func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest) (*kvtierv1.PrefetchResponse, error) {
 	att := callFrom(ctx).attachment
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
+	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()})
+	if err != nil {
 		return nil, err
 	}
 
@@ -405,8 +407,8 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 	if ret == nil {
 		return nil, invalid("retention is missing")
 	}
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	err = p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil})
+	if err != nil {
 		return nil, err
 	}
 
@@ -420,8 +422,8 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 
 // Demote moves blocks to a slower tier.
 func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*kvtierv1.DemoteResponse, error) {
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil})
+	if err != nil {
 		return nil, err
 	}
 
@@ -435,8 +437,8 @@ func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*
 
 // Drop removes blocks from this node.
 func (p *pagesService) Drop(ctx context.Context, m *kvtierv1.DropRequest) (*kvtierv1.DropResponse, error) {
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil})
+	if err != nil {
 		return nil, err
 	}
 
@@ -454,8 +456,8 @@ func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtier
 	if err != nil {
 		return nil, err
 	}
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	err = p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil})
+	if err != nil {
 		return nil, err
 	}
 

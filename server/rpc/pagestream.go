@@ -78,8 +78,8 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 		Parts:        pages.Parts.Words(),
 	}
 
-	if err := stream.Send(
-		&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: header}}); err != nil {
+	err = stream.Send(&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: header}})
+	if err != nil {
 		return err
 	}
 
@@ -96,8 +96,9 @@ func (p *pagesService) resolveRead(
 	caller auth.Caller,
 	m *kvtierv1.ReadPagesRequest,
 ) (*tier.FetchRequest, error) {
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, nil}); err != nil {
+	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, nil})
+	if err != nil {
 		return nil, err
 	}
 

@@ -46,15 +46,15 @@ func (p *pagesService) FetchInto(
 	m *kvtierv1.FetchIntoRequest,
 ) (*kvtierv1.FetchIntoResponse, error) {
 	att := callFrom(ctx).attachment
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
+	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()})
+	if err != nil {
 		return nil, err
 	}
 
 	s := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(s)
 
-	var err error
 	r := attach.FetchIntoRequest{Region: m.GetRegionId()}
 	r.First = int(m.GetFirstBlock())
 	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {

@@ -64,9 +64,8 @@ func TestDryRunEstimate(t *testing.T) {
 
 		b.mustMove("s", a)
 		tc.owner("s", a)
-		if again := dryRun(
-			0,
-		); again.GetMissingBlocks() != n || again.GetCopyTime().AsDuration() > time.Second ||
+		again := dryRun(0)
+		if again.GetMissingBlocks() != n || again.GetCopyTime().AsDuration() > time.Second ||
 			again.GetRecomputeIsCheaper() {
 			t.Errorf("after a throttled migration: %v", again)
 		}

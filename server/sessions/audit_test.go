@@ -41,8 +41,9 @@ func TestRequesterIsAudited(t *testing.T) {
 
 		b.mustOpen("s", nil)
 		b.grow("s", 1, 0, 20)
-		if p, _, err := a.migrate("s", c,
-			func(r *kvtierv1.MigrateSessionRequest) { r.Requester, r.FollowsRequest = "maria", true }); err != nil ||
+		p, _, err := a.migrate("s", c,
+			func(r *kvtierv1.MigrateSessionRequest) { r.Requester, r.FollowsRequest = "maria", true })
+		if err != nil ||
 			p.GetOwner() == nil {
 			t.Fatal(p, err)
 		}
@@ -62,8 +63,9 @@ func TestRequesterIsAudited(t *testing.T) {
 		})
 
 		want("session taken over", "another engine of t")
-		if _, err := a.svc.CloseSession(t.Context(),
-			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t", Requester: "paul"}); err != nil {
+		_, err = a.svc.CloseSession(t.Context(),
+			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t", Requester: "paul"})
+		if err != nil {
 			t.Fatal(err)
 		}
 		want("session closed by force", "paul")

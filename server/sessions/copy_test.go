@@ -85,8 +85,8 @@ func TestForksMigrateTogether(t *testing.T) {
 		a.grow("s", 1, 0, 300)
 		all := []string{"s", "f1", "f2", "f3"}
 		for i, fork := range all[1:] {
-			if _, err := a.svc.Share(t.Context(),
-				&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "s", Fork: fork}); err != nil {
+			_, err := a.svc.Share(t.Context(), &kvtierv1.ShareSessionRequest{Tenant: "t", Session: "s", Fork: fork})
+			if err != nil {
 				t.Fatal(err)
 			}
 			a.grow(fork, 2+i, 300, 10)

@@ -23,13 +23,13 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 		if _, err := b.open("s", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("a request on a draining node must be referred to the owner: %v", err)
 		}
-		if _, err := b.open("new",
-			nil); !errors.Is(err, paging.ErrUnavailable) ||
+		_, err := b.open("new", nil)
+		if !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "drained") {
 			t.Errorf("open on a draining node: %v", err)
 		}
-		if _, _, err := a.migrate("s", b,
-			nil); !errors.Is(err, paging.ErrUnavailable) ||
+		_, _, err = a.migrate("s", b, nil)
+		if !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "(draining) accepts no sessions; choose another or") {
 			t.Errorf("migrate to a draining node: %v", err)
 		}
@@ -50,8 +50,8 @@ func (m *testNode) cordon() {
 			Node: m.ID[:], Incarnation: uint64(m.Incarnation), State: kvtierv1.NodeState_NODE_STATE_DRAINING}},
 	}
 
-	if r, err := m.Cluster.Directory().Propose(tc.T.Context(),
-		draining); err != nil ||
+	r, err := m.Cluster.Directory().Propose(tc.T.Context(), draining)
+	if err != nil ||
 		r != kvtierv1.DirectoryResult_DIRECTORY_RESULT_OK {
 		tc.T.Fatalf("%v, %v", r, err)
 	}

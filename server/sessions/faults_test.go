@@ -439,8 +439,8 @@ func TestInvalidMigrationsAreRejected(t *testing.T) {
 		down.Crash()
 		tc.Eventually(30*time.Second, "the node to be marked down",
 			func() bool { return !a.svc.isServing(down.ID) && !b.svc.isServing(down.ID) })
-		if err := a.svc.StartMigration(t.Context(), "t/lost", b.ID, 0,
-			time.Minute); !errors.Is(err, paging.ErrUnavailable) ||
+		err := a.svc.StartMigration(t.Context(), "t/lost", b.ID, 0, time.Minute)
+		if !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "is down; open the session on another node") {
 			t.Errorf("a session whose owner is down: %v", err)
 		}
@@ -605,7 +605,7 @@ func TestAbortWithoutAQuorum(t *testing.T) {
 			return a.svc.records.get("t/s").GetState() == kvtierv1.SessionState_SESSION_STATE_MIGRATING
 		})
 
-		if _, err := a.Cluster.Directory().Propose(
+		_, err := a.Cluster.Directory().Propose(
 			t.Context(),
 			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{
 				SetNodeState: &kvtierv1.SetNodeState{
@@ -614,7 +614,8 @@ func TestAbortWithoutAQuorum(t *testing.T) {
 					State:       kvtierv1.NodeState_NODE_STATE_DRAINING,
 				},
 			}},
-		); err != nil {
+		)
+		if err != nil {
 			t.Fatal(err)
 		}
 

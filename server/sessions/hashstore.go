@@ -170,12 +170,8 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 		if err != nil {
 			return err
 		}
-		if err := h.cfg.Store.PutIfChanged(
-			fullName,
-			rec.GetEpoch(),
-			end.Blocks,
-			more,
-		); err != nil { // they may not be synced yet
+		err = h.cfg.Store.PutIfChanged(fullName, rec.GetEpoch(), end.Blocks, more)
+		if err != nil { // they may not be synced yet
 			state.chain = nil
 			return err
 		}

@@ -229,14 +229,15 @@ func (h *hashStore) takeOver(
 	lost := end.Blocks - uint64(len(found))
 	state.takeoverEpoch = epoch
 	state.takeoverLost = lost // before proposing, because the response may be lost
-	if _, err := h.records.propose(
+	_, err = h.records.propose(
 		ctx,
 		fullName,
 		h.cfg.Self,
 		rec.GetEpoch(),
 		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_TakeOver{
 			TakeOver: &kvtierv1.TakeOver{Chain: chainOf(at), Requester: requester, Sequence: rec.GetSequence()}}},
-	); err != nil {
+	)
+	if err != nil {
 		return err
 	}
 

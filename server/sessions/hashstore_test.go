@@ -42,8 +42,9 @@ func TestBackups(t *testing.T) {
 			}
 		}
 
-		if _, err := a.svc.Share(t.Context(),
-			&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "chat-1", Fork: "fork"}); err != nil {
+		_, err := a.svc.Share(t.Context(),
+			&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "chat-1", Fork: "fork"})
+		if err != nil {
 			t.Fatal(err)
 		}
 		tc.Eventually(3*time.Second, "another node backs up a fork", func() bool { return a.backup("fork") != nil })

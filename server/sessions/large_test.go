@@ -39,9 +39,8 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 			}
 		}
 
-		if p := a.waitForMigration(
-			"s",
-		); p.GetState() != migrate.Aborted.String() ||
+		p := a.waitForMigration("s")
+		if p.GetState() != migrate.Aborted.String() ||
 			p.GetReason() != "the target has no room" {
 			t.Errorf("%v", p)
 		}
@@ -121,8 +120,8 @@ func TestMillionTokensMigration(t *testing.T) {
 		}
 
 		b.put(hashes[:100], 0)
-		if p := a.mustMove("s",
-			b); p.GetSentBytes() != (stored-100)*pageBytes || p.GetLostBlocks() != blocks-stored ||
+		p := a.mustMove("s", b)
+		if p.GetSentBytes() != (stored-100)*pageBytes || p.GetLostBlocks() != blocks-stored ||
 			p.GetPause().AsDuration() > 50*time.Millisecond {
 			t.Errorf("%v", p)
 		}

@@ -21,8 +21,8 @@ import (
 
 func (m *testNode) closeSession(session string) {
 	m.tc.T.Helper()
-	if _, err := m.svc.CloseSession(context.Background(),
-		&kvtierv1.CloseSessionRequest{Session: session, Tenant: "t"}); err != nil {
+	_, err := m.svc.CloseSession(context.Background(), &kvtierv1.CloseSessionRequest{Session: session, Tenant: "t"})
+	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 }
@@ -129,7 +129,7 @@ func TestLateClose(t *testing.T) {
 		tc.Eventually(time.Second, "all replicas to show the close",
 			func() bool { return b.svc.records.get("t/s") == nil })
 		b.mustOpen("s", nil)
-		if r, _ := a.svc.records.propose(
+		r, _ := a.svc.records.propose(
 			t.Context(),
 			"t/s",
 			a.ID,
@@ -137,7 +137,8 @@ func TestLateClose(t *testing.T) {
 			&kvtierv1.SessionCommand{
 				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
 			},
-		); r != dirstate.Stale {
+		)
+		if r != dirstate.Stale {
 			t.Errorf("a late close: %v", r)
 		}
 
@@ -234,14 +235,15 @@ func TestLatePrepare(t *testing.T) {
 		late := func(to *testNode) {
 			t.Helper()
 			x := a.svc.records.get("t/s")
-			if _, err := a.svc.records.propose(
+			_, err := a.svc.records.propose(
 				t.Context(),
 				"t/s",
 				a.ID,
 				x.GetEpoch(),
 				&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Prepare{
 					Prepare: &kvtierv1.PrepareMigration{Migration: make([]byte, 16), Target: to.ID[:]}}},
-			); err != nil {
+			)
+			if err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -271,8 +273,8 @@ func TestLatePrepare(t *testing.T) {
 		})
 
 		tc.owner("s", a)
-		if p, err := a.svc.MigrationProgress(t.Context(), a.ID,
-			"t/s"); err != nil || p.GetState() == migrate.Done.String() ||
+		p, err := a.svc.MigrationProgress(t.Context(), a.ID, "t/s")
+		if err != nil || p.GetState() == migrate.Done.String() ||
 			p.GetReason() == "orphaned migration" {
 			t.Errorf("%v, %v", p, err)
 		}
@@ -333,10 +335,11 @@ func TestHashesAreLost(t *testing.T) {
 		if _, err := a.append("s", 1501, chain(1, 1501, 1)); !errors.Is(err, paging.ErrLost) {
 			t.Fatalf("lost at both: %v", err)
 		}
-		if _, err := a.open(
+		_, err := a.open(
 			"s",
 			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(2, 0, 1501)) },
-		); !errors.Is(
+		)
+		if !errors.Is(
 			err,
 			paging.ErrLost,
 		) {
@@ -386,8 +389,8 @@ func TestFormerOwnerKeepsHashes(t *testing.T) {
 		a.mustMove("s", b)
 		b.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !c.svc.isServing(b.ID) })
-		if got := c.mustOpen("s",
-			nil); !got.GetTakenOver() || got.GetLostBlocks() != 0 ||
+		got := c.mustOpen("s", nil)
+		if !got.GetTakenOver() || got.GetLostBlocks() != 0 ||
 			got.GetSession().GetBlocks() != 700 {
 			t.Errorf("%v", got)
 		}
@@ -415,8 +418,8 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 		a.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !taker.svc.isServing(a.ID) })
 		tc.Net.SetCut(taker.Index, backup.Index, true)
-		if _, err := taker.open("s",
-			nil); !errors.Is(err, paging.ErrUnavailable) &&
+		_, err := taker.open("s", nil)
+		if !errors.Is(err, paging.ErrUnavailable) &&
 			!errors.Is(err, paging.ErrExpired) {
 			t.Errorf("while the other backup is cut off: %v", err)
 		}
@@ -556,8 +559,8 @@ func TestConcurrentCalls(t *testing.T) {
 		if err := b.svc.hashes.storeBackup(t.Context(), req); err != nil {
 			t.Error(err)
 		}
-		if hashes, err := b.svc.cfg.Store.Hashes("t/s",
-			b.svc.records.get("t/s").GetEpoch()); err != nil ||
+		hashes, err := b.svc.cfg.Store.Hashes("t/s", b.svc.records.get("t/s").GetEpoch())
+		if err != nil ||
 			!slices.Equal(hashes, chain(1, 0, 63)) {
 			t.Errorf("%d hashes are stored, %v", len(hashes), err)
 		}

@@ -37,8 +37,8 @@ func TestBlockQuotas(t *testing.T) {
 
 			refused := func(session string, first int, reason string) {
 				t.Helper()
-				if _, err := a.append(session, first,
-					chain(1, first, 1)); !errors.Is(err, paging.ErrOverQuota) ||
+				_, err := a.append(session, first, chain(1, first, 1))
+				if !errors.Is(err, paging.ErrOverQuota) ||
 					!strings.Contains(err.Error(), reason) {
 					t.Errorf("one more block of %s: %v", session, err)
 				}
@@ -46,24 +46,25 @@ func TestBlockQuotas(t *testing.T) {
 
 			refused("long", maxBlocks, `session "long" has 1048576 blocks and the limit is 1048576`)
 			refused("short", 0, "the tenant's sessions have 1048576 blocks and the limit is 1048576")
-			if _, err := a.svc.Share(
+			_, err := a.svc.Share(
 				t.Context(),
 				&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "long", Fork: "fork", Blocks: 1},
-			); !errors.Is(
+			)
+			if !errors.Is(
 				err,
 				paging.ErrOverQuota,
 			) {
 				t.Errorf("a fork: %v", err)
 			}
 
-			if got, err := a.append("long", maxBlocks-1,
-				hashes[maxBlocks-1:]); err != nil ||
+			got, err := a.append("long", maxBlocks-1, hashes[maxBlocks-1:])
+			if err != nil ||
 				got.GetBlocks() != maxBlocks {
 				t.Errorf("repeated append: %v, %v", got, err)
 			}
 
-			if _, err := a.svc.CloseSession(t.Context(),
-				&kvtierv1.CloseSessionRequest{Tenant: "t", Session: "long"}); err != nil {
+			_, err = a.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: "long"})
+			if err != nil {
 				t.Fatal(err)
 			}
 			a.grow("short", 1, 0, 1)
@@ -139,9 +140,8 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 			return v != nil
 		})
 
-		if drift := o.deadline.Sub(
-			start.Add(40 * time.Second),
-		).Abs(); o.rate != 1 || o.tier != paging.TierHBM || o.requester != "maria" ||
+		drift := o.deadline.Sub(start.Add(40 * time.Second)).Abs()
+		if o.rate != 1 || o.tier != paging.TierHBM || o.requester != "maria" ||
 			drift > 2*time.Second {
 			t.Errorf("%+v, %v off its deadline", o, drift)
 		}

@@ -194,9 +194,8 @@ func (o modelState) step(in opInput, out opOutput) (next []modelState) {
 	if !o.exists {
 		return []modelState{o}
 	}
-	if x, ok := o.atEpoch(
-		out.epoch,
-	); ok && o.owner == out.owner && out.blocks == n &&
+	x, ok := o.atEpoch(out.epoch)
+	if ok && o.owner == out.owner && out.blocks == n &&
 		(n == 0 || hashOf(o.blocks) == out.hash) {
 		return []modelState{x}
 	}

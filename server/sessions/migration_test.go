@@ -94,14 +94,15 @@ func TestMassExpiry(t *testing.T) {
 		const n = 3*maxExpire + 1
 		a.mustOpen("stays", nil) // registers the namespace
 		for i := range n {
-			if _, err := a.svc.records.propose(
+			_, err := a.svc.records.propose(
 				t.Context(),
 				fmt.Sprint("t/s", i),
 				a.ID,
 				0,
 				&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
 					NamespaceId: tc.NamespaceID[:], Retention: &kvtierv1.RetainSession{TtlMs: 5000}}}},
-			); err != nil {
+			)
+			if err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -292,8 +293,8 @@ func TestSourceDiesWhileAnotherNodeWaits(t *testing.T) {
 		source.grow("s", 1, 0, 200)
 		go func() {
 			for {
-				if p, err := source.svc.MigrationProgress(context.Background(), source.ID,
-					"t/s"); err == nil &&
+				p, err := source.svc.MigrationProgress(context.Background(), source.ID, "t/s")
+				if err == nil &&
 					p.GetSentBytes() > 10*pageBytes {
 					source.Crash()
 					return
@@ -304,9 +305,8 @@ func TestSourceDiesWhileAnotherNodeWaits(t *testing.T) {
 
 		p, _, err := requester.migrate("s", target,
 			func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 20 * pageBytes })
-		if have := target.ReadLocal(
-			chain(1, 0, 200),
-		); err != nil || p.GetState() != migrate.Done.String() || have == 200 ||
+		have := target.ReadLocal(chain(1, 0, 200))
+		if err != nil || p.GetState() != migrate.Done.String() || have == 200 ||
 			int(p.GetLostBlocks()) != 200-have {
 			t.Errorf("the new owner has %d of 200 blocks; reported: %v, %v", have, p, err)
 		}

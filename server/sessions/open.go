@@ -62,8 +62,9 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 		case !s.isServing(ownerOf(rec)):
 			err := s.hashes.takeOver(ctx, rec, engineHashes, req.GetRequester(), false)
 			if errors.Is(err, paging.ErrMoved) || errors.Is(err, paging.ErrNotFound) {
-				if _, err := s.records.await(ctx, fullName,
-					func(latest *dirstate.Session) bool { return !sameChain(rec, latest) }); err != nil {
+				_, err := s.records.await(ctx, fullName,
+					func(latest *dirstate.Session) bool { return !sameChain(rec, latest) })
+				if err != nil {
 					return nil, err
 				}
 				continue // another node took it over, or the owner came back and appended
@@ -231,8 +232,8 @@ func (s *Service) reopen(
 	}
 	defer release()
 
-	if err := s.hashes.commitPendingLocked(ctx, fullName,
-		state); err != nil && !errors.Is(err, paging.ErrFrozen) &&
+	err = s.hashes.commitPendingLocked(ctx, fullName, state)
+	if err != nil && !errors.Is(err, paging.ErrFrozen) &&
 		!errors.Is(err, paging.ErrUnavailable) {
 		return nil, err
 	}

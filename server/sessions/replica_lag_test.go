@@ -141,8 +141,8 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 			t.Fatal("test setup: the backup is not behind")
 		}
 
-		if got, err := taker.open(session,
-			nil); got.GetLostBlocks() != 0 ||
+		got, err := taker.open(session, nil)
+		if got.GetLostBlocks() != 0 ||
 			(err != nil && !errors.Is(err, paging.ErrUnavailable)) {
 			t.Errorf("%v, %v", got, err)
 		}

@@ -121,13 +121,14 @@ func (s *Service) Retain(
 		s.applyRetention(rec, retention, hashes)
 	}
 	if requester := req.GetRequester(); requester != "" && err == nil {
-		if err := s.directory().Audit(
+		err := s.directory().Audit(
 			ctx,
 			requester,
 			"session retention changed",
 			fullName,
 			fmt.Sprintf("priority %d, time to live %v", retention.GetPriority(), millis(retention.GetTtlMs())),
-		); err != nil {
+		)
+		if err != nil {
 			return nil, fmt.Errorf("retention of session %q was changed, but writing the audit log failed: %w",
 				req.GetSession(), err)
 		}

@@ -41,10 +41,11 @@ func TestPrioritiesEndWithTheirSession(t *testing.T) {
 		b.mustOpen("other", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 60} })
 		b.grow("other", 1, 0, 10)
 		tc.Eventually(time.Second, "a priority again", hasPriority(b, 60, false))
-		if _, err := b.svc.Retain(
+		_, err := b.svc.Retain(
 			t.Context(),
 			&kvtierv1.RetainSessionRequest{Session: "other", Tenant: "t", Retention: &kvtierv1.Retention{}},
-		); err != nil {
+		)
+		if err != nil {
 			t.Fatal(err)
 		}
 		tc.Eventually(time.Second, "the priority to be reset", hasPriority(b, 0, false))

@@ -74,9 +74,10 @@ func (s *Service) Migrate(
 		if err == nil && (p.GetEnded() || changed || time.Since(last) >= time.Second) {
 			last = time.Now()
 			before = p
-			if err := send(
+			err := send(
 				&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: p}},
-			); err != nil ||
+			)
+			if err != nil ||
 				p.GetEnded() {
 				return err
 			}
@@ -156,19 +157,14 @@ func (s *Service) CancelMigration(
 	if err != nil && !errors.Is(err, paging.ErrNotFound) {
 		return nil, err
 	}
-	if err := s.AbortMigration(ctx,
-		fullName); err != nil || progress == nil || progress.GetEnded() ||
+	err = s.AbortMigration(ctx, fullName)
+	if err != nil || progress == nil || progress.GetEnded() ||
 		req.GetRequester() == "" {
 		return a, err
 	}
 
-	if err := s.cluster.Directory().Audit(
-		ctx,
-		req.GetRequester(),
-		"session migration cancelled",
-		fullName,
-		"",
-	); err != nil {
+	err = s.cluster.Directory().Audit(ctx, req.GetRequester(), "session migration cancelled", fullName, "")
+	if err != nil {
 		return nil, fmt.Errorf("migration of session %q was cancelled, but writing the audit log failed: %w",
 			req.GetSession(), err)
 	}

@@ -27,8 +27,8 @@ func TestSessionGrows(t *testing.T) {
 
 		a.grow("s", 1, 0, 100)
 		a.grow("s", 1, 100, 1000) // a segment becomes full
-		if r, err := a.append("s", 50,
-			chain(1, 50, 1100)); err != nil || r.GetBlocks() != 1150 ||
+		r, err := a.append("s", 50, chain(1, 50, 1100))
+		if err != nil || r.GetBlocks() != 1150 ||
 			r.GetTokens() != 1150*uint64(tc.Namespace.Layout.BlockTokens) {
 			t.Errorf("an append that overlaps: %v, %v", r, err)
 		}
@@ -52,8 +52,8 @@ func TestSessionGrows(t *testing.T) {
 
 		tc.Eventually(time.Second, "a backup to be recorded",
 			func() bool { return b.get("s").GetBackupName() != "" && b.get("s").GetBlocks() == 1150 })
-		if ns, hashes, err := b.svc.Hashes(t.Context(), "t", "s", 1000,
-			1100); err != nil || ns != tc.NamespaceID ||
+		ns, hashes, err := b.svc.Hashes(t.Context(), "t", "s", 1000, 1100)
+		if err != nil || ns != tc.NamespaceID ||
 			!slices.Equal(hashes, chain(1, 1000, 100)) {
 			t.Errorf("hashes at another node: %d, %v", len(hashes), err)
 		}
@@ -84,8 +84,8 @@ func TestSessionGrows(t *testing.T) {
 		}
 
 		a.grow("s", 1, 1150, 1)
-		if _, err := a.svc.CloseSession(t.Context(),
-			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t"}); err != nil {
+		_, err = a.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t"})
+		if err != nil {
 			t.Fatal(err)
 		}
 		if _, err := a.append("s", 1151, chain(1, 1151, 1)); !errors.Is(err, paging.ErrNotFound) {
@@ -264,8 +264,8 @@ func TestTakenOverByTheTarget(t *testing.T) {
 					tc.owner("s", b)
 				}
 
-				if got := b.mustOpen("s",
-					nil); !got.GetTakenOver() || got.GetLostBlocks() != 300 ||
+				got := b.mustOpen("s", nil)
+				if !got.GetTakenOver() || got.GetLostBlocks() != 300 ||
 					got.GetSession().GetBlocks() != 0 {
 					t.Errorf("%v", got)
 				}

@@ -106,9 +106,8 @@ func (s *Store) PutIfChanged(session string, epoch, first uint64, hashes []pagin
 	return s.write(session, func(p chunkDB) error {
 		from := first / paging.SegmentBlocks * paging.SegmentBlocks
 		kept, err := p.read(session, epoch, from, first+uint64(len(hashes)))
-		if n := uint64(
-			len(kept),
-		); err != nil ||
+		n := uint64(len(kept))
+		if err != nil ||
 			(n == first-from+uint64(len(hashes)) && slices.Equal(kept[first-from:], hashes)) {
 			return err
 		}
@@ -281,8 +280,8 @@ func (p chunkDB) replace(session string, epoch, from uint64, hashes []paging.Blo
 	if over, err := p.hasChunkFrom(session, epoch, from); err != nil {
 		return err
 	} else if over { // range tombstones slow down reads, so write one only if needed
-		if err := b.DeleteRange(chunkKey(session, epoch, from), chunkKey(session, epoch, math.MaxUint64),
-			nil); err != nil {
+		err := b.DeleteRange(chunkKey(session, epoch, from), chunkKey(session, epoch, math.MaxUint64), nil)
+		if err != nil {
 			return err
 		}
 	}

@@ -59,8 +59,9 @@ func TestChainsOfForks(t *testing.T) {
 		m.grow("a", 1, 0, 100)
 		tc.Eventually(10*time.Second, "the session is known",
 			func() bool { return m.svc.records.get("t/a").GetChain().GetBlocks() == 100 })
-		if _, err := m.svc.Share(t.Context(),
-			&kvtierv1.ShareSessionRequest{Session: "a", Tenant: "t", Fork: "b", Blocks: 60}); err != nil {
+		_, err := m.svc.Share(t.Context(),
+			&kvtierv1.ShareSessionRequest{Session: "a", Tenant: "t", Fork: "b", Blocks: 60})
+		if err != nil {
 			t.Fatal(err)
 		}
 

@@ -138,9 +138,8 @@ func (c *control) readPongs() error {
 	cfg := &c.remote.t.cfg
 	for {
 		// Pings go out continuously, so silence means that the peer or the network is broken.
-		if err := c.conn.SetReadDeadline(
-			time.Now().Add(cfg.StallTimeout + cfg.pingInterval() + cfg.probeInterval()),
-		); err != nil {
+		err := c.conn.SetReadDeadline(time.Now().Add(cfg.StallTimeout + cfg.pingInterval() + cfg.probeInterval()))
+		if err != nil {
 			return err
 		}
 

@@ -51,8 +51,8 @@ func TestSilentPeerFailsCallsUntilItRecovers(t *testing.T) {
 		m.hole(a.address()).Store(true)
 		for _, limit := range []time.Duration{2 * time.Second, 0} {
 			start := time.Now()
-			if err := local.callPeer(t.Context(),
-				a); !errors.Is(err, paging.ErrUnavailable) ||
+			err := local.callPeer(t.Context(), a)
+			if !errors.Is(err, paging.ErrUnavailable) ||
 				time.Since(start) > limit {
 				t.Errorf("got %v after %v, want ErrUnavailable within %v", err, time.Since(start), limit)
 			}
@@ -101,12 +101,8 @@ func TestLostConnectionFailsPendingCalls(t *testing.T) {
 		local := c.add(2, nil)
 		time.AfterFunc(time.Second, func() { _ = a.Close() })
 		start := time.Now()
-		if _, err := local.clients.For(
-			a.id,
-		).Propose(
-			t.Context(),
-			&kvtierv1.ProposeRequest{},
-		); !errors.Is(err, paging.ErrUnavailable) &&
+		_, err := local.clients.For(a.id).Propose(t.Context(), &kvtierv1.ProposeRequest{})
+		if !errors.Is(err, paging.ErrUnavailable) &&
 			!errors.Is(err, paging.ErrClosed) {
 			t.Errorf("%v, want %v", err, paging.ErrUnavailable)
 		}

@@ -529,8 +529,8 @@ func TestManyWaitForASilentConnection(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 				defer cancel()
 				start := time.Now()
-				if err := local.Fetch(ctx,
-					newSink(t, want(i, 0, 70000, a)).req); err != nil ||
+				err := local.Fetch(ctx, newSink(t, want(i, 0, 70000, a)).req)
+				if err != nil ||
 					time.Since(start) > 3*time.Second {
 					t.Errorf("%v after %v", err, time.Since(start))
 				}

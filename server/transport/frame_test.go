@@ -65,12 +65,8 @@ func TestFrameBounds(t *testing.T) {
 			}
 
 			h.length++
-			if _, err := readHeader(
-				bytes.NewReader(encodeHeader(h)),
-				receiver,
-				scratch[:],
-				0,
-			); !errors.Is(
+			_, err := readHeader(bytes.NewReader(encodeHeader(h)), receiver, scratch[:], 0)
+			if !errors.Is(
 				err,
 				paging.ErrInvalid,
 			) {
@@ -128,9 +124,8 @@ func TestRequest(t *testing.T) {
 		t.Errorf("got %+v, want %+v", got, r)
 	}
 
-	if block, part, length := got.At(
-		3,
-	); block != 1 || part != 5 || length != 77 || got.Len() != 5 ||
+	block, part, length := got.At(3)
+	if block != 1 || part != 5 || length != 77 || got.Len() != 5 ||
 		got.Bytes() != 2*(4096+77)+1<<20 {
 		t.Errorf("page 3 is block %d part %d with %d bytes of %d pages, %d bytes",
 			block, part, length, got.Len(), got.Bytes())

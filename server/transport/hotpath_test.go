@@ -151,9 +151,8 @@ func TestBatchUnderTLS(t *testing.T) {
 		_, err := io.ReadFull(client, got)
 		for i := 0; i < pages && err == nil; i++ {
 			part := got[i*(headerBytes+len(page)):]
-			if h, parseErr := parseHeader(
-				part,
-			); parseErr != nil || h.index != uint32(i) ||
+			h, parseErr := parseHeader(part)
+			if parseErr != nil || h.index != uint32(i) ||
 				paging.Checksum(part[headerBytes:][:len(page)]) != paging.Checksum(page) {
 				err = errors.Join(parseErr, errors.New("wrong frame"))
 			}

@@ -43,8 +43,8 @@ func TestSplicedPagesStayPinnedUntilAcked(t *testing.T) {
 		t.Errorf("the page was not spliced (read error: %v)", err)
 	}
 
-	if h, err := readHeader(l, bulkTarget, scratch[:],
-		0); err != nil || h.kind != frameEnd || h.index != 1 ||
+	h, err := readHeader(l, bulkTarget, scratch[:], 0)
+	if err != nil || h.kind != frameEnd || h.index != 1 ||
 		unpinned() {
 		t.Fatal(h, err, "pinned:", !unpinned())
 	}

@@ -258,7 +258,7 @@ func (a *Arena[M]) takeSpareLocked(i int) *extent[M] {
 	return e
 }
 
-// assignLocked gives a tenant an extent that nobody has had before.
+// assignLocked gives a tenant an extent that no tenant has used before.
 func (a *Arena[M]) assignLocked(e *extent[M], t *tenant[M]) {
 	e.tenant, e.state = t, inService
 	first := e.mem.FirstOffset()

@@ -17,7 +17,7 @@ import (
 const (
 	// recallWait is how long a writer waits for a recalled extent before it evicts its own blocks.
 	recallWait = 200 * time.Millisecond
-	// recallTimeout is how long a recall may take before nobody counts on it any more.
+	// recallTimeout is how long a recall may take before writers stop expecting its memory.
 	recallTimeout = time.Second
 	// drainTimeout is when an extent whose pages stay pinned returns to service.
 	drainTimeout = time.Minute

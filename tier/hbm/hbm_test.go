@@ -100,10 +100,8 @@ func TestConfig(t *testing.T) {
 		}
 	}
 
-	if _, err := Open(
-		t.Context(),
-		Config{Device: d, BudgetBytes: 2 << 30, StagingBytes: -1, ExtentBytes: 2 << 30},
-	); !errors.Is(
+	_, err := Open(t.Context(), Config{Device: d, BudgetBytes: 2 << 30, StagingBytes: -1, ExtentBytes: 2 << 30})
+	if !errors.Is(
 		err,
 		paging.ErrNoSpace,
 	) {

@@ -86,8 +86,8 @@ func (c *Config) create(ctx context.Context, _ int64, _ int) (_ *memory, err err
 	if m.file, err = m.mem.Export(); err != nil {
 		return nil, fmt.Errorf("hbm tier: export an extent: %w", errors.Join(deviceError(err), m.mem.Free()))
 	}
-	if m.table, err = shm.CreateExtent("kvtier-pool-table", shm.GenTableBytes(c.ExtentBytes),
-		shm.Options{NUMANode: -1}); err != nil {
+	m.table, err = shm.CreateExtent("kvtier-pool-table", shm.GenTableBytes(c.ExtentBytes), shm.Options{NUMANode: -1})
+	if err != nil {
 		return nil, fmt.Errorf("hbm tier: %w", errors.Join(err, m.file.Close(), m.mem.Free()))
 	}
 

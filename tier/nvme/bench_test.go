@@ -184,8 +184,8 @@ func (s *rawBench) tierWrite(b *testing.B) {
 					src[k] = s.mem[(i+k)%len(s.mem)]
 				}
 
-				if err := s.tr.Store(b.Context(), s.pages[i:i+batch], src, make([]uint32, batch),
-					s.refs[i:i+batch]); err != nil {
+				err := s.tr.Store(b.Context(), s.pages[i:i+batch], src, make([]uint32, batch), s.refs[i:i+batch])
+				if err != nil {
 					b.Error(err)
 				}
 			}

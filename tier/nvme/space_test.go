@@ -64,9 +64,8 @@ func TestSpaceMovesBetweenSizeClasses(t *testing.T) {
 	for round, bytes := range []uint32{4096, 65_536, 20_000, testSegment, 4096} {
 		refs := fill(t, tr, uint64(round)<<32, bytes)
 		u := tr.Usage()
-		if want := int64(
-			testBudget/testSegment,
-		) * (testSegment / int64(roundUp(int(bytes)))); int64(len(refs)) != want ||
+		want := int64(testBudget/testSegment) * (testSegment / int64(roundUp(int(bytes))))
+		if int64(len(refs)) != want ||
 			u.Pages != want {
 			t.Errorf("%d pages of %d bytes fit, %d counted, want %d", len(refs), bytes, u.Pages, want)
 		}

@@ -146,9 +146,8 @@ func TestHungDirectory(t *testing.T) {
 
 				start := time.Now()
 				wantState(t, tr, tier.Bypass)
-				if d, reason := time.Since(
-					start,
-				), tr.Usage().Reason; d > 2*tr.cfg.HangTimeout ||
+				d, reason := time.Since(start), tr.Usage().Reason
+				if d > 2*tr.cfg.HangTimeout ||
 					!strings.Contains(reason, "hung") {
 					t.Errorf("bypass after %v for the reason %q", d, reason)
 				}

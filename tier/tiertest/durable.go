@@ -76,13 +76,8 @@ func recoverAll(
 	}
 
 	p, b := Page(Namespace(1).ID(), 1<<50, 4096)
-	if err := d.Store(
-		t.Context(),
-		[]tier.Page{p},
-		[][]byte{b},
-		[]uint32{1},
-		make([]tier.Ref, 1),
-	); !errors.Is(
+	err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, make([]tier.Ref, 1))
+	if !errors.Is(
 		err,
 		paging.ErrUnavailable,
 	) {
@@ -91,7 +86,7 @@ func recoverAll(
 
 	refs := map[tier.Page]tier.Ref{}
 	var last int64
-	err := d.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {
+	err = d.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {
 		if _, ok := want[rec.Page]; !ok {
 			t.Errorf("recovered a page that should not be there: %+v", rec.Page)
 		}
@@ -131,13 +126,8 @@ func (s Subject) namespaces(t *testing.T) {
 	t.Cleanup(func() { closeQuietly(d) })
 	p, b := Page(second.ID(), 1, 4096)
 	refs := make([]tier.Ref, 1)
-	if err := d.Store(
-		t.Context(),
-		[]tier.Page{p},
-		[][]byte{b},
-		[]uint32{1},
-		refs,
-	); !errors.Is(
+	err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
+	if !errors.Is(
 		err,
 		paging.ErrUnknownNamespace,
 	) {
@@ -166,13 +156,8 @@ func (s Subject) namespaces(t *testing.T) {
 
 	d.Free(refs[0])
 	write := d.DropNamespace(second.ID(), 0)
-	if err := d.Store(
-		t.Context(),
-		[]tier.Page{p},
-		[][]byte{b},
-		[]uint32{1},
-		refs,
-	); !errors.Is(
+	err = d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
+	if !errors.Is(
 		err,
 		paging.ErrUnknownNamespace,
 	) {
@@ -191,8 +176,8 @@ func (s Subject) namespaces(t *testing.T) {
 
 	d = s.restart(t, d)
 	pages := 0
-	if err := d.Recover(t.Context(), func(tier.Record) (uint32, bool) { pages++; return 1, true },
-		nil); err != nil ||
+	err = d.Recover(t.Context(), func(tier.Record) (uint32, bool) { pages++; return 1, true }, nil)
+	if err != nil ||
 		pages != 1 {
 		t.Errorf("recovered %d pages of the re-registered namespace, want 1: %v", pages, err)
 	}

@@ -155,9 +155,8 @@ func (in *Receiver) finish() error {
 	if in.SetMode {
 		in.Usable = 0
 		for row := range in.Rows {
-			if have := in.receivedParts(
-				row,
-			); !have.IsEmpty() &&
+			have := in.receivedParts(row)
+			if !have.IsEmpty() &&
 				have.Contains(in.Layout.PagesAt(in.First+row, in.Parts)) {
 				in.Usable++
 			}

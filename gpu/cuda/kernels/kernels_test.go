@@ -68,9 +68,8 @@ func TestPTXMatchesSourceHashes(t *testing.T) {
 		current = fmt.Appendf(current, "%x  %s\n", sha256.Sum256(text), name)
 	}
 
-	if sources, err := filepath.Glob(
-		"*.cu",
-	); err != nil || len(sources) == 0 ||
+	sources, err := filepath.Glob("*.cu")
+	if err != nil || len(sources) == 0 ||
 		bytes.Count(current, []byte(".cu\n")) != len(sources) {
 		t.Errorf("sources.sha256 names other files than %v, %v", sources, err)
 	}

@@ -30,11 +30,8 @@ func TestColdestMembersAreReleased(t *testing.T) {
 		{'h', Rank{Used: 1}, 1, true, ""},
 	} {
 		released = ""
-		if got := s.Offer(
-			placement.BlockKey{step.key},
-			step.rank,
-			step.cost,
-		); got != step.member ||
+		got := s.Offer(placement.BlockKey{step.key}, step.rank, step.cost)
+		if got != step.member ||
 			released != step.released {
 			t.Fatalf("step %d: member %v, released %q; want %+v", i, got, released, step)
 		}

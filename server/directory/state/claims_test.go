@@ -233,9 +233,8 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 		}
 
 		o.sequence++
-		if r, err := s.Apply(
-			statetest.ClaimBatch(o.id, o.incarnation, o.sequence, batches[o.sequence%2]),
-		); r != OK ||
+		r, err := s.Apply(statetest.ClaimBatch(o.id, o.incarnation, o.sequence, batches[o.sequence%2]))
+		if r != OK ||
 			err != nil {
 			b.Fatal(r, err)
 		}

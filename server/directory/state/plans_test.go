@@ -363,11 +363,8 @@ func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
 		}
 	})
 
-	if want := []string{
-		"drain started",
-		"node undrained",
-		"drain started again",
-	}; moves != maxAudit ||
+	want := []string{"drain started", "node undrained", "drain started again"}
+	if moves != maxAudit ||
 		!slices.Equal(got[len(got)-3:], want) {
 		t.Errorf("%d moves, and %q", moves, got)
 	}
@@ -422,9 +419,8 @@ func TestRandomPlanCommands(t *testing.T) {
 			}
 		}
 
-		if nodeAfter := w.node(
-			node,
-		); nodeBefore.Cordoned() && nodeAfter.State == kvtierv1.NodeState_NODE_STATE_UP &&
+		nodeAfter := w.node(node)
+		if nodeBefore.Cordoned() && nodeAfter.State == kvtierv1.NodeState_NODE_STATE_UP &&
 			c.GetUndrainNode() == nil {
 			t.Fatalf("step %d: cordoned node %d was marked up by %v", i, node, c)
 		}

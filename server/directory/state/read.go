@@ -152,7 +152,7 @@ func NodeStateName(s kvtierv1.NodeState) string {
 	}
 }
 
-// ClaimedParts returns the parts of a block that a node claims, whatever the node's state.
+// ClaimedParts returns the parts of a block that a node claims, regardless of the node's state.
 func (s *State) ClaimedParts(id placement.NodeID, k placement.BlockKey) paging.PartSet {
 	n := s.nodes[id]
 	if n == nil {

@@ -404,9 +404,8 @@ func TestSessionRecordIsSmall(t *testing.T) {
 	x.MigrationBytesPerSecond = y.GetMigrationBytesPerSecond()
 	x.MigrationTier = y.GetMigrationTier()
 	x.MigrationDeadlineUnixMs = y.GetMigrationDeadlineUnixMs()
-	if n := proto.Size(
-		x,
-	); n > 490 || len(x.GetMigrationRequester()) != maxRequesterBytes ||
+	n := proto.Size(x)
+	if n > 490 || len(x.GetMigrationRequester()) != maxRequesterBytes ||
 		x.GetMigrationDeadlineUnixMs() != 1<<41+maxMoveMillis {
 		t.Errorf("%d bytes while migrating, with a requester of %d bytes", n, len(x.GetMigrationRequester()))
 	}

@@ -301,8 +301,8 @@ func TestDamagedSnapshotIsRefused(t *testing.T) {
 		} else {
 			b[w.r.IntN(len(b))] ^= 1 << w.r.IntN(8)
 		}
-		if _, err := Restore(bytes.NewReader(b),
-			1<<40); !errors.Is(err, paging.ErrCorrupt) &&
+		_, err := Restore(bytes.NewReader(b), 1<<40)
+		if !errors.Is(err, paging.ErrCorrupt) &&
 			!errors.Is(err, paging.ErrIncompatible) {
 			t.Fatalf("damaged snapshot: %v", err)
 		}

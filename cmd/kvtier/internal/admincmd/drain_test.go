@@ -43,8 +43,8 @@ func TestPausedPlanIsLogged(t *testing.T) {
 	}
 
 	l.close()
-	if got := strings.Split(strings.TrimSpace(b.String()),
-		"\n"); len(got) != 2 || !strings.Contains(got[0], "doing paused") ||
+	got := strings.Split(strings.TrimSpace(b.String()), "\n")
+	if len(got) != 2 || !strings.Contains(got[0], "doing paused") ||
 		!strings.Contains(got[1], "doing running") {
 		t.Errorf("%q", got)
 	}
@@ -54,8 +54,9 @@ func TestPausedPlanIsLogged(t *testing.T) {
 func TestReportPlanResult(t *testing.T) {
 	var b bytes.Buffer
 	out := &cli.Output{W: &b}
-	if err := reportPlanResult(out,
-		&admin.PlanStatus{Kind: "drain", Node: "n", State: "done", Moved: 2, CopiedBytes: 1 << 20}); err != nil ||
+	err := reportPlanResult(out,
+		&admin.PlanStatus{Kind: "drain", Node: "n", State: "done", Moved: 2, CopiedBytes: 1 << 20})
+	if err != nil ||
 		!strings.Contains(b.String(), "drain of n: done in 0s: 2 sessions moved, 1 MiB copied") {
 		t.Errorf("%q, %v", b.String(), err)
 	}
@@ -137,8 +138,8 @@ func TestUnresponsiveNode(t *testing.T) {
 	}
 
 	for i, want := range []string{"a up 1m0s no - unhealthy", "b unresponsive - no", "c left 1m0s no"} {
-		if line := strings.Join(strings.Fields(strings.Split(b.String(), "\n")[i+1]),
-			" "); !strings.HasPrefix(line, want) {
+		line := strings.Join(strings.Fields(strings.Split(b.String(), "\n")[i+1]), " ")
+		if !strings.HasPrefix(line, want) {
 			t.Errorf("%q, want %q", line, want)
 		}
 	}

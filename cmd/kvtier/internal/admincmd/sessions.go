@@ -116,8 +116,8 @@ func printSessions(out *cli.Output, sessions []client.SessionInfo, more bool) er
 		)
 	}
 
-	if err := out.Table(strings.Fields("session tenant node epoch blocks tokens hbm ram nvme priority state idle"),
-		rows); err != nil {
+	err := out.Table(strings.Fields("session tenant node epoch blocks tokens hbm ram nvme priority state idle"), rows)
+	if err != nil {
 		return err
 	}
 	if more {

@@ -203,8 +203,8 @@ func TestBackupStatus(t *testing.T) {
 		{client.SessionInfo{Blocks: 1}, nodeList{owner, other}, "will be chosen shortly"},
 	} {
 		x.s.Owner = owner.Node
-		if got := backupStatus(&sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: x.s}},
-			x.nodes); !strings.Contains(got, x.want) {
+		got := backupStatus(&sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: x.s}}, x.nodes)
+		if !strings.Contains(got, x.want) {
 			t.Errorf("%+v: %q, want %q", x.s, got, x.want)
 		}
 	}

@@ -308,8 +308,8 @@ func TestCheckAdvertised(t *testing.T) {
 
 	c.PeerListen = "0.0.0.0:7441"
 	c.PeerAdvertise = "gpu-7:0"
-	if f := checkAdvertised(t.Context(), nil,
-		c); f.Verdict != verdictOK || !strings.Contains(f.Found, "peer gpu-7:7441,") ||
+	f := checkAdvertised(t.Context(), nil, c)
+	if f.Verdict != verdictOK || !strings.Contains(f.Found, "peer gpu-7:7441,") ||
 		!strings.Contains(f.Found, "clients gpu-7:7440") {
 		t.Errorf("%+v", f)
 	}

@@ -78,10 +78,8 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 			return fail("lower hbm: leave room for the model and its activations", "hbm is %s: %s",
 				units.FormatBytes(int64(c.HBMBytes)), names[len(names)-1])
 		}
-		if major, _, _ := strings.Cut(
-			d.Compute,
-			".",
-		); (used || len(configured) == 0) && len(major) == 1 &&
+		major, _, _ := strings.Cut(d.Compute, ".")
+		if (used || len(configured) == 0) && len(major) == 1 &&
 			major < minCompute {
 			return cudaUnavailable(c,
 				"use a device of compute "+minCompute+".0 or later (A100, A10, L4, H100 and newer)",
