@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/benchcmd"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
+	"github.com/kvtier/kvtier/paging"
 )
 
 // Exit codes.
@@ -46,13 +47,28 @@ func exitCode(err error, stderr io.Writer) int {
 		return exitOK
 	}
 	for line := range strings.SplitSeq(err.Error(), "\n") {
-		fmt.Fprintln(stderr, "kvtier:", line)
+		fmt.Fprintln(stderr, "kvtier:", trimCategory(line))
 	}
 	var usage *cli.UsageError
 	if errors.As(err, &usage) {
 		return exitUsage
 	}
 	return exitFailed
+}
+
+// trimCategory removes a trailing error category that adds nothing to the message before it. Such
+// errors are wrapped so that callers can test for them, and would otherwise follow the suggested fix.
+func trimCategory(line string) string {
+	for _, category := range []error{paging.ErrInvalid, paging.ErrUnavailable, paging.ErrIncompatible} {
+		message, found := strings.CutSuffix(line, ": "+category.Error())
+
+		// After just an operation and its object, as in "open /x: invalid argument", it is the cause.
+		lastClause := message[strings.LastIndexAny(message, ":;")+1:]
+		if found && len(strings.Fields(lastClause)) > 3 {
+			return message
+		}
+	}
+	return line
 }
 
 func newRoot(stdout, stderr io.Writer) *cobra.Command {

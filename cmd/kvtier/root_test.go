@@ -121,6 +121,19 @@ func TestErrorsAreMappedOnce(t *testing.T) {
 	}
 }
 
+func TestErrorCategoryIsPrintedOnlyAsACause(t *testing.T) {
+	for line, want := range map[string]string{
+		"remove: node c is still running: invalid argument":    "remove: node c is still running",
+		"save: no quorum; start the other voters: unavailable": "save: no quorum; start the other voters",
+		"open /dev/x: invalid argument":                        "open /dev/x: invalid argument",
+		"the plan of node c: not found":                        "the plan of node c: not found",
+	} {
+		if got := trimCategory(line); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
 func TestPolicyMatchesKnownHitRates(t *testing.T) {
 	// With unlimited capacity, these are the maximum hit rates of the 500-request trace.
 	code, stdout, stderr := kvtier(t, "bench", "policy", "--policy", "lru", "--capacity", "1000000", "-o", "json")

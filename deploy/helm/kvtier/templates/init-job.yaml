@@ -18,6 +18,7 @@ spec:
       enableServiceLinks: false
       securityContext: {{- include "kvtier.podSecurity" . | nindent 8 }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
       containers:
         - name: init
