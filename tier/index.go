@@ -308,7 +308,7 @@ func (x *index) memoryBytes() int64 {
 }
 
 // walk visits the blocks among the next workPerHold ids, starting at id from. visit may remove its
-// block. walk returns the id to resume from, or 0 at the end.
+// block and release the lock. walk returns the id to resume from, or 0 at the end.
 func (x *index) walk(from blockID, visit func(b *block)) blockID {
 	id := from
 	for ; id <= x.blocks.last && id < from+workPerHold; id++ {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -13,6 +14,10 @@ const (
 	workPerHold  = 2048
 	workPerAlloc = 16 // allocating a slot, which usually evicts a block
 )
+
+// maxHandoffYields bounds the wait for another goroutine to take the lock, to a few hundred
+// microseconds on an idle CPU.
+const maxHandoffYields = 1000
 
 // indexLock is the mutex that guards all of a Hierarchy's state.
 //
@@ -24,6 +29,9 @@ type indexLock struct {
 	hits     []hit
 	applyHit func(hit)
 	work     int // done since the lock was acquired
+
+	waiting  atomic.Int32  // goroutines that found the mutex held
+	handoffs atomic.Uint32 // counts acquisitions by such goroutines
 }
 
 // hit is a use of a block by a fetch.
@@ -44,7 +52,12 @@ func (l *indexLock) Lock() {
 // lockForHit acquires the mutex without applying the buffered hits. The caller may read the index
 // and pin blocks, but must call applyHits before it evicts.
 func (l *indexLock) lockForHit() {
-	l.Mutex.Lock()
+	if !l.TryLock() {
+		l.waiting.Add(1)
+		l.Mutex.Lock()
+		l.waiting.Add(-1)
+		l.handoffs.Add(1)
+	}
 	l.work = 0
 }
 
@@ -72,10 +85,20 @@ func (l *indexLock) yield(work int) {
 	}
 }
 
+// letOthersRun releases the lock, and takes it again after a waiting goroutine has had it.
 func (l *indexLock) letOthersRun() {
 	l.applyHits()
+	handoffs := l.handoffs.Load()
 	l.Unlock()
-	runtime.Gosched() // otherwise this goroutine takes the lock again before a waiter wakes up
+
+	// A waiter needs tens of microseconds to wake up, and sync.Mutex would let this goroutine overtake
+	// it for a millisecond or more.
+	for range maxHandoffYields {
+		runtime.Gosched()
+		if l.waiting.Load() == 0 || l.handoffs.Load() != handoffs {
+			break
+		}
+	}
 	l.Lock()
 }
 

@@ -149,6 +149,7 @@ func (p *purger) sweepLocked() {
 				writing = append(writing, b.ref())
 			}
 			c.drop(b)
+			p.mu.yield(workPerAlloc) // a drop costs about as much as an eviction
 		})
 	}
 
