@@ -143,6 +143,7 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcListener 
 		MigrationBandwidth: int64(j.cfg.MigrationBandwidth),
 		ElectionTimeout:    j.cfg.ElectionTimeout,
 		PeerTimeout:        j.cfg.PeerTimeout,
+		PeerConnections:    j.cfg.PeerConnections,
 		GraceTime:          j.cfg.ClaimsGrace,
 		PeerService:        m.plans.PeerService(m.sessions.PeerService(&m.queries)),
 		Logger:             j.log,

@@ -84,6 +84,8 @@ type Config struct {
 	ElectionTimeout time.Duration
 	// PeerTimeout is the page transport's stall timeout.
 	PeerTimeout time.Duration
+	// PeerConnections is the number of page transport connections to each peer.
+	PeerConnections int
 	// DownAfter is how long a node must be unreachable before the leader marks it down. The default
 	// is 5 s.
 	DownAfter time.Duration
@@ -173,7 +175,13 @@ func New(cfg Config) (_ *Node, err error) {
 	if err = n.checkDuplicateID(); err != nil {
 		return nil, err
 	}
-	pages := transport.Config{Mux: n.mux, Source: (*source)(n), StallTimeout: cfg.PeerTimeout, Logger: n.log}
+	pages := transport.Config{
+		Mux:          n.mux,
+		Source:       (*source)(n),
+		BulkConns:    cfg.PeerConnections,
+		StallTimeout: cfg.PeerTimeout,
+		Logger:       n.log,
+	}
 	if n.pages, err = transport.Open(pages); err != nil {
 		return nil, err
 	}

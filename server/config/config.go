@@ -81,6 +81,7 @@ type Config struct {
 	ClaimsGrace        time.Duration `yaml:"claims-grace"`
 	ElectionTimeout    time.Duration `yaml:"election-timeout"`
 	PeerTimeout        time.Duration `yaml:"peer-timeout"`
+	PeerConnections    int           `yaml:"peer-connections"`
 	MaxSessions        int           `yaml:"max-sessions"`
 	MigrationBandwidth units.Size    `yaml:"migration-bandwidth"` // bytes per second
 
@@ -228,6 +229,7 @@ func (c Config) WithDefaults() Config {
 	c.ClaimsGrace = cmp.Or(c.ClaimsGrace, defaultClaimsGrace)
 	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, directory.DefaultElectionTimeout)
 	c.PeerTimeout = cmp.Or(c.PeerTimeout, transport.DefaultStallTimeout)
+	c.PeerConnections = cmp.Or(c.PeerConnections, transport.DefaultBulkConns)
 	c.MaxSessions = cmp.Or(c.MaxSessions, sessions.DefaultLimit)
 	c.PrefillRate = cmp.Or(c.PrefillRate, tier.DefaultPrefillRate)
 	c.LogLevel = cmp.Or(c.LogLevel, "info")

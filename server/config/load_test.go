@@ -138,6 +138,7 @@ func TestConfigErrors(t *testing.T) {
 		{name: "underscore", yaml: "flush_after: 1s\n", want: []string{"did you mean flush-after?"}},
 		{name: "typo in the environment", env: []string{"KVTIER_SOKET=/x"}, want: []string{"unknown setting KVTIER_SOKET: did you mean KVTIER_SOCKET?"}},
 		{name: "nothing near", yaml: "completely-else: 1\n", want: []string{"unknown setting completely-else: see kvtier serve --help"}},
+		{name: "too many connections", yaml: "peer-connections: 17\n", want: []string{"17: want 1 to 16"}},
 		{name: "twice", yaml: "ram: 1GiB\nram: 2GiB\n", want: []string{"ram"}},
 		{name: "no size", args: []string{"--ram", "lots"}, want: []string{`ram: size "lots"`}},
 		{name: "no duration", env: []string{"KVTIER_LEASE_TTL=5"}, want: []string{"lease-ttl", "is not a duration"}},

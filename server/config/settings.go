@@ -111,6 +111,8 @@ func (c *Config) Settings() (all []Setting) {
 		"how long the directory's Raft leader may be silent before an election; use one value on all nodes")
 	f.DurationVar(&c.PeerTimeout, "peer-timeout", c.PeerTimeout,
 		"how long another node may be silent before it counts as unreachable and its pages as misses")
+	f.IntVar(&c.PeerConnections, "peer-connections", c.PeerConnections,
+		"connections for fetching pages from each other node; with TLS, each can keep one core busy on both nodes")
 	f.IntVar(&c.MaxSessions, "max-sessions", c.MaxSessions, "maximum number of sessions per tenant")
 	f.Var(&c.MigrationBandwidth, "migration-bandwidth",
 		"total outgoing bytes per second for migrations and drains; 0 is unlimited")

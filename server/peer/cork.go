@@ -1,22 +1,24 @@
 package peer
 
 import (
+	"bufio"
 	"crypto/tls"
 	"net"
 	"sync"
 )
 
-// corkBytes is the size of a Cork's buffer.
+// corkBytes is the size of each of a Cork's buffers.
 const corkBytes = 256 << 10
 
-// Cork is a connection below TLS that can buffer writes until a batch is complete. Without it,
-// every 16 KiB TLS record and every frame header would cost a system call.
+// Cork is a connection below TLS that can buffer writes until a batch is complete, and read
+// ahead. Without it, every 16 KiB TLS record and every frame header would cost a system call.
 type Cork struct {
 	net.Conn
 
 	// While limitReads is set, at most readLimit more bytes are read. Owned by the reader.
 	limitReads bool
 	readLimit  int
+	readAhead  *bufio.Reader // nil until ReadAhead
 
 	mu   sync.Mutex // a TLS reader occasionally writes too
 	held bool
@@ -33,8 +35,15 @@ func CorkOf(c net.Conn) *Cork {
 	return nil
 }
 
+// ReadAhead makes later reads take many TLS records from the socket at once. Call it after the
+// handshake, and not during a Read.
+func (c *Cork) ReadAhead() { c.readAhead = bufio.NewReaderSize(c.Conn, corkBytes) }
+
 // Read implements net.Conn.
 func (c *Cork) Read(p []byte) (int, error) {
+	if c.readAhead != nil {
+		return c.readAhead.Read(p)
+	}
 	if !c.limitReads {
 		return c.Conn.Read(p)
 	}

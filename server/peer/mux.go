@@ -44,7 +44,8 @@ type MuxConfig struct {
 	// then serves only discovery until Join is called. Reserve receives the founder that a request
 	// names, if any, and returns the founder to report.
 	Reserve func(founder string) string
-	// MaxConns limits incoming connections of all kinds. The default is 1,024.
+	// MaxConns limits incoming connections of all kinds. The default is 2,048, which is enough
+	// for 64 nodes with the maximum number of bulk connections.
 	MaxConns int
 	// HandshakeTimeout limits the time from connect to welcome. The default is 3 s.
 	HandshakeTimeout time.Duration
@@ -88,7 +89,7 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 		return c, fmt.Errorf("peer port: %w: %w", paging.ErrInvalid, errors.Join(problems...))
 	}
 
-	c.MaxConns = cmp.Or(c.MaxConns, 1024)
+	c.MaxConns = cmp.Or(c.MaxConns, 2048)
 	c.HandshakeTimeout = cmp.Or(c.HandshakeTimeout, 3*time.Second)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)

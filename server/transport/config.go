@@ -16,12 +16,11 @@ type Config struct {
 	Mux    *peer.Mux
 	Source Source
 
-	PeerBytes  int64 // bytes in flight from one peer; default 64 MiB
-	TotalBytes int64 // bytes in flight from all peers; default 256 MiB
-	ServeBytes int64 // bytes pinned for peers; default 256 MiB
+	PeerBytes  int64 // bytes in flight from one peer; default 64 MiB, or 16 MiB per connection if more
+	TotalBytes int64 // bytes in flight from all peers; default 4 times the default PeerBytes
+	ServeBytes int64 // bytes pinned for peers; same default as TotalBytes
 	LoadBytes  int64 // buffers for serving pages from disk; default 32 MiB, at least one page
-	// BulkConns is the number of bulk connections per peer. The default is 2, because one reader
-	// cannot saturate a fast link.
+	// BulkConns is the number of bulk connections per peer.
 	BulkConns int
 
 	// IOTimeout limits a write of up to 1 MiB, and reading the rest of a started frame. The default
@@ -38,6 +37,12 @@ type Config struct {
 
 // DefaultStallTimeout detects a broken peer within 2 s.
 const DefaultStallTimeout = 1200 * time.Millisecond
+
+// Default and maximum of Config.BulkConns. One reader cannot saturate a fast link.
+const (
+	DefaultBulkConns = 2
+	MaxBulkConns     = 16
+)
 
 // Fixed limits.
 const (
@@ -68,11 +73,14 @@ func (c Config) withDefaults() (Config, error) {
 		return c, fmt.Errorf("transport: %w: %w", paging.ErrInvalid, errors.Join(problems...))
 	}
 
-	c.PeerBytes = cmp.Or(c.PeerBytes, 64<<20)
-	c.TotalBytes = cmp.Or(c.TotalBytes, 256<<20)
-	c.ServeBytes = cmp.Or(c.ServeBytes, 256<<20)
+	// A connection stays busy only if its next request is sent before the current one ends.
+	c.BulkConns = cmp.Or(c.BulkConns, DefaultBulkConns)
+	window := max(64<<20, 2*maxBatchBytes*int64(c.BulkConns))
+	c.PeerBytes = cmp.Or(c.PeerBytes, window)
+	c.TotalBytes = cmp.Or(c.TotalBytes, 4*window)
+	c.ServeBytes = cmp.Or(c.ServeBytes, 4*window)
+
 	c.LoadBytes = cmp.Or(c.LoadBytes, 32<<20)
-	c.BulkConns = cmp.Or(c.BulkConns, 2)
 	c.IOTimeout = cmp.Or(c.IOTimeout, 5*time.Second)
 	c.StallTimeout = cmp.Or(c.StallTimeout, DefaultStallTimeout)
 	c.IdleTimeout = cmp.Or(c.IdleTimeout, time.Minute)

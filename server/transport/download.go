@@ -77,6 +77,10 @@ type batchPage struct {
 }
 
 func newDownload(p *remote, conn *peer.Conn) *download {
+	if cork := peer.CorkOf(conn.Conn); cork != nil {
+		cork.ReadAhead()
+	}
+
 	d := &download{
 		t:       p.t,
 		remote:  p,

@@ -47,6 +47,10 @@ tls:
   # render the chart, such as Argo CD, would generate a new key each time, so they must set this.
   gossipKeySecret: ""
 
+# Connections for fetching pages from each other node, 1 to 16. Each can keep one core busy with
+# TLS, so raise the CPU request with it.
+peerConnections: 2
+
 # As in the configuration file. Changes apply without a restart.
 tenants: []
 # A Secret to mount at /etc/kvtier/tokens, for the tenants' secret-file settings.

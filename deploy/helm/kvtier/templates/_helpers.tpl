@@ -51,6 +51,7 @@ nvme-dir:
 device: all
 hbm: {{ .Values.gpus.hbm | quote }}
 {{- end }}
+peer-connections: {{ .Values.peerConnections | int64 }}
 http-listen: "off"
 log-format: json
 shutdown-timeout: 30s
