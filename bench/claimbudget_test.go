@@ -34,7 +34,7 @@ func BenchmarkClaimBudget(b *testing.B) {
 	for _, r := range requests {
 		tokens += r.InputTokens
 	}
-	traceRate := float64(tokens) * 1000 / float64(requests[len(requests)-1].Timestamp-requests[0].Timestamp)
+	traceRate := float64(tokens) * 1000 / (requests[len(requests)-1].Timestamp - requests[0].Timestamp)
 
 	for _, routing := range []string{"random", "sticky"} {
 		for _, nodeRate := range []float64{2500, 10_000, 40_000} {

@@ -3,6 +3,7 @@ package bench
 import (
 	"compress/gzip"
 	"embed"
+	"errors"
 	"fmt"
 	"io"
 	"io/fs"
@@ -20,7 +21,7 @@ import (
 var embedded embed.FS
 
 // DefaultBlockTokens is the block size of the public traces.
-const DefaultBlockTokens = 512
+const DefaultBlockTokens = sim.PublicBlockTokens
 
 // Names of the embedded traces.
 const (
@@ -71,9 +72,12 @@ func readTrace(r io.Reader, compressed bool) ([]sim.Request, error) {
 			return nil, err
 		}
 	}
-	data, err := io.ReadAll(io.LimitReader(r, maxTraceBytes))
+	data, err := io.ReadAll(io.LimitReader(r, maxTraceBytes+1))
 	if err != nil {
 		return nil, err
+	}
+	if len(data) > maxTraceBytes {
+		return nil, errors.New("it is larger than 1 GiB; use a part of it")
 	}
 	return sim.ParseTrace(data)
 }

@@ -140,7 +140,7 @@ func Sweep(ctx context.Context, cfg Config, progress func(done, total int64)) (*
 
 // seconds returns the duration of the trace.
 func (c *Config) seconds() float64 {
-	return float64(c.Requests[len(c.Requests)-1].Timestamp-c.Requests[0].Timestamp) / 1000
+	return (c.Requests[len(c.Requests)-1].Timestamp - c.Requests[0].Timestamp) / 1000
 }
 
 func (c *Config) replay(ramBlocks, diskBlocks int64) (sim.ClusterResult, error) {

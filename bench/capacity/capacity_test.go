@@ -20,7 +20,15 @@ func TestBytesPerToken(t *testing.T) {
 		{`{"num_hidden_layers": 61, "kv_lora_rank": 512, "qk_rope_head_dim": 64}`, "", 61 * 576 * 2},
 		{`{"n_layer": 12, "n_head": 12, "n_embd": 768}`, "", 36 << 10},
 		{`{"num_hidden_layers": 2, "num_attention_heads": 4, "head_dim": 8,
-			"layer_types": ["sliding_attention", "full_attention"]}`, "", 2 * 4 * 8 * 2},
+			"layer_types": ["sliding_attention", "full_attention", "linear_attention", "mamba"]}`, "", 2 * 2 * 4 * 8 * 2},
+		{`{"llm_config": {` + llama70B + `, "head_dim": null}}`, "auto", 320 << 10},
+		// Qwen3-Next, Nemotron-H, Falcon-40B and ChatGLM3.
+		{`{"num_hidden_layers": 48, "full_attention_interval": 4, "num_key_value_heads": 2, "head_dim": 256}`,
+			"", 24 << 10},
+		{`{"hybrid_override_pattern": "M-M*-M*-", "num_key_value_heads": 8, "attention_head_dim": 128}`, "", 8 << 10},
+		{`{"num_hidden_layers": 60, "num_attention_heads": 128, "num_kv_heads": 8, "hidden_size": 8192,
+			"multi_query": true, "new_decoder_architecture": true}`, "", 120 << 10},
+		{`{"num_layers": 28, "num_attention_heads": 32, "multi_query_group_num": 2, "kv_channels": 128}`, "", 28 << 10},
 		{`{}`, "", 0},
 		{`{` + llama70B + `}`, "int3", 0},
 	} {
@@ -42,7 +50,7 @@ func cycle(target float64) Config {
 	}
 	for i := range int64(200) {
 		cfg.Requests = append(cfg.Requests,
-			sim.Request{Timestamp: 1000 * i, InputTokens: 1 << 10, Blocks: []uint64{uint64(i % 100)}})
+			sim.Request{Timestamp: float64(1000 * i), InputTokens: 1 << 10, Blocks: []uint64{uint64(i % 100)}})
 	}
 	return cfg
 }

@@ -9,74 +9,104 @@ import (
 	"strings"
 )
 
-// modelConfig holds the fields of a Hugging Face config.json that determine the size of the KV cache.
-type modelConfig struct {
-	Text *modelConfig `json:"text_config"` // multimodal models nest the language model
+// modelConfig is a Hugging Face config.json. Model families use different keys for the same thing.
+type modelConfig map[string]any
 
-	Layers     int64    `json:"num_hidden_layers"`
-	LayerTypes []string `json:"layer_types"`
-	Heads      int64    `json:"num_attention_heads"`
-	KVHeads    int64    `json:"num_key_value_heads"`
-	HeadDim    int64    `json:"head_dim"`
-	Hidden     int64    `json:"hidden_size"`
-	MultiQuery bool     `json:"multi_query"`
-	DType      string   `json:"dtype"`
-	TorchDType string   `json:"torch_dtype"`
+// number returns the first of the keys that holds a plausible positive number, or 0.
+func (c modelConfig) number(keys ...string) int64 {
+	for _, key := range keys {
+		if n, _ := c[key].(float64); n >= 1 && n <= 1<<18 {
+			return int64(n)
+		}
+	}
+	return 0
+}
 
-	// Multi-head latent attention.
-	LatentRank int64 `json:"kv_lora_rank"`
-	RopeDim    int64 `json:"qk_rope_head_dim"`
+func (c modelConfig) text(key string) string {
+	s, _ := c[key].(string)
+	return s
+}
 
-	// The names that GPT-2 uses.
-	NLayer int64 `json:"n_layer"`
-	NHead  int64 `json:"n_head"`
-	NEmbd  int64 `json:"n_embd"`
+// languageModel returns the part of a multimodal model's configuration that has the KV cache.
+func (c modelConfig) languageModel() modelConfig {
+	for _, key := range []string{"text_config", "llm_config", "language_config", "thinker_config"} {
+		if nested, ok := c[key].(map[string]any); ok {
+			return modelConfig(nested).languageModel()
+		}
+	}
+	return c
+}
+
+// attentionLayers returns the number of layers that store keys and values for every token.
+func (c modelConfig) attentionLayers() int64 {
+	layers := c.number("num_hidden_layers", "num_layers", "n_layer", "n_layers")
+
+	// Hybrid models list their layers, or give the interval between attention layers.
+	if types, _ := c["layer_types"].([]any); len(types) > 0 {
+		layers = int64(len(slices.DeleteFunc(types, func(kind any) bool {
+			name, _ := kind.(string)
+			return !strings.HasSuffix(name, "attention") || name == "linear_attention"
+		})))
+	} else if pattern := c.text("hybrid_override_pattern"); pattern != "" {
+		layers = int64(strings.Count(pattern, "*"))
+	} else if interval := c.number("full_attention_interval", "attn_layer_period"); interval > 0 {
+		layers /= interval
+	}
+	return layers - c.number("num_kv_shared_layers")
+}
+
+// valuesPerLayer returns how many values one layer stores for one token.
+func (c modelConfig) valuesPerLayer() int64 {
+	// Multi-head latent attention caches one vector instead of keys and values.
+	if rank := c.number("kv_lora_rank"); rank > 0 {
+		return rank + c.number("qk_rope_head_dim")
+	}
+
+	heads := c.number("num_attention_heads", "n_head", "n_heads")
+	kvHeads := cmp.Or(c.number("num_key_value_heads", "num_kv_heads", "multi_query_group_num"), heads)
+	if c["multi_query"] == true && c["new_decoder_architecture"] != true {
+		kvHeads = 1
+	}
+
+	headDim := c.number("head_dim", "attention_head_dim", "kv_channels")
+	if headDim == 0 && heads > 0 {
+		headDim = c.number("hidden_size", "n_embd", "d_model") / heads
+	}
+	return 2 * kvHeads * headDim
 }
 
 // BytesPerToken returns the KV cache size of one token, over all layers and ranks, for the model
-// that a Hugging Face config.json describes. kvDType overrides the model's data type unless it is "".
+// that a Hugging Face config.json describes. kvDType overrides the model's data type unless it is ""
+// or "auto".
 //
-// Layers whose cache does not grow with the prompt (sliding windows, recurrent state) are left out
-// if the file lists them in layer_types.
+// Sliding-window layers count, because engines save their pages for every block. Recurrent state does not.
 func BytesPerToken(configJSON []byte, kvDType string) (int64, error) {
 	var outer modelConfig
 	if err := json.Unmarshal(configJSON, &outer); err != nil {
 		return 0, err
 	}
-	c := cmp.Or(outer.Text, &outer)
+	c := outer.languageModel()
 
-	valueBytes, err := dtypeBytes(cmp.Or(kvDType, c.DType, c.TorchDType, outer.DType, outer.TorchDType, "bfloat16"))
+	if kvDType == "" || kvDType == "auto" {
+		kvDType = cmp.Or(c.text("dtype"), c.text("torch_dtype"), outer.text("dtype"), outer.text("torch_dtype"))
+	}
+	valueBytes, err := dtypeBytes(cmp.Or(kvDType, "bfloat16"))
 	if err != nil {
 		return 0, err
 	}
 
-	layers := cmp.Or(c.Layers, c.NLayer)
-	if full := slices.DeleteFunc(c.LayerTypes, func(t string) bool { return t != "full_attention" }); len(full) > 0 {
-		layers = int64(len(full))
-	}
-
-	// MLA caches one latent vector per layer instead of keys and values.
-	values := c.LatentRank + c.RopeDim
-	if c.LatentRank == 0 {
-		heads := cmp.Or(c.Heads, c.NHead)
-		kvHeads := cmp.Or(c.KVHeads, heads)
-		if c.MultiQuery {
-			kvHeads = 1
-		}
-		values = 2 * kvHeads * cmp.Or(c.HeadDim, cmp.Or(c.Hidden, c.NEmbd)/max(heads, 1))
-	}
-
+	layers, values := c.attentionLayers(), c.valuesPerLayer()
 	if layers <= 0 || values <= 0 {
-		return 0, errors.New("num_hidden_layers, num_attention_heads or hidden_size is missing")
+		return 0, errors.New("found no attention layers, heads or head size; use --bytes-per-token")
 	}
 	return layers * values * valueBytes, nil
 }
 
 func dtypeBytes(name string) (int64, error) {
 	switch {
-	case name == "float32":
+	case name == "float32", name == "fp32":
 		return 4, nil
-	case name == "float16", name == "bfloat16":
+	case name == "float16", name == "bfloat16", name == "fp16", name == "bf16":
 		return 2, nil
 	case name == "int8", strings.HasPrefix(name, "fp8"), strings.HasPrefix(name, "float8"):
 		return 1, nil

@@ -17,7 +17,11 @@ import (
 func percent(fraction float64) string { return fmt.Sprintf("%.1f%%", 100*fraction) }
 
 func duration(seconds float64) time.Duration {
-	return time.Duration(seconds * float64(time.Second)).Round(time.Second)
+	d := time.Duration(seconds * float64(time.Second))
+	if d < 10*time.Second {
+		return d.Round(time.Millisecond)
+	}
+	return d.Round(time.Second)
 }
 
 // Inputs describes the trace and the assumptions, one line each.
@@ -37,7 +41,7 @@ func (r *Report) Inputs() []string {
 
 // Header names the columns of Rows.
 func (*Report) Header() []string {
-	return []string{"ram/node", "nvme/node", "hit rate", "gpu time saved", "nvme writes/day", "limiting stage"}
+	return []string{"RAM/node", "NVMe/node", "Hit rate", "GPU time saved", "NVMe writes/day", "Limiting stage"}
 }
 
 // Rows returns one table row per point.

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -14,57 +15,88 @@ import (
 
 // Request is one line of a trace in the JSON Lines format published by kvcache-ai/Mooncake.
 type Request struct {
-	Timestamp    int64    `json:"timestamp"` // ms
+	Timestamp    float64  `json:"timestamp"` // ms
 	InputTokens  int64    `json:"input_length"`
 	OutputTokens int64    `json:"output_length"`
 	Blocks       []uint64 `json:"hash_ids"`     // prompt blocks; equal ids mean equal prefixes
 	BlockTokens  int64    `json:"block_tokens"` // set by "kvtier trace record"; otherwise 0
+	InSeconds    bool     `json:"-"`            // the file is known to count seconds, and Timestamp was converted
 }
 
-// traceLine is a Request whose timestamp is still in the unit of its trace.
-type traceLine struct {
-	Request
-	Time float64 `json:"timestamp"`
-}
+// PublicBlockTokens is the block size of Mooncake's traces.
+const PublicBlockTokens = 512
 
 // ParseTrace decodes a trace and stably sorts it by time. Errors include the line number.
-//
-// Timestamps are milliseconds. If any has a fraction, all are seconds, as in Alibaba's Bailian traces.
 func ParseTrace(data []byte) ([]Request, error) {
-	var lines []traceLine
+	var requests []Request
 	line := 0
 	for text := range bytes.Lines(data) {
 		line++
-		text = bytes.TrimSpace(text)
-		if len(text) == 0 {
+		if len(bytes.TrimSpace(text)) == 0 {
 			continue
 		}
 
-		var r traceLine
-		if err := json.Unmarshal(text, &r); err != nil {
-			return nil, fmt.Errorf("trace line %d: %w", line, err)
+		r, err := parseRequest(text)
+		if err != nil {
+			return nil, fmt.Errorf("line %d: %w", line, err)
 		}
-		if math.Abs(r.Time) > math.MaxInt64/1000 {
-			return nil, fmt.Errorf("trace line %d: timestamp out of range", line)
-		}
-		if r.InputTokens < 0 || r.OutputTokens < 0 || r.BlockTokens < 0 {
-			return nil, fmt.Errorf("trace line %d: negative length", line)
-		}
-		lines = append(lines, r)
-	}
-	slices.SortStableFunc(lines, func(a, b traceLine) int { return cmp.Compare(a.Time, b.Time) })
-
-	unitMillis := 1.0
-	if slices.ContainsFunc(lines, func(r traceLine) bool { return r.Time != math.Trunc(r.Time) }) {
-		unitMillis = 1000
+		requests = append(requests, r)
 	}
 
-	var reqs []Request
-	for _, r := range lines {
-		r.Timestamp = int64(math.Round(r.Time * unitMillis))
-		reqs = append(reqs, r.Request)
+	slices.SortStableFunc(requests, func(a, b Request) int { return cmp.Compare(a.Timestamp, b.Timestamp) })
+	return requests, nil
+}
+
+func parseRequest(text []byte) (Request, error) {
+	var line struct {
+		Request
+		ChatID json.RawMessage `json:"chat_id"`
 	}
-	return reqs, nil
+	line.InputTokens = -1 // stays negative if it is absent
+	if err := json.Unmarshal(text, &line); err != nil {
+		return Request{}, err
+	}
+
+	// Alibaba's Bailian traces, which have this extra field, count seconds.
+	r := line.Request
+	if line.ChatID != nil {
+		r.Timestamp *= 1000
+		r.InSeconds = true
+	}
+
+	switch {
+	case math.Abs(r.Timestamp) > math.MaxInt64:
+		return r, errors.New("timestamp is out of range")
+	case r.InputTokens < 0 || r.InputTokens > math.MaxInt32:
+		return r, errors.New("input_length is missing or out of range")
+	case r.OutputTokens < 0 || r.BlockTokens < 0:
+		return r, errors.New("output_length or block_tokens is negative")
+	case r.Blocks == nil && r.InputTokens >= PublicBlockTokens: // a shorter prompt may have no block
+		return r, errors.New("hash_ids is missing")
+	}
+	return r, nil
+}
+
+// InferBlockTokens returns the block size of a trace that does not state one. That is
+// PublicBlockTokens, unless the prompts have more or fewer blocks than it allows and another power
+// of two fits all of them.
+func InferBlockTokens(requests []Request) int64 {
+	fits := func(tokens int64) bool {
+		return !slices.ContainsFunc(requests, func(r Request) bool {
+			blocks := int64(len(r.Blocks))
+			return blocks < r.InputTokens/tokens || blocks > (r.InputTokens+tokens-1)/tokens
+		})
+	}
+	if fits(PublicBlockTokens) {
+		return PublicBlockTokens
+	}
+
+	for tokens := int64(4096); tokens >= 1; tokens /= 2 {
+		if fits(tokens) {
+			return tokens
+		}
+	}
+	return PublicBlockTokens
 }
 
 // Unlimited is a capacity at which nothing is evicted.

@@ -109,8 +109,11 @@ func TestParseTrace(t *testing.T) {
 		t.Errorf("input lengths in order of time: %v, want 512 1000 0", order)
 	}
 
-	for _, bad := range []string{"{}\n{\"timestamp\": \"x\"}", "\n{\"input_length\": -1}"} {
-		if _, err := ParseTrace([]byte(bad)); err == nil || !strings.Contains(err.Error(), "line 2") {
+	for _, bad := range []string{
+		`{"timestamp": "x", "input_length": 1}`, `{"input_length": -1}`, `{"input_length": 5000}`, `{"hash_ids": [1]}`,
+		`{"input_length": 1`, `{}`, `null`,
+	} {
+		if _, err := ParseTrace([]byte("\n" + bad)); err == nil || !strings.Contains(err.Error(), "line 2") {
 			t.Errorf("ParseTrace(%q) = %v, want an error of line 2", bad, err)
 		}
 	}
@@ -208,9 +211,24 @@ func BenchmarkReplay(b *testing.B) {
 	}
 }
 
-func TestFractionalTimestampsAreSeconds(t *testing.T) {
-	reqs, err := ParseTrace([]byte(`{"timestamp": 2}` + "\n" + `{"timestamp": 0.25}`))
-	if err != nil || len(reqs) != 2 || reqs[0].Timestamp != 250 || reqs[1].Timestamp != 2000 {
-		t.Errorf("got %+v, %v; want timestamps of 250 and 2000 ms", reqs, err)
+func TestFractionalTimestamps(t *testing.T) {
+	for line, millis := range map[string]float64{
+		`{"timestamp": 1000.25, "input_length": 9}`:            1000.25,
+		`{"timestamp": 0.25, "input_length": 9, "chat_id": 0}`: 250,
+	} {
+		if reqs, err := ParseTrace([]byte(line)); err != nil || reqs[0].Timestamp != millis {
+			t.Errorf("%s: got %+v, %v; want %v ms", line, reqs, err, millis)
+		}
+	}
+}
+
+func TestInferBlockTokens(t *testing.T) {
+	for _, x := range []struct{ tokens, blocks, want int64 }{
+		{10, 0, 512}, {10, 1, 512}, {1000, 2, 512}, {1000, 62, 16}, {1000, 63, 16}, {1000, 10, 512},
+	} {
+		requests := []Request{{InputTokens: x.tokens, Blocks: make([]uint64, x.blocks)}}
+		if got := InferBlockTokens(requests); got != x.want {
+			t.Errorf("%d tokens in %d blocks: got %d, want %d", x.tokens, x.blocks, got, x.want)
+		}
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -27,6 +28,7 @@ type capacityFlags struct {
 	cfg capacity.Config
 
 	trace, modelConfig, kvDType, html     string
+	timeUnit                              time.Duration
 	bytesPerToken                         units.Size
 	ram, nvme                             []string
 	gpuLoad, diskRead, diskWrite, network cli.Bandwidth
@@ -71,8 +73,9 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 		&f.cfg.BlockTokens,
 		"block-tokens",
 		0,
-		"tokens per block of the trace (default: as recorded, or 512)",
+		"tokens per block of the trace (default: as recorded, or inferred from the prompts)",
 	)
+	flags.DurationVar(&f.timeUnit, "time-unit", time.Millisecond, "unit of the trace's timestamps, such as 1s")
 	flags.StringVar(&f.modelConfig, "model-config", "", "the model's config.json `file`, instead of --bytes-per-token")
 	flags.StringVar(&f.kvDType, "kv-dtype", "", "data `type` of the KV cache, such as fp8 (default: the model's)")
 	flags.Var(&f.bytesPerToken, "bytes-per-token", "KV cache size of one token, over all layers and ranks")
@@ -112,10 +115,14 @@ func (f *capacityFlags) load(cmd *cobra.Command) (err error) {
 		return errors.New("--kv-dtype requires --model-config")
 	case !(c.TargetHitRate >= 0 && c.TargetHitRate <= 1):
 		return errors.New("--target-hit-rate must be a fraction from 0 to 1")
+	case f.timeUnit <= 0:
+		return errors.New("--time-unit must be positive")
 	case c.Nodes < 1 || c.Nodes > 1024:
 		return errors.New("--nodes must be 1 to 1024")
-	case !(c.PrefillTokens > 0) || min(c.GPULoadBytes, c.NetworkBytes, c.DiskReadBytes, c.DiskWriteBytes) <= 0:
-		return errors.New("--prefill-rate and the bandwidths must be positive")
+	case !(c.PrefillTokens >= 1 && c.PrefillTokens <= 1e12):
+		return errors.New("--prefill-rate must be 1 to 1e12 tokens per second")
+	case min(c.GPULoadBytes, c.NetworkBytes, c.DiskReadBytes, c.DiskWriteBytes) <= 0:
+		return errors.New("the bandwidths must be positive")
 	case c.BytesPerToken <= 0 || c.BytesPerToken > 1<<30 || c.BlockTokens < 0 || c.BlockTokens > 1<<20:
 		return errors.New("--bytes-per-token or --block-tokens is out of range")
 	case !slices.Contains(sim.Routes(), c.Route):
@@ -154,8 +161,15 @@ func (f *capacityFlags) loadTrace() error {
 		return errors.New("the trace mixes block sizes; record one model at a time with kvtier trace record --model")
 	}
 
+	// Bailian traces are in seconds with or without the flag.
+	for i := range trace.Requests {
+		if r := &trace.Requests[i]; !r.InSeconds {
+			r.Timestamp *= float64(f.timeUnit) / float64(time.Millisecond)
+		}
+	}
+
 	f.cfg.TraceName, f.cfg.Requests = trace.Name, trace.Requests
-	f.cfg.BlockTokens = cmp.Or(f.cfg.BlockTokens, recorded, bench.DefaultBlockTokens)
+	f.cfg.BlockTokens = cmp.Or(f.cfg.BlockTokens, recorded, sim.InferBlockTokens(trace.Requests))
 	return nil
 }
 
