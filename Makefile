@@ -14,10 +14,12 @@ export GOFLAGS     := $(sort $(shell $(GO) env GOFLAGS) -trimpath)
 PYENV     := bin/python
 ENGINES   := bin/engines
 LATEST    := bin/engines-latest
+PEERS     := bin/peers
 TOOLS     := bin/tools
 PYPROTO   := $(TOOLS)/protoc-python
 PTXAS     := $(TOOLS)/ptxas
 MKDOCS    := $(TOOLS)/mkdocs
+PLOTS     := $(TOOLS)/matplotlib
 NGINX     := $(TOOLS)/nginx
 K8S       := $(TOOLS)/kubernetes
 CUDA_STUB := bin/libcuda-stub.so
@@ -26,7 +28,8 @@ GPU_CHECK := bin/gpu-check
 PIP_INSTALL := bin/pip install -q --disable-pip-version-check
 LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
-.PHONY: build static demo demo-engine demo-migration bench gpu-check dist clean help \
+.PHONY: build static demo demo-engine demo-migration gpu-check dist clean help \
+	bench bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
 	test-engines test-deploy test-all soak torture fuzz engines \
 	lint lint-go lint-python fmt docs docs-reference proto proto-python proto-check ptx ptx-check attn attn-check
@@ -54,6 +57,23 @@ bench: build ## Run the single-node benchmarks ("kvtier bench --help" lists the 
 	bin/kvtier bench commit
 	bin/kvtier bench nvme
 	bin/kvtier bench index
+
+# These targets write JSON to RESULTS. To publish a run, set it to docs/benchmarks and run bench-plots.
+RESULTS    ?= bin/results
+BENCHFLAGS ?=
+
+bench-record: build ## Run each benchmark of docs/benchmarks.md several times and keep the results
+	$(PYTHON) bench/scripts/record.py --json $(RESULTS)/kvtier.json $(BENCHFLAGS)
+
+bench-peers: build $(PEERS)/ready ## Compare with Redis, Mooncake Store and LMCache (installs 6 GB)
+	$(PEERS)/bin/python bench/scripts/peers.py --json $(RESULTS)/peers.json $(BENCHFLAGS)
+
+bench-vllm: build $(ENGINES)/ready ## Compare multi-turn chats on CPU vLLM with and without kvtier
+	PYTHONPATH=examples:client/python/src $(ENGINE_PYTHON) bench/scripts/vllm_chat.py \
+		--json $(RESULTS)/vllm.json $(BENCHFLAGS)
+
+bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
+	$(PLOTS)/bin/python bench/scripts/publish.py
 
 gpu-check: build $(CUDA_STUB) ## Package bin/gpu-check; copy it to a GPU machine and start run.sh there
 	rm -rf $(GPU_CHECK) && mkdir -p $(GPU_CHECK)/kernels
@@ -210,13 +230,13 @@ lint-go:
 RUFF := cd client/python && $(CURDIR)/$(PYENV)/bin/ruff --config pyproject.toml
 
 lint-python: $(PYENV)/ready
-	$(RUFF) check . ../../examples
-	$(RUFF) format --check . ../../examples
+	$(RUFF) check . ../../examples ../../bench/scripts
+	$(RUFF) format --check . ../../examples ../../bench/scripts
 	cd client/python && $(CURDIR)/$(PYENV)/bin/mypy
 
 fmt: $(PYENV)/ready ## Format the Go and Python code
 	$(LINTER) fmt ./...
-	$(RUFF) format . ../../examples
+	$(RUFF) format . ../../examples ../../bench/scripts
 
 docs: $(MKDOCS)/ready ## Build the documentation site into bin/site
 	$(MKDOCS)/bin/mkdocs build --strict
@@ -294,6 +314,7 @@ $(PYPROTO)/ready: PACKAGES := grpcio-tools==1.76.0
 # NVIDIA's assembler has its own licence. It is used for checks and never shipped.
 $(PTXAS)/ready: PACKAGES := --no-deps nvidia-cuda-nvcc==13.5.37
 $(MKDOCS)/ready: PACKAGES := -r docs/requirements.txt
+$(PLOTS)/ready: PACKAGES := matplotlib==3.11.2
 
 $(K8S)/ready:
 	@command -v micromamba >/dev/null || { echo "install micromamba and try again"; exit 1; }
@@ -317,6 +338,17 @@ $(ENGINES)/ready: $(wildcard client/python/engines*.txt) client/python/pyproject
 	for group in sglang lmcache transformers dynamo; do \
 		rm -rf $(ENGINES)/$$group; \
 		$(UV_INSTALL) --no-deps --target $(ENGINES)/$$group -r client/python/engines-$$group.txt || exit 1; done
+	touch $@
+
+# Mooncake's wheel links against these libraries even when it uses TCP.
+PEER_DEBS := redis-server iproute2 libibverbs1 libnuma1 libcurl4
+
+$(PEERS)/ready: bench/scripts/requirements-peers.txt client/python/pyproject.toml
+	dpkg -s $(PEER_DEBS) >/dev/null 2>&1 || { apt-get update -qq && apt-get install -y -qq $(PEER_DEBS); } || \
+		{ command -v redis-server >/dev/null || { echo "install $(PEER_DEBS) and try again"; exit 1; }; }
+	$(PYTHON) -m venv $(PEERS)
+	$(PEERS)/$(PIP_INSTALL) uv
+	$(PEERS)/bin/uv pip install -q --python $(PEERS)/bin/python -r $< -e client/python
 	touch $@
 
 # The package's vllm extra allows the newest supported release.

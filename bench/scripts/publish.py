@@ -1,0 +1,351 @@
+"""Turn docs/benchmarks/*.json into plots, and into the tables of docs/benchmarks.md and README.md.
+
+    make bench-plots
+
+A table replaces the text between "<!-- results: NAME -->" and "<!-- end -->".
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import statistics
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import matplotlib.pyplot as plt
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+ROOT = Path(__file__).parents[2]
+RESULTS = ROOT / "docs" / "benchmarks"
+PAGES = (ROOT / "docs" / "benchmarks.md", ROOT / "README.md")
+
+OURS, OTHERS = "#2563eb", "#9ca3af"
+PLOTTED_PAGE_BYTES = 256 << 10
+GB = 1e9
+
+Result = dict[str, Any]
+
+VLLM_MODES = {
+    "none": "No connector",
+    "copy": "kvtier, copying",
+    "in_place": "kvtier, in place",
+    "unlimited": "No connector, no overflow",
+}
+
+
+class Comparison(NamedTuple):
+    """A throughput from `kvtier bench`, and the JSON keys of it and its baseline."""
+
+    title: str
+    baseline: str
+    command: str
+    key: str
+    baseline_key: str
+
+
+MEMCPY = "memcpy_checksum_bytes_per_s"
+TCP = "tcp_verified_bytes_per_s"
+COMPARISONS = (
+    Comparison("Commit alone, 256 KiB", "memcpy and XXH3", "commit", "commit_bytes_per_s", MEMCPY),
+    Comparison("Whole put, 256 KiB", "memcpy and XXH3", "commit", "put_bytes_per_s", MEMCPY),
+    Comparison("Fetch from disk, 32 KiB", "`O_DIRECT` file", "disk", "bytes_per_s", "raw_bytes_per_s"),
+    Comparison(
+        "Fetch from disk, 640 KiB", "`O_DIRECT` file", "disk --page-bytes 640KiB", "bytes_per_s", "raw_bytes_per_s"
+    ),
+    Comparison("Disk tier write, 256 KiB", "`O_DIRECT` file", "nvme", "write_bytes_per_s", "raw_write_bytes_per_s"),
+    Comparison("Node to node, plaintext", "TCP and XXH3", "remote", "bytes_per_s", TCP),
+    Comparison("Node to node, TLS", "`crypto/tls`", "remote --tls", "bytes_per_s", TCP),
+    Comparison("Streamed client, plaintext", "TCP and XXH3", "stream", "bytes_per_s", TCP),
+    Comparison("Migration, plaintext", "TCP and XXH3", "migrate", "bytes_per_s", TCP),
+    Comparison("bf16 attention", "sequential read", "attention", "bf16.bytes_per_s", "bf16.read_bandwidth_bytes_per_s"),
+)
+
+
+class Results:
+    """The committed result files."""
+
+    def __init__(self) -> None:
+        self.kvtier, self.peers, self.vllm = (
+            json.loads((RESULTS / f"{name}.json").read_text()) for name in ("kvtier", "peers", "vllm")
+        )
+        if self.vllm["problems"]:
+            raise SystemExit(f"vllm.json is not a valid comparison: {self.vllm['problems']}")
+
+        # `bench migrate` reports times, and the other benchmarks rates.
+        for run in self.kvtier["runs"]["migrate"]:
+            run["bytes_per_s"], run[TCP] = run["bytes"] / run["seconds"], run["bytes"] / run["copy_seconds"]
+        self.systems = {system["system"]: system for group in self.peers["groups"].values() for system in group}
+
+    def values(self, command: str, key: str) -> list[float]:
+        """Return a field of each run of a command. Dots in key select nested fields."""
+        values = self.kvtier["runs"][command]
+        for name in key.split("."):
+            values = [value[name] for value in values]
+        return values
+
+    def ratios(self, row: Comparison) -> list[float]:
+        pairs = zip(self.values(row.command, row.key), self.values(row.command, row.baseline_key), strict=True)
+        return [ours / baseline for ours, baseline in pairs]
+
+    def rates(self, system: str, operation: str, page_bytes: int = PLOTTED_PAGE_BYTES) -> list[float]:
+        """Return a system's samples in GB/s, or none if the operation was not measured."""
+        for transfer in self.systems[system]["transfers"]:
+            if (transfer["operation"], transfer["page_bytes"]) == (operation, page_bytes):
+                return [rate / GB for rate in transfer["bytes_per_s"]]
+        return []
+
+    def later_ttfts(self, mode: str) -> list[float]:
+        return [request["ttft_s"] for request in self.vllm["modes"][mode]["requests"] if request["turn"] > 0]
+
+    def hit_rates(self, policy: str, key: str = "hit") -> dict[int, float]:
+        """Return a policy's simulated hit rates by capacity."""
+        runs = (runs[0] for command, runs in self.kvtier["runs"].items() if f"--policy {policy} " in command)
+        return {run["capacity"]: run[key] for run in runs}
+
+
+# Tables.
+
+
+def spread(values: Iterable[float], digits: int, unit: float = 1) -> str:
+    """Format the lowest and the highest value."""
+    ordered = sorted(values)
+    low, high = (f"{value / unit:,.{digits}f}" for value in (ordered[0], ordered[-1]))
+    return low if low == high else f"{low}–{high}"
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    first, *rest = ("| " + " | ".join(row) + " |" for row in (header, *rows))
+    return "\n".join([first, "|---" * len(header) + "|", *rest])
+
+
+def conditions_text(r: Results) -> str:
+    machine = r.kvtier["conditions"]
+    return (
+        f"Measured on {machine['date']} with build `{machine['kvtier']}`, on {machine['cpus']} CPUs ({machine['cpu']})"
+        f" and {machine['memory_bytes'] / 2**30:.0f} GiB of RAM.\n"
+        f"Ranges of `kvtier bench` cover {len(r.kvtier['runs']['directory'])} runs."
+    )
+
+
+def vllm_table(r: Results) -> str:
+    rows = [
+        (
+            VLLM_MODES[mode],
+            f"{result['first_turn_ttft_s']:.2f} s",
+            f"{result['later_turn_ttft_s']:.2f} s ({spread(r.later_ttfts(mode), 2)})",
+            f"{result['later_turn_hit_rate']:.0%}",
+            f"{result['output_tokens_per_s']:.1f}",
+        )
+        for mode, result in r.vllm["modes"].items()
+    ]
+    return table(("Mode", "TTFT, first turn", "TTFT, later turns", "Cached, later turns", "Output tokens/s"), rows)
+
+
+def peers_table(r: Results) -> str:
+    def medians(system: str, operation: str) -> str:
+        samples = [r.rates(system, operation, page) for page in (32 << 10, 256 << 10, 2 << 20)]
+        return " / ".join(f"{statistics.median(rates):.1f}" for rates in samples if rates)
+
+    rows = [
+        (f"`{name}`", medians(name, "put"), medians(name, "get"), f"{statistics.median(system['lookup512_us']):,.0f}")
+        for name, system in r.systems.items()
+    ]
+    versions = ", ".join(
+        f"{label} {r.systems[name]['version'].split(',')[0]}"
+        for label, name in (("Mooncake", "mooncake-tcp"), ("LMCache", "lmcache-in-process"), ("Redis", "redis-tcp"))
+    )
+    rounds = len(r.systems["kvtier"]["lookup512_us"])
+    caption = f"Medians of {rounds} rounds, for pages of 32 KiB / 256 KiB / 2 MiB.\n{versions}."
+    return f"{caption}\n\n{table(('System', 'Put, GB/s', 'Get, GB/s', 'Lookup of 512 keys, µs'), rows)}"
+
+
+def baselines_table(r: Results) -> str:
+    rows = [
+        (
+            row.title,
+            f"`{row.command}`",
+            spread(r.values(row.command, row.key), 1, GB),
+            f"{spread(r.values(row.command, row.baseline_key), 1, GB)}, {row.baseline}",
+            spread(r.ratios(row), 2),
+        )
+        for row in COMPARISONS
+    ]
+    return table(("Measurement", "`kvtier bench`", "GB/s", "Baseline, GB/s", "Ratio"), rows)
+
+
+def latency_table(r: Results) -> str:
+    def of(command: str, key: str, digits: int = 0) -> str:
+        return spread(r.values(command, key), digits)
+
+    rows = (
+        (
+            "Fetch 64 pages of 64 KiB, no byte read, p50",
+            f"{of('local', 'fetch64_us.p50')} µs",
+            f"{of('local', 'empty_call_us.p50')} µs for an empty call",
+        ),
+        (
+            "The same, copying every byte, p50",
+            f"{of('local', 'fetch_copy64_us.p50')} µs",
+            f"{of('local', 'redis_get64_us.p50')} µs for Redis",
+        ),
+        (
+            "Longest append gap in a migration, p99",
+            f"{of('migrate', 'pause_ms')} ms",
+            f"{of('migrate', 'calm_ms')} ms without one",
+        ),
+        (
+            "Another node finds a new prompt, full directory, p50",
+            f"{of('directory', 'full_prompt_visible_ms.p50')} ms",
+            f"{of('directory', 'prompt_visible_ms.p50')} ms with room",
+        ),
+        ("Directory commits, with room", f"{of('directory', 'claims_per_s')} claims/s", ""),
+        ("Directory leader failover, worst of 3", f"{of('directory', 'failover_ms')} ms", ""),
+        ("Write amplification, first fill, 32 KiB pages", of("disk", "write_amplification", 2), ""),
+        ("Index, live heap after garbage collection", f"{of('index', 'bytes_per_page')} B per page", ""),
+    )
+    return table(("Measurement", "Result", "Baseline"), rows)
+
+
+def replay_text(r: Results) -> str:
+    (run,) = next(runs for command, runs in r.kvtier["runs"].items() if command.startswith("replay"))
+    return (
+        f"A real node with 32 MiB of RAM and 4 KiB pages hit {run['hit']:.1%} of the blocks, "
+        f"against {run['best_hit']:.1%}\nfor an unlimited cache."
+    )
+
+
+def readme_table(r: Results) -> str:
+    def rate(system: str, operation: str) -> str:
+        return f"{statistics.median(r.rates(system, operation)):.1f}"
+
+    def versus_peers(operation: str, ours: str) -> tuple[str, str]:
+        others = (("Mooncake", "mooncake-daemon"), ("LMCache", "lmcache-in-process"), ("Redis", "redis-unix"))
+        return f"{rate(ours, operation)} GB/s", ", ".join(f"{name} {rate(key, operation)}" for name, key in others)
+
+    def versus_baseline(title: str) -> tuple[str, str]:
+        row = next(row for row in COMPARISONS if row.title == title)
+        return f"{spread(r.values(row.command, row.key), 1, GB)} GB/s", f"{spread(r.ratios(row), 2)}× {row.baseline}"
+
+    none, in_place = r.vllm["modes"]["none"], r.vllm["modes"]["in_place"]
+    blocks = 5859
+    rows = (
+        (
+            "CPU vLLM, chats that overflow its cache: median TTFT after the first turn",
+            f"{in_place['later_turn_ttft_s']:.2f} s",
+            f"{none['later_turn_ttft_s']:.2f} s without kvtier",
+        ),
+        (
+            "The same: output tokens per second",
+            f"{in_place['output_tokens_per_s']:.1f}",
+            f"{none['output_tokens_per_s']:.1f} without kvtier",
+        ),
+        ("Local get from Python, 256 KiB pages, every byte copied", *versus_peers("get", "kvtier")),
+        ("Local put from Python, 256 KiB pages, registered buffer", *versus_peers("put", "kvtier-registered")),
+        ("Fetch from disk, 32 KiB pages, Go client", *versus_baseline("Fetch from disk, 32 KiB")),
+        ("Node to node with TLS, loopback, 2 connections", *versus_baseline("Node to node, TLS")),
+        (
+            f"Simulated hit rate on a conversation trace, {blocks:,} blocks",
+            f"{r.hit_rates('default')[blocks]:.1%}",
+            f"LRU {r.hit_rates('lru_rev')[blocks]:.1%}, optimum {r.hit_rates('default', 'best_hit')[blocks]:.1%}",
+        ),
+    )
+    return table(("Measurement", "kvtier", "Baseline"), rows)
+
+
+TABLES: dict[str, Callable[[Results], str]] = {
+    "conditions": conditions_text,
+    "vllm": vllm_table,
+    "peers": peers_table,
+    "baselines": baselines_table,
+    "latency": latency_table,
+    "replay": replay_text,
+    "readme": readme_table,
+}
+
+
+# Plots.
+
+
+def draw_bars(axes: Axes, title: str, samples: dict[str, list[float]], digits: int, all_ours: bool = False) -> None:
+    """Draw each median as a bar, with a line from the lowest to the highest sample."""
+    for position, (name, values) in enumerate(samples.items()):
+        if not values:
+            continue
+        median = statistics.median(values)
+        axes.barh(position, median, color=OURS if all_ours or "kvtier" in name else OTHERS)
+        axes.hlines(position, min(values), max(values), color="black", linewidth=1)
+        label = f"{median:.{digits}f}"
+        axes.annotate(label, (max(values), position), xytext=(4, 0), textcoords="offset points", va="center")
+
+    axes.set_yticks(range(len(samples)), list(samples))
+    axes.set_ylim(len(samples) - 0.5, -0.5)
+    axes.set_title(title, loc="left", fontsize=10)
+    axes.margins(x=0.15)
+
+
+def plot_vllm(r: Results) -> Figure:
+    figure, (left, right) = plt.subplots(1, 2, figsize=(10, 2.4), sharey=True)
+    modes = r.vllm["modes"]
+    ttfts = {VLLM_MODES[mode]: r.later_ttfts(mode) for mode in modes}
+    rates = {VLLM_MODES[mode]: [result["output_tokens_per_s"]] for mode, result in modes.items()}
+    draw_bars(left, "TTFT after the first turn, s (lower is better)", ttfts, 2)
+    draw_bars(right, "Output tokens/s (higher is better)", rates, 1)
+    return figure
+
+
+def plot_peers(r: Results) -> Figure:
+    groups = r.peers["groups"]
+    heights = [len(group) for group in groups.values()]
+    figure, rows = plt.subplots(len(groups), 3, figsize=(10, 5.5), sharey="row", height_ratios=heights)
+    for (group, systems), (put, get, lookup) in zip(groups.items(), rows, strict=True):
+        names = [system["system"] for system in systems]
+        draw_bars(put, "Put, 256 KiB pages, GB/s", {name: r.rates(name, "put") for name in names}, 1)
+        draw_bars(get, "Get, 256 KiB pages, GB/s", {name: r.rates(name, "get") for name in names}, 1)
+        millis = {name: [micros / 1000 for micros in r.systems[name]["lookup512_us"]] for name in names}
+        draw_bars(lookup, "Lookup, ms (lower is better)", millis, 2)
+        put.set_ylabel(group, fontweight="bold")
+    return figure
+
+
+def plot_baselines(r: Results) -> Figure:
+    figure, axes = plt.subplots(figsize=(8, 3.8))
+    ratios = {row.title: r.ratios(row) for row in COMPARISONS}
+    draw_bars(axes, "Throughput relative to the baseline (higher is better)", ratios, 2, all_ours=True)
+    axes.axvline(1, color=OTHERS, linestyle=":", zorder=0)
+    return figure
+
+
+def plot_hit_rate(r: Results) -> Figure:
+    figure, axes = plt.subplots(figsize=(8, 3.4))
+    for label, rates, color, style in (
+        ("Offline optimum", r.hit_rates("default", "best_hit"), "black", ":"),
+        ("kvtier's default policy", r.hit_rates("default"), OURS, "-"),
+        ("LRU, tail first", r.hit_rates("lru_rev"), OTHERS, "-"),
+    ):
+        axes.plot(list(rates), [100 * rate for rate in rates.values()], style, color=color, marker="o", label=label)
+    axes.set(xscale="log", xlabel="Capacity in blocks of 512 tokens", ylabel="Block hit rate, %", ylim=(0, None))
+    axes.legend(frameon=False)
+    return figure
+
+
+PLOTS = {"vllm": plot_vllm, "peers": plot_peers, "baselines": plot_baselines, "hit-rate": plot_hit_rate}
+
+
+def main() -> None:
+    results = Results()
+    plt.rcParams.update({"axes.spines.top": False, "axes.spines.right": False, "figure.constrained_layout.use": True})
+    for name, plot in PLOTS.items():
+        plot(results).savefig(RESULTS / f"{name}.png", dpi=110)
+
+    def fill(marker: re.Match[str]) -> str:
+        return f"<!-- results: {marker[1]} -->\n\n{TABLES[marker[1]](results)}\n\n<!-- end -->"
+
+    for page in PAGES:
+        page.write_text(re.sub(r"<!-- results: (\w+) -->.*?<!-- end -->", fill, page.read_text(), flags=re.DOTALL))
+
+
+if __name__ == "__main__":
+    main()

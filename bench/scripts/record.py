@@ -1,0 +1,63 @@
+"""Run the `kvtier bench` commands of docs/benchmarks.md and collect their JSON output.
+
+    make bench-record
+
+The benchmarks take turns, so that a busy moment does not affect all runs of one of them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import results
+
+TIMEOUT_SECONDS = 600
+
+TIMED = (
+    "local",
+    "commit",
+    "remote",
+    "remote --tls",
+    "stream",
+    "migrate",
+    "attention",
+    "disk",
+    "disk --page-bytes 640KiB",
+    "nvme",
+    "directory",
+)
+
+# These count hits or bytes, so one run is enough.
+COUNTED = (
+    "index",
+    "replay --trace conversation --block-bytes 4KiB --ram 32MiB --nvme 0",
+    *(
+        f"policy --trace conversation --policy {policy} --capacity {blocks}"
+        for policy in ("default", "lru_rev")
+        for blocks in (1000, 3000, 5859, 10000, 30000, 100000)
+    ),
+)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary")
+    parser.add_argument("--runs", type=int, default=5, help="runs of each timed benchmark")
+    parser.add_argument("--json", type=Path, required=True, help="file for the results")
+    args = parser.parse_args()
+
+    result = {"conditions": results.conditions(args.kvtier), "runs": {}}
+    commands = COUNTED + TIMED * args.runs
+    for number, command in enumerate(commands, 1):
+        print(f"[{number}/{len(commands)}] kvtier bench {command}", file=sys.stderr)
+        output = subprocess.check_output([args.kvtier, "bench", *command.split(), "-o=json"], timeout=TIMEOUT_SECONDS)
+        result["runs"].setdefault(command, []).append(json.loads(output))
+        results.write(args.json, result)  # an interrupted run keeps what it has
+
+
+if __name__ == "__main__":
+    main()
