@@ -75,8 +75,18 @@ func Attention(ctx context.Context, cfg AttentionConfig) (*AttentionReport, erro
 
 // Rows implements Report.
 func (r *AttentionReport) Rows() []report.Row {
-	rows := []report.Row{report.NewRow("workload", "4096 tokens, 32 query heads, 8 KV heads, dim 128",
-		fmt.Sprintf("64-token pages, %d threads, %s; baseline: sequential reads", r.Threads, r.BF16.InstructionSet))}
+	rows := []report.Row{
+		report.NewRow(
+			"workload",
+			"4096 tokens, 32 query heads, 8 KV heads, dim 128",
+			fmt.Sprintf(
+				"64-token pages, %d threads, %s; baseline: sequential reads",
+				r.Threads,
+				r.BF16.InstructionSet,
+			),
+		),
+		report.NewRow("timing", "best of all rounds", "taken piece by piece, for the kernel and the baseline"),
+	}
 	for _, x := range []struct {
 		name string
 		f    *AttentionResult

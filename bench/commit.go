@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvtier/kvtier/bench/harness"
@@ -24,8 +26,9 @@ type CommitConfig struct {
 	Progress   func(done, total int64)
 }
 
-// Commit compares commit throughput with an in-process memcpy followed by a checksum. Reserving and
-// filling pages is not timed. Both sides copy freshly written pages into cache-cold memory.
+// Commit compares a write with an in-process memcpy followed by a checksum. It times the commit alone
+// and the whole put, which also reserves the pages and copies them from the caller's buffer. Both
+// sides use every CPU, and copy freshly written pages into cache-cold memory.
 func Commit(ctx context.Context, cfg CommitConfig) (_ *CommitReport, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, 0)
 	if err != nil {
@@ -55,6 +58,7 @@ func Commit(ctx context.Context, cfg CommitConfig) (_ *CommitReport, err error) 
 	}
 
 	b := &commitBench{cfg: &cfg, client: c, ns: ns, pages: int(cfg.BatchBytes / cfg.PageBytes)}
+	b.threads = min(runtime.GOMAXPROCS(0), runtime.NumCPU()) // as the node does for a large commit
 	b.src = make([]byte, cfg.BatchBytes)
 	b.dst = make([]byte, 8*cfg.BatchBytes)
 	return b.run(ctx)
@@ -62,18 +66,20 @@ func Commit(ctx context.Context, cfg CommitConfig) (_ *CommitReport, err error) 
 
 // commitBench holds the state of one Commit run.
 type commitBench struct {
-	cfg      *CommitConfig
-	client   *client.Client
-	ns       paging.NamespaceID
-	content  workload.Content
-	pages    int    // pages per batch
-	src, dst []byte // baseline buffers that mimic staging and the arena
-	next     uint64 // next block ID
+	cfg     *CommitConfig
+	client  *client.Client
+	ns      paging.NamespaceID
+	content workload.Content
+	pages   int // pages per batch
+	threads int
+	src     []byte // the caller's pages
+	dst     []byte // the baseline's arena
+	next    uint64 // next block ID
 
-	committed, copied     time.Duration
-	committedBytes, bytes int64
-	times                 report.Latency
-	sum                   uint64 // keeps the compiler from eliminating the baseline
+	committed, put, copied time.Duration
+	committedBytes, bytes  int64
+	times                  report.Latency
+	sum                    atomic.Uint64 // keeps the compiler from eliminating the baseline
 }
 
 // warmupBatches fault in the memory of both sides and are not measured.
@@ -85,6 +91,7 @@ func (b *commitBench) run(ctx context.Context) (*CommitReport, error) {
 	for i := range warmupBatches + rounds {
 		if i == warmupBatches {
 			b.committed = 0
+			b.put = 0
 			b.copied = 0
 			b.committedBytes = 0
 			b.bytes = 0
@@ -106,10 +113,13 @@ func (b *commitBench) run(ctx context.Context) (*CommitReport, error) {
 
 	r := &CommitReport{
 		PageBytes: b.cfg.PageBytes, BatchPages: b.pages, Bytes: b.committedBytes, CommitUS: b.times.Quantiles(),
+		Threads:                 b.threads,
+		PutBytesPerS:            float64(b.committedBytes) / b.put.Seconds(),
 		CommitBytesPerS:         float64(b.committedBytes) / b.committed.Seconds(),
 		MemcpyChecksumBytesPerS: float64(b.bytes) / b.copied.Seconds(),
 	}
 	r.Ratio = r.CommitBytesPerS / r.MemcpyChecksumBytesPerS
+	r.PutRatio = r.PutBytesPerS / r.MemcpyChecksumBytesPerS
 	return r, nil
 }
 
@@ -120,6 +130,8 @@ func (b *commitBench) commit(ctx context.Context) error {
 		b.next++
 	}
 
+	b.fillSource()
+	putStart := time.Now()
 	reservation, err := b.client.Reserve(ctx,
 		client.ReserveRequest{Namespace: b.ns, Hashes: hashes, Timeout: workload.ReserveTimeout})
 	if err != nil {
@@ -131,10 +143,11 @@ func (b *commitBench) commit(ctx context.Context) error {
 		return fmt.Errorf("no block granted (%v): %w", reservation.Outcomes[0], paging.ErrNoSpace)
 	}
 
-	for row := range reservation.Rows() {
-		b.content.Fill(reservation.Page(row, 0),
-			paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Hash: hashes[row]}})
+	staged := make([][]byte, reservation.Rows())
+	for row := range staged {
+		staged[row] = reservation.Page(row, 0)
 	}
+	b.forEachPage(len(staged), func(row int) { copy(staged[row], b.page(b.src, row)) })
 
 	start := time.Now()
 	outcomes, err := reservation.Commit(ctx, client.CommitOptions{})
@@ -151,25 +164,42 @@ func (b *commitBench) commit(ctx context.Context) error {
 
 	b.times.Add(elapsed)
 	b.committed += elapsed
+	b.put += start.Sub(putStart) + elapsed
 	b.committedBytes += int64(reservation.Rows()) * b.cfg.PageBytes
 	return nil
 }
 
+// page returns the ith page of a buffer.
+func (b *commitBench) page(buffer []byte, i int) []byte {
+	return buffer[int64(i)*b.cfg.PageBytes:][:b.cfg.PageBytes]
+}
+
+func (b *commitBench) fillSource() {
+	for i := range b.pages {
+		b.content.Fill(b.page(b.src, i), paging.PageID{Part: i})
+	}
+}
+
+// forEachPage divides the calls of do among all threads.
+func (b *commitBench) forEachPage(pages int, do func(i int)) {
+	_ = harness.Parallel(b.threads, pages, func(_, i int) error {
+		do(i)
+		return nil
+	})
+}
+
 // runBaseline copies and checksums one batch of pages.
 func (b *commitBench) runBaseline(round int) {
-	n := int(b.cfg.PageBytes)
-	for i := range b.pages {
-		b.content.Fill(b.src[i*n:][:n], paging.PageID{Part: i})
-	}
-
+	b.fillSource()
 	dst := b.dst[int64(round%8)*b.cfg.BatchBytes:]
+
 	start := time.Now()
-	for i := range b.pages {
-		copy(dst[i*n:][:n], b.src[i*n:][:n])
-		b.sum += paging.Checksum(dst[i*n:][:n])
-	}
+	b.forEachPage(b.pages, func(i int) {
+		copy(b.page(dst, i), b.page(b.src, i))
+		b.sum.Add(paging.Checksum(b.page(dst, i)))
+	})
 	b.copied += time.Since(start)
-	b.bytes += int64(b.pages * n)
+	b.bytes += int64(b.pages) * b.cfg.PageBytes
 }
 
 // CommitReport is the result of "bench commit".
@@ -181,16 +211,29 @@ type CommitReport struct {
 	MemcpyChecksumBytesPerS float64          `json:"memcpy_checksum_bytes_per_s"`
 	Ratio                   float64          `json:"ratio"`
 	CommitUS                report.Quantiles `json:"commit_us"`
+	Threads                 int              `json:"threads"`         // of kvtier and of the baseline
+	PutBytesPerS            float64          `json:"put_bytes_per_s"` // reserve, copy and commit
+	PutRatio                float64          `json:"put_ratio"`
 }
 
 // Rows implements Report.
 func (r *CommitReport) Rows() []report.Row {
 	return []report.Row{
-		report.NewRow("workload", units.FormatBytes(r.Bytes),
-			fmt.Sprintf("%d pages of %s per commit", r.BatchPages, units.FormatBytes(r.PageBytes))),
-		report.NewRow("commit", report.FormatRate(r.CommitBytesPerS), r.CommitUS.String()),
-		report.NewRow("memcpy, then XXH3", report.FormatRate(r.MemcpyChecksumBytesPerS), ""),
+		report.NewRow(
+			"workload",
+			units.FormatBytes(r.Bytes),
+			fmt.Sprintf(
+				"%d pages of %s per commit, Go client, shared memory; means",
+				r.BatchPages,
+				units.FormatBytes(r.PageBytes),
+			),
+		),
+		report.NewRow("commit alone", report.FormatRate(r.CommitBytesPerS), r.CommitUS.String()),
+		report.NewRow("memcpy, then XXH3", report.FormatRate(r.MemcpyChecksumBytesPerS),
+			"baseline; "+units.Count(r.Threads, "thread")+" for both"),
 		report.NewRow("ratio", report.FormatRatio(r.Ratio), report.FormatTarget(r.Ratio >= .9, "at least 0.90")),
+		report.NewRow("whole put", report.FormatRate(r.PutBytesPerS),
+			report.FormatRatio(r.PutRatio)+"x baseline; reserve, copy into staging and commit"),
 	}
 }
 

@@ -27,6 +27,7 @@ type DirectoryConfig struct {
 	ExtraClaims        int64 // claims added to measure throughput, then released
 	PropagationSamples int   // samples of propagation delay
 	Failovers          int   // number of leader kills
+	FullBudget         int64 // claim budget of the stage that overfills the directory
 	// ApplyTimeout limits the wait for all nodes to apply the claims. The default is 30 s.
 	ApplyTimeout time.Duration
 	Program      string // kvtier binary; defaults to the current executable
@@ -51,7 +52,11 @@ func Directory(ctx context.Context, cfg DirectoryConfig) (_ *DirectoryReport, er
 	b := &directoryRun{cfg: &cfg, dir: work.Dir}
 	defer func() { b.close(); err = errors.Join(err, work.Close()) }()
 
-	for _, stage := range []func(context.Context) error{b.start, b.preload, b.measure, b.measurePropagation, b.measureFailover} {
+	stages := []func(context.Context) error{b.start, b.preload, b.measure, b.measurePropagation, b.measureFailover}
+	if cfg.FullBudget > 0 {
+		stages = append(stages, b.measureFullDirectory)
+	}
+	for _, stage := range stages {
 		if err := stage(ctx); err != nil {
 			return nil, err
 		}
@@ -76,9 +81,12 @@ func (b *directoryRun) total() (n int64) {
 	return n
 }
 
+// directorySteps is the number of progress steps.
+const directorySteps = 7
+
 func (b *directoryRun) step(done int64) {
 	if b.cfg.Progress != nil {
-		b.cfg.Progress(done, 6)
+		b.cfg.Progress(done, directorySteps)
 	}
 }
 
@@ -579,6 +587,11 @@ type DirectoryReport struct {
 	GCStoppingUS report.Quantiles `json:"gc_stopping_us"` // part of the pause spent stopping threads
 	LateUS       report.Quantiles `json:"late_us"`        // wakeup delay of a thread that sleeps 5 ms
 	WrongClaims  int64            `json:"wrong_claims"`   // missing, or present after release
+
+	// Time until another node finds a new prompt, in a directory with room and in a full one.
+	PromptVisibleMS     report.Quantiles `json:"prompt_visible_ms"`
+	FullPromptVisibleMS report.Quantiles `json:"full_prompt_visible_ms"`
+	FullBudget          int64            `json:"full_budget"` // claims
 }
 
 // Rows implements Report.
@@ -588,7 +601,8 @@ func (r *DirectoryReport) Rows() []report.Row {
 	}
 
 	return []report.Row{
-		report.NewRow("claims preloaded", fmt.Sprint(r.Preloaded), fmt.Sprintf("in %.1f s", r.PreloadS)),
+		report.NewRow("claims preloaded", fmt.Sprint(r.Preloaded),
+			fmt.Sprintf("in %.1f s; three replicas on loopback, plaintext, with room to spare", r.PreloadS)),
 		report.NewRow(
 			"claims per second",
 			fmt.Sprintf("%.0f", r.ClaimsPerS),
@@ -627,6 +641,9 @@ func (r *DirectoryReport) Rows() []report.Row {
 		),
 		report.NewRow("  stopping threads", r.GCStoppingUS.String(), "includes waiting for descheduled threads"),
 		report.NewRow("scheduler delay", r.LateUS.String(), "baseline: wakeup delay of an idle thread"),
+		report.NewRow("new prompt visible", ms(r.PromptVisibleMS), "64 blocks, from one running node to another"),
+		report.NewRow("  in a full directory", ms(r.FullPromptVisibleMS),
+			fmt.Sprintf("1.5 times as many blocks as its budget of %d claims", r.FullBudget)),
 		report.NewRow("wrong claims", fmt.Sprint(r.WrongClaims), "must be 0"),
 	}
 }

@@ -209,8 +209,14 @@ type IndexReport struct {
 func (r *IndexReport) Rows() []report.Row {
 	return []report.Row{
 		report.NewRow("pages on NVMe", fmt.Sprint(r.Pages), ""),
-		report.NewRow("memory per page", fmt.Sprintf("%.1f B", r.BytesPerPage),
-			report.FormatTarget(r.BytesPerPage <= 200, "at most 200 B")),
+		report.NewRow(
+			"memory per page",
+			fmt.Sprintf("%.1f B", r.BytesPerPage),
+			"live heap after garbage collection, not process size; "+report.FormatTarget(
+				r.BytesPerPage <= 200,
+				"at most 200 B",
+			),
+		),
 		report.NewRow("index load time", fmt.Sprintf("%.2f s", r.LoadS), ""),
 		report.NewRow("heap", units.FormatBytes(r.HeapBytes), ""),
 	}

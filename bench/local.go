@@ -33,7 +33,7 @@ const (
 	localRAM         = 256 << 20
 	localWarmupCalls = 200 // unmeasured calls
 	localVerifyEvery = 64  // verify page contents on every nth call
-	redisRepeats     = 30
+	copyRepeats      = 30  // calls per measurement that delivers the bytes
 )
 
 // Local compares a fetch of 64 resident pages with an empty call on the same socket, both on the
@@ -92,6 +92,9 @@ func Local(ctx context.Context, cfg LocalConfig) (_ *LocalReport, err error) {
 	rep := l.report()
 	rep.BytesCopied = after - before
 	rep.IdleBytes = idle
+	if rep.FetchCopy64US, err = l.measureCopies(ctx, l.fetchInto); err != nil {
+		return nil, err
+	}
 	return rep, l.measureRedis(ctx, work.Dir, rep)
 }
 
@@ -283,13 +286,34 @@ func (l *localBench) report() *LocalReport {
 	return r
 }
 
-// redisChains is large enough that Redis cannot serve from the CPU cache.
-const redisChains = 16
+// copyChains is large enough that the copied pages cannot come from the CPU cache.
+const copyChains = 16
+
+// fetchInto fetches a chain and copies its pages into dst, which is the work that Redis does.
+func (l *localBench) fetchInto(ctx context.Context, hashes []paging.BlockHash, dst []byte) error {
+	lease, err := l.stream.Fetch(ctx, client.FetchRequest{Namespace: l.ns, Hashes: hashes})
+	if err != nil {
+		return err
+	}
+	defer lease.ReleaseAsync()
+
+	for row := range hashes {
+		view, ok := lease.Page(row, 0)
+		if !ok {
+			return fmt.Errorf("no view of block %d: %w", row, paging.ErrNotFound)
+		}
+		dst = dst[copy(dst, view.Bytes()):]
+		if err := view.Close(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
 
 // measureRedis times GETs of the same data at the best pipeline depth. It does nothing if
 // redis-server is not installed.
 func (l *localBench) measureRedis(ctx context.Context, dir string, rep *LocalReport) error {
-	chains := l.chains[:min(redisChains, len(l.chains))]
+	chains := l.chains[:min(copyChains, len(l.chains))]
 	r, err := baseline.StartRedis(ctx, dir, int64(len(chains)*fetchPages)*l.cfg.PageBytes*2+64<<20)
 	if errors.Is(err, exec.ErrNotFound) {
 		return nil
@@ -309,9 +333,14 @@ func (l *localBench) measureRedis(ctx context.Context, dir string, rep *LocalRep
 		}
 	}
 
-	dst := make([]byte, fetchPages*l.cfg.PageBytes)
 	for _, depth := range []int{1, 4, 8, 16, 64} {
-		q, err := l.redisGets(ctx, r, chains, dst, depth)
+		q, err := l.measureCopies(ctx, func(_ context.Context, hashes []paging.BlockHash, dst []byte) error {
+			keys := make([][]byte, len(hashes))
+			for i := range hashes {
+				keys[i] = hashes[i][:]
+			}
+			return r.Get(keys, dst, depth)
+		})
 		if err != nil {
 			return fmt.Errorf("redis GET: %w", err)
 		}
@@ -323,27 +352,21 @@ func (l *localBench) measureRedis(ctx context.Context, dir string, rep *LocalRep
 	return nil
 }
 
-func (l *localBench) redisGets(
+// measureCopies times a call that copies a chain's pages into a buffer, and verifies them.
+func (l *localBench) measureCopies(
 	ctx context.Context,
-	r *baseline.Redis,
-	chains [][]paging.BlockHash,
-	dst []byte,
-	depth int,
+	get func(ctx context.Context, hashes []paging.BlockHash, dst []byte) error,
 ) (report.Quantiles, error) {
 	var times report.Latency
-	for i := range redisRepeats {
+	dst := make([]byte, fetchPages*l.cfg.PageBytes)
+	for i := range copyRepeats {
 		if ctx.Err() != nil {
 			return report.Quantiles{}, ctx.Err()
 		}
 
-		hashes := chains[i%len(chains)]
-		keys := make([][]byte, len(hashes))
-		for j := range hashes {
-			keys[j] = hashes[j][:]
-		}
-
+		hashes := l.chains[i%min(copyChains, len(l.chains))]
 		start := time.Now()
-		if err := r.Get(keys, dst, depth); err != nil {
+		if err := get(ctx, hashes, dst); err != nil {
 			return report.Quantiles{}, err
 		}
 
@@ -371,7 +394,8 @@ type LocalReport struct {
 	ReleaseUS        report.Quantiles  `json:"release_us"` // asynchronous release
 	BytesCopied      int64             `json:"bytes_copied"`
 	WrongPages       int64             `json:"wrong_pages"`
-	IdleBytes        int64             `json:"idle_bytes"` // idle memory, excluding arenas
+	IdleBytes        int64             `json:"idle_bytes"`      // idle memory, excluding arenas
+	FetchCopy64US    report.Quantiles  `json:"fetch_copy64_us"` // includes copying every byte
 	RedisGet64US     *report.Quantiles `json:"redis_get64_us,omitempty"`
 	RedisDepth       int               `json:"redis_depth,omitempty"` // fastest pipeline depth
 }
@@ -379,9 +403,16 @@ type LocalReport struct {
 // Rows implements Report.
 func (r *LocalReport) Rows() []report.Row {
 	rows := []report.Row{
-		report.NewRow("workload", fmt.Sprintf("64 pages of %s", units.FormatBytes(r.PageBytes)),
-			fmt.Sprintf("%d resident blocks, %d calls of each kind, alternating", r.ResidentBlocks, r.Calls)),
-		report.NewRow("fetch, stream", r.Fetch64US.String(), ""),
+		report.NewRow(
+			"workload",
+			fmt.Sprintf("64 pages of %s", units.FormatBytes(r.PageBytes)),
+			fmt.Sprintf(
+				"%d resident blocks, %d calls of each kind, alternating; Go client, Unix socket",
+				r.ResidentBlocks,
+				r.Calls,
+			),
+		),
+		report.NewRow("fetch, stream", r.Fetch64US.String(), "maps the pages; no byte is read"),
 		report.NewRow("empty call, stream", r.EmptyCallUS.String(), ""),
 		report.NewRow("ratio", report.FormatRatio(r.Ratio), report.FormatTarget(r.Ratio <= 1.3, "at most 1.30")),
 		report.NewRow("fetch, unary", r.UnaryFetch64US.String(), ""),
@@ -393,14 +424,15 @@ func (r *LocalReport) Rows() []report.Row {
 		report.NewRow("idle node", units.FormatBytes(r.IdleBytes),
 			"memory excluding arenas, "+report.FormatTarget(r.IdleBytes <= 100<<20, "at most 100 MiB")),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
+		report.NewRow("fetch and copy", r.FetchCopy64US.String(), "every byte delivered to the caller's buffer"),
 	}
 
 	if r.RedisGet64US != nil {
 		rows = append(rows, report.NewRow(
 			"redis GET, same bytes",
 			r.RedisGet64US.String(),
-			fmt.Sprintf("%.0fx the fetch latency; pipeline depth %d",
-				r.RedisGet64US.P50/r.Fetch64US.P50, r.RedisDepth),
+			fmt.Sprintf("%.1fx fetch and copy; best pipeline depth %d",
+				r.RedisGet64US.P50/r.FetchCopy64US.P50, r.RedisDepth),
 		))
 	} else {
 		rows = append(rows, report.NewRow("redis GET, same bytes", "not measured", "redis-server is not installed"))

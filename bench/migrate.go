@@ -9,7 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvtier/kvtier/bench/baseline"
 	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/bench/workload"
@@ -17,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/transport"
 )
 
 // MigrateConfig configures "bench migrate".
@@ -65,7 +65,8 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 		return nil, err
 	}
 
-	b := &migration{cfg: &cfg, transfer: transfer{cfg: &TransferConfig{PageBytes: cfg.PageBytes, Bytes: cfg.Bytes}}}
+	copyCfg := &TransferConfig{PageBytes: cfg.PageBytes, Bytes: cfg.Bytes, Connections: transport.DefaultBulkConns}
+	b := &migration{cfg: &cfg, transfer: transfer{cfg: copyCfg}}
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
 	node := cfg.Node
@@ -260,8 +261,7 @@ func (b *migration) measureThroughput(ctx context.Context, step func()) error {
 	if err := s.Wait(ctx); err != nil {
 		return err
 	}
-	if b.tcpCopy, err = baseline.NewTCPCopy(ctx, b.content, b.cfg.PageBytes,
-		int64(len(b.hashes))*b.cfg.PageBytes); err != nil {
+	if err := b.openBaseline(ctx); err != nil {
 		return err
 	}
 
@@ -580,12 +580,21 @@ func (r *MigrateReport) Rows() []report.Row {
 		report.NewRow(
 			"workload",
 			units.FormatBytes(r.Bytes),
-			fmt.Sprintf("%d large migrations, %d small ones with appends every %v; %s pages, three nodes on loopback",
+			fmt.Sprintf("%d large migrations, %d small ones with appends every %v; %s pages, three nodes",
 				r.Rounds, r.Moves, appendInterval, units.FormatBytes(r.PageBytes)),
 		),
+		report.NewRow(
+			"network",
+			"loopback, plaintext",
+			units.Count(transport.DefaultBulkConns, "connection")+" for both",
+		),
 		report.NewRow("migration time", fmt.Sprintf("%.2f s", r.Seconds),
-			"includes verification and ownership transfer"),
-		report.NewRow("plain TCP and XXH3", fmt.Sprintf("%.2f s", r.CopySeconds), "baseline, in one process"),
+			"median; includes verification and ownership transfer"),
+		report.NewRow(
+			"plain TCP and XXH3",
+			fmt.Sprintf("%.2f s", r.CopySeconds),
+			"baseline, in one process, without splicing",
+		),
 		report.NewRow(
 			"ratio to baseline",
 			report.FormatRatio(r.RatioToCopy),

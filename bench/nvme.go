@@ -484,7 +484,7 @@ func (r *NVMeReport) Rows() []report.Row {
 		report.NewRow(
 			"workload",
 			units.FormatBytes(r.Bytes),
-			fmt.Sprintf("pages of %s, 2 writers, 1 reader, alternating with a raw file",
+			fmt.Sprintf("pages of %s, the tier alone without a node, 2 writers, 1 read in flight; medians",
 				units.FormatBytes(r.PageBytes)),
 		),
 		report.NewRow(
@@ -510,9 +510,15 @@ func (r *NVMeReport) Rows() []report.Row {
 			),
 		),
 		report.NewRow("write amplification", report.FormatRatio(r.WriteAmplification),
-			report.FormatTarget(r.WriteAmplification <= 1.15, "at most 1.15")),
-		report.NewRow("space amplification", report.FormatRatio(r.SpaceAmplification),
-			"after writing twice the budget, "+report.FormatTarget(r.SpaceAmplification <= 1.2, "at most 1.20")),
+			"overwriting allocated segments, "+report.FormatTarget(r.WriteAmplification <= 1.15, "at most 1.15")),
+		report.NewRow(
+			"space amplification",
+			report.FormatRatio(r.SpaceAmplification),
+			"includes this benchmark's spare eighth, "+report.FormatTarget(
+				r.SpaceAmplification <= 1.2,
+				"at most 1.20",
+			),
+		),
 		report.NewRow("read while writing", r.ReadUnderWriteUS.String(), ""),
 		report.NewRow("read, 4 readers", report.FormatRate(r.Read4BytesPerS),
 			versusRaw(r.Read4BytesPerS, r.RawRead4BytesPerS)),

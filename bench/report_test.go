@@ -32,6 +32,7 @@ func reports() map[string]report.Report {
 		},
 		"local":     &bench.LocalReport{RedisGet64US: &report.Quantiles{}, RedisDepth: 1},
 		"nvme":      &bench.NVMeReport{},
+		"disk":      &bench.DiskReport{},
 		"commit":    &bench.CommitReport{},
 		"index":     &bench.IndexReport{},
 		"crash":     &bench.CrashReport{FirstErrors: []string{"x"}},

@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -19,23 +21,29 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/transport"
 )
 
-// TransferConfig configures "bench remote" and "bench stream".
+// TransferConfig configures "bench remote", "bench stream" and "bench disk".
 type TransferConfig struct {
 	PageBytes int64
 	Bytes     int64 // bytes per round
 	Rounds    int
-	Node      harness.NodeConfig
-	TempDir   string
-	Progress  report.Progress
+	// Connections is the number of connections between two nodes, and those of the baseline. Zero
+	// means the node's default. Only Remote uses it and TLS.
+	Connections int
+	TLS         bool
+	Node        harness.NodeConfig
+	TempDir     string
+	Progress    report.Progress
 }
 
 // maxFetchBytes limits the size of one Fetch call.
 const maxFetchBytes = 64 << 20
 
-// Remote compares fetching pages from a peer node with a checksummed TCP copy.
+// Remote compares fetching pages from a peer node with a TCP copy over as many connections.
 func Remote(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
+	cfg.Connections = cmp.Or(cfg.Connections, transport.DefaultBulkConns)
 	r, err := runTransfer(ctx, &cfg, (*transfer).openPair)
 	if err != nil {
 		return nil, err
@@ -55,11 +63,27 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 	// never flushes, so no write-back runs during the measurement.
 	node.NVMe = b.cfg.Bytes*5/4 + 64<<20
 	node.HBM = 0
+
+	credentials, err := harness.NewCredentials()
+	if err != nil {
+		return err
+	}
+
 	for i, name := range []string{"a", "b"} {
 		args := []string{"--http-listen", "off", "--flush-after", "24h"}
+		if b.cfg.Connections != transport.DefaultBulkConns {
+			args = append(args, "--peer-connections", strconv.Itoa(b.cfg.Connections))
+		}
+		if b.cfg.TLS {
+			tlsArgs, err := credentials.NodeArgs(dir, name)
+			if err != nil {
+				return err
+			}
+			args = append(args, tlsArgs...)
+		}
+
 		at := "127.0.0.1"
 		if b.link != nil {
-			var err error
 			if node.Program, err = b.link.WrapProgram(i, b.cfg.Node.Program); err != nil {
 				return err
 			}
@@ -82,14 +106,14 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 		}
 	}
 
-	var err error
 	b.reader, err = workload.OpenClient(ctx, client.Config{Socket: b.daemons[1].Socket(), Engine: "bench"})
-	b.pair = true
+	b.pair, b.durable = true, true
 	return err
 }
 
 // Stream compares fetching pages over a gRPC stream with a checksummed TCP copy.
 func Stream(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
+	cfg.Connections, cfg.TLS = 1, false // a client has one connection
 	r, err := runTransfer(ctx, &cfg, (*transfer).openStream)
 	if err != nil {
 		return nil, err
@@ -134,6 +158,7 @@ type transfer struct {
 	writer  *client.Client
 	reader  *client.Client
 	pair    bool // the reader uses a second node, which drops its copies after each round
+	durable bool // fill waits until the pages are on disk
 	ns      paging.NamespaceID
 	content workload.Content
 	hashes  []paging.BlockHash
@@ -172,11 +197,22 @@ func runLoopbackTransfer(ctx context.Context, cfg *TransferConfig, open transfer
 	if err := b.prepare(ctx); err != nil {
 		return nil, err
 	}
-	if b.tcpCopy, err = baseline.NewTCPCopy(ctx, b.content, cfg.PageBytes,
-		int64(len(b.hashes))*cfg.PageBytes); err != nil {
+	if err := b.openBaseline(ctx); err != nil {
 		return nil, err
 	}
 	return b.measure(ctx)
+}
+
+// openBaseline prepares a copy of the same data under the same conditions.
+func (b *transfer) openBaseline(ctx context.Context) (err error) {
+	b.tcpCopy, err = baseline.NewTCPCopy(ctx, baseline.TCPCopyConfig{
+		Content:     b.content,
+		PageBytes:   b.cfg.PageBytes,
+		Bytes:       int64(len(b.hashes)) * b.cfg.PageBytes,
+		Connections: b.cfg.Connections,
+		TLS:         b.cfg.TLS,
+	})
+	return err
 }
 
 // prepare waits for the nodes to allocate their RAM and then fills the source.
@@ -243,7 +279,7 @@ func (b *transfer) fill(ctx context.Context) error {
 	outcomes, err := b.writer.WriteBlocks(
 		ctx,
 		client.ReserveRequest{Namespace: b.ns, Hashes: b.hashes, Timeout: workload.ReserveTimeout},
-		client.CommitOptions{Durable: b.pair},
+		client.CommitOptions{Durable: b.durable},
 		func(row, part int, dst []byte) error {
 			b.content.Fill(dst, b.page(b.hashes[row], part))
 			if b.onFill != nil {
@@ -334,6 +370,8 @@ func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
 		PageBytes:            b.cfg.PageBytes,
 		Bytes:                int64(bytes) * int64(b.cfg.Rounds),
 		Rounds:               b.cfg.Rounds,
+		Connections:          b.cfg.Connections,
+		TLS:                  b.cfg.TLS,
 		WrongPages:           b.wrong,
 		BytesPerS:            report.Median(rates),
 		TCPVerifiedBytesPerS: report.Median(baselineRates),
@@ -475,8 +513,10 @@ type TransferReport struct {
 	PageBytes            int64   `json:"page_bytes"`
 	Bytes                int64   `json:"bytes"` // total over all rounds
 	Rounds               int     `json:"rounds"`
+	Connections          int     `json:"connections"` // of kvtier and of the baseline
+	TLS                  bool    `json:"tls"`
 	BytesPerS            float64 `json:"bytes_per_s"`
-	TCPVerifiedBytesPerS float64 `json:"tcp_verified_bytes_per_s"` // baseline: TCP copy with XXH3
+	TCPVerifiedBytesPerS float64 `json:"tcp_verified_bytes_per_s"` // baseline: TCP with XXH3, or crypto/tls
 	IPerf3BytesPerS      float64 `json:"iperf3_bytes_per_s"`       // 0 if not installed
 	RatioToTCP           float64 `json:"ratio_to_tcp"`
 	CPURatio             float64 `json:"cpu_ratio"`
@@ -494,12 +534,22 @@ func (r *TransferReport) Rows() []report.Row {
 		cpu = report.FormatTarget(r.CPURatio <= r.maxCPURatio, "at most "+report.FormatRatio(r.maxCPURatio))
 	}
 
+	security, baselineName := "plaintext", "plain TCP and XXH3"
+	if r.TLS {
+		security, baselineName = "TLS", "plain crypto/tls"
+	}
+
 	rows := []report.Row{
 		report.NewRow("workload", units.FormatBytes(r.Bytes),
-			fmt.Sprintf("%d rounds, pages of %s, over loopback", r.Rounds, units.FormatBytes(r.PageBytes))),
+			fmt.Sprintf("pages of %s, Go client; medians of %d rounds", units.FormatBytes(r.PageBytes), r.Rounds)),
+		report.NewRow("network", "loopback, "+security, units.Count(r.Connections, "connection")+" for both"),
 		report.NewRow("fetched", report.FormatRate(r.BytesPerS),
 			fmt.Sprintf("%.2f CPU s/GB, sender plus receiver", r.CPUSecondsPerGB)),
-		report.NewRow("plain TCP and XXH3", report.FormatRate(r.TCPVerifiedBytesPerS), "baseline, in one process"),
+		report.NewRow(
+			baselineName,
+			report.FormatRate(r.TCPVerifiedBytesPerS),
+			"baseline, in one process, without splicing",
+		),
 	}
 
 	if r.IPerf3BytesPerS > 0 {
@@ -507,7 +557,7 @@ func (r *TransferReport) Rows() []report.Row {
 	}
 
 	rows = append(rows, []report.Row{
-		report.NewRow("ratio to plain TCP", report.FormatRatio(r.RatioToTCP),
+		report.NewRow("ratio to baseline", report.FormatRatio(r.RatioToTCP),
 			report.FormatTarget(r.RatioToTCP >= r.minRatio, "at least "+report.FormatRatio(r.minRatio))),
 		report.NewRow("CPU ratio", report.FormatRatio(r.CPURatio), cpu),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),

@@ -2,16 +2,22 @@ package baseline
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
 	"net"
+	"slices"
 	"syscall"
+	"time"
 
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/auth"
 )
 
 // congestionControl matches kvtier's peer sockets, to keep the baselines comparable.
@@ -23,16 +29,29 @@ func setCongestionControl(_, _ string, c syscall.RawConn) error {
 	})
 }
 
-// TCPCopy is the baseline for page transfers: a loopback TCP copy between two goroutines. The
-// sender writes four pages per call, and the receiver checksums each 64 KiB chunk. It is not safe
-// for concurrent use.
+// TCPCopyConfig describes a TCPCopy.
+type TCPCopyConfig struct {
+	Content     workload.Content
+	PageBytes   int64
+	Bytes       int64 // a multiple of PageBytes
+	Connections int   // each has its own sender, receiver and share of the pages
+	TLS         bool
+}
+
+// TCPCopy is the baseline for page transfers: a loopback copy within one process. A sender writes
+// four pages per call. Without TLS, the receiver checksums each 64 KiB chunk as it arrives. With TLS
+// it only reads, because the cipher already authenticates the data. It is not safe for concurrent use.
 type TCPCopy struct {
+	cfg      TCPCopyConfig
 	src, dst []byte
-	page     int
-	sums     []uint64
-	conn     net.Conn
-	start    chan struct{}
-	done     chan struct{}
+	streams  []*copyStream
+}
+
+// copyStream is one connection and the part of the data that it copies.
+type copyStream struct {
+	sender, receiver net.Conn
+	src, dst         []byte
+	sums             []uint64 // of each chunk of src
 }
 
 // mapAnonymous returns prefaulted memory outside the Go heap.
@@ -41,96 +60,124 @@ func mapAnonymous(bytes int64) ([]byte, error) {
 		unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_POPULATE)
 }
 
-// NewTCPCopy prepares a copy of the given page size and total size. The caller must close it.
-func NewTCPCopy(ctx context.Context, content workload.Content, page, bytes int64) (_ *TCPCopy, err error) {
-	t := &TCPCopy{page: int(page), start: make(chan struct{}), done: make(chan struct{})}
+// NewTCPCopy prepares a copy. The caller must close it.
+func NewTCPCopy(ctx context.Context, cfg TCPCopyConfig) (_ *TCPCopy, err error) {
+	t := &TCPCopy{cfg: cfg}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, t.Close())
 		}
 	}()
 
-	if t.src, err = mapAnonymous(bytes); err != nil {
+	if t.src, err = mapAnonymous(cfg.Bytes); err != nil {
 		return nil, err
 	}
-	if t.dst, err = mapAnonymous(bytes); err != nil {
-		return nil, err
-	}
-
-	for at := int64(0); at < bytes; at += page {
-		content.Fill(t.src[at:][:page], paging.PageID{Part: int(at / page)})
-	}
-
-	for rest := t.src; len(rest) > 0; rest = rest[min(len(rest), paging.ChunkBytes):] {
-		t.sums = append(t.sums, xxh3.Hash(rest[:min(len(rest), paging.ChunkBytes)]))
-	}
-
-	lc := net.ListenConfig{Control: setCongestionControl}
-	l, err := lc.Listen(ctx, "tcp", "127.0.0.1:0")
-	if err != nil {
+	if t.dst, err = mapAnonymous(cfg.Bytes); err != nil {
 		return nil, err
 	}
 
-	go t.send(l)
-	d := net.Dialer{Control: setCongestionControl}
-	if t.conn, err = d.DialContext(ctx, "tcp", l.Addr().String()); err != nil {
-		_ = l.Close()
-		<-t.done
-		return nil, err
+	pages := cfg.Bytes / cfg.PageBytes
+	for i := range pages {
+		cfg.Content.Fill(t.src[i*cfg.PageBytes:][:cfg.PageBytes], paging.PageID{Part: int(i)})
+	}
+
+	offset := func(stream int) int64 { return pages * int64(stream) / int64(cfg.Connections) * cfg.PageBytes }
+	for i := range cfg.Connections {
+		s := &copyStream{src: t.src[offset(i):offset(i+1)], dst: t.dst[offset(i):offset(i+1)]}
+		for chunk := range slices.Chunk(s.src, paging.ChunkBytes) {
+			s.sums = append(s.sums, xxh3.Hash(chunk))
+		}
+
+		t.streams = append(t.streams, s)
+		if err := s.connect(ctx, cfg.TLS); err != nil {
+			return nil, err
+		}
 	}
 	return t, nil
 }
 
-func (t *TCPCopy) send(l net.Listener) {
-	defer close(t.done)
-
-	c, err := l.Accept()
-	_ = l.Close()
+// connect opens both ends of the stream. The TLS handshake happens in the first copy.
+func (s *copyStream) connect(ctx context.Context, useTLS bool) error {
+	listenConfig := net.ListenConfig{Control: setCongestionControl}
+	listener, err := listenConfig.Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {
-		return
+		return err
 	}
-	defer c.Close() //nolint:errcheck // the receiver verifies the data
+	defer listener.Close() //nolint:errcheck // the accepted connection outlives it
 
-	for range t.start {
-		for rest := t.src; len(rest) > 0; {
-			var out net.Buffers
-			for n := 0; n < 4 && len(rest) > 0; n++ {
-				piece := rest[:min(len(rest), t.page)]
-				out = append(out, piece)
-				rest = rest[len(piece):]
-			}
-			if _, err := out.WriteTo(c); err != nil {
-				return // the receiver reports the closed connection
-			}
-		}
+	dialer := net.Dialer{Control: setCongestionControl}
+	if s.receiver, err = dialer.DialContext(ctx, "tcp", listener.Addr().String()); err != nil {
+		return err
 	}
+	if s.sender, err = listener.Accept(); err != nil || !useTLS {
+		return err
+	}
+
+	_, pair, err := auth.NewAuthority("baseline", time.Now(), time.Hour)
+	if err != nil {
+		return err
+	}
+	cert, err := tls.X509KeyPair(pair.Cert, pair.Key)
+	if err != nil {
+		return err
+	}
+
+	s.sender = tls.Server(s.sender, &tls.Config{MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{cert}})
+	s.receiver = tls.Client(s.receiver, &tls.Config{InsecureSkipVerify: true}) // both ends are in this process
+	return nil
 }
 
-// Run copies and verifies the data once.
+// Run copies the data once. After an error, the copy can only be closed.
 func (t *TCPCopy) Run() error {
-	t.start <- struct{}{}
-	for at := 0; at < len(t.dst); at += paging.ChunkBytes {
-		chunk := t.dst[at:][:min(len(t.dst)-at, paging.ChunkBytes)]
-		for got := 0; got < len(chunk); {
-			n, err := t.conn.Read(chunk[got:])
-			if err != nil {
-				return fmt.Errorf("plain copy: %w", err)
-			}
-			got += n
+	return harness.Parallel(2*len(t.streams), 2*len(t.streams), func(_, i int) (err error) {
+		s := t.streams[i/2]
+		if i%2 == 0 {
+			err = s.send(int(t.cfg.PageBytes))
+		} else {
+			err = s.receive(!t.cfg.TLS)
 		}
-		if xxh3.Hash(chunk) != t.sums[at/paging.ChunkBytes] {
-			return fmt.Errorf("plain copy at %d: %w", at, paging.ErrCorrupt)
+		if err != nil {
+			s.close() // unblocks the other end
+		}
+		return err
+	})
+}
+
+func (s *copyStream) send(pageBytes int) error {
+	for pages := range slices.Chunk(s.src, 4*pageBytes) {
+		if _, err := s.sender.Write(pages); err != nil {
+			return fmt.Errorf("baseline copy: %w", err)
 		}
 	}
 	return nil
 }
 
-// Close stops the sender and unmaps the buffers.
+func (s *copyStream) receive(verify bool) error {
+	sums := s.sums
+	for chunk := range slices.Chunk(s.dst, paging.ChunkBytes) {
+		if _, err := io.ReadFull(s.receiver, chunk); err != nil {
+			return fmt.Errorf("baseline copy: %w", err)
+		}
+		if verify && xxh3.Hash(chunk) != sums[0] {
+			return fmt.Errorf("baseline copy: %w", paging.ErrCorrupt)
+		}
+		sums = sums[1:]
+	}
+	return nil
+}
+
+func (s *copyStream) close() {
+	for _, conn := range []net.Conn{s.receiver, s.sender} {
+		if conn != nil {
+			_ = conn.Close() // nothing is left to deliver
+		}
+	}
+}
+
+// Close closes the connections and unmaps the buffers.
 func (t *TCPCopy) Close() error {
-	if t.conn != nil {
-		close(t.start)
-		_ = t.conn.Close()
-		<-t.done
+	for _, s := range t.streams {
+		s.close()
 	}
 
 	var errs []error

@@ -1,16 +1,37 @@
 package baseline
 
 import (
+	"bytes"
 	"errors"
 	"os"
 	"testing"
 
-	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/paging"
 )
 
+// The pages are not whole chunks, and the connections get different numbers of them.
+var unevenCopy = TCPCopyConfig{PageBytes: 100_000, Bytes: 1_000_000, Connections: 3}
+
+func TestTCPCopyDeliversEveryByte(t *testing.T) {
+	for _, useTLS := range []bool{false, true} {
+		cfg := unevenCopy
+		cfg.TLS = useTLS
+		c, err := NewTCPCopy(t.Context(), cfg)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		if err := c.Run(); err != nil || !bytes.Equal(c.src, c.dst) {
+			t.Errorf("TLS %v: the copy differs, error %v", useTLS, err)
+		}
+		if err := c.Close(); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
 func TestTCPCopyDetectsCorruption(t *testing.T) {
-	c, err := NewTCPCopy(t.Context(), workload.Content{}, 100_000, 1_000_000) // neither is a multiple of a chunk
+	c, err := NewTCPCopy(t.Context(), unevenCopy)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,6 +17,7 @@ func TestDirectoryWorkload(t *testing.T) {
 			ExtraClaims:        10_000,
 			PropagationSamples: 6,
 			Failovers:          1,
+			FullBudget:         4000,
 			Program:            daemonBinary(t),
 			TempDir:            t.TempDir(),
 		},
@@ -32,6 +33,7 @@ func TestDirectoryWorkload(t *testing.T) {
 		r.GCPauseUS.Max < r.GCStoppingUS.Max ||
 		r.LateUS.Max <= 0 ||
 		r.ApplyMS <= 0 ||
+		r.FullPromptVisibleMS.P50 <= 0 ||
 		r.ApplyStallMS <= 0 ||
 		r.Snapshots < bench.DirectoryNodes ||
 		r.FailoverMS <= 0 {

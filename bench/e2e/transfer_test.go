@@ -4,15 +4,32 @@ package e2e
 
 import (
 	"context"
+	"fmt"
 	"testing"
+
+	"github.com/prometheus/procfs"
+	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/workload"
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
 func TestTransferWorkloads(t *testing.T) {
 	skipIfShort(t)
-	for name, run := range map[string]func(context.Context, bench.TransferConfig) (*bench.TransferReport, error){"remote": bench.Remote, "stream": bench.Stream} {
+	remoteTLS := func(ctx context.Context, cfg bench.TransferConfig) (*bench.TransferReport, error) {
+		cfg.TLS, cfg.Connections = true, 3
+		return bench.Remote(ctx, cfg)
+	}
+
+	for name, run := range map[string]func(context.Context, bench.TransferConfig) (*bench.TransferReport, error){
+		"remote":     bench.Remote,
+		"remote-tls": remoteTLS,
+		"stream":     bench.Stream,
+	} {
 		t.Run(name, func(t *testing.T) {
 			r, err := run(
 				t.Context(),
@@ -40,4 +57,93 @@ func TestTransferWorkloads(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestDiskWorkload(t *testing.T) {
+	skipIfShort(t)
+	r, err := bench.Disk(t.Context(), bench.TransferConfig{
+		PageBytes: 32 << 10,
+		Bytes:     16 << 20,
+		Rounds:    2,
+		Node:      harness.NodeConfig{Program: daemonBinary(t)},
+		TempDir:   t.TempDir(),
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if r.Err() != nil || r.BytesPerS <= 0 || r.RawBytesPerS <= 0 {
+		t.Errorf("unexpected result: %+v", r)
+	}
+}
+
+func TestPeerConnectionsSetting(t *testing.T) {
+	skipIfShort(t)
+	const connections, pageBytes = 16, 8 << 20 // each page is a request, and requests take turns
+	ctx := t.Context()
+	fleet, err := harness.StartFleet(ctx, harness.NodeConfig{
+		Program: daemonBinary(t),
+		RAM:     512 << 20,
+		NVMe:    64 << 20,
+		Args:    []string{"--http-listen", "off", "--peer-timeout", "20s", "--peer-connections", "16"},
+	}, t.TempDir(), 2, false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer fleet.Close(context.WithoutCancel(ctx))
+
+	var clients [2]*client.Client
+	var ns paging.NamespaceID
+	for i, node := range fleet.Nodes {
+		if err := harness.AwaitRAMAllocated(ctx, node.Daemon.Socket()); err != nil {
+			t.Fatal(err)
+		}
+		if clients[i], err = workload.OpenClient(ctx, client.Config{Socket: node.Daemon.Socket()}); err != nil {
+			t.Fatal(err)
+		}
+		defer clients[i].Close()
+
+		if ns, err = clients[i].RegisterNamespace(ctx, workload.NewNamespace("wide", 16, pageBytes)); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	var hashes []paging.BlockHash
+	for i := range uint64(connections) {
+		hashes = append(hashes, workload.TraceBlock(i))
+	}
+	write := client.ReserveRequest{Namespace: ns, Hashes: hashes, Timeout: workload.ReserveTimeout}
+	_, err = clients[0].WriteBlocks(ctx, write, client.CommitOptions{}, func(int, int, []byte) error { return nil })
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	testutil.Eventually(t, "the second node to fetch every page", func() bool {
+		lease, err := clients[1].Fetch(ctx,
+			client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: workload.FetchTimeout})
+		return err == nil && lease.Release(ctx) == nil && lease.Usable == len(hashes)
+	})
+
+	testutil.Eventually(t, "all connections to the source to be open", func() bool {
+		return establishedTo(t, fleet.Nodes[0].Daemon.ReadyField("peers")) >= connections
+	})
+}
+
+// establishedTo counts the open TCP connections to an IPv4 address.
+func establishedTo(t *testing.T, address string) (count int) {
+	t.Helper()
+	fs, err := procfs.NewDefaultFS()
+	if err != nil {
+		t.Fatal(err)
+	}
+	sockets, err := fs.NetTCP() //nolint:staticcheck // deprecated as slow, which does not matter here
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for _, s := range sockets {
+		if s.St == unix.BPF_TCP_ESTABLISHED && fmt.Sprintf("%v:%d", s.RemAddr, s.RemPort) == address {
+			count++
+		}
+	}
+	return count
 }

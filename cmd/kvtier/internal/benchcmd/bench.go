@@ -22,7 +22,7 @@ import (
 type benchmark struct {
 	use, short, long string
 	bind             func(cmd *cobra.Command)
-	// run executes the benchmark. full selects the size used for published results.
+	// run executes the benchmark. full selects a larger size.
 	run func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error)
 }
 
@@ -44,7 +44,7 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 		RunE:    cli.ShowHelp,
 	}
 
-	full := cmd.PersistentFlags().Bool("full", false, "use the larger size of the published results")
+	full := cmd.PersistentFlags().Bool("full", false, "use a larger data set and more rounds")
 	dir := cmd.PersistentFlags().String("temp-dir", "",
 		"parent `directory` for temporary files (default: $TMPDIR or /tmp)")
 	program := cmd.PersistentFlags().String("program", "", "the kvtier `binary` to run as the node; default: this one")
@@ -57,7 +57,8 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 		policyBenchmark(), replayBenchmark(node, dir), localBenchmark(node, dir), commitBenchmark(node, dir),
 		pressureBenchmark(node, dir),
 		attentionBenchmark(), deviceBenchmark(),
-		nvmeBenchmark(dir), indexBenchmark(dir), crashBenchmark(node, dir), directoryBenchmark(program, dir),
+		nvmeBenchmark(dir), diskBenchmark(node, dir), indexBenchmark(dir),
+		crashBenchmark(node, dir), directoryBenchmark(program, dir),
 	}, transferBenchmarks(node, dir)...) {
 		sub := &cobra.Command{Use: w.use, Short: w.short, Long: w.long, Args: cli.NoArgs}
 		if w.bind != nil {
@@ -235,7 +236,7 @@ func localBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 func commitBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	pageBytes := units.Size(256 << 10)
 	return benchmark{
-		use: "commit", short: "Compare commit throughput with memcpy plus checksum",
+		use: "commit", short: "Compare commit and put throughput with memcpy plus checksum",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			cfg := bench.CommitConfig{
@@ -301,6 +302,7 @@ leaks. The seed determines the load but not the exact timing of the kills.`,
 		},
 	}
 }
+
 func nvmeBenchmark(dir *string) benchmark {
 	return benchmark{
 		use: "nvme", short: "Compare NVMe tier throughput with raw O_DIRECT file I/O",
@@ -312,6 +314,26 @@ func nvmeBenchmark(dir *string) benchmark {
 				cfg.Rounds = 5
 			}
 			return bench.NVMe(ctx, cfg)
+		},
+	}
+}
+
+func diskBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
+	var cfg bench.TransferConfig
+	return benchmark{
+		use: "disk", short: "Compare fetching from a node's disk with reading a raw O_DIRECT file",
+		bind: func(cmd *cobra.Command) { bindPageBytes(cmd, &cfg.PageBytes, 32<<10) },
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+			if cfg.PageBytes < 4<<10 || cfg.PageBytes > 16<<20 || cfg.PageBytes%(4<<10) != 0 {
+				return nil, cli.Usagef("--page-bytes: want a multiple of 4KiB, up to 16MiB")
+			}
+
+			cfg.Node, cfg.TempDir, cfg.Progress = node(), *dir, update
+			cfg.Bytes, cfg.Rounds = 512<<20, 5
+			if full {
+				cfg.Bytes, cfg.Rounds = 2<<30, 9
+			}
+			return bench.Disk(ctx, cfg)
 		},
 	}
 }

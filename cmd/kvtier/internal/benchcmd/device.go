@@ -42,6 +42,8 @@ func deviceBenchmark() benchmark {
 	var device string
 	return benchmark{
 		use: "device", short: "Compare host-device page copies with memcpy",
+		long: `Measure copies between RAM and a GPU. An emulated device copies with memcpy itself, so its
+result shows only the overhead of the code around the copy.`,
 		bind: func(cmd *cobra.Command) {
 			cmd.Flags().StringVar(&device, "device", config.DeviceAuto,
 				"`device` to measure: auto (CUDA if available), host (emulated) or cuda:N")

@@ -16,7 +16,8 @@ func directoryBenchmark(program, dir *string) benchmark {
 		use: "directory", short: "Measure the Raft directory with three processes and synced commits",
 		long: `Start three directory replicas and preload them with claims (block location records).
 Measure commit throughput, lookup latency, memory, propagation delay and leader failover
-time. The exit code is 1 if a claim is missing or a released claim is still present.`,
+time. Then start three nodes, and measure how soon a new prompt is found in a full directory.
+The exit code is 1 if a claim is missing or a released claim is still present.`,
 		bind: func(*cobra.Command) {},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			cfg := bench.DirectoryConfig{
@@ -24,6 +25,7 @@ time. The exit code is 1 if a claim is missing or a released claim is still pres
 				ExtraClaims:        900_000,
 				PropagationSamples: 200,
 				Failovers:          3,
+				FullBudget:         50_000,
 				Program:            *program,
 				TempDir:            *dir,
 				Progress:           update,

@@ -10,48 +10,64 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/transport"
 )
 
 // transferBenchmarks returns the benchmarks that send pages over the network.
 func transferBenchmarks(node func() harness.NodeConfig, dir *string) []benchmark {
-	newTransfer := func(use, short string, measure func(context.Context, bench.TransferConfig) (*bench.TransferReport, error)) benchmark {
-		pageBytes := units.Size(256 << 10)
-		return benchmark{
-			use: use, short: short,
-			bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
-			run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
-				cfg := bench.TransferConfig{
-					PageBytes: int64(pageBytes),
-					Bytes:     512 << 20,
-					Rounds:    12,
-					Node:      node(),
-					TempDir:   *dir,
-					Progress:  update,
-				}
-
-				if full {
-					cfg.Bytes = 2 << 30
-					cfg.Rounds = 20
-				}
-				if cfg.PageBytes < 4<<10 || cfg.PageBytes > 64<<20 {
-					return nil, cli.Usagef("--page-bytes: want 4KiB to 64MiB")
-				}
-
-				rep, err := measure(ctx, cfg)
-				if err != nil {
-					return nil, err
-				}
-				return rep, nil
-			},
-		}
-	}
-
+	var remote, stream bench.TransferConfig
 	return []benchmark{
 		migrateBenchmark(node, dir),
 		drainBenchmark(node, dir),
-		newTransfer("remote", "Compare fetching from a peer with a checksummed TCP copy", bench.Remote),
-		newTransfer("stream", "Compare gRPC page streaming with a checksummed TCP copy", bench.Stream),
+		{
+			use: "remote", short: "Compare fetching from a peer with a TCP or TLS copy",
+			bind: func(cmd *cobra.Command) {
+				bindPageBytes(cmd, &remote.PageBytes, 256<<10)
+				cmd.Flags().BoolVar(&remote.TLS, "tls", false, "use TLS, and compare with a plain crypto/tls copy")
+				cmd.Flags().IntVar(&remote.Connections, "connections", transport.DefaultBulkConns,
+					"number of connections between the nodes, and of the baseline")
+			},
+			run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+				if remote.Connections < 1 || remote.Connections > transport.MaxBulkConns {
+					return nil, cli.Usagef("--connections: want 1 to %d", transport.MaxBulkConns)
+				}
+				remote.Node, remote.TempDir, remote.Progress = node(), *dir, update
+				return runTransfer(ctx, bench.Remote, remote, full)
+			},
+		},
+		{
+			use: "stream", short: "Compare gRPC page streaming with a checksummed TCP copy",
+			bind: func(cmd *cobra.Command) { bindPageBytes(cmd, &stream.PageBytes, 256<<10) },
+			run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+				stream.Node, stream.TempDir, stream.Progress = node(), *dir, update
+				return runTransfer(ctx, bench.Stream, stream, full)
+			},
+		},
 	}
+}
+
+// bindPageBytes adds the --page-bytes flag.
+func bindPageBytes(cmd *cobra.Command, pageBytes *int64, defaultBytes int64) {
+	*pageBytes = defaultBytes
+	cmd.Flags().Var((*units.Size)(pageBytes), "page-bytes", "page size")
+}
+
+// runTransfer sets the size of a transfer benchmark and runs it.
+func runTransfer(
+	ctx context.Context,
+	measure func(context.Context, bench.TransferConfig) (*bench.TransferReport, error),
+	cfg bench.TransferConfig,
+	full bool,
+) (report.Report, error) {
+	if cfg.PageBytes < 4<<10 || cfg.PageBytes > 64<<20 {
+		return nil, cli.Usagef("--page-bytes: want 4KiB to 64MiB")
+	}
+
+	cfg.Bytes, cfg.Rounds = 512<<20, 12
+	if full {
+		cfg.Bytes, cfg.Rounds = 2<<30, 20
+	}
+	return measure(ctx, cfg)
 }
 
 func migrateBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
