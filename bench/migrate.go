@@ -70,7 +70,7 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
 	node := cfg.Node
-	node.RAM = max(localRAM, 2*cfg.Bytes)
+	node.RAM = ramWithoutWriteBack(cfg.Bytes)
 	node.NVMe = cfg.Bytes*5/4 + 64<<20
 	node.HBM = 0
 	if err := b.open(ctx, work.Dir, node, "migrate"); err != nil {

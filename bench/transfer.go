@@ -41,6 +41,10 @@ type TransferConfig struct {
 // maxFetchBytes limits the size of one Fetch call.
 const maxFetchBytes = 64 << 20
 
+// ramWithoutWriteBack returns a RAM size at which a data set does not start write-back. That happens
+// when half of the RAM is full, not counting the quarter that staging takes.
+func ramWithoutWriteBack(bytes int64) int64 { return max(localRAM, 3*bytes) }
+
 // Remote compares fetching pages from a peer node with a TCP copy over as many connections.
 func Remote(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
 	cfg.Connections = cmp.Or(cfg.Connections, transport.DefaultBulkConns)
@@ -55,9 +59,8 @@ func Remote(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
 
 // openPair starts a two-node cluster and connects the reader to the second node.
 func (b *transfer) openPair(ctx context.Context, dir string) error {
-	// Leave room for staging, which takes a quarter of the budget.
 	node := b.cfg.Node
-	node.RAM = max(localRAM, 2*b.cfg.Bytes)
+	node.RAM = ramWithoutWriteBack(b.cfg.Bytes)
 
 	// Cluster nodes need a disk tier. The source commits durably up front and the reader's node
 	// never flushes, so no write-back runs during the measurement.

@@ -126,7 +126,7 @@ def conditions_text(r: Results) -> str:
     return (
         f"Measured on {machine['date']} with build `{machine['kvtier']}`, on {machine['cpus']} CPUs ({machine['cpu']})"
         f" and {machine['memory_bytes'] / 2**30:.0f} GiB of RAM.\n"
-        f"Ranges of `kvtier bench` cover {len(r.kvtier['runs']['directory'])} runs."
+        f"Ranges of `kvtier bench` cover at least {len(r.kvtier['runs']['directory'])} runs."
     )
 
 
