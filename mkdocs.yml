@@ -36,6 +36,7 @@ nav:
       - guides/sessions.md
       - guides/cluster.md
       - guides/operations.md
+      - guides/monitoring.md
       - guides/disks.md
       - guides/session-routing.md
       - guides/routers.md
@@ -44,6 +45,7 @@ nav:
       - guides/benchmarks.md
   - Runbooks:
       - runbooks/install.md
+      - runbooks/alerts.md
       - runbooks/upgrade.md
       - runbooks/replace-node.md
       - runbooks/lost-quorum.md

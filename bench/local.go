@@ -179,7 +179,7 @@ func (l *localBench) fill(ctx context.Context) error {
 var copyCounters = []string{
 	"kvtier_server_read_page_bytes_total",
 	`kvtier_tier_transfer_bytes_total{dst="ram",src="nvme"}`,
-	"kvtier_tier_committed_bytes_total",
+	"kvtier_cache_written_bytes_total",
 }
 
 func copiedBytes(ctx context.Context, socket string) (int64, error) {

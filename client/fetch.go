@@ -60,6 +60,16 @@ func (c *Client) Lookup(
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
 ) (Prefix, error) {
+	return c.lookupChain(ctx, ns, hashes, &kvtierv1.LookupRequest{Parts: parts.Words()})
+}
+
+// lookupChain adds the chain to req and sends it.
+func (c *Client) lookupChain(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	req *kvtierv1.LookupRequest,
+) (Prefix, error) {
 	if len(hashes) == 0 {
 		return Prefix{}, nil
 	}
@@ -69,7 +79,8 @@ func (c *Client) Lookup(
 		return Prefix{}, fmt.Errorf("lookup: %w", err)
 	}
 
-	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{NamespaceId: ns[:], BlockHashes: packed, Parts: parts.Words()})
+	req.NamespaceId, req.BlockHashes = ns[:], packed
+	p, err := c.lookup(ctx, req)
 	if err == nil && (len(p.Tiers) != len(hashes) || p.Usable > len(hashes)) {
 		return Prefix{}, fmt.Errorf("lookup: got %d tiers and %d usable blocks for %d blocks: %w",
 			len(p.Tiers), p.Usable, len(hashes), paging.ErrInvalid)

@@ -107,7 +107,9 @@ func (p *streamPlane) markExisting(ctx context.Context, r *ReserveRequest, ns *n
 		}
 	}
 
-	prefix, err := p.client.Lookup(ctx, r.Namespace, r.Hashes, res.Parts)
+	prefix, err := p.client.lookupChain(ctx, r.Namespace, r.Hashes, &kvtierv1.LookupRequest{
+		Parts: res.Parts.Words(), Mode: kvtierv1.FetchMode_FETCH_MODE_SET, Uncounted: true,
+	})
 	if err != nil {
 		return fmt.Errorf("reserve: %w", err)
 	}

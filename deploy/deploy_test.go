@@ -60,6 +60,17 @@ func TestChart(t *testing.T) {
 		}
 	})
 
+	t.Run("the dashboard and the alerts are those in deploy/monitoring", func(t *testing.T) {
+		unindent := func(text string) string { return strings.Join(strings.Fields(text), " ") }
+		text := run(t, "helm", "template", "kvtier", chart, "-f", "testdata/values.yaml",
+			"--set", "prometheusRule.enabled=true,grafanaDashboard.enabled=true")
+		for _, file := range []string{"monitoring/alerts.yaml", "monitoring/dashboard.json"} {
+			if want, err := os.ReadFile(file); err != nil || !strings.Contains(unindent(text), unindent(string(want))) {
+				t.Errorf("%s is not rendered: %v", file, err)
+			}
+		}
+	})
+
 	t.Run("the schema refuses bad values", func(t *testing.T) {
 		for _, value := range []string{"rma=1Gi", "ram=lots", "init.expect=0", "disks.paths={nvme}", "config.bootstrap=true"} {
 			if exec.Command("helm", "template", chart, "--set", value).Run() == nil {

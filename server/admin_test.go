@@ -140,13 +140,14 @@ func TestCountersAreConsistent(t *testing.T) {
 		write(t, c, ns, hashes)
 		m := scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")
 		for name, want := range map[string]int{
-			"kvtier_tier_requested_blocks_total":                         requested,
-			`kvtier_tier_hit_blocks_total{tier="ram"}`:                   hits,
-			"kvtier_tier_missed_blocks_total":                            requested - hits,
-			"kvtier_tier_committed_blocks_total":                         4 * (i + 1),
-			"kvtier_server_leases":                                       0,
-			"kvtier_server_reservations":                                 0,
-			"kvtier_tier_miss_reason_blocks_total{reason=\"not_found\"}": requested - hits,
+			`kvtier_cache_requested_tokens_total{model="m",tenant="default"}`:                 16 * requested,
+			`kvtier_cache_hit_tokens_total{model="m",tenant="default",tier="ram"}`:            16 * hits,
+			`kvtier_cache_missed_tokens_total{model="m",reason="not_found",tenant="default"}`: 16 * (requested - hits),
+			`kvtier_cache_read_bytes_total{model="m",tenant="default"}`:                       4096 * hits,
+			`kvtier_cache_written_bytes_total{model="m",tenant="default"}`:                    4096 * len(hashes),
+			"kvtier_tier_committed_blocks_total":                                              4 * (i + 1),
+			"kvtier_server_leases":                                                            0,
+			"kvtier_server_reservations":                                                      0,
 		} {
 			if m[name] != fmt.Sprint(want) {
 				t.Errorf("request %d: %s is %q, want %d", i, name, m[name], want)

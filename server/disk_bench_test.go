@@ -69,7 +69,7 @@ func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run 
 		b.Fatalf("%d of %d blocks came from disk", hits, len(hashes))
 	}
 
-	run.pagesPerRead = float64(len(hashes)) / float64(n.Metrics().NVMe.IO.Reads)
+	run.pagesPerRead = float64(len(hashes)) / float64(n.Metrics().Disks[0].IO.Reads)
 	must(errors.Join(lease.Release(b.Context()), c.Close(), n.Stop()))
 	run.amplification = (writtenBytes() - before) / diskRunBytes
 	return run

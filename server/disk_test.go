@@ -181,22 +181,19 @@ func TestDiskMetrics(t *testing.T) {
 
 	http.DefaultClient.CloseIdleConnections()
 	values := map[string]float64{}
-	for _, m := range regexp.MustCompile(`(?m)^(kvtier_\w+) (\S+)$`).FindAllStringSubmatch(string(text), -1) {
+	for _, m := range regexp.MustCompile(`(?m)^(kvtier_disk_\w+)\{.*\} (\S+)$`).FindAllStringSubmatch(string(text), -1) {
 		if values[m[1]], err = strconv.ParseFloat(m[2], 64); err != nil {
 			t.Fatal(err)
 		}
 	}
 
 	for name, minimum := range map[string]float64{
-		"kvtier_nvme_reads_total":          1,
-		"kvtier_nvme_read_bytes_total":     10 * diskPage,
-		"kvtier_nvme_read_seconds_total":   1e-6,
-		"kvtier_nvme_writes_total":         1,
-		"kvtier_nvme_written_bytes_total":  300 * diskPage,
-		"kvtier_nvme_write_seconds_total":  1e-6,
-		"kvtier_nvme_commits_total":        1,
-		"kvtier_nvme_commit_seconds_total": 1e-6,
-		"kvtier_nvme_segments":             1,
+		"kvtier_disk_reads_total":         1,
+		"kvtier_disk_read_bytes_total":    10 * diskPage,
+		"kvtier_disk_read_seconds_total":  1e-6,
+		"kvtier_disk_writes_total":        1,
+		"kvtier_disk_written_bytes_total": 300 * diskPage,
+		"kvtier_disk_write_seconds_total": 1e-6,
 	} {
 		if values[name] < minimum {
 			t.Errorf("%s is %v, want at least %v", name, values[name], minimum)

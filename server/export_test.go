@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/metrics"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -21,6 +22,9 @@ func (s *Server) HTTPPatterns() (patterns []string) {
 
 // MigrationRate returns the current limit on migrations, in bytes per second.
 func (s *Server) MigrationRate() int64 { return s.member.cluster.RateLimiter().Rate() }
+
+// Monitor returns the source of the node's metrics and warnings.
+func (s *Server) Monitor() *metrics.Monitor { return s.monitor }
 
 // Hierarchy returns the node's cache.
 func (s *Server) Hierarchy() *tier.Hierarchy { return s.tiers.hier }

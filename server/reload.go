@@ -61,7 +61,6 @@ func (s *Server) Reload(next config.Config) error {
 
 	s.live.mu.Lock()
 	s.live.cfg = cfg
-	s.live.status.Reloads++
 	s.live.status.Error, s.live.status.NeedsRestart = "", restart
 	s.live.mu.Unlock()
 

@@ -21,17 +21,17 @@ func (s *Server) httpRoutes() (api, metrics []auth.Route) {
 			api,
 			auth.Route{
 				Pattern:    "GET /debug/pprof/",
-				Permission: auth.ReadAdmin,
+				Permission: auth.WriteAdmin,
 				Handler:    http.HandlerFunc(pprof.Index),
 			},
 			auth.Route{
 				Pattern:    "GET /debug/pprof/profile",
-				Permission: auth.ReadAdmin,
+				Permission: auth.WriteAdmin,
 				Handler:    http.HandlerFunc(pprof.Profile),
 			},
 			auth.Route{
 				Pattern:    "GET /debug/pprof/trace",
-				Permission: auth.ReadAdmin,
+				Permission: auth.WriteAdmin,
 				Handler:    http.HandlerFunc(pprof.Trace),
 			},
 		)

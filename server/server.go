@@ -337,6 +337,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 
 	s.monitor = &metrics.Monitor{
 		NodeID:      s.identity.Node,
+		Name:        locator.NodeName,
 		Version:     version,
 		Started:     started,
 		Hierarchy:   hier,
@@ -352,6 +353,8 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Certs:       s.certs,
 		Cluster:     s.member.ref,
 		Sessions:    s.member.sessions,
+		Plans:       s.member.plans,
+		Namespaces:  locator.Namespaces,
 	}
 
 	adminService := &admin.Service{
@@ -550,6 +553,7 @@ func (s *Server) sweepLoop() {
 func (s *Server) sweep(now time.Time) {
 	s.attachments.Load().Sweep(now)
 	s.tiers.hier.Tick()
+	s.monitor.Tick(now)
 }
 
 // Close shuts the node down within Config.ShutdownTimeout. It notifies the engines, rejects new

@@ -233,7 +233,6 @@ func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
 
 func (c *catalog) countDroppedWriteback(b *block, parts paging.PartSet) {
 	c.metrics.DroppedWritebacks++
-	c.metrics.DroppedWritebackBytes += c.index.namespaceOf(b).bytesOf(parts)
 }
 
 // removePages frees parts of b's copy in l, and then the copy and the block if nothing is left of

@@ -182,7 +182,6 @@ func (h *Hierarchy) Demote(
 func (h *Hierarchy) Drop(ns paging.NamespaceID, hashes []paging.BlockHash) ([]paging.ItemOutcome, error) {
 	h.recovery.rememberDrops(ns, hashes)
 	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
-		h.metrics.DroppedBlocks++
 		if h.catalog.drop(b) {
 			return paging.ItemAccepted
 		}

@@ -43,7 +43,9 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 
 	// An engine that finds nothing usable does not fetch, so a lookup counts too.
 	f.recordPromptLocked()
-	h.metrics.Lookups++
+	if probe := req.Uncounted && req.Mode == ModeSet; !probe {
+		f.ns.traffic().Reads++
+	}
 	if countsTokens(&req, f.ns) {
 		available := p.Tiers[:p.Usable]
 		if req.Mode == ModeSet {
@@ -530,6 +532,7 @@ func (f *fetch) grantLocked() *PinnedPages {
 }
 
 func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
+	f.ns.traffic().Reads++
 	f.ns.traffic().ReadBytes += f.grantedBytes
 	if !countsTokens(&f.req, f.ns) {
 		return

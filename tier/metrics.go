@@ -12,7 +12,6 @@ import (
 //	PrefetchBlocks  = PrefetchUseful + PrefetchLate + PrefetchWasted + blocks still pinned by prefetches
 type Metrics struct {
 	// Reads, counted at the end of each Fetch.
-	Lookups           int64 // calls
 	Fetches           int64 // calls
 	RequestedBlocks   int64
 	DeviceHitBlocks   int64 // served from HBM
@@ -20,9 +19,8 @@ type Metrics struct {
 	DiskHitBlocks     int64 // needed a disk read
 	RemoteHitBlocks   int64 // needed a peer read
 	MissedBlocks      int64
-	MigratedBlocks    int64                    // fetched for a migration; not counted as requests
-	Misses            [paging.NumReasons]int64 // missed blocks by reason
-	LoadedPages       int64                    // read from disk
+	MigratedBlocks    int64 // fetched for a migration; not counted as requests
+	LoadedPages       int64 // read from disk
 	LoadedBytes       int64
 	RemotePages       int64 // received from peers
 	RemoteBytes       int64
@@ -35,8 +33,6 @@ type Metrics struct {
 	DroppedCopies     int64 // page copies dropped after a failed load
 
 	// Writes.
-	Reserves            int64 // calls
-	ReservedBlocks      int64 // blocks granted
 	ExpiredReservations int64 // reservations that reached their deadline
 	CommittedBlocks     int64
 	CommittedPages      int64
@@ -47,33 +43,29 @@ type Metrics struct {
 	IncompleteBlocks    int64 // dropped because parts did not arrive in time
 
 	// Transfers and evictions.
-	PromotedPages         int64 // copied from RAM to the device
-	PromotedBytes         int64
-	OffloadedPages        int64 // copied from the device to RAM
-	OffloadedBytes        int64
-	GatherErrors          int64 // committed rows whose source could not be read
-	DeviceEvictedBlocks   int64 // evicted from HBM
-	DeviceEvictedBytes    int64 // slot bytes
-	StoredBlocks          int64 // blocks written to disk
-	StoredPages           int64
-	StoredBytes           int64
-	StoreErrors           int64 // failed batches, excluding the next two counters
-	Bypasses              int64 // batches rejected by a bypassed disk
-	DiskFullBatches       int64 // batches for which no space could be freed
-	EvictedBlocks         int64 // evicted from RAM
-	EvictedBytes          int64 // slot bytes
-	EvictedUncopied       int64 // evictions that lost the only copy of a page
-	DroppedWritebacks     int64 // dirty blocks that were given up before they reached a disk
-	DroppedWritebackBytes int64
-	IndexEvictedBlocks    int64 // evicted, or not recovered, because of Config.MaxIndexBytes
-	DiskEvictedBlocks     int64 // evicted from the disk
-	DiskEvictedBytes      int64 // slot bytes
-	DroppedBlocks         int64 // dropped on request
-	Prefetches            int64 // calls
-	PrefetchBlocks        int64 // blocks that prefetches started loading
-	PrefetchUseful        int64 // used while still pinned by the prefetch
-	PrefetchLate          int64 // requested before the load finished
-	PrefetchWasted        int64 // expired, cancelled or dropped without being used
+	PromotedPages       int64 // copied from RAM to the device
+	PromotedBytes       int64
+	OffloadedPages      int64 // copied from the device to RAM
+	OffloadedBytes      int64
+	GatherErrors        int64 // committed rows whose source could not be read
+	DeviceEvictedBlocks int64 // evicted from HBM
+	DeviceEvictedBytes  int64 // slot bytes
+	StoredBlocks        int64 // blocks written to disk
+	StoredBytes         int64
+	StoreErrors         int64 // failed batches, excluding the next two counters
+	Bypasses            int64 // batches rejected by a bypassed disk
+	DiskFullBatches     int64 // batches for which no space could be freed
+	EvictedBlocks       int64 // evicted from RAM
+	EvictedBytes        int64 // slot bytes
+	EvictedUncopied     int64 // evictions that lost the only copy of a page
+	DroppedWritebacks   int64 // dirty blocks that were given up before they reached a disk
+	IndexEvictedBlocks  int64 // evicted, or not recovered, because of Config.MaxIndexBytes
+	DiskEvictedBlocks   int64 // evicted from the disk
+	DiskEvictedBytes    int64 // slot bytes
+	PrefetchBlocks      int64 // blocks that prefetches started loading
+	PrefetchUseful      int64 // used while still pinned by the prefetch
+	PrefetchLate        int64 // requested before the load finished
+	PrefetchWasted      int64 // expired, cancelled or dropped without being used
 
 	// Gauges. Byte counts are slot sizes.
 	Blocks               int64 // blocks in the index
@@ -88,7 +80,6 @@ type Metrics struct {
 	RAMLimitBytes        int64 // RAM budget
 	LeasedBytes          int64 // RAM that is pinned for any reason
 	DirtyBytes           int64 // unpinned RAM that waits for write-back
-	CleanBytes           int64 // RAM that can be evicted now
 	InFlightBytes        int64 // RAM reserved or being loaded
 	PinnedBytes          int64 // held by Pin
 	PrefetchPinnedBytes  int64 // held by prefetches
@@ -119,9 +110,6 @@ func (m *Metrics) countFetch(requested int, result *PinnedPages) {
 	m.DiskHitBlocks += hits[paging.TierNVMe]
 	m.RemoteHitBlocks += hits[paging.TierRemote]
 	m.MissedBlocks += int64(requested - result.Usable)
-	for _, miss := range result.Misses {
-		m.Misses[miss.Reason] += int64(miss.Count)
-	}
 }
 
 // Metrics returns a consistent snapshot.
@@ -159,7 +147,6 @@ func (h *Hierarchy) Metrics() Metrics {
 	for _, s := range c.ram.shares {
 		m.LeasedBytes += s.pinned
 		m.DirtyBytes += s.dirty
-		m.CleanBytes += s.clean
 		m.InFlightBytes += s.reserved
 	}
 

@@ -33,7 +33,8 @@ type namespace struct {
 	refs   int    // references from KeepNamespaces
 
 	counters    *Traffic // of its model; nil until the first read or write
-	prefillRate float64  // tokens per second, as an engine last reported it; 0 if unknown
+	reads       NamespaceReads
+	prefillRate float64 // tokens per second, as an engine last reported it; 0 if unknown
 
 	// successor is set once a purge has retired the namespace. It then accepts no new blocks.
 	successor *namespace
@@ -56,6 +57,7 @@ func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *te
 		parts:  len(ns.Layout.Parts),
 		all:    ns.Layout.AllParts(),
 		plain:  true,
+		reads:  NamespaceReads{Namespace: ns},
 	}
 
 	for i := range ns.Layout.Parts {

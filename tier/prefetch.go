@@ -74,7 +74,6 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 
 	// The lock is released below, and Close must wait for this prefetch from now on.
 	h.life.workers.Add(1)
-	h.metrics.Prefetches++
 	h.prefetches++
 	f.ns.tenant.prefetches++
 

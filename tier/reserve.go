@@ -79,7 +79,7 @@ func (h *Hierarchy) Reserve(
 
 	out = make([]paging.Outcome, len(req.Hashes))
 	opt := allocOptions{waitUntil: writebackDeadline(ctx, now), numaNodes: req.NUMANodes}
-	granted := 0
+	granted, refusal := 0, paging.ReasonNone
 	for i := 0; i < len(req.Hashes) && !h.life.closed; {
 		var delay time.Duration
 		var failure allocFailure
@@ -97,11 +97,7 @@ func (h *Hierarchy) Reserve(
 			if h.reservations.expireLocked(time.Now()) || res.waitForSpaceLocked(ctx, failure) {
 				continue
 			}
-			if failure.reason == paging.ReasonOverQuota {
-				res.ns.traffic().OverQuotaWrites++
-			} else {
-				res.ns.traffic().NoSpaceWrites++
-			}
+			refusal = failure.reason
 			break
 		}
 		if out[i] == paging.OutcomeGranted {
@@ -111,9 +107,9 @@ func (h *Hierarchy) Reserve(
 		h.mu.yield(2)
 	}
 
-	h.metrics.Reserves++
-	res.ns.traffic().Writes++
-	h.metrics.ReservedBlocks += int64(granted)
+	if res.parts.Has(0) {
+		res.ns.traffic().countWrite(refusal)
+	}
 	res.recordStepLocked(req.Hashes)
 	if granted > 0 {
 		h.reservations[res] = struct{}{}

@@ -249,15 +249,12 @@ type Usage struct {
 
 // IO holds a tier's I/O statistics since it was opened. Times are totals and include queueing.
 type IO struct {
-	Reads, Writes, Commits      int64
-	ReadBytes                   int64 // page bytes
-	WrittenBytes                int64 // pages and index
-	ReadTime, WriteTime         time.Duration
-	CommitTime                  time.Duration // syncs and index updates
-	ReadsRunning, WritesRunning int64
-	HungReads, HungWrites       int64 // running operations that have timed out
-	ReadErrors, WriteErrors     int64
-	Segments                    int64 // files
+	Reads, Writes           int64
+	ReadBytes               int64 // page bytes
+	WrittenBytes            int64 // pages and index
+	ReadTime, WriteTime     time.Duration
+	HungReads, HungWrites   int64 // running operations that have timed out
+	ReadErrors, WriteErrors int64
 }
 
 // Device is an arena in device memory, which engines map or address directly. Bytes returns nil if

@@ -20,18 +20,19 @@ import (
 //   - Ranks that read different parts of the same blocks count only in the call with part 0.
 //   - Calls with FetchRequest.Uncounted, prefetches and migrations count no tokens.
 type Traffic struct {
-	HitTokens    [paging.TierRemote + 1]int64 // by the slowest tier that had to be read
-	MissedTokens [paging.NumReasons]int64
-	PrefillSaved float64 // estimated seconds that computing the hits would have taken
+	HitTokens               [paging.TierRemote + 1]int64 // by the slowest tier that had to be read
+	MissedTokens            [paging.NumReasons]int64
+	HitBlocks, MissedBlocks int64   // the same in blocks
+	PrefillSaved            float64 // estimated seconds that computing the hits would have taken
 
-	Reads        int64 // lookups and fetches that count tokens
+	Reads        int64 // lookups and fetches of any rank
 	ReadBytes    int64 // of the pages granted to any rank
-	Writes       int64 // calls of Reserve
+	Writes       int64 // calls of Reserve that include part 0
 	WrittenBytes int64 // of the committed pages
 
 	// Evidence of misconfigured engines.
-	OverQuotaWrites  int64 // calls of Reserve that the tenant's quota cut short
-	NoSpaceWrites    int64 // calls of Reserve that a full tier cut short
+	OverQuotaWrites  int64 // Writes that the tenant's quota cut short
+	NoSpaceWrites    int64 // Writes that a full tier cut short
 	IncompleteBlocks int64 // dropped because parts did not arrive in time
 	RehashedPrompts  int64 // began with known KV data under a new hash
 
@@ -59,6 +60,8 @@ func (t *Traffic) addScaled(other *Traffic, sign int64) {
 	addEach(t.ReadWait[:], other.ReadWait[:], sign)
 	addEach(t.WriteWait[:], other.WriteWait[:], sign)
 	t.PrefillSaved += float64(sign) * other.PrefillSaved
+	t.HitBlocks += sign * other.HitBlocks
+	t.MissedBlocks += sign * other.MissedBlocks
 	t.Reads += sign * other.Reads
 	t.ReadBytes += sign * other.ReadBytes
 	t.Writes += sign * other.Writes
@@ -67,6 +70,16 @@ func (t *Traffic) addScaled(other *Traffic, sign int64) {
 	t.NoSpaceWrites += sign * other.NoSpaceWrites
 	t.IncompleteBlocks += sign * other.IncompleteBlocks
 	t.RehashedPrompts += sign * other.RehashedPrompts
+}
+
+// countWrite counts a call of Reserve, which stopped early unless refusal is ReasonNone.
+func (t *Traffic) countWrite(refusal paging.Reason) {
+	t.Writes++
+	if refusal == paging.ReasonOverQuota {
+		t.OverQuotaWrites++
+	} else if refusal != paging.ReasonNone {
+		t.NoSpaceWrites++
+	}
 }
 
 func addEach[T ~int64](to, from []T, sign int64) {
@@ -150,17 +163,26 @@ func (h *Hierarchy) Traffic() (all []ModelTraffic) {
 	return all
 }
 
-// ActiveNamespaces returns the namespaces that engines have read or written since the given time,
-// unordered. The caller must not modify them.
-func (h *Hierarchy) ActiveNamespaces(since time.Time) (active []*paging.Namespace) {
+// NamespaceReads counts the calls and blocks behind the token counts of one namespace. A purge resets
+// it.
+type NamespaceReads struct {
+	Namespace                      *paging.Namespace // must not be modified
+	Calls, HitBlocks, MissedBlocks int64
+}
+
+// NamespaceReads returns the counters of the namespaces that have been read.
+func (h *Hierarchy) NamespaceReads() map[paging.NamespaceID]NamespaceReads {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for _, n := range h.namespaces.byID {
-		if n.counters != nil && int64(n.used) >= since.Unix() {
-			active = append(active, n.ns)
+
+	all := map[paging.NamespaceID]NamespaceReads{}
+	for id, n := range h.namespaces.byID {
+		if n.reads.Calls > 0 {
+			all[id] = n.reads
 		}
+		h.mu.yield(2)
 	}
-	return active
+	return all
 }
 
 // CountDelivery counts the tokens of a request that its caller has served through Uncounted fetches.
@@ -205,14 +227,16 @@ func (h *Hierarchy) countDeliveryLocked(
 
 	t, blockTokens := n.traffic(), int64(n.ns.Layout.BlockTokens)
 	addEach(t.HitTokens[:], blocks[:], blockTokens)
-	t.PrefillSaved += float64(sum(blocks[:])*blockTokens) / cmp.Or(n.prefillRate, h.cfg.PrefillRate)
+	total := sum(blocks[:])
+	t.HitBlocks += total
+	n.reads.HitBlocks += total
+	t.PrefillSaved += float64(total*blockTokens) / cmp.Or(n.prefillRate, h.cfg.PrefillRate)
 	h.countMissesLocked(n, req.Hashes, misses, false)
 }
 
 // countMissesLocked counts one read and its misses, except for those that a lookup has just counted.
 func (h *Hierarchy) countMissesLocked(n *namespace, hashes []paging.BlockHash, misses []paging.MissRange, lookup bool) {
-	t := n.traffic()
-	t.Reads++
+	n.reads.Calls++
 	if len(misses) == 0 {
 		return
 	}
@@ -226,7 +250,11 @@ func (h *Hierarchy) countMissesLocked(n *namespace, hashes []paging.BlockHash, m
 		repeated := min(counted, miss.Count)
 		counted -= repeated
 		total += miss.Count
-		t.MissedTokens[miss.Reason] += int64(miss.Count-repeated) * int64(n.ns.Layout.BlockTokens)
+
+		t, fresh := n.traffic(), int64(miss.Count-repeated)
+		t.MissedTokens[miss.Reason] += fresh * int64(n.ns.Layout.BlockTokens)
+		t.MissedBlocks += fresh
+		n.reads.MissedBlocks += fresh
 	}
 
 	if lookup {

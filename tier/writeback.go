@@ -433,7 +433,6 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 	switch {
 	case written:
 		c.metrics.StoredBlocks++
-		c.metrics.StoredPages += int64(len(refs))
 		c.metrics.StoredBytes += fb.ns.bytesOf(fb.parts)
 		if next < flushNow && fb.handled.Contains(c.missingBelow(c.ram, b)) {
 			next = notDirty

@@ -241,7 +241,7 @@ func (cannedNode) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 		State:       "ready",
 		Attachments: 2,
 		Leases:      3,
-		Counters:    map[string]float64{"kvtier_tier_fetches_total": 10},
+		Counters:    map[string]float64{"kvtier_server_leases": 10},
 		Cluster:     &kvtierv1.ClusterStatus{},
 		Problems:    []string{"the disk is slow: look at it"},
 	}, nil

@@ -2,6 +2,7 @@ package main
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"io"
 	"maps"
@@ -149,6 +150,7 @@ func writeMetricsReference(w io.Writer) {
 	monitor := metrics.Monitor{
 		RPC: rpc.New(rpc.Config{Accounts: auth.NewAccounts(nil, 0), Admin: kvtierv1.UnimplementedAdminServiceServer{}}),
 	}
+	defer monitor.RPC.Stop(context.Background())
 
 	descs := make(chan *prometheus.Desc)
 	go func() {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"runtime"
 	runtimemetrics "runtime/metrics"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -68,13 +69,16 @@ func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 		Leases:          uint64(m.Leases),
 		OverdueLeases:   uint64(m.OverdueLeases),
 		Reservations:    uint64(m.Reservations),
-		Warnings:        s.Warnings,
+		Warnings:        slices.Clone(s.Warnings),
 		Counters:        m.Values(),
 		Tiers:           s.tierStatus(&m),
 		Cluster:         s.clusterStatus(),
 	}
 
 	out.State, out.Problems = s.Monitor.Health()
+	for _, finding := range s.Monitor.Findings() {
+		out.Warnings = append(out.Warnings, finding.String())
+	}
 	for _, f := range s.Config().Fields() {
 		out.Config = append(out.Config, &kvtierv1.ConfigValue{Name: f.Name, Value: f.Value, Origin: f.Origin})
 	}

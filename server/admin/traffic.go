@@ -12,21 +12,20 @@ import (
 // nodeTraffic returns this node's load and counters.
 func (s *Service) nodeTraffic(m *metrics.Snapshot) *kvtierv1.NodeTraffic {
 	out := &kvtierv1.NodeTraffic{
-		Attachments:     uint32(m.Attachments),
-		Leases:          uint64(m.Leases),
-		Fetches:         uint64(m.Hierarchy.Fetches),
-		RequestedBlocks: uint64(m.Hierarchy.RequestedBlocks),
-		MissedBlocks:    uint64(m.Hierarchy.MissedBlocks),
-		RemoteBytes:     uint64(m.Hierarchy.RemoteBytes),
-		FetchLatency:    s.Monitor.RPC.FetchLatency(),
+		Attachments:  uint32(m.Attachments),
+		Leases:       uint64(m.Leases),
+		Fetches:      uint64(m.Hierarchy.Fetches),
+		RemoteBytes:  uint64(m.Hierarchy.RemoteBytes),
+		FetchLatency: s.Monitor.RPC.FetchLatency(),
 	}
 
 	var total tier.Traffic
-	for _, model := range s.Hierarchy.Traffic() {
+	for _, model := range m.Traffic {
 		total.Add(&model.Traffic)
 		out.Models = append(out.Models,
 			&kvtierv1.ModelUsage{Tenant: model.Tenant, Model: model.Model, Usage: encodeTraffic(&model.Traffic)})
 	}
+	out.RequestedBlocks, out.MissedBlocks = uint64(total.HitBlocks+total.MissedBlocks), uint64(total.MissedBlocks)
 	out.Usage = encodeTraffic(&total)
 	return out
 }

@@ -174,8 +174,8 @@ func (g *group) releaseToken(token ID) {
 	}
 }
 
-// expireTokens releases the tokens whose deadline has passed and returns their number.
-func (g *group) expireTokens(now time.Time) (ended int) {
+// expireTokens releases the tokens whose deadline has passed.
+func (g *group) expireTokens(now time.Time) {
 	g.mu.Lock()
 	var old []*groupFetch
 	for token, fetch := range g.fetches {
@@ -189,5 +189,4 @@ func (g *group) expireTokens(now time.Time) (ended int) {
 	for _, fetch := range old {
 		fetch.pins.Release()
 	}
-	return len(old)
 }

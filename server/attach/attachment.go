@@ -245,7 +245,6 @@ func (a *Attachment) sweep(now time.Time) {
 	a.mu.Unlock()
 
 	a.prefetches.sweep(now)
-	a.mgr.counters.leasesOverdue.Add(uint64(len(overdue)))
 
 	// Only the space in the tier is returned. The engine may still be writing to its staging slots.
 	for _, t := range expired {

@@ -294,7 +294,7 @@ func (m *Manager) Sweep(now time.Time) {
 		a.sweep(now)
 	}
 	for _, g := range m.groups.all() {
-		m.counters.tokensExpired.Add(uint64(g.expireTokens(now)))
+		g.expireTokens(now)
 	}
 }
 

@@ -15,10 +15,8 @@ import (
 const orphanThreshold = time.Minute
 
 type counters struct {
-	leasesOverdue       atomic.Uint64
 	leasesLost          atomic.Uint64
 	reservationsExpired atomic.Uint64
-	tokensExpired       atomic.Uint64
 	fencesExpired       atomic.Uint64
 }
 
@@ -36,22 +34,18 @@ type Stats struct {
 	Prefetches      int
 
 	// Totals since startup.
-	LeasesOverdue       uint64
 	LeasesLost          uint64 // slots were reused while leased
 	FencesExpired       uint64
 	ReservationsExpired uint64
-	TokensExpired       uint64
 	FDConnsRefused      uint64
 }
 
 // Stats returns the current statistics.
 func (m *Manager) Stats() Stats {
 	s := Stats{
-		LeasesOverdue:       m.counters.leasesOverdue.Load(),
 		LeasesLost:          m.counters.leasesLost.Load(),
 		FencesExpired:       m.counters.fencesExpired.Load(),
 		ReservationsExpired: m.counters.reservationsExpired.Load(),
-		TokensExpired:       m.counters.tokensExpired.Load(),
 		FDConnsRefused:      m.fdServer.refused.Load(),
 	}
 

@@ -38,7 +38,7 @@ func (s *Status) Problem() string {
 	return ""
 }
 
-// Total combines the usage, I/O and resets of all disks. The tier is Loading while any disk is, then
+// Total combines the usage and resets of all disks. The tier is Loading while any disk is, then
 // Ready if any disk is, and otherwise in Bypass.
 func Total(disks []Status) (total Status) {
 	inState := map[tier.State]int{}
@@ -55,12 +55,6 @@ func Total(disks []Status) (total Status) {
 		total.DeadBytes += d.DeadBytes
 		total.Pages += d.Pages
 
-		addCounters(&total.IO, d.IO)
-		total.IO.ReadsRunning += d.IO.ReadsRunning
-		total.IO.WritesRunning += d.IO.WritesRunning
-		total.IO.HungReads += d.IO.HungReads
-		total.IO.HungWrites += d.IO.HungWrites
-		total.IO.Segments += d.IO.Segments
 	}
 	total.Loaded /= float64(max(len(disks), 1))
 
@@ -80,12 +74,10 @@ func Total(disks []Status) (total Status) {
 func addCounters(sum *tier.IO, io tier.IO) {
 	sum.Reads += io.Reads
 	sum.Writes += io.Writes
-	sum.Commits += io.Commits
 	sum.ReadBytes += io.ReadBytes
 	sum.WrittenBytes += io.WrittenBytes
 	sum.ReadTime += io.ReadTime
 	sum.WriteTime += io.WriteTime
-	sum.CommitTime += io.CommitTime
 	sum.ReadErrors += io.ReadErrors
 	sum.WriteErrors += io.WriteErrors
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/admission"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
@@ -20,6 +21,7 @@ import (
 	"github.com/kvtier/kvtier/server/disks"
 	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/plans"
 	"github.com/kvtier/kvtier/server/rpc"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/server/transport"
@@ -32,6 +34,7 @@ const maxScrapes = 4
 // Monitor reads the state of a node's components. Its fields must not change once it is in use.
 type Monitor struct {
 	NodeID      placement.NodeID
+	Name        string
 	Version     string
 	Started     time.Time
 	Hierarchy   *tier.Hierarchy
@@ -43,19 +46,22 @@ type Monitor struct {
 	Gate        *admission.Gate
 	Denials     *auth.Denials
 	Config      func() ConfigStatus
-	NotReady    func() string // why the node is not ready yet, or ""
+	NotReady    func() string                                   // why the node is not ready yet, or ""
+	Namespaces  func() map[paging.NamespaceID]*paging.Namespace // of all nodes
 
 	// These are nil if the node does not have them.
 	Devices  attach.Devices
 	Certs    *auth.CertReloader
 	Cluster  *cluster.Ref
 	Sessions *sessions.Service
+	Plans    *plans.Runner
+
+	history trafficHistory
 }
 
 // Snapshot holds a node's gauges, and its counters since startup.
 type Snapshot struct {
 	attach.Stats
-	Uptime      time.Duration
 	HTTPRefused uint64 // connections that sent data but no valid request
 
 	Denied      uint64 // calls and requests
@@ -66,46 +72,50 @@ type Snapshot struct {
 	RPC       rpc.Metrics
 	TLS       auth.CertStatus // zero without TLS
 	Hierarchy tier.Metrics
+	Traffic   []tier.ModelTraffic
 	RAM       tier.Usage
 	Disks     []disks.Status
 	NVMe      disks.Status          // all disks together
 	HBM       *tier.Usage           // nil without the tier
 	Devices   map[string]tier.Usage // the parts of HBM, by device name
-	Cluster   ClusterSnapshot       // zero on a standalone node
+	Cluster   *ClusterSnapshot      // nil unless the node is in a cluster
 }
 
 // ConfigStatus describes the reloads of the configuration.
 type ConfigStatus struct {
-	Reloads, Failures uint64
-	Error             string   // why the latest reload failed, if it did
-	NeedsRestart      []string // changed settings that are not in effect
+	Failures     uint64
+	Error        string   // why the latest reload failed, if it did
+	NeedsRestart []string // changed settings that are not in effect
 }
 
 // ClusterSnapshot holds the statistics of a cluster member.
 type ClusterSnapshot struct {
-	Unclaimed       int64 // local blocks that do not fit in the directory
-	NodesSeen       int   // live nodes, including this one
-	Conflicts       int64 // gossip address conflicts
-	GossipRefused   int64
-	Leads           bool
-	DirectoryClaims int64
-	Directory       directory.Status
-	Claims          directory.ClaimerMetrics
-	Pages           transport.Metrics
-	Port            peer.MuxMetrics
-	Sessions        sessions.Metrics
+	Unclaimed        int64 // local blocks that do not fit in the directory
+	NodesSeen        int   // live nodes, including this one
+	NodesDown        int   // in the directory and not drained, but not live
+	FailureTolerance int   // negative once the quorum is lost
+	Conflicts        int64 // gossip address conflicts
+	GossipRefused    int64
+	Leads            bool
+	DirectoryClaims  int64
+	MaxClaims        int64
+	Directory        directory.Status
+	Claims           directory.ClaimerMetrics
+	Pages            transport.Metrics
+	Port             peer.MuxMetrics
+	Sessions         sessions.Metrics
 }
 
 // Snapshot returns the current statistics.
 func (m *Monitor) Snapshot() Snapshot {
 	s := Snapshot{
 		Stats:       m.Attachments.Stats(),
-		Uptime:      time.Since(m.Started),
 		HTTPRefused: m.HTTPRefused.Load(),
 		Config:      m.Config(),
 		Anonymous:   m.Gate.Metrics(),
 		RPC:         m.RPC.Metrics(),
 		Hierarchy:   m.Hierarchy.Metrics(),
+		Traffic:     m.Hierarchy.Traffic(),
 		RAM:         m.RAM.Usage(),
 		Disks:       m.Disks.Statuses(),
 	}
@@ -129,9 +139,9 @@ func (m *Monitor) Snapshot() Snapshot {
 	return s
 }
 
-func (m *Monitor) clusterSnapshot() ClusterSnapshot {
+func (m *Monitor) clusterSnapshot() *ClusterSnapshot {
 	c := m.Cluster.Node()
-	s := ClusterSnapshot{
+	s := &ClusterSnapshot{
 		Directory:     c.Directory().Status(),
 		Claims:        c.Claims(),
 		Pages:         c.Pages().Metrics(),
@@ -143,8 +153,19 @@ func (m *Monitor) clusterSnapshot() ClusterSnapshot {
 	}
 
 	s.Leads = s.Directory.HasLeader && s.Directory.Leader == m.NodeID
-	c.Directory().Read(func(st *dirstate.State) { s.DirectoryClaims = st.Claims() })
-	for _, node := range c.Members().View().Nodes {
+	healthyVoters := s.Directory.Voters - len(m.unreachableVoters(s.Directory.VoterIDs))
+	s.FailureTolerance = healthyVoters - (s.Directory.Voters/2 + 1)
+
+	view := c.Members().View()
+	c.Directory().Read(func(st *dirstate.State) {
+		s.DirectoryClaims, s.MaxClaims = st.Claims(), st.MaxClaims()
+		for _, node := range st.Nodes() {
+			if info, _ := view.Find(node.ID); !info.Seen && !node.Drained() {
+				s.NodesDown++
+			}
+		}
+	})
+	for _, node := range view.Nodes {
 		if node.Seen {
 			s.NodesSeen++
 		}

@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
@@ -302,17 +304,17 @@ func (a *Arena[M]) Usage() tier.Usage {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	u := tier.Usage{State: tier.Ready, BudgetBytes: a.cfg.BudgetBytes, Reason: a.mu.growError}
-	u.Impaired = u.Reason != ""
+	u := tier.Usage{State: tier.Ready, BudgetBytes: a.cfg.BudgetBytes}
 	if a.mu.closed {
 		u.State = tier.Closed
-		u.Reason = ""
 		return u
 	}
 
-	if unreturned := a.unreturnedLocked(); unreturned != "" && u.Reason == "" {
-		u.Reason, u.Impaired = unreturned, true
+	problems := a.unreturnedLocked(time.Now())
+	if a.mu.growError != "" {
+		problems = append(problems, a.mu.growError)
 	}
+	u.Reason, u.Impaired = strings.Join(problems, "; "), len(problems) > 0
 
 	u.Growing = !a.mu.grown
 	u.HeldBytes = a.mu.allocated + a.mu.stagingBytes

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -21,7 +20,7 @@ const (
 	recallTimeout = time.Second
 	// drainTimeout is when an extent whose pages stay pinned returns to service.
 	drainTimeout = time.Minute
-	// unmapReportDelay is when an extent that is still mapped is reported to the operator.
+	// unmapReportDelay is when an extent that is still mapped or pinned is reported to the operator.
 	unmapReportDelay = 5 * time.Second
 	// claimTimeout is how long freed memory is kept for the tenant that it was recalled for.
 	claimTimeout = 2 * time.Second
@@ -331,23 +330,29 @@ func (a *Arena[M]) closeRetired(e *extent[M], watcher *shm.FreeWatcher[*extent[M
 	}
 }
 
-// unreturnedLocked describes the memory that tenants have failed to unmap, or returns "".
-func (a *Arena[M]) unreturnedLocked() string {
-	bytes := map[string]int64{}
+// unreturnedLocked describes the recalled memory that tenants have failed to give up.
+func (a *Arena[M]) unreturnedLocked(now time.Time) (lines []string) {
+	mapped, pinned := map[string]int64{}, map[string]int64{}
 	for _, e := range a.mu.recalled {
+		recipientShort := e.recipient.held < max(e.recipient.guarantee, e.tenant.held-e.size)
 		if e.reported {
-			bytes[e.tenant.name] += e.size
+			mapped[e.tenant.name] += e.size
+		} else if e.state == draining && recipientShort && now.Sub(e.recalledAt) >= unmapReportDelay {
+			pinned[e.tenant.name] += e.size
 		}
 	}
 
-	var lines []string
-	for name, n := range bytes {
-		lines = append(lines, fmt.Sprintf(
-			"a process of tenant %q still maps %v of recalled memory; resume or stop it to rebalance the shares",
-			name, units.Size(n)))
+	const effect = "of recalled memory, which keeps other tenants below their share"
+	for name, n := range mapped {
+		lines = append(lines, fmt.Sprintf("a process of tenant %q still maps %v %s; resume or stop it",
+			name, units.Size(n), effect))
+	}
+	for name, n := range pinned {
+		lines = append(lines, fmt.Sprintf("leases or pins of tenant %q hold %v %s; release them, or give it a quota",
+			name, units.Size(n), effect))
 	}
 	slices.Sort(lines)
-	return strings.Join(lines, "; ")
+	return lines
 }
 
 // Reclaim implements tier.Arena.

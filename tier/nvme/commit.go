@@ -197,7 +197,6 @@ func (t *Tier) committer(clock *ioClock) {
 }
 
 func (t *Tier) commitGroup(g group) {
-	start := time.Now()
 	runs := t.dropAbandoned(g.runs)
 
 	// Page bytes must be durable before any record points to them.
@@ -222,7 +221,6 @@ func (t *Tier) commitGroup(g group) {
 
 	t.counters.groups.Add(1)
 	t.counters.groupPages.Add(int64(len(records) - len(g.updates)))
-	t.counters.commitTime.observe(time.Since(start))
 	t.publish(runs)
 	t.finishDeletes(g.removes)
 }

@@ -20,9 +20,8 @@ type Metrics struct {
 	SegmentSyncs int64
 	IndexSyncs   int64
 
-	WriteTime  Latency // segment writes, including pacing
-	CommitTime Latency // group commits, including syncs
-	ReadTime   Latency // loads, including queueing but not verification
+	WriteTime Latency // segment writes, including pacing
+	ReadTime  Latency // loads, including queueing but not verification
 
 	ReadErrors      int64
 	WriteErrors     int64 // segments, syncs and index
@@ -33,8 +32,6 @@ type Metrics struct {
 	AbandonedReads  int64 // reads that outlived their Load
 	HungReads       int64 // gauge
 	HungWrites      int64 // gauge
-	ReadsRunning    int64 // gauge: queued or running
-	WritesRunning   int64 // gauge
 	Uncommitted     int64 // gauge: written runs waiting for the committer
 	WritesHeld      int64 // writes delayed by reads
 	UnalignedReads  int64 // pages that needed a bounce buffer
@@ -58,26 +55,17 @@ func (m Metrics) WriteAmplification() float64 {
 // IO returns the driver-independent subset of Metrics.
 func (t *Tier) IO() tier.IO {
 	m := t.Metrics()
-	t.mu.Lock()
-	segments := int64(len(t.segments))
-	t.mu.Unlock()
-
 	return tier.IO{
-		Reads:         m.ReadTime.Count,
-		Writes:        m.WriteTime.Count,
-		Commits:       m.CommitTime.Count,
-		ReadBytes:     m.ReadBytes,
-		WrittenBytes:  m.WrittenBytes + m.IndexBytes,
-		ReadTime:      m.ReadTime.Sum,
-		WriteTime:     m.WriteTime.Sum,
-		CommitTime:    m.CommitTime.Sum,
-		ReadsRunning:  m.ReadsRunning,
-		WritesRunning: m.WritesRunning,
-		HungReads:     m.HungReads,
-		HungWrites:    m.HungWrites,
-		ReadErrors:    m.ReadErrors,
-		WriteErrors:   m.WriteErrors,
-		Segments:      segments,
+		Reads:        m.ReadTime.Count,
+		Writes:       m.WriteTime.Count,
+		ReadBytes:    m.ReadBytes,
+		WrittenBytes: m.WrittenBytes + m.IndexBytes,
+		ReadTime:     m.ReadTime.Sum,
+		WriteTime:    m.WriteTime.Sum,
+		HungReads:    m.HungReads,
+		HungWrites:   m.HungWrites,
+		ReadErrors:   m.ReadErrors,
+		WriteErrors:  m.WriteErrors,
 	}
 }
 
@@ -125,7 +113,7 @@ type counters struct {
 	corrupt, identity                                         atomic.Int64
 	abandonedReads, hungReads, hungWrites, bypasses           atomic.Int64
 	segmentsAdded, segmentsRemoved, recordsDropped, recovered atomic.Int64
-	writeTime, commitTime, readTime                           latency
+	writeTime, readTime                                       latency
 }
 
 // Metrics returns the current values. It also works after Close.
@@ -134,8 +122,6 @@ func (t *Tier) Metrics() Metrics {
 	index := &t.manifest.Counts
 	t.pace.mu.Lock()
 	held := t.pace.held
-	reading := t.pace.reads
-	writing := t.pace.writes
 	t.pace.mu.Unlock()
 
 	t.queue.mu.Lock()
@@ -154,7 +140,6 @@ func (t *Tier) Metrics() Metrics {
 		SegmentSyncs:    c.segmentSyncs.Load(),
 		IndexSyncs:      index.Syncs.Load(),
 		WriteTime:       c.writeTime.load(),
-		CommitTime:      c.commitTime.load(),
 		ReadTime:        c.readTime.load(),
 		ReadErrors:      c.readErrors.Load(),
 		WriteErrors:     c.writeErrors.Load(),
@@ -165,8 +150,6 @@ func (t *Tier) Metrics() Metrics {
 		AbandonedReads:  c.abandonedReads.Load(),
 		HungReads:       c.hungReads.Load(),
 		HungWrites:      c.hungWrites.Load(),
-		ReadsRunning:    int64(reading),
-		WritesRunning:   int64(writing),
 		Uncommitted:     int64(uncommitted),
 		WritesHeld:      held,
 		UnalignedReads:  t.bounces.reads.Load(),

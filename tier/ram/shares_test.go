@@ -187,6 +187,30 @@ func TestPinnedExtentIsSkipped(t *testing.T) {
 	})
 }
 
+func TestPinnedRecalledMemoryIsReported(t *testing.T) {
+	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
+		_ = s.fill("a", 64<<10)
+		for owner, page := range s.pages {
+			page.pinned = true
+			s.pages[owner] = page
+		}
+		for range 8 {
+			_ = s.fill("b", 64<<10)
+		}
+		if u := s.Usage(); !u.Impaired || !strings.Contains(u.Reason, `leases or pins of tenant "a"`) {
+			t.Errorf("usage does not name the holder: %+v", u)
+		}
+
+		for owner := range s.pages {
+			s.free(owner)
+		}
+		_ = s.fill("b", 64<<10)
+		if u := s.Usage(); u.Impaired {
+			t.Errorf("still impaired: %s", u.Reason)
+		}
+	})
+}
+
 // A process confirms the unmap, or disconnects, but keeps the memory.
 func TestKeptMemoryStaysCharged(t *testing.T) {
 	for _, how := range []string{"ignores", "lies", "disconnects"} {

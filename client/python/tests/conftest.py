@@ -174,7 +174,7 @@ def freezable_node(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Node:
 def shared_node() -> Iterator[Node]:
     """A node shared by a module's tests, which must use distinct block hashes."""
     factory = Nodes()
-    yield factory(listen="127.0.0.1:0", nvme="256MiB")
+    yield factory(listen="127.0.0.1:0", http_listen="127.0.0.1:0", nvme="256MiB")
     factory.close()
 
 
@@ -227,6 +227,18 @@ def leases(node: Node) -> int:
         found = re.search(r"^kvtier_server_leases (\d+)$", response.read().decode(), re.MULTILINE)
     assert found is not None
     return int(found[1])
+
+
+def token_counts(node: Node, model: str) -> tuple[int, int]:
+    """Return a model's hit tokens and requested tokens."""
+    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics") as response:
+        text = response.read().decode()
+
+    def total(name: str) -> int:
+        pattern = rf'^kvtier_cache_{name}_tokens_total{{model="{re.escape(model)}".* (\d+)$'
+        return sum(map(int, re.findall(pattern, text, re.MULTILINE)))
+
+    return total("hit"), total("requested")
 
 
 def chain(number: int, blocks: int) -> list[bytes]:

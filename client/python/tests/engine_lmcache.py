@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 import torch
-from conftest import Node, Nodes, chain, eventually
+from conftest import Node, Nodes, chain, eventually, token_counts
 from lmcache.v1.distributed.api import GroupedObjectKeys, MemoryLayoutDesc, ObjectKey, PrefetchTaskSpec
 from lmcache.v1.distributed.config import (
     EvictionConfig,
@@ -39,7 +39,7 @@ DTYPE = torch.float16
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
     created = Nodes()
-    yield created(nvme="256MiB", ram="256MiB", flush_after="50ms")
+    yield created(nvme="256MiB", ram="256MiB", flush_after="50ms", http_listen="127.0.0.1:0")
     created.close()
 
 
@@ -184,6 +184,16 @@ def test_lock_keeps_deleted_object_until_unlock(adapter: Any) -> None:
     l2_adapter.submit_unlock(hashes)
     assert load(l2_adapter, hashes, memory(2)) == []
     assert l2_adapter.get_usage().total_bytes_used == 0
+
+
+def test_ranks_count_each_token_once(adapter: Any, node: Node) -> None:
+    l2_adapter = adapter()
+    for rank in range(2):
+        hashes = keys(5, seed=77, model_name="counted", kv_rank=ObjectKey.ComputeKVRank(2, rank, 2, rank))
+        store(l2_adapter, hashes[:2], memory(2, seed=1))
+        assert lookup(l2_adapter, hashes) == [0, 1]
+        assert load(l2_adapter, hashes[:2], memory(2)) == [0, 1]
+    assert token_counts(node, "counted") == (2 * l2_adapter._chunk, 5 * l2_adapter._chunk)
 
 
 def test_nothing_is_shared_between_models_ranks_groups_salts_and_types(adapter: Any) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 import torch
-from conftest import Node, Nodes, eventually
+from conftest import Node, Nodes, eventually, token_counts
 from sglang.srt import runtime_context
 from sglang.srt.lora.lora_registry import LoRARef
 from sglang.srt.managers.cache_controller import HiCacheController
@@ -48,7 +48,7 @@ LAYOUTS = ("page_first", "page_first_direct", "layer_first", "page_head")
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
     created = Nodes()
-    yield created(nvme="256MiB", ram="512MiB", flush_after="50ms")
+    yield created(nvme="256MiB", ram="512MiB", flush_after="50ms", http_listen="127.0.0.1:0")
     created.close()
 
 
@@ -195,6 +195,16 @@ def test_controller_hit_query(backend: Any, zero_copy: bool) -> None:
     )
     query = types.SimpleNamespace(last_hash=None, token_ids=ids, prefix_keys=None)
     assert HiCacheController._storage_hit_query(self, query) == (hashes[:6], 6 * PAGE)
+
+
+def test_ranks_count_each_token_once(backend: Any, node: Node) -> None:
+    hashes = keys(10, seed=77)
+    for rank in range(2):
+        storage = backend(pool("page_first"), model_name="counted", tp_rank=rank, tp_size=2)
+        assert all(storage.batch_set_v1(hashes[:4], indices([0, 1, 2, 3])))
+        assert storage.batch_exists(hashes) == 4
+        assert all(storage.batch_get_v1(hashes[:4], indices([4, 5, 6, 7])))
+    assert token_counts(node, "counted") == (4 * PAGE, 10 * PAGE)
 
 
 def test_single_keys(backend: Any) -> None:

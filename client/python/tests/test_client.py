@@ -7,7 +7,19 @@ import threading
 
 import numpy as np
 import pytest
-from conftest import LAYOUT, Node, Nodes, assert_pages, chain, content, eventually, local_client, remote_client, write
+from conftest import (
+    LAYOUT,
+    Node,
+    Nodes,
+    assert_pages,
+    chain,
+    content,
+    eventually,
+    local_client,
+    remote_client,
+    token_counts,
+    write,
+)
 
 import kvtier
 from kvtier.types import Layout
@@ -45,6 +57,20 @@ def test_write_lookup_fetch(client: kvtier.Client) -> None:
             lease.page(3, 0)
         with pytest.raises(kvtier.InvalidError):
             lease.page(60, 1)
+
+
+def test_only_counted_calls_change_the_hit_rate(client: kvtier.Client, shared_node: Node) -> None:
+    model = f"counted-{client.streamed}"
+    ns = client.register(changed(model=model))
+    hashes = chain(1, 10)
+    write(client, ns, hashes[:4])
+    client.lookup(ns, hashes, counted=False)
+    client.fetch(ns, hashes, counted=False).release()
+    assert token_counts(shared_node, model) == (0, 0)
+
+    found = client.lookup(ns, hashes)
+    client.fetch(ns, hashes[: found.usable_blocks]).release()
+    assert token_counts(shared_node, model) == (4 * 16, 10 * 16)
 
 
 def test_set_of_blocks(client: kvtier.Client) -> None:

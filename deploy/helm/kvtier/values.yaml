@@ -69,6 +69,16 @@ podMonitor:
   interval: 30s
   labels: {}
 
+prometheusRule:
+  enabled: false
+  labels: {}
+
+# A ConfigMap for Grafana's dashboard sidecar, which finds it by these labels.
+grafanaDashboard:
+  enabled: false
+  labels:
+    grafana_dashboard: "1"
+
 ipv6: false  # set if pod IPs are IPv6 addresses
 nodeSelector: {}
 affinity: {}

@@ -164,6 +164,7 @@ def fetch(
     timeout: float,
     call_timeout: float | None,
     prefill_rate: float,
+    counted: bool,
 ) -> Lease:
     """Implement `Client.fetch` by receiving pages into process memory."""
     to_duration(timeout)  # validates the timeout
@@ -182,7 +183,7 @@ def fetch(
 
     try:
         if count:
-            _receive(conn, receiver, ns, hashes[:count], stream_timeout, prefill_rate)
+            _receive(conn, receiver, ns, hashes[:count], stream_timeout, prefill_rate, counted)
         held = sum(page.size for page in receiver.pages or () if page is not None)
         budget.release(acquired - held)
         acquired = held
@@ -210,6 +211,7 @@ def _receive(
     hashes: Sequence[bytes],
     stream_timeout: float,
     prefill_rate: float,
+    counted: bool,
 ) -> None:
     request = pb.ReadPagesRequest(
         namespace_id=ns.id,
@@ -218,6 +220,7 @@ def _receive(
         mode=enum_value(receiver.mode),
         first_block=receiver.first,
         prefill_tokens_per_second=prefill_rate,
+        uncounted=not counted,
     )
     conn.begin_call()
     stream: Any = conn.start_rpc(

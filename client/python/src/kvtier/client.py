@@ -365,7 +365,14 @@ class Client:
     # Reading.
 
     def lookup(
-        self, ns: Namespace, hashes: Sequence[bytes], parts: int = 0, call_timeout: float | None = None
+        self,
+        ns: Namespace,
+        hashes: Sequence[bytes],
+        parts: int = 0,
+        call_timeout: float | None = None,
+        *,
+        mode: Mode = Mode.PREFIX,
+        counted: bool = True,
     ) -> Prefix:
         """Report which blocks are cached, without loading or pinning them.
 
@@ -374,6 +381,9 @@ class Client:
             hashes: Block hashes from the start of the chain.
             parts: Required parts, or 0 for all.
             call_timeout: Overrides the client's RPC timeout.
+            mode: How the caller will fetch, which decides what the node counts as a miss.
+            counted: Count the misses in the node's hit rate. Pass False if the call serves no
+                prompt, or repeats the call of another rank.
 
         Returns:
             The usable prefix length and the tier of each block.
@@ -384,7 +394,13 @@ class Client:
         if not hashes:
             return Prefix(0, 0, ())
 
-        request = pb.LookupRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), parts=encode_parts(parts))
+        request = pb.LookupRequest(
+            namespace_id=ns.id,
+            block_hashes=pack_hashes(hashes),
+            parts=encode_parts(parts),
+            mode=enum_value(mode),
+            uncounted=not counted,
+        )
         conn = self._connection()
         response: pb.LookupResponse = conn.unary(
             conn.pages.Lookup, request, "lookup", call_timeout or self.timeouts.call
@@ -407,6 +423,7 @@ class Client:
         ttl: float = 0.0,
         for_group: bool = False,
         must_load: bool = False,
+        counted: bool = True,
         call_timeout: float | None = None,
     ) -> Lease:
         """Load cached pages and lease them for reading.
@@ -426,6 +443,8 @@ class Client:
             for_group: Let the group's other members `adopt` the result.
             must_load: Load even the blocks that prefill_rate would compute sooner. Otherwise they
                 miss with `Reason.TOO_SLOW`.
+            counted: Count the blocks in the node's hit rate. Pass False if the call repeats another
+                one for the same prompt.
             call_timeout: Limit on the whole call.
 
         Returns:
@@ -442,7 +461,9 @@ class Client:
         if conn.streamed:
             if wanted is Tier.HBM:
                 raise InvalidError(_REMOTE_POOL_ERROR)
-            return _stream.fetch(self.read_budget, conn, ns, hashes, first, parts, mode, timeout, call_timeout, rate)
+            return _stream.fetch(
+                self.read_budget, conn, ns, hashes, first, parts, mode, timeout, call_timeout, rate, counted
+            )
 
         rpc_timeout, timeout = self._split_timeout(timeout, call_timeout, 0)
         request = pb.FetchRequest(
@@ -455,6 +476,7 @@ class Client:
             timeout=to_duration(timeout),
             lease_ttl=to_duration(ttl),
             for_group=for_group,
+            uncounted=not counted,
             prefill_tokens_per_second=rate,
             first_block=first,
         )
@@ -640,7 +662,7 @@ class Client:
                 first,
                 parts,
                 durable,
-                lambda: self.lookup(ns, hashes, parts, call_timeout),
+                lambda: self.lookup(ns, hashes, parts, call_timeout, mode=Mode.SET, counted=False),
             )
 
         rpc_timeout, timeout = self._split_timeout(timeout or _DEFAULT_RESERVE_TIMEOUT, call_timeout, _RESPONSE_MARGIN)

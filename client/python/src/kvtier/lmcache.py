@@ -260,17 +260,19 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
 
         try:
             ns = self._namespace(scope, *shape)
-            tiers = self._client.lookup(ns, [_hash_key(keys[row]) for row in rows]).tiers
+            counted = _counts_tokens(scope)
+            hashes = [_hash_key(keys[row]) for row in rows]
+            tiers = self._client.lookup(ns, hashes, mode=Mode.SET, counted=counted).tiers
             found = [row for row, tier in zip(rows, tiers, strict=True) if tier is not Tier.NONE]
-            if found:
-                self._lock_resident([keys[row] for row in found], ns)
+            if resident := [keys[row] for row, tier in zip(rows, tiers, strict=True) if tier is Tier.RAM]:
+                self._lock_resident(resident, ns, counted)
         except KvtierError as e:  # another group may still be served
             log.debug("lookup: %s", e)
             return []
         return found
 
-    def _lock_resident(self, keys: list[Any], ns: Namespace) -> None:
-        lease = self._client.fetch(ns, [_hash_key(key) for key in keys], mode=Mode.SET)
+    def _lock_resident(self, keys: list[Any], ns: Namespace, counted: bool) -> None:
+        lease = self._client.fetch(ns, [_hash_key(key) for key in keys], mode=Mode.SET, counted=counted)
         resident = [(index, keys[index]) for index in range(lease.rows) if lease.page(index) is not None]
         if not resident:
             lease.release(wait=False)
@@ -353,7 +355,8 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             remaining = max(deadline - time.monotonic(), 0)
             try:
                 ns = self._namespace(scope, *shape)
-                with self._client.fetch(ns, hashes, mode=Mode.SET, timeout=remaining) as lease:
+                counted = _counts_tokens(scope)
+                with self._client.fetch(ns, hashes, mode=Mode.SET, timeout=remaining, counted=counted) as lease:
                     loaded += [
                         row
                         for index, row in enumerate(batch)
@@ -420,6 +423,13 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         self._client.close()
         for event in (self._store_event, self._lookup_event, self._load_event):
             event.close()
+
+
+def _counts_tokens(scope: _Scope) -> bool:
+    """Every rank and group reads the same tokens, so the node must count only one of them."""
+    _, kv_rank, group = scope
+    global_rank = (kv_rank >> 16) & 0xFF  # see ObjectKey.ComputeKVRank
+    return global_rank == 0 and group == 0
 
 
 def _group_by_scope(keys: Sequence[Any]) -> dict[_Scope, list[int]]:

@@ -10,5 +10,8 @@ spec:
   selector:
     matchLabels: {{- include "kvtier.nodeLabels" . | nindent 6 }}
   podMetricsEndpoints:
-    - {port: metrics, interval: {{ .Values.podMonitor.interval }}}
+    - port: metrics
+      interval: {{ .Values.podMonitor.interval }}
+      relabelings:  # a server keeps its name when its pod is replaced
+        - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
 {{- end }}

@@ -120,6 +120,10 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
                 self._registered[name] = self._client.register(layout, self._salt)
             return self._registered[name]
 
+    def _counts_tokens(self, name: str) -> bool:
+        """Every rank reads the same tokens from every pool, so the node must count only one of them."""
+        return name == KV and not _rank_suffix(self._config)
+
     def _errors_as_miss(self, operation: str, action: Callable[[], T], fallback: T) -> T:
         """Run action, returning fallback on any error."""
         try:
@@ -144,8 +148,8 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         def lookup() -> list[bool]:
             if self._pool(name).logical:
                 return [True] * len(keys)
-            ns = self._namespace(name)
-            return [tier is not Tier.NONE for tier in self._client.lookup(ns, hash_keys(keys)).tiers]
+            found = self._client.lookup(self._namespace(name), hash_keys(keys), counted=self._counts_tokens(name))
+            return [tier is not Tier.NONE for tier in found.tiers]
 
         return self._errors_as_miss("exists", lookup, [False] * len(keys))
 
@@ -282,7 +286,8 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
     def _get(self, keys: list[str], put: CopyPage, name: str = KV) -> list[bool]:
         """Copy each stored page with put. SGLang uses the pages before the first miss."""
-        lease = self._client.fetch(self._namespace(name), hash_keys(keys), mode=Mode.SET, timeout=self._fetch_timeout)
+        ns, counted = self._namespace(name), self._counts_tokens(name)
+        lease = self._client.fetch(ns, hash_keys(keys), mode=Mode.SET, timeout=self._fetch_timeout, counted=counted)
         out = [False] * len(keys)
         for row in range(lease.rows):
             page = lease.page(row)

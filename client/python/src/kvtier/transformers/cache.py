@@ -263,7 +263,7 @@ class PrefixCache:
 
         for i, lease in enumerate(leases):
             if lease.usable_blocks > blocks:  # a shorter prefix may need different sliding-window pages
-                leases[i] = self.client.fetch(ns, hashes[i][:blocks], timeout=self._fetch_timeout)
+                leases[i] = self.client.fetch(ns, hashes[i][:blocks], timeout=self._fetch_timeout, counted=False)
 
         if any(lease.usable_blocks < blocks for lease in leases):
             return Hit(self._empty_cache())

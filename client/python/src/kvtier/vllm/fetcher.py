@@ -90,7 +90,8 @@ class Fetcher:
         ns = self._link.namespace()
         awaited = fetch.chain[: fetch.handover.blocks] if fetch.handover is not None else []
         may_wait = time.monotonic() < fetch.started + self._settings.handover_timeout
-        if len(awaited) > fetch.first and may_wait and client.lookup(ns, awaited).usable_blocks < len(awaited):
+        must_check = len(awaited) > fetch.first and may_wait
+        if must_check and client.lookup(ns, awaited, counted=False).usable_blocks < len(awaited):
             return None
 
         # This pins all parts. Naming one only keeps the unused slot table small.

@@ -83,7 +83,9 @@ class Loader:
             with contextlib.suppress(NotFoundError):
                 return client.adopt(ns, job.token, parts=parts)
         timeout = self._settings.fetch_timeout
-        return client.fetch(ns, job.hashes, first=job.first, parts=parts, wanted=tier, must_load=True, timeout=timeout)
+        return client.fetch(
+            ns, job.hashes, first=job.first, parts=parts, wanted=tier, must_load=True, counted=False, timeout=timeout
+        )
 
     def _locate(self, job: LoadJob, lease: Lease) -> Pages:
         pages = Pages(lease, {})

@@ -199,7 +199,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         found = [False] * len(batch)
         try:
             hashes = self._hashes([key for key, _ in batch])
-            found = [tier is not Tier.NONE for tier in self._client.lookup(self._namespace(), hashes).tiers]
+            tiers = self._client.lookup(self._namespace(), hashes, mode=Mode.SET).tiers
+            found = [tier is not Tier.NONE for tier in tiers]
         except Exception as e:  # always deliver a result, because requests wait for it
             log_failure("lookup", e)
         self._lookup_results.put([(key, sequence, hit) for (key, sequence), hit in zip(batch, found, strict=True)])

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from kvtier.client import Client
 from kvtier.errors import KvtierError
-from kvtier.types import Namespace, Tier
+from kvtier.types import Mode, Namespace, Tier
 
 log = logging.getLogger("kvtier")
 
@@ -40,7 +40,8 @@ class TierPoller:
             try:
                 hashes = self._next_batch()
                 if hashes:
-                    self._update_tiers(hashes, self._client.lookup(self._namespace(), hashes).tiers)
+                    found = self._client.lookup(self._namespace(), hashes, mode=Mode.SET, counted=False)
+                    self._update_tiers(hashes, found.tiers)
             except KvtierError as e:  # keep the last known tiers while the node is unavailable
                 log.debug("events: %s", e)
             except Exception:

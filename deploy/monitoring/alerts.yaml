@@ -1,0 +1,1 @@
+../helm/kvtier/files/alerts.yaml

@@ -1,0 +1,233 @@
+# Run by "make test-monitoring". In each test, the fault begins after 30 minutes.
+rule_files: [alerts.yaml]
+evaluation_interval: 1m
+tests:
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_cluster_nodes_down{job="kvtier", instance="a"}'
+        values: 0x29 1x60
+    alert_rule_test:
+      - {alertname: KvtierNodeDown, eval_time: 29m}
+      - alertname: KvtierNodeDown
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier}
+            exp_annotations:
+              summary: "1 nodes of kvtier are down."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernodedown
+
+  - interval: 1m
+    input_series:
+      - series: 'up{job="kvtier", instance="a"}'
+        values: 1x29 0x60
+      - series: 'kvtier_node_info{job="kvtier", instance="a"}'
+        values: 1x29 stale
+    alert_rule_test:
+      - {alertname: KvtierScrapeFailing, eval_time: 29m}
+      - alertname: KvtierScrapeFailing
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: a}
+            exp_annotations:
+              summary: "Prometheus cannot scrape a."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierscrapefailing
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_node_ready{job="kvtier", instance="a"}'
+        values: 1x29 0x60
+    alert_rule_test:
+      - {alertname: KvtierNodeNotReady, eval_time: 29m}
+      - alertname: KvtierNodeNotReady
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: a}
+            exp_annotations:
+              summary: "a is not ready."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernodenotready
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_node_problems{job="kvtier", instance="a"}'
+        values: 0x29 1x60
+    alert_rule_test:
+      - {alertname: KvtierNodeDegraded, eval_time: 29m}
+      - alertname: KvtierNodeDegraded
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: a}
+            exp_annotations:
+              summary: "a is degraded."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernodedegraded
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_directory_leader_known{job="kvtier", instance="a"}'
+        values: 1x29 0x60
+    alert_rule_test:
+      - {alertname: KvtierNoLeader, eval_time: 29m}
+      - alertname: KvtierNoLeader
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvtier}
+            exp_annotations:
+              summary: "The directory of kvtier has no leader."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernoleader
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_directory_failure_tolerance{job="kvtier", instance="a"}'
+        values: 1x29 0x60
+      - series: 'kvtier_directory_voters{job="kvtier", instance="a"}'
+        values: 3x90
+    alert_rule_test:
+      - {alertname: KvtierNoFailureTolerance, eval_time: 29m}
+      - alertname: KvtierNoFailureTolerance
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvtier}
+            exp_annotations:
+              summary: "kvtier cannot afford to lose another voter."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernofailuretolerance
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_disk_ready{job="kvtier", instance="a", disk="/d"}'
+        values: 0x90
+      - series: 'kvtier_disk_loading{job="kvtier", instance="a", disk="/d"}'
+        values: 1x29 0x60
+    alert_rule_test:
+      - {alertname: KvtierDiskFailed, eval_time: 29m}
+      - alertname: KvtierDiskFailed
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: a, disk: /d}
+            exp_annotations:
+              summary: "Disk /d of a stores no pages."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierdiskfailed
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_device_ready{job="kvtier", instance="a", device="cuda:0"}'
+        values: 1x29 0x60
+    alert_rule_test:
+      - {alertname: KvtierDeviceFailed, eval_time: 29m}
+      - alertname: KvtierDeviceFailed
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: a, device: "cuda:0"}
+            exp_annotations:
+              summary: "Device cuda:0 of a has failed."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierdevicefailed
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_tier_corrupt_pages_total{job="kvtier", instance="a"}'
+        values: 0x29 1x60
+      - series: 'kvtier_tier_identity_mismatch_pages_total{job="kvtier", instance="a"}'
+        values: 0x90
+    alert_rule_test:
+      - {alertname: KvtierCorruptPages, eval_time: 29m}
+      - alertname: KvtierCorruptPages
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: a}
+            exp_annotations:
+              summary: "a has found corrupt pages."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiercorruptpages
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_cache_misconfigured{job="kvtier", instance="a", tenant="t", model="m", cause="never_stores"}'
+        values: _x30 1x60
+      - series: 'kvtier_cache_misconfigured{job="kvtier", instance="a", tenant="t", model="m", cause="no_reuse"}'
+        values: 1x90
+    alert_rule_test:
+      - {alertname: KvtierEngineMisconfigured, eval_time: 29m}
+      - alertname: KvtierEngineMisconfigured
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, tenant: t, model: m, cause: never_stores}
+            exp_annotations:
+              summary: "Model m of t gets no benefit: never_stores."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierenginemisconfigured
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_cache_missed_tokens_total{job="kvtier", instance="a", tenant="t", model="m", reason="timeout"}'
+        values: 0x29 0+20x60
+      - series: 'kvtier_cache_missed_tokens_total{job="kvtier", instance="a", tenant="t", model="m", reason="not_found"}'
+        values: 0+50x90
+      - series: 'kvtier_cache_requested_tokens_total{job="kvtier", instance="a", tenant="t", model="m"}'
+        values: 0+100x90
+    alert_rule_test:
+      - {alertname: KvtierStoredBlocksMiss, eval_time: 29m}
+      - alertname: KvtierStoredBlocksMiss
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: a}
+            exp_annotations:
+              summary: "Over 10% of the tokens on a miss although they are stored."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierstoredblocksmiss
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_cache_refused_writes_total{job="kvtier", instance="a", tenant="t", model="m", reason="over_quota"}'
+        values: 0x29 0+60x60
+    alert_rule_test:
+      - {alertname: KvtierWritesRefused, eval_time: 29m}
+      - alertname: KvtierWritesRefused
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, tenant: t, reason: over_quota}
+            exp_annotations:
+              summary: "Writes of t are refused: over_quota."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierwritesrefused
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_rpc_errors_total{job="kvtier", instance="a", code="Internal"}'
+        values: 0x29 0+10x60
+      - series: 'kvtier_rpc_errors_total{job="kvtier", instance="a", code="NotFound"}'
+        values: 0+50x90
+      - series: 'kvtier_rpc_call_seconds_count{job="kvtier", instance="a"}'
+        values: 0+100x90
+    alert_rule_test:
+      - {alertname: KvtierCallsFailing, eval_time: 29m}
+      - alertname: KvtierCallsFailing
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: a}
+            exp_annotations:
+              summary: "Over 5% of the calls to a fail."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiercallsfailing
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_plan_copied_bytes{job="kvtier", instance="a", kind="drain"}'
+        values: 0+1x29 29x60
+      - series: 'kvtier_plan_migrated_sessions{job="kvtier", instance="a", kind="drain"}'
+        values: 0x90
+    alert_rule_test:
+      - {alertname: KvtierPlanStalled, eval_time: 29m}
+      - alertname: KvtierPlanStalled
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvtier, instance: a, kind: drain}
+            exp_annotations:
+              summary: "A drain in kvtier makes no progress."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierplanstalled
+
+  - interval: 1m
+    input_series:
+      - series: 'kvtier_tls_certificate_expiry_timestamp_seconds{job="kvtier", instance="a"}'
+        values: 606600x90
+    alert_rule_test:
+      - {alertname: KvtierCertificateExpiring, eval_time: 29m}
+      - alertname: KvtierCertificateExpiring
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvtier, instance: a}
+            exp_annotations:
+              summary: "The certificate of a expires within a week."
+              runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiercertificateexpiring

@@ -1,0 +1,168 @@
+package metrics
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Finding explains why a model's engines get little or nothing from the cache.
+type Finding struct {
+	Tenant string
+	Model  string // empty if the engine has not used one
+	Cause  string // a metric label
+	Advice string // the evidence and the remedy
+}
+
+// String returns the warning shown by "kvtier status". Tenants choose names, so they are quoted.
+func (f Finding) String() string {
+	if f.Model == "" {
+		return fmt.Sprintf("tenant %q gets no benefit from the cache: %s", f.Tenant, f.Advice)
+	}
+	return fmt.Sprintf("model %q of tenant %q gets little or no benefit from the cache: %s",
+		f.Model, f.Tenant, f.Advice)
+}
+
+// evidence is what is known about one model's recent use of the cache.
+type evidence struct {
+	tier.Traffic
+
+	// starved is a layout of the model that has had many requests but hardly any hits, or nil. Other
+	// engines of the model may be doing well.
+	starved *paging.Layout
+	// layouts holds the model's layouts on all nodes. It is only needed with starved.
+	layouts []*paging.Layout
+}
+
+const (
+	// A hit rate below this is not worth the memory.
+	poorHitRate = 0.05
+
+	// Calls that a finding needs. Missing reuse proves the least, so it needs the most.
+	minCalls        = 16
+	minCallsNoReuse = 200
+	minRehashed     = 4
+
+	// idleEngineDelay is how long an engine may be attached without using the cache.
+	idleEngineDelay = 10 * time.Minute
+)
+
+// lossAdvice covers the reasons for which a stored block can miss.
+var lossAdvice = []struct {
+	cause   string
+	reasons []paging.Reason
+	advice  string
+}{
+	{"fetch_timeout", []paging.Reason{paging.ReasonTimeout, paging.ReasonCancelled},
+		"were not loaded in time; raise the engine's fetch_timeout, or check the disks and the network"},
+	{"too_slow", []paging.Reason{paging.ReasonTooSlow},
+		"would load too slowly; raise the engine's fetch_timeout, check its prefill_rate, or add disks"},
+	{"no_space", []paging.Reason{paging.ReasonNoSpace, paging.ReasonOverQuota},
+		"found no room in memory; raise the tenant's quota or the tier's size, or release leases and pins"},
+	{"missing_parts", []paging.Reason{paging.ReasonPartMissing},
+		"lack some parts or an earlier block; check that every rank stores its pages"},
+}
+
+// diagnose returns the most likely cause of a model's lack of hits, or "" if there is none or it is
+// too early to tell. Direct evidence comes before inference from what did not happen.
+func diagnose(e *evidence) (cause, advice string) {
+	hits, requested := e.Hits(), e.Requested()
+	poor := float64(hits) <= poorHitRate*float64(requested)
+
+	switch {
+	case poor && e.OverQuotaWrites >= minCalls && 2*e.OverQuotaWrites > e.Writes:
+		return "over_quota", fmt.Sprintf("the tenant's quota refused %d of %d writes; "+
+			"raise the quota, or release leases and pins", e.OverQuotaWrites, e.Writes)
+	case poor && e.NoSpaceWrites >= minCalls && 2*e.NoSpaceWrites > e.Writes:
+		return "no_space", fmt.Sprintf("%d of %d writes found no space; "+
+			"enlarge the tier, or release leases and pins", e.NoSpaceWrites, e.Writes)
+	}
+
+	// Blocks that are stored but not delivered are a fault however few prompts repeat.
+	for _, loss := range lossAdvice {
+		var lost int64
+		for _, reason := range loss.reasons {
+			lost += e.MissedTokens[reason]
+		}
+		if e.Reads >= minCalls && lost > 4*hits && float64(lost) > poorHitRate*float64(requested) {
+			return loss.cause, fmt.Sprintf("%d of %d requested tokens were stored but %s", lost, requested, loss.advice)
+		}
+	}
+
+	conflict, variant := compareLayouts(e.starved, e.layouts)
+	switch {
+	case poor && e.IncompleteBlocks >= minCalls:
+		return "missing_parts", fmt.Sprintf("%d blocks were dropped because some parts never arrived; "+
+			"check that every rank stores its pages", e.IncompleteBlocks)
+
+	case conflict != "":
+		return "layout_mismatch", "its engines use different layouts, which share no pages (" + conflict +
+			"); configure them alike, unless this is intended or an upgrade is in progress"
+
+	case poor && e.RehashedPrompts >= minRehashed:
+		return "unstable_hashes", fmt.Sprintf("%s stored again with the same KV data but other block hashes; "+
+			"give all engines the same PYTHONHASHSEED and hash algorithm, and do not vary cache_salt per request",
+			units.Count(int(e.RehashedPrompts), "prompt"))
+
+	case poor && e.Reads >= 2*minCalls && requested > 0 && e.WrittenBytes == 0:
+		return "never_stores", fmt.Sprintf("its engines asked for %d tokens but stored nothing; "+
+			"check their logs, and that kv_role is not kv_consumer unless other engines store these prompts", requested)
+
+	case e.Reads == 0 && e.Writes >= 2*minCalls:
+		return "never_reads", fmt.Sprintf("its engines stored %v but looked nothing up; check that prefix caching "+
+			"is on, and that kv_role is not kv_producer unless other nodes read these pages", units.Size(e.WrittenBytes))
+
+	case e.Reads >= minCallsNoReuse && requested > 0 && 100*hits <= requested:
+		advice = fmt.Sprintf("%d of %d tokens hit. That is normal for a cold cache or unique prompts; otherwise "+
+			"the engines' hash seeds differ (set PYTHONHASHSEED), or blocks are evicted before they are reused",
+			hits, requested)
+		if variant != "" {
+			advice += ", or the engines' layouts differ (" + variant + ")"
+		}
+		return "no_reuse", advice + "; see kvtier explain"
+	}
+	return "", ""
+}
+
+// compareLayouts describes how the others differ from l, which may be nil. A conflict must come from
+// another engine. A variant need not: SGLang and LMCache use one engine layout per rank and pool.
+func compareLayouts(l *paging.Layout, others []*paging.Layout) (conflict, variant string) {
+	if l == nil {
+		return "", ""
+	}
+
+	engineWide := func(l *paging.Layout) *paging.Layout {
+		return &paging.Layout{
+			Revision: l.Revision, EngineEpoch: l.EngineEpoch, TP: l.TP, PP: l.PP, CP: l.CP,
+			ISA: l.ISA, HashAlgorithm: l.HashAlgorithm, HashSeed: l.HashSeed,
+		}
+	}
+
+	var conflicts, variants []string
+	for _, other := range others {
+		setting := paging.DiffLayouts(engineWide(l), engineWide(other))
+		switch differs := paging.DiffLayouts(l, other); {
+		case differs == "":
+		case setting != "" || l.EngineLayout == other.EngineLayout:
+			conflicts = append(conflicts, cmp.Or(setting, differs))
+		default:
+			variants = append(variants, differs)
+		}
+	}
+	return closest(conflicts), closest(variants)
+}
+
+// closest returns the shortest of some differences, or "".
+func closest(differences []string) string {
+	if len(differences) == 0 {
+		return ""
+	}
+	return slices.MinFunc(differences, func(a, b string) int {
+		return cmp.Or(cmp.Compare(len(a), len(b)), cmp.Compare(a, b))
+	})
+}

@@ -1,0 +1,81 @@
+package metrics
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// requests returns the evidence of n prompts of 100 tokens, each read and written once. The tokens
+// that do not hit miss for the given reason.
+func requests(n, hitPercent int64, reason paging.Reason, changes ...func(*evidence)) evidence {
+	e := evidence{Traffic: tier.Traffic{Reads: n, Writes: n, WrittenBytes: n << 20}}
+	e.HitTokens[paging.TierRAM] = n * hitPercent
+	e.MissedTokens[reason] = n * (100 - hitPercent)
+	for _, change := range changes {
+		change(&e)
+	}
+	return e
+}
+
+func withOtherLayout(change func(*paging.Layout)) func(*evidence) {
+	return func(e *evidence) {
+		e.starved = &paging.Layout{Model: "m", TP: 8, KVDType: "bf16", EngineLayout: "rank0"}
+		other := *e.starved
+		change(&other)
+		e.layouts = []*paging.Layout{e.starved, &other}
+	}
+}
+
+func TestDiagnose(t *testing.T) {
+	const absent = paging.ReasonNotFound
+	storesNothing := func(e *evidence) { e.Writes, e.WrittenBytes = 0, 0 }
+	rehashes := func(e *evidence) { e.RehashedPrompts = 10 }
+	otherRank := withOtherLayout(func(l *paging.Layout) { l.EngineLayout = "rank1" })
+
+	for _, test := range []struct {
+		name        string
+		evidence    evidence
+		cause, says string
+	}{
+		{"no traffic", evidence{}, "", ""},
+		{"healthy", requests(1000, 40, absent), "", ""},
+		{"cold start", requests(100, 0, absent), "", ""},
+		{"before the first store", requests(10, 0, absent, storesNothing), "", ""},
+		{"unique prompts", requests(1000, 0, absent), "no_reuse", "normal for a cold cache or unique prompts"},
+		{"little reuse", requests(1000, 3, absent), "", ""},
+		{"random seed", requests(20, 0, absent, rehashes), "unstable_hashes", "PYTHONHASHSEED"},
+		{"salts with many hits", requests(1000, 50, absent, rehashes), "", ""},
+		{"never stores", requests(50, 0, absent, storesNothing), "never_stores", "kv_role"},
+		{"decode instance", requests(1000, 95, absent, storesNothing), "", ""},
+		{"never reads", evidence{Traffic: tier.Traffic{Writes: 50}}, "never_reads", "kv_role"},
+		{"ranks whose tokens count elsewhere", evidence{Traffic: tier.Traffic{Reads: 999, Writes: 999}}, "", ""},
+		{"short timeout", requests(20, 10, paging.ReasonTimeout), "fetch_timeout", "fetch_timeout"},
+		{"some timeouts", requests(1000, 70, paging.ReasonTimeout), "", ""},
+		{"slow disks", requests(20, 0, paging.ReasonTooSlow), "too_slow", "prefill_rate"},
+		{"no room to load", requests(20, 0, paging.ReasonOverQuota), "no_space", "quota"},
+		{"a rank does not store", requests(20, 0, paging.ReasonPartMissing), "missing_parts", "every rank"},
+		{"incomplete blocks", requests(20, 0, absent, func(e *evidence) { e.IncompleteBlocks = 99 }), "missing_parts", "99"},
+		{"quota", requests(50, 0, absent, func(e *evidence) { e.OverQuotaWrites = 50 }), "over_quota", "50 of 50"},
+		{"full tier", requests(50, 0, absent, func(e *evidence) { e.NoSpaceWrites = 40 }), "no_space", "40 of 50"},
+		{"rare refusals", requests(100, 0, absent, func(e *evidence) { e.OverQuotaWrites = 20 }), "", ""},
+		{
+			"one engine with another TP size",
+			requests(1000, 60, absent, withOtherLayout(func(l *paging.Layout) { l.TP, l.EngineLayout = 4, "x" })),
+			"layout_mismatch", "8 and 4",
+		},
+		{
+			"another KV type",
+			requests(20, 0, absent, withOtherLayout(func(l *paging.Layout) { l.KVDType = "fp8" })),
+			"layout_mismatch", "fp8",
+		},
+		{"one layout per rank", requests(20, 0, absent, otherRank), "", ""},
+		{"another engine layout", requests(1000, 0, absent, otherRank), "no_reuse", "rank1"},
+	} {
+		if cause, advice := diagnose(&test.evidence); cause != test.cause || !strings.Contains(advice, test.says) {
+			t.Errorf("%s: got %q (%s), want %q with %q", test.name, cause, advice, test.cause, test.says)
+		}
+	}
+}

@@ -1,0 +1,64 @@
+package metrics
+
+import (
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+)
+
+var (
+	requestedTokens = perModel("requested_tokens_total", "Prompt tokens that engines asked for: hits plus misses.")
+	hitTokens       = perModel("hit_tokens_total", "Tokens served, by source: hbm, ram, nvme or peer.", "tier")
+	missedTokens    = perModel("missed_tokens_total", "Tokens that missed, by reason.", "reason")
+	readBytes       = perModel("read_bytes_total", "Page bytes that engines fetched.")
+	writtenBytes    = perModel("written_bytes_total", "Page bytes that engines committed.")
+	prefillSaved    = perModel("prefill_saved_seconds_total",
+		"Estimated engine time saved: hit tokens divided by the engine's prefill rate, or else by prefill-rate.")
+	refusedWrites = perModel("refused_writes_total",
+		"Reservations that were cut short, by reason: over_quota or no_space.", "reason")
+	waitSeconds = perModel("wait_seconds_total",
+		"Time that reads and writes waited, by stage: queue, disk, network or device.", "operation", "stage")
+)
+
+func perModel(name, help string, labels ...string) family {
+	return newFamily("cache_"+name, help, append([]string{"tenant", "model"}, labels...)...)
+}
+
+// collectTraffic exports the counters of each tenant's models, whose number the hierarchy limits.
+func collectTraffic(emit sink, m *Snapshot) {
+	for _, t := range m.Traffic {
+		add := func(f family, value float64, labels ...string) {
+			emit(f, value, append([]string{t.Tenant, t.Model}, labels...)...)
+		}
+
+		add(requestedTokens, float64(t.Requested()))
+		add(hitTokens, float64(t.HitTokens[paging.TierRAM]), "ram")
+		if m.HBM != nil {
+			add(hitTokens, float64(t.HitTokens[paging.TierHBM]), "hbm")
+		}
+		if len(m.Disks) > 0 {
+			add(hitTokens, float64(t.HitTokens[paging.TierNVMe]), "nvme")
+		}
+		if m.Cluster != nil {
+			add(hitTokens, float64(t.HitTokens[paging.TierRemote]), "peer")
+		}
+
+		// Most reasons never occur.
+		for reason, tokens := range t.MissedTokens {
+			if tokens > 0 || paging.Reason(reason) == paging.ReasonNotFound {
+				add(missedTokens, float64(tokens), paging.Reason(reason).String())
+			}
+		}
+
+		add(readBytes, float64(t.ReadBytes))
+		add(writtenBytes, float64(t.WrittenBytes))
+		add(prefillSaved, t.PrefillSaved)
+		add(refusedWrites, float64(t.OverQuotaWrites), paging.ReasonOverQuota.String())
+		add(refusedWrites, float64(t.NoSpaceWrites), paging.ReasonNoSpace.String())
+		for stage := range tier.Stage(tier.NumStages) {
+			add(waitSeconds, t.ReadWait[stage].Seconds(), "read", stage.String())
+			if stage != tier.StageNetwork {
+				add(waitSeconds, t.WriteWait[stage].Seconds(), "write", stage.String())
+			}
+		}
+	}
+}

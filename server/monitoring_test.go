@@ -1,0 +1,154 @@
+package server_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/servertest"
+)
+
+func TestStatusNamesMisconfiguredEngines(t *testing.T) {
+	t.Parallel()
+	cfg := servertest.Config(t)
+	cfg.HTTPListen = "127.0.0.1:0"
+	n := startNode(t, cfg)
+	c := n.client(t, client.Config{})
+
+	// serve sends 40 prompts. The hashes of prompt i are those of prompt(i), and its KV data is that of
+	// data(i). A nil data stores nothing.
+	serve := func(model string, tp uint32, prompt, data func(i int) int) {
+		layout := testNamespace(4096, 1)
+		layout.Layout.Model, layout.Layout.TP = model, tp
+		ns, err := c.RegisterNamespace(t.Context(), layout)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		for i := range 40 {
+			hashes := blockHashes(10*prompt(i), 2)
+			if fetchPrefix(t, c, ns, hashes, 1) > 0 || data == nil {
+				continue
+			}
+			fill := func(row, part int, dst []byte) error {
+				fillPage(dst, blockHashes(10*data(i), 2)[row], part)
+				return nil
+			}
+			req := client.ReserveRequest{Namespace: ns, Hashes: hashes}
+			if _, err := c.WriteBlocks(t.Context(), req, client.CommitOptions{}, fill); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	same, unique := func(int) int { return 0 }, func(i int) int { return i }
+	serve("healthy", 1, same, same)
+	serve("cold", 1, unique, unique)
+	serve("consumer", 1, same, nil)
+	serve("mixed", 1, same, same)
+	serve("mixed", 2, unique, unique)
+	serve("unseeded", 1, unique, same)
+
+	expectWarnings := func(want ...string) {
+		t.Helper()
+		status, err := n.adminClient(t).Status(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !slices.EqualFunc(status.Warnings, want, strings.Contains) || status.State != "ready" {
+			t.Errorf("state %s with warnings %q, want ready with %q", status.State, status.Warnings, want)
+		}
+	}
+	expectWarnings("stored nothing", "2 and 1", "PYTHONHASHSEED")
+
+	series := fmt.Sprintf("kvtier_cache_misconfigured{cause=%q,model=%q,tenant=%q}", "never_stores", "consumer", "default")
+	if scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")[series] != "1" {
+		t.Errorf("%s is not set", series)
+	}
+
+	// The warnings end once the traffic behind them is old.
+	n.Monitor().Tick(time.Now().Add(time.Hour))
+	n.Monitor().Tick(time.Now().Add(2 * time.Hour))
+	expectWarnings()
+}
+
+func TestStatusNamesTenantThatKeepsRecalledMemory(t *testing.T) {
+	if testing.Short() {
+		t.Skip("the node waits 5 s before it reports the tenant")
+	}
+	t.Parallel()
+	n := startNode(t, configWithQuotas(t, 32<<20, 0, 0))
+
+	// The raw engine maps the extents that it reads, and ignores recalls.
+	hog := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{})
+	ns := hog.register(sharePage, 1)
+	for i := range 512 {
+		hashes := blockHashes(i, 1)
+		hog.put(ns, hashes)
+		fetched := hog.fetch(ns, hashes, time.Minute)
+		for _, slot := range hog.slots(fetched.GetSlots()) {
+			hog.slotBytes(slot)
+		}
+		hog.release(fetched.GetLeaseId())
+	}
+
+	victim, admin, next := n.tenantClient(t, 1, client.Config{}), n.adminClient(t), 0
+	testutil.Eventually(t, "status names the tenant", func() bool {
+		write(t, victim.Client, victim.ns, blockHashes(next, 4))
+		next += 4
+		status, err := admin.Status(t.Context())
+		return err == nil && strings.Contains(strings.Join(status.Problems, "\n"), `tenant "t0" still maps`)
+	})
+}
+
+func TestRanksCountTokensOnce(t *testing.T) {
+	t.Parallel()
+	n := startNode(t, servertest.Config(t))
+	layout := testNamespace(4096, 1) // every rank reads the same page
+	layout.Layout.TP = 4
+
+	hashes := blockHashes(0, 10)
+	for rank := range uint32(4) {
+		c := n.client(t, client.Config{Ranks: []uint32{rank}})
+		ns, err := c.RegisterNamespace(t.Context(), layout)
+		if err != nil {
+			t.Fatal(err)
+		}
+		write(t, c, ns, hashes[:4])
+		found, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		fetchPrefix(t, c, ns, hashes[:found.Usable], 1)
+	}
+
+	if got := n.Metrics().Traffic[0]; got.Hits() != 4*16 || got.Requested() != 10*16 {
+		t.Errorf("%d of %d tokens hit, want 64 of 160", got.Hits(), got.Requested())
+	}
+}
+
+func TestCallMetricsHaveCodesAndNoUnusedMethods(t *testing.T) {
+	t.Parallel()
+	cfg := servertest.Config(t)
+	cfg.HTTPListen = "127.0.0.1:0"
+	n := startNode(t, cfg)
+	if _, err := n.client(t, client.Config{}).Lookup(t.Context(), paging.NamespaceID{}, blockHashes(0, 1),
+		paging.PartSet{}); err == nil {
+		t.Fatal("looked up an unknown namespace")
+	}
+
+	values := scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")
+	if got := values[`kvtier_rpc_errors_total{code="FailedPrecondition",method="Lookup"}`]; got != "1" {
+		t.Errorf("counted %q failed lookups, want 1", got)
+	}
+	for series := range values {
+		if strings.Contains(series, `method="Purge"`) {
+			t.Fatalf("%s exists although the method was never called", series)
+		}
+	}
+}

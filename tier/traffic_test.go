@@ -1,0 +1,188 @@
+package tier_test
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+// engineCalls makes the calls of an adapter for a prompt of 10 blocks, of which the first 4 are stored.
+type engineCalls struct {
+	*kit
+	hashes []paging.BlockHash
+}
+
+func (e engineCalls) lookup(req tier.FetchRequest) {
+	e.t.Helper()
+	req.Namespace, req.Hashes = e.id, e.hashes
+	if _, err := e.Lookup(req); err != nil {
+		e.t.Fatal(err)
+	}
+}
+
+func (e engineCalls) read(blocks int, req tier.FetchRequest) {
+	e.t.Helper()
+	req.Hashes = e.hashes[:blocks]
+	e.fetch(e.t.Context(), req).Release()
+}
+
+func (e engineCalls) store(from, to int) {
+	e.put(e.hashes[from:to], from, paging.PartSet{}, tier.CommitOptions{})
+}
+
+func TestEachTokenCountsOnce(t *testing.T) {
+	var prefix tier.FetchRequest
+	set := tier.FetchRequest{Mode: tier.ModeSet}
+	for _, test := range []struct {
+		name         string
+		calls        func(e engineCalls)
+		hits, misses int64 // blocks
+	}{
+		{"fetch", func(e engineCalls) { e.read(10, prefix) }, 4, 6},
+		{"two prompts", func(e engineCalls) { e.read(10, prefix); e.read(10, prefix) }, 8, 12},
+		{"lookup, then fetch the hits", func(e engineCalls) { e.lookup(prefix); e.read(4, prefix) }, 4, 6},
+		{"lookup, then fetch everything", func(e engineCalls) { e.lookup(prefix); e.read(10, prefix) }, 4, 6},
+		{"lookup, then fetch a set", func(e engineCalls) { e.lookup(prefix); e.read(10, set) }, 4, 6},
+		{"polling", func(e engineCalls) { e.lookup(prefix); e.lookup(prefix); e.read(4, prefix) }, 4, 6},
+		{"the same prompt much later", func(e engineCalls) {
+			e.lookup(prefix)
+			time.Sleep(time.Minute)
+			e.lookup(prefix)
+		}, 0, 12},
+		{"the same prompt after an eviction", func(e engineCalls) {
+			e.lookup(prefix)
+			e.store(4, 10)
+			if _, err := e.Drop(e.id, e.hashes[4:]); err != nil {
+				e.t.Fatal(err)
+			}
+			e.lookup(prefix)
+		}, 0, 12},
+		{"ranks", func(e engineCalls) {
+			for rank := range 2 {
+				e.lookup(tier.FetchRequest{Parts: paging.PartsOf(rank)})
+				e.read(4, tier.FetchRequest{Parts: paging.PartsOf(rank)})
+			}
+		}, 4, 6},
+		{"a gap ends a prefix", func(e engineCalls) { e.store(5, 10); e.lookup(prefix); e.read(4, prefix) }, 4, 6},
+		{"a gap in a set", func(e engineCalls) { e.store(5, 10); e.lookup(set); e.read(10, set) }, 9, 1},
+		{"uncounted", func(e engineCalls) {
+			e.lookup(tier.FetchRequest{Uncounted: true})
+			e.read(10, tier.FetchRequest{Uncounted: true})
+		}, 0, 0},
+		{"migration", func(e engineCalls) { e.read(10, tier.FetchRequest{Migration: true}) }, 0, 0},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				ns := plain(pageBytes)
+				ns.Layout.Parts = append(ns.Layout.Parts, paging.Part{Name: "second", PageBytes: pageBytes, BlocksPerPage: 1})
+				e := engineCalls{open(t, ns, 4<<20, tier.Config{}), chain(1, 0, 10)}
+				e.store(0, 4)
+				test.calls(e)
+
+				got, tokens := e.Traffic()[0], int64(e.ns.Layout.BlockTokens)
+				if got.Hits() != test.hits*tokens || got.Requested() != (test.hits+test.misses)*tokens {
+					t.Errorf("%d of %d blocks hit, want %d of %d",
+						got.Hits()/tokens, got.Requested()/tokens, test.hits, test.hits+test.misses)
+				}
+			})
+		})
+	}
+}
+
+func TestPrefillTimeSavedPrefersTheEngineRate(t *testing.T) {
+	e := engineCalls{open(t, plain(pageBytes), 1<<20, tier.Config{PrefillRate: 2}), chain(1, 0, 4)}
+	e.store(0, 4)
+	e.read(4, tier.FetchRequest{})
+	e.read(4, tier.FetchRequest{PrefillRate: 8})
+
+	tokens := 4 * float64(e.ns.Layout.BlockTokens)
+	if got := e.Traffic()[0].PrefillSaved; got != tokens/2+tokens/8 {
+		t.Errorf("saved %v s for twice %v tokens", got, tokens)
+	}
+}
+
+func TestHitsAndWaitsByStage(t *testing.T) {
+	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
+		hashes := chain(1, 0, 3)
+		k.put(hashes[:1], 0, paging.PartSet{}, tier.CommitOptions{})
+		k.toDisk(hashes[1:2])
+		peer.put(hashes[2:], 2, paging.PartSet{}, tier.CommitOptions{})
+		k.faulty.SetLoad(func(context.Context, tier.Page) error { time.Sleep(3 * time.Second); return nil })
+		peer.before = func(context.Context, tier.RemotePage) error { time.Sleep(time.Second); return nil }
+		k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}).Release()
+
+		got, tokens := k.Traffic()[0], int64(k.ns.Layout.BlockTokens)
+		if want := [...]int64{
+			paging.TierRAM: tokens, paging.TierNVMe: tokens, paging.TierRemote: tokens,
+		}; got.HitTokens != want {
+			t.Errorf("hit tokens by tier: %v, want %v", got.HitTokens, want)
+		}
+		if want := (tier.WaitTimes{tier.StageNetwork: time.Second, tier.StageDisk: 2 * time.Second}); got.ReadWait != want {
+			t.Errorf("waited %v, want %v", got.ReadWait, want)
+		}
+	})
+}
+
+func TestWaitingBehindOtherReadsIsQueueTime(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+		const readers = tier.DefaultReadDepth + 1
+		hashes := chain(1, 0, readers)
+		k.toDisk(hashes)
+		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		for i := range readers {
+			go func() { k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[i : i+1]}).Release() }()
+		}
+		time.Sleep(time.Minute)
+
+		want := tier.WaitTimes{tier.StageDisk: readers * time.Second, tier.StageQueue: time.Second}
+		if got := k.Traffic()[0].ReadWait; got != want {
+			t.Errorf("waited %v, want %v", got, want)
+		}
+	})
+}
+
+func TestModelsAreLimitedPerTenant(t *testing.T) {
+	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
+	use := func(tenant, model string) {
+		ns := plain(pageBytes)
+		ns.Tenant, ns.Layout.Model = tenant, model
+		id, err := k.RegisterNamespace(ns)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := k.Lookup(tier.FetchRequest{Namespace: id, Hashes: chain(1, 0, 1)}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for i := range 100 {
+		use("hostile", fmt.Sprint("model-", i))
+	}
+	use("polite", "llama")
+
+	all := k.Traffic()
+	if len(all) != tier.MaxModelsPerTenant+2 || all[len(all)-1].Model != "llama" {
+		t.Fatalf("%d models, the last of which is %q", len(all), all[len(all)-1].Model)
+	}
+	if other := all[0]; other.Model != tier.OtherModels || other.MissedBlocks != 100-tier.MaxModelsPerTenant {
+		t.Errorf("%q has %d missed blocks", other.Model, other.MissedBlocks)
+	}
+}
+
+func TestModelName(t *testing.T) {
+	for model, want := range map[string]string{
+		"org/Llama 3 é":                 "org/Llama 3 é",
+		"a\xff\n\x1b[2J":                "a\uFFFD\uFFFD\uFFFD[2J",
+		strings.Repeat("é", 200) + "/x": "..." + strings.Repeat("é", 94) + "/x",
+	} {
+		if got := tier.ModelName(model); got != want {
+			t.Errorf("ModelName(%q) = %q, want %q", model, got, want)
+		}
+	}
+}
