@@ -32,6 +32,7 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/console"
 )
 
 // roles is a set of kinds of caller.
@@ -58,7 +59,8 @@ const (
 )
 
 // whoMayCall lists every RPC, every message of a client stream and every HTTP route. The tests in
-// this file fail for one that is missing, and need nothing else to cover it.
+// this file fail for one that is missing, and need nothing else to cover it. The JSON form of an RPC
+// shares its entry.
 var whoMayCall = map[string]roles{
 	"PagesService.Attach":            engines,
 	"PagesService.Attach.hello":      engines,
@@ -115,6 +117,7 @@ var whoMayCall = map[string]roles{
 	"AdminService.RemoveNode":      operators,
 	"AdminService.GetHealth":       administrators,
 	"AdminService.Explain":         administrators,
+	"AdminService.ListMisses":      administrators,
 	"AdminService.SaveSnapshot":    administrators,
 	"AdminService.RestoreSnapshot": operators,
 	"AdminService.DrainNode":       operators,
@@ -144,11 +147,20 @@ var whoMayCall = map[string]roles{
 	"GET /debug/pprof/":        operators,
 	"GET /debug/pprof/profile": operators,
 	"GET /debug/pprof/trace":   operators,
+	"GET /ui/":                 everyone,
 	"GET /route":               tenantReaders,
 	"POST /query":              tenantReaders,
 	"POST /query_by_hash":      tenantReaders,
 	"POST /register":           tenantWriters,
 	"POST /unregister":         tenantWriters,
+}
+
+// routeKey returns the entry of an HTTP route in whoMayCall.
+func routeKey(pattern string) string {
+	if method, ok := strings.CutPrefix(pattern, "POST "+console.APIPath); ok {
+		return strings.Replace(method, "/", ".", 1)
+	}
+	return pattern
 }
 
 // rpcMethod is a method of the node's gRPC API.
@@ -354,10 +366,10 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 			}
 
 			code, body := request(t, https, method, "https://"+n.HTTPSAddr().String()+path, c.token, "")
-			check(pattern, c.name, c.role, code == http.StatusForbidden, body)
+			check(routeKey(pattern), c.name, c.role, code == http.StatusForbidden, body)
 			if c.cert == nil {
 				code, body = request(t, http.DefaultClient, method, "http://"+n.HTTPAddr().String()+path, c.token, "")
-				check(pattern, c.name, c.role, code == http.StatusForbidden, body)
+				check(routeKey(pattern), c.name, c.role, code == http.StatusForbidden, body)
 			}
 
 			// The metrics listener serves the same three routes to everyone.

@@ -12,9 +12,10 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/server/admission"
+	"github.com/kvtier/kvtier/server/auth"
 )
 
-// httpServer serves the metrics, health and router endpoints.
+// httpServer serves the metrics, health, router and console endpoints.
 type httpServer struct {
 	listener net.Listener
 	mux      *http.ServeMux
@@ -51,7 +52,8 @@ type httpConnTracker struct {
 // connActivity records what a connection has sent.
 type connActivity struct {
 	socket      *admission.Conn
-	sentData    bool // guarded by httpConnTracker.mu
+	localUser   func() (uid uint32, ok bool) // looked up on first use
+	sentData    bool                         // guarded by httpConnTracker.mu
 	sentRequest atomic.Bool
 }
 
@@ -64,6 +66,7 @@ func (r *httpConnTracker) onConnect(ctx context.Context, c net.Conn) context.Con
 		socket = secure.NetConn()
 	}
 	t := &connActivity{socket: socket.(*admission.Conn)}
+	t.localUser = sync.OnceValues(func() (uint32, bool) { return auth.LoopbackUser(socket) })
 
 	r.mu.Lock()
 	defer r.mu.Unlock()

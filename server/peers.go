@@ -136,6 +136,16 @@ func (q *peerQueries) ListLocalTenants(
 	return q.admin.ListLocalTenants(), nil
 }
 
+func (q *peerQueries) ListLocalMisses(
+	_ context.Context,
+	req *kvtierv1.ListMissesRequest,
+) (*kvtierv1.ListMissesResponse, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return q.admin.ListLocalMisses(req)
+}
+
 func (q *peerQueries) GetLocalPurges(
 	context.Context,
 	*kvtierv1.GetLocalPurgesRequest,

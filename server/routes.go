@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/console"
 )
 
 // maxHTTPConnections limits the authenticated connections of all HTTP listeners.
@@ -15,7 +16,7 @@ const maxHTTPConnections = 4096
 // httpRoutes returns the endpoints of http-listen and https-listen, and those of metrics-listen.
 func (s *Server) httpRoutes() (api, metrics []auth.Route) {
 	metrics = s.monitor.Routes()
-	api = slices.Concat(metrics, s.router.Routes())
+	api = slices.Concat(metrics, s.router.Routes(), console.Routes(), s.rpc.JSONRoutes(console.APIPath))
 	if s.cfg.Pprof {
 		api = append(
 			api,
@@ -73,8 +74,9 @@ func (g *httpGuard) register(h *httpServer, routes []auth.Route) {
 // admit authorizes a request. The first one that needs credentials charges its connection to the
 // caller's tenant.
 func (g *httpGuard) admit(w http.ResponseWriter, r *http.Request, route auth.Route) (auth.Caller, error) {
-	socket := r.Context().Value(activityKey{}).(*connActivity).socket
-	caller, err := g.authenticator.Authorize(r, route.Permission)
+	conn := r.Context().Value(activityKey{}).(*connActivity)
+	socket := conn.socket
+	caller, err := g.authenticator.Authorize(r, route, conn.localUser)
 	if err != nil {
 		g.denials.Record(caller, socket.Source(), route.Pattern, route.Permission, err)
 		return caller, err

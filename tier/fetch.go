@@ -416,6 +416,8 @@ func (f *fetch) recordPromptLocked() {
 	}
 
 	if f.usable < len(f.rows) {
+		f.recordMissLocked()
+
 		var parent blockRef
 		if f.usable > 0 {
 			parent = f.rows[f.usable-1].ref

@@ -36,6 +36,8 @@ type namespace struct {
 	reads       NamespaceReads
 	prefillRate float64 // tokens per second, as an engine last reported it; 0 if unknown
 
+	misses missLog
+
 	// successor is set once a purge has retired the namespace. It then accepts no new blocks.
 	successor *namespace
 }

@@ -1,2 +1,3 @@
-// Package demo implements "kvtier demo", which replays a production trace while killing nodes.
+// Package demo implements "kvtier demo", which replays a production trace while killing nodes, or keeps
+// a cluster under load for the web console.
 package demo

@@ -31,6 +31,9 @@ type NodeConfig struct {
 	Dir string
 	// RAM and NVMe are tier sizes in bytes. Zero NVMe disables the disk tier.
 	RAM, NVMe int64
+	// Disks is the number of disks of that size, which are directories in Dir. Zero means one, in the
+	// data directory.
+	Disks int
 	// HBM is the size of the emulated device tier in bytes. Zero disables it.
 	HBM int64
 	// Args holds extra arguments for "kvtier serve".
@@ -78,6 +81,12 @@ func StartDaemon(ctx context.Context, cfg NodeConfig) (*Daemon, error) {
 		cfg.Program = self
 	}
 
+	for _, disk := range cfg.diskDirs() {
+		if err := os.MkdirAll(disk, 0o700); err != nil {
+			return nil, fmt.Errorf("create disk directory: %w", err)
+		}
+	}
+
 	log, err := os.OpenFile(filepath.Join(cfg.Dir, "serve.log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
 		return nil, fmt.Errorf("open node log: %w", err)
@@ -115,7 +124,17 @@ func (d *Daemon) args() []string {
 	if d.cfg.HBM > 0 {
 		args = append(args, "--hbm", strconv.FormatInt(d.cfg.HBM, 10), "--device", "host")
 	}
+	for _, disk := range d.cfg.diskDirs() {
+		args = append(args, "--nvme-dir", disk)
+	}
 	return append(args, d.cfg.Args...)
+}
+
+func (c *NodeConfig) diskDirs() (dirs []string) {
+	for i := range c.Disks {
+		dirs = append(dirs, filepath.Join(c.Dir, fmt.Sprint("nvme", i)))
+	}
+	return dirs
 }
 
 // SocketIn returns the socket path of a daemon started in dir.

@@ -116,6 +116,9 @@ func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvt
 	}
 
 	x := explanation{svc: s, id: ns, ns: known, hashes: hashes, nodes: map[placement.NodeID]string{}}
+	if m.GetMissedAt() != nil {
+		x.missedAt = m.GetMissedAt().AsTime()
+	}
 	x.collect(ctx)
 	x.searchOtherNamespaces(ctx)
 	if err := ctx.Err(); err != nil {
@@ -130,6 +133,9 @@ func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvt
 	for i := range hashes {
 		b := x.verdict(i)
 		b.BlockHash = hashes[i][:]
+		if !x.missedAt.IsZero() {
+			b.AtMiss = x.verdictAtMiss(i, b)
+		}
 		out.Blocks = append(out.Blocks, b)
 	}
 	return out, nil
@@ -225,6 +231,8 @@ type explanation struct {
 	ns     *paging.Namespace
 	hashes []paging.BlockHash
 
+	missedAt time.Time // zero unless an earlier miss is to be explained too
+
 	local        []paging.PartSet
 	tiers        []paging.Tier
 	reachable    []paging.PartSet // parts on reachable nodes, including this one
@@ -301,7 +309,8 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 	var at []int // indexes into x.hashes
 	var hashes []paging.BlockHash
 	for i, name := range x.hashes {
-		if len(x.holders[i]) == 0 && x.unclaimed[i].parts.IsEmpty() && x.stale[i] == "" && x.removals[i] == nil {
+		absent := len(x.holders[i]) == 0 && x.unclaimed[i].parts.IsEmpty() && x.stale[i] == ""
+		if x.removals[i] == nil && (absent || !x.missedAt.IsZero()) {
 			at = append(at, i)
 			hashes = append(hashes, name)
 		}
@@ -506,6 +515,30 @@ func (x *explanation) verdict(i int) *kvtierv1.BlockExplanation {
 			"claimed by %s, which no longer has it; the claim is being repaired", x.stale[i])
 	}
 	return x.explainAbsent(i, result)
+}
+
+// verdictAtMiss explains why block i was absent at x.missedAt, given its verdict now.
+func (x *explanation) verdictAtMiss(i int, now *kvtierv1.BlockExplanation) *kvtierv1.BlockExplanation {
+	result := func(v kvtierv1.Verdict, format string, args ...any) *kvtierv1.BlockExplanation {
+		return &kvtierv1.BlockExplanation{Verdict: v, Text: fmt.Sprintf(format, args...)}
+	}
+
+	switch now.GetVerdict() {
+	case kvtierv1.Verdict_VERDICT_PART_MISSING, kvtierv1.Verdict_VERDICT_OWNER_UNREACHABLE,
+		kvtierv1.Verdict_VERDICT_CLAIM_OUTDATED, kvtierv1.Verdict_VERDICT_NOT_CLAIMED:
+		return result(now.GetVerdict(), "%s", now.GetText()) // the obstacle is still there
+	}
+
+	// Only the last removal is known, and a later one says nothing about the miss.
+	if removal := x.removals[i]; removal != nil && removal.GetAt().AsTime().After(x.missedAt) {
+		return result(kvtierv1.Verdict_VERDICT_UNKNOWN, "it has been written again since, which replaced its history")
+	}
+
+	b := x.explainAbsent(i, result)
+	if b.GetVerdict() == kvtierv1.Verdict_VERDICT_NEVER_STORED {
+		b.Text = "no node has a record of an earlier copy since " + x.since.UTC().Format(time.RFC3339)
+	}
+	return b
 }
 
 // explainAbsent explains a block that no node holds or claims.

@@ -174,8 +174,8 @@ func (s *Service) GetPlan(ctx context.Context, m *kvtierv1.GetPlanRequest) (*kvt
 	return &kvtierv1.GetPlanResponse{Status: st}, err
 }
 
-// ListPlans lists the running plans.
-func (s *Service) ListPlans(ctx context.Context, _ *kvtierv1.ListPlansRequest) (*kvtierv1.ListPlansResponse, error) {
+// ListPlans lists the running plans and, on request, those that ended recently.
+func (s *Service) ListPlans(ctx context.Context, m *kvtierv1.ListPlansRequest) (*kvtierv1.ListPlansResponse, error) {
 	r, err := s.planRunner()
 	if err != nil {
 		return nil, err
@@ -183,7 +183,7 @@ func (s *Service) ListPlans(ctx context.Context, _ *kvtierv1.ListPlansRequest) (
 	if err := s.awaitCaughtUp(ctx); err != nil {
 		return nil, err
 	}
-	all, err := r.Running(ctx)
+	all, err := r.List(ctx, m.GetIncludeEnded())
 	return &kvtierv1.ListPlansResponse{Plans: all}, err
 }
 

@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"net/http"
@@ -14,6 +15,9 @@ type Route struct {
 	Pattern    string // as for http.ServeMux
 	Permission Permission
 	Handler    http.Handler
+
+	// MirrorsRPC marks the HTTP form of a gRPC method. It admits no caller that gRPC would deny.
+	MirrorsRPC bool
 }
 
 // HTTPAuthenticator applies the rules of the gRPC TCP listener to HTTP requests.
@@ -23,11 +27,14 @@ type HTTPAuthenticator struct {
 	RequireClientCert bool
 }
 
-// Authorize returns the caller of a request, and paging.ErrDenied unless it has permission p.
-func (h HTTPAuthenticator) Authorize(r *http.Request, p Permission) (Caller, error) {
-	// Without tenants or client certificates no caller can authenticate, so admin reads are open.
+// Authorize returns the caller of a request, and paging.ErrDenied unless it may use the route.
+// localUser identifies the user at the other end of the connection; see LoopbackUser.
+func (h HTTPAuthenticator) Authorize(r *http.Request, route Route, localUser func() (uint32, bool)) (Caller, error) {
+	p := route.Permission
+
+	// Without tenants or client certificates no caller can authenticate, so metrics and profiles are open.
 	open := !h.Accounts.HasTenants() && !h.RequireClientCert
-	if p == Public || (p == ReadAdmin && open) {
+	if p == Public || (p == ReadAdmin && open && !route.MirrorsRPC) {
 		return Caller{}, nil
 	}
 
@@ -40,13 +47,22 @@ func (h HTTPAuthenticator) Authorize(r *http.Request, p Permission) (Caller, err
 		}
 	case h.RequireClientCert:
 		return Caller{}, denied("this node requires a client certificate; present one at its https-listen address")
+	case open && route.MirrorsRPC && isLoopbackHost(r.Host):
+		// No token exists that a browser could send, so local users count as on the Unix socket. The
+		// host name excludes web pages that reach this listener by DNS rebinding.
+		creds.UID, creds.Local = localUser()
 	}
 
 	caller, err := h.Accounts.Authenticate(creds)
 	if err != nil {
 		return Caller{}, err
 	}
-	return caller, caller.Check(p)
+	err = caller.Check(p)
+	if err != nil && open && route.MirrorsRPC {
+		err = denied("this node has no tokens, so it admits only root and its own user, at localhost; " +
+			"to admit others, configure a token with the read-only role")
+	}
+	return caller, err
 }
 
 // WriteHTTPError responds with err as JSON, under the status that matches its sentinel.
@@ -64,6 +80,10 @@ func httpStatus(err error) int {
 		return http.StatusForbidden
 	case errors.Is(err, paging.ErrNotFound), errors.Is(err, paging.ErrUnknownNamespace):
 		return http.StatusNotFound
+	case errors.Is(err, paging.ErrIncompatible):
+		return http.StatusNotImplemented
+	case errors.Is(err, paging.ErrExpired), errors.Is(err, context.DeadlineExceeded):
+		return http.StatusGatewayTimeout
 	case errors.Is(err, paging.ErrNoSpace), errors.Is(err, paging.ErrUnavailable), errors.Is(err, paging.ErrClosed):
 		return http.StatusServiceUnavailable
 	}

@@ -258,7 +258,7 @@ func (m *Monitor) collectPlans(emit sink) {
 	ctx, cancel := context.WithTimeout(context.Background(), planQueryTimeout)
 	defer cancel()
 
-	running, _ := m.Plans.Running(ctx) // an error means that the replica cannot tell yet
+	running, _ := m.Plans.List(ctx, false) // an error means that the replica cannot tell yet
 	seen := map[[2]string]bool{}
 	for _, p := range running {
 		record, live := p.GetRecord(), p.GetLive()

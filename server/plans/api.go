@@ -458,8 +458,9 @@ func (r *Runner) DrainStatus(ctx context.Context, node placement.NodeID) (*kvtie
 	return r.Status(ctx, id)
 }
 
-// Running returns the active plans, oldest first, with totals instead of steps.
-func (r *Runner) Running(ctx context.Context) ([]*kvtierv1.PlanStatus, error) {
+// List returns the running plans and, if includeEnded is set, the retained ones that have ended. They
+// are oldest first and have totals instead of steps.
+func (r *Runner) List(ctx context.Context, includeEnded bool) ([]*kvtierv1.PlanStatus, error) {
 	if err := r.ready(); err != nil {
 		return nil, err
 	}
@@ -467,7 +468,7 @@ func (r *Runner) Running(ctx context.Context) ([]*kvtierv1.PlanStatus, error) {
 	var ids [][]byte
 	r.directory().Read(func(s *dirstate.State) {
 		for _, p := range s.Plans() {
-			if !dirstate.PlanEnded(p) {
+			if includeEnded || !dirstate.PlanEnded(p) {
 				ids = append(ids, p.GetPlan())
 			}
 		}
@@ -476,7 +477,7 @@ func (r *Runner) Running(ctx context.Context) ([]*kvtierv1.PlanStatus, error) {
 	out := []*kvtierv1.PlanStatus{}
 	for _, id := range ids {
 		st, err := r.Status(ctx, id)
-		if errors.Is(err, paging.ErrNotFound) || (err == nil && dirstate.PlanEnded(st.GetRecord())) {
+		if errors.Is(err, paging.ErrNotFound) || (!includeEnded && err == nil && dirstate.PlanEnded(st.GetRecord())) {
 			continue // it has just ended
 		} else if err != nil {
 			return nil, err

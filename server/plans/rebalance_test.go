@@ -65,7 +65,7 @@ func TestRebalanceIsCancelled(t *testing.T) {
 		x := tc.Follower()
 		rest := tc.Running(x)
 		id, steps := startSlowRebalance(tc, x, rest[0])
-		all, err := rest[0].runner.Running(t.Context())
+		all, err := rest[0].runner.List(t.Context(), false)
 		if err != nil || len(all) != 1 || all[0].GetRecord().GetMigratedSessions() == 0 ||
 			len(all[0].GetRecord().GetSteps()) != 0 {
 			t.Errorf("running plans: %v, %v", all, err)
@@ -93,7 +93,7 @@ func TestRebalanceIsCancelled(t *testing.T) {
 		if moved == 0 || moved == len(steps) {
 			t.Errorf("%d of %d sessions moved, want some but not all", moved, len(steps))
 		}
-		if all, err := rest[0].runner.Running(t.Context()); err != nil || len(all) != 0 {
+		if all, err := rest[0].runner.List(t.Context(), false); err != nil || len(all) != 0 {
 			t.Errorf("running plans after the cancellation: %v, %v", all, err)
 		}
 

@@ -68,6 +68,8 @@ type guard struct {
 	mu        sync.Mutex
 	conns     map[*connection]struct{}
 	stallLogs loglimit.Limiter // by tenant
+
+	readMethods []readMethod // set while the services are registered
 }
 
 // callLimiter is the limiter of a pool.
@@ -182,6 +184,7 @@ func (s guardedServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	guarded.Streams = slices.Clone(desc.Streams)
 	for i, m := range desc.Methods {
 		guarded.Methods[i].Handler = s.guard.protectUnary(m.Handler)
+		s.guard.addIfReadOnly(desc.ServiceName, m, impl)
 	}
 	for i, stream := range desc.Streams {
 		guarded.Streams[i].Handler = s.guard.protectStream(stream.Handler, stream.ClientStreams)

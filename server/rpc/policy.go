@@ -75,6 +75,7 @@ var rules = map[string]rule{
 	"/kvtier.v1.AdminService/RemoveNode":      {need: auth.WriteAdmin},
 	"/kvtier.v1.AdminService/GetHealth":       {need: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/Explain":         {need: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListMisses":      {need: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/SaveSnapshot":    {need: auth.ReadAdmin},
 	"/kvtier.v1.AdminService/RestoreSnapshot": {need: auth.WriteAdmin},
 	"/kvtier.v1.AdminService/DrainNode":       {need: auth.WriteAdmin},

@@ -267,6 +267,8 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 		owner = &id
 	}
 
+	out := &kvtierv1.ListSessionsResponse{}
+	search := strings.ToLower(req.GetSearch())
 	var found []*dirstate.Session
 	for shard := range dirstate.Shards {
 		s.directory().Read(func(dir *dirstate.State) {
@@ -275,7 +277,11 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 				matches := (req.GetTenant() == "" || dirstate.TenantOf(rec.GetSession()) == req.GetTenant()) &&
 					(owner == nil || ownerOf(rec) == *owner) &&
 					(req.GetState() == 0 || rec.GetState() == req.GetState()) &&
-					(req.GetIdle() == nil || rec.GetUsedUnixMs() <= before)
+					(req.GetIdle() == nil || rec.GetUsedUnixMs() <= before) &&
+					(search == "" || strings.Contains(strings.ToLower(rec.GetSession()), search))
+				if matches {
+					out.TotalSize++
+				}
 				if matches && rec.GetSession() > req.GetPageToken() {
 					found = append(found, rec)
 				}
@@ -290,7 +296,6 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 	}
 
 	found = firstSessions(found, limit+1)
-	out := &kvtierv1.ListSessionsResponse{}
 	if len(found) > limit {
 		found = found[:limit]
 		out.NextPageToken = found[limit-1].GetSession()

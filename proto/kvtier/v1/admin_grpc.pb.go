@@ -31,6 +31,7 @@ const (
 	AdminService_RemoveNode_FullMethodName      = "/kvtier.v1.AdminService/RemoveNode"
 	AdminService_GetHealth_FullMethodName       = "/kvtier.v1.AdminService/GetHealth"
 	AdminService_Explain_FullMethodName         = "/kvtier.v1.AdminService/Explain"
+	AdminService_ListMisses_FullMethodName      = "/kvtier.v1.AdminService/ListMisses"
 	AdminService_SaveSnapshot_FullMethodName    = "/kvtier.v1.AdminService/SaveSnapshot"
 	AdminService_RestoreSnapshot_FullMethodName = "/kvtier.v1.AdminService/RestoreSnapshot"
 	AdminService_DrainNode_FullMethodName       = "/kvtier.v1.AdminService/DrainNode"
@@ -80,6 +81,8 @@ type AdminServiceClient interface {
 	GetHealth(ctx context.Context, in *GetHealthRequest, opts ...grpc.CallOption) (*GetHealthResponse, error)
 	// Explain reports why blocks hit or miss the cache.
 	Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error)
+	// ListMisses lists prompts that recently missed on any node, as input for Explain.
+	ListMisses(ctx context.Context, in *ListMissesRequest, opts ...grpc.CallOption) (*ListMissesResponse, error)
 	// SaveSnapshot streams this node's replica of the directory.
 	SaveSnapshot(ctx context.Context, in *SaveSnapshotRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SaveSnapshotResponse], error)
 	// RestoreSnapshot replaces the cluster's directory. Only the leader accepts it.
@@ -225,6 +228,16 @@ func (c *adminServiceClient) Explain(ctx context.Context, in *ExplainRequest, op
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ExplainResponse)
 	err := c.cc.Invoke(ctx, AdminService_Explain_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListMisses(ctx context.Context, in *ListMissesRequest, opts ...grpc.CallOption) (*ListMissesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListMissesResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListMisses_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -461,6 +474,8 @@ type AdminServiceServer interface {
 	GetHealth(context.Context, *GetHealthRequest) (*GetHealthResponse, error)
 	// Explain reports why blocks hit or miss the cache.
 	Explain(context.Context, *ExplainRequest) (*ExplainResponse, error)
+	// ListMisses lists prompts that recently missed on any node, as input for Explain.
+	ListMisses(context.Context, *ListMissesRequest) (*ListMissesResponse, error)
 	// SaveSnapshot streams this node's replica of the directory.
 	SaveSnapshot(*SaveSnapshotRequest, grpc.ServerStreamingServer[SaveSnapshotResponse]) error
 	// RestoreSnapshot replaces the cluster's directory. Only the leader accepts it.
@@ -541,6 +556,9 @@ func (UnimplementedAdminServiceServer) GetHealth(context.Context, *GetHealthRequ
 }
 func (UnimplementedAdminServiceServer) Explain(context.Context, *ExplainRequest) (*ExplainResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Explain not implemented")
+}
+func (UnimplementedAdminServiceServer) ListMisses(context.Context, *ListMissesRequest) (*ListMissesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListMisses not implemented")
 }
 func (UnimplementedAdminServiceServer) SaveSnapshot(*SaveSnapshotRequest, grpc.ServerStreamingServer[SaveSnapshotResponse]) error {
 	return status.Error(codes.Unimplemented, "method SaveSnapshot not implemented")
@@ -790,6 +808,24 @@ func _AdminService_Explain_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).Explain(ctx, req.(*ExplainRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListMisses_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListMissesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListMisses(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListMisses_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListMisses(ctx, req.(*ListMissesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1114,6 +1150,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Explain",
 			Handler:    _AdminService_Explain_Handler,
+		},
+		{
+			MethodName: "ListMisses",
+			Handler:    _AdminService_ListMisses_Handler,
 		},
 		{
 			MethodName: "UndrainNode",

@@ -2567,7 +2567,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x15GetLocalPurgesRequest\"|\n" +
 	"\x16GetLocalPurgesResponse\x12.\n" +
 	"\x06purges\x18\x01 \x03(\v2\x16.kvtier.v1.PurgeRecordR\x06purges\x122\n" +
-	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status2\x88\x13\n" +
+	"\x06status\x18\x02 \x01(\v2\x1a.kvtier.v1.NodePurgeStatusR\x06status2\xd8\x13\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12[\n" +
 	"\x10GetReplicaStatus\x12\".kvtier.v1.GetReplicaStatusRequest\x1a#.kvtier.v1.GetReplicaStatusResponse\x12R\n" +
@@ -2594,7 +2594,8 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0fGetBlockHistory\x12!.kvtier.v1.GetBlockHistoryRequest\x1a\".kvtier.v1.GetBlockHistoryResponse\x12G\n" +
 	"\rGetNodeStatus\x12\x1f.kvtier.v1.GetNodeStatusRequest\x1a\x15.kvtier.v1.NodeStatus\x12Z\n" +
 	"\x13ListLocalNamespaces\x12 .kvtier.v1.ListNamespacesRequest\x1a!.kvtier.v1.ListNamespacesResponse\x12Q\n" +
-	"\x10ListLocalTenants\x12\x1d.kvtier.v1.ListTenantsRequest\x1a\x1e.kvtier.v1.ListTenantsResponse\x12U\n" +
+	"\x10ListLocalTenants\x12\x1d.kvtier.v1.ListTenantsRequest\x1a\x1e.kvtier.v1.ListTenantsResponse\x12N\n" +
+	"\x0fListLocalMisses\x12\x1c.kvtier.v1.ListMissesRequest\x1a\x1d.kvtier.v1.ListMissesResponse\x12U\n" +
 	"\x0eGetLocalPurges\x12 .kvtier.v1.GetLocalPurgesRequest\x1a!.kvtier.v1.GetLocalPurgesResponse\x12O\n" +
 	"\fVerifyClaims\x12\x1e.kvtier.v1.VerifyClaimsRequest\x1a\x1f.kvtier.v1.VerifyClaimsResponse\x12I\n" +
 	"\n" +
@@ -2673,20 +2674,22 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*GetBlockHistoryRequest)(nil),     // 54: kvtier.v1.GetBlockHistoryRequest
 	(*ListNamespacesRequest)(nil),      // 55: kvtier.v1.ListNamespacesRequest
 	(*ListTenantsRequest)(nil),         // 56: kvtier.v1.ListTenantsRequest
-	(*VerifyClaimsRequest)(nil),        // 57: kvtier.v1.VerifyClaimsRequest
-	(*ScrubPagesRequest)(nil),          // 58: kvtier.v1.ScrubPagesRequest
-	(*GetSessionResponse)(nil),         // 59: kvtier.v1.GetSessionResponse
-	(*RetainSessionResponse)(nil),      // 60: kvtier.v1.RetainSessionResponse
-	(*ShareSessionResponse)(nil),       // 61: kvtier.v1.ShareSessionResponse
-	(*MigrationPlan)(nil),              // 62: kvtier.v1.MigrationPlan
-	(*CancelMigrationResponse)(nil),    // 63: kvtier.v1.CancelMigrationResponse
-	(*PlanProgress)(nil),               // 64: kvtier.v1.PlanProgress
-	(*GetBlockHistoryResponse)(nil),    // 65: kvtier.v1.GetBlockHistoryResponse
-	(*NodeStatus)(nil),                 // 66: kvtier.v1.NodeStatus
-	(*ListNamespacesResponse)(nil),     // 67: kvtier.v1.ListNamespacesResponse
-	(*ListTenantsResponse)(nil),        // 68: kvtier.v1.ListTenantsResponse
-	(*VerifyClaimsResponse)(nil),       // 69: kvtier.v1.VerifyClaimsResponse
-	(*ScrubPagesResponse)(nil),         // 70: kvtier.v1.ScrubPagesResponse
+	(*ListMissesRequest)(nil),          // 57: kvtier.v1.ListMissesRequest
+	(*VerifyClaimsRequest)(nil),        // 58: kvtier.v1.VerifyClaimsRequest
+	(*ScrubPagesRequest)(nil),          // 59: kvtier.v1.ScrubPagesRequest
+	(*GetSessionResponse)(nil),         // 60: kvtier.v1.GetSessionResponse
+	(*RetainSessionResponse)(nil),      // 61: kvtier.v1.RetainSessionResponse
+	(*ShareSessionResponse)(nil),       // 62: kvtier.v1.ShareSessionResponse
+	(*MigrationPlan)(nil),              // 63: kvtier.v1.MigrationPlan
+	(*CancelMigrationResponse)(nil),    // 64: kvtier.v1.CancelMigrationResponse
+	(*PlanProgress)(nil),               // 65: kvtier.v1.PlanProgress
+	(*GetBlockHistoryResponse)(nil),    // 66: kvtier.v1.GetBlockHistoryResponse
+	(*NodeStatus)(nil),                 // 67: kvtier.v1.NodeStatus
+	(*ListNamespacesResponse)(nil),     // 68: kvtier.v1.ListNamespacesResponse
+	(*ListTenantsResponse)(nil),        // 69: kvtier.v1.ListTenantsResponse
+	(*ListMissesResponse)(nil),         // 70: kvtier.v1.ListMissesResponse
+	(*VerifyClaimsResponse)(nil),       // 71: kvtier.v1.VerifyClaimsResponse
+	(*ScrubPagesResponse)(nil),         // 72: kvtier.v1.ScrubPagesResponse
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	4,  // 0: kvtier.v1.GetReplicaStatusResponse.digests:type_name -> kvtier.v1.StateDigest
@@ -2731,42 +2734,44 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	30, // 39: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
 	55, // 40: kvtier.v1.PeerService.ListLocalNamespaces:input_type -> kvtier.v1.ListNamespacesRequest
 	56, // 41: kvtier.v1.PeerService.ListLocalTenants:input_type -> kvtier.v1.ListTenantsRequest
-	39, // 42: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
-	57, // 43: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
-	58, // 44: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
-	31, // 45: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
-	33, // 46: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
-	1,  // 47: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
-	3,  // 48: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
-	6,  // 49: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
-	8,  // 50: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
-	10, // 51: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
-	13, // 52: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
-	15, // 53: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
-	17, // 54: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
-	19, // 55: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
-	21, // 56: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
-	23, // 57: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
-	59, // 58: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
-	60, // 59: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
-	61, // 60: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
-	62, // 61: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
-	63, // 62: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	46, // 63: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
-	26, // 64: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
-	28, // 65: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	64, // 66: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
-	65, // 67: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
-	66, // 68: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
-	67, // 69: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
-	68, // 70: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
-	40, // 71: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
-	69, // 72: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
-	70, // 73: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
-	32, // 74: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
-	34, // 75: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
-	47, // [47:76] is the sub-list for method output_type
-	18, // [18:47] is the sub-list for method input_type
+	57, // 42: kvtier.v1.PeerService.ListLocalMisses:input_type -> kvtier.v1.ListMissesRequest
+	39, // 43: kvtier.v1.PeerService.GetLocalPurges:input_type -> kvtier.v1.GetLocalPurgesRequest
+	58, // 44: kvtier.v1.PeerService.VerifyClaims:input_type -> kvtier.v1.VerifyClaimsRequest
+	59, // 45: kvtier.v1.PeerService.ScrubPages:input_type -> kvtier.v1.ScrubPagesRequest
+	31, // 46: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
+	33, // 47: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
+	1,  // 48: kvtier.v1.PeerService.Propose:output_type -> kvtier.v1.ProposeResponse
+	3,  // 49: kvtier.v1.PeerService.GetReplicaStatus:output_type -> kvtier.v1.GetReplicaStatusResponse
+	6,  // 50: kvtier.v1.PeerService.GetHeldBlocks:output_type -> kvtier.v1.GetHeldBlocksResponse
+	8,  // 51: kvtier.v1.PeerService.GetMissingParts:output_type -> kvtier.v1.GetMissingPartsResponse
+	10, // 52: kvtier.v1.PeerService.PullBlocks:output_type -> kvtier.v1.PullBlocksResponse
+	13, // 53: kvtier.v1.PeerService.MergeBlockSettings:output_type -> kvtier.v1.MergeBlockSettingsResponse
+	15, // 54: kvtier.v1.PeerService.ProbeBandwidth:output_type -> kvtier.v1.ProbeBandwidthResponse
+	17, // 55: kvtier.v1.PeerService.PutSessionHashes:output_type -> kvtier.v1.PutSessionHashesResponse
+	19, // 56: kvtier.v1.PeerService.GetSessionHashes:output_type -> kvtier.v1.GetSessionHashesResponse
+	21, // 57: kvtier.v1.PeerService.NotifyOwner:output_type -> kvtier.v1.NotifyOwnerResponse
+	23, // 58: kvtier.v1.PeerService.GetSessionUsage:output_type -> kvtier.v1.GetSessionUsageResponse
+	60, // 59: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
+	61, // 60: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
+	62, // 61: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
+	63, // 62: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
+	64, // 63: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
+	46, // 64: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
+	26, // 65: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
+	28, // 66: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
+	65, // 67: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
+	66, // 68: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
+	67, // 69: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
+	68, // 70: kvtier.v1.PeerService.ListLocalNamespaces:output_type -> kvtier.v1.ListNamespacesResponse
+	69, // 71: kvtier.v1.PeerService.ListLocalTenants:output_type -> kvtier.v1.ListTenantsResponse
+	70, // 72: kvtier.v1.PeerService.ListLocalMisses:output_type -> kvtier.v1.ListMissesResponse
+	40, // 73: kvtier.v1.PeerService.GetLocalPurges:output_type -> kvtier.v1.GetLocalPurgesResponse
+	71, // 74: kvtier.v1.PeerService.VerifyClaims:output_type -> kvtier.v1.VerifyClaimsResponse
+	72, // 75: kvtier.v1.PeerService.ScrubPages:output_type -> kvtier.v1.ScrubPagesResponse
+	32, // 76: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
+	34, // 77: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse
+	48, // [48:78] is the sub-list for method output_type
+	18, // [18:48] is the sub-list for method input_type
 	18, // [18:18] is the sub-list for extension type_name
 	18, // [18:18] is the sub-list for extension extendee
 	0,  // [0:18] is the sub-list for field type_name

@@ -46,6 +46,7 @@ const (
 	PeerService_GetNodeStatus_FullMethodName       = "/kvtier.v1.PeerService/GetNodeStatus"
 	PeerService_ListLocalNamespaces_FullMethodName = "/kvtier.v1.PeerService/ListLocalNamespaces"
 	PeerService_ListLocalTenants_FullMethodName    = "/kvtier.v1.PeerService/ListLocalTenants"
+	PeerService_ListLocalMisses_FullMethodName     = "/kvtier.v1.PeerService/ListLocalMisses"
 	PeerService_GetLocalPurges_FullMethodName      = "/kvtier.v1.PeerService/GetLocalPurges"
 	PeerService_VerifyClaims_FullMethodName        = "/kvtier.v1.PeerService/VerifyClaims"
 	PeerService_ScrubPages_FullMethodName          = "/kvtier.v1.PeerService/ScrubPages"
@@ -111,6 +112,8 @@ type PeerServiceClient interface {
 	ListLocalNamespaces(ctx context.Context, in *ListNamespacesRequest, opts ...grpc.CallOption) (*ListNamespacesResponse, error)
 	// ListLocalTenants returns the receiver's own usage.
 	ListLocalTenants(ctx context.Context, in *ListTenantsRequest, opts ...grpc.CallOption) (*ListTenantsResponse, error)
+	// ListLocalMisses returns the receiver's own recent misses.
+	ListLocalMisses(ctx context.Context, in *ListMissesRequest, opts ...grpc.CallOption) (*ListMissesResponse, error)
 	// GetLocalPurges returns the purges that the receiver has applied, and its progress.
 	GetLocalPurges(ctx context.Context, in *GetLocalPurgesRequest, opts ...grpc.CallOption) (*GetLocalPurgesResponse, error)
 	// VerifyClaims is forwarded to the node to be verified.
@@ -371,6 +374,16 @@ func (c *peerServiceClient) ListLocalTenants(ctx context.Context, in *ListTenant
 	return out, nil
 }
 
+func (c *peerServiceClient) ListLocalMisses(ctx context.Context, in *ListMissesRequest, opts ...grpc.CallOption) (*ListMissesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListMissesResponse)
+	err := c.cc.Invoke(ctx, PeerService_ListLocalMisses_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *peerServiceClient) GetLocalPurges(ctx context.Context, in *GetLocalPurgesRequest, opts ...grpc.CallOption) (*GetLocalPurgesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetLocalPurgesResponse)
@@ -479,6 +492,8 @@ type PeerServiceServer interface {
 	ListLocalNamespaces(context.Context, *ListNamespacesRequest) (*ListNamespacesResponse, error)
 	// ListLocalTenants returns the receiver's own usage.
 	ListLocalTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error)
+	// ListLocalMisses returns the receiver's own recent misses.
+	ListLocalMisses(context.Context, *ListMissesRequest) (*ListMissesResponse, error)
 	// GetLocalPurges returns the purges that the receiver has applied, and its progress.
 	GetLocalPurges(context.Context, *GetLocalPurgesRequest) (*GetLocalPurgesResponse, error)
 	// VerifyClaims is forwarded to the node to be verified.
@@ -570,6 +585,9 @@ func (UnimplementedPeerServiceServer) ListLocalNamespaces(context.Context, *List
 }
 func (UnimplementedPeerServiceServer) ListLocalTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListLocalTenants not implemented")
+}
+func (UnimplementedPeerServiceServer) ListLocalMisses(context.Context, *ListMissesRequest) (*ListMissesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListLocalMisses not implemented")
 }
 func (UnimplementedPeerServiceServer) GetLocalPurges(context.Context, *GetLocalPurgesRequest) (*GetLocalPurgesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetLocalPurges not implemented")
@@ -1039,6 +1057,24 @@ func _PeerService_ListLocalTenants_Handler(srv interface{}, ctx context.Context,
 	return interceptor(ctx, in, info, handler)
 }
 
+func _PeerService_ListLocalMisses_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListMissesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServiceServer).ListLocalMisses(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PeerService_ListLocalMisses_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServiceServer).ListLocalMisses(ctx, req.(*ListMissesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _PeerService_GetLocalPurges_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetLocalPurgesRequest)
 	if err := dec(in); err != nil {
@@ -1231,6 +1267,10 @@ var PeerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListLocalTenants",
 			Handler:    _PeerService_ListLocalTenants_Handler,
+		},
+		{
+			MethodName: "ListLocalMisses",
+			Handler:    _PeerService_ListLocalMisses_Handler,
 		},
 		{
 			MethodName: "GetLocalPurges",

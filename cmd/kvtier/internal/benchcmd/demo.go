@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"strconv"
 
 	"github.com/spf13/cobra"
 
@@ -13,9 +14,13 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
+// liveDemoNodes is the default of --nodes with --ui.
+const liveDemoNodes = 3
+
 func newDemo(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var dir string
 	var nodes int
+	var ui bool
 	cmd := &cobra.Command{
 		Use:   "demo",
 		Short: "Replay a real trace through a node that is killed and restarted",
@@ -26,17 +31,29 @@ restarted, and its contents are verified. The exit code is 1 if a page is corrup
 request fails.
 
 With --nodes, requests go to random nodes, first standalone and then as a cluster. The demo
-kills the Raft leader and another node, migrates a live session, and drains a node under load.`,
-		Example: "  kvtier demo\n  kvtier demo --nodes 3",
+kills the Raft leader and another node, migrates a live session, and drains a node under load.
+
+With --ui, the demo keeps a three-node cluster under load from several tenants and models,
+and prints the URL of its web console. It runs until it is interrupted, uses up to 2 GiB
+of disk space, and then removes its files.`,
+		Example: "  kvtier demo\n  kvtier demo --nodes 3\n  kvtier demo --ui",
 		Args:    cli.NoArgs,
 	}
 
 	cmd.Flags().StringVar(&dir, "temp-dir", "", "parent `directory` for temporary files (default: $TMPDIR or /tmp)")
 	cmd.Flags().IntVar(&nodes, "nodes", 1, fmt.Sprintf("`number` of nodes, up to %d", demo.MaxNodes))
+	cmd.Flags().BoolVar(&ui, "ui", false, "keep a cluster under load and print the URL of its web console")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if nodes < 1 || nodes > demo.MaxNodes {
 			return cli.Usagef("--nodes: want 1 to %d", demo.MaxNodes)
 		}
+		if ui {
+			if !cmd.Flags().Changed("nodes") {
+				nodes = liveDemoNodes
+			}
+			return runLiveDemo(cmd.Context(), nodes, dir, out, stderr)
+		}
+
 		bar := newProgress(stderr, "requests")
 		rep, err := runDemo(cmd.Context(), nodes, dir, bar.update)
 		bar.close()
@@ -62,4 +79,41 @@ func runDemo(ctx context.Context, nodes int, dir string, update report.Progress)
 		return nil, err
 	}
 	return rep, nil
+}
+
+func runLiveDemo(ctx context.Context, nodes int, dir string, out *cli.Output, stderr io.Writer) error {
+	if nodes < demo.MinNodes {
+		return cli.Usagef("--nodes: want %d to %d with --ui", demo.MinNodes, demo.MaxNodes)
+	}
+
+	fmt.Fprintf(stderr, "Starting %d nodes...\n", nodes)
+	return demo.RunLive(ctx, demo.LiveConfig{
+		Nodes:   nodes,
+		TempDir: dir,
+		OnReady: func(live *demo.LiveCluster) error { return printLiveCluster(out, live) },
+		OnError: func(err error) { fmt.Fprintln(stderr, "kvtier:", err) },
+	})
+}
+
+func printLiveCluster(out *cli.Output, live *demo.LiveCluster) error {
+	if out.IsJSON() {
+		return out.JSON(live)
+	}
+
+	fmt.Fprintf(out.W, "Open the console at %s\n\n", live.URL)
+	var rows [][]string
+	for _, n := range live.Nodes {
+		rows = append(rows, []string{n.Name, n.Console, strconv.Itoa(n.PID), n.Socket})
+	}
+	if err := out.Table([]string{"NODE", "CONSOLE", "PID", "SOCKET"}, rows); err != nil {
+		return err
+	}
+
+	last := live.Nodes[len(live.Nodes)-1]
+	_, err := fmt.Fprintf(out.W, `
+To see a drain:      kvtier drain %s --socket %s
+To see a dead node:  kill -9 %d
+Press Ctrl-C to stop the cluster and remove its files.
+`, last.Name, live.Nodes[0].Socket, last.PID)
+	return err
 }

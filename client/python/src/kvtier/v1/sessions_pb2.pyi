@@ -180,7 +180,7 @@ class SessionRun(_message.Message):
     def __init__(self, first_block: _Optional[int] = ..., blocks: _Optional[int] = ..., locations: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListSessionsRequest(_message.Message):
-    __slots__ = ("tenant", "node", "state", "idle", "usage", "page_size", "page_token")
+    __slots__ = ("tenant", "node", "state", "idle", "usage", "page_size", "page_token", "search")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -188,6 +188,7 @@ class ListSessionsRequest(_message.Message):
     USAGE_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    SEARCH_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     node: str
     state: _directory_pb2.SessionState
@@ -195,15 +196,18 @@ class ListSessionsRequest(_message.Message):
     usage: bool
     page_size: int
     page_token: str
-    def __init__(self, tenant: _Optional[str] = ..., node: _Optional[str] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., usage: bool = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    search: str
+    def __init__(self, tenant: _Optional[str] = ..., node: _Optional[str] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., usage: bool = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., search: _Optional[str] = ...) -> None: ...
 
 class ListSessionsResponse(_message.Message):
-    __slots__ = ("sessions", "next_page_token")
+    __slots__ = ("sessions", "next_page_token", "total_size")
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_SIZE_FIELD_NUMBER: _ClassVar[int]
     sessions: _containers.RepeatedCompositeFieldContainer[SessionInfo]
     next_page_token: str
-    def __init__(self, sessions: _Optional[_Iterable[_Union[SessionInfo, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+    total_size: int
+    def __init__(self, sessions: _Optional[_Iterable[_Union[SessionInfo, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., total_size: _Optional[int] = ...) -> None: ...
 
 class ShareSessionRequest(_message.Message):
     __slots__ = ("session", "tenant", "fork", "blocks", "retention")

@@ -1,0 +1,217 @@
+package demo
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/bench/workload"
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+)
+
+// liveModel describes the simulated traffic of one model. Pages are far smaller than the real model's.
+type liveModel struct {
+	tenant, name  string
+	sessionPrefix string
+	pageBytes     int64
+	turnInterval  time.Duration // mean
+	promptBlocks  int           // system prompt that all conversations share
+	turnBlocks    int           // most that a turn adds
+	maxBlocks     int           // length at which a conversation ends
+	target        client.Tier
+}
+
+var liveModels = []liveModel{
+	{"chat", "meta-llama/Llama-3.3-70B-Instruct", "chat", 64 << 10, 100 * time.Millisecond, 8, 8, 96, client.TierRAM},
+	{"chat", "meta-llama/Llama-3.1-8B-Instruct", "support", 32 << 10, 150 * time.Millisecond, 12, 6, 48, client.TierHBM},
+	{"agents", "Qwen/Qwen3-Coder-30B-A3B-Instruct", "task", 64 << 10, 200 * time.Millisecond, 24, 16, 192, client.TierRAM},
+	{"search", "mistralai/Mistral-Small-3.2-24B", "query", 32 << 10, 250 * time.Millisecond, 4, 32, 40, client.TierRAM},
+}
+
+const (
+	liveBlockTokens      = 64
+	conversationsInUse   = 48  // per model
+	misroutedShare       = 0.1 // of turns, which go to a random node and so hit on a peer
+	turnTimeout          = 10 * time.Second
+	errorReportInterval  = 30 * time.Second
+	migrationInterval    = 30 * time.Second // mean, per model
+	migrationSeconds     = 8                // slow enough to watch
+	abandonedSessionLife = 10 * time.Minute // removes the sessions that a failure has left behind
+)
+
+// conversation is a session and its chain.
+type conversation struct {
+	session string
+	hashes  []paging.BlockHash
+	node    int // its owner, as far as is known
+}
+
+// chatLoad plays multi-turn conversations with one model against an engine on each node.
+type chatLoad struct {
+	model     liveModel
+	nodes     []LiveNode
+	engines   []*client.Client // by node
+	namespace paging.NamespaceID
+
+	conversations [conversationsInUse]conversation
+	started       int // conversations so far
+}
+
+func openChatLoad(ctx context.Context, m liveModel, nodes []LiveNode, token string) (*chatLoad, error) {
+	ns := workload.NewNamespace("", liveBlockTokens, m.pageBytes)
+	ns.Layout.Model = m.name
+
+	l := &chatLoad{model: m, nodes: nodes}
+	for _, node := range nodes {
+		cfg := client.Config{Socket: node.Socket, Token: token, Engine: "demo", DevicePool: m.target == client.TierHBM}
+		engine, err := workload.OpenClient(ctx, cfg)
+		if err == nil {
+			l.engines = append(l.engines, engine)
+			l.namespace, err = engine.RegisterNamespace(ctx, ns)
+		}
+		if err != nil {
+			l.close()
+			return nil, err
+		}
+	}
+	return l, nil
+}
+
+func (l *chatLoad) close() {
+	for _, engine := range l.engines {
+		_ = engine.Close() // the nodes are about to be killed
+	}
+}
+
+// run plays turns, and now and then migrates a session, until ctx ends.
+func (l *chatLoad) run(ctx context.Context, onError func(error)) {
+	var migrations sync.WaitGroup // each has a deadline that is shorter than their interval
+	defer migrations.Wait()
+
+	var lastReport time.Time
+	nextMigration := time.Now().Add(rand.N(migrationInterval))
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(rand.N(2 * l.model.turnInterval)):
+		}
+
+		// Some conversations are much busier than others, so that every tier gets hits.
+		c := &l.conversations[rand.N(1+rand.N(conversationsInUse))]
+		err := l.playTurn(ctx, c)
+		if err != nil {
+			if ctx.Err() == nil && time.Since(lastReport) > errorReportInterval {
+				lastReport = time.Now()
+				onError(fmt.Errorf("a request for %s failed on %s: %w", l.model.name, l.nodes[c.node].Name, err))
+			}
+			c.session = "" // its node may be drained or dead, so start another one
+			continue
+		}
+
+		if time.Now().After(nextMigration) {
+			nextMigration = time.Now().Add(migrationInterval)
+			moving := *c
+			migrations.Go(func() {
+				if err := l.migrate(ctx, moving); err != nil && ctx.Err() == nil {
+					onError(fmt.Errorf("migrate session %s: %w", moving.session, err))
+				}
+			})
+		}
+	}
+}
+
+// playTurn extends a conversation, or replaces it with a new one, and serves its prompt.
+func (l *chatLoad) playTurn(ctx context.Context, c *conversation) error {
+	ctx, cancel := context.WithTimeout(ctx, turnTimeout)
+	defer cancel()
+
+	if c.session != "" && len(c.hashes) >= l.model.maxBlocks {
+		if err := l.engines[c.node].CloseSession(ctx, "", c.session); err != nil {
+			return err
+		}
+		c.session = ""
+	}
+	if c.session == "" {
+		l.started++
+		*c = conversation{session: fmt.Sprintf("%s-%04d", l.model.sessionPrefix, l.started), node: rand.N(len(l.nodes))}
+		for i := range l.model.promptBlocks {
+			c.hashes = append(c.hashes, workload.TraceBlock(uint64(i)))
+		}
+	}
+
+	session, err := l.openSession(ctx, c)
+	if err != nil {
+		return err
+	}
+	defer session.Close()
+
+	for range 1 + rand.N(l.model.turnBlocks) {
+		c.hashes = append(c.hashes, workload.TraceBlock(rand.Uint64()))
+	}
+	if rand.Float64() < misroutedShare {
+		_ = l.servePrompt(ctx, l.engines[rand.N(len(l.engines))], c.hashes) // a dead node fails its own turns too
+	}
+	if err := l.servePrompt(ctx, l.engines[c.node], c.hashes); err != nil {
+		return err
+	}
+
+	// If the session moves meanwhile, the next turn appends these blocks again.
+	if err = session.Append(0, c.hashes); err == nil {
+		err = session.Wait(ctx)
+	}
+	if errors.Is(err, paging.ErrMoved) {
+		return nil
+	}
+	return err
+}
+
+// openSession opens a conversation's session on its owner, following it if it has moved.
+func (l *chatLoad) openSession(ctx context.Context, c *conversation) (*client.Session, error) {
+	retention := &client.Retention{TTL: abandonedSessionLife, RefreshOnHit: true}
+	options := client.SessionOptions{Name: c.session, Namespace: l.namespace, Retention: retention}
+	session, err := l.engines[c.node].OpenSession(ctx, options)
+	if !errors.Is(err, paging.ErrMoved) {
+		return session, err
+	}
+
+	info, err := l.engines[c.node].Session(ctx, "", c.session)
+	if err != nil {
+		return nil, err
+	}
+	c.node = max(0, slices.IndexFunc(l.nodes, func(n LiveNode) bool { return n.Name == info.OwnerName }))
+	return l.engines[c.node].OpenSession(ctx, options)
+}
+
+// servePrompt fetches a prompt's cached prefix and stores the rest.
+func (l *chatLoad) servePrompt(ctx context.Context, engine *client.Client, hashes []paging.BlockHash) error {
+	lease, err := engine.Fetch(ctx, client.FetchRequest{
+		Namespace: l.namespace, Hashes: hashes, Wanted: l.model.target, Timeout: time.Second,
+	})
+	if err != nil {
+		return err
+	}
+	defer lease.ReleaseAsync()
+
+	// A ledger grows with every block, so each prompt gets its own.
+	writer := workload.Engine{
+		Client: engine, Namespace: l.namespace, Parts: 1, Ledger: workload.NewLedger(), Stats: &workload.Stats{},
+	}
+	return writer.Store(ctx, &workload.Chain{Hashes: hashes}, lease.Usable)
+}
+
+// migrate moves a conversation's session to the next node.
+func (l *chatLoad) migrate(ctx context.Context, c conversation) error {
+	_, err := l.engines[c.node].MigrateSession(ctx, client.MigrateRequest{
+		Session:           c.session,
+		To:                l.nodes[(c.node+1)%len(l.nodes)].Name,
+		MaxBytesPerSecond: int64(len(c.hashes)) * l.model.pageBytes / migrationSeconds,
+		Deadline:          migrationInterval - time.Second,
+	}, func(*client.MigrationPlan, *client.MigrationProgress) {})
+	return err
+}

@@ -1,0 +1,96 @@
+// Time series charts of the traffic samples, drawn by uPlot.
+
+import { el, muted, panel } from "./dom.js";
+import { NONE, time } from "./format.js";
+import { samples } from "./traffic.js";
+
+const HEIGHT = 170;
+const MIN_SPAN_SECONDS = 60;
+
+const cssColor = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
+
+/** Chart is a panel with a chart that follows its width. The caller must close it. */
+export class Chart {
+  element;
+
+  #series;
+  #plot;
+  #resizing;
+  #lastDrawn;
+
+  /**
+   * @param format formats a value
+   * @param formatTick formats a value on the axis; by default like format
+   * @param max the top of the axis; by default it follows the data
+   * @param series for each line its label, its color variable, and a function from a sample's gains and length
+   */
+  constructor({ title, subtitle, format, formatTick = format, max, series }) {
+    const frame = el("div.chart");
+    this.element = panel([title, muted(subtitle)], frame);
+    this.#series = series;
+
+    const line = { stroke: () => cssColor("line"), width: 1 };
+    const axis = { stroke: () => cssColor("muted"), font: "11px system-ui, sans-serif", grid: line, ticks: { show: false } };
+    const options = {
+      width: 300,
+      height: HEIGHT,
+      padding: [8, 24, 0, 0],
+      cursor: { y: false, drag: { x: false }, sync: { key: "traffic" } },
+      scales: {
+        x: { range: (_, first, last) => [Math.min(first, last - MIN_SPAN_SECONDS), last] },
+        y: { range: (_, __, highest) => [0, max ?? (1.1 * highest || 1)] },
+      },
+      axes: [
+        { ...axis, size: 24, space: 80, values: (_, ticks) => ticks.map((t) => time(1000 * t).slice(-8)) },
+        { ...axis, size: 68, values: (_, ticks) => ticks.map(formatTick) },
+      ],
+      legend: { markers: { width: 0, fill: (_, i) => cssColor(series[i - 1]?.[1]) } },
+      series: [
+        {},
+        ...series.map(([label, color]) => ({
+          label,
+          stroke: () => cssColor(color),
+          width: 1.75,
+
+          // Without a cursor, the legend shows the latest value.
+          value(plot, value, i, cursorIndex) {
+            const shown = cursorIndex === null ? plot.data[i].at(-1) : value;
+            return Number.isFinite(shown) ? format(shown) : NONE;
+          },
+          points: { show: false },
+        })),
+      ],
+    };
+
+    this.#plot = new uPlot(options, this.#data(), frame);
+    this.#resizing = new ResizeObserver(() => requestAnimationFrame(() => this.#fit(frame.clientWidth)));
+    this.#resizing.observe(frame);
+  }
+
+  #fit(width) {
+    if (width > 0 && width !== this.#plot.width) {
+      this.#plot.setSize({ width, height: HEIGHT });
+    }
+  }
+
+  #data() {
+    const point = (pick, { gains, length }) => {
+      const value = gains && pick(gains, length);
+      return Number.isFinite(value) ? value : null;
+    };
+    return [samples.map((sample) => sample.at), ...this.#series.map(([, , pick]) => samples.map((s) => point(pick, s)))];
+  }
+
+  /** Draws the samples, if there is a new one. */
+  render() {
+    if (this.#lastDrawn !== samples.at(-1)) {
+      this.#lastDrawn = samples.at(-1);
+      this.#plot.setData(this.#data());
+    }
+  }
+
+  close() {
+    this.#resizing.disconnect();
+    this.#plot.destroy();
+  }
+}

@@ -1,0 +1,80 @@
+// Tier usage per node, device and disk.
+
+import { nodes, nodeState, responds } from "../cluster.js";
+import { badge, el, empty, fromFeed, link, meter, muted, note, panel, table, update } from "../dom.js";
+import { bytes, count, NONE, plural, TIER_NAMES } from "../format.js";
+
+const STATE_TONES = { ready: "good", growing: "busy", loading: "busy", bypass: "warn", failed: "bad" };
+
+/** Shows how much of its budget a tier, device or disk fills with pages. */
+export function usageMeter(usage, tier) {
+  const label = [bytes(usage.pageBytes), muted(` of ${bytes(usage.budgetBytes)}`)];
+  return meter(label, [usage.pageBytes / usage.budgetBytes, tier]);
+}
+
+export const role = (node) => (node.leader ? "leader" : node.voter ? "voter" : "");
+
+function stateCell({ usage }) {
+  const progress = usage.state === "loading" ? ` ${Math.round(100 * usage.loaded)}%` : "";
+  return [badge(usage.state + progress, STATE_TONES[usage.state]), usage.problem && el("div.muted", usage.problem)];
+}
+
+function tierDetails(tier) {
+  return [
+    `${count(tier.hitBlocks)} hits`,
+    `${count(tier.evictedBlocks)} evictions`,
+    tier.leasedBytes > 0 && `${bytes(tier.leasedBytes)} leased`,
+    tier.queue > 0 && `${count(tier.queue)} queued`,
+    tier.droppedWritebacks > 0 && `${plural(tier.droppedWritebacks, "write-back")} dropped`,
+    tier.corruptPages > 0 && plural(tier.corruptPages, "corrupt page"),
+  ];
+}
+
+function diskDetails(disk) {
+  return [
+    `${bytes(disk.readBytes)} read`,
+    `${bytes(disk.writtenBytes)} written`,
+    disk.writeBudgetBytes > 0 && `${bytes(disk.writeBudgetSpentBytes)} of ${bytes(disk.writeBudgetBytes)} daily writes`,
+    disk.queuedPages > 0 && `${plural(disk.queuedPages, "page")} queued`,
+    disk.ioErrors > 0 && plural(disk.ioErrors, "I/O error"),
+  ];
+}
+
+/** Returns a row for each tier, followed by rows for its devices or disks. */
+function storageRows(node) {
+  return node.tiers.flatMap((usage) => {
+    const { tier } = usage;
+    return [
+      { label: el("strong", TIER_NAMES[tier]), tier, usage, details: tierDetails(usage) },
+      ...usage.devices.map((device) => ({ label: el("code.part", device.device), tier, usage: device, details: [] })),
+      ...usage.disks.map((disk) => ({ label: el("code.part", disk.path), tier, usage: disk, details: diskDetails(disk) })),
+    ];
+  });
+}
+
+function nodePanel(node) {
+  const facts = [role(node), node.peerAddress, node.version, responds(node) && plural(node.traffic.attachments, "engine")];
+  const title = [node.name, badge(...nodeState(node)), muted(facts.filter(Boolean).join(" · "))];
+  if (!responds(node)) {
+    return panel(title, empty("This node does not respond, so its usage is unknown."));
+  }
+
+  return panel(title,
+    [...new Set([node.notReady, ...node.problems])].filter(Boolean).map((problem) => note(problem)),
+    table(storageRows(node), [
+      ["Storage", (row) => row.label, "third"],
+      ["State", stateCell],
+      ["Usage", (row) => usageMeter(row.usage, row.tier)],
+      ["Pages", (row) => count(row.usage.pages), "number"],
+      ["Since the node started", (row) => muted(row.details.filter(Boolean).join(" · ") || NONE), "third"],
+    ]),
+  );
+}
+
+export function nodesPage(root, params) {
+  function renderNodes(all) {
+    const shown = all.filter((node) => !params.node || node.name === params.node);
+    return [params.node && el("p", link("nodes", {}, "← All nodes")), shown.map(nodePanel)];
+  }
+  return { feeds: [], render: () => update(root, fromFeed(nodes, renderNodes)) };
+}

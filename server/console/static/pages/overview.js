@@ -1,0 +1,134 @@
+// Cluster health, traffic and a summary of each node.
+
+import { Chart } from "../chart.js";
+import * as cluster from "../cluster.js";
+import { badge, el, fromFeed, link, muted, note, panel, table, update } from "../dom.js";
+import { bytes, compact, count, duration, NONE, percent, plural, sum, TIER_NAMES } from "../format.js";
+import { latencyQuantile, recentGains, usageCounters } from "../traffic.js";
+import { planFeed, planTable } from "./migrations.js";
+import { role, usageMeter } from "./nodes.js";
+
+const hitRate = (counter) => ({ usage }) => usage[counter] / usage.tokens;
+const perSecond = (counter) => ({ usage }, length) => usage[counter] / length;
+const quantile = (q) => (gains) => latencyQuantile(gains, q);
+
+const CHARTS = [
+  {
+    title: "Hit rate",
+    subtitle: "share of prompt tokens, by tier",
+    format: percent,
+    formatTick: (fraction) => `${Math.round(100 * fraction)}%`,
+    max: 1,
+    series: [
+      ["All", "text", hitRate("hits")],
+      ["HBM", "hbm", hitRate("hbm")],
+      ["RAM", "ram", hitRate("ram")],
+      ["NVMe", "nvme", hitRate("nvme")],
+      ["Peers", "peers", hitRate("peers")],
+    ],
+  },
+  {
+    title: "Fetch latency",
+    subtitle: "percentiles over all nodes",
+    format: duration,
+    series: [["p50", "ram", quantile(0.5)], ["p90", "nvme", quantile(0.9)], ["p99", "peers", quantile(0.99)]],
+  },
+  {
+    title: "Engine wait",
+    subtitle: "time per second, by cause",
+    format: duration,
+    series: [
+      ["Queue", "ram", perSecond("queueWait")],
+      ["Disk", "nvme", perSecond("diskWait")],
+      ["Network", "peers", perSecond("networkWait")],
+      ["Device", "hbm", perSecond("deviceWait")],
+    ],
+  },
+  {
+    title: "Throughput",
+    subtitle: "page bytes of engines",
+    format: (n) => `${bytes(n)}/s`,
+    series: [["Read", "ram", perSecond("read")], ["Written", "peers", perSecond("written")]],
+  },
+];
+
+const tile = (label, value, detail, tone = "") => el(`div.tile.${tone}`, muted(label), el("div.value", value), muted(detail));
+
+function quorumText() {
+  if (cluster.isStandalone()) {
+    return "standalone node";
+  }
+  if (!cluster.health.live) {
+    return "checking the quorum";
+  }
+
+  const { voters, healthyVoters, quorum, failureTolerance } = cluster.health.value;
+  if (voters === 0) {
+    return "not in a cluster yet";
+  }
+  return quorum ? `tolerates ${plural(failureTolerance, "voter failure")}` : `${healthyVoters} of ${voters} voters respond`;
+}
+
+function tiles(nodes) {
+  const responding = nodes.filter(cluster.responds);
+  const engines = sum(responding, (node) => node.traffic.attachments);
+  const saved = sum(responding, (node) => usageCounters(node.traffic.usage).saved);
+  const recent = recentGains();
+  const [state, tone] = cluster.clusterState();
+  const perSecondRecently = recent.length > 0 ? compact(recent.usage.tokens / recent.length) : NONE;
+  return el("div.tiles",
+    tile("Cluster", state, quorumText(), tone),
+    tile("Nodes responding", `${responding.length} of ${nodes.length}`, `${plural(engines, "engine")} attached`),
+    tile("Token hit rate", percent(recent.usage.hits / recent.usage.tokens), "last minute"),
+    tile("Prompt tokens per second", perSecondRecently, "last minute"),
+    tile("Fetch latency, p99", duration(latencyQuantile(recent, 0.99)), "last minute"),
+    tile("Prefill time saved", duration(saved), "estimate since startup"),
+  );
+}
+
+function problemList() {
+  const problems = cluster.problems();
+  const warnings = cluster.status.live ? cluster.status.value.warnings : [];
+  return [
+    cluster.nodes.live && cluster.health.problem && note(`No current health check: ${cluster.health.problem}.`),
+    problems.length > 0 && panel("Problems", problems.map((problem) => note(problem))),
+    warnings.length > 0 && panel(["Warnings", muted("of the node that serves this page")], warnings.map((w) => note(w))),
+  ];
+}
+
+function nodeTable(nodes) {
+  const tierOf = (node, tier) => node.tiers.find((usage) => usage.tier === tier);
+  const tierColumns = Object.entries(TIER_NAMES)
+    .filter(([tier]) => nodes.some((node) => tierOf(node, tier)))
+    .map(([tier, title]) => [title, (node) => (tierOf(node, tier) ? usageMeter(tierOf(node, tier), tier) : NONE)]);
+  const ifResponding = (cell) => (node) => (cluster.responds(node) ? cell(node) : NONE);
+
+  return table(nodes, [
+    ["Node", (node) => [link("nodes", { node: node.name }, node.name), " ", muted(role(node))]],
+    ["State", (node) => badge(...cluster.nodeState(node))],
+    ...tierColumns,
+    ["Hit rate", ifResponding((node) => percent(hitRate("hits")(recentGains(node.node)))), "number"],
+    ["Engines", ifResponding((node) => count(node.traffic.attachments)), "number"],
+  ]);
+}
+
+export function overviewPage(root) {
+  const plans = planFeed(false);
+  const charts = CHARTS.map((options) => new Chart(options));
+  const summary = el("div");
+  const nodes = el("div");
+  root.append(summary, el("div.charts", charts.map((chart) => chart.element)), nodes);
+
+  function render() {
+    if (cluster.isStandalone()) {
+      plans.stop();
+    }
+    update(summary,
+      fromFeed(cluster.nodes, (all) => [tiles(all), problemList()]),
+      plans.value?.length > 0 && panel("Drains and rebalances", fromFeed(plans, planTable)),
+    );
+    charts.forEach((chart) => chart.render());
+    update(nodes, panel("Nodes", fromFeed(cluster.nodes, nodeTable)));
+  }
+  return { feeds: [plans], render, close: () => charts.forEach((chart) => chart.close()) };
+}

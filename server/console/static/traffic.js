@@ -1,0 +1,101 @@
+// Turns the nodes' counters into rates. The history exists only in this tab.
+
+import { seconds, sum } from "./format.js";
+
+const HISTORY_SECONDS = 600;
+const RECENT_SECONDS = 60;
+
+// A longer pause between two polls is drawn as a gap.
+const MAX_STEP_SECONDS = 15;
+
+/** One entry per poll, oldest first: its time, its length and what the counters gained. A gap has no gains. */
+export const samples = [];
+
+let previous = { at: 0, byNode: new Map() };
+
+/** Flattens a CacheUsage into numbers. */
+export function usageCounters(usage) {
+  const wait = (cause) => seconds(usage?.readWait?.[cause]) + seconds(usage?.writeWait?.[cause]);
+  const number = (field) => Number(usage?.[field] ?? 0);
+  const hits = {
+    hbm: number("hbmHitTokens"),
+    ram: number("ramHitTokens"),
+    nvme: number("nvmeHitTokens"),
+    peers: number("peerHitTokens"),
+  };
+  return {
+    ...hits,
+    hits: sum(Object.values(hits), (tokens) => tokens),
+    tokens: number("requestedTokens"),
+    read: number("readBytes"),
+    written: number("writtenBytes"),
+    saved: number("prefillSecondsSaved"),
+    queueWait: wait("queue"),
+    diskWait: wait("disk"),
+    networkWait: wait("network"),
+    deviceWait: wait("device"),
+  };
+}
+
+/** Adds factor times each number in counters to total, and returns total. Both are objects or arrays. */
+export function accumulate(total, counters, factor = 1) {
+  for (const [key, value] of Object.entries(counters)) {
+    total[key] = (total[key] ?? 0) + factor * value;
+  }
+  return total;
+}
+
+/** Adds a sample from a list of NodeStatus. */
+export function recordTraffic(nodes) {
+  const at = Date.now() / 1000;
+  const gains = { usage: usageCounters(), calls: [], bounds: [], byNode: new Map() };
+  const byNode = new Map();
+
+  // Counters start again with each incarnation, so only those of the same one are compared.
+  for (const { node, incarnation, traffic } of nodes.filter((node) => node.traffic)) {
+    const now = { incarnation, usage: usageCounters(traffic.usage), calls: traffic.fetchLatency.map((b) => Number(b.calls)) };
+    byNode.set(node, now);
+
+    const before = previous.byNode.get(node);
+    if (before?.incarnation === incarnation) {
+      gains.byNode.set(node, accumulate({ ...now.usage }, before.usage, -1));
+      accumulate(gains.usage, gains.byNode.get(node));
+      accumulate(gains.calls, accumulate([...now.calls], before.calls, -1));
+      traffic.fetchLatency.forEach((bucket, i) => (gains.bounds[i] = bucket.maxSeconds));
+    }
+  }
+
+  const length = at - previous.at;
+  const isGap = length <= 0 || length > MAX_STEP_SECONDS || gains.byNode.size === 0;
+  if (length < 0) {
+    samples.length = 0; // the clock was set back
+  }
+  samples.push({ at, length, gains: isGap ? undefined : gains });
+  samples.splice(0, samples.findIndex((sample) => sample.at > at - HISTORY_SECONDS));
+  previous = { at, byNode };
+}
+
+/** Returns the gains of the last minute, for the cluster or for the usage of one node. */
+export function recentGains(nodeID) {
+  const total = { usage: usageCounters(), calls: [], bounds: [], length: 0 };
+  for (const { gains, length } of samples.filter((s) => s.gains && s.at > previous.at - RECENT_SECONDS)) {
+    accumulate(total.usage, nodeID ? (gains.byNode.get(nodeID) ?? {}) : gains.usage);
+    accumulate(total.calls, gains.calls);
+    Object.assign(total.bounds, gains.bounds);
+    total.length += length;
+  }
+  return total;
+}
+
+/** Estimates a quantile of the fetch latency in seconds, as Prometheus does. It is NaN without calls. */
+export function latencyQuantile({ calls, bounds }, quantile) {
+  let rank = quantile * sum(calls, (n) => n);
+  for (const [i, n] of calls.entries()) {
+    if (n > 0 && rank <= n) {
+      const lower = bounds[i - 1] ?? 0;
+      return lower + ((bounds[i] - lower) * rank) / n;
+    }
+    rank -= n;
+  }
+  return NaN;
+}
