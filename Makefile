@@ -31,7 +31,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 .PHONY: build static demo demo-engine demo-migration gpu-check dist clean help \
 	bench bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
-	test-engines test-deploy test-monitoring test-all soak torture fuzz engines \
+	test-engines test-console test-deploy test-monitoring test-all soak torture fuzz engines \
 	lint lint-go lint-python fmt docs docs-reference proto proto-python proto-check ptx ptx-check attn attn-check
 
 # --- Build and run
@@ -195,12 +195,18 @@ test-deploy: build dist $(K8S)/ready ## Test the image, the Helm chart and the p
 	{ command -v buildah && command -v crun; } >/dev/null || { apt-get update -qq && apt-get install -y -qq buildah crun; }
 	PATH="$$PATH:$(CURDIR)/$(K8S)/bin" $(WITH_DAEMON) $(GO_TEST) -tags deploy -count=1 -timeout 30m $(TESTFLAGS) ./deploy
 
+test-console: build ## Test the web console in Chromium, and save screenshots in bin/screenshots
+	@command -v chromium >/dev/null || { echo "install Chromium (apt-get install chromium) and try again"; exit 1; }
+	rm -rf bin/screenshots && mkdir bin/screenshots
+	KVTIER_SCREENSHOTS=$(CURDIR)/bin/screenshots $(WITH_DAEMON) \
+		$(GO_TEST) -tags console -count=1 -parallel 3 $(TESTFLAGS) ./server/console
+
 test-monitoring: ## Test the dashboard and the alerts with Prometheus
 	{ command -v prometheus && command -v promtool; } >/dev/null || \
 		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends prometheus; }
 	$(GO_TEST) -tags monitoring -count=1 $(TESTFLAGS) ./deploy/monitoring
 
-test-all: test test-race test-engines test-e2e test-deploy test-monitoring ptx-check ## Run every test level
+test-all: test test-race test-engines test-e2e test-console test-deploy test-monitoring ptx-check ## Run every test level
 
 SOAK ?= 20m
 

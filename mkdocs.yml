@@ -37,6 +37,7 @@ nav:
       - guides/cluster.md
       - guides/operations.md
       - guides/monitoring.md
+      - guides/console.md
       - guides/disks.md
       - guides/session-routing.md
       - guides/routers.md

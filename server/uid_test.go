@@ -21,8 +21,8 @@ import (
 )
 
 // dialAs connects as another user. The kernel records the effective UID of the connecting thread.
-func dialAs(uid int) func(context.Context, string) (net.Conn, error) {
-	return func(ctx context.Context, path string) (net.Conn, error) {
+func dialAs(network string, uid int) func(context.Context, string) (net.Conn, error) {
+	return func(ctx context.Context, address string) (net.Conn, error) {
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 
@@ -35,7 +35,7 @@ func dialAs(uid int) func(context.Context, string) (net.Conn, error) {
 				panic(errno) // the thread must not be reused with the wrong UID
 			}
 		}()
-		return (&net.Dialer{}).DialContext(ctx, "unix", path)
+		return (&net.Dialer{}).DialContext(ctx, network, address)
 	}
 }
 
@@ -57,7 +57,7 @@ func TestTenantByUser(t *testing.T) {
 
 	tenantOf := func(uid int) (string, error, error) {
 		conn, err := grpc.NewClient("passthrough:///"+cfg.Socket,
-			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(dialAs(uid)))
+			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(dialAs("unix", uid)))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -23,14 +23,26 @@ type liveModel struct {
 	promptBlocks  int           // system prompt that all conversations share
 	turnBlocks    int           // most that a turn adds
 	maxBlocks     int           // length at which a conversation ends
-	target        client.Tier
+	device        string        // whose HBM it fetches to; empty for RAM
 }
 
 var liveModels = []liveModel{
-	{"chat", "meta-llama/Llama-3.3-70B-Instruct", "chat", 64 << 10, 100 * time.Millisecond, 8, 8, 96, client.TierRAM},
-	{"chat", "meta-llama/Llama-3.1-8B-Instruct", "support", 32 << 10, 150 * time.Millisecond, 12, 6, 48, client.TierHBM},
-	{"agents", "Qwen/Qwen3-Coder-30B-A3B-Instruct", "task", 64 << 10, 200 * time.Millisecond, 24, 16, 192, client.TierRAM},
-	{"search", "mistralai/Mistral-Small-3.2-24B", "query", 32 << 10, 250 * time.Millisecond, 4, 32, 40, client.TierRAM},
+	{
+		tenant: "chat", name: "meta-llama/Llama-3.3-70B-Instruct", sessionPrefix: "chat",
+		pageBytes: 64 << 10, turnInterval: 100 * time.Millisecond, promptBlocks: 8, turnBlocks: 8, maxBlocks: 96,
+	},
+	{
+		tenant: "chat", name: "meta-llama/Llama-3.1-8B-Instruct", sessionPrefix: "support", device: "host:0",
+		pageBytes: 32 << 10, turnInterval: 150 * time.Millisecond, promptBlocks: 12, turnBlocks: 6, maxBlocks: 48,
+	},
+	{
+		tenant: "agents", name: "Qwen/Qwen3-Coder-30B-A3B-Instruct", sessionPrefix: "task",
+		pageBytes: 64 << 10, turnInterval: 200 * time.Millisecond, promptBlocks: 24, turnBlocks: 16, maxBlocks: 192,
+	},
+	{
+		tenant: "search", name: "mistralai/Mistral-Small-3.2-24B", sessionPrefix: "query", device: "host:1",
+		pageBytes: 32 << 10, turnInterval: 250 * time.Millisecond, promptBlocks: 4, turnBlocks: 32, maxBlocks: 40,
+	},
 }
 
 const (
@@ -68,7 +80,9 @@ func openChatLoad(ctx context.Context, m liveModel, nodes []LiveNode, token stri
 
 	l := &chatLoad{model: m, nodes: nodes}
 	for _, node := range nodes {
-		cfg := client.Config{Socket: node.Socket, Token: token, Engine: "demo", DevicePool: m.target == client.TierHBM}
+		cfg := client.Config{
+			Socket: node.Socket, Token: token, Engine: "demo", Device: m.device, DevicePool: m.device != "",
+		}
 		engine, err := workload.OpenClient(ctx, cfg)
 		if err == nil {
 			l.engines = append(l.engines, engine)
@@ -190,9 +204,11 @@ func (l *chatLoad) openSession(ctx context.Context, c *conversation) (*client.Se
 
 // servePrompt fetches a prompt's cached prefix and stores the rest.
 func (l *chatLoad) servePrompt(ctx context.Context, engine *client.Client, hashes []paging.BlockHash) error {
-	lease, err := engine.Fetch(ctx, client.FetchRequest{
-		Namespace: l.namespace, Hashes: hashes, Wanted: l.model.target, Timeout: time.Second,
-	})
+	request := client.FetchRequest{Namespace: l.namespace, Hashes: hashes, Timeout: time.Second}
+	if l.model.device != "" {
+		request.Wanted = client.TierHBM
+	}
+	lease, err := engine.Fetch(ctx, request)
 	if err != nil {
 		return err
 	}

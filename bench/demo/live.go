@@ -20,9 +20,9 @@ import (
 // Sizes of a node in the live demo. The conversations outgrow them, so that blocks are evicted.
 const (
 	liveHBM      = 32 << 20 // on each of two emulated devices
-	liveRAM      = 192 << 20
+	liveRAM      = 128 << 20
 	liveDisks    = 2
-	liveNVMe     = 192 << 20 // per disk
+	liveNVMe     = 160 << 20 // per disk
 	liveMetadata = 256 << 20 // allowance for the Raft log and the indexes
 )
 

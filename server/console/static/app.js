@@ -59,11 +59,11 @@ function banners() {
   }
 
   const down = (nodes.value ?? []).filter(cluster.isDown).map((node) => node.name);
+  const subject = down.length > 1 ? `Nodes ${down.join(", ")} are` : `Node ${down[0]} is`;
   return [
     cluster.quorumLost() && banner("bad", "Quorum lost.",
       "Cached blocks are still served, but sessions cannot open or move, and their records may be out of date."),
-    down.length > 0 && banner("bad", down.length > 1 ? `Nodes ${down.join(", ")} are down.` : `Node ${down[0]} is down.`,
-      "Totals and charts cover only the nodes that respond."),
+    down.length > 0 && banner("bad", `${subject} down or unreachable.`, "Totals and charts cover only the nodes that respond."),
   ];
 }
 
@@ -75,7 +75,7 @@ function render() {
   const self = cluster.nodes.value?.find((node) => node.self);
   update(byID("identity"), self && [
     badge(...cluster.clusterState()),
-    muted(`via ${self.name}, signed in with ${token.get() ? "a token" : "a certificate or as a local user"}`),
+    muted(`via ${self.name}, signed in ${token.get() ? "with" : "without"} a token`),
   ]);
   update(byID("banners"), banners());
   byID("page").classList.toggle("offline", Boolean(cluster.nodes.problem));

@@ -9,6 +9,30 @@ const MIN_SPAN_SECONDS = 60;
 
 const cssColor = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
 
+const fromZero = (fallback) => (_, __, highest) => [0, 1.1 * highest || fallback];
+const decade = (round, value) => 10 ** round(Math.log10(value));
+
+/** The kinds of vertical axis, as uPlot's options for a scale and an axis. */
+export const SCALES = {
+  linear: { y: { range: fromZero(1) } },
+  fraction: { y: { range: [0, 1] } },
+  bytes: { y: { range: fromZero(2 ** 20) }, axis: { incrs: Array.from({ length: 50 }, (_, i) => 2 ** i) } },
+  logarithmic: {
+    y: { distr: 3, range: (_, low, high) => [decade(Math.floor, low || 1e-5), decade(Math.ceil, 1.1 * high || 1e-2)] },
+    axis: {
+      filter: (_, ticks) => ticks,
+      splits: (_, __, low, high) => Array.from({ length: Math.round(Math.log10(high / low)) + 1 }, (_, i) => low * 10 ** i),
+    },
+  },
+};
+
+/** Returns the indexes of the values between two gaps, which no line would show. */
+function isolatedPoints(plot, series) {
+  const values = plot.data[series];
+  const has = (i) => Number.isFinite(values[i]);
+  return [...values.keys()].filter((i) => has(i) && !has(i - 1) && !has(i + 1));
+}
+
 /** Chart is a panel with a chart that follows its width. The caller must close it. */
 export class Chart {
   element;
@@ -21,10 +45,10 @@ export class Chart {
   /**
    * @param format formats a value
    * @param formatTick formats a value on the axis; by default like format
-   * @param max the top of the axis; by default it follows the data
+   * @param scale one of SCALES
    * @param series for each line its label, its color variable, and a function from a sample's gains and length
    */
-  constructor({ title, subtitle, format, formatTick = format, max, series }) {
+  constructor({ title, subtitle, format, formatTick = format, scale = SCALES.linear, series }) {
     const frame = el("div.chart");
     this.element = panel([title, muted(subtitle)], frame);
     this.#series = series;
@@ -38,11 +62,11 @@ export class Chart {
       cursor: { y: false, drag: { x: false }, sync: { key: "traffic" } },
       scales: {
         x: { range: (_, first, last) => [Math.min(first, last - MIN_SPAN_SECONDS), last] },
-        y: { range: (_, __, highest) => [0, max ?? (1.1 * highest || 1)] },
+        y: scale.y,
       },
       axes: [
         { ...axis, size: 24, space: 80, values: (_, ticks) => ticks.map((t) => time(1000 * t).slice(-8)) },
-        { ...axis, size: 68, values: (_, ticks) => ticks.map(formatTick) },
+        { ...axis, ...scale.axis, size: 68, values: (_, ticks) => ticks.map(formatTick) },
       ],
       legend: { markers: { width: 0, fill: (_, i) => cssColor(series[i - 1]?.[1]) } },
       series: [
@@ -57,7 +81,7 @@ export class Chart {
             const shown = cursorIndex === null ? plot.data[i].at(-1) : value;
             return Number.isFinite(shown) ? format(shown) : NONE;
           },
-          points: { show: false },
+          points: { show: false, filter: isolatedPoints, size: 5, fill: () => cssColor(color) },
         })),
       ],
     };

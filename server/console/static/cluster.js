@@ -16,7 +16,7 @@ let lastStates;
 
 export const nodes = new Feed(async () => (await call("AdminService/ListNodes")).nodes, {
   intervalMs: POLL_INTERVAL_MS,
-  patienceMs: 3000,
+  patienceMs: 5000,
   onValue(all) {
     recordTraffic(all);
 
@@ -39,7 +39,7 @@ export const isStandalone = () => status.value !== undefined && !status.value.cl
 /** Returns a word for the node's state, and its tone. */
 export function nodeState(node) {
   if (isDown(node)) {
-    return ["down", "bad"];
+    return [node.seen && node.state !== "down" ? "no response" : "down", "bad"];
   }
   if (node.drained) {
     return ["drained", ""];

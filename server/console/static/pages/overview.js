@@ -1,6 +1,6 @@
 // Cluster health, traffic and a summary of each node.
 
-import { Chart } from "../chart.js";
+import { Chart, SCALES } from "../chart.js";
 import * as cluster from "../cluster.js";
 import { badge, el, fromFeed, link, muted, note, panel, table, update } from "../dom.js";
 import { bytes, compact, count, duration, NONE, percent, plural, sum, TIER_NAMES } from "../format.js";
@@ -18,7 +18,7 @@ const CHARTS = [
     subtitle: "share of prompt tokens, by tier",
     format: percent,
     formatTick: (fraction) => `${Math.round(100 * fraction)}%`,
-    max: 1,
+    scale: SCALES.fraction,
     series: [
       ["All", "text", hitRate("hits")],
       ["HBM", "hbm", hitRate("hbm")],
@@ -31,6 +31,7 @@ const CHARTS = [
     title: "Fetch latency",
     subtitle: "percentiles over all nodes",
     format: duration,
+    scale: SCALES.logarithmic,
     series: [["p50", "ram", quantile(0.5)], ["p90", "nvme", quantile(0.9)], ["p99", "peers", quantile(0.99)]],
   },
   {
@@ -48,6 +49,7 @@ const CHARTS = [
     title: "Throughput",
     subtitle: "page bytes of engines",
     format: (n) => `${bytes(n)}/s`,
+    scale: SCALES.bytes,
     series: [["Read", "ram", perSecond("read")], ["Written", "peers", perSecond("written")]],
   },
 ];

@@ -1,0 +1,226 @@
+package server_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvtier/kvtier/paging/testutil"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/console"
+	"github.com/kvtier/kvtier/server/servertest"
+)
+
+// jsonRequest returns a request for the JSON form of a method such as "AdminService/ListNodes".
+func (n testNode) jsonRequest(t testing.TB, method, token, body string) *http.Request {
+	url := "http://" + n.HTTPAddr().String() + console.APIPath + method
+	req := must(http.NewRequestWithContext(t.Context(), http.MethodPost, url, strings.NewReader(body)))
+	req.Header.Set("Content-Type", "application/json")
+	if token != "" {
+		req.Header.Set("Authorization", "Bearer "+token)
+	}
+	req.Close = true
+	return req
+}
+
+func send(t testing.TB, c *http.Client, req *http.Request) (code int, body string) {
+	t.Helper()
+	resp, err := c.Do(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+
+	if origin := resp.Header.Get("Access-Control-Allow-Origin"); origin != "" {
+		t.Errorf("the response is shared with origin %q", origin)
+	}
+	return resp.StatusCode, string(must(io.ReadAll(resp.Body)))
+}
+
+// callJSON calls a method through the HTTP listener, and expects it to succeed.
+func (n testNode) callJSON(t testing.TB, method, token string, request, response proto.Message) {
+	t.Helper()
+	code, body := send(t, http.DefaultClient, n.jsonRequest(t, method, token, protojson.Format(request)))
+	if err := protojson.Unmarshal([]byte(body), response); code != http.StatusOK || err != nil {
+		t.Fatalf("%s: %d %s (%v)", method, code, body, err)
+	}
+}
+
+// Not even an operator reaches a method that the read-only role may not call, or that streams.
+func TestJSONServesOnlyReadMethods(t *testing.T) {
+	t.Parallel()
+	n, _ := startGuardedNode(t)
+	for _, m := range methodsOf("kvtier.v1") {
+		want := whoMayCall[m.key()]&asReadOnly != 0 && !m.IsStreamingServer() && !m.IsStreamingClient()
+		code, body := send(t, http.DefaultClient, n.jsonRequest(t, strings.Replace(m.key(), ".", "/", 1), tokenOps, "?"))
+		if served := code != http.StatusMethodNotAllowed; served != want || (served && code != http.StatusBadRequest) {
+			t.Errorf("%s: %d %s", m.key(), code, body)
+		}
+	}
+}
+
+// Without tenants, the JSON API admits those who may use the admin API on the Unix socket, and gives
+// other web sites no way to act in their name.
+func TestJSONWithoutTenants(t *testing.T) {
+	t.Parallel()
+	cfg := servertest.Config(t)
+	cfg.HTTPListen = anyPort
+	n := startNode(t, cfg)
+
+	type testCase struct {
+		name   string
+		change func(*http.Request)
+		want   int
+	}
+	host := func(name string) func(*http.Request) { return func(r *http.Request) { r.Host = name } }
+	for _, c := range []testCase{
+		{"the node's user", func(*http.Request) {}, http.StatusOK},
+		{"a forwarded port", host("localhost:8080"), http.StatusOK},
+		{"a forwarded IPv6 port", host("[::1]:8080"), http.StatusOK},
+		{"DNS rebinding", host("localhost.example.com:7445"), http.StatusForbidden},
+		{"a form on another site", func(r *http.Request) { r.Header.Set("Content-Type", "text/plain") }, http.StatusBadRequest},
+		{"a preflight", func(r *http.Request) { r.Method = http.MethodOptions }, http.StatusMethodNotAllowed},
+		{"a link", func(r *http.Request) { r.Method = http.MethodGet }, http.StatusNotFound},
+		{"a body of unknown length", func(r *http.Request) { r.ContentLength = -1 }, http.StatusBadRequest},
+	} {
+		req := n.jsonRequest(t, "AdminService/GetStatus", "", "{}")
+		c.change(req)
+		if code, body := send(t, http.DefaultClient, req); code != c.want {
+			t.Errorf("%s: %d %.200s, want %d", c.name, code, body, c.want)
+		}
+	}
+
+	t.Run("another user", func(t *testing.T) {
+		if os.Geteuid() != 0 {
+			t.Skip("switching users requires root")
+		}
+		dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+			return dialAs(network, 61001)(ctx, address)
+		}
+		stranger := &http.Client{Transport: &http.Transport{DialContext: dial}}
+		if code, body := send(t, stranger, n.jsonRequest(t, "AdminService/GetStatus", "", "{}")); code != http.StatusForbidden {
+			t.Errorf("%d %.200s", code, body)
+		}
+	})
+}
+
+// Session lists are filtered, counted and confined to the caller's tenant.
+func TestJSONSessionSearch(t *testing.T) {
+	t.Parallel()
+	n, _ := startGuardedNode(t)
+	newHoldings(t, n, "a", tokenA, "Session-a", 1)
+	newHoldings(t, n, "b", tokenB, "Session-b", 1)
+
+	for _, c := range []struct{ token, tenant, search, want string }{
+		{tokenRead, "", "", "Session-a of 2"},
+		{tokenRead, "", "sESSION-B", "Session-b of 1"},
+		{tokenRead, "", "b/", "Session-b of 1"},
+		{tokenRead, "a", "-b", " of 0"},
+		{tokenB, "a", "", "Session-b of 1"},
+		{tokenB, "", "-a", " of 0"},
+	} {
+		list := &kvtierv1.ListSessionsResponse{}
+		request := &kvtierv1.ListSessionsRequest{Tenant: c.tenant, Search: c.search, PageSize: 1}
+		n.callJSON(t, "SessionsService/ListSessions", c.token, request, list)
+
+		got := ""
+		for _, s := range list.GetSessions() {
+			got += s.GetSession()
+		}
+		if got += fmt.Sprint(" of ", list.GetTotalSize()); got != c.want {
+			t.Errorf("%+v: got %q", c, got)
+		}
+	}
+}
+
+// A JSON call holds one of the permits that gRPC calls use, and returns it.
+func TestJSONCallsShareTheCallLimit(t *testing.T) {
+	t.Parallel()
+	cfg := servertest.Config(t)
+	cfg.HTTPListen, cfg.MaxCallsInFlight = anyPort, 4
+	n := startNode(t, cfg)
+	adminClient := kvtierv1.NewAdminServiceClient(dialRaw(t, n.Config.Socket, ""))
+	grpcWorks := func() bool {
+		_, err := adminClient.ListTiers(t.Context(), &kvtierv1.ListTiersRequest{})
+		return err == nil
+	}
+
+	// Each of these calls waits for a body that never comes. Some lose their permit to a probe, so
+	// every probe adds another.
+	var stalled []net.Conn
+	testutil.Eventually(t, "gRPC calls are refused", func() bool {
+		conn := must(net.Dial("tcp", n.HTTPAddr().String()))
+		stalled = append(stalled, conn)
+		fmt.Fprintf(conn, "POST %sAdminService/ListTiers HTTP/1.1\r\nHost: localhost\r\n"+
+			"Content-Type: application/json\r\nContent-Length: 2\r\n\r\n", console.APIPath)
+		return !grpcWorks()
+	})
+
+	for _, conn := range stalled {
+		conn.Close()
+	}
+	testutil.Eventually(t, "gRPC calls are admitted again", grpcWorks)
+}
+
+// A miss can be explained even after the engine has stored the block.
+func TestExplainRecentMisses(t *testing.T) {
+	t.Parallel()
+	cfg := servertest.Config(t)
+	cfg.HTTPListen = anyPort
+	n := startNode(t, cfg)
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
+	ns, otherLayout := e.register(4096, 1), e.register(8192, 1)
+
+	dropped, foreign, fresh := blockHashes(0, 3), blockHashes(10, 1), blockHashes(20, 1)
+	e.put(ns, dropped)
+	must(e.pages.Drop(e.ctx, &kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packHashes(dropped[2:])}))
+	e.put(otherLayout, foreign)
+
+	want := map[string]kvtierv1.Verdict{
+		string(dropped[2][:]): kvtierv1.Verdict_VERDICT_DROPPED,
+		string(foreign[0][:]): kvtierv1.Verdict_VERDICT_LAYOUT_DIFFERS,
+		string(fresh[0][:]):   kvtierv1.Verdict_VERDICT_NEVER_STORED,
+	}
+	for _, prompt := range [][]byte{packHashes(dropped), packHashes(foreign), packHashes(fresh), packHashes(fresh)} {
+		must(e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: prompt}))
+	}
+	e.put(ns, dropped[2:])
+	e.put(ns, foreign)
+	e.put(ns, fresh)
+
+	list := &kvtierv1.ListMissesResponse{}
+	n.callJSON(t, "AdminService/ListMisses", "", &kvtierv1.ListMissesRequest{}, list)
+	if len(list.GetMisses()) != len(want) {
+		t.Fatalf("want %d misses, got %v", len(want), list)
+	}
+	for _, miss := range list.GetMisses() {
+		x := &kvtierv1.ExplainResponse{}
+		n.callJSON(t, "AdminService/Explain", "", &kvtierv1.ExplainRequest{
+			NamespaceId: miss.GetNamespaceId(), BlockHashes: miss.GetBlockHash(), MissedAt: miss.GetAt(),
+		}, x)
+
+		block := x.GetBlocks()[0]
+		if block.GetVerdict() != kvtierv1.Verdict_VERDICT_HIT_HERE ||
+			block.GetAtMiss().GetVerdict() != want[string(miss.GetBlockHash())] ||
+			miss.GetPosition() != miss.GetPromptBlocks()-1 {
+			t.Errorf("miss %v: %v", miss, block)
+		}
+	}
+
+	// A flood of misses keeps only the last few of its namespace.
+	for i := range 20 {
+		must(e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: otherLayout, BlockHashes: packHashes(blockHashes(100+i, 1))}))
+	}
+	n.callJSON(t, "AdminService/ListMisses", "", &kvtierv1.ListMissesRequest{}, list)
+	if got := len(list.GetMisses()); got != len(want)+8 {
+		t.Errorf("%d misses are listed, want %d", got, len(want)+8)
+	}
+}
