@@ -171,6 +171,10 @@ func (s *server) startPod(t *testing.T, w workload) *pod {
 		env = append(env, e.Name+"="+value)
 		references = append(references, "$("+e.Name+")", value)
 	}
+
+	// The console listens on a pod's own loopback address, but these pods share the host's.
+	env = append(env, "KVTIER_HTTPS_LISTEN="+s.ip+":7446")
+
 	args := append([]string{}, s.image.config.Entrypoint...)
 	for _, arg := range c.Args {
 		args = append(args, strings.NewReplacer(references...).Replace(arg))

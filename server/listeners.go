@@ -73,7 +73,10 @@ func (l *listeners) open(
 		if err != nil {
 			return fmt.Errorf("https-listen: %w", err)
 		}
-		secure := tls.NewListener(l.gate.Listen(tcp), certs.ServerConfig(cfg.TLS.ClientAuth))
+
+		// An anonymous connection is closed after one request. Under HTTP/2, that would fail the others
+		// that a browser has sent along with it.
+		secure := tls.NewListener(l.gate.Listen(tcp), certs.ServerConfig(cfg.TLS.ClientAuth, "http/1.1"))
 		l.https = newHTTPServer(secure, &l.httpRefused, log)
 	}
 	if cfg.MetricsListen != config.Off {

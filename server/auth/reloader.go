@@ -275,12 +275,12 @@ func (s *CertReloader) Roots() (*x509.CertPool, error) {
 	return nil, errNoCA
 }
 
-// ServerConfig returns the TLS configuration for the client listener. If require is set, clients
-// must present a certificate. Without a CA, none is requested.
-func (s *CertReloader) ServerConfig(require bool) *tls.Config {
+// ServerConfig returns the TLS configuration for a client listener that offers the given ALPN protocols.
+// If require is set, clients must present a certificate. Without a CA, none is requested.
+func (s *CertReloader) ServerConfig(require bool, protocols ...string) *tls.Config {
 	base := &tls.Config{
 		MinVersion:             tls.VersionTLS13,
-		NextProtos:             []string{"h2", "http/1.1"},
+		NextProtos:             protocols,
 		SessionTicketsDisabled: true,
 	}
 	conf := base.Clone()

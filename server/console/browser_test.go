@@ -81,9 +81,10 @@ func openTab(t *testing.T, address string) *tab {
 				return
 			}
 
-			// Chromium logs each failed API call, and the tests cause some on purpose.
-			failedCall := m.Source == "network" && strings.Contains(m.URL, "/ui/api/")
-			if !failedCall && m.Type != chromedp.ConsoleDebug {
+			// Chromium logs each failed request. The tests make API calls fail on purpose, and stop nodes
+			// from which it may be reloading the icon.
+			mayFail := strings.Contains(m.URL, "/ui/api/") || strings.HasSuffix(m.URL, "/icon.svg")
+			if expected := m.Source == "network" && mayFail; !expected && m.Type != chromedp.ConsoleDebug {
 				t.Errorf("the browser logged %s at %s:%d: %s", m.Type, m.URL, m.Line+1, m.Text)
 			}
 		}

@@ -37,7 +37,7 @@ type serverCredentials struct {
 func newServerCredentials(g *guard, certs *auth.CertReloader, requireClientCert bool) *serverCredentials {
 	t := &serverCredentials{guard: g, certs: certs, refused: new(atomic.Uint64)}
 	if certs != nil {
-		t.tls = credentials.NewTLS(certs.ServerConfig(requireClientCert))
+		t.tls = credentials.NewTLS(certs.ServerConfig(requireClientCert, "h2", "http/1.1"))
 	}
 	return t
 }

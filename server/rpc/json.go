@@ -91,7 +91,7 @@ func (g *guard) serveJSON(w http.ResponseWriter, r *http.Request, m readMethod) 
 	if err != nil {
 		return err
 	}
-	if c.rule.need != auth.ReadAdmin { // as in chargeResponse
+	if c.rule.need != auth.ReadAdmin { // operators must be able to inspect a node whose budget is used up
 		releaseResponse, err := g.chargeJSON(tenant, int64(len(response)))
 		if err != nil {
 			return err

@@ -38,7 +38,10 @@ function openPage() {
   const [, path, query] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/);
   const current = PAGES.find((p) => p.path === path) ?? PAGES[0];
   document.title = `${current.title} · kvtier`;
-  update(byID("nav"), PAGES.map((p) => el("a", { href: pageURL(p.path), "aria-current": p === current }, p.title)));
+  update(
+    byID("nav"),
+    PAGES.map((p) => el("a", { href: pageURL(p.path), "aria-current": p === current }, p.title)),
+  );
 
   closePage();
   page = current.open(byID("page"), Object.fromEntries(new URLSearchParams(query)));
@@ -61,9 +64,14 @@ function banners() {
   const down = (nodes.value ?? []).filter(cluster.isDown).map((node) => node.name);
   const subject = down.length > 1 ? `Nodes ${down.join(", ")} are` : `Node ${down[0]} is`;
   return [
-    cluster.quorumLost() && banner("bad", "Quorum lost.",
-      "Cached blocks are still served, but sessions cannot open or move, and their records may be out of date."),
-    down.length > 0 && banner("bad", `${subject} down or unreachable.`, "Totals and charts cover only the nodes that respond."),
+    cluster.quorumLost() &&
+      banner(
+        "bad",
+        "Quorum lost.",
+        "Cached blocks are still served, but sessions cannot open or move, and their records may be out of date.",
+      ),
+    down.length > 0 &&
+      banner("bad", `${subject} down or unreachable.`, "Totals and charts cover only the nodes that respond."),
   ];
 }
 
@@ -73,10 +81,13 @@ function render() {
   }
 
   const self = cluster.nodes.value?.find((node) => node.self);
-  update(byID("identity"), self && [
-    badge(...cluster.clusterState()),
-    muted(`via ${self.name}, signed in ${token.get() ? "with" : "without"} a token`),
-  ]);
+  update(
+    byID("identity"),
+    self && [
+      badge(...cluster.clusterState()),
+      muted(`via ${self.name}, signed in ${token.get() ? "with" : "without"} a token`),
+    ],
+  );
   update(byID("banners"), banners());
   byID("page").classList.toggle("offline", Boolean(cluster.nodes.problem));
   page.render();

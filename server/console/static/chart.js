@@ -21,7 +21,8 @@ export const SCALES = {
     y: { distr: 3, range: (_, low, high) => [decade(Math.floor, low || 1e-5), decade(Math.ceil, 1.1 * high || 1e-2)] },
     axis: {
       filter: (_, ticks) => ticks,
-      splits: (_, __, low, high) => Array.from({ length: Math.round(Math.log10(high / low)) + 1 }, (_, i) => low * 10 ** i),
+      splits: (_, __, low, high) =>
+        Array.from({ length: Math.round(Math.log10(high / low)) + 1 }, (_, i) => low * 10 ** i),
     },
   },
 };
@@ -54,7 +55,12 @@ export class Chart {
     this.#series = series;
 
     const line = { stroke: () => cssColor("line"), width: 1 };
-    const axis = { stroke: () => cssColor("muted"), font: "11px system-ui, sans-serif", grid: line, ticks: { show: false } };
+    const axis = {
+      stroke: () => cssColor("muted"),
+      font: "11px system-ui, sans-serif",
+      grid: line,
+      ticks: { show: false },
+    };
     const options = {
       width: 300,
       height: HEIGHT,
@@ -102,7 +108,10 @@ export class Chart {
       const value = gains && pick(gains, length);
       return Number.isFinite(value) ? value : null;
     };
-    return [samples.map((sample) => sample.at), ...this.#series.map(([, , pick]) => samples.map((s) => point(pick, s)))];
+    return [
+      samples.map((sample) => sample.at),
+      ...this.#series.map(([, , pick]) => samples.map((s) => point(pick, s))),
+    ];
   }
 
   /** Draws the samples, if there is a new one. */

@@ -34,7 +34,8 @@ export const responds = (node) => Boolean(node.traffic);
 /** A drained node may be stopped. Any other node that does not respond is a failure. */
 export const isDown = (node) => !responds(node) && !node.drained;
 
-export const isStandalone = () => status.value !== undefined && !status.value.cluster && status.value.state !== "joining";
+export const isStandalone = () =>
+  status.value !== undefined && !status.value.cluster && status.value.state !== "joining";
 
 /** Returns a word for the node's state, and its tone. */
 export function nodeState(node) {

@@ -82,8 +82,16 @@ export function table(rows, columns, emptyText = "None.") {
   }
 
   columns = columns.filter(Boolean);
-  const head = el("tr", columns.map(([title, , style = ""]) => el(`th.${style}`, { scope: "col" }, title)));
-  const body = rows.map((row) => el("tr", columns.map(([, cell, style = ""]) => el(`td.${style}`, cell(row)))));
+  const head = el(
+    "tr",
+    columns.map(([title, , style = ""]) => el(`th.${style}`, { scope: "col" }, title)),
+  );
+  const body = rows.map((row) =>
+    el(
+      "tr",
+      columns.map(([, cell, style = ""]) => el(`td.${style}`, cell(row))),
+    ),
+  );
   return el("div.scroll", el("table", el("thead", head), el("tbody", body)));
 }
 
@@ -95,7 +103,10 @@ export function fromFeed(feed, render) {
   if (feed.live) {
     return el("div", render(feed.value));
   }
-  return [note(`Not live, last updated at ${time(feed.updatedAt)}: ${feed.problem}.`), el("div.stale", render(feed.value))];
+  return [
+    note(`Not live, last updated at ${time(feed.updatedAt)}: ${feed.problem}.`),
+    el("div.stale", render(feed.value)),
+  ];
 }
 
 /** Fills a select element with pairs of a value and a label. The selected value always remains an option. */
@@ -103,7 +114,10 @@ export function setOptions(select, options, selected) {
   if (!options.some(([value]) => value === selected)) {
     options = [...options, [selected, selected]];
   }
-  update(select, options.map(([value, label]) => el("option", { value }, label)));
+  update(
+    select,
+    options.map(([value, label]) => el("option", { value }, label)),
+  );
   if (select.value !== selected) {
     select.value = selected;
   }

@@ -29,7 +29,14 @@ export function duration(totalSeconds) {
   if (!Number.isFinite(totalSeconds)) {
     return NONE;
   }
-  const units = [["d", 86400], ["h", 3600], ["min", 60], ["s", 1], ["ms", 1e-3], ["µs", 1e-6]];
+  const units = [
+    ["d", 86400],
+    ["h", 3600],
+    ["min", 60],
+    ["s", 1],
+    ["ms", 1e-3],
+    ["µs", 1e-6],
+  ];
   const [name, size] = units.find(([, size]) => totalSeconds >= size) ?? ["s", 1];
   return `${threeDigits.format(totalSeconds / size)} ${name}`;
 }

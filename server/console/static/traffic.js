@@ -53,7 +53,11 @@ export function recordTraffic(nodes) {
 
   // Counters start again with each incarnation, so only those of the same one are compared.
   for (const { node, incarnation, traffic } of nodes.filter((node) => node.traffic)) {
-    const now = { incarnation, usage: usageCounters(traffic.usage), calls: traffic.fetchLatency.map((b) => Number(b.calls)) };
+    const now = {
+      incarnation,
+      usage: usageCounters(traffic.usage),
+      calls: traffic.fetchLatency.map((b) => Number(b.calls)),
+    };
     byNode.set(node, now);
 
     const before = previous.byNode.get(node);
@@ -71,7 +75,10 @@ export function recordTraffic(nodes) {
     samples.length = 0; // the clock was set back
   }
   samples.push({ at, length, gains: isGap ? undefined : gains });
-  samples.splice(0, samples.findIndex((sample) => sample.at > at - HISTORY_SECONDS));
+  samples.splice(
+    0,
+    samples.findIndex((sample) => sample.at > at - HISTORY_SECONDS),
+  );
   previous = { at, byNode };
 }
 

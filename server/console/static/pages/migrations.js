@@ -35,14 +35,18 @@ function planProgress({ record, live }) {
 
 export function planTable(plans) {
   const state = (plan) => enumName(plan.record.state, "PLAN_STATE");
-  return table(plans, [
-    ["Plan", (plan) => el("strong", plan.record.kind === "PLAN_KIND_DRAIN" ? `Drain ${plan.nodeName}` : "Rebalance")],
-    ["State", (plan) => badge(state(plan), PLAN_TONES[state(plan)])],
-    ["Progress", planProgress, "third"],
-    ["Sessions moved", (plan) => count(plan.record.migratedSessions), "number"],
-    ["Activity", (plan) => el("bdi.muted", plan.record.reason || plan.live?.activity), "wrap"],
-    ["Started", (plan) => time(Number(plan.record.startedUnixMs)), "number"],
-  ], "No drain or rebalance has run.");
+  return table(
+    plans,
+    [
+      ["Plan", (plan) => el("strong", plan.record.kind === "PLAN_KIND_DRAIN" ? `Drain ${plan.nodeName}` : "Rebalance")],
+      ["State", (plan) => badge(state(plan), PLAN_TONES[state(plan)])],
+      ["Progress", planProgress, "third"],
+      ["Sessions moved", (plan) => count(plan.record.migratedSessions), "number"],
+      ["Activity", (plan) => el("bdi.muted", plan.record.reason || plan.live?.activity), "wrap"],
+      ["Started", (plan) => time(Number(plan.record.startedUnixMs)), "number"],
+    ],
+    "No drain or rebalance has run.",
+  );
 }
 
 async function loadMigrations() {
@@ -53,31 +57,41 @@ async function loadMigrations() {
 
 function migrationTable({ sessions, total }) {
   return [
-    table(sessions, [
-      ["Session", sessionLink],
-      ["Tenant", (s) => name(s.tenant)],
-      ["Nodes", ownerText],
-      ["Tokens", (s) => count(s.tokens), "number"],
-      ["Progress", migrationMeter, "third"],
-    ], "No session is migrating."),
+    table(
+      sessions,
+      [
+        ["Session", sessionLink],
+        ["Tenant", (s) => name(s.tenant)],
+        ["Nodes", ownerText],
+        ["Tokens", (s) => count(s.tokens), "number"],
+        ["Progress", migrationMeter, "third"],
+      ],
+      "No session is migrating.",
+    ),
     total > sessions.length && empty(`${count(total - sessions.length)} more are not shown.`),
   ];
 }
 
 function auditTable({ records }) {
-  return table(records.toReversed(), [
-    ["Time", (record) => time(Number(record.unixMs))],
-    ["Action", (record) => record.action],
-    ["Subject", (record) => name(record.subject)],
-    ["Outcome", (record) => el("bdi.muted", record.outcome), "wrap"],
-    ["Requested by", (record) => name(record.requester)],
-  ], "The audit log is empty.");
+  return table(
+    records.toReversed(),
+    [
+      ["Time", (record) => time(Number(record.unixMs))],
+      ["Action", (record) => record.action],
+      ["Subject", (record) => name(record.subject)],
+      ["Outcome", (record) => el("bdi.muted", record.outcome), "wrap"],
+      ["Requested by", (record) => name(record.requester)],
+    ],
+    "The audit log is empty.",
+  );
 }
 
 export function migrationsPage(root) {
   const plans = planFeed(true);
   const migrations = new Feed(loadMigrations, { intervalMs: POLL_INTERVAL_MS });
-  const audit = new Feed(() => call("AdminService/ListAudit", { limit: AUDIT_RECORDS }), { intervalMs: POLL_INTERVAL_MS });
+  const audit = new Feed(() => call("AdminService/ListAudit", { limit: AUDIT_RECORDS }), {
+    intervalMs: POLL_INTERVAL_MS,
+  });
   const feeds = [plans, migrations, audit];
 
   function render() {
@@ -86,7 +100,8 @@ export function migrationsPage(root) {
       update(root, panel("Migrations", empty(STANDALONE_TEXT)));
       return;
     }
-    update(root,
+    update(
+      root,
       panel("Drains and rebalances", fromFeed(plans, planTable)),
       panel("Migrating sessions", fromFeed(migrations, migrationTable)),
       panel(["Recent changes", muted("from the audit log")], fromFeed(audit, auditTable)),

@@ -1,7 +1,21 @@
 // Why a block missed. The user picks a recent miss or a session's blocks, or enters hashes or tokens.
 
 import { call, Feed } from "../api.js";
-import { badge, el, empty, fromFeed, missingNodes, muted, name, note, pageURL, panel, setOptions, table, update } from "../dom.js";
+import {
+  badge,
+  el,
+  empty,
+  fromFeed,
+  missingNodes,
+  muted,
+  name,
+  note,
+  pageURL,
+  panel,
+  setOptions,
+  table,
+  update,
+} from "../dom.js";
 import { base64ToHex, count, enumName, hexToBase64, NONE, plural, shortID, time, toBase64 } from "../format.js";
 
 const MAX_SHOWN_RANGES = 200;
@@ -27,7 +41,11 @@ function verdictBadge({ verdict }) {
 const explainBlocks = (request) => call("AdminService/Explain", request);
 
 async function explainMiss(miss) {
-  const explanation = await explainBlocks({ namespaceId: miss.namespaceId, blockHashes: miss.blockHash, missedAt: miss.at });
+  const explanation = await explainBlocks({
+    namespaceId: miss.namespaceId,
+    blockHashes: miss.blockHash,
+    missedAt: miss.at,
+  });
   return { ...explanation, miss };
 }
 
@@ -35,7 +53,10 @@ async function explainSession({ tenant, session, block }) {
   const first = Number(block ?? 0);
   const range = { tenant, session, fromBlock: first, toBlock: first + SESSION_BLOCKS };
   const found = await call("SessionsService/GetSession", range);
-  return { ...(await explainBlocks({ namespaceId: found.session.namespaceId, blockHashes: found.blockHashes })), first };
+  return {
+    ...(await explainBlocks({ namespaceId: found.session.namespaceId, blockHashes: found.blockHashes })),
+    first,
+  };
 }
 
 /** Explains a list of block hashes or token IDs, with any punctuation between them. */
@@ -60,10 +81,16 @@ function explainText(namespace, text) {
 function missDetails({ miss, blocks: [block] }) {
   const known = KNOWN_REASONS[miss.reason];
   const cause = known ? { verdict: enumName(miss.reason, "REASON"), text: known } : block.atMiss;
-  const rows = [[`At ${time(miss.at)}, on ${miss.node}`, cause], ["Now", block]];
+  const rows = [
+    [`At ${time(miss.at)}, on ${miss.node}`, cause],
+    ["Now", block],
+  ];
   return [
-    el("p.hash", `Block ${count(miss.position)} of a prompt with ${plural(miss.promptBlocks, "block")}: `,
-      el("code", base64ToHex(miss.blockHash))),
+    el(
+      "p.hash",
+      `Block ${count(miss.position)} of a prompt with ${plural(miss.promptBlocks, "block")}: `,
+      el("code", base64ToHex(miss.blockHash)),
+    ),
     table(rows, [
       ["When", ([when]) => when],
       ["Verdict", ([, explanation]) => verdictBadge(explanation)],
@@ -91,7 +118,8 @@ function chainDetails({ blocks, usableBlocks, first = 0 }) {
       ["Explanation", ({ block }) => el("bdi", block.text), "wrap"],
       ["Nodes", ({ block }) => block.nodes.join(", ") || NONE],
     ]),
-    ranges.length > MAX_SHOWN_RANGES && empty(`The first ${MAX_SHOWN_RANGES} of ${count(ranges.length)} ranges are shown.`),
+    ranges.length > MAX_SHOWN_RANGES &&
+      empty(`The first ${MAX_SHOWN_RANGES} of ${count(ranges.length)} ranges are shown.`),
   ];
 }
 
@@ -100,23 +128,30 @@ function explanationPanel(feed) {
   if (!value) {
     return panel("Explanation", feed.problem ? note(`Cannot explain: ${feed.problem}.`) : empty("Loading…"));
   }
-  const title = ["Explanation", muted(name(value.model), " of ", name(value.tenant), `, as of ${time(feed.updatedAt)}`)];
+  const title = [
+    "Explanation",
+    muted(name(value.model), " of ", name(value.tenant), `, as of ${time(feed.updatedAt)}`),
+  ];
   return panel(title, (value.miss ? missDetails : chainDetails)(value));
 }
 
 function missTable({ misses, unreachableNodes }) {
   return [
     missingNodes(unreachableNodes),
-    table([...misses.entries()], [
-      ["", ([i]) => el("button.small", { "data-miss": i }, "Why?")],
-      ["Time", ([, miss]) => time(miss.at)],
-      ["Node", ([, miss]) => miss.node],
-      ["Tenant", ([, miss]) => name(miss.tenant)],
-      ["Model", ([, miss]) => name(miss.model)],
-      ["Blocks that hit", ([, miss]) => `${count(miss.position)} of ${count(miss.promptBlocks)}`, "number"],
-      ["First missing block", ([, miss]) => el("code", shortID(miss.blockHash))],
-      ["Reason", ([, miss]) => enumName(miss.reason, "REASON")],
-    ], "No prompt has missed."),
+    table(
+      [...misses.entries()],
+      [
+        ["", ([i]) => el("button.small", { "data-miss": i }, "Why?")],
+        ["Time", ([, miss]) => time(miss.at)],
+        ["Node", ([, miss]) => miss.node],
+        ["Tenant", ([, miss]) => name(miss.tenant)],
+        ["Model", ([, miss]) => name(miss.model)],
+        ["Blocks that hit", ([, miss]) => `${count(miss.position)} of ${count(miss.promptBlocks)}`, "number"],
+        ["First missing block", ([, miss]) => el("code", shortID(miss.blockHash))],
+        ["Reason", ([, miss]) => enumName(miss.reason, "REASON")],
+      ],
+      "No prompt has missed.",
+    ),
   ];
 }
 
@@ -165,8 +200,10 @@ export function missesPage(root, params) {
   });
 
   function render() {
-    const options = (namespaces.value?.namespaces ?? [])
-      .map((ns) => [base64ToHex(ns.namespaceId), `${ns.tenant}: ${ns.model} (${shortID(ns.namespaceId)})`]);
+    const options = (namespaces.value?.namespaces ?? []).map((ns) => [
+      base64ToHex(ns.namespaceId),
+      `${ns.tenant}: ${ns.model} (${shortID(ns.namespaceId)})`,
+    ]);
     setOptions(choice, [["", "All namespaces"], ...options], namespace);
     update(result, explain && explanationPanel(explanation));
     update(age, misses.value && `as of ${time(misses.updatedAt)}`);

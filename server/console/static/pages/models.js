@@ -25,30 +25,51 @@ function modelTotals(all) {
 }
 
 function hitMeter({ usage }) {
-  const tiers = [["hbm", "TIER_HBM"], ["ram", "TIER_RAM"], ["nvme", "TIER_NVME"], ["peers", "TIER_REMOTE"]];
-  return meter(percent(usage.hits / usage.tokens), ...tiers.map(([counter, tier]) => [usage[counter] / usage.tokens, tier]));
+  const tiers = [
+    ["hbm", "TIER_HBM"],
+    ["ram", "TIER_RAM"],
+    ["nvme", "TIER_NVME"],
+    ["peers", "TIER_REMOTE"],
+  ];
+  return meter(
+    percent(usage.hits / usage.tokens),
+    ...tiers.map(([counter, tier]) => [usage[counter] / usage.tokens, tier]),
+  );
 }
 
 function missReasons({ usage, missed }) {
-  const reasons = Object.entries(missed).filter(([, tokens]) => tokens > 0).sort((a, b) => b[1] - a[1]);
-  return muted(reasons.map(([reason, n]) => `${reason.replaceAll("_", " ")} ${percent(n / usage.tokens)}`).join(", ") || NONE);
+  const reasons = Object.entries(missed)
+    .filter(([, tokens]) => tokens > 0)
+    .sort((a, b) => b[1] - a[1]);
+  return muted(
+    reasons.map(([reason, n]) => `${reason.replaceAll("_", " ")} ${percent(n / usage.tokens)}`).join(", ") || NONE,
+  );
 }
 
 function modelTable(all) {
   const models = modelTotals(all);
-  const key = [["HBM", "TIER_HBM"], ["RAM", "TIER_RAM"], ["NVMe", "TIER_NVME"], ["Peers", "TIER_REMOTE"]];
+  const key = [
+    ["HBM", "TIER_HBM"],
+    ["RAM", "TIER_RAM"],
+    ["NVMe", "TIER_NVME"],
+    ["Peers", "TIER_REMOTE"],
+  ];
   return [
     missingNodes(all.filter(isDown).map((node) => node.name)),
-    table(models.slice(0, MAX_MODELS), [
-      ["Model", (m) => name(m.model)],
-      ["Tenant", (m) => name(m.tenant)],
-      ["Prompt tokens", (m) => compact(m.usage.tokens), "number"],
-      [["Hit rate", key.map(([title, tier]) => el(`span.key.${tier}`, title))], hitMeter],
-      ["Misses", missReasons, "wrap"],
-      ["Prefill saved", (m) => duration(m.usage.saved), "number"],
-      ["Read", (m) => bytes(m.usage.read), "number"],
-      ["Written", (m) => bytes(m.usage.written), "number"],
-    ], "No engine has used the cache yet."),
+    table(
+      models.slice(0, MAX_MODELS),
+      [
+        ["Model", (m) => name(m.model)],
+        ["Tenant", (m) => name(m.tenant)],
+        ["Prompt tokens", (m) => compact(m.usage.tokens), "number"],
+        [["Hit rate", key.map(([title, tier]) => el(`span.key.${tier}`, title))], hitMeter],
+        ["Misses", missReasons, "wrap"],
+        ["Prefill saved", (m) => duration(m.usage.saved), "number"],
+        ["Read", (m) => bytes(m.usage.read), "number"],
+        ["Written", (m) => bytes(m.usage.written), "number"],
+      ],
+      "No engine has used the cache yet.",
+    ),
     models.length > MAX_MODELS && empty(`The busiest ${MAX_MODELS} of ${count(models.length)} models are shown.`),
   ];
 }
@@ -61,8 +82,17 @@ const STORAGE_COLUMNS = [
 ];
 
 function quotas(tenant) {
-  const all = [["HBM", tenant.hbmQuotaBytes], ["RAM", tenant.ramQuotaBytes], ["NVMe", tenant.nvmeQuotaBytes]];
-  return muted(all.filter(([, n]) => n > 0).map(([tier, n]) => `${tier} ${bytes(n)}`).join(", ") || "fair share");
+  const all = [
+    ["HBM", tenant.hbmQuotaBytes],
+    ["RAM", tenant.ramQuotaBytes],
+    ["NVMe", tenant.nvmeQuotaBytes],
+  ];
+  return muted(
+    all
+      .filter(([, n]) => n > 0)
+      .map(([tier, n]) => `${tier} ${bytes(n)}`)
+      .join(", ") || "fair share",
+  );
 }
 
 function tenantTable({ tenants, unreachableNodes }) {
@@ -80,15 +110,19 @@ function tenantTable({ tenants, unreachableNodes }) {
 function namespaceTable({ namespaces, unreachableNodes, truncated }) {
   return [
     missingNodes(unreachableNodes),
-    table(namespaces, [
-      ["Model", (ns) => name(ns.model)],
-      ["Tenant", (ns) => name(ns.tenant)],
-      ["Namespace", (ns) => el("code", shortID(ns.namespaceId))],
-      ["Block size", (ns) => `${count(ns.blockTokens)} tokens, ${bytes(ns.blockBytes)}`],
-      ...STORAGE_COLUMNS,
-      ["Sessions", (ns) => count(ns.usage.sessions), "number"],
-      ["", (ns) => link("misses", { namespace: base64ToHex(ns.namespaceId) }, "Misses"), "number"],
-    ], "No engine has registered a model yet."),
+    table(
+      namespaces,
+      [
+        ["Model", (ns) => name(ns.model)],
+        ["Tenant", (ns) => name(ns.tenant)],
+        ["Namespace", (ns) => el("code", shortID(ns.namespaceId))],
+        ["Block size", (ns) => `${count(ns.blockTokens)} tokens, ${bytes(ns.blockBytes)}`],
+        ...STORAGE_COLUMNS,
+        ["Sessions", (ns) => count(ns.usage.sessions), "number"],
+        ["", (ns) => link("misses", { namespace: base64ToHex(ns.namespaceId) }, "Misses"), "number"],
+      ],
+      "No engine has registered a model yet.",
+    ),
     truncated && empty("Only the largest namespaces are shown."),
   ];
 }
@@ -97,10 +131,12 @@ export function modelsPage(root) {
   const tenants = new Feed(() => call("AdminService/ListTenants"), { intervalMs: STORAGE_INTERVAL_MS });
   const namespaces = new Feed(() => call("AdminService/ListNamespaces"), { intervalMs: STORAGE_INTERVAL_MS });
   const stored = muted(`stored on all nodes, updated every ${STORAGE_INTERVAL_MS / 1000} s`);
-  const render = () => update(root,
-    panel(["Models", muted("since each node started")], fromFeed(nodes, modelTable)),
-    panel(["Tenants", stored.cloneNode(true)], fromFeed(tenants, tenantTable)),
-    panel(["Namespaces", stored.cloneNode(true)], fromFeed(namespaces, namespaceTable)),
-  );
+  const render = () =>
+    update(
+      root,
+      panel(["Models", muted("since each node started")], fromFeed(nodes, modelTable)),
+      panel(["Tenants", stored.cloneNode(true)], fromFeed(tenants, tenantTable)),
+      panel(["Namespaces", stored.cloneNode(true)], fromFeed(namespaces, namespaceTable)),
+    );
   return { feeds: [tenants, namespaces], render };
 }

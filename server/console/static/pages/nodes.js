@@ -47,26 +47,37 @@ function storageRows(node) {
     return [
       { label: el("strong", TIER_NAMES[tier]), tier, usage, details: tierDetails(usage) },
       ...usage.devices.map((device) => ({ label: el("code.part", device.device), tier, usage: device, details: [] })),
-      ...usage.disks.map((disk) => ({ label: el("code.part", disk.path), tier, usage: disk, details: diskDetails(disk) })),
+      ...usage.disks.map((disk) => ({
+        label: el("code.part", disk.path),
+        tier,
+        usage: disk,
+        details: diskDetails(disk),
+      })),
     ];
   });
 }
 
 function nodePanel(node) {
-  const facts = [role(node), node.peerAddress, node.version, responds(node) && plural(node.traffic.attachments, "engine")];
+  const facts = [
+    role(node),
+    node.peerAddress,
+    node.version,
+    responds(node) && plural(node.traffic.attachments, "engine"),
+  ];
   const title = [node.name, badge(...nodeState(node)), muted(facts.filter(Boolean).join(" · "))];
   if (!responds(node)) {
     return panel(title, empty("This node does not respond, so its usage is unknown."));
   }
 
-  return panel(title,
+  return panel(
+    title,
     [...new Set([node.notReady, ...node.problems])].filter(Boolean).map((problem) => note(problem)),
     table(storageRows(node), [
       ["Storage", (row) => row.label, "third"],
       ["State", stateCell],
       ["Usage", (row) => usageMeter(row.usage, row.tier)],
       ["Pages", (row) => count(row.usage.pages), "number"],
-      ["Since the node started", (row) => muted(row.details.filter(Boolean).join(" · ") || NONE), "third"],
+      ["Activity since startup", (row) => muted(row.details.filter(Boolean).join(" · ") || NONE), "third"],
     ]),
   );
 }

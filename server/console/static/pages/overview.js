@@ -8,8 +8,14 @@ import { latencyQuantile, recentGains, usageCounters } from "../traffic.js";
 import { planFeed, planTable } from "./migrations.js";
 import { role, usageMeter } from "./nodes.js";
 
-const hitRate = (counter) => ({ usage }) => usage[counter] / usage.tokens;
-const perSecond = (counter) => ({ usage }, length) => usage[counter] / length;
+const hitRate =
+  (counter) =>
+  ({ usage }) =>
+    usage[counter] / usage.tokens;
+const perSecond =
+  (counter) =>
+  ({ usage }, length) =>
+    usage[counter] / length;
 const quantile = (q) => (gains) => latencyQuantile(gains, q);
 
 const CHARTS = [
@@ -32,7 +38,11 @@ const CHARTS = [
     subtitle: "percentiles over all nodes",
     format: duration,
     scale: SCALES.logarithmic,
-    series: [["p50", "ram", quantile(0.5)], ["p90", "nvme", quantile(0.9)], ["p99", "peers", quantile(0.99)]],
+    series: [
+      ["p50", "ram", quantile(0.5)],
+      ["p90", "nvme", quantile(0.9)],
+      ["p99", "peers", quantile(0.99)],
+    ],
   },
   {
     title: "Engine wait",
@@ -50,25 +60,31 @@ const CHARTS = [
     subtitle: "page bytes of engines",
     format: (n) => `${bytes(n)}/s`,
     scale: SCALES.bytes,
-    series: [["Read", "ram", perSecond("read")], ["Written", "peers", perSecond("written")]],
+    series: [
+      ["Read", "ram", perSecond("read")],
+      ["Written", "peers", perSecond("written")],
+    ],
   },
 ];
 
-const tile = (label, value, detail, tone = "") => el(`div.tile.${tone}`, muted(label), el("div.value", value), muted(detail));
+const tile = (label, value, detail, tone = "") =>
+  el(`div.tile.${tone}`, muted(label), el("div.value", value), muted(detail));
 
 function quorumText() {
   if (cluster.isStandalone()) {
     return "standalone node";
   }
   if (!cluster.health.live) {
-    return "checking the quorum";
+    return "quorum not known";
   }
 
   const { voters, healthyVoters, quorum, failureTolerance } = cluster.health.value;
   if (voters === 0) {
     return "not in a cluster yet";
   }
-  return quorum ? `tolerates ${plural(failureTolerance, "voter failure")}` : `${healthyVoters} of ${voters} voters respond`;
+  return quorum
+    ? `tolerates ${plural(failureTolerance, "voter failure")}`
+    : `${healthyVoters} of ${voters} voters respond`;
 }
 
 function tiles(nodes) {
@@ -78,7 +94,8 @@ function tiles(nodes) {
   const recent = recentGains();
   const [state, tone] = cluster.clusterState();
   const perSecondRecently = recent.length > 0 ? compact(recent.usage.tokens / recent.length) : NONE;
-  return el("div.tiles",
+  return el(
+    "div.tiles",
     tile("Cluster", state, quorumText(), tone),
     tile("Nodes responding", `${responding.length} of ${nodes.length}`, `${plural(engines, "engine")} attached`),
     tile("Token hit rate", percent(recent.usage.hits / recent.usage.tokens), "last minute"),
@@ -93,8 +110,16 @@ function problemList() {
   const warnings = cluster.status.live ? cluster.status.value.warnings : [];
   return [
     cluster.nodes.live && cluster.health.problem && note(`No current health check: ${cluster.health.problem}.`),
-    problems.length > 0 && panel("Problems", problems.map((problem) => note(problem))),
-    warnings.length > 0 && panel(["Warnings", muted("of the node that serves this page")], warnings.map((w) => note(w))),
+    problems.length > 0 &&
+      panel(
+        "Problems",
+        problems.map((problem) => note(problem)),
+      ),
+    warnings.length > 0 &&
+      panel(
+        ["Warnings", muted("of the node that serves this page")],
+        warnings.map((w) => note(w)),
+      ),
   ];
 }
 
@@ -119,13 +144,21 @@ export function overviewPage(root) {
   const charts = CHARTS.map((options) => new Chart(options));
   const summary = el("div");
   const nodes = el("div");
-  root.append(summary, el("div.charts", charts.map((chart) => chart.element)), nodes);
+  root.append(
+    summary,
+    el(
+      "div.charts",
+      charts.map((chart) => chart.element),
+    ),
+    nodes,
+  );
 
   function render() {
     if (cluster.isStandalone()) {
       plans.stop();
     }
-    update(summary,
+    update(
+      summary,
       fromFeed(cluster.nodes, (all) => [tiles(all), problemList()]),
       plans.value?.length > 0 && panel("Drains and rebalances", fromFeed(plans, planTable)),
     );

@@ -2,7 +2,21 @@
 
 import { call, Feed } from "../api.js";
 import { isDown, isStandalone, nodes, POLL_INTERVAL_MS } from "../cluster.js";
-import { badge, el, empty, fromFeed, link, meter, muted, name, pageURL, panel, setOptions, table, update } from "../dom.js";
+import {
+  badge,
+  el,
+  empty,
+  fromFeed,
+  link,
+  meter,
+  muted,
+  name,
+  pageURL,
+  panel,
+  setOptions,
+  table,
+  update,
+} from "../dom.js";
 import { bytes, count, duration, enumName, NONE, seconds, shortID, sum, TIER_NAMES, time } from "../format.js";
 
 const PAGE_SIZE = 50;
@@ -78,13 +92,23 @@ function sessionDetails({ session: s, runs }) {
   const range = (run) => `${count(run.firstBlock)} to ${count(Number(run.firstBlock) + Number(run.blocks) - 1)}`;
   const explain = (run) => link("misses", { tenant: s.tenant, session: s.session, block: run.firstBlock }, "Explain");
   return [
-    el("dl", facts.filter(Boolean).map(([term, value]) => el("div", el("dt", term), el("dd", value)))),
+    el(
+      "dl",
+      facts.filter(Boolean).map(([term, value]) => el("div", el("dt", term), el("dd", value))),
+    ),
     el("h3", "Block locations"),
-    table(runs.slice(0, MAX_RUNS), [
-      ["Blocks", range],
-      ["Stored on", (run) => (run.locations.length > 0 ? run.locations.map((l) => badge(l)) : badge("no node", "warn"))],
-      ["", explain, "number"],
-    ], "The session has no blocks."),
+    table(
+      runs.slice(0, MAX_RUNS),
+      [
+        ["Blocks", range],
+        [
+          "Stored on",
+          (run) => (run.locations.length > 0 ? run.locations.map((l) => badge(l)) : badge("no node", "warn")),
+        ],
+        ["", explain, "number"],
+      ],
+      "The session has no blocks.",
+    ),
     runs.length > MAX_RUNS && empty(`The first ${MAX_RUNS} of ${count(runs.length)} ranges are shown.`),
   ];
 }
@@ -92,24 +116,30 @@ function sessionDetails({ session: s, runs }) {
 function sessionPage(root, { tenant, session }) {
   const request = { tenant, session, usage: true, placement: true };
   const details = new Feed(() => call("SessionsService/GetSession", request), { intervalMs: POLL_INTERVAL_MS });
-  const render = () => update(root,
-    el("p", link("sessions", {}, "← All sessions")),
-    panel(["Session", name(session)], fromFeed(details, sessionDetails)),
-  );
+  const render = () =>
+    update(
+      root,
+      el("p", link("sessions", {}, "← All sessions")),
+      panel(["Session", name(session)], fromFeed(details, sessionDetails)),
+    );
   return { feeds: [details], render };
 }
 
 function sessionTable({ sessions }, isFiltered) {
-  return table(sessions, [
-    ["Session", sessionLink],
-    ["Tenant", (s) => name(s.tenant)],
-    ["Model", (s) => name(s.model)],
-    ["State", stateBadge],
-    ["Owner", ownerText],
-    ["Tokens", (s) => count(s.tokens), "number"],
-    ["Placement on the owner", placement],
-    ["Idle", idleTime, "number"],
-  ], isFiltered ? "No session matches." : "There are no sessions.");
+  return table(
+    sessions,
+    [
+      ["Session", sessionLink],
+      ["Tenant", (s) => name(s.tenant)],
+      ["Model", (s) => name(s.model)],
+      ["State", stateBadge],
+      ["Owner", ownerText],
+      ["Tokens", (s) => count(s.tokens), "number"],
+      ["Placement on the owner", placement],
+      ["Idle", idleTime, "number"],
+    ],
+    isFiltered ? "No session matches." : "There are no sessions.",
+  );
 }
 
 function listPage(root, params) {
@@ -129,7 +159,13 @@ function listPage(root, params) {
   }
 
   const hint = "Search by name or tenant";
-  const search = el("input", { id: "search", type: "search", placeholder: hint, "aria-label": hint, value: filter.search });
+  const search = el("input", {
+    id: "search",
+    type: "search",
+    placeholder: hint,
+    "aria-label": hint,
+    value: filter.search,
+  });
   const owner = el("select", { id: "owner", "aria-label": "Owner" });
   const position = el("span.muted.push");
   const previous = el("button", { id: "previous" }, "Previous");
@@ -163,8 +199,14 @@ function listPage(root, params) {
 
     const skipped = (pageTokens.length - 1) * PAGE_SIZE;
     const shown = list.value?.sessions.length;
-    update(position, shown > 0 && `${count(skipped + 1)} to ${count(skipped + shown)} of ${count(list.value.totalSize)}`);
-    update(results, fromFeed(list, (page) => sessionTable(page, Object.values(filter).some(Boolean))));
+    update(
+      position,
+      shown > 0 && `${count(skipped + 1)} to ${count(skipped + shown)} of ${count(list.value.totalSize)}`,
+    );
+    update(
+      results,
+      fromFeed(list, (page) => sessionTable(page, Object.values(filter).some(Boolean))),
+    );
   }
   return { feeds: [list], render, close: () => clearTimeout(searchTimer) };
 }
