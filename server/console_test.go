@@ -60,7 +60,11 @@ func TestJSONServesOnlyReadMethods(t *testing.T) {
 	n, _ := startGuardedNode(t)
 	for _, m := range methodsOf("kvtier.v1") {
 		want := whoMayCall[m.key()]&asReadOnly != 0 && !m.IsStreamingServer() && !m.IsStreamingClient()
-		code, body := send(t, http.DefaultClient, n.jsonRequest(t, strings.Replace(m.key(), ".", "/", 1), tokenOps, "?"))
+		code, body := send(
+			t,
+			http.DefaultClient,
+			n.jsonRequest(t, strings.Replace(m.key(), ".", "/", 1), tokenOps, "?"),
+		)
 		if served := code != http.StatusMethodNotAllowed; served != want || (served && code != http.StatusBadRequest) {
 			t.Errorf("%s: %d %s", m.key(), code, body)
 		}
@@ -106,7 +110,11 @@ func TestJSONWithoutTenants(t *testing.T) {
 			return dialAs(network, 61001)(ctx, address)
 		}
 		stranger := &http.Client{Transport: &http.Transport{DialContext: dial}}
-		if code, body := send(t, stranger, n.jsonRequest(t, "AdminService/GetStatus", "", "{}")); code != http.StatusForbidden {
+		if code, body := send(
+			t,
+			stranger,
+			n.jsonRequest(t, "AdminService/GetStatus", "", "{}"),
+		); code != http.StatusForbidden {
 			t.Errorf("%d %.200s", code, body)
 		}
 	})
@@ -217,7 +225,12 @@ func TestExplainRecentMisses(t *testing.T) {
 
 	// A flood of misses keeps only the last few of its namespace.
 	for i := range 20 {
-		must(e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: otherLayout, BlockHashes: packHashes(blockHashes(100+i, 1))}))
+		must(
+			e.pages.Lookup(
+				e.ctx,
+				&kvtierv1.LookupRequest{NamespaceId: otherLayout, BlockHashes: packHashes(blockHashes(100+i, 1))},
+			),
+		)
 	}
 	n.callJSON(t, "AdminService/ListMisses", "", &kvtierv1.ListMissesRequest{}, list)
 	if got := len(list.GetMisses()); got != len(want)+8 {

@@ -74,7 +74,10 @@ func httpsArgs(t *testing.T) []string {
 	pair := must(authority.Issue(auth.CertRequest{Identity: auth.Identity{Kind: auth.Node, Name: "n1"}}, time.Now()))
 
 	cert, key := filepath.Join(t.TempDir(), "node.crt"), filepath.Join(t.TempDir(), "node.key")
-	if err := auth.WriteFiles([]auth.File{{Path: cert, Bytes: pair.Cert}, {Path: key, Bytes: pair.Key}}, false); err != nil {
+	if err := auth.WriteFiles(
+		[]auth.File{{Path: cert, Bytes: pair.Cert}, {Path: key, Bytes: pair.Key}},
+		false,
+	); err != nil {
 		t.Fatal(err)
 	}
 	return []string{"--https-listen", "127.0.0.1:0", "--tls-cert", cert, "--tls-key", key}
@@ -97,13 +100,21 @@ type engine struct {
 }
 
 func attach(t *testing.T, n *harness.Node, token, model string) *engine {
-	c := must(workload.OpenClient(t.Context(), client.Config{Socket: n.Daemon.Socket(), Token: token, CallTimeout: waitTimeout}))
+	c := must(
+		workload.OpenClient(
+			t.Context(),
+			client.Config{Socket: n.Daemon.Socket(), Token: token, CallTimeout: waitTimeout},
+		),
+	)
 	t.Cleanup(func() { c.Close() })
 
 	ns := workload.NewNamespace("", 16, pageBytes)
 	ns.Layout.Model = model
 	id := must(c.RegisterNamespace(t.Context(), ns))
-	return &engine{workload.Engine{Client: c, Namespace: id, Parts: 1, Ledger: workload.NewLedger(), Stats: &workload.Stats{}}, t}
+	return &engine{
+		workload.Engine{Client: c, Namespace: id, Parts: 1, Ledger: workload.NewLedger(), Stats: &workload.Stats{}},
+		t,
+	}
 }
 
 func blocks(from, count int) (hashes []paging.BlockHash) {
@@ -144,7 +155,12 @@ func TestEmptyClusterAndFailures(t *testing.T) {
 	t.Parallel()
 	nodes := startNodes(t, 3, false)
 	b := openTab(t, consoleURL(nodes[0]))
-	b.see("Cluster Healthy tolerates 1 voter failure", "3 of 3", "Token hit rate –", "n1 .*ready.* n2 .*ready.* n3 .*ready")
+	b.see(
+		"Cluster Healthy tolerates 1 voter failure",
+		"3 of 3",
+		"Token hit rate –",
+		"n1 .*ready.* n2 .*ready.* n3 .*ready",
+	)
 	b.checkLayout("empty")
 	for page, texts := range map[string][]string{
 		"nodes":      {`n3 ready .* RAM \w+ 0 B of 64 MiB .* NVMe ready 0 B of 64 MiB`},
@@ -225,7 +241,9 @@ func TestStandaloneNode(t *testing.T) {
 	e.store(blocks(0, 3))
 	b.open("misses")
 	b.see("2 of 3")
-	b.eval(`[...document.querySelectorAll("tr")].find((row) => row.innerText.includes("2 of 3")).querySelector("button").click()`)
+	b.eval(
+		`[...document.querySelectorAll("tr")].find((row) => row.innerText.includes("2 of 3")).querySelector("button").click()`,
+	)
 	b.see("Block 2 of a prompt with 3 blocks", "dropped dropped by", "Now hit here")
 	b.checkLayout("miss")
 
@@ -247,7 +265,9 @@ func TestStandaloneNode(t *testing.T) {
 	}
 	b.see("Cluster Healthy", `Read0 B/s`)
 	lowest := `Math.min(...(await import("./traffic.js")).samples.map((s) => s.gains?.usage.tokens ?? 0))`
-	got := must(chromedp.Run(b.ctx, chromedp.Evaluate[float64]("(async () => "+lowest+")()", chromedp.EvalAwaitPromise)))
+	got := must(
+		chromedp.Run(b.ctx, chromedp.Evaluate[float64]("(async () => "+lowest+")()", chromedp.EvalAwaitPromise)),
+	)
 	if got != 0 {
 		t.Errorf("a sample has %v tokens", got)
 	}
@@ -309,17 +329,31 @@ func TestDrainProgress(t *testing.T) {
 	op := operator(t, nodes[0])
 	ctx, detach := context.WithCancel(t.Context())
 	defer detach()
-	op.Drain(ctx, "n2", admin.PlanOptions{NodeBytesPerSecond: 256 << 10}, false, func(_ *admin.Proposal, s *admin.PlanStatus) {
-		if s != nil {
-			detach()
-		}
-	})
+	op.Drain(
+		ctx,
+		"n2",
+		admin.PlanOptions{NodeBytesPerSecond: 256 << 10},
+		false,
+		func(_ *admin.Proposal, s *admin.PlanStatus) {
+			if s != nil {
+				detach()
+			}
+		},
+	)
 	b.see(`Drain n2 running [1-9][\d.]* [KM]iB of 32 MiB`, `long-chat default n2 → n1 8,192 copying: .* of 32 MiB`)
 	b.checkLayout("running")
 	b.open("")
 	b.see("Drain n2 running", `n2 \w* ?draining`)
 
-	must(op.Drain(t.Context(), "n2", admin.PlanOptions{NodeBytesPerSecond: 1 << 30}, false, func(*admin.Proposal, *admin.PlanStatus) {}))
+	must(
+		op.Drain(
+			t.Context(),
+			"n2",
+			admin.PlanOptions{NodeBytesPerSecond: 1 << 30},
+			false,
+			func(*admin.Proposal, *admin.PlanStatus) {},
+		),
+	)
 	b.see(`n2 \w* ?drained`)
 	b.open("migrations")
 	b.see(`Drain n2 done [\d.]+ MiB copied 1`, "No session is migrating", "session moved default/long-chat")
@@ -339,7 +373,10 @@ func TestAuthorizationAndEscaping(t *testing.T) {
 	configure := func(viewerRole string) {
 		text := fmt.Sprintf("tenants: [{name: %s, tokens: [{secret: %s}, {secret: %s, role: %s}]}]",
 			tenant, engineToken, viewerToken, viewerRole)
-		if err := cmp.Or(os.WriteFile(configPath+".new", []byte(text), 0o600), os.Rename(configPath+".new", configPath)); err != nil {
+		if err := cmp.Or(
+			os.WriteFile(configPath+".new", []byte(text), 0o600),
+			os.Rename(configPath+".new", configPath),
+		); err != nil {
 			t.Fatal(err)
 		}
 	}
