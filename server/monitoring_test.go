@@ -1,7 +1,9 @@
 package server_test
 
 import (
+	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -66,7 +68,12 @@ func TestStatusNamesMisconfiguredEngines(t *testing.T) {
 	}
 	expectWarnings("stored nothing", "2 and 1", "PYTHONHASHSEED")
 
-	series := fmt.Sprintf("kvtier_cache_misconfigured{cause=%q,model=%q,tenant=%q}", "never_stores", "consumer", "default")
+	series := fmt.Sprintf(
+		"kvtier_cache_misconfigured{cause=%q,model=%q,tenant=%q}",
+		"never_stores",
+		"consumer",
+		"default",
+	)
 	if scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")[series] != "1" {
 		t.Errorf("%s is not set", series)
 	}
@@ -150,5 +157,41 @@ func TestCallMetricsHaveCodesAndNoUnusedMethods(t *testing.T) {
 		if strings.Contains(series, `method="Purge"`) {
 			t.Fatalf("%s exists although the method was never called", series)
 		}
+	}
+}
+
+func TestFetchIntoCountsTokensOnce(t *testing.T) {
+	t.Parallel()
+	n := startNode(t, servertest.Config(t))
+	c := n.client(t, client.Config{})
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, 1))
+	if err != nil {
+		t.Fatal(err)
+	}
+	hashes := blockHashes(0, 3)
+	write(t, c, ns, hashes[:2])
+
+	rows, err := os.CreateTemp("/dev/shm", "kvtier-counted")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer rows.Close()
+	if err := errors.Join(os.Remove(rows.Name()), rows.Truncate(3*4096)); err != nil {
+		t.Fatal(err)
+	}
+	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
+		Namespace: ns, File: rows, Host: true, Bytes: 3 * 4096, Blocks: 3,
+		Parts: []client.RegionPart{{BlockStride: 4096}},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	req := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: []int{0, 1, 2}}
+	if _, err := c.FetchInto(t.Context(), req); err != nil {
+		t.Fatal(err)
+	}
+	if got := n.Metrics().Traffic[0]; got.Hits() != 2*16 || got.Requested() != 3*16 || got.ReadBytes != 2*4096 {
+		t.Errorf("%d of %d tokens hit in %d bytes, want 32 of 48 in 8192", got.Hits(), got.Requested(), got.ReadBytes)
 	}
 }

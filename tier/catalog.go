@@ -218,7 +218,7 @@ func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
 			c.metrics.EvictedUncopied++
 		}
 		if l.copyOf(b).dirty != notDirty {
-			c.countDroppedWriteback(b, lost)
+			c.metrics.DroppedWritebacks++
 			c.dirty.lastDropped = time.Now()
 		}
 	}
@@ -229,10 +229,6 @@ func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
 	bytes := c.removePages(l, b, parts, true)
 	l.evictedBytes += bytes
 	return bytes
-}
-
-func (c *catalog) countDroppedWriteback(b *block, parts paging.PartSet) {
-	c.metrics.DroppedWritebacks++
 }
 
 // removePages frees parts of b's copy in l, and then the copy and the block if nothing is left of

@@ -484,7 +484,10 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if p, err := k.Lookup(tier.FetchRequest{Namespace: id, Hashes: chain(1, 0, 3)}); err != nil || p.Usable != 0 {
+			if p, err := k.Lookup(
+				tier.FetchRequest{Namespace: id, Hashes: chain(1, 0, 3)},
+			); err != nil ||
+				p.Usable != 0 {
 				t.Errorf("usable %d under the other layout, %v", p.Usable, err)
 			}
 		}

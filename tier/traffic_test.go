@@ -81,7 +81,10 @@ func TestEachTokenCountsOnce(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				ns := plain(pageBytes)
-				ns.Layout.Parts = append(ns.Layout.Parts, paging.Part{Name: "second", PageBytes: pageBytes, BlocksPerPage: 1})
+				ns.Layout.Parts = append(
+					ns.Layout.Parts,
+					paging.Part{Name: "second", PageBytes: pageBytes, BlocksPerPage: 1},
+				)
 				e := engineCalls{open(t, ns, 4<<20, tier.Config{}), chain(1, 0, 10)}
 				e.store(0, 4)
 				test.calls(e)
@@ -184,5 +187,18 @@ func TestModelName(t *testing.T) {
 		if got := tier.ModelName(model); got != want {
 			t.Errorf("ModelName(%q) = %q, want %q", model, got, want)
 		}
+	}
+}
+
+func TestGroupFetchCreditsBlocksInHBM(t *testing.T) {
+	k := open(t, plain(pageBytes), 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 8<<20)}})
+	e := engineCalls{k, chain(1, 0, 3)}
+	e.store(0, 3)
+	e.read(1, tier.FetchRequest{Target: paging.TierHBM, Uncounted: true})
+	e.read(3, tier.FetchRequest{ForGroup: true})
+
+	got, tokens := k.Traffic()[0].HitTokens, int64(k.ns.Layout.BlockTokens)
+	if got[paging.TierHBM] != tokens || got[paging.TierRAM] != 2*tokens {
+		t.Errorf("hit tokens by tier: %v, want one block from HBM and two from RAM", got)
 	}
 }

@@ -265,7 +265,7 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 			if c.disk.shareOf(b).reserved > 0 {
 				return false // the running writes will be evictable
 			}
-			c.countDroppedWriteback(b, parts)
+			c.metrics.DroppedWritebacks++
 		}
 		c.markClean(b)
 		c.spaceFreed.notify()
@@ -439,7 +439,7 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 		}
 	case f.otherDiskWritableLocked(batch.disk):
 	case errors.Is(err, paging.ErrNoSpace):
-		c.countDroppedWriteback(b, fb.parts)
+		c.metrics.DroppedWritebacks++
 		next = notDirty
 	default:
 		next = min(next, flushSoon) // ends the wait of a durable commit

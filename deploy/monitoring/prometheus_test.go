@@ -278,7 +278,10 @@ func TestEveryPanelHasData(t *testing.T) {
 	})
 
 	for _, n := range nodes {
-		resp := must(http.Get("http://" + n.MetricsAddr().String() + "/metrics"))(t)
+		resp, err := http.Get("http://" + n.MetricsAddr().String() + "/metrics")
+		if err != nil {
+			t.Fatal(err)
+		}
 		promtool(t, resp.Body, "check", "metrics")
 		resp.Body.Close()
 	}

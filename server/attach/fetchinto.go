@@ -155,7 +155,9 @@ func (x *regionCopy) countLeadingInHBM() (int, error) {
 		}
 	}
 
-	p, err := x.hier.Lookup(tier.FetchRequest{Namespace: r.Namespace, Hashes: r.Hashes, Parts: x.parts, Uncounted: true})
+	p, err := x.hier.Lookup(
+		tier.FetchRequest{Namespace: r.Namespace, Hashes: r.Hashes, Parts: x.parts, Uncounted: true},
+	)
 	if err != nil || r.First != 0 {
 		return 0, err
 	}

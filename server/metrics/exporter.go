@@ -116,8 +116,12 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 var (
 	evictedBlocks = newFamily("tier_evicted_blocks_total", "Blocks evicted, by tier.", "tier")
 	transferBytes = newFamily("tier_transfer_bytes_total", "Page bytes copied between local tiers.", "src", "dst")
-	queuedPages   = newFamily("tier_queued_pages", "Pages waiting for a disk read (nvme) or a device copy (hbm).", "tier")
-	tierBytes     = newFamily("tier_bytes",
+	queuedPages   = newFamily(
+		"tier_queued_pages",
+		"Pages waiting for a disk read (nvme) or a device copy (hbm).",
+		"tier",
+	)
+	tierBytes = newFamily("tier_bytes",
 		"Tier usage by state: budget, held, used, page, in_flight or dead.", "tier", "state")
 	tierReady   = newFamily("tier_ready", "1 if the tier stores pages, 0 otherwise.", "tier")
 	deviceBytes = newFamily("device_page_bytes", "Bytes of pages in the HBM of a device.", "device")
