@@ -76,7 +76,7 @@ func TestJSONServesOnlyReadMethods(t *testing.T) {
 func TestJSONWithoutTenants(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
-	cfg.HTTPListen = anyPort
+	cfg.HTTPListen, cfg.Pprof = anyPort, true
 	n := startNode(t, cfg)
 
 	type testCase struct {
@@ -92,6 +92,7 @@ func TestJSONWithoutTenants(t *testing.T) {
 		{"DNS rebinding", host("localhost.example.com:7445"), http.StatusForbidden},
 		{"a form on another site", func(r *http.Request) { r.Header.Set("Content-Type", "text/plain") }, http.StatusBadRequest},
 		{"a preflight", func(r *http.Request) { r.Method = http.MethodOptions }, http.StatusMethodNotAllowed},
+		{"a profile", func(r *http.Request) { r.Method, r.URL.Path = http.MethodGet, "/debug/pprof/" }, http.StatusOK},
 		{"a link", func(r *http.Request) { r.Method = http.MethodGet }, http.StatusNotFound},
 		{"a body of unknown length", func(r *http.Request) { r.ContentLength = -1 }, http.StatusBadRequest},
 	} {

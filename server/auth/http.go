@@ -32,12 +32,13 @@ type HTTPAuthenticator struct {
 func (h HTTPAuthenticator) Authorize(r *http.Request, route Route, localUser func() (uint32, bool)) (Caller, error) {
 	p := route.Permission
 
-	// Without tenants or client certificates no caller can authenticate, so metrics and profiles are open.
+	// Without tenants or client certificates no caller can authenticate, so the metrics are open.
 	open := !h.Accounts.HasTenants() && !h.RequireClientCert
 	if p == Public || (p == ReadAdmin && open && !route.MirrorsRPC) {
 		return Caller{}, nil
 	}
 
+	admitsLocalUsers := open && (route.MirrorsRPC || p.isAdmin())
 	creds := Credentials{Authorization: r.Header.Get("Authorization")}
 	switch {
 	case r.TLS != nil && len(r.TLS.VerifiedChains) > 0:
@@ -47,8 +48,8 @@ func (h HTTPAuthenticator) Authorize(r *http.Request, route Route, localUser fun
 		}
 	case h.RequireClientCert:
 		return Caller{}, denied("this node requires a client certificate; present one at its https-listen address")
-	case open && route.MirrorsRPC && isLoopbackHost(r.Host):
-		// No token exists that a browser could send, so local users count as on the Unix socket. The
+	case admitsLocalUsers && isLoopbackHost(r.Host):
+		// No token exists that the caller could send, so local users count as on the Unix socket. The
 		// host name excludes web pages that reach this listener by DNS rebinding.
 		creds.UID, creds.Local = localUser()
 	}
@@ -58,9 +59,9 @@ func (h HTTPAuthenticator) Authorize(r *http.Request, route Route, localUser fun
 		return Caller{}, err
 	}
 	err = caller.Check(p)
-	if err != nil && open && route.MirrorsRPC {
+	if err != nil && admitsLocalUsers {
 		err = denied("this node has no tokens, so it admits only root and its own user, at localhost; " +
-			"to admit others, configure a token with the read-only role")
+			"to admit others, configure a token with the read-only or operator role")
 	}
 	return caller, err
 }
