@@ -22,6 +22,7 @@ func LoopbackUser(c net.Conn) (uid uint32, ok bool) {
 	}
 
 	// A listing can omit a socket while others are closing, so each table is read twice.
+	//nolint:staticcheck // deprecated as slow for large tables, but this runs once per local connection
 	for _, list := range []func() (procfs.NetTCP, error){proc.NetTCP, proc.NetTCP6, proc.NetTCP, proc.NetTCP6} {
 		sockets, _ := list() // a kernel without IPv6 has no such table
 		for _, s := range sockets {
