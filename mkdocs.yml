@@ -43,7 +43,7 @@ nav:
       - guides/routers.md
       - guides/kubernetes.md
       - guides/capacity.md
-      - guides/benchmarks.md
+  - Benchmarks: benchmarks.md
   - Runbooks:
       - runbooks/install.md
       - runbooks/alerts.md
