@@ -196,7 +196,8 @@ test-deploy: build dist $(K8S)/ready ## Test the image, the Helm chart and the p
 	PATH="$$PATH:$(CURDIR)/$(K8S)/bin" $(WITH_DAEMON) $(GO_TEST) -tags deploy -count=1 -timeout 30m $(TESTFLAGS) ./deploy
 
 test-console: build ## Test the web console in Chromium, and save screenshots in bin/screenshots
-	@command -v chromium >/dev/null || { echo "install Chromium (apt-get install chromium) and try again"; exit 1; }
+	command -v chromium >/dev/null || \
+		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends chromium fonts-dejavu-core; }
 	rm -rf bin/screenshots && mkdir bin/screenshots
 	KVTIER_SCREENSHOTS=$(CURDIR)/bin/screenshots $(WITH_DAEMON) \
 		$(GO_TEST) -tags console -count=1 -parallel 3 $(TESTFLAGS) ./server/console

@@ -173,7 +173,7 @@ func (s *server) startPod(t *testing.T, w workload) *pod {
 	}
 
 	// The console listens on a pod's own loopback address, but these pods share the host's.
-	env = append(env, "KVTIER_HTTPS_LISTEN="+s.ip+":7446")
+	env = append(env, "KVTIER_HTTPS_LISTEN="+s.ip+":7447")
 
 	args := append([]string{}, s.image.config.Entrypoint...)
 	for _, arg := range c.Args {

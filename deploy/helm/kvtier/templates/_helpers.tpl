@@ -53,7 +53,7 @@ hbm: {{ .Values.gpus.hbm | quote }}
 {{- end }}
 peer-connections: {{ .Values.peerConnections | int64 }}
 http-listen: "off"
-https-listen: 127.0.0.1:7446
+https-listen: 127.0.0.1:7447
 log-format: json
 shutdown-timeout: 30s
 gossip-key: /etc/kvtier/gossip/gossip.key
