@@ -41,7 +41,7 @@ func BenchmarkFetch64(b *testing.B) {
 			b.Fatal(err)
 		}
 		if lease.Usable != 64 {
-			b.Fatalf("%d blocks", lease.Usable)
+			b.Fatalf("got %d usable blocks, want 64", lease.Usable)
 		}
 		lease.ReleaseAsync()
 	}
@@ -105,7 +105,7 @@ func TestPageDoesNotAllocate(t *testing.T) {
 	})
 
 	if allocs != 0 {
-		t.Errorf("%v allocations for 64 pages", allocs)
+		t.Errorf("got %v allocations for 64 pages, want 0", allocs)
 	}
 }
 

@@ -111,7 +111,7 @@ func TestFetchSetAndCompleteMiss(t *testing.T) {
 	}
 
 	if lease.Usable != 1 || lease.Rows != 4 {
-		t.Errorf("%d usable of %d rows", lease.Usable, lease.Rows)
+		t.Errorf("got %d usable of %d rows, want 1 of 4", lease.Usable, lease.Rows)
 	}
 	if _, ok := lease.Page(1, 0); ok {
 		t.Error("got a view of an absent block")
@@ -156,7 +156,7 @@ func TestUnaryCalls(t *testing.T) {
 		t.Error(err)
 	}
 	if got := n.leaseCount(); got != 0 {
-		t.Errorf("%d leases held", got)
+		t.Errorf("got %d leases after the release, want 0", got)
 	}
 }
 
@@ -173,11 +173,8 @@ func TestStoppingNodeIsUnavailable(t *testing.T) {
 		ns := register(t, c)
 		n.stopping.Store(true)
 		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
-		if !errors.Is(
-			err,
-			paging.ErrUnavailable,
-		) {
-			t.Errorf("unary %v: %v", unary, err)
+		if !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("unary=%v: Fetch = %v, want ErrUnavailable", unary, err)
 		}
 	}
 }
@@ -214,15 +211,15 @@ func TestArgumentsAreChecked(t *testing.T) {
 			_, err := c.Fetch(expired, client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
 			return err
 		}, paging.ErrExpired},
-		"expired is also the context's error": {func() error {
+		"expired matches DeadlineExceeded": {func() error {
 			_, err := c.Lookup(expired, ns, chain(1, 1), paging.PartSet{})
 			return err
 		}, context.DeadlineExceeded},
-		"priority": {func() error {
+		"priority out of range": {func() error {
 			_, err := c.Retain(t.Context(), ns, chain(1, 1), client.Retention{Priority: 101})
 			return err
 		}, paging.ErrInvalid},
-		"layout": {func() error {
+		"invalid layout": {func() error {
 			_, err := c.RegisterNamespace(t.Context(), paging.Namespace{})
 			return err
 		}, paging.ErrBadLayout},
@@ -233,8 +230,7 @@ func TestArgumentsAreChecked(t *testing.T) {
 	}
 
 	_, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, paging.MaxCallBlocks+1), paging.PartSet{})
-	if err == nil ||
-		!strings.Contains(err.Error(), "1048576") {
+	if err == nil || !strings.Contains(err.Error(), "1048576") {
 		t.Errorf("the error does not name the limit: %v", err)
 	}
 }
@@ -252,7 +248,7 @@ func TestConfigReportsAllErrors(t *testing.T) {
 	})
 
 	if !errors.Is(err, paging.ErrInvalid) {
-		t.Fatalf("got %v", err)
+		t.Fatalf("Open = %v, want ErrInvalid", err)
 	}
 
 	for _, field := range []string{"Socket and Address", "Token", "Group has 65", "GroupSecret", "StagingBytes", "timeouts"} {
@@ -364,8 +360,7 @@ func TestReleaseWithOpenViews(t *testing.T) {
 	a, _ := lease.Page(0, 0)
 	b, _ := lease.Page(1, 1)
 	err := lease.Release(t.Context())
-	if !errors.Is(err, paging.ErrInvalid) ||
-		!strings.Contains(err.Error(), "2 views") {
+	if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "2 views") {
 		t.Errorf("release with two views open: %v", err)
 	}
 
@@ -597,7 +592,7 @@ func TestPrefetch(t *testing.T) {
 		t.Errorf("%d of %d blocks reported ready", seen, ticket.Admitted)
 	}
 	if reason, err := ticket.Wait(t.Context()); reason != client.ReasonNone || err != nil {
-		t.Errorf("ended with %v, %v", reason, err)
+		t.Errorf("the prefetch ended with %v, %v; want no reason or error", reason, err)
 	}
 
 	running, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9)})
@@ -635,7 +630,7 @@ func TestRetentionCalls(t *testing.T) {
 	}
 
 	if outcomes[0] != client.ItemAccepted || outcomes[2] != client.ItemMissing {
-		t.Errorf("outcomes %v", outcomes)
+		t.Errorf("Drop = %v, want stored blocks accepted and the last one missing", outcomes)
 	}
 
 	// The fake node does not implement these RPCs, which maps to ErrIncompatible.
@@ -646,10 +641,7 @@ func TestRetentionCalls(t *testing.T) {
 		t.Errorf("demote: %v", err)
 	}
 	_, err = c.Retain(t.Context(), ns, chain(1, 1), client.Retention{Priority: 50})
-	if !errors.Is(
-		err,
-		paging.ErrIncompatible,
-	) {
+	if !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("retain: %v", err)
 	}
 }
@@ -674,8 +666,7 @@ func TestRanksInAnyOrder(t *testing.T) {
 		t.Fatal(err)
 	}
 	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)})
-	if !a.Parts.Has(0) ||
-		!a.Parts.Has(1) {
+	if !a.Parts.Has(0) || !a.Parts.Has(1) {
 		t.Errorf("ranks %v write parts %v", cfg.Ranks, a.Parts)
 	}
 }

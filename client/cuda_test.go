@@ -85,7 +85,7 @@ func TestCUDAEndToEnd(t *testing.T) {
 	reservation, err := c.Reserve(t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: fresh, Tier: client.TierHBM})
 	if err != nil || reservation.Rows() != 5 {
-		t.Fatalf("%v", err)
+		t.Fatalf("Reserve of 5 rows in HBM failed: %v", err)
 	}
 
 	for row, name := range fresh {
@@ -99,7 +99,7 @@ func TestCUDAEndToEnd(t *testing.T) {
 
 	if out, err := reservation.Commit(t.Context(), client.CommitOptions{}); err != nil ||
 		out[4] != client.OutcomeCommitted {
-		t.Fatalf("%v, %v", out, err)
+		t.Fatalf("Commit = %v, %v; want all committed", out, err)
 	}
 
 	hbmLease := fetchToHBM(t, c, ns, fresh)
@@ -185,7 +185,7 @@ func (e *cudaEngine) deviceAddr(s paging.Slot, access gpu.Access) gpu.Addr {
 	}
 	if e.extents[s.Extent] == nil {
 		if pool.Device != "cuda" || pool.Memory != nil {
-			e.t.Fatalf("a pool on %q, mapped: %v", pool.Device, pool.Memory != nil)
+			e.t.Fatalf("got a pool on %q with mapped = %v, want an unmapped cuda pool", pool.Device, pool.Memory != nil)
 		}
 
 		f, err := pool.Descriptor(e.t.Context(), s.Extent)
@@ -242,7 +242,7 @@ func (e *cudaEngine) check(lease *client.Lease, hashes []paging.BlockHash) {
 
 			view, ok := lease.Page(row, part)
 			if !ok || view.Bytes() != nil {
-				e.t.Errorf("row %d part %d: a view of device memory: %v", row, part, ok)
+				e.t.Errorf("row %d part %d: got ok = %v, want a view without host bytes", row, part, ok)
 			}
 			if err := view.Close(); err != nil { // still checks the generation
 				e.t.Error(err)
@@ -319,7 +319,7 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 
 	lease := fetchToHBM(e.t, e.c, ns, hashes)
 	if lease.Usable != len(hashes) || lease.Tiers[0] != client.TierHBM {
-		e.t.Errorf("%d blocks from %v", lease.Usable, lease.Tiers)
+		e.t.Errorf("got %d blocks from %v, want all from HBM", lease.Usable, lease.Tiers)
 	}
 
 	e.check(lease, hashes)
@@ -458,16 +458,14 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.t.Fatal(err)
 	}
 	out, err := reservation.Commit(e.t.Context(), client.CommitOptions{})
-	if err != nil ||
-		out[len(out)-1] != client.OutcomeCommitted {
-		e.t.Fatalf("%v, %v", out, err)
+	if err != nil || out[len(out)-1] != client.OutcomeCommitted {
+		e.t.Fatalf("Commit = %v, %v; want all committed", out, err)
 	}
 
 	for _, tier := range []client.Tier{client.TierHBM, client.TierRAM} {
 		if tier == client.TierRAM {
 			out, err := e.c.Demote(e.t.Context(), ns, hashes, client.TierHBM)
-			if err != nil ||
-				out[0] != client.ItemAccepted {
+			if err != nil || out[0] != client.ItemAccepted {
 				e.t.Fatalf("demote: %v, %v", out, err)
 			}
 		}

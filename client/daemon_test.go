@@ -122,11 +122,8 @@ func TestDaemonPrefixLease(t *testing.T) {
 		t.Error(err)
 	}
 	_, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[12:], PrefixLease: head.ID})
-	if !errors.Is(
-		err,
-		paging.ErrNotFound,
-	) {
-		t.Errorf("blocks after a released lease: %v", err)
+	if !errors.Is(err, paging.ErrNotFound) {
+		t.Errorf("fetch with a released PrefixLease: got %v, want ErrNotFound", err)
 	}
 }
 
@@ -227,7 +224,7 @@ func TestDaemonRestart(t *testing.T) {
 		},
 	)
 	if err != nil {
-		t.Fatal(outcomes, err)
+		t.Fatalf("WriteBlocks = %v, %v", outcomes, err)
 	}
 
 	lease := fetch(t, c, ns, hashes)
@@ -240,10 +237,7 @@ func TestDaemonRestart(t *testing.T) {
 	}
 
 	_, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-	if !errors.Is(
-		err,
-		paging.ErrUnavailable,
-	) {
+	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("a call without a daemon: %v", err)
 	}
 
@@ -264,7 +258,7 @@ func TestDaemonRestart(t *testing.T) {
 		t.Error(err)
 	}
 	if again.Tiers[0] != client.TierNVMe {
-		t.Errorf("served from %v", again.Tiers[0])
+		t.Errorf("served from %v, want NVMe", again.Tiers[0])
 	}
 
 	if err := checkPage(hashes[3], 0, view.Bytes()); err != nil {
@@ -298,7 +292,7 @@ func TestDaemonUnderEvictionPressure(t *testing.T) {
 					},
 				)
 				if err != nil && !errors.Is(err, paging.ErrNoSpace) {
-					t.Error(outcomes, err)
+					t.Errorf("WriteBlocks = %v, %v", outcomes, err)
 				}
 			}
 		})
@@ -364,6 +358,6 @@ func TestDaemonWithOnePageOfStaging(t *testing.T) {
 	writers.Wait()
 	lease := fetch(t, c, ns, hashes)
 	if err := errors.Join(readAll(lease, hashes, 1), lease.Release(t.Context())); err != nil || lease.Usable != 400 {
-		t.Errorf("%d blocks, %v", lease.Usable, err)
+		t.Errorf("got %d usable blocks, want 400; error: %v", lease.Usable, err)
 	}
 }

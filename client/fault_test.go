@@ -179,7 +179,7 @@ func TestOpenFailsIfNodeRejectsClient(t *testing.T) {
 	n := startTestNode(t)
 	n.refuse = fmt.Errorf("uid 7 belongs to no tenant: %w", paging.ErrDenied)
 	if c, err := client.Open(t.Context(), localConfig(n)); !errors.Is(err, paging.ErrDenied) {
-		t.Errorf("open: %v", err)
+		t.Errorf("Open = %v, want ErrDenied", err)
 		c.Close()
 	}
 }
@@ -224,10 +224,7 @@ func TestBreaker(t *testing.T) {
 	// The Unavailable counter below proves that these calls were never sent.
 	for range 1000 {
 		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
-		if !errors.Is(
-			err,
-			paging.ErrUnavailable,
-		) {
+		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Fatalf("call while the breaker is open: %v", err)
 		}
 	}
@@ -345,7 +342,7 @@ func TestCallWithoutDeadlineEnds(t *testing.T) {
 	n.hangFetch.Store(true)
 	_, err := c.Fetch(context.Background(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 	if !errors.Is(err, paging.ErrExpired) || !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("got %v", err)
+		t.Errorf("Fetch = %v, want ErrExpired and DeadlineExceeded", err)
 	}
 
 	if got := c.Metrics().Stalls; got != 0 {
@@ -387,15 +384,15 @@ func TestMalformedResponsesAreRejected(t *testing.T) {
 		"more rows than blocks": func(r *kvtierv1.FetchResponse) {
 			r.Slots = append(r.GetSlots(), r.GetSlots()...)
 		},
-		"fewer tiers than rows":       func(r *kvtierv1.FetchResponse) { r.Tiers = r.GetTiers()[:1] },
-		"more usable blocks than row": func(r *kvtierv1.FetchResponse) { r.UsableBlocks = 1000 },
+		"fewer tiers than rows":        func(r *kvtierv1.FetchResponse) { r.Tiers = r.GetTiers()[:1] },
+		"more usable blocks than rows": func(r *kvtierv1.FetchResponse) { r.UsableBlocks = 1000 },
 	} {
 		n.mu.Lock()
 		n.mangle = mangle
 		n.mu.Unlock()
 		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		if !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: got %v, want ErrInvalid", what, err)
 		}
 		if lease != nil {
 			t.Errorf("%s: got both a lease and an error", what)
@@ -546,7 +543,7 @@ func TestCloseLeaksNothing(t *testing.T) {
 				t.Fatal(err)
 			}
 			if lease.Usable != 4 {
-				t.Errorf("%d blocks", lease.Usable)
+				t.Errorf("got %d usable blocks, want 4", lease.Usable)
 			}
 
 			if err := c.Close(); errors.Is(err, paging.ErrInvalid) == streamed {

@@ -203,7 +203,7 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 	// Negative control: without the fence, the engine's late write wins.
 	got, err := e.fetchInto(hashes, nil, nil)
 	if err != nil || got.Usable != fencedBlocks || !bytes.Equal(e.memory, e.pages(hashes)) {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("FetchInto without fences = %+v, %v; want all blocks intact", got, err)
 	}
 
 	queueLateWrite()
@@ -239,8 +239,7 @@ func TestCommitBetweenFences(t *testing.T) {
 	early := e.fences.At(engineDone, 1)
 	early.Timeout = time.Millisecond
 	_, err = reservation.Commit(t.Context(), client.CommitOptions{Wait: early, Signal: e.fences.At(nodeDone, 1)})
-	if !errors.Is(err, paging.ErrExpired) ||
-		e.fences.Load(nodeDone) != 1 {
+	if !errors.Is(err, paging.ErrExpired) || e.fences.Load(nodeDone) != 1 {
 		t.Errorf("commit before the engine has written: %v, slot at %d", err, e.fences.Load(nodeDone))
 	}
 
@@ -281,8 +280,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	never := e.fences.At(neverRaised, 1)
 	never.Timeout = time.Millisecond
 	_, err := e.fetchInto(hashes, never, e.fences.At(nodeDone, 1))
-	if !errors.Is(err, paging.ErrExpired) ||
-		e.fences.Load(nodeDone) != 1 {
+	if !errors.Is(err, paging.ErrExpired) || e.fences.Load(nodeDone) != 1 {
 		t.Errorf("fence timeout: %v, slot at %d", err, e.fences.Load(nodeDone))
 	}
 
@@ -330,13 +328,13 @@ func TestEngineThatNeverSignals(t *testing.T) {
 		other.write(otherHashes)
 		hbmLease := fetchToHBM(t, other.Client, other.ns, otherHashes)
 		if hbmLease.Usable == 0 {
-			t.Fatalf("round %d: %+v", i, hbmLease.Misses)
+			t.Fatalf("round %d: no usable blocks; misses %+v", i, hbmLease.Misses)
 		}
 		e.ok(hbmLease.Release(t.Context()))
 		got, err := other.fetchInto(otherHashes[:fencedBlocks], nil, nil)
 		if err != nil || got.Usable != fencedBlocks ||
 			!bytes.Equal(other.memory, other.pages(otherHashes[:fencedBlocks])) {
-			t.Fatalf("round %d: %+v, %v", i, got, err)
+			t.Fatalf("round %d: FetchInto = %+v, %v; want all blocks intact", i, got, err)
 		}
 	}
 
@@ -378,7 +376,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.Leases != 1 || m.FencedLeases != 1 {
-		t.Errorf("%d leases of an engine that has closed its client, %d wait; want 1, 1", m.Leases, m.FencedLeases)
+		t.Errorf("after the client closed: got %d leases, %d of them fenced; want 1, 1", m.Leases, m.FencedLeases)
 	}
 
 	e.fences.Raise(neverRaised, 2)
@@ -519,7 +517,7 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	held := fetchToHBM(t, e.Client, e.ns, hashes) // with a view, so that the attachment stays in quarantine
 	view, ok := held.Page(0, 0)
 	if !ok {
-		t.Fatal("the page is lost")
+		t.Fatal("no view")
 	}
 
 	wait := e.fences.At(engineDone, 1)
@@ -533,7 +531,7 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	testutil.Eventually(t, "the call to block", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	w.hangUp()
 	if err := <-ended; !errors.Is(err, paging.ErrUnavailable) {
-		t.Fatalf("the call ended with %v", err)
+		t.Fatalf("FetchInto = %v, want ErrUnavailable", err)
 	}
 
 	testutil.Eventually(t, "the reconnect",
@@ -594,13 +592,13 @@ func TestInvalidFencesAreRejected(t *testing.T) {
 	hashes := chain(1, fencedBlocks)
 	e.write(hashes)
 	for name, f := range map[string]*client.Fence{
-		"slot -1":       e.fences.At(-1, 1),
-		"beyond":        e.fences.At(e.fences.Slots(), 1),
-		"without slots": {Slot: 1, Value: 1},
-		"two minutes":   {Fences: e.fences, Slot: neverRaised, Value: 1, Timeout: 2 * time.Minute},
+		"negative slot":     e.fences.At(-1, 1),
+		"slot out of range": e.fences.At(e.fences.Slots(), 1),
+		"nil Fences":        {Slot: 1, Value: 1},
+		"long timeout":      {Fences: e.fences, Slot: neverRaised, Value: 1, Timeout: 2 * time.Minute},
 	} {
 		if _, err := e.fetchInto(hashes, f, e.fences.At(nodeDone, 1)); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrInvalid", name, err)
 		}
 	}
 
@@ -693,7 +691,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	)
 	if err != nil || got.Usable != blocks || len(got.Tiers) != blocks || len(got.Misses) != 0 ||
 		got.UsableTokens != 16*blocks {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("FetchInto = %+v, %v; want all 800 blocks", got, err)
 	}
 
 	for row, name := range hashes {
@@ -705,7 +703,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	lease, err := c.Fetch(t.Context(),
 		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 30 * time.Second})
 	if err != nil || lease.Usable != blocks {
-		t.Fatalf("%d blocks, %v", lease.Usable, err)
+		t.Fatalf("got %d usable blocks, want 800; error: %v", lease.Usable, err)
 	}
 	if err := errors.Join(readAll(lease, hashes, 1), lease.Release(t.Context()), region.Drop(t.Context())); err != nil {
 		t.Error(err)

@@ -146,14 +146,13 @@ func TestHostRegion(t *testing.T) {
 	}
 
 	out := h.store(c, ns, region, hashes, rows, client.CommitOptions{})
-	if out[0] != client.OutcomeCommitted ||
-		out[5] != client.OutcomeCommitted {
-		t.Fatalf("%v", out)
+	if out[0] != client.OutcomeCommitted || out[5] != client.OutcomeCommitted {
+		t.Fatalf("Commit = %v, want all committed", out)
 	}
 
 	lease := fetch(t, c, ns, hashes)
 	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil || lease.Usable != 6 {
-		t.Errorf("%d blocks, %v", lease.Usable, err)
+		t.Errorf("got %d usable blocks, want 6; error: %v", lease.Usable, err)
 	}
 
 	dstRows := []int{4, 5, 6, 9, 10, 2, 0}
@@ -168,7 +167,7 @@ func TestHostRegion(t *testing.T) {
 		},
 	)
 	if err != nil || got.Usable != 6 || len(got.Misses) != 1 {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("FetchInto = %+v, %v; want 6 blocks and one miss range", got, err)
 	}
 
 	for i, name := range hashes {
@@ -177,15 +176,10 @@ func TestHostRegion(t *testing.T) {
 
 	h.check(0, hashes[1]) // a missing block leaves its row untouched
 
-	_, err = c.FetchInto(
-		t.Context(),
-		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:3], Region: region, Blocks: []int{5, 2, 5}},
-	)
-	if !errors.Is(
-		err,
-		paging.ErrInvalid,
-	) {
-		t.Errorf("two pages for one row: %v", err)
+	_, err = c.FetchInto(t.Context(),
+		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:3], Region: region, Blocks: []int{5, 2, 5}})
+	if !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("duplicate destination row: got %v, want ErrInvalid", err)
 	}
 
 	// Rows cancelled through the abort fence are not stored.
@@ -211,7 +205,7 @@ func TestHostRegion(t *testing.T) {
 	}
 
 	if p, err := c.Lookup(t.Context(), ns, chain(3, 2), paging.PartSet{}); err != nil || p.Usable != 0 {
-		t.Errorf("%+v, %v", p, err)
+		t.Errorf("Lookup of the cancelled rows = %+v, %v; want no blocks", p, err)
 	}
 
 	// Truncating the file fails only the affected rows, and the node must not extend it.
@@ -272,9 +266,8 @@ func TestHostRegionAfterARestart(t *testing.T) {
 	}
 
 	out := h.store(c, ns, region, hashes, rows, client.CommitOptions{Durable: true})
-	if out[0] != client.OutcomeCommitted ||
-		out[2] != client.OutcomeCommitted {
-		t.Fatalf("%v", out)
+	if out[0] != client.OutcomeCommitted || out[2] != client.OutcomeCommitted {
+		t.Fatalf("Commit = %v, want all committed", out)
 	}
 
 	if err := n.Stop(); err != nil {
@@ -301,7 +294,7 @@ func TestHostRegionAfterARestart(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := c.FetchInto(t.Context(), request); err != nil || got.Usable != 3 || got.Tiers[0] != client.TierNVMe {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("FetchInto = %+v, %v; want 3 blocks from NVMe", got, err)
 	}
 
 	for i, name := range hashes {
@@ -409,12 +402,12 @@ func TestHostRegionRefused(t *testing.T) {
 	defer appended.Close()
 
 	for name, mutate := range map[string]func(r *client.RegionRequest){
-		"on a disk":      func(r *client.RegionRequest) { r.File = disk },
-		"pipe":           func(r *client.RegionRequest) { r.File = pipe },
-		"read-only":      func(r *client.RegionRequest) { r.File = readOnly },
-		"append mode":    func(r *client.RegionRequest) { r.File = appended },
-		"other length":   func(r *client.RegionRequest) { r.Bytes += hostRow },
-		"beyond the end": func(r *client.RegionRequest) { r.Blocks++ },
+		"file on disk":    func(r *client.RegionRequest) { r.File = disk },
+		"pipe":            func(r *client.RegionRequest) { r.File = pipe },
+		"read-only":       func(r *client.RegionRequest) { r.File = readOnly },
+		"append mode":     func(r *client.RegionRequest) { r.File = appended },
+		"wrong length":    func(r *client.RegionRequest) { r.Bytes += hostRow },
+		"too many blocks": func(r *client.RegionRequest) { r.Blocks++ },
 	} {
 		bad := h.request(ns)
 		mutate(&bad)
@@ -424,9 +417,8 @@ func TestHostRegionRefused(t *testing.T) {
 			continue
 		}
 		_, err := c.RegisterRegion(t.Context(), bad)
-		if !errors.Is(err, paging.ErrInvalid) &&
-			!errors.Is(err, paging.ErrIncompatible) {
-			t.Errorf("%s: %v", name, err)
+		if !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrIncompatible) {
+			t.Errorf("%s: got %v, want ErrInvalid or ErrIncompatible", name, err)
 		}
 	}
 
@@ -444,11 +436,8 @@ func TestHostRegionRefused(t *testing.T) {
 			Tier:      client.TierHBM,
 		},
 	)
-	if !errors.Is(
-		err,
-		paging.ErrInvalid,
-	) {
-		t.Errorf("in the device's tier: %v", err)
+	if !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("HBM reservation from a host region: got %v, want ErrInvalid", err)
 	}
 
 	if err := region.Drop(t.Context()); err != nil { // the rejected Reserve holds no reference

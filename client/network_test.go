@@ -114,7 +114,7 @@ func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
 		write(t, c, ns, hashes)
 		lease := fetch(t, c, ns, hashes)
 		if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil || lease.Usable != 4 {
-			t.Errorf("%d blocks: %v", lease.Usable, err)
+			t.Errorf("got %d usable blocks, want 4; error: %v", lease.Usable, err)
 		}
 
 		n.frozen.close()
@@ -138,10 +138,7 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 		start := time.Now()
 		for range 3 {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-			if !errors.Is(
-				err,
-				paging.ErrUnavailable,
-			) {
+			if !errors.Is(err, paging.ErrUnavailable) {
 				t.Errorf("fetch from an unresponsive node: %v", err)
 			}
 		}

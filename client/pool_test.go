@@ -84,14 +84,9 @@ func TestPagesOnTheDevice(t *testing.T) {
 	}
 
 	plain := open(t, daemonConfigs(n)[false])
-	_, err := plain.Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: register(t, plain), Hashes: hashes, Wanted: client.TierHBM},
-	)
-	if !errors.Is(
-		err,
-		paging.ErrInvalid,
-	) {
+	_, err := plain.Fetch(t.Context(),
+		client.FetchRequest{Namespace: register(t, plain), Hashes: hashes, Wanted: client.TierHBM})
+	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("HBM fetch without DevicePool: %v", err)
 	}
 
@@ -163,7 +158,7 @@ func attend(
 	reservation, err := c.Reserve(t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: chain(99, 1), Tier: client.TierHBM})
 	if err != nil || lease.Usable != len(hashes) {
-		t.Fatalf("%d blocks, %v", lease.Usable, err)
+		t.Fatalf("got %d usable blocks, want all; Reserve error: %v", lease.Usable, err)
 	}
 
 	pool, err := c.Pool()
@@ -218,7 +213,7 @@ func attend(
 		t.Fatal(err)
 	}
 	if rel := gpu.RelativeError(out, want.Reference(q, slices.Concat(pages, page))); !(rel < 3e-6) {
-		t.Errorf("relative error %.2g", rel)
+		t.Errorf("relative error %.2g, want less than 3e-6", rel)
 	}
 	if err := errors.Join(reservation.Abort(t.Context()), lease.Release(t.Context())); err != nil {
 		t.Error(err)
@@ -332,7 +327,7 @@ func TestSlotWhileTheLeaseEnds(t *testing.T) {
 		for ok := true; ok; {
 			var s paging.Slot
 			if s, ok = lease.Slot(3, 1); ok && s.Bytes == 0 {
-				t.Error("an empty slot")
+				t.Error("Slot returned ok with an empty slot")
 			}
 		}
 		work.Wait()
@@ -353,7 +348,7 @@ func TestWriteOnTheDevice(t *testing.T) {
 	reservation, err := c.Reserve(t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: hashes, Tier: client.TierHBM})
 	if err != nil || reservation.Rows() != 8 {
-		t.Fatalf("%v", err)
+		t.Fatalf("Reserve of 8 rows in HBM failed: %v", err)
 	}
 
 	pool, err := c.Pool()
@@ -374,7 +369,7 @@ func TestWriteOnTheDevice(t *testing.T) {
 
 	outcomes, err := reservation.Commit(t.Context(), client.CommitOptions{})
 	if err != nil || outcomes[0] != client.OutcomeCommitted || outcomes[7] != client.OutcomeCommitted {
-		t.Fatalf("%v, %v", outcomes, err)
+		t.Fatalf("Commit = %v, %v; want all committed", outcomes, err)
 	}
 
 	lease := fetchToHBM(t, c, ns, hashes)
@@ -390,25 +385,17 @@ func TestWriteOnTheDevice(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.Hierarchy.PromotedPages != 0 || m.Hierarchy.GatherErrors != 0 {
-		t.Errorf("filled %d pages, %d rows failed", m.Hierarchy.PromotedPages, m.Hierarchy.GatherErrors)
+		t.Errorf("got %d promoted pages and %d gather errors, want none",
+			m.Hierarchy.PromotedPages, m.Hierarchy.GatherErrors)
 	}
 	out, err := c.Demote(t.Context(), ns, hashes, client.TierHBM)
-	if err != nil || out[0] != client.ItemAccepted ||
-		n.Metrics().Hierarchy.DeviceBlocks != 0 {
+	if err != nil || out[0] != client.ItemAccepted || n.Metrics().Hierarchy.DeviceBlocks != 0 {
 		t.Errorf("demote from the device: %v, %v, %d blocks stay", out, err, n.Metrics().Hierarchy.DeviceBlocks)
 	}
 
-	_, err = open(
-		t,
-		daemonConfigs(n)[false],
-	).Reserve(
-		t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: chain(2, 1), Tier: client.TierHBM},
-	)
-	if !errors.Is(
-		err,
-		paging.ErrInvalid,
-	) {
+	_, err = open(t, daemonConfigs(n)[false]).Reserve(t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: chain(2, 1), Tier: client.TierHBM})
+	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("without device staging: %v", err)
 	}
 }
@@ -520,7 +507,7 @@ func TestRegion(t *testing.T) {
 
 	if out, err := reservation.Commit(t.Context(), client.CommitOptions{}); err != nil ||
 		out[5] != client.OutcomeCommitted {
-		t.Fatalf("%v, %v", out, err)
+		t.Fatalf("Commit = %v, %v; want all committed", out, err)
 	}
 
 	clear(mem.Bytes())
@@ -541,7 +528,7 @@ func TestRegion(t *testing.T) {
 		},
 	)
 	if err != nil || got.Usable != 6 || len(got.Misses) != 1 {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("FetchInto = %+v, %v; want 6 blocks and one miss range", got, err)
 	}
 
 	for i, name := range hashes {
@@ -554,7 +541,7 @@ func TestRegion(t *testing.T) {
 
 	// The commit left the leading blocks in HBM. A page corrupted there is served from RAM instead.
 	if got.Tiers[0] != client.TierHBM {
-		t.Errorf("served from %v", got.Tiers)
+		t.Errorf("served from %v, want HBM first", got.Tiers)
 	}
 
 	clear(mem.Bytes())
@@ -572,7 +559,7 @@ func TestRegion(t *testing.T) {
 	if err != nil ||
 		got.Usable != 6 || got.Tiers[1] != client.TierHBM || got.Tiers[2] != client.TierRAM ||
 		len(got.Misses) != 0 {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("FetchInto = %+v, %v; want 6 blocks, the third from RAM", got, err)
 	}
 
 	for i, name := range hashes {
@@ -589,7 +576,7 @@ func TestRegion(t *testing.T) {
 
 	// Invalid geometries are rejected at registration.
 	for name, mutate := range map[string]func(r *client.RegionRequest){
-		"beyond the end": func(r *client.RegionRequest) { r.Blocks = 17 },
+		"too many blocks": func(r *client.RegionRequest) { r.Blocks = 17 },
 		"wrong stride": func(r *client.RegionRequest) {
 			r.Parts = []client.RegionPart{{Part: 1, BlockStride: 1 << 40}}
 		},
@@ -599,50 +586,35 @@ func TestRegion(t *testing.T) {
 		"pieces overlap": func(r *client.RegionRequest) {
 			r.Parts = []client.RegionPart{{Part: 0, BlockStride: page0 / 2, Pieces: 2, PieceStride: page0 / 2}}
 		},
-		"odd pieces":   func(r *client.RegionRequest) { r.Parts = []client.RegionPart{{Part: 0, Pieces: 3}} },
-		"no such part": func(r *client.RegionRequest) { r.Parts = []client.RegionPart{{Part: 2}} },
-		"other length": func(r *client.RegionRequest) { r.Bytes += 4096 },
+		"uneven pieces": func(r *client.RegionRequest) { r.Parts = []client.RegionPart{{Part: 0, Pieces: 3}} },
+		"no such part":  func(r *client.RegionRequest) { r.Parts = []client.RegionPart{{Part: 2}} },
+		"wrong length":  func(r *client.RegionRequest) { r.Bytes += 4096 },
 	} {
 		bad := request
 		mutate(&bad)
 		if _, err := c.RegisterRegion(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrInvalid", name, err)
 		}
 	}
 
-	_, err = c.FetchInto(
-		t.Context(),
-		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{16}},
-	)
-	if !errors.Is(
-		err,
-		paging.ErrInvalid,
-	) {
+	_, err = c.FetchInto(t.Context(),
+		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{16}})
+	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("a block out of range: %v", err)
 	}
 
-	_, err = c.FetchInto(
-		t.Context(),
-		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:3], Region: region, Blocks: []int{5, 2, 5}},
-	)
-	if !errors.Is(
-		err,
-		paging.ErrInvalid,
-	) {
-		t.Errorf("two pages for one block: %v", err)
+	_, err = c.FetchInto(t.Context(),
+		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:3], Region: region, Blocks: []int{5, 2, 5}})
+	if !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("duplicate destination block: got %v, want ErrInvalid", err)
 	}
 
 	if err := errors.Join(region.Drop(t.Context()), region.Drop(t.Context())); err != nil {
 		t.Error(err)
 	}
-	_, err = c.FetchInto(
-		t.Context(),
-		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{1}},
-	)
-	if !errors.Is(
-		err,
-		paging.ErrNotFound,
-	) {
+	_, err = c.FetchInto(t.Context(),
+		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{1}})
+	if !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("a region that was dropped: %v", err)
 	}
 	_ = n
@@ -669,7 +641,7 @@ func TestCloseFreesDeviceMemory(t *testing.T) {
 	lease := fetchToHBM(t, c, ns, hashes)
 	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2, 4), Tier: client.TierHBM})
 	if err != nil || a.Rows() != 4 || lease.Usable != 4 {
-		t.Fatalf("%v", err)
+		t.Fatalf("want 4 reserved rows and 4 leased blocks; Reserve error: %v", err)
 	}
 
 	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 {

@@ -38,14 +38,14 @@ func TestStreamedRangeSendsNoHashes(t *testing.T) {
 	openSession(t, local, ns, hashes)
 	lease, err := remote.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s", From: 10, To: 25})
 	if err != nil || lease.Usable != 15 {
-		t.Fatalf("%+v, %v", lease, err)
+		t.Fatalf("Fetch = %+v, %v; want 15 blocks", lease, err)
 	}
 
 	if err := errors.Join(readAll(lease, hashes[10:25], 2), lease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 	if sessions.ranges != 1 {
-		t.Errorf("%d streams used a session range", sessions.ranges)
+		t.Errorf("%d streams used a session range, want 1", sessions.ranges)
 	}
 }
 

@@ -58,7 +58,7 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	if out, err := reservation.Commit(t.Context(), client.CommitOptions{}); err != nil || !out[blocks-1].Stored() {
-		t.Fatalf("%v, %v", out, err)
+		t.Fatalf("Commit = %v, %v; want all stored", out, err)
 	}
 
 	last := device.Bytes(device.gathered[len(device.gathered)-1], page1)

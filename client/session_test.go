@@ -313,7 +313,7 @@ func TestAppendsAreRetriedInOrder(t *testing.T) {
 		}
 
 		if err := s.Append(31, hashes[31:]); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("a gap: %v", err)
+			t.Errorf("append with a gap: got %v, want ErrInvalid", err)
 		}
 	})
 }
@@ -330,11 +330,11 @@ func TestAppendsEndAtTheLimit(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := waitForAppends(t, s); !errors.Is(err, paging.ErrOverQuota) {
-			t.Errorf("Wait: %v", err)
+			t.Errorf("Wait = %v, want ErrOverQuota", err)
 		}
 
 		if err := s.Append(10, hashes[10:]); !errors.Is(err, paging.ErrOverQuota) {
-			t.Errorf("Append: %v", err)
+			t.Errorf("Append = %v, want ErrOverQuota", err)
 		}
 		if first, rest := s.Pending(); first != 0 || len(rest) != 10 {
 			t.Errorf("%d blocks pending from position %d", len(rest), first)
@@ -364,7 +364,7 @@ func TestBufferOfAppendsIsBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := service.hashesOf("s"); !bytes.Equal(got, pack(hashes)) {
-		t.Errorf("the session has %d bytes of hashes", len(got))
+		t.Errorf("the session's %d bytes of hashes differ from those appended", len(got))
 	}
 }
 
@@ -389,7 +389,7 @@ func TestSessionAfterTheNodeRestarts(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := service.hashesOf("s"); !bytes.Equal(got, pack(hashes)) {
-			t.Errorf("the session has %d bytes of hashes", len(got))
+			t.Errorf("the session's %d bytes of hashes differ from those appended", len(got))
 		}
 
 		service.mu.Lock()
@@ -477,7 +477,7 @@ func TestSessionMigration(t *testing.T) {
 
 		s.Close()
 		if _, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "s"}); !errors.Is(err, paging.ErrMoved) {
-			t.Errorf("open: %v", err)
+			t.Errorf("open of a migrated session: got %v, want ErrMoved", err)
 		}
 	})
 }
@@ -497,10 +497,7 @@ func TestSessionEnds(t *testing.T) {
 		}
 
 		_, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "short"})
-		if !errors.Is(
-			err,
-			paging.ErrInvalid,
-		) {
+		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("opened twice: %v", err)
 		}
 
@@ -508,7 +505,7 @@ func TestSessionEnds(t *testing.T) {
 		awaitEvent(t, gone, func(e client.SessionEvent) bool { return e.Gone })
 		testutil.Eventually(t, "appending to stop", func() bool { return gone.Err() != nil })
 		if err := gone.Append(10, chain(1, 11)[10:]); !errors.Is(err, paging.ErrNotFound) {
-			t.Errorf("closed: %v", err)
+			t.Errorf("append to a deleted session: got %v, want ErrNotFound", err)
 		}
 
 		n.stop()
@@ -523,7 +520,7 @@ func TestSessionEnds(t *testing.T) {
 				t.Error(err)
 			}
 			if err := waitForAppends(t, s); !errors.Is(err, want) {
-				t.Errorf("%v, want %v", err, want)
+				t.Errorf("Wait = %v, want %v", err, want)
 			}
 		}
 

@@ -168,10 +168,7 @@ func TestExtentIsReadOnly(t *testing.T) {
 
 	// A read(2) into the mapping fails with EFAULT, whereas a direct write would crash the test.
 	_, err = r.Read(mustMapping(t, set, fuzzRAM).Page(paging.Slot{Offset: 4096, Bytes: 1}))
-	if !errors.Is(
-		err,
-		unix.EFAULT,
-	) {
+	if !errors.Is(err, unix.EFAULT) {
 		t.Errorf("writing into an extent: %v, want EFAULT", err)
 	}
 }
@@ -208,7 +205,7 @@ func TestExtentSetIdle(t *testing.T) {
 
 	set.Unref(staged)
 	if idle != 1 {
-		t.Errorf("idle called %d times", idle)
+		t.Errorf("onIdle was called %d times, want once", idle)
 	}
 }
 

@@ -37,7 +37,7 @@ func TestStreamedPages(t *testing.T) {
 	hashes := chain(1, 40)
 	write(t, remote, ns, hashes[:20])
 	write(t, local, ns, hashes[20:])
-	for what, c := range map[string]*client.Client{"near": local, "far": remote} {
+	for what, c := range map[string]*client.Client{"local": local, "remote": remote} {
 		lease := fetch(t, c, ns, chain(1, 50))
 		if lease.Usable != 40 || lease.UsableTokens != 640 || lease.Tiers[39] != client.TierRAM {
 			t.Errorf("%s: %d blocks, %d tokens", what, lease.Usable, lease.UsableTokens)
@@ -58,10 +58,7 @@ func TestStreamedPages(t *testing.T) {
 		t.Errorf("%d private bytes left, %d streamed", got.PrivateBytes, got.StreamedBytes)
 	}
 	_, err := remote.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: hashes})
-	if !errors.Is(
-		err,
-		paging.ErrInvalid,
-	) {
+	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("prefetch without attachment: %v", err)
 	}
 
@@ -87,10 +84,10 @@ func TestStreamedCorruptPage(t *testing.T) {
 
 	lease := fetch(t, c, ns, hashes)
 	if lease.Usable != 6 || lease.UsableTokens != 96 || len(lease.Tiers) != 6 {
-		t.Errorf("%d blocks, %d tokens usable", lease.Usable, lease.UsableTokens)
+		t.Errorf("got %d usable blocks and %d tokens, want 6 and 96", lease.Usable, lease.UsableTokens)
 	}
 	if len(lease.Misses) != 1 || lease.Misses[0].Block != 6 || lease.Misses[0].Reason != client.ReasonCorrupt {
-		t.Errorf("misses %v", lease.Misses)
+		t.Errorf("got misses %v, want block 6 corrupt", lease.Misses)
 	}
 	if _, ok := lease.Page(6, 1); ok {
 		t.Error("got a view of a corrupt page")
@@ -106,7 +103,7 @@ func TestStreamedCorruptPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	if set.Usable != 9 || set.Rows != 10 {
-		t.Errorf("set: %d of %d", set.Usable, set.Rows)
+		t.Errorf("set: got %d usable of %d rows, want 9 of 10", set.Usable, set.Rows)
 	}
 
 	set.ReleaseAsync()
@@ -202,7 +199,7 @@ func TestStreamedFetchIsLimitedByBudget(t *testing.T) {
 	first := fetch(t, c, ns, hashes)
 	if first.Usable != 3 || len(first.Misses) != 1 ||
 		first.Misses[0] != (client.MissRange{Block: 3, Count: 7, Reason: client.ReasonNoSpace}) {
-		t.Errorf("%d blocks, misses %v", first.Usable, first.Misses)
+		t.Errorf("got %d usable blocks and misses %v, want 3 and ReasonNoSpace", first.Usable, first.Misses)
 	}
 
 	second := fetch(t, c, ns, hashes)
@@ -240,7 +237,7 @@ func TestStreamedWindow(t *testing.T) {
 		write(t, c, ns, hashes)
 		lease := fetch(t, c, ns, hashes)
 		if lease.Usable != 10 {
-			t.Errorf("streamed=%v: %d blocks", streamed, lease.Usable)
+			t.Errorf("streamed=%v: got %d usable blocks, want 10", streamed, lease.Usable)
 		}
 
 		for row := range 10 {
@@ -263,7 +260,7 @@ func TestStreamedResponsesAreValidated(t *testing.T) {
 	hashes := chain(1, 4)
 	write(t, c, ns, hashes)
 	for what, mangle := range map[string]func(*kvtierv1.FetchResponse){
-		"more usable than asked for": func(r *kvtierv1.FetchResponse) { r.UsableBlocks = 5 },
+		"more usable than requested": func(r *kvtierv1.FetchResponse) { r.UsableBlocks = 5 },
 		"pages beyond the prefix":    func(r *kvtierv1.FetchResponse) { r.UsableBlocks, r.Tiers = 2, r.GetTiers()[:2] },
 		"fewer tiers than rows":      func(r *kvtierv1.FetchResponse) { r.Tiers = r.GetTiers()[:1] },
 	} {
@@ -272,11 +269,8 @@ func TestStreamedResponsesAreValidated(t *testing.T) {
 		n.mu.Unlock()
 
 		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-		if !errors.Is(
-			err,
-			paging.ErrInvalid,
-		) {
-			t.Errorf("%s: %v", what, err)
+		if !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("%s: got %v, want ErrInvalid", what, err)
 		}
 	}
 
@@ -322,11 +316,8 @@ func TestStreamedFetchEndsWithItsContext(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	_, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
-	if !errors.Is(
-		err,
-		context.Canceled,
-	) {
-		t.Errorf("got %v", err)
+	if !errors.Is(err, context.Canceled) {
+		t.Errorf("Fetch = %v, want context.Canceled", err)
 	}
 }
 
@@ -417,9 +408,8 @@ func TestStreamsDoNotUseFreedFrames(t *testing.T) {
 				return
 			}
 			err = errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()))
-			if err != nil ||
-				lease.Usable != length {
-				t.Errorf("%d blocks: %v", lease.Usable, err)
+			if err != nil || lease.Usable != length {
+				t.Errorf("got %d usable blocks, want 10; error: %v", lease.Usable, err)
 			}
 		})
 	}

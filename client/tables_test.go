@@ -107,7 +107,7 @@ func TestRenewalIsBounded(t *testing.T) {
 	}
 
 	if !slices.Equal(renewedAt, []time.Duration{50, 100, 150, 200, 250}) {
-		t.Errorf("renewed after %d ms", renewedAt)
+		t.Errorf("renewed after %d ms, want every 50 ms up to 250", renewedAt)
 	}
 	if next := l.nextRenewal(); !next.IsZero() {
 		t.Errorf("renewal scheduled at %v after MaxHold", next)
@@ -159,7 +159,7 @@ func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
 	}
 
 	if got := <-ticket.Ready(); got != 1 {
-		t.Errorf("block %d reported", got)
+		t.Errorf("block %d reported ready, want block 1", got)
 	}
 	if len(ticket.ready) != 0 {
 		t.Error("duplicate or unrequested block reported")
@@ -170,6 +170,6 @@ func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
 
 	l.handleProgress(&kvtierv1.PrefetchProgress{Ticket: 3, Done: true, Reason: kvtierv1.Reason_REASON_TIMEOUT})
 	if reason, err := ticket.Wait(t.Context()); reason != ReasonTimeout || err != nil {
-		t.Errorf("ended with %v, %v", reason, err)
+		t.Errorf("the prefetch ended with %v, %v; want ReasonTimeout", reason, err)
 	}
 }

@@ -47,7 +47,7 @@ func TestReservationRowByRow(t *testing.T) {
 			}
 
 			if got := len(reservation.Page(0, 0)); got != 16<<10 {
-				t.Errorf("page of %d bytes", got)
+				t.Errorf("got a page of %d bytes, want 16 KiB", got)
 			}
 			if reservation.Page(5, 0) != nil || reservation.Page(0, 2) != nil || reservation.Page(-1, 0) != nil {
 				t.Error("got a buffer for a page that was not granted")
@@ -65,22 +65,16 @@ func TestReservationRowByRow(t *testing.T) {
 				t.Error("got a buffer for a committed row")
 			}
 
-			for what, rows := range map[string][]int{"committed": {1, 3}, "twice": {1, 1}} {
+			for what, rows := range map[string][]int{"already committed": {1, 3}, "listed twice": {1, 1}} {
 				_, err := reservation.Commit(t.Context(), client.CommitOptions{Rows: rows})
-				if !errors.Is(
-					err,
-					paging.ErrClosed,
-				) {
+				if !errors.Is(err, paging.ErrClosed) {
 					t.Errorf("commit of a row %s: %v", what, err)
 				}
 			}
 
 			for what, rows := range map[string][]int{"out of range": {9}, "negative": {-1}, "none": {}} {
 				_, err := reservation.Commit(t.Context(), client.CommitOptions{Rows: rows})
-				if !errors.Is(
-					err,
-					paging.ErrInvalid,
-				) {
+				if !errors.Is(err, paging.ErrInvalid) {
 					t.Errorf("commit of rows %s: %v", what, err)
 				}
 			}
@@ -98,7 +92,7 @@ func TestReservationRowByRow(t *testing.T) {
 
 			lease := fetch(t, c, ns, hashes)
 			if lease.Usable != 6 {
-				t.Errorf("%d blocks usable", lease.Usable)
+				t.Errorf("got %d usable blocks, want 6", lease.Usable)
 			}
 			if err := readAll(lease, hashes, 2); err != nil {
 				t.Error(err)
@@ -147,8 +141,7 @@ func TestCommitRetryAfterOverload(t *testing.T) {
 
 	n.overloaded.Store(false)
 	outcomes, err := reservation.Commit(t.Context(), client.CommitOptions{})
-	if err != nil ||
-		outcomes[1] != client.OutcomeCommitted {
+	if err != nil || outcomes[1] != client.OutcomeCommitted {
 		t.Errorf("commit again: %v, %v", outcomes, err)
 	}
 }
@@ -236,7 +229,7 @@ func TestWritersShareOnePageOfStaging(t *testing.T) {
 	writers.Wait()
 	lease := fetch(t, c, ns, hashes)
 	if lease.Usable != 1000 {
-		t.Errorf("%d blocks usable", lease.Usable)
+		t.Errorf("got %d usable blocks, want 1000", lease.Usable)
 	}
 	if err := readAll(lease, hashes, 1); err != nil {
 		t.Error(err)
@@ -256,7 +249,7 @@ func TestStagingTooSmallForABlock(t *testing.T) {
 		c := open(t, cfg)
 		ns := register(t, c)
 		if err := tryWrite(t.Context(), c, ns, chain(1, 2)); !errors.Is(err, paging.ErrNoSpace) {
-			t.Errorf("streamed=%v: %v", streamed, err)
+			t.Errorf("streamed=%v: got %v, want ErrNoSpace", streamed, err)
 		}
 	}
 }
@@ -280,7 +273,7 @@ func TestFailedFillPublishesNothing(t *testing.T) {
 		},
 	)
 	if !errors.Is(err, broken) {
-		t.Errorf("got %v", err)
+		t.Errorf("WriteBlocks = %v, want the fill callback's error", err)
 	}
 
 	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); err != nil || p.Usable != 0 {
@@ -306,7 +299,8 @@ func TestBlockTwiceInOneWrite(t *testing.T) {
 			},
 		)
 		if err != nil || outcomes[1] != client.OutcomeCommitted || outcomes[2] != client.OutcomeRepeated {
-			t.Errorf("streamed=%v: %v, %v", streamed, outcomes, err)
+			t.Errorf("streamed=%v: WriteBlocks = %v, %v; want the duplicate reported as repeated",
+				streamed, outcomes, err)
 		}
 	}
 }
@@ -324,10 +318,7 @@ func TestAbandonedReserveIsAborted(t *testing.T) {
 	defer cancel()
 
 	_, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes})
-	if !errors.Is(
-		err,
-		context.DeadlineExceeded,
-	) {
+	if !errors.Is(err, context.DeadlineExceeded) {
 		t.Fatalf("reserve without a response: %v", err)
 	}
 

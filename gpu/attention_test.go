@@ -31,25 +31,25 @@ func TestAttentionRejectsInvalidFields(t *testing.T) {
 		mutate func(a *Attention)
 		want   error
 	}{
-		"7 heads over 2":   {func(a *Attention) { a.QHeads = 7 }, ErrShape},
-		"no query heads":   {func(a *Attention) { a.QHeads = 0 }, ErrShape},
-		"no query type":    {func(a *Attention) { a.QType = 0 }, ErrShape},
-		"negative window":  {func(a *Attention) { a.Window = -1 }, ErrShape},
-		"negative cap":     {func(a *Attention) { a.SoftCap = -1 }, ErrShape},
-		"NaN cap":          {func(a *Attention) { a.SoftCap = nan }, ErrShape},
-		"NaN scale":        {func(a *Attention) { a.Scale = nan }, ErrShape},
-		"splits":           {func(a *Attention) { a.Splits = 257 }, ErrShape},
-		"pool at 8":        {func(a *Attention) { a.Pool += 8 }, ErrAlign},
-		"Q at 4":           {func(a *Attention) { a.Q += 4 }, ErrAlign},
-		"out at 4":         {func(a *Attention) { a.Out += 4 }, ErrAlign},
-		"table cut":        {func(a *Attention) { a.Table = a.Table[:3] }, ErrShape},
-		"negative columns": {func(a *Attention) { a.MaxPages = -1 }, ErrShape},
-		"page 3 of 3":      {func(a *Attention) { a.Table[1] = 3 }, ErrTable},
-		"page -1":          {func(a *Attention) { a.Table[0] = -1 }, ErrTable},
-		"now in use":       {func(a *Attention) { a.SeqLens[1] = 17 }, ErrTable},
-		"length -1":        {func(a *Attention) { a.SeqLens[0] = -1 }, ErrSeqLen},
-		"length 33":        {func(a *Attention) { a.SeqLens[0] = 33 }, ErrSeqLen},
-		"layout":           {func(a *Attention) { a.HeadStride = 16 }, ErrStride},
+		"7 query heads over 2 KV heads": {func(a *Attention) { a.QHeads = 7 }, ErrShape},
+		"no query heads":                {func(a *Attention) { a.QHeads = 0 }, ErrShape},
+		"no query type":                 {func(a *Attention) { a.QType = 0 }, ErrShape},
+		"negative window":               {func(a *Attention) { a.Window = -1 }, ErrShape},
+		"negative cap":                  {func(a *Attention) { a.SoftCap = -1 }, ErrShape},
+		"NaN cap":                       {func(a *Attention) { a.SoftCap = nan }, ErrShape},
+		"NaN scale":                     {func(a *Attention) { a.Scale = nan }, ErrShape},
+		"too many splits":               {func(a *Attention) { a.Splits = 257 }, ErrShape},
+		"misaligned pool":               {func(a *Attention) { a.Pool += 8 }, ErrAlign},
+		"misaligned query":              {func(a *Attention) { a.Q += 4 }, ErrAlign},
+		"misaligned output":             {func(a *Attention) { a.Out += 4 }, ErrAlign},
+		"truncated table":               {func(a *Attention) { a.Table = a.Table[:3] }, ErrShape},
+		"negative MaxPages":             {func(a *Attention) { a.MaxPages = -1 }, ErrShape},
+		"page out of range":             {func(a *Attention) { a.Table[1] = 3 }, ErrTable},
+		"negative page":                 {func(a *Attention) { a.Table[0] = -1 }, ErrTable},
+		"sequence reaches a bad entry":  {func(a *Attention) { a.SeqLens[1] = 17 }, ErrTable},
+		"negative length":               {func(a *Attention) { a.SeqLens[0] = -1 }, ErrSeqLen},
+		"length beyond the table":       {func(a *Attention) { a.SeqLens[0] = 33 }, ErrSeqLen},
+		"invalid layout":                {func(a *Attention) { a.HeadStride = 16 }, ErrStride},
 	} {
 		a := small()
 		c.mutate(a)
@@ -154,12 +154,12 @@ func TestPageSumRejectsInvalidFields(t *testing.T) {
 		mutate func(p *PageSum)
 		want   error
 	}{
-		"no bytes":  {func(p *PageSum) { p.Bytes = 0 }, ErrShape},
-		"20 bytes":  {func(p *PageSum) { p.Bytes = 20 }, ErrShape},
-		"2 GiB":     {func(p *PageSum) { p.Bytes = 2 << 30 }, ErrShape},
-		"page at 8": {func(p *PageSum) { p.Pages[1] += 8 }, ErrAlign},
-		"out at 4":  {func(p *PageSum) { p.Out += 4 }, ErrAlign},
-		"too many":  {func(p *PageSum) { p.Pages = make([]Addr, MaxBatch+1) }, ErrShape},
+		"no bytes":                  {func(p *PageSum) { p.Bytes = 0 }, ErrShape},
+		"size not a multiple of 16": {func(p *PageSum) { p.Bytes = 20 }, ErrShape},
+		"page too large":            {func(p *PageSum) { p.Bytes = 2 << 30 }, ErrShape},
+		"misaligned page":           {func(p *PageSum) { p.Pages[1] += 8 }, ErrAlign},
+		"misaligned output":         {func(p *PageSum) { p.Out += 4 }, ErrAlign},
+		"too many pages":            {func(p *PageSum) { p.Pages = make([]Addr, MaxBatch+1) }, ErrShape},
 	} {
 		p := &PageSum{Pages: []Addr{4096, 8192}, Bytes: 4096, Out: 64}
 		if err := p.Validate(); err != nil {

@@ -92,16 +92,16 @@ func TestLayoutRejectsInvalidFields(t *testing.T) {
 			l.HeadDim = 80
 			l.ValueDim = 80
 		}, ErrShape},
-		"value dim":            {func(l *Layout) { l.ValueDim = 64 }, ErrShape},
-		"negative":             {func(l *Layout) { l.KOffset = -16 }, ErrStride},
-		"huge":                 {func(l *Layout) { l.PageStride = 1 << 50 }, ErrStride},
-		"row at 8":             {func(l *Layout) { l.VOffset += 8 }, ErrAlign},
-		"head stride short":    {func(l *Layout) { l.HeadStride -= 16 }, ErrStride},
-		"token stride short":   {func(l *Layout) { l.TokenStride -= 16 }, ErrStride},
-		"heads on one another": {func(l *Layout) { l.HeadStride = 0 }, ErrStride},
-		"page stride short":    {func(l *Layout) { l.PageStride = l.VOffset - 16 }, ErrStride},
-		"V inside K":           {func(l *Layout) { l.VOffset = l.KOffset + 16 }, ErrStride},
-		"K and V the same":     {func(l *Layout) { l.VOffset = l.KOffset }, ErrStride},
+		"value dim differs":   {func(l *Layout) { l.ValueDim = 64 }, ErrShape},
+		"negative K offset":   {func(l *Layout) { l.KOffset = -16 }, ErrStride},
+		"huge page stride":    {func(l *Layout) { l.PageStride = 1 << 50 }, ErrStride},
+		"misaligned V offset": {func(l *Layout) { l.VOffset += 8 }, ErrAlign},
+		"head stride short":   {func(l *Layout) { l.HeadStride -= 16 }, ErrStride},
+		"token stride short":  {func(l *Layout) { l.TokenStride -= 16 }, ErrStride},
+		"overlapping heads":   {func(l *Layout) { l.HeadStride = 0 }, ErrStride},
+		"page stride short":   {func(l *Layout) { l.PageStride = l.VOffset - 16 }, ErrStride},
+		"V inside K":          {func(l *Layout) { l.VOffset = l.KOffset + 16 }, ErrStride},
+		"K and V the same":    {func(l *Layout) { l.VOffset = l.KOffset }, ErrStride},
 	} {
 		l := NHD(BF16, 64, 8, 128)
 		c.mutate(&l)
@@ -119,6 +119,6 @@ func TestLayoutRejectsInvalidFields(t *testing.T) {
 	l = Latent(BF16, 64, 512, 64)
 	l.VOffset = 16
 	if err := l.Validate(); !errors.Is(err, ErrShape) {
-		t.Errorf("latent with its value elsewhere: %v", err)
+		t.Errorf("latent layout with a separate V offset: got %v, want ErrShape", err)
 	}
 }

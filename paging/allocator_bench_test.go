@@ -57,7 +57,7 @@ func BenchmarkReclaim(b *testing.B) {
 		}
 	})
 
-	b.Run("nothing may go", func(b *testing.B) {
+	b.Run("nothing movable", func(b *testing.B) {
 		for b.Loop() {
 			a.Reclaim(256<<10, none)
 		}

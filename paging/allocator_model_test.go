@@ -62,7 +62,7 @@ func (m *model) record(p Location, size uint64, owner uint32) {
 	m.t.Helper()
 	slot := (size + UnitBytes - 1) / UnitBytes * UnitBytes
 	if p.Offset%UnitBytes != 0 || p.Offset < m.start || p.Offset-m.start+slot > m.bytes[p.Extent] {
-		m.t.Fatalf("a page of %d bytes at %+v", size, p)
+		m.t.Fatalf("page of %d bytes at %+v is misaligned or out of bounds", size, p)
 	}
 	if got, ok := m.a.Owner(p); !ok || got != owner || m.a.SlotSize(p) != slot {
 		m.t.Fatalf("%+v: owner %d, %v, slot of %d bytes; want %d and %d", p, got, ok, m.a.SlotSize(p), owner, slot)
@@ -93,7 +93,7 @@ func (m *model) checkNoSpace(size uint64) {
 
 	for i := range m.a.runs.records.size {
 		if r := m.a.runs.records.at(i); r.extent >= 0 && r.units >= units {
-			m.t.Fatalf("no room for %d bytes although %d units are free in a row", size, r.units)
+			m.t.Fatalf("no room for %d bytes although %d contiguous units are free", size, r.units)
 		}
 	}
 }

@@ -208,22 +208,23 @@ func TestAllocatorRejectsInvalidInput(t *testing.T) {
 		id           ExtentID
 		start, bytes uint64
 	}{
-		{"id 0", 0, 0, mib}, {"the same id", 1, 0, mib}, {"odd start", 2, 100, mib}, {"odd length", 2, 0, mib + 1}, {"no length", 2, 0, 0}, {"far too long", 2, 0, 1 << 60},
+		{"id 0", 0, 0, mib}, {"duplicate id", 1, 0, mib}, {"misaligned start", 2, 100, mib},
+		{"misaligned length", 2, 0, mib + 1}, {"zero length", 2, 0, 0}, {"huge length", 2, 0, 1 << 60},
 	} {
 		if err := a.AddExtent(c.id, c.start, c.bytes); !errors.Is(err, ErrInvalid) {
-			t.Errorf("%s: %v", c.what, err)
+			t.Errorf("%s: got %v, want ErrInvalid", c.what, err)
 		}
 	}
 
 	for _, size := range []uint64{0, mib + 1, 1 << 63} {
 		if p, ok := a.Alloc(size, 1); ok {
-			t.Errorf("a page of %d bytes at %+v", size, p)
+			t.Errorf("Alloc(%d) = %+v, want a failure", size, p)
 		}
 	}
 
 	p, ok := a.Alloc(10_000, 7)
 	if !ok {
-		t.Fatal("no room")
+		t.Fatal("Alloc failed in an empty extent")
 	}
 
 	for _, q := range []Location{{}, {2, p.Offset}, {1, p.Offset + 4096}, {1, p.Offset + 1}, {1, 0}, {1, mib + 8192}, {1, 1 << 63}} {

@@ -13,7 +13,7 @@ func TestBuf(t *testing.T) {
 	b := NewBuf([]byte("page"), func(p []byte) {
 		freed++
 		if len(p) != 4 {
-			t.Errorf("%d bytes freed", len(p))
+			t.Errorf("freed %d bytes, want 4", len(p))
 		}
 	})
 
@@ -24,7 +24,7 @@ func TestBuf(t *testing.T) {
 
 	b.Release()
 	if freed != 1 {
-		t.Fatalf("freed %d times", freed)
+		t.Fatalf("freed %d times, want once", freed)
 	}
 
 	for i, misuse := range []func(){func() { b.Ref() }, b.Release, func() { b.Ref() }, b.Release} {
@@ -64,7 +64,7 @@ func TestBufConcurrently(t *testing.T) {
 	b.Release()
 	wg.Wait()
 	if len(freed) != 1 {
-		t.Errorf("freed %d times", len(freed))
+		t.Errorf("freed %d times, want once", len(freed))
 	}
 }
 

@@ -245,7 +245,7 @@ func TestSaltedHashes(t *testing.T) {
 	} {
 		names, err := HashTokens(&l, tokens, x.salt)
 		if err != nil || len(names) != len(x.want) {
-			t.Fatal(names, err)
+			t.Fatalf("HashTokens = %v, %v; want %d hashes", names, err, len(x.want))
 		}
 		for i, want := range x.want {
 			if got := hex.EncodeToString(names[i][:]); got != want {

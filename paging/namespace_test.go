@@ -210,7 +210,7 @@ func TestStorageKeysDiffer(t *testing.T) {
 	seen[StorageKey(plain().ID(), name, 0)] = true
 	seen[StorageKey(ns, BlockHash{2}, 0)] = true
 	if len(seen) != MaxParts+2 {
-		t.Errorf("%d keys of %d", len(seen), MaxParts+2)
+		t.Errorf("got %d distinct keys, want %d", len(seen), MaxParts+2)
 	}
 	if got := testing.AllocsPerRun(100, func() { StorageKey(ns, name, 3) }); got != 0 {
 		t.Errorf("%v allocations, want 0", got)
@@ -234,7 +234,7 @@ func TestFromEngineHash(t *testing.T) {
 	}
 
 	if len(seen) != 49 {
-		t.Errorf("%d names of 49 hashes", len(seen))
+		t.Errorf("got %d distinct block hashes, want 49", len(seen))
 	}
 
 	// Zero padding must change the result.
@@ -301,7 +301,7 @@ func TestValidate(t *testing.T) {
 		c.change(l)
 		err := l.Validate()
 		if c.field == "" && err != nil {
-			t.Errorf("%+v: %v", l, err)
+			t.Errorf("valid layout %+v was rejected: %v", l, err)
 		}
 		if c.field != "" && (!errors.Is(err, ErrBadLayout) || !strings.Contains(err.Error(), c.field)) {
 			t.Errorf("error %v, want ErrBadLayout naming %s", err, c.field)
@@ -362,7 +362,7 @@ func TestDecodeNamespaceRejectsBadInput(t *testing.T) {
 	good := EncodeNamespace(example())
 	for n := range good {
 		if _, err := DecodeNamespace(good[:n]); !errors.Is(err, ErrCorrupt) {
-			t.Fatalf("cut to %d bytes: %v", n, err)
+			t.Fatalf("truncated to %d bytes: got %v, want ErrCorrupt", n, err)
 		}
 	}
 
@@ -373,7 +373,7 @@ func TestDecodeNamespaceRejectsBadInput(t *testing.T) {
 	next := bytes.Clone(good)
 	next[0]++
 	if _, err := DecodeNamespace(next); !errors.Is(err, ErrIncompatible) {
-		t.Errorf("the next version: %v", err)
+		t.Errorf("newer version: got %v, want ErrIncompatible", err)
 	}
 
 	// A bogus length must not cause a large allocation.
@@ -381,7 +381,7 @@ func TestDecodeNamespaceRejectsBadInput(t *testing.T) {
 	huge := bytes.Clone(good)
 	copy(huge[i:], "\xff\xff\xff\xff")
 	if _, err := DecodeNamespace(huge); !errors.Is(err, ErrCorrupt) {
-		t.Errorf("4 G parts: %v", err)
+		t.Errorf("huge part count: got %v, want ErrCorrupt", err)
 	}
 }
 
@@ -416,6 +416,6 @@ func TestPartsOfRanks(t *testing.T) {
 	}
 
 	if AllParts(MaxParts).Len() != MaxParts || !AllParts(0).IsEmpty() {
-		t.Error("AllParts at its bounds")
+		t.Error("AllParts is wrong for 0 or MaxParts")
 	}
 }

@@ -57,6 +57,6 @@ func TestDecodePartSetsRejectsWrongLengths(t *testing.T) {
 
 func TestPartSetString(t *testing.T) {
 	if got := PartsOf(0, 63, 64, 65, 255).String(); got != "{0,63-65,255}" {
-		t.Errorf("got %s", got)
+		t.Errorf("String = %s, want {0,63-65,255}", got)
 	}
 }

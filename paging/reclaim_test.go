@@ -26,7 +26,7 @@ func TestReclaimPicksEmptiestSlab(t *testing.T) {
 	a := extents(t, 0, 64*mib, 64*mib, 64*mib)
 	locations := fill(a, 64<<10, 0)
 	if len(locations) != 3*64*16 {
-		t.Fatalf("%d pages fit", len(locations))
+		t.Fatalf("%d pages fit, want 3072", len(locations))
 	}
 
 	// Leave two pages in the slab or extent of the last page.
@@ -73,7 +73,7 @@ func TestReclaimPrefersOtherClasses(t *testing.T) {
 
 	small := fill(a, 4096, 100)
 	if len(small) != 512 {
-		t.Fatalf("%d small pages", len(small))
+		t.Fatalf("%d small pages fit, want 512", len(small))
 	}
 
 	owners, ok = a.Reclaim(mib, all)
@@ -90,7 +90,7 @@ func TestReclaimWithRoom(t *testing.T) {
 		t.Errorf("reclaim %v, %v; want no owner", owners, ok)
 	}
 	if _, ok := a.Alloc(4*mib, 1); !ok {
-		t.Error("no room")
+		t.Error("Alloc failed after a successful Reclaim")
 	}
 
 	for _, size := range []uint64{0, 5 * mib, 1 << 63} {
@@ -100,7 +100,7 @@ func TestReclaimWithRoom(t *testing.T) {
 	}
 
 	if _, ok := NewAllocator().Reclaim(4096, all); ok {
-		t.Error("reclaim without extents")
+		t.Error("Reclaim succeeded without extents")
 	}
 }
 
@@ -191,7 +191,7 @@ func TestReclaimIsBoundedAndResumes(t *testing.T) {
 	a := extents(t, 0, 256*mib, 256*mib, 256*mib)
 	locations := fill(a, 4096, 0)
 	if len(locations) != 3*256*256 {
-		t.Fatalf("%d pages", len(locations))
+		t.Fatalf("%d pages fit, want 196608", len(locations))
 	}
 
 	// The last page of each slab is unmovable, except in one slab of the last extent.
@@ -220,7 +220,7 @@ func TestReclaimIsBoundedAndResumes(t *testing.T) {
 		}
 		if ok {
 			if len(owners) != 256 || !slices.Contains(owners, movableOwner) {
-				t.Errorf("reclaim of %d owners", len(owners))
+				t.Errorf("Reclaim returned %d owners, want the 256 of the movable slab", len(owners))
 			}
 			break
 		}

@@ -47,7 +47,7 @@ func TestSessionChainRunningHash(t *testing.T) {
 	}
 
 	if end := NewSessionChain().Append(nil, 0); end != (SessionEnd{}) {
-		t.Errorf("no block: %+v", end)
+		t.Errorf("appending no blocks: got %+v, want the zero value", end)
 	}
 }
 
@@ -65,14 +65,14 @@ func TestVerifiedPrefix(t *testing.T) {
 		names []BlockHash
 		want  uint64
 	}{
-		"all": {hashes, 2*SegmentBlocks + 5},
-		"more than all": {
+		"complete chain": {hashes, 2*SegmentBlocks + 5},
+		"extra hash": {
 			append(hashes[:len(hashes):len(hashes)], BlockHash{9}), 2*SegmentBlocks + 5,
 		},
-		"the open segment is lost":          {hashes[:2*SegmentBlocks], 2 * SegmentBlocks},
-		"half of the open segment":          {hashes[:2*SegmentBlocks+2], 2 * SegmentBlocks},
-		"a full segment is lost":            {hashes[:2*SegmentBlocks-1], 0},
-		"nothing":                           {nil, 0},
+		"partial segment missing":           {hashes[:2*SegmentBlocks], 2 * SegmentBlocks},
+		"partial segment truncated":         {hashes[:2*SegmentBlocks+2], 2 * SegmentBlocks},
+		"full segment truncated":            {hashes[:2*SegmentBlocks-1], 0},
+		"no hashes":                         {nil, 0},
 		"wrong hash in the partial segment": {corruptAt(2*SegmentBlocks + 1), 2 * SegmentBlocks},
 		"wrong hash in a full segment":      {corruptAt(3), 0},
 	} {
@@ -83,7 +83,7 @@ func TestVerifiedPrefix(t *testing.T) {
 
 	short := NewSessionChain()
 	if got := VerifiedPrefix(hashes[:3], short.Append(hashes[:3], 1)); got != 3 {
-		t.Errorf("a short session: %d", got)
+		t.Errorf("short session: %d blocks verified, want 3", got)
 	}
 
 	fork, err := c.Fork(SegmentBlocks+1, 9)
@@ -94,6 +94,6 @@ func TestVerifiedPrefix(t *testing.T) {
 		t.Errorf("a fork longer than the chain: %v", err)
 	}
 	if got, err := c.Hashes(1, 3); err != nil || len(got) != 2 || got[0] != hashes[1] {
-		t.Errorf("names: %v, %v", got, err)
+		t.Errorf("Hashes(1, 3) = %v, %v; want hashes 1 and 2", got, err)
 	}
 }

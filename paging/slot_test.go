@@ -15,13 +15,13 @@ func TestSlotEncoding(t *testing.T) {
 	} {
 		b := AppendSlot([]byte{7}, want)
 		if len(b) != 1+SlotBytes {
-			t.Fatalf("%d bytes", len(b))
+			t.Fatalf("encoded %d bytes, want the prefix and one slot", len(b))
 		}
 		if got, err := DecodeSlot(append(b[1:], 0xff)); err != nil || got != want {
 			t.Errorf("got %+v, %v; want %+v", got, err, want)
 		}
 		if _, err := DecodeSlot(b[1:SlotBytes]); !errors.Is(err, ErrInvalid) {
-			t.Errorf("a cut slot: %v", err)
+			t.Errorf("truncated slot: got %v, want ErrInvalid", err)
 		}
 	}
 
@@ -43,6 +43,6 @@ func TestPartSet(t *testing.T) {
 	s := PartsOf(0).With(63).With(5).Without(5)
 	if !s.Has(0) || !s.Has(63) || s.Has(5) || s.Len() != 2 || !s.Contains(PartsOf(0)) || s.Contains(PartMask(2)) ||
 		!s.Contains(PartSet{}) {
-		t.Errorf("%v", s)
+		t.Errorf("got set %v, want {0,63} with consistent Has, Len and Contains", s)
 	}
 }

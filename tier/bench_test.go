@@ -21,10 +21,7 @@ func resident(tb testing.TB, blocks int) *kit {
 	k := open(tb, plain(4096), int64(blocks)*4096*9/8+1<<20, tier.Config{})
 	for c := range blocks / 64 {
 		out := k.put(chain(c, 0, 64), 0, paging.PartSet{}, tier.CommitOptions{})
-		if !all(
-			out,
-			paging.OutcomeCommitted,
-		) {
+		if !all(out, paging.OutcomeCommitted) {
 			tb.Fatalf("chain %d: %v", c, out)
 		}
 	}
@@ -58,12 +55,8 @@ func BenchmarkFetch64(b *testing.B) {
 // BenchmarkDeviceFetch64 is BenchmarkFetch64 for pages in HBM.
 func BenchmarkDeviceFetch64(b *testing.B) {
 	const blocks = 1 << 14
-	k := open(
-		b,
-		plain(4096),
-		blocks*4096*9/8+1<<20,
-		tier.Config{Devices: []tier.Device{openDevice(b, 2*blocks*4096+4<<20)}},
-	)
+	k := open(b,
+		plain(4096), blocks*4096*9/8+1<<20, tier.Config{Devices: []tier.Device{openDevice(b, 2*blocks*4096+4<<20)}})
 	reqs := make([]tier.FetchRequest, blocks/64)
 	for c := range reqs {
 		reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64), Target: paging.TierHBM}
@@ -89,7 +82,7 @@ func BenchmarkLookup64(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		if p, err := k.Lookup(tier.FetchRequest{Namespace: k.id, Hashes: hashes}); err != nil || p.Usable != 64 {
-			b.Fatal(p, err)
+			b.Fatalf("Lookup = %+v, %v; want 64 usable blocks", p, err)
 		}
 	}
 }
@@ -114,7 +107,7 @@ func TestHitPathAllocations(t *testing.T) {
 	}
 
 	if one, many := allocs(1), allocs(64); many > one || many > 8 {
-		t.Errorf("%v allocations for 64 blocks, %v for one", many, one)
+		t.Errorf("got %v allocations for 64 blocks and %v for one, want a constant of at most 8", many, one)
 	}
 
 	after := k.Metrics()
@@ -211,8 +204,7 @@ func BenchmarkDisk(b *testing.B) {
 				}
 
 				out, err := a.Commit(b.Context(), rows, tier.CommitOptions{})
-				if err != nil ||
-					!all(out, paging.OutcomeCommitted) {
+				if err != nil || !all(out, paging.OutcomeCommitted) {
 					b.Fatal(out, err)
 				}
 				a.Abort()

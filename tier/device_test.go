@@ -141,7 +141,8 @@ func TestGatherWithPendingIO(t *testing.T) {
 			}
 
 			if len(device.taken) != 1 || slices.Contains(device.freed, device.taken[0]) {
-				t.Errorf("given %v, freed %v", device.taken, device.freed)
+				t.Errorf("slots passed to Gather: %v, freed: %v; want one slot that is not freed",
+					device.taken, device.freed)
 			}
 			if shutdown {
 				ctx, cancel := context.WithCancel(t.Context())
@@ -152,7 +153,7 @@ func TestGatherWithPendingIO(t *testing.T) {
 			}
 
 			if o := <-outcome; o != paging.OutcomeNotReached {
-				t.Errorf("outcome %v", o)
+				t.Errorf("got outcome %v, want OutcomeNotReached", o)
 			}
 			if freed := slices.Contains(device.freed, device.taken[0]); freed == shutdown {
 				t.Errorf("shutdown: %v; the slot is free: %v", shutdown, freed)
@@ -207,7 +208,7 @@ func TestDevicePromotes(t *testing.T) {
 }
 
 // A prefix larger than HBM is served from its head, even if its tail is resident.
-func TestDeviceIsSmallerThanThePrefix(t *testing.T) {
+func TestPrefixLargerThanHBM(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		hashes := chain(1, 0, 50)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
@@ -217,14 +218,14 @@ func TestDeviceIsSmallerThanThePrefix(t *testing.T) {
 			t.Errorf("got %d of 50 blocks with space for 32", pinned.Usable)
 		}
 		if last := pinned.Misses[len(pinned.Misses)-1]; last.Reason != paging.ReasonNoSpace {
-			t.Errorf("miss range %+v", last)
+			t.Errorf("last miss range = %+v, want ReasonNoSpace", last)
 		}
 		pinned.Release()
 	})
 }
 
 // HBM-only pages are offloaded before eviction, and can serve a fetch to RAM.
-func TestDeviceHasTheLastCopy(t *testing.T) {
+func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
@@ -274,7 +275,7 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 
 			inRAM := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}) // compares every byte
 			if inRAM.Usable != 4 {
-				t.Errorf("usable %d", inRAM.Usable)
+				t.Errorf("got %d usable blocks, want 4", inRAM.Usable)
 			}
 
 			inRAM.Release()
@@ -285,7 +286,7 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 			}
 
 			if !k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[2]}).IsEmpty() {
-				t.Error("the damaged copy is still there")
+				t.Error("the corrupt HBM copy was not dropped")
 			}
 		},
 		tiertest.NewMap(paging.TierNVMe, 16<<20),
@@ -302,12 +303,12 @@ func TestRAMCopyIsDamaged(t *testing.T) {
 		pinned.Release()
 		pinned = k.fetchToHBM(hashes)
 		if pinned.Usable != 1 || pinned.Misses[0].Reason != paging.ReasonCorrupt {
-			t.Errorf("%d usable on the device, %+v", pinned.Usable, pinned.Misses)
+			t.Errorf("got %d usable blocks and misses %+v, want 1 and ReasonCorrupt", pinned.Usable, pinned.Misses)
 		}
 
 		pinned.Release()
 		if n := k.usable(hashes); n != 1 { // compares every byte
-			t.Errorf("usable %d", n)
+			t.Errorf("got %d usable blocks, want 1", n)
 		}
 	})
 }
@@ -331,7 +332,7 @@ func TestRetentionOnTheDevice(t *testing.T) {
 		k.fetchToHBM(more).Release()
 		for i, name := range retained {
 			if k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
-				t.Errorf("block %d left the device before others", i)
+				t.Errorf("retained block %d was evicted from HBM before unretained ones", i)
 			}
 		}
 	})
@@ -356,7 +357,7 @@ func TestDeviceDropUnderLease(t *testing.T) {
 			t.Error("a slot was reused under its lease")
 		}
 		if u := device.Usage(); u.Pages != 0 {
-			t.Errorf("%d pages stay on the device", u.Pages)
+			t.Errorf("got %d pages in HBM after the release, want 0", u.Pages)
 		}
 	})
 }
@@ -407,8 +408,7 @@ func TestCommitFromTheDevice(t *testing.T) {
 
 		rows[3].Device[0][0].Addr = staging.Addr() + 3*devicePage + devicePage/2
 		out, err = a.Commit(t.Context(), rows[3:4], tier.CommitOptions{})
-		if err != nil ||
-			out[0] != paging.OutcomeCommitted {
+		if err != nil || out[0] != paging.OutcomeCommitted {
 			t.Fatalf("retried commit: %v, %v", out, err)
 		}
 
@@ -421,18 +421,15 @@ func TestCommitFromTheDevice(t *testing.T) {
 		k.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
 		if m := k.Metrics(); m.PromotedPages != 0 || m.DeviceBlocks != 5 {
-			t.Errorf("filled %d pages, %d blocks on the device", m.PromotedPages, m.DeviceBlocks)
+			t.Errorf("got %d promoted pages and %d blocks in HBM, want 0 and 5", m.PromotedPages, m.DeviceBlocks)
 		}
 		_, err = a.Commit(
 			t.Context(),
 			[]tier.CommitRow{{Row: 0, Device: [][]tier.Span{{{Addr: staging.Addr(), Bytes: 100}}}}},
 			tier.CommitOptions{},
 		)
-		if !errors.Is(
-			err,
-			paging.ErrInvalid,
-		) {
-			t.Errorf("a page of another length: %v", err)
+		if !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("commit of a page with the wrong length: got %v, want ErrInvalid", err)
 		}
 
 		k.scatter(pinned, device, staging, memory)
@@ -540,23 +537,17 @@ func TestReserveOnTheDevice(t *testing.T) {
 		k.put(others, 0, paging.PartSet{}, tier.CommitOptions{})
 		full := k.fetchToHBM(others) // lease the rest of HBM
 		if full.Usable != 32-5 {
-			t.Errorf("%d of the 27 pages that are left were granted", full.Usable)
+			t.Errorf("got %d usable blocks, want the 27 that fit in HBM", full.Usable)
 		}
 		if none, out := k.reserveOnDevice(chain(3, 0, 1), time.Minute); none != nil || out[0] != paging.OutcomeNoSpace {
 			t.Errorf("reserve on a full device: %v", out)
 		}
 
 		rows := k.deviceRows(staging, memory, hashes, 0)
-		_, err = a.Commit(
-			t.Context(),
-			[]tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePage]}}},
-			tier.CommitOptions{},
-		)
-		if !errors.Is(
-			err,
-			paging.ErrInvalid,
-		) {
-			t.Errorf("a page from elsewhere: %v", err)
+		_, err = a.Commit(t.Context(),
+			[]tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePage]}}}, tier.CommitOptions{})
+		if !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("commit of a host page to an HBM reservation: got %v, want ErrInvalid", err)
 		}
 
 		good := rows[1].Device[0][0].Addr
@@ -571,7 +562,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 		if out, err := a.Commit(t.Context(), rows[1:2],
 			tier.CommitOptions{}); err != nil ||
 			out[0] != paging.OutcomeCommitted {
-			t.Fatalf("the row that failed, again: %v, %v", out, err)
+			t.Fatalf("retry of the failed row: got %v, %v; want OutcomeCommitted", out, err)
 		}
 
 		pinned := k.fetchToHBM(hashes[:3])
@@ -620,11 +611,11 @@ func TestDuplicateFromTheDevice(t *testing.T) {
 		}
 
 		if m := k.Metrics(); m.DivergentBlocks != 2 || m.DuplicateBlocks != 2 {
-			t.Errorf("%d divergent, %d equal", m.DivergentBlocks, m.DuplicateBlocks)
+			t.Errorf("got %d divergent and %d duplicate blocks, want 2 of each", m.DivergentBlocks, m.DuplicateBlocks)
 		}
 
 		pinned := k.fetchToHBM(hashes)
-		k.verify(pinned, hashes) // the first bytes stay
+		k.verify(pinned, hashes) // the first commit's bytes are kept
 		pinned.Release()
 	})
 }
@@ -657,17 +648,14 @@ func TestDemoteFromTheDevice(t *testing.T) {
 
 			pinned.Release()
 			ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]})
-			if !inHBM(0).IsEmpty() ||
-				ram.IsEmpty() {
+			if !inHBM(0).IsEmpty() || ram.IsEmpty() {
 				t.Errorf("after the lease: %#x on the device, %#x in RAM", inHBM(0), ram)
 			}
 
 			demote(paging.TierHBM, paging.ItemAccepted)
 			k.fetchToHBM(hashes).Release()
 			demote(paging.TierRAM, paging.ItemAccepted)
-			if ram, _ := k.Resident(
-				paging.BlockID{Namespace: k.id, Hash: hashes[0]},
-			); inHBM(0).IsEmpty() ||
+			if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); inHBM(0).IsEmpty() ||
 				!ram.IsEmpty() {
 				t.Errorf("demoted from RAM: %#x on the device, %#x in RAM", inHBM(0), ram)
 			}

@@ -76,7 +76,7 @@ func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 		device.load = func() { device.load = nil; pinned.Damaged(0, 1) }
 		_, copies, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, true)
 		if err != nil || len(copies) != 3 || copies[1].Verdict != "ok" || copies[2].Verdict != "ok" {
-			t.Errorf("%+v, %v", copies, err)
+			t.Errorf("Block = %+v, %v; want 3 copies, the last two ok", copies, err)
 		}
 	})
 }
@@ -130,7 +130,7 @@ func TestFetchToAFailedDevice(t *testing.T) {
 		device.failed = true
 		pinned := k.fetchToHBM(chain(99, 50, 1))
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
-			t.Errorf("usable %d, %+v", pinned.Usable, pinned.Misses)
+			t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonNoSpace", pinned.Usable, pinned.Misses)
 		}
 		pinned.Release()
 	})
@@ -190,10 +190,11 @@ func TestOffloadWithPendingIO(t *testing.T) {
 		device.fail = true
 		start := time.Now()
 		if k.usable(last) != 0 || time.Since(start) > 0 || len(device.copies) != 1 {
-			t.Errorf("%d pages of a device that failed, after %v", len(device.copies), time.Since(start))
+			t.Errorf("got %d offload attempts in %v, want one that fails immediately",
+				len(device.copies), time.Since(start))
 		}
 
-		others := chain(2, 0, 80) // more than there is room for
+		others := chain(2, 0, 80) // more than fits in RAM
 		k.put(others, 0, paging.PartSet{}, tier.CommitOptions{})
 		clear(device.copies[0])
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: others, Resident: true})

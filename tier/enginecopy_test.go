@@ -65,7 +65,7 @@ func (k *kit) reserveRows(
 	a, out, _, err := k.Reserve(k.t.Context(),
 		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(ttl)})
 	if err != nil || !all(out, paging.OutcomeGranted) {
-		k.t.Fatal(out, err)
+		k.t.Fatalf("Reserve = %v, %v; want all rows granted", out, err)
 	}
 
 	k.t.Cleanup(a.Abort)
@@ -95,15 +95,13 @@ func TestCommitFromAnEngine(t *testing.T) {
 
 	r.b = untruncated
 	out, err = a.Commit(t.Context(), rows[4:], tier.CommitOptions{})
-	if err != nil || !all(out, paging.OutcomeCommitted) ||
-		k.usable(hashes) != 6 {
+	if err != nil || !all(out, paging.OutcomeCommitted) || k.usable(hashes) != 6 {
 		t.Errorf("retried commit: %v, %v", out, err)
 	}
 
 	r.b[0] ^= 1
 	out, err = a.Commit(t.Context(), rows[:2], tier.CommitOptions{})
-	if err != nil || out[0] != paging.OutcomeDuplicateDivergent ||
-		out[1] != paging.OutcomeDuplicate {
+	if err != nil || out[0] != paging.OutcomeDuplicateDivergent || out[1] != paging.OutcomeDuplicate {
 		t.Errorf("a second commit: %v, %v", out, err)
 	}
 }
@@ -126,7 +124,7 @@ func TestCommitDiscardsReadsAfterDeadline(t *testing.T) {
 
 	out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
 	if err != nil || !all(out, paging.OutcomeExpired) || k.usable(hashes) != 0 {
-		t.Errorf("%v, %v, %d blocks usable", out, err, k.usable(hashes))
+		t.Errorf("late commit: got %v, %v and %d usable blocks; want all rows expired", out, err, k.usable(hashes))
 	}
 	if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 		t.Errorf("rewriting the expired blocks: %v", out)
@@ -142,7 +140,7 @@ func TestWriteToEngine(t *testing.T) {
 	defer pinned.Release()
 
 	if reason := pinned.WriteTo(t.Context(), r.to); slices.Max(reason) != paging.ReasonNone {
-		t.Errorf("%v", reason)
+		t.Errorf("WriteTo = %v, want no failures", reason)
 	}
 
 	for i, name := range hashes {
@@ -195,16 +193,13 @@ func TestDamagedPageToAnEngine(t *testing.T) {
 	pinned.Page(1, 0)[7000] ^= 4
 	for range 2 { // the second time it is dropped already
 		reason := pinned.WriteTo(t.Context(), r.to)
-		if !slices.Equal(
-			reason,
-			[]paging.Reason{paging.ReasonNone, paging.ReasonCorrupt, paging.ReasonNone},
-		) {
-			t.Errorf("%v", reason)
+		if !slices.Equal(reason, []paging.Reason{paging.ReasonNone, paging.ReasonCorrupt, paging.ReasonNone}) {
+			t.Errorf("WriteTo = %v, want only row 1 corrupt", reason)
 		}
 	}
 
 	if got := k.usable(hashes); got != 1 || k.Metrics().CorruptPages != 1 {
-		t.Errorf("%d blocks are left, %d pages counted", got, k.Metrics().CorruptPages)
+		t.Errorf("got %d usable blocks and %d corrupt pages, want 1 of each", got, k.Metrics().CorruptPages)
 	}
 	pinned.Release()
 }

@@ -25,7 +25,11 @@ func twoSizes() *paging.Namespace {
 // whole segment to be reclaimed.
 func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 	const budget, chainBlocks = 16 << 20, 12
-	for name, part := range map[string]paging.PartSet{"whole blocks": {}, "long pages": paging.PartsOf(0), "short pages": paging.PartMask(2)} {
+	for name, part := range map[string]paging.PartSet{
+		"whole blocks": {},
+		"large pages":  paging.PartsOf(0),
+		"small pages":  paging.PartMask(2),
+	} {
 		t.Run(name, func(t *testing.T) {
 			d, err := nvme.Open(t.Context(), nvme.Config{Dir: t.TempDir(), BudgetBytes: budget})
 			if err != nil {

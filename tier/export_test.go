@@ -127,13 +127,8 @@ func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 
 	for i, s := range l.shares {
 		got := counted[i]
-		must(
-			s.pinned == got.pinned && s.dirty == got.dirty && s.clean == got.clean,
-			"%v: %+v, counted %+v",
-			l.kind,
-			*s,
-			got,
-		)
+		must(s.pinned == got.pinned && s.dirty == got.dirty && s.clean == got.clean,
+			"%v: %+v, counted %+v", l.kind, *s, got)
 		must(l == c.disk || s.reserved == got.reserved, "%v: %d reserved, counted %d", l.kind, s.reserved, got.reserved)
 		must(s.policy.Len() == inPolicies[i], "%v: %d in the policy, counted %d", l.kind, s.policy.Len(), inPolicies[i])
 		must(l != c.disk || s.quota == 0 || s.used() <= s.quota, "tenant %d exceeds its disk quota", i)

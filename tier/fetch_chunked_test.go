@@ -21,13 +21,8 @@ func longPrefix(
 	synctest.Test(t, func(t *testing.T) {
 		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 8<<20)}
 		t.Cleanup(func() { disk.Close() })
-		k := open(
-			t,
-			plain(pageBytes),
-			1<<20,
-			tier.Config{Devices: []tier.Device{openDevice(t, 2*pages*devicePage)}},
-			disk,
-		)
+		k := open(t,
+			plain(pageBytes), 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 2*pages*devicePage)}}, disk)
 		hashes := chain(1, 0, 150)
 		for first := 0; first < len(hashes); first += 30 {
 			k.toDiskAt(hashes[first:first+30], first)
@@ -41,11 +36,8 @@ func longPrefix(
 func (k *kit) toDiskAt(hashes []paging.BlockHash, first int) {
 	k.t.Helper()
 	out := k.put(hashes, first, paging.PartSet{}, tier.CommitOptions{Durable: true})
-	if !all(
-		out,
-		paging.OutcomeCommitted,
-	) {
-		k.t.Fatalf("durable: %v", out)
+	if !all(out, paging.OutcomeCommitted) {
+		k.t.Fatalf("durable put: got %v, want all committed", out)
 	}
 	if out, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil || len(out) != len(hashes) {
 		k.t.Fatalf("demote: %v, %v", out, err)
@@ -85,7 +77,7 @@ func TestChunkedFetch(t *testing.T) {
 		again := k.fetchToHBM(hashes) // resident now, so not chunked
 		k.checkServedFrom(again, paging.TierHBM)
 		if !pinned.Release() || !again.Release() || k.Metrics().Holds != before.Holds {
-			t.Errorf("%d holds are left", k.Metrics().Holds)
+			t.Errorf("got %d holds after the release, want none from these fetches", k.Metrics().Holds)
 		}
 	})
 }
@@ -96,7 +88,8 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 		before := k.Metrics()
 		pinned := k.fetchToHBM(hashes)
 		if pinned.Usable < 90 || pinned.Usable > 100 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
-			t.Errorf("%d blocks on a device for 100: %v", pinned.Usable, pinned.Misses)
+			t.Errorf("HBM for 100 pages: got %d usable blocks and misses %v, want 90 to 100 and ReasonNoSpace",
+				pinned.Usable, pinned.Misses)
 		}
 		k.checkRowCounts(pinned, before)
 		pinned.Release()
@@ -104,12 +97,13 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 
 	longPrefix(t, 200, func(t *testing.T, k *kit, disk *tiertest.Faulty, hashes []paging.BlockHash) {
 		if out, err := k.Drop(k.id, hashes[70:71]); err != nil || out[0] != paging.ItemAccepted {
-			t.Fatal(out, err)
+			t.Fatalf("Drop = %v, %v; want ItemAccepted", out, err)
 		}
 		before := k.Metrics()
 		pinned := k.fetchToHBM(hashes)
 		if pinned.Usable != 70 || pinned.Misses[0].Reason != paging.ReasonNotFound {
-			t.Errorf("%d blocks before the missing one: %v", pinned.Usable, pinned.Misses)
+			t.Errorf("block 70 dropped: got %d usable blocks and misses %v, want 70 and ReasonNotFound",
+				pinned.Usable, pinned.Misses)
 		}
 		k.checkRowCounts(pinned, before)
 		pinned.Release()
@@ -121,7 +115,8 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 		cancel()
 		pinned := k.fetch(ctx, tier.FetchRequest{Hashes: hashes, Target: paging.TierHBM})
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonCancelled {
-			t.Errorf("%d blocks of a call that was cancelled: %v", pinned.Usable, pinned.Misses)
+			t.Errorf("cancelled fetch: got %d usable blocks and misses %v, want 0 and ReasonCancelled",
+				pinned.Usable, pinned.Misses)
 		}
 		k.checkRowCounts(pinned, before)
 		pinned.Release()

@@ -38,7 +38,7 @@ func (a *searchedHBM) Reclaim(tenant string, bytes uint32, movable func(uint32) 
 
 // A maximum-size set that does not fit causes a bounded number of scans, even if it repeats one
 // block.
-func TestLargeSetFindsNoRoom(t *testing.T) {
+func TestLargeSetThatDoesNotFit(t *testing.T) {
 	device := &searchedHBM{Arena: openDevice(t, 1<<20)}
 	k := open(t, plain(4096), 1<<20, tier.Config{Devices: []tier.Device{device}})
 	hashes := chain(1, 0, 129)
@@ -58,10 +58,11 @@ func TestLargeSetFindsNoRoom(t *testing.T) {
 
 	if full.Usable != 128 || pinned.Usable != 0 || len(pinned.Misses) != 1 ||
 		pinned.Misses[0].Reason != paging.ReasonNoSpace {
-		t.Errorf("%d and %d blocks on a device for 128, %v", full.Usable, pinned.Usable, pinned.Misses)
+		t.Errorf("got %d and %d usable blocks with misses %v, want 128 and 0 with ReasonNoSpace",
+			full.Usable, pinned.Usable, pinned.Misses)
 	}
 	if device.searches > 32 {
-		t.Errorf("%d searches for room", device.searches)
+		t.Errorf("got %d scans for space, want at most 32", device.searches)
 	}
 }
 
@@ -77,7 +78,8 @@ func TestSetLongerThanRAMToTheDevice(t *testing.T) {
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Mode: tier.ModeSet, Target: paging.TierHBM})
 		defer pinned.Release()
 		if pinned.Usable < 100 {
-			t.Errorf("%d blocks are on a device for 256: %v", pinned.Usable, pinned.Misses)
+			t.Errorf("HBM for 256 pages: got %d usable blocks, want at least 100; misses %v",
+				pinned.Usable, pinned.Misses)
 		}
 	})
 }
@@ -128,26 +130,27 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 				pinned := a.fetch(t.Context(), tier.FetchRequest{Hashes: many, Mode: tier.ModeSet})
 				defer pinned.Release()
 				if full.Usable != 20 || pinned.Usable != 0 || len(pinned.Misses) != 1 || pinned.Misses[0].Reason != paging.ReasonOverQuota {
-					t.Errorf("%d and %d blocks of a quota for 20, %v", full.Usable, pinned.Usable, pinned.Misses)
+					t.Errorf("got %d and %d usable blocks with misses %v, want 20 and 0 with ReasonOverQuota",
+						full.Usable, pinned.Usable, pinned.Misses)
 				}
 				return nil
 			},
 			"pin":    func() error { return rejected(a.Pin(a.id, many, time.Hour)) },
 			"demote": func() error { return rejected(a.Demote(a.id, many, paging.TierHBM)) },
-			"save":   func() error { _, err := a.RequestFlush(a.id, many); return err },
+			"flush":  func() error { _, err := a.RequestFlush(a.id, many); return err },
 		} {
 			searched.searches = 0
 			if err := call(); err != nil || searched.searches == 0 || searched.searches > 32 {
-				t.Errorf("%s: %v, %d searches for room", what, err, searched.searches)
+				t.Errorf("%s: got error %v and %d scans for space, want nil and 1 to 32", what, err, searched.searches)
 			}
 		}
 	})
 }
 
+// rejected returns an error unless the call succeeded and rejected every item.
 func rejected(out []paging.ItemOutcome, err error) error {
 	i := slices.IndexFunc(out, func(o paging.ItemOutcome) bool { return o != paging.ItemRejected })
-	if err == nil &&
-		i >= 0 {
+	if err == nil && i >= 0 {
 		return fmt.Errorf("outcome %d is %d", i, out[i])
 	}
 	return err

@@ -42,11 +42,8 @@ const ramPages = 63
 func (k *kit) toDisk(hashes []paging.BlockHash) {
 	k.t.Helper()
 	out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-	if !all(
-		out,
-		paging.OutcomeCommitted,
-	) {
-		k.t.Fatalf("store: %v", out)
+	if !all(out, paging.OutcomeCommitted) {
+		k.t.Fatalf("durable put: got %v, want all committed", out)
 	}
 	if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
 		k.t.Fatal(err)
@@ -66,6 +63,7 @@ func (k *kit) residency(name paging.BlockHash) (inRAM, onDisk bool) {
 	return ram == all, disk == all
 }
 
+// within returns a context that times out after d.
 func within(t *testing.T, d time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), d)
 	t.Cleanup(cancel)
@@ -87,7 +85,7 @@ func TestConcurrentFetchesShareALoad(t *testing.T) {
 						pinned.Tiers,
 						[]paging.Tier{paging.TierNVMe, paging.TierNVMe, paging.TierNVMe, paging.TierNVMe},
 					) {
-					t.Errorf("usable %d from %v", pinned.Usable, pinned.Tiers)
+					t.Errorf("got %d usable blocks from %v, want 4 from NVMe", pinned.Usable, pinned.Tiers)
 				}
 				pinned.Release()
 			})
@@ -95,7 +93,7 @@ func TestConcurrentFetchesShareALoad(t *testing.T) {
 
 		wg.Wait()
 		if got := disk.Loads.Load() - before; got != 4 {
-			t.Errorf("%d loads for 4 pages", got)
+			t.Errorf("got %d loads, want 4 (one per page)", got)
 		}
 	})
 }
@@ -110,14 +108,11 @@ func TestFetchDeadline(t *testing.T) {
 		start := time.Now()
 		pinned := k.fetch(within(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
 		if d := time.Since(start); d != 2*time.Second || pinned.Usable != 0 {
-			t.Errorf("usable %d after %v", pinned.Usable, d)
+			t.Errorf("got %d usable blocks after %v, want 0 after 2s", pinned.Usable, d)
 		}
 
 		want := []paging.MissRange{{Block: 0, Count: 20, Reason: paging.ReasonTimeout}}
-		if !slices.Equal(
-			pinned.Misses,
-			want,
-		) {
+		if !slices.Equal(pinned.Misses, want) {
 			t.Errorf("misses %+v, want %+v", pinned.Misses, want)
 		}
 
@@ -129,7 +124,7 @@ func TestFetchDeadline(t *testing.T) {
 			t.Errorf("other blocks while the disk hangs: %v", out)
 		}
 		if got := k.usable(chain(2, 0, 5)); got != 5 {
-			t.Errorf("%d other blocks are served", got)
+			t.Errorf("got %d other blocks while the disk hangs, want 5", got)
 		}
 
 		time.Sleep(40 * time.Second)
@@ -151,22 +146,20 @@ func TestExpiredFetchGrantsWhatIsResident(t *testing.T) {
 		pinned := k.fetch(ctx, tier.FetchRequest{Hashes: hashes})
 		if pinned.Usable != 3 || len(pinned.Misses) != 1 ||
 			pinned.Misses[0] != (paging.MissRange{Block: 3, Count: 3, Reason: paging.ReasonCancelled}) {
-			t.Errorf("usable %d, misses %+v", pinned.Usable, pinned.Misses)
+			t.Errorf("got %d usable blocks and misses %+v, want 3 usable and 3 cancelled", pinned.Usable, pinned.Misses)
 		}
 		pinned.Release()
 	})
 }
 
+// When leases fill RAM, fetches and writes fail immediately and leave the leased pages intact.
 func TestFullOfLeases(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		k.toDisk(chain(9, 0, 1))
 		hashes := chain(1, 0, ramPages)
 		out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if !all(
-			out,
-			paging.OutcomeCommitted,
-		) {
-			t.Fatal(out)
+		if !all(out, paging.OutcomeCommitted) {
+			t.Fatalf("put = %v, want all committed", out)
 		}
 
 		leases := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
@@ -184,7 +177,7 @@ func TestFullOfLeases(t *testing.T) {
 		}
 
 		if d := time.Since(start); d != 0 {
-			t.Errorf("answered after %v, want at once", d)
+			t.Errorf("returned after %v, want immediately", d)
 		}
 
 		k.verify(leases, hashes)
@@ -192,7 +185,7 @@ func TestFullOfLeases(t *testing.T) {
 			t.Error("a leased slot was reused")
 		}
 		if got := k.usable(chain(9, 0, 1)); got != 1 {
-			t.Errorf("usable %d once there is room", got)
+			t.Errorf("got %d usable blocks after the leases were released, want 1", got)
 		}
 	})
 }
@@ -203,11 +196,8 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
 		out := k.put(hashes[50:], 50, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if !all(
-			out,
-			paging.OutcomeCommitted,
-		) {
-			t.Fatal(out)
+		if !all(out, paging.OutcomeCommitted) {
+			t.Fatalf("put = %v, want all committed", out)
 		}
 
 		for range 2 {
@@ -222,7 +212,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 
 			pinned.Release()
 			if got := disk.Loads.Load() - before; got > int64(pinned.Usable) {
-				t.Errorf("%d loads for %d pages: it thrashes", got, pinned.Usable)
+				t.Errorf("got %d loads for %d pages, want at most one per page", got, pinned.Usable)
 			}
 		}
 	})
@@ -234,7 +224,7 @@ func TestPrefixLongerThanRAMJustWritten(t *testing.T) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
 		if out := k.put(hashes[50:], 50, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
-			t.Fatal(out)
+			t.Fatalf("put = %v, want all committed", out)
 		}
 
 		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
@@ -259,11 +249,8 @@ func TestPrefixWaitsForWriteback(t *testing.T) {
 			first  int
 		}{{chain(2, 0, 35), 0}, {hashes[20:], 20}} {
 			out := k.put(x.hashes, x.first, paging.PartSet{}, tier.CommitOptions{})
-			if !all(
-				out,
-				paging.OutcomeCommitted,
-			) {
-				t.Fatal(out)
+			if !all(out, paging.OutcomeCommitted) {
+				t.Fatalf("put = %v, want all committed", out)
 			}
 		}
 
@@ -345,7 +332,7 @@ func TestCommitTwice(t *testing.T) {
 		}
 
 		if got := k.usable(hashes); got != 1 { // the first commit's bytes are kept
-			t.Errorf("usable %d", got)
+			t.Errorf("got %d usable blocks, want 1", got)
 		}
 
 		_, out, wait, err := k.Reserve(
@@ -370,26 +357,14 @@ func TestCommitTwice(t *testing.T) {
 			t.Errorf("another reservation: %v, wait %v, %v", out, wait, err)
 		}
 
-		_, err = a.Commit(
-			t.Context(),
-			[]tier.CommitRow{{Row: 1, Src: [][]byte{make([]byte, 3)}}},
-			tier.CommitOptions{},
-		)
-		if !errors.Is(
-			err,
-			paging.ErrInvalid,
-		) {
+		_, err = a.Commit(t.Context(), []tier.CommitRow{{Row: 1, Src: [][]byte{make([]byte, 3)}}}, tier.CommitOptions{})
+		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("a page of the wrong length: %v", err)
 		}
 
 		a.Abort()
 		a.Abort()
-		if out := k.put(
-			append(hashes[1:2:2], hashes[1]),
-			1,
-			paging.PartSet{},
-			tier.CommitOptions{},
-		); !slices.Equal(
+		if out := k.put(append(hashes[1:2:2], hashes[1]), 1, paging.PartSet{}, tier.CommitOptions{}); !slices.Equal(
 			out,
 			[]paging.Outcome{paging.OutcomeCommitted, paging.OutcomeRepeated},
 		) {
@@ -413,7 +388,7 @@ func TestReservationExpires(t *testing.T) {
 
 		first, out := reserve()
 		if !all(out, paging.OutcomeGranted) {
-			t.Fatal(out)
+			t.Fatalf("Reserve = %v, want all granted", out)
 		}
 		if out := k.put(chain(2, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{}); out[0] != paging.OutcomeNoSpace {
 			t.Errorf("with all RAM reserved: %v", out)
@@ -478,7 +453,7 @@ func TestIncompleteBlocks(t *testing.T) {
 		commit(hashes[0], 1)
 		k.Tick()
 		if got := k.usable(hashes); got != 1 {
-			t.Errorf("usable %d with the second part of the first block", got)
+			t.Errorf("got %d usable blocks after completing the first block, want 1", got)
 		}
 
 		if got := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0)}); got.Usable != 2 {
@@ -486,7 +461,7 @@ func TestIncompleteBlocks(t *testing.T) {
 		} else {
 			time.Sleep(31 * time.Second)
 			k.Tick()
-			k.Tick()              // once is enough
+			k.Tick()              // the second Tick must not count the block again
 			k.verify(got, hashes) // dropped, but leased
 			got.Release()
 		}
@@ -523,7 +498,7 @@ func TestDrop(t *testing.T) {
 			t.Error("the leased slot was reused")
 		}
 		if m := k.Metrics(); m.Blocks != 3 {
-			t.Errorf("%d blocks", m.Blocks)
+			t.Errorf("got %d blocks, want 3", m.Blocks)
 		}
 	})
 }
@@ -560,15 +535,13 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 		out, err := k.Demote(k.id, name, paging.TierRAM)
 		outcomes(t, out, err, paging.ItemDeferred)
 		synctest.Wait()
-		if ram, disk := k.Resident(
-			paging.BlockID{Namespace: k.id, Hash: name[0]},
-		); !ram.IsEmpty() ||
+		if ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); !ram.IsEmpty() ||
 			disk != paging.PartsOf(0) {
 			t.Errorf("parts %v in RAM, %v on disk", ram, disk)
 		}
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: name, Parts: paging.PartsOf(0)})
 		if pinned.Usable != 1 {
-			t.Errorf("usable %d", pinned.Usable)
+			t.Errorf("got %d usable blocks, want 1", pinned.Usable)
 		} else {
 			pinned.Release()
 		}
@@ -607,8 +580,7 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 			}
 
 			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
-			if err != nil ||
-				!all(out, paging.OutcomeCommitted) {
+			if err != nil || !all(out, paging.OutcomeCommitted) {
 				t.Fatalf("rank %d: %v, %v", rank, out, err)
 			}
 			a.Abort()
@@ -668,7 +640,7 @@ func TestHungReadsDoNotBlockOthers(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		if n := usable(good); n != 1 {
-			t.Error("another block is not read from disk")
+			t.Error("a healthy block was not loaded while other reads hang")
 		}
 
 		close(hang)
@@ -697,7 +669,7 @@ func TestReservationEndsWhileARowFails(t *testing.T) {
 	out, err := a.Commit(t.Context(), []tier.CommitRow{{Row: 0, From: []io.ReaderAt{endingReader{&a}}}},
 		tier.CommitOptions{})
 	if err != nil || out[0] != paging.OutcomeNotReached {
-		t.Errorf("%v, %v", out, err)
+		t.Errorf("Commit = %v, %v; want OutcomeNotReached", out, err)
 	}
 
 	if n := k.ram.Usage().Pages; n != 0 {
@@ -717,7 +689,7 @@ func TestFetchAtLargePosition(t *testing.T) {
 	hashes := chain(1, 0, 4)
 	first := 1<<30 - 4
 	if out := k.put(hashes, first, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
-		t.Fatal(out)
+		t.Fatalf("put = %v, want all committed", out)
 	}
 
 	// Work proportional to the position would take seconds per call and time the test out.

@@ -68,17 +68,17 @@ func TestVerify(t *testing.T) {
 		id := paging.BlockID{Namespace: k.id, Hash: name}
 		info, pages, err := k.Block(t.Context(), id, true)
 		if err != nil || len(pages) != 2 || pages[0].Verdict != "ok" || pages[1].Verdict != "ok" {
-			t.Fatalf("%+v, %v", pages, err)
+			t.Fatalf("Block = %+v, %v; want 2 copies, both ok", pages, err)
 		}
 		if info.Position != 5 || info.Leases != 0 || info.Bytes != pageBytes ||
 			!slices.Equal(info.Tiers(), []paging.Tier{paging.TierRAM, paging.TierNVMe}) {
-			t.Errorf("%+v", info)
+			t.Errorf("block info = %+v, want position 5, no leases, and one page in RAM and NVMe", info)
 		}
 
 		time.Sleep(tier.DefaultFlushDelay + time.Second) // let the block's old queue entry drain
 		disk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
 		if _, pages, err = k.Block(t.Context(), id, true); err != nil || pages[1].Verdict != "corrupt" {
-			t.Errorf("%+v, %v", pages, err)
+			t.Errorf("Block = %+v, %v; want a corrupt disk copy", pages, err)
 		}
 		if ram, onDisk := k.residency(name); !ram || onDisk {
 			t.Errorf("after a bad copy was found: in RAM %v, on disk %v", ram, onDisk)
@@ -89,10 +89,7 @@ func TestVerify(t *testing.T) {
 			t.Error("the good copy in RAM was not written again")
 		}
 		_, _, err = k.Block(t.Context(), paging.BlockID{Namespace: k.id}, false)
-		if !errors.Is(
-			err,
-			paging.ErrNotFound,
-		) {
+		if !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("no such block: %v", err)
 		}
 	})
@@ -158,14 +155,18 @@ func TestWrongArguments(t *testing.T) {
 			want error
 		}{
 			{"unknown namespace", fetch(tier.FetchRequest{Hashes: hashes}), paging.ErrUnknownNamespace},
-			{"lookup there", lookup, paging.ErrUnknownNamespace},
-			{"no names", fetch(tier.FetchRequest{Namespace: k.id}), paging.ErrInvalid},
+			{"lookup in an unknown namespace", lookup, paging.ErrUnknownNamespace},
+			{"no hashes", fetch(tier.FetchRequest{Namespace: k.id}), paging.ErrInvalid},
 			{"too many blocks", fetch(tier.FetchRequest{Namespace: k.id, Hashes: make([]paging.BlockHash, paging.MaxCallBlocks+1)}), paging.ErrInvalid},
 			{"unknown part", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Parts: paging.PartMask(2)}), paging.ErrInvalid},
 			{"negative position", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, First: -1}), paging.ErrInvalid},
-			{"another arena", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM}), paging.ErrInvalid},
+			{
+				"HBM target without a device",
+				fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM}),
+				paging.ErrInvalid,
+			},
 			{"unknown mode", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Mode: 2}), paging.ErrInvalid},
-			{"reserve nothing", reserve(tier.ReserveRequest{Namespace: k.id, Deadline: soon}), paging.ErrInvalid},
+			{"empty reservation", reserve(tier.ReserveRequest{Namespace: k.id, Deadline: soon}), paging.ErrInvalid},
 			{"unknown wanted part", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Want: paging.PartMask(2), Deadline: soon}), paging.ErrInvalid},
 			{"deadline has passed", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()}), paging.ErrExpired},
 			{"bad layout", badLayout, paging.ErrBadLayout},
@@ -181,9 +182,9 @@ func TestWrongArguments(t *testing.T) {
 	})
 
 	for name, cfg := range map[string]tier.Config{
-		"no arena":       {},
-		"unknown policy": {Arena: openRAM(t, 1<<20, ram.Config{}), RAMPolicy: "clairvoyant"},
-		"negative time":  {Arena: openRAM(t, 1<<20, ram.Config{}), FlushDelay: -1},
+		"no arena":             {},
+		"unknown policy":       {Arena: openRAM(t, 1<<20, ram.Config{}), RAMPolicy: "clairvoyant"},
+		"negative flush delay": {Arena: openRAM(t, 1<<20, ram.Config{}), FlushDelay: -1},
 	} {
 		if _, err := tier.Open(t.Context(), cfg); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
@@ -191,7 +192,7 @@ func TestWrongArguments(t *testing.T) {
 	}
 }
 
-func TestMetricsAreSpelledOut(t *testing.T) {
+func TestMissReasonsHaveLowercaseNames(t *testing.T) {
 	for r := paging.ReasonNone; r <= paging.ReasonCancelled; r++ {
 		if s := r.String(); s == "" || s == "unknown" || strings.ToLower(s) != s {
 			t.Errorf("reason %d is %q", r, s)

@@ -223,11 +223,11 @@ func (w *world) applyOutcome(name paging.BlockHash, position int, parts paging.P
 		}
 	case paging.OutcomeNoSpace, paging.OutcomeNotReached:
 		if w.ample {
-			w.t.Fatalf("outcome %d with room for everything", o)
+			w.t.Fatalf("got outcome %d although everything fits", o)
 		}
 	case paging.OutcomeInFlight:
 	default:
-		w.t.Fatalf("outcome %d", o)
+		w.t.Fatalf("unexpected outcome %d", o)
 	}
 }
 
@@ -307,7 +307,7 @@ func (w *world) checkGrant(pinned *tier.PinnedPages, req tier.FetchRequest) {
 	for i, s := range pinned.Misses {
 		if s.Reason == paging.ReasonNone || s.Count < 1 ||
 			(i > 0 && s.Block < pinned.Misses[i-1].Block+pinned.Misses[i-1].Count) {
-			w.t.Fatalf("misses %+v", pinned.Misses)
+			w.t.Fatalf("invalid or overlapping miss ranges: %+v", pinned.Misses)
 		}
 		missed += s.Count
 	}

@@ -15,13 +15,13 @@ func TestFetchNoWait(t *testing.T) {
 		warm := chain(2, 0, 4)
 		k.toDisk(cold)
 		if out := k.put(warm, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
-			t.Fatal(out)
+			t.Fatalf("put = %v, want all committed", out)
 		}
 
 		before := k.Metrics()
 		pinned, err := k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: cold, NoWait: true})
 		if pinned != nil || err != nil {
-			t.Errorf("cold: %+v, %v, want nothing", pinned, err)
+			t.Errorf("NoWait fetch from disk = %+v, %v; want nil, nil", pinned, err)
 		}
 		if m := k.Metrics(); m.Fetches != before.Fetches || m.Holds != 0 || m.LeasedBytes != 0 ||
 			m.LoadedPages != before.LoadedPages {
@@ -30,7 +30,7 @@ func TestFetchNoWait(t *testing.T) {
 
 		pinned, err = k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: warm, NoWait: true})
 		if err != nil || pinned.Usable != 4 {
-			t.Fatalf("warm: %+v, %v", pinned, err)
+			t.Fatalf("NoWait fetch from RAM = %+v, %v; want 4 usable blocks", pinned, err)
 		}
 		pinned.Release()
 	})

@@ -156,10 +156,8 @@ func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePage)}})
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
-		pinned := k.fetch(
-			t.Context(),
-			tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0), Target: paging.TierHBM},
-		)
+		pinned := k.fetch(t.Context(),
+			tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0), Target: paging.TierHBM})
 		k.put(chain(99, 0, 70), 0, paging.PartSet{}, tier.CommitOptions{}) // fill RAM with other blocks
 		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[7]}); !ram.IsEmpty() {
 			t.Fatal("the part was not evicted from RAM")
@@ -182,13 +180,8 @@ func bypassed(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 	faulty := &tiertest.Faulty{Durable: disk}
 	faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
 	faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
-	k := open(
-		t,
-		plain(devicePage),
-		1<<20+4096*4,
-		tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePage)}},
-		faulty,
-	)
+	k := open(t,
+		plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePage)}}, faulty)
 	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 	k.fetchToHBM(hashes).Release()
 	inRAM := func(name paging.BlockHash) bool { ram, _ := k.residency(name); return ram }
@@ -198,8 +191,7 @@ func bypassed(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 
 	for _, name := range hashes {
 		_, onDisk := k.residency(name)
-		if onDisk ||
-			k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
+		if onDisk || k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
 			t.Fatalf("block %x is not on the device only", number(name))
 		}
 	}

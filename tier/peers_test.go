@@ -141,7 +141,7 @@ func TestFetchFromAnotherNode(t *testing.T) {
 					paging.TierRemote,
 				},
 			) {
-			t.Fatalf("usable %d from %v", pinned.Usable, pinned.Tiers)
+			t.Fatalf("got %d usable blocks from %v, want 2 from RAM and 4 from the peer", pinned.Usable, pinned.Tiers)
 		}
 
 		pinned.Release()
@@ -161,7 +161,7 @@ func TestFetchFromAnotherNode(t *testing.T) {
 			t.Errorf("metrics: %+v", m)
 		}
 		if s := peer.Metrics(); s.ServedPages != 4 || s.Holds != 0 {
-			t.Errorf("served %d pages, holds %d", s.ServedPages, s.Holds)
+			t.Errorf("the peer served %d pages and has %d holds, want 4 and 0", s.ServedPages, s.Holds)
 		}
 	})
 }
@@ -174,7 +174,7 @@ func TestLocalFetchSkipsPeers(t *testing.T) {
 			pinned := k.fetch(t.Context(), req)
 			pinned.Release()
 			if pinned.Usable != 0 || peer.fetchedPages.Load() != 0 {
-				t.Errorf("%+v: usable %d", req, pinned.Usable)
+				t.Errorf("%+v: got %d usable blocks, want 0 and no reads from the peer", req, pinned.Usable)
 			}
 		}
 	})
@@ -232,7 +232,7 @@ func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
 			t.Fatalf("usable %d from %v, misses %v", pinned.Usable, pinned.Tiers, pinned.Misses)
 		}
 		if m := k.Metrics(); m.CorruptPages != 1 || m.DroppedCopies != 1 {
-			t.Errorf("corrupt %d, dropped %d", m.CorruptPages, m.DroppedCopies)
+			t.Errorf("got %d corrupt pages and %d dropped copies, want 1 of each", m.CorruptPages, m.DroppedCopies)
 		}
 	})
 }
@@ -303,7 +303,7 @@ func TestConcurrentFetchesShareRemoteLoad(t *testing.T) {
 				pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
 				defer pinned.Release()
 				if pinned.Usable != 4 {
-					t.Errorf("usable %d, %v", pinned.Usable, pinned.Misses)
+					t.Errorf("got %d usable blocks, want 4; misses %v", pinned.Usable, pinned.Misses)
 				}
 			})
 		}
@@ -323,7 +323,7 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 		a, out, _, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)})
 		if err != nil || out[0] != paging.OutcomeGranted {
-			t.Fatal(out, err)
+			t.Fatalf("Reserve = %v, %v; want OutcomeGranted", out, err)
 		}
 
 		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes[:1]})
@@ -361,21 +361,21 @@ func TestPrefetchFromAnotherNode(t *testing.T) {
 			tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
 		)
 		if err != nil || p.Admitted != 4 {
-			t.Fatalf("%+v, %v", p, err)
+			t.Fatalf("Prefetch = %+v, %v; want 4 admitted blocks", p, err)
 		}
 		defer p.Cancel()
 
 		for done := false; !done; {
 			var reason paging.Reason
 			if _, done, reason, err = p.Next(within(t, time.Second)); err != nil || reason != paging.ReasonNone {
-				t.Fatal(reason, err)
+				t.Fatalf("Next: got reason %v and error %v, want neither", reason, err)
 			}
 		}
 
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
 		pinned.Release()
 		if pinned.Usable != 4 {
-			t.Errorf("usable %d", pinned.Usable)
+			t.Errorf("got %d resident blocks, want 4", pinned.Usable)
 		}
 	})
 }
@@ -386,9 +386,7 @@ func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 		hashes := chain(1, 0, 4)
 		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		peer.before = func(ctx context.Context, _ tier.RemotePage) error { <-ctx.Done(); return ctx.Err() }
-		_, err := k.Prefetch(
-			tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)},
-		)
+		_, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -418,7 +416,7 @@ func TestChangeFeedConverges(t *testing.T) {
 					return
 				}
 				if err != nil || missed {
-					t.Fatal(missed, err)
+					t.Fatalf("Changes: got missed = %v and error %v, want neither", missed, err)
 				}
 				for _, x := range held {
 					reported[x.ID.Hash] = x.Parts
@@ -491,28 +489,24 @@ func TestPeerReader(t *testing.T) {
 
 		dst := make([]byte, pageBytes)
 		sum, err = s.Load(t.Context(), 1, 0, dst)
-		if err != nil || paging.Checksum(dst) != sum ||
-			string(dst) != string(k.content(hashes[1], 0)) {
+		if err != nil || paging.Checksum(dst) != sum || string(dst) != string(k.content(hashes[1], 0)) {
 			t.Errorf("load: %v", err)
 		}
 
 		_, _, _, reason = s.Page(2, 0)
 		if reason != paging.ReasonNotFound {
-			t.Errorf("the page that is not there: %v", reason)
+			t.Errorf("missing page: got %v, want ReasonNotFound", reason)
 		}
 
 		s.Close()
 		s.Close()
 		_, err = k.OpenPeerReader(paging.NamespaceID{1}, []paging.BlockParts{{}})
-		if !errors.Is(
-			err,
-			paging.ErrUnknownNamespace,
-		) {
-			t.Errorf("another namespace: %v", err)
+		if !errors.Is(err, paging.ErrUnknownNamespace) {
+			t.Errorf("unknown namespace: got %v, want ErrUnknownNamespace", err)
 		}
 
 		if _, err := k.OpenPeerReader(k.id, nil); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("no block: %v", err)
+			t.Errorf("empty block list: got %v, want ErrInvalid", err)
 		}
 	})
 }
@@ -538,7 +532,7 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 		}
 
 		if k.Metrics().DiskEvictedBlocks == 0 {
-			t.Fatal("nothing left the disk")
+			t.Fatal("nothing was evicted from disk")
 		}
 
 		dst := make([]byte, pageBytes)
@@ -637,7 +631,7 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 
 		a.Abort()
 		if got := k.usable(hashes); got != 1 {
-			t.Fatalf("usable %d", got)
+			t.Fatalf("got %d usable blocks, want 1", got)
 		}
 
 		time.Sleep(2 * time.Minute)

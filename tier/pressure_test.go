@@ -108,10 +108,7 @@ func (k *kit) demote(hashes []paging.BlockHash) {
 func (k *kit) putOnDisk(hashes []paging.BlockHash) {
 	k.t.Helper()
 	out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-	if !all(
-		out,
-		paging.OutcomeCommitted,
-	) {
+	if !all(out, paging.OutcomeCommitted) {
 		k.t.Fatalf("durable commit: %v", out)
 	}
 	k.demote(hashes)
@@ -149,12 +146,8 @@ func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
 						t.Errorf("disk at %d B/s: %d RAM hits, %d without a disk", rate, m.RAMHitBlocks, want)
 					}
 					if (m.DroppedWritebacks == 0) != keepsUp || m.WritebackLagging == keepsUp {
-						t.Errorf(
-							"disk at %d B/s: %d dropped, lagging %v",
-							rate,
-							m.DroppedWritebacks,
-							m.WritebackLagging,
-						)
+						t.Errorf("disk at %d B/s: %d dropped, lagging %v",
+							rate, m.DroppedWritebacks, m.WritebackLagging)
 					}
 				}
 			})
@@ -293,7 +286,7 @@ func TestTraceHitRateWithMixedPageSizes(t *testing.T) {
 		equal, mixed := run(36*kib, 36*kib), run(32*kib, 40*kib)
 		t.Logf("%d hits with two page sizes, %d with one", mixed, equal)
 		if mixed < equal*97/100 {
-			t.Fail()
+			t.Errorf("got %d hits with two page sizes, want at least 97%% of %d", mixed, equal)
 		}
 	})
 }
@@ -383,7 +376,7 @@ func TestIndexMemoryIsBounded(t *testing.T) {
 		for i := range 100 {
 			k.save(chain(1+i, 0, 16), 0, 16)
 			if got := k.request(chain(0, 0, 16), 16); i > 0 && got != 16 {
-				t.Fatalf("the hot prompt has %d hits", got)
+				t.Fatalf("the hot prompt has %d hits, want 16", got)
 			}
 		}
 		if m := k.Metrics(); m.Blocks != 500 || m.IndexEvictedBlocks == 0 || k.usable(chain(100, 0, 16)) != 16 {
@@ -398,7 +391,7 @@ func TestPromptWrittenInStepsIsEvictedFromItsTail(t *testing.T) {
 		k.request(chain(1, 0, 200), 8)
 		k.request(chain(2, 0, 155), 8)
 		if got := k.usable(chain(1, 0, 200)); got < 99 {
-			t.Errorf("%d blocks are usable, although 100 are left", got)
+			t.Errorf("got %d usable blocks, want at least 99 of the 100 that remain", got)
 		}
 	})
 }

@@ -41,11 +41,8 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 		synctest.Wait()
 
 		k.SetPurges(purgeEverything)
-		res.Commit(
-			t.Context(),
-			[]tier.CommitRow{k.row(res, 0, reserved[0], k.ns.Layout.AllParts())},
-			tier.CommitOptions{},
-		)
+		res.Commit(t.Context(),
+			[]tier.CommitRow{k.row(res, 0, reserved[0], k.ns.Layout.AllParts())}, tier.CommitOptions{})
 		for _, hashes := range [][]paging.BlockHash{onDisk, leased, flushing, reserved} {
 			if k.usable(hashes) != 0 {
 				t.Errorf("block %s hits after the purge", hashes[0].Short())
@@ -69,12 +66,12 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 			t.Errorf("progress %+v, %d pages on disk", k.PurgeProgress(), disk.Usage().Pages)
 		}
 		if stored := disk.Namespaces(); len(stored) != 1 || stored[0].Generation != 7 {
-			t.Errorf("the disk lists %+v", stored)
+			t.Errorf("the disk lists namespaces %+v, want one of generation 7", stored)
 		}
 	})
 }
 
-func TestPurgeReachesADiskThatReturns(t *testing.T) {
+func TestPurgeAppliesToReattachedDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{}, disk)

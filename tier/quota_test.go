@@ -55,7 +55,7 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 				err = register("hostile", salt)
 			}
 			if !errors.Is(err, paging.ErrOverQuota) {
-				t.Fatalf("registering without end: %v", err)
+				t.Fatalf("unbounded registrations: got %v, want ErrOverQuota", err)
 			}
 			for tenant := range 50 {
 				if err := errors.Join(register(fmt.Sprint(tenant), 0), register(fmt.Sprint(tenant), 1)); err != nil {
@@ -65,7 +65,7 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 
 			c.parts = 70
 			if err := register("0", 2); !errors.Is(err, paging.ErrBadLayout) {
-				t.Errorf("a layout of 70 KB: %v", err)
+				t.Errorf("layout of 70 KB: got %v, want ErrBadLayout", err)
 			}
 		})
 	}

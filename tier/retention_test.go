@@ -39,7 +39,7 @@ func TestPin(t *testing.T) {
 		k.put(chain(2, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
 		out, err = k.Pin(k.id, chain(2, 0, 10), 48*time.Hour)
 		if err != nil || !allItems(out[:6], paging.ItemClipped) || !allItems(out[6:], paging.ItemClipped) {
-			t.Errorf("pin beyond the share, and for too long: %v, %v", out, err)
+			t.Errorf("Pin beyond the size and TTL limits: got %v, %v; want all clipped", out, err)
 		}
 
 		if got, want := k.Metrics().PinnedBytes, int64(16*pageBytes); got != want {
@@ -61,7 +61,7 @@ func TestPin(t *testing.T) {
 		time.Sleep(time.Hour)
 		k.Tick()
 		if got, want := k.Metrics().PinnedBytes, int64(6*pageBytes); got != want {
-			t.Errorf("%d bytes pinned after an hour, want those of 24 h: %d", got, want)
+			t.Errorf("got %d pinned bytes after an hour, want %d (the 24-hour pins)", got, want)
 		}
 
 		time.Sleep(24 * time.Hour)
@@ -131,7 +131,7 @@ func TestRetainOrdersEviction(t *testing.T) {
 		}
 
 		if a, b := k.usable(retained), k.usable(expiring); a != 10 || b != 10 {
-			t.Errorf("usable %d and %d of the retained blocks", a, b)
+			t.Errorf("got %d and %d usable retained blocks, want 10 of each", a, b)
 		}
 
 		time.Sleep(2 * time.Minute)
@@ -140,7 +140,7 @@ func TestRetainOrdersEviction(t *testing.T) {
 		}
 
 		if a, b := k.usable(retained), k.usable(expiring); a != 10 || b != 0 {
-			t.Errorf("usable %d and %d after the second chain's TTL", a, b)
+			t.Errorf("got %d and %d usable blocks after the second chain's TTL, want 10 and 0", a, b)
 		}
 
 		out, err = k.Retain(k.id, retained, paging.Retention{Priority: 101})
@@ -162,7 +162,7 @@ func TestRefreshOnHit(t *testing.T) {
 
 		info, _, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, false)
 		if err != nil || info.Priority != 7 || info.Retained != time.Minute || info.Hits != 5 {
-			t.Errorf("%+v, %v", info, err)
+			t.Errorf("Block = %+v, %v; want priority 7, a fresh TTL and 5 hits", info, err)
 		}
 	})
 }
@@ -195,7 +195,7 @@ func TestHitAfterTTL(t *testing.T) {
 			hitAfterTTL(k, hit)
 			k.put(chain(3, 0, ramPages-12), 0, paging.PartSet{}, plain)
 			if a, b := k.usable(hit), k.usable(other); a != 10 || b == 10 {
-				t.Errorf("usable %d of those that were hit, %d of the others", a, b)
+				t.Errorf("got %d hit blocks and %d others, want 10 and fewer than 10", a, b)
 			}
 		})
 	})
@@ -211,7 +211,7 @@ func TestHitAfterTTL(t *testing.T) {
 				k.put(chain(c, 0, 40), 0, paging.PartSet{}, plain)
 			}
 			if a, b := k.usable(old), k.usable(other); a == 10 || b != 10 {
-				t.Errorf("usable %d of the expired blocks, %d of the others", a, b)
+				t.Errorf("got %d expired blocks and %d others, want fewer than 10 and 10", a, b)
 			}
 		})
 	})
@@ -239,7 +239,7 @@ func TestHitAfterTTL(t *testing.T) {
 
 			k.put(chain(3, 0, 25), 0, paging.PartSet{}, plain)
 			if a, b := k.onDisk(hit), k.onDisk(other); a != 10 || b == 10 {
-				t.Errorf("on disk %d of those that were hit, %d of the others", a, b)
+				t.Errorf("got %d hit blocks and %d others on disk, want 10 and fewer than 10", a, b)
 			}
 		})
 	})
@@ -314,7 +314,7 @@ func TestPrefetch(t *testing.T) {
 
 		before := disk.Loads.Load()
 		if got := k.usable(hashes); got != 10 || disk.Loads.Load() != before {
-			t.Errorf("usable %d with %d loads", got, disk.Loads.Load()-before)
+			t.Errorf("got %d usable blocks with %d loads, want 10 with none", got, disk.Loads.Load()-before)
 		}
 		if m := k.Metrics(); m.PrefetchUseful != 10 || m.PrefetchWasted != 0 || m.PrefetchPinnedBytes != 0 {
 			t.Errorf("useful %d, wasted %d, held %d", m.PrefetchUseful, m.PrefetchWasted, m.PrefetchPinnedBytes)
@@ -333,11 +333,8 @@ func TestPrefetch(t *testing.T) {
 			t.Errorf("wasted %d, held %d after the deadline", m.PrefetchWasted, m.PrefetchPinnedBytes)
 		}
 		_, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()})
-		if !errors.Is(
-			err,
-			paging.ErrExpired,
-		) {
-			t.Errorf("a prefetch too late: %v", err)
+		if !errors.Is(err, paging.ErrExpired) {
+			t.Errorf("Prefetch past its deadline: got %v, want ErrExpired", err)
 		}
 	})
 }
@@ -373,7 +370,7 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 		p.Cancel()
 		p.Cancel()
 		if _, reason := awaitReadyRows(t, p); reason != paging.ReasonNone {
-			t.Errorf("ended for %v", reason)
+			t.Errorf("the prefetch ended with reason %v, want none", reason)
 		}
 	})
 }
@@ -383,13 +380,8 @@ func TestPrefetchCancel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const pageBytes = 512 * kib // one batch
 		disk := newDisk(32 * mib)
-		k := open(
-			t,
-			plain(pageBytes),
-			32*mib,
-			tier.Config{Disks: []tier.Disk{{BudgetBytes: 32 * mib, ReadDepth: 1}}},
-			disk,
-		)
+		k := open(t,
+			plain(pageBytes), 32*mib, tier.Config{Disks: []tier.Disk{{BudgetBytes: 32 * mib, ReadDepth: 1}}}, disk)
 		hashes := chain(1, 0, 12)
 		k.toDisk(hashes)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
@@ -404,7 +396,7 @@ func TestPrefetchCancel(t *testing.T) {
 			t.Errorf("%d bytes in flight after the cancel, want one batch, %d", got, want)
 		}
 		if rows, reason := awaitReadyRows(t, p); len(rows) != 0 || reason != paging.ReasonCancelled {
-			t.Errorf("ready %v, %v", rows, reason)
+			t.Errorf("got ready rows %v and reason %v, want none and ReasonCancelled", rows, reason)
 		}
 
 		time.Sleep(2 * time.Second)
@@ -445,10 +437,7 @@ func TestTenants(t *testing.T) {
 
 		for c := range 4 {
 			out := a.put(chain(c, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-			if !all(
-				out,
-				paging.OutcomeCommitted,
-			) {
+			if !all(out, paging.OutcomeCommitted) {
 				t.Errorf("chain %d of tenant a: %v", c, out)
 			}
 		}
@@ -484,9 +473,7 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if p, err := k.Lookup(
-				tier.FetchRequest{Namespace: id, Hashes: chain(1, 0, 3)},
-			); err != nil ||
+			if p, err := k.Lookup(tier.FetchRequest{Namespace: id, Hashes: chain(1, 0, 3)}); err != nil ||
 				p.Usable != 0 {
 				t.Errorf("usable %d under the other layout, %v", p.Usable, err)
 			}
@@ -517,7 +504,8 @@ func TestIdleNamespacesExpire(t *testing.T) {
 		time.Sleep(25 * time.Hour)
 		k.Tick()
 		if _, ok := k.Namespace(id); ok || len(disk.Namespaces()) != 1 {
-			t.Errorf("the second is known: %v, on disk %d", ok, len(disk.Namespaces()))
+			t.Errorf("idle namespace still registered: %v; got %d namespaces on disk, want 1",
+				ok, len(disk.Namespaces()))
 		}
 		if _, ok := k.Namespace(k.id); !ok {
 			t.Error("a namespace that still has a block was removed")
@@ -594,10 +582,7 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 				t.Error(err)
 			}
 			out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-			if !all(
-				out,
-				paging.OutcomeCommitted,
-			) {
+			if !all(out, paging.OutcomeCommitted) {
 				t.Errorf("durable commit: %v", out)
 			}
 		}

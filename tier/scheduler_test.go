@@ -54,7 +54,7 @@ func TestFetchesTakeTurns(t *testing.T) {
 		wg.Go(func() { k.usable(long) })
 		synctest.Wait()
 		if got, took := k.timedFetch(time.Minute, tier.FetchRequest{Hashes: short}); got.Usable != 8 || took > 3*alone {
-			t.Errorf("%d blocks in %v, %v alone", got.Usable, took, alone)
+			t.Errorf("got %d blocks in %v, want 8 in at most 3 times the uncontended %v", got.Usable, took, alone)
 		}
 	})
 }
@@ -220,7 +220,7 @@ func TestDropOnlyAppliesToDisksThatWereAbsent(t *testing.T) {
 		k.putOnDisk(hashes)
 		k.DetachDisk(0)
 		if err := k.AttachDisk(t.Context(), 0, disk.Reopen(), nil); err != nil || k.usable(hashes) != 4 {
-			t.Errorf("%d blocks came back, %v", k.usable(hashes), err)
+			t.Errorf("got %d blocks after reattaching the disk, want 4; error: %v", k.usable(hashes), err)
 		}
 	})
 }

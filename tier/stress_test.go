@@ -177,7 +177,7 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 		start := time.Now()
 		k.Close(within(t, 3*time.Second)) // returns an error, because the fetch above is not released
 		if d := time.Since(start); d != 3*time.Second {
-			t.Errorf("closed after %v", d)
+			t.Errorf("Close returned after %v, want 3s", d)
 		}
 
 		wg.Wait()

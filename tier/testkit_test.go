@@ -94,6 +94,7 @@ func chain(c, first, n int) []paging.BlockHash {
 	return hashes
 }
 
+// number returns the chain and position that chain encoded in a hash.
 func number(name paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(name[:]) }
 
 // content returns a page's expected bytes.
@@ -223,6 +224,7 @@ func (k *kit) usable(hashes []paging.BlockHash) int {
 	return pinned.Usable
 }
 
+// all reports whether every outcome is want.
 func all(out []paging.Outcome, want paging.Outcome) bool {
 	for _, o := range out {
 		if o != want {

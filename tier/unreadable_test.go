@@ -24,9 +24,8 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 
 		start := time.Now()
 		out := k.put(hashes[1:], 1, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if !all(out, paging.OutcomeCommitted) ||
-			time.Since(start) > time.Second {
-			t.Errorf("stored again: %v, after %v", out, time.Since(start))
+		if !all(out, paging.OutcomeCommitted) || time.Since(start) > time.Second {
+			t.Errorf("rewrite: got %v after %v, want all committed within a second", out, time.Since(start))
 		}
 
 		other := k.content(hashes[0], 0)
@@ -34,18 +33,18 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 		a, _, _, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)})
 		if err != nil || a == nil {
-			t.Fatal(a, err)
+			t.Fatalf("Reserve = %v, %v; want a reservation", a, err)
 		}
 		defer a.Abort()
 
 		if out, err := a.Commit(t.Context(), []tier.CommitRow{{Src: [][]byte{other}}},
 			tier.CommitOptions{Durable: true}); err != nil ||
 			!all(out, paging.OutcomeCommitted) {
-			t.Errorf("stored with other bytes: %v, %v", out, err)
+			t.Errorf("rewrite with different bytes: got %v, %v; want committed", out, err)
 		}
 
 		if n := k.usable(hashes[1:]); n != len(hashes)-1 {
-			t.Errorf("%d usable from RAM", n)
+			t.Errorf("got %d usable blocks from RAM, want 7", n)
 		}
 
 		disk.SetLoad(nil)
@@ -60,7 +59,7 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 
 		pinned.Release()
 		if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeExists) {
-			t.Errorf("stored once more: %v", out)
+			t.Errorf("put after the disk recovered: got %v, want OutcomeExists", out)
 		}
 	})
 }

@@ -40,19 +40,16 @@ func TestWritebackTriggers(t *testing.T) {
 		k.usable(hit)
 		time.Sleep(time.Second)
 		got := []int{k.onDisk(idle), k.onDisk(hit), k.onDisk(important), k.onDisk(durable)}
-		if !slices.Equal(
-			got,
-			[]int{0, 1, 1, 1},
-		) {
-			t.Errorf("on disk after a second: %v", got)
+		if !slices.Equal(got, []int{0, 1, 1, 1}) {
+			t.Errorf("blocks on disk after a second: got %v, want [0 1 1 1]", got)
 		}
 
 		time.Sleep(10 * time.Second)
 		if k.onDisk(idle) != 1 {
-			t.Error("not on disk after FlushAfter")
+			t.Error("the idle block is not on disk after FlushDelay")
 		}
 		if got := disk.Stores.Load(); got > 6 { // two may be repeated after storing the namespace
-			t.Errorf("%d batches for 4 blocks", got)
+			t.Errorf("got %d batches for 4 blocks, want at most 6", got)
 		}
 	})
 }
@@ -71,15 +68,14 @@ func TestRequestFlush(t *testing.T) {
 		}
 
 		if _, err := k.RequestFlush(paging.NamespaceID{9}, hashes); !errors.Is(err, paging.ErrUnknownNamespace) {
-			t.Errorf("%v", err)
+			t.Errorf("RequestFlush in an unknown namespace: got %v, want ErrUnknownNamespace", err)
 		}
 	})
 
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
 	k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{})
 	saved, err := k.RequestFlush(k.id, chain(1, 0, 2))
-	if err != nil ||
-		!slices.Equal(saved, []paging.PartSet{paging.PartsOf(0), {}}) {
+	if err != nil || !slices.Equal(saved, []paging.PartSet{paging.PartsOf(0), {}}) {
 		t.Errorf("without a disk: %v, %v", saved, err)
 	}
 }
@@ -91,10 +87,7 @@ func TestWritePressure(t *testing.T) {
 		hashes := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
 			out := k.put(hashes[i:i+20], i, paging.PartSet{}, tier.CommitOptions{})
-			if !all(
-				out,
-				paging.OutcomeCommitted,
-			) {
+			if !all(out, paging.OutcomeCommitted) {
 				t.Fatalf("blocks from %d: %v", i, out)
 			}
 		}
@@ -118,7 +111,7 @@ func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
 		a, out, _, err := k.Reserve(within(t, time.Second),
 			tier.ReserveRequest{Namespace: k.id, Hashes: chain(2, 0, 1), Deadline: time.Now().Add(time.Minute)})
 		if err != nil || out[0] != paging.OutcomeGranted || time.Since(start) != time.Second/2 {
-			t.Fatalf("%v, %v after %v", out, err, time.Since(start))
+			t.Fatalf("Reserve = %v, %v after %v; want OutcomeGranted after 500ms", out, err, time.Since(start))
 		}
 		a.Abort()
 		if got := k.Metrics().DroppedWritebacks; got != 1 {
@@ -165,22 +158,19 @@ func TestStoreErrors(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
 		out := k.put(chain(1, 0, 3), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if !all(
-			out,
-			paging.OutcomeNotDurable,
-		) {
+		if !all(out, paging.OutcomeNotDurable) {
 			t.Errorf("durable on a broken disk: %v", out)
 		}
 
 		time.Sleep(30 * time.Second)
 		if got := disk.Stores.Load(); got > 400 {
-			t.Errorf("%d tries in 30 s", got)
+			t.Errorf("got %d write attempts in 30 s, want at most 400", got)
 		}
 
 		disk.SetStore(nil)
 		time.Sleep(30 * time.Second)
 		if got := k.onDisk(chain(1, 0, 3)); got != 3 {
-			t.Errorf("%d of 3 blocks on disk once it works", got)
+			t.Errorf("got %d blocks on disk after it recovered, want 3", got)
 		}
 	})
 }
@@ -199,13 +189,13 @@ func TestWritebackBacksOffFromRejectingDisk(t *testing.T) {
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		time.Sleep(30 * time.Second)
 		if got := disk.Stores.Load(); got > 400 {
-			t.Errorf("%d tries in 30 s", got)
+			t.Errorf("got %d write attempts in 30 s, want at most 400", got)
 		}
 
 		disk.SetStore(nil)
 		time.Sleep(30 * time.Second)
 		if got := k.onDisk(hashes); got != ramPages {
-			t.Errorf("%d of %d blocks on disk once it works", got, ramPages)
+			t.Errorf("%d of %d blocks on disk after it recovered", got, ramPages)
 		}
 	})
 }
@@ -267,7 +257,7 @@ func TestDiskEvictedBlocksAreDiscardable(t *testing.T) {
 
 		k.put(chain(3, 0, ramPages-3), 0, paging.PartSet{}, tier.CommitOptions{})
 		if m := k.Metrics(); m.EvictedUncopied == 0 {
-			t.Errorf("nothing left RAM without a copy: %+v", m)
+			t.Errorf("no block was evicted without a disk copy: %+v", m)
 		}
 	})
 }
@@ -312,13 +302,10 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 			t.Errorf("close: %v", err)
 		}
 		if d := time.Since(start); d > 4*time.Second {
-			t.Errorf("closed after %v", d)
+			t.Errorf("Close returned after %v, want at most 4s", d)
 		}
 		_, err := k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: hashes})
-		if !errors.Is(
-			err,
-			paging.ErrClosed,
-		) {
+		if !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("fetch after close: %v", err)
 		}
 
@@ -355,10 +342,10 @@ func TestRestart(t *testing.T) {
 		k.ram = openRAM(t, 1<<20, ram.Config{})
 		k.start(tier.Config{Arena: k.ram}, m)
 		if mt := k.Metrics(); mt.Blocks != 80 || mt.DiskBytes != 80*pageBytes {
-			t.Fatalf("%d blocks of %d bytes", mt.Blocks, mt.DiskBytes)
+			t.Fatalf("recovered %d blocks and %d bytes, want 80 blocks", mt.Blocks, mt.DiskBytes)
 		}
 		if got := k.usable(chain(3, 0, 20)); got != 20 {
-			t.Errorf("usable %d after the restart", got)
+			t.Errorf("got %d usable blocks after the restart, want 20", got)
 		}
 
 		k.toDisk(chain(4, 0, 40))
@@ -377,10 +364,7 @@ func TestNamespaceWhileBypassed(t *testing.T) {
 			t.Fatal(err)
 		}
 		out := k.put(chain(1, 0, 2), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if !all(
-			out,
-			paging.OutcomeCommitted,
-		) {
+		if !all(out, paging.OutcomeCommitted) {
 			t.Errorf("durable commit: %v", out)
 		}
 	})
@@ -397,10 +381,7 @@ func TestDirtyBlocksStay(t *testing.T) {
 		k.put(old, 0, paging.PartSet{}, tier.CommitOptions{})
 		for c := 2; c < 10; c++ {
 			out := k.put(chain(c, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-			if !all(
-				out,
-				paging.OutcomeCommitted,
-			) {
+			if !all(out, paging.OutcomeCommitted) {
 				t.Fatalf("chain %d: %v", c, out)
 			}
 		}
@@ -468,8 +449,7 @@ func TestDurableCommitFailsFast(t *testing.T) {
 			tier.Config{Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: pageBytes / 2}}}, disk)
 		start := time.Now()
 		out := k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if out[0] != paging.OutcomeNotDurable ||
-			time.Since(start) > 0 {
+		if out[0] != paging.OutcomeNotDurable || time.Since(start) > 0 {
 			t.Errorf("over the quota: %v after %v", out, time.Since(start))
 		}
 	})
@@ -541,8 +521,7 @@ func TestDurableDuplicateWaits(t *testing.T) {
 			want    paging.Outcome
 		}{{false, paging.OutcomeCommitted}, {true, paging.OutcomeDuplicate}} {
 			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{Durable: c.durable})
-			if err != nil ||
-				out[0] != c.want {
+			if err != nil || out[0] != c.want {
 				t.Fatalf("durable %v: %v, %v", c.durable, out, err)
 			}
 		}
@@ -584,7 +563,7 @@ func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
 		disk.SetStore(nil)
 		if out := reserve(); !all(out[:3], paging.OutcomeExists) || out[3] != paging.OutcomeGranted ||
 			k.onDisk(hashes) != 3 {
-			t.Errorf("%v, and %d of 3 are on disk", out, k.onDisk(hashes))
+			t.Errorf("durable Reserve = %v with %d blocks on disk, want 3 existing and on disk", out, k.onDisk(hashes))
 		}
 	})
 }
@@ -619,9 +598,8 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		start := time.Now()
 		go func() {
 			out := reserve(name, paging.PartsOf(0), true)
-			if out[0] != paging.OutcomeExists ||
-				time.Since(start) > 2*time.Second {
-				t.Errorf("%v after %v", out, time.Since(start))
+			if out[0] != paging.OutcomeExists || time.Since(start) > 2*time.Second {
+				t.Errorf("durable Reserve = %v after %v, want OutcomeExists within 2s", out, time.Since(start))
 			}
 		}()
 

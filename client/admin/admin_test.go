@@ -150,8 +150,7 @@ func TestAdminErrors(t *testing.T) {
 
 	impatient, _ := openTestAdmin(t, 10*time.Millisecond)
 	_, err := impatient.Attachments(t.Context())
-	if !errors.Is(err, paging.ErrExpired) &&
-		!errors.Is(err, context.DeadlineExceeded) {
+	if !errors.Is(err, paging.ErrExpired) && !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("unresponsive node: %v", err)
 	}
 	if _, err := Open(client.Config{}); !errors.Is(err, paging.ErrInvalid) {

@@ -88,14 +88,14 @@ func TestLegacyHandleRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := d.Import(f, 2<<20, gpu.ReadOnly); !errors.Is(err, gpu.ErrArgument) {
-		t.Errorf("an empty file: %v", err)
+		t.Errorf("import of an empty file: got %v, want ErrArgument", err)
 	}
 	if _, err := f.Write(make([]byte, ipcFileBytes)); err != nil {
 		t.Fatal(err)
 	}
 
 	if _, err := d.Import(f, 2<<20, gpu.ReadOnly); !errors.Is(err, gpu.ErrArgument) {
-		t.Errorf("another file: %v", err)
+		t.Errorf("import of a file that is not a handle: got %v, want ErrArgument", err)
 	}
 	if err := errors.Join(f.Close(), d.Close()); err != nil {
 		t.Error(err)
@@ -193,7 +193,7 @@ func TestUnalignedCopyWithinHost(t *testing.T) {
 
 	for _, c := range []gpu.Copy{{Dst: h.Addr() + 8, Src: h.Addr() + 4096, Bytes: 16}, {Dst: h.Addr(), Src: h.Addr() + 4097, Bytes: 16}, {Dst: h.Addr(), Src: h.Addr() + 4096, Bytes: 17}} {
 		if err := s.Copy([]gpu.Copy{c}); !errors.Is(err, gpu.ErrAlign) {
-			t.Errorf("%+v: %v", c, err)
+			t.Errorf("Copy(%+v) = %v, want ErrAlign", c, err)
 		}
 	}
 

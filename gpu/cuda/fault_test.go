@@ -29,7 +29,7 @@ func TestNoDriver(t *testing.T) {
 
 	for _, path := range []string{"/nowhere/libcuda.so.1", text} {
 		if _, err := Open(Config{Library: path}); !errors.Is(err, gpu.ErrNoDevice) {
-			t.Errorf("%s: %v", path, err)
+			t.Errorf("Open(%s) = %v, want ErrNoDevice", path, err)
 		}
 		if r, err := Probe(path); !errors.Is(err, gpu.ErrNoDevice) || len(r.Devices) != 0 {
 			t.Errorf("probe %s: %+v, %v", path, r, err)
@@ -70,8 +70,7 @@ func TestDriverTooOld(t *testing.T) {
 			stubSet("version", 11000)
 		}
 		_, err := Open(Config{Library: c.path})
-		if !errors.Is(err, gpu.ErrDriver) ||
-			!strings.Contains(err.Error(), c.lacks) {
+		if !errors.Is(err, gpu.ErrDriver) || !strings.Contains(err.Error(), c.lacks) {
 			t.Errorf("open: %v", err)
 		}
 
@@ -91,7 +90,7 @@ func TestProbe(t *testing.T) {
 		t.Fatal(err)
 	}
 	if r.DriverVersion != 12080 || !r.BatchCopies || len(r.Devices) != 2 {
-		t.Fatalf("%+v", r)
+		t.Fatalf("Probe = %+v, want driver 12080 with batched copies and 2 devices", r)
 	}
 
 	d := r.Devices[1]
@@ -99,7 +98,7 @@ func TestProbe(t *testing.T) {
 		d.UUID == r.Devices[0].UUID ||
 		!d.Peers[0] ||
 		d.Peers[1] {
-		t.Errorf("%+v", d)
+		t.Errorf("device 1 = %+v, which does not match the stub's properties", d)
 	}
 	stubReset()
 	checkLeaks(t)
@@ -276,7 +275,7 @@ func TestAttentionPTXRefused(t *testing.T) {
 
 	stubFail("cuModuleLoadDataEx", 1, 218)
 	if err := s.Launch(a); !errors.Is(err, gpu.ErrDriver) {
-		t.Errorf("refused: %v", err)
+		t.Errorf("Launch with a rejected module: got %v, want ErrDriver", err)
 	}
 	if err := errors.Join(s.Launch(a), gpu.Sync(t.Context(), s), s.Close(), m.Free(), d.Close()); err != nil {
 		t.Error(err)

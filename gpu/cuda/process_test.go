@@ -46,7 +46,7 @@ func expect(t *testing.T, out io.Reader, want string) {
 	t.Helper()
 	var line string
 	if _, err := fmt.Fscanln(out, &line); err != nil || line != want {
-		t.Fatalf("the child says %q (%v), want %q", line, err, want)
+		t.Fatalf("the child printed %q (%v), want %q", line, err, want)
 	}
 }
 
@@ -223,7 +223,7 @@ func TestEnginesReadInPlace(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		// Queued before the engine has even started: only slot B holds it back.
+		// Queued before the engine has even started: only the engine's signal holds it back.
 		if err := errors.Join(o.s.Await(o.slots.Addr()+8, 1), o.s.Fill(o.pool.Addr(), poolBytes, 0xee)); err != nil {
 			t.Fatal(err)
 		}

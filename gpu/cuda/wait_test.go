@@ -42,10 +42,10 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 			s, err := d.NewStream()
 			return errors.Join(err, s.Close())
 		},
-		"the first sum": func(_ *Device, s gpu.Stream, m gpu.Mem) error {
+		"first PageSum launch": func(_ *Device, s gpu.Stream, m gpu.Mem) error {
 			return s.Launch(&gpu.PageSum{Pages: []gpu.Addr{m.Addr()}, Bytes: 16, Out: m.Addr() + 64})
 		},
-		"the first attention": func(_ *Device, s gpu.Stream, _ gpu.Mem) error {
+		"first Attention launch": func(_ *Device, s gpu.Stream, _ gpu.Mem) error {
 			return s.Launch(&gpu.Attention{Layout: gpu.NHD(gpu.BF16, 16, 1, 64), QHeads: 1, QType: gpu.FP32})
 		},
 	} {
@@ -145,7 +145,7 @@ func TestEveryErrorOfAFenceEndsTheWait(t *testing.T) {
 			_, err = f.Done()
 		}
 		if !errors.Is(err, gpu.ErrLost) {
-			t.Errorf("code %d: %v", code, err)
+			t.Errorf("driver error %d: got %v, want ErrLost", code, err)
 		}
 
 		if err := errors.Join(m.Free(), s.Close(), d.Close()); err != nil {

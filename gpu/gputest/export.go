@@ -150,7 +150,7 @@ func testSpace(e *env) {
 		views[i], err = space.Import(files[i], at, granule, access)
 		e.ok(err)
 		if views[i].Addr() != space.Addr()+gpu.Addr(at) {
-			e.Errorf("memory at %#x of a space at %#x, want place %#x", views[i].Addr(), space.Addr(), at)
+			e.Errorf("mapped at %#x in a space at %#x, want offset %#x", views[i].Addr(), space.Addr(), at)
 		}
 
 		for _, bad := range []int64{-granule, 1, at, 3 * granule} {
@@ -173,7 +173,7 @@ func testSpace(e *env) {
 	d.Pool = space.Addr()
 	d.pool = all
 	e.check(s, d, "pool and shared memory in one table")
-	e.want(space.Free(), gpu.ErrBusy, "free with memory in it")
+	e.want(space.Free(), gpu.ErrBusy, "Free of a space with mapped memory")
 	e.free(views[1])
 	e.want(s.Launch(&d.Attention), gpu.ErrFault, "an unmapped page")
 	views[1], err = space.Import(files[1], 2*granule, granule, gpu.ReadWrite)

@@ -40,7 +40,7 @@ func Run(t *testing.T, target Target) {
 	}{
 		{"Info", testInfo},
 		{"AllocAndFree", testAllocAndFree},
-		{"ClearedForOthers", testClearedForOthers},
+		{"ExportableMemoryIsZeroed", testExportableMemoryIsZeroed},
 		{"OutOfMemory", testOutOfMemory},
 		{"Register", testRegister},
 		{"CopyEverySize", testCopyEverySize},
@@ -52,7 +52,7 @@ func Run(t *testing.T, target Target) {
 		{"WaitOrdersStreams", testWaitOrdersStreams},
 		{"ForgottenWaitIsNoticed", testForgottenWait},
 		{"LateWrites", testLateWrites},
-		{"FreeUnderWork", testFreeUnderWork},
+		{"FreeWithPendingWork", testFreeWithPendingWork},
 		{"FenceContext", testFenceContext},
 		{"ForeignFence", testForeignFence},
 		{"Timeline", testTimeline},
@@ -63,7 +63,7 @@ func Run(t *testing.T, target Target) {
 		{"PoolOutlivesExporter", testPoolOutlivesExporter},
 		{"Space", testSpace},
 		{"Attention", testAttention},
-		{"AttentionRefusals", testAttentionRejectsBadInput},
+		{"AttentionRejectsBadInput", testAttentionRejectsBadInput},
 		{"PageSum", testPageSum},
 		{"Streams", testStreams},
 		{"RandomWork", testRandomWork},
@@ -85,7 +85,7 @@ type env struct {
 func (e *env) done() {
 	e.Helper()
 	if s := e.dev.Stats(); s != (gpu.Stats{}) {
-		e.Errorf("left behind: %+v", s)
+		e.Errorf("leaked resources: %+v", s)
 	}
 	e.ok(e.dev.Close())
 }
@@ -100,7 +100,7 @@ func (e *env) ok(err error) {
 func (e *env) want(err, want error, what string) {
 	e.Helper()
 	if !errors.Is(err, want) {
-		e.Errorf("%s: %v, want %v", what, err, want)
+		e.Errorf("%s: got %v, want %v", what, err, want)
 	}
 }
 

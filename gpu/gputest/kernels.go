@@ -205,12 +205,12 @@ func testAttentionRejectsBadInput(e *env) {
 		spoil func(a *gpu.Attention)
 		want  error
 	}{
-		"block table":     {func(a *gpu.Attention) { a.Table = []int32{0, 1, int32(a.Pages)} }, gpu.ErrTable},
+		"bad table entry": {func(a *gpu.Attention) { a.Table = []int32{0, 1, int32(a.Pages)} }, gpu.ErrTable},
 		"wrong stride":    {func(a *gpu.Attention) { a.TokenStride -= 16 }, gpu.ErrStride},
 		"misaligned page": {func(a *gpu.Attention) { a.Pool += 8 }, gpu.ErrAlign},
 		"long sequence":   {func(a *gpu.Attention) { a.SeqLens = []int32{1000} }, gpu.ErrSeqLen},
-		"head dim":        {func(a *gpu.Attention) { a.HeadDim = 72 }, gpu.ErrShape},
-		"pool elsewhere":  {func(a *gpu.Attention) { a.Pool = 1 << 20 }, gpu.ErrFault},
+		"bad head dim":    {func(a *gpu.Attention) { a.HeadDim = 72 }, gpu.ErrShape},
+		"unmapped pool":   {func(a *gpu.Attention) { a.Pool = 1 << 20 }, gpu.ErrFault},
 		"pool too small":  {func(a *gpu.Attention) { a.Pages = 1 << 20; a.Table = []int32{0, 1, 1<<20 - 1} }, gpu.ErrFault},
 		"output missing":  {func(a *gpu.Attention) { a.Out = 0 }, gpu.ErrFault},
 	} {
@@ -219,7 +219,7 @@ func testAttentionRejectsBadInput(e *env) {
 		e.want(s.Launch(&a), c.want, name)
 	}
 
-	e.check(s, d, "after the refusals")
+	e.check(s, d, "valid launch after the rejected ones")
 	a := d.Attention
 	a.SeqLens = nil
 	a.Table = nil
@@ -258,8 +258,8 @@ func testPageSum(e *env) {
 		e.free(m)
 	}
 
-	e.want(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{64}, Bytes: 4096, Out: 64}), gpu.ErrFault, "page that is not there")
-	e.want(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{8}, Bytes: 4096}), gpu.ErrAlign, "page at 8")
+	e.want(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{64}, Bytes: 4096, Out: 64}), gpu.ErrFault, "unmapped page")
+	e.want(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{8}, Bytes: 4096}), gpu.ErrAlign, "misaligned page")
 	e.ok(s.Launch(&gpu.PageSum{Bytes: 16}))
 	e.closeAll(s)
 }

@@ -14,7 +14,7 @@ func testInfo(e *env) {
 	info := e.dev.Info()
 	if info.Driver == "" || info.Name == "" || info.Arch == "" || info.Units < 1 || info.TotalBytes < 64<<20 ||
 		info.GranuleBytes < 1 {
-		e.Errorf("incomplete: %+v", info)
+		e.Errorf("incomplete device info: %+v", info)
 	}
 	if info.UUID == ([16]byte{}) {
 		e.Error("no UUID: another process could not name this device")
@@ -65,7 +65,7 @@ func testAllocAndFree(e *env) {
 }
 
 // Exportable memory must not expose its previous contents.
-func testClearedForOthers(e *env) {
+func testExportableMemoryIsZeroed(e *env) {
 	defer e.done()
 
 	s := e.stream()
@@ -117,7 +117,7 @@ func testRegister(e *env) {
 	_, err = e.dev.Register(h.b)
 	e.want(err, gpu.ErrArgument, "register twice")
 	e.free(h)
-	for name, b := range map[string][]byte{"nothing": nil, "an odd start": h.b[16:4112]} {
+	for name, b := range map[string][]byte{"an empty slice": nil, "a misaligned slice": h.b[16:4112]} {
 		_, err := e.dev.Register(b)
 		e.want(err, gpu.ErrArgument, "register "+name)
 	}
@@ -125,7 +125,7 @@ func testRegister(e *env) {
 	part, err := e.dev.Register(h.b[:5000]) // the size need not be a multiple of the OS page size
 	e.ok(err)
 	if part.Size() != 5000 {
-		e.Errorf("%d bytes", part.Size())
+		e.Errorf("registered %d bytes, want 5000", part.Size())
 	}
 	e.free(part)
 }
@@ -216,7 +216,7 @@ func testCopyWithinHost(e *env) {
 	e.release(owner, slot.Addr(), 1)
 	e.sync(s)
 	if !bytes.Equal(from.b, to.b) {
-		e.Error("other bytes arrived")
+		e.Error("the destination differs from the source")
 	}
 	e.closeAll(s, owner)
 	e.free(slot, from, to)
@@ -235,7 +235,7 @@ func testFill(e *env) {
 	}
 
 	if got := e.get(s, m.Addr(), 4096); !bytes.Equal(got, want) {
-		e.Error("fill wrote something else")
+		e.Error("memory differs from the expected fill pattern")
 	}
 	e.closeAll(s)
 	e.free(m)
@@ -269,12 +269,12 @@ func testFaults(e *env) {
 	}
 
 	e.want(s.Fill(freed.Addr(), 16, 1), gpu.ErrFault, "fill of freed memory")
-	e.want(s.Fill(m.Addr(), 0, 1), gpu.ErrArgument, "fill of nothing")
-	e.want(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 0}}), gpu.ErrArgument, "copy of nothing")
-	e.want(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 8, Bytes: 16}}), gpu.ErrArgument, "copy onto itself")
+	e.want(s.Fill(m.Addr(), 0, 1), gpu.ErrArgument, "empty fill")
+	e.want(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 0}}), gpu.ErrArgument, "empty copy")
+	e.want(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 8, Bytes: 16}}), gpu.ErrArgument, "overlapping copy")
 	e.want(s.Signal(freed.Addr(), 1), gpu.ErrFault, "signal in freed memory")
-	e.want(s.Signal(m.Addr()+4, 1), gpu.ErrAlign, "signal at 4")
-	e.want(s.Await(m.Addr()+4, 1), gpu.ErrAlign, "await at 4")
+	e.want(s.Signal(m.Addr()+4, 1), gpu.ErrAlign, "misaligned signal")
+	e.want(s.Await(m.Addr()+4, 1), gpu.ErrAlign, "misaligned await")
 
 	// A rejected batch queues nothing and leaves the stream usable.
 	if got := e.get(s, m.Addr(), 16); !bytes.Equal(got, bytes.Repeat([]byte{7}, 16)) {

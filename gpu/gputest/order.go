@@ -115,7 +115,7 @@ func testLateWrites(e *env) {
 
 	for i := range rounds {
 		if got := round(i, true); got != byte(i) {
-			e.Fatalf("round %d: stored %d", i, got)
+			e.Fatalf("round %d: stored stale value %d", i, got)
 		}
 	}
 
@@ -126,7 +126,7 @@ func testLateWrites(e *env) {
 	e.free(page, copied, h)
 }
 
-func testFreeUnderWork(e *env) {
+func testFreeWithPendingWork(e *env) {
 	defer e.done()
 
 	s, owner := e.stream(), e.stream()
@@ -174,7 +174,7 @@ func testFenceContext(e *env) {
 	e.ok(err)
 	ctx, cancel := context.WithCancel(e.Context())
 	cancel()
-	e.want(f.Wait(ctx), context.Canceled, "Wait with a context that ended")
+	e.want(f.Wait(ctx), context.Canceled, "Wait with a cancelled context")
 	if done, err := f.Done(); done || err != nil {
 		e.Errorf("Done before the slot was signalled: %v, %v", done, err)
 	}
@@ -220,13 +220,13 @@ func testTimeline(e *env) {
 	}
 
 	if got := e.get(s2, b.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{50}, 4096)) {
-		e.Errorf("after 50 rounds: %d", got[0])
+		e.Errorf("got value %d after 50 rounds, want 50", got[0])
 	}
 
 	e.sync(s1)
 	got := e.get(s1, slots.Addr(), 16)
 	if binary.LittleEndian.Uint64(got) != 50 || binary.LittleEndian.Uint64(got[8:]) != 50 {
-		e.Errorf("slots: % x", got)
+		e.Errorf("slots = % x, want 50 in both", got)
 	}
 
 	e.ok(s1.Await(ready, 7)) // already reached
@@ -257,10 +257,10 @@ func testHostTimeline(e *env) {
 	e.release(owner, h.Addr(), 6)
 	e.ok(f.Wait(e.Context()))
 	if v := binary.LittleEndian.Uint64(h.b[8:]); v != 9 {
-		e.Errorf("signalled %d", v)
+		e.Errorf("signalled value = %d, want 9", v)
 	}
 	if got := e.get(s, a.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{2}, 4096)) {
-		e.Errorf("after the wait: %d", got[0])
+		e.Errorf("got value %d after the wait, want 2", got[0])
 	}
 	e.closeAll(s, owner)
 	e.free(a, h)
@@ -279,7 +279,7 @@ func testReleaseDeadWaiter(e *env) {
 	f, err := s.Record()
 	e.ok(err)
 	if done, err := f.Done(); done || err != nil {
-		e.Fatalf("not signalled, but %v, %v", done, err)
+		e.Fatalf("Done before the signal = %v, %v; want false, nil", done, err)
 	}
 
 	for _, f := range []func(gpu.Addr, uint64) error{s.Signal, s.Await} {

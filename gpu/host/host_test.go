@@ -53,7 +53,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 func TestOpenRejectsBadConfig(t *testing.T) {
 	for _, c := range []Config{{}, {MemoryBytes: -1}, {MemoryBytes: 1, Workers: -1}} {
 		if _, err := Open(c); !errors.Is(err, gpu.ErrArgument) {
-			t.Errorf("%+v: %v", c, err)
+			t.Errorf("Open(%+v) = %v, want ErrArgument", c, err)
 		}
 	}
 }
@@ -69,9 +69,8 @@ func TestNoPageSumNoKernel(t *testing.T) {
 		t.Fatal(err)
 	}
 	err = s.Launch(&gpu.PageSum{Pages: []gpu.Addr{0}, Bytes: 16})
-	if !errors.Is(err, gpu.ErrUnsupported) ||
-		slices.Contains(d.Info().Kernels, gpu.PageSumKernel) {
-		t.Errorf("%v, kernels %v", err, d.Info().Kernels)
+	if !errors.Is(err, gpu.ErrUnsupported) || slices.Contains(d.Info().Kernels, gpu.PageSumKernel) {
+		t.Errorf("Launch = %v with kernels %v, want ErrUnsupported and no page_sum", err, d.Info().Kernels)
 	}
 
 	if err := errors.Join(s.Close(), d.Close()); err != nil {

@@ -109,7 +109,7 @@ func TestSendExtents(t *testing.T) {
 
 	wantError(
 		t,
-		"send after the end",
+		"send after the client closed",
 		daemon.SendExtents(t.Context(), []Extent{{ID: 9, Kind: KindRAM, Bytes: size, FD: memory.FD()}}),
 		paging.ErrClosed,
 	)
@@ -132,7 +132,7 @@ func TestSendManyExtents(t *testing.T) {
 		for _, e := range batch {
 			got++
 			if e.ID != paging.ExtentID(got) {
-				t.Fatalf("extent %d at place %d", e.ID, got)
+				t.Fatalf("got extent %d at position %d", e.ID, got)
 			}
 			e.Discard()
 		}
@@ -190,7 +190,7 @@ func TestViolationIsNotHangup(t *testing.T) {
 		"a second hello":            func(c *FDConn) error { return c.SendHello(context.Background(), AttachmentID{}) },
 		"malformed frame":           func(c *FDConn) error { _, err := c.conn.Write([]byte("GET / HTTP/1.1\r\n")); return err },
 		"a packet that is too long": func(c *FDConn) error { _, err := c.conn.Write(make([]byte, 2*maxFrame)); return err },
-		"an acknowledgement too low": func(c *FDConn) error {
+		"acknowledged count too low": func(c *FDConn) error {
 			return c.send(context.Background(), &frame{kind: frameAck, seq: 1, count: 2}, nil)
 		},
 	} {
@@ -255,14 +255,14 @@ func TestReceiverKeepsNoDescriptor(t *testing.T) {
 		{"more descriptors", good, []int{fd, fd, fd}, paging.ErrInvalid},
 		{"no descriptor", good, nil, paging.ErrInvalid},
 		{"too many descriptors", good, many, paging.ErrInvalid},
-		{"too many descriptors", appendFrame(nil, &frames()[3]), many, paging.ErrInvalid},
-		{"another version", version, []int{fd, fd}, paging.ErrIncompatible},
+		{"too many descriptors for a one-extent frame", appendFrame(nil, &frames()[3]), many, paging.ErrInvalid},
+		{"unknown version", version, []int{fd, fd}, paging.ErrIncompatible},
 		{"an unknown kind of memory", kind, []int{fd, fd}, paging.ErrIncompatible},
 		{"garbage", []byte("garbage"), []int{fd, fd}, paging.ErrInvalid},
 		{"an empty packet", nil, []int{fd}, paging.ErrInvalid},
 		{"a long packet", make([]byte, maxFrame+1), []int{fd, fd}, paging.ErrInvalid},
-		{"a cut frame", good[:len(good)-1], []int{fd, fd}, paging.ErrInvalid},
-		{"hello", appendFrame(nil, &frame{kind: frameHello}), []int{fd}, paging.ErrInvalid},
+		{"truncated frame", good[:len(good)-1], []int{fd, fd}, paging.ErrInvalid},
+		{"unexpected hello", appendFrame(nil, &frame{kind: frameHello}), []int{fd}, paging.ErrInvalid},
 	} {
 		daemon, client := pair(t)
 		before := descriptorsOpen(t)
@@ -357,7 +357,7 @@ func TestUnacknowledgedFramesAreBounded(t *testing.T) {
 		t.Errorf("a client that reads nothing: %v", err)
 	}
 	if len(daemon.unacked) > maxUnacked {
-		t.Errorf("%d hand-offs are remembered", len(daemon.unacked))
+		t.Errorf("%d unacknowledged frames are tracked, want at most maxUnacked", len(daemon.unacked))
 	}
 }
 
@@ -406,7 +406,7 @@ func TestCancelledSenderDoesNotAffectOthers(t *testing.T) {
 
 	for range 20 {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
-		wantError(t, "an impatient sender", hello(ctx), context.DeadlineExceeded)
+		wantError(t, "a sender that times out", hello(ctx), context.DeadlineExceeded)
 		cancel()
 	}
 
@@ -432,7 +432,7 @@ func TestListenFD(t *testing.T) {
 	info, err := os.Stat(path)
 	mustNil(t, err)
 	if info.Mode().Perm() != 0o660 {
-		t.Errorf("permissions %v", info.Mode().Perm())
+		t.Errorf("socket permissions = %v, want 0660", info.Mode().Perm())
 	}
 
 	_, err = ListenFD(path, 0o660, -1)
@@ -455,11 +455,11 @@ func TestListenFD(t *testing.T) {
 	defer l.Close()
 
 	_, err = DialFD(canceled, path)
-	wantError(t, "dial under an ended context", err, context.Canceled)
+	wantError(t, "dial with a cancelled context", err, context.Canceled)
 
 	mustNil(t, os.WriteFile(filepath.Join(dir, "file"), []byte("mine"), 0o600))
 	_, err = ListenFD(filepath.Join(dir, "file"), 0o660, -1)
-	wantError(t, "over a file", err, paging.ErrInvalid)
+	wantError(t, "listen on a regular file", err, paging.ErrInvalid)
 	if b, _ := os.ReadFile(filepath.Join(dir, "file")); string(b) != "mine" {
 		t.Error("the file was touched")
 	}

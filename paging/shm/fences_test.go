@@ -26,7 +26,7 @@ func TestFencesOfTwoMappings(t *testing.T) {
 	writer := FencesOf(m.Bytes())
 	reader := FencesOf(other.Bytes())
 	if writer.Slots() != 511 {
-		t.Errorf("%d slots", writer.Slots())
+		t.Errorf("got %d slots, want 511", writer.Slots())
 	}
 
 	var writers sync.WaitGroup
@@ -50,7 +50,7 @@ func TestFencesOfTwoMappings(t *testing.T) {
 	writers.Wait()
 	reader.Advance(510, 7)
 	if v := writer.Load(510); v != 3999 || writer.Load(509) != 0 {
-		t.Errorf("slots are %d and %d", writer.Load(509), v)
+		t.Errorf("slots 509 and 510 are %d and %d, want 0 and 3999", writer.Load(509), v)
 	}
 	if err := errors.Join(other.Close(), m.Close()); err != nil {
 		t.Error(err)
@@ -71,9 +71,8 @@ func TestFenceIsAwaited(t *testing.T) {
 		time.AfterFunc(time.Second, func() { f.Advance(1, 4) })
 		time.AfterFunc(2*time.Second, func() { f.Advance(1, 6) })
 		err := f.Await(ctx, 1, 5)
-		if err != nil || time.Since(start) < 2*time.Second ||
-			time.Since(start) > 2*time.Second+maxFencePoll {
-			t.Errorf("%v after %v", err, time.Since(start))
+		if err != nil || time.Since(start) < 2*time.Second || time.Since(start) > 2*time.Second+maxFencePoll {
+			t.Errorf("Await = %v after %v, want nil after 2s", err, time.Since(start))
 		}
 
 		if err := f.Await(ctx, 1, 7); !errors.Is(err, paging.ErrExpired) || time.Since(start) != 10*time.Second {

@@ -63,7 +63,7 @@ func TestTruncatedFile(t *testing.T) {
 		t.Error(err)
 	}
 	if _, err := f.ReadAt(got, 5000); err != nil || string(got) != "abc" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("ReadAt = %q, %v; want abc", got, err)
 	}
 
 	if err := engineFile.Truncate(4096); err != nil {
@@ -155,7 +155,7 @@ func TestOpenFileRejectsUnsafeFiles(t *testing.T) {
 	refused := map[string]*os.File{
 		"read only":     inMemory(t, os.O_RDONLY),
 		"write only":    inMemory(t, os.O_WRONLY),
-		"appended to":   inMemory(t, os.O_RDWR|os.O_APPEND),
+		"append mode":   inMemory(t, os.O_RDWR|os.O_APPEND),
 		"a pipe":        w,
 		"a directory":   directory,
 		"not in memory": onDisk,
@@ -168,7 +168,7 @@ func TestOpenFileRejectsUnsafeFiles(t *testing.T) {
 
 	for name, file := range refused {
 		if _, err := OpenFile(file, fileBytes); !errors.Is(err, paging.ErrIncompatible) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrIncompatible", name, err)
 		}
 		if err := file.Close(); err != nil {
 			t.Errorf("%s: the rejected file was closed: %v", name, err)
@@ -176,6 +176,6 @@ func TestOpenFileRejectsUnsafeFiles(t *testing.T) {
 	}
 
 	if _, err := OpenFile(inMemory(t, os.O_RDWR), fileBytes+4096); !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("another length: %v", err)
+		t.Errorf("wrong length: got %v, want ErrIncompatible", err)
 	}
 }

@@ -57,7 +57,7 @@ func TestExtentSealsResistAttack(t *testing.T) {
 	copy(m.Bytes(), "precious")
 	f := duplicate(t, m.FD())
 	if got := attack(int(f.Fd())); got != "nothing" {
-		t.Errorf("in this process: %s", got)
+		t.Errorf("attacks that succeeded in this process: %s", got)
 	}
 
 	uids := []int{0}
@@ -67,7 +67,7 @@ func TestExtentSealsResistAttack(t *testing.T) {
 
 	for _, uid := range uids {
 		if got := start(t, "attack", f, uid).firstLine; got != "nothing" {
-			t.Errorf("child with uid %d: %s", uid, got)
+			t.Errorf("attacks that succeeded in a child with uid %d: %s", uid, got)
 		}
 	}
 
@@ -144,8 +144,8 @@ func TestMapRejectsUnsealedMemory(t *testing.T) {
 		{"unsealed memory as staging", unsealed.FD(), size, MapReadWrite, paging.ErrIncompatible},
 		{"a file", int(file.Fd()), size, MapReadOnly, paging.ErrIncompatible},
 		{"a directory", int(dir.Fd()), size, MapReadOnly, paging.ErrIncompatible},
-		{"larger than said", m.FD(), size - 4096, MapReadOnly, paging.ErrIncompatible},
-		{"smaller than said", m.FD(), size + 4096, MapReadOnly, paging.ErrIncompatible},
+		{"larger than declared", m.FD(), size - 4096, MapReadOnly, paging.ErrIncompatible},
+		{"smaller than declared", m.FD(), size + 4096, MapReadOnly, paging.ErrIncompatible},
 		{"no size", m.FD(), 0, MapReadOnly, paging.ErrIncompatible},
 		{"no descriptor", -1, size, MapReadOnly, paging.ErrInvalid},
 		{"an extent as staging", m.FD(), size, MapReadWrite, paging.ErrIO},
@@ -199,7 +199,7 @@ func TestPopulate(t *testing.T) {
 	const size = 40 << 20 // more than two steps
 	m := extent(t, size)
 	copy(m.Bytes()[size-4:], "kept")
-	wantError(t, "populate under an ended context", m.Populate(canceled), context.Canceled)
+	wantError(t, "Populate with a cancelled context", m.Populate(canceled), context.Canceled)
 	mustNil(t, m.Populate(t.Context()))
 	if got := resident(t, m); got != size/os.Getpagesize() {
 		t.Errorf("%d pages resident of %d", got, size/os.Getpagesize())
@@ -249,7 +249,7 @@ func TestPopulateFindsHugePages(t *testing.T) {
 	}
 
 	if got := attack(int(duplicate(t, m.FD()).Fd())); got != "nothing" {
-		t.Errorf("huge pages: %s", got)
+		t.Errorf("attacks that succeeded on huge pages: %s", got)
 	}
 
 	small := extent(t, size)

@@ -45,12 +45,12 @@ func TestRange(t *testing.T) {
 
 	for name, bad := range map[string]func() (*Memory, error){
 		"beyond the end":       func() (*Memory, error) { return r.MapReadOnly(13*paging.UnitBytes, extent.FD(), extent.Size()) },
-		"not on a unit":        func() (*Memory, error) { return r.MapReadOnly(100, extent.FD(), extent.Size()) },
-		"a pool for writing":   func() (*Memory, error) { return r.MapReadWrite(0, extent.FD(), 5*paging.UnitBytes) },
+		"misaligned offset":    func() (*Memory, error) { return r.MapReadOnly(100, extent.FD(), extent.Size()) },
+		"writable pool":        func() (*Memory, error) { return r.MapReadWrite(0, extent.FD(), 5*paging.UnitBytes) },
 		"staging as an extent": func() (*Memory, error) { return r.MapReadOnly(0, staging.FD(), staging.Size()) },
 	} {
 		if _, err := bad(); !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrIncompatible) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrInvalid or ErrIncompatible", name, err)
 		}
 	}
 

@@ -132,6 +132,6 @@ func TestLongMessageKeepsItsType(t *testing.T) {
 	text := err.Error()
 	if !FromNode(err) || len(text) > 1300 || !strings.HasPrefix(text, "open ") ||
 		!strings.HasSuffix(text, paging.ErrInvalid.Error()) {
-		t.Errorf("%d bytes: %.100q", len(text), text)
+		t.Errorf("got a message of %d bytes, want a short one that keeps both ends: %.100q", len(text), text)
 	}
 }

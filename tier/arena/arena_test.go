@@ -87,7 +87,7 @@ func TestLargeNode(t *testing.T) {
 			}
 		}
 		if extents := len(*a.table.Load()); extents > 1100 {
-			t.Errorf("%d extents", extents)
+			t.Errorf("got %d extents, want at most 1100", extents)
 		}
 	})
 }

@@ -34,7 +34,7 @@ func TestOnCUDA(t *testing.T) {
 // memory.
 func testFullDevice(t *testing.T, d gpu.Device) {
 	if got := d.Info().TotalBytes; got > 64<<20 {
-		t.Fatalf("the device has %d bytes", got)
+		t.Fatalf("the device has %d bytes, want at most 64 MiB", got)
 	}
 
 	a := awaitFullSize(t, open(t, Config{Device: d, BudgetBytes: 32 << 20}))
@@ -57,7 +57,7 @@ func testFullDevice(t *testing.T, d gpu.Device) {
 	a.LoadAll(b.pages, b.refs, b.bytes, b.errs)
 	b.ok(t, "load")
 	if u := a.Usage(); u.State != tier.Ready {
-		t.Errorf("state %v: %s", u.State, u.Reason)
+		t.Errorf("got state %v (%s), want ready", u.State, u.Reason)
 	}
 
 	for _, m := range engine {

@@ -66,7 +66,7 @@ func TestDeviceLost(t *testing.T) {
 	}
 
 	if u := a.Usage(); u.State != tier.Bypass || u.Reason == "" {
-		t.Errorf("state %v, reason %q", u.State, u.Reason)
+		t.Errorf("got state %v with reason %q, want bypass with a reason", u.State, u.Reason)
 	}
 	if _, err := a.Alloc("default", 4096, 1, tier.AnyNUMANode); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("Alloc on a lost device: %v", err)
@@ -119,20 +119,21 @@ func (s *stallingStream) Record() (gpu.Fence, error) {
 // After a failed batch, the device may only write to buffers that were reported as pending.
 func TestCopiesAfterAFailure(t *testing.T) {
 	unknown := tier.Span{Addr: 1 << 50, Bytes: 65536}
+	withUnknown := func(span tier.Span) [][]tier.Span { return [][]tier.Span{{span}, {unknown}} }
 	for _, c := range []struct {
-		name         string
-		record, sums error
-		to           func(span tier.Span) [][]tier.Span
-		stallTime    time.Duration
-		late, broken bool
+		name                      string
+		record, sums              error
+		to                        func(span tier.Span) [][]tier.Span
+		stallTime                 time.Duration
+		wantPendingIO, wantBypass bool
 	}{
-		{"the sums are refused", nil, gpu.ErrDriver, nil, time.Second, false, true},
+		{"checksum launch fails", nil, gpu.ErrDriver, nil, time.Second, false, true},
 		{"checksum launch fails, slow copies", nil, gpu.ErrDriver, nil, 2 * batchTimeout, true, true},
-		{"no fence", gpu.ErrLost, nil, nil, time.Second, true, true},
-		{"no fence after a failure", gpu.ErrLost, gpu.ErrLost, nil, time.Second, true, true},
-		{"an engine has filled the device", nil, gpu.ErrNoMemory, nil, time.Second, false, false},
-		{"unregistered memory", nil, nil, func(span tier.Span) [][]tier.Span { return [][]tier.Span{{span}, {unknown}} }, time.Second, false, false},
-		{"device full, slow copies", nil, nil, func(span tier.Span) [][]tier.Span { return [][]tier.Span{{span}, {unknown}} }, 2 * batchTimeout, true, true},
+		{"fence recording fails", gpu.ErrLost, nil, nil, time.Second, true, true},
+		{"checksum launch and fence recording fail", gpu.ErrLost, gpu.ErrLost, nil, time.Second, true, true},
+		{"device out of memory", nil, gpu.ErrNoMemory, nil, time.Second, false, false},
+		{"unregistered memory", nil, nil, withUnknown, time.Second, false, false},
+		{"unregistered memory, slow copies", nil, nil, withUnknown, 2 * batchTimeout, true, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -163,12 +164,12 @@ func TestCopiesAfterAFailure(t *testing.T) {
 				time.AfterFunc(c.stallTime, func() { binary.LittleEndian.PutUint64(d.gate.Bytes(), 1) })
 				a.Scatter(b.pages[:len(to)], b.refs[:len(to)], make([][]byte, len(to)), to, b.errs[:len(to)])
 				if b.errs[len(to)-1] == nil {
-					t.Error("no error")
+					t.Error("Scatter succeeded, want an error")
 				}
 
 				done := paging.PendingIO(b.errs[0])
-				if (done != nil) != c.late {
-					t.Errorf("no pending I/O %v: %v", done == nil, b.errs[0])
+				if (done != nil) != c.wantPendingIO {
+					t.Errorf("pending I/O = %v, want %v; error: %v", done != nil, c.wantPendingIO, b.errs[0])
 				}
 
 				clear(memory)
@@ -180,8 +181,8 @@ func TestCopiesAfterAFailure(t *testing.T) {
 					<-done
 				}
 
-				if u := a.Usage(); (u.State == tier.Bypass) != c.broken {
-					t.Errorf("state %v, %s", u.State, u.Reason)
+				if u := a.Usage(); (u.State == tier.Bypass) != c.wantBypass {
+					t.Errorf("got state %v (%s), want bypass = %v", u.State, u.Reason, c.wantBypass)
 				}
 
 				d.record = nil
@@ -210,7 +211,7 @@ func (d *limitedDevice) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 // Running out of memory at any point of Open returns an error and leaks nothing (closeDevice checks
 // for leaks).
 func TestOutOfMemoryAtEachAllocation(t *testing.T) {
-	for n := range 3 { // the results of two lanes, the first extent
+	for n := range 3 { // two lanes' result buffers, then the first extent
 		d := &limitedDevice{Device: hostDevice(t, false), left: n}
 		if _, err := Open(t.Context(), Config{Device: d, BudgetBytes: 64 << 20}); !errors.Is(err, paging.ErrNoSpace) {
 			t.Errorf("no memory for allocation %d: %v", n, err)
@@ -222,7 +223,7 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 	a := open(t, Config{Device: d, BudgetBytes: 64 << 20})
 	testutil.Eventually(t, "growth pauses", func() bool { return a.Usage().Reason != "" })
 	if u := a.Usage(); u.Reason == "" || u.State != tier.Ready || u.HeldBytes >= u.BudgetBytes {
-		t.Errorf("%+v", u)
+		t.Errorf("usage = %+v, want ready, below the budget and with a reason", u)
 	}
 	if _, err := a.NewStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("staging on a full device: %v", err)

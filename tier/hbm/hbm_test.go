@@ -88,12 +88,12 @@ func TestConformanceOnStrictHost(t *testing.T) {
 func TestConfig(t *testing.T) {
 	d := hostDevice(t, false)
 	for name, bad := range map[string]Config{
-		"no device":      {BudgetBytes: 8 << 20},
-		"no budget":      {Device: d},
-		"long pages":     {Device: d, BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
-		"short extents":  {Device: d, BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 2 << 20},
-		"many extents":   {Device: d, BudgetBytes: 64 << 20, MaxPageBytes: 4096, ExtentBytes: 4096},
-		"working is all": {Device: d, BudgetBytes: 64 << 20, StagingBytes: 64 << 20},
+		"no device":                {BudgetBytes: 8 << 20},
+		"no budget":                {Device: d},
+		"page size too large":      {Device: d, BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
+		"extent too small":         {Device: d, BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 2 << 20},
+		"too many extents":         {Device: d, BudgetBytes: 64 << 20, MaxPageBytes: 4096, ExtentBytes: 4096},
+		"staging fills the budget": {Device: d, BudgetBytes: 64 << 20, StagingBytes: 64 << 20},
 	} {
 		if _, err := Open(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
@@ -101,10 +101,7 @@ func TestConfig(t *testing.T) {
 	}
 
 	_, err := Open(t.Context(), Config{Device: d, BudgetBytes: 2 << 30, StagingBytes: -1, ExtentBytes: 2 << 30})
-	if !errors.Is(
-		err,
-		paging.ErrNoSpace,
-	) {
+	if !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("extent larger than the device: %v", err)
 	}
 
@@ -113,7 +110,7 @@ func TestConfig(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := Open(t.Context(), Config{Device: noSums, BudgetBytes: 8 << 20}); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("a device that cannot sum pages: %v", err)
+		t.Errorf("device without checksum support: got %v, want ErrInvalid", err)
 	}
 	closeDevice(t, noSums)
 }
@@ -173,7 +170,7 @@ func TestBatches(t *testing.T) {
 	defer release()
 
 	sizes := []uint32{65536, 65536, 65536, 1, 4097, 16, 65536, 5<<20 + 3, 2 << 20, 2 << 20}
-	for name, memory := range map[string][]byte{"registered": ram.Bytes(), "through the detour": nil} {
+	for name, memory := range map[string][]byte{"registered": ram.Bytes(), "unregistered": nil} {
 		b := newBatch(t, a, memory, sizes...)
 		a.Fill(b.pages, b.bytes, b.refs, b.errs)
 		b.ok(t, name+": fill")
@@ -195,7 +192,7 @@ func TestBatches(t *testing.T) {
 		for i := range sizes {
 			if i == 1 || i == 4 {
 				if !errors.Is(b.errs[i], paging.ErrCorrupt) {
-					t.Errorf("%s: page %d was written to in its slot: %v", name, i, b.errs[i])
+					t.Errorf("%s: load of modified page %d: got %v, want ErrCorrupt", name, i, b.errs[i])
 				}
 			} else if b.errs[i] != nil || paging.Checksum(out[i]) != b.pages[i].Sum {
 				t.Errorf("%s: load of page %d: %v", name, i, b.errs[i])
@@ -227,7 +224,7 @@ func TestExtentDescriptors(t *testing.T) {
 
 	s := a.Slot(r, 4096, 0)
 	if s.Extent != list[1].ID || s.Extent < poolIDs || s.Extent >= 2*poolIDs || s.Extent%maxExtents >= 7 {
-		t.Errorf("extent %#x", uint32(s.Extent))
+		t.Errorf("extent ID %#x does not match its descriptor or is out of range", uint32(s.Extent))
 	}
 
 	pool, err := shm.MapReadOnly(list[1].FD, list[1].Bytes)
@@ -242,7 +239,7 @@ func TestExtentDescriptors(t *testing.T) {
 
 	copy(a.Bytes(r, 4096), "seen in place")
 	if got := string(pool.Bytes()[s.Offset:][:13]); got != "seen in place" {
-		t.Errorf("an engine reads %q", got)
+		t.Errorf("the engine's mapping has %q, want the bytes written to the slot", got)
 	}
 	if got := shm.TableOf(table.Bytes()).Load(s.Offset); got != s.Generation || got == 0 {
 		t.Errorf("generation %d, want %d", got, s.Generation)
@@ -252,6 +249,6 @@ func TestExtentDescriptors(t *testing.T) {
 	}
 
 	if _, err := shm.MapReadWrite(list[1].FD, list[1].Bytes); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("a pool can be mapped for writing: %v", err)
+		t.Errorf("mapping a pool for writing: got %v, want ErrIO", err)
 	}
 }

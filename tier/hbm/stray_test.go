@@ -74,7 +74,10 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 
 		copy(engine.(*shared).mem.Bytes(), content)
 		refs := []tier.Ref{r}
-		for name, dst := range map[string][]byte{"registered": memory.Bytes()[:size], "by the detour": make([]byte, size)} {
+		for name, dst := range map[string][]byte{
+			"registered":   memory.Bytes()[:size],
+			"unregistered": make([]byte, size),
+		} {
 			for _, gather := range []bool{false, true} {
 				refused, stray := 0, 0
 				for n := 1; ; n++ {
@@ -97,7 +100,7 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 
 					what := fmt.Sprintf("%d bytes %s, gathered %v, written to after call %d", size, name, gather, n)
 					if errs[0] == nil && paging.Checksum(dst) != pages[0].Sum {
-						t.Errorf("%s: wrong bytes with a good sum", what)
+						t.Errorf("%s: wrong bytes were returned without an error", what)
 					} else if errs[0] != nil {
 						refused++
 					}

@@ -98,7 +98,7 @@ func TestMixedPageSizesNeedNoReclaim(t *testing.T) {
 		used := float64(a.usedBytes) / float64(capacity)
 		t.Logf("pages of %v bytes fill %.3f of the disk", sizes, used)
 		if used < 0.9 {
-			t.Error("want at least 0.9")
+			t.Errorf("disk utilization = %.3f, want at least 0.9", used)
 		}
 	}
 }

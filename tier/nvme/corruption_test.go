@@ -194,7 +194,7 @@ func TestFlippedBit(t *testing.T) {
 	}
 }
 
-func TestExchangedPages(t *testing.T) {
+func TestSwappedPages(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
 	pages, refs := onDisk(t, cfg, 3, 8192)
@@ -211,7 +211,7 @@ func TestExchangedPages(t *testing.T) {
 	for _, i := range []int{0, 2} {
 		_, err := load(t.Context(), tr, pages[i], found[pages[i]])
 		if !errors.Is(err, paging.ErrIdentity) {
-			t.Errorf("load of exchanged page %d: got %v, want %v", i, err, paging.ErrIdentity)
+			t.Errorf("load of swapped page %d: got %v, want %v", i, err, paging.ErrIdentity)
 		}
 	}
 
@@ -267,7 +267,7 @@ func TestTruncatedSegment(t *testing.T) {
 	editSegment(t, cfg, refs[0], func(f *os.File, _ int64) { f.Truncate(4095) })
 	tr, found = reopen(t, cfg)
 	if len(found) != 0 {
-		t.Errorf("%d pages in a segment without a unit", len(found))
+		t.Errorf("recovered %d pages from a segment shorter than one unit, want 0", len(found))
 	}
 	if _, r := mustStore(t, tr, 100, 20_480); locationOf(r).Extent == locationOf(refs[0]).Extent {
 		t.Errorf("segment %d was reused", locationOf(r).Extent)
@@ -307,13 +307,13 @@ func TestSegmentThatCannotBeOpened(t *testing.T) {
 
 	tr, found := reopen(t, memConfig(mem, nil))
 	if err := tr.Close(); err != nil || len(found) != 2 {
-		t.Fatalf("%d pages after a disk that failed, want 2, %v", len(found), err)
+		t.Fatalf("got %d pages after a transient I/O error, want 2; Close: %v", len(found), err)
 	}
 
 	cfg.volume = damagedVolume{memConfig(mem, nil).volume, segmentName(locationOf(r).Extent), unix.EUCLEAN}
 	tr, found = reopen(t, cfg)
 	if len(found) != 1 || found[p] != 0 {
-		t.Errorf("%d pages beside a damaged segment, want 1", len(found))
+		t.Errorf("got %d pages with one corrupt segment, want 1", len(found))
 	}
 	mustLoad(t, tr, 2, q, found[q])
 	mustStore(t, tr, 3, 4096)
@@ -322,7 +322,7 @@ func TestSegmentThatCannotBeOpened(t *testing.T) {
 func TestMissingSegment(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
-	pages, refs := onDisk(t, cfg, 30, 20_480) // 12 a segment
+	pages, refs := onDisk(t, cfg, 30, 20_480) // 12 per segment
 	missing := locationOf(refs[0]).Extent
 	if err := os.Remove(filepath.Join(cfg.Dir, segmentName(missing))); err != nil {
 		t.Fatal(err)
@@ -488,7 +488,7 @@ func TestRefusedDirectories(t *testing.T) {
 		})
 	}
 
-	t.Run("never a tier", func(t *testing.T) {
+	t.Run("directory of another program", func(t *testing.T) {
 		cfg := diskConfig(t)
 		write(t, filepath.Join(cfg.Dir, "index", "000001.sst"), "of another program")
 		before := snapshot(t, cfg.Dir)
@@ -515,8 +515,8 @@ func write(t *testing.T, name, content string) {
 func TestInterruptedCreation(t *testing.T) {
 	t.Parallel()
 	for name, files := range map[string][]string{
-		"nothing":             {},
-		"lock":                {lockName},
+		"empty directory":     {},
+		"lock file only":      {lockName},
 		"format half written": {lockName, formatName + tmpSuffix},
 		"lost+found":          {"lost+found"},
 	} {
@@ -604,7 +604,7 @@ func FuzzRecord(f *testing.F) {
 			return
 		}
 		if string(appendPageKey(nil, rec.ref)) != string(key) || string(appendRecord(nil, &rec)) != string(value) {
-			t.Errorf("%x = %x decodes to %+v, which encodes otherwise", key, value, rec)
+			t.Errorf("%x = %x decodes to %+v, which does not round-trip", key, value, rec)
 		}
 	})
 }

@@ -31,7 +31,7 @@ func TestFailpointSkipVerify(t *testing.T) {
 	tr, found := reopen(t, cfg)
 	dst, err := load(t.Context(), tr, pages[0], found[pages[0]])
 	if err != nil || tiertest.Identity(testNS, 0, dst) == pages[0] {
-		t.Errorf("load of a damaged page: %v, and the bytes are right", err)
+		t.Errorf("load of a corrupt page: got %v or intact bytes, want wrong bytes and no error", err)
 	}
 }
 
@@ -59,7 +59,7 @@ func TestFailpointPublishFirst(t *testing.T) {
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	p, r := mustStore(t, tr, 1, 20_000)
 	if _, err := load(t.Context(), tr, p, r); !errors.Is(err, paging.ErrCorrupt) {
-		t.Errorf("load before the bytes are there: %v, want %v", err, paging.ErrCorrupt)
+		t.Errorf("load before the data is written: got %v, want %v", err, paging.ErrCorrupt)
 	}
 
 	c := &crashes{

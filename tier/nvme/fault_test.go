@@ -87,7 +87,7 @@ func TestHungRead(t *testing.T) {
 	for n := range uint64(20) {
 		_, r := mustStore(t, tr, 100+n, 70_000)
 		if r == hungRef {
-			t.Fatal("the slot was used again while a read into the caller's memory runs")
+			t.Fatal("the slot was reused while a read was still running")
 		}
 	}
 
@@ -258,7 +258,7 @@ func TestBatchWithAnError(t *testing.T) {
 		}
 	})
 
-	sizes := []uint32{200_000, 150_000, 170_000, 190_000} // a write each
+	sizes := []uint32{200_000, 150_000, 170_000, 190_000} // one write per page
 	pages := make([]tier.Page, 4)
 	src := make([][]byte, 4)
 	refs := make([]tier.Ref, 4)
@@ -280,7 +280,7 @@ func TestBatchWithAnError(t *testing.T) {
 	_, found := reopen(t, memConfig(mem, nil))
 	for i, p := range pages {
 		if found[p] != refs[i] {
-			t.Errorf("page %d: Store said %d, restart says %d", i, refs[i], found[p])
+			t.Errorf("page %d: Store returned ref %d, recovery found %d", i, refs[i], found[p])
 		}
 	}
 
@@ -388,7 +388,7 @@ func TestSmallFileSystem(t *testing.T) {
 		t.Fatal("nothing stored")
 	}
 	if u := tr.Usage(); u.State != tier.Ready || !strings.Contains(u.Reason, "cannot grow") || u.HeldBytes > 12<<20 {
-		t.Errorf("%+v, want ready with a reason", u)
+		t.Errorf("usage = %+v, want ready with a reason", u)
 	}
 
 	if err := os.Remove(ballast); err != nil {

@@ -196,10 +196,10 @@ func TestOpenThatCannotFlush(t *testing.T) {
 				t.Errorf("open without room for a table (%v): %v, want %v", fault.err, err, fault.want)
 			}
 			if n := strings.Count(log.String(), "\n"); n > 2 {
-				t.Errorf("%d lines in the log", n)
+				t.Errorf("got %d log lines, want at most 2", n)
 			}
 		case <-time.After(time.Minute):
-			t.Fatalf("no answer after a minute (%v)", fault.err)
+			t.Fatalf("Open did not return within a minute (%v)", fault.err)
 		}
 
 		index.set(nil)
@@ -229,12 +229,12 @@ func TestNamespaceOnHungIndex(t *testing.T) {
 				t.Errorf("put a namespace %d: %v, want %v", n, err, paging.ErrUnavailable)
 			}
 		case <-time.After(time.Minute):
-			t.Fatal("no answer after a minute")
+			t.Fatal("PutNamespace did not return within a minute")
 		}
 	}
 
 	if left := runtime.NumGoroutine() - before; left > 3 {
-		t.Errorf("%d goroutines more after 10 attempts", left)
+		t.Errorf("10 attempts leaked %d goroutines, want at most 3", left)
 	}
 
 	wantState(t, tr, tier.Bypass)

@@ -21,7 +21,7 @@ const killDirEnv = "KVTIER_NVME_TEST_KILL_DIR"
 // survive, and every page must be correct.
 func TestKill(t *testing.T) {
 	if os.Getenv(killDirEnv) != "" {
-		killMe(t)
+		runUntilKilled(t)
 		return
 	}
 
@@ -56,7 +56,7 @@ func TestKill(t *testing.T) {
 	t.Logf("seed %d", seed)
 }
 
-// runAndKill runs killMe in a child and kills it after the given number of output lines.
+// runAndKill runs runUntilKilled in a child and kills it after the given number of output lines.
 func runAndKill(t *testing.T, dir string, first uint64, lines int) map[uint64]bool {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestKill$")
@@ -75,7 +75,7 @@ func runAndKill(t *testing.T, dir string, first uint64, lines int) map[uint64]bo
 		var sign rune
 		var n uint64
 		if _, err := fmt.Sscanf(scanner.Text(), "%c%d", &sign, &n); err != nil {
-			t.Fatalf("the child says %q", scanner.Text())
+			t.Fatalf("unexpected output from the child: %q", scanner.Text())
 		}
 
 		acknowledged[n] = true
@@ -97,8 +97,8 @@ func runAndKill(t *testing.T, dir string, first uint64, lines int) map[uint64]bo
 	return acknowledged
 }
 
-// killMe stores and frees pages until it is killed.
-func killMe(t *testing.T) {
+// runUntilKilled stores and frees pages until it is killed.
+func runUntilKilled(t *testing.T) {
 	tr, found := reopen(
 		t,
 		Config{

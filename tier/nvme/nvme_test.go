@@ -219,7 +219,7 @@ func TestShortBypass(t *testing.T) {
 		err := <-result
 		close(release)
 		if !errors.Is(err, paging.ErrUnavailable) || refs[0] != 0 {
-			t.Errorf("ref %d, not %v", refs[0], paging.ErrUnavailable)
+			t.Errorf("Store = ref %d, %v; want ref 0, %v", refs[0], err, paging.ErrUnavailable)
 		}
 		if ioDone := paging.PendingIO(err); ioDone != nil {
 			<-ioDone

@@ -49,11 +49,11 @@ func TestIdleSegmentsAreDeleted(t *testing.T) {
 	testutil.Eventually(t, "idle segments are deleted",
 		func() bool { return tr.Usage().HeldBytes == cfg.PreallocateBytes && files() == cfg.PreallocateBytes })
 	if m := tr.Metrics(); m.SegmentsAdded-m.SegmentsRemoved != 1 {
-		t.Errorf("%d segments added, %d removed, want one more", m.SegmentsAdded, m.SegmentsRemoved)
+		t.Errorf("%d segments added and %d removed, want exactly one left", m.SegmentsAdded, m.SegmentsRemoved)
 	}
 
 	if again := fill(t, tr, 1000, 65_536); len(again) != len(refs) {
-		t.Errorf("room for %d pages, before for %d", len(again), len(refs))
+		t.Errorf("%d pages fit after the refill, want %d as before", len(again), len(refs))
 	}
 }
 
@@ -65,8 +65,7 @@ func TestSpaceMovesBetweenSizeClasses(t *testing.T) {
 		refs := fill(t, tr, uint64(round)<<32, bytes)
 		u := tr.Usage()
 		want := int64(testBudget/testSegment) * (testSegment / int64(roundUp(int(bytes))))
-		if int64(len(refs)) != want ||
-			u.Pages != want {
+		if int64(len(refs)) != want || u.Pages != want {
 			t.Errorf("%d pages of %d bytes fit, %d counted, want %d", len(refs), bytes, u.Pages, want)
 		}
 		tr.Free(refs...)
@@ -117,7 +116,7 @@ func TestPageLongerThanBudget(t *testing.T) {
 }
 
 // Registering a namespace sizes new segments for its largest page.
-func TestNamespaceRaisesSegments(t *testing.T) {
+func TestNamespaceRaisesSegmentSize(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	ns := tiertest.Namespace(2)
@@ -202,7 +201,7 @@ func TestAlignment(t *testing.T) {
 
 	m := tr.Metrics()
 	if m.UnalignedReads == 0 || m.UnalignedWrites == 0 {
-		t.Errorf("%d reads and %d writes through a buffer, want some of the unaligned",
+		t.Errorf("got %d unaligned reads and %d unaligned writes, want some of each",
 			m.UnalignedReads, m.UnalignedWrites)
 	}
 
@@ -220,12 +219,12 @@ func TestAlignment(t *testing.T) {
 	}
 
 	if m := tr.Metrics(); m.UnalignedReads != before.UnalignedReads || m.UnalignedWrites != before.UnalignedWrites {
-		t.Error("aligned memory went through a buffer")
+		t.Error("aligned memory used a bounce buffer")
 	}
 }
 
 // Adjacent pages are coalesced into one write.
-func TestBatchesAreJoined(t *testing.T) {
+func TestAdjacentWritesAreCoalesced(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	pages := make([]tier.Page, 32)
@@ -324,7 +323,7 @@ func TestWriteCap(t *testing.T) {
 }
 
 // A rate-limited write does not delay Close.
-func TestCloseEndsTheWaitForTheCap(t *testing.T) {
+func TestCloseInterruptsRateLimitedWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPacer(DefaultWriteDepth, 1)
 		if !p.beginWrite(1 << 20) {
@@ -358,7 +357,7 @@ func (v *unsynced) Rename(oldname, newname string) error {
 }
 
 // A segment whose rename fails is deleted, so that it uses no unaccounted space.
-func TestSegmentWithoutADurableName(t *testing.T) {
+func TestSegmentIsDeletedIfRenameFails(t *testing.T) {
 	t.Parallel()
 	cfg := memConfig(vfs.NewMem(), nil)
 	cfg.growWait = time.Hour
@@ -367,6 +366,6 @@ func TestSegmentWithoutADurableName(t *testing.T) {
 	tr := mustOpen(t, cfg)
 	testutil.Eventually(t, "a segment failed", func() bool { return tr.Metrics().GrowErrors > 0 })
 	if left, err := v.List(segmentDir); len(left) != 0 || err != nil || tr.Usage().HeldBytes != 0 {
-		t.Errorf("left %v, %v, %d bytes held", left, err, tr.Usage().HeldBytes)
+		t.Errorf("got files %v, error %v and %d bytes held; want none", left, err, tr.Usage().HeldBytes)
 	}
 }

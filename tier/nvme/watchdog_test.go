@@ -119,7 +119,8 @@ func testSlowDisk(t *testing.T) {
 		return 1, true
 	}, nil)
 	if err != nil || read.Load() != 20 || time.Since(start) < cfg.stallTimeout {
-		t.Errorf("%d records in %v: %v", read.Load(), time.Since(start), err)
+		t.Errorf("recovered %d records in %v with error %v, want 20 in more than the stall timeout",
+			read.Load(), time.Since(start), err)
 	}
 }
 
@@ -147,8 +148,7 @@ func TestHungDirectory(t *testing.T) {
 				start := time.Now()
 				wantState(t, tr, tier.Bypass)
 				d, reason := time.Since(start), tr.Usage().Reason
-				if d > 2*tr.cfg.HangTimeout ||
-					!strings.Contains(reason, "hung") {
+				if d > 2*tr.cfg.HangTimeout || !strings.Contains(reason, "hung") {
 					t.Errorf("bypass after %v for the reason %q", d, reason)
 				}
 

@@ -134,7 +134,7 @@ func TestReopenAfterFailure(t *testing.T) {
 	fail()
 	awaitRetries()
 	if err := db.Failed(); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("without room: %v, want %v", err, paging.ErrNoSpace)
+		t.Errorf("on a full disk: got %v, want %v", err, paging.ErrNoSpace)
 	}
 
 	d.setFreeBytes(defaultHeadroomBytes)
@@ -144,7 +144,7 @@ func TestReopenAfterFailure(t *testing.T) {
 	fail()
 	awaitRetries()
 	if err := db.Failed(); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("on a disk that fails: %v, want %v", err, paging.ErrIO)
+		t.Errorf("on a failing disk: got %v, want %v", err, paging.ErrIO)
 	}
 
 	d.failLists.Store(false)
@@ -305,7 +305,7 @@ func TestLogRotationFailure(t *testing.T) {
 		{"close", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileClose && isLog(op) }, syscall.EIO, false},
 		{"create", func(op errorfs.Op) bool { return op.Kind == errorfs.OpCreate && isLog(op) }, syscall.EIO, false},
 		{"reuse", func(op errorfs.Op) bool { return op.Kind == errorfs.OpReuseForWrite && isLog(op) }, syscall.EIO, false},
-		{"length", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileStat && isLog(op) }, syscall.EIO, false},
+		{"stat", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileStat && isLog(op) }, syscall.EIO, false},
 		{"sync of the directory", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileSync && op.Path == "db" }, syscall.EIO, false},
 		{"create without a descriptor", func(op errorfs.Op) bool { return op.Kind == errorfs.OpCreate && isLog(op) }, syscall.EMFILE, true},
 		{"reuse without a descriptor", func(op errorfs.Op) bool { return op.Kind == errorfs.OpReuseForWrite && isLog(op) }, syscall.ENFILE, true},
@@ -346,12 +346,12 @@ func TestLogRotationFailure(t *testing.T) {
 				go func() { <-stalls; failing.Store(false) }()
 			}
 			if err := rotate(); (err == nil) != c.waits {
-				t.Errorf("a log that cannot be replaced: %v", err)
+				t.Errorf("log rotation: got %v, want success = %v", err, c.waits)
 			}
 
 			failing.Store(false)
 			if failed.Load() == 0 {
-				t.Error("nothing failed")
+				t.Error("the fault was never injected")
 			}
 
 			testutil.Eventually(t, "the database is reopened", func() bool { return db.Failed() == nil })

@@ -5,26 +5,26 @@ import "testing"
 // When more blocks are pinned than one Victim call examines, unparking one must not make Victim
 // return an unexamined, pinned block.
 func TestVictimIsNeverBlocked(t *testing.T) {
-	const passedOver, unseen = 2 * recheckLimit, 3 * scanLimit
+	const parked, unseen = 2 * recheckLimit, 3 * scanLimit
 	for _, name := range Names() {
 		t.Run(name, func(t *testing.T) {
-			for free := range ID(passedOver) {
-				p, err := New(name, passedOver+unseen, nil)
+			for free := range ID(parked) {
+				p, err := New(name, parked+unseen, nil)
 				if err != nil {
 					t.Fatal(err)
 				}
 
 				access := func(id ID) Access {
-					return Access{Key: uint64(id), Weight: 1, Position: int32(id), Length: passedOver + unseen}
+					return Access{Key: uint64(id), Weight: 1, Position: int32(id), Length: parked + unseen}
 				}
 
-				for id := range ID(passedOver) { // a second use puts them in another class
+				for id := range ID(parked) { // a second use puts them in another class
 					p.Insert(id, access(id))
 					p.Hit(id, access(id))
 				}
 
 				p.Victim(0, func(ID) bool { return true })
-				for id := ID(passedOver); id < passedOver+unseen; id++ {
+				for id := ID(parked); id < parked+unseen; id++ {
 					p.Insert(id, access(id))
 				}
 

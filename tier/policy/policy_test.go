@@ -136,7 +136,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 			victim, ok := p.Victim(now, func(id ID) bool { return m.blocked[id] })
 			best := m.best(now)
 			if ok != (best >= 0) {
-				t.Fatalf("Victim found one: %v, the model has one: %v", ok, best >= 0)
+				t.Fatalf("Victim returned ok = %v, want %v", ok, best >= 0)
 			}
 			if !ok {
 				break
@@ -146,7 +146,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 				t.Fatalf("victim %d: resident %v, blocked %v", victim, resident, m.blocked[victim])
 			}
 			if got := m.rank(victim, now); got != best {
-				t.Fatalf("victim %d has rank %d, there is one of rank %d", victim, got, best)
+				t.Fatalf("victim %d has rank %d, but a block of rank %d is evictable", victim, got, best)
 			}
 			p.Evict(victim)
 			forget(victim)
@@ -410,7 +410,7 @@ func TestBrokenCallersPanic(t *testing.T) {
 		func() {
 			defer func() {
 				if recover() == nil {
-					t.Errorf("%s: no panic", what)
+					t.Errorf("%s did not panic", what)
 				}
 			}()
 			f()
@@ -443,7 +443,7 @@ func TestHitDoesNotAllocate(t *testing.T) {
 		}
 
 		if allocs := testing.AllocsPerRun(10000, hit); allocs != 0 {
-			t.Errorf("%v allocations a Hit, want 0", allocs)
+			t.Errorf("got %v allocations per Hit, want 0", allocs)
 		}
 	})
 }

@@ -72,7 +72,8 @@ func TestSamplerIndex(t *testing.T) {
 	}
 
 	if s.shift == 0 || len(s.ring) != ringSize {
-		t.Errorf("shift %d, ring of %d: the test has not reached them", s.shift, len(s.ring))
+		t.Errorf("got shift %d and ring size %d; the test never thinned the sample or filled the ring",
+			s.shift, len(s.ring))
 	}
 }
 

@@ -100,16 +100,16 @@ func TestBudget(t *testing.T) {
 
 	cfg.FreeMemory = func() (int64, error) { return 16 << 20, nil }
 	if _, err := Open(t.Context(), cfg); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("no room even for staging: %v", err)
+		t.Errorf("no memory even for staging: got %v, want ErrNoSpace", err)
 	}
 
 	for name, bad := range map[string]Config{
-		"no budget":      {},
-		"large pages":    {BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
-		"small extents":  {BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 4 << 20},
-		"negative":       {BudgetBytes: 64 << 20, MarginBytes: -1},
-		"oversized page": {BudgetBytes: 64 << 20, MaxPageBytes: paging.MaxPageBytes + 1},
-		"only staging":   {BudgetBytes: 64 << 20, StagingBytes: 64 << 20},
+		"no budget":                     {},
+		"page size too large":           {BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
+		"extent too small for a page":   {BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 4 << 20},
+		"negative margin":               {BudgetBytes: 64 << 20, MarginBytes: -1},
+		"page size above MaxPageBytes":  {BudgetBytes: 64 << 20, MaxPageBytes: paging.MaxPageBytes + 1},
+		"staging uses the whole budget": {BudgetBytes: 64 << 20, StagingBytes: 64 << 20},
 	} {
 		if _, err := Open(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
@@ -156,6 +156,6 @@ func TestGrowthWaitsForMemory(t *testing.T) {
 	}
 
 	if _, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode); err != nil {
-		t.Errorf("the first extents are usable: %v", err)
+		t.Errorf("Alloc from an existing extent: %v", err)
 	}
 }

@@ -140,7 +140,7 @@ func TestEqualTenantsConverge(t *testing.T) {
 	})
 }
 
-func TestEmptyExtentsMoveToWhoeverNeedsThem(t *testing.T) {
+func TestEmptyExtentsMoveBetweenTenants(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(_ *testing.T, s *sharedArena) {
 		_ = s.fill("a", 64<<10)
 		for owner := range s.pages {
@@ -308,7 +308,7 @@ func TestSetQuotas(t *testing.T) {
 	})
 }
 
-// Whatever the others have done, a tenant can fill its quota.
+// A tenant can fill its quota regardless of what other tenants have done.
 func TestRandomTenantsKeepTheGuarantee(t *testing.T) {
 	quotas := map[string]int64{"victim": 8 * mib, "t0": 4 * mib, "t1": 0, "t2": 0, "t3": 0}
 	for seed := range uint64(4) {

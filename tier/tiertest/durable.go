@@ -77,10 +77,7 @@ func recoverAll(
 
 	p, b := Page(Namespace(1).ID(), 1<<50, 4096)
 	err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, make([]tier.Ref, 1))
-	if !errors.Is(
-		err,
-		paging.ErrUnavailable,
-	) {
+	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("store before Recover: got %v, want %v", err, paging.ErrUnavailable)
 	}
 
@@ -88,7 +85,7 @@ func recoverAll(
 	var last int64
 	err = d.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {
 		if _, ok := want[rec.Page]; !ok {
-			t.Errorf("recovered a page that should not be there: %+v", rec.Page)
+			t.Errorf("recovered an unexpected page: %+v", rec.Page)
 		}
 		if refs[rec.Page] != 0 {
 			t.Errorf("recovered twice: %+v", rec.Page)
@@ -127,10 +124,7 @@ func (s Subject) namespaces(t *testing.T) {
 	p, b := Page(second.ID(), 1, 4096)
 	refs := make([]tier.Ref, 1)
 	err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
-	if !errors.Is(
-		err,
-		paging.ErrUnknownNamespace,
-	) {
+	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("store into an unregistered namespace: got %v, want %v", err, paging.ErrUnknownNamespace)
 	}
 
@@ -157,10 +151,7 @@ func (s Subject) namespaces(t *testing.T) {
 	d.Free(refs[0])
 	write := d.DropNamespace(second.ID(), 0)
 	err = d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
-	if !errors.Is(
-		err,
-		paging.ErrUnknownNamespace,
-	) {
+	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("store into a namespace that was dropped: got %v, want %v", err, paging.ErrUnknownNamespace)
 	}
 
@@ -177,8 +168,7 @@ func (s Subject) namespaces(t *testing.T) {
 	d = s.restart(t, d)
 	pages := 0
 	err = d.Recover(t.Context(), func(tier.Record) (uint32, bool) { pages++; return 1, true }, nil)
-	if err != nil ||
-		pages != 1 {
+	if err != nil || pages != 1 {
 		t.Errorf("recovered %d pages of the re-registered namespace, want 1: %v", pages, err)
 	}
 

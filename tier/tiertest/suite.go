@@ -31,15 +31,15 @@ func Run(t *testing.T, s Subject) {
 	t.Run("WrongSum", s.wrongSum)
 	t.Run("WrongIdentity", s.wrongIdentity)
 	t.Run("Full", s.full)
-	t.Run("PartOfABatch", s.partialBatch)
+	t.Run("PartialBatch", s.partialBatch)
 	t.Run("RandomMix", s.randomMix)
 	t.Run("Concurrent", s.concurrent)
-	t.Run("EndedContext", s.endedContext)
+	t.Run("CancelledContext", s.endedContext)
 	t.Run("CloseWhileBusy", s.closeWhileBusy)
 	t.Run("AfterClose", s.afterClose)
 	t.Run("Reclaim", s.reclaim)
 	if s.Reopen != nil {
-		t.Run("Survives", s.survives)
+		t.Run("SurvivesRestart", s.survives)
 		t.Run("Namespaces", s.namespaces)
 	}
 }
@@ -164,7 +164,7 @@ func (s Subject) wrongArguments(t *testing.T) {
 	}
 
 	if err := h.tr.Store(t.Context(), nil, nil, nil, nil); err != nil {
-		t.Errorf("store nothing: %v", err)
+		t.Errorf("store of an empty batch: %v", err)
 	}
 
 	p, r := h.mustStore(2, 4096)
@@ -217,7 +217,7 @@ func (s Subject) full(t *testing.T) {
 	}
 
 	if len(all) < Budget/size*3/4 {
-		t.Errorf("%d pages of 1 MiB fit %d MiB", len(all), Budget>>20)
+		t.Errorf("only %d pages of 1 MiB fit in %d MiB, want at least three quarters of it used", len(all), Budget>>20)
 	}
 
 	h.checkUsage(int64(len(all)), int64(len(all))*size)

@@ -27,11 +27,11 @@ func TestBreakerPingsTripsAndResets(t *testing.T) {
 	now = now.Add(testInterval)
 	start := now
 	if action := b.run(&now, 10, 1, 7); action != actionPing {
-		t.Fatalf("first %v, want a ping", action)
+		t.Fatalf("first action = %v, want a ping", action)
 	}
 
 	if action := b.run(&now, 10, 1, 7); action != actionTrip {
-		t.Fatalf("then %v, want a trip", action)
+		t.Fatalf("second action = %v, want a trip", action)
 	}
 	if d := now.Sub(start); d > 48*time.Millisecond {
 		t.Errorf("a silent node delayed calls for %v", d)
@@ -66,7 +66,7 @@ func TestBreakerIgnoresLateTicks(t *testing.T) {
 	for range 1000 {
 		now = now.Add(3 * testInterval)
 		if action := b.tick(now, 1, 1); action != actionNone {
-			t.Fatalf("%v after late ticks only", action)
+			t.Fatalf("got action %v after only late ticks, want none", action)
 		}
 	}
 

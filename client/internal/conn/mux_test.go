@@ -31,7 +31,7 @@ func TestOutboxIsSentInBatches(t *testing.T) {
 	renewals := 0
 	for _, m := range sent.sent {
 		if n := len(m.GetRelease().GetLeaseIds()); n > maxBatchLeases {
-			t.Errorf("one message of %d leases", n)
+			t.Errorf("a message has %d leases, want at most maxBatchLeases", n)
 		}
 		released += len(m.GetRelease().GetLeaseIds())
 		revoked += len(m.GetRevoked().GetLeaseIds())

@@ -9,7 +9,7 @@ func TestBufferPoolReusesWithinLimit(t *testing.T) {
 	page := s.Get(400, 400)
 	s.Put([]Page{{Data: page}, {}}, 0)
 	if s.bytes != 400 {
-		t.Fatalf("%d bytes kept of 400", s.bytes)
+		t.Fatalf("%d bytes cached, want 400", s.bytes)
 	}
 
 	again := s.Get(400, 400)

@@ -104,7 +104,7 @@ func TestReceiverDecodesProtobuf(t *testing.T) {
 		}
 
 		if got := in.Pages[3]; !bytes.Equal(got.Data, page) || got.Sum != sum {
-			t.Errorf("frames of %d: page of %d bytes", frame, len(got.Data))
+			t.Errorf("frames of %d bytes: got a wrong page of %d bytes", frame, len(got.Data))
 		}
 	}
 }

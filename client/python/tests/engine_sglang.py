@@ -225,8 +225,8 @@ def test_single_keys(backend: Any) -> None:
     assert storage.get(name, torch.zeros(3)) is None, "a destination of the wrong size is a miss"
     assert not storage.set(name + "x", value[:-1]), "a value of the wrong size is rejected"
     assert not storage.batch_set([name], None)
-    assert storage.set("a key of another form", value)
-    assert torch.equal(storage.get("a key of another form"), value)
+    assert storage.set("a key that is not a hex hash", value)
+    assert torch.equal(storage.get("a key that is not a hex hash"), value)
 
 
 def test_nothing_is_shared_between_models_types_layouts_and_ranks(backend: Any) -> None:
@@ -544,7 +544,7 @@ class TestSessions:
         eventually("appends", lambda: length() == 12)
         rank = backend(host, model_name="chat", tp_rank=1, tp_size=2)
         assert all(rank.batch_set_v1(hashes[:2], indices([0, 1]), self.info([], params)))
-        eventually("each rank has a session of its own", lambda: info(storage._client, "chat.tp1") is not None)
+        eventually("each rank has its own session", lambda: info(storage._client, "chat.tp1") is not None)
 
     def test_first_lookup_opens_session(self, backend: Any, caplog: pytest.LogCaptureFixture) -> None:
         """In a lookup, prefix_keys is None both for an empty prefix and when the option is off."""

@@ -74,7 +74,7 @@ def test_shared_prefixes_that_diverge(model: Any, client: kvtier.Client) -> None
         assert_same_output(model, prefixes, ids, hit_tokens=min(shared // BLOCK * BLOCK, 80))
 
 
-def test_second_turn_reuses_the_answer_of_the_first(model: Any, client: kvtier.Client) -> None:
+def test_second_turn_reuses_first_answer(model: Any, client: kvtier.Client) -> None:
     prefixes = PrefixCache(client, model, block_tokens=BLOCK)
     turn = prefixes.generate(models.prompt(50, seed=3000), **models.options())
     ids = torch.cat([turn, models.prompt(20, seed=3001)], dim=1)
@@ -312,11 +312,11 @@ def test_unsupported_options_bypass_cache(client: kvtier.Client) -> None:
     shifted = torch.arange(64).expand(2, -1) * 2
 
     for what, options in {
-        "a mask": {"attention_mask": mask},
-        "a mask that generate makes itself": {},
-        "another input": {"attention_mask": torch.ones_like(ids), "position_ids": shifted},
-        "beams": {"attention_mask": torch.ones_like(ids), "num_beams": 2},
-        "several answers": {"attention_mask": torch.ones_like(ids), "num_beams": 2, "num_return_sequences": 2},
+        "explicit mask": {"attention_mask": mask},
+        "mask inferred from padding": {},
+        "custom position ids": {"attention_mask": torch.ones_like(ids), "position_ids": shifted},
+        "beam search": {"attention_mask": torch.ones_like(ids), "num_beams": 2},
+        "several sequences": {"attention_mask": torch.ones_like(ids), "num_beams": 2, "num_return_sequences": 2},
     }.items():
         overrides = {**models.options(8), **options}
         want = model.generate(ids, **overrides)
@@ -329,7 +329,7 @@ def test_unsupported_options_bypass_cache(client: kvtier.Client) -> None:
     assert_same_output(model, prefixes, ids[:1], hit_tokens=48)
 
 
-@pytest.mark.parametrize("kind", ["dynamic", "longrope", "of one kind of layer"])
+@pytest.mark.parametrize("kind", ["dynamic", "longrope", "dynamic in some layers"])
 def test_length_dependent_rope(client: kvtier.Client, kind: str) -> None:
     """Short and long prompts have different keys for the same prefix."""
     torch.manual_seed(95)

@@ -158,7 +158,7 @@ def test_concurrent_requests_with_shared_prefixes(llm: Any, node: Node, model: A
     assert [hit for _, hit in got] == [(len(ids) - 1) // BLOCK * BLOCK for ids in prompts]
 
 
-def test_second_turn_hits_the_answer_of_the_first(llm: Any, node: Node, model: Any) -> None:
+def test_second_turn_hits_first_answer(llm: Any, node: Node, model: Any) -> None:
     ids = prompt(50, seed=5500)
     clear_vllm_cache(llm)
     ((answer, _),) = generate(llm, [ids], new=80)
@@ -255,7 +255,7 @@ def test_node_killed_while_tokens_are_decoded(llm: Any, node: Node, model: Any) 
     steps = 0
     tokens = []
     clear_vllm_cache(llm)
-    llm.llm_engine.add_request("under way", {"prompt_token_ids": ids}, sampling(100, None))
+    llm.llm_engine.add_request("in-flight", {"prompt_token_ids": ids}, sampling(100, None))
     while llm.llm_engine.has_unfinished_requests():
         steps += 1
         if steps == 30:

@@ -137,7 +137,7 @@ def test_long_prefill_is_saved_whole_in_few_calls(nodes: Nodes, new_rank: Any, m
         assert all(np.array_equal(lease.page(i), blocks.views[0][i % 512 + 1].flatten()) for i in range(0, 1024, 7))
 
 
-def test_failed_copy_stores_nothing_and_spares_later_jobs(nodes: Nodes, new_rank: Any) -> None:
+def test_failed_copy_stores_nothing_and_later_jobs_succeed(nodes: Nodes, new_rank: Any) -> None:
     rank = new_rank(nodes(), numbered_blocks(2, 8, 4096), HostCopier())
     rank.save(chain(1, 2), [1, 8])
     rank.save(chain(1, 2), [1, 2], SimpleNamespace(synchronize=lambda: 1 / 0))
@@ -177,7 +177,7 @@ def test_staging_is_registered_once_per_attachment(
     assert calls == [calls[0], -calls[0], calls[2], -calls[2]]
 
 
-def test_page_table_refuses_what_it_cannot_address() -> None:
+def test_page_table_rejects_unaddressable_pages() -> None:
     blocks = numbered_blocks(1, 4, 8192)
     base = blocks.views[0].data_ptr()
     table = PageTable([blocks], 2 * 8192)

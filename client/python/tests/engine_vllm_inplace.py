@@ -50,7 +50,7 @@ def running(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Se
     with contextlib.closing(
         Server(node, weights, tmp_path_factory.mktemp("vllm"), [*flags, "--max-num-seqs=8"])
     ) as server:
-        eventually("vLLM answers", server.ready, 900)
+        eventually("vLLM to be ready", server.ready, 900)
         yield server
 
 

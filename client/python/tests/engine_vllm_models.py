@@ -57,7 +57,7 @@ def linear_hybrid() -> Any:
     )
 
 
-# The model, vLLM's options, and how loads must arrive.
+# The model, vLLM's options, and the metric that must count the loaded bytes.
 CASES = {
     "window": (models.mistral, {}, "in_place_bytes"),
     "full+window": (alternating, {}, "in_place_bytes"),

@@ -237,7 +237,7 @@ def test_loads_copy_after_hbm_has_failed(
     assert "cannot use the HBM tier" in vllm_log.text
 
 
-def test_borrowed_prefixes_need_no_blocks_of_the_engine(start: Start, node: Node) -> None:
+def test_borrowed_prefixes_use_no_engine_blocks(start: Start, node: Node) -> None:
     engine = start(node, load_mode="in_place", engine={"num_gpu_blocks_override": 30})
     prompts = [prompt(321, seed) for seed in range(6)]
     engine.run(*prompts)
@@ -250,7 +250,7 @@ def test_borrowed_prefixes_need_no_blocks_of_the_engine(start: Start, node: Node
     engine.drain()
 
 
-def test_loads_beyond_the_bound_are_copied(start: Start, node: Node, vllm_log: Any) -> None:
+def test_loads_beyond_max_borrowed_bytes_are_copied(start: Start, node: Node, vllm_log: Any) -> None:
     engine = start(node, load_mode="in_place", max_borrowed_bytes=5 * PAGE)
     engine.run(prompt(330))
     assert engine.run(prompt(161)) + engine.run(prompt(330)) == [160, 320]
@@ -282,7 +282,7 @@ def test_borrowed_pages_outlive_the_request_that_loaded_them(start: Start, node:
 
 def wait_for_lost_lease(engine: SimulatedEngine) -> None:
     ((lease, _),) = engine.workers[0].connector.worker._table._loans.values()
-    eventually("the worker notices", lambda: lease.ended and not engine.connector_scheduler.link.client.attached)
+    eventually("the lease to end", lambda: lease.ended and not engine.connector_scheduler.link.client.attached)
 
 
 @pytest.mark.parametrize("stop", [Node.kill, Node.stop])
@@ -309,7 +309,7 @@ def test_reused_page_stops_the_engine(start: Start, node: Node, monkeypatch: pyt
         engine.step()
 
 
-def test_obstacle_is_logged_or_refused(start: Start, node: Node, vllm_log: Any) -> None:
+def test_in_place_with_unsupported_model_is_logged_or_rejected(start: Start, node: Node, vllm_log: Any) -> None:
     start(node, MODELS["full+mamba"], load_mode="auto")
     assert "kvtier: loads copy pages, because" in vllm_log.text
     with pytest.raises(kvtier.IncompatibleError, match="cannot read pages in place because it needs full"):
@@ -641,7 +641,7 @@ def test_offloading_tier_serves_a_second_engine(start: Start, node: Node, monkey
         assert engine.run(prompt(330)) == [hit]
 
 
-def test_routed_engine_registers_and_opens_the_headers_session(start: Start, nodes: Nodes, weights: str) -> None:
+def test_routed_engine_registers_and_opens_session_from_header(start: Start, nodes: Nodes, weights: str) -> None:
     node, _ = pair(nodes, http_listen="127.0.0.1:0")
     engine = start(node, engine_url="http://10.0.0.1:8000/")
     engine.add(list(range(2 * BLOCK + 1)), session_id="chat")

@@ -186,7 +186,7 @@ def router_hit(node: Node, model: str, ids: list[int]) -> int:
 def test_readme_serve_command(node: Node, weights: str, tmp_path: Path) -> None:
     ids = [token % 256 for token in prompt(TOKENS, seed=1)]
     with contextlib.closing(Server(node, weights, tmp_path, readme_flags())) as server:
-        eventually("vLLM answers", server.ready, 600)
+        eventually("vLLM to be ready", server.ready, 600)
         with server.counting() as cold:
             first = server.complete(ids)
         with server.counting() as warm:
@@ -208,7 +208,7 @@ def test_prefill_hands_over_to_decode_on_another_node(nodes: Nodes, weights: str
             return stack.enter_context(contextlib.closing(Server(node, weights, tmp_path / role, flags)))
 
         prefill, decode = map(serve, pair(nodes), ("kv_producer", "kv_consumer"))
-        eventually("vLLM answers", lambda: prefill.ready() and decode.ready(), 900)
+        eventually("vLLM to be ready", lambda: prefill.ready() and decode.ready(), 900)
         want = decode.complete(ids, cache_salt="uncached")
         with decode.counting() as counts:
             handover = prefill.request("/v1/completions", prefill.body(ids, 1))["kv_transfer_params"]

@@ -97,7 +97,7 @@ def test_settings_that_change_kv_cache_change_namespace(configured: Any) -> None
         "--hf-overrides": namespace(configured(hf_overrides=rope)),
         "--quantization": namespace(changed(plain, model_config__quantization="fp8")),
         "--attention-backend": namespace(changed(plain, attention_config__backend="TRITON_ATTN")),
-        "keys and values apart": namespace(plain, caches(num_head_slots=2, state_content_bytes=half)),
+        "separate keys and values": namespace(plain, caches(num_head_slots=2, state_content_bytes=half)),
         "--revision": namespace(configured(revision="2")),
     }
 

@@ -70,7 +70,7 @@ def kernel_outlives_the_last_tensor(client: kvtier.Client, ns: kvtier.Namespace,
 
         del lease, page
         time.sleep(0.1)
-        assert set(client.drop(ns, hashes)) == {kvtier.ItemOutcome.DEFERRED}, "the device still reads"
+        assert set(client.drop(ns, hashes)) == {kvtier.ItemOutcome.DEFERRED}, "the device is still reading"
         gate[0] = 1
         eventually("the lease ends", lambda: not client._reconnector.conn.leases)
         assert DRIVER.cuStreamDestroy_v2(stream) == 0
@@ -114,9 +114,9 @@ def undeclared_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list
         patch.setattr(device_pool, "_SYNC_RETRY_DELAYS", (0,))
         DRIVER.stub_fail(b"cuCtxSynchronize", ctypes.c_long(1), 900)
         client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10)
-        eventually("the only try", lambda: stub_counter("cuCtxSynchronize") == before + 3)
+        eventually("the only sync attempt", lambda: stub_counter("cuCtxSynchronize") == before + 3)
         time.sleep(0.1)
-        assert len(client._reconnector.conn.leases) == 1, "the device may still read"
+        assert len(client._reconnector.conn.leases) == 1, "the device may still be reading"
         client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10)
         eventually("both leases end", lambda: not client._reconnector.conn.leases)
 

@@ -17,14 +17,14 @@ from kvtier.lease import LeaseState
 def test_overdue_lease_is_renewed_and_then_revoked(nodes: Nodes) -> None:
     node = nodes()
     hashes = chain(1, 4)
-    with local_client(node) as client, local_client(node, max_hold=0.1) as careless:
-        for each in (client, careless):
+    with local_client(node) as client, local_client(node, max_hold=0.1) as short_hold:
+        for each in (client, short_hold):
             ns = each.register(LAYOUT)
         write(client, ns, hashes)
         start = time.monotonic()
         ttl = 2.0
         held = client.fetch(ns, hashes, ttl=ttl)
-        overdue = careless.fetch(ns, hashes, ttl=0.4)
+        overdue = short_hold.fetch(ns, hashes, ttl=0.4)
         page = overdue.page(0)
         eventually("revocation", lambda: overdue.ended is not None)
         assert isinstance(overdue.ended, kvtier.ExpiredError)

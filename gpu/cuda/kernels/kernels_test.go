@@ -26,7 +26,7 @@ func TestModulesAreComplete(t *testing.T) {
 	}
 
 	if _, err := PTX("nothing"); err == nil {
-		t.Error("PTX of an unknown module")
+		t.Error("PTX of an unknown module returned no error")
 	}
 }
 
@@ -38,7 +38,7 @@ func TestPTXUsesVectorLoads(t *testing.T) {
 			t.Fatal(err)
 		}
 		if bytes.Contains(text, []byte(".local ")) {
-			t.Errorf("%s: a stack frame", m)
+			t.Errorf("%s uses a stack frame", m)
 		}
 
 		for _, entry := range bytes.Split(text, []byte(".entry "))[1:] {
@@ -69,9 +69,8 @@ func TestPTXMatchesSourceHashes(t *testing.T) {
 	}
 
 	sources, err := filepath.Glob("*.cu")
-	if err != nil || len(sources) == 0 ||
-		bytes.Count(current, []byte(".cu\n")) != len(sources) {
-		t.Errorf("sources.sha256 names other files than %v, %v", sources, err)
+	if err != nil || len(sources) == 0 || bytes.Count(current, []byte(".cu\n")) != len(sources) {
+		t.Errorf("sources.sha256 does not list exactly %v; error: %v", sources, err)
 	}
 	if !bytes.Equal(current, list) {
 		t.Errorf("the kernel sources have changed; run make ptx and commit the result\n%s", current)
@@ -92,7 +91,7 @@ func TestPTXIsCurrent(t *testing.T) {
 	cmd := exec.CommandContext(t.Context(), "./build.sh", dir)
 	cmd.Env = append(os.Environ(), "CLANG="+clang)
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("build.sh: %v\n%s", err, out)
 	}
 
 	for _, m := range Modules {
@@ -149,7 +148,7 @@ func TestPTXAssembles(t *testing.T) {
 				out, err := exec.CommandContext(t.Context(), ptxas, "-arch="+arch, "-v", in, "-o",
 					in+".cubin").CombinedOutput()
 				if err != nil {
-					t.Fatalf("%v\n%s", err, out)
+					t.Fatalf("ptxas: %v\n%s", err, out)
 				}
 
 				clean := strings.Count(string(out), "0 bytes stack frame, 0 bytes spill stores, 0 bytes spill loads")

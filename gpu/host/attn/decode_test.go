@@ -110,21 +110,21 @@ func (p *problem) check(t *testing.T, name string, want []float64) {
 func TestBlockOffsetsAgreeWithAssembly(t *testing.T) {
 	var b block
 	for name, o := range map[string][2]uintptr{
-		"q":            {unsafe.Offsetof(b.q), 0},
-		"k":            {unsafe.Offsetof(b.k), 8},
-		"v":            {unsafe.Offsetof(b.v), 16},
-		"nextK":        {unsafe.Offsetof(b.nextK), 24},
-		"nextV":        {unsafe.Offsetof(b.nextV), 32},
-		"stride":       {unsafe.Offsetof(b.stride), 40},
-		"kChunks":      {unsafe.Offsetof(b.kChunks), 48},
-		"vChunks":      {unsafe.Offsetof(b.vChunks), 56},
-		"second":       {unsafe.Offsetof(b.second), 88},
-		"pace":         {unsafe.Offsetof(b.pace), 96},
-		"state":        {unsafe.Offsetof(b.state), 64},
-		"bias":         {unsafe.Offsetof(b.bias), 72},
-		"capIn":        {unsafe.Offsetof(b.capIn), 80},
-		"cap":          {unsafe.Offsetof(b.cap), 84},
-		"the next one": {unsafe.Sizeof(b), 104},
+		"q":           {unsafe.Offsetof(b.q), 0},
+		"k":           {unsafe.Offsetof(b.k), 8},
+		"v":           {unsafe.Offsetof(b.v), 16},
+		"nextK":       {unsafe.Offsetof(b.nextK), 24},
+		"nextV":       {unsafe.Offsetof(b.nextV), 32},
+		"stride":      {unsafe.Offsetof(b.stride), 40},
+		"kChunks":     {unsafe.Offsetof(b.kChunks), 48},
+		"vChunks":     {unsafe.Offsetof(b.vChunks), 56},
+		"second":      {unsafe.Offsetof(b.second), 88},
+		"pace":        {unsafe.Offsetof(b.pace), 96},
+		"state":       {unsafe.Offsetof(b.state), 64},
+		"bias":        {unsafe.Offsetof(b.bias), 72},
+		"capIn":       {unsafe.Offsetof(b.capIn), 80},
+		"cap":         {unsafe.Offsetof(b.cap), 84},
+		"struct size": {unsafe.Sizeof(b), 104},
 	} {
 		if o[0] != o[1] {
 			t.Errorf("%s at %d, assembly reads %d", name, o[0], o[1])
@@ -240,7 +240,7 @@ func TestPagesBeforeTheWindowAreNotRead(t *testing.T) {
 	p.check(t, "window", p.Reference(p.q, p.pool))
 }
 
-func TestNonFiniteElementsStayWhereTheyBelong(t *testing.T) {
+func TestNonFiniteElementsDoNotSpread(t *testing.T) {
 	nan := float32(math.NaN())
 	inf := float32(math.Inf(1))
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
@@ -325,7 +325,7 @@ func TestReadsSeeEveryByte(t *testing.T) {
 		for i := range b {
 			b[i] = 0x80
 			if got := readAll(isa, b); got != 0x80<<(8*(i%8)) {
-				t.Fatalf("%s: byte %d: or is %#x", isa, i, got)
+				t.Fatalf("%s: with only byte %d set, the OR of all words is %#x", isa, i, got)
 			}
 			b[i] = 0
 		}

@@ -17,7 +17,7 @@ func TestMeasureReportsWhatItRan(t *testing.T) {
 	if m.Sequences != 2 || m.MemoryBytes != 2*16<<20 || !(m.RelErr <= tolerance) || m.BytesPerSec <= 0 ||
 		m.ReadBytesPerSec <= 0 ||
 		m.PerSequence <= 0 {
-		t.Errorf("%+v", m)
+		t.Errorf("Measure = %+v, want 2 sequences in 32 MiB, positive rates and a small error", m)
 	}
 
 	ctx, cancel := context.WithCancel(t.Context())

@@ -23,14 +23,14 @@ func TestClusterOfOneIsOneCache(t *testing.T) {
 			got, err := ReplayCluster(name, 500, tr,
 				Cluster{Nodes: 1, Route: func(int) int { return 0 }, Source: source})
 			if err != nil || got.Result != want || got.LocalHits != want.Hits || got.RemoteHits != 0 {
-				t.Errorf("%s: %+v, want %+v (%v)", name, got, want, err)
+				t.Errorf("%s: got %+v, want %+v; error: %v", name, got, want, err)
 			}
 		}
 	}
 }
 
 // With unlimited capacity, a directory makes the nodes act as one cache.
-func TestClusterWithRoomForAll(t *testing.T) {
+func TestClusterWithUnlimitedCapacity(t *testing.T) {
 	tr := loadTrace(t, "conversation_500.jsonl")
 	tr.BlockTokens = 512
 	want, err := Replay("lru", 1<<40, tr)
@@ -89,7 +89,7 @@ func TestClusterByHand(t *testing.T) {
 	// Request 1 reads 1 and 2 from node 0 and caches them. Request 3 has 1 locally and reads 2 from
 	// node 1. Node 1 evicts 3; node 0 evicts 2, 1 and 4.
 	if got.Hits != 4 || got.LocalHits != 1 || got.RemoteHits != 3 || got.Evicted != 4 || got.Blocks != 8 {
-		t.Errorf("%+v", got)
+		t.Errorf("got %+v, want 1 local and 3 remote hits, 4 evictions and 8 blocks", got)
 	}
 }
 
@@ -115,7 +115,7 @@ func TestInvalidClusters(t *testing.T) {
 		"of 0 tokens:": func() error { _, err := ReplayCluster("lru", 1, Trace{}, Cluster{Nodes: 1, Route: route}); return err },
 	} {
 		if err := run(); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%v, want %q", err, want)
+			t.Errorf("got error %v, want one containing %q", err, want)
 		}
 	}
 }

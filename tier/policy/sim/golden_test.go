@@ -107,15 +107,8 @@ func TestGolden(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	entries := golden(
-		t,
-		"conversation_500.jsonl",
-		short.Conversation,
-	) + golden(
-		t,
-		"synthetic_500.jsonl",
-		short.Synthetic,
-	)
+	entries := golden(t, "conversation_500.jsonl", short.Conversation) +
+		golden(t, "synthetic_500.jsonl", short.Synthetic)
 	fullTrace := shortTrace{BlockTokens: 512, Capacity: map[string]map[string]rates{}}
 	for c, raw := range long.Trace {
 		if c == "infinite" {
