@@ -14,8 +14,8 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// searchedRAM and searchedHBM count Reclaim calls, each of which may scan a whole tier under the
-// lock.
+// searchedRAM and searchedHBM count the allocator calls that search for space. Each may scan a whole
+// tier under the lock.
 type searchedRAM struct {
 	*ram.Arena
 	searches int

@@ -19,7 +19,6 @@ func TestOutboxIsSentInBatches(t *testing.T) {
 		}
 		o.AdoptTokens = [][]byte{{1}}
 		o.Renewals = []Renewal{{time.Second, []uint64{4}}}
-		o.Renewals = []Renewal{{LeaseIDs: []uint64{1}}}
 	})
 
 	if err := c.Mux.flush(); err != nil {

@@ -151,7 +151,7 @@ def test_multiprocessing(shared_node: Node, method: str) -> None:
 def test_exit_without_close(shared_node: Node) -> None:
     script = (
         f"import kvtier; c = kvtier.Client({shared_node.socket!r}, stall_timeout=30, dial_timeout=30); "
-        "l = c.fetch(kvtier.Namespace(bytes(32), None), [bytes(32)]) if False else None; print(c.attached)"
+        "print(c.attached)"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120, check=True)
     assert (done.stdout.strip(), done.stderr) == ("True", "")
