@@ -74,7 +74,7 @@ func TestChart(t *testing.T) {
 	t.Run("the schema refuses bad values", func(t *testing.T) {
 		for _, value := range []string{"rma=1Gi", "ram=lots", "init.expect=0", "disks.paths={nvme}", "config.bootstrap=true"} {
 			if exec.Command("helm", "template", chart, "--set", value).Run() == nil {
-				t.Errorf("%s is accepted", value)
+				t.Errorf("helm accepted the invalid value %s", value)
 			}
 		}
 	})

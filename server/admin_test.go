@@ -54,7 +54,7 @@ func TestAdmin(t *testing.T) {
 	}
 
 	if origin != "32MiB from flag" {
-		t.Errorf("ram is %q", origin)
+		t.Errorf("ram setting: got %q, want 32MiB from flag", origin)
 	}
 
 	tiers, err := admin.ListTiers(t.Context(), &kvtierv1.ListTiersRequest{})
@@ -68,7 +68,7 @@ func TestAdmin(t *testing.T) {
 	for token, pages := "", 0; pages == 0 || token != ""; pages++ {
 		res, err := admin.ListBlocks(t.Context(), &kvtierv1.ListBlocksRequest{PageSize: 8, PageToken: token})
 		if err != nil || pages > 5 {
-			t.Fatal(pages, err)
+			t.Fatalf("ListBlocks after %d pages: %v; want at most 6 pages and no error", pages, err)
 		}
 		listed = append(listed, res.GetBlocks()...)
 		token = res.GetNextPageToken()
@@ -255,7 +255,7 @@ func TestIDPrefixes(t *testing.T) {
 	for _, id := range ids {
 		for _, prefix := range []string{id, id[:16], strings.ToUpper(id[:17])} {
 			if got, err := a.Namespace(t.Context(), prefix); err != nil || got.String() != id {
-				t.Errorf("%s is %s, %v", prefix, got, err)
+				t.Errorf("Namespace(%s) = %s, %v; want %s", prefix, got, err, id)
 			}
 		}
 		if b, _, err := a.Block(t.Context(), id[:16]+"/"+name[:16], false); err != nil || b.Namespace != id {
@@ -269,7 +269,7 @@ func TestIDPrefixes(t *testing.T) {
 	}
 
 	if _, err := a.Namespace(t.Context(), digits); !listsCandidates(err) {
-		t.Errorf("two namespaces: %v", err)
+		t.Errorf("ambiguous namespace prefix: got %v, want ErrInvalid listing both", err)
 	}
 	if _, _, err := a.Block(t.Context(), name, false); !listsCandidates(err) {
 		t.Errorf("same hash in two namespaces: %v", err)
@@ -280,7 +280,7 @@ func TestIDPrefixes(t *testing.T) {
 
 	for _, bad := range []string{"", "abc", "wxyz", name + "00"} {
 		if _, err := a.Namespace(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("%q: %v", bad, err)
+			t.Errorf("Namespace(%q): got %v, want ErrInvalid", bad, err)
 		}
 	}
 }

@@ -299,7 +299,7 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 	var denied, deniedAdmin uint64
 	check := func(key, caller string, role roles, wasDenied bool, result any) {
 		if wasDenied == allowed(key, role) {
-			t.Errorf("%s as %s: %v", key, caller, result)
+			t.Errorf("%s as %s: got denied=%v, want %v: %v", key, caller, wasDenied, !wasDenied, result)
 		}
 		if wasDenied {
 			denied++
@@ -348,7 +348,7 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 			// A stream is authorized once, so its messages cannot differ from it.
 			for _, kind := range m.messages() {
 				if key := m.key() + "." + string(kind.Name()); allowed(key, c.role) != allowed(m.key(), c.role) {
-					t.Errorf("%s differs from its stream", key)
+					t.Errorf("%s allows different roles than its stream", key)
 				}
 			}
 		}
@@ -393,7 +393,7 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 	}
 }
 
-// holdings is an engine with one of everything that has an ID.
+// holdings is an engine that owns one resource of every kind that has an ID.
 type holdings struct {
 	*rawEngine
 	fields map[protoreflect.Name]any // a valid value for each request field, by name
@@ -411,7 +411,7 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// newHoldings creates a tenant's holdings. Region IDs count per attachment, so regions sets which one
+// newHoldings creates a tenant's resources. Region IDs count per attachment, so regions sets which one
 // is the newest.
 func newHoldings(t testing.TB, n testNode, tenant, token, session string, regions uint32) *holdings {
 	t.Helper()
@@ -488,7 +488,7 @@ func set(m protoreflect.Message, field protoreflect.FieldDescriptor, value any) 
 	}
 }
 
-// validRequest returns a request that refers to the holder's own things.
+// validRequest returns a request that refers to the engine's own resources.
 func (h *holdings) validRequest(d protoreflect.MessageDescriptor) *dynamicpb.Message {
 	m := dynamicpb.NewMessage(d)
 	for name, value := range h.fields {
@@ -606,8 +606,8 @@ func unknownLike(id any) any {
 	return id // a region, which the control does not have either
 }
 
-// Tenant b puts each of a's IDs into every request that has room for it. Tenant c does the same with
-// IDs that do not exist. Both must see the same, and a must notice nothing.
+// Tenant b puts each of a's IDs into every request that has a field for it. Tenant c does the same with
+// IDs that do not exist. Both must get the same responses, and a's state must not change.
 func TestForeignIDsLookUnknown(t *testing.T) {
 	t.Parallel()
 	n, _ := startGuardedNode(t)
@@ -690,7 +690,7 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 		&kvtierv1.AdoptRequest{Attachment: victim.id, AdoptToken: victim.fields["adopt_token"].([]byte)}))
 }
 
-// state describes the holder's session, lease and blocks.
+// state describes the engine's session, lease and blocks.
 func (h *holdings) state(n testNode) string {
 	session := must(kvtierv1.NewSessionsServiceClient(h.conn).GetSession(h.ctx,
 		&kvtierv1.GetSessionRequest{Session: h.fields["session"].(string)})).GetSession()

@@ -283,7 +283,7 @@ func TestExplainNamespaceOnOneNode(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for name, n := range map[string]testNode{"the node that serves it": first, "the other": second} {
+	for name, n := range map[string]testNode{"node with the namespace": first, "node without it": second} {
 		a := n.adminClient(t)
 		testutil.Eventually(t, name+" reports never_stored", func() bool {
 			x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: blockHashes(0, 1)})
@@ -404,7 +404,7 @@ func TestDirectorySnapshot(t *testing.T) {
 		func() bool { return fetchPrefix(t, c2, ns, hashes[:10], 1) == 10 })
 	var saved bytes.Buffer
 	if n, err := second.adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil || n == 0 {
-		t.Fatal(n, err)
+		t.Fatalf("SaveSnapshot = %d, %v; want a non-empty snapshot", n, err)
 	}
 
 	write(t, c1, ns, hashes[10:]) // not in the snapshot
@@ -422,7 +422,7 @@ func TestDirectorySnapshot(t *testing.T) {
 
 	nodes, _, err := first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
 	if err != nil || nodes == 0 {
-		t.Fatal(nodes, err)
+		t.Fatalf("RestoreSnapshot = %d nodes, %v; want at least one", nodes, err)
 	}
 
 	testutil.Eventually(t, "blocks newer than the snapshot are claimed again",
@@ -431,7 +431,7 @@ func TestDirectorySnapshot(t *testing.T) {
 
 // A node with a replica but neither copy of cluster.json may neither bootstrap nor join, until the
 // replica is removed too.
-func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
+func TestReplicaWithoutClusterRecordIsRefused(t *testing.T) {
 	t.Parallel()
 	other := startNode(t, clusterConfig(t, ""))
 	node := startNode(t, clusterConfig(t, ""))
@@ -452,7 +452,7 @@ func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
 		_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
 		if !errors.Is(err, paging.ErrIncompatible) ||
 			!strings.Contains(err.Error(), "remove cluster.json and directory/") {
-			t.Errorf("join %q: %v", join, err)
+			t.Errorf("join %q: got %v, want ErrIncompatible with removal advice", join, err)
 		}
 
 		if _, err := os.Stat(record); !os.IsNotExist(err) {
@@ -481,10 +481,10 @@ func TestFailedFirstStartLeavesNoClusterRecord(t *testing.T) {
 	cfg := clusterConfig(t, "")
 	cfg.PeerListen = other.PeerAddr() // already in use
 	if _, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); err == nil {
-		t.Fatal("two nodes on one peer port")
+		t.Fatal("Open succeeded on a peer port that is in use")
 	}
 	if _, err := os.Stat(filepath.Join(cfg.Dir, "cluster.json")); !os.IsNotExist(err) {
-		t.Errorf("cluster.json: %v", err)
+		t.Errorf("stat cluster.json: got %v, want it not to exist", err)
 	}
 }
 
@@ -556,7 +556,7 @@ func TestListenFailurePreventsJoin(t *testing.T) {
 	}
 
 	if nodes, err := first.adminClient(t).Nodes(t.Context()); err != nil || len(nodes) != 1 {
-		t.Errorf("%d nodes are known: %v", len(nodes), err)
+		t.Errorf("got %d nodes, %v; want 1", len(nodes), err)
 	}
 }
 
@@ -568,7 +568,7 @@ func TestFailedStartReleasesItsPorts(t *testing.T) {
 	cfg.HTTPListen = testutil.ReserveAddress(t)
 	cfg.PeerListen = first.PeerAddr()
 	if s, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); err == nil {
-		t.Fatal(errors.Join(errors.New("two nodes on one peer port"), s.Close()))
+		t.Fatal(errors.Join(errors.New("Open succeeded on a peer port that is in use"), s.Close()))
 	}
 
 	// A child process of another test holds a copy of every socket between its fork and its exec.
@@ -579,7 +579,7 @@ func TestFailedStartReleasesItsPorts(t *testing.T) {
 }
 
 // RestoreSnapshot waits for a leader, so it works immediately after startup.
-func TestRestoreRightAfterTheStart(t *testing.T) {
+func TestRestoreImmediatelyAfterStartup(t *testing.T) {
 	t.Parallel()
 	var saved bytes.Buffer
 	if _, err := startNode(t, clusterConfig(t, "")).adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil {

@@ -121,7 +121,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	if m := n.Metrics(); m.Leases != 0 || m.Reservations != 0 || m.Hierarchy.Holds != 0 ||
 		m.Hierarchy.Reservations != 0 ||
 		m.Hierarchy.LeasedBytes != 0 {
-		t.Errorf("left: %d leases, %d reservations, %d holds", m.Leases, m.Reservations, m.Hierarchy.Holds)
+		t.Errorf("leaked %d leases, %d reservations, %d holds", m.Leases, m.Reservations, m.Hierarchy.Holds)
 	}
 }
 

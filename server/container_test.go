@@ -85,11 +85,8 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 		cfg.GossipKey = dir + "/gossip.key"
 	})
 	mount("second")
-	testutil.Eventually(
-		t,
-		"the certificate is rotated",
-		func() bool { return n.Metrics().TLS.Identity.Name == "second" },
-	)
+	testutil.Eventually(t, "the certificate is rotated",
+		func() bool { return n.Metrics().TLS.Identity.Name == "second" })
 
 	conf := ca.clientConfig(nil)
 	conf.ServerName = "pod-7.kvtier.svc"
@@ -113,11 +110,8 @@ func TestNodeAdvertisesTheNameInItsCertificate(t *testing.T) {
 
 	n := startPlaintextNode(t, func(cfg *config.Config) {
 		cfg.TLS = tlsFiles(t)
-		err := errors.Join(
-			os.WriteFile(cfg.TLS.Cert, pair.Cert, 0o600),
-			os.WriteFile(cfg.TLS.Key, pair.Key, 0o600),
-			os.WriteFile(cfg.TLS.CA, ca.pair.Cert, 0o600),
-		)
+		err := errors.Join(os.WriteFile(cfg.TLS.Cert, pair.Cert, 0o600), os.WriteFile(cfg.TLS.Key, pair.Key, 0o600),
+			os.WriteFile(cfg.TLS.CA, ca.pair.Cert, 0o600))
 		if err != nil {
 			t.Fatal(err)
 		}

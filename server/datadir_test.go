@@ -17,11 +17,11 @@ import (
 func TestForeignLockFileIsRefused(t *testing.T) {
 	t.Parallel()
 	for what, create := range map[string]func(path string) error{
-		"not empty": func(path string) error { return os.WriteFile(path, []byte("17\n"), 0o600) },
-		"a directory": func(path string) error {
+		"non-empty file": func(path string) error { return os.WriteFile(path, []byte("17\n"), 0o600) },
+		"directory": func(path string) error {
 			return errors.Join(os.Mkdir(path, 0o700), os.WriteFile(filepath.Join(path, "pid"), nil, 0o600))
 		},
-		"a link": func(path string) error { return os.Symlink("/dev/null", path) },
+		"symlink": func(path string) error { return os.Symlink("/dev/null", path) },
 	} {
 		cfg := twoTiers(t)
 		if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
@@ -33,7 +33,7 @@ func TestForeignLockFileIsRefused(t *testing.T) {
 		_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
 		if !errors.Is(err, paging.ErrIncompatible) ||
 			!strings.Contains(err.Error(), "other.lock") {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: got %v, want ErrIncompatible naming other.lock", what, err)
 		}
 	}
 }

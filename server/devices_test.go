@@ -138,7 +138,7 @@ func TestPrefetchSendsEachRankToItsDevice(t *testing.T) {
 	}
 	e.checkResident(t, hashes)
 
-	// The slots of one device would name other pages on another.
+	// The slots of one device would refer to different pages on another device.
 	lease, err := e.ranks[0].Fetch(
 		t.Context(),
 		client.FetchRequest{
@@ -283,6 +283,6 @@ func TestPagesPreferTheNUMANodeOfTheirRank(t *testing.T) {
 	recorder.mu.Lock()
 	defer recorder.mu.Unlock()
 	if got := fmt.Sprint(recorder.nodes); got != "[1 1 0 0]" {
-		t.Errorf("the parts prefer the nodes %s", got)
+		t.Errorf("preferred NUMA node of each part: got %s, want [1 1 0 0]", got)
 	}
 }

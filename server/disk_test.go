@@ -54,7 +54,7 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
 	}
 	if reason, err := ticket.Wait(t.Context()); err != nil || reason != client.ReasonTimeout {
-		t.Errorf("ended with %v, %v", reason, err)
+		t.Errorf("Wait = %v, %v; want a timeout", reason, err)
 	}
 
 	// Reads that have started continue.
@@ -107,12 +107,12 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 	}
 
 	hashes := blockHashes(0, 2)
-	reserve := func(name paging.BlockHash) *client.Reservation {
-		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{name}})
+	reserve := func(hash paging.BlockHash) *client.Reservation {
+		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{hash}})
 		if err != nil || a.Rows() != 1 {
 			t.Fatalf("reserve: %+v, %v", a, err)
 		}
-		fillPage(a.Page(0, 0), name, 0)
+		fillPage(a.Page(0, 0), hash, 0)
 		return a
 	}
 
@@ -137,7 +137,7 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 		fillPage(p, hashes[0], 0)
 	}
 	if _, err := first.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("the row is committed again: %v", err)
+		t.Errorf("second commit of the row: got %v, want ErrInvalid", err)
 	}
 
 	if _, err := second.Commit(t.Context(), client.CommitOptions{}); err != nil {
@@ -322,7 +322,7 @@ func TestDriverOpenFailure(t *testing.T) {
 	}
 	_, err := server.Open(t.Context(), twoTiers(t), server.Options{Drivers: drivers})
 	if !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("%v, want %v", err, paging.ErrIncompatible)
+		t.Errorf("Open: got %v, want %v", err, paging.ErrIncompatible)
 	}
 }
 

@@ -39,33 +39,26 @@ func TestPeerPortOfALoneNodeIsClosed(t *testing.T) {
 			peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: tls},
 		)
 		if err == nil {
-			t.Errorf("a stranger learned %+v", intro)
+			t.Errorf("an untrusted peer discovered the node: %+v", intro)
 		}
 	}
 
 	// Gossip is closed even to a caller that knows the cluster ID.
 	status := must(n.adminClient(t).Status(t.Context()))
 	stranger := must(member.Open(member.Config{
-		ID: placement.NodeID{
-			1,
-		},
+		ID:          placement.NodeID{1},
 		Incarnation: 1,
 		Cluster:     status.Cluster.Cluster,
 		Bind:        anyPort,
 		PeerAddress: "127.0.0.1:1",
-		Seeds: []string{
-			n.PeerAddr(),
-		},
-		Find: func(context.Context, []string) []string { return []string{n.GossipAddr()} },
+		Seeds:       []string{n.PeerAddr()},
+		Find:        func(context.Context, []string) []string { return []string{n.GossipAddr()} },
 	}))
 	defer stranger.Close()
-	testutil.Eventually(
-		t,
-		"the stranger's gossip is refused",
-		func() bool { return n.Metrics().Cluster.GossipRefused > 0 },
-	)
+	testutil.Eventually(t, "the stranger's gossip is refused",
+		func() bool { return n.Metrics().Cluster.GossipRefused > 0 })
 	if seen := n.Metrics().Cluster.NodesSeen; seen != 1 {
-		t.Errorf("%d nodes are seen", seen)
+		t.Errorf("got %d nodes in gossip, want 1", seen)
 	}
 	if warnings := strings.Join(status.Warnings, "\n"); strings.Count(warnings, "admits no other node") != 2 {
 		t.Errorf("warnings: %s", warnings)

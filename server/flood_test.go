@@ -28,8 +28,8 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// heldBytes returns the live heap and the stacks of this process.
-func heldBytes() int64 {
+// liveBytes returns the live heap and the stacks of this process.
+func liveBytes() int64 {
 	var m runtime.MemStats
 	runtime.GC()
 	runtime.GC() // empties the pools
@@ -148,7 +148,7 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 		{"HTTP headers", plain, "tcp", plain.MetricsAddr().String(), 100, []byte(header.String())},
 		{"TLS handshakes", n, "tcp", n.HTTPSAddr().String(), 100, hello},
 	} {
-		before := heldBytes()
+		before := liveBytes()
 		var f flood
 		f.add(t, attack.network, attack.address, attack.conns, attack.payload)
 		f.add(t, "tcp", n.PeerAddr(), 70, hello)
@@ -167,7 +167,7 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 
 		var held int64
 		for range 2 {
-			held = max(held, heldBytes()-before)
+			held = max(held, liveBytes()-before)
 		}
 		t.Logf("%s: %.1f MiB", attack.name, float64(held)/(1<<20))
 		if held > 32<<20 && !raceEnabled {
@@ -175,11 +175,8 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 		}
 
 		f.stop()
-		testutil.Eventually(
-			t,
-			"the connections are gone",
-			func() bool { return attack.node.Metrics().Anonymous.Conns == 0 },
-		)
+		testutil.Eventually(t, "the connections are gone",
+			func() bool { return attack.node.Metrics().Anonymous.Conns == 0 })
 	}
 }
 
@@ -194,7 +191,7 @@ func TestTenantCannotTakeAllRequestMemory(t *testing.T) {
 
 	testutil.Eventually(t, "a call of tenant a is refused", func() bool { return n.Metrics().RPC.Refused > 0 })
 	if held := n.Metrics().RPC.RequestBytes; held > 16<<20 {
-		t.Errorf("tenant a holds %d bytes, more than the common half and its own sixth", held)
+		t.Errorf("tenant a holds %d bytes, want at most 16 MiB (the shared half plus its reserved sixth)", held)
 	}
 
 	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
@@ -258,7 +255,7 @@ func TestUnreadResponsesAreBounded(t *testing.T) {
 func TestTenantCannotTakeAllConnections(t *testing.T) {
 	t.Parallel()
 	n := startPlaintextNode(t, func(cfg *config.Config) { cfg.MaxConnections = 12 })
-	for i := range 9 { // the common half and its own sixth make 8
+	for i := range 9 { // the limit is 8: the shared half plus the tenant's reserved sixth
 		err := lookupUnknown(t, dialTCP(t, n, insecure.NewCredentials(), tokenA))
 		if refused := strings.Contains(err.Error(), "max-connections"); refused != (i == 8) {
 			t.Errorf("connection %d of tenant a: %v", i, err)
@@ -290,7 +287,7 @@ func TestTenantCannotTakeAllRouterSlots(t *testing.T) {
 	}
 }
 
-// A client with a wrong token learns that from every call, however many and large they are.
+// Every call with a wrong token gets ErrDenied, regardless of the number and size of the calls.
 func TestDeniedCallsKeepTheirConnection(t *testing.T) {
 	t.Parallel()
 	n := startPlaintextNode(t, func(*config.Config) {})

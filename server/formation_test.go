@@ -15,7 +15,7 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// A node without a cluster serves its cache, explains what is missing and creates nothing unasked.
+// A node without a cluster serves its cache, reports the problem and does not bootstrap by itself.
 func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, clusterConfig(t, "127.0.0.1:1"))
@@ -28,7 +28,7 @@ func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
 
 	status := must(a.Status(t.Context()))
 	if status.State != "joining" || !strings.Contains(fmt.Sprint(status.Problems), "kvtier cluster init") {
-		t.Errorf("%s: %q", status.State, status.Problems)
+		t.Errorf("got state %s, problems %q; want joining with init advice", status.State, status.Problems)
 	}
 	if _, _, err := a.Sessions(t.Context(), client.SessionFilter{}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("sessions: %v", err)
@@ -36,7 +36,7 @@ func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
 
 	for want, options := range map[string]admin.InitOptions{
 		"not every join address responded": {},
-		"found 1 of 2":                  {Force: true, Expect: 2},
+		"found 1 of 2":                     {Force: true, Expect: 2},
 	} {
 		_, err := a.InitCluster(t.Context(), options)
 		if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), want) {
@@ -47,13 +47,13 @@ func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
 		t.Errorf("cluster.json: %v", err)
 	}
 
-	// What the node cached before becomes part of the cluster.
+	// Blocks cached before InitCluster are claimed in the new cluster.
 	if result := must(a.InitCluster(t.Context(), admin.InitOptions{Force: true})); !result.Created {
-		t.Errorf("%+v", result)
+		t.Errorf("forced InitCluster = %+v, want a new cluster", result)
 	}
 	testutil.Eventually(t, "the blocks are claimed", func() bool { return n.Metrics().Cluster.DirectoryClaims == 5 })
 	if result := must(a.InitCluster(t.Context(), admin.InitOptions{})); result.Created {
-		t.Errorf("repeated: %+v", result)
+		t.Errorf("repeated InitCluster = %+v, want the existing cluster", result)
 	}
 }
 
@@ -80,7 +80,7 @@ func TestSimultaneousInitsCreateOneCluster(t *testing.T) {
 	})
 
 	if results[0].Cluster != results[1].Cluster || results[0].Created == results[1].Created {
-		t.Fatalf("%+v", results)
+		t.Fatalf("got %+v, want one cluster created by exactly one call", results)
 	}
 	testutil.Eventually(t, "all nodes are members", func() bool { return shared.Metrics().Cluster.NodesSeen == 3 })
 }

@@ -192,14 +192,8 @@ func FuzzRouterAPI(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, route uint8, body string) {
 		method, path, _ := strings.Cut(routes[int(route)%len(routes)], " ")
-		code, reply := request(
-			t,
-			http.DefaultClient,
-			method,
-			"http://"+n.HTTPAddr().String()+path+"?model=m",
-			tokenOps,
-			body,
-		)
+		code, reply := request(t, http.DefaultClient, method, "http://"+n.HTTPAddr().String()+path+"?model=m", tokenOps,
+			body)
 		if code == http.StatusInternalServerError {
 			t.Errorf("%s: %s", path, reply)
 		}
@@ -221,9 +215,7 @@ func dialPeerService(t testing.TB, n testNode, ca *authority) *grpc.ClientConn {
 	)
 
 	mux := must(peer.OpenMux(peer.MuxConfig{
-		ID: placement.NodeID{
-			1,
-		},
+		ID:               placement.NodeID{1},
 		Cluster:          intro.Cluster,
 		Listen:           anyPort,
 		TLS:              certs.PeerConfig(),
@@ -239,13 +231,8 @@ func dialPeerService(t testing.TB, n testNode, ca *authority) *grpc.ClientConn {
 		mux.Close()
 	})
 	must(
-		kvtierv1.NewPeerServiceClient(
-			conn,
-		).GetNodeStatus(
-			t.Context(),
-			&kvtierv1.GetNodeStatusRequest{},
-			grpc.WaitForReady(true),
-		),
+		kvtierv1.NewPeerServiceClient(conn).
+			GetNodeStatus(t.Context(), &kvtierv1.GetNodeStatusRequest{}, grpc.WaitForReady(true)),
 	)
 	return conn
 }

@@ -134,7 +134,7 @@ func TestAdoptByLateRank(t *testing.T) {
 	l, err := scheduler.Fetch(t.Context(),
 		client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true, Mode: client.ModeSet})
 	if err != nil || l.Usable != 2 {
-		t.Fatalf("%+v, %v", l, err)
+		t.Fatalf("Fetch = %+v, %v; want 2 usable blocks", l, err)
 	}
 	defer l.ReleaseAsync()
 
@@ -143,7 +143,7 @@ func TestAdoptByLateRank(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := late.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("adopted %+v, %v", got, err)
+		t.Errorf("Adopt = %+v, %v; want ErrNotFound", got, err)
 	}
 }
 
@@ -264,7 +264,7 @@ func TestFetchWithPrefixLease(t *testing.T) {
 		},
 	)
 	if err != nil || res.GetUsableBlocks() != 3 {
-		t.Fatalf("%v, %v", res, err)
+		t.Fatalf("Fetch = %v, %v; want 3 usable blocks", res, err)
 	}
 
 	for i, s := range e.slots(res.GetSlots()) {

@@ -14,7 +14,7 @@ import (
 const hotBlocks = 16
 
 // startWithHBMOnlyBlocks starts two nodes. The first has blocks only in HBM, because they stayed
-// leased while RAM and disk turned over.
+// leased while other blocks evicted them from RAM and disk.
 func startWithHBMOnlyBlocks(
 	t *testing.T,
 ) (nodes [2]testNode, clients [2]*client.Client, ns paging.NamespaceID, hot []paging.BlockHash) {
@@ -42,7 +42,7 @@ func startWithHBMOnlyBlocks(
 	lease, err := c.Fetch(t.Context(),
 		client.FetchRequest{Namespace: ns, Hashes: hot, Wanted: client.TierHBM, Timeout: 10 * time.Second})
 	if err != nil || lease.Usable != hotBlocks {
-		t.Fatalf("%+v, %v", lease, err)
+		t.Fatalf("Fetch = %+v, %v; want %d usable blocks", lease, err, hotBlocks)
 	}
 
 	from := 1000
@@ -123,7 +123,7 @@ func TestDrainCopiesHBMOnlyBlocks(t *testing.T) {
 	last, err := adminClient.Drain(t.Context(), "first", admin.PlanOptions{}, false,
 		func(*admin.Proposal, *admin.PlanStatus) {})
 	if err != nil || last.State != "done" {
-		t.Fatalf("%+v, %v", last, err)
+		t.Fatalf("Drain = %+v, %v; want state done", last, err)
 	}
 
 	if err := clients[0].Close(); err != nil {

@@ -41,7 +41,7 @@ func TestHitPathAllocations(t *testing.T) {
 		var lost []uint64
 		return testing.AllocsPerRun(500, func() {
 			if done, err := att.TryFetch(&r, &res); !done || err != nil || int(res.UsableBlocks) != blocks {
-				t.Fatal(done, err, int(res.UsableBlocks))
+				t.Fatalf("TryFetch = %v, %v with %d usable blocks, want %d", done, err, res.UsableBlocks, blocks)
 			}
 			lost = att.Release([]uint64{res.LeaseId}, nil, lost[:0])
 		})
@@ -53,6 +53,6 @@ func TestHitPathAllocations(t *testing.T) {
 
 	after := n.Metrics().Hierarchy
 	if after.LoadedBytes != before.LoadedBytes || after.CommittedBytes != before.CommittedBytes {
-		t.Error("a hit moved bytes")
+		t.Error("a cache hit copied page data")
 	}
 }

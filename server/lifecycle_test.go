@@ -346,7 +346,7 @@ func TestClientSurvivesRestart(t *testing.T) {
 	write(t, c, ns, blockHashes(0, 4))
 }
 
-func TestTwoNodesOnOneSocketOrDirectory(t *testing.T) {
+func TestTwoNodesOnOneSocket(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	startNode(t, cfg)

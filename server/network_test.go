@@ -166,9 +166,8 @@ func TestTCPAuthorization(t *testing.T) {
 	n := startNode(t, cfg)
 	secure := credentials.NewTLS(&tls.Config{RootCAs: pool})
 	lookup := func(conn *grpc.ClientConn) error {
-		_, err := kvtierv1.NewPagesServiceClient(
-			conn,
-		).Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
+		_, err := kvtierv1.NewPagesServiceClient(conn).
+			Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
 		return kvstatus.Err(err)
 	}
 
@@ -264,9 +263,8 @@ func TestStalledReaderIsCancelledAtDeadline(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
 
-	s, err := kvtierv1.NewPagesServiceClient(
-		conn,
-	).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
+	s, err := kvtierv1.NewPagesServiceClient(conn).
+		ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -335,20 +333,20 @@ func TestBrokenUploads(t *testing.T) {
 		chunk(2, 0, 0, good(2)[:100], sum(2)), chunk(2, 0, 100, good(2)[100:], sum(2)))
 	corrupt := byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_CORRUPT)
 	if err != nil || !bytes.Equal(got, []byte{committed, corrupt, committed}) {
-		t.Errorf("one page with a wrong sum: %v, %v", got, err)
+		t.Errorf("one page with a wrong checksum: %v, %v", got, err)
 	}
 
 	more := blockHashes(10, 2)
 	for name, chunks := range map[string][]*kvtierv1.WritePagesRequest{
-		"cut page":         {chunk(0, 0, 0, good(0)[:100], 0)},
-		"gap":              {chunk(0, 0, 0, good(0)[:100], 0), chunk(0, 0, 200, good(0)[200:], 0)},
-		"too long":         {chunk(0, 0, 0, good(0)[:100], 0), chunk(0, 0, 100, good(0), 0)},
-		"blocks falling":   {chunk(1, 0, 0, good(1), sum(1)), chunk(0, 0, 0, good(0), sum(0))},
-		"unknown block":    {chunk(2, 0, 0, good(0), sum(0))},
-		"unknown part":     {chunk(0, 1, 0, good(0), sum(0))},
-		"second header":    {{Message: &kvtierv1.WritePagesRequest_Header{Header: &kvtierv1.WritePagesHeader{}}}},
-		"empty chunk":      {chunk(0, 0, 0, nil, 0)},
-		"starts in middle": {chunk(0, 0, 5, good(0)[5:], 0)},
+		"truncated page":       {chunk(0, 0, 0, good(0)[:100], 0)},
+		"gap":                  {chunk(0, 0, 0, good(0)[:100], 0), chunk(0, 0, 200, good(0)[200:], 0)},
+		"too long":             {chunk(0, 0, 0, good(0)[:100], 0), chunk(0, 0, 100, good(0), 0)},
+		"blocks out of order":  {chunk(1, 0, 0, good(1), sum(1)), chunk(0, 0, 0, good(0), sum(0))},
+		"unknown block":        {chunk(2, 0, 0, good(0), sum(0))},
+		"unknown part":         {chunk(0, 1, 0, good(0), sum(0))},
+		"second header":        {{Message: &kvtierv1.WritePagesRequest_Header{Header: &kvtierv1.WritePagesHeader{}}}},
+		"empty chunk":          {chunk(0, 0, 0, nil, 0)},
+		"nonzero first offset": {chunk(0, 0, 5, good(0)[5:], 0)},
 	} {
 		if _, err := upload(more, chunks...); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v, want invalid", name, err)

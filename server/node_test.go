@@ -80,8 +80,8 @@ func blockHashes(from, n int) []paging.BlockHash {
 }
 
 // fillPage writes the expected contents of a page.
-func fillPage(dst []byte, name paging.BlockHash, part int) {
-	seed := binary.LittleEndian.Uint64(name[:]) + uint64(part)*7919
+func fillPage(dst []byte, hash paging.BlockHash, part int) {
+	seed := binary.LittleEndian.Uint64(hash[:]) + uint64(part)*7919
 	for i := range dst {
 		if i%8 == 0 {
 			seed = seed*6364136223846793005 + 1442695040888963407
@@ -90,9 +90,9 @@ func fillPage(dst []byte, name paging.BlockHash, part int) {
 	}
 }
 
-func wantPage(n int, name paging.BlockHash, part int) []byte {
+func wantPage(n int, hash paging.BlockHash, part int) []byte {
 	b := make([]byte, n)
-	fillPage(b, name, part)
+	fillPage(b, hash, part)
 	return b
 }
 

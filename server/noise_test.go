@@ -219,7 +219,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			defer tick.Stop()
 			for deadline := time.Now().Add(closeTimeout); port.count() < countBefore+want; <-tick.C {
 				if time.Now().After(deadline) {
-					t.Errorf("%s: %d are counted, want %d", port.what, port.count()-countBefore, want)
+					t.Errorf("%s: counted %d refusals, want %d", port.what, port.count()-countBefore, want)
 					return
 				}
 			}

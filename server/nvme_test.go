@@ -56,7 +56,7 @@ func awaitOnDisk(t testing.TB, n testNode) {
 	})
 }
 
-func TestPagesComeBackFromDiskAndSurviveARestart(t *testing.T) {
+func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 	t.Parallel()
 	cfg := twoTiers(t)
 	n := startNode(t, cfg)
@@ -142,7 +142,7 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 
 	checkLease(t, l, hashes[:100], 1)
 	if m := n.Metrics().Hierarchy; m.Fetches != 2 {
-		t.Errorf("a fetch from disk counted as %d", m.Fetches-1)
+		t.Errorf("a fetch from disk was counted %d times, want 1", m.Fetches-1)
 	}
 }
 

@@ -94,7 +94,7 @@ func TestDrainByAnOperator(t *testing.T) {
 		case dry != (last == nil):
 			t.Errorf("after a dry run (%v): %+v", dry, last)
 		case !dry && (last.State != "done" || last.Moved != 1 || last.CopiedBytes < 150*2*10000):
-			t.Errorf("%+v", last)
+			t.Errorf("got %+v, want a finished drain with 1 move and at least 150 blocks copied", last)
 		}
 	}
 

@@ -299,10 +299,10 @@ func closeSockets() error {
 }
 
 // broadcast sends a command to all engines, then waits for their responses.
-func broadcast(t *testing.T, what, want string, engines ...*child) {
+func broadcast(t *testing.T, command, want string, engines ...*child) {
 	t.Helper()
 	for _, e := range engines {
-		fmt.Fprintln(e.in, what)
+		fmt.Fprintln(e.in, command)
 	}
 	for i, e := range engines {
 		if line := e.line(t); line != want {
@@ -388,7 +388,7 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 			l, err := c.Fetch(t.Context(),
 				client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second})
 			if err != nil || l.Usable == 0 {
-				t.Fatalf("%+v, %v", l, err)
+				t.Fatalf("Fetch into HBM = %+v, %v; want a hit", l, err)
 			}
 			if err := l.Release(t.Context()); err != nil {
 				t.Fatal(err)

@@ -83,7 +83,7 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 	return nil
 }
 
-// rowsOpen counts this process's descriptors for such files.
+// rowsOpen counts this process's descriptors for the files that copyRows creates.
 func rowsOpen(t *testing.T) (n int) {
 	t.Helper()
 	fds, err := os.ReadDir("/proc/self/fd")

@@ -325,10 +325,7 @@ func TestNodeKilled(t *testing.T) {
 			t.Error("the node was not killed")
 		}
 		_, err = c.Lookup(t.Context(), ns, blockHashes(0, 1), paging.PartSet{})
-		if !errors.Is(
-			err,
-			paging.ErrUnavailable,
-		) {
+		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("round %d: call to a killed node: %v", round, err)
 		}
 
@@ -397,7 +394,7 @@ func TestLockHeldByAnotherProcess(t *testing.T) {
 		}
 
 		if after := readTree(t, cfg.Dir); f != files[1] && len(after) != len(before) {
-			t.Errorf("%s: %d files, were %d", f, len(after), len(before))
+			t.Errorf("%s: got %d files, want the original %d", f, len(after), len(before))
 		}
 		locker.signal(t, syscall.SIGKILL)
 		_ = locker.cmd.Wait() // it was killed

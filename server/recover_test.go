@@ -128,7 +128,7 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 	w.stop(t, 0)
 	r, err := server.RecoverCluster(options)
 	if err != nil || r.Sessions != 1 || r.NewCluster == r.OldCluster {
-		t.Fatalf("%+v, %v", r, err)
+		t.Fatalf("RecoverCluster = %+v, %v; want 1 session and a new cluster ID", r, err)
 	}
 	if saved, err := directory.PlanRecovery(filepath.Join(r.Backup, "directory"), r.Node); err != nil ||
 		saved.LastIndex != r.LastIndex || saved.Epoch != r.Epoch {
@@ -143,7 +143,7 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 
 	// The lost voters could have granted any number of epochs in the meantime.
 	if after := w.appendToSession(t, 10, 20); after.Blocks != 10 || after.Epoch < before.Epoch+1<<30 {
-		t.Errorf("the session is %+v, and was %+v", after, before)
+		t.Errorf("got session %+v, want 10 blocks and an epoch at least 2^30 above that of %+v", after, before)
 	}
 }
 
@@ -241,7 +241,7 @@ func TestLostReplicaDoesNotBootstrap(t *testing.T) {
 	first := startNode(t, clusterConfig(t, ""))
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
 	record := filepath.Join(first.Config.Dir, "cluster.json")
-	testutil.Eventually(t, "the first knows the second", func() bool {
+	testutil.Eventually(t, "the first node records its peer's address", func() bool {
 		b, err := os.ReadFile(record)
 		return err == nil && strings.Contains(string(b), second.PeerAddr())
 	})
@@ -258,6 +258,6 @@ func TestLostReplicaDoesNotBootstrap(t *testing.T) {
 	cfg.Join = ""
 	s, err := startNode(t, cfg).adminClient(t).Status(t.Context())
 	if err != nil || s.Cluster.Voters != 0 {
-		t.Errorf("%+v, %v: want no voter", s.Cluster, err)
+		t.Errorf("got cluster status %+v, %v; want no voters", s.Cluster, err)
 	}
 }

@@ -114,7 +114,7 @@ func TestReloadTenantsAndQuotas(t *testing.T) {
 	}
 
 	if stored := fill(0); stored == 0 || stored > 16 {
-		t.Errorf("%d blocks of 64 KiB within 1 MiB", stored)
+		t.Errorf("stored %d blocks of 64 KiB under a 1 MiB quota, want 1 to 16", stored)
 	}
 	withQuota(4 << 20)
 	testutil.Eventually(t, "3 MiB fit within 4 MiB", func() bool { return fill(0) == 48 })
@@ -160,12 +160,13 @@ func TestReloadReportsWhatItCannotApply(t *testing.T) {
 		{"quota that needs more RAM", func(cfg *config.Config) {
 			cfg.RAMBytes, cfg.Tenants[0].RAMBytes = 1<<30, 512<<20
 		}, true, "changing ram needs a restart"},
-		{"size", func(cfg *config.Config) { cfg.RAMBytes = 1 << 30 }, false, "restart the node to apply the change of ram"},
+		{"RAM size", func(cfg *config.Config) { cfg.RAMBytes = 1 << 30 }, false,
+			"restart the node to apply the change of ram"},
 		{"no tenants", func(cfg *config.Config) { cfg.Tenants = nil }, false, "the change of tenants"},
-		{"put right", func(*config.Config) {}, false, ""},
+		{"valid again", func(*config.Config) {}, false, ""},
 	} {
 		if err := n.reload(c.change); (err != nil) != c.rejected {
-			t.Errorf("%s: %v", c.name, err)
+			t.Errorf("%s: reload returned %v, want rejected=%v", c.name, err, c.rejected)
 		}
 		problems := strings.Join(must(admin.Status(t.Context())).Problems, "\n")
 		if !strings.Contains(problems, c.problem) || (c.problem == "" && problems != "") {

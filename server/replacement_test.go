@@ -27,7 +27,7 @@ func awaitHealthy(t *testing.T, a *admin.Client, nodes int) {
 	})
 }
 
-func TestNamesakeDoesNotDisplaceALiveNode(t *testing.T) {
+func TestNodeWithSameNameDoesNotReplaceLiveNode(t *testing.T) {
 	t.Parallel()
 	first := startNamed(t, "a", "")
 	a := first.adminClient(t)
@@ -36,7 +36,7 @@ func TestNamesakeDoesNotDisplaceALiveNode(t *testing.T) {
 	startNamed(t, "a", first.PeerAddr())
 	awaitHealthy(t, a, 2)
 	if records := fmt.Sprint(must(a.Audit(t.Context(), time.Time{}, 100))); strings.Contains(records, "node replaced") {
-		t.Error(records)
+		t.Errorf("the live node was replaced; audit log: %s", records)
 	}
 }
 
@@ -60,7 +60,7 @@ func TestRemoveNode(t *testing.T) {
 	health := must(a.Health(t.Context()))
 	if health.Healthy ||
 		!strings.Contains(health.Problems[0], "nodes remove b") {
-		t.Errorf("%+v", health)
+		t.Errorf("got health %+v, want a problem that advises removing b", health)
 	}
 
 	testutil.Eventually(t, "the stopped node is removed", func() bool {
@@ -72,7 +72,7 @@ func TestRemoveNode(t *testing.T) {
 		t.Error("the removed node is listed")
 	}
 
-	// A removed node that was not gone after all joins again.
+	// A removed node rejoins if it starts again.
 	startNode(t, second.Config)
 	awaitHealthy(t, a, 2)
 }

@@ -46,17 +46,23 @@ func TestInvalidRequests(t *testing.T) {
 		{"unknown namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: other, BlockHashes: hashes}), paging.ErrUnknownNamespace, "register"},
 		{"short namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: ns[:31], BlockHashes: hashes}), paging.ErrInvalid, "namespace_id"},
 		{"too many parts", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: make([]uint64, 5)}), paging.ErrInvalid, "5 words"},
-		{"wrong part", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: []uint64{4}}), paging.ErrInvalid, "2 parts"},
+		{"part out of range", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: []uint64{4}}),
+			paging.ErrInvalid, "2 parts"},
 		{"no block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns}), paging.ErrInvalid, "at least one"},
 		{"too many blocks", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: tooMany}), paging.ErrInvalid, "1048576"},
-		{"duplicate", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: twice}), paging.ErrInvalid, "block 3 repeats block 0"},
+		{"duplicate block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: twice}), paging.ErrInvalid,
+			"block 3 repeats block 0"},
 		{"unknown lease", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, PrefixLease: 12}), paging.ErrNotFound, "prefix_lease"},
 		{"no group", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, ForGroup: true}), paging.ErrInvalid, "group"},
-		{"nvme slots", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, WantedTier: kvtierv1.Tier_TIER_NVME}), paging.ErrInvalid, "wanted_tier"},
-		{"negative time", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Timeout: durationpb.New(-time.Second)}), paging.ErrInvalid, "timeout"},
+		{"wanted tier is NVMe",
+			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, WantedTier: kvtierv1.Tier_TIER_NVME}),
+			paging.ErrInvalid, "wanted_tier"},
+		{"negative timeout",
+			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Timeout: durationpb.New(-time.Second)}),
+			paging.ErrInvalid, "timeout"},
 		{"reserve, wrong part", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: hashes, Parts: []uint64{8}}), paging.ErrInvalid, "2 parts"},
 		{"reserve, long ttl", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: hashes, Ttl: durationpb.New(time.Hour)}), paging.ErrInvalid, "10m"},
-		{"other attachment", func(ctx context.Context) error {
+		{"unknown attachment", func(ctx context.Context) error {
 			_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: make([]byte, 16), NamespaceId: ns, BlockHashes: hashes})
 			return err
 		}, paging.ErrUnknownAttachment, "attachment"},
@@ -72,7 +78,7 @@ func TestInvalidRequests(t *testing.T) {
 			_, err := e.pages.RegisterNamespace(ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(paging.MaxPageBytes+1, 1)})
 			return err
 		}, paging.ErrBadLayout, ""},
-		{"page beyond this node", func(ctx context.Context) error {
+		{"page too large for this node", func(ctx context.Context) error {
 			_, err := e.pages.RegisterNamespace(ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(20<<20, 1)})
 			return err
 		}, paging.ErrBadLayout, ""},

@@ -41,7 +41,8 @@ func TestCommitAfterDeadline(t *testing.T) {
 	a.reserve(ns, written, time.Minute)
 	if o := b.reserve(ns, written, time.Minute); !bytes.Equal(o.GetOutcomes(), bytes.Repeat([]byte{inFlight}, 4)) ||
 		o.GetInFlightFor().AsDuration() <= 0 {
-		t.Errorf("while another writes: %v, in flight for %v", o.GetOutcomes(), o.GetInFlightFor().AsDuration())
+		t.Errorf("reserve during another engine's write: %v, in flight for %v",
+			o.GetOutcomes(), o.GetInFlightFor().AsDuration())
 	}
 
 	hashes := blockHashes(0, 4)
@@ -395,6 +396,6 @@ func TestAbortOnTheStream(t *testing.T) {
 		t.Errorf("a token of 15 bytes: %v", err)
 	}
 	if got := e.put(ns, blockHashes(0, 4)); !bytes.Equal(got, bytes.Repeat([]byte{committed}, 4)) {
-		t.Errorf("the blocks afterwards: %v", got)
+		t.Errorf("write after the abort: got %v, want all committed", got)
 	}
 }

@@ -140,9 +140,10 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 		conf   *tls.Config
 		status int
 	}{
-		"the tenant":     {engineOf(ca, auth.DefaultTenant), http.StatusOK},
+		"same tenant":    {engineOf(ca, auth.DefaultTenant), http.StatusOK},
 		"another tenant": {engineOf(ca, "other"), http.StatusNotFound},
-		"a node":         {ca.clientConfig(ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, 0)), http.StatusForbidden},
+		"node certificate": {ca.clientConfig(ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, 0)),
+			http.StatusForbidden},
 		"plain HTTP":     {nil, http.StatusForbidden},
 		"no certificate": {ca.clientConfig(nil), 0},
 		"another CA":     {engineOf(newAuthority(t, "c"), auth.DefaultTenant), 0},

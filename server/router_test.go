@@ -76,12 +76,12 @@ func longest(t testing.TB, reply, tenant, instance string) uint64 {
 	}
 
 	if err := json.Unmarshal([]byte(reply), &got); err != nil {
-		t.Fatalf("%v: %s", err, reply)
+		t.Fatalf("decode response: %v: %s", err, reply)
 	}
 
 	m := got[tenant][instance]
 	if m.Longest != m.CPU {
-		t.Errorf("%s: the longest match is in RAM: %s", instance, reply)
+		t.Errorf("%s: longest_matched differs from CPU: %s", instance, reply)
 	}
 	return m.Longest
 }
@@ -191,7 +191,7 @@ func TestRouterAPI(t *testing.T) {
 	} {
 		if status, reply := first.post(t, "/query", other, ""); status != http.StatusOK ||
 			longest(t, reply, "default", "first") != 0 {
-			t.Errorf("%v: %d %s", other["model"], status, reply)
+			t.Errorf("query for model %v: got %d %s, want no match", other["model"], status, reply)
 		}
 	}
 
@@ -421,7 +421,7 @@ func TestRouterInstanceLimitIsFair(t *testing.T) {
 	}
 
 	if registered < 100 || register(tokenB, "theirs") != http.StatusOK {
-		t.Errorf("tenant a has %d, and b has no room", registered)
+		t.Errorf("tenant a registered %d instances, want at least 100 and room left for b", registered)
 	}
 
 	cfg = clusterConfig(t, n.PeerAddr())

@@ -43,7 +43,7 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	d, err := c.Session(ctx, "", "long")
 	if err != nil || d.Blocks != blocks || d.Tokens != 1_000_000 || d.AbsentBlocks != blocks-stored ||
 		len(d.Runs) != 2 {
-		t.Errorf("%+v, %v", d, err)
+		t.Errorf("Session = %+v, %v; want %d blocks, %d of them stored", d, err, blocks, stored)
 	}
 
 	p, err := c.LookupSession(ctx, all, paging.PartSet{})
@@ -140,13 +140,20 @@ func TestInvalidSessionRanges(t *testing.T) {
 		request *kvtierv1.FetchRequest
 		want    error
 	}{
-		"names and a range":    {&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, SessionRange: span("s", 0, 0)}, paging.ErrInvalid},
-		"another namespace":    {&kvtierv1.FetchRequest{NamespaceId: other, SessionRange: span("s", 0, 0)}, paging.ErrInvalid},
-		"past its end":         {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 0, 11)}, paging.ErrInvalid},
-		"turned round":         {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 5, 4)}, paging.ErrInvalid},
-		"of nothing":           {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 10, 0)}, paging.ErrNotFound},
-		"no such session":      {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("t", 0, 0)}, paging.ErrNotFound},
-		"invalid session name": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("a/b", 0, 0)}, paging.ErrInvalid},
+		"both hashes and a range": {&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes,
+			SessionRange: span("s", 0, 0)}, paging.ErrInvalid},
+		"another namespace": {&kvtierv1.FetchRequest{NamespaceId: other, SessionRange: span("s", 0, 0)},
+			paging.ErrInvalid},
+		"range past the end": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 0, 11)},
+			paging.ErrInvalid},
+		"reversed range": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 5, 4)},
+			paging.ErrInvalid},
+		"empty range": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 10, 0)},
+			paging.ErrNotFound},
+		"no such session": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("t", 0, 0)},
+			paging.ErrNotFound},
+		"invalid session name": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("a/b", 0, 0)},
+			paging.ErrInvalid},
 	} {
 		x.request.Attachment = e.id
 		if _, err := e.pages.Fetch(e.ctx, x.request); !errors.Is(kvstatus.Err(err), x.want) {

@@ -95,7 +95,7 @@ func TestSessionLifecycle(t *testing.T) {
 		},
 	)
 	if err != nil || !move.Moved() || plan == nil {
-		t.Fatalf("%+v, %v", move, err)
+		t.Fatalf("MigrateSession = %+v, %v; want a completed move with a plan", move, err)
 	}
 
 	testutil.Eventually(t, "the source counts the migration",
@@ -103,7 +103,7 @@ func TestSessionLifecycle(t *testing.T) {
 	if m := first.Metrics().Cluster.Sessions; m.Known != 1 || m.Appends == 0 || m.AppendedBlocks != 200 ||
 		m.MigrationsAborted != 0 ||
 		m.Paused <= 0 {
-		t.Errorf("%+v", m)
+		t.Errorf("got session metrics %+v, want 1 session, 200 appended blocks and no aborts", m)
 	}
 
 	testutil.Eventually(t, "both replicas are up to date", func() bool {
@@ -153,12 +153,12 @@ func TestSessionLifecycle(t *testing.T) {
 
 	l, err := engines["second"].Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", To: 200})
 	if err != nil || l.Rows != 200 {
-		t.Fatalf("want nothing left to copy or load: %v, %v", l, err)
+		t.Fatalf("fetch without waiting: got %v, %v; want 200 rows", l, err)
 	}
 
 	for _, tier := range l.Tiers {
 		if tier != client.TierRAM {
-			t.Fatalf("a block comes from %v", tier)
+			t.Fatalf("got a block from %v, want RAM", tier)
 		}
 	}
 
@@ -177,12 +177,12 @@ func TestSessionLifecycle(t *testing.T) {
 	detail, err := adminClient.Session(ctx, "", "s")
 	if err != nil || detail.Blocks != 210 || detail.Epoch != 2 || detail.Moves != 1 || len(detail.Runs) == 0 ||
 		len(detail.AtOwner) == 0 {
-		t.Errorf("%+v, %v", detail, err)
+		t.Errorf("Session = %+v, %v; want 210 blocks, epoch 2 and 1 move", detail, err)
 	}
 	list, more, err := adminClient.Sessions(ctx, client.SessionFilter{Usage: true, Node: second.Config.Name})
 	if err != nil || len(list) != 1 ||
 		more {
-		t.Errorf("%+v, %v, %v", list, more, err)
+		t.Errorf("Sessions = %+v, %v, %v; want exactly one", list, more, err)
 	}
 
 	if err := adminClient.CloseSession(ctx, "", "s"); err != nil {
@@ -339,6 +339,6 @@ func TestNoSessionsWithoutACluster(t *testing.T) {
 	}
 	_, err = c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 	if !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("%v", err)
+		t.Errorf("OpenSession: got %v, want ErrIncompatible", err)
 	}
 }

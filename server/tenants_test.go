@@ -110,16 +110,13 @@ func TestTenantIsolation(t *testing.T) {
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("B released A's lease: %d held", m.Leases)
 	}
-	_, err = b.pages.Commit(
-		b.ctx,
-		&kvtierv1.CommitRequest{Attachment: b.id, Reservation: reservation.GetReservation()},
-	)
+	_, err = b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Reservation: reservation.GetReservation()})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("commit of A's reservation: %v", err)
 	}
 
-	scanFor(t, b, wantPage(4096, hashes[0], 0)[:64])
-	scanFor(t, a, wantPage(4096, blockHashes(2000, 1)[0], 0)[:64])
+	checkNotMapped(t, b, wantPage(4096, hashes[0], 0)[:64])
+	checkNotMapped(t, a, wantPage(4096, blockHashes(2000, 1)[0], 0)[:64])
 	if !bytes.Contains(allMapped(t, a), wantPage(4096, hashes[0], 0)[:64]) {
 		t.Error("test is ineffective: the scan does not find A's own data")
 	}
@@ -144,7 +141,7 @@ func lastWritten(e *rawEngine) int {
 	return 0
 }
 
-func scanFor(t testing.TB, e *rawEngine, secret []byte) {
+func checkNotMapped(t testing.TB, e *rawEngine, secret []byte) {
 	t.Helper()
 	if bytes.Contains(allMapped(t, e), secret) {
 		t.Error("another tenant's data is in the engine's mapped memory")

@@ -129,12 +129,14 @@ func TestCertificateAuthorization(t *testing.T) {
 		{"read-only", ca.issue(holder(auth.RoleNameReadOnly, "a"), 0), "", paging.ErrDenied, nil, false},
 		{"engine with an operator's token", ca.issue(engine, 0), tokenOps, paging.ErrUnknownNamespace, nil, false},
 		{"engine with a wrong token", ca.issue(engine, 0), tokenA + "x", paging.ErrDenied, paging.ErrDenied, false},
-		{"a node", ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, 0), "", paging.ErrDenied, paging.ErrDenied, false},
+		{"node certificate", ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, 0), "", paging.ErrDenied,
+			paging.ErrDenied, false},
 		{"unknown tenant", ca.issue(holder(auth.RoleNameOperator, "z"), 0), tokenOps, paging.ErrDenied, paging.ErrDenied, true},
-		{"expired", ca.issue(engine, 2*time.Hour), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
+		{"expired certificate", ca.issue(engine, 2*time.Hour), tokenA, paging.ErrUnavailable, paging.ErrUnavailable,
+			true},
 		{"another authority", foreign.issue(engine, 0), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
 		{"another cluster", otherCluster.issue(engine, 0), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
-		{"none", nil, tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
+		{"no certificate", nil, tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
 	} {
 		before := n.Metrics().RPC.RefusedPeers
 		conn := dialTCP(t, n, ca.creds(c.keyPair), c.token)
@@ -164,9 +166,8 @@ func TestCertificateAuthorization(t *testing.T) {
 }
 
 func lookupUnknown(t testing.TB, conn *grpc.ClientConn) error {
-	_, err := kvtierv1.NewPagesServiceClient(
-		conn,
-	).Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
+	_, err := kvtierv1.NewPagesServiceClient(conn).
+		Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
 	return kvstatus.Err(err)
 }
 
@@ -207,15 +208,15 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	next.node(cfg.TLS, "renewed")
 	testutil.Eventually(t, "the new certificate is loaded", func() bool { return n.Metrics().TLS.Reloads == 1 })
 	if st := n.Metrics().TLS; st.Identity.Name != "renewed" || st.Reason != "" {
-		t.Errorf("%+v", st)
+		t.Errorf("got TLS status %+v, want the renewed identity and no error", st)
 	}
 	if err := statusOf(t, dialTCP(t, n, next.creds(next.issue(operator, 0)), "")); err != nil {
-		t.Errorf("by the new authority: %v", err)
+		t.Errorf("client certificate from the new CA: %v", err)
 	}
 
 	err = statusOf(t, dialTCP(t, n, next.creds(ca.issue(operator, 0)), ""))
 	if !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("by the old authority: %v", err)
+		t.Errorf("client certificate from the old CA: %v", err)
 	}
 
 	if err := statusOf(t, early); err != nil {
@@ -309,13 +310,16 @@ func TestClusterMutualTLS(t *testing.T) {
 		cfg  config.Config
 		want string
 	}{
-		"another authority":      {nodeConfig(foreign, "three", first.PeerAddr()), "its certificate is not signed by this node's tls.ca"},
-		"its certificate alone":  {foreignCert, "it rejected this node's certificate"},
-		"another cluster":        {nodeConfig(otherCluster, "three", first.PeerAddr()), "it may belong to another cluster"},
-		"no certificate":         {noTLS, "it uses TLS and this node does not"},
-		"plaintext seed":         {nodeConfig(ca, "three", plain.PeerAddr()), "this node uses TLS and it does not"},
-		"a client's certificate": {clientCert, "needs a node certificate"},
-		"closed port":            {nodeConfig(ca, "three", "127.0.0.1:1"), "not every join address responded"},
+		"another authority": {nodeConfig(foreign, "three", first.PeerAddr()),
+			"its certificate is not signed by this node's tls.ca"},
+		"right CA, foreign certificate": {foreignCert, "it rejected this node's certificate"},
+		"another cluster": {nodeConfig(otherCluster, "three", first.PeerAddr()),
+			"it may belong to another cluster"},
+		"no certificate": {noTLS, "it uses TLS and this node does not"},
+		"plaintext seed": {nodeConfig(ca, "three", plain.PeerAddr()),
+			"this node uses TLS and it does not"},
+		"client certificate": {clientCert, "needs a node certificate"},
+		"closed port":        {nodeConfig(ca, "three", "127.0.0.1:1"), "not every join address responded"},
 	} {
 		joins.Go(func() {
 			s, err := server.Open(t.Context(), c.cfg, server.Options{Drivers: servertest.Drivers()})

@@ -87,7 +87,7 @@ func TestTenantByUser(t *testing.T) {
 			t.Errorf("uid %d is tenant %q, %v, want %q", uid, tenant, err, want)
 		}
 		if (uid == 0) != (adminErr == nil) {
-			t.Errorf("uid %d asks the AdminService: %v", uid, adminErr)
+			t.Errorf("GetStatus as uid %d: got %v, want success only for root", uid, adminErr)
 		}
 	}
 	_ = n

@@ -38,7 +38,7 @@ func TestBytesPerToken(t *testing.T) {
 	}
 }
 
-// cycle asks for 100 one-block prompts twice, one per second. A block is 1 MiB.
+// cycle returns a trace that requests 100 one-block prompts twice, one per second. A block is 1 MiB.
 func cycle(target float64) Config {
 	cfg := Config{
 		TraceName: "<cycle>", RAM: []int64{200 << 20, 20 << 20}, NVMe: []int64{0, 100 << 20}, TargetHitRate: target,
@@ -92,6 +92,6 @@ func TestUnreachableTarget(t *testing.T) {
 	report, err := Sweep(t.Context(), cycle(0.9), func(int64, int64) {})
 	if err != nil || report.Smallest != nil ||
 		!strings.Contains(report.Conclusion(), "best possible hit rate for this trace is 50.0%") {
-		t.Errorf("%+v, %v", report, err)
+		t.Errorf("Sweep = %+v, %v; want no configuration and the best hit rate in the conclusion", report, err)
 	}
 }

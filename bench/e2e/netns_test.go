@@ -31,7 +31,7 @@ func newTestNet(t testing.TB, nodes int) (*testNet, error) {
 	n.ip(n.hub(), "address add 10.77.0.254/24 dev br0")
 	for i := range nodes {
 		if text, err := exec.Command("ip", "netns", "add", n.namespace(i)).CombinedOutput(); err != nil {
-			t.Fatalf("%v %s", err, text)
+			t.Fatalf("add a network namespace: %v %s", err, text)
 		}
 		t.Cleanup(func() { _ = exec.Command("ip", "netns", "del", n.namespace(i)).Run() })
 		n.ip(n.hub(), "link add %s type veth peer name eth0 netns %s", n.port(i), n.namespace(i))

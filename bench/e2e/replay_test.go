@@ -220,7 +220,7 @@ func TestLocalIsZeroCopy(t *testing.T) {
 
 	if err := r.Err(); err != nil || r.Fetch64US.P50 == 0 || r.EmptyCallUS.P50 == 0 || r.Ratio == 0 ||
 		r.UnaryRatio == 0 {
-		t.Errorf("%v %+v", err, r)
+		t.Errorf("got error %v and report %+v, want no error and nonzero measurements", err, r)
 	}
 }
 

@@ -35,7 +35,7 @@ type rollout struct {
 	acknowledged map[string][]paging.BlockHash
 }
 
-// address returns a loopback address of its own for each host. The process ID keeps concurrent runs
+// address returns a distinct loopback address for each host. The process ID keeps concurrent runs
 // apart.
 func (r *rollout) address(host, port int) string {
 	return fmt.Sprintf("127.%d.%d.%d:%d", 1+os.Getpid()%250, r.subnet, host+1, port)
@@ -251,7 +251,7 @@ func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
 	r.runOn(0, true, `"failure_tolerance": 1`, "health", "--wait", "-o", "json")
 	r.checkSessions()
 	if nodes, err := r.admin(0).Nodes(t.Context()); err != nil || len(nodes) != rolloutNodes {
-		t.Errorf("%d nodes are listed: %v", len(nodes), err)
+		t.Errorf("got %d nodes, %v; want %d", len(nodes), err, rolloutNodes)
 	}
 	t.Logf("a busy session has %d acknowledged appends", len(r.acknowledged["s0-0"]))
 }

@@ -88,7 +88,7 @@ func TestFolder(t *testing.T) {
 		}
 		if want &&
 			(r.ForeignReader != "ok" || r.Conformance != "ok" || len(r.Attention) != 3 || len(r.Copies.Copies) == 0 || len(r.Movers) != 3) {
-			t.Errorf("%+v", r)
+			t.Errorf("incomplete report: %+v", r)
 		}
 	}
 }

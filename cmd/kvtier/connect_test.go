@@ -20,7 +20,7 @@ func startTCPNode(t *testing.T, args ...string) (rpc, peers string) {
 		_, stdout, stderr := kvtier(t, "nodes", "-o", "json", "--socket", socket)
 		var out struct{ Nodes []admin.NodeStatus }
 		if err := json.Unmarshal([]byte(stdout), &out); err != nil || t.Context().Err() != nil {
-			t.Fatalf("%v: %s%s", err, stdout, stderr)
+			t.Fatalf("list nodes: %v: %s%s", err, stdout, stderr)
 		}
 		if n := out.Nodes; len(n) == 1 && n[0].RPCAddress != "" {
 			return n[0].RPCAddress, n[0].PeerAddress

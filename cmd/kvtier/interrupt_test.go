@@ -272,6 +272,6 @@ func TestKilledCommandsContinue(t *testing.T) {
 	}
 
 	if n := p.nodeState("n1"); n != "left" {
-		t.Errorf("the node is %s", n)
+		t.Errorf("the node is %s after the drain, want left", n)
 	}
 }

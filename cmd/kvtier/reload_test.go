@@ -39,11 +39,8 @@ func TestServeReloads(t *testing.T) {
 	if err := syscall.Kill(os.Getpid(), syscall.SIGHUP); err != nil {
 		t.Fatal(err)
 	}
-	testutil.Eventually(
-		t,
-		"SIGHUP reloads",
-		func() bool { return strings.Contains(log.String(), "reloaded the configuration") },
-	)
+	testutil.Eventually(t, "SIGHUP reloads",
+		func() bool { return strings.Contains(log.String(), "reloaded the configuration") })
 
 	replace(secret, "the-second-token-of-a\n")
 	await("the-first-token-of-a", "unknown token")
@@ -55,6 +52,6 @@ func TestServeReloads(t *testing.T) {
 	replace(file, tenants+"max-attachments: 2000\nlog-level: error\n")
 	await("the-second-token-of-a", "restart the node to apply the change of max-attachments\n")
 	if reloads := strings.Count(log.String(), "reloaded the configuration"); reloads != 2 {
-		t.Errorf("%d reloads were logged, but the last one raised the log level:\n%s", reloads, log)
+		t.Errorf("got %d logged reloads, want 2 (the last one raises the log level):\n%s", reloads, log)
 	}
 }

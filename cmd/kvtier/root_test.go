@@ -182,12 +182,12 @@ func TestExamplesParse(t *testing.T) {
 				continue
 			}
 			if err := found.ParseFlags(rest); err != nil {
-				t.Errorf("%q: %v", line, err)
+				t.Errorf("example %q has invalid flags: %v", line, err)
 				continue
 			}
 
 			if err := found.ValidateArgs(found.Flags().Args()); err != nil {
-				t.Errorf("%q: %v", line, err)
+				t.Errorf("example %q has invalid arguments: %v", line, err)
 			}
 		}
 

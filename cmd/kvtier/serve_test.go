@@ -69,16 +69,11 @@ func startLogged(t *testing.T, args ...string) (socket string, errs *lockedBuffe
 		append(
 			[]string{
 				"serve",
-				"--dir",
-				filepath.Join(dir, "data"),
-				"--socket",
-				socket,
-				"--ram",
-				"16MiB",
-				"--nvme",
-				"32MiB",
-				"--http-listen",
-				"off",
+				"--dir", filepath.Join(dir, "data"),
+				"--socket", socket,
+				"--ram", "16MiB",
+				"--nvme", "32MiB",
+				"--http-listen", "off",
 			},
 			args...),
 	)
@@ -100,11 +95,8 @@ func startLogged(t *testing.T, args ...string) (socket string, errs *lockedBuffe
 	}
 
 	if strings.Contains(out.String(), "disks=loading") {
-		testutil.Eventually(
-			t,
-			"the disk is loaded",
-			func() bool { return strings.Contains(errs.String(), "disk is ready") },
-		)
+		testutil.Eventually(t, "the disk is loaded",
+			func() bool { return strings.Contains(errs.String(), "disk is ready") })
 	}
 	return socket, errs
 }
@@ -188,7 +180,7 @@ func storeBlock(t *testing.T, socket string) string {
 	out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{name}},
 		client.CommitOptions{}, func(_, _ int, dst []byte) error { clear(dst); return nil })
 	if err != nil || out[0] != client.OutcomeCommitted {
-		t.Fatalf("%v, %v", out, err)
+		t.Fatalf("WriteBlocks = %v, %v; want the block committed", out, err)
 	}
 	return name.String()
 }
@@ -201,18 +193,12 @@ func TestReadyLine(t *testing.T) {
 	root.SetArgs(
 		[]string{
 			"serve",
-			"-o",
-			"json",
-			"--nvme",
-			"0",
-			"--socket",
-			filepath.Join(dir, "k.sock"),
-			"--ram",
-			"4MiB",
-			"--listen",
-			"127.0.0.1:0",
-			"--http-listen",
-			"off",
+			"-o", "json",
+			"--nvme", "0",
+			"--socket", filepath.Join(dir, "k.sock"),
+			"--ram", "4MiB",
+			"--listen", "127.0.0.1:0",
+			"--http-listen", "off",
 		},
 	)
 	ctx, stop := context.WithCancel(t.Context())
@@ -286,8 +272,8 @@ func TestServeFailsPreflight(t *testing.T) {
 func TestTwoNodesOnOneDirectory(t *testing.T) {
 	socket := startServe(t)
 	dir := filepath.Join(filepath.Dir(socket), "data")
-	code, _, stderr := kvtier(t, "serve", "--dir", dir, "--socket", socket+"2", "--fd-socket", socket+"3", "--ram",
-		"16MiB", "--nvme", "32MiB", "--http-listen", "off")
+	code, _, stderr := kvtier(t, "serve", "--dir", dir, "--socket", socket+"2", "--fd-socket", socket+"3",
+		"--ram", "16MiB", "--nvme", "32MiB", "--http-listen", "off")
 	if code != exitFailed || !strings.Contains(stderr, dir+" is locked") || !strings.Contains(stderr, "(pid ") {
 		t.Errorf("exit %d, %s", code, stderr)
 	}

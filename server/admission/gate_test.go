@@ -50,7 +50,7 @@ func TestBurstOfClientsIsNotDropped(t *testing.T) {
 		}
 		time.Sleep(evictionGrace)
 		if m := g.Metrics(); m != (Metrics{}) {
-			t.Errorf("%+v", m)
+			t.Errorf("got metrics %+v, want all zero", m)
 		}
 	})
 }
@@ -71,7 +71,7 @@ func TestOnlyAnonymousConnectionsAreLimited(t *testing.T) {
 			t.Errorf("after the timeout: %v; closed: promoted %v, idle %v", err, known.isClosed(), idle.isClosed())
 		}
 
-		// Each permit comes back once, also if the promotion came too late.
+		// Each permit is released once, even if the promotion came too late.
 		late.Promote(func() { released++ })
 		if err := errors.Join(promoted.Close(), promoted.Close(), late.Close()); err != nil || released != 2 {
 			t.Errorf("%d releases, %v", released, err)

@@ -273,7 +273,7 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := lease(b, 2); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("11 pages of 10: %v", err)
+		t.Errorf("11 pages with a limit of 10: got %v, want ErrUnavailable", err)
 	}
 
 	register := func() error {
@@ -372,6 +372,6 @@ func TestRefusedAdoptionKeepsToken(t *testing.T) {
 
 	a.leases.pages = 0
 	if _, err := a.Adopt(token, paging.PartSet{}); err != nil || g.tokenCount() != 0 || pins.refs.Load() != 1 {
-		t.Errorf("adopt again: %v, %d tokens, %d owners", err, g.tokenCount(), pins.refs.Load())
+		t.Errorf("adopt again: %v, %d tokens, %d references", err, g.tokenCount(), pins.refs.Load())
 	}
 }

@@ -30,14 +30,20 @@ func TestRegionRejectsOverlappingParts(t *testing.T) {
 		second *kvtierv1.RegionPart
 		want   error
 	}{
-		"side by side":           {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 2 * page}, nil},
-		"one after the other":    {&kvtierv1.RegionPart{Part: 1, Offset: 2 * blocks * page, BlockStride: page}, nil},
-		"no offset":              {&kvtierv1.RegionPart{Part: 1, BlockStride: 2 * page}, paging.ErrInvalid},
-		"the next block":         {&kvtierv1.RegionPart{Part: 1, Offset: 2 * page, BlockStride: 2 * page}, paging.ErrInvalid},
-		"half way":               {&kvtierv1.RegionPart{Part: 1, Offset: blocks * page, BlockStride: 2 * page}, paging.ErrInvalid},
-		"half way, in the gap":   {&kvtierv1.RegionPart{Part: 1, Offset: (blocks + 1) * page, BlockStride: 2 * page}, nil},
-		"in pieces, in a gap":    {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 2 * page, Pieces: 2, PieceStride: page / 2}, nil},
-		"in pieces, overlapping": {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 4 * page, Pieces: 2, PieceStride: page}, paging.ErrInvalid},
+		"interleaved": {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 2 * page}, nil},
+		"consecutive": {&kvtierv1.RegionPart{Part: 1, Offset: 2 * blocks * page, BlockStride: page},
+			nil},
+		"same offset": {&kvtierv1.RegionPart{Part: 1, BlockStride: 2 * page}, paging.ErrInvalid},
+		"overlaps the next block": {&kvtierv1.RegionPart{Part: 1, Offset: 2 * page, BlockStride: 2 * page},
+			paging.ErrInvalid},
+		"overlaps from the middle": {&kvtierv1.RegionPart{Part: 1, Offset: blocks * page, BlockStride: 2 * page},
+			paging.ErrInvalid},
+		"interleaved from the middle": {&kvtierv1.RegionPart{Part: 1, Offset: (blocks + 1) * page,
+			BlockStride: 2 * page}, nil},
+		"pieces fit between blocks": {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 2 * page, Pieces: 2,
+			PieceStride: page / 2}, nil},
+		"pieces overlap a block": {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 4 * page, Pieces: 2,
+			PieceStride: page}, paging.ErrInvalid},
 	} {
 		r := region{layout: &paging.Layout{Parts: []paging.Part{{PageBytes: page}, {PageBytes: page}}}, blocks: blocks}
 		err := r.setLayout([]*kvtierv1.RegionPart{{BlockStride: 2 * page}, c.second}, 100*page)

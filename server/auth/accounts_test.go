@@ -58,12 +58,12 @@ func TestAuthenticate(t *testing.T) {
 		{"tcp, operator", a, Credentials{}, "Bearer " + operatorToken, "b", true},
 		{"tcp, read-only", a, Credentials{}, "Bearer " + readToken, "", true},
 		{"certificate", a, engineOf("b"), "", "b", false},
-		{"certificate of no tenant here", a, engineOf("c"), "", "", false},
+		{"certificate of an unknown tenant", a, engineOf("c"), "", "", false},
 		{"wrong token", a, local(0), "Bearer " + engineToken + "x", "", false},
 		{"no scheme", a, local(1000), engineToken, "", false},
-		{"open, unix", open, local(3000), "", DefaultTenant, false},
-		{"open, tcp", open, Credentials{}, "", DefaultTenant, false},
-		{"open, some token", open, Credentials{}, "Bearer anything-at-all", DefaultTenant, false},
+		{"no tenants, unix", open, local(3000), "", DefaultTenant, false},
+		{"no tenants, tcp", open, Credentials{}, "", DefaultTenant, false},
+		{"no tenants, arbitrary token", open, Credentials{}, "Bearer anything-at-all", DefaultTenant, false},
 	} {
 		c.creds.Authorization = c.header
 		got, _ := c.accounts.Authenticate(c.creds) // on error the caller must have no rights
@@ -93,7 +93,7 @@ func TestCallerString(t *testing.T) {
 		"token ci (operator of tenant x)": {Token: "ci", Role: RoleOperator, Tenant: "x", Admin: true, Local: true},
 	} {
 		if got := c.String(); got != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("String() = %q, want %q", got, want)
 		}
 	}
 }
@@ -116,12 +116,12 @@ func TestDenialsAreCountedAndRateLimited(t *testing.T) {
 			t.Errorf("log:\n%s", &log)
 		}
 		if all, admin := d.Counts(); all != 1003 || admin != 1002 {
-			t.Errorf("counted %d denials and %d administrative ones", all, admin)
+			t.Errorf("got %d denials, %d administrative; want 1003 and 1002", all, admin)
 		}
 	})
 }
 
-// Shares follow the tenants, and permits that are in use stay accounted for.
+// Update recomputes the tenants' shares and keeps counting the permits in use.
 func TestLimiterFollowsUpdate(t *testing.T) {
 	a := tenantsOf("a")
 	l := a.NewLimiter(120)

@@ -80,14 +80,15 @@ func TestInvalidCertRequests(t *testing.T) {
 	ca, _ := newCA(t, "c")
 	node := Identity{Kind: Node, Name: "a"}
 	for what, r := range map[string]CertRequest{
-		"missing":           {},
+		"no identity":       {},
 		"engine, no tenant": {Identity: Identity{Kind: Client, Name: "a", Role: RoleNameEngine}},
-		"role":              {Identity: Identity{Kind: Client, Name: "a", Role: "root"}},
+		"unknown role":      {Identity: Identity{Kind: Client, Name: "a", Role: "root"}},
 		"node with a role":  {Identity: Identity{Kind: Node, Name: "a", Role: RoleNameOperator}},
-		"name":              {Identity: Identity{Kind: Node, Name: "a/b"}},
-		"host":              {Identity: node, Hosts: []string{"a b"}},
-		"client's host":     {Identity: Identity{Kind: Client, Name: "a", Role: RoleNameOperator}, Hosts: []string{"h"}},
-		"short life":        {Identity: node, Validity: time.Second},
+		"invalid name":      {Identity: Identity{Kind: Node, Name: "a/b"}},
+		"invalid host":      {Identity: node, Hosts: []string{"a b"}},
+		"client with a host": {Identity: Identity{Kind: Client, Name: "a", Role: RoleNameOperator},
+			Hosts: []string{"h"}},
+		"validity too short": {Identity: node, Validity: time.Second},
 	} {
 		if _, err := ca.Issue(r, time.Now()); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v, want %v", what, err, paging.ErrInvalid)
@@ -117,7 +118,7 @@ func TestAuthorityRoundTrip(t *testing.T) {
 	_, two := newCA(t, "two")
 	a, err := LoadAuthority(one.Cert, one.Key)
 	if err != nil || a.Cluster() != "one" {
-		t.Fatalf("%v, %v", a, err)
+		t.Fatalf("LoadAuthority = %v, %v; want the CA of cluster one", a, err)
 	}
 
 	leaf, err := a.Issue(CertRequest{Identity: Identity{Kind: Node, Name: "a"}}, time.Now())
@@ -126,10 +127,10 @@ func TestAuthorityRoundTrip(t *testing.T) {
 	}
 
 	for what, pair := range map[string][2][]byte{
-		"another's key": {one.Cert, two.Key},
-		"no authority":  {leaf.Cert, leaf.Key},
-		"no key":        {one.Cert, one.Cert},
-		"nothing":       {nil, nil},
+		"key of another certificate": {one.Cert, two.Key},
+		"not a CA certificate":       {leaf.Cert, leaf.Key},
+		"no key":                     {one.Cert, one.Cert},
+		"empty input":                {nil, nil},
 	} {
 		if _, err := LoadAuthority(pair[0], pair[1]); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v, want %v", what, err, paging.ErrInvalid)
@@ -175,13 +176,13 @@ func TestGossipKey(t *testing.T) {
 	text := NewGossipKey()
 	key, err := ParseGossipKey(text + "\n")
 	if err != nil || len(key) != GossipKeyBytes || NewGossipKey() == text {
-		t.Errorf("%x, %v", key, err)
+		t.Errorf("ParseGossipKey = %x, %v; want a random key of %d bytes", key, err, GossipKeyBytes)
 	}
 
 	for _, bad := range []string{"", "short", text[:20], text + text, "%%%"} {
 		if _, err := ParseGossipKey(bad); !errors.Is(err, paging.ErrInvalid) ||
 			(bad != "" && strings.Contains(err.Error(), bad)) {
-			t.Errorf("%q: %v", bad, err)
+			t.Errorf("ParseGossipKey(%q): got %v, want ErrInvalid without the key's text", bad, err)
 		}
 	}
 
@@ -313,26 +314,26 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 	}
 
 	for what, corrupt := range map[string]func(){
-		"no certificate":  func() { f.put(f.files.Cert, []byte("no certificate")) },
-		"another's key":   func() { f.put(f.files.Key, first.Key) },
-		"empty authority": func() { f.put(f.files.CA, nil) },
-		"no file":         func() { os.Remove(f.files.Key) },
-		"too long":        func() { f.put(f.files.CA, make([]byte, maxFileBytes+1)) },
-		"one that is over": func() {
+		"malformed certificate":      func() { f.put(f.files.Cert, []byte("no certificate")) },
+		"key of another certificate": func() { f.put(f.files.Key, first.Key) },
+		"empty CA file":              func() { f.put(f.files.CA, nil) },
+		"missing key file":           func() { os.Remove(f.files.Key) },
+		"oversized CA file":          func() { f.put(f.files.CA, make([]byte, maxFileBytes+1)) },
+		"expired certificate": func() {
 			r := node("old")
 			r.Validity = time.Minute
 			f.advance(-time.Hour)
 			f.issue(ca, caPair, r)
 			f.advance(time.Hour)
 		},
-		"a client's certificate": func() {
+		"client certificate": func() {
 			f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Client, Name: "ops", Role: RoleNameOperator}, Validity: 24 * time.Hour})
 		},
-		"another cluster's node": func() {
+		"node of another cluster": func() {
 			other, pair := newCA(t, "other")
 			f.issue(other, pair, node("good"))
 		},
-		"unknown word in name": func() { f.put(f.files.Cert, certWithUnknownParam(t, ca, third)) },
+		"unknown URI parameter": func() { f.put(f.files.Cert, certWithUnknownParam(t, ca, third)) },
 	} {
 		f.issue(ca, caPair, node("good"))
 		before := reloadStatus()
@@ -349,7 +350,7 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 		st := s.Status()
 		if st.Identity.Name != "good" || st.Reloads != before.Reloads || st.Failures != before.Failures+1 ||
 			st.Reason == "" {
-			t.Errorf("%s: %+v after %+v", what, st, before)
+			t.Errorf("%s: got status %+v, want one more failure than %+v", what, st, before)
 		}
 		if n := strings.Count(f.log.String(), "rejected new certificates"); n != 1 {
 			t.Errorf("%s: logged %d times, want once:\n%s", what, n, f.log.String())

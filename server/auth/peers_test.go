@@ -36,7 +36,7 @@ func openPeerPort(t *testing.T, id placement.NodeID, s *peer.TLS, resolve map[pl
 }
 
 // The peer port accepts only node certificates of its own cluster, in both directions.
-func TestPeersAreNodesOfTheCluster(t *testing.T) {
+func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 	one := placement.NodeID{1}
 	two := placement.NodeID{2}
 	ca, caPair := newCA(t, "c")
@@ -53,11 +53,20 @@ func TestPeersAreNodesOfTheCluster(t *testing.T) {
 		refusal peer.Refusal
 		dialed  bool // by node one
 	}{
-		{"a node", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NotRefused, true},
-		{"its id", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Names: []string{peer.NodeName(two)}}, 0, peer.NotRefused, true},
-		{"another's id", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Names: []string{peer.NodeName(placement.NodeID{3})}}, 0, peer.WrongName, false},
-		{"a client", ca, caPair, CertRequest{Identity: Identity{Kind: Client, Name: "two", Role: RoleNameOperator}}, 0, peer.WrongName, false},
-		{"expired", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Validity: time.Hour}, 2 * time.Hour, peer.NoTLS, false},
+		{"node certificate", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NotRefused,
+			true},
+		{"matching node ID", ca, caPair,
+			CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Names: []string{peer.NodeName(two)}}, 0,
+			peer.NotRefused, true},
+		{"ID of another node", ca, caPair,
+			CertRequest{Identity: Identity{Kind: Node, Name: "two"},
+				Names: []string{peer.NodeName(placement.NodeID{3})}}, 0, peer.WrongName, false},
+		{"client certificate", ca, caPair,
+			CertRequest{Identity: Identity{Kind: Client, Name: "two", Role: RoleNameOperator}}, 0, peer.WrongName,
+			false},
+		{"expired certificate", ca, caPair,
+			CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Validity: time.Hour}, 2 * time.Hour, peer.NoTLS,
+			false},
 		{"another authority", foreign, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NoTLS, false},
 		{
 			"another cluster", otherCA, otherPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}},
@@ -135,7 +144,7 @@ func TestOneAuthorityTwoClusters(t *testing.T) {
 	}{{a, two}, {b, one}} {
 		if conn, err := d.mux.Dial(t.Context(), d.to); err == nil {
 			closeAll(t, conn)
-			t.Errorf("node %v was reached", d.to)
+			t.Errorf("dial to node %v of another cluster succeeded", d.to)
 		}
 	}
 }

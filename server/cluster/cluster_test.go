@@ -198,9 +198,9 @@ func TestMinority(t *testing.T) {
 			hashes []paging.BlockHash
 			want   int
 		}{
-			{"its own", own, 8},
-			{"of a node that it reaches", reachable, 8},
-			{"of a node that it does not reach", unreachable, 0},
+			{"on the local node", own, 8},
+			{"on a reachable node", reachable, 8},
+			{"on an unreachable node", unreachable, 0},
 		} {
 			got, _ := m.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: x.hashes}, time.Second)
 			if got.usable != x.want || got.took > 100*time.Millisecond {
@@ -215,10 +215,7 @@ func TestMinority(t *testing.T) {
 			t.Errorf("proposal in the minority: %v", err)
 		}
 		err := m.Cluster.Directory().ReadLatest(ctx, func(*dirstate.State) {})
-		if !errors.Is(
-			err,
-			paging.ErrUnavailable,
-		) {
+		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("linearizable read in the minority: %v", err)
 		}
 
@@ -403,7 +400,7 @@ func TestRemovedNodeRejoins(t *testing.T) {
 					if x.jump > 24*time.Hour {
 						tc.Nodes[0].Cluster.Directory().Read(func(s *dirstate.State) {
 							if n := len(s.Nodes()); n != 2 {
-								t.Errorf("%d nodes are known", n)
+								t.Errorf("got %d nodes in the directory, want 2", n)
 							}
 						})
 					}
@@ -458,7 +455,7 @@ func TestRefusedCommandIsNotRetried(t *testing.T) {
 			}
 		}
 
-		// Nor does a refused namespace hold up the next one.
+		// A refused namespace does not block the next announcement.
 		next := tiertest.Namespace(9)
 		tc.Nodes[1].Cluster.Announce(huge)
 		tc.Nodes[1].Cluster.Announce(next)
@@ -484,7 +481,7 @@ func TestNamespaceExpiry(t *testing.T) {
 		unused := tiertest.Namespace(8)
 		late := tiertest.Namespace(9)
 		tc.Nodes[0].Cluster.Announce(unused)
-		tc.Eventually(5*time.Second, "the third is announced", func() bool { return known(unused) })
+		tc.Eventually(5*time.Second, "the unused namespace is announced", func() bool { return known(unused) })
 
 		tc.Net.Isolate(0, 3, true)
 		time.Sleep(5 * time.Second)

@@ -132,6 +132,7 @@ func (m *testNode) fetchRandom(r *rand.Rand, ns paging.NamespaceID, c int) {
 	}
 }
 
+// change calls f with the node's tiers, unless the node is down.
 func (m *testNode) change(f func(*tier.Hierarchy) error) {
 	h, leave, ok := m.Acquire()
 	if !ok {
@@ -249,7 +250,7 @@ func (tc *testCluster) checkUnion(r *rand.Rand) {
 			// Fetching may have evicted other local blocks.
 			after := tc.union(x.ns, hashes, x.all)
 			if !ok || got.usable < min(want, after) || got.usable > max(want, after) {
-				tc.T.Errorf("node %d got %d blocks of chain %d, all hold %d: %v",
+				tc.T.Errorf("node %d got %d blocks of chain %d, want %d; misses: %v",
 					m.Index, got.usable, c, want, got.misses)
 			}
 		}

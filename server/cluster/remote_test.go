@@ -26,7 +26,7 @@ func TestStaleClaimIsWithdrawn(t *testing.T) {
 		tc.Eventually(time.Second, "the claim is seen", func() bool { return local.claimDiff(owner) != "" })
 		for start := time.Now(); local.claimDiff(owner) != ""; time.Sleep(100 * time.Millisecond) {
 			if time.Since(start) > 20*time.Second {
-				t.Fatal("the wrong claim is still there")
+				t.Fatal("the stale claim was not withdrawn")
 			}
 			if got := local.usable(tc.NamespaceID, hashes); got != 0 {
 				t.Fatalf("fetched %d nonexistent blocks", got)
@@ -34,7 +34,7 @@ func TestStaleClaimIsWithdrawn(t *testing.T) {
 		}
 
 		if n := owner.Tiers.Metrics().ServedAbsentPages; n == 0 || n > 10 {
-			t.Errorf("the owner was asked %d times", n)
+			t.Errorf("the owner got %d requests for the absent page, want 1 to 10", n)
 		}
 	})
 }
@@ -71,7 +71,7 @@ func TestCorruptSourcePage(t *testing.T) {
 		for _, hashes := range [][]paging.BlockHash{inRAM, onDisk} {
 			got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, time.Second)
 			if got.usable != 1 || len(got.misses) == 0 || got.misses[0].Reason != paging.ReasonCorrupt {
-				t.Errorf("%d blocks before a damaged one, %v", got.usable, got.misses)
+				t.Errorf("got %d blocks and misses %v, want 1 block and a corrupt miss", got.usable, got.misses)
 			}
 			tc.Eventually(2*time.Second, "the damaged copy is dropped, and no other", func() bool {
 				local.usable(tc.NamespaceID, hashes) // the first report may find no control connection
@@ -98,7 +98,7 @@ func TestCorruptRAMCopyFallsBackToDisk(t *testing.T) {
 		hold, err := owner.Tiers.Fetch(context.Background(),
 			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes})
 		if err != nil || hold.Usable != 3 {
-			t.Fatal(hold.Usable, err)
+			t.Fatalf("Fetch: got %d blocks, %v; want 3", hold.Usable, err)
 		}
 
 		hold.Page(1, 0)[100] ^= 1
@@ -126,7 +126,7 @@ func TestCorruptLocalPartIsFetchedRemotely(t *testing.T) {
 		local.FaultyDisk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
 		got, _ := local.fetch(tier.FetchRequest{Namespace: tc.tpID, Hashes: hashes}, time.Second)
 		if got.usable != 4 || got.tiers[0] != paging.TierRemote {
-			t.Errorf("%d blocks from %v: %v", got.usable, got.tiers, got.misses)
+			t.Errorf("got %d blocks from %v with misses %v, want 4 from peers", got.usable, got.tiers, got.misses)
 		}
 		tc.waitForClaims()
 	})
@@ -157,7 +157,7 @@ func TestCallsWhileClosing(t *testing.T) {
 				}
 
 				if done != 50 {
-					t.Errorf("%d of 50 pages have an outcome", done)
+					t.Errorf("got %d completion callbacks, want 50", done)
 				}
 			})
 		}

@@ -43,7 +43,7 @@ func TestReplicateTo(t *testing.T) {
 		before := target.Tiers.Metrics()
 		bytes, reason, err := source.ReplicateTo(t.Context(), target.ID, tc.tp, blocks[1:], bothRanks, paging.TierRAM)
 		if err != nil || bytes != 5*pageBytes {
-			t.Fatalf("%d bytes, %v", bytes, err)
+			t.Fatalf("ReplicateTo copied %d bytes, %v; want 5 pages", bytes, err)
 		}
 
 		for i, want := range []paging.Reason{paging.ReasonNone, paging.ReasonNone, paging.ReasonNone, paging.ReasonNotFound, paging.ReasonNotFound} {
@@ -55,7 +55,7 @@ func TestReplicateTo(t *testing.T) {
 		if m := target.Tiers.Metrics(); m.MigratedBlocks != 3 || m.RequestedBlocks != before.RequestedBlocks ||
 			m.Fetches != before.Fetches ||
 			m.Holds != 0 {
-			t.Errorf("%+v", m)
+			t.Errorf("got target metrics %+v, want 3 migrated blocks and no reads or holds", m)
 		}
 
 		target.Tiers.HeldBlocks(func(b tier.HeldBlock) {
@@ -70,10 +70,7 @@ func TestReplicateTo(t *testing.T) {
 			t.Error("pull sources leaked")
 		}
 		err = source.MissingParts(t.Context(), placement.NodeID{77}, tc.tp, blocks, missing)
-		if !errors.Is(
-			err,
-			paging.ErrUnavailable,
-		) {
+		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("unknown node: %v", err)
 		}
 		tc.waitForClaims()
@@ -109,10 +106,7 @@ func TestHeldBy(t *testing.T) {
 		}
 
 		_, _, err = caller.Cluster.HeldBy(t.Context(), holder.ID, paging.NamespaceID{}, hashes)
-		if !errors.Is(
-			err,
-			paging.ErrUnknownNamespace,
-		) {
+		if !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("unknown namespace: %v", err)
 		}
 
@@ -120,10 +114,7 @@ func TestHeldBy(t *testing.T) {
 			t.Errorf("no hashes: %v, %v", parts, err)
 		}
 		_, _, err = caller.Cluster.HeldBy(t.Context(), placement.NodeID{88}, tc.tpID, hashes)
-		if !errors.Is(
-			err,
-			paging.ErrUnavailable,
-		) {
+		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("unknown node: %v", err)
 		}
 	})

@@ -80,7 +80,7 @@ func TestVerifyClaimsNeedsAQuorum(t *testing.T) {
 		tc.Net.Isolate(n.Index, len(tc.Nodes), true)
 		n.Write(chain(1, 0, 1), 0, clustertest.Page)
 		if report, err := n.Cluster.VerifyClaims(t.Context(), false); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("got %+v, %v", report, err)
+			t.Errorf("got %+v, %v; want ErrUnavailable", report, err)
 		}
 	})
 }

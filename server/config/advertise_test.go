@@ -22,22 +22,23 @@ func TestAdvertised(t *testing.T) {
 		want    Addresses
 		err     string
 	}{
-		"loopback alone": {want: Addresses{RPC: Off}, primary: primary},
+		"loopback without peers": {want: Addresses{RPC: Off}, primary: primary},
 		"loopback on one machine": {
 			cfg: Config{Listen: "127.0.0.1:7440"}, routes: []route{localRoute}, primary: primary, want: Addresses{},
 		},
-		"loopback, others elsewhere": {routes: []route{localRoute, remoteRoute}, primary: primary, err: "peer-listen: loopback address 127.0.0.1 is unreachable from the node at 10.0.0.1:7441; listen on an address such as 10.0.0.2"},
-		"loopback gossip, others elsewhere": {
+		"loopback, remote peers": {routes: []route{localRoute, remoteRoute}, primary: primary,
+			err: "peer-listen: loopback address 127.0.0.1 is unreachable from the node at 10.0.0.1:7441; listen on an address such as 10.0.0.2"},
+		"loopback gossip, remote peers": {
 			cfg:    Config{PeerListen: "10.0.0.2:7441"},
 			routes: []route{remoteRoute},
 			err:    "gossip-listen: loopback address 127.0.0.1",
 		},
-		"loopback advertised, others elsewhere": {
+		"loopback advertised, remote peers": {
 			cfg:    Config{PeerListen: ":7441", PeerAdvertise: "localhost:7441", GossipListen: "10.0.0.2:7442"},
 			routes: []route{remoteRoute},
 			err:    "peer-listen: loopback address localhost",
 		},
-		"one address": {
+		"specific listen address": {
 			cfg:     Config{PeerListen: "10.0.0.2:7441", GossipListen: "10.0.0.2:7442", Listen: "10.0.0.2:7440"},
 			routes:  []route{remoteRoute},
 			primary: primary,
@@ -54,18 +55,18 @@ func TestAdvertised(t *testing.T) {
 			primary: primary,
 			want:    Addresses{"10.0.0.2:0", "10.0.0.2:0", "10.0.0.2:0"},
 		},
-		"all of IPv4": {
+		"IPv4 wildcard with an IPv6 route": {
 			cfg:     Config{PeerListen: "[::]:7441", GossipListen: "0.0.0.0:7442"},
 			routes:  []route{remoteRoute6},
 			primary: primary,
 			want:    Addresses{"[fd00::2]:0", "192.168.1.5:0", Off},
 		},
-		"all addresses of the first node": {
+		"wildcard without peers": {
 			cfg:     Config{PeerListen: "0.0.0.0:7441", GossipListen: "0.0.0.0:7442"},
 			primary: primary,
 			want:    Addresses{"192.168.1.5:0", "192.168.1.5:0", Off},
 		},
-		"all addresses, others here": {
+		"wildcard, local peers": {
 			cfg:     Config{PeerListen: "0.0.0.0:7441", GossipListen: "0.0.0.0:7442"},
 			routes:  []route{localRoute},
 			primary: primary,
@@ -103,12 +104,12 @@ func TestAdvertised(t *testing.T) {
 func TestRoutes(t *testing.T) {
 	got := routesTo(t.Context(), []string{"127.0.0.1:7441", "[::1]:7441", "no port"})
 	if len(got) == 0 || !got[0].from.IsLoopback() || got[0].remote || got[0].to != "127.0.0.1:7441" {
-		t.Errorf("%+v", got)
+		t.Errorf("got routes %+v, want a local loopback route to 127.0.0.1:7441 first", got)
 	}
 
 	for _, primary := range machineAddresses(t.Context()) {
 		if primary.IsLoopback() || primary.IsUnspecified() {
-			t.Errorf("the machine's address is %v", primary)
+			t.Errorf("got machine address %v, want a routable one", primary)
 		}
 		if got := routesTo(t.Context(), []string{netip.AddrPortFrom(primary, 7441).String()}); len(got) != 1 ||
 			got[0].remote {

@@ -29,19 +29,24 @@ func TestValidateReportsEveryProblem(t *testing.T) {
 		cfg  Config
 		want []string
 	}{
-		{"many", Config{RAMBytes: 5, NVMeBytes: 1 << 30, Socket: long, LeaseTTL: 1, MaxAttachments: -1, NUMANodes: []int{-1}},
+		{"several problems",
+			Config{RAMBytes: 5, NVMeBytes: 1 << 30, Socket: long, LeaseTTL: 1, MaxAttachments: -1,
+				NUMANodes: []int{-1}},
 			[]string{"ram:", "nvme:", "socket:", "lease-ttl:", "max-attachments:", "numa-node:", "staging:"}},
 		{"same socket", Config{Socket: "/a", FDSocket: "/a"}, []string{"fd-socket:"}},
-		{"half of tls", Config{TLS: TLS{Cert: "c"}}, []string{"tls: cert and key"}},
+		{"tls cert without key", Config{TLS: TLS{Cert: "c"}}, []string{"tls: cert and key"}},
 		{"client auth without ca", Config{TLS: TLS{Cert: "c", Key: "k", ClientAuth: true}}, []string{"tls.client-auth:"}},
 		{"bad address", Config{Listen: "nowhere"}, []string{"listen:"}},
-		{"advertise nothing", Config{Listen: "127.0.0.1:7440", Advertise: ":7440", PeerAdvertise: "0.0.0.0:7441", GossipAdvertise: "[::]:7442"}, []string{"advertise:", "peer-advertise:", "gossip-advertise:"}},
-		{"advertise no port", Config{Advertise: "10.0.0.1:7440"}, []string{"advertise: requires listen"}},
+		{"advertised wildcards",
+			Config{Listen: "127.0.0.1:7440", Advertise: ":7440", PeerAdvertise: "0.0.0.0:7441",
+				GossipAdvertise: "[::]:7442"}, []string{"advertise:", "peer-advertise:", "gossip-advertise:"}},
+		{"advertise without listen", Config{Advertise: "10.0.0.1:7440"}, []string{"advertise: requires listen"}},
 		{"bad port", Config{HTTPListen: "127.0.0.1:99999"}, []string{"http-listen:"}},
 		{"all interfaces", Config{Listen: ":7440", HTTPListen: "0.0.0.0:7445"}, []string{"listen: :7440", "http-listen: 0.0.0.0:7445"}},
-		{"tls alone", Config{Listen: "10.0.0.1:7440", TLS: TLS{Cert: "c", Key: "k"}}, []string{"listen:"}},
-		{"a name", Config{Listen: "node1.example:7440"}, []string{"listen:"}},
-		{"tenants", Config{Tenants: []Tenant{
+		{"tls without client authentication", Config{Listen: "10.0.0.1:7440", TLS: TLS{Cert: "c", Key: "k"}},
+			[]string{"listen:"}},
+		{"plaintext on a host name", Config{Listen: "node1.example:7440"}, []string{"listen:"}},
+		{"invalid tenants", Config{Tenants: []Tenant{
 			{Name: "a", UIDs: []uint32{1}, Tokens: []Token{{Secret: "short", Name: "x y"}, {Secret: secret, Role: "king"}}},
 			{Name: "a", UIDs: []uint32{1}, Tokens: []Token{{Secret: secret}}},
 			{Name: "x y"},
@@ -64,14 +69,14 @@ func TestAcceptedListeners(t *testing.T) {
 	secure := TLS{Cert: "c", Key: "k"}
 	token := []Tenant{{Name: "a", Tokens: []Token{{Secret: "a-secret-of-some-length"}}}}
 	for name, cfg := range map[string]Config{
-		"loopback 4":   {Listen: "127.0.0.1:7440"},
-		"loopback 6":   {Listen: "[::1]:7440"},
-		"localhost":    {Listen: "localhost:7440"},
-		"tls, tokens":  {Listen: "0.0.0.0:7440", TLS: secure, Tenants: token},
-		"mutual tls":   {Listen: "[::]:7440", TLS: TLS{Cert: "c", Key: "k", CA: "ca", ClientAuth: true}},
-		"insecure":     {Listen: ":7440", HTTPListen: ":7445", InsecureListeners: []string{"grpc", "http"}},
-		"none at all":  {Listen: Off, HTTPListen: Off},
-		"dynamic port": {Listen: "127.0.0.1:0"},
+		"IPv4 loopback": {Listen: "127.0.0.1:7440"},
+		"IPv6 loopback": {Listen: "[::1]:7440"},
+		"localhost":     {Listen: "localhost:7440"},
+		"tls, tokens":   {Listen: "0.0.0.0:7440", TLS: secure, Tenants: token},
+		"mutual tls":    {Listen: "[::]:7440", TLS: TLS{Cert: "c", Key: "k", CA: "ca", ClientAuth: true}},
+		"insecure":      {Listen: ":7440", HTTPListen: ":7445", InsecureListeners: []string{"grpc", "http"}},
+		"listeners off": {Listen: Off, HTTPListen: Off},
+		"dynamic port":  {Listen: "127.0.0.1:0"},
 	} {
 		if err := cfg.Validate(); err != nil {
 			t.Errorf("%s: %v", name, err)

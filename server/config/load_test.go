@@ -70,16 +70,16 @@ func TestSocketInASharedDirectory(t *testing.T) {
 		setup   func() error
 		refused bool
 	}{
-		{"nothing there yet", func() error { return nil }, false},
-		{"ours", func() error { return os.Mkdir(dir, 0o700) }, false},
-		{"others may write", func() error { return os.Chmod(dir, 0o777) }, true},
-		{"a link", func() error { return errors.Join(os.Remove(dir), os.Symlink(other, dir)) }, true},
+		{"missing directory", func() error { return nil }, false},
+		{"private directory", func() error { return os.Mkdir(dir, 0o700) }, false},
+		{"world-writable directory", func() error { return os.Chmod(dir, 0o777) }, true},
+		{"symlink", func() error { return errors.Join(os.Remove(dir), os.Symlink(other, dir)) }, true},
 	} {
 		if err := c.setup(); err != nil {
 			t.Fatal(err)
 		}
 		if err := CheckSocketDir(socket); (err != nil) != c.refused {
-			t.Errorf("%s: %v", c.what, err)
+			t.Errorf("%s: got %v, want refused=%v", c.what, err, c.refused)
 		}
 	}
 
@@ -137,35 +137,42 @@ func TestConfigErrors(t *testing.T) {
 		{name: "typo in the file", yaml: "ram: 1GiB\nnmve: 1GiB\n", want: []string{":2: unknown setting nmve: did you mean nvme?"}},
 		{name: "underscore", yaml: "flush_after: 1s\n", want: []string{"did you mean flush-after?"}},
 		{name: "typo in the environment", env: []string{"KVTIER_SOKET=/x"}, want: []string{"unknown setting KVTIER_SOKET: did you mean KVTIER_SOCKET?"}},
-		{name: "nothing near", yaml: "completely-else: 1\n", want: []string{"unknown setting completely-else: see kvtier serve --help"}},
+		{name: "no similar setting", yaml: "completely-else: 1\n",
+			want: []string{"unknown setting completely-else: see kvtier serve --help"}},
 		{name: "too many connections", yaml: "peer-connections: 17\n", want: []string{"17: want 1 to 16"}},
-		{name: "twice", yaml: "ram: 1GiB\nram: 2GiB\n", want: []string{"ram"}},
-		{name: "no size", args: []string{"--ram", "lots"}, want: []string{`ram: size "lots"`}},
-		{name: "no duration", env: []string{"KVTIER_LEASE_TTL=5"}, want: []string{"lease-ttl", "is not a duration"}},
-		{name: "list", yaml: "ram: [1GiB]\n", want: []string{"ram: want one value"}},
+		{name: "duplicate key", yaml: "ram: 1GiB\nram: 2GiB\n", want: []string{"ram"}},
+		{name: "invalid size", args: []string{"--ram", "lots"}, want: []string{`ram: size "lots"`}},
+		{name: "invalid duration", env: []string{"KVTIER_LEASE_TTL=5"},
+			want: []string{"lease-ttl", "is not a duration"}},
+		{name: "list for a scalar", yaml: "ram: [1GiB]\n", want: []string{"ram: want one value"}},
 		{name: "not a mapping", yaml: "- ram\n", want: []string{"want a mapping of"}},
 		{name: "two documents", yaml: "ram: 1GiB\n---\nram: 2GiB\n", want: []string{"more than one document"}},
-		{name: "tenant key", yaml: "tenants:\n- name: a\n  uid: 3\n", want: []string{"tenants", "uid"}},
+		{name: "unknown tenant key", yaml: "tenants:\n- name: a\n  uid: 3\n", want: []string{"tenants", "uid"}},
 		{
-			name: "everything at once",
+			name: "several errors",
 			yaml: "ram: 1KiB\nlog-level: loud\nmax-attachments: -1\nlisten: 0.0.0.0:7440\ntls:\n  cert: /x\n",
 			want: []string{"ram: 1KiB", "log-level", "max-attachments", "listen: 0.0.0.0:7440", "tls: cert and key"},
 		},
 		{name: "typo in a nested key", yaml: "tls:\n  crt: /x\n", want: []string{":2: unknown setting tls.crt: did you mean tls.cert?"}},
-		{name: "tenants", yaml: "tenants:\n- name: a\n  uids: [1]\n- name: b\n  uids: [1]\n  ram: 1 parsec\n", want: []string{"parsec"}},
+		{name: "invalid tenant quota",
+			yaml: "tenants:\n- name: a\n  uids: [1]\n- name: b\n  uids: [1]\n  ram: 1 parsec\n",
+			want: []string{"parsec"}},
 		{name: "missing secret", yaml: "tenants:\n- name: a\n  tokens: [{secret-file: nowhere}]\n", want: []string{"tokens[0].secret-file", "nowhere"}},
 		{name: "two secrets", yaml: "tenants:\n- name: a\n  tokens: [{secret-file: f, secret: s}]\n", want: []string{"either secret or secret-file"}},
 		{name: "unknown listener", args: []string{"--insecure-listener", "all"}, want: []string{"insecure-listener", "gossip"}},
-		{name: "another listener", args: []string{"--listen", ":7440", "--insecure-listener", "http"}, want: []string{"insecure-listener: grpc"}},
+		{name: "opt-out for the wrong listener", args: []string{"--listen", ":7440", "--insecure-listener", "http"},
+			want: []string{"insecure-listener: grpc"}},
 		{name: "exposed metrics", args: []string{"--http-listen", "0.0.0.0:7445"}, want: []string{"http-listen"}},
-		{name: "a name of two lines", args: []string{"--name", "a\nb"}, want: []string{"name: "}},
+		{name: "newline in the name", args: []string{"--name", "a\nb"}, want: []string{"name: "}},
 		{name: "a cluster without a data directory", args: []string{"--bootstrap", "--nvme", "0"}, want: []string{"nvme: 0 disables the data directory"}},
 		{name: "long socket", args: []string{"--socket", "/" + strings.Repeat("x", 120)}, want: []string{"socket: the path has 121 bytes"}},
 		{name: "several data directories", args: []string{"--dir", "/a,/b"}, want: []string{"use nvme-dir"}},
-		{name: "disks of no size", args: []string{"--nvme-dir", "/a", "--nvme", "0"}, want: []string{"nvme-dir is set"}},
+		{name: "nvme-dir with zero size", args: []string{"--nvme-dir", "/a", "--nvme", "0"},
+			want: []string{"nvme-dir is set"}},
 		{name: "empty disk path", args: []string{"--nvme-dir", "/a", "--nvme-dir="}, want: []string{"nvme-dir", "invalid item"}},
-		{name: "depth", args: []string{"--nvme-read-depth", "999"}, want: []string{"nvme-read-depth: 999"}},
-		{name: "policy", args: []string{"--policy", "lfru"}, want: []string{`policy: "lfru": want one of`}},
+		{name: "read depth too high", args: []string{"--nvme-read-depth", "999"},
+			want: []string{"nvme-read-depth: 999"}},
+		{name: "unknown policy", args: []string{"--policy", "lfru"}, want: []string{`policy: "lfru": want one of`}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			l := Loader{Env: c.env, Flags: parsedFlags(t, c.args...)}

@@ -122,7 +122,7 @@ func TestDamagedRecordsAreRestored(t *testing.T) {
 	faults := map[string]func(path string, intact []byte) error{
 		"deleted":   func(path string, _ []byte) error { return os.Remove(path) },
 		"truncated": func(path string, intact []byte) error { return os.WriteFile(path, intact[:len(intact)/2], 0o600) },
-		"another digit": func(path string, intact []byte) error {
+		"changed digit": func(path string, intact []byte) error {
 			return os.WriteFile(path, bytes.Replace(intact, []byte("1"), []byte("3"), 1), 0o600)
 		},
 	}

@@ -23,7 +23,7 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		r := rand.New(rand.NewPCG(testutil.Seed(t), 6))
 		steady := statetest.NodeID(1)
 		restarted := statetest.NodeID(2)
@@ -70,10 +70,10 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 			w.waitForClaims(t, id, s, 15*time.Second)
 		}
 
-		w.agree(t, 10*time.Second)
+		w.awaitSameState(t, 10*time.Second)
 		w.upNodes()[0].dir.Read(func(s *dirstate.State) {
 			if got := nodeRecord(s, restarted).Incarnation; got != 2 {
-				t.Errorf("the restarted node has incarnation %d", got)
+				t.Errorf("the restarted node has incarnation %d, want 2", got)
 			}
 		})
 
@@ -86,7 +86,7 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		}
 
 		if voters := w.node(leader).Status().Voters; voters != 3 {
-			t.Errorf("%d voters after the restore", voters)
+			t.Errorf("got %d voters after the restore, want 3", voters)
 		}
 	})
 }
@@ -96,7 +96,7 @@ func TestRestoreRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		leader := w.leader(t, 5*time.Second)
 		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
 		var saved, big, newerVersion bytes.Buffer
@@ -110,7 +110,7 @@ func TestRestoreRefused(t *testing.T) {
 
 		newerVersion.Write(editSnapshot(dirstate.New(1), func(h *kvtierv1.SnapshotHeader) { h.Version++ }))
 		w.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "after"), 5*time.Second)
-		w.agree(t, 5*time.Second)
+		w.awaitSameState(t, 5*time.Second)
 
 		intact := saved.Bytes()
 		flipped := slices.Clone(intact)
@@ -125,14 +125,14 @@ func TestRestoreRefused(t *testing.T) {
 			data []byte
 			want error
 		}{
-			"a follower":    {t.Context(), w.otherRunning(leader), intact, paging.ErrUnavailable},
-			"a bit":         {t.Context(), d, flipped, paging.ErrCorrupt},
-			"cut":           {t.Context(), d, intact[:len(intact)-1], paging.ErrCorrupt},
-			"trailing data": {t.Context(), d, append(slices.Clone(intact), 0), paging.ErrCorrupt},
-			"nothing":       {t.Context(), d, nil, paging.ErrCorrupt},
-			"later":         {t.Context(), d, newerVersion.Bytes(), paging.ErrIncompatible},
-			"many claims":   {t.Context(), d, big.Bytes(), paging.ErrNoSpace},
-			"caller ended":  {cancelled, d, intact, context.Canceled},
+			"on a follower":         {t.Context(), w.otherRunning(leader), intact, paging.ErrUnavailable},
+			"flipped bit":           {t.Context(), d, flipped, paging.ErrCorrupt},
+			"truncated":             {t.Context(), d, intact[:len(intact)-1], paging.ErrCorrupt},
+			"trailing data":         {t.Context(), d, append(slices.Clone(intact), 0), paging.ErrCorrupt},
+			"empty":                 {t.Context(), d, nil, paging.ErrCorrupt},
+			"newer version":         {t.Context(), d, newerVersion.Bytes(), paging.ErrIncompatible},
+			"over the claim budget": {t.Context(), d, big.Bytes(), paging.ErrNoSpace},
+			"cancelled context":     {cancelled, d, intact, context.Canceled},
 		} {
 			if err := c.node.RestoreSnapshot(c.ctx, bytes.NewReader(c.data)); !errors.Is(err, c.want) {
 				t.Errorf("%s: %v, want %v", what, err, c.want)

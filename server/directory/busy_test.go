@@ -42,11 +42,11 @@ func (r *slowReader) Read(b []byte) (int, error) {
 // Neither the watchdog nor Close may shut Raft down during a slow restore, because it would panic.
 func TestLongRestore(t *testing.T) {
 	t.Parallel()
-	for what, stopped := range map[string]bool{"to its end": false, "node is stopped": true} {
+	for what, stopped := range map[string]bool{"runs to completion": false, "node is stopped": true} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := newCluster(t, 3)
-				w.voters(t, 3)
+				w.awaitVoters(t, 3)
 				old := w.leader(t, 5*time.Second)
 				leader := statetest.NodeID(1 + int(old[0])%3)
 				w.kill(t, leader)
@@ -54,8 +54,8 @@ func TestLongRestore(t *testing.T) {
 				slow.delay.Store(int64(5 * time.Second))
 				w.disk(leader).snapshots = slow
 				w.start(t, leader, false)
-				w.voters(t, 3)
-				w.agree(t, 5*time.Second)
+				w.awaitVoters(t, 3)
+				w.awaitSameState(t, 5*time.Second)
 				err := w.node(old).applyChange(w.node(old).current.Load(), w.change(placement.HandOver, leader), 0)
 				if err != nil {
 					t.Fatal(err)
@@ -87,10 +87,10 @@ func TestLongRestore(t *testing.T) {
 					return
 				}
 				if err != nil || d.Stalled() != "" {
-					t.Errorf("%v; the leader is cut off: %q", err, d.Stalled())
+					t.Errorf("got restore error %v and Stalled() = %q, want neither", err, d.Stalled())
 				}
 
-				w.agree(t, 10*time.Second)
+				w.awaitSameState(t, 10*time.Second)
 				d.Read(func(s *dirstate.State) {
 					if !hasNode(s, statetest.NodeID(50)) || hasNode(s, statetest.NodeID(51)) {
 						t.Error("the state is not the one that was saved")

@@ -91,7 +91,7 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		r := rand.New(rand.NewPCG(testutil.Seed(t), 5))
 		id := statetest.NodeID(2)
 		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
@@ -143,7 +143,7 @@ func TestManyClaimsAtOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		leader := w.leader(t, 10*time.Second)
 		for i := range 2 { // on the leader, then on a follower
 			id := statetest.NodeID((int(leader[0])-1+i)%3 + 1)
@@ -171,7 +171,7 @@ func TestManyClaimsAtOnce(t *testing.T) {
 			}
 
 			if m := c.Metrics(); m.Gaps != 0 || m.Compares != 1 || m.Changes != claims {
-				t.Errorf("%+v", m)
+				t.Errorf("got metrics %+v, want no gaps, 1 comparison and %d changes", m, claims)
 			}
 
 			w.mu.Lock()
@@ -182,7 +182,7 @@ func TestManyClaimsAtOnce(t *testing.T) {
 }
 
 // Only large claim batches are split into several entries.
-func TestEntriesOfAProposal(t *testing.T) {
+func TestProposalSplitting(t *testing.T) {
 	var changes []byte
 	for i := range 2*dirstate.MaxBatchChanges + 1 {
 		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), paging.PartsOf(0))
@@ -191,7 +191,7 @@ func TestEntriesOfAProposal(t *testing.T) {
 	o := &owner{id: statetest.NodeID(1), incarnation: 1}
 	entries, err := entriesOf(statetest.ClaimBatch(o.id, o.incarnation, 7, changes))
 	if err != nil || len(entries) != 3 {
-		t.Fatalf("%d entries: %v", len(entries), err)
+		t.Fatalf("got %d entries, %v; want 3", len(entries), err)
 	}
 
 	var got []byte
@@ -217,11 +217,11 @@ func TestEntriesOfAProposal(t *testing.T) {
 }
 
 // A commit on one node is seen on another within 50 ms.
-func TestClaimIsSeenSoon(t *testing.T) {
+func TestClaimPropagationDelay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		id := statetest.NodeID(1)
 		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 		c := claimerFor(t, w, id, 1, s)
@@ -244,7 +244,7 @@ func TestOlderIncarnationIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{statetest.SpreadKey(1): paging.PartsOf(0)}}
 		claimerFor(t, w, statetest.NodeID(1), 7, s)
 		w.waitForClaims(t, statetest.NodeID(1), s, 10*time.Second)
@@ -335,7 +335,7 @@ func TestClaimsOutliveAFailedAppend(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		leader := w.leader(t, 5*time.Second)
 		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 		c := claimerFor(t, w, leader, 1, s)
@@ -358,7 +358,7 @@ func TestClaimsAfterTwoRestores(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		id := statetest.NodeID(2)
 		saved := func() *bytes.Buffer {
 			b := &bytes.Buffer{}
@@ -410,7 +410,7 @@ func TestRepairOfALargeBucket(t *testing.T) {
 		c := claimerFor(t, w, statetest.NodeID(1), 1, s)
 		w.waitForClaims(t, statetest.NodeID(1), s, 20*time.Second)
 		if m := c.Metrics(); m.RepairedBuckets > 1 || m.Compares != 1 || m.Gaps != 0 {
-			t.Errorf("%+v", m)
+			t.Errorf("got metrics %+v, want no gaps, 1 comparison and at most 1 repaired bucket", m)
 		}
 	})
 }

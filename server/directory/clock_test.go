@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-func TestClockOfALeader(t *testing.T) {
+func TestLeaderClock(t *testing.T) {
 	start := time.UnixMilli(1_700_000_000_000)
 	for what, c := range map[string]struct {
 		ahead  time.Duration // offset of the local clock from the directory's
@@ -13,14 +13,14 @@ func TestClockOfALeader(t *testing.T) {
 		passed time.Duration
 		want   time.Duration // after start
 	}{
-		"all nodes were off":             {72 * time.Hour, false, time.Second, 72*time.Hour + time.Second},
-		"off, and behind since":          {-time.Hour, false, 4 * time.Second, 3 * time.Second},
-		"right":                          {0, true, time.Minute, time.Minute},
-		"a bit ahead":                    {time.Second, true, time.Minute, time.Minute + time.Second},
-		"a day ahead":                    {24 * time.Hour, true, time.Minute, 75 * time.Second},
-		"a day behind":                   {-24 * time.Hour, true, time.Minute, 45 * time.Second},
-		"a day ahead, many commands":     {24 * time.Hour, true, 100 * time.Microsecond, 0},
-		"it was cut off for a long time": {0, true, time.Hour, time.Hour},
+		"clock ahead after a full outage":  {72 * time.Hour, false, time.Second, 72*time.Hour + time.Second},
+		"clock behind after a full outage": {-time.Hour, false, 4 * time.Second, 3 * time.Second},
+		"no skew":                          {0, true, time.Minute, time.Minute},
+		"a second ahead":                   {time.Second, true, time.Minute, time.Minute + time.Second},
+		"a day ahead":                      {24 * time.Hour, true, time.Minute, 75 * time.Second},
+		"a day behind":                     {-24 * time.Hour, true, time.Minute, 45 * time.Second},
+		"a day ahead, many commands":       {24 * time.Hour, true, 100 * time.Microsecond, 0},
+		"long partition":                   {0, true, time.Hour, time.Hour},
 	} {
 		var k clock
 		now := start.Add(c.ahead)
@@ -40,6 +40,6 @@ func TestClockOfALeader(t *testing.T) {
 	}
 
 	if got != start.UnixMilli()+1250 {
-		t.Errorf("a second in small steps is %d ms", got-start.UnixMilli())
+		t.Errorf("one second in small steps advanced the clock by %d ms, want 1250", got-start.UnixMilli())
 	}
 }

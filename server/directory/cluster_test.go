@@ -29,17 +29,17 @@ import (
 // network connects bare replicas with pipes. It tests this package below the layers that
 // clustertest needs.
 type network struct {
-	mu    sync.Mutex
-	nodes map[placement.NodeID]*testNode
-	cut   map[[2]placement.NodeID]bool
-	deaf  map[[2]placement.NodeID]bool // links that accept data but never deliver it
-	mute  map[placement.NodeID]bool    // nodes that gossip sees but Raft cannot reach
-	slow  time.Duration                // delay of Members
-	gone  time.Duration                // reported downtime of failed nodes
-	conns map[net.Conn][2]placement.NodeID
-	lose  func() bool // optional; drops the response to a forwarded command
-	root  string      // if set, replicas keep real files under it
-	bytes int64       // overrides snapshotBytes
+	mu        sync.Mutex
+	nodes     map[placement.NodeID]*testNode
+	cut       map[[2]placement.NodeID]bool
+	blackhole map[[2]placement.NodeID]bool // links that accept data but never deliver it
+	mute      map[placement.NodeID]bool    // nodes that gossip sees but Raft cannot reach
+	slow      time.Duration                // delay of Members
+	gone      time.Duration                // reported downtime of failed nodes
+	conns     map[net.Conn][2]placement.NodeID
+	lose      func() bool // optional; drops the response to a forwarded command
+	root      string      // if set, replicas keep real files under it
+	bytes     int64       // overrides snapshotBytes
 }
 
 // testNode is a replica with a disk that survives restarts. It implements Peers.
@@ -66,7 +66,7 @@ func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, err
 	w.mu.Lock()
 	peer := w.nodes[id]
 	reachable := peer != nil && peer.up && n.up && !w.cut[pair(n.id, id)] && !w.mute[id]
-	deaf := w.deaf[pair(n.id, id)]
+	blackhole := w.blackhole[pair(n.id, id)]
 	w.mu.Unlock()
 
 	if !reachable {
@@ -74,7 +74,7 @@ func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, err
 	}
 
 	clientEnd, serverEnd := net.Pipe()
-	if !deaf {
+	if !blackhole {
 		select {
 		case peer.accept <- serverEnd:
 		case <-ctx.Done():
@@ -162,11 +162,11 @@ func (w *network) setMute(id placement.NodeID, mute bool) {
 	w.dropLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
 }
 
-// setDeaf makes a link swallow data, or restores it.
-func (w *network) setDeaf(a, b placement.NodeID, deaf bool) {
+// setBlackhole makes a link swallow data, or restores it.
+func (w *network) setBlackhole(a, b placement.NodeID, blackhole bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.deaf[pair(a, b)] = deaf
+	w.blackhole[pair(a, b)] = blackhole
 	w.dropLocked(func(p [2]placement.NodeID) bool { return p == pair(a, b) })
 }
 
@@ -191,13 +191,13 @@ func (w *network) dirOf(id placement.NodeID) string {
 func newClusterIn(t *testing.T, n int, root string) *network {
 	t.Helper()
 	w := &network{
-		root:  root,
-		gone:  time.Hour,
-		nodes: map[placement.NodeID]*testNode{},
-		cut:   map[[2]placement.NodeID]bool{},
-		deaf:  map[[2]placement.NodeID]bool{},
-		mute:  map[placement.NodeID]bool{},
-		conns: map[net.Conn][2]placement.NodeID{},
+		root:      root,
+		gone:      time.Hour,
+		nodes:     map[placement.NodeID]*testNode{},
+		cut:       map[[2]placement.NodeID]bool{},
+		blackhole: map[[2]placement.NodeID]bool{},
+		mute:      map[placement.NodeID]bool{},
+		conns:     map[net.Conn][2]placement.NodeID{},
 	}
 
 	for i := range n {
@@ -334,9 +334,9 @@ func (w *network) upNodes() []*testNode {
 	return out
 }
 
-// voters waits until every node sees the given number of voters. Before that, a crash could lose
+// awaitVoters waits until every node sees the given number of voters. Before that, a crash could lose
 // the quorum.
-func (w *network) voters(t *testing.T, want int) {
+func (w *network) awaitVoters(t *testing.T, want int) {
 	t.Helper()
 	testutil.EventuallyWithin(t, 20*time.Second, fmt.Sprintf("%d voters", want), func() bool {
 		w.leader(t, 10*time.Second)
@@ -360,8 +360,8 @@ func (w *network) propose(
 	return r
 }
 
-// agree waits until all nodes that are up hold the same state.
-func (w *network) agree(t *testing.T, within time.Duration) {
+// awaitSameState waits until all nodes that are up hold the same state.
+func (w *network) awaitSameState(t *testing.T, within time.Duration) {
 	t.Helper()
 	testutil.EventuallyWithin(t, within, "agreement of all replicas", func() bool {
 		hashes := map[[32]byte]bool{}
@@ -428,20 +428,20 @@ func TestLeaderKilled(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		old := w.leader(t, 5*time.Second)
 		w.kill(t, old)
 		start := time.Now()
 		other := w.upNodes()[0].id
 		if r := w.propose(t, other, statetest.Join(other, 1, "after"), 5*time.Second); r != dirstate.OK {
-			t.Fatal(r)
+			t.Fatalf("got result %v, want OK", r)
 		}
 
 		if took := time.Since(start); took > 2*time.Second {
 			t.Errorf("ownership writes resumed after %v, more than 2 s", took)
 		}
 		w.start(t, old, false)
-		w.agree(t, 10*time.Second)
+		w.awaitSameState(t, 10*time.Second)
 	})
 }
 
@@ -451,7 +451,7 @@ func TestLeaderDiskHangs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		old := w.leader(t, 5*time.Second)
 		w.nodes[old].disk.setHang(true)
 		start := time.Now()
@@ -463,7 +463,7 @@ func TestLeaderDiskHangs(t *testing.T) {
 		}
 
 		if r := w.propose(t, other, statetest.Join(other, 1, "after"), 10*time.Second); r != dirstate.OK {
-			t.Fatal(r)
+			t.Fatalf("got result %v, want OK", r)
 		}
 		if took := time.Since(start); took > 5*time.Second {
 			t.Errorf("another leader committed after %v, more than 5 s", took)
@@ -473,17 +473,14 @@ func TestLeaderDiskHangs(t *testing.T) {
 		}
 
 		err := w.node(old).ReadLatest(t.Context(), func(*dirstate.State) {})
-		if !errors.Is(
-			err,
-			paging.ErrUnavailable,
-		) {
+		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("a cut-off leader answered a linearizable read: %v", err)
 		}
 
 		w.nodes[old].disk.setHang(false)
 		testutil.EventuallyWithin(t, 10*time.Second, "the old leader to rejoin",
 			func() bool { return w.node(old).Stalled() == "" })
-		w.agree(t, 10*time.Second)
+		w.awaitSameState(t, 10*time.Second)
 	})
 }
 
@@ -493,7 +490,7 @@ func TestFollowerRefusesOneAppend(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		leader := w.leader(t, 5*time.Second)
 		for round := range 30 {
 			for _, n := range w.upNodes() {
@@ -505,7 +502,7 @@ func TestFollowerRefusesOneAppend(t *testing.T) {
 			for i := range 5 {
 				w.propose(t, leader, statetest.Join(statetest.NodeID(50+i), uint64(round+1), "n"), 5*time.Second)
 			}
-			w.agree(t, 5*time.Second)
+			w.awaitSameState(t, 5*time.Second)
 		}
 	})
 }
@@ -516,7 +513,7 @@ func TestInterruptedHandOver(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		for round := range 5 {
 			old := w.leader(t, 10*time.Second)
 			var others []placement.NodeID
@@ -526,7 +523,7 @@ func TestInterruptedHandOver(t *testing.T) {
 				}
 			}
 
-			w.setDeaf(old, others[0], true)
+			w.setBlackhole(old, others[0], true)
 			d := w.node(old)
 			for range 1 + connPool { // use up the stale pooled connections
 				err := d.applyChange(d.current.Load(), w.change(placement.HandOver, others[0]), 0)
@@ -538,11 +535,11 @@ func TestInterruptedHandOver(t *testing.T) {
 			start := time.Now()
 			w.propose(t, others[1], statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
 			t.Logf("resumed after %v", time.Since(start))
-			w.setDeaf(old, others[0], false)
+			w.setBlackhole(old, others[0], false)
 			testutil.EventuallyWithin(t, 20*time.Second, "the old leader to rejoin",
 				func() bool { return w.node(old).Stalled() == "" })
 			w.propose(t, old, statetest.Join(statetest.NodeID(51), uint64(round+1), "n"), 10*time.Second)
-			w.agree(t, 10*time.Second)
+			w.awaitSameState(t, 10*time.Second)
 		}
 	})
 }
@@ -553,7 +550,7 @@ func TestLeadershipFlaps(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		w.mu.Lock()
 		w.slow = time.Second
 		w.mu.Unlock()
@@ -576,7 +573,7 @@ func TestLeadershipFlaps(t *testing.T) {
 
 		t.Logf("%d leaders in %v", changes, time.Since(start))
 		w.propose(t, statetest.NodeID(1), statetest.Join(statetest.NodeID(50), 1, "n"), 2*time.Second)
-		w.agree(t, 5*time.Second)
+		w.awaitSameState(t, 5*time.Second)
 		leader := w.leader(t, time.Second)
 		for _, n := range w.upNodes() {
 			if want := map[bool]string{true: "leader", false: "follower"}[n.id == leader]; n.dir.Status().Role != want {
@@ -587,11 +584,11 @@ func TestLeadershipFlaps(t *testing.T) {
 }
 
 // Raft's backoff does not delay a replica that returns after a long outage.
-func TestReplicaThatWasAwayCatchesUpAtOnce(t *testing.T) {
+func TestReturningReplicaCatchesUpPromptly(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		w.mu.Lock()
 		w.gone = time.Second // too short to be replaced
 		w.mu.Unlock()
@@ -607,7 +604,7 @@ func TestReplicaThatWasAwayCatchesUpAtOnce(t *testing.T) {
 			time.Sleep(d)
 			w.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(d), "n"), 5*time.Second)
 			w.start(t, offline, false)
-			w.agree(t, 2*time.Second)
+			w.awaitSameState(t, 2*time.Second)
 		}
 	})
 }
@@ -616,7 +613,7 @@ func TestMinorityRefuses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		old := w.leader(t, 5*time.Second)
 		for _, n := range w.upNodes() {
 			if n.id != old {
@@ -628,18 +625,12 @@ func TestMinorityRefuses(t *testing.T) {
 		defer cancel()
 
 		_, err := w.node(old).Propose(ctx, statetest.Join(old, 9, "minority"))
-		if !errors.Is(
-			err,
-			paging.ErrUnavailable,
-		) {
+		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Fatalf("the minority accepted an ownership change: %v", err)
 		}
 
 		err = w.node(old).ReadLatest(t.Context(), func(*dirstate.State) {})
-		if !errors.Is(
-			err,
-			paging.ErrUnavailable,
-		) {
+		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Fatalf("the minority answered a linearizable read: %v", err)
 		}
 
@@ -651,7 +642,7 @@ func TestMinorityRefuses(t *testing.T) {
 			}
 		}
 		w.propose(t, other, statetest.Join(other, 9, "majority"), 10*time.Second)
-		w.agree(t, 10*time.Second)
+		w.awaitSameState(t, 10*time.Second)
 	})
 }
 
@@ -661,7 +652,7 @@ func TestRetriedCommandsApplyOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		r := rand.New(rand.NewPCG(testutil.Seed(t), 3))
 		id := statetest.NodeID(40)
 		w.propose(t, statetest.NodeID(1), statetest.Join(id, 1, "claimer"), 10*time.Second)
@@ -685,7 +676,7 @@ func TestRetriedCommandsApplyOnce(t *testing.T) {
 			o.sequence++
 		}
 
-		w.agree(t, 10*time.Second)
+		w.awaitSameState(t, 10*time.Second)
 		w.upNodes()[0].dir.Read(func(s *dirstate.State) {
 			for k, parts := range want {
 				if got := claimedParts(s, k, id); got != parts {

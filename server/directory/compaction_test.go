@@ -19,7 +19,7 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		leader := w.leader(t, 5*time.Second)
 		var offline = statetest.NodeID(1)
 		if offline == leader {
@@ -49,7 +49,7 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 		}
 
 		w.start(t, offline, false)
-		w.agree(t, 10*time.Second)
+		w.awaitSameState(t, 10*time.Second)
 		snapshots, err := w.disk(offline).snapshots.List()
 		if err != nil || len(snapshots) == 0 || snapshots[0].Index < 500 {
 			t.Fatalf("the follower caught up without a snapshot: %+v, %v", snapshots, err)
@@ -62,7 +62,7 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 			}
 		}
 		w.propose(t, offline, statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
-		w.agree(t, 10*time.Second)
+		w.awaitSameState(t, 10*time.Second)
 	})
 }
 
@@ -82,11 +82,8 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 		for i := range entries {
 			var changes []byte
 			for j := range dirstate.MaxBatchChanges {
-				changes = dirstate.AppendChange(
-					changes,
-					statetest.SpreadKey(i*dirstate.MaxBatchChanges+j),
-					paging.PartsOf(0),
-				)
+				changes = dirstate.AppendChange(changes, statetest.SpreadKey(i*dirstate.MaxBatchChanges+j),
+					paging.PartsOf(0))
 			}
 			o.sequence++
 			w.propose(t, id, statetest.ClaimBatch(o.id, o.incarnation, o.sequence, changes), 5*time.Second)

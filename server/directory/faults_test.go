@@ -19,14 +19,14 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// rejoins repairs a node's disk and waits until the node has caught up.
-func (w *network) rejoins(t *testing.T, id placement.NodeID, repair func()) {
+// repairAndAwaitRejoin repairs a node's disk and waits until the node has caught up.
+func (w *network) repairAndAwaitRejoin(t *testing.T, id placement.NodeID, repair func()) {
 	t.Helper()
 	d := w.node(id)
 	testutil.EventuallyWithin(t, 10*time.Second, "the disk failure to be reported",
 		func() bool { return d.Stalled() != "" })
 	if !strings.Contains(d.Stalled(), "disk") {
-		t.Errorf("Stalled() = %q", d.Stalled())
+		t.Errorf("Stalled() = %q, want it to mention the disk", d.Stalled())
 	}
 
 	if err := d.Err(); err != nil {
@@ -35,7 +35,7 @@ func (w *network) rejoins(t *testing.T, id placement.NodeID, repair func()) {
 
 	repair()
 	testutil.EventuallyWithin(t, 10*time.Second, "the replica to rejoin", func() bool { return d.Stalled() == "" })
-	w.agree(t, 10*time.Second)
+	w.awaitSameState(t, 10*time.Second)
 }
 
 // A follower that cannot save a new term isolates itself, keeps serving reads, and rejoins when its
@@ -44,7 +44,7 @@ func TestFollowerCannotSaveItsTerm(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		old := w.leader(t, 5*time.Second)
 		var others []placement.NodeID
 		for _, n := range w.upNodes() {
@@ -59,7 +59,7 @@ func TestFollowerCannotSaveItsTerm(t *testing.T) {
 			t.Fatal(err)
 		}
 		w.propose(t, others[1], statetest.Join(statetest.NodeID(50), 1, "after"), 5*time.Second)
-		w.rejoins(t, others[0], func() { w.disk(others[0]).setBroken(nil) })
+		w.repairAndAwaitRejoin(t, others[0], func() { w.disk(others[0]).setBroken(nil) })
 	})
 }
 
@@ -69,7 +69,7 @@ func TestLeaderDiskFails(t *testing.T) {
 	for _, fault := range []error{syscall.ENOSPC, syscall.EIO} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newCluster(t, 3)
-			w.voters(t, 3)
+			w.awaitVoters(t, 3)
 			old := w.leader(t, 5*time.Second)
 			w.disk(old).setBroken(fault)
 			start := time.Now()
@@ -82,7 +82,7 @@ func TestLeaderDiskFails(t *testing.T) {
 			if current := w.leader(t, time.Second); current == old {
 				t.Errorf("%v: the node with the broken disk leads", fault)
 			}
-			w.rejoins(t, old, func() { w.disk(old).setBroken(nil) })
+			w.repairAndAwaitRejoin(t, old, func() { w.disk(old).setBroken(nil) })
 		})
 	}
 }
@@ -92,14 +92,14 @@ func TestLeaderRefusesOneAppend(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		for round := range 20 {
 			leader := w.leader(t, 10*time.Second)
 			w.disk(leader).setRefuse(1)
 			w.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
 			testutil.EventuallyWithin(t, 10*time.Second, "the replica to rejoin",
 				func() bool { return w.node(leader).Stalled() == "" })
-			w.agree(t, 10*time.Second)
+			w.awaitSameState(t, 10*time.Second)
 		}
 	})
 }
@@ -109,14 +109,14 @@ func TestEntryCannotBeRead(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		leader := w.leader(t, 5*time.Second)
 		id := statetest.NodeID(1 + int(leader[0])%3)
 		for i := range 50 {
 			w.propose(t, leader, statetest.Join(statetest.NodeID(50+i), 1, "n"), 5*time.Second)
 		}
 
-		w.agree(t, 5*time.Second)
+		w.awaitSameState(t, 5*time.Second)
 		w.kill(t, id)
 		last, err := w.disk(id).LastIndex()
 		if err != nil {
@@ -125,7 +125,7 @@ func TestEntryCannotBeRead(t *testing.T) {
 
 		w.disk(id).failRead(1 + int(last) + 20) // skip Raft's startup reads
 		w.start(t, id, false)
-		w.rejoins(t, id, func() {
+		w.repairAndAwaitRejoin(t, id, func() {
 			w.node(id).Read(func(s *dirstate.State) {
 				if len(s.Nodes()) > 20 {
 					t.Errorf("%d nodes are known: entries after the unreadable one were applied", len(s.Nodes()))
@@ -235,15 +235,15 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 
 // After a Raft restart, reads keep using the old state until the new one has caught up. The feed
 // then reports all sessions.
-func TestReadsDoNotGoBack(t *testing.T) {
+func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		leader := w.leader(t, 5*time.Second)
 		id := statetest.NodeID(1 + int(leader[0])%3)
 		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
-		w.agree(t, 5*time.Second)
+		w.awaitSameState(t, 5*time.Second)
 		d := w.node(id)
 		knows := func(want placement.NodeID) (known bool) {
 			d.Read(func(s *dirstate.State) { _, known = s.Node(want) })
@@ -291,7 +291,7 @@ func TestDiskThatOnlyRefusesAppends(t *testing.T) {
 		}
 
 		if len(replicas) < 5 || len(replicas) > 10 {
-			t.Errorf("the log was opened %d times in 2 minutes", len(replicas))
+			t.Errorf("the log was opened %d times in 2 minutes, want 5 to 10", len(replicas))
 		}
 		w.disk(id).setRefuse(0)
 		w.propose(t, id, statetest.Join(statetest.NodeID(50), 1, "after"), maxReopenDelay+5*time.Second)
@@ -299,11 +299,11 @@ func TestDiskThatOnlyRefusesAppends(t *testing.T) {
 }
 
 // If reopening fails, the replica stays isolated, reports why and retries.
-func TestLogIsOpenedUntilItWorks(t *testing.T) {
+func TestFailedLogReopenIsRetried(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		leader := w.leader(t, 5*time.Second)
 		disk := w.disk(leader)
 		disk.mu.Lock()
@@ -315,9 +315,9 @@ func TestLogIsOpenedUntilItWorks(t *testing.T) {
 		disk.setHang(false)
 		time.Sleep(3 * time.Second)
 		if reason := w.node(leader).Stalled(); !strings.Contains(reason, "open refused by the test") {
-			t.Errorf("Stalled() = %q", reason)
+			t.Errorf("Stalled() = %q, want the open error", reason)
 		}
-		w.rejoins(t, leader, func() { time.Sleep(5 * time.Second) })
+		w.repairAndAwaitRejoin(t, leader, func() { time.Sleep(5 * time.Second) })
 	})
 }
 
@@ -326,7 +326,7 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		leader := w.leader(t, 5*time.Second)
 		var saved bytes.Buffer
 		if err := w.node(leader).SaveSnapshot(t.Context(), &saved); err != nil {
@@ -338,7 +338,7 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 		healthy := disk.snapshots
 		disk.snapshots = lostSnapshots{healthy}
 		w.start(t, leader, false)
-		w.agree(t, 10*time.Second)
+		w.awaitSameState(t, 10*time.Second)
 		to := w.change(placement.HandOver, leader)
 		if current := w.node(w.leader(t, 5*time.Second)); current != w.node(leader) {
 			testutil.EventuallyWithin(t, 10*time.Second, "the handover to the node with the bad disk",
@@ -353,7 +353,7 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 
 		w.propose(t, statetest.NodeID(1+int(leader[0])%3), statetest.Join(statetest.NodeID(50), 1, "after"),
 			5*time.Second)
-		w.rejoins(t, leader, func() {
+		w.repairAndAwaitRejoin(t, leader, func() {
 			disk.mu.Lock()
 			defer disk.mu.Unlock()
 			disk.snapshots = healthy
@@ -362,7 +362,7 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 }
 
 // ReadLatest honors its deadline when the leader's disk hangs.
-func TestReadLatestEndsInTime(t *testing.T) {
+func TestReadLatestHonorsDeadline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
@@ -374,10 +374,7 @@ func TestReadLatestEndsInTime(t *testing.T) {
 
 		start := time.Now()
 		err := w.node(statetest.NodeID(1)).ReadLatest(ctx, func(*dirstate.State) {})
-		if !errors.Is(
-			err,
-			paging.ErrUnavailable,
-		) {
+		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("read: %v", err)
 		}
 
@@ -397,7 +394,7 @@ func TestNoResponseAfterIsolation(t *testing.T) {
 			rpc.Respond(&raft.RequestVoteResponse{Granted: true}, nil)
 		})
 		if a := <-responses; (a.Response == nil) != cut || errors.Is(a.Error, errIsolated) != cut {
-			t.Errorf("cut %v: %+v", cut, a)
+			t.Errorf("isolated=%v: got %+v, want errIsolated exactly when isolated", cut, a)
 		}
 	}
 }

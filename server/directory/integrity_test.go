@@ -112,7 +112,7 @@ func describeStores(dir string) (_ string, err error) {
 
 // Whichever byte is flipped, wherever a file is cut and whichever is deleted, the stores either
 // report damage or return exactly what was written.
-func TestDamagedStoresAreNeverBelieved(t *testing.T) {
+func TestDamagedStoresNeverReturnWrongData(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	writeSmallStores(t, dir)
@@ -147,7 +147,7 @@ func TestDamagedStoresAreNeverBelieved(t *testing.T) {
 			}
 		}
 
-		// Opening for writing must leave the evidence alone.
+		// A failed open for writing must not modify the damaged files.
 		must(t, os.Remove(path))
 		check("deleted", true)
 		before := readFiles(t, dir)
@@ -164,9 +164,9 @@ func TestDamagedStoresAreNeverBelieved(t *testing.T) {
 func newClusterOnDisk(t *testing.T, n int) *network {
 	t.Helper()
 	w := newClusterIn(t, n, t.TempDir())
-	w.voters(t, 1+2*(n/3))
+	w.awaitVoters(t, 1+2*(n/3))
 	w.propose(t, statetest.NodeID(1), statetest.Join(statetest.NodeID(50), 1, "needle"), 5*time.Second)
-	w.agree(t, 10*time.Second)
+	w.awaitSameState(t, 10*time.Second)
 	return w
 }
 
@@ -220,10 +220,10 @@ func (w *network) awaitReplaced(t *testing.T, old replicaID) {
 		}
 	}
 	if suffrages[0] != raft.Nonvoter {
-		t.Errorf("the new replica was %v", suffrages)
+		t.Errorf("got suffrage history %v, want the new replica to start as a non-voter", suffrages)
 	}
-	w.voters(t, 3)
-	w.agree(t, 10*time.Second)
+	w.awaitVoters(t, 3)
+	w.awaitSameState(t, 10*time.Second)
 }
 
 // diverge changes a replica's state behind Raft's back, as a memory error would.
@@ -305,7 +305,7 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 						}
 					}
 					if got := w.node(id).NodeName(statetest.NodeID(50)); got != "needle" {
-						t.Errorf("the rebuilt replica has the name %q", got)
+						t.Errorf("the rebuilt replica has the node name %q, want needle", got)
 					}
 				})
 			})
@@ -385,7 +385,7 @@ func TestDisagreementWithoutAMajorityResetsNothing(t *testing.T) {
 				}
 			}
 			if dispute := w.node(statetest.NodeID(2)).Status().Dispute; !strings.Contains(dispute, "cluster recover") {
-				t.Errorf("%d nodes: the dispute is %q", nodes, dispute)
+				t.Errorf("%d nodes: got dispute %q, want recovery advice", nodes, dispute)
 			}
 		})
 	}
@@ -400,11 +400,11 @@ func TestOnlyComparableDigestsAreJudged(t *testing.T) {
 		second, third []*kvtierv1.StateDigest
 		want          verdict
 	}{
-		"one agrees":      {digest(10, 1, "a"), digest(10, 1, "b"), agreed},
-		"both differ":     {digest(10, 1, "b"), digest(10, 1, "b"), outvoted},
-		"one is silent":   {digest(10, 1, "b"), nil, disputed},
-		"another index":   {digest(11, 1, "b"), digest(11, 1, "b"), undecided},
-		"another version": {digest(10, 2, "b"), digest(10, 2, "b"), undecided},
+		"one agrees":                     {digest(10, 1, "a"), digest(10, 1, "b"), agreed},
+		"both differ":                    {digest(10, 1, "b"), digest(10, 1, "b"), outvoted},
+		"one differs, one has no digest": {digest(10, 1, "b"), nil, disputed},
+		"another index":                  {digest(11, 1, "b"), digest(11, 1, "b"), undecided},
+		"another version":                {digest(10, 2, "b"), digest(10, 2, "b"), undecided},
 	} {
 		byVoter := map[placement.NodeID][]*kvtierv1.StateDigest{{1}: own, {2}: c.second, {3}: c.third}
 		if got := judgeDigests(own, byVoter, 3); got.verdict != c.want {
@@ -418,7 +418,7 @@ func TestSaveSnapshotOmitsNothing(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		leader, follower := statetest.NodeID(1), statetest.NodeID(3)
 		refused := func(when, want string) {
 			t.Helper()
@@ -457,7 +457,7 @@ func TestRecoverKeepsTheWholeLog(t *testing.T) {
 		survivor := statetest.NodeID(3)
 		must(t, w.node(survivor).current.Load().raft.Snapshot().Error())
 		w.propose(t, survivor, statetest.Join(statetest.NodeID(51), 1, "after the snapshot"), 5*time.Second)
-		w.agree(t, 5*time.Second)
+		w.awaitSameState(t, 5*time.Second)
 		for _, n := range w.upNodes() {
 			w.kill(t, n.id)
 		}

@@ -27,8 +27,8 @@ const (
 	linearKeys    = 24
 )
 
-// holdings is what each owner claims of one block.
-type holdings [linearOwners]paging.PartSet
+// blockClaims is what each owner claims of one block.
+type blockClaims [linearOwners]paging.PartSet
 
 // access is a write of one node's claim on a block, or a read of all claims on it.
 type access struct {
@@ -38,7 +38,7 @@ type access struct {
 	parts paging.PartSet
 }
 
-var holdingsModel = porcupine.Model{
+var claimsModel = porcupine.Model{
 	Partition: func(history []porcupine.Operation) [][]porcupine.Operation {
 		byKey := make([][]porcupine.Operation, linearKeys)
 		for _, op := range history {
@@ -47,12 +47,12 @@ var holdingsModel = porcupine.Model{
 		}
 		return byKey
 	},
-	Init: func() any { return holdings{} },
+	Init: func() any { return blockClaims{} },
 	Step: func(state, input, output any) (bool, any) {
-		h := state.(holdings)
+		h := state.(blockClaims)
 		a := input.(access)
 		if !a.write {
-			return output.(holdings) == h, h
+			return output.(blockClaims) == h, h
 		}
 		h[a.owner] = a.parts
 		return true, h
@@ -62,8 +62,8 @@ var holdingsModel = porcupine.Model{
 // violations counts the blocks whose part of a history is not linearizable.
 func violations(history []porcupine.Operation) int {
 	n := 0
-	for _, part := range holdingsModel.Partition(history) {
-		if !porcupine.CheckOperations(holdingsModel, part) {
+	for _, part := range claimsModel.Partition(history) {
+		if !porcupine.CheckOperations(claimsModel, part) {
 			n++
 		}
 	}
@@ -97,7 +97,7 @@ func (r *recorder) done() bool {
 }
 
 // add records operations that have just finished together.
-func (r *recorder) add(client int, call int64, accesses []access, outputs []holdings) {
+func (r *recorder) add(client int, call int64, accesses []access, outputs []blockClaims) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.clock++
@@ -218,11 +218,11 @@ func (r *recorder) read(i int) {
 		}
 
 		accesses := []access{{key: random.IntN(linearKeys)}}
-		outputs := make([]holdings, 1)
+		outputs := make([]blockClaims, 1)
 		call := r.tick()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		err := d.ReadLatest(ctx, func(s *dirstate.State) {
-			outputs[0] = holdings{}
+			outputs[0] = blockClaims{}
 			for _, h := range s.Locate(linearKey(accesses[0].key), nil) {
 				outputs[0][int(h.Node[0])-60] = h.Parts
 			}
@@ -297,7 +297,7 @@ func linearHistory(t *testing.T, operations int) (history []porcupine.Operation)
 	seed := testutil.Seed(t)
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		lost := rand.New(rand.NewPCG(seed, 400))
 		var mu sync.Mutex
 		w.mu.Lock()
@@ -355,7 +355,7 @@ func TestViolationsAreFound(t *testing.T) {
 	}
 
 	get := func(call, ret int64, parts paging.PartSet) porcupine.Operation {
-		return porcupine.Operation{Input: access{}, Output: holdings{parts}, Call: call, Return: ret}
+		return porcupine.Operation{Input: access{}, Output: blockClaims{parts}, Call: call, Return: ret}
 	}
 
 	for want, history := range [][]porcupine.Operation{

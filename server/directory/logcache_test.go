@@ -23,7 +23,7 @@ func TestLogCache(t *testing.T) {
 	fromMemory := 0
 	for range 2000 {
 		switch rng.IntN(12) {
-		case 0: // another leader has other entries
+		case 0: // a new leader replaces the tail
 			if last > first {
 				from := first + 1 + rng.Uint64N(last-first)
 				if err := s.DeleteRange(from, last); err != nil {

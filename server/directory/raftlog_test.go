@@ -13,7 +13,7 @@ import (
 )
 
 // Repeated lines are logged every 30 s per peer, with a count. New ones are logged immediately.
-func TestRaftLinesAreLimited(t *testing.T) {
+func TestRaftLogLinesAreRateLimited(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer

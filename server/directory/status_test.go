@@ -17,7 +17,7 @@ import (
 )
 
 // Status.Applied never runs ahead of what Read shows.
-func TestAppliedCanBeRead(t *testing.T) {
+func TestAppliedIndexMatchesReads(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
@@ -77,7 +77,7 @@ func TestLostQuorumIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		first := statetest.NodeID(1)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		for i, name := range []string{"gpu-1", "gpu-2", "gpu-3"} {
 			w.propose(t, first, statetest.Join(statetest.NodeID(i+1), 1, name), time.Second)
 		}

@@ -17,7 +17,7 @@ import (
 )
 
 // Closing the stores releases their file locks, so the same process can reopen them.
-func TestStoresAreOpenedAgain(t *testing.T) {
+func TestStoresCanBeReopened(t *testing.T) {
 	dir := t.TempDir()
 	for i := range uint64(3) {
 		st, err := openStores(dir)
@@ -99,10 +99,10 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 		torn  bool // corrupt the last write
 		kept  uint64
 	}{
-		{"all is there", 1, false, false, 4},
+		{"intact log", 1, false, false, 4},
 		{"the last sync failed", 1, true, false, 4},
 		{"the last entry is torn", 1, true, true, 3},
-		{"all is torn", 4, true, true, 0},
+		{"the only batch is torn", 4, true, true, 0},
 	} {
 		files := &cachedFiles{files: map[string]*cachedFile{}}
 		dir := t.TempDir()
@@ -142,7 +142,7 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 			}
 		}
 
-		check(st.Close()) // before the segment is replaced, perhaps
+		check(st.Close()) // possibly before the segment is rotated
 		for _, f := range files.files {
 			if c.torn {
 				f.cache[len(f.cache)-100]++ // in the last entry

@@ -17,13 +17,13 @@ func TestVotersGrowWithTheCluster(t *testing.T) {
 		w := newCluster(t, 2)
 		testutil.EventuallyWithin(t, 10*time.Second, "a second replica",
 			func() bool { return w.node(statetest.NodeID(1)).Status().Replicas == 2 })
-		w.voters(t, 1)
+		w.awaitVoters(t, 1)
 		id := w.add(t)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 		if r := w.propose(t, id, statetest.Join(id, 1, "third"), time.Second); r != dirstate.OK {
-			t.Fatal(r)
+			t.Fatalf("got result %v, want OK", r)
 		}
-		w.agree(t, 5*time.Second)
+		w.awaitSameState(t, 5*time.Second)
 	})
 }
 
@@ -52,14 +52,14 @@ func TestUnreachableReplicasGetNoVote(t *testing.T) {
 
 		commits("no replica is reachable")
 		w.setMute(statetest.NodeID(2), false)
-		commits("one is reached")
+		commits("one replica is reachable")
 		w.kill(t, statetest.NodeID(2))
 		w.kill(t, statetest.NodeID(3))
-		commits("both are gone")
+		commits("both replicas are down")
 		w.setMute(statetest.NodeID(3), false)
 		w.start(t, statetest.NodeID(2), false)
 		w.start(t, statetest.NodeID(3), false)
-		w.voters(t, 3)
+		w.awaitVoters(t, 3)
 	})
 }
 
@@ -86,7 +86,7 @@ func TestReplicaWithoutTheLogGetsNoVote(t *testing.T) {
 }
 
 // If the intended third voter fails, the cluster goes back from two voters to one.
-func TestTwoVotersDoNotStay(t *testing.T) {
+func TestTwoVotersShrinkToOne(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 2)

@@ -113,7 +113,7 @@ func TestReservationOfAVanishedFounderNeedsForce(t *testing.T) {
 
 		for _, n := range nodes[:2] {
 			if err := n.step(t.Context(), true, false); !errors.Is(err, paging.ErrUnavailable) {
-				t.Errorf("%s: %v", n.address, err)
+				t.Errorf("election on %s: got %v, want ErrUnavailable", n.address, err)
 			}
 		}
 		if err := nodes[0].step(t.Context(), true, true); err != nil {
@@ -145,15 +145,12 @@ func TestResolveExpandsNames(t *testing.T) {
 
 	got, err := r.Resolve(t.Context(), []string{"all:1", "10.0.0.1:1", "late:1"})
 	if !slices.Equal(got, []string{"10.0.0.1:1", "10.0.0.2:1"}) || !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("%v, %v", got, err)
+		t.Errorf("Resolve = %v, %v; want both IPv4 addresses and ErrUnavailable", got, err)
 	}
 
 	r.PreferIPv6 = true
-	if got, err := r.Resolve(
-		t.Context(),
-		[]string{"all:1"},
-	); !slices.Equal(got, []string{"[fd00::1]:1"}) ||
+	if got, err := r.Resolve(t.Context(), []string{"all:1"}); !slices.Equal(got, []string{"[fd00::1]:1"}) ||
 		err != nil {
-		t.Errorf("%v, %v", got, err)
+		t.Errorf("Resolve = %v, %v; want only the IPv6 address", got, err)
 	}
 }

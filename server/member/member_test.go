@@ -180,7 +180,7 @@ func seen(m *Members) int {
 	return n
 }
 
-func TestNodesFindEachOtherAndSeeADeath(t *testing.T) {
+func TestNodesJoinAndDetectFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFabric(t)
 		first, addr := open(t, f, 1, "c", 1)
@@ -377,7 +377,7 @@ func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 		}
 
 		if after, _ := third.View().Find(placement.NodeID{1}); after != before {
-			t.Errorf("%+v, was %+v", after, before)
+			t.Errorf("the original node's entry changed: got %+v, want %+v", after, before)
 		}
 		if third.Conflicts() == 0 || len(first.Duplicates()) != 0 {
 			t.Errorf("%d conflicts on a peer, %d duplicates on the original",
@@ -400,7 +400,7 @@ func TestOtherClusterIsNeverListed(t *testing.T) {
 
 		synctest.Wait()
 		if n := a.Refused(); n < 50 { // it tries every second
-			t.Errorf("%d are counted as refused", n)
+			t.Errorf("got %d refused packets, want at least 50", n)
 		}
 		if n := strings.Count(out.String(), "dropped gossip packet"); n < 1 || n > 2 {
 			t.Errorf("logged %d times in a minute:\n%s", n, &out)

@@ -21,19 +21,26 @@ var (
 func node(t *testing.T, s string) placement.NodeID {
 	id, ok := map[string]placement.NodeID{"a": nodeA, "b": nodeB, "c": nodeC}[s]
 	if !ok {
-		t.Fatalf("node %q", s)
+		t.Fatalf("unknown node %q", s)
 	}
 	return id
 }
 
 var phases = map[string]Phase{"gone": Gone, "active": Active, "moving": Moving, "frozen": Frozen}
 
-// TestMachine replays scripts: a line is an event. "start [minutes=N]" and "resume PHASE"
-// make a machine of A that moves a session of epoch 7 to B; "record PHASE [owner=c] [epoch=8]
-// [move=2]"; "lacks BLOCKS BYTES [nowhere=N] [number=N]"; "copied BYTES"; "failed
-// unreachable|unreadable|noroom|incompatible [BYTES]"; "refused|unsure
-// prepare|freeze|commit|abort"; "unfit"; "cancel"; "+250ms [BYTES]" lets time pass and ticks, so
-// many bytes of the copy having arrived.
+// TestMachine replays the scripts in testdata. The machine runs on node A and moves a session of
+// epoch 7 to node B. Each line is one event:
+//
+//	start [minutes=N]                              start a migration
+//	resume PHASE                                   resume a migration after a restart
+//	record PHASE [owner=c] [epoch=8] [move=2]      the directory's record changed
+//	lacks BLOCKS BYTES [nowhere=N] [number=N]      the target reported its missing blocks
+//	copied BYTES                                   a copy finished
+//	failed FAILURE [BYTES]                         unreachable, unreadable, noroom, incompatible or notier
+//	refused|unsure prepare|freeze|commit|abort     a proposal was refused, or its outcome is unknown
+//	unfit                                          the target can no longer take the session
+//	cancel                                         an operator cancelled the migration
+//	+250ms [BYTES]                                 time passed, with BYTES of the copy delivered
 func TestMachine(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		now := start
@@ -160,7 +167,7 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 		e.Kind = Cancel
 		e.Text = "cancelled by an operator"
 	default:
-		t.Fatalf("%q", f)
+		t.Fatalf("unknown event %q", f)
 	}
 	return m.Step(e)
 }
@@ -192,7 +199,7 @@ func TestTakesOver(t *testing.T) {
 			r := Record{Phase: phase, Owner: nodeA, Target: nodeB}
 			want := down && phase >= Moving
 			if got := TakesOver(r, nodeB, down); got != want {
-				t.Errorf("phase %d, owner down %v: %v", phase, down, got)
+				t.Errorf("phase %d, owner down %v: TakesOver = %v, want %v", phase, down, got, want)
 			}
 			if TakesOver(r, nodeC, down) || TakesOver(r, nodeA, down) {
 				t.Error("a node that is not the target takes it over")

@@ -284,7 +284,7 @@ func TestRandomMigrationsSendOnce(t *testing.T) {
 			t.Errorf("seed %d: %d blocks were missing, %d were sent; %+v", seed, missing, c.moved, p)
 		}
 		if p.State != Done && p.State != Aborted {
-			t.Fatalf("seed %d: %+v", seed, p)
+			t.Fatalf("seed %d: got %+v, want Done or Aborted", seed, p)
 		}
 
 		if p.State == Done {

@@ -36,10 +36,7 @@ func TestDiscover(t *testing.T) {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}
 	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "missing:1", Network: net})
-	if !errors.Is(
-		err,
-		paging.ErrUnavailable,
-	) {
+	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("no listener: %v", err)
 	}
 
@@ -52,10 +49,7 @@ func TestDiscover(t *testing.T) {
 
 	open("closed:1", nil)
 	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "closed:1", Network: net})
-	if !errors.Is(
-		err,
-		paging.ErrUnavailable,
-	) {
+	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("discovery disabled: %v", err)
 	}
 }
@@ -88,7 +82,7 @@ func TestIsDuplicate(t *testing.T) {
 		want    bool
 	}{{one, "one:1", false}, {one, "copy:1", true}, {copied, "one:1", true}, {one, "two:1", false}, {one, "missing:1", false}} {
 		if got := c.m.IsDuplicate(t.Context(), c.address); got != c.want {
-			t.Errorf("%s asks %s: %v, want %v", c.m.Addr(), c.address, got, c.want)
+			t.Errorf("node at %s: IsDuplicate(%s) = %v, want %v", c.m.Addr(), c.address, got, c.want)
 		}
 	}
 

@@ -59,7 +59,7 @@ func TestRaftConnections(t *testing.T) {
 
 		var got [5]byte
 		if _, err := io.ReadFull(conn, got[:]); err != nil || string(got[:]) != "hello" {
-			t.Errorf("%q, %v", got, err)
+			t.Errorf("echo: got %q, %v; want hello", got, err)
 		}
 
 		wg.Wait()
@@ -67,7 +67,7 @@ func TestRaftConnections(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		if _, err := a.mux.Accept(ctx); !errors.Is(err, context.Canceled) {
-			t.Errorf("accept after its context: %v", err)
+			t.Errorf("Accept with a cancelled context: got %v, want context.Canceled", err)
 		}
 	})
 }
@@ -187,7 +187,7 @@ func TestDialerSeesRefusals(t *testing.T) {
 	_, err = b.mux.Dial(t.Context(), placement.NodeID{4})
 	if !errors.As(err, &refused) || refused.Reason != WrongNode ||
 		!errors.Is(err, paging.ErrDenied) {
-		t.Errorf("a stolen address: %v", err)
+		t.Errorf("address reused by another node: got %v, want WrongNode", err)
 	}
 
 	testutil.Eventually(t, "the refusals to be counted", func() bool {
@@ -269,7 +269,7 @@ func TestSlowHandshake(t *testing.T) {
 
 		synctest.Wait()
 		if got := n.mux.Metrics().Refused["slow"]; got != 3 {
-			t.Errorf("%d counted, want 3", got)
+			t.Errorf("got %d slow refusals, want 3", got)
 		}
 	})
 }
@@ -315,7 +315,7 @@ func TestTooManyConnections(t *testing.T) {
 		raft := (&hello{kind: Raft, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
 		for range raftBacklog {
 			if w, err := readWelcome(open(raft)); err != nil || w.refusal != NotRefused {
-				t.Fatalf("%+v, %v", w, err)
+				t.Fatalf("got welcome %+v, %v; want the connection accepted", w, err)
 			}
 			synctest.Wait()
 		}
@@ -327,7 +327,7 @@ func TestTooManyConnections(t *testing.T) {
 		control := (&hello{kind: Control, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
 		for synctest.Wait(); n.mux.Metrics().Conns < int64(n.mux.cfg.MaxConns); synctest.Wait() {
 			if w, err := readWelcome(open(control)); err != nil || w.refusal != NotRefused {
-				t.Fatalf("%+v, %v", w, err)
+				t.Fatalf("got welcome %+v, %v; want the connection accepted", w, err)
 			}
 		}
 

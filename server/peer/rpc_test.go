@@ -111,10 +111,7 @@ func TestCallIdentifiesCallerAndLimitsSize(t *testing.T) {
 func TestShortAndLongCallsHaveSeparateLimits(t *testing.T) {
 	for _, timeouts := range [][2]time.Duration{{shortCallTimeout, time.Minute}, {time.Minute, time.Second}} {
 		synctest.Test(t, func(t *testing.T) {
-			server, call := newCluster(
-				t,
-				new(peertest.Pipes),
-			).serveRPC(
+			server, call := newCluster(t, new(peertest.Pipes)).serveRPC(
 				func(ctx context.Context, block []byte) ([]byte, error) {
 					if len(block) > 0 {
 						<-ctx.Done()

@@ -31,13 +31,13 @@ func TestCertificates(t *testing.T) {
 		refusal Refusal // node 1's response when node 2 dials
 		dialed  bool    // node 1 can dial node 2
 	}{
-		{"good", issueTLS(ca, NodeName(two), nil), NotRefused, true},
-		{"another node's", issueTLS(ca, NodeName(placement.NodeID{3}), nil), WrongName, false},
-		{"a wildcard", issueTLS(ca, "*.node.kvtier", nil), WrongName, false},
-		{"expired", issueTLS(ca, NodeName(two), expired), NoTLS, false},
-		{"not for clients", issueTLS(ca, NodeName(two), onlyServer), NoTLS, true},
-		{"another authority's", foreign, NoTLS, false},
-		{"none", nil, NoTLS, false},
+		{"valid certificate", issueTLS(ca, NodeName(two), nil), NotRefused, true},
+		{"certificate of another node", issueTLS(ca, NodeName(placement.NodeID{3}), nil), WrongName, false},
+		{"wildcard certificate", issueTLS(ca, "*.node.kvtier", nil), WrongName, false},
+		{"expired certificate", issueTLS(ca, NodeName(two), expired), NoTLS, false},
+		{"server-only certificate", issueTLS(ca, NodeName(two), onlyServer), NoTLS, true},
+		{"certificate from another CA", foreign, NoTLS, false},
+		{"no certificate", nil, NoTLS, false},
 	} {
 		t.Run(c.what, func(t *testing.T) {
 			cl := newCluster(t, nil) // use TCP: on an unbuffered pipe, the TLS alert and the hello would deadlock

@@ -66,7 +66,7 @@ func TestChains(t *testing.T) {
 		}
 
 		if got := c.Bytes(); got != all {
-			t.Fatalf("seed %d: %v in all, want %v", seed, got, all)
+			t.Fatalf("seed %d: Bytes() = %v, want %v", seed, got, all)
 		}
 
 		got := make([]TierBytes, len(chains))
@@ -130,7 +130,7 @@ func TestChainsAreBounded(t *testing.T) {
 	add("a")
 	add("b")
 	if got := c.Bytes().Sum(); got != 140 {
-		t.Errorf("%d, want 60 once and 40 twice", got)
+		t.Errorf("got %d bytes, want 140: 60 indexed blocks once and 40 others twice", got)
 	}
 }
 

@@ -128,7 +128,7 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 	oneLine := func(reason string) {
 		t.Helper()
 		if reason == "" || strings.Contains(reason, "\n") || len(reason) > 200 {
-			t.Errorf("reason %q", reason)
+			t.Errorf("got reason %q, want one non-empty line of at most 200 bytes", reason)
 		}
 	}
 
@@ -151,7 +151,7 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 		m := &p.Moves[i]
 		s := w.session(m.Session)
 		if m.From != s.Owner || m.From == m.To || m.Epoch != s.Epoch {
-			t.Fatalf("move %+v of %+v", m, s)
+			t.Fatalf("move %+v does not match session %+v", m, s)
 		}
 		if want := w.lacks(s, m.To); m.Bytes != want || m.Tiers.Sum() != want {
 			t.Fatalf("move of %d bytes into tiers %v, want %d", m.Bytes, m.Tiers, want)
@@ -165,7 +165,7 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 
 	for _, c := range p.Copies {
 		if c.Tiers.Sum() != c.Bytes || c.Bytes <= 0 || c.From == c.To {
-			t.Errorf("copy %+v", c)
+			t.Errorf("invalid copy %+v", c)
 		}
 		fits(c.To, c.Tiers)
 		w.node[c.To].put(c.Tiers)

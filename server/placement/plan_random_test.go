@@ -141,7 +141,7 @@ func TestRandomRebalance(t *testing.T) {
 		if !p.Empty() {
 			plans++
 			moves += len(p.Moves)
-			noPingPong(t, r, seed, after, p, o)
+			checkNoMoveBack(t, r, seed, after, p, o)
 		}
 		if t.Failed() {
 			t.Fatalf("seed %d", seed)
@@ -153,9 +153,9 @@ func TestRandomRebalance(t *testing.T) {
 	}
 }
 
-// noPingPong checks that a small change in usage moves no session back. It skips shared blocks,
+// checkNoMoveBack checks that a small change in usage moves no session back. It skips shared blocks,
 // whose duplication changes the totals too much.
-func noPingPong(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan, o Options) {
+func checkNoMoveBack(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan, o Options) {
 	t.Helper()
 	from := map[SessionID]NodeID{}
 	for _, m := range p.Moves {
@@ -208,7 +208,7 @@ func TestRandomDrain(t *testing.T) {
 
 		for _, m := range p.Moves {
 			if drained[m.To] || !drained[m.From] {
-				t.Errorf("seed %d: move %+v", seed, m)
+				t.Errorf("seed %d: got move %+v, want one from a drained node to another node", seed, m)
 			}
 		}
 

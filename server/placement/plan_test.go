@@ -126,7 +126,7 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 				case "cold":
 					n.SoleColdBytes = atoi(t, v)
 				default:
-					t.Fatalf("%q", w)
+					t.Fatalf("unknown node attribute %q", w)
 				}
 			}
 			u.Nodes = append(u.Nodes, n)
@@ -159,12 +159,12 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 				case "hits":
 					s.HitBytesPerSecond = atoi(t, v)
 				default:
-					t.Fatalf("%q", w)
+					t.Fatalf("unknown session attribute %q", w)
 				}
 			}
 			u.Sessions = append(u.Sessions, s)
 		default:
-			t.Fatalf("%q", line)
+			t.Fatalf("unknown usage line %q", line)
 		}
 	}
 	return u

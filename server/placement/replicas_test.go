@@ -10,7 +10,7 @@ import (
 )
 
 // TestCopies replays scripts. "choose bytes=N" has a line per copy, such as
-// "7 distance=1ms queued=1000000 speed=1000000000 out", and answers the order in
+// "7 distance=1ms queued=1000000 speed=1000000000 out", and prints the order in
 // which the copies are tried. "health" has a line per event, "fail", "reach"
 // or "serve", at a time.
 func TestCopies(t *testing.T) {

@@ -151,7 +151,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 
 		voters, responsive, healthy, undrained := counts()
 
-		// It will recover or be replaced.
+		// A replica that failed only recently will recover or be replaced.
 		wait := slices.ContainsFunc(replicas, func(x Replica) bool { return x.Away == time.Second })
 		if !wait && voters%2 == 0 && responsive > voters/2 {
 			t.Fatalf("%s becomes %s: an even number of voters", before, describe(replicas))
@@ -192,6 +192,7 @@ func decide(replicas []Replica, members []Member, self NodeID) string {
 	return out.String() + "never settles\n"
 }
 
+// changed returns the replicas after applying c.
 func changed(replicas []Replica, c Change) []Replica {
 	var out []Replica
 	for _, r := range replicas {

@@ -15,8 +15,8 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// withDisk restarts a node with an empty disk of the given size.
-func (m *testNode) withDisk(bytes int64) {
+// restartWithDisk restarts a node with an empty disk of the given size.
+func (m *testNode) restartWithDisk(bytes int64) {
 	m.tc.T.Helper()
 	m.Crash()
 	m.Disk = tiertest.NewMap(paging.TierNVMe, bytes)
@@ -31,8 +31,8 @@ func (m *testNode) withDisk(bytes int64) {
 	})
 }
 
-// has counts how many of a chain's first n blocks the node holds.
-func (m *testNode) has(c, n int) (held int) {
+// countHeld counts how many of a chain's first n blocks the node holds.
+func (m *testNode) countHeld(c, n int) (held int) {
 	m.tc.T.Helper()
 	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, chain(c, n), paging.PartSet{})
 	if err != nil {
@@ -52,8 +52,8 @@ func TestDrainWithoutRoom(t *testing.T) {
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
 		x := tc.Follower()
 		y := tc.Running(x)[0]
-		x.withDisk((tc.DiskMiB << 20))
-		y.withDisk(4 << 20)
+		x.restartWithDisk(tc.DiskMiB << 20)
+		y.restartWithDisk(4 << 20)
 		x.put(3, 3000)
 		time.Sleep(20 * time.Second) // wait for write-back
 		p := y.waitForPlan(y.drain(x, nil), 10*time.Minute)
@@ -62,9 +62,9 @@ func TestDrainWithoutRoom(t *testing.T) {
 			t.Errorf("the drain is %v, %d bytes are left: %s", p.GetState(), p.GetRemainingBytes(), p.GetReason())
 		}
 
-		t.Logf("%v: %s; the other node has %d", p.GetState(), p.GetReason(), y.has(3, 3000))
-		if s, n := y.StateOf(x.ID), x.has(3, 3000); s != draining || n != 3000 {
-			t.Errorf("the node is %v, and has %d blocks", s, n)
+		t.Logf("%v: %s; the other node has %d", p.GetState(), p.GetReason(), y.countHeld(3, 3000))
+		if s, n := y.StateOf(x.ID), x.countHeld(3, 3000); s != draining || n != 3000 {
+			t.Errorf("the node is %v with %d blocks, want draining with 3000", s, n)
 		}
 	})
 }
@@ -86,7 +86,7 @@ func TestDrainWaitsForDisks(t *testing.T) {
 		y.Crash()
 		y.Start()
 		for c, n := range map[int]int{1: 40, 3: 300} {
-			if got := y.has(c, n); got != n {
+			if got := y.countHeld(c, n); got != n {
 				t.Errorf("%d of %d blocks of chain %d survived the crash of both nodes", got, n, c)
 			}
 		}
@@ -138,9 +138,9 @@ func TestDrainToAFullNode(t *testing.T) {
 		x.put(3, 2500)
 		time.Sleep(5 * time.Minute)
 		p := y.waitForPlan(y.drain(x, nil), 10*time.Minute)
-		t.Logf("%v: %s; y has %d", p.GetState(), p.GetReason(), y.has(3, 2500))
-		if p.GetState() != done || y.has(3, 2500) != 2500 {
-			t.Errorf("%v: %s", p.GetState(), p.GetReason())
+		t.Logf("%v: %s; y has %d", p.GetState(), p.GetReason(), y.countHeld(3, 2500))
+		if p.GetState() != done || y.countHeld(3, 2500) != 2500 {
+			t.Errorf("the drain is %v (%s), want done with all 2500 blocks copied", p.GetState(), p.GetReason())
 		}
 	})
 }
@@ -203,7 +203,7 @@ func TestDrainWithUnreadableDisk(t *testing.T) {
 		if !strings.Contains(p.GetReason(), "40 blocks (160 KiB) could not be copied") || rest[0].owner("a") == x {
 			t.Errorf("the drain ended with %q, the session is at node %d", p.GetReason(), rest[0].owner("a").Index)
 		}
-		time.Sleep(2 * time.Minute) // cold
+		time.Sleep(2 * time.Minute) // let the blocks become cold
 		rest[0].mustEnd(rest[0].drain(x, &kvtierv1.PlanOptions{DropCold: true}), done)
 	})
 }

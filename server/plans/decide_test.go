@@ -27,12 +27,12 @@ func TestDecideWithLaggingReplica(t *testing.T) {
 	}
 
 	if d := decide(p, v); len(d.results) != 0 || d.newState != 0 {
-		t.Errorf("before the replica shows it: %+v", d)
+		t.Errorf("before the replica shows the migration: got %+v, want no change", d)
 	}
 
 	current = ownership{to, 4}
 	if d := decide(p, v); len(d.results) != 1 || d.results[0].GetState() != stepDone {
-		t.Errorf("after the replica shows it: %+v", d)
+		t.Errorf("after the replica shows the migration: got %+v, want the step done", d)
 	}
 }
 
@@ -50,7 +50,7 @@ func TestLastMigrationFails(t *testing.T) {
 
 	d := decide(p, v)
 	if len(d.results) != 1 || d.results[0].GetState() != stepFailed || d.newState != 0 {
-		t.Fatalf("when it fails: %+v", d)
+		t.Fatalf("after the migration fails: got %+v, want only the step to fail", d)
 	}
 
 	x.State = d.results[0].GetState()
@@ -58,7 +58,7 @@ func TestLastMigrationFails(t *testing.T) {
 	d = decide(p, v)
 	if d.newState != failed ||
 		d.reason != "1 of 1 sessions were not migrated: t/s: migration failed: the disk is full" {
-		t.Errorf("once that is on record: %+v", d)
+		t.Errorf("after the step's failure is recorded: got %+v, want the plan to fail", d)
 	}
 }
 
@@ -106,7 +106,7 @@ func TestBackupsBlockDrain(t *testing.T) {
 			evacuated:  &kvtierv1.EvacuateResponse{Ended: true},
 		})
 		if d.newState != c.state || !strings.Contains(d.reason, c.reason) || d.replan || d.evacuate {
-			t.Errorf("%+v after %v: %+v", c.sessions, c.stall, d)
+			t.Errorf("%+v after %v: got %+v, want state %v with %q", c.sessions, c.stall, d, c.state, c.reason)
 		}
 	}
 }

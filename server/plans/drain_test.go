@@ -109,7 +109,7 @@ func TestDrain(t *testing.T) {
 		}
 
 		if p.GetRemainingBytes() != 0 {
-			t.Errorf("%v", p)
+			t.Errorf("got plan %v, want no remaining bytes", p)
 		}
 
 		for _, name := range []string{"a", "b"} {
@@ -286,7 +286,7 @@ func TestLeaderDiesDuringDrain(t *testing.T) {
 		leader.Crash()
 		p := rest[0].waitForPlan(id, 10*time.Minute)
 		if p.GetState() != done {
-			t.Fatalf("%v", p)
+			t.Fatalf("got plan %v, want it done", p)
 		}
 
 		tc.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(x.ID) == left })
@@ -342,10 +342,10 @@ func TestDeadline(t *testing.T) {
 
 		if (p.GetRemainingSessions() == 0 && p.GetRemainingBytes() == 0) ||
 			!strings.Contains(p.GetReason(), "deadline") {
-			t.Errorf("%v", p)
+			t.Errorf("got plan %v, want remaining work and the deadline as the reason", p)
 		}
 		if s := rest[0].StateOf(x.ID); s != draining {
-			t.Errorf("the node is %v", s)
+			t.Errorf("the node is %v, want draining", s)
 		}
 		mustHave(t, tc.Nodes)
 	})
@@ -377,7 +377,7 @@ func TestDropCold(t *testing.T) {
 		populate(x, rest[0])
 		p := rest[0].mustEnd(rest[0].drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}), done)
 		if !strings.Contains(p.GetReason(), "50 cold blocks were dropped") {
-			t.Errorf("%v", p)
+			t.Errorf("got plan %v, want it to report 50 dropped cold blocks", p)
 		}
 
 		checkDrained(t, tc, x)
@@ -398,14 +398,14 @@ func TestBandwidth(t *testing.T) {
 		start := time.Now()
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{TotalBytesPerSecond: rate})
 		if p := rest[0].mustEnd(id, done); p.GetCopiedBytes() != 500*pageBytes {
-			t.Fatalf("%v", p)
+			t.Fatalf("got plan %v, want 500 pages copied", p)
 		}
 
 		ideal := float64(500*pageBytes) / rate
 
 		// Allow for planning and verification.
 		if took := time.Since(start).Seconds(); took < ideal/1.05 || took > ideal*1.05+1.5 {
-			t.Errorf("%.1f s, want %.1f s", took, ideal)
+			t.Errorf("the drain took %.1f s, want %.1f s", took, ideal)
 		}
 	})
 }
@@ -422,7 +422,7 @@ func TestRebalance(t *testing.T) {
 		q := &kvtierv1.PlanRebalanceRequest{WeightBytes: 1}
 		plan, err := rest[0].runner.ProposeRebalance(t.Context(), q)
 		if err != nil || len(plan.GetSteps()) < 6 {
-			t.Fatalf("%d steps, %v", len(plan.GetSteps()), err)
+			t.Fatalf("ProposeRebalance: got %d steps, %v; want at least 6", len(plan.GetSteps()), err)
 		}
 
 		var steps []*kvtierv1.PlanStep
@@ -461,7 +461,7 @@ func TestRebalance(t *testing.T) {
 				want = stepSkipped
 			}
 			if s.GetState() != want || (i > 1 && (!known || current.owner != idOf(s.GetTo()))) {
-				t.Errorf("step %d: %v", i, s)
+				t.Errorf("step %d: got %v, want state %v", i, s, want)
 			}
 		}
 
@@ -505,10 +505,7 @@ func TestStopBeginsNoEvacuation(t *testing.T) {
 		tc.Eventually(5*time.Second, "the node knows of its drain", func() bool { return x.runner.plan(id) != nil })
 		x.runner.Close()
 		_, err := x.runner.ensureEvacuation(t.Context(), &kvtierv1.EvacuateRequest{Plan: id, Attempt: 100})
-		if !errors.Is(
-			err,
-			paging.ErrClosed,
-		) {
+		if !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("%v, want %v", err, paging.ErrClosed)
 		}
 	})
@@ -616,7 +613,7 @@ func TestDrainConfirmsCopiesBeyondTheClaimBudget(t *testing.T) {
 		x.Write(clustertest.Chain(1, 0, 60), 0, clustertest.Page)
 		leader := tc.Leader()
 		if p := leader.mustEnd(leader.drain(x, nil), done); p.GetRemainingBytes() != 0 {
-			t.Errorf("%v", p)
+			t.Errorf("got plan %v, want no remaining bytes", p)
 		}
 	})
 }

@@ -60,8 +60,8 @@ func TestDrainKeepsPromptsWhole(t *testing.T) {
 		rest[0].mustEnd(rest[0].drain(x, slow), done)
 		first := 0
 		for c := range prompts {
-			a := rest[0].has(10+c, blocks)
-			b := rest[1].has(10+c, blocks)
+			a := rest[0].countHeld(10+c, blocks)
+			b := rest[1].countHeld(10+c, blocks)
 			if a != blocks && b != blocks {
 				t.Errorf("prompt %d: the nodes have %d and %d of %d blocks", c, a, b, blocks)
 			} else if a == blocks {

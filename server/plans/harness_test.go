@@ -174,6 +174,7 @@ func (m *testNode) waitForPlan(id []byte, within time.Duration) (p *dirstate.Pla
 	}
 }
 
+// mustEnd waits for a plan to end and checks its final state.
 func (m *testNode) mustEnd(id []byte, want kvtierv1.PlanState) *dirstate.Plan {
 	m.tc.T.Helper()
 	p := m.waitForPlan(id, 5*time.Minute)

@@ -128,7 +128,7 @@ func TestDrainOfATargetWhoseSourceDied(t *testing.T) {
 }
 
 // Sessions are redirected if the draining node cannot reach their target.
-func TestDrainWhileATargetIsOutOfReach(t *testing.T) {
+func TestDrainWithUnreachableTarget(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		leader, x := tc.Leader(), tc.Follower()
@@ -177,10 +177,7 @@ func TestDrainWithBlockedTakeover(t *testing.T) {
 
 		x.Crash()
 		p := leader.mustEnd(leader.drain(y, nil), failed)
-		if !strings.Contains(
-			p.GetReason(),
-			"cannot take over 1 session",
-		) {
+		if !strings.Contains(p.GetReason(), "cannot take over 1 session") {
 			t.Errorf("the drain ended with %q", p.GetReason())
 		}
 	})

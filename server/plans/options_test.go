@@ -36,7 +36,7 @@ func TestUpdateRunningDrain(t *testing.T) {
 		rest[1].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
 		p := rest[0].mustEnd(id, done)
 		if o := p.GetOptions(); o.GetDeadlineMs() != 600_000 || o.GetNodeBytesPerSecond() != 1<<20 {
-			t.Errorf("%v", o)
+			t.Errorf("got options %v, want the old deadline and the new rate", o)
 		}
 		if took := time.Since(start); took > 20*time.Second {
 			t.Errorf("a drain whose limit was raised after 10 s took %v", took)
@@ -61,7 +61,8 @@ func TestEnableDropColdDuringDrain(t *testing.T) {
 
 		start := time.Now()
 		p := rest[0].mustEnd(id, done)
-		if took := time.Since(start); took > 10*time.Second || rest[0].has(3, 1000)+rest[1].has(3, 1000) == 1000 {
+		if took := time.Since(start); took > 10*time.Second ||
+			rest[0].countHeld(3, 1000)+rest[1].countHeld(3, 1000) == 1000 {
 			t.Errorf("the drain took %v: %v", took, p.GetReason())
 		}
 	})
@@ -119,8 +120,8 @@ func TestDropColdOfALongDrain(t *testing.T) {
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
 		x := tc.Follower()
 		y := tc.Running(x)[0]
-		x.withDisk((tc.DiskMiB << 20))
-		y.withDisk(4 << 20)
+		x.restartWithDisk(tc.DiskMiB << 20)
+		y.restartWithDisk(4 << 20)
 		x.put(3, 3000)
 		time.Sleep(20 * time.Second) // wait for write-back
 		p := y.waitForPlan(
@@ -128,7 +129,7 @@ func TestDropColdOfALongDrain(t *testing.T) {
 			10*time.Minute,
 		)
 		if p.GetState() != failed || !strings.Contains(p.GetReason(), "room") {
-			t.Errorf("%v: %s; the other node has %d of 3000", p.GetState(), p.GetReason(), y.has(3, 3000))
+			t.Errorf("%v: %s; the other node has %d of 3000", p.GetState(), p.GetReason(), y.countHeld(3, 3000))
 		}
 	})
 }

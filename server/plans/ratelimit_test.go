@@ -184,7 +184,7 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 		rate := tc.Nodes[0].Cluster.RateLimiter().ChunkBytes(1 << 30)
 		if x.Cluster.RateLimiter().ChunkBytes(1<<30) != limit/10 ||
 			(tc.Nodes[0] != x && rate != 1<<30) {
-			t.Errorf("steps of %d bytes at a node without a limit", rate)
+			t.Errorf("want small chunks only on the limited node; node 0 uses %d bytes", rate)
 		}
 	})
 }

@@ -23,7 +23,7 @@ func startSlowRebalance(tc *testCluster, x, via *testNode) (id []byte, steps []*
 	plan, err := via.runner.ProposeRebalance(tc.T.Context(),
 		&kvtierv1.PlanRebalanceRequest{WeightBytes: 1, Options: slow})
 	if err != nil || len(plan.GetSteps()) < 6 {
-		tc.T.Fatalf("%d steps, %v", len(plan.GetSteps()), err)
+		tc.T.Fatalf("ProposeRebalance: got %d steps, %v; want at least 6", len(plan.GetSteps()), err)
 	}
 
 	for _, s := range plan.GetSteps() {
@@ -190,7 +190,7 @@ func TestPlanPauses(t *testing.T) {
 		st, err := tc.Leader().runner.Status(context.Background(), id)
 		if err != nil ||
 			st.GetRecord().GetReason() != "target node "+name+" is down" {
-			t.Errorf("%v, %v", st.GetRecord().GetReason(), err)
+			t.Errorf("got reason %q, %v; want it to name the failed target", st.GetRecord().GetReason(), err)
 		}
 
 		victim.Start()
@@ -207,7 +207,7 @@ func TestPlanPauses(t *testing.T) {
 }
 
 // The driver must not mistake its own earlier migration of a session for the current step.
-func TestDriverMovedTheSessionBefore(t *testing.T) {
+func TestDriverIgnoresItsEarlierMigration(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		leader := tc.Leader()
@@ -243,7 +243,7 @@ func TestDriverMovedTheSessionBefore(t *testing.T) {
 }
 
 // An unresponsive node is left out of the plan, with a note.
-func TestPlanWithoutASilentNode(t *testing.T) {
+func TestPlanOmitsUnresponsiveNode(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		x := tc.Follower()
@@ -257,12 +257,12 @@ func TestPlanWithoutASilentNode(t *testing.T) {
 		tc.Net.SetCut(silent.Index, via.Index, true)
 		plan, err := via.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
 		if err != nil || len(plan.GetSteps()) == 0 {
-			t.Fatalf("%v, %v", plan, err)
+			t.Fatalf("ProposeRebalance = %v, %v; want at least one step", plan, err)
 		}
 
 		for _, s := range plan.GetSteps() {
 			if idOf(s.GetStep().GetTo()) != via.ID {
-				t.Errorf("%v", s)
+				t.Errorf("got step %v, want only the responsive node as a target", s)
 			}
 		}
 

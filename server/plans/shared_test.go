@@ -131,14 +131,14 @@ func TestRebalanceOfForks(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		plan, err := y.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
 		if err != nil || len(plan.GetSteps()) == 0 {
-			t.Fatalf("%v, %v", plan, err)
+			t.Fatalf("ProposeRebalance = %v, %v; want at least one step", plan, err)
 		}
 
 		var steps []*kvtierv1.PlanStep
 		for _, s := range plan.GetSteps() {
 			steps = append(steps, s.GetStep())
 			if s.GetStep().GetBytes() != 50*pageBytes {
-				t.Errorf("%v", s)
+				t.Errorf("got step %v, want only its 50 unshared pages", s)
 			}
 		}
 
@@ -180,7 +180,7 @@ func shareAll(chains [][]paging.BlockHash) (*placement.Usage, []*kvtierv1.Shared
 }
 
 // The report always fits in one message. Omitted runs count once per session.
-func TestSharedIsBounded(t *testing.T) {
+func TestSharedRunReportIsBounded(t *testing.T) {
 	var families, generations [][]paging.BlockHash
 	for i := range 2 * maxSharing {
 		families = append(families, chain(i/4, 10))
@@ -208,7 +208,7 @@ func TestSharedIsBounded(t *testing.T) {
 	}
 
 	if sharing != maxSharing {
-		t.Errorf("%d sessions share", sharing)
+		t.Errorf("got %d sessions with shared runs, want %d", sharing, maxSharing)
 	}
 
 	for i := range 100 { // each extends the previous one

@@ -36,7 +36,7 @@ func (tc *testCluster) stopDrained(nodes ...*testNode) {
 }
 
 // A drained leader hands over its vote and leadership, so stopping it causes no election.
-func TestDrainedLeaderGivesItsVote(t *testing.T) {
+func TestDrainedLeaderHandsOverVote(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		x := tc.Leader()
@@ -164,7 +164,7 @@ func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 			t.Errorf("the drain ended after %v: %q", took, p.GetReason())
 		}
 
-		if n := y.has(9, 50); n != 50 {
+		if n := y.countHeld(9, 50); n != 50 {
 			t.Errorf("only %d of 50 blocks written during the wait were copied", n)
 		}
 	})
@@ -181,10 +181,7 @@ func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 		defer y.Raft.Hang(false)
 
 		p := x.mustEnd(x.drain(x, &kvtierv1.PlanOptions{DeadlineMs: 12_000}), done)
-		if !strings.Contains(
-			p.GetReason(),
-			"quorum",
-		) {
+		if !strings.Contains(p.GetReason(), "quorum") {
 			t.Errorf("the drain ended with %q", p.GetReason())
 		}
 	})
@@ -217,7 +214,7 @@ func TestVoteTransferIsRetried(t *testing.T) {
 			}
 
 			tc.stopDrained(x)
-			if n := y.has(1, 40); n != 40 {
+			if n := y.countHeld(1, 40); n != 40 {
 				t.Errorf("cut %v: %d of 40 blocks were copied", cut, n)
 			}
 		})

@@ -46,7 +46,7 @@ var testNamespace = func() *paging.Namespace {
 
 func testNamespaceID() []byte { return new(testNamespace.ID())[:] }
 
-// slowPeers claims every block whose hash starts with 0xff, and delivers it once it is closed.
+// slowPeers claims every block whose hash starts with 0xff, and delivers it once the channel is closed.
 type slowPeers chan struct{}
 
 func (slowPeers) Locate(_ paging.NamespaceID, hashes []paging.BlockHash, parts []paging.PartSet) {
@@ -282,10 +282,10 @@ func TestStreamServesEachMessageType(t *testing.T) {
 	}
 
 	for name, corrupt := range map[string]func(r *kvtierv1.ReleaseRequest){
-		"with tokens": func(r *kvtierv1.ReleaseRequest) { r.AdoptTokens = [][]byte{make([]byte, 16)} },
-		"slot":        func(r *kvtierv1.ReleaseRequest) { r.Wait = &kvtierv1.Fence{Slot: 1 << 20, Value: 4} },
-		"value":       func(r *kvtierv1.ReleaseRequest) { r.Wait = &kvtierv1.Fence{Slot: 3, Value: 1 << 63} },
-		"two minutes": func(r *kvtierv1.ReleaseRequest) {
+		"with adopt tokens": func(r *kvtierv1.ReleaseRequest) { r.AdoptTokens = [][]byte{make([]byte, 16)} },
+		"slot out of range": func(r *kvtierv1.ReleaseRequest) { r.Wait = &kvtierv1.Fence{Slot: 1 << 20, Value: 4} },
+		"value too large":   func(r *kvtierv1.ReleaseRequest) { r.Wait = &kvtierv1.Fence{Slot: 3, Value: 1 << 63} },
+		"timeout too long": func(r *kvtierv1.ReleaseRequest) {
 			r.Wait = &kvtierv1.Fence{Slot: 3, Value: 4, Timeout: durationpb.New(2 * time.Minute)}
 		},
 	} {
@@ -425,11 +425,11 @@ func TestProtocolViolationsEndStream(t *testing.T) {
 	}
 
 	for name, messages := range map[string][]*kvtierv1.AttachRequest{
-		"fetch first":   {fetchMessage(packedHashes(1), 0)},
-		"empty first":   {{}},
-		"second hello":  {hello(), hello()},
-		"empty later":   {hello(), {}},
-		"fetch one-way": {hello(), fetchMessage(packedHashes(1), 0)},
+		"fetch before hello":         {fetchMessage(packedHashes(1), 0)},
+		"empty message before hello": {{}},
+		"second hello":               {hello(), hello()},
+		"empty message after hello":  {hello(), {}},
+		"fetch without request ID":   {hello(), fetchMessage(packedHashes(1), 0)},
 	} {
 		s, err := newTestNode(t).client.Attach(t.Context())
 		if err != nil {

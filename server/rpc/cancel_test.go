@@ -58,7 +58,7 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 		t.Errorf("reserve: %v, %+v", err, node.Attachments.Stats())
 	}
 
-	// The guard does not start a call that is already over.
+	// The guard does not start a call whose deadline has passed.
 	expired, cancel := context.WithDeadline(t.Context(), time.Unix(1, 0))
 	defer cancel()
 	c.conn, c.firstMessage = &connection{}, time.NewTimer(time.Hour)

@@ -61,7 +61,7 @@ func TestDuplicatesAreFoundWithReusedDecoder(t *testing.T) {
 			t.Fatalf("%d hashes: duplicate not found", n)
 		}
 		if _, err := s.decodeHashes(packedHashes(n)); err != nil {
-			t.Fatalf("%d hashes: %v", n, err)
+			t.Fatalf("%d distinct hashes were rejected: %v", n, err)
 		}
 	}
 }
@@ -103,7 +103,7 @@ func BenchmarkRepeats64(bench *testing.B) {
 	bench.ReportAllocs()
 	for bench.Loop() {
 		if _, _, found := r.find(hashes); found {
-			bench.Fatal("found")
+			bench.Fatal("found a duplicate among distinct hashes")
 		}
 	}
 }
@@ -144,16 +144,17 @@ func TestHello(t *testing.T) {
 		want error
 	}{
 		{"plain", &kvtierv1.Hello{ProtocolVersion: 1}, nil},
-		{"newer", &kvtierv1.Hello{ProtocolVersion: 9}, nil},
+		{"newer version", &kvtierv1.Hello{ProtocolVersion: 9}, nil},
 		{"group", &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: secret}, nil},
-		{"none", nil, paging.ErrIncompatible},
+		{"nil hello", nil, paging.ErrIncompatible},
 		{"no version", &kvtierv1.Hello{}, paging.ErrIncompatible},
 		{"long name", &kvtierv1.Hello{ProtocolVersion: 1, Engine: long}, paging.ErrInvalid},
-		{"secret alone", &kvtierv1.Hello{ProtocolVersion: 1, GroupSecret: secret}, paging.ErrInvalid},
+		{"secret without group", &kvtierv1.Hello{ProtocolVersion: 1, GroupSecret: secret}, paging.ErrInvalid},
 		{"group without secret", &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g"}, paging.ErrInvalid},
 		{"short secret", &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: secret[:15]}, paging.ErrInvalid},
 		{"empty instance", &kvtierv1.Hello{ProtocolVersion: 1, Instance: &kvtierv1.EngineInstance{}}, paging.ErrInvalid},
-		{"bad previous", &kvtierv1.Hello{ProtocolVersion: 1, PreviousAttachment: secret[:3]}, paging.ErrInvalid},
+		{"malformed previous attachment", &kvtierv1.Hello{ProtocolVersion: 1, PreviousAttachment: secret[:3]},
+			paging.ErrInvalid},
 	} {
 		if err := validateHello(c.h); !errors.Is(err, c.want) {
 			t.Errorf("%s: got %v, want %v", c.name, err, c.want)

@@ -171,9 +171,7 @@ func TestStalledClientNeverSeesReusedSlots(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 	defer cancel()
 
-	s, err := kvtierv1.NewPagesServiceClient(
-		conn,
-	).ReadPages(ctx,
+	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx,
 		&kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(testBlocks)})
 	if err != nil {
 		t.Fatal(err)

@@ -45,18 +45,18 @@ func TestPrefaceConn(t *testing.T) {
 		end  error
 		want uint64
 	}{
-		{"a client", append(bytes.Clone(good), noise...), io.EOF, 0},
+		{"valid client", append(bytes.Clone(good), noise...), io.EOF, 0},
 		{"idle client", good, io.EOF, 0},
-		{"nothing", nil, io.EOF, 0},
+		{"no bytes", nil, io.EOF, 0},
 		{"silent until timeout", nil, timeout, 1},
 		{"noise", noise, io.EOF, 1},
 		{"one byte of noise", noise[:1], io.EOF, 1},
 		{"half a preface", good[:10], io.EOF, 1},
-		{"a preface", good[:len(preface)], timeout, 1},
-		{"a preface and noise", append([]byte(preface), noise...), io.EOF, 1},
+		{"preface without settings", good[:len(preface)], timeout, 1},
+		{"preface followed by noise", append([]byte(preface), noise...), io.EOF, 1},
 		{"wrong last byte", flipByte(prefaceBytes - 1), io.EOF, 1},
 		{"wrong kind of frame", flipByte(len(preface) + 3), io.EOF, 1},
-		{"other length", flipByte(len(preface) + 2), io.EOF, 0},
+		{"different settings length", flipByte(len(preface) + 2), io.EOF, 0},
 	} {
 		for _, limit := range []int{1, 7, 1000} {
 			var refused atomic.Uint64

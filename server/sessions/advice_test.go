@@ -54,16 +54,16 @@ func TestDryRunEstimate(t *testing.T) {
 
 		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = slow })
 		if err != nil || p.GetState() != "done" {
-			t.Fatalf("%v, %v", p, err)
+			t.Fatalf("migrate = %v, %v; want state done", p, err)
 		}
 
-		tc.owner("s", b)
+		tc.awaitOwner("s", b)
 		if _, err := b.Tiers.Drop(tc.NamespaceID, chain(1, 0, n)); err != nil {
 			t.Fatal(err)
 		}
 
 		b.mustMove("s", a)
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 		again := dryRun(0)
 		if again.GetMissingBlocks() != n || again.GetCopyTime().AsDuration() > time.Second ||
 			again.GetRecomputeIsCheaper() {

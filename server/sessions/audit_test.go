@@ -55,7 +55,7 @@ func TestRequesterIsAudited(t *testing.T) {
 		})
 
 		want("session moved", "engine of t")
-		tc.owner("s", b)
+		tc.awaitOwner("s", b)
 		b.Crash()
 		tc.Eventually(30*time.Second, "the takeover", func() bool {
 			_, err := c.open("s", func(r *kvtierv1.OpenSessionRequest) { r.Requester = "another engine of t" })

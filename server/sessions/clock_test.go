@@ -33,7 +33,7 @@ func TestLeaderWithAWrongClock(t *testing.T) {
 
 			time.Sleep(20 * time.Second)
 			if hashes, err := a.hashes("s"); err != nil || len(hashes) != 10 {
-				t.Errorf("%d hashes, %v", len(hashes), err)
+				t.Errorf("got %d hashes, %v; want 10", len(hashes), err)
 			}
 			if idle := a.get("s").GetIdle().AsDuration(); idle > time.Minute+time.Minute/4 {
 				t.Errorf("idle time is %v", idle)

@@ -18,10 +18,10 @@ func TestCopyBatches(t *testing.T) {
 	}
 
 	if bytes != maxBatchBytes {
-		t.Errorf("after ten fast calls: %d bytes", bytes)
+		t.Errorf("batch size after ten fast calls: got %d, want the maximum", bytes)
 	}
 	if same := nextBatchBytes(bytes, time.Second); same != bytes {
-		t.Errorf("after a second: %d bytes", same)
+		t.Errorf("batch size after a one-second call: got %d, want it unchanged", same)
 	}
 
 	for range 100 {
@@ -29,7 +29,7 @@ func TestCopyBatches(t *testing.T) {
 	}
 
 	if bytes != 1 {
-		t.Errorf("after a hundred slow calls: %d bytes", bytes)
+		t.Errorf("batch size after a hundred slow calls: got %d, want 1", bytes)
 	}
 
 	ns := &paging.Namespace{Layout: paging.Layout{Parts: []paging.Part{{PageBytes: 100}, {PageBytes: 10}}}}

@@ -37,7 +37,7 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 		if _, err := b.append("own", 0, chain(2, 0, 1)); err != nil {
 			t.Errorf("append to an existing session: %v", err)
 		}
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 	})
 }
 
@@ -53,7 +53,7 @@ func (m *testNode) cordon() {
 	r, err := m.Cluster.Directory().Propose(tc.T.Context(), draining)
 	if err != nil ||
 		r != kvtierv1.DirectoryResult_DIRECTORY_RESULT_OK {
-		tc.T.Fatalf("%v, %v", r, err)
+		tc.T.Fatalf("mark the node as draining: got %v, %v; want OK", r, err)
 	}
 
 	tc.Eventually(time.Second, "all replicas to show the drain", func() bool {

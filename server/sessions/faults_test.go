@@ -301,7 +301,7 @@ func absentAfterLateAppend(t *testing.T) (absent int) {
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, n)
 		a.mustMove("s", b)
-		tc.owner("s", b)
+		tc.awaitOwner("s", b)
 		absent = n - b.ReadLocal(chain(1, 0, n))
 	})
 
@@ -329,10 +329,10 @@ func staleAppends(t *testing.T) (accepted int) {
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 20)
 		a.mustMove("s", b)
-		tc.owner("s", b)
+		tc.awaitOwner("s", b)
 		b.grow("s", 1, 20, 1)
 		b.mustMove("s", c)
-		tc.owner("s", c)
+		tc.awaitOwner("s", c)
 		for _, late := range []*testNode{a, b} {
 			x := late.svc.records.get("t/s")
 			extended := paging.NewSessionChain()
@@ -406,7 +406,7 @@ func TestLinkDuringCopy(t *testing.T) {
 		tc.Net.SetCut(2, 1, true)
 		p := a.waitForMigration("s")
 		if p.GetState() != migrate.Aborted.String() || p.GetReason() == "" {
-			t.Errorf("%v", p)
+			t.Errorf("got progress %v, want an abort with a reason", p)
 		}
 
 		tc.Net.Heal()
@@ -415,7 +415,7 @@ func TestLinkDuringCopy(t *testing.T) {
 				b.svc.isServing(a.ID)
 		})
 
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 		begin(a, b) // slow, and reset
 		tc.Net.SetDelay(1, 2, 30*time.Millisecond)
 		tc.Net.SetDelay(2, 1, 30*time.Millisecond)
@@ -475,10 +475,10 @@ func TestTargetIsFull(t *testing.T) {
 
 		p, _, err := a.migrate("s", b, nil)
 		if err != nil || p.GetState() != migrate.Aborted.String() || p.GetReason() != "the target has no room" {
-			t.Errorf("%v, %v", p, err)
+			t.Errorf("migrate = %v, %v; want an abort because the target has no room", p, err)
 		}
 
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 		for _, hold := range holds {
 			hold()
 		}
@@ -628,7 +628,7 @@ func TestAbortWithoutAQuorum(t *testing.T) {
 
 		tc.Net.Reset(a.Index, 0) // drop in-flight data
 		tc.Net.Heal()
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 	})
 }
 

@@ -186,8 +186,8 @@ func (m *testNode) mustMove(session string, to *testNode) *kvtierv1.MigrationPro
 	return p
 }
 
-// owner waits until all nodes agree that want owns the session, and returns its epoch.
-func (tc *testCluster) owner(session string, want *testNode) (epoch uint64) {
+// awaitOwner waits until all nodes agree that want owns the session, and returns its epoch.
+func (tc *testCluster) awaitOwner(session string, want *testNode) (epoch uint64) {
 	tc.T.Helper()
 	tc.Eventually(20*time.Second, fmt.Sprintf("node %d owns %s", want.Index, session), func() bool {
 		for _, m := range tc.Nodes {

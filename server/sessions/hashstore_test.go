@@ -147,14 +147,14 @@ func TestHashesDuringAnAppend(t *testing.T) {
 		tc.Eventually(30*time.Second, "the append",
 			func() bool { _, err := a.append("s", 50, chain(1, 50, 2)); return err == nil })
 		if got, err := hashes(0, 0); err != nil || !slices.Equal(got, chain(1, 0, 52)) {
-			t.Errorf("%d hashes, %v", len(got), err)
+			t.Errorf("got %d hashes, %v; want all 52", len(got), err)
 		}
 	})
 }
 
 // If an append stays pending for minutes, the backup sweeps its hashes. They must be sent again
 // before the append commits.
-func TestBackupAfterALongSplit(t *testing.T) {
+func TestBackupAfterLongPartition(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[3], tc.Nodes[4]

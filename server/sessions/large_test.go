@@ -42,10 +42,10 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 		p := a.waitForMigration("s")
 		if p.GetState() != migrate.Aborted.String() ||
 			p.GetReason() != "the target has no room" {
-			t.Errorf("%v", p)
+			t.Errorf("got progress %v, want an abort because the target has no room", p)
 		}
 
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 		a.grow("s", 1, n, 1)
 		for _, release := range holds {
 			release()
@@ -116,17 +116,17 @@ func TestMillionTokensMigration(t *testing.T) {
 		if got, err := a.append("s", 0,
 			hashes); err != nil ||
 			got.GetTokens() != uint64(blocks*tc.Namespace.Layout.BlockTokens) {
-			t.Fatalf("%v, %v", got, err)
+			t.Fatalf("append = %v, %v; want a million tokens", got, err)
 		}
 
 		b.put(hashes[:100], 0)
 		p := a.mustMove("s", b)
 		if p.GetSentBytes() != (stored-100)*pageBytes || p.GetLostBlocks() != blocks-stored ||
 			p.GetPause().AsDuration() > 50*time.Millisecond {
-			t.Errorf("%v", p)
+			t.Errorf("got progress %v, want only the missing stored blocks sent and a pause of at most 50 ms", p)
 		}
 
-		tc.owner("s", b)
+		tc.awaitOwner("s", b)
 		if n := b.ReadLocal(hashes[:stored]); n != stored {
 			t.Errorf("%d of %d blocks are at the target", n, stored)
 		}
@@ -136,7 +136,7 @@ func TestMillionTokensMigration(t *testing.T) {
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !c.svc.isServing(b.ID) })
 		got := c.mustOpen("s", nil)
 		if got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != blocks+1 {
-			t.Errorf("%v", got)
+			t.Errorf("takeover: got %v, want every block and none lost", got)
 		}
 		c.grow("s", 1, blocks+1, 1)
 		tc.waitIdle()

@@ -112,7 +112,7 @@ func TestClosedMigrationLeavesNothing(t *testing.T) {
 		b.mustOpen("s", nil)
 		b.grow("s", 2, 0, 3)
 		if hashes, err := b.hashes("s"); err != nil || !slices.Equal(hashes, chain(2, 0, 3)) {
-			t.Errorf("%d hashes, %v", len(hashes), err)
+			t.Errorf("got %d hashes, %v; want the new session's 3", len(hashes), err)
 		}
 	})
 }
@@ -211,13 +211,13 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 		}
 
 		release()
-		tc.owner("s", a) // the orphaned migration is aborted
+		tc.awaitOwner("s", a) // the orphaned migration is aborted
 		a.Crash()
 		a.Start()
 		a.waitCaughtUp("s")
 		a.grow("s", 1, 1020, 10)
 		if hashes, err := a.hashes("s"); err != nil || !slices.Equal(hashes, chain(1, 0, 1030)) {
-			t.Errorf("%d hashes, %v", len(hashes), err)
+			t.Errorf("got %d hashes, %v; want the 1030 acknowledged ones", len(hashes), err)
 		}
 	})
 }
@@ -249,7 +249,7 @@ func TestLatePrepare(t *testing.T) {
 		}
 
 		late(c)
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 		a.grow("s", 1, 50, 1)
 
 		// While a migration waits for its turn.
@@ -272,11 +272,11 @@ func TestLatePrepare(t *testing.T) {
 			return err == nil && p.GetEnded()
 		})
 
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 		p, err := a.svc.MigrationProgress(t.Context(), a.ID, "t/s")
 		if err != nil || p.GetState() == migrate.Done.String() ||
 			p.GetReason() == "orphaned migration" {
-			t.Errorf("%v, %v", p, err)
+			t.Errorf("got progress %v, %v; want the requested migration's own failure", p, err)
 		}
 		a.mustMove("s", b)
 		b.grow("s", 1, 51, 1)
@@ -318,7 +318,7 @@ func TestHashesAreLost(t *testing.T) {
 
 		restart(a)
 		if hashes, err := a.hashes("s"); err != nil || !slices.Equal(hashes, chain(1, 0, 1500)) {
-			t.Fatalf("lost at the owner: %d, %v", len(hashes), err)
+			t.Fatalf("after wiping the owner's store: got %d hashes, %v; want 1500", len(hashes), err)
 		}
 
 		restart(backup)
@@ -333,16 +333,13 @@ func TestHashesAreLost(t *testing.T) {
 
 		restart(a, backup)
 		if _, err := a.append("s", 1501, chain(1, 1501, 1)); !errors.Is(err, paging.ErrLost) {
-			t.Fatalf("lost at both: %v", err)
+			t.Fatalf("append after wiping both stores: got %v, want ErrLost", err)
 		}
 		_, err := a.open(
 			"s",
 			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(2, 0, 1501)) },
 		)
-		if !errors.Is(
-			err,
-			paging.ErrLost,
-		) {
+		if !errors.Is(err, paging.ErrLost) {
 			t.Fatalf("open with a different chain: %v", err)
 		}
 
@@ -365,7 +362,7 @@ func TestHashesAreLost(t *testing.T) {
 		got := other.mustOpen("s",
 			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(1, 0, 1100)) })
 		if !got.GetTakenOver() || got.GetLostBlocks() != 1502-1024 || got.GetSession().GetBlocks() != 1024 {
-			t.Errorf("%v", got)
+			t.Errorf("got %v, want a takeover that keeps 1024 of 1502 blocks", got)
 		}
 		other.grow("s", 3, 1024, 5)
 	})
@@ -392,7 +389,7 @@ func TestFormerOwnerKeepsHashes(t *testing.T) {
 		got := c.mustOpen("s", nil)
 		if !got.GetTakenOver() || got.GetLostBlocks() != 0 ||
 			got.GetSession().GetBlocks() != 700 {
-			t.Errorf("%v", got)
+			t.Errorf("got %v, want a takeover that keeps all 700 blocks", got)
 		}
 	})
 }
@@ -428,7 +425,7 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 		tc.Eventually(30*time.Second, "the nodes to reconnect",
 			func() bool { return taker.Cluster.Reachable(backup.ID) && taker.svc.isServing(backup.ID) })
 		if got := taker.mustOpen("s", nil); got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 100 {
-			t.Errorf("%v", got)
+			t.Errorf("open: got %v, want 100 blocks and none lost", got)
 		}
 	})
 }
@@ -440,7 +437,7 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 		a, b := tc.Nodes[3], tc.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 10)
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 		tc.Net.Isolate(a.Index, len(tc.Nodes), true)
 		tc.Eventually(30*time.Second, "the owner is recorded as down", func() bool { return !b.svc.isServing(a.ID) })
 		before := b.svc.records.get("t/s")
@@ -481,7 +478,7 @@ func TestOpenReportsCommittedBlocksOnly(t *testing.T) {
 			t.Fatal("an append without a quorum is acknowledged")
 		}
 		if got := a.mustOpen("s", nil); got.GetSession().GetBlocks() != 10 || got.GetSession().GetTokens() != 10*16 {
-			t.Errorf("%v", got)
+			t.Errorf("open: got %v, want only the 10 committed blocks", got)
 		}
 
 		tc.Net.Heal()
@@ -667,7 +664,7 @@ func TestBackupRejectsWrites(t *testing.T) {
 }
 
 // Every use restarts a session's TTL.
-func TestUseKeepsASession(t *testing.T) {
+func TestUseRestartsSessionTTL(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) { // no backup
 		a := tc.Nodes[0]

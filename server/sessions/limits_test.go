@@ -50,10 +50,7 @@ func TestBlockQuotas(t *testing.T) {
 				t.Context(),
 				&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "long", Fork: "fork", Blocks: 1},
 			)
-			if !errors.Is(
-				err,
-				paging.ErrOverQuota,
-			) {
+			if !errors.Is(err, paging.ErrOverQuota) {
 				t.Errorf("a fork: %v", err)
 			}
 
@@ -87,13 +84,13 @@ func TestLongCopy(t *testing.T) {
 		if err != nil || p.GetState() != migrate.Done.String() || p.GetRound() != 1 ||
 			p.GetSentBytes() != 900*pageBytes ||
 			p.GetPause().AsDuration() > 100*time.Millisecond {
-			t.Errorf("%v, %v", p, err)
+			t.Errorf("migrate = %v, %v; want 900 pages in one round and a pause of at most 100 ms", p, err)
 		}
 
 		if took := time.Since(start); took < 15*time.Second {
 			t.Errorf("test setup: the migration took only %v", took)
 		}
-		tc.owner("s", b)
+		tc.awaitOwner("s", b)
 	})
 }
 
@@ -150,7 +147,7 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 		if took := time.Since(start); took < 38*time.Second || took > 43*time.Second {
 			t.Errorf("the migration was aborted after %v, not 40 s", took)
 		}
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 	})
 }
 
@@ -163,14 +160,14 @@ func TestMigrationToMissingTier(t *testing.T) {
 		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.Tier = kvtierv1.Tier_TIER_HBM })
 		if err != nil || p.GetState() != migrate.Aborted.String() ||
 			p.GetReason() != "the target does not have the requested tier" {
-			t.Errorf("%v, %v", p, err)
+			t.Errorf("migrate = %v, %v; want an abort because the tier is missing", p, err)
 		}
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 	})
 }
 
 // Time in the queue counts towards the deadline.
-func TestDeadlineCountsTheWait(t *testing.T) {
+func TestDeadlineIncludesQueueTime(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(tc *testCluster) {
 		tc.configure = func(c *Config) { c.MaxMigrations = 1 }
@@ -190,8 +187,8 @@ func TestDeadlineCountsTheWait(t *testing.T) {
 		if took := time.Since(start); took < 29*time.Second || took > 32*time.Second {
 			t.Errorf("the second was aborted after %v, not 30 s", took)
 		}
-		tc.owner("first", b)
-		tc.owner("second", a)
+		tc.awaitOwner("first", b)
+		tc.awaitOwner("second", a)
 	})
 }
 

@@ -29,7 +29,7 @@ const (
 type verb uint8
 
 func (v verb) String() string {
-	return [...]string{"append", "open", "bring", "move to", "close", "read"}[v]
+	return [...]string{"append", "open", "migrating open", "move to", "close", "read"}[v]
 }
 
 const (
@@ -362,12 +362,14 @@ func TestViolationsAreFound(t *testing.T) {
 		want int
 		ops  []porcupine.Operation
 	}{
-		"right":                     {0, []porcupine.Operation{open, add, move, read(7, 1, 2, tags("a"))}},
-		"an append is lost":         {1, []porcupine.Operation{open, add, move, read(7, 1, 2, "")}},
-		"two owners":                {1, []porcupine.Operation{open, add, move, op(7, 8, opInput{verb: opAppend, first: 1, blocks: tags("b")}, opOutput{blocks: 2, epoch: 1})}},
-		"an epoch again":            {1, []porcupine.Operation{open, add, move, read(7, 1, 1, tags("a"))}},
-		"a refused append is there": {1, []porcupine.Operation{open, add, read(7, 0, 1, tags("a")+tags("b"))}},
-		"another block":             {1, []porcupine.Operation{open, add, read(7, 0, 1, tags("b"))}},
+		"valid history": {0, []porcupine.Operation{open, add, move, read(7, 1, 2, tags("a"))}},
+		"lost append":   {1, []porcupine.Operation{open, add, move, read(7, 1, 2, "")}},
+		"two owners": {1,
+			[]porcupine.Operation{open, add, move,
+				op(7, 8, opInput{verb: opAppend, first: 1, blocks: tags("b")}, opOutput{blocks: 2, epoch: 1})}},
+		"reused epoch":            {1, []porcupine.Operation{open, add, move, read(7, 1, 1, tags("a"))}},
+		"rejected append applied": {1, []porcupine.Operation{open, add, read(7, 0, 1, tags("a")+tags("b"))}},
+		"wrong block":             {1, []porcupine.Operation{open, add, read(7, 0, 1, tags("b"))}},
 	} {
 		if got := violations(t, c.ops); got != c.want {
 			t.Errorf("%s: %d violations, want %d", name, got, c.want)

@@ -39,7 +39,7 @@ func TestExpiryWaitsForMigration(t *testing.T) {
 			t.Fatalf("after three TTLs: %v", x)
 		}
 		if p := a.waitForMigration("s"); p.GetState() != migrate.Done.String() {
-			t.Errorf("%v", p)
+			t.Errorf("got progress %v, want state done", p)
 		}
 
 		tc.Eventually(30*time.Second, "the session to expire", func() bool {
@@ -138,7 +138,7 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 		a.grow("s", 1, 0, 100)
 		b.Write(hashes[:60], 0, otherBytes)
 		if p := a.mustMove("s", b); p.GetSentBytes() != 40*pageBytes {
-			t.Errorf("%v", p)
+			t.Errorf("got progress %v, want 40 pages sent", p)
 		}
 
 		for _, m := range []*testNode{b, c, a} { // c fetches everything remotely
@@ -184,13 +184,13 @@ func (m *testNode) has(hashes []paging.BlockHash) (n int) {
 func TestDiskFailsAtTheSource(t *testing.T) {
 	t.Parallel()
 	for what, load := range map[string]func(context.Context, tier.Page) error{
-		"places": func(_ context.Context, p tier.Page) error {
+		"some reads fail": func(_ context.Context, p tier.Page) error {
 			if p.ID.Hash[0]%10 == 3 {
 				return paging.ErrIO
 			}
 			return nil
 		},
-		"all": func(context.Context, tier.Page) error { return paging.ErrUnavailable },
+		"all reads fail": func(context.Context, tier.Page) error { return paging.ErrUnavailable },
 	} {
 		t.Run(what, func(t *testing.T) {
 			withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 1 }, func(t *testing.T, tc *testCluster) {
@@ -231,7 +231,7 @@ func TestMigrationResumesAfterRestart(t *testing.T) {
 			time.Sleep(time.Second)
 			a.Crash()
 			a.Start()
-			tc.owner(session, b)
+			tc.awaitOwner(session, b)
 			if b.svc.records.get("t/"+session).GetEpoch() != 2 {
 				t.Errorf("node %d: %v", i, b.svc.records.get("t/"+session))
 			}

@@ -28,7 +28,7 @@ func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
 				a.mustOpen("s", nil)
 				a.grow("s", 1, 0, 10)
 				a.mustMove("s", b)
-				tc.owner("s", b)
+				tc.awaitOwner("s", b)
 				b.grow("s", 1, 10, 1)
 
 				if _, err := a.open("s", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
@@ -43,7 +43,7 @@ func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
 					_, err := a.open("s", migrateOnOpen)
 					return err == nil
 				})
-				tc.owner("s", a)
+				tc.awaitOwner("s", a)
 
 				// The session follows its requests again.
 				if info := c.mustOpen("s", migrateOnOpen).GetSession(); info.GetPinned() {

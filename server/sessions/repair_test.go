@@ -49,7 +49,7 @@ func TestDamagedStoreIsReplaced(t *testing.T) {
 		check(err)
 		versions := map[string][]byte{"deleted": nil}
 		if len(intact) > 0 {
-			versions["cut"] = intact[:len(intact)/2]
+			versions["truncated"] = intact[:len(intact)/2]
 			for _, offset := range []int{1, len(intact) / 2, len(intact) - 2} {
 				flipped := slices.Clone(intact)
 				flipped[offset] ^= 0x10
@@ -74,7 +74,7 @@ func TestDamagedStoreIsReplaced(t *testing.T) {
 
 			s, err := OpenStore(dir, nil, nil)
 			if err != nil {
-				t.Errorf("%s %s: %v", file.Name(), fault, err)
+				t.Errorf("%s %s: OpenStore: %v", file.Name(), fault, err)
 				continue
 			}
 			kept := 0

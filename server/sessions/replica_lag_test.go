@@ -16,7 +16,7 @@ import (
 
 // A restarted node must not return ErrNotFound while replaying its log, or the engine would abandon
 // the session.
-func TestNoNotFoundDuringLogReplay(t *testing.T) {
+func TestAppendDuringLogReplayIsRetryable(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[0]
@@ -104,7 +104,7 @@ func TestOpenOnLaggingTarget(t *testing.T) {
 		if _, err := b.open("s", nil); err != nil {
 			t.Error(err)
 		}
-		tc.owner("s", b)
+		tc.awaitOwner("s", b)
 	})
 }
 
@@ -144,7 +144,7 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 		got, err := taker.open(session, nil)
 		if got.GetLostBlocks() != 0 ||
 			(err != nil && !errors.Is(err, paging.ErrUnavailable)) {
-			t.Errorf("%v, %v", got, err)
+			t.Errorf("open = %v, %v; want no lost blocks and no error other than ErrUnavailable", got, err)
 		}
 	})
 }
@@ -169,13 +169,8 @@ func TestGetIncludesAcknowledgedAppends(t *testing.T) {
 					&kvtierv1.GetSessionRequest{Session: "s", Tenant: "t", ToBlock: math.MaxUint64})
 				if err != nil || got.GetSession().GetBlocks() != uint64(len(all)) ||
 					!bytes.Equal(got.GetBlockHashes(), paging.PackHashes(all)) {
-					t.Fatalf(
-						"node %d has %d of %d blocks: %v",
-						reader.Index,
-						got.GetSession().GetBlocks(),
-						len(all),
-						err,
-					)
+					t.Fatalf("node %d has %d of %d blocks: %v", reader.Index, got.GetSession().GetBlocks(), len(all),
+						err)
 				}
 			}
 		}

@@ -54,7 +54,7 @@ func TestMigrationToASmallTarget(t *testing.T) {
 			t.Error("the engine of the target found no room while the session moved")
 		}
 
-		tc.owner("s", b)
+		tc.awaitOwner("s", b)
 		have := 0
 		b.svc.eachLocalBlock(tc.NamespaceID, chain(1, 0, n), func(_ int, parts paging.PartSet, _ paging.Tier) {
 			if !parts.IsEmpty() {
@@ -78,7 +78,7 @@ func TestSingleNodeHasNoBackup(t *testing.T) {
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 3)
 		if backup := a.get("s").GetBackupName(); backup != "" {
-			t.Errorf("the backup is %q", backup)
+			t.Errorf("got backup %q, want none", backup)
 		}
 	})
 }
@@ -104,7 +104,7 @@ func TestMigrationHistoryIsBounded(t *testing.T) {
 
 	end("t/again")
 	if _, err := m.migrator.localProgress("t/again"); err != nil {
-		t.Errorf("just after its end: %v", err)
+		t.Errorf("progress of the most recent migration: %v", err)
 	}
 	if n := len(m.migrator.ended); n != maxEnded || len(m.migrator.order) != n {
 		t.Errorf("%d results and %d order entries, want %d", n, len(m.migrator.order), maxEnded)

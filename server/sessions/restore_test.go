@@ -41,7 +41,7 @@ func TestHashesOutliveTheDirectory(t *testing.T) {
 		}
 
 		if got := a.mustOpen("s", nil); got.GetSession().GetBlocks() != 100 || got.GetLostBlocks() != 0 {
-			t.Errorf("%v", got)
+			t.Errorf("open: got %v, want 100 blocks and none lost", got)
 		}
 		a.grow("s", 1, 100, 1)
 	})
@@ -74,7 +74,7 @@ func TestAppendAfterARestore(t *testing.T) {
 				t.Errorf("appended after %v", took)
 			}
 			if hashes, err := owner.hashes(session); err != nil || !slices.Equal(hashes, chain(1, 0, 14)) {
-				t.Errorf("%d hashes, %v", len(hashes), err)
+				t.Errorf("got %d hashes, %v; want 14", len(hashes), err)
 			}
 
 			tc.Eventually(time.Second, "all blocks in the directory",

@@ -22,7 +22,7 @@ func TestSessionGrows(t *testing.T) {
 		if got := a.mustOpen("s",
 			nil).GetSession(); got.GetEpoch() != 1 || got.GetBlocks() != 0 ||
 			got.GetOwnerName() != "node0" {
-			t.Errorf("%v", got)
+			t.Errorf("got session %v, want an empty one on node0 at epoch 1", got)
 		}
 
 		a.grow("s", 1, 0, 100)
@@ -37,14 +37,14 @@ func TestSessionGrows(t *testing.T) {
 			t.Errorf("repeated append: %v, %v", r, err)
 		}
 		if _, err := a.append("s", 1151, chain(1, 1151, 1)); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("a gap: %v", err)
+			t.Errorf("append after a gap: got %v, want ErrInvalid", err)
 		}
 		if _, err := a.append("s", 1149, chain(2, 1149, 2)); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("another chain: %v", err)
+			t.Errorf("divergent append: got %v, want ErrInvalid", err)
 		}
 
 		if _, err := b.append("s", 1150, chain(1, 1150, 1)); !errors.Is(err, paging.ErrMoved) {
-			t.Errorf("at another node: %v", err)
+			t.Errorf("append at a non-owner: got %v, want ErrMoved", err)
 		}
 		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("opened at another node: %v", err)
@@ -71,7 +71,7 @@ func TestSessionGrows(t *testing.T) {
 		)
 		if err != nil || got.GetSession().GetAbsentBlocks() != 50 || len(got.GetRuns()) != 2 ||
 			!slices.Equal(got.GetBlockHashes(), paging.PackHashes(chain(1, 3, 2))) {
-			t.Errorf("%v, %v", got, err)
+			t.Errorf("Get = %v, %v; want 50 absent blocks, 2 runs and the hashes of blocks 3 and 4", got, err)
 		}
 
 		// The session and its last append survive a restart.
@@ -103,15 +103,15 @@ func TestSessionMigrates(t *testing.T) {
 		b.put(chain(1, 0, 100), 0)
 		_, plan, err := tc.Nodes[2].migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
 		if err != nil || plan.GetMissingBlocks() != 200 || plan.GetMissingBytes() != 200*pageBytes {
-			t.Fatalf("%v, %v", plan, err)
+			t.Fatalf("dry run = %v, %v; want 200 missing blocks", plan, err)
 		}
 
 		p := tc.Nodes[2].mustMove("s", b)
 		if p.GetSentBytes() != 200*pageBytes || p.GetMissingBytes() != p.GetSentBytes() {
-			t.Errorf("%v", p)
+			t.Errorf("got progress %v, want 200 pages missing and sent", p)
 		}
-		if epoch := tc.owner("s", b); epoch != 2 {
-			t.Errorf("epoch %d", epoch)
+		if epoch := tc.awaitOwner("s", b); epoch != 2 {
+			t.Errorf("unexpected epoch %d after the migration", epoch)
 		}
 		if got := b.ReadLocal(chain(1, 0, 300)); got != 300 {
 			t.Errorf("%d of 300 blocks are at the target", got)
@@ -129,14 +129,14 @@ func TestSessionMigrates(t *testing.T) {
 		}
 
 		a.grow("s", 1, 305, 1)
-		if epoch := tc.owner("s", a); epoch != 3 {
-			t.Errorf("epoch %d", epoch)
+		if epoch := tc.awaitOwner("s", a); epoch != 3 {
+			t.Errorf("unexpected epoch %d after the migration", epoch)
 		}
 		if _, _, err := a.migrate("s", a, nil); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("to itself: %v", err)
+			t.Errorf("migration to the owner: got %v, want ErrInvalid", err)
 		}
 		a.mustMove("s", b)
-		tc.owner("s", b)
+		tc.awaitOwner("s", b)
 		b.grow("s", 1, 306, 1)
 	})
 }
@@ -179,7 +179,7 @@ func TestAppendsDuringMigration(t *testing.T) {
 			t.Errorf("%v without an append", longest)
 		}
 
-		tc.owner("s", b)
+		tc.awaitOwner("s", b)
 		if got := b.ReadLocal(chain(1, 0, n)); got != n {
 			t.Errorf("%d of %d blocks", got, n)
 		}
@@ -204,7 +204,7 @@ func TestTakeOver(t *testing.T) {
 		got := b.mustOpen("s", nil)
 		if !got.GetTakenOver() || got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 1500 ||
 			got.GetSession().GetEpoch() != 2 {
-			t.Errorf("%v", got)
+			t.Errorf("got %v, want a takeover at epoch 2 that keeps all 1500 blocks", got)
 		}
 
 		b.grow("s", 1, 1500, 3)
@@ -219,7 +219,7 @@ func TestTakeOver(t *testing.T) {
 
 		// The former owner still has the blocks.
 		if p := b.mustMove("s", a); p.GetSentBytes() > 1503*pageBytes {
-			t.Errorf("%v", p)
+			t.Errorf("got progress %v, want at most 1503 pages sent", p)
 		}
 		a.grow("s", 1, 1503, 1)
 	})
@@ -229,7 +229,7 @@ func TestTakeOver(t *testing.T) {
 // for it until the grace time ends or an engine opens the session.
 func TestTakenOverByTheTarget(t *testing.T) {
 	t.Parallel()
-	for _, scenario := range []string{"the owner comes back", "it stays away", "an engine asks"} {
+	for _, scenario := range []string{"owner returns", "owner stays down", "engine opens the session"} {
 		t.Run(scenario, func(t *testing.T) {
 			withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 				a, b := tc.Nodes[2], tc.Nodes[1]
@@ -249,25 +249,25 @@ func TestTakenOverByTheTarget(t *testing.T) {
 
 				tc.Eventually(20*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
 				switch scenario {
-				case "the owner comes back":
+				case "owner returns":
 					time.Sleep(time.Minute)
 					a.Start()
 					a.waitCaughtUp("s")
 					tc.checkConverged("s", b, chain(1, 0, 300))
 					return
-				case "it stays away":
+				case "owner stays down":
 					time.Sleep(9 * time.Minute)
 					if x := b.svc.records.get("t/s"); ownerOf(x) != a.ID || x.GetChain().GetBlocks() != 300 {
 						t.Errorf("taken over without its hashes: %v", x)
 					}
 					time.Sleep(time.Minute)
-					tc.owner("s", b)
+					tc.awaitOwner("s", b)
 				}
 
 				got := b.mustOpen("s", nil)
 				if !got.GetTakenOver() || got.GetLostBlocks() != 300 ||
 					got.GetSession().GetBlocks() != 0 {
-					t.Errorf("%v", got)
+					t.Errorf("got %v, want a takeover that loses all 300 blocks", got)
 				}
 				if got := b.mustOpen("s", nil); got.GetTakenOver() || got.GetLostBlocks() != 0 {
 					t.Errorf("the takeover was reported twice: %v", got)
@@ -288,12 +288,12 @@ func TestShare(t *testing.T) {
 			&kvtierv1.ShareSessionRequest{Session: "s", Tenant: "t", Fork: "f", Blocks: 20})
 		if err != nil || r.GetSession().GetBlocks() != 20 || r.GetSession().GetParent() != "s" ||
 			r.GetSession().GetOwnerName() != "node0" {
-			t.Fatalf("%v, %v", r, err)
+			t.Fatalf("Share = %v, %v; want a fork of s with 20 blocks on node0", r, err)
 		}
 
 		a.put(chain(2, 20, 5), 20)
 		if got, err := a.append("f", 20, chain(2, 20, 5)); err != nil || got.GetBlocks() != 25 {
-			t.Errorf("%v, %v", got, err)
+			t.Errorf("append to the fork = %v, %v; want 25 blocks", got, err)
 		}
 
 		a.grow("s", 1, 30, 1)
@@ -303,10 +303,10 @@ func TestShare(t *testing.T) {
 
 		// The prefix that both have is sent once.
 		if p := a.mustMove("s", b); p.GetSentBytes() != 31*pageBytes {
-			t.Errorf("%v", p)
+			t.Errorf("got progress %v, want 31 pages sent", p)
 		}
 		if p := a.mustMove("f", b); p.GetSentBytes() != 5*pageBytes {
-			t.Errorf("%v", p)
+			t.Errorf("got progress %v, want only the fork's own 5 pages sent", p)
 		}
 	})
 }
@@ -328,7 +328,7 @@ func TestSessionLimitAndExpiry(t *testing.T) {
 				t.Errorf("over the tenant's limit: %v", err)
 			}
 
-			tc.owner("short", a)
+			tc.awaitOwner("short", a)
 			watch, err := tc.Nodes[1].svc.Watch("t", []string{"short"})
 			if err != nil {
 				t.Fatal(err)
@@ -347,18 +347,18 @@ func TestSessionLimitAndExpiry(t *testing.T) {
 			}
 
 			a.mustOpen("more", nil)
-			tc.owner("more", a)
+			tc.awaitOwner("more", a)
 			list, err := tc.Nodes[1].svc.List(t.Context(), &kvtierv1.ListSessionsRequest{Tenant: "t", PageSize: 1})
 			if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "long" ||
 				list.GetNextPageToken() == "" {
-				t.Fatalf("%v, %v", list, err)
+				t.Fatalf("first page = %v, %v; want session long and a page token", list, err)
 			}
 
 			list, err = tc.Nodes[1].svc.List(t.Context(),
 				&kvtierv1.ListSessionsRequest{Node: "node0", PageToken: list.GetNextPageToken(), Usage: true})
 			if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "more" ||
 				list.GetNextPageToken() != "" {
-				t.Fatalf("%v, %v", list, err)
+				t.Fatalf("last page = %v, %v; want session more and no page token", list, err)
 			}
 		},
 	)
@@ -394,7 +394,7 @@ func TestMigrationIsCancelled(t *testing.T) {
 		if err != nil || p.GetState() != migrate.Copying.String() || p.GetSentBytes() == 0 ||
 			p.GetSentBytes()+p.GetRemainingBytes() != 500*pageBytes ||
 			p.GetBytesPerSecond() == 0 {
-			t.Errorf("%v, %v", p, err)
+			t.Errorf("got progress %v, %v; want a running copy of 500 pages", p, err)
 		}
 		if err := b.svc.AbortMigration(t.Context(), "t/s"); err != nil {
 			t.Fatal(err)
@@ -406,10 +406,10 @@ func TestMigrationIsCancelled(t *testing.T) {
 		})
 
 		if p.GetState() != migrate.Aborted.String() || p.GetReason() != "cancelled" {
-			t.Errorf("%v", p)
+			t.Errorf("got progress %v, want an abort with the reason cancelled", p)
 		}
 
-		tc.owner("s", a)
+		tc.awaitOwner("s", a)
 		a.grow("s", 1, 500, 1)
 		if p := a.mustMove("s", b); p.GetSentBytes() >= 501*pageBytes {
 			t.Errorf("the retry copied blocks again: %v", p)
@@ -449,9 +449,9 @@ func TestMigrationEndIsReportedPromptly(t *testing.T) {
 				t.Errorf("node %d reported the end %v late", via.Index, late)
 			}
 
-			tc.owner("s", tc.Nodes[1])
+			tc.awaitOwner("s", tc.Nodes[1])
 			tc.Nodes[1].mustMove("s", source)
-			tc.owner("s", source)
+			tc.awaitOwner("s", source)
 			if _, err := tc.Nodes[1].Tiers.Drop(tc.NamespaceID, chain(1, 0, 128)); err != nil {
 				t.Fatal(err)
 			}

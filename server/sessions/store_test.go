@@ -117,7 +117,7 @@ func TestStoreKeepsHashes(t *testing.T) {
 		t.Fatal(err)
 	}
 	if epochs, err := s.Epochs("t/s0"); err != nil || len(epochs) != 0 {
-		t.Errorf("%v, %v", epochs, err)
+		t.Errorf("Epochs after Drop = %v, %v; want none", epochs, err)
 	}
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
@@ -203,7 +203,7 @@ func TestDamagedHashes(t *testing.T) {
 }
 
 // If the disk rejects writes, they return errors and reads keep working.
-func TestHashesCannotBeWritten(t *testing.T) {
+func TestStoreWriteFailure(t *testing.T) {
 	if os.Getenv(childEnv) == "" {
 		inChild(t)
 		return
@@ -227,7 +227,7 @@ func TestHashesCannotBeWritten(t *testing.T) {
 			t.Errorf("write to a failed disk: %v", err)
 		}
 		if got, err := s.Hashes("t/s", 1); err != nil || !slices.Equal(got[:3], testHashes(1, 0, 3)) {
-			t.Errorf("%d hashes, %v", len(got), err)
+			t.Errorf("got %d hashes, %v; want the 3 stored before the failure", len(got), err)
 		}
 	}
 
@@ -237,7 +237,7 @@ func TestHashesCannotBeWritten(t *testing.T) {
 }
 
 // The store recovers from a full disk without a restart or data loss.
-func TestHashesAfterAFullDisk(t *testing.T) {
+func TestStoreRecoversFromFullDisk(t *testing.T) {
 	if os.Getenv(childEnv) == "" { // Pebble leaks goroutines here
 		inChild(t)
 		return
@@ -296,7 +296,7 @@ func TestHashesAfterAFullDisk(t *testing.T) {
 }
 
 // Opening on a full disk fails promptly and loses nothing.
-func TestHashesOnAFullDisk(t *testing.T) {
+func TestOpenStoreOnFullDisk(t *testing.T) {
 	if os.Getenv(childEnv) == "" { // Pebble leaks goroutines here
 		inChild(t)
 		return
@@ -330,7 +330,7 @@ func TestHashesOnAFullDisk(t *testing.T) {
 
 	s := testStore(t, copyOf(t, crashed))
 	if got, err := s.Hashes("t/s", 1); err != nil || !slices.Equal(got, testHashes(1, 0, 100)) {
-		t.Errorf("%d hashes, %v", len(got), err)
+		t.Errorf("got %d hashes, %v; want 100", len(got), err)
 	}
 	if err := s.Close(); err != nil {
 		t.Error(err)

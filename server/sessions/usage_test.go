@@ -82,7 +82,7 @@ func TestChainsOfForks(t *testing.T) {
 }
 
 // Migrations, takeovers and backup repairs do not reset a session's idle time.
-func TestMigrationIsNotAUse(t *testing.T) {
+func TestMigrationDoesNotResetIdleTime(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[1]
@@ -93,7 +93,7 @@ func TestMigrationIsNotAUse(t *testing.T) {
 		used := time.Now()
 		checkIdle := func(owner *testNode) {
 			t.Helper()
-			tc.owner("s", owner)
+			tc.awaitOwner("s", owner)
 			tc.Eventually(time.Minute, "a backup to be recorded",
 				func() bool { return len(owner.svc.records.get("t/s").GetBackup()) > 0 })
 			if got, want := owner.get("s").GetIdle().AsDuration(), time.Since(used); (got - want).Abs() > time.Second {

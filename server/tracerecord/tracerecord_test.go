@@ -21,7 +21,7 @@ func TestFetchesAfterALookupAreOneRequest(t *testing.T) {
 	} {
 		request := numbers.anonymize(&prompt{at: x.at, ns: &paging.Namespace{}, keys: x.keys})
 		if (request != nil) != x.recorded {
-			t.Errorf("call %d gave %v", i, request)
+			t.Errorf("call %d: got %v, want recorded=%v", i, request, x.recorded)
 		}
 	}
 }

@@ -108,7 +108,7 @@ func TestLostConnectionFailsPendingCalls(t *testing.T) {
 		}
 
 		if took := time.Since(start); took != time.Second {
-			t.Errorf("after %v", took)
+			t.Errorf("the call failed after %v, want 1s", took)
 		}
 	})
 }

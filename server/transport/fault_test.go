@@ -485,7 +485,7 @@ func TestSourceAnswersOnlyPings(t *testing.T) {
 		m, a, _, local := inMemory(t, defaultTimeouts)
 		a.src.put(hashOf(0), 0, 70000, false)
 		m.onRead(func(address string, k *tap, b []byte) error {
-			k.deaf = k.kind == peer.Bulk // large packets do not pass
+			k.dropInput = k.kind == peer.Bulk // large packets do not pass
 			return nil
 		})
 
@@ -519,7 +519,7 @@ func TestManyWaitForASilentConnection(t *testing.T) {
 		}
 
 		m.onRead(func(address string, k *tap, b []byte) error {
-			k.deaf = k.kind == peer.Bulk
+			k.dropInput = k.kind == peer.Bulk
 			return nil
 		})
 

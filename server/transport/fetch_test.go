@@ -178,7 +178,7 @@ func TestPageFailureReasons(t *testing.T) {
 	failed := local.Metrics().PagesFailed
 	if failed["not_found"] != 1 || failed["unreachable"] != 3 || failed["mismatch"] != 2 || failed["no_space"] != 1 ||
 		failed["io_error"] != 1 {
-		t.Errorf("counted: %v", failed)
+		t.Errorf("unexpected failure counts by reason: %v", failed)
 	}
 
 	a.src.open = func() error { return fmt.Errorf("stopping: %w", paging.ErrClosed) }
@@ -196,8 +196,8 @@ func TestFetchIsValidated(t *testing.T) {
 	for what, r := range map[string]*FetchRequest{
 		"no sink":        {Pages: []WantedPage{want(0, 0, 1)}},
 		"part 256":       newSink(t, want(0, 256, 1)).req,
-		"a page of 0":    newSink(t, want(0, 0, 0)).req,
-		"too long":       newSink(t, want(0, 0, paging.MaxPageBytes+1)).req,
+		"empty page":     newSink(t, want(0, 0, 0)).req,
+		"oversized page": newSink(t, want(0, 0, paging.MaxPageBytes+1)).req,
 		"too many pages": newSink(t, make([]WantedPage, maxFetchPages+1)...).req,
 	} {
 		if err := n.Fetch(t.Context(), r); !errors.Is(err, paging.ErrInvalid) {

@@ -66,10 +66,7 @@ func TestFrameBounds(t *testing.T) {
 
 			h.length++
 			_, err := readHeader(bytes.NewReader(encodeHeader(h)), receiver, scratch[:], 0)
-			if !errors.Is(
-				err,
-				paging.ErrInvalid,
-			) {
+			if !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("role %d, kind %d, %d bytes: %v, want %v", receiver, kind, h.length, err, paging.ErrInvalid)
 			}
 		}
@@ -89,7 +86,7 @@ func TestPayloadIsChecked(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := readPayload(bytes.NewReader(b[headerBytes:]), &h, nil); err != nil || string(got) != "argument" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("readPayload = %q, %v; want the original payload", got, err)
 	}
 
 	b[headerBytes+3] ^= 8
@@ -141,9 +138,9 @@ func TestRequestFits(t *testing.T) {
 	}{
 		{"the next part", 0, 4, 9, true},
 		{"the next block", 1, 3, 4096, true},
-		{"a part before", 0, 2, 9, false},
+		{"an earlier part", 0, 2, 9, false},
 		{"the same page", 0, 3, 4096, false},
-		{"another length of the part", 1, 3, 4097, false},
+		{"the same part with another length", 1, 3, 4097, false},
 		{"over the batch limit", 1, 4, maxBatchBytes, false},
 	} {
 		if got := one.fits(hashOf(c.block), c.part, uint32(c.size), maxBatchBytes); got != c.fits {
@@ -180,21 +177,21 @@ func TestRequestRefused(t *testing.T) {
 
 	const parts, blocks = requestFixedBytes, requestFixedBytes + 2*requestPartBytes
 	for what, change := range map[string]func(b []byte) []byte{
-		"short":               func(b []byte) []byte { return b[:requestFixedBytes-1] },
-		"a byte less":         func(b []byte) []byte { return b[:len(b)-1] },
-		"a byte more":         func(b []byte) []byte { return append(b, 0) },
-		"no parts":            func(b []byte) []byte { b[36] = 0; return b },
-		"65 parts":            func(b []byte) []byte { b[36] = 65; return b },
-		"no blocks":           func(b []byte) []byte { b[38] = 0; return b },
-		"part 64":             func(b []byte) []byte { b[parts+requestPartBytes] = 64; return b },
-		"parts out of order":  func(b []byte) []byte { b[parts+requestPartBytes] = 1; return b },
-		"non-zero padding":    func(b []byte) []byte { b[parts+1] = 1; return b },
-		"no length":           func(b []byte) []byte { clear(b[parts+4 : parts+8]); return b },
-		"too long":            func(b []byte) []byte { b[parts+7] = 0x80; return b },
-		"batch too large":     func(b []byte) []byte { b[parts+6] = 0x70; return b },
-		"empty part set":      func(b []byte) []byte { clear(b[blocks+32 : blocks+40]); return b },
-		"a part not declared": func(b []byte) []byte { b[blocks+32] |= 8; return b },
-		"unused part":         func(b []byte) []byte { b[blocks+32] &^= 4; return b },
+		"truncated header":   func(b []byte) []byte { return b[:requestFixedBytes-1] },
+		"last byte missing":  func(b []byte) []byte { return b[:len(b)-1] },
+		"trailing byte":      func(b []byte) []byte { return append(b, 0) },
+		"no parts":           func(b []byte) []byte { b[36] = 0; return b },
+		"65 parts":           func(b []byte) []byte { b[36] = 65; return b },
+		"no blocks":          func(b []byte) []byte { b[38] = 0; return b },
+		"part 64":            func(b []byte) []byte { b[parts+requestPartBytes] = 64; return b },
+		"parts out of order": func(b []byte) []byte { b[parts+requestPartBytes] = 1; return b },
+		"non-zero padding":   func(b []byte) []byte { b[parts+1] = 1; return b },
+		"zero page length":   func(b []byte) []byte { clear(b[parts+4 : parts+8]); return b },
+		"oversized page":     func(b []byte) []byte { b[parts+7] = 0x80; return b },
+		"batch too large":    func(b []byte) []byte { b[parts+6] = 0x70; return b },
+		"empty part set":     func(b []byte) []byte { clear(b[blocks+32 : blocks+40]); return b },
+		"undeclared part":    func(b []byte) []byte { b[blocks+32] |= 8; return b },
+		"unused part":        func(b []byte) []byte { b[blocks+32] &^= 4; return b },
 	} {
 		if _, err := decodeRequest(change(good())); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v, want %v", what, err, paging.ErrInvalid)

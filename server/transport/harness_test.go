@@ -35,12 +35,12 @@ type faultyNetwork struct {
 // tap is the dialer's end of a connection, with fault injection.
 type tap struct {
 	net.Conn
-	address string
-	m       *faultyNetwork
-	hole    *atomic.Bool
-	kind    peer.Kind    // from the hello
-	read    atomic.Int64 // bytes that came in, the welcome included
-	deaf    bool         // drop incoming data; set by readHook
+	address   string
+	m         *faultyNetwork
+	hole      *atomic.Bool
+	kind      peer.Kind    // from the hello
+	read      atomic.Int64 // bytes that came in, the welcome included
+	dropInput bool         // drop incoming data; set by readHook
 }
 
 func (k *tap) Write(b []byte) (int, error) {
@@ -65,7 +65,7 @@ func (k *tap) Write(b []byte) (int, error) {
 func (k *tap) Read(b []byte) (int, error) {
 	for {
 		n, err := k.Conn.Read(b)
-		if (k.hole.Load() || k.deaf) && err == nil {
+		if (k.hole.Load() || k.dropInput) && err == nil {
 			continue
 		}
 
@@ -79,7 +79,7 @@ func (k *tap) Read(b []byte) (int, error) {
 			case cut != nil:
 				closeQuietly(k.Conn)
 				return 0, cut
-			case k.deaf:
+			case k.dropInput:
 				continue
 			}
 		}
@@ -482,7 +482,7 @@ func (sink *testSink) checkAllPages() {
 	}
 }
 
-// want builds a WantedPage.
+// want describes a page to fetch from the given owners.
 func want(block, part, bytes int, owners ...*node) WantedPage {
 	w := WantedPage{Hash: hashOf(block), Part: part, Bytes: uint32(bytes)}
 	for _, n := range owners {

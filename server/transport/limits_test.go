@@ -214,7 +214,7 @@ func TestServingInOrder(t *testing.T) {
 
 		calls.Wait()
 		if !slices.Equal(order, []string{"short", "long", "short again"}) {
-			t.Errorf("served: %v", order)
+			t.Errorf("got serving order %v, want the arrival order", order)
 		}
 
 		for _, sink := range []*testSink{first, large, last} {
@@ -224,7 +224,7 @@ func TestServingInOrder(t *testing.T) {
 }
 
 // A peer that stops reading holds only its share of the load buffers.
-func TestSlowDiskReaderHasItsShare(t *testing.T) {
+func TestStalledPeerHoldsOnlyItsBufferShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const page, load = 64 << 10, 512 << 10
 		_, a, b, local := inMemory(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.LoadBytes = load })

@@ -157,6 +157,7 @@ func TestPopularBlocks(t *testing.T) {
 	}
 }
 
+// filled returns a state in which one node has n claims.
 func filled(n int) *State {
 	s := New(1 << 40)
 	o := &owner{id: statetest.NodeID(1), incarnation: 1}

@@ -80,21 +80,21 @@ func TestInspectSnapshot(t *testing.T) {
 	// A corrupt snapshot returns an error and a partial summary.
 	intact := b.Bytes()
 	for what, data := range map[string][]byte{
-		"cut":           intact[:len(intact)-3],
+		"truncated":     intact[:len(intact)-3],
 		"trailing data": append(slices.Clone(intact), 1),
 		"empty":         nil,
-		"a bit":         statetest.FlipBit(intact, len(intact)-5),
+		"flipped bit":   statetest.FlipBit(intact, len(intact)-5),
 	} {
 		partial, err := InspectSnapshot(bytes.NewReader(data))
 		if !errors.Is(err, paging.ErrCorrupt) || partial == nil {
 			t.Errorf("%s: %+v, %v", what, partial, err)
 		}
-		if what == "cut" && partial.Claims != want.Claims {
+		if what == "truncated" && partial.Claims != want.Claims {
 			t.Errorf("%s: %d claims found, want %d", what, partial.Claims, want.Claims)
 		}
 	}
 
 	if _, err := InspectSnapshot(strings.NewReader("no snapshot at all")); !errors.Is(err, paging.ErrCorrupt) {
-		t.Errorf("another file: %v", err)
+		t.Errorf("not a snapshot: got %v, want ErrCorrupt", err)
 	}
 }

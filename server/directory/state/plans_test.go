@@ -154,10 +154,10 @@ func TestUpdatePlanOptions(t *testing.T) {
 	w.must(OK, startDrain(1, 1))
 	w.must(OK, planOptions(1, 5000))
 	if got := w.plan(1).GetOptions().GetDeadlineMs(); got != 5000 {
-		t.Errorf("a deadline of %d ms", got)
+		t.Errorf("got a deadline of %d ms, want 5000", got)
 	}
 	if trail := w.trail(); trail[len(trail)-1] != "operator: drain bounds changed" {
-		t.Errorf("%q", trail)
+		t.Errorf("got audit trail %q, want it to end with the option change", trail)
 	}
 	w.must(OK, planState(1, planCancelled))
 	w.must(Stale, planOptions(1, 6000))
@@ -203,7 +203,7 @@ func TestDrainOfANode(t *testing.T) {
 	w.must(Full, startDrain(2, 1))
 	w.must(OK, startDrain(3, 2)) // another node
 	if n := w.node(1); n.State != draining || !n.Cordoned() {
-		t.Fatalf("%+v", n)
+		t.Fatalf("got node %+v, want it draining and cordoned", n)
 	}
 
 	// It accepts no sessions, and liveness updates do not undo the drain.
@@ -217,7 +217,7 @@ func TestDrainOfANode(t *testing.T) {
 	w.must(OK, joinNode(1, 1))
 	w.s = throughSnapshot(t, w.s)
 	if n := w.node(1); n.State != draining {
-		t.Fatalf("%+v", n)
+		t.Fatalf("got node %+v, want it still draining", n)
 	}
 
 	w.must(OK, stepResult(1, 1, 0, stepDone))
@@ -235,11 +235,11 @@ func TestDrainOfANode(t *testing.T) {
 	p := w.plan(1)
 	if p.GetState() != planDone || p.GetMigratedSessions() != 1 || p.GetCopiedBytes() != 7 ||
 		p.GetSteps()[0].GetState() != stepSkipped {
-		t.Errorf("%v", p)
+		t.Errorf("got plan %v, want it done with 1 session, 7 bytes and a skipped step", p)
 	}
 
 	if n := w.node(1); n.State != left || !n.Drained() {
-		t.Fatalf("%+v", n)
+		t.Fatalf("got node %+v, want it drained and left", n)
 	}
 
 	w.must(OK, nodeState(1, up)) // still running
@@ -251,12 +251,12 @@ func TestDrainOfANode(t *testing.T) {
 	w.must(OK, undrain(1))
 	w.must(OK, undrain(1))
 	if n := w.node(1); n.State != up || n.Cordoned() {
-		t.Fatalf("%+v", n)
+		t.Fatalf("got node %+v, want it up and not cordoned", n)
 	}
 
 	w.must(OK, undrain(2)) // during the drain
 	if n := w.node(2); n.State != up || w.plan(3).GetState() != planCancelled {
-		t.Fatalf("%+v, %v", n, w.plan(3))
+		t.Fatalf("got node %+v and plan %v, want up and cancelled", n, w.plan(3))
 	}
 
 	w.must(Unknown, undrain(9))
@@ -275,7 +275,7 @@ func TestDrainOfANode(t *testing.T) {
 
 func TestOnlyOneRebalance(t *testing.T) {
 	w := newSessionFixture(t)
-	w.must(Invalid, startRebalance(1, moveStep("t/a", 1, 2), moveStep("t/a", 1, 3))) // twice
+	w.must(Invalid, startRebalance(1, moveStep("t/a", 1, 2), moveStep("t/a", 1, 3))) // duplicate session
 	w.must(Invalid,
 		startRebalance(1, &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: nodeN(1), To: nodeN(2)}))
 	w.must(Invalid, startRebalance(1, make([]*kvtierv1.PlanStep, MaxPlanSteps+1)...))
@@ -366,7 +366,7 @@ func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
 	want := []string{"drain started", "node undrained", "drain started again"}
 	if moves != maxAudit ||
 		!slices.Equal(got[len(got)-3:], want) {
-		t.Errorf("%d moves, and %q", moves, got)
+		t.Errorf("got %d moves and actions %q, want %d moves and last actions %q", moves, got, maxAudit, want)
 	}
 }
 

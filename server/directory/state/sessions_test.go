@@ -71,11 +71,12 @@ func nodeState(i byte, state kvtierv1.NodeState) *kvtierv1.DirectoryCommand {
 	}
 }
 
+// must applies a command and checks its result.
 func (w *sessionFixture) must(want Result, c *kvtierv1.DirectoryCommand) {
 	w.t.Helper()
 	got, err := w.s.Apply(c)
 	if err != nil || got != want {
-		w.t.Fatalf("%v: %v, %v, want %v", c, got, err, want)
+		w.t.Fatalf("Apply(%v) = %v, %v; want %v", c, got, err, want)
 	}
 }
 
@@ -98,6 +99,7 @@ func chainOf(blocks uint64, salt byte) *kvtierv1.SessionChain {
 	return c
 }
 
+// change wraps c as a command of the given node and epoch. The session defaults to "s".
 func change(node byte, epoch uint64, c *kvtierv1.SessionCommand) *kvtierv1.DirectoryCommand {
 	c.Node = nodeN(node)
 	c.Epoch = epoch
@@ -231,7 +233,7 @@ func TestSessionMoves(t *testing.T) {
 	if x.GetEpoch() != 3 || !bytes.Equal(x.GetOwner(), nodeN(4)) || x.GetChain().GetBlocks() != 3 ||
 		x.GetMigrations() != 2 ||
 		x.GetState() != active {
-		t.Errorf("session %v", x)
+		t.Errorf("got session %v, want it active on node 4 at epoch 3 with 3 blocks and 2 migrations", x)
 	}
 
 	w.must(
@@ -276,7 +278,7 @@ func TestDrainedTargetTakesOver(t *testing.T) {
 }
 
 // A recent append protects a session from takeover, even if its owner is marked down.
-func TestNoTakeOverFromAnOwnerThatIsBack(t *testing.T) {
+func TestNoTakeOverFromActiveOwner(t *testing.T) {
 	w := newSessionFixture(t)
 	atMillis := func(ms int64, c *kvtierv1.DirectoryCommand) *kvtierv1.DirectoryCommand {
 		c.NowUnixMs = ms
@@ -336,7 +338,7 @@ func TestForkedSession(t *testing.T) {
 	w.must(OK, fork(3, "s"))
 	x, _ := w.s.Session("fork")
 	if x.GetChain().GetBlocks() != 3 || x.GetParent() != "s" || x.GetEpoch() != 1 {
-		t.Errorf("fork %v", x)
+		t.Errorf("got fork %v, want 3 blocks, parent s and epoch 1", x)
 	}
 }
 
@@ -386,7 +388,7 @@ func TestSessionRecordIsSmall(t *testing.T) {
 	}
 
 	if n := proto.Size(x); n > 400 {
-		t.Errorf("%d bytes", n)
+		t.Errorf("got a record of %d bytes, want at most 400", n)
 	}
 
 	w := newSessionFixture(t)
@@ -524,7 +526,7 @@ func appendOrOpen(w *sessionFixture) *kvtierv1.DirectoryCommand {
 }
 
 // All replicas use the leader's claim budget, whatever their own configuration.
-func TestClaimBudgetIsTheLeaders(t *testing.T) {
+func TestReplicasUseLeadersClaimBudget(t *testing.T) {
 	small, large := New(2), New(1000)
 	for _, s := range []*State{small, large} {
 		if r, err := s.Apply(joinNode(1, 1)); r != OK || err != nil {
@@ -539,7 +541,7 @@ func TestClaimBudgetIsTheLeaders(t *testing.T) {
 		r, err := s.Apply(&kvtierv1.DirectoryCommand{MaxClaims: 5, Command: &kvtierv1.DirectoryCommand_ClaimBatch{
 			ClaimBatch: &kvtierv1.ClaimBatch{Node: nodeN(1), Incarnation: 1, Sequence: 1, Changes: changes}}})
 		if r != Full || err != nil || s.Claims() != 5 || s.MaxClaims() != 5 {
-			t.Errorf("%v, %v: %d claims of %d", r, err, s.Claims(), s.MaxClaims())
+			t.Errorf("got %v, %v with %d of %d claims; want Full with 5 of 5", r, err, s.Claims(), s.MaxClaims())
 		}
 	}
 
@@ -603,7 +605,7 @@ func TestAuditNamesRequester(t *testing.T) {
 		var got string
 		w.s.Audit(func(r *AuditRecord) { got = r.GetRequester() + ": " + r.GetAction() + " " + r.GetOutcome() })
 		if got != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("last audit record: got %q, want %q", got, want)
 		}
 	}
 

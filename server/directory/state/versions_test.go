@@ -113,8 +113,8 @@ func everyCommand() []*kvtierv1.DirectoryCommand {
 	return commands
 }
 
-// fold applies a log and returns each command's result.
-func fold(t testing.TB, log []byte) (*State, []Result) {
+// applyLog applies a log and returns each command's result.
+func applyLog(t testing.TB, log []byte) (*State, []Result) {
 	t.Helper()
 	s := New(1 << 40)
 	in := bytes.NewReader(log)
@@ -146,7 +146,7 @@ func TestRecordsOfVersion1(t *testing.T) {
 			}
 		}
 
-		s, _ := fold(t, log.Bytes())
+		s, _ := applyLog(t, log.Bytes())
 		if err := s.Snapshot().Write(&snap); err != nil {
 			t.Fatal(err)
 		}
@@ -172,7 +172,7 @@ func TestRecordsOfVersion1(t *testing.T) {
 	}
 
 	want := strings.TrimSpace(string(read(hash)))
-	s, results := fold(t, read(commands))
+	s, results := applyLog(t, read(commands))
 	for i, r := range results {
 		if r != OK {
 			t.Errorf("command %d: %v", i, r)

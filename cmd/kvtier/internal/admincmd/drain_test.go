@@ -46,7 +46,7 @@ func TestPausedPlanIsLogged(t *testing.T) {
 	got := strings.Split(strings.TrimSpace(b.String()), "\n")
 	if len(got) != 2 || !strings.Contains(got[0], "doing paused") ||
 		!strings.Contains(got[1], "doing running") {
-		t.Errorf("%q", got)
+		t.Errorf("got log lines %q, want one for pausing and one for resuming", got)
 	}
 }
 
@@ -58,13 +58,13 @@ func TestReportPlanResult(t *testing.T) {
 		&admin.PlanStatus{Kind: "drain", Node: "n", State: "done", Moved: 2, CopiedBytes: 1 << 20})
 	if err != nil ||
 		!strings.Contains(b.String(), "drain of n: done in 0s: 2 sessions moved, 1 MiB copied") {
-		t.Errorf("%q, %v", b.String(), err)
+		t.Errorf("got %q, %v; want a summary of the finished drain", b.String(), err)
 	}
 
 	for _, p := range []*admin.PlanStatus{nil, {Kind: "drain", State: "failed", Reason: "the deadline has passed"}, {State: "cancelled"}} {
 		if err := reportPlanResult(out, p); !errors.Is(err, errIncomplete) ||
 			(p != nil && !strings.Contains(err.Error(), p.Reason)) {
-			t.Errorf("%+v: %v", p, err)
+			t.Errorf("plan %+v: got %v, want errIncomplete with the plan's reason", p, err)
 		}
 	}
 }
@@ -104,7 +104,7 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 	got, err := parseSteps(file, text, nil)
 	want := []admin.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, Rationale: "reason"}}
 	if err != nil || !slices.Equal(got, want) {
-		t.Errorf("%+v, %v", got, err)
+		t.Errorf("parseSteps = %+v, %v; want the proposal's step", got, err)
 	}
 }
 

@@ -149,7 +149,7 @@ func TestMalformedPlanFile(t *testing.T) {
 		if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), want) ||
 			!strings.Contains(err.Error(), "kvtier rebalance plan -f FILE") ||
 			strings.Contains(err.Error(), "admincmd.") {
-			t.Errorf("%q: %v", text, err)
+			t.Errorf("decodePlan(%q): got %v, want ErrInvalid with the cause and advice", text, err)
 		}
 	}
 }

@@ -25,7 +25,7 @@ func TestBandwidth(t *testing.T) {
 	for text, want := range map[string]Bandwidth{"2GiB/s": 2 << 30, "2GiB": 2 << 30, "0": 0, "500 MB/s": 5e8, "1GiB/h": -1, "/s": -1} {
 		var b Bandwidth
 		if err := b.Set(text); (err != nil) != (want < 0) || (err == nil && b != want) {
-			t.Errorf("%q: %d, %v", text, b, err)
+			t.Errorf("Set(%q): unexpected result %d, %v", text, b, err)
 		}
 	}
 }

@@ -109,7 +109,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			c.HBMBytes = 1 << 30
 			c.Devices = []string{"cuda:0"}
 		}, "CUDA driver", verdictFail, "no CUDA driver", "set device to host"},
-		{"no driver and none wanted", func(h *Host, _ *config.Config) {
+		{"no driver, no HBM configured", func(h *Host, _ *config.Config) {
 			h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
 		}, "CUDA driver", verdictOK, "emulated", "if this machine has a GPU"},
 		{"old driver", func(h *Host, c *config.Config) {
@@ -132,7 +132,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			c.HBMBytes = 1 << 30
 			c.Devices = []string{"cuda:0"}
 		}, "CUDA devices", verdictFail, "compute 7.5", "8.0"},
-		{"no export", func(h *Host, c *config.Config) {
+		{"no POSIX handle export", func(h *Host, c *config.Config) {
 			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].PosixFD = false; return r, nil }
 			c.HBMBytes = 1 << 30
 			c.Devices = []string{"cuda:0"}
@@ -141,10 +141,10 @@ func TestChecksDetectProblems(t *testing.T) {
 			files(h, "proc/driver/nvidia/capabilities/gpu0/mig/gi1/access", "")
 		}, "GPU sharing", verdictWarn, "MIG is on: 1 instances", "CUDA_VISIBLE_DEVICES"},
 		{"MPS", func(h *Host, _ *config.Config) { files(h, "tmp/nvidia-mps/control", "") }, "GPU sharing", verdictWarn, "MPS", "same MPS server"},
-		{"no peers", func(h *Host, _ *config.Config) {
+		{"no peer access", func(h *Host, _ *config.Config) {
 			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].Peers = []bool{true, false}; return r, nil }
 		}, "peer access", verdictWarn, "cuda:0 to cuda:1", "nvidia-smi topo"},
-		{"a host device in memory", func(h *Host, c *config.Config) {
+		{"host device exceeds memory", func(h *Host, c *config.Config) {
 			c.HBMBytes = 30 << 30
 			c.Devices = []string{"host"}
 		}, "memory", verdictFail, "need", "lower"},
@@ -162,7 +162,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			c.HugePages = false
 			files(h, "sys/fs/cgroup/app/memory.max", "2147483648\n")
 		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max allows 2 GiB", "lower ram to 1792MiB"},
-		{"memory in use for now", func(h *Host, c *config.Config) {
+		{"memory temporarily in use", func(h *Host, c *config.Config) {
 			c.HugePages = false
 			files(h, "sys/fs/cgroup/app/memory.current", "16106127360\n")
 			files(h, "sys/fs/cgroup/app/memory.stat", "file 15032385536\nshmem 15032385536\nactive_file 0\n")
@@ -199,11 +199,11 @@ func TestChecksDetectProblems(t *testing.T) {
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
 			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
 		}, "huge pages", verdictFail, "0 of 0 huge pages", "vm.nr_hugepages=512"},
-		{"no huge pages but on request", func(h *Host, _ *config.Config) {
+		{"no reserved huge pages, MADV_COLLAPSE works", func(h *Host, _ *config.Config) {
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
 			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
 		}, "huge pages", verdictOK, "gets transparent ones", ""},
-		{"transparent ones instead", func(h *Host, _ *config.Config) {
+		{"no reserved huge pages, shmem_enabled advise", func(h *Host, _ *config.Config) {
 			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
 			h.canCollapse = never
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size [advise] never deny force\n")
@@ -213,9 +213,9 @@ func TestChecksDetectProblems(t *testing.T) {
 			h.canCollapse = never
 		},
 			"huge pages", verdictWarn, "4 KiB", "vm.nr_hugepages"},
-		{"joined on request", func(_ *Host, c *config.Config) { c.HugePages = false },
+		{"huge pages off, MADV_COLLAPSE works", func(_ *Host, c *config.Config) { c.HugePages = false },
 			"huge pages", verdictOK, "MADV_COLLAPSE", ""},
-		{"shmem_enabled never, joined on request", func(h *Host, c *config.Config) {
+		{"shmem_enabled never, MADV_COLLAPSE works", func(h *Host, c *config.Config) {
 			c.HugePages = false
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
 		}, "transparent huge pages", verdictOK, "on request", ""},
@@ -226,9 +226,11 @@ func TestChecksDetectProblems(t *testing.T) {
 		}, "transparent huge pages", verdictWarn, "never", "within_size"},
 		{"locked memory 64K", func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64 << 10, nil } },
 			"locked memory", verdictWarn, "64 KiB", "LimitMEMLOCK"},
-		{"few files", func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64, nil } },
+		{"limit of 64 files",
+			func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64, nil } },
 			"open files", verdictFail, "64 files", "LimitNOFILE"},
-		{"1024 files", func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 1024, nil } },
+		{"limit of 1024 files",
+			func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 1024, nil } },
 			"open files", verdictWarn, "1024 files", "LimitNOFILE"},
 		{"read-only socket directory", func(h *Host, _ *config.Config) {
 			h.statDir = func(dir string) (dirInfo, error) { return dirInfo{path: "/run", free: 100 << 30}, nil }
@@ -303,7 +305,7 @@ func TestCheckAdvertised(t *testing.T) {
 	c.Listen = "0.0.0.0:7440"
 	if f := checkAdvertised(t.Context(), nil, c); f.Verdict != verdictOK ||
 		!strings.Contains(f.Found, "peer 10.0.0.2:7441, gossip 10.0.0.2:7442, clients 10.0.0.2:7440") {
-		t.Errorf("%+v", f)
+		t.Errorf("specific listeners: got %+v, want their addresses", f)
 	}
 
 	c.PeerListen = "0.0.0.0:7441"
@@ -311,14 +313,14 @@ func TestCheckAdvertised(t *testing.T) {
 	f := checkAdvertised(t.Context(), nil, c)
 	if f.Verdict != verdictOK || !strings.Contains(f.Found, "peer gpu-7:7441,") ||
 		!strings.Contains(f.Found, "clients gpu-7:7440") {
-		t.Errorf("%+v", f)
+		t.Errorf("peer-advertise: got %+v, want addresses on gpu-7", f)
 	}
 
 	if err := os.WriteFile(filepath.Join(c.Dir, "cluster.json"), []byte("{"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if f := checkAdvertised(t.Context(), nil, c); f.Verdict != verdictFail {
-		t.Errorf("%+v", f)
+		t.Errorf("damaged cluster.json: got %+v, want a failure", f)
 	}
 }
 
