@@ -617,7 +617,6 @@ func TestRegion(t *testing.T) {
 	if !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("a region that was dropped: %v", err)
 	}
-	_ = n
 }
 
 // Closing a client frees its device leases, reservations and staging memory.

@@ -58,10 +58,10 @@ const (
 	everyone       = withIdentity | asAnonymous | asWrongToken
 )
 
-// whoMayCall lists every RPC, every message of a client stream and every HTTP route. The tests in
+// allowedCallers lists every RPC, every message of a client stream and every HTTP route. The tests in
 // this file fail for one that is missing, and need nothing else to cover it. The JSON form of an RPC
 // shares its entry.
-var whoMayCall = map[string]roles{
+var allowedCallers = map[string]roles{
 	"PagesService.Attach":            engines,
 	"PagesService.Attach.hello":      engines,
 	"PagesService.Attach.fetch":      engines,
@@ -155,7 +155,7 @@ var whoMayCall = map[string]roles{
 	"POST /unregister":         tenantWriters,
 }
 
-// routeKey returns the entry of an HTTP route in whoMayCall.
+// routeKey returns the entry of an HTTP route in allowedCallers.
 func routeKey(pattern string) string {
 	if method, ok := strings.CutPrefix(pattern, "POST "+console.APIPath); ok {
 		return strings.Replace(method, "/", ".", 1)
@@ -283,13 +283,13 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 	})
 	nodeCert := ca.issue(auth.Identity{Kind: auth.Node, Name: "n1"}, 0)
 
-	unused := maps.Clone(whoMayCall)
+	unused := maps.Clone(allowedCallers)
 	allowed := func(key string, role roles) bool {
-		if whoMayCall[key] == 0 {
-			t.Fatalf("%s has no entry in whoMayCall", key)
+		if allowedCallers[key] == 0 {
+			t.Fatalf("%s has no entry in allowedCallers", key)
 		}
 		delete(unused, key)
-		return whoMayCall[key]&role != 0
+		return allowedCallers[key]&role != 0
 	}
 
 	// A malformed request shows whether a caller was let in, and cannot change anything.
@@ -303,7 +303,7 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		}
 		if wasDenied {
 			denied++
-			if whoMayCall[key]&asEngine == 0 {
+			if allowedCallers[key]&asEngine == 0 {
 				deniedAdmin++
 			}
 		}
@@ -386,20 +386,20 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 	}
 
 	if len(unused) > 0 {
-		t.Errorf("whoMayCall lists calls that do not exist: %v", slices.Collect(maps.Keys(unused)))
+		t.Errorf("allowedCallers lists calls that do not exist: %v", slices.Collect(maps.Keys(unused)))
 	}
 	if m := n.Metrics(); m.Denied != denied || m.DeniedAdmin != deniedAdmin {
 		t.Errorf("counted %d denials, %d administrative; want %d and %d", m.Denied, m.DeniedAdmin, denied, deniedAdmin)
 	}
 }
 
-// holdings is an engine that owns one resource of every kind that has an ID.
-type holdings struct {
+// tenantResources is an engine that owns one resource of every kind that has an ID.
+type tenantResources struct {
 	*rawEngine
 	fields map[protoreflect.Name]any // a valid value for each request field, by name
 }
 
-// idField matches the request fields that identify something. Each needs a value in newHoldings.
+// idField matches the request fields that identify something. Each needs a value in newTenantResources.
 var idField = regexp.MustCompile(`_ids?$|(adopt_tokens?|ticket|lease|attachment|reservation|sessions?|tenant)$`)
 
 var heldBlocks = blockHashes(0, 4)
@@ -411,9 +411,9 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// newHoldings creates a tenant's resources. Region IDs count per attachment, so regions sets which one
+// newTenantResources creates a tenant's resources. Region IDs count per attachment, so regions sets which one
 // is the newest.
-func newHoldings(t testing.TB, n testNode, tenant, token, session string, regions uint32) *holdings {
+func newTenantResources(t testing.TB, n testNode, tenant, token, session string, regions uint32) *tenantResources {
 	t.Helper()
 	secret := []byte(strings.Repeat(tenant, 16))
 	e := n.attachRaw(t, token, &kvtierv1.Hello{GroupId: session, GroupSecret: secret, Ranks: []uint32{0}})
@@ -442,7 +442,7 @@ func newHoldings(t testing.TB, n testNode, tenant, token, session string, region
 		})).GetRegionId()
 	}
 
-	h := &holdings{e, map[protoreflect.Name]any{
+	h := &tenantResources{e, map[protoreflect.Name]any{
 		"tenant": tenant, "namespace_id": ns, "session": session, "sessions": session,
 		"attachment": e.id, "previous_attachment": e.id, "group_id": session,
 		"lease_id": lease, "lease_ids": lease, "prefix_lease": lease,
@@ -458,7 +458,7 @@ func newHoldings(t testing.TB, n testNode, tenant, token, session string, region
 	return h
 }
 
-func (h *holdings) openSession() {
+func (h *tenantResources) openSession() {
 	sessions := kvtierv1.NewSessionsServiceClient(h.conn)
 	name := h.fields["session"].(string)
 	must(
@@ -489,7 +489,7 @@ func set(m protoreflect.Message, field protoreflect.FieldDescriptor, value any) 
 }
 
 // validRequest returns a request that refers to the engine's own resources.
-func (h *holdings) validRequest(d protoreflect.MessageDescriptor) *dynamicpb.Message {
+func (h *tenantResources) validRequest(d protoreflect.MessageDescriptor) *dynamicpb.Message {
 	m := dynamicpb.NewMessage(d)
 	for name, value := range h.fields {
 		optional := name == "previous_attachment" || name == "prefix_lease" || name == "group_id" ||
@@ -514,7 +514,7 @@ func fits(field protoreflect.FieldDescriptor, value any) bool {
 }
 
 // probe sends a valid request in which one field holds id, and describes the outcome.
-func (h *holdings) probe(m rpcMethod, kind, field protoreflect.FieldDescriptor, id any) string {
+func (h *tenantResources) probe(m rpcMethod, kind, field protoreflect.FieldDescriptor, id any) string {
 	req := h.validRequest(field.ContainingMessage())
 	if field.Name() == "session_range" {
 		req.Clear(req.Descriptor().Fields().ByName("block_hashes"))
@@ -541,7 +541,7 @@ func (h *holdings) probe(m rpcMethod, kind, field protoreflect.FieldDescriptor, 
 
 	// The response to a ping shows that a message without one has been handled.
 	messages := []proto.Message{req}
-	if whoMayCall[m.key()+"."+string(kind.Name())]&noReply != 0 {
+	if allowedCallers[m.key()+"."+string(kind.Name())]&noReply != 0 {
 		messages = append(messages, &kvtierv1.AttachRequest{
 			RequestId: 7, Message: &kvtierv1.AttachRequest_Renew{Renew: &kvtierv1.RenewRequest{}},
 		})
@@ -611,14 +611,14 @@ func unknownLike(id any) any {
 func TestForeignIDsLookUnknown(t *testing.T) {
 	t.Parallel()
 	n, _ := startGuardedNode(t)
-	victim := newHoldings(t, n, "a", tokenA, "session-a", 2)
-	attacker := newHoldings(t, n, "b", tokenB, "session-b", 1)
-	control := newHoldings(t, n, "c", tokenC, "session-c", 1)
+	victim := newTenantResources(t, n, "a", tokenA, "session-a", 2)
+	attacker := newTenantResources(t, n, "b", tokenB, "session-b", 1)
+	control := newTenantResources(t, n, "c", tokenC, "session-c", 1)
 	before := victim.state(n)
 
 	probes := 0
 	for _, m := range methodsOf("kvtier.v1") {
-		if whoMayCall[m.key()]&asEngine == 0 {
+		if allowedCallers[m.key()]&asEngine == 0 {
 			continue
 		}
 		kinds := m.messages()
@@ -640,7 +640,7 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 				}
 				id := victim.fields[name]
 				if id == nil {
-					t.Fatalf("%s has no value in newHoldings", field.FullName())
+					t.Fatalf("%s has no value in newTenantResources", field.FullName())
 				}
 
 				foreign := attacker.probe(m, kind, field, id)
@@ -691,7 +691,7 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 }
 
 // state describes the engine's session, lease and blocks.
-func (h *holdings) state(n testNode) string {
+func (h *tenantResources) state(n testNode) string {
 	session := must(kvtierv1.NewSessionsServiceClient(h.conn).GetSession(h.ctx,
 		&kvtierv1.GetSessionRequest{Session: h.fields["session"].(string)})).GetSession()
 	renewed := must(h.pages.Renew(h.ctx,

@@ -59,7 +59,7 @@ func TestJSONServesOnlyReadMethods(t *testing.T) {
 	t.Parallel()
 	n, _ := startGuardedNode(t)
 	for _, m := range methodsOf("kvtier.v1") {
-		want := whoMayCall[m.key()]&asReadOnly != 0 && !m.IsStreamingServer() && !m.IsStreamingClient()
+		want := allowedCallers[m.key()]&asReadOnly != 0 && !m.IsStreamingServer() && !m.IsStreamingClient()
 		code, body := send(
 			t,
 			http.DefaultClient,
@@ -125,8 +125,8 @@ func TestJSONWithoutTenants(t *testing.T) {
 func TestJSONSessionSearch(t *testing.T) {
 	t.Parallel()
 	n, _ := startGuardedNode(t)
-	newHoldings(t, n, "a", tokenA, "Session-a", 1)
-	newHoldings(t, n, "b", tokenB, "Session-b", 1)
+	newTenantResources(t, n, "a", tokenA, "Session-a", 1)
+	newTenantResources(t, n, "b", tokenB, "Session-b", 1)
 
 	for _, c := range []struct{ token, tenant, search, want string }{
 		{tokenRead, "", "", "Session-a of 2"},

@@ -35,7 +35,7 @@ import (
 const fuzzCallTimeout = 100 * time.Millisecond
 
 // mutate replaces about one field in three with a boundary value or a random one.
-func (h *holdings) mutate(r *rand.Rand, m protoreflect.Message, depth int) {
+func (h *tenantResources) mutate(r *rand.Rand, m protoreflect.Message, depth int) {
 	fields := m.Descriptor().Fields()
 	for i := range fields.Len() {
 		switch field := fields.Get(i); {
@@ -54,7 +54,7 @@ func (h *holdings) mutate(r *rand.Rand, m protoreflect.Message, depth int) {
 
 func pick[T any](r *rand.Rand, from ...T) T { return from[r.IntN(len(from))] }
 
-func (h *holdings) randomValue(r *rand.Rand, field protoreflect.FieldDescriptor, depth int) protoreflect.Value {
+func (h *tenantResources) randomValue(r *rand.Rand, field protoreflect.FieldDescriptor, depth int) protoreflect.Value {
 	n := pick(r, 0, 1, 2, 4, 100, 4096, 1<<20, math.MaxInt32, math.MaxUint32, math.MaxInt64, math.MaxUint64, r.Uint64())
 	switch field.Kind() {
 	case protoreflect.MessageKind:
@@ -88,7 +88,7 @@ func (h *holdings) randomValue(r *rand.Rand, field protoreflect.FieldDescriptor,
 }
 
 // randomRequests returns the requests of one call: valid ones with some fields replaced.
-func (h *holdings) randomRequests(r *rand.Rand, m rpcMethod) (requests []proto.Message) {
+func (h *tenantResources) randomRequests(r *rand.Rand, m rpcMethod) (requests []proto.Message) {
 	kinds := m.messages()
 	if kinds == nil {
 		req := h.validRequest(m.Input())
@@ -138,7 +138,7 @@ func FuzzServices(f *testing.F) {
 	}
 
 	n, ca := startGuardedNode(f)
-	h := newHoldings(f, n, "b", tokenOps, "session-b", 1)
+	h := newTenantResources(f, n, "b", tokenOps, "session-b", 1)
 	peerConn := dialPeerService(f, n, ca)
 
 	f.Fuzz(func(t *testing.T, method uint8, seed uint64, raw []byte) {
@@ -179,8 +179,8 @@ func FuzzServices(f *testing.F) {
 // FuzzRouterAPI sends bodies to every route of the router API. None may cause a server error.
 func FuzzRouterAPI(f *testing.F) {
 	n, _ := startGuardedNode(f)
-	newHoldings(f, n, "b", tokenB, "session-b", 0)
-	routes := slices.DeleteFunc(n.HTTPPatterns(), func(p string) bool { return whoMayCall[p]&asEngine == 0 })
+	newTenantResources(f, n, "b", tokenB, "session-b", 0)
+	routes := slices.DeleteFunc(n.HTTPPatterns(), func(p string) bool { return allowedCallers[p]&asEngine == 0 })
 	for i := range routes {
 		f.Add(
 			uint8(i),

@@ -90,10 +90,12 @@ func TestTenantIsolation(t *testing.T) {
 		t.Errorf("A's hashes in B's namespace: %v, %v", res, err)
 	}
 
-	for what, ns := range map[string][]byte{"read": nsA, "drop": nsA} {
-		_, err := b.pages.Drop(b.ctx, &kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
+	// A's namespace looks unknown to B.
+	_, lookupErr := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsA, BlockHashes: packHashes(hashes)})
+	_, dropErr := b.pages.Drop(b.ctx, &kvtierv1.DropRequest{NamespaceId: nsA, BlockHashes: packHashes(hashes)})
+	for what, err := range map[string]error{"lookup": lookupErr, "drop": dropErr} {
 		if !errors.Is(kvstatus.Err(err), paging.ErrUnknownNamespace) {
-			t.Errorf("%s of A's blocks: %v", what, err)
+			t.Errorf("%s of A's blocks: got %v, want ErrUnknownNamespace", what, err)
 		}
 	}
 

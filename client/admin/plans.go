@@ -93,7 +93,7 @@ type PlanStatus struct {
 	RemainingS        float64    `json:"left_s"`        // estimated seconds left; 0 if unknown
 	RemainingSessions uint64     `json:"left_sessions"` // remaining when the plan ended
 	RemainingBytes    uint64     `json:"left_bytes"`    // remaining when the plan ended
-	Activity          string     `json:"doing"`
+	Activity          string     `json:"activity"`
 	Steps             []PlanStep `json:"steps"` // in this round
 }
 

@@ -65,7 +65,7 @@ func TestExitCodes(t *testing.T) {
 		{"bench replay --simulate --route nearest", exitUsage, "want one of random"},
 		{"bench replay --simulate --policy lfru", exitUsage, "want one of"},
 		{"snapshot inspect ../../server/directory/state/testdata/v1/snapshot", exitOK, "left"},
-		{"snapshot inspect ../../server/directory/state/testdata/v1/snapshot -o json", exitOK, `"whole": true`},
+		{"snapshot inspect ../../server/directory/state/testdata/v1/snapshot -o json", exitOK, `"complete": true`},
 		{"drain", exitUsage, "requires one argument, a node"},
 		{"drain a --deadline -1s", exitUsage, "not be negative"},
 		{"drain a --max-bandwidth fast", exitUsage, "fast"},

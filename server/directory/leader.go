@@ -129,13 +129,13 @@ func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
 func (d *Directory) followerStatus(r *replica, l *leaderState, id replicaID) placement.Replica {
 	lastContact, matchIndex := r.transport.lastContact(id.raftID())
 	if time.Since(lastContact) < d.cfg.ElectionTimeout && matchIndex >= l.previousIndex {
-		return placement.Replica{ID: id.node, Instance: id.instance, Follows: true}
+		return placement.Replica{ID: id.node, Instance: id.instance, CaughtUp: true}
 	}
 	last := l.followed[id]
 	if last.Before(l.since) {
 		last = l.since
 	}
-	return placement.Replica{ID: id.node, Instance: id.instance, Away: time.Since(last)}
+	return placement.Replica{ID: id.node, Instance: id.instance, BehindFor: time.Since(last)}
 }
 
 // commitTick proposes a tick, which advances the directory's clock and proves that this leader can
@@ -172,7 +172,7 @@ func (d *Directory) reconfigure(r *replica, l *leaderState, running map[placemen
 		x.Superseded = running[s.node] != s.instance
 		x.Drained = d.retiring.isRetiring(s.node)
 		replicas = append(replicas, x)
-		followed[s.replicaID] = time.Now().Add(-x.Away)
+		followed[s.replicaID] = time.Now().Add(-x.BehindFor)
 	}
 
 	// A node can be added only once its Raft ID is known.

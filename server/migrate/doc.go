@@ -11,7 +11,7 @@
 //
 //   - Execute the actions in order. They may be repeated.
 //   - Report every change of the record, in log order, as Recorded. Report a successful proposal
-//     the same way, even if the record did not change; otherwise send Refused or Unsure.
+//     the same way, even if the record did not change; otherwise send Refused or OutcomeUnknown.
 //   - Report the result of each Query and Copy with its Number. Outdated results are ignored.
 //   - Send a Tick at least every Limits.RetryDelay.
 //   - After a restart, call Resume for each owned session that is migrating. If such a record

@@ -37,10 +37,10 @@ const (
 	Recorded
 	// Refused reports that the directory rejected a Proposal, for the reason in Text.
 	Refused
-	// Unsure reports that a Proposal's outcome is unknown.
-	Unsure
-	// Answered is the result of a Query: Number, Bytes, Blocks and Unavailable.
-	Answered
+	// OutcomeUnknown reports that a Proposal's outcome is unknown.
+	OutcomeUnknown
+	// QueryResult is the result of a Query: Number, Bytes, Blocks and Unavailable.
+	QueryResult
 	// Copied reports a complete, verified Copy: Number and Bytes.
 	Copied
 	// Failed reports a failed Query or Copy: Number, Failure and the Bytes transferred.
@@ -94,7 +94,7 @@ const (
 	Freeze
 	Commit
 	Abort
-	// Query asks the target which blocks of the current chain it is missing. It results in Answered
+	// Query asks the target which blocks of the current chain it is missing. It results in QueryResult
 	// or Failed.
 	Query
 	// Copy transfers those blocks in chain order. It results in Copied or Failed.
@@ -113,7 +113,7 @@ var actionNames = [...]string{
 	"freeze",
 	"commit",
 	"abort",
-	"ask",
+	"query",
 	"copy",
 	"stop",
 	"notify",

@@ -34,10 +34,10 @@ var phases = map[string]Phase{"gone": Gone, "active": Active, "moving": Moving, 
 //	start [minutes=N]                              start a migration
 //	resume PHASE                                   resume a migration after a restart
 //	record PHASE [owner=c] [epoch=8] [move=2]      the directory's record changed
-//	lacks BLOCKS BYTES [nowhere=N] [number=N]      the target reported its missing blocks
+//	missing BLOCKS BYTES [unavailable=N] [number=N]      the target reported its missing blocks
 //	copied BYTES                                   a copy finished
 //	failed FAILURE [BYTES]                         unreachable, unreadable, noroom, incompatible or notier
-//	refused|unsure prepare|freeze|commit|abort     a proposal was refused, or its outcome is unknown
+//	refused|unknown prepare|freeze|commit|abort     a proposal was refused, or its outcome is unknown
 //	unfit                                          the target can no longer take the session
 //	cancel                                         an operator cancelled the migration
 //	+250ms [BYTES]                                 time passed, with BYTES of the copy delivered
@@ -54,9 +54,9 @@ func TestMachine(t *testing.T) {
 			}
 
 			p := m.Progress()
-			fmt.Fprintf(&out, "= %v, round %d, lacked %d, sent %d", p.State, p.Round, p.Missing, p.Sent)
+			fmt.Fprintf(&out, "= %v, round %d, missing %d, sent %d", p.State, p.Round, p.Missing, p.Sent)
 			if p.Unavailable > 0 {
-				fmt.Fprintf(&out, ", %d nowhere", p.Unavailable)
+				fmt.Fprintf(&out, ", %d unavailable", p.Unavailable)
 			}
 			if p.State.Ended() {
 				fmt.Fprintf(&out, ", pause %v, %q", p.Pause, p.Reason)
@@ -110,7 +110,7 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 				e.Number = n
 			case "pages":
 				e.Pages = n
-			case "nowhere":
+			case "unavailable":
 				e.Unavailable = n
 			case "minutes":
 				limits.Timeout = time.Duration(n) * time.Minute
@@ -141,8 +141,8 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 		e.Kind = Recorded
 		e.Record = r
 		e.Record.Phase = phases[words[0]]
-	case "lacks":
-		e.Kind = Answered
+	case "missing":
+		e.Kind = QueryResult
 		e.Blocks = int(number(0))
 		e.Bytes = number(1)
 	case "copied":
@@ -152,14 +152,14 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 		e.Kind = Failed
 		e.Bytes = number(1)
 		e.Failure = map[string]Failure{"unreachable": Unreachable, "unreadable": Unreadable, "noroom": NoRoom, "incompatible": Incompatible, "notier": NoTier}[words[0]]
-	case "refused", "unsure":
-		e.Kind = map[string]EventKind{"refused": Refused, "unsure": Unsure}[f[0]]
+	case "refused", "unknown":
+		e.Kind = map[string]EventKind{"refused": Refused, "unknown": OutcomeUnknown}[f[0]]
 		for k, name := range actionNames {
 			if name == words[0] {
 				e.Proposal = ActionKind(k)
 			}
 		}
-		e.Text = "it is not so"
+		e.Text = "precondition failed"
 	case "unfit":
 		e.Kind = TargetUnfit
 		e.Text = "is down"

@@ -101,7 +101,7 @@ func (c *cluster) apply(a Action) {
 	c.owners[x.Epoch] = x.Owner
 	switch {
 	case c.lost && c.r.IntN(2) == 0: // the response is lost
-		c.step(Event{Kind: Unsure, Proposal: a.Kind})
+		c.step(Event{Kind: OutcomeUnknown, Proposal: a.Kind})
 	case !legal:
 		c.step(Event{Kind: Refused, Proposal: a.Kind, Text: "by the directory"})
 	}
@@ -141,7 +141,7 @@ func (c *cluster) turn(faults bool) {
 			return
 		}
 		missingBlocks := len(c.missing())
-		c.step(Event{Kind: Answered, Number: a.Number, Blocks: missingBlocks, Bytes: int64(missingBlocks) * blockBytes})
+		c.step(Event{Kind: QueryResult, Number: a.Number, Blocks: missingBlocks, Bytes: int64(missingBlocks) * blockBytes})
 	case n < 8 && len(c.copies) > 0 && c.targetUp:
 		for range min(20, len(c.copies)) {
 			c.has[c.copies[0]] = true
@@ -199,7 +199,7 @@ func (c *cluster) fault() {
 			c.owners[c.record.Epoch] = nodeB
 		}
 	case 6: // a delayed response
-		c.step(Event{Kind: []EventKind{Answered, Copied, Failed}[c.r.IntN(3)], Number: c.m.number - 1, Failure: NoRoom})
+		c.step(Event{Kind: []EventKind{QueryResult, Copied, Failed}[c.r.IntN(3)], Number: c.m.number - 1, Failure: NoRoom})
 	case 7:
 		c.lost = !c.lost
 	}

@@ -17,9 +17,9 @@ func (m *Machine) Step(e Event) []Action {
 		return m.onRecord(e)
 	case Refused:
 		return m.onRefused(e)
-	case Unsure:
+	case OutcomeUnknown:
 		return nil // Tick repeats the proposal until a record shows the outcome
-	case Answered:
+	case QueryResult:
 		if m.isCurrent(e) {
 			return m.onQueryResult(e)
 		}

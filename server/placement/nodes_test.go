@@ -11,7 +11,7 @@ import (
 )
 
 // TestNodes runs scripts with one node per line, such as "3 down 61s claims 5". Optional flags are
-// "seen" (the default), "gone 12s", "left", "unseen" (unknown to gossip), "drained" and "answers"
+// "seen" (the default), "gone 12s", "left", "unseen" (unknown to gossip), "drained" and "responsive"
 // (reachable by Raft). Node 1 leads, by default for an hour. The timeouts are 5 s, 1 min and 24 h.
 func TestNodes(t *testing.T) {
 	timeouts := NodeTimeouts{DownAfter: 5 * time.Second, GraceTime: time.Minute, ForgetAfter: 24 * time.Hour}
@@ -44,7 +44,7 @@ func TestNodes(t *testing.T) {
 				case "drained":
 					r.Drained = true
 					r.Cordoned = true
-				case "answers":
+				case "responsive":
 					r.Responsive = true
 				case "claims":
 					i++

@@ -12,7 +12,7 @@ import (
 )
 
 // TestPlans replays scripts. Lines: "node 1 budget=0/100/1000 used=0/50/0
-// gives=0/10/0 up|draining|down speed=N hits=N hot=N cold=N" (bytes by tier are
+// evictable=0/10/0 up|draining|down speed=N hits=N hot=N cold=N" (bytes by tier are
 // HBM/RAM/NVMe), "run a=1:0/10/0 a=2:0/10/0", "session s at=1 bytes=0/10/0 runs=0,1
 // idle=5m prio=50 hits=N". Commands: "drain nodes=1,2" and "rebalance", with
 // options slack, fill, moves, bytes, speed, drop-cold, weights=B/S/T.
@@ -111,7 +111,7 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 					n.Budget = parseTiers(t, v)
 				case "used":
 					n.Used = parseTiers(t, v)
-				case "gives":
+				case "evictable":
 					n.Evictable = parseTiers(t, v)
 				case "draining":
 					n.Status = Draining

@@ -24,11 +24,11 @@ type Replica struct {
 	Instance   uint64
 	Superseded bool // another replica has taken its place, so it will never respond again
 
-	Voter   bool
-	Follows bool          // responsive and caught up
-	Away    time.Duration // time since it last followed, within the current term
-	Drained bool          // about to be stopped
-	Unknown bool          // has no node record: removed, or just joined
+	Voter     bool
+	CaughtUp  bool          // responsive and caught up
+	BehindFor time.Duration // time since it was last caught up, within the current term
+	Drained   bool          // about to be stopped
+	Unknown   bool          // has no node record: removed, or just joined
 }
 
 // ChangeKind is a kind of configuration change.
@@ -164,12 +164,12 @@ func (v *electorate) left(r Replica) bool { return r.Superseded || v.byID[r.ID].
 
 // follows reports whether a replica is currently following the log.
 func (v *electorate) follows(r Replica) bool {
-	return r.is(v.self) || (r.Follows && !v.left(r))
+	return r.is(v.self) || (r.CaughtUp && !v.left(r))
 }
 
 // lost reports whether a replica has left or has been away for too long.
 func (v *electorate) lost(r Replica) bool {
-	return !v.follows(r) && (v.left(r) || r.Away >= v.replaceAfter)
+	return !v.follows(r) && (v.left(r) || r.BehindFor >= v.replaceAfter)
 }
 
 func (v *electorate) count(replicas []Replica) {
@@ -240,7 +240,7 @@ func CanStopDrained(replicas []Replica, self NodeID) bool {
 		}
 		if r.Voter {
 			voters++
-			if !r.Drained && (r.Follows || r.is(self)) {
+			if !r.Drained && (r.CaughtUp || r.is(self)) {
 				stay++
 			}
 		}

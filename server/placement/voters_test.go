@@ -29,7 +29,7 @@ func TestVoters(t *testing.T) {
 			}
 
 			m := Member{ID: NodeID{n}, Seen: true}
-			r := Replica{ID: NodeID{n}, Follows: true}
+			r := Replica{ID: NodeID{n}, CaughtUp: true}
 			for i, word := range f[1:] {
 				switch word {
 				case "voter":
@@ -39,7 +39,7 @@ func TestVoters(t *testing.T) {
 				case "superseded":
 					r.Instance = 1
 					r.Superseded = true
-					r.Follows = false
+					r.CaughtUp = false
 				case "forgotten":
 					r.Unknown = true
 				case "left":
@@ -53,8 +53,8 @@ func TestVoters(t *testing.T) {
 					if err != nil {
 						d.Fatalf(t, "%q: %v", line, err)
 					}
-					r.Follows = false
-					r.Away = since
+					r.CaughtUp = false
+					r.BehindFor = since
 					if word == "gone" {
 						m.Seen = false
 						m.Gone = since
@@ -83,15 +83,15 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 		for i := range 1 + r.IntN(9) {
 			id := NodeID{byte(i + 1)}
 			m := Member{ID: id, Seen: true}
-			x := Replica{ID: id, Voter: i == 0 || i < 5 && r.IntN(3) > 0, Follows: true, Drained: r.IntN(3) == 0}
+			x := Replica{ID: id, Voter: i == 0 || i < 5 && r.IntN(3) > 0, CaughtUp: true, Drained: r.IntN(3) == 0}
 			if i > 0 && r.IntN(4) == 0 {
 				m.Seen = r.IntN(2) == 0
 				if !m.Seen {
 					m.Gone = time.Minute
 					m.Left = r.IntN(3) == 0
 				}
-				x.Follows = false
-				x.Away = []time.Duration{time.Second, time.Minute}[r.IntN(2)]
+				x.CaughtUp = false
+				x.BehindFor = []time.Duration{time.Second, time.Minute}[r.IntN(2)]
 				down++
 			}
 			members = append(members, m)
@@ -101,12 +101,12 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 		self := NodeID{1}
 		counts := func() (voters, responsive, healthy, undrained int) {
 			for _, x := range replicas {
-				if x.Follows && !x.Drained {
+				if x.CaughtUp && !x.Drained {
 					undrained++
 				}
 				if x.Voter {
 					voters++
-					if x.Follows {
+					if x.CaughtUp {
 						responsive++
 						if !x.Drained {
 							healthy++
@@ -129,7 +129,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 
 			voters, responsive, _, _ := counts()
 			if to := replicas[slices.IndexFunc(replicas, func(x Replica) bool { return x.ID == c.Node })]; (c.Kind == Promote || c.Kind == HandOver) &&
-				(!to.Follows) {
+				(!to.CaughtUp) {
 				t.Fatalf("%s %d, which is not following the leader: %s", c.Kind, c.Node[0], before)
 			}
 			if c.Kind == HandOver {
@@ -152,7 +152,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 		voters, responsive, healthy, undrained := counts()
 
 		// A replica that failed only recently will recover or be replaced.
-		wait := slices.ContainsFunc(replicas, func(x Replica) bool { return x.Away == time.Second })
+		wait := slices.ContainsFunc(replicas, func(x Replica) bool { return x.BehindFor == time.Second })
 		if !wait && voters%2 == 0 && responsive > voters/2 {
 			t.Fatalf("%s becomes %s: an even number of voters", before, describe(replicas))
 		}
@@ -207,7 +207,7 @@ func changed(replicas []Replica, c Change) []Replica {
 	}
 
 	if c.Kind == AddReplica {
-		out = append(out, Replica{ID: c.Node, Follows: true})
+		out = append(out, Replica{ID: c.Node, CaughtUp: true})
 	}
 	return out
 }

@@ -286,7 +286,7 @@ func (mg *migration) propose(action migrate.Action) {
 	case err == nil:
 	case result == dirstate.Invalid && !errors.Is(err, paging.ErrInvalid):
 		// The directory did not answer, so the proposal may still be applied.
-		event = migrate.Event{Kind: migrate.Unsure, Proposal: action.Kind}
+		event = migrate.Event{Kind: migrate.OutcomeUnknown, Proposal: action.Kind}
 	default:
 		event = migrate.Event{Kind: migrate.Refused, Proposal: action.Kind, Text: err.Error()}
 	}
@@ -322,7 +322,7 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
-	event := migrate.Event{Kind: migrate.Answered, Number: action.Number}
+	event := migrate.Event{Kind: migrate.QueryResult, Number: action.Number}
 	missing, end, err := mg.syncTarget(ctx, uint64(action.Epoch)+1)
 	switch {
 	case err != nil && ctx.Err() != nil && ctx.Err() != context.DeadlineExceeded:

@@ -30,7 +30,7 @@ func newSnapshot(out *cli.Output) *cobra.Command {
 // snapshotOutput is the JSON output of "snapshot inspect".
 type snapshotOutput struct {
 	File       string         `json:"file"`
-	Whole      bool           `json:"whole"` // complete, with a valid checksum
+	Complete   bool           `json:"complete"` // complete, with a valid checksum
 	Bytes      int64          `json:"bytes"`
 	Version    uint32         `json:"version"`
 	Time       time.Time      `json:"time"`
@@ -91,7 +91,7 @@ func newSnapshotInspect(out *cli.Output) *cobra.Command {
 func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, whole bool) error {
 	found := snapshotOutput{
 		File:       file,
-		Whole:      whole,
+		Complete:   whole,
 		Bytes:      s.Bytes,
 		Version:    s.Version,
 		Time:       s.Time.UTC(),
