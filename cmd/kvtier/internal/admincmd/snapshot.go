@@ -88,10 +88,10 @@ func newSnapshotInspect(out *cli.Output) *cobra.Command {
 	}
 }
 
-func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, whole bool) error {
+func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, complete bool) error {
 	found := snapshotOutput{
 		File:       file,
-		Complete:   whole,
+		Complete:   complete,
 		Bytes:      s.Bytes,
 		Version:    s.Version,
 		Time:       s.Time.UTC(),
@@ -121,7 +121,7 @@ func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, whole bool) 
 	}
 
 	state := "intact"
-	if !whole {
+	if !complete {
 		state = "DAMAGED"
 	}
 
