@@ -151,8 +151,7 @@ func (c *Config) validate() error {
 	}
 
 	n := len(c.GroupSecret)
-	if (c.Group != "" || n > 0) &&
-		(n < wire.MinSecretBytes || n > wire.MaxSecretBytes) {
+	if (c.Group != "" || n > 0) && (n < wire.MinSecretBytes || n > wire.MaxSecretBytes) {
 		bad("GroupSecret has %d bytes, want %d to %d", n, wire.MinSecretBytes, wire.MaxSecretBytes)
 	}
 	if c.Group == "" && len(c.GroupSecret) > 0 {

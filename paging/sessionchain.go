@@ -93,8 +93,7 @@ func VerifiedPrefix(hashes []BlockHash, end SessionEnd) (blocks uint64) {
 	}
 
 	n := uint64(len(hashes))
-	if end.Blocks > full && n >= end.Blocks &&
-		c.Append(hashes[full:end.Blocks], 0).Hash == end.Hash {
+	if end.Blocks > full && n >= end.Blocks && c.Append(hashes[full:end.Blocks], 0).Hash == end.Hash {
 		blocks = end.Blocks
 	}
 	return blocks

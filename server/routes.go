@@ -38,7 +38,7 @@ func (s *Server) httpRoutes() (api, metrics []auth.Route) {
 		)
 	}
 
-	// The metrics listener needs no credentials: an operator opts into that by setting metrics-listen.
+	// The metrics listener needs no credentials. It is off unless an operator sets metrics-listen.
 	for i := range metrics {
 		metrics[i].Permission = auth.Public
 	}

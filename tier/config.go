@@ -42,8 +42,8 @@ type Config struct {
 	// IncompleteTimeout is how long a block waits for its remaining parts (default: 60 s).
 	IncompleteTimeout time.Duration
 
-	// PrefillRate estimates Traffic.PrefillSaved for engines that report no rate, in tokens per second
-	// (default: DefaultPrefillRate).
+	// PrefillRate, in tokens per second, is used to estimate Traffic.PrefillSaved for engines that do
+	// not report their own rate (default: DefaultPrefillRate).
 	PrefillRate float64
 
 	Logger *slog.Logger // receives state changes; optional

@@ -43,7 +43,10 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 
 	// An engine that finds nothing usable does not fetch, so a lookup counts too.
 	f.recordPromptLocked()
-	if probe := req.Uncounted && req.Mode == ModeSet; !probe {
+
+	// Writers and the KV event poller check for existing blocks this way. That is not a read.
+	isExistenceCheck := req.Uncounted && req.Mode == ModeSet
+	if !isExistenceCheck {
 		f.ns.traffic().Reads++
 	}
 	if countsTokens(&req, f.ns) {
@@ -533,6 +536,7 @@ func (f *fetch) grantLocked() *PinnedPages {
 	return pinned
 }
 
+// countTrafficLocked adds a finished fetch to its model's Traffic.
 func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
 	f.ns.traffic().Reads++
 	f.ns.traffic().ReadBytes += f.grantedBytes
@@ -540,6 +544,7 @@ func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
 		return
 	}
 
+	// A group fetch pins RAM, but its ranks read from HBM any block that is there too.
 	c, hits := f.h.catalog, pinned.Tiers
 	if f.req.ForGroup && len(c.devices) > 0 {
 		hits = slices.Clone(hits)

@@ -85,7 +85,7 @@ func (l *indexLock) yield(work int) {
 	}
 }
 
-// letOthersRun releases the lock, and takes it again after a waiting goroutine has had it.
+// letOthersRun releases the lock, and reacquires it after a waiting goroutine, if any, has held it.
 func (l *indexLock) letOthersRun() {
 	l.applyHits()
 	handoffs := l.handoffs.Load()

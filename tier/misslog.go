@@ -6,8 +6,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// missLogSize is the number of misses remembered per namespace. Keeping them apart prevents a busy
-// engine from displacing those of a quiet one.
+// missLogSize is the number of misses remembered per namespace. Each namespace has its own log, so
+// that a busy engine cannot displace a quiet engine's misses.
 const missLogSize = 8
 
 // PromptMiss is the block at which a prompt's usable prefix ended.
@@ -42,7 +42,7 @@ func (l *missLog) add(m PromptMiss) {
 // recordMissLocked logs the first row that the request could not deliver, which must exist.
 func (f *fetch) recordMissLocked() {
 	if f.req.Uncounted {
-		return // it serves no prompt, or repeats another call
+		return // the call serves no prompt, or repeats another call
 	}
 
 	reason := f.rows[f.usable].reason

@@ -36,8 +36,8 @@ type FetchRequest struct {
 	Migration bool
 	// Uncounted leaves the request out of the token counts; see Traffic.
 	Uncounted bool
-	// ForGroup says that the pages are pinned on behalf of ranks, which read blocks from HBM if they
-	// are there. Those then count as HBM hits.
+	// ForGroup says that the pages are pinned on behalf of ranks, which will read them later. Blocks
+	// that are also in HBM then count as HBM hits.
 	ForGroup bool
 	// PrefillRate is how fast the caller can compute the blocks instead, in tokens per second. Blocks
 	// that would load more slowly miss with paging.ReasonTooSlow. 0 disables this.

@@ -107,6 +107,7 @@ func (h *Hierarchy) Reserve(
 		h.mu.yield(2)
 	}
 
+	// Every rank reserves the same blocks, so count only the call that includes part 0.
 	if res.parts.Has(0) {
 		res.ns.traffic().countWrite(refusal)
 	}
@@ -327,13 +328,13 @@ func (res *Reservation) flushExistingLocked(ctx context.Context, out []paging.Ou
 	res.awaitDurableLocked(ctx, writes)
 }
 
-// waitForSpaceLocked is the evictor's, and counts the wait.
+// waitForSpaceLocked calls evictor.waitForSpaceLocked and counts the time as a write wait.
 func (res *Reservation) waitForSpaceLocked(ctx context.Context, failure allocFailure) bool {
 	defer res.countWaitLocked(StageQueue, time.Now())
 	return res.h.evictor.waitForSpaceLocked(ctx, failure)
 }
 
-// awaitDurableLocked is the flusher's, and counts the wait.
+// awaitDurableLocked calls flusher.awaitDurableLocked and counts the time as a write wait.
 func (res *Reservation) awaitDurableLocked(ctx context.Context, writes []durableWrite) {
 	if len(writes) > 0 {
 		defer res.countWaitLocked(StageDisk, time.Now())

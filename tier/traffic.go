@@ -22,7 +22,7 @@ import (
 type Traffic struct {
 	HitTokens               [paging.TierRemote + 1]int64 // by the slowest tier that had to be read
 	MissedTokens            [paging.NumReasons]int64
-	HitBlocks, MissedBlocks int64   // the same in blocks
+	HitBlocks, MissedBlocks int64   // totals of the above, in blocks
 	PrefillSaved            float64 // estimated seconds that computing the hits would have taken
 
 	Reads        int64 // lookups and fetches of any rank
@@ -31,10 +31,10 @@ type Traffic struct {
 	WrittenBytes int64 // of the committed pages
 
 	// Evidence of misconfigured engines.
-	OverQuotaWrites  int64 // Writes that the tenant's quota cut short
-	NoSpaceWrites    int64 // Writes that a full tier cut short
+	OverQuotaWrites  int64 // the Writes that stopped early because of the tenant's quota
+	NoSpaceWrites    int64 // the Writes that stopped early because a tier was full
 	IncompleteBlocks int64 // dropped because parts did not arrive in time
-	RehashedPrompts  int64 // began with known KV data under a new hash
+	RehashedPrompts  int64 // prompts whose first page was stored before under another hash
 
 	ReadWait, WriteWait WaitTimes
 }
@@ -95,10 +95,10 @@ func sum(values []int64) (total int64) {
 	return total
 }
 
-// Tenants choose model names, so each tenant has its own limit on those that are counted separately.
+// Tenants choose model names, so the number and length of the names are limited per tenant.
 const (
-	// MaxModelsPerTenant is that limit. A model takes its place with its first read or write, and
-	// keeps it until Close.
+	// MaxModelsPerTenant is the number of models that get their own counters. A model gets them on
+	// its first read or write, and keeps them until Close.
 	MaxModelsPerTenant = 32
 	// OtherModels is the name under which a tenant's further models are counted.
 	OtherModels = "(other)"
@@ -163,8 +163,8 @@ func (h *Hierarchy) Traffic() (all []ModelTraffic) {
 	return all
 }
 
-// NamespaceReads counts the calls and blocks behind the token counts of one namespace. A purge resets
-// it.
+// NamespaceReads holds one namespace's share of Traffic: the reads that counted tokens, and their hit
+// and missed blocks. A purge resets it.
 type NamespaceReads struct {
 	Namespace                      *paging.Namespace // must not be modified
 	Calls, HitBlocks, MissedBlocks int64
@@ -204,10 +204,12 @@ func (h *Hierarchy) CountReadWait(id paging.NamespaceID, stage Stage, waited tim
 	}
 }
 
+// countsTokens reports whether a request counts toward the hit and missed tokens; see Traffic.
 func countsTokens(req *FetchRequest, n *namespace) bool {
 	return !req.Uncounted && !req.Migration && n.orAll(req.Parts).Has(0)
 }
 
+// countDeliveryLocked counts the hits and misses of one fetch, and the prefill time that it saved.
 func (h *Hierarchy) countDeliveryLocked(
 	n *namespace,
 	req *FetchRequest,
@@ -220,7 +222,7 @@ func (h *Hierarchy) countDeliveryLocked(
 	}
 	blocks[paging.TierNone] = 0
 
-	// Loads that must complete carry no rate, so the namespace remembers the latest one.
+	// Fetches with must_load carry no prefill rate, so the namespace remembers the last reported one.
 	if req.PrefillRate >= 1 {
 		n.prefillRate = req.PrefillRate
 	}
@@ -241,14 +243,16 @@ func (h *Hierarchy) countMissesLocked(n *namespace, hashes []paging.BlockHash, m
 		return
 	}
 
+	// A lookup stores its total under its first missed block. Those blocks may span several ranges
+	// here, so the remainder carries over to the next range. A fetch consumes the entry.
 	now := nowSeconds()
-	counted, total := 0, 0
+	alreadyCounted, total := 0, 0
 	for _, miss := range misses {
 		key := h.catalog.index.hash(n.num, &hashes[miss.Block])
-		counted = max(counted, h.lookupMisses.find(key, now, !lookup))
+		alreadyCounted = max(alreadyCounted, h.lookupMisses.find(key, now, !lookup))
 
-		repeated := min(counted, miss.Count)
-		counted -= repeated
+		repeated := min(alreadyCounted, miss.Count)
+		alreadyCounted -= repeated
 		total += miss.Count
 
 		t, fresh := n.traffic(), int64(miss.Count-repeated)
@@ -270,7 +274,7 @@ type missTable [4096]struct {
 	blocks int32
 }
 
-// missLifetimeSeconds is how long calls that miss the same block are taken to be for the same prompt.
+// missLifetimeSeconds is how long calls that miss the same block are assumed to be for the same prompt.
 const missLifetimeSeconds = 10
 
 // find returns the number of blocks of an entry, or 0, and removes it if asked to.
@@ -319,7 +323,7 @@ func (h *Hierarchy) countCommitLocked(n *namespace, b *block, row *reservationRo
 	t := n.traffic()
 	t.WrittenBytes += n.bytesOf(row.parts)
 
-	// If the block misses again, that is another prompt.
+	// Forget any recorded miss: now that the block is stored, a later miss belongs to another prompt.
 	h.lookupMisses.find(h.catalog.index.hash(n.num, &b.hash), now, true)
 
 	if b.position == 0 && row.parts.Has(0) && h.firstPages.add(t, row.sums[0], &b.hash) {

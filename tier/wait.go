@@ -5,12 +5,12 @@ import "time"
 // Stage is what a caller waits for.
 type Stage uint8
 
-// Stages, in the order in which they take the blame for time in which several are busy.
+// Stages in order of precedence. While several are busy, the time is charged to the first of them.
 const (
 	StageNetwork Stage = iota // pages from a peer, or to a remote client
 	StageDisk                 // disk reads, or the writes of a durable commit
 	StageDevice               // copies to or from a device
-	StageQueue                // a turn at one of the above, or free space
+	StageQueue                // queueing for one of the above, or waiting for free space
 
 	// NumStages is the length of an array indexed by Stage.
 	NumStages = iota
@@ -27,7 +27,7 @@ type WaitTimes [NumStages]time.Duration
 // nothing. Guarded by the indexLock.
 type waitClock struct {
 	total   *WaitTimes
-	running [StageQueue]int // transfers
+	running [StageQueue]int // number of running transfers per stage
 	stage   Stage
 	since   time.Time
 }

@@ -56,13 +56,15 @@ func exitCode(err error, stderr io.Writer) int {
 	return exitFailed
 }
 
-// trimCategory removes a trailing error category that adds nothing to the message before it. Such
-// errors are wrapped so that callers can test for them, and would otherwise follow the suggested fix.
+// trimCategory removes the text of a wrapped sentinel error from the end of a message that already
+// explains the problem. The sentinel is there for errors.Is, and would read oddly after a suggested
+// fix.
 func trimCategory(line string) string {
 	for _, category := range []error{paging.ErrInvalid, paging.ErrUnavailable, paging.ErrIncompatible} {
 		message, found := strings.CutSuffix(line, ": "+category.Error())
 
-		// After just an operation and its object, as in "open /x: invalid argument", it is the cause.
+		// Keep the sentinel after a short clause, as in "open /x: invalid argument", where it is the
+		// only stated cause.
 		lastClause := message[strings.LastIndexAny(message, ":;")+1:]
 		if found && len(strings.Fields(lastClause)) > 3 {
 			return message

@@ -147,8 +147,7 @@ func (s *Service) namespaceOfBlock(hash paging.BlockHash) (id paging.NamespaceID
 	all := s.Locator.Namespaces()
 	for id := range all {
 		held, _, err := s.Hierarchy.Held(id, []paging.BlockHash{hash}, paging.PartSet{})
-		if err == nil &&
-			!held[0].IsEmpty() {
+		if err == nil && !held[0].IsEmpty() {
 			return id, nil
 		}
 	}
@@ -526,10 +525,10 @@ func (x *explanation) verdictAtMiss(i int, now *kvtierv1.BlockExplanation) *kvti
 	switch now.GetVerdict() {
 	case kvtierv1.Verdict_VERDICT_PART_MISSING, kvtierv1.Verdict_VERDICT_OWNER_UNREACHABLE,
 		kvtierv1.Verdict_VERDICT_CLAIM_OUTDATED, kvtierv1.Verdict_VERDICT_NOT_CLAIMED:
-		return result(now.GetVerdict(), "%s", now.GetText()) // the obstacle is still there
+		return result(now.GetVerdict(), "%s", now.GetText()) // the cause of the miss still applies
 	}
 
-	// Only the last removal is known, and a later one says nothing about the miss.
+	// Only the last removal is recorded. If it happened after the miss, it cannot explain the miss.
 	if removal := x.removals[i]; removal != nil && removal.GetAt().AsTime().After(x.missedAt) {
 		return result(kvtierv1.Verdict_VERDICT_UNKNOWN, "it has been written again since, which replaced its history")
 	}

@@ -95,7 +95,8 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	return req, layout, err
 }
 
-// followsRankZero reports whether the attachment only has ranks that repeat the reads of rank 0.
+// followsRankZero reports whether the attachment has ranks, none of which is rank 0. Their reads
+// repeat those of rank 0, so they are left out of the hit rate.
 func (a *Attachment) followsRankZero() bool { return len(a.ranks) > 0 && !slices.Contains(a.ranks, 0) }
 
 // prefixLeaseEnd returns the chain position after the last block of r.PrefixLease.

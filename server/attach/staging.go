@@ -230,8 +230,8 @@ func (a *Attachment) ensureStaging(ctx context.Context, page int64) (paging.Exte
 	return a.staging.newestExtent(), uint64(a.staging.bytes), nil
 }
 
-// ensureStagingForBlock grows staging to hold one block, if the budget allows. This waits for a
-// write, because a scheduler registers the parts of all ranks and writes none of them.
+// ensureStagingForBlock grows staging to hold one block, if the budget allows. It is not called until
+// the first write, because a scheduler registers the parts of all ranks and writes none of them.
 func (a *Attachment) ensureStagingForBlock(ctx context.Context, l *paging.Layout, parts paging.PartSet) {
 	var missing, largest int64
 	for _, part := range parts.All() {

@@ -49,8 +49,8 @@ func (h HTTPAuthenticator) Authorize(r *http.Request, route Route, localUser fun
 	case h.RequireClientCert:
 		return Caller{}, denied("this node requires a client certificate; present one at its https-listen address")
 	case admitsLocalUsers && isLoopbackHost(r.Host):
-		// No token exists that the caller could send, so local users count as on the Unix socket. The
-		// host name excludes web pages that reach this listener by DNS rebinding.
+		// The node has no tokens, so identify local users by UID, as on the Unix socket. Checking the
+		// Host header excludes web pages that reach this listener by DNS rebinding.
 		creds.UID, creds.Local = localUser()
 	}
 

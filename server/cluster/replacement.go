@@ -92,7 +92,8 @@ func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, e
 	return predecessors, nil
 }
 
-// rejoinIfRemoved registers this node again if it was taken for dead, as in a partition.
+// rejoinIfRemoved registers this node again if it was wrongly removed as dead, for example during a
+// partition.
 func (n *Node) rejoinIfRemoved() {
 	if rec, _ := n.nodeRecord(n.cfg.ID); !rec.Removed || rec.Incarnation != n.cfg.Incarnation {
 		return

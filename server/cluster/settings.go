@@ -38,7 +38,7 @@ func (n *Node) CopySettings(
 			})
 		}
 
-		// One failure stands for the remaining chunks too.
+		// After one failure, treat the remaining chunks as failed too.
 		var resp *kvtierv1.MergeBlockSettingsResponse
 		if err == nil {
 			callCtx, cancel := context.WithTimeout(ctx, copySettingsTimeout)

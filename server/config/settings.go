@@ -121,12 +121,8 @@ func (c *Config) Settings() (all []Setting) {
 		"`host:port` of an OpenTelemetry gRPC collector (default: no tracing)")
 	f.IntVar(&c.PrefillRate, "prefill-rate", c.PrefillRate,
 		"`tokens` per second used to estimate the prefill time saved, for engines that do not report their own rate")
-	f.BoolVar(
-		&c.Pprof,
-		"pprof",
-		c.Pprof,
-		"serve Go profiles to operators at /debug/pprof/ on --http-listen and --https-listen",
-	)
+	f.BoolVar(&c.Pprof, "pprof", c.Pprof,
+		"serve Go profiles to operators at /debug/pprof/ on --http-listen and --https-listen")
 	f.StringVar(&c.LogLevel, "log-level", c.LogLevel, "log `level`: debug, info, warn or error")
 	f.StringVar(&c.LogFormat, "log-format", c.LogFormat, "log `format`: text or json")
 

@@ -41,8 +41,9 @@ func readRecord(dir, name string, v any) error {
 		path, problem, remedy, paging.ErrIncompatible)
 }
 
-// isDamaged reports whether the result of reading a record shows damage. A missing record does only
-// if there is a replica, which is created later. Otherwise the node is new, or has been reset.
+// isDamaged reports whether the result of reading a record shows damage. A missing record counts as
+// damage only if a directory replica exists, because the replica is created after the record.
+// Otherwise the node is new, or has been reset.
 func isDamaged(dir string, readErr error) bool {
 	if errors.Is(readErr, fs.ErrNotExist) {
 		_, err := os.Lstat(filepath.Join(dir, DirectoryDir))

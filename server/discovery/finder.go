@@ -186,7 +186,8 @@ func (f *Finder) Elect(ctx context.Context, s Survey, e Election) (err error) {
 			s.Size(), e.Expect, paging.ErrUnavailable)
 	}
 
-	// checkHolder fails if another founder has a node. Force overrides only one that is gone.
+	// checkHolder fails if another founder has reserved a node. Force overrides the reservation only
+	// if that founder is gone.
 	checkHolder := func(holder string) error {
 		if holder == e.Self {
 			return nil

@@ -18,8 +18,8 @@ const resolveTimeout = 2 * time.Second
 
 // Resolver expands host names into all of their addresses. The zero value uses the system's DNS.
 type Resolver struct {
-	// PreferIPv6 selects the family to use for a name that has both. The two are taken to be the
-	// same nodes, which may listen on only one.
+	// PreferIPv6 selects the family to use for a name that has both. Both families are assumed to
+	// list the same nodes, which may listen on only one of them.
 	PreferIPv6 bool
 	// Lookup replaces net.DefaultResolver.LookupNetIP.
 	Lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)

@@ -14,8 +14,8 @@ import (
 	"github.com/kvtier/kvtier/tier/nvme"
 )
 
-// inspectTimeout is how long a check waits for a disk. A hung disk passes, and fails once it is
-// opened.
+// inspectTimeout is how long a check waits for a disk. A hung disk passes the check, and is marked
+// failed later, when it is opened.
 const inspectTimeout = 10 * time.Second
 
 // CheckPaths returns paging.ErrInvalid if a path in nvme-dir is given twice, or overlaps another one

@@ -54,7 +54,6 @@ func Total(disks []Status) (total Status) {
 		total.InFlightBytes += d.InFlightBytes
 		total.DeadBytes += d.DeadBytes
 		total.Pages += d.Pages
-
 	}
 	total.Loaded /= float64(max(len(disks), 1))
 

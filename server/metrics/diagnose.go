@@ -43,7 +43,8 @@ const (
 	// A hit rate below this is not worth the memory.
 	poorHitRate = 0.05
 
-	// Calls that a finding needs. Missing reuse proves the least, so it needs the most.
+	// Minimum sample sizes for a finding. A lack of reuse is the weakest evidence, so it needs the
+	// most calls.
 	minCalls        = 16
 	minCallsNoReuse = 200
 	minRehashed     = 4
@@ -69,7 +70,8 @@ var lossAdvice = []struct {
 }
 
 // diagnose returns the most likely cause of a model's lack of hits, or "" if there is none or it is
-// too early to tell. Direct evidence comes before inference from what did not happen.
+// too early to tell. It checks direct evidence, such as refused writes, before indirect evidence,
+// such as a lack of reads.
 func diagnose(e *evidence) (cause, advice string) {
 	hits, requested := e.Hits(), e.Requested()
 	poor := float64(hits) <= poorHitRate*float64(requested)
@@ -83,7 +85,7 @@ func diagnose(e *evidence) (cause, advice string) {
 			"enlarge the tier, or release leases and pins", e.NoSpaceWrites, e.Writes)
 	}
 
-	// Blocks that are stored but not delivered are a fault however few prompts repeat.
+	// Blocks that are stored but not delivered indicate a fault, even if few prompts repeat.
 	for _, loss := range lossAdvice {
 		var lost int64
 		for _, reason := range loss.reasons {
@@ -129,8 +131,9 @@ func diagnose(e *evidence) (cause, advice string) {
 	return "", ""
 }
 
-// compareLayouts describes how the others differ from l, which may be nil. A conflict must come from
-// another engine. A variant need not: SGLang and LMCache use one engine layout per rank and pool.
+// compareLayouts describes how the other layouts differ from l, which may be nil. A conflict is a
+// difference that only a differently configured engine can cause. A variant may be harmless: one
+// SGLang or LMCache engine uses a separate layout for each rank and pool.
 func compareLayouts(l *paging.Layout, others []*paging.Layout) (conflict, variant string) {
 	if l == nil {
 		return "", ""
@@ -157,7 +160,7 @@ func compareLayouts(l *paging.Layout, others []*paging.Layout) (conflict, varian
 	return closest(conflicts), closest(variants)
 }
 
-// closest returns the shortest of some differences, or "".
+// closest returns the shortest description of a difference, or "" if there is none.
 func closest(differences []string) string {
 	if len(differences) == 0 {
 		return ""

@@ -57,8 +57,8 @@ func boolValue(b bool) float64 {
 	return 0
 }
 
-// Values returns the snapshot's metrics, keyed as in the Prometheus text format. Those of models are
-// summed, and lack the labels tenant and model.
+// Values returns the snapshot's metrics, keyed as in the Prometheus text format. Per-model metrics
+// are summed over all tenants and models, and have no tenant or model label.
 func (m *Snapshot) Values() map[string]float64 {
 	values := map[string]float64{}
 	m.collect(func(f family, value float64, labels ...string) {
@@ -131,7 +131,7 @@ var (
 	portRefused = newFamily("peer_port_refused_total", "Peer connections refused, by reason.", "reason")
 )
 
-// collect exports the snapshot. There are series only for the components that the node has.
+// collect exports the snapshot. It omits the series of components that the node does not have.
 func (m *Snapshot) collect(emit sink) {
 	h := &m.Hierarchy
 	collectSeries(emit, nodeSeries, m)
@@ -255,14 +255,15 @@ func perPlan(name, help string) family {
 	return newFamily("plan_"+name, help+" Only the leader reports it.", "kind", "drained_node")
 }
 
-// planQueryTimeout bounds the query for progress, which leaves the node if it has just lost the lead.
+// planQueryTimeout bounds the progress query, which becomes a remote call if this node has just lost
+// leadership.
 const planQueryTimeout = time.Second
 
 func (m *Monitor) collectPlans(emit sink) {
 	ctx, cancel := context.WithTimeout(context.Background(), planQueryTimeout)
 	defer cancel()
 
-	running, _ := m.Plans.List(ctx, false) // an error means that the replica cannot tell yet
+	running, _ := m.Plans.List(ctx, false) // on error, such as while catching up, export no plans
 	seen := map[[2]string]bool{}
 	for _, p := range running {
 		record, live := p.GetRecord(), p.GetLive()

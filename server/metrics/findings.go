@@ -9,7 +9,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Findings rest on the traffic of the last one to two windows, so they end soon after their cause.
+// Findings are based on the last one to two windows of traffic, so they clear soon after their cause
+// is fixed.
 const findingsWindow = 5 * time.Minute
 
 type modelKey struct{ tenant, model string }
@@ -35,7 +36,7 @@ func (m *Monitor) sampleTraffic(now time.Time) trafficSample {
 	return s
 }
 
-// Tick advances the window on which Findings rest. Call it at least once a minute.
+// Tick advances the window of traffic that Findings examines. Call it at least once a minute.
 func (m *Monitor) Tick(now time.Time) {
 	h := &m.history
 	h.mu.Lock()
@@ -51,6 +52,7 @@ func (m *Monitor) Findings() (findings []Finding) {
 	before := m.history.older
 	m.history.mu.Unlock()
 
+	// Listing the cluster's layouts is only worthwhile if some layout gets hardly any hits.
 	now := m.sampleTraffic(time.Now())
 	starved := starvedLayouts(before.namespaces, now.namespaces)
 	layouts := map[modelKey][]*paging.Layout{}
@@ -61,6 +63,7 @@ func (m *Monitor) Findings() (findings []Finding) {
 		}
 	}
 
+	// Collect the tenants with long-attached engines. The next loop removes those that have traffic.
 	idle := map[string]bool{}
 	for _, a := range m.Attachments.List() {
 		if a.GetOrphanedFor() == nil && a.GetAge().AsDuration() >= idleEngineDelay {

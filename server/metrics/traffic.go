@@ -42,7 +42,7 @@ func collectTraffic(emit sink, m *Snapshot) {
 			add(hitTokens, float64(t.HitTokens[paging.TierRemote]), "peer")
 		}
 
-		// Most reasons never occur.
+		// Most reasons never occur, so omit their series until they do.
 		for reason, tokens := range t.MissedTokens {
 			if tokens > 0 || paging.Reason(reason) == paging.ReasonNotFound {
 				add(missedTokens, float64(tokens), paging.Reason(reason).String())

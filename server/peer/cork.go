@@ -10,8 +10,8 @@ import (
 // corkBytes is the size of each of a Cork's buffers.
 const corkBytes = 256 << 10
 
-// Cork is a connection below TLS that can buffer writes until a batch is complete, and read
-// ahead. Without it, every 16 KiB TLS record and every frame header would cost a system call.
+// Cork wraps the connection underneath TLS. It can read ahead, and buffer writes until a batch is
+// complete. Without it, every 16 KiB TLS record and every frame header would cost a system call.
 type Cork struct {
 	net.Conn
 

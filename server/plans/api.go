@@ -23,8 +23,7 @@ const maxOptionDuration = 30 * 24 * time.Hour
 
 func checkOptions(opts *kvtierv1.PlanOptions) error {
 	limit := uint64(maxOptionDuration.Milliseconds())
-	if opts.GetDeadlineMs() > limit ||
-		opts.GetHotWindowMs() > limit {
+	if opts.GetDeadlineMs() > limit || opts.GetHotWindowMs() > limit {
 		return fmt.Errorf("deadline and hot window must be at most %v: %w", maxOptionDuration, paging.ErrInvalid)
 	}
 	if opts.GetNodeBytesPerSecond() > 1<<50 || opts.GetTotalBytesPerSecond() > 1<<50 {

@@ -390,8 +390,7 @@ func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision
 		err := d.r.cfg.Sessions.StartMigration(callCtx, step.GetSession(), w.to, dec.rate, d.stepTimeout(p))
 		if err != nil {
 			m, progressErr := d.r.cfg.Sessions.MigrationProgress(callCtx, w.from, step.GetSession())
-			if progressErr == nil &&
-				!m.GetEnded() {
+			if progressErr == nil && !m.GetEnded() {
 				err = nil // already started, perhaps by a previous leader
 			}
 		}
@@ -616,8 +615,7 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 		live.BytesPerSecond = uint64(max(0, float64(int64(live.GetDoneBytes())-d.samples[0].bytes)/took))
 	}
 	rest := int64(live.GetBytes()) - int64(live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copied))
-	if rest > 0 &&
-		live.GetBytesPerSecond() > 0 {
+	if rest > 0 && live.GetBytesPerSecond() > 0 {
 		live.TimeRemaining = durationpb.New(
 			time.Duration(float64(rest) / float64(live.GetBytesPerSecond()) * float64(time.Second)),
 		)

@@ -118,7 +118,7 @@ func chooseEngine(byNode map[placement.NodeID][]*instance, session string) (node
 	return node, best
 }
 
-// findOwner reads a session's owner from the local directory replica. It returns nil alike for an
+// findOwner reads a session's owner from the local directory replica. It returns nil both for an
 // unknown session and for one of another tenant or model.
 func (api *API) findOwner(tenant, model, session string) (owner *sessionOwner, err error) {
 	var rec *dirstate.Session

@@ -48,7 +48,7 @@ type call struct {
 	refusal   error // why the call was refused or aborted
 	hasPermit bool
 	finished  bool         // the handler has returned
-	ended     bool         // on the wire
+	ended     bool         // the HTTP/2 stream has ended
 	stream    serverStream // set while the handler runs
 	buffered  int64        // request bytes that gRPC or the handler holds
 	overhead  int64        // frameOverheadBytes for each of their frames

@@ -69,7 +69,7 @@ type guard struct {
 	conns     map[*connection]struct{}
 	stallLogs loglimit.Limiter // by tenant
 
-	readMethods []readMethod // set while the services are registered
+	readMethods []readMethod // filled in by RegisterService; constant afterwards
 }
 
 // callLimiter is the limiter of a pool.

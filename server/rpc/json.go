@@ -26,7 +26,7 @@ const (
 
 // readMethod is a unary method that changes nothing.
 type readMethod struct {
-	name    string // as in rules
+	name    string // full gRPC method name, the key in rules
 	impl    any
 	handler grpc.MethodHandler
 }

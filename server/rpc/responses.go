@@ -11,8 +11,8 @@ import (
 // gRPC keeps a response in memory until the client's flow-control window lets it through, however
 // long that takes. This file bounds those bytes and that time.
 //
-// Once a response is queued, gRPC sends even the call's status behind it. Closing the connection is
-// therefore the only way to get the memory back from a client that does not read.
+// Once a response is queued, even the call's final status has to wait behind it. Closing the
+// connection is therefore the only way to get the memory back from a client that does not read.
 
 const (
 	// readCheckInterval is how often a connection checks that its client reads its responses.
@@ -24,7 +24,7 @@ const (
 // backlog is what gRPC holds of one call's responses. Guarded by connection.mu.
 type backlog struct {
 	unsent  int64 // bytes that are queued but not yet written to the connection
-	charged int64 // to the tenant's request-memory
+	charged int64 // bytes charged to the tenant's request-memory
 	due     int64 // bytes that must be written before the next check
 }
 
@@ -77,8 +77,8 @@ func (c *connection) sent(stream uint32, n int64) {
 	}
 }
 
-// checkReading closes the connection if any call's responses have not been read since the previous
-// check. Otherwise it schedules the next one.
+// checkReading closes the connection if the client has not read enough of some call's responses since
+// the previous check. Otherwise it schedules the next check.
 func (c *connection) checkReading() {
 	c.mu.Lock()
 	var stalled *call
@@ -104,7 +104,8 @@ func (c *connection) checkReading() {
 	}
 }
 
-// reportStalled counts and logs a connection that is closed because the client did not read c.
+// reportStalled counts and logs a connection that is closed because the client did not read the
+// responses of c.
 func (g *guard) reportStalled(c *call) {
 	g.refused.Add(1)
 

@@ -233,8 +233,7 @@ func (s *Service) reopen(
 	defer release()
 
 	err = s.hashes.commitPendingLocked(ctx, fullName, state)
-	if err != nil && !errors.Is(err, paging.ErrFrozen) &&
-		!errors.Is(err, paging.ErrUnavailable) {
+	if err != nil && !errors.Is(err, paging.ErrFrozen) && !errors.Is(err, paging.ErrUnavailable) {
 		return nil, err
 	}
 

@@ -77,8 +77,7 @@ func (s *Service) Migrate(
 			err := send(
 				&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: p}},
 			)
-			if err != nil ||
-				p.GetEnded() {
+			if err != nil || p.GetEnded() {
 				return err
 			}
 		}
@@ -158,8 +157,7 @@ func (s *Service) CancelMigration(
 		return nil, err
 	}
 	err = s.AbortMigration(ctx, fullName)
-	if err != nil || progress == nil || progress.GetEnded() ||
-		req.GetRequester() == "" {
+	if err != nil || progress == nil || progress.GetEnded() || req.GetRequester() == "" {
 		return a, err
 	}
 

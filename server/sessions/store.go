@@ -107,8 +107,7 @@ func (s *Store) PutIfChanged(session string, epoch, first uint64, hashes []pagin
 		from := first / paging.SegmentBlocks * paging.SegmentBlocks
 		kept, err := p.read(session, epoch, from, first+uint64(len(hashes)))
 		n := uint64(len(kept))
-		if err != nil ||
-			(n == first-from+uint64(len(hashes)) && slices.Equal(kept[first-from:], hashes)) {
+		if err != nil || (n == first-from+uint64(len(hashes)) && slices.Equal(kept[first-from:], hashes)) {
 			return err
 		}
 		return p.put(session, epoch, first, hashes)

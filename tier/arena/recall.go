@@ -18,9 +18,9 @@ const (
 	recallWait = 200 * time.Millisecond
 	// recallTimeout is how long a recall may take before writers stop expecting its memory.
 	recallTimeout = time.Second
-	// drainTimeout is when an extent whose pages stay pinned returns to service.
+	// drainTimeout is how long a recall waits for pinned pages before the extent returns to service.
 	drainTimeout = time.Minute
-	// unmapReportDelay is when an extent that is still mapped or pinned is reported to the operator.
+	// unmapReportDelay is how long a recalled extent may stay mapped or pinned before it is reported.
 	unmapReportDelay = 5 * time.Second
 	// claimTimeout is how long freed memory is kept for the tenant that it was recalled for.
 	claimTimeout = 2 * time.Second
@@ -334,10 +334,10 @@ func (a *Arena[M]) closeRetired(e *extent[M], watcher *shm.FreeWatcher[*extent[M
 func (a *Arena[M]) unreturnedLocked(now time.Time) (lines []string) {
 	mapped, pinned := map[string]int64{}, map[string]int64{}
 	for _, e := range a.mu.recalled {
-		recipientShort := e.recipient.held < max(e.recipient.guarantee, e.tenant.held-e.size)
+		recipientBelowShare := e.recipient.held < max(e.recipient.guarantee, e.tenant.held-e.size)
 		if e.reported {
 			mapped[e.tenant.name] += e.size
-		} else if e.state == draining && recipientShort && now.Sub(e.recalledAt) >= unmapReportDelay {
+		} else if e.state == draining && recipientBelowShare && now.Sub(e.recalledAt) >= unmapReportDelay {
 			pinned[e.tenant.name] += e.size
 		}
 	}

@@ -156,8 +156,7 @@ func (in *Receiver) finish() error {
 		in.Usable = 0
 		for row := range in.Rows {
 			have := in.receivedParts(row)
-			if !have.IsEmpty() &&
-				have.Contains(in.Layout.PagesAt(in.First+row, in.Parts)) {
+			if !have.IsEmpty() && have.Contains(in.Layout.PagesAt(in.First+row, in.Parts)) {
 				in.Usable++
 			}
 		}

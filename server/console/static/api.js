@@ -49,7 +49,7 @@ export class Feed {
   #load;
   #options;
   #timer;
-  #generation = 0; // identifies the only request whose result still counts
+  #generation = 0; // incremented to discard the results of earlier requests
 
   /**
    * @param load returns a promise of the next value
@@ -127,5 +127,5 @@ export class Feed {
   }
 }
 
-/** The problem of a feed whose tab is, or has just been, hidden. */
+/** The value of Feed.problem from when the tab is hidden until the next response. */
 export const PAUSED = "updates pause while the tab is hidden";

@@ -47,7 +47,7 @@ export class Chart {
    * @param format formats a value
    * @param formatTick formats a value on the axis; by default like format
    * @param scale one of SCALES
-   * @param series for each line its label, its color variable, and a function from a sample's gains and length
+   * @param series one [label, CSS color variable, (gains, length) => value] per line; see samples in traffic.js
    */
   constructor({ title, subtitle, format, formatTick = format, scale = SCALES.linear, series }) {
     const frame = el("div.chart");

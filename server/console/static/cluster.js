@@ -3,13 +3,13 @@
 import { call, Feed } from "./api.js";
 import { recordTraffic } from "./traffic.js";
 
-/** How often the pages refresh what is cheap to ask for. */
+/** The polling interval for inexpensive requests. */
 export const POLL_INTERVAL_MS = 2000;
 
 /** The serving node's own status. */
 export const status = new Feed(() => call("AdminService/GetStatus"), { intervalMs: 10_000 });
 
-/** A health check commits a Raft entry, so it runs rarely, and at once when a node's state changes. */
+/** A health check commits a Raft entry, so it is polled rarely, and refreshed when a node's state changes. */
 export const health = new Feed(() => call("AdminService/GetHealth"), { intervalMs: 10_000 });
 
 let lastStates;

@@ -17,7 +17,7 @@ export function el(selector, ...children) {
   return element;
 }
 
-/** Gives parent the children, but keeps the nodes that are the same, and with them focus and selection. */
+/** Replaces parent's children. Unchanged DOM nodes are kept, which preserves focus and selection. */
 export function update(parent, ...children) {
   patchChildren(parent, el("div", children));
 }
@@ -65,7 +65,7 @@ export function missingNodes(names) {
   return names.length > 0 && note(`Incomplete: no response from ${names.join(", ")}.`);
 }
 
-/** Returns a bar of segments, each a fraction of its width and a color class, under a label. */
+/** Returns a labeled bar. Each segment is a pair of a fraction of the width and a color class. */
 export function meter(label, ...segments) {
   const fills = segments.map(([fraction, color]) => {
     const fill = el(`span.${color}`);

@@ -8,7 +8,10 @@ const RECENT_SECONDS = 60;
 // A longer pause between two polls is drawn as a gap.
 const MAX_STEP_SECONDS = 15;
 
-/** One entry per poll, oldest first: its time, its length and what the counters gained. A gap has no gains. */
+/**
+ * One entry per poll, oldest first. `at` is the Unix time in seconds, `length` the seconds since the previous
+ * poll, and `gains` the increase of each counter in that time. `gains` is undefined for a gap.
+ */
 export const samples = [];
 
 let previous = { at: 0, byNode: new Map() };
@@ -51,7 +54,7 @@ export function recordTraffic(nodes) {
   const gains = { usage: usageCounters(), calls: [], bounds: [], byNode: new Map() };
   const byNode = new Map();
 
-  // Counters start again with each incarnation, so only those of the same one are compared.
+  // Counters reset when a node restarts, so compare them only within one incarnation.
   for (const { node, incarnation, traffic } of nodes.filter((node) => node.traffic)) {
     const now = {
       incarnation,

@@ -20,7 +20,7 @@ type Request struct {
 	OutputTokens int64    `json:"output_length"`
 	Blocks       []uint64 `json:"hash_ids"`     // prompt blocks; equal ids mean equal prefixes
 	BlockTokens  int64    `json:"block_tokens"` // set by "kvtier trace record"; otherwise 0
-	InSeconds    bool     `json:"-"`            // the file is known to count seconds, and Timestamp was converted
+	InSeconds    bool     `json:"-"`            // Timestamp was converted from seconds
 }
 
 // PublicBlockTokens is the block size of Mooncake's traces.
@@ -57,7 +57,7 @@ func parseRequest(text []byte) (Request, error) {
 		return Request{}, err
 	}
 
-	// Alibaba's Bailian traces, which have this extra field, count seconds.
+	// Alibaba's Bailian traces are recognized by chat_id, and have timestamps in seconds.
 	r := line.Request
 	if line.ChatID != nil {
 		r.Timestamp *= 1000
@@ -77,9 +77,9 @@ func parseRequest(text []byte) (Request, error) {
 	return r, nil
 }
 
-// InferBlockTokens returns the block size of a trace that does not state one. That is
-// PublicBlockTokens, unless the prompts have more or fewer blocks than it allows and another power
-// of two fits all of them.
+// InferBlockTokens returns the block size of a trace that does not state one. It prefers
+// PublicBlockTokens, then the largest power of two that is consistent with every prompt's token and
+// block counts. If none is, it returns PublicBlockTokens.
 func InferBlockTokens(requests []Request) int64 {
 	fits := func(tokens int64) bool {
 		return !slices.ContainsFunc(requests, func(r Request) bool {

@@ -426,7 +426,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
 
 
 def _counts_tokens(scope: _Scope) -> bool:
-    """Every rank and group reads the same tokens, so the node must count only one of them."""
+    """Return whether this scope counts toward the hit rate. Only one does, as all read the same tokens."""
     _, kv_rank, group = scope
     global_rank = (kv_rank >> 16) & 0xFF  # see ObjectKey.ComputeKVRank
     return global_rank == 0 and group == 0

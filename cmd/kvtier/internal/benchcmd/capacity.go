@@ -161,7 +161,7 @@ func (f *capacityFlags) loadTrace() error {
 		return errors.New("the trace mixes block sizes; record one model at a time with kvtier trace record --model")
 	}
 
-	// Bailian traces are in seconds with or without the flag.
+	// Apply --time-unit, except to Bailian traces, which the parser has already converted from seconds.
 	for i := range trace.Requests {
 		if r := &trace.Requests[i]; !r.InSeconds {
 			r.Timestamp *= float64(f.timeUnit) / float64(time.Millisecond)

@@ -37,7 +37,7 @@ type finding struct {
 // check tests one requirement for running a node.
 type check struct {
 	name string
-	// atStartup marks the checks that serve runs too.
+	// atStartup marks the checks that "kvtier serve" also runs.
 	atStartup bool
 	run       func(ctx context.Context, h *Host, c *config.Config) finding
 }
@@ -54,7 +54,7 @@ func fail(fix, format string, args ...any) finding {
 	return finding{Verdict: verdictFail, Found: fmt.Sprintf(format, args...), Fix: fix}
 }
 
-// The checks whose warnings serve logs.
+// The checks whose warnings "kvtier serve" logs at startup.
 const (
 	memoryCheck    = "memory"
 	diskSpaceCheck = "disk space"

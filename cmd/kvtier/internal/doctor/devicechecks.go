@@ -79,8 +79,7 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 				units.FormatBytes(int64(c.HBMBytes)), names[len(names)-1])
 		}
 		major, _, _ := strings.Cut(d.Compute, ".")
-		if (used || len(configured) == 0) && len(major) == 1 &&
-			major < minCompute {
+		if (used || len(configured) == 0) && len(major) == 1 && major < minCompute {
 			return cudaUnavailable(c,
 				"use a device of compute "+minCompute+".0 or later (A100, A10, L4, H100 and newer)",
 				"cuda:%d %s has compute %s, too old for the kernels", d.Ordinal, d.Name, d.Compute)

@@ -1,4 +1,4 @@
-# Prometheus alerts for kvtier. Each job is taken to be one cluster.
+# Prometheus alerts for kvtier. They assume one scrape job per cluster.
 groups:
   - name: kvtier
     rules:

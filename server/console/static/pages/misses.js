@@ -21,7 +21,8 @@ import { base64ToHex, count, enumName, hexToBase64, NONE, plural, shortID, time,
 const MAX_SHOWN_RANGES = 200;
 const SESSION_BLOCKS = 1024; // explained at a time
 
-// The reasons that a node knows when the miss happens. Explain finds out more about the others.
+// These reasons explain a miss by themselves. For any other reason, the page shows the result of
+// Explain.
 const KNOWN_REASONS = {
   REASON_NO_SPACE: "the tier was full of pages that could not be evicted",
   REASON_OVER_QUOTA: "the tenant's quota was full of pages that could not be evicted",

@@ -121,7 +121,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             return self._registered[name]
 
     def _counts_tokens(self, name: str) -> bool:
-        """Every rank reads the same tokens from every pool, so the node must count only one of them."""
+        """Return whether this rank and pool count toward the hit rate. Only one does, as all read the same tokens."""
         return name == KV and not _rank_suffix(self._config)
 
     def _errors_as_miss(self, operation: str, action: Callable[[], T], fallback: T) -> T:
