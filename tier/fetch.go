@@ -54,7 +54,7 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 		if req.Mode == ModeSet {
 			available = p.Tiers
 		}
-		h.countMissesLocked(f.ns, hashes, f.missesLocked(p.Usable, available), true)
+		h.countMissesLocked(f.ns, &req, f.missesLocked(p.Usable, available), true)
 	}
 	return p, nil
 }
@@ -419,8 +419,6 @@ func (f *fetch) recordPromptLocked() {
 	}
 
 	if f.usable < len(f.rows) {
-		f.recordMissLocked()
-
 		var parent blockRef
 		if f.usable > 0 {
 			parent = f.rows[f.usable-1].ref

@@ -58,7 +58,7 @@ type Metrics struct {
 	EvictedBlocks       int64 // evicted from RAM
 	EvictedBytes        int64 // slot bytes
 	EvictedUncopied     int64 // evictions that lost the only copy of a page
-	DroppedWritebacks   int64 // dirty blocks that were given up before they reached a disk
+	DroppedWritebacks   int64 // dirty blocks that were evicted before they reached a disk
 	IndexEvictedBlocks  int64 // evicted, or not recovered, because of Config.MaxIndexBytes
 	DiskEvictedBlocks   int64 // evicted from the disk
 	DiskEvictedBytes    int64 // slot bytes

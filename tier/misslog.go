@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"slices"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -39,40 +40,36 @@ func (l *missLog) add(m PromptMiss) {
 	l.entries[l.newest] = m
 }
 
-// recordMissLocked logs the first row that the request could not deliver, which must exist.
-func (f *fetch) recordMissLocked() {
-	if f.req.Uncounted {
-		return // the call serves no prompt, or repeats another call
-	}
-
-	reason := f.rows[f.usable].reason
-	switch {
-	case reason != paging.ReasonNone:
-	case f.unreachableRow == f.usable+1:
-		reason = paging.ReasonUnreachable
-	default:
-		reason = paging.ReasonNotFound
-	}
-
-	f.ns.misses.add(PromptMiss{
-		Block:        paging.BlockID{Namespace: f.ns.id, Hash: f.req.Hashes[f.usable]},
-		Namespace:    f.ns.ns,
-		At:           time.Unix(int64(f.now), 0),
-		Position:     f.req.First + f.usable,
-		PromptBlocks: f.req.First + len(f.rows),
-		Reason:       reason,
+// logMiss logs the first miss of a request. The indexLock must be held.
+func (n *namespace) logMiss(req *FetchRequest, first paging.MissRange, now uint32) {
+	n.misses.add(PromptMiss{
+		Block:        paging.BlockID{Namespace: n.id, Hash: req.Hashes[first.Block]},
+		Namespace:    n.ns,
+		At:           time.Unix(int64(now), 0),
+		Position:     req.First + first.Block,
+		PromptBlocks: req.First + len(req.Hashes),
+		Reason:       first.Reason,
 	})
 }
 
-// RecentMisses returns the last misses of each selected namespace, in no particular order.
-func (h *Hierarchy) RecentMisses(s paging.Selector) (all []PromptMiss) {
+// RecentMisses returns up to limit misses of the selected namespaces, newest first.
+func (h *Hierarchy) RecentMisses(s paging.Selector, limit int) (misses []PromptMiss) {
+	keepNewest := func() {
+		slices.SortStableFunc(misses, func(a, b PromptMiss) int { return b.At.Compare(a.At) })
+		misses = misses[:min(len(misses), limit)]
+	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
-
 	for id, n := range h.namespaces.byID {
 		if s.Matches(id, n.ns) {
-			all = append(all, n.misses.entries...)
+			misses = append(misses, n.misses.entries...)
 		}
+		if len(misses) > 2*limit {
+			keepNewest()
+		}
+		h.mu.yield(missLogSize)
 	}
-	return all
+	keepNewest()
+	return misses
 }

@@ -233,19 +233,21 @@ func (h *Hierarchy) countDeliveryLocked(
 	t.HitBlocks += total
 	n.reads.HitBlocks += total
 	t.PrefillSaved += float64(total*blockTokens) / cmp.Or(n.prefillRate, h.cfg.PrefillRate)
-	h.countMissesLocked(n, req.Hashes, misses, false)
+	h.countMissesLocked(n, req, misses, false)
 }
 
 // countMissesLocked counts one read and its misses, except for those that a lookup has just counted.
-func (h *Hierarchy) countMissesLocked(n *namespace, hashes []paging.BlockHash, misses []paging.MissRange, lookup bool) {
+func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []paging.MissRange, lookup bool) {
 	n.reads.Calls++
 	if len(misses) == 0 {
 		return
 	}
 
+	hashes, now := req.Hashes, nowSeconds()
+	n.logMiss(req, misses[0], now)
+
 	// A lookup stores its total under its first missed block. Those blocks may span several ranges
 	// here, so the remainder carries over to the next range. A fetch consumes the entry.
-	now := nowSeconds()
 	alreadyCounted, total := 0, 0
 	for _, miss := range misses {
 		key := h.catalog.index.hash(n.num, &hashes[miss.Block])

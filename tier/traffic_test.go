@@ -94,6 +94,12 @@ func TestEachTokenCountsOnce(t *testing.T) {
 					t.Errorf("%d of %d blocks hit, want %d of %d",
 						got.Hits()/tokens, got.Requested()/tokens, test.hits, test.hits+test.misses)
 				}
+
+				// Exactly the calls that count a miss log it.
+				logged := e.RecentMisses(paging.Selector{}, 10)
+				if len(logged) != min(int(test.misses), 1) || (len(logged) > 0 && logged[0].Position != 4) {
+					t.Errorf("logged %+v; want block 4 if the calls count misses, and otherwise nothing", logged)
+				}
 			})
 		})
 	}

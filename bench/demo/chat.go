@@ -60,7 +60,7 @@ const (
 type conversation struct {
 	session string
 	hashes  []paging.BlockHash
-	node    int // its owner, as far as is known
+	node    int // its last known owner
 }
 
 // chatLoad plays multi-turn conversations with one model against an engine on each node.

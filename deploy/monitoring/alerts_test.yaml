@@ -13,7 +13,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: kvtier}
             exp_annotations:
-              summary: "1 nodes of kvtier are down."
+              summary: "Nodes down in kvtier: 1."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernodedown
 
   - interval: 1m
@@ -87,7 +87,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: kvtier}
             exp_annotations:
-              summary: "kvtier cannot afford to lose another voter."
+              summary: "kvtier loses quorum if one more voter fails."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernofailuretolerance
 
   - interval: 1m

@@ -29,7 +29,7 @@ func (s *Service) ListLocalMisses(req *kvtierv1.ListMissesRequest) (*kvtierv1.Li
 
 	node := s.Locator.Self().Name
 	var all []*kvtierv1.PromptMiss
-	for _, m := range s.Hierarchy.RecentMisses(selector) {
+	for _, m := range s.Hierarchy.RecentMisses(selector, maxListedMisses) {
 		all = append(all, &kvtierv1.PromptMiss{
 			At:           timestamppb.New(m.At),
 			Node:         node,
@@ -42,7 +42,7 @@ func (s *Service) ListLocalMisses(req *kvtierv1.ListMissesRequest) (*kvtierv1.Li
 			Reason:       kvtierv1.Reason(m.Reason),
 		})
 	}
-	return &kvtierv1.ListMissesResponse{Misses: newestMisses(all)}, nil
+	return &kvtierv1.ListMissesResponse{Misses: all}, nil
 }
 
 // ListMisses lists the recent misses of the selected namespaces on all nodes.

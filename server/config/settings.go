@@ -41,7 +41,7 @@ func (c *Config) Settings() (all []Setting) {
 	f.StringVar(&c.Advertise, "advertise", c.Advertise,
 		"gRPC `host:port` advertised to clients (default: --listen, or its port on the --peer-advertise host)")
 	f.StringVar(&c.HTTPListen, "http-listen", c.HTTPListen,
-		"`host:port` for the web console, router API, metrics and health checks, with gRPC's credentials, or off")
+		"`host:port` for the web console, router API, metrics and health checks, or off; takes the same tokens as gRPC")
 	f.StringVar(&c.HTTPSListen, "https-listen", c.HTTPSListen,
 		"`host:port` for the endpoints of --http-listen over TLS, or off")
 	f.StringVar(&c.MetricsListen, "metrics-listen", c.MetricsListen,

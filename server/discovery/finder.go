@@ -81,7 +81,7 @@ func (f *Finder) Survey(ctx context.Context) Survey {
 		addresses = append(addresses, founder)
 	}
 
-	s := f.survey(ctx, addresses, "")
+	s := f.queryAll(ctx, addresses, "")
 	if err != nil {
 		s.errs = append(s.errs, err)
 	}
@@ -93,8 +93,8 @@ func (f *Finder) Survey(ctx context.Context) Survey {
 	return s
 }
 
-// survey contacts the addresses in parallel, and reserves them if founder is set.
-func (f *Finder) survey(ctx context.Context, addresses []string, founder string) (s Survey) {
+// queryAll contacts the addresses in parallel, and reserves them if founder is set.
+func (f *Finder) queryAll(ctx context.Context, addresses []string, founder string) (s Survey) {
 	intros := make([]peer.Introduction, len(addresses))
 	errs := make([]error, len(addresses))
 	var probes errgroup.Group
@@ -192,7 +192,7 @@ func (f *Finder) Elect(ctx context.Context, s Survey, e Election) (err error) {
 		if holder == e.Self {
 			return nil
 		}
-		if e.Force && len(f.survey(ctx, []string{holder}, "").errs) > 0 {
+		if e.Force && len(f.queryAll(ctx, []string{holder}, "").errs) > 0 {
 			return nil
 		}
 		return fmt.Errorf("the node at %s is creating the cluster: %w", holder, paging.ErrUnavailable)
@@ -220,7 +220,7 @@ func (f *Finder) Elect(ctx context.Context, s Survey, e Election) (err error) {
 	for _, n := range s.Waiting {
 		addresses = append(addresses, n.Address)
 	}
-	reserved := f.survey(ctx, addresses, e.Self)
+	reserved := f.queryAll(ctx, addresses, e.Self)
 	switch {
 	case len(reserved.Members) > 0:
 		return fmt.Errorf(

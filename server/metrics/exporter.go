@@ -246,7 +246,7 @@ func (m *Monitor) collectTenants(emit sink, s *Snapshot) {
 var (
 	planPaused    = perPlan("paused", "0 while a drain or rebalance runs, 1 while it waits for a healthy cluster.")
 	planCopied    = perPlan("copied_bytes", "Bytes that a running plan has copied.")
-	planBytes     = perPlan("bytes", "Bytes that a running plan has to copy in all, as far as is known.")
+	planBytes     = perPlan("bytes", "Estimated total bytes that a running plan must copy.")
 	planSessions  = perPlan("migrated_sessions", "Sessions that a running plan has migrated.")
 	planRemaining = perPlan("remaining_seconds", "Estimated time until a running plan ends; 0 if unknown.")
 )

@@ -110,7 +110,7 @@ var nodeSeries = []series[Snapshot]{
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.PinnedBytes) }),
 	scalar("tier_writeback_queue_blocks", "Blocks queued for write-back.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.WritebackQueueBlocks) }),
-	scalar("tier_dropped_writebacks_total", "Dirty blocks that were given up before they reached a disk.",
+	scalar("tier_dropped_writebacks_total", "Dirty blocks that were evicted before they reached a disk.",
 		func(m *Snapshot) float64 { return float64(m.Hierarchy.DroppedWritebacks) }),
 	scalar("tier_write_budget_exhausted", "1 while the disks' write budgets hold back dirty blocks.",
 		func(m *Snapshot) float64 { return boolValue(m.Hierarchy.WriteBudgetExhausted) }),
@@ -213,7 +213,7 @@ var clusterSeries = []series[Snapshot]{
 	scalar("gossip_conflicts_total", "Gossip address conflicts: a node moved, or two nodes share an ID.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Conflicts) }),
 
-	scalar("peer_port_dial_failures_total", "Failed connection reservations to peers.",
+	scalar("peer_port_dial_failures_total", "Failed connection attempts to peers.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Port.DialsFailed) }),
 }
 

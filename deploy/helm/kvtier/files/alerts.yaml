@@ -7,7 +7,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} nodes of {{ $labels.job }} are down."
+          summary: "Nodes down in {{ $labels.job }}: {{ $value }}."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernodedown
 
       - alert: KvtierScrapeFailing
@@ -47,7 +47,7 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} cannot afford to lose another voter."
+          summary: "{{ $labels.job }} loses quorum if one more voter fails."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiernofailuretolerance
 
       - alert: KvtierDiskFailed
