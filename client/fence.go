@@ -247,15 +247,15 @@ type deferredAction struct {
 }
 
 // runWhenReady runs an action in the background once it is ready.
-func (c *Client) runWhenReady(p deferredAction) {
+func (c *Client) runWhenReady(action deferredAction) {
 	c.mu.Lock()
-	if c.closed && p.runOnClose {
+	if c.closed && action.runOnClose {
 		c.mu.Unlock()
-		p.run()
+		action.run()
 		return
 	}
 	defer c.mu.Unlock()
-	c.deferred = append(c.deferred, p)
+	c.deferred = append(c.deferred, action)
 	if len(c.deferred) == 1 && !c.closed {
 		c.background.Go(c.pollDeferred)
 	}
@@ -275,18 +275,18 @@ func (c *Client) pollDeferred() {
 
 		var due []deferredAction
 		c.mu.Lock()
-		c.deferred = slices.DeleteFunc(c.deferred, func(p deferredAction) bool {
-			if !p.ready() && (open || !p.runOnClose) {
+		c.deferred = slices.DeleteFunc(c.deferred, func(action deferredAction) bool {
+			if !action.ready() && (open || !action.runOnClose) {
 				return false
 			}
-			due = append(due, p)
+			due = append(due, action)
 			return true
 		})
 
 		open = open && len(c.deferred) > 0
 		c.mu.Unlock()
-		for _, p := range due {
-			p.run()
+		for _, action := range due {
+			action.run()
 		}
 	}
 }

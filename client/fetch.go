@@ -44,7 +44,7 @@ type FetchRequest struct {
 	Timeout     time.Duration // time allowed for loading; 0 returns only resident pages
 	TTL         time.Duration // lease duration; 0 uses the node's default
 	ForGroup    bool          // let the group's other members Adopt the result
-	MustLoad    bool          // load even what Config.PrefillRate would compute sooner
+	MustLoad    bool          // load even if recomputing at Config.PrefillRate would be faster
 
 	// Session selects blocks [From, To) of a session instead of Hashes and First. A To of 0 means
 	// the end. Namespace is still used to find the layout.
@@ -52,7 +52,7 @@ type FetchRequest struct {
 	From, To uint64
 }
 
-// Lookup returns the usable prefix of a chain and the tier of each block. A parts value of 0 means
+// Lookup returns the usable prefix of a chain and the tier of each block. An empty parts set means
 // all parts. Nothing is pinned, so a later Fetch can still miss.
 func (c *Client) Lookup(
 	ctx context.Context,
@@ -175,7 +175,7 @@ func (m Mode) encode() kvtierv1.FetchMode {
 }
 
 // Adopt leases this member's pages of a fetch made with ForGroup, so that all ranks see the same
-// prefix. A parts value of 0 means the parts of Config.Ranks. It causes no I/O. The caller must
+// prefix. An empty parts set means the parts of Config.Ranks. It causes no I/O. The caller must
 // release the lease.
 func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) (*Lease, error) {
 	plane, err := c.localPlane("adopt")

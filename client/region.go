@@ -117,7 +117,7 @@ type FetchIntoRequest struct {
 	Region    *Region
 	Blocks    []int // destination block in the region, one per hash
 	Timeout   time.Duration
-	MustLoad  bool   // load even what Config.PrefillRate would compute sooner
+	MustLoad  bool   // load even if recomputing at Config.PrefillRate would be faster
 	Wait      *Fence // optional; the copy starts once it is reached
 	Signal    *Fence // optional; raised when the node has stopped writing, even on failure
 

@@ -124,11 +124,11 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 	req := &kvtierv1.OpenSessionRequest{Session: s.opts.Name, NamespaceId: s.opts.Namespace[:]}
 	req.Attachment = l.attachmentID() // subscribes the attachment to the session's events
 	s.mu.Lock()
-	first := s.opened == nil
+	firstOpen := s.opened == nil
 	s.mu.Unlock()
 
 	budget := s.c.cfg.CallTimeout
-	if first {
+	if firstOpen {
 		retention, err := encodeRetention(s.opts.Retention)
 		if err != nil {
 			return err
@@ -157,7 +157,7 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 	s.opened = l
 	s.takenOver, s.lost = s.takenOver || resp.GetTakenOver(), s.lost+resp.GetLostBlocks()
 	switch {
-	case first:
+	case firstOpen:
 		s.blocks = s.info.Blocks
 	case s.info.Blocks < s.blocks:
 		return fmt.Errorf(
@@ -242,18 +242,18 @@ func (s *Session) Append(first uint64, hashes []paging.BlockHash) error {
 func (s *Session) Wait(ctx context.Context) error {
 	for {
 		s.mu.Lock()
-		left := len(s.queued)
+		queued := len(s.queued)
 		err := s.err
 		changed := s.changed
 		s.mu.Unlock()
-		if err != nil || left == 0 {
+		if err != nil || queued == 0 {
 			return err
 		}
 
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return fmt.Errorf("session %q: %d blocks are still queued: %w", s.opts.Name, left, conn.ContextError(ctx))
+			return fmt.Errorf("session %q: %d blocks are still queued: %w", s.opts.Name, queued, conn.ContextError(ctx))
 		}
 	}
 }
@@ -289,12 +289,12 @@ func (s *Session) Close() {
 	s.c.sessions.remove(s)
 	s.stop(fmt.Errorf("session %q: %w", s.opts.Name, paging.ErrClosed))
 	s.mu.Lock()
-	first := !s.closed
+	firstClose := !s.closed
 	s.closed = true
 	s.mu.Unlock()
 	s.cancel()
 	s.loops.Wait()
-	if first {
+	if firstClose {
 		close(s.events)
 	}
 }

@@ -157,12 +157,12 @@ func (c *Client) sessionCalls() SessionCalls {
 // callSessions makes one unary call to the SessionsService.
 func callSessions[Req, Resp any](
 	ctx context.Context,
-	a SessionCalls,
+	calls SessionCalls,
 	op string,
 	call func(kvtierv1.SessionsServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error),
 	req *Req,
 ) (resp *Resp, err error) {
-	err = a.unary(ctx, op, func(ctx context.Context, service kvtierv1.SessionsServiceClient) (err error) {
+	err = calls.unary(ctx, op, func(ctx context.Context, service kvtierv1.SessionsServiceClient) (err error) {
 		resp, err = call(service, ctx, req)
 		return err
 	})

@@ -114,11 +114,12 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 
 // findFDSocket returns the path of the fd socket as this process sees it.
 func findFDSocket(grpcSocket string, w *kvtierv1.Welcome) string {
+	// In a container the node's path may not exist, so first look next to the gRPC socket.
 	if name := w.GetFdSocketName(); name != "" {
 		if target, err := filepath.EvalSymlinks(grpcSocket); err == nil {
-			beside := filepath.Join(filepath.Dir(target), name)
-			if _, err := os.Stat(beside); err == nil {
-				return beside
+			sibling := filepath.Join(filepath.Dir(target), name)
+			if _, err := os.Stat(sibling); err == nil {
+				return sibling
 			}
 		}
 	}
@@ -213,7 +214,7 @@ func (p *shmPlane) receiveExtents() {
 	}
 }
 
-// unmapExtent gives back an extent that the node has recalled. The node only recalls extents that no
+// unmapExtent unmaps an extent that the node has recalled. The node only recalls extents that no
 // lease refers to.
 func (p *shmPlane) unmapExtent(id paging.ExtentID) {
 	p.extents.Remove(id, func(exported bool) {

@@ -36,13 +36,13 @@ func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequ
 	// The client chooses the token, so that it can abort even if the response is lost.
 	_, _ = rand.Read(req.Reservation) // never fails
 	var resp *kvtierv1.ReserveResponse
-	lost := false
+	noResponse := false
 	err := p.Unary(ctx, "reserve", budget, func(ctx context.Context) (err error) {
 		resp, err = p.Pages.Reserve(ctx, req)
-		lost = !conn.Responded(err)
+		noResponse = !conn.Responded(err)
 		return err
 	})
-	if err != nil && lost {
+	if err != nil && noResponse {
 		p.abandonReservation(res, req.GetReservation())
 	}
 	if err != nil {
@@ -124,14 +124,14 @@ func (p *shmPlane) commit(
 
 func (p *shmPlane) abort(ctx context.Context, res *Reservation) error {
 	req := &kvtierv1.AbortRequest{Attachment: p.id, Reservation: res.token}
-	lost := false
+	noResponse := false
 	err := p.Unary(ctx, "abort", p.client.cfg.CallTimeout, func(ctx context.Context) error {
 		_, err := p.Pages.Abort(ctx, req)
-		lost = !conn.Responded(err)
+		noResponse = !conn.Responded(err)
 		return err
 	})
 
-	if lost {
+	if noResponse {
 		p.abandonReservation(res, res.token)
 		return nil
 	}

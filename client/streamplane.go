@@ -66,18 +66,18 @@ func (p *streamPlane) freeReservation(res *Reservation) { p.client.stagedBytes.A
 func (p *streamPlane) acquireLane() *lane {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	to, second := &p.lanes[0], &p.lanes[1]
-	if second.streams < to.streams && second.conn.GetState() != connectivity.TransientFailure {
-		to = second
+	best, second := &p.lanes[0], &p.lanes[1]
+	if second.streams < best.streams && second.conn.GetState() != connectivity.TransientFailure {
+		best = second
 	}
-	to.streams++
-	return to
+	best.streams++
+	return best
 }
 
-func (p *streamPlane) releaseLane(from *lane) {
+func (p *streamPlane) releaseLane(l *lane) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	from.streams--
+	l.streams--
 }
 
 // fetch receives pages into private memory and verifies their checksums.

@@ -59,7 +59,7 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 	// Grant the remaining blocks in order until the staging budget runs out.
 	seen := make(map[paging.BlockHash]struct{}, len(r.Hashes))
 	for i, hash := range r.Hashes {
-		if _, twice := seen[hash]; twice {
+		if _, repeated := seen[hash]; repeated {
 			res.Outcomes[i] = OutcomeRepeated
 		}
 
@@ -84,13 +84,13 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 }
 
 // grant allocates the pages of one more row.
-func (o *stagedPages) grant(ns *namespace, position int) {
-	for _, part := range o.parts {
+func (s *stagedPages) grant(ns *namespace, position int) {
+	for _, part := range s.parts {
 		var page []byte
 		if !ns.Layout.PagesAt(position, paging.PartsOf(part)).IsEmpty() {
 			page = make([]byte, ns.pageBytes[part])
 		}
-		o.pages = append(o.pages, page)
+		s.pages = append(s.pages, page)
 	}
 }
 

@@ -172,7 +172,7 @@ func (w *blockWriter) waitForStaging(ctx context.Context, l *link, freed <-chan 
 		}
 	}
 
-	alone := !l.reservations.busy()
+	wasIdle := !l.reservations.busy()
 	timer := time.NewTimer(stagingPollInterval)
 	defer timer.Stop()
 
@@ -187,7 +187,7 @@ func (w *blockWriter) waitForStaging(ctx context.Context, l *link, freed <-chan 
 	}
 
 	// If no other reservation holds space, waiting longer cannot help.
-	if alone && !l.reservations.busy() {
+	if wasIdle && !l.reservations.busy() {
 		return fmt.Errorf("staging area is smaller than one block: raise Config.StagingBytes: %w", paging.ErrNoSpace)
 	}
 	return nil

@@ -263,12 +263,12 @@ func (a *Allocator) locationOf(s int32, i uint32) Location {
 
 // locate returns the slab and index of the allocated slot that starts at p.
 func (a *Allocator) locate(p Location) (s int32, i uint32, ok bool) {
-	x, ok := a.byID[p.Extent]
+	extentIndex, ok := a.byID[p.Extent]
 	if !ok {
 		return 0, 0, false
 	}
 
-	e := &a.extents[x]
+	e := &a.extents[extentIndex]
 	unit := (p.Offset - e.start) / UnitBytes
 	if p.Offset < e.start || p.Offset%UnitBytes != 0 || unit >= uint64(e.units) {
 		return 0, 0, false

@@ -46,13 +46,13 @@ func intersects(a, b []uint32) bool {
 // PagesAt returns the subset of parts that have a page at the given zero-based chain position. A
 // page that covers several blocks is stored with the last of them.
 func (l *Layout) PagesAt(block int, parts PartSet) PartSet {
-	at := parts.Intersect(l.AllParts())
-	for _, i := range at.All() {
+	subset := parts.Intersect(l.AllParts())
+	for _, i := range subset.All() {
 		if b := l.Parts[i].BlocksPerPage; b > 1 && (uint64(block)+1)%uint64(b) != 0 {
-			at = at.Without(i)
+			subset = subset.Without(i)
 		}
 	}
-	return at
+	return subset
 }
 
 // Needed returns the subset of parts whose page at position block is required to reuse a prefix
@@ -61,13 +61,13 @@ func (l *Layout) Needed(usable, block int, parts PartSet) PartSet {
 	if block < 0 || block >= usable {
 		return PartSet{}
 	}
-	at := l.PagesAt(block, parts)
-	for _, i := range at.All() {
+	subset := l.PagesAt(block, parts)
+	for _, i := range subset.All() {
 		if last := l.Parts[i].LastBlocks; last > 0 && uint64(usable-block) > uint64(last) {
-			at = at.Without(i)
+			subset = subset.Without(i)
 		}
 	}
-	return at
+	return subset
 }
 
 // WithinWindow returns the subset of parts whose sliding window, if any, spans more than the given

@@ -22,9 +22,9 @@ type runIndex struct {
 	nonEmpty [(runBins + 63) / 64]uint64 // bitmap of non-empty bins
 }
 
-func (x *runIndex) init() {
-	for i := range x.heads {
-		x.heads[i] = -1
+func (idx *runIndex) init() {
+	for i := range idx.heads {
+		idx.heads[i] = -1
 	}
 }
 
@@ -37,67 +37,67 @@ func bin(units uint32) int {
 	return 8*(log-2) + int(units>>(log-3)&7)
 }
 
-func (x *runIndex) add(r run) int32 {
-	i := x.records.add()
+func (idx *runIndex) add(r run) int32 {
+	i := idx.records.add()
 	b := bin(r.units)
-	r.next = x.heads[b]
+	r.next = idx.heads[b]
 	r.prev = -1
 	if r.next >= 0 {
-		x.records.at(r.next).prev = i
+		idx.records.at(r.next).prev = i
 	}
 
-	x.heads[b] = i
-	x.nonEmpty[b/64] |= 1 << (b % 64)
-	*x.records.at(i) = r
+	idx.heads[b] = i
+	idx.nonEmpty[b/64] |= 1 << (b % 64)
+	*idx.records.at(i) = r
 	return i
 }
 
-func (x *runIndex) remove(i int32) {
-	r := x.records.at(i)
+func (idx *runIndex) remove(i int32) {
+	r := idx.records.at(i)
 	b := bin(r.units)
 	if r.prev >= 0 {
-		x.records.at(r.prev).next = r.next
+		idx.records.at(r.prev).next = r.next
 	} else {
-		x.heads[b] = r.next
+		idx.heads[b] = r.next
 	}
 	if r.next >= 0 {
-		x.records.at(r.next).prev = r.prev
+		idx.records.at(r.next).prev = r.prev
 	}
 
-	if x.heads[b] < 0 {
-		x.nonEmpty[b/64] &^= 1 << (b % 64)
+	if idx.heads[b] < 0 {
+		idx.nonEmpty[b/64] &^= 1 << (b % 64)
 	}
 	*r = run{extent: -1}
-	x.records.release(i)
+	idx.records.release(i)
 }
 
 // atLeast returns a near best-fit run of at least units, or -1.
-func (x *runIndex) atLeast(units uint32) int32 {
+func (idx *runIndex) atLeast(units uint32) int32 {
 	b := bin(units)
-	for i := x.heads[b]; i >= 0; i = x.records.at(i).next {
-		if x.records.at(i).units >= units {
+	for i := idx.heads[b]; i >= 0; i = idx.records.at(i).next {
+		if idx.records.at(i).units >= units {
 			return i
 		}
 	}
 
 	// Any run in a higher bin is long enough.
 	for b++; b < runBins; b = (b/64 + 1) * 64 {
-		if word := x.nonEmpty[b/64] >> (b % 64); word != 0 {
-			return x.heads[b+bits.TrailingZeros64(word)]
+		if word := idx.nonEmpty[b/64] >> (b % 64); word != 0 {
+			return idx.heads[b+bits.TrailingZeros64(word)]
 		}
 	}
 	return -1
 }
 
 // longest returns a run of at least units from the highest non-empty bin, or -1.
-func (x *runIndex) longest(units uint32) int32 {
-	for w := len(x.nonEmpty) - 1; w >= 0; w-- {
-		if x.nonEmpty[w] == 0 {
+func (idx *runIndex) longest(units uint32) int32 {
+	for w := len(idx.nonEmpty) - 1; w >= 0; w-- {
+		if idx.nonEmpty[w] == 0 {
 			continue
 		}
-		b := w*64 + bits.Len64(x.nonEmpty[w]) - 1
-		for i := x.heads[b]; i >= 0; i = x.records.at(i).next {
-			if x.records.at(i).units >= units {
+		b := w*64 + bits.Len64(idx.nonEmpty[w]) - 1
+		for i := idx.heads[b]; i >= 0; i = idx.records.at(i).next {
+			if idx.records.at(i).units >= units {
 				return i
 			}
 		}

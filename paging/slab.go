@@ -21,16 +21,16 @@ func bitWords(n uint32) uint32 { return (n + 63) / 64 }
 
 // reset divides the slab into free slots.
 func (s *slab) reset(slots uint32) {
-	free := bitWords(slots)
-	n := int(free + bitWords(free) + slots)
+	bitmapWords := bitWords(slots)
+	n := int(bitmapWords + bitWords(bitmapWords) + slots)
 	if cap(s.words) < n {
 		s.words = make([]uint64, n)
 	}
 	s.words = s.words[:n]
 	s.slots = slots
 	s.used = 0
-	setBits(s.words[:free], slots)
-	setBits(s.words[free:], free)
+	setBits(s.words[:bitmapWords], slots)
+	setBits(s.words[bitmapWords:], bitmapWords)
 }
 
 // setBits sets the first n bits of b and clears the rest of the last word.
@@ -45,9 +45,9 @@ func setBits(b []uint64, n uint32) {
 
 // claimFirst claims the first free slot, which must exist.
 func (s *slab) claimFirst() uint32 {
-	free := bitWords(s.slots)
-	top := s.words[free : free+bitWords(free)]
-	for t, word := range top {
+	bitmapWords := bitWords(s.slots)
+	summary := s.words[bitmapWords : bitmapWords+bitWords(bitmapWords)]
+	for t, word := range summary {
 		if word == 0 {
 			continue
 		}
@@ -120,7 +120,8 @@ func slabSlots(units, extentUnits uint32) uint32 {
 	n := max(1, min(max(extentUnits/64, grainUnits), 256)/units)
 	for {
 		length := uint64(n) * uint64(units)
-		if left := -length % grainUnits; left*32 <= length+left {
+		// In unsigned arithmetic, -length % grainUnits is the padding up to the next grain.
+		if waste := -length % grainUnits; waste*32 <= length+waste {
 			return n
 		}
 		n++

@@ -27,7 +27,7 @@ type changedBlock struct {
 // HeldBlock describes which parts of a block this node stores.
 type HeldBlock struct {
 	ID       paging.BlockID
-	Parts    paging.PartSet // parts in any tier; 0 if the block was removed
+	Parts    paging.PartSet // parts in any tier; empty if the block was removed
 	Disk     paging.PartSet // parts on disk
 	Used     uint32         // last use, Unix seconds
 	Position uint32         // position in its chain
@@ -78,14 +78,14 @@ func (h *Hierarchy) Changes(ctx context.Context, out []HeldBlock) (_ []HeldBlock
 
 	// Read the current state in batches to keep lock holds short. A block that changes in the
 	// meantime is reported again by the next call.
-	for left := items; len(left) > 0; {
-		n := min(len(left), changeStep)
+	for remaining := items; len(remaining) > 0; {
+		n := min(len(remaining), changeStep)
 		h.mu.Lock()
-		for i := range left[:n] {
-			out = append(out, h.catalog.currentState(&left[i]))
+		for i := range remaining[:n] {
+			out = append(out, h.catalog.currentState(&remaining[i]))
 		}
 		h.mu.Unlock()
-		left = left[n:]
+		remaining = remaining[n:]
 	}
 
 	if cap(items) <= 1<<14 {
@@ -100,11 +100,11 @@ func (h *Hierarchy) Changes(ctx context.Context, out []HeldBlock) (_ []HeldBlock
 const changeStep = 1024
 
 // currentState returns the current state of a changed block.
-func (c *catalog) currentState(x *changedBlock) HeldBlock {
-	if b := c.index.find(x.ns.current(), &x.hash); b != nil {
+func (c *catalog) currentState(changed *changedBlock) HeldBlock {
+	if b := c.index.find(changed.ns.current(), &changed.hash); b != nil {
 		return c.describeHeld(b)
 	}
-	return HeldBlock{ID: paging.BlockID{Namespace: x.ns.id, Hash: x.hash}}
+	return HeldBlock{ID: paging.BlockID{Namespace: changed.ns.id, Hash: changed.hash}}
 }
 
 // HeldBlocks calls f for every stored block, without holding the lock. A block that changes during

@@ -144,8 +144,9 @@ func (p copierPool) run(n int, bytes int64, do func(i int)) {
 		}
 	}
 
+	// Start one helper per parallelCopyBytes, for as long as the pool has capacity.
 	var helpers sync.WaitGroup
-	for left := bytes / parallelCopyBytes; left > 0; left-- {
+	for wanted := bytes / parallelCopyBytes; wanted > 0; wanted-- {
 		select {
 		case p <- struct{}{}:
 			helpers.Go(func() {
@@ -196,16 +197,16 @@ func (res *Reservation) reopen(rows []CommitRow, out []paging.Outcome) {
 // copyRow copies a claimed row's pages and records their checksums.
 func (res *Reservation) copyRow(r CommitRow) (err error) {
 	row := &res.rows[r.Row]
-	at := 0
+	page := 0
 	for col, part := range res.parts.All() {
 		if row.parts.Has(part) {
-			slot := res.h.cfg.Arena.Bytes(row.ramSlots[at], res.ns.bytes[part])
+			slot := res.h.cfg.Arena.Bytes(row.ramSlots[page], res.ns.bytes[part])
 			if r.From == nil {
-				row.sums[at] = paging.CopyChecksum(slot, r.Src[col])
-			} else if row.sums[at], err = readPage(slot, r.From[col]); err != nil {
+				row.sums[page] = paging.CopyChecksum(slot, r.Src[col])
+			} else if row.sums[page], err = readPage(slot, r.From[col]); err != nil {
 				return err
 			}
-			at++
+			page++
 		}
 	}
 	return nil
@@ -214,19 +215,19 @@ func (res *Reservation) copyRow(r CommitRow) (err error) {
 // compareRow compares a repeated commit with the stored checksums. Unreadable pages count as equal.
 func (res *Reservation) compareRow(r CommitRow) paging.Outcome {
 	row := &res.rows[r.Row]
-	at := 0
+	page := 0
 	for col, part := range res.parts.All() {
 		if row.parts.Has(part) {
-			sum := row.sums[at]
+			sum := row.sums[page]
 			if r.From == nil {
 				sum = paging.Checksum(r.Src[col])
 			} else if got, err := readPage(make([]byte, res.ns.bytes[part]), r.From[col]); err == nil {
 				sum = got
 			}
-			if sum != row.sums[at] {
+			if sum != row.sums[page] {
 				return paging.OutcomeDuplicateDivergent
 			}
-			at++
+			page++
 		}
 	}
 	return paging.OutcomeDuplicate
@@ -276,6 +277,7 @@ func (res *Reservation) publishLocked(
 // addToPoliciesLocked makes newly published rows, given in chain order, evictable.
 func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
 	h, c := res.h, res.h.catalog
+	// If these rows are one step of a known prompt, use its full length and link to its last step.
 	length := int32(res.first + len(res.rows))
 	var previousStep blockRef
 	for _, row := range rows[:min(len(rows), promptProbes)] {

@@ -99,7 +99,7 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 	return grown
 }
 
-// cutSetLocked gives up the rows of a set, from first on, that need a disk or a peer.
+// cutSetLocked marks as misses the rows of a set, from first on, that need a disk or a peer.
 func (l *loader) cutSetLocked(first int) {
 	l.h.scheduler.withdrawLocked(l.flow, first)
 	l.next = min(l.next, first)
@@ -107,7 +107,7 @@ func (l *loader) cutSetLocked(first int) {
 		l.h.mu.yield(2)
 		l.rows[i].pending = 0
 		if !l.slowPartsLocked(i, l.wantedLocked(i)).IsEmpty() {
-			l.giveUpLocked(i, paging.ReasonTooSlow)
+			l.markMissedLocked(i, paging.ReasonTooSlow)
 		}
 	}
 }

@@ -169,8 +169,8 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 	return 0, failure
 }
 
-// evictRecalledLocked evicts blocks from the extents that the level's arena is taking back. Those
-// that are pinned, or can reach a lower level first, leave afterwards.
+// evictRecalledLocked evicts blocks from the extents that the level's arena is taking back. Blocks
+// that are pinned, or can be copied to a lower level first, are marked for eviction later.
 func (e *evictor) evictRecalledLocked(l *level) {
 	c := e.catalog
 	for _, owner := range l.arena.TakeRecalled() {
@@ -206,6 +206,8 @@ func (e *evictor) chooseVictimsLocked(
 
 	priority := uint8(MaxPriority)
 	if victim != nil {
+		// Stranded space is free, but in slots of other sizes. Follow the policy unless its victim
+		// frees no slot of the right size and too much space is stranded.
 		stranded := share.capacity - share.used()
 		fragmented := round == maxEvictions || stranded > share.capacity/strandedShare+n.slot[part]
 		fits := index.namespaceOf(victim).hasSlot(parts.Intersect(l.parts(victim)), n.slot[part])

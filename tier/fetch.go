@@ -99,7 +99,7 @@ type fetch struct {
 	now    uint32
 
 	rows      []fetchRow
-	limit     int // rows from here on have been given up
+	limit     int // rows from here on are marked as misses
 	usable    int // rows in the current plan; equals limit in ModeSet
 	pinnedEnd int // no row from here on holds a pin
 
@@ -115,7 +115,7 @@ type fetchRow struct {
 	pins     rowPins
 	ready    bool          // the wanted pages are pinned in the target
 	skipDisk bool          // the disk copy could not be read
-	reason   paging.Reason // why the row was given up
+	reason   paging.Reason // why the row is a miss
 	from     paging.Tier   // slowest source of its transfers
 	pending  uint16        // unfinished transfers
 }
@@ -155,6 +155,7 @@ func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
 	}
 
 	switch {
+	// Pinning comes first. If every row is resident, there is nothing to load.
 	case f.pinRowsLocked() == f.usable:
 	case f.req.NoWait:
 		f.releaseLocked()
@@ -311,6 +312,7 @@ func (f *fetch) setPinsLocked(i int, pins rowPins) {
 
 	// Pin before unpinning, which could remove the block.
 	b := c.index.at(row.ref.id)
+	// The levels are listed in the order of the rowPins bits.
 	levels := [...]*level{f.target, c.ram, c.disk}
 	for bit, l := range levels {
 		if (pins&^held)>>bit&1 == 1 {
@@ -412,7 +414,8 @@ func (f *fetch) keepResidentLocked(reason paging.Reason) {
 	f.setReasons(f.usable, planned, reason)
 }
 
-// recordPromptLocked notes what the request shows about the blocks that an engine is about to write.
+// recordPromptLocked registers the missed blocks of a prefix request with the prompt table and the
+// eviction policies, because the engine is about to compute and write them.
 func (f *fetch) recordPromptLocked() {
 	if f.req.Mode != ModePrefix || f.req.Migration {
 		return
@@ -438,7 +441,7 @@ func (f *fetch) recordPromptLocked() {
 	f.trackWindowsLocked()
 }
 
-// trackWindowsLocked tells the window tracker where the request leaves the stored chains.
+// trackWindowsLocked tells the window tracker where the request diverges from the stored chains.
 func (f *fetch) trackWindowsLocked() {
 	full := f.parts.Minus(f.ns.windowed)
 	if full.IsEmpty() || full == f.parts {

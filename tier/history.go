@@ -59,14 +59,14 @@ func removalReasonOf(b *block, evicted bool) RemovalReason {
 }
 
 // append adds an entry, overwriting the oldest if the history is full.
-func (x *history) append(key uint64, cause RemovalReason) {
+func (h *history) append(key uint64, cause RemovalReason) {
 	e := historyEntry{key: key, at: nowSeconds(), cause: cause}
-	if len(x.entries) < historySize {
-		x.entries = append(x.entries, e)
+	if len(h.entries) < historySize {
+		h.entries = append(h.entries, e)
 		return
 	}
-	x.entries[x.next] = e
-	x.next = (x.next + 1) % historySize
+	h.entries[h.next] = e
+	h.next = (h.next + 1) % historySize
 }
 
 // historyStep is the number of entries that History scans per lock hold.
@@ -81,12 +81,12 @@ func (h *Hierarchy) History(
 ) (records []RemovalRecord, complete bool, err error) {
 	h.mu.Lock()
 	n, err := h.namespaceLocked(ns)
-	forgot := h.namespaces.anyExpired
+	anyExpired := h.namespaces.anyExpired
 	h.mu.Unlock()
 
 	// An unknown namespace never had blocks here, unless it was one that expired.
 	if errors.Is(err, paging.ErrUnknownNamespace) {
-		return make([]RemovalRecord, len(hashes)), !forgot, nil
+		return make([]RemovalRecord, len(hashes)), !anyExpired, nil
 	}
 	if err != nil {
 		return nil, false, err
@@ -135,26 +135,26 @@ type blockHistory struct {
 }
 
 // add merges an entry. Entries may come in any order.
-func (p *blockHistory) add(e historyEntry) {
+func (bh *blockHistory) add(e historyEntry) {
 	switch {
 	case e.cause == LeaseLost:
-		p.revokedAt = max(p.revokedAt, e.at)
-	case e.at >= p.removedAt:
-		p.cause, p.removedAt, p.prevRemovedAt = e.cause, e.at, p.removedAt
+		bh.revokedAt = max(bh.revokedAt, e.at)
+	case e.at >= bh.removedAt:
+		bh.cause, bh.removedAt, bh.prevRemovedAt = e.cause, e.at, bh.removedAt
 	default:
-		p.prevRemovedAt = max(p.prevRemovedAt, e.at)
+		bh.prevRemovedAt = max(bh.prevRemovedAt, e.at)
 	}
 }
 
-func (p *blockHistory) record() RemovalRecord {
-	if p.cause == RemovalUnknown {
+func (bh *blockHistory) record() RemovalRecord {
+	if bh.cause == RemovalUnknown {
 		return RemovalRecord{}
 	}
 
 	// A revocation only explains the eviction if it came after the previous removal.
-	cause := p.cause
-	if cause == Evicted && p.revokedAt >= p.prevRemovedAt && p.revokedAt > 0 {
+	cause := bh.cause
+	if cause == Evicted && bh.revokedAt >= bh.prevRemovedAt && bh.revokedAt > 0 {
 		cause = LeaseLost
 	}
-	return RemovalRecord{Reason: cause, At: time.Unix(int64(p.removedAt), 0)}
+	return RemovalRecord{Reason: cause, At: time.Unix(int64(bh.removedAt), 0)}
 }

@@ -110,38 +110,40 @@ func newIndex() *index {
 func IndexBytesPerBlock(parts int) int64 { return 216 + 40*int64(parts) }
 
 // hasRoom reports whether another block of n fits in limit bytes. 0 means unlimited.
-func (x *index) hasRoom(n *namespace, limit int64) bool {
-	return limit == 0 || x.charged+IndexBytesPerBlock(n.parts) <= limit
+func (idx *index) hasRoom(n *namespace, limit int64) bool {
+	return limit == 0 || idx.charged+IndexBytesPerBlock(n.parts) <= limit
 }
 
-func (x *index) hash(ns uint32, hash *paging.BlockHash) uint64 {
+func (idx *index) hash(ns uint32, hash *paging.BlockHash) uint64 {
 	// Clients choose block hashes, so a secret seed is needed to prevent hash flooding.
-	h := maphash.Bytes(x.seed, hash[:])
+	h := maphash.Bytes(idx.seed, hash[:])
 	return bits.RotateLeft64(h+uint64(ns)*goldenRatio, 29)
 }
 
-func (x *index) at(id blockID) *block { return x.blocks.at(id) }
+func (idx *index) at(id blockID) *block { return idx.blocks.at(id) }
 
-func (x *index) namespaceOf(b *block) *namespace { return x.namespaces[b.ns] }
+func (idx *index) namespaceOf(b *block) *namespace { return idx.namespaces[b.ns] }
 
 // isVisible reports whether b has been neither dropped nor purged.
-func (x *index) isVisible(b *block) bool { return !b.has(dropped) && x.namespaceOf(b).successor == nil }
+func (idx *index) isVisible(b *block) bool {
+	return !b.has(dropped) && idx.namespaceOf(b).successor == nil
+}
 
 // resolve returns the block that ref refers to, or nil if it has been removed or dropped.
-func (x *index) resolve(ref blockRef) *block {
+func (idx *index) resolve(ref blockRef) *block {
 	if ref.id == 0 {
 		return nil
 	}
-	if b := x.at(ref.id); b.epoch == ref.epoch && !b.has(dropped) {
+	if b := idx.at(ref.id); b.epoch == ref.epoch && !b.has(dropped) {
 		return b
 	}
 	return nil
 }
 
 // find returns a block, or nil.
-func (x *index) find(n *namespace, hash *paging.BlockHash) *block {
-	h := x.hash(n.num, hash)
-	s := &x.shards[h%shardCount]
+func (idx *index) find(n *namespace, hash *paging.BlockHash) *block {
+	h := idx.hash(n.num, hash)
+	s := &idx.shards[h%shardCount]
 	if s.used == 0 {
 		return nil
 	}
@@ -150,7 +152,7 @@ func (x *index) find(n *namespace, hash *paging.BlockHash) *block {
 	for i := uint32(h>>32) & mask; s.entries[i] != 0; i = (i + 1) & mask {
 		if e := s.entries[i]; e>>32 == h>>32 {
 			// Namespace numbers are reused, so compare the namespaces themselves.
-			if b := x.at(blockID(e)); b.hash == *hash && x.namespaceOf(b) == n {
+			if b := idx.at(blockID(e)); b.hash == *hash && idx.namespaceOf(b) == n {
 				return b
 			}
 		}
@@ -159,17 +161,17 @@ func (x *index) find(n *namespace, hash *paging.BlockHash) *block {
 }
 
 // insert adds a block that is not in the index.
-func (x *index) insert(n *namespace, hash *paging.BlockHash) *block {
-	id := x.blocks.alloc(1)
-	b := x.at(id)
-	*b = block{hash: *hash, id: id, epoch: b.epoch, ns: n.num, sums: x.sums[n.parts].alloc(n.parts)}
+func (idx *index) insert(n *namespace, hash *paging.BlockHash) *block {
+	id := idx.blocks.alloc(1)
+	b := idx.at(id)
+	*b = block{hash: *hash, id: id, epoch: b.epoch, ns: n.num, sums: idx.sums[n.parts].alloc(n.parts)}
 	n.blocks++
-	x.charged += IndexBytesPerBlock(n.parts)
-	x.chargedTo[n.tenant.num] += IndexBytesPerBlock(n.parts)
+	idx.charged += IndexBytesPerBlock(n.parts)
+	idx.chargedTo[n.tenant.num] += IndexBytesPerBlock(n.parts)
 
 	// Keep the load factor at or below 0.8.
-	h := x.hash(n.num, hash)
-	s := &x.shards[h%shardCount]
+	h := idx.hash(n.num, hash)
+	s := &idx.shards[h%shardCount]
 	if (s.used+1)*5 > len(s.entries)*4 {
 		s.grow()
 	}
@@ -198,10 +200,10 @@ func (s *shard) put(e uint64) {
 }
 
 // unlink marks a block as dropped, so that find misses it. Its record stays valid until remove.
-func (x *index) unlink(b *block) {
+func (idx *index) unlink(b *block) {
 	b.flags |= dropped
-	h := x.hash(b.ns, &b.hash)
-	s := &x.shards[h%shardCount]
+	h := idx.hash(b.ns, &b.hash)
+	s := &idx.shards[h%shardCount]
 	mask := uint32(len(s.entries) - 1)
 	i := uint32(h>>32) & mask
 	for blockID(s.entries[i]) != b.id {
@@ -226,35 +228,35 @@ func (x *index) unlink(b *block) {
 }
 
 // remove frees a block's record.
-func (x *index) remove(b *block) {
+func (idx *index) remove(b *block) {
 	if !b.has(dropped) {
-		x.unlink(b)
+		idx.unlink(b)
 	}
-	x.setPriority(b, 0, priorityTTL{})
+	idx.setPriority(b, 0, priorityTTL{})
 
-	n := x.namespaceOf(b)
+	n := idx.namespaceOf(b)
 	n.blocks--
-	x.charged -= IndexBytesPerBlock(n.parts)
-	x.chargedTo[n.tenant.num] -= IndexBytesPerBlock(n.parts)
-	x.sums[n.parts].release(b.sums)
-	x.blocks.release(b.id)
+	idx.charged -= IndexBytesPerBlock(n.parts)
+	idx.chargedTo[n.tenant.num] -= IndexBytesPerBlock(n.parts)
+	idx.sums[n.parts].release(b.sums)
+	idx.blocks.release(b.id)
 	*b = block{epoch: b.epoch + 1}
 }
 
 // sumsOf returns a block's page checksums by part. Those of absent pages are arbitrary.
-func (x *index) sumsOf(b *block) []uint64 {
-	parts := x.namespaceOf(b).parts
-	return x.sums[parts].row(b.sums, parts)
+func (idx *index) sumsOf(b *block) []uint64 {
+	parts := idx.namespaceOf(b).parts
+	return idx.sums[parts].row(b.sums, parts)
 }
 
 // describePage describes a stored page to a driver. It leaves out the key, which is too slow to
 // compute under the lock; see setStorageKeys.
-func (x *index) describePage(b *block, part int) Page {
-	n := x.namespaceOf(b)
+func (idx *index) describePage(b *block, part int) Page {
+	n := idx.namespaceOf(b)
 	return Page{
 		ID:    paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.hash}, Part: part},
 		Bytes: n.bytes[part],
-		Sum:   x.sumsOf(b)[part],
+		Sum:   idx.sumsOf(b)[part],
 		Meta:  packMeta(b),
 
 		Generation: n.generation,
@@ -269,54 +271,54 @@ func setStorageKeys(pages []Page) {
 }
 
 // setPriority replaces a block's priority. A zero ttl makes it permanent.
-func (x *index) setPriority(b *block, priority uint8, ttl priorityTTL) {
+func (idx *index) setPriority(b *block, priority uint8, ttl priorityTTL) {
 	b.priority = priority
 	if ttl.until != 0 {
 		b.flags |= hasTTL
-		x.ttls[b.id] = ttl
+		idx.ttls[b.id] = ttl
 	} else if b.has(hasTTL) {
 		b.flags &^= hasTTL
-		delete(x.ttls, b.id)
+		delete(idx.ttls, b.id)
 	}
 }
 
-func (x *index) ttlOf(b *block) priorityTTL {
+func (idx *index) ttlOf(b *block) priorityTTL {
 	if !b.has(hasTTL) {
 		return priorityTTL{}
 	}
-	return x.ttls[b.id]
+	return idx.ttls[b.id]
 }
 
 // priorityOf returns a block's priority, or 0 if its TTL has expired.
-func (x *index) priorityOf(b *block, now uint32) uint8 {
-	if b.has(hasTTL) && x.ttls[b.id].until <= now {
+func (idx *index) priorityOf(b *block, now uint32) uint8 {
+	if b.has(hasTTL) && idx.ttls[b.id].until <= now {
 		return 0
 	}
 	return b.priority
 }
 
 // memoryBytes returns the memory use of the index's tables.
-func (x *index) memoryBytes() int64 {
-	bytes := x.blocks.bytes()
-	for i := range x.shards {
-		bytes += int64(len(x.shards[i].entries)) * 8
+func (idx *index) memoryBytes() int64 {
+	bytes := idx.blocks.bytes()
+	for i := range idx.shards {
+		bytes += int64(len(idx.shards[i].entries)) * 8
 	}
-	for i := range x.sums {
-		bytes += x.sums[i].bytes()
+	for i := range idx.sums {
+		bytes += idx.sums[i].bytes()
 	}
 	return bytes
 }
 
 // walk visits the blocks among the next workPerHold ids, starting at id from. visit may remove its
 // block and release the lock. walk returns the id to resume from, or 0 at the end.
-func (x *index) walk(from blockID, visit func(b *block)) blockID {
+func (idx *index) walk(from blockID, visit func(b *block)) blockID {
 	id := from
-	for ; id <= x.blocks.last && id < from+workPerHold; id++ {
-		if b := x.at(id); b.id != 0 {
+	for ; id <= idx.blocks.last && id < from+workPerHold; id++ {
+		if b := idx.at(id); b.id != 0 {
 			visit(b)
 		}
 	}
-	if id > x.blocks.last {
+	if id > idx.blocks.last {
 		return 0
 	}
 	return id

@@ -38,7 +38,7 @@ type flow struct {
 	discardedPages int  // sources that failed reads have removed
 }
 
-// waiter identifies who waits for a transfer.
+// waiter identifies the flow and row that wait for a transfer.
 type waiter struct {
 	flow *flow
 	row  int // chosen by the flow's owner
@@ -185,6 +185,7 @@ func (l *lane) nextQueue() int {
 	for i, q := range l.waiting {
 		atLimit := q.runningPages >= l.flowPages || q.runningBytes+q.transfers.front().bytes > l.flowBytes
 		switch {
+		// Skip a flow that has reached its limit on running work.
 		case q.running >= 2 && atLimit:
 		case q.flow.priority == demandPriority || (l.turns+1)%fairTurn == 0:
 			return i
@@ -257,7 +258,7 @@ const (
 	slowReadTime  = 10 * time.Millisecond
 )
 
-// record adds a successful transfer. backlog says that more work was waiting when it ended.
+// record adds a successful transfer. backlog is true if more work was waiting when it ended.
 func (m *rateMeter) record(start, end time.Time, bytes int64, backlog bool) {
 	took := end.Sub(start)
 	rate := m.rate(end)

@@ -120,7 +120,7 @@ func (l *level) setQuota(s *share, quota int64) {
 	s.quota = quota
 }
 
-// assured returns the bytes that a tenant can expect however much the others want.
+// assured returns the bytes that a tenant can count on regardless of other tenants' demand.
 func (l *level) assured(s *share) int64 {
 	if s.quota > 0 {
 		return s.limit

@@ -157,8 +157,8 @@ func (l *loader) setPlanLocked(usable int) {
 	l.next = l.pinRowsLocked()
 }
 
-// giveUpLocked makes row i a miss. In ModePrefix, all later rows miss too.
-func (l *loader) giveUpLocked(i int, reason paging.Reason) {
+// markMissedLocked makes row i a miss. In ModePrefix, all later rows miss too.
+func (l *loader) markMissedLocked(i int, reason paging.Reason) {
 	if l.req.Mode == ModeSet {
 		l.setReasons(i, i+1, reason)
 		l.setPinsLocked(i, 0)
@@ -188,6 +188,7 @@ func (l *loader) startRowsLocked() allocFailure {
 		}
 
 		failure := l.advanceRowLocked(i)
+		// Move on after success. Otherwise wait for space, free some, or mark the row as a miss.
 		full := failure.reason == paging.ReasonNoSpace || failure.reason == paging.ReasonOverQuota
 		switch {
 		case !failure.failed() && isNew:
@@ -203,7 +204,7 @@ func (l *loader) startRowsLocked() allocFailure {
 			if full {
 				l.countAllocFailureLocked(i, failure.reason)
 			}
-			l.giveUpLocked(i, failure.reason)
+			l.markMissedLocked(i, failure.reason)
 		}
 	}
 	return allocFailure{}
@@ -300,8 +301,8 @@ func (l *loader) releaseTailLocked(i int) bool {
 	return false
 }
 
-// countAllocFailureLocked counts a row of a set that found no space. Giving up a row with resident
-// pages may make space for the next one, so that resets the count.
+// countAllocFailureLocked counts a row of a set that found no space. Unpinning a missed row with
+// resident pages may make space for the next one, so such a row resets the count.
 func (l *loader) countAllocFailureLocked(i int, reason paging.Reason) {
 	if b := l.blockLocked(i); l.req.Mode == ModePrefix || (b != nil && !l.target.parts(b).IsEmpty()) {
 		l.allocFailures = 0

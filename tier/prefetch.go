@@ -8,7 +8,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// maxLoadingPrefetches limits the prefetches that load at the same time. One tenant can have 1,024.
+// maxLoadingPrefetches limits the prefetches that load at the same time. It is chosen so that
+// paging.WithinShare allows one tenant 1,024 of them.
 const maxLoadingPrefetches = 1365
 
 // PrefetchRequest describes a Prefetch.

@@ -76,8 +76,8 @@ type writeStep struct {
 // maxStepGapSeconds is the longest pause between two steps of one chain.
 const maxStepGapSeconds = 10
 
-// chainStart returns when the chain began whose positions [first, end) are being written. p is its
-// prompt, or nil; the chain is then taken to be the one that was last written up to first.
+// chainStart returns the start time of the chain whose positions [first, end) are being written. p
+// is its prompt. If p is nil, the write is assumed to continue the latest one that ended at first.
 //
 // New blocks count as last used at that time. Otherwise a chain's tail would look more recent than
 // its head, and a restart or a smaller disk would keep the useless end.

@@ -48,10 +48,10 @@ func (h *Hierarchy) CheckQuotas(quotas map[string]Quota) error {
 		}
 	}
 
-	left := c.disk.budget
+	unassigned := c.disk.budget
 	for _, q := range quotas {
-		left -= q.DiskBytes
-		if q.DiskBytes < 0 || (left < 0 && len(c.disks) > 0) {
+		unassigned -= q.DiskBytes
+		if q.DiskBytes < 0 || (unassigned < 0 && len(c.disks) > 0) {
 			return fmt.Errorf("NVMe tier: cannot guarantee quotas that total more than its %v; "+
 				"lower them or enlarge the tier: %w", units.Size(c.disk.budget), paging.ErrInvalid)
 		}

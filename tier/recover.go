@@ -153,6 +153,7 @@ func (r *recovery) rememberDrops(ns paging.NamespaceID, hashes []paging.BlockHas
 			if d.drops == nil {
 				d.drops = make(map[paging.BlockID]bool)
 			}
+			// Past the limit, record the zero hash, which makes addPage discard the whole namespace.
 			if len(d.drops) >= maxRememberedDrops {
 				hash = paging.BlockHash{}
 			}
@@ -166,7 +167,7 @@ func (r *recovery) rememberDrops(ns paging.NamespaceID, hashes []paging.BlockHas
 const evictionSamples = 32
 
 // makeRoomLocked reports whether the index has room for a recovered block, after evicting less
-// valuable ones. The disk policy does not know them yet, so it takes the worst of a sample.
+// valuable ones. The disk policy does not know them yet, so it evicts the worst of a sample.
 func (r *recovery) makeRoomLocked(n *namespace, meta uint64) bool {
 	c := r.catalog
 	for !c.index.hasRoom(n, r.maxIndexBytes) {
@@ -259,6 +260,7 @@ func (r *recovery) restoreOrderLocked() {
 		r.mu.Lock()
 		from = c.index.walk(from, func(b *block) {
 			if cp := c.disk.copyOf(b); cp != nil && cp.units > 0 && !cp.has(inPolicy) {
+				// The key sorts by last use, then by descending chain position.
 				uses = append(uses, use{uint64(b.lastUsed)<<32 | uint64(math.MaxUint32-b.position), b.ref()})
 			}
 		})

@@ -95,12 +95,12 @@ func (r *retention) pin(b *block, until uint32) bool {
 	share := ram.shareOf(b)
 	bytes := r.catalog.index.namespaceOf(b).slotsOf(r.catalog.stored(b))
 	old, _ := r.pins.get(ram, b)
-	more := bytes - old.bytes
+	extraBytes := bytes - old.bytes
 
 	// The pins of other tenants do not count against a tenant's own part of RAM.
-	own := r.pins.bytes[share] + more
-	nodeFull := r.pins.totalBytes+more > ram.budget/pinShare
-	if own > share.limit/pinShare || (nodeFull && own > ram.assured(share)/pinShare) {
+	tenantBytes := r.pins.bytes[share] + extraBytes
+	nodeFull := r.pins.totalBytes+extraBytes > ram.budget/pinShare
+	if tenantBytes > share.limit/pinShare || (nodeFull && tenantBytes > ram.assured(share)/pinShare) {
 		return false
 	}
 

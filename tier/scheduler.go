@@ -182,6 +182,7 @@ func (s *scheduler) addWaiterLocked(w waiter, t *transfer) {
 		f.clock.addRunning(t.lane.stage, 1)
 	}
 
+	// Prune finished transfers once they make up about half of the list.
 	if len(f.transfers) > 2*f.pendingPages {
 		f.transfers = slices.DeleteFunc(f.transfers, func(t *transfer) bool { return t.state == transferDone })
 	}
@@ -204,6 +205,7 @@ func (s *scheduler) withdrawLocked(f *flow, firstRow int) {
 	}
 	f.results = slices.DeleteFunc(f.results, func(r transferResult) bool { return r.row >= firstRow })
 
+	// Rebuild the queues with only the transfers that the flow still waits for.
 	for _, q := range f.queues {
 		for held := q.clear(); held.len() > 0; {
 			if t := held.pop(); slices.ContainsFunc(t.waiters, func(w waiter) bool { return w.flow == f }) {

@@ -63,12 +63,12 @@ func (h *Hierarchy) Scrub(ctx context.Context, req ScrubRequest) (ScrubResult, e
 			continue
 		}
 
-		name := paging.BlockID{Namespace: index.namespaceOf(b).id, Hash: b.hash}
+		blockKey := paging.BlockID{Namespace: index.namespaceOf(b).id, Hash: b.hash}
 		for _, page := range h.inspectPagesLocked(ctx, b, v) {
 			result.Pages++
 			result.Bytes += page.Bytes
 			if page.Verdict != verdictOK {
-				result.Damaged = append(result.Damaged, DamagedPage{Block: name, PageInfo: page})
+				result.Damaged = append(result.Damaged, DamagedPage{Block: blockKey, PageInfo: page})
 			}
 		}
 

@@ -11,7 +11,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// urgency orders dirty blocks for write-back, and decides who gets a limited write budget.
+// urgency orders dirty blocks for write-back, and decides which get a limited write budget.
 type urgency uint8
 
 const (
@@ -260,6 +260,7 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 		c.dirty.queue(n.tenant, flushEventually).pushBack(b.id, n.allSlots)
 		return true
 	}
+	// Skip the write if there is nothing to write, or the tenant's disk quota has no room for it.
 	if parts.IsEmpty() || !f.evictForQuotaLocked(c.disk.shareOf(b), bytes) {
 		if !parts.IsEmpty() {
 			if c.disk.shareOf(b).reserved > 0 {

@@ -9,8 +9,8 @@ import (
 // makeSpace evicts in policy order until about the given bytes are freed on the batch's disk, and
 // reports whether it freed any. Victims on other full disks make space for their next batches.
 //
-// fragmented says that doing so has repeatedly failed to free slots of the right size. The driver
-// then chooses the victims.
+// The caller sets fragmented if policy order has repeatedly failed to free slots of the right size.
+// The driver then chooses the victims.
 func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -107,9 +107,9 @@ func (f *flusher) evictForQuotaLocked(s *share, bytes int64) bool {
 	return true
 }
 
-// donorLocked picks the tenant to evict from. Quotas are guaranteed, so only what lies beyond them
-// counts: the writer evicts its own blocks if it has an equal share of that, and otherwise those of
-// the largest user.
+// donorLocked picks the tenant to evict from. Quotas are guaranteed, so only usage beyond them
+// counts. The writer evicts its own blocks if its excess is at least the average, and otherwise
+// those of the tenant with the largest excess.
 func (f *flusher) donorLocked(writer *share) *share {
 	var total, users int64
 	largest := writer

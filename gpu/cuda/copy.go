@@ -138,19 +138,19 @@ func (s *stream) copyParts(batch []gpu.Copy, n int, queue func(part []gpu.Copy) 
 
 func (s *stream) copyByKernel(batch []gpu.Copy) error {
 	// Upload the source and destination address lists, then launch over them.
-	list := 8 * len(batch)
-	x := s.allocScratchLocked(2 * list)
+	listBytes := 8 * len(batch)
+	buf := s.allocScratchLocked(2 * listBytes)
 	for i, c := range batch {
-		binary.LittleEndian.PutUint64(x.host[8*i:], uint64(c.Src))
-		binary.LittleEndian.PutUint64(x.host[list+8*i:], uint64(c.Dst))
+		binary.LittleEndian.PutUint64(buf.host[8*i:], uint64(c.Src))
+		binary.LittleEndian.PutUint64(buf.host[listBytes+8*i:], uint64(c.Dst))
 	}
 
-	if err := x.upload(s, 2*list); err != nil {
+	if err := buf.upload(s, 2*listBytes); err != nil {
 		return err
 	}
 
-	src := uint64(x.device)
-	dst := uint64(x.device) + uint64(list)
+	src := uint64(buf.device)
+	dst := uint64(buf.device) + uint64(listBytes)
 	n := uint32(len(batch))
 	bytes := uint32(batch[0].Bytes)
 	threads := min(256, (bytes/16+31)/32*32)

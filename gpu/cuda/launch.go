@@ -112,9 +112,9 @@ func (s *stream) attention(a *gpu.Attention) error {
 	grid[0] = uint32(splits)
 
 	// Scratch layout: block table, sequence lengths, then the partial results of the splits.
-	tables := 4 * (len(a.Table) + len(a.SeqLens))
-	parts := (tables + 255) &^ 255
-	size := parts
+	tableBytes := 4 * (len(a.Table) + len(a.SeqLens))
+	partialsOffset := (tableBytes + 255) &^ 255
+	size := partialsOffset
 	if splits > 1 {
 		if err := s.dev.load("decode_bf16", combine); err != nil {
 			return err
@@ -123,27 +123,27 @@ func (s *stream) attention(a *gpu.Attention) error {
 	}
 
 	return s.submit(a.Name(), a.Spans, cost{3, size}, func() error {
-		x := s.allocScratchLocked(size)
+		buf := s.allocScratchLocked(size)
 		for i, p := range a.Table {
-			binary.LittleEndian.PutUint32(x.host[4*i:], uint32(p))
+			binary.LittleEndian.PutUint32(buf.host[4*i:], uint32(p))
 		}
 
-		lens := 4 * len(a.Table)
+		lensOffset := 4 * len(a.Table)
 		for i, n := range a.SeqLens {
-			binary.LittleEndian.PutUint32(x.host[lens+4*i:], uint32(n))
+			binary.LittleEndian.PutUint32(buf.host[lensOffset+4*i:], uint32(n))
 		}
 
-		if err := x.upload(s, tables); err != nil {
+		if err := buf.upload(s, tableBytes); err != nil {
 			return err
 		}
 
-		device := uint64(x.device)
+		device := uint64(buf.device)
 		args := attentionArgs{
 			q:           uint64(a.Q),
 			pool:        uint64(a.Pool),
 			table:       device,
-			seqLens:     device + uint64(lens),
-			part:        device + uint64(parts),
+			seqLens:     device + uint64(lensOffset),
+			part:        device + uint64(partialsOffset),
 			out:         uint64(a.Out),
 			pageStride:  a.PageStride,
 			kOff:        a.KOffset,
@@ -215,20 +215,20 @@ func (s *stream) pageSum(k *gpu.PageSum) error {
 }
 
 func (s *stream) sumPart(k *gpu.PageSum, chunks int) error {
-	list := 8 * len(k.Pages)
-	size := list * (1 + chunks)
+	listBytes := 8 * len(k.Pages)
+	size := listBytes * (1 + chunks)
 	return s.submit(k.Name(), k.Spans, cost{3, size}, func() error {
-		x := s.allocScratchLocked(size)
+		buf := s.allocScratchLocked(size)
 		for i, p := range k.Pages {
-			binary.LittleEndian.PutUint64(x.host[8*i:], uint64(p))
+			binary.LittleEndian.PutUint64(buf.host[8*i:], uint64(p))
 		}
 
-		if err := x.upload(s, list); err != nil {
+		if err := buf.upload(s, listBytes); err != nil {
 			return err
 		}
 
-		pages := uint64(x.device)
-		sums := uint64(x.device) + uint64(list)
+		pages := uint64(buf.device)
+		sums := uint64(buf.device) + uint64(listBytes)
 		out := uint64(k.Out)
 		bytes := uint64(k.Bytes)
 		chunks := uint32(chunks)

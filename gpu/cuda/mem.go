@@ -218,13 +218,13 @@ func (d *Device) Register(b []byte) (gpu.Mem, error) {
 		return nil, &gpu.ArgError{Op: "register", Arg: "b", Got: int64(len(b)), Want: "page-aligned memory"}
 	}
 
-	whole := (len(b) + page - 1) / page * page // the OS page size may exceed b's granularity
+	roundedBytes := (len(b) + page - 1) / page * page // the OS page size may exceed b's granularity
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
 	m := &mem{dev: d, size: int64(len(b)), host: b}
 	err := d.callWithoutLock(func() error {
-		if err := d.lib.registerHost(b, whole); err != nil {
+		if err := d.lib.registerHost(b, roundedBytes); err != nil {
 			return err
 		}
 

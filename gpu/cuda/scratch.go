@@ -31,21 +31,21 @@ type piece struct {
 }
 
 // find frees the pieces of completed operations and returns an offset with n free bytes.
-func (x *scratch) find(n int, done int64) (at int, ok bool) {
-	for len(x.pieces) > 0 && x.pieces[0].until <= done {
-		x.pieces = x.pieces[1:]
+func (buf *scratch) find(n int, done int64) (at int, ok bool) {
+	for len(buf.pieces) > 0 && buf.pieces[0].until <= done {
+		buf.pieces = buf.pieces[1:]
 	}
 
-	if len(x.pieces) == 0 {
-		return 0, n <= x.size
+	if len(buf.pieces) == 0 {
+		return 0, n <= buf.size
 	}
 
-	first := x.pieces[0].from
-	last := x.pieces[len(x.pieces)-1].to
+	first := buf.pieces[0].from
+	last := buf.pieces[len(buf.pieces)-1].to
 	switch {
 	case last <= first: // the ring has wrapped
 		return last, last+n <= first
-	case last+n <= x.size:
+	case last+n <= buf.size:
 		return last, true
 	}
 	return 0, n <= first
@@ -60,10 +60,10 @@ type area struct {
 // allocScratchLocked claims n bytes for the operation being queued. lockWhenReady has ensured that
 // they fit.
 func (s *stream) allocScratchLocked(n int) area {
-	x := s.scratch
-	at, _ := x.find(n, s.done)
-	x.pieces = append(x.pieces, piece{at, at + align(n), s.queued})
-	return area{x.host[at:][:n], x.device + uintptr(at)}
+	buf := s.scratch
+	at, _ := buf.find(n, s.done)
+	buf.pieces = append(buf.pieces, piece{at, at + align(n), s.queued})
+	return area{buf.host[at:][:n], buf.device + uintptr(at)}
 }
 
 // align rounds n up to CUDA's 256-byte allocation alignment.
@@ -77,32 +77,33 @@ func (a area) upload(s *stream, n int) error {
 // growLocked ensures a scratch buffer of at least n bytes. It may release dev.mu.
 func (s *stream) growLocked(n int) error {
 	d := s.dev
-	i := slices.IndexFunc(d.spare, func(x *scratch) bool { return x.size >= n })
-	var x *scratch
+	i := slices.IndexFunc(d.spare, func(buf *scratch) bool { return buf.size >= n })
+	var buf *scratch
 	if i >= 0 {
-		x = d.spare[i]
+		buf = d.spare[i]
 		d.spare = slices.Delete(d.spare, i, i+1)
 	} else {
-		x = &scratch{size: max(scratchBytes, 1<<bits.Len(uint(n-1)))}
-		if err := d.callWithoutLock(func() error { return x.allocate(d.lib) }); err != nil {
+		buf = &scratch{size: max(scratchBytes, 1<<bits.Len(uint(n-1)))}
+		if err := d.callWithoutLock(func() error { return buf.allocate(d.lib) }); err != nil {
 			return fmt.Errorf("gpu/cuda: allocate scratch memory: %w", err)
 		}
 	}
 
 	// The stream may have changed while the lock was released.
 	if s.closed || (s.scratch != nil && s.scratch.size >= n) {
-		d.spare = append(d.spare, x)
+		d.spare = append(d.spare, buf)
 		return nil
 	}
 	if s.scratch != nil {
 		s.retired = append(s.retired, s.scratch)
 	}
-	s.scratch = x
+	s.scratch = buf
 	return nil
 }
 
-func (x *scratch) allocate(lib *library) error {
-	host, err := syscall.Mmap(-1, 0, x.size, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
+func (buf *scratch) allocate(lib *library) error {
+	host, err := syscall.Mmap(-1, 0, buf.size, syscall.PROT_READ|syscall.PROT_WRITE,
+		syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		return err
 	}
@@ -111,14 +112,14 @@ func (x *scratch) allocate(lib *library) error {
 		return errors.Join(err, syscall.Munmap(host))
 	}
 
-	if err := lib.call(memAlloc, uintptr(unsafe.Pointer(&x.device)), uintptr(x.size)); err != nil {
+	if err := lib.call(memAlloc, uintptr(unsafe.Pointer(&buf.device)), uintptr(buf.size)); err != nil {
 		return errors.Join(err, lib.call(memHostUnregister, uintptr(unsafe.Pointer(&host[0]))), syscall.Munmap(host))
 	}
-	x.host = host
+	buf.host = host
 	return nil
 }
 
-func (x *scratch) release(lib *library) error {
-	err := errors.Join(lib.call(memFree, x.device), lib.call(memHostUnregister, uintptr(unsafe.Pointer(&x.host[0]))))
-	return errors.Join(err, syscall.Munmap(x.host))
+func (buf *scratch) release(lib *library) error {
+	err := errors.Join(lib.call(memFree, buf.device), lib.call(memHostUnregister, uintptr(unsafe.Pointer(&buf.host[0]))))
+	return errors.Join(err, syscall.Munmap(buf.host))
 }

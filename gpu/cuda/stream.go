@@ -241,11 +241,11 @@ func (s *stream) Record() (gpu.Fence, error) {
 
 // Wait implements gpu.Stream.
 func (s *stream) Wait(f gpu.Fence) error {
-	h, ok := f.(fence)
-	if !ok || h.stream.dev != s.dev {
+	other, ok := f.(fence)
+	if !ok || other.stream.dev != s.dev {
 		return fmt.Errorf("%w: wait for a fence of another device", gpu.ErrArgument)
 	}
-	if h.stream == s { // stream order already guarantees it
+	if other.stream == s { // stream order already guarantees it
 		return nil
 	}
 
@@ -255,8 +255,8 @@ func (s *stream) Wait(f gpu.Fence) error {
 	}
 	defer s.dev.mu.Unlock()
 
-	for _, m := range h.stream.marks {
-		if m.at >= h.at && h.stream.done < h.at {
+	for _, m := range other.stream.marks {
+		if m.at >= other.at && other.stream.done < other.at {
 			return s.enqueueLocked("wait", nil, n,
 				func() error { return s.dev.lib.call(streamWaitEvent, s.handle, m.event, 0) })
 		}
@@ -300,8 +300,8 @@ func (s *stream) destroyLocked() error {
 		s.retired = append(s.retired, s.scratch)
 	}
 
-	for _, x := range s.retired {
-		x.pieces = nil
+	for _, buf := range s.retired {
+		buf.pieces = nil
 	}
 
 	s.dev.spare = append(s.dev.spare, s.retired...)

@@ -230,14 +230,14 @@ func (s *stream) Launch(k gpu.Kernel) error {
 func (s *stream) attention(a *gpu.Attention, held []*mem) {
 	q := sliceOf(held, a.Q, a.QBytes())
 	out := sliceOf(held, a.Out, a.OutBytes())
-	var top int32
+	var maxPage int32
 	for b, n := range a.SeqLens {
 		for _, page := range a.Table[b*a.MaxPages+a.Start(b)/a.Tokens:][:(int(n)+a.Tokens-1)/a.Tokens-a.Start(b)/a.Tokens] {
-			top = max(top, page)
+			maxPage = max(maxPage, page)
 		}
 	}
 	pages := held[len(held)-1] // any allocation can serve as the base pointer
-	pool := pages.uncheckedSlice(a.Pool, a.PoolBytes(int(top)+1))
+	pool := pages.uncheckedSlice(a.Pool, a.PoolBytes(int(maxPage)+1))
 	attn.Decoder{ISA: attn.Supported()[0], Workers: s.dev.cfg.Workers}.Decode(a, q, pool, out)
 }
 
@@ -289,14 +289,14 @@ func (s *stream) Record() (gpu.Fence, error) {
 
 // Wait implements gpu.Stream.
 func (s *stream) Wait(f gpu.Fence) error {
-	h, ok := f.(fence)
-	if !ok || h.stream.dev != s.dev {
+	other, ok := f.(fence)
+	if !ok || other.stream.dev != s.dev {
 		return fmt.Errorf("%w: wait for a fence of another device", gpu.ErrArgument)
 	}
-	if h.stream == s { // stream order already guarantees it
+	if other.stream == s { // stream order already guarantees it
 		return nil
 	}
-	return s.put(work{run: func() { h.wait(func() bool { return false }) }})
+	return s.put(work{run: func() { other.wait(func() bool { return false }) }})
 }
 
 // Close implements gpu.Stream.
@@ -325,12 +325,12 @@ func (f fence) Done() (bool, error) {
 }
 
 func (f fence) Wait(ctx context.Context) error {
-	wake := context.AfterFunc(ctx, func() {
+	stop := context.AfterFunc(ctx, func() {
 		f.stream.mu.Lock()
 		defer f.stream.mu.Unlock()
 		f.stream.change.Broadcast()
 	})
-	defer wake()
+	defer stop()
 	f.wait(func() bool { return ctx.Err() != nil })
 	if done, _ := f.Done(); !done {
 		return fmt.Errorf("gpu/host: wait for a fence: %w", context.Cause(ctx))

@@ -282,7 +282,7 @@ func (a *Arena[M]) forgetLocked(e *extent[M]) {
 	if e.tenant != nil {
 		e.tenant.held -= e.size
 		e.recipient.wantedUntil = time.Now().Add(claimTimeout)
-		a.mu.recalled = slices.DeleteFunc(a.mu.recalled, func(x *extent[M]) bool { return x == e })
+		a.mu.recalled = slices.DeleteFunc(a.mu.recalled, func(other *extent[M]) bool { return other == e })
 	}
 
 	a.setTableLocked(e.number(), nil)

@@ -88,11 +88,11 @@ func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) erro
 func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.Time) *extent[M] {
 	// The tenant's own extents are no use if they are too small for its pages.
 	tooSmall := func(e *extent[M]) bool { return a.slotSpace(e.size) < slot }
-	if _, willing := a.donatableLocked(t, now); willing {
+	if _, canDonate := a.donatableLocked(t, now); canDonate {
 		noneFits := !slices.ContainsFunc(t.extents, func(e *extent[M]) bool { return !tooSmall(e) })
-		hopeless := a.nextExtentBytesLocked(t, slot, t.held+a.roomLocked(t)) == 0
+		cannotFit := a.nextExtentBytesLocked(t, slot, t.held+a.roomLocked(t)) == 0
 		e := cheapestExtent(t, func(e *extent[M]) bool { return tooSmall(e) && (e.slots == 0 || noneFits) })
-		if e != nil && !hopeless {
+		if e != nil && !cannotFit {
 			return e
 		}
 	}
@@ -103,9 +103,9 @@ func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.T
 	var best *extent[M]
 	var bestExcess int64
 	for _, donor := range a.mu.tenants {
-		active, willing := a.donatableLocked(donor, now)
+		active, canDonate := a.donatableLocked(donor, now)
 		excess := active - donor.guarantee
-		if donor == t || !willing || excess <= 0 {
+		if donor == t || !canDonate || excess <= 0 {
 			continue
 		}
 
@@ -128,7 +128,7 @@ func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.T
 
 // donatableLocked returns the bytes of t's extents that are in service, and whether t keeps up with
 // the recalls that it already has.
-func (a *Arena[M]) donatableLocked(t *tenant[M], now time.Time) (active int64, willing bool) {
+func (a *Arena[M]) donatableLocked(t *tenant[M], now time.Time) (active int64, canDonate bool) {
 	active = t.held
 	slowDrains, overdue := 0, false
 	for _, e := range a.mu.recalled {
@@ -220,7 +220,7 @@ func (a *Arena[M]) retireLocked(e *extent[M]) {
 	t := e.tenant
 	e.unpark()
 	_ = t.allocs[e.node].RemoveExtent(e.number()) // cannot fail: the extent is empty
-	t.extents = slices.DeleteFunc(t.extents, func(x *extent[M]) bool { return x == e })
+	t.extents = slices.DeleteFunc(t.extents, func(other *extent[M]) bool { return other == e })
 
 	e.state, e.retiredAt = retired, time.Now()
 	a.notifyLocked(t)
@@ -310,8 +310,9 @@ func (a *Arena[M]) reviewRecalls(now time.Time) (unmapped []*extent[M], poll tim
 	return unmapped, poll
 }
 
-// closeRetired drops the node's own references to an extent. If other processes had it, their word
-// is not enough: it stays charged until the kernel frees it. Device memory offers no such proof.
+// closeRetired drops the node's own references to an extent. If other processes had mapped it,
+// their confirmation is not trusted: it stays charged until the kernel frees it. That cannot be
+// verified for device memory.
 func (a *Arena[M]) closeRetired(e *extent[M], watcher *shm.FreeWatcher[*extent[M]]) {
 	watched := false
 	if descriptors := a.cfg.Descriptors(e.id, e.mem); e.shared {

@@ -185,19 +185,20 @@ func (a *Arena[M]) HeldBy(name string) int64 {
 // roomLocked returns how many more bytes of extents t may take now. It can be negative.
 func (a *Arena[M]) roomLocked(t *tenant[M]) int64 {
 	own := t.held + t.pending
+	// unheld is the capacity that no tenant holds. lendable also excludes other tenants' guarantees.
 	unheld, lendable := a.capacity-own, a.capacity-own
-	for _, x := range a.mu.tenants {
-		if x == t {
+	for _, other := range a.mu.tenants {
+		if other == t {
 			continue
 		}
 
 		// Memory that was recalled for a smaller tenant must not go back to a larger one.
-		claim := x.held + x.pending
+		claim := other.held + other.pending
 		unheld -= claim
-		if claim+x.wanted <= own {
-			claim += x.wanted
+		if claim+other.wanted <= own {
+			claim += other.wanted
 		}
-		lendable -= max(claim, x.guarantee)
+		lendable -= max(claim, other.guarantee)
 	}
 
 	// After SetQuotas, others may still hold part of a new guarantee.

@@ -37,9 +37,9 @@ func (h hole) units() tier.Ref { return h.end - h.start }
 // segmentSlots holds a segment's slots in disk order. They are grouped by the zone in which they
 // start, which bounds the cost of an insertion.
 type segmentSlots struct {
-	whole hole
-	used  int
-	zones [][]slot
+	bounds hole // spans the entire segment
+	used   int
+	zones  [][]slot
 }
 
 const zoneUnits = 8192
@@ -70,14 +70,14 @@ func newAllocator() *allocator {
 // addSegment adds a new segment of at most maxSegmentBytes.
 func (a *allocator) addSegment(id paging.ExtentID, bytes int64) {
 	start := refOf(paging.Location{Extent: id})
-	whole := hole{start, start + unitsOf(bytes)}
-	a.segments[id] = &segmentSlots{whole: whole, zones: make([][]slot, whole.units()/zoneUnits+1)}
-	a.addHole(whole)
+	bounds := hole{start, start + unitsOf(bytes)}
+	a.segments[id] = &segmentSlots{bounds: bounds, zones: make([][]slot, bounds.units()/zoneUnits+1)}
+	a.addHole(bounds)
 }
 
 // removeSegment removes an empty segment.
 func (a *allocator) removeSegment(id paging.ExtentID) {
-	a.removeHole(a.segments[id].whole)
+	a.removeHole(a.segments[id].bounds)
 	delete(a.segments, id)
 }
 
@@ -162,7 +162,7 @@ func (a *allocator) claim(r tier.Ref, bytes, owner uint32) bool {
 	if n := len(*zone); n == cap(*zone) {
 		*zone = append(make([]slot, 0, n+n/8+4), *zone...)
 	}
-	*zone = slices.Insert(*zone, i, slot{unit: uint32(r - s.whole.start), bytes: bytes, owner: owner})
+	*zone = slices.Insert(*zone, i, slot{unit: uint32(r - s.bounds.start), bytes: bytes, owner: owner})
 	s.used++
 	a.usedBytes += int64(roundUp(int(bytes)))
 	return true
@@ -196,7 +196,7 @@ func (a *allocator) free(r tier.Ref) {
 // or free.
 func (a *allocator) slotAt(r tier.Ref) *slot {
 	s := a.segments[locationOf(r).Extent]
-	if s == nil || r >= s.whole.end {
+	if s == nil || r >= s.bounds.end {
 		return nil
 	}
 	zone, i, found := s.search(r)
@@ -208,7 +208,7 @@ func (a *allocator) slotAt(r tier.Ref) *slot {
 
 // search returns the zone of r, and the position that a slot at r has or would have in it.
 func (s *segmentSlots) search(r tier.Ref) (zone *[]slot, i int, found bool) {
-	unit := uint32(r - s.whole.start)
+	unit := uint32(r - s.bounds.start)
 	zone = &s.zones[unit/zoneUnits]
 	i, found = slices.BinarySearchFunc(*zone, unit, func(s slot, unit uint32) int { return cmp.Compare(s.unit, unit) })
 	return zone, i, found
@@ -218,9 +218,9 @@ func (s *segmentSlots) search(r tier.Ref) (zone *[]slot, i int, found bool) {
 func (s *segmentSlots) slotsFrom(r tier.Ref) iter.Seq2[tier.Ref, slot] {
 	return func(yield func(tier.Ref, slot) bool) {
 		_, skip, _ := s.search(r)
-		for _, zone := range s.zones[(r-s.whole.start)/zoneUnits:] {
+		for _, zone := range s.zones[(r-s.bounds.start)/zoneUnits:] {
 			for _, slot := range zone[skip:] {
-				if !yield(s.whole.start+tier.Ref(slot.unit), slot) {
+				if !yield(s.bounds.start+tier.Ref(slot.unit), slot) {
 					return
 				}
 			}
@@ -251,7 +251,7 @@ func (a *allocator) reclaim(bytes uint32, movable func(owner uint32) bool) (owne
 		first++
 	}
 	for i := 0; i < len(ids) && !scan.done(); i++ {
-		scan.scanSegment(a.segments[ids[(first+i)%len(ids)]].whole.start)
+		scan.scanSegment(a.segments[ids[(first+i)%len(ids)]].bounds.start)
 	}
 
 	for _, s := range scan.best {
@@ -278,7 +278,7 @@ func (c *reclaimScan) done() bool {
 // scanSegment slides a window of movable slots from a ref to the end of its segment.
 func (c *reclaimScan) scanSegment(from tier.Ref) {
 	segment := c.alloc.segments[locationOf(from).Extent]
-	if segment.whole.units() < c.units {
+	if segment.bounds.units() < c.units {
 		return
 	}
 
@@ -312,8 +312,8 @@ func (c *reclaimScan) scanSegment(from tier.Ref) {
 // freedUnits returns the length of the hole that freeing consecutive slots would leave.
 func (c *reclaimScan) freedUnits(segment *segmentSlots, window []slot) tier.Ref {
 	last := window[len(window)-1]
-	start := segment.whole.start + tier.Ref(window[0].unit)
-	end := segment.whole.start + tier.Ref(last.unit) + unitsOf(last.bytes)
+	start := segment.bounds.start + tier.Ref(window[0].unit)
+	end := segment.bounds.start + tier.Ref(last.unit) + unitsOf(last.bytes)
 	if before, ok := c.alloc.holeAt(start - 1); ok {
 		start = before.start
 	}

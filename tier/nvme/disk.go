@@ -225,12 +225,13 @@ func (f *diskFile) ReadAt(bufs [][]byte, offset int64) error {
 	if err != nil {
 		return err
 	}
-	closed := conn.Control(func(uintptr) { err = f.read(bufs, offset) })
-	return cmp.Or(closed, err)
+	controlErr := conn.Control(func(uintptr) { err = f.read(bufs, offset) })
+	return cmp.Or(controlErr, err)
 }
 
 func (f *diskFile) read(bufs [][]byte, offset int64) error {
 	err := f.readWhole(unix.Preadv, bufs, offset)
+	// O_DIRECT rejects unaligned memory with EINVAL. Such pages are reread through a bounce buffer.
 	unaligned := errors.Is(err, unix.EINVAL)
 	if err != nil && !unaligned {
 		return err
@@ -259,11 +260,11 @@ type tail struct{ partial, unit []byte }
 func (f *diskFile) wholeUnits(bufs [][]byte) (vec [][]byte, tails []tail, bounce []byte) {
 	vec = make([][]byte, 0, len(bufs)+1)
 	for _, b := range bufs {
-		whole := len(b) &^ (paging.UnitBytes - 1)
-		if whole > 0 {
-			vec = append(vec, b[:whole:whole])
+		aligned := len(b) &^ (paging.UnitBytes - 1)
+		if aligned > 0 {
+			vec = append(vec, b[:aligned:aligned])
 		}
-		if whole == len(b) {
+		if aligned == len(b) {
 			continue
 		}
 
@@ -271,7 +272,7 @@ func (f *diskFile) wholeUnits(bufs [][]byte) (vec [][]byte, tails []tail, bounce
 			bounce = f.bounces.get()
 		}
 		unit := bounce[len(tails)*paging.UnitBytes:][:paging.UnitBytes]
-		tails = append(tails, tail{b[whole:], unit})
+		tails = append(tails, tail{b[aligned:], unit})
 		vec = append(vec, unit)
 	}
 	return vec, tails, bounce

@@ -90,7 +90,7 @@ func (t *Tier) awaitDeletes(ctx context.Context, id paging.ExtentID) error {
 	var dead []tier.Ref
 	t.mu.Lock()
 	if s := t.alloc.segments[id]; s != nil {
-		for r, slot := range s.slotsFrom(s.whole.start) {
+		for r, slot := range s.slotsFrom(s.bounds.start) {
 			if slot.owner == deadOwner {
 				dead = append(dead, r)
 			}

@@ -270,7 +270,7 @@ func (t *Tier) reader() {
 	}
 }
 
-// verify checks dst against the page's checksum, and tells a misplaced page from plain corruption.
+// verify checks dst against the page's checksum, and distinguishes a misplaced page from corruption.
 func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
 	sum := paging.Checksum(dst)
 	if sum == p.Sum {
@@ -324,10 +324,10 @@ func (t *Tier) identify(ctx context.Context, sum uint64, bytes uint32) (record, 
 // find returns the first record with this checksum and size, or nil.
 func (m *manifest) find(ctx context.Context, sum uint64, bytes uint32) *record {
 	var found record
-	left := identifyRecords
+	remaining := identifyRecords
 	err := m.scan(ctx, nil, func(key, value []byte) error {
-		left--
-		if left < 0 {
+		remaining--
+		if remaining < 0 {
 			return context.DeadlineExceeded
 		}
 		rec, err := decodeRecord(key, value)

@@ -356,7 +356,7 @@ func (t *Tier) reclaimSegmentsLocked(bytes int64, mayFree func(owner uint32) boo
 		}
 
 		var found []uint32
-		for _, slot := range s.slotsFrom(s.whole.start) {
+		for _, slot := range s.slotsFrom(s.bounds.start) {
 			if !mayFree(slot.owner) {
 				break
 			}
@@ -417,11 +417,11 @@ func (t *Tier) dropEmptyLocked(now time.Time) {
 	}
 
 	t.emptySince = seen
-	over := t.heldBytes + t.segmentSize - t.cfg.BudgetBytes
+	excessBytes := t.heldBytes + t.segmentSize - t.cfg.BudgetBytes
 	for _, id := range empty {
 		s := t.segments[id]
 		idle := total-s.bytes >= t.cfg.PreallocateBytes && now.Sub(seen[id]) >= t.cfg.idleTimeout
-		tooSmall := t.waiting > 0 && over > 0 && s.bytes < t.segmentSize
+		tooSmall := t.waiting > 0 && excessBytes > 0 && s.bytes < t.segmentSize
 		if !idle && !tooSmall {
 			continue
 		}
@@ -430,7 +430,7 @@ func (t *Tier) dropEmptyLocked(now time.Time) {
 		delete(t.segments, id)
 		delete(t.emptySince, id)
 		total -= s.bytes
-		over -= s.bytes
+		excessBytes -= s.bytes
 		t.dropBytes += s.bytes
 		t.dropped = append(t.dropped, s)
 	}

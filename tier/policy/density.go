@@ -20,38 +20,38 @@ type classStats struct {
 	requests float64       // samples, each weighted by 1/request length
 }
 
-func (l *classStats) add(m *classStats) {
+func (s *classStats) add(other *classStats) {
 	for a := range ages {
-		l.hits[a] += m.hits[a]
-		l.survived[a] += m.survived[a]
+		s.hits[a] += other.hits[a]
+		s.survived[a] += other.survived[a]
 	}
-	l.blocks += m.blocks
-	l.requests += m.requests
+	s.blocks += other.blocks
+	s.requests += other.requests
 }
 
-func (l *classStats) halve() {
+func (s *classStats) halve() {
 	for a := range ages {
-		l.hits[a] /= 2
-		l.survived[a] /= 2
+		s.hits[a] /= 2
+		s.survived[a] /= 2
 	}
-	l.blocks /= 2
-	l.requests /= 2
+	s.blocks /= 2
+	s.requests /= 2
 }
 
 // perRequest returns the mean samples per request at a sampling rate of 1 in 1<<shift.
-func (l *classStats) perRequest(shift uint) float64 {
-	if l.requests == 0 {
+func (s *classStats) perRequest(shift uint) float64 {
+	if s.requests == 0 {
 		return 1
 	}
-	return max(1, l.blocks/(l.requests*float64(uint64(1)<<shift)))
+	return max(1, s.blocks/(s.requests*float64(uint64(1)<<shift)))
 }
 
 // updateHazard replaces model with the class's hazard rate: the probability of reuse at each age,
 // given none before. The incoming model acts as a prior with the weight of prior requests.
-func (l *classStats) updateHazard(model *[ages]float64, prior float64, shift uint) {
-	weight := prior * l.perRequest(shift)
+func (s *classStats) updateHazard(model *[ages]float64, prior float64, shift uint) {
+	weight := prior * s.perRequest(shift)
 	for a := range ages {
-		model[a] = (l.hits[a] + float64(weight*model[a])) / (l.hits[a] + l.survived[a] + weight)
+		model[a] = (s.hits[a] + float64(weight*model[a])) / (s.hits[a] + s.survived[a] + weight)
 	}
 }
 
@@ -74,6 +74,7 @@ func (d *density) compute(stats *[classes]classStats, shift uint) {
 		all.add(&stats[c])
 	}
 
+	// Each single-use class starts from the pooled hazard, and each turn class from the previous one.
 	var once, turn [ages]float64
 	all.updateHazard(&once, poolPrior, shift)
 	turn = once

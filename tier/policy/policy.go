@@ -78,7 +78,7 @@ var definitions = []definition{
 }
 
 func find(name string) (definition, error) {
-	i := slices.IndexFunc(definitions, func(m definition) bool { return m.name == name })
+	i := slices.IndexFunc(definitions, func(def definition) bool { return def.name == name })
 	if i < 0 {
 		return definition{}, fmt.Errorf("unknown eviction policy %q: want one of %s", name, strings.Join(Names(), ", "))
 	}
@@ -88,8 +88,8 @@ func find(name string) (definition, error) {
 // Names lists the policies, Default first.
 func Names() []string {
 	names := make([]string, len(definitions))
-	for i, m := range definitions {
-		names[i] = m.name
+	for i, def := range definitions {
+		names[i] = def.name
 	}
 	return names
 }
@@ -97,14 +97,14 @@ func Names() []string {
 // HeadFirst reports whether the named policy expects a request's blocks head first rather than tail
 // first. It is false for an unknown name.
 func HeadFirst(name string) bool {
-	m, err := find(name)
-	return err == nil && m.headFirst
+	def, err := find(name)
+	return err == nil && def.headFirst
 }
 
 // New returns an empty policy for the given capacity, which must be positive. blocks may be shared,
 // or nil for a private one. An unknown name returns an error that lists the valid ones.
 func New(name string, capacity int64, blocks *Blocks) (*Policy, error) {
-	m, err := find(name)
+	def, err := find(name)
 	if err != nil {
 		return nil, err
 	}
@@ -116,7 +116,7 @@ func New(name string, capacity int64, blocks *Blocks) (*Policy, error) {
 	}
 
 	return &Policy{
-		order:  m.order(blocks, min(capacity, maxCapacity)),
+		order:  def.order(blocks, min(capacity, maxCapacity)),
 		blocks: blocks,
 		parked: newList(),
 		expiry: newExpiry(),

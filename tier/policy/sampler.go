@@ -70,41 +70,41 @@ func ageStart(age int) uint32 {
 }
 
 // record processes one access by a request of the given length in blocks.
-func (s *sampler) record(o sample, blocks float64, resident int) {
+func (s *sampler) record(access sample, blocks float64, resident int) {
 	s.wait--
 	if s.wait < 0 {
 		s.wait = max(minRankInterval, resident/rankShare)
-		s.advance(o.tick)
+		s.advance(access.tick)
 		if s.returns >= minReturns {
 			s.density.compute(&s.stats, s.shift)
 		}
 	}
 
-	if !s.sampled(o.key) {
+	if !s.sampled(access.key) {
 		return
 	}
 
-	s.stats[o.class].blocks++
-	s.stats[o.class].requests += 1 / blocks
+	s.stats[access.class].blocks++
+	s.stats[access.class].requests += 1 / blocks
 
 	// If the key is already in the ring, this access is that entry's reuse.
-	if n, ok := s.lookup(o.key); ok {
-		s.hit(n, o.tick)
-		s.unindex(o.key)
+	if n, ok := s.lookup(access.key); ok {
+		s.hit(n, access.tick)
+		s.unindex(access.key)
 		s.returns += float64(uint64(1)<<s.shift) / blocks
 	}
 	if int(s.end-s.first) == len(s.ring) {
-		s.makeRoom(o.tick, resident)
+		s.makeRoom(access.tick, resident)
 
 		// makeRoom may have lowered the sampling rate.
-		if !s.sampled(o.key) {
+		if !s.sampled(access.key) {
 			return
 		}
 	}
 
 	ringIndex := s.end & s.mask()
-	s.ring[ringIndex] = o
-	s.insert(o.key, uint32(ringIndex))
+	s.ring[ringIndex] = access
+	s.insert(access.key, uint32(ringIndex))
 	s.end++
 	s.samples++
 	if s.samples == halfLife {
@@ -135,10 +135,10 @@ func (s *sampler) hit(n uint64, now uint32) {
 // advance moves the cursors past all entries that have outlived their age.
 func (s *sampler) advance(now uint32) {
 	for a := range ages - 1 {
-		c, over := s.cursors[a], ageStart(a+1)
+		c, ageEnd := s.cursors[a], ageStart(a+1)
 		for ; c < s.end; c++ {
 			e := s.ring[c&s.mask()]
-			if now-e.tick < over {
+			if now-e.tick < ageEnd {
 				break
 			}
 			if e.class != ended {

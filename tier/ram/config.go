@@ -90,8 +90,8 @@ func (c Config) withDefaults() (Config, error) {
 	switch {
 	case c.StagingBytes == 0:
 		c.StagingBytes = DefaultStagingBytes(c.BudgetBytes)
-		left := (c.BudgetBytes - arena.MinCapacity(c.Quotas, c.ExtentBytes)) &^ (paging.UnitBytes - 1)
-		c.StagingBytes = min(c.StagingBytes, max(c.StagingBytes/2, left))
+		afterQuotas := (c.BudgetBytes - arena.MinCapacity(c.Quotas, c.ExtentBytes)) &^ (paging.UnitBytes - 1)
+		c.StagingBytes = min(c.StagingBytes, max(c.StagingBytes/2, afterQuotas))
 	case c.StagingBytes < 0:
 		c.StagingBytes = 0
 	}

@@ -111,15 +111,15 @@ func (m *Mux) roundTrip(
 
 	select {
 	case m.queue <- req:
-	case a := <-c.done:
-		return a.msg, a.err
+	case res := <-c.done:
+		return res.msg, res.err
 	case <-ctx.Done():
 		return m.abandon(ctx, req.RequestId, c)
 	}
 
 	select {
-	case a := <-c.done:
-		return a.msg, a.err
+	case res := <-c.done:
+		return res.msg, res.err
 	case <-ctx.Done():
 		return m.abandon(ctx, req.RequestId, c)
 	}
@@ -133,8 +133,8 @@ func (m *Mux) abandon(ctx context.Context, id uint64, c *call) (*kvtierv1.Attach
 	delete(m.pending, id)
 	m.mu.Unlock()
 	if !waiting {
-		a := <-c.done
-		return a.msg, a.err
+		res := <-c.done
+		return res.msg, res.err
 	}
 	return nil, ContextError(ctx)
 }

@@ -33,8 +33,8 @@ func (c *Conn) watchdog() {
 		}
 
 		now := time.Now()
-		if b := c.callsStarted.Load(); b != started || c.inFlight() > 0 {
-			started = b
+		if calls := c.callsStarted.Load(); calls != started || c.inFlight() > 0 {
+			started = calls
 			idle = 0
 		} else {
 			idle++
@@ -56,7 +56,7 @@ func (c *Conn) watchdog() {
 	}
 }
 
-// inFlight returns the number of responses that the node owes.
+// inFlight returns the number of responses that are outstanding.
 func (c *Conn) inFlight() int {
 	n := int(c.activeRPCs.Load())
 	if c.Mux != nil {
@@ -77,12 +77,12 @@ func (c *Conn) requireResponse() {
 func (c *Conn) responseRequired() bool { return c.responses.Load() < c.wantResponses.Load() }
 
 func (c *Conn) tick(breaker *circuitBreaker, now time.Time) {
-	due := c.inFlight()
+	outstanding := c.inFlight()
 	if c.transfers.Load() > 0 && !c.responseRequired() {
-		due = 0 // on a slow network, responses queue behind page data
+		outstanding = 0 // on a slow network, responses queue behind page data
 	}
 
-	switch breaker.tick(now, due, c.responses.Load()) {
+	switch breaker.tick(now, outstanding, c.responses.Load()) {
 	case actionPing:
 		c.ping()
 	case actionTrip:

@@ -360,8 +360,8 @@ func (s *Set) MappedBytes() int64 {
 func PageLength(ref []byte) uint32 { return binary.LittleEndian.Uint32(ref[4:]) }
 
 // Resolve validates an untrusted table of slot references and appends the mappings that it uses to
-// into, once each and sorted by ID. Every non-empty slot must be aligned and lie inside a mapping of the right kind,
-// past its generation table.
+// into, once each and sorted by ID. Every non-empty slot must be aligned and lie inside a
+// mapping of the right kind, past its generation table.
 func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*Mapping) ([]*Mapping, error) {
 	var last *Mapping
 	for pos := 0; pos+paging.SlotBytes <= len(slots); pos += paging.SlotBytes {

@@ -211,7 +211,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
 
     def _store(self, scope: _Scope, rows: list[int], keys: list[Any], objects: list[Any]) -> int:
         """Store objects and return the bytes newly written. Raises KvtierError if any is not stored."""
-        out = 0
+        written_bytes = 0
         by_shape: dict[tuple[str, int], list[int]] = {}
         for row in rows:
             by_shape.setdefault(_shape_of_object(objects[row]), []).append(row)
@@ -231,8 +231,8 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             refused = [o for o in outcomes if not o.stored]
             if refused:
                 raise InvalidError(f"{len(refused)} of {len(batch)} objects were not stored: {refused[0].name}")
-            out += size * len(new)
-        return out
+            written_bytes += size * len(new)
+        return written_bytes
 
     def pop_completed_store_tasks(self) -> dict[int, Any]:
         with self._lock:
@@ -385,8 +385,8 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 log.debug("delete: %s", e)
                 continue
 
-            gone = (ItemOutcome.ACCEPTED, ItemOutcome.DEFERRED)
-            dropped = [key for key, outcome in zip(batch, outcomes, strict=True) if outcome in gone]
+            removed = (ItemOutcome.ACCEPTED, ItemOutcome.DEFERRED)
+            dropped = [key for key, outcome in zip(batch, outcomes, strict=True) if outcome in removed]
             if dropped:
                 self._notify_keys_deleted(dropped, [shape[1]] * len(dropped))
 
@@ -481,10 +481,10 @@ def _copy(lease: Lease, row: int, obj: Any) -> bool:
         page = lease.page(row)
         if page is None:
             return False
-        into = _buffer(obj, obj.get_size())
-        if into.size != page.size:
+        target = _buffer(obj, obj.get_size())
+        if target.size != page.size:
             return False
-        into[:] = page
+        target[:] = page
         del page
         lease.check()
     except KvtierError:

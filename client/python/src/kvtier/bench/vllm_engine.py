@@ -91,16 +91,16 @@ def _measure_start(
 @contextmanager
 def _engine(model: str, tokens: int, socket: str) -> Iterator[Connection]:
     """Run an engine process and yield its pipe. An empty socket means no connector."""
-    start = multiprocessing.get_context("spawn")
-    ours, theirs = start.Pipe()
-    process = start.Process(target=_serve, args=(theirs, model, tokens, socket))
+    context = multiprocessing.get_context("spawn")
+    parent_end, child_end = context.Pipe()
+    process = context.Process(target=_serve, args=(child_end, model, tokens, socket))
     process.start()
-    theirs.close()  # so that the child's exit causes EOF
+    child_end.close()  # so that the child's exit causes EOF
 
     try:
-        yield ours
+        yield parent_end
     finally:
-        ours.close()
+        parent_end.close()
         process.join(60)
         process.kill()
         process.join()

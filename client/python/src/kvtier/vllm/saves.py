@@ -84,6 +84,7 @@ class SavePlanner:
         if due and (retried := chain.skipped & ((1 << end) - 1)):
             chain.skipped ^= retried
             chain.retry_delay = min(2 * chain.retry_delay, _MAX_RETRY_DELAY)
+            # The lowest and highest set bits delimit the range to retry.
             first = (retried & -retried).bit_length() - 1
             self._save_range(chain, first, retried.bit_length(), retried >> first)
 
@@ -93,9 +94,9 @@ class SavePlanner:
 
     def _save_range(self, chain: Chain, first: int, end: int, retried: int) -> None:
         tables = self._manager.get_blocks(chain.request.request_id).blocks
-        own = self._pool.num_gpu_blocks  # higher IDs are borrowed pages, which are not in vLLM's tensors
+        native_blocks = self._pool.num_gpu_blocks  # higher IDs are borrowed pages, which are not in vLLM's tensors
         blocks = {
-            index: [block if block < own else 0 for block in group.block_ids(tables[index], first, end)]
+            index: [block if block < native_blocks else 0 for block in group.block_ids(tables[index], first, end)]
             for index, group in self._groups.items()
             if not group.recurrent
         }

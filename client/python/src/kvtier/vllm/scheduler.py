@@ -289,7 +289,7 @@ class Scheduler:
             if self._may_save(tracked):
                 self._saves.save_blocks(tracked.chain, tracked.computed // self._block)
 
-        # Recurrent states are updated in place. vLLM names the blocks that keep one for good.
+        # Recurrent states are updated in place. vLLM reports the blocks that hold a final one.
         for request_id, states in output.kv_connector_block_state.boundary_state_offloads.items():
             if (owner := self._requests.get(request_id)) is not None and self._may_save(owner):
                 for group, block, tokens in states:

@@ -71,12 +71,12 @@ class Worker:
             device=_device_uuid(self._device),
             max_hold=math.inf,  # a borrowed prefix is read for as long as requests share it
         )
-        slot_bytes = max((own.slot_bytes for own in self._shards.values()), default=0)
-        saving, *loading = (blocks.new_copier(self._device, slot_bytes) for _ in range(1 + _LOADERS))
+        slot_bytes = max((shard.slot_bytes for shard in self._shards.values()), default=0)
+        save_copier, *load_copiers = (blocks.new_copier(self._device, slot_bytes) for _ in range(1 + _LOADERS))
         self._reports: queue.SimpleQueue[StepReport] = queue.SimpleQueue()
         self._plan: StepPlan | None = None  # of the running step
-        self.saver = Saver(self.link, rank, self._shards, saving, self._reports.put)
-        self._loader = Loader(self.link, settings, self._shards, loading)
+        self.saver = Saver(self.link, rank, self._shards, save_copier, self._reports.put)
+        self._loader = Loader(self.link, settings, self._shards, load_copiers)
 
     def _enable_in_place(
         self,
@@ -87,15 +87,15 @@ class Worker:
         obstacle: str,
     ) -> PageTable | None:
         layers = vllm_config.compilation_config.static_forward_context
-        own = list(self._shards.values())
-        obstacle = obstacle or support.cache_obstacle(groups, own, layers)
+        shard_blocks = list(self._shards.values())
+        obstacle = obstacle or support.cache_obstacle(groups, shard_blocks, layers)
         if obstacle and settings.load_mode == "in_place":
             raise IncompatibleError(f"cannot read pages in place because {obstacle}; or set kvtier.load_mode to auto")
         if obstacle:
             log.info("loads copy pages, because %s", obstacle)
             return None
 
-        table = PageTable(own, settings.max_borrowed_bytes)
+        table = PageTable(shard_blocks, settings.max_borrowed_bytes)
         for name, cache in caches.items():
             layers[name].impl.read_through(table, cache)
         log.info("attention reads up to %d blocks in place from %s", table.capacity, settings.in_place_tier.upper())
