@@ -451,6 +451,53 @@ func (r *recordingHBM) Gather(pages []tier.Page, from [][]tier.Span, refs []tier
 
 // The region keeps K and V in separate planes, and the engine chooses the source and destination
 // blocks.
+func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
+	t.Parallel()
+
+	device := new(recordingHBM)
+	_, clientCfg := startWithDevice(t, &device.HBM, device)
+	c := open(t, clientCfg)
+	ns := register(t, c)
+
+	const page0, blockBytes = 16 << 10, 20 << 10
+	mem, file := engineMemory(t, 2*blockBytes)
+	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
+		Namespace: ns, File: file, Bytes: mem.Size(), Blocks: 2,
+		Parts: []client.RegionPart{{Part: 0, BlockStride: blockBytes}, {Part: 1, Offset: page0, BlockStride: blockBytes}},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	hashes := chain(1, 2)
+	for i, hash := range hashes {
+		block := mem.Bytes()[i*blockBytes:][:blockBytes]
+		fillPage(hash, 0, block[:page0])
+		fillPage(hash, 1, block[page0:])
+	}
+
+	// Repeating the first block pushes the second one into a later batch.
+	const repeats = 2000
+	request := client.ReserveRequest{
+		Namespace: ns,
+		Hashes:    append(slices.Repeat(hashes[:1], repeats), hashes[1]),
+		Region:    region,
+		Blocks:    append(make([]int, repeats), 1),
+	}
+	_, err = c.WriteBlocks(t.Context(), request, client.CommitOptions{Signal: new(client.Fence)}, nil)
+	if !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("with a signal fence: got %v, want ErrInvalid", err)
+	}
+	if _, err := c.WriteBlocks(t.Context(), request, client.CommitOptions{}, nil); err != nil {
+		t.Fatal(err)
+	}
+
+	lease := fetch(t, c, ns, hashes)
+	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil {
+		t.Error(err)
+	}
+}
+
 func TestRegion(t *testing.T) {
 	t.Parallel()
 

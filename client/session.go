@@ -437,7 +437,14 @@ func (s *Session) step() error {
 	case needsReopen:
 		return s.reopen(l)
 	case maybeGone:
-		return s.exists(l)
+		err := s.exists(l)
+		if err != nil {
+			// Check again if the error is retried.
+			s.mu.Lock()
+			s.maybeGone = true
+			s.mu.Unlock()
+		}
+		return err
 	}
 
 	err = l.Unary(s.ctx, "append", s.c.cfg.CallTimeout, func(ctx context.Context) error {

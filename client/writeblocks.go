@@ -15,7 +15,7 @@ const stagingPollInterval = 20 * time.Millisecond
 // WriteBlocks reserves, fills and commits blocks in batches that fit the staging area. It calls
 // fill serially for each page that the node lacks, with the block's index in r.Hashes. fill must
 // write all of dst and must not retain it. An error from fill aborts the batch and is returned.
-// o.Rows is ignored.
+// o.Rows is ignored, and o.Signal must be nil: one fence cannot cover several commits.
 //
 // The result has one Outcome per block, even on error. OutcomeExists, OutcomeInFlight and
 // OutcomeRepeated mean that no write was needed. OutcomeNoSpace and OutcomeOverQuota stop the write
@@ -27,21 +27,34 @@ func (c *Client) WriteBlocks(
 	o CommitOptions,
 	fill func(row, part int, dst []byte) error,
 ) ([]Outcome, error) {
+	outcomes := make([]Outcome, len(r.Hashes))
+	switch {
+	case o.Signal != nil:
+		return outcomes, fmt.Errorf("write blocks: CommitOptions.Signal needs Reserve and Commit: %w", paging.ErrInvalid)
+	case r.Region != nil && len(r.Blocks) != len(r.Hashes):
+		return outcomes, fmt.Errorf("write blocks: %d region blocks for %d hashes: %w",
+			len(r.Blocks), len(r.Hashes), paging.ErrInvalid)
+	}
+
 	o.Rows = nil
 	r.Durable = r.Durable || o.Durable
 	w := &blockWriter{
 		client:    c,
 		options:   o,
 		fill:      fill,
-		outcomes:  make([]Outcome, len(r.Hashes)),
+		outcomes:  outcomes,
 		batchSize: initialBatch,
 	}
 	defer w.releaseTurn()
 
 	for w.next < len(r.Hashes) {
 		batch := r
-		batch.Hashes = r.Hashes[w.next:min(w.next+w.batchSize, len(r.Hashes))]
+		end := min(w.next+w.batchSize, len(r.Hashes))
+		batch.Hashes = r.Hashes[w.next:end]
 		batch.First = r.First + w.next
+		if r.Region != nil {
+			batch.Blocks = r.Blocks[w.next:end]
+		}
 		if err := w.writeBatch(ctx, batch); err != nil {
 			return w.outcomes, err
 		}

@@ -104,7 +104,8 @@ func (d *Device) getEventLocked() (event uintptr, err error) {
 		d.events = d.events[:n-1]
 		return event, nil
 	}
-	return event, d.lib.call(eventCreate, uintptr(unsafe.Pointer(&event)), eventDisableTiming)
+	err = d.lib.call(eventCreate, uintptr(unsafe.Pointer(&event)), eventDisableTiming)
+	return event, err
 }
 
 // cost is the stream capacity that one submission uses.
