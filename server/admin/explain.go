@@ -41,20 +41,20 @@ func (s *Service) localHistory(
 		return nil, err
 	}
 
-	a := &kvtierv1.GetBlockHistoryResponse{}
+	resp := &kvtierv1.GetBlockHistoryResponse{}
 	if complete {
-		a.Since = timestamppb.New(s.Monitor.Started)
+		resp.Since = timestamppb.New(s.Monitor.Started)
 	}
 
-	for _, g := range removals {
-		h := &kvtierv1.BlockHistory{Cause: kvtierv1.AbsenceCause(g.Reason), Parts: g.Held.Parts.Words()}
-		h.Unclaimed = s.Cluster.Node() != nil && !s.Cluster.Node().WouldClaim(&g.Held)
-		if g.Reason != tier.RemovalUnknown {
-			h.At = timestamppb.New(g.At)
+	for _, removal := range removals {
+		h := &kvtierv1.BlockHistory{Cause: kvtierv1.AbsenceCause(removal.Reason), Parts: removal.Held.Parts.Words()}
+		h.Unclaimed = s.Cluster.Node() != nil && !s.Cluster.Node().WouldClaim(&removal.Held)
+		if removal.Reason != tier.RemovalUnknown {
+			h.At = timestamppb.New(removal.At)
 		}
-		a.Blocks = append(a.Blocks, h)
+		resp.Blocks = append(resp.Blocks, h)
 	}
-	return a, nil
+	return resp, nil
 }
 
 // maxExplainBlocks limits the blocks in one Explain call, so that a peer's answer fits in a message.
@@ -75,32 +75,32 @@ func decodeBlocks(id, packed []byte) (ns paging.NamespaceID, hashes []paging.Blo
 }
 
 // Explain reports why blocks hit or miss the cache.
-func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvtierv1.ExplainResponse, error) {
+func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*kvtierv1.ExplainResponse, error) {
 	// The namespace may be given in full, as a prefix, or not at all.
-	id := m.GetNamespaceId()
+	id := req.GetNamespaceId()
 	if len(id) > 0 && len(id) < len(paging.NamespaceID{}) {
 		found, err := s.namespaceByPrefix(hex.EncodeToString(id))
 		if err != nil {
 			return nil, err
 		}
 		id = found[:]
-		if len(m.GetBlockHashes())+len(m.GetTokens()) == 0 {
+		if len(req.GetBlockHashes())+len(req.GetTokens()) == 0 {
 			return &kvtierv1.ExplainResponse{NamespaceId: id}, nil
 		}
 	}
 
-	if len(id) == 0 && len(m.GetBlockHashes()) >= len(paging.BlockHash{}) {
-		found, err := s.namespaceOfBlock(paging.BlockHash(m.GetBlockHashes()))
+	if len(id) == 0 && len(req.GetBlockHashes()) >= len(paging.BlockHash{}) {
+		found, err := s.namespaceOfBlock(paging.BlockHash(req.GetBlockHashes()))
 		if err != nil {
 			return nil, err
 		}
 		id = found[:]
 	}
 
-	packed := m.GetBlockHashes()
-	if len(m.GetTokens()) > 0 {
+	packed := req.GetBlockHashes()
+	if len(req.GetTokens()) > 0 {
 		var err error
-		if packed, err = s.hashTokens(id, m.GetTokens()); err != nil {
+		if packed, err = s.hashTokens(id, req.GetTokens()); err != nil {
 			return nil, err
 		}
 	}
@@ -116,8 +116,8 @@ func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvt
 	}
 
 	x := explanation{svc: s, id: ns, ns: known, hashes: hashes, nodes: map[placement.NodeID]string{}}
-	if m.GetMissedAt() != nil {
-		x.missedAt = m.GetMissedAt().AsTime()
+	if req.GetMissedAt() != nil {
+		x.missedAt = req.GetMissedAt().AsTime()
 	}
 	x.collect(ctx)
 	x.searchOtherNamespaces(ctx)
@@ -294,8 +294,8 @@ func (x *explanation) collect(ctx context.Context) {
 	}
 
 	x.complete = true
-	if a, err := s.localHistory(x.id, x.hashes); err == nil {
-		x.recordHistory(self.Name, a)
+	if history, err := s.localHistory(x.id, x.hashes); err == nil {
+		x.recordHistory(self.Name, history)
 	}
 	if s.Cluster.Node() != nil {
 		x.collectFromPeers(ctx)
@@ -305,13 +305,13 @@ func (x *explanation) collect(ctx context.Context) {
 // searchOtherNamespaces looks for otherwise unknown blocks in other namespaces, which points to a
 // layout or tenant mismatch.
 func (x *explanation) searchOtherNamespaces(ctx context.Context) {
-	var at []int // indexes into x.hashes
+	var indexes []int // indexes into x.hashes
 	var hashes []paging.BlockHash
-	for i, name := range x.hashes {
+	for i, hash := range x.hashes {
 		absent := len(x.holders[i]) == 0 && x.unclaimed[i].parts.IsEmpty() && x.stale[i] == ""
 		if x.removals[i] == nil && (absent || !x.missedAt.IsZero()) {
-			at = append(at, i)
-			hashes = append(hashes, name)
+			indexes = append(indexes, i)
+			hashes = append(hashes, hash)
 		}
 	}
 
@@ -330,7 +330,7 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 		if held, _, err := x.svc.Hierarchy.Held(id, hashes, paging.PartSet{}); err == nil {
 			for i, parts := range held {
 				if !parts.IsEmpty() {
-					x.others[at[i]] = ns
+					x.others[indexes[i]] = ns
 				}
 			}
 		}
@@ -338,7 +338,7 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 		if x.svc.Cluster.Node() != nil {
 			x.svc.Cluster.Node().Holders(id, hashes, func(i int, holders []dirstate.Holder) {
 				if len(holders) > 0 {
-					x.others[at[i]] = ns
+					x.others[indexes[i]] = ns
 				}
 			})
 		}
@@ -404,9 +404,9 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 	var wg sync.WaitGroup
 	for k, info := range others {
 		wg.Go(func() {
-			a, err := s.Cluster.Node().Peer(info.ID).GetBlockHistory(ctx, req)
-			if err == nil && len(a.GetBlocks()) == len(x.hashes) {
-				responses[k] = a
+			history, err := s.Cluster.Node().Peer(info.ID).GetBlockHistory(ctx, req)
+			if err == nil && len(history.GetBlocks()) == len(x.hashes) {
+				responses[k] = history
 			}
 		})
 	}
@@ -424,13 +424,13 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 		}
 	})
 
-	for k, a := range responses {
-		if a == nil {
+	for k, history := range responses {
+		if history == nil {
 			x.complete, x.unresponsive = false, x.nameOf(others[k].ID)
 			continue
 		}
-		x.recordHistory(x.nameOf(others[k].ID), a)
-		for i, b := range a.GetBlocks() {
+		x.recordHistory(x.nameOf(others[k].ID), history)
+		for i, b := range history.GetBlocks() {
 			x.recordUnclaimed(i, others[k].ID, b)
 		}
 	}
@@ -460,19 +460,19 @@ func (x *explanation) recordUnclaimed(i int, node placement.NodeID, b *kvtierv1.
 }
 
 // recordHistory merges one node's history, keeping the latest removal of each block.
-func (x *explanation) recordHistory(name string, a *kvtierv1.GetBlockHistoryResponse) {
-	if a.GetSince() == nil {
+func (x *explanation) recordHistory(nodeName string, history *kvtierv1.GetBlockHistoryResponse) {
+	if history.GetSince() == nil {
 		x.complete = false
-	} else if t := a.GetSince().AsTime(); t.After(x.since) {
+	} else if t := history.GetSince().AsTime(); t.After(x.since) {
 		x.since = t
 	}
 
-	for i, b := range a.GetBlocks() {
+	for i, b := range history.GetBlocks() {
 		if b.GetCause() == kvtierv1.AbsenceCause_ABSENCE_CAUSE_UNSPECIFIED {
 			continue
 		}
 		if x.removals[i] == nil || b.GetAt().AsTime().After(x.removals[i].GetAt().AsTime()) {
-			x.removals[i], x.removedOn[i] = b, name
+			x.removals[i], x.removedOn[i] = b, nodeName
 		}
 	}
 }
@@ -545,9 +545,9 @@ func (x *explanation) explainAbsent(
 	i int,
 	result func(kvtierv1.Verdict, string, ...any) *kvtierv1.BlockExplanation,
 ) *kvtierv1.BlockExplanation {
-	if g := x.removals[i]; g != nil {
-		when := g.GetAt().AsTime().UTC().Format(time.RFC3339)
-		switch g.GetCause() {
+	if removal := x.removals[i]; removal != nil {
+		when := removal.GetAt().AsTime().UTC().Format(time.RFC3339)
+		switch removal.GetCause() {
 		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_DROPPED:
 			return result(kvtierv1.Verdict_VERDICT_DROPPED, "dropped by %s at %s", x.removedOn[i], when)
 		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_BEING_WRITTEN:

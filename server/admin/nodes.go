@@ -71,7 +71,7 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (*kvtierv1.ListNodesResponse, error) {
 	if s.Cluster.Node() == nil {
 		self := s.Locator.Self()
-		x := &kvtierv1.NodeStatus{
+		node := &kvtierv1.NodeStatus{
 			Node:        self.ID[:],
 			Name:        self.Name,
 			Incarnation: s.Identity.Incarnation,
@@ -80,8 +80,8 @@ func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (
 			Reachable:   true,
 			Self:        true,
 		}
-		s.FillUsage(x)
-		return &kvtierv1.ListNodesResponse{Nodes: []*kvtierv1.NodeStatus{x}}, nil
+		s.FillUsage(node)
+		return &kvtierv1.ListNodesResponse{Nodes: []*kvtierv1.NodeStatus{node}}, nil
 	}
 
 	// Membership comes from the local replica, usage from each node itself.
@@ -100,37 +100,37 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 	removed := map[placement.NodeID]bool{}
 	d := s.Cluster.Node().Directory()
 	d.Read(func(state *dirstate.State) {
-		for _, x := range state.AllNodes() {
-			if removed[x.ID] = x.Removed; x.Removed {
+		for _, node := range state.AllNodes() {
+			if removed[node.ID] = node.Removed; node.Removed {
 				continue
 			}
-			out[x.ID] = &kvtierv1.NodeStatus{
-				Node:        x.ID[:],
-				Name:        x.Name,
-				Incarnation: uint64(x.Incarnation),
-				State:       dirstate.NodeStateName(x.State),
-				Since:       timestamppb.New(time.UnixMilli(x.SinceMillis)),
-				PeerAddress: x.PeerAddress,
-				RpcAddress:  x.RPCAddress,
-				Claims:      uint64(x.Claims),
-				Drained:     x.Drained(),
+			out[node.ID] = &kvtierv1.NodeStatus{
+				Node:        node.ID[:],
+				Name:        node.Name,
+				Incarnation: uint64(node.Incarnation),
+				State:       dirstate.NodeStateName(node.State),
+				Since:       timestamppb.New(time.UnixMilli(node.SinceMillis)),
+				PeerAddress: node.PeerAddress,
+				RpcAddress:  node.RPCAddress,
+				Claims:      uint64(node.Claims),
+				Drained:     node.Drained(),
 			}
 		}
 	})
 
 	for _, m := range s.Cluster.Node().Members().View().Nodes {
-		x := out[m.ID]
-		if x == nil && m.ID != s.Identity.Node && (!m.Seen || removed[m.ID]) {
+		node := out[m.ID]
+		if node == nil && m.ID != s.Identity.Node && (!m.Seen || removed[m.ID]) {
 			continue // gossip remembers nodes that the cluster has forgotten
 		}
-		if x == nil {
-			x = &kvtierv1.NodeStatus{Node: m.ID[:], Name: m.Name, Incarnation: uint64(m.Incarnation), State: "unknown"}
-			out[m.ID] = x
+		if node == nil {
+			node = &kvtierv1.NodeStatus{Node: m.ID[:], Name: m.Name, Incarnation: uint64(m.Incarnation), State: "unknown"}
+			out[m.ID] = node
 		}
-		x.Seen = m.Seen
+		node.Seen = m.Seen
 		if m.Seen {
-			x.PeerAddress = m.PeerAddress
-			x.RpcAddress = m.RPCAddress
+			node.PeerAddress = m.PeerAddress
+			node.RpcAddress = m.RPCAddress
 		}
 	}
 
@@ -141,13 +141,13 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 
 	leader, hasLeader := d.Leader()
 	voters := d.Status().VoterIDs
-	for id, x := range out {
-		x.Self = id == s.Identity.Node
-		x.Voter = slices.Contains(voters, id)
-		x.Leader = hasLeader && id == leader
-		x.Reachable = x.Self || s.Cluster.Node().Reachable(id)
+	for id, node := range out {
+		node.Self = id == s.Identity.Node
+		node.Voter = slices.Contains(voters, id)
+		node.Leader = hasLeader && id == leader
+		node.Reachable = node.Self || s.Cluster.Node().Reachable(id)
 		if p, ok := peers[id]; ok {
-			x.Distance = durationpb.New(p.RTT)
+			node.Distance = durationpb.New(p.RTT)
 		}
 	}
 	return out
@@ -173,21 +173,21 @@ func (s *Service) collectUsage(
 	defer cancel()
 
 	var wg sync.WaitGroup
-	for id, x := range nodes {
-		if x.GetSelf() {
-			s.FillUsage(x)
+	for id, node := range nodes {
+		if node.GetSelf() {
+			s.FillUsage(node)
 		}
-		if x.GetSelf() || !x.GetSeen() {
+		if node.GetSelf() || !node.GetSeen() {
 			continue
 		}
 
 		wg.Go(func() {
-			if a, err := s.Cluster.Node().Peer(id).GetNodeStatus(ctx, &kvtierv1.GetNodeStatusRequest{}); err == nil {
-				x.Version = a.GetVersion()
-				x.Tiers = a.GetTiers()
-				x.Traffic = a.GetTraffic()
-				x.Problems = a.GetProblems()
-				x.NotReady = a.GetNotReady()
+			if resp, err := s.Cluster.Node().Peer(id).GetNodeStatus(ctx, &kvtierv1.GetNodeStatusRequest{}); err == nil {
+				node.Version = resp.GetVersion()
+				node.Tiers = resp.GetTiers()
+				node.Traffic = resp.GetTraffic()
+				node.Problems = resp.GetProblems()
+				node.NotReady = resp.GetNotReady()
 			}
 		})
 	}

@@ -68,12 +68,12 @@ func (c *Conn) Read(b []byte) (int, error) {
 		return c.Conn.Read(b)
 	}
 
-	left := c.handshakeBytes.Load()
-	if left <= 0 {
+	remaining := c.handshakeBytes.Load()
+	if remaining <= 0 {
 		c.drop()
 		return 0, errLongHandshake
 	}
-	n, err := c.Conn.Read(b[:min(int64(len(b)), left)])
+	n, err := c.Conn.Read(b[:min(int64(len(b)), remaining)])
 	c.handshakeBytes.Add(-int64(n))
 	return n, err
 }

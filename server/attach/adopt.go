@@ -60,13 +60,13 @@ func (g *group) partsByRankLocked(l *paging.Layout, parts paging.PartSet) map[ui
 	if len(g.ranks) == 0 {
 		return map[uint32]paging.PartSet{anyRank: parts}
 	}
-	left := make(map[uint32]paging.PartSet, len(g.ranks))
+	byRank := make(map[uint32]paging.PartSet, len(g.ranks))
 	for rank := range g.ranks {
 		if subset := l.PartsOfRanks([]uint32{rank}).Intersect(parts); !subset.IsEmpty() {
-			left[rank] = subset
+			byRank[rank] = subset
 		}
 	}
-	return left
+	return byRank
 }
 
 // markAdopted records that ranks have adopted parts. An empty list means all ranks.

@@ -47,7 +47,7 @@ func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtie
 	defer a.releaseRegion(reg)
 
 	r.Device, r.NUMANodes = a.deviceIndex(), a.numaNodes
-	x := &regionCopy{
+	transfer := &regionCopy{
 		hier:     a.mgr.hier,
 		hbm:      a.hbm,
 		shutdown: a.mgr.serving.Done(),
@@ -59,19 +59,19 @@ func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtie
 		deadline: time.Now().Add(r.Timeout),
 	}
 
-	if err := x.run(ctx); err != nil {
+	if err := transfer.run(ctx); err != nil {
 		return nil, err
 	}
 
 	// Chunks overlap, so only the final result counts.
-	r.Parts, r.Uncounted = x.parts, a.followsRankZero()
-	a.mgr.hier.CountDelivery(&r.FetchRequest, x.tiers[:x.done], x.misses)
+	r.Parts, r.Uncounted = transfer.parts, a.followsRankZero()
+	a.mgr.hier.CountDelivery(&r.FetchRequest, transfer.tiers[:transfer.done], transfer.misses)
 
 	return &kvtierv1.FetchIntoResponse{
-		UsableBlocks: uint32(x.done),
-		UsableTokens: uint64(x.done) * uint64(layout.BlockTokens),
-		Tiers:        AppendEnums(nil, x.tiers),
-		Misses:       EncodeMisses(x.misses, 0),
+		UsableBlocks: uint32(transfer.done),
+		UsableTokens: uint64(transfer.done) * uint64(layout.BlockTokens),
+		Tiers:        AppendEnums(nil, transfer.tiers),
+		Misses:       EncodeMisses(transfer.misses, 0),
 	}, nil
 }
 

@@ -23,7 +23,7 @@ const (
 	// one node's new claims and another's releases.
 	slackDivisor = 32
 
-	// rescanDutyCycle limits rescans to this fraction of one core.
+	// rescanDutyCycle limits rescans to 1/rescanDutyCycle of one core.
 	rescanDutyCycle   = 50
 	maxRescanInterval = 2 * time.Minute
 )
@@ -127,7 +127,7 @@ func (p *claimPublisher) updateLimit() int64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	var budget, taken int64
+	var budget, claimedByOthers int64
 	var others []int64
 	p.directory.Read(func(s *dirstate.State) {
 		budget = s.MaxClaims()
@@ -136,7 +136,7 @@ func (p *claimPublisher) updateLimit() int64 {
 			if node.ID == p.self {
 				continue
 			}
-			taken += node.Claims
+			claimedByOthers += node.Claims
 			if node.State != kvtierv1.NodeState_NODE_STATE_LEFT {
 				others = append(others, node.Claims)
 			}
@@ -145,7 +145,7 @@ func (p *claimPublisher) updateLimit() int64 {
 
 	// A node that is above its share shrinks within a second, unless it is down. Until then, new
 	// blocks displace this node's own claims instead of being refused by the directory.
-	limit := min(fairShare(budget-budget/slackDivisor, others), budget-taken)
+	limit := min(fairShare(budget-budget/slackDivisor, others), budget-claimedByOthers)
 	if p.drained {
 		limit = 0
 	}
@@ -221,16 +221,13 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 	if p.unclaimed.Swap(unclaimed) == 0 && unclaimed > 0 {
 		p.log.Warn(
 			"claim budget exceeded; the coldest blocks are not visible to peers",
-			"blocks",
-			blocks,
-			"share",
-			limit,
+			"blocks", blocks, "share", limit,
 		)
 	}
 }
 
-// findCutoffs counts the stored blocks, and returns the times of last use below which none fits
-// limit.
+// findCutoffs counts the stored blocks, and returns for each tenant the last-use time below which
+// its blocks do not fit within limit.
 func (p *claimPublisher) findCutoffs(limit int64) (cutoffs claimset.Cutoffs, blocks int64) {
 	census := claimset.Census{}
 	p.hier.HeldBlocks(func(b tier.HeldBlock) {

@@ -286,7 +286,7 @@ func (n *Node) Claims() directory.ClaimerMetrics { return n.claimer.Load().Metri
 // Holders calls f with the nodes that claim each block in the local replica, including unreachable
 // ones.
 func (n *Node) Holders(ns paging.NamespaceID, hashes []paging.BlockHash, f func(i int, holders []dirstate.Holder)) {
-	n.forEachHolders(ns, hashes, func(i int, _ placement.BlockKey, holders []dirstate.Holder) { f(i, holders) })
+	n.visitHolders(ns, hashes, func(i int, _ placement.BlockKey, holders []dirstate.Holder) { f(i, holders) })
 }
 
 // Members returns the gossip layer.

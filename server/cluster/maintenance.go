@@ -143,16 +143,16 @@ func (n *Node) announceAll(renew bool) error {
 func (n *Node) runLeaderTasks(now time.Time) {
 	var records []placement.NodeRecord
 	var stale []paging.NamespaceID
-	var before int64
+	var expiredBefore int64
 	n.Directory().Read(func(s *dirstate.State) {
 		clock := s.NowMillis()
-		for _, x := range s.AllNodes() {
+		for _, node := range s.AllNodes() {
 			records = append(records, placement.NodeRecord{
-				ID: x.ID, Incarnation: x.Incarnation, Status: placement.NodeStatus(x.State),
-				For: time.Duration(clock-x.SinceMillis) * time.Millisecond, Claims: x.Claims, Drained: x.Drained(),
-				Cordoned:   x.Cordoned() && !x.Removed,
-				Removed:    x.Removed,
-				Responsive: now.Sub(n.Directory().LastContact(x.ID)) < n.cfg.DownAfter,
+				ID: node.ID, Incarnation: node.Incarnation, Status: placement.NodeStatus(node.State),
+				For: time.Duration(clock-node.SinceMillis) * time.Millisecond, Claims: node.Claims, Drained: node.Drained(),
+				Cordoned:   node.Cordoned() && !node.Removed,
+				Removed:    node.Removed,
+				Responsive: now.Sub(n.Directory().LastContact(node.ID)) < n.cfg.DownAfter,
 			})
 		}
 
@@ -161,9 +161,9 @@ func (n *Node) runLeaderTasks(now time.Time) {
 		}
 
 		n.lastNamespaceScan = now
-		before = clock - namespaceTTL.Milliseconds()
-		s.Namespaces(func(id paging.NamespaceID, _ []byte, put int64) {
-			if put < before && len(stale) < maxPendingNamespaces {
+		expiredBefore = clock - namespaceTTL.Milliseconds()
+		s.Namespaces(func(id paging.NamespaceID, _ []byte, announcedAt int64) {
+			if announcedAt < expiredBefore && len(stale) < maxPendingNamespaces {
 				stale = append(stale, id)
 			}
 		})
@@ -182,7 +182,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 
 	for _, id := range stale {
 		_, err := n.propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
-			RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:], PutBeforeUnixMs: before}}})
+			RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:], PutBeforeUnixMs: expiredBefore}}})
 		if err != nil {
 			return
 		}

@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	// pullRAMDivisor limits the pages that one pull pins to this fraction of RAM, leaving room for
-	// local engines. Four migrations with two calls each pin at most half.
+	// pullRAMDivisor limits the pages that one pull pins to 1/pullRAMDivisor of RAM, leaving room
+	// for local engines. Four migrations with two calls each pin at most half.
 	pullRAMDivisor = 16
 	// spaceTimeout is how long a pull waits for space without progress. Space appears as earlier
 	// pages are flushed to disk.
@@ -123,12 +123,12 @@ func (p *pull) tryFetch(ctx context.Context, rows []int) (refused []int, full pa
 	}
 	defer inRAM.Release()
 
-	for _, s := range inRAM.Misses {
-		for k := s.Block; k < s.Block+s.Count; k++ {
-			p.reasons[rows[k]] = byte(s.Reason)
-			if s.Reason == paging.ReasonNoSpace || s.Reason == paging.ReasonOverQuota {
+	for _, miss := range inRAM.Misses {
+		for k := miss.Block; k < miss.Block+miss.Count; k++ {
+			p.reasons[rows[k]] = byte(miss.Reason)
+			if miss.Reason == paging.ReasonNoSpace || miss.Reason == paging.ReasonOverQuota {
 				refused = append(refused, rows[k])
-				full = s.Reason
+				full = miss.Reason
 			}
 		}
 	}

@@ -76,12 +76,12 @@ func (l *RateLimiter) Wait(ctx context.Context, bytes int64) error {
 	// Go into debt and wait until it is paid off. This also works for amounts above the burst.
 	l.adjust(-bytes)
 	for {
-		left := l.adjust(0)
-		if left <= 0 {
+		delay := l.adjust(0)
+		if delay <= 0 {
 			return nil
 		}
 
-		timer := time.NewTimer(min(left, ratePollInterval))
+		timer := time.NewTimer(min(delay, ratePollInterval))
 		select {
 		case <-timer.C:
 		case <-ctx.Done():

@@ -10,7 +10,7 @@ import (
 // Ref refers to the local Node. A process serves its cache while it is still looking for its
 // cluster, so the Node may appear at any time. It never changes afterwards.
 //
-// A nil *Ref is that of a standalone process. Ref is safe for concurrent use.
+// A standalone process has a nil *Ref. Ref is safe for concurrent use.
 type Ref struct {
 	node    atomic.Pointer[Node]
 	waiting atomic.Pointer[string]

@@ -25,7 +25,8 @@ type reachCache struct {
 	known map[placement.NodeID]bool
 }
 
-func (r *reachCache) has(id placement.NodeID) bool {
+// isReachablePeer reports whether id is a reachable node other than this one.
+func (r *reachCache) isReachablePeer(id placement.NodeID) bool {
 	ok, known := r.known[id]
 	if !known {
 		ok = id != r.n.cfg.ID && r.n.Reachable(id)
@@ -49,9 +50,9 @@ func (n *Node) Reachable(id placement.NodeID) bool {
 // Locate implements tier.Peers: it reads the local replica of the directory.
 func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet) {
 	r := reachCache{n: n}
-	n.forEachHolders(ns, hashes, func(i int, k placement.BlockKey, holders []dirstate.Holder) {
+	n.visitHolders(ns, hashes, func(i int, k placement.BlockKey, holders []dirstate.Holder) {
 		for _, h := range holders {
-			if r.has(h.Node) && !n.hints.hasPeerMiss(k, h.Node) {
+			if r.isReachablePeer(h.Node) && !n.hints.hasPeerMiss(k, h.Node) {
 				peerParts[i] = peerParts[i].Union(h.Parts)
 			}
 		}
@@ -75,8 +76,8 @@ func (n *Node) HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash
 // locateChunk limits the lookups per hold of the directory lock.
 const locateChunk = 512
 
-// forEachHolders calls f with the holders of each block.
-func (n *Node) forEachHolders(
+// visitHolders calls f with the holders of each block.
+func (n *Node) visitHolders(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	f func(i int, k placement.BlockKey, holders []dirstate.Holder),
@@ -121,9 +122,9 @@ func (n *Node) FetchRemote(
 	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: s}
 	req.Generation = n.tier.Load().Generation(ns)
 	r := reachCache{n: n}
-	n.forEachHolders(ns, hashes, func(block int, k placement.BlockKey, holders []dirstate.Holder) {
+	n.visitHolders(ns, hashes, func(block int, k placement.BlockKey, holders []dirstate.Holder) {
 		holders = slices.DeleteFunc(slices.Clone(holders),
-			func(h dirstate.Holder) bool { return !r.has(h.Node) || n.hints.hasPeerMiss(k, h.Node) })
+			func(h dirstate.Holder) bool { return !r.isReachablePeer(h.Node) || n.hints.hasPeerMiss(k, h.Node) })
 		for i := firsts[block]; i < firsts[block+1]; i++ {
 			p := &pages[i]
 			s.keys[i] = k

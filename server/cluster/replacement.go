@@ -62,14 +62,14 @@ func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, e
 		return nil, nil
 	}
 
-	var namesakes []dirstate.Node
-	n.Directory().Read(func(s *dirstate.State) { namesakes = s.Nodes() })
-	namesakes = slices.DeleteFunc(namesakes, func(x dirstate.Node) bool { return x.Name != n.cfg.Name })
+	var sameName []dirstate.Node
+	n.Directory().Read(func(s *dirstate.State) { sameName = s.Nodes() })
+	sameName = slices.DeleteFunc(sameName, func(node dirstate.Node) bool { return node.Name != n.cfg.Name })
 
-	stopped := make([]bool, len(namesakes))
+	stopped := make([]bool, len(sameName))
 	var checks sync.WaitGroup
-	for i := range namesakes {
-		checks.Go(func() { stopped[i] = n.hasStopped(ctx, namesakes[i].ID) })
+	for i := range sameName {
+		checks.Go(func() { stopped[i] = n.hasStopped(ctx, sameName[i].ID) })
 	}
 	checks.Wait()
 
@@ -80,12 +80,12 @@ func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, e
 	}
 
 	var predecessors []*kvtierv1.Predecessor
-	for i, x := range namesakes {
-		if stopped[i] && (!shared || x.PeerAddress == n.PeerAddress()) {
-			n.log.Info("replacing a stopped node of the same name", "name", x.Name, "node", x.ID.Short())
+	for i, node := range sameName {
+		if stopped[i] && (!shared || node.PeerAddress == n.PeerAddress()) {
+			n.log.Info("replacing a stopped node of the same name", "name", node.Name, "node", node.ID.Short())
 			predecessors = append(
 				predecessors,
-				&kvtierv1.Predecessor{Node: x.ID[:], Incarnation: uint64(x.Incarnation)},
+				&kvtierv1.Predecessor{Node: node.ID[:], Incarnation: uint64(node.Incarnation)},
 			)
 		}
 	}

@@ -54,13 +54,13 @@ func (n *Node) queryMissing(
 	node placement.NodeID,
 	ns *paging.Namespace,
 	blocks []Block,
-	in paging.Tier,
+	requiredTier paging.Tier,
 	missing []paging.PartSet,
 ) error {
 	encoded := paging.EncodeNamespace(ns)
 	for first := 0; first < len(blocks); first += MaxCallBlocks {
 		chunk := blocks[first:min(first+MaxCallBlocks, len(blocks))]
-		req := &kvtierv1.GetMissingPartsRequest{Namespace: encoded, Tier: kvtierv1.Tier(in)}
+		req := &kvtierv1.GetMissingPartsRequest{Namespace: encoded, Tier: kvtierv1.Tier(requiredTier)}
 		offered := make([]paging.PartSet, len(chunk))
 		for i := range chunk {
 			req.BlockHashes = append(req.BlockHashes, chunk[i].Hash[:]...)

@@ -15,7 +15,7 @@ import (
 
 const copySettingsTimeout = 10 * time.Second
 
-// CopySettings gives the priorities and pins of local blocks to the copies of those blocks on a
+// CopySettings applies the priorities and pins of local blocks to the copies of those blocks on a
 // peer. It returns the settings that the peer did not apply, because it lacks the block, has no room
 // for the pin or did not respond.
 func (n *Node) CopySettings(

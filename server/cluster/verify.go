@@ -109,7 +109,7 @@ func (p *claimPublisher) findSuspects() (blocks int, suspects map[placement.Bloc
 		stored = append(stored, binary.LittleEndian.Uint64(key[:]))
 
 		d := Discrepancy{Key: key, ID: b.ID, Stored: b.Parts, Claimed: p.claimedParts(key)}
-		if p.isFault(&d) {
+		if p.isWrongClaim(&d) {
 			add(d)
 		}
 	})
@@ -155,7 +155,7 @@ func (p *claimPublisher) confirm(ctx context.Context, suspects map[placement.Blo
 		})
 
 		maps.DeleteFunc(suspects, func(key placement.BlockKey, d Discrepancy) bool {
-			return stored[key] != d.Stored || claimChanged(key, d) || !p.isFault(&d)
+			return stored[key] != d.Stored || claimChanged(key, d) || !p.isWrongClaim(&d)
 		})
 	}
 	return nil
@@ -166,8 +166,9 @@ func (p *claimPublisher) claimedParts(key placement.BlockKey) (parts paging.Part
 	return parts
 }
 
-// isFault reports whether a claim is wrong, rather than right or left out on purpose.
-func (p *claimPublisher) isFault(d *Discrepancy) bool {
+// isWrongClaim reports whether a claim differs from the stored parts, unless the block was
+// deliberately left unclaimed.
+func (p *claimPublisher) isWrongClaim(d *Discrepancy) bool {
 	if d.Claimed == d.Stored {
 		return false
 	}

@@ -51,7 +51,7 @@ const (
 	claimProposeTimeout   = 10 * time.Second
 	recordCheckInterval   = 2 * time.Second
 	catchUpPollInterval   = 5 * time.Millisecond
-	sequenceWaitTimeout   = time.Second      // for the replica to match this node's sequence, when it may never
+	sequenceWaitTimeout   = time.Second      // before assuming that the replica's sequence has diverged
 	minBatchDelay         = time.Millisecond // long enough to collect the blocks of one commit
 )
 
@@ -318,8 +318,8 @@ func (c *Claimer) syncClaims() error {
 	return nil
 }
 
-// markCommitted records for Flush that the given number of requests have been sent. That does not
-// count while a reconciliation or a rejoin is outstanding.
+// markCommitted records for Flush that the given number of requests have been committed. It does
+// nothing while a reconciliation or a rejoin is outstanding.
 func (c *Claimer) markCommitted(requests uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -482,26 +482,26 @@ func (c *Claimer) beginReconcile() bool {
 
 // reconcile compares digests and sends the buckets that differ.
 func (c *Claimer) reconcile() error {
-	theirs, err := c.awaitDigests()
+	directoryDigests, err := c.awaitDigests()
 	if err != nil {
 		return err
 	}
 
 	c.lastReconcile = time.Now()
-	var all, ours = dirstate.Buckets{}, [dirstate.BucketCount]uint64{}
+	var all, localDigests = dirstate.Buckets{}, [dirstate.BucketCount]uint64{}
 	for i := range all {
 		all[i] = true
 	}
 
 	c.cfg.Inventory.Held(&all, func(k placement.BlockKey, parts paging.PartSet) {
 		bucket, contribution := dirstate.ClaimDigest(k, parts)
-		ours[bucket] ^= contribution
+		localDigests[bucket] ^= contribution
 	})
 
 	c.updateMetrics(func(m *ClaimerMetrics) { m.Compares++ })
 	var differ []int
-	for i := range ours {
-		if theirs == nil || ours[i] != theirs[i] {
+	for i := range localDigests {
+		if directoryDigests == nil || localDigests[i] != directoryDigests[i] {
 			differ = append(differ, i)
 		}
 	}

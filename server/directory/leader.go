@@ -167,12 +167,12 @@ func (d *Directory) reconfigure(r *replica, l *leaderState, running map[placemen
 	var replicas []placement.Replica
 	followed := map[replicaID]time.Time{}
 	for _, s := range servers {
-		x := d.followerStatus(r, l, s.replicaID)
-		x.Voter = s.voter
-		x.Superseded = running[s.node] != s.instance
-		x.Drained = d.retiring.isRetiring(s.node)
-		replicas = append(replicas, x)
-		followed[s.replicaID] = time.Now().Add(-x.BehindFor)
+		follower := d.followerStatus(r, l, s.replicaID)
+		follower.Voter = s.voter
+		follower.Superseded = running[s.node] != s.instance
+		follower.Drained = d.retiring.isRetiring(s.node)
+		replicas = append(replicas, follower)
+		followed[s.replicaID] = time.Now().Add(-follower.BehindFor)
 	}
 
 	// A node can be added only once its Raft ID is known.
@@ -249,14 +249,14 @@ func (d *Directory) RetireVoter(id placement.NodeID) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	x := l.nodes[id]
-	if x == nil {
-		x = &retirement{}
-		l.nodes[id] = x
+	entry := l.nodes[id]
+	if entry == nil {
+		entry = &retirement{}
+		l.nodes[id] = entry
 	}
 
-	x.requested = time.Now()
-	if time.Since(x.done) < retireTTL {
+	entry.requested = time.Now()
+	if time.Since(entry.done) < retireTTL {
 		return true
 	}
 
@@ -270,21 +270,21 @@ func (d *Directory) RetireVoter(id placement.NodeID) bool {
 func (l *retiringVoters) isRetiring(id placement.NodeID) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	x := l.nodes[id]
-	return x != nil && time.Since(x.requested) < retireTTL
+	entry := l.nodes[id]
+	return entry != nil && time.Since(entry.requested) < retireTTL
 }
 
 // markRetired records which nodes are safe to stop, once the configuration is stable.
 func (l *retiringVoters) markRetired(replicas []placement.Replica, self placement.NodeID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for id, x := range l.nodes {
+	for id, entry := range l.nodes {
 		i := slices.IndexFunc(replicas, func(r placement.Replica) bool { return r.ID == id })
 		switch {
-		case time.Since(x.requested) >= retireTTL:
+		case time.Since(entry.requested) >= retireTTL:
 			delete(l.nodes, id)
 		case (i < 0 || replicas[i].Drained) && placement.CanStopDrained(replicas, self):
-			x.done = time.Now()
+			entry.done = time.Now()
 		}
 	}
 }

@@ -56,8 +56,8 @@ func (s *logCache) StoreLogs(logs []*raft.Log) error {
 	}
 
 	extra := 0
-	for left := s.bytes; left > logCacheBytes && extra < len(s.entries)-1; extra++ {
-		left -= sizeOf(s.entries[extra])
+	for remaining := s.bytes; remaining > logCacheBytes && extra < len(s.entries)-1; extra++ {
+		remaining -= sizeOf(s.entries[extra])
 	}
 	s.evictLocked(extra)
 	return nil

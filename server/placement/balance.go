@@ -59,21 +59,21 @@ type candidate struct {
 func (b *balance) runPass() (moved bool) {
 	l := b.l
 	l.newPass()
-	over := make([]bool, len(l.nodes))
-	anyOver := false
+	overloaded := make([]bool, len(l.nodes))
+	anyOverloaded := false
 	for i := range l.nodes {
 		if e := &l.nodes[i]; e.target && e.load > l.opts.Slack {
-			over[i], anyOver = true, true
+			overloaded[i], anyOverloaded = true, true
 		}
 	}
 
-	if !anyOver || l.order.Len() < 2 {
+	if !anyOverloaded || l.order.Len() < 2 {
 		return false
 	}
 
-	candidates := b.candidates(over)
-	for _, x := range candidates {
-		from := &l.nodes[l.owner[x.session]]
+	candidates := b.candidates(overloaded)
+	for _, cand := range candidates {
+		from := &l.nodes[l.owner[cand.session]]
 		if from.load <= l.opts.Slack/2 {
 			continue
 		}
@@ -81,7 +81,7 @@ func (b *balance) runPass() (moved bool) {
 			b.plan.More = true
 			return false
 		}
-		moved = b.tryMove(x.session) || moved
+		moved = b.tryMove(cand.session) || moved
 	}
 	return moved
 }
@@ -133,31 +133,31 @@ func (b *balance) candidates(over []bool) []candidate {
 func (b *balance) tryMove(i int) bool {
 	l := b.l
 	from := l.owner[i]
-	a := &l.nodes[from]
+	source := &l.nodes[from]
 	s := &l.usage.Sessions[i]
-	hot := a.hot
+	hot := source.hot
 	if l.hot(s) {
 		hot--
 	}
 
-	after := l.loadWith(a, a.bytes-s.Bytes.Sum(), hot, a.traffic-s.HitBytesPerSecond)
+	after := l.loadWith(source, source.bytes-s.Bytes.Sum(), hot, source.traffic-s.HitBytesPerSecond)
 
 	// Require a margin for small sessions, or a slight change in usage would move them back.
-	margin := max(0, l.opts.Slack/4*(1+max(0, after))-2*(a.load-after))
+	margin := max(0, l.opts.Slack/4*(1+max(0, after))-2*(source.load-after))
 	maxLoad := max(l.opts.Slack/2, after-margin)
-	x, ok := b.c.choose(i, false, func(load float64) bool { return load <= maxLoad && load < a.load })
+	chosen, ok := b.c.choose(i, false, func(load float64) bool { return load <= maxLoad && load < source.load })
 	if !ok {
 		return false
 	}
 
-	reason := l.name(from) + " is " + loadText(a.load) + ", " + l.name(x.node) + " " + loadText(l.nodes[x.node].load)
+	reason := l.name(from) + " is " + loadText(source.load) + ", " + l.name(chosen.node) + " " + loadText(l.nodes[chosen.node].load)
 	if s.Idle >= time.Second {
 		reason += "; idle for " + s.Idle.Truncate(time.Second).String()
 	}
 
-	l.move(i, x.node, x.tiers)
+	l.move(i, chosen.node, chosen.tiers)
 	b.movedTwice = b.movedTwice || b.moved[i]
 	b.moved[i] = true
-	b.plan.add(l, i, from, x, reason)
+	b.plan.add(l, i, from, chosen, reason)
 	return true
 }

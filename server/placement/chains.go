@@ -58,14 +58,14 @@ func (c *Chains) Add(
 
 	key := func(i int) uint64 { return binary.LittleEndian.Uint64(hashes[i][:]) }
 	common := sort.Search(len(hashes), func(i int) bool { _, known := index[key(i)]; return !known })
-	x := ChainRun{Parent: -1, first: common, end: len(hashes)}
+	run := ChainRun{Parent: -1, first: common, end: len(hashes)}
 	if common > 0 {
-		x.Parent = c.splitAt(index[key(common-1)], common, paging.BlockID{Namespace: ns, Hash: hashes[common-1]}, bytes)
+		run.Parent = c.splitAt(index[key(common-1)], common, paging.BlockID{Namespace: ns, Hash: hashes[common-1]}, bytes)
 	}
 
-	x.Bytes = bytes(common, len(hashes))
+	run.Bytes = bytes(common, len(hashes))
 	if len(hashes) > 0 {
-		x.Tip = paging.BlockID{Namespace: ns, Hash: hashes[len(hashes)-1]}
+		run.Tip = paging.BlockID{Namespace: ns, Hash: hashes[len(hashes)-1]}
 	}
 
 	c.ends = append(c.ends, chainEnd{session, len(c.runs)})
@@ -73,7 +73,7 @@ func (c *Chains) Add(
 		index[key(i)] = len(c.runs)
 		c.room--
 	}
-	c.runs = append(c.runs, x)
+	c.runs = append(c.runs, run)
 }
 
 // splitAt returns the ancestor of run i that ends at position end, splitting a run if necessary.
@@ -82,19 +82,19 @@ func (c *Chains) splitAt(i, end int, tip paging.BlockID, bytes func(from, to int
 		i = c.runs[i].Parent
 	}
 
-	x := &c.runs[i]
-	if x.end <= end {
+	run := &c.runs[i]
+	if run.end <= end {
 		return i
 	}
 
-	head := ChainRun{Parent: x.Parent, Bytes: bytes(x.first, end), Tip: tip, first: x.first, end: end}
+	head := ChainRun{Parent: run.Parent, Bytes: bytes(run.first, end), Tip: tip, first: run.first, end: end}
 	for t := range head.Bytes {
-		head.Bytes[t] = min(head.Bytes[t], x.Bytes[t]) // blocks may have changed their tier since
+		head.Bytes[t] = min(head.Bytes[t], run.Bytes[t]) // blocks may have changed their tier since
 	}
 
-	x.Parent, x.first, x.Bytes = len(c.runs), end, x.Bytes.minus(head.Bytes)
+	run.Parent, run.first, run.Bytes = len(c.runs), end, run.Bytes.minus(head.Bytes)
 	c.runs = append(c.runs, head)
-	return x.Parent
+	return run.Parent
 }
 
 // Bytes returns the total size, counting each block once.
@@ -109,14 +109,14 @@ func (c *Chains) Bytes() (sum TierBytes) {
 func (c *Chains) Shared(limit int) (out []ChainRun) {
 	hasChild := make([]bool, len(c.runs))
 	for i := range c.runs {
-		if before := c.runs[i].Parent; before >= 0 {
-			hasChild[before] = true
+		if parent := c.runs[i].Parent; parent >= 0 {
+			hasChild[parent] = true
 		}
 	}
 
 	var shared []int
-	for i, yes := range hasChild {
-		if yes {
+	for i, isParent := range hasChild {
+		if isParent {
 			shared = append(shared, i)
 		}
 	}
@@ -124,10 +124,10 @@ func (c *Chains) Shared(limit int) (out []ChainRun) {
 	slices.SortStableFunc(shared, func(a, b int) int { return c.runs[a].first - c.runs[b].first })
 	outIndex := map[int]int{-1: -1}
 	for _, i := range shared[:min(len(shared), limit)] {
-		x := c.runs[i]
-		x.Parent = outIndex[x.Parent]
+		sharedRun := c.runs[i]
+		sharedRun.Parent = outIndex[sharedRun.Parent]
 		outIndex[i] = len(out)
-		out = append(out, x)
+		out = append(out, sharedRun)
 	}
 
 	// Attach each session to its deepest run that made it into the result.

@@ -72,14 +72,14 @@ func (l *ledger) loadAfter(s *SessionUsage, to int32, missing int64) float64 {
 func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool) (best choice, ok bool) {
 	l := c.l
 	s := &l.usage.Sessions[i]
-	if own := s.Bytes.Sum(); exhaustive && c.tooLarge > 0 && own >= c.tooLarge {
+	if ownBytes := s.Bytes.Sum(); exhaustive && c.tooLarge > 0 && ownBytes >= c.tooLarge {
 		return choice{}, false
 	}
 
 	consider := func(to int32) bool {
-		x, fits := c.evaluate(i, to, accepts)
-		if fits && (!ok || x.score < best.score || (x.score == best.score && x.node < best.node)) {
-			best = x
+		candidate, fits := c.evaluate(i, to, accepts)
+		if fits && (!ok || candidate.score < best.score || (candidate.score == best.score && candidate.node < best.node)) {
+			best = candidate
 			ok = true
 		}
 		return fits
@@ -95,15 +95,15 @@ func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool
 	}
 
 	if !c.leastLoaded(consider) && !ok && exhaustive {
-		var roomiest int64
+		var maxRoom int64
 		for to := range l.nodes {
 			if e := &l.nodes[to]; e.target && int32(to) != l.owner[i] {
 				consider(int32(to))
-				roomiest = max(roomiest, e.room())
+				maxRoom = max(maxRoom, e.room())
 			}
 		}
 		if !ok {
-			c.tooLarge = roomiest + 1
+			c.tooLarge = maxRoom + 1
 		}
 	}
 	return best, ok

@@ -132,20 +132,20 @@ func (p *Plan) atLimit(o *Options) bool {
 
 func (d *drain) place(i int) bool {
 	l := d.l
-	x, ok := d.c.choose(i, true, func(float64) bool { return true })
+	chosen, ok := d.c.choose(i, true, func(float64) bool { return true })
 	if !ok {
 		return false
 	}
 
 	from := l.owner[i]
 	s := &l.usage.Sessions[i]
-	reason := l.name(from) + " is being drained; " + l.name(x.node) + " is " + loadText(l.nodes[x.node].load)
-	if shared := s.Bytes.Sum() + l.sharedBytes(s) - x.missing; shared > 0 {
+	reason := l.name(from) + " is being drained; " + l.name(chosen.node) + " is " + loadText(l.nodes[chosen.node].load)
+	if shared := s.Bytes.Sum() + l.sharedBytes(s) - chosen.missing; shared > 0 {
 		reason += " and has " + units.FormatBytes(shared) + " of it"
 	}
 
-	l.move(i, x.node, x.tiers)
-	d.plan.add(l, i, from, x, reason)
+	l.move(i, chosen.node, chosen.tiers)
+	d.plan.add(l, i, from, chosen, reason)
 	return true
 }
 

@@ -103,7 +103,7 @@ func (l *ledger) addSession(i int) error {
 		if r < 0 || int(r) >= len(l.usage.Shared) {
 			return fmt.Errorf("session %s shares run %d of %d", s.ID, r, len(l.usage.Shared))
 		}
-		if e, here := l.runs[runKey{r, n}]; here {
+		if e, present := l.runs[runKey{r, n}]; present {
 			e.users++
 			l.runs[runKey{r, n}] = e
 		}
@@ -183,7 +183,7 @@ func excess(amount int64, fair, floor float64) float64 {
 func (l *ledger) missingBytes(s *SessionUsage, from, to int32) TierBytes {
 	b := s.Bytes
 	for _, r := range s.Shared {
-		if _, there := l.runs[runKey{r, to}]; !there {
+		if _, atTarget := l.runs[runKey{r, to}]; !atTarget {
 			b = b.plus(l.runs[runKey{r, from}].at)
 		}
 	}
@@ -217,34 +217,34 @@ func (l *ledger) move(i int, to int32, tiers TierBytes) {
 	from := l.owner[i]
 	source := &l.nodes[from]
 	target := &l.nodes[to]
-	left := s.Bytes
-	rest := tiers
+	freed := s.Bytes
+	unassigned := tiers
 
 	// A shared run is copied to the target once, and leaves the source with its last user.
 	for _, r := range s.Shared {
-		here := runKey{r, from}
-		there := runKey{r, to}
-		x, atSource := l.runs[here]
-		y, atTarget := l.runs[there]
+		sourceKey := runKey{r, from}
+		targetKey := runKey{r, to}
+		sourceRun, atSource := l.runs[sourceKey]
+		targetRun, atTarget := l.runs[targetKey]
 		if !atTarget && atSource {
-			y.at = takeSlowest(&rest, l.usage.Shared[r].Bytes)
+			targetRun.at = takeSlowest(&unassigned, l.usage.Shared[r].Bytes)
 		}
 		if atTarget || atSource {
-			y.users++
-			l.runs[there] = y
+			targetRun.users++
+			l.runs[targetKey] = targetRun
 		}
 
-		x.users--
-		if atSource && x.users <= 0 {
-			left = left.plus(x.at)
-			delete(l.runs, here)
+		sourceRun.users--
+		if atSource && sourceRun.users <= 0 {
+			freed = freed.plus(sourceRun.at)
+			delete(l.runs, sourceKey)
 		} else if atSource {
-			l.runs[here] = x
+			l.runs[sourceKey] = sourceRun
 		}
 	}
 
 	l.owner[i] = to
-	source.held, source.bytes = source.held.minus(left), source.bytes-left.Sum()
+	source.held, source.bytes = source.held.minus(freed), source.bytes-freed.Sum()
 	target.held, target.bytes = target.held.plus(tiers), target.bytes+tiers.Sum()
 	if l.hot(s) {
 		source.hot--

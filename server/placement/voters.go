@@ -119,7 +119,7 @@ func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter 
 	v := electorate{byID: byID, self: self, replaceAfter: replaceAfter}
 	for _, r := range replicas {
 		// Nodes that will not come back do not count towards the cluster size.
-		if v.left(r) || ((r.Drained || r.Unknown) && v.lost(r)) {
+		if v.hasLeft(r) || ((r.Drained || r.Unknown) && v.lost(r)) {
 			continue
 		}
 		known++
@@ -159,17 +159,17 @@ type electorate struct {
 	candidates    []Replica // non-voters eligible for promotion
 }
 
-// left reports whether a replica is gone for good.
-func (v *electorate) left(r Replica) bool { return r.Superseded || v.byID[r.ID].Left }
+// hasLeft reports whether a replica is gone for good.
+func (v *electorate) hasLeft(r Replica) bool { return r.Superseded || v.byID[r.ID].Left }
 
 // follows reports whether a replica is currently following the log.
 func (v *electorate) follows(r Replica) bool {
-	return r.is(v.self) || (r.CaughtUp && !v.left(r))
+	return r.is(v.self) || (r.CaughtUp && !v.hasLeft(r))
 }
 
 // lost reports whether a replica has left or has been away for too long.
 func (v *electorate) lost(r Replica) bool {
-	return !v.follows(r) && (v.left(r) || r.BehindFor >= v.replaceAfter)
+	return !v.follows(r) && (v.hasLeft(r) || r.BehindFor >= v.replaceAfter)
 }
 
 func (v *electorate) count(replicas []Replica) {
@@ -275,7 +275,7 @@ func (v *electorate) next(replicas []Replica) (Change, bool) {
 
 	for _, r := range replicas {
 		stopped := !v.byID[r.ID].Seen && (r.Unknown || (r.Drained && v.lost(r)))
-		if !r.Voter && !r.is(v.self) && (v.left(r) || stopped) {
+		if !r.Voter && !r.is(v.self) && (v.hasLeft(r) || stopped) {
 			return r.change(RemoveReplica, "it has left permanently"), true
 		}
 	}

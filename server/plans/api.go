@@ -54,11 +54,11 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 		out.Expected = durationpb.New(p.Expected)
 	}
 
-	add := func(x *kvtierv1.PlanStep, targetTiers placement.TierBytes) {
+	add := func(step *kvtierv1.PlanStep, targetTiers placement.TierBytes) {
 		out.Steps = append(
 			out.Steps,
 			&kvtierv1.PlannedStep{
-				Step:      x,
+				Step:      step,
 				HbmBytes:  uint64(targetTiers[placement.HBM]),
 				RamBytes:  uint64(targetTiers[placement.RAM]),
 				NvmeBytes: uint64(targetTiers[placement.NVMe]),
@@ -98,22 +98,23 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 	}
 
 	for i := range p.Drops {
-		x := &p.Drops[i]
+		drop := &p.Drops[i]
 		add(
 			&kvtierv1.PlanStep{
 				Kind:      kvtierv1.StepKind_STEP_KIND_DROP,
-				From:      bytes.Clone(x.Node[:]),
-				Bytes:     uint64(x.Bytes),
-				Rationale: x.Reason,
+				From:      bytes.Clone(drop.Node[:]),
+				Bytes:     uint64(drop.Bytes),
+				Rationale: drop.Reason,
 			},
 			placement.TierBytes{},
 		)
 	}
 
+	// Cut off the steps that do not fit in a plan record.
 	steps := stepsOf(out)
 	fit := dirstate.FitSteps(steps)
-	for _, x := range steps[fit:] {
-		out.Bytes -= min(out.Bytes, x.GetBytes())
+	for _, step := range steps[fit:] {
+		out.Bytes -= min(out.Bytes, step.GetBytes())
 		out.More = true
 	}
 
@@ -145,14 +146,14 @@ func (r *Runner) ProposeDrain(
 		return nil, err
 	}
 
-	u, silent, err := r.gatherUsage(ctx, opts, node)
+	usage, unresponsive, err := r.gatherUsage(ctx, opts, node)
 	if err != nil {
 		return nil, err
 	}
 
 	options := toOptions(opts)
-	options.BytesPerSecond = r.copySpeed(ctx, u, node, opts)
-	p, err := placement.PlanDrain(u, []placement.NodeID{node}, options)
+	options.BytesPerSecond = r.copySpeed(ctx, usage, node, opts)
+	p, err := placement.PlanDrain(usage, []placement.NodeID{node}, options)
 	switch {
 	case errors.Is(err, placement.ErrUnknownNode) && r.activePlan(drainKind, node) != nil:
 		return &kvtierv1.PlanProposal{}, nil // the drain is paused and will replan when the node is back
@@ -163,7 +164,7 @@ func (r *Runner) ProposeDrain(
 	case err != nil:
 		return nil, err
 	}
-	p.Unplaced = append(p.Unplaced, silent...)
+	p.Unplaced = append(p.Unplaced, unresponsive...)
 	return toProposal(p), nil
 }
 
@@ -337,19 +338,20 @@ func (r *Runner) ProposeRebalance(
 		return nil, err
 	}
 
-	for _, x := range []float64{req.GetWeightBytes(), req.GetWeightHotSessions(), req.GetWeightHitTraffic(), req.GetSlack()} {
-		if !(x >= 0 && x <= 1e6) {
-			return nil, fmt.Errorf("invalid weight or slack %v: must be 0 to 1,000,000: %w", x, paging.ErrInvalid)
+	factors := []float64{req.GetWeightBytes(), req.GetWeightHotSessions(), req.GetWeightHitTraffic(), req.GetSlack()}
+	for _, factor := range factors {
+		if !(factor >= 0 && factor <= 1e6) { // also rejects NaN
+			return nil, fmt.Errorf("invalid weight or slack %v: must be 0 to 1,000,000: %w", factor, paging.ErrInvalid)
 		}
 	}
 
-	u, silent, err := r.gatherUsage(ctx, opts)
+	usage, unresponsive, err := r.gatherUsage(ctx, opts)
 	if err != nil {
 		return nil, err
 	}
 
 	options := toOptions(opts)
-	options.BytesPerSecond = r.copySpeed(ctx, u, r.cfg.Self, opts)
+	options.BytesPerSecond = r.copySpeed(ctx, usage, r.cfg.Self, opts)
 	options.Weights = placement.Weights{
 		Bytes:       req.GetWeightBytes(),
 		HotSessions: req.GetWeightHotSessions(),
@@ -363,11 +365,11 @@ func (r *Runner) ProposeRebalance(
 	}
 
 	options.MaxBytes = int64(min(req.GetMaxBytes(), 1<<62))
-	p, err := placement.PlanRebalance(u, options)
+	p, err := placement.PlanRebalance(usage, options)
 	if err != nil {
 		return nil, err
 	}
-	p.Unplaced = append(p.Unplaced, silent...)
+	p.Unplaced = append(p.Unplaced, unresponsive...)
 	return toProposal(p), nil
 }
 
@@ -406,9 +408,9 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 		if len(id) > 0 {
 			p, _ = s.Plan(id)
 		} else {
-			for _, x := range s.Plans() {
-				if x.GetKind() != drainKind && (p == nil || dirstate.PlanEnded(p) || !dirstate.PlanEnded(x)) {
-					p = x
+			for _, candidate := range s.Plans() {
+				if candidate.GetKind() != drainKind && (p == nil || dirstate.PlanEnded(p) || !dirstate.PlanEnded(candidate)) {
+					p = candidate
 				}
 			}
 		}
@@ -537,9 +539,9 @@ func (r *Runner) Audit(since time.Time, limit int) ([]*dirstate.AuditRecord, err
 	var out []*dirstate.AuditRecord
 	r.directory().Read(func(s *dirstate.State) {
 		from := s.NowMillis() - time.Since(since).Milliseconds() // convert to the directory's clock, which may lag
-		s.Audit(func(x *dirstate.AuditRecord) {
-			if since.IsZero() || x.GetUnixMs() >= from {
-				out = append(out, x)
+		s.Audit(func(rec *dirstate.AuditRecord) {
+			if since.IsZero() || rec.GetUnixMs() >= from {
+				out = append(out, rec)
 			}
 		})
 	})

@@ -56,12 +56,12 @@ type observation struct {
 // sessionCount counts the sessions that involve a node.
 type sessionCount struct {
 	owned int // owned by the node or migrating to it
-	// moving counts those of owned that are migrating in either direction.
+	// moving counts the owned sessions that are migrating in either direction.
 	moving int
-	// stranded counts those of moving whose source is down, and which the node must take over.
+	// stranded counts the moving sessions whose source is down. The node must take them over.
 	stranded int
-	// backups counts the sessions whose backup should move off the node. For orphans of them the
-	// owner is down and cannot do that.
+	// backups counts the sessions whose backup should move off the node. orphans counts the subset
+	// whose owner is down and so cannot move it.
 	backups, orphans int
 }
 
@@ -74,7 +74,7 @@ type decision struct {
 	reason    string             // reason for newState
 	replan    bool               // plan the next round
 	evacuate  bool               // start or poll the evacuation
-	leftBytes uint64             // reported with newState
+	bytesRemaining uint64             // reported with newState
 	status    string             // one line for the operator
 }
 
@@ -124,7 +124,7 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 			}
 		}
 
-		state, reason, w := evaluateStep(p, step, obs.moves[i], obs)
+		state, reason, stepWait := evaluateStep(p, step, obs.moves[i], obs)
 		if state != step.GetState() {
 			d.results = append(
 				d.results,
@@ -138,8 +138,8 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 		}
 
 		switch {
-		case w != "":
-			wait = w
+		case stepWait != "":
+			wait = stepWait
 			unfinished++
 		case state == stepRunning:
 			unfinished++
@@ -258,24 +258,24 @@ func (l *inFlight) admits(step *kvtierv1.PlanStep, limit, smallLimit int) bool {
 
 // selectSteps chooses the steps to start now.
 func (d *decision) selectSteps(p *dirstate.Plan, startable []int, all *inFlight, busy map[placement.NodeID]*inFlight) {
-	o := p.GetOptions()
-	node := int64(o.GetNodeBytesPerSecond())
-	total := int64(o.GetTotalBytesPerSecond())
+	opts := p.GetOptions()
+	nodeRate := int64(opts.GetNodeBytesPerSecond())
+	totalRate := int64(opts.GetTotalBytesPerSecond())
 	perNode := maxMovesPerNode
 	limit := maxMovesPerPlan
 	smallLimit := maxSmallMoves
 
 	// A draining node enforces rate limits itself. In a rebalance, several sources may share a
 	// target, so each node gets one migration at a time with its full rate.
-	if p.GetKind() != drainKind && (node > 0 || total > 0) {
+	if p.GetKind() != drainKind && (nodeRate > 0 || totalRate > 0) {
 		perNode = 1
 		smallLimit = 0
-		d.rate = node
-		if total > 0 {
-			if node == 0 || node >= total {
-				d.rate = total
+		d.rate = nodeRate
+		if totalRate > 0 {
+			if nodeRate == 0 || nodeRate >= totalRate {
+				d.rate = totalRate
 			}
-			limit = min(limit, int(total/d.rate))
+			limit = min(limit, int(totalRate/d.rate))
 		}
 	}
 
@@ -313,7 +313,7 @@ func (d *decision) finishRebalance(p *dirstate.Plan) {
 // finishDrain decides what follows a round's migrations: another round, the evacuation, or the end.
 func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 	if n := obs.sessions.owned; n > 0 {
-		// These end by themselves, unless their source is down.
+		// Migrations started outside the drain finish on their own, unless their source is down.
 		if n == obs.sessions.moving {
 			d.status = "waiting for " + units.Count(n, "migration") + " started outside the drain (see kvtier sessions)"
 			if n == obs.sessions.stranded && obs.blockedFor >= handoverTimeout {
@@ -336,17 +336,17 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		return
 	}
 
-	e := obs.evacuated
+	evacuated := obs.evacuated
 	switch {
-	case e == nil || !e.GetEnded():
+	case evacuated == nil || !evacuated.GetEnded():
 		d.evacuate = true
 		d.status = "copying unreplicated blocks"
-	case e.GetRemainingBlocks() == 0 && obs.sessions.backups > 0:
+	case evacuated.GetRemainingBlocks() == 0 && obs.sessions.backups > 0:
 		d.awaitBackups(obs)
-	case e.GetRemainingBlocks() == 0:
+	case evacuated.GetRemainingBlocks() == 0:
 		d.newState = done
 		var reason []string
-		if n := e.GetDroppedBlocks(); n > 0 {
+		if n := evacuated.GetDroppedBlocks(); n > 0 {
 			reason = append(reason, fmt.Sprintf("%d cold blocks were dropped as requested", n))
 		}
 
@@ -361,27 +361,27 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 			reason = append(reason,
 				"blocks of "+units.Count(incomplete, "session")+" could not be read or had been evicted")
 		}
-		if e.GetReason() != "" {
-			reason = append(reason, e.GetReason())
+		if evacuated.GetReason() != "" {
+			reason = append(reason, evacuated.GetReason())
 		}
 
 		d.reason = strings.Join(reason, "; ")
 		d.status = "transferring the node's Raft vote"
-		d.recordCopyResults(p, e)
+		d.recordCopyResults(p, evacuated)
 	case obs.stalls >= maxStalls:
 		d.newState = failed
 		d.reason = fmt.Sprintf(
 			"%s (%s) could not be copied: %s",
-			units.Count(int(e.GetRemainingBlocks()),
+			units.Count(int(evacuated.GetRemainingBlocks()),
 				"block"),
-			units.FormatBytes(int64(e.GetRemainingBytes())),
-			e.GetReason(),
+			units.FormatBytes(int64(evacuated.GetRemainingBytes())),
+			evacuated.GetReason(),
 		)
-		d.recordCopyResults(p, e)
+		d.recordCopyResults(p, evacuated)
 	default:
-		d.replan, d.status = true, fmt.Sprintf("replanning, %d blocks left", e.GetRemainingBlocks())
+		d.replan, d.status = true, fmt.Sprintf("replanning, %d blocks left", evacuated.GetRemainingBlocks())
 	}
-	d.leftBytes = e.GetRemainingBytes()
+	d.bytesRemaining = evacuated.GetRemainingBytes()
 }
 
 // awaitBackups waits for the node's session backups to move. Without them, losing an owner would
@@ -405,13 +405,13 @@ func (d *decision) awaitBackups(obs *observation) {
 }
 
 // recordCopyResults sets the results of the round's copy and drop steps.
-func (d *decision) recordCopyResults(p *dirstate.Plan, e *kvtierv1.EvacuateResponse) {
+func (d *decision) recordCopyResults(p *dirstate.Plan, evacuated *kvtierv1.EvacuateResponse) {
 	copied := map[placement.NodeID]uint64{}
-	for _, t := range e.GetTargets() {
+	for _, t := range evacuated.GetTargets() {
 		copied[idOf(t.GetNode())] += t.GetBytes()
 	}
 
-	dropped := e.GetDroppedBytes()
+	dropped := evacuated.GetDroppedBytes()
 	for i, step := range p.GetSteps() {
 		if step.GetKind() == moveKind || dirstate.StepEnded(step) {
 			continue
@@ -426,9 +426,9 @@ func (d *decision) recordCopyResults(p *dirstate.Plan, e *kvtierv1.EvacuateRespo
 			dropped = 0
 		}
 
-		if e.GetRemainingBlocks() > 0 {
+		if evacuated.GetRemainingBlocks() > 0 {
 			r.State = stepFailed
-			r.Reason = e.GetReason()
+			r.Reason = evacuated.GetReason()
 		}
 		d.results = append(d.results, r)
 	}

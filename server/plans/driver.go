@@ -44,7 +44,7 @@ type driver struct {
 	stalls         int
 	reason         string    // the last migration failure of an earlier round
 	moved          int64     // sessions migrated when the round began
-	minLeft        uint64    // fewest blocks that any attempt left
+	minRemaining        uint64    // fewest blocks that any attempt left
 	copied         int64     // bytes copied by this round's earlier attempts
 	retireStart    time.Time // when retiring the voter was first requested
 	last           *kvtierv1.EvacuateResponse
@@ -52,7 +52,7 @@ type driver struct {
 	samples        []rateSample
 	count          sessionCount
 	countedAt      time.Time           // zero if count is stale
-	countDroppedAt time.Time           // when the backups and takeovers in count last decreased
+	countDecreasedAt time.Time           // when the backups and takeovers in count last decreased
 	failingSince   map[route]time.Time // since when migrations on a route have failed to start
 
 	mu   sync.Mutex
@@ -70,7 +70,7 @@ type rateSample struct {
 
 func (d *driver) run() {
 	d.attempt = 1
-	d.minLeft = math.MaxUint64
+	d.minRemaining = math.MaxUint64
 	d.failingSince = map[route]time.Time{}
 	for {
 		p := d.r.plan(d.plan)
@@ -100,6 +100,7 @@ func (d *driver) abortMigrations(p *dirstate.Plan) {
 		return
 	}
 
+	// Ending a plan marks its unfinished steps as skipped.
 	for _, step := range p.GetSteps() {
 		if step.GetKind() != moveKind || step.GetState() != stepSkipped {
 			continue
@@ -112,15 +113,15 @@ func (d *driver) abortMigrations(p *dirstate.Plan) {
 
 // abortMigration cancels a step's migration if it is running.
 func (d *driver) abortMigration(step *kvtierv1.PlanStep) error {
-	at, known := d.r.session(step.GetSession())
-	if !known || at.owner != idOf(step.GetFrom()) {
+	current, known := d.r.session(step.GetSession())
+	if !known || current.owner != idOf(step.GetFrom()) {
 		return nil
 	}
 
 	ctx, cancel := context.WithTimeout(d.r.ctx, callTimeout)
 	defer cancel()
 
-	progress, err := d.r.cfg.Sessions.MigrationProgress(ctx, at.owner, step.GetSession())
+	progress, err := d.r.cfg.Sessions.MigrationProgress(ctx, current.owner, step.GetSession())
 	if err != nil || progress.GetEnded() {
 		return err
 	}
@@ -159,15 +160,15 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 		d.evacuate(ctx, p)
 	}
 
-	results := d.startSteps(ctx, p, &dec)
+	attempted := d.startSteps(ctx, p, &dec)
 	d.publishProgress(p, obs, &dec)
-	return results || len(obs.moves) > 0
+	return attempted || len(obs.moves) > 0
 }
 
 // changeState proposes the plan's new state. Before a drain is marked done, it makes sure that the
 // node is safe to stop.
 func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decision) {
-	c := &kvtierv1.SetPlanState{Plan: d.plan, State: dec.newState, Reason: dec.reason, RemainingBytes: dec.leftBytes}
+	c := &kvtierv1.SetPlanState{Plan: d.plan, State: dec.newState, Reason: dec.reason, RemainingBytes: dec.bytesRemaining}
 	if dec.newState == done && p.GetKind() == drainKind {
 		retired := d.r.directory().RetireVoter(idOf(p.GetNode()))
 		if d.retireStart.IsZero() {
@@ -281,37 +282,37 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 		return n.State, n.Name, time.Duration(obs.nowMillis-n.SinceMillis) * time.Millisecond
 	}
 
-	progress := r.cfg.Sessions.AwaitMigration
-	silent := map[placement.NodeID]bool{}
-	open := false
+	getProgress := r.cfg.Sessions.AwaitMigration
+	timedOut := map[placement.NodeID]bool{}
+	unfinished := false
 	for i, step := range p.GetSteps() {
 		if step.GetKind() != moveKind || dirstate.StepEnded(step) {
 			continue
 		}
 
-		open = true
+		unfinished = true
 		from := idOf(step.GetFrom())
-		if step.GetState() != stepRunning || silent[from] {
+		if step.GetState() != stepRunning || timedOut[from] {
 			continue
 		}
 
 		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
-		if m, err := progress(callCtx, from, step.GetSession()); err == nil {
+		if m, err := getProgress(callCtx, from, step.GetSession()); err == nil {
 			obs.moves[i] = m
 		} else if errors.Is(err, paging.ErrNotFound) { // the source restarted
 			obs.moves[i] = &kvtierv1.MigrationProgress{Ended: true, Reason: "the source has no record of it"}
 		}
 
-		silent[from] = callCtx.Err() != nil
+		timedOut[from] = callCtx.Err() != nil
 		cancel()
-		progress = r.cfg.Sessions.MigrationProgress // long-poll only the oldest migration
+		getProgress = r.cfg.Sessions.MigrationProgress // long-poll only the oldest migration
 	}
 
-	if open {
+	if unfinished {
 		d.countedAt = time.Time{}
 	} else if p.GetKind() == drainKind {
 		obs.sessions = d.blockingSessions(p)
-		obs.blockedFor = time.Since(d.countDroppedAt)
+		obs.blockedFor = time.Since(d.countDecreasedAt)
 	}
 	return obs
 }
@@ -325,8 +326,8 @@ func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
 		before := d.count.backups + d.count.stranded
 		d.count = d.r.countSessions(idOf(p.GetNode()), p.GetOptions().GetDropCold())
 		d.countedAt = now
-		if d.count.backups+d.count.stranded < before || before == 0 || d.countDroppedAt.IsZero() {
-			d.countDroppedAt = now
+		if d.count.backups+d.count.stranded < before || before == 0 || d.countDecreasedAt.IsZero() {
+			d.countDecreasedAt = now
 		}
 	}
 	return d.count
@@ -359,6 +360,7 @@ func (r *Runner) countSessions(node placement.NodeID, dropOrphans bool) (n sessi
 				}
 			}
 		case len(rec.GetBackup()) == 0 || idOf(rec.GetBackup()) != node:
+			// The session does not involve the node.
 		case state == nodeDown || state == 0: // 0 means removed
 			if !dropOrphans {
 				n.backups++
@@ -378,18 +380,18 @@ func (r *Runner) countSessions(node placement.NodeID, dropOrphans bool) (n sessi
 // migration, whereas a running step without a migration would count as failed.
 func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision) bool {
 	var results []*kvtierv1.StepResult
-	silent := map[route]bool{}
+	skipRoute := map[route]bool{}
 	for _, i := range dec.start {
 		step := p.GetSteps()[i]
-		w := routeOf(step)
-		if silent[w] {
+		rt := routeOf(step)
+		if skipRoute[rt] {
 			continue
 		}
 
 		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
-		err := d.r.cfg.Sessions.StartMigration(callCtx, step.GetSession(), w.to, dec.rate, d.stepTimeout(p))
+		err := d.r.cfg.Sessions.StartMigration(callCtx, step.GetSession(), rt.to, dec.rate, d.stepTimeout(p))
 		if err != nil {
-			m, progressErr := d.r.cfg.Sessions.MigrationProgress(callCtx, w.from, step.GetSession())
+			m, progressErr := d.r.cfg.Sessions.MigrationProgress(callCtx, rt.from, step.GetSession())
 			if progressErr == nil && !m.GetEnded() {
 				err = nil // already started, perhaps by a previous leader
 			}
@@ -402,15 +404,15 @@ func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision
 		case ctx.Err() != nil:
 			return false
 		case errors.Is(err, paging.ErrUnavailable), errors.Is(err, context.DeadlineExceeded):
-			failures := d.recordRouteFailure(p, w, err)
-			silent[w] = timedOut || len(failures) > 0 // otherwise the error may be specific to this session
+			failures := d.recordRouteFailure(p, rt, err)
+			skipRoute[rt] = timedOut || len(failures) > 0 // otherwise the error may be specific to this session
 			results = append(results, failures...)
 			continue
 		case err != nil:
 			result.State = stepFailed
 			result.Reason = err.Error()
 		}
-		delete(d.failingSince, w)
+		delete(d.failingSince, rt)
 		results = append(results, result)
 	}
 
@@ -429,16 +431,16 @@ func routeOf(step *kvtierv1.PlanStep) route { return route{idOf(step.GetFrom()),
 
 // recordRouteFailure notes that a migration could not start, for example because of a partial
 // partition. After nodeDownTimeout it fails all pending steps on the route together.
-func (d *driver) recordRouteFailure(p *dirstate.Plan, w route, err error) (out []*kvtierv1.StepResult) {
-	if d.failingSince[w].IsZero() {
-		d.failingSince[w] = time.Now()
+func (d *driver) recordRouteFailure(p *dirstate.Plan, rt route, err error) (out []*kvtierv1.StepResult) {
+	if d.failingSince[rt].IsZero() {
+		d.failingSince[rt] = time.Now()
 	}
-	if time.Since(d.failingSince[w]) < nodeDownTimeout {
+	if time.Since(d.failingSince[rt]) < nodeDownTimeout {
 		return nil
 	}
 
 	for i, step := range p.GetSteps() {
-		if step.GetKind() == moveKind && step.GetState() == stepPending && routeOf(step) == w {
+		if step.GetKind() == moveKind && step.GetState() == stepPending && routeOf(step) == rt {
 			out = append(
 				out,
 				&kvtierv1.StepResult{
@@ -475,9 +477,9 @@ func (d *driver) madeProgress(p *dirstate.Plan) bool {
 
 	progressed := moved > d.moved
 	d.moved = max(d.moved, moved)
-	if d.last.GetEnded() && d.last.GetRemainingBlocks() < d.minLeft {
+	if d.last.GetEnded() && d.last.GetRemainingBlocks() < d.minRemaining {
 		progressed = true
-		d.minLeft = d.last.GetRemainingBlocks()
+		d.minRemaining = d.last.GetRemainingBlocks()
 	}
 	return progressed
 }
@@ -611,13 +613,13 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 		d.samples = d.samples[1:]
 	}
 
-	if took := now.Sub(d.samples[0].at).Seconds(); took > 0 {
-		live.BytesPerSecond = uint64(max(0, float64(int64(live.GetDoneBytes())-d.samples[0].bytes)/took))
+	if elapsed := now.Sub(d.samples[0].at).Seconds(); elapsed > 0 {
+		live.BytesPerSecond = uint64(max(0, float64(int64(live.GetDoneBytes())-d.samples[0].bytes)/elapsed))
 	}
-	rest := int64(live.GetBytes()) - int64(live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copied))
-	if rest > 0 && live.GetBytesPerSecond() > 0 {
+	remaining := int64(live.GetBytes()) - int64(live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copied))
+	if remaining > 0 && live.GetBytesPerSecond() > 0 {
 		live.TimeRemaining = durationpb.New(
-			time.Duration(float64(rest) / float64(live.GetBytesPerSecond()) * float64(time.Second)),
+			time.Duration(float64(remaining) / float64(live.GetBytesPerSecond()) * float64(time.Second)),
 		)
 	}
 

@@ -129,13 +129,13 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 		unreadable:   unreadable,
 	}
 
-	run, cancel := context.WithCancel(r.ctx)
+	jobCtx, cancel := context.WithCancel(r.ctx)
 	job.cancel = cancel
 	r.mu.job = job
 	r.loops.Go(func() {
 		defer close(job.ended)
 		defer cancel()
-		job.run(run)
+		job.run(jobCtx)
 	})
 	return job, nil
 }
@@ -186,16 +186,16 @@ func (e *evacuation) planActive() bool {
 // no progress. Engines may keep writing, so their last blocks can be lost.
 func (e *evacuation) run(ctx context.Context) {
 	reason := ""
-	left := []unreplicatedBlock(nil)
+	remaining := []unreplicatedBlock(nil)
 	for range maxPasses {
 		start := time.Now()
 		backlog, h := e.scan(ctx)
-		backlog = merge(backlog, left)
+		backlog = merge(backlog, remaining)
 
 		// Copy the hottest blocks first, and each chain from its start.
-		slices.SortFunc(backlog, func(p, b unreplicatedBlock) int {
-			return cmp.Or(cmp.Compare(b.lastUsed, p.lastUsed), cmp.Compare(p.position, b.position),
-				bytes.Compare(p.id.Hash[:], b.id.Hash[:]))
+		slices.SortFunc(backlog, func(a, b unreplicatedBlock) int {
+			return cmp.Or(cmp.Compare(b.lastUsed, a.lastUsed), cmp.Compare(a.position, b.position),
+				bytes.Compare(a.id.Hash[:], b.id.Hash[:]))
 		})
 
 		if e.capacity == nil && len(backlog) > 0 {
@@ -212,10 +212,10 @@ func (e *evacuation) run(ctx context.Context) {
 		}
 
 		var fresh int
-		left, fresh = e.verifyReplicated(ctx, h.seen)
-		e.reportRemaining(left)
+		remaining, fresh = e.verifyReplicated(ctx, h.seen)
+		e.reportRemaining(remaining)
 		switch {
-		case len(left) > 0:
+		case len(remaining) > 0:
 			reason = cmp.Or(e.blocked, problem,
 				"other nodes did not keep the copied blocks: they are full or went down")
 		case fresh > 0:
@@ -224,8 +224,8 @@ func (e *evacuation) run(ctx context.Context) {
 			reason = ""
 		}
 
-		complete := len(left) == 0 && (fresh == 0 || time.Since(start) < quickPass)
-		stuck := len(left) > 0 && (e.blocked != "" || (len(backlog) > 0 && copied == 0))
+		complete := len(remaining) == 0 && (fresh == 0 || time.Since(start) < quickPass)
+		stuck := len(remaining) > 0 && (e.blocked != "" || (len(backlog) > 0 && copied == 0))
 		if complete || stuck {
 			break
 		}
@@ -234,7 +234,7 @@ func (e *evacuation) run(ctx context.Context) {
 	if ctx.Err() != nil || !e.planActive() {
 		return
 	}
-	for _, note := range []string{e.copySettings(ctx), e.describeLost(left)} {
+	for _, note := range []string{e.copySettings(ctx), e.describeLost(remaining)} {
 		if note != "" {
 			reason = strings.TrimSuffix(note+"; "+reason, "; ")
 		}
@@ -266,18 +266,18 @@ func (e *evacuation) copySettings(ctx context.Context) string {
 		units.Count(lost, "block"))
 }
 
-// describeLost summarizes the unreadable blocks, except those in left, which may still be read
-// later.
-func (e *evacuation) describeLost(left []unreplicatedBlock) string {
-	here := map[paging.BlockID]bool{}
-	for i := range left {
-		here[left[i].id] = true
+// describeLost summarizes the unreadable blocks, except those in remaining, which may still be
+// read later.
+func (e *evacuation) describeLost(remaining []unreplicatedBlock) string {
+	stillStored := map[paging.BlockID]bool{}
+	for i := range remaining {
+		stillStored[remaining[i].id] = true
 	}
 
 	var blocks int
 	var bytes int64
 	for id, n := range e.unreadable {
-		if !here[id] {
+		if !stillStored[id] {
 			blocks++
 			bytes += n
 		}
@@ -311,13 +311,13 @@ func merge(backlog, more []unreplicatedBlock) []unreplicatedBlock {
 }
 
 // reportRemaining publishes the blocks that are still unreplicated.
-func (e *evacuation) reportRemaining(left []unreplicatedBlock) {
+func (e *evacuation) reportRemaining(remaining []unreplicatedBlock) {
 	var bytes uint64
-	for i := range left {
-		bytes += uint64(left[i].bytes)
+	for i := range remaining {
+		bytes += uint64(remaining[i].bytes)
 	}
 	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
-		p.RemainingBlocks = uint64(len(left))
+		p.RemainingBlocks = uint64(len(remaining))
 		p.RemainingBytes = bytes
 	})
 }
@@ -328,7 +328,7 @@ func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *holdings) 
 	h.dropUnresponsive(ctx)
 	h.seen = &blockSet{}
 	var backlog []unreplicatedBlock
-	var left, leftBytes, dropped, droppedBytes uint64
+	var remaining, remainingBytes, dropped, droppedBytes uint64
 	cold := e.coldBefore()
 	h.eachUnreplicated(func(b unreplicatedBlock) {
 		if int64(b.lastUsed) < cold {
@@ -336,14 +336,14 @@ func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *holdings) 
 			droppedBytes += uint64(b.bytes)
 			return
 		}
-		left++
-		leftBytes += uint64(b.bytes)
+		remaining++
+		remainingBytes += uint64(b.bytes)
 		backlog = append(backlog, b)
 	})
 
 	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
-		p.RemainingBlocks = left
-		p.RemainingBytes = leftBytes
+		p.RemainingBlocks = remaining
+		p.RemainingBytes = remainingBytes
 		p.DroppedBlocks = dropped
 		p.DroppedBytes = droppedBytes
 	})
@@ -356,18 +356,15 @@ func (e *evacuation) coldBefore() int64 {
 	if !e.request.GetDropCold() {
 		return 0
 	}
-	return time.Now().Add(-e.hotFor()).Unix()
+	return time.Now().Add(-e.maxHotAge()).Unix()
 }
 
-// hotFor returns the current maximum age of a hot block.
-func (e *evacuation) hotFor() time.Duration {
+// maxHotAge returns the current maximum age of a hot block.
+func (e *evacuation) maxHotAge() time.Duration {
 	var now int64
 	e.r.directory().Read(func(s *dirstate.State) { now = s.NowMillis() })
-	return time.Duration(
-		now-e.r.plan(e.plan).GetStartedUnixMs(),
-	)*time.Millisecond + hotWindow(
-		e.request.GetHotWindowMs(),
-	)
+	elapsed := time.Duration(now-e.r.plan(e.plan).GetStartedUnixMs()) * time.Millisecond
+	return elapsed + hotWindow(e.request.GetHotWindowMs())
 }
 
 // batch is the blocks of one ReplicateTo call.
@@ -385,29 +382,29 @@ type batch struct {
 // therefore cut between seconds, at about batchLimit bytes. A single second is split only above
 // groupLimit.
 func groupBlocks(backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out [][]unreplicatedBlock) {
-	first, second := 0, 0  // start of the open group, and of its last second
-	var bytes, later int64 // bytes from each of those
+	groupStart, secondStart := 0, 0  // where the open group and its latest last-use second begin
+	var groupBytes, secondBytes int64 // bytes since each of those indexes
 	for i, b := range backlog {
-		if i > first && b.lastUsed != backlog[i-1].lastUsed {
-			second = i
-			later = 0
+		if i > groupStart && b.lastUsed != backlog[i-1].lastUsed {
+			secondStart = i
+			secondBytes = 0
 		}
-		if bytes+b.bytes > batchLimit && second > first {
-			out = append(out, backlog[first:second])
-			first = second
-			bytes = later
+		if groupBytes+b.bytes > batchLimit && secondStart > groupStart {
+			out = append(out, backlog[groupStart:secondStart])
+			groupStart = secondStart
+			groupBytes = secondBytes
 		}
 
-		if bytes+b.bytes > groupLimit && i > first {
-			out = append(out, backlog[first:i])
-			first = i
-			second = i
-			bytes = 0
-			later = 0
+		if groupBytes+b.bytes > groupLimit && i > groupStart {
+			out = append(out, backlog[groupStart:i])
+			groupStart = i
+			secondStart = i
+			groupBytes = 0
+			secondBytes = 0
 		}
-		bytes, later = bytes+b.bytes, later+b.bytes
+		groupBytes, secondBytes = groupBytes+b.bytes, secondBytes+b.bytes
 	}
-	return append(out, backlog[first:])
+	return append(out, backlog[groupStart:])
 }
 
 // makeBatches splits each group into batches with one namespace and part set.
@@ -443,8 +440,8 @@ func (e *evacuation) copyPass(
 	var arrived []unreplicatedBlock
 	nodeLimiter := e.r.cluster.RateLimiter()
 	groupLimit := int64(maxBatchBytes)
-	if rooms := slices.Collect(maps.Values(e.capacity)); len(rooms) > 0 {
-		groupLimit = slices.Max(rooms)/groupDivisor + 1
+	if capacities := slices.Collect(maps.Values(e.capacity)); len(capacities) > 0 {
+		groupLimit = slices.Max(capacities)/groupDivisor + 1
 	}
 
 	batchLimit := min(groupLimit, e.limiter.ChunkBytes(maxBatchBytes), nodeLimiter.ChunkBytes(maxBatchBytes))
@@ -476,7 +473,7 @@ func (e *evacuation) sendBatch(
 	ctx context.Context,
 	c batch,
 	h *holdings,
-) (got []unreplicatedBlock, sent int64, lastFailure string) {
+) (arrived []unreplicatedBlock, sent int64, lastFailure string) {
 	blocks := make([]cluster.Block, len(c.blocks))
 	for i, b := range c.blocks {
 		blocks[i] = cluster.Block{Hash: b.id.Hash, Parts: c.parts, Position: b.position}
@@ -485,17 +482,17 @@ func (e *evacuation) sendBatch(
 	full := map[placement.NodeID]bool{}
 	for range maxBatchAttempts {
 		if ctx.Err() != nil || !e.planActive() {
-			return got, sent, ""
+			return arrived, sent, ""
 		}
 
 		to, ok := e.chooseTarget(h, full, c.bytes)
 		if e.blocked != "" {
-			return got, sent, e.blocked
+			return arrived, sent, e.blocked
 		}
 		if !ok { // all targets are full; wait for them to flush
 			clear(full)
 			if !sleep(ctx, batchRetryDelay) {
-				return got, sent, lastFailure
+				return arrived, sent, lastFailure
 			}
 			continue
 		}
@@ -514,7 +511,7 @@ func (e *evacuation) sendBatch(
 		for i, reason := range reasons {
 			switch reason {
 			case paging.ReasonNone:
-				got = append(got, c.blocks[i])
+				arrived = append(arrived, c.blocks[i])
 				delete(e.unreadable, c.blocks[i].id)
 			case paging.ReasonCorrupt, paging.ReasonIdentity, paging.ReasonIO:
 				e.unreadable[c.blocks[i].id] = c.blocks[i].bytes
@@ -532,18 +529,19 @@ func (e *evacuation) sendBatch(
 		e.mu.Lock()
 		e.sent[to] += n
 		e.progress.CopiedBytes += uint64(n)
-		e.progress.RemainingBlocks -= min(e.progress.RemainingBlocks, uint64(len(got)))
+		e.progress.RemainingBlocks -= min(e.progress.RemainingBlocks, uint64(len(arrived)))
 		e.progress.RemainingBytes -= min(e.progress.RemainingBytes, uint64(n))
 		e.mu.Unlock()
 
-		if len(got) > 0 || hasRoom {
-			return got, sent, lastFailure
+		if len(arrived) > 0 || hasRoom {
+			return arrived, sent, lastFailure
 		}
 		full[to] = true
 	}
-	return got, sent, lastFailure
+	return arrived, sent, lastFailure
 }
 
+// sleep waits for d. It returns false if ctx ends first.
 func sleep(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -620,10 +618,10 @@ func (e *evacuation) awaitClaims(ctx context.Context, arrived []unreplicatedBloc
 		held[i] = tier.HeldBlock{ID: b.id, Parts: b.parts, Used: b.lastUsed, Position: b.position}
 	}
 
-	for until := time.Now().Add(claimTimeout); len(held) > 0 && time.Now().Before(until); {
+	for deadline := time.Now().Add(claimTimeout); len(held) > 0 && time.Now().Before(deadline); {
 		h, rest := e.r.holdings(), held[:0]
-		for step := range slices.Chunk(held, lookupChunk) {
-			for _, b := range h.filterUnreplicated(step) {
+		for chunk := range slices.Chunk(held, lookupChunk) {
+			for _, b := range h.filterUnreplicated(chunk) {
 				rest = append(rest, tier.HeldBlock{ID: b.id, Parts: b.parts, Used: b.lastUsed, Position: b.position})
 			}
 		}

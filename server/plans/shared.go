@@ -27,17 +27,17 @@ func sessionHash(fullName string) uint64 {
 // encodeShared lists the block runs that local sessions share.
 func encodeShared(c *placement.Chains) (out []*kvtierv1.SharedRun) {
 	sessions := 0
-	for _, x := range c.Shared(maxSharedRuns) {
-		tip := cluster.ClaimKey(x.Tip.Namespace, x.Tip.Hash)
+	for _, shared := range c.Shared(maxSharedRuns) {
+		tip := cluster.ClaimKey(shared.Tip.Namespace, shared.Tip.Hash)
 		run := &kvtierv1.SharedRun{
-			Before:    uint32(x.Parent + 1),
+			Before:    uint32(shared.Parent + 1),
 			Tip:       binary.LittleEndian.Uint64(tip[:]),
-			HbmBytes:  uint64(x.Bytes[placement.HBM]),
-			RamBytes:  uint64(x.Bytes[placement.RAM]),
-			NvmeBytes: uint64(x.Bytes[placement.NVMe]),
+			HbmBytes:  uint64(shared.Bytes[placement.HBM]),
+			RamBytes:  uint64(shared.Bytes[placement.RAM]),
+			NvmeBytes: uint64(shared.Bytes[placement.NVMe]),
 		}
 
-		for _, fullName := range x.Sessions {
+		for _, fullName := range shared.Sessions {
 			sessions++
 			if sessions <= maxSharing {
 				run.Sessions = append(run.Sessions, sessionHash(fullName))
@@ -71,15 +71,15 @@ func applyShared(u *placement.Usage, reports map[placement.NodeID][]*kvtierv1.Sh
 	for i := range u.Nodes {
 		node := u.Nodes[i].ID
 		paths := []path{{}}
-		for _, x := range reports[node] {
-			if int(x.GetBefore()) >= len(paths) {
+		for _, reported := range reports[node] {
+			if int(reported.GetBefore()) >= len(paths) {
 				break // malformed report
 			}
 
-			p := paths[x.GetBefore()]
+			p := paths[reported.GetBefore()]
 			if len(p.runs) < maxSharedDepth {
-				at := placement.TierBytes{int64(x.GetHbmBytes()), int64(x.GetRamBytes()), int64(x.GetNvmeBytes())}
-				run := sharedRun{-1, x.GetTip(), at.Sum()}
+				perTier := placement.TierBytes{int64(reported.GetHbmBytes()), int64(reported.GetRamBytes()), int64(reported.GetNvmeBytes())}
+				run := sharedRun{-1, reported.GetTip(), perTier.Sum()}
 				if n := len(p.runs); n > 0 {
 					run.parent = p.runs[n-1]
 				}
@@ -91,15 +91,15 @@ func applyShared(u *placement.Usage, reports map[placement.NodeID][]*kvtierv1.Sh
 					u.Shared = append(u.Shared, placement.SharedRun{Bytes: run.bytes})
 				}
 
-				u.Shared[k].At = append(u.Shared[k].At, placement.RunAt{Node: node, Bytes: at})
+				u.Shared[k].At = append(u.Shared[k].At, placement.RunAt{Node: node, Bytes: perTier})
 				p.runs = append(slices.Clip(p.runs), k)
-				for t := range at {
-					p.bytes[t] += at[t]
+				for t := range perTier {
+					p.bytes[t] += perTier[t]
 				}
 			}
 
 			paths = append(paths, p)
-			for _, h := range x.GetSessions() {
+			for _, h := range reported.GetSessions() {
 				if s := sessions[h]; s != nil && s.Owner == node {
 					s.Shared = p.runs
 					for t := range s.Bytes {

@@ -86,7 +86,7 @@ func (r *Runner) holdings() *holdings {
 func (h *holdings) dropUnresponsive(ctx context.Context) {
 	var mu sync.Mutex
 	var calls sync.WaitGroup
-	var silent []placement.NodeID
+	var unresponsive []placement.NodeID
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
@@ -96,13 +96,13 @@ func (h *holdings) dropUnresponsive(ctx context.Context) {
 			if err != nil && !errors.Is(err, paging.ErrNotFound) { // the call is just a ping
 				mu.Lock()
 				defer mu.Unlock()
-				silent = append(silent, id)
+				unresponsive = append(unresponsive, id)
 			}
 		})
 	}
 
 	calls.Wait()
-	for _, id := range silent {
+	for _, id := range unresponsive {
 		delete(h.up, id)
 		delete(h.trusted, id)
 	}
@@ -164,9 +164,9 @@ func (h *holdings) filterUnreplicated(blocks []tier.HeldBlock) (out []unreplicat
 
 			parts := b.Parts
 			holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
-			for _, x := range holders {
-				if h.trusted[x.Node] {
-					parts = parts.Minus(x.Parts)
+			for _, holder := range holders {
+				if h.trusted[holder.Node] {
+					parts = parts.Minus(holder.Parts)
 				}
 			}
 
@@ -190,16 +190,16 @@ func (r *Runner) localUsage(
 	chainsCtx, cancel := context.WithTimeout(ctx, usageTimeout/2) // leave time for the block scan
 	defer cancel()
 
-	own, err := r.cfg.Sessions.Chains(chainsCtx, r.sessionsOf(r.cfg.Self))
+	chains, err := r.cfg.Sessions.Chains(chainsCtx, r.sessionsOf(r.cfg.Self))
 	if err != nil {
 		return nil, err
 	}
 
-	sessions := own.Bytes()
-	resp := &kvtierv1.GetNodeUsageResponse{Shared: encodeShared(own)}
-	hot := time.Now().Add(-hotWindow(req.GetHotWindowMs())).Unix()
+	sessionBytes := chains.Bytes()
+	resp := &kvtierv1.GetNodeUsageResponse{Shared: encodeShared(chains)}
+	hotSince := time.Now().Add(-hotWindow(req.GetHotWindowMs())).Unix()
 	r.holdings().eachUnreplicated(func(b unreplicatedBlock) {
-		if int64(b.lastUsed) >= hot {
+		if int64(b.lastUsed) >= hotSince {
 			resp.UnreplicatedHotBytes += uint64(b.bytes)
 		} else {
 			resp.UnreplicatedColdBytes += uint64(b.bytes)
@@ -208,9 +208,9 @@ func (r *Runner) localUsage(
 
 	// Session blocks migrate with their sessions. Subtract them proportionally from hot and cold.
 	if all := resp.UnreplicatedHotBytes + resp.UnreplicatedColdBytes; all > 0 {
-		rest := 1 - min(1, float64(sessions.Sum())/float64(all))
-		resp.UnreplicatedHotBytes = uint64(rest * float64(resp.UnreplicatedHotBytes))
-		resp.UnreplicatedColdBytes = uint64(rest * float64(resp.UnreplicatedColdBytes))
+		nonSessionShare := 1 - min(1, float64(sessionBytes.Sum())/float64(all))
+		resp.UnreplicatedHotBytes = uint64(nonSessionShare * float64(resp.UnreplicatedHotBytes))
+		resp.UnreplicatedColdBytes = uint64(nonSessionShare * float64(resp.UnreplicatedColdBytes))
 	}
 
 	budget, used := r.cfg.Tiers()
@@ -221,7 +221,7 @@ func (r *Runner) localUsage(
 				Tier:         t,
 				BudgetBytes:  uint64(budget[i]),
 				UsedBytes:    uint64(used[i]),
-				SessionBytes: uint64(sessions[i]),
+				SessionBytes: uint64(sessionBytes[i]),
 			},
 		)
 	}
@@ -246,20 +246,20 @@ func tierIndex(t kvtierv1.Tier) (int, bool) {
 }
 
 func tierBytes(u *kvtierv1.SessionUsage) (b placement.TierBytes) {
-	for _, x := range u.GetTiers() {
-		if t, ok := tierIndex(x.GetTier()); ok {
-			b[t] += int64(x.GetBytes())
+	for _, use := range u.GetTiers() {
+		if t, ok := tierIndex(use.GetTier()); ok {
+			b[t] += int64(use.GetBytes())
 		}
 	}
 	return b
 }
 
 // eachSession calls f with every session, a shard at a time.
-func (r *Runner) eachSession(f func(x *dirstate.Session, now int64)) {
+func (r *Runner) eachSession(f func(rec *dirstate.Session, now int64)) {
 	for shard := range dirstate.Shards {
 		r.directory().Read(func(s *dirstate.State) {
-			s.SessionShard(shard, func(x *dirstate.Session) bool {
-				f(x, s.NowMillis())
+			s.SessionShard(shard, func(rec *dirstate.Session) bool {
+				f(rec, s.NowMillis())
 				return true
 			})
 		})
@@ -268,9 +268,9 @@ func (r *Runner) eachSession(f func(x *dirstate.Session, now int64)) {
 
 // sessionsOf returns the sorted names of a node's sessions.
 func (r *Runner) sessionsOf(node placement.NodeID) (out []string) {
-	r.eachSession(func(x *dirstate.Session, _ int64) {
-		if idOf(x.GetOwner()) == node {
-			out = append(out, x.GetSession())
+	r.eachSession(func(rec *dirstate.Session, _ int64) {
+		if idOf(rec.GetOwner()) == node {
+			out = append(out, rec.GetSession())
 		}
 	})
 	slices.Sort(out)
@@ -278,12 +278,12 @@ func (r *Runner) sessionsOf(node placement.NodeID) (out []string) {
 }
 
 // gatherUsage collects the planner's input. If only is not empty, it includes just those nodes'
-// sessions. Nodes that do not respond in time are treated as down and listed in silent.
+// sessions. Nodes that do not respond in time are treated as down and listed in unresponsive.
 func (r *Runner) gatherUsage(
 	ctx context.Context,
 	o *kvtierv1.PlanOptions,
 	only ...placement.NodeID,
-) (u *placement.Usage, silent []placement.Unplaced, err error) {
+) (u *placement.Usage, unresponsive []placement.Unplaced, err error) {
 	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
 
@@ -300,61 +300,61 @@ func (r *Runner) gatherUsage(
 
 		calls.Go(func() {
 			resp, err := r.usageAt(ctx, n.ID, &kvtierv1.GetNodeUsageRequest{HotWindowMs: o.GetHotWindowMs()})
-			x := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: placement.NodeStatus(n.State)}
-			decodeUsage(&x, resp)
+			node := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: placement.NodeStatus(n.State)}
+			decodeUsage(&node, resp)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
-				x.Status = placement.Down
-				silent = append(silent, unresponsiveNote(&n, slices.Contains(only, n.ID)))
+				node.Status = placement.Down
+				unresponsive = append(unresponsive, unresponsiveNote(&n, slices.Contains(only, n.ID)))
 			}
-			u.Nodes, shared[n.ID] = append(u.Nodes, x), resp.GetShared()
+			u.Nodes, shared[n.ID] = append(u.Nodes, node), resp.GetShared()
 		})
 	}
 
-	// Concurrently with the node queries, which may use up the timeout.
+	// Gather the sessions while the node queries run, because those may use up the timeout.
 	sessions, usage, err := r.gatherSessions(ctx, only)
 	calls.Wait()
 	slices.SortFunc(u.Nodes, func(a, b placement.NodeUsage) int { return slices.Compare(a.ID[:], b.ID[:]) })
-	slices.SortFunc(silent, func(a, b placement.Unplaced) int { return slices.Compare(a.Node[:], b.Node[:]) })
+	slices.SortFunc(unresponsive, func(a, b placement.Unplaced) int { return slices.Compare(a.Node[:], b.Node[:]) })
 	u.Sessions = sessions
 	apportionTraffic(u, usage, hotWindow(o.GetHotWindowMs()))
 	applyShared(u, shared)
-	return u, silent, err
+	return u, unresponsive, err
 }
 
 // unresponsiveNote tells the operator how an unresponsive node affects the plan.
 func unresponsiveNote(n *dirstate.Node, drained bool) placement.Unplaced {
-	x := placement.Unplaced{
+	note := placement.Unplaced{
 		Node:   n.ID,
 		Reason: n.Name + " did not report its usage in time and is left out of the plan",
 	}
 	if drained {
-		x.Reason = n.Name + " did not report its usage in time; session sizes are estimated, and other blocks are planned during the copy"
+		note.Reason = n.Name + " did not report its usage in time; session sizes are estimated, and other blocks are planned during the copy"
 	}
-	return x
+	return note
 }
 
 // decodeUsage fills in a node's usage from its report.
-func decodeUsage(x *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse) {
-	x.SoleHotBytes = int64(resp.GetUnreplicatedHotBytes())
-	x.SoleColdBytes = int64(resp.GetUnreplicatedColdBytes())
-	x.HitBytesPerSecond = int64(resp.GetHitBytesPerSecond())
-	hot := x.SoleHotBytes
+func decodeUsage(node *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse) {
+	node.SoleHotBytes = int64(resp.GetUnreplicatedHotBytes())
+	node.SoleColdBytes = int64(resp.GetUnreplicatedColdBytes())
+	node.HitBytesPerSecond = int64(resp.GetHitBytesPerSecond())
+	hot := node.SoleHotBytes
 	for _, use := range resp.GetTiers() {
 		t, ok := tierIndex(use.GetTier())
 		if !ok {
 			continue
 		}
-		x.Budget[t], x.Used[t] = int64(use.GetBudgetBytes()), int64(use.GetUsedBytes())
+		node.Budget[t], node.Used[t] = int64(use.GetBudgetBytes()), int64(use.GetUsedBytes())
 
 		// A cache is always full, so count as evictable everything except sessions and unreplicated
 		// hot blocks.
-		free := max(0, x.Used[t]-int64(use.GetSessionBytes()))
-		stays := min(free, hot)
-		hot -= stays
-		x.Evictable[t] = free - stays
-		x.Stationary += stays
+		nonSession := max(0, node.Used[t]-int64(use.GetSessionBytes()))
+		stationary := min(nonSession, hot)
+		hot -= stationary
+		node.Evictable[t] = nonSession - stationary
+		node.Stationary += stationary
 	}
 }
 
@@ -364,21 +364,21 @@ func (r *Runner) gatherSessions(
 	only []placement.NodeID,
 ) (out []placement.SessionUsage, usage map[string]*kvtierv1.SessionUsage, err error) {
 	var names []string
-	r.eachSession(func(x *dirstate.Session, now int64) {
-		owner := idOf(x.GetOwner())
+	r.eachSession(func(rec *dirstate.Session, now int64) {
+		owner := idOf(rec.GetOwner())
 		if (len(only) > 0 && !slices.Contains(only, owner)) ||
-			x.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+			rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 			return
 		}
 
-		names = append(names, x.GetSession())
+		names = append(names, rec.GetSession())
 		out = append(out, placement.SessionUsage{
-			ID:       placement.SessionID(x.GetSession()),
+			ID:       placement.SessionID(rec.GetSession()),
 			Owner:    owner,
-			Epoch:    placement.Epoch(x.GetEpoch()),
-			Tokens:   int64(x.GetChain().GetTokens()),
-			Idle:     time.Duration(max(0, now-x.GetUsedUnixMs())) * time.Millisecond,
-			Priority: int(x.GetRetention().GetPriority()),
+			Epoch:    placement.Epoch(rec.GetEpoch()),
+			Tokens:   int64(rec.GetChain().GetTokens()),
+			Idle:     time.Duration(max(0, now-rec.GetUsedUnixMs())) * time.Millisecond,
+			Priority: int(rec.GetRetention().GetPriority()),
 		})
 	})
 
@@ -394,10 +394,10 @@ func (r *Runner) gatherSessions(
 func apportionTraffic(u *placement.Usage, usage map[string]*kvtierv1.SessionUsage, hot time.Duration) {
 	total := map[placement.NodeID]int64{}
 	for i := range u.Sessions {
-		x := &u.Sessions[i]
-		x.Bytes = tierBytes(usage[string(x.ID)])
-		if x.Idle < hot {
-			total[x.Owner] += x.Bytes.Sum()
+		session := &u.Sessions[i]
+		session.Bytes = tierBytes(usage[string(session.ID)])
+		if session.Idle < hot {
+			total[session.Owner] += session.Bytes.Sum()
 		}
 	}
 
@@ -407,8 +407,8 @@ func apportionTraffic(u *placement.Usage, usage map[string]*kvtierv1.SessionUsag
 	}
 
 	for i := range u.Sessions {
-		if x := &u.Sessions[i]; x.Idle < hot && total[x.Owner] > 0 {
-			x.HitBytesPerSecond = int64(float64(traffic[x.Owner]) * float64(x.Bytes.Sum()) / float64(total[x.Owner]))
+		if session := &u.Sessions[i]; session.Idle < hot && total[session.Owner] > 0 {
+			session.HitBytesPerSecond = int64(float64(traffic[session.Owner]) * float64(session.Bytes.Sum()) / float64(total[session.Owner]))
 		}
 	}
 }

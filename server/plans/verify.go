@@ -57,7 +57,7 @@ func (s *blockSet) has(id *paging.BlockID) bool {
 // verifyReplicated confirms that peers hold every local block, waiting for their flushes. It
 // returns the unconfirmed blocks that are in seen, and the number of unconfirmed blocks written
 // since.
-func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (left []unreplicatedBlock, fresh int) {
+func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (remaining []unreplicatedBlock, fresh int) {
 	e.mu.Lock()
 	targets := slices.Collect(maps.Keys(e.sent))
 	e.mu.Unlock()
@@ -67,9 +67,9 @@ func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (left
 	var pending, unclaimed []tier.HeldBlock
 	chunk := make([]tier.HeldBlock, 0, verifyChunk)
 	flush := func() {
-		w, g := h.queryHolders(ctx, chunk, targets)
-		pending = append(pending, w...)
-		unclaimed = append(unclaimed, g...)
+		chunkPending, chunkUnclaimed := h.queryHolders(ctx, chunk, targets)
+		pending = append(pending, chunkPending...)
+		unclaimed = append(unclaimed, chunkUnclaimed...)
 		chunk = chunk[:0]
 	}
 
@@ -86,14 +86,14 @@ func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (left
 
 	// Poll the remaining blocks for as long as their number keeps shrinking.
 	interval := claimPollInterval
-	for until := time.Now().Add(flushTimeout); len(pending) > 0 && time.Now().Before(until) && sleep(ctx, interval); {
+	for deadline := time.Now().Add(flushTimeout); len(pending) > 0 && time.Now().Before(deadline) && sleep(ctx, interval); {
 		start := time.Now()
 		h = e.r.holdings()
-		still, lost := h.queryHolders(ctx, pending, targets)
-		if len(still) < len(pending) {
-			until = time.Now().Add(flushTimeout)
+		stillPending, lost := h.queryHolders(ctx, pending, targets)
+		if len(stillPending) < len(pending) {
+			deadline = time.Now().Add(flushTimeout)
 		}
-		pending = still
+		pending = stillPending
 		unclaimed = append(unclaimed, lost...)
 		interval = max(claimPollInterval, 4*time.Since(start)) // back off if a poll is expensive
 	}
@@ -103,10 +103,10 @@ func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (left
 		if ns := h.namespaces[b.ID.Namespace]; ns == nil || !seen.has(&b.ID) {
 			fresh++
 		} else {
-			left = append(left, newUnreplicatedBlock(ns, &b, b.Parts))
+			remaining = append(remaining, newUnreplicatedBlock(ns, &b, b.Parts))
 		}
 	}
-	return left, fresh
+	return remaining, fresh
 }
 
 // queryHolders asks the nodes that claim the blocks to confirm them, and to flush those that are on
@@ -264,34 +264,32 @@ func (e *evacuation) markFailingDisks(h *holdings, blocks []tier.HeldBlock) {
 // queryCapacity returns how many bytes each responsive peer can accept. Sessions and unreplicated
 // hot blocks, including those that this drain has already delivered, must not be displaced.
 func (e *evacuation) queryCapacity(ctx context.Context, h *holdings) map[placement.NodeID]int64 {
-	since := e.hotFor()
+	hotAge := e.maxHotAge()
 	var mu sync.Mutex
 	var calls sync.WaitGroup
-	rooms := map[placement.NodeID]int64{}
+	capacities := map[placement.NodeID]int64{}
 	for id := range h.up {
 		calls.Go(func() {
 			usage, err := e.r.usageAt(ctx, id,
-				&kvtierv1.GetNodeUsageRequest{HotWindowMs: uint64(since.Milliseconds())})
+				&kvtierv1.GetNodeUsageRequest{HotWindowMs: uint64(hotAge.Milliseconds())})
 			if err == nil {
 				mu.Lock()
 				defer mu.Unlock()
-				rooms[id] = capacityOf(usage)
+				capacities[id] = capacityOf(usage)
 			}
 		})
 	}
 	calls.Wait()
-	return rooms
+	return capacities
 }
 
 // capacityOf returns the available bytes on a node's disk, or in its RAM if it has no disk.
 func capacityOf(usage *kvtierv1.GetNodeUsageResponse) (room int64) {
 	for _, use := range usage.GetTiers() { // NVMe comes last and wins
 		if use.GetBudgetBytes() > 0 && use.GetTier() != kvtierv1.Tier_TIER_HBM {
-			room = int64(
-				maxFill*float64(use.GetBudgetBytes()),
-			) - int64(
-				min(use.GetSessionBytes()+usage.GetUnreplicatedHotBytes(), math.MaxInt64),
-			)
+			usable := int64(maxFill * float64(use.GetBudgetBytes()))
+			reserved := int64(min(use.GetSessionBytes()+usage.GetUnreplicatedHotBytes(), math.MaxInt64))
+			room = usable - reserved
 		}
 	}
 	return max(0, room)

@@ -137,13 +137,13 @@ func (m *Manager) CatchUp(ctx context.Context, node *cluster.Node) {
 	var queries sync.WaitGroup
 	defer queries.Wait()
 
-	asked := 0
+	queried := 0
 	for _, peer := range node.Members().View().Nodes {
-		if !peer.Seen || peer.ID == node.Self() || asked == startupPeers {
+		if !peer.Seen || peer.ID == node.Self() || queried == startupPeers {
 			continue
 		}
 
-		asked++
+		queried++
 		queries.Go(func() {
 			resp, err := node.Peer(peer.ID).GetLocalPurges(ctx, &kvtierv1.GetLocalPurgesRequest{})
 			if err != nil {

@@ -87,9 +87,9 @@ func (r *instanceTable) remove(key string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	x, known := r.all[key]
+	inst, known := r.all[key]
 	if known {
-		r.limiter.Release(x.GetTenant(), 1)
+		r.limiter.Release(inst.GetTenant(), 1)
 		delete(r.all, key)
 	}
 	return known
@@ -99,9 +99,9 @@ func (r *instanceTable) list(tenant string) (out []*instance) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	for _, x := range r.all {
-		if x.GetTenant() == tenant {
-			out = append(out, x)
+	for _, inst := range r.all {
+		if inst.GetTenant() == tenant {
+			out = append(out, inst)
 		}
 	}
 	return out
@@ -180,31 +180,31 @@ func (r *registration) authorize(c auth.Caller) (*instance, error) {
 }
 
 func (api *API) registerInstance(_ context.Context, c auth.Caller, r *registration) (any, error) {
-	x, err := r.authorize(c)
+	inst, err := r.authorize(c)
 	if err != nil {
 		return nil, err
 	}
-	if err := ValidateInstance(x); err != nil {
+	if err := ValidateInstance(inst); err != nil {
 		return nil, err
 	}
 	if r.Type != "vLLM" && r.Type != "SGLang" && r.Type != "Mooncake" {
 		return nil, invalid("type %q: want vLLM, SGLang or Mooncake", r.Type)
 	}
 
-	if err := api.instances.put(x); err != nil {
+	if err := api.instances.put(inst); err != nil {
 		return nil, err
 	}
 	return map[string]string{"status": "registered successfully", "instance_id": r.ID}, nil
 }
 
 func (api *API) unregisterInstance(_ context.Context, c auth.Caller, r *registration) (any, error) {
-	x, err := r.authorize(c)
+	inst, err := r.authorize(c)
 	if err != nil {
 		return nil, err
 	}
 
 	removed := []string{}
-	if key := instanceKey(x); api.instances.remove(key) {
+	if key := instanceKey(inst); api.instances.remove(key) {
 		removed = append(removed, key)
 	}
 	return map[string]any{"status": "unregistered successfully", "removed_instances": removed}, nil

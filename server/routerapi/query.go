@@ -109,7 +109,7 @@ func (api *API) query(
 
 	engines := api.instancesByNode(ctx, q.Tenant, q.Model, func(placement.NodeID) bool { return true })
 	for id := range engines {
-		engines[id] = slices.DeleteFunc(engines[id], func(x *instance) bool { return !q.isServedBy(x) })
+		engines[id] = slices.DeleteFunc(engines[id], func(inst *instance) bool { return !q.isServedBy(inst) })
 	}
 
 	// Nodes without a registered instance are reported under their own name.
@@ -129,18 +129,18 @@ func (api *API) query(
 			prefix = nil
 		}
 
-		for _, x := range engines[id] {
-			if q.Instance != "" && x.GetId() != q.Instance {
+		for _, inst := range engines[id] {
+			if q.Instance != "" && inst.GetId() != q.Instance {
 				continue
 			}
 
 			// The data-parallel ranks of one instance can be on several nodes.
-			m := cmp.Or(out[x.GetId()], &match{DP: map[string]uint64{}})
-			m.addRank(fmt.Sprint(x.GetDpRank()), prefix)
-			m.URL = cmp.Or(m.URL, x.GetUrl())
+			m := cmp.Or(out[inst.GetId()], &match{DP: map[string]uint64{}})
+			m.addRank(fmt.Sprint(inst.GetDpRank()), prefix)
+			m.URL = cmp.Or(m.URL, inst.GetUrl())
 			m.Owner = m.Owner || owner.is(id)
 			m.Draining = m.Draining || draining
-			out[x.GetId()] = m
+			out[inst.GetId()] = m
 		}
 	}
 	return map[string]map[string]*match{q.Tenant: out}, nil

@@ -85,11 +85,11 @@ func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*
 		func(id placement.NodeID) bool { return !owner.is(id) && api.isDraining(id) },
 	}
 	for _, include := range preferences {
-		node, x := chooseEngine(api.instancesByNode(ctx, tenant, model, include), cmp.Or(session, rand.Text()))
-		if x != nil {
+		node, inst := chooseEngine(api.instancesByNode(ctx, tenant, model, include), cmp.Or(session, rand.Text()))
+		if inst != nil {
 			return &route{
-				URL:      x.GetUrl(),
-				Instance: x.GetId(),
+				URL:      inst.GetUrl(),
+				Instance: inst.GetId(),
 				Node:     api.nodeRecord(node).Name,
 				Draining: api.isDraining(node),
 				Owner:    owner,
@@ -105,13 +105,13 @@ func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*
 func chooseEngine(byNode map[placement.NodeID][]*instance, session string) (node placement.NodeID, best *instance) {
 	var bestScore [sha256.Size]byte
 	for id, engines := range byNode {
-		for _, x := range engines {
+		for _, inst := range engines {
 			// An instance that is registered for one LoRA adapter may not serve other requests.
-			if x.GetUrl() == "" || x.GetLora() != "" {
+			if inst.GetUrl() == "" || inst.GetLora() != "" {
 				continue
 			}
-			if score := sha256.Sum256([]byte(x.GetUrl() + " " + session)); bytes.Compare(score[:], bestScore[:]) > 0 {
-				node, best, bestScore = id, x, score
+			if score := sha256.Sum256([]byte(inst.GetUrl() + " " + session)); bytes.Compare(score[:], bestScore[:]) > 0 {
+				node, best, bestScore = id, inst, score
 			}
 		}
 	}

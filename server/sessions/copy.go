@@ -26,9 +26,10 @@ const (
 	initialBatchBytes = 8 << 20
 	maxBatchBytes     = 64 << 20
 	maxBatchBlocks    = 4096
-	// faster batches double the size
-	fastBatch            = 200 * time.Millisecond
-	slowBatch            = 2 * time.Second // slower batches halve it
+
+	fastBatch = 200 * time.Millisecond // a faster batch doubles the size
+	slowBatch = 2 * time.Second // a slower batch halves it
+
 	batchTimeout         = 30 * time.Second
 	maxConcurrentBatches = 2 // overlaps one batch's round trip with the next one's transfer
 )
@@ -197,7 +198,7 @@ type missingBlocks struct {
 	parts  []paging.PartSet
 	bytes  int64
 	pages  int // blocks times parts of the whole chain
-	// Missing blocks that no node has.
+	// unavailable counts the missing blocks that no node has.
 	unavailable int
 }
 
@@ -215,14 +216,14 @@ func (m *migrator) findMissing(
 	missing.blocks = make([]cluster.Block, len(hashes))
 	missing.parts = make([]paging.PartSet, len(hashes))
 	all := ns.Layout.AllParts()
-	here := make([]paging.PartSet, len(hashes))
+	localParts := make([]paging.PartSet, len(hashes))
 	lookup := m.tier.Held
 	if skipUnreadable {
 		lookup = m.tier.Readable
 	}
 
 	eachHeld(lookup, id, hashes, func(i int, parts paging.PartSet, _ paging.Tier) {
-		here[i] = parts
+		localParts[i] = parts
 		if parts.IsEmpty() { // perhaps another node has it
 			parts = ns.Layout.PagesAt(i, all)
 		}
@@ -237,7 +238,7 @@ func (m *migrator) findMissing(
 	for i := range missing.blocks {
 		switch {
 		case missing.parts[i].IsEmpty():
-		case here[i].IsEmpty():
+		case localParts[i].IsEmpty():
 			absent = append(absent, i)
 		default:
 			missing.rows = append(missing.rows, i)

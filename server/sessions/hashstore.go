@@ -127,12 +127,12 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 
 	// If the local copy for this epoch is incomplete, recover it from other epochs or other nodes.
 	if paging.VerifiedPrefix(stored, end) < end.Blocks {
-		var silent placement.NodeID
-		if stored, silent, err = h.recoverHashes(ctx, rec); err != nil {
+		var unreachable placement.NodeID
+		if stored, unreachable, err = h.recoverHashes(ctx, rec); err != nil {
 			return err
 		}
-		if uint64(len(stored)) < end.Blocks && silent != (placement.NodeID{}) {
-			return h.unreachableHolderError(rec, silent)
+		if uint64(len(stored)) < end.Blocks && unreachable != (placement.NodeID{}) {
+			return h.unreachableHolderError(rec, unreachable)
 		}
 		if uint64(len(stored)) < end.Blocks {
 			_, name := splitName(fullName)
@@ -163,19 +163,19 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 	}
 
 	state.publishLocked()
-	if more := stored[end.Blocks:]; len(more) > 0 && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_FROZEN {
+	if uncommitted := stored[end.Blocks:]; len(uncommitted) > 0 && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_FROZEN {
 		// This node stored these hashes and then failed, perhaps after proposing them. They may
 		// still be applied, so they must precede any new append.
-		tokens, err := h.tokensOf(rec, len(more))
+		tokens, err := h.tokensOf(rec, len(uncommitted))
 		if err != nil {
 			return err
 		}
-		err = h.cfg.Store.PutIfChanged(fullName, rec.GetEpoch(), end.Blocks, more)
+		err = h.cfg.Store.PutIfChanged(fullName, rec.GetEpoch(), end.Blocks, uncommitted)
 		if err != nil { // they may not be synced yet
 			state.chain = nil
 			return err
 		}
-		state.chain.Append(more, tokens)
+		state.chain.Append(uncommitted, tokens)
 		state.stageAppend(nil)
 	}
 	return nil
@@ -229,8 +229,8 @@ func (h *hashStore) shrinkCache() {
 		return
 	}
 
-	slices.SortFunc(all, func(resp, b entry) int {
-		return cmp.Or(resp.used.Compare(b.used), cmp.Compare(resp.fullName, b.fullName))
+	slices.SortFunc(all, func(a, b entry) int {
+		return cmp.Or(a.used.Compare(b.used), cmp.Compare(a.fullName, b.fullName))
 	})
 
 	for _, e := range all {
@@ -319,11 +319,11 @@ func (h *hashStore) acknowledgedEnd(rec *dirstate.Session) paging.SessionEnd {
 }
 
 // stageAppend makes the current chain the pending append, under a new request ID.
-func (state *sessionState) stageAppend(second []byte) {
+func (state *sessionState) stageAppend(backup []byte) {
 	state.pending = &kvtierv1.AppendSession{
 		Sequence: state.sequence + 1,
 		Chain:    chainOf(state.chain.End()),
-		Backup:   second,
+		Backup:   backup,
 	}
 	state.requestID = make([]byte, 16)
 	_, _ = rand.Read(state.requestID) // never fails
@@ -407,9 +407,9 @@ func (h *hashStore) rollbackAppendLocked(fullName string, state *sessionState) (
 	return err
 }
 
-// refresh commits an empty append, which renews the session's backup and, with used, its last-use
-// time. Without used, it commits nothing and returns paging.ErrUnavailable if no backup accepts the
-// hashes.
+// refresh commits an empty append, which renews the session's backup and, if used is set, its
+// last-use time. If used is false and no backup accepts the hashes, it commits nothing and returns
+// paging.ErrUnavailable.
 func (h *hashStore) refresh(ctx context.Context, fullName string, used bool) error {
 	_, state, release, err := h.lockOwned(ctx, fullName)
 	if err != nil {

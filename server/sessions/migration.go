@@ -345,6 +345,8 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 	mg.sendEvent(event)
 }
 
+// syncTarget stores the committed chain on the target under epoch, and returns the blocks that the
+// target is missing and the end of that chain.
 func (mg *migration) syncTarget(
 	ctx context.Context,
 	epoch uint64,
@@ -355,11 +357,11 @@ func (mg *migration) syncTarget(
 		return missing, end, err
 	}
 
-	kept := make(chan error, 1)
+	sendErr := make(chan error, 1)
 
 	// Both calls count towards the pause, so run them in parallel.
-	go func() { kept <- mg.sendNewHashes(ctx, epoch, hashes) }()
-	defer func() { err = errors.Join(<-kept, err) }()
+	go func() { sendErr <- mg.sendNewHashes(ctx, epoch, hashes) }()
+	defer func() { err = errors.Join(<-sendErr, err) }()
 
 	rec := m.records.get(mg.fullName)
 	if rec == nil {

@@ -143,24 +143,20 @@ func (opts *migrationOptions) remaining() time.Duration {
 // is a long poll.
 func (m *migrator) progressAt(
 	ctx context.Context,
-	at placement.NodeID,
+	source placement.NodeID,
 	fullName string,
 	awaitEnd bool,
 ) (*kvtierv1.MigrationProgress, error) {
-	if at == m.cfg.Self {
+	if source == m.cfg.Self {
 		if awaitEnd {
 			m.awaitEnd(ctx, fullName)
 		}
 		return m.localProgress(fullName)
 	}
 
-	progress, err := m.cluster.Peer(
-		at,
-	).GetMigration(
-		ctx,
-		&kvtierv1.GetMigrationRequest{Session: fullName, AwaitEnd: awaitEnd},
-	)
-	return progress, m.forwardError(at, fullName, err)
+	progress, err := m.cluster.Peer(source).GetMigration(ctx,
+		&kvtierv1.GetMigrationRequest{Session: fullName, AwaitEnd: awaitEnd})
+	return progress, m.forwardError(source, fullName, err)
 }
 
 // awaitEnd waits up to pollInterval for a local migration to end.
@@ -237,8 +233,8 @@ func (m *migrator) startAtOwner(
 
 	owner := ownerOf(rec)
 	if owner == m.cfg.Self {
-		a, err := m.startLocal(ctx, fullName, req)
-		return owner, a, err
+		plan, err := m.startLocal(ctx, fullName, req)
+		return owner, plan, err
 	}
 
 	req.Tenant, req.Session = splitName(fullName)
@@ -367,7 +363,7 @@ func (m *migrator) estimate(
 	rec *dirstate.Session,
 	to placement.NodeID,
 	rate int64,
-	dry bool,
+	dryRun bool,
 ) (*kvtierv1.MigrationPlan, error) {
 	hashes, err := m.hashes.readAll(ctx, rec)
 	if err != nil {
@@ -388,7 +384,7 @@ func (m *migrator) estimate(
 
 	tokens := int64(len(missing.rows)) * int64(ns.Layout.BlockTokens)
 	var speed float64
-	if dry {
+	if dryRun {
 		speed = m.cluster.EstimateBandwidth(ctx, to)
 	}
 
@@ -398,7 +394,7 @@ func (m *migrator) estimate(
 		}
 	}
 
-	a := migrate.Advise(missing.bytes, tokens,
+	advice := migrate.Advise(missing.bytes, tokens,
 		migrate.Rates{PrefillTokensPerSecond: m.cfg.PrefillRate(namespaceOf(rec)), BytesPerSecond: speed})
 	return &kvtierv1.MigrationPlan{
 		Session:            m.sessionInfo(rec),
@@ -406,9 +402,9 @@ func (m *migrator) estimate(
 		MissingBytes:       uint64(missing.bytes),
 		MissingTokens:      uint64(tokens),
 		LostBlocks:         uint64(missing.unavailable),
-		CopyTime:           durationpb.New(a.Copy),
-		RecomputeTime:      durationpb.New(a.Recompute),
-		RecomputeIsCheaper: a.RecomputeIsCheaper,
+		CopyTime:           durationpb.New(advice.Copy),
+		RecomputeTime:      durationpb.New(advice.Recompute),
+		RecomputeIsCheaper: advice.RecomputeIsCheaper,
 	}, nil
 }
 

@@ -105,12 +105,8 @@ func (s *Service) awaitNewerOwner(ctx context.Context, rec *dirstate.Session) bo
 	defer cancel()
 
 	tenant, name := splitName(rec.GetSession())
-	_, err := s.cluster.Peer(
-		ownerOf(rec),
-	).GetSession(
-		callCtx,
-		&kvtierv1.GetSessionRequest{Tenant: tenant, Session: name},
-	)
+	_, err := s.cluster.Peer(ownerOf(rec)).GetSession(callCtx,
+		&kvtierv1.GetSessionRequest{Tenant: tenant, Session: name})
 	return errors.Is(err, paging.ErrMoved) && waitForEpoch(directoryTimeout)
 }
 
@@ -180,8 +176,8 @@ func (s *Service) create(
 	}
 }
 
-// announce adds a namespace to the directory. The node's background announcements will not do,
-// because they may be queued behind those of another tenant.
+// announce adds a namespace to the directory. It does not rely on the node's background
+// announcements, which may be queued behind those of another tenant.
 func (s *Service) announce(ctx context.Context, ns *paging.Namespace) error {
 	result, err := s.records.directory().Propose(ctx, dirstate.PutNamespaceCommand(ns))
 	switch {
@@ -320,12 +316,12 @@ func (s *Service) forkChainLocked(
 		return nil, nil, err
 	}
 
-	c, err := state.chain.Fork(blocks, tokens)
+	chain, err := state.chain.Fork(blocks, tokens)
 	if err != nil {
 		return nil, nil, err
 	}
-	hashes, err := c.Hashes(0, blocks)
-	return hashes, c, err
+	hashes, err := chain.Hashes(0, blocks)
+	return hashes, chain, err
 }
 
 // createFork stores a fork's hashes and commits its record.
@@ -334,7 +330,7 @@ func (s *Service) createFork(
 	rec *dirstate.Session,
 	req *kvtierv1.ShareSessionRequest,
 	hashes []paging.BlockHash,
-	c *paging.SessionChain,
+	chain *paging.SessionChain,
 ) (*kvtierv1.SessionInfo, error) {
 	fork, _ := joinName(req.GetTenant(), req.GetFork())
 	exists := fmt.Errorf("session %q exists: %w", req.GetFork(), paging.ErrInvalid)
@@ -374,7 +370,7 @@ func (s *Service) createFork(
 			NamespaceId: rec.GetNamespaceId(),
 			Retention:   retention,
 			Parent:      rec.GetSession(),
-			Chain:       chainOf(c.End()),
+			Chain:       chainOf(chain.End()),
 			MaxSessions: uint32(s.cfg.MaxPerTenant),
 		}}},
 	)
@@ -388,7 +384,7 @@ func (s *Service) createFork(
 	if err != nil {
 		return nil, err
 	}
-	if ownerOf(latest) != s.cfg.Self || endOf(latest.GetChain()) != c.End() {
+	if ownerOf(latest) != s.cfg.Self || endOf(latest.GetChain()) != chain.End() {
 		return nil, exists // a concurrent call created it
 	}
 
@@ -408,7 +404,7 @@ func (s *Service) CloseSession(
 		return nil, err
 	}
 
-	a := &kvtierv1.CloseSessionResponse{}
+	resp := &kvtierv1.CloseSessionResponse{}
 	for {
 		// Closing does not need the owner, and ends any migration. Propose even without a local
 		// record, because the replica may lag.
@@ -432,7 +428,7 @@ func (s *Service) CloseSession(
 				_, err = s.records.await(ctx, fullName,
 					func(rec *dirstate.Session) bool { return rec == nil || rec.GetEpoch() > epoch })
 			}
-			return a, err
+			return resp, err
 		case dirstate.Stale: // migrated or reopened in the meantime
 			s.records.awaitEpochAfter(ctx, fullName, epoch)
 		default:

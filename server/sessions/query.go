@@ -208,27 +208,27 @@ func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash
 		}
 	})
 
-	here := make([]paging.Tier, len(hashes))
-	s.eachLocalBlock(ns, hashes, func(i int, _ paging.PartSet, kind paging.Tier) { here[i] = kind })
-	var places []string
+	localTiers := make([]paging.Tier, len(hashes))
+	s.eachLocalBlock(ns, hashes, func(i int, _ paging.PartSet, kind paging.Tier) { localTiers[i] = kind })
+	var locations []string
 	s.cluster.Holders(ns, hashes, func(i int, holders []dirstate.Holder) {
-		places = places[:0]
-		if here[i] != paging.TierNone {
-			places = append(places, nodes[s.cfg.Self]+" "+strings.ToUpper(here[i].String()))
+		locations = locations[:0]
+		if localTiers[i] != paging.TierNone {
+			locations = append(locations, nodes[s.cfg.Self]+" "+strings.ToUpper(localTiers[i].String()))
 		}
 
 		for _, h := range holders {
 			if h.Node != s.cfg.Self {
-				places = append(places, nodes[h.Node])
+				locations = append(locations, nodes[h.Node])
 			}
 		}
 
-		slices.Sort(places)
-		if n := len(out); n > 0 && slices.Equal(out[n-1].GetLocations(), places) {
+		slices.Sort(locations)
+		if n := len(out); n > 0 && slices.Equal(out[n-1].GetLocations(), locations) {
 			out[n-1].Blocks++
 			return
 		}
-		out = append(out, &kvtierv1.SessionRun{FirstBlock: uint64(i), Blocks: 1, Locations: slices.Clone(places)})
+		out = append(out, &kvtierv1.SessionRun{FirstBlock: uint64(i), Blocks: 1, Locations: slices.Clone(locations)})
 	})
 	return out
 }

@@ -101,6 +101,7 @@ func (r *reconciler) trackedSessions() (sessionNames []string) {
 	return slices.AppendSeq(sessionNames, maps.Keys(r.mu.outgoing))
 }
 
+// reconcileSession updates this node's state for one session to match its directory record.
 func (r *reconciler) reconcileSession(fullName string, startup bool) {
 	var rec *dirstate.Session
 	r.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(fullName) })
@@ -309,32 +310,32 @@ func (r *reconciler) takeOverIncoming(logErrors bool) {
 // expireTimeSlice. It returns where to resume and whether to do so on the next tick.
 func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 	for start := time.Now(); shard < dirstate.Shards && time.Since(start) < expireTimeSlice; {
-		c := &kvtierv1.ExpireSessions{}
-		for shard < dirstate.Shards && len(c.GetSessions()) < maxExpire {
+		expire := &kvtierv1.ExpireSessions{}
+		for shard < dirstate.Shards && len(expire.GetSessions()) < maxExpire {
 			r.directory().Read(func(dir *dirstate.State) {
 				if dir.SessionShard(shard, func(rec *dirstate.Session) bool {
 					if dir.Expired(rec) {
-						c.Sessions = append(c.Sessions, rec.GetSession())
-						c.UsedUnixMs = append(c.UsedUnixMs, rec.GetUsedUnixMs())
+						expire.Sessions = append(expire.Sessions, rec.GetSession())
+						expire.UsedUnixMs = append(expire.UsedUnixMs, rec.GetUsedUnixMs())
 					}
-					return len(c.GetSessions()) < maxExpire
+					return len(expire.GetSessions()) < maxExpire
 				}) {
 					shard++
 				}
 			})
 		}
 
-		if len(c.GetSessions()) == 0 {
+		if len(expire.GetSessions()) == 0 {
 			return 0, false
 		}
 
 		ctx, cancel := context.WithTimeout(r.ctx, callTimeout)
 		_, err := r.directory().Propose(ctx,
-			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ExpireSessions{ExpireSessions: c}})
+			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ExpireSessions{ExpireSessions: expire}})
 		cancel()
 		if err != nil {
 			if r.ctx.Err() == nil {
-				r.log.Warn("failed to expire sessions", "sessions", len(c.GetSessions()), "err", err)
+				r.log.Warn("failed to expire sessions", "sessions", len(expire.GetSessions()), "err", err)
 			}
 			return 0, false
 		}
@@ -344,15 +345,15 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 
 // membersChanged updates the set of nodes, with whether each is cordoned, and reports whether it
 // changed. Backups must leave removed and cordoned nodes, and may now find a place on a new one.
-func (r *reconciler) membersChanged(before *map[placement.NodeID]bool) bool {
-	now := map[placement.NodeID]bool{}
+func (r *reconciler) membersChanged(previous *map[placement.NodeID]bool) bool {
+	current := map[placement.NodeID]bool{}
 	r.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
-			now[n.ID] = n.Cordoned()
+			current[n.ID] = n.Cordoned()
 		}
 	})
-	same := maps.Equal(now, *before)
-	*before = now
+	same := maps.Equal(current, *previous)
+	*previous = current
 	return !same
 }
 
@@ -361,31 +362,31 @@ func (r *reconciler) membersChanged(before *map[placement.NodeID]bool) bool {
 // resume, whether more work is waiting and whether some of it needs a node that is unavailable.
 func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 	nodes := r.roster()
-	var all []string
+	var toRepair []string
 	for i := range dirstate.Shards {
 		next = (from + i) % dirstate.Shards
-		if len(all) >= maxRepairsPerPass {
+		if len(toRepair) >= maxRepairsPerPass {
 			break
 		}
 
 		r.directory().Read(func(dir *dirstate.State) {
 			dir.SessionShard(next, func(rec *dirstate.Session) bool {
 				if nodes.mustRepair(rec, r.cfg.Self) {
-					all = append(all, rec.GetSession())
+					toRepair = append(toRepair, rec.GetSession())
 				}
-				return len(all) < maxRepairsPerPass
+				return len(toRepair) < maxRepairsPerPass
 			})
 		})
 	}
 
-	if len(all) == 0 || r.hashes.chooseBackup(all[0], placement.NodeID{}) == (placement.NodeID{}) {
-		return next, false, len(all) > 0 && len(nodes.up) > 1 // no other node is reachable
+	if len(toRepair) == 0 || r.hashes.chooseBackup(toRepair[0], placement.NodeID{}) == (placement.NodeID{}) {
+		return next, false, len(toRepair) > 0 && len(nodes.up) > 1 // no other node is reachable
 	}
 
 	var repairedAny, refused atomic.Bool
 	var running errgroup.Group
 	running.SetLimit(maxConcurrentRepairs)
-	for _, fullName := range all {
+	for _, fullName := range toRepair {
 		running.Go(func() error {
 			if refused.Load() {
 				return nil // the caller retries
@@ -407,7 +408,7 @@ func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 		})
 	}
 	_ = running.Wait() // failures are logged above
-	return next, repairedAny.Load() && !refused.Load() && len(all) >= maxRepairsPerPass, refused.Load()
+	return next, repairedAny.Load() && !refused.Load() && len(toRepair) >= maxRepairsPerPass, refused.Load()
 }
 
 // repairBackup gives a session a new backup, after taking it over if its owner is gone.

@@ -105,9 +105,9 @@ func (s *Store) PutIfChanged(session string, epoch, first uint64, hashes []pagin
 	hashes = slices.Clone(hashes)
 	return s.write(session, func(p chunkDB) error {
 		from := first / paging.SegmentBlocks * paging.SegmentBlocks
-		kept, err := p.read(session, epoch, from, first+uint64(len(hashes)))
-		n := uint64(len(kept))
-		if err != nil || (n == first-from+uint64(len(hashes)) && slices.Equal(kept[first-from:], hashes)) {
+		stored, err := p.read(session, epoch, from, first+uint64(len(hashes)))
+		n := uint64(len(stored))
+		if err != nil || (n == first-from+uint64(len(hashes)) && slices.Equal(stored[first-from:], hashes)) {
 			return err
 		}
 		return p.put(session, epoch, first, hashes)
@@ -214,12 +214,12 @@ func (s *Store) longestVerified(
 	}
 
 	for _, epoch := range slices.Backward(epochs) {
-		kept, err := s.Hashes(session, epoch)
+		stored, err := s.Hashes(session, epoch)
 		if err != nil {
 			return nil, 0, err
 		}
-		if n := paging.VerifiedPrefix(kept, end); n > verified {
-			hashes = kept[:n]
+		if n := paging.VerifiedPrefix(stored, end); n > verified {
+			hashes = stored[:n]
 			verified = n
 		}
 		if verified == end.Blocks {
@@ -245,8 +245,8 @@ func (p chunkDB) chains(lower, upper []byte) (chains []storedChain, err error) {
 	}
 
 	for ok := it.First(); ok; {
-		session, epoch, _, fits := parseKey(it.Key())
-		if !fits {
+		session, epoch, _, valid := parseKey(it.Key())
+		if !valid {
 			ok = it.Next()
 			continue
 		}
@@ -276,9 +276,9 @@ func (p chunkDB) put(session string, epoch, first uint64, hashes []paging.BlockH
 // replace durably replaces everything from the chunk boundary from on.
 func (p chunkDB) replace(session string, epoch, from uint64, hashes []paging.BlockHash) error {
 	b := p.NewBatch()
-	if over, err := p.hasChunkFrom(session, epoch, from); err != nil {
+	if overwrites, err := p.hasChunkFrom(session, epoch, from); err != nil {
 		return err
-	} else if over { // range tombstones slow down reads, so write one only if needed
+	} else if overwrites { // range tombstones slow down reads, so write one only if needed
 		err := b.DeleteRange(chunkKey(session, epoch, from), chunkKey(session, epoch, math.MaxUint64), nil)
 		if err != nil {
 			return err
@@ -342,9 +342,9 @@ func (p chunkDB) read(session string, epoch, from, to uint64) (hashes []paging.B
 	defer func() { err = errors.Join(err, it.Close()) }()
 
 	for ok := it.First(); ok; ok = it.Next() {
-		_, _, first, fits := parseKey(it.Key())
+		_, _, first, valid := parseKey(it.Key())
 		v := it.Value()
-		if !fits || len(v)%32 != 0 || first < from || first-from > uint64(len(hashes)) {
+		if !valid || len(v)%32 != 0 || first < from || first-from > uint64(len(hashes)) {
 			return hashes, nil // everything after a gap is unusable
 		}
 		hashes = hashes[:first-from]

@@ -294,27 +294,27 @@ func (d *download) handlePageFrame(h *header) error {
 func (d *download) readIntoSlot(b *pageBatch, p *batchPage, n uint32) error {
 	for n > 0 {
 		held := d.holdBatch(b)
-		var to []byte
+		var dst []byte
 		if held {
-			to = p.slot[p.received:]
+			dst = p.slot[p.received:]
 		} else {
 			if d.discard == nil {
 				d.discard = make([]byte, readStep)
 			}
-			to = d.discard
+			dst = d.discard
 		}
 
-		to = to[:min(len(to), int(n), readStep)]
+		dst = dst[:min(len(dst), int(n), readStep)]
 
 		// The last read also picks up the next header, which saves a system call per frame.
 		var header []byte
-		if len(to) == int(n) {
+		if len(dst) == int(n) {
 			header = d.scratch[:]
 		}
 
-		got, err := d.in.readInto(to, header)
-		if got > len(to) {
-			got, d.headerRead = len(to), got-len(to)
+		got, err := d.in.readInto(dst, header)
+		if got > len(dst) {
+			got, d.headerRead = len(dst), got-len(dst)
 		}
 
 		p.received += uint32(got)
@@ -447,10 +447,10 @@ func (d *download) handleEndFrame(h *header) error {
 	}
 
 	var bytes int64
-	left := 0
+	unanswered := 0
 	for i := range b.pages {
 		if p := &b.pages[i]; !p.done {
-			left++
+			unanswered++
 		} else if int(p.received) == len(p.slot) {
 			bytes += int64(p.received)
 		}
@@ -469,9 +469,9 @@ func (d *download) handleEndFrame(h *header) error {
 	}
 	d.mu.Unlock()
 
-	if left > 0 && h.flags == 0 && !cancelled {
+	if unanswered > 0 && h.flags == 0 && !cancelled {
 		d.closeBatch(b, paging.ReasonUnreachable)
-		return fmt.Errorf("request ended with %d pages not answered: %w", left, paging.ErrInvalid)
+		return fmt.Errorf("request ended with %d pages not answered: %w", unanswered, paging.ErrInvalid)
 	}
 
 	// Requests are pipelined. For the throughput estimate, exclude time spent on the previous one.

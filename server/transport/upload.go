@@ -373,7 +373,7 @@ func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 	return true, false
 }
 
-// addEndFrame adds the last frame of a request to the batch.
+// addEndFrame adds the last frame of a request to the batch. It always returns true.
 func (u *upload) addEndFrame(s *servedRequest) bool {
 	end := header{kind: frameEnd, flags: uint8(s.endReason), request: s.id}
 	u.mu.Lock()

@@ -73,18 +73,18 @@ func (s *State) Plans() []*Plan {
 // validSteps reports whether a plan may have these steps.
 func validSteps(kind kvtierv1.PlanKind, steps []*kvtierv1.PlanStep) bool {
 	sessions := make(map[string]bool, len(steps))
-	for _, x := range steps {
-		_, from := DecodeNodeID(x.GetFrom())
-		_, to := DecodeNodeID(x.GetTo())
-		switch x.GetKind() {
+	for _, step := range steps {
+		_, validFrom := DecodeNodeID(step.GetFrom())
+		_, validTo := DecodeNodeID(step.GetTo())
+		switch step.GetKind() {
 		case kvtierv1.StepKind_STEP_KIND_MOVE:
-			if x.GetSession() == "" || len(x.GetSession()) > MaxSessionBytes || sessions[x.GetSession()] || !to ||
-				bytes.Equal(x.GetFrom(), x.GetTo()) {
+			if step.GetSession() == "" || len(step.GetSession()) > MaxSessionBytes || sessions[step.GetSession()] || !validTo ||
+				bytes.Equal(step.GetFrom(), step.GetTo()) {
 				return false
 			}
-			sessions[x.GetSession()] = true
+			sessions[step.GetSession()] = true
 		case kvtierv1.StepKind_STEP_KIND_COPY:
-			if kind != drainPlan || !to || bytes.Equal(x.GetFrom(), x.GetTo()) {
+			if kind != drainPlan || !validTo || bytes.Equal(step.GetFrom(), step.GetTo()) {
 				return false
 			}
 		case kvtierv1.StepKind_STEP_KIND_DROP:
@@ -95,7 +95,7 @@ func validSteps(kind kvtierv1.PlanKind, steps []*kvtierv1.PlanStep) bool {
 			return false
 		}
 
-		if !from || len(x.GetRationale()) > maxPlanText {
+		if !validFrom || len(step.GetRationale()) > maxPlanText {
 			return false
 		}
 	}
@@ -104,10 +104,10 @@ func validSteps(kind kvtierv1.PlanKind, steps []*kvtierv1.PlanStep) bool {
 
 // FitSteps returns how many leading steps fit into one plan.
 func FitSteps(steps []*kvtierv1.PlanStep) int {
-	left := MaxPlanBytes - planHeadBytes
-	for i, x := range steps[:min(len(steps), MaxPlanSteps)] {
-		left -= proto.Size(x) + 4
-		if left < 0 { // with its tag and length
+	room := MaxPlanBytes - planHeadBytes
+	for i, step := range steps[:min(len(steps), MaxPlanSteps)] {
+		room -= proto.Size(step) + 4 // plus the field's tag and length
+		if room < 0 {
 			return i
 		}
 	}
@@ -117,8 +117,8 @@ func FitSteps(steps []*kvtierv1.PlanStep) int {
 // freshSteps returns pending copies of steps.
 func freshSteps(steps []*kvtierv1.PlanStep) []*kvtierv1.PlanStep {
 	out := make([]*kvtierv1.PlanStep, len(steps))
-	for i, x := range steps {
-		out[i] = proto.CloneOf(x)
+	for i, step := range steps {
+		out[i] = proto.CloneOf(step)
 		out[i].State = stepPending
 		out[i].Reason = ""
 		out[i].DoneBytes = 0
@@ -137,12 +137,12 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 	}
 
 	running := 0
-	for _, x := range s.plans {
-		if PlanEnded(x) {
+	for _, other := range s.plans {
+		if PlanEnded(other) {
 			continue
 		}
 		running++
-		if x.GetKind() == p.GetKind() && bytes.Equal(x.GetNode(), p.GetNode()) {
+		if other.GetKind() == p.GetKind() && bytes.Equal(other.GetNode(), p.GetNode()) {
 			return Full
 		}
 	}
@@ -243,21 +243,21 @@ func (s *State) updateSteps(c *kvtierv1.UpdatePlanSteps) Result {
 	}
 
 	next := copyPlan(p)
-	for _, x := range c.GetResults() {
-		if int(x.GetStep()) >= len(next.Steps) || x.GetState() < stepPending || x.GetState() > stepSkipped {
+	for _, result := range c.GetResults() {
+		if int(result.GetStep()) >= len(next.Steps) || result.GetState() < stepPending || result.GetState() > stepSkipped {
 			return Invalid
 		}
 
-		old := next.Steps[x.GetStep()]
+		old := next.Steps[result.GetStep()]
 		if StepEnded(old) {
 			continue // a delayed update from a former leader
 		}
 
 		step := proto.CloneOf(old)
-		step.State = x.GetState()
-		step.Reason = truncate(x.GetReason(), maxPlanText)
-		step.DoneBytes = x.GetDoneBytes()
-		next.Steps[x.GetStep()] = step
+		step.State = result.GetState()
+		step.Reason = truncate(result.GetReason(), maxPlanText)
+		step.DoneBytes = result.GetDoneBytes()
+		next.Steps[result.GetStep()] = step
 	}
 	s.plans[id] = next
 	return OK
@@ -292,12 +292,12 @@ func (s *State) startRound(c *kvtierv1.StartPlanRound) Result {
 func PlanTotals(p *Plan) (sessions, bytes uint64) {
 	sessions = p.GetMigratedSessions()
 	bytes = p.GetCopiedBytes()
-	for _, x := range p.GetSteps() {
-		if x.GetKind() != kvtierv1.StepKind_STEP_KIND_MOVE {
+	for _, step := range p.GetSteps() {
+		if step.GetKind() != kvtierv1.StepKind_STEP_KIND_MOVE {
 			continue
 		}
-		bytes += x.GetDoneBytes()
-		if x.GetState() == stepDone {
+		bytes += step.GetDoneBytes()
+		if step.GetState() == stepDone {
 			sessions++
 		}
 	}
@@ -361,9 +361,9 @@ func (s *State) planSubject(p *Plan) string {
 // endPlan skips a plan's unfinished steps and, after a successful drain, marks the node as drained.
 func (s *State) endPlan(p *Plan, requester string) {
 	p.EndedUnixMs = s.nowMillis
-	for i, x := range p.Steps {
-		if !StepEnded(x) {
-			p.Steps[i] = proto.CloneOf(x)
+	for i, step := range p.Steps {
+		if !StepEnded(step) {
+			p.Steps[i] = proto.CloneOf(step)
 			p.Steps[i].State = stepSkipped
 			p.Steps[i].Reason = "the plan ended before"
 		}
@@ -376,8 +376,8 @@ func (s *State) endPlan(p *Plan, requester string) {
 			s.transition(n, kvtierv1.NodeState_NODE_STATE_LEFT)
 		}
 	}
-	words := map[kvtierv1.PlanState]string{planDone: " done", planFailed: " stopped", planCancelled: " cancelled"}
-	s.audit(requester, planKindName(p.GetKind())+words[p.State], s.planSubject(p), p.GetReason())
+	outcomes := map[kvtierv1.PlanState]string{planDone: " done", planFailed: " stopped", planCancelled: " cancelled"}
+	s.audit(requester, planKindName(p.GetKind())+outcomes[p.State], s.planSubject(p), p.GetReason())
 }
 
 // prunePlans drops the oldest ended plan if there are too many.
@@ -492,9 +492,9 @@ func (s *State) MigrationRate(node placement.NodeID) (bytesPerSecond int64) {
 // countSenders counts the sources of a plan's running steps and reports whether node is one.
 func countSenders(p *Plan, node placement.NodeID) (senders int, sends bool) {
 	seen := map[string]bool{}
-	for _, x := range p.GetSteps() {
-		if x.GetState() == kvtierv1.StepState_STEP_STATE_RUNNING {
-			seen[string(x.GetFrom())] = true
+	for _, step := range p.GetSteps() {
+		if step.GetState() == kvtierv1.StepState_STEP_STATE_RUNNING {
+			seen[string(step.GetFrom())] = true
 		}
 	}
 	return len(seen), seen[string(node[:])]

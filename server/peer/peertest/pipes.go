@@ -37,10 +37,10 @@ func (m *Pipes) Dial(ctx context.Context, address string) (net.Conn, error) {
 		return nil, errors.New("connection refused")
 	}
 
-	here, there := net.Pipe()
+	client, there := net.Pipe()
 	select {
 	case l.conns <- there:
-		return here, nil
+		return client, nil
 	case <-l.done:
 		return nil, errors.New("connection refused")
 	case <-ctx.Done():

@@ -62,14 +62,14 @@ requires --namespace, which determines the hash algorithm.`,
 				}
 			}
 
-			x, err := a.Explain(ctx, req)
+			explanation, err := a.Explain(ctx, req)
 			if err != nil {
 				return err
 			}
 			if out.IsJSON() {
-				return out.JSON(x)
+				return out.JSON(explanation)
 			}
-			return printExplanation(out, x)
+			return printExplanation(out, explanation)
 		})
 	}
 	target.Bind(cmd)

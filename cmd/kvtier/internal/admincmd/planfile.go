@@ -106,8 +106,8 @@ func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
 		f.Drops = append(f.Drops, planDrop{nodes.label(d.Node), d.Bytes, d.Reason})
 	}
 
-	for _, x := range p.Unplaced {
-		f.Unplaced = append(f.Unplaced, planUnplaced{string(x.Session), nodes.label(x.Node), x.Bytes, x.Reason})
+	for _, u := range p.Unplaced {
+		f.Unplaced = append(f.Unplaced, planUnplaced{string(u.Session), nodes.label(u.Node), u.Bytes, u.Reason})
 	}
 	b, err := yaml.Marshal(f)
 	return append([]byte(planHeader), b...), err

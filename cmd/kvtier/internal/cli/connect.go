@@ -72,8 +72,8 @@ func connectionFromEnv() (c connection, err error) {
 
 func (c connection) hasEndpoint() bool { return c.Socket != "" || len(c.Addresses) > 0 }
 
-// over returns c with its unset fields taken from base.
-func (c connection) over(base connection) connection {
+// withFallback returns c with its unset fields taken from base.
+func (c connection) withFallback(base connection) connection {
 	if !c.hasEndpoint() {
 		c.Socket, c.Addresses = base.Socket, base.Addresses
 	}
@@ -212,7 +212,7 @@ func (t *Target) resolve() (connection, error) {
 
 	name, given := t.context, t.flags
 	if name == "" {
-		name, given = os.Getenv("KVTIER_CONTEXT"), t.flags.over(env)
+		name, given = os.Getenv("KVTIER_CONTEXT"), t.flags.withFallback(env)
 		if given.hasEndpoint() {
 			return given, nil
 		}
@@ -226,7 +226,7 @@ func (t *Target) resolve() (connection, error) {
 		return given, nil
 	}
 	saved, err := file.find(name)
-	return given.over(saved), err
+	return given.withFallback(saved), err
 }
 
 // Run connects to the node and calls do. If the node is unreachable, the error includes a

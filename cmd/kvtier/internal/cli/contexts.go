@@ -171,7 +171,7 @@ func newContextSet() *cobra.Command {
 				return err
 			}
 			return updateContexts(func(f *contextFile) error {
-				c := given.over(f.Contexts[args[0]])
+				c := given.withFallback(f.Contexts[args[0]])
 				if !c.hasEndpoint() {
 					return Usagef("a context needs --address or --socket")
 				}
