@@ -24,12 +24,12 @@ const (
 	joinRetryInterval = 500 * time.Millisecond
 	joinLogInterval   = time.Minute
 
-	// A waiting node contacts every other in each round, so large clusters retry less often.
+	// A waiting node contacts all other nodes in each round, so large clusters retry less often.
 	joinRetryPerNode = 20 * time.Millisecond
 )
 
-// formation takes a node that has never been in a cluster into one: it joins the cluster at its join
-// addresses as soon as there is one, or creates it on request.
+// formation brings a new node into its first cluster. It joins as soon as a cluster appears at the
+// join addresses, or creates one on request.
 type formation struct {
 	joiner *joiner
 	ref    *cluster.Ref
@@ -38,7 +38,7 @@ type formation struct {
 
 	// enter starts the node's cluster components, which take over the port.
 	enter func(ctx context.Context, port *peer.Mux) error
-	// failed receives the error if enter fails. The node cannot go on then.
+	// failed receives the error if enter fails. That error is fatal to the node.
 	failed chan error
 
 	// lock is held while the node enters a cluster. It is a channel so that waiting can be cancelled.

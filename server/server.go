@@ -215,8 +215,8 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	return s.listeners.unix.publish()
 }
 
-// findCluster enters the recorded cluster, a new one with Bootstrap, or that of the join addresses. If
-// those have none yet, the node starts without it and keeps trying.
+// findCluster rejoins the recorded cluster, creates one if Bootstrap is set, or joins the one at the
+// join addresses. If none exists there yet, the node starts without a cluster and keeps trying.
 func (s *Server) findCluster(ctx context.Context) error {
 	j := s.member.joiner
 	switch {
@@ -283,8 +283,9 @@ func (s *Server) openPurges() error {
 	return nil
 }
 
-// checkAdvertisedName makes sure that clients that are sent to this node can verify its certificate. It
-// advertises one of the certificate's names instead of an address that is not in it, or else warns.
+// checkAdvertisedName makes sure that clients redirected to this node can verify its certificate. If
+// the certificate does not cover the advertised address, the node advertises one of the
+// certificate's names instead or, failing that, logs a warning.
 func (s *Server) checkAdvertisedName(ctx context.Context) {
 	j := s.member.joiner
 	if s.certs == nil || j == nil || s.Addr() == nil || j.addresses.RPC == config.Off {

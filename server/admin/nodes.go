@@ -124,7 +124,9 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 			continue // gossip remembers nodes that the cluster has forgotten
 		}
 		if node == nil {
-			node = &kvtierv1.NodeStatus{Node: m.ID[:], Name: m.Name, Incarnation: uint64(m.Incarnation), State: "unknown"}
+			node = &kvtierv1.NodeStatus{
+				Node: m.ID[:], Name: m.Name, Incarnation: uint64(m.Incarnation), State: "unknown",
+			}
 			out[m.ID] = node
 		}
 		node.Seen = m.Seen

@@ -177,16 +177,16 @@ func (g *group) releaseToken(token ID) {
 // expireTokens releases the tokens whose deadline has passed.
 func (g *group) expireTokens(now time.Time) {
 	g.mu.Lock()
-	var old []*groupFetch
+	var expired []*groupFetch
 	for token, fetch := range g.fetches {
 		if !now.Before(fetch.deadline) {
-			old = append(old, fetch)
+			expired = append(expired, fetch)
 			g.removeTokenLocked(token, fetch)
 		}
 	}
 	g.mu.Unlock()
 
-	for _, fetch := range old {
+	for _, fetch := range expired {
 		fetch.pins.Release()
 	}
 }

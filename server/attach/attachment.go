@@ -146,7 +146,7 @@ func (a *Attachment) Detach() {
 	a.reservations = nil
 	a.namespaces = nil
 	for _, rsv := range reservations {
-		rsv.leaveRegion()
+		rsv.dropRegionRef()
 		a.recordQuota().release(rsv.pages)
 	}
 	a.mu.Unlock()

@@ -268,7 +268,7 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 func (a *Attachment) Release(ids []uint64, tokens []ID, lost []uint64) []uint64 {
 	type released struct {
 		id   uint64
-		hold pinSet
+		pins pinSet
 	}
 
 	// Unpin outside the lock. The array keeps typical calls free of allocations.
@@ -276,16 +276,16 @@ func (a *Attachment) Release(ids []uint64, tokens []ID, lost []uint64) []uint64 
 	ended := buf[:0]
 	a.mu.Lock()
 	for _, id := range ids {
-		h, ok := a.leases.remove(id)
+		pins, ok := a.leases.remove(id)
 		if !ok {
 			continue
 		}
-		ended = append(ended, released{id, h})
+		ended = append(ended, released{id, pins})
 	}
 	a.mu.Unlock()
 
 	for _, e := range ended {
-		if !e.hold.Release() {
+		if !e.pins.Release() {
 			lost = append(lost, e.id)
 		}
 	}
@@ -331,17 +331,17 @@ func (a *Attachment) ConfirmRevoked(ids []uint64) {
 		if _, fenced := a.leases.fenced[id]; fenced {
 			continue
 		}
-		if h, ok := a.leases.remove(id); ok {
-			ended = append(ended, h)
+		if pins, ok := a.leases.remove(id); ok {
+			ended = append(ended, pins)
 		}
 	}
 	a.mu.Unlock()
 
-	for _, h := range ended {
-		if taken, ok := h.(*tier.PinnedPages); ok {
-			taken.MarkRevoked()
+	for _, pins := range ended {
+		if exclusive, ok := pins.(*tier.PinnedPages); ok {
+			exclusive.MarkRevoked()
 		}
-		if !h.Release() {
+		if !pins.Release() {
 			a.mgr.counters.leasesLost.Add(1)
 		}
 	}

@@ -179,7 +179,7 @@ func (x *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 		defer cancel()
 	}
 
-	h, err := x.hier.Fetch(loadCtx, tier.FetchRequest{
+	pinned, err := x.hier.Fetch(loadCtx, tier.FetchRequest{
 		Namespace:   x.request.Namespace,
 		Hashes:      hashes,
 		First:       x.request.First + x.done,
@@ -194,54 +194,54 @@ func (x *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 	if err != nil {
 		return err
 	}
-	defer h.Release()
+	defer pinned.Release()
 
 	// Wait only now, so that loading overlaps with the engine's device work.
 	if err := x.fence.await(ctx); err != nil {
 		return err
 	}
 
-	x.tiers = append(x.tiers[:min(x.done, len(x.tiers))], h.Tiers...)
-	x.misses = slices.Clone(h.Misses)
+	x.tiers = append(x.tiers[:min(x.done, len(x.tiers))], pinned.Tiers...)
+	x.misses = slices.Clone(pinned.Misses)
 	for i := range x.misses {
 		x.misses[i].Block += x.done
 	}
 	if x.region.file != nil {
-		x.writeToFile(ctx, h)
+		x.writeToFile(ctx, pinned)
 		return nil
 	}
 
-	firstCorrupt, err := x.scatter(h, via == paging.TierHBM)
-	if firstCorrupt < h.Usable {
+	firstCorrupt, err := x.scatter(pinned, via == paging.TierHBM)
+	if firstCorrupt < pinned.Usable {
 		// If the HBM copy was corrupt, run retries the block through RAM.
 		x.truncate(firstCorrupt, paging.ReasonCorrupt)
 	} else {
-		x.done += h.Usable
+		x.done += pinned.Usable
 	}
 	return err
 }
 
 // scatter copies pinned pages into a device region. It returns the first row with a corrupt source
 // page, or the number of rows if there is none.
-func (x *regionCopy) scatter(h *tier.PinnedPages, device bool) (firstBad int, err error) {
+func (x *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad int, err error) {
 	var b scatterBatch
-	for i, s := range h.Slots {
-		row, column := i/h.Columns, i%h.Columns
-		ref := h.Ref(row, column)
+	for i, s := range pinned.Slots {
+		row, column := i/pinned.Columns, i%pinned.Columns
+		ref := pinned.Ref(row, column)
 		if ref == 0 {
 			continue
 		}
 
 		var page []byte
-		if !device {
+		if !fromHBM {
 			ref = 0
-			page = h.Page(row, column)
+			page = pinned.Page(row, column)
 		}
 
 		b.pages = append(b.pages, tier.Page{Bytes: s.Bytes, Sum: s.Sum})
 		b.refs = append(b.refs, ref)
 		b.host = append(b.host, page)
-		b.dst = append(b.dst, x.region.spans(x.request.Blocks[x.done+row], h.Parts.PartAt(column)))
+		b.dst = append(b.dst, x.region.spans(x.request.Blocks[x.done+row], pinned.Parts.PartAt(column)))
 		b.slotIndex = append(b.slotIndex, i)
 	}
 
@@ -252,7 +252,7 @@ func (x *regionCopy) scatter(h *tier.PinnedPages, device bool) (firstBad int, er
 		x.hier.CountReadWait(x.request.Namespace, tier.StageDevice, time.Since(start))
 	}
 
-	firstBad = len(h.Tiers)
+	firstBad = len(pinned.Tiers)
 	for j, err := range errs {
 		if done := paging.PendingIO(err); done != nil {
 			// The device may still be copying, so neither side's memory can be released yet.
@@ -263,8 +263,8 @@ func (x *regionCopy) scatter(h *tier.PinnedPages, device bool) (firstBad int, er
 			}
 		}
 
-		if row := b.slotIndex[j] / h.Columns; errors.Is(err, paging.ErrCorrupt) &&
-			h.Damaged(row, b.slotIndex[j]%h.Columns) {
+		if row := b.slotIndex[j] / pinned.Columns; errors.Is(err, paging.ErrCorrupt) &&
+			pinned.Damaged(row, b.slotIndex[j]%pinned.Columns) {
 			firstBad, errs[j] = min(firstBad, row), nil
 		}
 	}
@@ -272,13 +272,13 @@ func (x *regionCopy) scatter(h *tier.PinnedPages, device bool) (firstBad int, er
 }
 
 // writeToFile copies pinned pages into a memory file. The first failed row ends the prefix.
-func (x *regionCopy) writeToFile(ctx context.Context, h *tier.PinnedPages) {
-	reasons := h.WriteTo(ctx, func(row, part int) io.WriterAt {
+func (x *regionCopy) writeToFile(ctx context.Context, pinned *tier.PinnedPages) {
+	reasons := pinned.WriteTo(ctx, func(row, part int) io.WriterAt {
 		return hostPage{x.region.file, x.region.spans(x.request.Blocks[x.done+row], part)}
 	})
 	firstBad := slices.IndexFunc(reasons, func(r paging.Reason) bool { return r != paging.ReasonNone })
 	if firstBad < 0 {
-		x.done += h.Usable
+		x.done += pinned.Usable
 		return
 	}
 	x.truncate(firstBad, reasons[firstBad])

@@ -15,8 +15,8 @@ const maxLeases = 65536
 // costs about 50 bytes of bookkeeping even when the page itself is shared.
 const maxLeasedPages = 2 * paging.MaxCallPages
 
-// The node's records of leases, adopt tokens, reservations and prefetches are counted in pages too.
-// They may take about a fifth as much memory as the RAM tier, but between 100 MB and 3 GB.
+// The bookkeeping for leases, adopt tokens, reservations and prefetches is also measured in pages.
+// Node-wide, it is limited to about a fifth of the RAM tier's size, clamped to between 100 MB and 3 GB.
 const (
 	ramBytesPerRecordPage = 256
 	minNodePages          = 1 << 21
@@ -154,7 +154,7 @@ func (t *leaseTable) trackDeadline(deadline time.Time) {
 
 // remove deletes a lease and returns its pins, which the caller must release. ok is false if the
 // lease is unknown.
-func (t *leaseTable) remove(id uint64) (h pinSet, ok bool) {
+func (t *leaseTable) remove(id uint64) (pins pinSet, ok bool) {
 	l, ok := t.held[id]
 	if !ok {
 		return nil, false

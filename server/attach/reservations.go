@@ -19,17 +19,17 @@ const maxReservations = 1024
 // reservation is a two-phase write in progress: staging slots granted to the client, and space
 // reserved for them in the tier. It is guarded by Attachment.mu.
 type reservation struct {
-	parts      paging.PartSet
-	deadline   time.Time
-	expired    bool
-	rows       []reservationRow
-	open       int // rows not yet committed or aborted
-	space      *tier.Reservation
-	pages      int      // charged to the tenant's records while it is in Attachment.reservations
-	onDevice   bool     // staged in device memory
-	region     *region  // region that already holds the pages; nil if they are staged
-	blocks     []uint32 // region block for each block hash
-	leftRegion bool     // the region reference has been dropped
+	parts          paging.PartSet
+	deadline       time.Time
+	expired        bool
+	rows           []reservationRow
+	open           int // rows not yet committed or aborted
+	space          *tier.Reservation
+	pages          int      // charged to the tenant's records while it is in Attachment.reservations
+	onDevice       bool     // staged in device memory
+	region         *region  // region that already holds the pages; nil if they are staged
+	blocks         []uint32 // region block for each block hash
+	regionReleased bool     // the region reference has been dropped
 }
 
 // reservationRow is one granted block.
@@ -62,12 +62,12 @@ func (s *hostStaging) allocRow(l *paging.Layout, columns, parts paging.PartSet) 
 	row := stagedRow{locations: make([]paging.Location, columns.Len()), src: make([][]byte, columns.Len())}
 	for column, part := range columns.All() {
 		if parts.Has(part) {
-			place, ok := s.slots.Alloc(l.Parts[part].PageBytes, 0)
+			loc, ok := s.slots.Alloc(l.Parts[part].PageBytes, 0)
 			if !ok {
 				s.freeSlots(row.locations)
 				return stagedRow{}, false
 			}
-			row.locations[column], row.src[column] = place, s.bytesAt(place, l.Parts[part].PageBytes)
+			row.locations[column], row.src[column] = loc, s.bytesAt(loc, l.Parts[part].PageBytes)
 		}
 	}
 	return row, true
@@ -88,16 +88,16 @@ func (s *hostStaging) freeSlots(locations []paging.Location) {
 // estimateFreeRows returns about how many blocks fit in the allocator, at least 1. It keeps the
 // tier from evicting for blocks that could not be staged anyway.
 func estimateFreeRows(slots *paging.Allocator, l *paging.Layout, parts paging.PartSet) int {
-	row := uint64(0)
+	rowBytes := uint64(0)
 	for i := range l.Parts {
 		if parts.Has(i) && l.Parts[i].BlocksPerPage <= 1 {
-			row += roundUpToUnit(l.Parts[i].PageBytes)
+			rowBytes += roundUpToUnit(l.Parts[i].PageBytes)
 		}
 	}
-	if row == 0 || slots == nil {
+	if rowBytes == 0 || slots == nil {
 		return 1
 	}
-	return min(int(max(1, slots.Usage().FreeBytes/row)), maxMessageRows(parts))
+	return min(int(max(1, slots.Usage().FreeBytes/rowBytes)), maxMessageRows(parts))
 }
 
 // slotBytes returns the size of the slot in column i, or 0 if there is none.
@@ -147,11 +147,11 @@ func (a *Attachment) releaseSource(rsv *reservation) {
 	}
 }
 
-// leaveRegion drops the region reference of a finished reservation. It is idempotent.
-func (t *reservation) leaveRegion() {
-	if t.region != nil && !t.leftRegion {
-		t.leftRegion = true
-		t.region.users--
+// dropRegionRef drops the region reference of a finished reservation. It is idempotent.
+func (rsv *reservation) dropRegionRef() {
+	if rsv.region != nil && !rsv.regionReleased {
+		rsv.regionReleased = true
+		rsv.region.users--
 	}
 }
 
@@ -313,7 +313,7 @@ func (a *Attachment) openReservation(
 
 	rsv.open = len(rsv.rows)
 	if rsv.region != nil {
-		rsv.region.users++ // dropped by leaveRegion
+		rsv.region.users++ // dropped by dropRegionRef
 	}
 	a.reservations[token] = rsv
 	return token[:], nil
@@ -391,12 +391,12 @@ func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, erro
 		}
 	}
 
-	got, err := rsv.space.Commit(ctx, commits, opt)
+	committed, err := rsv.space.Commit(ctx, commits, opt)
 	a.endCommit(r.Reservation, rsv, rows)
 	if err != nil {
 		return nil, err
 	}
-	return AppendEnums(outcomes[:0], got), nil
+	return AppendEnums(outcomes[:0], committed), nil
 }
 
 // checkReservation returns an error unless token names an open reservation.
@@ -449,10 +449,10 @@ func (a *Attachment) beginCommit(r *CommitRequest) (*reservation, []uint32, erro
 	return rsv, rows, nil
 }
 
-func (t *reservation) openRows() []uint32 {
-	rows := make([]uint32, 0, len(t.rows))
-	for i := range t.rows {
-		if t.rows[i].state == rowOpen {
+func (rsv *reservation) openRows() []uint32 {
+	rows := make([]uint32, 0, len(rsv.rows))
+	for i := range rsv.rows {
+		if rsv.rows[i].state == rowOpen {
 			rows = append(rows, uint32(i))
 		}
 	}
@@ -460,14 +460,14 @@ func (t *reservation) openRows() []uint32 {
 }
 
 // checkRows rejects rows that are out of range, duplicated or not open.
-func (t *reservation) checkRows(rows []uint32) error {
-	seen := make([]bool, len(t.rows))
+func (rsv *reservation) checkRows(rows []uint32) error {
+	seen := make([]bool, len(rsv.rows))
 	for _, row := range rows {
 		switch {
-		case int(row) >= len(t.rows):
+		case int(row) >= len(rsv.rows):
 			return fmt.Errorf("row %d is out of range: the reservation has %d rows: %w",
-				row, len(t.rows), paging.ErrInvalid)
-		case t.rows[row].state != rowOpen || seen[row]:
+				row, len(rsv.rows), paging.ErrInvalid)
+		case rsv.rows[row].state != rowOpen || seen[row]:
 			return fmt.Errorf("row %d is already committed: %w", row, paging.ErrInvalid)
 		}
 		seen[row] = true
@@ -515,7 +515,7 @@ func (a *Attachment) finishRowsLocked(token ID, rsv *reservation, rows []uint32)
 
 	if rsv.open == 0 {
 		rsv.space.Abort() // does not affect committed rows
-		rsv.leaveRegion()
+		rsv.dropRegionRef()
 		if a.reservations[token] == rsv {
 			a.removeReservationLocked(token, rsv)
 		}

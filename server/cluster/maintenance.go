@@ -149,7 +149,9 @@ func (n *Node) runLeaderTasks(now time.Time) {
 		for _, node := range s.AllNodes() {
 			records = append(records, placement.NodeRecord{
 				ID: node.ID, Incarnation: node.Incarnation, Status: placement.NodeStatus(node.State),
-				For: time.Duration(clock-node.SinceMillis) * time.Millisecond, Claims: node.Claims, Drained: node.Drained(),
+				For:        time.Duration(clock-node.SinceMillis) * time.Millisecond,
+				Claims:     node.Claims,
+				Drained:    node.Drained(),
 				Cordoned:   node.Cordoned() && !node.Removed,
 				Removed:    node.Removed,
 				Responsive: now.Sub(n.Directory().LastContact(node.ID)) < n.cfg.DownAfter,

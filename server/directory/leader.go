@@ -69,7 +69,7 @@ type leaderState struct {
 	since         time.Time
 	lastIndex     uint64                  // at the latest tick
 	previousIndex uint64                  // at the tick before; a follower that has it is caught up
-	followed      map[replicaID]time.Time // when each replica was last caught up
+	caughtUpAt    map[replicaID]time.Time // when each replica was last caught up
 	lastDigest    time.Time
 }
 
@@ -99,10 +99,10 @@ func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
 	responding := map[placement.NodeID]bool{}
 	servers, _ := r.configuration()
 	for _, s := range servers { // in the order in which they were added, so the latest wins
-		at, _ := r.transport.lastContact(s.raftID())
+		lastContact, _ := r.transport.lastContact(s.raftID())
 		if !responding[s.node] {
 			running[s.node] = s.instance
-			responding[s.node] = time.Since(at) < d.cfg.ElectionTimeout
+			responding[s.node] = time.Since(lastContact) < d.cfg.ElectionTimeout
 		}
 	}
 
@@ -115,8 +115,8 @@ func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
 	})
 	running[d.cfg.ID] = r.id.instance
 
-	silent := func(node placement.NodeID) bool { return !responding[node] }
-	for node, status := range d.pollReplicas(d.ctx, silent, false, max(d.cfg.ElectionTimeout, leaderInterval/2)) {
+	unresponsive := func(node placement.NodeID) bool { return !responding[node] }
+	for node, status := range d.pollReplicas(d.ctx, unresponsive, false, max(d.cfg.ElectionTimeout, leaderInterval/2)) {
 		if status.GetInstance() != 0 {
 			running[node] = status.GetInstance()
 		}
@@ -131,7 +131,7 @@ func (d *Directory) followerStatus(r *replica, l *leaderState, id replicaID) pla
 	if time.Since(lastContact) < d.cfg.ElectionTimeout && matchIndex >= l.previousIndex {
 		return placement.Replica{ID: id.node, Instance: id.instance, CaughtUp: true}
 	}
-	last := l.followed[id]
+	last := l.caughtUpAt[id]
 	if last.Before(l.since) {
 		last = l.since
 	}
@@ -165,14 +165,14 @@ func tickCommand(digest bool) *kvtierv1.DirectoryCommand {
 func (d *Directory) reconfigure(r *replica, l *leaderState, running map[placement.NodeID]uint64) bool {
 	servers, index := r.configuration()
 	var replicas []placement.Replica
-	followed := map[replicaID]time.Time{}
+	caughtUpAt := map[replicaID]time.Time{}
 	for _, s := range servers {
 		follower := d.followerStatus(r, l, s.replicaID)
 		follower.Voter = s.voter
 		follower.Superseded = running[s.node] != s.instance
 		follower.Drained = d.retiring.isRetiring(s.node)
 		replicas = append(replicas, follower)
-		followed[s.replicaID] = time.Now().Add(-follower.BehindFor)
+		caughtUpAt[s.replicaID] = time.Now().Add(-follower.BehindFor)
 	}
 
 	// A node can be added only once its Raft ID is known.
@@ -183,7 +183,7 @@ func (d *Directory) reconfigure(r *replica, l *leaderState, running map[placemen
 		}
 	}
 
-	l.followed = followed
+	l.caughtUpAt = caughtUpAt
 	d.Read(func(s *dirstate.State) {
 		for i := range replicas {
 			_, drained := s.NodeCordoned(replicas[i].ID)
@@ -213,18 +213,18 @@ func (d *Directory) reconfigure(r *replica, l *leaderState, running map[placemen
 // applyChange makes a change, provided that the configuration is still at index.
 func (d *Directory) applyChange(r *replica, c placement.Change, index uint64) error {
 	id := replicaID{c.Node, c.Instance}.raftID()
-	at := raft.ServerAddress(id)
+	address := raft.ServerAddress(id)
 	switch c.Kind {
 	case placement.AddReplica:
-		return r.raft.AddNonvoter(id, at, index, d.cfg.StallTimeout).Error()
+		return r.raft.AddNonvoter(id, address, index, d.cfg.StallTimeout).Error()
 	case placement.Promote:
-		return r.raft.AddVoter(id, at, index, d.cfg.StallTimeout).Error()
+		return r.raft.AddVoter(id, address, index, d.cfg.StallTimeout).Error()
 	case placement.Demote:
 		return r.raft.DemoteVoter(id, index, d.cfg.StallTimeout).Error()
 	case placement.RemoveReplica:
 		return r.raft.RemoveServer(id, index, d.cfg.StallTimeout).Error()
 	case placement.HandOver:
-		return r.raft.LeadershipTransferToServer(id, at).Error()
+		return r.raft.LeadershipTransferToServer(id, address).Error()
 	}
 	return fmt.Errorf("directory: unknown change kind %d", c.Kind)
 }

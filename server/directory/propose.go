@@ -251,21 +251,21 @@ func (d *Directory) awaitRaft(ctx context.Context, r *replica, call func() outco
 
 // apply submits entries in order and waits for all of them.
 func (r *replica) apply(entries [][]byte, timeout time.Duration) outcome {
-	all := outcome{result: dirstate.OK}
+	combined := outcome{result: dirstate.OK}
 	futures := make([]raft.ApplyFuture, 0, len(entries))
 	for deadline := time.Now().Add(timeout); len(futures) < len(entries); {
-		left := time.Until(deadline)
-		if left <= 0 { // the previous entry was not enqueued, so later ones must not be
-			all.err = fmt.Errorf("directory: %w: %w", raft.ErrEnqueueTimeout, paging.ErrUnavailable)
+		remaining := time.Until(deadline)
+		if remaining <= 0 { // the previous entry was not enqueued, so later ones must not be
+			combined.err = fmt.Errorf("directory: %w: %w", raft.ErrEnqueueTimeout, paging.ErrUnavailable)
 			break
 		}
-		futures = append(futures, r.raft.Apply(entries[len(futures)], left))
+		futures = append(futures, r.raft.Apply(entries[len(futures)], remaining))
 	}
 
 	for _, f := range futures {
-		all = all.combine(outcomeOf(f))
+		combined = combined.combine(outcomeOf(f))
 	}
-	return all
+	return combined
 }
 
 func outcomeOf(f raft.ApplyFuture) outcome {
@@ -293,8 +293,7 @@ func raftError(err error) error {
 	case errors.Is(err, raft.ErrNotLeader),
 		errors.Is(err, raft.ErrLeadershipLost),
 		errors.Is(err, raft.ErrAbortedByRestore),
-		errors.Is(err,
-			raft.ErrRaftShutdown),
+		errors.Is(err, raft.ErrRaftShutdown),
 		errors.Is(err, raft.ErrEnqueueTimeout),
 		errors.Is(err, raft.ErrLeadershipTransferInProgress):
 		return fmt.Errorf("directory: %w: %w", err, paging.ErrUnavailable)

@@ -22,9 +22,9 @@ const resetInterval = 500 * time.Millisecond
 //  3. Reads switch to the new replica when it has applied that entry.
 type damage struct {
 	cause    string
-	obstacle string    // why the replica has not been reset, once that was tried
-	tried    time.Time // when it was tried last
-	target   uint64    // the entry of step 2, or 0 before
+	obstacle string    // why the last reset attempt failed
+	tried    time.Time // time of that attempt
+	target   uint64    // index of the entry in step 2; 0 until then
 }
 
 // String describes the damage for operators.
@@ -65,9 +65,9 @@ func (d *Directory) resetDamaged(old *replica) {
 		return
 	}
 
-	target, kept, err := d.quarantineIfSafe(old)
+	target, quarantinePath, err := d.quarantineIfSafe(old)
 	if err != nil {
-		// Gossip and the election need a moment after a start, so the first failure is no news.
+		// Gossip and the election need a moment after a start, so the first failure is not logged.
 		if !next.tried.IsZero() && next.obstacle != err.Error() && d.ctx.Err() == nil {
 			next.obstacle = err.Error()
 			d.log.Error("damaged directory replica was not reset", "reason", err)
@@ -77,7 +77,7 @@ func (d *Directory) resetDamaged(old *replica) {
 		return
 	}
 
-	d.log.Warn("rebuilding the directory replica from the leader", "damaged_files", kept)
+	d.log.Warn("rebuilding the directory replica from the leader", "damaged_files", quarantinePath)
 	reason := "this replica is being rebuilt"
 	d.stalled.Store(&reason) // if restart fails, the watchdog retries it
 	next.target = target
@@ -93,7 +93,7 @@ var errNoHealthyMajority = errors.New("no healthy majority is reachable; start t
 
 // quarantineIfSafe closes a damaged replica and moves its files aside, provided that a healthy
 // majority exists without it. It returns that majority's commit index and the files' new path.
-func (d *Directory) quarantineIfSafe(old *replica) (target uint64, kept string, err error) {
+func (d *Directory) quarantineIfSafe(old *replica) (target uint64, quarantinePath string, err error) {
 	everyNode := func(placement.NodeID) bool { return true }
 	for _, status := range d.pollReplicas(d.ctx, everyNode, true, d.cfg.StallTimeout) {
 		if !status.GetDisputed() {
@@ -107,11 +107,11 @@ func (d *Directory) quarantineIfSafe(old *replica) (target uint64, kept string, 
 	if err := old.close(d.cfg.StallTimeout / 2); err != nil {
 		d.log.Warn("failed to close the damaged directory replica", "err", err)
 	}
-	kept, err = d.cfg.Quarantine(d.cfg.Dir)
+	quarantinePath, err = d.cfg.Quarantine(d.cfg.Dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return 0, "", fmt.Errorf("stop the node, move %s elsewhere and start it again: %w", d.cfg.Dir, err)
 	}
-	return target, kept, nil
+	return target, quarantinePath, nil
 }
 
 // finishRebuild ends a rebuild once reads have switched to r.

@@ -260,7 +260,7 @@ const (
 // damaged replica.
 func (d *Directory) watchdogLoop() {
 	var leaders leaderLog
-	var next time.Time // earliest time of the next restart
+	var nextRestart time.Time // earliest time of the next restart
 	delays := backoff.ExponentialBackOff{InitialInterval: minReopenDelay, Multiplier: 2, MaxInterval: maxReopenDelay}
 	delay := delays.NextBackOff()
 	tick := time.NewTicker(watchdogInterval)
@@ -282,18 +282,18 @@ func (d *Directory) watchdogLoop() {
 			d.log.Error("failed to update the snapshot threshold", "err", err)
 		}
 
-		switch took, failure := r.disk.oldest(), r.disk.failure(); {
+		switch blockedFor, failure := r.disk.oldest(), r.disk.failure(); {
 		case d.Err() != nil:
 		case d.awaitsReset():
 			d.resetDamaged(r)
-		case took > d.cfg.StallTimeout:
+		case blockedFor > d.cfg.StallTimeout:
 			d.isolate(
 				fmt.Sprintf("stalled disk: a write to the directory log in %s has been blocked for over %v",
 					d.cfg.Dir, d.cfg.StallTimeout),
 			)
 		case failure != nil && d.stalled.Load() == nil:
 			d.isolate(fmt.Sprintf("failing disk: in %s %v", d.cfg.Dir, failure))
-		case d.stalled.Load() != nil && took == 0 && !time.Now().Before(next):
+		case d.stalled.Load() != nil && blockedFor == 0 && !time.Now().Before(nextRestart):
 			switch {
 			case r.closed: // the last reopen failed; keep the delay
 			case r.disk.appended.Load() || time.Since(r.opened) > maxReopenDelay:
@@ -302,7 +302,7 @@ func (d *Directory) watchdogLoop() {
 			default:
 				delay = delays.NextBackOff()
 			}
-			next = time.Now().Add(max(delay, reopenCostFactor*d.restart(r)))
+			nextRestart = time.Now().Add(max(delay, reopenCostFactor*d.restart(r)))
 		}
 	}
 }

@@ -150,7 +150,8 @@ func (b *balance) tryMove(i int) bool {
 		return false
 	}
 
-	reason := l.name(from) + " is " + loadText(source.load) + ", " + l.name(chosen.node) + " " + loadText(l.nodes[chosen.node].load)
+	reason := l.name(from) + " is " + loadText(source.load) + ", " +
+		l.name(chosen.node) + " " + loadText(l.nodes[chosen.node].load)
 	if s.Idle >= time.Second {
 		reason += "; idle for " + s.Idle.Truncate(time.Second).String()
 	}

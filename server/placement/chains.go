@@ -60,7 +60,8 @@ func (c *Chains) Add(
 	common := sort.Search(len(hashes), func(i int) bool { _, known := index[key(i)]; return !known })
 	run := ChainRun{Parent: -1, first: common, end: len(hashes)}
 	if common > 0 {
-		run.Parent = c.splitAt(index[key(common-1)], common, paging.BlockID{Namespace: ns, Hash: hashes[common-1]}, bytes)
+		tip := paging.BlockID{Namespace: ns, Hash: hashes[common-1]}
+		run.Parent = c.splitAt(index[key(common-1)], common, tip, bytes)
 	}
 
 	run.Bytes = bytes(common, len(hashes))

@@ -77,9 +77,9 @@ func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool
 	}
 
 	consider := func(to int32) bool {
-		candidate, fits := c.evaluate(i, to, accepts)
-		if fits && (!ok || candidate.score < best.score || (candidate.score == best.score && candidate.node < best.node)) {
-			best = candidate
+		option, fits := c.evaluate(i, to, accepts)
+		if fits && (!ok || option.score < best.score || (option.score == best.score && option.node < best.node)) {
+			best = option
 			ok = true
 		}
 		return fits

@@ -408,9 +408,9 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 		if len(id) > 0 {
 			p, _ = s.Plan(id)
 		} else {
-			for _, candidate := range s.Plans() {
-				if candidate.GetKind() != drainKind && (p == nil || dirstate.PlanEnded(p) || !dirstate.PlanEnded(candidate)) {
-					p = candidate
+			for _, plan := range s.Plans() {
+				if plan.GetKind() != drainKind && (p == nil || dirstate.PlanEnded(p) || !dirstate.PlanEnded(plan)) {
+					p = plan
 				}
 			}
 		}

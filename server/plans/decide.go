@@ -67,15 +67,15 @@ type sessionCount struct {
 
 // decision is the output of decide.
 type decision struct {
-	results   []*kvtierv1.StepResult
-	start     []int              // steps to start
-	rate      int64              // bytes per second for each; 0 means unlimited
-	newState  kvtierv1.PlanState // 0 means no change
-	reason    string             // reason for newState
-	replan    bool               // plan the next round
-	evacuate  bool               // start or poll the evacuation
+	results        []*kvtierv1.StepResult
+	start          []int              // steps to start
+	rate           int64              // bytes per second for each; 0 means unlimited
+	newState       kvtierv1.PlanState // 0 means no change
+	reason         string             // reason for newState
+	replan         bool               // plan the next round
+	evacuate       bool               // start or poll the evacuation
 	bytesRemaining uint64             // reported with newState
-	status    string             // one line for the operator
+	status         string             // one line for the operator
 }
 
 const (

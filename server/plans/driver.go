@@ -40,20 +40,20 @@ type driver struct {
 	plan []byte
 
 	// Owned by run.
-	attempt        uint32 // current evacuation attempt
-	stalls         int
-	reason         string    // the last migration failure of an earlier round
-	moved          int64     // sessions migrated when the round began
-	minRemaining        uint64    // fewest blocks that any attempt left
-	copied         int64     // bytes copied by this round's earlier attempts
-	retireStart    time.Time // when retiring the voter was first requested
-	last           *kvtierv1.EvacuateResponse
-	lastReport     time.Time // time of the last evacuation report known to be fresh
-	samples        []rateSample
-	count          sessionCount
-	countedAt      time.Time           // zero if count is stale
+	attempt          uint32 // current evacuation attempt
+	stalls           int
+	reason           string    // the last migration failure of an earlier round
+	moved            int64     // sessions migrated when the round began
+	minRemaining     uint64    // fewest blocks that any attempt left
+	copied           int64     // bytes copied by this round's earlier attempts
+	retireStart      time.Time // when retiring the voter was first requested
+	last             *kvtierv1.EvacuateResponse
+	lastReport       time.Time // time of the last evacuation report known to be fresh
+	samples          []rateSample
+	count            sessionCount
+	countedAt        time.Time           // zero if count is stale
 	countDecreasedAt time.Time           // when the backups and takeovers in count last decreased
-	failingSince   map[route]time.Time // since when migrations on a route have failed to start
+	failingSince     map[route]time.Time // since when migrations on a route have failed to start
 
 	mu   sync.Mutex
 	live *kvtierv1.PlanProgress
@@ -168,7 +168,9 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 // changeState proposes the plan's new state. Before a drain is marked done, it makes sure that the
 // node is safe to stop.
 func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decision) {
-	c := &kvtierv1.SetPlanState{Plan: d.plan, State: dec.newState, Reason: dec.reason, RemainingBytes: dec.bytesRemaining}
+	c := &kvtierv1.SetPlanState{
+		Plan: d.plan, State: dec.newState, Reason: dec.reason, RemainingBytes: dec.bytesRemaining,
+	}
 	if dec.newState == done && p.GetKind() == drainKind {
 		retired := d.r.directory().RetireVoter(idOf(p.GetNode()))
 		if d.retireStart.IsZero() {

@@ -382,7 +382,7 @@ type batch struct {
 // therefore cut between seconds, at about batchLimit bytes. A single second is split only above
 // groupLimit.
 func groupBlocks(backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out [][]unreplicatedBlock) {
-	groupStart, secondStart := 0, 0  // where the open group and its latest last-use second begin
+	groupStart, secondStart := 0, 0   // where the open group and its latest last-use second begin
 	var groupBytes, secondBytes int64 // bytes since each of those indexes
 	for i, b := range backlog {
 		if i > groupStart && b.lastUsed != backlog[i-1].lastUsed {

@@ -78,7 +78,9 @@ func applyShared(u *placement.Usage, reports map[placement.NodeID][]*kvtierv1.Sh
 
 			p := paths[reported.GetBefore()]
 			if len(p.runs) < maxSharedDepth {
-				perTier := placement.TierBytes{int64(reported.GetHbmBytes()), int64(reported.GetRamBytes()), int64(reported.GetNvmeBytes())}
+				perTier := placement.TierBytes{
+					int64(reported.GetHbmBytes()), int64(reported.GetRamBytes()), int64(reported.GetNvmeBytes()),
+				}
 				run := sharedRun{-1, reported.GetTip(), perTier.Sum()}
 				if n := len(p.runs); n > 0 {
 					run.parent = p.runs[n-1]

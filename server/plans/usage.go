@@ -408,7 +408,8 @@ func apportionTraffic(u *placement.Usage, usage map[string]*kvtierv1.SessionUsag
 
 	for i := range u.Sessions {
 		if session := &u.Sessions[i]; session.Idle < hot && total[session.Owner] > 0 {
-			session.HitBytesPerSecond = int64(float64(traffic[session.Owner]) * float64(session.Bytes.Sum()) / float64(total[session.Owner]))
+			session.HitBytesPerSecond = int64(float64(traffic[session.Owner]) * float64(session.Bytes.Sum()) /
+				float64(total[session.Owner]))
 		}
 	}
 }

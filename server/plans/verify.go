@@ -86,12 +86,12 @@ func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (rema
 
 	// Poll the remaining blocks for as long as their number keeps shrinking.
 	interval := claimPollInterval
-	for deadline := time.Now().Add(flushTimeout); len(pending) > 0 && time.Now().Before(deadline) && sleep(ctx, interval); {
+	for until := time.Now().Add(flushTimeout); len(pending) > 0 && time.Now().Before(until) && sleep(ctx, interval); {
 		start := time.Now()
 		h = e.r.holdings()
 		stillPending, lost := h.queryHolders(ctx, pending, targets)
 		if len(stillPending) < len(pending) {
-			deadline = time.Now().Add(flushTimeout)
+			until = time.Now().Add(flushTimeout)
 		}
 		pending = stillPending
 		unclaimed = append(unclaimed, lost...)

@@ -47,8 +47,8 @@ const (
 )
 
 // guard is the one place where calls are authenticated, authorized and limited. It works in two
-// steps. admit decides from a call's headers, before any of its body is buffered. The wrappers that
-// protect adds then resolve each message against the caller's tenant, measure the call and convert
+// steps. admit decides from a call's headers, before any of its body is buffered. protectUnary and
+// protectStream then resolve each message against the caller's tenant, measure the call and convert
 // its error to a gRPC status.
 type guard struct {
 	accounts    *auth.Accounts
@@ -171,7 +171,7 @@ func (g *guard) reauthenticate() (ended int) {
 }
 
 // guardedServer registers services with the guard in front of every handler. gRPC's interceptors
-// would not do: a unary one runs only after the whole request has been read.
+// are too late: a unary one runs only after the whole request has been read.
 type guardedServer struct {
 	*grpc.Server
 	guard *guard

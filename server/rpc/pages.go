@@ -83,11 +83,11 @@ type chain struct {
 // resolveChain decodes m for a call without an attachment.
 func (p *pagesService) resolveChain(
 	caller auth.Caller,
-	s *decoder,
+	dec *decoder,
 	m chainRequest,
 	parts []uint64,
 ) (c chain, err error) {
-	if c.namespace, c.hashes, err = s.decodeChain(m); err != nil {
+	if c.namespace, c.hashes, err = dec.decodeChain(m); err != nil {
 		return chain{}, err
 	}
 	if c.layout, err = caller.Layout(p.Hierarchy, c.namespace); err != nil {
@@ -113,10 +113,10 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 		return nil, err
 	}
 
-	s := p.decoders.Get().(*decoder)
-	defer p.decoders.Put(s)
+	dec := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(dec)
 
-	c, err := p.resolveChain(caller, s, m, m.GetParts())
+	c, err := p.resolveChain(caller, dec, m, m.GetParts())
 	if err != nil {
 		return nil, err
 	}
@@ -149,11 +149,11 @@ func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kv
 		return nil, err
 	}
 
-	s := p.decoders.Get().(*decoder)
-	defer p.decoders.Put(s)
+	dec := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(dec)
 
 	var r attach.FetchRequest
-	if err := s.decodeFetch(m, &r); err != nil {
+	if err := dec.decodeFetch(m, &r); err != nil {
 		return nil, err
 	}
 
@@ -216,10 +216,10 @@ func (p *pagesService) ListSlots(
 // Release ends leases.
 func (p *pagesService) Release(ctx context.Context, m *kvtierv1.ReleaseRequest) (*kvtierv1.ReleaseResponse, error) {
 	att := callFrom(ctx).attachment
-	s := p.decoders.Get().(*decoder)
-	defer p.decoders.Put(s)
+	dec := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(dec)
 
-	tokens, err := s.decodeRelease(m)
+	tokens, err := dec.decodeRelease(m)
 	if err != nil {
 		return nil, err
 	}
@@ -246,8 +246,8 @@ func (p *pagesService) Renew(ctx context.Context, m *kvtierv1.RenewRequest) (*kv
 // Reserve grants staging slots.
 func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) (*kvtierv1.ReserveResponse, error) {
 	att := callFrom(ctx).attachment
-	s := p.decoders.Get().(*decoder)
-	defer p.decoders.Put(s)
+	dec := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(dec)
 
 	r := attach.ReserveRequest{Region: m.GetRegionId()}
 	r.First = int(m.GetFirstBlock())
@@ -275,11 +275,11 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	}
 
 	// Duplicate hashes are allowed here; they are reported through their outcomes.
-	if r.Hashes, err = appendHashes(s.hashes[:0], m.GetBlockHashes()); err != nil {
+	if r.Hashes, err = appendHashes(dec.hashes[:0], m.GetBlockHashes()); err != nil {
 		return nil, err
 	}
 
-	s.hashes = r.Hashes
+	dec.hashes = r.Hashes
 	target, err := decodeMemoryTier("tier", m.GetTier())
 	if err != nil {
 		return nil, err
@@ -359,8 +359,8 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 		return nil, err
 	}
 
-	s := p.decoders.Get().(*decoder)
-	defer p.decoders.Put(s)
+	dec := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(dec)
 
 	if m.GetPriority() > 100 {
 		return nil, invalid("priority is %d, at most 100", m.GetPriority())
@@ -385,7 +385,7 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
 		return nil, err
 	}
-	if r.Namespace, r.Hashes, err = s.decodeChain(m); err != nil {
+	if r.Namespace, r.Hashes, err = dec.decodeChain(m); err != nil {
 		return nil, err
 	}
 	return att.Prefetch(r) //nolint:contextcheck // the prefetch outlives this call
@@ -400,11 +400,11 @@ func (p *pagesService) Cancel(ctx context.Context, m *kvtierv1.CancelRequest) (*
 
 // Retain sets the eviction priority of blocks.
 func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*kvtierv1.RetainResponse, error) {
-	ret, err := decodeRetention(m.GetRetention())
+	retention, err := decodeRetention(m.GetRetention())
 	if err != nil {
 		return nil, err
 	}
-	if ret == nil {
+	if retention == nil {
 		return nil, invalid("retention is missing")
 	}
 	err = p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil})
@@ -416,7 +416,7 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	outcomes, err := p.Hierarchy.Retain(c.namespace, c.hashes, *ret)
+	outcomes, err := p.Hierarchy.Retain(c.namespace, c.hashes, *retention)
 	return &kvtierv1.RetainResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 

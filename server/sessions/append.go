@@ -103,9 +103,9 @@ func (s *Service) Append(
 
 // checkBlockQuota returns paging.ErrOverQuota if a session cannot grow by more blocks. The tenant's
 // total comes from the local replica, so concurrent appends can overshoot it slightly.
-func (s *Service) checkBlockQuota(fullName string, current, more uint64) error {
+func (s *Service) checkBlockQuota(fullName string, current, added uint64) error {
 	tenant, name := splitName(fullName)
-	if current+more > maxBlocks {
+	if current+added > maxBlocks {
 		return fmt.Errorf("session %q has %d blocks and the limit is %d; continue in a new session: %w",
 			name, current, maxBlocks, paging.ErrOverQuota)
 	}
@@ -113,7 +113,7 @@ func (s *Service) checkBlockQuota(fullName string, current, more uint64) error {
 	limit := max(maxBlocks, uint64(s.cfg.MaxPerTenant)*blocksPerSession)
 	var total uint64
 	s.directory().Read(func(dir *dirstate.State) { total = dir.SessionBlocks(tenant) })
-	if total+more > limit {
+	if total+added > limit {
 		return fmt.Errorf(
 			"session %q: the tenant's sessions have %d blocks and the limit is %d; close some or let them expire: %w",
 			name, total, limit, paging.ErrOverQuota)

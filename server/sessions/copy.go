@@ -28,7 +28,7 @@ const (
 	maxBatchBlocks    = 4096
 
 	fastBatch = 200 * time.Millisecond // a faster batch doubles the size
-	slowBatch = 2 * time.Second // a slower batch halves it
+	slowBatch = 2 * time.Second        // a slower batch halves it
 
 	batchTimeout         = 30 * time.Second
 	maxConcurrentBatches = 2 // overlaps one batch's round trip with the next one's transfer

@@ -163,7 +163,8 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 	}
 
 	state.publishLocked()
-	if uncommitted := stored[end.Blocks:]; len(uncommitted) > 0 && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_FROZEN {
+	uncommitted := stored[end.Blocks:]
+	if len(uncommitted) > 0 && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_FROZEN {
 		// This node stored these hashes and then failed, perhaps after proposing them. They may
 		// still be applied, so they must precede any new append.
 		tokens, err := h.tokensOf(rec, len(uncommitted))

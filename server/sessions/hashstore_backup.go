@@ -27,15 +27,15 @@ func (h *hashStore) persistAndReplicateLocked(
 	first uint64,
 ) error {
 	end := state.chain.End()
-	second := h.chooseBackup(fullName, state.backup)
-	if second != state.backup {
-		state.backup = second
+	backup := h.chooseBackup(fullName, state.backup)
+	if backup != state.backup {
+		state.backup = backup
 		state.backupLen = 0
 	}
 
-	sent := make(chan error, 1)
-	if second == (placement.NodeID{}) {
-		sent <- nil
+	backupDone := make(chan error, 1)
+	if backup == (placement.NodeID{}) {
+		backupDone <- nil
 	} else {
 		from := min(first, state.backupLen)
 		hashes, err := state.chain.Hashes(from, end.Blocks)
@@ -47,14 +47,14 @@ func (h *hashStore) persistAndReplicateLocked(
 		go func() {
 			ctx, cancel := context.WithTimeout(ctx, backupTimeout)
 			defer cancel()
-			err := h.sendHashes(ctx, second, fullName, state.epoch, from, hashes)
+			err := h.sendHashes(ctx, backup, fullName, state.epoch, from, hashes)
 			if errors.Is(err, paging.ErrNotFound) && from > 0 { // the backup lacks the earlier hashes
 				var all []paging.BlockHash
 				if all, err = state.chain.Hashes(0, end.Blocks); err == nil {
-					err = h.sendHashes(ctx, second, fullName, state.epoch, 0, all)
+					err = h.sendHashes(ctx, backup, fullName, state.epoch, 0, all)
 				}
 			}
-			sent <- err
+			backupDone <- err
 		}()
 	}
 
@@ -67,8 +67,8 @@ func (h *hashStore) persistAndReplicateLocked(
 			err = h.cfg.Store.Put(fullName, state.epoch, 0, hashes)
 		}
 	}
-	if e := <-sent; e != nil {
-		h.log.Warn("failed to back up session hashes", "session", fullName, "node", second.Short(), "err", e)
+	if backupErr := <-backupDone; backupErr != nil {
+		h.log.Warn("failed to back up session hashes", "session", fullName, "node", backup.Short(), "err", backupErr)
 		state.backup = placement.NodeID{}
 		state.backupLen = 0
 	} else {
@@ -95,7 +95,8 @@ func (h *hashStore) chooseBackup(fullName string, current placement.NodeID) plac
 		digest := fnv.New64a()
 		_, _ = digest.Write([]byte(fullName))
 
-		// Last, because FNV mixes trailing bytes poorly and names often differ only at the end.
+		// Hash the node ID last: FNV mixes trailing bytes poorly, and session names often differ
+		// only at the end.
 		_, _ = digest.Write(n.ID[:])
 		if score := digest.Sum64(); best == (placement.NodeID{}) || score > bestScore {
 			best = n.ID
@@ -164,7 +165,7 @@ func (h *hashStore) storeBackup(ctx context.Context, req *kvtierv1.PutSessionHas
 }
 
 // takeOver makes this node the owner of a session whose owner is down. The chain is truncated to
-// the hashes that can be recovered or that the engine gave, and the next Open reports the loss.
+// the hashes that can be recovered or that the engine supplied, and the next Open reports the loss.
 //
 // It refuses to truncate while an unresponsive live node may have more hashes. With waitForRestart,
 // it also refuses while a recently failed one may. It returns paging.ErrMoved if rec is out of
@@ -194,7 +195,7 @@ func (h *hashStore) takeOver(
 	rec = latest
 	state.chain = nil
 	end := endOf(rec.GetChain())
-	found, silent, err := h.recoverHashes(ctx, rec)
+	found, unreachable, err := h.recoverHashes(ctx, rec)
 	if err != nil {
 		return err
 	}
@@ -203,11 +204,11 @@ func (h *hashStore) takeOver(
 	}
 
 	if uint64(len(found)) < end.Blocks {
-		if waitForRestart && silent == (placement.NodeID{}) {
-			silent = h.restartingHolder(rec)
+		if waitForRestart && unreachable == (placement.NodeID{}) {
+			unreachable = h.restartingHolder(rec)
 		}
-		if silent != (placement.NodeID{}) {
-			return h.unreachableHolderError(rec, silent)
+		if unreachable != (placement.NodeID{}) {
+			return h.unreachableHolderError(rec, unreachable)
 		}
 	}
 
@@ -217,10 +218,10 @@ func (h *hashStore) takeOver(
 	}
 
 	epoch := rec.GetEpoch() + 1
-	c := paging.NewSessionChain()
-	at := c.Append(found, tokens)
+	chain := paging.NewSessionChain()
+	newEnd := chain.Append(found, tokens)
 	if uint64(len(found)) == end.Blocks {
-		at.Tokens = end.Tokens
+		newEnd.Tokens = end.Tokens
 	}
 	if err := h.cfg.Store.Put(fullName, epoch, 0, found); err != nil {
 		return err
@@ -235,7 +236,7 @@ func (h *hashStore) takeOver(
 		h.cfg.Self,
 		rec.GetEpoch(),
 		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_TakeOver{
-			TakeOver: &kvtierv1.TakeOver{Chain: chainOf(at), Requester: requester, Sequence: rec.GetSequence()}}},
+			TakeOver: &kvtierv1.TakeOver{Chain: chainOf(newEnd), Requester: requester, Sequence: rec.GetSequence()}}},
 	)
 	if err != nil {
 		return err
@@ -244,10 +245,10 @@ func (h *hashStore) takeOver(
 	h.takenOver.Add(1)
 	h.lostBlocks.Add(int64(lost))
 	latest = dirstate.NextOwner(rec, h.cfg.Self)
-	latest.Chain = chainOf(at)
+	latest.Chain = chainOf(newEnd)
 	h.records.setProvisional(latest)
 	h.log.Info("took over session from a failed owner",
-		"session", fullName, "epoch", epoch, "blocks", at.Blocks, "lost", lost)
+		"session", fullName, "epoch", epoch, "blocks", newEnd.Blocks, "lost", lost)
 	rec, err = h.records.await(ctx, fullName,
 		func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() >= epoch })
 	if err == nil && rec != nil {
@@ -280,40 +281,40 @@ func (h *hashStore) restoreFromEngine(
 }
 
 // recoverHashes returns the longest verifiable prefix of a session's hashes that any node has. If
-// the prefix is incomplete, silent is a live node that did not respond and may have the rest.
+// the prefix is incomplete, unreachable is a live node that did not respond and may have the rest.
 func (h *hashStore) recoverHashes(
 	ctx context.Context,
 	rec *dirstate.Session,
-) (hashes []paging.BlockHash, silent placement.NodeID, err error) {
+) (hashes []paging.BlockHash, unreachable placement.NodeID, err error) {
 	end := endOf(rec.GetChain())
 	found, verified, err := h.cfg.Store.longestVerified(rec.GetSession(), end)
 	if err != nil {
-		return nil, silent, err
+		return nil, unreachable, err
 	}
 
-	polledAt := map[placement.NodeID]bool{h.cfg.Self: true, {}: true}
+	polled := map[placement.NodeID]bool{h.cfg.Self: true, {}: true}
 	for _, id := range h.recoveryCandidates(rec) {
 		if verified == end.Blocks {
 			break
 		}
 
 		// A node that is marked down but reachable may have just come back.
-		if polledAt[id] || (!h.isServing(id) && !h.cluster.Reachable(id)) {
+		if polled[id] || (!h.isServing(id) && !h.cluster.Reachable(id)) {
 			continue
 		}
 
-		polledAt[id] = true
-		more, err := h.fetchHashes(ctx, id, rec)
+		polled[id] = true
+		peerHashes, err := h.fetchHashes(ctx, id, rec)
 		if err != nil && !errors.Is(err, paging.ErrNotFound) {
-			silent = id
+			unreachable = id
 			continue // another may have them
 		}
-		if n := paging.VerifiedPrefix(more, end); n > verified {
-			found = more[:n]
+		if n := paging.VerifiedPrefix(peerHashes, end); n > verified {
+			found = peerHashes[:n]
 			verified = n
 		}
 	}
-	return found[:verified], silent, nil
+	return found[:verified], unreachable, nil
 }
 
 // recoveryCandidates lists the nodes that the record names, then all nodes, since former owners
@@ -340,9 +341,7 @@ func (h *hashStore) fetchHashes(
 ) (out []paging.BlockHash, err error) {
 	for first, to := uint64(0), rec.GetChain().GetBlocks(); first < to; {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
-		resp, err := h.cluster.Peer(
-			from,
-		).GetSessionHashes(
+		resp, err := h.cluster.Peer(from).GetSessionHashes(
 			ctx,
 			&kvtierv1.GetSessionHashesRequest{
 				Session:   rec.GetSession(),
@@ -388,8 +387,8 @@ func (h *hashStore) restartingHolder(rec *dirstate.Session) placement.NodeID {
 }
 
 // unreachableHolderError reports that only an unresponsive node may have the missing hashes.
-func (h *hashStore) unreachableHolderError(rec *dirstate.Session, silent placement.NodeID) error {
-	node, _ := h.nodeRecord(silent)
+func (h *hashStore) unreachableHolderError(rec *dirstate.Session, holder placement.NodeID) error {
+	node, _ := h.nodeRecord(holder)
 	_, name := splitName(rec.GetSession())
 	return fmt.Errorf("the hashes of session %q may exist only on node %s, which is not responding; try again: %w",
 		name, node.Name, paging.ErrUnavailable)

@@ -94,7 +94,7 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 	return out, nil
 }
 
-// maxOwnerLookups limits how often Get follows a session that has moved.
+// maxOwnerLookups limits how many owners Get queries when a session keeps moving.
 const maxOwnerLookups = 2
 
 // getFromOwner forwards a request, in as many calls as its hashes need.
@@ -106,12 +106,12 @@ func (s *Service) getFromOwner(
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
-	part := proto.CloneOf(req)
+	chunkReq := proto.CloneOf(req)
 	for {
-		if req.GetToBlock() > part.FromBlock {
-			part.ToBlock = part.FromBlock + min(req.GetToBlock()-part.FromBlock, hashesPerCall)
+		if req.GetToBlock() > chunkReq.FromBlock {
+			chunkReq.ToBlock = chunkReq.FromBlock + min(req.GetToBlock()-chunkReq.FromBlock, hashesPerCall)
 		}
-		resp, err := s.cluster.Peer(owner).GetSession(ctx, part)
+		resp, err := s.cluster.Peer(owner).GetSession(ctx, chunkReq)
 		switch {
 		case err != nil:
 			return nil, err
@@ -124,14 +124,14 @@ func (s *Service) getFromOwner(
 		}
 
 		to := min(req.GetToBlock(), out.GetSession().GetBlocks())
-		if part.ToBlock >= to {
+		if chunkReq.ToBlock >= to {
 			return out, nil
 		}
 		if to-req.GetFromBlock() > maxCallHashes {
 			return nil, fmt.Errorf("block range %d to %d has more than %d blocks: %w",
 				req.GetFromBlock(), to, maxCallHashes, paging.ErrInvalid)
 		}
-		part.FromBlock, part.Usage, part.Placement = part.ToBlock, false, false
+		chunkReq.FromBlock, chunkReq.Usage, chunkReq.Placement = chunkReq.ToBlock, false, false
 	}
 }
 
@@ -169,7 +169,7 @@ const usageChunk = 4096
 // tierUsage sums up local blocks by tier.
 func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *kvtierv1.SessionUsage {
 	u := &kvtierv1.SessionUsage{}
-	layout, err := s.namespace(ns)
+	namespace, err := s.namespace(ns)
 	if err != nil {
 		u.AbsentBlocks = uint64(len(hashes))
 		return u
@@ -181,18 +181,18 @@ func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *k
 			u.AbsentBlocks++
 			return
 		}
-		a := amounts[kind]
-		if a == nil {
-			a = &kvtierv1.TierAmount{Tier: kvtierv1.Tier(kind)}
-			amounts[kind] = a
+		amount := amounts[kind]
+		if amount == nil {
+			amount = &kvtierv1.TierAmount{Tier: kvtierv1.Tier(kind)}
+			amounts[kind] = amount
 		}
-		a.Blocks++
-		a.Bytes += layout.Layout.BytesOf(parts)
+		amount.Blocks++
+		amount.Bytes += namespace.Layout.BytesOf(parts)
 	})
 
 	for _, kind := range []paging.Tier{paging.TierHBM, paging.TierRAM, paging.TierNVMe} {
-		if a := amounts[kind]; a != nil {
-			u.Tiers = append(u.Tiers, a)
+		if amount := amounts[kind]; amount != nil {
+			u.Tiers = append(u.Tiers, amount)
 		}
 	}
 	return u
@@ -272,12 +272,12 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 	var found []*dirstate.Session
 	for shard := range dirstate.Shards {
 		s.directory().Read(func(dir *dirstate.State) {
-			before := dir.NowMillis() - req.GetIdle().AsDuration().Milliseconds()
+			idleSince := dir.NowMillis() - req.GetIdle().AsDuration().Milliseconds()
 			dir.SessionShard(shard, func(rec *dirstate.Session) bool {
 				matches := (req.GetTenant() == "" || dirstate.TenantOf(rec.GetSession()) == req.GetTenant()) &&
 					(owner == nil || ownerOf(rec) == *owner) &&
 					(req.GetState() == 0 || rec.GetState() == req.GetState()) &&
-					(req.GetIdle() == nil || rec.GetUsedUnixMs() <= before) &&
+					(req.GetIdle() == nil || rec.GetUsedUnixMs() <= idleSince) &&
 					(search == "" || strings.Contains(strings.ToLower(rec.GetSession()), search))
 				if matches {
 					out.TotalSize++
@@ -301,23 +301,23 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 		out.NextPageToken = found[limit-1].GetSession()
 	}
 
-	fullName := make([]string, len(found))
+	fullNames := make([]string, len(found))
 	for i, rec := range found {
 		out.Sessions = append(out.Sessions, s.sessionInfo(rec))
-		fullName[i] = rec.GetSession()
+		fullNames[i] = rec.GetSession()
 	}
 
 	if req.GetUsage() {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
 
-		usage, err := s.SessionUsage(ctx, fullName)
+		usage, err := s.SessionUsage(ctx, fullNames)
 		if err != nil {
 			return nil, err
 		}
 
 		for i := range found {
-			if u := usage[fullName[i]]; u.GetKnown() {
+			if u := usage[fullNames[i]]; u.GetKnown() {
 				out.Sessions[i].AtOwner = u.GetTiers()
 				out.Sessions[i].AbsentBlocks = u.GetAbsentBlocks()
 				out.Sessions[i].Migration = u.GetMigration()
@@ -413,11 +413,11 @@ func (s *Service) usageAt(ctx context.Context, owner placement.NodeID, sessions 
 	case owner == s.cfg.Self:
 		return s.localUsages(ctx, sessions)
 	}
-	a, err := s.cluster.Peer(owner).GetSessionUsage(ctx, &kvtierv1.GetSessionUsageRequest{Sessions: sessions})
-	if err != nil || len(a.GetSessions()) != len(sessions) {
+	resp, err := s.cluster.Peer(owner).GetSessionUsage(ctx, &kvtierv1.GetSessionUsageRequest{Sessions: sessions})
+	if err != nil || len(resp.GetSessions()) != len(sessions) {
 		return nil
 	}
-	return a.GetSessions()
+	return resp.GetSessions()
 }
 
 // estimateSampleBlocks is the sample size of an estimate. Block sizes vary when a page spans
@@ -464,15 +464,15 @@ func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Cha
 		}
 
 		ns := namespaceOf(rec)
-		layout, err := s.namespace(ns)
+		namespace, err := s.namespace(ns)
 		var hashes []paging.BlockHash
 		if err == nil && ctx.Err() == nil {
 			hashes, err = s.hashes.readAll(ctx, rec)
 		}
 		if err != nil || ctx.Err() != nil {
 			out.Add(fullName, ns, nil, func(int, int) (b placement.TierBytes) {
-				for _, a := range s.estimateUsage(fullName).GetTiers() {
-					b[placement.RAM] += int64(a.GetBytes())
+				for _, amount := range s.estimateUsage(fullName).GetTiers() {
+					b[placement.RAM] += int64(amount.GetBytes())
 				}
 				return b
 			})
@@ -482,7 +482,7 @@ func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Cha
 		out.Add(fullName, ns, hashes, func(from, to int) (b placement.TierBytes) {
 			s.eachLocalBlock(ns, hashes[from:to], func(_ int, parts paging.PartSet, kind paging.Tier) {
 				if kind != paging.TierNone {
-					b[kind-paging.TierHBM] += int64(layout.Layout.BytesOf(parts))
+					b[kind-paging.TierHBM] += int64(namespace.Layout.BytesOf(parts))
 				}
 			})
 			return b

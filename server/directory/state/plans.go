@@ -78,8 +78,8 @@ func validSteps(kind kvtierv1.PlanKind, steps []*kvtierv1.PlanStep) bool {
 		_, validTo := DecodeNodeID(step.GetTo())
 		switch step.GetKind() {
 		case kvtierv1.StepKind_STEP_KIND_MOVE:
-			if step.GetSession() == "" || len(step.GetSession()) > MaxSessionBytes || sessions[step.GetSession()] || !validTo ||
-				bytes.Equal(step.GetFrom(), step.GetTo()) {
+			if step.GetSession() == "" || len(step.GetSession()) > MaxSessionBytes || sessions[step.GetSession()] ||
+				!validTo || bytes.Equal(step.GetFrom(), step.GetTo()) {
 				return false
 			}
 			sessions[step.GetSession()] = true
@@ -244,7 +244,8 @@ func (s *State) updateSteps(c *kvtierv1.UpdatePlanSteps) Result {
 
 	next := copyPlan(p)
 	for _, result := range c.GetResults() {
-		if int(result.GetStep()) >= len(next.Steps) || result.GetState() < stepPending || result.GetState() > stepSkipped {
+		if int(result.GetStep()) >= len(next.Steps) || result.GetState() < stepPending ||
+			result.GetState() > stepSkipped {
 			return Invalid
 		}
 

@@ -37,9 +37,9 @@ func (m *Pipes) Dial(ctx context.Context, address string) (net.Conn, error) {
 		return nil, errors.New("connection refused")
 	}
 
-	client, there := net.Pipe()
+	client, server := net.Pipe()
 	select {
-	case l.conns <- there:
+	case l.conns <- server:
 		return client, nil
 	case <-l.done:
 		return nil, errors.New("connection refused")
