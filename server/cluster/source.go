@@ -117,7 +117,7 @@ func (p *servedPages) Page(i int) transport.Content {
 func (p *servedPages) Load(ctx context.Context, i int, dst []byte) (uint64, error) {
 	block, part, length := p.request.At(i)
 	if len(dst) != int(length) {
-		return 0, fmt.Errorf("%d bytes for a page of %d: %w", len(dst), length, paging.ErrInvalid)
+		return 0, fmt.Errorf("the buffer has %d bytes, but the page has %d: %w", len(dst), length, paging.ErrInvalid)
 	}
 	return p.reader.Load(ctx, block, part, dst)
 }

@@ -30,8 +30,8 @@ type FetchRequest struct {
 
 func (r *FetchRequest) validate() error {
 	if len(r.Pages) > maxFetchPages || r.Sink == nil {
-		return fmt.Errorf("fetch of %d pages, at most %d, sink %v: %w",
-			len(r.Pages), maxFetchPages, r.Sink != nil, paging.ErrInvalid)
+		return fmt.Errorf("a fetch needs a sink and at most %d pages (got %d): %w",
+			maxFetchPages, len(r.Pages), paging.ErrInvalid)
 	}
 
 	for i := range r.Pages {

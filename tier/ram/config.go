@@ -103,7 +103,7 @@ func (c Config) withDefaults() (Config, error) {
 
 	c.ExtentBytes &^= paging.UnitBytes - 1
 	if c.ExtentBytes < minExtentBytes(c.MaxPageBytes) || c.ExtentBytes > c.BudgetBytes-c.StagingBytes {
-		bad("ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit BudgetBytes less StagingBytes (%d)",
+		bad("ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit in BudgetBytes - StagingBytes (%d)",
 			c.ExtentBytes, c.MaxPageBytes, c.BudgetBytes-c.StagingBytes)
 	}
 	if c.MarginBytes < 0 {

@@ -366,7 +366,7 @@ func (s *State) endPlan(p *Plan, requester string) {
 		if !StepEnded(step) {
 			p.Steps[i] = proto.CloneOf(step)
 			p.Steps[i].State = stepSkipped
-			p.Steps[i].Reason = "the plan ended before"
+			p.Steps[i].Reason = "the plan ended before this step finished"
 		}
 	}
 
