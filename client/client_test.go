@@ -553,11 +553,11 @@ func TestLateExtentDescriptor(t *testing.T) {
 
 	// A writer's descriptors would be delayed too, so store the pages directly.
 	n.mu.Lock()
-	for _, name := range hashes {
+	for _, hash := range hashes {
 		for part, bytes := range []int{16 << 10, 4096} {
 			page := make([]byte, bytes)
-			fillPage(name, part, page)
-			if _, err := n.storeLocked(testKey{ns, name, part}, page); err != nil {
+			fillPage(hash, part, page)
+			if _, err := n.storeLocked(testKey{ns, hash, part}, page); err != nil {
 				t.Fatal(err)
 			}
 		}

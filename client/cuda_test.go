@@ -225,7 +225,7 @@ func (e *cudaEngine) put(s paging.Slot, page []byte) {
 // check reads every page of a lease on the engine's device.
 func (e *cudaEngine) check(lease *client.Lease, hashes []paging.BlockHash) {
 	e.t.Helper()
-	for row, name := range hashes {
+	for row, hash := range hashes {
 		for part := range 2 {
 			slot, ok := lease.Slot(row, part)
 			if !ok {
@@ -235,7 +235,7 @@ func (e *cudaEngine) check(lease *client.Lease, hashes []paging.BlockHash) {
 			err := e.stream.Copy(
 				[]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}},
 			)
-			err = errors.Join(err, gpu.Sync(e.t.Context(), e.stream), checkPage(name, part, e.bytes[:slot.Bytes]))
+			err = errors.Join(err, gpu.Sync(e.t.Context(), e.stream), checkPage(hash, part, e.bytes[:slot.Bytes]))
 			if err != nil {
 				e.t.Fatal(err)
 			}
@@ -275,10 +275,10 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 
 	errs := []error{e.stream.Await(fenceAddr(gate), 1)}
 	offset := 0
-	for row, name := range hashes {
+	for row, hash := range hashes {
 		for part := range 2 {
 			slot, _ := reservation.Slot(row, part)
-			fillPage(name, part, e.bytes[offset:offset+int(slot.Bytes)])
+			fillPage(hash, part, e.bytes[offset:offset+int(slot.Bytes)])
 			errs = append(
 				errs,
 				e.stream.Copy(
@@ -446,9 +446,9 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 
 	from := []int{3, 0, 15, 7, 8}
 	to := []int{4, 15, 5, 0, 9}
-	for i, name := range hashes {
-		fillPage(name, 0, e.bytes[:page0])
-		fillPage(name, 1, e.bytes[page0:][:page1])
+	for i, hash := range hashes {
+		fillPage(hash, 0, e.bytes[:page0])
+		fillPage(hash, 1, e.bytes[page0:][:page1])
 		copyPages(from[i], true)
 	}
 
@@ -488,9 +488,9 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 			e.t.Fatalf("from %v: %+v, %v", tier, got, err)
 		}
 
-		for i, name := range hashes {
+		for i, hash := range hashes {
 			copyPages(to[i], false)
-			err := errors.Join(checkPage(name, 0, e.bytes[:page0]), checkPage(name, 1, e.bytes[page0:][:page1]))
+			err := errors.Join(checkPage(hash, 0, e.bytes[:page0]), checkPage(hash, 1, e.bytes[page0:][:page1]))
 			if err != nil {
 				e.t.Errorf("from %v: %v", tier, err)
 			}

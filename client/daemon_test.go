@@ -84,13 +84,13 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 			t.Fatalf("streamed=%v: set: %+v, %v", streamed, set, err)
 		}
 
-		for row, name := range map[int]paging.BlockHash{0: hashes[50], 2: hashes[3]} {
+		for row, hash := range map[int]paging.BlockHash{0: hashes[50], 2: hashes[3]} {
 			view, ok := set.Page(row, 1)
 			if !ok {
 				t.Errorf("streamed=%v: row %d of the set has no page", streamed, row)
 				continue
 			}
-			if err := errors.Join(checkPage(name, 1, view.Bytes()), view.Close()); err != nil {
+			if err := errors.Join(checkPage(hash, 1, view.Bytes()), view.Close()); err != nil {
 				t.Errorf("streamed=%v: %v", streamed, err)
 			}
 		}

@@ -92,10 +92,10 @@ func (n *testNode) namespaceLocked(
 	return nsid, &ns.Layout, parts, err
 }
 
-func (n *testNode) haveLocked(ns paging.NamespaceID, name paging.BlockHash) paging.PartSet {
+func (n *testNode) haveLocked(ns paging.NamespaceID, hash paging.BlockHash) paging.PartSet {
 	var have paging.PartSet
 	for part := range n.namespaces[ns].Layout.Parts {
-		if n.pages[testKey{ns, name, part}] != nil {
+		if n.pages[testKey{ns, hash, part}] != nil {
 			have = have.With(part)
 		}
 	}
@@ -115,8 +115,8 @@ func (n *testNode) Lookup(_ context.Context, r *kvtierv1.LookupRequest) (*kvtier
 	usable := layout.UsablePrefix(0, len(hashes), parts,
 		func(i int) paging.PartSet { return n.haveLocked(ns, hashes[i]) })
 	tiers := make([]byte, len(hashes))
-	for i, name := range hashes {
-		if n.haveLocked(ns, name).Contains(layout.PagesAt(i, parts)) {
+	for i, hash := range hashes {
+		if n.haveLocked(ns, hash).Contains(layout.PagesAt(i, parts)) {
 			tiers[i] = byte(kvtierv1.Tier_TIER_RAM)
 		}
 	}
@@ -283,24 +283,24 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 
 	reservation := &testReservation{until: time.Now().Add(ttl)}
 	seen := map[paging.BlockHash]bool{}
-	for i, name := range hashes {
+	for i, hash := range hashes {
 		pages := layout.PagesAt(int(r.GetFirstBlock())+i, parts)
 		switch {
-		case seen[name]:
+		case seen[hash]:
 			resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_REPEATED)
 			continue
-		case !pages.IsEmpty() && n.haveLocked(ns, name).Contains(pages):
+		case !pages.IsEmpty() && n.haveLocked(ns, hash).Contains(pages):
 			resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_EXISTS)
 			continue
 		}
 
-		seen[name] = true
+		seen[hash] = true
 		if len(a.staging.free) < pages.Len() {
 			resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_STAGING_FULL)
 			break
 		}
 		resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED)
-		resp.Slots = reservation.grant(a, layout, parts, pages, testKey{ns: ns, name: name}, resp.Slots)
+		resp.Slots = reservation.grant(a, layout, parts, pages, testKey{ns: ns, name: hash}, resp.Slots)
 	}
 
 	if len(reservation.open) > 0 {
@@ -493,10 +493,10 @@ func (n *testNode) Drop(_ context.Context, r *kvtierv1.DropRequest) (*kvtierv1.D
 	defer n.mu.Unlock()
 
 	resp := &kvtierv1.DropResponse{}
-	for _, name := range unpack(r.GetBlockHashes()) {
+	for _, hash := range unpack(r.GetBlockHashes()) {
 		outcome := kvtierv1.ItemOutcome_ITEM_OUTCOME_MISSING
 		for part := range 64 {
-			if key := (testKey{paging.NamespaceID(r.GetNamespaceId()), name, part}); n.pages[key] != nil {
+			if key := (testKey{paging.NamespaceID(r.GetNamespaceId()), hash, part}); n.pages[key] != nil {
 				delete(n.pages, key)
 				outcome = kvtierv1.ItemOutcome_ITEM_OUTCOME_ACCEPTED
 			}
@@ -545,9 +545,9 @@ func (n *testNode) ReadPages(
 			Misses: resp.GetMisses(), Parts: parts.Words(),
 		}}},
 	)
-	for block, name := range hashes {
+	for block, hash := range hashes {
 		for part := range layout.Parts {
-			p := pages[testKey{ns, name, part}]
+			p := pages[testKey{ns, hash, part}]
 			for offset := 0; p != nil && offset < len(p.mem) && err == nil; offset += 10_000 {
 				err = stream.Send(
 					&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Chunk{Chunk: &kvtierv1.PageChunk{

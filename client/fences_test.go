@@ -124,9 +124,9 @@ func (e *fencedEngine) slot(i int) gpu.Addr { return e.slots.Addr() + gpu.Addr(8
 // pages returns the expected contents of the blocks.
 func (e *fencedEngine) pages(hashes []paging.BlockHash) []byte {
 	all := make([]byte, 0, len(hashes)*fencedPage)
-	for _, name := range hashes {
+	for _, hash := range hashes {
 		page := make([]byte, fencedPage)
-		fillPage(name, 0, page)
+		fillPage(hash, 0, page)
 		all = append(all, page...)
 	}
 	return all
@@ -694,8 +694,8 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 		t.Fatalf("FetchInto = %+v, %v; want all 800 blocks", got, err)
 	}
 
-	for row, name := range hashes {
-		if err := checkPage(name, 0, staged.Bytes()[row*fencedPage:][:fencedPage]); err != nil {
+	for row, hash := range hashes {
+		if err := checkPage(hash, 0, staged.Bytes()[row*fencedPage:][:fencedPage]); err != nil {
 			t.Fatalf("row %d: %v", row, err)
 		}
 	}

@@ -70,11 +70,11 @@ func (h hostRows) pieces(row, part int) []*io.SectionReader {
 		io.NewSectionReader(h, offset+hostRow/2, part0/2)}
 }
 
-func (h hostRows) fill(row int, name paging.BlockHash) {
+func (h hostRows) fill(row int, hash paging.BlockHash) {
 	h.t.Helper()
 	for part, size := range []int{part0, part1} {
 		page := make([]byte, size)
-		fillPage(name, part, page)
+		fillPage(hash, part, page)
 		for _, piece := range h.pieces(row, part) {
 			_, offset, n := piece.Outer()
 			if _, err := h.WriteAt(page[:n], offset); err != nil {
@@ -85,7 +85,7 @@ func (h hostRows) fill(row int, name paging.BlockHash) {
 	}
 }
 
-func (h hostRows) check(row int, name paging.BlockHash) {
+func (h hostRows) check(row int, hash paging.BlockHash) {
 	h.t.Helper()
 	for part := range 2 {
 		var page []byte
@@ -96,7 +96,7 @@ func (h hostRows) check(row int, name paging.BlockHash) {
 			}
 			page = append(page, b...)
 		}
-		if err := checkPage(name, part, page); err != nil {
+		if err := checkPage(hash, part, page); err != nil {
 			h.t.Errorf("row %d: %v", row, err)
 		}
 	}
@@ -141,8 +141,8 @@ func TestHostRegion(t *testing.T) {
 
 	hashes := chain(1, 6)
 	rows := []int{3, 0, 11, 7, 8, 1}
-	for i, name := range hashes {
-		h.fill(rows[i], name)
+	for i, hash := range hashes {
+		h.fill(rows[i], hash)
 	}
 
 	out := h.store(c, ns, region, hashes, rows, client.CommitOptions{})
@@ -170,8 +170,8 @@ func TestHostRegion(t *testing.T) {
 		t.Fatalf("FetchInto = %+v, %v; want 6 blocks and one miss range", got, err)
 	}
 
-	for i, name := range hashes {
-		h.check(dstRows[i], name)
+	for i, hash := range hashes {
+		h.check(dstRows[i], hash)
 	}
 
 	h.check(0, hashes[1]) // a missing block leaves its row untouched
@@ -261,8 +261,8 @@ func TestHostRegionAfterARestart(t *testing.T) {
 	hashes := chain(1, 3)
 	rows := []int{0, 1, 2}
 	dstRows := []int{7, 9, 8}
-	for i, name := range hashes {
-		h.fill(rows[i], name)
+	for i, hash := range hashes {
+		h.fill(rows[i], hash)
 	}
 
 	out := h.store(c, ns, region, hashes, rows, client.CommitOptions{Durable: true})
@@ -297,8 +297,8 @@ func TestHostRegionAfterARestart(t *testing.T) {
 		t.Fatalf("FetchInto = %+v, %v; want 3 blocks from NVMe", got, err)
 	}
 
-	for i, name := range hashes {
-		h.check(dstRows[i], name)
+	for i, hash := range hashes {
+		h.check(dstRows[i], hash)
 	}
 }
 
@@ -359,8 +359,8 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 		t.Errorf("after restoring the file: %+v, %v", got, err)
 	}
 
-	for i, name := range hashes {
-		h.check(rows[i], name)
+	for i, hash := range hashes {
+		h.check(rows[i], hash)
 	}
 	t.Logf("%d of 200 copies hit a truncated file", truncated)
 }

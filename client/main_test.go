@@ -39,8 +39,8 @@ func chain(number, n int) []paging.BlockHash {
 }
 
 // fillPage writes the expected contents of a page.
-func fillPage(name paging.BlockHash, part int, dst []byte) {
-	seed := binary.LittleEndian.Uint64(name[:])<<32 ^ binary.LittleEndian.Uint64(name[8:])<<8 ^ uint64(part)
+func fillPage(hash paging.BlockHash, part int, dst []byte) {
+	seed := binary.LittleEndian.Uint64(hash[:])<<32 ^ binary.LittleEndian.Uint64(hash[8:])<<8 ^ uint64(part)
 
 	// Not a divisor of any slot or chunk size, so that shifted data is detected.
 	const period = 1016
@@ -53,11 +53,11 @@ func fillPage(name paging.BlockHash, part int, dst []byte) {
 	}
 }
 
-func checkPage(name paging.BlockHash, part int, page []byte) error {
+func checkPage(hash paging.BlockHash, part int, page []byte) error {
 	want := make([]byte, len(page))
-	fillPage(name, part, want)
+	fillPage(hash, part, want)
 	if string(want) != string(page) {
-		return fmt.Errorf("page of block %s part %d has wrong contents", name.Short(), part)
+		return fmt.Errorf("page of block %s part %d has wrong contents", hash.Short(), part)
 	}
 	return nil
 }

@@ -61,13 +61,13 @@ func TestPagesOnTheDevice(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		for row, name := range hashes {
+		for row, hash := range hashes {
 			slot, ok := lease.Slot(row, 1)
 			if !ok {
 				t.Fatalf("no slot of row %d", row)
 			}
 			offset := pool.Offset(slot)
-			if err := checkPage(name, 1, pool.Memory[offset:offset+int64(slot.Bytes)]); err != nil ||
+			if err := checkPage(hash, 1, pool.Memory[offset:offset+int64(slot.Bytes)]); err != nil ||
 				offset%pool.UnitBytes != 0 {
 				t.Errorf("row %d at %d of the pool: %v", row, offset, err)
 			}
@@ -533,10 +533,10 @@ func TestRegion(t *testing.T) {
 
 	hashes := chain(1, 6)
 	srcBlocks := []int{3, 0, 15, 7, 8, 1}
-	for i, name := range hashes {
+	for i, hash := range hashes {
 		for part, size := range []int{page0, page1} {
 			page := make([]byte, size)
-			fillPage(name, part, page)
+			fillPage(hash, part, page)
 			for _, piece := range pieces(srcBlocks[i], part) {
 				page = page[copy(piece, page):]
 			}
@@ -578,9 +578,9 @@ func TestRegion(t *testing.T) {
 		t.Fatalf("FetchInto = %+v, %v; want 6 blocks and one miss range", got, err)
 	}
 
-	for i, name := range hashes {
+	for i, hash := range hashes {
 		for part := range 2 {
-			if err := checkPage(name, part, slices.Concat(pieces(dstBlocks[i], part)...)); err != nil {
+			if err := checkPage(hash, part, slices.Concat(pieces(dstBlocks[i], part)...)); err != nil {
 				t.Error(err)
 			}
 		}
@@ -609,9 +609,9 @@ func TestRegion(t *testing.T) {
 		t.Fatalf("FetchInto = %+v, %v; want 6 blocks, the third from RAM", got, err)
 	}
 
-	for i, name := range hashes {
+	for i, hash := range hashes {
 		for part := range 2 {
-			if err := checkPage(name, part, slices.Concat(pieces(dstBlocks[i], part)...)); err != nil {
+			if err := checkPage(hash, part, slices.Concat(pieces(dstBlocks[i], part)...)); err != nil {
 				t.Errorf("after damage: %v", err)
 			}
 		}

@@ -47,9 +47,9 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 
 	hashes := chain(1, blocks)
 	blockIDs := []int{0, 1, 2, 3, 4, 5, 6, 7}
-	for i, name := range hashes {
-		fillPage(name, 0, mem.Bytes()[i*page0:][:page0])
-		fillPage(name, 1, mem.Bytes()[blocks*page0+i*page1:][:page1])
+	for i, hash := range hashes {
+		fillPage(hash, 0, mem.Bytes()[i*page0:][:page0])
+		fillPage(hash, 1, mem.Bytes()[blocks*page0+i*page1:][:page1])
 	}
 
 	reservation, err := c.Reserve(t.Context(),
@@ -77,8 +77,8 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 	testutil.Eventually(t, "the blocks are on the device only", func() bool {
 		write(t, c, plain, chain(number, 200))
 		number++
-		return !slices.ContainsFunc(hashes, func(name paging.BlockHash) bool {
-			b, _, err := adminClient.Block(t.Context(), name.String(), false)
+		return !slices.ContainsFunc(hashes, func(hash paging.BlockHash) bool {
+			b, _, err := adminClient.Block(t.Context(), hash.String(), false)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -107,8 +107,8 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 	}
 
 	errs := []error{checkPage(hashes[blocksPerPage-1], 1, mem.Bytes()[blocks*page0+(blocksPerPage-1)*page1:][:page1])}
-	for i, name := range hashes[:blocksPerPage] {
-		errs = append(errs, checkPage(name, 0, mem.Bytes()[i*page0:][:page0]))
+	for i, hash := range hashes[:blocksPerPage] {
+		errs = append(errs, checkPage(hash, 0, mem.Bytes()[i*page0:][:page0]))
 	}
 
 	if err := errors.Join(errs...); err != nil {

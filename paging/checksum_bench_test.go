@@ -95,10 +95,10 @@ func BenchmarkHasher(b *testing.B) {
 
 func BenchmarkStorageKey(b *testing.B) {
 	ns := example().ID()
-	name := BlockHash{1}
+	hash := BlockHash{1}
 	b.ReportAllocs()
 	for b.Loop() {
-		StorageKey(ns, name, 3)
+		StorageKey(ns, hash, 3)
 	}
 }
 

@@ -179,12 +179,12 @@ func TestNamespaceGolden(t *testing.T) {
 	window.Layout.Attention = "window"
 	window.Layout.Parts[0].LastBlocks = 128
 	for i, n := range []*Namespace{example(), plain(), window} {
-		name := BlockHash{0: byte(i), 31: 0xff}
+		hash := BlockHash{0: byte(i), 31: 0xff}
 		id := n.ID()
 		got.Vectors = append(got.Vectors, namespaceVector{
 			Name: []string{"every field", "only what is needed", "sliding window"}[i], Namespace: *n,
 			Encoded: hex.EncodeToString(EncodeNamespace(n)), ID: id.String(),
-			Block: name.String(), Part: i, Key: StorageKey(id, name, i).String(),
+			Block: hash.String(), Part: i, Key: StorageKey(id, hash, i).String(),
 		})
 	}
 
@@ -201,18 +201,18 @@ func TestNamespaceGolden(t *testing.T) {
 
 func TestStorageKeysDiffer(t *testing.T) {
 	ns := example().ID()
-	name := BlockHash{1}
+	hash := BlockHash{1}
 	seen := map[Key]bool{}
 	for part := range MaxParts {
-		seen[StorageKey(ns, name, part)] = true
+		seen[StorageKey(ns, hash, part)] = true
 	}
 
-	seen[StorageKey(plain().ID(), name, 0)] = true
+	seen[StorageKey(plain().ID(), hash, 0)] = true
 	seen[StorageKey(ns, BlockHash{2}, 0)] = true
 	if len(seen) != MaxParts+2 {
 		t.Errorf("got %d distinct keys, want %d", len(seen), MaxParts+2)
 	}
-	if got := testing.AllocsPerRun(100, func() { StorageKey(ns, name, 3) }); got != 0 {
+	if got := testing.AllocsPerRun(100, func() { StorageKey(ns, hash, 3) }); got != 0 {
 		t.Errorf("%v allocations, want 0", got)
 	}
 }

@@ -21,8 +21,8 @@ func TestSessionChainRunningHash(t *testing.T) {
 	hashes := sessionHashes(3*SegmentBlocks + 7)
 	referenceHash := func(n int) [32]byte {
 		var b []byte
-		for _, name := range hashes[:n] {
-			b = append(b, name[:]...)
+		for _, hash := range hashes[:n] {
+			b = append(b, hash[:]...)
 		}
 		return blake3.Sum256(b)
 	}

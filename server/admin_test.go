@@ -251,14 +251,14 @@ func TestIDPrefixes(t *testing.T) {
 		}
 	}
 
-	name := blockHashes(0, 1)[0].String()
+	hash := blockHashes(0, 1)[0].String()
 	for _, id := range ids {
 		for _, prefix := range []string{id, id[:16], strings.ToUpper(id[:17])} {
 			if got, err := a.Namespace(t.Context(), prefix); err != nil || got.String() != id {
 				t.Errorf("Namespace(%s) = %s, %v; want %s", prefix, got, err, id)
 			}
 		}
-		if b, _, err := a.Block(t.Context(), id[:16]+"/"+name[:16], false); err != nil || b.Namespace != id {
+		if b, _, err := a.Block(t.Context(), id[:16]+"/"+hash[:16], false); err != nil || b.Namespace != id {
 			t.Errorf("block by ID prefix: %+v, %v", b, err)
 		}
 	}
@@ -271,14 +271,14 @@ func TestIDPrefixes(t *testing.T) {
 	if _, err := a.Namespace(t.Context(), digits); !listsCandidates(err) {
 		t.Errorf("ambiguous namespace prefix: got %v, want ErrInvalid listing both", err)
 	}
-	if _, _, err := a.Block(t.Context(), name, false); !listsCandidates(err) {
+	if _, _, err := a.Block(t.Context(), hash, false); !listsCandidates(err) {
 		t.Errorf("same hash in two namespaces: %v", err)
 	}
 	if _, err := a.Namespace(t.Context(), ids[0][:16]+"0000"); !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("prefix without a match: %v", err)
 	}
 
-	for _, bad := range []string{"", "abc", "wxyz", name + "00"} {
+	for _, bad := range []string{"", "abc", "wxyz", hash + "00"} {
 		if _, err := a.Namespace(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("Namespace(%q): got %v, want ErrInvalid", bad, err)
 		}

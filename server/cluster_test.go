@@ -208,8 +208,8 @@ func TestExplain(t *testing.T) {
 			locations[0].Tiers[client.TierRAM] == 1 && locations[0].Tiers[client.TierNVMe] == 2
 	})
 
-	verdict := func(name paging.BlockHash) string {
-		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: []paging.BlockHash{name}})
+	verdict := func(hash paging.BlockHash) string {
+		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: []paging.BlockHash{hash}})
 		if err != nil {
 			t.Fatal(err)
 		}

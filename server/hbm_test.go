@@ -50,8 +50,8 @@ func startWithHBMOnlyBlocks(
 		others := blockHashes(from, 500)
 		from += len(others)
 		write(t, c, ns, others)
-		return !slices.ContainsFunc(hot, func(name paging.BlockHash) bool {
-			b, _, err := adminClient.Block(t.Context(), name.String(), false)
+		return !slices.ContainsFunc(hot, func(hash paging.BlockHash) bool {
+			b, _, err := adminClient.Block(t.Context(), hash.String(), false)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -40,8 +40,8 @@ func decodedNamespace() paging.Namespace {
 }
 
 // fillKV writes finite keys and values derived from the block hash.
-func fillKV(page []byte, name paging.BlockHash) {
-	r := rand.New(rand.NewPCG(uint64(name[0]), uint64(name[31])))
+func fillKV(page []byte, hash paging.BlockHash) {
+	r := rand.New(rand.NewPCG(uint64(hash[0]), uint64(hash[31])))
 	for i := 0; i < len(page); i += 2 {
 		gpu.BF16.Store(page[i:], float32(r.NormFloat64()))
 	}
@@ -151,9 +151,9 @@ func (d *decoder) decode(ctx context.Context, h *heldPages, hashes []paging.Bloc
 	plain.Table = nil
 	plain.Pages = len(hashes)
 	all := make([]byte, decodedLayout.PoolBytes(len(hashes)))
-	for row, name := range hashes {
+	for row, hash := range hashes {
 		plain.Table = append(plain.Table, int32(row))
-		fillKV(all[int64(row)*decodedLayout.PageStride:][:decodedLayout.PageStride], name)
+		fillKV(all[int64(row)*decodedLayout.PageStride:][:decodedLayout.PageStride], hash)
 	}
 
 	want := plain.Reference(q, all)

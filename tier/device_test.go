@@ -231,8 +231,8 @@ func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
 		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 		k.fetchToHBM(hashes).Release()
 		k.put(chain(2, 0, 60), 0, paging.PartSet{}, tier.CommitOptions{}) // fill RAM with other blocks
-		last := slices.IndexFunc(hashes, func(name paging.BlockHash) bool {
-			ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name})
+		last := slices.IndexFunc(hashes, func(hash paging.BlockHash) bool {
+			ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash})
 			return ram.Union(disk).IsEmpty()
 		})
 
@@ -381,8 +381,8 @@ func TestCommitFromTheDevice(t *testing.T) {
 		defer a.Abort()
 
 		var rows []tier.CommitRow
-		for i, name := range hashes { // each page in two pieces, the second one first
-			page := k.content(name, 0)
+		for i, hash := range hashes { // each page in two pieces, the second one first
+			page := k.content(hash, 0)
 			half := len(page) / 2
 			offset := i * devicePage
 			copy(memory[offset+half:], page[:half])
@@ -489,8 +489,8 @@ func (k *kit) deviceRows(
 	hashes []paging.BlockHash,
 	variant byte,
 ) (rows []tier.CommitRow) {
-	for i, name := range hashes {
-		page := k.content(name, 0)
+	for i, hash := range hashes {
+		page := k.content(hash, 0)
 		offset := copy(memory[i*devicePage:], page) - 1 + i*devicePage
 		memory[offset] ^= variant
 		rows = append(

@@ -32,8 +32,8 @@ func (d *gatedDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, 
 func (k *kit) onlyOnDevice(hashes []paging.BlockHash) paging.BlockHash {
 	k.t.Helper()
 	k.put(chain(99, 0, 60), 0, paging.PartSet{}, tier.CommitOptions{}) // fill RAM with other blocks
-	last := slices.IndexFunc(hashes, func(name paging.BlockHash) bool {
-		ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: name})
+	last := slices.IndexFunc(hashes, func(hash paging.BlockHash) bool {
+		ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash})
 		return ram.IsEmpty()
 	})
 	if last < 0 {

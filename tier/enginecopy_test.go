@@ -80,8 +80,8 @@ func TestCommitFromAnEngine(t *testing.T) {
 	k := open(t, plain(rowPage), 4<<20, tier.Config{})
 	hashes := chain(1, 0, 6)
 	r := &engineRows{b: make([]byte, len(hashes)*rowPage)}
-	for i, name := range hashes {
-		copy(r.page(i), k.content(name, 0))
+	for i, hash := range hashes {
+		copy(r.page(i), k.content(hash, 0))
 	}
 
 	untruncated := r.b
@@ -143,8 +143,8 @@ func TestWriteToEngine(t *testing.T) {
 		t.Errorf("WriteTo = %v, want no failures", reason)
 	}
 
-	for i, name := range hashes {
-		if string(r.page(i)) != string(k.content(name, 0)) {
+	for i, hash := range hashes {
+		if string(r.page(i)) != string(k.content(hash, 0)) {
 			t.Errorf("row %d has wrong bytes", i)
 		}
 	}

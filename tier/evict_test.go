@@ -72,8 +72,8 @@ func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 	}
 
 	present := func(hashes []paging.BlockHash) (n int) {
-		for _, name := range hashes {
-			if ram, _ := k.residency(name); ram {
+		for _, hash := range hashes {
+			if ram, _ := k.residency(hash); ram {
 				n++
 			}
 		}

@@ -25,8 +25,8 @@ func TestFailpointReusedSlots(t *testing.T) {
 		}
 
 		wrong := 0
-		for i, name := range hashes {
-			if !bytes.Equal(pinned.Page(i, 0), k.content(name, 0)) {
+		for i, hash := range hashes {
+			if !bytes.Equal(pinned.Page(i, 0), k.content(hash, 0)) {
 				wrong++
 			}
 		}

@@ -53,8 +53,8 @@ func TestChunkedFetch(t *testing.T) {
 		}
 
 		k.checkServedFrom(pinned, paging.TierNVMe)
-		for row, name := range hashes {
-			if !bytes.Equal(pinned.Page(row, 0), k.content(name, 0)) {
+		for row, hash := range hashes {
+			if !bytes.Equal(pinned.Page(row, 0), k.content(hash, 0)) {
 				t.Fatalf("row %d has wrong bytes", row)
 			}
 		}

@@ -49,16 +49,16 @@ func (k *kit) toDisk(hashes []paging.BlockHash) {
 		k.t.Fatal(err)
 	}
 
-	for _, name := range hashes {
-		if ram, disk := k.residency(name); ram || !disk {
-			k.t.Fatalf("block %x: in RAM %v, on disk %v", number(name), ram, disk)
+	for _, hash := range hashes {
+		if ram, disk := k.residency(hash); ram || !disk {
+			k.t.Fatalf("block %x: in RAM %v, on disk %v", number(hash), ram, disk)
 		}
 	}
 }
 
 // residency reports whether a block is fully in RAM and fully on disk.
-func (k *kit) residency(name paging.BlockHash) (inRAM, onDisk bool) {
-	ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name})
+func (k *kit) residency(hash paging.BlockHash) (inRAM, onDisk bool) {
+	ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash})
 	all := k.ns.Layout.AllParts()
 	return ram == all, disk == all
 }
@@ -422,13 +422,13 @@ func TestReservationExpires(t *testing.T) {
 func TestIncompleteBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{})
-		commit := func(name paging.BlockHash, part int) paging.Outcome {
+		commit := func(hash paging.BlockHash, part int) paging.Outcome {
 			parts := paging.PartsOf(part)
 			a, out, _, err := k.Reserve(
 				t.Context(),
 				tier.ReserveRequest{
 					Namespace: k.id,
-					Hashes:    []paging.BlockHash{name},
+					Hashes:    []paging.BlockHash{hash},
 					Parts:     parts,
 					Want:      paging.PartMask(3),
 					Deadline:  time.Now().Add(time.Minute),
@@ -439,7 +439,7 @@ func TestIncompleteBlocks(t *testing.T) {
 			}
 			defer a.Abort()
 
-			got, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, name, parts)}, tier.CommitOptions{})
+			got, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, hash, parts)}, tier.CommitOptions{})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -510,12 +510,12 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 		defer disk.Close()
 
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{}, disk)
-		name := chain(1, 0, 1)
+		hash := chain(1, 0, 1)
 		a, _, _, err := k.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
 				Namespace: k.id,
-				Hashes:    name,
+				Hashes:    hash,
 				Parts:     paging.PartsOf(0),
 				Want:      paging.PartMask(3),
 				Deadline:  time.Now().Add(time.Minute),
@@ -525,21 +525,21 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		_, err = a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, name[0], paging.PartsOf(0))},
+		_, err = a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, hash[0], paging.PartsOf(0))},
 			tier.CommitOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		a.Abort()
-		out, err := k.Demote(k.id, name, paging.TierRAM)
+		out, err := k.Demote(k.id, hash, paging.TierRAM)
 		outcomes(t, out, err, paging.ItemDeferred)
 		synctest.Wait()
-		if ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); !ram.IsEmpty() ||
+		if ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash[0]}); !ram.IsEmpty() ||
 			disk != paging.PartsOf(0) {
 			t.Errorf("parts %v in RAM, %v on disk", ram, disk)
 		}
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: name, Parts: paging.PartsOf(0)})
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hash, Parts: paging.PartsOf(0)})
 		if pinned.Usable != 1 {
 			t.Errorf("got %d usable blocks, want 1", pinned.Usable)
 		} else {

@@ -63,9 +63,9 @@ func TestListing(t *testing.T) {
 
 func TestVerify(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		name := chain(1, 5, 1)[0]
-		k.put([]paging.BlockHash{name}, 5, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		id := paging.BlockID{Namespace: k.id, Hash: name}
+		hash := chain(1, 5, 1)[0]
+		k.put([]paging.BlockHash{hash}, 5, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		id := paging.BlockID{Namespace: k.id, Hash: hash}
 		info, pages, err := k.Block(t.Context(), id, true)
 		if err != nil || len(pages) != 2 || pages[0].Verdict != "ok" || pages[1].Verdict != "ok" {
 			t.Fatalf("Block = %+v, %v; want 2 copies, both ok", pages, err)
@@ -80,12 +80,12 @@ func TestVerify(t *testing.T) {
 		if _, pages, err = k.Block(t.Context(), id, true); err != nil || pages[1].Verdict != "corrupt" {
 			t.Errorf("Block = %+v, %v; want a corrupt disk copy", pages, err)
 		}
-		if ram, onDisk := k.residency(name); !ram || onDisk {
+		if ram, onDisk := k.residency(hash); !ram || onDisk {
 			t.Errorf("after a bad copy was found: in RAM %v, on disk %v", ram, onDisk)
 		}
 
 		time.Sleep(tier.DefaultFlushDelay + 2*time.Second)
-		if _, onDisk := k.residency(name); !onDisk {
+		if _, onDisk := k.residency(hash); !onDisk {
 			t.Error("the good copy in RAM was not written again")
 		}
 		_, _, err = k.Block(t.Context(), paging.BlockID{Namespace: k.id}, false)

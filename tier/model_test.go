@@ -211,15 +211,15 @@ func (w *world) store() {
 }
 
 // applyOutcome checks a write outcome and updates the model.
-func (w *world) applyOutcome(name paging.BlockHash, position int, parts paging.PartSet, o paging.Outcome) {
+func (w *world) applyOutcome(hash paging.BlockHash, position int, parts paging.PartSet, o paging.Outcome) {
 	w.t.Helper()
 	pages := w.ns.Layout.PagesAt(position, parts)
 	switch o {
 	case paging.OutcomeCommitted, paging.OutcomeNotDurable:
-		w.stored[name] = w.stored[name].Union(pages)
+		w.stored[hash] = w.stored[hash].Union(pages)
 	case paging.OutcomeExists:
-		if !w.stored[name].Contains(pages) {
-			w.t.Fatalf("block %x exists with parts %v, stored were %v", number(name), pages, w.stored[name])
+		if !w.stored[hash].Contains(pages) {
+			w.t.Fatalf("block %x exists with parts %v, stored were %v", number(hash), pages, w.stored[hash])
 		}
 	case paging.OutcomeNoSpace, paging.OutcomeNotReached:
 		if w.ample {
@@ -380,10 +380,10 @@ func (w *world) finish(i int) {
 	}
 
 	for j, o := range got {
-		switch name := x.hashes[rows[j].Row]; o {
+		switch hash := x.hashes[rows[j].Row]; o {
 		case paging.OutcomeCommitted:
-			if !x.droppedHashes[name] {
-				w.stored[name] = w.stored[name].Union(x.a.Parts(rows[j].Row))
+			if !x.droppedHashes[hash] {
+				w.stored[hash] = w.stored[hash].Union(x.a.Parts(rows[j].Row))
 			}
 		case paging.OutcomeDuplicate, paging.OutcomeExpired, paging.OutcomeNotReached:
 		default:
@@ -405,8 +405,8 @@ func (w *world) retention() {
 	switch w.rng.IntN(6) {
 	case 0:
 		if out, err = w.Drop(w.id, hashes); err == nil {
-			for i, name := range hashes {
-				w.dropped(name, out[i])
+			for i, hash := range hashes {
+				w.dropped(hash, out[i])
 			}
 		}
 	case 1:
@@ -433,10 +433,10 @@ func (w *world) retention() {
 }
 
 // dropped removes a block from the model and from open reservations.
-func (w *world) dropped(name paging.BlockHash, o paging.ItemOutcome) {
-	delete(w.stored, name)
+func (w *world) dropped(hash paging.BlockHash, o paging.ItemOutcome) {
+	delete(w.stored, hash)
 	for _, x := range w.reservations {
-		x.droppedHashes[name] = x.droppedHashes[name] || o != paging.ItemMissing
+		x.droppedHashes[hash] = x.droppedHashes[hash] || o != paging.ItemMissing
 	}
 }
 

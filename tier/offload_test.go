@@ -27,7 +27,7 @@ func (k *kit) serve(hashes []paging.BlockHash) (pages int) {
 	}
 	defer s.Close()
 
-	for i, name := range hashes {
+	for i, hash := range hashes {
 		for part, p := range k.ns.Layout.Parts {
 			b, _, load, reason := s.Page(i, part)
 			if load {
@@ -40,8 +40,8 @@ func (k *kit) serve(hashes []paging.BlockHash) (pages int) {
 			}
 
 			pages++
-			if string(b) != string(k.content(name, part)) {
-				k.t.Fatalf("block %x part %d: wrong bytes", number(name), part)
+			if string(b) != string(k.content(hash, part)) {
+				k.t.Fatalf("block %x part %d: wrong bytes", number(hash), part)
 			}
 		}
 	}
@@ -184,15 +184,15 @@ func bypassed(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 		plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePage)}}, faulty)
 	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
 	k.fetchToHBM(hashes).Release()
-	inRAM := func(name paging.BlockHash) bool { ram, _ := k.residency(name); return ram }
+	inRAM := func(hash paging.BlockHash) bool { ram, _ := k.residency(hash); return ram }
 	for c := 100; slices.ContainsFunc(hashes, inRAM); c++ {
 		k.put(chain(c, 0, 70), 0, paging.PartSet{}, tier.CommitOptions{Durable: true}) // fill RAM with other blocks
 	}
 
-	for _, name := range hashes {
-		_, onDisk := k.residency(name)
-		if onDisk || k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
-			t.Fatalf("block %x is not on the device only", number(name))
+	for _, hash := range hashes {
+		_, onDisk := k.residency(hash)
+		if onDisk || k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hash}).IsEmpty() {
+			t.Fatalf("block %x is not on the device only", number(hash))
 		}
 	}
 

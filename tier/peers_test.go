@@ -518,8 +518,8 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 		k.toDisk(hashes)
 		one := paging.PartsOf(0)
 		var blocks []paging.BlockParts
-		for _, name := range hashes {
-			blocks = append(blocks, paging.BlockParts{Hash: name, Parts: one})
+		for _, hash := range hashes {
+			blocks = append(blocks, paging.BlockParts{Hash: hash, Parts: one})
 		}
 
 		s, err := k.OpenPeerReader(k.id, blocks)
@@ -536,8 +536,8 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 		}
 
 		dst := make([]byte, pageBytes)
-		for i, name := range hashes {
-			if _, err := s.Load(t.Context(), i, 0, dst); err != nil || string(dst) != string(k.content(name, 0)) {
+		for i, hash := range hashes {
+			if _, err := s.Load(t.Context(), i, 0, dst); err != nil || string(dst) != string(k.content(hash, 0)) {
 				t.Errorf("block %d: %v", i, err)
 			}
 		}
@@ -571,8 +571,8 @@ func TestServingDisplacesNothing(t *testing.T) {
 		}
 
 		var blocks []paging.BlockParts
-		for _, name := range hashes {
-			blocks = append(blocks, paging.BlockParts{Hash: name, Parts: paging.PartsOf(0)})
+		for _, hash := range hashes {
+			blocks = append(blocks, paging.BlockParts{Hash: hash, Parts: paging.PartsOf(0)})
 		}
 
 		s, err := k.OpenPeerReader(k.id, blocks)
@@ -594,8 +594,8 @@ func TestServingDisplacesNothing(t *testing.T) {
 			}
 		}
 
-		for i, name := range hashes {
-			if inRAM, _ := k.residency(name); inRAM {
+		for i, hash := range hashes {
+			if inRAM, _ := k.residency(hash); inRAM {
 				t.Errorf("served block %d is in RAM", i)
 			}
 		}

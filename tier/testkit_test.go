@@ -95,12 +95,12 @@ func chain(c, first, n int) []paging.BlockHash {
 }
 
 // number returns the chain and position that chain encoded in a hash.
-func number(name paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(name[:]) }
+func number(hash paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(hash[:]) }
 
 // content returns a page's expected bytes.
-func (k *kit) content(name paging.BlockHash, part int) []byte {
+func (k *kit) content(hash paging.BlockHash, part int) []byte {
 	b := make([]byte, k.ns.Layout.Parts[part].PageBytes)
-	tiertest.FillPage(b, k.id, number(name)<<8|uint64(part))
+	tiertest.FillPage(b, k.id, number(hash)<<8|uint64(part))
 	return b
 }
 
@@ -163,7 +163,7 @@ func (k *kit) putWithin(
 }
 
 // row builds commit row i with the expected content.
-func (k *kit) row(a *tier.Reservation, i int, name paging.BlockHash, parts paging.PartSet) tier.CommitRow {
+func (k *kit) row(a *tier.Reservation, i int, hash paging.BlockHash, parts paging.PartSet) tier.CommitRow {
 	r := tier.CommitRow{Row: i}
 	for part := range k.ns.Layout.Parts {
 		if !parts.Has(part) {
@@ -171,7 +171,7 @@ func (k *kit) row(a *tier.Reservation, i int, name paging.BlockHash, parts pagin
 		}
 		var b []byte
 		if a.Parts(i).Has(part) {
-			b = k.content(name, part)
+			b = k.content(hash, part)
 		}
 		r.Src = append(r.Src, b)
 	}

@@ -17,8 +17,8 @@ import (
 
 // onDisk counts blocks that are on disk.
 func (k *kit) onDisk(hashes []paging.BlockHash) (n int) {
-	for _, name := range hashes {
-		if _, disk := k.residency(name); disk {
+	for _, hash := range hashes {
+		if _, disk := k.residency(hash); disk {
 			n++
 		}
 	}
@@ -424,15 +424,15 @@ func TestDurableCommitFailsFast(t *testing.T) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
 		k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
 		synctest.Wait() // keep the disk busy
-		name := chain(2, 0, 1)
+		hash := chain(2, 0, 1)
 		start := time.Now()
 		stored := make(chan []paging.Outcome)
-		go func() { stored <- k.put(name, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}) }()
+		go func() { stored <- k.put(hash, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}) }()
 		synctest.Wait()
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: name})
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hash})
 		defer pinned.Release()
 
-		if _, err := k.Drop(k.id, name); err != nil {
+		if _, err := k.Drop(k.id, hash); err != nil {
 			t.Fatal(err)
 		}
 		if out := <-stored; out[0] != paging.OutcomeNotDurable || time.Since(start) > 0 {
@@ -575,7 +575,7 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		defer disk.Close()
 
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{}, disk)
-		name := chain(1, 0, 1)
+		hash := chain(1, 0, 1)
 		busy := chain(2, 0, 1)
 		reserve := func(hashes []paging.BlockHash, parts paging.PartSet, durable bool) []paging.Outcome {
 			a, out, _, err := k.Reserve(within(t, 20*time.Second), tier.ReserveRequest{
@@ -590,14 +590,14 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		}
 
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
-		k.put(name, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
+		k.put(hash, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Second); return nil })
 		go k.put(busy, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
 		synctest.Wait()
-		reserve(name, paging.PartMask(2), false)
+		reserve(hash, paging.PartMask(2), false)
 		start := time.Now()
 		go func() {
-			out := reserve(name, paging.PartsOf(0), true)
+			out := reserve(hash, paging.PartsOf(0), true)
 			if out[0] != paging.OutcomeExists || time.Since(start) > 2*time.Second {
 				t.Errorf("durable Reserve = %v after %v, want OutcomeExists within 2s", out, time.Since(start))
 			}
@@ -605,7 +605,7 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 
 		synctest.Wait()
 		reserve(chain(3, 0, 2*ramPages), paging.PartsOf(0), false)
-		if _, onDisk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); onDisk.IsEmpty() {
+		if _, onDisk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash[0]}); onDisk.IsEmpty() {
 			t.Fatal("the block is not on disk")
 		}
 		time.Sleep(30 * time.Second)

@@ -49,10 +49,11 @@ func TestTCPCopyDetectsCorruption(t *testing.T) {
 }
 
 func TestIPerfRate(t *testing.T) {
-	if rate, err := parseIPerfRate(
+	rate, err := parseIPerfRate(
 		[]byte(`{"end":{"sum_received":{"bits_per_second":8000}}}`),
 		nil,
-	); rate != 1000 ||
+	)
+	if rate != 1000 ||
 		err != nil {
 		t.Errorf("got %v bytes/s, error %v; want 1000", rate, err)
 	}

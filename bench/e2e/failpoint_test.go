@@ -110,8 +110,8 @@ func TestFailpointDropClaimReleases(t *testing.T) {
 // Skipping the target's check for missing blocks leaves blocks behind, which the demo must report.
 func TestFailpointSkipTargetCheck(t *testing.T) {
 	var r demo.ClusterReport
-	if code := runWithFailpoint(t, "skip-target-check", "demo --nodes 3 -o json",
-		&r); code != 1 || r.Session == nil ||
+	code := runWithFailpoint(t, "skip-target-check", "demo --nodes 3 -o json", &r)
+	if code != 1 || r.Session == nil ||
 		r.Session.Recomputed == 0 {
 		t.Errorf("exit %d, %+v", code, r.Session)
 	}

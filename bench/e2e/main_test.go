@@ -53,9 +53,8 @@ var buildDaemon = sync.OnceValues(func() (path string, err error) {
 	if raceEnabled {
 		args = append(args, "-race", "-tags", "pebblegozstd")
 	}
-	if out, err := exec.Command(
-		"go",
-		append(args, "github.com/kvtier/kvtier/cmd/kvtier")...).CombinedOutput(); err != nil {
+	out, err := exec.Command("go", append(args, "github.com/kvtier/kvtier/cmd/kvtier")...).CombinedOutput()
+	if err != nil {
 		return "", fmt.Errorf("build kvtier: %w\n%s", err, out)
 	}
 	return path, nil

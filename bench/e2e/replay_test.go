@@ -167,8 +167,8 @@ func TestStartDaemonErrors(t *testing.T) {
 	if err == nil {
 		t.Fatal("a node with one byte of RAM started")
 	}
-	if _, err := harness.StartDaemon(t.Context(),
-		harness.NodeConfig{Program: filepath.Join(dir, "absent"), Dir: dir}); err == nil {
+	_, err = harness.StartDaemon(t.Context(), harness.NodeConfig{Program: filepath.Join(dir, "absent"), Dir: dir})
+	if err == nil {
 		t.Fatal("StartDaemon succeeded with a missing binary")
 	}
 }
@@ -265,8 +265,8 @@ func TestCommitBenchmark(t *testing.T) {
 func TestReplayChecksFreeSpace(t *testing.T) {
 	cfg := smallReplay(t)
 	cfg.Node.NVMe = 1 << 60
-	if _, err := bench.Replay(t.Context(),
-		cfg); !errors.Is(err, paging.ErrNoSpace) ||
+	_, err := bench.Replay(t.Context(), cfg)
+	if !errors.Is(err, paging.ErrNoSpace) ||
 		!strings.Contains(err.Error(), "--temp-dir") {
 		t.Errorf("got %v, want ErrNoSpace mentioning --temp-dir", err)
 	}

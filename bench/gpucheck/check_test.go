@@ -25,8 +25,8 @@ func TestLimits(t *testing.T) {
 
 	_, rest, _ := strings.Cut(string(script), "\ntimeout ")
 	var seconds int
-	if _, err := fmt.Sscan(rest,
-		&seconds); err != nil ||
+	_, err = fmt.Sscan(rest, &seconds)
+	if err != nil ||
 		time.Duration(seconds)*time.Second < runTimeout+30*time.Second {
 		t.Errorf("run.sh ends the program after %d s, its own limit is %v: %v", seconds, runTimeout, err)
 	}
@@ -52,8 +52,9 @@ func TestFolder(t *testing.T) {
 	}
 
 	dir := t.TempDir()
-	if out, err := exec.CommandContext(t.Context(), "make", "-C", "../..", "gpu-check",
-		"GPU_CHECK="+dir).CombinedOutput(); err != nil {
+	out, err := exec.CommandContext(t.Context(), "make", "-C", "../..", "gpu-check",
+		"GPU_CHECK="+dir).CombinedOutput()
+	if err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 

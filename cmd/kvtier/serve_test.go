@@ -176,13 +176,13 @@ func storeBlock(t *testing.T, socket string) string {
 		t.Fatal(err)
 	}
 
-	name := paging.BlockHash{0xab, 0xcd, 0xef, 0x01}
-	out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{name}},
+	hash := paging.BlockHash{0xab, 0xcd, 0xef, 0x01}
+	out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{hash}},
 		client.CommitOptions{}, func(_, _ int, dst []byte) error { clear(dst); return nil })
 	if err != nil || out[0] != client.OutcomeCommitted {
 		t.Fatalf("WriteBlocks = %v, %v; want the block committed", out, err)
 	}
-	return name.String()
+	return hash.String()
 }
 
 func TestReadyLine(t *testing.T) {

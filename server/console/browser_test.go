@@ -157,11 +157,12 @@ func (b *tab) see(patterns ...string) {
 		return !slices.ContainsFunc(patterns, func(p string) bool { return !regexp.MustCompile(p).MatchString(text) })
 	})
 
-	if junk := regexp.MustCompile(
+	junk := regexp.MustCompile(
 		`undefined|NaN|Infinity|\[object|\bnull\b|\bfalse\b`,
 	).FindString(
 		b.text("body"),
-	); junk != "" {
+	)
+	if junk != "" {
 		b.t.Errorf("the page shows %q:\n%s", junk, b.text("body"))
 	}
 }

@@ -74,10 +74,8 @@ func httpsArgs(t *testing.T) []string {
 	pair := must(authority.Issue(auth.CertRequest{Identity: auth.Identity{Kind: auth.Node, Name: "n1"}}, time.Now()))
 
 	cert, key := filepath.Join(t.TempDir(), "node.crt"), filepath.Join(t.TempDir(), "node.key")
-	if err := auth.WriteFiles(
-		[]auth.File{{Path: cert, Bytes: pair.Cert}, {Path: key, Bytes: pair.Key}},
-		false,
-	); err != nil {
+	err = auth.WriteFiles([]auth.File{{Path: cert, Bytes: pair.Cert}, {Path: key, Bytes: pair.Key}}, false)
+	if err != nil {
 		t.Fatal(err)
 	}
 	return []string{"--https-listen", "127.0.0.1:0", "--tls-cert", cert, "--tls-key", key}
@@ -373,10 +371,8 @@ func TestAuthorizationAndEscaping(t *testing.T) {
 	configure := func(viewerRole string) {
 		text := fmt.Sprintf("tenants: [{name: %s, tokens: [{secret: %s}, {secret: %s, role: %s}]}]",
 			tenant, engineToken, viewerToken, viewerRole)
-		if err := cmp.Or(
-			os.WriteFile(configPath+".new", []byte(text), 0o600),
-			os.Rename(configPath+".new", configPath),
-		); err != nil {
+		err := cmp.Or(os.WriteFile(configPath+".new", []byte(text), 0o600), os.Rename(configPath+".new", configPath))
+		if err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -90,8 +90,8 @@ func (m *testNode) put(c, n int) {
 				continue
 			}
 			other.Cluster.Directory().Read(func(s *dirstate.State) {
-				for _, name := range hashes {
-					all = all && len(s.Locate(cluster.ClaimKey(m.tc.NamespaceID, name), nil)) > 0
+				for _, hash := range hashes {
+					all = all && len(s.Locate(cluster.ClaimKey(m.tc.NamespaceID, hash), nil)) > 0
 				}
 			})
 		}

@@ -117,8 +117,8 @@ func TestMassExpiry(t *testing.T) {
 }
 
 // otherBytes returns different but equally valid contents, as another GPU would compute.
-func otherBytes(ns paging.NamespaceID, name paging.BlockHash) []byte {
-	b := clustertest.Page(ns, name)
+func otherBytes(ns paging.NamespaceID, hash paging.BlockHash) []byte {
+	b := clustertest.Page(ns, hash)
 	for i := range b {
 		b[i] ^= 0x40
 	}

@@ -305,20 +305,20 @@ func newFakeSource(node byte) *fakeSource {
 	return &fakeSource{node: node, pages: map[pageKey]*storedPage{}, corruptionReports: make(chan paging.PageID, 16)}
 }
 
-func (s *fakeSource) put(name paging.BlockHash, part, bytes int, disk bool) *storedPage {
+func (s *fakeSource) put(hash paging.BlockHash, part, bytes int, disk bool) *storedPage {
 	p := &storedPage{bytes: make([]byte, bytes), disk: disk}
-	pattern(p.bytes, s.node, name, part)
+	pattern(p.bytes, s.node, hash, part)
 	p.sum = paging.Checksum(p.bytes)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.pages[pageKey{name, part}] = p
+	s.pages[pageKey{hash, part}] = p
 	return p
 }
 
-func (s *fakeSource) get(name paging.BlockHash, part int) *storedPage {
+func (s *fakeSource) get(hash paging.BlockHash, part int) *storedPage {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.pages[pageKey{name, part}]
+	return s.pages[pageKey{hash, part}]
 }
 
 func (s *fakeSource) check(t *testing.T) {
