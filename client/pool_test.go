@@ -462,8 +462,14 @@ func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
 	const page0, blockBytes = 16 << 10, 20 << 10
 	mem, file := engineMemory(t, 2*blockBytes)
 	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
-		Namespace: ns, File: file, Bytes: mem.Size(), Blocks: 2,
-		Parts: []client.RegionPart{{Part: 0, BlockStride: blockBytes}, {Part: 1, Offset: page0, BlockStride: blockBytes}},
+		Namespace: ns,
+		File:      file,
+		Bytes:     mem.Size(),
+		Blocks:    2,
+		Parts: []client.RegionPart{
+			{Part: 0, BlockStride: blockBytes},
+			{Part: 1, Offset: page0, BlockStride: blockBytes},
+		},
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -30,7 +30,10 @@ func (c *Client) WriteBlocks(
 	outcomes := make([]Outcome, len(r.Hashes))
 	switch {
 	case o.Signal != nil:
-		return outcomes, fmt.Errorf("write blocks: CommitOptions.Signal needs Reserve and Commit: %w", paging.ErrInvalid)
+		return outcomes, fmt.Errorf(
+			"write blocks: CommitOptions.Signal needs Reserve and Commit: %w",
+			paging.ErrInvalid,
+		)
 	case r.Region != nil && len(r.Blocks) != len(r.Hashes):
 		return outcomes, fmt.Errorf("write blocks: %d region blocks for %d hashes: %w",
 			len(r.Blocks), len(r.Hashes), paging.ErrInvalid)

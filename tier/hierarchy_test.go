@@ -586,7 +586,10 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 			a.Abort()
 		}
 
-		if p, err := k.Lookup(tier.FetchRequest{Namespace: k.id, Hashes: hashes}); err != nil || p.Usable != len(hashes) {
+		if p, err := k.Lookup(
+			tier.FetchRequest{Namespace: k.id, Hashes: hashes},
+		); err != nil ||
+			p.Usable != len(hashes) {
 			t.Errorf("%d of %d blocks that both ranks stored are usable, %v", p.Usable, len(hashes), err)
 		}
 	})

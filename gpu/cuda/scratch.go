@@ -120,6 +120,9 @@ func (buf *scratch) allocate(lib *library) error {
 }
 
 func (buf *scratch) release(lib *library) error {
-	err := errors.Join(lib.call(memFree, buf.device), lib.call(memHostUnregister, uintptr(unsafe.Pointer(&buf.host[0]))))
+	err := errors.Join(
+		lib.call(memFree, buf.device),
+		lib.call(memHostUnregister, uintptr(unsafe.Pointer(&buf.host[0]))),
+	)
 	return errors.Join(err, syscall.Munmap(buf.host))
 }

@@ -94,7 +94,8 @@ func TestLostQuorumIsReported(t *testing.T) {
 		start := time.Now()
 		_, err := d.Propose(ctx, statetest.Join(statetest.NodeID(51), 1, "by one"))
 		took := time.Since(start)
-		if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "2 of 3 voters are unreachable: gpu-2, gpu-3;") ||
+		if !errors.Is(err, paging.ErrUnavailable) ||
+			!strings.Contains(err.Error(), "2 of 3 voters are unreachable: gpu-2, gpu-3;") ||
 			took > 2*time.Second {
 			t.Errorf("after %v: %v", took, err)
 		}

@@ -141,7 +141,9 @@ func (c *cluster) turn(faults bool) {
 			return
 		}
 		missingBlocks := len(c.missing())
-		c.step(Event{Kind: QueryResult, Number: a.Number, Blocks: missingBlocks, Bytes: int64(missingBlocks) * blockBytes})
+		c.step(
+			Event{Kind: QueryResult, Number: a.Number, Blocks: missingBlocks, Bytes: int64(missingBlocks) * blockBytes},
+		)
 	case n < 8 && len(c.copies) > 0 && c.targetUp:
 		for range min(20, len(c.copies)) {
 			c.has[c.copies[0]] = true
@@ -199,7 +201,9 @@ func (c *cluster) fault() {
 			c.owners[c.record.Epoch] = nodeB
 		}
 	case 6: // a delayed response
-		c.step(Event{Kind: []EventKind{QueryResult, Copied, Failed}[c.r.IntN(3)], Number: c.m.number - 1, Failure: NoRoom})
+		c.step(
+			Event{Kind: []EventKind{QueryResult, Copied, Failed}[c.r.IntN(3)], Number: c.m.number - 1, Failure: NoRoom},
+		)
 	case 7:
 		c.lost = !c.lost
 	}

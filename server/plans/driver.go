@@ -302,7 +302,10 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 		if m, err := getProgress(callCtx, from, step.GetSession()); err == nil {
 			obs.moves[i] = m
 		} else if errors.Is(err, paging.ErrNotFound) { // the source restarted
-			obs.moves[i] = &kvtierv1.MigrationProgress{Ended: true, Reason: "the source node has no record of the migration"}
+			obs.moves[i] = &kvtierv1.MigrationProgress{
+				Ended:  true,
+				Reason: "the source node has no record of the migration",
+			}
 		}
 
 		timedOut[from] = callCtx.Err() != nil

@@ -110,7 +110,12 @@ func chooseEngine(byNode map[placement.NodeID][]*instance, session string) (node
 			if inst.GetUrl() == "" || inst.GetLora() != "" {
 				continue
 			}
-			if score := sha256.Sum256([]byte(inst.GetUrl() + " " + session)); bytes.Compare(score[:], bestScore[:]) > 0 {
+			if score := sha256.Sum256(
+				[]byte(inst.GetUrl() + " " + session),
+			); bytes.Compare(
+				score[:],
+				bestScore[:],
+			) > 0 {
 				node, best, bestScore = id, inst, score
 			}
 		}

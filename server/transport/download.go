@@ -425,7 +425,12 @@ func (d *download) handleMissingFrame(h *header) (err error) {
 
 	return eachMissing(d.payload, func(m missingPage) error {
 		if int(m.index) >= len(b.pages) || b.pages[m.index].done {
-			return fmt.Errorf("the peer reports page %d as missing in a batch of %d: %w", m.index, len(b.pages), paging.ErrInvalid)
+			return fmt.Errorf(
+				"the peer reports page %d as missing in a batch of %d: %w",
+				m.index,
+				len(b.pages),
+				paging.ErrInvalid,
+			)
 		}
 		d.failPage(b, &b.pages[m.index], m.reason)
 		return nil
