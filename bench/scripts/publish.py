@@ -61,6 +61,8 @@ COMPARISONS = (
     Comparison("Streamed client, plaintext", "TCP and XXH3", "stream", "bytes_per_s", TCP),
     Comparison("Migration, plaintext", "TCP and XXH3", "migrate", "bytes_per_s", TCP),
     Comparison("bf16 attention", "sequential read", "attention", "bf16.bytes_per_s", "bf16.read_bandwidth_bytes_per_s"),
+    Comparison("fp16 attention", "sequential read", "attention", "fp16.bytes_per_s", "fp16.read_bandwidth_bytes_per_s"),
+    Comparison("fp32 attention", "sequential read", "attention", "fp32.bytes_per_s", "fp32.read_bandwidth_bytes_per_s"),
 )
 
 
@@ -126,6 +128,7 @@ def conditions_text(r: Results) -> str:
     return (
         f"Measured on {machine['date']} with build `{machine['kvtier']}`, on {machine['cpus']} CPUs ({machine['cpu']})"
         f" and {machine['memory_bytes'] / 2**30:.0f} GiB of RAM.\n"
+        f"The recorded load average, which includes the benchmarks, was {machine['load_average']:.1f}.\n"
         f"Ranges of `kvtier bench` cover at least {len(r.kvtier['runs']['directory'])} runs."
     )
 
@@ -218,12 +221,16 @@ def replay_text(r: Results) -> str:
 
 
 def readme_table(r: Results) -> str:
-    def rate(system: str, operation: str) -> str:
-        return f"{statistics.median(r.rates(system, operation)):.1f}"
+    def rates(operation: str, *systems: str) -> str:
+        """Return the range of the medians of a product's modes."""
+        return spread((statistics.median(r.rates(system, operation)) for system in systems), 1)
 
-    def versus_peers(operation: str, ours: str) -> tuple[str, str]:
-        others = (("Mooncake", "mooncake-daemon"), ("LMCache", "lmcache-in-process"), ("Redis", "redis-unix"))
-        return f"{rate(ours, operation)} GB/s", ", ".join(f"{name} {rate(key, operation)}" for name, key in others)
+    def versus_peers(operation: str) -> tuple[str, str]:
+        return (
+            f"{rates(operation, 'kvtier', 'kvtier-registered')} GB/s",
+            f"Mooncake {rates(operation, 'mooncake-daemon', 'mooncake-in-process')}, "
+            f"LMCache {rates(operation, 'lmcache-in-process')}, Redis {rates(operation, 'redis-unix')}",
+        )
 
     def versus_baseline(title: str) -> tuple[str, str]:
         row = next(row for row in COMPARISONS if row.title == title)
@@ -242,8 +249,8 @@ def readme_table(r: Results) -> str:
             f"{in_place['output_tokens_per_s']:.1f}",
             f"{none['output_tokens_per_s']:.1f} without kvtier",
         ),
-        ("Local get from Python, 256 KiB pages, every byte copied", *versus_peers("get", "kvtier")),
-        ("Local put from Python, 256 KiB pages, registered buffer", *versus_peers("put", "kvtier-registered")),
+        ("Local get from Python, 256 KiB pages, every byte copied", *versus_peers("get")),
+        ("Local put from Python, 256 KiB pages, ordinary to registered buffer", *versus_peers("put")),
         ("Fetch from disk, 32 KiB pages, Go client", *versus_baseline("Fetch from disk, 32 KiB")),
         ("Node to node with TLS, loopback, 2 connections", *versus_baseline("Node to node, TLS")),
         (

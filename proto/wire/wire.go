@@ -11,7 +11,7 @@ import (
 // ProtocolVersion is the current wire protocol version.
 const ProtocolVersion = 1
 
-// Message limits. They keep every message below gRPC's default of 4 MiB.
+// Limits on messages and their fields.
 const (
 	// MaxChunkBytes is the largest page chunk in a stream message.
 	MaxChunkBytes = 1 << 20

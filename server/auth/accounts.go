@@ -24,7 +24,7 @@ type Token struct {
 	Role   Role
 }
 
-// Credentials is what a caller has presented. The zero value is a TCP connection with nothing.
+// Credentials is what a caller has presented. The zero value is an anonymous TCP caller.
 type Credentials struct {
 	Local         bool // connected over the Unix socket, as UID and PID
 	UID           uint32
@@ -38,7 +38,7 @@ type Accounts struct {
 	owner uint32
 	table atomic.Pointer[accountTable]
 
-	mu       sync.Mutex // orders Update with NewLimiter
+	mu       sync.Mutex // guards limiters, so that none misses an Update
 	limiters []*FairLimiter
 }
 
@@ -59,7 +59,8 @@ func NewAccounts(accounts []Account, owner uint32) *Accounts {
 	return a
 }
 
-// Update replaces all accounts and divides the limiters anew. It does not affect running calls.
+// Update replaces all accounts and recomputes each tenant's share of the limiters. It does not
+// affect running calls.
 func (a *Accounts) Update(accounts []Account) {
 	t := &accountTable{
 		tenants: map[string]bool{},

@@ -159,7 +159,7 @@ func (p *purgeCommand) confirm(ctx context.Context, selector paging.Selector) er
 	return errors.New("nothing was purged")
 }
 
-// await polls until every node is done, or until those that are not have had their time.
+// await polls until every node is done, or until the wait for the remaining nodes times out.
 func (p *purgeCommand) await(ctx context.Context, a *admin.Client, generation uint64) (*admin.PurgeStatus, error) {
 	line := newStatusLine(p.stderr)
 	defer line.close()

@@ -61,8 +61,10 @@ func (s *simulation) check(flagSet *pflag.FlagSet) error {
 	}
 
 	switch c := &s.cfg; {
-	case c.Nodes < 1 || c.Nodes > 1024 || c.Capacity < 1:
-		return cli.Usagef("--nodes: 1 to 1024; --capacity: at least 1")
+	case c.Nodes < 1 || c.Nodes > 1024:
+		return cli.Usagef("--nodes must be between 1 and 1024")
+	case c.Capacity < 1:
+		return cli.Usagef("--capacity must be at least 1")
 	case !slices.Contains(policy.Names(), c.Policy):
 		return cli.Usagef("--policy: %q: want one of %s", c.Policy, strings.Join(policy.Names(), ", "))
 	case !slices.Contains(sim.Routes(), c.Route):
