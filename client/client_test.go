@@ -245,13 +245,16 @@ func TestConfigReportsAllErrors(t *testing.T) {
 		Group:        strings.Repeat("g", 65),
 		StagingBytes: -1,
 		CallTimeout:  -1,
+		PrefillRate:  0.5,
 	})
 
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Fatalf("Open = %v, want ErrInvalid", err)
 	}
 
-	for _, field := range []string{"Socket and Address", "Token", "Group has 65", "GroupSecret", "StagingBytes", "timeouts"} {
+	for _, field := range []string{
+		"Socket and Address", "Token", "Group has 65", "GroupSecret", "StagingBytes", "timeouts", "PrefillRate",
+	} {
 		if !strings.Contains(err.Error(), field) {
 			t.Errorf("%q is not reported in:\n%v", field, err)
 		}

@@ -161,8 +161,8 @@ func (c *Config) validate() error {
 	if c.StagingBytes < 0 || c.PrivateBytes < 0 || c.DeviceStagingBytes < 0 {
 		bad("StagingBytes, PrivateBytes and DeviceStagingBytes must not be negative")
 	}
-	if !(c.PrefillRate >= 0) || math.IsInf(c.PrefillRate, 0) { // also rejects NaN
-		bad("PrefillRate is %v, want tokens per second or 0", c.PrefillRate)
+	if c.PrefillRate != 0 && (!(c.PrefillRate >= 1) || math.IsInf(c.PrefillRate, 0)) { // also rejects NaN
+		bad("PrefillRate is %v, want at least 1 token per second, or 0 if unknown", c.PrefillRate)
 	}
 	if c.CallTimeout < 0 || c.StallTimeout < 0 || c.DialTimeout < 0 || c.MaxHold < 0 {
 		bad("timeouts must not be negative")

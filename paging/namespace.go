@@ -14,6 +14,7 @@ const (
 	MaxTenantBytes   = 256   // tenant name
 	MaxSaltBytes     = 1024  // cache salt
 	MaxRanks         = 65536 // tensor × pipeline × context parallel
+	MaxBlockTokens   = 65536 // tokens per block
 	MaxBlocksPerPage = 65536 // least common multiple over the parts of a layout
 
 	// MaxNamespaceBytes limits a namespace's encoding, which every node of a cluster stores.
@@ -52,6 +53,9 @@ func (l *Layout) Validate() error {
 		}
 	}
 
+	if l.BlockTokens > MaxBlockTokens {
+		return badLayout("block_tokens is %d, want at most %d", l.BlockTokens, MaxBlockTokens)
+	}
 	if ranks := l.ranks(); ranks > MaxRanks {
 		return badLayout("tensor_parallel × pipeline_parallel × context_parallel is more than %d", MaxRanks)
 	}

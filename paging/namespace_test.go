@@ -281,6 +281,8 @@ func TestValidate(t *testing.T) {
 		}, "tensor_parallel"},
 		{func(l *Layout) { l.HashAlgorithm = "" }, "hash_algorithm"},
 		{func(l *Layout) { l.BlockTokens = 0 }, "block_tokens"},
+		{func(l *Layout) { l.BlockTokens = MaxBlockTokens }, ""},
+		{func(l *Layout) { l.BlockTokens = MaxBlockTokens + 1 }, "block_tokens"},
 		{func(l *Layout) { l.Parts = nil }, "parts"},
 		{func(l *Layout) { l.Parts = manyParts(MaxParts) }, ""},
 		{func(l *Layout) { l.Parts = manyParts(MaxParts + 1) }, "257 parts"},

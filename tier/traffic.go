@@ -2,6 +2,8 @@ package tier
 
 import (
 	"cmp"
+	"crypto/sha256"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -107,7 +109,8 @@ const (
 )
 
 // ModelName returns the name under which a model's traffic is counted: printable UTF-8 of limited
-// length.
+// length, and never OtherModels. A name that has to be changed gets a hash of the original as a
+// suffix, so that different models stay apart.
 func ModelName(model string) string {
 	printable := []rune(strings.Map(func(r rune) rune {
 		if !unicode.IsPrint(r) {
@@ -117,10 +120,16 @@ func ModelName(model string) string {
 	}, model))
 
 	// Long names are usually paths, which differ at the end.
+	name := string(printable)
 	if len(printable) > maxModelNameRunes {
-		return "..." + string(printable[len(printable)-maxModelNameRunes:])
+		name = "..." + string(printable[len(printable)-maxModelNameRunes:])
 	}
-	return string(printable)
+	if name == model && name != OtherModels {
+		return name
+	}
+
+	hash := sha256.Sum256([]byte(model))
+	return fmt.Sprintf("%s#%x", name, hash[:4])
 }
 
 // traffic returns the counters of n's model. The indexLock must be held.
@@ -223,7 +232,7 @@ func (h *Hierarchy) countDeliveryLocked(
 	blocks[paging.TierNone] = 0
 
 	// Fetches with must_load carry no prefill rate, so the namespace remembers the last reported one.
-	if req.PrefillRate >= 1 {
+	if req.PrefillRate > 0 {
 		n.prefillRate = req.PrefillRate
 	}
 

@@ -187,8 +187,10 @@ func TestModelsAreLimitedPerTenant(t *testing.T) {
 func TestModelName(t *testing.T) {
 	for model, want := range map[string]string{
 		"org/Llama 3 é":                 "org/Llama 3 é",
-		"a\xff\n\x1b[2J":                "a\uFFFD\uFFFD\uFFFD[2J",
-		strings.Repeat("é", 200) + "/x": "..." + strings.Repeat("é", 94) + "/x",
+		"a\xff\n\x1b[2J":                "a\uFFFD\uFFFD\uFFFD[2J#64ec0f07",
+		"(other)":                       "(other)#fea5267d",
+		strings.Repeat("é", 200) + "/x": "..." + strings.Repeat("é", 94) + "/x#41d2eb98",
+		strings.Repeat("é", 201) + "/x": "..." + strings.Repeat("é", 94) + "/x#3021cbf5",
 	} {
 		if got := tier.ModelName(model); got != want {
 			t.Errorf("ModelName(%q) = %q, want %q", model, got, want)

@@ -76,9 +76,7 @@ func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 	}
 
 	out.State, out.Problems = s.Monitor.Health()
-	for _, finding := range s.Monitor.Findings() {
-		out.Warnings = append(out.Warnings, finding.String())
-	}
+	out.Warnings = append(out.Warnings, s.Monitor.Warnings()...)
 	for _, f := range s.Config().Fields() {
 		out.Config = append(out.Config, &kvtierv1.ConfigValue{Name: f.Name, Value: f.Value, Origin: f.Origin})
 	}

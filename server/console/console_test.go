@@ -416,6 +416,10 @@ func TestAuthorizationAndEscaping(t *testing.T) {
 	}
 	seeAsText("signed in with a token", model+" "+tenant+" 80 80.0%", tenant+" fair share", "Misses")
 	b.checkLayout("names")
+	b.do(chromedp.EmulateViewport(1300, 900))
+	b.await("long names to leave room for all columns of the first table", func() bool {
+		return b.eval(`((e) => e.scrollWidth <= e.clientWidth)(document.querySelector(".scroll"))`) == "true"
+	})
 	b.open("misses")
 	b.click("[data-miss]")
 	seeAsText(tenant+": "+model, tenant+" "+model+" 4 of 5", "Now never stored")

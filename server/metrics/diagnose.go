@@ -24,6 +24,10 @@ func (f Finding) String() string {
 	if f.Model == "" {
 		return fmt.Sprintf("tenant %q gets no benefit from the cache: %s", f.Tenant, f.Advice)
 	}
+	if f.Model == tier.OtherModels {
+		return fmt.Sprintf("a model that tenant %q has in %s gets little or no benefit from the cache: %s",
+			f.Tenant, tier.OtherModels, f.Advice)
+	}
 	return fmt.Sprintf("model %q of tenant %q gets little or no benefit from the cache: %s",
 		f.Model, f.Tenant, f.Advice)
 }
@@ -32,10 +36,10 @@ func (f Finding) String() string {
 type evidence struct {
 	tier.Traffic
 
-	// starved is a layout of the model that has had many requests but hardly any hits, or nil. Other
-	// engines of the model may be doing well.
-	starved *paging.Layout
-	// layouts holds the model's layouts on all nodes. It is only needed with starved.
+	// lowHitLayout is a layout of the model that has had many requests but hardly any hits, or nil.
+	// Other engines of the model may be doing well.
+	lowHitLayout *paging.Layout
+	// layouts holds the model's layouts on all nodes. It is only needed with lowHitLayout.
 	layouts []*paging.Layout
 }
 
@@ -96,7 +100,7 @@ func diagnose(e *evidence) (cause, advice string) {
 		}
 	}
 
-	conflict, variant := compareLayouts(e.starved, e.layouts)
+	conflict, variant := compareLayouts(e.lowHitLayout, e.layouts)
 	switch {
 	case poor && e.IncompleteBlocks >= minCalls:
 		return "missing_parts", fmt.Sprintf("%d blocks were dropped because some parts never arrived; "+
@@ -107,7 +111,7 @@ func diagnose(e *evidence) (cause, advice string) {
 			"); configure them alike, unless this is intended or an upgrade is in progress"
 
 	case poor && e.RehashedPrompts >= minRehashed:
-		return "unstable_hashes", fmt.Sprintf("%s stored again with the same KV data but other block hashes; "+
+		return "unstable_hashes", fmt.Sprintf("%s were stored again with the same KV data but other block hashes; "+
 			"give all engines the same PYTHONHASHSEED and hash algorithm, and do not vary cache_salt per request",
 			units.Count(int(e.RehashedPrompts), "prompt"))
 

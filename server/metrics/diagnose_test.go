@@ -22,10 +22,10 @@ func requests(n, hitPercent int64, reason paging.Reason, changes ...func(*eviden
 
 func withOtherLayout(change func(*paging.Layout)) func(*evidence) {
 	return func(e *evidence) {
-		e.starved = &paging.Layout{Model: "m", TP: 8, KVDType: "bf16", EngineLayout: "rank0"}
-		other := *e.starved
+		e.lowHitLayout = &paging.Layout{Model: "m", TP: 8, KVDType: "bf16", EngineLayout: "rank0"}
+		other := *e.lowHitLayout
 		change(&other)
-		e.layouts = []*paging.Layout{e.starved, &other}
+		e.layouts = []*paging.Layout{e.lowHitLayout, &other}
 	}
 }
 
@@ -36,9 +36,9 @@ func TestDiagnose(t *testing.T) {
 	otherRank := withOtherLayout(func(l *paging.Layout) { l.EngineLayout = "rank1" })
 
 	for _, test := range []struct {
-		name        string
-		evidence    evidence
-		cause, says string
+		name          string
+		evidence      evidence
+		cause, advice string
 	}{
 		{"no traffic", evidence{}, "", ""},
 		{"healthy", requests(1000, 40, absent), "", ""},
@@ -51,7 +51,7 @@ func TestDiagnose(t *testing.T) {
 		{"never stores", requests(50, 0, absent, storesNothing), "never_stores", "kv_role"},
 		{"decode instance", requests(1000, 95, absent, storesNothing), "", ""},
 		{"never reads", evidence{Traffic: tier.Traffic{Writes: 50}}, "never_reads", "kv_role"},
-		{"ranks whose tokens count elsewhere", evidence{Traffic: tier.Traffic{Reads: 999, Writes: 999}}, "", ""},
+		{"calls from ranks that do not count tokens", evidence{Traffic: tier.Traffic{Reads: 999, Writes: 999}}, "", ""},
 		{"short timeout", requests(20, 10, paging.ReasonTimeout), "fetch_timeout", "fetch_timeout"},
 		{"some timeouts", requests(1000, 70, paging.ReasonTimeout), "", ""},
 		{"slow disks", requests(20, 0, paging.ReasonTooSlow), "too_slow", "prefill_rate"},
@@ -74,8 +74,8 @@ func TestDiagnose(t *testing.T) {
 		{"one layout per rank", requests(20, 0, absent, otherRank), "", ""},
 		{"another engine layout", requests(1000, 0, absent, otherRank), "no_reuse", "rank1"},
 	} {
-		if cause, advice := diagnose(&test.evidence); cause != test.cause || !strings.Contains(advice, test.says) {
-			t.Errorf("%s: got %q (%s), want %q with %q", test.name, cause, advice, test.cause, test.says)
+		if cause, advice := diagnose(&test.evidence); cause != test.cause || !strings.Contains(advice, test.advice) {
+			t.Errorf("%s: got %q (%s), want %q with %q", test.name, cause, advice, test.cause, test.advice)
 		}
 	}
 }

@@ -122,7 +122,9 @@ var (
 		"tier",
 	)
 	tierBytes = newFamily("tier_bytes",
-		"Tier usage by state: budget, held, used, page, in_flight or dead.", "tier", "state")
+		"Tier usage by state: budget (the limit), held (allocated from the OS), used (occupied slots, "+
+			"with padding), page (stored page data), in_flight (reserved or being written) or "+
+			"dead (freed, but not reusable yet).", "tier", "state")
 	tierReady   = newFamily("tier_ready", "1 if the tier stores pages, 0 otherwise.", "tier")
 	deviceBytes = newFamily("device_page_bytes", "Bytes of pages in the HBM of a device.", "device")
 	deviceReady = newFamily("device_ready", "1 if a device serves its HBM tier, 0 if it has failed.", "device")
@@ -219,8 +221,11 @@ var (
 	tenantBytes = newFamily("tenant_bytes", "Slot bytes used by a tenant in a tier.", "tenant", "tier")
 	tenantQuota = newFamily("tenant_quota_bytes",
 		"A tenant's quota in a tier, on all devices or disks together. Absent if it has none.", "tenant", "tier")
-	tenantHeld = newFamily("tenant_ram_held_bytes",
-		"RAM charged to a tenant, including recalled memory that it has not unmapped.", "tenant")
+	tenantHeld = newFamily(
+		"tenant_ram_held_bytes",
+		"RAM charged to a tenant, including memory that the node has asked its engines to unmap but is still mapped.",
+		"tenant",
+	)
 )
 
 func (m *Monitor) collectTenants(emit sink, s *Snapshot) {

@@ -1,11 +1,15 @@
 package metrics
 
 import (
+	"cmp"
+	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -46,52 +50,96 @@ func (m *Monitor) Tick(now time.Time) {
 	}
 }
 
+// Warnings returns the findings as text, and a warning for each tenant that has too many models.
+func (m *Monitor) Warnings() (warnings []string) {
+	for _, finding := range m.Findings() {
+		warnings = append(warnings, finding.String())
+	}
+	for _, t := range m.Hierarchy.Traffic() {
+		if t.Model == tier.OtherModels {
+			warnings = append(warnings, fmt.Sprintf("tenant %q has used more than %d models since the node started; "+
+				"the rest are counted together as %s, which can hide a misconfigured one, until the node restarts",
+				t.Tenant, tier.MaxModelsPerTenant, tier.OtherModels))
+		}
+	}
+	return warnings
+}
+
 // Findings returns the models whose engines appear to be misconfigured, in order of tenant and model.
-func (m *Monitor) Findings() (findings []Finding) {
+func (m *Monitor) Findings() []Finding {
 	m.history.mu.Lock()
 	before := m.history.older
 	m.history.mu.Unlock()
 
-	// Listing the cluster's layouts is only worthwhile if some layout gets hardly any hits.
 	now := m.sampleTraffic(time.Now())
-	starved := starvedLayouts(before.namespaces, now.namespaces)
-	layouts := map[modelKey][]*paging.Layout{}
-	if len(starved) > 0 {
-		for _, ns := range m.Namespaces() {
-			key := modelKey{ns.Tenant, tier.ModelName(ns.Layout.Model)}
-			layouts[key] = append(layouts[key], &ns.Layout)
-		}
-	}
-
-	// Collect the tenants with long-attached engines. The next loop removes those that have traffic.
-	idle := map[string]bool{}
-	for _, a := range m.Attachments.List() {
-		if a.GetOrphanedFor() == nil && a.GetAge().AsDuration() >= idleEngineDelay {
-			idle[a.GetTenant()] = true
-		}
-	}
-
-	for key, total := range now.models {
-		delete(idle, key.tenant)
-		e := evidence{Traffic: total.Since(new(before.models[key])), starved: starved[key], layouts: layouts[key]}
-		if cause, advice := diagnose(&e); cause != "" {
-			findings = append(findings, Finding{key.tenant, key.model, cause, advice})
-		}
-	}
-	for tenant := range idle {
-		findings = append(findings, Finding{Tenant: tenant, Cause: "unused", Advice: "its engines are attached but " +
-			"have never read or written; unless they have had no requests, check their logs for connector errors"})
-	}
-
+	findings := append(modelFindings(before, now, m.Namespaces), unusedFindings(m.Attachments.List(), now)...)
 	slices.SortFunc(findings, func(a, b Finding) int {
 		return slices.Compare([]string{a.Tenant, a.Model}, []string{b.Tenant, b.Model})
 	})
 	return findings
 }
 
-// starvedLayouts returns, for each model that has any, the busiest layout among those with many
+// modelFindings diagnoses the traffic between two samples. It returns at most one finding for each
+// entry of now.models. namespaces lists the namespaces of all nodes.
+func modelFindings(
+	before, now trafficSample,
+	namespaces func() map[paging.NamespaceID]*paging.Namespace,
+) []Finding {
+	// Listing the cluster's layouts is only worthwhile if some layout gets hardly any hits.
+	lowHit := lowHitLayouts(before.namespaces, now.namespaces)
+	layouts := map[modelKey][]*paging.Layout{}
+	if len(lowHit) > 0 {
+		for _, ns := range namespaces() {
+			key := modelKey{ns.Tenant, tier.ModelName(ns.Layout.Model)}
+			layouts[key] = append(layouts[key], &ns.Layout)
+		}
+	}
+
+	findings := map[modelKey]Finding{}
+	for key, total := range now.models {
+		e := evidence{Traffic: total.Since(new(before.models[key])), lowHitLayout: lowHit[key], layouts: layouts[key]}
+		if cause, advice := diagnose(&e); cause != "" {
+			findings[key] = Finding{key.tenant, key.model, cause, advice}
+		}
+	}
+
+	// Models without their own counters still have reads by namespace, which reveal a layout mismatch.
+	// The first one by name is reported as OtherModels, to keep the number of metric labels limited.
+	byModel := func(a, b modelKey) int { return cmp.Compare(a.model, b.model) }
+	for _, key := range slices.Backward(slices.SortedFunc(maps.Keys(lowHit), byModel)) {
+		if _, counted := now.models[key]; counted {
+			continue
+		}
+		if cause, advice := diagnose(&evidence{lowHitLayout: lowHit[key], layouts: layouts[key]}); cause != "" {
+			advice = fmt.Sprintf("for model %q, %s", key.model, advice)
+			findings[modelKey{key.tenant, tier.OtherModels}] = Finding{key.tenant, tier.OtherModels, cause, advice}
+		}
+	}
+	return slices.Collect(maps.Values(findings))
+}
+
+// unusedFindings reports the tenants that have long-attached engines but no traffic.
+func unusedFindings(attachments []*kvtierv1.AttachmentInfo, now trafficSample) (findings []Finding) {
+	idle := map[string]bool{}
+	for _, a := range attachments {
+		if a.GetOrphanedFor() == nil && a.GetAge().AsDuration() >= idleEngineDelay {
+			idle[a.GetTenant()] = true
+		}
+	}
+	for key := range now.models {
+		delete(idle, key.tenant)
+	}
+
+	for tenant := range idle {
+		findings = append(findings, Finding{Tenant: tenant, Cause: "unused", Advice: "its engines are attached but " +
+			"have never read or written; unless they have had no requests, check their logs for connector errors"})
+	}
+	return findings
+}
+
+// lowHitLayouts returns, for each model that has any, the busiest layout among those with many
 // requests and hardly any hits between two samples.
-func starvedLayouts(before, now map[paging.NamespaceID]tier.NamespaceReads) map[modelKey]*paging.Layout {
+func lowHitLayouts(before, now map[paging.NamespaceID]tier.NamespaceReads) map[modelKey]*paging.Layout {
 	// Salts divide a layout into several namespaces.
 	type layoutKey struct {
 		modelKey
@@ -118,12 +166,12 @@ func starvedLayouts(before, now map[paging.NamespaceID]tier.NamespaceReads) map[
 		totals[key] = total
 	}
 
-	starved, missed := map[modelKey]*paging.Layout{}, map[modelKey]int64{}
+	lowHit, missed := map[modelKey]*paging.Layout{}, map[modelKey]int64{}
 	for key, t := range totals {
 		poor := float64(t.HitBlocks) <= poorHitRate*float64(t.HitBlocks+t.MissedBlocks)
 		if poor && t.Calls >= minCalls && t.MissedBlocks > missed[key.modelKey] {
-			starved[key.modelKey], missed[key.modelKey] = &t.Namespace.Layout, t.MissedBlocks
+			lowHit[key.modelKey], missed[key.modelKey] = &t.Namespace.Layout, t.MissedBlocks
 		}
 	}
-	return starved
+	return lowHit
 }

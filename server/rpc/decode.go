@@ -336,8 +336,9 @@ func (s *decoder) decodeRelease(m *kvtierv1.ReleaseRequest) ([]attach.ID, error)
 }
 
 func decodePrefillRate(rate float64) (float64, error) {
-	if rate < 0 || math.IsNaN(rate) || math.IsInf(rate, 0) {
-		return 0, invalid("prefill rate is %v tokens per second", rate)
+	// Hit tokens are divided by the rate, so a tiny one would overflow the time saved.
+	if (rate != 0 && rate < 1) || math.IsNaN(rate) || math.IsInf(rate, 0) {
+		return 0, invalid("prefill rate is %v tokens per second, want at least 1, or 0 if unknown", rate)
 	}
 	return rate, nil
 }

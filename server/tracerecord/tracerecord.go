@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
 const (
@@ -125,8 +126,11 @@ type numberedBlock struct {
 
 // anonymize converts a prompt to a request, or returns nil if it repeats a recent one.
 func (n *numbering) anonymize(p *prompt) *kvtierv1.TraceRequest {
+	// One overlong prompt would make the whole trace unreadable, so only its prefix is recorded.
+	keys := p.keys[:min(len(p.keys), sim.MaxInputTokens/int(p.ns.Layout.BlockTokens))]
+
 	now := uint32(p.at.Milliseconds())
-	last, seen := n.blocks[p.keys[len(p.keys)-1]]
+	last, seen := n.blocks[keys[len(keys)-1]]
 	if seen && int64(now)-int64(last.recordedMs) < repeatWindow.Milliseconds() {
 		return nil
 	}
@@ -140,7 +144,7 @@ func (n *numbering) anonymize(p *prompt) *kvtierv1.TraceRequest {
 		BlockTokens: p.ns.Layout.BlockTokens,
 	}
 
-	for _, key := range p.keys {
+	for _, key := range keys {
 		block, known := n.blocks[key]
 		if !known {
 			block.number = uint32(len(n.blocks))

@@ -97,6 +97,14 @@ export function recentGains(nodeID) {
   return total;
 }
 
+/** Describes the time that a result of recentGains covers. It is short after the page opens, or after a gap. */
+export function recentPeriod({ length }) {
+  if (length === 0) {
+    return "no samples yet";
+  }
+  return length >= RECENT_SECONDS ? "last minute" : `last ${Math.ceil(length)} s`;
+}
+
 /** Estimates a quantile of the fetch latency in seconds, as Prometheus does. It is NaN without calls. */
 export function latencyQuantile({ calls, bounds }, quantile) {
   let rank = quantile * sum(calls, (n) => n);

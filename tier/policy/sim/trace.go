@@ -26,6 +26,9 @@ type Request struct {
 // PublicBlockTokens is the block size of Mooncake's traces.
 const PublicBlockTokens = 512
 
+// MaxInputTokens is the longest prompt that a trace may contain.
+const MaxInputTokens = math.MaxInt32
+
 // ParseTrace decodes a trace and stably sorts it by time. Errors include the line number.
 func ParseTrace(data []byte) ([]Request, error) {
 	var requests []Request
@@ -67,7 +70,7 @@ func parseRequest(text []byte) (Request, error) {
 	switch {
 	case math.Abs(r.Timestamp) > math.MaxInt64:
 		return r, errors.New("timestamp is out of range")
-	case r.InputTokens < 0 || r.InputTokens > math.MaxInt32:
+	case r.InputTokens < 0 || r.InputTokens > MaxInputTokens:
 		return r, errors.New("input_length is missing or out of range")
 	case r.OutputTokens < 0 || r.BlockTokens < 0:
 		return r, errors.New("output_length or block_tokens is negative")
@@ -77,15 +80,19 @@ func parseRequest(text []byte) (Request, error) {
 	return r, nil
 }
 
+// FitsBlockTokens reports whether r's token and block counts are consistent with a positive block
+// size. A partial last block may or may not be listed.
+func (r *Request) FitsBlockTokens(tokens int64) bool {
+	blocks := int64(len(r.Blocks))
+	return blocks >= r.InputTokens/tokens && blocks <= (r.InputTokens+tokens-1)/tokens
+}
+
 // InferBlockTokens returns the block size of a trace that does not state one. It prefers
 // PublicBlockTokens, then the largest power of two that is consistent with every prompt's token and
 // block counts. If none is, it returns PublicBlockTokens.
 func InferBlockTokens(requests []Request) int64 {
 	fits := func(tokens int64) bool {
-		return !slices.ContainsFunc(requests, func(r Request) bool {
-			blocks := int64(len(r.Blocks))
-			return blocks < r.InputTokens/tokens || blocks > (r.InputTokens+tokens-1)/tokens
-		})
+		return !slices.ContainsFunc(requests, func(r Request) bool { return !r.FitsBlockTokens(tokens) })
 	}
 	if fits(PublicBlockTokens) {
 		return PublicBlockTokens

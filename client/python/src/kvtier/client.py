@@ -160,8 +160,8 @@ class Client:
             raise InvalidError(_REMOTE_POOL_ERROR)
         if instance and address:
             raise InvalidError("an engine registers at its local node: create the client with socket=")
-        if not 0 <= prefill_rate < math.inf:
-            raise InvalidError(f"prefill_rate is {prefill_rate}, want tokens per second or 0")
+        if prefill_rate != 0 and not 1 <= prefill_rate < math.inf:
+            raise InvalidError(f"prefill_rate is {prefill_rate}, want at least 1 token per second, or 0 if unknown")
 
         self._prefill_rate = prefill_rate
         self.timeouts = Timeouts(call_timeout, stall_timeout, dial_timeout, max_hold)

@@ -140,7 +140,7 @@ func readTokens(path string) ([]uint32, bool, error) {
 
 func printExplanation(out *cli.Output, x *admin.Explanation) error {
 	fmt.Fprintf(out.W, "namespace %s, tenant %s, model %s: %d of %d blocks could be served\n\n",
-		x.Namespace[:min(16, len(x.Namespace))], x.Tenant, x.Model, x.Usable, len(x.Blocks))
+		x.Namespace[:min(16, len(x.Namespace))], x.Tenant, cli.EscapeUnprintable(x.Model), x.Usable, len(x.Blocks))
 	var rows [][]string
 	for i, b := range x.Blocks {
 		rows = append(rows,

@@ -7,12 +7,14 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
 )
 
@@ -28,7 +30,7 @@ output. Block hashes and tenants are replaced by sequence numbers, so the trace 
 which requests share a prefix. It needs the operator role. Interrupting keeps what was recorded.
 
 The lookups and fetches for one prompt count as one request. So does a prompt that is repeated,
-or is a prefix of another, within two seconds.`,
+or is a prefix of another, within two seconds. The exit code is 1 if nothing was recorded.`,
 		Example: "  kvtier trace record prod.jsonl --duration 1h\n  kvtier trace record --model Qwen/Qwen3-8B --max-requests 1000",
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
@@ -43,6 +45,9 @@ or is a prefix of another, within two seconds.`,
 
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) (err error) {
 				if options.Selector, err = filter.resolve(ctx, cmd, a); err != nil {
+					return err
+				}
+				if err := checkTraceSelector(ctx, a, options.Selector, stderr); err != nil {
 					return err
 				}
 				if len(args) == 0 || args[0] == "-" {
@@ -69,6 +74,34 @@ or is a prefix of another, within two seconds.`,
 	return cmd
 }
 
+// checkTraceSelector refuses an unknown tenant. An unknown model only gets a warning, because its
+// engines may start later. Recording is local, so it proceeds if the cluster cannot be queried.
+func checkTraceSelector(ctx context.Context, a *admin.Client, selector paging.Selector, stderr io.Writer) error {
+	if selector.Tenant != "" {
+		list, err := a.Tenants(ctx)
+		selected := func(t admin.TenantStatus) bool { return t.Name == selector.Tenant }
+		if err != nil {
+			fmt.Fprintln(stderr, "warning: cannot check --tenant:", err)
+		} else if !slices.ContainsFunc(list.Tenants, selected) {
+			return fmt.Errorf("unknown tenant %q; see kvtier tenants", selector.Tenant)
+		}
+	}
+
+	if selector.Model != "" {
+		list, err := a.Namespaces(ctx, selector)
+		if err != nil {
+			fmt.Fprintln(stderr, "warning: cannot check --model:", err)
+		} else if len(list.Namespaces) == 0 {
+			fmt.Fprintf(
+				stderr,
+				"warning: no selected namespace has model %q yet; see kvtier namespaces\n",
+				selector.Model,
+			)
+		}
+	}
+	return nil
+}
+
 // recordTraceFile writes a new file, and removes it again if nothing was recorded.
 func recordTraceFile(ctx context.Context, a *admin.Client, o admin.TraceOptions, path string, stderr io.Writer) error {
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
@@ -92,12 +125,21 @@ func recordTrace(ctx context.Context, a *admin.Client, o admin.TraceOptions, w, 
 	}
 
 	line := "recorded " + units.Count(int(summary.Requests), "request")
-	if summary.Limit != "" {
-		line += ", up to the limit on " + summary.Limit
+	switch summary.Limit {
+	case "duration":
+		line += fmt.Sprintf("; stopped after %v (--duration)", o.Duration)
+	case "requests":
+		line += "; stopped at --max-requests"
+	case "distinct blocks":
+		line += "; stopped early because the node cannot track more distinct blocks"
 	}
 	if summary.DroppedCalls > 0 {
 		line += fmt.Sprintf("; %d calls were left out because the recording could not keep up", summary.DroppedCalls)
 	}
 	fmt.Fprintln(stderr, line)
+
+	if summary.Requests == 0 {
+		return 0, errors.New("no trace was written, because the node received no matching prompts")
+	}
 	return summary.Requests, nil
 }

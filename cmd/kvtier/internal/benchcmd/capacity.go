@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -53,7 +54,7 @@ exit code is 1 if no size reaches --target-hit-rate.`,
   kvtier capacity --trace prod.jsonl --ram 256GiB,1TiB --nvme 0,8TiB,30TB --html report.html`,
 		Args: cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := f.load(cmd); err != nil {
+			if err := f.load(cmd, stderr); err != nil {
 				return &cli.UsageError{Err: err}
 			}
 
@@ -100,7 +101,7 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 }
 
 // load validates the flags and completes f.cfg.
-func (f *capacityFlags) load(cmd *cobra.Command) (err error) {
+func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 	c := &f.cfg
 	c.BytesPerToken = int64(f.bytesPerToken)
 	c.GPULoadBytes, c.NetworkBytes = int64(f.gpuLoad), int64(f.network)
@@ -113,6 +114,8 @@ func (f *capacityFlags) load(cmd *cobra.Command) (err error) {
 		return errors.New("--model-config and --bytes-per-token are mutually exclusive")
 	case f.modelConfig == "" && f.kvDType != "":
 		return errors.New("--kv-dtype requires --model-config")
+	case sameFile(f.html, f.trace), sameFile(f.html, f.modelConfig):
+		return fmt.Errorf("--html %s would overwrite an input file; choose another name", f.html)
 	case !(c.TargetHitRate >= 0 && c.TargetHitRate <= 1):
 		return errors.New("--target-hit-rate must be a fraction from 0 to 1")
 	case f.timeUnit <= 0:
@@ -146,19 +149,20 @@ func (f *capacityFlags) load(cmd *cobra.Command) (err error) {
 			return fmt.Errorf("--model-config %s: %w", f.modelConfig, err)
 		}
 	}
-	return f.loadTrace()
+	return f.loadTrace(stderr)
 }
 
-func (f *capacityFlags) loadTrace() error {
+// sameFile reports whether two paths lead to one existing file, possibly through links.
+func sameFile(a, b string) bool {
+	infoA, errA := os.Stat(a)
+	infoB, errB := os.Stat(b)
+	return errA == nil && errB == nil && os.SameFile(infoA, infoB)
+}
+
+func (f *capacityFlags) loadTrace(stderr io.Writer) error {
 	trace, err := bench.OpenTrace(f.trace)
 	if err != nil {
 		return err
-	}
-
-	recorded := trace.Requests[0].BlockTokens
-	mixed := slices.ContainsFunc(trace.Requests, func(r sim.Request) bool { return r.BlockTokens != recorded })
-	if mixed && f.cfg.BlockTokens == 0 {
-		return errors.New("the trace mixes block sizes; record one model at a time with kvtier trace record --model")
 	}
 
 	// Apply --time-unit, except to Bailian traces, which the parser has already converted from seconds.
@@ -169,7 +173,62 @@ func (f *capacityFlags) loadTrace() error {
 	}
 
 	f.cfg.TraceName, f.cfg.Requests = trace.Name, trace.Requests
-	f.cfg.BlockTokens = cmp.Or(f.cfg.BlockTokens, recorded, sim.InferBlockTokens(trace.Requests))
+	if err := f.resolveBlockTokens(stderr); err != nil {
+		return err
+	}
+	return f.checkBlockTokens(stderr)
+}
+
+// resolveBlockTokens sets the block size from the flag, the trace or the prompt lengths. If the trace
+// mixes block sizes, the flag selects the requests to replay.
+func (f *capacityFlags) resolveBlockTokens(stderr io.Writer) error {
+	c := &f.cfg
+	counts := map[int64]int{}
+	for _, r := range c.Requests {
+		counts[r.BlockTokens]++
+	}
+	recorded := slices.Sorted(maps.Keys(counts))
+
+	switch {
+	case len(recorded) == 1 && (recorded[0] == 0 || c.BlockTokens == 0):
+		c.BlockTokens = cmp.Or(c.BlockTokens, recorded[0], sim.InferBlockTokens(c.Requests))
+	case c.BlockTokens == 0:
+		return fmt.Errorf("the trace mixes block sizes %v; select one with --block-tokens, "+
+			"or record one model at a time with kvtier trace record --model", recorded)
+	case counts[c.BlockTokens] == 0:
+		return fmt.Errorf("--block-tokens %d contradicts the trace, which was recorded with block_tokens %v",
+			c.BlockTokens, recorded)
+	case len(recorded) > 1:
+		fmt.Fprintf(stderr, "warning: ignoring %d of %d requests, which have another block size\n",
+			len(c.Requests)-counts[c.BlockTokens], len(c.Requests))
+		c.Requests = slices.DeleteFunc(c.Requests, func(r sim.Request) bool { return r.BlockTokens != c.BlockTokens })
+	}
+	return nil
+}
+
+// checkBlockTokens warns if the block size contradicts the lengths of some prompts. It returns an
+// error instead if another size fits them all.
+func (f *capacityFlags) checkBlockTokens(stderr io.Writer) error {
+	c := &f.cfg
+	mismatches := func(tokens int64) (n int) {
+		for _, r := range c.Requests {
+			if !r.FitsBlockTokens(tokens) {
+				n++
+			}
+		}
+		return n
+	}
+	n := mismatches(c.BlockTokens)
+	if n == 0 {
+		return nil
+	}
+
+	problem := fmt.Sprintf("a block size of %d tokens contradicts input_length and hash_ids in %d of %d requests",
+		c.BlockTokens, n, len(c.Requests))
+	if inferred := sim.InferBlockTokens(c.Requests); mismatches(inferred) == 0 {
+		return fmt.Errorf("%s; a size of %d fits them all", problem, inferred)
+	}
+	fmt.Fprintf(stderr, "warning: %s, so the hit rates may be wrong; check --block-tokens\n", problem)
 	return nil
 }
 

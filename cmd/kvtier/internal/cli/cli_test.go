@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"strings"
 	"testing"
 )
 
@@ -27,5 +28,14 @@ func TestBandwidth(t *testing.T) {
 		if err := b.Set(text); (err != nil) != (want < 0) || (err == nil && b != want) {
 			t.Errorf("Set(%q): unexpected result %d, %v", text, b, err)
 		}
+	}
+}
+
+func TestTableEscapesUnprintableCharacters(t *testing.T) {
+	var got strings.Builder
+	out := Output{W: &got}
+	err := out.Table(nil, [][]string{{"é 模\u202e\x1b[2J\t\n\u2028", "b"}})
+	if want := `é 模\u202e\x1b[2J\t\n\u2028  b` + "\n"; err != nil || got.String() != want {
+		t.Errorf("got %q, %v; want %q", got.String(), err, want)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"strconv"
 	"strings"
 	"text/tabwriter"
 	"unicode"
@@ -73,7 +74,7 @@ func (o *Output) Table(header []string, rows [][]string) error {
 		// Tenants choose some of these strings, and must not control the operator's terminal.
 		cells := make([]string, len(row))
 		for i, cell := range row {
-			cells[i] = strings.Map(printable, cell)
+			cells[i] = EscapeUnprintable(cell)
 		}
 		fmt.Fprintln(tw, strings.Join(cells, "\t"))
 	}
@@ -89,11 +90,18 @@ func (o *Output) Table(header []string, rows [][]string) error {
 	return nil
 }
 
-func printable(r rune) rune {
-	if unicode.IsControl(r) {
-		return ' '
+// EscapeUnprintable replaces control and formatting characters, such as those that reverse the
+// direction of text, with Go escape sequences.
+func EscapeUnprintable(s string) string {
+	var escaped strings.Builder
+	for _, r := range s {
+		if unicode.IsGraphic(r) {
+			escaped.WriteRune(r)
+		} else {
+			escaped.WriteString(strings.Trim(strconv.QuoteRune(r), "'"))
+		}
 	}
-	return r
+	return escaped.String()
 }
 
 // IsTerminal reports whether f is a terminal.

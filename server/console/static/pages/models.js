@@ -59,8 +59,8 @@ function modelTable(all) {
     table(
       models.slice(0, MAX_MODELS),
       [
-        ["Model", (m) => name(m.model)],
-        ["Tenant", (m) => name(m.tenant)],
+        ["Model", (m) => name(m.model), "wrap-name"],
+        ["Tenant", (m) => name(m.tenant), "wrap-name"],
         ["Prompt tokens", (m) => compact(m.usage.tokens), "number"],
         [["Hit rate", key.map(([title, tier]) => el(`span.key.${tier}`, title))], hitMeter],
         ["Misses", missReasons, "wrap"],

@@ -4,7 +4,7 @@ import { Chart, SCALES } from "../chart.js";
 import * as cluster from "../cluster.js";
 import { badge, el, fromFeed, link, muted, note, panel, table, update } from "../dom.js";
 import { bytes, compact, count, duration, NONE, percent, plural, sum, TIER_NAMES } from "../format.js";
-import { latencyQuantile, recentGains, usageCounters } from "../traffic.js";
+import { latencyQuantile, recentGains, recentPeriod, usageCounters } from "../traffic.js";
 import { planFeed, planTable } from "./migrations.js";
 import { role, usageMeter } from "./nodes.js";
 
@@ -94,13 +94,14 @@ function tiles(nodes) {
   const recent = recentGains();
   const [state, tone] = cluster.clusterState();
   const perSecondRecently = recent.length > 0 ? compact(recent.usage.tokens / recent.length) : NONE;
+  const period = recentPeriod(recent);
   return el(
     "div.tiles",
     tile("Cluster", state, quorumText(), tone),
     tile("Nodes responding", `${responding.length} of ${nodes.length}`, `${plural(engines, "engine")} attached`),
-    tile("Token hit rate", percent(recent.usage.hits / recent.usage.tokens), "last minute"),
-    tile("Prompt tokens per second", perSecondRecently, "last minute"),
-    tile("Fetch latency, p99", duration(latencyQuantile(recent, 0.99)), "last minute"),
+    tile("Token hit rate", percent(recent.usage.hits / recent.usage.tokens), period),
+    tile("Prompt tokens per second", perSecondRecently, period),
+    tile("Fetch latency, p99", duration(latencyQuantile(recent, 0.99)), period),
     tile("Prefill time saved", duration(saved), "estimate since startup"),
   );
 }

@@ -1,0 +1,58 @@
+package main
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestRecordingNothingFails(t *testing.T) {
+	socket := startServe(t)
+	record := "trace record " + filepath.Join(t.TempDir(), "trace")
+	runCommands(t, socket, []commandCase{
+		{record + " --tenant zz --duration 1ms", exitFailed, `unknown tenant "zz"`},
+		{record + " --model nosuch --duration 1ms", exitFailed, `has model "nosuch"`},
+		{record + " --tenant default --duration 1ms", exitFailed, "no trace was written"},
+	})
+}
+
+func TestCapacityChecksItsInputs(t *testing.T) {
+	t.Chdir(t.TempDir())
+	const plain = `{"input_length": 1024, "hash_ids": [1, 2]}` + "\n"
+	const recorded = `{"input_length": 1024, "hash_ids": [1, 2], "block_tokens": 512}` + "\n"
+	for name, text := range map[string]string{
+		"plain":     plain + plain,
+		"irregular": plain + `{"input_length": 9000, "hash_ids": [1]}`,
+		"recorded":  recorded,
+		"mixed":     recorded + `{"input_length": 16, "hash_ids": [3], "block_tokens": 16}`,
+		"config":    `{"n_layer": 1, "n_head": 1, "head_dim": 64}`,
+	} {
+		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := errors.Join(os.Symlink("plain", "symlink"), os.Link("plain", "hardlink")); err != nil {
+		t.Fatal(err)
+	}
+
+	for _, x := range []commandCase{
+		{"plain --html ./plain", exitUsage, "would overwrite"},
+		{"symlink --html plain", exitUsage, "would overwrite"},
+		{"plain --html hardlink", exitUsage, "would overwrite"},
+		{"plain --model-config config --html config", exitUsage, "would overwrite"},
+		{"plain --block-tokens 512 --html report", exitOK, "50"},
+		{"plain --block-tokens 7", exitUsage, "a size of 512 fits"},
+		{"irregular", exitOK, "in 1 of 2 requests"},
+		{"recorded --block-tokens 512", exitOK, "512"},
+		{"recorded --block-tokens 600", exitUsage, "recorded with block_tokens [512]"},
+		{"mixed", exitUsage, "mixes block sizes [16 512]"},
+		{"mixed --block-tokens 16", exitOK, "ignoring 1 of 2 requests"},
+	} {
+		code, stdout, stderr := kvtier(t, strings.Fields("capacity --ram 1GiB --nvme 0 --trace "+x.args)...)
+		if code != x.code || !strings.Contains(stdout+stderr, x.want) {
+			t.Errorf("--trace %s: exit %d, want %d with %q\n%s%s", x.args, code, x.code, x.want, stdout, stderr)
+		}
+	}
+}
