@@ -20,13 +20,18 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// Each AdminService call reports a node with 30 blocks, 3 of them leased by one engine.
 func TestAdmin(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.Origins = map[string]string{"ram": "flag"}
 	n := startNode(t, cfg)
-	e := n.attachRaw(t, "", &kvtierv1.Hello{Engine: "vllm", EngineVersion: "1.2", GroupId: "g", GroupSecret: secret})
-	ns := e.register(4096, 1)
+	e := n.attachRaw(
+		t,
+		noToken,
+		&kvtierv1.Hello{Engine: "vllm", EngineVersion: "1.2", GroupId: "g", GroupSecret: secret},
+	)
+	ns := e.register(4096, onePart)
 	hashes := blockHashes(0, 30)
 	e.put(ns, hashes)
 	l := e.fetch(ns, hashes[:3], time.Minute)
@@ -64,6 +69,7 @@ func TestAdmin(t *testing.T) {
 		t.Errorf("tiers: %v, %v", tiers, err)
 	}
 
+	// ListBlocks pages through all blocks in order.
 	var listed []*kvtierv1.BlockInfo
 	for token, pages := "", 0; pages == 0 || token != ""; pages++ {
 		res, err := admin.ListBlocks(t.Context(), &kvtierv1.ListBlocksRequest{PageSize: 8, PageToken: token})
@@ -84,6 +90,7 @@ func TestAdmin(t *testing.T) {
 		t.Errorf("%d blocks listed, the first %v", len(listed), listed[0])
 	}
 
+	// GetBlock accepts a prefix of a hash, and can verify the page.
 	block, err := admin.GetBlock(t.Context(),
 		&kvtierv1.GetBlockRequest{BlockHash: hashes[4].String()[:20], Verify: true})
 	if err != nil || len(block.GetPages()) != 1 || block.GetPages()[0].GetVerdict() != "ok" ||
@@ -91,13 +98,16 @@ func TestAdmin(t *testing.T) {
 		t.Errorf("block: %v, %v", block, err)
 	}
 
-	for name, want := range map[string]error{"abc": paging.ErrInvalid, "zzzzzz": paging.ErrInvalid, strings.Repeat("f", 64): paging.ErrNotFound} {
-		_, err := admin.GetBlock(t.Context(), &kvtierv1.GetBlockRequest{BlockHash: name})
+	for hashPrefix, want := range map[string]error{
+		"abc": paging.ErrInvalid, "zzzzzz": paging.ErrInvalid, strings.Repeat("f", 64): paging.ErrNotFound,
+	} {
+		_, err := admin.GetBlock(t.Context(), &kvtierv1.GetBlockRequest{BlockHash: hashPrefix})
 		if !errors.Is(kvstatus.Err(err), want) {
-			t.Errorf("block %s: %v, want %v", name, err, want)
+			t.Errorf("block %s: %v, want %v", hashPrefix, err, want)
 		}
 	}
 
+	// ListAttachments describes the engine.
 	attachments, err := admin.ListAttachments(t.Context(), &kvtierv1.ListAttachmentsRequest{})
 	if err != nil || len(attachments.GetAttachments()) != 1 {
 		t.Fatal(attachments, err)
@@ -119,7 +129,7 @@ func TestCountersAreConsistent(t *testing.T) {
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -132,7 +142,7 @@ func TestCountersAreConsistent(t *testing.T) {
 			t.Fatalf("request %d: %d usable, %v", i, l.Usable, err)
 		}
 		if l.ID != 0 {
-			checkLease(t, l, hashes, 1)
+			checkLease(t, l, hashes, onePart)
 		}
 
 		requested += len(hashes)
@@ -182,7 +192,7 @@ func scrape(t testing.TB, url string) map[string]string {
 // Metric names and units pass the Prometheus linter.
 func TestMetricNames(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	res, err := http.Get("http://" + n.HTTPAddr().String() + "/metrics")
@@ -227,11 +237,13 @@ func TestIDPrefixes(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	c := n.client(t, client.Config{Engine: "test"})
 	a := n.adminClient(t)
-	byPrefix := map[string]paging.Namespace{} // by 4-digit prefix, until two collide
+
+	// Find and register two namespaces whose IDs share their first four digits.
+	byPrefix := map[string]paging.Namespace{}
 	var ids []string
 	var digits string
 	for i := 0; ids == nil; i++ {
-		ns := testNamespace(1000, 1)
+		ns := testNamespace(1000, onePart)
 		ns.Layout.Model = strconv.Itoa(i)
 		ns.Tenant = "default"
 		digits = ns.ID().String()[:4]
@@ -251,6 +263,7 @@ func TestIDPrefixes(t *testing.T) {
 		}
 	}
 
+	// A longer prefix identifies each of them, in either case.
 	hash := blockHashes(0, 1)[0].String()
 	for _, id := range ids {
 		for _, prefix := range []string{id, id[:16], strings.ToUpper(id[:17])} {

@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// auditor checks the audit records of operations.
+// auditor checks that operations add audit records. seen counts the records already examined.
 type auditor struct {
 	t     *testing.T
 	admin *admin.Client
@@ -53,8 +53,8 @@ func (a *auditor) expectRecord(actor, action string, do func() error) {
 // Every mutating call is audited with the name of the caller's token.
 func TestAuditRecordsTokenName(t *testing.T) {
 	t.Parallel()
-	tenants := twoTenants(t).Tenants
-	config := func(name, join string) config.Config {
+	tenants := twoTenantsConfig(t).Tenants
+	nodeConfig := func(name, join string) config.Config {
 		cfg := clusterConfig(t, join)
 		cfg.Name = name
 		cfg.Tenants = tenants
@@ -62,18 +62,18 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		return cfg
 	}
 
-	first := startNode(t, config("first", ""))
-	startNode(t, config("second", first.PeerAddr()))
-	third := startNode(t, config("third", first.PeerAddr()))
+	first := startNode(t, nodeConfig("first", ""))
+	startNode(t, nodeConfig("second", first.PeerAddr()))
+	third := startNode(t, nodeConfig("third", first.PeerAddr()))
 	local := first.client(t, client.Config{Engine: "test", Token: tokenA})
-	ns, err := local.RegisterNamespace(t.Context(), testNamespace(10000, 2))
+	ns, err := local.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	hashes := blockHashes(0, 100)
 	write(t, local, ns, hashes)
-	open := func(name string, n int) {
+	openSession := func(name string, n int) {
 		t.Helper()
 		s, err := local.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns})
 		if err != nil {
@@ -104,7 +104,7 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		return err
 	}
 
-	apply := func(from, to testNode, session string, rate int64) (string, error) {
+	applyMovePlan := func(from, to testNode, session string, rate int64) (string, error) {
 		detail, err := adminClient.Session(t.Context(), "a", session)
 		if err != nil {
 			return "", err
@@ -125,9 +125,11 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		)
 	}
 
-	open("moved", 10)
+	// Session operations. A rate of 10,000 bytes per second leaves time to cancel, and 0 is
+	// unlimited.
+	openSession("moved", 10)
 	a.expectRecord(operator, "session moved", func() error { return migrate("moved", "second", 0) })
-	open("slow", 100)
+	openSession("slow", 100)
 	a.expectRecord(operator, "session migration cancelled", func() error {
 		ended := make(chan error, 1)
 		go func() { ended <- migrate("slow", "third", 10_000) }()
@@ -147,8 +149,9 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		return adminClient.RetainSession(t.Context(), "a", "slow", client.Retention{Priority: 70, TTL: time.Hour})
 	})
 
+	// Plans and snapshots.
 	a.expectRecord(operator, "rebalance started",
-		func() error { _, err := apply(first, third, "slow", 10_000); return err })
+		func() error { _, err := applyMovePlan(first, third, "slow", 10_000); return err })
 	a.expectRecord(operator, "rebalance cancelled",
 		func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err })
 	testutil.Eventually(t, "the migration ends", func() bool {
@@ -156,7 +159,11 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		return err == nil && s.State == "active"
 	})
 
-	a.expectRecord(operator, "session moved", func() error { _, err := apply(first, third, "slow", 0); return err })
+	a.expectRecord(
+		operator,
+		"session moved",
+		func() error { _, err := applyMovePlan(first, third, "slow", 0); return err },
+	)
 
 	drain := func() error {
 		_, err := adminClient.Drain(t.Context(), "third", admin.PlanOptions{}, false,
@@ -177,6 +184,7 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		func() error { _, _, err := adminClient.RestoreSnapshot(t.Context(), &saved); return err })
 }
 
+// nodeID returns the ID under which the cluster lists n.
 func nodeID(t *testing.T, adminClient *admin.Client, n testNode) string {
 	t.Helper()
 	nodes, err := adminClient.Nodes(t.Context())
@@ -199,14 +207,17 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t, "c")
 	cfg := clusterConfig(t, "")
-	cfg.Tenants = twoTenants(t).Tenants
+	cfg.Tenants = twoTenantsConfig(t).Tenants
 	cfg.Name = "one"
 	cfg.TLS = tlsFiles(t)
 	cfg.Listen = "127.0.0.1:0"
 	cfg.TLS.ClientAuth = true
-	ca.node(cfg.TLS, "one")
+	ca.writeNodeFiles(cfg.TLS, "one")
 	n := startNode(t, cfg)
-	pair := ca.issue(auth.Identity{Kind: auth.Client, Name: "maria", Role: auth.RoleNameOperator, Tenant: "a"}, 0)
+	pair := ca.issue(
+		auth.Identity{Kind: auth.Client, Name: "maria", Role: auth.RoleNameOperator, Tenant: "a"},
+		issuedNow,
+	)
 	cert, err := tls.X509KeyPair(pair.Cert, pair.Key)
 	if err != nil {
 		t.Fatal(err)
@@ -221,7 +232,7 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 	defer adminClient.Close()
 
 	engine := n.client(t, client.Config{Engine: "test", Token: tokenA})
-	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(10000, 2))
+	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -58,9 +58,9 @@ const (
 	everyone       = withIdentity | asAnonymous | asWrongToken
 )
 
-// allowedCallers lists every RPC, every message of a client stream and every HTTP route. The tests in
-// this file fail for one that is missing, and need nothing else to cover it. The JSON form of an RPC
-// shares its entry.
+// allowedCallers gives the roles that may use each RPC, each message of a client stream and each
+// HTTP route. The tests in this file fail if an entry is missing; adding it is enough to cover a
+// new call. The JSON form of an RPC shares the RPC's entry.
 var allowedCallers = map[string]roles{
 	"PagesService.Attach":            engines,
 	"PagesService.Attach.hello":      engines,
@@ -182,11 +182,14 @@ func methodsOf(packages ...protoreflect.FullName) (all []rpcMethod) {
 	return all
 }
 
-func (m rpcMethod) key() string    { return fmt.Sprintf("%s.%s", m.Parent().Name(), m.Name()) }
-func (m rpcMethod) forPeers() bool { return m.Parent().Name() == "PeerService" }
+// key returns the method's entry in allowedCallers.
+func (m rpcMethod) key() string { return fmt.Sprintf("%s.%s", m.Parent().Name(), m.Name()) }
 
-// messages returns the kinds of message of a client stream.
-func (m rpcMethod) messages() (kinds []protoreflect.FieldDescriptor) {
+// isPeerRPC reports whether the method belongs on the peer port.
+func (m rpcMethod) isPeerRPC() bool { return m.Parent().Name() == "PeerService" }
+
+// messageKinds returns the kinds of message of a client stream.
+func (m rpcMethod) messageKinds() (kinds []protoreflect.FieldDescriptor) {
 	if oneof := m.Input().Oneofs().ByName("message"); oneof != nil && m.IsStreamingClient() {
 		for i := range oneof.Fields().Len() {
 			kinds = append(kinds, oneof.Fields().Get(i))
@@ -230,12 +233,12 @@ func (m rpcMethod) call(ctx context.Context, conn *grpc.ClientConn, requests ...
 
 const tokenC = "the-token-of-tenant-c"
 
-// startGuardedNode starts a cluster of one with three tenants and every listener.
-func startGuardedNode(t testing.TB) (testNode, *authority) {
+// startNodeWithAuth starts a cluster of one with three tenants and every listener.
+func startNodeWithAuth(t testing.TB) (testNode, *authority) {
 	t.Helper()
 	cfg := clusterConfig(t, "")
 	cfg.RAMBytes = 64 << 20
-	cfg.Tenants = twoTenants(t).Tenants
+	cfg.Tenants = twoTenantsConfig(t).Tenants
 	cfg.Tenants = append(cfg.Tenants, config.Tenant{Name: "c", Tokens: []config.Token{{Secret: tokenC}}})
 	cfg.Listen, cfg.HTTPListen, cfg.HTTPSListen, cfg.MetricsListen = anyPort, anyPort, anyPort, anyPort
 	cfg.Pprof = true
@@ -243,7 +246,7 @@ func startGuardedNode(t testing.TB) (testNode, *authority) {
 
 	ca := newAuthority(t, "guarded")
 	cfg.TLS = tlsFiles(t)
-	ca.node(cfg.TLS, "n0")
+	ca.writeNodeFiles(cfg.TLS, "n0")
 	return startNode(t, cfg), ca
 }
 
@@ -276,13 +279,15 @@ func request(t testing.TB, c *http.Client, method, url, token, body string) (int
 // Every method and route admits exactly the roles listed for it, and each denial is counted.
 func TestEveryCallAgainstEveryRole(t *testing.T) {
 	t.Parallel()
-	n, ca := startGuardedNode(t)
+	n, ca := startNodeWithAuth(t)
 	testutil.Eventually(t, "the node is ready", func() bool {
 		code, _ := request(t, http.DefaultClient, http.MethodGet, "http://"+n.MetricsAddr().String()+"/readyz", "", "")
 		return code == http.StatusOK
 	})
-	nodeCert := ca.issue(auth.Identity{Kind: auth.Node, Name: "n1"}, 0)
+	nodeCert := ca.issue(auth.Identity{Kind: auth.Node, Name: "n1"}, issuedNow)
+	engineCert := ca.issue(auth.Identity{Kind: auth.Client, Name: "e", Role: "engine", Tenant: "a"}, issuedNow)
 
+	// allowed looks up a call in allowedCallers and marks its entry as used.
 	unused := maps.Clone(allowedCallers)
 	allowed := func(key string, role roles) bool {
 		if allowedCallers[key] == 0 {
@@ -296,6 +301,7 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 	malformed := &emptypb.Empty{}
 	malformed.ProtoReflect().SetUnknown([]byte{0xff})
 
+	// check compares a call's outcome with allowedCallers and counts the denials.
 	var denied, deniedAdmin uint64
 	check := func(key, caller string, role roles, wasDenied bool, result any) {
 		if wasDenied == allowed(key, role) {
@@ -319,21 +325,23 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		{"wrong token", asWrongToken, nil, tokenA + "x"},
 		{"node", asNode, nodeCert, ""},
 		{"engine by token", asEngine, nil, tokenB},
-		{"engine by certificate", asEngine, ca.issue(auth.Identity{Kind: auth.Client, Name: "e", Role: "engine", Tenant: "a"}, 0), ""},
+		{"engine by certificate", asEngine, engineCert, ""},
 		{"read-only", asReadOnly, nil, tokenRead},
 		{"operator", asOperator, nil, tokenOps},
 		{"owner", asOwner, nil, ""},
 	} {
 		conn := dialTCP(t, n, ca.creds(c.cert), c.token)
 		if c.role == asOwner {
-			conn = dialRaw(t, n.Config.Socket, "")
+			conn = dialRaw(t, n.Config.Socket, noToken)
 		}
+
+		// Call every RPC. Peer RPCs must not exist on the client port, even for a node.
 		for _, m := range methodsOf("kvtier.v1", "grpc.health.v1", "grpc.reflection.v1", "grpc.reflection.v1alpha") {
-			if m.forPeers() && c.role != asNode {
+			if m.isPeerRPC() && c.role != asNode {
 				continue
 			}
 			_, err := m.call(t.Context(), conn, malformed)
-			if m.forPeers() {
+			if m.isPeerRPC() {
 				denied++
 				if status.Code(err) != codes.Unimplemented {
 					t.Errorf("%s is served on the client port: %v", m.key(), err)
@@ -345,8 +353,8 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 			}
 			check(m.key(), c.name, c.role, errors.Is(err, paging.ErrDenied), err)
 
-			// A stream is authorized once, so its messages cannot differ from it.
-			for _, kind := range m.messages() {
+			// A stream is authorized once, so each of its messages must allow the same roles.
+			for _, kind := range m.messageKinds() {
 				if key := m.key() + "." + string(kind.Name()); allowed(key, c.role) != allowed(m.key(), c.role) {
 					t.Errorf("%s allows different roles than its stream", key)
 				}
@@ -356,12 +364,14 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		if c.role == asOwner {
 			continue // HTTP has no local users
 		}
+
+		// Request every HTTP route on each listener. Profiles take seconds, so only denials are
+		// tried.
 		https := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.clientConfig(c.cert)}}
 		for _, pattern := range n.HTTPPatterns() {
 			method, path, _ := strings.Cut(pattern, " ")
 			slow := strings.HasPrefix(path, "/debug/pprof/") && !strings.HasSuffix(path, "/")
-			if slow &&
-				allowed(pattern, c.role) {
+			if slow && allowed(pattern, c.role) {
 				continue
 			}
 
@@ -378,8 +388,9 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 				want = http.StatusOK
 			}
 			code, body = request(t, http.DefaultClient, method, "http://"+n.MetricsAddr().String()+path, c.token, "")
-			if code != want || (path == "/metrics" && !strings.Contains(body, "\nprocess_open_fds ")) ||
-				(path == "/metrics" && !strings.Contains(body, "\ngo_goroutines ")) {
+			hasRuntimeMetrics := strings.Contains(body, "\nprocess_open_fds ") &&
+				strings.Contains(body, "\ngo_goroutines ")
+			if code != want || (path == "/metrics" && !hasRuntimeMetrics) {
 				t.Errorf("%s on the metrics listener as %s: %d %.200s", pattern, c.name, code, body)
 			}
 		}
@@ -402,8 +413,10 @@ type tenantResources struct {
 // idField matches the request fields that identify something. Each needs a value in newTenantResources.
 var idField = regexp.MustCompile(`_ids?$|(adopt_tokens?|ticket|lease|attachment|reservation|sessions?|tenant)$`)
 
-var heldBlocks = blockHashes(0, 4)
+// tenantBlocks are the blocks that each tenant stores, leases and appends to its session.
+var tenantBlocks = blockHashes(0, 4)
 
+// must returns v, and panics if err is not nil.
 func must[T any](v T, err error) T {
 	if err != nil {
 		panic(err)
@@ -411,17 +424,17 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// newTenantResources creates a tenant's resources. Region IDs count per attachment, so regions sets which one
-// is the newest.
+// newTenantResources creates one resource of every kind for a tenant. Region IDs count up per
+// attachment, so a tenant with more regions has a region ID that the others do not.
 func newTenantResources(t testing.TB, n testNode, tenant, token, session string, regions uint32) *tenantResources {
 	t.Helper()
 	secret := []byte(strings.Repeat(tenant, 16))
 	e := n.attachRaw(t, token, &kvtierv1.Hello{GroupId: session, GroupSecret: secret, Ranks: []uint32{0}})
-	ns := e.register(4096, 1)
-	hashes := packHashes(heldBlocks)
-	e.put(ns, heldBlocks)
+	ns := e.register(4096, onePart)
+	hashes := packHashes(tenantBlocks)
+	e.put(ns, tenantBlocks)
 
-	lease := e.fetch(ns, heldBlocks, time.Hour).GetLeaseId()
+	lease := e.fetch(ns, tenantBlocks, time.Hour).GetLeaseId()
 	adoptToken := must(e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{
 		Attachment: e.id, NamespaceId: ns, BlockHashes: hashes, ForGroup: true, LeaseTtl: durationpb.New(time.Hour),
 	})).GetAdoptToken()
@@ -442,22 +455,45 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 		})).GetRegionId()
 	}
 
-	h := &tenantResources{e, map[protoreflect.Name]any{
-		"tenant": tenant, "namespace_id": ns, "session": session, "sessions": session,
-		"attachment": e.id, "previous_attachment": e.id, "group_id": session,
-		"lease_id": lease, "lease_ids": lease, "prefix_lease": lease,
-		"adopt_token": adoptToken, "adopt_tokens": adoptToken,
-		"ticket": ticket, "region_id": region,
-		"reservation": e.reserve(ns, blockHashes(4, 1), 10*time.Minute).GetReservation(),
+	h := &tenantResources{
+		e,
+		map[protoreflect.Name]any{
+			"tenant":              tenant,
+			"namespace_id":        ns,
+			"session":             session,
+			"sessions":            session,
+			"attachment":          e.id,
+			"previous_attachment": e.id,
+			"group_id":            session,
+			"lease_id":            lease,
+			"lease_ids":           lease,
+			"prefix_lease":        lease,
+			"adopt_token":         adoptToken,
+			"adopt_tokens":        adoptToken,
+			"ticket":              ticket,
+			"region_id":           region,
+			"reservation":         e.reserve(ns, blockHashes(4, 1), 10*time.Minute).GetReservation(),
 
-		"block_hashes": hashes, "protocol_version": uint32(wire.ProtocolVersion), "fork": "fork",
-		"placement": true, "usage": true, "to": "nowhere", "group_secret": secret, "staging_bytes": uint64(4096),
-		"retention": &kvtierv1.Retention{Priority: 1, Ttl: durationpb.New(time.Hour)}, "layout": wireLayout(4096, 1),
-	}}
+			"block_hashes":     hashes,
+			"protocol_version": uint32(wire.ProtocolVersion),
+			"fork":             "fork",
+			"placement":        true,
+			"usage":            true,
+			"to":               "nowhere",
+			"group_secret":     secret,
+			"staging_bytes":    uint64(4096),
+			"retention": &kvtierv1.Retention{
+				Priority: 1,
+				Ttl:      durationpb.New(time.Hour),
+			},
+			"layout": wireLayout(4096, onePart),
+		},
+	}
 	h.openSession()
 	return h
 }
 
+// openSession opens the tenant's session and appends tenantBlocks to it.
 func (h *tenantResources) openSession() {
 	sessions := kvtierv1.NewSessionsServiceClient(h.conn)
 	name := h.fields["session"].(string)
@@ -470,13 +506,13 @@ func (h *tenantResources) openSession() {
 	must(
 		sessions.AppendSession(
 			h.ctx,
-			&kvtierv1.AppendSessionRequest{Session: name, BlockHashes: packHashes(heldBlocks)},
+			&kvtierv1.AppendSessionRequest{Session: name, BlockHashes: packHashes(tenantBlocks)},
 		),
 	)
 }
 
-// set sets a field to value, or appends it to a list.
-func set(m protoreflect.Message, field protoreflect.FieldDescriptor, value any) {
+// setField sets a field to value, or appends it to a list.
+func setField(m protoreflect.Message, field protoreflect.FieldDescriptor, value any) {
 	if message, ok := value.(proto.Message); ok {
 		value = message.ProtoReflect()
 	}
@@ -492,18 +528,19 @@ func set(m protoreflect.Message, field protoreflect.FieldDescriptor, value any) 
 func (h *tenantResources) validRequest(d protoreflect.MessageDescriptor) *dynamicpb.Message {
 	m := dynamicpb.NewMessage(d)
 	for name, value := range h.fields {
+		// These fields change what a request does, so only a probe of that field sets them.
 		optional := name == "previous_attachment" || name == "prefix_lease" || name == "group_id" ||
 			(d.Name() == "ReserveRequest" && (name == "reservation" || name == "region_id")) ||
 			(d.Name() == "ReleaseRequest" && name != "attachment")
-		if field := d.Fields().ByName(name); field != nil && !optional && fits(field, value) {
-			set(m, field, value)
+		if field := d.Fields().ByName(name); field != nil && !optional && fitsField(field, value) {
+			setField(m, field, value)
 		}
 	}
 	return m
 }
 
-// fits reports whether value has the type of a field or its elements.
-func fits(field protoreflect.FieldDescriptor, value any) bool {
+// fitsField reports whether value has the type of a field or its elements.
+func fitsField(field protoreflect.FieldDescriptor, value any) bool {
 	switch value := value.(type) {
 	case proto.Message:
 		return field.Message() == value.ProtoReflect().Descriptor()
@@ -513,7 +550,8 @@ func fits(field protoreflect.FieldDescriptor, value any) bool {
 	return field.Kind().String() == fmt.Sprintf("%T", value)
 }
 
-// probe sends a valid request in which one field holds id, and describes the outcome.
+// probe sends a valid request of method m in which field holds id, and describes the outcome. kind
+// selects the message of a client stream, and is nil for other methods.
 func (h *tenantResources) probe(m rpcMethod, kind, field protoreflect.FieldDescriptor, id any) string {
 	req := h.validRequest(field.ContainingMessage())
 	if field.Name() == "session_range" {
@@ -521,48 +559,50 @@ func (h *tenantResources) probe(m rpcMethod, kind, field protoreflect.FieldDescr
 		req.Clear(req.Descriptor().Fields().ByName("namespace_id"))
 		id = &kvtierv1.SessionRange{Session: id.(string)}
 	}
-	set(req, field, id)
+	setField(req, field, id)
 	if kind != nil {
 		envelope := dynamicpb.NewMessage(m.Input())
-		set(envelope, kind, req)
+		setField(envelope, kind, req)
 		req = envelope
 	}
 
+	// Everything except a message on the open Attach stream is a call of its own.
 	if m.Name() != "Attach" || kind.Name() == "hello" {
 		response, err := m.call(h.ctx, h.conn, req)
 		if err != nil {
-			return describe(kvstatus.Detail(kvstatus.Err(err)).ProtoReflect())
+			return describeResponse(kvstatus.Detail(kvstatus.Err(err)).ProtoReflect())
 		}
 		if welcome := response.ProtoReflect().Descriptor().Fields().ByName("welcome"); welcome != nil {
 			return "welcome"
 		}
-		return describe(response.ProtoReflect())
+		return describeResponse(response.ProtoReflect())
 	}
 
-	// The response to a ping shows that a message without one has been handled.
+	// Some messages get no response. Follow those with an empty renew, whose response shows that
+	// they have been handled.
 	messages := []proto.Message{req}
 	if allowedCallers[m.key()+"."+string(kind.Name())]&noReply != 0 {
 		messages = append(messages, &kvtierv1.AttachRequest{
 			RequestId: 7, Message: &kvtierv1.AttachRequest_Renew{Renew: &kvtierv1.RenewRequest{}},
 		})
 	} else {
-		set(req, m.Input().Fields().ByName("request_id"), uint64(7))
+		setField(req, m.Input().Fields().ByName("request_id"), uint64(7))
 	}
 	for _, message := range messages {
 		_ = h.stream.SendMsg(message) // Recv reports why it failed
 	}
 	for {
 		if response := must(h.stream.Recv()); response.GetRequestId() == 7 {
-			return describe(response.ProtoReflect())
+			return describeResponse(response.ProtoReflect())
 		}
 	}
 }
 
-// variable matches what differs between two tenants that do the same things.
-var variable = regexp.MustCompile(`\b[0-9a-f]{8,}\b|session-\w|\b[abcz]\b`)
+// tenantSpecificText matches what differs between two tenants that do the same things.
+var tenantSpecificText = regexp.MustCompile(`\b[0-9a-f]{8,}\b|session-\w|\b[abcz]\b`)
 
-// describe renders the parts of a response that could reveal something about another tenant.
-func describe(m protoreflect.Message) string {
+// describeResponse renders the parts of a response that could reveal something about another tenant.
+func describeResponse(m protoreflect.Message) string {
 	var parts []string
 	m.Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		values := []protoreflect.Value{v}
@@ -579,7 +619,7 @@ func describe(m protoreflect.Message) string {
 			case field.Message() != nil && field.Message().ParentFile().Package() == "google.protobuf":
 				continue // times
 			case field.Message() != nil:
-				text = describe(v.Message())
+				text = describeResponse(v.Message())
 			case field.Kind() == protoreflect.BytesKind && len(v.Bytes()) >= 16:
 				text = fmt.Sprint(len(v.Bytes()), " bytes")
 			case field.Name() == "epoch" || field.Name() == "staging_extent":
@@ -590,11 +630,11 @@ func describe(m protoreflect.Message) string {
 		return true
 	})
 	slices.Sort(parts)
-	return variable.ReplaceAllString("{"+strings.Join(parts, ", ")+"}", "#")
+	return tenantSpecificText.ReplaceAllString("{"+strings.Join(parts, ", ")+"}", "#")
 }
 
-// unknownLike returns an ID of the same form that identifies nothing.
-func unknownLike(id any) any {
+// unknownIDLike returns an ID of the same form that identifies nothing.
+func unknownIDLike(id any) any {
 	switch id := id.(type) {
 	case []byte:
 		return append([]byte{^id[0]}, id[1:]...)
@@ -603,25 +643,26 @@ func unknownLike(id any) any {
 	case string:
 		return id[:len(id)-1] + "z"
 	}
-	return id // a region, which the control does not have either
+	return id // a region ID; the control tenant has no region with that number
 }
 
 // Tenant b puts each of a's IDs into every request that has a field for it. Tenant c does the same with
 // IDs that do not exist. Both must get the same responses, and a's state must not change.
 func TestForeignIDsLookUnknown(t *testing.T) {
 	t.Parallel()
-	n, _ := startGuardedNode(t)
+	n, _ := startNodeWithAuth(t)
 	victim := newTenantResources(t, n, "a", tokenA, "session-a", 2)
 	attacker := newTenantResources(t, n, "b", tokenB, "session-b", 1)
 	control := newTenantResources(t, n, "c", tokenC, "session-c", 1)
-	before := victim.state(n)
+	before := victim.describeState(n)
 
+	// Probe every ID field of every RPC that an engine may call.
 	probes := 0
 	for _, m := range methodsOf("kvtier.v1") {
 		if allowedCallers[m.key()]&asEngine == 0 {
 			continue
 		}
-		kinds := m.messages()
+		kinds := m.messageKinds()
 		if kinds == nil {
 			kinds = append(kinds, nil)
 		}
@@ -644,7 +685,7 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 				}
 
 				foreign := attacker.probe(m, kind, field, id)
-				unknown := control.probe(m, kind, field, unknownLike(id))
+				unknown := control.probe(m, kind, field, unknownIDLike(id))
 				if foreign != unknown {
 					t.Errorf("%s, %s:\nforeign: %s\nunknown: %s", m.key(), field.FullName(), foreign, unknown)
 				}
@@ -652,6 +693,7 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 			}
 		}
 
+		// Those probes may have closed the probing tenants' own sessions.
 		if m.Name() == "CloseSession" {
 			attacker.openSession()
 			control.openSession()
@@ -665,7 +707,7 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 			code, body := request(t, http.DefaultClient, method,
 				fmt.Sprintf("http://%s%s?model=m&tenant_id=%s&session=%s", n.HTTPAddr(), path, tenant, session), token,
 				fmt.Sprintf(`{"model": "m", "tenant_id": %q, "session": %q, "seq_hashes": [1]}`, tenant, session))
-			return variable.ReplaceAllString(fmt.Sprint(code, body), "#")
+			return tenantSpecificText.ReplaceAllString(fmt.Sprint(code, body), "#")
 		}
 		for _, pair := range [][2]string{
 			{send(tokenB, "a", "session-a"), send(tokenC, "z", "session-z")},
@@ -677,7 +719,8 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 		}
 	}
 
-	if after := victim.state(n); after != before || probes < 80 {
+	// Tenant a's resources are unchanged and still usable.
+	if after := victim.describeState(n); after != before || probes < 80 {
 		t.Errorf("after %d probes, tenant a has\n%s\ninstead of\n%s", probes, after, before)
 	}
 	if outcomes := victim.commit(victim.fields["reservation"].([]byte)); len(outcomes) != 1 ||
@@ -690,15 +733,15 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 		&kvtierv1.AdoptRequest{Attachment: victim.id, AdoptToken: victim.fields["adopt_token"].([]byte)}))
 }
 
-// state describes the engine's session, lease and blocks.
-func (h *tenantResources) state(n testNode) string {
+// describeState describes the engine's session, lease and blocks.
+func (h *tenantResources) describeState(n testNode) string {
 	session := must(kvtierv1.NewSessionsServiceClient(h.conn).GetSession(h.ctx,
 		&kvtierv1.GetSessionRequest{Session: h.fields["session"].(string)})).GetSession()
 	renewed := must(h.pages.Renew(h.ctx,
 		&kvtierv1.RenewRequest{Attachment: h.id, LeaseIds: []uint64{h.fields["lease_id"].(uint64)}}))
 	out := fmt.Sprintln(session.GetEpoch(), session.GetBlocks(), session.GetRetention(), renewed.GetUnknown())
 
-	for _, hash := range heldBlocks {
+	for _, hash := range tenantBlocks {
 		id := paging.BlockID{Namespace: paging.NamespaceID(h.fields["namespace_id"].([]byte)), Hash: hash}
 		info, _, err := n.Hierarchy().Block(h.ctx, id, false)
 		out += fmt.Sprintln(info.Priority, info.Hits, info.Leases, info.RAM, err)

@@ -29,7 +29,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 	}
 	defer c.Close()
 
-	ns, err := c.RegisterNamespace(b.Context(), testNamespace(4096, 1))
+	ns, err := c.RegisterNamespace(b.Context(), testNamespace(4096, onePart))
 	if err != nil {
 		b.Fatal(err)
 	}

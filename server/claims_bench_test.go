@@ -28,7 +28,7 @@ func benchmarkClaimVisibility(b *testing.B, stored int) {
 	var ns paging.NamespaceID
 	for _, c := range []*client.Client{writer, reader} {
 		var err error
-		if ns, err = c.RegisterNamespace(b.Context(), testNamespace(64, 1)); err != nil {
+		if ns, err = c.RegisterNamespace(b.Context(), testNamespace(64, onePart)); err != nil {
 			b.Fatal(err)
 		}
 	}

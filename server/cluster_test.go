@@ -62,11 +62,12 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 	for i, n := range nodes {
 		clients[i] = n.client(t, client.Config{Engine: "test"})
 		var err error
-		if ns, err = clients[i].RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
+		if ns, err = clients[i].RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 			t.Fatal(err)
 		}
 	}
 
+	// Each node writes its own 20 blocks and then reads all 60.
 	for i, c := range clients {
 		write(t, c, ns, blockHashes(100*i, 20))
 	}
@@ -75,7 +76,7 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 		for j := range clients {
 			hashes := blockHashes(100*j, 20)
 			testutil.Eventually(t, "every node sees every block",
-				func() bool { return fetchPrefix(t, c, ns, hashes, 2) == 20 })
+				func() bool { return fetchPrefix(t, c, ns, hashes, twoParts) == 20 })
 		}
 		if m := nodes[i].Metrics(); m.Hierarchy.RemotePages != 80 {
 			t.Errorf("node %d fetched %d remote pages, want 80", i, m.Hierarchy.RemotePages)
@@ -95,7 +96,7 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 	if err := nodes[1].Stop(); err != nil {
 		t.Fatal(err)
 	}
-	if got := fetchPrefix(t, clients[2], ns, own, 2); got != 0 {
+	if got := fetchPrefix(t, clients[2], ns, own, twoParts); got != 0 {
 		t.Errorf("fetched %d blocks from a stopped node", got)
 	}
 
@@ -103,7 +104,7 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 	again.Join = ""
 	nodes[1] = startNode(t, again)
 	testutil.Eventually(t, "the restarted node's blocks are available",
-		func() bool { return fetchPrefix(t, clients[2], ns, own, 2) == 20 })
+		func() bool { return fetchPrefix(t, clients[2], ns, own, twoParts) == 20 })
 }
 
 // adminClient connects to the node's AdminService.
@@ -130,22 +131,23 @@ func TestExplain(t *testing.T) {
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
 	c1 := first.client(t, client.Config{Engine: "test"})
 	c2 := second.client(t, client.Config{Engine: "test"})
-	ns, err := c1.RegisterNamespace(t.Context(), testNamespace(10000, 2))
+	ns, err := c1.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if _, err := c2.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
+	if _, err := c2.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 		t.Fatal(err)
 	}
 
-	other := testNamespace(10000, 2)
+	other := testNamespace(10000, twoParts)
 	other.Layout.Model = "another"
 	otherNS, err := c2.RegisterNamespace(t.Context(), other)
 	if err != nil {
 		t.Fatal(err)
 	}
 
+	// Prepare one block for each verdict in want below. Block 5 is never written.
 	hashes := blockHashes(0, 7)
 	write(t, c1, ns, hashes[:1])
 	write(t, c1, ns, hashes[1:2])
@@ -170,34 +172,42 @@ func TestExplain(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	a := first.adminClient(t)
+	adminClient := first.adminClient(t)
 	want := []string{"hit_here", "hit_disk", "hit_remote", "dropped", "layout_differs", "never_stored", "part_missing"}
 	testutil.Eventually(t, "every block is explained", func() bool {
-		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hashes})
+		explanation, err := adminClient.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hashes})
 		if err != nil {
 			t.Fatal(err)
 		}
 		var got []string
-		for _, b := range x.Blocks {
+		for _, b := range explanation.Blocks {
 			got = append(got, b.Verdict)
 		}
 		t.Logf("%v", got)
-		return slices.Equal(got, want) && x.Usable == 3 && strings.Contains(x.Blocks[4].Text, "model: ")
+		return slices.Equal(got, want) && explanation.Usable == 3 &&
+			strings.Contains(explanation.Blocks[4].Text, "model: ")
 	})
 
-	if _, err := a.Explain(t.Context(), admin.ExplainRequest{Tokens: []uint32{1}}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := adminClient.Explain(
+		t.Context(),
+		admin.ExplainRequest{Tokens: []uint32{1}},
+	); !errors.Is(
+		err,
+		paging.ErrInvalid,
+	) {
 		t.Errorf("tokens without a namespace: %v", err)
 	}
 
 	// A slow peer is omitted from a response, so retry.
 	testutil.Eventually(t, "both nodes report their usage", func() bool {
-		nodes, err := a.Nodes(t.Context())
+		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && !slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool {
 			return n.State != "up" || !n.Reachable || len(n.Tiers) != 2 || n.Claims == 0
 		})
 	})
 
-	s, err := a.Status(t.Context())
+	// Status and Locate agree with those verdicts.
+	s, err := adminClient.Status(t.Context())
 	if err != nil || s.Cluster == nil || s.Cluster.Leader == "" || s.Cluster.NodesSeen != 2 || s.Cluster.Claims == 0 {
 		t.Errorf("status: %+v, %v", s.Cluster, err)
 	}
@@ -209,14 +219,18 @@ func TestExplain(t *testing.T) {
 	})
 
 	verdict := func(hash paging.BlockHash) string {
-		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: []paging.BlockHash{hash}})
+		explanation, err := adminClient.Explain(
+			t.Context(),
+			admin.ExplainRequest{Namespace: ns, Hashes: []paging.BlockHash{hash}},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return x.Blocks[0].Verdict
+		return explanation.Blocks[0].Verdict
 	}
 
-	for i, seen := 0, false; !seen; i++ { // a stale claim lasts only milliseconds, so retry until one is observed
+	// A dropped block's claim is stale for only milliseconds, so retry until one is observed.
+	for i, seen := 0, false; !seen; i++ {
 		stale := blockHashes(1000+i, 1)
 		write(t, c2, ns, stale)
 		testutil.Eventually(t, "the block is claimed", func() bool { return verdict(stale[0]) == "hit_remote" })
@@ -229,6 +243,7 @@ func TestExplain(t *testing.T) {
 		}
 	}
 
+	// Stop the second node. Its blocks are unreachable until its claims are dropped.
 	if err := c2.Close(); err != nil {
 		t.Error(err)
 	}
@@ -255,15 +270,15 @@ func TestExplain(t *testing.T) {
 		return // the rest waits for failure detection
 	}
 
-	down := func(claims int64) bool {
-		nodes, err := a.Nodes(t.Context())
+	isDownWithClaims := func(claims int64) bool {
+		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil &&
 			slices.ContainsFunc(nodes,
 				func(n admin.NodeStatus) bool { return n.State == "down" && int64(n.Claims) >= claims })
 	}
 
-	testutil.Eventually(t, "the directory marks the node down", func() bool { return down(0) })
-	if got := verdict(hashes[2]); got != "owner_unreachable" && down(1) { // its claims are dropped soon
+	testutil.Eventually(t, "the directory marks the node down", func() bool { return isDownWithClaims(0) })
+	if got := verdict(hashes[2]); got != "owner_unreachable" && isDownWithClaims(1) { // its claims are dropped soon
 		t.Errorf("verdict for a block on a down node: %s", got)
 	}
 
@@ -278,7 +293,13 @@ func TestExplainNamespaceOnOneNode(t *testing.T) {
 	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
-	ns, err := first.client(t, client.Config{Engine: "test"}).RegisterNamespace(t.Context(), testNamespace(10000, 1))
+	ns, err := first.client(
+		t,
+		client.Config{Engine: "test"},
+	).RegisterNamespace(
+		t.Context(),
+		testNamespace(10000, onePart),
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -301,12 +322,12 @@ func TestExplainUnclaimedBlock(t *testing.T) {
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
 	c1 := first.client(t, client.Config{Engine: "test"})
 	c2 := second.client(t, client.Config{Engine: "test"})
-	ns, err := c1.RegisterNamespace(t.Context(), testNamespace(10000, 2))
+	ns, err := c1.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if _, err := c2.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
+	if _, err := c2.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -334,12 +355,14 @@ func TestExplainUnclaimedBlock(t *testing.T) {
 // Explain covers removed blocks and blocks of another tenant.
 func TestExplainRemovedBlock(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, twoTenants(t))
+	n := startNode(t, twoTenantsConfig(t))
 	e := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
 	other := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	const size = 64 << 10
-	ns := e.register(size, 1)
+	ns := e.register(size, onePart)
 	hashes := blockHashes(0, 4)
+
+	// Store blocks 0 and 1, and let a lease on block 1 be revoked.
 	e.put(ns, hashes[:2])
 	e.fetch(ns, hashes[1:2], time.Millisecond)
 	var revoked []uint64
@@ -361,23 +384,28 @@ func TestExplainRemovedBlock(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
+
+	// Evict both. Block 2 belongs to the other tenant, and block 3 is still being written.
 	churnRAM(t, e, ns, size, 2*int(n.Config.RAMBytes))
-	other.put(other.register(size, 1), hashes[2:3])
+	other.put(other.register(size, onePart), hashes[2:3])
 	e.reserve(ns, hashes[3:4], time.Minute)
-	a, err := admin.Open(withLongTimeouts(client.Config{Socket: n.Config.Socket, Token: tokenOps}))
+	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: n.Config.Socket, Token: tokenOps}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer a.Close()
+	defer adminClient.Close()
 
-	x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: paging.NamespaceID(ns), Hashes: hashes})
+	explanation, err := adminClient.Explain(
+		t.Context(),
+		admin.ExplainRequest{Namespace: paging.NamespaceID(ns), Hashes: hashes},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	for i, want := range []string{"evicted", "lease_lost", "other_tenant", "in_flight"} {
-		if x.Blocks[i].Verdict != want {
-			t.Errorf("block %d: %s, want %s: %s", i, x.Blocks[i].Verdict, want, x.Blocks[i].Text)
+		if explanation.Blocks[i].Verdict != want {
+			t.Errorf("block %d: %s, want %s: %s", i, explanation.Blocks[i].Verdict, want, explanation.Blocks[i].Text)
 		}
 	}
 }
@@ -393,7 +421,7 @@ func TestDirectorySnapshot(t *testing.T) {
 	var ns paging.NamespaceID
 	for _, c := range []*client.Client{c1, c2} {
 		var err error
-		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, 1)); err != nil {
+		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, onePart)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -401,13 +429,15 @@ func TestDirectorySnapshot(t *testing.T) {
 	hashes := blockHashes(0, 20)
 	write(t, c1, ns, hashes[:10])
 	testutil.Eventually(t, "the second node sees the blocks",
-		func() bool { return fetchPrefix(t, c2, ns, hashes[:10], 1) == 10 })
+		func() bool { return fetchPrefix(t, c2, ns, hashes[:10], onePart) == 10 })
 	var saved bytes.Buffer
 	if n, err := second.adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil || n == 0 {
 		t.Fatalf("SaveSnapshot = %d, %v; want a non-empty snapshot", n, err)
 	}
 
 	write(t, c1, ns, hashes[10:]) // not in the snapshot
+
+	// A restore needs the leader and an intact snapshot.
 	_, _, err := second.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
 	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("restore on a follower: %v", err)
@@ -426,7 +456,7 @@ func TestDirectorySnapshot(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "blocks newer than the snapshot are claimed again",
-		func() bool { return fetchPrefix(t, c2, ns, hashes, 1) == 20 })
+		func() bool { return fetchPrefix(t, c2, ns, hashes, onePart) == 20 })
 }
 
 // A node with a replica but neither copy of cluster.json may neither bootstrap nor join, until the
@@ -460,6 +490,7 @@ func TestReplicaWithoutClusterRecordIsRefused(t *testing.T) {
 		}
 	}
 
+	// Following the error's advice lets the node join.
 	if err := os.RemoveAll(replica); err != nil {
 		t.Fatal(err)
 	}
@@ -604,7 +635,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	original := startNode(t, clusterConfig(t, ""))
 	third := startNode(t, clusterConfig(t, original.PeerAddr()))
 	c := original.client(t, client.Config{Engine: "test"})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(10000, 2))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -622,6 +653,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Copy the stopped node's directory, then restart the original.
 	copied := clusterConfig(t, "")
 	copied.Bootstrap = false
 	if err := os.CopyFS(copied.Dir, os.DirFS(original.Config.Dir)); err != nil {
@@ -632,12 +664,14 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	again.Bootstrap = false
 	original = startNode(t, again)
 	reader := third.client(t, client.Config{Engine: "test"})
-	if _, err := reader.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
+	if _, err := reader.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 		t.Fatal(err)
 	}
 
 	adminClient := third.adminClient(t)
-	// The address comes from gossip and the rest from the directory, and either may be updated first.
+
+	// listed reports whether n is up with the given incarnation and number of claims. The address
+	// comes from gossip and the rest from the directory, and either may be updated first.
 	listed := func(n testNode, incarnation, claims uint64) bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		if err != nil {
@@ -650,6 +684,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	}
 	testutil.Eventually(t, "the original is back", func() bool { return listed(original, 2, 20) })
 
+	// The copy is refused without a seed, through the original and through a third node.
 	for _, join := range []string{"", original.PeerAddr(), third.PeerAddr()} {
 		copied.Join = join
 		refused := original.Metrics().Cluster.Port.Refused["same_node"]
@@ -677,8 +712,9 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 
 	// A restarted peer is skipped as a source until a probe reaches it, which the list does not show.
 	testutil.Eventually(t, "the original serves its blocks",
-		func() bool { return fetchPrefix(t, reader, ns, hashes, 2) == len(hashes) })
+		func() bool { return fetchPrefix(t, reader, ns, hashes, twoParts) == len(hashes) })
 
+	// Without its identity files, the copy joins as a new node with an empty disk.
 	for _, name := range []string{"node.json", "cluster.json", "directory", "sessions"} {
 		if err := os.RemoveAll(filepath.Join(copied.Dir, name)); err != nil {
 			t.Fatal(err)
@@ -686,10 +722,10 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	}
 
 	copied.Join = third.PeerAddr()
-	own := startNode(t, copied)
+	newNode := startNode(t, copied)
 	testutil.Eventually(t, "the copy joins as a new node",
-		func() bool { return listed(own, 1, 0) })
-	if disk := own.Metrics().NVMe; disk.Resets != 1 || disk.Pages != 0 {
+		func() bool { return listed(newNode, 1, 0) })
+	if disk := newNode.Metrics().NVMe; disk.Resets != 1 || disk.Pages != 0 {
 		t.Errorf("the disk of the earlier identity was not reset: %+v", disk)
 	}
 }

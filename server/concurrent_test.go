@@ -45,7 +45,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	run := func(f func(c *client.Client, ns paging.NamespaceID) error) {
 		c := n.client(t, client.Config{StagingBytes: 256 << 10})
 		wg.Go(func() {
-			ns, err := c.RegisterNamespace(t.Context(), testNamespace(16<<10, 2))
+			ns, err := c.RegisterNamespace(t.Context(), testNamespace(16<<10, twoParts))
 			if err == nil {
 				err = f(c, ns)
 			}
@@ -85,7 +85,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 				for row := range l.Rows {
 					for part := range 2 {
 						v, ok := l.Page(row, part)
-						if !ok || !bytes.Equal(v.Bytes(), wantPage(16<<10, hashes[row], part)) {
+						if !ok || !bytes.Equal(v.Bytes(), expectedPage(16<<10, hashes[row], part)) {
 							return fmt.Errorf("row %d part %d: wrong page (%w)", row, part, l.Err())
 						}
 						if err := v.Close(); err != nil {
@@ -131,15 +131,15 @@ func TestParallelPageStreams(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	e := n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 2 << 20})
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 2 << 20})
 	const pageBytes = 300 << 10
-	ns := e.register(pageBytes, 1)
+	ns := e.register(pageBytes, onePart)
 	hashes := blockHashes(0, 8)
 	for i := range hashes {
 		e.put(ns, hashes[i:i+1])
 	}
 
-	pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), ""))
+	pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), noToken))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 

@@ -57,7 +57,7 @@ func (n testNode) callJSON(t testing.TB, method, token string, request, response
 // Not even an operator reaches a method that the read-only role may not call, or that streams.
 func TestJSONServesOnlyReadMethods(t *testing.T) {
 	t.Parallel()
-	n, _ := startGuardedNode(t)
+	n, _ := startNodeWithAuth(t)
 	for _, m := range methodsOf("kvtier.v1") {
 		want := allowedCallers[m.key()]&asReadOnly != 0 && !m.IsStreamingServer() && !m.IsStreamingClient()
 		code, body := send(
@@ -90,7 +90,11 @@ func TestJSONWithoutTenants(t *testing.T) {
 		{"a forwarded port", host("localhost:8080"), http.StatusOK},
 		{"a forwarded IPv6 port", host("[::1]:8080"), http.StatusOK},
 		{"DNS rebinding", host("localhost.example.com:7445"), http.StatusForbidden},
-		{"a form on another site", func(r *http.Request) { r.Header.Set("Content-Type", "text/plain") }, http.StatusBadRequest},
+		{
+			"a form on another site",
+			func(r *http.Request) { r.Header.Set("Content-Type", "text/plain") },
+			http.StatusBadRequest,
+		},
 		{"a preflight", func(r *http.Request) { r.Method = http.MethodOptions }, http.StatusMethodNotAllowed},
 		{"a profile", func(r *http.Request) { r.Method, r.URL.Path = http.MethodGet, "/debug/pprof/" }, http.StatusOK},
 		{"a link", func(r *http.Request) { r.Method = http.MethodGet }, http.StatusNotFound},
@@ -124,7 +128,7 @@ func TestJSONWithoutTenants(t *testing.T) {
 // Session lists are filtered, counted and confined to the caller's tenant.
 func TestJSONSessionSearch(t *testing.T) {
 	t.Parallel()
-	n, _ := startGuardedNode(t)
+	n, _ := startNodeWithAuth(t)
 	newTenantResources(t, n, "a", tokenA, "Session-a", 1)
 	newTenantResources(t, n, "b", tokenB, "Session-b", 1)
 
@@ -156,7 +160,7 @@ func TestJSONCallsShareTheCallLimit(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.HTTPListen, cfg.MaxCallsInFlight = anyPort, 4
 	n := startNode(t, cfg)
-	adminClient := kvtierv1.NewAdminServiceClient(dialRaw(t, n.Config.Socket, ""))
+	adminClient := kvtierv1.NewAdminServiceClient(dialRaw(t, n.Config.Socket, noToken))
 	grpcWorks := func() bool {
 		_, err := adminClient.ListTiers(t.Context(), &kvtierv1.ListTiersRequest{})
 		return err == nil
@@ -185,8 +189,8 @@ func TestExplainRecentMisses(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.HTTPListen = anyPort
 	n := startNode(t, cfg)
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns, otherLayout := e.register(4096, 1), e.register(8192, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns, otherLayout := e.register(4096, onePart), e.register(8192, onePart)
 
 	dropped, foreign, fresh := blockHashes(0, 3), blockHashes(10, 1), blockHashes(20, 1)
 	e.put(ns, dropped)

@@ -48,7 +48,7 @@ func TestSocketsInAContainer(t *testing.T) {
 		),
 	)
 	defer c.Close()
-	write(t, c, must(c.RegisterNamespace(t.Context(), testNamespace(4096, 1))), blockHashes(0, 4))
+	write(t, c, must(c.RegisterNamespace(t.Context(), testNamespace(4096, onePart))), blockHashes(0, 4))
 }
 
 // The kubelet keeps a Secret's files behind a symbolic link, which it swaps to rotate them.
@@ -90,7 +90,7 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 
 	conf := ca.clientConfig(nil)
 	conf.ServerName = "pod-7.kvtier.svc"
-	if err := statusOf(t, dialTCP(t, n, credentials.NewTLS(conf), tokenOps)); err != nil {
+	if err := callGetStatus(t, dialTCP(t, n, credentials.NewTLS(conf), tokenOps)); err != nil {
 		t.Error(err)
 	}
 	if warnings := must(n.adminClient(t).Status(t.Context())).Warnings; len(warnings) != 1 ||

@@ -23,7 +23,7 @@ func TestForeignLockFileIsRefused(t *testing.T) {
 		},
 		"symlink": func(path string) error { return os.Symlink("/dev/null", path) },
 	} {
-		cfg := twoTiers(t)
+		cfg := ramAndDiskConfig(t)
 		if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 			t.Fatal(err)
 		}
@@ -31,8 +31,7 @@ func TestForeignLockFileIsRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
-		if !errors.Is(err, paging.ErrIncompatible) ||
-			!strings.Contains(err.Error(), "other.lock") {
+		if !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), "other.lock") {
 			t.Errorf("%s: got %v, want ErrIncompatible naming other.lock", what, err)
 		}
 	}
@@ -42,7 +41,7 @@ func TestForeignLockFileIsRefused(t *testing.T) {
 // with a different socket path.
 func TestSocketsInTheDataDirectory(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	outsideSocket := cfg.Socket
 	for _, socket := range []string{"k.sock", "run/k.sock", "run/k.sock", "k.sock", outsideSocket} {
 		cfg.Socket = socket

@@ -87,8 +87,8 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 	}
 
 	<-detached // the second engine detaches immediately
-	other := n.attachRaw(t, "", &kvtierv1.Hello{})
-	other.reserve(other.register(4096, 1), blockHashes(0, 4), 50*time.Millisecond)
+	other := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	other.reserve(other.register(4096, onePart), blockHashes(0, 4), 50*time.Millisecond)
 	testutil.Eventually(t, "the reservation of another engine expires",
 		func() bool { return n.Metrics().ReservationsExpired == 1 })
 	if err := n.Stop(); err != nil {

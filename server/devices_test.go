@@ -30,6 +30,7 @@ type tpEngine struct {
 	ranks     []*client.Client
 }
 
+// startTPEngine starts a node with tp devices, and connects a scheduler and tp ranks to it.
 func startTPEngine(t *testing.T, cfg config.Config, drivers server.Drivers, tp int) *tpEngine {
 	t.Helper()
 	ns := testNamespace(4096, tp)
@@ -90,7 +91,7 @@ func (e *tpEngine) read(
 
 	for row := range lease.Usable {
 		page, _ := lease.Page(row, rank)
-		if string(page.Bytes()) != string(wantPage(4096, hashes[row], rank)) {
+		if string(page.Bytes()) != string(expectedPage(4096, hashes[row], rank)) {
 			t.Errorf("rank %d, block %d: wrong bytes", rank, row)
 		}
 		page.Close()
@@ -212,7 +213,9 @@ func TestFailedDeviceLeavesTheOthersServing(t *testing.T) {
 	var failed atomic.Bool
 	drivers := servertest.Drivers()
 	open := drivers.HBM
-	drivers.HBM = func(ctx context.Context, cfg config.Config, d config.Device, log *slog.Logger, added func(string)) (attach.HBM, error) {
+	drivers.HBM = func(
+		ctx context.Context, cfg config.Config, d config.Device, log *slog.Logger, added func(string),
+	) (attach.HBM, error) {
 		if d.Ordinal == 0 {
 			return nil, paging.ErrUnavailable
 		}
@@ -231,6 +234,7 @@ func TestFailedDeviceLeavesTheOthersServing(t *testing.T) {
 	failed.Store(true)
 	testutil.Eventually(t, "its pages are gone", func() bool { return e.node.Metrics().Hierarchy.DeviceBlocks == 0 })
 
+	// The failed device serves nothing, but every rank can still read from some tier.
 	if got := e.read(t, 1, hashes, client.TierHBM, time.Minute); got != 0 {
 		t.Errorf("the failed device served %d blocks", got)
 	}
@@ -273,7 +277,9 @@ func TestPagesPreferTheNUMANodeOfTheirRank(t *testing.T) {
 		}
 		return devices, err
 	}
-	drivers.RAM = func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (_ attach.RAM, err error) {
+	drivers.RAM = func(
+		ctx context.Context, cfg config.Config, log *slog.Logger, added func(string),
+	) (_ attach.RAM, err error) {
 		recorder.RAM, err = base.RAM(ctx, cfg, log, added)
 		return &recorder, err
 	}

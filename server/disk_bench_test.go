@@ -40,7 +40,7 @@ func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run 
 		return float64(io.WriteBytes)
 	}
 
-	cfg := twoTiers(b)
+	cfg := ramAndDiskConfig(b)
 	cfg.RAMBytes, cfg.StagingBytes, cfg.NVMeBytes = 2*diskRunBytes, 16<<20, 1<<30
 	for range count {
 		cfg.NVMeDirs = append(cfg.NVMeDirs, b.TempDir())
@@ -50,7 +50,7 @@ func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run 
 	before := writtenBytes()
 	n := testNode{servertest.Start(b, cfg, drivers)}
 	c := n.client(b, client.Config{})
-	ns, err := c.RegisterNamespace(b.Context(), testNamespace(uint64(pageBytes), 1))
+	ns, err := c.RegisterNamespace(b.Context(), testNamespace(uint64(pageBytes), onePart))
 	must(err)
 
 	hashes := blockHashes(0, diskRunBytes/pageBytes)

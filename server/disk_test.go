@@ -40,13 +40,13 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 		return disk, err
 	}
 
-	n := testNode{servertest.Start(t, twoTiers(t), drivers)}
+	n := testNode{servertest.Start(t, ramAndDiskConfig(t), drivers)}
 	c := n.client(t, client.Config{})
 	ns, hashes := overfillRAM(t, n, c, 300)
-	makeRoom(t, c, ns, hashes)
-	gate := make(chan struct{})
-	disk.SetLoad(func(context.Context, tier.Page) error { <-gate; return nil })
-	defer close(gate)
+	dropResidentBlocks(t, c, ns, hashes)
+	unblock := make(chan struct{})
+	disk.SetLoad(func(context.Context, tier.Page) error { <-unblock; return nil })
+	defer close(unblock)
 
 	ticket, err := c.Prefetch(t.Context(),
 		client.PrefetchRequest{Namespace: ns, Hashes: hashes[:40], Timeout: 300 * time.Millisecond})
@@ -86,22 +86,22 @@ func (l *manualDeadline) Err() error {
 // must not write to the slot again.
 func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 	t.Parallel()
-	gate := make(chan struct{})
+	unblock := make(chan struct{})
 	var disk *tiertest.Faulty
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
 	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
 		d, err := openDisk(ctx, cfg)
 		disk = &tiertest.Faulty{Durable: d}
-		disk.SetStore(func(context.Context, []tier.Page) error { <-gate; return nil })
+		disk.SetStore(func(context.Context, []tier.Page) error { <-unblock; return nil })
 		return disk, err
 	}
 
-	n := testNode{servertest.Start(t, twoTiers(t), drivers)}
-	defer close(gate)
+	n := testNode{servertest.Start(t, ramAndDiskConfig(t), drivers)}
+	defer close(unblock)
 
 	c := n.client(t, client.Config{})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -116,6 +116,8 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 		return a
 	}
 
+	// The node commits the first block, but the response waits for the disk until the client gives
+	// up.
 	first := reserve(hashes[0])
 	ctx := &manualDeadline{t.Context(), make(chan struct{})}
 	ended := make(chan error, 1)
@@ -131,6 +133,7 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 		t.Fatalf("commit blocked by the disk: %v", err)
 	}
 
+	// The second reservation may reuse the slot, so the first must no longer expose it.
 	second := reserve(hashes[1])
 	if p := first.Page(0, 0); p != nil {
 		t.Error("the first reservation still exposes its page")
@@ -149,7 +152,7 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
 
-	checkLease(t, l, hashes, 1)
+	checkLease(t, l, hashes, onePart)
 	if err := first.Abort(t.Context()); err != nil && !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("abort: %v", err)
 	}
@@ -158,7 +161,7 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 // Disk activity and the time spent waiting for it are exported.
 func TestDiskMetrics(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
@@ -168,7 +171,7 @@ func TestDiskMetrics(t *testing.T) {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
 
-	checkLease(t, l, hashes[:50], 1)
+	checkLease(t, l, hashes[:50], onePart)
 	res, err := http.Get("http://" + n.HTTPAddr().String() + "/metrics")
 	if err != nil {
 		t.Fatal(err)
@@ -181,7 +184,9 @@ func TestDiskMetrics(t *testing.T) {
 
 	http.DefaultClient.CloseIdleConnections()
 	values := map[string]float64{}
-	for _, m := range regexp.MustCompile(`(?m)^(kvtier_disk_\w+)\{.*\} (\S+)$`).FindAllStringSubmatch(string(text), -1) {
+	for _, m := range regexp.MustCompile(`(?m)^(kvtier_disk_\w+)\{.*\} (\S+)$`).FindAllStringSubmatch(
+		string(text), -1,
+	) {
 		if values[m[1]], err = strconv.ParseFloat(m[2], 64); err != nil {
 			t.Fatal(err)
 		}
@@ -189,10 +194,10 @@ func TestDiskMetrics(t *testing.T) {
 
 	for name, minimum := range map[string]float64{
 		"kvtier_disk_reads_total":         1,
-		"kvtier_disk_read_bytes_total":    10 * diskPage,
+		"kvtier_disk_read_bytes_total":    10 * diskPageBytes,
 		"kvtier_disk_read_seconds_total":  1e-6,
 		"kvtier_disk_writes_total":        1,
-		"kvtier_disk_written_bytes_total": 300 * diskPage,
+		"kvtier_disk_written_bytes_total": 300 * diskPageBytes,
 		"kvtier_disk_write_seconds_total": 1e-6,
 	} {
 		if values[name] < minimum {
@@ -204,7 +209,7 @@ func TestDiskMetrics(t *testing.T) {
 // A data directory with an unknown disk format is rejected and not modified.
 func TestUnknownDiskFormatIsNotModified(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
 	overfillRAM(t, n, c, 20)
@@ -255,7 +260,7 @@ func readTree(t *testing.T, dir string) map[string]string {
 // With a hung disk write, shutdown gives up after its timeout and returns an I/O error.
 func TestShutdownWithHungDisk(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	cfg.ShutdownTimeout = 200 * time.Millisecond
 	unblock := make(chan struct{})
 	var hangs atomic.Bool
@@ -282,7 +287,7 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	go func() { ended <- s.Serve(ctx) }()
 	n := testNode{&servertest.Node{Server: s, Config: cfg.WithDefaults()}}
 	c := n.client(t, client.Config{})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -311,6 +316,7 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	})
 }
 
+// absentRAM is a RAM tier whose methods panic if they are called.
 type absentRAM struct{ attach.RAM }
 
 // A typed nil pointer returned with a driver's error must not be closed.
@@ -320,7 +326,7 @@ func TestDriverOpenFailure(t *testing.T) {
 	drivers.RAM = func(context.Context, config.Config, *slog.Logger, func(string)) (attach.RAM, error) {
 		return (*absentRAM)(nil), paging.ErrIncompatible
 	}
-	_, err := server.Open(t.Context(), twoTiers(t), server.Options{Drivers: drivers})
+	_, err := server.Open(t.Context(), ramAndDiskConfig(t), server.Options{Drivers: drivers})
 	if !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("Open: got %v, want %v", err, paging.ErrIncompatible)
 	}
@@ -343,12 +349,12 @@ func TestStartWithHungDisk(t *testing.T) {
 		return hungDisk{d}, err
 	}
 
-	n := testNode{servertest.Start(t, twoTiers(t), drivers)}
+	n := testNode{servertest.Start(t, ramAndDiskConfig(t), drivers)}
 	if m := n.Metrics(); m.NVMe.State != tier.Bypass || !strings.Contains(m.NVMe.Reason, "RAM only") {
 		t.Errorf("NVMe usage with a hung disk: %+v", m.NVMe)
 	}
 	c := n.client(t, client.Config{})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -363,10 +369,10 @@ func TestStartWithHungDisk(t *testing.T) {
 func TestStartWithADamagedIndex(t *testing.T) {
 	t.Parallel()
 
-	// Offsets among the page records, and at the start.
+	// Flip a bit among an SSTable's page records, or near the start of the manifest.
 	for file, offset := range map[string]int{"*.sst": 8000, "MANIFEST-*": 20} {
 		t.Run(file, func(t *testing.T) {
-			cfg := twoTiers(t)
+			cfg := ramAndDiskConfig(t)
 			n := startNode(t, cfg)
 			c := n.client(t, client.Config{})
 			overfillRAM(t, n, c, 100)
@@ -395,8 +401,7 @@ func TestStartWithADamagedIndex(t *testing.T) {
 
 			n = startNode(t, cfg)
 			c = n.client(t, client.Config{})
-			if m := n.Metrics(); m.NVMe.State != tier.Ready || m.NVMe.Resets != 1 ||
-				m.Hierarchy.Blocks != 0 {
+			if m := n.Metrics(); m.NVMe.State != tier.Ready || m.NVMe.Resets != 1 || m.Hierarchy.Blocks != 0 {
 				t.Errorf("disk tier %+v, %d resets, %d blocks; want ready, 1 and 0",
 					m.NVMe, m.NVMe.Resets, m.Hierarchy.Blocks)
 			}

@@ -28,7 +28,7 @@ func TestPeerPortOfALoneNodeIsClosed(t *testing.T) {
 	n := startPlaintextNode(t, func(*config.Config) {})
 	ca := newAuthority(t, "stranger")
 	files := tlsFiles(t)
-	ca.node(files, "n1")
+	ca.writeNodeFiles(files, "n1")
 	certs := must(
 		auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)),
 	)
@@ -86,7 +86,9 @@ func TestLoopbackClusterWithTenantsMustOptOut(t *testing.T) {
 	}
 
 	for _, join := range []string{first.PeerAddr(), ""} {
-		for allowed, refused := range map[string]string{config.PeerListener: "gossip-listen", config.GossipListener: "peer-listen"} {
+		for allowed, refused := range map[string]string{
+			config.PeerListener: "gossip-listen", config.GossipListener: "peer-listen",
+		} {
 			cfg := second.Config
 			cfg.Join, cfg.InsecureListeners = join, []string{allowed}
 			_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})

@@ -28,8 +28,8 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// liveBytes returns the live heap and the stacks of this process.
-func liveBytes() int64 {
+// liveMemoryBytes returns the live heap and the stacks of this process.
+func liveMemoryBytes() int64 {
 	var m runtime.MemStats
 	runtime.GC()
 	runtime.GC() // empties the pools
@@ -79,6 +79,7 @@ type flood struct {
 	writers sync.WaitGroup
 }
 
+// add opens count connections, each of which sends payload in the background.
 func (f *flood) add(t *testing.T, network, address string, count int, payload []byte) {
 	for range count {
 		c, err := net.Dial(network, address)
@@ -93,6 +94,7 @@ func (f *flood) add(t *testing.T, network, address string, count int, payload []
 	}
 }
 
+// stop closes all connections and waits for their writers.
 func (f *flood) stop() {
 	for _, c := range f.conns {
 		c.Close()
@@ -101,37 +103,39 @@ func (f *flood) stop() {
 }
 
 // startPlaintextNode starts a cluster of one with two tenants and the listeners that need no TLS.
-func startPlaintextNode(t *testing.T, change func(*config.Config)) testNode {
+func startPlaintextNode(t *testing.T, configure func(*config.Config)) testNode {
 	cfg := clusterConfig(t, "")
-	cfg.Tenants = twoTenants(t).Tenants
+	cfg.Tenants = twoTenantsConfig(t).Tenants
 	cfg.Listen, cfg.HTTPListen, cfg.MetricsListen = anyPort, anyPort, anyPort
-	change(&cfg)
+	configure(&cfg)
 	return startNode(t, cfg)
 }
 
 // Whatever anonymous callers send, on all listeners at once, they hold under 32 MiB, and a tenant can
 // still connect. The measurement includes the attackers' side, and so this test runs alone.
 func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
-	n := startPlaintextNode(t, func(cfg *config.Config) {
+	tlsNode := startPlaintextNode(t, func(cfg *config.Config) {
 		cfg.TLS = tlsFiles(t)
-		newAuthority(t, "flood").node(cfg.TLS, "n0")
+		newAuthority(t, "flood").writeNodeFiles(cfg.TLS, "n0")
 		cfg.HTTPSListen = anyPort
 	})
 	plain := startPlaintextNode(t, func(*config.Config) {})
 
+	// Build one unfinished message for each protocol: HTTP headers, a TLS hello and a gossip
+	// stream.
 	var header strings.Builder
 	header.WriteString("POST /query HTTP/1.1\r\nHost: n\r\n")
 	for i := 0; header.Len() < 8000; i++ {
 		fmt.Fprintf(&header, "%x:\n", i)
 	}
-	var hello []byte // a 64 KiB ClientHello without its end
+	var tlsHello []byte // a 64 KiB ClientHello without its end
 	for i := range 4 {
-		hello = append(append(hello, 22, 3, 1, 11_000>>8, 11_000&0xff), make([]byte, 11_000)...)
+		tlsHello = append(append(tlsHello, 22, 3, 1, 11_000>>8, 11_000&0xff), make([]byte, 11_000)...)
 		if i == 0 {
-			copy(hello[5:], []byte{1, 0, 0xff, 0xff})
+			copy(tlsHello[5:], []byte{1, 0, 0xff, 0xff})
 		}
 	}
-	cluster := must(n.adminClient(t).Status(t.Context())).Cluster.Cluster
+	cluster := must(tlsNode.adminClient(t).Status(t.Context())).Cluster.Cluster
 	gossip := append([]byte("\xf4"+string(rune(len(cluster)))+cluster+"\x0a\x01\x00\x00\x00"), make([]byte, 190<<10)...)
 
 	const lookup, check = "/kvtier.v1.PagesService/Lookup", "/grpc.health.v1.Health/Check"
@@ -146,20 +150,21 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 		{"many calls", plain, "tcp", plain.Addr().String(), 100, unfinishedCalls(lookup, "", 100, 1000)},
 		{"health checks", plain, "tcp", plain.Addr().String(), 100, unfinishedCalls(check, "", 20, 900)},
 		{"HTTP headers", plain, "tcp", plain.MetricsAddr().String(), 100, []byte(header.String())},
-		{"TLS handshakes", n, "tcp", n.HTTPSAddr().String(), 100, hello},
+		{"TLS handshakes", tlsNode, "tcp", tlsNode.HTTPSAddr().String(), 100, tlsHello},
 	} {
-		before := liveBytes()
+		// Run each attack together with floods of the peer port, the gossip port and the fd socket.
+		before := liveMemoryBytes()
 		var f flood
 		f.add(t, attack.network, attack.address, attack.conns, attack.payload)
-		f.add(t, "tcp", n.PeerAddr(), 70, hello)
-		f.add(t, "tcp", n.GossipAddr(), 20, gossip)
-		f.add(t, "unixpacket", n.Config.FDSocket, 100, nil)
+		f.add(t, "tcp", tlsNode.PeerAddr(), 70, tlsHello)
+		f.add(t, "tcp", tlsNode.GossipAddr(), 20, gossip)
+		f.add(t, "unixpacket", tlsNode.Config.FDSocket, 100, nil)
 		f.writers.Wait()
 
 		// This connection is accepted after those of the flood.
 		if attack.node == plain {
 			conn := dialTCP(t, plain, insecure.NewCredentials(), tokenA)
-			if err := lookupUnknown(t, conn); !errors.Is(err, paging.ErrUnknownNamespace) {
+			if err := callLookup(t, conn); !errors.Is(err, paging.ErrUnknownNamespace) {
 				t.Errorf("%s: a tenant's call: %v", attack.name, err)
 			}
 			conn.Close()
@@ -167,7 +172,7 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 
 		var held int64
 		for range 2 {
-			held = max(held, liveBytes()-before)
+			held = max(held, liveMemoryBytes()-before)
 		}
 		t.Logf("%s: %.1f MiB", attack.name, float64(held)/(1<<20))
 		if held > 32<<20 && !raceEnabled {
@@ -195,7 +200,10 @@ func TestTenantCannotTakeAllRequestMemory(t *testing.T) {
 	}
 
 	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	large := &kvtierv1.LookupRequest{NamespaceId: b.register(4096, 1), BlockHashes: packHashes(blockHashes(0, 100_000))}
+	large := &kvtierv1.LookupRequest{
+		NamespaceId: b.register(4096, onePart),
+		BlockHashes: packHashes(blockHashes(0, 100_000)),
+	}
 	if _, err := b.pages.Lookup(b.ctx, large); err != nil {
 		t.Errorf("3 MiB request of tenant b: %v", err)
 	}
@@ -227,7 +235,7 @@ func TestUnreadResponsesAreBounded(t *testing.T) {
 
 	const blocks = 1 << 15 // 1 MiB of hashes
 	a := n.client(t, client.Config{Token: tokenA})
-	ns := must(a.RegisterNamespace(t.Context(), testNamespace(4096, 1)))
+	ns := must(a.RegisterNamespace(t.Context(), testNamespace(4096, onePart)))
 	session := must(a.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns}))
 	defer session.Close()
 	appendAll(t, session, blockHashes(0, blocks))
@@ -256,12 +264,12 @@ func TestTenantCannotTakeAllConnections(t *testing.T) {
 	t.Parallel()
 	n := startPlaintextNode(t, func(cfg *config.Config) { cfg.MaxConnections = 12 })
 	for i := range 9 { // the limit is 8: the shared half plus the tenant's reserved sixth
-		err := lookupUnknown(t, dialTCP(t, n, insecure.NewCredentials(), tokenA))
+		err := callLookup(t, dialTCP(t, n, insecure.NewCredentials(), tokenA))
 		if refused := strings.Contains(err.Error(), "max-connections"); refused != (i == 8) {
 			t.Errorf("connection %d of tenant a: %v", i, err)
 		}
 	}
-	err := lookupUnknown(t, dialTCP(t, n, insecure.NewCredentials(), tokenB))
+	err := callLookup(t, dialTCP(t, n, insecure.NewCredentials(), tokenB))
 	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("tenant b: %v", err)
 	}
@@ -293,7 +301,11 @@ func TestDeniedCallsKeepTheirConnection(t *testing.T) {
 	n := startPlaintextNode(t, func(*config.Config) {})
 	pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), "not-a-valid-token"))
 	for i := range 200 {
-		_, err := pages.Lookup(t.Context(), &kvtierv1.LookupRequest{BlockHashes: make([]byte, (i%20/19)<<22)})
+		size := 0
+		if i%20 == 19 { // every twentieth request is large
+			size = 4 << 20
+		}
+		_, err := pages.Lookup(t.Context(), &kvtierv1.LookupRequest{BlockHashes: make([]byte, size)})
 		if !errors.Is(kvstatus.Err(err), paging.ErrDenied) {
 			t.Fatalf("call %d: %v", i, err)
 		}

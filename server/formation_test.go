@@ -20,9 +20,9 @@ func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, clusterConfig(t, "127.0.0.1:1"))
 	a, c := n.adminClient(t), n.client(t, client.Config{Engine: "test"})
-	ns := must(c.RegisterNamespace(t.Context(), testNamespace(10000, 1)))
+	ns := must(c.RegisterNamespace(t.Context(), testNamespace(10000, onePart)))
 	write(t, c, ns, blockHashes(0, 5))
-	if got := fetchPrefix(t, c, ns, blockHashes(0, 5), 1); got != 5 {
+	if got := fetchPrefix(t, c, ns, blockHashes(0, 5), onePart); got != 5 {
 		t.Errorf("fetched %d blocks, want 5", got)
 	}
 

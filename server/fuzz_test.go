@@ -52,8 +52,10 @@ func (h *tenantResources) mutate(r *rand.Rand, m protoreflect.Message, depth int
 	}
 }
 
+// pick returns one of its arguments at random.
 func pick[T any](r *rand.Rand, from ...T) T { return from[r.IntN(len(from))] }
 
+// randomValue returns a boundary or random value for a field. depth limits nested messages.
 func (h *tenantResources) randomValue(r *rand.Rand, field protoreflect.FieldDescriptor, depth int) protoreflect.Value {
 	n := pick(r, 0, 1, 2, 4, 100, 4096, 1<<20, math.MaxInt32, math.MaxUint32, math.MaxInt64, math.MaxUint64, r.Uint64())
 	switch field.Kind() {
@@ -89,7 +91,7 @@ func (h *tenantResources) randomValue(r *rand.Rand, field protoreflect.FieldDesc
 
 // randomRequests returns the requests of one call: valid ones with some fields replaced.
 func (h *tenantResources) randomRequests(r *rand.Rand, m rpcMethod) (requests []proto.Message) {
-	kinds := m.messages()
+	kinds := m.messageKinds()
 	if kinds == nil {
 		req := h.validRequest(m.Input())
 		h.mutate(r, req, 4)
@@ -105,17 +107,17 @@ func (h *tenantResources) randomRequests(r *rand.Rand, m rpcMethod) (requests []
 		}
 
 		req := dynamicpb.NewMessage(m.Input())
-		set(req, kind, body)
+		setField(req, kind, body)
 		if id := m.Input().Fields().ByName("request_id"); id != nil {
-			set(req, id, uint64(i+1))
+			setField(req, id, uint64(i+1))
 		}
 		requests = append(requests, req)
 	}
 	return requests
 }
 
-// drain makes a call and reads all its responses.
-func (m rpcMethod) drain(ctx context.Context, conn *grpc.ClientConn, requests []proto.Message) error {
+// callAndReadAll makes a call and reads all its responses.
+func (m rpcMethod) callAndReadAll(ctx context.Context, conn *grpc.ClientConn, requests []proto.Message) error {
 	stream, err := m.start(ctx, conn, requests)
 	for err == nil {
 		err = stream.RecvMsg(&emptypb.Empty{})
@@ -137,7 +139,7 @@ func FuzzServices(f *testing.F) {
 		}
 	}
 
-	n, ca := startGuardedNode(f)
+	n, ca := startNodeWithAuth(f)
 	h := newTenantResources(f, n, "b", tokenOps, "session-b", 1)
 	peerConn := dialPeerService(f, n, ca)
 
@@ -151,7 +153,7 @@ func FuzzServices(f *testing.F) {
 		last.ProtoReflect().SetUnknown(append(must(proto.Marshal(requests[len(requests)-1])), raw...))
 
 		conn := h.conn
-		if m.forPeers() {
+		if m.isPeerRPC() {
 			// Peers are trusted to send messages that parse and fit.
 			conn = peerConn
 			if proto.Unmarshal(must(proto.Marshal(last)), requests[0]) != nil || proto.Size(last) > 1<<20 {
@@ -162,7 +164,7 @@ func FuzzServices(f *testing.F) {
 
 		ctx, cancel := context.WithTimeout(t.Context(), fuzzCallTimeout)
 		defer cancel()
-		err := m.drain(ctx, conn, requests)
+		err := m.callAndReadAll(ctx, conn, requests)
 		deadline, _ := ctx.Deadline()
 		if err == nil || !time.Now().Before(deadline) {
 			return
@@ -178,7 +180,7 @@ func FuzzServices(f *testing.F) {
 
 // FuzzRouterAPI sends bodies to every route of the router API. None may cause a server error.
 func FuzzRouterAPI(f *testing.F) {
-	n, _ := startGuardedNode(f)
+	n, _ := startNodeWithAuth(f)
 	newTenantResources(f, n, "b", tokenB, "session-b", 0)
 	routes := slices.DeleteFunc(n.HTTPPatterns(), func(p string) bool { return allowedCallers[p]&asEngine == 0 })
 	for i := range routes {
@@ -203,7 +205,7 @@ func FuzzRouterAPI(f *testing.F) {
 // dialPeerService connects to n's PeerService as another node of its cluster.
 func dialPeerService(t testing.TB, n testNode, ca *authority) *grpc.ClientConn {
 	files := tlsFiles(t)
-	ca.node(files, "n1")
+	ca.writeNodeFiles(files, "n1")
 	certs := must(
 		auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)),
 	)

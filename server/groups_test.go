@@ -14,10 +14,11 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// secret authenticates the members of the test groups.
 var secret = bytes.Repeat([]byte("s"), 16)
 
-// tensorParallel returns a layout with one part per rank and one replicated part.
-func tensorParallel(ranks int) paging.Namespace {
+// tensorParallelNamespace returns a layout with one part per rank and one replicated part.
+func tensorParallelNamespace(ranks int) paging.Namespace {
 	ns := testNamespace(4096, 0)
 	ns.Layout.TP = uint32(ranks)
 	for r := range ranks {
@@ -33,26 +34,27 @@ func tensorParallel(ranks int) paging.Namespace {
 func TestAdopt(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	group := func(ranks ...uint32) *client.Client {
+	joinGroup := func(ranks ...uint32) *client.Client {
 		return n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: ranks})
 	}
 
-	w0, w1 := group(0), group(1)
-	scheduler := group()
-	layout := tensorParallel(2)
+	worker0, worker1 := joinGroup(0), joinGroup(1)
+	scheduler := joinGroup()
+	layout := tensorParallelNamespace(2)
 	ns, err := scheduler.RegisterNamespace(t.Context(), layout)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	hashes := blockHashes(0, 4)
-	for _, w := range []*client.Client{w0, w1} {
+	for _, w := range []*client.Client{worker0, worker1} {
 		if id, err := w.RegisterNamespace(t.Context(), layout); err != nil || id != ns {
 			t.Fatal(id, err)
 		}
 		write(t, w, ns, hashes)
 	}
 
+	// The adopt token keeps the pages pinned after the scheduler releases its lease.
 	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true})
 	if err != nil || l.Usable != 4 || len(l.AdoptToken) != 16 {
 		t.Fatalf("fetch for the group: %+v, %v", l, err)
@@ -66,26 +68,27 @@ func TestAdopt(t *testing.T) {
 		t.Errorf("the token pins %d bytes, want %d", pinned, 4*3*4096)
 	}
 
+	// Each rank gets its own part and the replicated part 2.
 	var adopted []*client.Lease
-	for rank, w := range []*client.Client{w0, w1} {
-		al, err := w.Adopt(t.Context(), l.AdoptToken, paging.PartSet{})
-		if err != nil || al.Usable != 4 || al.Parts != paging.PartMask(4|1<<rank) {
-			t.Fatalf("rank %d adopts: %+v, %v", rank, al, err)
+	for rank, w := range []*client.Client{worker0, worker1} {
+		workerLease, err := w.Adopt(t.Context(), l.AdoptToken, paging.PartSet{})
+		if err != nil || workerLease.Usable != 4 || workerLease.Parts != paging.PartMask(4|1<<rank) {
+			t.Fatalf("rank %d adopts: %+v, %v", rank, workerLease, err)
 		}
 
-		for row := range al.Rows {
+		for row := range workerLease.Rows {
 			for _, part := range []int{rank, 2} {
-				v, ok := al.Page(row, part)
-				if !ok || !bytes.Equal(v.Bytes(), wantPage(4096, hashes[row], part)) {
+				v, ok := workerLease.Page(row, part)
+				if !ok || !bytes.Equal(v.Bytes(), expectedPage(4096, hashes[row], part)) {
 					t.Errorf("rank %d row %d part %d: wrong page", rank, row, part)
 				}
 				v.Close()
 			}
-			if _, ok := al.Page(row, 1-rank); ok {
+			if _, ok := workerLease.Page(row, 1-rank); ok {
 				t.Errorf("rank %d received another rank's part", rank)
 			}
 		}
-		adopted = append(adopted, al)
+		adopted = append(adopted, workerLease)
 	}
 
 	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != pinned {
@@ -93,12 +96,12 @@ func TestAdopt(t *testing.T) {
 			m.AdoptTokens, m.Hierarchy.LeasedBytes, pinned)
 	}
 
-	if _, err := w0.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
+	if _, err := worker0.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("adopt after every rank has adopted: %v", err)
 	}
 
-	for _, al := range adopted {
-		if err := al.Release(t.Context()); err != nil {
+	for _, workerLease := range adopted {
+		if err := workerLease.Release(t.Context()); err != nil {
 			t.Error(err)
 		}
 	}
@@ -112,21 +115,21 @@ func TestAdopt(t *testing.T) {
 func TestAdoptByLateRank(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	group := func(ranks ...uint32) *client.Client {
+	joinGroup := func(ranks ...uint32) *client.Client {
 		return n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: ranks})
 	}
 
 	writer := n.client(t, client.Config{})
-	ns, err := writer.RegisterNamespace(t.Context(), tensorParallel(2))
+	ns, err := writer.RegisterNamespace(t.Context(), tensorParallelNamespace(2))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	hashes := blockHashes(0, 4)
 	write(t, writer, ns, hashes[:2])
-	scheduler := group()
-	for _, c := range []*client.Client{scheduler, group(0)} {
-		if _, err := c.RegisterNamespace(t.Context(), tensorParallel(2)); err != nil {
+	scheduler := joinGroup()
+	for _, c := range []*client.Client{scheduler, joinGroup(0)} {
+		if _, err := c.RegisterNamespace(t.Context(), tensorParallelNamespace(2)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -138,8 +141,8 @@ func TestAdoptByLateRank(t *testing.T) {
 	}
 	defer l.ReleaseAsync()
 
-	late := group(1)
-	if _, err := late.RegisterNamespace(t.Context(), tensorParallel(2)); err != nil {
+	late := joinGroup(1)
+	if _, err := late.RegisterNamespace(t.Context(), tensorParallelNamespace(2)); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := late.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
@@ -151,42 +154,43 @@ func TestAdoptByLateRank(t *testing.T) {
 func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	layout := testNamespace(4096, 1)
+	layout := testNamespace(4096, onePart)
 	layout.Layout.TP = 2
-	w0 := n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: []uint32{0}})
-	w1 := n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: []uint32{1}})
-	ns, err := w0.RegisterNamespace(t.Context(), layout)
+	worker0 := n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: []uint32{0}})
+	worker1 := n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: []uint32{1}})
+	ns, err := worker0.RegisterNamespace(t.Context(), layout)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if _, err := w1.RegisterNamespace(t.Context(), layout); err != nil {
+	if _, err := worker1.RegisterNamespace(t.Context(), layout); err != nil {
 		t.Fatal(err)
 	}
 
-	write(t, w0, ns, blockHashes(0, 2))
-	l, err := w0.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: blockHashes(0, 2), ForGroup: true})
+	write(t, worker0, ns, blockHashes(0, 2))
+	l, err := worker0.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: blockHashes(0, 2), ForGroup: true})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	for rank, w := range []*client.Client{w0, w1} {
-		al, err := w.Adopt(t.Context(), l.AdoptToken, paging.PartSet{})
+	for rank, w := range []*client.Client{worker0, worker1} {
+		workerLease, err := w.Adopt(t.Context(), l.AdoptToken, paging.PartSet{})
 		if err != nil {
 			t.Fatalf("rank %d: %v", rank, err)
 		}
-		checkLease(t, al, blockHashes(0, 2), 1)
+		checkLease(t, workerLease, blockHashes(0, 2), onePart)
 	}
 	l.ReleaseAsync()
 	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.LeasedBytes == 0 })
 }
 
+// An adopt token ends when its scheduler releases it, or when the last member leaves the group.
 func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	hello := func() *kvtierv1.Hello { return &kvtierv1.Hello{GroupId: "g", GroupSecret: secret} }
-	e := n.attachRaw(t, "", hello())
-	ns := e.register(4096, 1)
+	e := n.attachRaw(t, noToken, hello())
+	ns := e.register(4096, onePart)
 	hashes := blockHashes(0, 2)
 	e.put(ns, hashes)
 	fetchForGroup := func() *kvtierv1.FetchResponse {
@@ -212,7 +216,7 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	kept := fetchForGroup()
 
 	// The token is useless to another group, or without the secret.
-	other := n.attachRaw(t, "", &kvtierv1.Hello{GroupId: "h", GroupSecret: secret})
+	other := n.attachRaw(t, noToken, &kvtierv1.Hello{GroupId: "h", GroupSecret: secret})
 	_, err = other.pages.Adopt(
 		other.ctx,
 		&kvtierv1.AdoptRequest{Attachment: other.id, AdoptToken: kept.GetAdoptToken()},
@@ -249,8 +253,8 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 func TestFetchWithPrefixLease(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(4096, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(4096, onePart)
 	hashes := blockHashes(0, 8)
 	e.put(ns, hashes)
 	l := e.fetch(ns, hashes[:5], time.Minute)
@@ -268,7 +272,7 @@ func TestFetchWithPrefixLease(t *testing.T) {
 	}
 
 	for i, s := range e.slots(res.GetSlots()) {
-		if !bytes.Equal(e.slotBytes(s), wantPage(4096, hashes[5+i], 0)) {
+		if !bytes.Equal(e.slotBytes(s), expectedPage(4096, hashes[5+i], 0)) {
 			t.Errorf("block %d: wrong bytes", 5+i)
 		}
 	}

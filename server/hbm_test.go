@@ -30,7 +30,7 @@ func startWithHBMOnlyBlocks(
 	for i, n := range nodes {
 		clients[i] = n.client(t, client.Config{Engine: "test", DevicePool: i == 0})
 		var err error
-		if ns, err = clients[i].RegisterNamespace(t.Context(), testNamespace(64<<10, 1)); err != nil {
+		if ns, err = clients[i].RegisterNamespace(t.Context(), testNamespace(64<<10, onePart)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -76,7 +76,7 @@ func TestHBMOnlyBlocksAreShared(t *testing.T) {
 	t.Parallel()
 	nodes, clients, ns, hot := startWithHBMOnlyBlocks(t)
 	testutil.Eventually(t, "the second node has the first half",
-		func() bool { return fetchPrefix(t, clients[1], ns, hot[:hotBlocks/2], 1) == hotBlocks/2 })
+		func() bool { return fetchPrefix(t, clients[1], ns, hot[:hotBlocks/2], onePart) == hotBlocks/2 })
 	for _, n := range nodes {
 		x, err := n.adminClient(t).Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hot})
 		if err != nil || x.Usable != hotBlocks {
@@ -97,10 +97,10 @@ func TestHBMOnlyBlocksAreShared(t *testing.T) {
 
 	restarted := startNode(t, nodes[0].Config)
 	c := restarted.client(t, client.Config{Engine: "test"})
-	if _, err := c.RegisterNamespace(t.Context(), testNamespace(64<<10, 1)); err != nil {
+	if _, err := c.RegisterNamespace(t.Context(), testNamespace(64<<10, onePart)); err != nil {
 		t.Fatal(err)
 	}
-	if got := fetchPrefix(t, c, ns, hot, 1); got != hotBlocks || restarted.Metrics().Hierarchy.RemotePages != 0 {
+	if got := fetchPrefix(t, c, ns, hot, onePart); got != hotBlocks || restarted.Metrics().Hierarchy.RemotePages != 0 {
 		t.Errorf("%d of %d blocks after a restart, %d from the other node",
 			got, hotBlocks, restarted.Metrics().Hierarchy.RemotePages)
 	}
@@ -132,7 +132,7 @@ func TestDrainCopiesHBMOnlyBlocks(t *testing.T) {
 	if err := nodes[0].Stop(); err != nil {
 		t.Fatal(err)
 	}
-	if got := fetchPrefix(t, clients[1], ns, hot, 1); got != hotBlocks {
+	if got := fetchPrefix(t, clients[1], ns, hot, onePart); got != hotBlocks {
 		t.Errorf("%d of %d blocks after the drain", got, hotBlocks)
 	}
 }

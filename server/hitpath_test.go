@@ -19,8 +19,8 @@ func TestHitPathAllocations(t *testing.T) {
 	}
 
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := paging.NamespaceID(e.register(4096, 1))
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := paging.NamespaceID(e.register(4096, onePart))
 	hashes := blockHashes(0, 64)
 	e.put(ns[:], hashes)
 	caller := auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}

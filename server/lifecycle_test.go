@@ -25,8 +25,8 @@ import (
 func TestReleaseIsIdempotent(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(4096, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(4096, onePart)
 	hashes := blockHashes(0, 8)
 	e.put(ns, hashes)
 	l := e.fetch(ns, hashes, time.Minute)
@@ -45,8 +45,8 @@ func TestReleaseIsIdempotent(t *testing.T) {
 func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(4096, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(4096, onePart)
 	hashes := blockHashes(0, 1)
 	e.put(ns, hashes)
 	l := e.fetch(ns, hashes, time.Millisecond)
@@ -78,7 +78,7 @@ func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 		func() bool { m := n.Metrics(); return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0 })
 }
 
-// churnRAM writes enough blocks to evict everything that is evictable.
+// churnRAM writes total bytes of new blocks, to evict everything that is evictable.
 func churnRAM(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, total int) {
 	t.Helper()
 	for first := 0; first < total/bytesPerBlock; first += 8 {
@@ -94,19 +94,20 @@ func churnRAM(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, total int) {
 	}
 }
 
-// If the stream breaks while the process lives, its pages stay pinned until the fd socket closes.
+// If the stream breaks while the process lives, the attachment is quarantined: its leased pages
+// stay pinned until the fd socket closes.
 func TestStreamBreaksWhileProcessLives(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{Engine: "broken"})
-	other := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(64<<10, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{Engine: "broken"})
+	other := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(64<<10, onePart)
 	hashes := blockHashes(0, 16)
 	e.put(ns, hashes)
-	r := e.reserve(ns, blockHashes(100, 1), time.Minute)
+	e.reserve(ns, blockHashes(100, 1), time.Minute)
 	l := e.fetch(ns, hashes, time.Millisecond)
 	slots := e.slots(l.GetSlots())
-	e.slotBytes(slots[0])
+	e.slotBytes(slots[0]) // map the extent
 	e.conn.Close()
 	testutil.Eventually(t, "the node notices the broken stream",
 		func() bool { return n.Metrics().OrphanedClients == 1 })
@@ -114,17 +115,18 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 		t.Errorf("%d leases and %d reservations in quarantine, want 1 and 0", m.Leases, m.Reservations)
 	}
 
+	// Its reservation is freed, but its leased pages survive eviction pressure.
 	testutil.Eventually(t, "others can write its half-written block",
 		func() bool { return bytes.Equal(other.put(ns, blockHashes(100, 1)), []byte{committed}) })
 	churnRAM(t, other, ns, 64<<10, 64<<20)
 	for i, s := range slots {
-		if !bytes.Equal(e.slotBytes(s), wantPage(64<<10, hashes[i], 0)) {
+		if !bytes.Equal(e.slotBytes(s), expectedPage(64<<10, hashes[i], 0)) {
 			t.Errorf("page %d changed in quarantine", i)
 		}
 	}
 
 	// The attachment is unusable, even from a new connection.
-	newClient := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, ""))
+	newClient := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, noToken))
 	_, err := newClient.Fetch(
 		t.Context(),
 		&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes)},
@@ -133,7 +135,6 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 		t.Errorf("fetch by an attachment without stream: %v", err)
 	}
 
-	_ = r
 	e.fdConn.Close()
 	testutil.Eventually(t, "the quarantine ends",
 		func() bool { m := n.Metrics(); return m.Leases == 0 && m.OrphanedClients == 0 })
@@ -150,7 +151,7 @@ func TestReattachEndsQuarantine(t *testing.T) {
 
 	n := startNode(t, cfg)
 	e := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
-	ns := e.register(4096, 1)
+	ns := e.register(4096, onePart)
 	e.put(ns, blockHashes(0, 1))
 	e.fetch(ns, blockHashes(0, 1), time.Minute)
 	if err := e.stream.CloseSend(); err != nil {
@@ -170,8 +171,8 @@ func TestReattachEndsQuarantine(t *testing.T) {
 func TestClosingFDConnEndsAttachment(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(4096, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(4096, onePart)
 	e.put(ns, blockHashes(0, 1))
 	e.fetch(ns, blockHashes(0, 1), time.Minute)
 	e.fdConn.Close()
@@ -192,8 +193,8 @@ func TestClosingFDConnEndsAttachment(t *testing.T) {
 func TestRAMFullOfLeases(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 4 << 20})
-	ns := e.register(256<<10, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 4 << 20})
+	ns := e.register(256<<10, onePart)
 	var leases []uint64
 	full := false
 	for first := 0; !full && first < 1000; first++ {
@@ -243,7 +244,7 @@ func TestShutdownNotifiesEngines(t *testing.T) {
 	n := startNode(t, cfg)
 	var engines []*rawEngine
 	for range 60 {
-		engines = append(engines, n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 4096}))
+		engines = append(engines, n.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 4096}))
 	}
 
 	if err := withoutWaiting(t, n.Stop); err != nil {
@@ -276,8 +277,8 @@ func TestStopEndsStreams(t *testing.T) {
 	cfg.ShutdownTimeout = 8 * time.Second
 	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	e := n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 2 << 20})
-	ns := e.register(1<<20, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 2 << 20})
+	ns := e.register(1<<20, onePart)
 	hashes := blockHashes(0, 10)
 	for i := range hashes {
 		e.put(ns, hashes[i:i+1])
@@ -288,7 +289,7 @@ func TestStopEndsStreams(t *testing.T) {
 
 	var streams []grpc.ServerStreamingClient[kvtierv1.ReadPagesResponse]
 	for range 10 {
-		pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), ""))
+		pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), noToken))
 		s, err := pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 		if err == nil {
 			_, err = s.Recv() // then stall, so that the node blocks on flow control
@@ -320,7 +321,7 @@ func TestClientSurvivesRestart(t *testing.T) {
 	cfg := servertest.Config(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -361,19 +362,19 @@ func TestTwoNodesOnOneSocket(t *testing.T) {
 func TestSlotReuseChangesGeneration(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	other := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(childPage, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	other := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(childPageBytes, onePart)
 	hashes := blockHashes(0, 16)
 	e.put(ns, hashes)
 	slots := e.slots(e.fetch(ns, hashes, time.Minute).GetSlots())
-	e.slotBytes(slots[0])
-	n.attachRaw(t, "", &kvtierv1.Hello{PreviousAttachment: e.id}) // a false claim: e is still reading
+	e.slotBytes(slots[0])                                              // map the extent
+	n.attachRaw(t, noToken, &kvtierv1.Hello{PreviousAttachment: e.id}) // a false claim: e is still reading
 	testutil.Eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
-	churnRAM(t, other, ns, childPage, 64<<20)
+	churnRAM(t, other, ns, childPageBytes, 64<<20)
 	lost := 0
 	for i, s := range slots {
-		intact := bytes.Equal(e.slotBytes(s), wantPage(childPage, hashes[i], 0))
+		intact := bytes.Equal(e.slotBytes(s), expectedPage(childPageBytes, hashes[i], 0))
 		sameGeneration := shm.GenerationsOf(e.awaitExtent(uint32(s.Extent)).Bytes()).Load(s.Offset) == s.Generation
 		if !sameGeneration {
 			lost++

@@ -40,7 +40,7 @@ func awaitProblem(t *testing.T, n testNode, text string) (status *admin.Status) 
 
 func TestBadDiskPathsAreRefusedUntouched(t *testing.T) {
 	t.Parallel()
-	other := twoTiers(t)
+	other := ramAndDiskConfig(t)
 	other.NVMeDirs = []string{t.TempDir()}
 	startNode(t, other)
 
@@ -52,7 +52,7 @@ func TestBadDiskPathsAreRefusedUntouched(t *testing.T) {
 		t.Fatal("cannot prepare the disk:", err)
 	}
 
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	before := readTree(t, disk)
 	for second, want := range map[string]string{
 		disk + "/":            "duplicate",
@@ -94,7 +94,7 @@ func (d gatedDisk) Recover(
 // The first attempt to load the index stalls and then fails with a transient error.
 func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	n := startNode(t, cfg)
 	ns, old := overfillRAM(t, n, n.client(t, client.Config{}), 20)
 	if err := n.Stop(); err != nil {
@@ -116,7 +116,7 @@ func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 	n = testNode{servertest.StartLoading(t, cfg, drivers)}
 	awaitProblem(t, n, "is loading its index")
 	c := n.client(t, client.Config{})
-	if _, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1)); err != nil {
+	if _, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart)); err != nil {
 		t.Fatal(err)
 	}
 	wantHits := func(hashes []paging.BlockHash) {
@@ -125,7 +125,7 @@ func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 		if err != nil || l.Usable != len(hashes) {
 			t.Fatalf("fetch: %+v, %v", l, err)
 		}
-		checkLease(t, l, hashes, 1)
+		checkLease(t, l, hashes, onePart)
 	}
 
 	fresh := blockHashes(100, 5)
@@ -142,12 +142,12 @@ func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 
 func TestWriteBudgetIsReportedAndSurvivesARestart(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
-	cfg.NVMeWriteBudget = 32 * diskPage
+	cfg := ramAndDiskConfig(t)
+	cfg.NVMeWriteBudget = 32 * diskPageBytes
 	for run, wantDurable := range []int{32, 0} {
 		n := startNode(t, cfg)
 		c := n.client(t, client.Config{})
-		ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
+		ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -192,7 +192,7 @@ func TestIndexMemoryLimitIsReported(t *testing.T) {
 	cfg.IndexBytes = 1 << 20
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -32,8 +32,8 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// certificate creates a self-signed certificate for 127.0.0.1.
-func certificate(t testing.TB) (config.TLS, *x509.CertPool) {
+// selfSignedCert creates a self-signed certificate for 127.0.0.1.
+func selfSignedCert(t testing.TB) (config.TLS, *x509.CertPool) {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -80,8 +80,8 @@ func certificate(t testing.TB) (config.TLS, *x509.CertPool) {
 // A remote client has the same API, with pages sent over streams.
 func TestStreamedClient(t *testing.T) {
 	t.Parallel()
-	cfg := twoTenants(t)
-	files, pool := certificate(t)
+	cfg := twoTenantsConfig(t)
+	files, pool := selfSignedCert(t)
 	cfg.TLS = files
 	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
@@ -96,7 +96,7 @@ func TestStreamedClient(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	layout := testNamespace(1<<20+4096+17, 2) // two chunks per page, the second one short
+	layout := testNamespace(1<<20+4096+17, twoParts) // two chunks per page, the second one short
 	ns, err := remote.RegisterNamespace(t.Context(), layout)
 	if err != nil {
 		t.Fatal(err)
@@ -121,7 +121,7 @@ func TestStreamedClient(t *testing.T) {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
 
-	checkLease(t, l, hashes, 2)
+	checkLease(t, l, hashes, twoParts)
 
 	// A local client reads the streamed pages in place.
 	local := n.client(t, client.Config{Token: tokenA})
@@ -134,7 +134,7 @@ func TestStreamedClient(t *testing.T) {
 		t.Fatalf("fetch in place: %+v, %v", l, err)
 	}
 
-	checkLease(t, l, hashes, 2)
+	checkLease(t, l, hashes, twoParts)
 
 	// Pins are released shortly after the last page is sent.
 	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.Holds == 0 })
@@ -143,6 +143,7 @@ func TestStreamedClient(t *testing.T) {
 	}
 }
 
+// dialTCP opens a gRPC connection to the node's TCP listener. token may be empty.
 func dialTCP(t testing.TB, n testNode, creds credentials.TransportCredentials, token string) *grpc.ClientConn {
 	t.Helper()
 	opts := []grpc.DialOption{grpc.WithTransportCredentials(creds)}
@@ -157,25 +158,15 @@ func dialTCP(t testing.TB, n testNode, creds credentials.TransportCredentials, t
 	return conn
 }
 
+// Over TCP, the token decides what a caller may do, and TLS is required.
 func TestTCPAuthorization(t *testing.T) {
 	t.Parallel()
-	cfg := twoTenants(t)
-	files, pool := certificate(t)
+	cfg := twoTenantsConfig(t)
+	files, pool := selfSignedCert(t)
 	cfg.TLS = files
 	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	secure := credentials.NewTLS(&tls.Config{RootCAs: pool})
-	lookup := func(conn *grpc.ClientConn) error {
-		_, err := kvtierv1.NewPagesServiceClient(conn).
-			Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
-		return kvstatus.Err(err)
-	}
-
-	status := func(conn *grpc.ClientConn) error {
-		_, err := kvtierv1.NewAdminServiceClient(conn).GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
-		return kvstatus.Err(err)
-	}
-
 	for _, c := range []struct {
 		name  string
 		creds credentials.TransportCredentials
@@ -191,14 +182,15 @@ func TestTCPAuthorization(t *testing.T) {
 		{"no tls", insecure.NewCredentials(), tokenA, paging.ErrUnavailable, paging.ErrUnavailable},
 	} {
 		conn := dialTCP(t, n, c.creds, c.token)
-		if err := lookup(conn); !errors.Is(err, c.pages) {
+		if err := callLookup(t, conn); !errors.Is(err, c.pages) {
 			t.Errorf("%s: lookup: %v, want %v", c.name, err, c.pages)
 		}
-		if err := status(conn); !errors.Is(err, c.admin) {
+		if err := callGetStatus(t, conn); !errors.Is(err, c.admin) {
 			t.Errorf("%s: status: %v, want %v", c.name, err, c.admin)
 		}
 	}
 
+	// Attach needs shared memory, so it works only on the Unix socket.
 	conn := dialTCP(t, n, secure, tokenA)
 	s, err := kvtierv1.NewPagesServiceClient(conn).Attach(t.Context())
 	if err == nil {
@@ -209,7 +201,12 @@ func TestTCPAuthorization(t *testing.T) {
 	}
 
 	// Health checks need no token.
-	h, err := healthv1.NewHealthClient(dialTCP(t, n, secure, "")).Check(t.Context(), &healthv1.HealthCheckRequest{})
+	h, err := healthv1.NewHealthClient(
+		dialTCP(t, n, secure, noToken),
+	).Check(
+		t.Context(),
+		&healthv1.HealthCheckRequest{},
+	)
 	if err != nil || h.GetStatus() != healthv1.HealthCheckResponse_SERVING {
 		t.Errorf("health: %v, %v", h, err)
 	}
@@ -224,7 +221,7 @@ func TestHealthStreamsHaveSeparateLimit(t *testing.T) {
 	n := startNode(t, cfg)
 	refused := 0
 	for range 10 {
-		watcher := healthv1.NewHealthClient(dialTCP(t, n, insecure.NewCredentials(), ""))
+		watcher := healthv1.NewHealthClient(dialTCP(t, n, insecure.NewCredentials(), noToken))
 		for range 12 {
 			s, err := watcher.Watch(t.Context(), &healthv1.HealthCheckRequest{})
 			if err == nil {
@@ -252,14 +249,14 @@ func TestStalledReaderIsCancelledAtDeadline(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	e := n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 4 << 20})
-	ns := e.register(1<<20, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 4 << 20})
+	ns := e.register(1<<20, onePart)
 	hashes := blockHashes(0, 12)
 	for i := range hashes {
 		e.put(ns, hashes[i:i+1])
 	}
 
-	conn := dialTCP(t, n, insecure.NewCredentials(), "")
+	conn := dialTCP(t, n, insecure.NewCredentials(), noToken)
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
 
@@ -291,19 +288,21 @@ func TestBrokenUploads(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	const pageBytes = 8192
-	ns := e.register(pageBytes, 1)
-	pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), ""))
+	ns := e.register(pageBytes, onePart)
+	pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), noToken))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 
+	// chunk returns a message with data at an offset of a page. sum is the whole page's checksum.
 	chunk := func(block, part uint32, offset uint64, data []byte, sum uint64) *kvtierv1.WritePagesRequest {
 		return &kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Chunk{Chunk: &kvtierv1.PageChunk{
 			Block: block, Part: part, Offset: offset, Data: data, PageBytes: pageBytes, Checksum: sum,
 		}}}
 	}
 
+	// upload sends a header and the chunks, and returns the outcome of each block.
 	upload := func(hashes []paging.BlockHash, chunks ...*kvtierv1.WritePagesRequest) ([]byte, error) {
 		s, err := pages.WritePages(ctx)
 		if err != nil {
@@ -326,27 +325,29 @@ func TestBrokenUploads(t *testing.T) {
 	}
 
 	hashes := blockHashes(0, 3)
-	good := func(i int) []byte { return wantPage(pageBytes, hashes[i], 0) }
-	sum := func(i int) uint64 { return paging.Checksum(good(i)) }
+	page := func(i int) []byte { return expectedPage(pageBytes, hashes[i], 0) }
+	checksum := func(i int) uint64 { return paging.Checksum(page(i)) }
 
-	got, err := upload(hashes, chunk(0, 0, 0, good(0), sum(0)), chunk(1, 0, 0, good(1), sum(1)+1),
-		chunk(2, 0, 0, good(2)[:100], sum(2)), chunk(2, 0, 100, good(2)[100:], sum(2)))
+	// A wrong checksum fails only its own block. Block 2 arrives in two chunks.
+	got, err := upload(hashes, chunk(0, 0, 0, page(0), checksum(0)), chunk(1, 0, 0, page(1), checksum(1)+1),
+		chunk(2, 0, 0, page(2)[:100], checksum(2)), chunk(2, 0, 100, page(2)[100:], checksum(2)))
 	corrupt := byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_CORRUPT)
 	if err != nil || !bytes.Equal(got, []byte{committed, corrupt, committed}) {
 		t.Errorf("one page with a wrong checksum: %v, %v", got, err)
 	}
 
+	// A malformed sequence of chunks fails the whole upload.
 	more := blockHashes(10, 2)
 	for name, chunks := range map[string][]*kvtierv1.WritePagesRequest{
-		"truncated page":       {chunk(0, 0, 0, good(0)[:100], 0)},
-		"gap":                  {chunk(0, 0, 0, good(0)[:100], 0), chunk(0, 0, 200, good(0)[200:], 0)},
-		"too long":             {chunk(0, 0, 0, good(0)[:100], 0), chunk(0, 0, 100, good(0), 0)},
-		"blocks out of order":  {chunk(1, 0, 0, good(1), sum(1)), chunk(0, 0, 0, good(0), sum(0))},
-		"unknown block":        {chunk(2, 0, 0, good(0), sum(0))},
-		"unknown part":         {chunk(0, 1, 0, good(0), sum(0))},
+		"truncated page":       {chunk(0, 0, 0, page(0)[:100], 0)},
+		"gap":                  {chunk(0, 0, 0, page(0)[:100], 0), chunk(0, 0, 200, page(0)[200:], 0)},
+		"too long":             {chunk(0, 0, 0, page(0)[:100], 0), chunk(0, 0, 100, page(0), 0)},
+		"blocks out of order":  {chunk(1, 0, 0, page(1), checksum(1)), chunk(0, 0, 0, page(0), checksum(0))},
+		"unknown block":        {chunk(2, 0, 0, page(0), checksum(0))},
+		"unknown part":         {chunk(0, 1, 0, page(0), checksum(0))},
 		"second header":        {{Message: &kvtierv1.WritePagesRequest_Header{Header: &kvtierv1.WritePagesHeader{}}}},
 		"empty chunk":          {chunk(0, 0, 0, nil, 0)},
-		"nonzero first offset": {chunk(0, 0, 5, good(0)[5:], 0)},
+		"nonzero first offset": {chunk(0, 0, 5, page(0)[5:], 0)},
 	} {
 		if _, err := upload(more, chunks...); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v, want invalid", name, err)
@@ -357,6 +358,7 @@ func TestBrokenUploads(t *testing.T) {
 		t.Errorf("%d reservations open, %d corrupt uploads", m.Hierarchy.Reservations, m.RPC.CorruptUploads)
 	}
 
+	// Only the two intact blocks were stored. Tier 2 is RAM.
 	res, err := e.pages.Lookup(e.ctx,
 		&kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(append(hashes, more[0]))})
 	if err != nil || !bytes.Equal(res.GetTiers(), []byte{2, 0, 2, 0}) {

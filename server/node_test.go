@@ -29,6 +29,7 @@ func withoutWaiting(t *testing.T, op func() error) error {
 // testNode is an in-process node.
 type testNode struct{ *servertest.Node }
 
+// startNode runs a node with the default test drivers until the test ends.
 func startNode(t testing.TB, cfg config.Config) testNode {
 	t.Helper()
 	return testNode{servertest.Start(t, cfg, servertest.Drivers())}
@@ -42,6 +43,7 @@ func withLongTimeouts(cfg client.Config) client.Config {
 	return cfg
 }
 
+// client connects a client to the node's socket, and closes it when the test ends.
 func (n testNode) client(t testing.TB, cfg client.Config) *client.Client {
 	t.Helper()
 	cfg.Socket = n.Config.Socket
@@ -58,6 +60,13 @@ func (n testNode) client(t testing.TB, cfg client.Config) *client.Client {
 	return c
 }
 
+// Values for the parts parameter of testNamespace and of the helpers that verify pages.
+const onePart, twoParts = 1, 2
+
+// noToken is the token of a caller that does not authenticate.
+const noToken = ""
+
+// testNamespace returns a namespace of 16-token blocks, each with parts pages of pageBytes.
 func testNamespace(pageBytes uint64, parts int) paging.Namespace {
 	ns := paging.Namespace{Layout: paging.Layout{
 		Model: "m", KVDType: "bf16", Attention: "gqa", Layers: 2, KVHeads: 2, HeadDim: 8, DType: "bf16",
@@ -70,6 +79,7 @@ func testNamespace(pageBytes uint64, parts int) paging.Namespace {
 	return ns
 }
 
+// blockHashes returns the hashes of n consecutive test blocks, starting at number from.
 func blockHashes(from, n int) []paging.BlockHash {
 	hashes := make([]paging.BlockHash, n)
 	for i := range hashes {
@@ -90,12 +100,14 @@ func fillPage(dst []byte, hash paging.BlockHash, part int) {
 	}
 }
 
-func wantPage(n int, hash paging.BlockHash, part int) []byte {
+// expectedPage returns the n bytes that fillPage writes for one part of a block.
+func expectedPage(n int, hash paging.BlockHash, part int) []byte {
 	b := make([]byte, n)
 	fillPage(b, hash, part)
 	return b
 }
 
+// write stores blocks with the contents of fillPage, and returns their outcomes.
 func write(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) []client.Outcome {
 	t.Helper()
 	outcomes, err := c.WriteBlocks(
@@ -122,7 +134,7 @@ func checkLease(t testing.TB, l *client.Lease, hashes []paging.BlockHash, parts 
 			if !ok {
 				t.Fatalf("row %d part %d: no page: %v", row, part, l.Err())
 			}
-			if want := wantPage(len(v.Bytes()), hashes[row], part); !bytes.Equal(v.Bytes(), want) {
+			if want := expectedPage(len(v.Bytes()), hashes[row], part); !bytes.Equal(v.Bytes(), want) {
 				t.Errorf("row %d part %d: wrong bytes", row, part)
 			}
 			if err := v.Close(); err != nil {
@@ -136,11 +148,12 @@ func checkLease(t testing.TB, l *client.Lease, hashes []paging.BlockHash, parts 
 	}
 }
 
+// Written blocks can be looked up and leased, and releasing the lease frees everything.
 func TestWriteAndReadInPlace(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	c := n.client(t, client.Config{Engine: "test"})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(10000, 2))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -165,7 +178,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 		t.Errorf("metrics while leased: %+v", m)
 	}
 
-	checkLease(t, l, hashes, 2)
+	checkLease(t, l, hashes, twoParts)
 	if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Reservations != 0 {
 		t.Errorf("metrics after release: leases %d, bytes %d, reservations %d", m.Leases, m.LeasedBytes, m.Reservations)
 	}
@@ -175,12 +188,12 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	}
 }
 
-// scribble overwrites b.
-func scribble(b []byte, x byte) {
+// fillBytes sets every byte of b to x.
+func fillBytes(b []byte, x byte) {
 	for i := range b {
 		b[i] = x
 	}
 }
 
-// childPage is the page size used by helper processes and the slot reuse test.
-const childPage = 64 << 10
+// childPageBytes is the page size used by helper processes and the slot reuse test.
+const childPageBytes = 64 << 10

@@ -128,7 +128,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	var ns paging.NamespaceID
 	for _, x := range []*client.Client{c, remote} {
 		var err error
-		if ns, err = x.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
+		if ns, err = x.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -136,14 +136,16 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	hashes := blockHashes(0, 20)
 	write(t, c, ns, hashes)
 	testutil.Eventually(t, "the other node sees the blocks",
-		func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) })
+		func() bool { return fetchPrefix(t, remote, ns, hashes, twoParts) == len(hashes) })
 	var record struct{ Cluster string }
 	if b, err := os.ReadFile(filepath.Join(cfg.Dir, "cluster.json")); err != nil || json.Unmarshal(b, &record) != nil {
 		t.Fatal(err)
 	}
 
 	adminClient := other.adminClient(t)
-	state := func() string {
+
+	// describeCluster summarizes the state that noise must not change.
+	describeCluster := func() string {
 		nodes, err := adminClient.Nodes(t.Context())
 		if err != nil {
 			t.Fatal(err)
@@ -159,14 +161,15 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 
 	var before string
 	testutil.Eventually(t, "both nodes have claimed their blocks", func() bool {
-		before = state()
+		before = describeCluster()
 		return strings.Count(before, " up 1 true ") == 2 && strings.Count(before, " 20\n") == 2
 	})
 
 	memory := processBytes()
 
-	const h2 = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-	label := "\xf4" + string(rune(len(record.Cluster))) + record.Cluster
+	// Each listener has its own valid prefaces and its own counter of refusals.
+	const http2Preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+	gossipLabel := "\xf4" + string(rune(len(record.Cluster))) + record.Cluster
 	rpc := func() uint64 { return n.Metrics().RPC.RefusedPeers }
 	http := func() uint64 { return n.Metrics().HTTPRefused }
 	fdConns := func() uint64 { return n.Metrics().FDConnsRefused }
@@ -187,14 +190,32 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		targets []target
 	}{
 		{"gRPC", rpc, []target{
-			{"unix", n.Config.Socket, ""}, {"unix", n.Config.Socket, h2}, {"tcp", n.Addr().String(), ""}, {"tcp", n.Addr().String(), h2},
+			{"unix", n.Config.Socket, ""},
+			{"unix", n.Config.Socket, http2Preface},
+			{"tcp", n.Addr().String(), ""},
+			{"tcp", n.Addr().String(), http2Preface},
 		}},
-		{"HTTP", http, []target{{"tcp", n.HTTPAddr().String(), ""}, {"tcp", n.HTTPAddr().String(), "GET /metrics HTTP/1.1\r\nHost: x\r\n"}}},
-		{"fd socket", fdConns, []target{{"unixpacket", n.Config.FDSocket, ""}, {"unixpacket", n.Config.FDSocket, "KVTH\x01\x00\x01\x00\x10\x00\x00\x00"}}},
-		{"peer port", peers, []target{{"tcp", n.PeerAddr(), ""}, {"tcp", n.PeerAddr(), "kvtp\x01\x24"}}},
+		{"HTTP", http, []target{
+			{"tcp", n.HTTPAddr().String(), ""},
+			{"tcp", n.HTTPAddr().String(), "GET /metrics HTTP/1.1\r\nHost: x\r\n"},
+		}},
+		{"fd socket", fdConns, []target{
+			{"unixpacket", n.Config.FDSocket, ""},
+			{"unixpacket", n.Config.FDSocket, "KVTH\x01\x00\x01\x00\x10\x00\x00\x00"},
+		}},
+		{"peer port", peers, []target{
+			{"tcp", n.PeerAddr(), ""},
+			{"tcp", n.PeerAddr(), "kvtp\x01\x24"},
+		}},
 		{"gossip", gossip, []target{
-			{"tcp", n.GossipAddr(), ""}, {"tcp", n.GossipAddr(), label + "\x06"}, {"tcp", n.GossipAddr(), label + "\x09"}, {"tcp", n.GossipAddr(), label + "\x0a"},
-			{"udp", n.GossipAddr(), ""}, {"udp", n.GossipAddr(), label + "\x04"}, {"udp", n.GossipAddr(), label + "\x07"}, {"udp", n.GossipAddr(), label + "\x09"},
+			{"tcp", n.GossipAddr(), ""},
+			{"tcp", n.GossipAddr(), gossipLabel + "\x06"},
+			{"tcp", n.GossipAddr(), gossipLabel + "\x09"},
+			{"tcp", n.GossipAddr(), gossipLabel + "\x0a"},
+			{"udp", n.GossipAddr(), ""},
+			{"udp", n.GossipAddr(), gossipLabel + "\x04"},
+			{"udp", n.GossipAddr(), gossipLabel + "\x07"},
+			{"udp", n.GossipAddr(), gossipLabel + "\x09"},
 		}},
 	} {
 		countBefore := port.count()
@@ -233,17 +254,17 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		t.Errorf("memory grew by %d bytes, want at most %d", more, allowed)
 	}
 
-	t.Logf("the cluster was\n%s\nand is\n%s", before, state())
+	t.Logf("the cluster was\n%s\nand is\n%s", before, describeCluster())
 
 	// A busy node can briefly drop out of gossip.
-	testutil.Eventually(t, "the cluster state is unchanged", func() bool { return state() == before })
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	if o := e.put(e.register(4096, 1), blockHashes(0, 1)); !bytes.Equal(o, []byte{committed}) {
+	testutil.Eventually(t, "the cluster state is unchanged", func() bool { return describeCluster() == before })
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	if o := e.put(e.register(4096, onePart), blockHashes(0, 1)); !bytes.Equal(o, []byte{committed}) {
 		t.Errorf("after the noise: %v", o)
 	}
 
 	more := blockHashes(100, 10)
 	write(t, c, ns, more)
 	testutil.Eventually(t, "the other node sees the new blocks",
-		func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) })
+		func() bool { return fetchPrefix(t, remote, ns, more, twoParts) == len(more) })
 }

@@ -16,8 +16,8 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// twoTiers returns a configuration with much less RAM than disk.
-func twoTiers(t testing.TB) config.Config {
+// ramAndDiskConfig returns a configuration with much less RAM than disk.
+func ramAndDiskConfig(t testing.TB) config.Config {
 	t.Helper()
 	cfg := servertest.Config(t)
 	cfg.Dir = filepath.Join(filepath.Dir(cfg.Socket), "data")
@@ -27,12 +27,12 @@ func twoTiers(t testing.TB) config.Config {
 	return cfg
 }
 
-const diskPage = 64 << 10
+const diskPageBytes = 64 << 10
 
 // overfillRAM writes more blocks than fit in RAM and waits until they are flushed.
 func overfillRAM(t testing.TB, n testNode, c *client.Client, blocks int) (paging.NamespaceID, []paging.BlockHash) {
 	t.Helper()
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -58,11 +58,11 @@ func awaitOnDisk(t testing.TB, n testNode) {
 
 func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
 	ns, hashes := overfillRAM(t, n, c, 400) // 25 MiB
-	read := func(n testNode) {
+	readAll := func(n testNode) {
 		t.Helper()
 		fromDisk := n.Metrics().Hierarchy.DiskHitBlocks
 		for offset := 0; offset < len(hashes); offset += 50 {
@@ -78,7 +78,7 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 			if err != nil || l.Usable != 50 {
 				t.Fatalf("fetch from block %d: %+v, %v", offset, l, err)
 			}
-			checkLease(t, l, hashes[offset:offset+50], 1)
+			checkLease(t, l, hashes[offset:offset+50], onePart)
 		}
 
 		if n.Metrics().Hierarchy.DiskHitBlocks == fromDisk {
@@ -86,7 +86,7 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 		}
 	}
 
-	read(n)
+	readAll(n)
 	first := n.Metrics()
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
@@ -98,7 +98,7 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the client reattaches", func() bool { return restarted.Metrics().Attachments == 1 })
-	read(restarted)
+	readAll(restarted)
 	if m := restarted.Metrics(); m.Hierarchy.Blocks != first.Hierarchy.Blocks || m.Hierarchy.CorruptPages != 0 {
 		t.Errorf("%d blocks after the restart, %d before", m.Hierarchy.Blocks, first.Hierarchy.Blocks)
 	}
@@ -108,7 +108,7 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 // resident pages.
 func TestFetchFromDiskOnTheStream(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, twoTiers(t))
+	n := startNode(t, ramAndDiskConfig(t))
 	c := n.client(t, client.Config{})
 	ns, hashes := overfillRAM(t, n, c, 300)
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Mode: client.ModeSet})
@@ -135,24 +135,26 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 			m.Fetches, m.RequestedBlocks, m.RAMHitBlocks, m.DiskHitBlocks, m.MissedBlocks)
 	}
 
+	// With a timeout, the fetch waits for the disk and is still counted once.
 	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:100], Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 100 {
 		t.Fatalf("with a timeout: %+v, %v", l, err)
 	}
 
-	checkLease(t, l, hashes[:100], 1)
+	checkLease(t, l, hashes[:100], onePart)
 	if m := n.Metrics().Hierarchy; m.Fetches != 2 {
 		t.Errorf("a fetch from disk was counted %d times, want 1", m.Fetches-1)
 	}
 }
 
+// A durable commit returns only after its blocks are on disk.
 func TestDurableCommit(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	cfg.FlushAfter = time.Hour
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -179,7 +181,7 @@ func TestDurableCommit(t *testing.T) {
 // A durable write of a block that is already in RAM flushes it before returning.
 func TestDurableWriteFlushesExistingBlock(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	cfg.FlushAfter = time.Hour
 	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
@@ -190,13 +192,14 @@ func TestDurableWriteFlushesExistingBlock(t *testing.T) {
 	defer remote.Close()
 
 	for i, c := range []*client.Client{n.client(t, client.Config{}), remote} {
-		ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
+		ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		hashes := blockHashes(100*i, 5)
-		write := func(durable bool, want client.Outcome) {
+		const durable, buffered = true, false
+		checkWrite := func(durable bool, want client.Outcome) {
 			t.Helper()
 			out, err := c.WriteBlocks(t.Context(),
 				client.ReserveRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second},
@@ -207,17 +210,17 @@ func TestDurableWriteFlushesExistingBlock(t *testing.T) {
 			}
 		}
 
-		write(false, client.OutcomeCommitted)
+		checkWrite(buffered, client.OutcomeCommitted)
 		before := n.Metrics().Hierarchy.StoredBlocks
-		write(true, client.OutcomeExists)
+		checkWrite(durable, client.OutcomeExists)
 		if got := n.Metrics().Hierarchy.StoredBlocks - before; got != 5 {
 			t.Errorf("client %d: %d of 5 blocks were flushed before the response", i, got)
 		}
 	}
 }
 
-// makeRoom drops the blocks in RAM, because a prefetch does not evict recently used ones.
-func makeRoom(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
+// dropResidentBlocks drops the blocks in RAM, because a prefetch does not evict recently used ones.
+func dropResidentBlocks(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
 	p, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
 	if err != nil {
@@ -239,11 +242,11 @@ func makeRoom(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []pa
 // A prefetch reports each block once when it is ready, and then completion.
 func TestPrefetch(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, twoTiers(t))
+	n := startNode(t, ramAndDiskConfig(t))
 	c := n.client(t, client.Config{})
 	ns, hashes := overfillRAM(t, n, c, 300)
 	cold := hashes[:20] // written first, evicted first
-	makeRoom(t, c, ns, hashes)
+	dropResidentBlocks(t, c, ns, hashes)
 	p, err := c.Lookup(t.Context(), ns, cold, paging.PartSet{})
 	if err != nil || p.Usable != 20 || p.Tiers[0] != client.TierNVMe {
 		t.Fatalf("lookup: %+v, %v", p, err)
@@ -263,7 +266,7 @@ func TestPrefetch(t *testing.T) {
 		t.Fatalf("fetch with zero timeout: %+v, %v", l, err)
 	}
 
-	checkLease(t, l, cold, 1)
+	checkLease(t, l, cold, onePart)
 	if m := n.Metrics().Hierarchy; m.PrefetchUseful != int64(ticket.Admitted) || m.PrefetchWasted != 0 {
 		t.Errorf("useful %d of %d, wasted %d", m.PrefetchUseful, ticket.Admitted, m.PrefetchWasted)
 	}
@@ -272,12 +275,12 @@ func TestPrefetch(t *testing.T) {
 // A prefetch's pins are released when it is cancelled or its engine detaches.
 func TestPrefetchEnds(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, twoTiers(t))
+	n := startNode(t, ramAndDiskConfig(t))
 	c := n.client(t, client.Config{})
 	ns, hashes := overfillRAM(t, n, c, 300)
-	makeRoom(t, c, ns, hashes)
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	begin := func() uint64 {
+	dropResidentBlocks(t, c, ns, hashes)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	startPrefetch := func() uint64 {
 		res, err := e.pages.Prefetch(e.ctx,
 			&kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns[:], BlockHashes: packHashes(hashes[:10])})
 		if err != nil || res.GetTicket() == 0 {
@@ -286,7 +289,7 @@ func TestPrefetchEnds(t *testing.T) {
 		return res.GetTicket()
 	}
 
-	ticket := begin()
+	ticket := startPrefetch()
 	if _, err := e.pages.Cancel(e.ctx, &kvtierv1.CancelRequest{Attachment: e.id, Ticket: ticket}); err != nil {
 		t.Fatal(err)
 	}
@@ -302,16 +305,18 @@ func TestPrefetchEnds(t *testing.T) {
 		return err == nil && p.Tiers[0] == client.TierNVMe && p.Tiers[9] == client.TierNVMe
 	})
 
-	begin()
+	// A second prefetch ends when the engine disconnects.
+	startPrefetch()
 	e.conn.Close()
 	e.fdConn.Close()
 	testutil.Eventually(t, "nothing is pinned after detaching",
 		func() bool { m := n.Metrics(); return m.Hierarchy.PrefetchPinnedBytes == 0 && m.Prefetches == 0 })
 }
 
+// Retain, Pin, Drop and Demote report one outcome per block.
 func TestRetentionCalls(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, twoTiers(t))
+	n := startNode(t, ramAndDiskConfig(t))
 	c := n.client(t, client.Config{})
 	ns, hashes := overfillRAM(t, n, c, 20)
 	absent := blockHashes(9000, 1)
@@ -327,11 +332,13 @@ func TestRetentionCalls(t *testing.T) {
 		}
 	}
 
-	two := []paging.BlockHash{hashes[0], absent[0]}
-	got, err := c.Retain(t.Context(), ns, two, client.Retention{Priority: 80, TTL: time.Minute})
+	storedAndAbsent := []paging.BlockHash{hashes[0], absent[0]}
+	got, err := c.Retain(t.Context(), ns, storedAndAbsent, client.Retention{Priority: 80, TTL: time.Minute})
 	check("retain", got, err, client.ItemAccepted, client.ItemMissing)
-	got, err = c.Pin(t.Context(), ns, two, time.Minute)
+	got, err = c.Pin(t.Context(), ns, storedAndAbsent, time.Minute)
 	check("pin", got, err, client.ItemAccepted, client.ItemMissing)
+
+	// Dropping a leased block is deferred until its lease ends.
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[1:2], First: 1})
 	if err != nil || l.Usable != 1 {
 		t.Fatal(l, err)
@@ -339,16 +346,17 @@ func TestRetentionCalls(t *testing.T) {
 
 	got, err = c.Drop(t.Context(), ns, hashes[1:3])
 	check("drop", got, err, client.ItemDeferred, client.ItemAccepted)
-	checkLease(t, l, hashes[1:2], 1)
+	checkLease(t, l, hashes[1:2], onePart)
 	got, err = c.Drop(t.Context(), ns, hashes[1:3])
 	check("drop again", got, err, client.ItemMissing, client.ItemMissing)
 	got, err = c.Demote(t.Context(), ns, hashes[5:6], client.TierNone)
 	check("demote", got, err, client.ItemAccepted)
 }
 
+// A second node cannot open a data directory that is in use.
 func TestTwoNodesOnOneDirectory(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	startNode(t, cfg)
 	second := servertest.Config(t)
 	second.Dir = cfg.Dir
@@ -362,10 +370,12 @@ func TestTwoNodesOnOneDirectory(t *testing.T) {
 // When all RAM is leased, a fetch from disk reports no space instead of waiting.
 func TestFetchIntoFullRAM(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
 	ns, hashes := overfillRAM(t, n, c, 400)
+
+	// Lease blocks until RAM is full.
 	var leases []*client.Lease
 	full := false
 	for first := 0; first+20 <= len(hashes) && !full; first += 20 {
@@ -410,10 +420,10 @@ func TestFetchIntoFullRAM(t *testing.T) {
 // after a restart.
 func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 	t.Parallel()
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	salted := testNamespace(diskPage, 1)
+	salted := testNamespace(diskPageBytes, onePart)
 	salted.Salt = []byte("s1")
 	ns, err := c.RegisterNamespace(t.Context(), salted)
 	if err != nil {
@@ -443,8 +453,7 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 	check := func(when string) {
 		t.Helper()
 		own, salt, layout := usable(salted), usable(otherSalt), usable(otherLayout)
-		if own != len(hashes) || salt != 0 ||
-			layout != 0 {
+		if own != len(hashes) || salt != 0 || layout != 0 {
 			t.Errorf("%s: %d of %d blocks under their own salt, %d under another, %d under another layout",
 				when, own, len(hashes), salt, layout)
 		}

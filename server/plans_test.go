@@ -27,7 +27,7 @@ func TestDrainByAnOperator(t *testing.T) {
 	var ns paging.NamespaceID
 	for _, c := range []*client.Client{local, remote} {
 		var err error
-		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
+		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -98,10 +98,10 @@ func TestDrainByAnOperator(t *testing.T) {
 		}
 	}
 
-	if n := fetchPrefix(t, local, ns, hashes, 2); n != 200 {
+	if n := fetchPrefix(t, local, ns, hashes, twoParts); n != 200 {
 		t.Errorf("%d of 200 blocks after the drain", n)
 	}
-	if n := fetchPrefix(t, remote, ns, hashes, 2); n != 200 {
+	if n := fetchPrefix(t, remote, ns, hashes, twoParts); n != 200 {
 		t.Errorf("the drained node serves %d of 200 blocks", n)
 	}
 

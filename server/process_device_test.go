@@ -28,15 +28,16 @@ import (
 // In these tests, engine processes run paged attention in place on the node's HBM pool.
 
 const (
-	devicePool    = 16 << 20
-	decodedBlocks = 6
-	decodeTimes   = 20
+	devicePoolBytes = 16 << 20
+	decodeBlocks    = 6
+	decodeRepeats   = 20
 )
 
-var decodedLayout = gpu.NHD(gpu.BF16, 16, 2, 64)
+var decodeLayout = gpu.NHD(gpu.BF16, 16, 2, 64)
 
-func decodedNamespace() paging.Namespace {
-	return testNamespace(uint64(decodedLayout.PageStride), 1)
+// decodeNamespace returns a namespace with one page of decodeLayout per block.
+func decodeNamespace() paging.Namespace {
+	return testNamespace(uint64(decodeLayout.PageStride), onePart)
 }
 
 // fillKV writes finite keys and values derived from the block hash.
@@ -47,6 +48,7 @@ func fillKV(page []byte, hash paging.BlockHash) {
 	}
 }
 
+// writeKV stores blocks with the contents of fillKV.
 func writeKV(ctx context.Context, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) error {
 	_, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
 		func(row, _ int, dst []byte) error {
@@ -58,9 +60,9 @@ func writeKV(ctx context.Context, c *client.Client, ns paging.NamespaceID, hashe
 
 // decoder runs attention on a device of this process.
 type decoder struct {
-	device gpu.Device
-	stream gpu.Stream
-	own    gpu.Mem
+	device  gpu.Device
+	stream  gpu.Stream
+	scratch gpu.Mem // holds the query and the output
 }
 
 func newDecoder() (*decoder, error) {
@@ -72,24 +74,25 @@ func newDecoder() (*decoder, error) {
 	if d.stream, err = d.device.NewStream(); err != nil {
 		return nil, err
 	}
-	d.own, err = d.device.Alloc(64<<10, gpu.Private)
+	d.scratch, err = d.device.Alloc(64<<10, gpu.Private)
 	return d, err
 }
 
 func (d *decoder) close() error {
-	return errors.Join(d.own.Free(), d.stream.Close(), d.device.Close())
+	return errors.Join(d.scratch.Free(), d.stream.Close(), d.device.Close())
 }
 
-// heldPages is an engine's lease on pool pages. Its views stay valid even after the node dies.
-type heldPages struct {
+// leasedPages is an engine's lease on pool pages. Its views stay valid even after the node dies.
+type leasedPages struct {
 	lease *client.Lease
 	pool  *client.Pool
-	table []int32
+	table []int32 // block table: each page's index in the pool
 	views []client.View
 }
 
-func hold(ctx context.Context, c *client.Client, hashes []paging.BlockHash) (*heldPages, error) {
-	ns, err := c.RegisterNamespace(ctx, decodedNamespace())
+// leaseInHBM fetches blocks into the HBM pool and keeps their lease and views.
+func leaseInHBM(ctx context.Context, c *client.Client, hashes []paging.BlockHash) (*leasedPages, error) {
+	ns, err := c.RegisterNamespace(ctx, decodeNamespace())
 	if err != nil {
 		return nil, err
 	}
@@ -100,7 +103,7 @@ func hold(ctx context.Context, c *client.Client, hashes []paging.BlockHash) (*he
 		return nil, fmt.Errorf("fetched %+v: %w", lease, err)
 	}
 
-	h := &heldPages{lease: lease}
+	h := &leasedPages{lease: lease}
 	if h.pool, err = c.Pool(); err != nil {
 		return nil, err
 	}
@@ -118,15 +121,15 @@ func hold(ctx context.Context, c *client.Client, hashes []paging.BlockHash) (*he
 }
 
 // decode repeatedly runs attention and compares each result with a float64 reference.
-func (d *decoder) decode(ctx context.Context, h *heldPages, hashes []paging.BlockHash) error {
+func (d *decoder) decode(ctx context.Context, h *leasedPages, hashes []paging.BlockHash) error {
 	mapped, err := d.device.Register(h.pool.Memory)
 	if err != nil {
 		return err
 	}
 	defer mapped.Free()
 
-	a := gpu.Attention{
-		Layout:   decodedLayout,
+	attention := gpu.Attention{
+		Layout:   decodeLayout,
 		QHeads:   8,
 		QType:    gpu.FP32,
 		MaxPages: len(hashes),
@@ -134,35 +137,39 @@ func (d *decoder) decode(ctx context.Context, h *heldPages, hashes []paging.Bloc
 		SeqLens:  []int32{int32(16*len(hashes) - 5)},
 	}
 
-	a.PageBytes = decodedLayout.PageStride
-	a.PageStride = h.pool.UnitBytes
-	a.Pages = int(int64(len(h.pool.Memory)) / h.pool.UnitBytes)
-	a.Pool = mapped.Addr()
-	a.Q = d.own.Addr()
-	a.Out = d.own.Addr() + 32<<10
-	q := d.own.Bytes()[:a.QBytes()]
+	attention.PageBytes = decodeLayout.PageStride
+	attention.PageStride = h.pool.UnitBytes
+	attention.Pages = int(int64(len(h.pool.Memory)) / h.pool.UnitBytes)
+	attention.Pool = mapped.Addr()
+	attention.Q = d.scratch.Addr()
+	attention.Out = d.scratch.Addr() + 32<<10
+	q := d.scratch.Bytes()[:attention.QBytes()]
 	r := rand.New(rand.NewPCG(1, 2))
 	for i := 0; i < len(q); i += 4 {
 		gpu.FP32.Store(q[i:], float32(r.NormFloat64()))
 	}
 
-	plain := a // the same pages, stored contiguously
-	plain.Layout = decodedLayout
-	plain.Table = nil
-	plain.Pages = len(hashes)
-	all := make([]byte, decodedLayout.PoolBytes(len(hashes)))
+	reference := attention // the same pages, stored contiguously
+	reference.Layout = decodeLayout
+	reference.Table = nil
+	reference.Pages = len(hashes)
+	pages := make([]byte, decodeLayout.PoolBytes(len(hashes)))
 	for row, hash := range hashes {
-		plain.Table = append(plain.Table, int32(row))
-		fillKV(all[int64(row)*decodedLayout.PageStride:][:decodedLayout.PageStride], hash)
+		reference.Table = append(reference.Table, int32(row))
+		fillKV(pages[int64(row)*decodeLayout.PageStride:][:decodeLayout.PageStride], hash)
 	}
 
-	want := plain.Reference(q, all)
-	for range decodeTimes {
-		err := errors.Join(d.stream.Fill(a.Out, a.OutBytes(), 0xff), d.stream.Launch(&a), gpu.Sync(ctx, d.stream))
+	want := reference.Reference(q, pages)
+	for range decodeRepeats {
+		err := errors.Join(
+			d.stream.Fill(attention.Out, attention.OutBytes(), 0xff),
+			d.stream.Launch(&attention),
+			gpu.Sync(ctx, d.stream),
+		)
 		if err != nil {
 			return err
 		}
-		if rel := gpu.RelativeError(d.own.Bytes()[32<<10:][:a.OutBytes()], want); !(rel < 3e-6) {
+		if rel := gpu.RelativeError(d.scratch.Bytes()[32<<10:][:attention.OutBytes()], want); !(rel < 3e-6) {
 			return fmt.Errorf("relative error %.2g", rel)
 		}
 	}
@@ -173,24 +180,25 @@ func (d *decoder) decode(ctx context.Context, h *heldPages, hashes []paging.Bloc
 type decodingEngine struct {
 	*client.Client
 	*decoder
-	holds []*heldPages
+	leases []*leasedPages
 }
 
-// execute runs one command from the parent.
+// execute runs one command from the parent. "attach" first leases the pages in the node's current
+// pool. Every command then decodes over all leases and prints "right" and their number.
 func (e *decodingEngine) execute(ctx context.Context, line string) error {
 	if strings.TrimSpace(line) == "attach" {
 		if err := e.Ready(ctx); err != nil {
 			return err
 		}
-		h, err := hold(ctx, e.Client, blockHashes(0, decodedBlocks))
+		h, err := leaseInHBM(ctx, e.Client, blockHashes(0, decodeBlocks))
 		if err != nil {
 			return err
 		}
-		e.holds = append(e.holds, h)
+		e.leases = append(e.leases, h)
 	}
 
-	for i, h := range e.holds {
-		if err := e.decode(ctx, h, blockHashes(0, decodedBlocks)); err != nil {
+	for i, h := range e.leases {
+		if err := e.decode(ctx, h, blockHashes(0, decodeBlocks)); err != nil {
 			return fmt.Errorf("pool %d: %w", i, err)
 		}
 		for _, v := range h.views {
@@ -199,10 +207,11 @@ func (e *decodingEngine) execute(ctx context.Context, line string) error {
 			}
 		}
 	}
-	fmt.Println("right", len(e.holds))
+	fmt.Println("right", len(e.leases))
 	return nil
 }
 
+// runDecoding runs a decodingEngine that executes commands from standard input until it closes.
 func runDecoding(socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), childLife)
 	defer cancel()
@@ -219,12 +228,12 @@ func runDecoding(socket string) error {
 		return err
 	}
 
-	h, err := hold(ctx, c, blockHashes(0, decodedBlocks))
+	h, err := leaseInHBM(ctx, c, blockHashes(0, decodeBlocks))
 	if err != nil {
 		return err
 	}
 
-	e := &decodingEngine{c, d, []*heldPages{h}}
+	e := &decodingEngine{c, d, []*leasedPages{h}}
 	fmt.Println("ready")
 	for in := bufio.NewReader(os.Stdin); ; {
 		line, err := in.ReadString('\n')
@@ -240,8 +249,8 @@ func runDecoding(socket string) error {
 	}
 }
 
-// runFenced keeps a process alive with a lease that is either waiting for a fence that never fires,
-// or whose fd socket has been closed.
+// runFenced keeps a process alive with a lease whose release is deferred. In mode "fenced", it
+// waits for a fence that never fires. In mode "unfinished", the process has closed its sockets.
 func runFenced(mode, socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), childLife)
 	defer cancel()
@@ -256,7 +265,7 @@ func runFenced(mode, socket string) error {
 	}
 	defer c.Close()
 
-	h, err := hold(ctx, c, blockHashes(0, decodedBlocks))
+	h, err := leaseInHBM(ctx, c, blockHashes(0, decodeBlocks))
 	if err != nil {
 		return err
 	}
@@ -305,7 +314,7 @@ func broadcast(t *testing.T, command, want string, engines ...*child) {
 		fmt.Fprintln(e.in, command)
 	}
 	for i, e := range engines {
-		if line := e.line(t); line != want {
+		if line := e.readLine(t); line != want {
 			t.Fatalf("engine %d printed %q, want %q", i, line, want)
 		}
 	}
@@ -322,20 +331,22 @@ func TestEnginesSurviveNodeKill(t *testing.T) {
 	}
 	defer writer.Close()
 
-	ns, err := writer.RegisterNamespace(t.Context(), decodedNamespace())
+	ns, err := writer.RegisterNamespace(t.Context(), decodeNamespace())
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	var engines []*child
 	for range 2 {
-		if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodedBlocks)); err != nil {
+		if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodeBlocks)); err != nil {
 			t.Fatal(err)
 		}
 		engines = append(engines, startChild(t, "decoding", cfg.Socket))
 	}
 
 	broadcast(t, "decode", "right 1", engines...)
+
+	// Each restart adds one pool to those that the engines decode over.
 	for round := range 2 {
 		node.signal(t, syscall.SIGKILL)
 		if err := node.cmd.Wait(); err == nil {
@@ -347,11 +358,11 @@ func TestEnginesSurviveNodeKill(t *testing.T) {
 		if err := writer.Ready(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := writer.RegisterNamespace(t.Context(), decodedNamespace()); err != nil {
+		if _, err := writer.RegisterNamespace(t.Context(), decodeNamespace()); err != nil {
 			t.Fatal(err)
 		}
 
-		if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodedBlocks)); err != nil {
+		if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodeBlocks)); err != nil {
 			t.Fatal(err)
 		}
 		broadcast(t, "attach", fmt.Sprint("right ", round+2), engines...)
@@ -362,24 +373,24 @@ func TestEnginesSurviveNodeKill(t *testing.T) {
 // released and the other continues.
 func TestTwoEnginesOnOnePool(t *testing.T) {
 	cfg := servertest.Config(t)
-	cfg.HBMBytes = devicePool
+	cfg.HBMBytes = devicePoolBytes
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{DevicePool: true})
-	ns, err := c.RegisterNamespace(t.Context(), decodedNamespace())
+	ns, err := c.RegisterNamespace(t.Context(), decodeNamespace())
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if err := writeKV(t.Context(), c, ns, blockHashes(0, decodedBlocks)); err != nil {
+	if err := writeKV(t.Context(), c, ns, blockHashes(0, decodeBlocks)); err != nil {
 		t.Fatal(err)
 	}
 
-	victim := n.child(t, "decoding")
-	survivor := n.child(t, "decoding")
+	victim := n.startEngine(t, "decoding")
+	survivor := n.startEngine(t, "decoding")
 	broadcast(t, "decode", "right 1", victim, survivor)
 	churnPool := func(from int) { // more than fits in the pool
 		t.Helper()
-		for first := from; first < from+2*devicePool/int(decodedLayout.PageStride); first += 256 {
+		for first := from; first < from+2*devicePoolBytes/int(decodeLayout.PageStride); first += 256 {
 			hashes := blockHashes(first, 256)
 			if err := writeKV(t.Context(), c, ns, hashes); err != nil {
 				t.Fatal(err)
@@ -396,20 +407,22 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 		}
 	}
 
+	// Both engines decode while other blocks churn through the pool.
 	for _, e := range []*child{victim, survivor} {
 		fmt.Fprintln(e.in, "decode")
 	}
 
 	churnPool(1000)
-	if n.Metrics().Hierarchy.DeviceBlocks >= 2*devicePool/decodedLayout.PageStride || n.Metrics().Leases != 2 {
+	if n.Metrics().Hierarchy.DeviceBlocks >= 2*devicePoolBytes/decodeLayout.PageStride || n.Metrics().Leases != 2 {
 		t.Errorf("%d blocks in HBM and %d leases; want evictions, with the leases kept",
 			n.Metrics().Hierarchy.DeviceBlocks, n.Metrics().Leases)
 	}
 
-	if line := survivor.line(t); line != "right 1" {
+	if line := survivor.readLine(t); line != "right 1" {
 		t.Errorf("second engine: %q", line)
 	}
 
+	// Kill one engine in the middle of decoding.
 	fmt.Fprintln(victim.in, strings.Repeat("decode\n", 100))
 	victim.signal(t, syscall.SIGKILL)
 	testutil.Eventually(t, "the lease of the dead engine ends", func() bool {
@@ -419,7 +432,7 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 
 	fmt.Fprintln(survivor.in, "decode")
 	churnPool(10000)
-	if line := survivor.line(t); line != "right 1" {
+	if line := survivor.readLine(t); line != "right 1" {
 		t.Errorf("surviving engine: %q", line)
 	}
 }
@@ -428,15 +441,15 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 // process exits.
 func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 	cfg := servertest.Config(t)
-	cfg.HBMBytes = devicePool
+	cfg.HBMBytes = devicePoolBytes
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{DevicePool: true})
-	ns, err := c.RegisterNamespace(t.Context(), decodedNamespace())
+	ns, err := c.RegisterNamespace(t.Context(), decodeNamespace())
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if err := writeKV(t.Context(), c, ns, blockHashes(0, decodedBlocks)); err != nil {
+	if err := writeKV(t.Context(), c, ns, blockHashes(0, decodeBlocks)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -444,7 +457,7 @@ func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 		"unfinished": func(m *metrics.Snapshot) bool { return m.OrphanedClients == 1 },
 		"fenced":     func(m *metrics.Snapshot) bool { return m.FencedLeases == 1 },
 	} {
-		engine := n.child(t, mode)
+		engine := n.startEngine(t, mode)
 		testutil.Eventually(t, mode+": the release is deferred", func() bool { m := n.Metrics(); return isWaiting(&m) })
 		hashes := blockHashes(1000, 256)
 		for range 5 { // give a premature release time to happen

@@ -27,7 +27,7 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(os.Remove(f.Name()), f.Truncate(int64(len(hashes)*childPage))); err != nil {
+	if err := errors.Join(os.Remove(f.Name()), f.Truncate(int64(len(hashes)*childPageBytes))); err != nil {
 		return err
 	}
 
@@ -35,9 +35,9 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 		Namespace: ns,
 		File:      f,
 		Host:      true,
-		Bytes:     int64(len(hashes) * childPage),
+		Bytes:     int64(len(hashes) * childPageBytes),
 		Blocks:    len(hashes),
-		Parts:     []client.RegionPart{{BlockStride: childPage}},
+		Parts:     []client.RegionPart{{BlockStride: childPageBytes}},
 	})
 	if err != nil {
 		return err
@@ -103,11 +103,11 @@ func rowsOpen(t *testing.T) (n int) {
 // Killing an engine during a region copy frees all its resources, including its memory file.
 func TestEngineKilledWhileRowsAreCopied(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(childPage, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(childPageBytes, onePart)
 	e.put(ns, blockHashes(0, 16))
 	for range rounds(t, 5) {
-		c := n.child(t, "copying")
+		c := n.startEngine(t, "copying")
 		if rowsOpen(t) != 1 {
 			t.Errorf("the node has %d descriptors of the engine's memory", rowsOpen(t))
 		}

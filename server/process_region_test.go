@@ -44,16 +44,16 @@ func runRegion(socket string) error {
 	}
 	defer c.Close()
 
-	if _, err := hold(ctx, c, blockHashes(0, decodedBlocks)); err != nil {
+	if _, err := leaseInHBM(ctx, c, blockHashes(0, decodeBlocks)); err != nil {
 		return err
 	}
 
-	ns, err := c.RegisterNamespace(ctx, decodedNamespace())
+	ns, err := c.RegisterNamespace(ctx, decodeNamespace())
 	if err != nil {
 		return err
 	}
 
-	page := decodedLayout.PageStride
+	page := decodeLayout.PageStride
 	memory, err := shm.CreateStaging(killedRegion, 16*page)
 	if err != nil {
 		return err
@@ -102,11 +102,11 @@ func runRegion(socket string) error {
 // Killing an engine frees its leases, its device staging and the mapping of its region.
 func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 	cfg := servertest.Config(t)
-	cfg.HBMBytes = devicePool
+	cfg.HBMBytes = devicePoolBytes
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{DevicePool: true})
-	ns, err := c.RegisterNamespace(t.Context(), decodedNamespace())
-	if err := errors.Join(err, writeKV(t.Context(), c, ns, blockHashes(0, decodedBlocks))); err != nil {
+	ns, err := c.RegisterNamespace(t.Context(), decodeNamespace())
+	if err := errors.Join(err, writeKV(t.Context(), c, ns, blockHashes(0, decodeBlocks))); err != nil {
 		t.Fatal(err)
 	}
 
@@ -120,7 +120,7 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 	}
 
 	before := n.Metrics().HBM.HeldBytes
-	engine := n.child(t, "region")
+	engine := n.startEngine(t, "region")
 	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 || !mapped() {
 		t.Fatalf("%d bytes held with device staging, %d before; region mapped: %v", held, before, mapped())
 	}

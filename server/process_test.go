@@ -48,6 +48,7 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
+// subprocessEnv marks a process that inSubprocess started for a single test.
 const subprocessEnv = "KVTIER_SERVER_TEST_ALONE"
 
 // inSubprocess reports whether the test runs in its own process. If not, it reruns the test in one.
@@ -75,9 +76,9 @@ const (
 )
 
 // runNode runs a node, optionally with an HBM tier, until standard input closes.
-func runNode(socket string, device units.Size) error {
+func runNode(socket string, hbmBytes units.Size) error {
 	ctx, cancel := context.WithCancel(context.Background())
-	cfg := config.Config{Socket: socket, HTTPListen: config.Off, RAMBytes: 256 << 20, HBMBytes: device}
+	cfg := config.Config{Socket: socket, HTTPListen: config.Off, RAMBytes: 256 << 20, HBMBytes: hbmBytes}
 	s, err := server.Open(ctx, cfg, server.Options{Drivers: servertest.Drivers()})
 	if err != nil {
 		cancel()
@@ -92,8 +93,9 @@ func runNode(socket string, device units.Size) error {
 	return s.Serve(ctx)
 }
 
-// runChild attaches, performs the mode's action and prints "ready". After a line of input it
-// verifies the pages it holds.
+// runChild runs a helper process. what is the value of childEnv. In the modes that have no function
+// of their own, it attaches as an engine, takes the mode's leases or reservations and prints
+// "ready". After a line of input it verifies the pages it holds.
 func runChild(what string) error {
 	mode, socket, _ := strings.Cut(what, " ")
 	switch mode {
@@ -102,7 +104,7 @@ func runChild(what string) error {
 	case "locker":
 		return runLocker(socket)
 	case "device-node":
-		return runNode(socket, devicePool)
+		return runNode(socket, devicePoolBytes)
 	case "decoding":
 		return runDecoding(socket)
 	case "region":
@@ -120,7 +122,7 @@ func runChild(what string) error {
 	}
 	defer c.Close()
 
-	ns, err := c.RegisterNamespace(ctx, testNamespace(childPage, 1))
+	ns, err := c.RegisterNamespace(ctx, testNamespace(childPageBytes, onePart))
 	if err != nil {
 		return err
 	}
@@ -162,7 +164,7 @@ func runChild(what string) error {
 	lost := 0
 	wrong := 0
 	for i, v := range views {
-		same := bytes.Equal(v.Bytes(), wantPage(childPage, hashes[i], 0))
+		same := bytes.Equal(v.Bytes(), expectedPage(childPageBytes, hashes[i], 0))
 		switch err := v.Close(); {
 		case errors.Is(err, paging.ErrLost):
 			lost++
@@ -183,11 +185,13 @@ type child struct {
 	out *bufio.Reader
 }
 
-func (n testNode) child(t testing.TB, mode string) *child {
+// startEngine starts a helper process that connects to this node. See runChild for the modes.
+func (n testNode) startEngine(t testing.TB, mode string) *child {
 	t.Helper()
 	return startChild(t, mode, n.Config.Socket)
 }
 
+// startChild starts a helper process in the given mode and waits until it prints "ready".
 func startChild(t testing.TB, mode, socket string) *child {
 	t.Helper()
 	cmd := exec.Command(os.Args[0])
@@ -213,13 +217,14 @@ func startChild(t testing.TB, mode, socket string) *child {
 		_ = cmd.Wait()
 	})
 
-	if line := c.line(t); line != "ready" {
+	if line := c.readLine(t); line != "ready" {
 		t.Fatalf("child %s printed %q", mode, line)
 	}
 	return c
 }
 
-func (c *child) line(t testing.TB) string {
+// readLine returns the next line that the child prints.
+func (c *child) readLine(t testing.TB) string {
 	t.Helper()
 	s, err := c.out.ReadString('\n')
 	if err != nil {
@@ -239,17 +244,18 @@ func (c *child) signal(t testing.TB, s os.Signal) {
 // its work.
 func TestEngineKilled(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(childPage, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(childPageBytes, onePart)
 	e.put(ns, blockHashes(0, 16))
 	base := n.Metrics()
 	maps := stagingMaps(t)
 	for range rounds(t, 3) {
 		for _, mode := range []string{"reading", "filling", "mapped"} {
-			c := n.child(t, mode)
+			c := n.startEngine(t, mode)
 			held := n.Metrics()
-			if (mode == "reading" && held.Leases == 0) || (mode == "filling" && held.Reservations == 0) ||
-				held.Attachments != 2 {
+			missingLease := mode == "reading" && held.Leases == 0
+			missingReservation := mode == "filling" && held.Reservations == 0
+			if missingLease || missingReservation || held.Attachments != 2 {
 				t.Errorf("%s: %d leases, %d reservations, %d attachments before the kill",
 					mode, held.Leases, held.Reservations, held.Attachments)
 			}
@@ -283,13 +289,13 @@ func stagingMaps(t testing.TB) int {
 // when resumed, or learns that the lease was lost.
 func TestEngineStopped(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(childPage, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(childPageBytes, onePart)
 	e.put(ns, blockHashes(0, 16))
-	c := n.child(t, "stopped")
+	c := n.startEngine(t, "stopped")
 	c.signal(t, syscall.SIGSTOP)
 	testutil.Eventually(t, "the lease is overdue", func() bool { return n.Metrics().OverdueLeases == 1 })
-	churnRAM(t, e, ns, childPage, 64<<20)
+	churnRAM(t, e, ns, childPageBytes, 64<<20)
 	if m := n.Metrics(); m.Leases != 1 || m.Hierarchy.EvictedBlocks == 0 {
 		t.Errorf("%d leases, %d blocks evicted: want its lease kept under pressure",
 			m.Leases, m.Hierarchy.EvictedBlocks)
@@ -297,7 +303,7 @@ func TestEngineStopped(t *testing.T) {
 
 	c.signal(t, syscall.SIGCONT)
 	fmt.Fprintln(c.in)
-	if line := c.line(t); line != "right 16 lost 0 wrong 0" {
+	if line := c.readLine(t); line != "right 16 lost 0 wrong 0" {
 		t.Errorf("the engine printed %q", line)
 	}
 	testutil.Eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
@@ -314,7 +320,7 @@ func TestNodeKilled(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, 1))
+		ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, onePart))
 		if err != nil {
 			t.Fatalf("round %d: %v", round, err)
 		}
@@ -367,7 +373,7 @@ func runLocker(path string) error {
 // A lock held by a live process blocks startup, and the error names the process. A lock file left
 // by a crash does not.
 func TestLockHeldByAnotherProcess(t *testing.T) {
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	files := []string{cfg.Dir, cfg.Socket + ".lock"}
 	if err := startNode(t, cfg).Stop(); err != nil { // populate the directory
 		t.Fatal(err)
@@ -387,7 +393,9 @@ func TestLockHeldByAnotherProcess(t *testing.T) {
 			t.Fatal(errors.Join(errors.New(f+": opened under the lock of another process"), s.Close()))
 		}
 
-		for _, want := range []string{f + " is locked", fmt.Sprintf("(pid %d)", locker.cmd.Process.Pid), "stop that node"} {
+		for _, want := range []string{
+			f + " is locked", fmt.Sprintf("(pid %d)", locker.cmd.Process.Pid), "stop that node",
+		} {
 			if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), want) {
 				t.Errorf("%s: %v, want %q", f, err, want)
 			}
@@ -400,8 +408,9 @@ func TestLockHeldByAnotherProcess(t *testing.T) {
 		_ = locker.cmd.Wait() // it was killed
 	}
 
+	// With the lockers killed, the node starts, and its own lock blocks a second node.
 	n := startNode(t, cfg)
-	again := twoTiers(t)
+	again := ramAndDiskConfig(t)
 	again.Dir = cfg.Dir
 	_, err := server.Open(t.Context(), again, server.Options{Drivers: servertest.Drivers()})
 	if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), fmt.Sprintf("(pid %d)", os.Getpid())) {
@@ -419,7 +428,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 		return
 	}
 
-	cfg := twoTiers(t)
+	cfg := ramAndDiskConfig(t)
 	cfg.NVMeBytes = 32 << 20
 	if err := os.Mkdir(cfg.Dir, 0o700); err != nil {
 		t.Fatal(err)
@@ -436,8 +445,9 @@ func TestStartOnAFullDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	ballast := filepath.Join(cfg.Dir, "nvme", "LOCK") // a name that the node tolerates
-	f, err := os.OpenFile(ballast, os.O_WRONLY, 0)
+	// Fill the file system while the node is stopped.
+	fillerFile := filepath.Join(cfg.Dir, "nvme", "LOCK") // a name that the node tolerates
+	f, err := os.OpenFile(fillerFile, os.O_WRONLY, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -453,6 +463,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The node starts, bypasses the disk and serves new blocks from RAM.
 	n = startNode(t, cfg)
 	m := n.Metrics()
 	if m.NVMe.State != tier.Bypass ||
@@ -461,7 +472,11 @@ func TestStartOnAFullDisk(t *testing.T) {
 	}
 
 	c = n.client(t, client.Config{})
-	if again, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1)); err != nil || again != ns {
+	if again, err := c.RegisterNamespace(
+		t.Context(),
+		testNamespace(diskPageBytes, onePart),
+	); err != nil ||
+		again != ns {
 		t.Fatal(again, err)
 	}
 
@@ -472,16 +487,17 @@ func TestStartOnAFullDisk(t *testing.T) {
 		t.Fatalf("fetch from RAM: %+v, %v", l, err)
 	}
 
-	checkLease(t, l, more, 1)
-	if err := errors.Join(l.Release(t.Context()), c.Close(), n.Stop(), os.Truncate(ballast, 0)); err != nil {
+	checkLease(t, l, more, onePart)
+	if err := errors.Join(l.Release(t.Context()), c.Close(), n.Stop(), os.Truncate(fillerFile, 0)); err != nil {
 		t.Fatal(err)
 	}
 
+	// The filler file is empty again, so the original blocks are back.
 	n = startNode(t, cfg)
 	c = n.client(t, client.Config{})
 	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second})
 	if err != nil || l.Usable != len(hashes) {
 		t.Fatalf("fetch after freeing space: %+v, %v", l, err)
 	}
-	checkLease(t, l, hashes, 1)
+	checkLease(t, l, hashes, onePart)
 }

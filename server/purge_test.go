@@ -21,7 +21,7 @@ import (
 
 const purgedPageBytes = 10000
 
-// purgeEngine is a client with one namespace that is purged and one that is kept.
+// purgeEngine connects a client and registers both namespaces.
 type purgeEngine struct {
 	*client.Client
 	purged, kept paging.NamespaceID
@@ -31,7 +31,7 @@ func (n testNode) purgeEngine(t *testing.T) purgeEngine {
 	t.Helper()
 	e := purgeEngine{Client: n.client(t, client.Config{Engine: "test"})}
 	for model, id := range map[string]*paging.NamespaceID{"purged": &e.purged, "kept": &e.kept} {
-		ns := testNamespace(purgedPageBytes, 1)
+		ns := testNamespace(purgedPageBytes, onePart)
 		ns.Layout.Model = model
 
 		var err error
@@ -42,6 +42,7 @@ func (n testNode) purgeEngine(t *testing.T) purgeEngine {
 	return e
 }
 
+// writeDurably stores new blocks and waits until they are on disk.
 func (e purgeEngine) writeDurably(t *testing.T, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
 	fill := func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil }
@@ -62,7 +63,7 @@ func (n testNode) segmentsContain(t *testing.T, hashes []paging.BlockHash) (foun
 			t.Fatal(err)
 		}
 		for _, hash := range hashes {
-			found = found || bytes.Contains(data, wantPage(64, hash, 0))
+			found = found || bytes.Contains(data, expectedPage(64, hash, 0))
 		}
 	}
 	return found
@@ -78,6 +79,7 @@ func awaitPurge(t *testing.T, a *admin.Client, states ...string) {
 	})
 }
 
+// A purge erases a model's bytes from disk. Other models and later writes survive a restart.
 func TestPurgeOnAStandaloneNode(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
@@ -111,15 +113,16 @@ func TestPurgeOnAStandaloneNode(t *testing.T) {
 
 	e = startNode(t, cfg).purgeEngine(t)
 	hits := []int{
-		fetchPrefix(t, e.Client, e.purged, stored, 1),
-		fetchPrefix(t, e.Client, e.purged, later, 1),
-		fetchPrefix(t, e.Client, e.kept, kept, 1),
+		fetchPrefix(t, e.Client, e.purged, stored, onePart),
+		fetchPrefix(t, e.Client, e.purged, later, onePart),
+		fetchPrefix(t, e.Client, e.kept, kept, onePart),
 	}
 	if !slices.Equal(hits, []int{0, 4, 4}) {
 		t.Errorf("purged, later and unrelated blocks have %v hits after a restart", hits)
 	}
 }
 
+// A node that is down during a purge carries it out when it returns.
 func TestPurgeReachesANodeThatReturns(t *testing.T) {
 	t.Parallel()
 	var nodes []testNode
@@ -133,10 +136,11 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 	a := nodes[0].adminClient(t)
 	first, second, third := nodes[0].purgeEngine(t), nodes[1].purgeEngine(t), nodes[2].purgeEngine(t)
 
+	// Nodes b and c hold blocks of the purged model, and each model has one session.
 	hashes := blockHashes(0, 4)
 	third.writeDurably(t, third.purged, hashes)
 	testutil.Eventually(t, "a peer has copied the blocks",
-		func() bool { return fetchPrefix(t, second.Client, second.purged, hashes, 1) == 4 })
+		func() bool { return fetchPrefix(t, second.Client, second.purged, hashes, onePart) == 4 })
 	for name, ns := range map[string]paging.NamespaceID{"purged": first.purged, "kept": first.kept} {
 		s, err := first.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns})
 		if err != nil {
@@ -145,6 +149,7 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 		s.Close()
 	}
 
+	// Purge while node c is stopped.
 	testutil.Eventually(t, "the cluster tolerates a failure", func() bool {
 		status, err := a.Status(t.Context())
 		return err == nil && status.Cluster.Voters == 3
@@ -159,7 +164,9 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 
 	list, err := a.Namespaces(t.Context(), paging.Selector{})
 	if err != nil || len(list.Namespaces) != 2 || list.Namespaces[0].Sessions != 1 ||
-		list.Namespaces[1].StorageUsage != (admin.StorageUsage{}) || !slices.Equal(list.UnreachableNodes, []string{"c"}) {
+		list.Namespaces[1].StorageUsage != (admin.StorageUsage{}) || !slices.Equal(
+		list.UnreachableNodes, []string{"c"},
+	) {
 		t.Errorf("namespaces after the purge: %+v, %v", list, err)
 	}
 	records, err := a.Audit(t.Context(), time.Time{}, 100)
@@ -167,18 +174,19 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 		t.Errorf("audit log: %+v, %v", records, err)
 	}
 
+	// Node c purges on its return. The same blocks can then be cached again.
 	nodes[2] = startNode(t, nodes[2].Config)
 	third = nodes[2].purgeEngine(t)
 	awaitPurge(t, a, admin.PurgeDone, admin.PurgeDone, admin.PurgeDone)
 	for i, e := range []purgeEngine{first, second, third} {
-		if got := fetchPrefix(t, e.Client, e.purged, hashes, 1); got != 0 || nodes[i].segmentsContain(t, hashes) {
+		if got := fetchPrefix(t, e.Client, e.purged, hashes, onePart); got != 0 || nodes[i].segmentsContain(t, hashes) {
 			t.Errorf("node %d has %d purged blocks, or their bytes", i, got)
 		}
 	}
 
 	third.writeDurably(t, third.purged, hashes)
 	testutil.Eventually(t, "the nodes share the new generation",
-		func() bool { return fetchPrefix(t, first.Client, first.purged, hashes, 1) == 4 })
+		func() bool { return fetchPrefix(t, first.Client, first.purged, hashes, onePart) == 4 })
 
 	// A node that restarts without a quorum does not know the other nodes, so it cannot vouch for them.
 	for _, n := range nodes {

@@ -24,11 +24,12 @@ type rawEngine struct {
 	conn   *grpc.ClientConn
 	pages  kvtierv1.PagesServiceClient
 	stream grpc.BidiStreamingClient[kvtierv1.AttachRequest, kvtierv1.AttachResponse]
-	id     []byte
+	id     []byte // attachment ID
 	fdConn *shm.FDConn
 	mapped map[paging.ExtentID]*shm.Memory
 }
 
+// dialRaw opens a gRPC connection to a Unix socket. token may be empty.
 func dialRaw(t testing.TB, socket, token string) *grpc.ClientConn {
 	t.Helper()
 	opts := []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
@@ -43,6 +44,7 @@ func dialRaw(t testing.TB, socket, token string) *grpc.ClientConn {
 	return conn
 }
 
+// bearer sends a token with every call.
 type bearer string
 
 func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
@@ -139,6 +141,7 @@ func (e *rawEngine) slotBytes(s paging.Slot) []byte {
 	return e.awaitExtent(uint32(s.Extent)).Bytes()[s.Offset : s.Offset+uint64(s.Bytes)]
 }
 
+// register registers testNamespace(pageBytes, parts) and returns its ID.
 func (e *rawEngine) register(pageBytes uint64, parts int) []byte {
 	e.t.Helper()
 	res, err := e.pages.RegisterNamespace(e.ctx,
@@ -149,6 +152,7 @@ func (e *rawEngine) register(pageBytes uint64, parts int) []byte {
 	return res.GetNamespaceId()
 }
 
+// wireLayout returns the layout of testNamespace as a protobuf message.
 func wireLayout(pageBytes uint64, parts int) *kvtierv1.Layout {
 	l := testNamespace(pageBytes, parts).Layout
 	out := &kvtierv1.Layout{
@@ -174,6 +178,7 @@ func wireLayout(pageBytes uint64, parts int) *kvtierv1.Layout {
 	return out
 }
 
+// packHashes concatenates hashes, as requests carry them.
 func packHashes(hashes []paging.BlockHash) []byte {
 	var b []byte
 	for _, n := range hashes {
@@ -182,6 +187,7 @@ func packHashes(hashes []paging.BlockHash) []byte {
 	return b
 }
 
+// reserve reserves blocks for ttl, waiting at most 10 ms for space.
 func (e *rawEngine) reserve(ns []byte, hashes []paging.BlockHash, ttl time.Duration) *kvtierv1.ReserveResponse {
 	e.t.Helper()
 	res, err := e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
@@ -197,6 +203,7 @@ func (e *rawEngine) reserve(ns []byte, hashes []paging.BlockHash, ttl time.Durat
 	return res
 }
 
+// commit commits a whole reservation and returns one outcome byte per block.
 func (e *rawEngine) commit(reservation []byte) []byte {
 	e.t.Helper()
 	res, err := e.pages.Commit(e.ctx, &kvtierv1.CommitRequest{Attachment: e.id, Reservation: reservation})
@@ -225,6 +232,7 @@ func (e *rawEngine) put(ns []byte, hashes []paging.BlockHash) []byte {
 	return e.commit(r.GetReservation())
 }
 
+// fetch leases blocks for ttl.
 func (e *rawEngine) fetch(ns []byte, hashes []paging.BlockHash, ttl time.Duration) *kvtierv1.FetchResponse {
 	e.t.Helper()
 	res, err := e.pages.Fetch(
@@ -242,6 +250,7 @@ func (e *rawEngine) fetch(ns []byte, hashes []paging.BlockHash, ttl time.Duratio
 	return res
 }
 
+// release ends leases and returns the IDs of those that had been lost.
 func (e *rawEngine) release(leases ...uint64) []uint64 {
 	e.t.Helper()
 	res, err := e.pages.Release(e.ctx, &kvtierv1.ReleaseRequest{Attachment: e.id, LeaseIds: leases})

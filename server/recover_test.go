@@ -24,41 +24,42 @@ type threeVoters struct {
 
 func startThreeVoters(t *testing.T) *threeVoters {
 	t.Helper()
-	w := &threeVoters{hashes: blockHashes(0, 30)}
+	cluster := &threeVoters{hashes: blockHashes(0, 30)}
 	join := ""
-	for i := range w.nodes {
-		w.nodes[i] = startNode(t, clusterConfig(t, join))
-		join = w.nodes[0].PeerAddr()
+	for i := range cluster.nodes {
+		cluster.nodes[i] = startNode(t, clusterConfig(t, join))
+		join = cluster.nodes[0].PeerAddr()
 	}
 
-	for i, n := range w.nodes {
+	for i, n := range cluster.nodes {
 		c := n.client(t, client.Config{Engine: "test"})
-		w.register(t, c)
-		own := w.hashes[10*i : 10*i+10]
-		write(t, c, w.ns, own)
-		if _, err := c.Demote(t.Context(), w.ns, own, client.TierRAM); err != nil {
+		cluster.register(t, c)
+		own := cluster.hashes[10*i : 10*i+10]
+		write(t, c, cluster.ns, own)
+		if _, err := c.Demote(t.Context(), cluster.ns, own, client.TierRAM); err != nil {
 			t.Fatal(err)
 		}
 		if err := c.Close(); err != nil {
 			t.Error(err)
 		}
 	}
-	w.awaitHealthy(t)
-	return w
+	cluster.awaitHealthy(t)
+	return cluster
 }
 
-func (w *threeVoters) register(t *testing.T, c *client.Client) {
+// register registers the test namespace through c and stores its ID.
+func (cluster *threeVoters) register(t *testing.T, c *client.Client) {
 	t.Helper()
 	var err error
-	if w.ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
+	if cluster.ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 		t.Fatal(err)
 	}
 }
 
 // awaitHealthy waits until every node sees three voters, a leader and all blocks.
-func (w *threeVoters) awaitHealthy(t *testing.T) {
+func (cluster *threeVoters) awaitHealthy(t *testing.T) {
 	t.Helper()
-	for _, n := range w.nodes {
+	for _, n := range cluster.nodes {
 		a := n.adminClient(t)
 		testutil.Eventually(t, "every node sees three voters and a leader", func() bool {
 			s, err := a.Status(t.Context())
@@ -66,30 +67,34 @@ func (w *threeVoters) awaitHealthy(t *testing.T) {
 		})
 
 		c := n.client(t, client.Config{Engine: "test"})
-		w.register(t, c)
+		cluster.register(t, c)
 		testutil.Eventually(t, "every node has all blocks",
-			func() bool { return fetchPrefix(t, c, w.ns, w.hashes, 2) == len(w.hashes) })
+			func() bool { return fetchPrefix(t, c, cluster.ns, cluster.hashes, twoParts) == len(cluster.hashes) })
 	}
 }
 
-func (w *threeVoters) stop(t *testing.T, nodes ...int) {
+// stop stops the nodes with the given indexes, in order.
+func (cluster *threeVoters) stop(t *testing.T, nodes ...int) {
 	t.Helper()
 	for _, i := range nodes {
-		if err := w.nodes[i].Stop(); err != nil {
+		if err := cluster.nodes[i].Stop(); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
-// restart starts node i again, after applying change to its configuration.
-func (w *threeVoters) restart(t *testing.T, i int, change func(*config.Config)) {
+// restart starts node i again, after applying configure to its configuration.
+func (cluster *threeVoters) restart(t *testing.T, i int, configure func(*config.Config)) {
 	t.Helper()
-	cfg := w.nodes[i].Config
+	cfg := cluster.nodes[i].Config
 	cfg.Bootstrap = false
 	cfg.Join = ""
-	change(&cfg)
-	w.nodes[i] = startNode(t, cfg)
+	configure(&cfg)
+	cluster.nodes[i] = startNode(t, cfg)
 }
+
+// keepConfig restarts a node without further changes.
+func keepConfig(*config.Config) {}
 
 // wipeClusterState removes a node's cluster record and replica.
 func wipeClusterState(t *testing.T, cfg *config.Config) {
@@ -107,25 +112,28 @@ func wipeClusterState(t *testing.T, cfg *config.Config) {
 // and so has not applied its log, and every block on disk.
 func TestRecoveryFromLostQuorum(t *testing.T) {
 	t.Parallel()
-	w := startThreeVoters(t)
-	before := w.appendToSession(t, 0, 10)
-	w.stop(t, 1, 2, 0)
-	w.restart(t, 0, func(*config.Config) {})
+	cluster := startThreeVoters(t)
+	before := cluster.appendToSession(t, 0, 10)
 
-	c := w.nodes[0].client(t, client.Config{Engine: "test"})
-	w.register(t, c)
+	// Stop all nodes and restart only node 0, which then has no quorum.
+	cluster.stop(t, 1, 2, 0)
+	cluster.restart(t, 0, keepConfig)
+
+	c := cluster.nodes[0].client(t, client.Config{Engine: "test"})
+	cluster.register(t, c)
 	testutil.Eventually(t, "the survivor serves its own blocks",
-		func() bool { return fetchPrefix(t, c, w.ns, w.hashes[:10], 2) == 10 })
+		func() bool { return fetchPrefix(t, c, cluster.ns, cluster.hashes[:10], twoParts) == 10 })
 	if err := c.Close(); err != nil {
 		t.Error(err)
 	}
 
-	options := server.RecoverOptions{Dir: w.nodes[0].Config.Dir, Requester: "test"}
+	// Recovery needs a stopped node, and keeps a backup of the old replica.
+	options := server.RecoverOptions{Dir: cluster.nodes[0].Config.Dir, Requester: "test"}
 	if _, err := server.RecoverCluster(options); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("recovery of a running node: %v", err)
 	}
 
-	w.stop(t, 0)
+	cluster.stop(t, 0)
 	r, err := server.RecoverCluster(options)
 	if err != nil || r.Sessions != 1 || r.NewCluster == r.OldCluster {
 		t.Fatalf("RecoverCluster = %+v, %v; want 1 session and a new cluster ID", r, err)
@@ -135,33 +143,38 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 		t.Errorf("the backup holds %+v, %v", saved, err)
 	}
 
-	w.restart(t, 0, func(*config.Config) {})
+	// The other nodes join the new cluster after removing their old state.
+	cluster.restart(t, 0, keepConfig)
 	for _, i := range []int{1, 2} {
-		w.restart(t, i, func(cfg *config.Config) { wipeClusterState(t, cfg); cfg.Join = w.nodes[0].PeerAddr() })
+		cluster.restart(
+			t,
+			i,
+			func(cfg *config.Config) { wipeClusterState(t, cfg); cfg.Join = cluster.nodes[0].PeerAddr() },
+		)
 	}
-	w.awaitHealthy(t)
+	cluster.awaitHealthy(t)
 
 	// The lost voters could have granted any number of epochs in the meantime.
-	if after := w.appendToSession(t, 10, 20); after.Blocks != 10 || after.Epoch < before.Epoch+1<<30 {
+	if after := cluster.appendToSession(t, 10, 20); after.Blocks != 10 || after.Epoch < before.Epoch+1<<30 {
 		t.Errorf("got session %+v, want 10 blocks and an epoch at least 2^30 above that of %+v", after, before)
 	}
 }
 
 // appendToSession opens a session at node 0, appends a range of blocks and returns the session as
 // it was opened.
-func (w *threeVoters) appendToSession(t *testing.T, from, to int) client.SessionInfo {
+func (cluster *threeVoters) appendToSession(t *testing.T, from, to int) client.SessionInfo {
 	t.Helper()
-	c := w.nodes[0].client(t, client.Config{Engine: "test"})
-	w.register(t, c)
+	c := cluster.nodes[0].client(t, client.Config{Engine: "test"})
+	cluster.register(t, c)
 	var s *client.Session
 	testutil.Eventually(t, "the session opens", func() bool {
 		var err error
-		s, err = c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: w.ns})
+		s, err = c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: cluster.ns})
 		return err == nil
 	})
 
 	opened := s.Info()
-	if err := errors.Join(s.Append(uint64(from), w.hashes[from:to]), s.Wait(t.Context()), c.Close()); err != nil {
+	if err := errors.Join(s.Append(uint64(from), cluster.hashes[from:to]), s.Wait(t.Context()), c.Close()); err != nil {
 		t.Fatal(err)
 	}
 	return opened
@@ -170,13 +183,13 @@ func (w *threeVoters) appendToSession(t *testing.T, from, to int) client.Session
 // All nodes restart at new addresses and find each other through one seed.
 func TestAllAddressesChange(t *testing.T) {
 	t.Parallel()
-	w := startThreeVoters(t)
-	w.stop(t, 0, 1, 2)
-	w.restart(t, 0, func(*config.Config) {})
+	cluster := startThreeVoters(t)
+	cluster.stop(t, 0, 1, 2)
+	cluster.restart(t, 0, keepConfig)
 	for _, i := range []int{1, 2} {
-		w.restart(t, i, func(cfg *config.Config) { cfg.Join = w.nodes[0].PeerAddr() })
+		cluster.restart(t, i, func(cfg *config.Config) { cfg.Join = cluster.nodes[0].PeerAddr() })
 	}
-	w.awaitHealthy(t)
+	cluster.awaitHealthy(t)
 }
 
 // A node of another cluster takes over a stopped node's address. The clusters stay separate, and
@@ -188,7 +201,7 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 	cfg := clusterConfig(t, first.PeerAddr())
 	cfg.PeerListen, cfg.GossipListen = peers, gossip
 	moved := startNode(t, cfg)
-	seen := func(n testNode, want uint32) func() bool {
+	seesNodes := func(n testNode, want uint32) func() bool {
 		a := n.adminClient(t)
 		return func() bool {
 			s, err := a.Status(t.Context())
@@ -196,7 +209,7 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 		}
 	}
 
-	testutil.Eventually(t, "the first node sees both nodes", seen(first, 2))
+	testutil.Eventually(t, "the first node sees both nodes", seesNodes(first, 2))
 	if err := moved.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -218,8 +231,8 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 	cfg.Bootstrap = false
 	cfg.Join = ""
 	moved = startNode(t, cfg)
-	testutil.Eventually(t, "the node is found at its new address", seen(first, 2))
-	testutil.Eventually(t, "the node finds the first node", seen(moved, 2))
+	testutil.Eventually(t, "the node is found at its new address", seesNodes(first, 2))
+	testutil.Eventually(t, "the node finds the first node", seesNodes(moved, 2))
 
 	// A busy node may drop out of gossip for a moment, so only too many nodes are an error.
 	for want, n := range map[uint32]testNode{1: stranger, 2: first} {

@@ -36,7 +36,7 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 	n := startPlaintextNode(t, func(*config.Config) {})
 	a := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
 	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	ns := a.register(4096, 1)
+	ns := a.register(4096, onePart)
 	a.put(ns, blockHashes(0, 4))
 
 	remote := dialTCP(t, n, insecure.NewCredentials(), tokenA)
@@ -70,15 +70,15 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 		return m.Attachments == 1 && m.RPC.Connections == 1 && m.RPC.InFlight == 0
 	})
 
-	if err := lookupUnknown(t, dialTCP(t, n, insecure.NewCredentials(), tokenA)); !errors.Is(err, paging.ErrDenied) {
+	if err := callLookup(t, dialTCP(t, n, insecure.NewCredentials(), tokenA)); !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("the old token: %v", err)
 	}
 	if status, _ := n.post(t, "/query", map[string]any{"model": "m"}, tokenA); status != http.StatusForbidden {
 		t.Errorf("the old token over HTTP: %d", status)
 	}
-	b.put(b.register(4096, 1), blockHashes(0, 4))
+	b.put(b.register(4096, onePart), blockHashes(0, 4))
 	again := n.attachRaw(t, rotated, &kvtierv1.Hello{})
-	if hits := again.fetch(again.register(4096, 1), blockHashes(0, 4), time.Minute).GetUsableBlocks(); hits != 4 {
+	if hits := again.fetch(again.register(4096, onePart), blockHashes(0, 4), time.Minute).GetUsableBlocks(); hits != 4 {
 		t.Errorf("the new token finds %d of the tenant's 4 blocks", hits)
 	}
 }
@@ -86,7 +86,7 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 // A tenant that is added can store at once, and a changed quota applies to its next writes.
 func TestReloadTenantsAndQuotas(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, twoTenants(t))
+	n := startNode(t, twoTenantsConfig(t))
 	withQuota := func(ram units.Size) {
 		t.Helper()
 		if err := n.reload(func(cfg *config.Config) {
@@ -101,7 +101,7 @@ func TestReloadTenantsAndQuotas(t *testing.T) {
 
 	withQuota(1 << 20)
 	c := n.client(t, client.Config{Token: tokenC})
-	ns := must(c.RegisterNamespace(t.Context(), testNamespace(64<<10, 1)))
+	ns := must(c.RegisterNamespace(t.Context(), testNamespace(64<<10, onePart)))
 	fill := func(from int) (stored int) {
 		hashes := blockHashes(from, 48)
 		for hash := range slices.Chunk(hashes, 1) {
@@ -134,7 +134,7 @@ func TestReloadLimits(t *testing.T) {
 	}
 	var err error
 	for range 5 {
-		err = lookupUnknown(t, dialTCP(t, n, insecure.NewCredentials(), tokenA))
+		err = callLookup(t, dialTCP(t, n, insecure.NewCredentials(), tokenA))
 	}
 	if !strings.Contains(err.Error(), "max-connections") {
 		t.Errorf("the fifth connection of a tenant: %v", err)
@@ -144,7 +144,7 @@ func TestReloadLimits(t *testing.T) {
 // Settings that cannot be applied show in the status until they are fixed. The node keeps working.
 func TestReloadReportsWhatItCannotApply(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, twoTenants(t))
+	n := startNode(t, twoTenantsConfig(t))
 	admin := n.adminClient(t)
 
 	for _, c := range []struct {
@@ -153,7 +153,12 @@ func TestReloadReportsWhatItCannotApply(t *testing.T) {
 		rejected bool
 		problem  string
 	}{
-		{"short token", func(cfg *config.Config) { cfg.Tenants[0].Tokens = []config.Token{{Secret: "x"}} }, true, "at least 16"},
+		{
+			"short token",
+			func(cfg *config.Config) { cfg.Tenants[0].Tokens = []config.Token{{Secret: "x"}} },
+			true,
+			"at least 16",
+		},
 		{"quotas beyond the tier", func(cfg *config.Config) {
 			cfg.Tenants[0].RAMBytes, cfg.Tenants[1].RAMBytes, cfg.Tenants[0].Tokens = 20<<20, 20<<20, nil
 		}, true, "cannot guarantee"},
@@ -173,10 +178,10 @@ func TestReloadReportsWhatItCannotApply(t *testing.T) {
 			t.Errorf("%s: problems %q, want %q", c.name, problems, c.problem)
 		}
 
-		if err := lookupUnknown(t, dialRaw(t, n.Config.Socket, tokenA)); !errors.Is(err, paging.ErrUnknownNamespace) {
+		if err := callLookup(t, dialRaw(t, n.Config.Socket, tokenA)); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("%s: tenant a: %v", c.name, err)
 		}
-		if err := lookupUnknown(t, dialRaw(t, n.Config.Socket, "")); !errors.Is(err, paging.ErrDenied) {
+		if err := callLookup(t, dialRaw(t, n.Config.Socket, noToken)); !errors.Is(err, paging.ErrDenied) {
 			t.Errorf("%s: without a token: %v", c.name, err)
 		}
 	}

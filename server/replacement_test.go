@@ -58,8 +58,7 @@ func TestRemoveNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	health := must(a.Health(t.Context()))
-	if health.Healthy ||
-		!strings.Contains(health.Problems[0], "nodes remove b") {
+	if health.Healthy || !strings.Contains(health.Problems[0], "nodes remove b") {
 		t.Errorf("got health %+v, want a problem that advises removing b", health)
 	}
 

@@ -19,8 +19,8 @@ import (
 func TestInvalidRequests(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(4096, 2)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(4096, twoParts)
 	hashes := packHashes(blockHashes(0, 3))
 	tooMany := make([]byte, (paging.MaxCallBlocks+1)*32)
 	twice := append(append([]byte(nil), hashes...), hashes[:32]...)
@@ -43,27 +43,69 @@ func TestInvalidRequests(t *testing.T) {
 		want error
 		text string
 	}{
-		{"unknown namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: other, BlockHashes: hashes}), paging.ErrUnknownNamespace, "register"},
-		{"short namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: ns[:31], BlockHashes: hashes}), paging.ErrInvalid, "namespace_id"},
-		{"too many parts", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: make([]uint64, 5)}), paging.ErrInvalid, "5 words"},
+		{
+			"unknown namespace",
+			fetch(&kvtierv1.FetchRequest{NamespaceId: other, BlockHashes: hashes}),
+			paging.ErrUnknownNamespace,
+			"register",
+		},
+		{
+			"short namespace",
+			fetch(&kvtierv1.FetchRequest{NamespaceId: ns[:31], BlockHashes: hashes}),
+			paging.ErrInvalid,
+			"namespace_id",
+		},
+		{
+			"too many parts",
+			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: make([]uint64, 5)}),
+			paging.ErrInvalid,
+			"5 words",
+		},
 		{"part out of range", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: []uint64{4}}),
 			paging.ErrInvalid, "2 parts"},
 		{"no block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns}), paging.ErrInvalid, "at least one"},
-		{"too many blocks", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: tooMany}), paging.ErrInvalid, "1048576"},
+		{
+			"too many blocks",
+			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: tooMany}),
+			paging.ErrInvalid,
+			"1048576",
+		},
 		{"duplicate block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: twice}), paging.ErrInvalid,
 			"block 3 repeats block 0"},
-		{"unknown lease", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, PrefixLease: 12}), paging.ErrNotFound, "prefix_lease"},
-		{"no group", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, ForGroup: true}), paging.ErrInvalid, "group"},
+		{
+			"unknown lease",
+			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, PrefixLease: 12}),
+			paging.ErrNotFound,
+			"prefix_lease",
+		},
+		{
+			"no group",
+			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, ForGroup: true}),
+			paging.ErrInvalid,
+			"group",
+		},
 		{"wanted tier is NVMe",
 			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, WantedTier: kvtierv1.Tier_TIER_NVME}),
 			paging.ErrInvalid, "wanted_tier"},
 		{"negative timeout",
 			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Timeout: durationpb.New(-time.Second)}),
 			paging.ErrInvalid, "timeout"},
-		{"reserve, wrong part", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: hashes, Parts: []uint64{8}}), paging.ErrInvalid, "2 parts"},
-		{"reserve, long ttl", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: hashes, Ttl: durationpb.New(time.Hour)}), paging.ErrInvalid, "10m"},
+		{
+			"reserve, wrong part",
+			reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: hashes, Parts: []uint64{8}}),
+			paging.ErrInvalid,
+			"2 parts",
+		},
+		{
+			"reserve, long ttl",
+			reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: hashes, Ttl: durationpb.New(time.Hour)}),
+			paging.ErrInvalid,
+			"10m",
+		},
 		{"unknown attachment", func(ctx context.Context) error {
-			_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: make([]byte, 16), NamespaceId: ns, BlockHashes: hashes})
+			_, err := e.pages.Fetch(
+				ctx, &kvtierv1.FetchRequest{Attachment: make([]byte, 16), NamespaceId: ns, BlockHashes: hashes},
+			)
 			return err
 		}, paging.ErrUnknownAttachment, "attachment"},
 		{"unknown reservation", func(ctx context.Context) error {
@@ -71,15 +113,21 @@ func TestInvalidRequests(t *testing.T) {
 			return err
 		}, paging.ErrNotFound, "reservation"},
 		{"long salt", func(ctx context.Context) error {
-			_, err := e.pages.RegisterNamespace(ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(4096, 1), Salt: make([]byte, 257)})
+			_, err := e.pages.RegisterNamespace(
+				ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(4096, onePart), Salt: make([]byte, 257)},
+			)
 			return err
 		}, paging.ErrInvalid, "256"},
 		{"oversized page", func(ctx context.Context) error {
-			_, err := e.pages.RegisterNamespace(ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(paging.MaxPageBytes+1, 1)})
+			_, err := e.pages.RegisterNamespace(
+				ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(paging.MaxPageBytes+1, onePart)},
+			)
 			return err
 		}, paging.ErrBadLayout, ""},
 		{"page too large for this node", func(ctx context.Context) error {
-			_, err := e.pages.RegisterNamespace(ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(20<<20, 1)})
+			_, err := e.pages.RegisterNamespace(
+				ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(20<<20, onePart)},
+			)
 			return err
 		}, paging.ErrBadLayout, ""},
 		{"no layout", func(ctx context.Context) error {
@@ -110,8 +158,8 @@ func TestInvalidRequests(t *testing.T) {
 func TestExpiredDeadline(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(4096, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(4096, onePart)
 	e.put(ns, blockHashes(0, 1))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Nanosecond)
 	defer cancel()

@@ -31,15 +31,16 @@ const (
 	repeated    = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_REPEATED)
 )
 
+// A reservation blocks other writers only until its deadline, after which its commit fails.
 func TestCommitAfterDeadline(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	a := n.attachRaw(t, "", &kvtierv1.Hello{})
-	b := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := a.register(4096, 1)
-	written := blockHashes(10, 4)
-	a.reserve(ns, written, time.Minute)
-	if o := b.reserve(ns, written, time.Minute); !bytes.Equal(o.GetOutcomes(), bytes.Repeat([]byte{inFlight}, 4)) ||
+	a := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	b := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := a.register(4096, onePart)
+	inProgress := blockHashes(10, 4)
+	a.reserve(ns, inProgress, time.Minute)
+	if o := b.reserve(ns, inProgress, time.Minute); !bytes.Equal(o.GetOutcomes(), bytes.Repeat([]byte{inFlight}, 4)) ||
 		o.GetInFlightFor().AsDuration() <= 0 {
 		t.Errorf("reserve during another engine's write: %v, in flight for %v",
 			o.GetOutcomes(), o.GetInFlightFor().AsDuration())
@@ -63,7 +64,7 @@ func TestCommitAfterDeadline(t *testing.T) {
 
 	l := a.fetch(ns, hashes, time.Minute)
 	for i, s := range a.slots(l.GetSlots()) {
-		if !bytes.Equal(a.slotBytes(s), wantPage(4096, hashes[i], 0)) {
+		if !bytes.Equal(a.slotBytes(s), expectedPage(4096, hashes[i], 0)) {
 			t.Errorf("block %d: wrong bytes", i)
 		}
 	}
@@ -75,12 +76,13 @@ func TestCommitAfterDeadline(t *testing.T) {
 	}
 }
 
+// An attachment can neither commit nor abort another one's reservation.
 func TestCommitByAnotherAttachment(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	a := n.attachRaw(t, "", &kvtierv1.Hello{})
-	b := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := a.register(4096, 1)
+	a := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	b := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := a.register(4096, onePart)
 	r := a.reserve(ns, blockHashes(0, 1), time.Minute)
 	_, err := b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Reservation: r.GetReservation()})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
@@ -101,22 +103,22 @@ func TestCommitByAnotherAttachment(t *testing.T) {
 func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	const pageBytes = 256 << 10
-	ns := e.register(pageBytes, 1)
+	ns := e.register(pageBytes, onePart)
 	for round := range 20 {
 		hashes := blockHashes(round, 1)
 		r := e.reserve(ns, hashes, time.Minute)
 		staging := e.slotBytes(e.slots(r.GetSlots())[0])
 		stop := make(chan struct{})
-		var scribbler sync.WaitGroup
-		scribbler.Go(func() {
+		var overwriter sync.WaitGroup
+		overwriter.Go(func() {
 			for x := byte(0); ; x++ {
 				select {
 				case <-stop:
 					return
 				default:
-					scribble(staging, x)
+					fillBytes(staging, x)
 				}
 			}
 		})
@@ -129,8 +131,8 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 		slot := e.slots(l.GetSlots())[0]
 		first := bytes.Clone(e.slotBytes(slot))
 		close(stop)
-		scribbler.Wait()
-		scribble(staging, 0xee)
+		overwriter.Wait()
+		fillBytes(staging, 0xee)
 		if sum := paging.Checksum(first); sum != slot.Sum {
 			t.Errorf("round %d: the page has checksum %x, announced %x", round, sum, slot.Sum)
 		}
@@ -147,8 +149,8 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(64<<10, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(64<<10, onePart)
 	late := e.reserve(ns, blockHashes(0, 2), 20*time.Millisecond)
 	testutil.Eventually(t, "the reservation expires", func() bool { return n.Metrics().ReservationsExpired == 1 })
 
@@ -169,13 +171,13 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 		}
 
 		for _, s := range lateSlots { // the late fill
-			scribble(e.slotBytes(s), byte(round))
+			fillBytes(e.slotBytes(s), byte(round))
 		}
 
 		e.commit(r.GetReservation())
 		l := e.fetch(ns, hashes, time.Minute)
 		for i, s := range e.slots(l.GetSlots()) {
-			if !bytes.Equal(e.slotBytes(s), wantPage(64<<10, hashes[i], 0)) {
+			if !bytes.Equal(e.slotBytes(s), expectedPage(64<<10, hashes[i], 0)) {
 				t.Fatalf("round %d: wrong bytes", round)
 			}
 		}
@@ -216,11 +218,15 @@ func TestStagingForOneMoreEngine(t *testing.T) {
 	defer cancel()
 
 	for i := range 6 {
-		c := n.client(t, client.Config{StagingBytes: map[bool]int64{true: 4096}[i%3 == 2]})
+		var clientCfg client.Config
+		if i%3 == 2 { // every third client asks for a single page instead of the default
+			clientCfg.StagingBytes = 4096
+		}
+		c := n.client(t, clientCfg)
 		if err := c.Ready(ctx); err != nil {
 			t.Fatalf("client %d: %v", i, err)
 		}
-		if _, err := c.RegisterNamespace(ctx, testNamespace(4096, 1)); err != nil {
+		if _, err := c.RegisterNamespace(ctx, testNamespace(4096, onePart)); err != nil {
 			t.Fatalf("client %d: %v", i, err)
 		}
 	}
@@ -251,7 +257,7 @@ func TestStagingOfOnePage(t *testing.T) {
 	}
 
 	c := n.client(t, client.Config{})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(pageBytes, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(pageBytes, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -265,7 +271,7 @@ func TestStagingOfOnePage(t *testing.T) {
 		if err != nil || l.Usable != len(hashes) {
 			t.Fatalf("set %d: %d usable, %v", k, l.Usable, err)
 		}
-		checkLease(t, l, hashes, 1)
+		checkLease(t, l, hashes, onePart)
 	}
 
 	if m := n.Metrics(); m.Hierarchy.CommittedBlocks != shared+clients*own || m.Reservations != 0 {
@@ -274,8 +280,10 @@ func TestStagingOfOnePage(t *testing.T) {
 	}
 }
 
+// writeInRounds writes blocks through a client with little staging memory. It returns an error
+// unless every block is stored or being written by another client.
 func writeInRounds(t testing.TB, c *client.Client, pageBytes uint64, hashes []paging.BlockHash) error {
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(pageBytes, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(pageBytes, onePart))
 	if err != nil {
 		return err
 	}
@@ -303,13 +311,16 @@ func writeInRounds(t testing.TB, c *client.Client, pageBytes uint64, hashes []pa
 	return nil
 }
 
+// One Reserve reports existing, granted and repeated blocks, and those that do not fit in staging.
 func TestReserveOutcomes(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 32 << 10})
-	ns := e.register(4096, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 32 << 10})
+	ns := e.register(4096, onePart)
 	stored := blockHashes(0, 2)
 	e.put(ns, stored)
+
+	// Request the two stored blocks and twelve new ones, with block 2 repeated at position 4.
 	hashes := append(append([]paging.BlockHash{}, stored...), blockHashes(10, 12)...)
 	hashes = append(hashes[:4], append([]paging.BlockHash{hashes[2]}, hashes[4:]...)...)
 	r := e.reserve(ns, hashes, time.Minute)
@@ -349,8 +360,8 @@ func TestReserveOutcomes(t *testing.T) {
 func TestAbortOnTheStream(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(4096, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(4096, onePart)
 	token := []byte("0123456789abcdef")
 	reserve := func(token []byte) (*kvtierv1.ReserveResponse, error) {
 		return e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
@@ -358,6 +369,7 @@ func TestAbortOnTheStream(t *testing.T) {
 		})
 	}
 
+	// The first round aborts with request ID 0, which gets no response. The second uses ID 7.
 	for request := range uint64(2) {
 		if r, err := reserve(token); err != nil || !bytes.Equal(r.GetReservation(), token) {
 			t.Fatalf("reserve with a client-chosen token: %x, %v", r.GetReservation(), err)

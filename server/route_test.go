@@ -50,7 +50,7 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 	cfg := clusterConfig(t, "")
 	cfg.Name = "n"
 	cfg.HTTPListen = "127.0.0.1:0"
-	cfg.Tenants = twoTenants(t).Tenants
+	cfg.Tenants = twoTenantsConfig(t).Tenants
 	n := startNode(t, cfg)
 
 	for model, url := range map[string]string{"m": "http://a", "other": "http://a-other"} {
@@ -63,7 +63,7 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 	engineB := n.attachRaw(t, tokenB, &kvtierv1.Hello{Instance: forged})
 
 	c := n.client(t, client.Config{Engine: "test", Token: tokenA})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -97,8 +97,7 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 		{tokenA, "session=s", http.StatusBadRequest, "model"},
 	} {
 		status, body := n.getRoute(t, nil, c.token, c.params)
-		if status != c.status ||
-			!strings.Contains(body, c.body) {
+		if status != c.status || !strings.Contains(body, c.body) {
 			t.Errorf("%s with token %q: got %d %s, want %d %s", c.params, c.token, status, body, c.status, c.body)
 		}
 	}
@@ -122,19 +121,19 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 	}
 	cfg.TLS = tlsFiles(t)
 	cfg.TLS.ClientAuth = true
-	ca.node(cfg.TLS, "one")
+	ca.writeNodeFiles(cfg.TLS, "one")
 	n := startNode(t, cfg)
-	n.attachRaw(t, "", &kvtierv1.Hello{Instance: &kvtierv1.EngineInstance{Id: "i", Model: "m", Url: "http://a"}})
+	n.attachRaw(t, noToken, &kvtierv1.Hello{Instance: &kvtierv1.EngineInstance{Id: "i", Model: "m", Url: "http://a"}})
 
 	for _, path := range []string{"/query", "/query_by_hash", "/register", "/unregister"} {
-		if status, reply := n.post(t, path, struct{}{}, ""); status != http.StatusForbidden {
+		if status, reply := n.post(t, path, struct{}{}, noToken); status != http.StatusForbidden {
 			t.Errorf("%s over plain HTTP: %d %s", path, status, reply)
 		}
 	}
 
 	engineOf := func(issuer *authority, tenant string) *tls.Config {
 		id := auth.Identity{Kind: auth.Client, Name: "x", Role: auth.RoleNameEngine, Tenant: tenant}
-		return ca.clientConfig(issuer.issue(id, 0))
+		return ca.clientConfig(issuer.issue(id, issuedNow))
 	}
 	for name, c := range map[string]struct {
 		conf   *tls.Config
@@ -142,7 +141,7 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 	}{
 		"same tenant":    {engineOf(ca, auth.DefaultTenant), http.StatusOK},
 		"another tenant": {engineOf(ca, "other"), http.StatusNotFound},
-		"node certificate": {ca.clientConfig(ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, 0)),
+		"node certificate": {ca.clientConfig(ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, issuedNow)),
 			http.StatusForbidden},
 		"plain HTTP":     {nil, http.StatusForbidden},
 		"no certificate": {ca.clientConfig(nil), 0},

@@ -51,7 +51,7 @@ func (n testNode) post(t testing.TB, path string, body any, token string) (int, 
 	return resp.StatusCode, string(reply)
 }
 
-// awaitResponse repeats a query until it gives the expected result, because slow peers are omitted.
+// awaitResponse repeats a query until its response is want. A single response may omit a slow peer.
 func (n testNode) awaitResponse(t testing.TB, want string, query map[string]any) {
 	t.Helper()
 	var got string
@@ -61,13 +61,13 @@ func (n testNode) awaitResponse(t testing.TB, want string, query map[string]any)
 		}
 	}()
 	testutil.Eventually(t, "the query returns the expected result", func() bool {
-		_, got = n.post(t, "/query", query, "")
+		_, got = n.post(t, "/query", query, noToken)
 		return got == want+"\n"
 	})
 }
 
-// longest extracts an instance's longest match from a response.
-func longest(t testing.TB, reply, tenant, instance string) uint64 {
+// longestMatch extracts an instance's longest match from a response.
+func longestMatch(t testing.TB, reply, tenant, instance string) uint64 {
 	t.Helper()
 	var got map[string]map[string]struct {
 		Longest uint64            `json:"longest_matched"`
@@ -98,7 +98,8 @@ func TestRouterAPI(t *testing.T) {
 	cfg.Name = "second"
 	second := startNode(t, cfg)
 
-	layout := testNamespace(10000, 1)
+	// The prompt has six blocks of 16 tokens. The first node stores two and the second four.
+	layout := testNamespace(10000, onePart)
 	layout.Layout.HashAlgorithm = paging.HashVLLMSHA256
 	tokens := make([]uint32, 16*6+3)
 	for i := range tokens {
@@ -119,6 +120,7 @@ func TestRouterAPI(t *testing.T) {
 		write(t, c, ns, hashes[:2+2*i])
 	}
 
+	// An engine registers on the second node. The first node has none, so it is listed by name.
 	register := map[string]any{
 		"endpoint":    "tcp://10.0.0.1:5557",
 		"type":        "vLLM",
@@ -128,7 +130,7 @@ func TestRouterAPI(t *testing.T) {
 		"dp_rank":     0,
 	}
 
-	if status, reply := second.post(t, "/register", register, ""); status != http.StatusOK {
+	if status, reply := second.post(t, "/register", register, noToken); status != http.StatusOK {
 		t.Fatal(status, reply)
 	}
 
@@ -142,8 +144,8 @@ func TestRouterAPI(t *testing.T) {
 		"/query_by_hash": {"model": "m", "seq_hashes": eventHashes, "block_size": 16},
 	} {
 		testutil.Eventually(t, path+" finds both nodes", func() bool {
-			_, reply := first.post(t, path, body, "")
-			return longest(t, reply, "default", "first") == 32 && longest(t, reply, "default", "vllm-1") == 64
+			_, reply := first.post(t, path, body, noToken)
+			return longestMatch(t, reply, "default", "first") == 32 && longestMatch(t, reply, "default", "vllm-1") == 64
 		})
 	}
 
@@ -153,64 +155,77 @@ func TestRouterAPI(t *testing.T) {
 		t.Fatal(demoted, err)
 	}
 
-	for id, other := range map[string]map[string]any{"vllm-2": {}, "vllm-3": {"block_size": 32}, "vllm-4": {"lora_name": "a"}} {
-		x := maps.Clone(register)
-		maps.Copy(x, other)
-		x["instance_id"] = id
-		if status, reply := first.post(t, "/register", x, ""); status != http.StatusOK {
+	for id, other := range map[string]map[string]any{
+		"vllm-2": {},
+		"vllm-3": {"block_size": 32}, // does not match the query
+		"vllm-4": {"lora_name": "a"}, // does not match the query
+	} {
+		registration := maps.Clone(register)
+		maps.Copy(registration, other)
+		registration["instance_id"] = id
+		if status, reply := first.post(t, "/register", registration, noToken); status != http.StatusOK {
 			t.Fatal(status, reply)
 		}
 	}
 
-	want := `{"default":{"vllm-1":{"longest_matched":64,"GPU":0,"CPU":32,"DISK":64,"DP":{"0":64}},"vllm-2":{"longest_matched":32,"GPU":0,"CPU":32,"DISK":32,"DP":{"0":32}}}}`
+	want := `{"default":{"vllm-1":{"longest_matched":64,"GPU":0,"CPU":32,"DISK":64,"DP":{"0":64}},` +
+		`"vllm-2":{"longest_matched":32,"GPU":0,"CPU":32,"DISK":32,"DP":{"0":32}}}}`
 
-	// After the demoted blocks have left RAM.
+	// The response settles once the demoted blocks have left RAM.
 	first.awaitResponse(t, want, map[string]any{"model": "m", "token_ids": tokens, "block_size": 16})
-	want = `{"default":{"vllm-1":{"longest_matched":0,"GPU":0,"CPU":0,"DISK":0,"DP":{"0":0}},"vllm-2":{"longest_matched":0,"GPU":0,"CPU":0,"DISK":0,"DP":{"0":0}}}}`
+	want = `{"default":{"vllm-1":{"longest_matched":0,"GPU":0,"CPU":0,"DISK":0,"DP":{"0":0}},` +
+		`"vllm-2":{"longest_matched":0,"GPU":0,"CPU":0,"DISK":0,"DP":{"0":0}}}}`
 
-	// An uncached prompt.
+	// An uncached prompt lists the same instances with no match.
 	second.awaitResponse(t, want, map[string]any{"model": "m", "token_ids": tokens[1:], "block_size": 16})
+
+	// Remove the extra instances, and query in Dynamo's format.
 	for _, id := range []string{"vllm-2", "vllm-3", "vllm-4"} {
-		_, reply := first.post(t, "/unregister", map[string]any{"instance_id": id, "dp_rank": 0}, "")
+		_, reply := first.post(t, "/unregister", map[string]any{"instance_id": id, "dp_rank": 0}, noToken)
 		if !strings.Contains(reply, id) {
 			t.Errorf("unregister %s: %s", id, reply)
 		}
 	}
 
-	want = `{"scores":{},"frequencies":[],"instances":{"first":{"longest_matched":32,"gpu":0,"cpu":32,"disk":32,"dp":{"0":0}},` +
+	want = `{"scores":{},"frequencies":[],"instances":{` +
+		`"first":{"longest_matched":32,"gpu":0,"cpu":32,"disk":32,"dp":{"0":0}},` +
 		`"vllm-1":{"longest_matched":64,"gpu":0,"cpu":32,"disk":64,"dp":{"0":0}}}}`
-	first.awaitResponse(t, want, map[string]any{"model_name": "m", "token_ids": tokens}) // Dynamo's format
+	first.awaitResponse(t, want, map[string]any{"model_name": "m", "token_ids": tokens})
 	body := map[string]any{"model": "m", "token_ids": tokens, "block_size": 16, "instance_id": "vllm-1"}
 	testutil.Eventually(t, "only the requested instance is listed", func() bool {
-		_, reply := first.post(t, "/query", body, "")
+		_, reply := first.post(t, "/query", body, noToken)
 		return !strings.Contains(reply, "first") && strings.Contains(reply, `"vllm-1":{"longest_matched":64`)
 	})
 
+	// Another model, block size or salt matches nothing.
 	for _, other := range []map[string]any{
-		{"model": "other", "token_ids": tokens}, {"model": "m", "token_ids": tokens, "block_size": 32}, {"model": "m", "token_ids": tokens, "cache_salt": "s"},
+		{"model": "other", "token_ids": tokens},
+		{"model": "m", "token_ids": tokens, "block_size": 32},
+		{"model": "m", "token_ids": tokens, "cache_salt": "s"},
 	} {
-		if status, reply := first.post(t, "/query", other, ""); status != http.StatusOK ||
-			longest(t, reply, "default", "first") != 0 {
+		if status, reply := first.post(t, "/query", other, noToken); status != http.StatusOK ||
+			longestMatch(t, reply, "default", "first") != 0 {
 			t.Errorf("query for model %v: got %d %s, want no match", other["model"], status, reply)
 		}
 	}
 
-	if status, _ := first.post(t, "/query", "no object", ""); status != http.StatusBadRequest {
+	// Malformed requests are rejected.
+	if status, _ := first.post(t, "/query", "no object", noToken); status != http.StatusBadRequest {
 		t.Errorf("malformed query: status %d", status)
 	}
 
 	register["instance_id"] = ""
-	if status, _ := first.post(t, "/register", register, ""); status != http.StatusBadRequest {
+	if status, _ := first.post(t, "/register", register, noToken); status != http.StatusBadRequest {
 		t.Errorf("an instance without an id: %d", status)
 	}
 
 	register["instance_id"] = strings.Repeat("x", 1<<20)
-	if status, _ := first.post(t, "/register", register, ""); status != http.StatusBadRequest {
+	if status, _ := first.post(t, "/register", register, noToken); status != http.StatusBadRequest {
 		t.Errorf("an instance of 1 MiB: %d", status)
 	}
 
 	register["instance_id"] = "vllm-1"
-	_, reply := second.post(t, "/unregister", register, "")
+	_, reply := second.post(t, "/unregister", register, noToken)
 	if reply != fmt.Sprintln(
 		`{"removed_instances":["vllm-1|default|0"],"status":"unregistered successfully"}`,
 	) {
@@ -218,7 +233,7 @@ func TestRouterAPI(t *testing.T) {
 	}
 }
 
-// Covers both of vLLM's salt encodings, and SGLang's signed hashes.
+// The router API understands both of vLLM's salt encodings, and SGLang's signed hashes.
 func TestRouterEngineHashFormats(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
@@ -231,8 +246,11 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		tokens[i] = uint32(i * 41)
 	}
 
-	for i, salt := range [][]paging.ExtraKey{nil, {paging.ExtraTagged("cache_salt", "new")}, {paging.ExtraText("old")}} {
-		layout := testNamespace(10000, 1)
+	// Store one block without a salt, two with the new encoding and three with the old one.
+	for i, salt := range [][]paging.ExtraKey{
+		nil, {paging.ExtraTagged("cache_salt", "new")}, {paging.ExtraText("old")},
+	} {
+		layout := testNamespace(10000, onePart)
 		layout.Layout.HashAlgorithm = paging.HashVLLMSHA256
 		ns, err := c.RegisterNamespace(t.Context(), layout)
 		if err != nil {
@@ -245,7 +263,7 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		write(t, c, ns, eventHashes[:1+i])
 	}
 
-	layout := testNamespace(10000, 1)
+	layout := testNamespace(10000, onePart)
 	layout.Layout.HashAlgorithm = paging.HashSGLang
 	layout.Layout.Model = "s"
 	ns, err := c.RegisterNamespace(t.Context(), layout)
@@ -274,14 +292,14 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		32: {"model": "m", "token_ids": tokens, "cache_salt": "new"},
 		48: {"model": "m", "token_ids": tokens, "cache_salt": "old"},
 	} {
-		if _, reply := n.post(t, "/query", q, ""); longest(t, reply, "default", "n") != want {
+		if _, reply := n.post(t, "/query", q, noToken); longestMatch(t, reply, "default", "n") != want {
 			t.Errorf("salt %v: %s, want %d tokens", q["cache_salt"], reply, want)
 		}
 	}
 
 	testutil.Eventually(t, "signed hashes are found", func() bool {
-		_, reply := n.post(t, "/query_by_hash", map[string]any{"model": "s", "seq_hashes": signed}, "")
-		return longest(t, reply, "default", "n") == 48
+		_, reply := n.post(t, "/query_by_hash", map[string]any{"model": "s", "seq_hashes": signed}, noToken)
+		return longestMatch(t, reply, "default", "n") == 48
 	})
 }
 
@@ -291,7 +309,7 @@ func TestRouterLimitsConcurrency(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	begin := func() {
+	startStalledRequest := func() {
 		c, err := net.Dial("tcp", n.HTTPAddr().String())
 		if err != nil {
 			t.Fatal(err)
@@ -304,13 +322,13 @@ func TestRouterLimitsConcurrency(t *testing.T) {
 	}
 
 	for range 32 {
-		begin()
+		startStalledRequest()
 	}
 
 	query := map[string]any{"model": "m", "token_ids": []int{1}}
 	testutil.Eventually(t, "a request over the limit is rejected", func() bool {
-		begin() // replaces one that timed out
-		status, _ := n.post(t, "/query", query, "")
+		startStalledRequest() // replaces one that timed out
+		status, _ := n.post(t, "/query", query, noToken)
 		return status == http.StatusServiceUnavailable
 	})
 }
@@ -324,7 +342,7 @@ func TestRouterRequiresToken(t *testing.T) {
 	cfg.Tenants = []config.Tenant{{Name: "a", Tokens: []config.Token{{Secret: secret}}}, {Name: "b"}}
 	n := startNode(t, cfg)
 	query := map[string]any{"model": "m", "tenant_id": "a", "token_ids": []int{1}}
-	if status, _ := n.post(t, "/query", query, ""); status != http.StatusForbidden {
+	if status, _ := n.post(t, "/query", query, noToken); status != http.StatusForbidden {
 		t.Errorf("without a token: %d", status)
 	}
 
@@ -361,17 +379,18 @@ func TestRouterHidesCertificateTenants(t *testing.T) {
 			"type":        "vLLM",
 		}
 
-		if status, reply := n.post(t, path, body, ""); status != http.StatusForbidden {
+		if status, reply := n.post(t, path, body, noToken); status != http.StatusForbidden {
 			t.Errorf("%s as tenant chat, without a token: %d %s", path, status, reply)
 		}
 	}
 }
 
+// A read-only token can query any tenant, but cannot register or unregister instances.
 func TestRouterReadOnlyCannotRegister(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen = "127.0.0.1:0"
-	cfg.Tenants = twoTenants(t).Tenants
+	cfg.Tenants = twoTenantsConfig(t).Tenants
 	n := startNode(t, cfg)
 	for _, tenant := range []string{"a", "b"} {
 		body := map[string]any{
@@ -384,7 +403,9 @@ func TestRouterReadOnlyCannotRegister(t *testing.T) {
 			"type":        "vLLM",
 		}
 
-		for path, want := range map[string]int{"/query": http.StatusOK, "/register": http.StatusForbidden, "/unregister": http.StatusForbidden} {
+		for path, want := range map[string]int{
+			"/query": http.StatusOK, "/register": http.StatusForbidden, "/unregister": http.StatusForbidden,
+		} {
 			if status, reply := n.post(t, path, body, tokenRead); status != want {
 				t.Errorf("%s of tenant %s: %d %s", path, tenant, status, reply)
 			}
@@ -398,7 +419,7 @@ func TestRouterInstanceLimitIsFair(t *testing.T) {
 	cfg := clusterConfig(t, "")
 	allowPlaintextPeers(&cfg)
 	cfg.HTTPListen = "127.0.0.1:0"
-	cfg.Tenants = twoTenants(t).Tenants
+	cfg.Tenants = twoTenantsConfig(t).Tenants
 	n := startNode(t, cfg)
 	register := func(token, id string) int {
 		status, _ := n.post(
@@ -426,7 +447,7 @@ func TestRouterInstanceLimitIsFair(t *testing.T) {
 
 	cfg = clusterConfig(t, n.PeerAddr())
 	cfg.HTTPListen = "127.0.0.1:0"
-	cfg.Tenants = twoTenants(t).Tenants
+	cfg.Tenants = twoTenantsConfig(t).Tenants
 	allowPlaintextPeers(&cfg)
 	other := startNode(t, cfg)
 	testutil.Eventually(t, "a peer lists the instance", func() bool {

@@ -19,7 +19,7 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	const blocks, stored = 62_500, 3000 // 16 tokens per block
 	n := startNode(t, clusterConfig(t, ""))
 	c := n.client(t, client.Config{Engine: "test"})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(64, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(64, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -47,8 +47,7 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	}
 
 	p, err := c.LookupSession(ctx, all, paging.PartSet{})
-	if err != nil || p.Usable != stored ||
-		len(p.Tiers) != blocks {
+	if err != nil || p.Usable != stored || len(p.Tiers) != blocks {
 		t.Errorf("lookup: %d usable of %d, %v", p.Usable, len(p.Tiers), err)
 	}
 
@@ -57,7 +56,7 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 		if err != nil || l.Rows != stored {
 			t.Fatalf("fetch: %v, %v", l, err)
 		}
-		checkLease(t, l, hashes, 1)
+		checkLease(t, l, hashes, onePart)
 	}
 
 	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", From: 1000, To: 1010})
@@ -65,7 +64,7 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 		t.Fatalf("fetch: %v, %v", l, err)
 	}
 
-	checkLease(t, l, hashes[1000:], 1)
+	checkLease(t, l, hashes[1000:], onePart)
 
 	part := client.SessionRange{Session: "long", From: stored - 1, To: stored + 1}
 	for verb, do := range map[string]func(client.SessionRange) ([]client.ItemOutcome, error){
@@ -112,15 +111,15 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 		l.Rows != 2000 {
 		t.Errorf("after the drop: %v, %v", l, err)
 	} else {
-		checkLease(t, l, hashes, 1)
+		checkLease(t, l, hashes, onePart)
 	}
 }
 
 func TestInvalidSessionRanges(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, clusterConfig(t, ""))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(4096, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(4096, onePart)
 	c := kvtierv1.NewSessionsServiceClient(e.conn)
 	hashes := packHashes(blockHashes(0, 10))
 	if _, err := c.OpenSession(e.ctx, &kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns}); err != nil {
@@ -131,7 +130,7 @@ func TestInvalidSessionRanges(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	other := e.register(8192, 1)
+	other := e.register(8192, onePart)
 	span := func(session string, from, to uint64) *kvtierv1.SessionRange {
 		return &kvtierv1.SessionRange{Session: session, FromBlock: from, ToBlock: to}
 	}

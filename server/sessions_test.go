@@ -17,8 +17,7 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// An engine opens a session, appends to it and loses it to another node. Checks its events, and
-// local and streamed reads on both nodes.
+// An engine opens a session, the session migrates to another node, and an engine there resumes it.
 func TestSessionLifecycle(t *testing.T) {
 	t.Parallel()
 	nodeConfig := func(name, join string) config.Config {
@@ -38,11 +37,12 @@ func TestSessionLifecycle(t *testing.T) {
 	var ns paging.NamespaceID
 	for _, c := range engines {
 		var err error
-		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
+		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 			t.Fatal(err)
 		}
 	}
 
+	// The first engine stores 200 blocks and appends them to a session.
 	hashes := blockHashes(0, 300)
 	write(t, engines["first"], ns, hashes[:200])
 	s, err := engines["first"].OpenSession(t.Context(),
@@ -69,13 +69,21 @@ func TestSessionLifecycle(t *testing.T) {
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
 
-	for _, req := range []client.FetchRequest{{Namespace: ns, Session: "s"}, {Namespace: ns, Session: "s", From: 150, To: 180}} {
+	// Both nodes can fetch the whole session, or a range of it, by name.
+	for _, fetch := range []struct {
+		req      client.FetchRequest
+		wantRows int
+	}{
+		{client.FetchRequest{Namespace: ns, Session: "s"}, 200},
+		{client.FetchRequest{Namespace: ns, Session: "s", From: 150, To: 180}, 30},
+	} {
+		req := fetch.req
 		for name, c := range engines {
-			l, err := c.Fetch(t.Context(), withTimeout(req))
-			if err != nil || l.Rows != max(30, 200-170*min(int(req.To), 1)) {
+			l, err := c.Fetch(t.Context(), withFetchTimeout(req))
+			if err != nil || l.Rows != fetch.wantRows {
 				t.Fatalf("%s, blocks %d to %d: %v, %v", name, req.From, req.To, l, err)
 			}
-			checkLease(t, l, hashes[req.From:], 2)
+			checkLease(t, l, hashes[req.From:], twoParts)
 		}
 	}
 
@@ -84,8 +92,9 @@ func TestSessionLifecycle(t *testing.T) {
 		t.Errorf("unknown session: %v", err)
 	}
 
+	// Migrate the session to the second node.
 	var plan *client.MigrationPlan
-	move, err := adminClient.MigrateSession(
+	migration, err := adminClient.MigrateSession(
 		t.Context(),
 		client.MigrateRequest{Session: "s", To: second.Config.Name},
 		func(p *client.MigrationPlan, _ *client.MigrationProgress) {
@@ -94,8 +103,8 @@ func TestSessionLifecycle(t *testing.T) {
 			}
 		},
 	)
-	if err != nil || !move.Moved() || plan == nil {
-		t.Fatalf("MigrateSession = %+v, %v; want a completed move with a plan", move, err)
+	if err != nil || !migration.Moved() || plan == nil {
+		t.Fatalf("MigrateSession = %+v, %v; want a completed move with a plan", migration, err)
 	}
 
 	testutil.Eventually(t, "the source counts the migration",
@@ -110,6 +119,7 @@ func TestSessionLifecycle(t *testing.T) {
 		return first.Metrics().Cluster.Sessions.Owned == 0 && second.Metrics().Cluster.Sessions.Owned == 1
 	})
 
+	// The first engine's next append is rejected, and an event names the new owner.
 	write(t, engines["first"], ns, hashes[200:210])
 	appendErr := s.Append(200, hashes[200:210])
 	if appendErr != nil && !errors.Is(appendErr, paging.ErrMoved) {
@@ -133,6 +143,7 @@ func TestSessionLifecycle(t *testing.T) {
 		}
 	}
 
+	// The second engine resumes the session with the rejected blocks.
 	position, pending := s.Pending()
 	if appendErr != nil && position == 200 && len(pending) == 0 { // the event arrived before the append
 		pending = hashes[200:210]
@@ -151,6 +162,7 @@ func TestSessionLifecycle(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The migrated blocks are already in the new owner's RAM, for local and streamed reads.
 	l, err := engines["second"].Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", To: 200})
 	if err != nil || l.Rows != 200 {
 		t.Fatalf("fetch without waiting: got %v, %v; want 200 rows", l, err)
@@ -162,26 +174,26 @@ func TestSessionLifecycle(t *testing.T) {
 		}
 	}
 
-	checkLease(t, l, hashes, 2)
+	checkLease(t, l, hashes, twoParts)
 	remote := dialRemote(t, second)
-	if _, err := remote.RegisterNamespace(ctx, testNamespace(10000, 2)); err != nil {
+	if _, err := remote.RegisterNamespace(ctx, testNamespace(10000, twoParts)); err != nil {
 		t.Fatal(err)
 	}
 	if l, err := remote.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", From: 190}); err != nil ||
 		l.Rows < 10 {
 		t.Errorf("streamed: %v, %v", l, err)
 	} else {
-		checkLease(t, l, hashes[190:], 2)
+		checkLease(t, l, hashes[190:], twoParts)
 	}
 
+	// An operator can inspect the session and close it.
 	detail, err := adminClient.Session(ctx, "", "s")
 	if err != nil || detail.Blocks != 210 || detail.Epoch != 2 || detail.Moves != 1 || len(detail.Runs) == 0 ||
 		len(detail.AtOwner) == 0 {
 		t.Errorf("Session = %+v, %v; want 210 blocks, epoch 2 and 1 move", detail, err)
 	}
 	list, more, err := adminClient.Sessions(ctx, client.SessionFilter{Usage: true, Node: second.Config.Name})
-	if err != nil || len(list) != 1 ||
-		more {
+	if err != nil || len(list) != 1 || more {
 		t.Errorf("Sessions = %+v, %v, %v; want exactly one", list, more, err)
 	}
 
@@ -196,11 +208,13 @@ func TestSessionLifecycle(t *testing.T) {
 	}
 }
 
-func withTimeout(r client.FetchRequest) client.FetchRequest {
+// withFetchTimeout returns r with enough time to fetch from another node.
+func withFetchTimeout(r client.FetchRequest) client.FetchRequest {
 	r.Timeout = 20 * time.Second
 	return r
 }
 
+// appendAll appends hashes from block 0 and waits until they are committed.
 func appendAll(t testing.TB, s *client.Session, hashes []paging.BlockHash) {
 	t.Helper()
 	if err := s.Append(0, hashes); err != nil {
@@ -213,6 +227,7 @@ func appendAll(t testing.TB, s *client.Session, hashes []paging.BlockHash) {
 	}
 }
 
+// dialRemote connects a client over TCP, so that its pages are streamed.
 func dialRemote(t *testing.T, n testNode) *client.Client {
 	t.Helper()
 	c, err := client.Open(t.Context(), withLongTimeouts(client.Config{Address: n.Addr().String(), Engine: "test"}))
@@ -245,8 +260,8 @@ func (e *rawEngine) awaitSessionEvent(what string, wanted func(*kvtierv1.Session
 func TestSessionEvents(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, clusterConfig(t, ""))
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	ns := e.register(4096, 1)
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := e.register(4096, onePart)
 	c := kvtierv1.NewSessionsServiceClient(e.conn)
 	_, err := c.OpenSession(
 		t.Context(),
@@ -267,6 +282,8 @@ func TestSessionEvents(t *testing.T) {
 
 	e.awaitSessionEvent("initial state",
 		func(ev *kvtierv1.SessionEvent) bool { return ev.GetSession() == "s" && ev.GetEpoch() == 1 })
+
+	// A watch starts with the current state of each session, whether it exists or not.
 	watch, err := c.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"s", "other"}})
 	if err != nil {
 		t.Fatal(err)
@@ -285,6 +302,7 @@ func TestSessionEvents(t *testing.T) {
 		t.Errorf("initial events: %v, want s present and other absent", seen)
 	}
 
+	// An append and a close each produce an event.
 	hashes := blockHashes(0, 40)
 	r, err := c.AppendSession(t.Context(),
 		&kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: packHashes(hashes), Epoch: 1})
@@ -333,7 +351,7 @@ func TestNoSessionsWithoutACluster(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	c := n.client(t, client.Config{Engine: "test"})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(10000, 2))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
 	if err != nil {
 		t.Fatal(err)
 	}

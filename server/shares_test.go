@@ -20,8 +20,10 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// sharePage is the page size of a tenantClient.
 const sharePage = 64 << 10
 
+// tokenOf returns the token of a tenant of configWithQuotas.
 func tokenOf(tenant int) string { return fmt.Sprintf("the-token-of-tenant-%d", tenant) }
 
 // configWithQuotas returns a node with one tenant per RAM quota, named t0, t1 and so on.
@@ -36,7 +38,7 @@ func configWithQuotas(t testing.TB, ram units.Size, quotas ...units.Size) config
 	return cfg
 }
 
-// tenantClient is a well-behaved engine with one namespace.
+// tenantClient connects as a tenant and registers its namespace.
 type tenantClient struct {
 	*client.Client
 	ns paging.NamespaceID
@@ -46,7 +48,7 @@ func (n testNode) tenantClient(t testing.TB, tenant int, cfg client.Config) tena
 	t.Helper()
 	cfg.Token = tokenOf(tenant)
 	c := n.client(t, cfg)
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(sharePage, 1))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(sharePage, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -60,10 +62,11 @@ func (c tenantClient) read(t testing.TB, hashes []paging.BlockHash) int {
 	if err != nil {
 		t.Fatal(err)
 	}
-	checkLease(t, l, hashes, 1)
+	checkLease(t, l, hashes, onePart)
 	return l.Usable
 }
 
+// tenantUsage returns the bytes that a tenant holds in RAM and in HBM.
 func (n testNode) tenantUsage(tenant int) (ram, hbm int64) {
 	for _, u := range n.Hierarchy().Tenants() {
 		if u.Tenant == fmt.Sprint("t", tenant) {
@@ -73,7 +76,7 @@ func (n testNode) tenantUsage(tenant int) (ram, hbm int64) {
 	return 0, 0
 }
 
-// The first tenant takes all it can and never unmaps anything.
+// Every one of 50 tenants can store blocks, even if the first takes all it can and never unmaps it.
 func TestFiftyTenantsCanStore(t *testing.T) {
 	t.Parallel()
 	for _, quota := range []units.Size{0, 8 << 20} {
@@ -84,12 +87,12 @@ func TestFiftyTenantsCanStore(t *testing.T) {
 			}
 			n := startNode(t, configWithQuotas(t, 512<<20, quotas...))
 
-			hog := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{StagingBytes: 16 << 20})
-			hogNS := hog.register(1<<20, 1)
+			greedy := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{StagingBytes: 16 << 20})
+			greedyNS := greedy.register(1<<20, onePart)
 			testutil.Eventually(t, "all extents exist", func() bool { return !n.Metrics().RAM.Growing })
 			for first := 0; first < 400; first += 8 {
-				if r := hog.reserve(hogNS, blockHashes(first, 8), time.Minute); len(r.GetReservation()) > 0 {
-					hog.commit(r.GetReservation())
+				if r := greedy.reserve(greedyNS, blockHashes(first, 8), time.Minute); len(r.GetReservation()) > 0 {
+					greedy.commit(r.GetReservation())
 				}
 			}
 			if ram, _ := n.tenantUsage(0); quota == 0 && ram < 200<<20 {
@@ -110,7 +113,7 @@ func TestFiftyTenantsCanStore(t *testing.T) {
 
 func TestImpossibleGuaranteesAreRefused(t *testing.T) {
 	t.Parallel()
-	for name, change := range map[string]func(*config.Config){
+	for name, configure := range map[string]func(*config.Config){
 		"RAM": func(c *config.Config) { c.Tenants[0].RAMBytes, c.Tenants[1].RAMBytes = 16<<20, 16<<20 },
 		"HBM": func(c *config.Config) {
 			c.HBMBytes, c.Tenants[0].HBMBytes, c.Tenants[1].HBMBytes = 16<<20, 8<<20, 8<<20
@@ -120,7 +123,7 @@ func TestImpossibleGuaranteesAreRefused(t *testing.T) {
 		},
 	} {
 		cfg := configWithQuotas(t, 32<<20, 0, 0)
-		change(&cfg)
+		configure(&cfg)
 		_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
 		if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), name+" tier: cannot guarantee") {
 			t.Errorf("%s: got %v, want a refusal", name, err)
@@ -128,7 +131,8 @@ func TestImpossibleGuaranteesAreRefused(t *testing.T) {
 	}
 }
 
-// Both tenants stay attached, so memory only moves because the client unmaps it.
+// Two equally active tenants converge on equal shares. Both stay attached, so memory can move only
+// when a client unmaps it.
 func TestEqualTenantsGetEqualShares(t *testing.T) {
 	t.Parallel()
 	cfg := configWithQuotas(t, 32<<20, 0, 0)
@@ -136,7 +140,7 @@ func TestEqualTenantsGetEqualShares(t *testing.T) {
 	n := startNode(t, cfg)
 
 	nextBlock := 0
-	use := func(c tenantClient) {
+	writeAndFetch := func(c tenantClient) {
 		hashes := blockHashes(nextBlock, 8)
 		nextBlock += len(hashes)
 		write(t, c.Client, c.ns, hashes)
@@ -145,42 +149,43 @@ func TestEqualTenantsGetEqualShares(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		checkLease(t, l, hashes, 1)
+		checkLease(t, l, hashes, onePart)
 	}
 
 	first := n.tenantClient(t, 0, client.Config{DevicePool: true})
 	testutil.Eventually(t, "the first tenant has most of the memory", func() bool {
-		use(first)
+		writeAndFetch(first)
 		ram, hbm := n.tenantUsage(0)
 		return ram >= 19<<20 && hbm >= 12<<20
 	})
 
 	second := n.tenantClient(t, 1, client.Config{DevicePool: true})
 	testutil.Eventually(t, "the shares are equal", func() bool {
-		use(first)
-		use(second)
+		writeAndFetch(first)
+		writeAndFetch(second)
 		ram0, hbm0 := n.tenantUsage(0)
 		ram1, hbm1 := n.tenantUsage(1)
 		return min(ram0, ram1) >= 10<<20 && min(hbm0, hbm1) >= 6<<20
 	})
 }
 
-// The victim's working set is twice its quota, so every byte taken from it would cost hits.
+// A hostile tenant costs another less than 1% of its hits. The victim's working set is twice its
+// quota, so every byte taken from it would cost hits.
 func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
 	t.Parallel()
 	const quotaBlocks, requests = 128, 1200
-	hits := func(attack bool) (hits int) {
+	countHits := func(attack bool) (hits int) {
 		cfg := configWithQuotas(t, 32<<20, quotaBlocks*sharePage, 0)
 		cfg.Policy = "lru" // its choices do not depend on the clock
 		n := startNode(t, cfg)
 		victim := n.tenantClient(t, 0, client.Config{})
 
 		// The attacker starts first, mixes page sizes, keeps its leases and never unmaps.
-		step := func(int) {}
+		attackStep := func(int) {}
 		if attack {
 			e := n.attachRaw(t, tokenOf(1), &kvtierv1.Hello{StagingBytes: 1 << 40})
-			namespaces := [][]byte{e.register(4096, 1), e.register(200<<10, 1), e.register(1<<20, 1)}
-			step = func(i int) {
+			namespaces := [][]byte{e.register(4096, onePart), e.register(200<<10, onePart), e.register(1<<20, onePart)}
+			attackStep = func(i int) {
 				ns, hashes := namespaces[i%len(namespaces)], blockHashes(2*i, 2)
 				if r := e.reserve(ns, hashes, time.Minute); len(r.GetReservation()) > 0 {
 					e.commit(r.GetReservation())
@@ -190,7 +195,7 @@ func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
 				}
 			}
 			for i := range 100 {
-				step(requests + i)
+				attackStep(requests + i)
 			}
 		}
 
@@ -203,13 +208,13 @@ func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
 				write(t, victim.Client, victim.ns, block)
 			}
 			if i%8 == 0 {
-				step(i / 8)
+				attackStep(i / 8)
 			}
 		}
 		return hits
 	}
 
-	alone, attacked := hits(false), hits(true)
+	alone, attacked := countHits(false), countHits(true)
 	t.Logf("hits in %d requests: %d alone, %d under attack", requests, alone, attacked)
 	if alone < requests/2 || alone > requests*3/4 {
 		t.Fatalf("test is ineffective: %d hits do not depend on the cache size", alone)
@@ -219,6 +224,7 @@ func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
 	}
 }
 
+// One tenant's lease records cannot exhaust the node's memory.
 func TestTenantCannotTakeAllRecords(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, configWithQuotas(t, 32<<20, 0, 0))

@@ -42,8 +42,8 @@ func TestTracesReachTheCollector(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.OTLPEndpoint = l.Addr().String()
 	n := startNode(t, cfg)
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	e.put(e.register(4096, 1), blockHashes(0, 1))
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	e.put(e.register(4096, onePart), blockHashes(0, 1))
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -59,8 +59,8 @@ func TestNoCollector(t *testing.T) {
 	cfg.OTLPEndpoint = "127.0.0.1:1"
 	cfg.ShutdownTimeout = longTimeout
 	n := startNode(t, cfg)
-	e := n.attachRaw(t, "", &kvtierv1.Hello{})
-	e.put(e.register(4096, 1), blockHashes(0, 1))
+	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	e.put(e.register(4096, onePart), blockHashes(0, 1))
 	if err := withoutWaiting(t, n.Stop); err != nil {
 		t.Errorf("stop: %v", err)
 	}

@@ -28,7 +28,9 @@ const (
 	tokenRead = "the-token-to-look-only"
 )
 
-func twoTenants(t testing.TB) config.Config {
+// twoTenantsConfig returns a node with tenant a, which has a RAM quota, and tenant b, which also
+// has an operator and a read-only token.
+func twoTenantsConfig(t testing.TB) config.Config {
 	t.Helper()
 	cfg := servertest.Config(t)
 	cfg.Tenants = []config.Tenant{
@@ -49,11 +51,11 @@ func twoTenants(t testing.TB) config.Config {
 // A's data is in memory that B can map.
 func TestTenantIsolation(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, twoTenants(t))
+	n := startNode(t, twoTenantsConfig(t))
 	a := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
 	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	nsA := a.register(4096, 1)
-	nsB := b.register(4096, 1)
+	nsA := a.register(4096, onePart)
+	nsB := b.register(4096, onePart)
 	if bytes.Equal(nsA, nsB) {
 		t.Fatal("two tenants share a namespace")
 	}
@@ -90,7 +92,7 @@ func TestTenantIsolation(t *testing.T) {
 		t.Errorf("A's hashes in B's namespace: %v, %v", res, err)
 	}
 
-	// A's namespace looks unknown to B.
+	// B can neither look up nor drop A's blocks.
 	_, lookupErr := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsA, BlockHashes: packHashes(hashes)})
 	_, dropErr := b.pages.Drop(b.ctx, &kvtierv1.DropRequest{NamespaceId: nsA, BlockHashes: packHashes(hashes)})
 	for what, err := range map[string]error{"lookup": lookupErr, "drop": dropErr} {
@@ -117,17 +119,22 @@ func TestTenantIsolation(t *testing.T) {
 		t.Errorf("commit of A's reservation: %v", err)
 	}
 
-	checkNotMapped(t, b, wantPage(4096, hashes[0], 0)[:64])
-	checkNotMapped(t, a, wantPage(4096, blockHashes(2000, 1)[0], 0)[:64])
-	if !bytes.Contains(allMapped(t, a), wantPage(4096, hashes[0], 0)[:64]) {
+	// Neither tenant's pages are in memory that the other can map.
+	checkNotMapped(t, b, expectedPage(4096, hashes[0], 0)[:64])
+	checkNotMapped(t, a, expectedPage(4096, blockHashes(2000, 1)[0], 0)[:64])
+	if !bytes.Contains(mappedMemory(t, a), expectedPage(4096, hashes[0], 0)[:64]) {
 		t.Error("test is ineffective: the scan does not find A's own data")
 	}
 }
 
-// allMapped returns all memory that an engine has been sent.
-func allMapped(t testing.TB, e *rawEngine) []byte {
+// mappedMemory returns all memory that an engine has been sent.
+func mappedMemory(t testing.TB, e *rawEngine) []byte {
 	t.Helper()
-	e.slotBytes(e.slots(e.fetch(e.register(4096, 1), blockHashes(lastWritten(e), 1), time.Minute).GetSlots())[0])
+
+	// Read one of the tenant's own pages, so that its RAM extent is mapped.
+	lease := e.fetch(e.register(4096, onePart), blockHashes(lastWritten(e), 1), time.Minute)
+	e.slotBytes(e.slots(lease.GetSlots())[0])
+
 	var all []byte
 	for _, m := range e.mapped {
 		all = append(all, m.Bytes()...)
@@ -135,7 +142,7 @@ func allMapped(t testing.TB, e *rawEngine) []byte {
 	return all
 }
 
-// lastWritten returns the index of a block written earlier in the test.
+// lastWritten returns the number of a block that the engine's tenant stored in TestTenantIsolation.
 func lastWritten(e *rawEngine) int {
 	if e.token == tokenB {
 		return 2000
@@ -143,9 +150,10 @@ func lastWritten(e *rawEngine) int {
 	return 0
 }
 
+// checkNotMapped fails the test if secret occurs in any memory that the engine can map.
 func checkNotMapped(t testing.TB, e *rawEngine, secret []byte) {
 	t.Helper()
-	if bytes.Contains(allMapped(t, e), secret) {
+	if bytes.Contains(mappedMemory(t, e), secret) {
 		t.Error("another tenant's data is in the engine's mapped memory")
 	}
 }
@@ -169,13 +177,14 @@ func TestFDConnNeedsTheAttachment(t *testing.T) {
 	testutil.Eventually(t, "the refusal is counted", func() bool { return n.Metrics().FDConnsRefused == 1 })
 }
 
+// A tenant whose whole quota is leased cannot store more. Other tenants still can.
 func TestTenantQuota(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, twoTenants(t))
+	n := startNode(t, twoTenantsConfig(t))
 	a := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
 	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	nsA := a.register(256<<10, 1)
-	nsB := b.register(256<<10, 1)
+	nsA := a.register(256<<10, onePart)
+	nsB := b.register(256<<10, onePart)
 	var outcome byte
 	for block := 0; block < 100 && outcome == 0; block++ {
 		hashes := blockHashes(block, 1)
@@ -216,7 +225,7 @@ func TestTenantCannotTakeAllAttachments(t *testing.T) {
 		want    error
 	}{"staging": {1 << 40, paging.ErrNoSpace}, "attachments": {4096, paging.ErrUnavailable}} {
 		t.Run(name, func(t *testing.T) {
-			cfg := twoTenants(t)
+			cfg := twoTenantsConfig(t)
 			cfg.MaxAttachments = 16
 			n := startNode(t, cfg)
 			var err error
@@ -230,7 +239,7 @@ func TestTenantCannotTakeAllAttachments(t *testing.T) {
 				t.Errorf("tenant A attaching beyond its share: %v, want %v", err, c.want)
 			}
 			b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-			b.put(b.register(4096, 1), blockHashes(0, 4))
+			b.put(b.register(4096, onePart), blockHashes(0, 4))
 		})
 	}
 }
@@ -239,13 +248,13 @@ func TestTenantCannotTakeAllAttachments(t *testing.T) {
 // reservation fails without waiting for its fence.
 func TestTenantCannotTakeAllCalls(t *testing.T) {
 	t.Parallel()
-	cfg := twoTenants(t)
+	cfg := twoTenantsConfig(t)
 	cfg.MaxCallsInFlight = 12
 	n := startNode(t, cfg)
 	a := n.attachRaw(t, tokenA, &kvtierv1.Hello{Fences: true})
 	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	nsA := a.register(4096, 1)
-	nsB := b.register(4096, 1)
+	nsA := a.register(4096, onePart)
+	nsB := b.register(4096, onePart)
 	unsignalled := &kvtierv1.Fence{Value: 1, Timeout: durationpb.New(time.Minute)}
 	_, err := a.pages.Commit(a.ctx,
 		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: unsignalled})
@@ -259,6 +268,7 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 	defer calls.Wait()
 	defer cancel()
 
+	// Each of these commits is either refused or blocks until the test ends.
 	for range 2 * cfg.MaxCallsInFlight {
 		calls.Go(func() {
 			_, _ = a.pages.Commit(
@@ -268,7 +278,7 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 					Reservation: reservation,
 					Wait:        unsignalled,
 				},
-			) // cancelled, or refused
+			)
 		})
 	}
 

@@ -42,6 +42,10 @@ func newAuthority(t testing.TB, cluster string) *authority {
 	return &authority{t, ca, pair}
 }
 
+// issuedNow is the age of a fresh certificate.
+const issuedNow = 0
+
+// issue returns a certificate that was issued age ago and is valid for an hour.
 func (a *authority) issue(id auth.Identity, age time.Duration) *auth.KeyPair {
 	a.t.Helper()
 	r := auth.CertRequest{Identity: id, Validity: time.Hour}
@@ -55,10 +59,10 @@ func (a *authority) issue(id auth.Identity, age time.Duration) *auth.KeyPair {
 	return pair
 }
 
-// node writes a node's certificate files.
-func (a *authority) node(files config.TLS, name string) {
+// writeNodeFiles issues a node certificate and writes it, its key and the CA to files.
+func (a *authority) writeNodeFiles(files config.TLS, name string) {
 	a.t.Helper()
-	pair := a.issue(auth.Identity{Kind: auth.Node, Name: name}, 0)
+	pair := a.issue(auth.Identity{Kind: auth.Node, Name: name}, issuedNow)
 	err := auth.WriteFiles(
 		[]auth.File{
 			{Path: files.Key, Bytes: pair.Key},
@@ -78,6 +82,7 @@ func (a *authority) creds(pair *auth.KeyPair) credentials.TransportCredentials {
 	return credentials.NewTLS(a.clientConfig(pair))
 }
 
+// clientConfig returns a TLS configuration that trusts this CA and presents pair, which may be nil.
 func (a *authority) clientConfig(pair *auth.KeyPair) *tls.Config {
 	a.t.Helper()
 	conf := &tls.Config{RootCAs: x509.NewCertPool()}
@@ -94,6 +99,7 @@ func (a *authority) clientConfig(pair *auth.KeyPair) *tls.Config {
 	return conf
 }
 
+// tlsFiles returns paths for a certificate, key and CA in a new temporary directory.
 func tlsFiles(t testing.TB) config.TLS {
 	dir := t.TempDir()
 	return config.TLS{Cert: filepath.Join(dir, "cert"), Key: filepath.Join(dir, "key"), CA: filepath.Join(dir, "ca")}
@@ -105,17 +111,17 @@ func TestCertificateAuthorization(t *testing.T) {
 	ca := newAuthority(t, "c")
 	foreign := newAuthority(t, "c")
 	otherCluster := newAuthority(t, "d")
-	cfg := twoTenants(t)
+	cfg := twoTenantsConfig(t)
 	cfg.TLS = tlsFiles(t)
 	cfg.Listen = "127.0.0.1:0"
 	cfg.TLS.ClientAuth = true
-	ca.node(cfg.TLS, "one")
+	ca.writeNodeFiles(cfg.TLS, "one")
 	n := startNode(t, cfg)
-	holder := func(role, tenant string) auth.Identity {
+	clientIdentity := func(role, tenant string) auth.Identity {
 		return auth.Identity{Kind: auth.Client, Name: "x", Role: role, Tenant: tenant}
 	}
 
-	engine := holder(auth.RoleNameEngine, "a")
+	engine := clientIdentity(auth.RoleNameEngine, "a")
 	for _, c := range []struct {
 		name         string
 		keyPair      *auth.KeyPair
@@ -123,27 +129,83 @@ func TestCertificateAuthorization(t *testing.T) {
 		pages, admin error // expected from a Lookup in an unknown namespace, and from GetStatus
 		refused      bool  // counted as a refused connection; these cases come last
 	}{
-		{"engine", ca.issue(engine, 0), "", paging.ErrUnknownNamespace, paging.ErrDenied, false},
-		{"operator", ca.issue(holder(auth.RoleNameOperator, "a"), 0), "", paging.ErrUnknownNamespace, nil, false},
-		{"operator without a tenant", ca.issue(holder(auth.RoleNameOperator, ""), 0), "", paging.ErrDenied, nil, false},
-		{"read-only", ca.issue(holder(auth.RoleNameReadOnly, "a"), 0), "", paging.ErrDenied, nil, false},
-		{"engine with an operator's token", ca.issue(engine, 0), tokenOps, paging.ErrUnknownNamespace, nil, false},
-		{"engine with a wrong token", ca.issue(engine, 0), tokenA + "x", paging.ErrDenied, paging.ErrDenied, false},
-		{"node certificate", ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, 0), "", paging.ErrDenied,
+		{"engine", ca.issue(engine, issuedNow), "", paging.ErrUnknownNamespace, paging.ErrDenied, false},
+		{
+			"operator",
+			ca.issue(clientIdentity(auth.RoleNameOperator, "a"), issuedNow),
+			"",
+			paging.ErrUnknownNamespace,
+			nil,
+			false,
+		},
+		{
+			"operator without a tenant",
+			ca.issue(clientIdentity(auth.RoleNameOperator, ""), issuedNow),
+			"",
+			paging.ErrDenied,
+			nil,
+			false,
+		},
+		{
+			"read-only",
+			ca.issue(clientIdentity(auth.RoleNameReadOnly, "a"), issuedNow),
+			"",
+			paging.ErrDenied,
+			nil,
+			false,
+		},
+		{
+			"engine with an operator's token",
+			ca.issue(engine, issuedNow),
+			tokenOps,
+			paging.ErrUnknownNamespace,
+			nil,
+			false,
+		},
+		{
+			"engine with a wrong token",
+			ca.issue(engine, issuedNow),
+			tokenA + "x",
+			paging.ErrDenied,
+			paging.ErrDenied,
+			false,
+		},
+		{"node certificate", ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, issuedNow), "", paging.ErrDenied,
 			paging.ErrDenied, false},
-		{"unknown tenant", ca.issue(holder(auth.RoleNameOperator, "z"), 0), tokenOps, paging.ErrDenied, paging.ErrDenied, true},
+		{
+			"unknown tenant",
+			ca.issue(clientIdentity(auth.RoleNameOperator, "z"), issuedNow),
+			tokenOps,
+			paging.ErrDenied,
+			paging.ErrDenied,
+			true,
+		},
 		{"expired certificate", ca.issue(engine, 2*time.Hour), tokenA, paging.ErrUnavailable, paging.ErrUnavailable,
 			true},
-		{"another authority", foreign.issue(engine, 0), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
-		{"another cluster", otherCluster.issue(engine, 0), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
+		{
+			"another authority",
+			foreign.issue(engine, issuedNow),
+			tokenA,
+			paging.ErrUnavailable,
+			paging.ErrUnavailable,
+			true,
+		},
+		{
+			"another cluster",
+			otherCluster.issue(engine, issuedNow),
+			tokenA,
+			paging.ErrUnavailable,
+			paging.ErrUnavailable,
+			true,
+		},
 		{"no certificate", nil, tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
 	} {
 		before := n.Metrics().RPC.RefusedPeers
 		conn := dialTCP(t, n, ca.creds(c.keyPair), c.token)
-		if err := lookupUnknown(t, conn); !errors.Is(err, c.pages) {
+		if err := callLookup(t, conn); !errors.Is(err, c.pages) {
 			t.Errorf("%s: lookup: %v, want %v", c.name, err, c.pages)
 		}
-		if err := statusOf(t, conn); !errors.Is(err, c.admin) {
+		if err := callGetStatus(t, conn); !errors.Is(err, c.admin) {
 			t.Errorf("%s: status: %v, want %v", c.name, err, c.admin)
 		}
 
@@ -165,61 +227,67 @@ func TestCertificateAuthorization(t *testing.T) {
 	}
 }
 
-func lookupUnknown(t testing.TB, conn *grpc.ClientConn) error {
+// callLookup looks up a block in an unknown namespace. An authorized caller gets
+// ErrUnknownNamespace.
+func callLookup(t testing.TB, conn *grpc.ClientConn) error {
 	_, err := kvtierv1.NewPagesServiceClient(conn).
 		Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
 	return kvstatus.Err(err)
 }
 
-func statusOf(t testing.TB, conn *grpc.ClientConn) error {
+// callGetStatus returns the error of a GetStatus call.
+func callGetStatus(t testing.TB, conn *grpc.ClientConn) error {
 	_, err := kvtierv1.NewAdminServiceClient(conn).GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
 	return kvstatus.Err(err)
 }
 
+// New certificate files take effect without a restart, and without closing open connections.
 func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t, "c")
 	next := newAuthority(t, "c")
-	cfg := twoTenants(t)
+	cfg := twoTenantsConfig(t)
 	cfg.TLS = tlsFiles(t)
 	cfg.Listen = "127.0.0.1:0"
 	cfg.TLS.ClientAuth = true
-	ca.node(cfg.TLS, "one")
+	ca.writeNodeFiles(cfg.TLS, "one")
 	n := startNode(t, cfg)
 	operator := auth.Identity{Kind: auth.Client, Name: "x", Role: auth.RoleNameOperator, Tenant: "a"}
-	early := dialTCP(t, n, ca.creds(ca.issue(operator, 0)), "")
-	if err := statusOf(t, early); err != nil {
+	oldConn := dialTCP(t, n, ca.creds(ca.issue(operator, issuedNow)), noToken)
+	if err := callGetStatus(t, oldConn); err != nil {
 		t.Fatal(err)
 	}
 
+	// An invalid file is reported, and the previous certificate stays in use.
 	if err := os.WriteFile(cfg.TLS.Cert, []byte("nonsense"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 
 	testutil.Eventually(t, "the reload failure is reported", func() bool { return n.Metrics().TLS.Failures == 1 })
-	res, err := kvtierv1.NewAdminServiceClient(early).GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
+	res, err := kvtierv1.NewAdminServiceClient(oldConn).GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
 	if err != nil || !strings.Contains(strings.Join(res.GetProblems(), "\n"), "tls: reload failed") {
 		t.Errorf("problems: %v, %v", res.GetProblems(), err)
 	}
-	if err := statusOf(t, dialTCP(t, n, ca.creds(ca.issue(operator, 0)), "")); err != nil {
+	if err := callGetStatus(t, dialTCP(t, n, ca.creds(ca.issue(operator, issuedNow)), noToken)); err != nil {
 		t.Errorf("with a bad file in place: %v", err)
 	}
 
-	next.node(cfg.TLS, "renewed")
+	// After a rotation to a new CA, new connections need a certificate from that CA.
+	next.writeNodeFiles(cfg.TLS, "renewed")
 	testutil.Eventually(t, "the new certificate is loaded", func() bool { return n.Metrics().TLS.Reloads == 1 })
 	if st := n.Metrics().TLS; st.Identity.Name != "renewed" || st.Reason != "" {
 		t.Errorf("got TLS status %+v, want the renewed identity and no error", st)
 	}
-	if err := statusOf(t, dialTCP(t, n, next.creds(next.issue(operator, 0)), "")); err != nil {
+	if err := callGetStatus(t, dialTCP(t, n, next.creds(next.issue(operator, issuedNow)), noToken)); err != nil {
 		t.Errorf("client certificate from the new CA: %v", err)
 	}
 
-	err = statusOf(t, dialTCP(t, n, next.creds(ca.issue(operator, 0)), ""))
+	err = callGetStatus(t, dialTCP(t, n, next.creds(ca.issue(operator, issuedNow)), noToken))
 	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("client certificate from the old CA: %v", err)
 	}
 
-	if err := statusOf(t, early); err != nil {
+	if err := callGetStatus(t, oldConn); err != nil {
 		t.Errorf("connection opened before the reload: %v", err)
 	}
 }
@@ -228,10 +296,10 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 func TestRandomBytesIntoTLS(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t, "c")
-	cfg := twoTenants(t)
+	cfg := twoTenantsConfig(t)
 	cfg.TLS = tlsFiles(t)
 	cfg.Listen = "127.0.0.1:0"
-	ca.node(cfg.TLS, "one")
+	ca.writeNodeFiles(cfg.TLS, "one")
 	n := startNode(t, cfg)
 	var all sync.WaitGroup
 	before := n.Metrics().RPC.RefusedPeers
@@ -244,7 +312,7 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 	all.Wait()
 	testutil.Eventually(t, "all refusals are counted",
 		func() bool { return n.Metrics().RPC.RefusedPeers == before+uint64(rounds*len(prefaces)) })
-	conn := dialTCP(t, n, ca.creds(nil), "")
+	conn := dialTCP(t, n, ca.creds(nil), noToken)
 	h, err := healthv1.NewHealthClient(conn).Check(t.Context(), &healthv1.HealthCheckRequest{})
 	if err != nil || h.GetStatus() != healthv1.HealthCheckResponse_SERVING {
 		t.Errorf("health: %v, %v", h, err)
@@ -266,7 +334,7 @@ func TestClusterMutualTLS(t *testing.T) {
 		cfg := clusterConfig(t, join)
 		cfg.TLS = tlsFiles(t)
 		cfg.GossipKey = key
-		issuer.node(cfg.TLS, name)
+		issuer.writeNodeFiles(cfg.TLS, name)
 		return cfg
 	}
 
@@ -277,7 +345,7 @@ func TestClusterMutualTLS(t *testing.T) {
 	var ns paging.NamespaceID
 	for _, c := range []*client.Client{local, remote} {
 		var err error
-		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(100_000, 2)); err != nil {
+		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(100_000, twoParts)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -285,10 +353,11 @@ func TestClusterMutualTLS(t *testing.T) {
 	hashes := blockHashes(0, 10)
 	write(t, local, ns, hashes)
 	testutil.Eventually(t, "the other node sees every block",
-		func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) })
+		func() bool { return fetchPrefix(t, remote, ns, hashes, twoParts) == len(hashes) })
 
+	// Each of the following nodes is misconfigured in one way. This one has a client certificate.
 	clientCert := nodeConfig(ca, "three", first.PeerAddr())
-	pair := ca.issue(auth.Identity{Kind: auth.Client, Name: "three", Role: auth.RoleNameOperator}, 0)
+	pair := ca.issue(auth.Identity{Kind: auth.Client, Name: "three", Role: auth.RoleNameOperator}, issuedNow)
 	err := auth.WriteFiles(
 		[]auth.File{{Path: clientCert.TLS.Key, Bytes: pair.Key}, {Path: clientCert.TLS.Cert, Bytes: pair.Cert}},
 		true)
@@ -339,10 +408,10 @@ func TestClusterMutualTLS(t *testing.T) {
 	joins.Wait()
 
 	// The cluster keeps working after certificate rotation.
-	ca.node(first.Config.TLS, "one")
-	ca.node(second.Config.TLS, "two")
+	ca.writeNodeFiles(first.Config.TLS, "one")
+	ca.writeNodeFiles(second.Config.TLS, "two")
 	more := blockHashes(100, 10)
 	write(t, local, ns, more)
 	testutil.Eventually(t, "the other node sees the new blocks",
-		func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) })
+		func() bool { return fetchPrefix(t, remote, ns, more, twoParts) == len(more) })
 }

@@ -73,8 +73,7 @@ func TestTenantByUser(t *testing.T) {
 
 		// If already refused, Recv returns the reason.
 		err = s.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}})
-		if err != nil &&
-			!errors.Is(err, io.EOF) {
+		if err != nil && !errors.Is(err, io.EOF) {
 			t.Fatal(err)
 		}
 		m, err := s.Recv()

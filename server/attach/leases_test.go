@@ -34,39 +34,41 @@ func TestReleaseReportsLostLeases(t *testing.T) {
 	}
 }
 
-func at(seconds int) time.Time { return time.Unix(1000+int64(seconds), 0) }
+// atSecond returns a fixed time plus the given number of seconds.
+func atSecond(seconds int) time.Time { return time.Unix(1000+int64(seconds), 0) }
 
+// A lease past its deadline is reported once and counted as overdue, but keeps its pages.
 func TestLeaseDeadlineCountsAndNeverFrees(t *testing.T) {
-	var ls leaseTable
-	h := &fakePins{}
-	ls.add(7, &lease{pins: h, deadline: at(10), bytes: 100})
-	if due := ls.sweep(at(9)); due != nil {
+	var table leaseTable
+	pins := &fakePins{}
+	table.add(7, &lease{pins: pins, deadline: atSecond(10), bytes: 100})
+	if due := table.sweep(atSecond(9)); due != nil {
 		t.Errorf("before the deadline: due %v", due)
 	}
-	if due := ls.sweep(at(10)); !slices.Equal(due, []uint64{7}) {
+	if due := table.sweep(atSecond(10)); !slices.Equal(due, []uint64{7}) {
 		t.Errorf("at the deadline: due %v, want [7]", due)
 	}
 
-	if due := ls.sweep(at(11)); due != nil {
+	if due := table.sweep(atSecond(11)); due != nil {
 		t.Errorf("an overdue lease is reported twice: %v", due)
 	}
-	if ls.overdue != 1 || ls.bytes != 100 || h.released != 0 {
+	if table.overdue != 1 || table.bytes != 100 || pins.released != 0 {
 		t.Errorf("overdue %d, bytes %d, released %d: want it counted, charged and held",
-			ls.overdue, ls.bytes, h.released)
+			table.overdue, table.bytes, pins.released)
 	}
 
-	if !ls.renew(7, at(20)) || ls.overdue != 0 {
-		t.Errorf("renew: overdue %d, want 0", ls.overdue)
+	if !table.renew(7, atSecond(20)) || table.overdue != 0 {
+		t.Errorf("renew: overdue %d, want 0", table.overdue)
 	}
-	if due := ls.sweep(at(20)); len(due) != 1 {
+	if due := table.sweep(atSecond(20)); len(due) != 1 {
 		t.Errorf("after the renewed deadline: due %v", due)
 	}
 
-	got, ok := ls.remove(7)
-	if !ok || got != pinSet(h) || ls.bytes != 0 || ls.overdue != 0 {
-		t.Errorf("remove: ok %v, bytes %d, overdue %d", ok, ls.bytes, ls.overdue)
+	got, ok := table.remove(7)
+	if !ok || got != pinSet(pins) || table.bytes != 0 || table.overdue != 0 {
+		t.Errorf("remove: ok %v, bytes %d, overdue %d", ok, table.bytes, table.overdue)
 	}
-	if _, ok := ls.remove(7); ok || ls.renew(7, at(1)) {
+	if _, ok := table.remove(7); ok || table.renew(7, atSecond(1)) {
 		t.Error("a removed lease is still in the table")
 	}
 }
@@ -75,40 +77,40 @@ func TestLeaseDeadlineCountsAndNeverFrees(t *testing.T) {
 func TestLeasesAgreeWithModel(t *testing.T) {
 	const seed = 1
 	rnd := rand.New(rand.NewPCG(seed, 2))
-	var ls leaseTable
+	var table leaseTable
 	model := map[uint64]int{} // id → deadline
 	overdue := map[uint64]bool{}
 	fenced := map[uint64]uint64{} // id → value of its fence
-	next, slot := uint64(0), uint64(0)
+	next, signaled := uint64(0), uint64(0)
 	for now := range 2000 {
 		switch rnd.IntN(6) {
-		case 0, 1:
+		case 0, 1: // add
 			next++
-			d := now + rnd.IntN(30)
-			ls.add(next, &lease{pins: &fakePins{}, deadline: at(d), bytes: 10})
-			model[next] = d
-		case 2:
+			deadline := now + rnd.IntN(30)
+			table.add(next, &lease{pins: &fakePins{}, deadline: atSecond(deadline), bytes: 10})
+			model[next] = deadline
+		case 2: // remove
 			id := uint64(rnd.IntN(int(next) + 1))
 			_, held := model[id]
-			if _, ok := ls.remove(id); ok != held {
+			if _, ok := table.remove(id); ok != held {
 				t.Fatalf("seed %d: remove %d: %v, want %v", seed, id, ok, held)
 			}
 			delete(model, id)
 			delete(overdue, id)
 			delete(fenced, id)
-		case 4:
+		case 4: // release after a fence
 			id := uint64(rnd.IntN(int(next) + 1))
-			value := slot + uint64(rnd.IntN(20))
-			ls.releaseAfter(id, Fence{Value: value})
+			value := signaled + uint64(rnd.IntN(20))
+			table.releaseAfter(id, Fence{Value: value})
 			if _, held := model[id]; held {
 				fenced[id] = value
 				delete(overdue, id)
 			}
-		case 5:
-			slot += uint64(rnd.IntN(10))
-			ended := ls.removeSignaled(func(f Fence) bool { return f.Value <= slot })
+		case 5: // advance the fence value
+			signaled += uint64(rnd.IntN(10))
+			ended := table.removeSignaled(func(f Fence) bool { return f.Value <= signaled })
 			for id, value := range fenced {
-				if value <= slot {
+				if value <= signaled {
 					delete(fenced, id)
 					delete(model, id)
 					ended = ended[1:]
@@ -118,43 +120,44 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 			if len(ended) > 0 {
 				t.Fatalf("seed %d: %d leases ended before their fence", seed, len(ended))
 			}
-		case 3:
+		case 3: // renew, which a fenced lease refuses
 			id := uint64(rnd.IntN(int(next) + 1))
-			d := now + rnd.IntN(30)
+			deadline := now + rnd.IntN(30)
 			_, held := model[id]
 			if _, fenced := fenced[id]; fenced {
 				held = false
 			}
-			if ok := ls.renew(id, at(d)); ok != held {
+			if ok := table.renew(id, atSecond(deadline)); ok != held {
 				t.Fatalf("seed %d: renew %d: %v, want %v", seed, id, ok, held)
 			}
 
 			if held {
-				model[id] = d
+				model[id] = deadline
 				delete(overdue, id)
 			}
 		}
 
-		for _, id := range ls.sweep(at(now)) {
+		// A sweep reports exactly the unfenced leases that have just become overdue.
+		for _, id := range table.sweep(atSecond(now)) {
 			if _, fenced := fenced[id]; fenced || model[id] > now || overdue[id] {
 				t.Fatalf("seed %d: lease %d due at %d swept at %d", seed, id, model[id], now)
 			}
 			overdue[id] = true
 		}
 
-		for id, d := range model {
-			if _, fenced := fenced[id]; d <= now && !overdue[id] && !fenced {
-				t.Fatalf("seed %d: lease %d due at %d not swept at %d", seed, id, d, now)
+		for id, deadline := range model {
+			if _, fenced := fenced[id]; deadline <= now && !overdue[id] && !fenced {
+				t.Fatalf("seed %d: lease %d due at %d not swept at %d", seed, id, deadline, now)
 			}
 		}
 
-		if ls.overdue != len(overdue) || ls.bytes != int64(10*len(model)) {
+		if table.overdue != len(overdue) || table.bytes != int64(10*len(model)) {
 			t.Fatalf("seed %d: overdue %d want %d, bytes %d want %d",
-				seed, ls.overdue, len(overdue), ls.bytes, 10*len(model))
+				seed, table.overdue, len(overdue), table.bytes, 10*len(model))
 		}
 	}
 
-	if pins := ls.removeAll(); len(pins) != len(model) || ls.bytes != 0 {
+	if pins := table.removeAll(); len(pins) != len(model) || table.bytes != 0 {
 		t.Errorf("removeAll returned %d holds, want %d", len(pins), len(model))
 	}
 }
@@ -174,9 +177,9 @@ func TestRevocationDoesNotEndFencedLease(t *testing.T) {
 
 	read := &fakePins{}
 	unread := &fakePins{}
-	a.leases.add(7, &lease{pins: read, deadline: at(0)})
-	a.leases.add(8, &lease{pins: unread, deadline: at(0)})
-	a.sweep(at(1))
+	a.leases.add(7, &lease{pins: read, deadline: atSecond(0)})
+	a.leases.add(8, &lease{pins: unread, deadline: atSecond(0)})
+	a.sweep(atSecond(1))
 	if err := a.ReleaseAfter([]uint64{7}, &Fence{Value: 1}); err != nil {
 		t.Fatal(err)
 	}
@@ -201,11 +204,11 @@ func TestUnreadRevocationsAreBounded(t *testing.T) {
 	const held, rounds = 1000, 3 * maxLeases / 1000
 	for round := range rounds {
 		for id := range uint64(held) {
-			if !a.leases.renew(id, at(round)) {
-				a.leases.add(id, &lease{pins: &fakePins{}, deadline: at(round)})
+			if !a.leases.renew(id, atSecond(round)) {
+				a.leases.add(id, &lease{pins: &fakePins{}, deadline: atSecond(round)})
 			}
 		}
-		a.sweep(at(round))
+		a.sweep(atSecond(round))
 	}
 
 	revoked := a.TakeEvents()[0].GetRevocation().GetLeaseIds()
@@ -305,38 +308,39 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 
 // A group fetch keeps one entry per rank, and each rank adopts only the parts it reads.
 func TestGroupFetchWithManyRanks(t *testing.T) {
-	var gs groupTable
+	var groups groupTable
 	ranks := make([]uint32, wire.MaxRanks)
 	for i := range ranks {
 		ranks[i] = uint32(i)
 	}
 
-	g, err := gs.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), ranks)
+	g, err := groups.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), ranks)
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = gs.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), []uint32{5000})
+	_, err = groups.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), []uint32{5000})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("join over the rank limit: %v", err)
 	}
 
-	l := &paging.Layout{Parts: make([]paging.Part, paging.MaxParts)}
-	l.Parts[1].Ranks = []uint32{3, 7}
-	pending := g.partsByRankLocked(l, l.AllParts())
-	if len(pending) != len(ranks) || pending[3] != l.AllParts() || pending[4] != l.AllParts().Without(1) {
+	layout := &paging.Layout{Parts: make([]paging.Part, paging.MaxParts)}
+	layout.Parts[1].Ranks = []uint32{3, 7}
+	pending := g.partsByRankLocked(layout, layout.AllParts())
+	if len(pending) != len(ranks) || pending[3] != layout.AllParts() || pending[4] != layout.AllParts().Without(1) {
 		t.Errorf("%d readers, rank 3 reads %v, rank 4 %v", len(pending), pending[3], pending[4])
 	}
 
-	d := &groupFetch{pending: pending}
-	d.markAdopted(l.AllParts(), ranks[:1000])
-	d.markAdopted(l.AllParts().Without(0), ranks[1000:])
-	if len(d.pending) != len(ranks)-1000 || d.pending[1001] != paging.PartsOf(0) {
-		t.Errorf("%d ranks are left", len(d.pending))
+	// The first 1000 ranks adopt everything, and the rest all but part 0.
+	fetch := &groupFetch{pending: pending}
+	fetch.markAdopted(layout.AllParts(), ranks[:1000])
+	fetch.markAdopted(layout.AllParts().Without(0), ranks[1000:])
+	if len(fetch.pending) != len(ranks)-1000 || fetch.pending[1001] != paging.PartsOf(0) {
+		t.Errorf("%d ranks are left", len(fetch.pending))
 	}
 
-	d.markAdopted(l.AllParts(), nil)
-	if len(d.pending) != 0 {
-		t.Errorf("%d ranks are left after all adopted", len(d.pending))
+	fetch.markAdopted(layout.AllParts(), nil)
+	if len(fetch.pending) != 0 {
+		t.Errorf("%d ranks are left after all adopted", len(fetch.pending))
 	}
 }
 

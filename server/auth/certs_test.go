@@ -51,10 +51,24 @@ func TestIdentityRoundTrip(t *testing.T) {
 
 func TestInvalidIdentities(t *testing.T) {
 	for _, uris := range []string{
-		"kvtier://c/node/", "kvtier://c/node", "kvtier:///node/a", "kvtier://c/king/a", "kvtier://c/node/a/b", "kvtier://c/node/a?role=operator",
-		"kvtier://c/client/a", "kvtier://c/client/a?role=root", "kvtier://c/client/a?role=engine", "kvtier://c/client/a?role=engine&tenant=x%2Fy",
-		"kvtier://c/client/a?role=operator&role=engine", "kvtier://c/client/a?role=operator&scope=x", "kvtier://c/client/a?role=operator#x",
-		"kvtier://u@c/node/a", "kvtier://c:1/node/a", "kvtier://c.d/node/a", "kvtier://-c/node/a", "kvtier:c/node/a",
+		"kvtier://c/node/",
+		"kvtier://c/node",
+		"kvtier:///node/a",
+		"kvtier://c/king/a",
+		"kvtier://c/node/a/b",
+		"kvtier://c/node/a?role=operator",
+		"kvtier://c/client/a",
+		"kvtier://c/client/a?role=root",
+		"kvtier://c/client/a?role=engine",
+		"kvtier://c/client/a?role=engine&tenant=x%2Fy",
+		"kvtier://c/client/a?role=operator&role=engine",
+		"kvtier://c/client/a?role=operator&scope=x",
+		"kvtier://c/client/a?role=operator#x",
+		"kvtier://u@c/node/a",
+		"kvtier://c:1/node/a",
+		"kvtier://c.d/node/a",
+		"kvtier://-c/node/a",
+		"kvtier:c/node/a",
 		"kvtier://c/node/a kvtier://c/node/b",
 	} {
 		cert := &x509.Certificate{}
@@ -224,6 +238,7 @@ func newFixture(t *testing.T) *fixture {
 	}
 }
 
+// newCA returns a new authority for a cluster, and its key pair.
 func newCA(t testing.TB, cluster string) (*Authority, *KeyPair) {
 	t.Helper()
 	ca, pair, err := NewAuthority(cluster, time.Now(), AuthorityValidity)
@@ -236,27 +251,28 @@ func newCA(t testing.TB, cluster string) (*Authority, *KeyPair) {
 func (f *fixture) clock() time.Time         { return f.start.Add(time.Duration(f.ahead.Load())) }
 func (f *fixture) advance(by time.Duration) { f.ahead.Add(int64(by)) }
 
-func (f *fixture) put(path string, b []byte) {
+func (f *fixture) writeFile(path string, b []byte) {
 	f.t.Helper()
 	if err := os.WriteFile(path, b, 0o600); err != nil {
 		f.t.Fatal(err)
 	}
 }
 
-// issue writes the certificate of a node.
-func (f *fixture) issue(ca *Authority, caPair *KeyPair, r CertRequest) *KeyPair {
+// installCert issues a certificate and writes it, its key and the CA to the fixture's files.
+func (f *fixture) installCert(ca *Authority, caPair *KeyPair, r CertRequest) *KeyPair {
 	f.t.Helper()
 	pair, err := ca.Issue(r, f.clock())
 	if err != nil {
 		f.t.Fatal(err)
 	}
-	f.put(f.files.Key, pair.Key)
-	f.put(f.files.Cert, pair.Cert)
-	f.put(f.files.CA, caPair.Cert)
+	f.writeFile(f.files.Key, pair.Key)
+	f.writeFile(f.files.Cert, pair.Cert)
+	f.writeFile(f.files.CA, caPair.Cert)
 	return pair
 }
 
-func (f *fixture) open() *CertReloader {
+// newReloader loads the fixture's files into a reloader that uses the fake clock.
+func (f *fixture) newReloader() *CertReloader {
 	f.t.Helper()
 	s, err := loadCerts(f.files, slog.New(slog.NewTextHandler(&f.log, nil)), f.clock)
 	if err != nil {
@@ -279,18 +295,19 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 		return CertRequest{Identity: Identity{Kind: Node, Name: name}, Validity: 24 * time.Hour}
 	}
 
-	first := f.issue(ca, caPair, node("first"))
-	s := f.open()
+	first := f.installCert(ca, caPair, node("first"))
+	reloader := f.newReloader()
 	reloadStatus := func() CertStatus {
 		f.advance(ReloadInterval)
-		return s.Status()
+		return reloader.Status()
 	}
 
-	second := f.issue(ca, caPair, node("second"))
-	if s.Status().Identity.Name != "first" || !inUse(s, first) {
+	// New files are loaded once, after the reload interval.
+	second := f.installCert(ca, caPair, node("second"))
+	if reloader.Status().Identity.Name != "first" || !inUse(reloader, first) {
 		t.Error("files were reloaded before the interval passed")
 	}
-	if st := reloadStatus(); st.Identity.Name != "second" || st.Reloads != 1 || !inUse(s, second) {
+	if st := reloadStatus(); st.Identity.Name != "second" || st.Reloads != 1 || !inUse(reloader, second) {
 		t.Errorf("new files: %+v", st)
 	}
 	if st := reloadStatus(); st.Reloads != 1 {
@@ -303,39 +320,42 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	f.put(f.files.Key, third.Key)
-	if st := reloadStatus(); st.Failures != 0 || st.Reason != "" || !inUse(s, second) {
+	f.writeFile(f.files.Key, third.Key)
+	if st := reloadStatus(); st.Failures != 0 || st.Reason != "" || !inUse(reloader, second) {
 		t.Errorf("half of a pair: %+v", st)
 	}
 
-	f.put(f.files.Cert, third.Cert)
+	f.writeFile(f.files.Cert, third.Cert)
 	if st := reloadStatus(); st.Identity.Name != "third" || st.Failures != 0 || st.Reloads != 2 {
 		t.Errorf("both halves: %+v", st)
 	}
 
+	// Each invalid set of files is rejected, counted and logged once, and the good one stays in
+	// use.
 	for what, corrupt := range map[string]func(){
-		"malformed certificate":      func() { f.put(f.files.Cert, []byte("no certificate")) },
-		"key of another certificate": func() { f.put(f.files.Key, first.Key) },
-		"empty CA file":              func() { f.put(f.files.CA, nil) },
+		"malformed certificate":      func() { f.writeFile(f.files.Cert, []byte("no certificate")) },
+		"key of another certificate": func() { f.writeFile(f.files.Key, first.Key) },
+		"empty CA file":              func() { f.writeFile(f.files.CA, nil) },
 		"missing key file":           func() { os.Remove(f.files.Key) },
-		"oversized CA file":          func() { f.put(f.files.CA, make([]byte, maxFileBytes+1)) },
+		"oversized CA file":          func() { f.writeFile(f.files.CA, make([]byte, maxFileBytes+1)) },
 		"expired certificate": func() {
 			r := node("old")
 			r.Validity = time.Minute
 			f.advance(-time.Hour)
-			f.issue(ca, caPair, r)
+			f.installCert(ca, caPair, r)
 			f.advance(time.Hour)
 		},
 		"client certificate": func() {
-			f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Client, Name: "ops", Role: RoleNameOperator}, Validity: 24 * time.Hour})
+			operator := Identity{Kind: Client, Name: "ops", Role: RoleNameOperator}
+			f.installCert(ca, caPair, CertRequest{Identity: operator, Validity: 24 * time.Hour})
 		},
 		"node of another cluster": func() {
 			other, pair := newCA(t, "other")
-			f.issue(other, pair, node("good"))
+			f.installCert(other, pair, node("good"))
 		},
-		"unknown URI parameter": func() { f.put(f.files.Cert, certWithUnknownParam(t, ca, third)) },
+		"unknown URI parameter": func() { f.writeFile(f.files.Cert, certWithUnknownParam(t, ca, third)) },
 	} {
-		f.issue(ca, caPair, node("good"))
+		f.installCert(ca, caPair, node("good"))
 		before := reloadStatus()
 		if before.Reason != "" || before.Identity.Name != "good" {
 			t.Fatalf("%s: before: %+v", what, before)
@@ -347,7 +367,7 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 			reloadStatus()
 		}
 
-		st := s.Status()
+		st := reloader.Status()
 		if st.Identity.Name != "good" || st.Reloads != before.Reloads || st.Failures != before.Failures+1 ||
 			st.Reason == "" {
 			t.Errorf("%s: got status %+v, want one more failure than %+v", what, st, before)
@@ -377,14 +397,14 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 	}
 
 	ca, caPair := newCA(t, "c")
-	f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "a"}})
-	f.put(f.files.Cert, caPair.Cert)
+	f.installCert(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "a"}})
+	f.writeFile(f.files.Cert, caPair.Cert)
 	if _, err := LoadCerts(f.files, nil); !errors.Is(err, paging.ErrInvalid) ||
 		!strings.Contains(err.Error(), f.files.Cert) {
 		t.Errorf("certificate that does not match the key: %v", err)
 	}
 
-	f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "a"}})
+	f.installCert(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "a"}})
 	s, err := LoadCerts(CertFiles{Cert: f.files.Cert, Key: f.files.Key}, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -403,8 +423,12 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 func TestReloadWithHungFileSystem(t *testing.T) {
 	f := newFixture(t)
 	ca, caPair := newCA(t, "c")
-	current := f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "n"}, Validity: 24 * time.Hour})
-	s := f.open()
+	current := f.installCert(
+		ca,
+		caPair,
+		CertRequest{Identity: Identity{Kind: Node, Name: "n"}, Validity: 24 * time.Hour},
+	)
+	s := f.newReloader()
 	s.timeout = reloadTimeout
 	if err := errors.Join(os.Remove(f.files.CA), unix.Mkfifo(f.files.CA, 0o600)); err != nil {
 		t.Fatal(err)

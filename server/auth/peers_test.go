@@ -43,7 +43,7 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 	foreign, _ := newCA(t, "c")
 	otherCA, otherPair := newCA(t, "d")
 	localFiles := newFixture(t)
-	localFiles.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
+	localFiles.installCert(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
 	for _, c := range []struct {
 		what    string
 		issuer  *Authority
@@ -67,7 +67,15 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 		{"expired certificate", ca, caPair,
 			CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Validity: time.Hour}, 2 * time.Hour, peer.NoTLS,
 			false},
-		{"another authority", foreign, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NoTLS, false},
+		{
+			"another authority",
+			foreign,
+			caPair,
+			CertRequest{Identity: Identity{Kind: Node, Name: "two"}},
+			0,
+			peer.NoTLS,
+			false,
+		},
 		{
 			"another cluster", otherCA, otherPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}},
 			0, peer.NoTLS, false,
@@ -76,7 +84,7 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 		t.Run(c.what, func(t *testing.T) {
 			f := newFixture(t)
 			f.advance(-c.age)
-			f.issue(c.issuer, c.trusted, c.request)
+			f.installCert(c.issuer, c.trusted, c.request)
 			remoteCerts, err := LoadCerts(f.files, nil)
 			if err != nil {
 				t.Fatal(err)
@@ -85,7 +93,7 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 			permissive := remoteCerts.PeerConfig() // accepts anything, so that every refusal comes from node one
 			permissive.IsNode = func(*x509.Certificate) error { return nil }
 			addresses := map[placement.NodeID]string{}
-			a := openPeerPort(t, one, localFiles.open().PeerConfig(), addresses)
+			a := openPeerPort(t, one, localFiles.newReloader().PeerConfig(), addresses)
 			b := openPeerPort(t, two, permissive, addresses)
 			addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
 			conn, err := b.Dial(t.Context(), one)
@@ -130,13 +138,13 @@ func TestOneAuthorityTwoClusters(t *testing.T) {
 
 	sharedCA.cluster = "d"
 	f, g := newFixture(t), newFixture(t)
-	f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
-	g.issue(sharedCA, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}})
+	f.installCert(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
+	g.installCert(sharedCA, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}})
 	addresses := map[placement.NodeID]string{}
 	one := placement.NodeID{1}
 	two := placement.NodeID{2}
-	a := openPeerPort(t, one, f.open().PeerConfig(), addresses)
-	b := openPeerPort(t, two, g.open().PeerConfig(), addresses)
+	a := openPeerPort(t, one, f.newReloader().PeerConfig(), addresses)
+	b := openPeerPort(t, two, g.newReloader().PeerConfig(), addresses)
 	addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
 	for _, d := range []struct {
 		mux *peer.Mux
@@ -160,9 +168,9 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 	var ports []*peer.Mux
 	for i, id := range ids {
 		f := newFixture(t)
-		f.issue(old, oldPair, CertRequest{Identity: Identity{Kind: Node, Name: "n" + string(rune('a'+i))}})
+		f.installCert(old, oldPair, CertRequest{Identity: Identity{Kind: Node, Name: "n" + string(rune('a'+i))}})
 		files = append(files, f)
-		ports = append(ports, openPeerPort(t, id, f.open().PeerConfig(), addresses))
+		ports = append(ports, openPeerPort(t, id, f.newReloader().PeerConfig(), addresses))
 	}
 
 	for i, id := range ids {
@@ -191,7 +199,7 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 		trusted *KeyPair
 	}{{old, both}, {next, both}, {next, nextPair}} {
 		for _, f := range files {
-			f.issue(step.issuer, step.trusted, CertRequest{Identity: Identity{Kind: Node, Name: "n"}})
+			f.installCert(step.issuer, step.trusted, CertRequest{Identity: Identity{Kind: Node, Name: "n"}})
 			f.advance(ReloadInterval)
 		}
 		c, s := connect()
@@ -212,7 +220,7 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 	}
 
 	// A node with a certificate from the old CA is refused.
-	files[0].issue(old, both, CertRequest{Identity: Identity{Kind: Node, Name: "late"}})
+	files[0].installCert(old, both, CertRequest{Identity: Identity{Kind: Node, Name: "late"}})
 	files[0].advance(ReloadInterval)
 	if conn, err := ports[0].Dial(t.Context(), ids[1]); err == nil {
 		closeAll(t, conn)

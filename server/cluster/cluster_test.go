@@ -28,22 +28,23 @@ var (
 	bothRanks = rank0.Union(rank1)
 )
 
+// Every node can fetch a chain whose blocks, or whose parts, are spread over the cluster.
 func TestNodesAreOneCache(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		hashes := chain(1, 0, 20)
 		for i := range hashes {
 			tc.Nodes[i%3].put(tc.NamespaceID, hashes[i:i+1], i, onePart)
-			tc.Nodes[i%2].put(tc.tpID, hashes[i:i+1], i, rank0)
-			tc.Nodes[2].put(tc.tpID, hashes[i:i+1], i, rank1)
+			tc.Nodes[i%2].put(tc.twoRankID, hashes[i:i+1], i, rank0)
+			tc.Nodes[2].put(tc.twoRankID, hashes[i:i+1], i, rank1)
 		}
 
 		tc.waitForClaims()
 		for _, m := range tc.Nodes {
-			if got := m.usable(tc.NamespaceID, hashes); got != 20 {
+			if got := m.fetchablePrefix(tc.NamespaceID, hashes); got != 20 {
 				t.Errorf("node %d: got %d blocks of a chain spread over three nodes", m.Index, got)
 			}
-			if got := m.usable(tc.tpID, hashes); got != 20 {
+			if got := m.fetchablePrefix(tc.twoRankID, hashes); got != 20 {
 				t.Errorf("node %d: got %d blocks of a chain whose parts are on different nodes", m.Index, got)
 			}
 		}
@@ -64,8 +65,7 @@ func TestCloseIsolatedLeader(t *testing.T) {
 				ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 				defer cancel()
 				_, err := leader.Cluster.Directory().Propose(ctx, joinCommand(9))
-				if !errors.Is(err, paging.ErrUnavailable) &&
-					!errors.Is(err, paging.ErrClosed) {
+				if !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrClosed) {
 					t.Errorf("proposal to a closed leader: %v", err)
 				}
 			})
@@ -83,6 +83,7 @@ func TestCloseIsolatedLeader(t *testing.T) {
 	})
 }
 
+// joinCommand returns the join of a made-up node, as an arbitrary directory write.
 func joinCommand(id byte) *kvtierv1.DirectoryCommand {
 	node := placement.NodeID{id}
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
@@ -95,8 +96,8 @@ func joinCommand(id byte) *kvtierv1.DirectoryCommand {
 func TestBrokenDataPort(t *testing.T) {
 	t.Parallel()
 	for _, direction := range []struct {
-		name     string
-		to, from bool
+		name                       string
+		cutToBroken, cutFromBroken bool
 	}{{"both ways", true, true}, {"outbound", false, true}, {"inbound", true, false}} {
 		t.Run(direction.name, func(t *testing.T) {
 			withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
@@ -109,10 +110,12 @@ func TestBrokenDataPort(t *testing.T) {
 				broken.put(tc.NamespaceID, replicated, 0, onePart)
 				other.put(tc.NamespaceID, replicated, 0, onePart)
 				tc.waitForClaims()
-				local.usable(tc.NamespaceID, unreplicated[:1])
+
+				// Open a connection, break the link, and keep fetching with short deadlines.
+				local.fetchablePrefix(tc.NamespaceID, unreplicated[:1])
 				tc.Gossip.Freeze(true)
-				tc.Net.SetCut(local.Index, broken.Index, direction.to)
-				tc.Net.SetCut(broken.Index, local.Index, direction.from)
+				tc.Net.SetCut(local.Index, broken.Index, direction.cutToBroken)
+				tc.Net.SetCut(broken.Index, local.Index, direction.cutFromBroken)
 				start := time.Now()
 				for i := 1; local.Cluster.Reachable(broken.ID); i++ {
 					if time.Since(start) > 2*time.Second {
@@ -122,6 +125,8 @@ func TestBrokenDataPort(t *testing.T) {
 						200*time.Millisecond)
 				}
 
+				// From now on, fetches miss or use the other copy without waiting for the broken
+				// node.
 				got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: unreplicated}, time.Second)
 				if got.took > 50*time.Millisecond {
 					t.Errorf("an unhealthy node delayed a fetch by %v", got.took)
@@ -135,7 +140,7 @@ func TestBrokenDataPort(t *testing.T) {
 
 				tc.Net.Heal()
 				tc.Eventually(10*time.Second, "the node is used again",
-					func() bool { return local.usable(tc.NamespaceID, unreplicated) == len(unreplicated) })
+					func() bool { return local.fetchablePrefix(tc.NamespaceID, unreplicated) == len(unreplicated) })
 			})
 		})
 	}
@@ -151,6 +156,9 @@ func TestDivergentCopies(t *testing.T) {
 			tc.Nodes[1].put(tc.NamespaceID, hashes, 0, onePart)
 			tc.Nodes[2].put(tc.NamespaceID, hashes, 0, onePart)
 			tc.waitForClaims()
+
+			// Reset a source's connection at a different moment in each round. fetch verifies the
+			// pages.
 			tc.Net.SetDelay(1, 0, time.Duration(c)*time.Millisecond)
 			time.AfterFunc(time.Duration(c)*time.Millisecond+100*time.Microsecond, func() { tc.Net.Reset(0, 1+c%2) })
 			got, _ := tc.Nodes[0].fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, 5*time.Second)
@@ -169,7 +177,8 @@ func TestMinority(t *testing.T) {
 		var minority, majority []*testNode // minority has one voter and one non-voter
 		for _, m := range tc.Nodes {
 			voter := m.Cluster.Directory().Status().Voter
-			if have := len(minority); (have == 0 && voter) || (have == 1 && !voter) {
+			needsVoter, needsNonVoter := len(minority) == 0, len(minority) == 1
+			if (needsVoter && voter) || (needsNonVoter && !voter) {
 				minority = append(minority, m)
 			} else {
 				majority = append(majority, m)
@@ -191,6 +200,7 @@ func TestMinority(t *testing.T) {
 			}
 		}
 
+		// Once gossip has noticed the partition, fetches do not wait for the other side.
 		time.Sleep(2 * clustertest.MaxFailureDelay)
 		m := minority[0]
 		for _, x := range []struct {
@@ -208,6 +218,7 @@ func TestMinority(t *testing.T) {
 			}
 		}
 
+		// The minority can neither write nor read the directory linearizably.
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
 
@@ -219,18 +230,20 @@ func TestMinority(t *testing.T) {
 			t.Errorf("linearizable read in the minority: %v", err)
 		}
 
+		// Both sides keep caching. The minority's new claims are published after the partition
+		// heals.
 		m.put(tc.NamespaceID, fresh, 0, onePart)
-		if got := m.usable(tc.NamespaceID, fresh); got != 8 {
+		if got := m.fetchablePrefix(tc.NamespaceID, fresh); got != 8 {
 			t.Errorf("%d of 8 blocks that were stored without a quorum", got)
 		}
-		if got := majority[0].usable(tc.NamespaceID, unreachable); got != 8 {
+		if got := majority[0].fetchablePrefix(tc.NamespaceID, unreachable); got != 8 {
 			t.Errorf("majority: got %d of 8 blocks", got)
 		}
 
 		tc.Net.Heal()
 		tc.waitForClaims()
 		tc.Eventually(10*time.Second, "the minority's new blocks to become visible",
-			func() bool { return majority[2].usable(tc.NamespaceID, fresh) == 8 })
+			func() bool { return majority[2].fetchablePrefix(tc.NamespaceID, fresh) == 8 })
 	})
 }
 
@@ -243,14 +256,15 @@ func TestRollingRestart(t *testing.T) {
 		defer load.Wait()
 		defer close(stop)
 
+		// Each node keeps a third of one chain pinned on its disk.
 		kept := chain(500, 0, 60)
 		for i, m := range tc.Nodes {
 			m.put(tc.NamespaceID, kept[20*i:20*i+20], 20*i, onePart)
-			m.change(func(h *tier.Hierarchy) error {
+			m.withTiers(func(h *tier.Hierarchy) error {
 				_, err := h.Demote(tc.NamespaceID, kept[20*i:20*i+20], paging.TierRAM)
 				return err
 			})
-			m.change(func(h *tier.Hierarchy) error {
+			m.withTiers(func(h *tier.Hierarchy) error {
 				_, err := h.Pin(tc.NamespaceID, kept[20*i:20*i+20], time.Hour)
 				return err
 			})
@@ -270,8 +284,7 @@ func TestRollingRestart(t *testing.T) {
 			tc.Eventually(repairPeriod, "every node to fetch all blocks", func() bool {
 				for _, x := range tc.Nodes {
 					got, ok := x.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: kept}, time.Second)
-					if !ok ||
-						got.usable != len(kept) {
+					if !ok || got.usable != len(kept) {
 						return false
 					}
 				}
@@ -302,7 +315,8 @@ func TestGraceTime(t *testing.T) {
 			return n, state
 		}
 
-		never := func(what string, d time.Duration, bad func() bool) {
+		// checkNever fails with the message what if bad becomes true within d.
+		checkNever := func(what string, d time.Duration, bad func() bool) {
 			t.Helper()
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 				if bad() {
@@ -311,20 +325,21 @@ func TestGraceTime(t *testing.T) {
 			}
 		}
 
+		// A restart within the grace time keeps the claims and needs no repair.
 		victim.Shutdown()
 		time.Sleep(10 * time.Second)
 		victim.Start()
-		never("claims were dropped despite a timely restart", 20*time.Second,
+		checkNever("claims were dropped despite a timely restart", 20*time.Second,
 			func() bool { n, _ := claims(); return n != 50 })
 		if m := victim.Cluster.Claimer().Metrics(); m.Compares == 0 || m.RepairedBuckets > 0 {
 			t.Errorf("after a restart: %+v", m)
 		}
 
+		// After a crash, fetches skip the node at once, but its claims stay for the grace time.
 		victim.Crash()
 		time.Sleep(clustertest.MaxFailureDelay + clustertest.GossipInterval)
 		got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, time.Second)
-		if got.usable != 0 ||
-			got.took > time.Millisecond {
+		if got.usable != 0 || got.took > time.Millisecond {
 			t.Errorf("got %d blocks from a crashed node in %v", got.usable, got.took)
 		}
 
@@ -333,7 +348,7 @@ func TestGraceTime(t *testing.T) {
 			return state == kvtierv1.NodeState_NODE_STATE_DOWN
 		})
 
-		never("claims were dropped before the grace time", 55*time.Second,
+		checkNever("claims were dropped before the grace time", 55*time.Second,
 			func() bool { n, _ := claims(); return n != 50 })
 		tc.Eventually(15*time.Second, "its claims are dropped", func() bool { n, _ := claims(); return n == 0 })
 		victim.Start()
@@ -347,25 +362,24 @@ func TestGossipFailureAloneDoesNotMarkDown(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		leader := tc.Leader()
-		x := tc.Nodes[2]
-		if x.ID == leader.ID {
-			x = tc.Nodes[1]
+		follower := tc.Nodes[2]
+		if follower.ID == leader.ID {
+			follower = tc.Nodes[1]
 		}
 
 		state := func() kvtierv1.NodeState {
-			n, _ := leader.Cluster.NodeRecord(x.ID)
+			n, _ := leader.Cluster.NodeRecord(follower.ID)
 			return n.State
 		}
 
-		tc.Gossip.Mute(x.Index, true)
+		tc.Gossip.Mute(follower.Index, true)
 		time.Sleep(time.Minute)
-		info, _ := leader.Cluster.Members().View().Find(x.ID)
-		if info.Seen ||
-			state() != kvtierv1.NodeState_NODE_STATE_UP {
+		info, _ := leader.Cluster.Members().View().Find(follower.ID)
+		if info.Seen || state() != kvtierv1.NodeState_NODE_STATE_UP {
 			t.Errorf("seen by gossip: %v, recorded as %v", info.Seen, state())
 		}
 
-		x.Crash()
+		follower.Crash()
 		tc.Eventually(8*time.Second, "it is recorded as down",
 			func() bool { return state() == kvtierv1.NodeState_NODE_STATE_DOWN })
 	})
@@ -375,11 +389,11 @@ func TestGossipFailureAloneDoesNotMarkDown(t *testing.T) {
 // removed.
 func TestRemovedNodeRejoins(t *testing.T) {
 	t.Parallel()
-	for _, x := range []struct {
+	for _, scenario := range []struct {
 		name string
-		jump time.Duration
+		jump time.Duration // how far the clocks advance, twice
 	}{{"claims dropped", 2 * time.Minute}, {"record removed", 25 * time.Hour}} {
-		t.Run(x.name, func(t *testing.T) {
+		t.Run(scenario.name, func(t *testing.T) {
 			withCluster(
 				t,
 				3,
@@ -392,12 +406,12 @@ func TestRemovedNodeRejoins(t *testing.T) {
 					time.Sleep(15 * time.Second)
 					for range 2 { // first the claims go, then the record
 						for _, m := range tc.Nodes {
-							m.SetSkew(time.Until(m.Now()) + x.jump)
+							m.SetSkew(time.Until(m.Now()) + scenario.jump)
 						}
 						time.Sleep(15 * time.Second)
 					}
 
-					if x.jump > 24*time.Hour {
+					if scenario.jump > 24*time.Hour {
 						tc.Nodes[0].Cluster.Directory().Read(func(s *dirstate.State) {
 							if n := len(s.Nodes()); n != 2 {
 								t.Errorf("got %d nodes in the directory, want 2", n)
@@ -409,7 +423,7 @@ func TestRemovedNodeRejoins(t *testing.T) {
 					tc.Leader()
 					tc.waitForClaims()
 					tc.Eventually(10*time.Second, "its blocks are found",
-						func() bool { return tc.Nodes[0].usable(tc.NamespaceID, chain(1, 0, 50)) == 50 })
+						func() bool { return tc.Nodes[0].fetchablePrefix(tc.NamespaceID, chain(1, 0, 50)) == 50 })
 				},
 			)
 		})
@@ -477,12 +491,13 @@ func TestNamespaceExpiry(t *testing.T) {
 		}
 
 		tc.Eventually(5*time.Second, "namespaces are announced",
-			func() bool { return known(tc.Namespace) && known(tc.tp) })
+			func() bool { return known(tc.Namespace) && known(tc.twoRank) })
 		unused := tiertest.Namespace(8)
 		late := tiertest.Namespace(9)
 		tc.Nodes[0].Cluster.Announce(unused)
 		tc.Eventually(5*time.Second, "the unused namespace is announced", func() bool { return known(unused) })
 
+		// Announce a namespace while the node has no quorum.
 		tc.Net.Isolate(0, 3, true)
 		time.Sleep(5 * time.Second)
 		if _, err := tc.Nodes[0].Tiers.RegisterNamespace(late); err != nil {
@@ -494,7 +509,8 @@ func TestNamespaceExpiry(t *testing.T) {
 		tc.Net.Heal()
 		tc.Eventually(30*time.Second, "the announcement to be retried", func() bool { return known(late) })
 
-		for range 13 { // two hours each
+		// Advance the clocks by 26 hours in steps of two, announcing only one namespace.
+		for range 13 {
 			for _, m := range tc.Nodes {
 				m.SetSkew(time.Until(m.Now()) + 2*time.Hour)
 			}
@@ -511,7 +527,7 @@ func TestNamespaceExpiry(t *testing.T) {
 		}
 
 		tc.Eventually(2*cluster.NamespaceScanInterval, "a namespace in use to be announced again",
-			func() bool { return known(tc.tp) })
+			func() bool { return known(tc.twoRank) })
 	})
 }
 
@@ -534,6 +550,7 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 			}
 		}
 
+		// Start a real second process with the leader's ID.
 		duplicate, err := peer.OpenMux(peer.MuxConfig{
 			ID:      leader.ID,
 			Cluster: "test",
@@ -559,6 +576,8 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 			t.Errorf("%d refusals, want 1", n)
 		}
 
+		// The other nodes elect a new leader. The old one refuses proposals but serves its own
+		// blocks.
 		rest := slices.DeleteFunc(tc.Running(), func(m *testNode) bool { return m == leader })
 		tc.Eventually(10*time.Second, "a new leader", func() bool {
 			next, ok := rest[0].Cluster.Directory().Leader()
@@ -572,12 +591,11 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 			t.Errorf("proposal on another node: %v", err)
 		}
 		_, err = leader.Cluster.Directory().Propose(ctx, joinCommand(10))
-		if !errors.Is(err, paging.ErrUnavailable) ||
-			!errors.As(err, &reason) {
+		if !errors.Is(err, paging.ErrUnavailable) || !errors.As(err, &reason) {
 			t.Errorf("proposal on the duplicate: %v", err)
 		}
 
-		if got := leader.usable(tc.NamespaceID, hashes); got != len(hashes) {
+		if got := leader.fetchablePrefix(tc.NamespaceID, hashes); got != len(hashes) {
 			t.Errorf("%d of its own blocks, want %d", got, len(hashes))
 		}
 	})

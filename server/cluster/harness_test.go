@@ -25,13 +25,15 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const pageBytes = clustertest.PageBytes
 
+// chain returns n block hashes of a test chain, starting at block first: chain(id, first, n).
+// Chains with different IDs share no blocks.
 var chain = clustertest.Chain
 
 // testCluster is a cluster with two namespaces.
 type testCluster struct {
 	*clustertest.Cluster[*testNode]
-	tp   *paging.Namespace // has two parts, which different nodes write
-	tpID paging.NamespaceID
+	twoRank   *paging.Namespace // tensor-parallel: two parts, which different nodes write
+	twoRankID paging.NamespaceID
 }
 
 type testNode struct {
@@ -42,16 +44,16 @@ type testNode struct {
 // startCluster starts a cluster without waiting for it to converge. configure may be nil.
 func startCluster(t *testing.T, nodes int, configure func(*testCluster)) *testCluster {
 	t.Helper()
-	tc := &testCluster{Cluster: clustertest.New[*testNode](t), tp: tiertest.Namespace(2)}
-	tc.tp.Tenant = tc.Namespace.Tenant // RAM has a single extent, which tenants cannot share
-	tc.tp.Layout.TP = 2
-	tc.tp.Layout.Parts = []paging.Part{
+	tc := &testCluster{Cluster: clustertest.New[*testNode](t), twoRank: tiertest.Namespace(2)}
+	tc.twoRank.Tenant = tc.Namespace.Tenant // RAM has a single extent, which tenants cannot share
+	tc.twoRank.Layout.TP = 2
+	tc.twoRank.Layout.Parts = []paging.Part{
 		{Name: "rank0", PageBytes: pageBytes, BlocksPerPage: 1},
 		{Name: "rank1", PageBytes: pageBytes, BlocksPerPage: 1},
 	}
 
-	tc.tpID = tc.tp.ID()
-	tc.ExtraNamespaces = []*paging.Namespace{tc.tp}
+	tc.twoRankID = tc.twoRank.ID()
+	tc.ExtraNamespaces = []*paging.Namespace{tc.twoRank}
 	tc.RAMMiB = 1
 	tc.DiskMiB = 4
 	tc.TickTiers = true
@@ -102,6 +104,7 @@ func (m *testNode) claimDiff(owner *testNode) (difference string) {
 	return difference
 }
 
+// claimOf returns the parts of block k that a node claims.
 func claimOf(s *dirstate.State, k placement.BlockKey, node placement.NodeID) paging.PartSet {
 	for _, h := range s.Locate(k, nil) {
 		if h.Node == node {
@@ -146,6 +149,7 @@ func (tc *testCluster) page(ns paging.NamespaceID, hash paging.BlockHash, part, 
 	return b
 }
 
+// pageNumber returns the seed of a page's contents. Its low four bits identify the writer.
 func pageNumber(hash paging.BlockHash, part, writer int) uint64 {
 	return binary.LittleEndian.Uint64(hash[:])<<8 | uint64(part)<<4 | uint64(writer)
 }
@@ -162,9 +166,10 @@ func (tc *testCluster) verifyPage(ns paging.NamespaceID, hash paging.BlockHash, 
 	return nil
 }
 
-// put writes blocks with this node as the writer and returns how many it now holds.
+// put writes the given parts of blocks, the first of which is at position first of its chain. It
+// returns how many of the blocks the node now holds, or 0 if the node is down.
 func (m *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, first int, parts paging.PartSet) int {
-	h, release, ok := m.Acquire()
+	tiers, release, ok := m.Acquire()
 	if !ok {
 		return 0
 	}
@@ -173,7 +178,7 @@ func (m *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, first i
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 
-	a, out, _, err := h.Reserve(
+	reservation, outcomes, _, err := tiers.Reserve(
 		ctx,
 		tier.ReserveRequest{
 			Namespace: ns,
@@ -184,19 +189,20 @@ func (m *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, first i
 		},
 	)
 	stored := 0
-	for _, o := range out {
-		if o == paging.OutcomeExists {
+	for _, outcome := range outcomes {
+		if outcome == paging.OutcomeExists {
 			stored++
 		}
 	}
-	if err != nil || a == nil {
+	if err != nil || reservation == nil {
 		return stored
 	}
-	defer a.Abort()
+	defer reservation.Abort()
 
+	// Commit the granted blocks. A part that the node already has needs no data.
 	var rows []tier.CommitRow
-	for i, o := range out {
-		if o != paging.OutcomeGranted {
+	for i, outcome := range outcomes {
+		if outcome != paging.OutcomeGranted {
 			continue
 		}
 
@@ -206,7 +212,7 @@ func (m *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, first i
 				continue
 			}
 			var b []byte
-			if a.Parts(i).Has(part) {
+			if reservation.Parts(i).Has(part) {
 				b = m.tc.page(ns, hashes[i], part, m.Index)
 			}
 			r.Src = append(r.Src, b)
@@ -214,13 +220,14 @@ func (m *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, first i
 		rows = append(rows, r)
 	}
 
-	got, err := a.Commit(ctx, rows, tier.CommitOptions{})
+	got, err := reservation.Commit(ctx, rows, tier.CommitOptions{})
 	if err != nil {
 		return stored
 	}
 
-	for _, o := range got {
-		if o == paging.OutcomeCommitted || o == paging.OutcomeDuplicate || o == paging.OutcomeDuplicateDivergent {
+	for _, outcome := range got {
+		if outcome == paging.OutcomeCommitted || outcome == paging.OutcomeDuplicate ||
+			outcome == paging.OutcomeDuplicateDivergent {
 			stored++
 		}
 	}
@@ -257,6 +264,7 @@ func (m *testNode) fetch(req tier.FetchRequest, within time.Duration) (fetchResu
 	}
 	defer hold.Release()
 
+	// Every returned page must be one writer's complete copy, with a matching checksum.
 	for row := range hold.Tiers {
 		col := 0
 		for part := range 2 {
@@ -277,14 +285,14 @@ func (m *testNode) fetch(req tier.FetchRequest, within time.Duration) (fetchResu
 	return fetchResult{hold.Usable, hold.Tiers, hold.Misses, took}, true
 }
 
-// usable returns the length of the prefix that the node can fetch.
-func (m *testNode) usable(ns paging.NamespaceID, hashes []paging.BlockHash) int {
+// fetchablePrefix returns the length of the prefix that the node can fetch.
+func (m *testNode) fetchablePrefix(ns paging.NamespaceID, hashes []paging.BlockHash) int {
 	got, _ := m.fetch(tier.FetchRequest{Namespace: ns, Hashes: hashes}, 5*time.Second)
 	return got.usable
 }
 
-// union returns the length of the prefix that the running nodes hold together.
-func (tc *testCluster) union(ns paging.NamespaceID, hashes []paging.BlockHash, all paging.PartSet) int {
+// clusterWidePrefix returns the length of the prefix that the running nodes hold together.
+func (tc *testCluster) clusterWidePrefix(ns paging.NamespaceID, hashes []paging.BlockHash, all paging.PartSet) int {
 	parts := make([]paging.PartSet, len(hashes))
 	for _, m := range tc.Running() {
 		held, _, err := m.Tiers.Held(ns, hashes, paging.PartSet{})

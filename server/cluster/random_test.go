@@ -29,20 +29,22 @@ func TestRandomClusters(t *testing.T) {
 						t.Logf("KVTIER_SEED=%d", seed)
 					}
 				})
-				runRandom(t, seed)
+				runRandomCluster(t, seed)
 			})
 		})
 	}
 }
 
 const (
-	chaosRounds = 2
-	chaosTime   = 12 * time.Second
-	chains      = 12
-	chainBlocks = 24
+	faultRounds   = 2
+	faultDuration = 12 * time.Second
+	chains        = 12
+	chainBlocks   = 24
 )
 
-func runRandom(t *testing.T, seed uint64) {
+// runRandomCluster alternates between a period of load and faults, and a check of the healed
+// cluster.
+func runRandomCluster(t *testing.T, seed uint64) {
 	r := rand.New(rand.NewPCG(seed, 0))
 	tc := startCluster(t, 3+r.IntN(3), func(tc *testCluster) {
 		tc.RAMMiB = 1 + r.Int64N(2)
@@ -50,7 +52,7 @@ func runRandom(t *testing.T, seed uint64) {
 		tc.GraceTime = time.Duration(5+r.IntN(600)) * time.Second
 	})
 
-	for range chaosRounds {
+	for range faultRounds {
 		stop := make(chan struct{})
 		var load sync.WaitGroup
 		for _, m := range tc.Nodes {
@@ -64,7 +66,7 @@ func runRandom(t *testing.T, seed uint64) {
 		load.Wait()
 		tc.Leader()
 		tc.waitForClaims()
-		tc.checkUnion(r)
+		tc.checkFetchesMatchCluster(r)
 		tc.waitForClaims()
 	}
 }
@@ -80,7 +82,7 @@ func (m *testNode) runLoad(r *rand.Rand, stop <-chan struct{}) {
 
 		ns, parts := m.tc.NamespaceID, onePart
 		if r.IntN(2) == 0 {
-			ns = m.tc.tpID
+			ns = m.tc.twoRankID
 			parts = []paging.PartSet{rank0, rank1, bothRanks}[r.IntN(3)]
 		}
 
@@ -91,16 +93,16 @@ func (m *testNode) runLoad(r *rand.Rand, stop <-chan struct{}) {
 			from := r.IntN(n)
 			m.put(ns, chain(c, from, n-from), from, parts)
 		case 3:
-			m.change(func(h *tier.Hierarchy) error {
+			m.withTiers(func(h *tier.Hierarchy) error {
 				_, err := h.Demote(ns, chain(c, r.IntN(chainBlocks), 6), paging.TierRAM)
 				return err
 			})
 		case 4:
-			m.change(
+			m.withTiers(
 				func(h *tier.Hierarchy) error { _, err := h.Drop(ns, chain(c, r.IntN(chainBlocks), 3)); return err },
 			)
 		case 5:
-			m.change(func(h *tier.Hierarchy) error {
+			m.withTiers(func(h *tier.Hierarchy) error {
 				p, err := h.Prefetch(
 					tier.PrefetchRequest{
 						Namespace: ns,
@@ -132,13 +134,13 @@ func (m *testNode) fetchRandom(r *rand.Rand, ns paging.NamespaceID, c int) {
 	}
 }
 
-// change calls f with the node's tiers, unless the node is down.
-func (m *testNode) change(f func(*tier.Hierarchy) error) {
-	h, leave, ok := m.Acquire()
+// withTiers calls f with the node's tiers, unless the node is down.
+func (m *testNode) withTiers(f func(*tier.Hierarchy) error) {
+	h, release, ok := m.Acquire()
 	if !ok {
 		return
 	}
-	defer leave()
+	defer release()
 	if err := f(h); err != nil && m.IsUp() {
 		m.tc.T.Errorf("node %d: %v", m.Index, err)
 	}
@@ -146,7 +148,7 @@ func (m *testNode) change(f func(*tier.Hierarchy) error) {
 
 // injectFaults injects random faults. Each expires or is removed by heal.
 func (tc *testCluster) injectFaults(r *rand.Rand) {
-	for end := time.Now().Add(chaosTime); time.Now().Before(end); {
+	for end := time.Now().Add(faultDuration); time.Now().Before(end); {
 		time.Sleep(time.Duration(r.IntN(1500)) * time.Millisecond)
 		m := pick(r, tc.Nodes)
 		other := pick(r, tc.Nodes)
@@ -188,6 +190,7 @@ func (tc *testCluster) injectFaults(r *rand.Rand) {
 	}
 }
 
+// killLeader crashes a node that considers itself the leader, if there is one.
 func (tc *testCluster) killLeader() {
 	for _, m := range tc.Running() {
 		if id, ok := m.Cluster.Directory().Leader(); ok && id == m.ID {
@@ -214,8 +217,8 @@ func (m *testNode) startIfDown() {
 	}
 }
 
-// checkUnion compares each node's fetch results with the union of all nodes' blocks.
-func (tc *testCluster) checkUnion(r *rand.Rand) {
+// checkFetchesMatchCluster compares each node's fetch results with the union of all nodes' blocks.
+func (tc *testCluster) checkFetchesMatchCluster(r *rand.Rand) {
 	tc.T.Helper()
 	tc.Eventually(10*time.Second, "full connectivity", func() bool {
 		for _, m := range tc.Nodes {
@@ -236,8 +239,8 @@ func (tc *testCluster) checkUnion(r *rand.Rand) {
 		for _, x := range []struct {
 			ns  paging.NamespaceID
 			all paging.PartSet
-		}{{tc.NamespaceID, onePart}, {tc.tpID, bothRanks}} {
-			want := tc.union(x.ns, hashes, x.all)
+		}{{tc.NamespaceID, onePart}, {tc.twoRankID, bothRanks}} {
+			want := tc.clusterWidePrefix(x.ns, hashes, x.all)
 			got, ok := m.fetch(tier.FetchRequest{Namespace: x.ns, Hashes: hashes}, 5*time.Second)
 
 			// While RAM is full of dirty pages, a Fetch returns a shorter prefix. Retry after the
@@ -248,7 +251,7 @@ func (tc *testCluster) checkUnion(r *rand.Rand) {
 			}
 
 			// Fetching may have evicted other local blocks.
-			after := tc.union(x.ns, hashes, x.all)
+			after := tc.clusterWidePrefix(x.ns, hashes, x.all)
 			if !ok || got.usable < min(want, after) || got.usable > max(want, after) {
 				tc.T.Errorf("node %d got %d blocks of chain %d, want %d; misses: %v",
 					m.Index, got.usable, c, want, got.misses)

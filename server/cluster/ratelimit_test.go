@@ -94,8 +94,7 @@ func TestRateLimiterCancelAndRateChange(t *testing.T) {
 
 		rate.Store(1000)
 		took, err := wait(time.Minute, 1000)
-		if err != nil || took < 500*time.Millisecond ||
-			took > 1100*time.Millisecond {
+		if err != nil || took < 500*time.Millisecond || took > 1100*time.Millisecond {
 			t.Errorf("1000 bytes at 1000 B/s: %v, %v", took, err)
 		}
 

@@ -28,7 +28,7 @@ func TestStaleClaimIsWithdrawn(t *testing.T) {
 			if time.Since(start) > 20*time.Second {
 				t.Fatal("the stale claim was not withdrawn")
 			}
-			if got := local.usable(tc.NamespaceID, hashes); got != 0 {
+			if got := local.fetchablePrefix(tc.NamespaceID, hashes); got != 0 {
 				t.Fatalf("fetched %d nonexistent blocks", got)
 			}
 		}
@@ -49,7 +49,7 @@ func TestCorruptSourcePage(t *testing.T) {
 		onDisk := chain(2, 0, 3)
 		owner.put(tc.NamespaceID, inRAM, 0, onePart)
 		owner.put(tc.NamespaceID, onDisk, 0, onePart)
-		owner.change(
+		owner.withTiers(
 			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, onDisk, paging.TierRAM); return err },
 		)
 		tc.waitForClaims()
@@ -74,7 +74,7 @@ func TestCorruptSourcePage(t *testing.T) {
 				t.Errorf("got %d blocks and misses %v, want 1 block and a corrupt miss", got.usable, got.misses)
 			}
 			tc.Eventually(2*time.Second, "the damaged copy is dropped, and no other", func() bool {
-				local.usable(tc.NamespaceID, hashes) // the first report may find no control connection
+				local.fetchablePrefix(tc.NamespaceID, hashes) // the first report may find no control connection
 				held, _, err := owner.Tiers.Held(tc.NamespaceID, hashes, paging.PartSet{})
 				return err == nil && held[0] == onePart && held[1].IsEmpty() && held[2] == onePart
 			})
@@ -91,7 +91,7 @@ func TestCorruptRAMCopyFallsBackToDisk(t *testing.T) {
 		owner := tc.Nodes[1]
 		hashes := chain(1, 0, 3)
 		owner.put(tc.NamespaceID, hashes, 0, onePart)
-		owner.change(
+		owner.withTiers(
 			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, hashes, paging.TierRAM); return err },
 		)
 		tc.waitForClaims()
@@ -118,13 +118,15 @@ func TestCorruptLocalPartIsFetchedRemotely(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		local := tc.Nodes[0]
 		hashes := chain(1, 0, 4)
-		local.put(tc.tpID, hashes, 0, rank0)
-		local.change(func(h *tier.Hierarchy) error { _, err := h.Demote(tc.tpID, hashes, paging.TierRAM); return err })
-		tc.Nodes[1].put(tc.tpID, hashes, 0, rank0)
-		tc.Nodes[2].put(tc.tpID, hashes, 0, rank1)
+		local.put(tc.twoRankID, hashes, 0, rank0)
+		local.withTiers(
+			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.twoRankID, hashes, paging.TierRAM); return err },
+		)
+		tc.Nodes[1].put(tc.twoRankID, hashes, 0, rank0)
+		tc.Nodes[2].put(tc.twoRankID, hashes, 0, rank1)
 		tc.waitForClaims()
 		local.FaultyDisk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
-		got, _ := local.fetch(tier.FetchRequest{Namespace: tc.tpID, Hashes: hashes}, time.Second)
+		got, _ := local.fetch(tier.FetchRequest{Namespace: tc.twoRankID, Hashes: hashes}, time.Second)
 		if got.usable != 4 || got.tiers[0] != paging.TierRemote {
 			t.Errorf("got %d blocks from %v with misses %v, want 4 from peers", got.usable, got.tiers, got.misses)
 		}
@@ -183,8 +185,13 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		readable := chain(2, 0, 6)
 		for _, hashes := range [][]paging.BlockHash{hung, readable} {
 			owner.put(tc.NamespaceID, hashes, 0, onePart)
-			owner.change(
-				func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, hashes, paging.TierRAM); return err },
+			owner.withTiers(
+				func(h *tier.Hierarchy) error {
+					_, err := h.Demote(
+						tc.NamespaceID, hashes, paging.TierRAM,
+					)
+					return err
+				},
 			)
 		}
 
@@ -202,14 +209,13 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 
 		for range 3 {
 			got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hung}, 500*time.Millisecond)
-			if got.usable != 0 ||
-				got.took > 600*time.Millisecond {
+			if got.usable != 0 || got.took > 600*time.Millisecond {
 				t.Errorf("%d blocks from a disk that hangs, in %v", got.usable, got.took)
 			}
 		}
 
 		tc.Eventually(10*time.Second, "other pages are read",
-			func() bool { return local.usable(tc.NamespaceID, readable) == 6 })
+			func() bool { return local.fetchablePrefix(tc.NamespaceID, readable) == 6 })
 		start := time.Now()
 		if err := owner.Cluster.Close(); err != nil {
 			t.Error(err)

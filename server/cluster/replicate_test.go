@@ -17,11 +17,11 @@ func TestReplicateTo(t *testing.T) {
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		hashes := chain(1, 0, 6)
 		for i := range hashes[:4] {
-			tc.Nodes[0].put(tc.tpID, hashes[i:i+1], i, bothRanks)
+			tc.Nodes[0].put(tc.twoRankID, hashes[i:i+1], i, bothRanks)
 		}
 
-		tc.Nodes[1].put(tc.tpID, hashes[:1], 0, bothRanks)
-		tc.Nodes[1].put(tc.tpID, hashes[1:2], 1, rank0)
+		tc.Nodes[1].put(tc.twoRankID, hashes[:1], 0, bothRanks)
+		tc.Nodes[1].put(tc.twoRankID, hashes[1:2], 1, rank0)
 		blocks := make([]cluster.Block, len(hashes))
 		for i := range blocks {
 			blocks[i] = cluster.Block{Hash: hashes[i], Parts: bothRanks, Position: uint32(i)}
@@ -30,7 +30,7 @@ func TestReplicateTo(t *testing.T) {
 		source := tc.Nodes[0].Cluster
 		target := tc.Nodes[1]
 		missing := make([]paging.PartSet, len(blocks))
-		if err := source.MissingParts(t.Context(), target.ID, tc.tp, blocks, missing); err != nil {
+		if err := source.MissingParts(t.Context(), target.ID, tc.twoRank, blocks, missing); err != nil {
 			t.Fatal(err)
 		}
 
@@ -41,12 +41,21 @@ func TestReplicateTo(t *testing.T) {
 		}
 
 		before := target.Tiers.Metrics()
-		bytes, reason, err := source.ReplicateTo(t.Context(), target.ID, tc.tp, blocks[1:], bothRanks, paging.TierRAM)
+		bytes, reason, err := source.ReplicateTo(
+			t.Context(),
+			target.ID,
+			tc.twoRank,
+			blocks[1:],
+			bothRanks,
+			paging.TierRAM,
+		)
 		if err != nil || bytes != 5*pageBytes {
 			t.Fatalf("ReplicateTo copied %d bytes, %v; want 5 pages", bytes, err)
 		}
 
-		for i, want := range []paging.Reason{paging.ReasonNone, paging.ReasonNone, paging.ReasonNone, paging.ReasonNotFound, paging.ReasonNotFound} {
+		for i, want := range []paging.Reason{
+			paging.ReasonNone, paging.ReasonNone, paging.ReasonNone, paging.ReasonNotFound, paging.ReasonNotFound,
+		} {
 			if got := reason[i]; got != want && (want == paging.ReasonNone || got == paging.ReasonNone) {
 				t.Errorf("block %d: %v, want %v", i+1, got, want)
 			}
@@ -69,7 +78,7 @@ func TestReplicateTo(t *testing.T) {
 		if target.Cluster.PullSourceCount() != 0 {
 			t.Error("pull sources leaked")
 		}
-		err = source.MissingParts(t.Context(), placement.NodeID{77}, tc.tp, blocks, missing)
+		err = source.MissingParts(t.Context(), placement.NodeID{77}, tc.twoRank, blocks, missing)
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("unknown node: %v", err)
 		}
@@ -85,12 +94,12 @@ func TestHeldBy(t *testing.T) {
 		hashes := chain(1, 0, cluster.MaxCallBlocks+100) // needs two calls
 		stored := map[int]paging.PartSet{1: paging.PartMask(0b01), len(hashes) - 1: paging.PartMask(0b10)}
 		for i, parts := range stored {
-			holder.put(tc.tpID, hashes[i:i+1], i, parts)
+			holder.put(tc.twoRankID, hashes[i:i+1], i, parts)
 		}
 
 		tc.waitForClaims()
 
-		parts, tiers, err := caller.Cluster.HeldBy(t.Context(), holder.ID, tc.tpID, hashes)
+		parts, tiers, err := caller.Cluster.HeldBy(t.Context(), holder.ID, tc.twoRankID, hashes)
 		if err != nil || len(parts) != len(hashes) {
 			t.Fatalf("got %d results, %v", len(parts), err)
 		}
@@ -110,10 +119,16 @@ func TestHeldBy(t *testing.T) {
 			t.Errorf("unknown namespace: %v", err)
 		}
 
-		if parts, _, err := caller.Cluster.HeldBy(t.Context(), holder.ID, tc.tpID, nil); err != nil || len(parts) != 0 {
+		if parts, _, err := caller.Cluster.HeldBy(
+			t.Context(),
+			holder.ID,
+			tc.twoRankID,
+			nil,
+		); err != nil ||
+			len(parts) != 0 {
 			t.Errorf("no hashes: %v, %v", parts, err)
 		}
-		_, _, err = caller.Cluster.HeldBy(t.Context(), placement.NodeID{88}, tc.tpID, hashes)
+		_, _, err = caller.Cluster.HeldBy(t.Context(), placement.NodeID{88}, tc.twoRankID, hashes)
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("unknown node: %v", err)
 		}

@@ -149,8 +149,8 @@ func (b *tab) await(what string, cond func() bool) {
 	}
 }
 
-// see waits until the page's text matches all the regular expressions at once.
-func (b *tab) see(patterns ...string) {
+// waitForText waits until the page's text matches all the regular expressions at once.
+func (b *tab) waitForText(patterns ...string) {
 	b.t.Helper()
 	b.await(fmt.Sprintf("%q", patterns), func() bool {
 		text := b.text("body")
@@ -167,8 +167,8 @@ func (b *tab) see(patterns ...string) {
 	}
 }
 
-// seeNo waits until the page's text no longer contains s.
-func (b *tab) seeNo(s string) {
+// waitForNoText waits until the page's text no longer contains s.
+func (b *tab) waitForNoText(s string) {
 	b.t.Helper()
 	b.await("the end of "+s, func() bool { return !strings.Contains(b.text("body"), s) })
 }
@@ -200,7 +200,7 @@ func (b *tab) fill(selector, text string) {
 
 func (b *tab) signIn(token string) {
 	b.t.Helper()
-	b.see("Sign in")
+	b.waitForText("Sign in")
 	b.fill("#token", token)
 	b.click("#sign-in button")
 }

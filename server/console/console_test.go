@@ -35,7 +35,11 @@ import (
 
 const pageBytes = 64 << 10
 
-func program() string { return cmp.Or(os.Getenv("KVTIER_BIN"), "../../bin/kvtier") }
+// kvtierBinary returns the path of the program under test.
+func kvtierBinary() string { return cmp.Or(os.Getenv("KVTIER_BIN"), "../../bin/kvtier") }
+
+// Values for the standalone parameter of startNodes.
+const clustered, standaloneNodes = false, true
 
 // tempDir returns a directory whose path is short enough for Unix sockets.
 func tempDir(t *testing.T) string {
@@ -47,7 +51,7 @@ func tempDir(t *testing.T) string {
 // startNodes starts a cluster, or standalone nodes, and kills them when the test ends.
 func startNodes(t *testing.T, count int, standalone bool, args ...string) []*harness.Node {
 	t.Helper()
-	cfg := harness.NodeConfig{Program: program(), RAM: 64 << 20, NVMe: 64 << 20, Args: args}
+	cfg := harness.NodeConfig{Program: kvtierBinary(), RAM: 64 << 20, NVMe: 64 << 20, Args: args}
 	cfg.SetFlags("--http-listen", "127.0.0.1:0")
 	if !standalone {
 		cfg.SetFlags("--election-timeout", "2s", "--peer-timeout", "4s") // a busy machine is not a failure
@@ -85,7 +89,8 @@ func consoleURL(n *harness.Node) string {
 	return "http://" + n.Daemon.ReadyField("http") + console.Path
 }
 
-func operator(t *testing.T, n *harness.Node) *admin.Client {
+// adminClient connects to a node's socket as its owner.
+func adminClient(t *testing.T, n *harness.Node) *admin.Client {
 	c := must(admin.Open(client.Config{Socket: n.Daemon.Socket(), CallTimeout: waitTimeout}))
 	t.Cleanup(func() { c.Close() })
 	return c
@@ -97,7 +102,8 @@ type engine struct {
 	t *testing.T
 }
 
-func attach(t *testing.T, n *harness.Node, token, model string) *engine {
+// attachEngine connects an engine that serves the given model. token may be empty.
+func attachEngine(t *testing.T, n *harness.Node, token, model string) *engine {
 	c := must(
 		workload.OpenClient(
 			t.Context(),
@@ -115,13 +121,15 @@ func attach(t *testing.T, n *harness.Node, token, model string) *engine {
 	}
 }
 
-func blocks(from, count int) (hashes []paging.BlockHash) {
+// blockHashes returns the hashes of count test blocks, starting at number from.
+func blockHashes(from, count int) (hashes []paging.BlockHash) {
 	for i := range count {
 		hashes = append(hashes, workload.TraceBlock(uint64(from+i)))
 	}
 	return hashes
 }
 
+// store writes blocks as one chain.
 func (e *engine) store(hashes []paging.BlockHash) {
 	e.t.Helper()
 	if err := e.Store(e.t.Context(), &workload.Chain{Hashes: hashes}, 0); err != nil {
@@ -129,6 +137,7 @@ func (e *engine) store(hashes []paging.BlockHash) {
 	}
 }
 
+// fetch fetches and releases blocks, to produce hits and misses.
 func (e *engine) fetch(hashes []paging.BlockHash) {
 	request := client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Timeout: waitTimeout}
 	must(e.Client.Fetch(e.t.Context(), request)).ReleaseAsync()
@@ -151,9 +160,9 @@ func (e *engine) openSession(name string, hashes []paging.BlockHash) {
 // The console of a healthy, empty cluster says so, and then reports each failure.
 func TestEmptyClusterAndFailures(t *testing.T) {
 	t.Parallel()
-	nodes := startNodes(t, 3, false)
+	nodes := startNodes(t, 3, clustered)
 	b := openTab(t, consoleURL(nodes[0]))
-	b.see(
+	b.waitForText(
 		"Cluster Healthy tolerates 1 voter failure",
 		"3 of 3",
 		"Token hit rate –",
@@ -168,100 +177,100 @@ func TestEmptyClusterAndFailures(t *testing.T) {
 		"misses":     {"No prompt has missed"},
 	} {
 		b.open(page)
-		b.see(texts...)
+		b.waitForText(texts...)
 	}
 
 	// One node's console shows the data of the others, until they die.
-	e := attach(t, nodes[2], "", "llama")
-	e.store(blocks(0, 16))
-	e.openSession("orphan", blocks(0, 16))
-	e.fetch(blocks(0, 17))
+	e := attachEngine(t, nodes[2], "", "llama")
+	e.store(blockHashes(0, 16))
+	e.openSession("orphan", blockHashes(0, 16))
+	e.fetch(blockHashes(0, 17))
 	b.open("misses")
 	b.click("#refresh")
-	b.see("n3 default llama 16 of 17")
+	b.waitForText("n3 default llama 16 of 17")
 	b.open("")
-	b.see(`n3 \w* ?ready 1 MiB of 64 MiB`)
+	b.waitForText(`n3 \w* ?ready 1 MiB of 64 MiB`)
 
 	nodes[2].Daemon.Kill()
-	b.see("Node n3 is down", "Cluster Degraded", "2 of 3", "node n3 is not responding", `n3 \w* ?down – – – –`)
+	b.waitForText("Node n3 is down", "Cluster Degraded", "2 of 3", "node n3 is not responding", `n3 \w* ?down – – – –`)
 	b.checkLayout("dead-node")
 	b.open("sessions")
-	b.see("Node n3 is down", "orphan default llama owner down n3")
+	b.waitForText("Node n3 is down", "orphan default llama owner down n3")
 	b.open("models")
-	b.see("Tenants .* Incomplete: no response from n3")
+	b.waitForText("Tenants .* Incomplete: no response from n3")
 	b.open("")
 
 	nodes[1].Daemon.Kill()
-	b.see("Quorum lost", "Nodes n2, n3 are down", "Cluster No quorum 1 of 3 voters respond")
+	b.waitForText("Quorum lost", "Nodes n2, n3 are down", "Cluster No quorum 1 of 3 voters respond")
 	b.checkLayout("no-quorum")
 
 	// A node that hangs gives no error, unlike one that has died.
 	lost := []string{"Connection lost", `from [\d:]+ and is not live`, "Cluster Unknown"}
 	syscall.Kill(nodes[0].Daemon.PID(), syscall.SIGSTOP)
-	b.see(lost...)
+	b.waitForText(lost...)
 	syscall.Kill(nodes[0].Daemon.PID(), syscall.SIGCONT)
-	b.seeNo("Connection lost")
+	b.waitForNoText("Connection lost")
 	nodes[0].Daemon.Kill()
-	b.see(append(lost, "the node does not respond")...)
+	b.waitForText(append(lost, "the node does not respond")...)
 	b.checkLayout("connection-lost")
 }
 
 // A standalone node is reached through a forwarded port. Its rates are exact, also after a restart.
 func TestStandaloneNode(t *testing.T) {
 	t.Parallel()
-	n := startNodes(t, 1, true)[0]
+	n := startNodes(t, 1, standaloneNodes)[0]
 	n.Config.SetFlags("--http-listen", n.Daemon.ReadyField("http"))
 	forwarder := httptest.NewServer(httputil.NewSingleHostReverseProxy(
 		&url.URL{Scheme: "http", Host: n.Daemon.ReadyField("http")}))
 	t.Cleanup(forwarder.Close)
 
 	b := openTab(t, strings.Replace(forwarder.URL, "127.0.0.1", "localhost", 1)+"/ui")
-	b.see("Cluster Healthy standalone node", "1 of 1")
-	e := attach(t, n, "", "llama")
-	e.store(blocks(0, 3))
+	b.waitForText("Cluster Healthy standalone node", "1 of 1")
+	e := attachEngine(t, n, "", "llama")
+	e.store(blockHashes(0, 3))
 	next := 100
 	b.await("the charts to show the traffic", func() bool {
 		next++
-		e.fetch(append(blocks(0, 3), blocks(next, 1)...))
+		e.fetch(append(blockHashes(0, 3), blockHashes(next, 1)...))
 		return regexp.MustCompile(`All75.0%HBM0.0%RAM75.0%.* p50\d`).MatchString(b.text(".charts"))
 	})
-	b.see("Token hit rate 75.0%")
+	b.waitForText("Token hit rate 75.0%")
 	b.open("models")
-	b.see(`llama default \S+ 75.0% not found 25.0%`)
+	b.waitForText(`llama default \S+ 75.0% not found 25.0%`)
 	for _, page := range []string{"sessions", "migrations"} {
 		b.open(page)
-		b.see("This node is standalone")
+		b.waitForText("This node is standalone")
 	}
 
 	// The engine stores a block again after missing it.
-	must(e.Client.Drop(t.Context(), e.Namespace, blocks(2, 1)))
-	e.fetch(blocks(0, 3))
-	e.store(blocks(0, 3))
+	must(e.Client.Drop(t.Context(), e.Namespace, blockHashes(2, 1)))
+	e.fetch(blockHashes(0, 3))
+	e.store(blockHashes(0, 3))
 	b.open("misses")
-	b.see("2 of 3")
+	b.waitForText("2 of 3")
 	b.eval(
 		`[...document.querySelectorAll("tr")].find((row) => row.innerText.includes("2 of 3")).querySelector("button").click()`,
 	)
-	b.see("Block 2 of a prompt with 3 blocks", "dropped dropped by", "Now hit here")
+	b.waitForText("Block 2 of a prompt with 3 blocks", "dropped dropped by", "Now hit here")
 	b.checkLayout("miss")
 
-	b.fill("#blocks", fmt.Sprint(blocks(1, 3)))
+	b.fill("#blocks", fmt.Sprint(blockHashes(1, 3)))
 	b.click("#explain")
-	b.see("usable prefix is 2 of these 3 blocks", `0 to 1 \w+ hit here`, "never stored")
+	b.waitForText("usable prefix is 2 of these 3 blocks", `0 to 1 \w+ hit here`, "never stored")
 	b.fill("#blocks", "xyz")
 	b.click("#explain")
-	b.see("Cannot explain: enter either block hashes")
+	b.waitForText("Cannot explain: enter either block hashes")
 
 	// Counters that start again must not give negative rates.
 	b.open("")
 	err := n.Crash(t.Context(), func() error {
-		b.see("Connection lost")
+		b.waitForText("Connection lost")
 		return nil
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	b.see("Cluster Healthy", `Read0 B/s`)
+	b.waitForText("Cluster Healthy", `Read0 B/s`)
 	lowest := `Math.min(...(await import("./traffic.js")).samples.map((s) => s.gains?.usage.tokens ?? 0))`
 	got := must(
 		chromedp.Run(b.ctx, chromedp.Evaluate[float64]("(async () => "+lowest+")()", chromedp.EvalAwaitPromise)),
@@ -274,8 +283,8 @@ func TestStandaloneNode(t *testing.T) {
 func TestTenThousandSessions(t *testing.T) {
 	t.Parallel()
 	const sessions, writers = 10_000, 100
-	n := startNodes(t, 1, false)[0]
-	e := attach(t, n, "", "llama")
+	n := startNodes(t, 1, clustered)[0]
+	e := attachEngine(t, n, "", "llama")
 	var opening sync.WaitGroup
 	for w := range writers {
 		opening.Go(func() {
@@ -285,46 +294,46 @@ func TestTenThousandSessions(t *testing.T) {
 		})
 	}
 	opening.Wait()
-	e.store(blocks(0, 16))
-	e.openSession("chat-9876", blocks(0, 20))
+	e.store(blockHashes(0, 16))
+	e.openSession("chat-9876", blockHashes(0, 20))
 
 	b := openTab(t, consoleURL(n)+"#/sessions")
-	b.see("1 to 50 of 10,000", "chat-0000 .* chat-0049")
+	b.waitForText("1 to 50 of 10,000", "chat-0000 .* chat-0049")
 	if rows := b.eval(`document.querySelectorAll("tbody tr").length`); rows != "50" {
 		t.Errorf("the table has %s rows", rows)
 	}
 	b.checkLayout("list")
 	b.click("#next")
-	b.see("51 to 100 of 10,000", "Idle chat-0050 .* chat-0099")
+	b.waitForText("51 to 100 of 10,000", "Idle chat-0050 .* chat-0099")
 	b.click("#previous")
-	b.see("1 to 50 of 10,000", "Idle chat-0000")
+	b.waitForText("1 to 50 of 10,000", "Idle chat-0000")
 	b.click("#next")
-	b.see("51 to 100")
+	b.waitForText("51 to 100")
 
 	b.fill("#search", "CHAT-98")
-	b.see("1 to 50 of 100", "Idle chat-9800")
+	b.waitForText("1 to 50 of 100", "Idle chat-9800")
 	b.fill("#search", "no-such-name")
-	b.see("No session matches")
+	b.waitForText("No session matches")
 	b.fill("#search", "9876")
-	b.see("1 to 1 of 1", "chat-9876 default llama active n1 320 RAM 1 MiB · 4 of 20 blocks absent")
+	b.waitForText("1 to 1 of 1", "chat-9876 default llama active n1 320 RAM 1 MiB · 4 of 20 blocks absent")
 	b.click("tbody a")
-	b.see("Session chat-9876", "0 to 15 n1 RAM", "16 to 19 no node")
+	b.waitForText("Session chat-9876", "0 to 15 n1 RAM", "16 to 19 no node")
 	b.checkLayout("details")
 	b.click("tbody tr:last-child a")
-	b.see(`16 to 19 \w+ never stored`)
+	b.waitForText(`16 to 19 \w+ never stored`)
 }
 
 func TestDrainProgress(t *testing.T) {
 	t.Parallel()
-	nodes := startNodes(t, 2, false)
-	e := attach(t, nodes[1], "", "llama")
-	e.store(blocks(0, 512))
-	e.openSession("long-chat", blocks(0, 512))
+	nodes := startNodes(t, 2, clustered)
+	e := attachEngine(t, nodes[1], "", "llama")
+	e.store(blockHashes(0, 512))
+	e.openSession("long-chat", blockHashes(0, 512))
 	b := openTab(t, consoleURL(nodes[0])+"#/migrations")
-	b.see("No drain or rebalance has run")
+	b.waitForText("No drain or rebalance has run")
 
 	// At this rate the drain takes two minutes. It goes on without its caller.
-	op := operator(t, nodes[0])
+	op := adminClient(t, nodes[0])
 	ctx, detach := context.WithCancel(t.Context())
 	defer detach()
 	op.Drain(
@@ -338,11 +347,15 @@ func TestDrainProgress(t *testing.T) {
 			}
 		},
 	)
-	b.see(`Drain n2 running [1-9][\d.]* [KM]iB of 32 MiB`, `long-chat default n2 → n1 8,192 copying: .* of 32 MiB`)
+	b.waitForText(
+		`Drain n2 running [1-9][\d.]* [KM]iB of 32 MiB`,
+		`long-chat default n2 → n1 8,192 copying: .* of 32 MiB`,
+	)
 	b.checkLayout("running")
 	b.open("")
-	b.see("Drain n2 running", `n2 \w* ?draining`)
+	b.waitForText("Drain n2 running", `n2 \w* ?draining`)
 
+	// Raising the rate finishes the same drain.
 	must(
 		op.Drain(
 			t.Context(),
@@ -352,9 +365,9 @@ func TestDrainProgress(t *testing.T) {
 			func(*admin.Proposal, *admin.PlanStatus) {},
 		),
 	)
-	b.see(`n2 \w* ?drained`)
+	b.waitForText(`n2 \w* ?drained`)
 	b.open("migrations")
-	b.see(`Drain n2 done [\d.]+ MiB copied 1`, "No session is migrating", "session moved default/long-chat")
+	b.waitForText(`Drain n2 done [\d.]+ MiB copied 1`, "No session is migrating", "session moved default/long-chat")
 }
 
 // The console shows nothing without an administrator's token, and shows hostile names as text.
@@ -377,44 +390,46 @@ func TestAuthorizationAndEscaping(t *testing.T) {
 		}
 	}
 	configure("read-only")
-	n := startNodes(t, 1, false, append(httpsArgs(t), "--config", configPath)...)[0]
+	n := startNodes(t, 1, clustered, append(httpsArgs(t), "--config", configPath)...)[0]
 
-	e := attach(t, n, engineToken, model)
-	e.store(blocks(0, 4))
-	e.fetch(blocks(0, 5))
-	e.openSession(session, blocks(0, 4))
+	e := attachEngine(t, n, engineToken, model)
+	e.store(blockHashes(0, 4))
+	e.fetch(blockHashes(0, 5))
+	e.openSession(session, blockHashes(0, 4))
 	e.openSession("closed"+session, nil)
-	if err := operator(t, n).CloseSession(t.Context(), tenant, "closed"+session); err != nil {
+	if err := adminClient(t, n).CloseSession(t.Context(), tenant, "closed"+session); err != nil {
 		t.Fatal(err)
 	}
-	attach(t, n, engineToken, "\u202e"+strings.Repeat("W", 200)).fetch(blocks(0, 1))
+	attachEngine(t, n, engineToken, "\u202e"+strings.Repeat("W", 200)).fetch(blockHashes(0, 1))
 
+	// Only a token with at least the read-only role signs in.
 	b := openTab(t, "https://"+n.Daemon.ReadyField("https")+console.Path+"#/models")
-	signedOut := func(reason string) {
+	checkSignedOut := func(reason string) {
 		t.Helper()
-		b.see("Sign in", reason)
+		b.waitForText("Sign in", reason)
 		if html := b.eval("document.body.outerHTML"); strings.Contains(html, tenant) || strings.Contains(html, "n1") {
 			t.Errorf("the page holds data: %s", html)
 		}
 	}
-	signedOut("Not signed in")
+	checkSignedOut("Not signed in")
 	b.checkLayout("sign-in")
 	b.signIn("a-wrong-token-0123456")
-	signedOut("rejected: unknown token")
+	checkSignedOut("rejected: unknown token")
 	b.signIn(engineToken)
-	signedOut("rejected: .* read-only role")
+	checkSignedOut("rejected: .* read-only role")
 	b.signIn(viewerToken)
 
-	seeAsText := func(texts ...string) {
+	// Every page shows the hostile names literally.
+	waitForEscapedText := func(texts ...string) {
 		t.Helper()
 		for _, text := range texts {
-			b.see(regexp.QuoteMeta(text))
+			b.waitForText(regexp.QuoteMeta(text))
 		}
 		if count := b.eval(`document.querySelectorAll("main :is(img, svg, script)").length`); count != "0" {
 			t.Errorf("a name has created %s elements", count)
 		}
 	}
-	seeAsText("signed in with a token", model+" "+tenant+" 80 80.0%", tenant+" fair share", "Misses")
+	waitForEscapedText("signed in with a token", model+" "+tenant+" 80 80.0%", tenant+" fair share", "Misses")
 	b.checkLayout("names")
 	b.do(chromedp.EmulateViewport(1300, 900))
 	b.await("long names to leave room for all columns of the first table", func() bool {
@@ -422,29 +437,30 @@ func TestAuthorizationAndEscaping(t *testing.T) {
 	})
 	b.open("misses")
 	b.click("[data-miss]")
-	seeAsText(tenant+": "+model, tenant+" "+model+" 4 of 5", "Now never stored")
+	waitForEscapedText(tenant+": "+model, tenant+" "+model+" 4 of 5", "Now never stored")
 	b.checkLayout("misses")
 	b.open("migrations")
-	seeAsText(tenant + "/closed" + session)
+	waitForEscapedText(tenant + "/closed" + session)
 	b.open("sessions")
 	b.fill("#search", session)
-	seeAsText("1 to 1 of 1", session+" "+tenant+" "+model)
+	waitForEscapedText("1 to 1 of 1", session+" "+tenant+" "+model)
 	b.click("tbody a")
-	seeAsText("Session "+session, "0 to 3 n1 RAM")
+	waitForEscapedText("Session "+session, "0 to 3 n1 RAM")
 
+	// Signing out clears the page, and so does losing the role.
 	b.click("#sign-out")
-	signedOut("Not signed in")
+	checkSignedOut("Not signed in")
 	b.signIn(viewerToken)
-	seeAsText("Session " + session)
+	waitForEscapedText("Session " + session)
 	configure("engine")
-	signedOut("rejected: .* read-only role")
+	checkSignedOut("rejected: .* read-only role")
 }
 
 // "kvtier demo --ui" fills every page, survives the loss of a node and cleans up.
 func TestDemo(t *testing.T) {
 	t.Parallel()
 	dir := tempDir(t)
-	cmd := exec.Command(program(), "demo", "--ui", "--temp-dir", dir, "--output", "json")
+	cmd := exec.Command(kvtierBinary(), "demo", "--ui", "--temp-dir", dir, "--output", "json")
 	cmd.Stderr = t.Output()
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	output, input, _ := os.Pipe()
@@ -466,15 +482,17 @@ func TestDemo(t *testing.T) {
 		t.Fatal(err)
 	}
 	b := openTab(t, live.URL)
-	b.see("3 of 3", "12 engines", `Token hit rate [1-9]`, `All[1-9]`, `p99[1-9]`, `Read[1-9]`)
+	b.waitForText("3 of 3", "12 engines", `Token hit rate [1-9]`, `All[1-9]`, `p99[1-9]`, `Read[1-9]`)
 	if address := b.eval("location.href"); strings.Contains(address, live.Token) {
 		t.Errorf("the address still holds the token: %s", address)
 	}
 	b.checkLayout("overview")
 
 	for page, texts := range map[string][]string{
-		"nodes":      {"n3 .* host:0 .* host:1 .* RAM .*/n3/nvme0 .*/n3/nvme1"},
-		"models":     {"Llama-3.3.* chat", "Qwen3.* agents", "Mistral.* search", `Tenants .* agents .* Namespaces .* Misses`},
+		"nodes": {"n3 .* host:0 .* host:1 .* RAM .*/n3/nvme0 .*/n3/nvme1"},
+		"models": {
+			"Llama-3.3.* chat", "Qwen3.* agents", "Mistral.* search", `Tenants .* agents .* Namespaces .* Misses`,
+		},
 		"sessions":   {`task-\d+ agents Qwen`, `RAM [\d.]+ MiB`},
 		"misses":     {`Why\? [\d:]+ n2 `},
 		"migrations": {`session moved \w+/\w+-\d+`},
@@ -484,13 +502,13 @@ func TestDemo(t *testing.T) {
 			b.eval(`document.querySelector("#refresh")?.click()`)
 			return regexp.MustCompile(texts[0]).MatchString(b.text("body"))
 		})
-		b.see(texts...)
+		b.waitForText(texts...)
 		b.checkLayout(page)
 	}
 
 	syscall.Kill(live.Nodes[2].PID, syscall.SIGKILL)
 	b.open("")
-	b.see("Node n3 is down", `Read[1-9]`)
+	b.waitForText("Node n3 is down", `Read[1-9]`)
 
 	cmd.Process.Signal(os.Interrupt)
 	if err := <-exited; err != nil {

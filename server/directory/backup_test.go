@@ -29,12 +29,14 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		restarted := statetest.NodeID(2)
 		inventories := map[placement.NodeID]*fakeInventory{}
 		claimers := map[placement.NodeID]*Claimer{}
+
+		// Two nodes publish their claims before the snapshot is saved.
 		for _, id := range []placement.NodeID{steady, restarted} {
-			inventories[id] = &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
+			inventories[id] = newFakeInventory()
 			for range 500 {
 				inventories[id].set(statetest.RandomKey(r, 100_000), paging.PartsOf(0))
 			}
-			claimers[id] = claimerFor(t, w, id, 1, inventories[id])
+			claimers[id] = startClaimer(t, w, id, 1, inventories[id])
 			w.waitForClaims(t, id, inventories[id], 10*time.Second)
 		}
 
@@ -43,31 +45,33 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 			t.Fatal(err)
 		}
 
+		// After the snapshot, one node restarts and both change their inventories.
 		claimers[restarted].Close()
-		claimers[restarted] = claimerFor(t, w, restarted, 2, inventories[restarted])
-		for id, s := range inventories {
+		claimers[restarted] = startClaimer(t, w, restarted, 2, inventories[restarted])
+		for id, inventory := range inventories {
 			for range 300 {
 				k := statetest.RandomKey(r, 100_000)
 				parts := paging.PartMask(r.Uint64N(2))
-				s.set(k, parts)
+				inventory.set(k, parts)
 				claimers[id].Set(k, parts)
 			}
 
-			for k := range s.held { // release some of the saved claims
-				s.set(k, paging.PartSet{})
+			for k := range inventory.held { // release some of the saved claims
+				inventory.set(k, paging.PartSet{})
 				claimers[id].Set(k, paging.PartSet{})
 				break
 			}
-			w.waitForClaims(t, id, s, 10*time.Second)
+			w.waitForClaims(t, id, inventory, 10*time.Second)
 		}
 
+		// The restore discards those changes, so the nodes must publish them again.
 		leader := w.leader(t, 5*time.Second)
 		if err := w.node(leader).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes())); err != nil {
 			t.Fatal(err)
 		}
 
-		for id, s := range inventories {
-			w.waitForClaims(t, id, s, 15*time.Second)
+		for id, inventory := range inventories {
+			w.waitForClaims(t, id, inventory, 15*time.Second)
 		}
 
 		w.awaitSameState(t, 10*time.Second)
@@ -78,11 +82,11 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		})
 
 		// New claims still work.
-		for id, s := range inventories {
+		for id, inventory := range inventories {
 			k := statetest.RandomKey(r, 100_000)
-			s.set(k, paging.PartMask(3))
+			inventory.set(k, paging.PartMask(3))
 			claimers[id].Set(k, paging.PartMask(3))
-			w.waitForClaims(t, id, s, 5*time.Second)
+			w.waitForClaims(t, id, inventory, 5*time.Second)
 		}
 
 		if voters := w.node(leader).Status().Voters; voters != 3 {
@@ -112,6 +116,7 @@ func TestRestoreRefused(t *testing.T) {
 		w.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "after"), 5*time.Second)
 		w.awaitSameState(t, 5*time.Second)
 
+		// Each restore fails with its own error.
 		intact := saved.Bytes()
 		flipped := slices.Clone(intact)
 		flipped[len(flipped)/2] ^= 4
@@ -139,6 +144,7 @@ func TestRestoreRefused(t *testing.T) {
 			}
 		}
 
+		// The command committed after the snapshot is still there.
 		for _, n := range w.upNodes() {
 			n.dir.Read(func(s *dirstate.State) {
 				if !hasNode(s, statetest.NodeID(51)) {
@@ -159,6 +165,7 @@ func (w *network) otherRunning(id placement.NodeID) *Directory {
 	return nil
 }
 
+// stateWithClaims returns a state in which one node has count claims.
 func stateWithClaims(t *testing.T, count int) *dirstate.State {
 	t.Helper()
 	var changes []byte
@@ -168,7 +175,9 @@ func stateWithClaims(t *testing.T, count int) *dirstate.State {
 
 	s := dirstate.New(int64(count))
 	node := statetest.NodeID(1)
-	for _, c := range []*kvtierv1.DirectoryCommand{statetest.Join(node, 1, "a"), statetest.ClaimBatch(node, 1, 1, changes)} {
+	for _, c := range []*kvtierv1.DirectoryCommand{
+		statetest.Join(node, 1, "a"), statetest.ClaimBatch(node, 1, 1, changes),
+	} {
 		if result, err := s.Apply(c); err != nil || result != dirstate.OK {
 			t.Fatal(result, err)
 		}

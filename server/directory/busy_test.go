@@ -47,22 +47,33 @@ func TestLongRestore(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := newCluster(t, 3)
 				w.awaitVoters(t, 3)
+
+				// Give a follower a snapshot store that takes 5 seconds to read, and make it the
+				// leader.
 				old := w.leader(t, 5*time.Second)
-				leader := statetest.NodeID(1 + int(old[0])%3)
+				leader := nodeAfter(old)
 				w.kill(t, leader)
 				slow := &slowSnapshots{SnapshotStore: w.disk(leader).snapshots}
 				slow.delay.Store(int64(5 * time.Second))
 				w.disk(leader).snapshots = slow
-				w.start(t, leader, false)
+				w.start(t, leader, joinExisting)
 				w.awaitVoters(t, 3)
 				w.awaitSameState(t, 5*time.Second)
-				err := w.node(old).applyChange(w.node(old).current.Load(), w.change(placement.HandOver, leader), 0)
+				err := w.node(
+					old,
+				).applyChange(
+					w.node(old).current.Load(),
+					w.configChange(placement.HandOver, leader),
+					0,
+				)
 				if err != nil {
 					t.Fatal(err)
 				}
 
 				testutil.EventuallyWithin(t, 5*time.Second, "the next leader",
 					func() bool { return w.leader(t, 5*time.Second) == leader })
+
+				// Save a snapshot, commit one more command, and restore the snapshot.
 				d := w.node(leader)
 				w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "saved"), 5*time.Second)
 				var saved bytes.Buffer
@@ -113,8 +124,8 @@ func TestLongReplay(t *testing.T) {
 		}
 
 		w.kill(t, id)
-		w.disk(id).read = func() { time.Sleep(3 * time.Millisecond) } // slow but steady progress
-		w.start(t, id, false)
+		w.disk(id).onRead = func() { time.Sleep(3 * time.Millisecond) } // slow but steady progress
+		w.start(t, id, joinExisting)
 		d := w.node(id)
 		took := testutil.EventuallyWithin(t, time.Minute, "the log to be replayed", func() (replayed bool) {
 			if reason := d.Stalled(); reason != "" {

@@ -24,6 +24,10 @@ type fakeInventory struct {
 	held map[placement.BlockKey]paging.PartSet
 }
 
+func newFakeInventory() *fakeInventory {
+	return &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
+}
+
 func (s *fakeInventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -34,6 +38,7 @@ func (s *fakeInventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKe
 	}
 }
 
+// set records the parts held of a block, without notifying the claimer. Empty parts delete it.
 func (s *fakeInventory) set(k placement.BlockKey, parts paging.PartSet) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -44,7 +49,8 @@ func (s *fakeInventory) set(k placement.BlockKey, parts paging.PartSet) {
 	}
 }
 
-func (s *fakeInventory) equals(st *dirstate.State, id placement.NodeID) bool {
+// matchesDirectory reports whether node id's claims in st are exactly this inventory.
+func (s *fakeInventory) matchesDirectory(st *dirstate.State, id placement.NodeID) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -61,7 +67,8 @@ func (s *fakeInventory) equals(st *dirstate.State, id placement.NodeID) bool {
 	return true
 }
 
-func claimerFor(t *testing.T, w *network, id placement.NodeID, incarnation uint64, s *fakeInventory) *Claimer {
+// startClaimer starts a Claimer that publishes inventory s as the given incarnation of node id.
+func startClaimer(t *testing.T, w *network, id placement.NodeID, incarnation uint64, s *fakeInventory) *Claimer {
 	t.Helper()
 	c, err := NewClaimer(ClaimerConfig{
 		Directory: w.node(id), Inventory: s,
@@ -80,7 +87,7 @@ func (w *network) waitForClaims(t *testing.T, id placement.NodeID, s *fakeInvent
 	testutil.EventuallyWithin(t, within, "directory that equals the inventory", func() bool {
 		equal := true
 		for _, n := range w.upNodes() {
-			n.dir.Read(func(st *dirstate.State) { equal = equal && s.equals(st, id) })
+			n.dir.Read(func(st *dirstate.State) { equal = equal && s.matchesDirectory(st, id) })
 		}
 		return equal
 	})
@@ -94,47 +101,51 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 		w.awaitVoters(t, 3)
 		r := rand.New(rand.NewPCG(testutil.Seed(t), 5))
 		id := statetest.NodeID(2)
-		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
+		inventory := newFakeInventory()
 		for range 2000 {
-			s.set(statetest.RandomKey(r, 100_000), paging.PartsOf(0)) // from an earlier run
+			inventory.set(statetest.RandomKey(r, 100_000), paging.PartsOf(0)) // from an earlier run
 		}
 
-		c := claimerFor(t, w, id, 1, s)
-		w.waitForClaims(t, id, s, 10*time.Second)
+		claimer := startClaimer(t, w, id, 1, inventory)
+		w.waitForClaims(t, id, inventory, 10*time.Second)
+
+		// Change the inventory, and drop some of the notifications.
 		lost := 0
 		for i := range 3000 {
 			k := statetest.RandomKey(r, 5000)
 			parts := paging.PartMask(r.Uint64N(3))
-			s.set(k, parts)
+			inventory.set(k, parts)
 			if r.IntN(20) == 0 {
 				lost++ // 5 % of the updates never reach the claimer
 			} else {
-				c.Set(k, parts)
+				claimer.Set(k, parts)
 			}
 			if i%100 == 0 {
 				time.Sleep(10 * time.Millisecond)
 			}
 		}
 
+		// Crash the leader. Reconciliation must still repair the dropped updates.
 		leader := w.leader(t, 10*time.Second)
 		if leader != id {
 			w.kill(t, leader)
 			w.leader(t, 10*time.Second)
-			w.start(t, leader, false)
+			w.start(t, leader, joinExisting)
 		}
 
-		c.RequestReconcile() // a peer asked for a block that was claimed and is not held
-		w.waitForClaims(t, id, s, 20*time.Second)
-		if m := c.Metrics(); (lost > 0 && m.RepairedBuckets == 0) || m.Pending != 0 {
+		claimer.RequestReconcile() // a peer asked for a block that was claimed and is not held
+		w.waitForClaims(t, id, inventory, 20*time.Second)
+		if m := claimer.Metrics(); (lost > 0 && m.RepairedBuckets == 0) || m.Pending != 0 {
 			t.Errorf("%d updates lost, metrics %+v", lost, m)
 		}
 
-		c.Close()
+		// A new incarnation releases the blocks that were evicted while the node was down.
+		claimer.Close()
 		for range 100 {
-			s.set(statetest.RandomKey(r, 5000), paging.PartSet{}) // evicted while the node was down
+			inventory.set(statetest.RandomKey(r, 5000), paging.PartSet{}) // evicted while the node was down
 		}
-		claimerFor(t, w, id, 2, s)
-		w.waitForClaims(t, id, s, 20*time.Second)
+		startClaimer(t, w, id, 2, inventory)
+		w.waitForClaims(t, id, inventory, 20*time.Second)
 	})
 }
 
@@ -147,35 +158,38 @@ func TestManyClaimsAtOnce(t *testing.T) {
 		leader := w.leader(t, 10*time.Second)
 		for i := range 2 { // on the leader, then on a follower
 			id := statetest.NodeID((int(leader[0])-1+i)%3 + 1)
-			s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
-			c := claimerFor(t, w, id, 1, s)
-			for c.Metrics().Compares == 0 { // otherwise reconciliation would publish some of the claims
+			inventory := newFakeInventory()
+			claimer := startClaimer(t, w, id, 1, inventory)
+			for claimer.Metrics().Compares == 0 { // otherwise reconciliation would publish some of the claims
 				time.Sleep(time.Millisecond)
 			}
 
+			// Drop every other response to a forwarded proposal.
 			w.mu.Lock()
 			responses := 0
-			w.lose = func() bool { responses++; return responses%2 == 1 }
+			w.dropResponse = func() bool { responses++; return responses%2 == 1 }
 			w.mu.Unlock()
 
 			const claims = 3*maxBatchesPerProposal*dirstate.MaxBatchChanges/2 + 1
 			for j := range claims {
 				k := statetest.SpreadKey(i*claims + j)
-				s.set(k, paging.PartsOf(0))
-				c.Set(k, paging.PartsOf(0))
+				inventory.set(k, paging.PartsOf(0))
+				claimer.Set(k, paging.PartsOf(0))
 			}
 
-			w.waitForClaims(t, id, s, 20*time.Second)
-			for start := time.Now(); c.Metrics().Changes < claims && time.Since(start) < 20*time.Second; { // the last response may be lost
+			w.waitForClaims(t, id, inventory, 20*time.Second)
+
+			// The last response may be lost, so the metrics can lag behind the replicas.
+			for start := time.Now(); claimer.Metrics().Changes < claims && time.Since(start) < 20*time.Second; {
 				time.Sleep(time.Millisecond)
 			}
 
-			if m := c.Metrics(); m.Gaps != 0 || m.Compares != 1 || m.Changes != claims {
+			if m := claimer.Metrics(); m.Gaps != 0 || m.Compares != 1 || m.Changes != claims {
 				t.Errorf("got metrics %+v, want no gaps, 1 comparison and %d changes", m, claims)
 			}
 
 			w.mu.Lock()
-			w.lose = nil
+			w.dropResponse = nil
 			w.mu.Unlock()
 		}
 	})
@@ -201,8 +215,7 @@ func TestProposalSplitting(t *testing.T) {
 			t.Fatal(err)
 		}
 		n := len(c.GetClaimBatch().GetChanges())
-		if c.GetClaimBatch().GetSequence() != uint64(7+i) ||
-			n > dirstate.MaxBatchChanges*dirstate.ChangeBytes {
+		if c.GetClaimBatch().GetSequence() != uint64(7+i) || n > dirstate.MaxBatchChanges*dirstate.ChangeBytes {
 			t.Errorf("entry %d has sequence %d and %d bytes of changes", i, c.GetClaimBatch().GetSequence(), n)
 		}
 		got = append(got, c.GetClaimBatch().GetChanges()...)
@@ -223,8 +236,8 @@ func TestClaimPropagationDelay(t *testing.T) {
 		w := newCluster(t, 3)
 		w.awaitVoters(t, 3)
 		id := statetest.NodeID(1)
-		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
-		c := claimerFor(t, w, id, 1, s)
+		s := newFakeInventory()
+		c := startClaimer(t, w, id, 1, s)
 		w.waitForClaims(t, id, s, 10*time.Second)
 		for i := range 50 {
 			k := statetest.SpreadKey(i)
@@ -246,9 +259,9 @@ func TestOlderIncarnationIsRejected(t *testing.T) {
 		w := newCluster(t, 3)
 		w.awaitVoters(t, 3)
 		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{statetest.SpreadKey(1): paging.PartsOf(0)}}
-		claimerFor(t, w, statetest.NodeID(1), 7, s)
+		startClaimer(t, w, statetest.NodeID(1), 7, s)
 		w.waitForClaims(t, statetest.NodeID(1), s, 10*time.Second)
-		old := claimerFor(t, w, statetest.NodeID(1), 6, &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}})
+		old := startClaimer(t, w, statetest.NodeID(1), 6, newFakeInventory())
 		testutil.EventuallyWithin(t, 10*time.Second, "refusal", func() bool { return old.Metrics().Refused > 0 })
 		w.waitForClaims(t, statetest.NodeID(1), s, 10*time.Second)
 	})
@@ -262,7 +275,7 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 		w := newCluster(t, 1)
 		id := statetest.NodeID(1)
 		other := statetest.NodeID(9)
-		batch := func(sequence uint64, k placement.BlockKey) {
+		proposeBatch := func(sequence uint64, k placement.BlockKey) {
 			w.propose(
 				t,
 				id,
@@ -278,11 +291,12 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 			)
 		}
 
+		// A node joins and claims a block. It is then marked down and its claims are dropped.
 		self := &kvtierv1.JoinNode{Node: other[:], Incarnation: 1}
 		w.propose(t, id, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: self}},
 			5*time.Second)
 		r := rand.New(rand.NewPCG(1, 1))
-		batch(1, statetest.RandomKey(r, 1000))
+		proposeBatch(1, statetest.RandomKey(r, 1000))
 		w.propose(
 			t,
 			id,
@@ -300,6 +314,7 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 			5*time.Second,
 		)
 
+		// Its claimer has sent batch 2, which commits only while awaitDigests is waiting.
 		c := &Claimer{
 			cfg:      ClaimerConfig{Directory: w.node(id), Self: self},
 			self:     other,
@@ -313,7 +328,7 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 		var inFlight sync.WaitGroup
 		inFlight.Go(func() {
 			time.Sleep(sequenceWaitTimeout / 2)
-			batch(2, late)
+			proposeBatch(2, late)
 		})
 
 		digests, err := c.awaitDigests()
@@ -337,13 +352,13 @@ func TestClaimsOutliveAFailedAppend(t *testing.T) {
 		w := newCluster(t, 3)
 		w.awaitVoters(t, 3)
 		leader := w.leader(t, 5*time.Second)
-		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
-		c := claimerFor(t, w, leader, 1, s)
+		s := newFakeInventory()
+		c := startClaimer(t, w, leader, 1, s)
 		for c.Metrics().Compares == 0 {
 			time.Sleep(time.Millisecond)
 		}
 
-		w.disk(leader).setRefuse(1)
+		w.disk(leader).failAppends(1)
 		for i := range 3 * dirstate.MaxBatchChanges {
 			s.set(statetest.SpreadKey(i), paging.PartsOf(0))
 			c.Set(statetest.SpreadKey(i), paging.PartsOf(0))
@@ -360,7 +375,7 @@ func TestClaimsAfterTwoRestores(t *testing.T) {
 		w := newCluster(t, 3)
 		w.awaitVoters(t, 3)
 		id := statetest.NodeID(2)
-		saved := func() *bytes.Buffer {
+		save := func() *bytes.Buffer {
 			b := &bytes.Buffer{}
 			if err := w.node(w.leader(t, 5*time.Second)).SaveSnapshot(t.Context(), b); err != nil {
 				t.Fatal(err)
@@ -374,24 +389,24 @@ func TestClaimsAfterTwoRestores(t *testing.T) {
 			}
 		}
 
-		before := saved()
-		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
-		c := claimerFor(t, w, id, 1, s)
-		change := func(from, to int) {
+		before := save()
+		inventory := newFakeInventory()
+		claimer := startClaimer(t, w, id, 1, inventory)
+		claimKeys := func(from, to int) {
 			for i := from; i < to; i++ {
-				s.set(statetest.SpreadKey(i), paging.PartsOf(0))
-				c.Set(statetest.SpreadKey(i), paging.PartsOf(0))
+				inventory.set(statetest.SpreadKey(i), paging.PartsOf(0))
+				claimer.Set(statetest.SpreadKey(i), paging.PartsOf(0))
 				time.Sleep(10 * time.Millisecond) // a batch each
 			}
-			w.waitForClaims(t, id, s, 20*time.Second)
+			w.waitForClaims(t, id, inventory, 20*time.Second)
 		}
 
-		change(0, 200)
-		after := saved()
+		claimKeys(0, 200)
+		after := save()
 		restore(before)
-		change(200, 210)
+		claimKeys(200, 210)
 		restore(after)
-		change(210, 220)
+		claimKeys(210, 220)
 	})
 }
 
@@ -400,14 +415,14 @@ func TestRepairOfALargeBucket(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
-		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
+		s := newFakeInventory()
 		for i := range dirstate.MaxBatchBytes/dirstate.ChangeBytes + maxBatchesPerProposal*dirstate.MaxBatchChanges + 1 {
 			k := statetest.SpreadKey(i)
-			k[14], k[15] = 0, 0
+			k[14], k[15] = 0, 0 // put every key in one bucket
 			s.set(k, paging.PartsOf(0))
 		}
 
-		c := claimerFor(t, w, statetest.NodeID(1), 1, s)
+		c := startClaimer(t, w, statetest.NodeID(1), 1, s)
 		w.waitForClaims(t, statetest.NodeID(1), s, 20*time.Second)
 		if m := c.Metrics(); m.RepairedBuckets > 1 || m.Compares != 1 || m.Gaps != 0 {
 			t.Errorf("got metrics %+v, want no gaps, 1 comparison and at most 1 repaired bucket", m)
@@ -415,6 +430,7 @@ func TestRepairOfALargeBucket(t *testing.T) {
 	})
 }
 
+// bucketOf returns the digest bucket of a block.
 func bucketOf(k *placement.BlockKey) int {
 	bucket, _ := dirstate.ClaimDigest(*k, paging.PartsOf(0))
 	return bucket

@@ -5,13 +5,14 @@ import (
 	"time"
 )
 
+// The directory's clock converges gradually on a skewed leader's clock, and never runs backwards.
 func TestLeaderClock(t *testing.T) {
 	start := time.UnixMilli(1_700_000_000_000)
 	for what, c := range map[string]struct {
 		ahead  time.Duration // offset of the local clock from the directory's
-		live   bool
-		passed time.Duration
-		want   time.Duration // after start
+		live   bool          // the last observed command was committed after this process started
+		passed time.Duration // local time since that command
+		want   time.Duration // how far the directory's clock advances
 	}{
 		"clock ahead after a full outage":  {72 * time.Hour, false, time.Second, 72*time.Hour + time.Second},
 		"clock behind after a full outage": {-time.Hour, false, 4 * time.Second, 3 * time.Second},

@@ -26,20 +26,21 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// network connects bare replicas with pipes. It tests this package below the layers that
-// clustertest needs.
+// network connects directory replicas with in-memory pipes and injects faults. These tests cannot
+// use clustertest, which is built on this package. Most of them write to the log by proposing joins
+// of made-up nodes, numbered from 50.
 type network struct {
-	mu        sync.Mutex
-	nodes     map[placement.NodeID]*testNode
-	cut       map[[2]placement.NodeID]bool
-	blackhole map[[2]placement.NodeID]bool // links that accept data but never deliver it
-	mute      map[placement.NodeID]bool    // nodes that gossip sees but Raft cannot reach
-	slow      time.Duration                // delay of Members
-	gone      time.Duration                // reported downtime of failed nodes
-	conns     map[net.Conn][2]placement.NodeID
-	lose      func() bool // optional; drops the response to a forwarded command
-	root      string      // if set, replicas keep real files under it
-	bytes     int64       // overrides snapshotBytes
+	mu            sync.Mutex
+	nodes         map[placement.NodeID]*testNode
+	linkDown      map[[2]placement.NodeID]bool
+	blackhole     map[[2]placement.NodeID]bool // links that accept data but never deliver it
+	raftBlocked   map[placement.NodeID]bool    // nodes that gossip sees but Raft cannot reach
+	membersDelay  time.Duration                // delay of Members
+	downtime      time.Duration                // reported downtime of failed nodes
+	conns         map[net.Conn][2]placement.NodeID
+	dropResponse  func() bool // optional; drops the response to a forwarded command
+	root          string      // if set, replicas keep real files under it
+	snapshotBytes int64       // overrides Config.snapshotBytes
 }
 
 // testNode is a replica with a disk that survives restarts. It implements Peers.
@@ -65,8 +66,8 @@ func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, err
 	w := n.net
 	w.mu.Lock()
 	peer := w.nodes[id]
-	reachable := peer != nil && peer.up && n.up && !w.cut[pair(n.id, id)] && !w.mute[id]
-	blackhole := w.blackhole[pair(n.id, id)]
+	reachable := peer != nil && peer.up && n.up && !w.linkDown[linkBetween(n.id, id)] && !w.raftBlocked[id]
+	blackhole := w.blackhole[linkBetween(n.id, id)]
 	w.mu.Unlock()
 
 	if !reachable {
@@ -83,7 +84,7 @@ func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, err
 	}
 
 	w.mu.Lock()
-	w.conns[clientEnd], w.conns[serverEnd] = pair(n.id, id), pair(n.id, id)
+	w.conns[clientEnd], w.conns[serverEnd] = linkBetween(n.id, id), linkBetween(n.id, id)
 	w.mu.Unlock()
 	return clientEnd, nil
 }
@@ -91,8 +92,8 @@ func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, err
 func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command []byte) (dirstate.Result, error) {
 	n.net.mu.Lock()
 	peer := n.net.nodes[leader]
-	reachable := peer.up && !n.net.cut[pair(n.id, leader)]
-	d, lose := peer.dir, n.net.lose
+	reachable := peer.up && !n.net.linkDown[linkBetween(n.id, leader)]
+	d, dropResponse := peer.dir, n.net.dropResponse
 	n.net.mu.Unlock()
 
 	if !reachable {
@@ -100,7 +101,7 @@ func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command
 	}
 
 	r, err := d.ProposeHere(ctx, command)
-	if lose != nil && lose() {
+	if dropResponse != nil && dropResponse() {
 		return dirstate.Invalid, errors.New("the answer was lost")
 	}
 	return r, err
@@ -109,7 +110,7 @@ func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command
 func (n *testNode) ReplicaStatus(ctx context.Context, id placement.NodeID, confirm bool) (*ReplicaStatus, error) {
 	n.net.mu.Lock()
 	peer := n.net.nodes[id]
-	reachable := peer.up && n.up && !n.net.cut[pair(n.id, id)]
+	reachable := peer.up && n.up && !n.net.linkDown[linkBetween(n.id, id)]
 	d := peer.dir
 	n.net.mu.Unlock()
 
@@ -121,7 +122,7 @@ func (n *testNode) ReplicaStatus(ctx context.Context, id placement.NodeID, confi
 
 func (n *testNode) Members() []placement.Member {
 	n.net.mu.Lock()
-	slow := n.net.slow
+	slow := n.net.membersDelay
 	n.net.mu.Unlock()
 
 	time.Sleep(slow)
@@ -130,47 +131,49 @@ func (n *testNode) Members() []placement.Member {
 
 	var out []placement.Member
 	for id, peer := range n.net.nodes {
-		m := placement.Member{ID: id, Seen: peer.up && !n.net.cut[pair(n.id, id)]}
+		m := placement.Member{ID: id, Seen: peer.up && !n.net.linkDown[linkBetween(n.id, id)]}
 		if !m.Seen {
-			m.Gone = n.net.gone
+			m.Gone = n.net.downtime
 		}
 		out = append(out, m)
 	}
 	return out
 }
 
-func pair(a, b placement.NodeID) [2]placement.NodeID {
+// linkBetween returns the map key of the link between two nodes, in either direction.
+func linkBetween(a, b placement.NodeID) [2]placement.NodeID {
 	if string(a[:]) > string(b[:]) {
 		a, b = b, a
 	}
 	return [2]placement.NodeID{a, b}
 }
 
-// setCut cuts or restores a link.
-func (w *network) setCut(a, b placement.NodeID, cut bool) {
+// setLinkDown cuts or restores the link between two nodes.
+func (w *network) setLinkDown(a, b placement.NodeID, down bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.cut[pair(a, b)] = cut
-	w.dropLocked(func(p [2]placement.NodeID) bool { return p == pair(a, b) })
+	w.linkDown[linkBetween(a, b)] = down
+	w.closeConnsLocked(func(p [2]placement.NodeID) bool { return p == linkBetween(a, b) })
 }
 
-// setMute blocks or unblocks Raft traffic to a node, without affecting gossip.
-func (w *network) setMute(id placement.NodeID, mute bool) {
+// setRaftBlocked blocks or unblocks Raft traffic to a node, without affecting gossip.
+func (w *network) setRaftBlocked(id placement.NodeID, blocked bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.mute[id] = mute
-	w.dropLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
+	w.raftBlocked[id] = blocked
+	w.closeConnsLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
 }
 
 // setBlackhole makes a link swallow data, or restores it.
 func (w *network) setBlackhole(a, b placement.NodeID, blackhole bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.blackhole[pair(a, b)] = blackhole
-	w.dropLocked(func(p [2]placement.NodeID) bool { return p == pair(a, b) })
+	w.blackhole[linkBetween(a, b)] = blackhole
+	w.closeConnsLocked(func(p [2]placement.NodeID) bool { return p == linkBetween(a, b) })
 }
 
-func (w *network) dropLocked(match func([2]placement.NodeID) bool) {
+// closeConnsLocked closes the connections of every link that matches. w.mu must be held.
+func (w *network) closeConnsLocked(match func([2]placement.NodeID) bool) {
 	for c, p := range w.conns {
 		if match(p) {
 			c.Close()
@@ -179,25 +182,28 @@ func (w *network) dropLocked(match func([2]placement.NodeID) bool) {
 	}
 }
 
+// newCluster starts n nodes with in-memory disks. Node 1 bootstraps the cluster.
 func newCluster(t *testing.T, n int) *network {
 	t.Helper()
 	return newClusterIn(t, n, "")
 }
 
+// dirOf returns the path of a node's Raft files.
 func (w *network) dirOf(id placement.NodeID) string {
 	return filepath.Join(w.root, id.String(), "directory")
 }
 
+// newClusterIn starts n nodes that keep their files under root, or in memory if root is empty.
 func newClusterIn(t *testing.T, n int, root string) *network {
 	t.Helper()
 	w := &network{
-		root:      root,
-		gone:      time.Hour,
-		nodes:     map[placement.NodeID]*testNode{},
-		cut:       map[[2]placement.NodeID]bool{},
-		blackhole: map[[2]placement.NodeID]bool{},
-		mute:      map[placement.NodeID]bool{},
-		conns:     map[net.Conn][2]placement.NodeID{},
+		root:        root,
+		downtime:    time.Hour,
+		nodes:       map[placement.NodeID]*testNode{},
+		linkDown:    map[[2]placement.NodeID]bool{},
+		blackhole:   map[[2]placement.NodeID]bool{},
+		raftBlocked: map[placement.NodeID]bool{},
+		conns:       map[net.Conn][2]placement.NodeID{},
 	}
 
 	for i := range n {
@@ -231,24 +237,32 @@ func (w *network) add(t *testing.T) placement.NodeID {
 	return id
 }
 
+// node returns the replica that a node runs.
 func (w *network) node(id placement.NodeID) *Directory {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.nodes[id].dir
 }
 
-// change returns a configuration change for the replica that a node runs.
-func (w *network) change(kind placement.ChangeKind, id placement.NodeID) placement.Change {
+// configChange returns a configuration change for the replica that a node runs.
+func (w *network) configChange(kind placement.ChangeKind, id placement.NodeID) placement.Change {
 	return placement.Change{Kind: kind, Node: id, Instance: w.node(id).current.Load().id.instance}
 }
 
+// Values for the bootstrap parameter of start.
+const bootstrapCluster, joinExisting = true, false
+
+// nodeAfter returns another node of a three-node cluster: the next one in cyclic order.
+func nodeAfter(id placement.NodeID) placement.NodeID { return statetest.NodeID(1 + int(id[0])%3) }
+
+// start opens a node's replica on its existing disk.
 func (w *network) start(t *testing.T, id placement.NodeID, bootstrap bool) {
 	t.Helper()
 	w.mu.Lock()
 	n := w.nodes[id]
 	w.mu.Unlock()
 
-	cfg := Config{ID: id, Dir: w.dirOf(id), Peers: n, Bootstrap: bootstrap, snapshotBytes: w.bytes}
+	cfg := Config{ID: id, Dir: w.dirOf(id), Peers: n, Bootstrap: bootstrap, snapshotBytes: w.snapshotBytes}
 	if w.root == "" {
 		cfg.Dir = t.TempDir()
 		cfg.OpenStores = func(string) (*Stores, error) { return n.disk.open() }
@@ -271,14 +285,14 @@ func (w *network) kill(t *testing.T, id placement.NodeID) {
 	n := w.nodes[id]
 	wasUp := n.up
 	n.up = false
-	w.dropLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
+	w.closeConnsLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
 	w.mu.Unlock()
 
 	if !wasUp {
 		return
 	}
 
-	n.disk.setHang(false)
+	n.disk.unblockWrites()
 	if err := n.dir.Close(); err != nil {
 		t.Errorf("close node %s: %v", id.Short(), err)
 	}
@@ -294,7 +308,7 @@ func (w *network) kill(t *testing.T, id placement.NodeID) {
 	}
 }
 
-// leader waits until the nodes that are up and not stalled agree on one.
+// leader waits until all running, unstalled nodes agree on a leader, and returns it.
 func (w *network) leader(t *testing.T, within time.Duration) placement.NodeID {
 	t.Helper()
 	var leader placement.NodeID
@@ -322,6 +336,7 @@ func (w *network) isUp(id placement.NodeID) bool {
 	return w.nodes[id].up
 }
 
+// upNodes returns the running nodes in random order.
 func (w *network) upNodes() []*testNode {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -344,6 +359,7 @@ func (w *network) awaitVoters(t *testing.T, want int) {
 	})
 }
 
+// propose commits c through the node via, and fails the test if that takes longer than within.
 func (w *network) propose(
 	t *testing.T,
 	via placement.NodeID,
@@ -409,6 +425,7 @@ func hasNode(s *dirstate.State, id placement.NodeID) bool {
 	return ok
 }
 
+// nodeRecord returns a node's record, or the zero value if the node is unknown.
 func nodeRecord(s *dirstate.State, id placement.NodeID) dirstate.Node {
 	n, _ := s.Node(id)
 	return n
@@ -424,6 +441,7 @@ func claimedParts(s *dirstate.State, k placement.BlockKey, id placement.NodeID) 
 	return paging.PartSet{}
 }
 
+// Writes resume within 2 seconds of a leader crash, and the old leader catches up.
 func TestLeaderKilled(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -440,7 +458,7 @@ func TestLeaderKilled(t *testing.T) {
 		if took := time.Since(start); took > 2*time.Second {
 			t.Errorf("ownership writes resumed after %v, more than 2 s", took)
 		}
-		w.start(t, old, false)
+		w.start(t, old, joinExisting)
 		w.awaitSameState(t, 10*time.Second)
 	})
 }
@@ -453,7 +471,7 @@ func TestLeaderDiskHangs(t *testing.T) {
 		w := newCluster(t, 3)
 		w.awaitVoters(t, 3)
 		old := w.leader(t, 5*time.Second)
-		w.nodes[old].disk.setHang(true)
+		w.nodes[old].disk.blockWrites()
 		start := time.Now()
 		var other placement.NodeID
 		for _, n := range w.upNodes() {
@@ -462,6 +480,7 @@ func TestLeaderDiskHangs(t *testing.T) {
 			}
 		}
 
+		// Another node takes over. The old leader reports the stall and refuses linearizable reads.
 		if r := w.propose(t, other, statetest.Join(other, 1, "after"), 10*time.Second); r != dirstate.OK {
 			t.Fatalf("got result %v, want OK", r)
 		}
@@ -477,7 +496,8 @@ func TestLeaderDiskHangs(t *testing.T) {
 			t.Errorf("a cut-off leader answered a linearizable read: %v", err)
 		}
 
-		w.nodes[old].disk.setHang(false)
+		// The old leader rejoins once its disk responds.
+		w.nodes[old].disk.unblockWrites()
 		testutil.EventuallyWithin(t, 10*time.Second, "the old leader to rejoin",
 			func() bool { return w.node(old).Stalled() == "" })
 		w.awaitSameState(t, 10*time.Second)
@@ -495,7 +515,7 @@ func TestFollowerRefusesOneAppend(t *testing.T) {
 		for round := range 30 {
 			for _, n := range w.upNodes() {
 				if n.id != leader {
-					n.disk.setRefuse(1)
+					n.disk.failAppends(1)
 					break
 				}
 			}
@@ -526,12 +546,13 @@ func TestInterruptedHandOver(t *testing.T) {
 			w.setBlackhole(old, others[0], true)
 			d := w.node(old)
 			for range 1 + connPool { // use up the stale pooled connections
-				err := d.applyChange(d.current.Load(), w.change(placement.HandOver, others[0]), 0)
+				err := d.applyChange(d.current.Load(), w.configChange(placement.HandOver, others[0]), 0)
 				if err == nil {
 					t.Error("leadership was transferred to an unresponsive node")
 				}
 			}
 
+			// Commands must resume while the target is still unresponsive.
 			start := time.Now()
 			w.propose(t, others[1], statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
 			t.Logf("resumed after %v", time.Since(start))
@@ -552,9 +573,10 @@ func TestLeadershipFlaps(t *testing.T) {
 		w := newCluster(t, 3)
 		w.awaitVoters(t, 3)
 		w.mu.Lock()
-		w.slow = time.Second
+		w.membersDelay = time.Second
 		w.mu.Unlock()
 
+		// Transfer leadership 100 times, faster than the leader can list the members.
 		start, changes := time.Now(), 0
 		for last := w.leader(t, 5*time.Second); changes < 100; changes++ {
 			d := w.node(last)
@@ -562,7 +584,7 @@ func TestLeadershipFlaps(t *testing.T) {
 			if to == last {
 				to = statetest.NodeID(1 + (changes+1)%3)
 			}
-			err := d.applyChange(d.current.Load(), w.change(placement.HandOver, to), 0)
+			err := d.applyChange(d.current.Load(), w.configChange(placement.HandOver, to), 0)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -590,7 +612,7 @@ func TestReturningReplicaCatchesUpPromptly(t *testing.T) {
 		w := newCluster(t, 3)
 		w.awaitVoters(t, 3)
 		w.mu.Lock()
-		w.gone = time.Second // too short to be replaced
+		w.downtime = time.Second // too short to be replaced
 		w.mu.Unlock()
 
 		leader := w.leader(t, 5*time.Second)
@@ -603,12 +625,13 @@ func TestReturningReplicaCatchesUpPromptly(t *testing.T) {
 			w.kill(t, offline)
 			time.Sleep(d)
 			w.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(d), "n"), 5*time.Second)
-			w.start(t, offline, false)
+			w.start(t, offline, joinExisting)
 			w.awaitSameState(t, 2*time.Second)
 		}
 	})
 }
 
+// A leader that is partitioned from both followers refuses writes and linearizable reads.
 func TestMinorityRefuses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -617,7 +640,7 @@ func TestMinorityRefuses(t *testing.T) {
 		old := w.leader(t, 5*time.Second)
 		for _, n := range w.upNodes() {
 			if n.id != old {
-				w.setCut(old, n.id, true)
+				w.setLinkDown(old, n.id, true)
 			}
 		}
 
@@ -634,11 +657,12 @@ func TestMinorityRefuses(t *testing.T) {
 			t.Fatalf("the minority answered a linearizable read: %v", err)
 		}
 
+		// After the partition heals, writes succeed and all replicas agree.
 		var other placement.NodeID
 		for _, n := range w.upNodes() {
 			if n.id != old {
 				other = n.id
-				w.setCut(old, n.id, false)
+				w.setLinkDown(old, n.id, false)
 			}
 		}
 		w.propose(t, other, statetest.Join(other, 9, "majority"), 10*time.Second)
@@ -663,7 +687,7 @@ func TestRetriedCommandsApplyOnce(t *testing.T) {
 				victim := w.leader(t, 10*time.Second)
 				w.kill(t, victim)
 				w.leader(t, 10*time.Second)
-				w.start(t, victim, false)
+				w.start(t, victim, joinExisting)
 			}
 
 			k := statetest.RandomKey(r, 50)

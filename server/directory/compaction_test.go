@@ -30,6 +30,7 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 		w.leader(t, 5*time.Second)
 		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
 
+		// Write more entries than the leader retains, and compact its log.
 		const writers, entries = 64, trailingLogs + 1000
 		var done sync.WaitGroup
 		for i := range writers {
@@ -48,7 +49,7 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 			t.Fatalf("the leader's log starts at %d (%v) and was not compacted", first, err)
 		}
 
-		w.start(t, offline, false)
+		w.start(t, offline, joinExisting)
 		w.awaitSameState(t, 10*time.Second)
 		snapshots, err := w.disk(offline).snapshots.List()
 		if err != nil || len(snapshots) == 0 || snapshots[0].Index < 500 {
@@ -73,8 +74,8 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 		w := newCluster(t, 1)
 		id := statetest.NodeID(1)
 		w.kill(t, id)
-		w.bytes = 1 << 20
-		w.start(t, id, false)
+		w.snapshotBytes = 1 << 20
+		w.start(t, id, joinExisting)
 		w.leader(t, 10*time.Second)
 		o := &owner{id: id, incarnation: 1}
 		w.propose(t, id, statetest.Join(id, 1, "n"), 5*time.Second)
@@ -89,6 +90,7 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 			w.propose(t, id, statetest.ClaimBatch(o.id, o.incarnation, o.sequence, changes), 5*time.Second)
 		}
 
+		// The log shrinks to the limit.
 		log := w.nodes[id].disk
 		testutil.EventuallyWithin(t, 3*snapshotCheckInterval, "shorter log", func() bool {
 			first, err := log.FirstIndex()
@@ -107,8 +109,9 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 			return size <= 1<<20
 		})
 
+		// The compaction loses no claim.
 		w.kill(t, id)
-		w.start(t, id, false)
+		w.start(t, id, joinExisting)
 		testutil.EventuallyWithin(t, 10*time.Second, "all claims after a restart", func() (all bool) {
 			w.node(id).Read(func(s *dirstate.State) { all = s.Claims() == entries*dirstate.MaxBatchChanges })
 			return all

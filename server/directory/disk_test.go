@@ -18,13 +18,13 @@ type testDisk struct {
 	*raft.InmemStore
 	snapshots raft.SnapshotStore
 
-	mu        sync.Mutex
-	hang      chan struct{} // if set, writes block on it
-	refuse    int           // number of appends to fail
-	broken    error         // if set, all writes return it
-	reads     int           // countdown to a failing read; 0 disables it
-	failOpens int           // number of opens to fail
-	read      func()        // optional hook for entry reads
+	mu                sync.Mutex
+	hang              chan struct{} // if set, writes block on it
+	appendFailures    int           // number of appends to fail
+	broken            error         // if set, all writes return it
+	readsUntilFailure int           // countdown to a failing read; 0 disables it
+	failOpens         int           // number of opens to fail
+	onRead            func()        // optional hook for entry reads
 }
 
 func newTestDisk() *testDisk {
@@ -42,8 +42,8 @@ func (s *testDisk) open() (*Stores, error) {
 	return &Stores{Log: s, Stable: s, Snapshots: s.snapshots, Close: func() error { return nil }}, nil
 }
 
-// write applies the injected faults to a write.
-func (s *testDisk) write() error {
+// injectWriteFault blocks while writes hang, then returns the injected write error, if any.
+func (s *testDisk) injectWriteFault() error {
 	s.mu.Lock()
 	hang, broken := s.hang, s.broken
 	s.mu.Unlock()
@@ -55,16 +55,16 @@ func (s *testDisk) write() error {
 
 func (s *testDisk) StoreLogs(l []*raft.Log) error {
 	s.mu.Lock()
-	refuse := s.refuse > 0
-	if refuse {
-		s.refuse--
+	fail := s.appendFailures > 0
+	if fail {
+		s.appendFailures--
 	}
 	s.mu.Unlock()
 
-	if refuse {
+	if fail {
 		return errors.New("append refused by the test")
 	}
-	if err := s.write(); err != nil {
+	if err := s.injectWriteFault(); err != nil {
 		return err
 	}
 	return s.InmemStore.StoreLogs(l)
@@ -73,21 +73,21 @@ func (s *testDisk) StoreLogs(l []*raft.Log) error {
 func (s *testDisk) StoreLog(l *raft.Log) error { return s.StoreLogs([]*raft.Log{l}) }
 
 func (s *testDisk) DeleteRange(low, high uint64) error {
-	if err := s.write(); err != nil {
+	if err := s.injectWriteFault(); err != nil {
 		return err
 	}
 	return s.InmemStore.DeleteRange(low, high)
 }
 
 func (s *testDisk) Set(key, value []byte) error {
-	if err := s.write(); err != nil {
+	if err := s.injectWriteFault(); err != nil {
 		return err
 	}
 	return s.InmemStore.Set(key, value)
 }
 
 func (s *testDisk) SetUint64(key []byte, value uint64) error {
-	if err := s.write(); err != nil {
+	if err := s.injectWriteFault(); err != nil {
 		return err
 	}
 	return s.InmemStore.SetUint64(key, value)
@@ -95,37 +95,42 @@ func (s *testDisk) SetUint64(key []byte, value uint64) error {
 
 func (s *testDisk) GetLog(index uint64, l *raft.Log) error {
 	s.mu.Lock()
-	lost := s.reads == 1
-	s.reads = max(0, s.reads-1)
-	read := s.read
+	fail := s.readsUntilFailure == 1
+	s.readsUntilFailure = max(0, s.readsUntilFailure-1)
+	read := s.onRead
 	s.mu.Unlock()
 
 	if read != nil {
 		read()
 	}
-	if lost {
+	if fail {
 		return errors.New("read refused by the test")
 	}
 	return s.InmemStore.GetLog(index, l)
 }
 
-func (s *testDisk) setHang(hang bool) {
+// blockWrites makes all writes hang until unblockWrites is called.
+func (s *testDisk) blockWrites() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	switch {
-	case hang:
-		s.hang = make(chan struct{})
-	case s.hang != nil:
+	s.hang = make(chan struct{})
+}
+
+// unblockWrites releases hanging writes, if there are any.
+func (s *testDisk) unblockWrites() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.hang != nil {
 		close(s.hang)
 		s.hang = nil
 	}
 }
 
-// setRefuse makes the next n appends fail.
-func (s *testDisk) setRefuse(n int) {
+// failAppends makes the next n appends fail.
+func (s *testDisk) failAppends(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.refuse = n
+	s.appendFailures = n
 }
 
 // setBroken makes all writes return err. nil repairs the disk.
@@ -139,44 +144,47 @@ func (s *testDisk) setBroken(err error) {
 func (s *testDisk) failRead(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.reads = n
+	s.readsUntilFailure = n
 }
 
-// lostSnapshots are snapshots that are written and cannot be opened.
-type lostSnapshots struct{ raft.SnapshotStore }
+// unreadableSnapshots are snapshots that are written and cannot be opened.
+type unreadableSnapshots struct{ raft.SnapshotStore }
 
-func (lostSnapshots) Open(string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+func (unreadableSnapshots) Open(string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	return nil, nil, syscall.EIO
 }
 
-// cachedFiles simulates the Linux page cache. After a failed sync, the data stays readable but is
+// fakePageCache simulates the Linux page cache. After a failed sync, the data stays readable but is
 // never written to disk.
-type cachedFiles struct {
-	mu    sync.Mutex
-	files map[string]*cachedFile
-	fail  int // number of syncs to fail
+type fakePageCache struct {
+	mu           sync.Mutex
+	files        map[string]*cachedFile
+	syncFailures int // number of syncs to fail
 }
 
+// cachedFile is a file of a fakePageCache. Reads and writes use cache; Sync copies it to disk.
 type cachedFile struct {
-	parent      *cachedFiles
+	parent      *fakePageCache
 	cache, disk []byte
 	dirty       [][2]int // ranges that the next sync writes
 }
 
-func (f *cachedFiles) failSyncs(n int) {
+// failSyncs makes the next n syncs fail.
+func (f *fakePageCache) failSyncs(n int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.fail = n
+	f.syncFailures = n
 }
 
-func (f *cachedFiles) hasPendingFailure() bool {
+// hasPendingFailure reports whether an injected sync failure has not been triggered yet.
+func (f *fakePageCache) hasPendingFailure() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.fail > 0
+	return f.syncFailures > 0
 }
 
 // losePower discards unsynced data.
-func (f *cachedFiles) losePower() {
+func (f *fakePageCache) losePower() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, file := range f.files {
@@ -185,13 +193,13 @@ func (f *cachedFiles) losePower() {
 	}
 }
 
-func (f *cachedFiles) ListDir(string) ([]string, error) {
+func (f *fakePageCache) ListDir(string) ([]string, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return slices.Sorted(maps.Keys(f.files)), nil
 }
 
-func (f *cachedFiles) Create(_, name string, _ uint64) (types.WritableFile, error) {
+func (f *fakePageCache) Create(_, name string, _ uint64) (types.WritableFile, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.files[name] != nil {
@@ -201,18 +209,18 @@ func (f *cachedFiles) Create(_, name string, _ uint64) (types.WritableFile, erro
 	return f.files[name], nil
 }
 
-func (f *cachedFiles) Delete(_, name string) error {
+func (f *fakePageCache) Delete(_, name string) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	delete(f.files, name)
 	return nil
 }
 
-func (f *cachedFiles) OpenReader(dir, name string) (types.ReadableFile, error) {
+func (f *fakePageCache) OpenReader(dir, name string) (types.ReadableFile, error) {
 	return f.OpenWriter(dir, name)
 }
 
-func (f *cachedFiles) OpenWriter(_, name string) (types.WritableFile, error) {
+func (f *fakePageCache) OpenWriter(_, name string) (types.WritableFile, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if file := f.files[name]; file != nil {
@@ -249,8 +257,8 @@ func (f *cachedFile) Sync() error {
 
 	dirty := f.dirty
 	f.dirty = nil
-	if f.parent.fail > 0 {
-		f.parent.fail--
+	if f.parent.syncFailures > 0 {
+		f.parent.syncFailures--
 		return syscall.EIO
 	}
 

@@ -17,13 +17,13 @@ func TestFailpointIsFound(t *testing.T) {
 			t.Cleanup(func() { failpoint.Set() })
 			n := 0
 			for range 10 { // about one history in 60 misses a stale read
-				n = violations(linearHistory(t, testutil.Rounds(2000, 12_000)))
+				n = countViolations(recordHistory(t, testutil.Rounds(2000, 12_000)))
 				if n > 0 {
 					break
 				}
 			}
 
-			t.Logf("%d of %d blocks are not linearizable", n, linearKeys)
+			t.Logf("%d of %d blocks are not linearizable", n, historyKeys)
 			if n == 0 {
 				t.Error("the failpoint was not detected")
 			}
@@ -31,7 +31,7 @@ func TestFailpointIsFound(t *testing.T) {
 	}
 
 	failpoint.Set()
-	if n := violations(linearHistory(t, testutil.Rounds(2000, 12_000)/4)); n != 0 {
+	if n := countViolations(recordHistory(t, testutil.Rounds(2000, 12_000)/4)); n != 0 {
 		t.Errorf("%d violations without a failpoint", n)
 	}
 }

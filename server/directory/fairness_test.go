@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// A tenant that floods the gate never delays another, and gets fewer slots while they compete.
 func TestProposalGate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := &proposalGate{contendedLimit: contendedOnNode}

@@ -54,7 +54,7 @@ func TestFollowerCannotSaveItsTerm(t *testing.T) {
 		}
 
 		w.disk(others[0]).setBroken(syscall.EROFS)
-		err := w.node(old).applyChange(w.node(old).current.Load(), w.change(placement.HandOver, others[1]), 0)
+		err := w.node(old).applyChange(w.node(old).current.Load(), w.configChange(placement.HandOver, others[1]), 0)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -73,7 +73,7 @@ func TestLeaderDiskFails(t *testing.T) {
 			old := w.leader(t, 5*time.Second)
 			w.disk(old).setBroken(fault)
 			start := time.Now()
-			w.propose(t, statetest.NodeID(1+int(old[0])%3), statetest.Join(statetest.NodeID(50), 1, "after"),
+			w.propose(t, nodeAfter(old), statetest.Join(statetest.NodeID(50), 1, "after"),
 				10*time.Second)
 			if took := time.Since(start); took > 2*time.Second {
 				t.Errorf("%v: committed after %v, more than 2 s", fault, took)
@@ -95,7 +95,7 @@ func TestLeaderRefusesOneAppend(t *testing.T) {
 		w.awaitVoters(t, 3)
 		for round := range 20 {
 			leader := w.leader(t, 10*time.Second)
-			w.disk(leader).setRefuse(1)
+			w.disk(leader).failAppends(1)
 			w.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
 			testutil.EventuallyWithin(t, 10*time.Second, "the replica to rejoin",
 				func() bool { return w.node(leader).Stalled() == "" })
@@ -111,7 +111,7 @@ func TestEntryCannotBeRead(t *testing.T) {
 		w := newCluster(t, 3)
 		w.awaitVoters(t, 3)
 		leader := w.leader(t, 5*time.Second)
-		id := statetest.NodeID(1 + int(leader[0])%3)
+		id := nodeAfter(leader)
 		for i := range 50 {
 			w.propose(t, leader, statetest.Join(statetest.NodeID(50+i), 1, "n"), 5*time.Second)
 		}
@@ -124,7 +124,7 @@ func TestEntryCannotBeRead(t *testing.T) {
 		}
 
 		w.disk(id).failRead(1 + int(last) + 20) // skip Raft's startup reads
-		w.start(t, id, false)
+		w.start(t, id, joinExisting)
 		w.repairAndAwaitRejoin(t, id, func() {
 			w.node(id).Read(func(s *dirstate.State) {
 				if len(s.Nodes()) > 20 {
@@ -178,7 +178,7 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 		w := newCluster(t, 1)
 		id := statetest.NodeID(1)
 		w.kill(t, id)
-		files := &cachedFiles{files: map[string]*cachedFile{}}
+		files := &fakePageCache{files: map[string]*cachedFile{}}
 		open := func(dir string) *Directory {
 			t.Helper()
 			d, err := Open(
@@ -204,12 +204,12 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 			}
 		}()
 
+		// Commit 15 joins. Every third one hits a failing sync.
 		for i := range 5 {
 			files.failSyncs(1)
 			for j := range 3 {
 				r, err := d.Propose(t.Context(), statetest.Join(statetest.NodeID(10*i+j+2), 1, "n"))
-				if err != nil ||
-					r != dirstate.OK {
+				if err != nil || r != dirstate.OK {
 					t.Fatalf("command %d after fault %d: %v, %v", j, i, r, err)
 				}
 			}
@@ -219,6 +219,7 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 			}
 		}
 
+		// All of them are there before and after a power loss.
 		for range 2 {
 			testutil.EventuallyWithin(t, 5*time.Second, "state with 15 nodes", func() (all bool) {
 				d.Read(func(s *dirstate.State) { all = len(s.Nodes()) == 15 })
@@ -241,7 +242,7 @@ func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 		w := newCluster(t, 3)
 		w.awaitVoters(t, 3)
 		leader := w.leader(t, 5*time.Second)
-		id := statetest.NodeID(1 + int(leader[0])%3)
+		id := nodeAfter(leader)
 		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
 		w.awaitSameState(t, 5*time.Second)
 		d := w.node(id)
@@ -250,10 +251,11 @@ func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 			return known
 		}
 
+		// A failed append makes the follower restart Raft.
 		first := d.current.Load()
-		w.disk(id).setRefuse(1)
+		w.disk(id).failAppends(1)
 		testutil.EventuallyWithin(t, 5*time.Second, "broken disk", func() bool { return d.Stalled() != "" })
-		w.setMute(id, true) // keep the new instance from learning the commit index
+		w.setRaftBlocked(id, true) // keep the new instance from learning the commit index
 		testutil.EventuallyWithin(t, 5*time.Second, "Raft to restart", func() bool { return d.current.Load() != first })
 		for range 100 {
 			if !knows(statetest.NodeID(50)) {
@@ -266,7 +268,8 @@ func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 			t.Error("Status.Applied does not match what Read shows")
 		}
 
-		w.setMute(id, false)
+		// Once it can reach the leader, it switches to the new state.
+		w.setRaftBlocked(id, false)
 		w.propose(t, w.leader(t, 10*time.Second), statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
 		testutil.EventuallyWithin(t, 10*time.Second, "the later state",
 			func() bool { return knows(statetest.NodeID(51)) })
@@ -284,7 +287,7 @@ func TestDiskThatOnlyRefusesAppends(t *testing.T) {
 		id := statetest.NodeID(1)
 		d := w.node(id)
 		replicas := map[*replica]bool{}
-		w.disk(id).setRefuse(1 << 30)
+		w.disk(id).failAppends(1 << 30)
 		for range 1200 {
 			replicas[d.current.Load()] = true
 			time.Sleep(100 * time.Millisecond)
@@ -293,7 +296,7 @@ func TestDiskThatOnlyRefusesAppends(t *testing.T) {
 		if len(replicas) < 5 || len(replicas) > 10 {
 			t.Errorf("the log was opened %d times in 2 minutes, want 5 to 10", len(replicas))
 		}
-		w.disk(id).setRefuse(0)
+		w.disk(id).failAppends(0)
 		w.propose(t, id, statetest.Join(statetest.NodeID(50), 1, "after"), maxReopenDelay+5*time.Second)
 	})
 }
@@ -310,9 +313,9 @@ func TestFailedLogReopenIsRetried(t *testing.T) {
 		disk.failOpens = 10
 		disk.mu.Unlock()
 
-		disk.setHang(true)
+		disk.blockWrites()
 		time.Sleep(3 * time.Second)
-		disk.setHang(false)
+		disk.unblockWrites()
 		time.Sleep(3 * time.Second)
 		if reason := w.node(leader).Stalled(); !strings.Contains(reason, "open refused by the test") {
 			t.Errorf("Stalled() = %q, want the open error", reason)
@@ -333,13 +336,14 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 			t.Fatal(err)
 		}
 
+		// Restart the node with a snapshot store that cannot be read, and make it the leader again.
 		w.kill(t, leader)
 		disk := w.disk(leader)
 		healthy := disk.snapshots
-		disk.snapshots = lostSnapshots{healthy}
-		w.start(t, leader, false)
+		disk.snapshots = unreadableSnapshots{healthy}
+		w.start(t, leader, joinExisting)
 		w.awaitSameState(t, 10*time.Second)
-		to := w.change(placement.HandOver, leader)
+		to := w.configChange(placement.HandOver, leader)
 		if current := w.node(w.leader(t, 5*time.Second)); current != w.node(leader) {
 			testutil.EventuallyWithin(t, 10*time.Second, "the handover to the node with the bad disk",
 				func() bool { return current.applyChange(current.current.Load(), to, 0) == nil })
@@ -347,11 +351,13 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 
 		testutil.EventuallyWithin(t, 5*time.Second, "the node to become leader",
 			func() bool { return w.leader(t, 5*time.Second) == leader })
+
+		// The restore fails, another node takes over, and the node rejoins after a repair.
 		if err := w.node(leader).RestoreSnapshot(t.Context(), &saved); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("restore: %v", err)
 		}
 
-		w.propose(t, statetest.NodeID(1+int(leader[0])%3), statetest.Join(statetest.NodeID(50), 1, "after"),
+		w.propose(t, nodeAfter(leader), statetest.Join(statetest.NodeID(50), 1, "after"),
 			5*time.Second)
 		w.repairAndAwaitRejoin(t, leader, func() {
 			disk.mu.Lock()
@@ -366,8 +372,8 @@ func TestReadLatestHonorsDeadline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
-		w.disk(statetest.NodeID(1)).setHang(true)
-		defer w.disk(statetest.NodeID(1)).setHang(false)
+		w.disk(statetest.NodeID(1)).blockWrites()
+		defer w.disk(statetest.NodeID(1)).unblockWrites()
 
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -386,15 +392,15 @@ func TestReadLatestHonorsDeadline(t *testing.T) {
 
 // No response is sent after isolation, because it may rest on an unsaved term.
 func TestNoResponseAfterIsolation(t *testing.T) {
-	for _, cut := range []bool{false, true} {
-		l := &raftTransport{done: make(chan struct{})}
+	for _, isolated := range []bool{false, true} {
+		transport := &raftTransport{done: make(chan struct{})}
 		responses := make(chan raft.RPCResponse, 1)
-		l.dispatch(raft.RPC{RespChan: responses}, func(rpc raft.RPC) {
-			l.isolated.Store(cut) // simulate a disk failure during the RPC
+		transport.dispatch(raft.RPC{RespChan: responses}, func(rpc raft.RPC) {
+			transport.isolated.Store(isolated) // simulate a disk failure during the RPC
 			rpc.Respond(&raft.RequestVoteResponse{Granted: true}, nil)
 		})
-		if a := <-responses; (a.Response == nil) != cut || errors.Is(a.Error, errIsolated) != cut {
-			t.Errorf("isolated=%v: got %+v, want errIsolated exactly when isolated", cut, a)
+		if got := <-responses; (got.Response == nil) != isolated || errors.Is(got.Error, errIsolated) != isolated {
+			t.Errorf("isolated=%v: got %+v, want errIsolated exactly when isolated", isolated, got)
 		}
 	}
 }

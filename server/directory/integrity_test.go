@@ -28,6 +28,7 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// must fails the test if err is not nil.
 func must(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
@@ -226,8 +227,8 @@ func (w *network) awaitReplaced(t *testing.T, old replicaID) {
 	w.awaitSameState(t, 10*time.Second)
 }
 
-// diverge changes a replica's state behind Raft's back, as a memory error would.
-func (w *network) diverge(t *testing.T, id placement.NodeID, name string) {
+// corruptState changes a replica's state behind Raft's back, as a memory error would.
+func (w *network) corruptState(t *testing.T, id placement.NodeID, name string) {
 	t.Helper()
 	f := w.node(id).current.Load().fsm
 	f.mu.Lock()
@@ -244,13 +245,16 @@ func (w *network) diverge(t *testing.T, id placement.NodeID, name string) {
 	must(t, err)
 }
 
+// A replica that is corrupt, diverged or deleted is rebuilt from the others, in either role.
 func TestDamagedReplicaIsRebuilt(t *testing.T) {
 	t.Parallel()
+
+	// Each fault damages a node and returns a check of what the rebuild must leave behind.
 	faults := map[string]func(*testing.T, *network, placement.NodeID) (check func() bool){
 		"flipped bit": func(t *testing.T, w *network, id placement.NodeID) func() bool {
 			w.kill(t, id)
 			existsUnder := w.flipInLog(t, id)
-			w.start(t, id, true)
+			w.start(t, id, bootstrapCluster)
 			return func() bool { return existsUnder("quarantine/*") && w.node(id).Status().Rebuilds == 1 }
 		},
 		"flipped bit while running": func(t *testing.T, w *network, id placement.NodeID) func() bool {
@@ -262,7 +266,7 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 			return func() bool { return existsUnder("quarantine/*") }
 		},
 		"diverged state": func(t *testing.T, w *network, id placement.NodeID) func() bool {
-			w.diverge(t, id, "other")
+			w.corruptState(t, id, "other")
 			return func() bool {
 				kept, _ := filepath.Glob(filepath.Join(w.dirOf(id), "../quarantine/*"))
 				return len(kept) == 1 && w.node(id).Status().Rebuilds == 1
@@ -271,7 +275,7 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 		"deleted replica": func(t *testing.T, w *network, id placement.NodeID) func() bool {
 			w.kill(t, id)
 			must(t, os.RemoveAll(w.dirOf(id)))
-			w.start(t, id, false)
+			w.start(t, id, joinExisting)
 			return func() bool { return true }
 		},
 	}
@@ -323,7 +327,7 @@ func TestDamagedReplicaWaitsForAMajority(t *testing.T) {
 		w.kill(t, damaged)
 		w.kill(t, stopped)
 		existsUnder := w.flipInLog(t, damaged)
-		w.start(t, damaged, false)
+		w.start(t, damaged, joinExisting)
 
 		time.Sleep(time.Minute)
 		d := w.node(damaged)
@@ -338,7 +342,7 @@ func TestDamagedReplicaWaitsForAMajority(t *testing.T) {
 			t.Errorf("recovery from the damaged replica: %v", err)
 		}
 
-		w.start(t, stopped, false)
+		w.start(t, stopped, joinExisting)
 		w.awaitReplaced(t, old)
 	})
 }
@@ -356,26 +360,27 @@ func TestEmptyReplicaCannotElectAStaleLeader(t *testing.T) {
 		w.kill(t, wiped)
 		must(t, os.RemoveAll(w.dirOf(wiped)))
 
-		w.start(t, wiped, false)
-		w.start(t, stale, false)
+		w.start(t, wiped, joinExisting)
+		w.start(t, stale, joinExisting)
 		time.Sleep(10 * time.Second)
 		if _, elected := w.node(stale).Leader(); elected {
 			t.Fatal("a leader was elected without the committed entry")
 		}
 
-		w.start(t, leader, false)
+		w.start(t, leader, joinExisting)
 		testutil.EventuallyWithin(t, 20*time.Second, "the entry on the new replica",
 			func() bool { return w.node(wiped).NodeName(statetest.NodeID(51)) == "acknowledged" })
 	})
 }
 
+// If all replicas differ, none is reset and the operator is told how to recover.
 func TestDisagreementWithoutAMajorityResetsNothing(t *testing.T) {
 	t.Parallel()
 	for _, nodes := range []int{2, 3} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newClusterOnDisk(t, nodes)
 			for i := 2; i <= nodes; i++ {
-				w.diverge(t, statetest.NodeID(i), fmt.Sprint("version", i))
+				w.corruptState(t, statetest.NodeID(i), fmt.Sprint("version", i))
 			}
 
 			time.Sleep(4 * minDigestInterval)
@@ -391,6 +396,7 @@ func TestDisagreementWithoutAMajorityResetsNothing(t *testing.T) {
 	}
 }
 
+// A replica compares its digest only with those of the same log index and version.
 func TestOnlyComparableDigestsAreJudged(t *testing.T) {
 	digest := func(index uint64, version uint32, hash string) []*kvtierv1.StateDigest {
 		return []*kvtierv1.StateDigest{{Index: index, Version: version, Hash: []byte(hash)}}
@@ -420,7 +426,7 @@ func TestSaveSnapshotOmitsNothing(t *testing.T) {
 		w := newCluster(t, 3)
 		w.awaitVoters(t, 3)
 		leader, follower := statetest.NodeID(1), statetest.NodeID(3)
-		refused := func(when, want string) {
+		checkSaveFails := func(when, want string) {
 			t.Helper()
 			var saved bytes.Buffer
 			err := w.node(follower).SaveSnapshot(context.Background(), &saved)
@@ -429,6 +435,7 @@ func TestSaveSnapshotOmitsNothing(t *testing.T) {
 			}
 		}
 
+		// A follower's snapshot includes a command that has just been committed.
 		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "just now"), 5*time.Second)
 		var saved bytes.Buffer
 		must(t, w.node(follower).SaveSnapshot(t.Context(), &saved))
@@ -436,16 +443,17 @@ func TestSaveSnapshotOmitsNothing(t *testing.T) {
 			t.Errorf("a follower saved %+v, %v", summary, err)
 		}
 
-		w.setMute(follower, true)
-		refused("behind the leader", "would omit")
-		w.setMute(follower, false)
+		// A follower that cannot confirm that it is current writes nothing.
+		w.setRaftBlocked(follower, true)
+		checkSaveFails("behind the leader", "would omit")
+		w.setRaftBlocked(follower, false)
 
 		w.kill(t, leader)
 		w.kill(t, statetest.NodeID(2))
-		refused("without a quorum", "kvtier cluster recover")
+		checkSaveFails("without a quorum", "kvtier cluster recover")
 		w.kill(t, follower)
-		w.start(t, follower, false)
-		refused("after a restart", "kvtier cluster recover")
+		w.start(t, follower, joinExisting)
+		checkSaveFails("after a restart", "kvtier cluster recover")
 	})
 }
 
@@ -481,7 +489,7 @@ func TestRecoverKeepsTheWholeLog(t *testing.T) {
 			}
 		}
 
-		w.start(t, survivor, false)
+		w.start(t, survivor, joinExisting)
 		w.propose(t, survivor, statetest.Join(statetest.NodeID(52), 1, "alone"), 5*time.Second)
 		w.node(survivor).Read(func(s *dirstate.State) {
 			if len(s.Nodes()) != 3 || s.ClosedEpoch() <= plan.Epoch {

@@ -22,13 +22,13 @@ import (
 
 // Sizes of a history.
 const (
-	linearOwners  = 4
-	linearReaders = 3
-	linearKeys    = 24
+	historyOwners  = 4
+	historyReaders = 3
+	historyKeys    = 24
 )
 
 // blockClaims is what each owner claims of one block.
-type blockClaims [linearOwners]paging.PartSet
+type blockClaims [historyOwners]paging.PartSet
 
 // access is a write of one node's claim on a block, or a read of all claims on it.
 type access struct {
@@ -38,9 +38,10 @@ type access struct {
 	parts paging.PartSet
 }
 
+// claimsModel is the sequential specification: a read returns each owner's last write of the block.
 var claimsModel = porcupine.Model{
 	Partition: func(history []porcupine.Operation) [][]porcupine.Operation {
-		byKey := make([][]porcupine.Operation, linearKeys)
+		byKey := make([][]porcupine.Operation, historyKeys)
 		for _, op := range history {
 			key := op.Input.(access).key
 			byKey[key] = append(byKey[key], op)
@@ -59,8 +60,8 @@ var claimsModel = porcupine.Model{
 	},
 }
 
-// violations counts the blocks whose part of a history is not linearizable.
-func violations(history []porcupine.Operation) int {
+// countViolations counts the blocks whose part of a history is not linearizable.
+func countViolations(history []porcupine.Operation) int {
 	n := 0
 	for _, part := range claimsModel.Partition(history) {
 		if !porcupine.CheckOperations(claimsModel, part) {
@@ -83,6 +84,7 @@ type recorder struct {
 	faults [4]int // counts by kind; owned by injectFaults
 }
 
+// tick advances the logical clock and returns its value.
 func (r *recorder) tick() int64 {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -90,6 +92,7 @@ func (r *recorder) tick() int64 {
 	return r.clock
 }
 
+// done reports whether enough operations have been recorded.
 func (r *recorder) done() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -110,7 +113,8 @@ func (r *recorder) add(client int, call int64, accesses []access, outputs []bloc
 	}
 }
 
-func linearKey(i int) placement.BlockKey { return statetest.SpreadKey(1000 + i) }
+// historyKey returns the key of block i of a history.
+func historyKey(i int) placement.BlockKey { return statetest.SpreadKey(1000 + i) }
 
 // anyNode returns a random running node.
 func (r *recorder) anyNode(random *rand.Rand) *Directory {
@@ -154,6 +158,8 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 	var last *kvtierv1.DirectoryCommand
 	for !r.done() {
 		time.Sleep(time.Duration(random.IntN(12)) * time.Millisecond)
+
+		// Occasionally restart. A batch of the previous incarnation must then be rejected.
 		if random.IntN(400) == 0 {
 			o.incarnation++
 			o.sequence = 0
@@ -171,6 +177,7 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 			continue
 		}
 
+		// Sometimes replay an old batch, which must succeed without any effect.
 		if before != nil && random.IntN(10) == 0 {
 			if res := r.proposeUntilKnown(random, before); res != dirstate.OK {
 				t.Errorf("replayed batch: %v, want %v", res, dirstate.OK)
@@ -178,12 +185,13 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 			continue
 		}
 
+		// Otherwise write up to three blocks.
 		var accesses []access
 		var changes []byte
 		for range 1 + random.IntN(3) {
-			a := access{key: random.IntN(linearKeys), write: true, owner: i, parts: paging.PartMask(random.Uint64N(4))}
+			a := access{key: random.IntN(historyKeys), write: true, owner: i, parts: paging.PartMask(random.Uint64N(4))}
 			accesses = append(accesses, a)
-			changes = dirstate.AppendChange(changes, linearKey(a.key), a.parts)
+			changes = dirstate.AppendChange(changes, historyKey(a.key), a.parts)
 		}
 
 		if len(accesses) > 1 && accesses[0].key == accesses[len(accesses)-1].key {
@@ -207,8 +215,8 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 	}
 }
 
-// read does linearizable reads on nodes that believe they lead.
-func (r *recorder) read(i int) {
+// runReader does linearizable reads on nodes that believe they lead.
+func (r *recorder) runReader(i int) {
 	random := rand.New(rand.NewPCG(r.seed, uint64(200+i)))
 	for !r.done() {
 		time.Sleep(time.Duration(random.IntN(10)) * time.Millisecond)
@@ -217,20 +225,20 @@ func (r *recorder) read(i int) {
 			continue
 		}
 
-		accesses := []access{{key: random.IntN(linearKeys)}}
+		accesses := []access{{key: random.IntN(historyKeys)}}
 		outputs := make([]blockClaims, 1)
 		call := r.tick()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		err := d.ReadLatest(ctx, func(s *dirstate.State) {
 			outputs[0] = blockClaims{}
-			for _, h := range s.Locate(linearKey(accesses[0].key), nil) {
+			for _, h := range s.Locate(historyKey(accesses[0].key), nil) {
 				outputs[0][int(h.Node[0])-60] = h.Parts
 			}
 		})
 
 		cancel()
 		if err == nil {
-			r.add(linearOwners+i, call, accesses, outputs)
+			r.add(historyOwners+i, call, accesses, outputs)
 		}
 	}
 }
@@ -241,7 +249,7 @@ func (r *recorder) injectFaults(t *testing.T) {
 	pause := func(minMillis int) { time.Sleep(time.Duration(minMillis+random.IntN(400)) * time.Millisecond) }
 	for round := random.IntN(len(r.faults)); !r.done(); round++ {
 		pause(200)
-		victim := r.victim(random)
+		victim := r.pickVictim(random)
 		var others []placement.NodeID
 		for i := range 3 {
 			if id := statetest.NodeID(i + 1); id != victim {
@@ -252,32 +260,32 @@ func (r *recorder) injectFaults(t *testing.T) {
 		kind := round % len(r.faults)
 		r.faults[kind]++
 		switch kind {
-		case 0:
+		case 0: // crash the node
 			r.w.kill(t, victim)
 			pause(300)
-			r.w.start(t, victim, false)
+			r.w.start(t, victim, joinExisting)
 		case 1: // isolate the node
 			for _, id := range others {
-				r.w.setCut(victim, id, true)
+				r.w.setLinkDown(victim, id, true)
 			}
 			pause(500)
 			for _, id := range others {
-				r.w.setCut(victim, id, false)
+				r.w.setLinkDown(victim, id, false)
 			}
 		case 2: // cut one link
-			r.w.setCut(victim, others[0], true)
+			r.w.setLinkDown(victim, others[0], true)
 			pause(500)
-			r.w.setCut(victim, others[0], false)
-		case 3:
-			r.w.disk(victim).setHang(true)
+			r.w.setLinkDown(victim, others[0], false)
+		case 3: // hang its disk
+			r.w.disk(victim).blockWrites()
 			pause(3000)
-			r.w.disk(victim).setHang(false)
+			r.w.disk(victim).unblockWrites()
 		}
 	}
 }
 
-// victim picks a node, usually the leader.
-func (r *recorder) victim(random *rand.Rand) placement.NodeID {
+// pickVictim picks a node, usually the leader.
+func (r *recorder) pickVictim(random *rand.Rand) placement.NodeID {
 	for _, n := range r.w.upNodes() {
 		if random.IntN(4) > 0 && n.dir.Status().Role == "leader" {
 			return n.id
@@ -286,14 +294,15 @@ func (r *recorder) victim(random *rand.Rand) placement.NodeID {
 	return statetest.NodeID(1 + random.IntN(3))
 }
 
+// disk returns a node's in-memory disk.
 func (w *network) disk(id placement.NodeID) *testDisk {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.nodes[id].disk
 }
 
-// linearHistory records a history under faults.
-func linearHistory(t *testing.T, operations int) (history []porcupine.Operation) {
+// recordHistory records a history under faults.
+func recordHistory(t *testing.T, operations int) (history []porcupine.Operation) {
 	seed := testutil.Seed(t)
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
@@ -301,7 +310,7 @@ func linearHistory(t *testing.T, operations int) (history []porcupine.Operation)
 		lost := rand.New(rand.NewPCG(seed, 400))
 		var mu sync.Mutex
 		w.mu.Lock()
-		w.lose = func() bool {
+		w.dropResponse = func() bool {
 			mu.Lock()
 			defer mu.Unlock()
 			return lost.IntN(20) == 0
@@ -310,12 +319,12 @@ func linearHistory(t *testing.T, operations int) (history []porcupine.Operation)
 
 		r := &recorder{w: w, seed: seed, until: operations}
 		var clients sync.WaitGroup
-		for i := range linearOwners {
+		for i := range historyOwners {
 			clients.Go(func() { r.runOwner(t, i) })
 		}
 
-		for i := range linearReaders {
-			clients.Go(func() { r.read(i) })
+		for i := range historyReaders {
+			clients.Go(func() { r.runReader(i) })
 		}
 
 		r.injectFaults(t)
@@ -331,7 +340,7 @@ func linearHistory(t *testing.T, operations int) (history []porcupine.Operation)
 // responses.
 func TestLinearizable(t *testing.T) {
 	t.Parallel()
-	history := linearHistory(t, testutil.Rounds(2000, 12_000))
+	history := recordHistory(t, testutil.Rounds(2000, 12_000))
 	reads := 0
 	for _, op := range history {
 		if !op.Input.(access).write {
@@ -343,13 +352,14 @@ func TestLinearizable(t *testing.T) {
 	if reads < len(history)/10 || reads > len(history)*9/10 {
 		t.Errorf("only %d of %d operations are reads", reads, len(history))
 	}
-	if n := violations(history); n != 0 {
-		t.Errorf("%d of %d blocks are not linearizable", n, linearKeys)
+	if n := countViolations(history); n != 0 {
+		t.Errorf("%d of %d blocks are not linearizable", n, historyKeys)
 	}
 }
 
 // The checker rejects known-bad histories.
 func TestViolationsAreFound(t *testing.T) {
+	// set and get return operations that start at logical time call and finish at ret.
 	set := func(call, ret int64, parts paging.PartSet) porcupine.Operation {
 		return porcupine.Operation{Input: access{write: true, parts: parts}, Call: call, Return: ret}
 	}
@@ -358,11 +368,15 @@ func TestViolationsAreFound(t *testing.T) {
 		return porcupine.Operation{Input: access{}, Output: blockClaims{parts}, Call: call, Return: ret}
 	}
 
+	// A history's index is its number of violations.
 	for want, history := range [][]porcupine.Operation{
-		{set(1, 2, paging.PartsOf(0)), get(3, 4, paging.PartsOf(0)), set(5, 9, paging.PartMask(2)), get(6, 7, paging.PartsOf(0)), get(8, 10, paging.PartMask(2))},
+		{ // linearizable: reads that overlap a write may see either value
+			set(1, 2, paging.PartsOf(0)), get(3, 4, paging.PartsOf(0)),
+			set(5, 9, paging.PartMask(2)), get(6, 7, paging.PartsOf(0)), get(8, 10, paging.PartMask(2)),
+		},
 		{set(1, 2, paging.PartsOf(0)), set(3, 4, paging.PartMask(2)), get(5, 6, paging.PartsOf(0))}, // an older state
 	} {
-		if got := violations(history); got != want {
+		if got := countViolations(history); got != want {
 			t.Errorf("%d violations, want %d in %s", got, want, fmt.Sprint(history))
 		}
 	}

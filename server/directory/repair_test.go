@@ -29,7 +29,7 @@ func TestRepairLimitsInventoryScans(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
 		id := statetest.NodeID(1)
-		s := &countingInventory{fakeInventory: &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}}
+		s := &countingInventory{fakeInventory: newFakeInventory()}
 		for i := range 400_000 {
 			s.set(statetest.SpreadKey(i), paging.PartsOf(0))
 		}

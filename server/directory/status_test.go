@@ -59,10 +59,10 @@ func TestFailDuringARestart(t *testing.T) {
 			return open(dir)
 		}
 
-		w.disk(statetest.NodeID(1)).setHang(true)
+		w.disk(statetest.NodeID(1)).blockWrites()
 		testutil.EventuallyWithin(t, 10*time.Second, "a replica that is cut off",
 			func() bool { return d.Stalled() != "" })
-		w.disk(statetest.NodeID(1)).setHang(false)
+		w.disk(statetest.NodeID(1)).unblockWrites()
 		testutil.EventuallyWithin(t, 10*time.Second, "Raft to restart", func() bool { return d.Stalled() == "" })
 		if !d.current.Load().transport.isolated.Load() {
 			t.Error("the failed replica rejoined the cluster")
@@ -100,7 +100,7 @@ func TestLostQuorumIsReported(t *testing.T) {
 			t.Errorf("after %v: %v", took, err)
 		}
 
-		w.start(t, statetest.NodeID(2), false)
+		w.start(t, statetest.NodeID(2), joinExisting)
 		w.propose(t, first, statetest.Join(statetest.NodeID(52), 1, "by two again"), 10*time.Second)
 		if reason := d.NoQuorum(); reason != "" {
 			t.Errorf("with two of three: %s", reason)

@@ -74,8 +74,7 @@ func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 		for i := uint64(1); i <= kept+1; i++ {
 			var l raft.Log
 			err := st.Log.GetLog(i, &l)
-			if err != nil || l.Index != i || l.Term != 1+i/(kept+1) ||
-				l.Data[0] != byte(i) {
+			if err != nil || l.Index != i || l.Term != 1+i/(kept+1) || l.Data[0] != byte(i) {
 				t.Errorf("entry %d: %+v, %v", i, l, err)
 			}
 		}
@@ -93,18 +92,18 @@ func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 // A crash between filling a segment and rotating it leaves a usable log.
 func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 	for _, c := range []struct {
-		what  string
-		batch int // entries that are written together, of 4
-		fails bool
-		torn  bool // corrupt the last write
-		kept  uint64
+		what      string
+		batch     int    // how many of the 4 entries each write contains
+		syncFails bool   // fail the sync of the last write
+		torn      bool   // corrupt the last write
+		kept      uint64 // entries that must survive
 	}{
 		{"intact log", 1, false, false, 4},
 		{"the last sync failed", 1, true, false, 4},
 		{"the last entry is torn", 1, true, true, 3},
 		{"the only batch is torn", 4, true, true, 0},
 	} {
-		files := &cachedFiles{files: map[string]*cachedFile{}}
+		files := &fakePageCache{files: map[string]*cachedFile{}}
 		dir := t.TempDir()
 		open := func() *Stores {
 			t.Helper()
@@ -122,6 +121,7 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 			}
 		}
 
+		// Shrink the first segment so that four entries fill it.
 		check(open().Close())
 		meta, err := readManifest(dir)
 		check(err)
@@ -134,10 +134,10 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 		st := open()
 		for batch := range slices.Chunk([]*raft.Log{entry(1), entry(2), entry(3), entry(4)}, c.batch) {
 			last := batch[len(batch)-1].Index == 4 // it fills the segment
-			if last && c.fails {
+			if last && c.syncFails {
 				files.failSyncs(1)
 			}
-			if err := st.Log.StoreLogs(batch); (err != nil) != (last && c.fails) {
+			if err := st.Log.StoreLogs(batch); (err != nil) != (last && c.syncFails) {
 				t.Fatalf("%s: entry %d: %v", c.what, batch[0].Index, err)
 			}
 		}
@@ -149,6 +149,7 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 			}
 		}
 
+		// The log reopens with the surviving entries and accepts more, also after a power loss.
 		for last := c.kept; last < c.kept+2; last++ {
 			st := open()
 			if got, err := st.Log.LastIndex(); err != nil || got != last {
@@ -220,6 +221,7 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 				return
 			}
 
+			// On a hung disk, Open gives up after a minute with an actionable error.
 			if !errors.Is(err, paging.ErrIO) || took != time.Minute {
 				t.Fatalf("%s: %v after %v, want %v after 1m", scenario, err, took, paging.ErrIO)
 			}
@@ -230,6 +232,7 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 				}
 			}
 
+			// The stores are closed only after the hung call returns.
 			if closed.Load() != 0 {
 				t.Errorf("%s: closed during a running call", scenario)
 			}

@@ -11,6 +11,7 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// Two nodes have one voter. A third node makes all three voters.
 func TestVotersGrowWithTheCluster(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -34,12 +35,12 @@ func TestUnreachableReplicasGetNoVote(t *testing.T) {
 		w := newCluster(t, 1)
 		first := statetest.NodeID(1)
 		w.mu.Lock()
-		w.mute[statetest.NodeID(2)], w.mute[statetest.NodeID(3)] = true, true
+		w.raftBlocked[statetest.NodeID(2)], w.raftBlocked[statetest.NodeID(3)] = true, true
 		w.mu.Unlock()
 
 		w.add(t)
 		w.add(t)
-		commits := func(when string) {
+		checkCommitsWithOneVoter := func(when string) {
 			t.Helper()
 			for i := range 60 {
 				w.propose(t, first, statetest.Join(statetest.NodeID(50), uint64(time.Now().Unix()), when), time.Second)
@@ -50,15 +51,15 @@ func TestUnreachableReplicasGetNoVote(t *testing.T) {
 			}
 		}
 
-		commits("no replica is reachable")
-		w.setMute(statetest.NodeID(2), false)
-		commits("one replica is reachable")
+		checkCommitsWithOneVoter("no replica is reachable")
+		w.setRaftBlocked(statetest.NodeID(2), false)
+		checkCommitsWithOneVoter("one replica is reachable")
 		w.kill(t, statetest.NodeID(2))
 		w.kill(t, statetest.NodeID(3))
-		commits("both replicas are down")
-		w.setMute(statetest.NodeID(3), false)
-		w.start(t, statetest.NodeID(2), false)
-		w.start(t, statetest.NodeID(3), false)
+		checkCommitsWithOneVoter("both replicas are down")
+		w.setRaftBlocked(statetest.NodeID(3), false)
+		w.start(t, statetest.NodeID(2), joinExisting)
+		w.start(t, statetest.NodeID(3), joinExisting)
 		w.awaitVoters(t, 3)
 	})
 }
@@ -71,7 +72,7 @@ func TestReplicaWithoutTheLogGetsNoVote(t *testing.T) {
 		testutil.EventuallyWithin(t, 10*time.Second, "a second replica",
 			func() bool { return w.node(statetest.NodeID(1)).Status().Replicas == 2 })
 		disk := w.nodes[statetest.NodeID(2)].disk
-		disk.setRefuse(1 << 30)
+		disk.failAppends(1 << 30)
 		time.Sleep(3 * time.Second)
 		w.add(t)
 		time.Sleep(30 * time.Second)
@@ -79,7 +80,7 @@ func TestReplicaWithoutTheLogGetsNoVote(t *testing.T) {
 			t.Errorf("%d voters of %d replicas, want 1 of 3", s.Voters, s.Replicas)
 		}
 
-		disk.setRefuse(0)
+		disk.failAppends(0)
 		testutil.EventuallyWithin(t, 2*maxReopenDelay, "three voters",
 			func() bool { return w.node(statetest.NodeID(1)).Status().Voters == 3 })
 	})
@@ -92,14 +93,14 @@ func TestTwoVotersShrinkToOne(t *testing.T) {
 		w := newCluster(t, 2)
 		first := statetest.NodeID(1)
 		w.mu.Lock()
-		w.mute[statetest.NodeID(3)] = true
+		w.raftBlocked[statetest.NodeID(3)] = true
 		w.mu.Unlock()
 
 		w.propose(t, first, statetest.Join(w.add(t), 1, "third"), time.Second)
 		testutil.EventuallyWithin(t, 10*time.Second, "a third replica",
 			func() bool { return w.node(first).Status().Replicas == 3 })
 		d := w.node(first)
-		err := d.applyChange(d.current.Load(), w.change(placement.Promote, statetest.NodeID(2)), 0)
+		err := d.applyChange(d.current.Load(), w.configChange(placement.Promote, statetest.NodeID(2)), 0)
 		if err != nil {
 			t.Fatal(err)
 		}

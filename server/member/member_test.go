@@ -23,31 +23,32 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// fabric is an in-memory network: packets may be dropped, streams are pipes.
-type fabric struct {
-	mu         sync.Mutex
-	transports map[string]*fakeTransport
-	cut        map[string]bool // unreachable addresses
-	side       map[string]bool // one side of a partition
-	lastHost   int
-	key        byte // gossip key for new nodes
+// fakeNetwork is an in-memory network: packets may be dropped, streams are pipes.
+type fakeNetwork struct {
+	mu          sync.Mutex
+	transports  map[string]*fakeTransport
+	unreachable map[string]bool // by address
+	side        map[string]bool // one side of a partition
+	lastHost    int
+	key         byte // gossip key for new nodes
 }
 
-func newFabric(t *testing.T) *fabric {
+func newFakeNetwork(t *testing.T) *fakeNetwork {
 	// Runs last: probes that the library left running end by their timeouts.
 	t.Cleanup(func() { time.Sleep(2 * streamTimeout) })
-	return &fabric{transports: map[string]*fakeTransport{}, cut: map[string]bool{}, key: 7}
+	return &fakeNetwork{transports: map[string]*fakeTransport{}, unreachable: map[string]bool{}, key: 7}
 }
 
 // fakeTransport is one node's memberlist.Transport.
 type fakeTransport struct {
-	f       *fabric
+	f       *fakeNetwork
 	addr    *net.TCPAddr
 	packets chan *memberlist.Packet
 	streams chan net.Conn
 }
 
-func (f *fabric) attach() *fakeTransport {
+// newTransport connects a new address to the network.
+func (f *fakeNetwork) newTransport() *fakeTransport {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.lastHost++
@@ -59,23 +60,25 @@ func (f *fabric) attach() *fakeTransport {
 	return w
 }
 
-func (f *fabric) reach(from, to string) *fakeTransport {
+// route returns the transport at address to, or nil if from cannot reach it.
+func (f *fakeNetwork) route(from, to string) *fakeTransport {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.cut[from] || f.cut[to] || f.side[from] != f.side[to] {
+	if f.unreachable[from] || f.unreachable[to] || f.side[from] != f.side[to] {
 		return nil
 	}
 	return f.transports[to]
 }
 
-func (f *fabric) setCut(addr string, cut bool) {
+// setUnreachable cuts an address off from all others, or reconnects it.
+func (f *fakeNetwork) setUnreachable(addr string, unreachable bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.cut[addr] = cut
+	f.unreachable[addr] = unreachable
 }
 
-// split partitions the given addresses from the rest. nil heals the partition.
-func (f *fabric) split(side []string) {
+// partition partitions the given addresses from the rest. nil heals the partition.
+func (f *fakeNetwork) partition(side []string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.side = map[string]bool{}
@@ -92,7 +95,7 @@ func (w *fakeTransport) StreamCh() <-chan net.Conn           { return w.streams 
 
 func (w *fakeTransport) WriteTo(b []byte, to string) (time.Time, error) {
 	now := time.Now()
-	if peer := w.f.reach(w.addr.String(), to); peer != nil {
+	if peer := w.f.route(w.addr.String(), to); peer != nil {
 		select {
 		case peer.packets <- &memberlist.Packet{Buf: bytes.Clone(b), From: w.addr, Timestamp: now}:
 		default: // a full socket buffer drops
@@ -102,7 +105,7 @@ func (w *fakeTransport) WriteTo(b []byte, to string) (time.Time, error) {
 }
 
 func (w *fakeTransport) DialTimeout(to string, _ time.Duration) (net.Conn, error) {
-	peer := w.f.reach(w.addr.String(), to)
+	peer := w.f.route(w.addr.String(), to)
 	if peer == nil {
 		return nil, fmt.Errorf("%s is not reachable", to)
 	}
@@ -122,34 +125,34 @@ func (w *fakeTransport) Shutdown() error {
 	return nil
 }
 
-func open(
-	t *testing.T,
-	f *fabric,
-	i int,
-	cluster string,
-	incarnation placement.Incarnation,
-	seeds ...string,
-) (*Members, string) {
-	t.Helper()
-	return openLogged(t, f, i, cluster, incarnation, nil, seeds...)
+// memberSpec identifies a member to start.
+type memberSpec struct {
+	id          int
+	cluster     string
+	incarnation placement.Incarnation
 }
 
-func openLogged(
+// startMember starts a member that joins through seeds, and returns it with its address.
+func startMember(t *testing.T, f *fakeNetwork, spec memberSpec, seeds ...string) (*Members, string) {
+	t.Helper()
+	return startMemberWithLog(t, f, spec, nil, seeds...)
+}
+
+// startMemberWithLog is like startMember, with a logger.
+func startMemberWithLog(
 	t *testing.T,
-	f *fabric,
-	i int,
-	cluster string,
-	incarnation placement.Incarnation,
+	f *fakeNetwork,
+	spec memberSpec,
 	log *slog.Logger,
 	seeds ...string,
 ) (*Members, string) {
 	t.Helper()
-	w := f.attach()
+	w := f.newTransport()
 	m, err := Open(Config{
-		ID:          placement.NodeID{byte(i)},
-		Incarnation: incarnation,
-		Name:        fmt.Sprint("n", i),
-		Cluster:     cluster,
+		ID:          placement.NodeID{byte(spec.id)},
+		Incarnation: spec.incarnation,
+		Name:        fmt.Sprint("n", spec.id),
+		Cluster:     spec.cluster,
 		Key:         bytes.Repeat([]byte{f.key}, 32),
 		Bind:        "127.0.0.1:7442",
 		PeerAddress: w.addr.String(),
@@ -170,7 +173,8 @@ func openLogged(
 	return m, w.addr.String()
 }
 
-func seen(m *Members) int {
+// countSeen returns how many nodes m considers alive, including itself.
+func countSeen(m *Members) int {
 	n := 0
 	for _, node := range m.View().Nodes {
 		if node.Seen {
@@ -180,23 +184,24 @@ func seen(m *Members) int {
 	return n
 }
 
+// Five nodes find each other, detect a failure within 5 seconds and notice its recovery.
 func TestNodesJoinAndDetectFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFabric(t)
-		first, addr := open(t, f, 1, "c", 1)
+		f := newFakeNetwork(t)
+		first, addr := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 1})
 		all := []*Members{first}
 		var last string
 		for i := 2; i <= 5; i++ {
-			m, nodeAddr := open(t, f, i, "c", 1, addr)
+			m, nodeAddr := startMember(t, f, memberSpec{id: i, cluster: "c", incarnation: 1}, addr)
 			all = append(all, m)
 			last = nodeAddr
 		}
 
 		testutil.EventuallyWithin(t, 10*time.Second, "view of five nodes",
-			func() bool { return seen(first) == 5 && seen(all[4]) == 5 })
-		f.setCut(last, true)
+			func() bool { return countSeen(first) == 5 && countSeen(all[4]) == 5 })
+		f.setUnreachable(last, true)
 		took := testutil.EventuallyWithin(t, 10*time.Second, "view of four nodes",
-			func() bool { return seen(first) == 4 && seen(all[3]) == 4 })
+			func() bool { return countSeen(first) == 4 && countSeen(all[3]) == 4 })
 		if took > 5*time.Second {
 			t.Errorf("the failure was detected after %v, more than 5 s", took)
 		}
@@ -206,9 +211,9 @@ func TestNodesJoinAndDetectFailure(t *testing.T) {
 			t.Errorf("the dead node is %+v in the view", dead)
 		}
 
-		f.setCut(last, false)
+		f.setUnreachable(last, false)
 		testutil.EventuallyWithin(t, 60*time.Second, "healed view",
-			func() bool { return seen(first) == 5 && seen(all[4]) == 5 })
+			func() bool { return countSeen(first) == 5 && countSeen(all[4]) == 5 })
 	})
 }
 
@@ -216,29 +221,38 @@ func TestNodesJoinAndDetectFailure(t *testing.T) {
 func TestLongSplitHeals(t *testing.T) {
 	for _, side := range []int{1, 2} {
 		synctest.Test(t, func(t *testing.T) {
-			f := newFabric(t)
-			first, addr := open(t, f, 1, "c", 1)
+			f := newFakeNetwork(t)
+			first, addr := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 1})
 			all := []*Members{first}
 			addrs := []string{addr}
 			for i := 2; i <= 4; i++ {
-				m, nodeAddr := open(t, f, i, "c", 1, addr)
+				m, nodeAddr := startMember(t, f, memberSpec{id: i, cluster: "c", incarnation: 1}, addr)
 				all = append(all, m)
 				addrs = append(addrs, nodeAddr)
 			}
 
-			sees := func(want ...int) func() bool {
+			// eachSees returns a condition that holds when node i sees want[i] nodes.
+			eachSees := func(want ...int) func() bool {
 				return func() bool {
-					return !slices.ContainsFunc([]int{0, 1, 2, 3}, func(i int) bool { return seen(all[i]) != want[i] })
+					return !slices.ContainsFunc(
+						[]int{0, 1, 2, 3},
+						func(i int) bool { return countSeen(all[i]) != want[i] },
+					)
 				}
 			}
 
-			testutil.EventuallyWithin(t, 10*time.Second, "view of four nodes", sees(4, 4, 4, 4))
-			f.split(addrs[:side])
-			testutil.EventuallyWithin(t, 10*time.Second, "split", sees([][]int{{1, 3, 3, 3}, {2, 2, 2, 2}}[side-1]...))
+			testutil.EventuallyWithin(t, 10*time.Second, "view of four nodes", eachSees(4, 4, 4, 4))
+			f.partition(addrs[:side])
+			testutil.EventuallyWithin(
+				t,
+				10*time.Second,
+				"split",
+				eachSees([][]int{{1, 3, 3, 3}, {2, 2, 2, 2}}[side-1]...),
+			)
 			time.Sleep(5 * time.Minute)
-			f.split(nil)
+			f.partition(nil)
 			t.Logf("%d | %d: together after %v",
-				side, 4-side, testutil.EventuallyWithin(t, 15*time.Second, "one cluster", sees(4, 4, 4, 4)))
+				side, 4-side, testutil.EventuallyWithin(t, 15*time.Second, "one cluster", eachSees(4, 4, 4, 4)))
 		})
 	}
 }
@@ -270,20 +284,21 @@ func TestLargestCluster(t *testing.T) {
 			size = 16
 		}
 
-		f := newFabric(t)
-		first, addr := open(t, f, 1, "c", 1)
+		f := newFakeNetwork(t)
+		first, addr := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 1})
 		all := []*Members{first}
 		addrs := []string{addr}
 		for i := 2; i <= size; i++ {
-			m, nodeAddr := open(t, f, i, "c", 1, addr)
+			m, nodeAddr := startMember(t, f, memberSpec{id: i, cluster: "c", incarnation: 1}, addr)
 			all = append(all, m)
 			addrs = append(addrs, nodeAddr)
 		}
 
+		// allSee returns a condition that holds when the first observers nodes each see want nodes.
 		allSee := func(observers, want int) func() bool {
 			return func() bool {
 				for _, m := range all[:observers] {
-					if seen(m) != want {
+					if countSeen(m) != want {
 						return false
 					}
 				}
@@ -292,11 +307,11 @@ func TestLargestCluster(t *testing.T) {
 		}
 
 		testutil.EventuallyWithin(t, 30*time.Second, "view of all nodes everywhere", allSee(size, size))
-		f.setCut(addrs[size-1], true)
+		f.setUnreachable(addrs[size-1], true)
 		t.Logf("one failure was detected by all nodes after %v",
 			testutil.EventuallyWithin(t, 15*time.Second, "all nodes to detect the failure", allSee(size-1, size-1)))
 		for _, a := range addrs[size/2:] {
-			f.setCut(a, true)
+			f.setUnreachable(a, true)
 		}
 
 		t.Logf("the loss of half the nodes was detected after %v",
@@ -306,10 +321,10 @@ func TestLargestCluster(t *testing.T) {
 
 func TestLeaveDiffersFromFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFabric(t)
-		first, addr := open(t, f, 1, "c", 1)
-		second, _ := open(t, f, 2, "c", 1, addr)
-		testutil.EventuallyWithin(t, 10*time.Second, "view of two", func() bool { return seen(first) == 2 })
+		f := newFakeNetwork(t)
+		first, addr := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 1})
+		second, _ := startMember(t, f, memberSpec{id: 2, cluster: "c", incarnation: 1}, addr)
+		testutil.EventuallyWithin(t, 10*time.Second, "view of two", func() bool { return countSeen(first) == 2 })
 		if err := second.Leave(); err != nil {
 			t.Fatal(err)
 		}
@@ -324,17 +339,17 @@ func TestLeaveDiffersFromFailure(t *testing.T) {
 // routable soon, with its new incarnation.
 func TestRestartOnAnotherAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFabric(t)
-		first, addr := open(t, f, 1, "c", 1)
-		_, thirdAddr := open(t, f, 3, "c", 1, addr)
-		second, oldAddr := open(t, f, 2, "c", 1, addr)
-		testutil.EventuallyWithin(t, 10*time.Second, "view of three", func() bool { return seen(first) == 3 })
-		f.setCut(oldAddr, true)
+		f := newFakeNetwork(t)
+		first, addr := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 1})
+		_, thirdAddr := startMember(t, f, memberSpec{id: 3, cluster: "c", incarnation: 1}, addr)
+		second, oldAddr := startMember(t, f, memberSpec{id: 2, cluster: "c", incarnation: 1}, addr)
+		testutil.EventuallyWithin(t, 10*time.Second, "view of three", func() bool { return countSeen(first) == 3 })
+		f.setUnreachable(oldAddr, true)
 		if err := second.Close(); err != nil {
 			t.Fatal(err)
 		}
 
-		_, newAddr := open(t, f, 2, "c", 2, addr, thirdAddr)
+		_, newAddr := startMember(t, f, memberSpec{id: 2, cluster: "c", incarnation: 2}, addr, thirdAddr)
 		testutil.EventuallyWithin(t, 5*time.Second, "the node at its new address", func() bool {
 			n, ok := first.View().Find(placement.NodeID{2})
 			return ok && n.Seen && n.Incarnation == 2 && n.PeerAddress == newAddr
@@ -345,14 +360,14 @@ func TestRestartOnAnotherAddress(t *testing.T) {
 // A duplicate with a higher incarnation does not displace the running node, and learns of it.
 func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFabric(t)
-		first, addr := open(t, f, 1, "c", 1)
-		third, thirdAddr := open(t, f, 3, "c", 1, addr)
+		f := newFakeNetwork(t)
+		first, addr := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 1})
+		third, thirdAddr := startMember(t, f, memberSpec{id: 3, cluster: "c", incarnation: 1}, addr)
 		testutil.EventuallyWithin(t, 10*time.Second, "view of two",
-			func() bool { return seen(first) == 2 && seen(third) == 2 })
+			func() bool { return countSeen(first) == 2 && countSeen(third) == 2 })
 		before, _ := third.View().Find(placement.NodeID{1})
 		for range 2 { // it is started again
-			duplicate, _ := open(t, f, 1, "c", 9, thirdAddr)
+			duplicate, _ := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 9}, thirdAddr)
 			<-duplicate.JoinAttempted()
 			select {
 			case reported := <-duplicate.Duplicates():
@@ -389,13 +404,18 @@ func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 // Another cluster's packets are all counted, and logged once per minute.
 func TestOtherClusterIsNeverListed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFabric(t)
+		f := newFakeNetwork(t)
 		var out bytes.Buffer
-		a, addrA := openLogged(t, f, 1, "cluster-a", 1, slog.New(slog.NewTextHandler(&out, nil)))
-		b, _ := open(t, f, 2, "cluster-b", 1, addrA)
+		a, addrA := startMemberWithLog(
+			t,
+			f,
+			memberSpec{id: 1, cluster: "cluster-a", incarnation: 1},
+			slog.New(slog.NewTextHandler(&out, nil)),
+		)
+		b, _ := startMember(t, f, memberSpec{id: 2, cluster: "cluster-b", incarnation: 1}, addrA)
 		time.Sleep(time.Minute)
-		if seen(a) != 1 || seen(b) != 1 {
-			t.Errorf("clusters with different labels see %d and %d nodes, want 1 and 1", seen(a), seen(b))
+		if countSeen(a) != 1 || countSeen(b) != 1 {
+			t.Errorf("clusters with different labels see %d and %d nodes, want 1 and 1", countSeen(a), countSeen(b))
 		}
 
 		synctest.Wait()
@@ -411,13 +431,18 @@ func TestOtherClusterIsNeverListed(t *testing.T) {
 // A node with the wrong key neither sees nor is seen.
 func TestWrongGossipKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFabric(t)
-		a, addrA := open(t, f, 1, "c", 1)
+		f := newFakeNetwork(t)
+		a, addrA := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 1})
 		f.key++
-		b, _ := open(t, f, 2, "c", 1, addrA)
+		b, _ := startMember(t, f, memberSpec{id: 2, cluster: "c", incarnation: 1}, addrA)
 		time.Sleep(time.Minute)
-		if seen(a) != 1 || seen(b) != 1 || a.Refused() == 0 {
-			t.Errorf("nodes with different keys see %d and %d nodes; %d were refused", seen(a), seen(b), a.Refused())
+		if countSeen(a) != 1 || countSeen(b) != 1 || a.Refused() == 0 {
+			t.Errorf(
+				"nodes with different keys see %d and %d nodes; %d were refused",
+				countSeen(a),
+				countSeen(b),
+				a.Refused(),
+			)
 		}
 		if a.GossipBlocked() || !b.GossipBlocked() {
 			t.Errorf("GossipBlocked: seed %v, joiner %v", a.GossipBlocked(), b.GossipBlocked())
@@ -446,7 +471,7 @@ func TestCloseWithUnreachableSeeds(t *testing.T) {
 			Incarnation: 1,
 			Cluster:     "c",
 			Bind:        "127.0.0.1:7442",
-			transport:   blackHoleTransport{newFabric(t).attach()},
+			transport:   blackHoleTransport{newFakeNetwork(t).newTransport()},
 			Seeds:       seeds,
 			Find:        func(_ context.Context, peers []string) []string { return peers },
 		})
@@ -465,6 +490,7 @@ func TestCloseWithUnreachableSeeds(t *testing.T) {
 	})
 }
 
+// Metadata either fits in a gossip message and round-trips, or fails to encode.
 func TestMetadataFitsOrIsRefused(t *testing.T) {
 	for n := range 600 { // one long field, then two
 		m := meta{

@@ -29,10 +29,10 @@ type cluster struct {
 	copies []int // blocks of the running copy
 	copy   Action
 
-	m       Machine
-	running bool
-	moved   int // blocks that were sent
-	lost    bool
+	m              Machine
+	running        bool
+	moved          int // blocks that were sent
+	dropsResponses bool
 }
 
 const blockBytes = 1000
@@ -100,7 +100,7 @@ func (c *cluster) apply(a Action) {
 
 	c.owners[x.Epoch] = x.Owner
 	switch {
-	case c.lost && c.r.IntN(2) == 0: // the response is lost
+	case c.dropsResponses && c.r.IntN(2) == 0: // the response is lost
 		c.step(Event{Kind: OutcomeUnknown, Proposal: a.Kind})
 	case !legal:
 		c.step(Event{Kind: Refused, Proposal: a.Kind, Text: "by the directory"})
@@ -119,8 +119,11 @@ func (c *cluster) restart() {
 	c.do(actions)
 }
 
-// turn performs one random step, optionally with faults.
-func (c *cluster) turn(faults bool) {
+// Values for the faults parameter of randomStep.
+const withFaults, withoutFaults = true, false
+
+// randomStep performs one random step, optionally with faults.
+func (c *cluster) randomStep(faults bool) {
 	r := c.r
 	c.now = c.now.Add(time.Duration(r.IntN(40)) * time.Millisecond)
 	switch n := r.IntN(12); {
@@ -158,7 +161,7 @@ func (c *cluster) turn(faults bool) {
 	case n == 8 && c.record.Phase != Frozen && c.record.Owner == nodeA && c.sourceUp && c.quorum:
 		c.chain++ // the engine appends a block and the append commits
 	case n == 9 && faults:
-		c.fault()
+		c.injectFault()
 	default:
 		if (c.running && c.record.Phase >= Moving && c.record.Move != c.m.id) ||
 			(c.sourceUp && !c.running && c.record.Phase >= Moving && c.record.Owner == nodeA) {
@@ -172,7 +175,8 @@ func (c *cluster) turn(faults bool) {
 	}
 }
 
-func (c *cluster) fault() {
+// injectFault starts or ends one random fault.
+func (c *cluster) injectFault() {
 	switch c.r.IntN(8) {
 	case 0: // the source is killed
 		c.sourceUp = false
@@ -205,7 +209,7 @@ func (c *cluster) fault() {
 			Event{Kind: []EventKind{QueryResult, Copied, Failed}[c.r.IntN(3)], Number: c.m.number - 1, Failure: NoRoom},
 		)
 	case 7:
-		c.lost = !c.lost
+		c.dropsResponses = !c.dropsResponses
 	}
 }
 
@@ -242,12 +246,13 @@ func TestRandomMigrations(t *testing.T) {
 	for seed := range uint64(3000) {
 		c := newCluster(t, seed)
 		for range c.r.IntN(300) {
-			c.turn(true)
+			c.randomStep(withFaults)
 		}
 
+		// End all faults and let the migration settle.
 		c.quorum = true
 		c.targetUp = true
-		c.lost = false
+		c.dropsResponses = false
 		if !c.sourceUp {
 			c.sourceUp = true
 			c.restart()
@@ -255,12 +260,13 @@ func TestRandomMigrations(t *testing.T) {
 
 		turns := 0
 		for ; turns < 6000 && (c.running || len(c.inFlight) > 0 || c.record.Phase != Active); turns++ {
-			c.turn(false)
+			c.randomStep(withoutFaults)
 		}
 
 		x := c.record
-		if x.Phase != Active || c.running ||
-			((x.Owner != nodeA || x.Epoch != 1) && (x.Owner != nodeB || x.Epoch != 2)) {
+		stayed := x.Owner == nodeA && x.Epoch == 1
+		moved := x.Owner == nodeB && x.Epoch == 2
+		if x.Phase != Active || c.running || (!stayed && !moved) {
 			t.Fatalf("seed %d: after %d turns without a fault: %+v, machine %v", seed, turns, x, c.m.Progress())
 		}
 		finalOwners[x.Owner]++
@@ -279,7 +285,7 @@ func TestRandomMigrationsSendOnce(t *testing.T) {
 		missing := len(c.missing())
 		first := c.chain
 		for turns := 0; c.running && turns < 5000; turns++ {
-			c.turn(false)
+			c.randomStep(withoutFaults)
 		}
 
 		p := c.m.Progress()

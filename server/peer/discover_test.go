@@ -42,8 +42,7 @@ func TestDiscover(t *testing.T) {
 
 	var refused *RefusedError
 	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{1}, Address: "one:1", Network: net})
-	if !errors.As(err, &refused) || refused.Reason != SameNode ||
-		!errors.Is(err, paging.ErrDenied) {
+	if !errors.As(err, &refused) || refused.Reason != SameNode || !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("the node itself: %v", err)
 	}
 
@@ -80,7 +79,13 @@ func TestIsDuplicate(t *testing.T) {
 		m       *Mux
 		address string
 		want    bool
-	}{{one, "one:1", false}, {one, "copy:1", true}, {copied, "one:1", true}, {one, "two:1", false}, {one, "missing:1", false}} {
+	}{
+		{one, "one:1", false},
+		{one, "copy:1", true},
+		{copied, "one:1", true},
+		{one, "two:1", false},
+		{one, "missing:1", false},
+	} {
 		if got := c.m.IsDuplicate(t.Context(), c.address); got != c.want {
 			t.Errorf("node at %s: IsDuplicate(%s) = %v, want %v", c.m.Addr(), c.address, got, c.want)
 		}

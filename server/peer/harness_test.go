@@ -104,6 +104,6 @@ func (c *cluster) add(id byte, configure func(*MuxConfig)) *node {
 }
 
 // issueTLS returns the TLS settings of a node whose certificate has the given DNS name.
-func issueTLS(ca *peertest.Authority, name string, change func(*x509.Certificate)) *TLS {
-	return &TLS{Certificate: ca.Issue(name, change), Roots: ca.Roots}
+func issueTLS(ca *peertest.Authority, name string, configure func(*x509.Certificate)) *TLS {
+	return &TLS{Certificate: ca.Issue(name, configure), Roots: ca.Roots}
 }

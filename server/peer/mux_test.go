@@ -31,6 +31,7 @@ func TestMuxConfigIsValidated(t *testing.T) {
 	}
 }
 
+// A Raft connection carries data both ways and is forgotten once closed.
 func TestRaftConnections(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
 		a, b := c.add(1, nil), c.add(2, nil)
@@ -72,6 +73,7 @@ func TestRaftConnections(t *testing.T) {
 	})
 }
 
+// Close is idempotent, drops queued connections and fails later calls.
 func TestClosedMux(t *testing.T) {
 	c := newCluster(t, new(peertest.Pipes))
 	a, b := c.add(1, nil), c.add(2, nil)
@@ -115,9 +117,9 @@ func TestRefusals(t *testing.T) {
 	}
 
 	for _, c := range []struct {
-		reason Refusal
-		change func(h *hello)
-		want   error
+		reason  Refusal
+		corrupt func(h *hello)
+		want    error
 	}{
 		{WrongCluster, func(h *hello) { h.cluster = "another" }, paging.ErrDenied},
 		{WrongCluster, func(h *hello) { h.cluster = "" }, paging.ErrDenied},
@@ -131,7 +133,7 @@ func TestRefusals(t *testing.T) {
 		cl := newCluster(t, new(peertest.Pipes))
 		n := cl.add(1, nil)
 		h := valid
-		c.change(&h)
+		c.corrupt(&h)
 		conn, err := cl.net.Dial(t.Context(), n.mux.Addr().String())
 		if err != nil {
 			t.Fatal(err)
@@ -165,6 +167,7 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
+// Dial returns the reason for which the other node refused the handshake.
 func TestDialerSeesRefusals(t *testing.T) {
 	c := newCluster(t, new(peertest.Pipes))
 	a := c.add(1, nil)
@@ -174,19 +177,16 @@ func TestDialerSeesRefusals(t *testing.T) {
 	b := c.add(5, nil)
 	var refused *RefusedError
 	_, err := stranger.mux.Dial(t.Context(), a.id)
-	if !errors.As(err, &refused) || refused.Reason != WrongCluster ||
-		!errors.Is(err, paging.ErrDenied) {
+	if !errors.As(err, &refused) || refused.Reason != WrongCluster || !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("another cluster: %v", err)
 	}
 
 	_, err = newer.mux.Dial(t.Context(), a.id)
-	if !errors.As(err, &refused) || refused.Reason != WrongVersion ||
-		!errors.Is(err, paging.ErrIncompatible) {
+	if !errors.As(err, &refused) || refused.Reason != WrongVersion || !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("another version: %v", err)
 	}
 	_, err = b.mux.Dial(t.Context(), placement.NodeID{4})
-	if !errors.As(err, &refused) || refused.Reason != WrongNode ||
-		!errors.Is(err, paging.ErrDenied) {
+	if !errors.As(err, &refused) || refused.Reason != WrongNode || !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("address reused by another node: got %v, want WrongNode", err)
 	}
 
@@ -212,14 +212,13 @@ func TestForeignBytes(t *testing.T) {
 			random[i] = byte(r.Uint32())
 		}
 
+		// A valid hello with one bit flipped.
 		hello := (&hello{kind: Bulk, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
 		hello[20] ^= 1
 		inputs := [][]byte{random, []byte("GET / HTTP/1.1\r\n\r\n"), []byte("\x80\x04\x95\x10\x00\x00\x00"), hello}
 		if c.ca == nil {
-			inputs = append(
-				inputs,
-				[]byte{0x16, 3, 1, 2, 0, 1},
-			) // the beginning of a TLS handshake, which TLS waits for
+			// The start of a TLS handshake. A TLS listener would wait for the rest.
+			inputs = append(inputs, []byte{0x16, 3, 1, 2, 0, 1})
 		}
 
 		const rounds = 20
@@ -274,12 +273,18 @@ func TestSlowHandshake(t *testing.T) {
 	})
 }
 
-// Exceeds the limits on connections, concurrent handshakes and the Raft backlog.
+// The mux enforces its limits on concurrent handshakes, the Raft backlog and total connections.
 func TestTooManyConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, new(peertest.Pipes))
 		n := c.add(1, func(m *MuxConfig) { m.MaxConns = maxHandshakes + 40 })
-		open := func(greeting []byte) net.Conn {
+		helloFor := func(kind Kind) []byte {
+			h := hello{kind: kind, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}
+			return h.encode()
+		}
+
+		// dial connects to the node and sends greeting, unless it is nil.
+		dial := func(greeting []byte) net.Conn {
 			conn, err := c.net.Dial(t.Context(), n.mux.Addr().String())
 			if err != nil {
 				t.Fatal(err)
@@ -291,47 +296,45 @@ func TestTooManyConnections(t *testing.T) {
 			return conn
 		}
 
+		// Silent connections fill the handshake limit, but do not lock out a real peer.
 		for range maxHandshakes + 1 {
-			open(nil)
+			dial(nil)
 		}
 
 		synctest.Wait()
 		if got := n.mux.Metrics(); got.Conns != maxHandshakes || got.Refused["overloaded"] != 1 {
 			t.Errorf("%d connections in their handshakes, %d refused", got.Conns, got.Refused["overloaded"])
 		}
-		w, err := readWelcome(
-			open(
-				(&hello{kind: Control, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode(),
-			),
-		)
-		if err != nil ||
-			w.refusal != NotRefused {
+		w, err := readWelcome(dial(helloFor(Control)))
+		if err != nil || w.refusal != NotRefused {
 			t.Errorf("dial while idle connections fill the handshake limit: %+v, %v", w, err)
 		}
 
 		time.Sleep(n.mux.cfg.HandshakeTimeout)
 		synctest.Wait()
 
-		raft := (&hello{kind: Raft, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
+		// Raft connections that are never accepted fill the backlog.
+		raft := helloFor(Raft)
 		for range raftBacklog {
-			if w, err := readWelcome(open(raft)); err != nil || w.refusal != NotRefused {
+			if w, err := readWelcome(dial(raft)); err != nil || w.refusal != NotRefused {
 				t.Fatalf("got welcome %+v, %v; want the connection accepted", w, err)
 			}
 			synctest.Wait()
 		}
 
-		if w, err := readWelcome(open(raft)); err != nil || w.refusal != WrongKind {
+		if w, err := readWelcome(dial(raft)); err != nil || w.refusal != WrongKind {
 			t.Errorf("Raft backlog overflow: %+v, %v", w, err)
 		}
 
-		control := (&hello{kind: Control, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
+		// Control connections fill the remaining capacity. The next one is closed without a reply.
+		control := helloFor(Control)
 		for synctest.Wait(); n.mux.Metrics().Conns < int64(n.mux.cfg.MaxConns); synctest.Wait() {
-			if w, err := readWelcome(open(control)); err != nil || w.refusal != NotRefused {
+			if w, err := readWelcome(dial(control)); err != nil || w.refusal != NotRefused {
 				t.Fatalf("got welcome %+v, %v; want the connection accepted", w, err)
 			}
 		}
 
-		if got, err := io.ReadAll(open(nil)); (err != nil && !errors.Is(err, io.ErrClosedPipe)) || len(got) > 0 {
+		if got, err := io.ReadAll(dial(nil)); (err != nil && !errors.Is(err, io.ErrClosedPipe)) || len(got) > 0 {
 			t.Errorf("one connection too many: %q, %v", got, err)
 		}
 		if got := n.mux.Metrics().Refused["overloaded"]; got != 3 {
@@ -389,7 +392,9 @@ func TestVersionNegotiation(t *testing.T) {
 // FuzzHandshake checks that the handshake decoders never panic and accept only their own magic.
 func FuzzHandshake(f *testing.F) {
 	f.Add(
-		(&hello{kind: Bulk, versions: Versions{1, 1}, from: placement.NodeID{1}, to: placement.NodeID{2}, cluster: "c"}).encode(),
+		(&hello{
+			kind: Bulk, versions: Versions{1, 1}, from: placement.NodeID{1}, to: placement.NodeID{2}, cluster: "c",
+		}).encode(),
 	)
 	f.Add((&welcome{version: 1, node: placement.NodeID{2}}).encode())
 	f.Fuzz(func(t *testing.T, b []byte) {

@@ -25,6 +25,7 @@ func randomUsage(r *rand.Rand, nodes, sessions int) *Usage {
 		u.Nodes = append(u.Nodes, n)
 	}
 
+	// Concentrate the sessions on a range of nodes.
 	favourite := r.IntN(nodes)
 	spread := 1 + r.IntN(nodes)
 	for range r.IntN(6) {
@@ -65,6 +66,7 @@ func randomUsage(r *rand.Rand, nodes, sessions int) *Usage {
 		u.Sessions = append(u.Sessions, s)
 	}
 
+	// Raise each budget to cover the node's usage.
 	for i := range u.Nodes {
 		n := &u.Nodes[i]
 		for t := range n.Budget {
@@ -78,6 +80,7 @@ func randomUsage(r *rand.Rand, nodes, sessions int) *Usage {
 	return u
 }
 
+// randomOptions returns random weights and slack.
 func randomOptions(r *rand.Rand) (o Options) {
 	switch r.IntN(3) {
 	case 0:
@@ -89,7 +92,7 @@ func randomOptions(r *rand.Rand) (o Options) {
 	return o
 }
 
-// loads returns the planner's load for each live node.
+// loads returns the planner's load for each node that can receive sessions.
 func loads(t *testing.T, u *Usage, o Options) map[NodeID]float64 {
 	l, err := newLedger(u, o)
 	if err != nil {
@@ -106,42 +109,46 @@ func loads(t *testing.T, u *Usage, o Options) map[NodeID]float64 {
 	return out
 }
 
+// On random clusters, a rebalance is valid and deterministic, does not worsen the highest load, and
+// leaves nothing for a second plan to do.
 func TestRandomRebalance(t *testing.T) {
 	plans, moves := 0, 0
 	for seed := range uint64(600) {
 		r := rand.New(rand.NewPCG(seed, 1))
-		u := randomUsage(r, 1+r.IntN(12), r.IntN(200))
-		o := randomOptions(r)
-		p, err := PlanRebalance(u, o)
+		usage := randomUsage(r, 1+r.IntN(12), r.IntN(200))
+		options := randomOptions(r)
+		plan, err := PlanRebalance(usage, options)
 		if err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
 
-		checkPlan(t, u, p, o)
-		if again, _ := PlanRebalance(cloneUsage(u), o); !reflect.DeepEqual(p, again) {
+		checkPlan(t, usage, plan, options)
+		if again, _ := PlanRebalance(cloneUsage(usage), options); !reflect.DeepEqual(plan, again) {
 			t.Fatalf("seed %d: two plans of the same usage differ", seed)
 		}
 
-		worst := func(u *Usage) (x float64) {
-			for _, load := range loads(t, u, o) {
+		highestLoad := func(usage *Usage) (x float64) {
+			for _, load := range loads(t, usage, options) {
 				x = max(x, load)
 			}
 			return x
 		}
 
-		after := applyPlan(u, p)
-		if before, now := worst(u), worst(after); len(u.Shared) == 0 && now > max(before+1e-9, o.withDefaults().Slack) {
+		after := applyPlan(usage, plan)
+		before, now := highestLoad(usage), highestLoad(after)
+		gotWorse := now > max(before+1e-9, options.withDefaults().Slack)
+		if gotWorse && len(usage.Shared) == 0 {
 			t.Errorf("seed %d: the most loaded node was %.2f above its share and is %.2f", seed, before, now)
 		}
-		if p2, _ := PlanRebalance(after, o); !p2.Empty() {
+		if followUp, _ := PlanRebalance(after, options); !followUp.Empty() {
 			t.Fatalf("seed %d: a plan of %d moves is followed by one of %d: %s",
-				seed, len(p.Moves), len(p2.Moves), planText(p2))
+				seed, len(plan.Moves), len(followUp.Moves), planText(followUp))
 		}
 
-		if !p.Empty() {
+		if !plan.Empty() {
 			plans++
-			moves += len(p.Moves)
-			checkNoMoveBack(t, r, seed, after, p, o)
+			moves += len(plan.Moves)
+			checkNoMoveBack(t, r, seed, after, plan, options)
 		}
 		if t.Failed() {
 			t.Fatalf("seed %d", seed)
@@ -180,19 +187,21 @@ func checkNoMoveBack(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan,
 	}
 }
 
+// On random clusters, a drain of one or two nodes moves data only off those nodes, and reports
+// exactly what it could not place.
 func TestRandomDrain(t *testing.T) {
 	placed, unplaced := 0, 0
 	for seed := range uint64(600) {
 		r := rand.New(rand.NewPCG(seed, 2))
-		u := randomUsage(r, 2+r.IntN(10), r.IntN(200))
-		o := randomOptions(r)
-		o.DropCold = r.IntN(2) == 0
-		nodes := []NodeID{u.Nodes[r.IntN(len(u.Nodes))].ID}
-		if other := u.Nodes[r.IntN(len(u.Nodes))].ID; other != nodes[0] {
+		usage := randomUsage(r, 2+r.IntN(10), r.IntN(200))
+		options := randomOptions(r)
+		options.DropCold = r.IntN(2) == 0
+		nodes := []NodeID{usage.Nodes[r.IntN(len(usage.Nodes))].ID}
+		if other := usage.Nodes[r.IntN(len(usage.Nodes))].ID; other != nodes[0] {
 			nodes = append(nodes, other)
 		}
 
-		p, err := PlanDrain(u, nodes, o)
+		plan, err := PlanDrain(usage, nodes, options)
 		if err != nil {
 			if !errors.Is(err, ErrNoTarget) {
 				t.Fatalf("seed %d: %v", seed, err)
@@ -200,26 +209,26 @@ func TestRandomDrain(t *testing.T) {
 			continue
 		}
 
-		checkPlan(t, u, p, o)
+		checkPlan(t, usage, plan, options)
 		drained := map[NodeID]bool{}
 		for _, id := range nodes {
 			drained[id] = true
 		}
 
-		for _, m := range p.Moves {
+		for _, m := range plan.Moves {
 			if drained[m.To] || !drained[m.From] {
 				t.Errorf("seed %d: got move %+v, want one from a drained node to another node", seed, m)
 			}
 		}
 
-		after := applyPlan(u, p)
-		checkDrained(t, u, after, drained, p)
-		if p2, _ := PlanDrain(after, nodes, o); !p2.Empty() {
-			t.Fatalf("seed %d: the follow-up plan is not empty: %s", seed, planText(p2))
+		after := applyPlan(usage, plan)
+		checkDrained(t, usage, after, drained, plan)
+		if followUp, _ := PlanDrain(after, nodes, options); !followUp.Empty() {
+			t.Fatalf("seed %d: the follow-up plan is not empty: %s", seed, planText(followUp))
 		}
 
-		placed += len(p.Moves)
-		unplaced += len(p.Unplaced)
+		placed += len(plan.Moves)
+		unplaced += len(plan.Unplaced)
 		if t.Failed() {
 			t.Fatalf("seed %d", seed)
 		}

@@ -50,20 +50,20 @@ func (m *testNode) countHeld(c, n int) (held int) {
 func TestDrainWithoutRoom(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		y := tc.Running(x)[0]
-		x.restartWithDisk(tc.DiskMiB << 20)
-		y.restartWithDisk(4 << 20)
-		x.put(3, 3000)
+		drained := tc.Follower()
+		target := tc.Running(drained)[0]
+		drained.restartWithDisk(tc.DiskMiB << 20)
+		target.restartWithDisk(4 << 20)
+		drained.put(3, 3000)
 		time.Sleep(20 * time.Second) // wait for write-back
-		p := y.waitForPlan(y.drain(x, nil), 10*time.Minute)
+		p := target.waitForPlan(target.startDrain(drained, nil), 10*time.Minute)
 		if p.GetState() != failed || !strings.Contains(p.GetReason(), "room") ||
 			p.GetRemainingBytes() < 3000*pageBytes-(4<<20)-uint64(tc.RAMMiB<<20) {
 			t.Errorf("the drain is %v, %d bytes are left: %s", p.GetState(), p.GetRemainingBytes(), p.GetReason())
 		}
 
-		t.Logf("%v: %s; the other node has %d", p.GetState(), p.GetReason(), y.countHeld(3, 3000))
-		if s, n := y.StateOf(x.ID), x.countHeld(3, 3000); s != draining || n != 3000 {
+		t.Logf("%v: %s; the other node has %d", p.GetState(), p.GetReason(), target.countHeld(3, 3000))
+		if s, n := target.StateOf(drained.ID), drained.countHeld(3, 3000); s != draining || n != 3000 {
 			t.Errorf("the node is %v with %d blocks, want draining with 3000", s, n)
 		}
 	})
@@ -73,20 +73,20 @@ func TestDrainWithoutRoom(t *testing.T) {
 func TestDrainWaitsForDisks(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		y := tc.Running(x)[0]
-		x.session("a", 1, 40)
-		x.put(3, 300)
+		drained := tc.Follower()
+		target := tc.Running(drained)[0]
+		drained.createSession("a", 1, 40)
+		drained.put(3, 300)
 		time.Sleep(20 * time.Second) // wait for write-back
-		x.put(4, 100)
-		y.fetch(4, 100) // these are only in RAM on both nodes
+		drained.put(4, 100)
+		target.fetch(4, 100) // these are only in RAM on both nodes
 		time.Sleep(9 * time.Second)
-		y.mustEnd(y.drain(x, nil), done)
-		x.Crash()
-		y.Crash()
-		y.Start()
+		target.waitForPlanState(target.startDrain(drained, nil), done)
+		drained.Crash()
+		target.Crash()
+		target.Start()
 		for c, n := range map[int]int{1: 40, 3: 300} {
-			if got := y.countHeld(c, n); got != n {
+			if got := target.countHeld(c, n); got != n {
 				t.Errorf("%d of %d blocks of chain %d survived the crash of both nodes", got, n, c)
 			}
 		}
@@ -99,7 +99,7 @@ func TestDrainOfTheBackup(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		a := tc.Leader()
 		for _, name := range []string{"s0", "s1", "s2", "s3", "s4", "s5"} {
-			a.session(name, 10+int(name[1]), 20)
+			a.createSession(name, 10+int(name[1]), 20)
 		}
 
 		backupOf := func(name string) (id [16]byte) {
@@ -111,10 +111,10 @@ func TestDrainOfTheBackup(t *testing.T) {
 		}
 
 		time.Sleep(40 * time.Second)
-		x := tc.Nodes[backupOf("s0")[0]-1]
-		a.mustEnd(a.drain(x, &kvtierv1.PlanOptions{}), done)
+		drained := tc.Nodes[backupOf("s0")[0]-1]
+		a.waitForPlanState(a.startDrain(drained, &kvtierv1.PlanOptions{}), done)
 		for _, name := range []string{"s0", "s1", "s2", "s3", "s4", "s5"} {
-			if id := backupOf(name); id == x.ID || id == ([16]byte{}) {
+			if id := backupOf(name); id == drained.ID || id == ([16]byte{}) {
 				t.Errorf("the hashes of %s are stored by node %x", name, id[:1])
 			}
 		}
@@ -125,21 +125,21 @@ func TestDrainOfTheBackup(t *testing.T) {
 func TestDrainToAFullNode(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		y := tc.Running(x)[0]
+		drained := tc.Follower()
+		target := tc.Running(drained)[0]
 		for c := range 10 { // unlike the incoming blocks, these have had hits
-			y.put(10+c, 400)
+			target.put(10+c, 400)
 			for range 3 {
 				time.Sleep(20 * time.Second)
-				y.fetch(10+c, 400)
+				target.fetch(10+c, 400)
 			}
 		}
 
-		x.put(3, 2500)
+		drained.put(3, 2500)
 		time.Sleep(5 * time.Minute)
-		p := y.waitForPlan(y.drain(x, nil), 10*time.Minute)
-		t.Logf("%v: %s; y has %d", p.GetState(), p.GetReason(), y.countHeld(3, 2500))
-		if p.GetState() != done || y.countHeld(3, 2500) != 2500 {
+		p := target.waitForPlan(target.startDrain(drained, nil), 10*time.Minute)
+		t.Logf("%v: %s; y has %d", p.GetState(), p.GetReason(), target.countHeld(3, 2500))
+		if p.GetState() != done || target.countHeld(3, 2500) != 2500 {
 			t.Errorf("the drain is %v (%s), want done with all 2500 blocks copied", p.GetState(), p.GetReason())
 		}
 	})
@@ -149,27 +149,28 @@ func TestDrainToAFullNode(t *testing.T) {
 func TestDrainOfABrokenDisk(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		x.session("a", 1, 40)
-		x.put(3, 300)
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		drained.createSession("a", 1, 40)
+		drained.put(3, 300)
 		time.Sleep(20 * time.Second) // wait for write-back
-		x.Crash()                    // so that it has them on disk only
+		drained.Crash()              // so that the blocks are only on its disk
 		broken := slices.Concat(chain(3, 300)[100:110], chain(1, 40)[20:23])
-		x.LoadFault = func(_ context.Context, p tier.Page) error {
+		drained.LoadFault = func(_ context.Context, p tier.Page) error {
 			if slices.Contains(broken, p.ID.Hash) {
 				return paging.ErrIO
 			}
 			return nil
 		}
 
-		x.Start()
+		drained.Start()
 		tc.Eventually(time.Minute, "the node is back", func() bool {
-			return rest[0].StateOf(x.ID) == nodeUp && rest[0].Cluster.Reachable(x.ID) && x.Cluster.Reachable(rest[0].ID)
+			return rest[0].StateOf(drained.ID) == nodeUp && rest[0].Cluster.Reachable(drained.ID) &&
+				drained.Cluster.Reachable(rest[0].ID)
 		})
 
 		time.Sleep(5 * time.Second)
-		p := rest[0].mustEnd(rest[0].drain(x, nil), done)
+		p := rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
 		for _, want := range []string{"blocks of 1 session could not be read", "10 blocks (40 KiB) could not be read"} {
 			if !strings.Contains(p.GetReason(), want) {
 				t.Errorf("the drain ended with %q, want %q", p.GetReason(), want)
@@ -187,24 +188,26 @@ func TestDrainOfABrokenDisk(t *testing.T) {
 func TestDrainWithUnreadableDisk(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		x.session("a", 1, 40)
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		drained.createSession("a", 1, 40)
 		time.Sleep(20 * time.Second) // wait for write-back
-		x.Crash()                    // so that it has them on disk only
-		x.LoadFault = func(context.Context, tier.Page) error { return paging.ErrUnavailable }
-		x.Start()
+		drained.Crash()              // so that the blocks are only on its disk
+		drained.LoadFault = func(context.Context, tier.Page) error { return paging.ErrUnavailable }
+		drained.Start()
 		tc.Eventually(time.Minute, "the node is back", func() bool {
-			return rest[0].StateOf(x.ID) == nodeUp && rest[0].Cluster.Reachable(x.ID) && x.Cluster.Reachable(rest[0].ID)
+			return rest[0].StateOf(drained.ID) == nodeUp && rest[0].Cluster.Reachable(drained.ID) &&
+				drained.Cluster.Reachable(rest[0].ID)
 		})
 
 		time.Sleep(5 * time.Second)
-		p := rest[0].mustEnd(rest[0].drain(x, nil), failed)
-		if !strings.Contains(p.GetReason(), "40 blocks (160 KiB) could not be copied") || rest[0].owner("a") == x {
+		p := rest[0].waitForPlanState(rest[0].startDrain(drained, nil), failed)
+		if !strings.Contains(p.GetReason(), "40 blocks (160 KiB) could not be copied") ||
+			rest[0].owner("a") == drained {
 			t.Errorf("the drain ended with %q, the session is at node %d", p.GetReason(), rest[0].owner("a").Index)
 		}
 		time.Sleep(2 * time.Minute) // let the blocks become cold
-		rest[0].mustEnd(rest[0].drain(x, &kvtierv1.PlanOptions{DropCold: true}), done)
+		rest[0].waitForPlanState(rest[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}), done)
 	})
 }
 
@@ -216,7 +219,11 @@ func TestDescribeLost(t *testing.T) {
 	for _, c := range []struct {
 		left []unreplicatedBlock
 		want string
-	}{{[]unreplicatedBlock{{id: a}, {id: b}}, ""}, {[]unreplicatedBlock{{id: b}}, "1 block (4 KiB)"}, {nil, "2 blocks (8 KiB)"}} {
+	}{
+		{[]unreplicatedBlock{{id: a}, {id: b}}, ""},
+		{[]unreplicatedBlock{{id: b}}, "1 block (4 KiB)"},
+		{nil, "2 blocks (8 KiB)"},
+	} {
 		if got := e.describeLost(c.left); !strings.HasPrefix(got, c.want) || (c.want == "" && got != "") {
 			t.Errorf("%d are left: %q, want %q", len(c.left), got, c.want)
 		}

@@ -24,22 +24,24 @@ const (
 	cancelled = kvtierv1.PlanState_PLAN_STATE_CANCELLED
 )
 
-// populate writes chains 1 to 4 to x. The first two are sessions, and chain 4 is also on other.
-func populate(x, other *testNode) {
-	x.session("a", 1, 40)
-	x.session("b", 2, 30)
-	x.put(3, 100)
-	x.put(4, 20)
+// writeTestChains writes chains 1 to 4 to the node that will be drained. The first two are
+// sessions, and chain 4 is also on other.
+func writeTestChains(drained, other *testNode) {
+	drained.createSession("a", 1, 40)
+	drained.createSession("b", 2, 30)
+	drained.put(3, 100)
+	drained.put(4, 20)
 	other.fetch(4, 20)
 }
 
-var chains = map[int]int{1: 40, 2: 30, 3: 100, 4: 20}
+// testChainBlocks maps each chain of writeTestChains to its length.
+var testChainBlocks = map[int]int{1: 40, 2: 30, 3: 100, 4: 20}
 
-// mustHave checks that nodes get every block of the chains.
-func mustHave(t *testing.T, nodes []*testNode) {
+// checkAllChainsReadable checks that each node can fetch every block of the test chains.
+func checkAllChainsReadable(t *testing.T, nodes []*testNode) {
 	t.Helper()
 	for _, m := range nodes {
-		for c, n := range chains {
+		for c, n := range testChainBlocks {
 			if got := m.fetch(c, n); got != n {
 				t.Errorf("node %d gets %d of %d blocks of chain %d", m.Index, got, n, c)
 			}
@@ -61,9 +63,9 @@ func startReaders(tc *testCluster, nodes []*testNode) (stop func() (fetches, fai
 			case <-time.After(30 * time.Millisecond):
 			}
 			m := nodes[i%len(nodes)]
-			c := 1 + i%len(chains)
+			c := 1 + i%len(testChainBlocks)
 			fetches++
-			if m.fetch(c, chains[c]) != chains[c] {
+			if m.fetch(c, testChainBlocks[c]) != testChainBlocks[c] {
 				bad++
 			}
 		}
@@ -76,34 +78,35 @@ func startReaders(tc *testCluster, nodes []*testNode) (stop func() (fetches, fai
 	}
 }
 
-// checkDrained verifies that x has left, has no sessions or claims, and is not needed to read any
-// block.
-func checkDrained(t *testing.T, tc *testCluster, x *testNode) {
+// checkDrained verifies that the drained node has left, has no sessions or claims, and is not
+// needed to read any block.
+func checkDrained(t *testing.T, tc *testCluster, drained *testNode) {
 	t.Helper()
-	rest := tc.Running(x)
-	tc.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(x.ID) == left })
-	if n := rest[0].runner.countSessions(x.ID, false).owned; n != 0 {
+	rest := tc.Running(drained)
+	tc.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(drained.ID) == left })
+	if n := rest[0].runner.countSessions(drained.ID, false).owned; n != 0 {
 		t.Errorf("%d sessions are left", n)
 	}
 
 	tc.Eventually(20*time.Second, "the claims of the node are gone", func() bool {
 		var claims int64
-		rest[0].Cluster.Directory().Read(func(s *dirstate.State) { n, _ := s.Node(x.ID); claims = n.Claims })
+		rest[0].Cluster.Directory().Read(func(s *dirstate.State) { n, _ := s.Node(drained.ID); claims = n.Claims })
 		return claims == 0
 	})
-	x.Crash()
-	mustHave(t, rest)
+	drained.Crash()
+	checkAllChainsReadable(t, rest)
 }
 
+// A drain moves a node's sessions and unreplicated blocks without failing a single read.
 func TestDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		populate(x, rest[0])
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		writeTestChains(drained, rest[0])
 		stop := startReaders(tc, rest)
-		id := rest[0].drain(x, nil)
-		p := rest[1].mustEnd(id, done)
+		id := rest[0].startDrain(drained, nil)
+		p := rest[1].waitForPlanState(id, done)
 		if fetches, bad := stop(); bad > 0 || fetches == 0 {
 			t.Errorf("%d of %d fetches failed", bad, fetches)
 		}
@@ -113,41 +116,50 @@ func TestDrain(t *testing.T) {
 		}
 
 		for _, name := range []string{"a", "b"} {
-			if o := rest[0].owner(name); o == x || o == nil {
+			if o := rest[0].owner(name); o == drained || o == nil {
 				t.Errorf("session %s was not moved off the drained node", name)
 			}
 		}
 
-		mustHave(t, []*testNode{x}) // it keeps serving
+		checkAllChainsReadable(t, []*testNode{drained}) // it keeps serving
+
+		// The audit log records each stage.
 		var trail []string
 		rest[0].Cluster.Directory().Read(func(s *dirstate.State) {
 			s.Audit(func(r *dirstate.AuditRecord) { trail = append(trail, r.GetRequester()+": "+r.GetAction()) })
 		})
 
-		for _, want := range []string{"operator: drain started", "operator: session moved", "cluster: drain done", "cluster: node left"} {
+		for _, want := range []string{
+			"operator: drain started", "operator: session moved", "cluster: drain done", "cluster: node left",
+		} {
 			if !slices.Contains(trail, want) {
 				t.Errorf("%q is not in the audit trail %q", want, trail)
 			}
 		}
 
-		checkDrained(t, tc, x)
+		checkDrained(t, tc, drained)
 		tc.Eventually(10*time.Second, "the departure to be announced", func() bool {
-			info, _ := rest[0].Cluster.Members().View().Find(x.ID)
+			info, _ := rest[0].Cluster.Members().View().Find(drained.ID)
 			return info.Left
 		})
 
-		x.Start()
-		tc.Eventually(20*time.Second, "the node is seen again", func() bool { return rest[0].Cluster.Reachable(x.ID) })
-		if s := rest[0].StateOf(x.ID); s != left {
+		// The node stays drained after a restart, until an operator undrains it.
+		drained.Start()
+		tc.Eventually(
+			20*time.Second,
+			"the node is seen again",
+			func() bool { return rest[0].Cluster.Reachable(drained.ID) },
+		)
+		if s := rest[0].StateOf(drained.ID); s != left {
 			t.Errorf("the drained node is %v after a restart", s)
 		}
-		if err := rest[0].runner.Undrain(context.Background(), x.ID, "operator"); err != nil {
+		if err := rest[0].runner.Undrain(context.Background(), drained.ID, "operator"); err != nil {
 			t.Fatal(err)
 		}
 
 		tc.Eventually(20*time.Second, "the node to be up and publish claims", func() bool {
 			var n dirstate.Node
-			rest[0].Cluster.Directory().Read(func(s *dirstate.State) { n, _ = s.Node(x.ID) })
+			rest[0].Cluster.Directory().Read(func(s *dirstate.State) { n, _ = s.Node(drained.ID) })
 			return n.State == nodeUp && n.Claims > 0
 		})
 	})
@@ -156,35 +168,37 @@ func TestDrain(t *testing.T) {
 func TestDrainOfTheLeader(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Leader()
-		populate(x, tc.Running(x)[0])
-		tc.Running(x)[0].mustEnd(x.drain(x, nil), done)
-		checkDrained(t, tc, x)
+		drained := tc.Leader()
+		writeTestChains(drained, tc.Running(drained)[0])
+		tc.Running(drained)[0].waitForPlanState(drained.startDrain(drained, nil), done)
+		checkDrained(t, tc, drained)
 	})
 }
 
+// Two nodes that drain at once do not count on each other's copies.
 func TestDrainOfTwoNodes(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		y := tc.Running(x, tc.Leader())[0]
-		populate(x, y)
-		y.fetch(3, 100) // each holds what the other has
-		rest := tc.Running(x, y)
-		one := rest[0].drain(x, nil)
-		two := rest[0].drain(y, nil)
-		rest[0].mustEnd(one, done)
-		rest[0].mustEnd(two, done)
-		y.Crash()
-		checkDrained(t, tc, x)
+		drained := tc.Follower()
+		alsoDrained := tc.Running(drained, tc.Leader())[0]
+		writeTestChains(drained, alsoDrained)
+		alsoDrained.fetch(3, 100) // each holds what the other has
+		rest := tc.Running(drained, alsoDrained)
+		firstPlan := rest[0].startDrain(drained, nil)
+		secondPlan := rest[0].startDrain(alsoDrained, nil)
+		rest[0].waitForPlanState(firstPlan, done)
+		rest[0].waitForPlanState(secondPlan, done)
+		alsoDrained.Crash()
+		checkDrained(t, tc, drained)
 	})
 }
 
+// The last node that is up cannot be drained.
 func TestDrainOfTheLastNode(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustEnd(a.drain(b, nil), done) // nothing to do
+		a.waitForPlanState(a.startDrain(b, nil), done) // nothing to do
 		_, err := a.runner.ProposeDrain(t.Context(), a.ID, nil)
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Fatalf("drain of the last node: %v", err)
@@ -195,26 +209,27 @@ func TestDrainOfTheLastNode(t *testing.T) {
 	})
 }
 
-// slow makes a drain take several seconds.
-var slow = &kvtierv1.PlanOptions{NodeBytesPerSecond: 100 << 10}
+// throttled limits a plan's rate so that it takes several seconds.
+var throttled = &kvtierv1.PlanOptions{NodeBytesPerSecond: 100 << 10}
 
+// An undrain cancels the plan and its migrations, and brings the node back up.
 func TestUndrainDuringDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		populate(x, rest[0])
-		id := rest[0].drain(x, slow)
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		writeTestChains(drained, rest[0])
+		id := rest[0].startDrain(drained, throttled)
 		tc.Eventually(10*time.Second, "the drain to start", func() bool {
 			s, err := rest[0].runner.Status(context.Background(), id)
 			return err == nil && s.GetLive().GetDoneBytes() > 0
 		})
 
-		if err := rest[0].runner.Undrain(t.Context(), x.ID, "operator"); err != nil {
+		if err := rest[0].runner.Undrain(t.Context(), drained.ID, "operator"); err != nil {
 			t.Fatal(err)
 		}
 
-		rest[0].mustEnd(id, cancelled)
+		rest[0].waitForPlanState(id, cancelled)
 		tc.Eventually(10*time.Second, "all migrations to end", func() bool {
 			allActive := true
 			for _, name := range []string{"t/a", "t/b"} {
@@ -223,36 +238,37 @@ func TestUndrainDuringDrain(t *testing.T) {
 					allActive = allActive && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE
 				})
 			}
-			return allActive && rest[0].StateOf(x.ID) == nodeUp
+			return allActive && rest[0].StateOf(drained.ID) == nodeUp
 		})
-		mustHave(t, tc.Nodes)
+		checkAllChainsReadable(t, tc.Nodes)
 	})
 }
 
+// Cancelling a drain stops the copying but leaves the node draining.
 func TestCancelDuringDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		populate(x, rest[0])
-		id := rest[0].drain(x, slow)
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		writeTestChains(drained, rest[0])
+		id := rest[0].startDrain(drained, throttled)
 		tc.Eventually(time.Minute, "the evacuation to start", func() bool {
-			x.runner.mu.Lock()
-			job := x.runner.mu.job
-			x.runner.mu.Unlock()
+			drained.runner.mu.Lock()
+			job := drained.runner.mu.job
+			drained.runner.mu.Unlock()
 			return job != nil && job.snapshot().GetCopiedBytes() > 0
 		})
 
 		if _, err := rest[0].runner.Cancel(t.Context(), id, "operator"); err != nil {
 			t.Fatal(err)
 		}
-		if s := rest[0].StateOf(x.ID); s != draining {
+		if s := rest[0].StateOf(drained.ID); s != draining {
 			t.Errorf("the node is %v after its drain was cancelled", s)
 		}
 
-		x.runner.mu.Lock()
-		job := x.runner.mu.job
-		x.runner.mu.Unlock()
+		drained.runner.mu.Lock()
+		job := drained.runner.mu.job
+		drained.runner.mu.Unlock()
 
 		tc.Eventually(10*time.Second, "the copying ends", func() bool {
 			select {
@@ -263,24 +279,25 @@ func TestCancelDuringDrain(t *testing.T) {
 			}
 		})
 
-		mustHave(t, tc.Nodes)
+		checkAllChainsReadable(t, tc.Nodes)
 
 		// It can be drained again.
-		rest[0].mustEnd(rest[0].drain(x, nil), done)
-		checkDrained(t, tc, x)
+		rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
+		checkDrained(t, tc, drained)
 	})
 }
 
+// A new leader continues a drain.
 func TestLeaderDiesDuringDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 5, func(t *testing.T, tc *testCluster) {
 		leader := tc.Leader()
-		x := tc.Follower()
-		rest := tc.Running(x, leader)
-		populate(x, rest[0])
-		id := rest[0].drain(x, slow)
+		drained := tc.Follower()
+		rest := tc.Running(drained, leader)
+		writeTestChains(drained, rest[0])
+		id := rest[0].startDrain(drained, throttled)
 		tc.Eventually(time.Minute, "a session has moved", func() bool {
-			return rest[0].owner("a") != x || rest[0].owner("b") != x
+			return rest[0].owner("a") != drained || rest[0].owner("b") != drained
 		})
 
 		leader.Crash()
@@ -289,23 +306,27 @@ func TestLeaderDiesDuringDrain(t *testing.T) {
 			t.Fatalf("got plan %v, want it done", p)
 		}
 
-		tc.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(x.ID) == left })
+		tc.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(drained.ID) == left })
 		leader.Start()
 		tc.Eventually(20*time.Second, "the old leader to rejoin and reach its peers", func() bool {
 			return rest[0].StateOf(leader.ID) == nodeUp &&
 				!slices.ContainsFunc(rest, func(m *testNode) bool { return !leader.Cluster.Reachable(m.ID) })
 		})
-		checkDrained(t, tc, x)
+		checkDrained(t, tc, drained)
 	})
 }
 
+// A drain completes when one of its targets crashes.
 func TestTargetDiesDuringDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x, tc.Leader())
-		populate(x, tc.Leader())
-		id := rest[0].drain(x, slow)
+		drained := tc.Follower()
+		rest := tc.Running(drained, tc.Leader())
+		writeTestChains(drained, tc.Leader())
+		id := rest[0].startDrain(drained, throttled)
+
+		// Prefer a migration target that is neither the leader nor the node that the test reads
+		// from.
 		var victim *testNode
 		for _, s := range rest[0].runner.plan(id).GetSteps() {
 			if to := tc.Nodes[s.GetTo()[0]-1]; s.GetKind() == moveKind && to != tc.Leader() && to != rest[0] {
@@ -319,23 +340,24 @@ func TestTargetDiesDuringDrain(t *testing.T) {
 
 		victim.Crash()
 		stop := startReaders(tc, []*testNode{rest[0]})
-		rest[0].mustEnd(id, done)
+		rest[0].waitForPlanState(id, done)
 		if fetches, bad := stop(); bad > 0 {
 			t.Errorf("%d of %d fetches failed", bad, fetches)
 		}
-		checkDrained(t, tc, x)
+		checkDrained(t, tc, drained)
 	})
 }
 
+// A drain fails at its deadline, reports the remaining work and loses nothing.
 func TestDeadline(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		populate(x, rest[0])
-		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 6000})
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		writeTestChains(drained, rest[0])
+		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 6000})
 		start := time.Now()
-		p := rest[0].mustEnd(id, failed)
+		p := rest[0].waitForPlanState(id, failed)
 		if took := time.Since(start); took > 10*time.Second {
 			t.Errorf("a deadline of 6 s took %v", took)
 		}
@@ -344,10 +366,10 @@ func TestDeadline(t *testing.T) {
 			!strings.Contains(p.GetReason(), "deadline") {
 			t.Errorf("got plan %v, want remaining work and the deadline as the reason", p)
 		}
-		if s := rest[0].StateOf(x.ID); s != draining {
+		if s := rest[0].StateOf(drained.ID); s != draining {
 			t.Errorf("the node is %v, want draining", s)
 		}
-		mustHave(t, tc.Nodes)
+		checkAllChainsReadable(t, tc.Nodes)
 	})
 }
 
@@ -355,11 +377,16 @@ func TestDeadline(t *testing.T) {
 func TestDeadlineDuringEvacuation(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		x.put(3, 500)
-		p := rest[0].mustEnd(
-			rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: 6000}), failed)
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		drained.put(3, 500)
+		p := rest[0].waitForPlanState(
+			rest[0].startDrain(
+				drained,
+				&kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: 6000},
+			),
+			failed,
+		)
 		if copied := p.GetCopiedBytes(); copied < 100*pageBytes || copied+p.GetRemainingBytes() > 520*pageBytes ||
 			copied+p.GetRemainingBytes() < 480*pageBytes {
 			t.Errorf("%d bytes were copied and %d are left, of %d", copied, p.GetRemainingBytes(), 500*pageBytes)
@@ -367,20 +394,24 @@ func TestDeadlineDuringEvacuation(t *testing.T) {
 	})
 }
 
+// With DropCold, blocks that were not used within the hot window are dropped instead of copied.
 func TestDropCold(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		x.put(5, 50)
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		drained.put(5, 50)
 		time.Sleep(10 * time.Second)
-		populate(x, rest[0])
-		p := rest[0].mustEnd(rest[0].drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}), done)
+		writeTestChains(drained, rest[0])
+		p := rest[0].waitForPlanState(
+			rest[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}),
+			done,
+		)
 		if !strings.Contains(p.GetReason(), "50 cold blocks were dropped") {
 			t.Errorf("got plan %v, want it to report 50 dropped cold blocks", p)
 		}
 
-		checkDrained(t, tc, x)
+		checkDrained(t, tc, drained)
 		if n := rest[0].fetch(5, 50); n != 0 {
 			t.Errorf("%d cold blocks were copied, want 0", n)
 		}
@@ -391,13 +422,13 @@ func TestDropCold(t *testing.T) {
 func TestBandwidth(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		x.put(3, 500)
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		drained.put(3, 500)
 		const rate = 200 << 10
 		start := time.Now()
-		id := rest[0].drain(x, &kvtierv1.PlanOptions{TotalBytesPerSecond: rate})
-		if p := rest[0].mustEnd(id, done); p.GetCopiedBytes() != 500*pageBytes {
+		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{TotalBytesPerSecond: rate})
+		if p := rest[0].waitForPlanState(id, done); p.GetCopiedBytes() != 500*pageBytes {
 			t.Fatalf("got plan %v, want 500 pages copied", p)
 		}
 
@@ -410,17 +441,18 @@ func TestBandwidth(t *testing.T) {
 	})
 }
 
+// A rebalance spreads one node's sessions, and skips steps that became stale after planning.
 func TestRebalance(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
+		overloaded := tc.Follower()
+		rest := tc.Running(overloaded)
 		for i := range 12 {
-			x.session(fmt.Sprint("s", i), 10+i, 20)
+			overloaded.createSession(fmt.Sprint("s", i), 10+i, 20)
 		}
 
-		q := &kvtierv1.PlanRebalanceRequest{WeightBytes: 1}
-		plan, err := rest[0].runner.ProposeRebalance(t.Context(), q)
+		request := &kvtierv1.PlanRebalanceRequest{WeightBytes: 1}
+		plan, err := rest[0].runner.ProposeRebalance(t.Context(), request)
 		if err != nil || len(plan.GetSteps()) < 6 {
 			t.Fatalf("ProposeRebalance: got %d steps, %v; want at least 6", len(plan.GetSteps()), err)
 		}
@@ -431,13 +463,19 @@ func TestRebalance(t *testing.T) {
 		}
 
 		// Sessions that migrate or close in the meantime are skipped.
-		err = x.svc.StartMigration(t.Context(), steps[0].GetSession(), other(rest, steps[0]).ID, 0, time.Minute)
+		err = overloaded.svc.StartMigration(
+			t.Context(),
+			steps[0].GetSession(),
+			uninvolvedNode(rest, steps[0]).ID,
+			0,
+			time.Minute,
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		_, closed, _ := strings.Cut(steps[1].GetSession(), "/")
-		_, err = x.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: closed})
+		_, err = overloaded.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: closed})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -453,7 +491,8 @@ func TestRebalance(t *testing.T) {
 			t.Errorf("a second plan: %v", err)
 		}
 
-		p := rest[0].mustEnd(id, done)
+		// The two stale steps are skipped, and every other session is on its target.
+		p := rest[0].waitForPlanState(id, done)
 		for i, s := range p.GetSteps() {
 			current, known := rest[0].runner.session(s.GetSession())
 			want := stepDone
@@ -469,11 +508,17 @@ func TestRebalance(t *testing.T) {
 		// its copies of the migrated blocks as unreplicated and so still looks overloaded.
 		tc.Eventually(time.Second, "the source to see the targets' claims", func() bool {
 			unreplicated := 0
-			x.runner.holdings().eachUnreplicated(func(unreplicatedBlock) { unreplicated++ })
-			return unreplicated == 20*(len(x.runner.sessionsOf(x.ID))+1) // its sessions and the closed one
+			overloaded.runner.holdings().eachUnreplicated(func(unreplicatedBlock) { unreplicated++ })
+
+			// Only its remaining sessions and the closed one stay unreplicated.
+			return unreplicated == 20*(len(overloaded.runner.sessionsOf(overloaded.ID))+1)
 		})
 
-		if again, err := rest[0].runner.ProposeRebalance(t.Context(), q); err != nil || len(again.GetSteps()) > 2 {
+		if again, err := rest[0].runner.ProposeRebalance(
+			t.Context(),
+			request,
+		); err != nil ||
+			len(again.GetSteps()) > 2 {
 			t.Errorf("follow-up plan, want at most the two skipped steps: %v, %v", again, err)
 		}
 
@@ -484,8 +529,8 @@ func TestRebalance(t *testing.T) {
 	})
 }
 
-// other returns a node that is neither the step's source nor its target.
-func other(nodes []*testNode, s *kvtierv1.PlanStep) *testNode {
+// uninvolvedNode returns a node that is neither the step's source nor its target.
+func uninvolvedNode(nodes []*testNode, s *kvtierv1.PlanStep) *testNode {
 	for _, m := range nodes {
 		if m.ID != idOf(s.GetTo()) && m.ID != idOf(s.GetFrom()) {
 			return m
@@ -498,13 +543,17 @@ func other(nodes []*testNode, s *kvtierv1.PlanStep) *testNode {
 func TestStopBeginsNoEvacuation(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		populate(x, rest[0])
-		id := rest[0].drain(x, slow)
-		tc.Eventually(5*time.Second, "the node knows of its drain", func() bool { return x.runner.plan(id) != nil })
-		x.runner.Close()
-		_, err := x.runner.ensureEvacuation(t.Context(), &kvtierv1.EvacuateRequest{Plan: id, Attempt: 100})
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		writeTestChains(drained, rest[0])
+		id := rest[0].startDrain(drained, throttled)
+		tc.Eventually(
+			5*time.Second,
+			"the node knows of its drain",
+			func() bool { return drained.runner.plan(id) != nil },
+		)
+		drained.runner.Close()
+		_, err := drained.runner.ensureEvacuation(t.Context(), &kvtierv1.EvacuateRequest{Plan: id, Attempt: 100})
 		if !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("%v, want %v", err, paging.ErrClosed)
 		}
@@ -515,22 +564,22 @@ func TestStopBeginsNoEvacuation(t *testing.T) {
 func TestInterruptedEvacuationRestarts(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		x.put(3, 300)
-		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		drained.put(3, 300)
+		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
 		job := func() *evacuation {
-			x.runner.mu.Lock()
-			defer x.runner.mu.Unlock()
-			return x.runner.mu.job
+			drained.runner.mu.Lock()
+			defer drained.runner.mu.Unlock()
+			return drained.runner.mu.job
 		}
 
 		tc.Eventually(10*time.Second, "the node copies", func() bool { return job() != nil })
 		broken := job()
 		broken.cancel()
 		<-broken.ended
-		rest[0].mustEnd(id, done)
-		x.Crash()
+		rest[0].waitForPlanState(id, done)
+		drained.Crash()
 		if n := rest[0].fetch(3, 300); n != 300 {
 			t.Errorf("the others have %d of 300 blocks", n)
 		}
@@ -545,9 +594,11 @@ func TestInterruptedEvacuationRestarts(t *testing.T) {
 func TestDrainWhileItsEnginesWrite(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		populate(x, rest[0])
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		writeTestChains(drained, rest[0])
+
+		// Write one block every 20 ms throughout the drain.
 		stop := make(chan struct{})
 		ended := make(chan struct{})
 		var written atomic.Int32
@@ -558,14 +609,14 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 				case <-stop:
 					return
 				case <-time.After(20 * time.Millisecond):
-					x.write(9, int(written.Load()), 1)
+					drained.write(9, int(written.Load()), 1)
 					written.Add(1)
 				}
 			}
 		}()
 
 		start := time.Now()
-		p := rest[0].waitForPlan(rest[0].drain(x, nil), 2*time.Minute)
+		p := rest[0].waitForPlan(rest[0].startDrain(drained, nil), 2*time.Minute)
 		took := time.Since(start)
 		before := int(written.Load())
 		close(stop)
@@ -575,8 +626,8 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 			t.Errorf("the drain is %v after %v: %s", p.GetState(), took, p.GetReason())
 		}
 
-		checkDrained(t, tc, x)
-		if got := rest[0].fetch(9, before); got < before-25 { // half a second
+		checkDrained(t, tc, drained)
+		if got := rest[0].fetch(9, before); got < before-25 { // allow for the last half second of writes
 			t.Errorf("%d of %d blocks written during the drain were copied", got, before)
 		}
 	})
@@ -586,81 +637,91 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 func TestDrainedNodeDies(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		populate(x, rest[0])
-		id := rest[0].drain(x, slow)
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		writeTestChains(drained, rest[0])
+		id := rest[0].startDrain(drained, throttled)
 		tc.Eventually(time.Minute, "a session has moved",
-			func() bool { return rest[0].owner("a") != x || rest[0].owner("b") != x })
-		x.Crash()
+			func() bool { return rest[0].owner("a") != drained || rest[0].owner("b") != drained })
+		drained.Crash()
 		tc.Eventually(time.Minute, "the plan waits", func() bool {
 			p := rest[0].runner.plan(id)
 			return p.GetState() == paused && strings.Contains(p.GetReason(), "is down")
 		})
 
-		x.Start()
-		rest[0].mustEnd(id, done)
-		if s := rest[0].StateOf(x.ID); s != left || rest[0].owner("a") == x || rest[0].owner("b") == x {
+		drained.Start()
+		rest[0].waitForPlanState(id, done)
+		if s := rest[0].StateOf(
+			drained.ID,
+		); s != left || rest[0].owner("a") == drained ||
+			rest[0].owner("b") == drained {
 			t.Errorf("the node is %v, or owns sessions", s)
 		}
 	})
 }
 
+// A drain completes even if the directory has no room for the claims of the copies.
 func TestDrainConfirmsCopiesBeyondTheClaimBudget(t *testing.T) {
 	t.Parallel()
-	withClaimBudget(t, 3, 12, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		x.Write(clustertest.Chain(1, 0, 60), 0, clustertest.Page)
+	withClusterAndClaimBudget(t, 3, 12, func(t *testing.T, tc *testCluster) {
+		drained := tc.Follower()
+		drained.Write(clustertest.Chain(1, 0, 60), 0, clustertest.Page)
 		leader := tc.Leader()
-		if p := leader.mustEnd(leader.drain(x, nil), done); p.GetRemainingBytes() != 0 {
+		if p := leader.waitForPlanState(leader.startDrain(drained, nil), done); p.GetRemainingBytes() != 0 {
 			t.Errorf("got plan %v, want no remaining bytes", p)
 		}
 	})
 }
 
+// Retention and pins follow blocks to their new node.
 func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		target := tc.Running(x)[0]
-		populate(x, target)
+		drained := tc.Follower()
+		target := tc.Running(drained)[0]
+		writeTestChains(drained, target)
 
 		// Chain 1 belongs to a session, 3 exists only here, and the target already has 4.
 		retention := paging.Retention{Priority: 90, TTL: time.Hour, RefreshOnHit: true}
 		for _, c := range []int{1, 3, 4} {
-			x.Tiers.Retain(tc.NamespaceID, chain(c, 2), retention)
-			x.Tiers.Pin(tc.NamespaceID, chain(c, 1), time.Hour)
+			drained.Tiers.Retain(tc.NamespaceID, chain(c, 2), retention)
+			drained.Tiers.Pin(tc.NamespaceID, chain(c, 1), time.Hour)
 		}
-		check := func(c int) bool {
+		hasSettings := func(c int) bool {
 			got, _ := target.Tiers.Settings(tc.NamespaceID, chain(c, 3))
 			return len(got) == 2 && got[0].Retention == retention && got[0].Pin > 50*time.Minute && got[1].Pin == 0
 		}
 
 		id, err := target.runner.Apply(t.Context(), []*kvtierv1.PlanStep{{
-			Kind: kvtierv1.StepKind_STEP_KIND_MOVE, Session: "t/a", Epoch: 1, From: x.ID[:], To: target.ID[:],
+			Kind: kvtierv1.StepKind_STEP_KIND_MOVE, Session: "t/a", Epoch: 1, From: drained.ID[:], To: target.ID[:],
 		}}, nil, "operator")
 		if err != nil {
 			t.Fatal(err)
 		}
-		target.mustEnd(id, done)
-		tc.Eventually(time.Minute, "the settings follow the session", func() bool { return check(1) })
+		target.waitForPlanState(id, done)
+		tc.Eventually(time.Minute, "the settings follow the session", func() bool { return hasSettings(1) })
 
-		if p := target.mustEnd(target.drain(x, nil), done); p.GetReason() != "" || !check(3) || !check(4) {
+		if p := target.waitForPlanState(
+			target.startDrain(drained, nil),
+			done,
+		); p.GetReason() != "" || !hasSettings(3) ||
+			!hasSettings(4) {
 			t.Errorf("the settings did not follow the drain: %q", p.GetReason())
 		}
 	})
 }
 
+// A drain reports dropped cold blocks that had a priority or a pin.
 func TestDrainReportsLostBlockSettings(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		target := tc.Running(x)[0]
-		x.put(3, 10)
-		x.Tiers.Retain(tc.NamespaceID, chain(3, 2), paging.Retention{Priority: 90})
+		drained := tc.Follower()
+		target := tc.Running(drained)[0]
+		drained.put(3, 10)
+		drained.Tiers.Retain(tc.NamespaceID, chain(3, 2), paging.Retention{Priority: 90})
 		time.Sleep(2 * defaultHotWindow)
 
-		p := target.mustEnd(target.drain(x, &kvtierv1.PlanOptions{DropCold: true}), done)
+		p := target.waitForPlanState(target.startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}), done)
 		if !strings.Contains(p.GetReason(), "priority or pin of 2 blocks") {
 			t.Errorf("reason: %q", p.GetReason())
 		}

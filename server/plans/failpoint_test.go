@@ -16,7 +16,7 @@ func TestFailpointIsFound(t *testing.T) {
 		x := tc.Follower()
 		rest := tc.Running(x)
 		x.put(3, 100)
-		rest[0].mustEnd(rest[0].drain(x, nil), done)
+		rest[0].waitForPlanState(rest[0].startDrain(x, nil), done)
 		x.Crash()
 		if got := rest[0].fetch(3, 100); got == 100 {
 			t.Error("no block was lost despite the failpoint")

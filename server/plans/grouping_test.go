@@ -57,7 +57,7 @@ func TestDrainKeepsPromptsWhole(t *testing.T) {
 			x.fetch(10+c, blocks)
 		}
 
-		rest[0].mustEnd(rest[0].drain(x, slow), done)
+		rest[0].waitForPlanState(rest[0].startDrain(x, throttled), done)
 		first := 0
 		for c := range prompts {
 			a := rest[0].countHeld(10+c, blocks)

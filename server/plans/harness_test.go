@@ -23,6 +23,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const pageBytes = clustertest.PageBytes
 
+// testCluster is a fake-time cluster whose nodes run sessions and plans. Its tenant is "t".
 type testCluster struct {
 	*clustertest.Cluster[*testNode]
 }
@@ -41,10 +42,12 @@ type testNode struct {
 // withCluster runs a test against a converged cluster in fake time.
 func withCluster(t *testing.T, nodes int, test func(t *testing.T, tc *testCluster)) {
 	t.Helper()
-	withClaimBudget(t, nodes, 0, test)
+	withClusterAndClaimBudget(t, nodes, 0, test)
 }
 
-func withClaimBudget(t *testing.T, nodes int, maxClaims int64, test func(t *testing.T, tc *testCluster)) {
+// withClusterAndClaimBudget is withCluster with a limit on the directory's claims. 0 selects the
+// default.
+func withClusterAndClaimBudget(t *testing.T, nodes int, maxClaims int64, test func(t *testing.T, tc *testCluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		tc := &testCluster{clustertest.New[*testNode](t)}
@@ -59,6 +62,7 @@ func withClaimBudget(t *testing.T, nodes int, maxClaims int64, test func(t *test
 	})
 }
 
+// newServices opens the node's hash store and creates its services, on every start.
 func (m *testNode) newServices(cfg *cluster.Config) ([]clustertest.Service, func() error) {
 	var err error
 	if m.store, err = sessions.OpenStore("hashes", m.fs, cfg.Logger); err != nil {
@@ -70,19 +74,22 @@ func (m *testNode) newServices(cfg *cluster.Config) ([]clustertest.Service, func
 	return []clustertest.Service{m.svc, m.runner}, m.store.Close
 }
 
+// tierBytes returns the node's budget and usage per tier. It has no HBM.
 func (m *testNode) tierBytes() (budget, used placement.TierBytes) {
 	budget = placement.TierBytes{0, m.tc.RAMMiB << 20, m.Disk.Usage().BudgetBytes}
 	used = placement.TierBytes{0, m.RAM.Usage().PageBytes, m.Disk.Usage().PageBytes}
 	return budget, used
 }
 
-func chain(c, n int) []paging.BlockHash { return clustertest.Chain(c, 0, n) }
+// chain returns the first n block hashes of a test chain. Chains with different IDs share no
+// blocks.
+func chain(chainID, n int) []paging.BlockHash { return clustertest.Chain(chainID, 0, n) }
 
-// put writes a chain and waits until every running node sees its claims.
-func (m *testNode) put(c, n int) {
+// put writes the first n blocks of a chain and waits until every running node sees their claims.
+func (m *testNode) put(chainID, n int) {
 	m.tc.T.Helper()
-	hashes := chain(c, n)
-	m.write(c, 0, n)
+	hashes := chain(chainID, n)
+	m.write(chainID, 0, n)
 	m.tc.Eventually(10*time.Second, "claims", func() bool {
 		all := true
 		for _, other := range m.tc.Nodes {
@@ -99,32 +106,32 @@ func (m *testNode) put(c, n int) {
 	})
 }
 
-// write stores blocks of a chain at a node.
-func (m *testNode) write(c, from, n int) {
+// write stores n blocks of a chain, starting at block from, without waiting for their claims.
+func (m *testNode) write(chainID, from, n int) {
 	m.tc.T.Helper()
-	m.Write(clustertest.Chain(c, from, n), from, clustertest.Page)
+	m.Write(clustertest.Chain(chainID, from, n), from, clustertest.Page)
 }
 
 // fetch reads and verifies a chain, and returns the number of blocks found.
-func (m *testNode) fetch(c, n int) int {
+func (m *testNode) fetch(chainID, n int) int {
 	m.tc.T.Helper()
-	return m.Read(chain(c, n))
+	return m.Read(chain(chainID, n))
 }
 
-// session creates a session with n blocks of chain c.
-func (m *testNode) session(name string, c, n int) {
+// createSession creates a session with the first n blocks of a chain.
+func (m *testNode) createSession(name string, chainID, n int) {
 	m.tc.T.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
 
-	m.put(c, n)
+	m.put(chainID, n)
 	_, err := m.svc.Open(ctx,
 		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 
-	packed := paging.PackHashes(chain(c, n))
+	packed := paging.PackHashes(chain(chainID, n))
 	_, err = m.svc.Append(ctx, &kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockHashes: packed})
 	if err != nil {
 		m.tc.T.Fatal(err)
@@ -140,18 +147,18 @@ func (m *testNode) owner(name string) *testNode {
 	return m.tc.Nodes[current.owner[0]-1]
 }
 
-// drain starts draining a node and returns the plan ID.
-func (m *testNode) drain(node *testNode, o *kvtierv1.PlanOptions) []byte {
+// startDrain starts draining a node and returns the plan ID.
+func (m *testNode) startDrain(node *testNode, options *kvtierv1.PlanOptions) []byte {
 	m.tc.T.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 
-	p, err := m.runner.ProposeDrain(ctx, node.ID, o)
+	p, err := m.runner.ProposeDrain(ctx, node.ID, options)
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 
-	id, err := m.runner.Drain(ctx, node.ID, p, o, "operator")
+	id, err := m.runner.Drain(ctx, node.ID, p, options, "operator")
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
@@ -174,8 +181,8 @@ func (m *testNode) waitForPlan(id []byte, within time.Duration) (p *dirstate.Pla
 	}
 }
 
-// mustEnd waits for a plan to end and checks its final state.
-func (m *testNode) mustEnd(id []byte, want kvtierv1.PlanState) *dirstate.Plan {
+// waitForPlanState waits for a plan to end and checks its final state.
+func (m *testNode) waitForPlanState(id []byte, want kvtierv1.PlanState) *dirstate.Plan {
 	m.tc.T.Helper()
 	p := m.waitForPlan(id, 5*time.Minute)
 	if p.GetState() != want {

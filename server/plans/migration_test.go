@@ -21,17 +21,17 @@ func TestDrainOfManySmallSessions(t *testing.T) {
 		withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 			x := tc.Follower()
 			for i := range 200 {
-				x.session(fmt.Sprint("s", i), 10+i, 2)
+				x.createSession(fmt.Sprint("s", i), 10+i, 2)
 			}
 
 			start := time.Now()
-			id := tc.Running(x)[0].drain(x, o)
+			id := tc.Running(x)[0].startDrain(x, o)
 			tc.Eventually(time.Minute, "all sessions have moved",
 				func() bool { return tc.Leader().runner.countSessions(x.ID, false).owned == 0 })
 			if took := time.Since(start); took > 3*time.Second {
 				t.Errorf("options %v: 200 sessions moved in %v", o, took)
 			}
-			tc.Running(x)[0].mustEnd(id, done)
+			tc.Running(x)[0].waitForPlanState(id, done)
 		})
 	}
 }
@@ -50,7 +50,12 @@ func TestMigrationConcurrency(t *testing.T) {
 		{drainKind, nil, []uint64{1, 1, large, 1}, []int{0, 1}}, // the small one does not overtake
 		{drainKind, &kvtierv1.PlanOptions{TotalBytesPerSecond: 1}, []uint64{1, 1, 1}, []int{0, 1, 2}},
 		{kvtierv1.PlanKind_PLAN_KIND_REBALANCE, nil, []uint64{1, 1, 1}, []int{0, 1, 2}},
-		{kvtierv1.PlanKind_PLAN_KIND_REBALANCE, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1}, []uint64{1, 1, 1}, []int{0}},
+		{
+			kvtierv1.PlanKind_PLAN_KIND_REBALANCE,
+			&kvtierv1.PlanOptions{NodeBytesPerSecond: 1},
+			[]uint64{1, 1, 1},
+			[]int{0},
+		},
 	} {
 		from := placement.NodeID{1}
 		to := placement.NodeID{2}
@@ -71,7 +76,11 @@ func TestMigrationConcurrency(t *testing.T) {
 		}
 
 		d := decide(p, &observation{
-			node:    func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
+			node: func(placement.NodeID) (
+				kvtierv1.NodeState, string, time.Duration,
+			) {
+				return nodeUp, "n", time.Hour
+			},
 			session: func(string) (ownership, bool) { return ownership{from, 1}, true },
 		})
 
@@ -87,20 +96,20 @@ func TestDrainWhileASessionLeaves(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		x := tc.Follower()
 		rest := tc.Running(x)
-		x.session("slow", 1, 400)
-		x.session("other", 2, 40)
+		x.createSession("slow", 1, 400)
+		x.createSession("other", 2, 40)
 		if err := x.svc.StartMigration(t.Context(), "t/slow", rest[1].ID, 40<<10, 10*time.Minute); err != nil { // 40 s
 			t.Fatal(err)
 		}
 
 		time.Sleep(time.Second)
-		id := rest[0].drain(x, nil)
+		id := rest[0].startDrain(x, nil)
 		tc.Eventually(10*time.Second, "the other session has moved", func() bool { return rest[0].owner("other") != x })
 		if rest[0].owner("slow") != x {
 			t.Error("the slow migration finished too early")
 		}
 
-		rest[0].mustEnd(id, done)
+		rest[0].waitForPlanState(id, done)
 		if rest[0].owner("slow") != rest[1] {
 			t.Error("the session is not where it was sent")
 		}
@@ -113,14 +122,14 @@ func TestDrainOfATargetWhoseSourceDied(t *testing.T) {
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		leader, x := tc.Leader(), tc.Follower()
 		y := tc.Running(x, leader)[0]
-		x.session("a", 1, 400)
+		x.createSession("a", 1, 400)
 		if err := x.svc.StartMigration(t.Context(), "t/a", y.ID, 40<<10, 10*time.Minute); err != nil {
 			t.Fatal(err)
 		}
 
 		time.Sleep(time.Second)
 		x.Crash()
-		leader.mustEnd(leader.drain(y, nil), done)
+		leader.waitForPlanState(leader.startDrain(y, nil), done)
 		if o := leader.owner("a"); o == x || o == y {
 			t.Errorf("the session is at node %d", o.Index)
 		}
@@ -134,18 +143,18 @@ func TestDrainWithUnreachableTarget(t *testing.T) {
 		leader, x := tc.Leader(), tc.Follower()
 		rest := tc.Running(leader, x)
 		for i := range 9 {
-			x.session(fmt.Sprint("s", i), 10+i, 20)
+			x.createSession(fmt.Sprint("s", i), 10+i, 20)
 		}
 
 		tc.Net.SetCut(x.Index, rest[0].Index, true)
 		tc.Net.SetCut(rest[0].Index, x.Index, true)
-		id := leader.drain(x, nil)
+		id := leader.startDrain(x, nil)
 		if !slices.ContainsFunc(leader.runner.plan(id).GetSteps(),
 			func(s *kvtierv1.PlanStep) bool { return s.GetKind() == moveKind && idOf(s.GetTo()) == rest[0].ID }) {
 			t.Fatal("no step uses the unreachable target")
 		}
 
-		p := leader.mustEnd(id, done)
+		p := leader.waitForPlanState(id, done)
 		t.Logf("%v: %q", time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs())*time.Millisecond, p.GetReason())
 		for i := range 9 {
 			if o := leader.owner(fmt.Sprint("s", i)); o == x || o == rest[0] {
@@ -160,7 +169,7 @@ func TestDrainWithBlockedTakeover(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		leader, x := tc.Leader(), tc.Follower()
-		x.session("a", 1, 400)
+		x.createSession("a", 1, 400)
 		y := tc.Running(x, leader)[0]
 		if err := x.svc.StartMigration(t.Context(), "t/a", y.ID, 40<<10, 10*time.Minute); err != nil {
 			t.Fatal(err)
@@ -176,7 +185,7 @@ func TestDrainWithBlockedTakeover(t *testing.T) {
 		}
 
 		x.Crash()
-		p := leader.mustEnd(leader.drain(y, nil), failed)
+		p := leader.waitForPlanState(leader.startDrain(y, nil), failed)
 		if !strings.Contains(p.GetReason(), "cannot take over 1 session") {
 			t.Errorf("the drain ended with %q", p.GetReason())
 		}

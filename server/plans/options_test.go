@@ -20,9 +20,12 @@ func TestUpdateRunningDrain(t *testing.T) {
 		rest := tc.Running(x)
 		x.put(3, 1000)
 		start := time.Now()
-		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 600_000}) // takes 200 s
+		id := rest[0].startDrain(
+			x,
+			&kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 600_000},
+		) // takes 200 s
 		time.Sleep(10 * time.Second)
-		again := rest[1].drain(x, nil)
+		again := rest[1].startDrain(x, nil)
 		if string(again) != string(id) ||
 			rest[0].runner.plan(id).GetOptions().GetNodeBytesPerSecond() != 20<<10 {
 			t.Errorf("a request without options changed the plan: %v", rest[0].runner.plan(id))
@@ -33,8 +36,8 @@ func TestUpdateRunningDrain(t *testing.T) {
 			t.Errorf("a deadline that has passed: %v", err)
 		}
 
-		rest[1].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
-		p := rest[0].mustEnd(id, done)
+		rest[1].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
+		p := rest[0].waitForPlanState(id, done)
 		if o := p.GetOptions(); o.GetDeadlineMs() != 600_000 || o.GetNodeBytesPerSecond() != 1<<20 {
 			t.Errorf("got options %v, want the old deadline and the new rate", o)
 		}
@@ -51,7 +54,7 @@ func TestEnableDropColdDuringDrain(t *testing.T) {
 		rest := tc.Running(x)
 		x.put(3, 1000)
 		time.Sleep(2 * time.Minute)
-		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
+		id := rest[0].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
 		time.Sleep(10 * time.Second)
 		_, err := rest[0].runner.Drain(context.Background(), x.ID, nil, &kvtierv1.PlanOptions{DropCold: true},
 			"operator")
@@ -60,7 +63,7 @@ func TestEnableDropColdDuringDrain(t *testing.T) {
 		}
 
 		start := time.Now()
-		p := rest[0].mustEnd(id, done)
+		p := rest[0].waitForPlanState(id, done)
 		if took := time.Since(start); took > 10*time.Second ||
 			rest[0].countHeld(3, 1000)+rest[1].countHeld(3, 1000) == 1000 {
 			t.Errorf("the drain took %v: %v", took, p.GetReason())
@@ -77,16 +80,16 @@ func TestUpdateDrainAfterLeaderChange(t *testing.T) {
 		x := tc.Follower()
 		rest := tc.Running(x, leader)
 		x.put(3, 1000)
-		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 19 << 10})
+		id := rest[0].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 19 << 10})
 		time.Sleep(5 * time.Second)
-		rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
+		rest[0].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
 		time.Sleep(5 * time.Second)
 		leader.Crash()
 		tc.Leader()
 		time.Sleep(5 * time.Second)
 		start := time.Now()
-		rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
-		rest[0].mustEnd(id, done)
+		rest[0].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
+		rest[0].waitForPlanState(id, done)
 		if took := time.Since(start); took > 20*time.Second {
 			t.Errorf("a drain whose limit was raised took another %v", took)
 		}
@@ -101,16 +104,16 @@ func TestDrainOfANodeThatWentDown(t *testing.T) {
 		x := tc.Follower()
 		rest := tc.Running(x)
 		x.put(3, 300)
-		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
+		id := rest[0].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
 		time.Sleep(time.Second)
 		x.Crash()
 		tc.Eventually(20*time.Second, "the node is recorded as down",
 			func() bool { return rest[0].StateOf(x.ID) == nodeDown })
-		if again := rest[0].drain(x, &kvtierv1.PlanOptions{}); !bytes.Equal(again, id) {
+		if again := rest[0].startDrain(x, &kvtierv1.PlanOptions{}); !bytes.Equal(again, id) {
 			t.Errorf("plan %x, want %x", again, id)
 		}
 		x.Start()
-		rest[0].mustEnd(id, done)
+		rest[0].waitForPlanState(id, done)
 	})
 }
 
@@ -125,7 +128,10 @@ func TestDropColdOfALongDrain(t *testing.T) {
 		x.put(3, 3000)
 		time.Sleep(20 * time.Second) // wait for write-back
 		p := y.waitForPlan(
-			y.drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 25_000, NodeBytesPerSecond: 30 * pageBytes}),
+			y.startDrain(
+				x,
+				&kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 25_000, NodeBytesPerSecond: 30 * pageBytes},
+			),
 			10*time.Minute,
 		)
 		if p.GetState() != failed || !strings.Contains(p.GetReason(), "room") {

@@ -85,8 +85,8 @@ func TestTwoDrainsKeepOneLimit(t *testing.T) {
 		b := tc.Running(a, tc.Leader())[0]
 		rest := tc.Running(a, b)
 		for i := range 8 {
-			a.session(fmt.Sprint("a", i), 100+i, 120)
-			b.session(fmt.Sprint("b", i), 200+i, 80)
+			a.createSession(fmt.Sprint("a", i), 100+i, 120)
+			b.createSession(fmt.Sprint("b", i), 200+i, 80)
 		}
 
 		a.put(3, 500)
@@ -94,8 +94,8 @@ func TestTwoDrainsKeepOneLimit(t *testing.T) {
 		const limit = 200 << 10
 		f := newTrafficMeter(rest)
 		o := &kvtierv1.PlanOptions{TotalBytesPerSecond: limit}
-		first := rest[0].drain(a, o)
-		second := rest[1].drain(b, o)
+		first := rest[0].startDrain(a, o)
+		second := rest[1].startDrain(b, o)
 		ended := func(id []byte) bool {
 			p := rest[0].runner.plan(id)
 			return p.GetState() == done || p.GetState() == failed
@@ -109,7 +109,7 @@ func TestTwoDrainsKeepOneLimit(t *testing.T) {
 		f.sampleUntil(tc, "both are drained", func() bool { return ended(first) && ended(second) })
 		f.checkLimit(t, "two drains", -1, limit)
 		for _, id := range [][]byte{first, second} {
-			rest[0].mustEnd(id, done)
+			rest[0].waitForPlanState(id, done)
 		}
 	})
 }
@@ -122,8 +122,8 @@ func TestTwoDrainsToOneNode(t *testing.T) {
 		rest := tc.Running(target)
 		a, b := rest[0], rest[1]
 		for i := range 4 {
-			a.session(fmt.Sprint("a", i), 100+i, 60)
-			b.session(fmt.Sprint("b", i), 200+i, 60)
+			a.createSession(fmt.Sprint("a", i), 100+i, 60)
+			b.createSession(fmt.Sprint("b", i), 200+i, 60)
 		}
 
 		a.put(3, 200)
@@ -131,8 +131,8 @@ func TestTwoDrainsToOneNode(t *testing.T) {
 		const limit = 100 << 10
 		f := newTrafficMeter([]*testNode{target})
 		o := &kvtierv1.PlanOptions{NodeBytesPerSecond: limit}
-		first := target.drain(a, o)
-		second := target.drain(b, o)
+		first := target.startDrain(a, o)
+		second := target.startDrain(b, o)
 		f.sampleUntil(tc, "both are drained", func() bool {
 			return target.runner.plan(first).GetState() == done && target.runner.plan(second).GetState() == done
 		})
@@ -155,7 +155,7 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 		var names []string
 		for i := range 8 {
 			names = append(names, fmt.Sprint("s", i))
-			x.session(names[i], 100+i, 100)
+			x.createSession(names[i], 100+i, 100)
 		}
 
 		x.put(3, 300)
@@ -178,12 +178,11 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 		})
 
 		f.checkLimit(t, "migrations", -1, limit)
-		id := rest[0].drain(x, nil)
+		id := rest[0].startDrain(x, nil)
 		f.sampleUntil(tc, "the drain to finish", func() bool { return rest[0].runner.plan(id).GetState() == done })
 		f.checkLimit(t, "migrations and a drain", -1, limit)
 		rate := tc.Nodes[0].Cluster.RateLimiter().ChunkBytes(1 << 30)
-		if x.Cluster.RateLimiter().ChunkBytes(1<<30) != limit/10 ||
-			(tc.Nodes[0] != x && rate != 1<<30) {
+		if x.Cluster.RateLimiter().ChunkBytes(1<<30) != limit/10 || (tc.Nodes[0] != x && rate != 1<<30) {
 			t.Errorf("want small chunks only on the limited node; node 0 uses %d bytes", rate)
 		}
 	})

@@ -13,15 +13,16 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// startSlowRebalance puts twelve sessions on one node and starts a throttled rebalance.
-func startSlowRebalance(tc *testCluster, x, via *testNode) (id []byte, steps []*kvtierv1.PlanStep) {
+// startSlowRebalance puts twelve sessions on one node and starts a throttled rebalance through via.
+// It returns once the first session has moved.
+func startSlowRebalance(tc *testCluster, overloaded, via *testNode) (id []byte, steps []*kvtierv1.PlanStep) {
 	tc.T.Helper()
 	for i := range 12 {
-		x.session(fmt.Sprint("s", i), 10+i, 20)
+		overloaded.createSession(fmt.Sprint("s", i), 10+i, 20)
 	}
 
 	plan, err := via.runner.ProposeRebalance(tc.T.Context(),
-		&kvtierv1.PlanRebalanceRequest{WeightBytes: 1, Options: slow})
+		&kvtierv1.PlanRebalanceRequest{WeightBytes: 1, Options: throttled})
 	if err != nil || len(plan.GetSteps()) < 6 {
 		tc.T.Fatalf("ProposeRebalance: got %d steps, %v; want at least 6", len(plan.GetSteps()), err)
 	}
@@ -30,7 +31,7 @@ func startSlowRebalance(tc *testCluster, x, via *testNode) (id []byte, steps []*
 		steps = append(steps, s.GetStep())
 	}
 
-	if id, err = via.runner.Apply(tc.T.Context(), steps, slow, "operator"); err != nil {
+	if id, err = via.runner.Apply(tc.T.Context(), steps, throttled, "operator"); err != nil {
 		tc.T.Fatal(err)
 	}
 
@@ -41,8 +42,8 @@ func startSlowRebalance(tc *testCluster, x, via *testNode) (id []byte, steps []*
 	return id, steps
 }
 
-// waitStable waits until no session is migrating and every owner can read its blocks.
-func waitStable(tc *testCluster, via *testNode) {
+// waitForMigrationsToEnd waits until no session is migrating and every owner can read its blocks.
+func waitForMigrationsToEnd(tc *testCluster, via *testNode) {
 	tc.T.Helper()
 	tc.Eventually(20*time.Second, "all migrations to end", func() bool {
 		ok := true
@@ -62,9 +63,9 @@ func waitStable(tc *testCluster, via *testNode) {
 func TestRebalanceIsCancelled(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		id, steps := startSlowRebalance(tc, x, rest[0])
+		overloaded := tc.Follower()
+		rest := tc.Running(overloaded)
+		id, steps := startSlowRebalance(tc, overloaded, rest[0])
 		all, err := rest[0].runner.List(t.Context(), false)
 		if err != nil || len(all) != 1 || all[0].GetRecord().GetMigratedSessions() == 0 ||
 			len(all[0].GetRecord().GetSteps()) != 0 {
@@ -75,8 +76,10 @@ func TestRebalanceIsCancelled(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		p := rest[0].mustEnd(id, cancelled)
-		waitStable(tc, rest[0])
+		p := rest[0].waitForPlanState(id, cancelled)
+		waitForMigrationsToEnd(tc, rest[0])
+
+		// Finished steps have moved their sessions, and skipped ones have not.
 		moved := 0
 		for i, s := range p.GetSteps() {
 			current, _ := rest[0].runner.session(s.GetSession())
@@ -97,6 +100,7 @@ func TestRebalanceIsCancelled(t *testing.T) {
 			t.Errorf("running plans after the cancellation: %v, %v", all, err)
 		}
 
+		// The next plan has at most the remaining steps.
 		again, err := rest[0].runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
 		if n := len(again.GetSteps()); err != nil || n == 0 || n > len(steps)-moved {
 			t.Errorf("the next plan has %d steps, after %d of %d: %v", n, moved, len(steps), err)
@@ -110,7 +114,7 @@ func TestRebalanceIsCancelledDuringFailover(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		leader, source := tc.Leader(), tc.Follower()
 		target := tc.Running(source, leader)[0]
-		source.session("s", 10, 100)
+		source.createSession("s", 10, 100)
 
 		migrating := func() (found bool) {
 			source.runner.eachSession(func(s *dirstate.Session, _ int64) {
@@ -119,7 +123,7 @@ func TestRebalanceIsCancelledDuringFailover(t *testing.T) {
 			return found
 		}
 		step := &kvtierv1.PlanStep{Kind: moveKind, Session: "t/s", From: source.ID[:], To: target.ID[:], Epoch: 1}
-		id, err := source.runner.Apply(t.Context(), []*kvtierv1.PlanStep{step}, slow, "operator")
+		id, err := source.runner.Apply(t.Context(), []*kvtierv1.PlanStep{step}, throttled, "operator")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -141,9 +145,9 @@ func TestRebalanceIsCancelledDuringFailover(t *testing.T) {
 func TestLeaderDiesDuringRebalance(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 5, func(t *testing.T, tc *testCluster) {
-		leader, x := tc.Leader(), tc.Follower()
-		rest := tc.Running(x, leader)
-		id, steps := startSlowRebalance(tc, x, rest[0])
+		leader, overloaded := tc.Leader(), tc.Follower()
+		rest := tc.Running(overloaded, leader)
+		id, steps := startSlowRebalance(tc, overloaded, rest[0])
 		leader.Crash()
 		p := rest[0].waitForPlan(id, 10*time.Minute)
 		for i, s := range p.GetSteps() {
@@ -151,8 +155,9 @@ func TestLeaderDiesDuringRebalance(t *testing.T) {
 			to := idOf(steps[i].GetTo())
 
 			// Only steps that target the failed node may fail.
-			if (s.GetState() == stepDone && (current.owner != to || current.epoch != 2)) ||
-				(s.GetState() != stepDone && to != leader.ID) {
+			finished := s.GetState() == stepDone
+			movedOnce := current.owner == to && current.epoch == 2
+			if (finished && !movedOnce) || (!finished && to != leader.ID) {
 				t.Errorf("step %d is %v (%s), the session at node %d since epoch %d",
 					i, s.GetState(), s.GetReason(), current.owner[0]-1, current.epoch)
 			}
@@ -161,7 +166,7 @@ func TestLeaderDiesDuringRebalance(t *testing.T) {
 		leader.Start()
 		tc.Eventually(30*time.Second, "the node to rejoin",
 			func() bool { return rest[0].StateOf(leader.ID) == nodeUp && rest[0].Cluster.Reachable(leader.ID) })
-		waitStable(tc, rest[0])
+		waitForMigrationsToEnd(tc, rest[0])
 	})
 }
 
@@ -169,9 +174,9 @@ func TestLeaderDiesDuringRebalance(t *testing.T) {
 func TestPlanPauses(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		id, steps := startSlowRebalance(tc, x, tc.Leader())
+		overloaded := tc.Follower()
+		rest := tc.Running(overloaded)
+		id, steps := startSlowRebalance(tc, overloaded, tc.Leader())
 		var victim *testNode
 		for _, s := range tc.Leader().runner.plan(id).GetSteps() {
 			if to := tc.Nodes[s.GetTo()[0]-1]; !dirstate.StepEnded(s) && to != tc.Leader() {
@@ -188,8 +193,7 @@ func TestPlanPauses(t *testing.T) {
 			func() bool { return tc.Leader().runner.plan(id).GetState() == paused })
 		name := fmt.Sprint("node", victim.Index)
 		st, err := tc.Leader().runner.Status(context.Background(), id)
-		if err != nil ||
-			st.GetRecord().GetReason() != "target node "+name+" is down" {
+		if err != nil || st.GetRecord().GetReason() != "target node "+name+" is down" {
 			t.Errorf("got reason %q, %v; want it to name the failed target", st.GetRecord().GetReason(), err)
 		}
 
@@ -202,7 +206,7 @@ func TestPlanPauses(t *testing.T) {
 				t.Errorf("step %d is %v: %s", i, s.GetState(), s.GetReason())
 			}
 		}
-		waitStable(tc, rest[0])
+		waitForMigrationsToEnd(tc, rest[0])
 	})
 }
 
@@ -212,7 +216,7 @@ func TestDriverIgnoresItsEarlierMigration(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		leader := tc.Leader()
 		rest := tc.Running(leader)
-		leader.session("a", 1, 100)
+		leader.createSession("a", 1, 100)
 		if err := leader.svc.StartMigration(t.Context(), "t/a", rest[0].ID, 0, time.Minute); err != nil {
 			t.Fatal(err)
 		}
@@ -229,12 +233,12 @@ func TestDriverIgnoresItsEarlierMigration(t *testing.T) {
 				To:      rest[1].ID[:],
 				Bytes:   100 * pageBytes,
 			},
-		}, slow, "operator")
+		}, throttled, "operator")
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		p := leader.mustEnd(id, done)
+		p := leader.waitForPlanState(id, done)
 		if s := p.GetSteps()[0]; s.GetState() != stepDone || s.GetDoneBytes() == 0 || leader.owner("a") != rest[1] {
 			t.Errorf("the step ended %v (%s), %d bytes; the session is at node %d",
 				s.GetState(), s.GetReason(), s.GetDoneBytes(), leader.owner("a").Index)
@@ -246,10 +250,10 @@ func TestDriverIgnoresItsEarlierMigration(t *testing.T) {
 func TestPlanOmitsUnresponsiveNode(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
+		overloaded := tc.Follower()
+		rest := tc.Running(overloaded)
 		for i := range 12 {
-			x.session(fmt.Sprint("s", i), 10+i, 20)
+			overloaded.createSession(fmt.Sprint("s", i), 10+i, 20)
 		}
 
 		via, silent := rest[0], rest[1]
@@ -279,14 +283,14 @@ func TestPlanOmitsUnresponsiveNode(t *testing.T) {
 func TestRebalanceConverges(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
+		overloaded := tc.Follower()
 		for i := range 12 {
-			x.session(fmt.Sprint("s", i), 10+i, 20)
+			overloaded.createSession(fmt.Sprint("s", i), 10+i, 20)
 		}
-		x.put(100, 240)
+		overloaded.put(100, 240)
 
 		plan := func() (steps []*kvtierv1.PlanStep) {
-			proposal, err := x.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{})
+			proposal, err := overloaded.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -297,11 +301,11 @@ func TestRebalanceConverges(t *testing.T) {
 		}
 
 		steps := plan()
-		id, err := x.runner.Apply(t.Context(), steps, nil, "operator")
+		id, err := overloaded.runner.Apply(t.Context(), steps, nil, "operator")
 		if err != nil || len(steps) != 8 {
 			t.Fatalf("%d steps, want 8: %v", len(steps), err)
 		}
-		x.mustEnd(id, done)
+		overloaded.waitForPlanState(id, done)
 		for _, wait := range []time.Duration{0, 3 * time.Minute} {
 			time.Sleep(wait)
 			if again := plan(); len(again) != 0 {

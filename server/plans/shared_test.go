@@ -15,8 +15,9 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// grow opens a session with the first blocks of chain c and appends n blocks of another chain.
-func (m *testNode) grow(name string, c, first, suffixChain, n int) {
+// createWithPrefix opens a session whose chain is the first blocks of chain c, followed by n blocks
+// of suffixChain. It stores only the suffix, and appends whatever the session lacks.
+func (m *testNode) createWithPrefix(name string, c, first, suffixChain, n int) {
 	m.tc.T.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
@@ -44,6 +45,7 @@ func (m *testNode) grow(name string, c, first, suffixChain, n int) {
 	}
 }
 
+// fork creates the session fork from the first blocks of session name.
 func (m *testNode) fork(name, fork string, blocks uint64) {
 	m.tc.T.Helper()
 	m.tc.Eventually(10*time.Second, "the append to be applied", func() (existing bool) {
@@ -75,15 +77,15 @@ func (m *testNode) sessionBytes() (sum int64) {
 
 // createForks creates sessions with 300 shared and 130 unshared blocks.
 func createForks(x *testNode) (blocks int64) {
-	x.session("a", 1, 300)
+	x.createSession("a", 1, 300)
 	for i, fork := range []string{"b", "c", "d", "e"} {
 		x.fork("a", fork, 300)
-		x.grow(fork, 1, 300, 10+i, 20)
+		x.createWithPrefix(fork, 1, 300, 10+i, 20)
 	}
 	x.fork("b", "f", 310) // 300 of a, and 10 of b
 	x.fork("a", "g", 100)
-	x.grow("g", 1, 100, 20, 30)
-	x.grow("h", 1, 200, 21, 20) // same prefix, but not a fork
+	x.createWithPrefix("g", 1, 100, 20, 30)
+	x.createWithPrefix("h", 1, 200, 21, 20) // same prefix, but not a fork
 	time.Sleep(5 * time.Second)
 	return 300 + 4*20 + 30 + 20
 }
@@ -92,24 +94,25 @@ func createForks(x *testNode) (blocks int64) {
 func TestDrainOfForks(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		y := tc.Running(x)[0]
-		want := createForks(x) * pageBytes
-		if got := x.sessionBytes(); got != want {
+		source := tc.Follower()
+		target := tc.Running(source)[0]
+		want := createForks(source) * pageBytes
+		if got := source.sessionBytes(); got != want {
 			t.Errorf("sessions have %d bytes, want %d", got, want)
 		}
 
-		plan, err := y.runner.ProposeDrain(t.Context(), x.ID, nil)
+		plan, err := target.runner.ProposeDrain(t.Context(), source.ID, nil)
 		if err != nil || int64(plan.GetBytes()) != want || len(plan.GetSteps()) != 8 {
 			t.Errorf("a plan of %d bytes, want %d: %v, %v", plan.GetBytes(), want, plan, err)
 		}
 
-		before := y.Tiers.Metrics().RemoteBytes
-		y.mustEnd(y.drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20}), done) // one session after another
-		if got := y.Tiers.Metrics().RemoteBytes - before; got != want {
+		// The rate limit makes the sessions migrate one after another.
+		before := target.Tiers.Metrics().RemoteBytes
+		target.waitForPlanState(target.startDrain(source, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20}), done)
+		if got := target.Tiers.Metrics().RemoteBytes - before; got != want {
 			t.Errorf("%d bytes were copied, want %d", got, want)
 		}
-		if got := y.sessionBytes(); got != want {
+		if got := target.sessionBytes(); got != want {
 			t.Errorf("sessions have %d bytes when they have moved, want %d", got, want)
 		}
 	})
@@ -119,17 +122,17 @@ func TestDrainOfForks(t *testing.T) {
 func TestRebalanceOfForks(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		y := tc.Running(x)[0]
-		y.session("y0", 1, 100)
-		y.grow("y1", 1, 100, 30, 10)
+		source := tc.Follower()
+		target := tc.Running(source)[0]
+		target.createSession("y0", 1, 100)
+		target.createWithPrefix("y1", 1, 100, 30, 10)
 		for i := range 8 {
-			x.write(1, 0, 100)
-			x.grow("x"+string(rune('0'+i)), 1, 100, 40+i, 50)
+			source.write(1, 0, 100)
+			source.createWithPrefix("x"+string(rune('0'+i)), 1, 100, 40+i, 50)
 		}
 
 		time.Sleep(5 * time.Second)
-		plan, err := y.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
+		plan, err := target.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
 		if err != nil || len(plan.GetSteps()) == 0 {
 			t.Fatalf("ProposeRebalance = %v, %v; want at least one step", plan, err)
 		}
@@ -142,27 +145,26 @@ func TestRebalanceOfForks(t *testing.T) {
 			}
 		}
 
-		before := y.Tiers.Metrics().RemoteBytes
-		id, err := y.runner.Apply(t.Context(), steps, slow, "operator")
+		before := target.Tiers.Metrics().RemoteBytes
+		id, err := target.runner.Apply(t.Context(), steps, throttled, "operator")
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		y.mustEnd(id, done)
-		if got := y.Tiers.Metrics().RemoteBytes - before; got != int64(plan.GetBytes()) {
+		target.waitForPlanState(id, done)
+		if got := target.Tiers.Metrics().RemoteBytes - before; got != int64(plan.GetBytes()) {
 			t.Errorf("%d bytes were copied, the plan said %d", got, plan.GetBytes())
 		}
-		again, err := y.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
-		if err != nil ||
-			len(again.GetSteps()) != 0 {
+		again, err := target.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
+		if err != nil || len(again.GetSteps()) != 0 {
 			t.Errorf("the next plan: %v, %v", again, err)
 		}
 	})
 }
 
-// shareAll returns the planner input and the report for sessions with the given chains of one-byte
+// usageOfChains returns the planner input and the report for sessions with the given chains of one-byte
 // blocks.
-func shareAll(chains [][]paging.BlockHash) (*placement.Usage, []*kvtierv1.SharedRun) {
+func usageOfChains(chains [][]paging.BlockHash) (*placement.Usage, []*kvtierv1.SharedRun) {
 	c := &placement.Chains{}
 	node := placement.NodeID{1}
 	u := &placement.Usage{Nodes: []placement.NodeUsage{{ID: node}}}
@@ -182,11 +184,13 @@ func shareAll(chains [][]paging.BlockHash) (*placement.Usage, []*kvtierv1.Shared
 // The report always fits in one message. Omitted runs count once per session.
 func TestSharedRunReportIsBounded(t *testing.T) {
 	var families, generations [][]paging.BlockHash
+
+	// Many groups of four identical sessions exceed the limit on runs.
 	for i := range 2 * maxSharing {
 		families = append(families, chain(i/4, 10))
 	}
 
-	u, report := shareAll(families)
+	u, report := usageOfChains(families)
 	for _, x := range report { // as large as they can be
 		x.HbmBytes = 1 << 48
 		x.RamBytes = 1 << 48
@@ -211,13 +215,14 @@ func TestSharedRunReportIsBounded(t *testing.T) {
 		t.Errorf("got %d sessions with shared runs, want %d", sharing, maxSharing)
 	}
 
-	for i := range 100 { // each extends the previous one
+	// Sessions that each extend the previous one exceed the limit on depth.
+	for i := range 100 {
 		generations = append(generations, chain(1, i+1))
 	}
 
-	u, _ = shareAll(generations)
+	u, _ = usageOfChains(generations)
 	if last := u.Sessions[99]; len(last.Shared) != maxSharedDepth || last.Bytes.Sum() != 100-maxSharedDepth {
 		t.Errorf("the last of 100 generations has %d runs, and %d unshared blocks", len(last.Shared), last.Bytes.Sum())
 	}
-	applyShared(u, map[placement.NodeID][]*kvtierv1.SharedRun{{1}: {{Before: 7}}}) // malformed
+	applyShared(u, map[placement.NodeID][]*kvtierv1.SharedRun{{1}: {{Before: 7}}}) // a malformed report must not panic
 }

@@ -9,8 +9,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// commits reports whether a proposal succeeds within the timeout.
-func (m *testNode) commits(within time.Duration) bool {
+// canCommit reports whether a proposal succeeds within the timeout.
+func (m *testNode) canCommit(within time.Duration) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), within)
 	defer cancel()
 	return m.Cluster.Directory().Audit(ctx, "test", "looked", "", "") == nil
@@ -21,12 +21,12 @@ func (tc *testCluster) stopDrained(nodes ...*testNode) {
 	tc.T.Helper()
 	rest := tc.Running(nodes...)
 	leader, _ := rest[0].Cluster.Directory().Leader()
-	for _, x := range nodes {
-		x.Crash()
+	for _, drained := range nodes {
+		drained.Crash()
 	}
 
 	for _, m := range rest {
-		if !m.commits(time.Second) {
+		if !m.canCommit(time.Second) {
 			tc.T.Errorf("node %d: cannot commit after the drained nodes stopped", m.Index)
 		}
 		if current, ok := m.Cluster.Directory().Leader(); !ok || current != leader {
@@ -39,23 +39,27 @@ func (tc *testCluster) stopDrained(nodes ...*testNode) {
 func TestDrainedLeaderHandsOverVote(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
-		x := tc.Leader()
-		if !x.Cluster.Directory().Status().Voter {
+		drained := tc.Leader()
+		if !drained.Cluster.Directory().Status().Voter {
 			t.Fatal("the leader has no vote")
 		}
 
-		rest := tc.Running(x)
-		rest[0].mustEnd(rest[0].drain(x, nil), done)
+		rest := tc.Running(drained)
+		rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
 		tc.Eventually(10*time.Second, "another node has its vote", func() bool {
 			s := rest[0].Cluster.Directory().Status()
-			return s.Voters == 3 && !x.Cluster.Directory().Status().Voter
+			return s.Voters == 3 && !drained.Cluster.Directory().Status().Voter
 		})
 
-		tc.stopDrained(x)
-		x.Start()
-		tc.Eventually(20*time.Second, "the node is seen again", func() bool { return rest[0].Cluster.Reachable(x.ID) })
+		tc.stopDrained(drained)
+		drained.Start()
+		tc.Eventually(
+			20*time.Second,
+			"the node is seen again",
+			func() bool { return rest[0].Cluster.Reachable(drained.ID) },
+		)
 		time.Sleep(15 * time.Second)
-		if s := x.Cluster.Directory().Status(); s.Voter {
+		if s := drained.Cluster.Directory().Status(); s.Voter {
 			t.Error("a drained node that is back has a vote again")
 		}
 	})
@@ -65,12 +69,12 @@ func TestDrainedLeaderHandsOverVote(t *testing.T) {
 func TestDrainOfTheOnlyVoter(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		x := tc.Leader()
-		rest := tc.Running(x)
-		x.session("a", 1, 40)
-		x.put(3, 100)
-		rest[0].mustEnd(rest[0].drain(x, nil), done)
-		tc.stopDrained(x)
+		drained := tc.Leader()
+		rest := tc.Running(drained)
+		drained.createSession("a", 1, 40)
+		drained.put(3, 100)
+		rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
+		tc.stopDrained(drained)
 		for c, n := range map[int]int{1: 40, 3: 100} {
 			if got := rest[0].fetch(c, n); got != n {
 				t.Errorf("%d of %d blocks of chain %d", got, n, c)
@@ -83,15 +87,15 @@ func TestDrainOfTheOnlyVoter(t *testing.T) {
 func TestDrainOfTwoVotersAtOnce(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Leader()
-		y := tc.Running(x)[0]
-		last := tc.Running(x, y)[0]
-		one := last.drain(x, nil)
-		two := last.drain(y, nil)
-		last.mustEnd(one, done)
-		last.mustEnd(two, done)
-		tc.stopDrained(x, y)
-		for _, m := range []*testNode{x, y} {
+		drained := tc.Leader()
+		other := tc.Running(drained)[0]
+		last := tc.Running(drained, other)[0]
+		firstPlan := last.startDrain(drained, nil)
+		secondPlan := last.startDrain(other, nil)
+		last.waitForPlanState(firstPlan, done)
+		last.waitForPlanState(secondPlan, done)
+		tc.stopDrained(drained, other)
+		for _, m := range []*testNode{drained, other} {
 			m.Start()
 			if err := last.runner.Undrain(t.Context(), m.ID, "operator"); err != nil {
 				t.Fatal(err)
@@ -108,14 +112,14 @@ func TestDrainOfTwoVotersAtOnce(t *testing.T) {
 func TestDrainedVoterWithoutReplacement(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Leader()
-		rest := tc.Running(x)
-		rest[0].mustEnd(rest[0].drain(x, nil), done)
+		drained := tc.Leader()
+		rest := tc.Running(drained)
+		rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
 		if s := rest[0].Cluster.Directory().Status(); s.Voters != 3 {
 			t.Errorf("%d voters while all run", s.Voters)
 		}
 
-		tc.stopDrained(x)
+		tc.stopDrained(drained)
 		tc.Eventually(60*time.Second, "a single voter",
 			func() bool { return tc.Leader().Cluster.Directory().Status().Voters == 1 })
 	})
@@ -125,17 +129,17 @@ func TestDrainedVoterWithoutReplacement(t *testing.T) {
 func TestDrainWhileAnotherVoterIsDown(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		last, x := tc.Leader(), tc.Follower()
-		y := tc.Running(last, x)[0]
-		y.Crash()
-		tc.Eventually(time.Minute, "a node is down", func() bool { return last.StateOf(y.ID) == nodeDown })
-		last.mustEnd(last.drain(x, nil), done)
-		tc.stopDrained(x)
-		for _, m := range []*testNode{x, y} {
+		last, drained := tc.Leader(), tc.Follower()
+		other := tc.Running(last, drained)[0]
+		other.Crash()
+		tc.Eventually(time.Minute, "a node is down", func() bool { return last.StateOf(other.ID) == nodeDown })
+		last.waitForPlanState(last.startDrain(drained, nil), done)
+		tc.stopDrained(drained)
+		for _, m := range []*testNode{drained, other} {
 			m.Start()
 		}
 
-		if err := last.runner.Undrain(t.Context(), x.ID, "operator"); err != nil {
+		if err := last.runner.Undrain(t.Context(), drained.ID, "operator"); err != nil {
 			t.Fatal(err)
 		}
 
@@ -148,23 +152,22 @@ func TestDrainWhileAnotherVoterIsDown(t *testing.T) {
 func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		x := tc.Leader()
-		y := tc.Running(x)[0]
-		y.Raft.Hang(true)
+		drained := tc.Leader()
+		other := tc.Running(drained)[0]
+		other.Raft.Hang(true)
 		time.Sleep(5 * time.Second) // it does not answer the leader
-		defer y.Raft.Hang(false)
+		defer other.Raft.Hang(false)
 
-		id := x.drain(x, nil)
+		id := drained.startDrain(drained, nil)
 		time.Sleep(retireVoterTimeout / 2)
-		x.write(9, 0, 50)
-		p := x.mustEnd(id, done)
+		drained.write(9, 0, 50)
+		p := drained.waitForPlanState(id, done)
 		took := time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs()) * time.Millisecond
-		if took < retireVoterTimeout ||
-			!strings.Contains(p.GetReason(), "quorum") {
+		if took < retireVoterTimeout || !strings.Contains(p.GetReason(), "quorum") {
 			t.Errorf("the drain ended after %v: %q", took, p.GetReason())
 		}
 
-		if n := y.countHeld(9, 50); n != 50 {
+		if n := other.countHeld(9, 50); n != 50 {
 			t.Errorf("only %d of 50 blocks written during the wait were copied", n)
 		}
 	})
@@ -174,13 +177,13 @@ func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		x := tc.Leader()
-		y := tc.Running(x)[0]
-		y.Raft.Hang(true)
+		drained := tc.Leader()
+		other := tc.Running(drained)[0]
+		other.Raft.Hang(true)
 		time.Sleep(5 * time.Second)
-		defer y.Raft.Hang(false)
+		defer other.Raft.Hang(false)
 
-		p := x.mustEnd(x.drain(x, &kvtierv1.PlanOptions{DeadlineMs: 12_000}), done)
+		p := drained.waitForPlanState(drained.startDrain(drained, &kvtierv1.PlanOptions{DeadlineMs: 12_000}), done)
 		if !strings.Contains(p.GetReason(), "quorum") {
 			t.Errorf("the drain ended with %q", p.GetReason())
 		}
@@ -190,32 +193,32 @@ func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 // The vote still moves if the other node recovers during or after the final copy.
 func TestVoteTransferIsRetried(t *testing.T) {
 	t.Parallel()
-	for _, cut := range []bool{false, true} {
+	for _, partitioned := range []bool{false, true} {
 		withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-			x := tc.Leader()
-			y := tc.Running(x)[0]
-			y.Raft.Hang(true)
-			defer y.Raft.Hang(false)
+			drained := tc.Leader()
+			other := tc.Running(drained)[0]
+			other.Raft.Hang(true)
+			defer other.Raft.Hang(false)
 
 			time.Sleep(5 * time.Second)
-			id := x.drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 16 << 10})
+			id := drained.startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 16 << 10})
 			time.Sleep(retireVoterTimeout - time.Second)
-			x.write(1, 0, 40) // takes 10 s
-			tc.Net.Isolate(x.Index, 2, cut)
+			drained.write(1, 0, 40) // takes 10 s
+			tc.Net.Isolate(drained.Index, 2, partitioned)
 			time.Sleep(4 * time.Second)
 			tc.Net.Heal()
-			if cut {
+			if partitioned {
 				time.Sleep(retireVoterTimeout)
 			}
 
-			y.Raft.Hang(false)
-			if p := y.mustEnd(id, done); p.GetReason() != "" {
-				t.Errorf("cut %v: the drain ended with %q", cut, p.GetReason())
+			other.Raft.Hang(false)
+			if p := other.waitForPlanState(id, done); p.GetReason() != "" {
+				t.Errorf("cut %v: the drain ended with %q", partitioned, p.GetReason())
 			}
 
-			tc.stopDrained(x)
-			if n := y.countHeld(1, 40); n != 40 {
-				t.Errorf("cut %v: %d of 40 blocks were copied", cut, n)
+			tc.stopDrained(drained)
+			if n := other.countHeld(1, 40); n != 40 {
+				t.Errorf("cut %v: %d of 40 blocks were copied", partitioned, n)
 			}
 		})
 	}

@@ -77,11 +77,12 @@ func (p slowPeers) FetchRemote(
 // testNode is a Server over a real RAM tier that holds zero pages for packedHashes(testBlocks).
 type testNode struct {
 	Config
-	server *Server
-	slow   slowPeers
-	client kvtierv1.PagesServiceClient
+	server    *Server
+	slowPeers slowPeers
+	client    kvtierv1.PagesServiceClient
 }
 
+// must fails the test if err is not nil.
 func must(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
@@ -89,12 +90,13 @@ func must(t testing.TB, err error) {
 	}
 }
 
+// newTestNode starts a testNode on a Unix socket and connects a client to it.
 func newTestNode(t testing.TB) *testNode {
 	t.Helper()
 	cfg := config.Config{RAMBytes: 64 << 20, StagingBytes: 1 << 20, ShutdownTimeout: time.Second}.WithDefaults()
 	arena, err := ram.Open(t.Context(), ram.Config{BudgetBytes: int64(cfg.RAMBytes)})
 	must(t, err)
-	n := &testNode{slow: make(slowPeers)}
+	n := &testNode{slowPeers: make(slowPeers)}
 	n.Config = Config{
 		Admin:            kvtierv1.UnimplementedAdminServiceServer{},
 		Logger:           slog.New(slog.DiscardHandler),
@@ -108,7 +110,7 @@ func newTestNode(t testing.TB) *testNode {
 	n.RequestBytes = n.Accounts.NewLimiter(128 << 20)
 
 	n.Hierarchy, err = tier.Open(t.Context(),
-		tier.Config{Arena: arena, MaxPageBytes: arena.MaxPageBytes(), Peers: n.slow})
+		tier.Config{Arena: arena, MaxPageBytes: arena.MaxPageBytes(), Peers: n.slowPeers})
 	must(t, err)
 	n.Attachments = attach.NewManager(
 		attach.Options{
@@ -126,7 +128,7 @@ func newTestNode(t testing.TB) *testNode {
 
 	_, err = n.Hierarchy.RegisterNamespace(testNamespace)
 	must(t, err)
-	n.store(t, 0)
+	n.storeBlocks(t, 0)
 
 	n.Locator = &locate.Locator{Hierarchy: n.Hierarchy}
 	n.server = New(n.Config)
@@ -138,8 +140,8 @@ func newTestNode(t testing.TB) *testNode {
 	return n
 }
 
-// store replaces the node's blocks with pages of the given byte.
-func (n *testNode) store(t testing.TB, content byte) {
+// storeBlocks replaces the node's blocks with pages of the given byte.
+func (n *testNode) storeBlocks(t testing.TB, content byte) {
 	t.Helper()
 	hashes, err := paging.UnpackHashes(packedHashes(testBlocks))
 	must(t, err)
@@ -157,6 +159,7 @@ func (n *testNode) store(t testing.TB, content byte) {
 	}
 }
 
+// listen serves on another address until the test ends, and returns the bound address.
 func (n *testNode) listen(t testing.TB, network, address string) string {
 	t.Helper()
 	l, err := net.Listen(network, address)
@@ -188,15 +191,18 @@ func (n *testNode) attach(t testing.TB) (clientStream, []byte) {
 	return stream, m.GetWelcome().GetAttachment()
 }
 
+// awaitDetached waits until the node has no attachments.
 func (n *testNode) awaitDetached(t testing.TB) {
 	t.Helper()
 	testutil.Eventually(t, "the attachment is gone", func() bool { return len(n.Attachments.List()) == 0 })
 }
 
+// releaseMessage wraps r as a stream message.
 func releaseMessage(r *kvtierv1.ReleaseRequest) *kvtierv1.AttachRequest {
 	return &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: r}}
 }
 
+// send sends m with the given request ID. ID 0 asks for no response.
 func send(t testing.TB, s clientStream, id uint64, m *kvtierv1.AttachRequest) {
 	t.Helper()
 	m.RequestId = id
@@ -205,6 +211,7 @@ func send(t testing.TB, s clientStream, id uint64, m *kvtierv1.AttachRequest) {
 	}
 }
 
+// recv returns the next response or event of the stream.
 func recv(t testing.TB, s clientStream) *kvtierv1.AttachResponse {
 	t.Helper()
 	m, err := s.Recv()
@@ -214,12 +221,14 @@ func recv(t testing.TB, s clientStream) *kvtierv1.AttachResponse {
 	return m
 }
 
+// fetchMessage returns a stream message that fetches packed hashes from the test namespace.
 func fetchMessage(hashes []byte, timeout time.Duration) *kvtierv1.AttachRequest {
 	return &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Fetch{Fetch: &kvtierv1.FetchRequest{
 		NamespaceId: testNamespaceID(), BlockHashes: hashes, Timeout: durationpb.New(timeout),
 	}}}
 }
 
+// slowHashes returns two packed hashes, of which the first must come from slowPeers.
 func slowHashes() []byte {
 	b := packedHashes(2)
 	b[0] = 0xff
@@ -247,23 +256,27 @@ func TestStreamServesEachMessageType(t *testing.T) {
 		t.Errorf("second fetch: %v", second)
 	}
 
+	// A miss carries no lease or slots from the earlier hits.
 	send(t, s, 3, fetchMessage(packedHashes(65)[64*32:], 0))
 	if miss := recv(t, s).GetFetch(); miss.GetLeaseId() != 0 || len(miss.GetSlots()) != 0 || miss.GetLeaseTtl() != nil {
 		t.Errorf("miss after a hit: %v", miss)
 	}
 
+	// A renew reports the lease IDs that it does not know.
 	renew := &kvtierv1.RenewRequest{LeaseIds: []uint64{first.GetLeaseId(), 50}}
 	send(t, s, 4, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: renew}})
 	if got := recv(t, s).GetRenew().GetUnknown(); !slices.Equal(got, []uint64{50}) {
 		t.Errorf("renew: unknown %v, want [50]", got)
 	}
 
+	// A release without a request ID takes effect but gets no response.
 	send(t, s, 0, releaseMessage(&kvtierv1.ReleaseRequest{LeaseIds: []uint64{first.GetLeaseId()}}))
 	send(t, s, 5, releaseMessage(&kvtierv1.ReleaseRequest{LeaseIds: []uint64{second.GetLeaseId()}}))
 	if m := recv(t, s); m.GetRequestId() != 5 || m.GetRelease() == nil || node.Attachments.Stats().Leases != 0 {
 		t.Errorf("release: %v, want only a response to request 5 and no leases left", m)
 	}
 
+	// The adopt token of the first fetch leases the same pages again.
 	adopt := &kvtierv1.AdoptRequest{AdoptToken: first.GetAdoptToken()}
 	send(t, s, 6, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: adopt}})
 	adopted := recv(t, s).GetAdopt()
@@ -271,6 +284,7 @@ func TestStreamServesEachMessageType(t *testing.T) {
 		t.Errorf("adopt: %v", adopted)
 	}
 
+	// A release can wait for a fence, whose parameters are validated.
 	fenced := &kvtierv1.ReleaseRequest{
 		LeaseIds: []uint64{adopted.GetLeaseId()},
 		Wait:     &kvtierv1.Fence{Slot: 3, Value: 4},
@@ -297,6 +311,7 @@ func TestStreamServesEachMessageType(t *testing.T) {
 		}
 	}
 
+	// Invalid requests get an error and leave the stream open.
 	send(
 		t,
 		s,
@@ -328,7 +343,7 @@ func TestSlowFetchDoesNotBlockStream(t *testing.T) {
 	if m := recv(t, s); m.GetRequestId() != 3 {
 		t.Errorf("first response is for request %d, want 3", m.GetRequestId())
 	}
-	close(node.slow)
+	close(node.slowPeers)
 	if m := recv(t, s); m.GetRequestId() != 2 || m.GetFetch().GetUsableBlocks() != 2 {
 		t.Errorf("slow fetch: %v", m)
 	}
@@ -354,6 +369,7 @@ func TestSlowFetchesAreBoundedAndEndAtTheirTimeout(t *testing.T) {
 	}
 }
 
+// The stream delivers each kind of event: new extents, revocations, prefetch progress and shutdown.
 func TestStreamDeliversEvents(t *testing.T) {
 	node := newTestNode(t)
 	s, attachment := node.attach(t)
@@ -372,6 +388,7 @@ func TestStreamDeliversEvents(t *testing.T) {
 		t.Errorf("extents = %v, want RAM and staging", e)
 	}
 
+	// An overdue lease is revoked, and ends when the engine acknowledges that.
 	send(t, s, 2, fetchMessage(packedHashes(1), 0))
 	leases := []uint64{recv(t, s).GetFetch().GetLeaseId()}
 	node.Attachments.Sweep(time.Now().Add(time.Hour))
@@ -400,7 +417,7 @@ func TestStreamDeliversEvents(t *testing.T) {
 		t.Fatalf("prefetch: %v, %v", prefetch, err)
 	}
 
-	close(node.slow)
+	close(node.slowPeers)
 	if e := recv(t, s).GetPrefetch(); e.GetTicket() != prefetch.GetTicket() || len(e.GetReady()) != 4 || !e.GetDone() {
 		t.Errorf("progress: %v", e)
 	}

@@ -182,7 +182,7 @@ func TestStalledClientNeverSeesReusedSlots(t *testing.T) {
 	}
 
 	node.awaitUnpinned(t)
-	node.store(t, 0xff)
+	node.storeBlocks(t, 0xff)
 	defer socket.Conn.Close()
 
 	// Normally the node has closed the connection. It stays open if the writer blocked between two

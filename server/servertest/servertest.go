@@ -58,6 +58,7 @@ func Drivers() server.Drivers {
 	return server.Drivers{Devices: findDevices, HBM: d.openHBM, RAM: d.openRAM, NVMe: disks.OpenNVMe}
 }
 
+// findDevices returns the configured devices without probing any hardware.
 func findDevices(cfg config.Config) (devices attach.Devices, _ error) {
 	names, err := cfg.ParseDevices()
 	for _, name := range names {
@@ -66,6 +67,7 @@ func findDevices(cfg config.Config) (devices attach.Devices, _ error) {
 	return devices, err
 }
 
+// drivers remembers the HBM arenas it opened, so that RAM can be registered with them.
 type drivers struct{ hbm hbm.Arenas }
 
 // deviceTier is an HBM arena that owns its device.
@@ -166,12 +168,13 @@ func StartLoading(t testing.TB, cfg config.Config, drivers server.Drivers) *Node
 	// Writers with a short timeout would otherwise find the memory tiers smaller than configured.
 	testutil.Eventually(t, "the memory tiers reach their full size", func() bool {
 		m := s.Metrics()
-		return !growing(&m.RAM) && !growing(m.HBM)
+		return !isGrowing(&m.RAM) && !isGrowing(m.HBM)
 	})
 	return n
 }
 
-func growing(u *tier.Usage) bool {
+// isGrowing reports whether a memory tier is still being allocated and has not failed to grow.
+func isGrowing(u *tier.Usage) bool {
 	return u != nil && u.Growing && u.Reason == ""
 }
 

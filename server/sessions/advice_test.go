@@ -19,7 +19,7 @@ func TestDryRunEstimate(t *testing.T) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		const n = 500
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, n)
+		a.writeAndAppend("s", chainA, 0, n)
 		for _, x := range [][2]int{{0, 1}, {1, 0}} {
 			tc.Net.SetDelay(x[0], x[1], time.Millisecond)
 		}
@@ -58,11 +58,11 @@ func TestDryRunEstimate(t *testing.T) {
 		}
 
 		tc.awaitOwner("s", b)
-		if _, err := b.Tiers.Drop(tc.NamespaceID, chain(1, 0, n)); err != nil {
+		if _, err := b.Tiers.Drop(tc.NamespaceID, chain(chainA, 0, n)); err != nil {
 			t.Fatal(err)
 		}
 
-		b.mustMove("s", a)
+		b.mustMigrate("s", a)
 		tc.awaitOwner("s", a)
 		again := dryRun(0)
 		if again.GetMissingBlocks() != n || again.GetCopyTime().AsDuration() > time.Second ||

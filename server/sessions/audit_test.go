@@ -40,11 +40,10 @@ func TestRequesterIsAudited(t *testing.T) {
 		}
 
 		b.mustOpen("s", nil)
-		b.grow("s", 1, 0, 20)
+		b.writeAndAppend("s", chainA, 0, 20)
 		p, _, err := a.migrate("s", c,
 			func(r *kvtierv1.MigrateSessionRequest) { r.Requester, r.FollowsRequest = "maria", true })
-		if err != nil ||
-			p.GetOwner() == nil {
+		if err != nil || p.GetOwner() == nil {
 			t.Fatal(p, err)
 		}
 

@@ -22,7 +22,7 @@ func TestLeaderWithAWrongClock(t *testing.T) {
 				r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(time.Hour)}
 			})
 
-			a.grow("s", 1, 0, 10)
+			a.writeAndAppend("s", chainA, 0, 10)
 			tc.Eventually(time.Minute, "the node with the wrong clock leads", func() bool {
 				leader := tc.Leader()
 				if leader != wrong {

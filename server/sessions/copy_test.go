@@ -82,18 +82,18 @@ func TestForksMigrateTogether(t *testing.T) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		tc.Net.SetDelay(a.Index, b.Index, 5*time.Millisecond)
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 300)
+		a.writeAndAppend("s", chainA, 0, 300)
 		all := []string{"s", "f1", "f2", "f3"}
 		for i, fork := range all[1:] {
 			_, err := a.svc.Share(t.Context(), &kvtierv1.ShareSessionRequest{Tenant: "t", Session: "s", Fork: fork})
 			if err != nil {
 				t.Fatal(err)
 			}
-			a.grow(fork, 2+i, 300, 10)
+			a.writeAndAppend(fork, 2+i, 300, 10)
 		}
 
 		for _, s := range all {
-			a.begin(s, b, &kvtierv1.MigrateSessionRequest{})
+			a.startMigration(s, b, &kvtierv1.MigrateSessionRequest{})
 		}
 
 		var sent uint64

@@ -16,7 +16,7 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 10)
+		a.writeAndAppend("s", chainA, 0, 10)
 		b.mustOpen("own", nil)
 		b.cordon()
 
@@ -24,8 +24,7 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 			t.Errorf("a request on a draining node must be referred to the owner: %v", err)
 		}
 		_, err := b.open("new", nil)
-		if !errors.Is(err, paging.ErrUnavailable) ||
-			!strings.Contains(err.Error(), "drained") {
+		if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "drained") {
 			t.Errorf("open on a draining node: %v", err)
 		}
 		_, _, err = a.migrate("s", b, nil)
@@ -34,7 +33,7 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 			t.Errorf("migrate to a draining node: %v", err)
 		}
 
-		if _, err := b.append("own", 0, chain(2, 0, 1)); err != nil {
+		if _, err := b.append("own", 0, chain(chainB, 0, 1)); err != nil {
 			t.Errorf("append to an existing session: %v", err)
 		}
 		tc.awaitOwner("s", a)
@@ -51,8 +50,7 @@ func (m *testNode) cordon() {
 	}
 
 	r, err := m.Cluster.Directory().Propose(tc.T.Context(), draining)
-	if err != nil ||
-		r != kvtierv1.DirectoryResult_DIRECTORY_RESULT_OK {
+	if err != nil || r != kvtierv1.DirectoryResult_DIRECTORY_RESULT_OK {
 		tc.T.Fatalf("mark the node as draining: got %v, %v; want OK", r, err)
 	}
 

@@ -18,8 +18,8 @@ func TestFailpointIsFound(t *testing.T) {
 	for name, measure := range map[string]func(*testing.T) int{
 		"skip-target-check":   blocksAbsentAfterMove,
 		"skip-receive-verify": wrongPagesAfterMove,
-		"drop-freeze":         absentAfterLateAppend,
-		"drop-epoch-check":    staleAppends,
+		"drop-freeze":         countMissingAfterLateAppends,
+		"drop-epoch-check":    countAcceptedStaleAppends,
 		"lose-segment":        hashesLostByTakeOver,
 	} {
 		failpoint.Set()
@@ -40,9 +40,9 @@ func blocksAbsentAfterMove(t *testing.T) (n int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 100)
-		a.mustMove("s", b)
-		n = 100 - b.ReadLocal(chain(1, 0, 100))
+		a.writeAndAppend("s", chainA, 0, 100)
+		a.mustMigrate("s", b)
+		n = 100 - b.ReadLocal(chain(chainA, 0, 100))
 	})
 	return n
 }
@@ -51,9 +51,9 @@ func blocksAbsentAfterMove(t *testing.T) (n int) {
 func wrongPagesAfterMove(t *testing.T) (wrong int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
-		hashes := chain(1, 0, 100)
+		hashes := chain(chainA, 0, 100)
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 100)
+		a.writeAndAppend("s", chainA, 0, 100)
 		fetch := func(m *testNode) *tier.PinnedPages {
 			hold, err := m.Tiers.Fetch(t.Context(),
 				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes, Mode: tier.ModeSet})
@@ -69,7 +69,7 @@ func wrongPagesAfterMove(t *testing.T) (wrong int) {
 		}
 
 		hold.Release()
-		a.mustMove("s", b)
+		a.mustMigrate("s", b)
 		hold = fetch(b)
 		defer hold.Release()
 
@@ -87,8 +87,8 @@ func hashesLostByTakeOver(t *testing.T) (lost int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[2], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 600)
-		a.grow("s", 1, 600, 600) // a segment becomes full
+		a.writeAndAppend("s", chainA, 0, 600)
+		a.writeAndAppend("s", chainA, 600, 600) // a segment becomes full
 		a.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
 		lost = int(b.mustOpen("s", nil).GetLostBlocks())

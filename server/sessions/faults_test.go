@@ -53,29 +53,31 @@ func (s *stateHook) Handle(_ context.Context, r slog.Record) error {
 func (tc *testCluster) checkConverged(session string, taker *testNode, want []paging.BlockHash) *testNode {
 	tc.T.Helper()
 	var owner *testNode
+
+	// agreed reports whether all nodes name the same owner, which is either up or known to be down.
 	agreed := func() bool {
-		var x *testNode
+		var candidate *testNode
 		epoch := uint64(0)
 		for _, m := range tc.Nodes {
 			if !m.IsUp() {
 				continue
 			}
 
-			r := m.svc.records.get("t/" + session)
-			if r.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE ||
-				(epoch != 0 && (epoch != r.GetEpoch() || ownerOf(r) != x.ID)) {
+			record := m.svc.records.get("t/" + session)
+			if record.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE ||
+				(epoch != 0 && (epoch != record.GetEpoch() || ownerOf(record) != candidate.ID)) {
 				return false
 			}
 
-			epoch = r.GetEpoch()
+			epoch = record.GetEpoch()
 			for _, o := range tc.Nodes {
-				if o.ID == ownerOf(r) {
-					x = o
+				if o.ID == ownerOf(record) {
+					candidate = o
 				}
 			}
 		}
-		owner = x
-		return x.IsUp() || !taker.svc.isServing(x.ID)
+		owner = candidate
+		return candidate.IsUp() || !taker.svc.isServing(candidate.ID)
 	}
 
 	tc.Eventually(40*time.Second, "one owner of "+session, agreed)
@@ -90,6 +92,7 @@ func (tc *testCluster) checkConverged(session string, taker *testNode, want []pa
 		tc.Eventually(40*time.Second, "one owner of "+session, agreed)
 	}
 
+	// The owner has the expected chain and accepts another append.
 	tc.Eventually(40*time.Second, "the chain of "+session,
 		func() bool { n, err := owner.hashes(session); return err == nil && slices.Equal(n, want) })
 	owner.ReadLocal(want)
@@ -118,6 +121,7 @@ func (tc *testCluster) waitIdle() {
 	tc.waitIdleWithin(40 * time.Second)
 }
 
+// waitIdleWithin is waitIdle with a timeout.
 func (tc *testCluster) waitIdleWithin(d time.Duration) {
 	tc.T.Helper()
 	tc.Eventually(d, "migration resources to be released", func() bool {
@@ -130,10 +134,10 @@ func (tc *testCluster) waitIdleWithin(d time.Duration) {
 			running := len(m.svc.migrator.running)
 			m.svc.migrator.mu.Unlock()
 
-			if held := m.Tiers.Metrics(); running != 0 || len(m.svc.migrator.slots) != 0 || held.Holds != 0 ||
-				held.LeasedBytes != 0 ||
-				held.Reservations != 0 ||
-				held.InFlightBytes != 0 {
+			held := m.Tiers.Metrics()
+			migrating := running != 0 || len(m.svc.migrator.slots) != 0
+			holdsMemory := held.Holds != 0 || held.LeasedBytes != 0 || held.Reservations != 0 || held.InFlightBytes != 0
+			if migrating || holdsMemory {
 				return false
 			}
 		}
@@ -141,6 +145,7 @@ func (tc *testCluster) waitIdleWithin(d time.Duration) {
 	})
 }
 
+// allStates lists the migration states in which a node can be crashed.
 var allStates = []string{
 	"preparing",
 	"checking",
@@ -172,20 +177,26 @@ func TestKilledAtEachState(t *testing.T) {
 			}
 			if len(states) > 0 {
 				t.Run(fmt.Sprintf("%s, comes back: %v", strings.ReplaceAll(victim, " ", "-"), comesBack),
-					func(t *testing.T) { killedAtStates(t, victim, comesBack, states) })
+					func(t *testing.T) { crashInEachState(t, victim, comesBack, states) })
 			}
 		}
 	}
 }
 
-func killedAtStates(t *testing.T, victim string, comesBack bool, states []string) {
-	type hit struct{ session, state string }
-	var hits chan hit // must be created inside the synctest bubble
+// crashInEachState runs one migration per state and crashes the victim (a role, such as "source")
+// when the migration enters that state. If comesBack is set, the victim restarts before the cluster
+// converges.
+func crashInEachState(t *testing.T, victim string, comesBack bool, states []string) {
+	type transition struct{ session, state string }
+	var transitions chan transition // must be created inside the synctest bubble
 	appended := make(map[string]int)
 	var tc *testCluster
+
+	// Each session is named after the state to crash in. The hook steers the migration into the two
+	// states that it would otherwise skip, and reports every transition.
 	setup := func(x *testCluster) {
 		tc = x
-		hits = make(chan hit, 256)
+		transitions = make(chan transition, 256)
 		x.configure = func(c *Config) {
 			c.Logger = slog.New(&stateHook{hook: func(session, state string) {
 				source := tc.Nodes[slices.IndexFunc(tc.Nodes, func(m *testNode) bool { return m.ID == c.Self })]
@@ -202,7 +213,7 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, states []string
 				}
 
 				select {
-				case hits <- hit{session, strings.ReplaceAll(state, " ", "-")}:
+				case transitions <- transition{session, strings.ReplaceAll(state, " ", "-")}:
 				default:
 				}
 			}})
@@ -230,7 +241,7 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, states []string
 			taker := followers[(i+3)%4]
 			session := "at-" + state
 			source.mustOpen(session, nil)
-			source.grow(session, 1+i, 0, 80) // "final copy" is the sixth
+			source.writeAndAppend(session, 1+i, 0, 80) // the hook relies on "final copy" using chain 6
 			tc.Eventually(10*time.Second, "all replicas to show the session", func() bool {
 				return !slices.ContainsFunc(tc.Nodes,
 					func(m *testNode) bool { return m.svc.records.get("t/"+session).GetChain().GetBlocks() != 80 })
@@ -243,10 +254,11 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, states []string
 				migrateErr <- err
 			}()
 
+			// Wait for the state, then crash the victim.
 			deadline := time.After(20 * time.Second)
 			for reached := false; !reached; {
 				select {
-				case h := <-hits:
+				case h := <-transitions:
 					reached = h.session == session && h.state == state
 				case <-deadline:
 					p, err := source.svc.MigrationProgress(t.Context(), source.ID, "t/"+session)
@@ -254,7 +266,9 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, states []string
 				}
 			}
 
-			dead := map[string]*testNode{"source": source, "target": target, "leader": leader, "requester": requester}[victim]
+			dead := map[string]*testNode{
+				"source": source, "target": target, "leader": leader, "requester": requester,
+			}[victim]
 			dead.Crash()
 			if comesBack {
 				time.Sleep(300 * time.Millisecond)
@@ -272,9 +286,9 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, states []string
 	})
 }
 
-// absentAfterLateAppend appends in every migration state and counts the blocks that the new owner
+// countMissingAfterLateAppends appends in every migration state and counts the blocks that the new owner
 // is missing.
-func absentAfterLateAppend(t *testing.T) (absent int) {
+func countMissingAfterLateAppends(t *testing.T) (absent int) {
 	var tc *testCluster
 	var late []error
 	seen := map[string]bool{}
@@ -288,8 +302,8 @@ func absentAfterLateAppend(t *testing.T) (absent int) {
 				}
 				seen[state] = true
 				a := tc.Nodes[0]
-				a.put(chain(1, n, 1), n)
-				if _, err := a.append(session, n, chain(1, n, 1)); err == nil {
+				a.put(chain(chainA, n, 1), n)
+				if _, err := a.append(session, n, chain(chainA, n, 1)); err == nil {
 					n++
 				} else {
 					late = append(late, err)
@@ -299,10 +313,10 @@ func absentAfterLateAppend(t *testing.T) (absent int) {
 	}, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, n)
-		a.mustMove("s", b)
+		a.writeAndAppend("s", chainA, 0, n)
+		a.mustMigrate("s", b)
 		tc.awaitOwner("s", b)
-		absent = n - b.ReadLocal(chain(1, 0, n))
+		absent = n - b.ReadLocal(chain(chainA, 0, n))
 	})
 
 	for _, err := range late {
@@ -315,28 +329,28 @@ func absentAfterLateAppend(t *testing.T) (absent int) {
 
 // An append during a migration either reaches the target or is rejected.
 func TestAppendInEachState(t *testing.T) {
-	if n := absentAfterLateAppend(t); n != 0 {
+	if n := countMissingAfterLateAppends(t); n != 0 {
 		t.Errorf("%d blocks are absent", n)
 	}
 }
 
-// staleAppends makes former owners propose appends and counts how many are accepted.
-func staleAppends(t *testing.T) (accepted int) {
+// countAcceptedStaleAppends makes former owners propose appends and counts how many are accepted.
+func countAcceptedStaleAppends(t *testing.T) (accepted int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[0]
 		b := tc.Nodes[1]
 		c := tc.Nodes[2]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 20)
-		a.mustMove("s", b)
+		a.writeAndAppend("s", chainA, 0, 20)
+		a.mustMigrate("s", b)
 		tc.awaitOwner("s", b)
-		b.grow("s", 1, 20, 1)
-		b.mustMove("s", c)
+		b.writeAndAppend("s", chainA, 20, 1)
+		b.mustMigrate("s", c)
 		tc.awaitOwner("s", c)
 		for _, late := range []*testNode{a, b} {
 			x := late.svc.records.get("t/s")
 			extended := paging.NewSessionChain()
-			extended.Append(chain(1, 0, 21), x.GetChain().GetTokens())
+			extended.Append(chain(chainA, 0, 21), x.GetChain().GetTokens())
 			end := extended.Append(chain(9, 21, 1), uint64(tc.Namespace.Layout.BlockTokens))
 			_, err := late.svc.records.propose(
 				t.Context(),
@@ -358,7 +372,7 @@ func staleAppends(t *testing.T) (accepted int) {
 
 // The directory fences appends from an older epoch.
 func TestStaleAppends(t *testing.T) {
-	if n := staleAppends(t); n != 0 {
+	if n := countAcceptedStaleAppends(t); n != 0 {
 		t.Errorf("%d stale appends were accepted", n)
 	}
 }
@@ -392,8 +406,8 @@ func TestLinkDuringCopy(t *testing.T) {
 		a, b := tc.Nodes[1], tc.Nodes[2]
 		n := 200
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, n)
-		begin := func(from, to *testNode) {
+		a.writeAndAppend("s", chainA, 0, n)
+		startSlowMigration := func(from, to *testNode) {
 			t.Helper()
 			if err := from.svc.StartMigration(t.Context(), "t/s", to.ID, 100*pageBytes, 20*time.Second); err != nil {
 				t.Fatal(err)
@@ -401,7 +415,8 @@ func TestLinkDuringCopy(t *testing.T) {
 			time.Sleep(300 * time.Millisecond)
 		}
 
-		begin(a, b) // cut until the deadline passes
+		// A link that stays cut aborts the migration.
+		startSlowMigration(a, b)
 		tc.Net.SetCut(1, 2, true)
 		tc.Net.SetCut(2, 1, true)
 		p := a.waitForMigration("s")
@@ -416,13 +431,15 @@ func TestLinkDuringCopy(t *testing.T) {
 		})
 
 		tc.awaitOwner("s", a)
-		begin(a, b) // slow, and reset
+
+		// With a slow link and a connection reset, either outcome must leave one owner.
+		startSlowMigration(a, b)
 		tc.Net.SetDelay(1, 2, 30*time.Millisecond)
 		tc.Net.SetDelay(2, 1, 30*time.Millisecond)
 		tc.Net.Reset(1, 2)
 		a.waitForMigration("s")
 		tc.Net.Heal()
-		tc.checkConverged("s", a, chain(1, 0, n))
+		tc.checkConverged("s", a, chain(chainA, 0, n))
 	})
 }
 
@@ -434,12 +451,12 @@ func TestInvalidMigrationsAreRejected(t *testing.T) {
 		b := tc.Nodes[1]
 		down := tc.Nodes[3]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 20)
+		a.writeAndAppend("s", chainA, 0, 20)
 		down.mustOpen("lost", nil)
 		down.Crash()
 		tc.Eventually(30*time.Second, "the node to be marked down",
 			func() bool { return !a.svc.isServing(down.ID) && !b.svc.isServing(down.ID) })
-		err := a.svc.StartMigration(t.Context(), "t/lost", b.ID, 0, time.Minute)
+		err := a.svc.StartMigration(t.Context(), "t/lost", b.ID, noRateLimit, time.Minute)
 		if !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "is down; open the session on another node") {
 			t.Errorf("a session whose owner is down: %v", err)
@@ -450,12 +467,21 @@ func TestInvalidMigrationsAreRejected(t *testing.T) {
 			want error
 		}{{a.ID, paging.ErrInvalid}, {down.ID, paging.ErrUnavailable}, {placement.NodeID{9}, paging.ErrNotFound}} {
 			for _, via := range []*testNode{a, b} {
-				if err := via.svc.StartMigration(t.Context(), "t/s", c.to, 0, time.Minute); !errors.Is(err, c.want) {
+				if err := via.svc.StartMigration(
+					t.Context(),
+					"t/s",
+					c.to,
+					noRateLimit,
+					time.Minute,
+				); !errors.Is(
+					err,
+					c.want,
+				) {
 					t.Errorf("to %s, requested via node %d: %v, want %v", c.to.Short(), via.Index, err, c.want)
 				}
 			}
 		}
-		tc.checkConverged("s", b, chain(1, 0, 20))
+		tc.checkConverged("s", b, chain(chainA, 0, 20))
 	})
 }
 
@@ -465,12 +491,12 @@ func TestTargetIsFull(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 400)
-		var holds []func()
+		a.writeAndAppend("s", chainA, 0, 400)
+		var releases []func()
 		for c, n := range []int{1022, 2} { // every page
 			other := chain(2+c, 0, n)
 			b.put(other, 0)
-			holds = append(holds, b.pin(other))
+			releases = append(releases, b.pin(other))
 		}
 
 		p, _, err := a.migrate("s", b, nil)
@@ -479,10 +505,10 @@ func TestTargetIsFull(t *testing.T) {
 		}
 
 		tc.awaitOwner("s", a)
-		for _, hold := range holds {
-			hold()
+		for _, release := range releases {
+			release()
 		}
-		tc.checkConverged("s", b, chain(1, 0, 400))
+		tc.checkConverged("s", b, chain(chainA, 0, 400))
 	})
 }
 
@@ -491,10 +517,13 @@ func TestCloseDuringMigration(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
-		for i, pause := range []time.Duration{0, 500 * time.Microsecond, time.Millisecond, 2 * time.Millisecond, 300 * time.Millisecond} {
+		pauses := []time.Duration{
+			0, 500 * time.Microsecond, time.Millisecond, 2 * time.Millisecond, 300 * time.Millisecond,
+		}
+		for i, pause := range pauses {
 			session := fmt.Sprint("s", i)
 			a.mustOpen(session, nil)
-			a.grow(session, 1+i, 0, 100)
+			a.writeAndAppend(session, 1+i, 0, 100)
 			rate := int64(0)
 			if pause > 100*time.Millisecond {
 				rate = 100 * pageBytes
@@ -529,7 +558,7 @@ func TestQuorumIsLost(t *testing.T) {
 				tc.configure = func(c *Config) {
 					c.Logger = slog.New(&stateHook{hook: func(_, s string) {
 						if s == state {
-							tc.Net.Isolate(1, 3, true)
+							tc.Net.Isolate(1, len(tc.Nodes), true)
 							select {
 							case reached <- struct{}{}:
 							default:
@@ -540,16 +569,18 @@ func TestQuorumIsLost(t *testing.T) {
 			}, func(t *testing.T, tc *testCluster) {
 				a, b := tc.Nodes[1], tc.Nodes[2]
 				a.mustOpen("s", nil)
-				a.grow("s", 1, 0, 50)
+				a.writeAndAppend("s", chainA, 0, 50)
 				n := 50
+
+				// Isolate the owner before an append, or let the hook do so during the migration.
 				if state == "append" {
-					tc.Net.Isolate(1, 3, true)
-					if _, err := a.append("s", 50, chain(1, 50, 2)); !errors.Is(err, paging.ErrUnavailable) {
+					tc.Net.Isolate(1, len(tc.Nodes), true)
+					if _, err := a.append("s", 50, chain(chainA, 50, 2)); !errors.Is(err, paging.ErrUnavailable) {
 						t.Errorf("without a quorum: %v", err)
 					}
 					n = 52 // the append is still pending and will be applied first
 				} else {
-					if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 0, time.Minute); err != nil {
+					if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, noRateLimit, time.Minute); err != nil {
 						t.Fatal(err)
 					}
 					<-reached
@@ -572,10 +603,13 @@ func TestQuorumIsLost(t *testing.T) {
 					tc.Eventually(
 						10*time.Second,
 						"the append",
-						func() bool { r, err := a.append("s", 50, chain(1, 50, 2)); return err == nil && r.GetBlocks() == 52 },
+						func() bool {
+							r, err := a.append("s", 50, chain(chainA, 50, 2))
+							return err == nil && r.GetBlocks() == 52
+						},
 					)
 				}
-				tc.checkConverged("s", b, chain(1, 0, n))
+				tc.checkConverged("s", b, chain(chainA, 0, n))
 			})
 		})
 	}
@@ -589,14 +623,14 @@ func TestAbortWithoutAQuorum(t *testing.T) {
 		tc.configure = func(c *Config) {
 			c.Logger = slog.New(&stateHook{hook: func(_, s string) {
 				if s == "aborting" && !isolated.Swap(true) {
-					tc.Net.Isolate(1, 3, true)
+					tc.Net.Isolate(1, len(tc.Nodes), true)
 				}
 			}})
 		}
 	}, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[1], tc.Nodes[2]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 50)
+		a.writeAndAppend("s", chainA, 0, 50)
 		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
@@ -605,6 +639,7 @@ func TestAbortWithoutAQuorum(t *testing.T) {
 			return a.svc.records.get("t/s").GetState() == kvtierv1.SessionState_SESSION_STATE_MIGRATING
 		})
 
+		// Draining the target triggers the abort, at which point the hook isolates the owner.
 		_, err := a.Cluster.Directory().Propose(
 			t.Context(),
 			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{
@@ -649,7 +684,7 @@ func TestMigrateOnOpenSurvivesOwnerRestart(t *testing.T) {
 	}, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[1], tc.Nodes[2]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 50)
+		a.writeAndAppend("s", chainA, 0, 50)
 		ended := make(chan error, 1)
 		go func() {
 			_, err := b.svc.Open(
@@ -680,6 +715,6 @@ func TestMigrateOnOpenSurvivesOwnerRestart(t *testing.T) {
 			a.Crash()
 			<-ended
 		}
-		tc.checkConverged("s", b, chain(1, 0, 50))
+		tc.checkConverged("s", b, chain(chainA, 0, 50))
 	})
 }

@@ -30,8 +30,18 @@ const childEnv = "KVTIER_SESSIONS_TEST_CHILD"
 
 const pageBytes = clustertest.PageBytes
 
+// chain returns n block hashes of a test chain, starting at block first: chain(id, first, n).
+// Chains with different IDs share no blocks.
 var chain = clustertest.Chain
 
+// IDs of unrelated test chains.
+const chainA, chainB, chainC = 1, 2, 3
+
+// noRateLimit lets a migration copy at full speed.
+const noRateLimit = 0
+
+// testCluster is a fake-time cluster whose nodes run the session service. Its tenant is "t", so
+// session "s" has the directory name "t/s".
 type testCluster struct {
 	*clustertest.Cluster[*testNode]
 	configure func(*Config) // optional; applied whenever a node starts
@@ -65,6 +75,7 @@ func withCluster(t *testing.T, nodes int, configure func(*testCluster), test fun
 	})
 }
 
+// newServices opens the node's hash store and creates its session service, on every start.
 func (m *testNode) newServices(clusterCfg *cluster.Config) ([]clustertest.Service, func() error) {
 	var err error
 	if m.store, err = OpenStore("hashes", m.fs, clusterCfg.Logger); err != nil {
@@ -90,6 +101,7 @@ func (m *testNode) pin(hashes []paging.BlockHash) (release func()) {
 	return func() { pinned.Release() }
 }
 
+// open opens a session on this node. configure, if not nil, edits the request.
 func (m *testNode) open(
 	session string,
 	configure func(*kvtierv1.OpenSessionRequest),
@@ -103,6 +115,7 @@ func (m *testNode) open(
 	return m.svc.Open(ctx, r)
 }
 
+// mustOpen is like open, but fails the test on an error.
 func (m *testNode) mustOpen(
 	session string,
 	configure func(*kvtierv1.OpenSessionRequest),
@@ -115,6 +128,7 @@ func (m *testNode) mustOpen(
 	return a
 }
 
+// append appends hashes to a session, starting at block first, without storing their pages.
 func (m *testNode) append(
 	session string,
 	first int,
@@ -133,16 +147,18 @@ func (m *testNode) append(
 	)
 }
 
-// grow stores blocks at a node and appends them to a session.
-func (m *testNode) grow(session string, c, first, n int) {
+// writeAndAppend stores n blocks of a test chain, starting at block first, and appends them to a
+// session.
+func (m *testNode) writeAndAppend(session string, chainID, first, n int) {
 	m.tc.T.Helper()
-	hashes := chain(c, first, n)
+	hashes := chain(chainID, first, n)
 	m.put(hashes, first)
 	if a, err := m.append(session, first, hashes); err != nil || a.GetBlocks() != uint64(first+n) {
 		m.tc.T.Fatalf("append of blocks %d to %d: %v, %v", first, first+n, a, err)
 	}
 }
 
+// get returns this node's view of a session.
 func (m *testNode) get(session string) *kvtierv1.SessionInfo {
 	m.tc.T.Helper()
 	a, err := m.svc.Get(context.Background(), &kvtierv1.GetSessionRequest{Session: session, Tenant: "t"})
@@ -177,7 +193,8 @@ func (m *testNode) migrate(
 	return last, plan, err
 }
 
-func (m *testNode) mustMove(session string, to *testNode) *kvtierv1.MigrationProgress {
+// mustMigrate migrates a session and fails the test unless the migration completes.
+func (m *testNode) mustMigrate(session string, to *testNode) *kvtierv1.MigrationProgress {
 	m.tc.T.Helper()
 	p, _, err := m.migrate(session, to, nil)
 	if err != nil || p.GetState() != migrate.Done.String() {

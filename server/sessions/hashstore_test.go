@@ -32,7 +32,7 @@ func TestBackups(t *testing.T) {
 		for i := range 60 {
 			name := fmt.Sprint("chat-", i)
 			a.mustOpen(name, nil)
-			a.grow(name, i, 0, 2)
+			a.writeAndAppend(name, i, 0, 2)
 			kept[a.backup(name)]++
 		}
 
@@ -57,7 +57,7 @@ func TestHashesOfARange(t *testing.T) {
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		const blocks = 60_000
-		all := chain(1, 0, blocks)
+		all := chain(chainA, 0, blocks)
 		a.mustOpen("s", nil)
 		for first := 0; first < blocks; first += 20_000 {
 			if _, err := a.append("s", first, all[first:first+20_000]); err != nil {
@@ -70,7 +70,9 @@ func TestHashesOfARange(t *testing.T) {
 				b.svc.records.get("t/s").GetChain().GetBlocks() == blocks
 		})
 
-		for _, x := range []struct{ from, to, want uint64 }{{0, 10, 10}, {59_990, 0, 10}, {30_000, 30_001, 1}, {0, 0, blocks}, {blocks, 0, 0}} {
+		for _, x := range []struct{ from, to, want uint64 }{
+			{0, 10, 10}, {59_990, 0, 10}, {30_000, 30_001, 1}, {0, 0, blocks}, {blocks, 0, 0},
+		} {
 			for _, m := range tc.Nodes {
 				ns, hashes, err := m.svc.Hashes(t.Context(), "t", "s", x.from, x.to)
 				if err != nil || ns != tc.NamespaceID || uint64(len(hashes)) != x.want {
@@ -114,11 +116,11 @@ func TestHashesDuringAnAppend(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 50)
+		a.writeAndAppend("s", chainA, 0, 50)
 		tc.Net.Isolate(1, 3, true)
 		appended := make(chan error, 1)
 		go func() {
-			_, err := a.append("s", 50, chain(1, 50, 2))
+			_, err := a.append("s", 50, chain(chainA, 50, 2))
 			appended <- err
 		}()
 
@@ -131,7 +133,7 @@ func TestHashesDuringAnAppend(t *testing.T) {
 		}
 
 		for _, to := range []uint64{0, 50} {
-			if got, err := hashes(10, to); err != nil || !slices.Equal(got, chain(1, 10, 40)) {
+			if got, err := hashes(10, to); err != nil || !slices.Equal(got, chain(chainA, 10, 40)) {
 				t.Errorf("blocks 10 to %d: %d hashes, %v", to, len(got), err)
 			}
 		}
@@ -145,8 +147,8 @@ func TestHashesDuringAnAppend(t *testing.T) {
 
 		tc.Net.Heal()
 		tc.Eventually(30*time.Second, "the append",
-			func() bool { _, err := a.append("s", 50, chain(1, 50, 2)); return err == nil })
-		if got, err := hashes(0, 0); err != nil || !slices.Equal(got, chain(1, 0, 52)) {
+			func() bool { _, err := a.append("s", 50, chain(chainA, 50, 2)); return err == nil })
+		if got, err := hashes(0, 0); err != nil || !slices.Equal(got, chain(chainA, 0, 52)) {
 			t.Errorf("got %d hashes, %v; want all 52", len(got), err)
 		}
 	})
@@ -182,7 +184,7 @@ func TestBackupAfterLongPartition(t *testing.T) {
 			return len(hashes)
 		}
 
-		if _, err := a.append("s", 0, chain(1, 0, 10)); !errors.Is(err, paging.ErrUnavailable) || kept() != 10 {
+		if _, err := a.append("s", 0, chain(chainA, 0, 10)); !errors.Is(err, paging.ErrUnavailable) || kept() != 10 {
 			t.Fatalf("without a quorum: %v, %d hashes at the backup", err, kept())
 		}
 
@@ -193,7 +195,7 @@ func TestBackupAfterLongPartition(t *testing.T) {
 
 		tc.Net.Heal()
 		tc.Eventually(30*time.Second, "an append",
-			func() bool { _, err := a.append("s", 0, chain(1, 0, 10)); return err == nil })
+			func() bool { _, err := a.append("s", 0, chain(chainA, 0, 10)); return err == nil })
 		if backup := a.backup("s"); backup == nil {
 			t.Error("no backup")
 		} else if hashes, err := backup.store.Hashes("t/s", 1); err != nil || len(hashes) != 10 {

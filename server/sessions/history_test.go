@@ -26,27 +26,28 @@ import (
 
 // process is one incarnation of a node.
 type process struct {
-	svc *Service
-	n   *cluster.Node
-	h   *tier.Hierarchy
+	svc   *Service
+	node  *cluster.Node
+	tiers *tier.Hierarchy
 }
 
 // recorder collects a history. Its logical clock also orders events at the same fake time.
 type recorder struct {
-	tc    *testCluster
-	seed  uint64
-	until int // number of operations to record
-	runs  [linearNodes]atomic.Pointer[process]
-	tag   atomic.Uint32 // of the last block
+	tc        *testCluster
+	seed      uint64
+	until     int                                   // number of operations to record
+	processes [historyNodes]atomic.Pointer[process] // nil while the node is down
+	lastTag   atomic.Uint32                         // source of unique block tags
 
 	mu     sync.Mutex
 	clock  int64
 	ops    []porcupine.Operation
 	counts [opRead + 1][2]int // per kind: counts of known and unknown outcomes
 
-	moving [linearSessions]sync.Mutex // one migration request per session at a time
+	migrationLocks [historySessions]sync.Mutex // one migration request per session at a time
 }
 
+// tick advances the logical clock and returns its value.
 func (r *recorder) tick() int64 {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -54,6 +55,7 @@ func (r *recorder) tick() int64 {
 	return r.clock
 }
 
+// done reports whether enough operations have been recorded.
 func (r *recorder) done() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -61,7 +63,7 @@ func (r *recorder) done() bool {
 }
 
 // add records a finished operation.
-func (r *recorder) add(client int, call int64, q opInput, a opOutput) {
+func (r *recorder) add(client int, call int64, input opInput, a opOutput) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.clock++
@@ -69,8 +71,8 @@ func (r *recorder) add(client int, call int64, q opInput, a opOutput) {
 	if !a.known {
 		column = 1
 	}
-	r.counts[q.verb][column]++
-	r.ops = append(r.ops, porcupine.Operation{ClientId: client, Input: q, Output: a, Call: call, Return: r.clock})
+	r.counts[input.kind][column]++
+	r.ops = append(r.ops, porcupine.Operation{ClientId: client, Input: input, Output: a, Call: call, Return: r.clock})
 }
 
 // client issues random operations on one session.
@@ -79,16 +81,17 @@ type client struct {
 	id, session int
 	name        string
 	random      *rand.Rand
-	open        []pending // operations with unknown outcomes
+	unknown     []unknownOp // operations with unknown outcomes
 }
 
-type pending struct {
-	call int64
-	q    opInput
+// unknownOp is an operation that may or may not have taken effect. call is its logical start time.
+type unknownOp struct {
+	call  int64
+	input opInput
 }
 
-// refused reports whether err guarantees that the operation had no effect.
-func refused(err error) bool {
+// hadNoEffect reports whether err guarantees that the operation had no effect.
+func hadNoEffect(err error) bool {
 	for _, sentinel := range []error{
 		paging.ErrFrozen, paging.ErrMoved, paging.ErrNotFound, paging.ErrInvalid,
 		paging.ErrNoSpace, paging.ErrOverQuota, paging.ErrUnknownNamespace,
@@ -100,14 +103,14 @@ func refused(err error) bool {
 	return false
 }
 
-// try repeats a call up to n times, until its outcome is known.
-func (c *client) try(
+// callUntilKnown repeats a call up to n times, until its outcome is known.
+func (c *client) callUntilKnown(
 	n int,
-	q opInput,
+	input opInput,
 	do func(ctx context.Context, p *process) (opOutput, error),
 ) (a opOutput, err error) {
 	for range n {
-		p := c.runs[q.node].Load()
+		p := c.processes[input.node].Load()
 		if p == nil {
 			return a, paging.ErrClosed
 		}
@@ -118,32 +121,34 @@ func (c *client) try(
 		cancel()
 		switch {
 		case err == nil:
-			c.add(c.id, call, q, a)
+			c.add(c.id, call, input, a)
 			return a, nil
-		case refused(err):
-			if q.verb == opOpen || q.verb == opOpenMigrate { // another node may have taken the session since
-				c.add(c.id, call, q, opOutput{})
+		case hadNoEffect(err):
+			if input.kind == opOpen || input.kind == opOpenMigrate { // another node may have taken the session since
+				c.add(c.id, call, input, opOutput{})
 			}
 			return a, err
 		}
-		c.open = append(c.open, pending{call, q})
+		c.unknown = append(c.unknown, unknownOp{call, input})
 		time.Sleep(time.Duration(c.random.IntN(300)) * time.Millisecond)
 	}
 	return a, err
 }
 
+// run issues random operations until the history is complete. It usually follows the session's
+// owner.
 func (c *client) run() {
-	node := c.random.IntN(linearNodes)
+	node := c.random.IntN(historyNodes)
 	for !c.done() {
 		time.Sleep(time.Duration(c.random.IntN(400)) * time.Millisecond)
 		c.read()
 		if c.random.IntN(8) == 0 {
-			node = c.random.IntN(linearNodes)
+			node = c.random.IntN(historyNodes)
 		}
 
-		p := c.runs[node].Load()
+		p := c.processes[node].Load()
 		if p == nil {
-			node = c.random.IntN(linearNodes)
+			node = c.random.IntN(historyNodes)
 			continue
 		}
 
@@ -157,17 +162,17 @@ func (c *client) run() {
 			}
 			c.openAt(node, v)
 		case n < 98:
-			c.move(p, c.random.IntN(linearNodes))
+			c.migrate(p, c.random.IntN(historyNodes))
 		default:
-			q := opInput{session: c.session, verb: opClose, node: node}
-			_, _ = c.try(3, q, func(ctx context.Context, p *process) (opOutput, error) {
+			input := opInput{session: c.session, kind: opClose, node: node}
+			_, _ = c.callUntilKnown(3, input, func(ctx context.Context, p *process) (opOutput, error) {
 				_, err := p.svc.CloseSession(ctx, &kvtierv1.CloseSessionRequest{Session: c.name, Tenant: "t"})
 				return opOutput{known: true}, err
 			})
 		}
 
 		if x := p.svc.records.get("t/" + c.name); x != nil && c.random.IntN(3) > 0 {
-			node = c.tc.indexOf(x)
+			node = c.tc.ownerIndex(x)
 		}
 	}
 	c.flushUnknown()
@@ -176,11 +181,19 @@ func (c *client) run() {
 // flushUnknown records the operations with unknown outcomes. The faults are over, so they can no
 // longer take effect.
 func (c *client) flushUnknown() {
-	for _, x := range c.open {
+	for _, x := range c.unknown {
 		c.mu.Lock()
-		c.counts[x.q.verb][1]++
-		c.ops = append(c.ops,
-			porcupine.Operation{ClientId: c.id, Input: x.q, Output: opOutput{}, Call: x.call, Return: math.MaxInt64})
+		c.counts[x.input.kind][1]++
+		c.ops = append(
+			c.ops,
+			porcupine.Operation{
+				ClientId: c.id,
+				Input:    x.input,
+				Output:   opOutput{},
+				Call:     x.call,
+				Return:   math.MaxInt64,
+			},
+		)
 		c.mu.Unlock()
 	}
 }
@@ -196,24 +209,24 @@ func (c *client) append(node int, p *process) {
 
 	blocks := make([]byte, 0, 12)
 	for range 1 + c.random.IntN(3) {
-		blocks = binary.BigEndian.AppendUint32(blocks, c.tag.Add(1))
+		blocks = binary.BigEndian.AppendUint32(blocks, c.lastTag.Add(1))
 	}
 
-	q := opInput{session: c.session, verb: opAppend, node: node, first: len(hashes), blocks: string(blocks)}
-	if c.random.IntN(4) == 0 && q.first > 0 { // overlap the existing chain
-		q.first--
-		q.blocks = tagsOf(hashes[q.first:]) + q.blocks
+	input := opInput{session: c.session, kind: opAppend, node: node, first: len(hashes), blocks: string(blocks)}
+	if c.random.IntN(4) == 0 && input.first > 0 { // overlap the existing chain
+		input.first--
+		input.blocks = tagsOf(hashes[input.first:]) + input.blocks
 	}
 
-	fresh := hashesOfTags(q.first, q.blocks)
-	c.tc.Nodes[node].storeSome(p, fresh, q.first)
-	_, _ = c.try(1+c.random.IntN(3), q, func(ctx context.Context, p *process) (opOutput, error) {
+	fresh := hashesOfTags(input.first, input.blocks)
+	c.tc.Nodes[node].storeBestEffort(p, fresh, input.first)
+	_, _ = c.callUntilKnown(1+c.random.IntN(3), input, func(ctx context.Context, p *process) (opOutput, error) {
 		a, err := p.svc.Append(
 			ctx,
 			&kvtierv1.AppendSessionRequest{
 				Session:     c.name,
 				Tenant:      "t",
-				FirstBlock:  uint64(q.first),
+				FirstBlock:  uint64(input.first),
 				BlockHashes: paging.PackHashes(fresh),
 			},
 		)
@@ -221,12 +234,12 @@ func (c *client) append(node int, p *process) {
 	})
 }
 
-// storeSome stores blocks at a node that may be stopped meanwhile.
-func (m *testNode) storeSome(p *process, hashes []paging.BlockHash, first int) {
+// storeBestEffort stores blocks at a node that may be stopped meanwhile.
+func (m *testNode) storeBestEffort(p *process, hashes []paging.BlockHash, first int) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 
-	a, out, _, err := p.h.Reserve(
+	a, out, _, err := p.tiers.Reserve(
 		ctx,
 		tier.ReserveRequest{
 			Namespace: m.tc.NamespaceID,
@@ -249,13 +262,14 @@ func (m *testNode) storeSome(p *process, hashes []paging.BlockHash, first int) {
 	_, _ = a.Commit(ctx, rows, tier.CommitOptions{}) // best effort
 }
 
-func (c *client) openAt(node int, v verb) {
-	q := opInput{session: c.session, verb: v, node: node}
-	if v == opOpenMigrate && !c.moving[c.session].TryLock() {
+// openAt opens the session at a node. v is opOpen or opOpenMigrate.
+func (c *client) openAt(node int, v opKind) {
+	input := opInput{session: c.session, kind: v, node: node}
+	if v == opOpenMigrate && !c.migrationLocks[c.session].TryLock() {
 		return
 	}
 
-	_, _ = c.try(2, q, func(ctx context.Context, p *process) (opOutput, error) {
+	_, _ = c.callUntilKnown(2, input, func(ctx context.Context, p *process) (opOutput, error) {
 		r := &kvtierv1.OpenSessionRequest{Session: c.name, Tenant: "t", NamespaceId: c.tc.NamespaceID[:]}
 		if v == opOpenMigrate {
 			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
@@ -270,19 +284,19 @@ func (c *client) openAt(node int, v verb) {
 	})
 
 	if v == opOpenMigrate {
-		c.moving[c.session].Unlock()
+		c.migrationLocks[c.session].Unlock()
 	}
 }
 
-// move asks any node to migrate the session, and sometimes cancels that. Only migrations to node 0
+// migrate asks any node to migrate the session, and sometimes cancels that. Only migrations to node 0
 // pin it, so that opens can still move it.
-func (c *client) move(p *process, to int) {
-	if !c.moving[c.session].TryLock() {
+func (c *client) migrate(p *process, to int) {
+	if !c.migrationLocks[c.session].TryLock() {
 		return
 	}
-	defer c.moving[c.session].Unlock()
+	defer c.migrationLocks[c.session].Unlock()
 
-	q := opInput{session: c.session, verb: opMigrate, node: to}
+	input := opInput{session: c.session, kind: opMigrate, node: to}
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 
@@ -307,18 +321,18 @@ func (c *client) move(p *process, to int) {
 		},
 	)
 	switch {
-	// Without a pause, the outcome was only inferred.
+	// Only the source reports a pause. Without one, the outcome was inferred and counts as unknown.
 	case err == nil && last.GetState() == migrate.Done.String() && last.GetPause() != nil:
-		c.add(c.id, call, q, opOutput{known: true})
-	case !started && refused(err):
-	default: // even an aborted one: a delayed prepare may resume after a restart
-		c.open = append(c.open, pending{call, q})
+		c.add(c.id, call, input, opOutput{known: true})
+	case !started && hadNoEffect(err): // nothing to record
+	default: // unknown even if aborted, because a delayed prepare may resume after a restart
+		c.unknown = append(c.unknown, unknownOp{call, input})
 	}
 }
 
 // read does a linearizable read on a node that believes it is the leader.
 func (c *client) read() {
-	p := c.runs[c.random.IntN(linearNodes)].Load()
+	p := c.processes[c.random.IntN(historyNodes)].Load()
 	if p == nil {
 		return
 	}
@@ -328,12 +342,12 @@ func (c *client) read() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 
-	err := p.n.Directory().ReadLatest(ctx, func(s *dirstate.State) {
+	err := p.node.Directory().ReadLatest(ctx, func(s *dirstate.State) {
 		x, ok := s.Session("t/" + c.name)
 		a.exists = ok
 		if ok {
 			end := endOf(x.GetChain())
-			a.owner = c.tc.indexOf(x)
+			a.owner = c.tc.ownerIndex(x)
 			a.epoch = x.GetEpoch()
 			a.blocks = int(end.Blocks)
 			a.hash = end.Hash
@@ -341,12 +355,12 @@ func (c *client) read() {
 	})
 
 	if err == nil {
-		c.add(c.id, call, opInput{session: c.session, verb: opRead}, a)
+		c.add(c.id, call, opInput{session: c.session, kind: opRead}, a)
 	}
 }
 
-// indexOf is the index of a session's owner.
-func (tc *testCluster) indexOf(x *dirstate.Session) int { return int(x.GetOwner()[0]) - 1 }
+// ownerIndex returns the index of the node that owns a session.
+func (tc *testCluster) ownerIndex(x *dirstate.Session) int { return int(x.GetOwner()[0]) - 1 }
 
 // injectFaults crashes nodes, disrupts links and hangs disks, one fault at a time.
 func (r *recorder) injectFaults() {
@@ -356,15 +370,15 @@ func (r *recorder) injectFaults() {
 	}
 	for round := random.IntN(5); !r.done(); round++ {
 		pause(500, 1500)
-		victim := random.IntN(linearNodes)
+		victim := random.IntN(historyNodes)
 		if leader := r.tc.Leader(); random.IntN(2) == 0 {
 			victim = leader.Index
 		}
 
 		m := r.tc.Nodes[victim]
 		switch round % 5 {
-		case 0:
-			r.runs[victim].Store(nil)
+		case 0: // crash the node
+			r.processes[victim].Store(nil)
 			m.Crash()
 			if random.IntN(2) == 0 {
 				pause(12_000, 4_000) // long enough to be marked down
@@ -372,20 +386,20 @@ func (r *recorder) injectFaults() {
 				pause(100, 1000)
 			}
 			m.Start()
-			r.runs[victim].Store(&process{m.svc, m.Cluster, m.Tiers})
-		case 1:
-			r.tc.Net.Isolate(victim, linearNodes, true)
+			r.processes[victim].Store(&process{m.svc, m.Cluster, m.Tiers})
+		case 1: // isolate it
+			r.tc.Net.Isolate(victim, historyNodes, true)
 			pause(500, 1500)
-		case 2:
-			other := (victim + 1 + random.IntN(linearNodes-1)) % linearNodes
+		case 2: // cut one of its links
+			other := (victim + 1 + random.IntN(historyNodes-1)) % historyNodes
 			r.tc.Net.SetCut(victim, other, true)
 			pause(500, 3000)
-		case 3:
+		case 3: // hang its Raft disk
 			m.Raft.Hang(true)
 			pause(500, 4000)
 			m.Raft.Hang(false)
-		default:
-			other := (victim + 1 + random.IntN(linearNodes-1)) % linearNodes
+		default: // delay one of its links, then reset it
+			other := (victim + 1 + random.IntN(historyNodes-1)) % historyNodes
 			r.tc.Net.SetDelay(victim, other, 50*time.Millisecond)
 			pause(200, 1000)
 			r.tc.Net.Reset(victim, other)
@@ -406,21 +420,21 @@ func (r *recorder) injectFaults() {
 	}
 }
 
-// linearHistory records a history under faults and checks the final state.
-func linearHistory(t *testing.T, seed uint64, operations int) (history []porcupine.Operation) {
-	withCluster(t, linearNodes, func(tc *testCluster) { tc.RAMMiB = 8 }, func(t *testing.T, tc *testCluster) {
+// recordHistory records a history under faults and checks the final state.
+func recordHistory(t *testing.T, seed uint64, operations int) (history []porcupine.Operation) {
+	withCluster(t, historyNodes, func(tc *testCluster) { tc.RAMMiB = 8 }, func(t *testing.T, tc *testCluster) {
 		r := &recorder{tc: tc, seed: seed, until: operations}
 		for i, m := range tc.Nodes {
-			r.runs[i].Store(&process{m.svc, m.Cluster, m.Tiers})
+			r.processes[i].Store(&process{m.svc, m.Cluster, m.Tiers})
 		}
 
 		var clients sync.WaitGroup
-		for i := range linearSessions * linearClients {
+		for i := range historySessions * clientsPerSession {
 			c := &client{
 				recorder: r,
 				id:       i,
-				session:  i % linearSessions,
-				name:     fmt.Sprint("s", i%linearSessions),
+				session:  i % historySessions,
+				name:     fmt.Sprint("s", i%historySessions),
 				random:   rand.New(rand.NewPCG(seed, uint64(i))),
 			}
 			clients.Go(c.run)
@@ -428,10 +442,11 @@ func linearHistory(t *testing.T, seed uint64, operations int) (history []porcupi
 
 		r.injectFaults()
 		clients.Wait()
-		r.finish(t)
+		r.checkFinalState(t)
 		history = r.ops
 		t.Logf(
-			"seed %d: known and unknown outcomes: appends %v, opens %v, migrating opens %v, migrations %v, closes %v, reads %v",
+			"seed %d: known and unknown outcomes: appends %v, opens %v, "+
+				"migrating opens %v, migrations %v, closes %v, reads %v",
 			seed,
 			r.counts[opAppend],
 			r.counts[opOpen],
@@ -444,14 +459,14 @@ func linearHistory(t *testing.T, seed uint64, operations int) (history []porcupi
 	return history
 }
 
-// finish checks that each session ends with one owner, intact hashes and correct pages.
-func (r *recorder) finish(t *testing.T) {
+// checkFinalState checks that each session ends with one owner, intact hashes and correct pages.
+func (r *recorder) checkFinalState(t *testing.T) {
 	r.tc.waitIdleWithin(defaultMigrationTimeout + time.Minute) // abandoned migrations may run until their deadline
-	for i := range linearSessions {
+	for i := range historySessions {
 		name := fmt.Sprint("s", i)
 		c := &client{
 			recorder: r,
-			id:       linearSessions*linearClients + i,
+			id:       historySessions*clientsPerSession + i,
 			session:  i,
 			name:     name,
 			random:   rand.New(rand.NewPCG(r.seed, uint64(i))),
@@ -461,24 +476,24 @@ func (r *recorder) finish(t *testing.T) {
 			c.read()
 		}
 
-		var m *testNode
+		var owner *testNode
 		var hashes []paging.BlockHash
 		r.tc.Eventually(40*time.Second, "the hashes of "+name, func() (ok bool) {
-			x := r.tc.Nodes[0].svc.records.get("t/" + name)
-			m = nil
-			if x.GetChain().GetBlocks() == 0 {
+			record := r.tc.Nodes[0].svc.records.get("t/" + name)
+			owner = nil
+			if record.GetChain().GetBlocks() == 0 {
 				return true
 			}
-			m = r.tc.Nodes[r.tc.indexOf(x)]
-			n, err := m.hashes(name)
+			owner = r.tc.Nodes[r.tc.ownerIndex(record)]
+			n, err := owner.hashes(name)
 			hashes = n
-			return err == nil && uint64(len(n)) == x.GetChain().GetBlocks() &&
-				hashOf(tagsOf(n)) == endOf(x.GetChain()).Hash
+			return err == nil && uint64(len(n)) == record.GetChain().GetBlocks() &&
+				hashOf(tagsOf(n)) == endOf(record.GetChain()).Hash
 		})
 
-		if m == nil {
+		if owner == nil {
 			continue
 		}
-		r.tc.checkConverged(name, m, hashes)
+		r.tc.checkConverged(name, owner, hashes)
 	}
 }

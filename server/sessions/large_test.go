@@ -19,7 +19,7 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		const n = 400
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, n)
+		a.writeAndAppend("s", chainA, 0, n)
 		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 100*pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
@@ -29,7 +29,7 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 			return err == nil && !p.GetEnded() && b.Tiers.Metrics().MigratedBlocks >= n/2
 		})
 
-		holds := []func(){b.pin(chain(1, 0, n/2))}
+		holds := []func(){b.pin(chain(chainA, 0, n/2))}
 		for c, size := 2, 256; size > 0; c++ { // fill the remaining space
 			before := b.Tiers.Metrics().LeasedBytes
 			b.put(chain(c, 0, size), 0)
@@ -40,21 +40,20 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 		}
 
 		p := a.waitForMigration("s")
-		if p.GetState() != migrate.Aborted.String() ||
-			p.GetReason() != "the target has no room" {
+		if p.GetState() != migrate.Aborted.String() || p.GetReason() != "the target has no room" {
 			t.Errorf("got progress %v, want an abort because the target has no room", p)
 		}
 
 		tc.awaitOwner("s", a)
-		a.grow("s", 1, n, 1)
+		a.writeAndAppend("s", chainA, n, 1)
 		for _, release := range holds {
 			release()
 		}
 
-		if p := a.mustMove("s", b); p.GetSentBytes() > (n/2+1)*pageBytes {
+		if p := a.mustMigrate("s", b); p.GetSentBytes() > (n/2+1)*pageBytes {
 			t.Errorf("the retry copied blocks again: %v", p)
 		}
-		tc.checkConverged("s", b, chain(1, 0, n+1))
+		tc.checkConverged("s", b, chain(chainA, 0, n+1))
 	})
 }
 
@@ -66,7 +65,7 @@ func TestTwoMigrationsOfOneSession(t *testing.T) {
 		for i, rate := range []uint64{0, 200 * pageBytes} {
 			session := string(rune('p' + i))
 			a.mustOpen(session, nil)
-			a.grow(session, 1+i, 0, 100)
+			a.writeAndAppend(session, 1+i, 0, 100)
 			tc.Eventually(time.Second, "all replicas to show the session", func() bool {
 				return tc.Nodes[2].svc.records.get("t/"+session) != nil &&
 					tc.Nodes[3].svc.records.get("t/"+session) != nil
@@ -110,7 +109,7 @@ func TestMillionTokensMigration(t *testing.T) {
 		b := tc.Nodes[1]
 		c := tc.Nodes[2]
 		const blocks, stored = 62_500, 700
-		hashes := chain(1, 0, blocks)
+		hashes := chain(chainA, 0, blocks)
 		a.mustOpen("s", nil)
 		a.put(hashes[:stored], 0)
 		if got, err := a.append("s", 0,
@@ -120,7 +119,7 @@ func TestMillionTokensMigration(t *testing.T) {
 		}
 
 		b.put(hashes[:100], 0)
-		p := a.mustMove("s", b)
+		p := a.mustMigrate("s", b)
 		if p.GetSentBytes() != (stored-100)*pageBytes || p.GetLostBlocks() != blocks-stored ||
 			p.GetPause().AsDuration() > 50*time.Millisecond {
 			t.Errorf("got progress %v, want only the missing stored blocks sent and a pause of at most 50 ms", p)
@@ -131,14 +130,14 @@ func TestMillionTokensMigration(t *testing.T) {
 			t.Errorf("%d of %d blocks are at the target", n, stored)
 		}
 
-		b.grow("s", 1, blocks, 1)
+		b.writeAndAppend("s", chainA, blocks, 1)
 		b.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !c.svc.isServing(b.ID) })
 		got := c.mustOpen("s", nil)
 		if got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != blocks+1 {
 			t.Errorf("takeover: got %v, want every block and none lost", got)
 		}
-		c.grow("s", 1, blocks+1, 1)
+		c.writeAndAppend("s", chainA, blocks+1, 1)
 		tc.waitIdle()
 	})
 }

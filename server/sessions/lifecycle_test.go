@@ -19,6 +19,7 @@ import (
 	"github.com/kvtier/kvtier/server/migrate"
 )
 
+// closeSession closes a session through this node.
 func (m *testNode) closeSession(session string) {
 	m.tc.T.Helper()
 	_, err := m.svc.CloseSession(context.Background(), &kvtierv1.CloseSessionRequest{Session: session, Tenant: "t"})
@@ -43,8 +44,14 @@ func (m *testNode) waitCaughtUp(session string) {
 			return false
 		}
 		for _, o := range m.tc.Nodes {
-			if o.IsUp() &&
-				(o.svc.records.get("t/"+session).GetEpoch() != m.svc.records.get("t/"+session).GetEpoch() || !o.svc.isServing(m.ID) || !m.svc.isServing(o.ID) || (o != m && (!o.Cluster.Reachable(m.ID) || !m.Cluster.Reachable(o.ID)))) {
+			if !o.IsUp() {
+				continue
+			}
+
+			sameEpoch := o.svc.records.get("t/"+session).GetEpoch() == m.svc.records.get("t/"+session).GetEpoch()
+			bothServing := o.svc.isServing(m.ID) && m.svc.isServing(o.ID)
+			connected := o == m || (o.Cluster.Reachable(m.ID) && m.Cluster.Reachable(o.ID))
+			if !sameEpoch || !bothServing || !connected {
 				return false
 			}
 		}
@@ -58,6 +65,9 @@ func TestSessionIDReuse(t *testing.T) {
 	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 16 }, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		epoch := uint64(0)
+
+		// Open, fill and close the name four times. The second round includes a restart and the
+		// third a migration.
 		for i, owner := range []*testNode{a, a, b, a} {
 			got := owner.mustOpen("s", nil).GetSession()
 			if got.GetBlocks() != 0 || got.GetEpoch() <= epoch {
@@ -74,9 +84,9 @@ func TestSessionIDReuse(t *testing.T) {
 			}
 
 			epoch = got.GetEpoch()
-			owner.grow("s", 1+i, 0, 1100-i)
+			owner.writeAndAppend("s", 1+i, 0, 1100-i)
 			if i == 2 {
-				b.mustMove("s", a)
+				b.mustMigrate("s", a)
 				epoch++
 				owner = a
 			}
@@ -95,7 +105,7 @@ func TestClosedMigrationLeavesNothing(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 100)
+		a.writeAndAppend("s", chainA, 0, 100)
 		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 50*pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
@@ -110,8 +120,8 @@ func TestClosedMigrationLeavesNothing(t *testing.T) {
 		tc.Eventually(time.Second, "all replicas to show the close",
 			func() bool { return b.svc.records.get("t/s") == nil })
 		b.mustOpen("s", nil)
-		b.grow("s", 2, 0, 3)
-		if hashes, err := b.hashes("s"); err != nil || !slices.Equal(hashes, chain(2, 0, 3)) {
+		b.writeAndAppend("s", chainB, 0, 3)
+		if hashes, err := b.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainB, 0, 3)) {
 			t.Errorf("got %d hashes, %v; want the new session's 3", len(hashes), err)
 		}
 	})
@@ -124,16 +134,18 @@ func TestLateClose(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		late := a.svc.records.get("t/s").GetEpoch()
+		oldEpoch := a.svc.records.get("t/s").GetEpoch()
 		a.closeSession("s")
 		tc.Eventually(time.Second, "all replicas to show the close",
 			func() bool { return b.svc.records.get("t/s") == nil })
 		b.mustOpen("s", nil)
+
+		// A close of the first session arrives after the name was reused.
 		r, _ := a.svc.records.propose(
 			t.Context(),
 			"t/s",
 			a.ID,
-			late,
+			oldEpoch,
 			&kvtierv1.SessionCommand{
 				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
 			},
@@ -142,7 +154,9 @@ func TestLateClose(t *testing.T) {
 			t.Errorf("a late close: %v", r)
 		}
 
-		b.grow("s", 1, 0, 1)
+		b.writeAndAppend("s", chainA, 0, 1)
+
+		// Close a session through a node whose replica has not seen it yet.
 		lagging := tc.Nodes[2]
 		tc.Eventually(time.Second, "all replicas to show the session",
 			func() bool { return lagging.svc.records.get("t/s") != nil })
@@ -156,12 +170,10 @@ func TestLateClose(t *testing.T) {
 		}
 
 		lagging.closeSession("new")
-		if b.svc.records.get("t/new") != nil &&
-			!errors.Is(
-				func() error { _, err := b.append("new", 0, chain(3, 0, 1)); return err }(),
-				paging.ErrNotFound,
-			) {
-			t.Error("close succeeded but the session exists")
+		if b.svc.records.get("t/new") != nil {
+			if _, err := b.append("new", 0, chain(chainC, 0, 1)); !errors.Is(err, paging.ErrNotFound) {
+				t.Error("close succeeded but the session exists")
+			}
 		}
 	})
 }
@@ -172,51 +184,52 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 1020)
-		x := a.svc.records.get("t/s")
-		id := make([]byte, 16)
-		command := func(c *kvtierv1.SessionCommand) {
+		a.writeAndAppend("s", chainA, 0, 1020)
+		record := a.svc.records.get("t/s")
+		migrationID := make([]byte, 16)
+		propose := func(c *kvtierv1.SessionCommand) {
 			t.Helper()
-			if _, err := a.svc.records.propose(t.Context(), "t/s", a.ID, x.GetEpoch(), c); err != nil {
+			if _, err := a.svc.records.propose(t.Context(), "t/s", a.ID, record.GetEpoch(), c); err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		// Freeze the session without the owner's replica knowing.
+		// Run an append by hand: store its hashes, then freeze the session before it commits.
 		_, state, release, err := a.svc.hashes.lockOwned(t.Context(), "t/s")
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		state.chain.Append(chain(2, 1020, 10), 160) // crosses a segment boundary
+		state.chain.Append(chain(chainB, 1020, 10), 160) // crosses a segment boundary
 		if err := a.svc.hashes.persistAndReplicateLocked(t.Context(), state, "t/s", 1020); err != nil {
 			t.Fatal(err)
 		}
 
 		state.stageAppend(nil)
-		command(
+		propose(
 			&kvtierv1.SessionCommand{
 				Change: &kvtierv1.SessionCommand_Prepare{
-					Prepare: &kvtierv1.PrepareMigration{Migration: id, Target: b.ID[:]},
+					Prepare: &kvtierv1.PrepareMigration{Migration: migrationID, Target: b.ID[:]},
 				},
 			},
 		)
-		command(
+		propose(
 			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: id}},
+				Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: migrationID}},
 			},
 		)
 		if err := a.svc.hashes.commitPendingLocked(t.Context(), "t/s", state); !errors.Is(err, paging.ErrFrozen) {
 			t.Fatalf("an append of a frozen session: %v", err)
 		}
 
+		// After a restart, different blocks can be appended at the same position.
 		release()
 		tc.awaitOwner("s", a) // the orphaned migration is aborted
 		a.Crash()
 		a.Start()
 		a.waitCaughtUp("s")
-		a.grow("s", 1, 1020, 10)
-		if hashes, err := a.hashes("s"); err != nil || !slices.Equal(hashes, chain(1, 0, 1030)) {
+		a.writeAndAppend("s", chainA, 1020, 10)
+		if hashes, err := a.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainA, 0, 1030)) {
 			t.Errorf("got %d hashes, %v; want the 1030 acknowledged ones", len(hashes), err)
 		}
 	})
@@ -231,8 +244,8 @@ func TestLatePrepare(t *testing.T) {
 		b := tc.Nodes[1]
 		c := tc.Nodes[2]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 50)
-		late := func(to *testNode) {
+		a.writeAndAppend("s", chainA, 0, 50)
+		proposeStrayPrepare := func(to *testNode) {
 			t.Helper()
 			x := a.svc.records.get("t/s")
 			_, err := a.svc.records.propose(
@@ -248,20 +261,22 @@ func TestLatePrepare(t *testing.T) {
 			}
 		}
 
-		late(c)
+		// The owner aborts a migration that it did not start.
+		proposeStrayPrepare(c)
 		tc.awaitOwner("s", a)
-		a.grow("s", 1, 50, 1)
+		a.writeAndAppend("s", chainA, 50, 1)
 
-		// While a migration waits for its turn.
+		// Occupy every slot, so that the stray prepare arrives while a requested migration is
+		// queued.
 		for range cap(a.svc.migrator.slots) {
 			a.svc.migrator.slots <- struct{}{}
 		}
 
-		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 0, time.Minute); err != nil {
+		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, noRateLimit, time.Minute); err != nil {
 			t.Fatal(err)
 		}
 
-		late(c)
+		proposeStrayPrepare(c)
 		time.Sleep(100 * time.Millisecond)
 		for range cap(a.svc.migrator.slots) {
 			<-a.svc.migrator.slots
@@ -274,12 +289,11 @@ func TestLatePrepare(t *testing.T) {
 
 		tc.awaitOwner("s", a)
 		p, err := a.svc.MigrationProgress(t.Context(), a.ID, "t/s")
-		if err != nil || p.GetState() == migrate.Done.String() ||
-			p.GetReason() == "orphaned migration" {
+		if err != nil || p.GetState() == migrate.Done.String() || p.GetReason() == "orphaned migration" {
 			t.Errorf("got progress %v, %v; want the requested migration's own failure", p, err)
 		}
-		a.mustMove("s", b)
-		b.grow("s", 1, 51, 1)
+		a.mustMigrate("s", b)
+		b.writeAndAppend("s", chainA, 51, 1)
 	})
 }
 
@@ -292,7 +306,7 @@ func TestHashesAreLost(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[2]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 1500)
+		a.writeAndAppend("s", chainA, 0, 1500)
 		var backup *testNode
 		tc.Eventually(time.Second, "a backup", func() bool {
 			for _, m := range tc.Nodes {
@@ -304,25 +318,27 @@ func TestHashesAreLost(t *testing.T) {
 		})
 
 		other := tc.Nodes[1-backup.Index]
-		restart := func(ms ...*testNode) {
+		restartWithEmptyStore := func(nodes ...*testNode) {
 			t.Helper()
-			for _, m := range ms {
+			for _, m := range nodes {
 				m.Crash()
 				m.wipeStore()
 			}
-			for _, m := range ms {
+			for _, m := range nodes {
 				m.Start()
 				m.waitCaughtUp("s")
 			}
 		}
 
-		restart(a)
-		if hashes, err := a.hashes("s"); err != nil || !slices.Equal(hashes, chain(1, 0, 1500)) {
+		// The owner recovers its hashes from the backup.
+		restartWithEmptyStore(a)
+		if hashes, err := a.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainA, 0, 1500)) {
 			t.Fatalf("after wiping the owner's store: got %d hashes, %v; want 1500", len(hashes), err)
 		}
 
-		restart(backup)
-		a.grow("s", 1, 1500, 1)
+		// The next append refills a wiped backup, so the owner can recover from it again.
+		restartWithEmptyStore(backup)
+		a.writeAndAppend("s", chainA, 1500, 1)
 		a.Crash()
 		a.wipeStore()
 		a.Start()
@@ -331,13 +347,15 @@ func TestHashesAreLost(t *testing.T) {
 			t.Fatalf("lost at the backup, then at the owner: %d, %v", len(hashes), err)
 		}
 
-		restart(a, backup)
-		if _, err := a.append("s", 1501, chain(1, 1501, 1)); !errors.Is(err, paging.ErrLost) {
+		// With both copies lost, only an open that supplies the matching hashes repairs the
+		// session.
+		restartWithEmptyStore(a, backup)
+		if _, err := a.append("s", 1501, chain(chainA, 1501, 1)); !errors.Is(err, paging.ErrLost) {
 			t.Fatalf("append after wiping both stores: got %v, want ErrLost", err)
 		}
 		_, err := a.open(
 			"s",
-			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(2, 0, 1501)) },
+			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(chainB, 0, 1501)) },
 		)
 		if !errors.Is(err, paging.ErrLost) {
 			t.Fatalf("open with a different chain: %v", err)
@@ -345,13 +363,13 @@ func TestHashesAreLost(t *testing.T) {
 
 		if got, err := a.open(
 			"s",
-			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(1, 0, 1501)) },
+			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(chainA, 0, 1501)) },
 		); err != nil ||
 			got.GetSession().GetBlocks() != 1501 {
 			t.Fatalf("open with the engine's hashes: %v, %v", got, err)
 		}
 
-		a.grow("s", 1, 1501, 1)
+		a.writeAndAppend("s", chainA, 1501, 1)
 
 		// The owner is permanently down, and the engine has only part of the chain.
 		a.Crash()
@@ -360,11 +378,11 @@ func TestHashesAreLost(t *testing.T) {
 		backup.Start()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !other.svc.isServing(a.ID) })
 		got := other.mustOpen("s",
-			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(1, 0, 1100)) })
+			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(chainA, 0, 1100)) })
 		if !got.GetTakenOver() || got.GetLostBlocks() != 1502-1024 || got.GetSession().GetBlocks() != 1024 {
 			t.Errorf("got %v, want a takeover that keeps 1024 of 1502 blocks", got)
 		}
-		other.grow("s", 3, 1024, 5)
+		other.writeAndAppend("s", chainC, 1024, 5)
 	})
 }
 
@@ -376,19 +394,20 @@ func TestFormerOwnerKeepsHashes(t *testing.T) {
 		b := tc.Nodes[3]
 		c := tc.Nodes[2]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 700)
+		a.writeAndAppend("s", chainA, 0, 700)
+
+		// Delete the backup's copy.
 		for _, m := range tc.Nodes {
 			if m != a && m.svc.cfg.Store.Drop("t/s", ^uint64(0)) != nil {
 				t.Fatal("cannot drop the stored hashes")
 			}
 		}
 
-		a.mustMove("s", b)
+		a.mustMigrate("s", b)
 		b.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !c.svc.isServing(b.ID) })
 		got := c.mustOpen("s", nil)
-		if !got.GetTakenOver() || got.GetLostBlocks() != 0 ||
-			got.GetSession().GetBlocks() != 700 {
+		if !got.GetTakenOver() || got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 700 {
 			t.Errorf("got %v, want a takeover that keeps all 700 blocks", got)
 		}
 	})
@@ -400,7 +419,9 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[3]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 100)
+		a.writeAndAppend("s", chainA, 0, 100)
+
+		// Find the node that holds the backup, and another one to take the session over.
 		var backup, taker *testNode
 		tc.Eventually(time.Second, "a backup", func() bool { return a.get("s").GetBackupName() != "" })
 		for _, m := range tc.Nodes[:3] {
@@ -412,12 +433,12 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 			}
 		}
 
+		// The takeover fails while the backup is unreachable, and loses nothing afterwards.
 		a.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !taker.svc.isServing(a.ID) })
 		tc.Net.SetCut(taker.Index, backup.Index, true)
 		_, err := taker.open("s", nil)
-		if !errors.Is(err, paging.ErrUnavailable) &&
-			!errors.Is(err, paging.ErrExpired) {
+		if !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrExpired) {
 			t.Errorf("while the other backup is cut off: %v", err)
 		}
 
@@ -436,21 +457,24 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[3], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 10)
+		a.writeAndAppend("s", chainA, 0, 10)
 		tc.awaitOwner("s", a)
+
+		// The owner is partitioned, is marked down, and then appends again while still marked down.
 		tc.Net.Isolate(a.Index, len(tc.Nodes), true)
 		tc.Eventually(30*time.Second, "the owner is recorded as down", func() bool { return !b.svc.isServing(a.ID) })
 		before := b.svc.records.get("t/s")
 		tc.Gossip.Freeze(true) // keep it marked down
 		tc.Net.Heal()
 		tc.Eventually(10*time.Second, "the owner to append",
-			func() bool { _, err := a.append("s", 10, chain(1, 10, 3)); return err == nil })
+			func() bool { _, err := a.append("s", 10, chain(chainA, 10, 3)); return err == nil })
 		tc.Eventually(time.Second, "the append to replicate",
 			func() bool { return b.svc.records.get("t/s").GetChain().GetBlocks() == 13 })
 		if b.svc.isServing(a.ID) {
 			t.Fatal("test setup: the owner is recorded as up")
 		}
 
+		// Neither the stale record nor the current one allows a takeover.
 		if err := b.svc.hashes.takeOver(t.Context(), before, nil, "", false); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("takeover with a stale record: %v", err)
 		}
@@ -461,7 +485,7 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 		tc.Gossip.Freeze(false)
 		tc.Eventually(10*time.Second, "the owner to be marked up",
 			func() bool { _, err := b.open("s", nil); return errors.Is(err, paging.ErrMoved) })
-		a.grow("s", 1, 13, 1)
+		a.writeAndAppend("s", chainA, 13, 1)
 	})
 }
 
@@ -472,9 +496,9 @@ func TestOpenReportsCommittedBlocksOnly(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[2]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 10)
+		a.writeAndAppend("s", chainA, 0, 10)
 		tc.Net.Isolate(a.Index, len(tc.Nodes), true)
-		if _, err := a.append("s", 10, chain(1, 10, 3)); err == nil {
+		if _, err := a.append("s", 10, chain(chainA, 10, 3)); err == nil {
 			t.Fatal("an append without a quorum is acknowledged")
 		}
 		if got := a.mustOpen("s", nil); got.GetSession().GetBlocks() != 10 || got.GetSession().GetTokens() != 10*16 {
@@ -483,7 +507,7 @@ func TestOpenReportsCommittedBlocksOnly(t *testing.T) {
 
 		tc.Net.Heal()
 		tc.Eventually(30*time.Second, "the append to succeed", func() bool {
-			got, err := a.append("s", 10, chain(1, 10, 4))
+			got, err := a.append("s", 10, chain(chainA, 10, 4))
 			return err == nil && got.GetBlocks() == 14
 		})
 	})
@@ -495,14 +519,16 @@ func TestConcurrentCalls(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[2], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 60)
+		a.writeAndAppend("s", chainA, 0, 60)
 		a.mustOpen("p", nil)
-		a.grow("p", 2, 0, 60)
+		a.writeAndAppend("p", chainB, 0, 60)
+
+		// Four calls race to create fork "f". One wins, and its chain survives a restart.
 		var calls sync.WaitGroup
-		shared := make([]error, 4)
-		for i := range shared {
+		forkErrs := make([]error, 4)
+		for i := range forkErrs {
 			calls.Go(func() {
-				_, shared[i] = a.svc.Share(
+				_, forkErrs[i] = a.svc.Share(
 					t.Context(),
 					&kvtierv1.ShareSessionRequest{
 						Session: []string{"s", "p"}[i%2],
@@ -516,9 +542,9 @@ func TestConcurrentCalls(t *testing.T) {
 
 		calls.Wait()
 		winner := -1
-		for i, err := range shared {
+		for i, err := range forkErrs {
 			if err == nil && winner >= 0 {
-				t.Errorf("two forks of one name: %v", shared)
+				t.Errorf("two forks of one name: %v", forkErrs)
 			} else if err == nil {
 				winner = i
 			}
@@ -531,6 +557,7 @@ func TestConcurrentCalls(t *testing.T) {
 			t.Errorf("fork %d: %d hashes, %v", winner, len(hashes), err)
 		}
 
+		// Five calls race to take the session over and repeat the same append.
 		a.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
 		for range 5 {
@@ -538,7 +565,7 @@ func TestConcurrentCalls(t *testing.T) {
 				if _, err := b.open("s", nil); err != nil {
 					t.Error(err)
 				}
-				if _, err := b.append("s", 60, chain(1, 60, 3)); err != nil {
+				if _, err := b.append("s", 60, chain(chainA, 60, 3)); err != nil {
 					t.Error(err)
 				}
 			})
@@ -557,13 +584,13 @@ func TestConcurrentCalls(t *testing.T) {
 			t.Error(err)
 		}
 		hashes, err := b.svc.cfg.Store.Hashes("t/s", b.svc.records.get("t/s").GetEpoch())
-		if err != nil ||
-			!slices.Equal(hashes, chain(1, 0, 63)) {
+		if err != nil || !slices.Equal(hashes, chain(chainA, 0, 63)) {
 			t.Errorf("%d hashes are stored, %v", len(hashes), err)
 		}
 	})
 }
 
+// Repeating an old write leaves later hashes in place. Only different hashes replace the tail.
 func TestDelayedBackupWriteDoesNotTruncate(t *testing.T) {
 	s, err := OpenStore("names", vfs.NewMem(), nil)
 	if err != nil {
@@ -571,7 +598,7 @@ func TestDelayedBackupWriteDoesNotTruncate(t *testing.T) {
 	}
 	defer s.Close()
 
-	keep := func(first uint64, hashes []paging.BlockHash, want []paging.BlockHash) {
+	putAndCheck := func(first uint64, hashes []paging.BlockHash, want []paging.BlockHash) {
 		t.Helper()
 		if err := s.PutIfChanged("s", 1, first, hashes); err != nil {
 			t.Fatal(err)
@@ -581,12 +608,12 @@ func TestDelayedBackupWriteDoesNotTruncate(t *testing.T) {
 		}
 	}
 
-	all := chain(1, 0, 2100)
-	keep(0, all[:1000], all[:1000])
-	keep(1000, all[1000:2100], all)
-	keep(1000, all[1000:1001], all)
-	keep(0, all[:1000], all)
-	keep(5, chain(2, 5, 1), slices.Concat(all[:5], chain(2, 5, 1)))
+	all := chain(chainA, 0, 2100)
+	putAndCheck(0, all[:1000], all[:1000])
+	putAndCheck(1000, all[1000:2100], all)
+	putAndCheck(1000, all[1000:1001], all)
+	putAndCheck(0, all[:1000], all)
+	putAndCheck(5, chain(chainB, 5, 1), slices.Concat(all[:5], chain(chainB, 5, 1)))
 }
 
 // A node that restarts without a quorum sees no sessions, but must not sweep their hashes.
@@ -595,7 +622,7 @@ func TestHashesOutliveTheQuorum(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[2]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 100)
+		a.writeAndAppend("s", chainA, 0, 100)
 		for _, m := range tc.Nodes {
 			m.Crash()
 		}
@@ -610,7 +637,7 @@ func TestHashesOutliveTheQuorum(t *testing.T) {
 			m.Start()
 		}
 		a.waitCaughtUp("s")
-		a.grow("s", 1, 100, 1)
+		a.writeAndAppend("s", chainA, 100, 1)
 	})
 }
 
@@ -619,7 +646,7 @@ func TestHashesAreSwept(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[0]
-		kept := func() int {
+		storedEpochs := func() int {
 			epochs, err := a.store.Epochs("t/s")
 			if err != nil {
 				t.Fatal(err)
@@ -628,17 +655,17 @@ func TestHashesAreSwept(t *testing.T) {
 		}
 
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 10)
+		a.writeAndAppend("s", chainA, 0, 10)
 		a.closeSession("s")
 		a.mustOpen("s", nil)
-		a.grow("s", 2, 0, 5)
-		if err := a.svc.hashes.deleteObsolete("t/s"); err != nil || kept() != 2 {
-			t.Errorf("hashes of %d epochs are left, %v", kept(), err)
+		a.writeAndAppend("s", chainB, 0, 5)
+		if err := a.svc.hashes.deleteObsolete("t/s"); err != nil || storedEpochs() != 2 {
+			t.Errorf("hashes of %d epochs are left, %v", storedEpochs(), err)
 		}
 
-		a.grow("s", 2, 5, 5)
+		a.writeAndAppend("s", chainB, 5, 5)
 		a.closeSession("s")
-		tc.Eventually(3*time.Minute, "the hashes are gone", func() bool { return kept() == 0 })
+		tc.Eventually(3*time.Minute, "the hashes are gone", func() bool { return storedEpochs() == 0 })
 	})
 }
 
@@ -651,7 +678,7 @@ func TestBackupRejectsWrites(t *testing.T) {
 		for i := range maxRepairsPerPass + 1 {
 			name := fmt.Sprint("s", i)
 			a.mustOpen(name, nil)
-			a.grow(name, i, 0, 1)
+			a.writeAndAppend(name, i, 0, 1)
 		}
 
 		time.Sleep(sweepInterval + 5*time.Second)
@@ -672,7 +699,7 @@ func TestUseRestartsSessionTTL(t *testing.T) {
 			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second), RefreshOnHit: true}
 		})
 
-		a.grow("s", 1, 0, 3)
+		a.writeAndAppend("s", chainA, 0, 3)
 		for range 18 {
 			time.Sleep(5 * time.Second)
 			if hashes, err := a.hashes("s"); err != nil || len(hashes) != 3 {

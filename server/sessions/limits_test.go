@@ -28,24 +28,23 @@ func TestBlockQuotas(t *testing.T) {
 			a := tc.Nodes[0]
 			a.mustOpen("long", nil)
 			a.mustOpen("short", nil)
-			hashes := chain(1, 0, maxBlocks)
+			hashes := chain(chainA, 0, maxBlocks)
 			for first := 0; first < maxBlocks; first += maxCallHashes {
 				if _, err := a.append("long", first, hashes[first:first+maxCallHashes]); err != nil {
 					t.Fatal(err)
 				}
 			}
 
-			refused := func(session string, first int, reason string) {
+			checkOverQuota := func(session string, first int, reason string) {
 				t.Helper()
-				_, err := a.append(session, first, chain(1, first, 1))
-				if !errors.Is(err, paging.ErrOverQuota) ||
-					!strings.Contains(err.Error(), reason) {
+				_, err := a.append(session, first, chain(chainA, first, 1))
+				if !errors.Is(err, paging.ErrOverQuota) || !strings.Contains(err.Error(), reason) {
 					t.Errorf("one more block of %s: %v", session, err)
 				}
 			}
 
-			refused("long", maxBlocks, `session "long" has 1048576 blocks and the limit is 1048576`)
-			refused("short", 0, "the tenant's sessions have 1048576 blocks and the limit is 1048576")
+			checkOverQuota("long", maxBlocks, `session "long" has 1048576 blocks and the limit is 1048576`)
+			checkOverQuota("short", 0, "the tenant's sessions have 1048576 blocks and the limit is 1048576")
 			_, err := a.svc.Share(
 				t.Context(),
 				&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "long", Fork: "fork", Blocks: 1},
@@ -54,9 +53,9 @@ func TestBlockQuotas(t *testing.T) {
 				t.Errorf("a fork: %v", err)
 			}
 
+			// Repeating an append needs no quota, and closing a session frees its quota.
 			got, err := a.append("long", maxBlocks-1, hashes[maxBlocks-1:])
-			if err != nil ||
-				got.GetBlocks() != maxBlocks {
+			if err != nil || got.GetBlocks() != maxBlocks {
 				t.Errorf("repeated append: %v, %v", got, err)
 			}
 
@@ -64,7 +63,7 @@ func TestBlockQuotas(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			a.grow("short", 1, 0, 1)
+			a.writeAndAppend("short", chainA, 0, 1)
 		},
 	)
 }
@@ -78,7 +77,7 @@ func TestLongCopy(t *testing.T) {
 	}, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 900)
+		a.writeAndAppend("s", chainA, 0, 900)
 		start := time.Now()
 		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 45 * pageBytes })
 		if err != nil || p.GetState() != migrate.Done.String() || p.GetRound() != 1 ||
@@ -94,8 +93,8 @@ func TestLongCopy(t *testing.T) {
 	})
 }
 
-// begin starts a migration at the owner.
-func (m *testNode) begin(session string, to *testNode, q *kvtierv1.MigrateSessionRequest) {
+// startMigration starts a migration at the owner.
+func (m *testNode) startMigration(session string, to *testNode, q *kvtierv1.MigrateSessionRequest) {
 	m.tc.T.Helper()
 	q.To = to.ID.String()
 	if _, err := m.svc.migrator.startLocal(m.tc.T.Context(), "t/"+session, q); err != nil {
@@ -109,11 +108,11 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 1 }, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[1], tc.Nodes[2]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 600) // most of it is on disk
+		a.writeAndAppend("s", chainA, 0, 600) // most of it is on disk
 		start := time.Now()
 
 		// So slow that no page reaches the target, which has no HBM.
-		a.begin(
+		a.startMigration(
 			"s",
 			b,
 			&kvtierv1.MigrateSessionRequest{
@@ -126,21 +125,20 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		a.Crash()
 		a.Start()
-		var o migrationOptions
+		var opts migrationOptions
 		tc.Eventually(10*time.Second, "the migration to resume", func() bool {
 			a.svc.migrator.mu.Lock()
 			defer a.svc.migrator.mu.Unlock()
-			v := a.svc.migrator.running["t/s"]
-			if v != nil {
-				o = v.opts
+			migration := a.svc.migrator.running["t/s"]
+			if migration != nil {
+				opts = migration.opts
 			}
-			return v != nil
+			return migration != nil
 		})
 
-		drift := o.deadline.Sub(start.Add(40 * time.Second)).Abs()
-		if o.rate != 1 || o.tier != paging.TierHBM || o.requester != "maria" ||
-			drift > 2*time.Second {
-			t.Errorf("%+v, %v off its deadline", o, drift)
+		drift := opts.deadline.Sub(start.Add(40 * time.Second)).Abs()
+		if opts.rate != 1 || opts.tier != paging.TierHBM || opts.requester != "maria" || drift > 2*time.Second {
+			t.Errorf("%+v, %v off its deadline", opts, drift)
 		}
 
 		tc.Eventually(time.Minute, "the migration to end", func() bool { return !a.svc.migrator.isRunning("t/s") })
@@ -151,12 +149,13 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 	})
 }
 
+// A migration to a tier that the target lacks is aborted.
 func TestMigrationToMissingTier(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 10)
+		a.writeAndAppend("s", chainA, 0, 10)
 		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.Tier = kvtierv1.Tier_TIER_HBM })
 		if err != nil || p.GetState() != migrate.Aborted.String() ||
 			p.GetReason() != "the target does not have the requested tier" {
@@ -175,12 +174,12 @@ func TestDeadlineIncludesQueueTime(t *testing.T) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		for i, s := range []string{"first", "second"} {
 			a.mustOpen(s, nil)
-			a.grow(s, 1+i, 0, 300)
+			a.writeAndAppend(s, 1+i, 0, 300)
 		}
 
 		start := time.Now()
-		a.begin("first", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 15 * pageBytes})
-		a.begin("second", b,
+		a.startMigration("first", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 15 * pageBytes})
+		a.startMigration("second", b,
 			&kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes, Deadline: durationpb.New(30 * time.Second)})
 		tc.Eventually(2*time.Minute, "both migrations to end",
 			func() bool { return !a.svc.migrator.isRunning("t/first") && !a.svc.migrator.isRunning("t/second") })
@@ -199,7 +198,7 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 		a := tc.Nodes[0]
 		b := tc.Nodes[1]
 		c := tc.Nodes[2]
-		trail := func() (lines []string) {
+		auditTrail := func() (lines []string) {
 			a.Cluster.Directory().Read(func(s *dirstate.State) {
 				s.Audit(func(r *dirstate.AuditRecord) {
 					if strings.HasPrefix(r.GetAction(), "session") {
@@ -214,45 +213,49 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 			return lines
 		}
 
-		want := func(n int, line string) {
+		// checkAudit checks that there are n session records and that the last one starts with line.
+		checkAudit := func(n int, line string) {
 			t.Helper()
-			tc.Eventually(time.Second, line, func() bool { return len(trail()) >= n })
-			if got := trail(); len(got) != n || !strings.HasPrefix(got[n-1], line) {
+			tc.Eventually(time.Second, line, func() bool { return len(auditTrail()) >= n })
+			if got := auditTrail(); len(got) != n || !strings.HasPrefix(got[n-1], line) {
 				t.Errorf("%q, want %d, the last %q", got, n, line)
 			}
 		}
 
-		try := func(session string, to *testNode, change func(*kvtierv1.MigrateSessionRequest)) {
+		// mustFailToMigrate requests a migration as maria through node c.
+		mustFailToMigrate := func(session string, to *testNode, configure func(*kvtierv1.MigrateSessionRequest)) {
 			t.Helper()
 			p, _, err := c.migrate(session, to, func(r *kvtierv1.MigrateSessionRequest) {
 				r.Requester = "maria"
-				change(r)
+				configure(r)
 			})
 			if err == nil && p.GetState() == migrate.Done.String() {
 				t.Fatal("the migration succeeded, want a failure")
 			}
 		}
 
-		none := func(*kvtierv1.MigrateSessionRequest) {}
+		unchanged := func(*kvtierv1.MigrateSessionRequest) {}
 		b.mustOpen("s", nil)
-		b.grow("s", 1, 0, 300)
-		try("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
-		try("s", b, none)
-		want(1, `maria: session migration refused t/s to node1: session "s" is already on node node1`)
-		try("s", a, func(r *kvtierv1.MigrateSessionRequest) { r.To = "node9" })
-		want(2, "maria: session migration refused t/s to node9: ")
-		try("missing", a, none)
-		want(3, "maria: session migration refused t/missing to node0: ")
-		try("s", a, func(r *kvtierv1.MigrateSessionRequest) {
+		b.writeAndAppend("s", chainA, 0, 300)
+		mustFailToMigrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
+		mustFailToMigrate("s", b, unchanged)
+		checkAudit(1, `maria: session migration refused t/s to node1: session "s" is already on node node1`)
+		mustFailToMigrate("s", a, func(r *kvtierv1.MigrateSessionRequest) { r.To = "node9" })
+		checkAudit(2, "maria: session migration refused t/s to node9: ")
+		mustFailToMigrate("missing", a, unchanged)
+		checkAudit(3, "maria: session migration refused t/missing to node0: ")
+		mustFailToMigrate("s", a, func(r *kvtierv1.MigrateSessionRequest) {
 			r.MaxBytesPerSecond = pageBytes
 			r.Deadline = durationpb.New(3 * time.Second)
 		})
 
-		want(4, "maria: session migration aborted t/s to node0: the migration timed out")
+		checkAudit(4, "maria: session migration aborted t/s to node0: the migration timed out")
+
+		// Further failures stop being audited at the limit.
 		for range maxAuditedFailures {
-			try("s", b, none)
+			mustFailToMigrate("s", b, unchanged)
 		}
-		want(maxAuditedFailures+1, "maria: ") // this node's limit plus one from the owner
+		checkAudit(maxAuditedFailures+1, "maria: ") // this node's limit plus one from the owner
 	})
 }
 

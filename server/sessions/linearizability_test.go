@@ -19,21 +19,21 @@ import (
 
 // Sizes of a history.
 const (
-	linearNodes    = 4 // of which three vote
-	linearSessions = 5
-	linearClients  = 3 // per session
-	checkTimeout   = 2 * time.Minute
+	historyNodes      = 4 // of which three vote
+	historySessions   = 5
+	clientsPerSession = 3 // per session
+	checkTimeout      = 2 * time.Minute
 )
 
-// verb is the type of an operation.
-type verb uint8
+// opKind is the type of an operation.
+type opKind uint8
 
-func (v verb) String() string {
+func (v opKind) String() string {
 	return [...]string{"append", "open", "migrating open", "move to", "close", "read"}[v]
 }
 
 const (
-	opAppend verb = iota
+	opAppend opKind = iota
 	opOpen
 	opOpenMigrate // an open that migrates the session
 	opMigrate
@@ -44,23 +44,23 @@ const (
 // opInput is an operation's arguments.
 type opInput struct {
 	session int
-	verb    verb
+	kind    opKind
 	node    int
 	first   int
-	blocks  string // one tag of tagBytes each
+	blocks  string // the appended blocks, as tags
 }
 
 func (in opInput) String() string {
-	if in.verb != opAppend {
-		return fmt.Sprintf("%v node %d", in.verb, in.node)
+	if in.kind != opAppend {
+		return fmt.Sprintf("%v node %d", in.kind, in.node)
 	}
-	return fmt.Sprintf("append at node %d from %d: %s", in.node, in.first, tagged(in.blocks))
+	return fmt.Sprintf("append at node %d from %d: %s", in.node, in.first, formatTags(in.blocks))
 }
 
-// tagged shows the last tags of a chain.
-func tagged(blocks string) string {
+// formatTags shows the last tags of a chain.
+func formatTags(blocks string) string {
 	if n := len(blocks) - 6*tagBytes; n > 0 {
-		return "... " + tagged(blocks[n:])
+		return "... " + formatTags(blocks[n:])
 	}
 	var tags []uint32
 	for b := []byte(blocks); len(b) >= tagBytes; b = b[tagBytes:] {
@@ -79,9 +79,16 @@ func (out opOutput) String() string {
 	return fmt.Sprintf("epoch %d, %d blocks (taken over: %v, lost %d)", out.epoch, out.blocks, out.takenOver, out.lost)
 }
 
-func (o modelState) String() string {
-	return fmt.Sprintf("{exists %v, owner %d, epoch %d (at least: %v), %d blocks: %s}",
-		o.exists, o.owner, o.epoch, o.epochIsLowerBound, len(o.blocks)/tagBytes, tagged(o.blocks))
+func (state modelState) String() string {
+	return fmt.Sprintf(
+		"{exists %v, owner %d, epoch %d (at least: %v), %d blocks: %s}",
+		state.exists,
+		state.owner,
+		state.epoch,
+		state.epochIsLowerBound,
+		len(state.blocks)/tagBytes,
+		formatTags(state.blocks),
+	)
 }
 
 // opOutput is an operation's result. If known is false, it may or may not have taken effect.
@@ -104,99 +111,102 @@ type modelState struct {
 	blocks            string
 }
 
+// The model represents a block by a unique tag of tagBytes, and a chain by a string of tags.
 const tagBytes = 4
 
-// atEpoch returns o with epoch e, if that is possible.
-func (o modelState) atEpoch(e uint64) (modelState, bool) {
-	if o.epochIsLowerBound && e >= o.epoch {
-		o.epoch = e
-		o.epochIsLowerBound = false
+// atEpoch returns the state with epoch e, if that is possible.
+func (state modelState) atEpoch(e uint64) (modelState, bool) {
+	if state.epochIsLowerBound && e >= state.epoch {
+		state.epoch = e
+		state.epochIsLowerBound = false
 	}
-	return o, o.epoch == e
+	return state, state.epoch == e
 }
 
-// withOwner returns o after an ownership change that keeps the given number of blocks.
-func (o modelState) withOwner(to, blocks int) modelState {
-	o.owner, o.epoch, o.blocks = to, o.epoch+1, o.blocks[:blocks*tagBytes]
-	return o
+// withOwner returns the state after an ownership change that keeps the given number of blocks.
+func (state modelState) withOwner(to, blocks int) modelState {
+	state.owner, state.epoch, state.blocks = to, state.epoch+1, state.blocks[:blocks*tagBytes]
+	return state
 }
 
-// withBlocks returns o after an append. ok is false on divergence or a gap.
-func (o modelState) withBlocks(first int, blocks string) (next modelState, fresh, ok bool) {
+// withBlocks returns the state after an append. fresh reports whether it adds a block, and ok is
+// false on divergence or a gap.
+func (state modelState) withBlocks(first int, blocks string) (next modelState, fresh, ok bool) {
 	offset := first * tagBytes
-	if !o.exists || offset > len(o.blocks) {
-		return o, false, false
+	if !state.exists || offset > len(state.blocks) {
+		return state, false, false
 	}
-	overlap := min(len(o.blocks)-offset, len(blocks))
-	if o.blocks[offset:offset+overlap] != blocks[:overlap] {
-		return o, false, false
+	overlap := min(len(state.blocks)-offset, len(blocks))
+	if state.blocks[offset:offset+overlap] != blocks[:overlap] {
+		return state, false, false
 	}
-	next = o
+	next = state
 	next.blocks += blocks[overlap:]
 	return next, overlap < len(blocks), true
 }
 
-// step returns the possible states after an operation.
-func (o modelState) step(in opInput, out opOutput) (next []modelState) {
-	n := len(o.blocks) / tagBytes
-	switch in.verb {
+// step returns the possible states after an operation, or nil if its result is impossible. An
+// operation with an unknown outcome yields both the old state and the new one.
+func (state modelState) step(in opInput, out opOutput) (next []modelState) {
+	n := len(state.blocks) / tagBytes
+	switch in.kind {
 	case opAppend:
-		x, fresh, ok := o.withBlocks(in.first, in.blocks)
+		x, fresh, ok := state.withBlocks(in.first, in.blocks)
 		switch {
 		case !out.known && ok && fresh:
-			return []modelState{o, x}
+			return []modelState{state, x}
 		case !out.known || (ok && !fresh): // a former owner may acknowledge a pure repeat
-			return []modelState{o}
-		case ok && o.owner == in.node && out.blocks == len(x.blocks)/tagBytes:
+			return []modelState{state}
+		case ok && state.owner == in.node && out.blocks == len(x.blocks)/tagBytes:
 			if x, ok = x.atEpoch(out.epoch); ok {
 				return []modelState{x}
 			}
 		}
 		return nil
 	case opOpen, opOpenMigrate:
-		created := modelState{exists: true, owner: in.node, epoch: o.epoch + 1, epochIsLowerBound: true}
+		created := modelState{exists: true, owner: in.node, epoch: state.epoch + 1, epochIsLowerBound: true}
 		switch {
 		case out.known && out.takenOver:
-			if o.exists && o.owner != in.node && out.lost <= n && out.epoch > o.epoch {
-				return []modelState{o.withOwner(in.node, n-out.lost)}
+			if state.exists && state.owner != in.node && out.lost <= n && out.epoch > state.epoch {
+				return []modelState{state.withOwner(in.node, n-out.lost)}
 			}
 			return nil
-		case !o.exists && out.known && out.epoch > o.epoch:
+		case !state.exists && out.known && out.epoch > state.epoch:
 			created, _ = created.atEpoch(out.epoch)
 			return []modelState{created}
-		case !o.exists: // a lagging replica may report an earlier session of the same name
-			return []modelState{o, created}
-		case o.exists && o.owner != in.node && (!out.known || in.verb == opOpenMigrate):
-			return []modelState{o, o.withOwner(in.node, n)}
+		case !state.exists: // a lagging replica may report an earlier session of the same name
+			return []modelState{state, created}
+		case state.exists && state.owner != in.node && (!out.known || in.kind == opOpenMigrate):
+			return []modelState{state, state.withOwner(in.node, n)}
 		}
-		return []modelState{o}
+		return []modelState{state}
 	case opMigrate:
 		switch {
-		case o.exists && o.owner != in.node && out.known:
-			return []modelState{o.withOwner(in.node, n)}
-		case o.exists && o.owner != in.node:
-			return []modelState{o, o.withOwner(in.node, n)}
+		case state.exists && state.owner != in.node && out.known:
+			return []modelState{state.withOwner(in.node, n)}
+		case state.exists && state.owner != in.node:
+			return []modelState{state, state.withOwner(in.node, n)}
 		case out.known:
 			return nil
 		}
-		return []modelState{o}
+		return []modelState{state}
 	case opClose:
-		gone := modelState{epoch: o.epoch, epochIsLowerBound: o.epochIsLowerBound}
+		gone := modelState{epoch: state.epoch, epochIsLowerBound: state.epochIsLowerBound}
 		if out.known {
 			return []modelState{gone}
 		}
-		return []modelState{o, gone}
+		return []modelState{state, gone}
 	}
 
-	if out.exists != o.exists {
+	// What remains is a read, which must match the state exactly.
+	if out.exists != state.exists {
 		return nil
 	}
-	if !o.exists {
-		return []modelState{o}
+	if !state.exists {
+		return []modelState{state}
 	}
-	x, ok := o.atEpoch(out.epoch)
-	if ok && o.owner == out.owner && out.blocks == n &&
-		(n == 0 || hashOf(o.blocks) == out.hash) {
+	x, ok := state.atEpoch(out.epoch)
+	if ok && state.owner == out.owner && out.blocks == n && (n == 0 || hashOf(state.blocks) == out.hash) {
 		return []modelState{x}
 	}
 	return nil
@@ -204,6 +214,7 @@ func (o modelState) step(in opInput, out opOutput) (next []modelState) {
 
 var hashCache sync.Map // memoizes hashOf
 
+// hashOf returns the chain hash of the blocks with the given tags.
 func hashOf(blocks string) [32]byte {
 	if h, ok := hashCache.Load(blocks); ok {
 		return h.([32]byte)
@@ -213,6 +224,7 @@ func hashOf(blocks string) [32]byte {
 	return h
 }
 
+// hashesOfTags returns the block hashes of tags that start at position first of a chain.
 func hashesOfTags(first int, blocks string) (hashes []paging.BlockHash) {
 	for i := 0; i < len(blocks); i += tagBytes {
 		hashes = append(hashes,
@@ -230,9 +242,10 @@ func tagsOf(hashes []paging.BlockHash) string {
 	return string(b)
 }
 
-var ownership = porcupine.NondeterministicModel{
+// ownershipModel checks each session's history separately against modelState.
+var ownershipModel = porcupine.NondeterministicModel{
 	Partition: func(history []porcupine.Operation) [][]porcupine.Operation {
-		parts := make([][]porcupine.Operation, linearSessions)
+		parts := make([][]porcupine.Operation, historySessions)
 		for _, op := range history {
 			i := op.Input.(opInput).session
 			parts[i] = append(parts[i], op)
@@ -241,21 +254,21 @@ var ownership = porcupine.NondeterministicModel{
 	},
 	Init: func() []any { return []any{modelState{}} },
 	Step: func(state, input, output any) (next []any) {
-		for _, o := range state.(modelState).step(input.(opInput), output.(opOutput)) {
-			next = append(next, o)
+		for _, state := range state.(modelState).step(input.(opInput), output.(opOutput)) {
+			next = append(next, state)
 		}
 		return next
 	},
 }
 
-// violations counts the sessions whose history is not linearizable.
-func violations(t *testing.T, history []porcupine.Operation) (n int) {
-	model := ownership.ToModel()
-	for i, part := range ownership.Partition(history) {
+// countViolations counts the sessions whose history is not linearizable.
+func countViolations(t *testing.T, history []porcupine.Operation) (n int) {
+	model := ownershipModel.ToModel()
+	for i, part := range ownershipModel.Partition(history) {
 		switch result, info := porcupine.CheckOperationsVerbose(model, part, checkTimeout); result {
 		case porcupine.Illegal:
 			n++
-			t.Log(stuckAt(part, info))
+			t.Log(describeViolation(part, info))
 		case porcupine.Unknown:
 			t.Errorf("%d operations of session %d are not checked within %v", len(part), i, checkTimeout)
 		}
@@ -263,8 +276,8 @@ func violations(t *testing.T, history []porcupine.Operation) (n int) {
 	return n
 }
 
-// stuckAt describes the point at which a history cannot be linearized.
-func stuckAt(history []porcupine.Operation, info porcupine.LinearizationInfo) string {
+// describeViolation describes the point at which a history cannot be linearized.
+func describeViolation(history []porcupine.Operation, info porcupine.LinearizationInfo) string {
 	var best []int
 	for _, state := range info.PartialLinearizations()[history[0].Input.(opInput).session] {
 		if len(state) > len(best) {
@@ -285,8 +298,8 @@ func stuckAt(history []porcupine.Operation, info porcupine.LinearizationInfo) st
 	for k, i := range best {
 		ordered[i] = true
 		var next []modelState
-		for _, o := range states {
-			next = append(next, o.step(history[i].Input.(opInput), history[i].Output.(opOutput))...)
+		for _, state := range states {
+			next = append(next, state.step(history[i].Input.(opInput), history[i].Output.(opOutput))...)
 		}
 		states = next[:min(len(next), 4)]
 		if k >= len(best)-8 {
@@ -321,10 +334,10 @@ func TestOwnershipIsLinearizable(t *testing.T) {
 		operations = 10_000
 	}
 
-	history := linearHistory(t, first, operations)
+	history := recordHistory(t, first, operations)
 	t.Logf("%d operations", len(history))
-	if n := violations(t, history); n != 0 {
-		t.Errorf("seed %d: %d of %d sessions are not linearizable", first, n, linearSessions)
+	if n := countViolations(t, history); n != 0 {
+		t.Errorf("seed %d: %d of %d sessions are not linearizable", first, n, historySessions)
 	}
 }
 
@@ -333,8 +346,8 @@ func TestRandomSessions(t *testing.T) {
 	t.Parallel()
 	first, rounds := clustertest.Seeds(2, 20)
 	for seed := first; seed < first+uint64(rounds); seed++ {
-		if n := violations(t, linearHistory(t, seed, 120)); n != 0 {
-			t.Errorf("seed %d: %d of %d sessions are not linearizable", seed, n, linearSessions)
+		if n := countViolations(t, recordHistory(t, seed, 120)); n != 0 {
+			t.Errorf("seed %d: %d of %d sessions are not linearizable", seed, n, historySessions)
 		}
 		if t.Failed() {
 			return
@@ -344,34 +357,38 @@ func TestRandomSessions(t *testing.T) {
 
 // The checker rejects known-bad histories.
 func TestViolationsAreFound(t *testing.T) {
+	// op returns a successful operation that starts at logical time call and finishes at ret.
 	op := func(call, ret int64, in opInput, out opOutput) porcupine.Operation {
 		out.known = true
 		return porcupine.Operation{Input: in, Output: out, Call: call, Return: ret}
 	}
 
 	tags := func(s string) string { return strings.Repeat("\x00", 3) + s }
-	open := op(1, 2, opInput{verb: opOpen}, opOutput{epoch: 1})
-	add := op(3, 4, opInput{verb: opAppend, blocks: tags("a")}, opOutput{blocks: 1, epoch: 1})
-	move := op(5, 6, opInput{verb: opMigrate, node: 1}, opOutput{})
+	open := op(1, 2, opInput{kind: opOpen}, opOutput{epoch: 1})
+	add := op(3, 4, opInput{kind: opAppend, blocks: tags("a")}, opOutput{blocks: 1, epoch: 1})
+	move := op(5, 6, opInput{kind: opMigrate, node: 1}, opOutput{})
+
+	// read returns a read that starts at logical time call and sees the given owner, epoch and
+	// chain.
 	read := func(call int64, owner int, epoch uint64, blocks string) porcupine.Operation {
-		return op(call, call+1, opInput{verb: opRead},
+		return op(call, call+1, opInput{kind: opRead},
 			opOutput{exists: true, owner: owner, epoch: epoch, blocks: len(blocks) / tagBytes, hash: hashOf(blocks)})
 	}
 
 	for name, c := range map[string]struct {
-		want int
+		want int // violations
 		ops  []porcupine.Operation
 	}{
 		"valid history": {0, []porcupine.Operation{open, add, move, read(7, 1, 2, tags("a"))}},
 		"lost append":   {1, []porcupine.Operation{open, add, move, read(7, 1, 2, "")}},
 		"two owners": {1,
 			[]porcupine.Operation{open, add, move,
-				op(7, 8, opInput{verb: opAppend, first: 1, blocks: tags("b")}, opOutput{blocks: 2, epoch: 1})}},
+				op(7, 8, opInput{kind: opAppend, first: 1, blocks: tags("b")}, opOutput{blocks: 2, epoch: 1})}},
 		"reused epoch":            {1, []porcupine.Operation{open, add, move, read(7, 1, 1, tags("a"))}},
 		"rejected append applied": {1, []porcupine.Operation{open, add, read(7, 0, 1, tags("a")+tags("b"))}},
 		"wrong block":             {1, []porcupine.Operation{open, add, read(7, 0, 1, tags("b"))}},
 	} {
-		if got := violations(t, c.ops); got != c.want {
+		if got := countViolations(t, c.ops); got != c.want {
 			t.Errorf("%s: %d violations, want %d", name, got, c.want)
 		}
 	}

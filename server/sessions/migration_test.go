@@ -29,7 +29,7 @@ func TestExpiryWaitsForMigration(t *testing.T) {
 			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(10 * time.Second)}
 		})
 
-		a.grow("s", 1, 0, 200)
+		a.writeAndAppend("s", chainA, 0, 200)
 		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 4*pageBytes, 2*time.Minute); err != nil {
 			t.Fatal(err)
 		}
@@ -46,7 +46,7 @@ func TestExpiryWaitsForMigration(t *testing.T) {
 			return !slices.ContainsFunc(tc.Nodes, func(m *testNode) bool { return m.svc.records.get("t/s") != nil })
 		})
 
-		if _, err := b.append("s", 200, chain(1, 200, 1)); !errors.Is(err, paging.ErrNotFound) {
+		if _, err := b.append("s", 200, chain(chainA, 200, 1)); !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("append after expiry: %v", err)
 		}
 		tc.waitIdle()
@@ -71,8 +71,8 @@ func TestExpiryAfterSourceAndTargetFail(t *testing.T) {
 			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(30 * time.Second)}
 		})
 
-		a.grow("s", 1, 0, 200)
-		a.begin("s", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes})
+		a.writeAndAppend("s", chainA, 0, 200)
+		a.startMigration("s", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes})
 		c := voters[1]
 		tc.Eventually(10*time.Second, "the migration to start",
 			func() bool { return targetOf(c.svc.records.get("t/s")) == b.ID })
@@ -107,17 +107,17 @@ func TestMassExpiry(t *testing.T) {
 			}
 		}
 
-		left := func() (n int) {
+		sessionCount := func() (n int) {
 			a.Cluster.Directory().Read(func(s *dirstate.State) { n = s.Sessions() })
 			return n
 		}
-		tc.Eventually(20*time.Second, "the first session to expire", func() bool { return left() < 1+n })
-		tc.Eventually(time.Second, "all sessions with a TTL to expire", func() bool { return left() == 1 })
+		tc.Eventually(20*time.Second, "the first session to expire", func() bool { return sessionCount() < 1+n })
+		tc.Eventually(time.Second, "all sessions with a TTL to expire", func() bool { return sessionCount() == 1 })
 	})
 }
 
-// otherBytes returns different but equally valid contents, as another GPU would compute.
-func otherBytes(ns paging.NamespaceID, hash paging.BlockHash) []byte {
+// divergentPage returns different but equally valid contents, as another GPU would compute.
+func divergentPage(ns paging.NamespaceID, hash paging.BlockHash) []byte {
 	b := clustertest.Page(ns, hash)
 	for i := range b {
 		b[i] ^= 0x40
@@ -133,11 +133,11 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 		a := tc.Nodes[0]
 		b := tc.Nodes[1]
 		c := tc.Nodes[2]
-		hashes := chain(1, 0, 100)
+		hashes := chain(chainA, 0, 100)
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 100)
-		b.Write(hashes[:60], 0, otherBytes)
-		if p := a.mustMove("s", b); p.GetSentBytes() != 40*pageBytes {
+		a.writeAndAppend("s", chainA, 0, 100)
+		b.Write(hashes[:60], 0, divergentPage)
+		if p := a.mustMigrate("s", b); p.GetSentBytes() != 40*pageBytes {
 			t.Errorf("got progress %v, want 40 pages sent", p)
 		}
 
@@ -152,10 +152,18 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 			for row := range hashes {
 				page := hold.Page(row, 0)
 				want := clustertest.Page(tc.NamespaceID, hashes[row])
-				other := otherBytes(tc.NamespaceID, hashes[row])
+				other := divergentPage(tc.NamespaceID, hashes[row])
+				isOriginal, isDivergent := bytes.Equal(page, want), bytes.Equal(page, other)
+				var correct bool
 				switch {
-				case m == b && row < 60 && !bytes.Equal(page, other), (m == a || row >= 60) && !bytes.Equal(page, want),
-					!bytes.Equal(page, want) && !bytes.Equal(page, other):
+				case m == a || row >= 60: // only the source's copy is possible
+					correct = isOriginal
+				case m == b: // the target keeps its own copy
+					correct = isDivergent
+				default: // c may get either copy, but not a mixture
+					correct = isOriginal || isDivergent
+				}
+				if !correct {
 					t.Errorf("node %d: wrong bytes of block %d", m.Index, row)
 				}
 			}
@@ -164,8 +172,8 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 	})
 }
 
-// has counts the blocks that a node holds, ignoring gaps.
-func (m *testNode) has(hashes []paging.BlockHash) (n int) {
+// countHeld counts the blocks that a node holds, ignoring gaps.
+func (m *testNode) countHeld(hashes []paging.BlockHash) (n int) {
 	m.tc.T.Helper()
 	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, hashes, paging.PartSet{})
 	if err != nil {
@@ -195,18 +203,22 @@ func TestDiskFailsAtTheSource(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 1 }, func(t *testing.T, tc *testCluster) {
 				a, b := tc.Nodes[0], tc.Nodes[1]
+
+				// Restart the target with more RAM. The source has so little that most blocks are
+				// on its disk.
 				b.Crash()
 				tc.RAMMiB = 8
 				b.Start()
 				b.waitCaughtUp("s")
-				hashes := chain(1, 0, 600)
+				hashes := chain(chainA, 0, 600)
 				a.mustOpen("s", nil)
-				a.grow("s", 1, 0, 600)
+				a.writeAndAppend("s", chainA, 0, 600)
 				a.FaultyDisk.SetLoad(load)
-				p := a.mustMove("s", b)
-				have := b.has(hashes)
-				if have == 0 || p.GetLostBlocks() == 0 || have+int(p.GetLostBlocks()) != len(hashes) ||
-					p.GetSentBytes() != uint64(have)*pageBytes {
+				p := a.mustMigrate("s", b)
+				have := b.countHeld(hashes)
+				partlyCopied := have > 0 && p.GetLostBlocks() > 0
+				accountedFor := have+int(p.GetLostBlocks()) == len(hashes) && p.GetSentBytes() == uint64(have)*pageBytes
+				if !partlyCopied || !accountedFor {
 					t.Errorf("%d of %d blocks are at the target, %v", have, len(hashes), p)
 				}
 				a.FaultyDisk.SetLoad(nil)
@@ -216,6 +228,7 @@ func TestDiskFailsAtTheSource(t *testing.T) {
 	}
 }
 
+// A source that restarts mid-copy resumes its migration and completes it.
 func TestMigrationResumesAfterRestart(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
@@ -223,7 +236,7 @@ func TestMigrationResumesAfterRestart(t *testing.T) {
 			b := tc.Nodes[(i+1)%3]
 			session := string(rune('p' + i))
 			a.mustOpen(session, nil)
-			a.grow(session, 1+i, 0, 300)
+			a.writeAndAppend(session, 1+i, 0, 300)
 			if err := a.svc.StartMigration(t.Context(), "t/"+session, b.ID, 100*pageBytes, time.Minute); err != nil {
 				t.Fatal(err)
 			}
@@ -244,11 +257,13 @@ func TestMigrationResumesAfterRestart(t *testing.T) {
 func TestStopBeforeProposal(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		for i, same := range []bool{true, false} {
+		for i, sameChain := range []bool{true, false} {
 			a := tc.Nodes[0]
 			session := string(rune('p' + i))
 			a.mustOpen(session, nil)
-			a.grow(session, 1+i, 0, 50)
+			a.writeAndAppend(session, 1+i, 0, 50)
+
+			// Store five more hashes, as an append does, but crash before proposing them.
 			_, state, release, err := a.svc.hashes.lockOwned(t.Context(), "t/"+session)
 			if err != nil {
 				t.Fatal(err)
@@ -263,14 +278,16 @@ func TestStopBeforeProposal(t *testing.T) {
 			a.Crash()
 			a.Start()
 			a.waitCaughtUp(session)
-			if same {
-				a.grow(session, 1+i, 50, 7)
+
+			// The engine can continue that chain, but not replace the five hashes.
+			if sameChain {
+				a.writeAndAppend(session, 1+i, 50, 7)
 			} else if _, err := a.append(session, 50, chain(9, 50, 2)); !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("divergent append: %v", err)
 			}
 
 			want := chain(1+i, 0, 55)
-			if same {
+			if sameChain {
 				want = chain(1+i, 0, 57)
 			}
 			tc.checkConverged(session, tc.Nodes[1], want)
@@ -290,12 +307,11 @@ func TestSourceDiesWhileAnotherNodeWaits(t *testing.T) {
 		}
 
 		source.mustOpen("s", nil)
-		source.grow("s", 1, 0, 200)
+		source.writeAndAppend("s", chainA, 0, 200)
 		go func() {
 			for {
 				p, err := source.svc.MigrationProgress(context.Background(), source.ID, "t/s")
-				if err == nil &&
-					p.GetSentBytes() > 10*pageBytes {
+				if err == nil && p.GetSentBytes() > 10*pageBytes {
 					source.Crash()
 					return
 				}
@@ -305,7 +321,7 @@ func TestSourceDiesWhileAnotherNodeWaits(t *testing.T) {
 
 		p, _, err := requester.migrate("s", target,
 			func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 20 * pageBytes })
-		have := target.ReadLocal(chain(1, 0, 200))
+		have := target.ReadLocal(chain(chainA, 0, 200))
 		if err != nil || p.GetState() != migrate.Done.String() || have == 200 ||
 			int(p.GetLostBlocks()) != 200-have {
 			t.Errorf("the new owner has %d of 200 blocks; reported: %v, %v", have, p, err)

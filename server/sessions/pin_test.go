@@ -26,10 +26,10 @@ func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
 			withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
 				a, b, c := tc.Nodes[0], tc.Nodes[3], tc.Nodes[2]
 				a.mustOpen("s", nil)
-				a.grow("s", 1, 0, 10)
-				a.mustMove("s", b)
+				a.writeAndAppend("s", chainA, 0, 10)
+				a.mustMigrate("s", b)
 				tc.awaitOwner("s", b)
-				b.grow("s", 1, 10, 1)
+				b.writeAndAppend("s", chainA, 10, 1)
 
 				if _, err := a.open("s", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
 					t.Fatalf("open at the former owner: %v", err)
@@ -60,15 +60,15 @@ func TestOwnerPullsBlocksAppendedFromAnotherNode(t *testing.T) {
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		owner, source := tc.Nodes[0], tc.Nodes[1]
 		owner.mustOpen("s", nil)
-		owner.grow("s", 1, 0, 10)
-		source.put(chain(1, 10, 5), 10)
+		owner.writeAndAppend("s", chainA, 0, 10)
+		source.put(chain(chainA, 10, 5), 10)
 
 		// The engine failed to store the sixth block.
 		req := &kvtierv1.AppendSessionRequest{
 			Session:     "s",
 			Tenant:      "t",
 			FirstBlock:  10,
-			BlockHashes: paging.PackHashes(chain(1, 10, 6)),
+			BlockHashes: paging.PackHashes(chain(chainA, 10, 6)),
 			Source:      source.ID[:3],
 		}
 		if _, err := owner.svc.Append(t.Context(), req); !errors.Is(err, paging.ErrInvalid) {
@@ -81,7 +81,7 @@ func TestOwnerPullsBlocksAppendedFromAnotherNode(t *testing.T) {
 
 		time.Sleep(5 * time.Second) // fake time
 		source.Crash()
-		if got := owner.ReadLocal(chain(1, 0, 15)); got != 15 {
+		if got := owner.ReadLocal(chain(chainA, 0, 15)); got != 15 {
 			t.Errorf("%d of 15 blocks are at the owner", got)
 		}
 	})

@@ -18,7 +18,7 @@ import (
 func TestDamagedStoreIsReplaced(t *testing.T) {
 	t.Parallel()
 	if os.Getenv(childEnv) == "" { // Pebble leaks goroutines if it finds damage while it opens
-		inChild(t)
+		runInSubprocess(t)
 		return
 	}
 
@@ -112,23 +112,23 @@ func TestLostStoresAreRestoredInTurn(t *testing.T) {
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		owner, backup := tc.Nodes[0], tc.Nodes[1]
 		owner.mustOpen("s", nil)
-		owner.grow("s", 1, 0, 100)
+		owner.writeAndAppend("s", chainA, 0, 100)
 
 		for _, m := range []*testNode{backup, owner, backup} {
 			m.Crash()
 			m.wipeStore()
 			m.Start()
 			tc.Eventually(20*time.Second, "the restored hashes",
-				func() bool { return m.stored("s", chain(1, 0, 100)) && len(m.svc.Problems()) == 0 })
+				func() bool { return m.stored("s", chain(chainA, 0, 100)) && len(m.svc.Problems()) == 0 })
 		}
 
 		// An append fills a store that was emptied under a cached session.
-		owner.grow("s", 1, 100, 1)
+		owner.writeAndAppend("s", chainA, 100, 1)
 		if err := owner.store.Drop("t/s", 1<<62); err != nil {
 			t.Fatal(err)
 		}
-		owner.grow("s", 1, 101, 1)
-		if !owner.stored("s", chain(1, 0, 102)) {
+		owner.writeAndAppend("s", chainA, 101, 1)
+		if !owner.stored("s", chain(chainA, 0, 102)) {
 			t.Error("the append did not restore the earlier hashes")
 		}
 	})
@@ -140,7 +140,7 @@ func TestMissingHashesAreReported(t *testing.T) {
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		owner, backup := tc.Nodes[0], tc.Nodes[1]
 		owner.mustOpen("s", nil)
-		owner.grow("s", 1, 0, 100)
+		owner.writeAndAppend("s", chainA, 0, 100)
 		backup.Crash()
 		owner.Crash()
 		owner.wipeStore()
@@ -153,7 +153,7 @@ func TestMissingHashesAreReported(t *testing.T) {
 
 		backup.Start()
 		tc.Eventually(2*time.Minute, "the restored hashes",
-			func() bool { return owner.stored("s", chain(1, 0, 100)) && len(owner.svc.Problems()) == 0 })
+			func() bool { return owner.stored("s", chain(chainA, 0, 100)) && len(owner.svc.Problems()) == 0 })
 	})
 }
 

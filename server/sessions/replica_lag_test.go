@@ -21,14 +21,14 @@ func TestAppendDuringLogReplayIsRetryable(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[0]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 10)
+		a.writeAndAppend("s", chainA, 0, 10)
 		a.Crash()
 
 		// A replica applies its log only once it hears from a leader.
 		tc.Net.Isolate(a.Index, len(tc.Nodes), true)
 		a.Start()
 		appended := func() bool {
-			_, err := a.append("s", 10, chain(1, 10, 1))
+			_, err := a.append("s", 10, chain(chainA, 10, 1))
 			if errors.Is(err, paging.ErrNotFound) || (err != nil && !errors.Is(err, paging.ErrUnavailable)) {
 				t.Fatalf("after the start: %v", err)
 			}
@@ -53,11 +53,11 @@ func TestRepeatedAppendToAClosedSession(t *testing.T) {
 		}
 
 		owner.mustOpen("s", nil)
-		owner.grow("s", 1, 0, 10)
+		owner.writeAndAppend("s", chainA, 0, 10)
 		tc.Net.SetCut(0, 2, true)
 		tc.Net.SetCut(2, 0, true)
 		tc.Nodes[1].closeSession("s")
-		if a, err := owner.append("s", 0, chain(1, 0, 10)); err == nil {
+		if a, err := owner.append("s", 0, chain(chainA, 0, 10)); err == nil {
 			t.Errorf("append succeeded with %d blocks", a.GetBlocks())
 		}
 	})
@@ -86,8 +86,8 @@ func TestOpenOnLaggingTarget(t *testing.T) {
 		}
 
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 50)
-		a.mustMove("s", b)
+		a.writeAndAppend("s", chainA, 0, 50)
+		a.mustMigrate("s", b)
 		b.svc.records.mu.Lock()
 		delete(b.svc.records.mu.provisional, "t/s") // simulate a lost NotifyOwner
 		b.svc.records.mu.Unlock()
@@ -129,12 +129,12 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 			}
 		}
 
-		a.grow(session, 1, 0, 10)
+		a.writeAndAppend(session, chainA, 0, 10)
 		tc.Eventually(time.Second, "the backup shows the first append",
 			func() bool { return backupNode.svc.records.get("t/"+session).GetSequence() == 1 })
 		tc.Net.SetCut(leader.Index, backupNode.Index, true)
 		tc.Net.SetCut(backupNode.Index, leader.Index, true)
-		a.grow(session, 1, 10, 10)
+		a.writeAndAppend(session, chainA, 10, 10)
 		a.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !taker.svc.isServing(a.ID) })
 		if backupNode.svc.records.get("t/"+session).GetSequence() != 1 {
@@ -142,8 +142,7 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 		}
 
 		got, err := taker.open(session, nil)
-		if got.GetLostBlocks() != 0 ||
-			(err != nil && !errors.Is(err, paging.ErrUnavailable)) {
+		if got.GetLostBlocks() != 0 || (err != nil && !errors.Is(err, paging.ErrUnavailable)) {
 			t.Errorf("open = %v, %v; want no lost blocks and no error other than ErrUnavailable", got, err)
 		}
 	})
@@ -159,7 +158,7 @@ func TestGetIncludesAcknowledgedAppends(t *testing.T) {
 		var all []paging.BlockHash
 		for _, n := range []int{1, 1, 1, hashesPerCall, 1, 1} {
 			for _, reader := range tc.Nodes {
-				added := chain(1, len(all), n)
+				added := chain(chainA, len(all), n)
 				if _, err := owner.append("s", len(all), added); err != nil {
 					t.Fatal(err)
 				}
@@ -183,7 +182,7 @@ func TestOpenRightAfterCloseElsewhere(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		owner := tc.Nodes[2]
 		owner.mustOpen("s", nil)
-		owner.grow("s", 1, 0, 10)
+		owner.writeAndAppend("s", chainA, 0, 10)
 		tc.Leader().closeSession("s")
 		if owner.svc.records.get("t/s") == nil {
 			t.Fatal("test setup: the owner's replica shows the close already")

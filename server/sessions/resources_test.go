@@ -23,8 +23,8 @@ func TestMigrationToASmallTarget(t *testing.T) {
 			func() bool { return a.svc.isServing(b.ID) && a.Cluster.Reachable(b.ID) && b.Cluster.Reachable(a.ID) })
 		const n = 900
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, n)
-		used := chain(2, 0, 200)
+		a.writeAndAppend("s", chainA, 0, n)
+		used := chain(chainB, 0, 200)
 		b.put(used, 0)
 		release := b.pin(used)
 		defer release()
@@ -39,14 +39,14 @@ func TestMigrationToASmallTarget(t *testing.T) {
 				case <-stop:
 					return
 				case <-time.After(20 * time.Millisecond):
-					b.put(chain(3, written, 1), written)
+					b.put(chain(chainC, written, 1), written)
 					written++
 				}
 			}
 		}()
 
 		start := time.Now()
-		a.mustMove("s", b)
+		a.mustMigrate("s", b)
 		took := time.Since(start)
 		close(stop)
 		<-ended
@@ -56,7 +56,7 @@ func TestMigrationToASmallTarget(t *testing.T) {
 
 		tc.awaitOwner("s", b)
 		have := 0
-		b.svc.eachLocalBlock(tc.NamespaceID, chain(1, 0, n), func(_ int, parts paging.PartSet, _ paging.Tier) {
+		b.svc.eachLocalBlock(tc.NamespaceID, chain(chainA, 0, n), func(_ int, parts paging.PartSet, _ paging.Tier) {
 			if !parts.IsEmpty() {
 				have++
 			}
@@ -76,7 +76,7 @@ func TestSingleNodeHasNoBackup(t *testing.T) {
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[0]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 3)
+		a.writeAndAppend("s", chainA, 0, 3)
 		if backup := a.get("s").GetBackupName(); backup != "" {
 			t.Errorf("got backup %q, want none", backup)
 		}
@@ -120,7 +120,7 @@ func TestTouchIsRateLimited(t *testing.T) {
 			r.Retention = &kvtierv1.Retention{Priority: 60, RefreshOnHit: true}
 		})
 
-		a.grow("s", 1, 0, 3)
+		a.writeAndAppend("s", chainA, 0, 3)
 		before := a.svc.records.get("t/s").GetSequence()
 		for range 600 { // a minute
 			if _, err := a.hashes("s"); err != nil {

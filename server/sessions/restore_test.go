@@ -17,10 +17,10 @@ func TestHashesOutliveTheDirectory(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[0]
 		a.mustOpen("closed", nil)
-		a.grow("closed", 2, 0, 10)
+		a.writeAndAppend("closed", chainB, 0, 10)
 		a.closeSession("closed") // later sessions get higher epochs
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 100)
+		a.writeAndAppend("s", chainA, 0, 100)
 		var saved bytes.Buffer
 		if err := a.Cluster.Directory().SaveSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
@@ -43,7 +43,7 @@ func TestHashesOutliveTheDirectory(t *testing.T) {
 		if got := a.mustOpen("s", nil); got.GetSession().GetBlocks() != 100 || got.GetLostBlocks() != 0 {
 			t.Errorf("open: got %v, want 100 blocks and none lost", got)
 		}
-		a.grow("s", 1, 100, 1)
+		a.writeAndAppend("s", chainA, 100, 1)
 	})
 }
 
@@ -54,14 +54,14 @@ func TestAppendAfterARestore(t *testing.T) {
 		for _, owner := range tc.Nodes[:2] { // the leader and a follower
 			session := fmt.Sprint("s", owner.Index)
 			owner.mustOpen(session, nil)
-			owner.grow(session, 1, 0, 10)
+			owner.writeAndAppend(session, chainA, 0, 10)
 			var saved bytes.Buffer
 			if err := tc.Leader().Cluster.Directory().SaveSnapshot(t.Context(), &saved); err != nil {
 				t.Fatal(err)
 			}
 
 			for i := range 3 {
-				owner.grow(session, 1, 10+i, 1)
+				owner.writeAndAppend(session, chainA, 10+i, 1)
 			}
 
 			if err := tc.Leader().Cluster.Directory().RestoreSnapshot(t.Context(), &saved); err != nil {
@@ -69,11 +69,11 @@ func TestAppendAfterARestore(t *testing.T) {
 			}
 
 			start := time.Now()
-			owner.grow(session, 1, 13, 1)
+			owner.writeAndAppend(session, chainA, 13, 1)
 			if took := time.Since(start); took > time.Second {
 				t.Errorf("appended after %v", took)
 			}
-			if hashes, err := owner.hashes(session); err != nil || !slices.Equal(hashes, chain(1, 0, 14)) {
+			if hashes, err := owner.hashes(session); err != nil || !slices.Equal(hashes, chain(chainA, 0, 14)) {
 				t.Errorf("got %d hashes, %v; want 14", len(hashes), err)
 			}
 

@@ -30,16 +30,16 @@ func TestPrioritiesEndWithTheirSession(t *testing.T) {
 		}
 
 		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
-		a.grow("s", 1, 0, 10)
+		a.writeAndAppend("s", chainA, 0, 10)
 		tc.Eventually(time.Second, "blocks with the priority of their session", hasPriority(a, 70, false))
-		a.mustMove("s", b)
+		a.mustMigrate("s", b)
 		tc.Eventually(5*time.Second, "the priority on the new owner", hasPriority(b, 70, false))
 		tc.Eventually(5*time.Second, "a TTL on the old owner", hasPriority(a, 70, true))
 		tc.Nodes[2].closeSession("s")
 		tc.Eventually(time.Second, "a TTL after the close", hasPriority(b, 70, true))
 
 		b.mustOpen("other", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 60} })
-		b.grow("other", 1, 0, 10)
+		b.writeAndAppend("other", chainA, 0, 10)
 		tc.Eventually(time.Second, "a priority again", hasPriority(b, 60, false))
 		_, err := b.svc.Retain(
 			t.Context(),

@@ -15,46 +15,48 @@ import (
 	"github.com/kvtier/kvtier/server/migrate"
 )
 
+// A session's life on one owner: appends, reads through another node, a restart and a close.
 func TestSessionGrows(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 8 }, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
-		if got := a.mustOpen("s",
-			nil).GetSession(); got.GetEpoch() != 1 || got.GetBlocks() != 0 ||
-			got.GetOwnerName() != "node0" {
-			t.Errorf("got session %v, want an empty one on node0 at epoch 1", got)
+		opened := a.mustOpen("s", nil).GetSession()
+		if opened.GetEpoch() != 1 || opened.GetBlocks() != 0 || opened.GetOwnerName() != "node0" {
+			t.Errorf("got session %v, want an empty one on node0 at epoch 1", opened)
 		}
 
-		a.grow("s", 1, 0, 100)
-		a.grow("s", 1, 100, 1000) // a segment becomes full
-		r, err := a.append("s", 50, chain(1, 50, 1100))
+		// An append may overlap or repeat the chain, but may not leave a gap or diverge from it.
+		a.writeAndAppend("s", chainA, 0, 100)
+		a.writeAndAppend("s", chainA, 100, 1000) // a segment becomes full
+		r, err := a.append("s", 50, chain(chainA, 50, 1100))
 		if err != nil || r.GetBlocks() != 1150 ||
 			r.GetTokens() != 1150*uint64(tc.Namespace.Layout.BlockTokens) {
 			t.Errorf("an append that overlaps: %v, %v", r, err)
 		}
 
-		if r, err := a.append("s", 0, chain(1, 0, 1150)); err != nil || r.GetBlocks() != 1150 {
+		if r, err := a.append("s", 0, chain(chainA, 0, 1150)); err != nil || r.GetBlocks() != 1150 {
 			t.Errorf("repeated append: %v, %v", r, err)
 		}
-		if _, err := a.append("s", 1151, chain(1, 1151, 1)); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := a.append("s", 1151, chain(chainA, 1151, 1)); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("append after a gap: got %v, want ErrInvalid", err)
 		}
-		if _, err := a.append("s", 1149, chain(2, 1149, 2)); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := a.append("s", 1149, chain(chainB, 1149, 2)); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("divergent append: got %v, want ErrInvalid", err)
 		}
 
-		if _, err := b.append("s", 1150, chain(1, 1150, 1)); !errors.Is(err, paging.ErrMoved) {
+		// Another node can neither append nor open.
+		if _, err := b.append("s", 1150, chain(chainA, 1150, 1)); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("append at a non-owner: got %v, want ErrMoved", err)
 		}
 		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("opened at another node: %v", err)
 		}
 
+		// It can read the session, though. The last 50 blocks were appended without their pages.
 		tc.Eventually(time.Second, "a backup to be recorded",
 			func() bool { return b.get("s").GetBackupName() != "" && b.get("s").GetBlocks() == 1150 })
 		ns, hashes, err := b.svc.Hashes(t.Context(), "t", "s", 1000, 1100)
-		if err != nil || ns != tc.NamespaceID ||
-			!slices.Equal(hashes, chain(1, 1000, 100)) {
+		if err != nil || ns != tc.NamespaceID || !slices.Equal(hashes, chain(chainA, 1000, 100)) {
 			t.Errorf("hashes at another node: %d, %v", len(hashes), err)
 		}
 
@@ -70,7 +72,7 @@ func TestSessionGrows(t *testing.T) {
 			},
 		)
 		if err != nil || got.GetSession().GetAbsentBlocks() != 50 || len(got.GetRuns()) != 2 ||
-			!slices.Equal(got.GetBlockHashes(), paging.PackHashes(chain(1, 3, 2))) {
+			!slices.Equal(got.GetBlockHashes(), paging.PackHashes(chain(chainA, 3, 2))) {
 			t.Errorf("Get = %v, %v; want 50 absent blocks, 2 runs and the hashes of blocks 3 and 4", got, err)
 		}
 
@@ -83,61 +85,64 @@ func TestSessionGrows(t *testing.T) {
 			t.Errorf("after a restart: %v", got)
 		}
 
-		a.grow("s", 1, 1150, 1)
+		a.writeAndAppend("s", chainA, 1150, 1)
 		_, err = a.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t"})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := a.append("s", 1151, chain(1, 1151, 1)); !errors.Is(err, paging.ErrNotFound) {
+		if _, err := a.append("s", 1151, chain(chainA, 1151, 1)); !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("after it was closed: %v", err)
 		}
 	})
 }
 
+// A migration copies only the blocks that the target lacks, and fences the former owner.
 func TestSessionMigrates(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
-		a.grow("s", 1, 0, 300)
-		b.put(chain(1, 0, 100), 0)
+		a.writeAndAppend("s", chainA, 0, 300)
+
+		// The target already has the first 100 of the 300 blocks.
+		b.put(chain(chainA, 0, 100), 0)
 		_, plan, err := tc.Nodes[2].migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
 		if err != nil || plan.GetMissingBlocks() != 200 || plan.GetMissingBytes() != 200*pageBytes {
 			t.Fatalf("dry run = %v, %v; want 200 missing blocks", plan, err)
 		}
 
-		p := tc.Nodes[2].mustMove("s", b)
+		p := tc.Nodes[2].mustMigrate("s", b)
 		if p.GetSentBytes() != 200*pageBytes || p.GetMissingBytes() != p.GetSentBytes() {
 			t.Errorf("got progress %v, want 200 pages missing and sent", p)
 		}
 		if epoch := tc.awaitOwner("s", b); epoch != 2 {
 			t.Errorf("unexpected epoch %d after the migration", epoch)
 		}
-		if got := b.ReadLocal(chain(1, 0, 300)); got != 300 {
+		if got := b.ReadLocal(chain(chainA, 0, 300)); got != 300 {
 			t.Errorf("%d of 300 blocks are at the target", got)
 		}
 
-		if _, err := a.append("s", 300, chain(1, 300, 1)); !errors.Is(err, paging.ErrMoved) {
+		if _, err := a.append("s", 300, chain(chainA, 300, 1)); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("a late append at the source: %v", err)
 		}
 
-		b.grow("s", 1, 300, 5)
+		b.writeAndAppend("s", chainA, 300, 5)
 
 		// Migrating back copies only the new blocks.
-		if p := b.mustMove("s", a); p.GetSentBytes() != 5*pageBytes {
+		if p := b.mustMigrate("s", a); p.GetSentBytes() != 5*pageBytes {
 			t.Errorf("migration back: %v", p)
 		}
 
-		a.grow("s", 1, 305, 1)
+		a.writeAndAppend("s", chainA, 305, 1)
 		if epoch := tc.awaitOwner("s", a); epoch != 3 {
 			t.Errorf("unexpected epoch %d after the migration", epoch)
 		}
 		if _, _, err := a.migrate("s", a, nil); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("migration to the owner: got %v, want ErrInvalid", err)
 		}
-		a.mustMove("s", b)
+		a.mustMigrate("s", b)
 		tc.awaitOwner("s", b)
-		b.grow("s", 1, 306, 1)
+		b.writeAndAppend("s", chainA, 306, 1)
 	})
 }
 
@@ -147,15 +152,17 @@ func TestAppendsDuringMigration(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 200)
+		a.writeAndAppend("s", chainA, 0, 200)
 		done := make(chan *kvtierv1.MigrationProgress)
-		go func() { done <- a.mustMove("s", b) }()
+		go func() { done <- a.mustMigrate("s", b) }()
+
+		// Append every 5 ms, following the owner, and measure the longest gap between successes.
 		owner, n := a, 200
 		var longest time.Duration
 		last := time.Now()
 		for range 200 {
-			owner.put(chain(1, n, 1), n)
-			_, err := owner.append("s", n, chain(1, n, 1))
+			owner.put(chain(chainA, n, 1), n)
+			_, err := owner.append("s", n, chain(chainA, n, 1))
 			switch {
 			case err == nil:
 				n++
@@ -180,18 +187,20 @@ func TestAppendsDuringMigration(t *testing.T) {
 		}
 
 		tc.awaitOwner("s", b)
-		if got := b.ReadLocal(chain(1, 0, n)); got != n {
+		if got := b.ReadLocal(chain(chainA, 0, n)); got != n {
 			t.Errorf("%d of %d blocks", got, n)
 		}
 	})
 }
 
+// Once the owner is marked down, an open on another node takes the session over with all its
+// blocks.
 func TestTakeOver(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[2], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 1500)
+		a.writeAndAppend("s", chainA, 0, 1500)
 		backup := tc.Nodes[0].get("s").GetBackupName()
 		tc.Eventually(time.Second, "a backup to be recorded",
 			func() bool { backup = tc.Nodes[0].get("s").GetBackupName(); return backup != "" })
@@ -207,7 +216,9 @@ func TestTakeOver(t *testing.T) {
 			t.Errorf("got %v, want a takeover at epoch 2 that keeps all 1500 blocks", got)
 		}
 
-		b.grow("s", 1, 1500, 3)
+		b.writeAndAppend("s", chainA, 1500, 3)
+
+		// The former owner comes back and is fenced.
 		a.Start()
 		tc.Eventually(30*time.Second, "the node to rejoin", func() bool {
 			return a.svc.records.get("t/s").GetEpoch() == 2 && b.svc.isServing(a.ID) && b.Cluster.Reachable(a.ID)
@@ -218,10 +229,10 @@ func TestTakeOver(t *testing.T) {
 		}
 
 		// The former owner still has the blocks.
-		if p := b.mustMove("s", a); p.GetSentBytes() > 1503*pageBytes {
+		if p := b.mustMigrate("s", a); p.GetSentBytes() > 1503*pageBytes {
 			t.Errorf("got progress %v, want at most 1503 pages sent", p)
 		}
-		a.grow("s", 1, 1503, 1)
+		a.writeAndAppend("s", chainA, 1503, 1)
 	})
 }
 
@@ -234,11 +245,12 @@ func TestTakenOverByTheTarget(t *testing.T) {
 			withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 				a, b := tc.Nodes[2], tc.Nodes[1]
 				a.mustOpen("s", nil)
-				a.grow("s", 1, 0, 300)
+				a.writeAndAppend("s", chainA, 0, 300)
 				if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 5*pageBytes, time.Minute); err != nil {
 					t.Fatal(err)
 				}
 
+				// Crash the source mid-copy and delete every other copy of the hashes.
 				time.Sleep(2 * time.Second)
 				a.Crash()
 				for _, m := range tc.Nodes[:2] {
@@ -253,7 +265,7 @@ func TestTakenOverByTheTarget(t *testing.T) {
 					time.Sleep(time.Minute)
 					a.Start()
 					a.waitCaughtUp("s")
-					tc.checkConverged("s", b, chain(1, 0, 300))
+					tc.checkConverged("s", b, chain(chainA, 0, 300))
 					return
 				case "owner stays down":
 					time.Sleep(9 * time.Minute)
@@ -264,9 +276,9 @@ func TestTakenOverByTheTarget(t *testing.T) {
 					tc.awaitOwner("s", b)
 				}
 
+				// The loss is reported to the first open only.
 				got := b.mustOpen("s", nil)
-				if !got.GetTakenOver() || got.GetLostBlocks() != 300 ||
-					got.GetSession().GetBlocks() != 0 {
+				if !got.GetTakenOver() || got.GetLostBlocks() != 300 || got.GetSession().GetBlocks() != 0 {
 					t.Errorf("got %v, want a takeover that loses all 300 blocks", got)
 				}
 				if got := b.mustOpen("s", nil); got.GetTakenOver() || got.GetLostBlocks() != 0 {
@@ -277,12 +289,13 @@ func TestTakenOverByTheTarget(t *testing.T) {
 	}
 }
 
+// A fork shares its parent's prefix without copying it, and then grows independently.
 func TestShare(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 30)
+		a.writeAndAppend("s", chainA, 0, 30)
 		before := a.Tiers.Metrics()
 		r, err := b.svc.Share(t.Context(),
 			&kvtierv1.ShareSessionRequest{Session: "s", Tenant: "t", Fork: "f", Blocks: 20})
@@ -291,26 +304,27 @@ func TestShare(t *testing.T) {
 			t.Fatalf("Share = %v, %v; want a fork of s with 20 blocks on node0", r, err)
 		}
 
-		a.put(chain(2, 20, 5), 20)
-		if got, err := a.append("f", 20, chain(2, 20, 5)); err != nil || got.GetBlocks() != 25 {
+		a.put(chain(chainB, 20, 5), 20)
+		if got, err := a.append("f", 20, chain(chainB, 20, 5)); err != nil || got.GetBlocks() != 25 {
 			t.Errorf("append to the fork = %v, %v; want 25 blocks", got, err)
 		}
 
-		a.grow("s", 1, 30, 1)
+		a.writeAndAppend("s", chainA, 30, 1)
 		if after := a.Tiers.Metrics(); after.MigratedBlocks != before.MigratedBlocks {
 			t.Error("blocks were copied")
 		}
 
 		// The prefix that both have is sent once.
-		if p := a.mustMove("s", b); p.GetSentBytes() != 31*pageBytes {
+		if p := a.mustMigrate("s", b); p.GetSentBytes() != 31*pageBytes {
 			t.Errorf("got progress %v, want 31 pages sent", p)
 		}
-		if p := a.mustMove("f", b); p.GetSentBytes() != 5*pageBytes {
+		if p := a.mustMigrate("f", b); p.GetSentBytes() != 5*pageBytes {
 			t.Errorf("got progress %v, want only the fork's own 5 pages sent", p)
 		}
 	})
 }
 
+// An expired session frees room under the tenant's session limit.
 func TestSessionLimitAndExpiry(t *testing.T) {
 	t.Parallel()
 	withCluster(
@@ -328,6 +342,7 @@ func TestSessionLimitAndExpiry(t *testing.T) {
 				t.Errorf("over the tenant's limit: %v", err)
 			}
 
+			// Watch from another node until the short session expires.
 			tc.awaitOwner("short", a)
 			watch, err := tc.Nodes[1].svc.Watch("t", []string{"short"})
 			if err != nil {
@@ -348,6 +363,8 @@ func TestSessionLimitAndExpiry(t *testing.T) {
 
 			a.mustOpen("more", nil)
 			tc.awaitOwner("more", a)
+
+			// List returns the two remaining sessions, one per page.
 			list, err := tc.Nodes[1].svc.List(t.Context(), &kvtierv1.ListSessionsRequest{Tenant: "t", PageSize: 1})
 			if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "long" ||
 				list.GetNextPageToken() == "" {
@@ -370,22 +387,32 @@ func TestBackupAfterMigration(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 5)
-		a.mustMove("s", b)
+		a.writeAndAppend("s", chainA, 0, 5)
+		a.mustMigrate("s", b)
 		tc.Eventually(4*time.Second, "a backup to be recorded", func() bool { return b.get("s").GetBackupName() != "" })
 	})
 }
 
+// Any node can observe and cancel a migration. A retry reuses the blocks already copied.
 func TestMigrationIsCancelled(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 500)
+		a.writeAndAppend("s", chainA, 0, 500)
 		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 100*pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		if err := b.svc.StartMigration(t.Context(), "t/s", b.ID, 0, time.Minute); !errors.Is(err, paging.ErrInvalid) {
+		if err := b.svc.StartMigration(
+			t.Context(),
+			"t/s",
+			b.ID,
+			noRateLimit,
+			time.Minute,
+		); !errors.Is(
+			err,
+			paging.ErrInvalid,
+		) {
 			t.Errorf("concurrent second migration: %v", err)
 		}
 
@@ -410,28 +437,31 @@ func TestMigrationIsCancelled(t *testing.T) {
 		}
 
 		tc.awaitOwner("s", a)
-		a.grow("s", 1, 500, 1)
-		if p := a.mustMove("s", b); p.GetSentBytes() >= 501*pageBytes {
+		a.writeAndAppend("s", chainA, 500, 1)
+		if p := a.mustMigrate("s", b); p.GetSentBytes() >= 501*pageBytes {
 			t.Errorf("the retry copied blocks again: %v", p)
 		}
 	})
 }
 
+// Migrate returns as soon as the migration ends, whether it was called on the owner or another
+// node.
 func TestMigrationEndIsReportedPromptly(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		source := tc.Nodes[0]
 		source.mustOpen("s", nil)
-		source.grow("s", 1, 0, 128)
+		source.writeAndAppend("s", chainA, 0, 128)
 		for _, via := range []*testNode{tc.Nodes[2], source} {
+			// Note when the migration ends at the source.
 			ended := make(chan time.Time, 1)
 			go func() {
 				for t.Context().Err() == nil {
 					source.svc.migrator.mu.Lock()
-					x := source.svc.migrator.running["t/s"]
+					migration := source.svc.migrator.running["t/s"]
 					source.svc.migrator.mu.Unlock()
-					if x != nil {
-						<-x.ended
+					if migration != nil {
+						<-migration.ended
 						ended <- time.Now()
 						return
 					}
@@ -445,14 +475,15 @@ func TestMigrationEndIsReportedPromptly(t *testing.T) {
 				t.Fatalf("migration requested via node %d: %v, %v", via.Index, p, err)
 			}
 
-			if late := time.Since(<-ended); late > time.Millisecond {
-				t.Errorf("node %d reported the end %v late", via.Index, late)
+			if delay := time.Since(<-ended); delay > time.Millisecond {
+				t.Errorf("node %d reported the end %v late", via.Index, delay)
 			}
 
+			// Move the session back and empty the target for the next round.
 			tc.awaitOwner("s", tc.Nodes[1])
-			tc.Nodes[1].mustMove("s", source)
+			tc.Nodes[1].mustMigrate("s", source)
 			tc.awaitOwner("s", source)
-			if _, err := tc.Nodes[1].Tiers.Drop(tc.NamespaceID, chain(1, 0, 128)); err != nil {
+			if _, err := tc.Nodes[1].Tiers.Drop(tc.NamespaceID, chain(chainA, 0, 128)); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -22,6 +22,7 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
+// testHashes returns the hashes of blocks from to to-1. Different salts give different chains.
 func testHashes(salt byte, from, to int) (out []paging.BlockHash) {
 	for i := from; i < to; i++ {
 		out = append(out, paging.BlockHash{salt, byte(i >> 16), byte(i >> 8), byte(i)})
@@ -29,7 +30,8 @@ func testHashes(salt byte, from, to int) (out []paging.BlockHash) {
 	return out
 }
 
-func testStore(t *testing.T, fs vfs.FS) *Store {
+// mustOpenStore opens the store in the directory "names" of fs.
+func mustOpenStore(t *testing.T, fs vfs.FS) *Store {
 	t.Helper()
 	s, err := OpenStore("names", fs, nil)
 	if err != nil {
@@ -43,7 +45,7 @@ func TestStoreKeepsHashes(t *testing.T) {
 	seed := testutil.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 1))
 	fs := vfs.NewMem()
-	s := testStore(t, fs)
+	s := mustOpenStore(t, fs)
 	type key struct {
 		session string
 		epoch   uint64
@@ -51,6 +53,7 @@ func TestStoreKeepsHashes(t *testing.T) {
 
 	want := map[key][]paging.BlockHash{}
 	for step := range 400 {
+		// Write at or near the end of a random chain, or occasionally anywhere in it.
 		k := key{fmt.Sprintf("t/s%d", rng.IntN(3)), 1 + rng.Uint64N(2)}
 		kept := want[k]
 		first := max(0, len(kept)-rng.IntN(40))
@@ -72,6 +75,8 @@ func TestStoreKeepsHashes(t *testing.T) {
 		}
 
 		want[k] = append(slices.Clone(kept[:first]), add...)
+
+		// Occasionally truncate the chain, drop an epoch or reopen the store.
 		if rng.IntN(20) == 0 {
 			to := rng.IntN(len(want[k]) + 1)
 			if err := s.Truncate(k.session, k.epoch, uint64(to)); err != nil {
@@ -93,7 +98,7 @@ func TestStoreKeepsHashes(t *testing.T) {
 			if err := s.Close(); err != nil {
 				t.Fatal(err)
 			}
-			s = testStore(t, fs)
+			s = mustOpenStore(t, fs)
 		}
 
 		for k, kept := range want {
@@ -103,6 +108,7 @@ func TestStoreKeepsHashes(t *testing.T) {
 		}
 	}
 
+	// Each lists exactly the chains of the model.
 	seen := 0
 	if err := s.Each(func(session string, epoch uint64) {
 		if _, ok := want[key{session, epoch}]; !ok {
@@ -124,13 +130,17 @@ func TestStoreKeepsHashes(t *testing.T) {
 	}
 }
 
+// TestLongestVerifiedAcrossEpochs longestVerified picks the epoch whose hashes match the longest
+// prefix of the recorded chain.
 func TestLongestVerifiedAcrossEpochs(t *testing.T) {
-	s := testStore(t, vfs.NewMem())
+	s := mustOpenStore(t, vfs.NewMem())
 	defer s.Close()
 
 	c := paging.NewSessionChain()
 	end := c.Append(testHashes(1, 0, 2000), 2000)
-	for epoch, kept := range [][]paging.BlockHash{testHashes(1, 0, 1500), testHashes(1, 0, 2100), testHashes(2, 0, 2000)} {
+	for epoch, kept := range [][]paging.BlockHash{
+		testHashes(1, 0, 1500), testHashes(1, 0, 2100), testHashes(2, 0, 2000),
+	} {
 		if err := s.Put("t/s", uint64(epoch+1), 0, kept); err != nil {
 			t.Fatal(err)
 		}
@@ -139,6 +149,8 @@ func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 	if got, verified, err := s.longestVerified("t/s", end); err != nil || verified != 2000 || len(got) != 2000 {
 		t.Errorf("got %d hashes, %d verified, %v", len(got), verified, err)
 	}
+
+	// With the best copy overwritten, only the first complete segment can be verified.
 	if err := s.Put("t/s", 2, 1024, testHashes(7, 1024, 1030)); err != nil {
 		t.Fatal(err)
 	}
@@ -150,7 +162,7 @@ func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 // On-disk corruption causes a read error, not a crash.
 func TestDamagedHashes(t *testing.T) {
 	fs := vfs.NewMem()
-	s := testStore(t, fs)
+	s := mustOpenStore(t, fs)
 	if err := s.Put("t/s", 1, 0, testHashes(1, 0, 3000)); err != nil {
 		t.Fatal(err)
 	}
@@ -159,7 +171,7 @@ func TestDamagedHashes(t *testing.T) {
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
-		s = testStore(t, fs)
+		s = mustOpenStore(t, fs)
 	}
 
 	reopen()
@@ -168,6 +180,7 @@ func TestDamagedHashes(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Flip one bit in every table file.
 	damaged := 0
 	for _, name := range files {
 		name = "names/" + name
@@ -205,12 +218,12 @@ func TestDamagedHashes(t *testing.T) {
 // If the disk rejects writes, they return errors and reads keep working.
 func TestStoreWriteFailure(t *testing.T) {
 	if os.Getenv(childEnv) == "" {
-		inChild(t)
+		runInSubprocess(t)
 		return
 	}
 
 	var diskFull atomic.Bool
-	s := testStore(t, errorfs.Wrap(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
+	s := mustOpenStore(t, errorfs.Wrap(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if diskFull.Load() && op.Kind.ReadOrWrite() == errorfs.OpIsWrite {
 			return errorfs.ErrInjected
 		}
@@ -239,7 +252,7 @@ func TestStoreWriteFailure(t *testing.T) {
 // The store recovers from a full disk without a restart or data loss.
 func TestStoreRecoversFromFullDisk(t *testing.T) {
 	if os.Getenv(childEnv) == "" { // Pebble leaks goroutines here
-		inChild(t)
+		runInSubprocess(t)
 		return
 	}
 
@@ -251,7 +264,7 @@ func TestStoreRecoversFromFullDisk(t *testing.T) {
 	} {
 		var diskFull atomic.Bool
 		mem := vfs.NewMem()
-		s := testStore(t, errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
+		s := mustOpenStore(t, errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
 			if diskFull.Load() && fails(op) {
 				return syscall.ENOSPC
 			}
@@ -272,9 +285,11 @@ func TestStoreRecoversFromFullDisk(t *testing.T) {
 			}
 		}
 
+		// Writes succeed again soon after space is freed, and survive a reopen.
 		diskFull.Store(false)
 		err := s.Put("t/s", 1, 3, testHashes(1, 3, 5))
-		for tick, end := time.NewTicker(10*time.Millisecond), time.Now().Add(20*time.Second); err != nil && time.Now().Before(end); <-tick.C {
+		tick, deadline := time.NewTicker(10*time.Millisecond), time.Now().Add(20*time.Second)
+		for ; err != nil && time.Now().Before(deadline); <-tick.C {
 			err = s.Put("t/s", 1, 3, testHashes(1, 3, 5))
 		}
 		if err != nil {
@@ -285,7 +300,7 @@ func TestStoreRecoversFromFullDisk(t *testing.T) {
 			t.Errorf("%s failed: %v", what, err)
 		}
 
-		s = testStore(t, mem)
+		s = mustOpenStore(t, mem)
 		if got, err := s.Hashes("t/s", 1); err != nil || !slices.Equal(got, testHashes(1, 0, 5)) {
 			t.Errorf("%s failed: %d hashes are left, %v", what, len(got), err)
 		}
@@ -298,12 +313,12 @@ func TestStoreRecoversFromFullDisk(t *testing.T) {
 // Opening on a full disk fails promptly and loses nothing.
 func TestOpenStoreOnFullDisk(t *testing.T) {
 	if os.Getenv(childEnv) == "" { // Pebble leaks goroutines here
-		inChild(t)
+		runInSubprocess(t)
 		return
 	}
 
 	mem := vfs.NewCrashableMem()
-	if err := testStore(t, mem).Put("t/s", 1, 0, testHashes(1, 0, 100)); err != nil {
+	if err := mustOpenStore(t, mem).Put("t/s", 1, 0, testHashes(1, 0, 100)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -328,7 +343,7 @@ func TestOpenStoreOnFullDisk(t *testing.T) {
 		t.Fatal("no answer after 20 s")
 	}
 
-	s := testStore(t, copyOf(t, crashed))
+	s := mustOpenStore(t, cloneFS(t, crashed))
 	if got, err := s.Hashes("t/s", 1); err != nil || !slices.Equal(got, testHashes(1, 0, 100)) {
 		t.Errorf("got %d hashes, %v; want 100", len(got), err)
 	}
@@ -337,8 +352,8 @@ func TestOpenStoreOnFullDisk(t *testing.T) {
 	}
 }
 
-// inChild runs the test in a process of its own.
-func inChild(t *testing.T) {
+// runInSubprocess runs the test in a process of its own.
+func runInSubprocess(t *testing.T) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v")
 	cmd.Env = append(os.Environ(), childEnv+"=1")
@@ -347,8 +362,8 @@ func inChild(t *testing.T) {
 	}
 }
 
-// copyOf copies a file system without its locks.
-func copyOf(t *testing.T, from vfs.FS) vfs.FS {
+// cloneFS copies a file system without its locks.
+func cloneFS(t *testing.T, from vfs.FS) vfs.FS {
 	t.Helper()
 	to := vfs.NewMem()
 	if ok, err := vfs.Clone(from, to, "names", "names"); err != nil || !ok {

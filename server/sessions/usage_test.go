@@ -16,7 +16,7 @@ func TestUsageWithUnresponsiveOwner(t *testing.T) {
 		for i, m := range tc.Nodes {
 			session := string(rune('a' + i))
 			m.mustOpen(session, nil)
-			m.grow(session, 1+i, 0, 100)
+			m.writeAndAppend(session, 1+i, 0, 100)
 		}
 
 		all := []string{"t/a", "t/b", "t/c", "t/d", "t/missing"}
@@ -56,7 +56,7 @@ func TestChainsOfForks(t *testing.T) {
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
 		m := tc.Nodes[0]
 		m.mustOpen("a", nil)
-		m.grow("a", 1, 0, 100)
+		m.writeAndAppend("a", chainA, 0, 100)
 		tc.Eventually(10*time.Second, "the session is known",
 			func() bool { return m.svc.records.get("t/a").GetChain().GetBlocks() == 100 })
 		_, err := m.svc.Share(t.Context(),
@@ -65,7 +65,7 @@ func TestChainsOfForks(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		m.grow("b", 2, 60, 10)
+		m.writeAndAppend("b", chainB, 60, 10)
 		tc.Eventually(10*time.Second, "the fork is known",
 			func() bool { return m.svc.records.get("t/b").GetChain().GetBlocks() == 70 })
 		cancelled, cancel := context.WithCancel(t.Context())
@@ -89,7 +89,7 @@ func TestMigrationDoesNotResetIdleTime(t *testing.T) {
 		b := tc.Nodes[2]
 		c := tc.Nodes[0]
 		a.mustOpen("s", nil)
-		a.grow("s", 1, 0, 40)
+		a.writeAndAppend("s", chainA, 0, 40)
 		used := time.Now()
 		checkIdle := func(owner *testNode) {
 			t.Helper()
@@ -102,13 +102,13 @@ func TestMigrationDoesNotResetIdleTime(t *testing.T) {
 		}
 
 		time.Sleep(time.Minute)
-		a.mustMove("s", b)
+		a.mustMigrate("s", b)
 		checkIdle(b)
-		b.begin("s", c, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes})
+		b.startMigration("s", c, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes})
 		time.Sleep(2 * time.Second)
 		b.Crash()
 		checkIdle(c)
-		c.grow("s", 1, 40, 1)
+		c.writeAndAppend("s", chainA, 40, 1)
 		tc.Eventually(time.Second, "an append counts as an access",
 			func() bool { return c.get("s").GetIdle().AsDuration() < 2*time.Second })
 	})

@@ -75,7 +75,12 @@ func BenchmarkPages(b *testing.B) {
 		name string
 		page int
 		tls  bool
-	}{{"256KiB", 256 << 10, false}, {"2MiB", 2 << 20, false}, {"tls/16KiB", 16 << 10, true}, {"tls/256KiB", 256 << 10, true}} {
+	}{
+		{"256KiB", 256 << 10, false},
+		{"2MiB", 2 << 20, false},
+		{"tls/16KiB", 16 << 10, true},
+		{"tls/256KiB", 256 << 10, true},
+	} {
 		page := c.page
 		b.Run(c.name, func(b *testing.B) {
 			src := arena(b, benchArena)
@@ -83,7 +88,7 @@ func BenchmarkPages(b *testing.B) {
 			n := benchArena / page
 			r := &arenaSource{mem: src, page: page, sums: make([]uint64, n)}
 			for i := range n {
-				pattern(src[i*page:][:page], 1, hashOf(i), 0)
+				fillPattern(src[i*page:][:page], 1, hashOf(i), 0)
 				r.sums[i] = paging.Checksum(src[i*page:][:page])
 			}
 

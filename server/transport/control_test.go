@@ -42,23 +42,22 @@ func (n *node) callPeer(ctx context.Context, to *node) error {
 
 func TestSilentPeerFailsCallsUntilItRecovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, local := inMemory(t, defaultTimeouts)
+		m, a, _, local := startThreeNodes(t, defaultTimeouts)
 		if err := local.callPeer(t.Context(), a); err != nil {
 			t.Fatal(err)
 		}
 
 		// The first call waits for the failure detector. The second fails immediately.
-		m.hole(a.address()).Store(true)
+		m.blackHole(a.address()).Store(true)
 		for _, limit := range []time.Duration{2 * time.Second, 0} {
 			start := time.Now()
 			err := local.callPeer(t.Context(), a)
-			if !errors.Is(err, paging.ErrUnavailable) ||
-				time.Since(start) > limit {
+			if !errors.Is(err, paging.ErrUnavailable) || time.Since(start) > limit {
 				t.Errorf("got %v after %v, want ErrUnavailable within %v", err, time.Since(start), limit)
 			}
 		}
 
-		m.hole(a.address()).Store(false)
+		m.blackHole(a.address()).Store(false)
 		time.Sleep(5 * time.Second)
 		if err := local.callPeer(t.Context(), a); err != nil {
 			t.Errorf("call after recovery: %v", err)
@@ -68,19 +67,19 @@ func TestSilentPeerFailsCallsUntilItRecovers(t *testing.T) {
 
 func TestRPCIsNotBlockedByBulkTransfer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, local := inMemory(t, nil)
-		a.src.put(hashOf(0), 0, 4<<20, false)
+		m, a, _, local := startThreeNodes(t, nil)
+		a.src.put(hashOf(block0), part0, 4<<20, inRAM)
 		hold := make(chan struct{})
-		m.onRead(func(_ string, k *tap, _ []byte) error {
-			if k.kind == peer.Bulk && k.read.Load() > 1<<20 {
+		m.onRead(func(_ string, conn *faultyConn, _ []byte) error {
+			if conn.kind == peer.Bulk && conn.bytesRead.Load() > 1<<20 {
 				<-hold
 			}
 			return nil
 		})
 
-		sink := newSink(t, want(0, 0, 4<<20, a))
+		sink := newSink(t, wantedPage(block0, part0, 4<<20, a))
 		var wg sync.WaitGroup
-		wg.Go(func() { fetch(t, local, sink) })
+		wg.Go(func() { mustFetch(t, local, sink) })
 		synctest.Wait()
 		start := time.Now()
 		if err := local.callPeer(t.Context(), a); err != nil || time.Since(start) > 0 {
@@ -102,8 +101,7 @@ func TestLostConnectionFailsPendingCalls(t *testing.T) {
 		time.AfterFunc(time.Second, func() { _ = a.Close() })
 		start := time.Now()
 		_, err := local.clients.For(a.id).Propose(t.Context(), &kvtierv1.ProposeRequest{})
-		if !errors.Is(err, paging.ErrUnavailable) &&
-			!errors.Is(err, paging.ErrClosed) {
+		if !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("%v, want %v", err, paging.ErrUnavailable)
 		}
 
@@ -123,10 +121,10 @@ func TestNextVersion(t *testing.T) {
 	a, b := c.add(1, next), c.add(2, nil)
 	for i, pair := range [][2]*node{{a, b}, {b, a}} {
 		from, to := pair[0], pair[1]
-		from.src.put(hashOf(i), 0, 300000, false)
-		from.src.put(hashOf(i), 1, 70000, true)
-		sink := newSink(t, want(i, 0, 300000, from), want(i, 1, 70000, from))
-		fetch(t, to, sink)
+		from.src.put(hashOf(i), part0, 300000, inRAM)
+		from.src.put(hashOf(i), part1, 70000, onDisk)
+		sink := newSink(t, wantedPage(i, part0, 300000, from), wantedPage(i, part1, 70000, from))
+		mustFetch(t, to, sink)
 		sink.checkAllPages()
 		if err := to.callPeer(t.Context(), from); err != nil {
 			t.Errorf("RPC across versions: %v", err)
@@ -171,9 +169,9 @@ func TestCertificatesReload(t *testing.T) {
 	a := c.add(1, configureTLS)
 	b := c.add(2, configureTLS)
 	for round := range 2 {
-		a.src.put(hashOf(round), 0, 100000, false)
-		sink := newSink(t, want(round, 0, 100000, a))
-		fetch(t, b, sink)
+		a.src.put(hashOf(round), part0, 100000, inRAM)
+		sink := newSink(t, wantedPage(round, part0, 100000, a))
+		mustFetch(t, b, sink)
 		sink.checkAllPages()
 		conn, err := b.mux.Dial(t.Context(), a.id)
 		if err != nil {

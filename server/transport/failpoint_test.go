@@ -10,12 +10,12 @@ import (
 
 // Negative control: without checksum verification, a bit flipped in flight produces a wrong page.
 func TestFailpointSkipReceiveVerify(t *testing.T) {
-	m, a, _, local := inMemory(t, nil)
-	a.src.put(hashOf(0), 0, 300000, false)
+	m, a, _, local := startThreeNodes(t, nil)
+	a.src.put(hashOf(block0), part0, 300000, inRAM)
 	wrong := func() int {
-		flip(m, a, 200000)
-		sink := newSink(t, want(0, 0, 300000, a))
-		fetch(t, local, sink)
+		flipBitInNextPage(m, a, 200000)
+		sink := newSink(t, wantedPage(block0, part0, 300000, a))
+		mustFetch(t, local, sink)
 		if sink.result(0).Err == nil && sink.hasWrongBytes(0) {
 			return 1
 		}

@@ -14,39 +14,49 @@ import (
 	"github.com/kvtier/kvtier/server/peer"
 )
 
-var errCutHere = errors.New("cut")
+var errInjectedDisconnect = errors.New("cut")
 
-// inMemory starts two sources and a fetching node. The sources generate different, equally valid
-// bytes for the same page.
-func inMemory(t *testing.T, change func(*peer.MuxConfig, *Config)) (m *faultyNetwork, a, b, local *node) {
-	m = newFaultyNetwork()
-	c := newCluster(t, m)
-	return m, c.add(1, change), c.add(2, change), c.add(3, change)
+// startThreeNodes starts two sources, a and b, and a fetching node on an in-memory network. The
+// sources generate different, equally valid bytes for the same page. configure may be nil.
+func startThreeNodes(
+	t *testing.T,
+	configure func(*peer.MuxConfig, *Config),
+) (network *faultyNetwork, a, b, local *node) {
+	network = newFaultyNetwork()
+	c := newCluster(t, network)
+	return network, c.add(1, configure), c.add(2, configure), c.add(3, configure)
 }
 
 // When a connection breaks mid-page, the partial data is discarded and the whole page comes from
 // the other source.
 func TestCutMidPage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, b, local := inMemory(t, defaultTimeouts)
+		network, a, b, local := startThreeNodes(t, defaultTimeouts)
 		const size = 3<<20 + 77
 		for i := range 4 {
-			a.src.put(hashOf(i), 0, size, false)
-			b.src.put(hashOf(i), 0, size, i%2 == 0)
+			a.src.put(hashOf(i), part0, size, inRAM)
+			b.src.put(hashOf(i), part0, size, i%2 == 0)
 		}
 
+		// Break the connection to source a in a header, early in a page and late in a page.
 		for _, offset := range []int64{
 			welcomeBytes + 1, welcomeBytes + headerBytes + 100000, welcomeBytes + 1<<20 + headerBytes + 20, 3 << 20,
 		} {
-			m.onRead(func(address string, k *tap, _ []byte) error {
-				if address == a.address() && k.kind == peer.Bulk && k.read.Load() > offset {
-					return errCutHere
+			network.onRead(func(address string, conn *faultyConn, _ []byte) error {
+				if address == a.address() && conn.kind == peer.Bulk && conn.bytesRead.Load() > offset {
+					return errInjectedDisconnect
 				}
 				return nil
 			})
 
-			sink := newSink(t, want(0, 0, size, a, b), want(1, 0, size, a, b), want(2, 0, size, a), want(3, 0, size, b))
-			fetch(t, local, sink)
+			sink := newSink(
+				t,
+				wantedPage(block0, part0, size, a, b),
+				wantedPage(block1, part0, size, a, b),
+				wantedPage(block2, part0, size, a),
+				wantedPage(block3, part0, size, b),
+			)
+			mustFetch(t, local, sink)
 			for _, i := range []int{0, 1, 3} {
 				sink.checkPage(i)
 			}
@@ -60,7 +70,8 @@ func TestCutMidPage(t *testing.T) {
 				t.Errorf("cut at %d: the broken source is still healthy", offset)
 			}
 
-			m.onRead(nil)
+			// The source is used again once its connections work.
+			network.onRead(nil)
 			time.Sleep(10 * time.Second)
 			if !local.Reachable(a.id) {
 				t.Errorf("cut at %d: the source did not recover", offset)
@@ -71,30 +82,33 @@ func TestCutMidPage(t *testing.T) {
 
 // A page corrupted in flight is discarded, reported to its source and fetched from another.
 func TestFlippedBit(t *testing.T) {
-	m, a, b, local := inMemory(t, nil)
+	network, a, b, local := startThreeNodes(t, nil)
 	const size = 300001
-	a.src.put(hashOf(0), 0, size, false)
-	a.src.put(hashOf(1), 0, size, false)
-	b.src.put(hashOf(1), 0, size, false)
+	a.src.put(hashOf(block0), part0, size, inRAM)
+	a.src.put(hashOf(block1), part0, size, inRAM)
+	b.src.put(hashOf(block1), part0, size, inRAM)
 	if _, err := local.Monitor(t.Context(), a.id); err != nil {
 		t.Fatal(err) // corruption reports need a control connection
 	}
 
 	for _, offset := range []int64{headerBytes, 65535, 200000, headerBytes + size - 1} {
-		flip(m, a, offset)
-		oneSource := newSink(t, want(0, 0, size, a))
-		fetch(t, local, oneSource)
+		// With a single source, the page fails and the source is notified.
+		flipBitInNextPage(network, a, offset)
+		oneSource := newSink(t, wantedPage(block0, part0, size, a))
+		mustFetch(t, local, oneSource)
 		if r := oneSource.result(0); !errors.Is(r.Err, paging.ErrCorrupt) {
 			t.Errorf("bit of byte %d flipped: %v, want %v", offset, r.Err, paging.ErrCorrupt)
 		}
-		if p := <-a.src.corruptionReports; p.Hash != hashOf(0) || p.Part != 0 || p.Namespace != ns {
+		if p := <-a.src.corruptionReports; p.Hash != hashOf(block0) || p.Part != 0 || p.Namespace != ns {
 			t.Errorf("corruption report names %+v", p)
 		}
 
-		flip(m, a, offset)
-		twoSources := newSink(t, want(1, 0, size, a, b))
-		local.remote(b.id).assigned.Add(1 << 30) // so that the other is chosen first
-		fetch(t, local, twoSources)
+		flipBitInNextPage(network, a, offset)
+
+		// With two, the second one supplies it.
+		twoSources := newSink(t, wantedPage(block1, part0, size, a, b))
+		local.remote(b.id).assigned.Add(1 << 30) // make b look busy, so that a is tried first
+		mustFetch(t, local, twoSources)
 		local.remote(b.id).assigned.Add(-1 << 30)
 		twoSources.checkPage(0)
 		if r := twoSources.result(0); r.From != b.id {
@@ -108,10 +122,10 @@ func TestFlippedBit(t *testing.T) {
 	}
 
 	// A corrupt header closes the connection.
-	flip(m, a, 20)
-	twoSources := newSink(t, want(1, 0, size, a, b))
+	flipBitInNextPage(network, a, 20)
+	twoSources := newSink(t, wantedPage(block1, part0, size, a, b))
 	local.remote(b.id).assigned.Add(1 << 30)
-	fetch(t, local, twoSources)
+	mustFetch(t, local, twoSources)
 	local.remote(b.id).assigned.Add(-1 << 30)
 	twoSources.checkPage(0)
 	if got := local.Metrics().Violations; got != 1 {
@@ -119,26 +133,26 @@ func TestFlippedBit(t *testing.T) {
 	}
 }
 
-// flip corrupts one bit at the given offset of the next page frame from n.
-func flip(m *faultyNetwork, n *node, offset int64) {
-	var mu sync.Mutex // there are several connections
-	var target *tap   // the connection that carries the frame
+// flipBitInNextPage corrupts one bit at the given offset of the next page frame from n.
+func flipBitInNextPage(network *faultyNetwork, n *node, offset int64) {
+	var mu sync.Mutex      // there are several connections
+	var target *faultyConn // the connection that carries the frame
 	var base int64
 	done := false
-	m.onRead(func(address string, k *tap, b []byte) error {
+	network.onRead(func(address string, conn *faultyConn, b []byte) error {
 		mu.Lock()
 		defer mu.Unlock()
 
-		if address != n.address() || k.kind != peer.Bulk || done {
+		if address != n.address() || conn.kind != peer.Bulk || done {
 			return nil
 		}
 
-		begin := k.read.Load() - int64(len(b))
+		begin := conn.bytesRead.Load() - int64(len(b))
 		if target == nil && len(b) == headerBytes && b[0] == byte(framePage) { // headers are read by themselves
-			target = k
+			target = conn
 			base = begin
 		}
-		if off := base + offset - begin; target == k && off >= 0 && off < int64(len(b)) {
+		if off := base + offset - begin; target == conn && off >= 0 && off < int64(len(b)) {
 			b[off] ^= 4
 			done = true
 		}
@@ -146,33 +160,33 @@ func flip(m *faultyNetwork, n *node, offset int64) {
 	})
 }
 
-// TestSourceChanges changes a page while it is being sent.
+// A page that changes while it is being sent fails its checksum.
 func TestSourceChanges(t *testing.T) {
-	m, a, b, local := inMemory(t, nil)
+	network, a, b, local := startThreeNodes(t, nil)
 	const size = 5 << 20
-	page := a.src.put(hashOf(0), 0, size, false)
-	b.src.put(hashOf(0), 0, size, false)
+	page := a.src.put(hashOf(block0), part0, size, inRAM)
+	b.src.put(hashOf(block0), part0, size, inRAM)
 	var changed atomic.Bool
-	m.onRead(func(address string, k *tap, _ []byte) error {
-		if address == a.address() && k.kind == peer.Bulk && k.read.Load() > 2<<20 && !changed.Swap(true) {
-			pattern(page.bytes, 77, hashOf(0), 0) // a pipe copies in the reader's goroutine, this one
+	network.onRead(func(address string, conn *faultyConn, _ []byte) error {
+		if address == a.address() && conn.kind == peer.Bulk && conn.bytesRead.Load() > 2<<20 && !changed.Swap(true) {
+			fillPattern(page.bytes, 77, hashOf(block0), 0) // no race: the pipe copies in this goroutine
 		}
 		return nil
 	})
 
-	oneSource := newSink(t, want(0, 0, size, a))
-	fetch(t, local, oneSource)
+	oneSource := newSink(t, wantedPage(block0, part0, size, a))
+	mustFetch(t, local, oneSource)
 	if r := oneSource.result(0); !errors.Is(r.Err, paging.ErrCorrupt) {
 		t.Errorf("%v, want %v", r.Err, paging.ErrCorrupt)
 	}
 
-	twoSources := newSink(t, want(0, 0, size, a, b))
-	fetch(t, local, twoSources)
+	twoSources := newSink(t, wantedPage(block0, part0, size, a, b))
+	mustFetch(t, local, twoSources)
 	twoSources.checkPage(0)
 }
 
-// rawBulk opens a bulk connection that the test drives directly.
-func rawBulk(t *testing.T, from *node, to *node) *peer.Conn {
+// dialRawBulk opens a bulk connection that the test drives directly.
+func dialRawBulk(t *testing.T, from *node, to *node) *peer.Conn {
 	t.Helper()
 	l, err := from.mux.DialKind(t.Context(), to.id, peer.Bulk)
 	if err != nil {
@@ -182,6 +196,7 @@ func rawBulk(t *testing.T, from *node, to *node) *peer.Conn {
 	return l
 }
 
+// sendRequest writes a page request with the given ID to a raw bulk connection.
 func sendRequest(t *testing.T, l *peer.Conn, id uint64, r *PageRequest) {
 	t.Helper()
 	if _, err := l.Write(appendFrame(nil, header{kind: frameRequest, request: id}, r.encode(time.Minute))); err != nil {
@@ -193,19 +208,26 @@ func sendRequest(t *testing.T, l *peer.Conn, id uint64, r *PageRequest) {
 // peers are unaffected.
 func TestSlowReaderIsDisconnected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, a, b, local := inMemory(t, func(_ *peer.MuxConfig, c *Config) { c.IOTimeout = 5 * time.Second })
-		a.src.put(hashOf(0), 0, 1<<20, false)
-		a.src.put(hashOf(1), 0, 1<<20, true)
-		slow := rawBulk(t, b, a)
-		sendRequest(t, slow, 1, requestOf([3]int{0, 0, 1 << 20}, [3]int{1, 0, 1 << 20}))
+		_, a, b, local := startThreeNodes(t, func(_ *peer.MuxConfig, c *Config) { c.IOTimeout = 5 * time.Second })
+		a.src.put(hashOf(block0), part0, 1<<20, inRAM)
+		a.src.put(hashOf(block1), part0, 1<<20, onDisk)
+
+		// Node b requests two pages and does not read the response.
+		slow := dialRawBulk(t, b, a)
+		sendRequest(
+			t,
+			slow,
+			1,
+			requestOf(pageSpec{block: 0, part: 0, bytes: 1 << 20}, pageSpec{block: 1, part: 0, bytes: 1 << 20}),
+		)
 		synctest.Wait()
 		if a.src.pins.Load() != 1 {
 			t.Fatal("the source has no pins")
 		}
 
 		start := time.Now()
-		sink := newSink(t, want(0, 0, 1<<20, a), want(1, 0, 1<<20, a))
-		fetch(t, local, sink)
+		sink := newSink(t, wantedPage(block0, part0, 1<<20, a), wantedPage(block1, part0, 1<<20, a))
+		mustFetch(t, local, sink)
 		sink.checkAllPages()
 		if took := time.Since(start); took != 0 {
 			t.Errorf("another node waited %v for the slow one", took)
@@ -238,24 +260,26 @@ func TestSlowReaderIsDisconnected(t *testing.T) {
 // the connection stays usable.
 func TestCancel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, local := inMemory(t, func(_ *peer.MuxConfig, c *Config) { c.BulkConns = 1 })
+		network, a, _, local := startThreeNodes(t, func(_ *peer.MuxConfig, c *Config) { c.BulkConns = 1 })
 		const size = 4 << 20
-		a.src.put(hashOf(0), 0, size, false)
-		a.src.put(hashOf(1), 0, 70000, false)
+		a.src.put(hashOf(block0), part0, size, inRAM)
+		a.src.put(hashOf(block1), part0, 70000, inRAM)
+
+		// Block the reader in the middle of the page, and cancel the fetch a second later.
 		ctx, cancel := context.WithCancel(t.Context())
-		hold := make(chan struct{})
+		resumeRead := make(chan struct{})
 		var once sync.Once
-		m.onRead(func(address string, k *tap, _ []byte) error {
-			if address == a.address() && k.kind == peer.Bulk && k.read.Load() > 1<<20+300000 {
+		network.onRead(func(address string, conn *faultyConn, _ []byte) error {
+			if address == a.address() && conn.kind == peer.Bulk && conn.bytesRead.Load() > 1<<20+300000 {
 				once.Do(func() {
 					time.AfterFunc(time.Second, func() { cancel() })
-					<-hold
+					<-resumeRead
 				})
 			}
 			return nil
 		})
 
-		sink := newSink(t, want(0, 0, size, a))
+		sink := newSink(t, wantedPage(block0, part0, size, a))
 		var wg sync.WaitGroup
 		wg.Go(func() { _ = local.Fetch(ctx, sink.req) })
 		time.Sleep(2 * time.Second)
@@ -269,12 +293,13 @@ func TestCancel(t *testing.T) {
 			t.Error("the page failed while its slot was being written")
 		}
 
-		close(hold)
+		close(resumeRead)
 		wg.Wait()
 		if r := sink.result(0); !errors.Is(r.Err, context.Canceled) {
 			t.Errorf("%v, want %v", r.Err, context.Canceled)
 		}
 
+		// Overwrite the slot, to detect any later write by the transport.
 		slot := sink.slots[0]
 		for i := range slot {
 			slot[i] = 0xee
@@ -288,10 +313,11 @@ func TestCancel(t *testing.T) {
 			t.Errorf("%d pins, %d bytes in flight", a.src.pins.Load(), got.InFlightBytes)
 		}
 
-		again := newSink(t, want(1, 0, 70000, a))
-		fetch(t, local, again)
+		// The same connection serves the next fetch.
+		again := newSink(t, wantedPage(block1, part0, 70000, a))
+		mustFetch(t, local, again)
 		again.checkAllPages()
-		if dials := m.dialed(a.address()); dials > 2 { // one bulk, one control
+		if dials := network.dialCount(a.address()); dials > 2 { // one bulk, one control
 			t.Errorf("%d dials: the cancellation closed a connection", dials)
 		}
 	})
@@ -300,11 +326,11 @@ func TestCancel(t *testing.T) {
 // Cancellation does not wait for a source that went silent mid-page.
 func TestCancelWithSilentSource(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, local := inMemory(t, nil)
-		a.src.put(hashOf(0), 0, 4<<20, false)
-		m.onRead(func(address string, k *tap, _ []byte) error {
-			if k.kind == peer.Bulk && k.read.Load() > 1<<20+300000 {
-				k.hole.Store(true)
+		network, a, _, local := startThreeNodes(t, nil)
+		a.src.put(hashOf(block0), part0, 4<<20, inRAM)
+		network.onRead(func(address string, conn *faultyConn, _ []byte) error {
+			if conn.kind == peer.Bulk && conn.bytesRead.Load() > 1<<20+300000 {
+				conn.blackHoled.Store(true)
 			}
 			return nil
 		})
@@ -313,7 +339,7 @@ func TestCancelWithSilentSource(t *testing.T) {
 		defer cancel()
 
 		start := time.Now()
-		sink := newSink(t, want(0, 0, 4<<20, a))
+		sink := newSink(t, wantedPage(block0, part0, 4<<20, a))
 		if err := local.Fetch(ctx, sink.req); err != nil {
 			t.Fatal(err)
 		}
@@ -336,11 +362,11 @@ func defaultTimeouts(_ *peer.MuxConfig, c *Config) {
 // Heartbeats keep a source with a slow disk healthy.
 func TestSlowDiskIsNotAStall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, a, _, local := inMemory(t, defaultTimeouts)
-		a.src.put(hashOf(0), 0, 70000, true)
-		a.src.load = func(context.Context, *storedPage) error { time.Sleep(20 * time.Second); return nil }
-		sink := newSink(t, want(0, 0, 70000, a))
-		fetch(t, local, sink)
+		_, a, _, local := startThreeNodes(t, defaultTimeouts)
+		a.src.put(hashOf(block0), part0, 70000, onDisk)
+		a.src.beforeLoad = func(context.Context, *storedPage) error { time.Sleep(20 * time.Second); return nil }
+		sink := newSink(t, wantedPage(block0, part0, 70000, a))
+		mustFetch(t, local, sink)
 		sink.checkAllPages()
 		if got := local.Metrics(); got.PeerFailures != 0 {
 			t.Errorf("%d peer failures", got.PeerFailures)
@@ -351,8 +377,10 @@ func TestSlowDiskIsNotAStall(t *testing.T) {
 // A request that waits a long time for admission still gets heartbeats, despite frequent wake-ups.
 func TestBusySourceIsNotAStall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, a, _, local := inMemory(t, defaultTimeouts)
-		a.src.put(hashOf(0), 0, 70000, false)
+		_, a, _, local := startThreeNodes(t, defaultTimeouts)
+		a.src.put(hashOf(block0), part0, 70000, inRAM)
+
+		// Occupy the source's whole budget for ten seconds, while other fetches keep timing out.
 		all := a.serving.limit
 		if err := a.serving.acquire(t.Context(), all); err != nil {
 			t.Fatal(err)
@@ -361,7 +389,7 @@ func TestBusySourceIsNotAStall(t *testing.T) {
 		go func() {
 			for range 100 { // ten seconds
 				ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
-				if err := local.Fetch(ctx, newSink(t, want(1, 0, 70000, a)).req); err != nil {
+				if err := local.Fetch(ctx, newSink(t, wantedPage(block1, part0, 70000, a)).req); err != nil {
 					t.Error(err)
 				}
 				cancel()
@@ -369,8 +397,8 @@ func TestBusySourceIsNotAStall(t *testing.T) {
 			a.serving.release(all)
 		}()
 
-		sink := newSink(t, want(0, 0, 70000, a))
-		fetch(t, local, sink)
+		sink := newSink(t, wantedPage(block0, part0, 70000, a))
+		mustFetch(t, local, sink)
 		sink.checkAllPages()
 		if got := local.Metrics(); got.PeerFailures != 0 {
 			t.Errorf("%d peer failures", got.PeerFailures)
@@ -378,18 +406,19 @@ func TestBusySourceIsNotAStall(t *testing.T) {
 	})
 }
 
-// A source silently stops sending mid-page.
+// A source that silently stops sending mid-page is replaced within two seconds, skipped while it
+// stays silent, and used again once it recovers.
 func TestBlackHole(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, b, local := inMemory(t, defaultTimeouts)
+		network, a, b, local := startThreeNodes(t, defaultTimeouts)
 		for i := range 10 {
-			a.src.put(hashOf(i), 0, 2<<20, false)
-			b.src.put(hashOf(i), 0, 2<<20, false)
+			a.src.put(hashOf(i), part0, 2<<20, inRAM)
+			b.src.put(hashOf(i), part0, 2<<20, inRAM)
 		}
 
-		m.onRead(func(address string, k *tap, _ []byte) error {
-			if address == a.address() && k.kind == peer.Bulk && k.read.Load() > 3<<20 {
-				k.hole.Store(true)
+		network.onRead(func(address string, conn *faultyConn, _ []byte) error {
+			if address == a.address() && conn.kind == peer.Bulk && conn.bytesRead.Load() > 3<<20 {
+				conn.blackHoled.Store(true)
 			}
 			return nil
 		})
@@ -397,11 +426,11 @@ func TestBlackHole(t *testing.T) {
 		start := time.Now()
 		var pages []WantedPage
 		for i := range 10 {
-			pages = append(pages, want(i, 0, 2<<20, a, b))
+			pages = append(pages, wantedPage(i, part0, 2<<20, a, b))
 		}
 
 		sink := newSink(t, pages...)
-		fetch(t, local, sink)
+		mustFetch(t, local, sink)
 		sink.checkAllPages()
 		if took := time.Since(start); took == 0 || took > 2*time.Second {
 			t.Errorf("the pages took %v", took)
@@ -411,11 +440,11 @@ func TestBlackHole(t *testing.T) {
 		}
 
 		// Later fetches do not wait for it, and probes back off.
-		before := m.dialed(a.address())
+		before := network.dialCount(a.address())
 		start = time.Now()
 		for range 60 {
-			sink := newSink(t, want(0, 0, 2<<20, a, b), want(1, 0, 2<<20, a))
-			fetch(t, local, sink)
+			sink := newSink(t, wantedPage(block0, part0, 2<<20, a, b), wantedPage(block1, part0, 2<<20, a))
+			mustFetch(t, local, sink)
 			sink.checkPage(0)
 			if r := sink.result(1); !errors.Is(r.Err, paging.ErrUnavailable) {
 				t.Errorf("%v, want %v", r.Err, paging.ErrUnavailable)
@@ -426,19 +455,19 @@ func TestBlackHole(t *testing.T) {
 		if took := time.Since(start); took != time.Minute {
 			t.Errorf("60 calls waited %v in all", took-time.Minute)
 		}
-		if probes := m.dialed(a.address()) - before; probes > 25 || probes < 5 {
+		if probes := network.dialCount(a.address()) - before; probes > 25 || probes < 5 {
 			t.Errorf("%d probes in a minute", probes)
 		}
 
-		m.onRead(nil)
-		m.hole(a.address()).Store(false)
+		network.onRead(nil)
+		network.blackHole(a.address()).Store(false)
 		time.Sleep(10 * time.Second)
 		if !local.Reachable(a.id) {
 			t.Error("the source did not recover")
 		}
 
-		recovered := newSink(t, want(5, 0, 2<<20, a))
-		fetch(t, local, recovered)
+		recovered := newSink(t, wantedPage(5, part0, 2<<20, a))
+		mustFetch(t, local, recovered)
 		recovered.checkAllPages()
 	})
 }
@@ -448,10 +477,10 @@ func TestSilentPeerIsNoticed(t *testing.T) {
 	for _, failure := range []string{"black hole", "closed"} {
 		t.Run(failure, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				m, a, _, local := inMemory(t, defaultTimeouts)
-				a.src.put(hashOf(0), 0, 70000, false)
-				sink := newSink(t, want(0, 0, 70000, a))
-				fetch(t, local, sink)
+				network, a, _, local := startThreeNodes(t, defaultTimeouts)
+				a.src.put(hashOf(block0), part0, 70000, inRAM)
+				sink := newSink(t, wantedPage(block0, part0, 70000, a))
+				mustFetch(t, local, sink)
 				sink.checkAllPages()
 				time.Sleep(10 * time.Second)
 				if !local.Reachable(a.id) {
@@ -463,7 +492,7 @@ func TestSilentPeerIsNoticed(t *testing.T) {
 						t.Fatal(err)
 					}
 				} else {
-					m.hole(a.address()).Store(true)
+					network.blackHole(a.address()).Store(true)
 				}
 
 				time.Sleep(2 * time.Second)
@@ -482,10 +511,10 @@ func TestSilentPeerIsNoticed(t *testing.T) {
 // A source that answers pings but not requests causes at most one stall every five seconds.
 func TestSourceAnswersOnlyPings(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, local := inMemory(t, defaultTimeouts)
-		a.src.put(hashOf(0), 0, 70000, false)
-		m.onRead(func(address string, k *tap, b []byte) error {
-			k.dropInput = k.kind == peer.Bulk // large packets do not pass
+		network, a, _, local := startThreeNodes(t, defaultTimeouts)
+		a.src.put(hashOf(block0), part0, 70000, inRAM)
+		network.onRead(func(address string, conn *faultyConn, b []byte) error {
+			conn.dropInput = conn.kind == peer.Bulk // large packets do not pass
 			return nil
 		})
 
@@ -493,7 +522,7 @@ func TestSourceAnswersOnlyPings(t *testing.T) {
 		for start := time.Now(); time.Since(start) < time.Minute; calls++ {
 			start := time.Now()
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-			sink := newSink(t, want(0, 0, 70000, a))
+			sink := newSink(t, wantedPage(block0, part0, 70000, a))
 			if err := local.Fetch(ctx, sink.req); err != nil {
 				t.Fatal(err)
 			}
@@ -513,13 +542,13 @@ func TestSourceAnswersOnlyPings(t *testing.T) {
 // New requests do not extend the deadline of a silent connection.
 func TestManyWaitForASilentConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, local := inMemory(t, defaultTimeouts)
+		network, a, _, local := startThreeNodes(t, defaultTimeouts)
 		for i := range 60 {
-			a.src.put(hashOf(i), 0, 70000, false)
+			a.src.put(hashOf(i), part0, 70000, inRAM)
 		}
 
-		m.onRead(func(address string, k *tap, b []byte) error {
-			k.dropInput = k.kind == peer.Bulk
+		network.onRead(func(address string, conn *faultyConn, b []byte) error {
+			conn.dropInput = conn.kind == peer.Bulk
 			return nil
 		})
 
@@ -529,9 +558,8 @@ func TestManyWaitForASilentConnection(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 				defer cancel()
 				start := time.Now()
-				err := local.Fetch(ctx, newSink(t, want(i, 0, 70000, a)).req)
-				if err != nil ||
-					time.Since(start) > 3*time.Second {
+				err := local.Fetch(ctx, newSink(t, wantedPage(i, part0, 70000, a)).req)
+				if err != nil || time.Since(start) > 3*time.Second {
 					t.Errorf("%v after %v", err, time.Since(start))
 				}
 			})
@@ -544,11 +572,11 @@ func TestManyWaitForASilentConnection(t *testing.T) {
 // Idle connections are closed and redialed on demand.
 func TestIdleConnectionsClose(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, a, _, local := inMemory(t, defaultTimeouts)
-		a.src.put(hashOf(0), 0, 70000, false)
+		_, a, _, local := startThreeNodes(t, defaultTimeouts)
+		a.src.put(hashOf(block0), part0, 70000, inRAM)
 		for range 2 {
-			sink := newSink(t, want(0, 0, 70000, a))
-			fetch(t, local, sink)
+			sink := newSink(t, wantedPage(block0, part0, 70000, a))
+			mustFetch(t, local, sink)
 			sink.checkAllPages()
 			time.Sleep(2 * time.Minute)
 			synctest.Wait()
@@ -572,11 +600,11 @@ func TestIdleConnectionsClose(t *testing.T) {
 // that breaks is a peer failure.
 func TestStaleConnectionIsRetried(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, local := inMemory(t, defaultTimeouts)
-		a.src.put(hashOf(0), 0, 70000, false)
+		network, a, _, local := startThreeNodes(t, defaultTimeouts)
+		a.src.put(hashOf(block0), part0, 70000, inRAM)
 		fetchPage := func() Result {
-			sink := newSink(t, want(0, 0, 70000, a))
-			fetch(t, local, sink)
+			sink := newSink(t, wantedPage(block0, part0, 70000, a))
+			mustFetch(t, local, sink)
 			return sink.result(0)
 		}
 
@@ -587,13 +615,14 @@ func TestStaleConnectionIsRetried(t *testing.T) {
 			synctest.Wait() // until the connection is idle
 		}
 
+		// Break each pooled connection on its next write.
 		var mu sync.Mutex
-		cuts, known := 0, map[*tap]bool{}
-		m.onWrite(func(k *tap) bool {
+		cuts, seen := 0, map[*faultyConn]bool{}
+		network.onWrite(func(conn *faultyConn) bool {
 			mu.Lock()
 			defer mu.Unlock()
-			cut := k.kind == peer.Bulk && !known[k] && k.read.Load() > welcomeBytes // it was used before
-			known[k] = true
+			cut := conn.kind == peer.Bulk && !seen[conn] && conn.bytesRead.Load() > welcomeBytes // it was used before
+			seen[conn] = true
 			if cut {
 				cuts++
 			}
@@ -604,7 +633,8 @@ func TestStaleConnectionIsRetried(t *testing.T) {
 			t.Errorf("%v after %d connections ended, %d peer failures", r.Err, cuts, local.Metrics().PeerFailures)
 		}
 
-		m.onWrite(func(k *tap) bool { return k.kind == peer.Bulk })
+		// Now break new connections too.
+		network.onWrite(func(conn *faultyConn) bool { return conn.kind == peer.Bulk })
 		if r := fetchPage(); !errors.Is(r.Err, paging.ErrUnavailable) || local.Metrics().PeerFailures != 1 {
 			t.Errorf("%v when every connection breaks, %d peer failures", r.Err, local.Metrics().PeerFailures)
 		}
@@ -617,22 +647,22 @@ func TestSourceRestart(t *testing.T) {
 		c := newCluster(t, newFaultyNetwork())
 		a := c.add(1, defaultTimeouts)
 		local := c.add(3, defaultTimeouts)
-		a.src.put(hashOf(0), 0, 70000, false)
-		sink := newSink(t, want(0, 0, 70000, a))
-		fetch(t, local, sink)
+		a.src.put(hashOf(block0), part0, 70000, inRAM)
+		sink := newSink(t, wantedPage(block0, part0, 70000, a))
+		mustFetch(t, local, sink)
 		sink.checkAllPages()
 		if err := errors.Join(a.Close(), a.mux.Close()); err != nil {
 			t.Fatal(err)
 		}
 
-		restarted := c.add(1, func(m *peer.MuxConfig, cfg *Config) {
-			defaultTimeouts(m, cfg)
-			m.Listen = "10.0.0.77:7441"
+		restarted := c.add(1, func(network *peer.MuxConfig, cfg *Config) {
+			defaultTimeouts(network, cfg)
+			network.Listen = "10.0.0.77:7441"
 		})
-		restarted.src.put(hashOf(0), 0, 70000, false)
+		restarted.src.put(hashOf(block0), part0, 70000, inRAM)
 		time.Sleep(2 * time.Second)
-		sink = newSink(t, want(0, 0, 70000, restarted))
-		fetch(t, local, sink)
+		sink = newSink(t, wantedPage(block0, part0, 70000, restarted))
+		mustFetch(t, local, sink)
 		sink.checkAllPages()
 	})
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// Pages of many sizes arrive intact, from RAM and from disk.
 func TestPagesArrive(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
 		a, b := c.add(1, nil), c.add(2, nil)
@@ -25,12 +26,12 @@ func TestPagesArrive(t *testing.T) {
 					continue
 				}
 				a.src.put(hashOf(i), part, bytes+part, part == 1)
-				pages = append(pages, want(i, part, bytes+part, a))
+				pages = append(pages, wantedPage(i, part, bytes+part, a))
 			}
 		}
 
 		sink := newSink(t, pages...)
-		fetch(t, b, sink)
+		mustFetch(t, b, sink)
 		sink.checkAllPages()
 
 		// Both sides update their metrics asynchronously.
@@ -48,7 +49,7 @@ func TestPagesArrive(t *testing.T) {
 // failover.
 func TestConcurrentFetches(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
-		tight := func(_ *peer.MuxConfig, cfg *Config) {
+		smallBudgets := func(_ *peer.MuxConfig, cfg *Config) {
 			cfg.PeerBytes = 512 << 10
 			cfg.TotalBytes = 768 << 10
 			cfg.ServeBytes = 512 << 10
@@ -56,13 +57,13 @@ func TestConcurrentFetches(t *testing.T) {
 			cfg.BulkConns = 2
 		}
 
-		nodes := []*node{c.add(1, tight), c.add(2, tight), c.add(3, tight)}
+		nodes := []*node{c.add(1, smallBudgets), c.add(2, smallBudgets), c.add(3, smallBudgets)}
 		const blocks = 40
 		for i := range blocks {
 			for k, n := range nodes {
 				if (i+k)%3 != 0 { // each page is at two of the three
-					n.src.put(hashOf(i), 0, 20000+100*i, i%4 == 0)
-					n.src.put(hashOf(i), 1, 90000, i%5 == 0)
+					n.src.put(hashOf(i), part0, 20000+100*i, i%4 == 0)
+					n.src.put(hashOf(i), part1, 90000, i%5 == 0)
 				}
 			}
 		}
@@ -74,7 +75,11 @@ func TestConcurrentFetches(t *testing.T) {
 					r := rand.New(rand.NewPCG(uint64(k), uint64(round)))
 					var pages []WantedPage
 					for _, i := range r.Perm(blocks)[:20] {
-						pages = append(pages, want(i, 0, 20000+100*i, nodes...), want(i, 1, 90000, nodes...))
+						pages = append(
+							pages,
+							wantedPage(i, part0, 20000+100*i, nodes...),
+							wantedPage(i, part1, 90000, nodes...),
+						)
 					}
 
 					sink := newSink(t, pages...)
@@ -106,39 +111,41 @@ func TestConcurrentFetches(t *testing.T) {
 	})
 }
 
+// Each way in which a page can fail has its own reason, sentinel error and counter.
 func TestPageFailureReasons(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	a := c.add(1, nil)
 	b := c.add(2, nil)
 	local := c.add(3, nil)
-	a.src.put(hashOf(0), 0, 4096, false)
-	a.src.put(hashOf(1), 0, 4096, true)
-	b.src.put(hashOf(2), 0, 4096, false)
-	a.src.load = func(context.Context, *storedPage) error { return fmt.Errorf("bad sector: %w", paging.ErrIO) }
-	unowned := want(10, 0, 4096)
-	unknown := want(11, 0, 4096)
+	a.src.put(hashOf(block0), part0, 4096, inRAM)
+	a.src.put(hashOf(block1), part0, 4096, onDisk)
+	b.src.put(hashOf(block2), part0, 4096, inRAM)
+	a.src.beforeLoad = func(context.Context, *storedPage) error { return fmt.Errorf("bad sector: %w", paging.ErrIO) }
+	unowned := wantedPage(10, part0, 4096)
+	unknown := wantedPage(11, part0, 4096)
 	unknown.Owners = []placement.NodeID{{99}}
-	self := want(12, 0, 4096, local)
+	self := wantedPage(12, part0, 4096, local)
 	sink := newSink(
 		t,
-		want(5, 0, 4096,
-			a),
-		want(0, 0, 4097, a),
-		want(1, 0, 4096, a),
-		want(2, 0, 4096, a, b),
+		wantedPage(5, part0, 4096, a),      // not stored
+		wantedPage(block0, part0, 4097, a), // wrong size
+		wantedPage(block1, part0, 4096, a), // disk error
+		wantedPage(block2, part0, 4096, a, b),
 		unowned,
 		unknown,
 		self,
-		want(13, 0, 4096, a),
+		wantedPage(13, part0, 4096, a), // the sink has no slot for it
 	)
-	sink.refuse = func(i int) error {
+	sink.slotError = func(i int) error {
 		if i == 7 {
 			return fmt.Errorf("full: %w", paging.ErrNoSpace)
 		}
 		return nil
 	}
 
-	fetch(t, local, sink)
+	mustFetch(t, local, sink)
+
+	// The expected results, in the order of the request.
 	for i, want := range []struct {
 		reason paging.Reason
 		is     error
@@ -168,9 +175,9 @@ func TestPageFailureReasons(t *testing.T) {
 		}
 	}
 
-	other := newSink(t, want(0, 0, 4096, a))
+	other := newSink(t, wantedPage(block0, part0, 4096, a))
 	other.req.Namespace = paging.NamespaceID{9}
-	fetch(t, local, other)
+	mustFetch(t, local, other)
 	if r := other.result(0); !errors.Is(r.Err, paging.ErrUnknownNamespace) {
 		t.Errorf("unknown namespace: %v", r.Err)
 	}
@@ -181,9 +188,10 @@ func TestPageFailureReasons(t *testing.T) {
 		t.Errorf("unexpected failure counts by reason: %v", failed)
 	}
 
-	a.src.open = func() error { return fmt.Errorf("stopping: %w", paging.ErrClosed) }
-	stopping := newSink(t, want(0, 0, 4096, a), want(2, 0, 4096, a, b))
-	fetch(t, local, stopping)
+	// A source that is shutting down fails only the pages that no other source has.
+	a.src.beforeOpen = func() error { return fmt.Errorf("stopping: %w", paging.ErrClosed) }
+	stopping := newSink(t, wantedPage(block0, part0, 4096, a), wantedPage(block2, part0, 4096, a, b))
+	mustFetch(t, local, stopping)
 	if r := stopping.result(0); !errors.Is(r.Err, paging.ErrClosed) {
 		t.Errorf("source shutting down: %v", r.Err)
 	}
@@ -194,10 +202,10 @@ func TestFetchIsValidated(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	n := c.add(1, nil)
 	for what, r := range map[string]*FetchRequest{
-		"no sink":        {Pages: []WantedPage{want(0, 0, 1)}},
-		"part 256":       newSink(t, want(0, 256, 1)).req,
-		"empty page":     newSink(t, want(0, 0, 0)).req,
-		"oversized page": newSink(t, want(0, 0, paging.MaxPageBytes+1)).req,
+		"no sink":        {Pages: []WantedPage{wantedPage(block0, part0, 1)}},
+		"part 256":       newSink(t, wantedPage(block0, 256, 1)).req,
+		"empty page":     newSink(t, wantedPage(block0, part0, 0)).req,
+		"oversized page": newSink(t, wantedPage(block0, part0, paging.MaxPageBytes+1)).req,
 		"too many pages": newSink(t, make([]WantedPage, maxFetchPages+1)...).req,
 	} {
 		if err := n.Fetch(t.Context(), r); !errors.Is(err, paging.ErrInvalid) {
@@ -213,6 +221,7 @@ func TestFetchIsValidated(t *testing.T) {
 	}
 }
 
+// Two sources that hold the same pages share the work.
 func TestFetchSpreadsOverSources(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	a := c.add(1, nil)
@@ -220,13 +229,13 @@ func TestFetchSpreadsOverSources(t *testing.T) {
 	local := c.add(3, nil)
 	var pages []WantedPage
 	for i := range 64 {
-		a.src.put(hashOf(i), 0, 64<<10, false)
-		b.src.put(hashOf(i), 0, 64<<10, false)
-		pages = append(pages, want(i, 0, 64<<10, a, b))
+		a.src.put(hashOf(i), part0, 64<<10, inRAM)
+		b.src.put(hashOf(i), part0, 64<<10, inRAM)
+		pages = append(pages, wantedPage(i, part0, 64<<10, a, b))
 	}
 
 	sink := newSink(t, pages...)
-	fetch(t, local, sink)
+	mustFetch(t, local, sink)
 	sink.checkAllPages()
 	for _, n := range []*node{a, b} {
 		testutil.Eventually(t, "the source to unpin its pages", func() bool { return n.Metrics().PinnedBytes == 0 })
@@ -236,23 +245,25 @@ func TestFetchSpreadsOverSources(t *testing.T) {
 	}
 }
 
+// Of several concurrent fetches of one page, one (the leader) transfers it and the others (the
+// followers) wait for it.
 func TestConcurrentFetchesAreDeduplicated(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	a := c.add(1, nil)
 	local := c.add(2, nil)
-	a.src.put(hashOf(0), 0, 300000, false)
+	a.src.put(hashOf(block0), part0, 300000, inRAM)
 	const calls = 5
-	hold := make(chan struct{})
-	a.src.open = func() error { <-hold; return nil }
+	unblock := make(chan struct{})
+	a.src.beforeOpen = func() error { <-unblock; return nil }
 	sinks := make([]*testSink, calls)
 	var wg sync.WaitGroup
 	for i := range sinks {
-		sinks[i] = newSink(t, want(0, 0, 300000, a))
-		wg.Go(func() { fetch(t, local, sinks[i]) })
+		sinks[i] = newSink(t, wantedPage(block0, part0, 300000, a))
+		wg.Go(func() { mustFetch(t, local, sinks[i]) })
 	}
 
 	testutil.Eventually(t, "the others to join", func() bool { return local.Metrics().PagesJoined == calls-1 })
-	close(hold)
+	close(unblock)
 	wg.Wait()
 	var leaders int
 	for _, sink := range sinks {
@@ -264,11 +275,12 @@ func TestConcurrentFetchesAreDeduplicated(t *testing.T) {
 		}
 	}
 
+	// The source counts a page after its write returns, which may be after the page has arrived.
 	testutil.Eventually(
 		t,
 		"the source to count",
 		func() bool { return a.Metrics().PagesSent > 0 },
-	) // after its write, which may return late
+	)
 	if sent := a.Metrics().PagesSent; leaders != 1 || sent != 1 {
 		t.Errorf("%d calls led the fetch and the page was sent %d times", leaders, sent)
 	}
@@ -284,30 +296,31 @@ func TestFollowerTakesOver(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	a := c.add(1, nil)
 	local := c.add(2, nil)
-	a.src.put(hashOf(0), 0, 300000, true)
-	hold := make(chan struct{})
-	a.src.load = func(ctx context.Context, _ *storedPage) error {
+	a.src.put(hashOf(block0), part0, 300000, onDisk)
+	unblock := make(chan struct{})
+	a.src.beforeLoad = func(ctx context.Context, _ *storedPage) error {
 		select {
-		case <-hold:
+		case <-unblock:
 			return nil
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
 
-	first := newSink(t, want(0, 0, 300000, a))
-	second := newSink(t, want(0, 0, 300000, a))
-	third := newSink(t, want(0, 0, 300000, a), want(0, 0, 300000, a))
+	// Cancel the leading fetch while three requests for the same page are waiting for it.
+	first := newSink(t, wantedPage(block0, part0, 300000, a))
+	second := newSink(t, wantedPage(block0, part0, 300000, a))
+	third := newSink(t, wantedPage(block0, part0, 300000, a), wantedPage(block0, part0, 300000, a))
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = local.Fetch(ctx, first.req) })
 	testutil.Eventually(t, "the leader's request", func() bool { return a.src.opened.Load() == 1 })
-	wg.Go(func() { fetch(t, local, second) })
-	wg.Go(func() { fetch(t, local, third) })
+	wg.Go(func() { mustFetch(t, local, second) })
+	wg.Go(func() { mustFetch(t, local, third) })
 	testutil.Eventually(t, "the others to join", func() bool { return local.Metrics().PagesJoined == 3 })
 	cancel()
 	testutil.Eventually(t, "a follower to take over", func() bool { return a.src.opened.Load() == 2 })
-	close(hold)
+	close(unblock)
 	wg.Wait()
 	if r := first.result(0); !errors.Is(r.Err, context.Canceled) {
 		t.Errorf("cancelled leader: %v", r.Err)
@@ -316,9 +329,10 @@ func TestFollowerTakesOver(t *testing.T) {
 	second.checkAllPages()
 	third.checkAllPages()
 
-	a.src.load = func(context.Context, *storedPage) error { return paging.ErrIO }
-	fourth := newSink(t, want(0, 0, 300000, a), want(0, 0, 300000, a))
-	fetch(t, local, fourth)
+	// A disk error fails both the leader and its follower.
+	a.src.beforeLoad = func(context.Context, *storedPage) error { return paging.ErrIO }
+	fourth := newSink(t, wantedPage(block0, part0, 300000, a), wantedPage(block0, part0, 300000, a))
+	mustFetch(t, local, fourth)
 	for i := range 2 {
 		if r := fourth.result(i); !errors.Is(r.Err, paging.ErrIO) {
 			t.Errorf("page %d: %v, want %v", i, r.Err, paging.ErrIO)
@@ -329,14 +343,14 @@ func TestFollowerTakesOver(t *testing.T) {
 // A finished call must not become the leader of a page.
 func TestFinishedCallDoesNotLead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, a, _, local := inMemory(t, nil)
-		page := want(0, 0, 4096, a)
-		a.src.put(hashOf(0), 0, 4096, false)
+		_, a, _, local := startThreeNodes(t, nil)
+		page := wantedPage(block0, part0, 4096, a)
+		a.src.put(hashOf(block0), part0, 4096, inRAM)
 		ended := newCall(t.Context(), local.Transport, newSink(t, page).req)
 		ended.abort(paging.ReasonCancelled)
 		ended.startPage(0)
 		sink := newSink(t, page)
-		fetch(t, local, sink)
+		mustFetch(t, local, sink)
 		sink.checkAllPages()
 	})
 }
@@ -346,11 +360,11 @@ func TestClosedTransport(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
 		a := c.add(1, nil)
 		local := c.add(2, nil)
-		a.src.put(hashOf(0), 0, 300000, true)
-		a.src.load = func(ctx context.Context, _ *storedPage) error { <-ctx.Done(); return ctx.Err() }
-		sink := newSink(t, want(0, 0, 300000, a))
+		a.src.put(hashOf(block0), part0, 300000, onDisk)
+		a.src.beforeLoad = func(ctx context.Context, _ *storedPage) error { <-ctx.Done(); return ctx.Err() }
+		sink := newSink(t, wantedPage(block0, part0, 300000, a))
 		var wg sync.WaitGroup
-		wg.Go(func() { fetch(t, local, sink) })
+		wg.Go(func() { mustFetch(t, local, sink) })
 		testutil.Eventually(t, "the request", func() bool { return a.src.opened.Load() == 1 })
 		for range 2 {
 			if err := local.Close(); err != nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// A header round-trips, and any flipped bit is detected.
 func TestHeader(t *testing.T) {
 	h := header{
 		kind:    framePage,
@@ -95,42 +96,50 @@ func TestPayloadIsChecked(t *testing.T) {
 	}
 }
 
-// requestOf builds a request of pages given as (block, part, bytes).
-func requestOf(pages ...[3]int) *PageRequest {
+// pageSpec describes one page of a request.
+type pageSpec struct{ block, part, bytes int }
+
+// requestOf builds a request for pages, or returns nil if they do not fit in one.
+func requestOf(pages ...pageSpec) *PageRequest {
 	r := &PageRequest{Namespace: ns}
 	for _, p := range pages {
-		if !r.fits(hashOf(p[0]), p[1], uint32(p[2]), maxBatchBytes) {
+		if !r.fits(hashOf(p.block), p.part, uint32(p.bytes), maxBatchBytes) {
 			return nil
 		}
-		r.add(hashOf(p[0]), p[1], uint32(p[2]))
+		r.add(hashOf(p.block), p.part, uint32(p.bytes))
 	}
 	return r
 }
 
+// A request round-trips through its encoding.
 func TestRequest(t *testing.T) {
-	r := requestOf([3]int{0, 0, 4096}, [3]int{0, 5, 77}, [3]int{0, 63, 1 << 20}, [3]int{1, 5, 77}, [3]int{0, 0, 4096})
+	r := requestOf(
+		pageSpec{block: 0, part: 0, bytes: 4096},
+		pageSpec{block: 0, part: 5, bytes: 77},
+		pageSpec{block: 0, part: 63, bytes: 1 << 20},
+		pageSpec{block: 1, part: 5, bytes: 77},
+		pageSpec{block: 0, part: 0, bytes: 4096},
+	)
 	got, err := decodeRequest(r.encode(1500 * time.Millisecond))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got.Namespace != r.Namespace || !slices.Equal(got.Blocks, r.Blocks) || !slices.Equal(got.rows, r.rows) ||
-		!slices.Equal(
-			got.parts,
-			r.parts,
-		) || got.lengths != r.lengths || got.bytes != r.bytes || got.timeout != 1500*time.Millisecond {
+	sameBlocks := got.Namespace == r.Namespace && slices.Equal(got.Blocks, r.Blocks)
+	samePages := slices.Equal(got.rows, r.rows) && slices.Equal(got.parts, r.parts)
+	sameSizes := got.lengths == r.lengths && got.bytes == r.bytes
+	if !sameBlocks || !samePages || !sameSizes || got.timeout != 1500*time.Millisecond {
 		t.Errorf("got %+v, want %+v", got, r)
 	}
 
 	block, part, length := got.At(3)
-	if block != 1 || part != 5 || length != 77 || got.Len() != 5 ||
-		got.Bytes() != 2*(4096+77)+1<<20 {
+	if block != 1 || part != 5 || length != 77 || got.Len() != 5 || got.Bytes() != 2*(4096+77)+1<<20 {
 		t.Errorf("page 3 is block %d part %d with %d bytes of %d pages, %d bytes",
 			block, part, length, got.Len(), got.Bytes())
 	}
 }
 
 func TestRequestFits(t *testing.T) {
-	one := requestOf([3]int{0, 3, 4096})
+	one := requestOf(pageSpec{block: 0, part: 3, bytes: 4096})
 	for _, c := range []struct {
 		what              string
 		block, part, size int
@@ -148,7 +157,7 @@ func TestRequestFits(t *testing.T) {
 		}
 	}
 
-	if big := requestOf([3]int{0, 0, paging.MaxPageBytes}); big == nil {
+	if big := requestOf(pageSpec{block: 0, part: 0, bytes: paging.MaxPageBytes}); big == nil {
 		t.Error("an oversized page does not fit into an empty request")
 	} else if _, err := decodeRequest(big.encode(time.Second)); err != nil {
 		t.Errorf("oversized page: %v", err)
@@ -171,12 +180,17 @@ func TestRequestFits(t *testing.T) {
 // TestRequestRefused breaks an encoded request in every way that its decoder
 // guards against.
 func TestRequestRefused(t *testing.T) {
-	good := func() []byte {
-		return requestOf([3]int{0, 1, 4096}, [3]int{0, 2, 77}, [3]int{1, 1, 4096}).encode(time.Second)
+	validRequest := func() []byte {
+		return requestOf(
+			pageSpec{block: 0, part: 1, bytes: 4096},
+			pageSpec{block: 0, part: 2, bytes: 77},
+			pageSpec{block: 1, part: 1, bytes: 4096},
+		).encode(time.Second)
 	}
 
+	// Offsets of the part table and the block table. Bytes 36 and 38 hold their lengths.
 	const parts, blocks = requestFixedBytes, requestFixedBytes + 2*requestPartBytes
-	for what, change := range map[string]func(b []byte) []byte{
+	for what, corrupt := range map[string]func(b []byte) []byte{
 		"truncated header":   func(b []byte) []byte { return b[:requestFixedBytes-1] },
 		"last byte missing":  func(b []byte) []byte { return b[:len(b)-1] },
 		"trailing byte":      func(b []byte) []byte { return append(b, 0) },
@@ -193,12 +207,12 @@ func TestRequestRefused(t *testing.T) {
 		"undeclared part":    func(b []byte) []byte { b[blocks+32] |= 8; return b },
 		"unused part":        func(b []byte) []byte { b[blocks+32] &^= 4; return b },
 	} {
-		if _, err := decodeRequest(change(good())); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := decodeRequest(corrupt(validRequest())); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v, want %v", what, err, paging.ErrInvalid)
 		}
 	}
 
-	if _, err := decodeRequest(good()); err != nil {
+	if _, err := decodeRequest(validRequest()); err != nil {
 		t.Errorf("unchanged: %v", err)
 	}
 }
@@ -208,10 +222,20 @@ func TestReasonsAreSentinels(t *testing.T) {
 		reason paging.Reason
 		want   error
 	}{
-		{paging.ReasonNotFound, paging.ErrNotFound}, {paging.ReasonNoSpace, paging.ErrNoSpace}, {paging.ReasonOverQuota, paging.ErrOverQuota}, {paging.ReasonTimeout, paging.ErrExpired},
-		{paging.ReasonCorrupt, paging.ErrCorrupt}, {paging.ReasonIdentity, paging.ErrIdentity}, {paging.ReasonIdentity, paging.ErrCorrupt}, {paging.ReasonIO, paging.ErrIO},
-		{paging.ReasonStopping, paging.ErrClosed}, {paging.ReasonUnreachable, paging.ErrUnavailable}, {paging.ReasonInFlight, paging.ErrUnavailable}, {ReasonDenied, paging.ErrDenied},
-		{ReasonMismatch, paging.ErrUnknownNamespace}, {paging.Reason(200), paging.ErrUnavailable},
+		{paging.ReasonNotFound, paging.ErrNotFound},
+		{paging.ReasonNoSpace, paging.ErrNoSpace},
+		{paging.ReasonOverQuota, paging.ErrOverQuota},
+		{paging.ReasonTimeout, paging.ErrExpired},
+		{paging.ReasonCorrupt, paging.ErrCorrupt},
+		{paging.ReasonIdentity, paging.ErrIdentity},
+		{paging.ReasonIdentity, paging.ErrCorrupt},
+		{paging.ReasonIO, paging.ErrIO},
+		{paging.ReasonStopping, paging.ErrClosed},
+		{paging.ReasonUnreachable, paging.ErrUnavailable},
+		{paging.ReasonInFlight, paging.ErrUnavailable},
+		{ReasonDenied, paging.ErrDenied},
+		{ReasonMismatch, paging.ErrUnknownNamespace},
+		{paging.Reason(200), paging.ErrUnavailable},
 	} {
 		err := error(&PageError{Reason: c.reason})
 		if !errors.Is(err, c.want) {
@@ -230,16 +254,30 @@ func TestReasonsAreSentinels(t *testing.T) {
 	}
 }
 
-func seeds(f *testing.F) {
+// addFuzzSeeds adds a valid example of each kind of frame and payload.
+func addFuzzSeeds(f *testing.F) {
 	f.Add([]byte{})
-	f.Add(requestOf([3]int{0, 1, 4096}, [3]int{0, 2, 77}, [3]int{1, 1, 4096}).encode(time.Second))
+	f.Add(requestOf(
+		pageSpec{block: 0, part: 1, bytes: 4096},
+		pageSpec{block: 0, part: 2, bytes: 77},
+		pageSpec{block: 1, part: 1, bytes: 4096},
+	).encode(time.Second))
 	f.Add(appendFrame(nil, header{kind: framePing}, nil))
-	f.Add(encodeCorruptionReport(&paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: hashOf(1)}, Part: 63}))
+	f.Add(
+		encodeCorruptionReport(&paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: hashOf(block1)}, Part: 63}),
+	)
 	f.Add(appendMissing(appendMissing(nil, missingPage{0, paging.ReasonNotFound}), missingPage{4095, paging.ReasonIO}))
 	f.Add(appendFrame(nil, header{kind: frameCancel, request: 1}, nil))
 	f.Add(
-		appendFrame(appendFrame(nil, header{kind: frameRequest}, requestOf([3]int{0, 0, 64}).encode(time.Second)),
-			header{kind: frameCancel}, nil),
+		appendFrame(
+			appendFrame(
+				nil,
+				header{kind: frameRequest},
+				requestOf(pageSpec{block: 0, part: 0, bytes: 64}).encode(time.Second),
+			),
+			header{kind: frameCancel},
+			nil,
+		),
 	)
 	f.Add(
 		append(
@@ -251,7 +289,7 @@ func seeds(f *testing.F) {
 
 // FuzzDecoders checks that decoding round-trips and never panics.
 func FuzzDecoders(f *testing.F) {
-	seeds(f)
+	addFuzzSeeds(f)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if r, err := decodeRequest(b); err == nil {
 			if n := r.timeout.Milliseconds(); n >= 1 && n <= 1<<31 && !bytes.Equal(r.encode(r.timeout), b) {
@@ -288,13 +326,14 @@ func (f *scriptedConn) SetDeadline(time.Time) error      { return nil }
 func (f *scriptedConn) SetReadDeadline(time.Time) error  { return nil }
 func (f *scriptedConn) SetWriteDeadline(time.Time) error { return nil }
 
+// connWithInput returns a connection that reads b and discards writes.
 func connWithInput(b []byte) *peer.Conn {
 	c := &scriptedConn{in: bytes.NewReader(b)}
 	return &peer.Conn{Conn: c, Node: placement.NodeID{9}}
 }
 
-// seal fixes up the frame checksums in b, so that the fuzzer gets past them.
-func seal(b []byte) []byte {
+// fixChecksums fixes up the frame checksums in b, so that the fuzzer gets past them.
+func fixChecksums(b []byte) []byte {
 	b = bytes.Clone(b)
 	for offset := 0; offset+headerBytes <= len(b); {
 		h, _ := parseHeader(b[offset:])
@@ -312,36 +351,41 @@ func seal(b []byte) []byte {
 // FuzzStreams feeds arbitrary bytes to every connection reader. They must terminate, release their
 // pins and accept only intact pages.
 func FuzzStreams(f *testing.F) {
-	seeds(f)
+	addFuzzSeeds(f)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if len(b)%2 == 1 {
-			b = seal(b)
+			b = fixChecksums(b)
 		}
 
+		// Feed the input to the serving side.
 		c := newCluster(t, newFaultyNetwork())
 		n := c.add(1, nil)
-		n.src.put(hashOf(0), 0, 64, false)
-		n.src.put(hashOf(1), 1, 4096, true)
+		n.src.put(hashOf(block0), part0, 64, inRAM)
+		n.src.put(hashOf(block1), part1, 4096, onDisk)
 		n.serveBulk(connWithInput(b))
 		n.serveControl(connWithInput(b))
 
-		p := newRemote(n.Transport, placement.NodeID{9})
-		d := newDownload(p, connWithInput(b))
-		sink := newSink(t, want(0, 0, 64), want(1, 0, 64))
+		// Then to the fetching side, as the response to a request for two pages.
+		remoteNode := newRemote(n.Transport, placement.NodeID{9})
+		down := newDownload(remoteNode, connWithInput(b))
+		sink := newSink(t, wantedPage(block0, part0, 64), wantedPage(block1, part0, 64))
 		call := newCall(t.Context(), n.Transport, sink.req)
-		l := &pageBatch{call: call, req: requestOf([3]int{0, 0, 64}, [3]int{1, 0, 64}), download: d}
+		batch := &pageBatch{call: call, req: requestOf(
+			pageSpec{block: 0, part: 0, bytes: 64},
+			pageSpec{block: 1, part: 0, bytes: 64},
+		), download: down}
 		for i := range sink.req.Pages {
 			call.mu.pages[i].leads = n.flights.lead(call.flight(i), call, i)
 			slot, _ := sink.Slot(i)
-			l.pages = append(l.pages, batchPage{index: i, slot: slot})
+			batch.pages = append(batch.pages, batchPage{index: i, slot: slot})
 		}
 
-		l.charged = 128
-		_ = p.inflight.acquire(t.Context(), 128)
+		batch.charged = 128
+		_ = remoteNode.inflight.acquire(t.Context(), 128)
 		_ = n.inflight.acquire(t.Context(), 128)
-		_ = d.permits.acquire(t.Context(), 1)
-		d.sendRequest(l, time.Second)
-		d.run()
+		_ = down.permits.acquire(t.Context(), 1)
+		down.sendRequest(batch, time.Second)
+		down.run()
 		<-call.done
 		call.workers.Wait()
 		for i := range sink.req.Pages {
@@ -353,7 +397,7 @@ func FuzzStreams(f *testing.F) {
 		if in := n.inflight.inUse(); in != 0 {
 			t.Errorf("leaked %d in-flight bytes", in)
 		}
-		ctl := newControl(p, connWithInput(b))
+		ctl := newControl(remoteNode, connWithInput(b))
 		ctl.run()
 	})
 }

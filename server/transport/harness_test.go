@@ -28,58 +28,58 @@ type faultyNetwork struct {
 	dials map[string]int
 	holes map[string]*atomic.Bool // addresses whose traffic is silently dropped
 	// Called for data read after the handshake. It may modify b, or return an error to disconnect.
-	readHook  func(address string, k *tap, b []byte) error
-	writeHook func(k *tap) (cut bool) // called before each write after the handshake
+	readHook  func(address string, conn *faultyConn, b []byte) error
+	writeHook func(conn *faultyConn) (disconnect bool) // called before each write after the handshake
 }
 
-// tap is the dialer's end of a connection, with fault injection.
-type tap struct {
+// faultyConn is the dialer's end of a connection, with fault injection.
+type faultyConn struct {
 	net.Conn
-	address   string
-	m         *faultyNetwork
-	hole      *atomic.Bool
-	kind      peer.Kind    // from the hello
-	read      atomic.Int64 // bytes that came in, the welcome included
-	dropInput bool         // drop incoming data; set by readHook
+	address    string
+	network    *faultyNetwork
+	blackHoled *atomic.Bool // if true, traffic is silently dropped
+	kind       peer.Kind    // from the hello
+	bytesRead  atomic.Int64 // including the handshake's welcome message
+	dropInput  bool         // drop incoming data; set by readHook
 }
 
-func (k *tap) Write(b []byte) (int, error) {
-	if k.kind == 0 && len(b) >= helloBytes {
-		k.kind = peer.Kind(b[4])
+func (conn *faultyConn) Write(b []byte) (int, error) {
+	if conn.kind == 0 && len(b) >= helloBytes {
+		conn.kind = peer.Kind(b[4])
 	} else {
-		k.m.mu.Lock()
-		writeHook := k.m.writeHook
-		k.m.mu.Unlock()
-		if writeHook != nil && writeHook(k) {
-			closeQuietly(k.Conn)
+		conn.network.mu.Lock()
+		writeHook := conn.network.writeHook
+		conn.network.mu.Unlock()
+		if writeHook != nil && writeHook(conn) {
+			closeQuietly(conn.Conn)
 			return len(b), nil
 		}
 	}
 
-	if k.hole.Load() {
+	if conn.blackHoled.Load() {
 		return len(b), nil
 	}
-	return k.Conn.Write(b)
+	return conn.Conn.Write(b)
 }
 
-func (k *tap) Read(b []byte) (int, error) {
+func (conn *faultyConn) Read(b []byte) (int, error) {
 	for {
-		n, err := k.Conn.Read(b)
-		if (k.hole.Load() || k.dropInput) && err == nil {
+		n, err := conn.Conn.Read(b)
+		if (conn.blackHoled.Load() || conn.dropInput) && err == nil {
 			continue
 		}
 
-		k.read.Add(int64(n))
-		k.m.mu.Lock()
-		readHook := k.m.readHook
-		k.m.mu.Unlock()
+		conn.bytesRead.Add(int64(n))
+		conn.network.mu.Lock()
+		readHook := conn.network.readHook
+		conn.network.mu.Unlock()
 
-		if readHook != nil && k.read.Load() > welcomeBytes && n > 0 {
-			switch cut := readHook(k.address, k, b[:n]); {
-			case cut != nil:
-				closeQuietly(k.Conn)
-				return 0, cut
-			case k.dropInput:
+		if readHook != nil && conn.bytesRead.Load() > welcomeBytes && n > 0 {
+			switch disconnect := readHook(conn.address, conn, b[:n]); {
+			case disconnect != nil:
+				closeQuietly(conn.Conn)
+				return 0, disconnect
+			case conn.dropInput:
 				continue
 			}
 		}
@@ -87,20 +87,22 @@ func (k *tap) Read(b []byte) (int, error) {
 	}
 }
 
-func (m *faultyNetwork) onRead(readHook func(address string, k *tap, b []byte) error) {
+// onRead sets the read hook of all connections. nil removes it.
+func (m *faultyNetwork) onRead(readHook func(address string, conn *faultyConn, b []byte) error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.readHook = readHook
 }
 
-func (m *faultyNetwork) onWrite(writeHook func(k *tap) (cut bool)) {
+// onWrite sets the write hook of all connections. A hook that returns true breaks the connection.
+func (m *faultyNetwork) onWrite(writeHook func(conn *faultyConn) (disconnect bool)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.writeHook = writeHook
 }
 
-// hole is the switch that makes an address a black hole.
-func (m *faultyNetwork) hole(address string) *atomic.Bool {
+// blackHole returns the switch that silently drops all traffic of an address.
+func (m *faultyNetwork) blackHole(address string) *atomic.Bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.holes[address] == nil {
@@ -109,7 +111,8 @@ func (m *faultyNetwork) hole(address string) *atomic.Bool {
 	return m.holes[address]
 }
 
-func (m *faultyNetwork) dialed(address string) int {
+// dialCount returns how often an address has been dialed.
+func (m *faultyNetwork) dialCount(address string) int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.dials[address]
@@ -120,7 +123,7 @@ func newFaultyNetwork() *faultyNetwork {
 }
 
 func (m *faultyNetwork) Dial(ctx context.Context, address string) (net.Conn, error) {
-	hole := m.hole(address)
+	hole := m.blackHole(address)
 	m.mu.Lock()
 	m.dials[address]++
 	m.mu.Unlock()
@@ -134,10 +137,10 @@ func (m *faultyNetwork) Dial(ctx context.Context, address string) (net.Conn, err
 	if err != nil {
 		return nil, err
 	}
-	return &tap{Conn: conn, address: address, m: m, hole: hole}, nil
+	return &faultyConn{Conn: conn, address: address, network: m, blackHoled: hole}, nil
 }
 
-// Sizes of the handshake messages, which taps skip. The format is frozen.
+// Sizes of the handshake messages, which the hooks skip. The format is frozen.
 const (
 	helloBytes   = 56
 	welcomeBytes = 40
@@ -209,16 +212,16 @@ func (c *cluster) muxConfig(id placement.NodeID) peer.MuxConfig {
 	return cfg
 }
 
-// add starts a node; change may be nil. It is closed with the test.
-func (c *cluster) add(id byte, change func(*peer.MuxConfig, *Config)) *node {
+// add starts a node that is closed when the test ends. configure may be nil.
+func (c *cluster) add(id byte, configure func(*peer.MuxConfig, *Config)) *node {
 	c.t.Helper()
 	n := &node{id: placement.NodeID{id}, src: newFakeSource(id)}
 	mc := c.muxConfig(n.id)
 
 	// Generous timeouts, because the test machine may be busy.
 	cfg := Config{Source: n.src, StallTimeout: 20 * time.Second, IOTimeout: 20 * time.Second}
-	if change != nil {
-		change(&mc, &cfg)
+	if configure != nil {
+		configure(&mc, &cfg)
 	}
 
 	var err error
@@ -241,7 +244,7 @@ func (c *cluster) add(id byte, change func(*peer.MuxConfig, *Config)) *node {
 		if err := n.Close(); err != nil {
 			c.t.Error(err)
 		}
-		n.src.check(c.t)
+		n.src.checkNoPins(c.t)
 	})
 
 	n.clients = peer.NewClients(n.mux, n.Monitor)
@@ -254,13 +257,14 @@ func (c *cluster) add(id byte, change func(*peer.MuxConfig, *Config)) *node {
 // ns is the namespace of the tests.
 var ns = paging.NamespaceID{1, 2, 3}
 
+// hashOf returns the hash of test block i.
 func hashOf(i int) (n paging.BlockHash) {
 	binary.LittleEndian.PutUint64(n[:], uint64(i)+1)
 	return n
 }
 
-// pattern fills b so that every 4 KiB is unique to the node, block and part.
-func pattern(b []byte, node byte, hash paging.BlockHash, part int) {
+// fillPattern fills b so that every 4 KiB is unique to the node, block and part.
+func fillPattern(b []byte, node byte, hash paging.BlockHash, part int) {
 	x := binary.LittleEndian.Uint64(hash[:])*0x9e3779b97f4a7c15 + uint64(part)<<32 + uint64(node)<<56
 	var unit [4096]byte
 	for i := 0; i < len(unit); i += 8 {
@@ -277,7 +281,7 @@ func pattern(b []byte, node byte, hash paging.BlockHash, part int) {
 }
 
 type pageKey struct {
-	name paging.BlockHash
+	hash paging.BlockHash
 	part int
 }
 
@@ -291,23 +295,33 @@ type storedPage struct {
 // fakeSource is an in-memory Source. Pages can be marked as being on disk.
 type fakeSource struct {
 	node              byte
-	pins              atomic.Int64 // Pages that are open
-	opened            atomic.Int64
+	pins              atomic.Int64 // number of Pages that are open now
+	opened            atomic.Int64 // number of Pages ever opened
 	corruptionReports chan paging.PageID
 
-	mu    sync.Mutex
-	pages map[pageKey]*storedPage
-	load  func(ctx context.Context, p *storedPage) error // before a page is read; may block
-	open  func() error                                   // before Pages are opened
+	mu         sync.Mutex
+	pages      map[pageKey]*storedPage
+	beforeLoad func(ctx context.Context, p *storedPage) error // before a page is read; may block
+	beforeOpen func() error                                   // before Pages are opened
 }
 
 func newFakeSource(node byte) *fakeSource {
 	return &fakeSource{node: node, pages: map[pageKey]*storedPage{}, corruptionReports: make(chan paging.PageID, 16)}
 }
 
+// Values for the disk parameter of fakeSource.put.
+const inRAM, onDisk = false, true
+
+// Names for the block and part parameters of wantedPage and fakeSource.put.
+const (
+	block0, block1, block2, block3 = 0, 1, 2, 3
+	part0, part1                   = 0, 1
+)
+
+// put stores a page of the given size, with contents that are unique to this node.
 func (s *fakeSource) put(hash paging.BlockHash, part, bytes int, disk bool) *storedPage {
 	p := &storedPage{bytes: make([]byte, bytes), disk: disk}
-	pattern(p.bytes, s.node, hash, part)
+	fillPattern(p.bytes, s.node, hash, part)
 	p.sum = paging.Checksum(p.bytes)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -321,7 +335,8 @@ func (s *fakeSource) get(hash paging.BlockHash, part int) *storedPage {
 	return s.pages[pageKey{hash, part}]
 }
 
-func (s *fakeSource) check(t *testing.T) {
+// checkNoPins fails the test if a request still holds its pages.
+func (s *fakeSource) checkNoPins(t *testing.T) {
 	t.Helper()
 	if n := s.pins.Load(); n != 0 {
 		t.Errorf("%d requests are still pinned at node %d", n, s.node)
@@ -330,7 +345,7 @@ func (s *fakeSource) check(t *testing.T) {
 
 func (s *fakeSource) Open(_ context.Context, _ placement.NodeID, r *PageRequest) (Pages, error) {
 	s.mu.Lock()
-	open := s.open
+	open := s.beforeOpen
 	s.mu.Unlock()
 
 	if open != nil {
@@ -354,6 +369,7 @@ func (s *fakeSource) ReportCorruption(_ placement.NodeID, p paging.PageID) {
 	}
 }
 
+// fakePages serves one request from a fakeSource.
 type fakePages struct {
 	s *fakeSource
 	r *PageRequest
@@ -377,7 +393,7 @@ func (p *fakePages) Load(ctx context.Context, i int, dst []byte) (uint64, error)
 	row, part, _ := p.r.At(i)
 	got := p.s.get(p.r.Blocks[row].Hash, part)
 	p.s.mu.Lock()
-	load := p.s.load
+	load := p.s.beforeLoad
 	p.s.mu.Unlock()
 
 	if load != nil {
@@ -393,16 +409,17 @@ func (p *fakePages) Close() { p.s.pins.Add(-1) }
 
 // testSink is a Sink that records results and checks the Sink contract.
 type testSink struct {
-	t       testing.TB
-	req     *FetchRequest
-	refuse  func(i int) error
-	arrived func(i int, r Result)
+	t         testing.TB
+	req       *FetchRequest
+	slotError func(i int) error     // optional; an error refuses page i a slot
+	onDone    func(i int, r Result) // optional; called when page i finishes
 
 	mu    sync.Mutex
 	slots [][]byte
 	done  []*Result
 }
 
+// newSink returns a sink together with its request, sink.req, for the given pages.
 func newSink(t testing.TB, pages ...WantedPage) *testSink {
 	sink := &testSink{t: t, slots: make([][]byte, len(pages)), done: make([]*Result, len(pages))}
 	sink.req = &FetchRequest{Namespace: ns, Pages: pages, Sink: sink}
@@ -410,8 +427,8 @@ func newSink(t testing.TB, pages ...WantedPage) *testSink {
 }
 
 func (sink *testSink) Slot(i int) ([]byte, error) {
-	if sink.refuse != nil {
-		if err := sink.refuse(i); err != nil {
+	if sink.slotError != nil {
+		if err := sink.slotError(i); err != nil {
 			return nil, err
 		}
 	}
@@ -433,8 +450,8 @@ func (sink *testSink) Done(i int, r Result) {
 	}
 	sink.done[i] = &r
 	sink.mu.Unlock()
-	if sink.arrived != nil {
-		sink.arrived(i, r)
+	if sink.onDone != nil {
+		sink.onDone(i, r)
 	}
 }
 
@@ -471,10 +488,11 @@ func (sink *testSink) hasWrongBytes(i int) bool {
 	r := sink.result(i)
 	w := sink.req.Pages[i]
 	want := make([]byte, w.Bytes)
-	pattern(want, r.From[0], w.Hash, w.Part)
+	fillPattern(want, r.From[0], w.Hash, w.Part)
 	return string(want) != string(sink.slots[i]) || r.Sum != paging.Checksum(want)
 }
 
+// checkAllPages verifies that every requested page arrived intact.
 func (sink *testSink) checkAllPages() {
 	sink.t.Helper()
 	for i := range sink.req.Pages {
@@ -482,8 +500,8 @@ func (sink *testSink) checkAllPages() {
 	}
 }
 
-// want describes a page to fetch from the given owners.
-func want(block, part, bytes int, owners ...*node) WantedPage {
+// wantedPage describes a page to fetch: its block number, part, size and the nodes that hold it.
+func wantedPage(block, part, bytes int, owners ...*node) WantedPage {
 	w := WantedPage{Hash: hashOf(block), Part: part, Bytes: uint32(bytes)}
 	for _, n := range owners {
 		w.Owners = append(w.Owners, n.id)
@@ -493,7 +511,8 @@ func want(block, part, bytes int, owners ...*node) WantedPage {
 
 func (n *node) address() string { return n.mux.Addr().String() }
 
-func fetch(t *testing.T, n *node, sink *testSink) {
+// mustFetch runs the sink's request on n. Failures of single pages are left in the sink.
+func mustFetch(t *testing.T, n *node, sink *testSink) {
 	t.Helper()
 	if err := n.Fetch(t.Context(), sink.req); err != nil {
 		t.Fatal(err)
@@ -501,6 +520,6 @@ func fetch(t *testing.T, n *node, sink *testSink) {
 }
 
 // issueTLS returns the TLS settings of a node whose certificate has the given DNS name.
-func issueTLS(ca *peertest.Authority, name string, change func(*x509.Certificate)) *peer.TLS {
-	return &peer.TLS{Certificate: ca.Issue(name, change), Roots: ca.Roots}
+func issueTLS(ca *peertest.Authority, name string, configure func(*x509.Certificate)) *peer.TLS {
+	return &peer.TLS{Certificate: ca.Issue(name, configure), Roots: ca.Roots}
 }

@@ -56,7 +56,7 @@ func TestFetchAllocations(t *testing.T) {
 	fetches := func(page int) func(pages int) float64 {
 		r := &arenaSource{mem: make([]byte, page*8), page: page}
 		for i := range 8 {
-			pattern(r.mem[i*page:][:page], 1, hashOf(i), 0)
+			fillPattern(r.mem[i*page:][:page], 1, hashOf(i), 0)
 			r.sums = append(r.sums, paging.Checksum(r.mem[i*page:][:page]))
 		}
 
@@ -143,7 +143,7 @@ func TestBatchUnderTLS(t *testing.T) {
 	server := tls.Server(&peer.Cork{Conn: raw}, conf(placement.NodeID{1}))
 	client := tls.Client(clientEnd, conf(placement.NodeID{1}))
 	page := make([]byte, 16<<10)
-	pattern(page, 1, hashOf(0), 0)
+	fillPattern(page, 1, hashOf(block0), 0)
 	const pages = maxBatchFrames
 	read := make(chan error, 1)
 	go func() {

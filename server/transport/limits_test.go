@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/server/peer"
 )
 
+// A budget grants requests in arrival order, and skips those that were cancelled or withdrawn.
 func TestBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBudget(100)
@@ -26,7 +27,7 @@ func TestBudget(t *testing.T) {
 		var mu sync.Mutex
 		var order []int64
 		var wg sync.WaitGroup
-		take := func(ctx context.Context, n int64) {
+		acquireAsync := func(ctx context.Context, n int64) {
 			wg.Go(func() {
 				if b.acquire(ctx, n) == nil {
 					mu.Lock()
@@ -38,9 +39,9 @@ func TestBudget(t *testing.T) {
 		}
 
 		abandoned, cancel := context.WithCancel(t.Context())
-		take(t.Context(), 80)
-		take(abandoned, 90)
-		take(t.Context(), 10) // fits, but must wait its turn
+		acquireAsync(t.Context(), 80)
+		acquireAsync(abandoned, 90)
+		acquireAsync(t.Context(), 10) // fits, but must wait its turn
 		notify := make(chan struct{}, 1)
 		last := b.enqueue(10, notify)
 		withdrawn := b.enqueue(10, nil)
@@ -48,6 +49,7 @@ func TestBudget(t *testing.T) {
 			t.Error("a small request overtook earlier ones")
 		}
 
+		// Releasing the first 60 lets the three remaining requests through.
 		b.withdraw(withdrawn)
 		cancel()
 		synctest.Wait()
@@ -73,6 +75,7 @@ func TestBudget(t *testing.T) {
 	})
 }
 
+// The bytes in flight stay within the per-peer and total limits.
 func TestInFlightIsBounded(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	a, b := c.add(1, nil), c.add(2, nil)
@@ -86,21 +89,21 @@ func TestInFlightIsBounded(t *testing.T) {
 	for i := range 60 {
 		for _, n := range []*node{a, b} {
 			n.src.put(hashOf(i), int(n.id[0]), page, i%7 == 0)
-			pages = append(pages, want(i, int(n.id[0]), page, n))
+			pages = append(pages, wantedPage(i, int(n.id[0]), page, n))
 		}
 	}
 
-	a.src.put(hashOf(0), 9, 1<<20, false) // larger than both limits
-	sink := newSink(t, append(pages, want(0, 9, 1<<20, a))...)
+	a.src.put(hashOf(block0), 9, 1<<20, inRAM) // larger than both limits
+	sink := newSink(t, append(pages, wantedPage(block0, 9, 1<<20, a))...)
 	var peak, peakPerPeer atomic.Int64
-	sink.arrived = func(int, Result) {
+	sink.onDone = func(int, Result) {
 		storeMax(&peak, local.Metrics().InFlightBytes)
 		for _, p := range local.Peers() {
 			storeMax(&peakPerPeer, p.InFlightBytes)
 		}
 	}
 
-	fetch(t, local, sink)
+	mustFetch(t, local, sink)
 	sink.checkAllPages()
 	if peak.Load() > total || peakPerPeer.Load() > perPeer {
 		t.Errorf("%d bytes in flight, %d of one peer, more than %d and %d",
@@ -112,6 +115,7 @@ func TestInFlightIsBounded(t *testing.T) {
 	}
 }
 
+// storeMax raises a to n, if n is larger.
 func storeMax(a *atomic.Int64, n int64) {
 	for {
 		old := a.Load()
@@ -131,7 +135,7 @@ func TestServingIsBounded(t *testing.T) {
 	})
 
 	var peakPinned, peakBuffered, loading, peakLoading atomic.Int64
-	a.src.load = func(context.Context, *storedPage) error {
+	a.src.beforeLoad = func(context.Context, *storedPage) error {
 		storeMax(&peakLoading, loading.Add(1))
 		runtime.Gosched()
 		m := a.Metrics()
@@ -143,8 +147,8 @@ func TestServingIsBounded(t *testing.T) {
 
 	var pages []WantedPage
 	for i := range 40 {
-		a.src.put(hashOf(i), 0, page-i, true)
-		pages = append(pages, want(i, 0, page-i, a))
+		a.src.put(hashOf(i), part0, page-i, onDisk)
+		pages = append(pages, wantedPage(i, part0, page-i, a))
 	}
 
 	var wg sync.WaitGroup
@@ -152,7 +156,7 @@ func TestServingIsBounded(t *testing.T) {
 		n := c.add(10+id, func(_ *peer.MuxConfig, cfg *Config) { cfg.PeerBytes = 2 * page })
 		wg.Go(func() {
 			sink := newSink(t, pages...)
-			fetch(t, n, sink)
+			mustFetch(t, n, sink)
 			sink.checkAllPages()
 		})
 	}
@@ -163,9 +167,9 @@ func TestServingIsBounded(t *testing.T) {
 			peakPinned.Load(), peakBuffered.Load(), peakLoading.Load(), serve, load, loadWorkers)
 	}
 
-	a.src.put(hashOf(99), 0, 1<<20, true) // larger than both limits
-	sink := newSink(t, want(99, 0, 1<<20, a), want(1, 0, page-1, a))
-	fetch(t, c.add(20, nil), sink)
+	a.src.put(hashOf(99), part0, 1<<20, onDisk) // larger than both limits
+	sink := newSink(t, wantedPage(99, part0, 1<<20, a), wantedPage(block1, part0, page-1, a))
+	mustFetch(t, c.add(20, nil), sink)
 	sink.checkAllPages()
 	testutil.Eventually(t, "the source to unpin its pages",
 		func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.BacklogBytes == 0 })
@@ -175,14 +179,14 @@ func TestServingIsBounded(t *testing.T) {
 func TestServingInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const short, long = 64 << 10, 1 << 20
-		_, a, b, local := inMemory(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.ServeBytes = long })
-		a.src.put(hashOf(0), 0, long, false)
-		a.src.put(hashOf(1), 0, short, true)
+		_, a, b, local := startThreeNodes(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.ServeBytes = long })
+		a.src.put(hashOf(block0), part0, long, inRAM)
+		a.src.put(hashOf(block1), part0, short, onDisk)
 		loads := make(chan struct{})
-		a.src.load = func(ctx context.Context, _ *storedPage) error { <-loads; return nil }
-		first := newSink(t, want(1, 0, short, a))
-		large := newSink(t, want(0, 0, long, a))
-		last := newSink(t, want(1, 0, short, a))
+		a.src.beforeLoad = func(ctx context.Context, _ *storedPage) error { <-loads; return nil }
+		first := newSink(t, wantedPage(block1, part0, short, a))
+		large := newSink(t, wantedPage(block0, part0, long, a))
+		last := newSink(t, wantedPage(block1, part0, short, a))
 		var order []string
 		var mu sync.Mutex
 		var calls sync.WaitGroup
@@ -191,16 +195,16 @@ func TestServingInOrder(t *testing.T) {
 			from *node
 			sink *testSink
 		}{{"short", b, first}, {"long", local, large}, {"short again", b, last}} {
-			call.sink.arrived = func(int, Result) {
+			call.sink.onDone = func(int, Result) {
 				mu.Lock()
 				defer mu.Unlock()
 				order = append(order, call.name)
 			}
 			if call.sink == last { // identical concurrent requests would be deduplicated
-				a.src.put(hashOf(2), 0, short, true)
-				last.req.Pages[0].Hash = hashOf(2)
+				a.src.put(hashOf(block2), part0, short, onDisk)
+				last.req.Pages[0].Hash = hashOf(block2)
 			}
-			calls.Go(func() { fetch(t, call.from, call.sink) })
+			calls.Go(func() { mustFetch(t, call.from, call.sink) })
 			synctest.Wait()
 		}
 
@@ -227,16 +231,16 @@ func TestServingInOrder(t *testing.T) {
 func TestStalledPeerHoldsOnlyItsBufferShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const page, load = 64 << 10, 512 << 10
-		_, a, b, local := inMemory(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.LoadBytes = load })
-		var requested [][3]int
+		_, a, b, local := startThreeNodes(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.LoadBytes = load })
+		var requested []pageSpec
 		var pages []WantedPage
 		for i := range 20 {
-			a.src.put(hashOf(i), 0, page, true)
-			requested = append(requested, [3]int{i, 0, page})
-			pages = append(pages, want(i, 0, page, a))
+			a.src.put(hashOf(i), part0, page, onDisk)
+			requested = append(requested, pageSpec{block: i, part: 0, bytes: page})
+			pages = append(pages, wantedPage(i, part0, page, a))
 		}
 
-		slow := rawBulk(t, b, a)
+		slow := dialRawBulk(t, b, a)
 		sendRequest(t, slow, 1, requestOf(requested...))
 		synctest.Wait()
 		if got := a.Metrics(); got.BufferedBytes > load/4 || got.PagesLoaded != load/4/page {
@@ -245,7 +249,7 @@ func TestStalledPeerHoldsOnlyItsBufferShare(t *testing.T) {
 
 		start := time.Now()
 		sink := newSink(t, pages...)
-		fetch(t, local, sink)
+		mustFetch(t, local, sink)
 		sink.checkAllPages()
 		if took := time.Since(start); took != 0 {
 			t.Errorf("another node waited %v", took)
@@ -256,12 +260,12 @@ func TestStalledPeerHoldsOnlyItsBufferShare(t *testing.T) {
 // A peer that exceeds the limit of open requests is disconnected.
 func TestTooManyRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, a, b, _ := inMemory(t, nil)
-		a.src.put(hashOf(0), 0, 4096, true)
-		a.src.load = func(ctx context.Context, _ *storedPage) error { <-ctx.Done(); return ctx.Err() }
-		greedy := rawBulk(t, b, a)
+		_, a, b, _ := startThreeNodes(t, nil)
+		a.src.put(hashOf(block0), part0, 4096, onDisk)
+		a.src.beforeLoad = func(ctx context.Context, _ *storedPage) error { <-ctx.Done(); return ctx.Err() }
+		greedy := dialRawBulk(t, b, a)
 		for i := range maxOpenRequests {
-			sendRequest(t, greedy, uint64(i), requestOf([3]int{0, 0, 4096}))
+			sendRequest(t, greedy, uint64(i), requestOf(pageSpec{block: 0, part: 0, bytes: 4096}))
 		}
 
 		synctest.Wait()
@@ -269,7 +273,7 @@ func TestTooManyRequests(t *testing.T) {
 			t.Fatalf("%d violations, %d bytes of backlog", got.Violations, got.BacklogBytes)
 		}
 
-		sendRequest(t, greedy, maxOpenRequests, requestOf([3]int{0, 0, 4096}))
+		sendRequest(t, greedy, maxOpenRequests, requestOf(pageSpec{block: 0, part: 0, bytes: 4096}))
 		synctest.Wait()
 		if got := a.Metrics(); got.Violations != 1 || got.BacklogBytes != 0 || a.src.pins.Load() != 0 {
 			t.Errorf("%d violations, %d bytes of backlog, %d pins", got.Violations, got.BacklogBytes, a.src.pins.Load())
@@ -284,10 +288,10 @@ func TestManySmallRequests(t *testing.T) {
 	local := c.add(2, nil)
 	var wg sync.WaitGroup
 	for i := range 3 * maxOpenRequests {
-		a.src.put(hashOf(i), 0, 100+i, i%3 == 0)
+		a.src.put(hashOf(i), part0, 100+i, i%3 == 0)
 		wg.Go(func() {
-			sink := newSink(t, want(i, 0, 100+i, a))
-			fetch(t, local, sink)
+			sink := newSink(t, wantedPage(i, part0, 100+i, a))
+			mustFetch(t, local, sink)
 			sink.checkAllPages()
 		})
 	}

@@ -18,13 +18,13 @@ func TestSplicedPagesStayPinnedUntilAcked(t *testing.T) {
 	c := newCluster(t, nil)
 	a := c.add(1, nil)
 	local := c.add(2, nil)
-	page := a.src.put(hashOf(0), 0, size, false)
-	a.src.put(hashOf(1), 0, size, true) // pages from disk are copied, not spliced
+	page := a.src.put(hashOf(block0), part0, size, inRAM)
+	a.src.put(hashOf(block1), part0, size, onDisk) // pages from disk are copied, not spliced
 	unpinned := func() bool { return a.src.pins.Load() == 0 }
 	request := func(id uint64) *peer.Conn {
 		sent := a.Metrics().PagesSent
-		l := rawBulk(t, local, a)
-		sendRequest(t, l, id, requestOf([3]int{0, 0, size}))
+		l := dialRawBulk(t, local, a)
+		sendRequest(t, l, id, requestOf(pageSpec{block: 0, part: 0, bytes: size}))
 		testutil.Eventually(t, "the page to be sent", func() bool { return a.Metrics().PagesSent > sent })
 		if unpinned() {
 			t.Fatal("an unread page is not pinned")
@@ -33,7 +33,7 @@ func TestSplicedPagesStayPinnedUntilAcked(t *testing.T) {
 	}
 
 	l := request(7)
-	pattern(page.bytes, 77, hashOf(0), 0)
+	fillPattern(page.bytes, 77, hashOf(block0), 0)
 	var scratch [headerBytes]byte
 	got := make([]byte, size)
 	if h, err := readHeader(l, bulkTarget, scratch[:], 0); err != nil || h.kind != framePage || h.length != size {
@@ -44,8 +44,7 @@ func TestSplicedPagesStayPinnedUntilAcked(t *testing.T) {
 	}
 
 	h, err := readHeader(l, bulkTarget, scratch[:], 0)
-	if err != nil || h.kind != frameEnd || h.index != 1 ||
-		unpinned() {
+	if err != nil || h.kind != frameEnd || h.index != 1 || unpinned() {
 		t.Fatal(h, err, "pinned:", !unpinned())
 	}
 
@@ -58,9 +57,9 @@ func TestSplicedPagesStayPinnedUntilAcked(t *testing.T) {
 	closeQuietly(request(8))
 	testutil.Eventually(t, "the disconnect to unpin the page", unpinned)
 
-	a.src.put(hashOf(0), 0, size, false)
-	sink := newSink(t, want(0, 0, size, a), want(1, 0, size, a))
-	fetch(t, local, sink)
+	a.src.put(hashOf(block0), part0, size, inRAM)
+	sink := newSink(t, wantedPage(block0, part0, size, a), wantedPage(block1, part0, size, a))
+	mustFetch(t, local, sink)
 	sink.checkAllPages()
 	testutil.Eventually(t, "the fetched pages to be unpinned", unpinned)
 	if a.Metrics().Timeouts != 0 {
@@ -74,9 +73,9 @@ func TestSplicedPagesWithStalledReceiver(t *testing.T) {
 	const size, timeout = minSpliceBytes, 20 * time.Millisecond
 	c := newCluster(t, nil)
 	a := c.add(1, func(_ *peer.MuxConfig, c *Config) { c.IOTimeout = 500 * time.Millisecond })
-	a.src.put(hashOf(0), 0, size, false)
-	l := rawBulk(t, c.add(2, nil), a)
-	r := requestOf([3]int{0, 0, size})
+	a.src.put(hashOf(block0), part0, size, inRAM)
+	l := dialRawBulk(t, c.add(2, nil), a)
+	r := requestOf(pageSpec{block: 0, part: 0, bytes: size})
 	if _, err := l.Write(appendFrame(nil, header{kind: frameRequest, request: 1}, r.encode(timeout))); err != nil {
 		t.Fatal(err)
 	}

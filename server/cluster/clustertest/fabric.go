@@ -47,7 +47,7 @@ func (f *Fabric) SetCut(from, to int, cut bool) {
 	f.wakeLocked()
 }
 
-// Isolate cuts or restores all links of a node.
+// Isolate cuts or restores all links of a node in a cluster of the given number of nodes.
 func (f *Fabric) Isolate(node, nodes int, cut bool) {
 	for i := range nodes {
 		if i != node {
@@ -87,6 +87,7 @@ func (f *Fabric) Reset(a, b int) {
 	f.wakeLocked()
 }
 
+// wakeLocked makes all blocked reads and writes check their conditions again.
 func (f *Fabric) wakeLocked() {
 	for w := range f.flows {
 		w.changed.Broadcast()
@@ -103,11 +104,13 @@ func (f *Fabric) Connected(a, b int) bool {
 // Port returns a node's view of the network.
 func (f *Fabric) Port(node int) peer.Network { return port{f, node} }
 
+// port is one node's view of a Fabric. It implements peer.Network.
 type port struct {
 	f    *Fabric
 	self int
 }
 
+// listener queues the connections that are dialed to an address.
 type listener struct {
 	p       port
 	address string
@@ -164,9 +167,10 @@ func (p port) Dial(ctx context.Context, address string) (net.Conn, error) {
 	}
 }
 
+// connectLocked creates both ends of a connection between two nodes.
 func (f *Fabric) connectLocked(from, to int, address string) (client, server *fabricConn) {
-	out := f.flowLocked(from, to)
-	in := f.flowLocked(to, from)
+	out := f.newFlowLocked(from, to)
+	in := f.newFlowLocked(to, from)
 	return &fabricConn{address: address, in: in, out: out}, &fabricConn{address: address, in: out, out: in}
 }
 
@@ -201,7 +205,7 @@ func (l *listener) Close() error {
 	return nil
 }
 
-// flow is one direction of a connection. Guarded by fabric.mu.
+// flow is one direction of a connection. Guarded by Fabric.mu.
 type flow struct {
 	f             *Fabric
 	from, to      int
@@ -216,12 +220,13 @@ type flow struct {
 	writeDeadline time.Time
 }
 
+// packet is written data that becomes readable at a given time.
 type packet struct {
 	at time.Time
 	b  []byte
 }
 
-func (f *Fabric) flowLocked(from, to int) *flow {
+func (f *Fabric) newFlowLocked(from, to int) *flow {
 	w := &flow{f: f, from: from, to: to}
 	w.changed = sync.NewCond(&f.mu)
 	f.flows[w] = struct{}{}
@@ -253,6 +258,7 @@ func (w *flow) waitLocked(times ...time.Time) {
 
 var errReset = errors.New("connection reset by peer")
 
+// read blocks until a packet has arrived, the deadline passes or the connection ends.
 func (w *flow) read(b []byte) (int, error) {
 	w.f.mu.Lock()
 	defer w.f.mu.Unlock()
@@ -268,7 +274,7 @@ func (w *flow) read(b []byte) (int, error) {
 			return 0, errReset
 		case !w.readDeadline.IsZero() && !now.Before(w.readDeadline):
 			return 0, os.ErrDeadlineExceeded
-		case cut:
+		case cut: // nothing arrives until the link is restored
 		case len(w.queue) > 0 && !now.Before(w.queue[0].at):
 			return w.dequeueLocked(b), nil
 		case len(w.queue) > 0:
@@ -291,6 +297,7 @@ func (w *flow) dequeueLocked(b []byte) int {
 	return n
 }
 
+// write queues b for delivery after the link's delay. It blocks while the buffer is full.
 func (w *flow) write(b []byte) (n int, err error) {
 	w.f.mu.Lock()
 	defer w.f.mu.Unlock()

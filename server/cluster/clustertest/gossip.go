@@ -47,7 +47,7 @@ func (g *Gossip) Mute(i int, mute bool) {
 	g.mute[i] = mute
 }
 
-func (g *Gossip) set(i int, up bool) {
+func (g *Gossip) setUp(i int, up bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.up[i] = up
@@ -56,11 +56,11 @@ func (g *Gossip) set(i int, up bool) {
 // reachableLocked returns the nodes that gossip from node i can reach.
 func (g *Gossip) reachableLocked(i int) map[int]bool {
 	seen := map[int]bool{i: true}
-	for backlog := []int{i}; len(backlog) > 0; backlog = backlog[1:] {
+	for queue := []int{i}; len(queue) > 0; queue = queue[1:] {
 		for j, up := range g.up {
-			if up && !seen[j] && !g.mute[backlog[0]] && !g.mute[j] && g.f.Connected(backlog[0], j) {
+			if up && !seen[j] && !g.mute[queue[0]] && !g.mute[j] && g.f.Connected(queue[0], j) {
 				seen[j] = true
-				backlog = append(backlog, j)
+				queue = append(queue, j)
 			}
 		}
 	}
@@ -134,34 +134,35 @@ func (m *Member) updateView() {
 	defer m.mu.Unlock()
 
 	next := &placement.View{Version: m.view.Version + 1}
-	change := false
+	viewChanged := false
 	for i := range len(m.g.nodes) + 16 { // index order is also ID order
 		info, known := m.g.nodes[i]
 		if !known {
 			continue
 		}
 
-		before, had := m.view.Find(info.ID)
+		before, listed := m.view.Find(info.ID)
 		info.Seen = m.g.up[i] && reached[i]
 		info.Since = now
+		unchanged := listed && before.Seen == info.Seen && before.Incarnation == info.Incarnation
 		switch {
-		case i == m.self && !had:
-			change = true
-		case had && before.Seen == info.Seen && before.Incarnation == info.Incarnation, !had && !info.Seen:
+		case i == m.self && !listed: // a node sees itself at once
+			viewChanged = true
+		case unchanged, !listed && !info.Seen: // nothing to notice
 			delete(m.due, i)
 			info = before
-		case m.due[i].IsZero():
+		case m.due[i].IsZero(): // a new change: choose when it will be noticed
 			maxDelay := MaxRecoveryDelay
 			if !info.Seen {
 				maxDelay = MaxFailureDelay
 			}
 			m.due[i] = now.Add(time.Duration(m.rng.Int64N(int64(maxDelay))))
 			info = before
-		case now.Before(m.due[i]):
+		case now.Before(m.due[i]): // not noticed yet
 			info = before
-		default:
+		default: // noticed now
 			delete(m.due, i)
-			change = true
+			viewChanged = true
 		}
 
 		if info.ID != (placement.NodeID{}) {
@@ -169,7 +170,7 @@ func (m *Member) updateView() {
 		}
 	}
 
-	if change {
+	if viewChanged {
 		m.view = next
 		close(m.changed)
 		m.changed = make(chan struct{})
@@ -228,7 +229,7 @@ func (m *Member) Leave() error {
 // Close implements cluster.Members.
 func (m *Member) Close() error {
 	m.close.Do(func() {
-		m.g.set(m.self, false)
+		m.g.setUp(m.self, false)
 		close(m.stop)
 		m.loop.Wait()
 	})

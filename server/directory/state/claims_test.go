@@ -19,9 +19,9 @@ import (
 
 func TestClaimBudget(t *testing.T) {
 	s := New(10)
-	o := &owner{id: statetest.NodeID(1), incarnation: 1}
-	w := &modelTest{owners: []*owner{o}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
-	w.apply(w.join(0))
+	o := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
+	w := &modelTest{owners: []*claimingNode{o}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
+	w.apply(w.joinCommand(0))
 	var b []byte
 	for i := range 12 {
 		b = AppendChange(b, placement.BlockKey{0: byte(i)}, paging.PartMask(1))
@@ -40,7 +40,8 @@ func TestClaimBudget(t *testing.T) {
 	}
 }
 
-// TestClaimTable compares the table with a map under random operations.
+// The claim table matches a map under random operations. So does each capture (a point-in-time
+// view), which is read shard by shard while the table keeps changing.
 func TestClaimTable(t *testing.T) {
 	r := rand.New(rand.NewPCG(testutil.Seed(t), 2))
 	var table claimTable
@@ -48,56 +49,56 @@ func TestClaimTable(t *testing.T) {
 	type capturedView struct {
 		capture *capture
 		model   map[modelKey]uint64
-		next    int // shard
+		next    int // next shard to read
 		count   int
 	}
 
 	var views []*capturedView
 	for range 200_000 {
-		mk := modelKey{1 + r.IntN(4), statetest.RandomKey(r, 3000)}
+		claimKey := modelKey{1 + r.IntN(4), statetest.RandomKey(r, 3000)}
 		parts := r.Uint64N(3)
 		if r.IntN(1000) == 0 && len(views) < 3 {
 			views = append(views, &capturedView{capture: table.capture(), model: maps.Clone(model)})
 		}
 		if len(views) > 0 && r.IntN(10) == 0 { // read the next shard of one capture
 			i := r.IntN(len(views))
-			m := views[i]
-			m.capture.read(m.next, nil)
-			claims := m.capture.take(m.next)
+			view := views[i]
+			view.capture.read(view.next, nil)
+			claims := view.capture.take(view.next)
 			if !slices.IsSortedFunc(claims, compareClaims) {
-				t.Fatalf("shard %d is not in order", m.next)
+				t.Fatalf("shard %d is not in order", view.next)
 			}
 
 			for _, c := range claims {
-				if want := m.model[modelKey{int(c.node), c.key}]; want != c.parts || shardOf(&c.key) != m.next {
-					t.Fatalf("shard %d: node %d had %b of %v, want %b", m.next, c.node, c.parts, c.key, want)
+				if want := view.model[modelKey{int(c.node), c.key}]; want != c.parts || shardOf(&c.key) != view.next {
+					t.Fatalf("shard %d: node %d had %b of %v, want %b", view.next, c.node, c.parts, c.key, want)
 				}
 			}
 
-			m.count += len(claims)
-			m.next++
-			if m.next == Shards {
-				if m.count != len(m.model) {
-					t.Fatalf("the capture has %d claims, want %d", m.count, len(m.model))
+			view.count += len(claims)
+			view.next++
+			if view.next == Shards {
+				if view.count != len(view.model) {
+					t.Fatalf("the capture has %d claims, want %d", view.count, len(view.model))
 				}
-				m.capture.end()
+				view.capture.end()
 				views = slices.Delete(views, i, i+1)
 			}
 		}
 
-		if got := table.put(mk.key, uint16(mk.node), parts); got != model[mk] {
-			t.Fatalf("put returned %b, want %b", got, model[mk])
+		if got := table.put(claimKey.key, uint16(claimKey.node), parts); got != model[claimKey] {
+			t.Fatalf("put returned %b, want %b", got, model[claimKey])
 		}
 		if parts == 0 {
-			delete(model, mk)
+			delete(model, claimKey)
 		} else {
-			model[mk] = parts
+			model[claimKey] = parts
 		}
 	}
 
-	for mk, parts := range model {
-		if got := table.partsOf(&mk.key, uint16(mk.node)).Word(0); got != parts {
-			t.Fatalf("get %v: %b, want %b", mk, got, parts)
+	for claimKey, parts := range model {
+		if got := table.partsOf(&claimKey.key, uint16(claimKey.node)).Word(0); got != parts {
+			t.Fatalf("get %v: %b, want %b", claimKey, got, parts)
 		}
 	}
 
@@ -119,6 +120,7 @@ func TestPopularBlocks(t *testing.T) {
 		}
 	}
 
+	// check verifies that every key is held by exactly count nodes, numbered upwards from node.
 	check := func(node, count int) {
 		t.Helper()
 		for _, k := range keys {
@@ -136,8 +138,9 @@ func TestPopularBlocks(t *testing.T) {
 
 		s := &table.shards[0]
 		claims := slices.DeleteFunc(slices.Clone(s.slots), func(c claim) bool { return c.node == 0 })
-		if !slices.IsSortedFunc(claims, compareClaims) || len(claims) != s.used || s.used != count*len(keys) ||
-			s.slots[len(s.slots)-1].node != 0 {
+		countsMatch := len(claims) == s.used && s.used == count*len(keys)
+		lastSlotEmpty := s.slots[len(s.slots)-1].node == 0
+		if !slices.IsSortedFunc(claims, compareClaims) || !countsMatch || !lastSlotEmpty {
 			t.Fatalf("%d claims out of order, or the shard's last slot is not empty", s.used)
 		}
 	}
@@ -157,12 +160,12 @@ func TestPopularBlocks(t *testing.T) {
 	}
 }
 
-// filled returns a state in which one node has n claims.
-func filled(n int) *State {
+// stateWithClaims returns a state in which one node has n claims.
+func stateWithClaims(n int) *State {
 	s := New(1 << 40)
-	o := &owner{id: statetest.NodeID(1), incarnation: 1}
-	w := &modelTest{owners: []*owner{o}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
-	w.apply(w.join(0))
+	o := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
+	w := &modelTest{owners: []*claimingNode{o}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
+	w.apply(w.joinCommand(0))
 	var b []byte
 	for i := range n {
 		b = AppendChange(b, statetest.SpreadKey(i), paging.PartMask(1))
@@ -181,11 +184,12 @@ func BenchmarkLocate512(b *testing.B) {
 	b.Run("5M", func(b *testing.B) { benchmarkLocate(b, 5_000_000) })
 }
 
+// benchmarkLocate measures lookups and memory use in a table with the given number of claims.
 func benchmarkLocate(b *testing.B, claims int) {
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)
-	s := filled(claims)
+	s := stateWithClaims(claims)
 	runtime.GC()
 	runtime.ReadMemStats(&after)
 	r := rand.New(rand.NewPCG(1, 2))
@@ -214,9 +218,10 @@ func BenchmarkApplyBatch4096(b *testing.B) {
 	b.Run("5M-snapshot", func(b *testing.B) { benchmarkApply(b, 5_000_000, true) })
 }
 
+// benchmarkApply measures full batches. If captured is set, a snapshot is open during each one.
 func benchmarkApply(b *testing.B, claims int, captured bool) {
-	s := filled(claims)
-	o := &owner{id: statetest.NodeID(1), incarnation: 1, sequence: s.Nodes()[0].Sequence}
+	s := stateWithClaims(claims)
+	o := &claimingNode{id: statetest.NodeID(1), incarnation: 1, sequence: s.Nodes()[0].Sequence}
 	r := rand.New(rand.NewPCG(1, 2))
 	var batches [2][]byte // alternating batches that overwrite each other
 	for range MaxBatchChanges {
@@ -235,8 +240,7 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 
 		o.sequence++
 		r, err := s.Apply(statetest.ClaimBatch(o.id, o.incarnation, o.sequence, batches[o.sequence%2]))
-		if r != OK ||
-			err != nil {
+		if r != OK || err != nil {
 			b.Fatal(r, err)
 		}
 		if captured {
@@ -247,7 +251,7 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 
 // Restore must bulk-load: inserting sorted claims one by one is quadratic.
 func TestRestoreTakesNoLongerThanClaiming(t *testing.T) {
-	s := filled(1)
+	s := stateWithClaims(1)
 	n := s.numbers[s.Nodes()[0].number]
 	start := cpuTime(t)
 	for i := range 100_000 {

@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// digestOf returns a checkpoint's digest as a comparable string.
 func digestOf(t *testing.T, c *Checkpoint) string {
 	t.Helper()
 	digest, err := c.Digest()
@@ -39,11 +40,11 @@ func TestDigestSurvivesASnapshot(t *testing.T) {
 func TestDigestCoversSessionsAndClaims(t *testing.T) {
 	digestWith := func(session string, key int) string {
 		w := newSessionFixture(t)
-		open := w.open(1)
+		open := w.openSession(node1)
 		open.GetSession().Session = session
 		changes := AppendChange(nil, statetest.SpreadKey(key), paging.PartsOf(0))
 		for _, c := range []*kvtierv1.DirectoryCommand{open, statetest.ClaimBatch(placement.NodeID{1}, 1, 1, changes)} {
-			w.must(OK, c)
+			w.mustApply(OK, c)
 		}
 		return digestOf(t, w.s.Checkpoint())
 	}

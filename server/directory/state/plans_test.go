@@ -14,26 +14,36 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-func planN(i byte) []byte { return bytes.Repeat([]byte{i}, 16) }
+// Names for the arguments of the plan command builders.
+const (
+	plan1, plan2, plan3, plan4, plan5, plan6, plan9 = 1, 2, 3, 4, 5, 6, 9
+	round1, round2, round3                          = 1, 2, 3
+	step0, step1, step2                             = 0, 1, 2
+)
 
+// testPlanID returns the ID of test plan i.
+func testPlanID(i byte) []byte { return bytes.Repeat([]byte{i}, 16) }
+
+// moveStep returns a plan step that migrates a session between two nodes.
 func moveStep(session string, from, to byte) *kvtierv1.PlanStep {
 	return &kvtierv1.PlanStep{
 		Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
 		Session:   session,
 		Epoch:     1,
-		From:      nodeN(from),
-		To:        nodeN(to),
+		From:      nodeID(from),
+		To:        nodeID(to),
 		Bytes:     10,
 		Rationale: "because",
 	}
 }
 
+// startDrain returns a command that starts a plan to drain node.
 func startDrain(plan, node byte, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_StartPlan{StartPlan: &kvtierv1.StartPlan{Plan: &kvtierv1.PlanRecord{
-			Plan:      planN(plan),
+			Plan:      testPlanID(plan),
 			Kind:      drainPlan,
-			Node:      nodeN(node),
+			Node:      nodeID(node),
 			Requester: "operator",
 			Options:   &kvtierv1.PlanOptions{DeadlineMs: 1000},
 			Steps:     steps,
@@ -41,6 +51,7 @@ func startDrain(plan, node byte, steps ...*kvtierv1.PlanStep) *kvtierv1.Director
 	}
 }
 
+// startRebalance returns a command that starts a rebalance plan.
 func startRebalance(plan byte, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryCommand {
 	c := startDrain(plan, 0, steps...)
 	c.GetStartPlan().Plan.Kind = kvtierv1.PlanKind_PLAN_KIND_REBALANCE
@@ -48,47 +59,53 @@ func startRebalance(plan byte, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryC
 	return c
 }
 
+// stepResult returns a command that records the state of one step, with 7 bytes copied.
 func stepResult(plan byte, round, step uint32, state kvtierv1.StepState) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{
-			Plan:    planN(plan),
+			Plan:    testPlanID(plan),
 			Round:   round,
 			Results: []*kvtierv1.StepResult{{Step: step, State: state, Reason: "so", DoneBytes: 7}},
 		}},
 	}
 }
 
+// nextRound returns a command that starts the given round of a plan with new steps.
 func nextRound(plan byte, round uint32, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_StartPlanRound{
-			StartPlanRound: &kvtierv1.StartPlanRound{Plan: planN(plan), Round: round, Steps: steps},
+			StartPlanRound: &kvtierv1.StartPlanRound{Plan: testPlanID(plan), Round: round, Steps: steps},
 		},
 	}
 }
 
-func planState(plan byte, state kvtierv1.PlanState) *kvtierv1.DirectoryCommand {
+// setPlanState returns a command that pauses, resumes or ends a plan.
+func setPlanState(plan byte, state kvtierv1.PlanState) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_SetPlanState{
-			SetPlanState: &kvtierv1.SetPlanState{Plan: planN(plan), State: state, Reason: "reason"},
+			SetPlanState: &kvtierv1.SetPlanState{Plan: testPlanID(plan), State: state, Reason: "reason"},
 		},
 	}
 }
 
-func planOptions(plan byte, deadlineMillis uint64) *kvtierv1.DirectoryCommand {
+// setPlanDeadline returns a command that replaces a plan's options with a deadline.
+func setPlanDeadline(plan byte, deadlineMillis uint64) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_SetPlanOptions{SetPlanOptions: &kvtierv1.SetPlanOptions{
-			Plan: planN(plan), Requester: "operator", Options: &kvtierv1.PlanOptions{DeadlineMs: deadlineMillis}}},
+			Plan: testPlanID(plan), Requester: "operator", Options: &kvtierv1.PlanOptions{DeadlineMs: deadlineMillis}}},
 	}
 }
 
+// undrain returns a command that lets a drained or draining node accept sessions again.
 func undrain(node byte) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_UndrainNode{
-			UndrainNode: &kvtierv1.UndrainNode{Node: nodeN(node), Requester: "operator"},
+			UndrainNode: &kvtierv1.UndrainNode{Node: nodeID(node), Requester: "operator"},
 		},
 	}
 }
 
+// auditEntry returns a command that adds an operator's action to the audit log.
 func auditEntry(what string) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_AppendAudit{
@@ -97,8 +114,9 @@ func auditEntry(what string) *kvtierv1.DirectoryCommand {
 	}
 }
 
-// everyPlanCommand is the part of the fixtures about sessions, plans and audit.
-func everyPlanCommand(a, b *owner) []*kvtierv1.DirectoryCommand {
+// everyPlanCommand returns the plan and audit commands of everyCommand. They drain node a to node
+// b.
+func everyPlanCommand(a, b *claimingNode) []*kvtierv1.DirectoryCommand {
 	step := &kvtierv1.PlanStep{
 		Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
 		Session: "t/s",
@@ -108,22 +126,23 @@ func everyPlanCommand(a, b *owner) []*kvtierv1.DirectoryCommand {
 		Bytes:   1,
 	}
 
-	drain := startDrain(1, 0, step)
+	drain := startDrain(plan1, 0, step)
 	drain.GetStartPlan().Plan.Node = a.id[:]
 	undrainB := undrain(0)
 	undrainB.GetUndrainNode().Node = b.id[:]
 	return []*kvtierv1.DirectoryCommand{
 		undrainB,
 		drain,
-		planOptions(1, 2000),
-		stepResult(1, 1, 0, stepDone),
-		nextRound(1, 2),
-		planState(1, planDone),
-		startRebalance(2, step),
+		setPlanDeadline(plan1, 2000),
+		stepResult(plan1, round1, step0, stepDone),
+		nextRound(plan1, round2),
+		setPlanState(plan1, planDone),
+		startRebalance(plan2, step),
 		auditEntry("looked"),
 	}
 }
 
+// node returns the record of node i, which must exist.
 func (w *sessionFixture) node(i byte) Node {
 	w.t.Helper()
 	n, ok := w.s.Node([16]byte{i})
@@ -133,34 +152,36 @@ func (w *sessionFixture) node(i byte) Node {
 	return n
 }
 
+// plan returns the record of plan i, which must exist.
 func (w *sessionFixture) plan(i byte) *Plan {
 	w.t.Helper()
-	p, ok := w.s.Plan(planN(i))
+	p, ok := w.s.Plan(testPlanID(i))
 	if !ok {
 		w.t.Fatalf("plan %d is not known", i)
 	}
 	return p
 }
 
-// trail returns the audit trail as text.
-func (w *sessionFixture) trail() (out []string) {
+// auditTrail returns the audit trail as text.
+func (w *sessionFixture) auditTrail() (out []string) {
 	w.s.Audit(func(r *AuditRecord) { out = append(out, r.GetRequester()+": "+r.GetAction()) })
 	return out
 }
 
+// A plan's options can change only while it runs, and the change is audited.
 func TestUpdatePlanOptions(t *testing.T) {
 	w := newSessionFixture(t)
-	w.must(Unknown, planOptions(1, 5000))
-	w.must(OK, startDrain(1, 1))
-	w.must(OK, planOptions(1, 5000))
-	if got := w.plan(1).GetOptions().GetDeadlineMs(); got != 5000 {
+	w.mustApply(Unknown, setPlanDeadline(plan1, 5000))
+	w.mustApply(OK, startDrain(plan1, node1))
+	w.mustApply(OK, setPlanDeadline(plan1, 5000))
+	if got := w.plan(plan1).GetOptions().GetDeadlineMs(); got != 5000 {
 		t.Errorf("got a deadline of %d ms, want 5000", got)
 	}
-	if trail := w.trail(); trail[len(trail)-1] != "operator: drain bounds changed" {
+	if trail := w.auditTrail(); trail[len(trail)-1] != "operator: drain bounds changed" {
 		t.Errorf("got audit trail %q, want it to end with the option change", trail)
 	}
-	w.must(OK, planState(1, planCancelled))
-	w.must(Stale, planOptions(1, 6000))
+	w.mustApply(OK, setPlanState(plan1, planCancelled))
+	w.mustApply(Stale, setPlanDeadline(plan1, 6000))
 }
 
 // FitSteps agrees with the state machine's limits for any name length.
@@ -169,7 +190,7 @@ func TestFitSteps(t *testing.T) {
 	for plan, length := range map[byte]int{1: 4, 2: MaxSessionBytes / 2, 3: MaxSessionBytes - 2} {
 		var steps []*kvtierv1.PlanStep
 		for i := range 2 * MaxPlanSteps {
-			steps = append(steps, moveStep(fmt.Sprintf("t/%0*d", length, i), 1, 2))
+			steps = append(steps, moveStep(fmt.Sprintf("t/%0*d", length, i), node1, node2))
 			steps[i].Rationale = strings.Repeat("why ", 40)
 		}
 
@@ -189,77 +210,85 @@ func TestFitSteps(t *testing.T) {
 	}
 }
 
+// A drain cordons its node until an undrain, whatever happens to the node or the plan meanwhile.
 func TestDrainOfANode(t *testing.T) {
 	w := newSessionFixture(t)
 	up := kvtierv1.NodeState_NODE_STATE_UP
 	down := kvtierv1.NodeState_NODE_STATE_DOWN
 	draining := kvtierv1.NodeState_NODE_STATE_DRAINING
 	left := kvtierv1.NodeState_NODE_STATE_LEFT
-	w.must(Unknown, startDrain(1, 9))
-	w.must(OK, nodeState(4, down))
-	w.must(Stale, startDrain(1, 4)) // the node is down
-	w.must(OK, startDrain(1, 1, moveStep("t/a", 1, 2), moveStep("t/b", 1, 3)))
-	w.must(OK, startDrain(1, 1)) // a retry
-	w.must(Full, startDrain(2, 1))
-	w.must(OK, startDrain(3, 2)) // another node
-	if n := w.node(1); n.State != draining || !n.Cordoned() {
+
+	// A drain needs a known node that is up and not already draining.
+	w.mustApply(Unknown, startDrain(plan1, unknownNode))
+	w.mustApply(OK, setNodeState(node4, down))
+	w.mustApply(Stale, startDrain(plan1, node4)) // the node is down
+	w.mustApply(OK, startDrain(plan1, node1, moveStep("t/a", node1, node2), moveStep("t/b", node1, node3)))
+	w.mustApply(OK, startDrain(plan1, node1)) // a retry
+	w.mustApply(Full, startDrain(plan2, node1))
+	w.mustApply(OK, startDrain(plan3, node2)) // another node
+	if n := w.node(node1); n.State != draining || !n.Cordoned() {
 		t.Fatalf("got node %+v, want it draining and cordoned", n)
 	}
 
-	// It accepts no sessions, and liveness updates do not undo the drain.
-	w.must(Full, w.open(1))
-	w.must(OK, w.open(3))
-	w.must(Full, prepare(3, 1, 1, 1))
+	// The draining node accepts no sessions, and liveness updates do not undo the drain.
+	w.mustApply(Full, w.openSession(node1))
+	w.mustApply(OK, w.openSession(node3))
+	w.mustApply(Full, prepareCommand(node3, epoch1, migration1, node1))
 	for _, seen := range []kvtierv1.NodeState{down, up, left, up} {
-		w.must(OK, nodeState(1, seen))
+		w.mustApply(OK, setNodeState(node1, seen))
 	}
 
-	w.must(OK, joinNode(1, 1))
-	w.s = throughSnapshot(t, w.s)
-	if n := w.node(1); n.State != draining {
+	w.mustApply(OK, joinNode(node1, incarnation1))
+	w.s = snapshotAndRestore(t, w.s)
+	if n := w.node(node1); n.State != draining {
 		t.Fatalf("got node %+v, want it still draining", n)
 	}
 
-	w.must(OK, stepResult(1, 1, 0, stepDone))
-	w.must(OK, stepResult(1, 1, 0, stepRunning)) // a delayed update is ignored
-	w.must(Invalid, stepResult(1, 1, 2, stepDone))
-	w.must(Stale, nextRound(1, 1))
-	w.must(Gap, nextRound(1, 3))
-	w.must(Invalid, nextRound(1, 2, moveStep("t/b", 1, 1)))
-	w.must(OK, nextRound(1, 2, moveStep("t/b", 1, 4)))
-	w.must(Stale, stepResult(1, 1, 1, stepDone))
-	w.must(OK, stepResult(1, 2, 0, stepRunning))
-	w.must(OK, planState(1, planPaused))
-	w.must(OK, planState(1, planDone))
-	w.must(Stale, planState(1, planFailed))
-	p := w.plan(1)
+	// Rounds advance one at a time, and results apply only to the current round.
+	w.mustApply(OK, stepResult(plan1, round1, step0, stepDone))
+	w.mustApply(OK, stepResult(plan1, round1, step0, stepRunning)) // a delayed update is ignored
+	w.mustApply(Invalid, stepResult(plan1, round1, step2, stepDone))
+	w.mustApply(Stale, nextRound(plan1, round1))
+	w.mustApply(Gap, nextRound(plan1, round3))
+	w.mustApply(Invalid, nextRound(plan1, round2, moveStep("t/b", node1, node1)))
+	w.mustApply(OK, nextRound(plan1, round2, moveStep("t/b", node1, node4)))
+	w.mustApply(Stale, stepResult(plan1, round1, step1, stepDone))
+	w.mustApply(OK, stepResult(plan1, round2, step0, stepRunning))
+
+	// Ending the plan skips its unfinished step and marks the node as left.
+	w.mustApply(OK, setPlanState(plan1, planPaused))
+	w.mustApply(OK, setPlanState(plan1, planDone))
+	w.mustApply(Stale, setPlanState(plan1, planFailed))
+	p := w.plan(plan1)
 	if p.GetState() != planDone || p.GetMigratedSessions() != 1 || p.GetCopiedBytes() != 7 ||
 		p.GetSteps()[0].GetState() != stepSkipped {
 		t.Errorf("got plan %v, want it done with 1 session, 7 bytes and a skipped step", p)
 	}
 
-	if n := w.node(1); n.State != left || !n.Drained() {
+	if n := w.node(node1); n.State != left || !n.Drained() {
 		t.Fatalf("got node %+v, want it drained and left", n)
 	}
 
-	w.must(OK, nodeState(1, up)) // still running
-	w.must(OK, joinNode(1, 2))
-	if n := w.node(1); n.State != left {
+	// The node stays drained although gossip still sees it, and even after a restart.
+	w.mustApply(OK, setNodeState(node1, up))
+	w.mustApply(OK, joinNode(node1, incarnation2))
+	if n := w.node(node1); n.State != left {
 		t.Fatalf("a drained node is %v after a restart", n.State)
 	}
 
-	w.must(OK, undrain(1))
-	w.must(OK, undrain(1))
-	if n := w.node(1); n.State != up || n.Cordoned() {
+	// An undrain is idempotent, and cancels a drain that is still running.
+	w.mustApply(OK, undrain(node1))
+	w.mustApply(OK, undrain(node1))
+	if n := w.node(node1); n.State != up || n.Cordoned() {
 		t.Fatalf("got node %+v, want it up and not cordoned", n)
 	}
 
-	w.must(OK, undrain(2)) // during the drain
-	if n := w.node(2); n.State != up || w.plan(3).GetState() != planCancelled {
-		t.Fatalf("got node %+v and plan %v, want up and cancelled", n, w.plan(3))
+	w.mustApply(OK, undrain(node2)) // during the drain
+	if n := w.node(node2); n.State != up || w.plan(plan3).GetState() != planCancelled {
+		t.Fatalf("got node %+v and plan %v, want up and cancelled", n, w.plan(plan3))
 	}
 
-	w.must(Unknown, undrain(9))
+	w.mustApply(Unknown, undrain(unknownNode))
 	want := []string{
 		"cluster: node up", "cluster: node up", "cluster: node up", "cluster: node up", "cluster: node down",
 		"cluster: node draining", "operator: drain started", "cluster: node draining", "operator: drain started",
@@ -268,36 +297,46 @@ func TestDrainOfANode(t *testing.T) {
 		"operator: drain cancelled", "cluster: node up", "operator: node undrained",
 	}
 
-	if got := w.trail(); !slices.Equal(got, want) {
+	if got := w.auditTrail(); !slices.Equal(got, want) {
 		t.Errorf("trail %s\nwant %s", strings.Join(got, "; "), strings.Join(want, "; "))
 	}
 }
 
+// A rebalance needs valid steps, only one runs at a time, and few ended ones are kept.
 func TestOnlyOneRebalance(t *testing.T) {
 	w := newSessionFixture(t)
-	w.must(Invalid, startRebalance(1, moveStep("t/a", 1, 2), moveStep("t/a", 1, 3))) // duplicate session
-	w.must(Invalid,
-		startRebalance(1, &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: nodeN(1), To: nodeN(2)}))
-	w.must(Invalid, startRebalance(1, make([]*kvtierv1.PlanStep, MaxPlanSteps+1)...))
-	w.must(OK, startRebalance(1, moveStep("t/a", 1, 2)))
-	w.must(Full, startRebalance(2))
-	w.must(Unknown, planState(2, planDone))
-	w.must(OK, planState(1, planCancelled))
+	w.mustApply(
+		Invalid,
+		startRebalance(plan1, moveStep("t/a", node1, node2), moveStep("t/a", node1, node3)),
+	) // duplicate session
+	w.mustApply(
+		Invalid,
+		startRebalance(
+			plan1,
+			&kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: nodeID(node1), To: nodeID(node2)},
+		),
+	)
+	w.mustApply(Invalid, startRebalance(plan1, make([]*kvtierv1.PlanStep, MaxPlanSteps+1)...))
+	w.mustApply(OK, startRebalance(plan1, moveStep("t/a", node1, node2)))
+	w.mustApply(Full, startRebalance(plan2))
+	w.mustApply(Unknown, setPlanState(plan2, planDone))
+	w.mustApply(OK, setPlanState(plan1, planCancelled))
 	for i := range byte(2 * maxEndedPlans) { // only the last ones are remembered
-		w.must(OK, startRebalance(10+i))
-		w.must(OK, planState(10+i, planDone))
+		w.mustApply(OK, startRebalance(10+i))
+		w.mustApply(OK, setPlanState(10+i, planDone))
 	}
 
 	if n := len(w.s.Plans()); n != maxEndedPlans {
 		t.Errorf("%d plans are remembered, want %d", n, maxEndedPlans)
 	}
-	w.s = throughSnapshot(t, w.s)
+	w.s = snapshotAndRestore(t, w.s)
 }
 
+// The audit log truncates long fields and keeps only the newest records.
 func TestAuditIsBounded(t *testing.T) {
 	w := newSessionFixture(t)
 	long := strings.Repeat("é", 400)
-	w.must(
+	w.mustApply(
 		OK,
 		&kvtierv1.DirectoryCommand{
 			Command: &kvtierv1.DirectoryCommand_AppendAudit{
@@ -310,18 +349,18 @@ func TestAuditIsBounded(t *testing.T) {
 			},
 		},
 	)
-	w.must(
+	w.mustApply(
 		Invalid,
 		&kvtierv1.DirectoryCommand{
 			Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{Action: "no name"}},
 		},
 	)
-	w.s = throughSnapshot(t, w.s)
+	w.s = snapshotAndRestore(t, w.s)
 	for i := range maxAudit + 10 {
-		w.must(OK, auditEntry(fmt.Sprint(i)))
+		w.mustApply(OK, auditEntry(fmt.Sprint(i)))
 	}
 
-	w.s = throughSnapshot(t, w.s)
+	w.s = snapshotAndRestore(t, w.s)
 	n := 0
 	first := uint64(0)
 	last := ""
@@ -341,14 +380,14 @@ func TestAuditIsBounded(t *testing.T) {
 // Ownership changes do not push operator actions out of the audit log, and order is preserved.
 func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
 	w := newSessionFixture(t)
-	w.must(OK, auditEntry("drain started"))
+	w.mustApply(OK, auditEntry("drain started"))
 	for range maxAudit + 10 {
-		w.must(OK, auditEntry(sessionMigrated))
+		w.mustApply(OK, auditEntry(sessionMigrated))
 	}
 
-	w.must(OK, auditEntry("node undrained"))
-	w.s = throughSnapshot(t, w.s)
-	w.must(OK, auditEntry("drain started again"))
+	w.mustApply(OK, auditEntry("node undrained"))
+	w.s = snapshotAndRestore(t, w.s)
+	w.mustApply(OK, auditEntry("drain started again"))
 	var got []string
 	moves, last := 0, uint64(0)
 	w.s.Audit(func(r *AuditRecord) {
@@ -364,8 +403,7 @@ func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
 	})
 
 	want := []string{"drain started", "node undrained", "drain started again"}
-	if moves != maxAudit ||
-		!slices.Equal(got[len(got)-3:], want) {
+	if moves != maxAudit || !slices.Equal(got[len(got)-3:], want) {
 		t.Errorf("got %d moves and actions %q, want %d moves and last actions %q", moves, got, maxAudit, want)
 	}
 }
@@ -387,22 +425,22 @@ func TestRandomPlanCommands(t *testing.T) {
 		case 0, 1:
 			c = startDrain(plan, node, moveStep("t/a", node, 1+node%4), moveStep("t/b", node, 1+node%4))
 		case 2:
-			c = startRebalance(plan, moveStep("t/a", 1, 2))
+			c = startRebalance(plan, moveStep("t/a", node1, node2))
 		case 3, 4:
 			c = stepResult(plan, round, uint32(r.IntN(3)), kvtierv1.StepState(1+r.IntN(5)))
 		case 5:
-			c = nextRound(plan, round, moveStep("t/c", 1, 2))
+			c = nextRound(plan, round, moveStep("t/c", node1, node2))
 		case 6:
-			c = planState(plan, kvtierv1.PlanState(1+r.IntN(6)*r.IntN(2)))
+			c = setPlanState(plan, kvtierv1.PlanState(1+r.IntN(6)*r.IntN(2)))
 		case 7:
 			c = undrain(node)
 		case 8:
-			c = nodeState(node,
+			c = setNodeState(node,
 				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)])
 		}
 
 		c.NowUnixMs = int64(i)
-		before, existed := w.s.Plan(planN(plan))
+		before, existed := w.s.Plan(testPlanID(plan))
 		nodeBefore := w.node(node)
 		got, err := w.s.Apply(c)
 		otherResult, otherErr := other.s.Apply(c)
@@ -410,8 +448,9 @@ func TestRandomPlanCommands(t *testing.T) {
 			t.Fatalf("step %d: %v, %v and %v, %v", i, got, err, otherResult, otherErr)
 		}
 
+		// Within a round, a step that has ended keeps its state.
 		results[got]++
-		if after, exists := w.s.Plan(planN(plan)); existed && exists && after.GetRound() == before.GetRound() {
+		if after, exists := w.s.Plan(testPlanID(plan)); existed && exists && after.GetRound() == before.GetRound() {
 			for k, x := range before.GetSteps() {
 				if y := after.GetSteps()[k]; StepEnded(x) && y.GetState() != x.GetState() {
 					t.Fatalf("step %d: %v became %v by %v", i, x, y, c)
@@ -419,12 +458,14 @@ func TestRandomPlanCommands(t *testing.T) {
 			}
 		}
 
+		// Only an undrain brings a cordoned node back up.
 		nodeAfter := w.node(node)
 		if nodeBefore.Cordoned() && nodeAfter.State == kvtierv1.NodeState_NODE_STATE_UP &&
 			c.GetUndrainNode() == nil {
 			t.Fatalf("step %d: cordoned node %d was marked up by %v", i, node, c)
 		}
 
+		// At most one rebalance, and one drain per node, runs at a time.
 		running := map[string]bool{}
 		for _, p := range w.s.Plans() {
 			key := p.GetKind().String() + string(p.GetNode())
@@ -435,7 +476,7 @@ func TestRandomPlanCommands(t *testing.T) {
 		}
 
 		if i%500 == 0 {
-			w.s = throughSnapshot(t, w.s)
+			w.s = snapshotAndRestore(t, w.s)
 			if w.s.Hash() != other.s.Hash() {
 				t.Fatalf("step %d: the replicas differ", i)
 			}
@@ -452,7 +493,8 @@ func TestRandomPlanCommands(t *testing.T) {
 // The strictest limits are shared equally by all plans, and each plan's total by its senders.
 func TestMigrationRate(t *testing.T) {
 	w := newSessionFixture(t)
-	rates := func(want ...int64) {
+	// checkRates checks the rates of nodes 1 to 4, in bytes per second. 0 means unlimited.
+	checkRates := func(want ...int64) {
 		t.Helper()
 		for i, want := range want {
 			if got := w.s.MigrationRate(placement.NodeID{byte(i + 1)}); got != want {
@@ -461,45 +503,66 @@ func TestMigrationRate(t *testing.T) {
 		}
 	}
 
-	limited := func(c *kvtierv1.DirectoryCommand, node, total uint64) *kvtierv1.DirectoryCommand {
+	// withLimits sets a new plan's limits in bytes per second: first per node, then in total.
+	withLimits := func(c *kvtierv1.DirectoryCommand, node, total uint64) *kvtierv1.DirectoryCommand {
 		c.GetStartPlan().Plan.Options = &kvtierv1.PlanOptions{NodeBytesPerSecond: node, TotalBytesPerSecond: total}
 		return c
 	}
 
-	running := func(plan byte, steps ...uint32) {
+	// startSteps marks steps of a plan's first round as running.
+	startSteps := func(plan byte, steps ...uint32) {
 		t.Helper()
 		for _, i := range steps {
-			w.must(OK, stepResult(plan, 1, i, kvtierv1.StepState_STEP_STATE_RUNNING))
+			w.mustApply(OK, stepResult(plan, round1, i, kvtierv1.StepState_STEP_STATE_RUNNING))
 		}
 	}
 
-	rates(0, 0, 0, 0)
-	w.must(OK, limited(startDrain(1, 1), 0, 0))
-	rates(0, 0, 0, 0) // no limit at all
-	w.must(OK, limited(startDrain(2, 2), 1000, 0))
-	rates(500, 500, 0, 0)
-	w.must(OK, limited(startRebalance(3, moveStep("a", 3, 4), moveStep("b", 4, 3), moveStep("c", 4, 3)), 3000, 1200))
-	rates(333, 333, 0, 0) // nothing moves yet
-	running(3, 0)
-	rates(333, 333, 333, 0)
-	running(3, 1, 2)
-	rates(333, 333, 200, 200)
-	w.must(OK, planState(2, planDone))
-	rates(600, 0, 300, 300)
-	w.must(OK, planState(1, planPaused))
-	rates(600, 0, 300, 300) // running steps keep their share
-	w.must(OK, planState(1, planDone))
-	rates(0, 0, 600, 600)
-	w.must(OK, stepResult(3, 1, 0, stepDone))
-	rates(0, 0, 0, 1200)
-	w.must(OK, planState(3, planDone))
-	rates(0, 0, 0, 0)
-	w.must(OK, limited(startDrain(4, 3), 1, 0))
-	w.must(OK, limited(startDrain(5, 4), 1, 0))
-	rates(0, 0, 1, 1) // never rounds down to unlimited
-	w.must(OK, planState(4, planDone))
-	w.must(OK, planState(5, planDone))
-	w.must(OK, undrain(3))
-	w.must(OK, limited(startDrain(6, 3), math.MaxUint64, 0))
-	rates(0, 0, math.MaxInt64, 0)
+	// Two drains share the only limit that is set.
+	checkRates(0, 0, 0, 0)
+	w.mustApply(OK, withLimits(startDrain(plan1, node1), 0, 0))
+	checkRates(0, 0, 0, 0) // no limit at all
+	w.mustApply(OK, withLimits(startDrain(plan2, node2), 1000, 0))
+	checkRates(500, 500, 0, 0)
+
+	// A rebalance is a third plan. Its share is divided among the nodes that are sending.
+	w.mustApply(
+		OK,
+		withLimits(
+			startRebalance(
+				plan3,
+				moveStep("a", node3, node4),
+				moveStep("b", node4, node3),
+				moveStep("c", node4, node3),
+			),
+			3000,
+			1200,
+		),
+	)
+	checkRates(333, 333, 0, 0) // nothing moves yet
+	startSteps(plan3, step0)
+	checkRates(333, 333, 333, 0)
+	startSteps(plan3, step1, step2)
+	checkRates(333, 333, 200, 200)
+
+	// Each plan that ends leaves its share to the others.
+	w.mustApply(OK, setPlanState(plan2, planDone))
+	checkRates(600, 0, 300, 300)
+	w.mustApply(OK, setPlanState(plan1, planPaused))
+	checkRates(600, 0, 300, 300) // running steps keep their share
+	w.mustApply(OK, setPlanState(plan1, planDone))
+	checkRates(0, 0, 600, 600)
+	w.mustApply(OK, stepResult(plan3, round1, step0, stepDone))
+	checkRates(0, 0, 0, 1200)
+	w.mustApply(OK, setPlanState(plan3, planDone))
+	checkRates(0, 0, 0, 0)
+
+	// Extreme limits neither round down to zero nor overflow.
+	w.mustApply(OK, withLimits(startDrain(plan4, node3), 1, 0))
+	w.mustApply(OK, withLimits(startDrain(plan5, node4), 1, 0))
+	checkRates(0, 0, 1, 1) // never rounds down to unlimited
+	w.mustApply(OK, setPlanState(plan4, planDone))
+	w.mustApply(OK, setPlanState(plan5, planDone))
+	w.mustApply(OK, undrain(node3))
+	w.mustApply(OK, withLimits(startDrain(plan6, node3), math.MaxUint64, 0))
+	checkRates(0, 0, math.MaxInt64, 0)
 }

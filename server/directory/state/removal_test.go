@@ -7,6 +7,7 @@ import (
 	"github.com/kvtier/kvtier/server/directory/statetest"
 )
 
+// A joining node replaces the predecessor that it names, and inherits its cordon.
 func TestSuccessorReplacesItsPredecessor(t *testing.T) {
 	s := New(100)
 	apply := func(c *kvtierv1.DirectoryCommand, want Result) {
@@ -30,13 +31,14 @@ func TestSuccessorReplacesItsPredecessor(t *testing.T) {
 	apply(statetest.Join(old, 2, "a"), OK)
 	apply(setState(kvtierv1.NodeState_NODE_STATE_DRAINING), OK)
 
+	// Naming an older incarnation of the predecessor replaces nothing.
 	apply(replace(1), OK)
 	if s.NodeRemoved(old) {
 		t.Fatal("a node that had restarted was replaced")
 	}
 
 	apply(replace(2), OK)
-	s = throughSnapshot(t, s)
+	s = snapshotAndRestore(t, s)
 	if nodes := s.Nodes(); len(nodes) != 1 || nodes[0].ID != successor || !nodes[0].Cordoned() {
 		t.Errorf("nodes: %+v", nodes)
 	}

@@ -14,6 +14,24 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// Names for the arguments of the command builders. The fixture joins node1 to node4.
+const (
+	node1, node2, node3, node4 = 1, 2, 3, 4
+	unknownNode                = 9
+
+	epoch1, epoch2, epoch3, epoch4 = 1, 2, 3, 4
+	noEpoch                        = 0 // an open has no epoch yet
+
+	migration1, migration2, migration3, migration4 = 1, 2, 3, 4
+	incarnation1, incarnation2                     = 1, 2
+)
+
+// position is a point in a session's history.
+type position struct {
+	sequence uint64 // number of the append within its epoch
+	blocks   uint64 // length of the whole chain
+}
+
 // sessionFixture is a state with nodes 1 to 4 and one namespace.
 type sessionFixture struct {
 	t  *testing.T
@@ -41,38 +59,41 @@ func newSessionFixture(t *testing.T) *sessionFixture {
 	}}
 
 	w.ns = ns.ID()
-	w.must(OK, &kvtierv1.DirectoryCommand{NowUnixMs: 1, Command: &kvtierv1.DirectoryCommand_PutNamespace{
+	w.mustApply(OK, &kvtierv1.DirectoryCommand{NowUnixMs: 1, Command: &kvtierv1.DirectoryCommand_PutNamespace{
 		PutNamespace: &kvtierv1.PutNamespace{Namespace: paging.EncodeNamespace(&ns)}}})
 
 	for i := byte(1); i <= 4; i++ {
-		w.must(OK, joinNode(i, 1))
+		w.mustApply(OK, joinNode(i, incarnation1))
 	}
 	return w
 }
 
-func nodeN(i byte) []byte {
+// nodeID returns the ID of test node i.
+func nodeID(i byte) []byte {
 	id := placement.NodeID{i}
 	return id[:]
 }
 
+// joinNode returns the command with which node i joins the cluster.
 func joinNode(i byte, incarnation uint64) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_JoinNode{
-			JoinNode: &kvtierv1.JoinNode{Node: nodeN(i), Incarnation: incarnation},
+			JoinNode: &kvtierv1.JoinNode{Node: nodeID(i), Incarnation: incarnation},
 		},
 	}
 }
 
-func nodeState(i byte, state kvtierv1.NodeState) *kvtierv1.DirectoryCommand {
+// setNodeState returns a command that sets the state of node i in its first incarnation.
+func setNodeState(i byte, state kvtierv1.NodeState) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_SetNodeState{
-			SetNodeState: &kvtierv1.SetNodeState{Node: nodeN(i), Incarnation: 1, State: state},
+			SetNodeState: &kvtierv1.SetNodeState{Node: nodeID(i), Incarnation: 1, State: state},
 		},
 	}
 }
 
-// must applies a command and checks its result.
-func (w *sessionFixture) must(want Result, c *kvtierv1.DirectoryCommand) {
+// mustApply applies a command and checks its result.
+func (w *sessionFixture) mustApply(want Result, c *kvtierv1.DirectoryCommand) {
 	w.t.Helper()
 	got, err := w.s.Apply(c)
 	if err != nil || got != want {
@@ -99,9 +120,10 @@ func chainOf(blocks uint64, salt byte) *kvtierv1.SessionChain {
 	return c
 }
 
-// change wraps c as a command of the given node and epoch. The session defaults to "s".
-func change(node byte, epoch uint64, c *kvtierv1.SessionCommand) *kvtierv1.DirectoryCommand {
-	c.Node = nodeN(node)
+// sessionCommand wraps c as a command that node sends at the given epoch. The session defaults to
+// "s".
+func sessionCommand(node byte, epoch uint64, c *kvtierv1.SessionCommand) *kvtierv1.DirectoryCommand {
+	c.Node = nodeID(node)
 	c.Epoch = epoch
 	if c.Session == "" {
 		c.Session = "s"
@@ -109,157 +131,173 @@ func change(node byte, epoch uint64, c *kvtierv1.SessionCommand) *kvtierv1.Direc
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_Session{Session: c}}
 }
 
-func (w *sessionFixture) open(node byte) *kvtierv1.DirectoryCommand {
-	return change(node, 0, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
-		NamespaceId: w.ns[:], Chain: &kvtierv1.SessionChain{}, Retention: &kvtierv1.RetainSession{Priority: 10}}}})
+// openSession returns the command with which node opens an empty session.
+func (w *sessionFixture) openSession(node byte) *kvtierv1.DirectoryCommand {
+	return sessionCommand(
+		node,
+		noEpoch,
+		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
+			NamespaceId: w.ns[:], Chain: &kvtierv1.SessionChain{}, Retention: &kvtierv1.RetainSession{Priority: 10}}}},
+	)
 }
 
-func appendTo(node byte, epoch, sequence, blocks uint64) *kvtierv1.DirectoryCommand {
-	return change(
+// appendBlocks returns the command with which node extends the session to the given position.
+func appendBlocks(node byte, epoch uint64, at position) *kvtierv1.DirectoryCommand {
+	return sessionCommand(
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
 			Change: &kvtierv1.SessionCommand_Append{
-				Append: &kvtierv1.AppendSession{Sequence: sequence, Chain: chainOf(blocks, 1)},
+				Append: &kvtierv1.AppendSession{Sequence: at.sequence, Chain: chainOf(at.blocks, 1)},
 			},
 		},
 	)
 }
 
-func moveID(i byte) []byte { return bytes.Repeat([]byte{i}, 16) }
+// migrationID returns the ID of test migration i.
+func migrationID(i byte) []byte { return bytes.Repeat([]byte{i}, 16) }
 
-func prepare(node byte, epoch uint64, move, target byte) *kvtierv1.DirectoryCommand {
-	return change(
+// prepareCommand returns the command with which node starts migrating the session to target.
+func prepareCommand(node byte, epoch uint64, migration, target byte) *kvtierv1.DirectoryCommand {
+	return sessionCommand(
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
 			Change: &kvtierv1.SessionCommand_Prepare{
-				Prepare: &kvtierv1.PrepareMigration{Migration: moveID(move), Target: nodeN(target)},
+				Prepare: &kvtierv1.PrepareMigration{Migration: migrationID(migration), Target: nodeID(target)},
 			},
 		},
 	)
 }
 
-func freeze(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
-	return change(
+// freezeCommand returns the command with which node stops appends for the migration's final copy.
+func freezeCommand(node byte, epoch uint64, migration byte) *kvtierv1.DirectoryCommand {
+	return sessionCommand(
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: moveID(move)}},
+			Change: &kvtierv1.SessionCommand_Freeze{
+				Freeze: &kvtierv1.FreezeMigration{Migration: migrationID(migration)},
+			},
 		},
 	)
 }
 
-func commitMove(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
-	return change(
+// commitCommand returns the command with which node passes ownership to the migration's target.
+func commitCommand(node byte, epoch uint64, migration byte) *kvtierv1.DirectoryCommand {
+	return sessionCommand(
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMigration{Migration: moveID(move)}},
+			Change: &kvtierv1.SessionCommand_Commit{
+				Commit: &kvtierv1.CommitMigration{Migration: migrationID(migration)},
+			},
 		},
 	)
 }
 
-func abort(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
-	return change(
+// abortCommand returns the command with which node cancels a migration and keeps the session.
+func abortCommand(node byte, epoch uint64, migration byte) *kvtierv1.DirectoryCommand {
+	return sessionCommand(
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Migration: moveID(move)}},
+			Change: &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Migration: migrationID(migration)}},
 		},
 	)
 }
 
-func takeOver(node byte, epoch, sequence, blocks uint64) *kvtierv1.DirectoryCommand {
-	return change(
+// takeOver returns the command with which node takes the session from a failed owner. epoch and
+// at.sequence are the last that node has seen, and at.blocks is how many blocks it keeps.
+func takeOver(node byte, epoch uint64, at position) *kvtierv1.DirectoryCommand {
+	return sessionCommand(
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
 			Change: &kvtierv1.SessionCommand_TakeOver{
-				TakeOver: &kvtierv1.TakeOver{Chain: chainOf(blocks, 1), Sequence: sequence},
+				TakeOver: &kvtierv1.TakeOver{Chain: chainOf(at.blocks, 1), Sequence: at.sequence},
 			},
 		},
 	)
 }
 
+// closeSession returns the command with which node closes the session.
+func closeSession(node byte, epoch uint64, options *kvtierv1.CloseSession) *kvtierv1.DirectoryCommand {
+	return sessionCommand(node, epoch, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Close{Close: options}})
+}
+
+// One session goes through appends, a committed migration, an aborted one, a takeover and a close.
+// At each stage, commands from the wrong node, epoch or sequence are rejected.
 func TestSessionMoves(t *testing.T) {
 	w := newSessionFixture(t)
-	w.must(Unknown, appendTo(1, 1, 1, 1))
-	w.must(OK, w.open(1))
-	w.must(OK, w.open(1))       // a retry
-	w.must(NotOwner, w.open(2)) // owned by another node
-	w.must(OK, appendTo(1, 1, 1, 1))
-	w.must(OK, appendTo(1, 1, 1, 1)) // a retry
-	w.must(Stale, appendTo(1, 1, 1, 2))
-	w.must(Gap, appendTo(1, 1, 3, 3))
-	w.must(NotOwner, appendTo(2, 1, 2, 2))
-	w.must(NotOwner, appendTo(1, 2, 2, 2))
-	w.must(Invalid, appendTo(1, 1, 2, 0)) // shorter
 
-	w.must(Invalid, prepare(1, 1, 1, 1)) // to itself
-	w.must(Unknown, prepare(1, 1, 1, 9))
-	w.must(OK, nodeState(3, kvtierv1.NodeState_NODE_STATE_DRAINING))
-	w.must(Full, prepare(1, 1, 1, 3)) // to a node that drains
-	w.must(OK, prepare(1, 1, 1, 2))
-	w.must(OK, prepare(1, 1, 1, 2))       // a retry
-	w.must(NotOwner, prepare(1, 1, 2, 4)) // two at once
-	w.must(NotOwner, commitMove(1, 1, 1)) // not frozen
-	w.must(OK, appendTo(1, 1, 2, 2))
-	w.must(OK, freeze(1, 1, 1))
-	w.must(Frozen, appendTo(1, 1, 3, 3))
-	w.must(OK, appendTo(1, 1, 2, 2)) // a retry still succeeds
-	w.must(NotOwner, commitMove(1, 1, 2))
-	w.must(OK, commitMove(1, 1, 1))
-	w.must(Stale, commitMove(1, 1, 1)) // the epoch has moved on
-	w.must(Stale, appendTo(1, 1, 3, 3))
-	w.must(Stale, abort(1, 1, 1))
-	w.must(OK, appendTo(2, 2, 1, 3))
+	// The first node to open the session owns it.
+	w.mustApply(Unknown, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1}))
+	w.mustApply(OK, w.openSession(node1))
+	w.mustApply(OK, w.openSession(node1))       // a retry
+	w.mustApply(NotOwner, w.openSession(node2)) // owned by another node
 
-	w.must(OK, prepare(2, 2, 3, 4))
-	w.must(OK, freeze(2, 2, 3))
-	w.must(OK, abort(2, 2, 3))
-	w.must(OK, abort(2, 2, 3)) // a retry
-	w.must(OK, appendTo(2, 2, 2, 4))
+	// Only the owner appends, in sequence, and the chain never shrinks.
+	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1}))
+	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1})) // a retry
+	w.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 2}))
+	w.mustApply(Gap, appendBlocks(node1, epoch1, position{sequence: 3, blocks: 3}))
+	w.mustApply(NotOwner, appendBlocks(node2, epoch1, position{sequence: 2, blocks: 2}))
+	w.mustApply(NotOwner, appendBlocks(node1, epoch2, position{sequence: 2, blocks: 2}))
+	w.mustApply(Invalid, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 0})) // would shorten the chain
 
-	w.must(OwnerAlive, takeOver(4, 2, 2, 4))
-	w.must(OK, nodeState(2, kvtierv1.NodeState_NODE_STATE_DOWN))
-	w.must(Invalid, takeOver(4, 2, 2, 5)) // longer than it was
-	w.must(OK, appendTo(2, 2, 3, 5))
-	w.must(Stale, takeOver(4, 2, 2, 4))
-	w.must(OK, takeOver(4, 2, 3, 3))
-	w.must(Stale, takeOver(1, 2, 3, 3))
-	w.must(Stale, appendTo(2, 2, 4, 6))
-	x, _ := w.s.Session("s")
-	if x.GetEpoch() != 3 || !bytes.Equal(x.GetOwner(), nodeN(4)) || x.GetChain().GetBlocks() != 3 ||
-		x.GetMigrations() != 2 ||
-		x.GetState() != active {
-		t.Errorf("got session %v, want it active on node 4 at epoch 3 with 3 blocks and 2 migrations", x)
+	// A migration needs another node that is known and accepts sessions. Only one runs at a time.
+	w.mustApply(Invalid, prepareCommand(node1, epoch1, migration1, node1)) // to itself
+	w.mustApply(Unknown, prepareCommand(node1, epoch1, migration1, unknownNode))
+	w.mustApply(OK, setNodeState(node3, kvtierv1.NodeState_NODE_STATE_DRAINING))
+	w.mustApply(Full, prepareCommand(node1, epoch1, migration1, node3)) // to a node that drains
+	w.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
+	w.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))       // a retry
+	w.mustApply(NotOwner, prepareCommand(node1, epoch1, migration2, node4)) // two at once
+
+	// Appends continue until the freeze, which must precede the commit.
+	w.mustApply(NotOwner, commitCommand(node1, epoch1, migration1)) // not frozen
+	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 2}))
+	w.mustApply(OK, freezeCommand(node1, epoch1, migration1))
+	w.mustApply(Frozen, appendBlocks(node1, epoch1, position{sequence: 3, blocks: 3}))
+	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 2})) // a retry still succeeds
+
+	// The commit makes node 2 the owner in a new epoch, which fences node 1.
+	w.mustApply(NotOwner, commitCommand(node1, epoch1, migration2))
+	w.mustApply(OK, commitCommand(node1, epoch1, migration1))
+	w.mustApply(Stale, commitCommand(node1, epoch1, migration1)) // the epoch has moved on
+	w.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 3, blocks: 3}))
+	w.mustApply(Stale, abortCommand(node1, epoch1, migration1))
+	w.mustApply(OK, appendBlocks(node2, epoch2, position{sequence: 1, blocks: 3}))
+
+	// An abort ends the freeze and keeps the owner and the epoch.
+	w.mustApply(OK, prepareCommand(node2, epoch2, migration3, node4))
+	w.mustApply(OK, freezeCommand(node2, epoch2, migration3))
+	w.mustApply(OK, abortCommand(node2, epoch2, migration3))
+	w.mustApply(OK, abortCommand(node2, epoch2, migration3)) // a retry
+	w.mustApply(OK, appendBlocks(node2, epoch2, position{sequence: 2, blocks: 4}))
+
+	// A takeover needs an owner that is down and the latest sequence. It may shorten the chain.
+	w.mustApply(OwnerAlive, takeOver(node4, epoch2, position{sequence: 2, blocks: 4}))
+	w.mustApply(OK, setNodeState(node2, kvtierv1.NodeState_NODE_STATE_DOWN))
+	w.mustApply(Invalid, takeOver(node4, epoch2, position{sequence: 2, blocks: 5})) // would lengthen the chain
+	w.mustApply(OK, appendBlocks(node2, epoch2, position{sequence: 3, blocks: 5}))
+	w.mustApply(Stale, takeOver(node4, epoch2, position{sequence: 2, blocks: 4}))
+	w.mustApply(OK, takeOver(node4, epoch2, position{sequence: 3, blocks: 3}))
+	w.mustApply(Stale, takeOver(node1, epoch2, position{sequence: 3, blocks: 3}))
+	w.mustApply(Stale, appendBlocks(node2, epoch2, position{sequence: 4, blocks: 6}))
+
+	record, _ := w.s.Session("s")
+	takenOver := record.GetEpoch() == epoch3 && bytes.Equal(record.GetOwner(), nodeID(node4)) &&
+		record.GetState() == active
+	if !takenOver || record.GetChain().GetBlocks() != 3 || record.GetMigrations() != 2 {
+		t.Errorf("got session %v, want it active on node 4 at epoch 3 with 3 blocks and 2 migrations", record)
 	}
 
-	w.must(
-		NotOwner,
-		change(1, 3, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{}}}),
-	)
-	w.must(
-		Stale,
-		change(
-			1,
-			2,
-			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
-			},
-		),
-	)
-	w.must(
-		OK,
-		change(
-			1,
-			3,
-			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
-			},
-		),
-	)
+	// Another node can close the session only by force, and only at the current epoch.
+	w.mustApply(NotOwner, closeSession(node1, epoch3, &kvtierv1.CloseSession{}))
+	w.mustApply(Stale, closeSession(node1, epoch2, &kvtierv1.CloseSession{Forced: true}))
+	w.mustApply(OK, closeSession(node1, epoch3, &kvtierv1.CloseSession{Forced: true}))
 	if w.s.Sessions() != 0 {
 		t.Error("the session still exists after a forced close")
 	}
@@ -268,13 +306,13 @@ func TestSessionMoves(t *testing.T) {
 // A draining node can take over only a session that was migrating to it.
 func TestDrainedTargetTakesOver(t *testing.T) {
 	w := newSessionFixture(t)
-	w.must(OK, w.open(1))
-	w.must(OK, prepare(1, 1, 1, 2))
-	w.must(OK, startDrain(1, 2))
-	w.must(OK, startDrain(2, 3))
-	w.must(OK, nodeState(1, kvtierv1.NodeState_NODE_STATE_DOWN))
-	w.must(Full, takeOver(3, 1, 0, 0))
-	w.must(OK, takeOver(2, 1, 0, 0))
+	w.mustApply(OK, w.openSession(node1))
+	w.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
+	w.mustApply(OK, startDrain(plan1, node2))
+	w.mustApply(OK, startDrain(plan2, node3))
+	w.mustApply(OK, setNodeState(node1, kvtierv1.NodeState_NODE_STATE_DOWN))
+	w.mustApply(Full, takeOver(node3, epoch1, position{sequence: 0, blocks: 0}))
+	w.mustApply(OK, takeOver(node2, epoch1, position{sequence: 0, blocks: 0}))
 }
 
 // A recent append protects a session from takeover, even if its owner is marked down.
@@ -285,84 +323,90 @@ func TestNoTakeOverFromActiveOwner(t *testing.T) {
 		return c
 	}
 
-	w.must(OK, atMillis(1000, w.open(1)))
-	w.must(OK, atMillis(2000, appendTo(1, 1, 1, 10)))
-	w.must(OK, atMillis(7000, nodeState(1, kvtierv1.NodeState_NODE_STATE_DOWN)))
-	w.must(OK, atMillis(9000, appendTo(1, 1, 2, 13)))
-	w.must(Stale, atMillis(9001, takeOver(2, 1, 1, 10))) // based on a stale record
-	w.must(OwnerAlive, atMillis(9002, takeOver(2, 1, 2, 13)))
-	w.must(OwnerAlive, atMillis(9000+rejoinMillis-1, takeOver(2, 1, 2, 13)))
-	w.must(OK, atMillis(9000+rejoinMillis, takeOver(2, 1, 2, 13)))
+	w.mustApply(OK, atMillis(1000, w.openSession(node1)))
+	w.mustApply(OK, atMillis(2000, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 10})))
+	w.mustApply(OK, atMillis(7000, setNodeState(node1, kvtierv1.NodeState_NODE_STATE_DOWN)))
+	w.mustApply(OK, atMillis(9000, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 13})))
+
+	// A takeover must be based on that last append, and wait rejoinMillis after it.
+	w.mustApply(Stale, atMillis(9001, takeOver(node2, epoch1, position{sequence: 1, blocks: 10})))
+	w.mustApply(OwnerAlive, atMillis(9002, takeOver(node2, epoch1, position{sequence: 2, blocks: 13})))
+	w.mustApply(OwnerAlive, atMillis(9000+rejoinMillis-1, takeOver(node2, epoch1, position{sequence: 2, blocks: 13})))
+	w.mustApply(OK, atMillis(9000+rejoinMillis, takeOver(node2, epoch1, position{sequence: 2, blocks: 13})))
 }
 
 // After a recovery, no command of an earlier epoch is accepted, including epochs that only the lost
 // voters knew.
 func TestRecoveryFencesEarlierEpochs(t *testing.T) {
 	w := newSessionFixture(t)
-	w.must(OK, w.open(1))
-	w.must(OK, appendTo(1, 1, 1, 5))
-	w.must(OK, prepare(1, 1, 1, 2))
-	w.must(OK, freeze(1, 1, 1))
+	w.mustApply(OK, w.openSession(node1))
+	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 5}))
+	w.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
+	w.mustApply(OK, freezeCommand(node1, epoch1, migration1))
 
+	// The recovery interrupts a frozen migration.
 	epoch := w.s.FenceSessions("test", 9)
-	w.must(Stale, appendTo(1, 1, 2, 6))
-	w.must(Stale, commitMove(1, 1, 1))
-	w.must(Stale, appendTo(2, 1000, 1, 6))
-	w.must(Invalid, appendTo(1, epoch, 1, 4)) // the blocks are kept
-	w.must(OK, appendTo(1, epoch, 1, 6))      // and the freeze has ended
+	w.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 6}))
+	w.mustApply(Stale, commitCommand(node1, epoch1, migration1))
+	w.mustApply(Stale, appendBlocks(node2, 1000, position{sequence: 1, blocks: 6}))
+	w.mustApply(Invalid, appendBlocks(node1, epoch, position{sequence: 1, blocks: 4})) // the blocks are kept
+	w.mustApply(OK, appendBlocks(node1, epoch, position{sequence: 1, blocks: 6}))      // and the freeze has ended
 
-	unknown := w.open(2)
+	// A new session also starts above the fence, because the lost voters may have known its name.
+	unknown := w.openSession(node2)
 	unknown.GetSession().Session = "known only to the lost voters"
-	w.must(OK, unknown)
+	w.mustApply(OK, unknown)
 	if rec, _ := w.s.Session(unknown.GetSession().GetSession()); rec.GetEpoch() <= epoch {
 		t.Errorf("a new session has epoch %d, the fence is %d", rec.GetEpoch(), epoch)
 	}
 }
 
+// A fork starts at epoch 1 with a prefix of an existing parent's chain.
 func TestForkedSession(t *testing.T) {
 	w := newSessionFixture(t)
-	w.must(OK, w.open(1))
-	w.must(OK, appendTo(1, 1, 1, 5))
+	w.mustApply(OK, w.openSession(node1))
+	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 5}))
 	fork := func(blocks uint64, parent string) *kvtierv1.DirectoryCommand {
-		return change(
-			2,
-			0,
+		return sessionCommand(
+			node2,
+			noEpoch,
 			&kvtierv1.SessionCommand{Session: "fork", Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
 				NamespaceId: w.ns[:], Parent: parent, Chain: chainOf(blocks, 1)}}},
 		)
 	}
 
-	w.must(Unknown, fork(3, "missing"))
-	w.must(Invalid, fork(6, "s")) // longer than its parent
-	w.must(Invalid, fork(3, ""))  // a chain without a parent
-	w.must(OK, fork(3, "s"))
-	x, _ := w.s.Session("fork")
-	if x.GetChain().GetBlocks() != 3 || x.GetParent() != "s" || x.GetEpoch() != 1 {
-		t.Errorf("got fork %v, want 3 blocks, parent s and epoch 1", x)
+	w.mustApply(Unknown, fork(3, "missing"))
+	w.mustApply(Invalid, fork(6, "s")) // longer than its parent
+	w.mustApply(Invalid, fork(3, ""))  // a chain without a parent
+	w.mustApply(OK, fork(3, "s"))
+	record, _ := w.s.Session("fork")
+	if record.GetChain().GetBlocks() != 3 || record.GetParent() != "s" || record.GetEpoch() != 1 {
+		t.Errorf("got fork %v, want 3 blocks, parent s and epoch 1", record)
 	}
 }
 
+// An expiry deletes a session only if the session was not used after the leader chose it.
 func TestSessionsExpire(t *testing.T) {
 	w := newSessionFixture(t)
-	w.must(OK, w.open(1))
-	x, _ := w.s.Session("s")
+	w.mustApply(OK, w.openSession(node1))
+	record, _ := w.s.Session("s")
 	expire := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ExpireSessions{
 		ExpireSessions: &kvtierv1.ExpireSessions{
 			Sessions:   []string{"s", "missing"},
-			UsedUnixMs: []int64{x.GetUsedUnixMs(), 0},
+			UsedUnixMs: []int64{record.GetUsedUnixMs(), 0},
 		},
 	}}
 
-	used := appendTo(1, 1, 1, 1)
+	used := appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1})
 	used.NowUnixMs = 100
-	w.must(OK, used)
-	w.must(OK, expire)
+	w.mustApply(OK, used)
+	w.mustApply(OK, expire)
 	if w.s.Sessions() != 1 {
 		t.Fatal("a session that was used in the meantime was expired")
 	}
 
 	expire.GetExpireSessions().UsedUnixMs[0] = 100
-	w.must(OK, expire)
+	w.mustApply(OK, expire)
 	if w.s.Sessions() != 0 {
 		t.Error("an expired session still exists")
 	}
@@ -370,7 +414,7 @@ func TestSessionsExpire(t *testing.T) {
 
 // A record takes at most 400 bytes, plus the migration fields.
 func TestSessionRecordIsSmall(t *testing.T) {
-	x := &Session{
+	record := &Session{
 		Session:      string(bytes.Repeat([]byte{'s'}, MaxSessionBytes)),
 		NamespaceId:  make([]byte, 32),
 		Owner:        make([]byte, 16),
@@ -387,29 +431,30 @@ func TestSessionRecordIsSmall(t *testing.T) {
 		Migrations:   1000,
 	}
 
-	if n := proto.Size(x); n > 400 {
+	if n := proto.Size(record); n > 400 {
 		t.Errorf("got a record of %d bytes, want at most 400", n)
 	}
 
+	// Add the fields of a migration whose requester and timeout exceed their limits.
 	w := newSessionFixture(t)
-	w.must(OK, w.open(1))
-	request := prepare(1, 1, 1, 2)
+	w.mustApply(OK, w.openSession(node1))
+	request := prepareCommand(node1, epoch1, migration1, node2)
 	p := request.GetSession().GetPrepare()
 	p.Requester = strings.Repeat("m", 200)
 	p.BytesPerSecond = 1 << 40
 	p.Tier = kvtierv1.Tier_TIER_HBM
 	p.TimeoutMs = 1 << 62
 	request.NowUnixMs = 1 << 41
-	w.must(OK, request)
-	y, _ := w.s.Session("s")
-	x.MigrationRequester = y.GetMigrationRequester()
-	x.MigrationBytesPerSecond = y.GetMigrationBytesPerSecond()
-	x.MigrationTier = y.GetMigrationTier()
-	x.MigrationDeadlineUnixMs = y.GetMigrationDeadlineUnixMs()
-	n := proto.Size(x)
-	if n > 490 || len(x.GetMigrationRequester()) != maxRequesterBytes ||
-		x.GetMigrationDeadlineUnixMs() != 1<<41+maxMoveMillis {
-		t.Errorf("%d bytes while migrating, with a requester of %d bytes", n, len(x.GetMigrationRequester()))
+	w.mustApply(OK, request)
+	migrating, _ := w.s.Session("s")
+	record.MigrationRequester = migrating.GetMigrationRequester()
+	record.MigrationBytesPerSecond = migrating.GetMigrationBytesPerSecond()
+	record.MigrationTier = migrating.GetMigrationTier()
+	record.MigrationDeadlineUnixMs = migrating.GetMigrationDeadlineUnixMs()
+	n := proto.Size(record)
+	if n > 490 || len(record.GetMigrationRequester()) != maxRequesterBytes ||
+		record.GetMigrationDeadlineUnixMs() != 1<<41+maxMoveMillis {
+		t.Errorf("%d bytes while migrating, with a requester of %d bytes", n, len(record.GetMigrationRequester()))
 	}
 }
 
@@ -421,6 +466,7 @@ func TestRandomSessionCommands(t *testing.T) {
 	w := newSessionFixture(t)
 	results := map[Result]int{}
 	for i := range 60_000 {
+		// Choose arguments close to the session's current values, so that many commands succeed.
 		name := fmt.Sprint("s", r.IntN(5))
 		before, existed := w.s.Session(name)
 		epoch := uint64(1)
@@ -436,30 +482,33 @@ func TestRandomSessionCommands(t *testing.T) {
 			}
 		}
 
-		move := byte(1 + r.IntN(3))
+		migration := byte(1 + r.IntN(3))
 		var c *kvtierv1.DirectoryCommand
 		switch r.IntN(12) {
 		case 0:
-			c = w.open(node)
+			c = w.openSession(node)
 		case 1, 2, 3:
-			c = appendTo(node, epoch, sequence, blocks)
+			c = appendBlocks(node, epoch, position{sequence: sequence, blocks: blocks})
 		case 4, 5:
-			c = prepare(node, epoch, move, byte(1+r.IntN(4)))
+			c = prepareCommand(node, epoch, migration, byte(1+r.IntN(4)))
 		case 6:
-			c = freeze(node, epoch, move)
+			c = freezeCommand(node, epoch, migration)
 		case 7, 8:
-			c = commitMove(node, epoch, move)
+			c = commitCommand(node, epoch, migration)
 		case 9:
-			c = abort(node, epoch, move)
+			c = abortCommand(node, epoch, migration)
 		case 10:
-			c = takeOver(node, epoch, sequence-min(sequence, uint64(r.IntN(2))), blocks-min(blocks, uint64(r.IntN(2))))
+			c = takeOver(node, epoch, position{
+				sequence: sequence - min(sequence, uint64(r.IntN(2))),
+				blocks:   blocks - min(blocks, uint64(r.IntN(2))),
+			})
 		case 11:
-			c = nodeState(byte(1+r.IntN(4)),
+			c = setNodeState(byte(1+r.IntN(4)),
 				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)])
 		}
 
-		if x := c.GetSession(); x != nil {
-			x.Session = name
+		if command := c.GetSession(); command != nil {
+			command.Session = name
 		}
 
 		got, err := w.s.Apply(c)
@@ -472,21 +521,19 @@ func TestRandomSessionCommands(t *testing.T) {
 		switch {
 		case existed && !exists:
 			t.Fatalf("seed %d, step %d: session deleted by %v", seed, i, c)
-		case !existed || before == after:
+		case !existed || before == after: // nothing to compare
 		case got != OK:
 			t.Fatalf("seed %d, step %d: changed by %v, which returned %v", seed, i, c, got)
-		case bytes.Equal(before.GetOwner(), after.GetOwner()) != (before.GetEpoch() == after.GetEpoch()) || after.GetEpoch() > before.GetEpoch()+1:
-			t.Fatalf("seed %d, step %d: %v became %v by %v", seed, i, before, after, c)
-		case after.GetSequence() != before.GetSequence() && after.GetEpoch() == before.GetEpoch() &&
-			(after.GetSequence() != before.GetSequence()+1 || before.GetState() == frozen || !bytes.Equal(c.GetSession().GetNode(), before.GetOwner())):
+		case !isLegalTransition(before, after, c.GetSession().GetNode()):
 			t.Fatalf("seed %d, step %d: %v became %v by %v", seed, i, before, after, c)
 		}
 
 		if i%5000 == 0 {
-			w.throughSnapshot()
+			w.checkSnapshotIsPointInTime()
 		}
 	}
 
+	// The run must have exercised every result.
 	for _, want := range []Result{OK, Stale, Gap, Unknown, Frozen, NotOwner, OwnerAlive, Full, Invalid} {
 		if results[want] == 0 {
 			t.Errorf("no command returned %v: %v", want, results)
@@ -494,14 +541,35 @@ func TestRandomSessionCommands(t *testing.T) {
 	}
 }
 
-// throughSnapshot round-trips the state through a snapshot.
-func (w *sessionFixture) throughSnapshot() {
+// isLegalTransition reports whether a command from sender may change a session from before to after.
+func isLegalTransition(before, after *Session, sender []byte) bool {
+	sameOwner := bytes.Equal(before.GetOwner(), after.GetOwner())
+	sameEpoch := before.GetEpoch() == after.GetEpoch()
+	if sameOwner != sameEpoch || after.GetEpoch() > before.GetEpoch()+1 {
+		return false
+	}
+
+	appended := sameEpoch && after.GetSequence() != before.GetSequence()
+	if !appended {
+		return true
+	}
+	inSequence := after.GetSequence() == before.GetSequence()+1
+	return inSequence && before.GetState() != frozen && bytes.Equal(sender, before.GetOwner())
+}
+
+// checkSnapshotIsPointInTime checks that a snapshot restores the state at the moment it was taken,
+// and continues with the restored state.
+func (w *sessionFixture) checkSnapshotIsPointInTime() {
 	w.t.Helper()
 	var b bytes.Buffer
 	snap := w.s.Snapshot()
 	hash := w.s.Hash()
 	checkpoint := w.s.Checkpoint()
-	w.must(OK, appendOrOpen(w)) // must not appear in the snapshot
+
+	// This session is opened after the snapshot was taken, so it must not appear in it.
+	openLater := w.openSession(node1)
+	openLater.GetSession().Session = "while-it-is-written"
+	w.mustApply(OK, openLater)
 	if err := snap.Write(&b); err != nil {
 		w.t.Fatal(err)
 	}
@@ -519,17 +587,11 @@ func (w *sessionFixture) throughSnapshot() {
 	w.s = s
 }
 
-func appendOrOpen(w *sessionFixture) *kvtierv1.DirectoryCommand {
-	c := w.open(1)
-	c.GetSession().Session = "while-it-is-written"
-	return c
-}
-
 // All replicas use the leader's claim budget, whatever their own configuration.
 func TestReplicasUseLeadersClaimBudget(t *testing.T) {
 	small, large := New(2), New(1000)
 	for _, s := range []*State{small, large} {
-		if r, err := s.Apply(joinNode(1, 1)); r != OK || err != nil {
+		if r, err := s.Apply(joinNode(node1, incarnation1)); r != OK || err != nil {
 			t.Fatal(r, err)
 		}
 
@@ -539,7 +601,7 @@ func TestReplicasUseLeadersClaimBudget(t *testing.T) {
 		}
 
 		r, err := s.Apply(&kvtierv1.DirectoryCommand{MaxClaims: 5, Command: &kvtierv1.DirectoryCommand_ClaimBatch{
-			ClaimBatch: &kvtierv1.ClaimBatch{Node: nodeN(1), Incarnation: 1, Sequence: 1, Changes: changes}}})
+			ClaimBatch: &kvtierv1.ClaimBatch{Node: nodeID(node1), Incarnation: 1, Sequence: 1, Changes: changes}}})
 		if r != Full || err != nil || s.Claims() != 5 || s.MaxClaims() != 5 {
 			t.Errorf("got %v, %v with %d of %d claims; want Full with 5 of 5", r, err, s.Claims(), s.MaxClaims())
 		}
@@ -561,20 +623,11 @@ func TestReplicasUseLeadersClaimBudget(t *testing.T) {
 // A reused name gets a higher epoch, also after a snapshot.
 func TestReusedNameGetsHigherEpoch(t *testing.T) {
 	w := newSessionFixture(t)
-	w.must(OK, w.open(1))
-	w.must(OK, prepare(1, 1, 1, 2))
-	w.must(OK, freeze(1, 1, 1))
-	w.must(OK, commitMove(1, 1, 1))
-	w.must(
-		OK,
-		change(
-			1,
-			2,
-			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
-			},
-		),
-	)
+	w.mustApply(OK, w.openSession(node1))
+	w.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
+	w.mustApply(OK, freezeCommand(node1, epoch1, migration1))
+	w.mustApply(OK, commitCommand(node1, epoch1, migration1))
+	w.mustApply(OK, closeSession(node1, epoch2, &kvtierv1.CloseSession{Forced: true}))
 	var b bytes.Buffer
 	if err := w.s.Snapshot().Write(&b); err != nil {
 		t.Fatal(err)
@@ -585,14 +638,16 @@ func TestReusedNameGetsHigherEpoch(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The session was closed at epoch 2. The target of an unfinished migration could have stored
+	// hashes under epoch 3, so the new session skips that epoch too.
 	for _, s := range []*State{w.s, restored} {
 		w.s = s
-		w.must(OK, w.open(1))
-		if x, _ := s.Session("s"); x.GetEpoch() != 4 {
-			t.Errorf("epoch %d, want 4: hashes may be stored for epoch 3", x.GetEpoch())
+		w.mustApply(OK, w.openSession(node1))
+		if record, _ := s.Session("s"); record.GetEpoch() != 4 {
+			t.Errorf("epoch %d, want 4: a migration of the closed session could have used epoch 3", record.GetEpoch())
 		}
-		w.must(Stale, appendTo(1, 1, 1, 1))
-		w.must(OK, appendTo(1, 4, 1, 1))
+		w.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1}))
+		w.mustApply(OK, appendBlocks(node1, epoch4, position{sequence: 1, blocks: 1}))
 	}
 }
 
@@ -614,9 +669,11 @@ func TestAuditNamesRequester(t *testing.T) {
 		return c
 	}
 
-	nodeName := func(i byte) string { return w.s.nameOf(nodeN(i)) }
-	w.must(OK, w.open(1))
-	w.must(OK, requestedBy("maria", prepare(1, 1, 1, 2)))
+	nodeName := func(i byte) string { return w.s.nameOf(nodeID(i)) }
+
+	// The requester survives a snapshot taken during the migration.
+	w.mustApply(OK, w.openSession(node1))
+	w.mustApply(OK, requestedBy("maria", prepareCommand(node1, epoch1, migration1, node2)))
 	var b bytes.Buffer
 	if err := w.s.Snapshot().Write(&b); err != nil {
 		t.Fatal(err)
@@ -627,48 +684,45 @@ func TestAuditNamesRequester(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	w.must(OK, freeze(1, 1, 1))
-	w.must(OK, commitMove(1, 1, 1))
-	checkLastAudit("maria: session moved from " + nodeName(1) + " to " + nodeName(2) + ", epoch 2")
+	w.mustApply(OK, freezeCommand(node1, epoch1, migration1))
+	w.mustApply(OK, commitCommand(node1, epoch1, migration1))
+	checkLastAudit("maria: session moved from " + nodeName(node1) + " to " + nodeName(node2) + ", epoch 2")
 
-	w.must(OK, requestedBy("maria", prepare(2, 2, 2, 3)))
-	w.must(OK, abort(2, 2, 2))
-	w.must(OK, prepare(2, 2, 3, 3))
-	w.must(OK, freeze(2, 2, 3))
-	w.must(OK, commitMove(2, 2, 3))
-	checkLastAudit("cluster: session moved from " + nodeName(2) + " to " + nodeName(3) + ", epoch 3")
+	// A migration without a requester does not inherit that of an aborted one.
+	w.mustApply(OK, requestedBy("maria", prepareCommand(node2, epoch2, migration2, node3)))
+	w.mustApply(OK, abortCommand(node2, epoch2, migration2))
+	w.mustApply(OK, prepareCommand(node2, epoch2, migration3, node3))
+	w.mustApply(OK, freezeCommand(node2, epoch2, migration3))
+	w.mustApply(OK, commitCommand(node2, epoch2, migration3))
+	checkLastAudit("cluster: session moved from " + nodeName(node2) + " to " + nodeName(node3) + ", epoch 3")
 
-	// Two plans have the step: all replicas name the same one.
-	w.must(OK, startDrain(9, 3, moveStep("s", 3, 4)))
-	w.must(OK, startRebalance(5, moveStep("s", 1, 2), moveStep("other", 3, 4)))
-	w.must(OK, prepare(3, 3, 4, 4))
-	w.must(OK, freeze(3, 3, 4))
-	w.must(OK, commitMove(3, 3, 4))
-	checkLastAudit("operator: session moved from " + nodeName(3) + " to " + nodeName(4) +
-		", epoch 4, drain of " + nodeName(3))
+	// Two plans list this session. The record names the drain, whose step matches the migration.
+	w.mustApply(OK, startDrain(plan9, node3, moveStep("s", node3, node4)))
+	w.mustApply(OK, startRebalance(plan5, moveStep("s", node1, node2), moveStep("other", node3, node4)))
+	w.mustApply(OK, prepareCommand(node3, epoch3, migration4, node4))
+	w.mustApply(OK, freezeCommand(node3, epoch3, migration4))
+	w.mustApply(OK, commitCommand(node3, epoch3, migration4))
+	checkLastAudit("operator: session moved from " + nodeName(node3) + " to " + nodeName(node4) +
+		", epoch 4, drain of " + nodeName(node3))
 
-	w.must(OK, nodeState(4, kvtierv1.NodeState_NODE_STATE_DOWN))
-	takeover := takeOver(1, 4, 0, 0)
+	// A takeover names its requester.
+	w.mustApply(OK, setNodeState(node4, kvtierv1.NodeState_NODE_STATE_DOWN))
+	takeover := takeOver(node1, epoch4, position{sequence: 0, blocks: 0})
 	takeover.GetSession().GetTakeOver().Requester = "engine of tenant t"
-	w.must(OK, takeover)
-	checkLastAudit("engine of tenant t: session taken over from " + nodeName(4) + " to " + nodeName(1) + ", epoch 5")
+	w.mustApply(OK, takeover)
+	checkLastAudit(
+		"engine of tenant t: session taken over from " + nodeName(node4) + " to " + nodeName(node1) + ", epoch 5",
+	)
 
 	forceClose := func(epoch uint64, requester string) *kvtierv1.DirectoryCommand {
-		return change(
-			2,
-			epoch,
-			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Close{
-					Close: &kvtierv1.CloseSession{Forced: true, Requester: requester},
-				},
-			},
-		)
+		return closeSession(node2, epoch, &kvtierv1.CloseSession{Forced: true, Requester: requester})
 	}
 
-	w.must(OK, forceClose(5, "maria"))
-	checkLastAudit("maria: session closed by force owner " + nodeName(1) + ", epoch 5")
-	w.must(OK, forceClose(5, "paul")) // already closed
-	w.must(OK, w.open(1))
-	w.must(OK, forceClose(7, ""))
-	checkLastAudit("maria: session closed by force owner " + nodeName(1) + ", epoch 5")
+	// A forced close is audited only if it deletes the session and has a requester.
+	w.mustApply(OK, forceClose(5, "maria"))
+	checkLastAudit("maria: session closed by force owner " + nodeName(node1) + ", epoch 5")
+	w.mustApply(OK, forceClose(5, "paul")) // already closed
+	w.mustApply(OK, w.openSession(node1))
+	w.mustApply(OK, forceClose(7, ""))
+	checkLastAudit("maria: session closed by force owner " + nodeName(node1) + ", epoch 5")
 }

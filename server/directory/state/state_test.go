@@ -14,41 +14,44 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// owner is a node's own side of the protocol, for tests.
-type owner struct {
+// claimingNode is a simulated node's side of the claim protocol.
+type claimingNode struct {
 	id          placement.NodeID
 	incarnation uint64
 	sequence    uint64
 }
 
+// modelKey identifies one node's claim on one block. node is an index into modelTest.owners.
 type modelKey struct {
 	node int
 	key  placement.BlockKey
 }
 
-// modelTest drives replicas and a model with one history.
+// modelTest applies the same commands to several replicas and tracks the expected claims in a map.
 type modelTest struct {
 	r        *rand.Rand
-	owners   []*owner
+	owners   []*claimingNode
 	model    map[modelKey]paging.PartSet
 	replicas []*State
 	millis   int64
 }
 
+// newModelTest returns a modelTest in which all nodes have joined.
 func newModelTest(seed uint64, nodes, replicas int) *modelTest {
 	w := &modelTest{r: rand.New(rand.NewPCG(seed, 1)), model: map[modelKey]paging.PartSet{}}
 	for i := range nodes {
-		w.owners = append(w.owners, &owner{id: statetest.NodeID(i + 1), incarnation: 1})
+		w.owners = append(w.owners, &claimingNode{id: statetest.NodeID(i + 1), incarnation: 1})
 	}
 	for range replicas {
 		w.replicas = append(w.replicas, New(1<<40))
 	}
 	for i := range nodes {
-		w.apply(w.join(i))
+		w.apply(w.joinCommand(i))
 	}
 	return w
 }
 
+// apply stamps c with a time and applies it to every replica. It panics if their results differ.
 func (w *modelTest) apply(c *kvtierv1.DirectoryCommand) Result {
 	w.millis += int64(w.r.IntN(10)) - 2 // a leader's clock may be behind
 	c.NowUnixMs = w.millis
@@ -67,14 +70,17 @@ func (w *modelTest) apply(c *kvtierv1.DirectoryCommand) Result {
 	return first
 }
 
-func (w *modelTest) join(i int) *kvtierv1.DirectoryCommand {
+// joinCommand returns the command with which node i joins in its current incarnation.
+func (w *modelTest) joinCommand(i int) *kvtierv1.DirectoryCommand {
 	o := w.owners[i]
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
 		Node: o.id[:], Incarnation: o.incarnation, Name: "n", PeerAddress: "127.0.0.1:1",
 	}}}
 }
 
-func (w *modelTest) batch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
+// randomBatch returns node i's next claim batch, with up to the given number of changes, and a
+// function that applies the batch to the model.
+func (w *modelTest) randomBatch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
 	o := w.owners[i]
 	var b []byte
 	seen := map[placement.BlockKey]paging.PartSet{}
@@ -103,7 +109,9 @@ func (w *modelTest) batch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
 	return statetest.ClaimBatch(o.id, o.incarnation, o.sequence+1, b), commit
 }
 
-func (w *modelTest) check(t *testing.T) {
+// checkAgainstModel compares the replicas with each other, and their claims and digests with the
+// model.
+func (w *modelTest) checkAgainstModel(t *testing.T) {
 	t.Helper()
 	var claims int64
 	for _, parts := range w.model {
@@ -141,13 +149,13 @@ func (w *modelTest) check(t *testing.T) {
 	}
 }
 
-// step applies one random command and updates the model.
-func (w *modelTest) step(t *testing.T) {
+// applyRandomCommand applies one random command and updates the model.
+func (w *modelTest) applyRandomCommand(t *testing.T) {
 	i := w.r.IntN(len(w.owners))
 	o := w.owners[i]
 	switch p := w.r.IntN(100); {
-	case p < 80:
-		c, commit := w.batch(i, 1+w.r.IntN(40))
+	case p < 80: // the next batch
+		c, commit := w.randomBatch(i, 1+w.r.IntN(40))
 		if r := w.apply(c); r != OK {
 			t.Fatalf("batch %d of node %d: %v", o.sequence+1, i, r)
 		}
@@ -158,25 +166,25 @@ func (w *modelTest) step(t *testing.T) {
 				t.Fatalf("retried batch: %v", r)
 			}
 		}
-	case p < 85:
-		c, _ := w.batch(i, 5)
+	case p < 85: // a batch that skips sequence numbers
+		c, _ := w.randomBatch(i, 5)
 		c.GetClaimBatch().Sequence += 1 + uint64(w.r.IntN(3))
 		if r := w.apply(c); r != Gap {
 			t.Fatalf("batch after a sequence gap: %v", r)
 		}
 		w.repair(t, i)
-	case p < 90:
-		c, _ := w.batch(i, 5)
+	case p < 90: // a batch from before a restart
+		c, _ := w.randomBatch(i, 5)
 		c.GetClaimBatch().Incarnation--
 		if r := w.apply(c); r != Stale && r != Invalid {
 			t.Fatalf("batch of an older incarnation: %v", r)
 		}
-	case p < 94:
+	case p < 94: // a restart
 		o.incarnation++
 		o.sequence = 0
-		w.apply(w.join(i))
+		w.apply(w.joinCommand(i))
 		w.repair(t, i)
-	case p < 97:
+	case p < 97: // a drain
 		w.apply(
 			&kvtierv1.DirectoryCommand{
 				Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
@@ -224,19 +232,20 @@ func TestReplicasAgreeThroughSnapshots(t *testing.T) {
 	seed := testutil.Seed(t)
 	w := newModelTest(seed, 5, 3)
 	for i := range randomSteps() {
-		w.step(t)
+		w.applyRandomCommand(t)
 		if w.r.IntN(randomSteps()/40) == 0 { // one replica goes through a snapshot
 			victim := w.r.IntN(3)
-			w.replicas[victim] = throughSnapshot(t, w.replicas[victim])
+			w.replicas[victim] = snapshotAndRestore(t, w.replicas[victim])
 		}
 		if i%(randomSteps()/4) == 0 {
-			w.check(t)
+			w.checkAgainstModel(t)
 		}
 	}
-	w.check(t)
+	w.checkAgainstModel(t)
 }
 
-func throughSnapshot(t *testing.T, s *State) *State {
+// snapshotAndRestore writes a snapshot of s and returns the state restored from it.
+func snapshotAndRestore(t *testing.T, s *State) *State {
 	t.Helper()
 	var buf bytes.Buffer
 	if err := s.Snapshot().Write(&buf); err != nil {
@@ -253,7 +262,7 @@ func throughSnapshot(t *testing.T, s *State) *State {
 func TestSnapshotIsPointInTime(t *testing.T) {
 	w := newModelTest(testutil.Seed(t), 3, 1)
 	for range 300 {
-		w.step(t)
+		w.applyRandomCommand(t)
 	}
 
 	var claims int64
@@ -264,7 +273,7 @@ func TestSnapshotIsPointInTime(t *testing.T) {
 	hash := w.replicas[0].Hash()
 	snap := w.replicas[0].Snapshot()
 	for range 300 {
-		w.step(t)
+		w.applyRandomCommand(t)
 	}
 
 	var buf bytes.Buffer
@@ -279,13 +288,13 @@ func TestSnapshotIsPointInTime(t *testing.T) {
 	if restored.Hash() != hash {
 		t.Fatal("the snapshot is not the state at the moment it was taken")
 	}
-	w.check(t)
+	w.checkAgainstModel(t)
 }
 
 func TestDamagedSnapshotIsRefused(t *testing.T) {
 	w := newModelTest(testutil.Seed(t), 3, 1)
 	for range 100 {
-		w.step(t)
+		w.applyRandomCommand(t)
 	}
 
 	var buf bytes.Buffer
@@ -302,8 +311,7 @@ func TestDamagedSnapshotIsRefused(t *testing.T) {
 			b[w.r.IntN(len(b))] ^= 1 << w.r.IntN(8)
 		}
 		_, err := Restore(bytes.NewReader(b), 1<<40)
-		if !errors.Is(err, paging.ErrCorrupt) &&
-			!errors.Is(err, paging.ErrIncompatible) {
+		if !errors.Is(err, paging.ErrCorrupt) && !errors.Is(err, paging.ErrIncompatible) {
 			t.Fatalf("damaged snapshot: %v", err)
 		}
 	}
@@ -320,14 +328,15 @@ func FuzzRestore(f *testing.F) {
 	f.Add([]byte{0})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if s, err := Restore(bytes.NewReader(b), 1000); err == nil {
-			throughSnapshot(t, s)
+			snapshotAndRestore(t, s)
 		}
 	})
 }
 
+// A command with a known request ID is not applied again, even after a snapshot.
 func TestRequestAppliesOnce(t *testing.T) {
 	w := newModelTest(testutil.Seed(t), 1, 1)
-	c := w.join(0)
+	c := w.joinCommand(0)
 	c.GetJoinNode().Incarnation = 2
 	c.RequestId = bytes.Repeat([]byte{9}, 16)
 	if r := w.apply(c); r != OK {
@@ -342,7 +351,7 @@ func TestRequestAppliesOnce(t *testing.T) {
 		t.Fatalf("a retry was applied: name %q", got)
 	}
 
-	w.replicas[0] = throughSnapshot(t, w.replicas[0])
+	w.replicas[0] = snapshotAndRestore(t, w.replicas[0])
 	w.apply(c)
 	if got := w.replicas[0].Nodes()[0].Name; got != "n" {
 		t.Fatalf("a retry was applied after a snapshot: name %q", got)
@@ -368,6 +377,7 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 		)
 	}
 
+	// Lookups skip a node that is down.
 	setState(kvtierv1.NodeState_NODE_STATE_DOWN)
 	if got := s.Locate(k, nil); len(got) != 1 || got[0].Node != w.owners[1].id {
 		t.Fatalf("holders while node 0 is down: %v", got)
@@ -389,6 +399,7 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 		)
 	}
 
+	// A node can be removed only after its claims are dropped, which requires it to be down.
 	if r := remove(); r != Stale {
 		t.Fatalf("a node with claims was removed: %v", r)
 	}
@@ -413,9 +424,11 @@ func TestUnknownCommandStopsTheReplica(t *testing.T) {
 	}
 }
 
+// randomSteps returns how many random commands a model test applies.
 func randomSteps() int { return testutil.Rounds(4000, 100_000) }
 
-// The shares must also hold on a replica that was restored from a snapshot.
+// A tenant can fill only its share of the namespace table, also on a replica that was restored from
+// a snapshot.
 func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 	s := New(1)
 	namespace := func(tenant string, n int) *paging.Namespace {
@@ -432,7 +445,7 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 	for n < 1000 && put("hostile", n) == OK {
 		n++
 	}
-	s = throughSnapshot(t, s)
+	s = snapshotAndRestore(t, s)
 	if got := put("hostile", n); got != Full || s.AdmitsNamespace(namespace("hostile", n)) {
 		t.Fatalf("namespace %d of one tenant: %v", n, got)
 	}
@@ -440,6 +453,7 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 		t.Errorf("renewing at the limit: %v", got)
 	}
 
+	// A removal frees room for the tenant, and other tenants are unaffected.
 	id := namespace("hostile", 0).ID()
 	_, _ = s.Apply(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
 		RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:]},

@@ -27,8 +27,8 @@ const fixtures = "testdata/v1"
 
 // everyCommand is a history with each kind of command.
 func everyCommand() []*kvtierv1.DirectoryCommand {
-	a := &owner{id: statetest.NodeID(1), incarnation: 3}
-	b := &owner{id: statetest.NodeID(2), incarnation: 1}
+	a := &claimingNode{id: statetest.NodeID(1), incarnation: 3}
+	b := &claimingNode{id: statetest.NodeID(2), incarnation: 1}
 	gone := statetest.NodeID(3)
 	ns := paging.Namespace{Tenant: "t", Layout: paging.Layout{
 		Model:         "m",
@@ -156,7 +156,9 @@ func TestRecordsOfVersion1(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		for path, b := range map[string][]byte{commands: log.Bytes(), snapshot: snap.Bytes(), hash: []byte(hex.EncodeToString(sum[:]) + "\n")} {
+		for path, b := range map[string][]byte{
+			commands: log.Bytes(), snapshot: snap.Bytes(), hash: []byte(hex.EncodeToString(sum[:]) + "\n"),
+		} {
 			if err := os.WriteFile(path, b, 0o644); err != nil {
 				t.Fatal(err)
 			}
@@ -171,6 +173,7 @@ func TestRecordsOfVersion1(t *testing.T) {
 		return b
 	}
 
+	// Replaying the log and restoring the snapshot must both give the recorded hash.
 	want := strings.TrimSpace(string(read(hash)))
 	s, results := applyLog(t, read(commands))
 	for i, r := range results {
@@ -191,6 +194,7 @@ func TestRecordsOfVersion1(t *testing.T) {
 	}
 }
 
+// mustRestore returns the state in snapshot b.
 func mustRestore(t testing.TB, b []byte) *State {
 	t.Helper()
 	s, err := Restore(bytes.NewReader(b), 1<<40)
@@ -248,7 +252,7 @@ func FuzzApply(f *testing.F) {
 	w := newModelTest(3, 3, 1)
 	var history bytes.Buffer
 	for i := range 12 {
-		c, _ := w.batch(i%3, 20)
+		c, _ := w.randomBatch(i%3, 20)
 		w.owners[i%3].sequence++
 		if _, err := protodelim.MarshalTo(&history, c); err != nil {
 			f.Fatal(err)
@@ -274,7 +278,7 @@ func FuzzApply(f *testing.F) {
 			if err1 != nil {
 				return // both stop
 			}
-			two = throughSnapshot(t, two)
+			two = snapshotAndRestore(t, two)
 		}
 
 		if one.Hash() != two.Hash() {
