@@ -13,11 +13,11 @@ import (
 // storeChain returns a client and a request for a stored chain of the given length.
 func storeChain(b testing.TB, blocks int) (*client.Client, client.FetchRequest) {
 	b.Helper()
-	n := startTestNode(b)
-	c := open(b, client.Config{Socket: n.socket})
-	ns := register(b, c)
+	n := startFakeNode(b)
+	c := openClient(b, client.Config{Socket: n.socket})
+	ns := registerNamespace(b, c)
 	hashes := chain(1, blocks)
-	write(b, c, ns, hashes)
+	mustWrite(b, c, ns, hashes)
 	return c, client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: paging.PartsOf(0)}
 }
 
@@ -126,7 +126,7 @@ func streamBench(b *testing.B, bytes int64, move func(c *client.Client, ns pagin
 		cfg.RAMBytes = 128 << 20
 	})
 
-	c := open(b, daemonConfigs(n)[true])
+	c := openClient(b, remoteDaemonConfig(n))
 	namespace := testNamespace()
 	namespace.Layout.Parts = namespace.Layout.Parts[:1]
 	namespace.Layout.Parts[0].PageBytes = 256 << 10
@@ -158,7 +158,7 @@ func BenchmarkStreamedFetch(b *testing.B) {
 			return err
 		}
 		if lease.Usable == 0 {
-			return tryWrite(b.Context(), c, ns, hashes)
+			return tryWriteBlocks(b.Context(), c, ns, hashes)
 		}
 		return lease.Release(b.Context())
 	})
@@ -170,6 +170,6 @@ func BenchmarkStreamedWrite(b *testing.B) {
 		if _, err := c.Drop(b.Context(), ns, hashes); err != nil {
 			return err
 		}
-		return tryWrite(b.Context(), c, ns, hashes)
+		return tryWriteBlocks(b.Context(), c, ns, hashes)
 	})
 }

@@ -3,6 +3,7 @@ package client_test
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -15,31 +16,33 @@ import (
 func TestWriteAndReadInPlace(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 100) // more than one extent
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 
+	// Lookup and Fetch of a longer prompt both stop after the 100 stored blocks.
 	prefix, err := c.Lookup(t.Context(), ns, chain(1, 120), paging.PartSet{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if prefix.Usable != 100 || prefix.UsableTokens != 1600 || prefix.Tiers[99] != client.TierRAM ||
-		prefix.Tiers[100] != client.TierNone {
+	tiersEndAt100 := prefix.Tiers[99] == client.TierRAM && prefix.Tiers[100] == client.TierNone
+	if prefix.Usable != 100 || prefix.UsableTokens != 1600 || !tiersEndAt100 {
 		t.Errorf("lookup: %d blocks, %d tokens, tiers %v %v",
 			prefix.Usable, prefix.UsableTokens, prefix.Tiers[99], prefix.Tiers[100])
 	}
 
-	lease := fetch(t, c, ns, chain(1, 120))
-	if lease.Usable != 100 || lease.Rows != 100 || len(lease.Misses) != 1 ||
-		lease.Misses[0].Reason != client.ReasonNotFound {
+	lease := mustFetch(t, c, ns, chain(1, 120))
+	restNotFound := len(lease.Misses) == 1 && lease.Misses[0].Reason == client.ReasonNotFound
+	if lease.Usable != 100 || lease.Rows != 100 || !restNotFound {
 		t.Errorf("fetch: %d usable, %d rows, misses %v", lease.Usable, lease.Rows, lease.Misses)
 	}
-	if err := readAll(lease, hashes, 2); err != nil {
+	if err := verifyLease(lease, hashes, testParts); err != nil {
 		t.Error(err)
 	}
 
+	// Release is idempotent, and a released lease returns no more views.
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("release: %v", err)
 	}
@@ -58,14 +61,15 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	}
 }
 
+// A lease exposes only the requested parts, and Page addresses them by their index in the layout.
 func TestPartsAreColumns(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 8)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	lease, err := c.Fetch(t.Context(),
 		client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: paging.PartsOf(1)})
 	if err != nil {
@@ -90,9 +94,9 @@ func TestPartsAreColumns(t *testing.T) {
 		t.Error("the view's checksum does not match its bytes")
 	}
 
-	for _, index := range [][2]int{{-1, 1}, {8, 1}, {0, -1}, {0, 2}, {0, 64}, {0, 1 << 40}} {
-		if _, ok := lease.Page(index[0], index[1]); ok {
-			t.Errorf("got a view of out-of-range row %d part %d", index[0], index[1])
+	for _, index := range []struct{ row, part int }{{-1, 1}, {8, 1}, {0, -1}, {0, 2}, {0, 64}, {0, 1 << 40}} {
+		if _, ok := lease.Page(index.row, index.part); ok {
+			t.Errorf("got a view of out-of-range row %d part %d", index.row, index.part)
 		}
 	}
 }
@@ -100,11 +104,11 @@ func TestPartsAreColumns(t *testing.T) {
 func TestFetchSetAndCompleteMiss(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes[2:3])
+	mustWrite(t, c, ns, hashes[2:3])
 	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Mode: client.ModeSet})
 	if err != nil {
 		t.Fatal(err)
@@ -125,7 +129,7 @@ func TestFetchSetAndCompleteMiss(t *testing.T) {
 	lease.ReleaseAsync()
 	testutil.Eventually(t, "one-way release", func() bool { return n.leaseCount() == 0 })
 
-	none := fetch(t, c, ns, chain(2, 3))
+	none := mustFetch(t, c, ns, chain(2, 3))
 	if none.ID != 0 || none.Usable != 0 {
 		t.Errorf("complete miss returned lease %d with %d blocks", none.ID, none.Usable)
 	}
@@ -137,15 +141,15 @@ func TestFetchSetAndCompleteMiss(t *testing.T) {
 func TestUnaryCalls(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
+	n := startFakeNode(t)
 	cfg := localConfig(n)
 	cfg.UnaryCalls = true
-	c := open(t, cfg)
-	ns := register(t, c)
+	c := openClient(t, cfg)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 8)
-	write(t, c, ns, hashes)
-	lease := fetch(t, c, ns, hashes)
-	if err := readAll(lease, hashes, 2); err != nil {
+	mustWrite(t, c, ns, hashes)
+	lease := mustFetch(t, c, ns, hashes)
+	if err := verifyLease(lease, hashes, testParts); err != nil {
 		t.Error(err)
 	}
 
@@ -166,11 +170,11 @@ func TestStoppingNodeIsUnavailable(t *testing.T) {
 	t.Parallel()
 
 	for _, unary := range []bool{false, true} {
-		n := startTestNode(t)
+		n := startFakeNode(t)
 		cfg := localConfig(n)
 		cfg.UnaryCalls = unary
-		c := open(t, cfg)
-		ns := register(t, c)
+		c := openClient(t, cfg)
+		ns := registerNamespace(t, c)
 		n.stopping.Store(true)
 		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
 		if !errors.Is(err, paging.ErrUnavailable) {
@@ -182,13 +186,13 @@ func TestStoppingNodeIsUnavailable(t *testing.T) {
 func TestArgumentsAreChecked(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	expired, cancel := context.WithDeadline(t.Context(), time.Unix(1, 0))
 	defer cancel()
 
-	for what, tt := range map[string]struct {
+	for name, tt := range map[string]struct {
 		call func() error
 		want error
 	}{
@@ -225,7 +229,7 @@ func TestArgumentsAreChecked(t *testing.T) {
 		}, paging.ErrBadLayout},
 	} {
 		if err := tt.call(); !errors.Is(err, tt.want) {
-			t.Errorf("%s: got %v, want %v", what, err, tt.want)
+			t.Errorf("%s: got %v, want %v", name, err, tt.want)
 		}
 	}
 
@@ -264,11 +268,11 @@ func TestConfigReportsAllErrors(t *testing.T) {
 func TestClosedClient(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
-	write(t, c, ns, chain(1, 4))
-	lease := fetch(t, c, ns, chain(1, 4))
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
+	mustWrite(t, c, ns, chain(1, 4))
+	lease := mustFetch(t, c, ns, chain(1, 4))
 	if err := c.Close(); err != nil {
 		t.Fatalf("close: %v", err)
 	}
@@ -283,7 +287,7 @@ func TestClosedClient(t *testing.T) {
 		t.Errorf("release after close: %v", err)
 	}
 
-	for what, call := range map[string]func() error{
+	for name, call := range map[string]func() error{
 		"fetch": func() error {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
 			return err
@@ -304,24 +308,26 @@ func TestClosedClient(t *testing.T) {
 		"ready":    func() error { return c.Ready(t.Context()) },
 	} {
 		if err := call(); !errors.Is(err, paging.ErrClosed) {
-			t.Errorf("%s after close: %v", what, err)
+			t.Errorf("%s after close: %v", name, err)
 		}
 	}
 }
 
+// Close reports views that are still open. They stay readable, and the fd socket stays open, until
+// the last one is closed.
 func TestCloseReportsOpenViews(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
+	n := startFakeNode(t)
 	c, err := client.Open(t.Context(), localConfig(n))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	ns := register(t, c)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
-	lease := fetch(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
+	lease := mustFetch(t, c, ns, hashes)
 	view, ok := lease.Page(2, 0)
 	if !ok {
 		t.Fatal("no view")
@@ -352,16 +358,18 @@ func TestCloseReportsOpenViews(t *testing.T) {
 	})
 }
 
+// Releasing a lease with open views returns an error and defers the release until the last view is
+// closed.
 func TestReleaseWithOpenViews(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
-	write(t, c, ns, chain(1, 4))
-	lease := fetch(t, c, ns, chain(1, 4))
-	a, _ := lease.Page(0, 0)
-	b, _ := lease.Page(1, 1)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
+	mustWrite(t, c, ns, chain(1, 4))
+	lease := mustFetch(t, c, ns, chain(1, 4))
+	firstView, _ := lease.Page(0, 0)
+	secondView, _ := lease.Page(1, 1)
 	err := lease.Release(t.Context())
 	if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "2 views") {
 		t.Errorf("release with two views open: %v", err)
@@ -374,53 +382,54 @@ func TestReleaseWithOpenViews(t *testing.T) {
 		t.Error("release sent while views are open")
 	}
 
-	a.Close()
-	a.Close() // does nothing
+	firstView.Close()
+	firstView.Close() // does nothing
 	if n.leaseCount() != 1 {
 		t.Error("release sent while a view is open")
 	}
 
-	b.Close()
+	secondView.Close()
 	testutil.Eventually(t, "release by the last view", func() bool { return n.leaseCount() == 0 })
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("release afterwards: %v", err)
 	}
 }
 
+// The client acknowledges the revocation of a lease only once the lease has no open views.
 func TestLastViewAcknowledgesRevocation(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
-	used := fetch(t, c, ns, hashes)
-	unused := fetch(t, c, ns, hashes)
-	view, _ := used.Page(1, 0)
-	n.revoke()
+	mustWrite(t, c, ns, hashes)
+	withView := mustFetch(t, c, ns, hashes)
+	withoutView := mustFetch(t, c, ns, hashes)
+	view, _ := withView.Page(1, 0)
+	n.revokeAllLeases()
 	acknowledged := func(id uint64) bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		for _, got := range n.revoked {
-			if got == id {
-				return true
-			}
-		}
-		return false
+		return slices.Contains(n.revokedLeases, id)
 	}
 
-	testutil.Eventually(t, "acknowledgement of the lease without views", func() bool { return acknowledged(unused.ID) })
-	if acknowledged(used.ID) {
+	testutil.Eventually(
+		t,
+		"acknowledgement of the lease without views",
+		func() bool { return acknowledged(withoutView.ID) },
+	)
+	if acknowledged(withView.ID) {
 		t.Fatal("revocation acknowledged while a view is open")
 	}
-	if _, ok := used.Page(0, 0); ok {
+	if _, ok := withView.Page(0, 0); ok {
 		t.Error("a revoked lease returned a new view")
 	}
-	if err := used.Err(); !errors.Is(err, paging.ErrExpired) {
+	if err := withView.Err(); !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("a revoked lease: got error %v", err)
 	}
 
+	// The open view stays valid until it is closed.
 	if err := checkPage(hashes[1], 0, view.Bytes()); err != nil {
 		t.Error(err)
 	}
@@ -428,8 +437,8 @@ func TestLastViewAcknowledgesRevocation(t *testing.T) {
 		t.Errorf("the view of a revoked lease: %v", err)
 	}
 
-	testutil.Eventually(t, "acknowledgement after the last view", func() bool { return acknowledged(used.ID) })
-	for _, lease := range []*client.Lease{used, unused} {
+	testutil.Eventually(t, "acknowledgement after the last view", func() bool { return acknowledged(withView.ID) })
+	for _, lease := range []*client.Lease{withView, withoutView} {
 		if err := lease.Release(t.Context()); err != nil {
 			t.Errorf("release after revocation: %v", err)
 		}
@@ -440,29 +449,30 @@ func TestLastViewAcknowledgesRevocation(t *testing.T) {
 	}
 }
 
+// A view detects from the slot's generation counter that the node has reused the slot.
 func TestLostGeneration(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
-	lease := fetch(t, c, ns, hashes)
-	good, _ := lease.Page(0, 0)
-	bad, _ := lease.Page(1, 0)
-	if err := bad.Check(); err != nil {
+	mustWrite(t, c, ns, hashes)
+	lease := mustFetch(t, c, ns, hashes)
+	intact, _ := lease.Page(0, 0)
+	reused, _ := lease.Page(1, 0)
+	if err := reused.Check(); err != nil {
 		t.Fatalf("before reuse: %v", err)
 	}
 
-	n.reuse(testKey{ns, hashes[1], 0})
-	if err := good.Close(); err != nil {
+	n.reuseSlot(pageKey{ns: ns, hash: hashes[1], part: 0})
+	if err := intact.Close(); err != nil {
 		t.Errorf("a page that was not reused: %v", err)
 	}
-	if err := bad.Check(); !errors.Is(err, paging.ErrLost) {
+	if err := reused.Check(); !errors.Is(err, paging.ErrLost) {
 		t.Errorf("check after reuse: %v", err)
 	}
-	if err := bad.Close(); !errors.Is(err, paging.ErrLost) {
+	if err := reused.Close(); !errors.Is(err, paging.ErrLost) {
 		t.Errorf("close after reuse: %v", err)
 	}
 
@@ -475,15 +485,15 @@ func TestLostGeneration(t *testing.T) {
 func TestNodeReportsLostPages(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
-	lease := fetch(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
+	lease := mustFetch(t, c, ns, hashes)
 	view, _ := lease.Page(1, 0)
 	view.Close()
-	n.reuse(testKey{ns, hashes[1], 0})
+	n.reuseSlot(pageKey{ns: ns, hash: hashes[1], part: 0})
 	if err := lease.Release(t.Context()); !errors.Is(err, paging.ErrLost) {
 		t.Errorf("release after reuse: %v", err)
 	}
@@ -492,11 +502,11 @@ func TestNodeReportsLostPages(t *testing.T) {
 func TestLeasesAreRenewedWhileHeld(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
+	n := startFakeNode(t)
 	cfg := localConfig(n)
-	c := open(t, cfg)
-	ns := register(t, c)
-	write(t, c, ns, chain(1, 4))
+	c := openClient(t, cfg)
+	ns := registerNamespace(t, c)
+	mustWrite(t, c, ns, chain(1, 4))
 	lease, err := c.Fetch(t.Context(),
 		client.FetchRequest{Namespace: ns, Hashes: chain(1, 4), TTL: 100 * time.Millisecond})
 	if err != nil {
@@ -506,7 +516,7 @@ func TestLeasesAreRenewedWhileHeld(t *testing.T) {
 	renewed := func() int {
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		return len(n.renewed)
+		return len(n.renewedLeases)
 	}
 
 	testutil.Eventually(t, "renewals", func() bool { return renewed() >= 3 })
@@ -521,16 +531,18 @@ func TestLeasesAreRenewedWhileHeld(t *testing.T) {
 func TestRenewReportsUnknownLeases(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
-	write(t, c, ns, chain(1, 4))
-	lease := fetch(t, c, ns, chain(1, 4))
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
+	mustWrite(t, c, ns, chain(1, 4))
+	lease := mustFetch(t, c, ns, chain(1, 4))
 	if err := c.Renew(t.Context(), time.Minute, lease); err != nil {
 		t.Error(err)
 	}
 
 	n.mu.Lock()
+
+	// Make the node forget the lease.
 	for _, a := range n.attachments {
 		clear(a.leases)
 	}
@@ -546,12 +558,13 @@ func TestRenewReportsUnknownLeases(t *testing.T) {
 	}
 }
 
+// A fetch waits for an extent whose file descriptor arrives after the response.
 func TestLateExtentDescriptor(t *testing.T) {
-	n := newTestNode(t)
-	n.holdExtents = make(chan struct{})
+	n := newFakeNode(t)
+	n.extentsReleased = make(chan struct{})
 	n.start(t)
-	writer := open(t, localConfig(n))
-	ns := register(t, writer)
+	writer := openClient(t, localConfig(n))
+	ns := registerNamespace(t, writer)
 	hashes := chain(1, 4)
 
 	// A writer's descriptors would be delayed too, so store the pages directly.
@@ -560,16 +573,16 @@ func TestLateExtentDescriptor(t *testing.T) {
 		for part, bytes := range []int{16 << 10, 4096} {
 			page := make([]byte, bytes)
 			fillPage(hash, part, page)
-			if _, err := n.storeLocked(testKey{ns, hash, part}, page); err != nil {
+			if _, err := n.storeLocked(pageKey{ns, hash, part}, page); err != nil {
 				t.Fatal(err)
 			}
 		}
 	}
 	n.mu.Unlock()
 
-	time.AfterFunc(50*time.Millisecond, func() { close(n.holdExtents) })
-	lease := fetch(t, writer, ns, hashes)
-	if err := readAll(lease, hashes, 2); err != nil {
+	time.AfterFunc(50*time.Millisecond, func() { close(n.extentsReleased) })
+	lease := mustFetch(t, writer, ns, hashes)
+	if err := verifyLease(lease, hashes, testParts); err != nil {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
@@ -578,9 +591,11 @@ func TestLateExtentDescriptor(t *testing.T) {
 func TestPrefetch(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
+
+	// With a positive priority, the fake node completes the prefetch.
 	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9), Priority: 1})
 	if err != nil {
 		t.Fatal(err)
@@ -598,6 +613,7 @@ func TestPrefetch(t *testing.T) {
 		t.Errorf("the prefetch ended with %v, %v; want no reason or error", reason, err)
 	}
 
+	// Without one, the prefetch keeps running until it is cancelled or the node stops.
 	running, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9)})
 	if err != nil {
 		t.Fatal(err)
@@ -609,13 +625,13 @@ func TestPrefetch(t *testing.T) {
 		t.Errorf("cancelled, but ended with %v, %v", reason, err)
 	}
 
-	lost, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9)})
+	interrupted, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9)})
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	n.stop()
-	if reason, err := lost.Wait(t.Context()); reason != client.ReasonAttachmentEnded || err != nil {
+	if reason, err := interrupted.Wait(t.Context()); reason != client.ReasonAttachmentEnded || err != nil {
 		t.Errorf("node gone, but ended with %v, %v", reason, err)
 	}
 }
@@ -623,10 +639,10 @@ func TestPrefetch(t *testing.T) {
 func TestRetentionCalls(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
-	write(t, c, ns, chain(1, 2))
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
+	mustWrite(t, c, ns, chain(1, 2))
 	outcomes, err := c.Drop(t.Context(), ns, chain(1, 3))
 	if err != nil {
 		t.Fatal(err)
@@ -649,15 +665,16 @@ func TestRetentionCalls(t *testing.T) {
 	}
 }
 
+// Config.Ranks may be unsorted and contain duplicates.
 func TestRanksInAnyOrder(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
+	n := startFakeNode(t)
 	cfg := localConfig(n)
 	cfg.Socket = ""
 	cfg.Address = n.address
 	cfg.Ranks = []uint32{3, 1, 0, 1}
-	c := open(t, cfg)
+	c := openClient(t, cfg)
 	namespace := testNamespace()
 	namespace.Layout.TP = 4
 	for i := range namespace.Layout.Parts {
@@ -668,8 +685,8 @@ func TestRanksInAnyOrder(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)})
-	if !a.Parts.Has(0) || !a.Parts.Has(1) {
-		t.Errorf("ranks %v write parts %v", cfg.Ranks, a.Parts)
+	reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)})
+	if !reservation.Parts.Has(0) || !reservation.Parts.Has(1) {
+		t.Errorf("ranks %v write parts %v", cfg.Ranks, reservation.Parts)
 	}
 }

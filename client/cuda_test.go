@@ -26,20 +26,22 @@ import (
 	"github.com/kvtier/kvtier/tier/ram"
 )
 
-// cudaTier is an HBM tier that closes its device too.
-type cudaTier struct {
+// deviceOwningArena is an HBM tier that closes its device too.
+type deviceOwningArena struct {
 	*hbm.Arena
 	device gpu.Device
 }
 
-func (t *cudaTier) Close() error { return errors.Join(t.Arena.Close(), t.device.Close()) }
+func (t *deviceOwningArena) Close() error { return errors.Join(t.Arena.Close(), t.device.Close()) }
 
 // cudaDrivers returns tiers that use the stub CUDA driver, with the RAM tier registered as host
 // memory.
 func cudaDrivers(library string) server.Drivers {
 	d := servertest.Drivers()
 	var pool *hbm.Arena
-	d.HBM = func(ctx context.Context, cfg config.Config, name config.Device, log *slog.Logger, changed func(string)) (attach.HBM, error) {
+	d.HBM = func(
+		ctx context.Context, cfg config.Config, name config.Device, log *slog.Logger, changed func(string),
+	) (attach.HBM, error) {
 		device, err := cuda.Open(cuda.Config{Library: library, Ordinal: name.Ordinal})
 		if err != nil {
 			return nil, err
@@ -49,7 +51,7 @@ func cudaDrivers(library string) server.Drivers {
 		if err != nil {
 			return nil, errors.Join(err, device.Close())
 		}
-		return &cudaTier{pool, device}, nil
+		return &deviceOwningArena{pool, device}, nil
 	}
 
 	d.RAM = func(ctx context.Context, cfg config.Config, log *slog.Logger, changed func(string)) (attach.RAM, error) {
@@ -66,56 +68,67 @@ func TestCUDAEndToEnd(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.HBMBytes = 64 << 20
 	n := servertest.Start(t, cfg, cudaDrivers(library))
-	local := daemonConfigs(n)[false]
+	local := localDaemonConfig(n)
 	local.DevicePool = true
 	local.DeviceStagingBytes = 2 << 20
 	local.Fences = true
-	c := open(t, local)
-	ns := register(t, c)
+	c := openClient(t, local)
+	ns := registerNamespace(t, c)
+
+	// Promote pages written on the host, and read them on the device.
 	hashes := chain(1, 6)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	e := newCUDAEngine(t, library, c)
 	lease := fetchToHBM(t, c, ns, hashes)
-	e.check(lease, hashes)
+	e.checkLease(lease, hashes)
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
 
-	fresh := chain(2, 5)
+	// Write other pages to device staging and commit them there.
+	deviceHashes := chain(2, 5)
 	reservation, err := c.Reserve(t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: fresh, Tier: client.TierHBM})
+		client.ReserveRequest{Namespace: ns, Hashes: deviceHashes, Tier: client.TierHBM})
 	if err != nil || reservation.Rows() != 5 {
 		t.Fatalf("Reserve of 5 rows in HBM failed: %v", err)
 	}
 
-	for row, name := range fresh {
+	for row, hash := range deviceHashes {
 		for part := range 2 {
 			slot, _ := reservation.Slot(row, part)
 			page := make([]byte, slot.Bytes)
-			fillPage(name, part, page)
-			e.put(slot, page)
+			fillPage(hash, part, page)
+			e.writeSlot(slot, page)
 		}
 	}
 
-	if out, err := reservation.Commit(t.Context(), client.CommitOptions{}); err != nil ||
-		out[4] != client.OutcomeCommitted {
+	out, err := reservation.Commit(t.Context(), client.CommitOptions{})
+	if err != nil || out[4] != client.OutcomeCommitted {
 		t.Fatalf("Commit = %v, %v; want all committed", out, err)
 	}
 
-	hbmLease := fetchToHBM(t, c, ns, fresh)
+	hbmLease := fetchToHBM(t, c, ns, deviceHashes)
 	if hbmLease.Usable != 5 || hbmLease.Tiers[0] != client.TierHBM {
 		t.Errorf("%d blocks from %v after a commit on the device", hbmLease.Usable, hbmLease.Tiers)
 	}
 
-	e.check(hbmLease, fresh)
+	e.checkLease(hbmLease, deviceHashes)
+
+	// Exercise fences, regions and attention on the same node.
 	e.checkInvalidRegion(ns)
 	e.checkFences(ns, chain(3, 3))
 	e.checkRegion(ns, chain(4, 5))
 	e.checkIPCRegion(library, ns, chain(6, 5))
-	kv := chain(5, 6)
-	attend(t, c, kv, writeKV(t, c, kv), e.stream, e.host, e.deviceAddr)
-	ramLease := fetch(t, c, ns, fresh)
-	err = errors.Join(readAll(ramLease, fresh, 2), ramLease.Release(t.Context()), hbmLease.Release(t.Context()))
+	kvHashes := chain(5, 6)
+	checkAttentionInPlace(t, c, kvHashes, writeKV(t, c, kvHashes), e.stream, e.hostMem, e.deviceAddr)
+
+	// The pages committed on the device also have copies in RAM.
+	ramLease := mustFetch(t, c, ns, deviceHashes)
+	err = errors.Join(
+		verifyLease(ramLease, deviceHashes, testParts),
+		ramLease.Release(t.Context()),
+		hbmLease.Release(t.Context()),
+	)
 	if err != nil {
 		t.Error(err)
 	}
@@ -143,16 +156,17 @@ func cudaStub(t *testing.T) string {
 
 // cudaEngine simulates an engine with its own CUDA device handle.
 type cudaEngine struct {
-	t       *testing.T
-	c       *client.Client
-	device  gpu.Device
-	stream  gpu.Stream
-	space   gpu.Space
-	extents map[paging.ExtentID]gpu.Mem
-	host    gpu.Mem
-	bytes   []byte
+	t         *testing.T
+	c         *client.Client
+	device    gpu.Device
+	stream    gpu.Stream
+	space     gpu.Space                   // the address range into which the pool's extents are imported
+	extents   map[paging.ExtentID]gpu.Mem // the extents imported so far
+	hostMem   gpu.Mem                     // hostBytes, registered with the device
+	hostBytes []byte                      // a 64 KiB buffer for copies to and from the device
 }
 
+// newCUDAEngine opens a device with the CUDA driver at path library. The caller must call close.
 func newCUDAEngine(t *testing.T, library string, c *client.Client) *cudaEngine {
 	t.Helper()
 	e := &cudaEngine{t: t, c: c, extents: map[paging.ExtentID]gpu.Mem{}}
@@ -164,19 +178,20 @@ func newCUDAEngine(t *testing.T, library string, c *client.Client) *cudaEngine {
 		t.Fatal(err)
 	}
 
-	e.bytes, err = syscall.Mmap(-1, 0, 64<<10, syscall.PROT_READ|syscall.PROT_WRITE,
+	e.hostBytes, err = syscall.Mmap(-1, 0, 64<<10, syscall.PROT_READ|syscall.PROT_WRITE,
 		syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if e.host, err = e.device.Register(e.bytes); err != nil {
+	if e.hostMem, err = e.device.Register(e.hostBytes); err != nil {
 		t.Fatal(err)
 	}
 	return e
 }
 
-// deviceAddr returns the device address of a slot in the engine's address space.
+// deviceAddr returns the device address of a slot, and imports the slot's extent on first use.
+// ReadWrite access means that the slot is in device staging.
 func (e *cudaEngine) deviceAddr(s paging.Slot, access gpu.Access) gpu.Addr {
 	e.t.Helper()
 	pool, err := e.c.Pool()
@@ -213,17 +228,20 @@ func (e *cudaEngine) deviceAddr(s paging.Slot, access gpu.Access) gpu.Addr {
 	return e.space.Addr() + gpu.Addr(pool.Offset(s))
 }
 
-func (e *cudaEngine) put(s paging.Slot, page []byte) {
+// writeSlot copies page into a device staging slot and waits for the copy.
+func (e *cudaEngine) writeSlot(s paging.Slot, page []byte) {
 	e.t.Helper()
-	copy(e.bytes, page)
-	err := e.stream.Copy([]gpu.Copy{{Dst: e.deviceAddr(s, gpu.ReadWrite), Src: e.host.Addr(), Bytes: int64(len(page))}})
+	copy(e.hostBytes, page)
+	err := e.stream.Copy(
+		[]gpu.Copy{{Dst: e.deviceAddr(s, gpu.ReadWrite), Src: e.hostMem.Addr(), Bytes: int64(len(page))}},
+	)
 	if err := errors.Join(err, gpu.Sync(e.t.Context(), e.stream)); err != nil {
 		e.t.Fatal(err)
 	}
 }
 
-// check reads every page of a lease on the engine's device.
-func (e *cudaEngine) check(lease *client.Lease, hashes []paging.BlockHash) {
+// checkLease reads every page of a lease on the engine's device.
+func (e *cudaEngine) checkLease(lease *client.Lease, hashes []paging.BlockHash) {
 	e.t.Helper()
 	for row, hash := range hashes {
 		for part := range 2 {
@@ -233,9 +251,9 @@ func (e *cudaEngine) check(lease *client.Lease, hashes []paging.BlockHash) {
 			}
 
 			err := e.stream.Copy(
-				[]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}},
+				[]gpu.Copy{{Dst: e.hostMem.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}},
 			)
-			err = errors.Join(err, gpu.Sync(e.t.Context(), e.stream), checkPage(hash, part, e.bytes[:slot.Bytes]))
+			err = errors.Join(err, gpu.Sync(e.t.Context(), e.stream), checkPage(hash, part, e.hostBytes[:slot.Bytes]))
 			if err != nil {
 				e.t.Fatal(err)
 			}
@@ -265,7 +283,11 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.t.Fatal(err)
 	}
 
-	const gate, written, read = 0, 1, 2
+	const (
+		startGate = iota // raised by the test to let the device proceed
+		written          // raised by the device after it has written the pages
+		read             // raised by the device after it has read a page
+	)
 	fenceAddr := func(slot int) gpu.Addr { return slots.Addr() + gpu.Addr(8*slot) }
 	reservation, err := e.c.Reserve(e.t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: hashes, Tier: client.TierHBM})
@@ -273,24 +295,19 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.t.Fatal(err)
 	}
 
-	errs := []error{e.stream.Await(fenceAddr(gate), 1)}
+	// Queue the device's writes behind startGate.
+	errs := []error{e.stream.Await(fenceAddr(startGate), 1)}
 	offset := 0
 	for row, hash := range hashes {
 		for part := range 2 {
 			slot, _ := reservation.Slot(row, part)
-			fillPage(hash, part, e.bytes[offset:offset+int(slot.Bytes)])
-			errs = append(
-				errs,
-				e.stream.Copy(
-					[]gpu.Copy{
-						{
-							Dst:   e.deviceAddr(slot, gpu.ReadWrite),
-							Src:   e.host.Addr() + gpu.Addr(offset),
-							Bytes: int64(slot.Bytes),
-						},
-					},
-				),
-			)
+			fillPage(hash, part, e.hostBytes[offset:offset+int(slot.Bytes)])
+			upload := gpu.Copy{
+				Dst:   e.deviceAddr(slot, gpu.ReadWrite),
+				Src:   e.hostMem.Addr() + gpu.Addr(offset),
+				Bytes: int64(slot.Bytes),
+			}
+			errs = append(errs, e.stream.Copy([]gpu.Copy{upload}))
 			offset += int(slot.Bytes)
 		}
 	}
@@ -299,6 +316,7 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.t.Fatal(err)
 	}
 
+	// A commit times out while the device is blocked, and succeeds once it has written.
 	early := fences.At(written, 1)
 	early.Timeout = time.Millisecond
 	_, err = reservation.Commit(e.t.Context(), client.CommitOptions{Wait: early})
@@ -312,7 +330,7 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		done <- err
 	}()
 
-	fences.Raise(gate, 1)
+	fences.Raise(startGate, 1)
 	if err := errors.Join(gpu.Sync(e.t.Context(), e.stream), <-done); err != nil {
 		e.t.Fatal(err)
 	}
@@ -322,12 +340,14 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.t.Errorf("got %d blocks from %v, want all from HBM", lease.Usable, lease.Tiers)
 	}
 
-	e.check(lease, hashes)
+	e.checkLease(lease, hashes)
+
+	// Queue a read behind startGate, and release the lease before the read has run.
 	slot, _ := lease.Slot(0, 0)
 	err = errors.Join(
-		e.stream.Await(fenceAddr(gate), 2),
+		e.stream.Await(fenceAddr(startGate), 2),
 		e.stream.Copy(
-			[]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}},
+			[]gpu.Copy{{Dst: e.hostMem.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}},
 		),
 		e.stream.Signal(fenceAddr(read), 1),
 		lease.ReleaseAfter(e.t.Context(), fences.At(read, 1)),
@@ -336,8 +356,8 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.t.Fatal(err)
 	}
 
-	fences.Raise(gate, 2)
-	err = errors.Join(gpu.Sync(e.t.Context(), e.stream), checkPage(hashes[0], 0, e.bytes[:slot.Bytes]))
+	fences.Raise(startGate, 2)
+	err = errors.Join(gpu.Sync(e.t.Context(), e.stream), checkPage(hashes[0], 0, e.hostBytes[:slot.Bytes]))
 	if err != nil {
 		e.t.Fatal(err)
 	}
@@ -383,8 +403,8 @@ func (e *cudaEngine) checkInvalidRegion(ns paging.NamespaceID) {
 // Part 0 has two pieces and part 1 has one.
 func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHash) {
 	e.t.Helper()
-	const blocks, page0, page1 = 16, 16 << 10, 4096
-	mem, err := e.device.Alloc(blocks*(page0+page1), gpu.Shared)
+	const blocks, kvPageBytes, indexPageBytes = 16, 16 << 10, 4096
+	mem, err := e.device.Alloc(blocks*(kvPageBytes+indexPageBytes), gpu.Shared)
 	if err != nil {
 		e.t.Fatal(err)
 	}
@@ -400,11 +420,12 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 		Bytes:     mem.Size(),
 		Blocks:    blocks,
 		Parts: []client.RegionPart{
-			{Part: 0, BlockStride: page0 / 2, Pieces: 2, PieceStride: blocks * page0 / 2},
-			{Part: 1, Offset: blocks * page0, BlockStride: page1},
+			{Part: 0, BlockStride: kvPageBytes / 2, Pieces: 2, PieceStride: blocks * kvPageBytes / 2},
+			{Part: 1, Offset: blocks * kvPageBytes, BlockStride: indexPageBytes},
 		},
 	}
 
+	// The same memory can be registered twice, but not with a wrong length.
 	other, err := e.c.RegisterRegion(e.t.Context(), request) // K and V may share an allocation
 	if err != nil {
 		e.t.Fatal(err)
@@ -426,11 +447,15 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 	// copyPages copies the pages of a block between the region and the start of e.bytes.
 	copyPages := func(block int, toRegion bool) {
 		e.t.Helper()
-		addr := mem.Addr() + gpu.Addr(block*page0/2)
+		addr := mem.Addr() + gpu.Addr(block*kvPageBytes/2)
 		batch := []gpu.Copy{
-			{Dst: addr, Src: e.host.Addr(), Bytes: page0 / 2},
-			{Dst: addr + blocks*page0/2, Src: e.host.Addr() + page0/2, Bytes: page0 / 2},
-			{Dst: mem.Addr() + gpu.Addr(blocks*page0+block*page1), Src: e.host.Addr() + page0, Bytes: page1},
+			{Dst: addr, Src: e.hostMem.Addr(), Bytes: kvPageBytes / 2},
+			{Dst: addr + blocks*kvPageBytes/2, Src: e.hostMem.Addr() + kvPageBytes/2, Bytes: kvPageBytes / 2},
+			{
+				Dst:   mem.Addr() + gpu.Addr(blocks*kvPageBytes+block*indexPageBytes),
+				Src:   e.hostMem.Addr() + kvPageBytes,
+				Bytes: indexPageBytes,
+			},
 		}
 
 		for i := range batch {
@@ -444,16 +469,16 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 		}
 	}
 
-	from := []int{3, 0, 15, 7, 8}
-	to := []int{4, 15, 5, 0, 9}
+	srcBlocks := []int{3, 0, 15, 7, 8}
+	dstBlocks := []int{4, 15, 5, 0, 9}
 	for i, hash := range hashes {
-		fillPage(hash, 0, e.bytes[:page0])
-		fillPage(hash, 1, e.bytes[page0:][:page1])
-		copyPages(from[i], true)
+		fillPage(hash, 0, e.hostBytes[:kvPageBytes])
+		fillPage(hash, 1, e.hostBytes[kvPageBytes:][:indexPageBytes])
+		copyPages(srcBlocks[i], true)
 	}
 
 	reservation, err := e.c.Reserve(e.t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: from, Tier: client.TierHBM})
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: srcBlocks, Tier: client.TierHBM})
 	if err != nil {
 		e.t.Fatal(err)
 	}
@@ -462,6 +487,7 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.t.Fatalf("Commit = %v, %v; want all committed", out, err)
 	}
 
+	// Fetch the blocks back into the cleared region, first from HBM and then from RAM.
 	for _, tier := range []client.Tier{client.TierHBM, client.TierRAM} {
 		if tier == client.TierRAM {
 			out, err := e.c.Demote(e.t.Context(), ns, hashes, client.TierHBM)
@@ -480,7 +506,7 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 				Namespace: ns,
 				Hashes:    hashes,
 				Region:    region,
-				Blocks:    to,
+				Blocks:    dstBlocks,
 				Timeout:   20 * time.Second,
 			},
 		)
@@ -489,8 +515,11 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 		}
 
 		for i, hash := range hashes {
-			copyPages(to[i], false)
-			err := errors.Join(checkPage(hash, 0, e.bytes[:page0]), checkPage(hash, 1, e.bytes[page0:][:page1]))
+			copyPages(dstBlocks[i], false)
+			err := errors.Join(
+				checkPage(hash, 0, e.hostBytes[:kvPageBytes]),
+				checkPage(hash, 1, e.hostBytes[kvPageBytes:][:indexPageBytes]),
+			)
 			if err != nil {
 				e.t.Errorf("from %v: %v", tier, err)
 			}
@@ -510,13 +539,13 @@ func (e *cudaEngine) checkIPCRegion(library string, ns paging.NamespaceID, hashe
 		e.t.Fatal(err)
 	}
 
-	plain := library + ".plain" // a second copy, because the driver reads its environment on load
-	if err := os.WriteFile(plain, driver, 0o600); err != nil {
+	noVMMLibrary := library + ".plain" // a second copy, because the driver reads its environment on load
+	if err := os.WriteFile(noVMMLibrary, driver, 0o600); err != nil {
 		e.t.Fatal(err)
 	}
 
 	e.t.Setenv("CUDA_STUB_VMM", "0")
-	engine := newCUDAEngine(e.t, plain, e.c)
+	engine := newCUDAEngine(e.t, noVMMLibrary, e.c)
 	if _, err := engine.device.Reserve(2 << 20); !errors.Is(err, gpu.ErrUnsupported) {
 		e.t.Fatalf("Reserve without VMM support: got %v, want ErrUnsupported", err)
 	}
@@ -524,6 +553,7 @@ func (e *cudaEngine) checkIPCRegion(library string, ns paging.NamespaceID, hashe
 	engine.close()
 }
 
+// close frees the engine's imports, buffers and device.
 func (e *cudaEngine) close() {
 	e.t.Helper()
 	var errs []error
@@ -534,7 +564,8 @@ func (e *cudaEngine) close() {
 	if e.space != nil {
 		errs = append(errs, e.space.Free())
 	}
-	err := errors.Join(append(errs, e.host.Free(), e.stream.Close(), e.device.Close(), syscall.Munmap(e.bytes))...)
+	err := errors.Join(
+		append(errs, e.hostMem.Free(), e.stream.Close(), e.device.Close(), syscall.Munmap(e.hostBytes))...)
 	if err != nil {
 		e.t.Error(err)
 	}

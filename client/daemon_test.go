@@ -17,24 +17,40 @@ import (
 
 // The tests in this file run the client against the real daemon.
 
-func startDaemon(t testing.TB, change func(*config.Config)) *servertest.Node {
+// startDaemon starts an in-process daemon. configure, if not nil, adjusts its default test config.
+func startDaemon(t testing.TB, configure func(*config.Config)) *servertest.Node {
 	t.Helper()
 	cfg := servertest.Config(t)
-	if change != nil {
-		change(&cfg)
+	if configure != nil {
+		configure(&cfg)
 	}
 	return servertest.Start(t, cfg, servertest.Drivers())
 }
 
-// daemonConfigs returns the configs of a local (false) and a remote (true) client.
-func daemonConfigs(n *servertest.Node) map[bool]client.Config {
-	base := client.Config{Engine: "test", StallTimeout: time.Minute, CallTimeout: time.Minute, DialTimeout: time.Minute}
-	local, remote := base, base
-	local.Socket = n.Config.Socket
+// localDaemonConfig returns the config of a client that shares memory with n.
+func localDaemonConfig(n *servertest.Node) client.Config {
+	cfg := baseDaemonConfig()
+	cfg.Socket = n.Config.Socket
+	return cfg
+}
+
+// remoteDaemonConfig returns the config of a client that streams pages from n over TCP.
+func remoteDaemonConfig(n *servertest.Node) client.Config {
+	cfg := baseDaemonConfig()
 	if addr := n.Addr(); addr != nil {
-		remote.Address = addr.String()
+		cfg.Address = addr.String()
 	}
-	return map[bool]client.Config{false: local, true: remote}
+	return cfg
+}
+
+// baseDaemonConfig returns a config with timeouts long enough for a heavily loaded machine.
+func baseDaemonConfig() client.Config {
+	return client.Config{Engine: "test", StallTimeout: time.Minute, CallTimeout: time.Minute, DialTimeout: time.Minute}
+}
+
+// daemonConfigs returns both configs, keyed by whether the client streams pages over TCP.
+func daemonConfigs(n *servertest.Node) map[bool]client.Config {
+	return map[bool]client.Config{false: localDaemonConfig(n), true: remoteDaemonConfig(n)}
 }
 
 func TestDaemonLocalAndRemote(t *testing.T) {
@@ -42,33 +58,36 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 
 	n := startDaemon(t, func(cfg *config.Config) { cfg.Listen = "127.0.0.1:0" })
 	hashes := chain(1, 60)
+
+	// The local and the remote client each write half of the blocks.
 	for streamed, cfg := range daemonConfigs(n) {
-		c := open(t, cfg)
-		ns := register(t, c)
+		c := openClient(t, cfg)
+		ns := registerNamespace(t, c)
 		half := hashes[:30]
 		if streamed {
 			half = hashes[30:]
 		}
-		write(t, c, ns, half)
-		write(t, c, ns, half) // rewriting existing blocks succeeds
+		mustWrite(t, c, ns, half)
+		mustWrite(t, c, ns, half) // rewriting existing blocks succeeds
 	}
 
+	// Both can read all of them, as a prefix and as a set.
 	for streamed, cfg := range daemonConfigs(n) {
-		c := open(t, cfg)
-		ns := register(t, c)
+		c := openClient(t, cfg)
+		ns := registerNamespace(t, c)
 		prefix, err := c.Lookup(t.Context(), ns, chain(1, 70), paging.PartSet{})
 		if err != nil || prefix.Usable != 60 || prefix.UsableTokens != 960 || prefix.Tiers[0] != client.TierRAM {
 			t.Errorf("streamed=%v: lookup: %+v, %v", streamed, prefix, err)
 		}
 
-		lease := fetch(t, c, ns, chain(1, 70))
+		lease := mustFetch(t, c, ns, chain(1, 70))
 		if lease.Usable != 60 || len(lease.Misses) == 0 || lease.Misses[0].Block != 60 {
 			t.Errorf("streamed=%v: %d blocks, misses %v", streamed, lease.Usable, lease.Misses)
 		}
 		if err := errors.Join(c.Renew(t.Context(), 0), c.Renew(t.Context(), time.Minute, lease)); err != nil {
 			t.Errorf("streamed=%v: %v", streamed, err)
 		}
-		if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil {
+		if err := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context())); err != nil {
 			t.Errorf("streamed=%v: %v", streamed, err)
 		}
 
@@ -103,21 +122,22 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 	testutil.Eventually(t, "no lease left", func() bool { return n.Metrics().Leases == 0 })
 }
 
+// A fetch can continue the prefix that an existing lease holds.
 func TestDaemonPrefixLease(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, nil)
-	c := open(t, daemonConfigs(n)[false])
-	ns := register(t, c)
+	c := openClient(t, localDaemonConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 20)
-	write(t, c, ns, hashes)
-	head := fetch(t, c, ns, hashes[:12])
+	mustWrite(t, c, ns, hashes)
+	head := mustFetch(t, c, ns, hashes[:12])
 	tail, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[12:], PrefixLease: head.ID})
 	if err != nil || tail.Usable != 8 || tail.Rows != 8 {
 		t.Fatalf("blocks after a lease: %+v, %v", tail, err)
 	}
 
-	err = errors.Join(readAll(tail, hashes[12:], 2), tail.Release(t.Context()), head.Release(t.Context()))
+	err = errors.Join(verifyLease(tail, hashes[12:], testParts), tail.Release(t.Context()), head.Release(t.Context()))
 	if err != nil {
 		t.Error(err)
 	}
@@ -135,11 +155,13 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 		cfg.NVMeBytes = 64 << 20
 	})
 
-	c := open(t, daemonConfigs(n)[false])
-	ns := register(t, c)
+	c := openClient(t, localDaemonConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 8)
-	write(t, c, ns, hashes)
-	check := func(verb string, outcomes []client.ItemOutcome, err error, want ...client.ItemOutcome) {
+	mustWrite(t, c, ns, hashes)
+
+	// checkOutcomes fails the test unless every outcome is one of want.
+	checkOutcomes := func(verb string, outcomes []client.ItemOutcome, err error, want ...client.ItemOutcome) {
 		t.Helper()
 		if err != nil {
 			t.Errorf("%s: %v", verb, err)
@@ -147,11 +169,7 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 		}
 
 		for i, o := range outcomes {
-			ok := false
-			for _, w := range want {
-				ok = ok || o == w
-			}
-			if !ok {
+			if !slices.Contains(want, o) {
 				t.Errorf("%s: block %d: %v, want %v", verb, i, o, want)
 			}
 		}
@@ -159,21 +177,22 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 
 	outcomes, err := c.Retain(t.Context(), ns, hashes,
 		client.Retention{Priority: 80, TTL: time.Minute, RefreshOnHit: true})
-	check("retain", outcomes, err, client.ItemAccepted)
+	checkOutcomes("retain", outcomes, err, client.ItemAccepted)
 	outcomes, err = c.Pin(t.Context(), ns, hashes[:2], time.Minute)
-	check("pin", outcomes, err, client.ItemAccepted)
+	checkOutcomes("pin", outcomes, err, client.ItemAccepted)
 	outcomes, err = c.Pin(t.Context(), ns, hashes[:2], 0)
-	check("unpin", outcomes, err, client.ItemAccepted)
+	checkOutcomes("unpin", outcomes, err, client.ItemAccepted)
 	outcomes, err = c.Retain(t.Context(), ns, chain(7, 2), client.Retention{Priority: 1})
-	check("retain of missing blocks", outcomes, err, client.ItemMissing)
+	checkOutcomes("retain of missing blocks", outcomes, err, client.ItemMissing)
 	outcomes, err = c.Demote(t.Context(), ns, hashes, client.TierRAM)
-	check("demote", outcomes, err, client.ItemAccepted, client.ItemDeferred)
+	checkOutcomes("demote", outcomes, err, client.ItemAccepted, client.ItemDeferred)
 	testutil.Eventually(t, "demotion", func() bool {
 		prefix, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
 		return err == nil && prefix.Usable == 8 &&
 			!slices.ContainsFunc(prefix.Tiers, func(tier client.Tier) bool { return tier != client.TierNVMe })
 	})
 
+	// Prefetch the demoted blocks back from disk.
 	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: hashes, Priority: 50})
 	if err != nil {
 		t.Fatal(err)
@@ -192,14 +211,19 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 		t.Errorf("cancel of an ended prefetch: %v", err)
 	}
 
-	lease := fetch(t, c, ns, hashes)
-	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil || lease.Usable != 8 {
+	lease := mustFetch(t, c, ns, hashes)
+	if err := errors.Join(
+		verifyLease(lease, hashes, testParts),
+		lease.Release(t.Context()),
+	); err != nil ||
+		lease.Usable != 8 {
 		t.Errorf("after the prefetch: %d blocks, %v", lease.Usable, err)
 	}
 	outcomes, err = c.Drop(t.Context(), ns, hashes)
-	check("drop", outcomes, err, client.ItemAccepted, client.ItemDeferred)
+	checkOutcomes("drop", outcomes, err, client.ItemAccepted, client.ItemDeferred)
 }
 
+// Durable pages survive a restart, and a view from before it stays readable.
 func TestDaemonRestart(t *testing.T) {
 	t.Parallel()
 
@@ -211,8 +235,8 @@ func TestDaemonRestart(t *testing.T) {
 		cfg = *c
 	})
 
-	c := open(t, daemonConfigs(n)[false])
-	ns := register(t, c)
+	c := openClient(t, localDaemonConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 20)
 	outcomes, err := c.WriteBlocks(
 		t.Context(),
@@ -227,7 +251,7 @@ func TestDaemonRestart(t *testing.T) {
 		t.Fatalf("WriteBlocks = %v, %v", outcomes, err)
 	}
 
-	lease := fetch(t, c, ns, hashes)
+	lease := mustFetch(t, c, ns, hashes)
 	view, ok := lease.Page(3, 0)
 	if !ok {
 		t.Fatal("no view")
@@ -254,7 +278,7 @@ func TestDaemonRestart(t *testing.T) {
 	if err != nil || again.Usable != 20 {
 		t.Fatalf("durable pages after the restart: %+v, %v", again, err)
 	}
-	if err := readAll(again, hashes, 2); err != nil {
+	if err := verifyLease(again, hashes, testParts); err != nil {
 		t.Error(err)
 	}
 	if again.Tiers[0] != client.TierNVMe {
@@ -275,8 +299,8 @@ func TestDaemonUnderEvictionPressure(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, func(cfg *config.Config) { cfg.RAMBytes = 8 << 20 })
-	c := open(t, daemonConfigs(n)[false])
-	ns := register(t, c)
+	c := openClient(t, localDaemonConfig(n))
+	ns := registerNamespace(t, c)
 	const chains, length = 40, 20 // 16 MiB
 	var work sync.WaitGroup
 	for w := range 4 {
@@ -307,7 +331,7 @@ func TestDaemonUnderEvictionPressure(t *testing.T) {
 					t.Error(err)
 					return
 				}
-				if err := readAll(lease, hashes, 2); err != nil {
+				if err := verifyLease(lease, hashes, testParts); err != nil {
 					t.Error(err)
 				}
 
@@ -335,9 +359,9 @@ func TestDaemonWithOnePageOfStaging(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, nil)
-	cfg := daemonConfigs(n)[false]
+	cfg := localDaemonConfig(n)
 	cfg.StagingBytes = 16 << 10
-	c := open(t, cfg)
+	c := openClient(t, cfg)
 	namespace := testNamespace()
 	namespace.Layout.Parts = namespace.Layout.Parts[:1]
 	ns, err := c.RegisterNamespace(t.Context(), namespace)
@@ -349,15 +373,19 @@ func TestDaemonWithOnePageOfStaging(t *testing.T) {
 	var writers sync.WaitGroup
 	for i := range 8 {
 		writers.Go(func() {
-			if err := tryWrite(t.Context(), c, ns, hashes[i*50:(i+1)*50]); err != nil {
+			if err := tryWriteBlocks(t.Context(), c, ns, hashes[i*50:(i+1)*50]); err != nil {
 				t.Error(err)
 			}
 		})
 	}
 
 	writers.Wait()
-	lease := fetch(t, c, ns, hashes)
-	if err := errors.Join(readAll(lease, hashes, 1), lease.Release(t.Context())); err != nil || lease.Usable != 400 {
+	lease := mustFetch(t, c, ns, hashes)
+	if err := errors.Join(
+		verifyLease(lease, hashes, 1),
+		lease.Release(t.Context()),
+	); err != nil ||
+		lease.Usable != 400 {
 		t.Errorf("got %d usable blocks, want 400; error: %v", lease.Usable, err)
 	}
 }

@@ -10,13 +10,13 @@ import (
 
 // An engine stores a prompt's blocks and later reads them in place.
 func Example() {
-	node, err := makeNode() // stands in for a running daemon
+	node, err := createFakeNode() // stands in for a running daemon
 	if err != nil {
 		panic(err)
 	}
-	defer node.remove()
+	defer node.destroy()
 
-	if err := node.run(); err != nil {
+	if err := node.listenAndServe(); err != nil {
 		panic(err)
 	}
 

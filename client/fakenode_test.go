@@ -27,105 +27,119 @@ import (
 
 const testTenant = "default"
 
-// testNode is a fake node that implements the protocol with real sealed extents. It has no tiers
+// fakeNode is a fake node that implements the protocol with real sealed extents. It has no tiers
 // and no eviction, and lets tests inject faults and protocol violations.
-type testNode struct {
+type fakeNode struct {
 	kvtierv1.UnimplementedPagesServiceServer
 
-	dir          string
-	socket       string
-	port         *loopback.Port
-	address      string // of port, which is kept across restarts
-	slotBytes    int64  // slot size in extents and staging
+	dir          string         // temporary directory that holds the sockets
+	socket       string         // path of the gRPC Unix socket
+	port         *loopback.Port // keeps the TCP port reserved across restarts
+	address      string         // TCP address of port
+	slotBytes    int64          // slot size in extents and staging
 	extentBytes  int64
-	stagingBytes int64
-	ttl          time.Duration
-	mangle       func(*kvtierv1.FetchResponse) // corrupts responses
-	holdExtents  chan struct{}                 // if set, extents are withheld until it is closed
-	refuse       error                         // returned for Hello
-	hangReserve  atomic.Bool                   // Reserve grants but never responds
-	onRead       func(context.Context)         // if set, called when ReadPages starts
-	hangFetch    atomic.Bool                   // Fetch blocks its stream
-	overloaded   atomic.Bool                   // Commit fails with a retry delay
-	stopping     atomic.Bool                   // all attachments are unknown
-	frozen       gate
-	sessions     *testSessions // nil for a standalone node
+	stagingBytes int64         // used if the client does not request a size
+	ttl          time.Duration // default lease TTL
+	sessions     *fakeSessions // nil for a standalone node
 
-	server   *grpc.Server
-	handoff  *shm.Listener
-	serving  sync.WaitGroup
-	base     context.Context
-	stopBase context.CancelFunc
+	// Fault injection, set by tests.
+	corruptResponse func(*kvtierv1.FetchResponse) // if set, edits each fetch response before it is sent
+	extentsReleased chan struct{}                 // if set, RAM extents are withheld until it is closed
+	helloErr        error                         // if set, Attach fails with this error
+	onRead          func(context.Context)         // if set, called when ReadPages starts
+	hangReserve     atomic.Bool                   // Reserve grants slots but never responds
+	hangFetch       atomic.Bool                   // a fetch blocks its Attach stream
+	overloaded      atomic.Bool                   // Commit fails with a retry delay
+	stopping        atomic.Bool                   // calls fail with ErrUnknownAttachment, as during shutdown
+	networkGate     gate                          // closed while the node is frozen
 
-	mu            sync.Mutex
-	incarnation   uint64
-	lastExtent    paging.ExtentID
-	lastLease     uint64
-	lastTicket    uint64
-	attachments   map[shm.AttachmentID]*testAttachment
-	namespaces    map[paging.NamespaceID]*paging.Namespace
-	extents       []*testExtent
-	pages         map[testKey]*testPage
-	conns         []net.Conn
-	previous      [][]byte // previous_attachment of each hello
-	released      []uint64
-	dropped       [][]byte // tokens of released group fetches
-	revoked       []uint64 // acknowledged revocations
-	renewed       []uint64
-	fdConnsClosed int // fd sockets closed by clients
+	// Created by listenAndServe and shut down by stop.
+	server     *grpc.Server
+	fdListener *shm.Listener // the socket over which extent file descriptors are passed
+	serving    sync.WaitGroup
+	ctx        context.Context
+	cancelCtx  context.CancelFunc
+
+	mu          sync.Mutex // guards the fields below
+	incarnation uint64
+	lastExtent  paging.ExtentID
+	lastLease   uint64
+	lastTicket  uint64
+	attachments map[shm.AttachmentID]*fakeAttachment
+	namespaces  map[paging.NamespaceID]*paging.Namespace
+	extents     []*fakeExtent
+	pages       map[pageKey]*storedPage
+	conns       []net.Conn
+
+	// What clients have sent, recorded for tests to inspect.
+	previousAttachments [][]byte // the previous_attachment field of each Hello
+	releasedLeases      []uint64
+	releasedTokens      [][]byte // adopt tokens of released group fetches
+	revokedLeases       []uint64 // leases whose revocation the client acknowledged
+	renewedLeases       []uint64
+	fdConnsClosed       int // fd sockets closed by clients
 }
 
-type testKey struct {
+// pageKey identifies one page: one part of one block.
+type pageKey struct {
 	ns   paging.NamespaceID
-	name paging.BlockHash
+	hash paging.BlockHash
 	part int
 }
 
-type testPage struct {
+// storedPage is a committed page: its slot descriptor and the slot's bytes.
+type storedPage struct {
 	slot paging.Slot
 	mem  []byte
 }
 
-type testExtent struct {
+// fakeExtent is a shared-memory file divided into slots of equal size.
+type fakeExtent struct {
 	id   paging.ExtentID
 	mem  *shm.Memory
-	free []uint64 // offsets
+	free []uint64 // offsets of the unused slots
 }
 
-type testAttachment struct {
+// fakeAttachment is the node's state for one attached client.
+type fakeAttachment struct {
 	id      shm.AttachmentID
-	node    *testNode
+	node    *fakeNode
 	stream  grpc.BidiStreamingServer[kvtierv1.AttachRequest, kvtierv1.AttachResponse]
-	sendMu  sync.Mutex
+	sendMu  sync.Mutex // serializes sends on stream and fdConn
 	fdConn  *shm.FDConn
-	staging *testExtent
+	staging *fakeExtent
 
-	// guarded by node.mu
-	sent         int // number of extents sent
-	leases       map[uint64][]testKey
-	lost         map[uint64]bool
-	reservations map[string]*testReservation
+	// The fields below are guarded by node.mu.
+	extentsSent  int                         // how many of node.extents the client has received
+	leases       map[uint64][]pageKey        // the pages of each lease, by lease ID
+	lostLeases   map[uint64]bool             // leases with a slot that reuseSlot overwrote
+	reservations map[string]*fakeReservation // by reservation token
 }
 
-type testReservation struct {
-	keys  [][]testKey // per row
-	slots [][]paging.Slot
-	open  []bool
-	until time.Time
+// fakeReservation holds the staging slots granted by one Reserve call. Its slices have one element
+// per granted row.
+type fakeReservation struct {
+	keys        [][]pageKey
+	slots       [][]paging.Slot
+	uncommitted []bool
+	deadline    time.Time
 }
 
-// newTestNode makes a node that is not started.
-func newTestNode(t testing.TB) *testNode {
+// newFakeNode returns a node that is not yet started, so that the test can configure it. The node
+// is destroyed when the test ends.
+func newFakeNode(t testing.TB) *fakeNode {
 	t.Helper()
-	n, err := makeNode()
+	n, err := createFakeNode()
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(n.remove)
+	t.Cleanup(n.destroy)
 	return n
 }
 
-func makeNode() (*testNode, error) {
+// createFakeNode is newFakeNode for examples, which have no testing.TB. The caller must call
+// destroy.
+func createFakeNode() (*fakeNode, error) {
 	dir, err := os.MkdirTemp("", "kvc") // short: a socket path has at most 107 bytes
 	if err != nil {
 		return nil, err
@@ -135,42 +149,45 @@ func makeNode() (*testNode, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &testNode{
+	return &fakeNode{
 		dir: dir, socket: filepath.Join(dir, "s"), port: port, address: port.Address.String(),
 		slotBytes: 16 << 10, extentBytes: 1 << 20, stagingBytes: 1 << 20, ttl: time.Minute,
 	}, nil
 }
 
-func (n *testNode) remove() {
+// destroy stops the node and releases its port and directory.
+func (n *fakeNode) destroy() {
 	n.stop()
 	n.port.Close()
 	os.RemoveAll(n.dir)
 }
 
-func startTestNode(t testing.TB) *testNode {
+// startFakeNode returns a running node with the default settings.
+func startFakeNode(t testing.TB) *fakeNode {
 	t.Helper()
-	n := newTestNode(t)
+	n := newFakeNode(t)
 	n.start(t)
 	return n
 }
 
-func (n *testNode) start(t testing.TB) {
+// start calls listenAndServe and fails the test on error.
+func (n *fakeNode) start(t testing.TB) {
 	t.Helper()
-	if err := n.run(); err != nil {
+	if err := n.listenAndServe(); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// run starts the node empty, with a new incarnation.
-func (n *testNode) run() error {
+// listenAndServe starts the node in the background, with no pages and a new incarnation number.
+func (n *fakeNode) listenAndServe() error {
 	n.mu.Lock()
 	n.incarnation++
-	n.attachments = map[shm.AttachmentID]*testAttachment{}
+	n.attachments = map[shm.AttachmentID]*fakeAttachment{}
 	n.namespaces = map[paging.NamespaceID]*paging.Namespace{}
-	n.pages = map[testKey]*testPage{}
+	n.pages = map[pageKey]*storedPage{}
 	n.mu.Unlock()
 
-	n.base, n.stopBase = context.WithCancel(context.Background())
+	n.ctx, n.cancelCtx = context.WithCancel(context.Background())
 	n.server = grpc.NewServer(
 		grpc.KeepaliveParams(wire.ServerKeepalive()), grpc.KeepaliveEnforcementPolicy(wire.ServerEnforcement()),
 		grpc.InitialWindowSize(1<<20), grpc.InitialConnWindowSize(1<<20), grpc.WaitForHandlers(true),
@@ -190,25 +207,25 @@ func (n *testNode) run() error {
 		return err
 	}
 
-	if n.handoff, err = shm.ListenFD(filepath.Join(n.dir, "fd"), 0o600, -1); err != nil {
+	if n.fdListener, err = shm.ListenFD(filepath.Join(n.dir, "fd"), 0o600, -1); err != nil {
 		return err
 	}
 
-	n.serving.Go(func() { n.server.Serve(testListener{unix, n}) })
-	n.serving.Go(func() { n.server.Serve(testListener{tcp, n}) })
+	n.serving.Go(func() { n.server.Serve(freezableListener{unix, n}) })
+	n.serving.Go(func() { n.server.Serve(freezableListener{tcp, n}) })
 	n.serving.Go(n.acceptFDConns)
 	return nil
 }
 
 // stop simulates a crash by breaking every connection.
-func (n *testNode) stop() {
+func (n *fakeNode) stop() {
 	if n.server == nil {
 		return
 	}
 
-	n.frozen.open()
-	n.stopBase()
-	n.handoff.Close()
+	n.unfreeze()
+	n.cancelCtx()
+	n.fdListener.Close()
 	n.server.Stop()
 	n.mu.Lock()
 	for _, a := range n.attachments {
@@ -230,9 +247,10 @@ func (n *testNode) stop() {
 	n.server = nil
 }
 
-func (n *testNode) acceptFDConns() {
+// acceptFDConns serves the fd socket until the node stops.
+func (n *fakeNode) acceptFDConns() {
 	for {
-		fdConn, err := n.handoff.Accept()
+		fdConn, err := n.fdListener.Accept()
 		if err != nil {
 			return
 		}
@@ -240,10 +258,13 @@ func (n *testNode) acceptFDConns() {
 	}
 }
 
-func (n *testNode) serveFDConn(fdConn *shm.FDConn) {
+// serveFDConn sends a client the file descriptors of its staging memory and of the RAM extents. It
+// removes the attachment when the client closes the connection.
+func (n *fakeNode) serveFDConn(fdConn *shm.FDConn) {
 	defer fdConn.Close()
 
-	id, err := fdConn.RecvHello(n.base, time.Minute)
+	// The client's first message identifies its attachment.
+	id, err := fdConn.RecvHello(n.ctx, time.Minute)
 	if err != nil {
 		return
 	}
@@ -254,25 +275,26 @@ func (n *testNode) serveFDConn(fdConn *shm.FDConn) {
 		a.fdConn = fdConn
 	}
 
-	hold := n.holdExtents
+	released := n.extentsReleased
 	n.mu.Unlock()
 	if a == nil {
 		return
 	}
 
+	// Staging is sent at once. A test may delay the RAM extents.
 	staging := shm.Extent{ID: a.staging.id, Kind: shm.KindStaging, Bytes: a.staging.mem.Size(), FD: a.staging.mem.FD()}
-	if err := fdConn.SendExtents(n.base, []shm.Extent{staging}); err != nil {
+	if err := fdConn.SendExtents(n.ctx, []shm.Extent{staging}); err != nil {
 		return
 	}
-	if hold != nil {
+	if released != nil {
 		select {
-		case <-hold:
-		case <-n.base.Done():
+		case <-released:
+		case <-n.ctx.Done():
 		}
 	}
 
 	n.sendExtents(a)
-	if err := fdConn.Wait(n.base, nil); err == nil {
+	if err := fdConn.Wait(n.ctx, nil); err == nil {
 		n.mu.Lock()
 		n.fdConnsClosed++
 		delete(n.attachments, id)
@@ -282,27 +304,27 @@ func (n *testNode) serveFDConn(fdConn *shm.FDConn) {
 }
 
 // sendExtents sends the extents that the attachment does not have yet.
-func (n *testNode) sendExtents(a *testAttachment) {
+func (n *fakeNode) sendExtents(a *fakeAttachment) {
 	a.sendMu.Lock()
 	defer a.sendMu.Unlock()
 
 	n.mu.Lock()
 	var out []shm.Extent
 	if a.fdConn != nil {
-		for _, e := range n.extents[a.sent:] {
+		for _, e := range n.extents[a.extentsSent:] {
 			out = append(out, shm.Extent{ID: e.id, Kind: shm.KindRAM, Bytes: e.mem.Size(), FD: e.mem.FD()})
 		}
-		a.sent = len(n.extents)
+		a.extentsSent = len(n.extents)
 	}
 	n.mu.Unlock()
 
 	if len(out) > 0 {
-		a.fdConn.SendExtents(n.base, out)
+		a.fdConn.SendExtents(n.ctx, out)
 	}
 }
 
-// allocLocked finds a slot, in a new extent if need be.
-func (n *testNode) allocLocked() (*testExtent, uint64, error) {
+// allocLocked returns the extent and offset of a free slot. It adds an extent if all are full.
+func (n *fakeNode) allocLocked() (*fakeExtent, uint64, error) {
 	for _, e := range n.extents {
 		if last := len(e.free) - 1; last >= 0 {
 			offset := e.free[last]
@@ -317,21 +339,29 @@ func (n *testNode) allocLocked() (*testExtent, uint64, error) {
 	}
 
 	n.lastExtent++
-	e := &testExtent{id: n.lastExtent, mem: mem}
-	for offset := uint64(shm.GenTableBytes(n.extentBytes)); offset+uint64(n.slotBytes) <= uint64(n.extentBytes); offset += uint64(n.slotBytes) {
-		e.free = append(e.free, offset)
-	}
+	e := &fakeExtent{id: n.lastExtent, mem: mem}
+	e.free = n.slotOffsets(int64(shm.GenTableBytes(n.extentBytes)), n.extentBytes)
 	n.extents = append(n.extents, e)
 	return n.allocLocked()
 }
 
-// reuse reassigns a page's slot even if it is leased.
-func (n *testNode) reuse(key testKey) {
+// slotOffsets returns the offsets of the slots that fit in the byte range [start, end).
+func (n *fakeNode) slotOffsets(start, end int64) []uint64 {
+	var offsets []uint64
+	for offset := start; offset+n.slotBytes <= end; offset += n.slotBytes {
+		offsets = append(offsets, uint64(offset))
+	}
+	return offsets
+}
+
+// reuseSlot simulates giving a page's slot to another page while it is still leased. It increments
+// the slot's generation, overwrites its bytes and marks the affected leases as lost.
+func (n *fakeNode) reuseSlot(key pageKey) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
 	p := n.pages[key]
-	e := n.extentOf(p.slot.Extent)
+	e := n.extentByID(p.slot.Extent)
 	shm.GenerationsOf(e.mem.Bytes()).Increment(p.slot.Offset)
 	for i := range p.mem {
 		p.mem[i] ^= 0xff
@@ -341,55 +371,56 @@ func (n *testNode) reuse(key testKey) {
 	for _, a := range n.attachments {
 		for id, keys := range a.leases {
 			if slices.Contains(keys, key) {
-				a.lost[id] = true
+				a.lostLeases[id] = true
 			}
 		}
 	}
 }
 
-func (n *testNode) extentOf(id paging.ExtentID) *testExtent {
-	i := slices.IndexFunc(n.extents, func(e *testExtent) bool { return e.id == id })
+// extentByID returns the RAM extent with the given ID, which must exist.
+func (n *fakeNode) extentByID(id paging.ExtentID) *fakeExtent {
+	i := slices.IndexFunc(n.extents, func(e *fakeExtent) bool { return e.id == id })
 	return n.extents[i]
 }
 
-// Attach holds an attachment.
-func (n *testNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest, kvtierv1.AttachResponse]) error {
+// Attach implements the Attach RPC. It answers the client's Hello with a Welcome, and then handles
+// requests until the stream ends.
+func (n *fakeNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest, kvtierv1.AttachResponse]) error {
 	first, err := stream.Recv()
 	if err != nil {
 		return err
 	}
 
-	h := first.GetHello()
-	if n.refuse != nil {
-		return kvstatus.Status(n.refuse)
+	hello := first.GetHello()
+	if n.helloErr != nil {
+		return kvstatus.Status(n.helloErr)
 	}
-	if h.GetProtocolVersion() != wire.ProtocolVersion {
-		return kvstatus.Status(fmt.Errorf("protocol %d: %w", h.GetProtocolVersion(), paging.ErrIncompatible))
+	if hello.GetProtocolVersion() != wire.ProtocolVersion {
+		return kvstatus.Status(fmt.Errorf("protocol %d: %w", hello.GetProtocolVersion(), paging.ErrIncompatible))
 	}
 
-	a := &testAttachment{
+	// Create the attachment and its staging memory.
+	a := &fakeAttachment{
 		node: n, stream: stream,
-		leases: map[uint64][]testKey{}, lost: map[uint64]bool{}, reservations: map[string]*testReservation{},
+		leases: map[uint64][]pageKey{}, lostLeases: map[uint64]bool{}, reservations: map[string]*fakeReservation{},
 	}
 
 	rand.Read(a.id[:])
-	bytes := n.stagingBytes
-	if h.GetStagingBytes() > 0 {
-		bytes = int64(h.GetStagingBytes())
+	stagingBytes := n.stagingBytes
+	if hello.GetStagingBytes() > 0 {
+		stagingBytes = int64(hello.GetStagingBytes())
 	}
 
-	mem, err := shm.CreateStaging("kvtier-client-test", bytes)
+	mem, err := shm.CreateStaging("kvtier-client-test", stagingBytes)
 	if err != nil {
 		return err
 	}
 
 	n.mu.Lock()
-	n.previous = append(n.previous, h.GetPreviousAttachment())
+	n.previousAttachments = append(n.previousAttachments, hello.GetPreviousAttachment())
 	n.lastExtent++
-	a.staging = &testExtent{id: n.lastExtent, mem: mem}
-	for offset := uint64(0); offset+uint64(n.slotBytes) <= uint64(bytes); offset += uint64(n.slotBytes) {
-		a.staging.free = append(a.staging.free, offset)
-	}
+	a.staging = &fakeExtent{id: n.lastExtent, mem: mem}
+	a.staging.free = n.slotOffsets(0, stagingBytes)
 
 	n.attachments[a.id] = a
 	welcome := &kvtierv1.Welcome{
@@ -401,7 +432,7 @@ func (n *testNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 		Tenant:          testTenant,
 		Arenas:          []*kvtierv1.Arena{{Id: 1, Tier: kvtierv1.Tier_TIER_RAM, Device: "host"}},
 		StagingExtent:   uint32(a.staging.id),
-		StagingBytes:    uint64(bytes),
+		StagingBytes:    uint64(stagingBytes),
 		LeaseTtl:        durationpb.New(n.ttl),
 	}
 	n.mu.Unlock()
@@ -417,26 +448,28 @@ func (n *testNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 	}
 
 	for {
-		m, err := stream.Recv()
+		req, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		if err := a.serve(m); err != nil {
+		if err := a.handleRequest(req); err != nil {
 			return err
 		}
 	}
 }
 
-func (a *testAttachment) send(m *kvtierv1.AttachResponse) error {
+// send writes a message to the client's Attach stream.
+func (a *fakeAttachment) send(m *kvtierv1.AttachResponse) error {
 	a.sendMu.Lock()
 	defer a.sendMu.Unlock()
 	return a.stream.Send(m)
 }
 
-func (a *testAttachment) serve(m *kvtierv1.AttachRequest) error {
-	out := &kvtierv1.AttachResponse{RequestId: m.GetRequestId()}
+// handleRequest handles one request from the Attach stream. An error ends the stream.
+func (a *fakeAttachment) handleRequest(req *kvtierv1.AttachRequest) error {
+	reply := &kvtierv1.AttachResponse{RequestId: req.GetRequestId()}
 	var err error
-	switch msg := m.GetMessage().(type) {
+	switch msg := req.GetMessage().(type) {
 	case *kvtierv1.AttachRequest_Fetch:
 		if a.node.hangFetch.Load() {
 			<-a.stream.Context().Done()
@@ -448,18 +481,18 @@ func (a *testAttachment) serve(m *kvtierv1.AttachRequest) error {
 		}
 		var resp *kvtierv1.FetchResponse
 		resp, err = a.node.fetch(a, msg.Fetch)
-		out.Message = &kvtierv1.AttachResponse_Fetch{Fetch: resp}
+		reply.Message = &kvtierv1.AttachResponse_Fetch{Fetch: resp}
 	case *kvtierv1.AttachRequest_Adopt:
 		err = paging.ErrNotFound
 	case *kvtierv1.AttachRequest_Release:
-		out.Message = &kvtierv1.AttachResponse_Release{Release: a.release(msg.Release)}
+		reply.Message = &kvtierv1.AttachResponse_Release{Release: a.release(msg.Release)}
 	case *kvtierv1.AttachRequest_Renew:
-		out.Message = &kvtierv1.AttachResponse_Renew{Renew: a.renew(msg.Renew)}
+		reply.Message = &kvtierv1.AttachResponse_Renew{Renew: a.renew(msg.Renew)}
 	case *kvtierv1.AttachRequest_Abort:
 		a.abort(msg.Abort.GetReservation())
 	case *kvtierv1.AttachRequest_Revoked:
 		a.node.mu.Lock()
-		a.node.revoked = append(a.node.revoked, msg.Revoked.GetLeaseIds()...)
+		a.node.revokedLeases = append(a.node.revokedLeases, msg.Revoked.GetLeaseIds()...)
 		for _, id := range msg.Revoked.GetLeaseIds() {
 			delete(a.leases, id)
 		}
@@ -468,19 +501,20 @@ func (a *testAttachment) serve(m *kvtierv1.AttachRequest) error {
 		return kvstatus.Status(paging.ErrInvalid)
 	}
 
-	if m.GetRequestId() == 0 {
+	// A request without an ID expects no reply.
+	if req.GetRequestId() == 0 {
 		return nil
 	}
 	if err != nil {
-		out.Message = &kvtierv1.AttachResponse_Error{Error: kvstatus.Detail(err)}
+		reply.Message = &kvtierv1.AttachResponse_Error{Error: kvstatus.Detail(err)}
 	}
-	return a.send(out)
+	return a.send(reply)
 }
 
-// revoke revokes all leases.
-func (n *testNode) revoke() {
+// revokeAllLeases sends every client a revocation of all its leases, as an operator would.
+func (n *fakeNode) revokeAllLeases() {
 	n.mu.Lock()
-	leaseIDs := map[*testAttachment][]uint64{}
+	leaseIDs := map[*fakeAttachment][]uint64{}
 	for _, a := range n.attachments {
 		leaseIDs[a] = slices.Collect(maps.Keys(a.leases))
 	}
@@ -496,23 +530,25 @@ func (n *testNode) revoke() {
 	}
 }
 
-func (a *testAttachment) release(r *kvtierv1.ReleaseRequest) *kvtierv1.ReleaseResponse {
+// release ends the requested leases and reports which of them were lost.
+func (a *fakeAttachment) release(r *kvtierv1.ReleaseRequest) *kvtierv1.ReleaseResponse {
 	a.node.mu.Lock()
 	defer a.node.mu.Unlock()
 
 	resp := &kvtierv1.ReleaseResponse{}
-	a.node.dropped = append(a.node.dropped, r.GetAdoptTokens()...)
+	a.node.releasedTokens = append(a.node.releasedTokens, r.GetAdoptTokens()...)
 	for _, id := range r.GetLeaseIds() {
-		if a.lost[id] {
+		if a.lostLeases[id] {
 			resp.Lost = append(resp.Lost, id)
 		}
 		delete(a.leases, id)
-		a.node.released = append(a.node.released, id)
+		a.node.releasedLeases = append(a.node.releasedLeases, id)
 	}
 	return resp
 }
 
-func (a *testAttachment) renew(r *kvtierv1.RenewRequest) *kvtierv1.RenewResponse {
+// renew records the renewals and reports the leases that the attachment does not hold.
+func (a *fakeAttachment) renew(r *kvtierv1.RenewRequest) *kvtierv1.RenewResponse {
 	a.node.mu.Lock()
 	defer a.node.mu.Unlock()
 	resp := &kvtierv1.RenewResponse{}
@@ -520,13 +556,13 @@ func (a *testAttachment) renew(r *kvtierv1.RenewRequest) *kvtierv1.RenewResponse
 		if _, held := a.leases[id]; !held {
 			resp.Unknown = append(resp.Unknown, id)
 		}
-		a.node.renewed = append(a.node.renewed, id)
+		a.node.renewedLeases = append(a.node.renewedLeases, id)
 	}
 	return resp
 }
 
 // leaseCount returns the total number of leases.
-func (n *testNode) leaseCount() int {
+func (n *fakeNode) leaseCount() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	sum := 0
@@ -536,58 +572,65 @@ func (n *testNode) leaseCount() int {
 	return sum
 }
 
-// gate blocks callers while it is closed.
+// gate blocks callers of waitUntilOpen while it is closed. The zero value is open.
 type gate struct {
-	mu   sync.Mutex
-	shut chan struct{} // nil: open
+	mu     sync.Mutex
+	opened chan struct{} // nil while the gate is open; closed to wake the waiters
 }
 
 func (g *gate) close() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.shut == nil {
-		g.shut = make(chan struct{})
+	if g.opened == nil {
+		g.opened = make(chan struct{})
 	}
 }
 
 func (g *gate) open() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.shut != nil {
-		close(g.shut)
-		g.shut = nil
+	if g.opened != nil {
+		close(g.opened)
+		g.opened = nil
 	}
 }
 
-func (g *gate) pass() {
+func (g *gate) waitUntilOpen() {
 	g.mu.Lock()
-	shut := g.shut
+	opened := g.opened
 	g.mu.Unlock()
-	if shut != nil {
-		<-shut
+	if opened != nil {
+		<-opened
 	}
 }
 
-// testListener wraps connections so that they can be cut, or frozen to simulate a stopped process.
-type testListener struct {
+// freezableListener records accepted connections for closeGRPCConns, and blocks while the node is
+// frozen.
+type freezableListener struct {
 	net.Listener
-	node *testNode
+	node *fakeNode
 }
 
-func (l testListener) Accept() (net.Conn, error) {
+func (l freezableListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
 	if err != nil {
 		return nil, err
 	}
-	l.node.frozen.pass()
+	l.node.networkGate.waitUntilOpen()
 	l.node.mu.Lock()
 	defer l.node.mu.Unlock()
 	l.node.conns = append(l.node.conns, conn)
-	return frozenConn{conn, &l.node.frozen}, nil
+	return freezableConn{conn, &l.node.networkGate}, nil
 }
 
-// cut breaks every gRPC connection but leaves the fd sockets open.
-func (n *testNode) cut() {
+// freeze simulates a stopped process: connections stay open, but the node reads nothing from them.
+func (n *fakeNode) freeze() { n.networkGate.close() }
+
+// unfreeze resumes a frozen node.
+func (n *fakeNode) unfreeze() { n.networkGate.open() }
+
+// closeGRPCConns breaks every gRPC connection but leaves the fd sockets open.
+func (n *fakeNode) closeGRPCConns() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, conn := range n.conns {
@@ -596,13 +639,14 @@ func (n *testNode) cut() {
 	n.conns = nil
 }
 
-type frozenConn struct {
+// freezableConn is a connection whose reads do not return while gate is closed.
+type freezableConn struct {
 	net.Conn
 	gate *gate
 }
 
-func (c frozenConn) Read(b []byte) (int, error) {
+func (c freezableConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	c.gate.pass()
+	c.gate.waitUntilOpen()
 	return n, err
 }

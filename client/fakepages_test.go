@@ -19,9 +19,9 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
-// The fake node's page RPCs.
+// This file implements the PagesService RPCs of fakeNode. See fakenode_test.go for its state.
 
-func (n *testNode) RegisterNamespace(
+func (n *fakeNode) RegisterNamespace(
 	_ context.Context,
 	r *kvtierv1.RegisterNamespaceRequest,
 ) (*kvtierv1.RegisterNamespaceResponse, error) {
@@ -67,7 +67,8 @@ func (n *testNode) RegisterNamespace(
 	return &kvtierv1.RegisterNamespaceResponse{NamespaceId: id[:]}, nil
 }
 
-func unpack(b []byte) []paging.BlockHash {
+// splitHashes splits the wire encoding of a hash list, 32 bytes per hash, into block hashes.
+func splitHashes(b []byte) []paging.BlockHash {
 	var hashes []paging.BlockHash
 	for ; len(b) >= 32; b = b[32:] {
 		hashes = append(hashes, paging.BlockHash(b))
@@ -75,48 +76,50 @@ func unpack(b []byte) []paging.BlockHash {
 	return hashes
 }
 
-// namespaceLocked looks up a namespace and expands an empty part set to all parts.
-func (n *testNode) namespaceLocked(
+// resolveNamespaceLocked returns a request's namespace ID, layout and part set. partWords is the
+// wire encoding of the part set; if it is empty, all parts are selected.
+func (n *fakeNode) resolveNamespaceLocked(
 	id []byte,
-	words []uint64,
+	partWords []uint64,
 ) (paging.NamespaceID, *paging.Layout, paging.PartSet, error) {
 	nsid := paging.NamespaceID(id)
 	ns := n.namespaces[nsid]
 	if ns == nil {
 		return nsid, nil, paging.PartSet{}, fmt.Errorf("namespace %s: %w", nsid.Short(), paging.ErrUnknownNamespace)
 	}
-	if len(words) == 0 {
+	if len(partWords) == 0 {
 		return nsid, &ns.Layout, ns.Layout.AllParts(), nil
 	}
-	parts, err := paging.PartSetFromWords(words)
+	parts, err := paging.PartSetFromWords(partWords)
 	return nsid, &ns.Layout, parts, err
 }
 
-func (n *testNode) haveLocked(ns paging.NamespaceID, hash paging.BlockHash) paging.PartSet {
+// storedPartsLocked returns the parts of a block that the node stores.
+func (n *fakeNode) storedPartsLocked(ns paging.NamespaceID, hash paging.BlockHash) paging.PartSet {
 	var have paging.PartSet
 	for part := range n.namespaces[ns].Layout.Parts {
-		if n.pages[testKey{ns, hash, part}] != nil {
+		if n.pages[pageKey{ns, hash, part}] != nil {
 			have = have.With(part)
 		}
 	}
 	return have
 }
 
-func (n *testNode) Lookup(_ context.Context, r *kvtierv1.LookupRequest) (*kvtierv1.LookupResponse, error) {
+func (n *fakeNode) Lookup(_ context.Context, r *kvtierv1.LookupRequest) (*kvtierv1.LookupResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
-	ns, layout, parts, err := n.namespaceLocked(r.GetNamespaceId(), r.GetParts())
+	ns, layout, parts, err := n.resolveNamespaceLocked(r.GetNamespaceId(), r.GetParts())
 	if err != nil {
 		return nil, kvstatus.Status(err)
 	}
 
-	hashes := unpack(r.GetBlockHashes())
+	hashes := splitHashes(r.GetBlockHashes())
 	usable := layout.UsablePrefix(0, len(hashes), parts,
-		func(i int) paging.PartSet { return n.haveLocked(ns, hashes[i]) })
+		func(i int) paging.PartSet { return n.storedPartsLocked(ns, hashes[i]) })
 	tiers := make([]byte, len(hashes))
 	for i, hash := range hashes {
-		if n.haveLocked(ns, hash).Contains(layout.PagesAt(i, parts)) {
+		if n.storedPartsLocked(ns, hash).Contains(layout.PagesAt(i, parts)) {
 			tiers[i] = byte(kvtierv1.Tier_TIER_RAM)
 		}
 	}
@@ -128,7 +131,9 @@ func (n *testNode) Lookup(_ context.Context, r *kvtierv1.LookupRequest) (*kvtier
 	}, nil
 }
 
-func (n *testNode) attachment(id []byte) (*testAttachment, error) {
+// findAttachment returns the attachment with the given ID, or ErrUnknownAttachment as a gRPC
+// status.
+func (n *fakeNode) findAttachment(id []byte) (*fakeAttachment, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if len(id) == 16 && !n.stopping.Load() && n.attachments[shm.AttachmentID(id)] != nil {
@@ -137,8 +142,8 @@ func (n *testNode) attachment(id []byte) (*testAttachment, error) {
 	return nil, kvstatus.Status(paging.ErrUnknownAttachment)
 }
 
-func (n *testNode) Fetch(_ context.Context, r *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
-	a, err := n.attachment(r.GetAttachment())
+func (n *fakeNode) Fetch(_ context.Context, r *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
+	a, err := n.findAttachment(r.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
@@ -146,37 +151,38 @@ func (n *testNode) Fetch(_ context.Context, r *kvtierv1.FetchRequest) (*kvtierv1
 	return resp, kvstatus.Status(err)
 }
 
-func (n *testNode) Renew(_ context.Context, r *kvtierv1.RenewRequest) (*kvtierv1.RenewResponse, error) {
+func (n *fakeNode) Renew(_ context.Context, r *kvtierv1.RenewRequest) (*kvtierv1.RenewResponse, error) {
 	if len(r.GetLeaseIds()) == 0 {
 		return &kvtierv1.RenewResponse{}, nil
 	}
-	a, err := n.attachment(r.GetAttachment())
+	a, err := n.findAttachment(r.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
 	return a.renew(r), nil
 }
 
-func (n *testNode) Release(_ context.Context, r *kvtierv1.ReleaseRequest) (*kvtierv1.ReleaseResponse, error) {
-	a, err := n.attachment(r.GetAttachment())
+func (n *fakeNode) Release(_ context.Context, r *kvtierv1.ReleaseRequest) (*kvtierv1.ReleaseResponse, error) {
+	a, err := n.findAttachment(r.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
 	return a.release(r), nil
 }
 
-func (n *testNode) fetch(a *testAttachment, r *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
+// fetch leases the requested pages to a. It serves both the unary RPC and the Attach stream.
+func (n *fakeNode) fetch(a *fakeAttachment, r *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
-	ns, layout, parts, err := n.namespaceLocked(r.GetNamespaceId(), r.GetParts())
+	ns, layout, parts, err := n.resolveNamespaceLocked(r.GetNamespaceId(), r.GetParts())
 	if err != nil {
 		return nil, err
 	}
 
-	hashes := unpack(r.GetBlockHashes())
+	hashes := splitHashes(r.GetBlockHashes())
 	first := int(r.GetFirstBlock())
-	resp, keys := n.chooseLocked(ns, layout, parts, hashes, first, r.GetMode())
+	resp, keys := n.selectPagesLocked(ns, layout, parts, hashes, first, r.GetMode())
 	if len(keys) == 0 {
 		resp.Slots = nil
 		resp.Tiers = nil
@@ -191,27 +197,30 @@ func (n *testNode) fetch(a *testAttachment, r *kvtierv1.FetchRequest) (*kvtierv1
 	}
 
 	a.leases[n.lastLease] = keys
-	if n.mangle != nil {
-		n.mangle(resp)
+	if n.corruptResponse != nil {
+		n.corruptResponse(resp)
 	}
 	return resp, nil
 }
 
-// chooseLocked decides which pages a fetch gets.
-func (n *testNode) chooseLocked(
+// selectPagesLocked builds the response to a fetch, without a lease, and returns the keys of the
+// pages in it. first is the position of hashes[0] in its chain.
+func (n *fakeNode) selectPagesLocked(
 	ns paging.NamespaceID,
 	layout *paging.Layout,
 	parts paging.PartSet,
 	hashes []paging.BlockHash,
 	first int,
 	mode kvtierv1.FetchMode,
-) (*kvtierv1.FetchResponse, []testKey) {
-	have := func(row int) paging.PartSet { return n.haveLocked(ns, hashes[row]) }
-	set := mode == kvtierv1.FetchMode_FETCH_MODE_SET
+) (*kvtierv1.FetchResponse, []pageKey) {
+	storedParts := func(row int) paging.PartSet { return n.storedPartsLocked(ns, hashes[row]) }
+	setMode := mode == kvtierv1.FetchMode_FETCH_MODE_SET
 	resp := &kvtierv1.FetchResponse{Parts: parts.Words()}
-	usable := layout.UsablePrefix(first, len(hashes), parts, have)
+
+	// A prefix fetch stops at the first missing block. A set fetch has a row for every block.
+	usable := layout.UsablePrefix(first, len(hashes), parts, storedParts)
 	rows := usable
-	if set {
+	if setMode {
 		rows = len(hashes)
 	} else {
 		resp.UsableBlocks = uint32(rows)
@@ -223,12 +232,15 @@ func (n *testNode) chooseLocked(
 		}
 	}
 
-	var keys []testKey
+	var keys []pageKey
+
+	// Each row has one slot per requested part. The slot is empty if the page is missing or not
+	// needed.
 	for row := range rows {
 		want := layout.Needed(first+usable, first+row, parts)
-		if set {
+		if setMode {
 			want = layout.PagesAt(first+row, parts)
-			if have(row).Contains(want) {
+			if storedParts(row).Contains(want) {
 				resp.UsableBlocks++
 			}
 		}
@@ -239,10 +251,10 @@ func (n *testNode) chooseLocked(
 				continue
 			}
 			slot := paging.Slot{}
-			if p := n.pages[testKey{ns, hashes[row], part}]; p != nil && want.Has(part) {
+			if p := n.pages[pageKey{ns, hashes[row], part}]; p != nil && want.Has(part) {
 				slot = p.slot
 				tier = byte(kvtierv1.Tier_TIER_RAM)
-				keys = append(keys, testKey{ns, hashes[row], part})
+				keys = append(keys, pageKey{ns, hashes[row], part})
 			}
 			resp.Slots = paging.AppendSlot(resp.Slots, slot)
 		}
@@ -251,8 +263,9 @@ func (n *testNode) chooseLocked(
 	return resp, keys
 }
 
-func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out *kvtierv1.ReserveResponse, err error) {
-	a, err := n.attachment(r.GetAttachment())
+// Reserve grants staging slots for the blocks that are not stored yet.
+func (n *fakeNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out *kvtierv1.ReserveResponse, err error) {
+	a, err := n.findAttachment(r.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
@@ -269,19 +282,19 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
-	ns, layout, parts, err := n.namespaceLocked(r.GetNamespaceId(), r.GetParts())
+	ns, layout, parts, err := n.resolveNamespaceLocked(r.GetNamespaceId(), r.GetParts())
 	if err != nil {
 		return nil, kvstatus.Status(err)
 	}
 
-	hashes := unpack(r.GetBlockHashes())
+	hashes := splitHashes(r.GetBlockHashes())
 	resp := &kvtierv1.ReserveResponse{Outcomes: make([]byte, len(hashes)), Parts: parts.Words()}
 	ttl := wire.DefaultReservationTTL
 	if r.GetTtl() != nil {
 		ttl = r.GetTtl().AsDuration()
 	}
 
-	reservation := &testReservation{until: time.Now().Add(ttl)}
+	reservation := &fakeReservation{deadline: time.Now().Add(ttl)}
 	seen := map[paging.BlockHash]bool{}
 	for i, hash := range hashes {
 		pages := layout.PagesAt(int(r.GetFirstBlock())+i, parts)
@@ -289,7 +302,7 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 		case seen[hash]:
 			resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_REPEATED)
 			continue
-		case !pages.IsEmpty() && n.haveLocked(ns, hash).Contains(pages):
+		case !pages.IsEmpty() && n.storedPartsLocked(ns, hash).Contains(pages):
 			resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_EXISTS)
 			continue
 		}
@@ -300,10 +313,10 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 			break
 		}
 		resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED)
-		resp.Slots = reservation.grant(a, layout, parts, pages, testKey{ns: ns, name: hash}, resp.Slots)
+		resp.Slots = reservation.grantRow(a, layout, parts, pages, pageKey{ns: ns, hash: hash}, resp.Slots)
 	}
 
-	if len(reservation.open) > 0 {
+	if len(reservation.uncommitted) > 0 {
 		token := r.GetReservation()
 		resp.Reservation = token
 		a.reservations[string(token)] = reservation
@@ -311,15 +324,17 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 	return resp, nil
 }
 
-// grant adds a row to the reservation and its slot references to refs.
-func (reservation *testReservation) grant(
-	a *testAttachment,
+// grantRow appends a row to the reservation, with one of a's staging slots for each part in pages.
+// It appends one encoded slot per part in parts to refs, and returns the result. key identifies the
+// block; its part is ignored.
+func (reservation *fakeReservation) grantRow(
+	a *fakeAttachment,
 	layout *paging.Layout,
 	parts, pages paging.PartSet,
-	key testKey,
+	key pageKey,
 	refs []byte,
 ) []byte {
-	var keys []testKey
+	var keys []pageKey
 	var slots []paging.Slot
 	for part := range layout.Parts {
 		if !parts.Has(part) {
@@ -343,18 +358,19 @@ func (reservation *testReservation) grant(
 	}
 	reservation.keys = append(reservation.keys, keys)
 	reservation.slots = append(reservation.slots, slots)
-	reservation.open = append(reservation.open, true)
+	reservation.uncommitted = append(reservation.uncommitted, true)
 	return refs
 }
 
-func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtierv1.CommitResponse, error) {
+// Commit copies the given rows from staging into extents and frees their staging slots.
+func (n *fakeNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtierv1.CommitResponse, error) {
 	if n.overloaded.Load() {
 		return nil, kvstatus.Status(
 			kvstatus.WithRetry(fmt.Errorf("calls in flight: %w", paging.ErrUnavailable), time.Millisecond),
 		)
 	}
 
-	a, err := n.attachment(r.GetAttachment())
+	a, err := n.findAttachment(r.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
@@ -366,6 +382,7 @@ func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 		return nil, kvstatus.Status(fmt.Errorf("reservation: %w", paging.ErrClosed))
 	}
 
+	// Row numbers are encoded as little-endian uint32s.
 	var rows []int
 	for b := r.GetRows(); len(b) >= 4; b = b[4:] {
 		rows = append(rows, int(binary.LittleEndian.Uint32(b)))
@@ -374,7 +391,7 @@ func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 	resp := &kvtierv1.CommitResponse{}
 	for _, row := range rows {
 		outcome := kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED
-		if time.Now().After(reservation.until) {
+		if time.Now().After(reservation.deadline) {
 			resp.Outcomes = append(resp.Outcomes, byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_EXPIRED))
 			continue
 		}
@@ -389,7 +406,7 @@ func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 			outcome = max(outcome, pageOutcome)
 			a.staging.free = append(a.staging.free, s.Offset)
 		}
-		reservation.open[row] = false
+		reservation.uncommitted[row] = false
 		resp.Outcomes = append(resp.Outcomes, byte(outcome))
 	}
 	n.mu.Unlock()
@@ -398,7 +415,7 @@ func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 }
 
 // storeLocked copies a page into an extent, unless it is already stored.
-func (n *testNode) storeLocked(key testKey, src []byte) (kvtierv1.WriteOutcome, error) {
+func (n *fakeNode) storeLocked(key pageKey, src []byte) (kvtierv1.WriteOutcome, error) {
 	if p := n.pages[key]; p != nil {
 		if p.slot.Sum == paging.Checksum(src) {
 			return kvtierv1.WriteOutcome_WRITE_OUTCOME_DUPLICATE, nil
@@ -413,7 +430,7 @@ func (n *testNode) storeLocked(key testKey, src []byte) (kvtierv1.WriteOutcome, 
 
 	mem := e.mem.Bytes()[offset : offset+uint64(len(src))]
 	sum := paging.CopyChecksum(mem, src)
-	n.pages[key] = &testPage{mem: mem, slot: paging.Slot{
+	n.pages[key] = &storedPage{mem: mem, slot: paging.Slot{
 		Extent:     e.id,
 		Bytes:      uint32(len(src)),
 		Offset:     offset,
@@ -423,8 +440,8 @@ func (n *testNode) storeLocked(key testKey, src []byte) (kvtierv1.WriteOutcome, 
 	return kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED, nil
 }
 
-func (n *testNode) Abort(_ context.Context, r *kvtierv1.AbortRequest) (*kvtierv1.AbortResponse, error) {
-	a, err := n.attachment(r.GetAttachment())
+func (n *fakeNode) Abort(_ context.Context, r *kvtierv1.AbortRequest) (*kvtierv1.AbortResponse, error) {
+	a, err := n.findAttachment(r.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
@@ -432,14 +449,15 @@ func (n *testNode) Abort(_ context.Context, r *kvtierv1.AbortRequest) (*kvtierv1
 	return &kvtierv1.AbortResponse{}, nil
 }
 
-func (a *testAttachment) abort(token []byte) {
+// abort deletes the reservation with the given token and frees the slots of its uncommitted rows.
+func (a *fakeAttachment) abort(token []byte) {
 	a.node.mu.Lock()
 	defer a.node.mu.Unlock()
 
 	if reservation := a.reservations[string(token)]; reservation != nil {
-		for row, open := range reservation.open {
+		for row, uncommitted := range reservation.uncommitted {
 			for _, s := range reservation.slots[row] {
-				if open {
+				if uncommitted {
 					a.staging.free = append(a.staging.free, s.Offset)
 				}
 			}
@@ -448,9 +466,10 @@ func (a *testAttachment) abort(token []byte) {
 	}
 }
 
-// Prefetch reports all blocks in two events, the first of which may overtake the response.
-func (n *testNode) Prefetch(_ context.Context, r *kvtierv1.PrefetchRequest) (*kvtierv1.PrefetchResponse, error) {
-	a, err := n.attachment(r.GetAttachment())
+// Prefetch reports half of the blocks as ready in an event that may arrive before the response. It
+// reports the rest, and completion, only if the request has a positive priority.
+func (n *fakeNode) Prefetch(_ context.Context, r *kvtierv1.PrefetchRequest) (*kvtierv1.PrefetchResponse, error) {
+	a, err := n.findAttachment(r.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
@@ -460,43 +479,44 @@ func (n *testNode) Prefetch(_ context.Context, r *kvtierv1.PrefetchRequest) (*kv
 	ticket := n.lastTicket
 	n.mu.Unlock()
 
-	hashes := len(unpack(r.GetBlockHashes()))
+	blockCount := len(splitHashes(r.GetBlockHashes()))
 	var ready []byte
-	for i := range hashes {
+	for i := range blockCount {
 		ready = binary.LittleEndian.AppendUint32(ready, uint32(i))
 	}
 
-	half := len(ready) / 8 * 4
-	if err := a.progress(ticket, ready[:half], false); err != nil {
+	half := len(ready) / 8 * 4 // rounded down to a whole uint32
+	if err := a.sendPrefetchProgress(ticket, ready[:half], false); err != nil {
 		return nil, err
 	}
 	if r.GetPriority() > 0 {
-		if err := a.progress(ticket, ready[half:], true); err != nil {
+		if err := a.sendPrefetchProgress(ticket, ready[half:], true); err != nil {
 			return nil, err
 		}
 	}
-	return &kvtierv1.PrefetchResponse{Ticket: ticket, AdmittedBlocks: uint32(hashes)}, nil
+	return &kvtierv1.PrefetchResponse{Ticket: ticket, AdmittedBlocks: uint32(blockCount)}, nil
 }
 
-func (a *testAttachment) progress(ticket uint64, ready []byte, done bool) error {
+// sendPrefetchProgress sends a progress event. ready holds row numbers as little-endian uint32s.
+func (a *fakeAttachment) sendPrefetchProgress(ticket uint64, ready []byte, done bool) error {
 	return a.send(&kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Prefetch{
 		Prefetch: &kvtierv1.PrefetchProgress{Ticket: ticket, Ready: ready, Done: done},
 	}})
 }
 
-func (n *testNode) Cancel(context.Context, *kvtierv1.CancelRequest) (*kvtierv1.CancelResponse, error) {
+func (n *fakeNode) Cancel(context.Context, *kvtierv1.CancelRequest) (*kvtierv1.CancelResponse, error) {
 	return &kvtierv1.CancelResponse{}, nil
 }
 
-func (n *testNode) Drop(_ context.Context, r *kvtierv1.DropRequest) (*kvtierv1.DropResponse, error) {
+func (n *fakeNode) Drop(_ context.Context, r *kvtierv1.DropRequest) (*kvtierv1.DropResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
 	resp := &kvtierv1.DropResponse{}
-	for _, hash := range unpack(r.GetBlockHashes()) {
+	for _, hash := range splitHashes(r.GetBlockHashes()) {
 		outcome := kvtierv1.ItemOutcome_ITEM_OUTCOME_MISSING
 		for part := range 64 {
-			if key := (testKey{paging.NamespaceID(r.GetNamespaceId()), hash, part}); n.pages[key] != nil {
+			if key := (pageKey{paging.NamespaceID(r.GetNamespaceId()), hash, part}); n.pages[key] != nil {
 				delete(n.pages, key)
 				outcome = kvtierv1.ItemOutcome_ITEM_OUTCOME_ACCEPTED
 			}
@@ -506,7 +526,8 @@ func (n *testNode) Drop(_ context.Context, r *kvtierv1.DropRequest) (*kvtierv1.D
 	return resp, nil
 }
 
-func (n *testNode) ReadPages(
+// ReadPages streams a header followed by the selected pages, in chunks.
+func (n *fakeNode) ReadPages(
 	r *kvtierv1.ReadPagesRequest,
 	stream grpc.ServerStreamingServer[kvtierv1.ReadPagesResponse],
 ) error {
@@ -515,27 +536,27 @@ func (n *testNode) ReadPages(
 	}
 
 	n.mu.Lock()
-	ns, layout, parts, err := n.namespaceLocked(r.GetNamespaceId(), r.GetParts())
+	ns, layout, parts, err := n.resolveNamespaceLocked(r.GetNamespaceId(), r.GetParts())
 	if err != nil {
 		n.mu.Unlock()
 		return kvstatus.Status(err)
 	}
 
-	hashes := unpack(r.GetBlockHashes())
+	hashes := splitHashes(r.GetBlockHashes())
 	first := int(r.GetFirstBlock())
 	if sessionRange := r.GetSessionRange(); sessionRange != nil && len(hashes) == 0 {
-		hashes = n.sessions.rangeOf(sessionRange)
+		hashes = n.sessions.resolveRange(sessionRange)
 		first = int(sessionRange.GetFromBlock())
 	}
 
-	resp, keys := n.chooseLocked(ns, layout, parts, hashes, first, r.GetMode())
-	pages := map[testKey]*testPage{}
+	resp, keys := n.selectPagesLocked(ns, layout, parts, hashes, first, r.GetMode())
+	pages := map[pageKey]*storedPage{}
 	for _, key := range keys {
 		pages[key] = n.pages[key]
 	}
 
-	if n.mangle != nil {
-		n.mangle(resp)
+	if n.corruptResponse != nil {
+		n.corruptResponse(resp)
 	}
 	n.mu.Unlock()
 
@@ -545,16 +566,18 @@ func (n *testNode) ReadPages(
 			Misses: resp.GetMisses(), Parts: parts.Words(),
 		}}},
 	)
+
+	const chunkBytes = 10_000
 	for block, hash := range hashes {
 		for part := range layout.Parts {
-			p := pages[testKey{ns, hash, part}]
-			for offset := 0; p != nil && offset < len(p.mem) && err == nil; offset += 10_000 {
+			p := pages[pageKey{ns, hash, part}]
+			for offset := 0; p != nil && offset < len(p.mem) && err == nil; offset += chunkBytes {
 				err = stream.Send(
 					&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Chunk{Chunk: &kvtierv1.PageChunk{
 						Block:     uint32(block),
 						Part:      uint32(part),
 						Offset:    uint64(offset),
-						Data:      p.mem[offset:min(offset+10_000, len(p.mem))],
+						Data:      p.mem[offset:min(offset+chunkBytes, len(p.mem))],
 						PageBytes: uint64(len(p.mem)),
 						Checksum:  p.slot.Sum,
 					}}},
@@ -565,7 +588,8 @@ func (n *testNode) ReadPages(
 	return err
 }
 
-func (n *testNode) WritePages(
+// WritePages reassembles streamed pages and stores those whose checksum matches.
+func (n *fakeNode) WritePages(
 	stream grpc.ClientStreamingServer[kvtierv1.WritePagesRequest, kvtierv1.WritePagesResponse],
 ) error {
 	first, err := stream.Recv()
@@ -573,8 +597,8 @@ func (n *testNode) WritePages(
 		return err
 	}
 
-	h := first.GetHeader()
-	hashes := unpack(h.GetBlockHashes())
+	header := first.GetHeader()
+	hashes := splitHashes(header.GetBlockHashes())
 	resp := &kvtierv1.WritePagesResponse{Outcomes: make([]byte, len(hashes))}
 	var page []byte
 	for {
@@ -586,26 +610,32 @@ func (n *testNode) WritePages(
 			return err
 		}
 
-		c := m.GetChunk()
-		if c.GetOffset() == 0 {
+		chunk := m.GetChunk()
+		if chunk.GetOffset() == 0 {
 			page = nil
 		}
 
-		page = append(page, c.GetData()...)
-		if uint64(len(page)) < c.GetPageBytes() {
+		page = append(page, chunk.GetData()...)
+		if uint64(len(page)) < chunk.GetPageBytes() {
 			continue
 		}
 
 		outcome := kvtierv1.WriteOutcome_WRITE_OUTCOME_CORRUPT
-		if paging.Checksum(page) == c.GetChecksum() {
+		if paging.Checksum(page) == chunk.GetChecksum() {
 			n.mu.Lock()
 			outcome, err = n.storeLocked(
-				testKey{paging.NamespaceID(h.GetNamespaceId()), hashes[c.GetBlock()], int(c.GetPart())}, page)
+				pageKey{
+					paging.NamespaceID(header.GetNamespaceId()),
+					hashes[chunk.GetBlock()],
+					int(chunk.GetPart()),
+				},
+				page,
+			)
 			n.mu.Unlock()
 			if err != nil {
 				return kvstatus.Status(err)
 			}
 		}
-		resp.Outcomes[c.GetBlock()] = max(resp.Outcomes[c.GetBlock()], byte(outcome))
+		resp.Outcomes[chunk.GetBlock()] = max(resp.Outcomes[chunk.GetBlock()], byte(outcome))
 	}
 }

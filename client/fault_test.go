@@ -20,8 +20,8 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
-// mapped counts this process's mappings of test extents, both the client's and the node's.
-func mapped(t testing.TB) int {
+// countMappings counts this process's mappings of test extents, both the client's and the node's.
+func countMappings(t testing.TB) int {
 	t.Helper()
 	maps, err := os.ReadFile("/proc/self/maps")
 	if err != nil {
@@ -33,8 +33,8 @@ func mapped(t testing.TB) int {
 func TestOpenWithoutNode(t *testing.T) {
 	t.Parallel()
 
-	n := newTestNode(t)
-	c := open(t, localConfig(n))
+	n := newFakeNode(t)
+	c := openClient(t, localConfig(n))
 	if _, err := c.RegisterNamespace(t.Context(), testNamespace()); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("a call without a node: %v", err)
 	}
@@ -50,30 +50,32 @@ func TestOpenWithoutNode(t *testing.T) {
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	ns := register(t, c)
-	write(t, c, ns, chain(1, 2))
+	ns := registerNamespace(t, c)
+	mustWrite(t, c, ns, chain(1, 2))
 }
 
+// A view stays readable across a node restart, while the client reconnects on its own.
 func TestNodeRestart(t *testing.T) {
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 100) // two extents
-	write(t, c, ns, hashes)
-	lease := fetch(t, c, ns, hashes[:1])
-	other := fetch(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
+	lease := mustFetch(t, c, ns, hashes[:1])
+	other := mustFetch(t, c, ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("no view")
 	}
 
+	// Once the node stops, only the extent with the open view stays mapped.
 	n.stop()
 	testutil.Eventually(t, "calls without a node", func() bool {
 		_, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
 		return errors.Is(err, paging.ErrUnavailable)
 	})
 
-	testutil.Eventually(t, "unused extents to be unmapped", func() bool { return mapped(t) == 1 })
+	testutil.Eventually(t, "unused extents to be unmapped", func() bool { return countMappings(t) == 1 })
 	if err := checkPage(hashes[0], 0, view.Bytes()); err != nil {
 		t.Errorf("an open view after the node exited: %v", err)
 	}
@@ -91,14 +93,15 @@ func TestNodeRestart(t *testing.T) {
 		t.Errorf("release without a node: %v", err)
 	}
 
+	// After the restart, the same client can write and read again.
 	n.start(t)
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 
-	write(t, c, ns, chain(2, 10)) // the namespace was registered again
-	again := fetch(t, c, ns, chain(2, 10))
-	if err := readAll(again, chain(2, 10), 2); err != nil {
+	mustWrite(t, c, ns, chain(2, 10)) // the namespace was registered again
+	again := mustFetch(t, c, ns, chain(2, 10))
+	if err := verifyLease(again, chain(2, 10), testParts); err != nil {
 		t.Error(err)
 	}
 	if err := again.Release(t.Context()); err != nil {
@@ -109,29 +112,32 @@ func TestNodeRestart(t *testing.T) {
 		t.Errorf("an open view after reconnecting: %v", err)
 	}
 
-	before := mapped(t)
+	// Closing the old view unmaps the last extent of the previous node.
+	before := countMappings(t)
 	if err := view.Close(); err != nil {
 		t.Errorf("close of the old view: %v", err)
 	}
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("release of the old lease: %v", err)
 	}
-	if got := mapped(t); got != before-1 {
+	if got := countMappings(t); got != before-1 {
 		t.Errorf("%d mappings after the last old view, %d before", got, before)
 	}
 }
 
+// On reconnecting, the client names its previous attachment so that the node can free it, unless a
+// view still uses that attachment's memory.
 func TestReattachReportsPreviousAttachment(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
-	write(t, c, ns, chain(1, 2))
-	hellos := func() [][]byte {
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
+	mustWrite(t, c, ns, chain(1, 2))
+	previousIDs := func() [][]byte {
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		return n.previous
+		return n.previousAttachments
 	}
 
 	closedFDConns := func() int {
@@ -140,9 +146,9 @@ func TestReattachReportsPreviousAttachment(t *testing.T) {
 		return n.fdConnsClosed
 	}
 
-	n.cut()
-	testutil.Eventually(t, "second attachment", func() bool { return len(hellos()) == 2 })
-	if got := hellos()[1]; len(got) != 16 {
+	n.closeGRPCConns()
+	testutil.Eventually(t, "second attachment", func() bool { return len(previousIDs()) == 2 })
+	if got := previousIDs()[1]; len(got) != 16 {
 		t.Errorf("previous attachment not reported although no view is open: %x", got)
 	}
 
@@ -152,15 +158,15 @@ func TestReattachReportsPreviousAttachment(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	lease := fetch(t, c, ns, chain(1, 2))
+	lease := mustFetch(t, c, ns, chain(1, 2))
 	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("no view")
 	}
 
-	n.cut()
-	testutil.Eventually(t, "third attachment", func() bool { return len(hellos()) == 3 })
-	if got := hellos()[2]; len(got) != 0 {
+	n.closeGRPCConns()
+	testutil.Eventually(t, "third attachment", func() bool { return len(previousIDs()) == 3 })
+	if got := previousIDs()[2]; len(got) != 0 {
 		t.Errorf("previous attachment reported while a view is open: %x", got)
 	}
 	if closedFDConns() != 1 {
@@ -176,34 +182,36 @@ func TestReattachReportsPreviousAttachment(t *testing.T) {
 func TestOpenFailsIfNodeRejectsClient(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	n.refuse = fmt.Errorf("uid 7 belongs to no tenant: %w", paging.ErrDenied)
+	n := startFakeNode(t)
+	n.helloErr = fmt.Errorf("uid 7 belongs to no tenant: %w", paging.ErrDenied)
 	if c, err := client.Open(t.Context(), localConfig(n)); !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("Open = %v, want ErrDenied", err)
 		c.Close()
 	}
 }
 
+// The circuit breaker opens when the node stops responding, fails calls without sending them, and
+// closes when the node recovers.
 func TestBreaker(t *testing.T) {
-	n := startTestNode(t)
+	n := startFakeNode(t)
 	cfg := localConfig(n)
 	cfg.StallTimeout = 0 // the default
-	c := open(t, cfg)
+	c := openClient(t, cfg)
 	ns, err := registerWithRetry(t, c)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(t, "write", func() bool { return tryWrite(t.Context(), c, ns, chain(1, 4)) == nil })
+	testutil.Eventually(t, "write", func() bool { return tryWriteBlocks(t.Context(), c, ns, chain(1, 4)) == nil })
 	var lease *client.Lease
 	testutil.Eventually(t, "fetch", func() bool {
 		lease, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 		return err == nil
 	})
 
-	n.frozen.close()
+	n.freeze()
 	var calls sync.WaitGroup
-	for what, call := range map[string]func() error{
+	for name, call := range map[string]func() error{
 		"on the stream": func() error {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 			return err
@@ -212,7 +220,7 @@ func TestBreaker(t *testing.T) {
 	} {
 		calls.Go(func() {
 			if err := call(); !errors.Is(err, paging.ErrUnavailable) {
-				t.Errorf("call %s to a silent node: %v", what, err)
+				t.Errorf("call %s to a silent node: %v", name, err)
 			}
 		})
 	}
@@ -236,7 +244,7 @@ func TestBreaker(t *testing.T) {
 		t.Errorf("%d stalls, %d unavailable counted", got.Stalls, got.Unavailable)
 	}
 
-	n.frozen.open()
+	n.unfreeze()
 	testutil.Eventually(t, "calls after the node is back", func() bool {
 		return c.Renew(t.Context(), 0) == nil
 	})
@@ -248,10 +256,10 @@ func TestBreaker(t *testing.T) {
 // Aborts and releases are delivered once the node recovers. Otherwise staging space and the pages
 // of group fetches would stay pinned for minutes.
 func TestReleasesReachNodeAfterRecovery(t *testing.T) {
-	n := startTestNode(t)
+	n := startFakeNode(t)
 	cfg := localConfig(n)
 	cfg.StallTimeout = 20 * time.Millisecond
-	c := open(t, cfg)
+	c := openClient(t, cfg)
 	ns, err := registerWithRetry(t, c)
 	if err != nil {
 		t.Fatal(err)
@@ -265,7 +273,7 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 		})
 	}
 
-	n.frozen.close()
+	n.freeze()
 	if err := reservations[0].Abort(t.Context()); err != nil { // it trips the breaker
 		t.Errorf("abort on an unresponsive node: %v", err)
 	}
@@ -281,7 +289,7 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 		t.Errorf("drop a group fetch while the breaker is open: %v", err)
 	}
 
-	n.frozen.open()
+	n.unfreeze()
 	testutil.Eventually(t, "both reservations and the group fetch to end", func() bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
@@ -289,10 +297,12 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 		for _, a := range n.attachments {
 			open += len(a.reservations)
 		}
-		return open == 0 && slices.ContainsFunc(n.dropped, func(t []byte) bool { return bytes.Equal(t, token) })
+		return open == 0 && slices.ContainsFunc(n.releasedTokens, func(t []byte) bool { return bytes.Equal(t, token) })
 	})
 }
 
+// registerWithRetry registers testNamespace, retrying because a short stall timeout can trip the
+// breaker on a busy machine.
 func registerWithRetry(t *testing.T, c *client.Client) (ns paging.NamespaceID, err error) {
 	testutil.Eventually(t, "register", func() bool {
 		ns, err = c.RegisterNamespace(t.Context(), testNamespace())
@@ -301,13 +311,14 @@ func registerWithRetry(t *testing.T, c *client.Client) (ns paging.NamespaceID, e
 	return ns, err
 }
 
+// If the node grants a fetch after the caller's deadline, the client releases the lease.
 func TestAbandonedFetchIsReleased(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
-	write(t, c, ns, chain(1, 4))
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
+	mustWrite(t, c, ns, chain(1, 4))
 	granted := func() bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
@@ -316,14 +327,14 @@ func TestAbandonedFetchIsReleased(t *testing.T) {
 
 	// Retry until the request is sent before its deadline.
 	for timeout := 20 * time.Millisecond; !granted(); timeout *= 2 {
-		n.frozen.close()
+		n.freeze()
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		_, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 		cancel()
 		if !errors.Is(err, paging.ErrExpired) || !errors.Is(err, context.DeadlineExceeded) {
 			t.Fatalf("fetch beyond its deadline: %v", err)
 		}
-		n.frozen.open()
+		n.unfreeze()
 		if err := c.Renew(t.Context(), 0); err != nil { // a round trip flushes earlier requests
 			t.Fatal(err)
 		}
@@ -333,12 +344,12 @@ func TestAbandonedFetchIsReleased(t *testing.T) {
 
 // A call that blocks the Attach stream does not block pings, and ends at Config.CallTimeout.
 func TestCallWithoutDeadlineEnds(t *testing.T) {
-	n := startTestNode(t)
+	n := startFakeNode(t)
 	cfg := localConfig(n)
 	cfg.StallTimeout = time.Second
 	cfg.CallTimeout = 3 * time.Second
-	c := open(t, cfg)
-	ns := register(t, c)
+	c := openClient(t, cfg)
+	ns := registerNamespace(t, c)
 	n.hangFetch.Store(true)
 	_, err := c.Fetch(context.Background(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 	if !errors.Is(err, paging.ErrExpired) || !errors.Is(err, context.DeadlineExceeded) {
@@ -353,32 +364,34 @@ func TestCallWithoutDeadlineEnds(t *testing.T) {
 func TestMalformedResponsesAreRejected(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
-	slot := func(change func(*paging.Slot)) func(*kvtierv1.FetchResponse) {
+	mustWrite(t, c, ns, hashes)
+
+	// editSlot returns a function that applies edit to the second slot of a response.
+	editSlot := func(edit func(*paging.Slot)) func(*kvtierv1.FetchResponse) {
 		return func(r *kvtierv1.FetchResponse) {
 			s, err := paging.DecodeSlot(r.GetSlots()[paging.SlotBytes:])
 			if err != nil {
 				panic(err)
 			}
-			change(&s)
+			edit(&s)
 			copy(r.GetSlots()[paging.SlotBytes:], paging.AppendSlot(nil, s))
 		}
 	}
 
-	for what, mangle := range map[string]func(*kvtierv1.FetchResponse){
-		"offset beyond the extent": slot(func(s *paging.Slot) { s.Offset = 1 << 40 }),
-		"offset that wraps":        slot(func(s *paging.Slot) { s.Offset = ^uint64(0) &^ 4095 }),
-		"end beyond the extent":    slot(func(s *paging.Slot) { s.Offset = 1<<20 - 4096; s.Bytes = 4097 }),
-		"offset in the table":      slot(func(s *paging.Slot) { s.Offset = 0 }),
-		"unaligned offset":         slot(func(s *paging.Slot) { s.Offset += 8 }),
-		"length of another part":   slot(func(s *paging.Slot) { s.Bytes = 16 << 10 }),
-		"length of 4 GiB":          slot(func(s *paging.Slot) { s.Bytes = 1<<32 - 1 }),
-		"a slot in staging":        slot(func(s *paging.Slot) { s.Extent = 1 }),
-		"unknown extent":           slot(func(s *paging.Slot) { s.Extent = 77 }),
+	for name, corrupt := range map[string]func(*kvtierv1.FetchResponse){
+		"offset beyond the extent": editSlot(func(s *paging.Slot) { s.Offset = 1 << 40 }),
+		"offset that wraps":        editSlot(func(s *paging.Slot) { s.Offset = ^uint64(0) &^ 4095 }),
+		"end beyond the extent":    editSlot(func(s *paging.Slot) { s.Offset = 1<<20 - 4096; s.Bytes = 4097 }),
+		"offset in the table":      editSlot(func(s *paging.Slot) { s.Offset = 0 }),
+		"unaligned offset":         editSlot(func(s *paging.Slot) { s.Offset += 8 }),
+		"length of another part":   editSlot(func(s *paging.Slot) { s.Bytes = 16 << 10 }),
+		"length of 4 GiB":          editSlot(func(s *paging.Slot) { s.Bytes = 1<<32 - 1 }),
+		"a slot in staging":        editSlot(func(s *paging.Slot) { s.Extent = 1 }),
+		"unknown extent":           editSlot(func(s *paging.Slot) { s.Extent = 77 }),
 		"half a slot":              func(r *kvtierv1.FetchResponse) { r.Slots = r.GetSlots()[:48] },
 		"no slots":                 func(r *kvtierv1.FetchResponse) { r.Slots = nil },
 		"more rows than blocks": func(r *kvtierv1.FetchResponse) {
@@ -388,14 +401,14 @@ func TestMalformedResponsesAreRejected(t *testing.T) {
 		"more usable blocks than rows": func(r *kvtierv1.FetchResponse) { r.UsableBlocks = 1000 },
 	} {
 		n.mu.Lock()
-		n.mangle = mangle
+		n.corruptResponse = corrupt
 		n.mu.Unlock()
 		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		if !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("%s: got %v, want ErrInvalid", what, err)
+			t.Errorf("%s: got %v, want ErrInvalid", name, err)
 		}
 		if lease != nil {
-			t.Errorf("%s: got both a lease and an error", what)
+			t.Errorf("%s: got both a lease and an error", name)
 		}
 	}
 	testutil.Eventually(t, "rejected grants to be released", func() bool { return n.leaseCount() == 0 })
@@ -404,11 +417,11 @@ func TestMalformedResponsesAreRejected(t *testing.T) {
 func TestConcurrentReaders(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 200)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	var readers sync.WaitGroup
 	for i := range 32 {
 		readers.Go(func() {
@@ -421,10 +434,11 @@ func TestConcurrentReaders(t *testing.T) {
 					return
 				}
 
-				if err := readAll(lease, hashes[from:], 2); err != nil {
+				if err := verifyLease(lease, hashes[from:], testParts); err != nil {
 					t.Error(err)
 				}
 
+				// Alternate between the three ways to release.
 				switch round % 3 {
 				case 0:
 					lease.ReleaseAsync()
@@ -453,17 +467,19 @@ func TestConcurrentReaders(t *testing.T) {
 func TestReadersWritersAndRestarts(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 50)
 	ctx, cancel := context.WithCancel(t.Context())
 	var work sync.WaitGroup
 	reads := make([]atomic.Int64, 8)
+
+	// Each worker writes its own six blocks and reads all of them, ignoring errors from restarts.
 	for i := range 8 {
 		work.Go(func() {
 			for ctx.Err() == nil {
-				_ = tryWrite(ctx, c, ns, hashes[i*6:i*6+6])
+				_ = tryWriteBlocks(ctx, c, ns, hashes[i*6:i*6+6])
 				lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes, Mode: client.ModeSet})
 				if err != nil {
 					_ = c.Ready(ctx)
@@ -491,6 +507,7 @@ func TestReadersWritersAndRestarts(t *testing.T) {
 		})
 	}
 
+	// Restart the node five times, each time after the workers have made progress.
 	for range 5 {
 		testutil.Eventually(t, "attachment", func() bool { return c.Ready(ctx) == nil && c.Metrics().Fetches > 0 })
 		before := c.Metrics().Pages
@@ -507,7 +524,7 @@ func TestReadersWritersAndRestarts(t *testing.T) {
 }
 
 func TestCloseLeaksNothing(t *testing.T) {
-	n := startTestNode(t)
+	n := startFakeNode(t)
 	descriptors := func() int {
 		fds, err := os.ReadDir("/proc/self/fd")
 		if err != nil {
@@ -517,27 +534,27 @@ func TestCloseLeaksNothing(t *testing.T) {
 	}
 
 	hashes := chain(1, 4)
-	first := open(t, localConfig(n))
-	ns := register(t, first)
-	write(t, first, ns, hashes)
+	first := openClient(t, localConfig(n))
+	ns := registerNamespace(t, first)
+	mustWrite(t, first, ns, hashes)
 
 	// A fetch waits for extents to be mapped, but a commit does not. Fetch here so that the
 	// baseline includes the first client's mappings.
-	if err := fetch(t, first, ns, hashes).Release(t.Context()); err != nil {
+	if err := mustFetch(t, first, ns, hashes).Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 
 	for streamed, cfg := range clientConfigs(n) {
 		before := descriptors()
-		maps := mapped(t)
+		maps := countMappings(t)
 		for range 5 {
 			c, err := client.Open(t.Context(), cfg)
 			if err != nil {
 				t.Fatal(err)
 			}
 
-			register(t, c)
-			lease := fetch(t, c, ns, hashes)
+			registerNamespace(t, c)
+			lease := mustFetch(t, c, ns, hashes)
 			reservation, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2, 2)})
 			if err != nil {
 				t.Fatal(err)
@@ -546,6 +563,7 @@ func TestCloseLeaksNothing(t *testing.T) {
 				t.Errorf("got %d usable blocks, want 4", lease.Usable)
 			}
 
+			// Only a local client, whose reservation is in shared memory, reports it as still open.
 			if err := c.Close(); errors.Is(err, paging.ErrInvalid) == streamed {
 				t.Errorf("streamed=%v: close with a reservation open: %v", streamed, err)
 			}
@@ -556,22 +574,26 @@ func TestCloseLeaksNothing(t *testing.T) {
 
 		testutil.Eventually(t, fmt.Sprintf("streamed=%v: descriptors", streamed),
 			func() bool { return descriptors() <= before })
-		testutil.Eventually(t, fmt.Sprintf("streamed=%v: mappings", streamed), func() bool { return mapped(t) <= maps })
+		testutil.Eventually(
+			t,
+			fmt.Sprintf("streamed=%v: mappings", streamed),
+			func() bool { return countMappings(t) <= maps },
+		)
 	}
 }
 
 // Ready must wake up when the breaker closes, although the link has not changed.
 func TestReadyReturnsWhenNodeRecovers(t *testing.T) {
-	n := startTestNode(t)
+	n := startFakeNode(t)
 	cfg := localConfig(n)
 	cfg.StallTimeout = 0 // the default
-	c := open(t, cfg)
+	c := openClient(t, cfg)
 	ns, err := registerWithRetry(t, c)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	n.frozen.close()
+	n.freeze()
 	testutil.Eventually(t, "the breaker opens", func() bool {
 		_, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{})
 		return errors.Is(err, paging.ErrUnavailable)
@@ -581,7 +603,7 @@ func TestReadyReturnsWhenNodeRecovers(t *testing.T) {
 	ready := make(chan error)
 	go func() { ready <- c.Ready(t.Context()) }()
 	testutil.Eventually(t, "Ready to block", func() bool { return c.Metrics().Unavailable > refused })
-	n.frozen.open()
+	n.unfreeze()
 	select {
 	case err := <-ready:
 		if err != nil {

@@ -26,53 +26,60 @@ import (
 
 // The fence slots used by these tests.
 const (
-	slotGate = iota // blocks the engine's device until the test raises it
-	engineDone
-	nodeDone
-	neverRaised
+	startGate   = iota // blocks the engine's device until the test raises it
+	engineDone         // raised by the engine when it has finished with the region
+	nodeDone           // raised by the node when it has finished with the region
+	neverRaised        // not raised by any device, so waits on it block
 )
 
+// fencedBlocks is the number of blocks in a fencedEngine's region.
 const fencedBlocks = 4
 
-// fencedEngine has a region with pages of part 0, a device, and fences on it.
+// fencedEngine simulates an inference engine: a client, a registered region with one page per
+// block, and an emulated device whose stream can wait for and raise the client's fences.
 type fencedEngine struct {
 	*client.Client
-	t       *testing.T
-	ns      paging.NamespaceID
-	fences  *client.Fences
-	region  *client.Region
-	memory  []byte // of the region
-	device  gpu.Device
-	stream  gpu.Stream
-	mem     gpu.Mem // memory, as the device sees it
-	scratch gpu.Mem // a private buffer of the same size
-	slots   gpu.Mem
+	t         *testing.T
+	ns        paging.NamespaceID
+	fences    *client.Fences
+	region    *client.Region
+	memory    []byte // the region's bytes
+	device    gpu.Device
+	stream    gpu.Stream
+	regionMem gpu.Mem // the region, registered with the device
+	scratch   gpu.Mem // a private buffer of the same size
+	fenceMem  gpu.Mem // the fence slots, registered with the device
 }
 
-const fencedPage = 16 << 10
+// fencedPageBytes is the page size of a fencedEngine's namespace.
+const fencedPageBytes = 16 << 10
 
+// newFencedEngine returns an engine attached to n. The test must call close.
 func newFencedEngine(t *testing.T, n *servertest.Node) *fencedEngine {
 	t.Helper()
-	return newFencedEngineAt(t, daemonConfigs(n)[false])
+	return newFencedEngineWithConfig(t, localDaemonConfig(n))
 }
 
-func newFencedEngineAt(t *testing.T, cfg client.Config) *fencedEngine {
+// newFencedEngineWithConfig is like newFencedEngine but connects with cfg.
+func newFencedEngineWithConfig(t *testing.T, cfg client.Config) *fencedEngine {
 	t.Helper()
 	cfg.DevicePool = true
 	cfg.Fences = true
-	e := &fencedEngine{Client: open(t, cfg), t: t}
+	e := &fencedEngine{Client: openClient(t, cfg), t: t}
+
+	// Register a single-part namespace and a region of shared memory.
 	layout := testNamespace()
 	layout.Layout.Parts = layout.Layout.Parts[:1]
-	staged, err := shm.CreateStaging("kvtier-test-engine", fencedBlocks*fencedPage)
-	e.ok(err)
+	staged, err := shm.CreateStaging("kvtier-test-engine", fencedBlocks*fencedPageBytes)
+	e.must(err)
 	t.Cleanup(func() { _ = staged.Close() })
 	e.memory = staged.Bytes()
 	e.ns, err = e.RegisterNamespace(t.Context(), layout)
-	e.ok(err)
+	e.must(err)
 	e.fences, err = e.Fences(t.Context())
-	e.ok(err)
+	e.must(err)
 	fd, err := syscall.Dup(staged.FD())
-	e.ok(err)
+	e.must(err)
 	file := os.NewFile(uintptr(fd), "engine")
 	defer file.Close()
 
@@ -81,24 +88,26 @@ func newFencedEngineAt(t *testing.T, cfg client.Config) *fencedEngine {
 		File:      file,
 		Bytes:     staged.Size(),
 		Blocks:    fencedBlocks,
-		Parts:     []client.RegionPart{{Part: 0, BlockStride: fencedPage}},
+		Parts:     []client.RegionPart{{Part: 0, BlockStride: fencedPageBytes}},
 	})
+	e.must(err)
 
-	e.ok(err)
+	// Give the device access to the region and the fences.
 	e.device, err = host.Open(host.Config{MemoryBytes: 1 << 20})
-	e.ok(err)
+	e.must(err)
 	e.stream, err = e.device.NewStream()
-	e.ok(err)
-	e.mem, err = e.device.Register(e.memory)
-	e.ok(err)
-	e.scratch, err = e.device.Alloc(fencedBlocks*fencedPage, gpu.Private)
-	e.ok(err)
-	e.slots, err = e.device.Register(e.fences.Memory)
-	e.ok(err)
+	e.must(err)
+	e.regionMem, err = e.device.Register(e.memory)
+	e.must(err)
+	e.scratch, err = e.device.Alloc(fencedBlocks*fencedPageBytes, gpu.Private)
+	e.must(err)
+	e.fenceMem, err = e.device.Register(e.fences.Memory)
+	e.must(err)
 	return e
 }
 
-func (e *fencedEngine) ok(errs ...error) {
+// must fails the test if any error is non-nil.
+func (e *fencedEngine) must(errs ...error) {
 	e.t.Helper()
 	if err := errors.Join(errs...); err != nil {
 		e.t.Fatal(err)
@@ -110,28 +119,38 @@ func (e *fencedEngine) sync() {
 	e.t.Helper()
 	ctx, cancel := context.WithTimeout(e.t.Context(), time.Minute)
 	defer cancel()
-	e.ok(gpu.Sync(ctx, e.stream))
+	e.must(gpu.Sync(ctx, e.stream))
 }
 
+// close frees the device's resources. It closes the fences twice to check that Close is idempotent.
 func (e *fencedEngine) close() {
 	e.t.Helper()
-	e.ok(e.mem.Free(), e.scratch.Free(), e.slots.Free(), e.stream.Close(), e.device.Close(), e.fences.Close(),
-		e.fences.Close())
+	e.must(
+		e.regionMem.Free(),
+		e.scratch.Free(),
+		e.fenceMem.Free(),
+		e.stream.Close(),
+		e.device.Close(),
+		e.fences.Close(),
+		e.fences.Close(),
+	)
 }
 
-func (e *fencedEngine) slot(i int) gpu.Addr { return e.slots.Addr() + gpu.Addr(8*i) }
+// fenceAddr returns the device address of fence slot i.
+func (e *fencedEngine) fenceAddr(i int) gpu.Addr { return e.fenceMem.Addr() + gpu.Addr(8*i) }
 
-// pages returns the expected contents of the blocks.
-func (e *fencedEngine) pages(hashes []paging.BlockHash) []byte {
-	all := make([]byte, 0, len(hashes)*fencedPage)
+// expectedBytes returns the expected contents of the blocks.
+func (e *fencedEngine) expectedBytes(hashes []paging.BlockHash) []byte {
+	all := make([]byte, 0, len(hashes)*fencedPageBytes)
 	for _, hash := range hashes {
-		page := make([]byte, fencedPage)
+		page := make([]byte, fencedPageBytes)
 		fillPage(hash, 0, page)
 		all = append(all, page...)
 	}
 	return all
 }
 
+// write stores blocks through host staging, without using the region.
 func (e *fencedEngine) write(hashes []paging.BlockHash) {
 	e.t.Helper()
 	_, err := e.WriteBlocks(
@@ -143,9 +162,11 @@ func (e *fencedEngine) write(hashes []paging.BlockHash) {
 			return nil
 		},
 	)
-	e.ok(err)
+	e.must(err)
 }
 
+// fetchInto copies blocks into the start of the region. The node waits for the wait fence before it
+// copies and raises signal afterwards. Either may be nil.
 func (e *fencedEngine) fetchInto(
 	hashes []paging.BlockHash,
 	wait, signal *client.Fence,
@@ -161,7 +182,8 @@ func (e *fencedEngine) fetchInto(
 	})
 }
 
-func startFenced(t *testing.T) *servertest.Node {
+// startDaemonWithHBM starts a daemon with a 32 MiB emulated HBM tier.
+func startDaemonWithHBM(t *testing.T) *servertest.Node {
 	return startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
 }
 
@@ -170,18 +192,23 @@ func startFenced(t *testing.T) *servertest.Node {
 func TestFetchIntoBetweenFences(t *testing.T) {
 	t.Parallel()
 
-	n := startFenced(t)
+	n := startDaemonWithHBM(t)
 	e := newFencedEngine(t, n)
 	hashes := chain(1, fencedBlocks)
 	e.write(hashes)
-	queueLateWrite := func() { // the engine's last write, which must precede the node's
-		e.ok(e.stream.Await(e.slot(slotGate), 1), e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee),
-			e.stream.Signal(e.slot(engineDone), 1))
+
+	// queueLateWrite queues the engine's last write to the region, which runs once startGate is raised
+	// and must precede the node's write.
+	queueLateWrite := func() {
+		e.must(e.stream.Await(e.fenceAddr(startGate), 1), e.stream.Fill(e.regionMem.Addr(), e.regionMem.Size(), 0xee),
+			e.stream.Signal(e.fenceAddr(engineDone), 1))
 	}
 
 	queueLateWrite()
-	e.ok(e.stream.Await(e.slot(nodeDone), 1),
-		e.stream.Copy([]gpu.Copy{{Dst: e.scratch.Addr(), Src: e.mem.Addr(), Bytes: e.mem.Size()}}))
+	e.must(e.stream.Await(e.fenceAddr(nodeDone), 1),
+		e.stream.Copy([]gpu.Copy{{Dst: e.scratch.Addr(), Src: e.regionMem.Addr(), Bytes: e.regionMem.Size()}}))
+
+	// The second commit waits until the device has written the pages.
 	done := make(chan error, 1)
 	go func() {
 		got, err := e.fetchInto(hashes, e.fences.At(engineDone, 1), e.fences.At(nodeDone, 1))
@@ -192,22 +219,22 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 	}()
 
 	testutil.Eventually(t, "the call to reach the node", func() bool { return n.Metrics().RPC.InFlight > 0 })
-	e.fences.Raise(slotGate, 1)
+	e.fences.Raise(startGate, 1)
 	e.sync() // waits for the fence, not for the response
-	if !bytes.Equal(e.scratch.Bytes(), e.pages(hashes)) {
+	if !bytes.Equal(e.scratch.Bytes(), e.expectedBytes(hashes)) {
 		t.Error("the engine read wrong bytes between the fences")
 	}
 
-	e.ok(<-done)
+	e.must(<-done)
 
 	// Negative control: without the fence, the engine's late write wins.
 	got, err := e.fetchInto(hashes, nil, nil)
-	if err != nil || got.Usable != fencedBlocks || !bytes.Equal(e.memory, e.pages(hashes)) {
+	if err != nil || got.Usable != fencedBlocks || !bytes.Equal(e.memory, e.expectedBytes(hashes)) {
 		t.Fatalf("FetchInto without fences = %+v, %v; want all blocks intact", got, err)
 	}
 
 	queueLateWrite()
-	e.sync() // its gate is open
+	e.sync() // startGate is already raised, so the write runs at once
 	if bytes.Count(e.memory, []byte{0xee}) != len(e.memory) {
 		t.Error("the late write would not have been noticed")
 	}
@@ -219,20 +246,23 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 func TestCommitBetweenFences(t *testing.T) {
 	t.Parallel()
 
-	n := startFenced(t)
+	n := startDaemonWithHBM(t)
 	e := newFencedEngine(t, n)
 	hashes := chain(2, fencedBlocks)
-	copy(e.scratch.Bytes(), e.pages(hashes))
-	e.ok(
-		e.stream.Await(e.slot(slotGate), 1),
-		e.stream.Copy([]gpu.Copy{{Dst: e.mem.Addr(), Src: e.scratch.Addr(), Bytes: e.mem.Size()}}),
-		e.stream.Signal(e.slot(engineDone), 1),
-		e.stream.Await(e.slot(nodeDone), 2),
-		e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee),
+	copy(e.scratch.Bytes(), e.expectedBytes(hashes))
+
+	// Once startGate is raised, the device writes the pages, signals, waits for the node, and then
+	// overwrites them.
+	e.must(
+		e.stream.Await(e.fenceAddr(startGate), 1),
+		e.stream.Copy([]gpu.Copy{{Dst: e.regionMem.Addr(), Src: e.scratch.Addr(), Bytes: e.regionMem.Size()}}),
+		e.stream.Signal(e.fenceAddr(engineDone), 1),
+		e.stream.Await(e.fenceAddr(nodeDone), 2),
+		e.stream.Fill(e.regionMem.Addr(), e.regionMem.Size(), 0xee),
 	)
 	reservation, err := e.Reserve(t.Context(),
 		client.ReserveRequest{Namespace: e.ns, Hashes: hashes, Region: e.region, Blocks: []int{0, 1, 2, 3}})
-	e.ok(err)
+	e.must(err)
 	defer reservation.Abort(context.WithoutCancel(t.Context()))
 
 	// The first commit times out. The rows stay open and the signal is still raised.
@@ -254,15 +284,15 @@ func TestCommitBetweenFences(t *testing.T) {
 	}()
 
 	testutil.Eventually(t, "the call to reach the node", func() bool { return n.Metrics().RPC.InFlight > 0 })
-	e.fences.Raise(slotGate, 1)
+	e.fences.Raise(startGate, 1)
 	e.sync()
-	e.ok(<-done)
+	e.must(<-done)
 	if bytes.Count(e.memory, []byte{0xee}) != len(e.memory) {
 		t.Error("the blocks were not used again after the signal")
 	}
 
-	lease := fetch(t, e.Client, e.ns, hashes)
-	e.ok(readAll(lease, hashes, 1), lease.Release(t.Context()))
+	lease := mustFetch(t, e.Client, e.ns, hashes)
+	e.must(verifyLease(lease, hashes, 1), lease.Release(t.Context()))
 	e.close()
 }
 
@@ -271,12 +301,14 @@ func TestCommitBetweenFences(t *testing.T) {
 func TestEngineThatNeverSignals(t *testing.T) {
 	t.Parallel()
 
-	n := startFenced(t)
+	n := startDaemonWithHBM(t)
 	e := newFencedEngine(t, n)
 	other := newFencedEngine(t, n)
 	hashes := chain(3, fencedBlocks)
 	e.write(hashes)
 	clear(e.memory)
+
+	// A fetch whose wait fence times out writes nothing but still raises its signal.
 	never := e.fences.At(neverRaised, 1)
 	never.Timeout = time.Millisecond
 	_, err := e.fetchInto(hashes, never, e.fences.At(nodeDone, 1))
@@ -288,6 +320,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 		t.Error("blocks that the engine still uses were written")
 	}
 
+	// Release a lease behind the same fence. This is allowed only once its views are closed.
 	lease := fetchToHBM(t, e.Client, e.ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
@@ -299,7 +332,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 
 	slot, _ := lease.Slot(0, 0)
 	pool, err := e.Pool()
-	e.ok(err, view.Close(), lease.ReleaseAfter(t.Context(), never))
+	e.must(err, view.Close(), lease.ReleaseAfter(t.Context(), never))
 	pageBytes := pool.Memory[pool.Offset(slot):][:slot.Bytes]
 
 	// Many calls waiting for fences must not block other work.
@@ -330,14 +363,15 @@ func TestEngineThatNeverSignals(t *testing.T) {
 		if hbmLease.Usable == 0 {
 			t.Fatalf("round %d: no usable blocks; misses %+v", i, hbmLease.Misses)
 		}
-		e.ok(hbmLease.Release(t.Context()))
+		e.must(hbmLease.Release(t.Context()))
 		got, err := other.fetchInto(otherHashes[:fencedBlocks], nil, nil)
-		if err != nil || got.Usable != fencedBlocks ||
-			!bytes.Equal(other.memory, other.pages(otherHashes[:fencedBlocks])) {
+		want := other.expectedBytes(otherHashes[:fencedBlocks])
+		if err != nil || got.Usable != fencedBlocks || !bytes.Equal(other.memory, want) {
 			t.Fatalf("round %d: FetchInto = %+v, %v; want all blocks intact", i, got, err)
 		}
 	}
 
+	// The fenced lease kept its page through all of that eviction.
 	m := n.Metrics()
 	if m.FencedLeases != 1 || m.Leases != 1 || m.FencesExpired != 1 || m.LeasedBytes == 0 {
 		t.Errorf("%d leases wait for a fence, %d are held, %d bytes, %d fences expired",
@@ -363,16 +397,16 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	})
 
 	again := fetchToHBM(t, e.Client, e.ns, hashes)
-	e.ok(again.ReleaseAfter(t.Context(), e.fences.At(neverRaised, 2)))
+	e.must(again.ReleaseAfter(t.Context(), e.fences.At(neverRaised, 2)))
 	testutil.Eventually(t, "another lease to wait for its fence", func() bool { return n.Metrics().FencedLeases == 1 })
 
 	// Closing the client does not release a page that its device is still reading.
-	e.ok(e.Close())
+	e.must(e.Close())
 	testutil.Eventually(t, "the detach", func() bool { return n.Metrics().Attachments == 1 })
 	for i := range 20 {
 		otherHashes := chain(200+i, 40)
 		other.write(otherHashes)
-		e.ok(fetchToHBM(t, other.Client, other.ns, otherHashes).Release(t.Context()))
+		e.must(fetchToHBM(t, other.Client, other.ns, otherHashes).Release(t.Context()))
 	}
 
 	if m := n.Metrics(); m.Leases != 1 || m.FencedLeases != 1 {
@@ -389,19 +423,20 @@ func TestEngineThatNeverSignals(t *testing.T) {
 // lossyProxy is a Unix socket proxy that can drop what a client sends.
 type lossyProxy struct {
 	listener net.Listener
-	dropping atomic.Bool
+	dropping atomic.Bool // while set, bytes from the client are discarded
 	mu       sync.Mutex
-	conns    []net.Conn
+	conns    []net.Conn // pairs: the client side, then the node side
 }
 
-func newLossyProxy(t *testing.T, to string) *lossyProxy {
+// newLossyProxy starts a proxy to the Unix socket at path target. It stops when the test ends.
+func newLossyProxy(t *testing.T, target string) *lossyProxy {
 	t.Helper()
-	l, err := net.Listen("unix", filepath.Join(filepath.Dir(to), "wire.sock"))
+	l, err := net.Listen("unix", filepath.Join(filepath.Dir(target), "wire.sock"))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	w := &lossyProxy{listener: l}
+	proxy := &lossyProxy{listener: l}
 	var copies sync.WaitGroup
 	copies.Go(func() {
 		for {
@@ -410,52 +445,54 @@ func newLossyProxy(t *testing.T, to string) *lossyProxy {
 				return
 			}
 
-			remote, err := net.Dial("unix", to)
+			remote, err := net.Dial("unix", target)
 			if err != nil {
 				local.Close()
 				continue
 			}
 
-			w.mu.Lock()
-			w.conns = append(w.conns, local, remote)
-			w.mu.Unlock()
+			proxy.mu.Lock()
+			proxy.conns = append(proxy.conns, local, remote)
+			proxy.mu.Unlock()
 			copies.Go(func() { _, _ = io.Copy(local, remote) })
-			copies.Go(func() { w.forward(remote, local) })
+			copies.Go(func() { proxy.forward(remote, local) })
 		}
 	})
-	t.Cleanup(func() { l.Close(); w.cut(); copies.Wait() })
-	return w
+	t.Cleanup(func() { l.Close(); proxy.closeConns(); copies.Wait() })
+	return proxy
 }
 
-func (w *lossyProxy) forward(to, from net.Conn) {
+// forward copies the client's bytes to the node, except while dropping is set.
+func (proxy *lossyProxy) forward(to, from net.Conn) {
 	b := make([]byte, 64<<10)
 	for {
 		n, err := from.Read(b)
 		if err != nil {
 			return
 		}
-		if !w.dropping.Load() {
+		if !proxy.dropping.Load() {
 			_, _ = to.Write(b[:n])
 		}
 	}
 }
 
-// hangUp closes the client side of each connection, without the node noticing.
-func (w *lossyProxy) hangUp() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	for i := 0; i < len(w.conns); i += 2 {
-		w.conns[i].Close()
+// closeClientConns closes the client side of each connection, without the node noticing.
+func (proxy *lossyProxy) closeClientConns() {
+	proxy.mu.Lock()
+	defer proxy.mu.Unlock()
+	for i := 0; i < len(proxy.conns); i += 2 {
+		proxy.conns[i].Close()
 	}
 }
 
-func (w *lossyProxy) cut() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	for _, c := range w.conns {
+// closeConns closes both sides of every connection.
+func (proxy *lossyProxy) closeConns() {
+	proxy.mu.Lock()
+	defer proxy.mu.Unlock()
+	for _, c := range proxy.conns {
 		c.Close()
 	}
-	w.conns = nil
+	proxy.conns = nil
 }
 
 // The stream breaks before a fenced release arrives. The pages must still stay pinned until the
@@ -463,23 +500,23 @@ func (w *lossyProxy) cut() {
 func TestFencedReleaseLostInTransit(t *testing.T) {
 	t.Parallel()
 
-	n := startFenced(t)
-	w := newLossyProxy(t, n.Config.Socket)
-	cfg := daemonConfigs(n)[false]
-	cfg.Socket = w.listener.Addr().String()
+	n := startDaemonWithHBM(t)
+	proxy := newLossyProxy(t, n.Config.Socket)
+	cfg := localDaemonConfig(n)
+	cfg.Socket = proxy.listener.Addr().String()
 	cfg.DevicePool = true
 	cfg.Fences = true
-	c := open(t, cfg)
-	ns := register(t, c)
+	c := openClient(t, cfg)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	fences, err := c.Fences(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	lease := fetchToHBM(t, c, ns, hashes)
-	w.dropping.Store(true)
+	proxy.dropping.Store(true)
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
 
@@ -487,8 +524,8 @@ func TestFencedReleaseLostInTransit(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	w.cut()
-	w.dropping.Store(false)
+	proxy.closeConns()
+	proxy.dropping.Store(false)
 	testutil.Eventually(t, "the reconnect",
 		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
 	if m := n.Metrics(); m.Leases != 1 {
@@ -507,11 +544,11 @@ func TestFencedReleaseLostInTransit(t *testing.T) {
 func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	t.Parallel()
 
-	n := startFenced(t)
-	w := newLossyProxy(t, n.Config.Socket)
-	cfg := daemonConfigs(n)[false]
-	cfg.Socket = w.listener.Addr().String()
-	e := newFencedEngineAt(t, cfg)
+	n := startDaemonWithHBM(t)
+	proxy := newLossyProxy(t, n.Config.Socket)
+	cfg := localDaemonConfig(n)
+	cfg.Socket = proxy.listener.Addr().String()
+	e := newFencedEngineWithConfig(t, cfg)
 	hashes := chain(1, fencedBlocks)
 	e.write(hashes)
 	held := fetchToHBM(t, e.Client, e.ns, hashes) // with a view, so that the attachment stays in quarantine
@@ -529,7 +566,7 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	}()
 
 	testutil.Eventually(t, "the call to block", func() bool { return n.Metrics().RPC.InFlight > 0 })
-	w.hangUp()
+	proxy.closeClientConns()
 	if err := <-ended; !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("FetchInto = %v, want ErrUnavailable", err)
 	}
@@ -541,14 +578,14 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	}
 
 	e.fences.Raise(engineDone, 1)
-	e.ok(e.stream.Await(e.slot(nodeDone), 1))
+	e.must(e.stream.Await(e.fenceAddr(nodeDone), 1))
 	e.sync()
-	if !bytes.Equal(e.memory, e.pages(hashes)) {
+	if !bytes.Equal(e.memory, e.expectedBytes(hashes)) {
 		t.Error("the node signalled before it was done")
 	}
 
 	view.Close()
-	w.cut()
+	proxy.closeConns()
 	e.close()
 }
 
@@ -556,11 +593,11 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 func TestSignalIsRaisedWhenNodeExits(t *testing.T) {
 	t.Parallel()
 
-	n := startFenced(t)
+	n := startDaemonWithHBM(t)
 	e := newFencedEngine(t, n)
 	hashes := chain(1, fencedBlocks)
 	e.write(hashes)
-	e.ok(e.stream.Await(e.slot(nodeDone), 1))
+	e.must(e.stream.Await(e.fenceAddr(nodeDone), 1))
 	wait := e.fences.At(neverRaised, 1)
 	wait.Timeout = time.Minute
 	ended := make(chan error, 1)
@@ -587,7 +624,7 @@ func TestSignalIsRaisedWhenNodeExits(t *testing.T) {
 func TestInvalidFencesAreRejected(t *testing.T) {
 	t.Parallel()
 
-	n := startFenced(t)
+	n := startDaemonWithHBM(t)
 	e := newFencedEngine(t, n)
 	hashes := chain(1, fencedBlocks)
 	e.write(hashes)
@@ -605,7 +642,7 @@ func TestInvalidFencesAreRejected(t *testing.T) {
 	if e.fences.Load(nodeDone) != 1 {
 		t.Error("a rejected call did not raise its signal")
 	}
-	if _, err := open(t, daemonConfigs(n)[false]).Fences(t.Context()); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := openClient(t, localDaemonConfig(n)).Fences(t.Context()); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("fences without Config.Fences: %v", err)
 	}
 	e.close()
@@ -622,9 +659,9 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 		cfg.NVMeBytes = 64 << 20
 	})
 
-	cfg := daemonConfigs(n)[false]
+	cfg := localDaemonConfig(n)
 	cfg.DevicePool = true
-	c := open(t, cfg)
+	c := openClient(t, cfg)
 	layout := testNamespace()
 	layout.Layout.Parts = layout.Layout.Parts[:1]
 	ns, err := c.RegisterNamespace(t.Context(), layout)
@@ -632,6 +669,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Write more to disk than RAM can hold.
 	const blocks = 800 // 12.5 MiB
 	hashes := chain(1, blocks)
 	for first := 0; first < blocks; first += 100 {
@@ -646,7 +684,8 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 		}
 	}
 
-	staged, err := shm.CreateStaging("kvtier-test-engine", blocks*fencedPage)
+	// Fetch the whole prefix into a region.
+	staged, err := shm.CreateStaging("kvtier-test-engine", blocks*fencedPageBytes)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -667,7 +706,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 			File:      file,
 			Bytes:     staged.Size(),
 			Blocks:    blocks,
-			Parts:     []client.RegionPart{{BlockStride: fencedPage}},
+			Parts:     []client.RegionPart{{BlockStride: fencedPageBytes}},
 		},
 	)
 	if err != nil {
@@ -689,23 +728,28 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 			Timeout:   30 * time.Second,
 		},
 	)
-	if err != nil || got.Usable != blocks || len(got.Tiers) != blocks || len(got.Misses) != 0 ||
-		got.UsableTokens != 16*blocks {
+	allServed := err == nil && got.Usable == blocks && len(got.Misses) == 0
+	if !allServed || len(got.Tiers) != blocks || got.UsableTokens != 16*blocks {
 		t.Fatalf("FetchInto = %+v, %v; want all 800 blocks", got, err)
 	}
 
 	for row, hash := range hashes {
-		if err := checkPage(hash, 0, staged.Bytes()[row*fencedPage:][:fencedPage]); err != nil {
+		if err := checkPage(hash, 0, staged.Bytes()[row*fencedPageBytes:][:fencedPageBytes]); err != nil {
 			t.Fatalf("row %d: %v", row, err)
 		}
 	}
 
+	// Fetch it again, into HBM.
 	lease, err := c.Fetch(t.Context(),
 		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 30 * time.Second})
 	if err != nil || lease.Usable != blocks {
 		t.Fatalf("got %d usable blocks, want 800; error: %v", lease.Usable, err)
 	}
-	if err := errors.Join(readAll(lease, hashes, 1), lease.Release(t.Context()), region.Drop(t.Context())); err != nil {
+	if err := errors.Join(
+		verifyLease(lease, hashes, 1),
+		lease.Release(t.Context()),
+		region.Drop(t.Context()),
+	); err != nil {
 		t.Error(err)
 	}
 }

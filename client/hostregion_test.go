@@ -5,6 +5,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"sync"
 	"syscall"
@@ -18,109 +19,113 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// hostRows simulates an engine's host pool: a shared-memory file with one row per block. The first
+// hostPool simulates an engine's host pool: a shared-memory file with one row per block. The first
 // part is split into two padded pieces.
-type hostRows struct {
+type hostPool struct {
 	*os.File
 	t testing.TB
 }
 
 const (
-	hostBlocks = 12
-	hostRow    = 32 << 10
-	part0      = 16 << 10
-	part1      = 4096
-	tmpfs      = 0x01021994 // magic number of the file system
+	hostBlocks     = 12
+	hostRowBytes   = 32 << 10
+	kvPageBytes    = 16 << 10
+	indexPageBytes = 4096
+	tmpfsMagic     = 0x01021994 // the statfs type of tmpfs
 )
 
-func newHostRows(t testing.TB) hostRows {
+// newHostPool creates an unlinked file of hostBlocks rows in /dev/shm.
+func newHostPool(t testing.TB) hostPool {
 	t.Helper()
 	f, err := os.CreateTemp("/dev/shm", "kvtier-test-rows")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = f.Close() })
-	if err := errors.Join(os.Remove(f.Name()), f.Truncate(hostBlocks*hostRow)); err != nil {
+	if err := errors.Join(os.Remove(f.Name()), f.Truncate(hostBlocks*hostRowBytes)); err != nil {
 		t.Fatal(err)
 	}
-	return hostRows{f, t}
+	return hostPool{f, t}
 }
 
-func (h hostRows) request(ns paging.NamespaceID) client.RegionRequest {
+// regionRequest returns the request that registers the pool as a host region.
+func (pool hostPool) regionRequest(ns paging.NamespaceID) client.RegionRequest {
 	return client.RegionRequest{
 		Namespace: ns,
-		File:      h.File,
+		File:      pool.File,
 		Host:      true,
-		Bytes:     hostBlocks * hostRow,
+		Bytes:     hostBlocks * hostRowBytes,
 		Blocks:    hostBlocks,
 		Parts: []client.RegionPart{
-			{Part: 0, BlockStride: hostRow, Pieces: 2, PieceStride: hostRow / 2},
-			{Part: 1, Offset: part0 / 2, BlockStride: hostRow},
+			{Part: 0, BlockStride: hostRowBytes, Pieces: 2, PieceStride: hostRowBytes / 2},
+			{Part: 1, Offset: kvPageBytes / 2, BlockStride: hostRowBytes},
 		},
 	}
 }
 
 // pieces returns the sections of the file that hold a page.
-func (h hostRows) pieces(row, part int) []*io.SectionReader {
-	offset := int64(row * hostRow)
+func (pool hostPool) pieces(row, part int) []*io.SectionReader {
+	offset := int64(row * hostRowBytes)
 	if part == 1 {
-		return []*io.SectionReader{io.NewSectionReader(h, offset+part0/2, part1)}
+		return []*io.SectionReader{io.NewSectionReader(pool, offset+kvPageBytes/2, indexPageBytes)}
 	}
-	return []*io.SectionReader{io.NewSectionReader(h, offset, part0/2),
-		io.NewSectionReader(h, offset+hostRow/2, part0/2)}
+	return []*io.SectionReader{io.NewSectionReader(pool, offset, kvPageBytes/2),
+		io.NewSectionReader(pool, offset+hostRowBytes/2, kvPageBytes/2)}
 }
 
-func (h hostRows) fill(row int, hash paging.BlockHash) {
-	h.t.Helper()
-	for part, size := range []int{part0, part1} {
+// fillRow writes the expected pages of a block into a row.
+func (pool hostPool) fillRow(row int, hash paging.BlockHash) {
+	pool.t.Helper()
+	for part, size := range []int{kvPageBytes, indexPageBytes} {
 		page := make([]byte, size)
 		fillPage(hash, part, page)
-		for _, piece := range h.pieces(row, part) {
+		for _, piece := range pool.pieces(row, part) {
 			_, offset, n := piece.Outer()
-			if _, err := h.WriteAt(page[:n], offset); err != nil {
-				h.t.Fatal(err)
+			if _, err := pool.WriteAt(page[:n], offset); err != nil {
+				pool.t.Fatal(err)
 			}
 			page = page[n:]
 		}
 	}
 }
 
-func (h hostRows) check(row int, hash paging.BlockHash) {
-	h.t.Helper()
+// checkRow fails the test unless a row holds the expected pages of a block.
+func (pool hostPool) checkRow(row int, hash paging.BlockHash) {
+	pool.t.Helper()
 	for part := range 2 {
 		var page []byte
-		for _, piece := range h.pieces(row, part) {
+		for _, piece := range pool.pieces(row, part) {
 			b, err := io.ReadAll(piece)
 			if err != nil {
-				h.t.Fatal(err)
+				pool.t.Fatal(err)
 			}
 			page = append(page, b...)
 		}
 		if err := checkPage(hash, part, page); err != nil {
-			h.t.Errorf("row %d: %v", row, err)
+			pool.t.Errorf("row %d: %v", row, err)
 		}
 	}
 }
 
-// store commits rows that hold the blocks.
-func (h hostRows) store(
+// commitRows stores each block hashes[i] from row rows[i] of the region, and returns the outcomes.
+func (pool hostPool) commitRows(
 	c *client.Client,
 	ns paging.NamespaceID,
 	region *client.Region,
 	hashes []paging.BlockHash,
 	rows []int,
-	o client.CommitOptions,
+	opts client.CommitOptions,
 ) []client.Outcome {
-	h.t.Helper()
-	reservation, err := c.Reserve(h.t.Context(),
+	pool.t.Helper()
+	reservation, err := c.Reserve(pool.t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows})
 	if err != nil {
-		h.t.Fatal(err)
+		pool.t.Fatal(err)
 	}
 
-	out, err := reservation.Commit(h.t.Context(), o)
+	out, err := reservation.Commit(pool.t.Context(), opts)
 	if err != nil {
-		h.t.Fatal(err)
+		pool.t.Fatal(err)
 	}
 	return out
 }
@@ -130,31 +135,37 @@ func TestHostRegion(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, func(*config.Config) {})
-	cfg := daemonConfigs(n)[false]
+	cfg := localDaemonConfig(n)
 	cfg.Fences = true
-	c := open(t, cfg)
-	ns, h := register(t, c), newHostRows(t)
-	region, err := c.RegisterRegion(t.Context(), h.request(ns))
+	c := openClient(t, cfg)
+	ns, pool := registerNamespace(t, c), newHostPool(t)
+	region, err := c.RegisterRegion(t.Context(), pool.regionRequest(ns))
 	if err != nil {
 		t.Fatal(err)
 	}
 
+	// Store six blocks from scattered rows.
 	hashes := chain(1, 6)
 	rows := []int{3, 0, 11, 7, 8, 1}
 	for i, hash := range hashes {
-		h.fill(rows[i], hash)
+		pool.fillRow(rows[i], hash)
 	}
 
-	out := h.store(c, ns, region, hashes, rows, client.CommitOptions{})
+	out := pool.commitRows(c, ns, region, hashes, rows, client.CommitOptions{})
 	if out[0] != client.OutcomeCommitted || out[5] != client.OutcomeCommitted {
 		t.Fatalf("Commit = %v, want all committed", out)
 	}
 
-	lease := fetch(t, c, ns, hashes)
-	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil || lease.Usable != 6 {
+	lease := mustFetch(t, c, ns, hashes)
+	if err := errors.Join(
+		verifyLease(lease, hashes, testParts),
+		lease.Release(t.Context()),
+	); err != nil ||
+		lease.Usable != 6 {
 		t.Errorf("got %d usable blocks, want 6; error: %v", lease.Usable, err)
 	}
 
+	// Fetch seven blocks, of which six are stored, into other rows.
 	dstRows := []int{4, 5, 6, 9, 10, 2, 0}
 	got, err := c.FetchInto(
 		t.Context(),
@@ -171,10 +182,10 @@ func TestHostRegion(t *testing.T) {
 	}
 
 	for i, hash := range hashes {
-		h.check(dstRows[i], hash)
+		pool.checkRow(dstRows[i], hash)
 	}
 
-	h.check(0, hashes[1]) // a missing block leaves its row untouched
+	pool.checkRow(0, hashes[1]) // a missing block leaves its row untouched
 
 	_, err = c.FetchInto(t.Context(),
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:3], Region: region, Blocks: []int{5, 2, 5}})
@@ -189,18 +200,19 @@ func TestHostRegion(t *testing.T) {
 	}
 	defer fences.Close()
 
+	const abortSlot = 5
 	late := chain(2, 2)
-	h.fill(3, late[0])
-	h.fill(4, late[1])
-	if out := h.store(c, ns, region, late, []int{3, 4},
-		client.CommitOptions{AbortFence: fences.At(5, 1)}); out[1] != client.OutcomeCommitted {
+	pool.fillRow(3, late[0])
+	pool.fillRow(4, late[1])
+	abortable := client.CommitOptions{AbortFence: fences.At(abortSlot, 1)}
+	out = pool.commitRows(c, ns, region, late, []int{3, 4}, abortable)
+	if out[1] != client.OutcomeCommitted {
 		t.Errorf("rows with an unreached fence: %v", out)
 	}
 
-	fences.Raise(5, 1)
-	if out := h.store(c, ns, region, chain(3, 2), []int{3, 4},
-		client.CommitOptions{AbortFence: fences.At(5, 1)}); out[0] != client.OutcomeNotReached ||
-		out[1] != client.OutcomeNotReached {
+	fences.Raise(abortSlot, 1)
+	out = pool.commitRows(c, ns, region, chain(3, 2), []int{3, 4}, abortable)
+	if out[0] != client.OutcomeNotReached || out[1] != client.OutcomeNotReached {
 		t.Errorf("cancelled rows: %v", out)
 	}
 
@@ -209,26 +221,25 @@ func TestHostRegion(t *testing.T) {
 	}
 
 	// Truncating the file fails only the affected rows, and the node must not extend it.
-	const truncatedSize = 6 * hostRow
-	if err := h.Truncate(truncatedSize); err != nil {
+	const truncatedSize = 6 * hostRowBytes
+	if err := pool.Truncate(truncatedSize); err != nil {
 		t.Fatal(err)
 	}
 
 	got, err = c.FetchInto(t.Context(),
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: dstRows[:6]})
-	if err != nil || got.Usable != 2 || len(got.Tiers) != 2 || len(got.Misses) != 1 ||
-		got.Misses[0] != (client.MissRange{Block: 2, Count: 4, Reason: client.ReasonIO}) {
+	wantMisses := []client.MissRange{{Block: 2, Count: 4, Reason: client.ReasonIO}}
+	if err != nil || got.Usable != 2 || len(got.Tiers) != 2 || !slices.Equal(got.Misses, wantMisses) {
 		t.Errorf("fetch into a truncated file: %+v, %v", got, err)
 	}
 
-	h.check(dstRows[0], hashes[0])
-	h.check(dstRows[1], hashes[1])
-	if st, err := h.Stat(); err != nil || st.Size() != truncatedSize {
+	pool.checkRow(dstRows[0], hashes[0])
+	pool.checkRow(dstRows[1], hashes[1])
+	if st, err := pool.Stat(); err != nil || st.Size() != truncatedSize {
 		t.Errorf("the file has %d bytes now, and had %d: %v", st.Size(), truncatedSize, err)
 	}
-	if out := h.store(c, ns, region, chain(4, 2), []int{1, 9},
-		client.CommitOptions{}); out[0] != client.OutcomeCommitted ||
-		out[1] != client.OutcomeNotReached {
+	out = pool.commitRows(c, ns, region, chain(4, 2), []int{1, 9}, client.CommitOptions{})
+	if out[0] != client.OutcomeCommitted || out[1] != client.OutcomeNotReached {
 		t.Errorf("a row beyond the end: %v", out)
 	}
 
@@ -251,9 +262,9 @@ func TestHostRegionAfterARestart(t *testing.T) {
 		cfg = *c
 	})
 
-	c := open(t, daemonConfigs(n)[false])
-	ns, h := register(t, c), newHostRows(t)
-	region, err := c.RegisterRegion(t.Context(), h.request(ns))
+	c := openClient(t, localDaemonConfig(n))
+	ns, pool := registerNamespace(t, c), newHostPool(t)
+	region, err := c.RegisterRegion(t.Context(), pool.regionRequest(ns))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -262,10 +273,10 @@ func TestHostRegionAfterARestart(t *testing.T) {
 	rows := []int{0, 1, 2}
 	dstRows := []int{7, 9, 8}
 	for i, hash := range hashes {
-		h.fill(rows[i], hash)
+		pool.fillRow(rows[i], hash)
 	}
 
-	out := h.store(c, ns, region, hashes, rows, client.CommitOptions{Durable: true})
+	out := pool.commitRows(c, ns, region, hashes, rows, client.CommitOptions{Durable: true})
 	if out[0] != client.OutcomeCommitted || out[2] != client.OutcomeCommitted {
 		t.Fatalf("Commit = %v, want all committed", out)
 	}
@@ -290,7 +301,7 @@ func TestHostRegionAfterARestart(t *testing.T) {
 	if _, err := c.FetchInto(t.Context(), request); err == nil {
 		t.Error("a region survived the restart")
 	}
-	if request.Region, err = c.RegisterRegion(t.Context(), h.request(ns)); err != nil {
+	if request.Region, err = c.RegisterRegion(t.Context(), pool.regionRequest(ns)); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := c.FetchInto(t.Context(), request); err != nil || got.Usable != 3 || got.Tiers[0] != client.TierNVMe {
@@ -298,7 +309,7 @@ func TestHostRegionAfterARestart(t *testing.T) {
 	}
 
 	for i, hash := range hashes {
-		h.check(dstRows[i], hash)
+		pool.checkRow(dstRows[i], hash)
 	}
 }
 
@@ -308,20 +319,20 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, func(*config.Config) {})
-	c := open(t, daemonConfigs(n)[false])
-	ns, h := register(t, c), newHostRows(t)
-	region, err := c.RegisterRegion(t.Context(), h.request(ns))
+	c := openClient(t, localDaemonConfig(n))
+	ns, pool := registerNamespace(t, c), newHostPool(t)
+	region, err := c.RegisterRegion(t.Context(), pool.regionRequest(ns))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	hashes := chain(1, 8)
 	rows := []int{0, 1, 2, 3, 4, 5, 6, 7}
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	request := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows}
-	repair := func() {
-		err := errors.Join(h.Truncate(0), h.Truncate(hostBlocks*hostRow),
-			shm.Allocate(t.Context(), h.File, hostBlocks*hostRow))
+	truncateAndRestore := func() {
+		err := errors.Join(pool.Truncate(0), pool.Truncate(hostBlocks*hostRowBytes),
+			shm.Allocate(t.Context(), pool.File, hostBlocks*hostRowBytes))
 		if err != nil {
 			t.Error(err)
 		}
@@ -335,7 +346,7 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 			case <-stop:
 				return
 			default:
-				repair()
+				truncateAndRestore()
 			}
 		}
 	})
@@ -349,46 +360,47 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 		if got.Usable < len(hashes) {
 			truncated++
 		}
-		h.store(c, ns, region, chain(2+i, 2), []int{10, 11}, client.CommitOptions{})
+		pool.commitRows(c, ns, region, chain(2+i, 2), []int{10, 11}, client.CommitOptions{})
 	}
 
 	close(stop)
 	truncator.Wait()
-	repair()
+	truncateAndRestore()
 	if got, err := c.FetchInto(t.Context(), request); err != nil || got.Usable != len(hashes) {
 		t.Errorf("after restoring the file: %+v, %v", got, err)
 	}
 
 	for i, hash := range hashes {
-		h.check(rows[i], hash)
+		pool.checkRow(rows[i], hash)
 	}
 	t.Logf("%d of 200 copies hit a truncated file", truncated)
 }
 
+// A host region must be a writable shared-memory file that is large enough for its blocks.
 func TestHostRegionRefused(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, func(*config.Config) {})
-	c := open(t, daemonConfigs(n)[false])
-	ns, h := register(t, c), newHostRows(t)
+	c := openClient(t, localDaemonConfig(n))
+	ns, pool := registerNamespace(t, c), newHostPool(t)
 	disk, err := os.Create(filepath.Join(t.TempDir(), "rows"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer disk.Close()
 
-	if err := disk.Truncate(hostBlocks * hostRow); err != nil {
+	if err := disk.Truncate(hostBlocks * hostRowBytes); err != nil {
 		t.Fatal(err)
 	}
 
-	pipe, other, err := os.Pipe()
+	pipe, pipeWriter, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer pipe.Close()
-	defer other.Close()
+	defer pipeWriter.Close()
 
-	fdPath := "/proc/self/fd/" + strconv.Itoa(int(h.Fd()))
+	fdPath := "/proc/self/fd/" + strconv.Itoa(int(pool.Fd()))
 	readOnly, err := os.Open(fdPath)
 	if err != nil {
 		t.Fatal(err)
@@ -406,13 +418,13 @@ func TestHostRegionRefused(t *testing.T) {
 		"pipe":            func(r *client.RegionRequest) { r.File = pipe },
 		"read-only":       func(r *client.RegionRequest) { r.File = readOnly },
 		"append mode":     func(r *client.RegionRequest) { r.File = appended },
-		"wrong length":    func(r *client.RegionRequest) { r.Bytes += hostRow },
+		"wrong length":    func(r *client.RegionRequest) { r.Bytes += hostRowBytes },
 		"too many blocks": func(r *client.RegionRequest) { r.Blocks++ },
 	} {
-		bad := h.request(ns)
+		bad := pool.regionRequest(ns)
 		mutate(&bad)
 		var fs syscall.Statfs_t
-		if bad.File == disk && syscall.Fstatfs(int(disk.Fd()), &fs) == nil && fs.Type == tmpfs {
+		if bad.File == disk && syscall.Fstatfs(int(disk.Fd()), &fs) == nil && fs.Type == tmpfsMagic {
 			t.Log("the temporary directory is in memory here")
 			continue
 		}
@@ -422,7 +434,7 @@ func TestHostRegionRefused(t *testing.T) {
 		}
 	}
 
-	region, err := c.RegisterRegion(t.Context(), h.request(ns))
+	region, err := c.RegisterRegion(t.Context(), pool.regionRequest(ns))
 	if err != nil {
 		t.Fatal(err)
 	}

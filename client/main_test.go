@@ -15,6 +15,9 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
+// testParts is the number of parts in testNamespace.
+const testParts = 2
+
 // testNamespace has two parts of different sizes, to catch readers that mix up columns.
 func testNamespace() paging.Namespace {
 	return paging.Namespace{Layout: paging.Layout{
@@ -28,17 +31,18 @@ func testNamespace() paging.Namespace {
 	}}
 }
 
-// chain returns n deterministic block hashes, distinct for each chain number.
-func chain(number, n int) []paging.BlockHash {
+// chain returns the first n block hashes of the test prompt with the given ID. Different IDs share
+// no blocks.
+func chain(id, n int) []paging.BlockHash {
 	hashes := make([]paging.BlockHash, n)
 	for i := range hashes {
-		binary.LittleEndian.PutUint64(hashes[i][:], uint64(number))
+		binary.LittleEndian.PutUint64(hashes[i][:], uint64(id))
 		binary.LittleEndian.PutUint64(hashes[i][8:], uint64(i))
 	}
 	return hashes
 }
 
-// fillPage writes the expected contents of a page.
+// fillPage fills dst with the expected contents of a page, derived from its block hash and part.
 func fillPage(hash paging.BlockHash, part int, dst []byte) {
 	seed := binary.LittleEndian.Uint64(hash[:])<<32 ^ binary.LittleEndian.Uint64(hash[8:])<<8 ^ uint64(part)
 
@@ -53,6 +57,7 @@ func fillPage(hash paging.BlockHash, part int, dst []byte) {
 	}
 }
 
+// checkPage returns an error unless page holds what fillPage writes.
 func checkPage(hash paging.BlockHash, part int, page []byte) error {
 	want := make([]byte, len(page))
 	fillPage(hash, part, want)
@@ -62,8 +67,8 @@ func checkPage(hash paging.BlockHash, part int, page []byte) error {
 	return nil
 }
 
-// open creates a client that is closed when the test ends.
-func open(t testing.TB, cfg client.Config) *client.Client {
+// openClient creates a client that is closed when the test ends.
+func openClient(t testing.TB, cfg client.Config) *client.Client {
 	t.Helper()
 	c, err := client.Open(t.Context(), cfg)
 	if err != nil {
@@ -78,7 +83,7 @@ func open(t testing.TB, cfg client.Config) *client.Client {
 }
 
 // localConfig returns a local config with timeouts long enough for a heavily loaded machine.
-func localConfig(n *testNode) client.Config {
+func localConfig(n *fakeNode) client.Config {
 	return client.Config{
 		Socket:       n.socket,
 		Engine:       "test",
@@ -88,7 +93,8 @@ func localConfig(n *testNode) client.Config {
 	}
 }
 
-func register(t testing.TB, c *client.Client) paging.NamespaceID {
+// registerNamespace registers testNamespace and returns its ID.
+func registerNamespace(t testing.TB, c *client.Client) paging.NamespaceID {
 	t.Helper()
 	id, err := c.RegisterNamespace(t.Context(), testNamespace())
 	if err != nil {
@@ -97,15 +103,16 @@ func register(t testing.TB, c *client.Client) paging.NamespaceID {
 	return id
 }
 
-// write stores blocks and fails the test if one is not stored.
-func write(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
+// mustWrite stores blocks with their expected contents and fails the test if one is not stored.
+func mustWrite(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
-	if err := tryWrite(t.Context(), c, ns, hashes); err != nil {
+	if err := tryWriteBlocks(t.Context(), c, ns, hashes); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func tryWrite(ctx context.Context, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) error {
+// tryWriteBlocks is like mustWrite but returns an error.
+func tryWriteBlocks(ctx context.Context, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) error {
 	outcomes, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			fillPage(hashes[row], part, dst)
@@ -123,7 +130,8 @@ func tryWrite(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 	return nil
 }
 
-func fetch(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) *client.Lease {
+// mustFetch leases the longest stored prefix of hashes and fails the test on error.
+func mustFetch(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) *client.Lease {
 	t.Helper()
 	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 	if err != nil {
@@ -132,8 +140,9 @@ func fetch(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []pagin
 	return lease
 }
 
-// readAll verifies every page of the usable prefix.
-func readAll(lease *client.Lease, hashes []paging.BlockHash, parts int) error {
+// verifyLease checks the contents of every page of the lease's usable prefix. parts is the number
+// of pages per block.
+func verifyLease(lease *client.Lease, hashes []paging.BlockHash, parts int) error {
 	for row := range lease.Usable {
 		for part := range parts {
 			view, ok := lease.Page(row, part)

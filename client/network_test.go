@@ -21,25 +21,25 @@ import (
 
 // network describes a simulated network between a client and a node.
 type network struct {
-	rtt  time.Duration
-	rate int   // bytes per second from the node; 0 is unlimited
-	late int64 // the number of a call that is delayed by a second, or 0
+	rtt            time.Duration
+	bytesPerSecond int   // from the node to the client; 0 is unlimited
+	delayedCall    int64 // if not 0, the unary call with this ordinal is delayed by a second
 }
 
 // withNetwork runs test in fake time over the given network, with default client timeouts.
-func withNetwork(t *testing.T, d network, test func(*testing.T, *testNode, client.Config)) {
+func withNetwork(t *testing.T, link network, test func(*testing.T, *fakeNode, client.Config)) {
 	synctest.Test(t, func(t *testing.T) {
-		n := newTestNode(t)
+		n := newFakeNode(t)
 		n.namespaces = map[paging.NamespaceID]*paging.Namespace{}
-		n.pages = map[testKey]*testPage{}
+		n.pages = map[pageKey]*storedPage{}
 		var calls atomic.Int64
 		server := grpc.NewServer(
 			grpc.WaitForHandlers(true),
 			grpc.KeepaliveEnforcementPolicy(wire.ServerEnforcement()),
 			grpc.UnaryInterceptor(
 				func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-					time.Sleep(d.rtt)
-					if calls.Add(1) == d.late {
+					time.Sleep(link.rtt)
+					if calls.Add(1) == link.delayedCall {
 						time.Sleep(time.Second)
 					}
 					return handle(ctx, req)
@@ -47,7 +47,7 @@ func withNetwork(t *testing.T, d network, test func(*testing.T, *testNode, clien
 			),
 			grpc.StreamInterceptor(
 				func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
-					time.Sleep(d.rtt)
+					time.Sleep(link.rtt)
 					return handle(srv, stream)
 				},
 			),
@@ -55,9 +55,9 @@ func withNetwork(t *testing.T, d network, test func(*testing.T, *testNode, clien
 		kvtierv1.RegisterPagesServiceServer(server, n)
 		pipes := bufconn.Listen(64 << 10)
 		served := make(chan error)
-		go func() { served <- server.Serve(testListener{slowListener{pipes, d.rate}, n}) }()
+		go func() { served <- server.Serve(freezableListener{slowListener{pipes, link.bytesPerSecond}, n}) }()
 		t.Cleanup(func() {
-			n.frozen.open()
+			n.unfreeze()
 			server.Stop()
 			if err := <-served; err != nil {
 				t.Error(err)
@@ -73,29 +73,30 @@ func withNetwork(t *testing.T, d network, test func(*testing.T, *testNode, clien
 	})
 }
 
+// slowListener limits the write rate of the connections that it accepts, unless the rate is 0.
 type slowListener struct {
 	net.Listener
-	rate int
+	bytesPerSecond int
 }
 
 func (l slowListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
-	if err != nil || l.rate == 0 {
+	if err != nil || l.bytesPerSecond == 0 {
 		return conn, err
 	}
-	return slowConn{conn, l.rate}, nil
+	return slowConn{conn, l.bytesPerSecond}, nil
 }
 
 // slowConn limits the write rate, packet by packet.
 type slowConn struct {
 	net.Conn
-	rate int
+	bytesPerSecond int
 }
 
 func (c slowConn) Write(b []byte) (int, error) {
 	sent := 0
 	for packet := range slices.Chunk(b, 1400) {
-		time.Sleep(time.Duration(len(packet)) * time.Second / time.Duration(c.rate))
+		time.Sleep(time.Duration(len(packet)) * time.Second / time.Duration(c.bytesPerSecond))
 		n, err := c.Conn.Write(packet)
 		sent += n
 		if err != nil {
@@ -107,17 +108,21 @@ func (c slowConn) Write(b []byte) (int, error) {
 
 func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
 	const rtt = 300 * time.Millisecond
-	withNetwork(t, network{rtt: rtt}, func(t *testing.T, n *testNode, cfg client.Config) {
-		c := open(t, cfg)
-		ns := register(t, c)
+	withNetwork(t, network{rtt: rtt}, func(t *testing.T, n *fakeNode, cfg client.Config) {
+		c := openClient(t, cfg)
+		ns := registerNamespace(t, c)
 		hashes := chain(1, 4)
-		write(t, c, ns, hashes)
-		lease := fetch(t, c, ns, hashes)
-		if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil || lease.Usable != 4 {
+		mustWrite(t, c, ns, hashes)
+		lease := mustFetch(t, c, ns, hashes)
+		if err := errors.Join(
+			verifyLease(lease, hashes, testParts),
+			lease.Release(t.Context()),
+		); err != nil ||
+			lease.Usable != 4 {
 			t.Errorf("got %d usable blocks, want 4; error: %v", lease.Usable, err)
 		}
 
-		n.frozen.close()
+		n.freeze()
 		start := time.Now()
 		if _, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("call to a silent node: %v", err)
@@ -129,12 +134,12 @@ func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
 }
 
 func TestNodeHangsDuringPageStreams(t *testing.T) {
-	withNetwork(t, network{}, func(t *testing.T, n *testNode, cfg client.Config) {
-		c := open(t, cfg)
-		ns := register(t, c)
+	withNetwork(t, network{}, func(t *testing.T, n *fakeNode, cfg client.Config) {
+		c := openClient(t, cfg)
+		ns := registerNamespace(t, c)
 		hashes := chain(1, 4)
-		write(t, c, ns, hashes)
-		n.frozen.close()
+		mustWrite(t, c, ns, hashes)
+		n.freeze()
 		start := time.Now()
 		for range 3 {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
@@ -147,7 +152,7 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 			t.Errorf("a silent node delayed fetches for %v", took)
 		}
 
-		n.frozen.open()
+		n.unfreeze()
 		if err := c.Ready(t.Context()); err != nil {
 			t.Fatal(err)
 		}
@@ -162,7 +167,7 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 			}
 		}
 
-		n.frozen.close()
+		n.freeze()
 		start = time.Now()
 		for i, want := range []error{paging.ErrExpired, paging.ErrUnavailable, paging.ErrUnavailable} {
 			if _, err := reservations[i].Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, want) {
@@ -177,10 +182,10 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 }
 
 func TestRoundTripEstimateIgnoresOutlier(t *testing.T) {
-	withNetwork(t, network{late: 2}, func(t *testing.T, n *testNode, cfg client.Config) {
-		c := open(t, cfg)
-		ns := register(t, c)
-		n.frozen.close()
+	withNetwork(t, network{delayedCall: 2}, func(t *testing.T, n *fakeNode, cfg client.Config) {
+		c := openClient(t, cfg)
+		ns := registerNamespace(t, c)
+		n.freeze()
 		start := time.Now()
 		if _, err := c.Lookup(t.Context(), ns, chain(1, 1), paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("call to a silent node: %v", err)
@@ -193,9 +198,9 @@ func TestRoundTripEstimateIgnoresOutlier(t *testing.T) {
 
 // A durable commit may be idle until its deadline, but must not keep the breaker from opening.
 func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
-	withNetwork(t, network{}, func(t *testing.T, n *testNode, cfg client.Config) {
-		c := open(t, cfg)
-		ns := register(t, c)
+	withNetwork(t, network{}, func(t *testing.T, n *fakeNode, cfg client.Config) {
+		c := openClient(t, cfg)
+		ns := registerNamespace(t, c)
 		reservations := make([]*client.Reservation, 3)
 		for i := range reservations {
 			var err error
@@ -205,26 +210,27 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 			}
 		}
 
-		commit := func(a *client.Reservation, durable bool) <-chan error {
+		// commit starts a commit with a 20s deadline and returns a channel for its result.
+		commit := func(reservation *client.Reservation, durable bool) <-chan error {
 			done := make(chan error, 1)
 			go func() {
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 				defer cancel()
-				_, err := a.Commit(ctx, client.CommitOptions{Durable: durable})
+				_, err := reservation.Commit(ctx, client.CommitOptions{Durable: durable})
 				done <- err
 			}()
 			return done
 		}
 
-		n.frozen.close()
+		n.freeze()
 		durable := commit(reservations[0], true)
 		time.Sleep(7 * time.Second)
-		n.frozen.open()
+		n.unfreeze()
 		if err := <-durable; err != nil {
 			t.Errorf("durable commit delayed by less than its deadline: %v", err)
 		}
 
-		n.frozen.close()
+		n.freeze()
 		start := time.Now()
 		durable = commit(reservations[1], true)
 		if err := <-commit(reservations[2], false); !errors.Is(err, paging.ErrExpired) {
@@ -241,17 +247,20 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 }
 
 func TestStalledStreamFailsAtIdleTimeout(t *testing.T) {
-	withNetwork(t, network{}, func(t *testing.T, n *testNode, cfg client.Config) {
+	withNetwork(t, network{}, func(t *testing.T, n *fakeNode, cfg client.Config) {
 		cfg.StallTimeout = time.Minute
-		c := open(t, cfg)
-		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: register(t, c), Hashes: chain(1, 1)})
+		c := openClient(t, cfg)
+		reservation, err := c.Reserve(
+			t.Context(),
+			client.ReserveRequest{Namespace: registerNamespace(t, c), Hashes: chain(1, 1)},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		n.frozen.close()
+		n.freeze()
 		start := time.Now()
-		if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrExpired) {
+		if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrExpired) {
 			t.Errorf("commit to an unresponsive node: %v", err)
 		}
 		if took := time.Since(start); took != 5*time.Second {
@@ -260,18 +269,19 @@ func TestStalledStreamFailsAtIdleTimeout(t *testing.T) {
 	})
 }
 
-// Other responses queue behind the pages for longer than the stall timeout.
+// The breaker stays closed while pages keep arriving, even though other responses queue behind them
+// for longer than the stall timeout.
 func TestSlowTransferDoesNotTripBreaker(t *testing.T) {
-	withNetwork(t, network{rate: 50_000}, func(t *testing.T, _ *testNode, cfg client.Config) {
-		c := open(t, cfg)
-		ns := register(t, c)
+	withNetwork(t, network{bytesPerSecond: 50_000}, func(t *testing.T, _ *fakeNode, cfg client.Config) {
+		c := openClient(t, cfg)
+		ns := registerNamespace(t, c)
 		hashes := chain(1, 10)
-		write(t, c, ns, hashes)
+		mustWrite(t, c, ns, hashes)
 		done := make(chan error)
 		go func() {
 			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 			if err == nil {
-				err = errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()))
+				err = errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
 			}
 			done <- err
 		}()
@@ -291,12 +301,12 @@ func TestSlowTransferDoesNotTripBreaker(t *testing.T) {
 	})
 }
 
-// A node drops unused, empty namespaces after a day, and a remote client has no attachment to keep
-// them.
+// A node drops unused, empty namespaces after a day. A remote client has no attachment that would
+// keep them, so it registers them again periodically.
 func TestNamespacesAreRegisteredAgain(t *testing.T) {
-	withNetwork(t, network{}, func(t *testing.T, n *testNode, cfg client.Config) {
-		c := open(t, cfg)
-		ns := register(t, c)
+	withNetwork(t, network{}, func(t *testing.T, n *fakeNode, cfg client.Config) {
+		c := openClient(t, cfg)
+		ns := registerNamespace(t, c)
 		n.mu.Lock()
 		clear(n.namespaces)
 		n.mu.Unlock()

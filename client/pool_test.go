@@ -24,15 +24,16 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// openPool starts a daemon with an emulated HBM tier and a client that maps its pool.
-func openPool(t *testing.T) (*servertest.Node, *client.Client) {
+// startDaemonWithPoolClient starts a daemon with an emulated HBM tier and a client that maps its pool.
+func startDaemonWithPoolClient(t *testing.T) (*servertest.Node, *client.Client) {
 	t.Helper()
 	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
-	cfg := daemonConfigs(n)[false]
+	cfg := localDaemonConfig(n)
 	cfg.DevicePool = true
-	return n, open(t, cfg)
+	return n, openClient(t, cfg)
 }
 
+// fetchToHBM leases blocks in the HBM tier, promoting them if necessary.
 func fetchToHBM(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) *client.Lease {
 	t.Helper()
 	lease, err := c.Fetch(t.Context(),
@@ -43,13 +44,16 @@ func fetchToHBM(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes []
 	return lease
 }
 
+// A fetch to HBM returns pages that the client can read in its mapping of the device pool.
 func TestPagesOnTheDevice(t *testing.T) {
 	t.Parallel()
 
-	n, c := openPool(t)
-	ns := register(t, c)
+	n, c := startDaemonWithPoolClient(t)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 20)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
+
+	// The first fetch promotes the pages from RAM, and the second finds them in HBM.
 	for _, from := range []client.Tier{client.TierRAM, client.TierHBM} {
 		lease := fetchToHBM(t, c, ns, hashes)
 		if lease.Usable != 20 || lease.Tiers[0] != from || lease.Tiers[19] != from {
@@ -67,13 +71,14 @@ func TestPagesOnTheDevice(t *testing.T) {
 				t.Fatalf("no slot of row %d", row)
 			}
 			offset := pool.Offset(slot)
-			if err := checkPage(hash, 1, pool.Memory[offset:offset+int64(slot.Bytes)]); err != nil ||
-				offset%pool.UnitBytes != 0 {
+			page := pool.Memory[offset : offset+int64(slot.Bytes)]
+			aligned := offset%pool.UnitBytes == 0
+			if err := checkPage(hash, 1, page); err != nil || !aligned {
 				t.Errorf("row %d at %d of the pool: %v", row, offset, err)
 			}
 		}
 
-		if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil {
+		if err := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context())); err != nil {
 			t.Error(err)
 		}
 	}
@@ -83,21 +88,23 @@ func TestPagesOnTheDevice(t *testing.T) {
 			m.Hierarchy.DeviceHitBlocks, m.Hierarchy.PromotedPages, m.HBM.Pages)
 	}
 
-	plain := open(t, daemonConfigs(n)[false])
-	_, err := plain.Fetch(t.Context(),
-		client.FetchRequest{Namespace: register(t, plain), Hashes: hashes, Wanted: client.TierHBM})
+	// A client that did not set DevicePool can use neither HBM nor the pool.
+	withoutPool := openClient(t, localDaemonConfig(n))
+	_, err := withoutPool.Fetch(t.Context(),
+		client.FetchRequest{Namespace: registerNamespace(t, withoutPool), Hashes: hashes, Wanted: client.TierHBM})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("HBM fetch without DevicePool: %v", err)
 	}
 
-	if _, err := plain.Pool(); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := withoutPool.Pool(); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("a client without the pool: %v", err)
 	}
 }
 
 // kvLayout is the page layout for the attention tests.
-var kvLayout = gpu.NHD(gpu.BF16, 16, 2, 64)
+var kvLayout = gpu.NHD(gpu.BF16, 16 /* tokens */, 2 /* KV heads */, 64 /* head dimension */)
 
+// kvNamespace returns a namespace with a single part whose pages have kvLayout.
 func kvNamespace() paging.Namespace {
 	ns := testNamespace()
 	ns.Layout.BlockTokens = uint32(kvLayout.Tokens)
@@ -105,6 +112,7 @@ func kvNamespace() paging.Namespace {
 	return ns
 }
 
+// fillKV fills page with normally distributed BF16 values.
 func fillKV(r *rand.Rand, page []byte) {
 	for i := 0; i < len(page); i += 2 {
 		gpu.BF16.Store(page[i:], float32(r.NormFloat64()))
@@ -119,32 +127,32 @@ func writeKV(t *testing.T, c *client.Client, hashes []paging.BlockHash) (pages [
 		t.Fatal(err)
 	}
 
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes})
+	reservation, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes})
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	r := rand.New(rand.NewPCG(1, 2))
-	for row := range a.Rows() {
-		fillKV(r, a.Page(row, 0))
-		pages = append(pages, a.Page(row, 0)...)
+	for row := range reservation.Rows() {
+		fillKV(r, reservation.Page(row, 0))
+		pages = append(pages, reservation.Page(row, 0)...)
 	}
 
-	if _, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil {
+	if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); err != nil {
 		t.Fatal(err)
 	}
 	return pages
 }
 
-// attend runs attention in place over fetched pages and one freshly written device staging page,
+// checkAttentionInPlace runs attention in place over fetched pages and one freshly written device staging page,
 // using a single block table. deviceAddr maps a slot to its device address, and scratch is 64 KiB of
 // registered memory.
-func attend(
+func checkAttentionInPlace(
 	t *testing.T,
 	c *client.Client,
 	hashes []paging.BlockHash,
 	pages []byte,
-	s gpu.Stream,
+	stream gpu.Stream,
 	scratch gpu.Mem,
 	deviceAddr func(paging.Slot, gpu.Access) gpu.Addr,
 ) {
@@ -171,8 +179,9 @@ func attend(
 		t.Errorf("device staging page at %d overlaps the extents", offset)
 	}
 
+	// Describe the kernel launch. The pool's base address is derived from the staging slot.
 	base := deviceAddr(stagingSlot, gpu.ReadWrite) - gpu.Addr(pool.Offset(stagingSlot))
-	a := gpu.Attention{
+	attention := gpu.Attention{
 		Layout:   kvLayout,
 		QHeads:   8,
 		QType:    gpu.FP32,
@@ -184,35 +193,40 @@ func attend(
 		Pages:    int((int64(pool.MaxExtents)*pool.ExtentBytes + pool.DeviceStagingBytes) / pool.UnitBytes),
 	}
 
-	a.PageBytes = kvLayout.PageStride
-	a.PageStride = pool.UnitBytes
-	want := a
-	want.Layout = kvLayout
-	want.Pages = len(hashes) + 1
-	for row := range want.Pages {
+	attention.PageBytes = kvLayout.PageStride
+	attention.PageStride = pool.UnitBytes
+
+	// The reference computation sees the same pages stored contiguously, so its block table is 0,
+	// 1, 2 and so on.
+	reference := attention
+	reference.Layout = kvLayout
+	reference.Pages = len(hashes) + 1
+	for row := range reference.Pages {
 		slot := stagingSlot
 		if row < len(hashes) {
 			slot, _ = lease.Slot(row, 0)
 			deviceAddr(slot, gpu.ReadOnly)
 		}
-		a.Table = append(a.Table, int32(pool.Offset(slot)/pool.UnitBytes))
-		want.Table = append(want.Table, int32(row))
+		attention.Table = append(attention.Table, int32(pool.Offset(slot)/pool.UnitBytes))
+		reference.Table = append(reference.Table, int32(row))
 	}
 
+	// scratch holds the new page at offset 0, the query at 32 KiB and the output at 48 KiB.
 	r := rand.New(rand.NewPCG(3, 4))
 	page := scratch.Bytes()[:kvLayout.PageStride]
-	q := scratch.Bytes()[32<<10:][:a.QBytes()]
-	out := scratch.Bytes()[48<<10:][:a.OutBytes()]
+	q := scratch.Bytes()[32<<10:][:attention.QBytes()]
+	out := scratch.Bytes()[48<<10:][:attention.OutBytes()]
 	fillKV(r, page)
 	for i := 0; i < len(q); i += 4 {
 		gpu.FP32.Store(q[i:], float32(r.NormFloat64()))
 	}
 
-	write := []gpu.Copy{{Dst: base + gpu.Addr(pool.Offset(stagingSlot)), Src: scratch.Addr(), Bytes: int64(len(page))}}
-	if err := errors.Join(s.Copy(write), s.Launch(&a), gpu.Sync(t.Context(), s)); err != nil {
+	// Copy the new page into device staging, run the kernel, and compare it with the reference.
+	upload := []gpu.Copy{{Dst: base + gpu.Addr(pool.Offset(stagingSlot)), Src: scratch.Addr(), Bytes: int64(len(page))}}
+	if err := errors.Join(stream.Copy(upload), stream.Launch(&attention), gpu.Sync(t.Context(), stream)); err != nil {
 		t.Fatal(err)
 	}
-	if rel := gpu.RelativeError(out, want.Reference(q, slices.Concat(pages, page))); !(rel < 3e-6) {
+	if rel := gpu.RelativeError(out, reference.Reference(q, slices.Concat(pages, page))); !(rel < 3e-6) {
 		t.Errorf("relative error %.2g, want less than 3e-6", rel)
 	}
 	if err := errors.Join(reservation.Abort(t.Context()), lease.Release(t.Context())); err != nil {
@@ -224,15 +238,15 @@ func attend(
 func TestAttentionInPlace(t *testing.T) {
 	t.Parallel()
 
-	n, writer := openPool(t)
+	n, writer := startDaemonWithPoolClient(t)
 	hashes := chain(3, 6)
 	pages := writeKV(t, writer, hashes)
-	d, err := host.Open(host.Config{MemoryBytes: 1 << 20})
+	device, err := host.Open(host.Config{MemoryBytes: 1 << 20})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	s, err := d.NewStream()
+	s, err := device.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -242,34 +256,34 @@ func TestAttentionInPlace(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	scratch, err := d.Register(memory.Bytes())
+	scratch, err := device.Register(memory.Bytes())
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	for range 2 {
-		cfg := daemonConfigs(n)[false]
+		cfg := localDaemonConfig(n)
 		cfg.DevicePool = true
 		cfg.DeviceStagingBytes = 1 << 20
-		c := open(t, cfg)
+		c := openClient(t, cfg)
 		pool, err := c.Pool()
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		mapped, err := d.Register(pool.Memory)
+		mapped, err := device.Register(pool.Memory)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		attend(t, c, hashes, pages, s, scratch,
+		checkAttentionInPlace(t, c, hashes, pages, s, scratch,
 			func(s paging.Slot, _ gpu.Access) gpu.Addr { return mapped.Addr() + gpu.Addr(pool.Offset(s)) })
 		if err := mapped.Free(); err != nil {
 			t.Error(err)
 		}
 	}
 
-	if err := errors.Join(scratch.Free(), s.Close(), d.Close(), memory.Close()); err != nil {
+	if err := errors.Join(scratch.Free(), s.Close(), device.Close(), memory.Close()); err != nil {
 		t.Error(err)
 	}
 }
@@ -278,10 +292,10 @@ func TestAttentionInPlace(t *testing.T) {
 func TestPoolOutlivesItsDaemon(t *testing.T) {
 	t.Parallel()
 
-	n, c := openPool(t)
-	ns := register(t, c)
+	n, c := startDaemonWithPoolClient(t)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	lease := fetchToHBM(t, c, ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
@@ -297,9 +311,9 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 
 	restarted := servertest.Start(t, n.Config, servertest.Drivers())
 	testutil.Eventually(t, "attached again", func() bool { return c.Ready(t.Context()) == nil })
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	next := fetchToHBM(t, c, ns, hashes)
-	err := errors.Join(readAll(next, hashes, 2), checkPage(hashes[0], 0, view.Bytes()), view.Close(),
+	err := errors.Join(verifyLease(next, hashes, testParts), checkPage(hashes[0], 0, view.Bytes()), view.Close(),
 		next.Release(t.Context()))
 	if err != nil {
 		t.Error(err)
@@ -312,10 +326,10 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 func TestSlotWhileTheLeaseEnds(t *testing.T) {
 	t.Parallel()
 
-	_, c := openPool(t)
-	ns := register(t, c)
+	_, c := startDaemonWithPoolClient(t)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	for range 20 {
 		lease := fetchToHBM(t, c, ns, hashes)
 		if _, ok := lease.Slot(3, 1); !ok {
@@ -334,16 +348,16 @@ func TestSlotWhileTheLeaseEnds(t *testing.T) {
 	}
 }
 
-// Pages that are written on the device are committed there.
+// Pages written to device staging are committed to both HBM and RAM without a promotion.
 func TestWriteOnTheDevice(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
-	cfg := daemonConfigs(n)[false]
+	cfg := localDaemonConfig(n)
 	cfg.DevicePool = true
 	cfg.DeviceStagingBytes = 1 << 20
-	c := open(t, cfg)
-	ns := register(t, c)
+	c := openClient(t, cfg)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 8)
 	reservation, err := c.Reserve(t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: hashes, Tier: client.TierHBM})
@@ -356,6 +370,7 @@ func TestWriteOnTheDevice(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Reserved pages lie inside the pool mapping.
 	for row := range reservation.Rows() {
 		for part := range 2 {
 			page := reservation.Page(row, part)
@@ -372,14 +387,19 @@ func TestWriteOnTheDevice(t *testing.T) {
 		t.Fatalf("Commit = %v, %v; want all committed", outcomes, err)
 	}
 
+	// After the commit, both tiers serve the pages.
 	lease := fetchToHBM(t, c, ns, hashes)
 	if lease.Tiers[0] != client.TierHBM || lease.Usable != 8 {
 		t.Errorf("%d blocks from %v after a commit on the device", lease.Usable, lease.Tiers)
 	}
 
-	ramLease := fetch(t, c, ns, hashes)
-	err = errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()), readAll(ramLease, hashes, 2),
-		ramLease.Release(t.Context()))
+	ramLease := mustFetch(t, c, ns, hashes)
+	err = errors.Join(
+		verifyLease(lease, hashes, testParts),
+		lease.Release(t.Context()),
+		verifyLease(ramLease, hashes, testParts),
+		ramLease.Release(t.Context()),
+	)
 	if err != nil {
 		t.Error(err)
 	}
@@ -388,33 +408,38 @@ func TestWriteOnTheDevice(t *testing.T) {
 		t.Errorf("got %d promoted pages and %d gather errors, want none",
 			m.Hierarchy.PromotedPages, m.Hierarchy.GatherErrors)
 	}
+
+	// Demotion removes the HBM copies.
 	out, err := c.Demote(t.Context(), ns, hashes, client.TierHBM)
 	if err != nil || out[0] != client.ItemAccepted || n.Metrics().Hierarchy.DeviceBlocks != 0 {
 		t.Errorf("demote from the device: %v, %v, %d blocks stay", out, err, n.Metrics().Hierarchy.DeviceBlocks)
 	}
 
-	_, err = open(t, daemonConfigs(n)[false]).Reserve(t.Context(),
+	// A client without device staging cannot reserve in HBM.
+	_, err = openClient(t, localDaemonConfig(n)).Reserve(t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: chain(2, 1), Tier: client.TierHBM})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("without device staging: %v", err)
 	}
 }
 
-// startWithDevice starts a node whose HBM tier is device, a wrapper around the real tier, which it
-// stores in inner. It also returns a client config with the device pool enabled.
-func startWithDevice(t *testing.T, inner *attach.HBM, device attach.HBM) (*servertest.Node, client.Config) {
+// startWithWrappedHBM starts a node that uses wrapper as its HBM tier, and stores the real tier in
+// *inner for wrapper to delegate to. It also returns a client config with the device pool enabled.
+func startWithWrappedHBM(t *testing.T, inner *attach.HBM, wrapper attach.HBM) (*servertest.Node, client.Config) {
 	t.Helper()
 	conf := servertest.Config(t)
 	drivers := servertest.Drivers()
 	conf.HBMBytes = 32 << 20
 	openHBM := drivers.HBM
-	drivers.HBM = func(ctx context.Context, cfg config.Config, name config.Device, log *slog.Logger, added func(string)) (_ attach.HBM, err error) {
+	drivers.HBM = func(
+		ctx context.Context, cfg config.Config, name config.Device, log *slog.Logger, added func(string),
+	) (_ attach.HBM, err error) {
 		*inner, err = openHBM(ctx, cfg, name, log, added)
-		return device, err
+		return wrapper, err
 	}
 
 	n := servertest.Start(t, conf, drivers)
-	clientCfg := daemonConfigs(n)[false]
+	clientCfg := localDaemonConfig(n)
 	clientCfg.DevicePool = true
 	return n, clientCfg
 }
@@ -449,17 +474,16 @@ func (r *recordingHBM) Gather(pages []tier.Page, from [][]tier.Span, refs []tier
 	r.HBM.Gather(pages, from, refs, host, errs)
 }
 
-// The region keeps K and V in separate planes, and the engine chooses the source and destination
-// blocks.
+// WriteBlocks reads the right region block for each row when it splits a request into batches.
 func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
 	t.Parallel()
 
 	device := new(recordingHBM)
-	_, clientCfg := startWithDevice(t, &device.HBM, device)
-	c := open(t, clientCfg)
-	ns := register(t, c)
+	_, clientCfg := startWithWrappedHBM(t, &device.HBM, device)
+	c := openClient(t, clientCfg)
+	ns := registerNamespace(t, c)
 
-	const page0, blockBytes = 16 << 10, 20 << 10
+	const kvPageBytes, blockBytes = 16 << 10, 20 << 10
 	mem, file := engineMemory(t, 2*blockBytes)
 	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
 		Namespace: ns,
@@ -468,7 +492,7 @@ func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
 		Blocks:    2,
 		Parts: []client.RegionPart{
 			{Part: 0, BlockStride: blockBytes},
-			{Part: 1, Offset: page0, BlockStride: blockBytes},
+			{Part: 1, Offset: kvPageBytes, BlockStride: blockBytes},
 		},
 	})
 	if err != nil {
@@ -478,8 +502,8 @@ func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
 	hashes := chain(1, 2)
 	for i, hash := range hashes {
 		block := mem.Bytes()[i*blockBytes:][:blockBytes]
-		fillPage(hash, 0, block[:page0])
-		fillPage(hash, 1, block[page0:])
+		fillPage(hash, 0, block[:kvPageBytes])
+		fillPage(hash, 1, block[kvPageBytes:])
 	}
 
 	// Repeating the first block pushes the second one into a later batch.
@@ -498,29 +522,31 @@ func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	lease := fetch(t, c, ns, hashes)
-	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil {
+	lease := mustFetch(t, c, ns, hashes)
+	if err := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 }
 
+// The node copies pages out of and into a region of engine memory. The region keeps K and V in
+// separate planes, and the engine chooses the source and destination blocks.
 func TestRegion(t *testing.T) {
 	t.Parallel()
 
 	device := new(recordingHBM)
-	n, clientCfg := startWithDevice(t, &device.HBM, device)
-	c := open(t, clientCfg)
-	ns := register(t, c)
-	const blocks, page0, page1 = 16, 16 << 10, 4096
-	mem, file := engineMemory(t, blocks*(page0+page1))
+	n, clientCfg := startWithWrappedHBM(t, &device.HBM, device)
+	c := openClient(t, clientCfg)
+	ns := registerNamespace(t, c)
+	const blocks, kvPageBytes, indexPageBytes = 16, 16 << 10, 4096
+	mem, file := engineMemory(t, blocks*(kvPageBytes+indexPageBytes))
 	request := client.RegionRequest{
 		Namespace: ns,
 		File:      file,
 		Bytes:     mem.Size(),
 		Blocks:    blocks,
 		Parts: []client.RegionPart{
-			{Part: 0, BlockStride: page0 / 2, Pieces: 2, PieceStride: blocks * page0 / 2},
-			{Part: 1, Offset: blocks * page0, BlockStride: page1},
+			{Part: 0, BlockStride: kvPageBytes / 2, Pieces: 2, PieceStride: blocks * kvPageBytes / 2},
+			{Part: 1, Offset: blocks * kvPageBytes, BlockStride: indexPageBytes},
 		},
 	}
 
@@ -529,18 +555,21 @@ func TestRegion(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	pieces := func(block, part int) [][]byte { // the pieces of a page
+	// pieces returns the slices of the region that make up a page: K and V for part 0, and a single
+	// slice for part 1.
+	pieces := func(block, part int) [][]byte {
 		if part == 1 {
-			return [][]byte{mem.Bytes()[blocks*page0+block*page1:][:page1]}
+			return [][]byte{mem.Bytes()[blocks*kvPageBytes+block*indexPageBytes:][:indexPageBytes]}
 		}
-		k := mem.Bytes()[block*page0/2:][:page0/2]
-		return [][]byte{k, mem.Bytes()[blocks*page0/2+block*page0/2:][:page0/2]}
+		k := mem.Bytes()[block*kvPageBytes/2:][:kvPageBytes/2]
+		return [][]byte{k, mem.Bytes()[blocks*kvPageBytes/2+block*kvPageBytes/2:][:kvPageBytes/2]}
 	}
 
+	// Fill six scattered blocks of the region and commit them.
 	hashes := chain(1, 6)
 	srcBlocks := []int{3, 0, 15, 7, 8, 1}
 	for i, hash := range hashes {
-		for part, size := range []int{page0, page1} {
+		for part, size := range []int{kvPageBytes, indexPageBytes} {
 			page := make([]byte, size)
 			fillPage(hash, part, page)
 			for _, piece := range pieces(srcBlocks[i], part) {
@@ -558,17 +587,19 @@ func TestRegion(t *testing.T) {
 		t.Errorf("drop with an open reservation: %v", err)
 	}
 
-	if out, err := reservation.Commit(t.Context(), client.CommitOptions{}); err != nil ||
-		out[5] != client.OutcomeCommitted {
+	out, err := reservation.Commit(t.Context(), client.CommitOptions{})
+	if err != nil || out[5] != client.OutcomeCommitted {
 		t.Fatalf("Commit = %v, %v; want all committed", out, err)
 	}
 
+	// The node has its own copy, so clearing the region does not affect a fetch.
 	clear(mem.Bytes())
-	lease := fetch(t, c, ns, hashes)
-	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil {
+	lease := mustFetch(t, c, ns, hashes)
+	if err := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 
+	// Fetch seven blocks, of which six are stored, into other blocks of the region.
 	dstBlocks := []int{4, 5, 6, 9, 10, 11, 12}
 	got, err := c.FetchInto(
 		t.Context(),
@@ -598,7 +629,7 @@ func TestRegion(t *testing.T) {
 	}
 
 	clear(mem.Bytes())
-	device.Bytes(device.gathered[2*2], page0)[100] ^= 1 // part 0 of the third block
+	device.Bytes(device.gathered[2*testParts], kvPageBytes)[100] ^= 1 // part 0 of the third block
 	got, err = c.FetchInto(
 		t.Context(),
 		client.FetchIntoRequest{
@@ -609,9 +640,8 @@ func TestRegion(t *testing.T) {
 			Timeout:   20 * time.Second,
 		},
 	)
-	if err != nil ||
-		got.Usable != 6 || got.Tiers[1] != client.TierHBM || got.Tiers[2] != client.TierRAM ||
-		len(got.Misses) != 0 {
+	allServed := err == nil && got.Usable == 6 && len(got.Misses) == 0
+	if !allServed || got.Tiers[1] != client.TierHBM || got.Tiers[2] != client.TierRAM {
 		t.Fatalf("FetchInto = %+v, %v; want 6 blocks, the third from RAM", got, err)
 	}
 
@@ -634,10 +664,12 @@ func TestRegion(t *testing.T) {
 			r.Parts = []client.RegionPart{{Part: 1, BlockStride: 1 << 40}}
 		},
 		"blocks overlap": func(r *client.RegionRequest) {
-			r.Parts = []client.RegionPart{{Part: 1, BlockStride: page1 - 16}}
+			r.Parts = []client.RegionPart{{Part: 1, BlockStride: indexPageBytes - 16}}
 		},
 		"pieces overlap": func(r *client.RegionRequest) {
-			r.Parts = []client.RegionPart{{Part: 0, BlockStride: page0 / 2, Pieces: 2, PieceStride: page0 / 2}}
+			r.Parts = []client.RegionPart{
+				{Part: 0, BlockStride: kvPageBytes / 2, Pieces: 2, PieceStride: kvPageBytes / 2},
+			}
 		},
 		"uneven pieces": func(r *client.RegionRequest) { r.Parts = []client.RegionPart{{Part: 0, Pieces: 3}} },
 		"no such part":  func(r *client.RegionRequest) { r.Parts = []client.RegionPart{{Part: 2}} },
@@ -650,6 +682,7 @@ func TestRegion(t *testing.T) {
 		}
 	}
 
+	// Destination blocks must be in range and distinct.
 	_, err = c.FetchInto(t.Context(),
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{16}})
 	if !errors.Is(err, paging.ErrInvalid) {
@@ -662,6 +695,7 @@ func TestRegion(t *testing.T) {
 		t.Errorf("duplicate destination block: got %v, want ErrInvalid", err)
 	}
 
+	// Drop is idempotent, and a dropped region cannot be used.
 	if err := errors.Join(region.Drop(t.Context()), region.Drop(t.Context())); err != nil {
 		t.Error(err)
 	}
@@ -679,7 +713,7 @@ func TestCloseFreesDeviceMemory(t *testing.T) {
 	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
 	testutil.Eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
 	before := n.Metrics().HBM.HeldBytes
-	cfg := daemonConfigs(n)[false]
+	cfg := localDaemonConfig(n)
 	cfg.DevicePool = true
 	cfg.DeviceStagingBytes = 1 << 20
 	c, err := client.Open(t.Context(), cfg)
@@ -687,12 +721,15 @@ func TestCloseFreesDeviceMemory(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	ns := register(t, c)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	lease := fetchToHBM(t, c, ns, hashes)
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2, 4), Tier: client.TierHBM})
-	if err != nil || a.Rows() != 4 || lease.Usable != 4 {
+	reservation, err := c.Reserve(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: chain(2, 4), Tier: client.TierHBM},
+	)
+	if err != nil || reservation.Rows() != 4 || lease.Usable != 4 {
 		t.Fatalf("want 4 reserved rows and 4 leased blocks; Reserve error: %v", err)
 	}
 
@@ -705,6 +742,8 @@ func TestCloseFreesDeviceMemory(t *testing.T) {
 		m := n.Metrics()
 		return m.Leases == 0 && m.Reservations == 0 && m.HBM.HeldBytes == before && m.Attachments == 0
 	})
-	other := open(t, daemonConfigs(n)[false])
-	write(t, other, register(t, other), chain(2, 4))
+
+	// Another client can write the blocks that the closed client had reserved.
+	other := openClient(t, localDaemonConfig(n))
+	mustWrite(t, other, registerNamespace(t, other), chain(2, 4))
 }

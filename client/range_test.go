@@ -26,22 +26,22 @@ func openSession(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes [
 func TestStreamedRangeSendsNoHashes(t *testing.T) {
 	t.Parallel()
 
-	n := newTestNode(t)
-	sessions := withSessions(n)
+	n := newFakeNode(t)
+	sessions := addSessionsService(n)
 	n.start(t)
-	local := open(t, clientConfigs(n)[false])
-	remote := open(t, clientConfigs(n)[true])
-	ns := register(t, local)
-	register(t, remote)
+	local := openClient(t, localConfig(n))
+	remote := openClient(t, remoteConfig(n))
+	ns := registerNamespace(t, local)
+	registerNamespace(t, remote)
 	hashes := chain(1, 30)
-	write(t, local, ns, hashes)
+	mustWrite(t, local, ns, hashes)
 	openSession(t, local, ns, hashes)
 	lease, err := remote.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s", From: 10, To: 25})
 	if err != nil || lease.Usable != 15 {
 		t.Fatalf("Fetch = %+v, %v; want 15 blocks", lease, err)
 	}
 
-	if err := errors.Join(readAll(lease, hashes[10:25], 2), lease.Release(t.Context())); err != nil {
+	if err := errors.Join(verifyLease(lease, hashes[10:25], testParts), lease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 	if sessions.ranges != 1 {
@@ -61,15 +61,15 @@ func TestStreamedRanges(t *testing.T) {
 		cfg.Dir = t.TempDir()
 	})
 
-	local := open(t, daemonConfigs(n)[false])
-	small := daemonConfigs(n)[true]
+	local := openClient(t, localDaemonConfig(n))
+	small := remoteDaemonConfig(n)
 	const blockBytes = 16<<10 + 4096
 	small.PrivateBytes = 8 * blockBytes
-	remote := open(t, small)
-	ns := register(t, local)
-	register(t, remote)
+	remote := openClient(t, small)
+	ns := registerNamespace(t, local)
+	registerNamespace(t, remote)
 	hashes := chain(1, 40)
-	write(t, local, ns, hashes[:35])
+	mustWrite(t, local, ns, hashes[:35])
 	openSession(t, local, ns, hashes)
 	for _, x := range []struct {
 		from, to          uint64
@@ -98,7 +98,7 @@ func TestStreamedRanges(t *testing.T) {
 		if lease.Usable != x.usable || miss.Count != x.missed || miss.Block != x.firstMiss {
 			t.Errorf("blocks %d to %d: %d usable, %v", x.from, x.to, lease.Usable, lease.Misses)
 		}
-		if err := errors.Join(readAll(lease, hashes[x.from:], 2), lease.Release(t.Context())); err != nil {
+		if err := errors.Join(verifyLease(lease, hashes[x.from:], 2), lease.Release(t.Context())); err != nil {
 			t.Error(err)
 		}
 	}
@@ -134,12 +134,12 @@ func TestFetchIntoByRange(t *testing.T) {
 		cfg.Dir = t.TempDir()
 	})
 
-	clientCfg := daemonConfigs(n)[false]
+	clientCfg := localDaemonConfig(n)
 	clientCfg.DevicePool = true
-	c := open(t, clientCfg)
-	ns := register(t, c)
+	c := openClient(t, clientCfg)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 12)
-	write(t, c, ns, hashes[:10])
+	mustWrite(t, c, ns, hashes[:10])
 	openSession(t, c, ns, hashes)
 
 	const blocks, page0, page1 = 16, 16 << 10, 4096

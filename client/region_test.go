@@ -20,8 +20,8 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 	t.Parallel()
 
 	device := new(recordingHBM)
-	_, cfg := startWithDevice(t, &device.HBM, device)
-	c := open(t, cfg)
+	_, cfg := startWithWrappedHBM(t, &device.HBM, device)
+	c := openClient(t, cfg)
 	const blocks, page0, page1, blocksPerPage = 8, 16 << 10, 4096, 4
 	layout := testNamespace()
 	layout.Layout.Parts[1].BlocksPerPage = blocksPerPage
@@ -73,9 +73,9 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 	}
 	defer adminClient.Close()
 
-	plain, number := register(t, c), 100
+	plain, number := registerNamespace(t, c), 100
 	testutil.Eventually(t, "the blocks are on the device only", func() bool {
-		write(t, c, plain, chain(number, 200))
+		mustWrite(t, c, plain, chain(number, 200))
 		number++
 		return !slices.ContainsFunc(hashes, func(hash paging.BlockHash) bool {
 			b, _, err := adminClient.Block(t.Context(), hash.String(), false)
@@ -135,12 +135,12 @@ func TestFetchIntoStopsBeforeCorruptPage(t *testing.T) {
 	t.Parallel()
 
 	device := &corruptingHBM{page: 3}
-	_, cfg := startWithDevice(t, &device.HBM, device)
-	c := open(t, cfg)
-	ns := register(t, c)
+	_, cfg := startWithWrappedHBM(t, &device.HBM, device)
+	c := openClient(t, cfg)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 6)
-	write(t, c, ns, hashes)
-	mem, file := engineMemory(t, int64(len(hashes))*part0)
+	mustWrite(t, c, ns, hashes)
+	mem, file := engineMemory(t, int64(len(hashes))*kvPageBytes)
 	region, err := c.RegisterRegion(
 		t.Context(),
 		client.RegionRequest{
@@ -148,7 +148,7 @@ func TestFetchIntoStopsBeforeCorruptPage(t *testing.T) {
 			File:      file,
 			Bytes:     mem.Size(),
 			Blocks:    len(hashes),
-			Parts:     []client.RegionPart{{BlockStride: part0}},
+			Parts:     []client.RegionPart{{BlockStride: kvPageBytes}},
 		},
 	)
 	if err != nil {

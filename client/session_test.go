@@ -20,37 +20,39 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// testSessions is a fake SessionsService. Its state survives restarts of the node.
-type testSessions struct {
+// fakeSessions is a fake SessionsService. Its state survives restarts of the node.
+type fakeSessions struct {
 	kvtierv1.UnimplementedSessionsServiceServer
-	node *testNode
+	node *fakeNode
 
-	mu       sync.Mutex
-	byName   map[string]*testSession
-	refuse   error         // returned for appends
-	changed  chan struct{} // closed and replaced at each change
-	opens    int
-	appends  int
-	watches  int
-	ranges   int               // page streams that used a session range
-	attached map[string][]byte // the attachment that last opened each session
+	mu        sync.Mutex
+	byName    map[string]*fakeSession
+	appendErr error             // if set, AppendSession fails with this error
+	changed   chan struct{}     // closed and replaced at each change
+	opens     int               // number of OpenSession calls
+	appends   int               // number of AppendSession calls
+	watches   int               // number of WatchSessions calls
+	ranges    int               // page streams that used a session range
+	attached  map[string][]byte // the attachment that last opened each session
 }
 
-type testSession struct {
-	hashes []byte
-	event  *kvtierv1.SessionEvent
+// fakeSession is the service's record of one session.
+type fakeSession struct {
+	hashes []byte                 // the appended block hashes, 32 bytes each
+	event  *kvtierv1.SessionEvent // the current state, as watchers receive it
 }
 
+// The IDs of the nodes that can own a session.
 var (
-	testOwner  = bytes.Repeat([]byte{1}, 16)
-	otherOwner = bytes.Repeat([]byte{2}, 16)
+	thisNodeID  = bytes.Repeat([]byte{1}, 16)
+	otherNodeID = bytes.Repeat([]byte{2}, 16)
 )
 
-// withSessions adds a SessionsService to a node that has not started yet.
-func withSessions(n *testNode) *testSessions {
-	s := &testSessions{
+// addSessionsService adds a SessionsService to a node that has not started yet.
+func addSessionsService(n *fakeNode) *fakeSessions {
+	s := &fakeSessions{
 		node:     n,
-		byName:   map[string]*testSession{},
+		byName:   map[string]*fakeSession{},
 		attached: map[string][]byte{},
 		changed:  make(chan struct{}),
 	}
@@ -58,30 +60,32 @@ func withSessions(n *testNode) *testSessions {
 	return s
 }
 
-// rangeOf resolves a session range to hashes and counts the call.
-func (s *testSessions) rangeOf(r *kvtierv1.SessionRange) []paging.BlockHash {
+// resolveRange resolves a session range to hashes and counts the call.
+func (s *fakeSessions) resolveRange(r *kvtierv1.SessionRange) []paging.BlockHash {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.ranges++
-	x := s.byName[r.GetSession()]
-	if x == nil {
+	session := s.byName[r.GetSession()]
+	if session == nil {
 		return nil
 	}
-	return unpack(x.hashes)[r.GetFromBlock():r.GetToBlock()]
+	return splitHashes(session.hashes)[r.GetFromBlock():r.GetToBlock()]
 }
 
-func (s *testSessions) find(name string) (*testSession, error) {
-	x := s.byName[name]
+// findOwnedLocked returns the named session. It fails with ErrNotFound if there is none, and with
+// ErrMoved if another node owns it.
+func (s *fakeSessions) findOwnedLocked(name string) (*fakeSession, error) {
+	session := s.byName[name]
 	switch {
-	case x == nil:
+	case session == nil:
 		return nil, kvstatus.Status(fmt.Errorf("session: %w", paging.ErrNotFound))
-	case !bytes.Equal(x.event.GetOwner(), testOwner):
+	case !bytes.Equal(session.event.GetOwner(), thisNodeID):
 		return nil, kvstatus.Status(fmt.Errorf("session: %w", paging.ErrMoved))
 	}
-	return x, nil
+	return session, nil
 }
 
-func (s *testSessions) OpenSession(
+func (s *fakeSessions) OpenSession(
 	_ context.Context,
 	r *kvtierv1.OpenSessionRequest,
 ) (*kvtierv1.OpenSessionResponse, error) {
@@ -90,16 +94,16 @@ func (s *testSessions) OpenSession(
 
 	s.opens++
 	if s.byName[r.GetSession()] == nil {
-		s.byName[r.GetSession()] = &testSession{event: &kvtierv1.SessionEvent{
+		s.byName[r.GetSession()] = &fakeSession{event: &kvtierv1.SessionEvent{
 			Session: r.GetSession(),
 			Tenant:  testTenant,
 			State:   kvtierv1.SessionState_SESSION_STATE_ACTIVE,
-			Owner:   testOwner,
+			Owner:   thisNodeID,
 			Epoch:   1,
 		}}
 	}
 
-	x, err := s.find(r.GetSession())
+	session, err := s.findOwnedLocked(r.GetSession())
 	if err != nil {
 		return nil, err
 	}
@@ -107,27 +111,27 @@ func (s *testSessions) OpenSession(
 	s.attached[r.GetSession()] = r.GetAttachment()
 	return &kvtierv1.OpenSessionResponse{Session: &kvtierv1.SessionInfo{
 		Session: r.GetSession(),
-		Owner:   x.event.GetOwner(),
-		Epoch:   x.event.GetEpoch(),
-		State:   x.event.GetState(),
-		Blocks:  uint64(len(x.hashes) / 32),
+		Owner:   session.event.GetOwner(),
+		Epoch:   session.event.GetEpoch(),
+		State:   session.event.GetState(),
+		Blocks:  uint64(len(session.hashes) / 32),
 	}}, nil
 }
 
-func (s *testSessions) GetSession(
+func (s *fakeSessions) GetSession(
 	_ context.Context,
 	r *kvtierv1.GetSessionRequest,
 ) (*kvtierv1.GetSessionResponse, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	_, err := s.find(r.GetSession())
+	_, err := s.findOwnedLocked(r.GetSession())
 	if errors.Is(kvstatus.Err(err), paging.ErrMoved) {
 		err = nil
 	}
 	return &kvtierv1.GetSessionResponse{}, err
 }
 
-func (s *testSessions) AppendSession(
+func (s *fakeSessions) AppendSession(
 	_ context.Context,
 	r *kvtierv1.AppendSessionRequest,
 ) (*kvtierv1.AppendSessionResponse, error) {
@@ -135,27 +139,29 @@ func (s *testSessions) AppendSession(
 	defer s.mu.Unlock()
 
 	s.appends++
-	if s.refuse != nil {
-		return nil, kvstatus.Status(s.refuse)
+	if s.appendErr != nil {
+		return nil, kvstatus.Status(s.appendErr)
 	}
 
-	x, err := s.find(r.GetSession())
+	session, err := s.findOwnedLocked(r.GetSession())
 	if err != nil {
 		return nil, err
 	}
 
 	offset := 32 * int(r.GetFirstBlock())
 	switch {
-	case r.GetEpoch() != x.event.GetEpoch():
+	case r.GetEpoch() != session.event.GetEpoch():
 		return nil, kvstatus.Status(fmt.Errorf("epoch %d: %w", r.GetEpoch(), paging.ErrMoved))
-	case offset > len(x.hashes):
+	case offset > len(session.hashes):
 		return nil, kvstatus.Status(fmt.Errorf("gap: %w", paging.ErrInvalid))
 	}
-	x.hashes = append(x.hashes[:offset], r.GetBlockHashes()...)
-	return &kvtierv1.AppendSessionResponse{Blocks: uint64(len(x.hashes) / 32)}, nil
+	session.hashes = append(session.hashes[:offset], r.GetBlockHashes()...)
+	return &kvtierv1.AppendSessionResponse{Blocks: uint64(len(session.hashes) / 32)}, nil
 }
 
-func (s *testSessions) WatchSessions(
+// WatchSessions sends the state of every requested session, and sends them all again after each
+// change.
+func (s *fakeSessions) WatchSessions(
 	r *kvtierv1.WatchSessionsRequest,
 	stream grpc.ServerStreamingServer[kvtierv1.WatchSessionsResponse],
 ) error {
@@ -186,15 +192,17 @@ func (s *testSessions) WatchSessions(
 	}
 }
 
-func (s *testSessions) eventLocked(name string) *kvtierv1.SessionEvent {
-	if x := s.byName[name]; x != nil {
-		return x.event
+// eventLocked returns the event that describes the named session's current state.
+func (s *fakeSessions) eventLocked(name string) *kvtierv1.SessionEvent {
+	if session := s.byName[name]; session != nil {
+		return session.event
 	}
 	return &kvtierv1.SessionEvent{Session: name, Gone: true}
 }
 
-// publish updates a session and notifies its watchers.
-func (s *testSessions) publish(t *testing.T, name string, e *kvtierv1.SessionEvent) {
+// publish sets a session's state to e, or deletes the session if e is nil. It notifies watchers and
+// the attachment that opened the session.
+func (s *fakeSessions) publish(t *testing.T, name string, e *kvtierv1.SessionEvent) {
 	t.Helper()
 	s.mu.Lock()
 	if e == nil {
@@ -227,19 +235,22 @@ func (s *testSessions) publish(t *testing.T, name string, e *kvtierv1.SessionEve
 	}
 }
 
-func (s *testSessions) refuseAppends(reason error) {
+// setAppendError makes appends fail with reason, or succeed again if reason is nil.
+func (s *fakeSessions) setAppendError(reason error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.refuse = reason
+	s.appendErr = reason
 }
 
-func (s *testSessions) hashesOf(name string) []byte {
+// hashesOf returns the concatenated block hashes of the named session.
+func (s *fakeSessions) hashesOf(name string) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Clone(s.byName[name].hashes)
 }
 
-func pack(hashes []paging.BlockHash) (b []byte) {
+// joinHashes concatenates block hashes, as on the wire.
+func joinHashes(hashes []paging.BlockHash) (b []byte) {
 	for i := range hashes {
 		b = append(b, hashes[i][:]...)
 	}
@@ -257,6 +268,7 @@ func openTestSession(t *testing.T, c *client.Client, name string) *client.Sessio
 	return s
 }
 
+// waitForAppends waits up to a minute for the session's queued appends to reach the node.
 func waitForAppends(t *testing.T, s *client.Session) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -264,19 +276,19 @@ func waitForAppends(t *testing.T, s *client.Session) error {
 	return s.Wait(ctx)
 }
 
-// localAndRemote runs test with a local and with a remote client.
-func localAndRemote(t *testing.T, test func(t *testing.T, n *testNode, s *testSessions, c *client.Client)) {
+// runLocalAndRemote runs test with a local and with a remote client.
+func runLocalAndRemote(t *testing.T, test func(t *testing.T, n *fakeNode, s *fakeSessions, c *client.Client)) {
 	for _, remote := range []bool{false, true} {
 		t.Run(map[bool]string{false: "attached", true: "streamed"}[remote], func(t *testing.T) {
-			n := newTestNode(t)
-			s := withSessions(n)
+			n := newFakeNode(t)
+			s := addSessionsService(n)
 			n.start(t)
 			cfg := localConfig(n)
 			if remote {
 				cfg.Socket = ""
 				cfg.Address = n.address
 			}
-			test(t, n, s, open(t, cfg))
+			test(t, n, s, openClient(t, cfg))
 		})
 	}
 }
@@ -285,11 +297,11 @@ func localAndRemote(t *testing.T, test func(t *testing.T, n *testNode, s *testSe
 func TestAppendsAreRetriedInOrder(t *testing.T) {
 	t.Parallel()
 
-	localAndRemote(t, func(t *testing.T, _ *testNode, service *testSessions, c *client.Client) {
+	runLocalAndRemote(t, func(t *testing.T, _ *fakeNode, service *fakeSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
 		hashes := chain(1, 100)
 		for _, reason := range []error{paging.ErrFrozen, paging.ErrUnavailable, paging.ErrNoSpace} {
-			service.refuseAppends(reason)
+			service.setAppendError(reason)
 			before, _ := s.Blocks()
 			for i := before; i < before+10; i++ { // one at a time, each twice
 				for range 2 {
@@ -303,11 +315,11 @@ func TestAppendsAreRetriedInOrder(t *testing.T) {
 				t.Errorf("%v: %d blocks appended and %d queued, want %d and 10", reason, appended, queued, before)
 			}
 
-			service.refuseAppends(nil)
+			service.setAppendError(nil)
 			if err := waitForAppends(t, s); err != nil {
 				t.Fatalf("%v: %v", reason, err)
 			}
-			if got := service.hashesOf("s"); !bytes.Equal(got, pack(hashes[:before+10])) {
+			if got := service.hashesOf("s"); !bytes.Equal(got, joinHashes(hashes[:before+10])) {
 				t.Errorf("%v: the session has %d bytes of hashes, not the first %d blocks", reason, len(got), before+10)
 			}
 		}
@@ -322,9 +334,9 @@ func TestAppendsAreRetriedInOrder(t *testing.T) {
 func TestAppendsEndAtTheLimit(t *testing.T) {
 	t.Parallel()
 
-	localAndRemote(t, func(t *testing.T, _ *testNode, service *testSessions, c *client.Client) {
+	runLocalAndRemote(t, func(t *testing.T, _ *fakeNode, service *fakeSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
-		service.refuseAppends(paging.ErrOverQuota)
+		service.setAppendError(paging.ErrOverQuota)
 		hashes := chain(1, 11)
 		if err := s.Append(0, hashes[:10]); err != nil {
 			t.Fatal(err)
@@ -345,11 +357,11 @@ func TestAppendsEndAtTheLimit(t *testing.T) {
 func TestBufferOfAppendsIsBounded(t *testing.T) {
 	t.Parallel()
 
-	n := newTestNode(t)
-	service := withSessions(n)
+	n := newFakeNode(t)
+	service := addSessionsService(n)
 	n.start(t)
-	s := openTestSession(t, open(t, localConfig(n)), "s")
-	service.refuseAppends(paging.ErrUnavailable)
+	s := openTestSession(t, openClient(t, localConfig(n)), "s")
+	service.setAppendError(paging.ErrUnavailable)
 	hashes := chain(1, paging.MaxCallBlocks)
 	if err := s.Append(0, hashes); err != nil {
 		t.Fatal(err)
@@ -359,11 +371,11 @@ func TestBufferOfAppendsIsBounded(t *testing.T) {
 		t.Errorf("append beyond the queue limit: %v", err)
 	}
 
-	service.refuseAppends(nil)
+	service.setAppendError(nil)
 	if err := waitForAppends(t, s); err != nil {
 		t.Fatal(err)
 	}
-	if got := service.hashesOf("s"); !bytes.Equal(got, pack(hashes)) {
+	if got := service.hashesOf("s"); !bytes.Equal(got, joinHashes(hashes)) {
 		t.Errorf("the session's %d bytes of hashes differ from those appended", len(got))
 	}
 }
@@ -372,7 +384,7 @@ func TestBufferOfAppendsIsBounded(t *testing.T) {
 func TestSessionAfterTheNodeRestarts(t *testing.T) {
 	t.Parallel()
 
-	localAndRemote(t, func(t *testing.T, n *testNode, service *testSessions, c *client.Client) {
+	runLocalAndRemote(t, func(t *testing.T, n *fakeNode, service *fakeSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
 		hashes := chain(1, 20)
 		if err := errors.Join(s.Append(0, hashes[:10]), waitForAppends(t, s)); err != nil {
@@ -388,7 +400,7 @@ func TestSessionAfterTheNodeRestarts(t *testing.T) {
 		if err := waitForAppends(t, s); err != nil {
 			t.Fatal(err)
 		}
-		if got := service.hashesOf("s"); !bytes.Equal(got, pack(hashes)) {
+		if got := service.hashesOf("s"); !bytes.Equal(got, joinHashes(hashes)) {
 			t.Errorf("the session's %d bytes of hashes differ from those appended", len(got))
 		}
 
@@ -406,15 +418,16 @@ func TestSessionAfterTheNodeRestarts(t *testing.T) {
 			"s",
 			&kvtierv1.SessionEvent{
 				State:  kvtierv1.SessionState_SESSION_STATE_MIGRATING,
-				Owner:  testOwner,
+				Owner:  thisNodeID,
 				Epoch:  1,
-				Target: otherOwner,
+				Target: otherNodeID,
 			},
 		)
 		awaitEvent(t, s, func(e client.SessionEvent) bool { return e.State == "migrating" })
 	})
 }
 
+// awaitEvent discards session events until wanted accepts one. It fails the test after a minute.
 func awaitEvent(t *testing.T, s *client.Session, wanted func(client.SessionEvent) bool) {
 	t.Helper()
 	timeout := time.After(time.Minute)
@@ -435,20 +448,22 @@ func awaitEvent(t *testing.T, s *client.Session, wanted func(client.SessionEvent
 func TestSessionMigration(t *testing.T) {
 	t.Parallel()
 
-	localAndRemote(t, func(t *testing.T, _ *testNode, service *testSessions, c *client.Client) {
+	runLocalAndRemote(t, func(t *testing.T, _ *fakeNode, service *fakeSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
 		hashes := chain(1, 30)
 		if err := errors.Join(s.Append(0, hashes[:10]), waitForAppends(t, s)); err != nil {
 			t.Fatal(err)
 		}
 
+		// The session has migrated away and back, so its epoch is now 3.
 		service.publish(t, "s",
-			&kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: testOwner, Epoch: 3})
+			&kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: thisNodeID, Epoch: 3})
 		if err := errors.Join(s.Append(10, hashes[10:20]), waitForAppends(t, s)); err != nil {
 			t.Errorf("append after the session migrated back: %v", err)
 		}
 
-		service.refuseAppends(paging.ErrFrozen)
+		// The session is frozen with ten blocks queued, and then moves to another node.
+		service.setAppendError(paging.ErrFrozen)
 		if err := s.Append(20, hashes[20:]); err != nil {
 			t.Fatal(err)
 		}
@@ -458,7 +473,7 @@ func TestSessionMigration(t *testing.T) {
 			"s",
 			&kvtierv1.SessionEvent{
 				State:        kvtierv1.SessionState_SESSION_STATE_ACTIVE,
-				Owner:        otherOwner,
+				Owner:        otherNodeID,
 				OwnerAddress: "10.0.0.2:7440",
 				Epoch:        4,
 			},
@@ -486,11 +501,11 @@ func TestSessionMigration(t *testing.T) {
 func TestSessionEnds(t *testing.T) {
 	t.Parallel()
 
-	localAndRemote(t, func(t *testing.T, n *testNode, service *testSessions, c *client.Client) {
-		short := openTestSession(t, c, "short")
-		gone := openTestSession(t, c, "gone")
-		away := openTestSession(t, c, "away")
-		for _, s := range []*client.Session{short, gone, away} {
+	runLocalAndRemote(t, func(t *testing.T, n *fakeNode, service *fakeSessions, c *client.Client) {
+		truncated := openTestSession(t, c, "short")
+		deleted := openTestSession(t, c, "gone")
+		moved := openTestSession(t, c, "away")
+		for _, s := range []*client.Session{truncated, deleted, moved} {
 			if err := errors.Join(s.Append(0, chain(1, 10)), waitForAppends(t, s)); err != nil {
 				t.Fatal(err)
 			}
@@ -501,21 +516,23 @@ func TestSessionEnds(t *testing.T) {
 			t.Errorf("opened twice: %v", err)
 		}
 
+		// The first session is deleted while the client is connected.
 		service.publish(t, "gone", nil)
-		awaitEvent(t, gone, func(e client.SessionEvent) bool { return e.Gone })
-		testutil.Eventually(t, "appending to stop", func() bool { return gone.Err() != nil })
-		if err := gone.Append(10, chain(1, 11)[10:]); !errors.Is(err, paging.ErrNotFound) {
+		awaitEvent(t, deleted, func(e client.SessionEvent) bool { return e.Gone })
+		testutil.Eventually(t, "appending to stop", func() bool { return deleted.Err() != nil })
+		if err := deleted.Append(10, chain(1, 11)[10:]); !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("append to a deleted session: got %v, want ErrNotFound", err)
 		}
 
+		// While the node is down, one session loses all but four blocks and another changes owner.
 		n.stop()
 		service.mu.Lock()
 		service.byName["short"].hashes = service.byName["short"].hashes[:32*4]
-		service.byName["away"].event = &kvtierv1.SessionEvent{Session: "away", Owner: otherOwner, Epoch: 2}
+		service.byName["away"].event = &kvtierv1.SessionEvent{Session: "away", Owner: otherNodeID, Epoch: 2}
 		service.mu.Unlock()
 
 		n.start(t)
-		for s, want := range map[*client.Session]error{short: paging.ErrLost, away: paging.ErrMoved} {
+		for s, want := range map[*client.Session]error{truncated: paging.ErrLost, moved: paging.ErrMoved} {
 			if err := s.Append(10, chain(1, 11)[10:]); err != nil && !errors.Is(err, want) {
 				t.Error(err)
 			}
@@ -524,19 +541,20 @@ func TestSessionEnds(t *testing.T) {
 			}
 		}
 
-		short.Close()
-		again := openTestSession(t, c, "short")
-		if appended, _ := again.Blocks(); appended != 4 {
+		// Reopening the truncated session resumes from the blocks that remain.
+		truncated.Close()
+		reopened := openTestSession(t, c, "short")
+		if appended, _ := reopened.Blocks(); appended != 4 {
 			t.Errorf("reopened session has %d blocks, want 4", appended)
 		}
 		if err := c.Close(); err != nil {
 			t.Error(err)
 		}
 
-		if err := again.Append(4, chain(1, 5)[4:]); !errors.Is(err, paging.ErrClosed) {
+		if err := reopened.Append(4, chain(1, 5)[4:]); !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("after the client was closed: %v", err)
 		}
-		for range short.Events() { // terminates because the channel is closed
+		for range truncated.Events() { // terminates because the channel is closed
 		}
 	})
 }
@@ -545,13 +563,13 @@ func TestSessionEnds(t *testing.T) {
 func TestOneWatchForAllSessions(t *testing.T) {
 	t.Parallel()
 
-	n := newTestNode(t)
-	service := withSessions(n)
+	n := newFakeNode(t)
+	service := addSessionsService(n)
 	n.start(t)
 	cfg := localConfig(n)
 	cfg.Socket = ""
 	cfg.Address = n.address
-	c := open(t, cfg)
+	c := openClient(t, cfg)
 	for i := range 50 {
 		openTestSession(t, c, fmt.Sprint(i))
 	}

@@ -16,30 +16,30 @@ import (
 func TestSlotPinsPagesUntilRelease(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	acknowledged := func(id uint64) bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		return slices.Contains(n.revoked, id)
+		return slices.Contains(n.revokedLeases, id)
 	}
 
 	for what, release := range map[string]func(*client.Lease) error{
 		"Release":      func(l *client.Lease) error { return l.Release(t.Context()) },
 		"ReleaseAsync": func(l *client.Lease) error { l.ReleaseAsync(); return nil },
 	} {
-		read := fetch(t, c, ns, hashes)
-		unread := fetch(t, c, ns, hashes)
+		read := mustFetch(t, c, ns, hashes)
+		unread := mustFetch(t, c, ns, hashes)
 		for row := range hashes {
 			if _, ok := read.Slot(row, 0); !ok {
 				t.Fatalf("no slot of row %d", row)
 			}
 		}
 
-		n.revoke()
+		n.revokeAllLeases()
 		testutil.Eventually(t, "acknowledgement of the unread lease", func() bool { return acknowledged(unread.ID) })
 		if acknowledged(read.ID) || n.leaseCount() != 1 {
 			t.Errorf("%s: revocation acknowledged while a device is reading", what)
@@ -54,17 +54,17 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 		testutil.Eventually(t, "the lease ends", func() bool { return n.leaseCount() == 0 })
 	}
 
-	lease := fetch(t, c, ns, hashes)
+	lease := mustFetch(t, c, ns, hashes)
 	if _, ok := lease.Slot(0, 0); !ok {
 		t.Fatal("no slot")
 	}
 
-	n.cut()
+	n.closeGRPCConns()
 	testutil.Eventually(t, "the reconnect",
 		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
 	n.mu.Lock()
 	closed := n.fdConnsClosed
-	previous := n.previous[len(n.previous)-1]
+	previous := n.previousAttachments[len(n.previousAttachments)-1]
 	n.mu.Unlock()
 
 	if closed != 0 || previous != nil {
@@ -85,15 +85,15 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 func TestFenceAfterRevocation(t *testing.T) {
 	t.Parallel()
 
-	n := startFenced(t)
-	cfg := daemonConfigs(n)[false]
+	n := startDaemonWithHBM(t)
+	cfg := localDaemonConfig(n)
 	cfg.DevicePool = true
 	cfg.Fences = true
 	cfg.MaxHold = time.Nanosecond
-	c := open(t, cfg)
-	ns := register(t, c)
+	c := openClient(t, cfg)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	fences, err := c.Fences(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -127,18 +127,18 @@ func TestFencedRAMPagesOutliveClient(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, nil)
-	cfg := daemonConfigs(n)[false]
+	cfg := localDaemonConfig(n)
 	cfg.Fences = true
-	c := open(t, cfg)
-	ns := register(t, c)
+	c := openClient(t, cfg)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	fences, err := c.Fences(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	lease := fetch(t, c, ns, hashes)
+	lease := mustFetch(t, c, ns, hashes)
 	if err := errors.Join(lease.ReleaseAfter(t.Context(), fences.At(engineDone, 1)), c.Close()); err != nil {
 		t.Fatal(err)
 	}

@@ -15,48 +15,56 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// clientConfigs returns the configs of a local (false) and a remote (true) client.
-func clientConfigs(n *testNode) map[bool]client.Config {
-	streamed := localConfig(n)
-	streamed.Socket = ""
-	streamed.Address = n.address
-	return map[bool]client.Config{false: localConfig(n), true: streamed}
+// remoteConfig returns the config of a client that streams pages from n over TCP.
+func remoteConfig(n *fakeNode) client.Config {
+	cfg := localConfig(n)
+	cfg.Socket = ""
+	cfg.Address = n.address
+	return cfg
+}
+
+// clientConfigs returns both configs, keyed by whether the client streams pages over TCP.
+func clientConfigs(n *fakeNode) map[bool]client.Config {
+	return map[bool]client.Config{false: localConfig(n), true: remoteConfig(n)}
 }
 
 func TestStreamedPages(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	local := open(t, clientConfigs(n)[false])
-	remote := open(t, clientConfigs(n)[true])
-	ns := register(t, local)
-	if id := register(t, remote); id != ns {
+	n := startFakeNode(t)
+	local := openClient(t, localConfig(n))
+	remote := openClient(t, remoteConfig(n))
+	ns := registerNamespace(t, local)
+	if id := registerNamespace(t, remote); id != ns {
 		t.Fatalf("namespace %s is %s over TCP", ns.Short(), id.Short())
 	}
 
+	// Each client writes half of the blocks, and both can read all of them.
 	hashes := chain(1, 40)
-	write(t, remote, ns, hashes[:20])
-	write(t, local, ns, hashes[20:])
-	for what, c := range map[string]*client.Client{"local": local, "remote": remote} {
-		lease := fetch(t, c, ns, chain(1, 50))
+	mustWrite(t, remote, ns, hashes[:20])
+	mustWrite(t, local, ns, hashes[20:])
+	for name, c := range map[string]*client.Client{"local": local, "remote": remote} {
+		lease := mustFetch(t, c, ns, chain(1, 50))
 		if lease.Usable != 40 || lease.UsableTokens != 640 || lease.Tiers[39] != client.TierRAM {
-			t.Errorf("%s: %d blocks, %d tokens", what, lease.Usable, lease.UsableTokens)
+			t.Errorf("%s: %d blocks, %d tokens", name, lease.Usable, lease.UsableTokens)
 		}
 		if len(lease.Misses) != 1 || lease.Misses[0].Block != 40 {
-			t.Errorf("%s: misses %v", what, lease.Misses)
+			t.Errorf("%s: misses %v", name, lease.Misses)
 		}
-		if err := readAll(lease, hashes, 2); err != nil {
-			t.Errorf("%s: %v", what, err)
+		if err := verifyLease(lease, hashes, testParts); err != nil {
+			t.Errorf("%s: %v", name, err)
 		}
 
 		if err := lease.Release(t.Context()); err != nil {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: %v", name, err)
 		}
 	}
 
-	if got := remote.Metrics(); got.PrivateBytes != 0 || got.StreamedBytes != 60*(16<<10+4096) {
+	if got := remote.Metrics(); got.PrivateBytes != 0 || got.StreamedBytes != 60*(kvPageBytes+indexPageBytes) {
 		t.Errorf("%d private bytes left, %d streamed", got.PrivateBytes, got.StreamedBytes)
 	}
+
+	// A remote client has no attachment, which prefetching and adopting require.
 	_, err := remote.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: hashes})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("prefetch without attachment: %v", err)
@@ -70,19 +78,20 @@ func TestStreamedPages(t *testing.T) {
 	}
 }
 
+// A page that fails its checksum ends a prefix, and is skipped in a set.
 func TestStreamedCorruptPage(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, clientConfigs(n)[true])
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, remoteConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 10)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	n.mu.Lock()
-	n.pages[testKey{ns, hashes[6], 1}].mem[100] ^= 1
+	n.pages[pageKey{ns: ns, hash: hashes[6], part: 1}].mem[100] ^= 1
 	n.mu.Unlock()
 
-	lease := fetch(t, c, ns, hashes)
+	lease := mustFetch(t, c, ns, hashes)
 	if lease.Usable != 6 || lease.UsableTokens != 96 || len(lease.Tiers) != 6 {
 		t.Errorf("got %d usable blocks and %d tokens, want 6 and 96", lease.Usable, lease.UsableTokens)
 	}
@@ -93,7 +102,7 @@ func TestStreamedCorruptPage(t *testing.T) {
 		t.Error("got a view of a corrupt page")
 	}
 
-	if err := readAll(lease, hashes, 2); err != nil {
+	if err := verifyLease(lease, hashes, testParts); err != nil {
 		t.Error(err)
 	}
 
@@ -116,13 +125,13 @@ func TestStreamedCorruptPage(t *testing.T) {
 func TestStreamedMissHoldsNothing(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	cfg := clientConfigs(n)[true]
-	cfg.PrivateBytes = 4 * (16<<10 + 4096)
-	c := open(t, cfg)
-	ns := register(t, c)
+	n := startFakeNode(t)
+	cfg := remoteConfig(n)
+	cfg.PrivateBytes = 4 * (kvPageBytes + indexPageBytes)
+	c := openClient(t, cfg)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes[:2])
+	mustWrite(t, c, ns, hashes[:2])
 	for _, mode := range []client.Mode{client.ModePrefix, client.ModeSet} {
 		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(2, 4), Mode: mode})
 		if err != nil || lease.ID != 0 || lease.Usable != 0 { // an empty lease needs no release
@@ -130,15 +139,19 @@ func TestStreamedMissHoldsNothing(t *testing.T) {
 		}
 	}
 
-	first := fetch(t, c, ns, hashes)
-	second := fetch(t, c, ns, hashes)
+	first := mustFetch(t, c, ns, hashes)
+	second := mustFetch(t, c, ns, hashes)
 	if first.Usable != 2 || second.Usable != 2 {
 		t.Errorf("concurrent leases have %d and %d blocks, want 2 and 2: %v",
 			first.Usable, second.Usable, second.Misses)
 	}
 
-	err := errors.Join(readAll(first, hashes, 2), readAll(second, hashes, 2), first.Release(t.Context()),
-		second.Release(t.Context()))
+	err := errors.Join(
+		verifyLease(first, hashes, testParts),
+		verifyLease(second, hashes, testParts),
+		first.Release(t.Context()),
+		second.Release(t.Context()),
+	)
 	if err != nil {
 		t.Error(err)
 	}
@@ -152,90 +165,94 @@ func TestStreamedMissHoldsNothing(t *testing.T) {
 func TestReserveDoesNotRetainHashes(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
+	n := startFakeNode(t)
 	for streamed, cfg := range clientConfigs(n) {
-		c := open(t, cfg)
-		ns := register(t, c)
-		number := 1
+		c := openClient(t, cfg)
+		ns := registerNamespace(t, c)
+		promptID := 1
 		if streamed {
-			number = 2
+			promptID = 2
 		}
 
-		hashes := chain(number, 1)
-		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes})
+		hashes := chain(promptID, 1)
+		reservation, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes})
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		for part := range 2 {
-			fillPage(hashes[0], part, a.Page(0, part))
+			fillPage(hashes[0], part, reservation.Page(0, part))
 		}
 
 		hashes[0] = chain(9, 1)[0]
-		if _, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil {
+		if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); err != nil {
 			t.Fatal(err)
 		}
 
-		lease := fetch(t, c, ns, chain(number, 1))
+		lease := mustFetch(t, c, ns, chain(promptID, 1))
 		if lease.Usable != 1 {
 			t.Errorf("streamed=%v: the page was stored under a hash written after Reserve", streamed)
 		}
-		if err := errors.Join(readAll(lease, chain(number, 1), 2), lease.Release(t.Context())); err != nil {
+		if err := errors.Join(
+			verifyLease(lease, chain(promptID, 1), testParts),
+			lease.Release(t.Context()),
+		); err != nil {
 			t.Error(err)
 		}
 	}
 }
 
+// A remote client holds no more fetched pages than Config.PrivateBytes allows.
 func TestStreamedFetchIsLimitedByBudget(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	cfg := clientConfigs(n)[true]
-	cfg.PrivateBytes = 3 * (16<<10 + 4096)
-	c := open(t, cfg)
-	ns := register(t, c)
+	n := startFakeNode(t)
+	cfg := remoteConfig(n)
+	cfg.PrivateBytes = 3 * (kvPageBytes + indexPageBytes)
+	c := openClient(t, cfg)
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 10)
-	write(t, c, ns, hashes)
-	first := fetch(t, c, ns, hashes)
-	if first.Usable != 3 || len(first.Misses) != 1 ||
-		first.Misses[0] != (client.MissRange{Block: 3, Count: 7, Reason: client.ReasonNoSpace}) {
+	mustWrite(t, c, ns, hashes)
+	first := mustFetch(t, c, ns, hashes)
+	wantMiss := client.MissRange{Block: 3, Count: 7, Reason: client.ReasonNoSpace}
+	if first.Usable != 3 || len(first.Misses) != 1 || first.Misses[0] != wantMiss {
 		t.Errorf("got %d usable blocks and misses %v, want 3 and ReasonNoSpace", first.Usable, first.Misses)
 	}
 
-	second := fetch(t, c, ns, hashes)
+	second := mustFetch(t, c, ns, hashes)
 	if second.ID != 0 || second.Usable != 0 {
 		t.Errorf("over budget: %d blocks", second.Usable)
 	}
-	err := errors.Join(readAll(first, hashes, 2), first.Release(t.Context()), second.Release(t.Context()))
+	err := errors.Join(verifyLease(first, hashes, testParts), first.Release(t.Context()), second.Release(t.Context()))
 	if err != nil {
 		t.Error(err)
 	}
 
-	third := fetch(t, c, ns, hashes)
+	third := mustFetch(t, c, ns, hashes)
 	if third.Usable != 3 {
 		t.Errorf("after release: %d blocks", third.Usable)
 	}
 	third.ReleaseAsync()
 }
 
-// A sliding window: only the last blocks of one part are sent.
+// For a sliding-window part, only the pages of the last blocks are returned.
 func TestStreamedWindow(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
+	n := startFakeNode(t)
 	namespace := testNamespace()
 	namespace.Layout.Attention = "hybrid"
 	namespace.Layout.Parts[1].LastBlocks = 2
 	for streamed, cfg := range clientConfigs(n) {
-		c := open(t, cfg)
+		c := openClient(t, cfg)
 		ns, err := c.RegisterNamespace(t.Context(), namespace)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		hashes := chain(1, 10)
-		write(t, c, ns, hashes)
-		lease := fetch(t, c, ns, hashes)
+		mustWrite(t, c, ns, hashes)
+		lease := mustFetch(t, c, ns, hashes)
 		if lease.Usable != 10 {
 			t.Errorf("streamed=%v: got %d usable blocks, want 10", streamed, lease.Usable)
 		}
@@ -254,23 +271,23 @@ func TestStreamedWindow(t *testing.T) {
 func TestStreamedResponsesAreValidated(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, clientConfigs(n)[true])
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, remoteConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
-	for what, mangle := range map[string]func(*kvtierv1.FetchResponse){
+	mustWrite(t, c, ns, hashes)
+	for name, corrupt := range map[string]func(*kvtierv1.FetchResponse){
 		"more usable than requested": func(r *kvtierv1.FetchResponse) { r.UsableBlocks = 5 },
 		"pages beyond the prefix":    func(r *kvtierv1.FetchResponse) { r.UsableBlocks, r.Tiers = 2, r.GetTiers()[:2] },
 		"fewer tiers than rows":      func(r *kvtierv1.FetchResponse) { r.Tiers = r.GetTiers()[:1] },
 	} {
 		n.mu.Lock()
-		n.mangle = mangle
+		n.corruptResponse = corrupt
 		n.mu.Unlock()
 
 		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		if !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("%s: got %v, want ErrInvalid", what, err)
+			t.Errorf("%s: got %v, want ErrInvalid", name, err)
 		}
 	}
 
@@ -282,36 +299,36 @@ func TestStreamedResponsesAreValidated(t *testing.T) {
 func TestRemoteClientSurvivesRestart(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, clientConfigs(n)[true])
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, remoteConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
-	lease := fetch(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
+	lease := mustFetch(t, c, ns, hashes)
 	n.stop()
 	testutil.Eventually(t, "calls without a node", func() bool {
 		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		return errors.Is(err, paging.ErrUnavailable)
 	})
 
-	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil {
+	if err := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context())); err != nil {
 		t.Errorf("private copies after the node exited: %v", err)
 	}
 
 	n.start(t)
 	testutil.Eventually(t, "calls after the node is back",
-		func() bool { return tryWrite(t.Context(), c, ns, hashes) == nil })
+		func() bool { return tryWriteBlocks(t.Context(), c, ns, hashes) == nil })
 }
 
 func TestStreamedFetchEndsWithItsContext(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, clientConfigs(n)[true])
-	ns := register(t, c)
-	write(t, c, ns, chain(1, 4))
-	n.frozen.close()
-	defer n.frozen.open()
+	n := startFakeNode(t)
+	c := openClient(t, remoteConfig(n))
+	ns := registerNamespace(t, c)
+	mustWrite(t, c, ns, chain(1, 4))
+	n.freeze()
+	defer n.unfreeze()
 
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -325,11 +342,11 @@ func TestStreamedFetchEndsWithItsContext(t *testing.T) {
 func TestStreamsUseBothLanes(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, clientConfigs(n)[true])
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, remoteConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
-	write(t, c, ns, hashes)
+	mustWrite(t, c, ns, hashes)
 	const streams = 4
 	var started sync.WaitGroup // done once all streams have started
 	started.Add(streams)
@@ -349,7 +366,7 @@ func TestStreamsUseBothLanes(t *testing.T) {
 		fetches.Go(func() {
 			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 			if err == nil {
-				err = errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()))
+				err = errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
 			}
 			if err != nil {
 				t.Error(err)
@@ -391,11 +408,11 @@ func TestStreamsDoNotUseFreedFrames(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, func(cfg *config.Config) { cfg.Listen = "127.0.0.1:0" })
-	c := open(t, client.WithPool(daemonConfigs(n)[true], poisoningPool{}))
-	ns := register(t, c)
+	c := openClient(t, client.WithPool(remoteDaemonConfig(n), poisoningPool{}))
+	ns := registerNamespace(t, c)
 	const chains, length = 8, 10
 	for i := range chains {
-		write(t, c, ns, chain(i, length))
+		mustWrite(t, c, ns, chain(i, length))
 	}
 
 	var streams sync.WaitGroup
@@ -407,7 +424,7 @@ func TestStreamsDoNotUseFreedFrames(t *testing.T) {
 				t.Error(err)
 				return
 			}
-			err = errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()))
+			err = errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
 			if err != nil || lease.Usable != length {
 				t.Errorf("got %d usable blocks, want 10; error: %v", lease.Usable, err)
 			}

@@ -13,7 +13,8 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-func reserve(t testing.TB, c *client.Client, r client.ReserveRequest) *client.Reservation {
+// mustReserve makes a reservation that is aborted when the test ends.
+func mustReserve(t testing.TB, c *client.Client, r client.ReserveRequest) *client.Reservation {
 	t.Helper()
 	reservation, err := c.Reserve(t.Context(), r)
 	if err != nil {
@@ -23,7 +24,9 @@ func reserve(t testing.TB, c *client.Client, r client.ReserveRequest) *client.Re
 	return reservation
 }
 
-func fillRow(reservation *client.Reservation, row int, hashes []paging.BlockHash) {
+// fillReservedRow writes the expected contents into a row's granted pages. hashes is the list that
+// was reserved.
+func fillReservedRow(reservation *client.Reservation, row int, hashes []paging.BlockHash) {
 	for part := range 2 {
 		if dst := reservation.Page(row, part); dst != nil {
 			fillPage(hashes[reservation.Block(row)], part, dst)
@@ -36,12 +39,14 @@ func TestReservationRowByRow(t *testing.T) {
 
 	for _, streamed := range []bool{false, true} {
 		t.Run(fmt.Sprintf("streamed=%v", streamed), func(t *testing.T) {
-			n := startTestNode(t)
-			c := open(t, clientConfigs(n)[streamed])
-			ns := register(t, c)
+			n := startFakeNode(t)
+			c := openClient(t, clientConfigs(n)[streamed])
+			ns := registerNamespace(t, c)
+
+			// Block 2 is already stored, so the six blocks get five rows.
 			hashes := chain(1, 6)
-			write(t, c, ns, hashes[2:3])
-			reservation := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
+			mustWrite(t, c, ns, hashes[2:3])
+			reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 			if reservation.Rows() != 5 || reservation.Outcomes[2] != client.OutcomeExists || reservation.Block(2) != 3 {
 				t.Fatalf("%d rows, outcomes %v", reservation.Rows(), reservation.Outcomes)
 			}
@@ -54,9 +59,10 @@ func TestReservationRowByRow(t *testing.T) {
 			}
 
 			for row := range reservation.Rows() {
-				fillRow(reservation, row, hashes)
+				fillReservedRow(reservation, row, hashes)
 			}
 
+			// Commit two rows. Invalid row lists are then rejected.
 			outcomes, err := reservation.Commit(t.Context(), client.CommitOptions{Rows: []int{3, 0}})
 			if err != nil || len(outcomes) != 2 || outcomes[0] != client.OutcomeCommitted {
 				t.Fatalf("commit: %v, %v", outcomes, err)
@@ -79,8 +85,9 @@ func TestReservationRowByRow(t *testing.T) {
 				}
 			}
 
-			if outcomes, err = reservation.Commit(t.Context(), client.CommitOptions{}); err != nil ||
-				len(outcomes) != 3 {
+			// Committing the remaining rows ends the reservation.
+			outcomes, err = reservation.Commit(t.Context(), client.CommitOptions{})
+			if err != nil || len(outcomes) != 3 {
 				t.Fatalf("commit of the rest: %v, %v", outcomes, err)
 			}
 			if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
@@ -90,11 +97,11 @@ func TestReservationRowByRow(t *testing.T) {
 				t.Errorf("abort after the last row: %v", err)
 			}
 
-			lease := fetch(t, c, ns, hashes)
+			lease := mustFetch(t, c, ns, hashes)
 			if lease.Usable != 6 {
 				t.Errorf("got %d usable blocks, want 6", lease.Usable)
 			}
-			if err := readAll(lease, hashes, 2); err != nil {
+			if err := verifyLease(lease, hashes, testParts); err != nil {
 				t.Error(err)
 			}
 			if err := lease.Release(t.Context()); err != nil {
@@ -107,10 +114,10 @@ func TestReservationRowByRow(t *testing.T) {
 func TestAbortPublishesNothing(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
-	reservation := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 4)})
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
+	reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 4)})
 	if err := reservation.Abort(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -130,10 +137,10 @@ func TestAbortPublishesNothing(t *testing.T) {
 func TestCommitRetryAfterOverload(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
-	reservation := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 2)})
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
+	reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 2)})
 	n.overloaded.Store(true)
 	if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("commit to an overloaded node: %v", err)
@@ -149,11 +156,11 @@ func TestCommitRetryAfterOverload(t *testing.T) {
 func TestCommitAfterTheDeadline(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 2)
-	reservation := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes, TTL: time.Nanosecond})
+	reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes, TTL: time.Nanosecond})
 	outcomes, err := reservation.Commit(t.Context(), client.CommitOptions{})
 	if err != nil || outcomes[0] != client.OutcomeExpired {
 		t.Fatalf("commit: %v, %v", outcomes, err)
@@ -182,15 +189,15 @@ func TestCommitAfterTheDeadline(t *testing.T) {
 }
 
 func TestReservationAcrossRestart(t *testing.T) {
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 2)
-	reservation := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
+	reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 	n.stop()
 	testutil.Eventually(t, "end of the attachment",
 		func() bool { return c.Renew(t.Context(), 0) != nil && c.Metrics().MappedBytes == 0 })
-	fillRow(reservation, 0, hashes) // the memory is still mapped
+	fillReservedRow(reservation, 0, hashes) // the memory is still mapped
 	if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("commit to a node that is gone: %v", err)
 	}
@@ -198,17 +205,17 @@ func TestReservationAcrossRestart(t *testing.T) {
 	if err := reservation.Abort(t.Context()); err != nil {
 		t.Errorf("abort: %v", err)
 	}
-	testutil.Eventually(t, "unmapping", func() bool { return mapped(t) == 0 })
+	testutil.Eventually(t, "unmapping", func() bool { return countMappings(t) == 0 })
 }
 
 // Eight writers share one page of staging for 1,000 blocks, so each batch waits for another writer.
 func TestWritersShareOnePageOfStaging(t *testing.T) {
 	t.Parallel()
 
-	n := newTestNode(t)
+	n := newFakeNode(t)
 	n.stagingBytes = n.slotBytes
 	n.start(t)
-	c := open(t, localConfig(n))
+	c := openClient(t, localConfig(n))
 	namespace := testNamespace()
 	namespace.Layout.Parts = namespace.Layout.Parts[:1]
 	ns, err := c.RegisterNamespace(t.Context(), namespace)
@@ -220,18 +227,18 @@ func TestWritersShareOnePageOfStaging(t *testing.T) {
 	var writers sync.WaitGroup
 	for i := range 8 {
 		writers.Go(func() {
-			if err := tryWrite(t.Context(), c, ns, hashes[i*125:(i+1)*125]); err != nil {
+			if err := tryWriteBlocks(t.Context(), c, ns, hashes[i*125:(i+1)*125]); err != nil {
 				t.Error(err)
 			}
 		})
 	}
 
 	writers.Wait()
-	lease := fetch(t, c, ns, hashes)
+	lease := mustFetch(t, c, ns, hashes)
 	if lease.Usable != 1000 {
 		t.Errorf("got %d usable blocks, want 1000", lease.Usable)
 	}
-	if err := readAll(lease, hashes, 1); err != nil {
+	if err := verifyLease(lease, hashes, 1); err != nil {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
@@ -241,14 +248,14 @@ func TestStagingTooSmallForABlock(t *testing.T) {
 	t.Parallel()
 
 	for _, streamed := range []bool{false, true} {
-		n := newTestNode(t)
+		n := newFakeNode(t)
 		n.stagingBytes = n.slotBytes // one page, but a block has two
 		n.start(t)
 		cfg := clientConfigs(n)[streamed]
 		cfg.StagingBytes = n.slotBytes
-		c := open(t, cfg)
-		ns := register(t, c)
-		if err := tryWrite(t.Context(), c, ns, chain(1, 2)); !errors.Is(err, paging.ErrNoSpace) {
+		c := openClient(t, cfg)
+		ns := registerNamespace(t, c)
+		if err := tryWriteBlocks(t.Context(), c, ns, chain(1, 2)); !errors.Is(err, paging.ErrNoSpace) {
 			t.Errorf("streamed=%v: got %v, want ErrNoSpace", streamed, err)
 		}
 	}
@@ -257,22 +264,22 @@ func TestStagingTooSmallForABlock(t *testing.T) {
 func TestFailedFillPublishesNothing(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
-	broken := errors.New("device lost")
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
+	errFill := errors.New("device lost")
 	_, err := c.WriteBlocks(
 		t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: chain(1, 4)},
 		client.CommitOptions{},
 		func(row, _ int, _ []byte) error {
 			if row == 2 {
-				return broken
+				return errFill
 			}
 			return nil
 		},
 	)
-	if !errors.Is(err, broken) {
+	if !errors.Is(err, errFill) {
 		t.Errorf("WriteBlocks = %v, want the fill callback's error", err)
 	}
 
@@ -285,9 +292,9 @@ func TestBlockTwiceInOneWrite(t *testing.T) {
 	t.Parallel()
 
 	for _, streamed := range []bool{false, true} {
-		n := startTestNode(t)
-		c := open(t, clientConfigs(n)[streamed])
-		ns := register(t, c)
+		n := startFakeNode(t)
+		c := openClient(t, clientConfigs(n)[streamed])
+		ns := registerNamespace(t, c)
 		hashes := append(chain(1, 2), chain(1, 1)...)
 		outcomes, err := c.WriteBlocks(
 			t.Context(),
@@ -309,9 +316,9 @@ func TestBlockTwiceInOneWrite(t *testing.T) {
 func TestAbandonedReserveIsAborted(t *testing.T) {
 	t.Parallel()
 
-	n := startTestNode(t)
-	c := open(t, localConfig(n))
-	ns := register(t, c)
+	n := startFakeNode(t)
+	c := openClient(t, localConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 32) // all of staging
 	n.hangReserve.Store(true)
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
@@ -338,21 +345,21 @@ func TestDaemonReserveCancelledAtAnyPoint(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, nil)
-	c := open(t, daemonConfigs(n)[false])
-	ns := register(t, c)
+	c := openClient(t, localDaemonConfig(n))
+	ns := registerNamespace(t, c)
 	hashes := chain(1, 30)
 	start := time.Now()
-	reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes}).Abort(t.Context())
+	mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes}).Abort(t.Context())
 	callDuration := time.Since(start)
-	held := 0
-	for i := 0; i < 400 || (held == 0 && i < 4000); i++ { // sweep the cancellation across the call
+	grantedRows := 0
+	for i := 0; i < 400 || (grantedRows == 0 && i < 4000); i++ { // sweep the cancellation across the call
 		ctx, cancel := context.WithCancel(t.Context())
 		stop := time.AfterFunc(time.Duration(i)*callDuration/200, cancel)
 		reservation, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 		stop.Stop()
 		cancel()
 		if err == nil {
-			held += reservation.Rows()
+			grantedRows += reservation.Rows()
 			err = reservation.Abort(t.Context())
 		}
 		if err != nil && !errors.Is(err, context.Canceled) {
@@ -360,7 +367,7 @@ func TestDaemonReserveCancelledAtAnyPoint(t *testing.T) {
 		}
 	}
 
-	if held == 0 {
+	if grantedRows == 0 {
 		t.Error("every Reserve was cancelled")
 	}
 	testutil.Eventually(t, "no reservation left", func() bool { return n.Metrics().Reservations == 0 })

@@ -49,17 +49,17 @@ func BenchmarkAllocFreeAtSlabEdge(b *testing.B) {
 
 func BenchmarkReclaim(b *testing.B) {
 	a := extents(b, 0, 1024*mib, 1024*mib)
-	fill(a, 64<<10, 0)
+	fillAllocator(a, 64<<10, 0)
 	b.Run("any", func(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
-			a.Reclaim(256<<10, all)
+			a.Reclaim(256<<10, allMovable)
 		}
 	})
 
 	b.Run("nothing movable", func(b *testing.B) {
 		for b.Loop() {
-			a.Reclaim(256<<10, none)
+			a.Reclaim(256<<10, noneMovable)
 		}
 	})
 }

@@ -10,45 +10,49 @@ import (
 
 // model tracks the pages that an allocator returned and the units they occupy.
 type model struct {
-	t       *testing.T
-	a       *Allocator
-	r       *rand.Rand
-	start   uint64
-	bytes   map[ExtentID]uint64
-	taken   map[ExtentID][]bool
-	pages   map[Location]modelPage
-	order   []Location
-	byOwner map[uint32][]Location
+	t           *testing.T
+	allocator   *Allocator
+	rng         *rand.Rand
+	start       uint64              // offset of the first usable byte in every extent
+	extentBytes map[ExtentID]uint64 // usable size of each extent
+	usedUnits   map[ExtentID][]bool // which units of each extent are allocated
+	pages       map[Location]modelPage
+	order       []Location // the keys of pages, for deterministic random choice
+	byOwner     map[uint32][]Location
 }
 
+// modelPage is an allocated page.
 type modelPage struct {
 	size  uint64
 	owner uint32
-	class uint64
+	class uint64 // the slot size: size rounded up to whole units
 }
 
+// newModel returns a model of a new, empty allocator whose extents are usable from offset start.
 func newModel(t *testing.T, r *rand.Rand, start uint64) *model {
 	return &model{
-		t:       t,
-		a:       NewAllocator(),
-		r:       r,
-		start:   start,
-		bytes:   map[ExtentID]uint64{},
-		taken:   map[ExtentID][]bool{},
-		pages:   map[Location]modelPage{},
-		byOwner: map[uint32][]Location{},
+		t:           t,
+		allocator:   NewAllocator(),
+		rng:         r,
+		start:       start,
+		extentBytes: map[ExtentID]uint64{},
+		usedUnits:   map[ExtentID][]bool{},
+		pages:       map[Location]modelPage{},
+		byOwner:     map[uint32][]Location{},
 	}
 }
 
+// addExtent adds an extent with the given usable size to the allocator and the model.
 func (m *model) addExtent(id ExtentID, bytes uint64) {
-	if err := m.a.AddExtent(id, m.start, bytes); err != nil {
+	if err := m.allocator.AddExtent(id, m.start, bytes); err != nil {
 		m.t.Fatal(err)
 	}
-	m.bytes[id], m.taken[id] = bytes, make([]bool, bytes/UnitBytes)
+	m.extentBytes[id], m.usedUnits[id] = bytes, make([]bool, bytes/UnitBytes)
 }
 
+// alloc allocates a page, checks the result against the model, and reports whether it succeeded.
 func (m *model) alloc(size uint64, owner uint32) bool {
-	p, ok := m.a.Alloc(size, owner)
+	p, ok := m.allocator.Alloc(size, owner)
 	if !ok {
 		m.checkNoSpace(size)
 		return false
@@ -61,14 +65,22 @@ func (m *model) alloc(size uint64, owner uint32) bool {
 func (m *model) record(p Location, size uint64, owner uint32) {
 	m.t.Helper()
 	slot := (size + UnitBytes - 1) / UnitBytes * UnitBytes
-	if p.Offset%UnitBytes != 0 || p.Offset < m.start || p.Offset-m.start+slot > m.bytes[p.Extent] {
+	if p.Offset%UnitBytes != 0 || p.Offset < m.start || p.Offset-m.start+slot > m.extentBytes[p.Extent] {
 		m.t.Fatalf("page of %d bytes at %+v is misaligned or out of bounds", size, p)
 	}
-	if got, ok := m.a.Owner(p); !ok || got != owner || m.a.SlotSize(p) != slot {
-		m.t.Fatalf("%+v: owner %d, %v, slot of %d bytes; want %d and %d", p, got, ok, m.a.SlotSize(p), owner, slot)
+	if got, ok := m.allocator.Owner(p); !ok || got != owner || m.allocator.SlotSize(p) != slot {
+		m.t.Fatalf(
+			"%+v: owner %d, %v, slot of %d bytes; want %d and %d",
+			p,
+			got,
+			ok,
+			m.allocator.SlotSize(p),
+			owner,
+			slot,
+		)
 	}
 
-	taken := m.taken[p.Extent][(p.Offset-m.start)/UnitBytes:][:slot/UnitBytes]
+	taken := m.usedUnits[p.Extent][(p.Offset-m.start)/UnitBytes:][:slot/UnitBytes]
 	for i, x := range taken {
 		if x {
 			m.t.Fatalf("a page of %d bytes at %+v overlaps another at unit %d", size, p, i)
@@ -85,23 +97,27 @@ func (m *model) record(p Location, size uint64, owner uint32) {
 func (m *model) checkNoSpace(size uint64) {
 	m.t.Helper()
 	units := unitsOf(size)
-	for i := range m.a.slabs.size {
-		if s := m.a.slabs.at(i); s.extent >= 0 && m.a.classes[s.class].units == units && s.used < s.slots {
+	for i := range m.allocator.slabs.size {
+		if s := m.allocator.slabs.at(
+			i,
+		); s.extent >= 0 && m.allocator.classes[s.class].units == units &&
+			s.used < s.slots {
 			m.t.Fatalf("no room for %d bytes although a slab has %d of %d slots free", size, s.slots-s.used, s.slots)
 		}
 	}
 
-	for i := range m.a.runs.records.size {
-		if r := m.a.runs.records.at(i); r.extent >= 0 && r.units >= units {
+	for i := range m.allocator.runs.records.size {
+		if r := m.allocator.runs.records.at(i); r.extent >= 0 && r.units >= units {
 			m.t.Fatalf("no room for %d bytes although %d contiguous units are free", size, r.units)
 		}
 	}
 }
 
+// free frees the page at p in the allocator and the model.
 func (m *model) free(p Location) {
 	page := m.pages[p]
-	m.a.Free(p)
-	taken := m.taken[p.Extent][(p.Offset-m.start)/UnitBytes:][:page.class/UnitBytes]
+	m.allocator.Free(p)
+	taken := m.usedUnits[p.Extent][(p.Offset-m.start)/UnitBytes:][:page.class/UnitBytes]
 	for i := range taken {
 		taken[i] = false
 	}
@@ -114,9 +130,10 @@ func (m *model) free(p Location) {
 	m.order = slices.DeleteFunc(m.order, func(q Location) bool { return q == p })
 }
 
+// freeRandom frees a random page, if there is one.
 func (m *model) freeRandom() {
 	if len(m.order) > 0 {
-		m.free(m.order[m.r.IntN(len(m.order))])
+		m.free(m.order[m.rng.IntN(len(m.order))])
 	}
 }
 
@@ -128,12 +145,12 @@ func (m *model) reclaim(size uint64) {
 	}
 
 	for o := range m.byOwner {
-		if m.r.IntN(3) == 0 {
+		if m.rng.IntN(3) == 0 {
 			movable[o] = false
 		}
 	}
 
-	owners, ok := m.a.Reclaim(size, func(o uint32) bool { return movable[o] })
+	owners, ok := m.allocator.Reclaim(size, func(o uint32) bool { return movable[o] })
 	if !ok {
 		return
 	}
@@ -150,7 +167,7 @@ func (m *model) reclaim(size uint64) {
 		}
 	}
 
-	if !m.alloc(size, m.r.Uint32N(400)) {
+	if !m.alloc(size, m.rng.Uint32N(400)) {
 		m.t.Fatalf("no room for %d bytes after owners %v are gone", size, owners)
 	}
 }
@@ -160,7 +177,7 @@ func (m *model) check() {
 	m.t.Helper()
 	var want AllocUsage
 	classes := map[uint64]*ClassUsage{}
-	for _, b := range m.bytes {
+	for _, b := range m.extentBytes {
 		want.CapacityBytes += b
 		want.Extents++
 	}
@@ -177,8 +194,8 @@ func (m *model) check() {
 	}
 
 	want.FreeBytes = want.CapacityBytes - want.UsedBytes
-	got := m.a.Usage()
-	for _, c := range m.a.UsageByClass() {
+	got := m.allocator.Usage()
+	for _, c := range m.allocator.UsageByClass() {
 		want.SlabBytes += c.SlabBytes
 		w := classes[c.SlotBytes]
 		if w == nil {
@@ -194,19 +211,23 @@ func (m *model) check() {
 	if diff := cmp.Diff(want, got); diff != "" {
 		m.t.Fatalf("usage (-want +got):\n%s", diff)
 	}
-	m.a.verify(m.t)
+	m.allocator.verify(m.t)
 }
 
 // verify checks the allocator's internal invariants.
 func (a *Allocator) verify(t *testing.T) {
 	t.Helper()
+
+	// Each class lists its partly used slabs and at most one empty spare.
 	listed := map[int32]bool{}
 	for c := range a.classes {
 		prev := int32(-1)
 		for s := a.classes[c].partial; s >= 0; prev, s = s, a.slabs.at(s).next {
-			if sl := a.slabs.at(s); listed[s] || sl.prev != prev || int(sl.class) != c || sl.used == 0 ||
-				sl.used == sl.slots {
-				t.Fatalf("slab %d (%d of %d slots used) is in the wrong list", s, sl.used, sl.slots)
+			slab := a.slabs.at(s)
+			linkedOnce := !listed[s] && slab.prev == prev && int(slab.class) == c
+			partlyUsed := slab.used != 0 && slab.used != slab.slots
+			if !linkedOnce || !partlyUsed {
+				t.Fatalf("slab %d (%d of %d slots used) is in the wrong list", s, slab.used, slab.slots)
 			}
 			listed[s] = true
 		}
@@ -219,56 +240,59 @@ func (a *Allocator) verify(t *testing.T) {
 		}
 	}
 
+	// Each extent is tiled by slabs and free runs, and no two free runs are adjacent.
 	runs, slabs := 0, 0
 	for i := range a.extents {
 		e := &a.extents[i]
 		afterRun, used := false, uint32(0)
-		for g := uint32(0); g < uint32(len(e.tags)); {
-			if r, ok := e.tags[g].run(); ok {
+		for grain := uint32(0); grain < uint32(len(e.tags)); {
+			if r, ok := e.tags[grain].run(); ok {
 				rec := a.runs.records.at(r)
-				if afterRun || rec.extent != int32(i) || rec.first != g || e.tags[g+rec.grains-1] != e.tags[g] ||
-					rec.units != e.span(g, rec.grains) {
-					t.Fatalf("run %+v at grain %d of extent %d", rec, g, e.id)
+				misplaced := rec.extent != int32(i) || rec.first != grain
+				if afterRun || misplaced || e.tags[grain+rec.grains-1] != e.tags[grain] ||
+					rec.units != e.span(grain, rec.grains) {
+					t.Fatalf("run %+v at grain %d of extent %d", rec, grain, e.id)
 				}
 
 				for k := uint32(1); k+1 < rec.grains; k++ {
-					if e.tags[g+k] != noTag {
-						t.Fatalf("grain %d inside a free run has tag %d", g+k, e.tags[g+k])
+					if e.tags[grain+k] != noTag {
+						t.Fatalf("grain %d inside a free run has tag %d", grain+k, e.tags[grain+k])
 					}
 				}
 
-				g += rec.grains
+				grain += rec.grains
 				afterRun = true
 				runs++
 				continue
 			}
 
-			s, ok := e.tags[g].slab()
+			s, ok := e.tags[grain].slab()
 			if !ok {
-				t.Fatalf("nothing at grain %d of extent %d", g, e.id)
+				t.Fatalf("nothing at grain %d of extent %d", grain, e.id)
 			}
 
-			sl := a.slabs.at(s)
-			if sl.extent != int32(i) || sl.first != g || sl.slots*a.classes[sl.class].units > e.span(g, sl.grains) {
-				t.Fatalf("slab %+v at grain %d of extent %d", *sl, g, e.id)
+			slab := a.slabs.at(s)
+			if slab.extent != int32(i) || slab.first != grain ||
+				slab.slots*a.classes[slab.class].units > e.span(grain, slab.grains) {
+				t.Fatalf("slab %+v at grain %d of extent %d", *slab, grain, e.id)
 			}
-			if listed[s] == (sl.used == sl.slots) {
-				t.Fatalf("slab with %d of %d slots used is listed: %v", sl.used, sl.slots, listed[s])
+			if listed[s] == (slab.used == slab.slots) {
+				t.Fatalf("slab with %d of %d slots used is listed: %v", slab.used, slab.slots, listed[s])
 			}
 
 			n := uint32(0)
-			for k := range sl.slots {
-				if !sl.isFree(k) {
+			for k := range slab.slots {
+				if !slab.isFree(k) {
 					n++
 				}
 			}
 
-			if n != sl.used {
-				t.Fatalf("slab has %d slots in use, but its counter is %d", n, sl.used)
+			if n != slab.used {
+				t.Fatalf("slab has %d slots in use, but its counter is %d", n, slab.used)
 			}
 
 			used += n
-			g += sl.grains
+			grain += slab.grains
 			afterRun = false
 			slabs++
 		}
@@ -284,8 +308,9 @@ func (a *Allocator) verify(t *testing.T) {
 	}
 }
 
+// emptyExtents returns the extents that hold no pages.
 func (m *model) emptyExtents() (ids []ExtentID) {
-	for _, e := range m.a.extents {
+	for _, e := range m.allocator.extents {
 		if e.id != 0 && e.used == 0 {
 			ids = append(ids, e.id)
 		}

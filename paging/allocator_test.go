@@ -61,33 +61,33 @@ func TestAllocatorAgainstModel(t *testing.T) {
 // history fills, churns, reclaims and drains an allocator.
 func history(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 	for id := range ExtentID(4) {
-		m.addExtent(id+1, 8*mib+uint64(m.r.IntN(40))*UnitBytes)
+		m.addExtent(id+1, 8*mib+uint64(m.rng.IntN(40))*UnitBytes)
 	}
 
 	next := ExtentID(5)
 	for step := range 1500 {
-		switch m.r.IntN(20) {
+		switch m.rng.IntN(20) {
 		case 0:
-			if len(m.bytes) < 7 {
-				m.addExtent(next, 8*mib+uint64(m.r.IntN(500))*UnitBytes)
+			if len(m.extentBytes) < 7 {
+				m.addExtent(next, 8*mib+uint64(m.rng.IntN(500))*UnitBytes)
 				next++
 			}
 		case 1:
 			for _, id := range m.emptyExtents() {
-				if len(m.bytes) > 2 {
+				if len(m.extentBytes) > 2 {
 					m.removeExtent(id)
 				}
 			}
 		case 2, 3:
-			m.reclaim(size(m.r))
+			m.reclaim(size(m.rng))
 		case 4, 5, 6, 7, 8:
 			m.freeRandom()
 		case 9:
-			for range m.r.IntN(100) {
+			for range m.rng.IntN(100) {
 				m.freeRandom()
 			}
 		default:
-			m.alloc(size(m.r), m.r.Uint32N(400))
+			m.alloc(size(m.rng), m.rng.Uint32N(400))
 		}
 
 		if step%50 == 0 {
@@ -102,8 +102,8 @@ func history(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 
 	m.check()
 	ids := m.emptyExtents()
-	if len(ids) != len(m.bytes) {
-		t.Fatalf("%d of %d extents are empty after all pages are gone", len(ids), len(m.bytes))
+	if len(ids) != len(m.extentBytes) {
+		t.Fatalf("%d of %d extents are empty after all pages are gone", len(ids), len(m.extentBytes))
 	}
 
 	for _, id := range ids {
@@ -111,18 +111,18 @@ func history(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 	}
 
 	m.check()
-	if u := m.a.Usage(); u != (AllocUsage{}) {
+	if u := m.allocator.Usage(); u != (AllocUsage{}) {
 		t.Errorf("usage without extents: %+v", u)
 	}
 }
 
 func (m *model) removeExtent(id ExtentID) {
 	m.t.Helper()
-	if err := m.a.RemoveExtent(id); err != nil {
+	if err := m.allocator.RemoveExtent(id); err != nil {
 		m.t.Fatal(err)
 	}
-	delete(m.bytes, id)
-	delete(m.taken, id)
+	delete(m.extentBytes, id)
+	delete(m.usedUnits, id)
 }
 
 // A single size class wastes at most about 6% of an extent, not counting rounding to 4 KiB.

@@ -6,11 +6,13 @@ import (
 	"testing"
 )
 
-func all(uint32) bool  { return true }
-func none(uint32) bool { return false }
+// allMovable and noneMovable are predicates for Reclaim.
+func allMovable(uint32) bool  { return true }
+func noneMovable(uint32) bool { return false }
 
-// fill allocates pages of one size until there is no room; owners count up.
-func fill(a *Allocator, size uint64, owner uint32) []Location {
+// fillAllocator allocates pages of one size until there is no room. Their owners count up from
+// owner.
+func fillAllocator(a *Allocator, size uint64, owner uint32) []Location {
 	var locations []Location
 	for {
 		p, ok := a.Alloc(size, owner)
@@ -24,7 +26,7 @@ func fill(a *Allocator, size uint64, owner uint32) []Location {
 
 func TestReclaimPicksEmptiestSlab(t *testing.T) {
 	a := extents(t, 0, 64*mib, 64*mib, 64*mib)
-	locations := fill(a, 64<<10, 0)
+	locations := fillAllocator(a, 64<<10, 0)
 	if len(locations) != 3*64*16 {
 		t.Fatalf("%d pages fit, want 3072", len(locations))
 	}
@@ -44,7 +46,7 @@ func TestReclaimPicksEmptiestSlab(t *testing.T) {
 	}
 
 	size := uint64(a.slabs.at(s).slots)*64<<10 - 4096
-	owners, ok := a.Reclaim(size, all)
+	owners, ok := a.Reclaim(size, allMovable)
 	if !ok || !slices.Equal(owners, kept) {
 		t.Errorf("reclaim %v, %v; want %v", owners, ok, kept)
 	}
@@ -53,15 +55,15 @@ func TestReclaimPicksEmptiestSlab(t *testing.T) {
 	if !ok || slices.Contains(owners, kept[0]) || len(owners) < 2 {
 		t.Errorf("with an unmovable page: %v, %v", owners, ok)
 	}
-	if owners, ok := a.Reclaim(size, none); ok {
+	if owners, ok := a.Reclaim(size, noneMovable); ok {
 		t.Errorf("reclaim %v although nothing may move", owners)
 	}
 }
 
 func TestReclaimPrefersOtherClasses(t *testing.T) {
 	a := extents(t, 0, 4*mib)
-	fill(a, mib, 10)
-	owners, ok := a.Reclaim(mib, all)
+	fillAllocator(a, mib, 10)
+	owners, ok := a.Reclaim(mib, allMovable)
 	if !ok || len(owners) != 1 {
 		t.Errorf("reclaim %v, %v; want one page of the class", owners, ok)
 	}
@@ -71,12 +73,12 @@ func TestReclaimPrefersOtherClasses(t *testing.T) {
 		a.Alloc(mib, 1)
 	}
 
-	small := fill(a, 4096, 100)
+	small := fillAllocator(a, 4096, 100)
 	if len(small) != 512 {
 		t.Fatalf("%d small pages fit, want 512", len(small))
 	}
 
-	owners, ok = a.Reclaim(mib, all)
+	owners, ok = a.Reclaim(mib, allMovable)
 	if !ok || len(owners) != 256 || owners[0] < 100 {
 		t.Errorf("reclaimed %d owners, %v; want 256 (1 MiB of small pages)", len(owners), ok)
 	}
@@ -86,7 +88,7 @@ func TestReclaimWithRoom(t *testing.T) {
 	a := extents(t, 0, 4*mib)
 	p, _ := a.Alloc(4096, 1)
 	a.Free(p) // another class's cached empty slab counts as free space
-	if owners, ok := a.Reclaim(4*mib, none); !ok || len(owners) != 0 {
+	if owners, ok := a.Reclaim(4*mib, noneMovable); !ok || len(owners) != 0 {
 		t.Errorf("reclaim %v, %v; want no owner", owners, ok)
 	}
 	if _, ok := a.Alloc(4*mib, 1); !ok {
@@ -94,17 +96,18 @@ func TestReclaimWithRoom(t *testing.T) {
 	}
 
 	for _, size := range []uint64{0, 5 * mib, 1 << 63} {
-		if owners, ok := a.Reclaim(size, all); ok {
+		if owners, ok := a.Reclaim(size, allMovable); ok {
 			t.Errorf("reclaim for %d bytes: %v", size, owners)
 		}
 	}
 
-	if _, ok := NewAllocator().Reclaim(4096, all); ok {
+	if _, ok := NewAllocator().Reclaim(4096, allMovable); ok {
 		t.Error("Reclaim succeeded without extents")
 	}
 }
 
-// With few slots, the result is optimal.
+// When the allocator is small enough to be scanned in one call, Reclaim frees as few units as a
+// brute-force search.
 func TestReclaimFindsTheCheapest(t *testing.T) {
 	sizes := []uint64{4096, 20_000, 65_536, 69_632, 262_144, mib}
 	for _, seed := range seeds(t, 30) {
@@ -131,7 +134,7 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 		movable := func(o uint32) bool { return o%pinnedEvery != 0 }
 		size := sizes[r.IntN(len(sizes))] * (1 + r.Uint64N(4))
 		a.releaseSpares()
-		want := cheapest(a, unitsOf(size), movable)
+		want := cheapestReclaim(a, unitsOf(size), movable)
 		owners, ok := a.Reclaim(size, movable)
 		if want < 0 {
 			if ok && len(owners) != 1 {
@@ -151,8 +154,9 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 	}
 }
 
-// cheapest finds the minimum reclaim cost by brute force, or -1 if nothing can be reclaimed.
-func cheapest(a *Allocator, units uint32, movable func(uint32) bool) int {
+// cheapestReclaim returns the fewest used units that must be freed to make a free run of the given
+// length, or -1 if that is impossible. It tries every range of slabs.
+func cheapestReclaim(a *Allocator, units uint32, movable func(uint32) bool) int {
 	best := -1
 	for x := range a.extents {
 		e := &a.extents[x]
@@ -170,7 +174,7 @@ func cheapest(a *Allocator, units uint32, movable func(uint32) bool) int {
 					sl := a.slabs.at(s)
 					for i := range sl.slots {
 						if !sl.isFree(i) && (!movable(sl.owner(i)) || a.classes[sl.class].units == units) {
-							cost = -1 << 40
+							cost = -1 << 40 // this range cannot be reclaimed
 						}
 					}
 					cost += int(sl.used * a.classes[sl.class].units)
@@ -189,7 +193,7 @@ func cheapest(a *Allocator, units uint32, movable func(uint32) bool) int {
 // One call scans a bounded number of slots, and later calls resume.
 func TestReclaimIsBoundedAndResumes(t *testing.T) {
 	a := extents(t, 0, 256*mib, 256*mib, 256*mib)
-	locations := fill(a, 4096, 0)
+	locations := fillAllocator(a, 4096, 0)
 	if len(locations) != 3*256*256 {
 		t.Fatalf("%d pages fit, want 196608", len(locations))
 	}
@@ -238,7 +242,7 @@ func TestReclaimIsBoundedAndResumes(t *testing.T) {
 // The saved cursor may be stale when the next call starts.
 func TestReclaimResumesAfterChange(t *testing.T) {
 	a := extents(t, 0, 512*mib)
-	locations := fill(a, 4096, 0)
+	locations := fillAllocator(a, 4096, 0)
 	if _, ok := a.Reclaim(2*mib, func(o uint32) bool { return o%256 != 255 }); ok || a.cursor.grain == 0 {
 		t.Fatalf("reclaim %v, stopped at %+v: want in the middle", ok, a.cursor)
 	}
@@ -247,12 +251,12 @@ func TestReclaimResumesAfterChange(t *testing.T) {
 		a.Free(p)
 	}
 
-	if owners, ok := a.Reclaim(512*mib, none); !ok || len(owners) > 0 {
+	if owners, ok := a.Reclaim(512*mib, noneMovable); !ok || len(owners) > 0 {
 		t.Errorf("reclaim of an empty extent from its middle: %v, %v", owners, ok)
 	}
 
-	fill(a, 5*mib, 0)
-	if owners, ok := a.Reclaim(3*mib, all); !ok || len(owners) != 1 {
+	fillAllocator(a, 5*mib, 0)
+	if owners, ok := a.Reclaim(3*mib, allMovable); !ok || len(owners) != 1 {
 		t.Errorf("reclaim %v, %v; want one page", owners, ok)
 	}
 }

@@ -20,8 +20,8 @@ import (
 func resident(tb testing.TB, blocks int) *kit {
 	k := open(tb, plain(4096), int64(blocks)*4096*9/8+1<<20, tier.Config{})
 	for c := range blocks / 64 {
-		out := k.put(chain(c, 0, 64), 0, paging.PartSet{}, tier.CommitOptions{})
-		if !all(out, paging.OutcomeCommitted) {
+		out := k.putPrefix(chain(c, 0, 64))
+		if !allOutcomesAre(out, paging.OutcomeCommitted) {
 			tb.Fatalf("chain %d: %v", c, out)
 		}
 	}
@@ -60,7 +60,7 @@ func BenchmarkDeviceFetch64(b *testing.B) {
 	reqs := make([]tier.FetchRequest, blocks/64)
 	for c := range reqs {
 		reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64), Target: paging.TierHBM}
-		k.put(reqs[c].Hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(reqs[c].Hashes)
 		k.fetchToHBM(reqs[c].Hashes).Release()
 	}
 
@@ -204,7 +204,7 @@ func BenchmarkDisk(b *testing.B) {
 				}
 
 				out, err := a.Commit(b.Context(), rows, tier.CommitOptions{})
-				if err != nil || !all(out, paging.OutcomeCommitted) {
+				if err != nil || !allOutcomesAre(out, paging.OutcomeCommitted) {
 					b.Fatal(out, err)
 				}
 				a.Abort()

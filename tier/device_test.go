@@ -16,19 +16,20 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// openDevice opens the tier on a host device, as one extent.
+// openDevice opens an HBM arena on an emulated device. Half of budget is a single extent for pages,
+// and the other half is available for staging.
 func openDevice(t testing.TB, budget int64) *hbm.Arena {
 	t.Helper()
-	d, err := host.Open(host.Config{MemoryBytes: budget + 1<<20, PageSum: paging.Checksum, Strict: true})
+	device, err := host.Open(host.Config{MemoryBytes: budget + 1<<20, PageSum: paging.Checksum, Strict: true})
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	budget = max(budget, 1<<20)
-	a, err := hbm.Open(
+	arena, err := hbm.Open(
 		t.Context(),
 		hbm.Config{
-			Device:       d,
+			Device:       device,
 			BudgetBytes:  budget,
 			StagingBytes: budget/2 - budget/2%4096,
 			MaxPageBytes: 4096,
@@ -40,29 +41,39 @@ func openDevice(t testing.TB, budget int64) *hbm.Arena {
 	}
 
 	t.Cleanup(func() {
-		if err := a.Close(); err != nil {
+		if err := arena.Close(); err != nil {
 			t.Error(err)
 		}
-		if err := d.Close(); err != nil {
+		if err := device.Close(); err != nil {
 			t.Error(err)
 		}
 	})
-	return a
+	return arena
 }
 
-const devicePage = 16384
+// devicePageBytes is the page size in the HBM tests.
+const devicePageBytes = 16384
 
-// withDevice runs f in fake time with 32 pages of HBM and 64 of RAM.
-func withDevice(t *testing.T, cfg tier.Config, f func(t *testing.T, k *kit, device *hbm.Arena), disks ...tier.Durable) {
+// unmappedAddr is a device address outside every allocation.
+const unmappedAddr = 0x1000
+
+// runWithDevice runs f in fake time with 32 pages of HBM and 64 of RAM.
+func runWithDevice(
+	t *testing.T,
+	cfg tier.Config,
+	f func(t *testing.T, k *kit, device *hbm.Arena),
+	disks ...tier.Durable,
+) {
 	synctest.Test(t, func(t *testing.T) {
-		device := openDevice(t, 2*32*devicePage)
+		device := openDevice(t, 2*32*devicePageBytes)
 		cfg.Devices = []tier.Device{device}
-		k := open(t, plain(devicePage), 1<<20+4096*4, cfg, disks...)
+		k := open(t, plain(devicePageBytes), 1<<20+4096*4, cfg, disks...)
 		f(t, k, device)
 		synctest.Wait()
 	})
 }
 
+// fetchToHBM pins blocks in HBM, promoting them if necessary, and verifies their bytes.
 func (k *kit) fetchToHBM(hashes []paging.BlockHash) *tier.PinnedPages {
 	k.t.Helper()
 	ctx, cancel := context.WithTimeout(k.t.Context(), time.Minute)
@@ -70,6 +81,7 @@ func (k *kit) fetchToHBM(hashes []paging.BlockHash) *tier.PinnedPages {
 	return k.fetch(ctx, tier.FetchRequest{Hashes: hashes, Target: paging.TierHBM})
 }
 
+// checkServedFrom fails the test unless every row was found in the tier want.
 func (k *kit) checkServedFrom(pinned *tier.PinnedPages, want paging.Tier) {
 	k.t.Helper()
 	for i, got := range pinned.Tiers {
@@ -79,22 +91,28 @@ func (k *kit) checkServedFrom(pinned *tier.PinnedPages, want paging.Tier) {
 	}
 }
 
-// slowGather fails a Gather while its I/O is still pending.
-type slowGather struct {
+// pendingGatherDevice is a device whose Gather reports failure while its I/O is still pending.
+type pendingGatherDevice struct {
 	*hbm.Arena
-	done  chan struct{}
-	taken []tier.Ref // slots passed to Gather
-	freed []tier.Ref
+	done     chan struct{} // closed by the test to complete the I/O
+	gathered []tier.Ref    // slots passed to Gather
+	freed    []tier.Ref    // slots passed to Free
 }
 
-func (d *slowGather) Gather(pages []tier.Page, from [][]tier.Span, refs []tier.Ref, host [][]byte, errs []error) {
-	d.taken = append(d.taken, refs...)
+func (d *pendingGatherDevice) Gather(
+	pages []tier.Page,
+	from [][]tier.Span,
+	refs []tier.Ref,
+	host [][]byte,
+	errs []error,
+) {
+	d.gathered = append(d.gathered, refs...)
 	for i := range errs {
 		errs[i] = paging.WithPendingIO(paging.ErrUnavailable, d.done)
 	}
 }
 
-func (d *slowGather) Free(refs ...tier.Ref) {
+func (d *pendingGatherDevice) Free(refs ...tier.Ref) {
 	d.freed = append(d.freed, refs...)
 	d.Arena.Free(refs...)
 }
@@ -104,12 +122,12 @@ func (d *slowGather) Free(refs ...tier.Ref) {
 func TestGatherWithPendingIO(t *testing.T) {
 	for _, shutdown := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			device := &slowGather{Arena: openDevice(t, 2*32*devicePage), done: make(chan struct{})}
-			k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
-			k.leaky = shutdown // quarantined slots stay allocated
+			device := &pendingGatherDevice{Arena: openDevice(t, 2*32*devicePageBytes), done: make(chan struct{})}
+			k := open(t, plain(devicePageBytes), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
+			k.expectLeakedSlots = shutdown // quarantined slots stay allocated
 			before := k.ram.Usage().UsedBytes
 			hashes := chain(1, 0, 2)
-			a, _, _, err := k.Reserve(
+			reservation, _, _, err := k.Reserve(
 				t.Context(),
 				tier.ReserveRequest{
 					Namespace: k.id,
@@ -122,10 +140,11 @@ func TestGatherWithPendingIO(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			rows := []tier.CommitRow{{Row: 1, Device: [][]tier.Span{{{Addr: 4096, Bytes: devicePage}}}}}
+			// Commit row 1 in the background. The call blocks on the pending I/O.
+			rows := []tier.CommitRow{{Row: 1, Device: [][]tier.Span{{{Addr: 4096, Bytes: devicePageBytes}}}}}
 			outcome := make(chan paging.Outcome, 1)
 			go func() {
-				out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
+				out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
 				if err != nil {
 					t.Error(err)
 				}
@@ -133,17 +152,19 @@ func TestGatherWithPendingIO(t *testing.T) {
 			}()
 
 			synctest.Wait()
-			a.Abort() // frees only the other row
+			reservation.Abort() // frees only the other row
 			select {
 			case o := <-outcome:
 				t.Fatalf("Commit returned %v while the device was still writing", o)
 			default:
 			}
 
-			if len(device.taken) != 1 || slices.Contains(device.freed, device.taken[0]) {
+			if len(device.gathered) != 1 || slices.Contains(device.freed, device.gathered[0]) {
 				t.Errorf("slots passed to Gather: %v, freed: %v; want one slot that is not freed",
-					device.taken, device.freed)
+					device.gathered, device.freed)
 			}
+
+			// Commit returns on shutdown or when the I/O ends. Only the latter frees the slots.
 			if shutdown {
 				ctx, cancel := context.WithCancel(t.Context())
 				cancel()
@@ -155,10 +176,10 @@ func TestGatherWithPendingIO(t *testing.T) {
 			if o := <-outcome; o != paging.OutcomeNotReached {
 				t.Errorf("got outcome %v, want OutcomeNotReached", o)
 			}
-			if freed := slices.Contains(device.freed, device.taken[0]); freed == shutdown {
+			if freed := slices.Contains(device.freed, device.gathered[0]); freed == shutdown {
 				t.Errorf("shutdown: %v; the slot is free: %v", shutdown, freed)
 			}
-			if used := k.ram.Usage().UsedBytes - before; (used == devicePage) != shutdown {
+			if used := k.ram.Usage().UsedBytes - before; (used == devicePageBytes) != shutdown {
 				t.Errorf("shutdown: %v; %d bytes of RAM stay in use", shutdown, used)
 			}
 		})
@@ -168,12 +189,13 @@ func TestGatherWithPendingIO(t *testing.T) {
 // The first fetch promotes and keeps the RAM copy; the second hits HBM. RAM and HBM pins are
 // independent.
 func TestDevicePromotes(t *testing.T) {
-	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
-		if noWait, err := k.Fetch(k.t.Context(),
-			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true}); noWait != nil ||
-			err != nil {
+		k.putPrefix(hashes)
+		noWaitRequest := tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true}
+
+		// A NoWait fetch returns nothing while the pages still need promotion.
+		if noWait, err := k.Fetch(k.t.Context(), noWaitRequest); noWait != nil || err != nil {
 			t.Fatalf("NoWait returned pages that still need promotion: %v", err)
 		}
 
@@ -183,13 +205,13 @@ func TestDevicePromotes(t *testing.T) {
 		if first.Usable != 8 || first.Slots[0].Extent != extents[0].ID {
 			t.Fatalf("usable %d, slot %+v", first.Usable, first.Slots[0])
 		}
-		if m := k.Metrics(); m.PromotedPages != 8 || m.DeviceBytes != 8*devicePage || m.DeviceBlocks != 8 ||
-			m.LeasedBytes != 0 {
+		m := k.Metrics()
+		allPromoted := m.PromotedPages == 8 && m.DeviceBlocks == 8 && m.DeviceBytes == 8*devicePageBytes
+		if !allPromoted || m.LeasedBytes != 0 {
 			t.Errorf("after the first fetch: %+v", m)
 		}
 
-		noWait, err := k.Fetch(k.t.Context(),
-			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true})
+		noWait, err := k.Fetch(k.t.Context(), noWaitRequest)
 		if err != nil || noWait == nil {
 			t.Fatalf("pages on the device were not granted at once: %v", err)
 		}
@@ -209,9 +231,9 @@ func TestDevicePromotes(t *testing.T) {
 
 // A prefix larger than HBM is served from its head, even if its tail is resident.
 func TestPrefixLargerThanHBM(t *testing.T) {
-	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		hashes := chain(1, 0, 50)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		k.fetchToHBM(hashes[30:]).Release() // make the tail resident
 		pinned := k.fetchToHBM(hashes)
 		if pinned.Usable < 20 || pinned.Usable > 32 {
@@ -226,21 +248,21 @@ func TestPrefixLargerThanHBM(t *testing.T) {
 
 // HBM-only pages are offloaded before eviction, and can serve a fetch to RAM.
 func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
-	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		k.fetchToHBM(hashes).Release()
-		k.put(chain(2, 0, 60), 0, paging.PartSet{}, tier.CommitOptions{}) // fill RAM with other blocks
-		last := slices.IndexFunc(hashes, func(hash paging.BlockHash) bool {
+		k.putPrefix(chain(2, 0, 60)) // fill RAM with other blocks
+		hbmOnly := slices.IndexFunc(hashes, func(hash paging.BlockHash) bool {
 			ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash})
 			return ram.Union(disk).IsEmpty()
 		})
 
-		if last < 0 || k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[last]}).IsEmpty() {
-			t.Fatalf("block %d should be in HBM only", last)
+		if hbmOnly < 0 || k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[hbmOnly]}).IsEmpty() {
+			t.Fatalf("block %d should be in HBM only", hbmOnly)
 		}
 
-		pinned := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes[last : last+1], First: last})
+		pinned := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes[hbmOnly : hbmOnly+1], First: hbmOnly})
 		k.checkServedFrom(pinned, paging.TierHBM)
 		if m := k.Metrics(); m.OffloadedPages != 1 {
 			t.Errorf("%d pages offloaded, want 1", m.OffloadedPages)
@@ -252,7 +274,7 @@ func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
 		if m := k.Metrics(); m.OffloadedPages == offloaded {
 			t.Error("nothing was offloaded before eviction")
 		}
-		if got := k.usable(hashes); got != 8 {
+		if got := k.usablePrefix(hashes); got != 8 {
 			t.Errorf("%d of 8 blocks are left", got)
 		}
 	})
@@ -260,12 +282,12 @@ func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
 
 // Corruption in HBM is detected on offload, and another copy is used.
 func TestDeviceCopyIsDamaged(t *testing.T) {
-	withDevice(
+	runWithDevice(
 		t,
 		tier.Config{},
 		func(t *testing.T, k *kit, device *hbm.Arena) {
 			hashes := chain(1, 0, 4)
-			k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+			k.putDurable(hashes)
 			pinned := k.fetchToHBM(hashes)
 			pinned.Page(2, 0)[100] ^= 1
 			pinned.Release()
@@ -295,9 +317,9 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 
 // Corruption in RAM is detected on promotion, and the block is dropped.
 func TestRAMCopyIsDamaged(t *testing.T) {
-	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		hashes := chain(1, 0, 3)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		pinned.Page(1, 0)[100] ^= 1
 		pinned.Release()
@@ -307,7 +329,7 @@ func TestRAMCopyIsDamaged(t *testing.T) {
 		}
 
 		pinned.Release()
-		if n := k.usable(hashes); n != 1 { // compares every byte
+		if n := k.usablePrefix(hashes); n != 1 { // compares every byte
 			t.Errorf("got %d usable blocks, want 1", n)
 		}
 	})
@@ -315,23 +337,23 @@ func TestRAMCopyIsDamaged(t *testing.T) {
 
 // Retention applies to blocks that are already in HBM.
 func TestRetentionOnTheDevice(t *testing.T) {
-	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		retained := chain(1, 0, 16)
-		plain := chain(2, 0, 16)
+		unretained := chain(2, 0, 16)
 		more := chain(3, 0, 8)
-		for _, hashes := range [][]paging.BlockHash{retained, plain, more} {
-			k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		for _, hashes := range [][]paging.BlockHash{retained, unretained, more} {
+			k.putPrefix(hashes)
 		}
 
 		k.fetchToHBM(retained).Release()
-		k.fetchToHBM(plain).Release()
+		k.fetchToHBM(unretained).Release()
 		if _, err := k.Retain(k.id, retained, paging.Retention{Priority: 90}); err != nil {
 			t.Fatal(err)
 		}
 
 		k.fetchToHBM(more).Release()
-		for i, name := range retained {
-			if k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: name}).IsEmpty() {
+		for i, hash := range retained {
+			if k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hash}).IsEmpty() {
 				t.Errorf("retained block %d was evicted from HBM before unretained ones", i)
 			}
 		}
@@ -340,15 +362,15 @@ func TestRetentionOnTheDevice(t *testing.T) {
 
 // Dropped or corrupt HBM blocks keep their slots until their lease is released.
 func TestDeviceDropUnderLease(t *testing.T) {
-	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		hashes := chain(1, 0, 4)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		pinned := k.fetchToHBM(hashes)
 		out, err := k.Drop(k.id, hashes)
 		if err != nil || out[0] != paging.ItemDeferred {
 			t.Errorf("drop of a leased block: %v, %v", out, err)
 		}
-		if k.usable(hashes) != 0 {
+		if k.usablePrefix(hashes) != 0 {
 			t.Error("a dropped block was granted")
 		}
 
@@ -365,26 +387,27 @@ func TestDeviceDropUnderLease(t *testing.T) {
 // A commit from device memory stores pages in both HBM and RAM. A row with an invalid address fails
 // alone.
 func TestCommitFromTheDevice(t *testing.T) {
-	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		staging, err := device.NewStaging(8 * devicePage)
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
+		staging, err := device.NewStaging(8 * devicePageBytes)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		memory := k.mapStaging(staging)
 		hashes := chain(1, 0, 5)
-		a, _, _, err := k.Reserve(t.Context(),
+		reservation, _, _, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer a.Abort()
+		defer reservation.Abort()
 
 		var rows []tier.CommitRow
-		for i, hash := range hashes { // each page in two pieces, the second one first
-			page := k.content(hash, 0)
+		for i, hash := range hashes {
+			// Stage each page as two spans, with its halves swapped in memory.
+			page := k.expectedPage(hash, 0)
 			half := len(page) / 2
-			offset := i * devicePage
+			offset := i * devicePageBytes
 			copy(memory[offset+half:], page[:half])
 			copy(memory[offset:], page[half:])
 			base := staging.Addr() + uint64(offset)
@@ -399,21 +422,23 @@ func TestCommitFromTheDevice(t *testing.T) {
 			)
 		}
 
-		rows[3].Device[0][0].Addr = 0x1000
-		out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
+		// Row 3 has an unmapped address. It fails alone, and succeeds once the address is corrected.
+		rows[3].Device[0][0].Addr = unmappedAddr
+		out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeCommitted || out[3] != paging.OutcomeNotReached ||
 			out[4] != paging.OutcomeCommitted {
 			t.Fatalf("outcomes %v, %v", out, err)
 		}
 
-		rows[3].Device[0][0].Addr = staging.Addr() + 3*devicePage + devicePage/2
-		out, err = a.Commit(t.Context(), rows[3:4], tier.CommitOptions{})
+		rows[3].Device[0][0].Addr = staging.Addr() + 3*devicePageBytes + devicePageBytes/2
+		out, err = reservation.Commit(t.Context(), rows[3:4], tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeCommitted {
 			t.Fatalf("retried commit: %v, %v", out, err)
 		}
 
+		// Both tiers now have their own copies, independent of staging.
 		clear(memory)
-		if k.usable(hashes) != 5 {
+		if k.usablePrefix(hashes) != 5 {
 			t.Error("not all blocks are in RAM")
 		}
 
@@ -423,7 +448,7 @@ func TestCommitFromTheDevice(t *testing.T) {
 		if m := k.Metrics(); m.PromotedPages != 0 || m.DeviceBlocks != 5 {
 			t.Errorf("got %d promoted pages and %d blocks in HBM, want 0 and 5", m.PromotedPages, m.DeviceBlocks)
 		}
-		_, err = a.Commit(
+		_, err = reservation.Commit(
 			t.Context(),
 			[]tier.CommitRow{{Row: 0, Device: [][]tier.Span{{{Addr: staging.Addr(), Bytes: 100}}}}},
 			tier.CommitOptions{},
@@ -432,15 +457,16 @@ func TestCommitFromTheDevice(t *testing.T) {
 			t.Errorf("commit of a page with the wrong length: got %v, want ErrInvalid", err)
 		}
 
-		k.scatter(pinned, device, staging, memory)
+		k.checkScatter(device, staging, memory)
 		if err := staging.Close(); err != nil {
 			t.Error(err)
 		}
 	})
 }
 
-// scatter copies pages from HBM and RAM into engine memory.
-func (k *kit) scatter(_ *tier.PinnedPages, device *hbm.Arena, staging tier.SharedMemory, memory []byte) {
+// checkScatter copies block 0 of prompt 1 from HBM, and block 1 from RAM, into staging and verifies
+// the result. memory is the mapping of staging.
+func (k *kit) checkScatter(device *hbm.Arena, staging tier.SharedMemory, memory []byte) {
 	k.t.Helper()
 	hashes := chain(1, 0, 2)
 	inHBM := k.fetchToHBM(hashes[:1])
@@ -450,23 +476,26 @@ func (k *kit) scatter(_ *tier.PinnedPages, device *hbm.Arena, staging tier.Share
 
 	errs := make([]error, 2)
 	to := [][]tier.Span{
-		{{Addr: staging.Addr(), Bytes: devicePage}},
+		{{Addr: staging.Addr(), Bytes: devicePageBytes}},
 		{
-			{Addr: staging.Addr() + devicePage, Bytes: 100},
-			{Addr: staging.Addr() + 4*devicePage, Bytes: devicePage - 100},
+			{Addr: staging.Addr() + devicePageBytes, Bytes: 100},
+			{Addr: staging.Addr() + 4*devicePageBytes, Bytes: devicePageBytes - 100},
 		},
 	}
 
-	pages := []tier.Page{{Bytes: devicePage, Sum: inHBM.Slots[0].Sum}, {Bytes: devicePage, Sum: inRAM.Slots[0].Sum}}
+	pages := []tier.Page{
+		{Bytes: devicePageBytes, Sum: inHBM.Slots[0].Sum},
+		{Bytes: devicePageBytes, Sum: inRAM.Slots[0].Sum},
+	}
 	device.Scatter(pages, []tier.Ref{inHBM.Ref(0, 0), 0}, [][]byte{nil, inRAM.Page(0, 0)}, to, errs)
 	if errs[0] != nil || errs[1] != nil {
 		k.t.Fatal(errs)
 	}
 
-	want := k.content(hashes[1], 0)
-	if string(memory[:devicePage]) != string(k.content(hashes[0], 0)) ||
-		string(memory[devicePage:][:100]) != string(want[:100]) ||
-		string(memory[4*devicePage:][:devicePage-100]) != string(want[100:]) {
+	want := k.expectedPage(hashes[1], 0)
+	fromHBM := memory[:devicePageBytes]
+	fromRAM := slices.Concat(memory[devicePageBytes:][:100], memory[4*devicePageBytes:][:devicePageBytes-100])
+	if !slices.Equal(fromHBM, k.expectedPage(hashes[0], 0)) || !slices.Equal(fromRAM, want) {
 		k.t.Error("wrong bytes in the engine's memory")
 	}
 }
@@ -482,43 +511,46 @@ func (k *kit) mapStaging(s tier.SharedMemory) []byte {
 	return m.Bytes()
 }
 
-// deviceRows lays out the blocks' pages consecutively in device staging.
-func (k *kit) deviceRows(
+// stageRows writes the blocks' pages consecutively to memory, the mapping of staging, and returns
+// commit rows for them. The last byte of each page is XORed with flipMask, so a non-zero mask
+// produces divergent pages.
+func (k *kit) stageRows(
 	staging tier.SharedMemory,
 	memory []byte,
 	hashes []paging.BlockHash,
-	variant byte,
+	flipMask byte,
 ) (rows []tier.CommitRow) {
 	for i, hash := range hashes {
-		page := k.content(hash, 0)
-		offset := copy(memory[i*devicePage:], page) - 1 + i*devicePage
-		memory[offset] ^= variant
+		page := k.expectedPage(hash, 0)
+		lastByte := copy(memory[i*devicePageBytes:], page) - 1 + i*devicePageBytes
+		memory[lastByte] ^= flipMask
 		rows = append(
 			rows,
 			tier.CommitRow{
 				Row:    i,
-				Device: [][]tier.Span{{{Addr: staging.Addr() + uint64(i*devicePage), Bytes: devicePage}}},
+				Device: [][]tier.Span{{{Addr: staging.Addr() + uint64(i*devicePageBytes), Bytes: devicePageBytes}}},
 			},
 		)
 	}
 	return rows
 }
 
+// reserveOnDevice reserves HBM slots for blocks. The reservation expires after ttl.
 func (k *kit) reserveOnDevice(hashes []paging.BlockHash, ttl time.Duration) (*tier.Reservation, []paging.Outcome) {
 	k.t.Helper()
-	a, out, _, err := k.Reserve(k.t.Context(),
+	reservation, out, _, err := k.Reserve(k.t.Context(),
 		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, Deadline: time.Now().Add(ttl)})
 	if err != nil {
 		k.t.Fatal(err)
 	}
-	return a, out
+	return reservation, out
 }
 
 // Reserve allocates HBM up front, so Commit cannot run out of space. Uncommitted slots are freed on
 // abort or expiry.
 func TestReserveOnTheDevice(t *testing.T) {
-	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		staging, err := device.NewStaging(8 * devicePage)
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
+		staging, err := device.NewStaging(8 * devicePageBytes)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -527,14 +559,15 @@ func TestReserveOnTheDevice(t *testing.T) {
 		memory := k.mapStaging(staging)
 		before := device.Usage().UsedBytes
 		hashes := chain(1, 0, 5)
-		a, out := k.reserveOnDevice(hashes, time.Minute)
-		if out[4] != paging.OutcomeGranted || device.Usage().UsedBytes != before+5*devicePage ||
-			k.Metrics().DeviceInFlight != 5*devicePage {
+		reservation, out := k.reserveOnDevice(hashes, time.Minute)
+		if out[4] != paging.OutcomeGranted || device.Usage().UsedBytes != before+5*devicePageBytes ||
+			k.Metrics().DeviceInFlight != 5*devicePageBytes {
 			t.Fatalf("outcomes %v, %d HBM bytes reserved", out, device.Usage().UsedBytes-before)
 		}
 
+		// With the rest of HBM leased, a new reservation fails.
 		others := chain(2, 0, 40)
-		k.put(others, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(others)
 		full := k.fetchToHBM(others) // lease the rest of HBM
 		if full.Usable != 32-5 {
 			t.Errorf("got %d usable blocks, want the 27 that fit in HBM", full.Usable)
@@ -543,25 +576,24 @@ func TestReserveOnTheDevice(t *testing.T) {
 			t.Errorf("reserve on a full device: %v", out)
 		}
 
-		rows := k.deviceRows(staging, memory, hashes, 0)
-		_, err = a.Commit(t.Context(),
-			[]tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePage]}}}, tier.CommitOptions{})
+		// The existing reservation still commits, but only from valid device addresses.
+		rows := k.stageRows(staging, memory, hashes, 0)
+		_, err = reservation.Commit(t.Context(),
+			[]tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePageBytes]}}}, tier.CommitOptions{})
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("commit of a host page to an HBM reservation: got %v, want ErrInvalid", err)
 		}
 
 		good := rows[1].Device[0][0].Addr
-		rows[1].Device[0][0].Addr = 0x1000
-		if out, err := a.Commit(t.Context(), rows[:3],
-			tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeCommitted ||
-			out[1] != paging.OutcomeNotReached {
+		rows[1].Device[0][0].Addr = unmappedAddr
+		out, err = reservation.Commit(t.Context(), rows[:3], tier.CommitOptions{})
+		if err != nil || out[0] != paging.OutcomeCommitted || out[1] != paging.OutcomeNotReached {
 			t.Fatalf("commit: %v, %v", out, err)
 		}
 
 		rows[1].Device[0][0].Addr = good
-		if out, err := a.Commit(t.Context(), rows[1:2],
-			tier.CommitOptions{}); err != nil ||
-			out[0] != paging.OutcomeCommitted {
+		out, err = reservation.Commit(t.Context(), rows[1:2], tier.CommitOptions{})
+		if err != nil || out[0] != paging.OutcomeCommitted {
 			t.Fatalf("retry of the failed row: got %v, %v; want OutcomeCommitted", out, err)
 		}
 
@@ -569,16 +601,16 @@ func TestReserveOnTheDevice(t *testing.T) {
 		k.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
 		full.Release()
-		a.Abort()
+		reservation.Abort()
 		if m := k.Metrics(); m.DeviceInFlight != 0 || m.PromotedPages != 27 {
 			t.Errorf("%d bytes still reserved, %d pages promoted", m.DeviceInFlight, m.PromotedPages)
 		}
 
+		// An expired reservation frees its slots too.
 		late, _ := k.reserveOnDevice(chain(4, 0, 2), time.Second)
 		time.Sleep(2 * time.Second)
-		if out, err := late.Commit(t.Context(), k.deviceRows(staging, memory, chain(4, 0, 2), 0),
-			tier.CommitOptions{}); err != nil ||
-			out[0] != paging.OutcomeExpired {
+		out, err = late.Commit(t.Context(), k.stageRows(staging, memory, chain(4, 0, 2), 0), tier.CommitOptions{})
+		if err != nil || out[0] != paging.OutcomeExpired {
 			t.Errorf("after the deadline: %v, %v", out, err)
 		}
 
@@ -590,8 +622,8 @@ func TestReserveOnTheDevice(t *testing.T) {
 
 // A row on the device that is committed twice is compared with what is stored.
 func TestDuplicateFromTheDevice(t *testing.T) {
-	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		staging, err := device.NewStaging(8 * devicePage)
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
+		staging, err := device.NewStaging(8 * devicePageBytes)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -599,12 +631,14 @@ func TestDuplicateFromTheDevice(t *testing.T) {
 
 		memory := k.mapStaging(staging)
 		hashes := chain(1, 0, 2)
-		a, _ := k.reserveOnDevice(hashes, time.Minute)
-		defer a.Abort()
+		reservation, _ := k.reserveOnDevice(hashes, time.Minute)
+		defer reservation.Abort()
 
-		for i, want := range []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent} {
-			rows := k.deviceRows(staging, memory, hashes, byte(i/2))
-			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
+		// The first two commits have the same bytes. The third differs in one bit.
+		wants := []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent}
+		for i, want := range wants {
+			rows := k.stageRows(staging, memory, hashes, byte(i/2))
+			out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
 			if err != nil || out[0] != want || out[1] != want {
 				t.Errorf("commit %d: %v, %v, want %v", i, out, err, want)
 			}
@@ -622,15 +656,17 @@ func TestDuplicateFromTheDevice(t *testing.T) {
 
 // Demoting from HBM keeps the RAM copy, waits for leases, and offloads HBM-only pages.
 func TestDemoteFromTheDevice(t *testing.T) {
-	withDevice(
+	runWithDevice(
 		t,
 		tier.Config{},
 		func(t *testing.T, k *kit, _ *hbm.Arena) {
 			hashes := chain(1, 0, 4)
-			k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+			k.putDurable(hashes)
 			inHBM := func(i int) paging.PartSet {
 				return k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[i]})
 			}
+
+			// demote demotes every block from the given tier and expects the outcome want for each.
 			demote := func(from paging.Tier, want paging.ItemOutcome) {
 				t.Helper()
 				out, err := k.Demote(k.id, hashes, from)
@@ -639,6 +675,7 @@ func TestDemoteFromTheDevice(t *testing.T) {
 				}
 			}
 
+			// Demotion of leased blocks is deferred until the lease is released.
 			pinned := k.fetchToHBM(hashes)
 			demote(paging.TierHBM, paging.ItemDeferred)
 			k.verify(pinned, hashes)
@@ -652,6 +689,7 @@ func TestDemoteFromTheDevice(t *testing.T) {
 				t.Errorf("after the lease: %#x on the device, %#x in RAM", inHBM(0), ram)
 			}
 
+			// Demotion from RAM leaves the HBM copy in place.
 			demote(paging.TierHBM, paging.ItemAccepted)
 			k.fetchToHBM(hashes).Release()
 			demote(paging.TierRAM, paging.ItemAccepted)
@@ -660,9 +698,10 @@ func TestDemoteFromTheDevice(t *testing.T) {
 				t.Errorf("demoted from RAM: %#x on the device, %#x in RAM", inHBM(0), ram)
 			}
 
+			// The blocks stay readable after they leave HBM as well.
 			demote(paging.TierHBM, paging.ItemAccepted)
-			if !inHBM(0).IsEmpty() || k.usable(hashes) != 4 {
-				t.Errorf("%#x on the device, usable %d", inHBM(0), k.usable(hashes))
+			if !inHBM(0).IsEmpty() || k.usablePrefix(hashes) != 4 {
+				t.Errorf("%#x on the device, usable %d", inHBM(0), k.usablePrefix(hashes))
 			}
 			if _, err := k.Demote(k.id, hashes, paging.TierNVMe); !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("demote from the disk: %v", err)

@@ -14,49 +14,49 @@ import (
 // gatedDevice is a device that can block offloads and observe them.
 type gatedDevice struct {
 	*hbm.Arena
-	open chan struct{} // LoadAll waits on it, if set
-	load func()        // called by LoadAll, if set
+	gate   chan struct{} // if set, LoadAll waits until it is closed
+	onLoad func()        // called by LoadAll, if set
 }
 
 func (d *gatedDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
-	if d.open != nil {
-		<-d.open
+	if d.gate != nil {
+		<-d.gate
 	}
-	if d.load != nil {
-		d.load()
+	if d.onLoad != nil {
+		d.onLoad()
 	}
 	d.Arena.LoadAll(pages, refs, dst, errs)
 }
 
-// onlyOnDevice evicts from RAM until one of the blocks is only in HBM.
-func (k *kit) onlyOnDevice(hashes []paging.BlockHash) paging.BlockHash {
+// evictUntilHBMOnly fills RAM with other blocks, and returns one of hashes that is now only in HBM.
+func (k *kit) evictUntilHBMOnly(hashes []paging.BlockHash) paging.BlockHash {
 	k.t.Helper()
-	k.put(chain(99, 0, 60), 0, paging.PartSet{}, tier.CommitOptions{}) // fill RAM with other blocks
-	last := slices.IndexFunc(hashes, func(hash paging.BlockHash) bool {
+	k.putPrefix(chain(99, 0, 60)) // fill RAM with other blocks
+	hbmOnly := slices.IndexFunc(hashes, func(hash paging.BlockHash) bool {
 		ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash})
 		return ram.IsEmpty()
 	})
-	if last < 0 {
+	if hbmOnly < 0 {
 		k.t.Fatal("no block was evicted from RAM")
 	}
-	return hashes[last]
+	return hashes[hbmOnly]
 }
 
 // A second Demote must not start a second offload.
 func TestDemoteDuringOffload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		device := &gatedDevice{Arena: openDevice(t, 2*32*devicePage), open: make(chan struct{})}
-		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
+		device := &gatedDevice{Arena: openDevice(t, 2*32*devicePageBytes), gate: make(chan struct{})}
+		k := open(t, plain(devicePageBytes), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		k.fetchToHBM(hashes).Release()
-		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
+		hbmOnly := []paging.BlockHash{k.evictUntilHBMOnly(hashes)}
 		for range 2 {
-			out, err := k.Demote(k.id, last, paging.TierHBM)
-			outcomes(t, out, err, paging.ItemDeferred)
+			out, err := k.Demote(k.id, hbmOnly, paging.TierHBM)
+			requireItemOutcomes(t, out, err, paging.ItemDeferred)
 		}
 
-		close(device.open)
+		close(device.gate)
 		synctest.Wait()
 		if m := k.Metrics(); m.OffloadedPages != 1 {
 			t.Errorf("offloaded %d pages, want 1", m.OffloadedPages)
@@ -67,13 +67,13 @@ func TestDemoteDuringOffload(t *testing.T) {
 // Another caller may drop a corrupt page during verification, even without a disk.
 func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		device := &gatedDevice{Arena: openDevice(t, 2*32*devicePage)}
+		device := &gatedDevice{Arena: openDevice(t, 2*32*devicePageBytes)}
 		k := open(t, layouts()["ranks"], 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 		hashes := chain(1, 0, 1)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		pinned := k.fetchToHBM(hashes)
 		defer pinned.Release()
-		device.load = func() { device.load = nil; pinned.Damaged(0, 1) }
+		device.onLoad = func() { device.onLoad = nil; pinned.Damaged(0, 1) }
 		_, copies, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, true)
 		if err != nil || len(copies) != 3 || copies[1].Verdict != "ok" || copies[2].Verdict != "ok" {
 			t.Errorf("Block = %+v, %v; want 3 copies, the last two ok", copies, err)
@@ -83,36 +83,40 @@ func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 
 // A block can be rewritten while its corrupt HBM copy is still leased.
 func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
-	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		staging, err := device.NewStaging(devicePage)
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
+		staging, err := device.NewStaging(devicePageBytes)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer staging.Close()
 
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		k.fetchToHBM(hashes).Release()
-		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
-		pinned := k.fetchToHBM(last)
+		hbmOnly := []paging.BlockHash{k.evictUntilHBMOnly(hashes)}
+		pinned := k.fetchToHBM(hbmOnly)
 		pinned.Damaged(0, 0)
 		k.Drop(k.id, chain(99, 0, 60))
 		k.Tick()
-		a, out := k.reserveOnDevice(last, time.Minute)
+		reservation, out := k.reserveOnDevice(hbmOnly, time.Minute)
 		if out[0] != paging.OutcomeGranted {
 			t.Fatalf("reserve: %v", out)
 		}
-		defer a.Abort()
+		defer reservation.Abort()
 
-		if out, err := a.Commit(t.Context(), k.deviceRows(staging, k.mapStaging(staging), last, 0),
-			tier.CommitOptions{}); err != nil ||
+		rows := k.stageRows(staging, k.mapStaging(staging), hbmOnly, 0)
+		if out, err := reservation.Commit(
+			t.Context(),
+			rows,
+			tier.CommitOptions{},
+		); err != nil ||
 			out[0] != paging.OutcomeCommitted {
 			t.Fatalf("commit: %v, %v", out, err)
 		}
 
 		k.CheckInvariants()
 		pinned.Release()
-		if got := k.usable(last); got != 1 {
+		if got := k.usablePrefix(hbmOnly); got != 1 {
 			t.Error("the rewritten block is missing")
 		}
 	})
@@ -121,12 +125,12 @@ func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
 // A fetch to a failed device misses immediately instead of retrying until its deadline.
 func TestFetchToAFailedDevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		device := &failingDevice{Arena: openDevice(t, 2*32*devicePage)}
-		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
+		device := &failingDevice{Arena: openDevice(t, 2*32*devicePageBytes)}
+		k := open(t, plain(devicePageBytes), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		k.fetchToHBM(hashes).Release()
-		k.onlyOnDevice(hashes)
+		k.evictUntilHBMOnly(hashes)
 		device.failed = true
 		pinned := k.fetchToHBM(chain(99, 50, 1))
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
@@ -159,20 +163,21 @@ func (d *failingDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte
 	}
 }
 
-// slowLoad fails an offload while its I/O is still pending.
-type slowLoad struct {
+// pendingLoadDevice is a device that, while fail is set, fails offloads with I/O that stays pending
+// until done is closed.
+type pendingLoadDevice struct {
 	*hbm.Arena
-	done   chan struct{}
-	fail   bool
-	copies [][]byte // buffers that it may still write
+	done           chan struct{}
+	fail           bool
+	pendingBuffers [][]byte // buffers that it may still write
 }
 
-func (d *slowLoad) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+func (d *pendingLoadDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
 	if !d.fail {
 		d.Arena.LoadAll(pages, refs, dst, errs)
 		return
 	}
-	d.copies = append(d.copies, dst...)
+	d.pendingBuffers = append(d.pendingBuffers, dst...)
 	for i := range errs {
 		errs[i] = paging.WithPendingIO(paging.ErrUnavailable, d.done)
 	}
@@ -181,22 +186,23 @@ func (d *slowLoad) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, err
 // The fetch fails immediately, but the destination slot is not reused until the pending I/O ends.
 func TestOffloadWithPendingIO(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		device := &slowLoad{Arena: openDevice(t, 2*32*devicePage), done: make(chan struct{})}
-		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
+		device := &pendingLoadDevice{Arena: openDevice(t, 2*32*devicePageBytes), done: make(chan struct{})}
+		k := open(t, plain(devicePageBytes), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		k.fetchToHBM(hashes).Release()
-		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
+		hbmOnly := []paging.BlockHash{k.evictUntilHBMOnly(hashes)}
 		device.fail = true
 		start := time.Now()
-		if k.usable(last) != 0 || time.Since(start) > 0 || len(device.copies) != 1 {
+		if k.usablePrefix(hbmOnly) != 0 || time.Since(start) > 0 || len(device.pendingBuffers) != 1 {
 			t.Errorf("got %d offload attempts in %v, want one that fails immediately",
-				len(device.copies), time.Since(start))
+				len(device.pendingBuffers), time.Since(start))
 		}
 
+		// Refill RAM and simulate the late write. The fetch verifies that no page was hit by it.
 		others := chain(2, 0, 80) // more than fits in RAM
-		k.put(others, 0, paging.PartSet{}, tier.CommitOptions{})
-		clear(device.copies[0])
+		k.putPrefix(others)
+		clear(device.pendingBuffers[0])
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: others, Resident: true})
 		if pinned.Usable == 0 {
 			t.Error("no block is resident")
@@ -206,7 +212,7 @@ func TestOffloadWithPendingIO(t *testing.T) {
 		used := k.ram.Usage().UsedBytes
 		close(device.done)
 		synctest.Wait()
-		if got := k.ram.Usage().UsedBytes; got != used-devicePage {
+		if got := k.ram.Usage().UsedBytes; got != used-devicePageBytes {
 			t.Errorf("%d bytes of RAM in use after the I/O ended, %d before", got, used)
 		}
 	})

@@ -44,14 +44,17 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 
 			var hashes []paging.BlockHash
 			for i := range 3 * budget / (80 << 10) / chainBlocks {
-				before := k.onDisk(hashes)
+				before := k.countOnDisk(hashes)
 				next := chain(2+i, 0, chainBlocks)
-				k.put(next, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+				k.putDurable(next)
 
 				// Concurrent batches may overshoot a little. A segment holds pages of up to 64 blocks.
-				if evicted := before - k.onDisk(hashes); evicted > 3*chainBlocks || k.onDisk(next) < chainBlocks {
+				if evicted := before - k.countOnDisk(
+					hashes,
+				); evicted > 3*chainBlocks ||
+					k.countOnDisk(next) < chainBlocks {
 					t.Errorf("evicted %d of %d blocks from disk for %d new ones, %d of them stored",
-						evicted, before, chainBlocks, k.onDisk(next))
+						evicted, before, chainBlocks, k.countOnDisk(next))
 				}
 				hashes = append(hashes, next...)
 			}
@@ -84,7 +87,7 @@ func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 	for i := range 2 * budget / (80 << 10) / chainBlocks {
 		before := present(hashes)
 		next := chain(2+i, 0, chainBlocks)
-		k.put(next, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(next)
 		if evicted := before - present(hashes); evicted > chainBlocks+1 || present(next) < chainBlocks {
 			t.Errorf("evicted %d of %d blocks from RAM for %d new ones, %d of them stored",
 				evicted, before, chainBlocks, present(next))

@@ -16,17 +16,17 @@ func TestFailpointReusedSlots(t *testing.T) {
 	failpoint.Set("reuse-leased-slot")
 	defer failpoint.Set()
 
-	inRAM(t, func(t *testing.T, k *kit) {
+	runWithoutDisk(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, 20)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		for c := 2; c < 6; c++ {
-			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
+			k.putPrefix(chain(c, 0, 40))
 		}
 
 		wrong := 0
 		for i, hash := range hashes {
-			if !bytes.Equal(pinned.Page(i, 0), k.content(hash, 0)) {
+			if !bytes.Equal(pinned.Page(i, 0), k.expectedPage(hash, 0)) {
 				wrong++
 			}
 		}

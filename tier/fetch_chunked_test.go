@@ -22,7 +22,7 @@ func longPrefix(
 		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 8<<20)}
 		t.Cleanup(func() { disk.Close() })
 		k := open(t,
-			plain(pageBytes), 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 2*pages*devicePage)}}, disk)
+			plain(pageBytes), 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 2*pages*devicePageBytes)}}, disk)
 		hashes := chain(1, 0, 150)
 		for first := 0; first < len(hashes); first += 30 {
 			k.toDiskAt(hashes[first:first+30], first)
@@ -35,8 +35,8 @@ func longPrefix(
 // toDiskAt is toDisk for a part of a chain.
 func (k *kit) toDiskAt(hashes []paging.BlockHash, first int) {
 	k.t.Helper()
-	out := k.put(hashes, first, paging.PartSet{}, tier.CommitOptions{Durable: true})
-	if !all(out, paging.OutcomeCommitted) {
+	out := k.put(hashes, first, allParts, tier.CommitOptions{Durable: true})
+	if !allOutcomesAre(out, paging.OutcomeCommitted) {
 		k.t.Fatalf("durable put: got %v, want all committed", out)
 	}
 	if out, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil || len(out) != len(hashes) {
@@ -54,7 +54,7 @@ func TestChunkedFetch(t *testing.T) {
 
 		k.checkServedFrom(pinned, paging.TierNVMe)
 		for row, hash := range hashes {
-			if !bytes.Equal(pinned.Page(row, 0), k.content(hash, 0)) {
+			if !bytes.Equal(pinned.Page(row, 0), k.expectedPage(hash, 0)) {
 				t.Fatalf("row %d has wrong bytes", row)
 			}
 		}

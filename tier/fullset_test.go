@@ -14,24 +14,25 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// searchedRAM and searchedHBM count the allocator calls that search for space. Each may scan a whole
-// tier under the lock.
-type searchedRAM struct {
+// countingRAM counts the calls to Alloc. Each search for space may scan a whole tier under the
+// lock.
+type countingRAM struct {
 	*ram.Arena
 	searches int
 }
 
-func (a *searchedRAM) Alloc(tenant string, bytes, owner uint32, node int) (tier.Ref, error) {
+func (a *countingRAM) Alloc(tenant string, bytes, owner uint32, node int) (tier.Ref, error) {
 	a.searches++
 	return a.Arena.Alloc(tenant, bytes, owner, node)
 }
 
-type searchedHBM struct {
+// countingHBM counts the calls to Reclaim.
+type countingHBM struct {
 	*hbm.Arena
 	searches int
 }
 
-func (a *searchedHBM) Reclaim(tenant string, bytes uint32, movable func(uint32) bool) ([]uint32, bool) {
+func (a *countingHBM) Reclaim(tenant string, bytes uint32, movable func(uint32) bool) ([]uint32, bool) {
 	a.searches++
 	return a.Arena.Reclaim(tenant, bytes, movable)
 }
@@ -39,10 +40,10 @@ func (a *searchedHBM) Reclaim(tenant string, bytes uint32, movable func(uint32) 
 // A maximum-size set that does not fit causes a bounded number of scans, even if it repeats one
 // block.
 func TestLargeSetThatDoesNotFit(t *testing.T) {
-	device := &searchedHBM{Arena: openDevice(t, 1<<20)}
+	device := &countingHBM{Arena: openDevice(t, 1<<20)}
 	k := open(t, plain(4096), 1<<20, tier.Config{Devices: []tier.Device{device}})
 	hashes := chain(1, 0, 129)
-	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+	k.putPrefix(hashes)
 	full := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:128], Target: paging.TierHBM})
 	defer full.Release()
 
@@ -56,8 +57,8 @@ func TestLargeSetThatDoesNotFit(t *testing.T) {
 	)
 	defer pinned.Release()
 
-	if full.Usable != 128 || pinned.Usable != 0 || len(pinned.Misses) != 1 ||
-		pinned.Misses[0].Reason != paging.ReasonNoSpace {
+	noSpace := len(pinned.Misses) == 1 && pinned.Misses[0].Reason == paging.ReasonNoSpace
+	if full.Usable != 128 || pinned.Usable != 0 || !noSpace {
 		t.Errorf("got %d and %d usable blocks with misses %v, want 128 and 0 with ReasonNoSpace",
 			full.Usable, pinned.Usable, pinned.Misses)
 	}
@@ -99,7 +100,7 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 1<<20)
 		defer disk.Close()
 
-		searched := &searchedRAM{Arena: arena}
+		searched := &countingRAM{Arena: arena}
 		a := &kit{t: t, ns: plain(4096), ram: arena}
 		b := &kit{t: t, ns: plain(4096), ram: arena}
 		a.ns.Tenant, b.ns.Tenant = "a", "b"
@@ -115,12 +116,13 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 			t.Fatal(err)
 		}
 
+		// Tenant a leases its whole RAM quota, so its HBM-only block has no way back into RAM.
 		cold := chain(1, 0, 1)
 		hot := chain(2, 0, 20)
-		b.put(hot, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		a.put(cold, 0, paging.PartSet{}, tier.CommitOptions{})
+		b.putDurable(hot)
+		a.putPrefix(cold)
 		a.fetchToHBM(cold).Release()
-		a.put(hot, 0, paging.PartSet{}, tier.CommitOptions{}) // now only the device has the cold one
+		a.putPrefix(hot) // now only the device has the cold one
 		full := a.fetch(t.Context(), tier.FetchRequest{Hashes: hot})
 		defer full.Release()
 
@@ -129,14 +131,15 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 			"fetch": func() error {
 				pinned := a.fetch(t.Context(), tier.FetchRequest{Hashes: many, Mode: tier.ModeSet})
 				defer pinned.Release()
-				if full.Usable != 20 || pinned.Usable != 0 || len(pinned.Misses) != 1 || pinned.Misses[0].Reason != paging.ReasonOverQuota {
+				overQuota := len(pinned.Misses) == 1 && pinned.Misses[0].Reason == paging.ReasonOverQuota
+				if full.Usable != 20 || pinned.Usable != 0 || !overQuota {
 					t.Errorf("got %d and %d usable blocks with misses %v, want 20 and 0 with ReasonOverQuota",
 						full.Usable, pinned.Usable, pinned.Misses)
 				}
 				return nil
 			},
-			"pin":    func() error { return rejected(a.Pin(a.id, many, time.Hour)) },
-			"demote": func() error { return rejected(a.Demote(a.id, many, paging.TierHBM)) },
+			"pin":    func() error { return requireAllRejected(a.Pin(a.id, many, time.Hour)) },
+			"demote": func() error { return requireAllRejected(a.Demote(a.id, many, paging.TierHBM)) },
 			"flush":  func() error { _, err := a.RequestFlush(a.id, many); return err },
 		} {
 			searched.searches = 0
@@ -147,8 +150,8 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 	})
 }
 
-// rejected returns an error unless the call succeeded and rejected every item.
-func rejected(out []paging.ItemOutcome, err error) error {
+// requireAllRejected returns an error unless the call succeeded and rejected every item.
+func requireAllRejected(out []paging.ItemOutcome, err error) error {
 	i := slices.IndexFunc(out, func(o paging.ItemOutcome) bool { return o != paging.ItemRejected })
 	if err == nil && i >= 0 {
 		return fmt.Errorf("outcome %d is %d", i, out[i])

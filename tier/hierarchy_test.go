@@ -15,12 +15,14 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// pageBytes is the page size that most tests use.
 const pageBytes = 16384
 
 // maxLoadingPages is how many pages a fetch loads at once: just over a quarter of RAM.
 const maxLoadingPages = 17
 
-// inBubble runs a test in fake time with 1 MiB of RAM (63 pages) and a 4 MiB in-memory disk.
+// inBubble runs a test in a synctest bubble (fake time) with 1 MiB of RAM, which holds ramPages
+// pages, and a 4 MiB in-memory disk.
 func inBubble(t *testing.T, test func(t *testing.T, k *kit, disk *tiertest.Faulty)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -30,19 +32,20 @@ func inBubble(t *testing.T, test func(t *testing.T, k *kit, disk *tiertest.Fault
 	})
 }
 
-// inRAM does the same without a disk.
-func inRAM(t *testing.T, test func(t *testing.T, k *kit)) {
+// runWithoutDisk is like inBubble, but the Hierarchy has only RAM.
+func runWithoutDisk(t *testing.T, test func(t *testing.T, k *kit)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) { test(t, open(t, plain(pageBytes), 1<<20, tier.Config{})) })
 }
 
+// ramPages is how many pages of pageBytes fit in a 1 MiB arena.
 const ramPages = 63
 
 // toDisk stores a chain and leaves it on disk only.
 func (k *kit) toDisk(hashes []paging.BlockHash) {
 	k.t.Helper()
-	out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-	if !all(out, paging.OutcomeCommitted) {
+	out := k.putDurable(hashes)
+	if !allOutcomesAre(out, paging.OutcomeCommitted) {
 		k.t.Fatalf("durable put: got %v, want all committed", out)
 	}
 	if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
@@ -51,7 +54,7 @@ func (k *kit) toDisk(hashes []paging.BlockHash) {
 
 	for _, hash := range hashes {
 		if ram, disk := k.residency(hash); ram || !disk {
-			k.t.Fatalf("block %x: in RAM %v, on disk %v", number(hash), ram, disk)
+			k.t.Fatalf("block %x: in RAM %v, on disk %v", blockNumber(hash), ram, disk)
 		}
 	}
 }
@@ -63,8 +66,8 @@ func (k *kit) residency(hash paging.BlockHash) (inRAM, onDisk bool) {
 	return ram == all, disk == all
 }
 
-// within returns a context that times out after d.
-func within(t *testing.T, d time.Duration) context.Context {
+// timeoutContext returns a context that times out after d.
+func timeoutContext(t *testing.T, d time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), d)
 	t.Cleanup(cancel)
 	return ctx
@@ -79,12 +82,9 @@ func TestConcurrentFetchesShareALoad(t *testing.T) {
 		var wg sync.WaitGroup
 		for range 16 {
 			wg.Go(func() {
-				pinned := k.fetch(within(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
-				if pinned.Usable != 4 ||
-					!slices.Equal(
-						pinned.Tiers,
-						[]paging.Tier{paging.TierNVMe, paging.TierNVMe, paging.TierNVMe, paging.TierNVMe},
-					) {
+				pinned := k.fetch(timeoutContext(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
+				wantTiers := slices.Repeat([]paging.Tier{paging.TierNVMe}, 4)
+				if pinned.Usable != 4 || !slices.Equal(pinned.Tiers, wantTiers) {
 					t.Errorf("got %d usable blocks from %v, want 4 from NVMe", pinned.Usable, pinned.Tiers)
 				}
 				pinned.Release()
@@ -98,15 +98,17 @@ func TestConcurrentFetchesShareALoad(t *testing.T) {
 	})
 }
 
-// At the deadline, unloaded blocks miss. Running loads are cached, and queued ones free their
-// slots.
+// When a fetch reaches its deadline, the blocks that are not loaded yet are misses. Loads that
+// already started complete and are cached; queued loads free their slots.
 func TestFetchDeadline(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 20)
 		k.toDisk(hashes)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(30 * time.Second); return nil })
+
+		// Each load takes 30s, so the fetch returns empty at its 2s deadline.
 		start := time.Now()
-		pinned := k.fetch(within(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
+		pinned := k.fetch(timeoutContext(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
 		if d := time.Since(start); d != 2*time.Second || pinned.Usable != 0 {
 			t.Errorf("got %d usable blocks after %v, want 0 after 2s", pinned.Usable, d)
 		}
@@ -117,16 +119,19 @@ func TestFetchDeadline(t *testing.T) {
 		}
 
 		pinned.Release()
+
+		// One window of loads is still running, and does not block other writes or fetches.
 		if got, want := k.Metrics().InFlightBytes, int64(maxLoadingPages*pageBytes); got != want {
 			t.Errorf("%d bytes are in flight, want one window, %d", got, want)
 		}
-		if out := k.put(chain(2, 0, 5), 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		if out := k.putPrefix(chain(2, 0, 5)); !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Errorf("other blocks while the disk hangs: %v", out)
 		}
-		if got := k.usable(chain(2, 0, 5)); got != 5 {
+		if got := k.usablePrefix(chain(2, 0, 5)); got != 5 {
 			t.Errorf("got %d other blocks while the disk hangs, want 5", got)
 		}
 
+		// Once those loads finish, their pages are in RAM.
 		time.Sleep(40 * time.Second)
 		pinned = k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
 		if pinned.Usable != maxLoadingPages {
@@ -139,13 +144,13 @@ func TestFetchDeadline(t *testing.T) {
 func TestExpiredFetchGrantsWhatIsResident(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 6)
-		k.put(hashes[:3], 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes[:3])
 		k.toDisk(chain(1, 3, 3))
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		pinned := k.fetch(ctx, tier.FetchRequest{Hashes: hashes})
-		if pinned.Usable != 3 || len(pinned.Misses) != 1 ||
-			pinned.Misses[0] != (paging.MissRange{Block: 3, Count: 3, Reason: paging.ReasonCancelled}) {
+		wantMisses := []paging.MissRange{{Block: 3, Count: 3, Reason: paging.ReasonCancelled}}
+		if pinned.Usable != 3 || !slices.Equal(pinned.Misses, wantMisses) {
 			t.Errorf("got %d usable blocks and misses %+v, want 3 usable and 3 cancelled", pinned.Usable, pinned.Misses)
 		}
 		pinned.Release()
@@ -157,22 +162,22 @@ func TestFullOfLeases(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		k.toDisk(chain(9, 0, 1))
 		hashes := chain(1, 0, ramPages)
-		out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if !all(out, paging.OutcomeCommitted) {
+		out := k.putDurable(hashes)
+		if !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Fatalf("put = %v, want all committed", out)
 		}
 
+		// Lease every page in RAM. Neither a load from disk nor a write can now get a slot.
 		leases := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		start := time.Now()
-		pinned := k.fetch(within(t, time.Minute), tier.FetchRequest{Hashes: chain(9, 0, 1)})
+		pinned := k.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: chain(9, 0, 1)})
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
 			t.Errorf("fetch: usable %d, %+v", pinned.Usable, pinned.Misses)
 		}
 
 		pinned.Release()
-		if out := k.put(chain(2, 0, 2), 0, paging.PartSet{},
-			tier.CommitOptions{}); out[0] != paging.OutcomeNoSpace ||
-			out[1] != paging.OutcomeNotReached {
+		out = k.putPrefix(chain(2, 0, 2))
+		if out[0] != paging.OutcomeNoSpace || out[1] != paging.OutcomeNotReached {
 			t.Errorf("reserve: %v", out)
 		}
 
@@ -184,7 +189,7 @@ func TestFullOfLeases(t *testing.T) {
 		if !leases.Release() {
 			t.Error("a leased slot was reused")
 		}
-		if got := k.usable(chain(9, 0, 1)); got != 1 {
+		if got := k.usablePrefix(chain(9, 0, 1)); got != 1 {
 			t.Errorf("got %d usable blocks after the leases were released, want 1", got)
 		}
 	})
@@ -195,18 +200,19 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
-		out := k.put(hashes[50:], 50, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if !all(out, paging.OutcomeCommitted) {
+		out := k.put(hashes[50:], 50, allParts, tier.CommitOptions{Durable: true})
+		if !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Fatalf("put = %v, want all committed", out)
 		}
 
 		for range 2 {
 			before := disk.Loads.Load()
-			pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			if pinned.Usable < ramPages-3 {
 				t.Errorf("usable %d of %d that fit RAM: %+v", pinned.Usable, ramPages, pinned.Misses)
 			}
-			if want := (paging.MissRange{Block: pinned.Usable, Count: 100 - pinned.Usable, Reason: paging.ReasonNoSpace}); pinned.Misses[0] != want {
+			want := paging.MissRange{Block: pinned.Usable, Count: 100 - pinned.Usable, Reason: paging.ReasonNoSpace}
+			if pinned.Misses[0] != want {
 				t.Errorf("misses %+v, want %+v", pinned.Misses, want)
 			}
 
@@ -218,16 +224,25 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	})
 }
 
-// The same holds for a dirty tail, which is flushed first.
+// A prefix larger than RAM is also served from its head if its tail is dirty. The tail is flushed
+// before it is evicted.
 func TestPrefixLongerThanRAMJustWritten(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
-		if out := k.put(hashes[50:], 50, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		if out := k.put(
+			hashes[50:],
+			50,
+			allParts,
+			tier.CommitOptions{},
+		); !allOutcomesAre(
+			out,
+			paging.OutcomeCommitted,
+		) {
 			t.Fatalf("put = %v, want all committed", out)
 		}
 
-		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		if pinned.Usable < ramPages-3 {
 			t.Errorf("usable %d of %d that fit RAM: %+v", pinned.Usable, ramPages, pinned.Misses)
 		}
@@ -244,17 +259,17 @@ func TestPrefixWaitsForWriteback(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 40)
 		k.toDisk(hashes[:20])
-		for _, x := range []struct {
+		for _, write := range []struct {
 			hashes []paging.BlockHash
 			first  int
 		}{{chain(2, 0, 35), 0}, {hashes[20:], 20}} {
-			out := k.put(x.hashes, x.first, paging.PartSet{}, tier.CommitOptions{})
-			if !all(out, paging.OutcomeCommitted) {
+			out := k.put(write.hashes, write.first, allParts, tier.CommitOptions{})
+			if !allOutcomesAre(out, paging.OutcomeCommitted) {
 				t.Fatalf("put = %v, want all committed", out)
 			}
 		}
 
-		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		if pinned.Usable != len(hashes) {
 			t.Errorf("usable %d of %d: %+v", pinned.Usable, len(hashes), pinned.Misses)
 		}
@@ -262,11 +277,13 @@ func TestPrefixWaitsForWriteback(t *testing.T) {
 	})
 }
 
+// A failed disk read ends the prefix with the matching miss reason. The disk copy is dropped unless
+// the error is transient.
 func TestFailedLoads(t *testing.T) {
 	for _, test := range []struct {
-		err    error
-		reason paging.Reason
-		kept   bool
+		err      error
+		reason   paging.Reason
+		copyKept bool
 	}{
 		{paging.ErrCorrupt, paging.ReasonCorrupt, false},
 		{paging.ErrIdentity, paging.ReasonIdentity, false},
@@ -283,23 +300,31 @@ func TestFailedLoads(t *testing.T) {
 				return nil
 			})
 
-			pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			if pinned.Usable != 6 || pinned.Misses[0] != (paging.MissRange{Block: 6, Count: 1, Reason: test.reason}) {
 				t.Errorf("%v: usable %d, %+v", test.err, pinned.Usable, pinned.Misses)
 			}
 
 			pinned.Release()
 			disk.SetLoad(nil)
-			if got, want := k.usable(hashes), map[bool]int{true: 10, false: 6}[test.kept]; got != want {
+			want := 6
+			if test.copyKept {
+				want = 10
+			}
+			if got := k.usablePrefix(hashes); got != want {
 				t.Errorf("%v: usable %d afterwards, want %d", test.err, got, want)
 			}
 
 			m := k.Metrics()
-			if m.CorruptPages+m.IdentityPages+m.LoadErrors != 1 || (m.DroppedCopies == 1) == test.kept {
+			failures := m.CorruptPages + m.IdentityPages + m.LoadErrors
+			copyDropped := m.DroppedCopies == 1
+			if failures != 1 || copyDropped == test.copyKept {
 				t.Errorf("%v: counted %+v", test.err, m)
 			}
-			out := k.put(hashes[6:7], 6, paging.PartSet{}, tier.CommitOptions{})
-			if (out[0] == paging.OutcomeCommitted) == test.kept {
+
+			// The block can be written again only if its copy was dropped.
+			out := k.put(hashes[6:7], 6, allParts, tier.CommitOptions{})
+			if (out[0] == paging.OutcomeCommitted) == test.copyKept {
 				t.Errorf("%v: storing it again: %v", test.err, out)
 			}
 		})
@@ -307,34 +332,37 @@ func TestFailedLoads(t *testing.T) {
 }
 
 func TestCommitTwice(t *testing.T) {
-	inRAM(t, func(t *testing.T, k *kit) {
+	runWithoutDisk(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, 2)
-		a, _, _, err := k.Reserve(t.Context(),
+		reservation, _, _, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		rows := []tier.CommitRow{k.row(a, 0, hashes[0], paging.PartsOf(0))}
+		rows := []tier.CommitRow{k.commitRow(reservation, 0, hashes[0], paging.PartsOf(0))}
 		commit := func(rows []tier.CommitRow) paging.Outcome {
-			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
+			out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
 			if err != nil {
 				t.Fatal(err)
 			}
 			return out[0]
 		}
 
+		// Commit row 0 three times: twice with the same bytes, then with different ones.
 		other := []tier.CommitRow{{Row: 0, Src: [][]byte{make([]byte, pageBytes)}}}
-		for i, want := range []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent} {
+		wants := []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent}
+		for i, want := range wants {
 			if got := commit([][]tier.CommitRow{rows, rows, other}[i]); got != want {
 				t.Errorf("commit %d: %d, want %d", i, got, want)
 			}
 		}
 
-		if got := k.usable(hashes); got != 1 { // the first commit's bytes are kept
+		if got := k.usablePrefix(hashes); got != 1 { // the first commit's bytes are kept
 			t.Errorf("got %d usable blocks, want 1", got)
 		}
 
+		// A second reservation finds block 0 stored and block 1 still reserved.
 		_, out, wait, err := k.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
@@ -343,31 +371,25 @@ func TestCommitTwice(t *testing.T) {
 				Deadline:  time.Now().Add(time.Second),
 			},
 		)
-		if err != nil ||
-			!slices.Equal(
-				out,
-				[]paging.Outcome{
-					paging.OutcomeExists,
-					paging.OutcomeInFlight,
-					paging.OutcomeExists,
-					paging.OutcomeInFlight,
-				},
-			) ||
-			wait != time.Minute {
+		want := slices.Repeat([]paging.Outcome{paging.OutcomeExists, paging.OutcomeInFlight}, 2)
+		if err != nil || !slices.Equal(out, want) || wait != time.Minute {
 			t.Errorf("another reservation: %v, wait %v, %v", out, wait, err)
 		}
 
-		_, err = a.Commit(t.Context(), []tier.CommitRow{{Row: 1, Src: [][]byte{make([]byte, 3)}}}, tier.CommitOptions{})
+		_, err = reservation.Commit(
+			t.Context(),
+			[]tier.CommitRow{{Row: 1, Src: [][]byte{make([]byte, 3)}}},
+			tier.CommitOptions{},
+		)
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("a page of the wrong length: %v", err)
 		}
 
-		a.Abort()
-		a.Abort()
-		if out := k.put(append(hashes[1:2:2], hashes[1]), 1, paging.PartSet{}, tier.CommitOptions{}); !slices.Equal(
-			out,
-			[]paging.Outcome{paging.OutcomeCommitted, paging.OutcomeRepeated},
-		) {
+		// Abort is idempotent and makes block 1 writable again.
+		reservation.Abort()
+		reservation.Abort()
+		out = k.put([]paging.BlockHash{hashes[1], hashes[1]}, 1, allParts, tier.CommitOptions{})
+		if !slices.Equal(out, []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeRepeated}) {
 			t.Errorf("after the abort: %v", out)
 		}
 	})
@@ -375,28 +397,28 @@ func TestCommitTwice(t *testing.T) {
 
 // At its deadline, a reservation frees its slots and rejects commits, even without a Tick.
 func TestReservationExpires(t *testing.T) {
-	inRAM(t, func(t *testing.T, k *kit) {
+	runWithoutDisk(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, ramPages)
 		reserve := func() (*tier.Reservation, []paging.Outcome) {
-			a, out, _, err := k.Reserve(t.Context(),
+			reservation, out, _, err := k.Reserve(t.Context(),
 				tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 			if err != nil {
 				t.Fatal(err)
 			}
-			return a, out
+			return reservation, out
 		}
 
 		first, out := reserve()
-		if !all(out, paging.OutcomeGranted) {
+		if !allOutcomesAre(out, paging.OutcomeGranted) {
 			t.Fatalf("Reserve = %v, want all granted", out)
 		}
-		if out := k.put(chain(2, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{}); out[0] != paging.OutcomeNoSpace {
+		if out := k.putPrefix(chain(2, 0, 1)); out[0] != paging.OutcomeNoSpace {
 			t.Errorf("with all RAM reserved: %v", out)
 		}
 
-		late := k.row(first, 0, hashes[0], paging.PartsOf(0))
+		late := k.commitRow(first, 0, hashes[0], paging.PartsOf(0))
 		time.Sleep(time.Minute)
-		if out := k.put(chain(2, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{}); out[0] != paging.OutcomeCommitted {
+		if out := k.putPrefix(chain(2, 0, 1)); out[0] != paging.OutcomeCommitted {
 			t.Errorf("after the deadline: %v", out)
 		}
 
@@ -404,9 +426,8 @@ func TestReservationExpires(t *testing.T) {
 		if out[0] != paging.OutcomeGranted {
 			t.Errorf("the same blocks after the deadline: %v", out[:2])
 		}
-		if out, err := first.Commit(t.Context(), []tier.CommitRow{late},
-			tier.CommitOptions{}); err != nil ||
-			out[0] != paging.OutcomeExpired {
+		out, err := first.Commit(t.Context(), []tier.CommitRow{late}, tier.CommitOptions{})
+		if err != nil || out[0] != paging.OutcomeExpired {
 			t.Errorf("a late commit: %v, %v", out, err)
 		}
 
@@ -417,14 +438,14 @@ func TestReservationExpires(t *testing.T) {
 	})
 }
 
-// Two writers can complete one block. If the second never comes, the block is dropped after a
-// minute.
+// Two writers can each store one part of a block. If the second part never arrives, the block is
+// dropped after a minute.
 func TestIncompleteBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{})
 		commit := func(hash paging.BlockHash, part int) paging.Outcome {
 			parts := paging.PartsOf(part)
-			a, out, _, err := k.Reserve(
+			reservation, out, _, err := k.Reserve(
 				t.Context(),
 				tier.ReserveRequest{
 					Namespace: k.id,
@@ -434,25 +455,30 @@ func TestIncompleteBlocks(t *testing.T) {
 					Deadline:  time.Now().Add(time.Minute),
 				},
 			)
-			if err != nil || a == nil {
+			if err != nil || reservation == nil {
 				t.Fatalf("reserve part %d: %v, %v", part, out, err)
 			}
-			defer a.Abort()
+			defer reservation.Abort()
 
-			got, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, hash, parts)}, tier.CommitOptions{})
+			got, err := reservation.Commit(
+				t.Context(),
+				[]tier.CommitRow{k.commitRow(reservation, 0, hash, parts)},
+				tier.CommitOptions{},
+			)
 			if err != nil {
 				t.Fatal(err)
 			}
 			return got[0]
 		}
 
+		// Both blocks get part 0, but only the first gets part 1.
 		hashes := chain(1, 0, 2)
 		commit(hashes[0], 0)
 		commit(hashes[1], 0)
 		time.Sleep(30 * time.Second)
 		commit(hashes[0], 1)
 		k.Tick()
-		if got := k.usable(hashes); got != 1 {
+		if got := k.usablePrefix(hashes); got != 1 {
 			t.Errorf("got %d usable blocks after completing the first block, want 1", got)
 		}
 
@@ -472,24 +498,22 @@ func TestIncompleteBlocks(t *testing.T) {
 	})
 }
 
+// Drop hides blocks at once, but a leased block keeps its slot until the lease is released.
 func TestDrop(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 3)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		k.putDurable(hashes)
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:1]})
 		out, err := k.Drop(k.id, chain(1, 0, 4))
-		if err != nil ||
-			!slices.Equal(
-				out,
-				[]paging.ItemOutcome{paging.ItemDeferred, paging.ItemAccepted, paging.ItemAccepted, paging.ItemMissing},
-			) {
+		want := []paging.ItemOutcome{paging.ItemDeferred, paging.ItemAccepted, paging.ItemAccepted, paging.ItemMissing}
+		if err != nil || !slices.Equal(out, want) {
 			t.Errorf("drop: %v, %v", out, err)
 		}
 
-		if got := k.usable(hashes); got != 0 {
+		if got := k.usablePrefix(hashes); got != 0 {
 			t.Errorf("usable %d after the drop", got)
 		}
-		if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		if out := k.putPrefix(hashes); !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Errorf("rewriting a dropped block that is still leased: %v", out)
 		}
 
@@ -510,12 +534,12 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 		defer disk.Close()
 
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{}, disk)
-		hash := chain(1, 0, 1)
-		a, _, _, err := k.Reserve(
+		hashes := chain(1, 0, 1)
+		reservation, _, _, err := k.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
 				Namespace: k.id,
-				Hashes:    hash,
+				Hashes:    hashes,
 				Parts:     paging.PartsOf(0),
 				Want:      paging.PartMask(3),
 				Deadline:  time.Now().Add(time.Minute),
@@ -525,21 +549,24 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		_, err = a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, hash[0], paging.PartsOf(0))},
-			tier.CommitOptions{})
+		_, err = reservation.Commit(
+			t.Context(),
+			[]tier.CommitRow{k.commitRow(reservation, 0, hashes[0], paging.PartsOf(0))},
+			tier.CommitOptions{},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		a.Abort()
-		out, err := k.Demote(k.id, hash, paging.TierRAM)
-		outcomes(t, out, err, paging.ItemDeferred)
+		reservation.Abort()
+		out, err := k.Demote(k.id, hashes, paging.TierRAM)
+		requireItemOutcomes(t, out, err, paging.ItemDeferred)
 		synctest.Wait()
-		if ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash[0]}); !ram.IsEmpty() ||
-			disk != paging.PartsOf(0) {
-			t.Errorf("parts %v in RAM, %v on disk", ram, disk)
+		inRAM, onDisk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]})
+		if !inRAM.IsEmpty() || onDisk != paging.PartsOf(0) {
+			t.Errorf("parts %v in RAM, %v on disk", inRAM, onDisk)
 		}
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hash, Parts: paging.PartsOf(0)})
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0)})
 		if pinned.Usable != 1 {
 			t.Errorf("got %d usable blocks, want 1", pinned.Usable)
 		} else {
@@ -560,7 +587,7 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 		hashes := chain(1, 0, ramPages+20)
 		for rank := range 2 {
 			parts := paging.PartsOf(rank)
-			a, _, _, err := k.Reserve(
+			reservation, _, _, err := k.Reserve(
 				t.Context(),
 				tier.ReserveRequest{
 					Namespace: k.id,
@@ -576,32 +603,30 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 
 			var rows []tier.CommitRow
 			for i := range hashes {
-				rows = append(rows, k.row(a, i, hashes[i], parts))
+				rows = append(rows, k.commitRow(reservation, i, hashes[i], parts))
 			}
 
-			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
-			if err != nil || !all(out, paging.OutcomeCommitted) {
+			out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
+			if err != nil || !allOutcomesAre(out, paging.OutcomeCommitted) {
 				t.Fatalf("rank %d: %v, %v", rank, out, err)
 			}
-			a.Abort()
+			reservation.Abort()
 		}
 
-		if p, err := k.Lookup(
-			tier.FetchRequest{Namespace: k.id, Hashes: hashes},
-		); err != nil ||
-			p.Usable != len(hashes) {
+		p, err := k.Lookup(tier.FetchRequest{Namespace: k.id, Hashes: hashes})
+		if err != nil || p.Usable != len(hashes) {
 			t.Errorf("%d of %d blocks that both ranks stored are usable, %v", p.Usable, len(hashes), err)
 		}
 	})
 }
 
-// A set larger than RAM returns as many blocks as fit.
+// A set-mode fetch of more blocks than RAM holds returns as many as fit.
 func TestSetLongerThanRAM(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
 		k.toDisk(chain(1, 50, 50))
-		pinned := k.fetch(within(t, time.Second),
+		pinned := k.fetch(timeoutContext(t, time.Second),
 			tier.FetchRequest{Hashes: append([]paging.BlockHash{{1}}, hashes...), Mode: tier.ModeSet})
 		if pinned.Usable < ramPages-3 || pinned.Usable > ramPages || len(pinned.Tiers) != 101 {
 			t.Errorf("%d of %d blocks that fit RAM, %d rows", pinned.Usable, ramPages, len(pinned.Tiers))
@@ -618,59 +643,62 @@ func TestSetLongerThanRAM(t *testing.T) {
 // Hung reads must not block other reads.
 func TestHungReadsDoNotBlockOthers(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		bad := chain(1, 0, 20)
-		good := chain(2, 0, 1)
-		k.toDisk(bad)
-		k.toDisk(good)
-		hang := make(chan struct{})
+		hung := chain(1, 0, 20)
+		healthy := chain(2, 0, 1)
+		k.toDisk(hung)
+		k.toDisk(healthy)
+		diskRecovered := make(chan struct{})
 		disk.SetLoad(func(_ context.Context, p tier.Page) error {
-			if number(p.ID.Hash)>>32 != number(bad[0])>>32 {
+			if blockNumber(p.ID.Hash)>>32 != blockNumber(hung[0])>>32 {
 				return nil
 			}
-			<-hang
+			<-diskRecovered
 			return nil
 		})
 
 		usable := func(hashes []paging.BlockHash) int {
-			pinned := k.fetch(within(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := k.fetch(timeoutContext(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
 			return pinned.Usable
 		}
 
-		if n := usable(bad); n != 0 {
+		if n := usable(hung); n != 0 {
 			t.Errorf("got %d blocks whose reads hang", n)
 		}
 
 		time.Sleep(time.Minute)
-		if n := usable(good); n != 1 {
+		if n := usable(healthy); n != 1 {
 			t.Error("a healthy block was not loaded while other reads hang")
 		}
 
-		close(hang)
-		if n := usable(bad); n != len(bad) {
-			t.Errorf("read %d of %d blocks after the disk recovered", n, len(bad))
+		close(diskRecovered)
+		if n := usable(hung); n != len(hung) {
+			t.Errorf("read %d of %d blocks after the disk recovered", n, len(hung))
 		}
 	})
 }
 
-// endingReader aborts its reservation and then fails.
-type endingReader struct{ a **tier.Reservation }
+// abortingReader aborts its reservation and then fails.
+type abortingReader struct{ reservation **tier.Reservation }
 
-func (r endingReader) ReadAt([]byte, int64) (int, error) {
-	(*r.a).Abort()
+func (r abortingReader) ReadAt([]byte, int64) (int, error) {
+	(*r.reservation).Abort()
 	return 0, errors.New("cut off")
 }
 
 func TestReservationEndsWhileARowFails(t *testing.T) {
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
-	a, _, _, err := k.Reserve(t.Context(),
+	reservation, _, _, err := k.Reserve(t.Context(),
 		tier.ReserveRequest{Namespace: k.id, Hashes: chain(1, 0, 2), Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	out, err := a.Commit(t.Context(), []tier.CommitRow{{Row: 0, From: []io.ReaderAt{endingReader{&a}}}},
-		tier.CommitOptions{})
+	out, err := reservation.Commit(
+		t.Context(),
+		[]tier.CommitRow{{Row: 0, From: []io.ReaderAt{abortingReader{&reservation}}}},
+		tier.CommitOptions{},
+	)
 	if err != nil || out[0] != paging.OutcomeNotReached {
 		t.Errorf("Commit = %v, %v; want OutcomeNotReached", out, err)
 	}
@@ -678,7 +706,7 @@ func TestReservationEndsWhileARowFails(t *testing.T) {
 	if n := k.ram.Usage().Pages; n != 0 {
 		t.Errorf("%d slots are still reserved", n)
 	}
-	if out := k.put(chain(1, 0, 2), 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+	if out := k.putPrefix(chain(1, 0, 2)); !allOutcomesAre(out, paging.OutcomeCommitted) {
 		t.Errorf("rewriting the blocks: %v", out)
 	}
 }
@@ -691,7 +719,7 @@ func TestFetchAtLargePosition(t *testing.T) {
 	k := open(t, ns, 1<<20, tier.Config{})
 	hashes := chain(1, 0, 4)
 	first := 1<<30 - 4
-	if out := k.put(hashes, first, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+	if out := k.put(hashes, first, allParts, tier.CommitOptions{}); !allOutcomesAre(out, paging.OutcomeCommitted) {
 		t.Fatalf("put = %v, want all committed", out)
 	}
 

@@ -19,7 +19,9 @@ import (
 func TestListing(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		k.toDisk(chain(1, 0, 30))
-		k.put(chain(2, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(chain(2, 0, 10))
+
+		// Paging through the listing returns every block in order.
 		var seen []paging.BlockHash
 		for q := (tier.BlockQuery{Limit: 7}); ; {
 			blocks, err := k.Blocks(q)
@@ -40,18 +42,23 @@ func TestListing(t *testing.T) {
 			t.Errorf("listed %d blocks, want %d in order", len(seen), len(want))
 		}
 
+		// Each filter selects the expected number of blocks.
 		other := paging.NamespaceID{1}
-		for _, x := range []struct {
+		for _, test := range []struct {
 			q    tier.BlockQuery
 			want int
 		}{
-			{tier.BlockQuery{Tier: paging.TierNVMe}, 30}, {tier.BlockQuery{Tier: paging.TierRAM}, 10}, {tier.BlockQuery{Tier: paging.TierHBM}, 0},
-			{tier.BlockQuery{Namespace: &k.id, Tenant: k.ns.Tenant}, 40}, {tier.BlockQuery{Namespace: &other}, 0},
-			{tier.BlockQuery{Tenant: "missing"}, 0}, {tier.BlockQuery{Prefix: want[5][:]}, 1},
+			{tier.BlockQuery{Tier: paging.TierNVMe}, 30},
+			{tier.BlockQuery{Tier: paging.TierRAM}, 10},
+			{tier.BlockQuery{Tier: paging.TierHBM}, 0},
+			{tier.BlockQuery{Namespace: &k.id, Tenant: k.ns.Tenant}, 40},
+			{tier.BlockQuery{Namespace: &other}, 0},
+			{tier.BlockQuery{Tenant: "missing"}, 0},
+			{tier.BlockQuery{Prefix: want[5][:]}, 1},
 		} {
-			x.q.Limit = 100
-			if got, err := k.Blocks(x.q); err != nil || len(got) != x.want {
-				t.Errorf("%+v: %d blocks, want %d, %v", x.q, len(got), x.want, err)
+			test.q.Limit = 100
+			if got, err := k.Blocks(test.q); err != nil || len(got) != test.want {
+				t.Errorf("%+v: %d blocks, want %d, %v", test.q, len(got), test.want, err)
 			}
 		}
 
@@ -61,10 +68,11 @@ func TestListing(t *testing.T) {
 	})
 }
 
+// Verification checks every copy of a block. A corrupt disk copy is dropped and rewritten from RAM.
 func TestVerify(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hash := chain(1, 5, 1)[0]
-		k.put([]paging.BlockHash{hash}, 5, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		k.put([]paging.BlockHash{hash}, 5, allParts, tier.CommitOptions{Durable: true})
 		id := paging.BlockID{Namespace: k.id, Hash: hash}
 		info, pages, err := k.Block(t.Context(), id, true)
 		if err != nil || len(pages) != 2 || pages[0].Verdict != "ok" || pages[1].Verdict != "ok" {
@@ -101,7 +109,7 @@ func TestCloseDuringVerify(t *testing.T) {
 		hashes := chain(1, 0, 1)
 		k.toDisk(hashes)
 		readDone := make(chan struct{})
-		k.leaky = true // the slot of the abandoned read is not reused
+		k.expectLeakedSlots = true // the slot of the abandoned read is not reused
 		disk.SetLoad(func(context.Context, tier.Page) error { <-readDone; return nil })
 		var verified, closed atomic.Bool
 		go func() {
@@ -132,7 +140,7 @@ func TestCloseDuringVerify(t *testing.T) {
 
 // Invalid arguments are rejected without side effects.
 func TestWrongArguments(t *testing.T) {
-	inRAM(t, func(t *testing.T, k *kit) {
+	runWithoutDisk(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, 2)
 		soon := time.Now().Add(time.Minute)
 		fetch := func(r tier.FetchRequest) error {
@@ -149,7 +157,7 @@ func TestWrongArguments(t *testing.T) {
 		bad.Layout.Parts = []paging.Part{{Name: "p", BlocksPerPage: 1}}
 		_, badLayout := k.RegisterNamespace(&bad)
 		_, lookup := k.Lookup(tier.FetchRequest{Namespace: paging.NamespaceID{}, Hashes: hashes})
-		for _, x := range []struct {
+		for _, test := range []struct {
 			what string
 			err  error
 			want error
@@ -157,8 +165,16 @@ func TestWrongArguments(t *testing.T) {
 			{"unknown namespace", fetch(tier.FetchRequest{Hashes: hashes}), paging.ErrUnknownNamespace},
 			{"lookup in an unknown namespace", lookup, paging.ErrUnknownNamespace},
 			{"no hashes", fetch(tier.FetchRequest{Namespace: k.id}), paging.ErrInvalid},
-			{"too many blocks", fetch(tier.FetchRequest{Namespace: k.id, Hashes: make([]paging.BlockHash, paging.MaxCallBlocks+1)}), paging.ErrInvalid},
-			{"unknown part", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Parts: paging.PartMask(2)}), paging.ErrInvalid},
+			{
+				"too many blocks",
+				fetch(tier.FetchRequest{Namespace: k.id, Hashes: make([]paging.BlockHash, paging.MaxCallBlocks+1)}),
+				paging.ErrInvalid,
+			},
+			{
+				"unknown part",
+				fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Parts: paging.PartMask(2)}),
+				paging.ErrInvalid,
+			},
 			{"negative position", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, First: -1}), paging.ErrInvalid},
 			{
 				"HBM target without a device",
@@ -167,12 +183,20 @@ func TestWrongArguments(t *testing.T) {
 			},
 			{"unknown mode", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Mode: 2}), paging.ErrInvalid},
 			{"empty reservation", reserve(tier.ReserveRequest{Namespace: k.id, Deadline: soon}), paging.ErrInvalid},
-			{"unknown wanted part", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Want: paging.PartMask(2), Deadline: soon}), paging.ErrInvalid},
-			{"deadline has passed", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()}), paging.ErrExpired},
+			{
+				"unknown wanted part",
+				reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Want: paging.PartMask(2), Deadline: soon}),
+				paging.ErrInvalid,
+			},
+			{
+				"deadline has passed",
+				reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()}),
+				paging.ErrExpired,
+			},
 			{"bad layout", badLayout, paging.ErrBadLayout},
 		} {
-			if !errors.Is(x.err, x.want) {
-				t.Errorf("%s: got %v, want %v", x.what, x.err, x.want)
+			if !errors.Is(test.err, test.want) {
+				t.Errorf("%s: got %v, want %v", test.what, test.err, test.want)
 			}
 		}
 

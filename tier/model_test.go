@@ -17,7 +17,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// The layouts of the random test.
+// layouts returns test namespaces by name: "plain" has one part, "ranks" has one part for each of
+// two tensor-parallel ranks, and "hybrid" mixes full attention, a sliding window and recurrent
+// state.
 func layouts() map[string]*paging.Namespace {
 	plain := plain(16384)
 	ranks := tiertest.Namespace(2)
@@ -36,60 +38,70 @@ func layouts() map[string]*paging.Namespace {
 	return map[string]*paging.Namespace{"plain": plain, "ranks": ranks, "hybrid": hybrid}
 }
 
-// world runs random operations against a Hierarchy and a model of the committed, undropped parts.
-// Everything served must be in the model. If ample is set, everything in the model must be served.
-type world struct {
+// modelTest runs random operations against a Hierarchy and a model of which parts have been
+// committed and not dropped. Everything served must be in the model.
+type modelTest struct {
 	*kit
-	rng          *rand.Rand
-	ample        bool
-	faulty       *tiertest.Faulty
-	device       *hbm.Arena // nil: none
-	stored       map[paging.BlockHash]paging.PartSet
-	holds        []held
-	reservations []openReservation
-	prefetches   []*tier.PrefetchHandle
+	rng            *rand.Rand
+	everythingFits bool // nothing is evicted, so everything in the model must be served
+	faulty         *tiertest.Faulty
+	device         *hbm.Arena                          // nil without an HBM tier
+	stored         map[paging.BlockHash]paging.PartSet // the model
+	holds          []heldFetch
+	reservations   []openReservation
+	prefetches     []*tier.PrefetchHandle
 }
 
-type held struct {
+// heldFetch is a fetch whose pages have not been released yet.
+type heldFetch struct {
 	pinned *tier.PinnedPages
 	hashes []paging.BlockHash
 }
 
+// openReservation is a reservation that has not been aborted yet, with the request and outcomes
+// that created it.
 type openReservation struct {
-	a             *tier.Reservation
+	reservation   *tier.Reservation
 	hashes        []paging.BlockHash
 	out           []paging.Outcome
 	parts         paging.PartSet
 	droppedHashes map[paging.BlockHash]bool // dropped since Reserve, so their commits are discarded
 }
 
+// Operations choose their blocks from chainCount chains of chainLen blocks.
 const (
-	chains   = 6
-	chainLen = 24
+	chainCount = 6
+	chainLen   = 24
 )
 
-// Budgets of the random test: small holds a third of the blocks.
-const small, large = 1 << 20, 16 << 20
+// Tier sizes for the random test. smallBudget holds a third of the blocks, and largeBudget all of
+// them.
+const smallBudget, largeBudget = 1 << 20, 16 << 20
 
 func TestRandomOperations(t *testing.T) {
 	for name, ns := range layouts() {
-		t.Run("ram/"+name, func(t *testing.T) { random(t, ns, small, nil) })
-		t.Run("device/"+name, func(t *testing.T) { randomDevice(t, ns, small, small/2, nil) })
-		t.Run("device-large/"+name, func(t *testing.T) { randomDevice(t, ns, small, large, nil) })
+		t.Run("ram/"+name, func(t *testing.T) { runRandomOps(t, ns, smallBudget, nil) })
+		t.Run("device/"+name, func(t *testing.T) { runRandomOpsWithHBM(t, ns, smallBudget, smallBudget/2, nil) })
+		t.Run("device-large/"+name, func(t *testing.T) { runRandomOpsWithHBM(t, ns, smallBudget, largeBudget, nil) })
 		t.Run("device-map/"+name, func(t *testing.T) {
-			randomDevice(t, ns, small, small/2,
-				func(t *testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*small/2) })
+			runRandomOpsWithHBM(t, ns, smallBudget, smallBudget/2,
+				func(t *testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*smallBudget/2) })
 		})
 
-		t.Run("ample/"+name, func(t *testing.T) { random(t, ns, large, nil) })
+		t.Run("ample/"+name, func(t *testing.T) { runRandomOps(t, ns, largeBudget, nil) })
 		t.Run("map/"+name, func(t *testing.T) {
-			random(t, ns, small, func(t *testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*small/2) })
+			runRandomOps(
+				t,
+				ns,
+				smallBudget,
+				func(t *testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*smallBudget/2) },
+			)
 		})
 
 		t.Run("nvme/"+name, func(t *testing.T) {
-			random(t, ns, small, func(t *testing.T) tier.Durable {
+			runRandomOps(t, ns, smallBudget, func(t *testing.T) tier.Durable {
 				d, err := nvme.Open(t.Context(),
-					nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 * small, SegmentBytes: small / 4})
+					nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 * smallBudget, SegmentBytes: smallBudget / 4})
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -99,18 +111,24 @@ func TestRandomOperations(t *testing.T) {
 	}
 }
 
-func random(t *testing.T, ns *paging.Namespace, budget int64, disk func(*testing.T) tier.Durable) {
-	randomDevice(t, ns, budget, 0, disk)
+// runRandomOps runs the model test with budget bytes of RAM. disk, if not nil, opens a disk tier.
+func runRandomOps(t *testing.T, ns *paging.Namespace, budget int64, disk func(*testing.T) tier.Durable) {
+	runRandomOpsWithHBM(t, ns, budget, 0, disk)
 }
 
-// randomDevice is random with the given HBM size, or none for 0.
-func randomDevice(t *testing.T, ns *paging.Namespace, budget, device int64, disk func(*testing.T) tier.Durable) {
+// runRandomOpsWithHBM is runRandomOps with two devices of hbmBytes each, or none if hbmBytes is 0.
+func runRandomOpsWithHBM(
+	t *testing.T,
+	ns *paging.Namespace,
+	budget, hbmBytes int64,
+	disk func(*testing.T) tier.Durable,
+) {
 	seed := testutil.Seed(t)
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{
-			rng:    rand.New(rand.NewPCG(seed, 3)),
-			ample:  budget == large,
-			stored: map[paging.BlockHash]paging.PartSet{},
+		m := &modelTest{
+			rng:            rand.New(rand.NewPCG(seed, 3)),
+			everythingFits: budget == largeBudget,
+			stored:         map[paging.BlockHash]paging.PartSet{},
 		}
 
 		cfg := tier.Config{IncompleteTimeout: time.Hour, FlushDelay: time.Second}
@@ -118,357 +136,373 @@ func randomDevice(t *testing.T, ns *paging.Namespace, budget, device int64, disk
 		if disk != nil {
 			d := disk(t)
 			t.Cleanup(func() { d.Close() })
-			w.faulty = &tiertest.Faulty{Durable: d}
-			disks = append(disks, w.faulty, tiertest.NewMap(paging.TierNVMe, small/4))
+			m.faulty = &tiertest.Faulty{Durable: d}
+			disks = append(disks, m.faulty, tiertest.NewMap(paging.TierNVMe, smallBudget/4))
 		}
-		if device > 0 {
-			w.device = openDevice(t, device)
-			cfg.Devices = []tier.Device{w.device, openDevice(t, device)}
+		if hbmBytes > 0 {
+			m.device = openDevice(t, hbmBytes)
+			cfg.Devices = []tier.Device{m.device, openDevice(t, hbmBytes)}
 		}
 
-		w.kit = open(t, ns, budget, cfg, disks...)
+		m.kit = open(t, ns, budget, cfg, disks...)
 		for range testutil.Rounds(100, 400) {
-			w.step()
+			m.step()
 			synctest.Wait()
-			w.CheckInvariants()
+			m.CheckInvariants()
 		}
 
-		for len(w.holds) > 0 {
-			w.release(0)
+		// Release everything and check that nothing leaked.
+		for len(m.holds) > 0 {
+			m.releaseHold(0)
 		}
 
-		for _, x := range w.reservations {
-			x.a.Abort()
+		for _, x := range m.reservations {
+			x.reservation.Abort()
 		}
 
-		for _, p := range w.prefetches {
+		for _, p := range m.prefetches {
 			p.Cancel()
 		}
 
-		if w.faulty != nil {
-			w.clearFaults()
+		if m.faulty != nil {
+			m.clearFaults()
 		}
 
 		time.Sleep(time.Minute)
-		w.Tick()
+		m.Tick()
 		synctest.Wait()
-		w.CheckInvariants()
-		if m := w.Metrics(); m.Holds != 0 || m.Reservations != 0 || m.LeasedBytes != 0 || m.InFlightBytes != 0 {
-			t.Errorf("resources leaked after everything was released: %+v", m)
+		m.CheckInvariants()
+		if metrics := m.Metrics(); metrics.Holds != 0 || metrics.Reservations != 0 || metrics.LeasedBytes != 0 ||
+			metrics.InFlightBytes != 0 {
+			t.Errorf("resources leaked after everything was released: %+v", metrics)
 		}
 	})
 }
 
 // step performs one random operation.
-func (w *world) step() {
-	switch op := w.rng.IntN(100); {
+func (m *modelTest) step() {
+	switch op := m.rng.IntN(100); {
 	case op < 25:
-		w.store()
+		m.randomPut()
 	case op < 50:
-		w.read()
-	case op < 60 && len(w.holds) > 0:
-		w.release(w.rng.IntN(len(w.holds)))
+		m.randomFetch()
+	case op < 60 && len(m.holds) > 0:
+		m.releaseHold(m.rng.IntN(len(m.holds)))
 	case op < 65:
-		w.reserve()
-	case op < 75 && len(w.reservations) > 0:
-		w.finish(w.rng.IntN(len(w.reservations)))
+		m.randomReserve()
+	case op < 75 && len(m.reservations) > 0:
+		m.randomCommit(m.rng.IntN(len(m.reservations)))
 	case op < 85:
-		w.retention()
+		m.randomBlockOp()
 	case op < 90:
-		w.prefetch()
+		m.randomPrefetch()
 	case op < 95:
-		w.fault()
+		m.randomFault()
 	default:
-		time.Sleep(time.Duration(w.rng.IntN(3000)) * time.Millisecond)
-		w.Tick()
+		time.Sleep(time.Duration(m.rng.IntN(3000)) * time.Millisecond)
+		m.Tick()
 	}
 }
 
-// pick selects a range of a chain.
-func (w *world) pick() (hashes []paging.BlockHash, first int) {
+// randomRange returns a random range of a random chain, and its position in that chain.
+func (m *modelTest) randomRange() (hashes []paging.BlockHash, first int) {
 	first = 0
-	if w.rng.IntN(3) == 0 {
-		first = w.rng.IntN(chainLen)
+	if m.rng.IntN(3) == 0 {
+		first = m.rng.IntN(chainLen)
 	}
-	return chain(w.rng.IntN(chains), first, 1+w.rng.IntN(chainLen-first)), first
+	return chain(m.rng.IntN(chainCount), first, 1+m.rng.IntN(chainLen-first)), first
 }
 
-func (w *world) someParts() paging.PartSet {
-	all := w.ns.Layout.AllParts()
-	if w.rng.IntN(2) == 0 {
+// randomParts returns all parts half of the time, and otherwise a random non-empty subset.
+func (m *modelTest) randomParts() paging.PartSet {
+	all := m.ns.Layout.AllParts()
+	if m.rng.IntN(2) == 0 {
 		return all
 	}
-	return paging.PartMask(max(1, w.rng.Uint64()&all.Word(0)))
+	return paging.PartMask(max(1, m.rng.Uint64()&all.Word(0)))
 }
 
-func (w *world) store() {
-	hashes, first := w.pick()
-	parts := w.someParts()
-	out := w.put(hashes, first, parts, tier.CommitOptions{Durable: w.rng.IntN(4) == 0, Retention: w.someRetention()})
+// randomPut writes a random range and records the outcomes in the model.
+func (m *modelTest) randomPut() {
+	hashes, first := m.randomRange()
+	parts := m.randomParts()
+	out := m.put(hashes, first, parts, tier.CommitOptions{Durable: m.rng.IntN(4) == 0, Retention: m.randomRetention()})
 	for i, o := range out {
-		w.applyOutcome(hashes[i], first+i, parts, o)
+		m.applyOutcome(hashes[i], first+i, parts, o)
 	}
 }
 
 // applyOutcome checks a write outcome and updates the model.
-func (w *world) applyOutcome(hash paging.BlockHash, position int, parts paging.PartSet, o paging.Outcome) {
-	w.t.Helper()
-	pages := w.ns.Layout.PagesAt(position, parts)
+func (m *modelTest) applyOutcome(hash paging.BlockHash, position int, parts paging.PartSet, o paging.Outcome) {
+	m.t.Helper()
+	pages := m.ns.Layout.PagesAt(position, parts)
 	switch o {
 	case paging.OutcomeCommitted, paging.OutcomeNotDurable:
-		w.stored[hash] = w.stored[hash].Union(pages)
+		m.stored[hash] = m.stored[hash].Union(pages)
 	case paging.OutcomeExists:
-		if !w.stored[hash].Contains(pages) {
-			w.t.Fatalf("block %x exists with parts %v, stored were %v", number(hash), pages, w.stored[hash])
+		if !m.stored[hash].Contains(pages) {
+			m.t.Fatalf("block %x exists with parts %v, stored were %v", blockNumber(hash), pages, m.stored[hash])
 		}
 	case paging.OutcomeNoSpace, paging.OutcomeNotReached:
-		if w.ample {
-			w.t.Fatalf("got outcome %d although everything fits", o)
+		if m.everythingFits {
+			m.t.Fatalf("got outcome %d although everything fits", o)
 		}
 	case paging.OutcomeInFlight:
 	default:
-		w.t.Fatalf("unexpected outcome %d", o)
+		m.t.Fatalf("unexpected outcome %d", o)
 	}
 }
 
-func (w *world) someRetention() *paging.Retention {
-	if w.rng.IntN(4) > 0 {
+// randomRetention returns random retention settings a quarter of the time, and otherwise nil.
+func (m *modelTest) randomRetention() *paging.Retention {
+	if m.rng.IntN(4) > 0 {
 		return nil
 	}
 	return &paging.Retention{
-		Priority:     uint8(w.rng.IntN(101)),
-		TTL:          time.Duration(w.rng.IntN(5)) * time.Second,
-		RefreshOnHit: w.rng.IntN(2) == 0,
+		Priority:     uint8(m.rng.IntN(101)),
+		TTL:          time.Duration(m.rng.IntN(5)) * time.Second,
+		RefreshOnHit: m.rng.IntN(2) == 0,
 	}
 }
 
-func (w *world) read() {
-	hashes, first := w.pick()
+// randomFetch fetches a random range, checks it against the model, and keeps it pinned for a while.
+func (m *modelTest) randomFetch() {
+	hashes, first := m.randomRange()
 	req := tier.FetchRequest{
 		Hashes:   hashes,
 		First:    first,
-		Parts:    w.someParts(),
-		Mode:     tier.Mode(w.rng.IntN(2)),
-		Resident: w.rng.IntN(5) == 0,
+		Parts:    m.randomParts(),
+		Mode:     tier.Mode(m.rng.IntN(2)),
+		Resident: m.rng.IntN(5) == 0,
 	}
 
-	if w.device != nil && w.rng.IntN(3) > 0 {
-		req.Target, req.Device = paging.TierHBM, w.rng.IntN(2)
+	if m.device != nil && m.rng.IntN(3) > 0 {
+		req.Target, req.Device = paging.TierHBM, m.rng.IntN(2)
 	}
 
-	ctx, cancel := context.WithTimeout(w.t.Context(), time.Duration(w.rng.IntN(100))*time.Millisecond)
+	ctx, cancel := context.WithTimeout(m.t.Context(), time.Duration(m.rng.IntN(100))*time.Millisecond)
 	defer cancel()
 
-	pinned := w.fetch(ctx, req)
-	w.checkGrant(pinned, req)
-	w.holds = append(w.holds, held{pinned, hashes})
-	if len(w.holds) > 8 || w.rng.IntN(2) == 0 {
-		w.release(0)
+	pinned := m.fetch(ctx, req)
+	m.checkGrant(pinned, req)
+	m.holds = append(m.holds, heldFetch{pinned, hashes})
+	if len(m.holds) > 8 || m.rng.IntN(2) == 0 {
+		m.releaseHold(0)
 	}
 }
 
 // checkGrant checks a fetch result against the model, and its miss ranges for consistency.
-func (w *world) checkGrant(pinned *tier.PinnedPages, req tier.FetchRequest) {
-	w.t.Helper()
-	l := &w.ns.Layout
-	have := func(i int) paging.PartSet { return w.stored[req.Hashes[i]] }
+func (m *modelTest) checkGrant(pinned *tier.PinnedPages, req tier.FetchRequest) {
+	m.t.Helper()
+	layout := &m.ns.Layout
+	storedParts := func(i int) paging.PartSet { return m.stored[req.Hashes[i]] }
+
+	// Each granted row must be in the model and have exactly the pages that the request needs.
 	granted := 0
-	for row, k := range pinned.Tiers {
-		if k == paging.TierNone {
+	for row, servedFrom := range pinned.Tiers {
+		if servedFrom == paging.TierNone {
 			continue
 		}
 
 		granted++
-		want := l.PagesAt(req.First+row, req.Parts)
+		want := layout.PagesAt(req.First+row, req.Parts)
 		if req.Mode == tier.ModePrefix {
-			want = l.Needed(req.First+pinned.Usable, req.First+row, req.Parts)
+			want = layout.Needed(req.First+pinned.Usable, req.First+row, req.Parts)
 		}
-		if !have(row).Contains(want) {
-			w.t.Fatalf("granted row %d with parts %v, stored were %v", row, want, have(row))
+		if !storedParts(row).Contains(want) {
+			m.t.Fatalf("granted row %d with parts %v, stored were %v", row, want, storedParts(row))
 		}
 
 		col := 0
-		for part := range l.Parts {
+		for part := range layout.Parts {
 			if !req.Parts.Has(part) {
 				continue
 			}
 			if got := pinned.Page(row, col) != nil; got != want.Has(part) {
-				w.t.Fatalf("row %d part %d: page %v, wanted parts %v", row, part, got, want)
+				m.t.Fatalf("row %d part %d: page %v, wanted parts %v", row, part, got, want)
 			}
 			col++
 		}
 	}
 
 	if granted != pinned.Usable {
-		w.t.Fatalf("%d rows granted, usable %d", granted, pinned.Usable)
+		m.t.Fatalf("%d rows granted, usable %d", granted, pinned.Usable)
 	}
 
+	// The miss ranges must be ordered and cover all other rows.
 	missed := 0
-	for i, s := range pinned.Misses {
-		if s.Reason == paging.ReasonNone || s.Count < 1 ||
-			(i > 0 && s.Block < pinned.Misses[i-1].Block+pinned.Misses[i-1].Count) {
-			w.t.Fatalf("invalid or overlapping miss ranges: %+v", pinned.Misses)
+	for i, miss := range pinned.Misses {
+		overlaps := i > 0 && miss.Block < pinned.Misses[i-1].Block+pinned.Misses[i-1].Count
+		if miss.Reason == paging.ReasonNone || miss.Count < 1 || overlaps {
+			m.t.Fatalf("invalid or overlapping miss ranges: %+v", pinned.Misses)
 		}
-		missed += s.Count
+		missed += miss.Count
 	}
 
 	if missed+granted != len(req.Hashes) {
-		w.t.Fatalf("%d rows granted and %d missed of %d", granted, missed, len(req.Hashes))
+		m.t.Fatalf("%d rows granted and %d missed of %d", granted, missed, len(req.Hashes))
 	}
-	if w.ample && req.Mode == tier.ModePrefix {
-		if best := l.UsablePrefix(req.First, len(req.Hashes), req.Parts, have); pinned.Usable != best {
-			w.t.Fatalf("usable %d, want %d", pinned.Usable, best)
+	if m.everythingFits && req.Mode == tier.ModePrefix {
+		if best := layout.UsablePrefix(req.First, len(req.Hashes), req.Parts, storedParts); pinned.Usable != best {
+			m.t.Fatalf("usable %d, want %d", pinned.Usable, best)
 		}
 	}
 }
 
-// release verifies pinned pages and releases them.
-func (w *world) release(i int) {
-	w.t.Helper()
-	x := w.holds[i]
-	w.holds = append(w.holds[:i], w.holds[i+1:]...)
-	w.verify(x.pinned, x.hashes)
+// releaseHold verifies the pages of holds[i] and releases them twice, which must be harmless.
+func (m *modelTest) releaseHold(i int) {
+	m.t.Helper()
+	hold := m.holds[i]
+	m.holds = append(m.holds[:i], m.holds[i+1:]...)
+	m.verify(hold.pinned, hold.hashes)
 	for range 2 {
-		if !x.pinned.Release() {
-			w.t.Fatal("a slot was reused while it was held")
+		if !hold.pinned.Release() {
+			m.t.Fatal("a slot was reused while it was held")
 		}
 	}
 }
 
-func (w *world) reserve() {
-	hashes, first := w.pick()
-	parts := w.someParts()
-	ctx, cancel := context.WithTimeout(w.t.Context(), 10*time.Millisecond)
+// randomReserve opens a reservation for a later randomCommit.
+func (m *modelTest) randomReserve() {
+	hashes, first := m.randomRange()
+	parts := m.randomParts()
+	ctx, cancel := context.WithTimeout(m.t.Context(), 10*time.Millisecond)
 	defer cancel()
 
-	a, out, _, err := w.Reserve(ctx, tier.ReserveRequest{
-		Namespace: w.id,
+	reservation, out, _, err := m.Reserve(ctx, tier.ReserveRequest{
+		Namespace: m.id,
 		Hashes:    hashes,
 		First:     first,
 		Parts:     parts,
-		MaxRows:   w.rng.IntN(6),
-		Deadline:  time.Now().Add(time.Duration(1+w.rng.IntN(4000)) * time.Millisecond),
+		MaxRows:   m.rng.IntN(6),
+		Deadline:  time.Now().Add(time.Duration(1+m.rng.IntN(4000)) * time.Millisecond),
 	})
 	if err != nil {
-		w.t.Fatal(err)
+		m.t.Fatal(err)
 	}
 
-	if a != nil {
-		w.reservations = append(w.reservations, openReservation{a, hashes, out, parts, map[paging.BlockHash]bool{}})
+	if reservation != nil {
+		m.reservations = append(
+			m.reservations,
+			openReservation{reservation, hashes, out, parts, map[paging.BlockHash]bool{}},
+		)
 	}
 }
 
-// finish commits some rows of a reservation, and then ends it or not.
-func (w *world) finish(i int) {
-	x := w.reservations[i]
+// randomCommit commits a random subset of the rows of reservations[i], and aborts the reservation
+// half of the time.
+func (m *modelTest) randomCommit(i int) {
+	pending := m.reservations[i]
 	var rows []tier.CommitRow
-	for row, o := range x.out {
-		switch w.rng.IntN(4) {
+	for row, o := range pending.out {
+		switch m.rng.IntN(4) {
 		case 0:
-			x.a.ReleaseRow(row)
-		case 1:
+			pending.reservation.ReleaseRow(row)
+		case 1: // leave the row open
 		default:
 			if o == paging.OutcomeGranted {
-				rows = append(rows, w.row(x.a, row, x.hashes[row], x.parts))
+				rows = append(rows, m.commitRow(pending.reservation, row, pending.hashes[row], pending.parts))
 			}
 		}
 	}
 
-	got, err := x.a.Commit(w.t.Context(), rows, tier.CommitOptions{})
+	got, err := pending.reservation.Commit(m.t.Context(), rows, tier.CommitOptions{})
 	if err != nil {
-		w.t.Fatal(err)
+		m.t.Fatal(err)
 	}
 
 	for j, o := range got {
-		switch hash := x.hashes[rows[j].Row]; o {
+		switch hash := pending.hashes[rows[j].Row]; o {
 		case paging.OutcomeCommitted:
-			if !x.droppedHashes[hash] {
-				w.stored[hash] = w.stored[hash].Union(x.a.Parts(rows[j].Row))
+			if !pending.droppedHashes[hash] {
+				m.stored[hash] = m.stored[hash].Union(pending.reservation.Parts(rows[j].Row))
 			}
 		case paging.OutcomeDuplicate, paging.OutcomeExpired, paging.OutcomeNotReached:
 		default:
-			w.t.Fatalf("commit: outcome %d", o)
+			m.t.Fatalf("commit: outcome %d", o)
 		}
 	}
 
-	if w.rng.IntN(2) == 0 {
-		x.a.Abort()
-		w.reservations = append(w.reservations[:i], w.reservations[i+1:]...)
+	if m.rng.IntN(2) == 0 {
+		pending.reservation.Abort()
+		m.reservations = append(m.reservations[:i], m.reservations[i+1:]...)
 	}
 }
 
-func (w *world) retention() {
-	hashes, _ := w.pick()
-	hashes = hashes[:1+w.rng.IntN(len(hashes))]
+// randomBlockOp applies Drop, Demote, Pin, Retain, Lookup or a peer read to a random range.
+func (m *modelTest) randomBlockOp() {
+	hashes, _ := m.randomRange()
+	hashes = hashes[:1+m.rng.IntN(len(hashes))]
 	var out []paging.ItemOutcome
 	var err error
-	switch w.rng.IntN(6) {
+	switch m.rng.IntN(6) {
 	case 0:
-		if out, err = w.Drop(w.id, hashes); err == nil {
+		if out, err = m.Drop(m.id, hashes); err == nil {
 			for i, hash := range hashes {
-				w.dropped(hash, out[i])
+				m.recordDrop(hash, out[i])
 			}
 		}
 	case 1:
-		out, err = w.Demote(w.id, hashes, []paging.Tier{paging.TierRAM, paging.TierHBM}[w.rng.IntN(2)])
+		out, err = m.Demote(m.id, hashes, []paging.Tier{paging.TierRAM, paging.TierHBM}[m.rng.IntN(2)])
 	case 2:
-		out, err = w.Pin(w.id, hashes, time.Duration(w.rng.IntN(4))*time.Second)
+		out, err = m.Pin(m.id, hashes, time.Duration(m.rng.IntN(4))*time.Second)
 	case 3:
-		out, err = w.Retain(w.id, hashes,
-			paging.Retention{Priority: uint8(w.rng.IntN(120)), TTL: time.Duration(w.rng.IntN(3)) * time.Second})
+		out, err = m.Retain(m.id, hashes,
+			paging.Retention{Priority: uint8(m.rng.IntN(120)), TTL: time.Duration(m.rng.IntN(3)) * time.Second})
 	case 4:
-		_, err = w.Lookup(tier.FetchRequest{Namespace: w.id, Hashes: hashes})
+		_, err = m.Lookup(tier.FetchRequest{Namespace: m.id, Hashes: hashes})
 	case 5:
-		w.serve(hashes)
+		m.readAsPeer(hashes)
 	}
 	if err != nil {
-		w.t.Fatal(err)
+		m.t.Fatal(err)
 	}
 
 	for i, o := range out {
-		if o == paging.ItemMissing && w.ample && !w.stored[hashes[i]].IsEmpty() {
-			w.t.Fatalf("block %x is missing", number(hashes[i]))
+		if o == paging.ItemMissing && m.everythingFits && !m.stored[hashes[i]].IsEmpty() {
+			m.t.Fatalf("block %x is missing", blockNumber(hashes[i]))
 		}
 	}
 }
 
-// dropped removes a block from the model and from open reservations.
-func (w *world) dropped(hash paging.BlockHash, o paging.ItemOutcome) {
-	delete(w.stored, hash)
-	for _, x := range w.reservations {
+// recordDrop removes a block from the model and from open reservations.
+func (m *modelTest) recordDrop(hash paging.BlockHash, o paging.ItemOutcome) {
+	delete(m.stored, hash)
+	for _, x := range m.reservations {
 		x.droppedHashes[hash] = x.droppedHashes[hash] || o != paging.ItemMissing
 	}
 }
 
-func (w *world) prefetch() {
-	if len(w.prefetches) > 4 {
-		w.prefetches[0].Cancel()
-		w.prefetches = w.prefetches[1:]
+// randomPrefetch starts a prefetch and waits for it half of the time.
+func (m *modelTest) randomPrefetch() {
+	if len(m.prefetches) > 4 {
+		m.prefetches[0].Cancel()
+		m.prefetches = m.prefetches[1:]
 	}
 
-	hashes, first := w.pick()
+	hashes, first := m.randomRange()
 	target := paging.TierRAM
-	if w.device != nil && w.rng.IntN(2) == 0 {
+	if m.device != nil && m.rng.IntN(2) == 0 {
 		target = paging.TierHBM
 	}
-	p, err := w.Prefetch(tier.PrefetchRequest{
+	p, err := m.Prefetch(tier.PrefetchRequest{
 		Target:    target,
-		Device:    w.rng.IntN(2),
-		Namespace: w.id,
+		Device:    m.rng.IntN(2),
+		Namespace: m.id,
 		Hashes:    hashes,
 		First:     first,
-		Priority:  uint8(w.rng.IntN(101)),
-		Deadline:  time.Now().Add(time.Duration(1+w.rng.IntN(3)) * time.Second),
+		Priority:  uint8(m.rng.IntN(101)),
+		Deadline:  time.Now().Add(time.Duration(1+m.rng.IntN(3)) * time.Second),
 	})
 	if err != nil {
-		w.t.Fatal(err)
+		m.t.Fatal(err)
 	}
 
-	if w.rng.IntN(2) == 0 {
+	if m.rng.IntN(2) == 0 {
 		for ready := 0; ; {
-			rows, done, _, err := p.Next(w.t.Context())
+			rows, done, _, err := p.Next(m.t.Context())
 			if err != nil {
-				w.t.Fatal(err)
+				m.t.Fatal(err)
 			}
 			ready += len(rows)
 			if done {
@@ -476,18 +510,18 @@ func (w *world) prefetch() {
 			}
 		}
 	}
-	w.prefetches = append(w.prefetches, p)
+	m.prefetches = append(m.prefetches, p)
 }
 
 var errDisk = errors.New("test: the disk fails")
 
-// fault injects or clears a disk fault.
-func (w *world) fault() {
-	if w.faulty == nil {
+// randomFault injects or clears a disk fault.
+func (m *modelTest) randomFault() {
+	if m.faulty == nil {
 		return
 	}
 
-	w.clearFaults()
+	m.clearFaults()
 	var calls atomic.Int64
 	everyThird := func(err error) error {
 		if calls.Add(1)%3 == 0 {
@@ -496,27 +530,27 @@ func (w *world) fault() {
 		return nil
 	}
 
-	switch w.rng.IntN(8) {
+	switch m.rng.IntN(8) {
 	case 0:
-		w.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
+		m.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
 	case 1:
-		w.faulty.SetLoad(
+		m.faulty.SetLoad(
 			func(context.Context, tier.Page) error { time.Sleep(50 * time.Millisecond); return paging.ErrIO },
 		)
 	case 2:
-		w.faulty.SetStore(func(context.Context, []tier.Page) error { return everyThird(errDisk) })
+		m.faulty.SetStore(func(context.Context, []tier.Page) error { return everyThird(errDisk) })
 	case 3:
-		w.faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
-		w.faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
+		m.faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
+		m.faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
 	case 4:
-		w.faulty.SetStore(func(context.Context, []tier.Page) error { time.Sleep(20 * time.Millisecond); return nil })
+		m.faulty.SetStore(func(context.Context, []tier.Page) error { time.Sleep(20 * time.Millisecond); return nil })
 	case 5:
-		w.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
+		m.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
 	}
 }
 
-func (w *world) clearFaults() {
-	w.faulty.SetLoad(nil)
-	w.faulty.SetStore(nil)
-	w.faulty.SetUsage(nil)
+func (m *modelTest) clearFaults() {
+	m.faulty.SetLoad(nil)
+	m.faulty.SetStore(nil)
+	m.faulty.SetUsage(nil)
 }

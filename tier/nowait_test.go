@@ -14,7 +14,7 @@ func TestFetchNoWait(t *testing.T) {
 		cold := chain(1, 0, 4)
 		warm := chain(2, 0, 4)
 		k.toDisk(cold)
-		if out := k.put(warm, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		if out := k.putPrefix(warm); !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Fatalf("put = %v, want all committed", out)
 		}
 

@@ -13,26 +13,26 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// serve reads and verifies blocks as a peer would, and returns the number of pages.
-func (k *kit) serve(hashes []paging.BlockHash) (pages int) {
+// readAsPeer reads and verifies blocks as a peer would, and returns the number of pages.
+func (k *kit) readAsPeer(hashes []paging.BlockHash) (pages int) {
 	k.t.Helper()
 	blocks := make([]paging.BlockParts, len(hashes))
 	for i := range hashes {
 		blocks[i] = paging.BlockParts{Hash: hashes[i], Parts: k.ns.Layout.AllParts()}
 	}
 
-	s, err := k.OpenPeerReader(k.id, blocks)
+	reader, err := k.OpenPeerReader(k.id, blocks)
 	if err != nil {
 		k.t.Fatal(err)
 	}
-	defer s.Close()
+	defer reader.Close()
 
 	for i, hash := range hashes {
 		for part, p := range k.ns.Layout.Parts {
-			b, _, load, reason := s.Page(i, part)
-			if load {
+			b, _, needsLoad, reason := reader.Page(i, part)
+			if needsLoad {
 				b = make([]byte, p.PageBytes)
-				if _, err := s.Load(k.t.Context(), i, part, b); err != nil {
+				if _, err := reader.Load(k.t.Context(), i, part, b); err != nil {
 					continue // its tier fails
 				}
 			} else if reason != paging.ReasonNone {
@@ -40,8 +40,8 @@ func (k *kit) serve(hashes []paging.BlockHash) (pages int) {
 			}
 
 			pages++
-			if string(b) != string(k.content(hash, part)) {
-				k.t.Fatalf("block %x part %d: wrong bytes", number(hash), part)
+			if string(b) != string(k.expectedPage(hash, part)) {
+				k.t.Fatalf("block %x part %d: wrong bytes", blockNumber(hash), part)
 			}
 		}
 	}
@@ -54,9 +54,9 @@ func TestHBMHitsRefreshLowerTiers(t *testing.T) {
 		t.Run(lower.String(), func(t *testing.T) {
 			var disks []tier.Durable
 			if lower == paging.TierNVMe {
-				disks = append(disks, tiertest.NewMap(paging.TierNVMe, 100*devicePage))
+				disks = append(disks, tiertest.NewMap(paging.TierNVMe, 100*devicePageBytes))
 			}
-			withDevice(
+			runWithDevice(
 				t,
 				tier.Config{},
 				func(t *testing.T, k *kit, _ *hbm.Arena) { checkHitsRefreshTier(t, k, lower) },
@@ -65,10 +65,12 @@ func TestHBMHitsRefreshLowerTiers(t *testing.T) {
 	}
 }
 
+// checkHitsRefreshTier keeps hitting some blocks in HBM while other writes overflow the lower tier,
+// and checks that the blocks keep their copies there.
 func checkHitsRefreshTier(t *testing.T, k *kit, lower paging.Tier) {
 	durable := tier.CommitOptions{Durable: lower == paging.TierNVMe}
 	hot := chain(1, 0, 8)
-	k.put(hot, 0, paging.PartSet{}, durable)
+	k.put(hot, 0, allParts, durable)
 	k.fetchToHBM(hot).Release()
 	if durable.Durable {
 		if _, err := k.Demote(k.id, hot, paging.TierRAM); err != nil {
@@ -81,11 +83,11 @@ func checkHitsRefreshTier(t *testing.T, k *kit, lower paging.Tier) {
 		pinned := k.fetchToHBM(hot)
 		k.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
-		k.put(chain(2, 10*i, 10), 10*i, paging.PartSet{}, durable)
+		k.put(chain(2, 10*i, 10), 10*i, allParts, durable)
 	}
 
-	for i, name := range hot {
-		if ram, disk := k.residency(name); ram != (lower == paging.TierRAM) || disk != (lower == paging.TierNVMe) {
+	for i, hash := range hot {
+		if ram, disk := k.residency(hash); ram != (lower == paging.TierRAM) || disk != (lower == paging.TierNVMe) {
 			t.Errorf("block %d: in RAM %v, on disk %v, want it in %v", i, ram, disk, lower)
 		}
 	}
@@ -93,12 +95,12 @@ func checkHitsRefreshTier(t *testing.T, k *kit, lower paging.Tier) {
 
 // HBM-only blocks appear in the change feed, and peers can read them without causing evictions.
 func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
-	withDevice(t, tier.Config{TrackChanges: true}, func(t *testing.T, k *kit, _ *hbm.Arena) {
+	runWithDevice(t, tier.Config{TrackChanges: true}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		hashes := chain(1, 0, 8)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		pinned := k.fetchToHBM(hashes)
-		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
-		id := paging.BlockID{Namespace: k.id, Hash: last[0]}
+		hbmOnly := []paging.BlockHash{k.evictUntilHBMOnly(hashes)}
+		id := paging.BlockID{Namespace: k.id, Hash: hbmOnly[0]}
 		reportedParts := func() (parts paging.PartSet) {
 			t.Helper()
 			changed, _, err := k.Changes(t.Context(), nil)
@@ -123,18 +125,19 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 		k.HeldBlocks(func(b tier.HeldBlock) {
 			listed = listed || (b.ID == id && b.Parts == paging.PartsOf(0) && b.Disk.IsEmpty())
 		})
-		held, tiers, err := k.Held(k.id, last, paging.PartSet{})
+		held, tiers, err := k.Held(k.id, hbmOnly, paging.PartSet{})
 		if err != nil || !listed || held[0] != paging.PartsOf(0) || tiers[0] != paging.TierHBM {
 			t.Errorf("listed %v, parts %v in %v, %v", listed, held[0], tiers[0], err)
 		}
 
-		history, _, err := k.History(k.id, last)
+		history, _, err := k.History(k.id, hbmOnly)
 		if err != nil || history[0].Held.Parts != paging.PartsOf(0) {
 			t.Errorf("history: %+v, %v", history, err)
 		}
 
+		// Serving the block copies it out of HBM without evicting anything.
 		before := k.Metrics()
-		if k.serve(last) != 1 {
+		if k.readAsPeer(hbmOnly) != 1 {
 			t.Error("the block was not served to a peer")
 		}
 		if m := k.Metrics(); m.OffloadedPages != before.OffloadedPages+1 || m.EvictedBlocks != before.EvictedBlocks {
@@ -142,8 +145,9 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 				m.OffloadedPages-before.OffloadedPages, m.EvictedBlocks-before.EvictedBlocks)
 		}
 
-		pinned.Damaged(int(number(last[0])&0xff), 0)
-		if parts := reportedParts(); !parts.IsEmpty() || k.serve(last) != 0 {
+		// Once its only copy is reported corrupt, the block is no longer advertised or served.
+		pinned.Damaged(int(blockNumber(hbmOnly[0])&0xff), 0)
+		if parts := reportedParts(); !parts.IsEmpty() || k.readAsPeer(hbmOnly) != 0 {
 			t.Errorf("the change feed reports parts %v of a corrupt copy", parts)
 		}
 		pinned.Release()
@@ -153,46 +157,58 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 // An HBM-only part counts towards completing a block.
 func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePage)}})
+		k := open(
+			t,
+			layouts()["ranks"],
+			1<<20,
+			tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePageBytes)}},
+		)
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
 		pinned := k.fetch(t.Context(),
 			tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0), Target: paging.TierHBM})
-		k.put(chain(99, 0, 70), 0, paging.PartSet{}, tier.CommitOptions{}) // fill RAM with other blocks
+		k.putPrefix(chain(99, 0, 70)) // fill RAM with other blocks
 		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[7]}); !ram.IsEmpty() {
 			t.Fatal("the part was not evicted from RAM")
 		}
 
 		pinned.Release()
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		time.Sleep(2 * time.Minute)
 		k.Tick()
-		if got := k.usable(hashes); got != 8 {
+		if got := k.usablePrefix(hashes); got != 8 {
 			t.Errorf("%d of 8 blocks are left", got)
 		}
 	})
 }
 
-// bypassed returns a Hierarchy with HBM-only blocks, created by bypassing the disk for a while.
-func bypassed(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
+// openWithHBMOnlyBlocks returns a Hierarchy with HBM-only blocks, created by bypassing the disk for a while.
+func openWithHBMOnlyBlocks(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 	t.Helper()
 	disk := tiertest.NewMap(paging.TierNVMe, 16<<20)
 	faulty := &tiertest.Faulty{Durable: disk}
 	faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
 	faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
-	k := open(t,
-		plain(devicePage), 1<<20+4096*4, tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePage)}}, faulty)
-	k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+	k := open(
+		t,
+		plain(
+			devicePageBytes,
+		),
+		1<<20+4096*4,
+		tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePageBytes)}},
+		faulty,
+	)
+	k.putPrefix(hashes)
 	k.fetchToHBM(hashes).Release()
 	inRAM := func(hash paging.BlockHash) bool { ram, _ := k.residency(hash); return ram }
 	for c := 100; slices.ContainsFunc(hashes, inRAM); c++ {
-		k.put(chain(c, 0, 70), 0, paging.PartSet{}, tier.CommitOptions{Durable: true}) // fill RAM with other blocks
+		k.putDurable(chain(c, 0, 70)) // fill RAM with other blocks
 	}
 
 	for _, hash := range hashes {
 		_, onDisk := k.residency(hash)
 		if onDisk || k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hash}).IsEmpty() {
-			t.Fatalf("block %x is not on the device only", number(hash))
+			t.Fatalf("block %x is not on the device only", blockNumber(hash))
 		}
 	}
 
@@ -206,12 +222,12 @@ func bypassed(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 func TestCloseFlushesHBMOnlyBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hashes := chain(1, 0, 20)
-		k, disk := bypassed(t, hashes)
-		if err := k.Close(within(t, time.Minute)); err != nil {
+		k, disk := openWithHBMOnlyBlocks(t, hashes)
+		if err := k.Close(timeoutContext(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
-		again := open(t, plain(devicePage), 1<<20, tier.Config{}, disk.Reopen())
-		if got := again.usable(hashes); got != len(hashes) {
+		again := open(t, plain(devicePageBytes), 1<<20, tier.Config{}, disk.Reopen())
+		if got := again.usablePrefix(hashes); got != len(hashes) {
 			t.Errorf("%d of %d blocks are left", got, len(hashes))
 		}
 	})
@@ -221,7 +237,7 @@ func TestCloseFlushesHBMOnlyBlocks(t *testing.T) {
 func TestRequestFlushOfHBMOnlyBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hashes := chain(1, 0, 20)
-		k, _ := bypassed(t, hashes)
+		k, _ := openWithHBMOnlyBlocks(t, hashes)
 		saved := 0
 		for range 10 {
 			parts, err := k.RequestFlush(k.id, hashes)

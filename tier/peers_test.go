@@ -19,7 +19,7 @@ import (
 type fakePeer struct {
 	*kit
 	fetchedPages atomic.Int64
-	// before runs before each page is copied and may fail it.
+	// before, if set, runs before each page is copied. An error fails that page.
 	before func(ctx context.Context, p tier.RemotePage) error
 }
 
@@ -42,29 +42,30 @@ func (n *fakePeer) FetchRemote(
 	done func(int, uint64, error),
 ) {
 	for i, p := range pages {
-		sum, err := n.copy(ctx, ns, p)
+		sum, err := n.copyPage(ctx, ns, p)
 		n.fetchedPages.Add(1)
 		done(i, sum, err)
 	}
 }
 
-func (n *fakePeer) copy(ctx context.Context, ns paging.NamespaceID, p tier.RemotePage) (uint64, error) {
+// copyPage reads one page from the peer's RAM or disk into p.Dst and returns its checksum.
+func (n *fakePeer) copyPage(ctx context.Context, ns paging.NamespaceID, p tier.RemotePage) (uint64, error) {
 	if n.before != nil {
 		if err := n.before(ctx, p); err != nil {
 			return 0, err
 		}
 	}
 
-	s, err := n.OpenPeerReader(ns, []paging.BlockParts{{Hash: p.Hash, Parts: paging.PartsOf(p.Part)}})
+	reader, err := n.OpenPeerReader(ns, []paging.BlockParts{{Hash: p.Hash, Parts: paging.PartsOf(p.Part)}})
 	if err != nil {
 		return 0, err
 	}
-	defer s.Close()
+	defer reader.Close()
 
-	b, sum, disk, reason := s.Page(0, p.Part)
+	b, sum, onDisk, reason := reader.Page(0, p.Part)
 	switch {
-	case disk:
-		return s.Load(ctx, 0, p.Part, p.Dst)
+	case onDisk:
+		return reader.Load(ctx, 0, p.Part, p.Dst)
 	case reason != paging.ReasonNone:
 		return 0, paging.ErrNotFound
 	}
@@ -72,8 +73,8 @@ func (n *fakePeer) copy(ctx context.Context, ns paging.NamespaceID, p tier.Remot
 	return sum, nil
 }
 
-// inPair runs a test in fake time with two nodes as in inBubble; the first reads
-// from the second.
+// inPair runs a test in fake time with two nodes, each configured as in inBubble. On a local miss,
+// k fetches from peer.
 func inPair(t *testing.T, test func(t *testing.T, k *kit, peer *fakePeer)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -93,11 +94,11 @@ func inPair(t *testing.T, test func(t *testing.T, k *kit, peer *fakePeer)) {
 func TestRemotePagesAreFlushed(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 3)
-		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.putPrefix(hashes)
 		synctest.Wait() // the write-back loop is idle
 		k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}).Release()
 		time.Sleep(tier.DefaultFlushDelay + 2*time.Second)
-		if n := k.onDisk(hashes); n != len(hashes) {
+		if n := k.countOnDisk(hashes); n != len(hashes) {
 			t.Errorf("%d of %d blocks are on disk", n, len(hashes))
 		}
 	})
@@ -105,42 +106,25 @@ func TestRemotePagesAreFlushed(t *testing.T) {
 
 func TestFetchFromAnotherNode(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
+		// Blocks 0-1 are local, 2-3 are in the peer's RAM, 4-5 are on its disk, and 6-7 are
+		// missing.
 		hashes := chain(1, 0, 8)
-		k.put(hashes[:2], 0, paging.PartSet{}, tier.CommitOptions{})
-		peer.put(hashes[2:4], 2, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes[:2])
+		peer.put(hashes[2:4], 2, allParts, tier.CommitOptions{})
 		peer.toDisk(hashes[4:6])
 
 		p, err := k.Lookup(tier.FetchRequest{Namespace: k.id, Hashes: hashes})
-		if err != nil || p.Usable != 6 ||
-			!slices.Equal(
-				p.Tiers,
-				[]paging.Tier{
-					paging.TierRAM,
-					paging.TierRAM,
-					paging.TierRemote,
-					paging.TierRemote,
-					paging.TierRemote,
-					paging.TierRemote,
-					0,
-					0,
-				},
-			) {
+		wantTiers := []paging.Tier{
+			paging.TierRAM, paging.TierRAM,
+			paging.TierRemote, paging.TierRemote, paging.TierRemote, paging.TierRemote,
+			0, 0,
+		}
+		if err != nil || p.Usable != 6 || !slices.Equal(p.Tiers, wantTiers) {
 			t.Fatalf("lookup: %+v, %v", p, err)
 		}
 
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
-		if pinned.Usable != 6 ||
-			!slices.Equal(
-				pinned.Tiers,
-				[]paging.Tier{
-					paging.TierRAM,
-					paging.TierRAM,
-					paging.TierRemote,
-					paging.TierRemote,
-					paging.TierRemote,
-					paging.TierRemote,
-				},
-			) {
+		if pinned.Usable != 6 || !slices.Equal(pinned.Tiers, wantTiers[:6]) {
 			t.Fatalf("got %d usable blocks from %v, want 2 from RAM and 4 from the peer", pinned.Usable, pinned.Tiers)
 		}
 
@@ -149,6 +133,7 @@ func TestFetchFromAnotherNode(t *testing.T) {
 			t.Error("serving a peer loaded the page into the source's RAM")
 		}
 
+		// The fetched pages are now cached locally.
 		pinned = k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:6], Resident: true})
 		if pinned.Usable != 6 || peer.fetchedPages.Load() != 4 {
 			t.Errorf("second fetch: usable %d, %d pages read from the peer", pinned.Usable, peer.fetchedPages.Load())
@@ -156,8 +141,9 @@ func TestFetchFromAnotherNode(t *testing.T) {
 
 		pinned.Release()
 		m := k.Metrics()
-		if m.RemoteHitBlocks != 4 || m.RemotePages != 4 || m.RemoteBytes != 4*pageBytes ||
-			m.RequestedBlocks != m.RAMHitBlocks+m.DiskHitBlocks+m.RemoteHitBlocks+m.MissedBlocks {
+		remoteCounted := m.RemoteHitBlocks == 4 && m.RemotePages == 4 && m.RemoteBytes == 4*pageBytes
+		hitsAndMisses := m.RAMHitBlocks + m.DiskHitBlocks + m.RemoteHitBlocks + m.MissedBlocks
+		if !remoteCounted || m.RequestedBlocks != hitsAndMisses {
 			t.Errorf("metrics: %+v", m)
 		}
 		if s := peer.Metrics(); s.ServedPages != 4 || s.Holds != 0 {
@@ -169,7 +155,7 @@ func TestFetchFromAnotherNode(t *testing.T) {
 func TestLocalFetchSkipsPeers(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 2)
-		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.putPrefix(hashes)
 		for _, req := range []tier.FetchRequest{{Hashes: hashes, Resident: true}} {
 			pinned := k.fetch(t.Context(), req)
 			pinned.Release()
@@ -190,7 +176,7 @@ func TestRemoteMissReasons(t *testing.T) {
 	} {
 		inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 			hashes := chain(1, 0, 4)
-			peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+			peer.putPrefix(hashes)
 			peer.before = func(_ context.Context, p tier.RemotePage) error {
 				if p.Hash == hashes[2] {
 					return err
@@ -198,10 +184,10 @@ func TestRemoteMissReasons(t *testing.T) {
 				return nil
 			}
 
-			pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			pinned.Release()
-			if pinned.Usable != 2 || len(pinned.Misses) == 0 || pinned.Misses[0].Block != 2 ||
-				pinned.Misses[0].Reason != want {
+			missReported := len(pinned.Misses) > 0 && pinned.Misses[0].Block == 2 && pinned.Misses[0].Reason == want
+			if pinned.Usable != 2 || !missReported {
 				t.Errorf("%v: usable %d, misses %v", err, pinned.Usable, pinned.Misses)
 			}
 			synctest.Wait()
@@ -217,7 +203,7 @@ func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 3)
 		k.toDisk(hashes)
-		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.putPrefix(hashes)
 		k.faulty.SetLoad(func(_ context.Context, p tier.Page) error {
 			if p.ID.Hash == hashes[1] {
 				return paging.ErrCorrupt
@@ -225,7 +211,7 @@ func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
 			return nil
 		})
 
-		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		pinned.Release()
 		if pinned.Usable != 3 ||
 			!slices.Equal(pinned.Tiers, []paging.Tier{paging.TierNVMe, paging.TierRemote, paging.TierNVMe}) {
@@ -242,9 +228,9 @@ func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 3)
 		k.toDisk(hashes)
-		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.putPrefix(hashes)
 		k.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
-		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		pinned.Release()
 		if pinned.Usable != 3 {
 			t.Fatalf("usable %d, misses %v", pinned.Usable, pinned.Misses)
@@ -261,7 +247,9 @@ func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
 func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 2)
-		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.putPrefix(hashes)
+
+		// The first fetch's two page reads hang until it times out. Later reads succeed.
 		var calls atomic.Int64
 		peer.before = func(ctx context.Context, _ tier.RemotePage) error {
 			if calls.Add(1) > 2 {
@@ -273,7 +261,7 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
 			if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonTimeout {
 				t.Errorf("abandoned fetch: usable %d, %v", pinned.Usable, pinned.Misses)
@@ -282,7 +270,7 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 
 		synctest.Wait()
 		wg.Go(func() {
-			pinned := k.fetch(within(t, time.Minute), tier.FetchRequest{Hashes: hashes})
+			pinned := k.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
 			if pinned.Usable != 2 {
 				t.Errorf("waiting fetch: usable %d, %v", pinned.Usable, pinned.Misses)
@@ -295,12 +283,12 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 func TestConcurrentFetchesShareRemoteLoad(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 4)
-		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.putPrefix(hashes)
 		peer.before = func(context.Context, tier.RemotePage) error { time.Sleep(time.Millisecond); return nil }
 		var wg sync.WaitGroup
 		for range 8 {
 			wg.Go(func() {
-				pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+				pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 				defer pinned.Release()
 				if pinned.Usable != 4 {
 					t.Errorf("got %d usable blocks, want 4; misses %v", pinned.Usable, pinned.Misses)
@@ -319,35 +307,37 @@ func TestConcurrentFetchesShareRemoteLoad(t *testing.T) {
 func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 2)
-		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
-		a, out, _, err := k.Reserve(t.Context(),
+		peer.putPrefix(hashes)
+		reservation, out, _, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)})
 		if err != nil || out[0] != paging.OutcomeGranted {
 			t.Fatalf("Reserve = %v, %v; want OutcomeGranted", out, err)
 		}
 
-		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes[:1]})
+		// While the block is reserved, a fetch does not read it from the peer.
+		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes[:1]})
 		pinned.Release()
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonInFlight {
 			t.Errorf("being written: usable %d, %v", pinned.Usable, pinned.Misses)
 		}
 
-		a.Abort()
+		reservation.Abort()
 
+		// While a peer read is in progress, the blocks cannot be reserved.
 		gate := make(chan struct{})
 		peer.before = func(context.Context, tier.RemotePage) error { <-gate; return nil }
 		var wg sync.WaitGroup
-		wg.Go(func() { k.usable(hashes) })
+		wg.Go(func() { k.usablePrefix(hashes) })
 		synctest.Wait()
 		_, out, retry, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
-		if err != nil || !all(out, paging.OutcomeInFlight) || retry <= 0 {
+		if err != nil || !allOutcomesAre(out, paging.OutcomeInFlight) || retry <= 0 {
 			t.Errorf("during a peer read: %v, retry in %v, %v", out, retry, err)
 		}
 
 		close(gate)
 		wg.Wait()
-		if got := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{}); !all(got, paging.OutcomeExists) {
+		if got := k.putPrefix(hashes); !allOutcomesAre(got, paging.OutcomeExists) {
 			t.Errorf("after the peer read: %v", got)
 		}
 	})
@@ -356,7 +346,7 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 func TestPrefetchFromAnotherNode(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 4)
-		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.putPrefix(hashes)
 		p, err := k.Prefetch(
 			tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
 		)
@@ -367,7 +357,10 @@ func TestPrefetchFromAnotherNode(t *testing.T) {
 
 		for done := false; !done; {
 			var reason paging.Reason
-			if _, done, reason, err = p.Next(within(t, time.Second)); err != nil || reason != paging.ReasonNone {
+			if _, done, reason, err = p.Next(
+				timeoutContext(t, time.Second),
+			); err != nil ||
+				reason != paging.ReasonNone {
 				t.Fatalf("Next: got reason %v and error %v, want neither", reason, err)
 			}
 		}
@@ -384,7 +377,7 @@ func TestPrefetchFromAnotherNode(t *testing.T) {
 func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 4)
-		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		peer.putPrefix(hashes)
 		peer.before = func(ctx context.Context, _ tier.RemotePage) error { <-ctx.Done(); return ctx.Err() }
 		_, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)})
 		if err != nil {
@@ -392,7 +385,7 @@ func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 		}
 
 		start := time.Now()
-		if err := k.Close(within(t, time.Minute)); err != nil {
+		if err := k.Close(timeoutContext(t, time.Minute)); err != nil {
 			t.Error(err)
 		}
 		if took := time.Since(start); took > time.Second {
@@ -401,10 +394,13 @@ func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 	})
 }
 
-// The change feed converges to the stored set.
+// After writes, peer reads, drops and evictions, replaying the change feed yields exactly the
+// blocks that the node stores.
 func TestChangeFeedConverges(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		reported := map[paging.BlockHash]paging.PartSet{}
+
+		// drain applies all pending changes to reported.
 		drain := func() {
 			synctest.Wait()
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
@@ -418,16 +414,16 @@ func TestChangeFeedConverges(t *testing.T) {
 				if err != nil || missed {
 					t.Fatalf("Changes: got missed = %v and error %v, want neither", missed, err)
 				}
-				for _, x := range held {
-					reported[x.ID.Hash] = x.Parts
+				for _, block := range held {
+					reported[block.ID.Hash] = block.Parts
 				}
 			}
 		}
 
 		for round := range 40 {
-			k.put(chain(round, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{})
-			peer.put(chain(1000+round, 0, 4), 0, paging.PartSet{}, tier.CommitOptions{})
-			k.usable(chain(1000+round, 0, 4))
+			k.putPrefix(chain(round, 0, 20))
+			peer.putPrefix(chain(1000+round, 0, 4))
+			k.usablePrefix(chain(1000+round, 0, 4))
 			if round%5 == 0 {
 				if _, err := k.Drop(k.id, chain(round, 10, 5)); err != nil {
 					t.Fatal(err)
@@ -436,18 +432,19 @@ func TestChangeFeedConverges(t *testing.T) {
 			drain()
 		}
 
-		have := map[paging.BlockHash]paging.PartSet{}
-		k.HeldBlocks(func(x tier.HeldBlock) { have[x.ID.Hash] = x.Parts })
-		for name, parts := range reported {
-			if parts != have[name] {
-				t.Errorf("block %x: reported %v, holds %v", number(name), parts, have[name])
+		stored := map[paging.BlockHash]paging.PartSet{}
+		k.HeldBlocks(func(block tier.HeldBlock) { stored[block.ID.Hash] = block.Parts })
+		for hash, parts := range reported {
+			if parts != stored[hash] {
+				t.Errorf("block %x: reported %v, holds %v", blockNumber(hash), parts, stored[hash])
 			}
 		}
 
-		if len(have) == 0 || len(have) >= len(reported) {
-			t.Errorf("%d blocks stored, %d reported: nothing was evicted", len(have), len(reported))
+		if len(stored) == 0 || len(stored) >= len(reported) {
+			t.Errorf("%d blocks stored, %d reported: nothing was evicted", len(stored), len(reported))
 		}
 
+		// History distinguishes a dropped block, an evicted block and one that was never stored.
 		history, complete, err := k.History(k.id,
 			[]paging.BlockHash{chain(0, 12, 1)[0], chain(0, 0, 1)[0], chain(9999, 0, 1)[0]})
 		if err != nil || !complete || history[0].Reason != tier.Dropped || history[1].Reason != tier.Evicted ||
@@ -461,45 +458,45 @@ func TestChangeFeedConverges(t *testing.T) {
 func TestPeerReader(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 3)
-		k.put(hashes[:1], 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes[:1])
 		k.toDisk(hashes[1:2])
-		one := paging.PartsOf(0)
-		s, err := k.OpenPeerReader(
+		firstPart := paging.PartsOf(0)
+		reader, err := k.OpenPeerReader(
 			k.id,
 			[]paging.BlockParts{
-				{Hash: hashes[0], Parts: one},
-				{Hash: hashes[1], Parts: one},
-				{Hash: hashes[2], Parts: one},
+				{Hash: hashes[0], Parts: firstPart},
+				{Hash: hashes[1], Parts: firstPart},
+				{Hash: hashes[2], Parts: firstPart},
 			},
 		)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		b, sum, disk, reason := s.Page(0, 0)
-		if disk || reason != paging.ReasonNone || paging.Checksum(b) != sum ||
-			string(b) != string(k.content(hashes[0], 0)) {
+		b, sum, onDisk, reason := reader.Page(0, 0)
+		if onDisk || reason != paging.ReasonNone || paging.Checksum(b) != sum ||
+			string(b) != string(k.expectedPage(hashes[0], 0)) {
 			t.Error("the page in RAM is not served correctly")
 		}
 
-		_, _, disk, reason = s.Page(1, 0)
-		if !disk || reason != paging.ReasonNone {
-			t.Errorf("the page on disk: disk %v, %v", disk, reason)
+		_, _, onDisk, reason = reader.Page(1, 0)
+		if !onDisk || reason != paging.ReasonNone {
+			t.Errorf("the page on disk: disk %v, %v", onDisk, reason)
 		}
 
 		dst := make([]byte, pageBytes)
-		sum, err = s.Load(t.Context(), 1, 0, dst)
-		if err != nil || paging.Checksum(dst) != sum || string(dst) != string(k.content(hashes[1], 0)) {
+		sum, err = reader.Load(t.Context(), 1, 0, dst)
+		if err != nil || paging.Checksum(dst) != sum || string(dst) != string(k.expectedPage(hashes[1], 0)) {
 			t.Errorf("load: %v", err)
 		}
 
-		_, _, _, reason = s.Page(2, 0)
+		_, _, _, reason = reader.Page(2, 0)
 		if reason != paging.ReasonNotFound {
 			t.Errorf("missing page: got %v, want ReasonNotFound", reason)
 		}
 
-		s.Close()
-		s.Close()
+		reader.Close()
+		reader.Close()
 		_, err = k.OpenPeerReader(paging.NamespaceID{1}, []paging.BlockParts{{}})
 		if !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("unknown namespace: got %v, want ErrUnknownNamespace", err)
@@ -516,19 +513,19 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 8)
 		k.toDisk(hashes)
-		one := paging.PartsOf(0)
+		firstPart := paging.PartsOf(0)
 		var blocks []paging.BlockParts
 		for _, hash := range hashes {
-			blocks = append(blocks, paging.BlockParts{Hash: hash, Parts: one})
+			blocks = append(blocks, paging.BlockParts{Hash: hash, Parts: firstPart})
 		}
 
-		s, err := k.OpenPeerReader(k.id, blocks)
+		reader, err := k.OpenPeerReader(k.id, blocks)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		for c := range 40 { // more than the disk holds
-			k.put(chain(100+c, 0, 16), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+			k.putDurable(chain(100+c, 0, 16))
 		}
 
 		if k.Metrics().DiskEvictedBlocks == 0 {
@@ -537,14 +534,20 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 
 		dst := make([]byte, pageBytes)
 		for i, hash := range hashes {
-			if _, err := s.Load(t.Context(), i, 0, dst); err != nil || string(dst) != string(k.content(hash, 0)) {
+			if _, err := reader.Load(
+				t.Context(),
+				i,
+				0,
+				dst,
+			); err != nil ||
+				string(dst) != string(k.expectedPage(hash, 0)) {
 				t.Errorf("block %d: %v", i, err)
 			}
 		}
 
-		s.Close()
+		reader.Close()
 		for c := range 40 {
-			k.put(chain(200+c, 0, 16), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+			k.putDurable(chain(200+c, 0, 16))
 		}
 
 		if _, onDisk := k.residency(hashes[0]); onDisk {
@@ -559,10 +562,10 @@ func TestServingDisplacesNothing(t *testing.T) {
 		hashes := chain(1, 0, 40)
 		k.toDisk(hashes)
 		hot := chain(2, 0, ramPages)
-		k.put(hot, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hot)
 		var before []bool
-		for _, name := range hot {
-			inRAM, _ := k.residency(name)
+		for _, hotHash := range hot {
+			inRAM, _ := k.residency(hotHash)
 			before = append(before, inRAM)
 		}
 
@@ -575,21 +578,21 @@ func TestServingDisplacesNothing(t *testing.T) {
 			blocks = append(blocks, paging.BlockParts{Hash: hash, Parts: paging.PartsOf(0)})
 		}
 
-		s, err := k.OpenPeerReader(k.id, blocks)
+		reader, err := k.OpenPeerReader(k.id, blocks)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		dst := make([]byte, pageBytes)
 		for i := range hashes {
-			if _, err := s.Load(t.Context(), i, 0, dst); err != nil {
+			if _, err := reader.Load(t.Context(), i, 0, dst); err != nil {
 				t.Errorf("block %d: %v", i, err)
 			}
 		}
 
-		s.Close()
-		for i, name := range hot {
-			if inRAM, _ := k.residency(name); inRAM != before[i] {
+		reader.Close()
+		for i, hotHash := range hot {
+			if inRAM, _ := k.residency(hotHash); inRAM != before[i] {
 				t.Errorf("block %d was in RAM: %v, now %v", i, before[i], inRAM)
 			}
 		}
@@ -608,8 +611,8 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 		peer := &fakePeer{kit: open(t, layouts()["ranks"], 1<<20, tier.Config{})}
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Peers: peer})
 		hashes := chain(1, 0, 1)
-		peer.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
-		a, _, _, err := k.Reserve(
+		peer.putPrefix(hashes)
+		reservation, _, _, err := k.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
 				Namespace: k.id,
@@ -623,14 +626,17 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		_, err = a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, hashes[0], paging.PartsOf(0))},
-			tier.CommitOptions{})
+		_, err = reservation.Commit(
+			t.Context(),
+			[]tier.CommitRow{k.commitRow(reservation, 0, hashes[0], paging.PartsOf(0))},
+			tier.CommitOptions{},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		a.Abort()
-		if got := k.usable(hashes); got != 1 {
+		reservation.Abort()
+		if got := k.usablePrefix(hashes); got != 1 {
 			t.Fatalf("got %d usable blocks, want 1", got)
 		}
 
@@ -649,15 +655,17 @@ func TestDiskLoadsSurviveDuringRemoteLoad(t *testing.T) {
 		hashes := chain(1, 0, 2)
 		k.toDisk(busy)
 		k.toDisk(hashes[:1])
-		peer.put(hashes[1:], 1, paging.PartSet{}, tier.CommitOptions{})
+		peer.put(hashes[1:], 1, allParts, tier.CommitOptions{})
 		peer.before = func(context.Context, tier.RemotePage) error { time.Sleep(100 * time.Millisecond); return nil }
 		k.faulty.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
 		var wg sync.WaitGroup
 		defer wg.Wait()
 
+		// fetch starts a background fetch that expects want usable blocks, and lets it run until it
+		// blocks.
 		fetch := func(hashes []paging.BlockHash, timeout time.Duration, want int) {
 			wg.Go(func() {
-				pinned := k.fetch(within(t, timeout), tier.FetchRequest{Hashes: hashes})
+				pinned := k.fetch(timeoutContext(t, timeout), tier.FetchRequest{Hashes: hashes})
 				defer pinned.Release()
 				if pinned.Usable != want {
 					t.Errorf("usable %d of %d, %v", pinned.Usable, want, pinned.Misses)
@@ -689,14 +697,14 @@ func TestBlockRemovedDuringLocate(t *testing.T) {
 		peer := &droppingPeer{fakePeer: &fakePeer{kit: open(t, plain(pageBytes), 1<<20, tier.Config{})}}
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{Peers: peer})
 		hashes := chain(1, 0, 3)
-		k.put(hashes[:2], 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes[:2])
 		peer.onLocate = func() {
 			if _, err := k.Drop(k.id, hashes[1:2]); err != nil {
 				t.Error(err)
 			}
 		}
 
-		if got := k.usable(hashes); got != 1 || peer.fetchedPages.Load() != 0 {
+		if got := k.usablePrefix(hashes); got != 1 || peer.fetchedPages.Load() != 0 {
 			t.Errorf("usable %d, %d pages requested from a peer that has none", got, peer.fetchedPages.Load())
 		}
 	})

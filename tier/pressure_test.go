@@ -33,6 +33,7 @@ type throttle struct {
 	busyUntil      time.Time
 }
 
+// wait blocks until the pages would have been transferred, after all earlier requests.
 func (th *throttle) wait(ctx context.Context, pages ...tier.Page) error {
 	th.mu.Lock()
 	delay := max(0, time.Until(th.busyUntil))
@@ -50,16 +51,19 @@ func (th *throttle) wait(ctx context.Context, pages ...tier.Page) error {
 	}
 }
 
+// newDisk returns an in-memory disk of the given size into which tests can inject faults.
 func newDisk(bytes int64) *tiertest.Faulty {
 	return &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, bytes)}
 }
 
+// limitWrites throttles the writes of d and returns d.
 func limitWrites(d *tiertest.Faulty, bytesPerSecond int64) *tiertest.Faulty {
 	th := &throttle{bytesPerSecond: bytesPerSecond}
 	d.SetStore(func(ctx context.Context, pages []tier.Page) error { return th.wait(ctx, pages...) })
 	return d
 }
 
+// limitReads throttles the reads of d and returns d.
 func limitReads(d *tiertest.Faulty, bytesPerSecond int64) *tiertest.Faulty {
 	th := &throttle{bytesPerSecond: bytesPerSecond}
 	d.SetLoad(func(ctx context.Context, p tier.Page) error { return th.wait(ctx, p) })
@@ -79,25 +83,28 @@ func (k *kit) withNamespace(ns *paging.Namespace) *kit {
 	return &other
 }
 
-// save writes hashes[first:] like an engine: a few blocks per step, with a 5 ms reserve timeout.
-func (k *kit) save(hashes []paging.BlockHash, first, step int) {
+// saveInSteps writes hashes[first:] like an engine: step blocks at a time, with a 5 ms reserve
+// timeout.
+func (k *kit) saveInSteps(hashes []paging.BlockHash, first, step int) {
 	k.t.Helper()
 	for ; first < len(hashes); first += step {
 		blocks := hashes[first:min(first+step, len(hashes))]
-		k.putWithin(5*time.Millisecond, blocks, first, paging.PartSet{}, tier.CommitOptions{})
+		k.putWithTimeout(5*time.Millisecond, blocks, first, allParts, tier.CommitOptions{})
 		time.Sleep(10 * time.Millisecond)
 	}
 }
 
-// request fetches a prompt, saves the rest of it, and returns the number of hits.
-func (k *kit) request(hashes []paging.BlockHash, step int) int {
+// servePrompt fetches a prompt's cached prefix, saves the remaining blocks step at a time, and
+// returns the number of hits.
+func (k *kit) servePrompt(hashes []paging.BlockHash, step int) int {
 	k.t.Helper()
-	hits := k.usable(hashes)
-	k.save(hashes, hits, step)
+	hits := k.usablePrefix(hashes)
+	k.saveInSteps(hashes, hits, step)
 	return hits
 }
 
-func (k *kit) demote(hashes []paging.BlockHash) {
+// demoteFromRAM removes the blocks' RAM copies once they are on disk.
+func (k *kit) demoteFromRAM(hashes []paging.BlockHash) {
 	k.t.Helper()
 	if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
 		k.t.Fatal(err)
@@ -107,25 +114,25 @@ func (k *kit) demote(hashes []paging.BlockHash) {
 // putOnDisk stores blocks on disk only.
 func (k *kit) putOnDisk(hashes []paging.BlockHash) {
 	k.t.Helper()
-	out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-	if !all(out, paging.OutcomeCommitted) {
+	out := k.putDurable(hashes)
+	if !allOutcomesAre(out, paging.OutcomeCommitted) {
 		k.t.Fatalf("durable commit: %v", out)
 	}
-	k.demote(hashes)
+	k.demoteFromRAM(hashes)
 }
 
 func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
 	workloads := map[string]func(k *kit){
 		"prompts reused soon": func(k *kit) {
 			for i := range 120 {
-				k.save(chain(i, 0, 16), 0, 8)
-				k.usable(chain(max(0, i-8), 0, 16))
+				k.saveInSteps(chain(i, 0, 16), 0, 8)
+				k.usablePrefix(chain(max(0, i-8), 0, 16))
 			}
 		},
 		"hot set next to one-time writes": func(k *kit) {
 			for i := range 240 {
-				k.save(chain(100+i, 0, 8), 0, 8)
-				k.request(chain(i%16, 0, 16), 16)
+				k.saveInSteps(chain(100+i, 0, 8), 0, 8)
+				k.servePrompt(chain(i%16, 0, 16), 16)
 			}
 		},
 	}
@@ -159,18 +166,21 @@ func TestStoredPrefixIsServedWhileRAMIsDirty(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, plain(4*kib), 3*mib, tier.Config{}, limitWrites(newDisk(16*mib), mib))
 		prompt := chain(0, 0, 256)
-		k.put(prompt, 0, paging.PartSet{}, tier.CommitOptions{})
-		k.put(chain(1, 0, 640), 0, paging.PartSet{}, tier.CommitOptions{})
-		if got, m := k.usable(prompt), k.Metrics(); got != 256 || m.DiskHitBlocks == 0 || m.DroppedWritebacks > 0 {
+		k.putPrefix(prompt)
+		k.putPrefix(chain(1, 0, 640))
+		if got, m := k.usablePrefix(
+			prompt,
+		), k.Metrics(); got != 256 || m.DiskHitBlocks == 0 ||
+			m.DroppedWritebacks > 0 {
 			t.Errorf("%d of 256 blocks, %d from disk, %d dropped", got, m.DiskHitBlocks, m.DroppedWritebacks)
 		}
 	})
 }
 
-// twoModels opens a cache that is shared by two page sizes.
-func twoModels(t *testing.T, ramBytes int64, first, second uint64) []*kit {
-	k := open(t, plain(first), ramBytes, tier.Config{})
-	other := plain(second)
+// openTwoModels opens one cache and returns a kit for each of two models with different page sizes.
+func openTwoModels(t *testing.T, ramBytes int64, firstPageBytes, secondPageBytes uint64) []*kit {
+	k := open(t, plain(firstPageBytes), ramBytes, tier.Config{})
+	other := plain(secondPageBytes)
 	other.Layout.Model = "other"
 	return []*kit{k, k.withNamespace(other)}
 }
@@ -178,9 +188,12 @@ func twoModels(t *testing.T, ramBytes int64, first, second uint64) []*kit {
 func TestHotPromptsSurviveMixedPageSizes(t *testing.T) {
 	for _, sizes := range [][2]uint64{{16 * kib, 20 * kib}, {4 * kib, 64 * kib}} {
 		synctest.Test(t, func(t *testing.T) {
-			models := twoModels(t, 12*mib, sizes[0], sizes[1])
+			models := openTwoModels(t, 12*mib, sizes[0], sizes[1])
 			rng := rand.New(rand.NewPCG(1, 1))
 			var hits, blocks int
+
+			// 70% of requests repeat one of six hot prompts. Hits are counted after 200 warm-up
+			// requests.
 			for i := range 500 {
 				model, prompt := rng.IntN(2), rng.IntN(6)
 				hot := rng.Float64() < 0.7
@@ -189,7 +202,7 @@ func TestHotPromptsSurviveMixedPageSizes(t *testing.T) {
 				}
 
 				hashes := chain(prompt, 0, int(320*kib/sizes[model]))
-				if got := models[model].request(hashes, len(hashes)); hot && i > 200 {
+				if got := models[model].servePrompt(hashes, len(hashes)); hot && i > 200 {
 					hits += got
 					blocks += len(hashes)
 				}
@@ -201,7 +214,8 @@ func TestHotPromptsSurviveMixedPageSizes(t *testing.T) {
 	}
 }
 
-func conversationTrace(t *testing.T) sim.Trace {
+// loadConversationTrace returns the first 3,000 requests of the recorded conversation trace.
+func loadConversationTrace(t *testing.T) sim.Trace {
 	t.Helper()
 	file, err := os.Open("../bench/testdata/conversation_trace.jsonl.gz")
 	if err != nil {
@@ -224,6 +238,7 @@ func conversationTrace(t *testing.T) sim.Trace {
 	return sim.Trace{Requests: requests[:3000], BlockTokens: 512}
 }
 
+// hashesOf converts the block IDs of a trace request to block hashes.
 func hashesOf(r sim.Request) (hashes []paging.BlockHash) {
 	for _, id := range r.Blocks {
 		hashes = append(hashes, chain(0, int(id), 1)...)
@@ -237,13 +252,13 @@ func TestHitRateMatchesTheSimulator(t *testing.T) {
 	}
 
 	const capacity = 8000 // blocks
-	trace := conversationTrace(t)
+	trace := loadConversationTrace(t)
 	want, err := sim.Replay(policy.Default, capacity, trace)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	for _, c := range []struct{ disks, step int }{{0, 4}, {4, 8}} {
+	for _, c := range []struct{ disks, step int }{{disks: 0, step: 4}, {disks: 4, step: 8}} {
 		t.Run(fmt.Sprintf("%d disks, steps of %d", c.disks, c.step), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				ramBytes := int64(capacity+16) * 4 * kib
@@ -256,7 +271,7 @@ func TestHitRateMatchesTheSimulator(t *testing.T) {
 				k := open(t, plain(4*kib), ramBytes, tier.Config{}, disks...)
 				var hits int64
 				for _, r := range trace.Requests {
-					hits += int64(k.request(hashesOf(r), c.step))
+					hits += int64(k.servePrompt(hashesOf(r), c.step))
 				}
 				t.Logf("%.3f of the simulator's hits", float64(hits)/float64(want.Hits))
 				if hits < want.Hits*97/100 {
@@ -272,13 +287,13 @@ func TestTraceHitRateWithMixedPageSizes(t *testing.T) {
 		t.Skip("copies several GiB")
 	}
 
-	trace := conversationTrace(t)
+	trace := loadConversationTrace(t)
 	synctest.Test(t, func(t *testing.T) {
 		run := func(first, second uint64) (hits int) {
-			models := twoModels(t, 8000*36*kib, first, second)
+			models := openTwoModels(t, 8000*36*kib, first, second)
 			for _, r := range trace.Requests {
 				conversation := r.Blocks[min(1, len(r.Blocks)-1)]
-				hits += models[conversation%2].request(hashesOf(r), 1000)
+				hits += models[conversation%2].servePrompt(hashesOf(r), 1000)
 			}
 			return hits
 		}
@@ -291,8 +306,9 @@ func TestTraceHitRateWithMixedPageSizes(t *testing.T) {
 	})
 }
 
-// slidingWindow is a layout with five of six bytes in a window of 8 blocks.
-func slidingWindow() *paging.Namespace {
+// slidingWindowNamespace returns a layout with a 4 KiB full-attention page and a 20 KiB
+// sliding-window page per block. Only the last 8 blocks of a prefix need their window pages.
+func slidingWindowNamespace() *paging.Namespace {
 	ns := tiertest.Namespace(1)
 	ns.Layout.Parts = []paging.Part{
 		{Name: "full", PageBytes: 4 * kib, BlocksPerPage: 1},
@@ -301,23 +317,29 @@ func slidingWindow() *paging.Namespace {
 	return ns
 }
 
-// The conversations need 10 MiB, or 50 MiB with all their window pages.
+// Conversations hit on every turn because window pages that are no longer needed are evicted first.
+// They need 10 MiB, or 50 MiB with all their window pages.
 func TestSlidingWindowConversationsHit(t *testing.T) {
 	for _, c := range []struct {
 		ram, disk int64
 		step      int
-	}{{20 * mib, 0, 256}, {20 * mib, 0, 16}, {20 * mib, 0, 1}, {8 * mib, 20 * mib, 16}} {
+	}{
+		{ram: 20 * mib, step: 256},
+		{ram: 20 * mib, step: 16},
+		{ram: 20 * mib, step: 1},
+		{ram: 8 * mib, disk: 20 * mib, step: 16},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			var disks []tier.Durable
 			if c.disk > 0 {
 				disks = append(disks, newDisk(c.disk))
 			}
 
-			k := open(t, slidingWindow(), c.ram, tier.Config{}, disks...)
+			k := open(t, slidingWindowNamespace(), c.ram, tier.Config{}, disks...)
 			for turn := range 4 {
 				for i := range 8 {
 					hashes := chain(i, 0, 250+4*turn)
-					if got := k.request(hashes, c.step); turn > 0 && got != len(hashes)-4 {
+					if got := k.servePrompt(hashes, c.step); turn > 0 && got != len(hashes)-4 {
 						t.Fatalf("%+v: turn %d of conversation %d has %d hits of %d", c, turn, i, got, len(hashes)-4)
 					}
 				}
@@ -326,16 +348,17 @@ func TestSlidingWindowConversationsHit(t *testing.T) {
 	}
 }
 
-// The second request reveals where the shared prefix ends. Every later one hits.
+// Prompts share their first 50 blocks. The second request shows the cache where the shared prefix
+// ends, so it keeps those window pages and every later request hits.
 func TestSlidingWindowSharedPrefixHits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k := open(t, slidingWindow(), 8*mib, tier.Config{})
+		k := open(t, slidingWindowNamespace(), 8*mib, tier.Config{})
 		for i := range 10 {
 			prompt := append(chain(0, 0, 50), chain(1+i, 50, 100)...)
-			if got := k.request(prompt, 16); i >= 2 && got != 50 {
+			if got := k.servePrompt(prompt, 16); i >= 2 && got != 50 {
 				t.Errorf("request %d has %d hits, want 50", i, got)
 			}
-			k.request(append(prompt, chain(1+i, 150, 250)...), 16)
+			k.servePrompt(append(prompt, chain(1+i, 150, 250)...), 16)
 		}
 	})
 }
@@ -345,21 +368,25 @@ func TestWriteBudgetGoesToValuableBlocks(t *testing.T) {
 		const budget = mib
 		disks := []tier.Disk{{BudgetBytes: 16 * mib, WriteBudget: tier.NewWriteBudget(budget)}}
 		k := open(t, plain(4*kib), mib, tier.Config{Disks: disks}, newDisk(16*mib))
-		k.save(chain(1, 0, 1000), 0, 16)
+		k.saveInSteps(chain(1, 0, 1000), 0, 16)
 
 		reused, important := chain(2, 0, 64), chain(3, 0, 64)
-		k.save(reused, 0, 16)
-		k.usable(reused)
-		k.put(important, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 10}})
+		k.saveInSteps(reused, 0, 16)
+		k.usablePrefix(reused)
+		k.put(important, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 10}})
 		synctest.Wait()
-		if k.onDisk(reused) != 64 || k.onDisk(important) != 64 {
-			t.Errorf("%d reused and %d important blocks on disk, want 64", k.onDisk(reused), k.onDisk(important))
+		if k.countOnDisk(reused) != 64 || k.countOnDisk(important) != 64 {
+			t.Errorf(
+				"%d reused and %d important blocks on disk, want 64",
+				k.countOnDisk(reused),
+				k.countOnDisk(important),
+			)
 		}
 
 		// A durable commit gets what is left, and learns which blocks were refused.
 		durable := chain(4, 0, 150)
-		for i, outcome := range k.put(durable, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}) {
-			if onDisk := k.onDisk(durable[i:i+1]) == 1; onDisk != (outcome == paging.OutcomeCommitted) {
+		for i, outcome := range k.putDurable(durable) {
+			if onDisk := k.countOnDisk(durable[i:i+1]) == 1; onDisk != (outcome == paging.OutcomeCommitted) {
 				t.Fatalf("block %d: %v, on disk: %v", i, outcome, onDisk)
 			}
 		}
@@ -374,12 +401,12 @@ func TestIndexMemoryIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, plain(4*kib), mib, tier.Config{MaxIndexBytes: 500 * tier.IndexBytesPerBlock(1)}, newDisk(16*mib))
 		for i := range 100 {
-			k.save(chain(1+i, 0, 16), 0, 16)
-			if got := k.request(chain(0, 0, 16), 16); i > 0 && got != 16 {
+			k.saveInSteps(chain(1+i, 0, 16), 0, 16)
+			if got := k.servePrompt(chain(0, 0, 16), 16); i > 0 && got != 16 {
 				t.Fatalf("the hot prompt has %d hits, want 16", got)
 			}
 		}
-		if m := k.Metrics(); m.Blocks != 500 || m.IndexEvictedBlocks == 0 || k.usable(chain(100, 0, 16)) != 16 {
+		if m := k.Metrics(); m.Blocks != 500 || m.IndexEvictedBlocks == 0 || k.usablePrefix(chain(100, 0, 16)) != 16 {
 			t.Errorf("%d blocks, %d evicted for the index", m.Blocks, m.IndexEvictedBlocks)
 		}
 	})
@@ -388,31 +415,32 @@ func TestIndexMemoryIsBounded(t *testing.T) {
 func TestPromptWrittenInStepsIsEvictedFromItsTail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, plain(4*kib), mib, tier.Config{})
-		k.request(chain(1, 0, 200), 8)
-		k.request(chain(2, 0, 155), 8)
-		if got := k.usable(chain(1, 0, 200)); got < 99 {
+		k.servePrompt(chain(1, 0, 200), 8)
+		k.servePrompt(chain(2, 0, 155), 8)
+		if got := k.usablePrefix(chain(1, 0, 200)); got < 99 {
 			t.Errorf("got %d usable blocks, want at least 99 of the 100 that remain", got)
 		}
 	})
 }
 
-// A short prompt ends where a step of a long one does. It must keep its window.
+// A short prompt ends at the position where the first step of a long prompt ends. When the long
+// prompt continues, the short one must keep its window pages.
 func TestSlidingWindowPromptsWrittenInTurn(t *testing.T) {
 	for _, fetchFirst := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			k := open(t, slidingWindow(), 12*mib, tier.Config{})
+			k := open(t, slidingWindowNamespace(), 12*mib, tier.Config{})
 			for i := range 8 {
 				long, short := chain(100+i, 0, 120), chain(i, 0, 32)
 				if fetchFirst {
-					k.usable(long)
-					k.usable(short)
+					k.usablePrefix(long)
+					k.usablePrefix(short)
 				}
-				k.save(long[:32], 0, 32)
-				k.save(short, 0, 32)
-				k.save(long, 32, 32)
+				k.saveInSteps(long[:32], 0, 32)
+				k.saveInSteps(short, 0, 32)
+				k.saveInSteps(long, 32, 32)
 			}
 			for i := range 8 {
-				if got := k.usable(chain(i, 0, 32)); got != 32 {
+				if got := k.usablePrefix(chain(i, 0, 32)); got != 32 {
 					t.Errorf("fetch first %v: prompt %d has %d hits", fetchFirst, i, got)
 				}
 			}
@@ -424,7 +452,7 @@ func TestRefusedDurableCommitDoesNotBlockOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disks := []tier.Disk{{BudgetBytes: mib, WriteBudget: tier.NewWriteBudget(32 * kib)}}
 		k := open(t, plain(64*kib), mib, tier.Config{Disks: disks}, newDisk(mib))
-		out := k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		out := k.putDurable(chain(1, 0, 1))
 		if out[0] != paging.OutcomeNotDurable {
 			t.Errorf("a block larger than the budget: %v", out)
 		}
@@ -432,23 +460,29 @@ func TestRefusedDurableCommitDoesNotBlockOthers(t *testing.T) {
 	})
 }
 
+// After a restart with a smaller index limit, recovery keeps high-priority blocks and the heads of
+// chains.
 func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 8*mib)
 		before := open(t, plain(4*kib), mib, tier.Config{}, disk)
 		important, long := chain(1, 0, 10), chain(2, 0, 400)
-		before.put(important, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 100}})
+		before.put(important, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 100}})
 		for first := 0; first < len(long); first += 100 {
 			time.Sleep(time.Second)
-			before.put(long[first:first+100], first, paging.PartSet{}, tier.CommitOptions{Durable: true})
+			before.put(long[first:first+100], first, allParts, tier.CommitOptions{Durable: true})
 		}
 		if err := before.Close(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 
 		k := open(t, plain(4*kib), mib, tier.Config{MaxIndexBytes: 200 * tier.IndexBytesPerBlock(1)}, disk.Reopen())
-		if k.usable(important) != 10 || k.usable(long) < 50 {
-			t.Errorf("%d important blocks and %d of the long prompt are usable", k.usable(important), k.usable(long))
+		if k.usablePrefix(important) != 10 || k.usablePrefix(long) < 50 {
+			t.Errorf(
+				"%d important blocks and %d of the long prompt are usable",
+				k.usablePrefix(important),
+				k.usablePrefix(long),
+			)
 		}
 	})
 }

@@ -40,7 +40,7 @@ func TestPromotedPagesAreUsed(t *testing.T) {
 				defer p.Cancel()
 			}
 
-			pinned := k.fetch(within(t, 10*time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := k.fetch(timeoutContext(t, 10*time.Second), tier.FetchRequest{Hashes: hashes})
 			if pinned.Usable != len(hashes) {
 				t.Fatalf("request %d: %d of %d blocks, %v", step, pinned.Usable, len(hashes), pinned.Misses)
 			}

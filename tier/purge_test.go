@@ -24,13 +24,13 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		onDisk, leased, flushing, reserved := chain(1, 0, 4), chain(2, 0, 4), chain(3, 0, 1), chain(4, 0, 1)
 		k.toDisk(onDisk)
-		k.put(leased, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(leased)
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: leased})
 
 		// One block is on its way to the disk, and another is being written by an engine.
 		resume := make(chan struct{})
 		disk.SetStore(func(context.Context, []tier.Page) error { <-resume; return nil })
-		k.put(flushing, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(flushing)
 		k.RequestFlush(k.id, flushing)
 		res, _, _, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: reserved, Deadline: time.Now().Add(time.Minute)})
@@ -42,15 +42,15 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 
 		k.SetPurges(purgeEverything)
 		res.Commit(t.Context(),
-			[]tier.CommitRow{k.row(res, 0, reserved[0], k.ns.Layout.AllParts())}, tier.CommitOptions{})
+			[]tier.CommitRow{k.commitRow(res, 0, reserved[0], k.ns.Layout.AllParts())}, tier.CommitOptions{})
 		for _, hashes := range [][]paging.BlockHash{onDisk, leased, flushing, reserved} {
-			if k.usable(hashes) != 0 {
+			if k.usablePrefix(hashes) != 0 {
 				t.Errorf("block %s hits after the purge", hashes[0].Short())
 			}
 		}
 
 		// A block that is stored again at once must survive the removal of its predecessor.
-		if out := k.put(leased, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		if out := k.putPrefix(leased); !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Errorf("store after the purge: %v", out)
 		}
 		time.Sleep(time.Second)
@@ -62,7 +62,7 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 		time.Sleep(time.Minute)
 		k.verify(pinned, leased)
 		pinned.Release()
-		if !k.purgeIsDone() || k.usable(leased) != 4 || k.usable(flushing) != 0 || disk.Usage().Pages != 4 {
+		if !k.purgeIsDone() || k.usablePrefix(leased) != 4 || k.usablePrefix(flushing) != 0 || disk.Usage().Pages != 4 {
 			t.Errorf("progress %+v, %d pages on disk", k.PurgeProgress(), disk.Usage().Pages)
 		}
 		if stored := disk.Namespaces(); len(stored) != 1 || stored[0].Generation != 7 {
@@ -91,8 +91,8 @@ func TestPurgeAppliesToReattachedDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
-		if k.usable(hashes) != 0 || disk.Usage().Pages != 0 || len(disk.Namespaces()) != 0 || !k.purgeIsDone() {
-			t.Errorf("%d blocks hit, progress %+v", k.usable(hashes), k.PurgeProgress())
+		if k.usablePrefix(hashes) != 0 || disk.Usage().Pages != 0 || len(disk.Namespaces()) != 0 || !k.purgeIsDone() {
+			t.Errorf("%d blocks hit, progress %+v", k.usablePrefix(hashes), k.PurgeProgress())
 		}
 	})
 }
@@ -105,7 +105,7 @@ func BenchmarkPurge(b *testing.B) {
 		d.Durable = tiertest.NewMap(paging.TierNVMe, 1<<50)
 		k := open(b, plain(pageBytes), 1<<20, tier.Config{}, d)
 		hashes := chain(1, 0, 16)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		runtime.GC()
 
 		fetchP99 := func(more func(fetches int) bool) time.Duration {

@@ -30,9 +30,14 @@ func (k *kit) asTenant(name string) *kit {
 
 func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 	t.Parallel()
-	for name, c := range map[string]struct{ maxCount, parts int }{"count": {1024, 1}, "bytes": {0, 60}} {
+	for name, c := range map[string]struct{ maxCount, parts int }{
+		"count": {maxCount: 1024, parts: 1},
+		"bytes": {parts: 60},
+	} {
 		t.Run(name, func(t *testing.T) {
 			k := open(t, plain(4096), 1<<20, tier.Config{MaxNamespaces: c.maxCount})
+
+			// register registers a namespace whose layout takes about 1 KB per part.
 			register := func(tenant string, salt int) error {
 				ns := plain(4096)
 				ns.Tenant, ns.Salt, ns.Layout.Parts = tenant, fmt.Append(nil, salt), nil
@@ -51,6 +56,9 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 			}
 
 			var err error
+
+			// One tenant registers namespaces until it is refused. Other tenants can still
+			// register.
 			for salt := 0; err == nil && salt < 2000; salt++ {
 				err = register("hostile", salt)
 			}
@@ -82,10 +90,10 @@ func TestDiskQuotaIsGuaranteed(t *testing.T) {
 	hostile := k.asTenant("hostile")
 
 	for i := range 48 {
-		k.put(chain(i, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		k.putDurable(chain(i, 0, 1))
 	}
 	for i := range 100 {
-		hostile.put(chain(i, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		hostile.putDurable(chain(i, 0, 1))
 	}
 
 	if usage := k.Tenants(); usage[0].DiskBytes != 48*page || usage[1].DiskBytes == 0 {
@@ -105,13 +113,14 @@ func TestPinsOfOneTenantLeaveRoomForAnother(t *testing.T) {
 		want   paging.ItemOutcome
 	}{{"a", 80, paging.ItemClipped}, {"b", 8, paging.ItemAccepted}} {
 		tenant, hashes := k.asTenant(c.tenant), chain(1, 0, c.blocks)
-		tenant.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		tenant.putPrefix(hashes)
 		if out, err := k.Pin(tenant.id, hashes, time.Hour); err != nil || out[c.blocks-1] != c.want {
 			t.Errorf("tenant %s pins %d blocks: %v, %v", c.tenant, c.blocks, out, err)
 		}
 	}
 }
 
+// openSharedRAM opens a 16 MiB arena that the given tenants share without quotas.
 func openSharedRAM(t *testing.T, tenants ...string) *ram.Arena {
 	t.Helper()
 	quotas := map[string]int64{}
@@ -134,7 +143,7 @@ func TestSetQuotasMovesMemoryWithoutLosingBlocks(t *testing.T) {
 		old := &kit{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant)}
 		old.start(tier.Config{Arena: old.ram}, tiertest.NewMap(paging.TierNVMe, 64<<20))
 		for i := range blocks {
-			old.put(chain(i, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{})
+			old.putPrefix(chain(i, 0, 1))
 		}
 
 		tooMuch := map[string]tier.Quota{ns.Tenant: {RAMBytes: 1 << 20}, "new": {DiskBytes: 65 << 20}}
@@ -147,13 +156,13 @@ func TestSetQuotasMovesMemoryWithoutLosingBlocks(t *testing.T) {
 
 		added := old.asTenant("new")
 		for i := range blocks {
-			added.put(chain(i, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{})
+			added.putPrefix(chain(i, 0, 1))
 		}
 		if got := old.Tenants()[1].RAMBytes; got != 12<<20 {
 			t.Errorf("the new tenant has %d bytes of RAM, want its quota", got)
 		}
 		for i := range blocks {
-			if old.usable(chain(i, 0, 1)) != 1 {
+			if old.usablePrefix(chain(i, 0, 1)) != 1 {
 				t.Fatalf("block %d of the old tenant is lost", i)
 			}
 		}

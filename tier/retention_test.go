@@ -17,7 +17,8 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-func outcomes(t *testing.T, out []paging.ItemOutcome, err error, want paging.ItemOutcome) {
+// requireItemOutcomes stops the test unless err is nil and every outcome is want.
+func requireItemOutcomes(t *testing.T, out []paging.ItemOutcome, err error, want paging.ItemOutcome) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -33,12 +34,14 @@ func outcomes(t *testing.T, out []paging.ItemOutcome, err error, want paging.Ite
 func TestPin(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		pinned := chain(1, 0, 10)
-		k.put(pinned, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(pinned)
 		out, err := k.Pin(k.id, pinned, time.Hour)
-		outcomes(t, out, err, paging.ItemAccepted)
-		k.put(chain(2, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		requireItemOutcomes(t, out, err, paging.ItemAccepted)
+
+		// Only six more blocks fit under the limit, and their TTL is clipped to 24 hours.
+		k.putDurable(chain(2, 0, 10))
 		out, err = k.Pin(k.id, chain(2, 0, 10), 48*time.Hour)
-		if err != nil || !allItems(out[:6], paging.ItemClipped) || !allItems(out[6:], paging.ItemClipped) {
+		if err != nil || !allItemsAre(out[:6], paging.ItemClipped) || !allItemsAre(out[6:], paging.ItemClipped) {
 			t.Errorf("Pin beyond the size and TTL limits: got %v, %v; want all clipped", out, err)
 		}
 
@@ -46,18 +49,20 @@ func TestPin(t *testing.T) {
 			t.Errorf("%d bytes pinned, want a quarter of RAM: %d", got, want)
 		}
 
+		// Writing twice the size of RAM does not evict the pinned blocks.
 		for c := 3; c < 6; c++ {
-			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
+			k.putPrefix(chain(c, 0, 40))
 		}
 
-		if pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: pinned, Resident: true}); pinned.Usable != 10 {
-			t.Errorf("%d of 10 pinned blocks are in RAM", pinned.Usable)
+		if got := k.fetch(t.Context(), tier.FetchRequest{Hashes: pinned, Resident: true}); got.Usable != 10 {
+			t.Errorf("%d of 10 pinned blocks are in RAM", got.Usable)
 		} else {
-			pinned.Release()
+			got.Release()
 		}
 
+		// A TTL of zero unpins a block. The other pins expire.
 		out, err = k.Pin(k.id, pinned[:1], 0)
-		outcomes(t, out, err, paging.ItemAccepted)
+		requireItemOutcomes(t, out, err, paging.ItemAccepted)
 		time.Sleep(time.Hour)
 		k.Tick()
 		if got, want := k.Metrics().PinnedBytes, int64(6*pageBytes); got != want {
@@ -79,20 +84,20 @@ func TestPinCountsLaterParts(t *testing.T) {
 		hashes := chain(1, 0, 20)
 		k.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
 		out, err := k.Pin(k.id, hashes, time.Hour)
-		outcomes(t, out, err, paging.ItemAccepted)
+		requireItemOutcomes(t, out, err, paging.ItemAccepted)
 		if got := k.Metrics().PinnedBytes; got != 20*8192 {
 			t.Errorf("%d bytes pinned of the first parts, want %d", got, 20*8192)
 		}
 
-		k.put(hashes, 0, paging.PartMask(2), tier.CommitOptions{})
+		k.put(hashes, 0, paging.PartsOf(1), tier.CommitOptions{})
 		got := k.Metrics().PinnedBytes
-		most := int64(1<<20) / 4
-		if got > most || got < most-3*8192 || got%(2*8192) != 0 {
-			t.Errorf("%d bytes pinned with the second parts, want whole blocks of nearly %d", got, most)
+		limit := int64(1<<20) / 4
+		if got > limit || got < limit-3*8192 || got%(2*8192) != 0 {
+			t.Errorf("%d bytes pinned with the second parts, want whole blocks of nearly %d", got, limit)
 		}
 
 		k.CheckInvariants()
-		if out, err = k.Pin(k.id, hashes, 0); err != nil || !allItems(out, paging.ItemAccepted) {
+		if out, err = k.Pin(k.id, hashes, 0); err != nil || !allItemsAre(out, paging.ItemAccepted) {
 			t.Errorf("unpin: %v, %v", out, err)
 		}
 		if got := k.Metrics().PinnedBytes; got != 0 {
@@ -101,7 +106,8 @@ func TestPinCountsLaterParts(t *testing.T) {
 	})
 }
 
-func allItems(out []paging.ItemOutcome, want paging.ItemOutcome) bool {
+// allItemsAre reports whether every outcome is want.
+func allItemsAre(out []paging.ItemOutcome, want paging.ItemOutcome) bool {
 	return !slices.ContainsFunc(out, func(o paging.ItemOutcome) bool { return o != want })
 }
 
@@ -109,7 +115,7 @@ func TestPinLoadsFromDisk(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		k.toDisk(chain(1, 0, 3))
 		out, err := k.Pin(k.id, chain(1, 0, 3), time.Minute)
-		outcomes(t, out, err, paging.ItemDeferred)
+		requireItemOutcomes(t, out, err, paging.ItemDeferred)
 		synctest.Wait()
 		if ram, _ := k.residency(chain(1, 2, 1)[0]); !ram {
 			t.Error("a pinned block was not loaded")
@@ -119,45 +125,60 @@ func TestPinLoadsFromDisk(t *testing.T) {
 
 // Priorities determine eviction order until their TTL expires.
 func TestRetainOrdersEviction(t *testing.T) {
-	inRAM(t, func(t *testing.T, k *kit) {
+	runWithoutDisk(t, func(t *testing.T, k *kit) {
 		retained := chain(1, 0, 10)
 		expiring := chain(2, 0, 10)
-		k.put(retained, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 90}})
-		k.put(expiring, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.put(retained, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 90}})
+		k.putPrefix(expiring)
 		out, err := k.Retain(k.id, expiring, paging.Retention{Priority: 90, TTL: time.Minute})
-		outcomes(t, out, err, paging.ItemAccepted)
+		requireItemOutcomes(t, out, err, paging.ItemAccepted)
 		for c := 3; c < 6; c++ {
-			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
+			k.putPrefix(chain(c, 0, 40))
 		}
 
-		if a, b := k.usable(retained), k.usable(expiring); a != 10 || b != 10 {
-			t.Errorf("got %d and %d usable retained blocks, want 10 of each", a, b)
+		if retainedLeft, expiringLeft := k.usablePrefix(
+			retained,
+		), k.usablePrefix(
+			expiring,
+		); retainedLeft != 10 ||
+			expiringLeft != 10 {
+			t.Errorf("got %d and %d usable retained blocks, want 10 of each", retainedLeft, expiringLeft)
 		}
 
 		time.Sleep(2 * time.Minute)
 		for c := 6; c < 9; c++ {
-			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
+			k.putPrefix(chain(c, 0, 40))
 		}
 
-		if a, b := k.usable(retained), k.usable(expiring); a != 10 || b != 0 {
-			t.Errorf("got %d and %d usable blocks after the second chain's TTL, want 10 and 0", a, b)
+		if retainedLeft, expiringLeft := k.usablePrefix(
+			retained,
+		), k.usablePrefix(
+			expiring,
+		); retainedLeft != 10 ||
+			expiringLeft != 0 {
+			t.Errorf(
+				"got %d and %d usable blocks after the second chain's TTL, want 10 and 0",
+				retainedLeft,
+				expiringLeft,
+			)
 		}
 
+		// Priorities are clipped to 100.
 		out, err = k.Retain(k.id, retained, paging.Retention{Priority: 101})
-		outcomes(t, out, err, paging.ItemClipped)
+		requireItemOutcomes(t, out, err, paging.ItemClipped)
 		out, err = k.Demote(k.id, retained, paging.TierRAM)
-		outcomes(t, out, err, paging.ItemRejected) // no disk
+		requireItemOutcomes(t, out, err, paging.ItemRejected) // no disk
 	})
 }
 
 func TestRefreshOnHit(t *testing.T) {
-	inRAM(t, func(t *testing.T, k *kit) {
+	runWithoutDisk(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, 1)
-		k.put(hashes, 0, paging.PartSet{},
+		k.put(hashes, 0, allParts,
 			tier.CommitOptions{Retention: &paging.Retention{Priority: 7, TTL: time.Minute, RefreshOnHit: true}})
 		for range 5 {
 			time.Sleep(40 * time.Second)
-			k.usable(hashes)
+			k.usablePrefix(hashes)
 		}
 
 		info, _, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, false)
@@ -174,10 +195,13 @@ func TestHitAfterTTL(t *testing.T) {
 		Retention: &paging.Retention{Priority: 9, TTL: time.Minute, RefreshOnHit: true},
 	}
 
-	plain := tier.CommitOptions{Durable: true}
+	unretained := tier.CommitOptions{Durable: true}
+
+	// hitAfterTTL lets the retention expire, fetches the blocks, and checks that the hit did not
+	// renew it.
 	hitAfterTTL := func(k *kit, hashes []paging.BlockHash) {
 		time.Sleep(2 * time.Minute)
-		if got := k.usable(hashes); got != len(hashes) {
+		if got := k.usablePrefix(hashes); got != len(hashes) {
 			k.t.Fatalf("usable %d of %d", got, len(hashes))
 		}
 		info, _, err := k.Block(k.t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, false)
@@ -187,31 +211,31 @@ func TestHitAfterTTL(t *testing.T) {
 	}
 
 	t.Run("ram", func(t *testing.T) {
-		inRAM(t, func(t *testing.T, k *kit) {
+		runWithoutDisk(t, func(t *testing.T, k *kit) {
 			hit := chain(1, 0, 10)
 			other := chain(2, 0, 10)
-			k.put(hit, 0, paging.PartSet{}, retained)
-			k.put(other, 0, paging.PartSet{}, plain)
+			k.put(hit, 0, allParts, retained)
+			k.put(other, 0, allParts, unretained)
 			hitAfterTTL(k, hit)
-			k.put(chain(3, 0, ramPages-12), 0, paging.PartSet{}, plain)
-			if a, b := k.usable(hit), k.usable(other); a != 10 || b == 10 {
-				t.Errorf("got %d hit blocks and %d others, want 10 and fewer than 10", a, b)
+			k.put(chain(3, 0, ramPages-12), 0, allParts, unretained)
+			if left, otherLeft := k.usablePrefix(hit), k.usablePrefix(other); left != 10 || otherLeft == 10 {
+				t.Errorf("got %d hit blocks and %d others, want 10 and fewer than 10", left, otherLeft)
 			}
 		})
 	})
 
 	t.Run("ram without a refresh", func(t *testing.T) {
-		inRAM(t, func(t *testing.T, k *kit) {
+		runWithoutDisk(t, func(t *testing.T, k *kit) {
 			old := chain(1, 0, 10)
 			other := chain(2, 0, 10)
-			k.put(other, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 1}})
-			k.put(old, 0, paging.PartSet{}, retained)
+			k.put(other, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 1}})
+			k.put(old, 0, allParts, retained)
 			time.Sleep(2 * time.Minute)
 			for c := 3; c < 6; c++ {
-				k.put(chain(c, 0, 40), 0, paging.PartSet{}, plain)
+				k.put(chain(c, 0, 40), 0, allParts, unretained)
 			}
-			if a, b := k.usable(old), k.usable(other); a == 10 || b != 10 {
-				t.Errorf("got %d expired blocks and %d others, want fewer than 10 and 10", a, b)
+			if left, otherLeft := k.usablePrefix(old), k.usablePrefix(other); left == 10 || otherLeft != 10 {
+				t.Errorf("got %d expired blocks and %d others, want fewer than 10 and 10", left, otherLeft)
 			}
 		})
 	})
@@ -224,8 +248,8 @@ func TestHitAfterTTL(t *testing.T) {
 			k := open(t, layouts()["plain"], 1<<20, tier.Config{}, disk)
 			hit := chain(1, 0, 10)
 			other := chain(2, 0, 10)
-			k.put(other, 0, paging.PartSet{}, plain)
-			k.put(hit, 0, paging.PartSet{}, retained)
+			k.put(other, 0, allParts, unretained)
+			k.put(hit, 0, allParts, retained)
 			for _, hashes := range [][]paging.BlockHash{hit, other} {
 				if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
 					t.Fatal(err)
@@ -237,29 +261,35 @@ func TestHitAfterTTL(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			k.put(chain(3, 0, 25), 0, paging.PartSet{}, plain)
-			if a, b := k.onDisk(hit), k.onDisk(other); a != 10 || b == 10 {
-				t.Errorf("got %d hit blocks and %d others on disk, want 10 and fewer than 10", a, b)
+			k.put(chain(3, 0, 25), 0, allParts, unretained)
+			if left, otherLeft := k.countOnDisk(hit), k.countOnDisk(other); left != 10 || otherLeft == 10 {
+				t.Errorf("got %d hit blocks and %d others on disk, want 10 and fewer than 10", left, otherLeft)
 			}
 		})
 	})
 }
 
+// Demotion from RAM is immediate for clean blocks, and deferred for dirty or leased ones.
 func TestDemote(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		clean := chain(1, 0, 2)
 		dirty := chain(2, 0, 2)
 		leased := chain(3, 0, 2)
-		k.put(clean, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		k.put(dirty, 0, paging.PartSet{}, tier.CommitOptions{})
-		k.put(leased, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		k.putDurable(clean)
+		k.putPrefix(dirty)
+		k.putDurable(leased)
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: leased})
-		for _, x := range []struct {
+		for _, test := range []struct {
 			hashes []paging.BlockHash
 			want   paging.ItemOutcome
-		}{{clean, paging.ItemAccepted}, {dirty, paging.ItemDeferred}, {leased, paging.ItemDeferred}, {chain(4, 0, 1), paging.ItemMissing}} {
-			out, err := k.Demote(k.id, x.hashes, paging.TierRAM)
-			outcomes(t, out, err, x.want)
+		}{
+			{clean, paging.ItemAccepted},
+			{dirty, paging.ItemDeferred},
+			{leased, paging.ItemDeferred},
+			{chain(4, 0, 1), paging.ItemMissing},
+		} {
+			out, err := k.Demote(k.id, test.hashes, paging.TierRAM)
+			requireItemOutcomes(t, out, err, test.want)
 		}
 
 		synctest.Wait()
@@ -267,13 +297,14 @@ func TestDemote(t *testing.T) {
 		pinned.Release()
 		for _, hashes := range [][]paging.BlockHash{clean, dirty, leased} {
 			if ram, disk := k.residency(hashes[1]); ram || !disk {
-				t.Errorf("block %x: in RAM %v, on disk %v", number(hashes[1]), ram, disk)
+				t.Errorf("block %x: in RAM %v, on disk %v", blockNumber(hashes[1]), ram, disk)
 			}
 		}
 	})
 }
 
-// awaitReadyRows waits for the end of a prefetch.
+// awaitReadyRows waits for a prefetch to end, and returns its ready rows in order and the reason it
+// ended.
 func awaitReadyRows(t *testing.T, p *tier.PrefetchHandle) (rows []int, reason paging.Reason) {
 	t.Helper()
 	for {
@@ -303,26 +334,28 @@ func TestPrefetch(t *testing.T) {
 			return p
 		}
 
+		// Prefetched blocks stay in RAM until they are fetched, and then count as useful.
 		p := prefetch(hashes)
 		if rows, reason := awaitReadyRows(t, p); p.Admitted != 10 || len(rows) != 10 || reason != paging.ReasonNone {
 			t.Errorf("admitted %d, ready %v, %v", p.Admitted, rows, reason)
 		}
 
 		for c := 2; c < 5; c++ { // prefetched blocks must survive this pressure
-			k.put(chain(c, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+			k.putDurable(chain(c, 0, 40))
 		}
 
 		before := disk.Loads.Load()
-		if got := k.usable(hashes); got != 10 || disk.Loads.Load() != before {
+		if got := k.usablePrefix(hashes); got != 10 || disk.Loads.Load() != before {
 			t.Errorf("got %d usable blocks with %d loads, want 10 with none", got, disk.Loads.Load()-before)
 		}
 		if m := k.Metrics(); m.PrefetchUseful != 10 || m.PrefetchWasted != 0 || m.PrefetchPinnedBytes != 0 {
 			t.Errorf("useful %d, wasted %d, held %d", m.PrefetchUseful, m.PrefetchWasted, m.PrefetchPinnedBytes)
 		}
 
+		// A prefetch may use a quarter of RAM. Blocks not fetched by its deadline count as wasted.
 		k.toDisk(chain(5, 0, 30))
 		time.Sleep(time.Minute)
-		p = prefetch(chain(5, 0, 30)) // a quarter of RAM, and no more
+		p = prefetch(chain(5, 0, 30))
 		if rows, _ := awaitReadyRows(t, p); p.Admitted != 16 || p.Refused != 14 || len(rows) != 16 {
 			t.Errorf("admitted %d, refused %d, ready %d", p.Admitted, p.Refused, len(rows))
 		}
@@ -344,7 +377,7 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 12)
 		k.toDisk(hashes)
-		k.put(chain(2, 0, ramPages), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		k.putDurable(chain(2, 0, ramPages))
 		req := tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)}
 		if p, err := k.Prefetch(req); err != nil || p.Admitted != 0 || p.Refused != 12 {
 			t.Errorf("with recently used blocks: %+v, %v", p, err)
@@ -357,9 +390,10 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 			t.Fatalf("with blocks idle for 11 s: %+v, %v", p, err)
 		}
 
-		pinned := k.fetch(within(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
-		if m := k.Metrics(); pinned.Usable != 12 || m.PrefetchBlocks != 12 || m.PrefetchLate != 12 ||
-			m.PrefetchUseful+m.PrefetchWasted != 0 {
+		pinned := k.fetch(timeoutContext(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
+		m := k.Metrics()
+		allLate := m.PrefetchBlocks == 12 && m.PrefetchLate == 12 && m.PrefetchUseful+m.PrefetchWasted == 0
+		if pinned.Usable != 12 || !allLate {
 			t.Errorf("usable %d; prefetched %d, late %d, useful %d, wasted %d",
 				pinned.Usable, m.PrefetchBlocks, m.PrefetchLate, m.PrefetchUseful, m.PrefetchWasted)
 		} else if waited := k.Traffic()[0].ReadWait[tier.StageDisk]; waited < time.Second || waited > 3*time.Second {
@@ -421,6 +455,7 @@ func TestTenants(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
 		defer disk.Close()
 
+		// Two tenants share one Hierarchy. Only tenant a has a quota.
 		a := &kit{t: t, ns: plain(pageBytes), ram: arena}
 		b := &kit{t: t, ns: plain(pageBytes), ram: arena}
 		a.ns.Tenant, b.ns.Tenant = "a", "b"
@@ -430,14 +465,15 @@ func TestTenants(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		b.put(chain(1, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if got := a.usable(chain(1, 0, 40)); got != 0 {
+		b.putDurable(chain(1, 0, 40))
+		if got := a.usablePrefix(chain(1, 0, 40)); got != 0 {
 			t.Errorf("tenant a sees %d blocks of b", got)
 		}
 
+		// Tenant a writes far more than its quota, which evicts only its own blocks.
 		for c := range 4 {
-			out := a.put(chain(c, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-			if !all(out, paging.OutcomeCommitted) {
+			out := a.putDurable(chain(c, 0, 20))
+			if !allOutcomesAre(out, paging.OutcomeCommitted) {
 				t.Errorf("chain %d of tenant a: %v", c, out)
 			}
 		}
@@ -448,12 +484,12 @@ func TestTenants(t *testing.T) {
 			}
 		}
 
-		if got := b.usable(chain(1, 0, 40)); got != 40 {
+		if got := b.usablePrefix(chain(1, 0, 40)); got != 40 {
 			t.Errorf("tenant b has %d of its 40 blocks", got)
 		}
 
 		pinned := a.fetch(t.Context(), tier.FetchRequest{Hashes: chain(3, 0, 20)})
-		if out := a.put(chain(9, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{}); out[0] != paging.OutcomeOverQuota {
+		if out := a.putPrefix(chain(9, 0, 1)); out[0] != paging.OutcomeOverQuota {
 			t.Errorf("beyond a quota full of leases: %v", out)
 		}
 		pinned.Release()
@@ -465,7 +501,7 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var lines bytes.Buffer
 		k := open(t, layouts()["plain"], 1<<20, tier.Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))})
-		k.put(chain(1, 0, 3), 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(chain(1, 0, 3))
 		other := *k.ns
 		other.Layout.KVDType = "fp8"
 		for range 2 {
@@ -500,7 +536,7 @@ func TestIdleNamespacesExpire(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		k.putDurable(chain(1, 0, 1))
 		time.Sleep(25 * time.Hour)
 		k.Tick()
 		if _, ok := k.Namespace(id); ok || len(disk.Namespaces()) != 1 {
@@ -530,24 +566,24 @@ func TestCancelledFetchKeepsSharedLoads(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		k.fetch(within(t, time.Millisecond), tier.FetchRequest{Hashes: hashes}).Release()
+		k.fetch(timeoutContext(t, time.Millisecond), tier.FetchRequest{Hashes: hashes}).Release()
 		if rows, reason := awaitReadyRows(t, p); len(rows) != 12 || reason != paging.ReasonNone {
 			t.Errorf("prefetched %v, %v", rows, reason)
 		}
 
 		out, err := k.Pin(k.id, pinned, time.Hour)
-		outcomes(t, out, err, paging.ItemDeferred)
-		k.fetch(within(t, time.Millisecond), tier.FetchRequest{Hashes: pinned}).Release()
+		requireItemOutcomes(t, out, err, paging.ItemDeferred)
+		k.fetch(timeoutContext(t, time.Millisecond), tier.FetchRequest{Hashes: pinned}).Release()
 		time.Sleep(5 * time.Second)
-		for i, name := range pinned {
-			if ram, _ := k.residency(name); !ram {
+		for i, hash := range pinned {
+			if ram, _ := k.residency(hash); !ram {
 				t.Errorf("pinned block %d is not in RAM", i)
 			}
 		}
 	})
 }
 
-// slowDropDisk is a disk with slow namespace deletes.
+// slowDropDisk is a disk that calls duringDrop just before it deletes a namespace.
 type slowDropDisk struct {
 	*tiertest.Map
 	duringDrop func()
@@ -581,8 +617,8 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 			if _, err := k.RegisterNamespace(k.ns); err != nil {
 				t.Error(err)
 			}
-			out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-			if !all(out, paging.OutcomeCommitted) {
+			out := k.putDurable(hashes)
+			if !allOutcomesAre(out, paging.OutcomeCommitted) {
 				t.Errorf("durable commit: %v", out)
 			}
 		}
@@ -592,7 +628,7 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 		if calls != 4 {
 			t.Errorf("%d namespaces were dropped, want 4", calls)
 		}
-		if err := k.Close(within(t, time.Minute)); err != nil {
+		if err := k.Close(timeoutContext(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
 
@@ -602,7 +638,7 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 
 		k.ram = openRAM(t, 1<<20, ram.Config{})
 		k.start(tier.Config{Arena: k.ram}, again)
-		if got := k.usable(hashes); got != 2 {
+		if got := k.usablePrefix(hashes); got != 2 {
 			t.Errorf("%d of 2 durable blocks are there after a restart", got)
 		}
 	})

@@ -40,6 +40,7 @@ func (k *kit) awaitPrefetch(req tier.PrefetchRequest) (rows int) {
 	return rows
 }
 
+// A short fetch is not queued behind all the reads of a long one.
 func TestFetchesTakeTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, plain(256*kib), 64*mib, tier.Config{}, limitReads(newDisk(64*mib), 64*mib))
@@ -47,11 +48,11 @@ func TestFetchesTakeTurns(t *testing.T) {
 		k.putOnDisk(long)
 		k.putOnDisk(short)
 		_, alone := k.timedFetch(time.Minute, tier.FetchRequest{Hashes: short})
-		k.demote(short)
+		k.demoteFromRAM(short)
 
 		var wg sync.WaitGroup
 		defer wg.Wait()
-		wg.Go(func() { k.usable(long) })
+		wg.Go(func() { k.usablePrefix(long) })
 		synctest.Wait()
 		if got, took := k.timedFetch(time.Minute, tier.FetchRequest{Hashes: short}); got.Usable != 8 || took > 3*alone {
 			t.Errorf("got %d blocks in %v, want 8 in at most 3 times the uncontended %v", got.Usable, took, alone)
@@ -59,25 +60,25 @@ func TestFetchesTakeTurns(t *testing.T) {
 	})
 }
 
-// slowPrompts stores prompts of 8 MiB on a disk that needs 4 s for each, and lets the Hierarchy
-// measure that.
-func slowPrompts(t *testing.T, prompts int) (*kit, *tiertest.Faulty) {
+// openWithSlowDisk stores the given number of 8 MiB prompts on a disk that needs 4 s to read each.
+// It fetches one extra prompt so that the Hierarchy measures the disk's speed.
+func openWithSlowDisk(t *testing.T, prompts int) (*kit, *tiertest.Faulty) {
 	disk := limitReads(newDisk(128*mib), 2*mib)
 	k := open(t, plain(128*kib), 64*mib, tier.Config{Disks: []tier.Disk{{BudgetBytes: 128 * mib, ReadDepth: 2}}}, disk)
 	for i := range prompts + 1 {
 		k.putOnDisk(chain(i, 0, 64))
 	}
-	k.usable(chain(prompts, 0, 64))
+	k.usablePrefix(chain(prompts, 0, 64))
 	return k, disk
 }
 
 func TestFetchLoadsWhatFitsItsDeadline(t *testing.T) {
 	for _, mode := range []tier.Mode{tier.ModePrefix, tier.ModeSet} {
 		synctest.Test(t, func(t *testing.T) {
-			k, _ := slowPrompts(t, 1)
+			k, _ := openWithSlowDisk(t, 1)
 			got, took := k.timedFetch(2*time.Second, tier.FetchRequest{Hashes: chain(0, 0, 64), Mode: mode})
-			if got.Usable < 16 || took >= 2*time.Second || len(got.Misses) != 1 ||
-				got.Misses[0].Reason != paging.ReasonTooSlow {
+			restTooSlow := len(got.Misses) == 1 && got.Misses[0].Reason == paging.ReasonTooSlow
+			if got.Usable < 16 || took >= 2*time.Second || !restTooSlow {
 				t.Errorf("mode %d: %d blocks in %v, misses %v", mode, got.Usable, took, got.Misses)
 			}
 		})
@@ -86,13 +87,15 @@ func TestFetchLoadsWhatFitsItsDeadline(t *testing.T) {
 
 func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k, disk := slowPrompts(t, 4)
+		k, disk := openWithSlowDisk(t, 4)
 		fetch := func(prompt int, req tier.FetchRequest) (*tier.PinnedPages, time.Duration) {
 			req.Hashes = chain(prompt, 0, 64)
 			return k.timedFetch(time.Minute, req)
 		}
 
-		k.usable(chain(0, 0, 10))
+		// An engine that prefills faster than the disk reads gets only the ten blocks in RAM. Slow
+		// engines, migrations and prefetches read everything.
+		k.usablePrefix(chain(0, 0, 10))
 		got, took := fetch(0, tier.FetchRequest{PrefillRate: 10000})
 		if got.Usable != 10 || took != 0 ||
 			got.Misses[0] != (paging.MissRange{Block: 10, Count: 54, Reason: paging.ReasonTooSlow}) {
@@ -120,6 +123,8 @@ func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
 
 func TestDisksShareTheLoad(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
+		// run times writing and reading 16 MiB with count disks. Four must be 3.5 times as fast as
+		// one.
 		run := func(count int) (write, read time.Duration) {
 			var disks []tier.Durable
 			for range count {
@@ -156,7 +161,7 @@ func TestFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 
 		k.DetachDisk(0)
 		got, _ := k.timedFetch(time.Minute, tier.FetchRequest{Hashes: before, Mode: tier.ModeSet})
-		if lost == 0 || got.Usable != 256-lost || k.usable(chain(2, 0, 256)) != 256 {
+		if lost == 0 || got.Usable != 256-lost || k.usablePrefix(chain(2, 0, 256)) != 256 {
 			t.Errorf("%d of 256 blocks are left after losing %d", got.Usable, lost)
 		}
 	})
@@ -173,9 +178,9 @@ func TestServesWhileTheIndexLoads(t *testing.T) {
 		}
 
 		k := open(t, plain(4*kib), mib, tier.Config{Disks: []tier.Disk{{BudgetBytes: 8 * mib}}})
-		k.save(old[:2], 0, 2)
-		if _, err := k.Drop(k.id, old[7:]); err != nil || k.usable(old) != 2 {
-			t.Fatalf("%d hits before the index is loaded, %v", k.usable(old), err)
+		k.saveInSteps(old[:2], 0, 2)
+		if _, err := k.Drop(k.id, old[7:]); err != nil || k.usablePrefix(old) != 2 {
+			t.Fatalf("%d hits before the index is loaded, %v", k.usablePrefix(old), err)
 		}
 
 		// A durable commit waits for the disk.
@@ -186,7 +191,7 @@ func TestServesWhileTheIndexLoads(t *testing.T) {
 		if err := k.AttachDisk(t.Context(), 0, disk.Reopen(), nil); err != nil {
 			t.Fatal(err)
 		}
-		if got := k.usable(old); got != 7 {
+		if got := k.usablePrefix(old); got != 7 {
 			t.Errorf("%d hits, want all but the dropped block", got)
 		}
 	})
@@ -219,8 +224,8 @@ func TestDropOnlyAppliesToDisksThatWereAbsent(t *testing.T) {
 
 		k.putOnDisk(hashes)
 		k.DetachDisk(0)
-		if err := k.AttachDisk(t.Context(), 0, disk.Reopen(), nil); err != nil || k.usable(hashes) != 4 {
-			t.Errorf("got %d blocks after reattaching the disk, want 4; error: %v", k.usable(hashes), err)
+		if err := k.AttachDisk(t.Context(), 0, disk.Reopen(), nil); err != nil || k.usablePrefix(hashes) != 4 {
+			t.Errorf("got %d blocks after reattaching the disk, want 4; error: %v", k.usablePrefix(hashes), err)
 		}
 	})
 }

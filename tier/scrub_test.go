@@ -31,7 +31,7 @@ func TestScrubDropsDamagedPagesOnlyOnRequest(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		onDisk, inRAM := chain(1, 0, 4), chain(2, 0, 1)
 		k.toDisk(onDisk)
-		k.put(inRAM, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(inRAM)
 		if pages, damaged := k.scrub(t, false); pages != 5 || len(damaged) != 0 {
 			t.Fatalf("an intact cache has %d pages, of which %+v are damaged", pages, damaged)
 		}

@@ -34,7 +34,7 @@ func TestConcurrentUse(t *testing.T) {
 			var wg sync.WaitGroup
 			for g := range 8 {
 				wg.Go(func() {
-					u := user{kit: k, rng: rand.New(rand.NewPCG(seed, uint64(g)))}
+					u := stressWorker{kit: k, rng: rand.New(rand.NewPCG(seed, uint64(g)))}
 					for range testutil.Rounds(15, 60) {
 						u.step()
 					}
@@ -63,13 +63,14 @@ func TestConcurrentUse(t *testing.T) {
 	}
 }
 
-// user is one of the callers of TestConcurrentUse.
-type user struct {
+// stressWorker is one of the callers of TestConcurrentUse.
+type stressWorker struct {
 	*kit
 	rng *rand.Rand
 }
 
-func (u *user) step() {
+// step performs one random operation with a short random timeout.
+func (u *stressWorker) step() {
 	first := 0
 	if u.rng.IntN(4) == 0 {
 		first = u.rng.IntN(30)
@@ -116,27 +117,28 @@ func (u *user) step() {
 	}
 }
 
-func (u *user) write(ctx context.Context, hashes []paging.BlockHash, first int) {
-	a, out, _, err := u.Reserve(ctx,
+// write reserves the blocks and commits a random subset of them.
+func (u *stressWorker) write(ctx context.Context, hashes []paging.BlockHash, first int) {
+	reservation, out, _, err := u.Reserve(ctx,
 		tier.ReserveRequest{Namespace: u.id, Hashes: hashes, First: first, Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		u.t.Error(err)
 		return
 	}
 
-	if a == nil {
+	if reservation == nil {
 		return
 	}
-	defer a.Abort()
+	defer reservation.Abort()
 
 	var rows []tier.CommitRow
 	for i, o := range out {
 		if o == paging.OutcomeGranted && u.rng.IntN(8) > 0 {
-			rows = append(rows, u.row(a, i, hashes[i], u.ns.Layout.AllParts()))
+			rows = append(rows, u.commitRow(reservation, i, hashes[i], u.ns.Layout.AllParts()))
 		}
 	}
 
-	if _, err := a.Commit(ctx, rows, tier.CommitOptions{Durable: u.rng.IntN(3) == 0}); err != nil {
+	if _, err := reservation.Commit(ctx, rows, tier.CommitOptions{Durable: u.rng.IntN(3) == 0}); err != nil {
 		u.t.Error(err)
 	}
 }
@@ -144,12 +146,12 @@ func (u *user) write(ctx context.Context, hashes []paging.BlockHash, first int) 
 // hungDisk is a disk whose reads end with pending I/O that never completes.
 type hungDisk struct {
 	*tiertest.Faulty
-	hang chan struct{}
+	ioDone chan struct{}
 }
 
 func (d *hungDisk) Load(ctx context.Context, _ tier.Page, _ tier.Ref, _ []byte) error {
 	<-ctx.Done()
-	return paging.WithPendingIO(errors.Join(ctx.Err(), paging.ErrExpired), d.hang)
+	return paging.WithPendingIO(errors.Join(ctx.Err(), paging.ErrExpired), d.ioDone)
 }
 
 // Close returns even if the disk hangs, and slots with pending reads are never reused.
@@ -157,16 +159,16 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := &hungDisk{
 			Faulty: &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)},
-			hang:   make(chan struct{}),
+			ioDone: make(chan struct{}),
 		}
 
 		arena := openRAM(t, 1<<20, ram.Config{})
-		k := &kit{t: t, ns: plain(pageBytes), ram: arena, leaky: true}
+		k := &kit{t: t, ns: plain(pageBytes), ram: arena, expectLeakedSlots: true}
 		k.start(tier.Config{Arena: arena}, disk)
 		k.toDisk(chain(1, 0, 20))
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			pinned := k.fetch(within(t, time.Hour), tier.FetchRequest{Hashes: chain(1, 0, 20)})
+			pinned := k.fetch(timeoutContext(t, time.Hour), tier.FetchRequest{Hashes: chain(1, 0, 20)})
 			if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonStopping {
 				t.Errorf("fetch while stopping: usable %d, %+v", pinned.Usable, pinned.Misses)
 			}
@@ -175,7 +177,7 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 
 		synctest.Wait()
 		start := time.Now()
-		k.Close(within(t, 3*time.Second)) // returns an error, because the fetch above is not released
+		k.Close(timeoutContext(t, 3*time.Second)) // returns an error, because the fetch above is not released
 		if d := time.Since(start); d != 3*time.Second {
 			t.Errorf("Close returned after %v, want 3s", d)
 		}

@@ -16,19 +16,20 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// kit wraps a Hierarchy with client-side test helpers.
+// kit is the test fixture: a Hierarchy with one registered namespace, and helpers that write and
+// read blocks as an engine would.
 type kit struct {
 	*tier.Hierarchy
 	t   testing.TB
 	ns  *paging.Namespace
-	id  paging.NamespaceID
+	id  paging.NamespaceID // the ID of ns
 	ram *ram.Arena
 
-	faulty *tiertest.Faulty // the disk, in tests that inject faults
-	leaky  bool             // the test expects quarantined slots at the end
+	faulty            *tiertest.Faulty // the disk, in tests that inject faults
+	expectLeakedSlots bool             // the test expects quarantined slots at the end
 }
 
-// plain returns a namespace with one part of this length.
+// plain returns a namespace whose blocks consist of a single page of pageBytes.
 func plain(pageBytes uint64) *paging.Namespace {
 	ns := tiertest.Namespace(1)
 	ns.Layout.Parts[0].PageBytes = pageBytes
@@ -60,6 +61,8 @@ func openRAM(t testing.TB, budget int64, cfg ram.Config) *ram.Arena {
 	return a
 }
 
+// start opens the kit's Hierarchy, registers its namespace, and arranges the cleanup that open
+// describes.
 func (k *kit) start(cfg tier.Config, disks ...tier.Durable) {
 	k.t.Helper()
 	h, err := tier.OpenWithDisks(k.t.Context(), cfg, disks...)
@@ -73,7 +76,7 @@ func (k *kit) start(cfg tier.Config, disks ...tier.Durable) {
 	}
 
 	k.t.Cleanup(func() {
-		if !k.leaky {
+		if !k.expectLeakedSlots {
 			h.CheckInvariants()
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
@@ -84,33 +87,52 @@ func (k *kit) start(cfg tier.Config, disks ...tier.Durable) {
 	})
 }
 
-// chain returns the hashes of blocks [first, first+n) of chain c.
-func chain(c, first, n int) []paging.BlockHash {
+// chain returns the hashes of n consecutive blocks, starting at position first, of the test prompt
+// with the given ID. For example, chain(1, 0, 4) is the first four blocks of prompt 1.
+func chain(id, first, n int) []paging.BlockHash {
 	hashes := make([]paging.BlockHash, n)
 	for i := range hashes {
-		binary.LittleEndian.PutUint64(hashes[i][:], uint64(c)<<32|uint64(first+i))
+		binary.LittleEndian.PutUint64(hashes[i][:], uint64(id)<<32|uint64(first+i))
 		hashes[i][31] = 1
 	}
 	return hashes
 }
 
-// number returns the chain and position that chain encoded in a hash.
-func number(hash paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(hash[:]) }
+// blockNumber returns the number that chain encoded in a hash: the prompt ID in the high 32 bits
+// and the position in the low 32 bits.
+func blockNumber(hash paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(hash[:]) }
 
-// content returns a page's expected bytes.
-func (k *kit) content(hash paging.BlockHash, part int) []byte {
+// expectedPage returns a page's expected bytes.
+func (k *kit) expectedPage(hash paging.BlockHash, part int) []byte {
 	b := make([]byte, k.ns.Layout.Parts[part].PageBytes)
-	tiertest.FillPage(b, k.id, number(hash)<<8|uint64(part))
+	tiertest.FillPage(b, k.id, blockNumber(hash)<<8|uint64(part))
 	return b
 }
 
-// put stores blocks and returns the outcome of each.
-func (k *kit) put(hashes []paging.BlockHash, first int, parts paging.PartSet, opt tier.CommitOptions) []paging.Outcome {
+// allParts is the empty part set, which put treats as every part of the layout.
+var allParts paging.PartSet
+
+// putPrefix stores all parts of blocks that start a chain, and returns the outcome of each.
+func (k *kit) putPrefix(hashes []paging.BlockHash) []paging.Outcome {
 	k.t.Helper()
-	return k.putWithin(20*time.Second, hashes, first, parts, opt)
+	return k.put(hashes, 0, allParts, tier.CommitOptions{})
 }
 
-func (k *kit) putWithin(
+// putDurable is like putPrefix but also waits until the blocks are on disk.
+func (k *kit) putDurable(hashes []paging.BlockHash) []paging.Outcome {
+	k.t.Helper()
+	return k.put(hashes, 0, allParts, tier.CommitOptions{Durable: true})
+}
+
+// put reserves and commits the given parts of blocks, and returns the outcome of each block. first
+// is the position of hashes[0] in its chain.
+func (k *kit) put(hashes []paging.BlockHash, first int, parts paging.PartSet, opt tier.CommitOptions) []paging.Outcome {
+	k.t.Helper()
+	return k.putWithTimeout(20*time.Second, hashes, first, parts, opt)
+}
+
+// putWithTimeout is put with a limit on how long Reserve and Commit may wait.
+func (k *kit) putWithTimeout(
 	timeout time.Duration,
 	hashes []paging.BlockHash,
 	first int,
@@ -125,7 +147,7 @@ func (k *kit) putWithin(
 	ctx, cancel := context.WithTimeout(k.t.Context(), timeout)
 	defer cancel()
 
-	a, out, _, err := k.Reserve(
+	reservation, out, _, err := k.Reserve(
 		ctx,
 		tier.ReserveRequest{
 			Namespace: k.id,
@@ -139,19 +161,19 @@ func (k *kit) putWithin(
 		k.t.Fatal(err)
 	}
 
-	if a == nil {
+	if reservation == nil {
 		return out
 	}
-	defer a.Abort()
+	defer reservation.Abort()
 
 	var rows []tier.CommitRow
 	for i, o := range out {
 		if o == paging.OutcomeGranted {
-			rows = append(rows, k.row(a, i, hashes[i], parts))
+			rows = append(rows, k.commitRow(reservation, i, hashes[i], parts))
 		}
 	}
 
-	got, err := a.Commit(ctx, rows, opt)
+	got, err := reservation.Commit(ctx, rows, opt)
 	if err != nil {
 		k.t.Fatal(err)
 	}
@@ -162,16 +184,22 @@ func (k *kit) putWithin(
 	return out
 }
 
-// row builds commit row i with the expected content.
-func (k *kit) row(a *tier.Reservation, i int, hash paging.BlockHash, parts paging.PartSet) tier.CommitRow {
+// commitRow builds row i of a commit to the reservation, with the expected contents of the given
+// parts.
+func (k *kit) commitRow(
+	reservation *tier.Reservation,
+	i int,
+	hash paging.BlockHash,
+	parts paging.PartSet,
+) tier.CommitRow {
 	r := tier.CommitRow{Row: i}
 	for part := range k.ns.Layout.Parts {
 		if !parts.Has(part) {
 			continue
 		}
 		var b []byte
-		if a.Parts(i).Has(part) {
-			b = k.content(hash, part)
+		if reservation.Parts(i).Has(part) {
+			b = k.expectedPage(hash, part)
 		}
 		r.Src = append(r.Src, b)
 	}
@@ -190,6 +218,7 @@ func (k *kit) fetch(ctx context.Context, req tier.FetchRequest) *tier.PinnedPage
 	return pinned
 }
 
+// verify checks the bytes and the slot descriptor of every pinned page.
 func (k *kit) verify(pinned *tier.PinnedPages, hashes []paging.BlockHash) {
 	k.t.Helper()
 	for row := range pinned.Tiers {
@@ -205,7 +234,7 @@ func (k *kit) verify(pinned *tier.PinnedPages, hashes []paging.BlockHash) {
 			if b == nil {
 				continue
 			}
-			if string(b) != string(k.content(hashes[row], part)) {
+			if string(b) != string(k.expectedPage(hashes[row], part)) {
 				k.t.Fatalf("row %d part %d: wrong bytes", row, part)
 			}
 
@@ -216,16 +245,16 @@ func (k *kit) verify(pinned *tier.PinnedPages, hashes []paging.BlockHash) {
 	}
 }
 
-// usable fetches and releases a prefix, and returns its length.
-func (k *kit) usable(hashes []paging.BlockHash) int {
+// usablePrefix fetches and releases a prefix, and returns its length.
+func (k *kit) usablePrefix(hashes []paging.BlockHash) int {
 	k.t.Helper()
 	pinned := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes})
 	defer pinned.Release()
 	return pinned.Usable
 }
 
-// all reports whether every outcome is want.
-func all(out []paging.Outcome, want paging.Outcome) bool {
+// allOutcomesAre reports whether every outcome is want.
+func allOutcomesAre(out []paging.Outcome, want paging.Outcome) bool {
 	for _, o := range out {
 		if o != want {
 			return false

@@ -18,17 +18,17 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 		hashes := chain(1, 0, 8)
 		k.toDisk(hashes)
 		disk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
-		if n := k.usable(hashes); n != 0 {
+		if n := k.usablePrefix(hashes); n != 0 {
 			t.Fatalf("%d blocks usable on an unresponsive disk", n)
 		}
 
 		start := time.Now()
-		out := k.put(hashes[1:], 1, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if !all(out, paging.OutcomeCommitted) || time.Since(start) > time.Second {
+		out := k.put(hashes[1:], 1, allParts, tier.CommitOptions{Durable: true})
+		if !allOutcomesAre(out, paging.OutcomeCommitted) || time.Since(start) > time.Second {
 			t.Errorf("rewrite: got %v after %v, want all committed within a second", out, time.Since(start))
 		}
 
-		other := k.content(hashes[0], 0)
+		other := k.expectedPage(hashes[0], 0)
 		other[100] ^= 1
 		a, _, _, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)})
@@ -39,11 +39,11 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 
 		if out, err := a.Commit(t.Context(), []tier.CommitRow{{Src: [][]byte{other}}},
 			tier.CommitOptions{Durable: true}); err != nil ||
-			!all(out, paging.OutcomeCommitted) {
+			!allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Errorf("rewrite with different bytes: got %v, %v; want committed", out, err)
 		}
 
-		if n := k.usable(hashes[1:]); n != len(hashes)-1 {
+		if n := k.usablePrefix(hashes[1:]); n != len(hashes)-1 {
 			t.Errorf("got %d usable blocks from RAM, want 7", n)
 		}
 
@@ -58,7 +58,7 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 		}
 
 		pinned.Release()
-		if out := k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{}); !all(out, paging.OutcomeExists) {
+		if out := k.putPrefix(hashes); !allOutcomesAre(out, paging.OutcomeExists) {
 			t.Errorf("put after the disk recovered: got %v, want OutcomeExists", out)
 		}
 	})

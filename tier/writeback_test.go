@@ -15,8 +15,8 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// onDisk counts blocks that are on disk.
-func (k *kit) onDisk(hashes []paging.BlockHash) (n int) {
+// countOnDisk returns how many of the blocks are fully on disk.
+func (k *kit) countOnDisk(hashes []paging.BlockHash) (n int) {
 	for _, hash := range hashes {
 		if _, disk := k.residency(hash); disk {
 			n++
@@ -33,19 +33,19 @@ func TestWritebackTriggers(t *testing.T) {
 		hit := chain(2, 0, 1)
 		important := chain(3, 0, 1)
 		durable := chain(4, 0, 1)
-		k.put(idle, 0, paging.PartSet{}, tier.CommitOptions{})
-		k.put(hit, 0, paging.PartSet{}, tier.CommitOptions{})
-		k.put(important, 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
-		k.put(durable, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		k.usable(hit)
+		k.putPrefix(idle)
+		k.putPrefix(hit)
+		k.put(important, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
+		k.putDurable(durable)
+		k.usablePrefix(hit)
 		time.Sleep(time.Second)
-		got := []int{k.onDisk(idle), k.onDisk(hit), k.onDisk(important), k.onDisk(durable)}
+		got := []int{k.countOnDisk(idle), k.countOnDisk(hit), k.countOnDisk(important), k.countOnDisk(durable)}
 		if !slices.Equal(got, []int{0, 1, 1, 1}) {
 			t.Errorf("blocks on disk after a second: got %v, want [0 1 1 1]", got)
 		}
 
 		time.Sleep(10 * time.Second)
-		if k.onDisk(idle) != 1 {
+		if k.countOnDisk(idle) != 1 {
 			t.Error("the idle block is not on disk after FlushDelay")
 		}
 		if got := disk.Stores.Load(); got > 6 { // two may be repeated after storing the namespace
@@ -58,8 +58,14 @@ func TestWritebackTriggers(t *testing.T) {
 func TestRequestFlush(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 3)
-		k.put(hashes[:2], 0, paging.PartSet{}, tier.CommitOptions{})
-		for round, want := range [][]paging.PartSet{{paging.PartSet{}, paging.PartSet{}, paging.PartSet{}}, {paging.PartsOf(0), paging.PartsOf(0), paging.PartSet{}}} {
+		k.putPrefix(hashes[:2])
+
+		// The first call only starts the writes. The second finds both stored blocks on disk.
+		wants := [][]paging.PartSet{
+			{{}, {}, {}},
+			{paging.PartsOf(0), paging.PartsOf(0), {}},
+		}
+		for round, want := range wants {
 			saved, err := k.RequestFlush(k.id, hashes)
 			if err != nil || !slices.Equal(saved, want) {
 				t.Errorf("round %d: %v, %v", round, saved, err)
@@ -72,8 +78,9 @@ func TestRequestFlush(t *testing.T) {
 		}
 	})
 
+	// Without a disk, a block in RAM is reported at once.
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
-	k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{})
+	k.putPrefix(chain(1, 0, 1))
 	saved, err := k.RequestFlush(k.id, chain(1, 0, 2))
 	if err != nil || !slices.Equal(saved, []paging.PartSet{paging.PartsOf(0), {}}) {
 		t.Errorf("without a disk: %v, %v", saved, err)
@@ -86,14 +93,14 @@ func TestWritePressure(t *testing.T) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(10 * time.Millisecond); return nil })
 		hashes := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
-			out := k.put(hashes[i:i+20], i, paging.PartSet{}, tier.CommitOptions{})
-			if !all(out, paging.OutcomeCommitted) {
+			out := k.put(hashes[i:i+20], i, allParts, tier.CommitOptions{})
+			if !allOutcomesAre(out, paging.OutcomeCommitted) {
 				t.Fatalf("blocks from %d: %v", i, out)
 			}
 		}
 
 		time.Sleep(time.Minute)
-		if got := k.onDisk(hashes); got != 200 {
+		if got := k.countOnDisk(hashes); got != 200 {
 			t.Errorf("%d of 200 blocks on disk", got)
 		}
 		if m := k.Metrics(); m.EvictedUncopied != 0 || m.StoredBlocks != 200 || m.EvictedBlocks == 0 {
@@ -103,17 +110,19 @@ func TestWritePressure(t *testing.T) {
 	})
 }
 
+// When RAM is full of dirty blocks, Reserve waits for write-back for half of its timeout and then
+// drops a dirty block.
 func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
-		k.put(chain(1, 0, ramPages), 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(chain(1, 0, ramPages))
 		start := time.Now()
-		a, out, _, err := k.Reserve(within(t, time.Second),
+		reservation, out, _, err := k.Reserve(timeoutContext(t, time.Second),
 			tier.ReserveRequest{Namespace: k.id, Hashes: chain(2, 0, 1), Deadline: time.Now().Add(time.Minute)})
 		if err != nil || out[0] != paging.OutcomeGranted || time.Since(start) != time.Second/2 {
 			t.Fatalf("Reserve = %v, %v after %v; want OutcomeGranted after 500ms", out, err, time.Since(start))
 		}
-		a.Abort()
+		reservation.Abort()
 		if got := k.Metrics().DroppedWritebacks; got != 1 {
 			t.Errorf("%d dropped write-backs, want 1", got)
 		}
@@ -128,11 +137,12 @@ func TestBypass(t *testing.T) {
 		disk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
 		hashes := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
-			out := k.put(hashes[i:i+20], i, paging.PartSet{}, tier.CommitOptions{Durable: i == 100})
-			if !all(
-				out,
-				map[bool]paging.Outcome{false: paging.OutcomeCommitted, true: paging.OutcomeNotDurable}[i == 100],
-			) {
+			out := k.put(hashes[i:i+20], i, allParts, tier.CommitOptions{Durable: i == 100})
+			want := paging.OutcomeCommitted
+			if i == 100 { // the only durable commit
+				want = paging.OutcomeNotDurable
+			}
+			if !allOutcomesAre(out, want) {
 				t.Fatalf("blocks from %d: %v", i, out)
 			}
 		}
@@ -157,8 +167,8 @@ func TestBypass(t *testing.T) {
 func TestStoreErrors(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
-		out := k.put(chain(1, 0, 3), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if !all(out, paging.OutcomeNotDurable) {
+		out := k.putDurable(chain(1, 0, 3))
+		if !allOutcomesAre(out, paging.OutcomeNotDurable) {
 			t.Errorf("durable on a broken disk: %v", out)
 		}
 
@@ -169,7 +179,7 @@ func TestStoreErrors(t *testing.T) {
 
 		disk.SetStore(nil)
 		time.Sleep(30 * time.Second)
-		if got := k.onDisk(chain(1, 0, 3)); got != 3 {
+		if got := k.countOnDisk(chain(1, 0, 3)); got != 3 {
 			t.Errorf("got %d blocks on disk after it recovered, want 3", got)
 		}
 	})
@@ -186,7 +196,7 @@ func TestWritebackBacksOffFromRejectingDisk(t *testing.T) {
 		})
 
 		hashes := chain(1, 0, ramPages)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		time.Sleep(30 * time.Second)
 		if got := disk.Stores.Load(); got > 400 {
 			t.Errorf("got %d write attempts in 30 s, want at most 400", got)
@@ -194,7 +204,7 @@ func TestWritebackBacksOffFromRejectingDisk(t *testing.T) {
 
 		disk.SetStore(nil)
 		time.Sleep(30 * time.Second)
-		if got := k.onDisk(hashes); got != ramPages {
+		if got := k.countOnDisk(hashes); got != ramPages {
 			t.Errorf("%d of %d blocks on disk after it recovered", got, ramPages)
 		}
 	})
@@ -216,16 +226,16 @@ func TestDiskEviction(t *testing.T) {
 		if m := k.Metrics(); m.DiskBytes > 100*pageBytes || m.DiskEvictedBlocks < 60 {
 			t.Errorf("%d bytes on disk, %d blocks evicted", m.DiskBytes, m.DiskEvictedBlocks)
 		}
-		if got := k.onDisk(chain(5, 0, 40)); got != 40 {
+		if got := k.countOnDisk(chain(5, 0, 40)); got != 40 {
 			t.Errorf("%d of the newest 40 blocks are on disk", got)
 		}
-		if got := k.onDisk(chain(1, 10, 30)); got != 0 {
+		if got := k.countOnDisk(chain(1, 10, 30)); got != 0 {
 			t.Errorf("%d of the oldest 30 blocks are on disk", got)
 		}
 
 		k.verify(kept, chain(1, 0, 10))
 		kept.Release()
-		if got := k.usable(chain(1, 0, 40)); got != 10 {
+		if got := k.usablePrefix(chain(1, 0, 40)); got != 10 {
 			t.Errorf("usable %d of the blocks that were held in RAM, want 10", got)
 		}
 	})
@@ -238,24 +248,31 @@ func TestDiskEvictedBlocksAreDiscardable(t *testing.T) {
 		defer disk.Close()
 
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{}, disk)
-		k.put(chain(1, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		k.put(chain(2, 0, 10), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		k.putDurable(chain(1, 0, 10))
+		k.putDurable(chain(2, 0, 10))
 		time.Sleep(time.Minute)
-		if a, b := k.onDisk(chain(1, 0, 10)), k.onDisk(chain(2, 0, 10)); a > 2 || a+b != 10 {
-			t.Fatalf("%d and %d blocks on disk, want about 0 and 10", a, b)
+		if older, newer := k.countOnDisk(
+			chain(1, 0, 10),
+		), k.countOnDisk(
+			chain(2, 0, 10),
+		); older > 2 ||
+			older+newer != 10 {
+			t.Fatalf("%d and %d blocks on disk, want about 0 and 10", older, newer)
 		}
 
+		// Hits on the first chain bring it back to disk.
 		stored := k.Metrics().StoredBlocks
 		for range 2 {
-			k.usable(chain(1, 0, 10))
+			k.usablePrefix(chain(1, 0, 10))
 		}
 
 		time.Sleep(time.Minute)
-		if got := k.Metrics().StoredBlocks - stored; got < 8 || k.onDisk(chain(1, 0, 10)) < 8 {
+		if got := k.Metrics().StoredBlocks - stored; got < 8 || k.countOnDisk(chain(1, 0, 10)) < 8 {
 			t.Errorf("%d of the 10 blocks that were used again were written again", got)
 		}
 
-		k.put(chain(3, 0, ramPages-3), 0, paging.PartSet{}, tier.CommitOptions{})
+		// The blocks that it displaced leave RAM without being flushed again.
+		k.putPrefix(chain(3, 0, ramPages-3))
 		if m := k.Metrics(); m.EvictedUncopied == 0 {
 			t.Errorf("no block was evicted without a disk copy: %+v", m)
 		}
@@ -264,16 +281,17 @@ func TestDiskEvictedBlocksAreDiscardable(t *testing.T) {
 
 // The head of a chain is evicted last.
 func TestTailsAreEvictedFirst(t *testing.T) {
-	inRAM(t, func(t *testing.T, k *kit) {
-		k.put(chain(1, 0, 40), 0, paging.PartSet{}, tier.CommitOptions{})
-		k.put(chain(2, 0, 30), 0, paging.PartSet{}, tier.CommitOptions{})
-		got := k.usable(chain(1, 0, 40))
+	runWithoutDisk(t, func(t *testing.T, k *kit) {
+		k.putPrefix(chain(1, 0, 40))
+		k.putPrefix(chain(2, 0, 30))
+		got := k.usablePrefix(chain(1, 0, 40))
 		if want := ramPages - 30; got < want-2 || got > want {
 			t.Errorf("usable %d of the first chain, want its head of %d", got, want)
 		}
 	})
 }
 
+// If Close has time for only one round of writes, it flushes the most recently used blocks.
 func TestCloseWritesTheHottestFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const pageBytes, batch = 16 << 10, 80 // two batches of 1/64 of RAM
@@ -285,7 +303,7 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 		k.putOnDisk(chain(2, 0, 1)) // the first batch also has to store the namespace
 		hashes := chain(1, 0, 240)
 		for i := range 6 {
-			k.put(hashes[40*i:40*i+40], 0, paging.PartSet{}, tier.CommitOptions{})
+			k.putPrefix(hashes[40*i : 40*i+40])
 			time.Sleep(2 * time.Second)
 		}
 
@@ -309,10 +327,10 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 			t.Errorf("fetch after close: %v", err)
 		}
 
-		if got := k.onDisk(hashes[200:]); got != 40 {
+		if got := k.countOnDisk(hashes[200:]); got != 40 {
 			t.Errorf("%d of the 40 hottest blocks are on disk", got)
 		}
-		if got := k.onDisk(hashes); got != batch {
+		if got := k.countOnDisk(hashes); got != batch {
 			t.Errorf("%d blocks on disk, want those of one round, %d", got, batch)
 		}
 	})
@@ -321,36 +339,39 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 // After a restart, blocks are served from disk and keep their eviction order.
 func TestRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
+		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
 		arena := openRAM(t, 1<<20, ram.Config{})
 		k := &kit{t: t, ns: plain(pageBytes), ram: arena}
-		k.start(tier.Config{Arena: arena}, m)
+		k.start(tier.Config{Arena: arena}, disk)
+
+		// Store four chains of 20 blocks, oldest first, and restart.
 		for c := range 3 {
-			k.put(chain(c, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{})
+			k.putPrefix(chain(c, 0, 20))
 			time.Sleep(20 * time.Second)
 		}
 
-		k.put(chain(3, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{})
-		if err := k.Close(within(t, time.Minute)); err != nil {
+		k.putPrefix(chain(3, 0, 20))
+		if err := k.Close(timeoutContext(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
 
-		m.Close()
-		m = m.Reopen()
-		defer m.Close()
+		disk.Close()
+		disk = disk.Reopen()
+		defer disk.Close()
 
 		k.ram = openRAM(t, 1<<20, ram.Config{})
-		k.start(tier.Config{Arena: k.ram}, m)
-		if mt := k.Metrics(); mt.Blocks != 80 || mt.DiskBytes != 80*pageBytes {
-			t.Fatalf("recovered %d blocks and %d bytes, want 80 blocks", mt.Blocks, mt.DiskBytes)
+		k.start(tier.Config{Arena: k.ram}, disk)
+		if metrics := k.Metrics(); metrics.Blocks != 80 || metrics.DiskBytes != 80*pageBytes {
+			t.Fatalf("recovered %d blocks and %d bytes, want 80 blocks", metrics.Blocks, metrics.DiskBytes)
 		}
-		if got := k.usable(chain(3, 0, 20)); got != 20 {
+		if got := k.usablePrefix(chain(3, 0, 20)); got != 20 {
 			t.Errorf("got %d usable blocks after the restart, want 20", got)
 		}
 
+		// Forty more blocks overflow the 100-block disk and evict the oldest chain.
 		k.toDisk(chain(4, 0, 40))
 		for c, want := range []int{0, 20, 20, 20, 40} {
-			if got := k.onDisk(chain(c, 0, 40)); got != want {
+			if got := k.countOnDisk(chain(c, 0, 40)); got != want {
 				t.Errorf("chain %d: %d blocks on disk, want %d", c, got, want)
 			}
 		}
@@ -363,8 +384,8 @@ func TestNamespaceWhileBypassed(t *testing.T) {
 		if err := disk.DropNamespace(k.id, 0)(); err != nil {
 			t.Fatal(err)
 		}
-		out := k.put(chain(1, 0, 2), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-		if !all(out, paging.OutcomeCommitted) {
+		out := k.putDurable(chain(1, 0, 2))
+		if !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Errorf("durable commit: %v", out)
 		}
 	})
@@ -378,10 +399,10 @@ func TestDirtyBlocksStay(t *testing.T) {
 
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{FlushDelay: time.Hour}, disk)
 		old := chain(1, 0, 5)
-		k.put(old, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(old)
 		for c := 2; c < 10; c++ {
-			out := k.put(chain(c, 0, 20), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
-			if !all(out, paging.OutcomeCommitted) {
+			out := k.putDurable(chain(c, 0, 20))
+			if !allOutcomesAre(out, paging.OutcomeCommitted) {
 				t.Fatalf("chain %d: %v", c, out)
 			}
 		}
@@ -389,7 +410,7 @@ func TestDirtyBlocksStay(t *testing.T) {
 		if m := k.Metrics(); m.EvictedUncopied != 0 || m.EvictedBlocks == 0 {
 			t.Errorf("%d blocks evicted, %d of them without a copy", m.EvictedBlocks, m.EvictedUncopied)
 		}
-		if got := k.usable(old); got != 5 {
+		if got := k.usablePrefix(old); got != 5 {
 			t.Errorf("%d of 5 dirty blocks are left", got)
 		}
 	})
@@ -403,36 +424,41 @@ func TestHitsInRAMCountOnDisk(t *testing.T) {
 
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{DiskPolicy: "lru_rev"}, disk)
 		hot := chain(1, 0, 10)
-		k.put(hot, 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		k.putDurable(hot)
 		k.toDisk(chain(2, 0, 40))
-		k.usable(hot)
+		k.usablePrefix(hot)
 		if _, err := k.Demote(k.id, hot, paging.TierRAM); err != nil {
 			t.Fatal(err)
 		}
 
 		k.toDisk(chain(3, 0, 40))
 		k.toDisk(chain(4, 0, 40))
-		if a, b := k.onDisk(hot), k.onDisk(chain(2, 0, 40)); a != 10 || b != 10 {
-			t.Errorf("the disk kept %d of 10 hot blocks and %d of 40 older ones", a, b)
+		if hotOnDisk, coldOnDisk := k.countOnDisk(
+			hot,
+		), k.countOnDisk(
+			chain(2, 0, 40),
+		); hotOnDisk != 10 ||
+			coldOnDisk != 10 {
+			t.Errorf("the disk kept %d of 10 hot blocks and %d of 40 older ones", hotOnDisk, coldOnDisk)
 		}
 	})
 }
 
-// A durable commit returns immediately if its block exceeds the disk quota or is dropped.
+// A durable commit returns immediately if its block is dropped or exceeds the disk quota.
 func TestDurableCommitFailsFast(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
-		k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
+		k.put(chain(1, 0, 1), 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
 		synctest.Wait() // keep the disk busy
-		hash := chain(2, 0, 1)
+		hashes := chain(2, 0, 1)
 		start := time.Now()
 		stored := make(chan []paging.Outcome)
-		go func() { stored <- k.put(hash, 0, paging.PartSet{}, tier.CommitOptions{Durable: true}) }()
+		go func() { stored <- k.putDurable(hashes) }()
 		synctest.Wait()
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hash})
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		defer pinned.Release()
 
-		if _, err := k.Drop(k.id, hash); err != nil {
+		if _, err := k.Drop(k.id, hashes); err != nil {
 			t.Fatal(err)
 		}
 		if out := <-stored; out[0] != paging.OutcomeNotDurable || time.Since(start) > 0 {
@@ -448,7 +474,7 @@ func TestDurableCommitFailsFast(t *testing.T) {
 		k := open(t, ns, 1<<20,
 			tier.Config{Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: pageBytes / 2}}}, disk)
 		start := time.Now()
-		out := k.put(chain(1, 0, 1), 0, paging.PartSet{}, tier.CommitOptions{Durable: true})
+		out := k.putDurable(chain(1, 0, 1))
 		if out[0] != paging.OutcomeNotDurable || time.Since(start) > 0 {
 			t.Errorf("over the quota: %v after %v", out, time.Since(start))
 		}
@@ -459,7 +485,7 @@ func TestDurableCommitFailsFast(t *testing.T) {
 func TestCloseAfterAFailedStore(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 20)
-		k.put(hashes, 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes)
 		var tries atomic.Int64
 		disk.SetStore(func(context.Context, []tier.Page) error {
 			if tries.Add(1) == 1 {
@@ -468,16 +494,17 @@ func TestCloseAfterAFailedStore(t *testing.T) {
 			return nil
 		})
 
-		if err := k.Close(within(t, time.Minute)); err != nil {
+		if err := k.Close(timeoutContext(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
-		if got := k.onDisk(hashes); got != len(hashes) {
+		if got := k.countOnDisk(hashes); got != len(hashes) {
 			t.Errorf("%d of %d blocks on disk", got, len(hashes))
 		}
 	})
 }
 
-// A hung write pins only its own blocks.
+// A hung write puts the disk in bypass and keeps only its own blocks in RAM, so later writes
+// succeed.
 func TestHungWriteIsABypass(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hang := make(chan struct{})
@@ -489,11 +516,12 @@ func TestHungWriteIsABypass(t *testing.T) {
 		disk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
 		hashes := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
-			out := k.put(hashes[i:i+20], i, paging.PartSet{}, tier.CommitOptions{Durable: i == 0})
-			if !all(
-				out,
-				map[bool]paging.Outcome{false: paging.OutcomeCommitted, true: paging.OutcomeNotDurable}[i == 0],
-			) {
+			out := k.put(hashes[i:i+20], i, allParts, tier.CommitOptions{Durable: i == 0})
+			want := paging.OutcomeCommitted
+			if i == 0 { // the only durable commit
+				want = paging.OutcomeNotDurable
+			}
+			if !allOutcomesAre(out, want) {
 				t.Fatalf("blocks from %d: %v", i, out)
 			}
 		}
@@ -508,19 +536,19 @@ func TestHungWriteIsABypass(t *testing.T) {
 func TestDurableDuplicateWaits(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 1)
-		a, _, _, err := k.Reserve(t.Context(),
+		reservation, _, _, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer a.Abort()
+		defer reservation.Abort()
 
-		rows := []tier.CommitRow{k.row(a, 0, hashes[0], k.ns.Layout.AllParts())}
+		rows := []tier.CommitRow{k.commitRow(reservation, 0, hashes[0], k.ns.Layout.AllParts())}
 		for _, c := range []struct {
 			durable bool
 			want    paging.Outcome
 		}{{false, paging.OutcomeCommitted}, {true, paging.OutcomeDuplicate}} {
-			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{Durable: c.durable})
+			out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{Durable: c.durable})
 			if err != nil || out[0] != c.want {
 				t.Fatalf("durable %v: %v, %v", c.durable, out, err)
 			}
@@ -536,11 +564,11 @@ func TestDurableDuplicateWaits(t *testing.T) {
 func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 4)
-		k.put(hashes[:3], 0, paging.PartSet{}, tier.CommitOptions{})
+		k.putPrefix(hashes[:3])
 		reserve := func() []paging.Outcome {
 			t.Helper()
-			a, out, _, err := k.Reserve(
-				within(t, time.Second),
+			reservation, out, _, err := k.Reserve(
+				timeoutContext(t, time.Second),
 				tier.ReserveRequest{
 					Namespace: k.id,
 					Hashes:    hashes,
@@ -551,19 +579,23 @@ func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			a.Abort()
+			reservation.Abort()
 			return out
 		}
 
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
-		if out := reserve(); !all(out[:3], paging.OutcomeNotDurable) || out[3] != paging.OutcomeGranted {
+		if out := reserve(); !allOutcomesAre(out[:3], paging.OutcomeNotDurable) || out[3] != paging.OutcomeGranted {
 			t.Errorf("on a disk that rejects writes: %v", out)
 		}
 
 		disk.SetStore(nil)
-		if out := reserve(); !all(out[:3], paging.OutcomeExists) || out[3] != paging.OutcomeGranted ||
-			k.onDisk(hashes) != 3 {
-			t.Errorf("durable Reserve = %v with %d blocks on disk, want 3 existing and on disk", out, k.onDisk(hashes))
+		if out := reserve(); !allOutcomesAre(out[:3], paging.OutcomeExists) || out[3] != paging.OutcomeGranted ||
+			k.countOnDisk(hashes) != 3 {
+			t.Errorf(
+				"durable Reserve = %v with %d blocks on disk, want 3 existing and on disk",
+				out,
+				k.countOnDisk(hashes),
+			)
 		}
 	})
 }
@@ -578,19 +610,21 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		hash := chain(1, 0, 1)
 		busy := chain(2, 0, 1)
 		reserve := func(hashes []paging.BlockHash, parts paging.PartSet, durable bool) []paging.Outcome {
-			a, out, _, err := k.Reserve(within(t, 20*time.Second), tier.ReserveRequest{
+			reservation, out, _, err := k.Reserve(timeoutContext(t, 20*time.Second), tier.ReserveRequest{
 				Namespace: k.id, Hashes: hashes, Parts: parts, Deadline: time.Now().Add(time.Minute), Durable: durable})
 			if err != nil {
 				t.Error(err)
 			}
-			if a != nil {
-				t.Cleanup(a.Abort)
+			if reservation != nil {
+				t.Cleanup(reservation.Abort)
 			}
 			return out
 		}
 
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
-		k.put(hash, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
+		k.put(hash, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true}) // the flush fails, so it stays dirty
+
+		// Occupy the disk with another block, so that the durable Reserve below has to wait.
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Second); return nil })
 		go k.put(busy, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
 		synctest.Wait()
@@ -604,6 +638,8 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		}()
 
 		synctest.Wait()
+
+		// Demand more than all of RAM while that call is waiting.
 		reserve(chain(3, 0, 2*ramPages), paging.PartsOf(0), false)
 		if _, onDisk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash[0]}); onDisk.IsEmpty() {
 			t.Fatal("the block is not on disk")

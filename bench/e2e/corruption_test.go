@@ -28,14 +28,15 @@ import (
 // fileKind is a kind of file that a node writes.
 type fileKind struct {
 	glob     string // relative to the node's directory
-	empty    bool   // it has no bits to flip and cannot be shorter
+	empty    bool   // the file has no contents, so it can only be deleted
 	rebuilds bool   // damage makes the node rebuild its directory replica
 
-	// If set, damage stops the node with an error that ends in remedy and the path of clear. The
-	// test then removes that directory's contents.
-	remedy, clear string
+	// If set, damage stops the node with an error that contains remedy followed by the path of
+	// clearDir. The test then empties that directory.
+	remedy, clearDir string
 }
 
+// fileKinds returns every kind of file in a node's directory.
 func fileKinds() []fileKind {
 	kinds := []fileKind{
 		{glob: "data/node.json"},
@@ -50,7 +51,7 @@ func fileKinds() []fileKind {
 		{glob: "data/directory/log/end", rebuilds: true},
 		{glob: "data/directory/snapshots/*/meta.json", rebuilds: true},
 		{glob: "data/directory/snapshots/*/state.bin", rebuilds: true},
-		{glob: "data/nvme/FORMAT", remedy: "remove the contents of ", clear: "data/nvme"},
+		{glob: "data/nvme/FORMAT", remedy: "remove the contents of ", clearDir: "data/nvme"},
 		{glob: "data/nvme/OWNER"},
 		{glob: "data/nvme/LOCK", empty: true},
 		{glob: "data/nvme/segments/*.seg"},
@@ -68,7 +69,8 @@ func fileKinds() []fileKind {
 	return kinds
 }
 
-// fileFaults damage a file in the middle of its used part, since some files are preallocated.
+// fileFaults are the ways to damage a file. used is its contents without trailing zeros: some files
+// are preallocated, so damage is aimed at the middle of that part.
 var fileFaults = []struct {
 	name   string
 	damage func(path string, used []byte) error
@@ -102,7 +104,7 @@ func TestCorruptionMatrix(t *testing.T) {
 	engine, _ := c.connect(0)
 	_, err := engine.RegisterNamespace(t.Context(), workload.NewNamespace("purged", 16, 4<<10))
 	c.must(errors.Join(err, engine.Close()))
-	c.run(true, "", "purge", "--model", "kvtier/purged", "--yes", "--socket", c.Nodes[0].Daemon.Socket())
+	c.expectCLI(cliSucceeds, "", "purge", "--model", "kvtier/purged", "--yes", "--socket", c.Nodes[0].Daemon.Socket())
 
 	// A restore makes every replica store a Raft snapshot.
 	var saved bytes.Buffer
@@ -117,15 +119,18 @@ func TestCorruptionMatrix(t *testing.T) {
 		for _, fault := range fileFaults {
 			for offset, role := range []string{"the leader", "a follower"} {
 				name := fmt.Sprintf("%s %s on %s", kind.glob, fault.name, role)
-				if (kind.empty && fault.name != "deleted") || (testing.Short() && !slices.Contains(shortCases, name)) {
+				applicable := !kind.empty || fault.name == "deleted"
+				selected := !testing.Short() || slices.Contains(shortCases, name)
+				if !applicable || !selected {
 					continue
 				}
 
 				// The cases share the cluster, so one failure invalidates the rest.
 				passed := t.Run(strings.ReplaceAll(name, "/", ":"), func(t *testing.T) {
 					c.t = t
-					c.appendEverywhere()
-					c.damageAndRestart((c.awaitHealthy()+offset)%len(c.Nodes), kind, fault.damage)
+					c.appendToAllSessions()
+					victim := (c.awaitHealthy() + offset) % len(c.Nodes) // offset 0 is the leader
+					c.damageAndRestart(victim, kind, fault.damage)
 				})
 				if c.t = t; !passed {
 					c.logTails()
@@ -134,9 +139,11 @@ func TestCorruptionMatrix(t *testing.T) {
 			}
 		}
 	}
-	c.appendEverywhere()
+	c.appendToAllSessions()
 }
 
+// damageAndRestart kills the victim node, applies damage to its files of the given kind, restarts
+// it, and checks that the node and the cluster recover.
 func (c *sessionCluster) damageAndRestart(victim int, kind fileKind, damage func(string, []byte) error) {
 	node := c.Nodes[victim]
 	c.must(node.Daemon.Kill())
@@ -165,7 +172,7 @@ func (c *sessionCluster) damageAndRestart(victim int, kind fileKind, damage func
 
 	err := c.start(victim)
 	if kind.remedy != "" {
-		dir := filepath.Join(node.Config.Dir, kind.clear)
+		dir := filepath.Join(node.Config.Dir, kind.clearDir)
 		if err == nil || !strings.Contains(err.Error(), kind.remedy+dir) {
 			c.t.Fatalf("the node did not stop with its remedy: %v", err)
 		}
@@ -175,7 +182,7 @@ func (c *sessionCluster) damageAndRestart(victim int, kind fileKind, damage func
 	c.must(err)
 
 	// The local cache serves at once. Only damage to its own files may cost it pages.
-	hits := c.fetch(victim, c.newest(victim))
+	hits := c.countHits(victim, c.newestBlocks(victim))
 	if !strings.HasPrefix(kind.glob, "data/nvme") && hits != blocksPerRound {
 		c.t.Errorf("%d of %d local blocks hit", hits, blocksPerRound)
 	}
@@ -183,7 +190,7 @@ func (c *sessionCluster) damageAndRestart(victim int, kind fileKind, damage func
 	c.awaitHealthy()
 	c.checkOwners()
 	for _, chain := range c.chains {
-		c.fetch(victim, chain[max(0, len(chain)-16*blocksPerRound):])
+		c.countHits(victim, chain[max(0, len(chain)-16*blocksPerRound):])
 	}
 
 	// A flip can land in padding, which is harmless. The other faults always lose data.
@@ -192,7 +199,9 @@ func (c *sessionCluster) damageAndRestart(victim int, kind fileKind, damage func
 	rebuilds := status.Counters["kvtier_directory_rebuilds_total"]
 	kept, _ := filepath.Glob(filepath.Join(node.Config.Dir, "data/quarantine/directory-*"))
 	mayBeHarmless := strings.Contains(c.t.Name(), "flipped")
-	if (rebuilds > 0 && (!kind.rebuilds || len(kept) == 0)) || (rebuilds == 0 && kind.rebuilds && !mayBeHarmless) {
+	badRebuild := rebuilds > 0 && (!kind.rebuilds || len(kept) == 0)
+	missedRebuild := rebuilds == 0 && kind.rebuilds && !mayBeHarmless
+	if badRebuild || missedRebuild {
 		c.t.Errorf("the replica was rebuilt %v times, and %d damaged ones were kept", rebuilds, len(kept))
 	}
 }
@@ -226,8 +235,10 @@ func (c *sessionCluster) checkFileKinds(dir string) {
 // restarted and so has applied nothing.
 func TestLostQuorumProcedure(t *testing.T) {
 	c := startSessionCluster(t)
-	c.appendEverywhere()
+	c.appendToAllSessions()
 	c.awaitHealthy()
+
+	// Lose the whole cluster, and bring back only node 2.
 	before, err := c.Status(t.Context(), 2)
 	c.must(err)
 	for _, node := range c.Nodes {
@@ -235,21 +246,23 @@ func TestLostQuorumProcedure(t *testing.T) {
 	}
 	c.must(c.start(2))
 
+	// Without a quorum a snapshot fails and suggests recovery, which needs the node to be stopped.
 	survivor := c.Nodes[2]
 	data := filepath.Join(survivor.Config.Dir, "data")
 	file := filepath.Join(t.TempDir(), "saved")
-	c.run(false, "kvtier cluster recover", "snapshot", "save", file, "--socket", survivor.Daemon.Socket())
+	c.expectCLI(cliFails, "kvtier cluster recover", "snapshot", "save", file, "--socket", survivor.Daemon.Socket())
 	if _, err := os.Stat(file); err == nil {
 		t.Error("the failed save left a file")
 	}
-	c.run(false, "must be stopped", "cluster", "recover", "--dir", data)
+	c.expectCLI(cliFails, "must be stopped", "cluster", "recover", "--dir", data)
 	c.must(survivor.Daemon.Stop(t.Context()))
-	c.run(true, `"sessions": 3`, "cluster", "recover", "--dir", data, "--dry-run", "-o", "json")
+	c.expectCLI(cliSucceeds, `"sessions": 3`, "cluster", "recover", "--dir", data, "--dry-run", "-o", "json")
 	if _, err := os.Stat(filepath.Join(data, "backup")); err == nil {
 		t.Error("the dry run wrote a backup")
 	}
-	c.run(true, "may be lost", "cluster", "recover", "--dir", data)
+	c.expectCLI(cliSucceeds, "may be lost", "cluster", "recover", "--dir", data)
 
+	// The other nodes discard their cluster state and join the recovered one.
 	c.must(c.start(2))
 	for i, node := range c.Nodes[:2] {
 		data := filepath.Join(node.Config.Dir, "data")
@@ -265,9 +278,9 @@ func TestLostQuorumProcedure(t *testing.T) {
 	if after, err := c.Status(t.Context(), 0); err != nil || after.Cluster.Cluster == before.Cluster.Cluster {
 		t.Errorf("the cluster kept its ID: %v", err)
 	}
-	c.epoch += 1 << 32
+	c.epoch += 1 << 32 // recovery raises every session's epoch by this much
 	c.checkOwners()
-	c.appendEverywhere()
+	c.appendToAllSessions()
 }
 
 const (
@@ -279,10 +292,11 @@ const (
 type sessionCluster struct {
 	*harness.Fleet
 	t      *testing.T
-	chains [3][]paging.BlockHash // acknowledged
-	epoch  uint64
+	chains [3][]paging.BlockHash // the acknowledged blocks of each node's session
+	epoch  uint64                // the expected epoch of every session
 }
 
+// startSessionCluster starts three daemons and waits until they form a healthy cluster.
 func startSessionCluster(t *testing.T) *sessionCluster {
 	cfg := harness.NodeConfig{
 		Program: daemonBinary(t), RAM: 32 << 20, NVMe: 32 << 20,
@@ -303,6 +317,7 @@ func startSessionCluster(t *testing.T) *sessionCluster {
 	return c
 }
 
+// must fails the test if err is not nil.
 func (c *sessionCluster) must(err error) {
 	c.t.Helper()
 	if err != nil {
@@ -310,12 +325,14 @@ func (c *sessionCluster) must(err error) {
 	}
 }
 
+// logTails logs the end of each node's log.
 func (c *sessionCluster) logTails() {
 	for i, node := range c.Nodes {
 		c.t.Logf("log of %s:\n%s", harness.NodeName(i), node.Daemon.LogTail())
 	}
 }
 
+// start starts the daemon of a stopped node.
 func (c *sessionCluster) start(node int) error {
 	daemon, err := harness.StartDaemon(c.t.Context(), c.Nodes[node].Config)
 	if err == nil {
@@ -324,8 +341,15 @@ func (c *sessionCluster) start(node int) error {
 	return err
 }
 
-// run runs the CLI and checks its exit status and output.
-func (c *sessionCluster) run(succeeds bool, want string, args ...string) {
+// The values of expectCLI's succeeds parameter.
+const (
+	cliSucceeds = true
+	cliFails    = false
+)
+
+// expectCLI runs kvtier with args. It fails the test unless the command succeeds or fails as
+// expected and its output contains want.
+func (c *sessionCluster) expectCLI(succeeds bool, want string, args ...string) {
 	c.t.Helper()
 	cmd := exec.CommandContext(c.t.Context(), daemonBinary(c.t), args...)
 	cmd.Env = harness.CleanEnv(os.Environ())
@@ -334,6 +358,7 @@ func (c *sessionCluster) run(succeeds bool, want string, args ...string) {
 	}
 }
 
+// admin returns an admin client for a node. It is closed when the test ends.
 func (c *sessionCluster) admin(node int) *admin.Client {
 	a, err := admin.Open(client.Config{Socket: c.Nodes[node].Daemon.Socket(), CallTimeout: time.Minute})
 	c.must(err)
@@ -353,6 +378,7 @@ func (c *sessionCluster) connect(node int) (*client.Client, paging.NamespaceID) 
 	return engine, ns
 }
 
+// sessionNamespace returns the namespace of the test sessions: 16 tokens and 4 KiB per block.
 func sessionNamespace() paging.Namespace { return workload.NewNamespace("corruption", 16, 4<<10) }
 
 // awaitHealthy waits until all nodes vote, have no problem and have caught up. It returns the
@@ -373,7 +399,8 @@ func (c *sessionCluster) awaitHealthy() (leader int) {
 				return false, nil //nolint:nilerr // a busy node may time out
 			}
 			last = s
-			if len(s.Problems) > 0 || !s.Cluster.Voter || s.Cluster.Voters != 3 || s.Cluster.Replicas != 3 {
+			allVote := s.Cluster.Voter && s.Cluster.Voters == 3 && s.Cluster.Replicas == 3
+			if len(s.Problems) > 0 || !allVote {
 				return false, nil
 			}
 
@@ -394,17 +421,19 @@ func (c *sessionCluster) awaitHealthy() (leader int) {
 	return leader
 }
 
-func pageOf(ns paging.NamespaceID, hash paging.BlockHash) paging.PageID {
+// firstPageOf returns the ID of part 0 of a block.
+func firstPageOf(ns paging.NamespaceID, hash paging.BlockHash) paging.PageID {
 	return paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: hash}}
 }
 
-func (c *sessionCluster) newest(node int) []paging.BlockHash {
+// newestBlocks returns the blocks that the last round appended to a node's session.
+func (c *sessionCluster) newestBlocks(node int) []paging.BlockHash {
 	return c.chains[node][len(c.chains[node])-blocksPerRound:]
 }
 
-// appendEverywhere durably stores new blocks on each node and appends them to its session. Opening
+// appendToAllSessions durably stores new blocks on each node and appends them to its session. Opening
 // the session makes the node verify its stored hashes against the directory.
-func (c *sessionCluster) appendEverywhere() {
+func (c *sessionCluster) appendToAllSessions() {
 	ctx, cancel := context.WithTimeout(c.t.Context(), repairTimeout)
 	defer cancel()
 
@@ -418,7 +447,10 @@ func (c *sessionCluster) appendEverywhere() {
 		outcomes, err := engine.WriteBlocks(ctx,
 			client.ReserveRequest{Namespace: ns, Hashes: hashes, Timeout: time.Minute},
 			client.CommitOptions{Durable: true},
-			func(row, _ int, dst []byte) error { workload.Content{}.Fill(dst, pageOf(ns, hashes[row])); return nil })
+			func(row, _ int, dst []byte) error {
+				workload.Content{}.Fill(dst, firstPageOf(ns, hashes[row]))
+				return nil
+			})
 		if err != nil ||
 			slices.ContainsFunc(outcomes, func(o client.Outcome) bool { return o != client.OutcomeCommitted }) {
 			c.t.Fatalf("durable write: %v, %v", outcomes, err)
@@ -444,13 +476,13 @@ func (c *sessionCluster) appendEverywhere() {
 	a := c.admin(0)
 	testutil.EventuallyWithin(c.t, repairTimeout, "a backup of every session", func() bool {
 		sessions, _, err := a.Sessions(ctx, client.SessionFilter{})
-		return err == nil && len(sessions) == len(c.chains) && !slices.ContainsFunc(sessions,
-			func(s client.SessionInfo) bool { return s.BackupName == "" || s.Blocks != uint64(len(c.chains[0])) })
+		lagging := func(s client.SessionInfo) bool { return s.BackupName == "" || s.Blocks != uint64(len(c.chains[0])) }
+		return err == nil && len(sessions) == len(c.chains) && !slices.ContainsFunc(sessions, lagging)
 	})
 }
 
-// fetch verifies the blocks that hit at a node and returns their number.
-func (c *sessionCluster) fetch(node int, hashes []paging.BlockHash) (hits int) {
+// countHits fetches each block through a node, verifies those that hit, and returns their number.
+func (c *sessionCluster) countHits(node int, hashes []paging.BlockHash) (hits int) {
 	engine, ns := c.connect(node)
 	defer engine.Close()
 
@@ -459,7 +491,7 @@ func (c *sessionCluster) fetch(node int, hashes []paging.BlockHash) (hits int) {
 			client.FetchRequest{Namespace: ns, Hashes: block, Timeout: time.Minute})
 		c.must(err)
 		if page, hit := lease.Page(0, 0); hit {
-			if (workload.Content{}).Check(page.Bytes(), pageOf(ns, block[0])) >= 0 {
+			if (workload.Content{}).Check(page.Bytes(), firstPageOf(ns, block[0])) >= 0 {
 				c.t.Fatal("wrong page")
 			}
 			c.must(page.Close())
@@ -470,7 +502,8 @@ func (c *sessionCluster) fetch(node int, hashes []paging.BlockHash) (hits int) {
 	return hits
 }
 
-// checkOwners checks that every replica shows each session whole and on its own node.
+// checkOwners checks that every replica lists each session with its original owner, the expected
+// epoch and all of its blocks.
 func (c *sessionCluster) checkOwners() {
 	for node := range c.Nodes {
 		a := c.admin(node)

@@ -155,6 +155,7 @@ func (c *faultCluster) startLoad() {
 	}
 }
 
+// close stops the load and the cluster.
 func (c *faultCluster) close() {
 	c.stop.Store(true)
 	c.load.Wait()
@@ -178,56 +179,52 @@ func (c *faultCluster) leader() int {
 
 // fault is a failure that the cluster must recover from.
 type fault struct {
-	name       string
-	byDefault  bool // runs without KVTIER_TORTURE
-	needsNetns bool // needs namespaces
-	down       bool // takes a node down, so unavailable requests are expected
+	name          string
+	byDefault     bool // runs without KVTIER_TORTURE
+	needsNetns    bool // needs network namespaces
+	takesNodeDown bool // requests to that node are expected to fail as unavailable
 	// inject causes and then repairs the fault. It returns how long the directory was unwritable
 	// and how long recovery lasted after the repair.
 	inject func(c *faultCluster) (failover, recovery time.Duration)
 }
 
+// faults returns the failures that TestClusterSurvivesFaults injects, in order.
 func faults() []fault {
 	return []fault{
 		{
-			"SIGKILL of the leader",
-			true,
-			false,
-			true,
-			func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.KillLeader) },
+			name: "SIGKILL of the leader", byDefault: true, takesNodeDown: true,
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.KillLeader) },
 		},
 		{
-			"SIGKILL of a follower",
-			false,
-			false,
-			true,
-			func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.KillFollower) },
+			name: "SIGKILL of a follower", takesNodeDown: true,
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.KillFollower) },
 		},
-		{"follower down until declared dead", false, false, true, (*faultCluster).killUntilDetected},
-		{"rolling restart", true, false, true, (*faultCluster).rollingRestart},
-		{"SIGSTOP of the leader for 10 s", false, false, true, (*faultCluster).freeze},
-		{"link of the leader cut", true, true, false, func(c *faultCluster) (failover, recovery time.Duration) {
-			port := c.net.port(c.leader())
-			return c.partitionLeader(func() { c.net.ip(c.net.hub(), "link set %s down", port) },
-				func() { c.net.ip(c.net.hub(), "link set %s up", port) })
-		}},
+		{name: "follower down until declared dead", takesNodeDown: true, inject: (*faultCluster).killUntilDetected},
+		{name: "rolling restart", byDefault: true, takesNodeDown: true, inject: (*faultCluster).rollingRestart},
+		{name: "SIGSTOP of the leader for 10 s", takesNodeDown: true, inject: (*faultCluster).freezeLeader},
 		{
-			"inbound traffic to the leader dropped",
-			true,
-			true,
-			false,
-			func(c *faultCluster) (failover, recovery time.Duration) {
+			name: "link of the leader cut", byDefault: true, needsNetns: true,
+			inject: func(c *faultCluster) (failover, recovery time.Duration) {
 				port := c.net.port(c.leader())
-				return c.partitionLeader(func() { c.net.tc("qdisc add dev %s root blackhole", port) },
-					func() { c.net.tc("qdisc del dev %s root", port) })
+				return c.partitionLeader(
+					func() { c.net.ip(c.net.hub(), "link set %s down", port) },
+					func() { c.net.ip(c.net.hub(), "link set %s up", port) },
+				)
 			},
 		},
 		{
-			"link of the leader at 20 Mbit/s",
-			false,
-			true,
-			false,
-			func(c *faultCluster) (failover, recovery time.Duration) {
+			name: "inbound traffic to the leader dropped", byDefault: true, needsNetns: true,
+			inject: func(c *faultCluster) (failover, recovery time.Duration) {
+				port := c.net.port(c.leader())
+				return c.partitionLeader(
+					func() { c.net.tc("qdisc add dev %s root blackhole", port) },
+					func() { c.net.tc("qdisc del dev %s root", port) },
+				)
+			},
+		},
+		{
+			name: "link of the leader at 20 Mbit/s", needsNetns: true,
+			inject: func(c *faultCluster) (failover, recovery time.Duration) {
 				port := c.net.port(c.leader())
 				return c.partitionLeader(
 					func() { c.net.tc("qdisc add dev %s root tbf rate 20mbit burst 64kb latency 200ms", port) },
@@ -235,9 +232,12 @@ func faults() []fault {
 				)
 			},
 		},
-		{"restart with another address", false, true, true, (*faultCluster).changeAddress},
-		{"random bytes into every port", true, true, false, (*faultCluster).sendGarbage},
-		{"a node of another cluster joins", false, true, false, (*faultCluster).joinForeignNode},
+		{
+			name: "restart with another address", needsNetns: true, takesNodeDown: true,
+			inject: (*faultCluster).changeAddress,
+		},
+		{name: "random bytes into every port", byDefault: true, needsNetns: true, inject: (*faultCluster).sendGarbage},
+		{name: "a node of another cluster joins", needsNetns: true, inject: (*faultCluster).joinForeignNode},
 	}
 }
 
@@ -249,15 +249,17 @@ func (c *faultCluster) must(err error) {
 	}
 }
 
-func ms(f float64) time.Duration { return time.Duration(f * float64(time.Millisecond)) }
+// fromMillis converts fractional milliseconds to a Duration.
+func fromMillis(f float64) time.Duration { return time.Duration(f * float64(time.Millisecond)) }
 
+// kill sends SIGKILL to the chosen node and restarts it.
 func (c *faultCluster) kill(k bench.KillTarget) (failover, recovery time.Duration) {
-	o, err := c.PrepareOutage(c.t.Context(), k)
+	outage, err := c.PrepareOutage(c.t.Context(), k)
 	c.must(err)
-	c.Fleet.Nodes[o.Victim].BeginOutage()
-	c.must(c.RunOutage(c.t.Context(), o))
+	c.Fleet.Nodes[outage.Victim].BeginOutage()
+	c.must(c.RunOutage(c.t.Context(), outage))
 	last := c.Outages[len(c.Outages)-1]
-	return ms(last.OwnershipMS), ms(last.FoundMS)
+	return fromMillis(last.OwnershipMS), fromMillis(last.FoundMS)
 }
 
 // timeFailover returns the time until the surviving nodes can update the directory.
@@ -270,11 +272,11 @@ func (c *faultCluster) timeFailover(victim int) time.Duration {
 }
 
 // timeRejoin returns the time until peers can find both the victim's old and new blocks.
-func (c *faultCluster) timeRejoin(victim int, o *bench.PlannedOutage) time.Duration {
+func (c *faultCluster) timeRejoin(victim int, outage *bench.PlannedOutage) time.Duration {
 	start := time.Now()
 	ctx, cancel := context.WithTimeout(c.t.Context(), bench.RecoveryTimeout)
 	defer cancel()
-	c.must(c.AwaitFetch(ctx, (victim+1)%faultNodes, o.Probes))
+	c.must(c.AwaitFetch(ctx, (victim+1)%faultNodes, outage.Probes))
 	c.must(c.AwaitPropagation(ctx, victim, (victim+2)%faultNodes))
 	return time.Since(start)
 }
@@ -294,18 +296,18 @@ const detectionTimeout = 10 * time.Second
 
 // killUntilDetected kills a follower and restarts it once both peers have declared it dead.
 func (c *faultCluster) killUntilDetected() (failover, recovery time.Duration) {
-	o, err := c.PrepareOutage(c.t.Context(), bench.KillFollower)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.KillFollower)
 	c.must(err)
-	n := c.Fleet.Nodes[o.Victim]
+	n := c.Fleet.Nodes[outage.Victim]
 	n.BeginOutage()
 	var restartedAt time.Time
 	c.must(n.Crash(c.t.Context(), func() error {
 		start := time.Now()
-		failover = c.timeFailover(o.Victim)
+		failover = c.timeFailover(outage.Victim)
 		ctx, cancel := context.WithTimeout(c.t.Context(), detectionTimeout)
 		defer cancel()
 
-		for _, i := range []int{(o.Victim + 1) % faultNodes, (o.Victim + 2) % faultNodes} {
+		for _, i := range []int{(outage.Victim + 1) % faultNodes, (outage.Victim + 2) % faultNodes} {
 			if err := harness.Poll(ctx, func() (bool, error) {
 				s, err := c.Fleet.Status(ctx, i)
 				return err == nil && s.Cluster.NodesSeen == faultNodes-1, err
@@ -319,8 +321,8 @@ func (c *faultCluster) killUntilDetected() (failover, recovery time.Duration) {
 		return nil
 	}))
 
-	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[o.Victim], c.Namespace()))
-	c.timeRejoin(o.Victim, o)
+	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[outage.Victim], c.Namespace()))
+	c.timeRejoin(outage.Victim, outage)
 	n.EndOutage()
 	return failover, time.Since(restartedAt)
 }
@@ -329,11 +331,11 @@ func (c *faultCluster) killUntilDetected() (failover, recovery time.Duration) {
 // all durable blocks.
 func (c *faultCluster) rollingRestart() (failover, recovery time.Duration) {
 	ctx := c.t.Context()
-	var unique []paging.BlockHash
+	var durable []paging.BlockHash
 	for i := range c.Fleet.Nodes {
 		hashes, err := c.StoreProbes(ctx, i, bench.ProbeBlocks, true)
 		c.must(err)
-		unique = append(unique, hashes...)
+		durable = append(durable, hashes...)
 	}
 
 	for i, n := range c.Fleet.Nodes {
@@ -347,8 +349,8 @@ func (c *faultCluster) rollingRestart() (failover, recovery time.Duration) {
 		start := time.Now()
 		c.must(workload.AwaitReattach(ctx, c.Engines[i], c.Namespace()))
 		for j := range c.Engines {
-			for first := 0; first < len(unique); first += bench.ProbeBlocks {
-				c.must(c.AwaitFetch(ctx, j, unique[first:first+bench.ProbeBlocks]))
+			for first := 0; first < len(durable); first += bench.ProbeBlocks {
+				c.must(c.AwaitFetch(ctx, j, durable[first:first+bench.ProbeBlocks]))
 			}
 		}
 		n.EndOutage()
@@ -362,89 +364,91 @@ const (
 	faultDuration  = 3 * time.Second
 )
 
-func (c *faultCluster) freeze() (failover, recovery time.Duration) {
-	o, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+// freezeLeader stops the leader with SIGSTOP for freezeDuration and then resumes it.
+func (c *faultCluster) freezeLeader() (failover, recovery time.Duration) {
+	outage, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
 	c.must(err)
-	n := c.Fleet.Nodes[o.Victim]
+	n := c.Fleet.Nodes[outage.Victim]
 	n.BeginOutage()
 	start := time.Now()
 	pid := n.Daemon.PID()
 	c.must(syscall.Kill(pid, syscall.SIGSTOP))
-	failover = c.timeFailover(o.Victim)
+	failover = c.timeFailover(outage.Victim)
 	c.pause(freezeDuration - time.Since(start))
 	c.must(syscall.Kill(pid, syscall.SIGCONT))
 	resumedAt := time.Now()
-	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[o.Victim], c.Namespace()))
-	c.timeRejoin(o.Victim, o)
+	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[outage.Victim], c.Namespace()))
+	c.timeRejoin(outage.Victim, outage)
 	n.EndOutage()
 	return failover, time.Since(resumedAt)
 }
 
-// partitionLeader disrupts the leader's link. All nodes stay up, so no request may be refused.
-func (c *faultCluster) partitionLeader(cut, heal func()) (failover, recovery time.Duration) {
-	o, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+// partitionLeader calls disrupt to impair the leader's link and, after faultDuration, heal to
+// restore it. All nodes stay up, so no request may be refused.
+func (c *faultCluster) partitionLeader(disrupt, heal func()) (failover, recovery time.Duration) {
+	outage, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
 	c.must(err)
-	cut()
-	failover = c.timeFailover(o.Victim)
+	disrupt()
+	failover = c.timeFailover(outage.Victim)
 	c.pause(faultDuration)
 	heal()
-	return failover, c.timeRejoin(o.Victim, o)
+	return failover, c.timeRejoin(outage.Victim, outage)
 }
 
 // changeAddress restarts a follower with a new IP address.
 func (c *faultCluster) changeAddress() (failover, recovery time.Duration) {
-	o, err := c.PrepareOutage(c.t.Context(), bench.KillFollower)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.KillFollower)
 	c.must(err)
-	v := o.Victim
-	n := c.Fleet.Nodes[v]
+	victim := outage.Victim
+	n := c.Fleet.Nodes[victim]
 	n.BeginOutage()
 	n.Config.SetFlags(
-		"--peer-listen", fmt.Sprintf("%s:%d", c.net.altAddress(v), peerPort),
-		"--gossip-listen", fmt.Sprintf("%s:%d", c.net.altAddress(v), gossipPort))
+		"--peer-listen", fmt.Sprintf("%s:%d", c.net.altAddress(victim), peerPort),
+		"--gossip-listen", fmt.Sprintf("%s:%d", c.net.altAddress(victim), gossipPort))
 	start := time.Now()
 	c.must(n.Crash(c.t.Context(), func() error {
-		c.net.ip(c.net.namespace(v), "address del %s/24 dev eth0", c.net.address(v))
-		c.net.ip(c.net.namespace(v), "address add %s/24 dev eth0", c.net.altAddress(v))
+		c.net.ip(c.net.namespace(victim), "address del %s/24 dev eth0", c.net.address(victim))
+		c.net.ip(c.net.namespace(victim), "address add %s/24 dev eth0", c.net.altAddress(victim))
 		return nil
 	}))
 
-	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[v], c.Namespace()))
-	c.timeRejoin(v, o)
+	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[victim], c.Namespace()))
+	c.timeRejoin(victim, outage)
 	n.EndOutage()
 	return 0, time.Since(start)
 }
 
 // sendGarbage sends random bytes to every peer and gossip port.
 func (c *faultCluster) sendGarbage() (failover, recovery time.Duration) {
-	o, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
 	c.must(err)
 	for _, n := range c.Fleet.Nodes {
-		for _, what := range []string{"peers", "gossip"} {
-			host, port, _ := strings.Cut(n.Daemon.ReadyField(what), ":")
+		for _, listener := range []string{"peers", "gossip"} {
+			host, port, _ := strings.Cut(n.Daemon.ReadyField(listener), ":")
 			script := filepath.Join(n.Config.Dir, "noise")
 			text := fmt.Sprintf(
-				"for i in 1 2 3 4 5 6 7 8; do head -c 20000 /dev/urandom >/dev/tcp/%s/%s; head -c 1000 /dev/urandom >/dev/udp/%s/%s; done 2>/dev/null\ntrue\n",
-				host,
-				port,
-				host,
-				port,
+				"for i in 1 2 3 4 5 6 7 8; do head -c 20000 /dev/urandom >/dev/tcp/%s/%s; "+
+					"head -c 1000 /dev/urandom >/dev/udp/%s/%s; done 2>/dev/null\ntrue\n",
+				host, port, host, port,
 			)
 			c.must(os.WriteFile(script, []byte(text), 0o600))
 			c.net.run(c.net.hub(), "bash "+script)
 		}
 	}
-	return c.timeFailover(o.Victim), c.timeRejoin(o.Victim, o)
+	return c.timeFailover(outage.Victim), c.timeRejoin(outage.Victim, outage)
 }
 
 // joinForeignNode creates a separate cluster and then tries to join its node to this one.
 func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
-	o, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
 	c.must(err)
 	cfg := c.Config.Node
 	cfg.Dir = clusterTempDir(c.t)
 	cfg.Program = c.net.wrapIn(c.net.hub(), daemonBinary(c.t), cfg.Dir)
 	cfg.Args = append(slices.Clone(cfg.Args), "--name", "stranger", "--peer-listen",
 		fmt.Sprintf("10.77.0.254:%d", peerPort), "--gossip-listen", fmt.Sprintf("10.77.0.254:%d", gossipPort))
+
+	// The first start joins the node's own address and so creates a cluster. The second joins ours.
 	for _, join := range []string{fmt.Sprintf("10.77.0.254:%d", peerPort), c.Fleet.Nodes[0].Daemon.ReadyField("peers")} {
 		attempt := cfg
 		attempt.Args = append(slices.Clone(cfg.Args), "--join", join)
@@ -452,14 +456,14 @@ func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
 		c.must(err)
 		c.must(harness.InitCluster(c.t.Context(), d.Socket(), 1, false))
 		c.pause(faultDuration)
-		s, err := c.Fleet.Status(c.t.Context(), o.Victim)
+		s, err := c.Fleet.Status(c.t.Context(), outage.Victim)
 		c.must(err)
 		if s.Cluster.Nodes != faultNodes || s.Cluster.NodesSeen != faultNodes {
 			c.t.Errorf("a foreign node was admitted: %+v", s.Cluster)
 		}
 		c.must(d.Kill())
 	}
-	return c.timeFailover(o.Victim), c.timeRejoin(o.Victim, o)
+	return c.timeFailover(outage.Victim), c.timeRejoin(outage.Victim, outage)
 }
 
 // During each fault, live nodes must serve every request with correct data, and the cluster must
@@ -507,7 +511,7 @@ func (c *faultCluster) run(all []fault) {
 				f.name, failed, wrong, c.LostDurable, c.Stats.Errors())
 		}
 
-		if !f.down && unavailable != 0 {
+		if !f.takesNodeDown && unavailable != 0 {
 			t.Errorf("%s: %d requests were refused although no node was down", f.name, unavailable)
 		}
 	}

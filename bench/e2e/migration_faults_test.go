@@ -28,31 +28,50 @@ const (
 // migrationFault is a fault injected during a migration or drain.
 type migrationFault struct {
 	name       string
-	byDefault  bool
-	needsNetns bool
+	byDefault  bool // runs without KVTIER_TORTURE
+	needsNetns bool // needs network namespaces
 	inject     func(c *faultCluster, source, target int)
 }
 
+// migrationFaults returns the faults that TestMigrationSurvivesFaults injects, in order.
 func migrationFaults() []migrationFault {
 	return []migrationFault{
-		{"SIGKILL of the owner", true, false, func(c *faultCluster, source, _ int) { c.killAndRestart(source) }},
-		{"SIGKILL of the target", false, false, func(c *faultCluster, _, target int) { c.killAndRestart(target) }},
-		{"SIGKILL of the leader", false, false, func(c *faultCluster, _, _ int) { c.killAndRestart(c.leader()) }},
-		{"link of the target cut for 3 s", true, true, func(c *faultCluster, _, target int) {
-			c.net.ip(c.net.hub(), "link set %s down", c.net.port(target))
-			c.pause(faultDuration)
-			c.net.ip(c.net.hub(), "link set %s up", c.net.port(target))
-		}},
-		{"link of the owner cut for 12 s", false, true, func(c *faultCluster, source, _ int) {
-			c.net.ip(c.net.hub(), "link set %s down", c.net.port(source))
-			c.pause(4 * faultDuration)
-			c.net.ip(c.net.hub(), "link set %s up", c.net.port(source))
-		}},
-		{"link of the target at 5 Mbit/s for 3 s", false, true, func(c *faultCluster, _, target int) {
-			c.net.tc("qdisc add dev %s root tbf rate 5mbit burst 64kb latency 200ms", c.net.port(target))
-			c.pause(faultDuration)
-			c.net.tc("qdisc del dev %s root", c.net.port(target))
-		}},
+		{
+			name: "SIGKILL of the owner", byDefault: true,
+			inject: func(c *faultCluster, source, _ int) { c.killAndRestart(source) },
+		},
+		{
+			name:   "SIGKILL of the target",
+			inject: func(c *faultCluster, _, target int) { c.killAndRestart(target) },
+		},
+		{
+			name:   "SIGKILL of the leader",
+			inject: func(c *faultCluster, _, _ int) { c.killAndRestart(c.leader()) },
+		},
+		{
+			name: "link of the target cut for 3 s", byDefault: true, needsNetns: true,
+			inject: func(c *faultCluster, _, target int) {
+				c.net.ip(c.net.hub(), "link set %s down", c.net.port(target))
+				c.pause(faultDuration)
+				c.net.ip(c.net.hub(), "link set %s up", c.net.port(target))
+			},
+		},
+		{
+			name: "link of the owner cut for 12 s", needsNetns: true,
+			inject: func(c *faultCluster, source, _ int) {
+				c.net.ip(c.net.hub(), "link set %s down", c.net.port(source))
+				c.pause(4 * faultDuration)
+				c.net.ip(c.net.hub(), "link set %s up", c.net.port(source))
+			},
+		},
+		{
+			name: "link of the target at 5 Mbit/s for 3 s", needsNetns: true,
+			inject: func(c *faultCluster, _, target int) {
+				c.net.tc("qdisc add dev %s root tbf rate 5mbit burst 64kb latency 200ms", c.net.port(target))
+				c.pause(faultDuration)
+				c.net.tc("qdisc del dev %s root", c.net.port(target))
+			},
+		},
 	}
 }
 
@@ -68,12 +87,14 @@ func (c *faultCluster) killAndRestart(victim int) {
 	n.EndOutage()
 }
 
-// migrateWithFault migrates a new session and injects f during the copy. It returns the migration's
-// outcome and the time from the end of the fault until the session is usable.
+// migrateWithFault migrates a new session, named after number, from the source node to the next one
+// and injects f during the copy. It returns the migration's outcome and the time from the end of
+// the fault until the session is usable.
 func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (state string, recovery time.Duration) {
 	ctx, cancel := context.WithTimeout(c.t.Context(), 2*bench.RecoveryTimeout)
 	defer cancel()
 
+	// Create the session on the source. The migration is requested through the third node.
 	target := (source + 1) % faultNodes
 	via := (source + 2) % faultNodes
 	hashes, err := c.StoreProbes(ctx, source, sessionBlocks, true)
@@ -98,6 +119,7 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 		return err == nil, nil
 	}))
 
+	// Start the throttled migration, and wait until it is copying.
 	copying := make(chan struct{})
 	done := make(chan string, 1)
 	go func() {
@@ -129,6 +151,7 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 		c.t.Fatalf("migration ended before copying: %s", outcome)
 	}
 
+	// Whether or not the migration survives the fault, one of the two nodes must own the session.
 	c.pause(faultDelay)
 	f.inject(c, source, target)
 	start := time.Now()
@@ -144,31 +167,31 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 // awaitOwner waits until all nodes agree on a live owner of the session.
 func (c *faultCluster) awaitOwner(ctx context.Context, session string) (owner int) {
 	c.t.Helper()
-	var last []string
+	var reported []string
 	err := harness.Poll(ctx, func() (bool, error) {
-		last = last[:0]
+		reported = reported[:0]
 		for _, n := range c.Fleet.Nodes {
 			adminClient, err := admin.Open(client.Config{Socket: n.Daemon.Socket()})
 			if err != nil {
 				return false, err
 			}
-			d, err := adminClient.Session(ctx, "", session)
+			detail, err := adminClient.Session(ctx, "", session)
 			_ = adminClient.Close()
-			if err != nil || d.State != "active" || !d.OwnerUp {
+			if err != nil || detail.State != "active" || !detail.OwnerUp {
 				return false, nil //nolint:nilerr // a restarted node may lag
 			}
-			last = append(last, fmt.Sprint(d.OwnerName, " ", d.Epoch))
+			reported = append(reported, fmt.Sprint(detail.OwnerName, " ", detail.Epoch))
 		}
 
 		for i := range c.Fleet.Nodes {
-			if strings.HasPrefix(last[0], harness.NodeName(i)+" ") {
+			if strings.HasPrefix(reported[0], harness.NodeName(i)+" ") {
 				owner = i
 			}
 		}
-		return last[0] == last[1] && last[1] == last[2], nil
+		return reported[0] == reported[1] && reported[1] == reported[2], nil
 	})
 	if err != nil {
-		c.t.Fatalf("the nodes do not agree on the owner of %s: %q: %v", session, last, err)
+		c.t.Fatalf("the nodes do not agree on the owner of %s: %q: %v", session, reported, err)
 	}
 	return owner
 }

@@ -26,23 +26,25 @@ const (
 	sessionsPerNode = 4
 )
 
-// rollout is a cluster whose nodes all have the same join addresses.
-type rollout struct {
+// rolloutCluster is a cluster whose nodes all have the same join addresses.
+type rolloutCluster struct {
 	*sessionCluster
-	subnet int
+	subnet int // the third byte of the nodes' loopback addresses
 
 	mu           sync.Mutex
-	acknowledged map[string][]paging.BlockHash
+	acknowledged map[string][]paging.BlockHash // the acknowledged blocks of each session
 }
 
 // address returns a distinct loopback address for each host. The process ID keeps concurrent runs
 // apart.
-func (r *rollout) address(host, port int) string {
+func (r *rolloutCluster) address(host, port int) string {
 	return fmt.Sprintf("127.%d.%d.%d:%d", 1+os.Getpid()%250, r.subnet, host+1, port)
 }
 
-func startRollout(t *testing.T, subnet int) *rollout {
-	r := &rollout{
+// startRolloutCluster starts three nodes and forms a cluster with "kvtier cluster init". Tests use
+// distinct subnets so that their addresses do not collide.
+func startRolloutCluster(t *testing.T, subnet int) *rolloutCluster {
+	r := &rolloutCluster{
 		sessionCluster: &sessionCluster{Fleet: &harness.Fleet{}, t: t},
 		subnet:         subnet,
 		acknowledged:   map[string][]paging.BlockHash{},
@@ -72,27 +74,30 @@ func startRollout(t *testing.T, subnet int) *rollout {
 		r.must(err)
 		r.Nodes = append(r.Nodes, node)
 
-		if r.probe(i, "/healthz") != http.StatusOK || r.probe(i, "/readyz") != http.StatusServiceUnavailable {
+		if r.httpStatus(i, "/healthz") != http.StatusOK || r.httpStatus(i, "/readyz") != http.StatusServiceUnavailable {
 			t.Fatal("a node without a cluster must be live, but not ready")
 		}
 	}
 
-	r.runOn(0, false, "has not joined a cluster", "health")
-	r.runOn(0, false, "found 3 of 4", "cluster", "init", "--expect", "4", "--timeout", "3s")
-	r.runOn(1, true, "created cluster", "cluster", "init", "--expect", "3", "--timeout", "2m")
-	r.runOn(2, true, "already exists", "cluster", "init")
+	// init waits for the expected number of nodes, and is idempotent.
+	r.expectCLIOn(0, cliFails, "has not joined a cluster", "health")
+	r.expectCLIOn(0, cliFails, "found 3 of 4", "cluster", "init", "--expect", "4", "--timeout", "3s")
+	r.expectCLIOn(1, cliSucceeds, "created cluster", "cluster", "init", "--expect", "3", "--timeout", "2m")
+	r.expectCLIOn(2, cliSucceeds, "already exists", "cluster", "init")
 	for i := range r.Nodes {
 		r.awaitReady(i)
 	}
 	return r
 }
 
-func (r *rollout) runOn(node int, succeeds bool, want string, args ...string) {
+// expectCLIOn is expectCLI for a command that is sent to the given node.
+func (r *rolloutCluster) expectCLIOn(node int, succeeds bool, want string, args ...string) {
 	r.t.Helper()
-	r.run(succeeds, want, append(args, "--socket", r.Nodes[node].Daemon.Socket())...)
+	r.expectCLI(succeeds, want, append(args, "--socket", r.Nodes[node].Daemon.Socket())...)
 }
 
-func (r *rollout) probe(node int, path string) int {
+// httpStatus returns the status code of a GET of path on a node's metrics listener.
+func (r *rolloutCluster) httpStatus(node int, path string) int {
 	url := "http://" + r.Nodes[node].Daemon.ReadyField("metrics") + path
 	req, err := http.NewRequestWithContext(r.t.Context(), http.MethodGet, url, nil)
 	r.must(err)
@@ -102,14 +107,15 @@ func (r *rollout) probe(node int, path string) int {
 	return resp.StatusCode
 }
 
-func (r *rollout) awaitReady(node int) {
+// awaitReady waits until a node's /readyz succeeds.
+func (r *rolloutCluster) awaitReady(node int) {
 	r.t.Helper()
 	testutil.EventuallyWithin(r.t, repairTimeout, "readiness of "+harness.NodeName(node),
-		func() bool { return r.probe(node, "/readyz") == http.StatusOK })
+		func() bool { return r.httpStatus(node, "/readyz") == http.StatusOK })
 }
 
-// wipe kills a node, deletes its data directory, starts it again and waits only for /readyz.
-func (r *rollout) wipe(node int) {
+// wipeAndRestart kills a node, deletes its data directory, starts it again and waits only for /readyz.
+func (r *rolloutCluster) wipeAndRestart(node int) {
 	r.t.Helper()
 	start := time.Now()
 	r.must(r.Nodes[node].Daemon.Kill())
@@ -119,9 +125,9 @@ func (r *rollout) wipe(node int) {
 	r.t.Logf("%s was ready %v after it was killed", harness.NodeName(node), time.Since(start).Round(time.Millisecond))
 }
 
-// appendTo adds one block to a session through the node at socket. It never supplies the chain, so
+// appendOneBlock adds one block to a session through the node at socket. It never supplies the chain, so
 // only the cluster's own copies can preserve it.
-func (r *rollout) appendTo(ctx context.Context, socket, name string) error {
+func (r *rolloutCluster) appendOneBlock(ctx context.Context, socket, name string) error {
 	engine, err := client.Open(ctx, client.Config{Socket: socket})
 	if err != nil {
 		return err
@@ -154,21 +160,21 @@ func (r *rollout) appendTo(ctx context.Context, socket, name string) error {
 }
 
 // openSessions gives each node sessions with one block.
-func (r *rollout) openSessions() {
+func (r *rolloutCluster) openSessions() {
 	for i, node := range r.Nodes {
 		for k := range sessionsPerNode {
 			name := fmt.Sprintf("s%d-%d", i, k)
 			testutil.EventuallyWithin(r.t, repairTimeout, "the first append",
-				func() bool { return r.appendTo(r.t.Context(), node.Daemon.Socket(), name) == nil })
+				func() bool { return r.appendOneBlock(r.t.Context(), node.Daemon.Socket(), name) == nil })
 		}
 	}
 
 	// An append succeeds without a backup if that node is slow.
-	r.runOn(0, true, "3 of 3 healthy", "health", "--wait")
+	r.expectCLIOn(0, cliSucceeds, "3 of 3 healthy", "health", "--wait")
 }
 
 // checkSessions verifies that every session starts with its acknowledged blocks.
-func (r *rollout) checkSessions() {
+func (r *rolloutCluster) checkSessions() {
 	r.t.Helper()
 	sessions, _, err := r.admin(0).Sessions(r.t.Context(), client.SessionFilter{})
 	if err != nil || len(sessions) != len(r.acknowledged) {
@@ -184,7 +190,9 @@ func (r *rollout) checkSessions() {
 	}
 }
 
-func (r *rollout) checkSession(owner int, name string) {
+// checkSession opens the named session on its owner and checks that it starts with its acknowledged
+// blocks.
+func (r *rolloutCluster) checkSession(owner int, name string) {
 	r.t.Helper()
 	engine, ns := r.connect(owner)
 	defer engine.Close()
@@ -207,10 +215,10 @@ func (r *rollout) checkSession(owner int, name string) {
 	r.must(errors.Join(session.Append(0, want), session.Wait(r.t.Context())))
 }
 
-// Every node is wiped in turn, with /readyz as the only gate. One session per node is appended to all
-// the time. The others are idle, so that nothing but the cluster itself restores their copies.
+// Every node is wiped in turn, waiting only for /readyz in between. One session per node receives
+// appends throughout. The others are idle, so only the cluster itself can restore their copies.
 func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
-	r := startRollout(t, 1)
+	r := startRolloutCluster(t, 1)
 	r.openSessions()
 
 	ctx, stop := context.WithCancel(t.Context())
@@ -222,7 +230,7 @@ func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
 		load.Go(func() {
 			for ctx.Err() == nil {
 				attempt, cancel := context.WithTimeout(ctx, 5*time.Second)
-				_ = r.appendTo(attempt, socket, fmt.Sprintf("s%d-0", i)) // fails while the node is replaced
+				_ = r.appendOneBlock(attempt, socket, fmt.Sprintf("s%d-0", i)) // fails while the node is replaced
 				cancel()
 				time.Sleep(50 * time.Millisecond)
 			}
@@ -230,10 +238,11 @@ func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
 	}
 
 	for i := range r.Nodes {
-		r.wipe(i)
+		r.wipeAndRestart(i)
 	}
 
-	// Like pods, the nodes now return at new addresses, where only gossip can tell that the old ones are dead.
+	// Repeat the rollout with new addresses, as Kubernetes pods would get. Only gossip can then
+	// detect that the old addresses are dead.
 	for i := 0; i < len(r.Nodes) && !testing.Short(); i++ {
 		r.Nodes[i].Config.SetFlags(
 			"--peer-listen",
@@ -243,12 +252,12 @@ func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
 			"--join",
 			r.Nodes[(i+1)%rolloutNodes].Daemon.ReadyField("peers"),
 		)
-		r.wipe(i)
+		r.wipeAndRestart(i)
 	}
 	stop()
 	load.Wait()
 
-	r.runOn(0, true, `"failure_tolerance": 1`, "health", "--wait", "-o", "json")
+	r.expectCLIOn(0, cliSucceeds, `"failure_tolerance": 1`, "health", "--wait", "-o", "json")
 	r.checkSessions()
 	if nodes, err := r.admin(0).Nodes(t.Context()); err != nil || len(nodes) != rolloutNodes {
 		t.Errorf("got %d nodes, %v; want %d", len(nodes), err, rolloutNodes)
@@ -257,31 +266,33 @@ func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
 }
 
 func TestDrainedNodeStaysDrainedAndReady(t *testing.T) {
-	r := startRollout(t, 2)
+	r := startRolloutCluster(t, 2)
 	r.openSessions()
-	r.runOn(0, true, "was not drained", "undrain", "n3")
-	r.runOn(0, true, "", "drain", "n3")
+	r.expectCLIOn(0, cliSucceeds, "was not drained", "undrain", "n3")
+	r.expectCLIOn(0, cliSucceeds, "", "drain", "n3")
 
 	// The drained node must take its predecessor's vote, or wiping the next node would lose the quorum.
-	r.wipe(2)
-	r.runOn(2, true, `"state": "drained"`, "status", "-o", "json")
-	r.wipe(0)
-	r.runOn(0, true, "back in service", "undrain", "n3")
-	r.runOn(0, true, "3 of 3 healthy", "health", "--wait")
+	r.wipeAndRestart(2)
+	r.expectCLIOn(2, cliSucceeds, `"state": "drained"`, "status", "-o", "json")
+	r.wipeAndRestart(0)
+	r.expectCLIOn(0, cliSucceeds, "back in service", "undrain", "n3")
+	r.expectCLIOn(0, cliSucceeds, "3 of 3 healthy", "health", "--wait")
 	r.checkSessions()
 
+	// With one node down, removing another would lose the quorum and is refused.
 	r.must(r.Nodes[1].Daemon.Kill())
-	r.runOn(0, false, "node n2 is not responding", "health")
-	r.runOn(0, false, "quorum", "nodes", "remove", "n3")
+	r.expectCLIOn(0, cliFails, "node n2 is not responding", "health")
+	r.expectCLIOn(0, cliFails, "quorum", "nodes", "remove", "n3")
 
+	// With two nodes down there is no leader, but the survivor stays ready to serve its cache.
 	r.must(r.Nodes[2].Daemon.Kill())
 	testutil.EventuallyWithin(t, repairTimeout, "the loss of the leader", func() bool {
 		status, err := r.Status(t.Context(), 0)
 		return err == nil && status.Cluster.Leader == ""
 	})
-	r.runOn(0, false, "no leader", "status")
-	r.runOn(0, false, "no quorum", "nodes", "remove", "n3")
-	if code := r.probe(0, "/readyz"); code != http.StatusOK {
+	r.expectCLIOn(0, cliFails, "no leader", "status")
+	r.expectCLIOn(0, cliFails, "no quorum", "nodes", "remove", "n3")
+	if code := r.httpStatus(0, "/readyz"); code != http.StatusOK {
 		t.Errorf("/readyz returns %d without a quorum", code)
 	}
 }

@@ -15,7 +15,7 @@ import (
 func TestServeOnCUDA(t *testing.T) {
 	library := testutil.CUDAStub(t)
 	t.Setenv(config.CUDALibraryEnv, library)
-	socket, log := startLogged(t, "--hbm", "64MiB", "--device", "cuda:0")
+	socket, log := startServeWithLog(t, "--hbm", "64MiB", "--device", "cuda:0")
 	if !strings.Contains(log.String(), `msg="device opened" device=cuda:0 driver=cuda name="Stub GPU 0"`) {
 		t.Errorf("the log does not name the device:\n%s", log)
 	}
@@ -35,7 +35,7 @@ func TestServeOnCUDA(t *testing.T) {
 	}
 
 	t.Setenv(config.CUDALibraryEnv, "libc.so.6") // loads, but is not a CUDA driver
-	_, log = startLogged(t, "--hbm", "64MiB", "--device", "auto")
+	_, log = startServeWithLog(t, "--hbm", "64MiB", "--device", "auto")
 	if !strings.Contains(log.String(), "CUDA device is unusable") {
 		t.Errorf("log with a broken driver:\n%s", log)
 	}

@@ -16,28 +16,29 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// child is kvtier running in a subprocess.
-type child struct {
-	t           *testing.T
-	cmd         *exec.Cmd
-	out, errors *lockedBuffer
-	ended       chan error
+// childProcess is kvtier running in a subprocess.
+type childProcess struct {
+	t              *testing.T
+	cmd            *exec.Cmd
+	stdout, stderr *lockedBuffer
+	ended          chan error // receives the result of cmd.Wait
 }
 
-func startChild(t *testing.T, args ...string) *child {
+// startChild runs this test binary as the kvtier command with args.
+func startChild(t *testing.T, args ...string) *childProcess {
 	t.Helper()
 	newBuffer := func() *lockedBuffer { return &lockedBuffer{first: make(chan struct{})} }
-	c := &child{
+	c := &childProcess{
 		t:      t,
 		cmd:    exec.CommandContext(t.Context(), os.Args[0], args...),
-		out:    newBuffer(),
-		errors: newBuffer(),
+		stdout: newBuffer(),
+		stderr: newBuffer(),
 		ended:  make(chan error, 1),
 	}
 
 	c.cmd.Env = append(os.Environ(), asCommand+"=1")
-	c.cmd.Stdout = c.out
-	c.cmd.Stderr = c.errors
+	c.cmd.Stdout = c.stdout
+	c.cmd.Stderr = c.stderr
 	if err := c.cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -46,7 +47,7 @@ func startChild(t *testing.T, args ...string) *child {
 }
 
 // interrupt sends SIGINT and returns the exit code and error output.
-func (c *child) interrupt() (code int, stderr string) {
+func (c *childProcess) interrupt() (code int, stderr string) {
 	c.t.Helper()
 	if err := c.cmd.Process.Signal(os.Interrupt); err != nil {
 		c.t.Fatal(err)
@@ -57,20 +58,22 @@ func (c *child) interrupt() (code int, stderr string) {
 	case <-time.After(time.Minute):
 		_ = c.cmd.Process.Kill()
 		<-c.ended
-		c.t.Fatalf("still running after SIGINT\n%s%s", c.out, c.errors)
+		c.t.Fatalf("still running after SIGINT\n%s%s", c.stdout, c.stderr)
 	}
-	return c.cmd.ProcessState.ExitCode(), c.errors.String()
+	return c.cmd.ProcessState.ExitCode(), c.stderr.String()
 }
 
-// pair is a two-node cluster whose first node holds the session chat-42 and some sessionless
+// twoNodeCluster is a two-node cluster whose first node holds the session chat-42 and some sessionless
 // blocks.
-type pair struct {
-	t     *testing.T
-	first string // socket
-	admin *admin.Client
+type twoNodeCluster struct {
+	t      *testing.T
+	socket string // of the first node
+	admin  *admin.Client
 }
 
-func startPair(t *testing.T) *pair {
+// startTwoNodeCluster starts nodes n1 and n2, and stores 400 blocks on n1, of which 200 belong to
+// chat-42.
+func startTwoNodeCluster(t *testing.T) *twoNodeCluster {
 	t.Helper()
 	peers := []string{"--peer-listen", "127.0.0.1:0", "--gossip-listen", "127.0.0.1:0"}
 	first := startServe(t, append(peers, "--bootstrap", "--name", "n1")...)
@@ -88,9 +91,8 @@ func startPair(t *testing.T) *pair {
 	startServe(t, append(peers, "--join", nodes[0].PeerAddress, "--name", "n2")...)
 	testutil.Eventually(t, "both nodes are up", func() bool {
 		nodes, err = adminClient.Nodes(t.Context())
-		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up" &&
-			nodes[0].Reachable &&
-			nodes[1].Reachable
+		isUp := func(i int) bool { return nodes[i].State == "up" && nodes[i].Reachable }
+		return err == nil && len(nodes) == 2 && isUp(0) && isUp(1)
 	})
 
 	c := openClient(t, first)
@@ -134,23 +136,25 @@ func startPair(t *testing.T) *pair {
 	if err := s.Wait(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	return &pair{t, first, adminClient}
+	return &twoNodeCluster{t, first, adminClient}
 }
 
-func (p *pair) session() *client.SessionDetail {
-	p.t.Helper()
-	x, err := p.admin.Session(p.t.Context(), "", "chat-42")
+// session returns the details of chat-42.
+func (cluster *twoNodeCluster) session() *client.SessionDetail {
+	cluster.t.Helper()
+	detail, err := cluster.admin.Session(cluster.t.Context(), "", "chat-42")
 	if err != nil {
-		p.t.Fatal(err)
+		cluster.t.Fatal(err)
 	}
-	return x
+	return detail
 }
 
-func (p *pair) state() string { return p.session().State }
+// sessionState returns the state of chat-42.
+func (cluster *twoNodeCluster) sessionState() string { return cluster.session().State }
 
 // nodeState returns the state of the named node.
-func (p *pair) nodeState(name string) string {
-	nodes, _ := p.admin.Nodes(p.t.Context())
+func (cluster *twoNodeCluster) nodeState(name string) string {
+	nodes, _ := cluster.admin.Nodes(cluster.t.Context())
 	for _, n := range nodes {
 		if n.Name == name {
 			return n.State
@@ -168,7 +172,7 @@ func reportsBackground(stderr, operation string) bool {
 
 // After Ctrl-C, a migration or drain continues, and the printed monitor and cancel commands work.
 func TestInterruptedCommandsContinue(t *testing.T) {
-	p := startPair(t)
+	cluster := startTwoNodeCluster(t)
 
 	// runSuggested runs the command that follows the given label in stderr.
 	runSuggested := func(stderr, label string) (code int, out string) {
@@ -179,13 +183,14 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 		if !found || !isKvtier {
 			t.Fatalf("no %q in\n%s", label, stderr)
 		}
-		code, stdout, stderr := kvtier(t, append(strings.Fields(args), "--socket", p.first)...)
+		code, stdout, stderr := kvtier(t, append(strings.Fields(args), "--socket", cluster.socket)...)
 		return code, stdout + stderr
 	}
 
-	move := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", p.first)
-	testutil.Eventually(t, "the session moves", func() bool { return p.state() == "migrating" })
-	code, stderr := move.interrupt()
+	// Interrupt a throttled migration, then monitor and cancel it as the message suggests.
+	migrate := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
+	testutil.Eventually(t, "the session moves", func() bool { return cluster.sessionState() == "migrating" })
+	code, stderr := migrate.interrupt()
 	if code != exitFailed || !reportsBackground(stderr, "the migration of session chat-42") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
@@ -197,24 +202,25 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 
-	testutil.Eventually(t, "the migration ends", func() bool { return p.state() == "active" })
+	testutil.Eventually(t, "the migration ends", func() bool { return cluster.sessionState() == "active" })
 
-	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
-	testutil.Eventually(t, "the drain starts migrating", func() bool { return p.state() == "migrating" })
+	// Do the same with a drain.
+	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
+	testutil.Eventually(t, "the drain starts migrating", func() bool { return cluster.sessionState() == "migrating" })
 	code, stderr = drain.interrupt()
 	if code != exitFailed || !reportsBackground(stderr, "the drain of n1") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
-	if code, out := runSuggested(stderr,
-		"to monitor:"); code != exitOK || !strings.Contains(out, "drain of n1, started by") ||
-		!strings.Contains(out, "running: ") {
+	code, out := runSuggested(stderr, "to monitor:")
+	if code != exitOK || !strings.Contains(out, "drain of n1, started by") || !strings.Contains(out, "running: ") {
 		t.Errorf("the operation stopped: exit %d\n%s", code, out)
 	}
 
+	// A second drain command attaches to the running drain.
 	drainStderr := stderr
-	again := startChild(t, "drain", "n1", "--socket", p.first)
+	again := startChild(t, "drain", "n1", "--socket", cluster.socket)
 	testutil.Eventually(t, "the drain's plan is printed again",
-		func() bool { return strings.Contains(again.out.String(), "plan:") })
+		func() bool { return strings.Contains(again.stdout.String(), "plan:") })
 	if code, stderr := again.interrupt(); code != exitFailed || !reportsBackground(stderr, "the drain of n1") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
@@ -224,19 +230,19 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the node is back in service",
-		func() bool { return p.nodeState("n1") == "up" && p.state() == "active" })
+		func() bool { return cluster.nodeState("n1") == "up" && cluster.sessionState() == "active" })
 
 	// Checking the status must not start another drain.
-	if code, out := runSuggested(drainStderr, "to monitor:"); code != exitOK || !strings.Contains(out, "cancelled: ") ||
-		p.nodeState("n1") != "up" {
-		t.Errorf("exit %d, node %s\n%s", code, p.nodeState("n1"), out)
+	code, out = runSuggested(drainStderr, "to monitor:")
+	if code != exitOK || !strings.Contains(out, "cancelled: ") || cluster.nodeState("n1") != "up" {
+		t.Errorf("exit %d, node %s\n%s", code, cluster.nodeState("n1"), out)
 	}
 }
 
 // An operation runs to completion even if the command that started it is killed.
 func TestKilledCommandsContinue(t *testing.T) {
-	p := startPair(t)
-	kill := func(c *child) {
+	cluster := startTwoNodeCluster(t)
+	kill := func(c *childProcess) {
 		t.Helper()
 		if err := c.cmd.Process.Kill(); err != nil {
 			t.Fatal(err)
@@ -244,34 +250,34 @@ func TestKilledCommandsContinue(t *testing.T) {
 		<-c.ended
 	}
 
-	move := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", p.first)
+	migrate := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
 	sent := func() uint64 {
-		if x := p.session(); x.Move != nil {
-			return x.Move.SentBytes
+		if detail := cluster.session(); detail.Move != nil {
+			return detail.Move.SentBytes
 		}
 		return 0
 	}
 
 	testutil.Eventually(t, "the session moves", func() bool { return sent() > 0 })
-	kill(move)
+	kill(migrate)
 	before := sent()
 	testutil.Eventually(t, "the migration continues", func() bool { return sent() > before })
-	if code, out, stderr := kvtier(t, "migrate", "chat-42", "--cancel", "--socket", p.first); code != exitOK {
+	if code, out, stderr := kvtier(t, "migrate", "chat-42", "--cancel", "--socket", cluster.socket); code != exitOK {
 		t.Errorf("exit %d\n%s%s", code, out, stderr)
 	}
 
-	testutil.Eventually(t, "the migration ends", func() bool { return p.state() == "active" })
+	testutil.Eventually(t, "the migration ends", func() bool { return cluster.sessionState() == "active" })
 
-	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
-	testutil.Eventually(t, "the drain starts migrating", func() bool { return p.state() == "migrating" })
+	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
+	testutil.Eventually(t, "the drain starts migrating", func() bool { return cluster.sessionState() == "migrating" })
 	kill(drain)
-	code, out, stderr := kvtier(t, "drain", "n1", "--max-bandwidth", "1GiB", "--socket", p.first)
+	code, out, stderr := kvtier(t, "drain", "n1", "--max-bandwidth", "1GiB", "--socket", cluster.socket)
 	if code != exitOK ||
 		!strings.Contains(out, "drain of n1: done") {
 		t.Errorf("exit %d\n%s%s", code, out, stderr)
 	}
 
-	if n := p.nodeState("n1"); n != "left" {
+	if n := cluster.nodeState("n1"); n != "left" {
 		t.Errorf("the node is %s after the drain, want left", n)
 	}
 }

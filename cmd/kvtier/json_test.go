@@ -30,6 +30,8 @@ var (
 	fixedTime    = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 )
 
+// cannedPlan returns the status of a plan with one finished and one failed migration. A drain also
+// has a copy step.
 func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.PlanStatus {
 	p := &kvtierv1.PlanRecord{
 		Plan:              bytes.Repeat([]byte{1}, 16),
@@ -95,6 +97,8 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 	return st
 }
 
+// cannedProposal returns a proposal with a migration, a drop and a session that could not be
+// placed.
 func cannedProposal() *kvtierv1.PlanProposal {
 	return &kvtierv1.PlanProposal{
 		Steps: []*kvtierv1.PlannedStep{
@@ -130,6 +134,7 @@ func cannedProposal() *kvtierv1.PlanProposal {
 	}
 }
 
+// cannedSession returns a session that is migrating from gpu-7 to gpu-8.
 func cannedSession() *kvtierv1.SessionInfo {
 	return &kvtierv1.SessionInfo{
 		Session:      "chat-42",
@@ -158,7 +163,7 @@ func cannedSession() *kvtierv1.SessionInfo {
 }
 
 func (cannedNode) DrainNode(
-	m *kvtierv1.DrainNodeRequest,
+	req *kvtierv1.DrainNodeRequest,
 	s grpc.ServerStreamingServer[kvtierv1.DrainNodeResponse],
 ) error {
 	err := s.Send(
@@ -166,8 +171,7 @@ func (cannedNode) DrainNode(
 			Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: cannedProposal()},
 		},
 	)
-	if err != nil ||
-		m.GetDryRun() {
+	if err != nil || req.GetDryRun() {
 		return err
 	}
 
@@ -272,9 +276,9 @@ func (cannedNode) ListNodes(context.Context, *kvtierv1.ListNodesRequest) (*kvtie
 
 func (cannedNode) ListSessions(
 	_ context.Context,
-	m *kvtierv1.ListSessionsRequest,
+	req *kvtierv1.ListSessionsRequest,
 ) (*kvtierv1.ListSessionsResponse, error) {
-	if m.GetState() == kvtierv1.SessionState_SESSION_STATE_FROZEN {
+	if req.GetState() == kvtierv1.SessionState_SESSION_STATE_FROZEN {
 		return &kvtierv1.ListSessionsResponse{}, nil
 	}
 	return &kvtierv1.ListSessionsResponse{Sessions: []*kvtierv1.SessionInfo{cannedSession()}}, nil
@@ -302,7 +306,7 @@ func (cannedNode) CancelMigration(
 }
 
 func (cannedNode) MigrateSession(
-	m *kvtierv1.MigrateSessionRequest,
+	req *kvtierv1.MigrateSessionRequest,
 	s grpc.ServerStreamingServer[kvtierv1.MigrateSessionResponse],
 ) error {
 	plan := &kvtierv1.MigrationPlan{
@@ -318,8 +322,7 @@ func (cannedNode) MigrateSession(
 	}
 
 	err := s.Send(&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Plan{Plan: plan}})
-	if err != nil ||
-		m.GetDryRun() {
+	if err != nil || req.GetDryRun() {
 		return err
 	}
 
@@ -339,8 +342,8 @@ func (cannedNode) MigrateSession(
 	)
 }
 
-// startCanned serves a cannedNode at a socket until the test ends.
-func startCanned(t *testing.T) (socket string) {
+// startCannedNode serves a cannedNode at a socket until the test ends.
+func startCannedNode(t *testing.T) (socket string) {
 	t.Helper()
 	socket = filepath.Join(t.TempDir(), "k.sock")
 	l, err := net.Listen("unix", socket) //nolint:noctx // does not block
@@ -364,9 +367,9 @@ func startCanned(t *testing.T) (socket string) {
 
 // The JSON output of the admin commands is a stable interface for scripts.
 func TestJSONOutput(t *testing.T) {
-	socket := startCanned(t)
+	socket := startCannedNode(t)
 	plan := filepath.Join(t.TempDir(), "plan.yaml")
-	for _, x := range []struct{ file, args string }{
+	for _, test := range []struct{ file, args string }{
 		{"drain.json", "drain gpu-7"},
 		{"drain-dry-run.json", "drain gpu-7 --dry-run"},
 		{"undrain.json", "undrain gpu-7"},
@@ -383,18 +386,18 @@ func TestJSONOutput(t *testing.T) {
 		{"migrate-cancel.json", "migrate chat-42 --cancel"},
 		{"top.json", "top --once --interval 100ms"},
 	} {
-		if strings.Contains(x.args, "apply") { // only a drain may contain the canned plan's drop step
+		if strings.Contains(test.args, "apply") { // the "rebalance plan" case must have written the file
 			b, err := os.ReadFile(plan)
 			if err != nil || !strings.Contains(string(b), "blue/chat-42") {
 				t.Fatalf("%v\n%s", err, b)
 			}
 		}
 
-		code, stdout, stderr := kvtier(t, append(strings.Fields(x.args), "-o", "json", "--socket", socket)...)
+		code, stdout, stderr := kvtier(t, append(strings.Fields(test.args), "-o", "json", "--socket", socket)...)
 		if code != exitOK || !json.Valid([]byte(stdout)) {
-			t.Errorf("kvtier %s: exit %d\n%s%s", x.args, code, stdout, stderr)
+			t.Errorf("kvtier %s: exit %d\n%s%s", test.args, code, stdout, stderr)
 			continue
 		}
-		golden.Check(t, filepath.Join("verbs", x.file), stdout)
+		golden.Check(t, filepath.Join("verbs", test.file), stdout)
 	}
 }

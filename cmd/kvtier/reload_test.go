@@ -25,7 +25,7 @@ func TestServeReloads(t *testing.T) {
 	replace(secret, "the-first-token-of-a\n")
 	replace(file, tenants)
 
-	socket, log := startLogged(t, "--config", file)
+	socket, log := startServeWithLog(t, "--config", file)
 	status := func(token string) string {
 		_, stdout, stderr := kvtier(t, "status", "--socket", socket, "--token", token)
 		return stdout + stderr

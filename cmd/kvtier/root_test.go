@@ -150,8 +150,13 @@ func TestPolicyMatchesKnownHitRates(t *testing.T) {
 }
 
 func TestEveryVerbHasHelp(t *testing.T) {
-	for _, args := range []string{"serve", "status", "tiers", "blocks", "blocks list", "blocks inspect", "doctor", "demo", "bench",
-		"bench policy", "bench replay", "bench local", "bench nvme", "bench commit", "bench index", "bench crash", "bench directory", "bench remote", "bench stream", "cert", "cert ca", "cert issue", "cert gossip-key", "snapshot", "snapshot inspect", "cluster", "cluster recover"} {
+	for _, args := range []string{
+		"serve", "status", "tiers", "blocks", "blocks list", "blocks inspect", "doctor", "demo",
+		"bench", "bench policy", "bench replay", "bench local", "bench nvme", "bench commit", "bench index",
+		"bench crash", "bench directory", "bench remote", "bench stream",
+		"cert", "cert ca", "cert issue", "cert gossip-key",
+		"snapshot", "snapshot inspect", "cluster", "cluster recover",
+	} {
 		code, stdout, _ := kvtier(t, append(strings.Fields(args), "--help")...)
 		if code != exitOK || !strings.Contains(stdout, "Usage:") || !strings.Contains(stdout, "--output") {
 			t.Errorf("kvtier %s --help: exit %d\n%s", args, code, stdout)
@@ -164,8 +169,9 @@ func TestExamplesParse(t *testing.T) {
 	root := newRoot(io.Discard, io.Discard)
 	var walk func(cmd *cobra.Command)
 	walk = func(cmd *cobra.Command) {
-		if cmd.Runnable() && !cmd.HasSubCommands() && !cmd.Hidden && cmd.Parent().Name() != "bench" &&
-			cmd.Example == "" {
+		isLeaf := cmd.Runnable() && !cmd.HasSubCommands()
+		needsExample := isLeaf && !cmd.Hidden && cmd.Parent().Name() != "bench"
+		if needsExample && cmd.Example == "" {
 			t.Errorf("%s has no example", cmd.CommandPath())
 		}
 

@@ -53,12 +53,12 @@ func (l *lockedBuffer) String() string {
 // startServe runs "serve" until the test ends and returns its socket.
 func startServe(t *testing.T, args ...string) string {
 	t.Helper()
-	socket, _ := startLogged(t, args...)
+	socket, _ := startServeWithLog(t, args...)
 	return socket
 }
 
-// startLogged is like startServe, but also returns the log.
-func startLogged(t *testing.T, args ...string) (socket string, errs *lockedBuffer) {
+// startServeWithLog is like startServe, but also returns the log.
+func startServeWithLog(t *testing.T, args ...string) (socket string, errs *lockedBuffer) {
 	t.Helper()
 	dir := t.TempDir()
 	socket = filepath.Join(dir, "k.sock")
@@ -103,17 +103,17 @@ func startLogged(t *testing.T, args ...string) (socket string, errs *lockedBuffe
 
 func TestServeAndInspect(t *testing.T) {
 	socket := startServe(t)
-	name := storeBlock(t, socket)
+	hash := storeBlock(t, socket)
 	for _, c := range []struct{ args, want string }{
 		{"status", "ready"},
 		{"status -o json", `"attachment_list"`},
 		{"status", "0 dropped"},
 		{"tiers", "data/nvme  ready"},
 		{"tiers -o json", `"budget_bytes": 33554432`},
-		{"blocks list", name[:16]},
-		{"blocks list --tier ram --limit 1 -o json", `"name": "` + name},
-		{"blocks inspect --verify " + name[:8], "kvtier-test"},
-		{"blocks inspect --verify -o json " + name, `"verdict": "ok"`},
+		{"blocks list", hash[:16]},
+		{"blocks list --tier ram --limit 1 -o json", `"name": "` + hash},
+		{"blocks inspect --verify " + hash[:8], "kvtier-test"},
+		{"blocks inspect --verify -o json " + hash, `"verdict": "ok"`},
 	} {
 		code, stdout, stderr := kvtier(t, append(strings.Fields(c.args), "--socket", socket)...)
 		if code != exitOK || !strings.Contains(stdout, c.want) {
@@ -216,8 +216,8 @@ func TestReadyLine(t *testing.T) {
 	}
 
 	err := json.Unmarshal([]byte(out.String()), &ready)
-	if err != nil || ready.State != "ready" || ready.PID != os.Getpid() || strings.HasSuffix(ready.Listen, ":0") ||
-		ready.Peers != "off" {
+	addressesOK := !strings.HasSuffix(ready.Listen, ":0") && ready.Peers == "off"
+	if err != nil || ready.State != "ready" || ready.PID != os.Getpid() || !addressesOK {
 		t.Errorf("%s: %v", out.String(), err)
 	}
 }
@@ -278,6 +278,8 @@ func TestTwoNodesOnOneDirectory(t *testing.T) {
 		t.Errorf("exit %d, %s", code, stderr)
 	}
 }
+
+// writeConfig writes text to a temporary config file and returns its path.
 func writeConfig(t *testing.T, text string) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "kvtier.yaml")

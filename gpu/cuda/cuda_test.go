@@ -144,7 +144,7 @@ func TestTensorByHandle(t *testing.T) {
 		t.Errorf("second free: %v", err)
 	}
 
-	got, err := deviceBytes(d, s, 0, tensor)
+	got, err := readPool(d, s, 0, tensor)
 	if err != nil || got[0] != 7 {
 		t.Errorf("the tensor begins with %d: %v", got[0], err)
 	}

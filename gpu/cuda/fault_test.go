@@ -20,6 +20,21 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
+// The CUresult codes that these tests inject or expect.
+const (
+	codeInvalidValue          = 1
+	codeOutOfMemory           = 2
+	codeInvalidContext        = 201
+	codeInvalidPTX            = 218
+	codeUnsupportedPTXVersion = 222
+	codeNotFound              = 500
+	codeIllegalAddress        = 700
+	codeNotSupported          = 801
+)
+
+// nextCall and secondCall select which upcoming call stubFail fails.
+const nextCall, secondCall = 1, 2
+
 func TestNoDriver(t *testing.T) {
 	stubReset()
 	text := filepath.Join(t.TempDir(), "libcuda.so.1")
@@ -65,7 +80,10 @@ func TestDriverTooOld(t *testing.T) {
 	}
 
 	stubReset()
-	for _, c := range []struct{ path, lacks string }{{old, "cuGetProcAddress_v2"}, {stub.path, "cuStreamWaitValue64@11070"}} {
+	for _, c := range []struct{ path, lacks string }{
+		{old, "cuGetProcAddress_v2"},
+		{stub.path, "cuStreamWaitValue64@11070"},
+	} {
 		if c.path == stub.path {
 			stubSet("version", 11000)
 		}
@@ -94,10 +112,9 @@ func TestProbe(t *testing.T) {
 	}
 
 	d := r.Devices[1]
-	if d.Name != "Stub GPU 1" || d.Compute != "9.0" || !d.VMM || !d.PosixFD || d.TotalBytes != 1<<30 ||
-		d.UUID == r.Devices[0].UUID ||
-		!d.Peers[0] ||
-		d.Peers[1] {
+	identityOK := d.Name == "Stub GPU 1" && d.UUID != r.Devices[0].UUID
+	featuresOK := d.Compute == "9.0" && d.VMM && d.PosixFD && d.TotalBytes == 1<<30
+	if !identityOK || !featuresOK || !d.Peers[0] || d.Peers[1] {
 		t.Errorf("device 1 = %+v, which does not match the stub's properties", d)
 	}
 	stubReset()
@@ -112,20 +129,28 @@ func TestEachCallOfSetupMayFail(t *testing.T) {
 		code int
 		want error
 	}{
-		{"cuDevicePrimaryCtxRetain", 2, gpu.ErrNoMemory}, {"cuMemGetAllocationGranularity", 801, gpu.ErrUnsupported},
-		{"cuModuleLoadDataEx", 218, gpu.ErrDriver}, {"cuModuleLoadDataEx", 222, gpu.ErrDriver}, {"cuModuleGetFunction", 500, gpu.ErrDriver},
-		{"cuDeviceGetUuid_v2", 1, gpu.ErrArgument}, {"cuCtxSetCurrent", 201, gpu.ErrArgument},
+		{"cuDevicePrimaryCtxRetain", codeOutOfMemory, gpu.ErrNoMemory},
+		{"cuMemGetAllocationGranularity", codeNotSupported, gpu.ErrUnsupported},
+		{"cuModuleLoadDataEx", codeInvalidPTX, gpu.ErrDriver},
+		{"cuModuleLoadDataEx", codeUnsupportedPTXVersion, gpu.ErrDriver},
+		{"cuModuleGetFunction", codeNotFound, gpu.ErrDriver},
+		{"cuDeviceGetUuid_v2", codeInvalidValue, gpu.ErrArgument},
+		{"cuCtxSetCurrent", codeInvalidContext, gpu.ErrArgument},
 	} {
 		stubReset()
-		stubFail(c.call, 1, c.code)
+		stubFail(c.call, nextCall, c.code)
 		if _, err := Open(Config{Library: stub.path}); !errors.Is(err, c.want) {
 			t.Errorf("open with %s failing: %v, want %v", c.call, err, c.want)
 		}
 		checkLeaks(t)
 	}
 
-	for _, call := range []string{"cuMemAlloc_v2", "cuMemCreate", "cuMemAddressReserve", "cuMemMap", "cuMemSetAccess", "cuMemImportFromShareableHandle",
-		"cuMemHostRegister_v2", "cuMemHostGetDevicePointer_v2", "cuStreamCreate", "cuEventCreate", "cuMemsetD8Async", "cuStreamQuery"} {
+	// Each of these calls runs out of memory in every operation that makes it.
+	for _, call := range []string{
+		"cuMemAlloc_v2", "cuMemCreate", "cuMemAddressReserve", "cuMemMap", "cuMemSetAccess",
+		"cuMemImportFromShareableHandle", "cuMemHostRegister_v2", "cuMemHostGetDevicePointer_v2",
+		"cuStreamCreate", "cuEventCreate", "cuMemsetD8Async", "cuStreamQuery",
+	} {
 		d := openStub(t)
 		pool, err := d.Alloc(4096, gpu.Pool)
 		if err != nil {
@@ -150,17 +175,17 @@ func TestEachCallOfSetupMayFail(t *testing.T) {
 
 		before := d.Stats()
 		failed := 0
-		for _, step := range []func() (interface{ Free() error }, error){
-			func() (interface{ Free() error }, error) { return d.Alloc(4096, gpu.Private) },
-			func() (interface{ Free() error }, error) { return d.Alloc(4096, gpu.Pool) },
-			func() (interface{ Free() error }, error) { return d.Import(f, pool.Size(), gpu.ReadOnly) },
-			func() (interface{ Free() error }, error) { return d.Reserve(pool.Size()) },
-			func() (interface{ Free() error }, error) { return space.Import(f, 0, pool.Size(), gpu.ReadOnly) },
-			func() (interface{ Free() error }, error) { return d.Register(host) },
-			func() (interface{ Free() error }, error) { s, err := d.NewStream(); return closer{s}, err },
+		for _, step := range []func() (resource, error){
+			func() (resource, error) { return d.Alloc(4096, gpu.Private) },
+			func() (resource, error) { return d.Alloc(4096, gpu.Pool) },
+			func() (resource, error) { return d.Import(f, pool.Size(), gpu.ReadOnly) },
+			func() (resource, error) { return d.Reserve(pool.Size()) },
+			func() (resource, error) { return space.Import(f, 0, pool.Size(), gpu.ReadOnly) },
+			func() (resource, error) { return d.Register(host) },
+			func() (resource, error) { s, err := d.NewStream(); return streamResource{s}, err },
 		} {
 			calls := stubCount(call)
-			stubFail(call, 1, 2)
+			stubFail(call, nextCall, codeOutOfMemory)
 			m, err := step()
 			if stubCount(call) == calls { // this step does not make the call, so consume the fault
 				stubReset()
@@ -187,9 +212,13 @@ func TestEachCallOfSetupMayFail(t *testing.T) {
 	}
 }
 
-type closer struct{ gpu.Stream }
+// resource is a device object that can be freed.
+type resource interface{ Free() error }
 
-func (c closer) Free() error { return c.Close() }
+// streamResource adapts a stream to resource.
+type streamResource struct{ gpu.Stream }
+
+func (c streamResource) Free() error { return c.Close() }
 
 // A failed scratch allocation can be retried. Afterwards, even the largest batches work on a full
 // device.
@@ -211,7 +240,7 @@ func TestScratchOutOfMemory(t *testing.T) {
 	}
 
 	for _, call := range []string{"cuMemHostRegister_v2", "cuMemAlloc_v2"} {
-		stubFail(call, 1, 2)
+		stubFail(call, nextCall, codeOutOfMemory)
 		if err := s.Copy(batch); !errors.Is(err, gpu.ErrNoMemory) {
 			t.Errorf("%s: %v", call, err)
 		}
@@ -247,7 +276,7 @@ func TestScratchOutOfMemory(t *testing.T) {
 	}
 }
 
-// The driver rejects a lazily loaded module.
+// If the driver rejects the lazily loaded attention module, the launch fails and can be retried.
 func TestAttentionPTXRefused(t *testing.T) {
 	d := openStub(t)
 	s, err := d.NewStream()
@@ -273,7 +302,7 @@ func TestAttentionPTXRefused(t *testing.T) {
 		SeqLens:  []int32{1},
 	}
 
-	stubFail("cuModuleLoadDataEx", 1, 218)
+	stubFail("cuModuleLoadDataEx", nextCall, codeInvalidPTX)
 	if err := s.Launch(a); !errors.Is(err, gpu.ErrDriver) {
 		t.Errorf("Launch with a rejected module: got %v, want ErrDriver", err)
 	}
@@ -308,7 +337,7 @@ func TestDeviceLost(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	stubFail("cuMemcpyAsync", 2, 700)
+	stubFail("cuMemcpyAsync", secondCall, codeIllegalAddress)
 	one := []gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 64, Bytes: 16}}
 	if err := s.Copy(one); err != nil {
 		t.Fatal(err)
@@ -386,7 +415,7 @@ func TestContextRule(t *testing.T) {
 	}()
 
 	var e *Error
-	if err := <-errs; !errors.As(err, &e) || e.Code != 201 {
+	if err := <-errs; !errors.As(err, &e) || e.Code != codeInvalidContext {
 		t.Errorf("without a context: %v, want code 201", err)
 	}
 
@@ -466,14 +495,14 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 }
 
 func TestStructsHaveTheDriversSizes(t *testing.T) {
-	for name, s := range map[string][2]uintptr{
+	for name, s := range map[string]struct{ got, want uintptr }{
 		"allocation property": {unsafe.Sizeof(allocation{}), 32},
 		"access descriptor":   {unsafe.Sizeof(access{}), 12},
 		"copy attributes":     {unsafe.Sizeof(copyAttributes{}), 24},
 		"attention arguments": {unsafe.Sizeof(attentionArgs{}), 128},
 	} {
-		if s[0] != s[1] {
-			t.Errorf("%s: %d bytes, want %d", name, s[0], s[1])
+		if s.got != s.want {
+			t.Errorf("%s: %d bytes, want %d", name, s.got, s.want)
 		}
 	}
 }
@@ -484,10 +513,19 @@ func TestShimNoticesPlantedFaults(t *testing.T) {
 		t.Skip("builds the stub once for each fault")
 	}
 
-	for name, c := range map[string][2]string{
-		"barrier removed":      {"  barrier();\n#pragma unroll\n  for (int g = 0; g < G; g++) {\n    float top", "#pragma unroll\n  for (int g = 0; g < G; g++) {\n    float top"},
-		"last token dropped":   {"to = from + size < len ? from + size : len;", "to = (from + size < len ? from + size : len) - 1;"},
-		"divergent trip count": {"base < to; base += teams * TOKENS", "base + (i32)team < to; base += teams * TOKENS"},
+	for name, c := range map[string]struct{ original, buggy string }{
+		"barrier removed": {
+			original: "  barrier();\n#pragma unroll\n  for (int g = 0; g < G; g++) {\n    float top",
+			buggy:    "#pragma unroll\n  for (int g = 0; g < G; g++) {\n    float top",
+		},
+		"last token dropped": {
+			original: "to = from + size < len ? from + size : len;",
+			buggy:    "to = (from + size < len ? from + size : len) - 1;",
+		},
+		"divergent trip count": {
+			original: "base < to; base += teams * TOKENS",
+			buggy:    "base + (i32)team < to; base += teams * TOKENS",
+		},
 	} {
 		dir := t.TempDir()
 		for _, f := range []string{"simt.h", "pages.cu", "decode.cu"} {
@@ -496,10 +534,10 @@ func TestShimNoticesPlantedFaults(t *testing.T) {
 				t.Fatal(err)
 			}
 			if f == "decode.cu" {
-				if !bytes.Contains(text, []byte(c[0])) {
+				if !bytes.Contains(text, []byte(c.original)) {
 					t.Fatalf("%s: the kernel source has changed; update the injected bug", name)
 				}
-				text = bytes.Replace(text, []byte(c[0]), []byte(c[1]), 1)
+				text = bytes.Replace(text, []byte(c.original), []byte(c.buggy), 1)
 			}
 
 			if err := os.WriteFile(filepath.Join(dir, f), text, 0o600); err != nil {
@@ -512,20 +550,21 @@ func TestShimNoticesPlantedFaults(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		rel, err := attentionOn(t, lib)
+		rel, err := attentionError(t, lib)
 		t.Logf("%s: relative error %.2g, %v", name, rel, err)
 		if err == nil && rel <= 1e-5 {
 			t.Errorf("%s: the injected bug was not detected", name)
 		}
 	}
 
-	if rel, err := attentionOn(t, stub.path); err != nil || rel > 1e-5 {
+	if rel, err := attentionError(t, stub.path); err != nil || rel > 1e-5 {
 		t.Errorf("no fault: relative error %.2g, %v", rel, err)
 	}
 }
 
-// attentionOn decodes 37 tokens on a library of its own and returns the error against float64.
-func attentionOn(t *testing.T, lib string) (float64, error) {
+// attentionError runs attention over 37 tokens with the driver at path lib, and returns the
+// relative error against a float64 reference.
+func attentionError(t *testing.T, lib string) (float64, error) {
 	t.Helper()
 	d, err := Open(Config{Library: lib})
 	if err != nil {

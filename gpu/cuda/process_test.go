@@ -23,8 +23,13 @@ const childRole = "KVTIER_TEST_ROLE"
 
 const poolBytes = 2 << 20
 
-// start runs TestChild in another process. Its output goes to the pipe that is returned.
-func start(t *testing.T, role string, files ...*os.File) (*exec.Cmd, io.Reader) {
+// The slots allocation holds two fences. The owner raises the one at offset 0 when the pool is
+// ready, and the engine raises the one at doneOffset when it has finished reading.
+const doneOffset = 8
+
+// startChild runs TestChild in another process with the given role and descriptors. It returns the
+// process and its standard output.
+func startChild(t *testing.T, role string, files ...*os.File) (*exec.Cmd, io.Reader) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestChild$")
 	cmd.Env = append(os.Environ(), childRole+"="+role, childLibrary+"="+stub.path)
@@ -41,8 +46,8 @@ func start(t *testing.T, role string, files ...*os.File) (*exec.Cmd, io.Reader) 
 	return cmd, out
 }
 
-// expect reads one line of a child.
-func expect(t *testing.T, out io.Reader, want string) {
+// expectLine reads one line of a child's output and fails the test unless it equals want.
+func expectLine(t *testing.T, out io.Reader, want string) {
 	t.Helper()
 	var line string
 	if _, err := fmt.Fscanln(out, &line); err != nil || line != want {
@@ -55,12 +60,15 @@ func TestChild(t *testing.T) {
 	if role == "" {
 		return // only in a child
 	}
-	if err := child(role); err != nil {
+	if err := runChild(role); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func child(role string) error {
+// runChild is the body of a child process. An "owner" exports a pool, a "dying engine" reads one
+// until it is killed, and an "engine" reads one once, prints its first byte and how often that byte
+// occurs, and signals.
+func runChild(role string) error {
 	d, err := Open(Config{Library: stub.path})
 	if err != nil {
 		return err
@@ -71,7 +79,7 @@ func child(role string) error {
 		return err
 	}
 	if role == "owner" {
-		return childOwner(d, s)
+		return runOwner(d, s)
 	}
 
 	pool, err := d.Import(os.NewFile(3, "pool"), poolBytes, gpu.ReadOnly)
@@ -84,23 +92,23 @@ func child(role string) error {
 		return err
 	}
 	if role == "dying engine" {
-		return childReader(d, s, pool, slots)
+		return runDyingEngine(d, s, pool, slots)
 	}
 
-	got, err := deviceBytes(d, s, slots.Addr(), pool)
+	got, err := readPool(d, s, slots.Addr(), pool)
 	if err != nil {
 		return err
 	}
 
 	fmt.Println(strconv.Itoa(int(got[0])) + "x" + strconv.Itoa(bytes.Count(got, got[:1])))
-	if err := errors.Join(s.Signal(slots.Addr()+8, 1), gpu.Sync(context.Background(), s)); err != nil {
+	if err := errors.Join(s.Signal(slots.Addr()+doneOffset, 1), gpu.Sync(context.Background(), s)); err != nil {
 		return err
 	}
 	return errors.Join(pool.Free(), slots.Free(), s.Close(), d.Close())
 }
 
-// childReader keeps launching kernels on the pool, without signalling, until it is killed.
-func childReader(d gpu.Device, s gpu.Stream, pool, slots gpu.Mem) error {
+// runDyingEngine keeps launching kernels on the pool, without signalling, until it is killed.
+func runDyingEngine(d gpu.Device, s gpu.Stream, pool, slots gpu.Mem) error {
 	sum, err := d.Alloc(8, gpu.Private)
 	if err != nil {
 		return err
@@ -122,8 +130,9 @@ func childReader(d gpu.Device, s gpu.Stream, pool, slots gpu.Mem) error {
 	return errors.New("not killed")
 }
 
-// deviceBytes reads the pool once the slot says that it is ready.
-func deviceBytes(d gpu.Device, s gpu.Stream, ready gpu.Addr, pool gpu.Mem) ([]byte, error) {
+// readPool returns a host copy of the pool. Unless ready is 0, it first waits for the fence at that
+// address.
+func readPool(d gpu.Device, s gpu.Stream, ready gpu.Addr, pool gpu.Mem) ([]byte, error) {
 	b, err := syscall.Mmap(-1, 0, poolBytes, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		return nil, err
@@ -142,8 +151,8 @@ func deviceBytes(d gpu.Device, s gpu.Stream, ready gpu.Addr, pool gpu.Mem) ([]by
 	return b, err
 }
 
-// childOwner makes a pool, sends it over socket 3 and waits to be killed.
-func childOwner(d gpu.Device, s gpu.Stream) error {
+// runOwner makes a pool, sends it over socket 3 and waits to be killed.
+func runOwner(d gpu.Device, s gpu.Stream) error {
 	pool, err := d.Alloc(poolBytes, gpu.Pool)
 	if err != nil {
 		return err
@@ -165,19 +174,21 @@ func childOwner(d gpu.Device, s gpu.Stream) error {
 	return errors.New("not killed")
 }
 
-// owner is this process's side: a pool, slots, and the descriptors for an engine.
-type owner struct {
+// poolOwner plays the node in this process. It holds a pool, its fence slots, and their descriptors
+// for an engine.
+type poolOwner struct {
 	*Device
-	s           gpu.Stream
+	stream      gpu.Stream
 	pool, slots gpu.Mem
 	files       []*os.File
 }
 
-func newOwner(t *testing.T) *owner {
+// newPoolOwner returns an owner whose fences are cleared and whose pool is filled with 0x11.
+func newPoolOwner(t *testing.T) *poolOwner {
 	t.Helper()
-	o := &owner{Device: openStub(t)}
+	o := &poolOwner{Device: openStub(t)}
 	var err error
-	if o.s, err = o.NewStream(); err != nil {
+	if o.stream, err = o.NewStream(); err != nil {
 		t.Fatal(err)
 	}
 	if o.pool, err = o.Alloc(poolBytes, gpu.Pool); err != nil {
@@ -196,17 +207,25 @@ func newOwner(t *testing.T) *owner {
 		o.files = append(o.files, f)
 	}
 
-	err = errors.Join(o.s.Fill(o.slots.Addr(), poolBytes, 0), o.s.Fill(o.pool.Addr(), poolBytes, 0x11),
-		gpu.Sync(t.Context(), o.s))
+	err = errors.Join(o.stream.Fill(o.slots.Addr(), poolBytes, 0), o.stream.Fill(o.pool.Addr(), poolBytes, 0x11),
+		gpu.Sync(t.Context(), o.stream))
 	if err != nil {
 		t.Fatal(err)
 	}
 	return o
 }
 
-func (o *owner) end(t *testing.T) {
+// cleanUp frees the owner's resources and closes its device.
+func (o *poolOwner) cleanUp(t *testing.T) {
 	t.Helper()
-	err := errors.Join(o.files[0].Close(), o.files[1].Close(), o.pool.Free(), o.slots.Free(), o.s.Close(), o.Close())
+	err := errors.Join(
+		o.files[0].Close(),
+		o.files[1].Close(),
+		o.pool.Free(),
+		o.slots.Free(),
+		o.stream.Close(),
+		o.Close(),
+	)
 	if err != nil {
 		t.Error(err)
 	}
@@ -214,21 +233,24 @@ func (o *owner) end(t *testing.T) {
 
 // Two engine processes read a page in place, and the owner's overwrite waits for both signals.
 func TestEnginesReadInPlace(t *testing.T) {
-	o := newOwner(t)
+	o := newPoolOwner(t)
 	for i := range 2 {
 		v := byte(0x11 * (i + 1))
-		err := errors.Join(o.s.Fill(o.slots.Addr(), 16, 0), o.s.Fill(o.pool.Addr(), poolBytes, v),
-			o.s.Signal(o.slots.Addr(), 1), gpu.Sync(t.Context(), o.s))
+		err := errors.Join(o.stream.Fill(o.slots.Addr(), 16, 0), o.stream.Fill(o.pool.Addr(), poolBytes, v),
+			o.stream.Signal(o.slots.Addr(), 1), gpu.Sync(t.Context(), o.stream))
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		// Queued before the engine has even started: only the engine's signal holds it back.
-		if err := errors.Join(o.s.Await(o.slots.Addr()+8, 1), o.s.Fill(o.pool.Addr(), poolBytes, 0xee)); err != nil {
+		if err := errors.Join(
+			o.stream.Await(o.slots.Addr()+doneOffset, 1),
+			o.stream.Fill(o.pool.Addr(), poolBytes, 0xee),
+		); err != nil {
 			t.Fatal(err)
 		}
 
-		f, err := o.s.Record()
+		f, err := o.stream.Record()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -236,8 +258,8 @@ func TestEnginesReadInPlace(t *testing.T) {
 			t.Fatalf("overwritten before the engine has read: %v, %v", done, err)
 		}
 
-		cmd, out := start(t, "engine", o.files...)
-		expect(t, out, fmt.Sprintf("%dx%d", v, poolBytes))
+		cmd, out := startChild(t, "engine", o.files...)
+		expectLine(t, out, fmt.Sprintf("%dx%d", v, poolBytes))
 		if err := f.Wait(t.Context()); err != nil {
 			t.Fatal(err)
 		}
@@ -249,24 +271,27 @@ func TestEnginesReadInPlace(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	o.end(t)
+	o.cleanUp(t)
 }
 
 // If an engine is killed before it signals, the owner can unblock its stream by signalling the slot
 // itself.
 func TestEngineKilledWhileReading(t *testing.T) {
-	o := newOwner(t)
-	cmd, out := start(t, "dying engine", o.files...)
-	if err := errors.Join(o.s.Signal(o.slots.Addr(), 1), gpu.Sync(t.Context(), o.s)); err != nil {
+	o := newPoolOwner(t)
+	cmd, out := startChild(t, "dying engine", o.files...)
+	if err := errors.Join(o.stream.Signal(o.slots.Addr(), 1), gpu.Sync(t.Context(), o.stream)); err != nil {
 		t.Fatal(err)
 	}
 
-	expect(t, out, "reading")
-	if err := errors.Join(o.s.Await(o.slots.Addr()+8, 1), o.s.Fill(o.pool.Addr(), poolBytes, 0xee)); err != nil {
+	expectLine(t, out, "reading")
+	if err := errors.Join(
+		o.stream.Await(o.slots.Addr()+doneOffset, 1),
+		o.stream.Fill(o.pool.Addr(), poolBytes, 0xee),
+	); err != nil {
 		t.Fatal(err)
 	}
 
-	f, err := o.s.Record()
+	f, err := o.stream.Record()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -288,12 +313,12 @@ func TestEngineKilledWhileReading(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	err = errors.Join(release.Signal(o.slots.Addr()+8, 1), f.Wait(t.Context()), gpu.Sync(t.Context(), release),
+	err = errors.Join(release.Signal(o.slots.Addr()+doneOffset, 1), f.Wait(t.Context()), gpu.Sync(t.Context(), release),
 		release.Close())
 	if err != nil {
 		t.Fatal(err)
 	}
-	o.end(t)
+	o.cleanUp(t)
 }
 
 // A pool stays readable and importable after its owner is killed.
@@ -305,8 +330,8 @@ func TestOwnerKilled(t *testing.T) {
 	}
 
 	childSocket := os.NewFile(uintptr(pair[1]), "socket")
-	cmd, out := start(t, "owner", childSocket)
-	expect(t, out, "sent")
+	cmd, out := startChild(t, "owner", childSocket)
+	expectLine(t, out, "sent")
 	oob := make([]byte, 64)
 	_, n, _, _, err := syscall.Recvmsg(pair[0], make([]byte, 1), oob, 0)
 	if err != nil {
@@ -347,7 +372,7 @@ func TestOwnerKilled(t *testing.T) {
 	}
 
 	for _, m := range []gpu.Mem{pool, reimported} {
-		if got, err := deviceBytes(d, s, 0, m); err != nil || bytes.Count(got, []byte{0x33}) != poolBytes {
+		if got, err := readPool(d, s, 0, m); err != nil || bytes.Count(got, []byte{0x33}) != poolBytes {
 			t.Errorf("after the owner's death: %#x, %v", got[0], err)
 		}
 	}

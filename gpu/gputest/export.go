@@ -10,108 +10,108 @@ import (
 )
 
 func testExportPool(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s := e.stream()
+	s := e.newStream()
 	pool := e.alloc(1<<20, gpu.Pool)
 	private := e.alloc(4096, gpu.Private)
 	_, err := private.Export()
-	e.want(err, gpu.ErrUnsupported, "export of private memory")
-	want := random(rng(5, 6), int(pool.Size()))
-	e.put(s, pool.Addr(), want)
+	e.wantError(err, gpu.ErrUnsupported, "export of private memory")
+	want := randomBytes(newRand(5, 6), int(pool.Size()))
+	e.upload(s, pool.Addr(), want)
 
 	f, err := pool.Export()
-	e.ok(err)
+	e.must(err)
 	view, err := e.dev.Import(f, pool.Size(), gpu.ReadOnly)
-	e.ok(err)
-	e.ok(f.Close())
+	e.must(err)
+	e.must(f.Close())
 	if view.Size() != pool.Size() {
 		e.Errorf("imported %d of %d bytes", view.Size(), pool.Size())
 	}
 
-	if got := e.get(s, view.Addr(), len(want)); !bytes.Equal(got, want) {
+	if got := e.download(s, view.Addr(), len(want)); !bytes.Equal(got, want) {
 		e.Error("the importer reads different bytes")
 	}
 
-	e.ok(s.Fill(pool.Addr(), 4096, 9)) // later writes must be visible to the importer
-	if got := e.get(s, view.Addr(), 4096); got[0] != 9 || got[4095] != 9 {
+	e.must(s.Fill(pool.Addr(), 4096, 9)) // later writes must be visible to the importer
+	if got := e.download(s, view.Addr(), 4096); got[0] != 9 || got[4095] != 9 {
 		e.Error("the importer holds a copy")
 	}
 
-	e.want(s.Fill(view.Addr(), 16, 1), gpu.ErrFault, "write through a read-only import")
+	e.wantError(s.Fill(view.Addr(), 16, 1), gpu.ErrFault, "write through a read-only import")
 	_, err = view.Export()
-	e.want(err, gpu.ErrUnsupported, "export of an import")
+	e.wantError(err, gpu.ErrUnsupported, "export of an import")
 	if e.dev.Info().ReadOnlyPools {
 		f, err := pool.Export()
-		e.ok(err)
+		e.must(err)
 		_, err = e.dev.Import(f, pool.Size(), gpu.ReadWrite)
-		e.want(err, gpu.ErrArgument, "writable import of a read-only pool")
-		e.ok(f.Close())
+		e.wantError(err, gpu.ErrArgument, "writable import of a read-only pool")
+		e.must(f.Close())
 	}
 	e.closeAll(s)
 	e.free(view, pool, private)
 }
 
 func testExportShared(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s := e.stream()
-	owner := e.stream()
+	s := e.newStream()
+	owner := e.newStream()
 	shared := e.alloc(65536, gpu.Shared)
 	f, err := shared.Export()
-	e.ok(err)
+	e.must(err)
 	for _, size := range []int64{0, -4096, shared.Size() + e.dev.Info().GranuleBytes} {
 		_, err := e.dev.Import(f, size, gpu.ReadWrite)
-		e.want(err, gpu.ErrArgument, fmt.Sprintf("import of %d bytes", size))
+		e.wantError(err, gpu.ErrArgument, fmt.Sprintf("import of %d bytes", size))
 	}
 
 	view, err := e.dev.Import(f, shared.Size(), gpu.ReadWrite)
-	e.ok(err)
-	e.ok(f.Close())
-	e.ok(s.Fill(view.Addr(), 16, 3))
-	e.ok(s.Fill(shared.Addr()+16, 16, 4))
+	e.must(err)
+	e.must(f.Close())
+	e.must(s.Fill(view.Addr(), 16, 3))
+	e.must(s.Fill(shared.Addr()+16, 16, 4))
 	want := append(bytes.Repeat([]byte{3}, 16), bytes.Repeat([]byte{4}, 16)...)
 	for name, m := range map[string]gpu.Mem{"owner": shared, "importer": view} {
-		if got := e.get(s, m.Addr(), 32); !bytes.Equal(got, want) {
+		if got := e.download(s, m.Addr(), 32); !bytes.Equal(got, want) {
 			e.Errorf("%s reads % x", name, got)
 		}
 	}
 
 	// A slot raised on one side ends a wait on the other.
-	e.ok(s.Fill(shared.Addr(), 8, 0))
+	e.must(s.Fill(shared.Addr(), 8, 0))
 	e.sync(s)
-	e.ok(s.Await(view.Addr(), 1))
-	e.release(owner, shared.Addr(), 1)
+	e.must(s.Await(view.Addr(), 1))
+	e.signalAndSync(owner, shared.Addr(), 1)
 	e.sync(s)
 	e.closeAll(s, owner)
 	e.free(view, shared)
 }
 
 func testPoolOutlivesExporter(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
 	if e.PoolsDieWithExporter {
 		e.Skip("this device's pools do not outlive their exporter")
 	}
 
-	s := e.stream()
+	s := e.newStream()
 	pool := e.alloc(65536, gpu.Pool)
 	size := pool.Size()
-	e.ok(s.Fill(pool.Addr(), size, 0x42))
+	e.must(s.Fill(pool.Addr(), size, 0x42))
 	e.sync(s)
 	f, err := pool.Export()
-	e.ok(err)
+	e.must(err)
 	view, err := e.dev.Import(f, size, gpu.ReadOnly)
-	e.ok(err)
+	e.must(err)
 	e.free(pool)
-	if got := e.get(s, view.Addr(), 65536); bytes.Count(got, []byte{0x42}) != 65536 {
+	if got := e.download(s, view.Addr(), 65536); bytes.Count(got, []byte{0x42}) != 65536 {
 		e.Error("an importer lost the memory when its exporter freed it")
 	}
 
 	late, err := e.dev.Import(f, size, gpu.ReadOnly) // the descriptor keeps the memory alive
-	e.ok(err)
-	e.ok(f.Close())
-	if got := e.get(s, late.Addr(), 1)[0]; got != 0x42 {
+	e.must(err)
+	e.must(f.Close())
+	if got := e.download(s, late.Addr(), 1)[0]; got != 0x42 {
 		e.Errorf("a late importer reads %#x", got)
 	}
 	e.closeAll(s)
@@ -121,19 +121,19 @@ func testPoolOutlivesExporter(e *env) {
 // testSpace runs attention over a pool and shared memory mapped into one space, with a gap between
 // them.
 func testSpace(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
 	granule := max(e.dev.Info().GranuleBytes, 128<<10)
 	space, err := e.dev.Reserve(3 * granule)
 	if e.PoolsDieWithExporter { // IPC handles cannot be mapped at a fixed address
-		e.want(err, gpu.ErrUnsupported, "Reserve on a device with legacy IPC handles")
+		e.wantError(err, gpu.ErrUnsupported, "Reserve on a device with legacy IPC handles")
 		return
 	}
 
-	e.ok(err)
+	e.must(err)
 	const unit = 4096
-	s := e.stream()
-	d := e.newDecode(s, rng(13, 14), gpu.NHD(gpu.BF16, 16, 2, 128), 8, gpu.BF16, 37, 100)
+	s := e.newStream()
+	d := e.newAttentionCase(s, newRand(13, 14), gpu.NHD(gpu.BF16, 16, 2, 128), 8, gpu.BF16, 37, 100)
 	page, half := d.PageStride, d.Pages/2
 	all := bytes.Repeat([]byte{0xff}, int(3*granule)) // what the space holds
 	var views [2]gpu.Mem
@@ -142,20 +142,20 @@ func testSpace(e *env) {
 		m := e.alloc(granule, []gpu.Use{gpu.Pool, gpu.Shared}[i])
 		at := int64(i) * 2 * granule
 		access := []gpu.Access{gpu.ReadOnly, gpu.ReadWrite}[i]
-		e.put(s, m.Addr(), pages)
+		e.upload(s, m.Addr(), pages)
 		copy(all[at:], pages)
 		files[i], err = m.Export()
-		e.ok(err)
+		e.must(err)
 		e.free(m)
 		views[i], err = space.Import(files[i], at, granule, access)
-		e.ok(err)
+		e.must(err)
 		if views[i].Addr() != space.Addr()+gpu.Addr(at) {
 			e.Errorf("mapped at %#x in a space at %#x, want offset %#x", views[i].Addr(), space.Addr(), at)
 		}
 
 		for _, bad := range []int64{-granule, 1, at, 3 * granule} {
 			_, err := space.Import(files[i], bad, granule, access)
-			e.want(err, gpu.ErrArgument, fmt.Sprintf("import to %d", bad))
+			e.wantError(err, gpu.ErrArgument, fmt.Sprintf("import to %d", bad))
 		}
 	}
 
@@ -172,16 +172,16 @@ func testSpace(e *env) {
 	d.Pages = int(3 * granule / unit)
 	d.Pool = space.Addr()
 	d.pool = all
-	e.check(s, d, "pool and shared memory in one table")
-	e.want(space.Free(), gpu.ErrBusy, "Free of a space with mapped memory")
+	e.checkAttention(s, d, "pool and shared memory in one table")
+	e.wantError(space.Free(), gpu.ErrBusy, "Free of a space with mapped memory")
 	e.free(views[1])
-	e.want(s.Launch(&d.Attention), gpu.ErrFault, "an unmapped page")
+	e.wantError(s.Launch(&d.Attention), gpu.ErrFault, "an unmapped page")
 	views[1], err = space.Import(files[1], 2*granule, granule, gpu.ReadWrite)
-	e.ok(err)
-	e.ok(s.Fill(d.Out, d.OutBytes(), 0xff))
-	e.check(s, d, "a remapped range")
-	e.ok(errors.Join(files[0].Close(), files[1].Close()))
+	e.must(err)
+	e.must(s.Fill(d.Out, d.OutBytes(), 0xff))
+	e.checkAttention(s, d, "a remapped range")
+	e.must(errors.Join(files[0].Close(), files[1].Close()))
 	e.free(views[0], views[1], d.mem, space)
-	e.want(space.Free(), gpu.ErrClosed, "second free")
+	e.wantError(space.Free(), gpu.ErrClosed, "second free")
 	e.closeAll(s)
 }

@@ -74,47 +74,51 @@ func Run(t *testing.T, target Target) {
 	}
 }
 
-// env holds one test's device.
+// env is the state of one test: its device, and helpers that fail the test on error.
 type env struct {
 	*testing.T
 	Target
 	dev gpu.Device
 }
 
-// done closes the device and checks for leaks.
-func (e *env) done() {
+// closeDevice closes the device and checks for leaks.
+func (e *env) closeDevice() {
 	e.Helper()
 	if s := e.dev.Stats(); s != (gpu.Stats{}) {
 		e.Errorf("leaked resources: %+v", s)
 	}
-	e.ok(e.dev.Close())
+	e.must(e.dev.Close())
 }
 
-func (e *env) ok(err error) {
+// must fails the test if err is not nil.
+func (e *env) must(err error) {
 	e.Helper()
 	if err != nil {
 		e.Fatal(err)
 	}
 }
 
-func (e *env) want(err, want error, what string) {
+// wantError fails the test unless err matches want. what labels the failure.
+func (e *env) wantError(err, want error, what string) {
 	e.Helper()
 	if !errors.Is(err, want) {
 		e.Errorf("%s: got %v, want %v", what, err, want)
 	}
 }
 
+// alloc allocates device memory, which the test must free.
 func (e *env) alloc(size int64, use gpu.Use) gpu.Mem {
 	e.Helper()
 	m, err := e.dev.Alloc(size, use)
-	e.ok(err)
+	e.must(err)
 	return m
 }
 
-func (e *env) stream() gpu.Stream {
+// newStream creates a stream, which the test must close.
+func (e *env) newStream() gpu.Stream {
 	e.Helper()
 	s, err := e.dev.NewStream()
-	e.ok(err)
+	e.must(err)
 	return s
 }
 
@@ -124,16 +128,17 @@ type host struct {
 	b []byte
 }
 
-func (e *env) host(size int) host {
+// registerHost registers size bytes of zeroed host memory with the device. The test must free it.
+func (e *env) registerHost(size int) host {
 	e.Helper()
-	b := pages(e.T, size)
+	b := mapPages(e.T, size)
 	m, err := e.dev.Register(b)
-	e.ok(err)
+	e.must(err)
 	return host{m, b}
 }
 
-// pages returns zeroed memory of whole pages that lives as long as the test.
-func pages(t *testing.T, size int) []byte {
+// mapPages returns zeroed memory of whole pages that lives as long as the test.
+func mapPages(t *testing.T, size int) []byte {
 	t.Helper()
 	size = (size + 4095) / 4096 * 4096
 	b, err := syscall.Mmap(-1, 0, size, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
@@ -149,48 +154,53 @@ func pages(t *testing.T, size int) []byte {
 	return b
 }
 
+// sync waits up to a minute for the work queued on s.
 func (e *env) sync(s gpu.Stream) {
 	e.Helper()
 	ctx, cancel := context.WithTimeout(e.Context(), time.Minute)
 	defer cancel()
-	e.ok(gpu.Sync(ctx, s))
+	e.must(gpu.Sync(ctx, s))
 }
 
+// free frees each allocation.
 func (e *env) free(ms ...interface{ Free() error }) {
 	e.Helper()
 	for _, m := range ms {
-		e.ok(m.Free())
+		e.must(m.Free())
 	}
 }
 
+// closeAll closes each stream.
 func (e *env) closeAll(ss ...gpu.Stream) {
 	e.Helper()
 	for _, s := range ss {
-		e.ok(s.Close())
+		e.must(s.Close())
 	}
 }
 
-// put copies to the device and waits. get copies in the other direction.
-func (e *env) put(s gpu.Stream, dst gpu.Addr, b []byte) {
+// upload copies b to the device address dst and waits for the copy.
+func (e *env) upload(s gpu.Stream, dst gpu.Addr, b []byte) {
 	e.Helper()
-	h := e.host(len(b))
+	h := e.registerHost(len(b))
 	copy(h.b, b)
-	e.ok(s.Copy([]gpu.Copy{{Dst: dst, Src: h.Addr(), Bytes: int64(len(b))}}))
+	e.must(s.Copy([]gpu.Copy{{Dst: dst, Src: h.Addr(), Bytes: int64(len(b))}}))
 	e.sync(s)
 	e.free(h)
 }
 
-func (e *env) get(s gpu.Stream, src gpu.Addr, n int) []byte {
+// download waits for the work queued on s and returns n bytes from the device address src.
+func (e *env) download(s gpu.Stream, src gpu.Addr, n int) []byte {
 	e.Helper()
-	h := e.host(n)
-	e.ok(s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: src, Bytes: int64(n)}}))
+	h := e.registerHost(n)
+	e.must(s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: src, Bytes: int64(n)}}))
 	e.sync(s)
 	b := bytes.Clone(h.b[:n])
 	e.free(h)
 	return b
 }
 
-func random(r *rand.Rand, n int) []byte {
+// randomBytes returns n random bytes.
+func randomBytes(r *rand.Rand, n int) []byte {
 	b := make([]byte, n+7)
 	for i := 0; i < n; i += 8 {
 		binary.LittleEndian.PutUint64(b[i:], r.Uint64())
@@ -198,4 +208,5 @@ func random(r *rand.Rand, n int) []byte {
 	return b[:n]
 }
 
-func rng(a, b uint64) *rand.Rand { return rand.New(rand.NewPCG(a, b)) }
+// newRand returns a deterministic generator with the given seeds.
+func newRand(a, b uint64) *rand.Rand { return rand.New(rand.NewPCG(a, b)) }

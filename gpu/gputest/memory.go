@@ -9,11 +9,12 @@ import (
 )
 
 func testInfo(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
 	info := e.dev.Info()
-	if info.Driver == "" || info.Name == "" || info.Arch == "" || info.Units < 1 || info.TotalBytes < 64<<20 ||
-		info.GranuleBytes < 1 {
+	named := info.Driver != "" && info.Name != "" && info.Arch != ""
+	sized := info.Units >= 1 && info.TotalBytes >= 64<<20 && info.GranuleBytes >= 1
+	if !named || !sized {
 		e.Errorf("incomplete device info: %+v", info)
 	}
 	if info.UUID == ([16]byte{}) {
@@ -26,7 +27,7 @@ func testInfo(e *env) {
 }
 
 func testAllocAndFree(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
 	var mems []gpu.Mem
 	for i, use := range []gpu.Use{gpu.Private, gpu.Pool, gpu.Shared, gpu.Private} {
@@ -53,29 +54,29 @@ func testAllocAndFree(e *env) {
 
 	for _, m := range mems {
 		e.free(m)
-		e.want(m.Free(), gpu.ErrClosed, "second Free")
+		e.wantError(m.Free(), gpu.ErrClosed, "second Free")
 		_, err := m.Export()
-		e.want(err, gpu.ErrClosed, "Export after Free")
+		e.wantError(err, gpu.ErrClosed, "Export after Free")
 	}
 
 	for _, size := range []int64{0, -1} {
 		_, err := e.dev.Alloc(size, gpu.Pool)
-		e.want(err, gpu.ErrArgument, fmt.Sprintf("Alloc(%d)", size))
+		e.wantError(err, gpu.ErrArgument, fmt.Sprintf("Alloc(%d)", size))
 	}
 }
 
 // Exportable memory must not expose its previous contents.
 func testExportableMemoryIsZeroed(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s := e.stream()
+	s := e.newStream()
 	for range 3 {
 		for _, use := range []gpu.Use{gpu.Pool, gpu.Shared} {
 			m := e.alloc(100_000, use)
-			if got := e.get(s, m.Addr(), int(m.Size())); bytes.Count(got, []byte{0}) != len(got) {
+			if got := e.download(s, m.Addr(), int(m.Size())); bytes.Count(got, []byte{0}) != len(got) {
 				e.Errorf("use %d: new memory is not zero", use)
 			}
-			e.ok(s.Fill(m.Addr(), m.Size(), 0x77))
+			e.must(s.Fill(m.Addr(), m.Size(), 0x77))
 			e.sync(s)
 			e.free(m)
 		}
@@ -84,12 +85,12 @@ func testExportableMemoryIsZeroed(e *env) {
 }
 
 func testOutOfMemory(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
 	for _, use := range []gpu.Use{gpu.Private, gpu.Pool, gpu.Shared} {
 		for _, size := range []int64{e.dev.Info().TotalBytes + 1, 1<<63 - 1} {
 			_, err := e.dev.Alloc(size, use)
-			e.want(err, gpu.ErrNoMemory, fmt.Sprintf("Alloc(%d)", size))
+			e.wantError(err, gpu.ErrNoMemory, fmt.Sprintf("Alloc(%d)", size))
 		}
 	}
 
@@ -102,9 +103,9 @@ func testOutOfMemory(e *env) {
 }
 
 func testRegister(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	h := e.host(8192)
+	h := e.registerHost(8192)
 	if h.Size() != 8192 || e.dev.Stats().Registered != 1 {
 		e.Errorf("%d bytes, stats %+v", h.Size(), e.dev.Stats())
 	}
@@ -113,17 +114,17 @@ func testRegister(e *env) {
 	}
 
 	_, err := h.Export()
-	e.want(err, gpu.ErrUnsupported, "export of host memory")
+	e.wantError(err, gpu.ErrUnsupported, "export of host memory")
 	_, err = e.dev.Register(h.b)
-	e.want(err, gpu.ErrArgument, "register twice")
+	e.wantError(err, gpu.ErrArgument, "register twice")
 	e.free(h)
 	for name, b := range map[string][]byte{"an empty slice": nil, "a misaligned slice": h.b[16:4112]} {
 		_, err := e.dev.Register(b)
-		e.want(err, gpu.ErrArgument, "register "+name)
+		e.wantError(err, gpu.ErrArgument, "register "+name)
 	}
 
 	part, err := e.dev.Register(h.b[:5000]) // the size need not be a multiple of the OS page size
-	e.ok(err)
+	e.must(err)
 	if part.Size() != 5000 {
 		e.Errorf("registered %d bytes, want 5000", part.Size())
 	}
@@ -131,9 +132,9 @@ func testRegister(e *env) {
 }
 
 func testCopyEverySize(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s, r := e.stream(), rng(1, 2)
+	s, r := e.newStream(), newRand(1, 2)
 	a := e.alloc(1<<20, gpu.Pool)
 	b := e.alloc(1<<20, gpu.Private)
 	for _, n := range []int{1, 3, 15, 16, 17, 100, 4096, 65536, 65537, 1 << 20} {
@@ -141,10 +142,10 @@ func testCopyEverySize(e *env) {
 			if off+n > 1<<20 {
 				continue
 			}
-			want := random(r, n)
-			e.put(s, a.Addr()+gpu.Addr(off), want)
-			e.ok(s.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr() + gpu.Addr(off), Bytes: int64(n)}}))
-			if got := e.get(s, b.Addr(), n); !bytes.Equal(got, want) {
+			want := randomBytes(r, n)
+			e.upload(s, a.Addr()+gpu.Addr(off), want)
+			e.must(s.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr() + gpu.Addr(off), Bytes: int64(n)}}))
+			if got := e.download(s, b.Addr(), n); !bytes.Equal(got, want) {
 				e.Fatalf("%d bytes at offset %d differ after the copy", n, off)
 			}
 		}
@@ -155,15 +156,15 @@ func testCopyEverySize(e *env) {
 
 // Pages of every size, gathered in permuted order, next to bytes that must not change.
 func testCopyBatches(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s, r := e.stream(), rng(3, 4)
+	s, r := e.newStream(), newRand(3, 4)
 	const count = 24
 	for _, page := range []int{16, 48, 4096, 16384, 65536, 1 << 18} {
 		pool := e.alloc(int64(2*count*page), gpu.Pool)
-		h := e.host(2 * count * page)
-		e.ok(s.Fill(pool.Addr(), int64(2*count*page), 0x5a))
-		copy(h.b, random(r, count*page))
+		h := e.registerHost(2 * count * page)
+		e.must(s.Fill(pool.Addr(), int64(2*count*page), 0x5a))
+		copy(h.b, randomBytes(r, count*page))
 		var in, out []gpu.Copy
 		for i, p := range r.Perm(count) {
 			at := pool.Addr() + gpu.Addr(2*p*page)
@@ -171,14 +172,14 @@ func testCopyBatches(e *env) {
 			out = append(out, gpu.Copy{Dst: h.Addr() + gpu.Addr((count+i)*page), Src: at, Bytes: int64(page)})
 		}
 
-		e.ok(s.Copy(in))
-		e.ok(s.Copy(out))
+		e.must(s.Copy(in))
+		e.must(s.Copy(out))
 		e.sync(s)
 		if !bytes.Equal(h.b[:count*page], h.b[count*page:2*count*page]) {
 			e.Fatalf("pages of %d bytes differ after a round trip", page)
 		}
 
-		all := e.get(s, pool.Addr(), 2*count*page)
+		all := e.download(s, pool.Addr(), 2*count*page)
 		for i := range count {
 			if gap := all[(2*i+1)*page:][:page]; bytes.Count(gap, []byte{0x5a}) != page {
 				e.Fatalf("a copy of %d bytes wrote outside its page", page)
@@ -187,33 +188,33 @@ func testCopyBatches(e *env) {
 		e.free(pool, h)
 	}
 
-	e.ok(s.Copy(nil))
-	e.want(s.Copy(make([]gpu.Copy, gpu.MaxBatch+1)), gpu.ErrArgument, "batch too long")
+	e.must(s.Copy(nil))
+	e.wantError(s.Copy(make([]gpu.Copy, gpu.MaxBatch+1)), gpu.ErrArgument, "batch too long")
 	e.closeAll(s)
 }
 
 // Host-to-host copies are asynchronous, even behind a wait that only this process can signal.
 func testCopyWithinHost(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
 	const size = 1 << 20
-	s := e.stream()
-	owner := e.stream()
+	s := e.newStream()
+	owner := e.newStream()
 	slot := e.alloc(4096, gpu.Shared)
-	from := e.host(size)
-	to := e.host(size)
-	copy(from.b, random(rng(15, 16), size))
+	from := e.registerHost(size)
+	to := e.registerHost(size)
+	copy(from.b, randomBytes(newRand(15, 16), size))
 
 	// The first copy may allocate, which can block.
-	e.ok(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: 16}}))
-	e.ok(s.Await(slot.Addr(), 1))
-	e.ok(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: size / 2}}))
-	e.ok(s.Copy([]gpu.Copy{
+	e.must(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: 16}}))
+	e.must(s.Await(slot.Addr(), 1))
+	e.must(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: size / 2}}))
+	e.must(s.Copy([]gpu.Copy{
 		{Dst: to.Addr() + size/2, Src: from.Addr() + size/2, Bytes: 48},
 		{Dst: to.Addr() + size/2 + 48, Src: from.Addr() + size/2 + 48, Bytes: size/2 - 48},
 	}))
 
-	e.release(owner, slot.Addr(), 1)
+	e.signalAndSync(owner, slot.Addr(), 1)
 	e.sync(s)
 	if !bytes.Equal(from.b, to.b) {
 		e.Error("the destination differs from the source")
@@ -223,34 +224,35 @@ func testCopyWithinHost(e *env) {
 }
 
 func testFill(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s := e.stream()
+	s := e.newStream()
 	m := e.alloc(4096, gpu.Private)
 	want := bytes.Repeat([]byte{1}, 4096)
-	e.ok(s.Fill(m.Addr(), 4096, 1))
-	for i, f := range [][2]int{{7, 1}, {100, 100}, {3000, 1096}} {
-		e.ok(s.Fill(m.Addr()+gpu.Addr(f[0]), int64(f[1]), byte(0xf0+i)))
-		copy(want[f[0]:], bytes.Repeat([]byte{byte(0xf0 + i)}, f[1]))
+	e.must(s.Fill(m.Addr(), 4096, 1))
+	for i, f := range []struct{ offset, bytes int }{{7, 1}, {100, 100}, {3000, 1096}} {
+		e.must(s.Fill(m.Addr()+gpu.Addr(f.offset), int64(f.bytes), byte(0xf0+i)))
+		copy(want[f.offset:], bytes.Repeat([]byte{byte(0xf0 + i)}, f.bytes))
 	}
 
-	if got := e.get(s, m.Addr(), 4096); !bytes.Equal(got, want) {
+	if got := e.download(s, m.Addr(), 4096); !bytes.Equal(got, want) {
 		e.Error("memory differs from the expected fill pattern")
 	}
 	e.closeAll(s)
 	e.free(m)
 }
 
+// Operations on invalid addresses or ranges are rejected when they are queued.
 func testFaults(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s := e.stream()
+	s := e.newStream()
 	m := e.alloc(8192, gpu.Private)
-	h := e.host(8192)
+	h := e.registerHost(8192)
 	end := m.Addr() + gpu.Addr(m.Size())
 	freed := e.alloc(4096, gpu.Pool)
 	e.free(freed)
-	e.put(s, m.Addr(), bytes.Repeat([]byte{7}, 4096))
+	e.upload(s, m.Addr(), bytes.Repeat([]byte{7}, 4096))
 	for name, c := range map[string]gpu.Copy{
 		"zero address":        {Dst: m.Addr(), Src: 0, Bytes: 1},
 		"before the start":    {Dst: m.Addr() - 1, Src: h.Addr(), Bytes: 2},
@@ -261,23 +263,23 @@ func testFaults(e *env) {
 		"wrap around":         {Dst: m.Addr(), Src: h.Addr(), Bytes: 1<<63 - 1},
 	} {
 		err := s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 16}, c})
-		e.want(err, gpu.ErrFault, name)
+		e.wantError(err, gpu.ErrFault, name)
 		var fault *gpu.FaultError
 		if errors.As(err, &fault) && fault.Op == "" {
 			e.Errorf("%s: the fault names no operation", name)
 		}
 	}
 
-	e.want(s.Fill(freed.Addr(), 16, 1), gpu.ErrFault, "fill of freed memory")
-	e.want(s.Fill(m.Addr(), 0, 1), gpu.ErrArgument, "empty fill")
-	e.want(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 0}}), gpu.ErrArgument, "empty copy")
-	e.want(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 8, Bytes: 16}}), gpu.ErrArgument, "overlapping copy")
-	e.want(s.Signal(freed.Addr(), 1), gpu.ErrFault, "signal in freed memory")
-	e.want(s.Signal(m.Addr()+4, 1), gpu.ErrAlign, "misaligned signal")
-	e.want(s.Await(m.Addr()+4, 1), gpu.ErrAlign, "misaligned await")
+	e.wantError(s.Fill(freed.Addr(), 16, 1), gpu.ErrFault, "fill of freed memory")
+	e.wantError(s.Fill(m.Addr(), 0, 1), gpu.ErrArgument, "empty fill")
+	e.wantError(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 0}}), gpu.ErrArgument, "empty copy")
+	e.wantError(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 8, Bytes: 16}}), gpu.ErrArgument, "overlapping copy")
+	e.wantError(s.Signal(freed.Addr(), 1), gpu.ErrFault, "signal in freed memory")
+	e.wantError(s.Signal(m.Addr()+4, 1), gpu.ErrAlign, "misaligned signal")
+	e.wantError(s.Await(m.Addr()+4, 1), gpu.ErrAlign, "misaligned await")
 
 	// A rejected batch queues nothing and leaves the stream usable.
-	if got := e.get(s, m.Addr(), 16); !bytes.Equal(got, bytes.Repeat([]byte{7}, 16)) {
+	if got := e.download(s, m.Addr(), 16); !bytes.Equal(got, bytes.Repeat([]byte{7}, 16)) {
 		e.Error("a refused batch copied its first entry")
 	}
 	e.closeAll(s)
@@ -286,32 +288,32 @@ func testFaults(e *env) {
 
 func testCloseReportsLeaks(e *env) {
 	m := e.alloc(4096, gpu.Pool)
-	s := e.stream()
+	s := e.newStream()
 	space, err := e.dev.Reserve(e.dev.Info().GranuleBytes)
 	if !e.PoolsDieWithExporter {
-		e.ok(err)
+		e.must(err)
 	}
 
-	e.want(e.dev.Close(), gpu.ErrLeak, "Close with memory, a stream and address space")
-	e.want(m.Free(), gpu.ErrClosed, "Free after Close")
+	e.wantError(e.dev.Close(), gpu.ErrLeak, "Close with memory, a stream and address space")
+	e.wantError(m.Free(), gpu.ErrClosed, "Free after Close")
 	if !e.PoolsDieWithExporter {
-		e.want(space.Free(), gpu.ErrClosed, "Free of address space after Close")
+		e.wantError(space.Free(), gpu.ErrClosed, "Free of address space after Close")
 	}
-	e.want(s.Fill(m.Addr(), 1, 1), gpu.ErrClosed, "Fill after Close")
-	e.ok(e.dev.Close())
+	e.wantError(s.Fill(m.Addr(), 1, 1), gpu.ErrClosed, "Fill after Close")
+	e.must(e.dev.Close())
 }
 
 func testClosed(e *env) {
-	e.ok(e.dev.Close())
+	e.must(e.dev.Close())
 	_, err := e.dev.Alloc(4096, gpu.Private)
-	e.want(err, gpu.ErrClosed, "Alloc")
-	_, err = e.dev.Register(pages(e.T, 4096))
-	e.want(err, gpu.ErrClosed, "Register")
+	e.wantError(err, gpu.ErrClosed, "Alloc")
+	_, err = e.dev.Register(mapPages(e.T, 4096))
+	e.wantError(err, gpu.ErrClosed, "Register")
 	_, err = e.dev.NewStream()
-	e.want(err, gpu.ErrClosed, "NewStream")
+	e.wantError(err, gpu.ErrClosed, "NewStream")
 	if !e.PoolsDieWithExporter {
 		_, err = e.dev.Reserve(e.dev.Info().GranuleBytes)
-		e.want(err, gpu.ErrClosed, "Reserve")
+		e.wantError(err, gpu.ErrClosed, "Reserve")
 	}
 
 	if s := e.dev.Stats(); s != (gpu.Stats{}) {

@@ -12,17 +12,17 @@ import (
 )
 
 func testStreamOrder(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s := e.stream()
+	s := e.newStream()
 	a := e.alloc(65536, gpu.Private)
 	b := e.alloc(65536, gpu.Private)
 	for i := range 100 {
-		e.ok(s.Fill(a.Addr(), 65536, byte(i)))
-		e.ok(s.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 65536}}))
+		e.must(s.Fill(a.Addr(), 65536, byte(i)))
+		e.must(s.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 65536}}))
 	}
 
-	if got := e.get(s, b.Addr(), 65536); !bytes.Equal(got, bytes.Repeat([]byte{99}, 65536)) {
+	if got := e.download(s, b.Addr(), 65536); !bytes.Equal(got, bytes.Repeat([]byte{99}, 65536)) {
 		e.Error("work of one stream ran out of order")
 	}
 	e.closeAll(s)
@@ -30,22 +30,22 @@ func testStreamOrder(e *env) {
 }
 
 func testWaitOrdersStreams(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s1, s2 := e.stream(), e.stream()
+	s1, s2 := e.newStream(), e.newStream()
 	a := e.alloc(1<<20, gpu.Private)
 	b := e.alloc(1<<20, gpu.Private)
 	for i := range 50 {
-		e.ok(s1.Fill(a.Addr(), 1<<20, byte(i)))
+		e.must(s1.Fill(a.Addr(), 1<<20, byte(i)))
 		f, err := s1.Record()
-		e.ok(err)
-		e.ok(s2.Wait(f))
-		e.ok(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 1 << 20}}))
+		e.must(err)
+		e.must(s2.Wait(f))
+		e.must(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 1 << 20}}))
 		back, err := s2.Record() // s1 must not overwrite a before s2 has read it
-		e.ok(err)
-		e.ok(s1.Wait(back))
+		e.must(err)
+		e.must(s1.Wait(back))
 		if i%10 == 9 {
-			if got := e.get(s2, b.Addr(), 1<<20); !bytes.Equal(got, bytes.Repeat([]byte{byte(i)}, 1<<20)) {
+			if got := e.download(s2, b.Addr(), 1<<20); !bytes.Equal(got, bytes.Repeat([]byte{byte(i)}, 1<<20)) {
 				e.Fatalf("round %d: the second stream did not wait", i)
 			}
 		}
@@ -58,19 +58,19 @@ func testWaitOrdersStreams(e *env) {
 
 // Negative control: without the wait, a lazy device copies stale bytes.
 func testForgottenWait(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
 	if !e.Lazy {
 		return
 	}
 
-	s1, s2 := e.stream(), e.stream()
+	s1, s2 := e.newStream(), e.newStream()
 	a := e.alloc(4096, gpu.Private)
 	b := e.alloc(4096, gpu.Private)
-	e.put(s1, a.Addr(), bytes.Repeat([]byte{1}, 4096))
-	e.ok(s1.Fill(a.Addr(), 4096, 2))
-	e.ok(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 4096}}))
-	if got := e.get(s2, b.Addr(), 4096)[0]; got != 1 {
+	e.upload(s1, a.Addr(), bytes.Repeat([]byte{1}, 4096))
+	e.must(s1.Fill(a.Addr(), 4096, 2))
+	e.must(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 4096}}))
+	if got := e.download(s2, b.Addr(), 4096)[0]; got != 1 {
 		e.Errorf("read %d without a wait: a forgotten wait would go unnoticed", got)
 	}
 
@@ -82,27 +82,30 @@ func testForgottenWait(e *env) {
 // A store issued right after an engine's write must checksum the final bytes. On a lazy device,
 // omitting the wait must be detected.
 func testLateWrites(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
 	rounds := 1000
 	if testing.Short() {
 		rounds = 50
 	}
 
-	engine, store := e.stream(), e.stream()
+	engine, store := e.newStream(), e.newStream()
 	page := e.alloc(4096, gpu.Shared)
 	copied := e.alloc(4096, gpu.Pool)
-	h := e.host(4096)
+	h := e.registerHost(4096)
+
+	// round has the engine fill the page with i and the store copy it out, after waiting for the
+	// engine if wait is set. It returns the value that the store saw.
 	round := func(i int, wait bool) byte {
-		e.ok(engine.Fill(page.Addr(), 4096, byte(i)))
+		e.must(engine.Fill(page.Addr(), 4096, byte(i)))
 		if wait {
 			f, err := engine.Record()
-			e.ok(err)
-			e.ok(store.Wait(f))
+			e.must(err)
+			e.must(store.Wait(f))
 		}
 
-		e.ok(store.Copy([]gpu.Copy{{Dst: copied.Addr(), Src: page.Addr(), Bytes: 4096}}))
-		e.ok(store.Copy([]gpu.Copy{{Dst: h.Addr(), Src: copied.Addr(), Bytes: 4096}}))
+		e.must(store.Copy([]gpu.Copy{{Dst: copied.Addr(), Src: page.Addr(), Bytes: 4096}}))
+		e.must(store.Copy([]gpu.Copy{{Dst: h.Addr(), Src: copied.Addr(), Bytes: 4096}}))
 		e.sync(store)
 		if bytes.Count(h.b, h.b[:1]) != 4096 {
 			e.Fatalf("round %d: a torn page", i)
@@ -126,110 +129,114 @@ func testLateWrites(e *env) {
 	e.free(page, copied, h)
 }
 
+// Memory, streams and the device cannot be freed while queued work uses them.
 func testFreeWithPendingWork(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s, owner := e.stream(), e.stream()
+	s, signaller := e.newStream(), e.newStream()
 	slot := e.alloc(4096, gpu.Shared)
 	a := e.alloc(4096, gpu.Pool)
-	h := e.host(4096)
-	e.ok(s.Fill(slot.Addr(), 4096, 0))
+	h := e.registerHost(4096)
+	e.must(s.Fill(slot.Addr(), 4096, 0))
 	e.sync(s)
-	e.ok(s.Await(slot.Addr(), 1)) // blocks all later work on s
-	e.ok(s.Copy([]gpu.Copy{{Dst: a.Addr(), Src: h.Addr(), Bytes: 4096}}))
+	e.must(s.Await(slot.Addr(), 1)) // blocks all later work on s
+	e.must(s.Copy([]gpu.Copy{{Dst: a.Addr(), Src: h.Addr(), Bytes: 4096}}))
 	for name, m := range map[string]gpu.Mem{"slot": slot, "destination": a, "source": h.Mem} {
-		e.want(m.Free(), gpu.ErrBusy, "Free of the "+name)
+		e.wantError(m.Free(), gpu.ErrBusy, "Free of the "+name)
 	}
 
-	e.want(s.Close(), gpu.ErrBusy, "Close of the stream")
-	e.want(e.dev.Close(), gpu.ErrBusy, "Close of the device")
-	e.release(owner, slot.Addr(), 1)
+	e.wantError(s.Close(), gpu.ErrBusy, "Close of the stream")
+	e.wantError(e.dev.Close(), gpu.ErrBusy, "Close of the device")
+	e.signalAndSync(signaller, slot.Addr(), 1)
 	e.sync(s)
-	e.closeAll(s, owner)
-	e.ok(s.Close())
-	e.want(s.Fill(a.Addr(), 1, 1), gpu.ErrClosed, "Fill on a closed stream")
+	e.closeAll(s, signaller)
+	e.must(s.Close())
+	e.wantError(s.Fill(a.Addr(), 1, 1), gpu.ErrClosed, "Fill on a closed stream")
 	e.free(slot, a, h)
 	_, err := s.Record()
-	e.want(err, gpu.ErrClosed, "Record on a closed stream")
+	e.wantError(err, gpu.ErrClosed, "Record on a closed stream")
 }
 
-// release signals a slot from a separate stream, as the daemon does for a dead engine. Create that
-// stream before another one starts to wait, because creating it may synchronize the device.
-func (e *env) release(owner gpu.Stream, slot gpu.Addr, value uint64) {
+// signalAndSync raises a slot to value from a separate stream, as the daemon does for a dead
+// engine. Create that stream before another one starts to wait, because creating it may synchronize
+// the device.
+func (e *env) signalAndSync(signaller gpu.Stream, slot gpu.Addr, value uint64) {
 	e.Helper()
-	e.ok(owner.Signal(slot, value))
-	e.sync(owner)
+	e.must(signaller.Signal(slot, value))
+	e.sync(signaller)
 }
 
 func testFenceContext(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s := e.stream()
-	owner := e.stream()
+	s := e.newStream()
+	signaller := e.newStream()
 	slot := e.alloc(4096, gpu.Shared)
-	e.ok(s.Fill(slot.Addr(), 4096, 0))
+	e.must(s.Fill(slot.Addr(), 4096, 0))
 	e.sync(s)
-	e.ok(s.Await(slot.Addr(), 1))
+	e.must(s.Await(slot.Addr(), 1))
 	f, err := s.Record()
-	e.ok(err)
+	e.must(err)
 	ctx, cancel := context.WithCancel(e.Context())
 	cancel()
-	e.want(f.Wait(ctx), context.Canceled, "Wait with a cancelled context")
+	e.wantError(f.Wait(ctx), context.Canceled, "Wait with a cancelled context")
 	if done, err := f.Done(); done || err != nil {
 		e.Errorf("Done before the slot was signalled: %v, %v", done, err)
 	}
 
-	e.release(owner, slot.Addr(), 1)
-	e.ok(f.Wait(e.Context()))
+	e.signalAndSync(signaller, slot.Addr(), 1)
+	e.must(f.Wait(e.Context()))
 	if done, err := f.Done(); !done || err != nil {
 		e.Errorf("Done after Wait: %v, %v", done, err)
 	}
 
-	e.closeAll(s, owner)
-	e.ok(f.Wait(e.Context())) // a fence outlives its stream
+	e.closeAll(s, signaller)
+	e.must(f.Wait(e.Context())) // a fence outlives its stream
 	e.free(slot)
 }
 
+// foreignFence is a fence that no device created.
 type foreignFence struct{ gpu.Fence }
 
 func testForeignFence(e *env) {
-	defer e.done()
-	s := e.stream()
-	e.want(s.Wait(foreignFence{}), gpu.ErrArgument, "Wait on a foreign fence")
+	defer e.closeDevice()
+	s := e.newStream()
+	e.wantError(s.Wait(foreignFence{}), gpu.ErrArgument, "Wait on a foreign fence")
 	e.closeAll(s)
 }
 
+// A producer and a consumer stream take turns through two fence slots.
 func testTimeline(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s1, s2 := e.stream(), e.stream()
+	s1, s2 := e.newStream(), e.newStream()
 	slots := e.alloc(4096, gpu.Shared)
 	a := e.alloc(4096, gpu.Private)
 	b := e.alloc(4096, gpu.Private)
-	e.ok(s1.Fill(slots.Addr(), 4096, 0))
+	e.must(s1.Fill(slots.Addr(), 4096, 0))
 	e.sync(s1)
 	ready := slots.Addr()
 	read := slots.Addr() + 8
 	for i := uint64(1); i <= 50; i++ { // no host synchronization in between
-		e.ok(s1.Await(read, i-1))
-		e.ok(s1.Fill(a.Addr(), 4096, byte(i)))
-		e.ok(s1.Signal(ready, i))
-		e.ok(s2.Await(ready, i))
-		e.ok(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 4096}}))
-		e.ok(s2.Signal(read, i))
+		e.must(s1.Await(read, i-1))
+		e.must(s1.Fill(a.Addr(), 4096, byte(i)))
+		e.must(s1.Signal(ready, i))
+		e.must(s2.Await(ready, i))
+		e.must(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 4096}}))
+		e.must(s2.Signal(read, i))
 	}
 
-	if got := e.get(s2, b.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{50}, 4096)) {
+	if got := e.download(s2, b.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{50}, 4096)) {
 		e.Errorf("got value %d after 50 rounds, want 50", got[0])
 	}
 
 	e.sync(s1)
-	got := e.get(s1, slots.Addr(), 16)
+	got := e.download(s1, slots.Addr(), 16)
 	if binary.LittleEndian.Uint64(got) != 50 || binary.LittleEndian.Uint64(got[8:]) != 50 {
 		e.Errorf("slots = % x, want 50 in both", got)
 	}
 
-	e.ok(s1.Await(ready, 7)) // already reached
+	e.must(s1.Await(ready, 7)) // already reached
 	e.sync(s1)
 	e.closeAll(s1, s2)
 	e.free(slots, a, b)
@@ -237,68 +244,68 @@ func testTimeline(e *env) {
 
 // Slots may be in registered host memory, like the engines' fences.
 func testHostTimeline(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s := e.stream()
-	owner := e.stream()
+	s := e.newStream()
+	signaller := e.newStream()
 	a := e.alloc(4096, gpu.Private)
-	h := e.host(4096)
-	e.ok(s.Fill(a.Addr(), 4096, 1))
-	e.ok(s.Await(h.Addr(), 5))
-	e.ok(s.Fill(a.Addr(), 4096, 2))
-	e.ok(s.Signal(h.Addr()+8, 9))
+	h := e.registerHost(4096)
+	e.must(s.Fill(a.Addr(), 4096, 1))
+	e.must(s.Await(h.Addr(), 5))
+	e.must(s.Fill(a.Addr(), 4096, 2))
+	e.must(s.Signal(h.Addr()+8, 9))
 	f, err := s.Record()
-	e.ok(err)
-	e.release(owner, h.Addr(), 4)
+	e.must(err)
+	e.signalAndSync(signaller, h.Addr(), 4)
 	if done, err := f.Done(); done || err != nil {
 		e.Fatalf("wait for value 5 ended at 4: %v, %v", done, err)
 	}
 
-	e.release(owner, h.Addr(), 6)
-	e.ok(f.Wait(e.Context()))
+	e.signalAndSync(signaller, h.Addr(), 6)
+	e.must(f.Wait(e.Context()))
 	if v := binary.LittleEndian.Uint64(h.b[8:]); v != 9 {
 		e.Errorf("signalled value = %d, want 9", v)
 	}
-	if got := e.get(s, a.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{2}, 4096)) {
+	if got := e.download(s, a.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{2}, 4096)) {
 		e.Errorf("got value %d after the wait, want 2", got[0])
 	}
-	e.closeAll(s, owner)
+	e.closeAll(s, signaller)
 	e.free(a, h)
 }
 
 // A wait for an engine that never signals ends when the owner signals the slot.
 func testReleaseDeadWaiter(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
-	s := e.stream()
-	owner := e.stream()
+	s := e.newStream()
+	signaller := e.newStream()
 	slot := e.alloc(4096, gpu.Shared)
-	e.ok(s.Fill(slot.Addr(), 4096, 0))
+	e.must(s.Fill(slot.Addr(), 4096, 0))
 	e.sync(s)
-	e.ok(s.Await(slot.Addr(), 1))
+	e.must(s.Await(slot.Addr(), 1))
 	f, err := s.Record()
-	e.ok(err)
+	e.must(err)
 	if done, err := f.Done(); done || err != nil {
 		e.Fatalf("Done before the signal = %v, %v; want false, nil", done, err)
 	}
 
 	for _, f := range []func(gpu.Addr, uint64) error{s.Signal, s.Await} {
-		e.want(f(slot.Addr(), 1<<63), gpu.ErrArgument, "a value that wraps around on hardware")
+		e.wantError(f(slot.Addr(), 1<<63), gpu.ErrArgument, "a value that wraps around on hardware")
 	}
 
-	e.release(owner, slot.Addr(), gpu.MaxSlotValue)
-	e.ok(f.Wait(e.Context()))
-	e.closeAll(s, owner)
+	e.signalAndSync(signaller, slot.Addr(), gpu.MaxSlotValue)
+	e.must(f.Wait(e.Context()))
+	e.closeAll(s, signaller)
 	e.free(slot)
 }
 
 // Concurrent goroutines use one stream each.
 func testStreams(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 	var wg sync.WaitGroup
 	for g := range 8 {
 		wg.Go(func() {
-			if err := e.oneStream(byte(g + 1)); err != nil {
+			if err := e.exerciseStream(byte(g + 1)); err != nil {
 				e.Error(err)
 			}
 		})
@@ -306,13 +313,15 @@ func testStreams(e *env) {
 	wg.Wait()
 }
 
-func (e *env) oneStream(id byte) error {
+// exerciseStream repeatedly fills and reads back memory on a new stream, with a pattern unique to
+// id.
+func (e *env) exerciseStream(id byte) error {
 	s, err := e.dev.NewStream()
 	if err != nil {
 		return err
 	}
 
-	b := pages(e.T, 65536)
+	b := mapPages(e.T, 65536)
 	h, err := e.dev.Register(b)
 	if err != nil {
 		return err

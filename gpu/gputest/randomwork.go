@@ -11,7 +11,7 @@ import (
 // testRandomWork runs random, correctly fenced operations on three streams and compares the result
 // with a sequential model.
 func testRandomWork(e *env) {
-	defer e.done()
+	defer e.closeDevice()
 
 	n := e.Operations
 	if n == 0 {
@@ -20,9 +20,9 @@ func testRandomWork(e *env) {
 
 	seed := rand.Uint64()
 	e.Logf("seed %d", seed)
-	w := &randomWork{env: e, r: rng(seed, 1), h: e.host(regionBytes)}
+	w := &randomWork{env: e, r: newRand(seed, 1), h: e.registerHost(regionBytes)}
 	for range 3 {
-		w.streams = append(w.streams, e.stream())
+		w.streams = append(w.streams, e.newStream())
 	}
 
 	for range n {
@@ -78,15 +78,15 @@ func (w *randomWork) step() {
 		off := w.r.IntN(regionBytes)
 		n := 1 + w.r.IntN(regionBytes-off)
 		v := byte(w.r.Uint32())
-		w.ok(w.streams[s].Fill(a.Addr()+gpu.Addr(off), int64(n), v))
+		w.must(w.streams[s].Fill(a.Addr()+gpu.Addr(off), int64(n), v))
 		copy(a.model[off:], bytes.Repeat([]byte{v}, n))
 		w.used(s, a)
 	case 5:
 		w.order(s, a)
 		v := w.r.Uint64() & gpu.MaxSlotValue
-		w.ok(w.streams[s].Signal(a.Addr()+64, v))
+		w.must(w.streams[s].Signal(a.Addr()+64, v))
 		binary.LittleEndian.PutUint64(a.model[64:], v)
-		w.ok(w.streams[s].Await(a.Addr()+64, v))
+		w.must(w.streams[s].Await(a.Addr()+64, v))
 		w.used(s, a)
 	default:
 		b := w.regions[w.r.IntN(len(w.regions))]
@@ -104,7 +104,7 @@ func (w *randomWork) add() {
 	w.Helper()
 	m := w.alloc(regionBytes, gpu.Use(w.r.IntN(3)))
 	a := &region{Mem: m, model: make([]byte, regionBytes), stream: w.r.IntN(len(w.streams))}
-	w.ok(w.streams[a.stream].Fill(m.Addr(), regionBytes, 0))
+	w.must(w.streams[a.stream].Fill(m.Addr(), regionBytes, 0))
 	w.used(a.stream, a)
 	w.regions = append(w.regions, a)
 }
@@ -113,14 +113,14 @@ func (w *randomWork) add() {
 func (w *randomWork) order(s int, a *region) {
 	w.Helper()
 	if a.stream != s {
-		w.ok(w.streams[s].Wait(a.fence))
+		w.must(w.streams[s].Wait(a.fence))
 	}
 }
 
 func (w *randomWork) used(s int, a *region) {
 	w.Helper()
 	f, err := w.streams[s].Record()
-	w.ok(err)
+	w.must(err)
 	a.stream = s
 	a.fence = f
 }
@@ -148,13 +148,13 @@ func (w *randomWork) copy(s int, a, b *region) {
 		copy(b.model[at:at+n], a.model[from:])
 		at += n + w.r.IntN(3)*16
 	}
-	w.ok(w.streams[s].Copy(batch))
+	w.must(w.streams[s].Copy(batch))
 }
 
 func (w *randomWork) read(a *region, s int) {
 	w.Helper()
 	w.order(s, a)
-	w.ok(w.streams[s].Copy([]gpu.Copy{{Dst: w.h.Addr(), Src: a.Addr(), Bytes: regionBytes}}))
+	w.must(w.streams[s].Copy([]gpu.Copy{{Dst: w.h.Addr(), Src: a.Addr(), Bytes: regionBytes}}))
 	w.sync(w.streams[s])
 	if !bytes.Equal(w.h.b, a.model) {
 		w.Fatal("device and model differ")

@@ -64,7 +64,7 @@ func BenchmarkSendExtent(b *testing.B) {
 	}
 	defer m.Close()
 
-	daemon, client := pair(b)
+	daemon, client := connectedPair(b)
 	for b.Loop() {
 		err := daemon.SendExtents(b.Context(), []Extent{{ID: 1, Kind: KindRAM, Bytes: size, FD: m.FD()}})
 		if err != nil {

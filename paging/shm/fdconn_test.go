@@ -18,23 +18,23 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// pair returns a listener and both ends of a connection.
-func pair(t testing.TB) (daemon, client *FDConn) {
+// connectedPair returns both ends of a new fd socket connection.
+func connectedPair(t testing.TB) (daemon, client *FDConn) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "fd.sock")
 	l, err := ListenFD(path, 0o660, -1)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer l.Close()
 	client, err = DialFD(t.Context(), path)
-	mustNil(t, err)
+	requireNoError(t, err)
 	daemon, err = l.Accept()
-	mustNil(t, err)
+	requireNoError(t, err)
 	t.Cleanup(func() { client.Close(); daemon.Close() })
 	return daemon, client
 }
 
-// rawPacket sends arbitrary bytes and descriptors.
-func rawPacket(t *testing.T, from *FDConn, packet []byte, fds ...int) {
+// sendRawPacket sends arbitrary bytes and descriptors.
+func sendRawPacket(t *testing.T, from *FDConn, packet []byte, fds ...int) {
 	t.Helper()
 	var rights []byte
 	if len(fds) > 0 {
@@ -46,35 +46,37 @@ func rawPacket(t *testing.T, from *FDConn, packet []byte, fds ...int) {
 }
 
 func TestSendExtents(t *testing.T) {
-	daemon, client := pair(t)
+	daemon, client := connectedPair(t)
 	for _, end := range []*FDConn{daemon, client} {
 		if got, want := end.Peer(), (Peer{PID: os.Getpid(), UID: os.Getuid(), GID: os.Getgid()}); got != want {
 			t.Errorf("peer %+v, want %+v", got, want)
 		}
 	}
 
+	// The client identifies its attachment.
 	id := AttachmentID{1, 2, 3, 15: 16}
-	mustNil(t, client.SendHello(t.Context(), id))
+	requireNoError(t, client.SendHello(t.Context(), id))
 	got, err := daemon.RecvHello(t.Context(), time.Minute)
 	if err != nil || got != id {
 		t.Fatalf("hello %x, %v", got, err)
 	}
 
+	// The daemon sends one RAM extent and one staging extent.
 	const size = 64 << 10
-	memory := extent(t, size)
+	memory := newExtent(t, size)
 	staging, err := CreateStaging("kvtier-test-staging", size)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer staging.Close()
 
 	copy(memory.Bytes()[4096:], "a page")
-	before := descriptorsOpen(t)
-	mustNil(t, daemon.SendExtents(t.Context(), []Extent{
+	before := countOpenFDs(t)
+	requireNoError(t, daemon.SendExtents(t.Context(), []Extent{
 		{ID: 7, Kind: KindRAM, Bytes: size, FD: memory.FD()},
 		{ID: 8, Kind: KindStaging, Bytes: size, FD: staging.FD()},
 	}))
 
 	extents, err := client.RecvExtents(t.Context())
-	mustNil(t, err)
+	requireNoError(t, err)
 	if len(extents) != 2 || extents[0].ID != 7 || extents[1].ID != 8 || extents[0].Bytes != size {
 		t.Fatalf("received %+v", extents)
 	}
@@ -85,24 +87,26 @@ func TestSendExtents(t *testing.T) {
 		}
 	}
 
+	// Both map to the daemon's memory, and mapping closes the received descriptors.
 	r, err := extents[0].Map()
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer r.Close()
 
 	w, err := extents[1].Map()
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer w.Close()
 
 	copy(w.Bytes(), "filled")
 	if string(r.Bytes()[4096:4102]) != "a page" || string(staging.Bytes()[:6]) != "filled" {
 		t.Error("the mappings do not show the same memory")
 	}
-	if after := descriptorsOpen(t); after != before {
+	if after := countOpenFDs(t); after != before {
 		t.Errorf("%d descriptors open after mapping, %d before", after, before)
 	}
 
+	// The client acknowledged the frame before it closed.
 	client.Close()
-	mustNil(t, daemon.Wait(t.Context(), nil))
+	requireNoError(t, daemon.Wait(t.Context(), nil))
 	if len(daemon.unacked) != 0 {
 		t.Errorf("%d hand-offs unacknowledged", len(daemon.unacked))
 	}
@@ -116,19 +120,19 @@ func TestSendExtents(t *testing.T) {
 }
 
 func TestSendManyExtents(t *testing.T) {
-	daemon, client := pair(t)
-	m := extent(t, 4096)
+	daemon, client := connectedPair(t)
+	m := newExtent(t, 4096)
 	const n = 3*MaxExtents + 5
 	extents := make([]Extent, n)
 	for i := range extents {
 		extents[i] = Extent{ID: paging.ExtentID(i + 1), Kind: KindRAM, Bytes: 4096, FD: m.FD()}
 	}
 
-	before := descriptorsOpen(t)
-	mustNil(t, daemon.SendExtents(t.Context(), extents))
+	before := countOpenFDs(t)
+	requireNoError(t, daemon.SendExtents(t.Context(), extents))
 	for got := 0; got < n; {
 		batch, err := client.RecvExtents(t.Context())
-		mustNil(t, err)
+		requireNoError(t, err)
 		for _, e := range batch {
 			got++
 			if e.ID != paging.ExtentID(got) {
@@ -138,21 +142,21 @@ func TestSendManyExtents(t *testing.T) {
 		}
 	}
 
-	if after := descriptorsOpen(t); after != before {
+	if after := countOpenFDs(t); after != before {
 		t.Errorf("%d descriptors open, %d before", after, before)
 	}
 	client.Close()
-	mustNil(t, daemon.Wait(t.Context(), nil))
+	requireNoError(t, daemon.Wait(t.Context(), nil))
 }
 
 // The connection lasts until its last holder exits, even if that is a forked child.
 func TestFDConnEndsWithItsLastHolder(t *testing.T) {
-	daemon, client := pair(t)
+	daemon, client := connectedPair(t)
 	raw, err := client.conn.SyscallConn()
-	mustNil(t, err)
+	requireNoError(t, err)
 	var f *os.File
-	mustNil(t, raw.Control(func(fd uintptr) { f = duplicate(t, int(fd)) }))
-	child := start(t, "hold", f, 0)
+	requireNoError(t, raw.Control(func(fd uintptr) { f = duplicate(t, int(fd)) }))
+	child := startChild(t, "hold", f, 0)
 	f.Close()
 	client.Close()
 
@@ -161,32 +165,35 @@ func TestFDConnEndsWithItsLastHolder(t *testing.T) {
 
 	wantError(t, "while a child holds the connection", daemon.Wait(ctx, nil), context.DeadlineExceeded)
 	child.kill()
-	mustNil(t, daemon.Wait(t.Context(), nil))
+	requireNoError(t, daemon.Wait(t.Context(), nil))
 }
 
 func TestFDConnEndsWithAKilledClient(t *testing.T) {
-	daemon, client := pair(t)
+	daemon, client := connectedPair(t)
 	raw, err := client.conn.SyscallConn()
-	mustNil(t, err)
+	requireNoError(t, err)
 	var f *os.File
-	mustNil(t, raw.Control(func(fd uintptr) { f = duplicate(t, int(fd)) }))
-	child := start(t, "hold", f, 0)
+	requireNoError(t, raw.Control(func(fd uintptr) { f = duplicate(t, int(fd)) }))
+	child := startChild(t, "hold", f, 0)
 	f.Close()
 	client.Close()
 
 	// With unread frames, the hangup arrives as ECONNRESET.
-	m := extent(t, 4096)
-	mustNil(t, daemon.SendExtents(t.Context(), []Extent{{ID: 1, Kind: KindRAM, Bytes: 4096, FD: m.FD()}}))
+	m := newExtent(t, 4096)
+	requireNoError(t, daemon.SendExtents(t.Context(), []Extent{{ID: 1, Kind: KindRAM, Bytes: 4096, FD: m.FD()}}))
 	child.kill()
-	mustNil(t, daemon.Wait(t.Context(), nil))
+	requireNoError(t, daemon.Wait(t.Context(), nil))
 }
 
-// Protocol violations must not be mistaken for a hangup, which would end the quarantine.
+// A protocol violation must not be mistaken for a hangup. After a hangup the daemon reuses the
+// client's memory, which a live client may still be reading.
 func TestViolationIsNotHangup(t *testing.T) {
-	for what, violate := range map[string]func(*FDConn) error{
-		"an empty packet":           func(c *FDConn) error { _, err := c.conn.Write(nil); return err },
-		"half-close":                func(c *FDConn) error { return c.conn.CloseWrite() },
-		"unexpected frame":          func(c *FDConn) error { return c.send(context.Background(), &frame{kind: frameAck, seq: 1}, nil) },
+	for name, violate := range map[string]func(*FDConn) error{
+		"an empty packet": func(c *FDConn) error { _, err := c.conn.Write(nil); return err },
+		"half-close":      func(c *FDConn) error { return c.conn.CloseWrite() },
+		"unexpected frame": func(c *FDConn) error {
+			return c.send(context.Background(), &frame{kind: frameAck, seq: 1}, nil)
+		},
 		"a second hello":            func(c *FDConn) error { return c.SendHello(context.Background(), AttachmentID{}) },
 		"malformed frame":           func(c *FDConn) error { _, err := c.conn.Write([]byte("GET / HTTP/1.1\r\n")); return err },
 		"a packet that is too long": func(c *FDConn) error { _, err := c.conn.Write(make([]byte, 2*maxFrame)); return err },
@@ -194,33 +201,33 @@ func TestViolationIsNotHangup(t *testing.T) {
 			return c.send(context.Background(), &frame{kind: frameAck, seq: 1, count: 2}, nil)
 		},
 	} {
-		t.Run(what, func(t *testing.T) {
-			daemon, client := pair(t)
-			if strings.HasSuffix(what, "too low") {
-				m := extent(t, 4096)
+		t.Run(name, func(t *testing.T) {
+			daemon, client := connectedPair(t)
+			if strings.HasSuffix(name, "too low") {
+				m := newExtent(t, 4096)
 				e := Extent{ID: 1, Kind: KindRAM, Bytes: 4096, FD: m.FD()}
-				mustNil(t, daemon.SendExtents(t.Context(), []Extent{e, e, e}))
+				requireNoError(t, daemon.SendExtents(t.Context(), []Extent{e, e, e}))
 			}
 
-			mustNil(t, violate(client))
+			requireNoError(t, violate(client))
 			wantError(t, "the violation", daemon.Wait(t.Context(), nil), paging.ErrInvalid)
 			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 			defer cancel()
 
 			wantError(t, "while the client lives", daemon.Wait(ctx, nil), context.DeadlineExceeded)
-			if what != "half-close" {
-				flood(t, client)
+			if name != "half-close" {
+				fillSocket(t, client)
 			}
 			client.Close()
-			mustNil(t, daemon.Wait(t.Context(), nil))
+			requireNoError(t, daemon.Wait(t.Context(), nil))
 		})
 	}
 }
 
-// flood writes until the socket is full, which shows that the daemon has stopped reading.
-func flood(t *testing.T, c *FDConn) {
+// fillSocket writes until the socket is full, which shows that the daemon has stopped reading.
+func fillSocket(t *testing.T, c *FDConn) {
 	t.Helper()
-	mustNil(t, c.conn.SetWriteDeadline(time.Now().Add(20*time.Millisecond)))
+	requireNoError(t, c.conn.SetWriteDeadline(time.Now().Add(20*time.Millisecond)))
 	for range 1 << 20 {
 		if _, err := c.conn.Write(make([]byte, 512)); err != nil {
 			wantError(t, "flood", err, os.ErrDeadlineExceeded)
@@ -232,7 +239,7 @@ func flood(t *testing.T, c *FDConn) {
 
 // Any invalid frame is an error and leaks no descriptor.
 func TestReceiverKeepsNoDescriptor(t *testing.T) {
-	m := extent(t, 4096)
+	m := newExtent(t, 4096)
 	fd := m.FD()
 	two := []Extent{{ID: 1, Kind: KindRAM, Bytes: 4096}, {ID: 2, Kind: KindRAM, Bytes: 4096}}
 	good := appendFrame(nil, &frame{kind: frameExtents, seq: 1, extents: two})
@@ -241,10 +248,10 @@ func TestReceiverKeepsNoDescriptor(t *testing.T) {
 		many[i] = fd
 	}
 
-	version := append([]byte(nil), good...)
-	version[4] = 9
+	badVersion := append([]byte(nil), good...)
+	badVersion[4] = 9 // the frame's version byte
 	kind := append([]byte(nil), good...)
-	kind[24] = 77
+	kind[24] = 77 // the kind of the first extent
 	for _, c := range []struct {
 		what   string
 		packet []byte
@@ -256,7 +263,7 @@ func TestReceiverKeepsNoDescriptor(t *testing.T) {
 		{"no descriptor", good, nil, paging.ErrInvalid},
 		{"too many descriptors", good, many, paging.ErrInvalid},
 		{"too many descriptors for a one-extent frame", appendFrame(nil, &frames()[3]), many, paging.ErrInvalid},
-		{"unknown version", version, []int{fd, fd}, paging.ErrIncompatible},
+		{"unknown version", badVersion, []int{fd, fd}, paging.ErrIncompatible},
 		{"an unknown kind of memory", kind, []int{fd, fd}, paging.ErrIncompatible},
 		{"garbage", []byte("garbage"), []int{fd, fd}, paging.ErrInvalid},
 		{"an empty packet", nil, []int{fd}, paging.ErrInvalid},
@@ -264,9 +271,9 @@ func TestReceiverKeepsNoDescriptor(t *testing.T) {
 		{"truncated frame", good[:len(good)-1], []int{fd, fd}, paging.ErrInvalid},
 		{"unexpected hello", appendFrame(nil, &frame{kind: frameHello}), []int{fd}, paging.ErrInvalid},
 	} {
-		daemon, client := pair(t)
-		before := descriptorsOpen(t)
-		rawPacket(t, daemon, c.packet, c.fds...)
+		daemon, client := connectedPair(t)
+		before := countOpenFDs(t)
+		sendRawPacket(t, daemon, c.packet, c.fds...)
 		extents, err := client.RecvExtents(t.Context())
 		wantError(t, c.what, err, c.want)
 		if extents != nil {
@@ -274,12 +281,12 @@ func TestReceiverKeepsNoDescriptor(t *testing.T) {
 		}
 
 		// The same applies to descriptors sent to the daemon.
-		rawPacket(t, client, appendFrame(nil, &frame{kind: frameHello}), fd, fd)
+		sendRawPacket(t, client, appendFrame(nil, &frame{kind: frameHello}), fd, fd)
 		_, err = daemon.RecvHello(t.Context(), time.Minute)
 		wantError(t, "hello with descriptors", err, paging.ErrInvalid)
-		rawPacket(t, client, appendFrame(nil, &frame{kind: frameAck, seq: 1, count: 2}), fd)
+		sendRawPacket(t, client, appendFrame(nil, &frame{kind: frameAck, seq: 1, count: 2}), fd)
 		wantError(t, "acknowledgement with descriptors", daemon.Wait(t.Context(), nil), paging.ErrInvalid)
-		if after := descriptorsOpen(t); after != before {
+		if after := countOpenFDs(t); after != before {
 			t.Errorf("%s: %d descriptors open, %d before", c.what, after, before)
 		}
 	}
@@ -287,14 +294,14 @@ func TestReceiverKeepsNoDescriptor(t *testing.T) {
 
 // An empty packet reads as EOF but may carry descriptors.
 func TestEmptyPacketWithDescriptors(t *testing.T) {
-	daemon, client := pair(t)
-	m := extent(t, 4096)
-	before := descriptorsOpen(t)
+	daemon, client := connectedPair(t)
+	m := newExtent(t, 4096)
+	before := countOpenFDs(t)
 	rights := unix.UnixRights(m.FD(), m.FD(), m.FD())
 	raw, err := client.conn.SyscallConn()
-	mustNil(t, err)
+	requireNoError(t, err)
 	var errno unix.Errno
-	mustNil(t, raw.Control(func(fd uintptr) { // the library would add a byte
+	requireNoError(t, raw.Control(func(fd uintptr) { // the library would add a byte
 		msg := unix.Msghdr{Control: &rights[0]}
 		msg.SetControllen(len(rights))
 		_, _, errno = unix.Syscall(unix.SYS_SENDMSG, fd, uintptr(unsafe.Pointer(&msg)), 0)
@@ -306,25 +313,25 @@ func TestEmptyPacketWithDescriptors(t *testing.T) {
 
 	_, err = daemon.RecvHello(t.Context(), time.Minute)
 	wantError(t, "hello", err, paging.ErrClosed)
-	if after := descriptorsOpen(t); after != before {
+	if after := countOpenFDs(t); after != before {
 		t.Errorf("%d descriptors open, %d before", after, before)
 	}
 }
 
 // At RLIMIT_NOFILE, some descriptors are dropped. The receiver must detect that and close the rest.
 func TestReceiverOutOfDescriptors(t *testing.T) {
-	daemon, client := pair(t)
-	m := extent(t, 4096)
+	daemon, client := connectedPair(t)
+	m := newExtent(t, 4096)
 	e := Extent{ID: 1, Kind: KindRAM, Bytes: 4096, FD: m.FD()}
-	mustNil(t, daemon.SendExtents(t.Context(), []Extent{e, e, e, e}))
+	requireNoError(t, daemon.SendExtents(t.Context(), []Extent{e, e, e, e}))
 	var old unix.Rlimit
-	mustNil(t, unix.Getrlimit(unix.RLIMIT_NOFILE, &old))
-	before := descriptorsOpen(t)
+	requireNoError(t, unix.Getrlimit(unix.RLIMIT_NOFILE, &old))
+	before := countOpenFDs(t)
 	next := int(duplicate(t, m.FD()).Fd()) // descriptors below it may be free: fill them
 	var filler []int
 	for {
 		fd, err := unix.FcntlInt(uintptr(m.FD()), unix.F_DUPFD_CLOEXEC, 0)
-		mustNil(t, err)
+		requireNoError(t, err)
 		filler = append(filler, fd)
 		if fd > next {
 			next = fd
@@ -332,19 +339,19 @@ func TestReceiverOutOfDescriptors(t *testing.T) {
 		}
 	}
 
-	mustNil(t, unix.Setrlimit(unix.RLIMIT_NOFILE, &unix.Rlimit{Cur: uint64(next + 3), Max: old.Max}))
+	requireNoError(t, unix.Setrlimit(unix.RLIMIT_NOFILE, &unix.Rlimit{Cur: uint64(next + 3), Max: old.Max}))
 	_, err := client.RecvExtents(t.Context())
-	mustNil(t, unix.Setrlimit(unix.RLIMIT_NOFILE, &old))
+	requireNoError(t, unix.Setrlimit(unix.RLIMIT_NOFILE, &old))
 	wantError(t, "receive with room for two descriptors", err, paging.ErrInvalid)
 	closeAll(t.Context(), filler)
-	if after := descriptorsOpen(t); after != before+1 {
+	if after := countOpenFDs(t); after != before+1 {
 		t.Errorf("%d descriptors open, want %d", after, before+1)
 	}
 }
 
 func TestUnacknowledgedFramesAreBounded(t *testing.T) {
-	daemon, _ := pair(t)
-	m := extent(t, 4096)
+	daemon, _ := connectedPair(t)
+	m := newExtent(t, 4096)
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 
@@ -362,15 +369,15 @@ func TestUnacknowledgedFramesAreBounded(t *testing.T) {
 }
 
 func TestCallsEndWithTheirContext(t *testing.T) {
-	daemon, client := pair(t)
-	_, err := client.RecvExtents(canceled)
+	daemon, client := connectedPair(t)
+	_, err := client.RecvExtents(canceledCtx)
 	wantError(t, "RecvExtents", err, context.Canceled)
-	wantError(t, "Wait", daemon.Wait(canceled, nil), context.Canceled)
+	wantError(t, "Wait", daemon.Wait(canceledCtx, nil), context.Canceled)
 	_, err = daemon.RecvHello(t.Context(), 5*time.Millisecond)
 	wantError(t, "RecvHello", err, context.DeadlineExceeded)
 
 	// Cancelled calls must leave the connection usable.
-	mustNil(t, client.SendHello(t.Context(), AttachmentID{1}))
+	requireNoError(t, client.SendHello(t.Context(), AttachmentID{1}))
 	if id, err := daemon.RecvHello(t.Context(), time.Minute); err != nil || id[0] != 1 {
 		t.Errorf("hello %x, %v", id, err)
 	}
@@ -384,7 +391,7 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 
 // Cancelling one blocked sender must not fail the others.
 func TestCancelledSenderDoesNotAffectOthers(t *testing.T) {
-	daemon, client := pair(t)
+	daemon, client := connectedPair(t)
 	hello := func(ctx context.Context) error { return daemon.SendHello(ctx, AttachmentID{1}) }
 	sent := 0
 	for {
@@ -417,7 +424,7 @@ func TestCancelledSenderDoesNotAffectOthers(t *testing.T) {
 	}
 
 	for range blockedSenders {
-		mustNil(t, <-results)
+		requireNoError(t, <-results)
 	}
 }
 
@@ -428,17 +435,17 @@ func TestListenFD(t *testing.T) {
 	wantError(t, "dial without a daemon", err, paging.ErrUnavailable)
 
 	l, err := ListenFD(path, 0o660, os.Getgid())
-	mustNil(t, err)
+	requireNoError(t, err)
 	info, err := os.Stat(path)
-	mustNil(t, err)
+	requireNoError(t, err)
 	if info.Mode().Perm() != 0o660 {
 		t.Errorf("socket permissions = %v, want 0660", info.Mode().Perm())
 	}
 
 	_, err = ListenFD(path, 0o660, -1)
 	wantError(t, "a second listener", err, paging.ErrUnavailable)
-	mustNil(t, l.Close())
-	mustNil(t, l.Close())
+	requireNoError(t, l.Close())
+	requireNoError(t, l.Close())
 	_, err = l.Accept()
 	wantError(t, "Accept after Close", err, paging.ErrClosed)
 	if entries, _ := os.ReadDir(dir); len(entries) != 0 {
@@ -447,17 +454,17 @@ func TestListenFD(t *testing.T) {
 
 	// A stale socket is replaced.
 	dead, err := net.ListenUnix("unixpacket", &net.UnixAddr{Name: path, Net: "unixpacket"})
-	mustNil(t, err)
+	requireNoError(t, err)
 	dead.SetUnlinkOnClose(false)
 	dead.Close()
 	l, err = ListenFD(path, 0o600, -1)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer l.Close()
 
-	_, err = DialFD(canceled, path)
+	_, err = DialFD(canceledCtx, path)
 	wantError(t, "dial with a cancelled context", err, context.Canceled)
 
-	mustNil(t, os.WriteFile(filepath.Join(dir, "file"), []byte("mine"), 0o600))
+	requireNoError(t, os.WriteFile(filepath.Join(dir, "file"), []byte("mine"), 0o600))
 	_, err = ListenFD(filepath.Join(dir, "file"), 0o660, -1)
 	wantError(t, "listen on a regular file", err, paging.ErrInvalid)
 	if b, _ := os.ReadFile(filepath.Join(dir, "file")); string(b) != "mine" {
@@ -474,13 +481,13 @@ func TestListenFD(t *testing.T) {
 func TestCloseKeepsTheSuccessor(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "fd.sock")
 	old, err := ListenFD(path, 0o600, -1)
-	mustNil(t, err)
-	mustNil(t, os.Remove(path))
+	requireNoError(t, err)
+	requireNoError(t, os.Remove(path))
 	successor, err := ListenFD(path, 0o600, -1)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer successor.Close()
-	mustNil(t, old.Close())
+	requireNoError(t, old.Close())
 	c, err := DialFD(t.Context(), path)
-	mustNil(t, err)
+	requireNoError(t, err)
 	c.Close()
 }

@@ -31,7 +31,7 @@ func TestMain(m *testing.M) {
 // children are the child process behaviours. Each receives one descriptor and prints one line.
 var children = map[string]func(fd int) string{
 	"hold":   func(int) string { return "holding" },
-	"attack": attack,
+	"attack": tryToModify,
 }
 
 // process is a child that lives until the test ends it.
@@ -41,9 +41,9 @@ type process struct {
 	firstLine string
 }
 
-// start starts a child with one descriptor, as the given user if uid is not 0,
-// and waits for its first line.
-func start(t *testing.T, child string, fd *os.File, uid int) *process {
+// startChild runs the named entry of children in a new process that inherits fd, as the given user
+// if uid is not 0. It waits for the child's first line of output.
+func startChild(t *testing.T, child string, fd *os.File, uid int) *process {
 	t.Helper()
 	cmd := exec.Command("/proc/self/exe", "-test.run=^$")
 	cmd.Env = append(os.Environ(), "KVTIER_SHM_CHILD="+child)
@@ -70,18 +70,20 @@ func start(t *testing.T, child string, fd *os.File, uid int) *process {
 	line := make([]byte, 4096)
 	n, err := stdout.Read(line)
 	p := &process{cmd: cmd, stdin: stdin, firstLine: strings.TrimSpace(string(line[:n]))}
-	t.Cleanup(p.end)
+	t.Cleanup(p.stop)
 	if err != nil {
 		t.Fatalf("child %s: %v", child, err)
 	}
 	return p
 }
 
-func (p *process) end() {
+// stop closes the child's stdin and waits for it to exit.
+func (p *process) stop() {
 	p.stdin.Close()
 	_ = p.cmd.Wait()
 }
 
+// kill ends the child with SIGKILL.
 func (p *process) kill() {
 	_ = p.cmd.Process.Kill()
 	_ = p.cmd.Wait()
@@ -99,8 +101,8 @@ func duplicate(t *testing.T, fd int) *os.File {
 	return f
 }
 
-// descriptorsOpen counts the open descriptors of this process.
-func descriptorsOpen(t *testing.T) int {
+// countOpenFDs counts the open descriptors of this process.
+func countOpenFDs(t *testing.T) int {
 	t.Helper()
 	entries, err := os.ReadDir("/proc/self/fd")
 	if err != nil {
@@ -109,8 +111,9 @@ func descriptorsOpen(t *testing.T) int {
 	return len(entries)
 }
 
-// attack tries every way to modify or shrink an extent and returns those that worked.
-func attack(fd int) string {
+// tryToModify tries every way to modify or resize the memory behind fd. It returns a list of those
+// that worked, or "nothing".
+func tryToModify(fd int) string {
 	var succeeded []string
 	try := func(what string, err error) {
 		if err == nil {
@@ -161,13 +164,14 @@ func attack(fd int) string {
 	return strings.Join(succeeded, ", ")
 }
 
-func mustNil(t testing.TB, err error) {
+func requireNoError(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
 	}
 }
 
+// wantError fails the test unless err matches want. what labels the failure.
 func wantError(t *testing.T, what string, err, want error) {
 	t.Helper()
 	if !errors.Is(err, want) {
@@ -175,7 +179,8 @@ func wantError(t *testing.T, what string, err, want error) {
 	}
 }
 
-var canceled = func() context.Context {
+// canceledCtx is a context that is already cancelled.
+var canceledCtx = func() context.Context {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	return ctx

@@ -20,7 +20,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-func extent(t *testing.T, bytes int64) *Memory {
+// newExtent creates a sealed extent that is closed when the test ends.
+func newExtent(t *testing.T, bytes int64) *Memory {
 	t.Helper()
 	m, err := CreateExtent("kvtier-test", bytes, Options{NUMANode: -1})
 	if err != nil {
@@ -32,9 +33,9 @@ func extent(t *testing.T, bytes int64) *Memory {
 
 func TestExtentIsSharedAndReadOnly(t *testing.T) {
 	const size = 1 << 20
-	m := extent(t, size)
+	m := newExtent(t, size)
 	r, err := MapReadOnly(m.FD(), size)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer r.Close()
 
 	copy(m.Bytes()[5000:], "written after sealing")
@@ -53,10 +54,10 @@ func TestExtentIsSharedAndReadOnly(t *testing.T) {
 
 // No receiver, not even root, can modify or shrink an extent.
 func TestExtentSealsResistAttack(t *testing.T) {
-	m := extent(t, 1<<20)
+	m := newExtent(t, 1<<20)
 	copy(m.Bytes(), "precious")
 	f := duplicate(t, m.FD())
-	if got := attack(int(f.Fd())); got != "nothing" {
+	if got := tryToModify(int(f.Fd())); got != "nothing" {
 		t.Errorf("attacks that succeeded in this process: %s", got)
 	}
 
@@ -66,7 +67,7 @@ func TestExtentSealsResistAttack(t *testing.T) {
 	}
 
 	for _, uid := range uids {
-		if got := start(t, "attack", f, uid).firstLine; got != "nothing" {
+		if got := startChild(t, "attack", f, uid).firstLine; got != "nothing" {
 			t.Errorf("attacks that succeeded in a child with uid %d: %s", uid, got)
 		}
 	}
@@ -77,10 +78,10 @@ func TestExtentSealsResistAttack(t *testing.T) {
 
 	// Negative control: the attack works on unsealed memory.
 	unsealed, err := memfd("unsealed", 1<<20, 0)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer unsealed.Close()
 
-	if got := attack(int(duplicate(t, unsealed.FD()).Fd())); got == "nothing" {
+	if got := tryToModify(int(duplicate(t, unsealed.FD()).Fd())); got == "nothing" {
 		t.Error("the attack fails on unsealed memory too: it proves nothing")
 	}
 }
@@ -88,11 +89,11 @@ func TestExtentSealsResistAttack(t *testing.T) {
 func TestStagingIsWritableAndKeepsItsSize(t *testing.T) {
 	const size = 256 << 10
 	s, err := CreateStaging("kvtier-test-staging", size)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer s.Close()
 
 	w, err := MapReadWrite(s.FD(), size)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer w.Close()
 
 	copy(w.Bytes()[size-6:], "filled")
@@ -113,31 +114,31 @@ func TestStagingIsWritableAndKeepsItsSize(t *testing.T) {
 
 func TestMapRejectsUnsealedMemory(t *testing.T) {
 	const size = 64 << 10
-	m := extent(t, size)
+	m := newExtent(t, size)
 	s, err := CreateStaging("kvtier-test-staging", size)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer s.Close()
 
 	unsealed, err := memfd("unsealed", size, 0)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer unsealed.Close()
 
 	file, err := os.CreateTemp(t.TempDir(), "")
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer file.Close()
 
-	mustNil(t, file.Truncate(size))
+	requireNoError(t, file.Truncate(size))
 	dir, err := os.Open(t.TempDir())
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer dir.Close()
 
-	before := descriptorsOpen(t)
+	before := countOpenFDs(t)
 	for _, c := range []struct {
-		what string
-		fd   int
-		size int64
-		do   func(int, int64) (*Memory, error)
-		want error
+		what    string
+		fd      int
+		size    int64
+		mapFunc func(int, int64) (*Memory, error)
+		want    error
 	}{
 		{"staging as extent", s.FD(), size, MapReadOnly, paging.ErrIncompatible},
 		{"unsealed memory", unsealed.FD(), size, MapReadOnly, paging.ErrIncompatible},
@@ -150,14 +151,14 @@ func TestMapRejectsUnsealedMemory(t *testing.T) {
 		{"no descriptor", -1, size, MapReadOnly, paging.ErrInvalid},
 		{"an extent as staging", m.FD(), size, MapReadWrite, paging.ErrIO},
 	} {
-		got, err := c.do(c.fd, c.size)
+		got, err := c.mapFunc(c.fd, c.size)
 		wantError(t, c.what, err, c.want)
 		if got != nil {
 			got.Close()
 		}
 	}
 
-	if after := descriptorsOpen(t); after != before {
+	if after := countOpenFDs(t); after != before {
 		t.Errorf("%d descriptors open, %d before", after, before)
 	}
 }
@@ -169,9 +170,9 @@ func TestMapRejectsHugetlb(t *testing.T) {
 		t.Skipf("hugetlb is unavailable: %v", err)
 	}
 	defer unix.Close(fd)
-	mustNil(t, unix.Ftruncate(fd, hugeBytes))
+	requireNoError(t, unix.Ftruncate(fd, hugeBytes))
 	_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, stagingSeals)
-	mustNil(t, err)
+	requireNoError(t, err)
 	_, err = MapReadWrite(fd, hugeBytes)
 	wantError(t, "map", err, paging.ErrIncompatible)
 }
@@ -182,7 +183,7 @@ func TestCreateRejectsInvalidSize(t *testing.T) {
 		wantError(t, fmt.Sprintf("%d bytes", size), err, paging.ErrInvalid)
 	}
 
-	before := descriptorsOpen(t)
+	before := countOpenFDs(t)
 	_, err := CreateExtent("x", 1<<62, Options{NUMANode: -1})
 	if err == nil {
 		t.Error("an extent of 4 EiB was created")
@@ -190,18 +191,18 @@ func TestCreateRejectsInvalidSize(t *testing.T) {
 
 	_, err = CreateExtent("x", 4096, Options{NUMANode: 5000})
 	wantError(t, "NUMA node 5000", err, paging.ErrInvalid)
-	if after := descriptorsOpen(t); after != before {
+	if after := countOpenFDs(t); after != before {
 		t.Errorf("%d descriptors open, %d before", after, before)
 	}
 }
 
 func TestPopulate(t *testing.T) {
 	const size = 40 << 20 // more than two steps
-	m := extent(t, size)
+	m := newExtent(t, size)
 	copy(m.Bytes()[size-4:], "kept")
-	wantError(t, "Populate with a cancelled context", m.Populate(canceled), context.Canceled)
-	mustNil(t, m.Populate(t.Context()))
-	if got := resident(t, m); got != size/os.Getpagesize() {
+	wantError(t, "Populate with a cancelled context", m.Populate(canceledCtx), context.Canceled)
+	requireNoError(t, m.Populate(t.Context()))
+	if got := residentPages(t, m); got != size/os.Getpagesize() {
 		t.Errorf("%d pages resident of %d", got, size/os.Getpagesize())
 	}
 
@@ -209,9 +210,9 @@ func TestPopulate(t *testing.T) {
 		t.Error("populating changed the contents")
 	}
 
-	fresh := extent(t, 1<<20)
+	fresh := newExtent(t, 1<<20)
 	touch(fresh.Bytes())
-	if got := resident(t, fresh); got != 1<<20/os.Getpagesize() {
+	if got := residentPages(t, fresh); got != 1<<20/os.Getpagesize() {
 		t.Errorf("touching made %d pages resident", got)
 	}
 	if !bytes.Equal(fresh.Bytes(), make([]byte, 1<<20)) {
@@ -226,11 +227,11 @@ func TestPopulateFindsHugePages(t *testing.T) {
 		t.Skip("this kernel does not support MADV_COLLAPSE on shared memory")
 	}
 
-	m := extent(t, size)
+	m := newExtent(t, size)
 	copy(m.Bytes()[hugeBytes+5:], "kept")
-	mustNil(t, m.Populate(t.Context()))
+	requireNoError(t, m.Populate(t.Context()))
 	r, err := MapReadOnly(m.FD(), size)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer r.Close()
 
 	touched := byte(0)
@@ -243,26 +244,26 @@ func TestPopulateFindsHugePages(t *testing.T) {
 	}
 
 	for name, b := range map[string][]byte{"creator": m.Bytes(), "reader": r.Bytes()} {
-		if got := hugeMapped(t, b); got != 20<<20 {
+		if got := hugePageBytes(t, b); got != 20<<20 {
 			t.Errorf("%s: %d bytes in huge pages", name, got)
 		}
 	}
 
-	if got := attack(int(duplicate(t, m.FD()).Fd())); got != "nothing" {
+	if got := tryToModify(int(duplicate(t, m.FD()).Fd())); got != "nothing" {
 		t.Errorf("attacks that succeeded on huge pages: %s", got)
 	}
 
-	small := extent(t, size)
-	if got := hugeMapped(t, small.Bytes()); got != 0 {
+	small := newExtent(t, size)
+	if got := hugePageBytes(t, small.Bytes()); got != 0 {
 		t.Errorf("%d bytes in huge pages before anything was touched", got)
 	}
 }
 
-// hugeMapped returns how many bytes of a mapping use huge pages.
-func hugeMapped(t *testing.T, b []byte) int {
+// hugePageBytes returns how many bytes of a mapping use huge pages.
+func hugePageBytes(t *testing.T, b []byte) int {
 	t.Helper()
 	text, err := os.ReadFile("/proc/self/smaps")
-	mustNil(t, err)
+	requireNoError(t, err)
 	_, after, ok := strings.Cut("\n"+string(text), fmt.Sprintf("\n%x-", uintptr(unsafe.Pointer(&b[0]))))
 	_, after, found := strings.Cut(after, "ShmemPmdMapped:")
 	fields := strings.Fields(after)
@@ -271,11 +272,12 @@ func hugeMapped(t *testing.T, b []byte) int {
 	}
 
 	kib, err := strconv.Atoi(fields[0])
-	mustNil(t, err)
+	requireNoError(t, err)
 	return kib << 10
 }
 
-func resident(t *testing.T, m *Memory) int {
+// residentPages returns how many OS pages of m are allocated.
+func residentPages(t *testing.T, m *Memory) int {
 	t.Helper()
 	var st unix.Stat_t
 	if err := unix.Fstat(m.FD(), &st); err != nil {
@@ -289,26 +291,26 @@ func TestNUMAPreference(t *testing.T) {
 	if errors.Is(err, unix.ENOSYS) || errors.Is(err, unix.EPERM) {
 		t.Skipf("no memory policy here: %v", err)
 	}
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer m.Close()
-	mustNil(t, m.Populate(t.Context()))
+	requireNoError(t, m.Populate(t.Context()))
 }
 
 func TestHugePages(t *testing.T) {
 	const size = 4 << 20
 	m, err := CreateExtent("kvtier-test-huge", size, Options{HugePages: true, NUMANode: -1})
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer m.Close()
 
 	t.Logf("backing: %s", m.Backing())
-	mustNil(t, m.Populate(t.Context()))
+	requireNoError(t, m.Populate(t.Context()))
 	copy(m.Bytes(), "precious")
-	if got := attack(int(duplicate(t, m.FD()).Fd())); got != "nothing" {
+	if got := tryToModify(int(duplicate(t, m.FD()).Fd())); got != "nothing" {
 		t.Errorf("%s memory: %s", m.Backing(), got)
 	}
 
 	r, err := MapReadOnly(m.FD(), size)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer r.Close()
 
 	if string(r.Bytes()[:8]) != "precious" {
@@ -317,31 +319,31 @@ func TestHugePages(t *testing.T) {
 }
 
 func TestCloseTwice(t *testing.T) {
-	m := extent(t, 4096)
+	m := newExtent(t, 4096)
 	fd := m.FD()
-	mustNil(t, m.Close())
+	requireNoError(t, m.Close())
 	if _, err := unix.FcntlInt(uintptr(fd), unix.F_GETFD, 0); !errors.Is(err, unix.EBADF) {
 		t.Errorf("descriptor %s after Close: %v", strconv.Itoa(fd), err)
 	}
-	mustNil(t, m.Close())
+	requireNoError(t, m.Close())
 }
 
 func TestGenerations(t *testing.T) {
 	const size = 3 << 20
-	m := extent(t, size)
+	m := newExtent(t, size)
 	r, err := MapReadOnly(m.FD(), size)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer r.Close()
 
 	writer := GenerationsOf(m.Bytes())
 	reader := GenerationsOf(r.Bytes())
-	first := GenTableBytes(size)
-	if first%paging.UnitBytes != 0 || first < size/paging.UnitBytes*8 ||
-		first >= size/paging.UnitBytes*8+paging.UnitBytes {
-		t.Fatalf("table of %d bytes for %d", first, size)
+	tableBytes := GenTableBytes(size)
+	const counterBytes = size / paging.UnitBytes * 8 // one uint64 per unit
+	if tableBytes%paging.UnitBytes != 0 || tableBytes < counterBytes || tableBytes >= counterBytes+paging.UnitBytes {
+		t.Fatalf("table of %d bytes for %d", tableBytes, size)
 	}
 
-	for _, off := range []uint64{uint64(first), uint64(first) + 4096, size - 4096} {
+	for _, off := range []uint64{uint64(tableBytes), uint64(tableBytes) + 4096, size - 4096} {
 		if got := reader.Load(off); got != 0 {
 			t.Errorf("a new slot has generation %d", got)
 		}
@@ -354,7 +356,7 @@ func TestGenerations(t *testing.T) {
 		t.Error("the table is not little-endian at offset / 4096 * 8")
 	}
 
-	for i := first; i < size; i++ {
+	for i := tableBytes; i < size; i++ {
 		if m.Bytes()[i] != 0 {
 			t.Fatalf("a slot was written at %d", i)
 		}
@@ -364,9 +366,9 @@ func TestGenerations(t *testing.T) {
 // A reader whose slot is reused during a copy must see a new generation afterwards.
 func TestGenerationsConcurrently(t *testing.T) {
 	const size, rounds = 1 << 20, 20000
-	m := extent(t, size)
+	m := newExtent(t, size)
 	r, err := MapReadOnly(m.FD(), size)
-	mustNil(t, err)
+	requireNoError(t, err)
 	defer r.Close()
 
 	off := uint64(GenTableBytes(size))

@@ -27,7 +27,7 @@ func TestOnCUDA(t *testing.T) {
 		return d
 	}
 	t.Run("FullDevice", func(t *testing.T) { testFullDevice(t, device(t)) })
-	t.Run("Conformance", func(t *testing.T) { conformance(t, device) })
+	t.Run("Conformance", func(t *testing.T) { runConformance(t, device) })
 }
 
 // Transfers must keep working, even with larger batches, after an engine has used all device
@@ -53,9 +53,9 @@ func testFullDevice(t *testing.T, d gpu.Device) {
 
 	b := newBatch(t, a, nil, slices.Repeat([]uint32{4096, 8192}, 1000)...)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
-	b.ok(t, "fill")
+	b.checkErrors(t, "fill")
 	a.LoadAll(b.pages, b.refs, b.bytes, b.errs)
-	b.ok(t, "load")
+	b.checkErrors(t, "load")
 	if u := a.Usage(); u.State != tier.Ready {
 		t.Errorf("got state %v (%s), want ready", u.State, u.Reason)
 	}

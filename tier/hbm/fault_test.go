@@ -20,6 +20,7 @@ type losableDevice struct {
 	lost atomic.Bool
 }
 
+// losableStream is a stream of a losableDevice.
 type losableStream struct {
 	gpu.Stream
 	dev *losableDevice
@@ -43,21 +44,22 @@ func TestDeviceLost(t *testing.T) {
 	a := awaitFullSize(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
 	b := newBatch(t, a, nil, 65536, 65536, 4096)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
-	b.ok(t, "fill")
+	b.checkErrors(t, "fill")
 	d.lost.Store(true)
 	for _, c := range []struct {
 		name  string
 		pages int
-		move  func()
+		call  func()
 	}{
 		{"gather", 1, func() {
-			a.Gather(b.pages[:1], [][]tier.Span{{{Addr: uint64(a.Addr(b.refs[0])), Bytes: 65536}}}, []tier.Ref{b.refs[1]}, b.bytes[:1], b.errs[:1])
+			from := [][]tier.Span{{{Addr: uint64(a.Addr(b.refs[0])), Bytes: 65536}}}
+			a.Gather(b.pages[:1], from, []tier.Ref{b.refs[1]}, b.bytes[:1], b.errs[:1])
 		}},
 		{"fill", 3, func() { a.Fill(b.pages, b.bytes, b.refs, b.errs) }},
 		{"load", 3, func() { a.LoadAll(b.pages, b.refs, b.bytes, b.errs) }},
 	} {
 		clear(b.errs)
-		c.move()
+		c.call()
 		for i, err := range b.errs[:c.pages] {
 			if !errors.Is(err, paging.ErrUnavailable) {
 				t.Errorf("%s of page %d: %v, want %v", c.name, i, err, paging.ErrUnavailable)
@@ -76,11 +78,12 @@ func TestDeviceLost(t *testing.T) {
 // stallingDevice is a device whose streams can stall, and can fail Record or Launch.
 type stallingDevice struct {
 	gpu.Device
-	gate         gpu.Mem // streams resume when it is set to 1
-	halt         atomic.Bool
-	record, sums error
+	gate                 gpu.Mem     // streams resume when it is set to 1
+	stallNext            atomic.Bool // makes the next Copy or Launch wait for gate
+	recordErr, launchErr error       // if set, returned by Record and Launch
 }
 
+// stallingStream is a stream of a stallingDevice.
 type stallingStream struct {
 	gpu.Stream
 	dev *stallingDevice
@@ -91,27 +94,28 @@ func (d *stallingDevice) NewStream() (gpu.Stream, error) {
 	return &stallingStream{s, d}, err
 }
 
-func (s *stallingStream) stall() error {
-	if s.dev.halt.Swap(false) {
+// maybeStall queues a wait for the device's gate if stallNext is set, and clears it.
+func (s *stallingStream) maybeStall() error {
+	if s.dev.stallNext.Swap(false) {
 		return s.Await(s.dev.gate.Addr(), 1)
 	}
 	return nil
 }
 
 func (s *stallingStream) Copy(batch []gpu.Copy) error {
-	return errors.Join(s.stall(), s.Stream.Copy(batch))
+	return errors.Join(s.maybeStall(), s.Stream.Copy(batch))
 }
 
 func (s *stallingStream) Launch(k gpu.Kernel) error {
-	if s.dev.sums != nil {
-		return s.dev.sums
+	if s.dev.launchErr != nil {
+		return s.dev.launchErr
 	}
-	return errors.Join(s.stall(), s.Stream.Launch(k))
+	return errors.Join(s.maybeStall(), s.Stream.Launch(k))
 }
 
 func (s *stallingStream) Record() (gpu.Fence, error) {
-	if s.dev.record != nil {
-		return nil, s.dev.record
+	if s.dev.recordErr != nil {
+		return nil, s.dev.recordErr
 	}
 	return s.Stream.Record()
 }
@@ -122,18 +126,30 @@ func TestCopiesAfterAFailure(t *testing.T) {
 	withUnknown := func(span tier.Span) [][]tier.Span { return [][]tier.Span{{span}, {unknown}} }
 	for _, c := range []struct {
 		name                      string
-		record, sums              error
-		to                        func(span tier.Span) [][]tier.Span
+		recordErr, launchErr      error
+		destinations              func(span tier.Span) [][]tier.Span
 		stallTime                 time.Duration
 		wantPendingIO, wantBypass bool
 	}{
-		{"checksum launch fails", nil, gpu.ErrDriver, nil, time.Second, false, true},
-		{"checksum launch fails, slow copies", nil, gpu.ErrDriver, nil, 2 * batchTimeout, true, true},
-		{"fence recording fails", gpu.ErrLost, nil, nil, time.Second, true, true},
-		{"checksum launch and fence recording fail", gpu.ErrLost, gpu.ErrLost, nil, time.Second, true, true},
-		{"device out of memory", nil, gpu.ErrNoMemory, nil, time.Second, false, false},
-		{"unregistered memory", nil, nil, withUnknown, time.Second, false, false},
-		{"unregistered memory, slow copies", nil, nil, withUnknown, 2 * batchTimeout, true, true},
+		{name: "checksum launch fails", launchErr: gpu.ErrDriver, stallTime: time.Second, wantBypass: true},
+		{
+			name: "checksum launch fails, slow copies", launchErr: gpu.ErrDriver, stallTime: 2 * batchTimeout,
+			wantPendingIO: true, wantBypass: true,
+		},
+		{
+			name: "fence recording fails", recordErr: gpu.ErrLost, stallTime: time.Second,
+			wantPendingIO: true, wantBypass: true,
+		},
+		{
+			name: "checksum launch and fence recording fail", recordErr: gpu.ErrLost, launchErr: gpu.ErrLost,
+			stallTime: time.Second, wantPendingIO: true, wantBypass: true,
+		},
+		{name: "device out of memory", launchErr: gpu.ErrNoMemory, stallTime: time.Second},
+		{name: "unregistered memory", destinations: withUnknown, stallTime: time.Second},
+		{
+			name: "unregistered memory, slow copies", destinations: withUnknown, stallTime: 2 * batchTimeout,
+			wantPendingIO: true, wantBypass: true,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -151,16 +167,17 @@ func TestCopiesAfterAFailure(t *testing.T) {
 
 				b := newBatch(t, a, nil, 65536, 65536)
 				a.Fill(b.pages, b.bytes, b.refs, b.errs)
-				b.ok(t, "fill")
+				b.checkErrors(t, "fill")
 				memory := engine.(*shared).mem.Bytes()
 				to := [][]tier.Span{{{Addr: engine.Addr(), Bytes: 65536}}}
-				if c.to != nil {
-					to = c.to(to[0][0])
+				if c.destinations != nil {
+					to = c.destinations(to[0][0])
 				}
 
-				d.halt.Store(true)
-				d.record = c.record
-				d.sums = c.sums
+				// Stall the copy for stallTime and make the batch fail behind it.
+				d.stallNext.Store(true)
+				d.recordErr = c.recordErr
+				d.launchErr = c.launchErr
 				time.AfterFunc(c.stallTime, func() { binary.LittleEndian.PutUint64(d.gate.Bytes(), 1) })
 				a.Scatter(b.pages[:len(to)], b.refs[:len(to)], make([][]byte, len(to)), to, b.errs[:len(to)])
 				if b.errs[len(to)-1] == nil {
@@ -172,12 +189,14 @@ func TestCopiesAfterAFailure(t *testing.T) {
 					t.Errorf("pending I/O = %v, want %v; error: %v", done != nil, c.wantPendingIO, b.errs[0])
 				}
 
+				// The engine reuses its buffer. A late copy may land only if it was reported as
+				// pending.
 				clear(memory)
 				time.Sleep(3 * batchTimeout)
 				if isWritten := memory[0] != 0 || memory[65535] != 0; isWritten && done == nil {
 					t.Error("a late copy wrote to a buffer that was already released")
 				}
-				if done != nil && c.record == nil {
+				if done != nil && c.recordErr == nil {
 					<-done
 				}
 
@@ -185,7 +204,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 					t.Errorf("got state %v (%s), want bypass = %v", u.State, u.Reason, c.wantBypass)
 				}
 
-				d.record = nil
+				d.recordErr = nil
 				if err := errors.Join(engine.Close(), d.gate.Free()); err != nil {
 					t.Error(err)
 				}
@@ -194,15 +213,15 @@ func TestCopiesAfterAFailure(t *testing.T) {
 	}
 }
 
-// limitedDevice runs out of memory at the nth allocation.
+// limitedDevice runs out of memory after allocsLeft allocations.
 type limitedDevice struct {
 	gpu.Device
-	left int
+	allocsLeft int
 }
 
 func (d *limitedDevice) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
-	d.left--
-	if d.left < 0 {
+	d.allocsLeft--
+	if d.allocsLeft < 0 {
 		return nil, gpu.ErrNoMemory
 	}
 	return d.Device.Alloc(size, use)
@@ -212,14 +231,14 @@ func (d *limitedDevice) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 // for leaks).
 func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 	for n := range 3 { // two lanes' result buffers, then the first extent
-		d := &limitedDevice{Device: hostDevice(t, false), left: n}
+		d := &limitedDevice{Device: hostDevice(t, false), allocsLeft: n}
 		if _, err := Open(t.Context(), Config{Device: d, BudgetBytes: 64 << 20}); !errors.Is(err, paging.ErrNoSpace) {
 			t.Errorf("no memory for allocation %d: %v", n, err)
 		}
 	}
 
 	// Later failures only stop growth.
-	d := &limitedDevice{Device: hostDevice(t, false), left: 4}
+	d := &limitedDevice{Device: hostDevice(t, false), allocsLeft: 4}
 	a := open(t, Config{Device: d, BudgetBytes: 64 << 20})
 	testutil.Eventually(t, "growth pauses", func() bool { return a.Usage().Reason != "" })
 	if u := a.Usage(); u.Reason == "" || u.State != tier.Ready || u.HeldBytes >= u.BudgetBytes {
@@ -231,7 +250,7 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 
 	b := newBatch(t, a, nil, 4096)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
-	b.ok(t, "fill")
+	b.checkErrors(t, "fill")
 }
 
 // Device staging has its own budget, which Close refunds.

@@ -18,6 +18,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("runtime.ensureSigM")) }
 
+// hostDevice opens an emulated 1 GiB device with host.Config.Strict set as given. It is closed when
+// the test ends.
 func hostDevice(t *testing.T, strict bool) gpu.Device {
 	t.Helper()
 	d, err := host.Open(host.Config{MemoryBytes: 1 << 30, PageSum: paging.Checksum, Strict: strict})
@@ -36,6 +38,7 @@ func closeDevice(t *testing.T, d gpu.Device) {
 	}
 }
 
+// open opens an arena that is closed when the test ends.
 func open(t *testing.T, cfg Config) *Arena {
 	t.Helper()
 	a, err := Open(t.Context(), cfg)
@@ -57,8 +60,8 @@ func awaitFullSize(t *testing.T, a *Arena) *Arena {
 	return a
 }
 
-// conformance runs the tier suite on devices created by open.
-func conformance(t *testing.T, device func(t *testing.T) gpu.Device) {
+// runConformance runs the tier suite on arenas whose devices are created by device.
+func runConformance(t *testing.T, device func(t *testing.T) gpu.Device) {
 	tiertest.Run(t, tiertest.Subject{Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
 		a, err := Open(
 			t.Context(),
@@ -78,11 +81,11 @@ func conformance(t *testing.T, device func(t *testing.T) gpu.Device) {
 }
 
 func TestConformanceOnHost(t *testing.T) {
-	conformance(t, func(t *testing.T) gpu.Device { return hostDevice(t, false) })
+	runConformance(t, func(t *testing.T) gpu.Device { return hostDevice(t, false) })
 }
 
 func TestConformanceOnStrictHost(t *testing.T) {
-	conformance(t, func(t *testing.T) gpu.Device { return hostDevice(t, true) })
+	runConformance(t, func(t *testing.T) gpu.Device { return hostDevice(t, true) })
 }
 
 func TestConfig(t *testing.T) {
@@ -115,7 +118,7 @@ func TestConfig(t *testing.T) {
 	closeDevice(t, noSums)
 }
 
-// batch holds test pages in registered or unregistered memory.
+// batch holds the parallel slices that the arena's batch calls take.
 type batch struct {
 	pages []tier.Page
 	bytes [][]byte
@@ -123,6 +126,8 @@ type batch struct {
 	errs  []error
 }
 
+// newBatch generates pages of the given sizes and allocates a slot for each. Their contents are
+// placed in memory, or on the Go heap if it is nil.
 func newBatch(t *testing.T, a *Arena, memory []byte, sizes ...uint32) *batch {
 	t.Helper()
 	b := &batch{errs: make([]error, len(sizes))}
@@ -147,7 +152,8 @@ func newBatch(t *testing.T, a *Arena, memory []byte, sizes ...uint32) *batch {
 	return b
 }
 
-func (b *batch) ok(t *testing.T, what string) {
+// checkErrors fails the test for each page that the last call failed. what names that call.
+func (b *batch) checkErrors(t *testing.T, what string) {
 	t.Helper()
 	for i, err := range b.errs {
 		if err != nil {
@@ -173,7 +179,7 @@ func TestBatches(t *testing.T) {
 	for name, memory := range map[string][]byte{"registered": ram.Bytes(), "unregistered": nil} {
 		b := newBatch(t, a, memory, sizes...)
 		a.Fill(b.pages, b.bytes, b.refs, b.errs)
-		b.ok(t, name+": fill")
+		b.checkErrors(t, name+": fill")
 		out := make([][]byte, len(sizes))
 		for i, size := range sizes {
 			out[i] = make([]byte, size)
@@ -186,6 +192,7 @@ func TestBatches(t *testing.T) {
 			}
 		}
 
+		// Corrupt pages 1 and 4 on the device.
 		a.Bytes(b.refs[1], 1)[0] ^= 1
 		a.Bytes(b.refs[4], 1)[0] ^= 1
 		a.LoadAll(b.pages, b.refs, out, b.errs)
@@ -209,7 +216,7 @@ func TestBatches(t *testing.T) {
 	}
 }
 
-// Extent ids encode their pool index, and each table precedes its extent.
+// Engines receive each extent's generation table and then the extent, and can map both read-only.
 func TestExtentDescriptors(t *testing.T) {
 	a := awaitFullSize(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20}))
 	r, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode)

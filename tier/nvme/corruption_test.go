@@ -36,8 +36,9 @@ func diskConfig(t testing.TB) Config {
 	}
 }
 
-// onDisk stores n pages, closes the tier, and returns the pages and their refs.
-func onDisk(t *testing.T, cfg Config, n int, bytes uint32) ([]tier.Page, []tier.Ref) {
+// populateTier stores n pages of the given length in a new tier, closes it, and returns the pages
+// and their refs.
+func populateTier(t *testing.T, cfg Config, n int, bytes uint32) ([]tier.Page, []tier.Ref) {
 	t.Helper()
 	tr := mustOpen(t, cfg)
 	pages := make([]tier.Page, n)
@@ -51,7 +52,8 @@ func onDisk(t *testing.T, cfg Config, n int, bytes uint32) ([]tier.Page, []tier.
 	return pages, refs
 }
 
-// editSegment lets a test modify the segment file at r.
+// editSegment opens the segment file that holds r, and calls edit with the file and the page's
+// offset.
 func editSegment(t *testing.T, cfg Config, r tier.Ref, edit func(f *os.File, offset int64)) {
 	t.Helper()
 	p := locationOf(r)
@@ -63,7 +65,7 @@ func editSegment(t *testing.T, cfg Config, r tier.Ref, edit func(f *os.File, off
 	edit(f, int64(p.Offset))
 }
 
-// reopen recovers and returns the surviving pages.
+// reopen opens an existing tier, runs recovery, and returns the recovered pages with their refs.
 func reopen(t *testing.T, cfg Config) (*Tier, map[tier.Page]tier.Ref) {
 	t.Helper()
 	tr := mustOpenOnly(t, cfg)
@@ -78,28 +80,28 @@ func reopen(t *testing.T, cfg Config) (*Tier, map[tier.Page]tier.Ref) {
 	return tr, found
 }
 
-// hungIndex blocks index table reads until it is closed.
-type hungIndex struct {
-	on     atomic.Bool
-	closed chan struct{}
+// hungIndexReads blocks reads of the index's table files, while enabled, until release is closed.
+type hungIndexReads struct {
+	enabled atomic.Bool
+	release chan struct{}
 }
 
 // MaybeError implements errorfs.Injector.
-func (h *hungIndex) MaybeError(op errorfs.Op) error {
-	if h.on.Load() && op.Kind.ReadOrWrite() == errorfs.OpIsRead && strings.HasSuffix(op.Path, ".sst") {
-		<-h.closed
+func (h *hungIndexReads) MaybeError(op errorfs.Op) error {
+	if h.enabled.Load() && op.Kind.ReadOrWrite() == errorfs.OpIsRead && strings.HasSuffix(op.Path, ".sst") {
+		<-h.release
 	}
 	return nil
 }
 
-func (h *hungIndex) String() string { return "hung index" }
+func (h *hungIndexReads) String() string { return "hung index" }
 
 // Corruption is reported even if the index lookup that identifies the bytes hangs.
 func TestCorruptPageWithHungIndex(t *testing.T) {
 	t.Parallel()
-	index := &hungIndex{closed: make(chan struct{})}
+	index := &hungIndexReads{release: make(chan struct{})}
 	cfg := diskConfig(t)
-	pages, refs := onDisk(t, cfg, 1, 10_000)
+	pages, refs := populateTier(t, cfg, 1, 10_000)
 	editSegment(t, cfg, refs[0], func(f *os.File, offset int64) { f.WriteAt([]byte("damage"), offset) })
 	cfg.index = errorfs.Wrap(vfs.Default, index)
 	tr := mustOpenOnly(t, cfg)
@@ -109,14 +111,14 @@ func TestCorruptPageWithHungIndex(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	unblock := sync.OnceFunc(func() { close(index.closed) })
+	unblock := sync.OnceFunc(func() { close(index.release) })
 	t.Cleanup(unblock)        // before Close
 	mustStore(t, tr, 7, 4096) // its record is in an uncached table
 	if err := tr.manifest.Pebble().Flush(); err != nil {
 		t.Fatal(err)
 	}
 
-	index.on.Store(true)
+	index.enabled.Store(true)
 	ended := make(chan error, 1)
 	go func() {
 		_, err := load(t.Context(), tr, pages[0], ref)
@@ -151,16 +153,16 @@ func TestShortReads(t *testing.T) {
 	defer f.bounces.close()
 
 	for _, bytes := range []int{100, paging.UnitBytes, paging.UnitBytes + 3000, 2*paging.UnitBytes + 4000} {
-		for piece := 512; piece <= 3*paging.UnitBytes; piece += 512 {
-			short := func(_ int, iovs [][]byte, offset int64) (n int, _ error) {
+		for maxRead := 512; maxRead <= 3*paging.UnitBytes; maxRead += 512 {
+			shortRead := func(_ int, iovs [][]byte, offset int64) (n int, _ error) {
 				for _, b := range iovs {
-					n += copy(b[:min(len(b), piece-n)], disk[offset+int64(n):])
+					n += copy(b[:min(len(b), maxRead-n)], disk[offset+int64(n):])
 				}
 				return n, nil
 			}
 			got := make([]byte, bytes)
-			if err := f.readWhole(short, [][]byte{got}, 0); err != nil || !slices.Equal(got, disk[:bytes]) {
-				t.Fatalf("%d bytes in pieces of %d: wrong bytes, %v", bytes, piece, err)
+			if err := f.readWhole(shortRead, [][]byte{got}, 0); err != nil || !slices.Equal(got, disk[:bytes]) {
+				t.Fatalf("%d bytes in pieces of %d: wrong bytes, %v", bytes, maxRead, err)
 			}
 		}
 	}
@@ -169,7 +171,7 @@ func TestShortReads(t *testing.T) {
 func TestFlippedBit(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
-	pages, refs := onDisk(t, cfg, 3, 10_000)
+	pages, refs := populateTier(t, cfg, 3, 10_000)
 	editSegment(t, cfg, refs[1], func(f *os.File, offset int64) {
 		b := make([]byte, 1)
 		f.ReadAt(b, offset+5000)
@@ -197,7 +199,7 @@ func TestFlippedBit(t *testing.T) {
 func TestSwappedPages(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
-	pages, refs := onDisk(t, cfg, 3, 8192)
+	pages, refs := populateTier(t, cfg, 3, 8192)
 	var a, b [8192]byte
 	editSegment(t, cfg, refs[0], func(f *os.File, offset int64) { f.ReadAt(a[:], offset) })
 	editSegment(t, cfg, refs[2], func(f *os.File, offset int64) {
@@ -224,7 +226,7 @@ func TestSwappedPages(t *testing.T) {
 func TestTornWrite(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
-	pages, refs := onDisk(t, cfg, 2, 20_000)
+	pages, refs := populateTier(t, cfg, 2, 20_000)
 	editSegment(t, cfg, refs[0], func(f *os.File, offset int64) { f.WriteAt(make([]byte, 4096), offset+8192) })
 	tr, found := reopen(t, cfg)
 	if _, err := load(t.Context(), tr, pages[0], found[pages[0]]); !errors.Is(err, paging.ErrCorrupt) {
@@ -236,13 +238,13 @@ func TestTornWrite(t *testing.T) {
 func TestTruncatedSegment(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
-	pages, refs := onDisk(t, cfg, 6, 20_480)
-	cut := locationOf(refs[3])
+	pages, refs := populateTier(t, cfg, 6, 20_480)
+	truncatedAt := locationOf(refs[3])
 	editSegment(t, cfg, refs[3], func(f *os.File, offset int64) { f.Truncate(offset + 100) })
 	tr, found := reopen(t, cfg)
 	for i, p := range pages {
-		if _, ok := found[p]; ok != (locationOf(refs[i]).Offset < cut.Offset) {
-			t.Errorf("page %d at %v of a segment cut at %v: found %v", i, locationOf(refs[i]), cut, ok)
+		if _, ok := found[p]; ok != (locationOf(refs[i]).Offset < truncatedAt.Offset) {
+			t.Errorf("page %d at %v of a segment cut at %v: found %v", i, locationOf(refs[i]), truncatedAt, ok)
 		}
 		if r := found[p]; r != 0 {
 			mustLoad(t, tr, uint64(i), p, r)
@@ -274,14 +276,14 @@ func TestTruncatedSegment(t *testing.T) {
 	}
 }
 
-// damagedVolume fails to open one segment.
-type damagedVolume struct {
+// openFailingVolume is a volume on which opening the named segment fails with err.
+type openFailingVolume struct {
 	volume
 	segment string
 	err     error
 }
 
-func (v damagedVolume) Open(name string) (file, error) {
+func (v openFailingVolume) Open(name string) (file, error) {
 	if name == v.segment {
 		return nil, v.err
 	}
@@ -300,7 +302,7 @@ func TestSegmentThatCannotBeOpened(t *testing.T) {
 	}
 
 	cfg := memConfig(mem, nil)
-	cfg.volume = damagedVolume{cfg.volume, segmentName(locationOf(r).Extent), unix.EIO}
+	cfg.volume = openFailingVolume{cfg.volume, segmentName(locationOf(r).Extent), unix.EIO}
 	if _, err := Open(t.Context(), cfg); !errors.Is(err, paging.ErrIO) {
 		t.Errorf("open on a disk that fails: %v, want %v", err, paging.ErrIO)
 	}
@@ -310,7 +312,7 @@ func TestSegmentThatCannotBeOpened(t *testing.T) {
 		t.Fatalf("got %d pages after a transient I/O error, want 2; Close: %v", len(found), err)
 	}
 
-	cfg.volume = damagedVolume{memConfig(mem, nil).volume, segmentName(locationOf(r).Extent), unix.EUCLEAN}
+	cfg.volume = openFailingVolume{memConfig(mem, nil).volume, segmentName(locationOf(r).Extent), unix.EUCLEAN}
 	tr, found = reopen(t, cfg)
 	if len(found) != 1 || found[p] != 0 {
 		t.Errorf("got %d pages with one corrupt segment, want 1", len(found))
@@ -322,7 +324,7 @@ func TestSegmentThatCannotBeOpened(t *testing.T) {
 func TestMissingSegment(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
-	pages, refs := onDisk(t, cfg, 30, 20_480) // 12 per segment
+	pages, refs := populateTier(t, cfg, 30, 20_480) // 12 per segment
 	missing := locationOf(refs[0]).Extent
 	if err := os.Remove(filepath.Join(cfg.Dir, segmentName(missing))); err != nil {
 		t.Fatal(err)
@@ -336,7 +338,7 @@ func TestMissingSegment(t *testing.T) {
 	}
 
 	// The number of the lost segment is not used again.
-	more := fill(t, tr, 1000, 20_480)
+	more := fillTier(t, tr, 1000, 20_480)
 	for _, r := range more {
 		if locationOf(r).Extent == missing {
 			t.Fatalf("segment %d was reused", missing)
@@ -360,6 +362,8 @@ func TestForeignRecords(t *testing.T) {
 	tr := mustOpen(t, memConfig(mem, nil))
 	p, r := mustStore(t, tr, 1, 4096)
 	m := tr.manifest
+
+	// Write five well-formed records that each contradict the tier's state.
 	good := record{ref: refOf(paging.Location{Extent: 1, Offset: 4096}), namespace: 1, bytes: 4096}
 	overrunning := good
 	unknown := good
@@ -379,11 +383,12 @@ func TestForeignRecords(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Add four entries that do not decode.
 	raw := map[string][]byte{
 		"p":                             []byte("short key"),
 		"p12345678":                     []byte("no record"),
-		string(appendPageKey(nil, r+7)): flipped(appendRecord(nil, &good)), // fails its checksum
-		string(appendPageKey(nil, r+8)): appendRecord(nil, &good),          // of another slot
+		string(appendPageKey(nil, r+7)): withBitFlipped(appendRecord(nil, &good)), // fails its checksum
+		string(appendPageKey(nil, r+8)): appendRecord(nil, &good),                 // of another slot
 	}
 
 	err := m.Do(nil, func(db *pebble.DB) error {
@@ -422,13 +427,15 @@ func TestForeignRecords(t *testing.T) {
 	}
 }
 
-func flipped(b []byte) []byte {
+// withBitFlipped flips one bit in the middle of b and returns b.
+func withBitFlipped(b []byte) []byte {
 	b[len(b)/2] ^= 4
 	return b
 }
 
-// snapshot hashes names, modes and contents of a directory.
-func snapshot(t *testing.T, dir string) string {
+// hashDirectory returns a hash of the names, modes, modification times and contents of the files
+// under dir.
+func hashDirectory(t *testing.T, dir string) string {
 	t.Helper()
 	h := sha256.New()
 	err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
@@ -460,29 +467,33 @@ func snapshot(t *testing.T, dir string) string {
 // Foreign directories and unknown formats are rejected and left unmodified.
 func TestRefusedDirectories(t *testing.T) {
 	t.Parallel()
-	for name, spoil := range map[string]func(t *testing.T, dir string){
-		"newer format": func(t *testing.T, dir string) { write(t, filepath.Join(dir, formatName), "kvtier-nvme 2\n") },
+	for name, modify := range map[string]func(t *testing.T, dir string){
+		"newer format": func(t *testing.T, dir string) {
+			writeFile(t, filepath.Join(dir, formatName), "kvtier-nvme 2\n")
+		},
 		"no format":    func(t *testing.T, dir string) { os.Remove(filepath.Join(dir, formatName)) },
-		"empty format": func(t *testing.T, dir string) { write(t, filepath.Join(dir, formatName), "") },
-		"foreign file": func(t *testing.T, dir string) { write(t, filepath.Join(dir, "thesis.doc"), "years of work") },
+		"empty format": func(t *testing.T, dir string) { writeFile(t, filepath.Join(dir, formatName), "") },
+		"foreign file": func(t *testing.T, dir string) {
+			writeFile(t, filepath.Join(dir, "thesis.doc"), "years of work")
+		},
 		"foreign segment": func(t *testing.T, dir string) {
-			write(t, filepath.Join(dir, segmentDir, "holiday.jpg"), "sun")
+			writeFile(t, filepath.Join(dir, segmentDir, "holiday.jpg"), "sun")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			cfg := diskConfig(t)
-			onDisk(t, cfg, 3, 5000)
-			spoil(t, cfg.Dir)
+			populateTier(t, cfg, 3, 5000)
+			modify(t, cfg.Dir)
 			if err := os.Remove(filepath.Join(cfg.Dir, lockName)); err != nil { // Open must not recreate it
 				t.Fatal(err)
 			}
 
-			before := snapshot(t, cfg.Dir)
+			before := hashDirectory(t, cfg.Dir)
 			tr, err := Open(t.Context(), cfg)
 			if !errors.Is(err, paging.ErrIncompatible) {
 				t.Errorf("open: %v, %v, want %v", tr, err, paging.ErrIncompatible)
 			}
-			if after := snapshot(t, cfg.Dir); after != before {
+			if after := hashDirectory(t, cfg.Dir); after != before {
 				t.Error("the refused directory has changed")
 			}
 		})
@@ -490,18 +501,19 @@ func TestRefusedDirectories(t *testing.T) {
 
 	t.Run("directory of another program", func(t *testing.T) {
 		cfg := diskConfig(t)
-		write(t, filepath.Join(cfg.Dir, "index", "000001.sst"), "of another program")
-		before := snapshot(t, cfg.Dir)
+		writeFile(t, filepath.Join(cfg.Dir, "index", "000001.sst"), "of another program")
+		before := hashDirectory(t, cfg.Dir)
 		if _, err := Open(t.Context(), cfg); !errors.Is(err, paging.ErrIncompatible) {
 			t.Errorf("open: %v, want %v", err, paging.ErrIncompatible)
 		}
-		if after := snapshot(t, cfg.Dir); after != before {
+		if after := hashDirectory(t, cfg.Dir); after != before {
 			t.Error("the refused directory has changed")
 		}
 	})
 }
 
-func write(t *testing.T, name, content string) {
+// writeFile creates a file and its parent directories.
+func writeFile(t *testing.T, name, content string) {
 	t.Helper()
 	if err := os.MkdirAll(filepath.Dir(name), 0o700); err != nil {
 		t.Fatal(err)
@@ -523,7 +535,7 @@ func TestInterruptedCreation(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			cfg := diskConfig(t)
 			for _, f := range files {
-				write(t, filepath.Join(cfg.Dir, f), "")
+				writeFile(t, filepath.Join(cfg.Dir, f), "")
 			}
 			tr := mustOpen(t, cfg)
 			mustStore(t, tr, 1, 4096)
@@ -532,15 +544,15 @@ func TestInterruptedCreation(t *testing.T) {
 
 	t.Run("format, no index", func(t *testing.T) {
 		cfg := diskConfig(t)
-		write(t, filepath.Join(cfg.Dir, formatName), formatText)
+		writeFile(t, filepath.Join(cfg.Dir, formatName), formatText)
 		mustStore(t, mustOpen(t, cfg), 1, 4096)
 	})
 
 	t.Run("segment half written", func(t *testing.T) {
 		cfg := diskConfig(t)
-		pages, _ := onDisk(t, cfg, 2, 4096)
+		pages, _ := populateTier(t, cfg, 2, 4096)
 		tmp := filepath.Join(cfg.Dir, segmentName(77)+tmpSuffix)
-		write(t, tmp, "half")
+		writeFile(t, tmp, "half")
 		tr, found := reopen(t, cfg)
 		mustLoad(t, tr, 1, pages[1], found[pages[1]])
 		if _, err := os.Stat(tmp); !errors.Is(err, os.ErrNotExist) {

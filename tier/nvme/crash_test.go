@@ -20,9 +20,9 @@ import (
 func TestCrash(t *testing.T) {
 	t.Parallel()
 	seed := testutil.Seed(t)
-	c := &crashes{rng: rand.New(rand.NewPCG(seed, 0)), fs: vfs.NewCrashableMem()}
+	c := &crashTest{rng: rand.New(rand.NewPCG(seed, 0)), fs: vfs.NewCrashableMem()}
 	for round := range testutil.Rounds(10, 40) {
-		for _, problem := range c.round(t) {
+		for _, problem := range c.runRound(t) {
 			t.Errorf("round %d: %s", round, problem)
 		}
 		if t.Failed() {
@@ -36,30 +36,33 @@ func TestCrash(t *testing.T) {
 	t.Logf("seed %d: %d pages stored, %d recovered", seed, c.stored, c.recovered)
 }
 
-type crashes struct {
+// crashTest holds the file system and the model of its contents across simulated crashes.
+type crashTest struct {
 	rng  *rand.Rand
 	fs   *vfs.MemFS
-	next uint64
+	next uint64 // the number of the next page to store
 
-	stored, recovered int64
+	stored, recovered int64 // page totals over all rounds
 
-	mu      sync.Mutex
-	durable map[tier.Page]bool // Store has returned
-	freeing map[tier.Page]bool // Free was called, or is about to be
-	refs    map[tier.Page]tier.Ref
-	ops     int
-	problem []string
+	mu       sync.Mutex
+	durable  map[tier.Page]bool // Store has returned
+	freeing  map[tier.Page]bool // Free was called, or is about to be
+	refs     map[tier.Page]tier.Ref
+	ops      int      // operations completed in this round
+	problems []string // violations found in this round
 }
 
-func (c *crashes) report(format string, args ...any) {
+// report records a violation. It is safe for concurrent use.
+func (c *crashTest) report(format string, args ...any) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.problem = append(c.problem, fmt.Sprintf(format, args...))
+	c.problems = append(c.problems, fmt.Sprintf(format, args...))
 }
 
-// round recovers, checks the model, and crashes in the middle of a new workload.
-func (c *crashes) round(t *testing.T) []string {
-	c.problem = nil
+// runRound recovers the tier, checks it against the model, and crashes it in the middle of a new
+// workload. It returns the violations found.
+func (c *crashTest) runRound(t *testing.T) []string {
+	c.problems = nil
 	tr, err := Open(t.Context(), memConfig(c.fs, nil))
 	if err != nil {
 		return []string{err.Error()}
@@ -72,10 +75,11 @@ func (c *crashes) round(t *testing.T) []string {
 
 	c.recoverAll(t, tr)
 	c.loadAll(t, tr)
-	if len(c.problem) > 0 {
-		return c.problem
+	if len(c.problems) > 0 {
+		return c.problems
 	}
 
+	// Run three workers until they have completed crashAt operations.
 	crashAt := 1 + c.rng.IntN(60)
 	crash := make(chan struct{})
 	var wg sync.WaitGroup
@@ -102,10 +106,12 @@ func (c *crashes) round(t *testing.T) []string {
 		})
 	}
 
+	// A page must survive if it was durable before the crash and Free had not been called by the end
+	// of it.
 	<-crash
-	before := c.snapshot(c.durable)
+	before := c.copyPageSet(c.durable)
 	clone := c.fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: c.rng.IntN(101), RNG: c.rng})
-	freed := c.snapshot(c.freeing)
+	freed := c.copyPageSet(c.freeing)
 	close(stop)
 	wg.Wait()
 	for p := range freed {
@@ -115,10 +121,11 @@ func (c *crashes) round(t *testing.T) []string {
 	c.fs = clone
 	c.durable = before
 	c.freeing = nil
-	return c.problem
+	return c.problems
 }
 
-func (c *crashes) snapshot(m map[tier.Page]bool) map[tier.Page]bool {
+// copyPageSet returns a copy of one of the model's page sets.
+func (c *crashTest) copyPageSet(m map[tier.Page]bool) map[tier.Page]bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := make(map[tier.Page]bool, len(m))
@@ -129,7 +136,7 @@ func (c *crashes) snapshot(m map[tier.Page]bool) map[tier.Page]bool {
 }
 
 // recoverAll checks the recovered pages against the model and then updates it.
-func (c *crashes) recoverAll(t *testing.T, tr *Tier) {
+func (c *crashTest) recoverAll(t *testing.T, tr *Tier) {
 	refs := map[tier.Page]tier.Ref{}
 	var dropped []tier.Page
 	err := tr.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {
@@ -172,7 +179,7 @@ func (c *crashes) recoverAll(t *testing.T, tr *Tier) {
 }
 
 // loadAll verifies every page and the usage counters.
-func (c *crashes) loadAll(t *testing.T, tr *Tier) {
+func (c *crashTest) loadAll(t *testing.T, tr *Tier) {
 	var bytes int64
 	for p, r := range c.refs {
 		bytes += int64(p.Bytes)
@@ -189,9 +196,9 @@ func (c *crashes) loadAll(t *testing.T, tr *Tier) {
 }
 
 // step stores some pages, or frees some.
-func (c *crashes) step(t *testing.T, tr *Tier, rng *rand.Rand) {
+func (c *crashTest) step(t *testing.T, tr *Tier, rng *rand.Rand) {
 	if rng.IntN(3) == 0 {
-		c.free(tr, rng, 1+rng.IntN(6))
+		c.freeRandomPages(tr, rng, 1+rng.IntN(6))
 		return
 	}
 
@@ -221,11 +228,12 @@ func (c *crashes) step(t *testing.T, tr *Tier, rng *rand.Rand) {
 	}
 	c.mu.Unlock()
 	if err != nil {
-		c.free(tr, rng, 20)
+		c.freeRandomPages(tr, rng, 20)
 	}
 }
 
-func (c *crashes) free(tr *Tier, rng *rand.Rand, n int) {
+// freeRandomPages frees up to n random pages and removes them from the model.
+func (c *crashTest) freeRandomPages(tr *Tier, rng *rand.Rand, n int) {
 	c.mu.Lock()
 	var refs []tier.Ref
 	for p, r := range c.refs {
@@ -252,7 +260,7 @@ func TestSpaceAfterCrash(t *testing.T) {
 	t.Parallel()
 	fs := vfs.NewCrashableMem()
 	tr := mustOpen(t, memConfig(fs, nil))
-	fit := fill(t, tr, 0, 65_536)
+	fit := fillTier(t, tr, 0, 65_536)
 	tr.Free(fit...)
 	testutil.Eventually(t, "slots freed", func() bool { return tr.Usage().UsedBytes == 0 })
 	for n := range uint64(7) {
@@ -263,13 +271,14 @@ func TestSpaceAfterCrash(t *testing.T) {
 	if u := again.Usage(); u.Pages != 7 || u.PageBytes != 7*65_536 || u.DeadBytes != 0 {
 		t.Errorf("after the crash: %+v, want 7 pages", u)
 	}
-	if more := fill(t, again, 2000, 65_536); len(more) != len(fit)-7 {
+	if more := fillTier(t, again, 2000, 65_536); len(more) != len(fit)-7 {
 		t.Errorf("room for %d pages, want %d", len(more), len(fit)-7)
 	}
 }
 
-// fill stores pages until there is no room.
-func fill(t *testing.T, tr *Tier, first uint64, bytes uint32) []tier.Ref {
+// fillTier stores pages of the given length, numbered from first, until the tier is full. It
+// returns their refs.
+func fillTier(t *testing.T, tr *Tier, first uint64, bytes uint32) []tier.Ref {
 	t.Helper()
 	var refs []tier.Ref
 	for n := first; ; n++ {

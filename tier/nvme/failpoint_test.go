@@ -25,7 +25,7 @@ func withFailpoint(t *testing.T, name string) {
 // TestFailpointSkipVerify: a flipped bit reaches the caller.
 func TestFailpointSkipVerify(t *testing.T) {
 	cfg := diskConfig(t)
-	pages, refs := onDisk(t, cfg, 1, 10_000)
+	pages, refs := populateTier(t, cfg, 1, 10_000)
 	editSegment(t, cfg, refs[0], func(f *os.File, offset int64) { f.WriteAt([]byte("x"), offset+77) })
 	withFailpoint(t, "skip-verify")
 	tr, found := reopen(t, cfg)

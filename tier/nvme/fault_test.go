@@ -21,15 +21,17 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-func wantState(t *testing.T, tr *Tier, want tier.State) {
+// awaitState waits until the tier is in the state want.
+func awaitState(t *testing.T, tr *Tier, want tier.State) {
 	t.Helper()
 	testutil.Eventually(t, "state "+want.String(), func() bool { return tr.Usage().State == want })
 }
 
-// wantBypass waits for a bypass and checks its effect on callers.
-func wantBypass(t *testing.T, tr *Tier, page tier.Page, r tier.Ref, reason string) {
+// awaitBypass waits until the tier is bypassed with a reason that contains reason. It then checks
+// that stores are rejected and that page, stored earlier at r, is still readable.
+func awaitBypass(t *testing.T, tr *Tier, page tier.Page, r tier.Ref, reason string) {
 	t.Helper()
-	wantState(t, tr, tier.Bypass)
+	awaitState(t, tr, tier.Bypass)
 	if u := tr.Usage(); !strings.Contains(u.Reason, reason) {
 		t.Errorf("bypass for the reason %q, want one about %q", u.Reason, reason)
 	}
@@ -39,6 +41,8 @@ func wantBypass(t *testing.T, tr *Tier, page tier.Page, r tier.Ref, reason strin
 	mustLoad(t, tr, pageNumber(page), page, r)
 }
 
+// A hung read ends at the caller's deadline, does not block other I/O, and keeps its slot until it
+// completes.
 func TestHungRead(t *testing.T) {
 	t.Parallel()
 	f := &faults{}
@@ -52,7 +56,7 @@ func TestHungRead(t *testing.T) {
 	markBegun := sync.OnceFunc(func() { close(begun) })
 	name := segmentName(locationOf(hungRef).Extent)
 	f.set(func(f *faults) {
-		f.before = func(file string) error {
+		f.beforeRead = func(file string) error {
 			if file == name {
 				markBegun()
 				<-release
@@ -61,6 +65,7 @@ func TestHungRead(t *testing.T) {
 		}
 	})
 
+	// Cancel the load once its read has started.
 	dst := make([]byte, hung.Bytes)
 	ctx, cancel := context.WithCancel(t.Context())
 	go func() {
@@ -116,7 +121,7 @@ func TestAllReadersHang(t *testing.T) {
 	tr := mustOpen(t, cfg)
 	p, r := mustStore(t, tr, 1, 4096)
 	release := make(chan struct{})
-	f.set(func(f *faults) { f.before = func(string) error { <-release; return nil } })
+	f.set(func(f *faults) { f.beforeRead = func(string) error { <-release; return nil } })
 	var wg sync.WaitGroup
 	ctx, cancel := context.WithCancel(t.Context())
 	for range cfg.ReadDepth {
@@ -137,6 +142,7 @@ func TestAllReadersHang(t *testing.T) {
 	})
 }
 
+// A hung write ends at the caller's deadline and puts the tier in bypass until it completes.
 func TestHungWrite(t *testing.T) {
 	t.Parallel()
 	f := &faults{}
@@ -152,7 +158,7 @@ func TestHungWrite(t *testing.T) {
 	var hang atomic.Bool
 	hang.Store(true)
 	f.set(func(f *faults) {
-		f.write = func(name string, _ int64) error {
+		f.beforeWrite = func(name string, _ int64) error {
 			if hang.Load() && strings.HasSuffix(name, segSuffix) {
 				markBegun()
 				<-release
@@ -179,25 +185,25 @@ func TestHungWrite(t *testing.T) {
 		t.Fatal("the write is still running, but PendingIO is nil")
 	}
 
-	wantBypass(t, tr, p, r, "write has been hung")
+	awaitBypass(t, tr, p, r, "write has been hung")
 	hang.Store(false)
 	unblock()
 	<-ioDone
-	wantState(t, tr, tier.Ready)
+	awaitState(t, tr, tier.Ready)
 	mustStore(t, tr, 3, 4096)
 	if u := tr.Usage(); u.Pages != 2 || u.InFlightBytes != 0 {
 		t.Errorf("usage %+v, want 2 pages and none in flight", u)
 	}
 }
 
-// TestWriteErrors: one error fails one page; several in a row, a full disk or a
-// failed sync put the tier in bypass until a probe succeeds.
+// A single write error fails one page. Several in a row, a full disk or a failed sync put the tier
+// in bypass until a probe succeeds.
 func TestWriteErrors(t *testing.T) {
 	t.Parallel()
 	for name, fault := range map[string]struct {
 		err    error
-		sync   bool
-		stores int // until the bypass
+		sync   bool // fail syncs instead of writes
+		stores int  // failed stores needed to cause the bypass
 		want   error
 	}{
 		"input/output error": {err: unix.EIO, stores: maxWriteFailures, want: paging.ErrIO},
@@ -210,12 +216,12 @@ func TestWriteErrors(t *testing.T) {
 			p, r := mustStore(t, tr, 1, 20_000)
 			inject := func(err error) {
 				f.set(func(f *faults) {
-					f.write = func(string, int64) error { return err }
-					f.sync = func(string) error { return err }
+					f.beforeWrite = func(string, int64) error { return err }
+					f.beforeSync = func(string) error { return err }
 					if fault.sync {
-						f.write = nil
+						f.beforeWrite = nil
 					} else {
-						f.sync = nil
+						f.beforeSync = nil
 					}
 				})
 			}
@@ -231,9 +237,9 @@ func TestWriteErrors(t *testing.T) {
 				}
 			}
 
-			wantBypass(t, tr, p, r, fault.err.Error())
+			awaitBypass(t, tr, p, r, fault.err.Error())
 			inject(nil)
-			wantState(t, tr, tier.Ready)
+			awaitState(t, tr, tier.Ready)
 			mustStore(t, tr, 50, 20_000)
 			if u := tr.Usage(); u.Pages != 2 || u.PageBytes != 40_000 || u.InFlightBytes != 0 {
 				t.Errorf("usage %+v, want 2 pages of 40000 bytes", u)
@@ -250,7 +256,7 @@ func TestBatchWithAnError(t *testing.T) {
 	tr := mustOpen(t, memConfig(mem, f))
 	var writes atomic.Int64
 	f.set(func(f *faults) {
-		f.write = func(name string, _ int64) error {
+		f.beforeWrite = func(name string, _ int64) error {
 			if strings.HasSuffix(name, segSuffix) && writes.Add(1) == 3 {
 				return unix.ENOSPC
 			}
@@ -303,25 +309,25 @@ func TestCloseOnFullDisk(t *testing.T) {
 	mustStore(t, tr, 1, 4096)
 	index.set(unix.ENOSPC)
 	store(t.Context(), tr, 2, 4096)
-	wantState(t, tr, tier.Bypass)
+	awaitState(t, tr, tier.Bypass)
 	if err := tr.Close(); !errors.Is(err, paging.ErrIO) {
 		t.Errorf("close: %v, want %v", err, paging.ErrIO)
 	}
 }
 
-// TestNoRoomToGrow: the file system is smaller than the budget.
+// If the file system is smaller than the budget, the tier stays ready and grows once space appears.
 func TestNoRoomToGrow(t *testing.T) {
 	t.Parallel()
 	f := &faults{}
 	var free atomic.Int64
 	free.Store(4 * testSegment)
-	f.free = free.Load
+	f.freeBytes = free.Load
 	cfg := memConfig(vfs.NewMem(), f)
 	cfg.growWait = time.Millisecond
 	tr := mustOpen(t, cfg)
 	testutil.Eventually(t, "the segments are preallocated", func() bool { return tr.Metrics().SegmentsAdded == 2 })
 	free.Store(0)
-	n := len(fill(t, tr, 0, 65_536))
+	n := len(fillTier(t, tr, 0, 65_536))
 	if n != 2*testSegment/65_536 {
 		t.Errorf("%d pages before the disk was full, want %d", n, 2*testSegment/65_536)
 	}
@@ -369,7 +375,7 @@ func TestSmallFileSystem(t *testing.T) {
 
 	t.Cleanup(func() { unix.Unmount(mnt, unix.MNT_DETACH) })
 	ballast := filepath.Join(mnt, "ballast")
-	write(t, ballast, strings.Repeat("x", 12<<20))
+	writeFile(t, ballast, strings.Repeat("x", 12<<20))
 	cfg := Config{
 		Dir:          filepath.Join(mnt, "tier"),
 		BudgetBytes:  64 << 20,
@@ -383,7 +389,7 @@ func TestSmallFileSystem(t *testing.T) {
 
 	tr := mustOpen(t, cfg)
 	t.Cleanup(func() { tr.Close() })
-	small := fill(t, tr, 0, 65_536)
+	small := fillTier(t, tr, 0, 65_536)
 	if len(small) == 0 {
 		t.Fatal("nothing stored")
 	}
@@ -397,13 +403,13 @@ func TestSmallFileSystem(t *testing.T) {
 
 	held := tr.Usage().HeldBytes
 	testutil.Eventually(t, "the tier grows", func() bool { return tr.Usage().HeldBytes > held })
-	if more := fill(t, tr, 1000, 65_536); len(more) == 0 {
+	if more := fillTier(t, tr, 1000, 65_536); len(more) == 0 {
 		t.Error("no space after the ballast file was removed")
 	}
 
 	// Fill the disk completely. Once the index has used its preallocated space, the tier is
 	// bypassed.
-	write(t, ballast, "")
+	writeFile(t, ballast, "")
 	fillFile(t, ballast)
 	tr.Free(small...)
 	last := tier.Page{}
@@ -419,11 +425,11 @@ func TestSmallFileSystem(t *testing.T) {
 		tr.Free(refs[1:]...)
 	}
 
-	wantBypass(t, tr, last, lastRef, "disk full")
+	awaitBypass(t, tr, last, lastRef, "disk full")
 	if err := os.Remove(ballast); err != nil {
 		t.Fatal(err)
 	}
-	wantState(t, tr, tier.Ready)
+	awaitState(t, tr, tier.Ready)
 	mustStore(t, tr, 1<<30, 4096)
 }
 
@@ -471,9 +477,11 @@ func TestWrittenBeforeAFailedSync(t *testing.T) {
 	name := segmentName(locationOf(ref).Extent)
 	syncing := make(chan struct{})
 	fail := make(chan struct{})
+
+	// The segment's first sync blocks until fail is closed, and then returns EIO.
 	var syncs atomic.Int32
 	f.set(func(f *faults) {
-		f.sync = func(file string) error {
+		f.beforeSync = func(file string) error {
 			if file != name || syncs.Add(1) > 1 {
 				return nil
 			}
@@ -485,6 +493,8 @@ func TestWrittenBeforeAFailedSync(t *testing.T) {
 
 	var calls sync.WaitGroup
 	put := func(n uint64) { calls.Go(func() { _, _, _ = store(t.Context(), tr, n, 4096) }) }
+
+	// Page 3 is written while the sync for page 2 is in progress.
 	put(2)
 	<-syncing
 	put(3)
@@ -500,7 +510,7 @@ func TestWrittenBeforeAFailedSync(t *testing.T) {
 		t.Errorf("%d of %d runs written before a failed sync count as durable", len(live), len(written))
 	}
 
-	wantState(t, tr, tier.Ready)
+	awaitState(t, tr, tier.Ready)
 	mustStore(t, tr, 4, 4096)
 	if u := tr.Usage(); u.Pages != 2 || u.InFlightBytes != 0 {
 		t.Errorf("usage %+v, want 2 pages and none in flight", u)
@@ -514,10 +524,10 @@ func TestUnwritableSlot(t *testing.T) {
 	tr := mustOpen(t, memConfig(vfs.NewMem(), f))
 	_, first := mustStore(t, tr, 1, 20_000)
 	bad := locationOf(first)
-	fail := func(fails func(name string, offset int64) bool) {
+	failWritesIf := func(shouldFail func(name string, offset int64) bool) {
 		f.set(func(f *faults) {
-			f.write = func(name string, offset int64) error {
-				if fails(name, offset) {
+			f.beforeWrite = func(name string, offset int64) error {
+				if shouldFail(name, offset) {
 					return unix.EIO
 				}
 				return nil
@@ -525,10 +535,11 @@ func TestUnwritableSlot(t *testing.T) {
 		})
 	}
 
-	fail(func(name string, offset int64) bool {
+	failWritesIf(func(name string, offset int64) bool {
 		return name == segmentName(bad.Extent) && offset == int64(bad.Offset)
 	})
 
+	// Only the store that gets the bad slot fails, and that slot is retired.
 	tr.Free(first)
 	testutil.Eventually(t, "the slot is free", func() bool { return tr.Usage().UsedBytes == 0 })
 	failed := 0
@@ -545,14 +556,15 @@ func TestUnwritableSlot(t *testing.T) {
 		t.Errorf("usage %+v, want one page of dead bytes", u)
 	}
 
-	fail(func(string, int64) bool { return true })
+	// Now fail the whole disk, and then let it recover.
+	failWritesIf(func(string, int64) bool { return true })
 	for n := range uint64(maxWriteFailures) {
 		_, _, _ = store(t.Context(), tr, 100+n, 20_000)
 	}
 
-	wantState(t, tr, tier.Bypass)
+	awaitState(t, tr, tier.Bypass)
 	testutil.Eventually(t, "a probe fails", func() bool { return tr.Usage().UsedBytes == 19*20_480 })
-	fail(func(string, int64) bool { return false })
-	wantState(t, tr, tier.Ready)
+	failWritesIf(func(string, int64) bool { return false })
+	awaitState(t, tr, tier.Ready)
 	mustStore(t, tr, 200, 20_000)
 }

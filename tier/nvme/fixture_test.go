@@ -11,7 +11,7 @@ import (
 
 var writeFixture = flag.Bool("write-fixture", false, "regenerate testdata/format1.zip (never for a released format)")
 
-// fixturePages are the lengths of the pages in a fixture, by number.
+// fixturePages are the lengths of the pages in a fixture, indexed by page number.
 var fixturePages = []uint32{1, 4095, 4096, 5000, 12_288}
 
 // TestFixtures opens a saved directory of each on-disk format.
@@ -40,6 +40,8 @@ func TestFixtures(t *testing.T) {
 	mustStore(t, tr, 100, 4096)
 }
 
+// makeFixture stores fixturePages, plus one page that it frees, and zips the directory to the file
+// name.
 func makeFixture(t *testing.T, name string) {
 	t.Helper()
 	cfg := Config{
@@ -78,6 +80,7 @@ func makeFixture(t *testing.T, name string) {
 	}
 }
 
+// unzip extracts the archive name into dir.
 func unzip(t *testing.T, name, dir string) {
 	t.Helper()
 	z, err := zip.OpenReader(name)
@@ -100,6 +103,6 @@ func unzip(t *testing.T, name, dir string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		write(t, filepath.Join(dir, f.Name), string(b))
+		writeFile(t, filepath.Join(dir, f.Name), string(b))
 	}
 }

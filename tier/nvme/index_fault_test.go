@@ -27,6 +27,7 @@ type faultyIndex struct {
 	match string
 }
 
+// set makes matching writes fail with err, or succeed again if err is nil.
 func (f *faultyIndex) set(err error) {
 	if err == nil {
 		f.err.Store(nil)
@@ -64,14 +65,14 @@ func TestIndexDiskFull(t *testing.T) {
 		t.Fatalf("store with a full disk: ref %d, %v, want %v", ref, err, paging.ErrUnavailable)
 	}
 
-	wantBypass(t, tr, p, r, "disk full")
+	awaitBypass(t, tr, p, r, "disk full")
 	if err := tr.PutNamespace(tiertest.Namespace(9), 0); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("put a namespace with a full disk: %v, want %v", err, paging.ErrUnavailable)
 	}
 
 	tr.Free(r)
 	index.set(nil)
-	wantState(t, tr, tier.Ready)
+	awaitState(t, tr, tier.Ready)
 	q, _ := mustStore(t, tr, 3, 4096)
 	testutil.Eventually(t, "slots freed", func() bool { return tr.Usage().DeadBytes == 0 })
 	if err := tr.Close(); err != nil {
@@ -108,15 +109,16 @@ func TestIndexDies(t *testing.T) {
 		t.Fatalf("store without a log: ref %d, %v", ref, err)
 	}
 
+	// Free one arbitrary page during the bypass.
 	for p, r := range want {
-		wantBypass(t, tr, p, r, "")
+		awaitBypass(t, tr, p, r, "")
 		tr.Free(r)
 		delete(want, p)
 		break
 	}
 
 	index.set(nil)
-	wantState(t, tr, tier.Ready)
+	awaitState(t, tr, tier.Ready)
 	p, r := mustStore(t, tr, 200, 4096)
 	want[p] = r
 	testutil.Eventually(t, "slots freed", func() bool { return tr.Usage().DeadBytes == 0 })
@@ -159,9 +161,9 @@ func TestIndexFailsOnNamespaceWrite(t *testing.T) {
 		t.Errorf("put a namespace without a log: %v, want %v", err, paging.ErrUnavailable)
 	}
 
-	wantBypass(t, tr, p, r, "index")
+	awaitBypass(t, tr, p, r, "index")
 	index.set(nil)
-	wantState(t, tr, tier.Ready)
+	awaitState(t, tr, tier.Ready)
 	if err := tr.PutNamespace(ns, 0); err != nil {
 		t.Error(err)
 	}
@@ -174,7 +176,12 @@ func TestOpenThatCannotFlush(t *testing.T) {
 		return
 	}
 
-	for _, fault := range []struct{ err, want error }{{unix.ENOSPC, paging.ErrNoSpace}, {unix.EDQUOT, paging.ErrNoSpace}, {unix.EIO, paging.ErrIO}, {unix.EROFS, paging.ErrIO}} {
+	for _, fault := range []struct{ err, want error }{
+		{unix.ENOSPC, paging.ErrNoSpace},
+		{unix.EDQUOT, paging.ErrNoSpace},
+		{unix.EIO, paging.ErrIO},
+		{unix.EROFS, paging.ErrIO},
+	} {
 		mem := vfs.NewCrashableMem()
 		p, _ := mustStore(t, mustOpen(t, memConfig(mem, nil)), 1, 4096)
 		mem = mem.CrashClone(vfs.CrashCloneCfg{})
@@ -211,14 +218,14 @@ func TestOpenThatCannotFlush(t *testing.T) {
 // PutNamespace times out on a hung index, and retries leak no goroutines.
 func TestNamespaceOnHungIndex(t *testing.T) {
 	mem := vfs.NewMem()
-	index := &hungWrites{release: make(chan struct{})}
+	index := &hungIndexWrites{release: make(chan struct{})}
 	cfg := memConfig(mem, nil)
 	cfg.HangTimeout = 2 * time.Second
 	cfg.index = errorfs.Wrap(mem, index)
 	tr := mustOpen(t, cfg)
 	unblock := sync.OnceFunc(func() { close(index.release) })
 	t.Cleanup(unblock) // before Close
-	index.on.Store(true)
+	index.enabled.Store(true)
 	before := runtime.NumGoroutine()
 	for n := range 10 {
 		result := make(chan error, 1)
@@ -237,30 +244,30 @@ func TestNamespaceOnHungIndex(t *testing.T) {
 		t.Errorf("10 attempts leaked %d goroutines, want at most 3", left)
 	}
 
-	wantState(t, tr, tier.Bypass)
-	index.on.Store(false)
+	awaitState(t, tr, tier.Bypass)
+	index.enabled.Store(false)
 	unblock()
-	wantState(t, tr, tier.Ready)
+	awaitState(t, tr, tier.Ready)
 	if err := tr.PutNamespace(tiertest.Namespace(9), 0); err != nil {
 		t.Error(err)
 	}
 }
 
-// hungWrites blocks index writes until release is closed.
-type hungWrites struct {
-	on      atomic.Bool
+// hungIndexWrites blocks index writes until release is closed.
+type hungIndexWrites struct {
+	enabled atomic.Bool
 	release chan struct{}
 }
 
 // MaybeError implements errorfs.Injector.
-func (h *hungWrites) MaybeError(op errorfs.Op) error {
-	if h.on.Load() && op.Kind.ReadOrWrite() == errorfs.OpIsWrite && strings.Contains(op.Path, indexName) {
+func (h *hungIndexWrites) MaybeError(op errorfs.Op) error {
+	if h.enabled.Load() && op.Kind.ReadOrWrite() == errorfs.OpIsWrite && strings.Contains(op.Path, indexName) {
 		<-h.release
 	}
 	return nil
 }
 
-func (h *hungWrites) String() string { return "hung writes" }
+func (h *hungIndexWrites) String() string { return "hung writes" }
 
 // A failed sync may have lost data, so the index must be reopened rather than the sync retried.
 func TestFailedSyncOfTheIndex(t *testing.T) {
@@ -275,8 +282,8 @@ func TestFailedSyncOfTheIndex(t *testing.T) {
 		if op.Kind == errorfs.OpCreate && strings.HasSuffix(op.Path, "probe") {
 			opened.Add(1)
 		}
-		if fails.Load() == 0 || !strings.HasSuffix(op.Path, ".log") ||
-			(op.Kind != errorfs.OpFileSync && op.Kind != errorfs.OpFileSyncData && op.Kind != errorfs.OpFileSyncTo) {
+		isSync := op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData || op.Kind == errorfs.OpFileSyncTo
+		if fails.Load() == 0 || !isSync || !strings.HasSuffix(op.Path, ".log") {
 			return nil
 		}
 		if syncs.Add(1) == 1 {
@@ -292,7 +299,7 @@ func TestFailedSyncOfTheIndex(t *testing.T) {
 		t.Errorf("a page whose record was not synced is durable: ref %d, %v", ref, err)
 	}
 
-	wantState(t, tr, tier.Ready)
+	awaitState(t, tr, tier.Ready)
 	mustStore(t, tr, 3, 4096)
 	mustLoad(t, tr, 1, p, r)
 	if n := opened.Load(); n != 1 {

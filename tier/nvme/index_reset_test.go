@@ -50,7 +50,7 @@ func TestDamagedIndexResetsTheDisk(t *testing.T) {
 	garble := func(name string) error { return os.WriteFile(name, []byte(strings.Repeat("garbage", 99)), 0o600) }
 	flip := func(name string) error {
 		b, err := os.ReadFile(name)
-		return errors.Join(err, os.WriteFile(name, flipped(b), 0o600))
+		return errors.Join(err, os.WriteFile(name, withBitFlipped(b), 0o600))
 	}
 
 	for _, c := range []struct {
@@ -84,7 +84,7 @@ func TestDamagedIndexResetsTheDisk(t *testing.T) {
 		if c.files == indexName {
 			foreign = filepath.Join(cfg.Dir, "lost+found", "#12")
 		}
-		write(t, foreign, "not ours")
+		writeFile(t, foreign, "not ours")
 
 		if pages, err := countPages(t, cfg); !errors.Is(err, paging.ErrCorrupt) {
 			t.Errorf("%s: %d pages, %v, want %v", c.name, pages, err, paging.ErrCorrupt)
@@ -138,7 +138,7 @@ func TestLostDisk(t *testing.T) {
 			tr := mustOpen(t, cfg)
 			p, r := mustStore(t, tr, 1, 4096)
 			failReads := func(err error) {
-				f.set(func(f *faults) { f.before = func(string) error { return err } })
+				f.set(func(f *faults) { f.beforeRead = func(string) error { return err } })
 				load(t.Context(), tr, p, r)
 			}
 

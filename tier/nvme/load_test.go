@@ -34,7 +34,7 @@ func TestAdjacentPagesAreReadTogether(t *testing.T) {
 
 func TestBadSectorInAMergedReadCostsOnePage(t *testing.T) {
 	t.Parallel()
-	f := &faults{read: func(_ string, _ []byte, offset int64) error {
+	f := &faults{afterRead: func(_ string, _ []byte, offset int64) error {
 		if offset == 3*4096 {
 			return unix.EIO
 		}
@@ -58,8 +58,8 @@ func TestReadsAndStoresOverlap(t *testing.T) {
 		pages, refs := storeBatch(t, tr, 0, 6, testSegment)
 		reading, writing, release := make(chan bool, 6), make(chan bool, 4), make(chan struct{})
 		f.set(func(f *faults) {
-			f.before = func(string) error { reading <- true; <-release; return nil }
-			f.write = func(string, int64) error { writing <- true; <-release; return nil }
+			f.beforeRead = func(string) error { reading <- true; <-release; return nil }
+			f.beforeWrite = func(string, int64) error { writing <- true; <-release; return nil }
 		})
 
 		var calls sync.WaitGroup

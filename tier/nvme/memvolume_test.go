@@ -21,29 +21,32 @@ type memVolume struct {
 	open map[string]*memFile // by name, to follow renames; guarded by faults.mu
 }
 
-// faults are injected into segment files. Hooks get the name of the file and
-// may block. All may be nil.
+// faults holds the hooks through which tests inject faults into segment files. Any hook may be nil
+// or may block. name is the file's name, and an error fails the operation.
 type faults struct {
-	mu     sync.Mutex
-	read   func(name string, b []byte, offset int64) error // after a good read: may change b
-	before func(name string) error                         // before a read
-	write  func(name string, offset int64) error
-	sync   func(name string) error
-	change func(op, name string) error // before a "create", "rename" or "remove"
-	free   func() int64
+	mu          sync.Mutex
+	beforeRead  func(name string) error
+	afterRead   func(name string, b []byte, offset int64) error // runs after a successful read; may modify b
+	beforeWrite func(name string, offset int64) error
+	beforeSync  func(name string) error
+	beforeDirOp func(op, name string) error // op is "create", "rename" or "remove"
+	freeBytes   func() int64                // overrides the free space of the file system
 }
 
-func (f *faults) set(change func(*faults)) {
+// set calls update with the lock held, so that hooks can be changed while the tier runs.
+func (f *faults) set(update func(*faults)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	change(f)
+	update(f)
 }
 
+// locks records which file systems are locked, in place of flock.
 var locks = struct {
 	mu   sync.Mutex
 	held map[vfs.FS]bool
 }{held: map[vfs.FS]bool{}}
 
+// memLock is a held entry in locks. Close releases it.
 type memLock struct{ fs vfs.FS }
 
 func (l memLock) Close() error {
@@ -86,6 +89,7 @@ func (v *memVolume) List(dir string) ([]entry, error) {
 	return entries, err
 }
 
+// syncDir syncs the directory that contains name.
 func (v *memVolume) syncDir(name string) error {
 	parent := filepath.Dir(v.path(name))
 	if parent == "." {
@@ -126,19 +130,19 @@ func (v *memVolume) PutFile(name string, content []byte) error {
 	return v.Rename(name+tmpSuffix, name)
 }
 
-// changes calls the change hook.
-func (v *memVolume) changes(op, name string) error {
+// runDirOpHook calls the beforeDirOp hook, if any.
+func (v *memVolume) runDirOpHook(op, name string) error {
 	v.mu.Lock()
-	change := v.change
+	hook := v.beforeDirOp
 	v.mu.Unlock()
-	if change == nil {
+	if hook == nil {
 		return nil
 	}
-	return change(op, name)
+	return hook(op, name)
 }
 
 func (v *memVolume) Create(name string, bytes int64) (file, error) {
-	if err := v.changes("create", name); err != nil {
+	if err := v.runDirOpHook("create", name); err != nil {
 		return nil, err
 	}
 	f, err := v.fs.Create(v.path(name), vfs.WriteCategoryUnspecified)
@@ -178,7 +182,7 @@ func (v *memVolume) openFile(name string, bytes int64) (file, error) {
 }
 
 func (v *memVolume) Rename(oldname, newname string) error {
-	if err := v.changes("rename", newname); err != nil {
+	if err := v.runDirOpHook("rename", newname); err != nil {
 		return err
 	}
 	if err := v.fs.Rename(v.path(oldname), v.path(newname)); err != nil {
@@ -195,7 +199,7 @@ func (v *memVolume) Rename(oldname, newname string) error {
 }
 
 func (v *memVolume) Remove(name string) error {
-	if err := v.changes("remove", name); err != nil {
+	if err := v.runDirOpHook("remove", name); err != nil {
 		return err
 	}
 	return v.fs.Remove(v.path(name))
@@ -204,14 +208,15 @@ func (v *memVolume) Remove(name string) error {
 func (v *memVolume) FreeBytes() (int64, error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.free != nil {
-		return v.free(), nil
+	if v.freeBytes != nil {
+		return v.freeBytes(), nil
 	}
 	return math.MaxInt64, nil
 }
 
 func (v *memVolume) Warning() string { return "" }
 
+// memFile is an open segment file of a memVolume.
 type memFile struct {
 	f     vfs.File
 	v     *memVolume
@@ -236,10 +241,11 @@ func (m *memFile) Zero(offset, bytes int64) error {
 // Truncate is not supported by the in-memory file system.
 func (m *memFile) Truncate(int64) error { return errors.ErrUnsupported }
 
+// readOne fills b from offset and runs the read hooks around the read.
 func (m *memFile) readOne(b []byte, offset int64) error {
 	m.v.mu.Lock()
-	before := m.v.before
-	after := m.v.read
+	before := m.v.beforeRead
+	after := m.v.afterRead
 	name := m.name
 	m.v.mu.Unlock()
 
@@ -263,7 +269,7 @@ func (m *memFile) readOne(b []byte, offset int64) error {
 
 func (m *memFile) WriteAt(bufs [][]byte, offset int64) error {
 	m.v.mu.Lock()
-	write, name := m.v.write, m.name
+	write, name := m.v.beforeWrite, m.name
 	m.v.mu.Unlock()
 
 	if write != nil {
@@ -285,7 +291,7 @@ func (m *memFile) WriteAt(bufs [][]byte, offset int64) error {
 
 func (m *memFile) Sync() error {
 	m.v.mu.Lock()
-	hook, name := m.v.sync, m.name
+	hook, name := m.v.beforeSync, m.name
 	m.v.mu.Unlock()
 	if hook != nil {
 		if err := hook(name); err != nil {

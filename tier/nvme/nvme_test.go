@@ -198,7 +198,7 @@ func TestShortBypass(t *testing.T) {
 		tr := mustOpen(t, memConfig(vfs.NewMem(), f))
 		release := make(chan struct{})
 		f.set(func(f *faults) {
-			f.write = func(name string, _ int64) error {
+			f.beforeWrite = func(name string, _ int64) error {
 				if strings.HasSuffix(name, segSuffix) {
 					<-release
 				}

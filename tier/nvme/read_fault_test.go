@@ -86,9 +86,9 @@ func TestReadsFailForAWhile(t *testing.T) {
 		pinned.Release()
 	}
 
-	f.set(func(f *faults) { f.before = func(string) error { return unix.EIO } })
+	f.set(func(f *faults) { f.beforeRead = func(string) error { return unix.EIO } })
 	wantUsable(0)
-	f.set(func(f *faults) { f.before = nil })
+	f.set(func(f *faults) { f.beforeRead = nil })
 	wantUsable(len(hashes))
 	stop()
 	h, stop = openHierarchy(t, cfg)
@@ -106,7 +106,7 @@ func TestBadSector(t *testing.T) {
 	var fails atomic.Int32
 	name := segmentName(locationOf(r).Extent)
 	f.set(func(f *faults) {
-		f.before = func(file string) error {
+		f.beforeRead = func(file string) error {
 			if file == name && fails.Add(-1) >= 0 {
 				return unix.EIO
 			}

@@ -26,8 +26,8 @@ func TestIdleSegmentsAreDeleted(t *testing.T) {
 	cfg.maintenanceInterval = 5 * time.Millisecond
 	cfg.idleTimeout = 20 * time.Millisecond
 	tr := mustOpen(t, cfg)
-	refs := fill(t, tr, 0, 65_536)
-	files := func() int64 {
+	refs := fillTier(t, tr, 0, 65_536)
+	segmentFileBytes := func() int64 {
 		var n int64
 		entries, err := os.ReadDir(filepath.Join(cfg.Dir, segmentDir))
 		if err != nil {
@@ -41,18 +41,25 @@ func TestIdleSegmentsAreDeleted(t *testing.T) {
 		return n
 	}
 
-	if u := tr.Usage(); u.HeldBytes != testBudget || files() > testBudget {
-		t.Errorf("a full tier holds %d bytes, %d in files, want the budget of %d", u.HeldBytes, files(), testBudget)
+	if u := tr.Usage(); u.HeldBytes != testBudget || segmentFileBytes() > testBudget {
+		t.Errorf(
+			"a full tier holds %d bytes, %d in files, want the budget of %d",
+			u.HeldBytes,
+			segmentFileBytes(),
+			testBudget,
+		)
 	}
 
 	tr.Free(refs...)
 	testutil.Eventually(t, "idle segments are deleted",
-		func() bool { return tr.Usage().HeldBytes == cfg.PreallocateBytes && files() == cfg.PreallocateBytes })
+		func() bool {
+			return tr.Usage().HeldBytes == cfg.PreallocateBytes && segmentFileBytes() == cfg.PreallocateBytes
+		})
 	if m := tr.Metrics(); m.SegmentsAdded-m.SegmentsRemoved != 1 {
 		t.Errorf("%d segments added and %d removed, want exactly one left", m.SegmentsAdded, m.SegmentsRemoved)
 	}
 
-	if again := fill(t, tr, 1000, 65_536); len(again) != len(refs) {
+	if again := fillTier(t, tr, 1000, 65_536); len(again) != len(refs) {
 		t.Errorf("%d pages fit after the refill, want %d as before", len(again), len(refs))
 	}
 }
@@ -62,7 +69,7 @@ func TestSpaceMovesBetweenSizeClasses(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	for round, bytes := range []uint32{4096, 65_536, 20_000, testSegment, 4096} {
-		refs := fill(t, tr, uint64(round)<<32, bytes)
+		refs := fillTier(t, tr, uint64(round)<<32, bytes)
 		u := tr.Usage()
 		want := int64(testBudget/testSegment) * (testSegment / int64(roundUp(int(bytes))))
 		if int64(len(refs)) != want || u.Pages != want {
@@ -76,7 +83,7 @@ func TestSpaceMovesBetweenSizeClasses(t *testing.T) {
 func TestPagesLongerThanSegments(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
-	small := fill(t, tr, 0, 4096)
+	small := fillTier(t, tr, 0, 4096)
 	const big = 3*testSegment + 100
 	if _, _, err := store(t.Context(), tr, 1<<40, big); !errors.Is(err, paging.ErrNoSpace) {
 		t.Fatalf("store of %d bytes in a full tier: %v, want %v", big, err, paging.ErrNoSpace)
@@ -133,7 +140,7 @@ func TestSegmentNumbersAreNotReused(t *testing.T) {
 	mem := vfs.NewMem()
 	cfg := memConfig(mem, nil)
 	tr := mustOpen(t, cfg)
-	refs := fill(t, tr, 0, 65_536)
+	refs := fillTier(t, tr, 0, 65_536)
 	last := locationOf(slices.Max(refs)).Extent
 	if err := tr.Close(); err != nil {
 		t.Fatal(err)
@@ -178,6 +185,7 @@ func TestAlignment(t *testing.T) {
 				t.Fatal(err)
 			}
 
+			// Fill the destination buffer with a marker to detect writes beyond the page.
 			guard := mem[1][:cap(mem[1])]
 			for i := range guard {
 				guard[i] = 0xEE
@@ -205,6 +213,7 @@ func TestAlignment(t *testing.T) {
 			m.UnalignedReads, m.UnalignedWrites)
 	}
 
+	// Aligned buffers must not add to the unaligned counters.
 	before := m
 	for n := range uint64(20) {
 		tiertest.FillPage(mem[0], testNS, n)
@@ -237,8 +246,9 @@ func TestAdjacentWritesAreCoalesced(t *testing.T) {
 	if err := tr.Store(t.Context(), pages, src, make([]uint32, 32), refs); err != nil {
 		t.Fatal(err)
 	}
-	if m := tr.Metrics(); m.Writes != 1 || m.Groups != 1 || m.GroupPages != 32 || m.WrittenBytes != 32*4096 ||
-		m.StoredBytes != 32*4000 {
+	m := tr.Metrics()
+	oneWrite := m.Writes == 1 && m.Groups == 1 && m.GroupPages == 32
+	if !oneWrite || m.WrittenBytes != 32*4096 || m.StoredBytes != 32*4000 {
 		t.Errorf("%d writes of %d bytes, %d groups of %d pages, want one of each",
 			m.Writes, m.WrittenBytes, m.Groups, m.GroupPages)
 	}
@@ -252,7 +262,9 @@ func TestAdjacentWritesAreCoalesced(t *testing.T) {
 func TestPacer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPacer(DefaultWriteDepth, 0)
-		running := func(n int, bytes int64) int {
+
+		// startWrites begins n writes of the given size and returns how many the pacer admits.
+		startWrites := func(n int, bytes int64) int {
 			var mu sync.Mutex
 			begun := 0
 			for range n {
@@ -271,7 +283,7 @@ func TestPacer(t *testing.T) {
 			return begun
 		}
 
-		if got := running(40, 4096); got != DefaultWriteDepth {
+		if got := startWrites(40, 4096); got != DefaultWriteDepth {
 			t.Errorf("%d small writes at once, want %d", got, DefaultWriteDepth)
 		}
 
@@ -349,10 +361,10 @@ func TestCloseInterruptsRateLimitedWrite(t *testing.T) {
 	})
 }
 
-// unsynced completes a rename but fails to sync it.
-type unsynced struct{ *memVolume }
+// failedRenameVolume performs each rename but reports EIO, as if the directory sync had failed.
+type failedRenameVolume struct{ *memVolume }
 
-func (v *unsynced) Rename(oldname, newname string) error {
+func (v *failedRenameVolume) Rename(oldname, newname string) error {
 	return errors.Join(v.memVolume.Rename(oldname, newname), unix.EIO)
 }
 
@@ -361,7 +373,7 @@ func TestSegmentIsDeletedIfRenameFails(t *testing.T) {
 	t.Parallel()
 	cfg := memConfig(vfs.NewMem(), nil)
 	cfg.growWait = time.Hour
-	v := &unsynced{cfg.volume.(*memVolume)}
+	v := &failedRenameVolume{cfg.volume.(*memVolume)}
 	cfg.volume = v
 	tr := mustOpen(t, cfg)
 	testutil.Eventually(t, "a segment failed", func() bool { return tr.Metrics().GrowErrors > 0 })

@@ -48,7 +48,7 @@ func testHungDiskDuringOpen(t *testing.T, where string) {
 		t.Fatal(err)
 	}
 
-	index := &hungIndex{closed: make(chan struct{})}
+	index := &hungIndexReads{closed: make(chan struct{})}
 	cfg := memConfig(mem, nil)
 	cfg.stallTimeout = 200 * time.Millisecond
 	if where == "records" { // hang only during Recover
@@ -60,7 +60,7 @@ func testHungDiskDuringOpen(t *testing.T, where string) {
 		cfg.volume = hungOpen{cfg.volume, index.closed}
 	}
 
-	index.on.Store(where == "namespaces")
+	index.enabled.Store(where == "namespaces")
 	unblock := func() { close(index.closed) }
 	if where != "records" {
 		time.AfterFunc(releaseTimeout/2, unblock) // Open waits for the cleanup
@@ -72,7 +72,7 @@ func testHungDiskDuringOpen(t *testing.T, where string) {
 			t.Fatal(err)
 		}
 
-		index.on.Store(true)
+		index.enabled.Store(true)
 		start := time.Now()
 		err = tr.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil)
 		if d := time.Since(start); d > releaseTimeout {
@@ -142,18 +142,18 @@ func TestHungDirectory(t *testing.T) {
 				cfg.idleTimeout = time.Second // delete surplus empty segments quickly
 				tr := mustOpen(t, cfg)
 				if op == "remove" {
-					tr.Free(fill(t, tr, 0, 65_536)...)
+					tr.Free(fillTier(t, tr, 0, 65_536)...)
 				}
 
 				start := time.Now()
-				wantState(t, tr, tier.Bypass)
+				awaitState(t, tr, tier.Bypass)
 				d, reason := time.Since(start), tr.Usage().Reason
 				if d > 2*tr.cfg.HangTimeout || !strings.Contains(reason, "hung") {
 					t.Errorf("bypass after %v for the reason %q", d, reason)
 				}
 
 				close(unblock)
-				wantState(t, tr, tier.Ready)
+				awaitState(t, tr, tier.Ready)
 				mustStore(t, tr, 1000, 65_536)
 			})
 		})

@@ -26,8 +26,8 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// disk is an in-memory disk whose syncs and directory listings can fail.
-type disk struct {
+// faultyDisk is an in-memory disk whose syncs and directory listings can fail.
+type faultyDisk struct {
 	*vfs.MemFS
 	failSyncs, failLists atomic.Bool
 	usageQueries         atomic.Int32 // free space queries
@@ -35,7 +35,7 @@ type disk struct {
 }
 
 // MaybeError implements errorfs.Injector.
-func (d *disk) MaybeError(op errorfs.Op) error {
+func (d *faultyDisk) MaybeError(op errorfs.Op) error {
 	switch op.Kind {
 	case errorfs.OpFileSync, errorfs.OpFileSyncData, errorfs.OpFileSyncTo:
 		if d.failSyncs.Load() && strings.HasSuffix(op.Path, ".log") {
@@ -55,13 +55,15 @@ func (d *disk) MaybeError(op errorfs.Op) error {
 	return nil
 }
 
-func (d *disk) String() string { return "disk" }
+func (d *faultyDisk) String() string { return "disk" }
 
-func (d *disk) setFreeBytes(bytes uint64) {
+// setFreeBytes sets the free space that the disk reports.
+func (d *faultyDisk) setFreeBytes(bytes uint64) {
 	d.TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: bytes, TotalBytes: 1 << 40})
 }
 
-func mustOpen(t *testing.T, d *disk) *DB {
+// mustOpen opens a database on d that retries a failed reopen every millisecond.
+func mustOpen(t *testing.T, d *faultyDisk) *DB {
 	t.Helper()
 	db, err := Open(nil, Config{FS: errorfs.Wrap(d.MemFS, d), Dir: "db", maxBackoff: time.Millisecond})
 	if err != nil {
@@ -90,6 +92,7 @@ func TestStoppedOpenCanBeClosed(t *testing.T) {
 	}
 }
 
+// put writes key and syncs it.
 func put(db *DB, key string) error {
 	return db.Write(func(db *pebble.DB) error { return db.Set([]byte(key), []byte("value"), pebble.Sync) })
 }
@@ -100,13 +103,13 @@ func TestReopenAfterFailure(t *testing.T) {
 		return
 	}
 
-	d := &disk{MemFS: vfs.NewMem()}
+	d := &faultyDisk{MemFS: vfs.NewMem()}
 	db := mustOpen(t, d)
 	if err := put(db, "first"); err != nil {
 		t.Fatal(err)
 	}
 
-	fail := func() {
+	failOneWrite := func() {
 		t.Helper()
 		d.failSyncs.Store(true)
 		if err := put(db, "lost"); err == nil {
@@ -130,8 +133,9 @@ func TestReopenAfterFailure(t *testing.T) {
 		}
 	}
 
+	// Reopening waits until the disk has enough free space.
 	d.setFreeBytes(defaultHeadroomBytes - 1)
-	fail()
+	failOneWrite()
 	awaitRetries()
 	if err := db.Failed(); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("on a full disk: got %v, want %v", err, paging.ErrNoSpace)
@@ -140,8 +144,9 @@ func TestReopenAfterFailure(t *testing.T) {
 	d.setFreeBytes(defaultHeadroomBytes)
 	awaitRecovery("second")
 
+	// It also waits until the directory can be listed.
 	d.failLists.Store(true)
-	fail()
+	failOneWrite()
 	awaitRetries()
 	if err := db.Failed(); !errors.Is(err, paging.ErrIO) {
 		t.Errorf("on a failing disk: got %v, want %v", err, paging.ErrIO)
@@ -154,6 +159,7 @@ func TestReopenAfterFailure(t *testing.T) {
 		t.Error(err)
 	}
 
+	// Every acknowledged write has survived.
 	db = mustOpen(t, d)
 	for _, key := range []string{"first", "second", "third"} {
 		if _, closer, err := db.Pebble().Get([]byte(key)); err != nil {
@@ -174,7 +180,7 @@ func TestLeakedInstancesAreBounded(t *testing.T) {
 		return
 	}
 
-	d := &disk{MemFS: vfs.NewMem()}
+	d := &faultyDisk{MemFS: vfs.NewMem()}
 	db := mustOpen(t, d)
 	testutil.Eventually(t, "reopening stops", func() bool {
 		err := db.Failed()
@@ -261,6 +267,7 @@ type closeFaultFS struct {
 	inject func(op errorfs.Op) error
 }
 
+// closeFaultFile is a file of a closeFaultFS.
 type closeFaultFile struct {
 	vfs.File
 	name   string
@@ -293,22 +300,27 @@ func TestLogRotationFailure(t *testing.T) {
 		return
 	}
 
-	isLog := func(op errorfs.Op) bool { return strings.HasSuffix(op.Path, ".log") }
+	// onLog matches operations of one kind on the write-ahead log.
+	onLog := func(kind errorfs.OpKind) func(errorfs.Op) bool {
+		return func(op errorfs.Op) bool { return op.Kind == kind && strings.HasSuffix(op.Path, ".log") }
+	}
+	isDirSync := func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileSync && op.Path == "db" }
+
 	for _, c := range []struct {
 		name  string
 		fails func(op errorfs.Op) bool
 		err   error
-		waits bool
+		waits bool // the rotation stalls and then succeeds, instead of failing
 	}{
-		{"write", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileWrite && isLog(op) }, syscall.EIO, false},
-		{"sync", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileSyncData && isLog(op) }, syscall.EIO, false},
-		{"close", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileClose && isLog(op) }, syscall.EIO, false},
-		{"create", func(op errorfs.Op) bool { return op.Kind == errorfs.OpCreate && isLog(op) }, syscall.EIO, false},
-		{"reuse", func(op errorfs.Op) bool { return op.Kind == errorfs.OpReuseForWrite && isLog(op) }, syscall.EIO, false},
-		{"stat", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileStat && isLog(op) }, syscall.EIO, false},
-		{"sync of the directory", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileSync && op.Path == "db" }, syscall.EIO, false},
-		{"create without a descriptor", func(op errorfs.Op) bool { return op.Kind == errorfs.OpCreate && isLog(op) }, syscall.EMFILE, true},
-		{"reuse without a descriptor", func(op errorfs.Op) bool { return op.Kind == errorfs.OpReuseForWrite && isLog(op) }, syscall.ENFILE, true},
+		{"write", onLog(errorfs.OpFileWrite), syscall.EIO, false},
+		{"sync", onLog(errorfs.OpFileSyncData), syscall.EIO, false},
+		{"close", onLog(errorfs.OpFileClose), syscall.EIO, false},
+		{"create", onLog(errorfs.OpCreate), syscall.EIO, false},
+		{"reuse", onLog(errorfs.OpReuseForWrite), syscall.EIO, false},
+		{"stat", onLog(errorfs.OpFileStat), syscall.EIO, false},
+		{"sync of the directory", isDirSync, syscall.EIO, false},
+		{"create without a descriptor", onLog(errorfs.OpCreate), syscall.EMFILE, true},
+		{"reuse without a descriptor", onLog(errorfs.OpReuseForWrite), syscall.ENFILE, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			var failing atomic.Bool

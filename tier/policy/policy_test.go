@@ -7,6 +7,7 @@ import (
 	"testing"
 )
 
+// newPolicy returns the named policy with the given capacity.
 func newPolicy(tb testing.TB, name string, capacity int64) *Policy {
 	tb.Helper()
 	p, err := New(name, capacity, nil)
@@ -16,7 +17,8 @@ func newPolicy(tb testing.TB, name string, capacity int64) *Policy {
 	return p
 }
 
-func each(t *testing.T, f func(t *testing.T, name string)) {
+// forEachPolicy runs f as a subtest for each registered policy name.
+func forEachPolicy(t *testing.T, f func(t *testing.T, name string)) {
 	for _, name := range Names() {
 		t.Run(name, func(t *testing.T) { f(t, name) })
 	}
@@ -25,11 +27,12 @@ func each(t *testing.T, f func(t *testing.T, name string)) {
 // model tracks the resident blocks independently of the policy.
 type model struct {
 	weight  map[ID]int64
-	level   map[ID]uint8
-	expires map[ID]int64
-	blocked map[ID]bool
+	level   map[ID]uint8 // retention priority
+	expires map[ID]int64 // when the priority expires; 0 means never
+	blocked map[ID]bool  // blocks that may not be evicted
 }
 
+// used returns the total weight of the resident blocks.
 func (m *model) used() (sum int64) {
 	for _, w := range m.weight {
 		sum += w
@@ -40,7 +43,7 @@ func (m *model) used() (sum int64) {
 // expired reports whether a block's priority no longer counts.
 func (m *model) expired(id ID, now int64) bool { return m.expires[id] != 0 && m.expires[id] <= now }
 
-// rank is 0 for a block whose TTL has passed, else its level.
+// rank returns a block's effective priority, which is 0 once its TTL has passed.
 func (m *model) rank(id ID, now int64) int {
 	if m.expired(id, now) {
 		return 0
@@ -48,8 +51,8 @@ func (m *model) rank(id ID, now int64) int {
 	return int(m.level[id])
 }
 
-// best returns the lowest rank among evictable blocks, or -1.
-func (m *model) best(now int64) int {
+// lowestEvictableRank returns the lowest rank among evictable blocks, or -1.
+func (m *model) lowestEvictableRank(now int64) int {
 	best := -1
 	for id := range m.weight {
 		if r := m.rank(id, now); !m.blocked[id] && (best < 0 || r < best) {
@@ -64,15 +67,17 @@ func (m *model) best(now int64) int {
 func TestRandom(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
-	each(t, func(t *testing.T, name string) {
+	forEachPolicy(t, func(t *testing.T, name string) {
 		t.Parallel()
 		for round := range uint64(5) {
-			random(t, name, rand.New(rand.NewPCG(seed, round)))
+			runRandomOps(t, name, rand.New(rand.NewPCG(seed, round)))
 		}
 	})
 }
 
-func random(t *testing.T, name string, r *rand.Rand) {
+// runRandomOps applies 2,000 random operations to the named policy and checks each victim against
+// the model.
+func runRandomOps(t *testing.T, name string, r *rand.Rand) {
 	const ids, maxBlocked = 60, 10
 	capacity := r.Int64N(200) + 1
 	p := newPolicy(t, name, capacity)
@@ -85,7 +90,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 		delete(m.blocked, id)
 	}
 
-	retention := func(id ID) (priority uint8, expires int64) {
+	randomRetention := func(id ID) (priority uint8, expires int64) {
 		if r.IntN(3) == 0 {
 			priority = uint8(r.IntN(4) * 33)
 		}
@@ -104,7 +109,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 		case !resident:
 			// The same content often comes back, under another ID.
 			a := Access{Key: r.Uint64N(2 * ids), Weight: r.Int64N(9) + 1, Position: r.Int32N(30), Length: r.Int32N(31)}
-			a.Priority, a.Expires = retention(id)
+			a.Priority, a.Expires = randomRetention(id)
 			m.weight[id] = a.Weight
 			p.Insert(id, a)
 		case op < 5:
@@ -113,7 +118,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 			}
 			p.Hit(id, Access{Now: now, Position: r.Int32N(30), Length: r.Int32N(31)})
 		case op == 5:
-			priority, expires := retention(id)
+			priority, expires := randomRetention(id)
 			p.Retain(id, priority, expires)
 		case op == 6:
 			p.Remove(id)
@@ -132,9 +137,10 @@ func random(t *testing.T, name string, r *rand.Rand) {
 			p.Resize(capacity)
 		}
 
+		// Evict down to the capacity. Each victim must have the lowest evictable rank.
 		for p.Used() > capacity {
 			victim, ok := p.Victim(now, func(id ID) bool { return m.blocked[id] })
-			best := m.best(now)
+			best := m.lowestEvictableRank(now)
 			if ok != (best >= 0) {
 				t.Fatalf("Victim returned ok = %v, want %v", ok, best >= 0)
 			}
@@ -155,12 +161,13 @@ func random(t *testing.T, name string, r *rand.Rand) {
 		if p.Len() != len(m.weight) || p.Used() != m.used() {
 			t.Fatalf("Len %d, Used %d; want %d, %d", p.Len(), p.Used(), len(m.weight), m.used())
 		}
-		audit(t, p, ids)
+		checkQueueTotals(t, p, ids)
 	}
 }
 
-// audit checks each order's totals against its members.
-func audit(t *testing.T, p *Policy, ids int) {
+// checkQueueTotals checks the totals that each eviction order maintains against the blocks with IDs
+// below ids.
+func checkQueueTotals(t *testing.T, p *Policy, ids int) {
 	t.Helper()
 	sums := map[uint8]int64{}
 	members := 0
@@ -200,7 +207,7 @@ func audit(t *testing.T, p *Policy, ids int) {
 	}
 }
 
-// TestLRUOrder compares whole eviction orders with a slice.
+// The LRU policy evicts in the same order as a reference implementation that uses a slice.
 func TestLRUOrder(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
@@ -223,13 +230,13 @@ func TestLRUOrder(t *testing.T) {
 		}
 	}
 
-	if got := drain(p, 0); !slices.Equal(got, want) {
+	if got := evictAll(p, 0); !slices.Equal(got, want) {
 		t.Errorf("evicted %v, want %v", got, want)
 	}
 }
 
-// drain evicts everything.
-func drain(p *Policy, now int64) (order []ID) {
+// evictAll evicts every block at time now and returns the eviction order.
+func evictAll(p *Policy, now int64) (order []ID) {
 	for {
 		id, ok := p.Victim(now, nil)
 		if !ok {
@@ -242,7 +249,7 @@ func drain(p *Policy, now int64) (order []ID) {
 
 // Blocks are evicted by priority. Expired blocks join priority 0 as its newest members.
 func TestPriorityAndTTL(t *testing.T) {
-	each(t, func(t *testing.T, name string) {
+	forEachPolicy(t, func(t *testing.T, name string) {
 		p := newPolicy(t, name, 100)
 		retention := []struct {
 			priority uint8
@@ -254,7 +261,7 @@ func TestPriorityAndTTL(t *testing.T) {
 		}
 
 		p.Retain(6, 70, 0)
-		got := drain(p, 30)
+		got := evictAll(p, 30)
 		if name == "lru_rev" {
 			if want := []ID{1, 7, 4, 3, 0, 5, 6, 2}; !slices.Equal(got, want) {
 				t.Errorf("evicted %v, want %v", got, want)
@@ -271,9 +278,9 @@ func TestPriorityAndTTL(t *testing.T) {
 	})
 }
 
-// TestHitAfterTTL: a block that is used after its TTL is an ordinary one.
+// A block that is hit after its TTL has passed does not regain its priority.
 func TestHitAfterTTL(t *testing.T) {
-	each(t, func(t *testing.T, name string) {
+	forEachPolicy(t, func(t *testing.T, name string) {
 		p := newPolicy(t, name, 100)
 		p.Insert(0, Access{Key: 10, Weight: 1, Priority: 90, Expires: 5})
 		p.Insert(1, Access{Key: 11, Weight: 1})
@@ -285,7 +292,7 @@ func TestHitAfterTTL(t *testing.T) {
 
 		p.Hit(0, Access{Now: 5})
 		p.Hit(3, Access{Now: 6}) // no Victim has seen that its TTL passed
-		got := drain(p, 6)
+		got := evictAll(p, 6)
 		if len(got) != 4 || got[3] != 2 {
 			t.Errorf("evicted %v, want 2 with its priority of 1 to be the last", got)
 		}
@@ -294,7 +301,7 @@ func TestHitAfterTTL(t *testing.T) {
 
 // Retained blocks are evicted in LRU order, and rejoin the main order when their retention ends.
 func TestRetainedHits(t *testing.T) {
-	each(t, func(t *testing.T, name string) {
+	forEachPolicy(t, func(t *testing.T, name string) {
 		p := newPolicy(t, name, 100)
 		for id := range ID(4) {
 			p.Insert(id, Access{Key: uint64(id), Weight: 1, Priority: 5})
@@ -314,7 +321,7 @@ func TestRetainedHits(t *testing.T) {
 		if id, _ := p.Victim(0, nil); id != 1 {
 			t.Errorf("Victim = %d, want 1, which is no longer retained", id)
 		}
-		if got := drain(p, 0); len(got) != 4 || p.Len() != 0 || p.Used() != 0 {
+		if got := evictAll(p, 0); len(got) != 4 || p.Len() != 0 || p.Used() != 0 {
 			t.Errorf("evicted %v; %d blocks of weight %d are left", got, p.Len(), p.Used())
 		}
 	})
@@ -323,16 +330,16 @@ func TestRetainedHits(t *testing.T) {
 // Each call examines a bounded number of blocks, and repeated calls find the only evictable one.
 func TestVictimIsBounded(t *testing.T) {
 	const n, limit = 5000, scanLimit + 2*recheckLimit + 1
-	each(t, func(t *testing.T, name string) {
+	forEachPolicy(t, func(t *testing.T, name string) {
 		p := newPolicy(t, name, n)
 		for id := range ID(n) {
 			p.Insert(id,
 				Access{Key: uint64(id), Weight: 1, Priority: uint8(id % 3), Position: int32(id % 40), Length: 40})
 		}
 
-		free := none
+		evictable := none
 		checks := 0
-		blocked := func(id ID) bool { checks++; return id != free }
+		blocked := func(id ID) bool { checks++; return id != evictable }
 		for range n {
 			checks = 0
 			if id, ok := p.Victim(0, blocked); ok {
@@ -343,27 +350,27 @@ func TestVictimIsBounded(t *testing.T) {
 			}
 		}
 
-		for _, free = range []ID{0, n - 1, n / 2} {
+		for _, evictable = range []ID{0, n - 1, n / 2} {
 			calls := 1
 			for ; calls < n; calls++ {
 				if id, ok := p.Victim(0, blocked); ok {
-					if id != free {
-						t.Fatalf("Victim = %d, want %d", id, free)
+					if id != evictable {
+						t.Fatalf("Victim = %d, want %d", id, evictable)
 					}
 					break
 				}
 			}
 
 			if limit := n/recheckLimit + 2; calls > limit {
-				t.Errorf("found %d after %d calls, want at most %d", free, calls, limit)
+				t.Errorf("found %d after %d calls, want at most %d", evictable, calls, limit)
 			}
 		}
 	})
 }
 
-// TestSharedBlocks: the policies of two tenants share their nodes.
+// The policies of two tenants can share one Blocks table without evicting each other's blocks.
 func TestSharedBlocks(t *testing.T) {
-	each(t, func(t *testing.T, name string) {
+	forEachPolicy(t, func(t *testing.T, name string) {
 		var blocks Blocks
 		a, err := New(name, 10, &blocks)
 		if err != nil {
@@ -385,7 +392,7 @@ func TestSharedBlocks(t *testing.T) {
 
 		a.Remove(0)
 		b.Insert(0, Access{Key: 0, Weight: 1}) // the ID is used again
-		gotA, gotB := drain(a, 0), drain(b, 0)
+		gotA, gotB := evictAll(a, 0), evictAll(b, 0)
 		if len(gotA) != 4999 || len(gotB) != 5001 {
 			t.Errorf("evicted %d and %d, want 4999 and 5001", len(gotA), len(gotB))
 		}
@@ -425,7 +432,7 @@ func TestNodeSize(t *testing.T) {
 }
 
 func TestHitDoesNotAllocate(t *testing.T) {
-	each(t, func(t *testing.T, name string) {
+	forEachPolicy(t, func(t *testing.T, name string) {
 		const n = 10000
 		p := newPolicy(t, name, n)
 		for id := range ID(n) {

@@ -19,28 +19,35 @@ import (
 
 const mib = 1 << 20
 
-// sharedArena plays the part of the hierarchy for several tenants. It runs in fake time.
+// sharedArena wraps an Arena and does what the Hierarchy would for several tenants: it tracks their
+// pages and frees those in recalled extents.
 type sharedArena struct {
 	*Arena
-	t      *testing.T
-	pages  map[uint32]storedPage // by owner
-	owners map[paging.ExtentID]string
-	next   uint32
+	t             *testing.T
+	pages         map[uint32]storedPage      // by owner
+	extentTenants map[paging.ExtentID]string // the tenant of every extent seen so far
+	next          uint32                     // the owner number of the most recent page
 }
 
+// storedPage is a page that a tenant has allocated.
 type storedPage struct {
 	tenant string
 	ref    tier.Ref
 	bytes  uint32
-	pinned bool
+	pinned bool // the page is not freed when its extent is recalled
 }
 
+// withTenants runs test in fake time on an arena of budget bytes. quotas lists the tenants; 0 means
+// no quota.
 func withTenants(t *testing.T, budget int64, quotas map[string]int64, test func(*testing.T, *sharedArena)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		a := open(t, Config{BudgetBytes: budget, StagingBytes: -1, Quotas: quotas})
 		synctest.Wait()
-		test(t, &sharedArena{Arena: a, t: t, pages: map[uint32]storedPage{}, owners: map[paging.ExtentID]string{}})
+		test(
+			t,
+			&sharedArena{Arena: a, t: t, pages: map[uint32]storedPage{}, extentTenants: map[paging.ExtentID]string{}},
+		)
 	})
 }
 
@@ -54,10 +61,10 @@ func (s *sharedArena) store(tenant string, bytes uint32) error {
 		}
 		if err == nil {
 			id := s.Slot(ref, bytes, 0).Extent
-			if owner, seen := s.owners[id]; seen && owner != tenant {
+			if owner, seen := s.extentTenants[id]; seen && owner != tenant {
 				s.t.Fatalf("extent %d of %s was reused for %s", id, owner, tenant)
 			}
-			s.owners[id] = tenant
+			s.extentTenants[id] = tenant
 			s.pages[s.next] = storedPage{tenant: tenant, ref: ref, bytes: bytes}
 			return nil
 		}
@@ -74,13 +81,14 @@ func (s *sharedArena) store(tenant string, bytes uint32) error {
 	}
 }
 
+// free frees the page with the given owner number.
 func (s *sharedArena) free(owner uint32) {
 	s.Free(s.pages[owner].ref)
 	delete(s.pages, owner)
 }
 
-// fill stores pages until the tenant gets no more, and returns the last error.
-func (s *sharedArena) fill(tenant string, bytes uint32) (err error) {
+// fillTenant stores pages until the tenant gets no more, and returns the last error.
+func (s *sharedArena) fillTenant(tenant string, bytes uint32) (err error) {
 	time.Sleep(time.Second) // outlasts the backoff of an earlier failure
 	for err == nil {
 		err = s.store(tenant, bytes)
@@ -88,7 +96,8 @@ func (s *sharedArena) fill(tenant string, bytes uint32) (err error) {
 	return err
 }
 
-func (s *sharedArena) stored(tenant string) (bytes int64) {
+// storedBytes returns the total size of a tenant's pages.
+func (s *sharedArena) storedBytes(tenant string) (bytes int64) {
 	for _, p := range s.pages {
 		if p.tenant == tenant {
 			bytes += int64(p.bytes)
@@ -97,9 +106,10 @@ func (s *sharedArena) stored(tenant string) (bytes int64) {
 	return bytes
 }
 
+// wantStored fails the test unless the tenant stores between low and high bytes.
 func (s *sharedArena) wantStored(tenant string, low, high int64) {
 	s.t.Helper()
-	if got := s.stored(tenant); got < low || got > high {
+	if got := s.storedBytes(tenant); got < low || got > high {
 		s.t.Errorf("%s stores %d KiB, want %d to %d", tenant, got>>10, low>>10, high>>10)
 	}
 }
@@ -107,11 +117,11 @@ func (s *sharedArena) wantStored(tenant string, low, high int64) {
 func TestQuotaIsNeverLent(t *testing.T) {
 	for _, page := range []uint32{4 << 10, 68 << 10, 640 << 10, mib, 3 * mib} {
 		withTenants(t, 64*mib, map[string]int64{"a": 24 * mib, "greedy": 0}, func(t *testing.T, s *sharedArena) {
-			_ = s.fill("greedy", mib)
+			_ = s.fillTenant("greedy", mib)
 			s.NewMapper("greedy").Update() // and it never unmaps
 			s.wantStored("greedy", 32*mib, 40*mib)
 
-			_ = s.fill("a", page)
+			_ = s.fillTenant("a", page)
 			s.wantStored("a", 24*mib*98/100, 24*mib) // odd sizes lose a little to padding
 		})
 	}
@@ -122,7 +132,7 @@ func TestEqualTenantsConverge(t *testing.T) {
 	withTenants(t, 96*mib, map[string]int64{"a": 0, "b": 0, "c": 0}, func(t *testing.T, s *sharedArena) {
 		for range 2 {
 			for _, tenant := range []string{"a", "b", "c"} {
-				_ = s.fill(tenant, pages[tenant])
+				_ = s.fillTenant(tenant, pages[tenant])
 			}
 		}
 		for tenant := range pages {
@@ -130,23 +140,23 @@ func TestEqualTenantsConverge(t *testing.T) {
 		}
 
 		// The shares are stable: further attempts recall nothing.
-		extents := len(s.owners)
+		extents := len(s.extentTenants)
 		for tenant, page := range pages {
-			_ = s.fill(tenant, page)
+			_ = s.fillTenant(tenant, page)
 		}
-		if len(s.owners) != extents {
-			t.Errorf("%d extents were replaced although the shares were equal", len(s.owners)-extents)
+		if len(s.extentTenants) != extents {
+			t.Errorf("%d extents were replaced although the shares were equal", len(s.extentTenants)-extents)
 		}
 	})
 }
 
 func TestEmptyExtentsMoveBetweenTenants(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(_ *testing.T, s *sharedArena) {
-		_ = s.fill("a", 64<<10)
+		_ = s.fillTenant("a", 64<<10)
 		for owner := range s.pages {
 			s.free(owner)
 		}
-		_ = s.fill("b", 64<<10)
+		_ = s.fillTenant("b", 64<<10)
 		s.wantStored("b", 52*mib, 56*mib) // all but the guarantee of a
 	})
 }
@@ -154,7 +164,7 @@ func TestEmptyExtentsMoveBetweenTenants(t *testing.T) {
 // A tenant whose extents are all smaller than its new pages exchanges them.
 func TestTenantSwitchesToLargerPages(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 48 * mib}, func(t *testing.T, s *sharedArena) {
-		_ = s.fill("a", 64<<10)
+		_ = s.fillTenant("a", 64<<10)
 		time.Sleep(time.Second)
 		if err := s.store("a", 4*mib); err != nil {
 			t.Errorf("store a large page: %v", err)
@@ -164,24 +174,24 @@ func TestTenantSwitchesToLargerPages(t *testing.T) {
 
 func TestPinnedExtentIsSkipped(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
-		_ = s.fill("a", 64<<10)
+		_ = s.fillTenant("a", 64<<10)
 		for _, owner := range []uint32{s.next - 1, s.next - 40} { // in the newest extents, which go first
 			p := s.pages[owner]
 			p.pinned = true
 			s.pages[owner] = p
 		}
-		_ = s.fill("b", 64<<10)
+		_ = s.fillTenant("b", 64<<10)
 		s.wantStored("b", 28*mib, 34*mib)
 
 		// The draining extents get no new pages, until the recall is given up.
-		before := s.stored("a")
-		_ = s.fill("a", 64<<10)
+		before := s.storedBytes("a")
+		_ = s.fillTenant("a", 64<<10)
 		s.wantStored("a", before, before+64<<10)
 		time.Sleep(2 * time.Minute)
-		_ = s.fill("a", 64<<10)
+		_ = s.fillTenant("a", 64<<10)
 		s.wantStored("a", 30*mib, 36*mib)
 
-		if u := s.Usage(); u.PageBytes != s.stored("a")+s.stored("b") || u.Pages != int64(len(s.pages)) {
+		if u := s.Usage(); u.PageBytes != s.storedBytes("a")+s.storedBytes("b") || u.Pages != int64(len(s.pages)) {
 			t.Errorf("usage %+v does not match the %d stored pages", u, len(s.pages))
 		}
 	})
@@ -189,13 +199,13 @@ func TestPinnedExtentIsSkipped(t *testing.T) {
 
 func TestPinnedRecalledMemoryIsReported(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
-		_ = s.fill("a", 64<<10)
+		_ = s.fillTenant("a", 64<<10)
 		for owner, page := range s.pages {
 			page.pinned = true
 			s.pages[owner] = page
 		}
 		for range 8 {
-			_ = s.fill("b", 64<<10)
+			_ = s.fillTenant("b", 64<<10)
 		}
 		if u := s.Usage(); !u.Impaired || !strings.Contains(u.Reason, `leases or pins of tenant "a"`) {
 			t.Errorf("usage does not name the holder: %+v", u)
@@ -204,19 +214,20 @@ func TestPinnedRecalledMemoryIsReported(t *testing.T) {
 		for owner := range s.pages {
 			s.free(owner)
 		}
-		_ = s.fill("b", 64<<10)
+		_ = s.fillTenant("b", 64<<10)
 		if u := s.Usage(); u.Impaired {
 			t.Errorf("still impaired: %s", u.Reason)
 		}
 	})
 }
 
-// A process confirms the unmap, or disconnects, but keeps the memory.
+// Recalled memory stays charged to a tenant whose process keeps it mapped, whether the process
+// ignores the recall, falsely confirms it, or disconnects.
 func TestKeptMemoryStaysCharged(t *testing.T) {
 	for _, how := range []string{"ignores", "lies", "disconnects"} {
 		t.Run(how, func(t *testing.T) {
 			withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
-				_ = s.fill("a", 64<<10)
+				_ = s.fillTenant("a", 64<<10)
 				held := s.HeldBy("a")
 				mapper := s.NewMapper("a")
 				extents, _ := mapper.Update()
@@ -230,7 +241,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 				}
 
 				for range 8 {
-					_ = s.fill("b", 64<<10)
+					_ = s.fillTenant("b", 64<<10)
 					_, recalled := mapper.Update()
 					switch how {
 					case "lies":
@@ -253,7 +264,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 				for _, m := range kept {
 					m.Close()
 				}
-				_ = s.fill("b", 64<<10)
+				_ = s.fillTenant("b", 64<<10)
 				s.wantStored("b", 30*mib, 34*mib)
 				if u := s.Usage(); u.Impaired {
 					t.Errorf("still impaired: %s", u.Reason)
@@ -267,7 +278,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 // tenant's memory.
 func TestUnmappedNeedsARecall(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
-		_ = s.fill("a", 64<<10)
+		_ = s.fillTenant("a", 64<<10)
 		mapper := s.NewMapper("a")
 		extents, _ := mapper.Update()
 		inodes := func() (all []uint64) {
@@ -283,7 +294,7 @@ func TestUnmappedNeedsARecall(t *testing.T) {
 		for _, e := range extents {
 			mapper.Unmapped(e.ID)
 		}
-		_ = s.fill("b", 64<<10)
+		_ = s.fillTenant("b", 64<<10)
 		if !slices.Equal(inodes(), before) {
 			t.Error("a descriptor was closed before its recall was reported")
 		}
@@ -292,7 +303,7 @@ func TestUnmappedNeedsARecall(t *testing.T) {
 
 func TestSetQuotas(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 48 * mib}, func(t *testing.T, s *sharedArena) {
-		_ = s.fill("a", 64<<10)
+		_ = s.fillTenant("a", 64<<10)
 		err := s.SetQuotas(map[string]int64{"a": 48 * mib, "b": 16 * mib})
 		if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "cannot guarantee") {
 			t.Errorf("quotas that leave nothing for overhead: %v", err)
@@ -301,9 +312,9 @@ func TestSetQuotas(t *testing.T) {
 		if err := s.SetQuotas(map[string]int64{"a": 16 * mib, "b": 44 * mib}); err != nil {
 			t.Fatal(err)
 		}
-		_ = s.fill("b", 64<<10)
+		_ = s.fillTenant("b", 64<<10)
 		s.wantStored("b", 44*mib, 44*mib)
-		_ = s.fill("a", 64<<10)
+		_ = s.fillTenant("a", 64<<10)
 		s.wantStored("a", 16*mib, 20*mib)
 	})
 }
@@ -325,7 +336,7 @@ func TestRandomTenantsKeepTheGuarantee(t *testing.T) {
 					}
 				}
 			}
-			_ = s.fill("victim", 64<<10)
+			_ = s.fillTenant("victim", 64<<10)
 			s.wantStored("victim", 8*mib, 8*mib)
 		})
 	}

@@ -23,10 +23,10 @@ func (s Subject) survives(t *testing.T) {
 		if n%2 == 0 {
 			// The update must survive, but must not bring back a page that is then freed.
 			p.Meta++
-			h.tr.(tier.Durable).UpdateMeta(tier.Page{ID: p.ID, Bytes: p.Bytes, Sum: p.Sum, Meta: p.Meta}, r)
+			h.tier.(tier.Durable).UpdateMeta(tier.Page{ID: p.ID, Bytes: p.Bytes, Sum: p.Sum, Meta: p.Meta}, r)
 		}
 		if n%3 == 0 {
-			h.tr.Free(r)
+			h.tier.Free(r)
 			continue
 		}
 		want[p] = n
@@ -34,12 +34,12 @@ func (s Subject) survives(t *testing.T) {
 	}
 
 	for round := range 2 {
-		if err := h.tr.Close(); err != nil {
+		if err := h.tier.Close(); err != nil {
 			t.Fatalf("close: %v", err)
 		}
 
 		d := s.Reopen(t)
-		h.tr = d
+		h.tier = d
 		refs := recoverAll(t, d, want, func(p tier.Page) bool { return round == 0 || want[p]%2 == 0 })
 		if round == 1 {
 			for p := range want {

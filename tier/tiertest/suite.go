@@ -34,7 +34,7 @@ func Run(t *testing.T, s Subject) {
 	t.Run("PartialBatch", s.partialBatch)
 	t.Run("RandomMix", s.randomMix)
 	t.Run("Concurrent", s.concurrent)
-	t.Run("CancelledContext", s.endedContext)
+	t.Run("CancelledContext", s.cancelledContext)
 	t.Run("CloseWhileBusy", s.closeWhileBusy)
 	t.Run("AfterClose", s.afterClose)
 	t.Run("Reclaim", s.reclaim)
@@ -46,32 +46,41 @@ func Run(t *testing.T, s Subject) {
 
 // harness is an open tier with one namespace.
 type harness struct {
-	t  *testing.T
-	tr tier.Tier
-	ns paging.NamespaceID
+	t    *testing.T
+	tier tier.Tier
+	ns   paging.NamespaceID
 }
 
+// storedPage is a page that a test has stored and not yet freed.
+type storedPage struct {
+	number uint64 // the number that Page generated it from
+	page   tier.Page
+	ref    tier.Ref
+}
+
+// open opens an empty tier of Budget bytes, which is closed when the test ends.
 func (s Subject) open(t *testing.T) *harness {
 	t.Helper()
 	ns := Namespace(1)
-	h := &harness{t: t, tr: s.Open(t, Budget, ns), ns: ns.ID()}
-	t.Cleanup(func() { closeQuietly(h.tr) })
+	h := &harness{t: t, tier: s.Open(t, Budget, ns), ns: ns.ID()}
+	t.Cleanup(func() { closeQuietly(h.tier) })
 	return h
 }
 
 // closeQuietly closes a tier that may already be closed.
 func closeQuietly(tr tier.Tier) { _ = tr.Close() }
 
-// store stores one page.
+// store stores one page with contents b, and checks that a ref is returned exactly on success.
 func (h *harness) store(p tier.Page, b []byte, owner uint32) (tier.Ref, error) {
 	var refs [1]tier.Ref
-	err := h.tr.Store(h.t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{owner}, refs[:])
+	err := h.tier.Store(h.t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{owner}, refs[:])
 	if (refs[0] != 0) != (err == nil) {
 		h.t.Errorf("Store: ref %d with error %v", refs[0], err)
 	}
 	return refs[0], err
 }
 
+// mustStore generates page number n with the given length and stores it with owner n.
 func (h *harness) mustStore(n uint64, bytes uint32) (tier.Page, tier.Ref) {
 	h.t.Helper()
 	p, b := Page(h.ns, n, bytes)
@@ -82,11 +91,11 @@ func (h *harness) mustStore(n uint64, bytes uint32) (tier.Page, tier.Ref) {
 	return p, r
 }
 
-// mustLoad loads a page and compares every byte.
+// mustLoad loads page number n from r and compares every byte.
 func (h *harness) mustLoad(n uint64, p tier.Page, r tier.Ref) {
 	h.t.Helper()
 	dst := make([]byte, p.Bytes)
-	if err := h.tr.Load(h.t.Context(), p, r, dst); err != nil {
+	if err := h.tier.Load(h.t.Context(), p, r, dst); err != nil {
 		h.t.Fatalf("load page %d of %d bytes: %v", n, p.Bytes, err)
 	}
 	got := Identity(h.ns, n, dst)
@@ -102,7 +111,7 @@ func (h *harness) mustLoad(n uint64, p tier.Page, r tier.Ref) {
 // checkUsage checks the Usage invariants and, unless pages is negative, the totals.
 func (h *harness) checkUsage(pages, pageBytes int64) {
 	h.t.Helper()
-	u := h.tr.Usage()
+	u := h.tier.Usage()
 	if u.PageBytes+u.InFlightBytes+u.DeadBytes > u.UsedBytes || u.UsedBytes > u.HeldBytes ||
 		u.HeldBytes > u.BudgetBytes {
 		h.t.Errorf("usage violates its invariant: %+v", u)
@@ -112,84 +121,83 @@ func (h *harness) checkUsage(pages, pageBytes int64) {
 	}
 }
 
+// roundTrip stores, loads and frees pages with sizes around the alignment boundaries.
 func (s Subject) roundTrip(t *testing.T) {
 	h := s.open(t)
 	sizes := []uint32{1, 7, 4095, 4096, 4097, 8192, 65535, 65536, 65537, 256 << 10, 1<<20 + 5, 2 << 20, 3<<20 - 4096}
-	type stored struct {
-		p tier.Page
-		r tier.Ref
-	}
-
-	var all []stored
+	var all []storedPage
 	var bytes int64
 	for i, size := range sizes {
 		p, r := h.mustStore(uint64(i), size)
-		all = append(all, stored{p, r})
+		all = append(all, storedPage{page: p, ref: r})
 		bytes += int64(size)
 	}
 
 	seen := map[tier.Ref]bool{}
-	for i, x := range all {
-		if x.r == 0 || seen[x.r] {
-			t.Errorf("page %d has a zero or duplicate ref %d", i, x.r)
+	for i, stored := range all {
+		if stored.ref == 0 || seen[stored.ref] {
+			t.Errorf("page %d has a zero or duplicate ref %d", i, stored.ref)
 		}
-		seen[x.r] = true
-		h.mustLoad(uint64(i), x.p, x.r)
+		seen[stored.ref] = true
+		h.mustLoad(uint64(i), stored.page, stored.ref)
 	}
 
 	h.checkUsage(int64(len(all)), bytes)
 	for i := len(all) - 1; i >= 0; i-- {
-		h.tr.Free(all[i].r, 0)
-		bytes -= int64(all[i].p.Bytes)
+		h.tier.Free(all[i].ref, 0)
+		bytes -= int64(all[i].page.Bytes)
 		h.checkUsage(int64(i), bytes)
 		if i > 0 {
-			h.mustLoad(uint64(i-1), all[i-1].p, all[i-1].r)
+			h.mustLoad(uint64(i-1), all[i-1].page, all[i-1].ref)
 		}
 	}
 }
 
+// wrongArguments checks that inconsistent batches and short buffers fail with ErrInvalid.
 func (s Subject) wrongArguments(t *testing.T) {
 	h := s.open(t)
 	p, b := Page(h.ns, 1, 4096)
 	refs := make([]tier.Ref, 1)
 	for name, err := range map[string]error{
-		"short source":    h.tr.Store(t.Context(), []tier.Page{p}, [][]byte{b[:4095]}, []uint32{1}, refs),
-		"no owners":       h.tr.Store(t.Context(), []tier.Page{p}, [][]byte{b}, nil, refs),
-		"two sources":     h.tr.Store(t.Context(), []tier.Page{p}, [][]byte{b, b}, []uint32{1}, refs),
-		"page of 0 bytes": h.tr.Store(t.Context(), []tier.Page{{ID: p.ID}}, [][]byte{{}}, []uint32{1}, refs),
+		"short source":    h.tier.Store(t.Context(), []tier.Page{p}, [][]byte{b[:4095]}, []uint32{1}, refs),
+		"no owners":       h.tier.Store(t.Context(), []tier.Page{p}, [][]byte{b}, nil, refs),
+		"two sources":     h.tier.Store(t.Context(), []tier.Page{p}, [][]byte{b, b}, []uint32{1}, refs),
+		"page of 0 bytes": h.tier.Store(t.Context(), []tier.Page{{ID: p.ID}}, [][]byte{{}}, []uint32{1}, refs),
 	} {
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
 		}
 	}
 
-	if err := h.tr.Store(t.Context(), nil, nil, nil, nil); err != nil {
+	if err := h.tier.Store(t.Context(), nil, nil, nil, nil); err != nil {
 		t.Errorf("store of an empty batch: %v", err)
 	}
 
 	p, r := h.mustStore(2, 4096)
-	if err := h.tr.Load(t.Context(), p, r, make([]byte, 4095)); !errors.Is(err, paging.ErrInvalid) {
+	if err := h.tier.Load(t.Context(), p, r, make([]byte, 4095)); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("load into a short buffer: got %v, want %v", err, paging.ErrInvalid)
 	}
 	h.checkUsage(1, 4096)
 }
 
+// wrongSum checks that a checksum mismatch fails with ErrCorrupt and leaves the page intact.
 func (s Subject) wrongSum(t *testing.T) {
 	h := s.open(t)
 	p, r := h.mustStore(1, 10000)
 	wrong := p
 	wrong.Sum++
-	if err := h.tr.Load(t.Context(), wrong, r, make([]byte, p.Bytes)); !errors.Is(err, paging.ErrCorrupt) {
+	if err := h.tier.Load(t.Context(), wrong, r, make([]byte, p.Bytes)); !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("load with another checksum: got %v, want %v", err, paging.ErrCorrupt)
 	}
 	h.mustLoad(1, p, r)
 }
 
+// wrongIdentity checks that loading a page from another page's ref fails with ErrCorrupt.
 func (s Subject) wrongIdentity(t *testing.T) {
 	h := s.open(t)
 	a, _ := h.mustStore(1, 20000)
 	_, r := h.mustStore(2, 20000)
-	if err := h.tr.Load(t.Context(), a, r, make([]byte, a.Bytes)); !errors.Is(err, paging.ErrCorrupt) {
+	if err := h.tier.Load(t.Context(), a, r, make([]byte, a.Bytes)); !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("load from another page's ref: got %v, want %v", err, paging.ErrCorrupt)
 	}
 }
@@ -198,12 +206,7 @@ func (s Subject) wrongIdentity(t *testing.T) {
 func (s Subject) full(t *testing.T) {
 	h := s.open(t)
 	const size = 1 << 20
-	type stored struct {
-		p tier.Page
-		r tier.Ref
-	}
-
-	var all []stored
+	var all []storedPage
 	for n := uint64(0); ; n++ {
 		p, b := Page(h.ns, n, size)
 		r, err := h.store(p, b, uint32(n))
@@ -213,7 +216,7 @@ func (s Subject) full(t *testing.T) {
 		if err != nil || n > Budget/size {
 			t.Fatalf("page %d of 1 MiB under %d MiB: %v", n, Budget>>20, err)
 		}
-		all = append(all, stored{p, r})
+		all = append(all, storedPage{page: p, ref: r})
 	}
 
 	if len(all) < Budget/size*3/4 {
@@ -221,16 +224,16 @@ func (s Subject) full(t *testing.T) {
 	}
 
 	h.checkUsage(int64(len(all)), int64(len(all))*size)
-	for n, x := range all {
-		h.mustLoad(uint64(n), x.p, x.r)
+	for n, stored := range all {
+		h.mustLoad(uint64(n), stored.page, stored.ref)
 	}
 
-	h.tr.Free(all[3].r, all[4].r)
+	h.tier.Free(all[3].ref, all[4].ref)
 	p5, r5 := h.mustStore(1000, size)
 	p6, r6 := h.mustStore(1001, size)
 	h.mustLoad(1000, p5, r5)
 	h.mustLoad(1001, p6, r6)
-	h.mustLoad(5, all[5].p, all[5].r)
+	h.mustLoad(5, all[5].page, all[5].ref)
 	h.checkUsage(int64(len(all)), int64(len(all))*size)
 }
 
@@ -244,10 +247,10 @@ func (s Subject) partialBatch(t *testing.T) {
 	refs := make([]tier.Ref, n)
 	for i := range pages {
 		pages[i], src[i] = Page(h.ns, uint64(i), size)
-		refs[i] = 99
+		refs[i] = 99 // Store must reset the refs of pages that it does not store
 	}
 
-	if err := h.tr.Store(t.Context(), pages, src, owners, refs); !errors.Is(err, paging.ErrNoSpace) {
+	if err := h.tier.Store(t.Context(), pages, src, owners, refs); !errors.Is(err, paging.ErrNoSpace) {
 		t.Fatalf("store %d MiB under %d: got %v, want %v", n, Budget>>20, err, paging.ErrNoSpace)
 	}
 
@@ -264,7 +267,7 @@ func (s Subject) partialBatch(t *testing.T) {
 	}
 
 	h.checkUsage(stored, stored*size)
-	h.tr.Free(refs...)
+	h.tier.Free(refs...)
 	h.checkUsage(0, 0)
 }
 
@@ -272,13 +275,7 @@ func (s Subject) partialBatch(t *testing.T) {
 func (s Subject) randomMix(t *testing.T) {
 	h := s.open(t)
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
-	type stored struct {
-		n uint64
-		p tier.Page
-		r tier.Ref
-	}
-
-	var live []stored
+	var live []storedPage
 	var bytes int64
 	for n := range uint64(testutil.Rounds(75, 300)) {
 		switch op := rng.IntN(10); {
@@ -287,7 +284,7 @@ func (s Subject) randomMix(t *testing.T) {
 			p, b := Page(h.ns, n, size)
 			r, err := h.store(p, b, uint32(n))
 			if err == nil {
-				live = append(live, stored{n, p, r})
+				live = append(live, storedPage{n, p, r})
 				bytes += int64(size)
 				break
 			}
@@ -299,21 +296,21 @@ func (s Subject) randomMix(t *testing.T) {
 		case op < 8:
 			for range min(len(live), 1+rng.IntN(8)) {
 				i := rng.IntN(len(live))
-				h.tr.Free(live[i].r)
-				bytes -= int64(live[i].p.Bytes)
+				h.tier.Free(live[i].ref)
+				bytes -= int64(live[i].page.Bytes)
 				live[i] = live[len(live)-1]
 				live = live[:len(live)-1]
 			}
 		case len(live) > 0:
-			x := live[rng.IntN(len(live))]
-			h.mustLoad(x.n, x.p, x.r)
+			stored := live[rng.IntN(len(live))]
+			h.mustLoad(stored.number, stored.page, stored.ref)
 		}
 		h.checkUsage(int64(len(live)), bytes)
 	}
 
-	for _, x := range live {
-		h.mustLoad(x.n, x.p, x.r)
-		h.tr.Free(x.r)
+	for _, stored := range live {
+		h.mustLoad(stored.number, stored.page, stored.ref)
+		h.tier.Free(stored.ref)
 	}
 	h.checkUsage(0, 0)
 }
@@ -325,12 +322,12 @@ func (s Subject) concurrent(t *testing.T) {
 	var wg sync.WaitGroup
 	for g := range 8 {
 		wg.Go(func() {
-			c := caller{h: h, rng: rand.New(rand.NewPCG(seed, uint64(g))), next: uint64(g) << 32}
+			c := worker{h: h, rng: rand.New(rand.NewPCG(seed, uint64(g))), next: uint64(g) << 32}
 			for range testutil.Rounds(10, 40) {
 				c.step(t)
 			}
-			for _, x := range c.live {
-				h.tr.Free(x.r)
+			for _, stored := range c.live {
+				h.tier.Free(stored.ref)
 			}
 		})
 	}
@@ -338,19 +335,16 @@ func (s Subject) concurrent(t *testing.T) {
 	h.checkUsage(0, 0)
 }
 
-type caller struct {
+// worker is one goroutine of the concurrent test.
+type worker struct {
 	h    *harness
 	rng  *rand.Rand
-	next uint64
-	live []struct {
-		n uint64
-		p tier.Page
-		r tier.Ref
-	}
+	next uint64 // the number of the next page to store
+	live []storedPage
 }
 
 // step stores a batch, then verifies and frees random pages.
-func (c *caller) step(t *testing.T) {
+func (c *worker) step(t *testing.T) {
 	n := 1 + c.rng.IntN(6)
 	pages := make([]tier.Page, n)
 	src := make([][]byte, n)
@@ -362,50 +356,46 @@ func (c *caller) step(t *testing.T) {
 		c.next++
 	}
 
-	if err := c.h.tr.Store(t.Context(), pages, src, owners, refs); err != nil && !errors.Is(err, paging.ErrNoSpace) {
+	if err := c.h.tier.Store(t.Context(), pages, src, owners, refs); err != nil && !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("store: %v", err)
 	}
 
 	for i, r := range refs {
 		if r != 0 {
-			c.live = append(c.live, struct {
-				n uint64
-				p tier.Page
-				r tier.Ref
-			}{first + uint64(i), pages[i], r})
+			c.live = append(c.live, storedPage{first + uint64(i), pages[i], r})
 		}
 	}
 
 	for len(c.live) > 20 {
 		i := c.rng.IntN(len(c.live))
-		x := c.live[i]
-		dst := make([]byte, x.p.Bytes)
-		if err := c.h.tr.Load(t.Context(), x.p, x.r, dst); err != nil {
-			t.Errorf("load page %d: %v", x.n, err)
-		} else if got := Identity(c.h.ns, x.n, dst); got != x.p {
-			t.Errorf("page %d: wrong bytes", x.n)
+		stored := c.live[i]
+		dst := make([]byte, stored.page.Bytes)
+		if err := c.h.tier.Load(t.Context(), stored.page, stored.ref, dst); err != nil {
+			t.Errorf("load page %d: %v", stored.number, err)
+		} else if got := Identity(c.h.ns, stored.number, dst); got != stored.page {
+			t.Errorf("page %d: wrong bytes", stored.number)
 		}
-		c.h.tr.Free(x.r)
+		c.h.tier.Free(stored.ref)
 		c.live[i] = c.live[len(c.live)-1]
 		c.live = c.live[:len(c.live)-1]
 	}
 }
 
-// endedContext checks that calls with a cancelled context either succeed or return ErrExpired.
-func (s Subject) endedContext(t *testing.T) {
+// cancelledContext checks that calls with a cancelled context either succeed or return ErrExpired.
+func (s Subject) cancelledContext(t *testing.T) {
 	h := s.open(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	p, b := Page(h.ns, 1, 4096)
 	refs := make([]tier.Ref, 1)
-	err := h.tr.Store(ctx, []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
+	err := h.tier.Store(ctx, []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
 	if (err != nil && !errors.Is(err, paging.ErrExpired)) || (err == nil) != (refs[0] != 0) {
 		t.Errorf("store: ref %d, error %v", refs[0], err)
 	}
 
 	awaitPendingIO(err)
 	p, r := h.mustStore(2, 4096)
-	err = h.tr.Load(ctx, p, r, b)
+	err = h.tier.Load(ctx, p, r, b)
 	if err != nil && !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("load: %v", err)
 	}
@@ -425,21 +415,23 @@ func (s Subject) closeWhileBusy(t *testing.T) {
 	h := s.open(t)
 	p, r := h.mustStore(1, 50_000)
 	var wg sync.WaitGroup
+
+	// Even goroutines load and odd ones store. Close is called once all have run a few rounds.
 	started := make(chan struct{}, 16)
 	for g := range 16 {
 		wg.Go(func() {
 			for n := uint64(0); ; n++ {
 				var err error
 				if g%2 == 0 {
-					err = h.tr.Load(t.Context(), p, r, make([]byte, p.Bytes))
+					err = h.tier.Load(t.Context(), p, r, make([]byte, p.Bytes))
 				} else {
 					q, b := Page(h.ns, uint64(g)<<32|n, 30_000)
 					refs := make([]tier.Ref, 1)
-					err = h.tr.Store(t.Context(), []tier.Page{q}, [][]byte{b}, []uint32{7}, refs)
-					h.tr.Free(refs...)
+					err = h.tier.Store(t.Context(), []tier.Page{q}, [][]byte{b}, []uint32{7}, refs)
+					h.tier.Free(refs...)
 				}
 
-				h.tr.Usage()
+				h.tier.Usage()
 				if n == 3 {
 					started <- struct{}{}
 				}
@@ -463,30 +455,31 @@ func (s Subject) closeWhileBusy(t *testing.T) {
 		<-started
 	}
 
-	if err := h.tr.Close(); err != nil {
+	if err := h.tier.Close(); err != nil {
 		t.Errorf("close: %v", err)
 	}
 	wg.Wait()
 }
 
+// afterClose checks that Close is idempotent and that later calls fail with ErrClosed.
 func (s Subject) afterClose(t *testing.T) {
 	h := s.open(t)
 	p, r := h.mustStore(1, 4096)
 	for range 2 {
-		if err := h.tr.Close(); err != nil {
+		if err := h.tier.Close(); err != nil {
 			t.Fatalf("close: %v", err)
 		}
 	}
 
-	if err := h.tr.Load(t.Context(), p, r, make([]byte, p.Bytes)); !errors.Is(err, paging.ErrClosed) {
+	if err := h.tier.Load(t.Context(), p, r, make([]byte, p.Bytes)); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("load: got %v, want %v", err, paging.ErrClosed)
 	}
 	if _, err := h.store(p, make([]byte, p.Bytes), 1); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("store: got %v, want %v", err, paging.ErrClosed)
 	}
 
-	h.tr.Free(r)
-	if u := h.tr.Usage(); u.State != tier.Closed {
+	h.tier.Free(r)
+	if u := h.tier.Usage(); u.State != tier.Closed {
 		t.Errorf("usage: state %v, want %v", u.State, tier.Closed)
 	}
 }
@@ -495,7 +488,7 @@ func (s Subject) afterClose(t *testing.T) {
 func (s Subject) reclaim(t *testing.T) {
 	h := s.open(t)
 	reclaim := func(movable func(uint32) bool) ([]uint32, bool) {
-		switch tr := h.tr.(type) {
+		switch tr := h.tier.(type) {
 		case tier.Durable:
 			return tr.Reclaim(4<<20, movable)
 		case tier.Arena:
@@ -533,7 +526,7 @@ func (s Subject) reclaim(t *testing.T) {
 			if refs[o] == 0 {
 				t.Fatalf("owner %d has no page", o)
 			}
-			h.tr.Free(refs[o])
+			h.tier.Free(refs[o])
 			delete(refs, o)
 		}
 

@@ -11,49 +11,52 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// problem is an attention over Go memory. Bytes of the pool that no sequence uses are NaN.
-type problem struct {
+// attentionCase is an attention launch with its inputs and output in Go memory. Bytes of the pool
+// that no sequence uses are NaN, so that reading them spoils the output.
+type attentionCase struct {
 	gpu.Attention
 	q, pool, out []byte
 }
 
-func newProblem(r *rand.Rand, l gpu.Layout, qHeads int, lens ...int32) *problem {
+// newAttentionCase returns a case with random queries, keys and values, qHeads query heads, and one
+// sequence of each of the given lengths in tokens. Its pages are shuffled in the pool.
+func newAttentionCase(r *rand.Rand, layout gpu.Layout, qHeads int, seqLens ...int32) *attentionCase {
 	longest := int32(0)
 	total := 0
-	for _, n := range lens {
+	for _, n := range seqLens {
 		longest = max(longest, n)
-		total += (int(n) + l.Tokens - 1) / l.Tokens
+		total += (int(n) + layout.Tokens - 1) / layout.Tokens
 	}
 
-	p := &problem{Attention: gpu.Attention{
-		Layout:   l,
+	p := &attentionCase{Attention: gpu.Attention{
+		Layout:   layout,
 		QHeads:   qHeads,
 		QType:    gpu.FP32,
 		Pages:    total + 2,
-		SeqLens:  lens,
-		MaxPages: (int(longest) + l.Tokens - 1) / l.Tokens,
+		SeqLens:  seqLens,
+		MaxPages: (int(longest) + layout.Tokens - 1) / layout.Tokens,
 	}}
 
-	p.Table = make([]int32, len(lens)*p.MaxPages)
+	p.Table = make([]int32, len(seqLens)*p.MaxPages)
 	perm := r.Perm(p.Pages)
-	p.pool = make([]byte, l.PoolBytes(p.Pages))
+	p.pool = make([]byte, layout.PoolBytes(p.Pages))
 	for i := range p.pool {
 		p.pool[i] = 0xff
 	}
 
-	for b, n := range lens {
+	for seq, n := range seqLens {
 		for i := range p.MaxPages {
-			p.Table[b*p.MaxPages+i] = -7 // never to be read
+			p.Table[seq*p.MaxPages+i] = invalidPage
 		}
 
-		for i := range (int(n) + l.Tokens - 1) / l.Tokens {
-			p.Table[b*p.MaxPages+i] = int32(perm[0])
+		for i := range (int(n) + layout.Tokens - 1) / layout.Tokens {
+			p.Table[seq*p.MaxPages+i] = int32(perm[0])
 			perm = perm[1:]
 		}
 
-		for t := range int(n) {
-			for h := range l.KVHeads {
-				p.fillRow(r, b, t, h)
+		for token := range int(n) {
+			for head := range layout.KVHeads {
+				p.fillRow(r, seq, token, head)
 			}
 		}
 	}
@@ -66,8 +69,9 @@ func newProblem(r *rand.Rand, l gpu.Layout, qHeads int, lens ...int32) *problem 
 	return p
 }
 
-func (p *problem) fillRow(r *rand.Rand, b, t, h int) {
-	k, v := p.rowOf(b, t, h)
+// fillRow stores a random key and value for one token and KV head of a sequence.
+func (p *attentionCase) fillRow(r *rand.Rand, seq, token, head int) {
+	k, v := p.kvRow(seq, token, head)
 	for d := range p.HeadDim {
 		p.Type.Store(k[d*p.Type.Size():], float32(r.NormFloat64()))
 	}
@@ -78,38 +82,45 @@ func (p *problem) fillRow(r *rand.Rand, b, t, h int) {
 	}
 }
 
-func (p *problem) rowOf(b, t, h int) (k, v []byte) {
-	ko, vo := p.Row(p.Table[b*p.MaxPages+t/p.Tokens], t%p.Tokens, h)
+// kvRow returns the pool from the start of the key, and of the value, of one token and KV head of a
+// sequence.
+func (p *attentionCase) kvRow(seq, token, head int) (k, v []byte) {
+	ko, vo := p.Row(p.Table[seq*p.MaxPages+token/p.Tokens], token%p.Tokens, head)
 	return p.pool[ko:], p.pool[vo:]
 }
 
-// run decodes into a NaN-filled output, which exposes unwritten elements.
-func (p *problem) run(isa ISA, workers int) {
+// decode decodes into a NaN-filled output, which exposes unwritten elements.
+func (p *attentionCase) decode(isa ISA, workers int) {
 	for i := range p.out {
 		p.out[i] = 0xff
 	}
 	Decoder{ISA: isa, Workers: workers}.Decode(&p.Attention, p.q, p.pool, p.out)
 }
 
+// tolerance is the largest accepted relative error against the float64 reference.
 const tolerance = 3e-6
 
-func (p *problem) check(t *testing.T, name string, want []float64) {
+// invalidPage fills the block table entries that the decoder must never read.
+const invalidPage = -7
+
+// checkAllISAs decodes with every supported instruction set and compares the output with want.
+func (p *attentionCase) checkAllISAs(t *testing.T, name string, want []float64) {
 	t.Helper()
 	if err := p.Validate(); err != nil {
 		t.Fatal(name, err)
 	}
 	for _, isa := range Supported() {
-		p.run(isa, 2)
+		p.decode(isa, 2)
 		if got := gpu.RelativeError(p.out, want); !(got <= tolerance) {
 			t.Errorf("%s %s: relative error %.2g, want <= %.2g", name, isa, got, tolerance)
 		}
 	}
 }
 
-// The argument of the block functions is read by assembly.
+// The assembly kernels read the fields of block at fixed offsets.
 func TestBlockOffsetsAgreeWithAssembly(t *testing.T) {
 	var b block
-	for name, o := range map[string][2]uintptr{
+	for name, o := range map[string]struct{ got, want uintptr }{
 		"q":           {unsafe.Offsetof(b.q), 0},
 		"k":           {unsafe.Offsetof(b.k), 8},
 		"v":           {unsafe.Offsetof(b.v), 16},
@@ -126,8 +137,8 @@ func TestBlockOffsetsAgreeWithAssembly(t *testing.T) {
 		"cap":         {unsafe.Offsetof(b.cap), 84},
 		"struct size": {unsafe.Sizeof(b), 104},
 	} {
-		if o[0] != o[1] {
-			t.Errorf("%s at %d, assembly reads %d", name, o[0], o[1])
+		if o.got != o.want {
+			t.Errorf("%s at %d, assembly reads %d", name, o.got, o.want)
 		}
 	}
 }
@@ -139,57 +150,57 @@ func TestEveryTypeDimensionAndLayout(t *testing.T) {
 			for name, l := range map[string]gpu.Layout{
 				"nhd": gpu.NHD(typ, 16, 2, dim), "hnd": gpu.HND(typ, 64, 2, dim), "packed": gpu.Packed(typ, 48, 2, dim),
 			} {
-				p := newProblem(r, l, 8, 0, 1, 15, 16, 17, 100)
-				p.check(t, fmt.Sprint(typ, dim, name), p.Reference(p.q, p.pool))
+				p := newAttentionCase(r, l, 8 /* query heads */, 0, 1, 15, 16, 17, 100)
+				p.checkAllISAs(t, fmt.Sprint(typ, dim, name), p.Reference(p.q, p.pool))
 			}
 		}
-		p := newProblem(r, gpu.Latent(typ, 64, 512, 64), 16, 130, 7)
+		p := newAttentionCase(r, gpu.Latent(typ, 64, 512, 64), 16 /* query heads */, 130, 7)
 		p.Scale = 1.0 / 13.9
-		p.check(t, fmt.Sprint(typ, "latent"), p.Reference(p.q, p.pool))
+		p.checkAllISAs(t, fmt.Sprint(typ, "latent"), p.Reference(p.q, p.pool))
 	}
 }
 
 func TestEveryGroupSize(t *testing.T) {
 	r := rand.New(rand.NewPCG(3, 4))
 	for _, g := range []int{1, 2, 3, 4, 5, 7, 8, 16} {
-		p := newProblem(r, gpu.NHD(gpu.BF16, 32, 2, 64), 2*g, 77)
-		p.check(t, fmt.Sprint("group ", g), p.Reference(p.q, p.pool))
+		p := newAttentionCase(r, gpu.NHD(gpu.BF16, 32, 2, 64), 2*g /* query heads */, 77)
+		p.checkAllISAs(t, fmt.Sprint("group ", g), p.Reference(p.q, p.pool))
 	}
 }
 
 func TestWindowCapScaleAndQueryType(t *testing.T) {
 	r := rand.New(rand.NewPCG(5, 6))
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP32} {
-		p := newProblem(r, gpu.NHD(typ, 16, 2, 128), 8, 200, 33, 1)
+		p := newAttentionCase(r, gpu.NHD(typ, 16, 2, 128), 8 /* query heads */, 200, 33, 1)
 		for _, window := range []int{0, 1, 15, 16, 17, 100, 1000} {
 			for _, soft := range []float32{0, 0.3, 5, 50} {
 				p.Window = window
 				p.SoftCap = soft
 				p.Scale = 0.2
-				p.check(t, fmt.Sprint(typ, " window ", window, " cap ", soft), p.Reference(p.q, p.pool))
+				p.checkAllISAs(t, fmt.Sprint(typ, " window ", window, " cap ", soft), p.Reference(p.q, p.pool))
 			}
 		}
 	}
 
-	p := newProblem(r, gpu.NHD(gpu.BF16, 16, 2, 128), 8, 50)
+	p := newAttentionCase(r, gpu.NHD(gpu.BF16, 16, 2, 128), 8 /* query heads */, 50)
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16} {
 		p.QType = typ
 		p.q = make([]byte, p.QBytes())
 		for i := range len(p.q) / 2 {
 			typ.Store(p.q[2*i:], float32(r.NormFloat64()))
 		}
-		p.check(t, fmt.Sprint("query ", typ), p.Reference(p.q, p.pool))
+		p.checkAllISAs(t, fmt.Sprint("query ", typ), p.Reference(p.q, p.pool))
 	}
 }
 
 func TestSplitsAndLongSequences(t *testing.T) {
 	r := rand.New(rand.NewPCG(7, 8))
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
-		p := newProblem(r, gpu.NHD(typ, 64, 1, 128), 4, 4096, 1000, 3)
+		p := newAttentionCase(r, gpu.NHD(typ, 64, 1, 128), 4 /* query heads */, 4096, 1000, 3)
 		want := p.Reference(p.q, p.pool)
 		for _, splits := range []int{0, 1, 2, 7, 256} {
 			p.Splits = splits
-			p.check(t, fmt.Sprint(typ, " splits ", splits), want)
+			p.checkAllISAs(t, fmt.Sprint(typ, " splits ", splits), want)
 		}
 	}
 }
@@ -199,7 +210,7 @@ func TestSplitsAndLongSequences(t *testing.T) {
 // 1.
 func TestRisingScores(t *testing.T) {
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
-		p := newProblem(rand.New(rand.NewPCG(14, 15)), gpu.NHD(typ, 16, 1, 64), 5, 2048)
+		p := newAttentionCase(rand.New(rand.NewPCG(14, 15)), gpu.NHD(typ, 16, 1, 64), 5 /* query heads */, 2048)
 		p.Scale = math.Ln2
 		clear(p.q)
 		for h := range p.QHeads { // head h only sees element h of K
@@ -207,7 +218,7 @@ func TestRisingScores(t *testing.T) {
 		}
 
 		for token := range 2048 {
-			k, _ := p.rowOf(0, token, 0)
+			k, _ := p.kvRow(0, token, 0)
 			block := float32(token / blockTokens)
 			for h, score := range []float32{block / 4, 7.5 * block, -block, 0, 7.75 * min(block, 1)} {
 				typ.Store(k[h*typ.Size():], score)
@@ -217,7 +228,7 @@ func TestRisingScores(t *testing.T) {
 		want := p.Reference(p.q, p.pool)
 		for _, p.Splits = range []int{1, 7} {
 			for _, isa := range Supported() {
-				p.run(isa, 1)
+				p.decode(isa, 1)
 				for h := range p.QHeads {
 					got := gpu.RelativeError(p.out[4*h*p.ValueDim:][:4*p.ValueDim], want[h*p.ValueDim:][:p.ValueDim])
 					if !(got <= tolerance) {
@@ -232,12 +243,12 @@ func TestRisingScores(t *testing.T) {
 
 // Table entries before the window must not be read.
 func TestPagesBeforeTheWindowAreNotRead(t *testing.T) {
-	p := newProblem(rand.New(rand.NewPCG(9, 9)), gpu.NHD(gpu.FP32, 16, 1, 64), 4, 100)
+	p := newAttentionCase(rand.New(rand.NewPCG(9, 9)), gpu.NHD(gpu.FP32, 16, 1, 64), 4 /* query heads */, 100)
 	p.Window = 20
 	for i := range 5 {
-		p.Table[i] = -7
+		p.Table[i] = invalidPage
 	}
-	p.check(t, "window", p.Reference(p.q, p.pool))
+	p.checkAllISAs(t, "window", p.Reference(p.q, p.pool))
 }
 
 func TestNonFiniteElementsDoNotSpread(t *testing.T) {
@@ -247,8 +258,14 @@ func TestNonFiniteElementsDoNotSpread(t *testing.T) {
 		for _, v := range []float32{nan, inf, -inf} {
 			for _, inV := range []bool{false, true} {
 				for _, token := range []int{0, 20, 36} {
-					p := newProblem(rand.New(rand.NewPCG(10, 11)), gpu.NHD(typ, 16, 2, 64), 8, 37, 37)
-					k, val := p.rowOf(0, token, 1)
+					p := newAttentionCase(
+						rand.New(rand.NewPCG(10, 11)),
+						gpu.NHD(typ, 16, 2, 64),
+						8, /* query heads */
+						37,
+						37,
+					)
+					k, val := p.kvRow(0, token, 1)
 					row := k
 					if inV {
 						row = val
@@ -262,12 +279,12 @@ func TestNonFiniteElementsDoNotSpread(t *testing.T) {
 }
 
 // checkNonFinite requires non-finite output exactly where the reference has it.
-func (p *problem) checkNonFinite(t *testing.T, name string) {
+func (p *attentionCase) checkNonFinite(t *testing.T, name string) {
 	t.Helper()
 	want := p.Reference(p.q, p.pool)
-	bad := 0
+	nonFinite := 0
 	for _, isa := range Supported() {
-		p.run(isa, 1)
+		p.decode(isa, 1)
 		for i, w := range want {
 			g := float64(gpu.FP32.Load(p.out[4*i:]))
 			finite := !math.IsNaN(w) && !math.IsInf(w, 0)
@@ -275,19 +292,19 @@ func (p *problem) checkNonFinite(t *testing.T, name string) {
 				t.Fatalf("%s %s: element %d is %v, reference %v", name, isa, i, g, w)
 			}
 			if !finite {
-				bad++
+				nonFinite++
 			}
 		}
 	}
 
-	if bad == 0 && !containsInf(p) {
+	if nonFinite == 0 && !containsInf(p) {
 		t.Fatalf("%s: nothing was affected, so nothing was tested", name)
 	}
 }
 
-// containsInf reports an infinite value. An infinite key may just give a score of -Inf, which masks
-// the token.
-func containsInf(p *problem) bool {
+// containsInf reports whether the pool holds an infinite value. Such a value need not affect the
+// output: an infinite key may give a score of -Inf, which masks the token.
+func containsInf(p *attentionCase) bool {
 	for i := 0; i+p.Type.Size() <= len(p.pool); i += p.Type.Size() {
 		if math.IsInf(float64(p.Type.Load(p.pool[i:])), 0) {
 			return true
@@ -300,12 +317,12 @@ func containsInf(p *problem) bool {
 // if there is none.
 func TestScoresOfMinusInfinity(t *testing.T) {
 	for _, n := range []int32{32, 40} {
-		p := newProblem(rand.New(rand.NewPCG(12, 13)), gpu.NHD(gpu.FP32, 16, 1, 64), 4, n)
+		p := newAttentionCase(rand.New(rand.NewPCG(12, 13)), gpu.NHD(gpu.FP32, 16, 1, 64), 4 /* query heads */, n)
 		for i := range len(p.q) / 4 {
 			gpu.FP32.Store(p.q[4*i:], 1)
 		}
 		for token := range 32 {
-			k, _ := p.rowOf(0, token, 0)
+			k, _ := p.kvRow(0, token, 0)
 			gpu.FP32.Store(k, float32(math.Inf(-1)))
 		}
 		p.checkNonFinite(t, fmt.Sprint("-Inf for 32 of ", n))
@@ -313,9 +330,9 @@ func TestScoresOfMinusInfinity(t *testing.T) {
 }
 
 func TestEmptyBatch(t *testing.T) {
-	p := newProblem(rand.New(rand.NewPCG(1, 1)), gpu.NHD(gpu.FP32, 16, 1, 64), 4)
+	p := newAttentionCase(rand.New(rand.NewPCG(1, 1)), gpu.NHD(gpu.FP32, 16, 1, 64), 4 /* query heads */)
 	for _, isa := range Supported() {
-		p.run(isa, 4)
+		p.decode(isa, 4)
 	}
 }
 
@@ -346,8 +363,10 @@ func TestPrefetchCoversWhatComesNext(t *testing.T) {
 	}
 }
 
+// checkPrefetch compares the cache lines that the prefetch plan touches during the first block with
+// those that the decoder reads next.
 func checkPrefetch(t *testing.T, name string, l *gpu.Layout, streams int) {
-	a := newPrefetchPlan(l, int64(streams))
+	plan := newPrefetchPlan(l, int64(streams))
 	posOf := func(token int) blockPos {
 		k, v := l.Row(0, token, 0)
 		return blockPos{token: token, n: blockTokens, k: k, v: v}
@@ -355,7 +374,7 @@ func checkPrefetch(t *testing.T, name string, l *gpu.Layout, streams int) {
 
 	want := map[int64]int{}
 	got := map[int64]int{}
-	add := func(m map[int64]int, from int64, bytes int) {
+	countLines := func(m map[int64]int, from int64, bytes int) {
 		for line := from / 64; line < (from+int64(bytes))/64; line++ {
 			m[line]++
 		}
@@ -365,20 +384,20 @@ func checkPrefetch(t *testing.T, name string, l *gpu.Layout, streams int) {
 	for head := range l.KVHeads {
 		for i := range blockTokens {
 			k, v := l.Row(0, blockTokens+i, head)
-			if a.planar {
+			if plan.planar {
 				_, v = l.Row(0, i, head)
 			}
-			add(want, k, row)
+			countLines(want, k, row)
 			if k != v {
-				add(want, v, row)
+				countLines(want, v, row)
 			}
 		}
 
-		k, v := a.targets(head, posOf(0), posOf(blockTokens))
+		k, v := plan.targets(head, posOf(0), posOf(blockTokens))
 		for i := range streams {
-			add(got, k+int64(i)*a.second, blockTokens*row/streams)
+			countLines(got, k+int64(i)*plan.second, blockTokens*row/streams)
 			if l.KOffset != l.VOffset {
-				add(got, v+int64(i)*a.second, blockTokens*row/streams)
+				countLines(got, v+int64(i)*plan.second, blockTokens*row/streams)
 			}
 		}
 	}

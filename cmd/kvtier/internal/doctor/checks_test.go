@@ -21,7 +21,7 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-func never() bool { return false }
+func alwaysFalse() bool { return false }
 
 // goodHost returns a fake machine that passes every check.
 func goodHost(t *testing.T) *Host {
@@ -29,7 +29,8 @@ func goodHost(t *testing.T) *Host {
 		files: fstest.MapFS{
 			"proc/meminfo": {
 				Data: []byte(
-					"MemTotal: 67108864 kB\nMemAvailable:   33554432 kB\nHugePages_Total:    1024\nHugePages_Free:    1024\nHugepagesize:       2048 kB\n",
+					"MemTotal: 67108864 kB\nMemAvailable:   33554432 kB\n" +
+						"HugePages_Total:    1024\nHugePages_Free:    1024\nHugepagesize:       2048 kB\n",
 				),
 			},
 			"proc/self/cgroup":                 {Data: []byte("0::/app\n")},
@@ -79,6 +80,7 @@ func twoGPUs() cuda.Report {
 	return r
 }
 
+// goodConfig returns a config that passes every check on goodHost.
 func goodConfig() *config.Config {
 	c := config.ProcessDefaults().WithDefaults()
 	c.HugePages = true
@@ -95,175 +97,390 @@ func TestGoodHostPasses(t *testing.T) {
 }
 
 func TestChecksDetectProblems(t *testing.T) {
-	files := func(h *Host, name, text string) { h.files.(fstest.MapFS)[name] = &fstest.MapFile{Data: []byte(text)} }
+	setFile := func(h *Host, name, text string) { h.files.(fstest.MapFS)[name] = &fstest.MapFile{Data: []byte(text)} }
+	const (
+		shmemEnabled = "sys/kernel/mm/transparent_hugepage/shmem_enabled"
+		noHugePages  = "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n"
+	)
+
 	for _, c := range []struct {
 		name    string
-		mutate  func(h *Host, c *config.Config)
-		check   string
+		mutate  func(h *Host, c *config.Config) // introduces the problem into a good host and config
+		check   string                          // the name of the check to inspect
 		verdict string
-		found   string
-		fix     string
+		found   string // a substring of its finding
+		fix     string // a substring of its advice
 	}{
-		{"no driver", func(h *Host, c *config.Config) {
-			h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
-			c.HBMBytes = 1 << 30
-			c.Devices = []string{"cuda:0"}
-		}, "CUDA driver", verdictFail, "no CUDA driver", "set device to host"},
-		{"no driver, no HBM configured", func(h *Host, _ *config.Config) {
-			h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
-		}, "CUDA driver", verdictOK, "emulated", "if this machine has a GPU"},
-		{"old driver", func(h *Host, c *config.Config) {
-			h.probe = func() (cuda.Report, error) {
-				return cuda.Report{DriverVersion: 11080, Missing: []string{"cuGetProcAddress_v2"}}, gpu.ErrDriver
-			}
-			c.HBMBytes = 1 << 30
-			c.Devices = []string{"cuda:0"}
-		}, "CUDA driver", verdictFail, "CUDA 11.8, which lacks cuGetProcAddress_v2", "525"},
-		{"no such device", func(_ *Host, c *config.Config) {
-			c.HBMBytes = 1 << 30
-			c.Devices = []string{"cuda:2"}
-		}, "CUDA devices", verdictFail, "cuda:1 GPU", "cuda:0 to cuda:1"},
-		{"small device", func(_ *Host, c *config.Config) {
-			c.HBMBytes = 90 << 30
-			c.Devices = []string{"cuda:0"}
-		}, "CUDA devices", verdictFail, "hbm is 90 GiB", "lower hbm"},
-		{"old device", func(h *Host, c *config.Config) {
-			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].Compute = "7.5"; return r, nil }
-			c.HBMBytes = 1 << 30
-			c.Devices = []string{"cuda:0"}
-		}, "CUDA devices", verdictFail, "compute 7.5", "8.0"},
-		{"no POSIX handle export", func(h *Host, c *config.Config) {
-			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].PosixFD = false; return r, nil }
-			c.HBMBytes = 1 << 30
-			c.Devices = []string{"cuda:0"}
-		}, "CUDA devices", verdictWarn, "legacy IPC handles", "POSIX handles"},
-		{"MIG", func(h *Host, _ *config.Config) {
-			files(h, "proc/driver/nvidia/capabilities/gpu0/mig/gi1/access", "")
-		}, "GPU sharing", verdictWarn, "MIG is on: 1 instances", "CUDA_VISIBLE_DEVICES"},
-		{"MPS", func(h *Host, _ *config.Config) { files(h, "tmp/nvidia-mps/control", "") }, "GPU sharing", verdictWarn, "MPS", "same MPS server"},
-		{"no peer access", func(h *Host, _ *config.Config) {
-			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].Peers = []bool{true, false}; return r, nil }
-		}, "peer access", verdictWarn, "cuda:0 to cuda:1", "nvidia-smi topo"},
-		{"host device exceeds memory", func(h *Host, c *config.Config) {
-			c.HBMBytes = 30 << 30
-			c.Devices = []string{"host"}
-		}, "memory", verdictFail, "need", "lower"},
-		{"old kernel", func(h *Host, _ *config.Config) { h.kernel = func() (string, error) { return "4.19.0", nil } },
-			"kernel", verdictFail, "4.19.0 cannot seal", "Linux 5.1"},
-		{"no seals", func(h *Host, _ *config.Config) { h.seals = func() error { return unix.EPERM } },
-			"kernel", verdictFail, "cannot be sealed", "seccomp"},
-		{"little memory", func(h *Host, c *config.Config) {
-			c.HugePages = false
-			files(h, "proc/meminfo", "MemAvailable: 524288 kB\n")
+		{
+			name: "no driver",
+			mutate: func(h *Host, c *config.Config) {
+				h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
+				c.HBMBytes = 1 << 30
+				c.Devices = []string{"cuda:0"}
+			},
+			check: "CUDA driver", verdict: verdictFail,
+			found: "no CUDA driver", fix: "set device to host",
 		},
-			"memory", verdictFail, "512 MiB available", "lower ram to 256MiB"},
-		{"cgroup of 2 GiB, pool of 8 GiB", func(h *Host, c *config.Config) {
-			c.RAMBytes = 8 << 30
-			c.HugePages = false
-			files(h, "sys/fs/cgroup/app/memory.max", "2147483648\n")
-		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max allows 2 GiB", "lower ram to 1792MiB"},
-		{"memory temporarily in use", func(h *Host, c *config.Config) {
-			c.HugePages = false
-			files(h, "sys/fs/cgroup/app/memory.current", "16106127360\n")
-			files(h, "sys/fs/cgroup/app/memory.stat", "file 15032385536\nshmem 15032385536\nactive_file 0\n")
-		}, "memory", verdictWarn, "leaves 1 GiB of the 1.2 GiB needed; the RAM tier starts smaller", "free some"},
-		{"page cache", func(h *Host, c *config.Config) {
-			c.HugePages = false
-			files(h, "sys/fs/cgroup/app/memory.current", "17179869184\n")
-			files(h, "sys/fs/cgroup/app/memory.stat", "active_file 1073741824\ninactive_file 2147483648\n")
-		}, "memory", verdictOK, "leaves 3 GiB", ""},
-		{"page cache of a sibling, cgroup version 1", func(h *Host, c *config.Config) {
-			c.HugePages = false
-			files(h, "proc/self/cgroup", "3:memory:/pod/node\n")
-			files(h, "sys/fs/cgroup/memory/pod/memory.limit_in_bytes", "4294967296\n")
-			files(h, "sys/fs/cgroup/memory/pod/memory.usage_in_bytes", "4294967296\n")
-			files(h, "sys/fs/cgroup/memory/pod/memory.stat", "inactive_file 4096\ntotal_inactive_file 3221225472\n")
-		}, "memory", verdictOK, "leaves 3 GiB", ""},
-		{"unknown socket group", func(_ *Host, c *config.Config) { c.SocketGroup = "no-such-group" },
-			"socket group", verdictFail, "no-such-group", "numeric"},
-		{"numeric socket group", func(_ *Host, c *config.Config) { c.SocketGroup = "21000" },
-			"socket group", verdictOK, "21000", ""},
-		{"limit of a parent group", func(h *Host, c *config.Config) {
-			c.HugePages = false
-			files(h, "proc/self/cgroup", "0::/app/inner\n")
-			files(h, "sys/fs/cgroup/app/memory.max", "1073741825\n")
-		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max allows", "lower ram"},
-		{"cgroup version 1", func(h *Host, c *config.Config) {
-			c.HugePages = false
-			files(h, "proc/self/cgroup", "3:cpu,memory:/old\n")
-			files(h, "sys/fs/cgroup/memory/old/memory.limit_in_bytes", "536870912\n")
-			files(h, "sys/fs/cgroup/memory/old/memory.usage_in_bytes", "0\n")
-		}, "memory", verdictFail, "memory.limit_in_bytes allows 512 MiB", "lower ram"},
-		{"no huge pages", func(h *Host, _ *config.Config) {
-			h.canCollapse = never
-			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
-			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
-		}, "huge pages", verdictFail, "0 of 0 huge pages", "vm.nr_hugepages=512"},
-		{"no reserved huge pages, MADV_COLLAPSE works", func(h *Host, _ *config.Config) {
-			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
-			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
-		}, "huge pages", verdictOK, "gets transparent ones", ""},
-		{"no reserved huge pages, shmem_enabled advise", func(h *Host, _ *config.Config) {
-			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
-			h.canCollapse = never
-			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size [advise] never deny force\n")
-		}, "huge pages", verdictOK, "transparent", ""},
-		{"huge pages not used", func(h *Host, c *config.Config) {
-			c.HugePages = false
-			h.canCollapse = never
+		{
+			name: "no driver, no HBM configured",
+			mutate: func(h *Host, _ *config.Config) {
+				h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
+			},
+			check: "CUDA driver", verdict: verdictOK,
+			found: "emulated", fix: "if this machine has a GPU",
 		},
-			"huge pages", verdictWarn, "4 KiB", "vm.nr_hugepages"},
-		{"huge pages off, MADV_COLLAPSE works", func(_ *Host, c *config.Config) { c.HugePages = false },
-			"huge pages", verdictOK, "MADV_COLLAPSE", ""},
-		{"shmem_enabled never, MADV_COLLAPSE works", func(h *Host, c *config.Config) {
-			c.HugePages = false
-			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
-		}, "transparent huge pages", verdictOK, "on request", ""},
-		{"shmem_enabled never", func(h *Host, c *config.Config) {
-			c.HugePages = false
-			h.canCollapse = never
-			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
-		}, "transparent huge pages", verdictWarn, "never", "within_size"},
-		{"locked memory 64K", func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64 << 10, nil } },
-			"locked memory", verdictWarn, "64 KiB", "LimitMEMLOCK"},
-		{"limit of 64 files",
-			func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64, nil } },
-			"open files", verdictFail, "64 files", "LimitNOFILE"},
-		{"limit of 1024 files",
-			func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 1024, nil } },
-			"open files", verdictWarn, "1024 files", "LimitNOFILE"},
-		{"read-only socket directory", func(h *Host, _ *config.Config) {
-			h.statDir = func(dir string) (dirInfo, error) { return dirInfo{path: "/run", free: 100 << 30}, nil }
-		}, "socket directory", verdictFail, "user 1000 cannot write to /run", "install -d"},
-		{"disk too small", func(_ *Host, c *config.Config) { c.NVMeBytes = 1 << 40 },
-			"disk space", verdictFail, "nvme is 1 TiB", "lower nvme to 100GiB"},
-		{"disk too small for existing data", func(h *Host, c *config.Config) {
-			c.NVMeBytes = 1 << 40
-			files(h, strings.TrimPrefix(c.DiskPaths()[0], "/")+"/segments/1", "pages")
+		{
+			name: "old driver",
+			mutate: func(h *Host, c *config.Config) {
+				h.probe = func() (cuda.Report, error) {
+					return cuda.Report{DriverVersion: 11080, Missing: []string{"cuGetProcAddress_v2"}}, gpu.ErrDriver
+				}
+				c.HBMBytes = 1 << 30
+				c.Devices = []string{"cuda:0"}
+			},
+			check: "CUDA driver", verdict: verdictFail,
+			found: "CUDA 11.8, which lacks cuGetProcAddress_v2", fix: "525",
 		},
-			"disk space", verdictWarn, "already in use), nvme is 1 TiB", "lower nvme to 100GiB"},
-		{"disks that share a file system", func(_ *Host, c *config.Config) {
-			c.NVMeDirs, c.NVMeBytes = []string{"/a", "/b"}, 60<<30
-		}, "disk space", verdictFail, "/b has 50 GiB", "lower nvme to 50GiB"},
-		{"missing disk", func(h *Host, c *config.Config) {
-			c.NVMeDirs = []string{"/a", "/b"}
-			h.statDir = func(dir string) (dirInfo, error) {
-				return dirInfo{exists: dir == "/a", writable: true, unlimited: true}, nil
-			}
-		}, "disk space", verdictFail, "/b does not exist", "mount"},
-		{"index of four large disks", func(_ *Host, c *config.Config) {
-			*c = config.Config{Dir: "/d", NVMeDirs: []string{"/1", "/2", "/3", "/4"}, NVMeBytes: 16 << 40}.WithDefaults()
-		}, "memory", verdictWarn, "16 GiB for the index", "index-memory"},
-		{"no O_DIRECT", func(h *Host, _ *config.Config) { h.direct = func(string) error { return unix.EINVAL } },
-			"direct I/O", verdictWarn, "does not support O_DIRECT", "ext4 or xfs"},
-		{"slow disk", func(h *Host, _ *config.Config) {
-			h.diskSpeed = func(context.Context, string) (float64, float64, error) { return 1e8, 1e8, nil }
-		}, "disk speed", verdictWarn, "reads 0.10 GB/s", "local NVMe"},
-		{"disk cannot be measured", func(h *Host, _ *config.Config) {
-			h.diskSpeed = func(context.Context, string) (float64, float64, error) { return 0, 0, errors.New("no luck") }
-		}, "disk speed", verdictWarn, "no luck", ""},
-		{"no /proc", func(h *Host, _ *config.Config) { delete(h.files.(fstest.MapFS), "proc/meminfo") },
-			"memory", verdictWarn, "unknown", "mount /proc"},
+		{
+			name: "no such device",
+			mutate: func(_ *Host, c *config.Config) {
+				c.HBMBytes = 1 << 30
+				c.Devices = []string{"cuda:2"}
+			},
+			check: "CUDA devices", verdict: verdictFail,
+			found: "cuda:1 GPU", fix: "cuda:0 to cuda:1",
+		},
+		{
+			name: "small device",
+			mutate: func(_ *Host, c *config.Config) {
+				c.HBMBytes = 90 << 30
+				c.Devices = []string{"cuda:0"}
+			},
+			check: "CUDA devices", verdict: verdictFail,
+			found: "hbm is 90 GiB", fix: "lower hbm",
+		},
+		{
+			name: "old device",
+			mutate: func(h *Host, c *config.Config) {
+				h.probe = func() (cuda.Report, error) {
+					r := twoGPUs()
+					r.Devices[0].Compute = "7.5"
+					return r, nil
+				}
+				c.HBMBytes = 1 << 30
+				c.Devices = []string{"cuda:0"}
+			},
+			check: "CUDA devices", verdict: verdictFail,
+			found: "compute 7.5", fix: "8.0",
+		},
+		{
+			name: "no POSIX handle export",
+			mutate: func(h *Host, c *config.Config) {
+				h.probe = func() (cuda.Report, error) {
+					r := twoGPUs()
+					r.Devices[0].PosixFD = false
+					return r, nil
+				}
+				c.HBMBytes = 1 << 30
+				c.Devices = []string{"cuda:0"}
+			},
+			check: "CUDA devices", verdict: verdictWarn,
+			found: "legacy IPC handles", fix: "POSIX handles",
+		},
+		{
+			name: "MIG",
+			mutate: func(h *Host, _ *config.Config) {
+				setFile(h, "proc/driver/nvidia/capabilities/gpu0/mig/gi1/access", "")
+			},
+			check: "GPU sharing", verdict: verdictWarn,
+			found: "MIG is on: 1 instances", fix: "CUDA_VISIBLE_DEVICES",
+		},
+		{
+			name:   "MPS",
+			mutate: func(h *Host, _ *config.Config) { setFile(h, "tmp/nvidia-mps/control", "") },
+			check:  "GPU sharing", verdict: verdictWarn,
+			found: "MPS", fix: "same MPS server",
+		},
+		{
+			name: "no peer access",
+			mutate: func(h *Host, _ *config.Config) {
+				h.probe = func() (cuda.Report, error) {
+					r := twoGPUs()
+					r.Devices[0].Peers = []bool{true, false}
+					return r, nil
+				}
+			},
+			check: "peer access", verdict: verdictWarn,
+			found: "cuda:0 to cuda:1", fix: "nvidia-smi topo",
+		},
+		{
+			name: "host device exceeds memory",
+			mutate: func(h *Host, c *config.Config) {
+				c.HBMBytes = 30 << 30
+				c.Devices = []string{"host"}
+			},
+			check: "memory", verdict: verdictFail,
+			found: "need", fix: "lower",
+		},
+		{
+			name:   "old kernel",
+			mutate: func(h *Host, _ *config.Config) { h.kernel = func() (string, error) { return "4.19.0", nil } },
+			check:  "kernel", verdict: verdictFail,
+			found: "4.19.0 cannot seal", fix: "Linux 5.1",
+		},
+		{
+			name:   "no seals",
+			mutate: func(h *Host, _ *config.Config) { h.seals = func() error { return unix.EPERM } },
+			check:  "kernel", verdict: verdictFail,
+			found: "cannot be sealed", fix: "seccomp",
+		},
+		{
+			name: "little memory",
+			mutate: func(h *Host, c *config.Config) {
+				c.HugePages = false
+				setFile(h, "proc/meminfo", "MemAvailable: 524288 kB\n")
+			},
+			check: "memory", verdict: verdictFail,
+			found: "512 MiB available", fix: "lower ram to 256MiB",
+		},
+		{
+			name: "cgroup of 2 GiB, pool of 8 GiB",
+			mutate: func(h *Host, c *config.Config) {
+				c.RAMBytes = 8 << 30
+				c.HugePages = false
+				setFile(h, "sys/fs/cgroup/app/memory.max", "2147483648\n")
+			},
+			check: "memory", verdict: verdictFail,
+			found: "/sys/fs/cgroup/app/memory.max allows 2 GiB", fix: "lower ram to 1792MiB",
+		},
+		{
+			name: "memory temporarily in use",
+			mutate: func(h *Host, c *config.Config) {
+				c.HugePages = false
+				setFile(h, "sys/fs/cgroup/app/memory.current", "16106127360\n")
+				setFile(h, "sys/fs/cgroup/app/memory.stat", "file 15032385536\nshmem 15032385536\nactive_file 0\n")
+			},
+			check: "memory", verdict: verdictWarn,
+			found: "leaves 1 GiB of the 1.2 GiB needed; the RAM tier starts smaller", fix: "free some",
+		},
+		{
+			name: "page cache",
+			mutate: func(h *Host, c *config.Config) {
+				c.HugePages = false
+				setFile(h, "sys/fs/cgroup/app/memory.current", "17179869184\n")
+				setFile(h, "sys/fs/cgroup/app/memory.stat", "active_file 1073741824\ninactive_file 2147483648\n")
+			},
+			check: "memory", verdict: verdictOK,
+			found: "leaves 3 GiB", fix: "",
+		},
+		{
+			name: "page cache of a sibling, cgroup version 1",
+			mutate: func(h *Host, c *config.Config) {
+				c.HugePages = false
+				setFile(h, "proc/self/cgroup", "3:memory:/pod/node\n")
+				setFile(h, "sys/fs/cgroup/memory/pod/memory.limit_in_bytes", "4294967296\n")
+				setFile(h, "sys/fs/cgroup/memory/pod/memory.usage_in_bytes", "4294967296\n")
+				setFile(h, "sys/fs/cgroup/memory/pod/memory.stat",
+					"inactive_file 4096\ntotal_inactive_file 3221225472\n")
+			},
+			check: "memory", verdict: verdictOK,
+			found: "leaves 3 GiB", fix: "",
+		},
+		{
+			name:   "unknown socket group",
+			mutate: func(_ *Host, c *config.Config) { c.SocketGroup = "no-such-group" },
+			check:  "socket group", verdict: verdictFail,
+			found: "no-such-group", fix: "numeric",
+		},
+		{
+			name:   "numeric socket group",
+			mutate: func(_ *Host, c *config.Config) { c.SocketGroup = "21000" },
+			check:  "socket group", verdict: verdictOK,
+			found: "21000", fix: "",
+		},
+		{
+			name: "limit of a parent group",
+			mutate: func(h *Host, c *config.Config) {
+				c.HugePages = false
+				setFile(h, "proc/self/cgroup", "0::/app/inner\n")
+				setFile(h, "sys/fs/cgroup/app/memory.max", "1073741825\n")
+			},
+			check: "memory", verdict: verdictFail,
+			found: "/sys/fs/cgroup/app/memory.max allows", fix: "lower ram",
+		},
+		{
+			name: "cgroup version 1",
+			mutate: func(h *Host, c *config.Config) {
+				c.HugePages = false
+				setFile(h, "proc/self/cgroup", "3:cpu,memory:/old\n")
+				setFile(h, "sys/fs/cgroup/memory/old/memory.limit_in_bytes", "536870912\n")
+				setFile(h, "sys/fs/cgroup/memory/old/memory.usage_in_bytes", "0\n")
+			},
+			check: "memory", verdict: verdictFail,
+			found: "memory.limit_in_bytes allows 512 MiB", fix: "lower ram",
+		},
+		{
+			name: "no huge pages",
+			mutate: func(h *Host, _ *config.Config) {
+				h.canCollapse = alwaysFalse
+				setFile(h, shmemEnabled, "always within_size advise [never] deny force\n")
+				setFile(h, "proc/meminfo", noHugePages)
+			},
+			check: "huge pages", verdict: verdictFail,
+			found: "0 of 0 huge pages", fix: "vm.nr_hugepages=512",
+		},
+		{
+			name: "no reserved huge pages, MADV_COLLAPSE works",
+			mutate: func(h *Host, _ *config.Config) {
+				setFile(h, shmemEnabled, "always within_size advise [never] deny force\n")
+				setFile(h, "proc/meminfo", noHugePages)
+			},
+			check: "huge pages", verdict: verdictOK,
+			found: "gets transparent ones", fix: "",
+		},
+		{
+			name: "no reserved huge pages, shmem_enabled advise",
+			mutate: func(h *Host, _ *config.Config) {
+				setFile(h, "proc/meminfo", noHugePages)
+				h.canCollapse = alwaysFalse
+				setFile(h, shmemEnabled, "always within_size [advise] never deny force\n")
+			},
+			check: "huge pages", verdict: verdictOK,
+			found: "transparent", fix: "",
+		},
+		{
+			name: "huge pages not used",
+			mutate: func(h *Host, c *config.Config) {
+				c.HugePages = false
+				h.canCollapse = alwaysFalse
+			},
+			check: "huge pages", verdict: verdictWarn,
+			found: "4 KiB", fix: "vm.nr_hugepages",
+		},
+		{
+			name:   "huge pages off, MADV_COLLAPSE works",
+			mutate: func(_ *Host, c *config.Config) { c.HugePages = false },
+			check:  "huge pages", verdict: verdictOK,
+			found: "MADV_COLLAPSE", fix: "",
+		},
+		{
+			name: "shmem_enabled never, MADV_COLLAPSE works",
+			mutate: func(h *Host, c *config.Config) {
+				c.HugePages = false
+				setFile(h, shmemEnabled, "always within_size advise [never] deny force\n")
+			},
+			check: "transparent huge pages", verdict: verdictOK,
+			found: "on request", fix: "",
+		},
+		{
+			name: "shmem_enabled never",
+			mutate: func(h *Host, c *config.Config) {
+				c.HugePages = false
+				h.canCollapse = alwaysFalse
+				setFile(h, shmemEnabled, "always within_size advise [never] deny force\n")
+			},
+			check: "transparent huge pages", verdict: verdictWarn,
+			found: "never", fix: "within_size",
+		},
+		{
+			name:   "locked memory 64K",
+			mutate: func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64 << 10, nil } },
+			check:  "locked memory", verdict: verdictWarn,
+			found: "64 KiB", fix: "LimitMEMLOCK",
+		},
+		{
+			name:   "limit of 64 files",
+			mutate: func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64, nil } },
+			check:  "open files", verdict: verdictFail,
+			found: "64 files", fix: "LimitNOFILE",
+		},
+		{
+			name:   "limit of 1024 files",
+			mutate: func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 1024, nil } },
+			check:  "open files", verdict: verdictWarn,
+			found: "1024 files", fix: "LimitNOFILE",
+		},
+		{
+			name: "read-only socket directory",
+			mutate: func(h *Host, _ *config.Config) {
+				h.statDir = func(dir string) (dirInfo, error) { return dirInfo{path: "/run", free: 100 << 30}, nil }
+			},
+			check: "socket directory", verdict: verdictFail,
+			found: "user 1000 cannot write to /run", fix: "install -d",
+		},
+		{
+			name:   "disk too small",
+			mutate: func(_ *Host, c *config.Config) { c.NVMeBytes = 1 << 40 },
+			check:  "disk space", verdict: verdictFail,
+			found: "nvme is 1 TiB", fix: "lower nvme to 100GiB",
+		},
+		{
+			name: "disk too small for existing data",
+			mutate: func(h *Host, c *config.Config) {
+				c.NVMeBytes = 1 << 40
+				setFile(h, strings.TrimPrefix(c.DiskPaths()[0], "/")+"/segments/1", "pages")
+			},
+			check: "disk space", verdict: verdictWarn,
+			found: "already in use), nvme is 1 TiB", fix: "lower nvme to 100GiB",
+		},
+		{
+			name: "disks that share a file system",
+			mutate: func(_ *Host, c *config.Config) {
+				c.NVMeDirs, c.NVMeBytes = []string{"/a", "/b"}, 60<<30
+			},
+			check: "disk space", verdict: verdictFail,
+			found: "/b has 50 GiB", fix: "lower nvme to 50GiB",
+		},
+		{
+			name: "missing disk",
+			mutate: func(h *Host, c *config.Config) {
+				c.NVMeDirs = []string{"/a", "/b"}
+				h.statDir = func(dir string) (dirInfo, error) {
+					return dirInfo{exists: dir == "/a", writable: true, unlimited: true}, nil
+				}
+			},
+			check: "disk space", verdict: verdictFail,
+			found: "/b does not exist", fix: "mount",
+		},
+		{
+			name: "index of four large disks",
+			mutate: func(_ *Host, c *config.Config) {
+				dirs := []string{"/1", "/2", "/3", "/4"}
+				*c = config.Config{Dir: "/d", NVMeDirs: dirs, NVMeBytes: 16 << 40}.WithDefaults()
+			},
+			check: "memory", verdict: verdictWarn,
+			found: "16 GiB for the index", fix: "index-memory",
+		},
+		{
+			name:   "no O_DIRECT",
+			mutate: func(h *Host, _ *config.Config) { h.direct = func(string) error { return unix.EINVAL } },
+			check:  "direct I/O", verdict: verdictWarn,
+			found: "does not support O_DIRECT", fix: "ext4 or xfs",
+		},
+		{
+			name: "slow disk",
+			mutate: func(h *Host, _ *config.Config) {
+				h.diskSpeed = func(context.Context, string) (float64, float64, error) { return 1e8, 1e8, nil }
+			},
+			check: "disk speed", verdict: verdictWarn,
+			found: "reads 0.10 GB/s", fix: "local NVMe",
+		},
+		{
+			name: "disk cannot be measured",
+			mutate: func(h *Host, _ *config.Config) {
+				h.diskSpeed = func(context.Context, string) (float64, float64, error) {
+					return 0, 0, errors.New("no luck")
+				}
+			},
+			check: "disk speed", verdict: verdictWarn,
+			found: "no luck", fix: "",
+		},
+		{
+			name:   "no /proc",
+			mutate: func(h *Host, _ *config.Config) { delete(h.files.(fstest.MapFS), "proc/meminfo") },
+			check:  "memory", verdict: verdictWarn,
+			found: "unknown", fix: "mount /proc",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			h, cfg := goodHost(t), goodConfig()
@@ -338,20 +555,21 @@ func TestServeWarnsOfASmallDisk(t *testing.T) {
 		Data: []byte("pages"),
 	}
 
-	found := runChecks(t.Context(), h, cfg, true)
-	if err := startupError(found); err != nil {
+	findings := runChecks(t.Context(), h, cfg, true)
+	if err := startupError(findings); err != nil {
 		t.Fatal(err)
 	}
 
-	var b bytes.Buffer
-	logWarnings(slog.New(slog.NewTextHandler(&b, nil)), found)
-	if !strings.Contains(b.String(), "nvme is 1 TiB") || !strings.Contains(b.String(), "lower nvme to 100GiB") {
-		t.Errorf("logged %q", b.String())
+	var logged bytes.Buffer
+	logWarnings(slog.New(slog.NewTextHandler(&logged, nil)), findings)
+	if !strings.Contains(logged.String(), "nvme is 1 TiB") ||
+		!strings.Contains(logged.String(), "lower nvme to 100GiB") {
+		t.Errorf("logged %q", logged.String())
 	}
 
-	b.Reset()
-	logWarnings(slog.New(slog.NewTextHandler(&b, nil)), runChecks(t.Context(), goodHost(t), goodConfig(), true))
-	if b.Len() > 0 {
-		t.Errorf("with a disk that is large enough: %s", b.String())
+	logged.Reset()
+	logWarnings(slog.New(slog.NewTextHandler(&logged, nil)), runChecks(t.Context(), goodHost(t), goodConfig(), true))
+	if logged.Len() > 0 {
+		t.Errorf("with a disk that is large enough: %s", logged.String())
 	}
 }
