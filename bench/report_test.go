@@ -18,8 +18,8 @@ import (
 
 var rewrite = flag.Bool("rewrite", false, "regenerate testdata/keys")
 
-// reports returns one report of each type, with optional fields set.
-func reports() map[string]report.Report {
+// sampleReports returns one report of each type, with optional fields set.
+func sampleReports() map[string]report.Report {
 	return map[string]report.Report{
 		"policy":   &bench.PolicyReport{},
 		"simulate": &bench.SimulateReport{},
@@ -45,8 +45,8 @@ func reports() map[string]report.Report {
 	}
 }
 
-// keys lists the dotted path and type of every key in a JSON object.
-func keys(prefix string, v any) []string {
+// jsonKeys lists the dotted path and type of every key in a JSON object.
+func jsonKeys(prefix string, v any) []string {
 	var out []string
 	object, ok := v.(map[string]any)
 	if !ok {
@@ -58,7 +58,7 @@ func keys(prefix string, v any) []string {
 		if prefix != "" {
 			path = prefix + "." + k
 		}
-		out = append(out, keys(path, inner)...)
+		out = append(out, jsonKeys(path, inner)...)
 	}
 	slices.Sort(out)
 	return out
@@ -66,7 +66,7 @@ func keys(prefix string, v any) []string {
 
 // The JSON keys are a public interface. Removing a key or changing its type is a breaking change.
 func TestReportKeys(t *testing.T) {
-	for name, r := range reports() {
+	for name, r := range sampleReports() {
 		data, err := json.Marshal(r)
 		if err != nil {
 			t.Fatal(err)
@@ -77,7 +77,7 @@ func TestReportKeys(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		got := strings.Join(keys("", v), "\n") + "\n"
+		got := strings.Join(jsonKeys("", v), "\n") + "\n"
 		file := filepath.Join("testdata", "keys", name+".txt")
 		if *rewrite {
 			if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
@@ -101,21 +101,24 @@ func TestReportKeys(t *testing.T) {
 func TestDocumentedKeys(t *testing.T) {
 	documented := map[string]string{
 		"policy": "hit token_hit",
-		"replay": "requests blocks hit_blocks hit_by_tier token_hit wrong_pages failed_requests fetch_us commit_us bytes_by_path",
-		"local":  "fetch64_us empty_call_us ratio unary_ratio release_us bytes_copied redis_get64_us",
+		"replay": "requests blocks hit_blocks hit_by_tier token_hit wrong_pages " +
+			"failed_requests fetch_us commit_us bytes_by_path",
+		"local": "fetch64_us empty_call_us ratio unary_ratio release_us bytes_copied redis_get64_us",
 		"nvme": "write_bytes_per_s read_bytes_per_s raw_write_bytes_per_s raw_read_bytes_per_s write_ratio read_ratio " +
 			"write_amplification space_amplification read_under_write_us",
-		"commit":     "commit_bytes_per_s memcpy_checksum_bytes_per_s ratio",
-		"index":      "pages bytes_per_page load_s",
-		"attention":  "bf16 fp16 fp32",
-		"device":     "driver device copies",
-		"migrate":    "bytes seconds copy_seconds ratio_to_copy pause_ms bytes_sent bytes_lacking wrong_pages",
-		"drain":      "bytes failed_fetches hit_rate_drop bandwidth bandwidth_limit",
-		"demo-nodes": "requests wrong_pages failed_requests unavailable_requests hit_by_tier token_hit recovered_pages fetch_us seconds remote_hit_blocks hit_without_directory recovery_ms",
-		"demo":       "requests wrong_pages failed_requests unavailable_requests hit_by_tier token_hit recovered_pages fetch_us seconds decoded_requests wrong_decodes decode_relerr",
+		"commit":    "commit_bytes_per_s memcpy_checksum_bytes_per_s ratio",
+		"index":     "pages bytes_per_page load_s",
+		"attention": "bf16 fp16 fp32",
+		"device":    "driver device copies",
+		"migrate":   "bytes seconds copy_seconds ratio_to_copy pause_ms bytes_sent bytes_lacking wrong_pages",
+		"drain":     "bytes failed_fetches hit_rate_drop bandwidth bandwidth_limit",
+		"demo-nodes": "requests wrong_pages failed_requests unavailable_requests hit_by_tier token_hit " +
+			"recovered_pages fetch_us seconds remote_hit_blocks hit_without_directory recovery_ms",
+		"demo": "requests wrong_pages failed_requests unavailable_requests hit_by_tier token_hit " +
+			"recovered_pages fetch_us seconds decoded_requests wrong_decodes decode_relerr",
 	}
 
-	all := reports()
+	all := sampleReports()
 	for name, list := range documented {
 		data, err := json.Marshal(all[name])
 		if err != nil {
@@ -186,9 +189,9 @@ func TestReplayReportErr(t *testing.T) {
 }
 
 func TestMigrateAndDrainReportErr(t *testing.T) {
-	move := bench.MigrateReport{BytesSent: 105, BytesMissing: 100, PauseMS: 500, RatioToCopy: 3}
+	migration := bench.MigrateReport{BytesSent: 105, BytesMissing: 100, PauseMS: 500, RatioToCopy: 3}
 	drain := bench.DrainReport{Fetches: 100, Bandwidth: 100 << 20, BandwidthLimit: 100 << 20}
-	if err := errors.Join(move.Err(), drain.Err()); err != nil {
+	if err := errors.Join(migration.Err(), drain.Err()); err != nil {
 		t.Fatalf("slow but correct runs must pass: %v", err)
 	}
 
@@ -209,7 +212,7 @@ func TestMigrateAndDrainReportErr(t *testing.T) {
 }
 
 func TestEveryReportHasATable(t *testing.T) {
-	for name, r := range reports() {
+	for name, r := range sampleReports() {
 		var b strings.Builder
 		if err := report.WriteTable(&b, r); err != nil || len(b.String()) < 50 {
 			t.Errorf("%s: %q, %v", name, b.String(), err)
@@ -219,7 +222,7 @@ func TestEveryReportHasATable(t *testing.T) {
 
 // A missed target is noted in the table. Only correctness failures are errors.
 func TestMissedTargets(t *testing.T) {
-	missed := func(r report.Report) (n int) {
+	countMissed := func(r report.Report) (n int) {
 		for _, row := range r.Rows() {
 			n += strings.Count(row.Note, ", missed")
 		}
@@ -227,14 +230,14 @@ func TestMissedTargets(t *testing.T) {
 	}
 
 	r := &bench.MigrateReport{RatioToCopy: 1.15, FirstFetchRatio: 1.2, PauseMS: 50, BytesSent: 105, BytesMissing: 100}
-	if n := missed(r); n != 0 || r.Err() != nil {
+	if n := countMissed(r); n != 0 || r.Err() != nil {
 		t.Errorf("%d missed targets, want 0; error: %v", n, r.Err())
 	}
 
 	r.RatioToCopy = 1.16
 	r.FirstFetchRatio = 1.21
 	r.PauseMS = 50.1
-	if n := missed(r); n != 3 || r.Err() != nil {
+	if n := countMissed(r); n != 3 || r.Err() != nil {
 		t.Errorf("%d missed targets, want 3; error: %v", n, r.Err())
 	}
 

@@ -10,7 +10,8 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-func openSession(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
+// createSessionWithBlocks creates the session "s" and appends hashes to it.
+func createSessionWithBlocks(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
 	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 	if err != nil {
@@ -35,7 +36,7 @@ func TestStreamedRangeSendsNoHashes(t *testing.T) {
 	registerNamespace(t, remote)
 	hashes := chain(1, 30)
 	mustWrite(t, local, ns, hashes)
-	openSession(t, local, ns, hashes)
+	createSessionWithBlocks(t, local, ns, hashes)
 	lease, err := remote.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s", From: 10, To: 25})
 	if err != nil || lease.Usable != 15 {
 		t.Fatalf("Fetch = %+v, %v; want 15 blocks", lease, err)
@@ -70,21 +71,21 @@ func TestStreamedRanges(t *testing.T) {
 	registerNamespace(t, remote)
 	hashes := chain(1, 40)
 	mustWrite(t, local, ns, hashes[:35])
-	openSession(t, local, ns, hashes)
-	for _, x := range []struct {
-		from, to          uint64
+	createSessionWithBlocks(t, local, ns, hashes)
+	for _, test := range []struct {
+		from, to          uint64 // to is 0 for an open-ended range
 		usable            int
-		missed, firstMiss int // length and start of the last miss range
+		missed, firstMiss int // the number of missed blocks, and the row of the first
 	}{
-		{32, 0, 3, 5, 3}, // the last blocks are not stored
-		{2, 7, 5, 0, 0},
-		{0, 0, 8, 32, 8},   // over budget
-		{10, 40, 8, 22, 8}, // over budget
+		{from: 32, usable: 3, missed: 5, firstMiss: 3}, // the last blocks are not stored
+		{from: 2, to: 7, usable: 5},
+		{from: 0, usable: 8, missed: 32, firstMiss: 8},          // over budget
+		{from: 10, to: 40, usable: 8, missed: 22, firstMiss: 8}, // over budget
 	} {
 		lease, err := remote.Fetch(t.Context(),
-			client.FetchRequest{Namespace: ns, Session: "s", From: x.from, To: x.to})
+			client.FetchRequest{Namespace: ns, Session: "s", From: test.from, To: test.to})
 		if err != nil {
-			t.Fatalf("blocks %d to %d: %v", x.from, x.to, err)
+			t.Fatalf("blocks %d to %d: %v", test.from, test.to, err)
 		}
 
 		miss := client.MissRange{}
@@ -95,15 +96,18 @@ func TestStreamedRanges(t *testing.T) {
 			}
 		}
 
-		if lease.Usable != x.usable || miss.Count != x.missed || miss.Block != x.firstMiss {
-			t.Errorf("blocks %d to %d: %d usable, %v", x.from, x.to, lease.Usable, lease.Misses)
+		if lease.Usable != test.usable || miss.Count != test.missed || miss.Block != test.firstMiss {
+			t.Errorf("blocks %d to %d: %d usable, %v", test.from, test.to, lease.Usable, lease.Misses)
 		}
-		if err := errors.Join(verifyLease(lease, hashes[x.from:], 2), lease.Release(t.Context())); err != nil {
+		if err := errors.Join(
+			verifyLease(lease, hashes[test.from:], testParts),
+			lease.Release(t.Context()),
+		); err != nil {
 			t.Error(err)
 		}
 	}
 
-	for _, x := range []struct {
+	for _, test := range []struct {
 		r    client.FetchRequest
 		want error
 	}{
@@ -112,8 +116,8 @@ func TestStreamedRanges(t *testing.T) {
 		{client.FetchRequest{Namespace: ns, Session: "missing"}, paging.ErrNotFound},
 		{client.FetchRequest{Namespace: ns, Session: "missing", To: 3}, paging.ErrNotFound},
 	} {
-		if _, err := remote.Fetch(t.Context(), x.r); !errors.Is(err, x.want) {
-			t.Errorf("blocks %d to %d of %s: %v, want %v", x.r.From, x.r.To, x.r.Session, err, x.want)
+		if _, err := remote.Fetch(t.Context(), test.r); !errors.Is(err, test.want) {
+			t.Errorf("blocks %d to %d of %s: %v, want %v", test.r.From, test.r.To, test.r.Session, err, test.want)
 		}
 	}
 
@@ -140,17 +144,17 @@ func TestFetchIntoByRange(t *testing.T) {
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 12)
 	mustWrite(t, c, ns, hashes[:10])
-	openSession(t, c, ns, hashes)
+	createSessionWithBlocks(t, c, ns, hashes)
 
-	const blocks, page0, page1 = 16, 16 << 10, 4096
-	mem, file := engineMemory(t, blocks*(page0+page1))
+	const blocks, kvPageBytes, indexPageBytes = 16, 16 << 10, 4096
+	mem, file := engineMemory(t, blocks*(kvPageBytes+indexPageBytes))
 	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
 		Namespace: ns,
 		File:      file,
 		Bytes:     mem.Size(),
 		Blocks:    blocks,
 		Parts: []client.RegionPart{
-			{Part: 0, BlockStride: page0}, {Part: 1, Offset: blocks * page0, BlockStride: page1},
+			{Part: 0, BlockStride: kvPageBytes}, {Part: 1, Offset: blocks * kvPageBytes, BlockStride: indexPageBytes},
 		},
 	})
 	if err != nil {
@@ -159,11 +163,13 @@ func TestFetchIntoByRange(t *testing.T) {
 
 	page := func(block, part int) []byte {
 		if part == 1 {
-			return mem.Bytes()[blocks*page0+block*page1:][:page1]
+			return mem.Bytes()[blocks*kvPageBytes+block*indexPageBytes:][:indexPageBytes]
 		}
-		return mem.Bytes()[block*page0:][:page0]
+		return mem.Bytes()[block*kvPageBytes:][:kvPageBytes]
 	}
 
+	// fetchInto copies the session's blocks, starting at position from, into the given region
+	// blocks.
 	fetchInto := func(from uint64, blockIDs ...int) (*client.FetchIntoResult, error) {
 		return c.FetchInto(
 			t.Context(),
@@ -173,21 +179,29 @@ func TestFetchIntoByRange(t *testing.T) {
 		)
 	}
 
-	for _, x := range []struct {
+	for _, test := range []struct {
 		from     uint64
 		blockIDs []int
 		usable   int
-	}{{4, []int{9, 2, 15}, 3}, {8, []int{1, 0, 3, 4}, 2}, {0, []int{5}, 1}} {
+	}{
+		{from: 4, blockIDs: []int{9, 2, 15}, usable: 3},
+		{from: 8, blockIDs: []int{1, 0, 3, 4}, usable: 2}, // only ten blocks are stored
+		{from: 0, blockIDs: []int{5}, usable: 1},
+	} {
 		clear(mem.Bytes())
-		got, err := fetchInto(x.from, x.blockIDs...)
-		if err != nil || got.Usable != x.usable {
-			t.Fatalf("from %d into %v: %+v, %v", x.from, x.blockIDs, got, err)
+		got, err := fetchInto(test.from, test.blockIDs...)
+		if err != nil || got.Usable != test.usable {
+			t.Fatalf("from %d into %v: %+v, %v", test.from, test.blockIDs, got, err)
 		}
 
-		for i, block := range x.blockIDs {
+		for i, block := range test.blockIDs {
 			for part := range 2 {
-				if err := checkPage(hashes[x.from+uint64(i)], part, page(block, part)); (err == nil) != (i < x.usable) {
-					t.Errorf("block %d of the session in block %d: %v", x.from+uint64(i), block, err)
+				if err := checkPage(
+					hashes[test.from+uint64(i)],
+					part,
+					page(block, part),
+				); (err == nil) != (i < test.usable) {
+					t.Errorf("block %d of the session in block %d: %v", test.from+uint64(i), block, err)
 				}
 			}
 		}

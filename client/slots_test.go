@@ -54,6 +54,7 @@ func FuzzSlots(f *testing.F) {
 	ns := &namespace{pageBytes: []uint64{4096, 8192}}
 	ns.Layout.Parts = []paging.Part{{PageBytes: 4096, BlocksPerPage: 1}, {PageBytes: 8192, BlocksPerPage: 1}}
 
+	// Each seed is a slot table, a part mask, a usable count, and whether the namespace is known.
 	good := paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 4096, Offset: 4096})
 	good = paging.AppendSlot(good,
 		paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 8192, Generation: 3, Sum: 9})
@@ -78,6 +79,7 @@ func FuzzSlots(f *testing.F) {
 			layout = nil
 		}
 
+		// Treat the table as a fetch response.
 		c := &Client{}
 		l := &shmPlane{client: c, extents: set}
 		lease := &Lease{
@@ -90,14 +92,15 @@ func FuzzSlots(f *testing.F) {
 		}
 
 		if err := lease.validateShape(layout, ModeSet, 1024); err != nil {
-			mustBeTyped(t, err)
+			requireSentinelError(t, err)
 		} else if err := l.refSlots(cancelled, lease); err != nil {
-			mustBeTyped(t, err)
+			requireSentinelError(t, err)
 		} else {
-			readEverything(t, lease)
+			readAllPages(t, lease)
 			set.Unref(lease.maps)
 		}
 
+		// Treat it as a reserve response.
 		res := &Reservation{
 			Parts: paging.PartMask(uint64(parts)),
 			cols:  paging.PartMask(uint64(parts)).Len(),
@@ -124,14 +127,17 @@ func FuzzSlots(f *testing.F) {
 	})
 }
 
-func mustBeTyped(t *testing.T, err error) {
+// requireSentinelError stops the test unless err is one of the errors that a bad slot table may
+// cause.
+func requireSentinelError(t *testing.T, err error) {
 	t.Helper()
 	if !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Fatalf("untyped error: %v", err)
 	}
 }
 
-func readEverything(t *testing.T, lease *Lease) {
+// readAllPages reads every byte of every page of the lease, so that a bad mapping faults.
+func readAllPages(t *testing.T, lease *Lease) {
 	t.Helper()
 	for row := range lease.Rows {
 		for part := range paging.MaxParts {
@@ -209,6 +215,7 @@ func TestExtentSetIdle(t *testing.T) {
 	}
 }
 
+// mustMapping returns the mapping of an extent in set.
 func mustMapping(t *testing.T, set *shmmap.Set, id paging.ExtentID) *shmmap.Mapping {
 	t.Helper()
 	m, err := set.Await(t.Context(), id)

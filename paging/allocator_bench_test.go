@@ -39,7 +39,7 @@ func BenchmarkAllocFree(b *testing.B) {
 
 // Worst case: each allocation needs a new slab and each free empties it.
 func BenchmarkAllocFreeAtSlabEdge(b *testing.B) {
-	a := extents(b, 0, 1024*mib)
+	a := newAllocatorWithExtents(b, 0, 1024*mib)
 	b.ReportAllocs()
 	for b.Loop() {
 		p, _ := a.Alloc(4096, 1)
@@ -48,7 +48,7 @@ func BenchmarkAllocFreeAtSlabEdge(b *testing.B) {
 }
 
 func BenchmarkReclaim(b *testing.B) {
-	a := extents(b, 0, 1024*mib, 1024*mib)
+	a := newAllocatorWithExtents(b, 0, 1024*mib, 1024*mib)
 	fillAllocator(a, 64<<10, 0)
 	b.Run("any", func(b *testing.B) {
 		b.ReportAllocs()
@@ -68,7 +68,7 @@ func BenchmarkReclaim(b *testing.B) {
 func BenchmarkFillOneTebibyte(b *testing.B) {
 	var slowest time.Duration
 	for b.Loop() {
-		a := extents(b, 0, slices.Repeat([]uint64{1024 * mib}, 1024)...)
+		a := newAllocatorWithExtents(b, 0, slices.Repeat([]uint64{1024 * mib}, 1024)...)
 		for ok := true; ok; {
 			start := time.Now()
 			_, ok = a.Alloc(640<<10, 1)

@@ -13,7 +13,9 @@ import (
 
 const mib = 1 << 20
 
-func extents(t testing.TB, start uint64, bytes ...uint64) *Allocator {
+// newAllocatorWithExtents returns an allocator with one extent for each size in bytes, numbered
+// from 1. Their usable space begins at offset start.
+func newAllocatorWithExtents(t testing.TB, start uint64, bytes ...uint64) *Allocator {
 	t.Helper()
 	a := NewAllocator()
 	for i, b := range bytes {
@@ -37,8 +39,8 @@ func seeds(t *testing.T, n int) []uint64 {
 	return all
 }
 
-// mixes are page size distributions.
-var mixes = map[string]func(r *rand.Rand) uint64{
+// pageSizeMixes are page size distributions.
+var pageSizeMixes = map[string]func(r *rand.Rand) uint64{
 	"one size":    func(*rand.Rand) uint64 { return 64 << 10 },
 	"odd size":    func(*rand.Rand) uint64 { return 69_632 },
 	"small":       func(r *rand.Rand) uint64 { return 1 + r.Uint64N(128<<10) },
@@ -49,17 +51,18 @@ var mixes = map[string]func(r *rand.Rand) uint64{
 
 func TestAllocatorAgainstModel(t *testing.T) {
 	for _, seed := range seeds(t, 6) {
-		for name, size := range mixes {
+		for name, size := range pageSizeMixes {
 			t.Run(fmt.Sprintf("%s/seed=%d", name, seed), func(t *testing.T) {
 				r := rand.New(rand.NewPCG(seed, 2))
-				history(t, newModel(t, r, uint64(r.IntN(3))*16384), size)
+				runRandomHistory(t, newModel(t, r, uint64(r.IntN(3))*16384), size)
 			})
 		}
 	}
 }
 
-// history fills, churns, reclaims and drains an allocator.
-func history(t *testing.T, m *model, size func(*rand.Rand) uint64) {
+// runRandomHistory applies random allocations, frees, reclaims and extent changes to m, and then
+// empties it. size draws a page size.
+func runRandomHistory(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 	for id := range ExtentID(4) {
 		m.addExtent(id+1, 8*mib+uint64(m.rng.IntN(40))*UnitBytes)
 	}
@@ -116,6 +119,7 @@ func history(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 	}
 }
 
+// removeExtent removes an empty extent from the allocator and the model.
 func (m *model) removeExtent(id ExtentID) {
 	m.t.Helper()
 	if err := m.allocator.RemoveExtent(id); err != nil {
@@ -161,7 +165,7 @@ func TestAllocatorWaste(t *testing.T) {
 				continue
 			}
 
-			a := extents(t, start, bytes-start)
+			a := newAllocatorWithExtents(t, start, bytes-start)
 			for {
 				if _, ok := a.Alloc(size, 0); !ok {
 					break
@@ -178,7 +182,7 @@ func TestAllocatorWaste(t *testing.T) {
 
 // Space that one class frees is fully usable by another.
 func TestAllocatorClassesGrowAndShrink(t *testing.T) {
-	a := extents(t, 0, 64*mib, 64*mib)
+	a := newAllocatorWithExtents(t, 0, 64*mib, 64*mib)
 	fill := func(size uint64) (locations []Location) {
 		for {
 			p, ok := a.Alloc(size, 1)
@@ -202,7 +206,7 @@ func TestAllocatorClassesGrowAndShrink(t *testing.T) {
 }
 
 func TestAllocatorRejectsInvalidInput(t *testing.T) {
-	a := extents(t, 8192, mib)
+	a := newAllocatorWithExtents(t, 8192, mib)
 	for _, c := range []struct {
 		what         string
 		id           ExtentID
@@ -227,7 +231,10 @@ func TestAllocatorRejectsInvalidInput(t *testing.T) {
 		t.Fatal("Alloc failed in an empty extent")
 	}
 
-	for _, q := range []Location{{}, {2, p.Offset}, {1, p.Offset + 4096}, {1, p.Offset + 1}, {1, 0}, {1, mib + 8192}, {1, 1 << 63}} {
+	// Locations that are not the start of an allocated slot have no owner.
+	for _, q := range []Location{
+		{}, {2, p.Offset}, {1, p.Offset + 4096}, {1, p.Offset + 1}, {1, 0}, {1, mib + 8192}, {1, 1 << 63},
+	} {
 		if owner, ok := a.Owner(q); ok || a.SlotSize(q) != 0 {
 			t.Errorf("%+v has owner %d and %d bytes", q, owner, a.SlotSize(q))
 		}

@@ -33,7 +33,8 @@ type hashVector struct {
 	LocalU64    []string `json:"expected_local_u64"`
 }
 
-func (v *hashVector) text(t *testing.T) string {
+// seedText returns the vector's seed, which must be a JSON string.
+func (v *hashVector) seedText(t *testing.T) string {
 	var s string
 	if err := json.Unmarshal(v.Seed, &s); err != nil {
 		t.Fatal(err)
@@ -54,7 +55,8 @@ func (v *hashVector) blocks(n int, partial bool) [][]uint32 {
 	return all
 }
 
-func (v *hashVector) extra(t *testing.T, block int) []ExtraKey {
+// extraKeys returns the extra keys of the block with the given index.
+func (v *hashVector) extraKeys(t *testing.T, block int) []ExtraKey {
 	if block >= len(v.ExtraKeys) {
 		return nil
 	}
@@ -73,13 +75,15 @@ func (v *hashVector) extra(t *testing.T, block int) []ExtraKey {
 	return keys
 }
 
-func (v *hashVector) check(t *testing.T, what string, want []string, got []string) {
+// checkEqual fails the test unless got equals want. what names the values.
+func (v *hashVector) checkEqual(t *testing.T, what string, want []string, got []string) {
 	t.Helper()
 	if strings.Join(got, " ") != strings.Join(want, " ") {
 		t.Errorf("%s of %s:\n got %v\nwant %v", what, v.Name, got, want)
 	}
 }
 
+// Each hash function must reproduce the vectors recorded for it.
 func TestHashVectors(t *testing.T) {
 	var file struct{ Vectors []hashVector }
 	readGolden(t, "testdata/hash_vectors.json", &file)
@@ -110,43 +114,48 @@ func TestHashVectors(t *testing.T) {
 }
 
 func testVLLMNone(t *testing.T, v *hashVector) {
-	c, err := NewVLLMChain("vllm/"+v.Algo, v.text(t))
+	c, err := NewVLLMChain("vllm/"+v.Algo, v.seedText(t))
 	if err != nil {
 		t.Fatal(err)
 	}
-	v.check(t, "hash", v.Expected, []string{hex.EncodeToString(c.Digest())})
+	v.checkEqual(t, "hash", v.Expected, []string{hex.EncodeToString(c.Digest())})
 }
 
 func testVLLMChain(t *testing.T, v *hashVector) {
-	c, err := NewVLLMChain("vllm/"+v.Algo, v.text(t))
+	c, err := NewVLLMChain("vllm/"+v.Algo, v.seedText(t))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	var hashes, events []string
 	for i, tokens := range v.blocks(v.BlockSize, false) {
-		digest := c.Next(tokens, v.extra(t, i)...)
+		digest := c.Next(tokens, v.extraKeys(t, i)...)
 		if i == 0 {
-			v.check(t, "CBOR", []string{v.FirstCBOR}, []string{hex.EncodeToString(c.cbor)})
+			v.checkEqual(t, "CBOR", []string{v.FirstCBOR}, []string{hex.EncodeToString(c.cbor)})
 		}
 		hashes = append(hashes, hex.EncodeToString(digest))
 		events = append(events, strconv.FormatUint(VLLMEventHash(digest), 10))
-		if name, err := FromEngineHash(digest); err != nil || len(digest) == 32 != (name == BlockHash(pad(digest))) {
-			t.Errorf("%s: block name %s, %v", v.Name, name, err)
+
+		// Only a 32-byte digest is used as the block hash unchanged.
+		hash, err := FromEngineHash(digest)
+		unchanged := hash == BlockHash(padTo32(digest))
+		if err != nil || unchanged != (len(digest) == 32) {
+			t.Errorf("%s: block name %s, %v", v.Name, hash, err)
 		}
 	}
-	v.check(t, "hashes", v.Expected, hashes)
-	v.check(t, "events", v.EventU64, events)
+	v.checkEqual(t, "hashes", v.Expected, hashes)
+	v.checkEqual(t, "events", v.EventU64, events)
 }
 
-func pad(b []byte) []byte { return append(append([]byte(nil), b...), make([]byte, 32)...)[:32] }
+// padTo32 returns a copy of b, zero-padded or truncated to 32 bytes.
+func padTo32(b []byte) []byte { return append(append([]byte(nil), b...), make([]byte, 32)...)[:32] }
 
 func testVLLMGroup(t *testing.T, v *hashVector) {
 	digest, err := hex.DecodeString(v.BlockHash)
 	if err != nil {
 		t.Fatal(err)
 	}
-	v.check(t, "key", v.Expected, []string{hex.EncodeToString(VLLMGroupKey(digest, v.GroupIndex))})
+	v.checkEqual(t, "key", v.Expected, []string{hex.EncodeToString(VLLMGroupKey(digest, v.GroupIndex))})
 }
 
 func testSGLang(t *testing.T, v *hashVector) {
@@ -157,8 +166,8 @@ func testSGLang(t *testing.T, v *hashVector) {
 		hashes = append(hashes, hex.EncodeToString(h[:]))
 		events = append(events, strconv.FormatInt(SGLangEventHash(h), 10))
 	}
-	v.check(t, "hashes", v.Expected, hashes)
-	v.check(t, "events", v.EventI64, events)
+	v.checkEqual(t, "hashes", v.Expected, hashes)
+	v.checkEqual(t, "events", v.EventI64, events)
 }
 
 func testRFC1403(t *testing.T, v *hashVector) {
@@ -174,8 +183,8 @@ func testRFC1403(t *testing.T, v *hashVector) {
 		locals = append(locals, strconv.FormatUint(l, 10))
 		sequences = append(sequences, strconv.FormatUint(s, 10))
 	}
-	v.check(t, "block hashes", v.LocalU64, locals)
-	v.check(t, "sequence hashes", v.ExpectedU64, sequences)
+	v.checkEqual(t, "block hashes", v.LocalU64, locals)
+	v.checkEqual(t, "sequence hashes", v.ExpectedU64, sequences)
 }
 
 func testXXH3(t *testing.T, v *hashVector) {
@@ -184,7 +193,7 @@ func testXXH3(t *testing.T, v *hashVector) {
 		t.Fatal(err)
 	}
 	sum := xxh3.Hash128(b).Bytes()
-	v.check(t, "hash", v.Expected, []string{hex.EncodeToString(sum[:])})
+	v.checkEqual(t, "hash", v.Expected, []string{hex.EncodeToString(sum[:])})
 }
 
 // Covers extra keys that the vectors lack: integers at CBOR length boundaries, and embedding
@@ -236,19 +245,25 @@ func TestSaltedHashes(t *testing.T) {
 		tokens[i] = uint32(i + 1)
 	}
 
-	for _, x := range []struct {
+	for _, test := range []struct {
 		salt ExtraKey
 		want []string
 	}{
-		{ExtraTagged("cache_salt", "salt"), []string{"737c70bd98dc63b69b3951bbb0dbbdb2b431d1d966906e25761c0dc3bb3bf8a6", "7d9cb4755f4733a51102d8436c64e89a58e49d659ca6f9b029f161b7c5cb5a99"}},
-		{ExtraText("salt"), []string{"165e432c5c158dc6a6de19504b1e4c272fbbf0c75f813dd8370b7f22cffe6783", "c3e730a2a5e95b1cb019354dd40da78931f71f00fb9c463808d25ab3d484df04"}},
+		{ExtraTagged("cache_salt", "salt"), []string{
+			"737c70bd98dc63b69b3951bbb0dbbdb2b431d1d966906e25761c0dc3bb3bf8a6",
+			"7d9cb4755f4733a51102d8436c64e89a58e49d659ca6f9b029f161b7c5cb5a99",
+		}},
+		{ExtraText("salt"), []string{
+			"165e432c5c158dc6a6de19504b1e4c272fbbf0c75f813dd8370b7f22cffe6783",
+			"c3e730a2a5e95b1cb019354dd40da78931f71f00fb9c463808d25ab3d484df04",
+		}},
 	} {
-		names, err := HashTokens(&l, tokens, x.salt)
-		if err != nil || len(names) != len(x.want) {
-			t.Fatalf("HashTokens = %v, %v; want %d hashes", names, err, len(x.want))
+		hashes, err := HashTokens(&l, tokens, test.salt)
+		if err != nil || len(hashes) != len(test.want) {
+			t.Fatalf("HashTokens = %v, %v; want %d hashes", hashes, err, len(test.want))
 		}
-		for i, want := range x.want {
-			if got := hex.EncodeToString(names[i][:]); got != want {
+		for i, want := range test.want {
+			if got := hex.EncodeToString(hashes[i][:]); got != want {
 				t.Errorf("block %d: %s, want %s", i, got, want)
 			}
 		}

@@ -94,7 +94,7 @@ func BenchmarkHasher(b *testing.B) {
 }
 
 func BenchmarkStorageKey(b *testing.B) {
-	ns := example().ID()
+	ns := fullNamespace().ID()
 	hash := BlockHash{1}
 	b.ReportAllocs()
 	for b.Loop() {
@@ -103,7 +103,7 @@ func BenchmarkStorageKey(b *testing.B) {
 }
 
 func BenchmarkNamespaceID(b *testing.B) {
-	n := example()
+	n := fullNamespace()
 	b.ReportAllocs()
 	for b.Loop() {
 		n.ID()

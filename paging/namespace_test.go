@@ -12,8 +12,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-// example is a valid namespace with every field set.
-func example() *Namespace {
+// fullNamespace returns a valid namespace with every field set.
+func fullNamespace() *Namespace {
 	return &Namespace{
 		Layout: Layout{
 			Model: "meta/Llama-3", Revision: "r1", DType: "bfloat16", KVDType: "fp8_e4m3", Attention: "gqa",
@@ -30,8 +30,8 @@ func example() *Namespace {
 	}
 }
 
-// plain is a small valid namespace: optional fields are empty.
-func plain() *Namespace {
+// minimalNamespace returns a valid namespace whose optional fields are empty.
+func minimalNamespace() *Namespace {
 	return &Namespace{
 		Layout: Layout{
 			Model: "m", KVDType: "float16", Attention: "mla", Layers: 1, EngineLayout: "x", TP: 1, PP: 1, CP: 1,
@@ -41,15 +41,16 @@ func plain() *Namespace {
 	}
 }
 
-// Changes each field by reflection, so that a new field that walk omits fails here.
+// Every field must affect the namespace ID, the encoding and DiffLayouts. Fields are found by
+// reflection, so that a new field that the encoder omits fails here.
 func TestEveryFieldIsHashed(t *testing.T) {
-	want := example().ID()
+	want := fullNamespace().ID()
 	seen := map[NamespaceID]string{want: "nothing"}
-	paths := fieldPaths(reflect.ValueOf(example()).Elem(), "")
+	paths := fieldPaths(reflect.ValueOf(fullNamespace()).Elem(), "")
 	for _, p := range paths {
-		n := example()
+		n := fullNamespace()
 		v := reflect.ValueOf(n).Elem()
-		change(t, follow(v, p), p)
+		mutateField(t, fieldByPath(v, p), p)
 		id := n.ID()
 		if other, dup := seen[id]; dup {
 			t.Errorf("changing %s and changing %s give the same id", p, other)
@@ -65,12 +66,13 @@ func TestEveryFieldIsHashed(t *testing.T) {
 		}
 
 		inLayout := strings.HasPrefix(p, "Layout.")
-		if diff := DiffLayouts(&example().Layout, &n.Layout); (diff != "") != inLayout {
+		if diff := DiffLayouts(&fullNamespace().Layout, &n.Layout); (diff != "") != inLayout {
 			t.Errorf("DiffLayouts reports a change of %s as %q", p, diff)
 		}
 	}
 
-	if len(paths) < 17+5+2 {
+	const layoutFields, partFields, namespaceFields = 17, 5, 2
+	if len(paths) < layoutFields+partFields+namespaceFields {
 		t.Errorf("only %d fields found: %q", len(paths), paths)
 	}
 }
@@ -95,7 +97,8 @@ func fieldPaths(v reflect.Value, prefix string) []string {
 	return paths
 }
 
-func follow(v reflect.Value, path string) reflect.Value {
+// fieldByPath returns the field of v at a dotted path from fieldPaths.
+func fieldByPath(v reflect.Value, path string) reflect.Value {
 	for _, name := range strings.Split(path, ".") {
 		if v.Kind() == reflect.Slice {
 			v = v.Index(0)
@@ -106,7 +109,8 @@ func follow(v reflect.Value, path string) reflect.Value {
 	return v
 }
 
-func change(t *testing.T, v reflect.Value, path string) {
+// mutateField gives v a different value. path names it in the failure message.
+func mutateField(t *testing.T, v reflect.Value, path string) {
 	t.Helper()
 	switch v.Kind() {
 	case reflect.String:
@@ -122,7 +126,7 @@ func change(t *testing.T, v reflect.Value, path string) {
 
 // Namespaces whose fields concatenate to the same bytes must still differ.
 func TestFieldBoundariesAreHashed(t *testing.T) {
-	a, b := example(), example()
+	a, b := fullNamespace(), fullNamespace()
 	a.Layout.Model = "ab"
 	a.Layout.Revision = "c"
 	b.Layout.Model = "a"
@@ -131,8 +135,8 @@ func TestFieldBoundariesAreHashed(t *testing.T) {
 		t.Error("the boundary between model and revision is not hashed")
 	}
 
-	a = example()
-	b = example()
+	a = fullNamespace()
+	b = fullNamespace()
 	a.Layout.Parts[0].Ranks, a.Layout.Parts[1].Ranks = []uint32{0, 1}, nil
 	b.Layout.Parts[0].Ranks, b.Layout.Parts[1].Ranks = []uint32{0}, []uint32{1}
 	if a.ID() == b.ID() {
@@ -140,17 +144,21 @@ func TestFieldBoundariesAreHashed(t *testing.T) {
 	}
 }
 
+// namespaceVectors is the contents of testdata/namespace_vectors.json.
 type namespaceVectors struct {
 	About   string            `json:"about"`
 	Vectors []namespaceVector `json:"vectors"`
 	Names   []nameVector      `json:"names"`
 }
 
+// nameVector pairs an engine's hash with the block hash derived from it.
 type nameVector struct {
 	EngineHash string `json:"engine_hash"`
 	Block      string `json:"block_name"`
 }
 
+// namespaceVector holds a namespace's expected encoding and ID, and the storage key of one of its
+// pages.
 type namespaceVector struct {
 	Name      string    `json:"name"`
 	Namespace Namespace `json:"namespace"`
@@ -168,17 +176,17 @@ func TestNamespaceGolden(t *testing.T) {
 	}
 
 	for _, n := range []int{16, 31, 32, 33, 64} {
-		name, err := FromEngineHash(pattern(n))
+		blockHash, err := FromEngineHash(pattern(n))
 		if err != nil {
 			t.Fatal(err)
 		}
-		got.Names = append(got.Names, nameVector{hex.EncodeToString(pattern(n)), name.String()})
+		got.Names = append(got.Names, nameVector{hex.EncodeToString(pattern(n)), blockHash.String()})
 	}
 
-	window := plain()
+	window := minimalNamespace()
 	window.Layout.Attention = "window"
 	window.Layout.Parts[0].LastBlocks = 128
-	for i, n := range []*Namespace{example(), plain(), window} {
+	for i, n := range []*Namespace{fullNamespace(), minimalNamespace(), window} {
 		hash := BlockHash{0: byte(i), 31: 0xff}
 		id := n.ID()
 		got.Vectors = append(got.Vectors, namespaceVector{
@@ -200,14 +208,14 @@ func TestNamespaceGolden(t *testing.T) {
 }
 
 func TestStorageKeysDiffer(t *testing.T) {
-	ns := example().ID()
+	ns := fullNamespace().ID()
 	hash := BlockHash{1}
 	seen := map[Key]bool{}
 	for part := range MaxParts {
 		seen[StorageKey(ns, hash, part)] = true
 	}
 
-	seen[StorageKey(plain().ID(), hash, 0)] = true
+	seen[StorageKey(minimalNamespace().ID(), hash, 0)] = true
 	seen[StorageKey(ns, BlockHash{2}, 0)] = true
 	if len(seen) != MaxParts+2 {
 		t.Errorf("got %d distinct keys, want %d", len(seen), MaxParts+2)
@@ -221,15 +229,16 @@ func TestFromEngineHash(t *testing.T) {
 	h := pattern(65)
 	seen := map[BlockHash]int{}
 	for n := range 66 {
-		name, err := FromEngineHash(h[:n])
-		if ok := n >= 16 && n <= 64; ok != (err == nil) || (!ok && !errors.Is(err, ErrInvalid)) {
+		hash, err := FromEngineHash(h[:n])
+		validLength := n >= 16 && n <= 64
+		if validLength != (err == nil) || (!validLength && !errors.Is(err, ErrInvalid)) {
 			t.Errorf("%d bytes: %v", n, err)
 		}
-		if n == 32 && name != BlockHash(h[:32]) {
+		if n == 32 && hash != BlockHash(h[:32]) {
 			t.Error("a 32-byte hash was modified")
 		}
 		if err == nil {
-			seen[name]++
+			seen[hash]++
 		}
 	}
 
@@ -248,7 +257,7 @@ func TestFromEngineHash(t *testing.T) {
 func TestValidate(t *testing.T) {
 	long := strings.Repeat("x", MaxNameBytes+1)
 	for _, c := range []struct {
-		change func(*Layout)
+		mutate func(*Layout)
 		field  string // expected in the error; empty if valid
 	}{
 		{func(*Layout) {}, ""},
@@ -299,8 +308,8 @@ func TestValidate(t *testing.T) {
 		{func(l *Layout) { l.Parts[0].Ranks = []uint32{1, 0} }, "parts[0].ranks"},
 		{func(l *Layout) { l.Parts[0].Ranks = []uint32{1, 1} }, "parts[0].ranks"},
 	} {
-		l := &example().Layout
-		c.change(l)
+		l := &fullNamespace().Layout
+		c.mutate(l)
 		err := l.Validate()
 		if c.field == "" && err != nil {
 			t.Errorf("valid layout %+v was rejected: %v", l, err)
@@ -310,26 +319,27 @@ func TestValidate(t *testing.T) {
 		}
 	}
 
-	for _, change := range []func(*Namespace){
+	for _, mutate := range []func(*Namespace){
 		func(n *Namespace) { n.Tenant = "" },
 		func(n *Namespace) { n.Tenant = strings.Repeat("x", MaxTenantBytes+1) },
 		func(n *Namespace) { n.Tenant = "\xff" },
 		func(n *Namespace) { n.Salt = make([]byte, MaxSaltBytes+1) },
 	} {
-		n := example()
-		change(n)
+		n := fullNamespace()
+		mutate(n)
 		if err := n.Validate(); !errors.Is(err, ErrInvalid) {
 			t.Errorf("error %v, want ErrInvalid", err)
 		}
 	}
 
-	n := plain()
+	n := minimalNamespace()
 	n.Layout.Model = ""
 	if err := n.Validate(); !errors.Is(err, ErrBadLayout) {
 		t.Errorf("error %v, want ErrBadLayout", err)
 	}
 }
 
+// manyParts returns n valid parts with distinct names.
 func manyParts(n int) []Part {
 	parts := make([]Part, n)
 	for i := range parts {
@@ -339,21 +349,21 @@ func manyParts(n int) []Part {
 }
 
 func TestDiffLayouts(t *testing.T) {
-	a := &example().Layout
-	b := &example().Layout
+	a := &fullNamespace().Layout
+	b := &fullNamespace().Layout
 	b.HeadDim = 64
 	b.BlockTokens = 32
 	if got, want := DiffLayouts(a, b), "head_dim: 128 and 64"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 
-	b = &example().Layout
+	b = &fullNamespace().Layout
 	b.Parts = b.Parts[:2]
 	if got, want := DiffLayouts(a, b), "number of parts: 3 and 2"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 
-	b = &example().Layout
+	b = &fullNamespace().Layout
 	b.Parts[0].Ranks = []uint32{0, 1}
 	if got, want := DiffLayouts(a, b), "number of parts[0].ranks: 1 and 2"; got != want {
 		t.Errorf("got %q, want %q", got, want)
@@ -361,7 +371,7 @@ func TestDiffLayouts(t *testing.T) {
 }
 
 func TestDecodeNamespaceRejectsBadInput(t *testing.T) {
-	good := EncodeNamespace(example())
+	good := EncodeNamespace(fullNamespace())
 	for n := range good {
 		if _, err := DecodeNamespace(good[:n]); !errors.Is(err, ErrCorrupt) {
 			t.Fatalf("truncated to %d bytes: got %v, want ErrCorrupt", n, err)
@@ -388,8 +398,8 @@ func TestDecodeNamespaceRejectsBadInput(t *testing.T) {
 }
 
 func FuzzDecodeNamespace(f *testing.F) {
-	f.Add(EncodeNamespace(example()))
-	f.Add(EncodeNamespace(plain()))
+	f.Add(EncodeNamespace(fullNamespace()))
+	f.Add(EncodeNamespace(minimalNamespace()))
 	f.Add(EncodeNamespace(&Namespace{}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		n, err := DecodeNamespace(b)
@@ -407,11 +417,17 @@ func FuzzDecodeNamespace(f *testing.F) {
 }
 
 func TestPartsOfRanks(t *testing.T) {
-	l := &example().Layout
+	l := &fullNamespace().Layout
 	for _, c := range []struct {
 		ranks []uint32
 		want  PartSet
-	}{{nil, PartMask(0b111)}, {[]uint32{0}, PartMask(0b101)}, {[]uint32{1}, PartMask(0b110)}, {[]uint32{0, 1}, PartMask(0b111)}, {[]uint32{7}, PartMask(0b100)}} {
+	}{
+		{nil, PartMask(0b111)},
+		{[]uint32{0}, PartMask(0b101)},
+		{[]uint32{1}, PartMask(0b110)},
+		{[]uint32{0, 1}, PartMask(0b111)},
+		{[]uint32{7}, PartMask(0b100)},
+	} {
 		if got := l.PartsOfRanks(c.ranks); got != c.want {
 			t.Errorf("parts of ranks %v: %v, want %v", c.ranks, got, c.want)
 		}

@@ -25,7 +25,7 @@ func TestUsablePrefix(t *testing.T) {
 				l = parseLayout(d)
 				return fmt.Sprintf("%d parts, prefixes of whole %d blocks\n", len(l.Parts), l.step(l.AllParts()))
 			case "usable":
-				return usable(t, d, l)
+				return runUsableCommand(t, d, l)
 			}
 			d.Fatalf(t, "unknown command")
 			return ""
@@ -33,6 +33,7 @@ func TestUsablePrefix(t *testing.T) {
 	})
 }
 
+// parseLayout builds a layout from the input of a "layout" command.
 func parseLayout(d *datadriven.TestData) *Layout {
 	l := &Layout{}
 	for _, line := range strings.Split(d.Input, "\n") {
@@ -42,11 +43,11 @@ func parseLayout(d *datadriven.TestData) *Layout {
 			name, value, _ := strings.Cut(f, "=")
 			switch name {
 			case "last":
-				p.LastBlocks = number(value)
+				p.LastBlocks = parseUint32(value)
 			case "per-page":
-				p.BlocksPerPage = number(value)
+				p.BlocksPerPage = parseUint32(value)
 			case "ranks":
-				p.Ranks = numbers(value)
+				p.Ranks = parseUint32List(value)
 			}
 		}
 		l.Parts = append(l.Parts, p)
@@ -54,7 +55,8 @@ func parseLayout(d *datadriven.TestData) *Layout {
 	return l
 }
 
-func number(s string) uint32 {
+// parseUint32 parses a decimal number and panics on error.
+func parseUint32(s string) uint32 {
 	n, err := strconv.ParseUint(s, 10, 32)
 	if err != nil {
 		panic(err)
@@ -62,19 +64,22 @@ func number(s string) uint32 {
 	return uint32(n)
 }
 
-func numbers(s string) (all []uint32) {
+// parseUint32List parses numbers separated by "+".
+func parseUint32List(s string) (all []uint32) {
 	for _, f := range strings.Split(s, "+") {
-		all = append(all, number(f))
+		all = append(all, parseUint32(f))
 	}
 	return all
 }
 
-func usable(t *testing.T, d *datadriven.TestData, l *Layout) string {
+// runUsableCommand computes the usable prefix for the input of a "usable" command, and draws the
+// pages that it needs.
+func runUsableCommand(t *testing.T, d *datadriven.TestData, l *Layout) string {
 	parts := l.AllParts()
 	if d.HasArg("ranks") {
 		var s string
 		d.ScanArgs(t, "ranks", &s)
-		parts = l.PartsOfRanks(numbers(s))
+		parts = l.PartsOfRanks(parseUint32List(s))
 	}
 
 	rows := map[string]string{}
@@ -137,6 +142,8 @@ func naiveNeeded(p *Part, usable, block int) bool {
 	return false
 }
 
+// naiveUsable is the reference implementation of UsablePrefix: it tries every length from n down.
+// have[b] holds the stored parts of block b.
 func naiveUsable(l *Layout, n int, parts PartSet, have []PartSet) int {
 	for usable := n; usable > 0; usable-- {
 		ok := !parts.IsEmpty()
@@ -170,6 +177,7 @@ func TestUsablePrefixAgainstDefinition(t *testing.T) {
 			})
 		}
 
+		// Each page is present with probability 15/16, and the blocks before first are complete.
 		parts := PartMask(r.Uint64()).Intersect(l.AllParts())
 		n := r.IntN(40)
 		first := max(0, r.IntN(2*n+1)-n)
@@ -219,6 +227,7 @@ func TestUsablePrefixAllocatesNothing(t *testing.T) {
 	}
 }
 
+// prefixLayouts returns representative layouts by name.
 func prefixLayouts() map[string]*Layout {
 	shards := make([]Part, 8)
 	for i := range shards {

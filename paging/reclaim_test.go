@@ -25,7 +25,7 @@ func fillAllocator(a *Allocator, size uint64, owner uint32) []Location {
 }
 
 func TestReclaimPicksEmptiestSlab(t *testing.T) {
-	a := extents(t, 0, 64*mib, 64*mib, 64*mib)
+	a := newAllocatorWithExtents(t, 0, 64*mib, 64*mib, 64*mib)
 	locations := fillAllocator(a, 64<<10, 0)
 	if len(locations) != 3*64*16 {
 		t.Fatalf("%d pages fit, want 3072", len(locations))
@@ -61,14 +61,14 @@ func TestReclaimPicksEmptiestSlab(t *testing.T) {
 }
 
 func TestReclaimPrefersOtherClasses(t *testing.T) {
-	a := extents(t, 0, 4*mib)
+	a := newAllocatorWithExtents(t, 0, 4*mib)
 	fillAllocator(a, mib, 10)
 	owners, ok := a.Reclaim(mib, allMovable)
 	if !ok || len(owners) != 1 {
 		t.Errorf("reclaim %v, %v; want one page of the class", owners, ok)
 	}
 
-	a = extents(t, 0, 4*mib)
+	a = newAllocatorWithExtents(t, 0, 4*mib)
 	for range 2 {
 		a.Alloc(mib, 1)
 	}
@@ -85,7 +85,7 @@ func TestReclaimPrefersOtherClasses(t *testing.T) {
 }
 
 func TestReclaimWithRoom(t *testing.T) {
-	a := extents(t, 0, 4*mib)
+	a := newAllocatorWithExtents(t, 0, 4*mib)
 	p, _ := a.Alloc(4096, 1)
 	a.Free(p) // another class's cached empty slab counts as free space
 	if owners, ok := a.Reclaim(4*mib, noneMovable); !ok || len(owners) != 0 {
@@ -112,7 +112,7 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 	sizes := []uint64{4096, 20_000, 65_536, 69_632, 262_144, mib}
 	for _, seed := range seeds(t, 30) {
 		r := rand.New(rand.NewPCG(seed, 5))
-		a := extents(t, 8192, 4*mib, 4*mib-12*UnitBytes, 6*mib)
+		a := newAllocatorWithExtents(t, 8192, 4*mib, 4*mib-12*UnitBytes, 6*mib)
 		locations := map[uint32]Location{}
 		owner := uint32(0)
 		for range 3000 {
@@ -192,7 +192,7 @@ func cheapestReclaim(a *Allocator, units uint32, movable func(uint32) bool) int 
 
 // One call scans a bounded number of slots, and later calls resume.
 func TestReclaimIsBoundedAndResumes(t *testing.T) {
-	a := extents(t, 0, 256*mib, 256*mib, 256*mib)
+	a := newAllocatorWithExtents(t, 0, 256*mib, 256*mib, 256*mib)
 	locations := fillAllocator(a, 4096, 0)
 	if len(locations) != 3*256*256 {
 		t.Fatalf("%d pages fit, want 196608", len(locations))
@@ -241,7 +241,7 @@ func TestReclaimIsBoundedAndResumes(t *testing.T) {
 
 // The saved cursor may be stale when the next call starts.
 func TestReclaimResumesAfterChange(t *testing.T) {
-	a := extents(t, 0, 512*mib)
+	a := newAllocatorWithExtents(t, 0, 512*mib)
 	locations := fillAllocator(a, 4096, 0)
 	if _, ok := a.Reclaim(2*mib, func(o uint32) bool { return o%256 != 255 }); ok || a.cursor.grain == 0 {
 		t.Fatalf("reclaim %v, stopped at %+v: want in the middle", ok, a.cursor)

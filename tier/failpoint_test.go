@@ -6,7 +6,6 @@ import (
 	"bytes"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )

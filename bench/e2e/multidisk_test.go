@@ -25,13 +25,14 @@ const promptBlocks = 16
 type diskNode struct {
 	t      *testing.T
 	cfg    harness.NodeConfig
-	paths  []string
+	paths  []string // the directory of each disk
 	daemon *harness.Daemon
 	client *client.Client
 	ns     paging.NamespaceID
-	stored []paging.BlockHash
+	stored []paging.BlockHash // every block written so far
 }
 
+// startDiskNode starts a daemon with the given number of 64 MiB disks.
 func startDiskNode(t *testing.T, disks int) *diskNode {
 	skipIfShort(t)
 	n := &diskNode{t: t, cfg: harness.NodeConfig{
@@ -55,6 +56,7 @@ func (n *diskNode) must(err error) {
 	}
 }
 
+// start starts the daemon and connects a new client.
 func (n *diskNode) start() {
 	daemon, err := harness.StartDaemon(n.t.Context(), n.cfg)
 	n.must(err)
@@ -71,14 +73,16 @@ func (n *diskNode) start() {
 	n.must(err)
 }
 
+// stop closes the client and shuts the daemon down cleanly.
 func (n *diskNode) stop() { n.must(errors.Join(n.client.Close(), n.daemon.Stop(n.t.Context()))) }
 
+// pageID returns the ID of a block's only page.
 func (n *diskNode) pageID(hash paging.BlockHash) paging.PageID {
 	return paging.PageID{BlockID: paging.BlockID{Namespace: n.ns, Hash: hash}}
 }
 
-// store writes prompts durably and removes them from RAM.
-func (n *diskNode) store(prompts int) {
+// storePrompts durably writes new prompts of promptBlocks blocks each, and removes them from RAM.
+func (n *diskNode) storePrompts(prompts int) {
 	for range prompts {
 		var hashes []paging.BlockHash
 		for i := range promptBlocks {
@@ -100,7 +104,8 @@ func (n *diskNode) store(prompts int) {
 	}
 }
 
-// wantHits fetches and verifies each block.
+// wantHits fetches and verifies each block, and fails the test unless exactly want of them hit.
+// what labels the failure.
 func (n *diskNode) wantHits(what string, hashes []paging.BlockHash, want uint64) {
 	n.t.Helper()
 	var hits uint64
@@ -124,6 +129,7 @@ func (n *diskNode) wantHits(what string, hashes []paging.BlockHash, want uint64)
 	}
 }
 
+// disks returns the status of each disk.
 func (n *diskNode) disks() []admin.DiskStatus {
 	a, err := admin.Open(client.Config{Socket: n.daemon.Socket()})
 	n.must(err)
@@ -133,6 +139,7 @@ func (n *diskNode) disks() []admin.DiskStatus {
 	return tiers[len(tiers)-1].Disks
 }
 
+// awaitState waits until the disk with the given index is in state.
 func (n *diskNode) awaitState(disk int, state string) {
 	n.t.Helper()
 	testutil.Eventually(n.t, n.paths[disk]+" is "+state, func() bool { return n.disks()[disk].State == state })
@@ -140,8 +147,8 @@ func (n *diskNode) awaitState(disk int, state string) {
 
 func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	n := startDiskNode(t, 4)
-	n.store(16)
-	before, first, left := n.disks(), n.stored, uint64(len(n.stored))
+	n.storePrompts(16)
+	before, original, remaining := n.disks(), n.stored, uint64(len(n.stored))
 	if slices.ContainsFunc(before, func(d admin.DiskStatus) bool { return d.Pages == 0 }) {
 		t.Fatalf("a disk is unused: %+v", before)
 	}
@@ -149,9 +156,9 @@ func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	// Disk 0 is removed under the running node, and later replaced by an empty one.
 	testutil.Eventually(t, "the disk is deleted", func() bool { return os.RemoveAll(n.paths[0]) == nil })
 	n.awaitState(0, "failed")
-	left -= before[0].Pages
-	n.wantHits("removed disk", first, left)
-	n.store(2)
+	remaining -= before[0].Pages
+	n.wantHits("removed disk", original, remaining)
+	n.storePrompts(2)
 	n.must(os.Mkdir(n.paths[0], 0o700)) // fails if the node has created it
 	n.awaitState(0, "ready")
 
@@ -163,25 +170,25 @@ func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	if d := n.disks(); d[1].State != "ready" || d[1].Resets != 1 || d[2].State != "failed" || d[3].Resets != 0 {
 		t.Fatalf("after the restart: %+v", d)
 	}
-	left -= before[1].Pages
-	n.wantHits("reset and missing disk", first, left-before[2].Pages)
+	remaining -= before[1].Pages
+	n.wantHits("reset and missing disk", original, remaining-before[2].Pages)
 
 	n.must(os.Rename(n.paths[2]+".away", n.paths[2])) // fails if the node has created it
 	n.awaitState(2, "ready")
-	n.wantHits("returned disk", first, left)
+	n.wantHits("returned disk", original, remaining)
 
 	// A node with a new identity resets all of them.
 	n.stop()
 	n.must(os.RemoveAll(filepath.Join(n.cfg.Dir, "data")))
 	n.start()
-	n.wantHits("new identity", first, 0)
-	n.store(1)
+	n.wantHits("new identity", original, 0)
+	n.storePrompts(1)
 	n.stop()
 }
 
 func TestShrinkingKeepsHighPriorityBlocks(t *testing.T) {
 	n := startDiskNode(t, 2)
-	n.store(40) // 80 MiB
+	n.storePrompts(40) // 80 MiB
 	important := n.stored[:4*promptBlocks]
 	_, err := n.client.Retain(t.Context(), n.ns, important, client.Retention{Priority: 100})
 	n.must(err)

@@ -62,7 +62,7 @@ func TestFailpointPublishFirst(t *testing.T) {
 		t.Errorf("load before the data is written: got %v, want %v", err, paging.ErrCorrupt)
 	}
 
-	c := &crashes{
+	c := &crashTest{
 		rng:  rand.New(rand.NewPCG(testutil.Seed(t), 0)),
 		fs:   vfs.NewCrashableMem(),
 		refs: map[tier.Page]tier.Ref{},
@@ -70,7 +70,7 @@ func TestFailpointPublishFirst(t *testing.T) {
 
 	problems := 0
 	for range 10 {
-		problems += len(c.round(t))
+		problems += len(c.runRound(t))
 	}
 
 	if problems == 0 {

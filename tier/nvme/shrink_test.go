@@ -105,7 +105,7 @@ func TestCrashDuringShrink(t *testing.T) {
 		return nil
 	}
 
-	f := &faults{sync: crash, change: func(_, name string) error { return crash(name) }}
+	f := &faults{beforeSync: crash, beforeDirOp: func(_, name string) error { return crash(name) }}
 	wantMostValuable(t, halved(mem, f), ranked)
 	for _, fs := range crashes {
 		wantMostValuable(t, halved(fs, nil), ranked)

@@ -48,7 +48,7 @@ func testHungDiskDuringOpen(t *testing.T, where string) {
 		t.Fatal(err)
 	}
 
-	index := &hungIndexReads{closed: make(chan struct{})}
+	index := &hungIndexReads{release: make(chan struct{})}
 	cfg := memConfig(mem, nil)
 	cfg.stallTimeout = 200 * time.Millisecond
 	if where == "records" { // hang only during Recover
@@ -57,11 +57,11 @@ func testHungDiskDuringOpen(t *testing.T, where string) {
 
 	cfg.index = errorfs.Wrap(mem, index)
 	if where == "segments" {
-		cfg.volume = hungOpen{cfg.volume, index.closed}
+		cfg.volume = hungOpen{cfg.volume, index.release}
 	}
 
 	index.enabled.Store(where == "namespaces")
-	unblock := func() { close(index.closed) }
+	unblock := func() { close(index.release) }
 	if where != "records" {
 		time.AfterFunc(releaseTimeout/2, unblock) // Open waits for the cleanup
 	}
@@ -91,7 +91,7 @@ func testHungDiskDuringOpen(t *testing.T, where string) {
 
 	again, found := reopen(t, memConfig(mem, nil))
 	mustLoad(t, again, 1, p, found[p])
-	<-index.closed // let the hung read finish
+	<-index.release // let the hung read finish
 }
 
 // Recovery may take arbitrarily long as long as it makes progress.
@@ -130,7 +130,7 @@ func TestHungDirectory(t *testing.T) {
 		t.Run(op, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				unblock := make(chan struct{})
-				f := &faults{change: func(o, name string) error {
+				f := &faults{beforeDirOp: func(o, name string) error {
 					if o == op && strings.Contains(name, segSuffix) {
 						<-unblock
 					}

@@ -11,8 +11,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// survives checks that pages survive two restarts, and that Recover can drop them.
-func (s Subject) survives(t *testing.T) {
+// survivesRestart checks that pages survive two restarts, and that Recover can drop them.
+func (s Subject) survivesRestart(t *testing.T) {
 	h := s.open(t)
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 2))
 	want := map[tier.Page]uint64{}
@@ -33,6 +33,7 @@ func (s Subject) survives(t *testing.T) {
 		bytes += int64(p.Bytes)
 	}
 
+	// The first recovery keeps every page. The second drops those with odd numbers.
 	for round := range 2 {
 		if err := h.tier.Close(); err != nil {
 			t.Fatalf("close: %v", err)
@@ -63,7 +64,8 @@ func (s Subject) survives(t *testing.T) {
 	h.mustLoad(1000, p, r)
 }
 
-// recoverAll runs Recover and checks that it finds exactly the pages of want.
+// recoverAll runs Recover, checks that it finds exactly the pages of want, and returns their refs.
+// keep decides which of them the tier retains.
 func recoverAll(
 	t *testing.T,
 	d tier.Durable,
@@ -111,6 +113,8 @@ func recoverAll(
 	return refs
 }
 
+// namespaces checks that namespaces can be registered, dropped and registered again, and that each
+// change survives a restart.
 func (s Subject) namespaces(t *testing.T) {
 	first := Namespace(1)
 	second := Namespace(2)
@@ -148,6 +152,7 @@ func (s Subject) namespaces(t *testing.T) {
 		t.Errorf("load from the second namespace: %v", err)
 	}
 
+	// Drop the namespace, and register it again before the drop has been written.
 	d.Free(refs[0])
 	write := d.DropNamespace(second.ID(), 0)
 	err = d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
@@ -181,6 +186,7 @@ func (s Subject) namespaces(t *testing.T) {
 	checkNamespaces(t, d, first.ID())
 }
 
+// restart closes d and reopens it, without calling Recover.
 func (s Subject) restart(t *testing.T, d tier.Durable) tier.Durable {
 	t.Helper()
 	if err := d.Close(); err != nil {
@@ -189,6 +195,7 @@ func (s Subject) restart(t *testing.T, d tier.Durable) tier.Durable {
 	return s.Reopen(t)
 }
 
+// checkNamespaces fails the test unless d stores exactly the namespaces in want.
 func checkNamespaces(t *testing.T, d tier.Durable, want ...paging.NamespaceID) {
 	t.Helper()
 	var got []paging.NamespaceID

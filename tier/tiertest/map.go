@@ -25,11 +25,13 @@ type Map struct {
 	namespaces map[namespaceKey]*paging.Namespace
 }
 
+// namespaceKey identifies one generation of a namespace.
 type namespaceKey struct {
 	id         paging.NamespaceID
 	generation uint64
 }
 
+// mapPage is a stored page with a copy of its contents.
 type mapPage struct {
 	page  tier.Page
 	owner uint32
@@ -60,6 +62,7 @@ func (m *Map) Reopen() *Map {
 // Kind implements tier.Tier.
 func (m *Map) Kind() paging.Tier { return m.kind }
 
+// readyLocked returns an error unless the Map accepts writes.
 func (m *Map) readyLocked() error {
 	switch m.state {
 	case tier.Ready:
@@ -70,6 +73,7 @@ func (m *Map) readyLocked() error {
 	return fmt.Errorf("%v: %w", m.state, paging.ErrUnavailable)
 }
 
+// slotBytes rounds a page length up to whole units.
 func slotBytes(bytes uint32) int64 {
 	return (int64(bytes) + paging.UnitBytes - 1) &^ (paging.UnitBytes - 1)
 }

@@ -39,7 +39,7 @@ func Run(t *testing.T, s Subject) {
 	t.Run("AfterClose", s.afterClose)
 	t.Run("Reclaim", s.reclaim)
 	if s.Reopen != nil {
-		t.Run("SurvivesRestart", s.survives)
+		t.Run("SurvivesRestart", s.survivesRestart)
 		t.Run("Namespaces", s.namespaces)
 	}
 }
