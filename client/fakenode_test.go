@@ -340,7 +340,7 @@ func (n *fakeNode) allocLocked() (*fakeExtent, uint64, error) {
 
 	n.lastExtent++
 	e := &fakeExtent{id: n.lastExtent, mem: mem}
-	e.free = n.slotOffsets(int64(shm.GenTableBytes(n.extentBytes)), n.extentBytes)
+	e.free = n.slotOffsets(shm.GenTableBytes(n.extentBytes), n.extentBytes)
 	n.extents = append(n.extents, e)
 	return n.allocLocked()
 }

@@ -221,7 +221,7 @@ func (p *shmPlane) unmapExtent(id paging.ExtentID) {
 		if exported {
 			release := p.client.cfg.ReleasePoolExtent
 			if release == nil {
-				return // the application's import keeps the memory alive
+				return // the application still maps this GPU memory, so do not acknowledge
 			}
 			release(id)
 		}
@@ -232,7 +232,7 @@ func (p *shmPlane) unmapExtent(id paging.ExtentID) {
 	})
 }
 
-// handleEvent dispatches node events and responses whose caller gave up. It runs on the stream's
+// handleEvent dispatches node events, and late responses to cancelled calls. It runs on the stream's
 // reader and must not block.
 func (p *shmPlane) handleEvent(msg *kvtierv1.AttachResponse) {
 	switch m := msg.GetMessage().(type) {

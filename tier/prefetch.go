@@ -8,8 +8,17 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// maxLoadingPrefetches limits the prefetches that load at the same time. It is chosen so that
-// paging.WithinShare allows one tenant 1,024 of them.
+// A prefetch is a fetch that does not wait. It uses the same types: a fetch, which has one row of
+// state for each requested block, and a loader. It goes through three steps:
+//
+//  1. Admission truncates the request to the tenant's prefetch budget in the target tier.
+//  2. Each admitted block gets a timed pin, so that it is not evicted before the engine reads it.
+//  3. A goroutine loads the missing pages and reports each block to the handle when it arrives.
+//
+// A pin ends with the block's first use, at the deadline, or on Cancel.
+
+// maxLoadingPrefetches limits the prefetches that load at the same time. One tenant may use three
+// quarters of the limit, which is 1,024; see paging.WithinShare.
 const maxLoadingPrefetches = 1365
 
 // PrefetchRequest describes a Prefetch.
@@ -41,16 +50,16 @@ type PrefetchHandle struct {
 	ended  chan struct{} // closed when loading has ended
 
 	// Guarded by the indexLock.
-	held     []blockRef // per admitted row; zero if the row needs no page
-	reported []bool     // per admitted row: added to ready
-	ready    []int      // resident rows that Next has not returned yet
+	pinned   []blockRef // per admitted block; zero if the block needs no page
+	reported []bool     // per admitted block: whether it has been added to ready
+	ready    []int      // indexes of resident blocks that Next has not returned yet
 	done     bool
-	reason   paging.Reason // why an admitted row was not loaded
+	reason   paging.Reason // why an admitted block was not loaded
 	progress broadcast
 }
 
-// Prefetch is a Fetch of the usable prefix that returns without waiting. It only evicts blocks of
-// equal or lower priority that have been idle for ten seconds. It returns the errors of Lookup, or
+// Prefetch starts loading the longest available prefix and returns immediately. It only evicts blocks
+// of equal or lower priority that have been idle for ten seconds. It returns the errors of Lookup, or
 // paging.ErrExpired.
 func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	if !req.Deadline.After(time.Now()) {
@@ -81,9 +90,9 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	ctx, cancel := context.WithDeadline(h.life.accepting, req.Deadline)
 	p := &PrefetchHandle{h: h, target: f.target, cancel: cancel, ended: make(chan struct{})}
 	l := newLoader(ctx, f)
-	l.cutoff = cutoff{}
+	l.cutoff = cutoff{} // load even the blocks that are predicted to arrive late
 	if req.MaxLoadingBytes > 0 {
-		l.loadingLimit = min(l.loadingLimit, req.MaxLoadingBytes-1)
+		l.loadingLimit = min(l.loadingLimit, req.MaxLoadingBytes-1) // the loader stops only above its limit
 	}
 	l.alloc.prefetch = true
 	l.alloc.priority = min(req.Priority, MaxPriority)
@@ -102,32 +111,35 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	return p, nil
 }
 
-// admitLocked shortens the plan to what the prefetch may hold, starts loading it, and pins its rows
-// until the given Unix time.
+// admitLocked truncates the request to the tenant's prefetch budget, starts loading it, and pins its
+// blocks until the given Unix time. It releases the lock now and then.
 func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 	h := p.h
-	room := h.retention.prefetchRoom(p.target, l.ns.tenant)
+	freeBytes := h.retention.prefetchRoom(p.target, l.ns.tenant)
 	notResident := 0
 	for i := range l.usable {
 		h.mu.yield(1)
 		wanted, b := l.wantedLocked(i), l.blockLocked(i)
-		if b == nil || p.target.copyID(b) == 0 || !p.target.copyOf(b).has(prefetched) {
-			room -= l.ns.slotsOf(wanted)
+		alreadyPrefetched := b != nil && p.target.copyID(b) != 0 && p.target.copyOf(b).has(prefetched)
+		if !alreadyPrefetched {
+			freeBytes -= l.ns.slotsOf(wanted)
 		}
 		if !wanted.IsEmpty() && (b == nil || !p.target.parts(b).Contains(wanted)) {
 			notResident++
 		}
-		if room < 0 ||
-			(notResident > 0 && !paging.WithinShare(l.ns.tenant.prefetches, h.prefetches, 0, maxLoadingPrefetches)) {
+
+		tooManyLoading := notResident > 0 &&
+			!paging.WithinShare(l.ns.tenant.prefetches, h.prefetches, 0, maxLoadingPrefetches)
+		if freeBytes < 0 || tooManyLoading {
 			l.limit = min(l.limit, i)
 		}
 	}
 
-	// Starting the first window shows whether the level has anything that a prefetch may evict.
+	// Start the first loads now, so that blocks for which the tier has no space count as refused.
 	l.setPlanLocked(l.planLocked(l.limit))
 	l.startRowsLocked()
 
-	p.held = make([]blockRef, l.usable)
+	p.pinned = make([]blockRef, l.usable)
 	p.reported = make([]bool, l.usable)
 	l.onReady = p.reportLocked
 	for i := range l.usable {
@@ -141,7 +153,7 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 		if b := l.ensureBlockLocked(i); b != nil && !b.has(dropped) {
 			pin := timedPin{until: until, bytes: l.ns.slotsOf(wanted), owner: p, counted: !resident}
 			h.retention.startPrefetch(p.target, b, pin)
-			p.held[i] = b.ref()
+			p.pinned[i] = b.ref()
 		}
 		if resident {
 			p.Resident++
@@ -161,20 +173,20 @@ func (p *PrefetchHandle) reportLocked(row int) {
 	}
 }
 
-// loadLocked runs the loader to its end, and unpins the rows that it did not deliver.
+// loadLocked runs the loader to its end, and unpins the blocks that it did not deliver.
 func (p *PrefetchHandle) loadLocked(l *loader) {
 	h := p.h
 	defer h.life.workers.Done()
 
 	l.runLocked()
-	for i := range p.held {
+	for i := range p.pinned {
 		h.mu.yield(1)
 		if l.rows[i].ready {
 			p.reportLocked(i)
 			continue
 		}
 
-		p.unpinLocked(p.held[i])
+		p.unpinLocked(p.pinned[i])
 		if p.reason == paging.ReasonNone {
 			p.reason = l.rows[i].reason
 		}
@@ -198,7 +210,7 @@ func (p *PrefetchHandle) unpinLocked(ref blockRef) {
 	}
 }
 
-// Next waits for more rows to become resident and returns their indexes into Hashes. Once done is
+// Next waits for more blocks to become resident and returns their indexes into Hashes. Once done is
 // true, no more will follow, and reason explains any that failed. It must not be called
 // concurrently. The only error is ctx's.
 func (p *PrefetchHandle) Next(ctx context.Context) (ready []int, done bool, reason paging.Reason, err error) {
@@ -224,8 +236,8 @@ func (p *PrefetchHandle) Cancel() {
 	p.h.mu.Lock()
 	defer p.h.mu.Unlock()
 
-	held := p.held
-	p.held = nil
+	held := p.pinned
+	p.pinned = nil
 	for _, ref := range held {
 		p.unpinLocked(ref)
 		p.h.mu.yield(4)

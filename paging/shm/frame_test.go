@@ -10,7 +10,7 @@ import (
 func frames() []frame {
 	full := make([]Extent, MaxExtents)
 	for i := range full {
-		full[i] = Extent{ID: 1 + 3, Kind: KindStaging, Bytes: maxExtent, FD: -1}
+		full[i] = Extent{ID: 4, Kind: KindStaging, Bytes: maxExtent, FD: -1}
 	}
 	return []frame{
 		{kind: frameHello, attachment: AttachmentID{1, 2, 3, 15: 9}},

@@ -37,15 +37,15 @@ func (a *countingHBM) Reclaim(tenant string, bytes uint32, movable func(uint32) 
 	return a.Arena.Reclaim(tenant, bytes, movable)
 }
 
-// A maximum-size set that does not fit causes a bounded number of scans, even if it repeats one
-// block.
-func TestLargeSetThatDoesNotFit(t *testing.T) {
+// A ModeSet fetch of MaxCallBlocks hashes into a full HBM tier searches for space a bounded number of
+// times, even if all the hashes are the same.
+func TestSetFetchIntoFullHBM(t *testing.T) {
 	device := &countingHBM{Arena: openDevice(t, 1<<20)}
 	k := open(t, plain(4096), 1<<20, tier.Config{Devices: []tier.Device{device}})
 	hashes := chain(1, 0, 129)
 	k.putPrefix(hashes)
-	full := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:128], Target: paging.TierHBM})
-	defer full.Release()
+	filler := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:128], Target: paging.TierHBM})
+	defer filler.Release()
 
 	pinned := k.fetch(
 		t.Context(),
@@ -58,17 +58,17 @@ func TestLargeSetThatDoesNotFit(t *testing.T) {
 	defer pinned.Release()
 
 	noSpace := len(pinned.Misses) == 1 && pinned.Misses[0].Reason == paging.ReasonNoSpace
-	if full.Usable != 128 || pinned.Usable != 0 || !noSpace {
+	if filler.Usable != 128 || pinned.Usable != 0 || !noSpace {
 		t.Errorf("got %d and %d usable blocks with misses %v, want 128 and 0 with ReasonNoSpace",
-			full.Usable, pinned.Usable, pinned.Misses)
+			filler.Usable, pinned.Usable, pinned.Misses)
 	}
 	if device.searches > 32 {
-		t.Errorf("got %d scans for space, want at most 32", device.searches)
+		t.Errorf("got %d searches for space, want at most 32", device.searches)
 	}
 }
 
-// A set fetched to HBM returns as many blocks as could pass through RAM.
-func TestSetLongerThanRAMToTheDevice(t *testing.T) {
+// A ModeSet fetch from disk to HBM that is larger than RAM returns a partial result.
+func TestSetFetchToHBMLargerThanRAM(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
 		defer disk.Close()
@@ -85,9 +85,9 @@ func TestSetLongerThanRAMToTheDevice(t *testing.T) {
 	})
 }
 
-// Scans are also bounded in RAM when only another tenant has evictable blocks, for sets and for
-// retention calls.
-func TestLargeSetIsOverQuota(t *testing.T) {
+// Searches for RAM are also bounded when only another tenant has evictable blocks. This holds for
+// ModeSet fetches, Pin, Demote and RequestFlush.
+func TestLargeRequestOverQuota(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		arena, err := ram.Open(t.Context(),
 			ram.Config{BudgetBytes: 4 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 20 * 4096}})
@@ -100,13 +100,13 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 1<<20)
 		defer disk.Close()
 
-		searched := &countingRAM{Arena: arena}
+		counter := &countingRAM{Arena: arena}
 		a := &kit{t: t, ns: plain(4096), ram: arena}
 		b := &kit{t: t, ns: plain(4096), ram: arena}
 		a.ns.Tenant, b.ns.Tenant = "a", "b"
 		b.start(
 			tier.Config{
-				Arena:   searched,
+				Arena:   counter,
 				Devices: []tier.Device{openDevice(t, 1<<20)},
 				Quotas:  map[string]tier.Quota{"a": {RAMBytes: 20 * 4096, DiskBytes: 1}},
 			}, disk,
@@ -116,15 +116,15 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		// Tenant a leases its whole RAM quota, so its HBM-only block has no way back into RAM.
+		// Tenant a leases its whole RAM quota, so its HBM-only block cannot be offloaded to RAM.
 		cold := chain(1, 0, 1)
 		hot := chain(2, 0, 20)
 		b.putDurable(hot)
 		a.putPrefix(cold)
 		a.fetchToHBM(cold).Release()
-		a.putPrefix(hot) // now only the device has the cold one
-		full := a.fetch(t.Context(), tier.FetchRequest{Hashes: hot})
-		defer full.Release()
+		a.putPrefix(hot) // evicts cold from RAM, leaving it only in HBM
+		filler := a.fetch(t.Context(), tier.FetchRequest{Hashes: hot})
+		defer filler.Release()
 
 		many := slices.Repeat(cold, 1000)
 		for what, call := range map[string]func() error{
@@ -132,9 +132,9 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 				pinned := a.fetch(t.Context(), tier.FetchRequest{Hashes: many, Mode: tier.ModeSet})
 				defer pinned.Release()
 				overQuota := len(pinned.Misses) == 1 && pinned.Misses[0].Reason == paging.ReasonOverQuota
-				if full.Usable != 20 || pinned.Usable != 0 || !overQuota {
+				if filler.Usable != 20 || pinned.Usable != 0 || !overQuota {
 					t.Errorf("got %d and %d usable blocks with misses %v, want 20 and 0 with ReasonOverQuota",
-						full.Usable, pinned.Usable, pinned.Misses)
+						filler.Usable, pinned.Usable, pinned.Misses)
 				}
 				return nil
 			},
@@ -142,9 +142,9 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 			"demote": func() error { return requireAllRejected(a.Demote(a.id, many, paging.TierHBM)) },
 			"flush":  func() error { _, err := a.RequestFlush(a.id, many); return err },
 		} {
-			searched.searches = 0
-			if err := call(); err != nil || searched.searches == 0 || searched.searches > 32 {
-				t.Errorf("%s: got error %v and %d scans for space, want nil and 1 to 32", what, err, searched.searches)
+			counter.searches = 0
+			if err := call(); err != nil || counter.searches == 0 || counter.searches > 32 {
+				t.Errorf("%s: got error %v and %d searches for space, want nil and 1 to 32", what, err, counter.searches)
 			}
 		}
 	})
