@@ -144,7 +144,8 @@ func TestLargeRequestOverQuota(t *testing.T) {
 		} {
 			counter.searches = 0
 			if err := call(); err != nil || counter.searches == 0 || counter.searches > 32 {
-				t.Errorf("%s: got error %v and %d searches for space, want nil and 1 to 32", what, err, counter.searches)
+				t.Errorf("%s: got error %v and %d searches for space, want nil and 1 to 32",
+					what, err, counter.searches)
 			}
 		}
 	})
