@@ -16,7 +16,7 @@ from model import NAME
 
 import kvtier
 
-WAIT_SECONDS = 30.0
+WAIT_SECONDS = 120.0
 
 
 def parser(description: str | None) -> argparse.ArgumentParser:
@@ -53,6 +53,9 @@ class Node:
             "--nvme=1GiB",
             "--http-listen=127.0.0.1:0",
             "--log-level=error",
+            # CPU engines keep every core busy, which must not look like a failed node.
+            "--election-timeout=4s",
+            "--peer-timeout=20s",
         ]
         self._process: subprocess.Popen[str] | None = None
 
@@ -101,7 +104,7 @@ class Table:
         """Start the table with the baseline results, computed without a cache."""
         self._want = computed[0].tokens
         self._rows: list[tuple[str, int, float, bool]] = []
-        self._failed = False
+        self._problems: list[str] = []
         self.add("recompute, no cache", computed, 0)
 
     def add(self, name: str, results: list[Result], want_hit: int) -> None:
@@ -109,7 +112,10 @@ class Table:
         seconds = statistics.median(got.seconds for got in results)
         same = all(got.tokens == self._want for got in results)
         self._rows.append((name, hit, seconds, same))
-        self._failed |= not same or hit != want_hit
+        if not same:
+            self._problems.append(f"{name}: the generated tokens differ from those without a cache")
+        if hit != want_hit:
+            self._problems.append(f"{name}: {hit} tokens hit the cache, want {want_hit}")
 
     def show(self, title: str) -> None:
         """Print the table. Exit with an error if the output changed or an expected hit was missing."""
@@ -119,5 +125,5 @@ class Table:
             ratio = seconds / self._rows[0][2]
             print(f"{name:33} {hit:10} {seconds * 1000:9.1f} ms {ratio:12.3f}x  {'yes' if same else 'NO'}")
         sys.stdout.flush()
-        if self._failed:
-            sys.exit("the cache changed the output or missed the prefix")
+        if self._problems:
+            sys.exit("\n".join(self._problems))

@@ -69,14 +69,14 @@ def main() -> None:
         second: Node | None = None
         first.start()
         try:
-            with kvtier.Client(first.socket, engine="demo", stall_timeout=1.0) as client:
+            with kvtier.Client(first.socket, engine="demo", stall_timeout=30) as client:
                 client.wait_ready(WAIT_SECONDS)
                 table = measure_one_node(args, model, ids, first, client)
             second = Node(args.kvtier, Path(directory), "second", join=first.peers)
             second.start()
-            with kvtier.Client(second.socket, engine="demo", stall_timeout=1.0) as client:
+            with kvtier.Client(second.socket, engine="demo", stall_timeout=30) as client:
                 client.wait_ready(WAIT_SECONDS)
-                remote = PrefixCache(client, model, block_tokens=BLOCK, fetch_timeout=10)
+                remote = PrefixCache(client, model, block_tokens=BLOCK, fetch_timeout=60)
                 hashes = remote.hashes(ids[0].tolist())
                 wait_for_blocks(client, client.register(remote.layout), hashes)
                 table.add("warm, from another node", [generate(model, remote, ids)], args.tokens)
@@ -92,7 +92,7 @@ def measure_one_node(
     args: argparse.Namespace, model: Any, ids: torch.Tensor, node: Node, client: kvtier.Client
 ) -> Table:
     table = Table([generate(model, None, ids) for _ in range(args.rounds)])
-    prefixes = PrefixCache(client, model, block_tokens=BLOCK, fetch_timeout=10)
+    prefixes = PrefixCache(client, model, block_tokens=BLOCK, fetch_timeout=60)
     table.add("cold: nothing stored", [generate(model, prefixes, ids)], 0)
     prefixes.generate(ids, max_new_tokens=1, do_sample=False)
     table.add("warm, from RAM", [generate(model, prefixes, ids) for _ in range(args.rounds)], args.tokens)

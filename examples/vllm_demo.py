@@ -55,8 +55,8 @@ class Engine:
                 "kv_load_failure_policy": "recompute",
                 "kv_connector_extra_config": {
                     "kvtier.endpoint": f"unix://{socket}",
-                    "kvtier.stall_timeout": 1,
-                    "kvtier.fetch_timeout": 10,
+                    "kvtier.stall_timeout": 30,
+                    "kvtier.fetch_timeout": 60,
                 },
             },
         )
