@@ -340,9 +340,16 @@ func TestSessionEvents(t *testing.T) {
 		t.Error(err)
 	}
 
-	if _, err := idle.Recv(); !errors.Is(kvstatus.Err(err), paging.ErrUnavailable) ||
-		!strings.Contains(err.Error(), "shutting down") {
-		t.Errorf("watch after shutdown: %v", err)
+	// A watch may repeat an unchanged state, for example when the node rescans its sessions after
+	// startup, so more events can precede the error.
+	repeated, err := idle.Recv()
+	for ; err == nil; repeated, err = idle.Recv() {
+		if event := repeated.GetEvent(); event.GetSession() != "other" || !event.GetGone() {
+			t.Fatalf("event on the idle watch = %v, want session other to be absent", event)
+		}
+	}
+	if !errors.Is(kvstatus.Err(err), paging.ErrUnavailable) || !strings.Contains(err.Error(), "shutting down") {
+		t.Errorf("watch after shutdown: got %v, want ErrUnavailable that mentions the shutdown", err)
 	}
 }
 

@@ -18,7 +18,8 @@ const (
 )
 
 // Watch reports changes to sessions. Each event carries the current state, so consecutive changes
-// may be coalesced.
+// may be coalesced. An unchanged state may be reported again, because a rescan of the directory
+// replica (at startup, or after a snapshot is restored) notifies every Watch.
 type Watch struct {
 	records      *recordView
 	sessionNames map[string]struct{} // full names; nil watches the whole tenant

@@ -978,7 +978,8 @@ func (*AttachResponse_Abort) isAttachResponse_Message() {}
 
 func (*AttachResponse_Session) isAttachResponse_Message() {}
 
-// SessionEvent holds a session's current state. Rapid changes may be coalesced.
+// SessionEvent holds a session's current state. Rapid changes may be coalesced, and an unchanged
+// state may be repeated.
 type SessionEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name.
