@@ -84,14 +84,18 @@ def block_bytes(layout: Layout, position: int, parts: int) -> int:
     return sum(layout.parts[part].page_bytes for part in part_numbers(layout.pages_at(position, parts)))
 
 
-def _read_charges(layout: Layout, first: int, blocks: int, parts: int, mode: Mode) -> list[int]:
-    """Return the bytes that each further block adds to a fetch. A prefix needs only one window."""
-    charges = np.zeros(blocks, np.int64)
+def _fetch_bytes_per_block(layout: Layout, first: int, blocks: int, parts: int, mode: Mode) -> list[int]:
+    """Return the bytes that each further block adds to a fetch.
+
+    In PREFIX mode, a sliding-window part is charged for one window only, because the node sends
+    just its last pages.
+    """
+    sizes = np.zeros(blocks, np.int64)
     for part in (layout.parts[i] for i in part_numbers(parts)):
         step = max(part.blocks_per_page, 1)
         end = part.last_blocks + step - 1 if part.last_blocks and mode is Mode.PREFIX else blocks
-        charges[-(first + 1) % step : end : step] += part.page_bytes
-    return list(charges.tolist())
+        sizes[-(first + 1) % step : end : step] += part.page_bytes
+    return list(sizes.tolist())
 
 
 class _ProgressTimer:
@@ -142,8 +146,9 @@ def _track_stream(conn: Connection, call: Any, operation: str, limit: float) -> 
 
 
 def _stream_error(conn: Connection, e: Any, progress: _ProgressTimer, operation: str) -> KvtierError:
+    """Convert a failed stream to an exception, and update the connection's liveness state."""
     if progress.stalled:
-        conn.untrack_call(e)  # this stream no longer explains slow responses to other calls
+        conn.untrack_call(e)  # a stalled transfer must not keep the breaker suspended
         conn.request_liveness_check()
         return ExpiredError(f"{operation}: no progress for {progress.limit:g} s")
     if e.code() is grpc.StatusCode.CANCELLED:
@@ -173,10 +178,10 @@ def fetch(
     if parts & ~ns.layout.all_parts:
         raise InvalidError(f"fetch: invalid part mask {parts:#x} for a layout of {len(ns.layout.parts)} parts")
 
-    pack_hashes(hashes)
+    pack_hashes(hashes)  # validates the hashes
 
     # Request only the blocks that fit the budget, and report the rest as misses.
-    count, acquired = budget.acquire(_read_charges(ns.layout, first, len(hashes), parts, mode))
+    count, acquired = budget.acquire(_fetch_bytes_per_block(ns.layout, first, len(hashes), parts, mode))
     receiver = _PageReceiver(ns.layout, first, count, parts, mode)
     if count < len(hashes):
         receiver.misses.append(MissRange(count, len(hashes) - count, Reason.NO_SPACE))
@@ -213,6 +218,7 @@ def _receive(
     prefill_rate: float,
     counted: bool,
 ) -> None:
+    """Call ReadPages and pass each message to receiver."""
     request = pb.ReadPagesRequest(
         namespace_id=ns.id,
         block_hashes=pack_hashes(hashes),
@@ -243,7 +249,11 @@ def _receive(
 
 
 class _PageReceiver:
-    """Assembles the pages of one fetch. Unexpected chunks raise; corrupt pages become misses."""
+    """Assembles the pages of one fetch. Unexpected chunks raise; corrupt pages become misses.
+
+    The node sends a header and then each page in chunks. `pages` is a row-major table with one row
+    per block and one column per requested part.
+    """
 
     def __init__(self, layout: Layout, first: int, requested: int, parts: int, mode: Mode) -> None:
         self.layout = layout
@@ -253,13 +263,15 @@ class _PageReceiver:
         self.mode = mode
         self.columns = part_numbers(parts)
         self.misses: list[MissRange] = []
-        self.usable = 0
+        self.usable_blocks = 0
         self.rows = 0
         self.tiers = b""
         self.pages: list[ByteArray | None] | None = None
+
+        # The page being received: its (block, part), bytes so far and expected checksum.
         self._page: ByteArray | None = None
         self._position = (-1, -1)
-        self._done = 0
+        self._received_bytes = 0
         self._checksum = 0
 
     def handle(self, message: pb.ReadPagesResponse) -> None:
@@ -269,12 +281,12 @@ class _PageReceiver:
             self._handle_chunk(message.chunk)
 
     def _handle_header(self, header: pb.ReadPagesHeader) -> None:
-        self.usable = header.usable_blocks
+        self.usable_blocks = header.usable_blocks
         self.tiers = header.tiers
-        self.rows = self.requested if self.mode is Mode.SET else self.usable
+        self.rows = self.requested if self.mode is Mode.SET else self.usable_blocks
         if (
             self.pages is not None
-            or self.usable > self.requested
+            or self.usable_blocks > self.requested
             or len(header.tiers) not in (0, self.rows)
             or decode_parts(header.parts) != self.parts
         ):
@@ -291,6 +303,8 @@ class _PageReceiver:
     def _handle_chunk(self, chunk: pb.PageChunk) -> None:
         if self.pages is None or chunk.block >= self.rows or chunk.part not in self.columns:
             raise InvalidError(f"fetch: unrequested chunk for block {chunk.block} part {chunk.part}")
+
+        # The first chunk starts a new page, which must be one that the layout has at this position.
         if chunk.offset == 0:
             want = self.layout.parts[chunk.part].page_bytes
             has_page = self.layout.pages_at(self.first + chunk.block, self.parts) >> chunk.part & 1
@@ -301,25 +315,26 @@ class _PageReceiver:
                 )
             self._page = np.empty(want, np.uint8)
             self._position = (chunk.block, chunk.part)
-            self._done = 0
+            self._received_bytes = 0
             self._checksum = chunk.checksum
 
+        # Every chunk must continue the current page exactly where the previous one ended.
         page = self._page
-        n = len(chunk.data)
+        size = len(chunk.data)
         if (
             page is None
             or self._position != (chunk.block, chunk.part)
-            or chunk.offset != self._done
-            or not 0 < n <= page.size - self._done
+            or chunk.offset != self._received_bytes
+            or not 0 < size <= page.size - self._received_bytes
         ):
             raise InvalidError(
-                f"fetch: chunk of {n} bytes at offset {chunk.offset} of block {chunk.block} part {chunk.part} is out "
-                "of order"
+                f"fetch: chunk of {size} bytes at offset {chunk.offset} of block {chunk.block} part {chunk.part} "
+                "is out of order"
             )
 
-        page[self._done : self._done + n] = np.frombuffer(chunk.data, np.uint8)
-        self._done += n
-        if self._done == page.size:
+        page[self._received_bytes : self._received_bytes + size] = np.frombuffer(chunk.data, np.uint8)
+        self._received_bytes += size
+        if self._received_bytes == page.size:
             self._finish_page(page)
 
     def _finish_page(self, page: ByteArray) -> None:
@@ -336,7 +351,7 @@ class _PageReceiver:
         """Keep the pages that arrived in time and report the others as TIMEOUT misses."""
         self._page = None
         rows = self.rows
-        reported = {block for s in self.misses for block in range(s.block, s.block + s.count)}
+        reported = {block for miss in self.misses for block in range(miss.block, miss.block + miss.count)}
         self.finish()
         if self.mode is Mode.PREFIX and self.rows < rows:
             self.misses.append(MissRange(self.rows, rows - self.rows, Reason.TIMEOUT))
@@ -349,9 +364,11 @@ class _PageReceiver:
         if self._page is not None:
             raise InvalidError(f"fetch: the stream ended inside the page of block {self._position[0]}")
         if self.mode is Mode.SET:
-            self.usable = sum(self._is_complete(row) for row in range(self.rows))
+            self.usable_blocks = sum(self._is_complete(row) for row in range(self.rows))
             return
-        self.usable = self.rows = self.layout.usable_prefix(self.first, self.usable, self.parts, self._received_parts)
+        self.usable_blocks = self.rows = self.layout.usable_prefix(
+            self.first, self.usable_blocks, self.parts, self._received_parts
+        )
         self.tiers = self.tiers[: self.rows]
         self.pages = (self.pages or [])[: self.rows * len(self.columns)]
 
@@ -366,13 +383,14 @@ class _PageReceiver:
         return received != 0 and not self.layout.pages_at(self.first + row, self.parts) & ~received
 
     def lease(self, share: _BudgetShare) -> Lease:
+        """Return the received pages as a lease. Each page keeps share alive."""
         pages: list[ByteArray | None] = [
-            None if page is None else _with_share(page, share) for page in self.pages or ()
+            None if page is None else _attach_share(page, share) for page in self.pages or ()
         ]
         return Lease(
             parts=self.parts,
-            usable_blocks=self.usable,
-            usable_tokens=self.usable * self.layout.block_tokens if self.mode is Mode.PREFIX else 0,
+            usable_blocks=self.usable_blocks,
+            usable_tokens=self.usable_blocks * self.layout.block_tokens if self.mode is Mode.PREFIX else 0,
             rows=self.rows,
             tiers=tuple(decode_tiers(self.tiers)) or (Tier.NONE,) * self.rows,
             misses=self.misses,
@@ -381,6 +399,8 @@ class _PageReceiver:
 
 
 class _BudgetedPage:
+    """The base object of a page's array. It holds the page and its lease's share of the budget."""
+
     __slots__ = ("__array_interface__", "_page", "_share")
 
     def __init__(self, page: ByteArray, share: _BudgetShare) -> None:
@@ -389,7 +409,7 @@ class _BudgetedPage:
         self.__array_interface__ = page.__array_interface__
 
 
-def _with_share(page: ByteArray, share: _BudgetShare) -> ByteArray:
+def _attach_share(page: ByteArray, share: _BudgetShare) -> ByteArray:
     """Return a view of page that keeps the budget share alive."""
     return np.asarray(_BudgetedPage(page, share))
 
@@ -524,7 +544,7 @@ def reserve(
     if not parts or parts & ~layout.all_parts:
         raise InvalidError(f"reserve: invalid part mask {parts:#x} for a layout of {len(layout.parts)} parts")
 
-    pack_hashes(hashes)
+    pack_hashes(hashes)  # validates the hashes
     outcomes = [WriteOutcome.NOT_REACHED] * len(hashes)
     selected = [layout.parts[part] for part in part_numbers(parts)]
     if not durable and all(p.blocks_per_page == 1 and not p.last_blocks for p in selected):
@@ -534,6 +554,7 @@ def reserve(
             if tier is not Tier.NONE:
                 outcomes[i] = WriteOutcome.EXISTS
 
+    # Allocate buffers for the remaining blocks, in order, until the budget is exhausted.
     sink = _StreamSink(conn, ns, hashes, first, parts, budget)
     seen: set[bytes] = set()
     for i, block_hash in enumerate(hashes):

@@ -65,6 +65,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         help="check that /dev/shm can hold a vLLM host pool (cpu_bytes_to_use) of this size, e.g. 8GiB",
     )
     args = parser.parse_args(argv)
+
+    # Check this machine's limits first, then the node.
     steps = _Steps()
     _check_file_limit()
     if args.host_pool:
@@ -110,6 +112,7 @@ def host_pool(size: str, path: str = "/dev/shm") -> str:
     if match is None:
         raise InvalidError(f"--host-pool is {size!r}, want a size such as 8GiB")
 
+    # "G" and "GiB" are binary units; "GB" is decimal.
     unit = (match[2] or "").upper()
     wanted = int(match[1]) * (1024 if "I" in unit or len(unit) == 1 else 1000) ** " KMGT".index(unit[:1] or " ")
     free = shutil.disk_usage(path).free
@@ -132,7 +135,8 @@ def _check_file_limit() -> None:
 
 
 def _check_round_trip(steps: _Steps, client: Client) -> None:
-    name = os.urandom(32)
+    """Register a namespace, write a random page, read it back and drop it."""
+    block_hash = os.urandom(32)
     page = np.frombuffer(os.urandom(4096), np.uint8)
     namespaces: list[Namespace] = []
 
@@ -144,10 +148,10 @@ def _check_round_trip(steps: _Steps, client: Client) -> None:
         def fill(block: int, part: int, into: ByteArray) -> None:
             into[:] = page
 
-        return client.write(namespaces[0], [name], fill)[0].name.lower()
+        return client.write(namespaces[0], [block_hash], fill)[0].name.lower()
 
     def fetch() -> str:
-        with client.fetch(namespaces[0], [name]) as lease:
+        with client.fetch(namespaces[0], [block_hash]) as lease:
             got = lease.page(0) if lease.rows else None
             if got is None or not np.array_equal(got, page):
                 raise KvtierError(f"cannot read back the test page: {lease.misses}")
@@ -159,7 +163,7 @@ def _check_round_trip(steps: _Steps, client: Client) -> None:
     steps.step("fetch", fetch)
     if namespaces:
         with contextlib.suppress(KvtierError):  # an earlier step has reported the failure
-            client.drop(namespaces[0], [name])
+            client.drop(namespaces[0], [block_hash])
 
 
 def _check_device_pool(attach: Callable[[], Client]) -> None:
@@ -170,18 +174,20 @@ def _check_device_pool(attach: Callable[[], Client]) -> None:
         if conn.extents is None or conn.extents.pool is None:
             print("      device pool: the node has no HBM tier (kvtier serve --hbm)")
             return
-        name = os.urandom(32)
+
+        # Write a random page, promote it to HBM and compare the bytes on the device.
+        block_hash = os.urandom(32)
         page = os.urandom(4096)
         ns = client.register(_LAYOUT)
-        client.write(ns, [name], lambda block, part, into: np.frombuffer(page, np.uint8), require=True)
+        client.write(ns, [block_hash], lambda block, part, into: np.frombuffer(page, np.uint8), require=True)
         try:
-            with client.fetch(ns, [name], wanted=Tier.HBM, timeout=client.timeouts.call) as lease:
+            with client.fetch(ns, [block_hash], wanted=Tier.HBM, timeout=client.timeouts.call) as lease:
                 if not lease.rows:
                     raise KvtierError(f"cannot promote the test page to HBM: {lease.misses}")
                 if conn.extents.pool.read(4096 * int(lease.block_table()[0]), len(page)) != page:
                     raise KvtierError("the page on the device differs from the one written")
         finally:
-            client.drop(ns, [name])
+            client.drop(ns, [block_hash])
         pool = client.pool()
         capacity = pool.max_extents * pool.extent_bytes
         print(f"ok    device pool: {pool.device}, {pool.name}; capacity {capacity >> 20} MiB, read in place")

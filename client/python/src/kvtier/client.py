@@ -206,12 +206,14 @@ class Client:
         )
 
     def _connection(self) -> Connection:
+        """Return the current connection. A remote client first refreshes its namespaces if they are due."""
         conn = self._reconnector.connection()
         if conn.streamed and time.monotonic() - conn.registered_at > _REGISTER_INTERVAL:
             self._register_all(conn)
         return conn
 
     def _local_connection(self, operation: str) -> Connection:
+        """Return the current connection, or raise InvalidError if the client is remote."""
         conn = self._connection()
         if conn.streamed:
             raise InvalidError(f"{operation} needs a local node: create the client with socket=")
@@ -224,6 +226,7 @@ class Client:
         return call_timeout, max(min(timeout, call_timeout - _RESPONSE_MARGIN), minimum)
 
     def _register_all(self, conn: Connection) -> None:
+        """Register all known namespaces on conn."""
         for ns in list(self._namespaces.values()):
             try:
                 self._register(conn, ns.layout, ns.salt)

@@ -28,6 +28,10 @@ class HostRows:
     """A shared-memory file, such as one in /dev/shm, in which each row is one page. Thread-safe.
 
     The node reads rows through the file descriptor, so the client needs no copy and no staging.
+
+    A fence protects each commit. It is a counter in memory shared with the node: if the client
+    gives up on a commit, it raises the counter, and the node then discards whatever it read from
+    the rows.
     """
 
     def __init__(self, client: Client, fd: int, row_bytes: int, rows: int) -> None:
@@ -96,6 +100,7 @@ class HostRows:
     def _store_batch(
         self, ns: Namespace, hashes: Sequence[bytes], rows: Sequence[int], timeout: float
     ) -> list[WriteOutcome]:
+        """Reserve the blocks and commit those that the node grants, holding one fence throughout."""
         conn, region, fences, slot = self._acquire_fence(ns)
         cancel_value = int(fences[slot]) + 1
         call_timeout = self._client.timeouts.call
@@ -153,6 +158,7 @@ class HostRows:
             return conn, region, self._fences, self._free_fences.pop()
 
     def _register(self, conn: Connection, ns: Namespace) -> int:
+        """Send the file to the node, register it as a region of ns and return the region's ID."""
         self._handles += 1
         handle = self._handles
         conn.send_memory(handle, os.fstat(self._fd).st_size, self._fd)

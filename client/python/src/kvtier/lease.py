@@ -1,4 +1,9 @@
-"""Leases, which keep pages pinned for as long as any array refers to them."""
+"""Leases, which keep pages pinned for as long as any array refers to them.
+
+`Lease` is the public handle. `LeaseState` is shared by the handle and every array made from it, and
+releases the pages when the last of them is gone. To detect a reused slot, it compares the slot's
+generation counter in shared memory with the value that the node granted.
+"""
 
 from __future__ import annotations
 
@@ -95,11 +100,11 @@ class LeaseState:
             ref = self._views.get(key)
             view = ref() if ref is not None else None
             if view is None:
-                pin = _ViewOwner(self, self.pool or self._maps[extent], writable)
+                owner = _ViewOwner(self, self.pool or self._maps[extent], writable)
                 if self.pool is None or self.pool.pool.device == HOST:
-                    view = np.asarray(pin)
+                    view = np.asarray(owner)
                 else:
-                    view = Memory(self.pool.address, self.pool.size, self.pool.pool.ordinal, pin)
+                    view = Memory(self.pool.address, self.pool.size, self.pool.pool.ordinal, owner)
                 self._views[key] = weakref.ref(view)
             return view
 
@@ -121,6 +126,7 @@ class LeaseState:
         return slot_addresses(self.slots[slots], self._maps)
 
     def on_view_collected(self) -> None:
+        """Release an ended lease once its last view is gone."""
         if self.end_reason is not None and not self._table_exported and not self.has_views:
             self.finish()
 
@@ -186,6 +192,7 @@ class LeaseState:
         return self.lost
 
     def _check_generations(self) -> None:
+        """Set `lost` if any slot's generation has changed since the lease was granted."""
         maps = self._maps
         if not maps:
             return
@@ -367,8 +374,9 @@ class Lease:
         return np.where(np.array(self._lengths[first::columns]), units, -1).astype(np.int32)
 
     def pool(self) -> ByteArray | Memory:
-        """Return a view of the whole device pool that keeps the lease alive. Read only leased
-        pages.
+        """Return a view of the whole device pool that keeps the lease alive.
+
+        The caller must read only the pages of this lease.
 
         Returns:
             A read-only numpy array, or on a GPU an object with __cuda_array_interface__.
@@ -427,6 +435,8 @@ class Lease:
             raise ViewsInUseError(f"lease {self.id}: arrays made from it still exist")
 
         stale = state.is_stale()  # raises during a graph capture, before anything is released
+
+        # With confirm, release_lease below notifies the node, so the state must not notify it too.
         confirm = wait and state.end_reason is None
         if not state.release("" if confirm else RELEASE):  # another thread created a view in the meantime
             raise ViewsInUseError(f"lease {self.id}: arrays made from it still exist")

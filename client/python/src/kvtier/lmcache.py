@@ -47,7 +47,7 @@ except ImportError as e:
 
 log = logging.getLogger("kvtier")
 
-_EPOCH = 1
+_EPOCH = 1  # bump when the contents of a page change
 _TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
 _STORE_TIMEOUT = 60.0  # seconds, including the wait for staging space
 _LOOKUP_THREADS = 2
@@ -97,18 +97,19 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             prefill_rate=float(options.get("prefill_rate", 0)),
         )
         self._store_event, self._lookup_event, self._load_event = (create_event_notifier() for _ in range(3))
-        self._storers = ThreadPoolExecutor(_TRANSFER_THREADS, thread_name_prefix="kvtier-l2-store")
-        self._loaders = ThreadPoolExecutor(_TRANSFER_THREADS, thread_name_prefix="kvtier-l2-load")
+        self._store_threads = ThreadPoolExecutor(_TRANSFER_THREADS, thread_name_prefix="kvtier-l2-store")
+        self._load_threads = ThreadPoolExecutor(_TRANSFER_THREADS, thread_name_prefix="kvtier-l2-load")
         self._lookup_threads = ThreadPoolExecutor(_LOOKUP_THREADS, thread_name_prefix="kvtier-l2-lookup")
         self._lock = threading.Lock()  # guards the fields below
         self._last_task_id = self._running = 0
         self._closed = False
         self._done: dict[str, dict[int, Any]] = {"store": {}, "lookup": {}, "load": {}}
-        self._shapes: dict[_Scope, str] = {}
+        self._shapes: dict[_Scope, str] = {}  # "<object size> <shape>", as last seen
         self._namespaces: dict[tuple[_Scope, str], Namespace] = {}
+        # By key, oldest first: the lease and row of each lock that LMCache holds.
         self._locks: OrderedDict[Any, list[tuple[_SharedLease, int]]] = OrderedDict()
-        self._locked = 0
-        self.failed = 0
+        self._locked = 0  # total number of locks
+        self.failed = 0  # tasks that failed or were rejected
 
     # Events.
 
@@ -124,12 +125,15 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
     def _submit(
         self, kind: str, threads: ThreadPoolExecutor, event: Any, action: Callable[[], Any], fallback: Callable[[], Any]
     ) -> int:
-        """Run a task in the background and return its ID. The result is stored before the event fires."""
+        """Run a task in the background and return its ID. The result is stored before the event fires.
+
+        If the task fails or too many are running, its result is fallback().
+        """
         with self._lock:
             self._last_task_id += 1
             task = self._last_task_id
-            full = self._closed or self._running >= _MAX_TASKS
-            self._running += not full
+            rejected = self._closed or self._running >= _MAX_TASKS
+            self._running += not rejected
 
         def finish(result: Any) -> None:
             with self._lock:
@@ -153,7 +157,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 self._running -= 1
             finish(result)
 
-        if full:
+        if rejected:
             self.failed += 1
             finish(fallback())
         else:
@@ -163,6 +167,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
     # Namespaces.
 
     def _namespace(self, scope: _Scope, shape: str, size: int) -> Namespace:
+        """Return the namespace for objects of this scope and shape, registering it on first use."""
         with self._lock:
             self._shapes[scope] = f"{size} {shape}"
             known = self._namespaces.get((scope, shape))
@@ -207,7 +212,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             size = sum(self._store(scope, rows, keys, objects) for scope, rows in _group_by_scope(keys).items())
             return L2StoreResult(True, size)
 
-        return self._submit("store", self._storers, self._store_event, store, lambda: L2StoreResult(False, 0))
+        return self._submit("store", self._store_threads, self._store_event, store, lambda: L2StoreResult(False, 0))
 
     def _store(self, scope: _Scope, rows: list[int], keys: list[Any], objects: list[Any]) -> int:
         """Store objects and return the bytes newly written. Raises KvtierError if any is not stored."""
@@ -254,13 +259,14 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         return self._submit("lookup", self._lookup_threads, self._lookup_event, lookup, lambda: Bitmap(len(keys)))
 
     def _lookup_and_lock(self, scope: _Scope, rows: list[int], keys: list[Any], descs: Any) -> list[int]:
+        """Return the rows whose objects are stored in any tier, and lock those that are in RAM."""
         shape = self._shape(scope, descs)
         if shape is None:
             return []
 
         try:
             ns = self._namespace(scope, *shape)
-            counted = _counts_tokens(scope)
+            counted = _counts_toward_hit_rate(scope)
             hashes = [_hash_key(keys[row]) for row in rows]
             tiers = self._client.lookup(ns, hashes, mode=Mode.SET, counted=counted).tiers
             found = [row for row, tier in zip(rows, tiers, strict=True) if tier is not Tier.NONE]
@@ -272,6 +278,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         return found
 
     def _lock_resident(self, keys: list[Any], ns: Namespace, counted: bool) -> None:
+        """Lease the keys' pages and record one lock per page found."""
         lease = self._client.fetch(ns, [_hash_key(key) for key in keys], mode=Mode.SET, counted=counted)
         resident = [(index, keys[index]) for index in range(lease.rows) if lease.page(index) is not None]
         if not resident:
@@ -283,6 +290,8 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             for index, key in resident:
                 self._locks.setdefault(key, []).append((lock, index))
             self._locked += len(resident)
+
+            # Drop the oldest locks beyond the limit.
             released: list[_SharedLease] = []
             while self._locked > _MAX_LOCKS:
                 _, dropped = self._locks.popitem(last=False)
@@ -310,6 +319,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         self._unlock(ended)
 
     def _unlock(self, locks: Sequence[_SharedLease]) -> None:
+        """Count one unlock per entry, and release each lease that has no locked keys left."""
         for lock in locks:
             with self._lock:
                 lock.locked_keys -= 1
@@ -333,7 +343,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 self._notify_keys_accessed(loaded)
             return out
 
-        return self._submit("load", self._loaders, self._load_event, load, lambda: Bitmap(len(keys)))
+        return self._submit("load", self._load_threads, self._load_event, load, lambda: Bitmap(len(keys)))
 
     def _load(self, scope: _Scope, rows: list[int], keys: list[Any], objects: list[Any], deadline: float) -> list[int]:
         """Copy locked objects from their leases and fetch the others. Returns the loaded rows."""
@@ -343,7 +353,10 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             with self._lock:
                 held = self._locks.get(keys[row])
                 lock, index = held[-1] if held else (None, 0)
-            (loaded if lock is not None and _copy(lock.lease, index, objects[row]) else missing).append(row)
+            if lock is not None and _copy_page(lock.lease, index, objects[row]):
+                loaded.append(row)
+            else:
+                missing.append(row)
 
         by_shape: dict[tuple[str, int], list[int]] = {}
         for row in missing:
@@ -355,12 +368,12 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             remaining = max(deadline - time.monotonic(), 0)
             try:
                 ns = self._namespace(scope, *shape)
-                counted = _counts_tokens(scope)
+                counted = _counts_toward_hit_rate(scope)
                 with self._client.fetch(ns, hashes, mode=Mode.SET, timeout=remaining, counted=counted) as lease:
                     loaded += [
                         row
                         for index, row in enumerate(batch)
-                        if index < lease.rows and _copy(lease, index, objects[row])
+                        if index < lease.rows and _copy_page(lease, index, objects[row])
                     ]
             except KvtierError as e:
                 log.debug("load: %s", e)
@@ -412,7 +425,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 return
             self._closed = True
 
-        for threads in (self._lookup_threads, self._loaders, self._storers):
+        for threads in (self._lookup_threads, self._load_threads, self._store_threads):
             threads.shutdown()
         with self._lock:
             held = [lock_ref for locks in self._locks.values() for lock_ref, _ in locks]
@@ -425,8 +438,11 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             event.close()
 
 
-def _counts_tokens(scope: _Scope) -> bool:
-    """Return whether this scope counts toward the hit rate. Only one does, as all read the same tokens."""
+def _counts_toward_hit_rate(scope: _Scope) -> bool:
+    """Return whether this scope's calls count toward the node's hit rate.
+
+    All ranks and groups read the same tokens, so only the first of each is counted.
+    """
     _, kv_rank, group = scope
     global_rank = (kv_rank >> 16) & 0xFF  # see ObjectKey.ComputeKVRank
     return global_rank == 0 and group == 0
@@ -451,6 +467,7 @@ def _hash_key(key: Any) -> bytes:
 
 
 def _shape_of(shapes: Sequence[Any], dtypes: Sequence[Any]) -> tuple[str, int]:
+    """Return a description of the tensors, such as "float16 2x4x256", and their total bytes."""
     size = sum(int(np.prod(tuple(shape))) * dtype.itemsize for shape, dtype in zip(shapes, dtypes, strict=True))
     descriptions = [
         f"{str(d).removeprefix('torch.')} {'x'.join(map(str, s))}" for s, d in zip(shapes, dtypes, strict=True)
@@ -475,7 +492,7 @@ def _buffer(obj: Any, size: int) -> ByteArray:
     return buffer[:size]
 
 
-def _copy(lease: Lease, row: int, obj: Any) -> bool:
+def _copy_page(lease: Lease, row: int, obj: Any) -> bool:
     """Copy a page into an object. Returns False if the page is missing, lost or no longer leased."""
     try:
         page = lease.page(row)

@@ -55,7 +55,7 @@ class Ticket:
 
     @property
     def ready(self) -> list[int]:
-        """The indexes of the blocks that became ready so far."""
+        """The indexes of the blocks that have been loaded so far."""
         self._conn.check_not_forked("the prefetch")
         with self.changed:
             return list(self._ready)

@@ -72,7 +72,7 @@ class Reservation:
         self._open_rows = set(range(len(self.blocks)))
         self._commits_in_flight = 0
         self._needs_abort = False  # a row expired or a commit failed
-        self._orphaned = False
+        self._orphaned = False  # the attachment has ended
 
     def activate(self, sink: Sink) -> None:
         """Attach the pages and register the reservation with its connection. For internal use."""
@@ -182,7 +182,8 @@ class Reservation:
             if len(outcomes) != len(selected):
                 raise InvalidError(f"commit: {len(outcomes)} outcomes for {len(selected)} rows")
         except BaseException as e:
-            self._end_commit(None, selected if isinstance(e, UnavailableError) and e.retry_after else ())
+            overloaded = isinstance(e, UnavailableError) and e.retry_after
+            self._end_commit(None, selected if overloaded else ())
             raise
 
         out = decode_write_outcomes(outcomes)
@@ -190,6 +191,7 @@ class Reservation:
         return out
 
     def _begin_commit(self, rows: Sequence[int] | None) -> tuple[Sink, list[int]]:
+        """Close the rows to further use and return them with the sink that holds their pages."""
         with self._lock:
             if self._orphaned:
                 raise UnavailableError("commit: the reservation's attachment ended: reserve again")
@@ -206,11 +208,16 @@ class Reservation:
             self._commits_in_flight += 1
             return self._sink, selected
 
-    def _end_commit(self, outcomes: list[WriteOutcome] | None, untouched: Sequence[int] = ()) -> None:
+    def _end_commit(self, outcomes: list[WriteOutcome] | None, retryable_rows: Sequence[int] = ()) -> None:
+        """Record a commit's result, and free the sink after the last row.
+
+        outcomes is None if the commit failed. retryable_rows, which the node never processed, are
+        reopened.
+        """
         with self._lock:
             self._commits_in_flight -= 1
-            if untouched and self._sink is not None:
-                self._open_rows.update(untouched)
+            if retryable_rows and self._sink is not None:
+                self._open_rows.update(retryable_rows)
             elif outcomes is None or WriteOutcome.EXPIRED in outcomes:
                 self._needs_abort = True  # the node holds the staging space until it receives an abort
             finished = not self._open_rows and not self._commits_in_flight and not self._needs_abort
@@ -420,9 +427,7 @@ class Writer:
         self._stopped = False
 
     def stop(self) -> None:
-        """Cancel the write. Pages filled from now on are not committed, as their source may have
-        changed.
-        """
+        """Cancel the write. Pages filled later are not committed, as their source may have changed."""
         self._stopped = True
 
     def run(self) -> list[WriteOutcome]:
@@ -435,9 +440,7 @@ class Writer:
         return self._outcomes
 
     def _check_deadline(self) -> float | None:
-        """Return the seconds left, or None without a deadline. Raises ExpiredError if expired or
-        stopped.
-        """
+        """Return the seconds left, or None without a deadline. Raises ExpiredError if expired or stopped."""
         if self._stopped:
             raise ExpiredError("write: cancelled")
         if self._deadline is None:
@@ -461,6 +464,7 @@ class Writer:
             durable=self._durable,
             call_timeout=remaining,
         ) as reservation:
+            # Count the leading blocks that the node granted or that need no write.
             decided = len(reservation.outcomes)
             for i, outcome in enumerate(reservation.outcomes):
                 if outcome in _UNDECIDED:

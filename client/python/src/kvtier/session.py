@@ -72,9 +72,17 @@ class SessionInfo:
     pinned: bool  # placed on its owner by `migrate`, a drain or a rebalance
 
 
-def _decode_info(m: pb.SessionInfo) -> SessionInfo:
+def _decode_info(message: pb.SessionInfo) -> SessionInfo:
     return SessionInfo(
-        m.session, m.tenant, m.owner, m.owner_name, m.owner_address, m.epoch, m.blocks, m.tokens, m.pinned
+        message.session,
+        message.tenant,
+        message.owner,
+        message.owner_name,
+        message.owner_address,
+        message.epoch,
+        message.blocks,
+        message.tokens,
+        message.pinned,
     )
 
 
@@ -143,8 +151,8 @@ class Session:
         self._source = source
         self._forks = fork.count()
         self.changed = ObservableCondition()
-        self._blocks = response.session.blocks
-        self._pending: list[bytes] = []
+        self._blocks = response.session.blocks  # acknowledged by a quorum
+        self._pending: list[bytes] = []  # queued blocks, which follow the acknowledged ones
         self._error: KvtierError | None = None
         self._thread = threading.Thread(target=self._append_loop, name=f"kvtier-session-{name}", daemon=True)
         self._thread.start()
@@ -220,9 +228,7 @@ class Session:
                 raise copy_error(self._error)
 
     def close(self) -> None:
-        """Stop appending, without sending queued blocks. The session remains in the cluster.
-        Idempotent.
-        """
+        """Stop appending, without sending queued blocks. The session remains in the cluster. Idempotent."""
         if self._forks == fork.count():
             self._stop(ClosedError(f"session {self._name}"))
             self._thread.join()
@@ -240,6 +246,7 @@ class Session:
             self.changed.notify_all()
 
     def _append_loop(self) -> None:
+        """Send queued blocks in batches until the session is closed or an error is permanent."""
         backoff = _MIN_BACKOFF
         while True:
             with self.changed:
@@ -267,6 +274,7 @@ class Session:
                     self.changed.notify_all()
 
     def _sleep(self, backoff: float) -> None:
+        """Wait for backoff seconds, or until appending stops."""
         with self.changed:
             self.changed.wait_for(lambda: self._error is not None, backoff)
 
@@ -369,11 +377,18 @@ def migrate(
         tier=int(tier),  # type: ignore[arg-type]
     )
 
-    def decode(m: pb.MigrateSessionResponse) -> MigrationProgress | None:
-        p = m.progress
-        if not m.HasField("progress"):
+    def decode(message: pb.MigrateSessionResponse) -> MigrationProgress | None:
+        progress = message.progress
+        if not message.HasField("progress"):
             return None
-        return MigrationProgress(p.state, p.ended, p.sent_bytes, p.remaining_bytes, from_duration(p.pause), p.reason)
+        return MigrationProgress(
+            progress.state,
+            progress.ended,
+            progress.sent_bytes,
+            progress.remaining_bytes,
+            from_duration(progress.pause),
+            progress.reason,
+        )
 
     conn = client._connection()
     return EventStream(conn, conn.sessions.MigrateSession, "migrate session", request, decode, lambda p: p.ended)
@@ -390,10 +405,12 @@ def watch(client: Client, sessions: Sequence[str] = ()) -> EventStream[SessionEv
         The current state of each session, then each change, until the stream is closed.
     """
 
-    def decode(m: pb.WatchSessionsResponse) -> SessionEvent:
-        e = m.event
-        state = "" if e.gone else _state_name(e.state)
-        return SessionEvent(e.session, e.gone, state, e.owner, e.owner_address, e.epoch, e.blocks)
+    def decode(message: pb.WatchSessionsResponse) -> SessionEvent:
+        event = message.event
+        state = "" if event.gone else _state_name(event.state)
+        return SessionEvent(
+            event.session, event.gone, state, event.owner, event.owner_address, event.epoch, event.blocks
+        )
 
     request = pb.WatchSessionsRequest(sessions=sessions)
     conn = client._connection()

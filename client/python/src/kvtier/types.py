@@ -19,8 +19,8 @@ MAX_CALL_BLOCKS = 1 << 20
 MAX_CALL_PAGES = 1 << 24  # blocks times parts
 MAX_MESSAGE_BYTES = 37 << 20
 MAX_PARTS = 256
-UNIT_BYTES = 4096
-MAX_CHUNK_BYTES = 1 << 20
+UNIT_BYTES = 4096  # alignment of pages in the node's memory
+MAX_CHUNK_BYTES = 1 << 20  # page data per streamed message
 MAX_STREAM_TIMEOUT = 600.0  # seconds
 
 
@@ -198,6 +198,7 @@ class Layout:
         return usable
 
     def to_proto(self) -> types_pb2.Layout:
+        """Return the protobuf form."""
         out = types_pb2.Layout(
             model=self.model,
             revision=self.revision,

@@ -50,12 +50,15 @@ def checkpoint_digest(path: str) -> str:
         if config.is_file():
             digest.update(config.read_bytes())
 
+    # Spread the sample budget over all tensors. A file without a safetensors header is split into
+    # equal ranges, each of which counts as a tensor.
     parsed = [_read_index(file) for file in files]
     ranges_per_file = max(_MAX_SAMPLES // max(parsed.count(None), 1), 1)
     indexes = [found or _uniform_index(file, ranges_per_file) for file, found in zip(files, parsed, strict=True)]
-    samples = min(max(_MAX_SAMPLES // max(sum(len(found.tensors) for found in indexes), 1), 1), _MAX_SAMPLES_PER_TENSOR)
+    tensor_count = max(sum(len(index.tensors) for index in indexes), 1)
+    samples = min(max(_MAX_SAMPLES // tensor_count, 1), _MAX_SAMPLES_PER_TENSOR)
     with ThreadPoolExecutor(_READERS) as readers:
-        for part in readers.map(_digest, files, indexes, repeat(samples)):
+        for part in readers.map(_digest_file, files, indexes, repeat(samples)):
             digest.update(part)
     return digest.hexdigest(16)
 
@@ -73,6 +76,7 @@ def _weight_files(root: Path) -> list[Path]:
 
 
 def _read_index(file: Path) -> _TensorIndex | None:
+    """Parse a safetensors header. Returns None for other formats and for a malformed header."""
     if file.suffix == ".safetensors":
         with file.open("rb") as weights, contextlib.suppress(ValueError, KeyError, TypeError):
             length = int.from_bytes(weights.read(8), "little")
@@ -83,15 +87,17 @@ def _read_index(file: Path) -> _TensorIndex | None:
 
 
 def _uniform_index(file: Path, limit: int) -> _TensorIndex:
+    """Split a file into at most limit ranges of equal size."""
     size = file.stat().st_size
     step = max(-(-size // limit), _SAMPLE_BYTES)
     return _TensorIndex(b"", [(begin, min(begin + step, size)) for begin in range(0, size, step)])
 
 
-def _digest(file: Path, found: _TensorIndex, samples: int) -> bytes:
-    digest = blake3.blake3(f"{file.name} {file.stat().st_size} ".encode() + found.header)
+def _digest_file(file: Path, index: _TensorIndex, samples: int) -> bytes:
+    """Hash a file's name, size and header, and evenly spaced samples of each tensor."""
+    digest = blake3.blake3(f"{file.name} {file.stat().st_size} ".encode() + index.header)
     with file.open("rb", buffering=0) as weights:
-        for begin, end in found.tensors:
+        for begin, end in index.tensors:
             last = max(end - _SAMPLE_BYTES, begin)
             for offset in sorted({begin + (last - begin) * (2 * i + 1) // (2 * samples) for i in range(samples)}):
                 digest.update(os.pread(weights.fileno(), min(_SAMPLE_BYTES, end - offset), offset))

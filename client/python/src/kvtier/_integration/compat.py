@@ -82,6 +82,7 @@ def _find_missing(required: Requirements) -> list[str]:
 
 
 def _has_attribute(cls: type, name: str) -> bool:
+    """Return whether name is a class attribute, a dataclass field or a name that __init__ uses."""
     if hasattr(cls, name):
         return True
     if dataclasses.is_dataclass(cls):

@@ -4,6 +4,9 @@ A request carries parameters such as {"session": "chat-42", "priority": 50, "ttl
 arrives, its session is opened and its prompt is prefetched. Each block is appended once saved. All
 calls to the node run on background threads, and appends queue up during a migration or a loss of
 quorum.
+
+A session is a named chain of block hashes, typically a conversation, that one node owns. The
+request field "bring" (default true) allows migrating the session to the engine's own node.
 """
 
 from __future__ import annotations
@@ -42,8 +45,8 @@ _FLUSH_TIMEOUT = 2.0  # for queued appends after a session's last request
 _MAX_OWNER_CLIENTS = 16  # connections to other nodes that own sessions
 _MAX_RECOVERIES = 4  # stops two engines with different histories from restarting a session forever
 _RECOVERY_WINDOW = 60.0  # seconds without a recovery that reset the count
-_MAX_LOGGED = 64
-_RETAIN_BATCH = 4096
+_MAX_LOGGED = 64  # distinct errors that are logged as warnings
+_RETAIN_BATCH = 4096  # blocks per Retain call
 
 # These are retried when the next block is saved.
 _TRANSIENT_ERRORS = (UnavailableError, ExpiredError, FrozenError, NoSpaceError)
@@ -89,15 +92,15 @@ class _TrackedSession:
 
     params: SessionParams
     prompt: list[bytes]  # the first request's chain, in case a takeover cannot recover it
-    users: int = 0
+    users: int = 0  # running requests
     hashes: list[bytes] = field(default_factory=list)  # the chain of saved blocks
     diverged: bool = False  # hashes no longer extends what was appended
-    busy: bool = False
-    abandoned: bool = False
+    busy: bool = False  # a worker thread is running or queued
+    abandoned: bool = False  # appending has stopped after an unrecoverable error
     # Owned by the one worker thread that runs while busy is set.
     session: Session | None = None
     client: Client | None = None  # connected to the session's owner
-    moved: bool = False  # migrated during a request: follow it instead of bringing it back
+    moved: bool = False  # another node owns it: append there instead of migrating it back
     restart: bool = False  # delete and recreate the session before the next append
     pin: bool = False  # the deleted session was pinned, so its replacement must be too
     sent: int = 0  # leading hashes already appended or queued
@@ -131,7 +134,11 @@ class SessionRequest:
         self._tracker.schedule(self._tracked)
 
     def _merge_chain_locked(self) -> None:
-        """Extend the session with this request's chain. A diverging chain wins only if it is alone."""
+        """Extend the session with this request's chain.
+
+        If the chains diverge, this request's replaces the session's only when no other request is
+        using the session.
+        """
         tracked = self._tracked
         chain = self._hashes
         common = min(len(tracked.hashes), len(chain))
@@ -154,7 +161,12 @@ class SessionRequest:
 
 
 class SessionTracker:
-    """Tracks one engine's sessions. `namespace` is called on background threads and may raise."""
+    """Opens, appends to and closes one engine's sessions.
+
+    Requests only record the chain that they want. For each session, at most one worker thread at a
+    time sends the difference to the session's owner and recovers from errors. `namespace` is called
+    on background threads and may raise.
+    """
 
     def __init__(self, client: Client, namespace: Callable[[], Namespace]) -> None:
         self._client = client
@@ -202,10 +214,10 @@ class SessionTracker:
             if tracked.busy or self._closed:
                 return
             tracked.busy = True
-            self._threads.submit(self._sync_session, tracked, False)
+            self._threads.submit(self._sync_session, tracked, may_migrate=False)
 
-    def _sync_session(self, tracked: _TrackedSession, bring: bool) -> None:
-        """Append until the session is up to date. With bring, this thread may wait for a migration."""
+    def _sync_session(self, tracked: _TrackedSession, may_migrate: bool) -> None:
+        """Append until the session is up to date. Only a migration thread sets may_migrate."""
         try:
             while True:
                 with self.lock:
@@ -215,9 +227,9 @@ class SessionTracker:
                     idle = tracked.users == 0
 
                 if not tracked.abandoned:
-                    self._append_with_recovery(tracked, hashes, restart, bring)
+                    self._append_with_recovery(tracked, hashes, restart, may_migrate)
                 if idle:
-                    self._flush(tracked, hashes, bring)
+                    self._flush(tracked, hashes, may_migrate)
 
                 # Go around again if a request changed the session during the calls above.
                 with self.lock:
@@ -230,7 +242,7 @@ class SessionTracker:
         except _MigrationNeededError:  # switch pools, so that other sessions are not delayed
             with self.lock:
                 if not self._closed:
-                    self._migrators.submit(self._sync_session, tracked, True)
+                    self._migrators.submit(self._sync_session, tracked, may_migrate=True)
         except Exception:  # confine the failure to this session
             log.exception("session %s", tracked.params.session)
             with self.lock:
@@ -239,7 +251,9 @@ class SessionTracker:
                 if not tracked.users:
                     self._live = {key: other for key, other in self._live.items() if other is not tracked}
 
-    def _append_with_recovery(self, tracked: _TrackedSession, hashes: list[bytes], restart: bool, bring: bool) -> None:
+    def _append_with_recovery(
+        self, tracked: _TrackedSession, hashes: list[bytes], restart: bool, may_migrate: bool
+    ) -> None:
         """Open the session if necessary and append the new blocks."""
         if not tracked.params.session:
             return
@@ -248,24 +262,25 @@ class SessionTracker:
             try:
                 if tracked.restart:
                     self._restart(tracked)
-                self._append(tracked, hashes, bring)
+                self._append(tracked, hashes, may_migrate)
                 return
             except _TRANSIENT_ERRORS as e:
                 log.debug("session %s: %s", tracked.params.session, e)
                 return
             except KvtierError as e:
                 if not self._prepare_retry(tracked, e):
-                    self._give_up(tracked, e)
+                    self._abandon_session(tracked, e)
                     return
 
-    def _append(self, tracked: _TrackedSession, hashes: list[bytes], bring: bool) -> None:
+    def _append(self, tracked: _TrackedSession, hashes: list[bytes], may_migrate: bool) -> None:
+        """Make one attempt to open the session and queue the hashes that it lacks."""
         if tracked.session is None and tracked.moved:
             self._open_at_owner(tracked)
         elif tracked.session is None:
             try:
-                self._open(tracked, self._client, self._namespace(), bring and tracked.params.bring)
+                self._open(tracked, self._client, self._namespace(), may_migrate and tracked.params.bring)
             except MovedError:
-                if tracked.params.bring and not bring:
+                if tracked.params.bring and not may_migrate:
                     raise _MigrationNeededError from None
                 raise
 
@@ -311,6 +326,8 @@ class SessionTracker:
             self._close_handle(tracked)
             tracked.moved = isinstance(error, MovedError)
             return True
+
+        # InvalidError from an open local session means that the chains conflict: recreate it.
         tracked.restart = (
             isinstance(error, InvalidError) and tracked.client is self._client and tracked.session is not None
         )
@@ -375,7 +392,8 @@ class SessionTracker:
         if session is not None:
             session.close()
 
-    def _give_up(self, tracked: _TrackedSession, reason: KvtierError) -> None:
+    def _abandon_session(self, tracked: _TrackedSession, reason: KvtierError) -> None:
+        """Stop appending to a session after an error that retries cannot fix."""
         with self.lock:  # warn once per error: a standalone node rejects every session
             quiet = self._closed or str(reason) in self._logged or len(self._logged) >= _MAX_LOGGED
             if not quiet:
@@ -385,7 +403,7 @@ class SessionTracker:
         self._close_handle(tracked)
         tracked.abandoned = True
 
-    def _flush(self, tracked: _TrackedSession, hashes: list[bytes], bring: bool) -> None:
+    def _flush(self, tracked: _TrackedSession, hashes: list[bytes], may_migrate: bool) -> None:
         """Wait briefly for queued appends after the last request, then close the handle."""
         deadline = time.monotonic() + _FLUSH_TIMEOUT
         while tracked.session is not None and tracked.client is not None and tracked.client.attached:
@@ -396,9 +414,9 @@ class SessionTracker:
                 break
             except KvtierError as e:
                 if not self._prepare_retry(tracked, e):
-                    self._give_up(tracked, e)
+                    self._abandon_session(tracked, e)
                     break
-                self._append_with_recovery(tracked, hashes, False, bring)
+                self._append_with_recovery(tracked, hashes, restart=False, may_migrate=may_migrate)
 
         retention = tracked.params.retention
         if tracked.session is None and retention is not None:  # an open session applies the retention itself

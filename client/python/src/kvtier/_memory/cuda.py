@@ -27,7 +27,9 @@ class CudaError(Exception):
         self.code = code
 
 
-class _Access(ctypes.Structure):
+class _AccessDesc(ctypes.Structure):
+    """The driver's CUmemAccessDesc."""
+
     _fields_ = (("location", ctypes.c_int), ("id", ctypes.c_int), ("flags", ctypes.c_int))
 
 
@@ -54,10 +56,12 @@ _VERSIONS = {
 
 
 class _Driver:
+    """The driver library, with the functions in _VERSIONS resolved by name."""
+
     def __init__(self, library: str) -> None:
         try:
             self._library = ctypes.CDLL(library or _LIBRARY)
-            find = self._library.cuGetProcAddress_v2
+            get_proc_address = self._library.cuGetProcAddress_v2
         except OSError as e:
             raise CudaError(f"cannot load the CUDA driver: {e}") from e
         except AttributeError as e:
@@ -68,9 +72,10 @@ class _Driver:
         for name, version in _VERSIONS.items():
             pointer = ctypes.c_void_p()
             status = ctypes.c_int()
-            code = find(
+            # A missing function yields success and a null pointer.
+            code = get_proc_address(
                 name.encode(), ctypes.byref(pointer), version, ctypes.c_uint64(0), ctypes.byref(status)
-            )  # a missing function yields success and a null pointer
+            )
             if code or not pointer.value:
                 raise CudaError(f"the CUDA driver has no {name} of version {version}")
             self._calls[name] = ctypes.CFUNCTYPE(ctypes.c_int)(pointer.value)
@@ -95,7 +100,7 @@ class Device:
         self._handle = ctypes.c_int()
         self._context = ctypes.c_void_p()
         self._driver("cuDeviceGet", ctypes.byref(self._handle), self.ordinal)
-        with self._relaxed():
+        with self._relaxed_capture_mode():
             self._driver("cuDevicePrimaryCtxRetain", ctypes.byref(self._context), self._handle)
 
     def _find_ordinal(self, uuid: bytes) -> int:
@@ -115,13 +120,13 @@ class Device:
         """Make the device's context current on this thread, then restore the engine's context."""
         self._driver("cuCtxPushCurrent", self._context)
         try:
-            with self._relaxed():
+            with self._relaxed_capture_mode():
                 yield self._driver
         finally:
             self._driver("cuCtxPopCurrent", ctypes.byref(ctypes.c_void_p()))
 
     @contextlib.contextmanager
-    def _relaxed(self) -> Iterator[None]:
+    def _relaxed_capture_mode(self) -> Iterator[None]:
         """Use relaxed capture mode, so that memory calls do not invalidate any thread's graph capture."""
         mode = ctypes.c_int(_RELAXED)
         swap = partial(self._driver, "cuThreadExchangeStreamCaptureMode", ctypes.byref(mode))
@@ -144,7 +149,7 @@ class Device:
         handle = ctypes.c_uint64()
         pointer = ctypes.c_uint64(address)
         length = ctypes.c_size_t(size)
-        access = _Access(_DEVICE, self._handle.value, _READ)
+        access = _AccessDesc(_DEVICE, self._handle.value, _READ)
         with self._current() as driver:
             driver("cuMemImportFromShareableHandle", ctypes.byref(handle), ctypes.c_void_p(fd), _POSIX_FD)
             try:
@@ -190,7 +195,7 @@ class Device:
                 raise
 
     def close(self) -> None:
-        with self._relaxed():
+        with self._relaxed_capture_mode():
             self._driver("cuDevicePrimaryCtxRelease", self._handle)
 
 

@@ -1,4 +1,8 @@
-"""Maps the node's extents into this process and validates slot references into them."""
+"""Maps the node's extents into this process and validates slot references into them.
+
+An extent is one shared-memory allocation of the node. A slot is the location of one page in an
+extent. Its generation increases before the slot is reused, which lets a reader detect reuse.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,8 @@ class Mapping:
         protection = mmap.PROT_READ if shared else mmap.PROT_READ | mmap.PROT_WRITE
 
         # The mmap module keeps a descriptor for every file that it maps, and a large node has more
-        # extents than the usual limit. So it only owns the address range.
+        # extents than the usual limit. So mmap only reserves the address range, and map_at
+        # maps the file over it.
         try:
             memory = mmap.mmap(-1, extent.bytes + _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE, prot=protection)
             reserved = np.frombuffer(memory, np.uint8)
@@ -96,7 +101,7 @@ class Mapping:
         self.address = self.bytes.ctypes.data
         self.first_slot = 0  # offset of the first slot
 
-        # A RAM extent starts with a table of generations, 8 bytes per unit.
+        # A RAM extent starts with a table of generations, 8 bytes per 4 KiB unit.
         if shared:
             units = extent.bytes // UNIT_BYTES
             self.generations = self.bytes[: units * 8].view("<u8")
@@ -172,7 +177,10 @@ class ExtentSet:
                 os.close(extent.fd)
 
     def remove(self, extent: int) -> None:
-        """Unmap an extent that the node has recalled, and tell the node. No lease refers to it."""
+        """Unmap an extent that the node has recalled (asked to have back), and confirm to the node.
+
+        The node recalls only extents to which no lease refers.
+        """
         with self._changed:
             fd_conn = self._fd_conn
             mapping = self._by_id.pop(extent, None)

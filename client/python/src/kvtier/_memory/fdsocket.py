@@ -17,6 +17,7 @@ from kvtier._util import fork
 from kvtier.errors import DeniedError, InvalidError, UnavailableError, VersionError
 from kvtier.types import UNIT_BYTES
 
+# Kinds of extent (shared-memory file).
 KIND_RAM = 1
 KIND_STAGING = 2
 KIND_POOL = 3  # an extent of the device pool
@@ -31,14 +32,17 @@ EXTENT_SEALS = STAGING_SEALS | 16  # F_SEAL_FUTURE_WRITE
 
 _MAGIC = b"KVTH"
 _VERSION = 1
+
+# Frame types.
 _HELLO = 1
 _EXTENTS = 2
 _ACK = 3
 _DONE = 4
 _UNMAP = 5
 _UNMAPPED = 6
-_HEADER = struct.Struct("<4sHHI")
-_ENTRY = struct.Struct("<IIQ")
+
+_HEADER = struct.Struct("<4sHHI")  # magic, version, frame type, payload length
+_ENTRY = struct.Struct("<IIQ")  # extent ID, kind, size in bytes
 _MAX_FRAME = _HEADER.size + 8 + MAX_EXTENTS * _ENTRY.size
 _MAX_EXTENT_BYTES = 1 << 46
 
@@ -68,6 +72,7 @@ class Extent:
 
 
 def frame(kind: int, payload: bytes) -> bytes:
+    """Encode a frame of the given type."""
     return _HEADER.pack(_MAGIC, _VERSION, kind, len(payload)) + payload
 
 
@@ -176,6 +181,7 @@ class FDConn:
 
 
 def _parse_fds(control: list[tuple[int, int, bytes]]) -> list[int]:
+    """Return the descriptors in a message's ancillary data."""
     fds = array.array("i")
     for level, kind, data in control:
         if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:

@@ -1,4 +1,8 @@
-"""Maps the node's device pool into one contiguous address range (see docs/guides/device-pool.md)."""
+"""Maps the node's device pool into one contiguous address range (see docs/guides/device-pool.md).
+
+The device pool is the memory of the node's HBM tier. It arrives as equally sized extents, each of
+which has a fixed position in the range, so that kernels can address any page from one base.
+"""
 
 from __future__ import annotations
 
@@ -179,7 +183,7 @@ class _CaptureGuard:
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._threads: list[int] = []  # threads that are capturing
-        self._waits = 0
+        self._syncs = 0  # synchronizations in progress
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[None]:
@@ -190,7 +194,7 @@ class _CaptureGuard:
 
         try:
             with self._changed:
-                self._changed.wait_for(lambda: not self._waits)
+                self._changed.wait_for(lambda: not self._syncs)
             yield
         finally:
             with self._changed:
@@ -207,13 +211,13 @@ class _CaptureGuard:
                     "Client.capturing() block"
                 )
             self._changed.wait_for(lambda: not self._threads)
-            self._waits += 1
+            self._syncs += 1
 
         try:
             yield
         finally:
             with self._changed:
-                self._waits -= 1
+                self._syncs -= 1
                 self._changed.notify_all()
 
 
@@ -373,6 +377,7 @@ def _release_loop(
 
 
 def _try_synchronize(device: Device) -> bool:
+    """Synchronize the device, with retries. Returns False if a graph capture failed every attempt."""
     for delay in _SYNC_RETRY_DELAYS:
         time.sleep(delay)
         try:

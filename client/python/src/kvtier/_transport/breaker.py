@@ -9,6 +9,8 @@ PING_TICKS = 2  # silent ticks before the node is pinged
 
 
 class BreakerAction(enum.Enum):
+    """What the caller of `tick` must do: probe the node, fail calls (TRIP) or resume them (RESET)."""
+
     NONE = "none"
     PING = "ping"
     TRIP = "trip"

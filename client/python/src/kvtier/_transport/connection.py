@@ -1,7 +1,8 @@
 """One connection to a node, with the leases, reservations and prefetches that depend on it.
 
-A local client opens an attachment; a remote client uses a plain gRPC channel. A failed connection
-is never reused: the Reconnector replaces it.
+A local client opens an attachment, which consists of the Attach stream and a Unix socket that passes
+file descriptors. A remote client uses a plain gRPC channel. A failed connection is never reused: the
+Reconnector replaces it.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ _MAX_EARLY_TICKETS = 1024  # tickets whose progress arrived before the Prefetch 
 
 @dataclass(frozen=True)
 class Timeouts:
-    """Client timeouts in seconds."""
+    """Client timeouts in seconds. `Client.__init__` describes each."""
 
     call: float = 5.0
     stall: float = 0.048
@@ -97,9 +98,13 @@ class TrackedTicket(Protocol):
 
 
 def _find_fd_socket(grpc_socket: str, welcome: pb.Welcome) -> str:
-    """Return the path of the fd socket as this process sees it."""
-    beside = Path(grpc_socket).resolve().parent / welcome.fd_socket_name
-    return str(beside) if welcome.fd_socket_name and beside.exists() else welcome.fd_socket
+    """Return the path of the fd socket as this process sees it.
+
+    A container may mount the socket directory at another path, so look next to the gRPC socket
+    first.
+    """
+    sibling = Path(grpc_socket).resolve().parent / welcome.fd_socket_name
+    return str(sibling) if welcome.fd_socket_name and sibling.exists() else welcome.fd_socket
 
 
 def _revoked_error(lease_id: int) -> ExpiredError:
@@ -111,15 +116,19 @@ def _detached_error(lease_id: int) -> UnavailableError:
 
 
 class Connection:
-    """Shared by calling threads, the Attach stream's reader thread and the watchdog thread."""
+    """A gRPC channel to the node and the state that ends with it.
+
+    Three kinds of thread share it. Callers make RPCs. The Attach stream's reader delivers responses
+    and events. The watchdog (`run_watchdog`) renews leases, maps new extents and drives the circuit
+    breaker, which fails calls quickly while the node is hung.
+    """
 
     def __init__(self, target: Target, timeouts: Timeouts, on_recover: Callable[[], None]) -> None:
-        # Called when the breaker closes.
         self.timeouts = timeouts
         self.metadata = target.metadata
-        self._on_recover = on_recover
+        self._on_recover = on_recover  # called when the breaker closes
         self._socket = target.socket
-        self.streamed = not target.socket
+        self.streamed = not target.socket  # remote: pages travel over gRPC
         self._stall_timeout = timeouts.stall  # connect_remote adds the round-trip time
         self.error: KvtierError | None = None
         self.breaker_open = False
@@ -145,7 +154,7 @@ class Connection:
 
         # Watchdog state.
         self._calls_started = 0
-        self._suspect_at = -1  # value of self.responses when a page stream stalled
+        self._responses_at_stall = -1  # value of self.responses when a page stream stalled
         self._next_wakeup = math.inf
         self._idle = self._pinging = False
         self._calls: set[Any] = set()  # calls waiting for their first response
@@ -207,6 +216,7 @@ class Connection:
         return weakref.ref(self._fd_conn)
 
     def _handle_welcome(self, message: pb.AttachResponse, device_pool: bool) -> None:
+        """Validate the node's first message, then connect the fd socket and set up the mappings."""
         if message.HasField("error"):
             raise from_detail(message.error, "attach")
         welcome = message.welcome
@@ -344,10 +354,11 @@ class Connection:
 
     def request_liveness_check(self) -> None:
         """Arm the breaker after a page stream stalled, even if other transfers are running."""
-        self._suspect_at = self.responses
+        self._responses_at_stall = self.responses
         self.begin_call()
 
     def _translate_error(self, error: KvtierError) -> KvtierError:
+        """Fail the connection if the node has forgotten its attachment, so that the client reattaches."""
         if isinstance(error, UnknownAttachmentError) and not self.streamed:
             self.fail(UnavailableError(f"the node does not know the attachment: {error}"))
             return UnavailableError(str(error))
@@ -402,6 +413,7 @@ class Connection:
         self.mux.send(pb.AttachRequest(abort=abort), want_response=False)
 
     def _revoke(self, ids: list[int]) -> None:
+        """End the leases that the node has revoked."""
         for lease_id in ids:
             with self.lock:
                 ref = self.leases.get(lease_id)
@@ -442,6 +454,7 @@ class Connection:
             self.mux.post((notification, lease_id))
 
     def _handle_progress(self, progress: pb.PrefetchProgress) -> None:
+        """Pass progress to its ticket, or buffer it if the Prefetch response has not arrived yet."""
         with self.lock:
             ticket = self.tickets.get(progress.ticket)
             if ticket is None and self.prefetches_in_flight:
@@ -479,11 +492,11 @@ class Connection:
         if fd_conn is not None:
             poll.register(fd_conn.fileno(), select.POLLIN)
 
-        idle = 0
+        idle_ticks = 0
         calls_started = self._calls_started
         while self.error is None:
             # Set the flag before rechecking the counter, so that a racing begin_call is not missed.
-            self._idle = idle >= _IDLE_TICKS and not breaker.open
+            self._idle = idle_ticks >= _IDLE_TICKS and not breaker.open
             if self._idle and self._calls_started != calls_started:
                 self._idle = False
             if self._idle:
@@ -497,7 +510,7 @@ class Connection:
                     self._receive_extents(fd_conn)
 
             busy = self._calls_started != calls_started or self._transfers or self._in_flight()
-            idle = 0 if busy else idle + 1
+            idle_ticks = 0 if busy else idle_ticks + 1
             calls_started = self._calls_started
             self._tick(breaker, time.monotonic())
 
@@ -522,11 +535,12 @@ class Connection:
 
     def _in_flight(self) -> int:
         """Return the number of calls for which the breaker expects a response."""
-        if self._suspect_at == self.responses:
+        if self._responses_at_stall == self.responses:
             return 1
         return self.mux.waiting + len(self._calls) if not self._transfers else 0
 
     def _receive_extents(self, fd_conn: FDConn) -> None:
+        """Handle one frame from the fd socket: map new extents, or unmap one that the node recalls."""
         try:
             assert self.extents is not None
             received = fd_conn.receive()
@@ -538,6 +552,7 @@ class Connection:
             self.fail(e if isinstance(e, KvtierError) else UnavailableError(f"fd socket: {e}"))
 
     def _tick(self, breaker: CircuitBreaker, now: float) -> None:
+        """Advance the breaker, carry out its action and renew the leases that are due."""
         action = breaker.tick(now, self._in_flight(), self.responses)
         if action is BreakerAction.PING:
             self._ping()
@@ -563,8 +578,8 @@ class Connection:
     def _ping(self) -> None:
         """Send an empty Renew request as a liveness probe.
 
-        It is a call of its own, because on the Attach stream it would wait behind the request that
-        is taking long.
+        The probe is a separate RPC, because on the Attach stream it would queue behind the slow
+        request.
         """
         if self._pinging:
             return

@@ -21,6 +21,8 @@ Notification = tuple[str, int]
 
 
 class _Waiter:
+    """A pending call. Its lock starts out held, and is released once message or error is set."""
+
     __slots__ = ("error", "lock", "message")
 
     def __init__(self) -> None:
@@ -47,6 +49,7 @@ class Mux:
 
     @property
     def waiting(self) -> int:
+        """The number of calls that are waiting for a response."""
         return len(self._pending)
 
     def call(self, request: pb.AttachRequest, timeout: float) -> pb.AttachResponse:

@@ -87,6 +87,7 @@ class Reconnector:
         return conn
 
     def _attach(self, conn: Connection) -> None:
+        """Attach to a local node, naming the previous attachment if its memory is no longer mapped."""
         hello = pb.Hello()
         hello.CopyFrom(self._hello)
         if self._previous is not None and self._previous[1]() is None:
@@ -96,6 +97,7 @@ class Reconnector:
         self._previous = (conn.attachment, fd_conn)
 
     def _reconnect_loop(self, conn: Connection | None) -> None:
+        """Run each connection's watchdog until it fails, then reconnect with jittered backoff."""
         backoff = _MIN_BACKOFF
         last_logged = ""
         while True:
@@ -133,6 +135,7 @@ class Reconnector:
                 conn.fail(ClosedError("the client was closed"))
 
     def _publish(self, conn: Connection | None, error: KvtierError | None) -> None:
+        """Make conn the current connection, or record why there is none, and wake waiters."""
         with self._changed:
             if error is not None:  # first, because connection() reads both without the lock
                 self._last_error = _unavailable(error)

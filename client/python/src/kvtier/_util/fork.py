@@ -6,8 +6,8 @@ import os
 from typing import Any
 
 _forks = 0
-_inherited: list[Any] = []
-_live: list[Any] = []
+_inherited: list[Any] = []  # the parent's objects, never freed in this process
+_live: list[Any] = []  # this process's objects, registered by keep_after_fork
 
 
 def count() -> int:
@@ -16,8 +16,9 @@ def count() -> int:
 
 
 def keep_after_fork(obj: Any) -> None:
-    """Keep obj alive forever in forked children: gRPC objects cannot be destroyed without their
-    threads.
+    """Keep obj alive forever in forked children.
+
+    gRPC objects cannot be destroyed without their threads, which a child does not inherit.
     """
     _live.append(obj)
 

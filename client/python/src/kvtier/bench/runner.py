@@ -88,7 +88,10 @@ def _percentile(samples: list[float], share: float) -> float:
 
 
 def _time_alternating(a: Callable[[], object], b: Callable[[], object], rounds: int) -> tuple[list[float], list[float]]:
-    """Time two functions alternately, so that changes in machine load affect both."""
+    """Time two functions alternately, so that changes in machine load affect both.
+
+    An extra tenth of the rounds runs first as a warm-up and is not recorded.
+    """
     out: tuple[list[float], list[float]] = ([], [])
     for i in range(-rounds // 10, rounds):
         for samples, action in zip(out, (a, b), strict=True):
@@ -122,8 +125,8 @@ def bench_fetch(client: Client, ns: Namespace, hashes: Sequence[bytes], rounds: 
         f"{measured * 1e6:.0f} us",
         f"{measured / baseline:.2f} x",
         "an empty grpcio call",
-        2.0,
-        True,
+        target=2.0,
+        at_most=True,
     )
     _report("  p95", f"{_percentile(fetches, 0.95) * 1e6:.0f} us", "", f"of {_percentile(calls, 0.95) * 1e6:.0f} us")
 
@@ -137,11 +140,18 @@ def bench_views(client: Client, ns: Namespace, hashes: Sequence[bytes], rounds: 
             arrays = [lease.page(row) for row in range(len(hashes))]
             samples.append((time.perf_counter() - start) / len(hashes))
             del arrays
-    each = statistics.median(samples) * 1e6
-    _report("view creation", f"{each:.2f} us a page", f"{each / 5:.2f} x", "5 us", 1.0, True)
+    micros_per_page = statistics.median(samples) * 1e6
+    _report(
+        "view creation",
+        f"{micros_per_page:.2f} us a page",
+        f"{micros_per_page / 5:.2f} x",
+        "5 us",
+        target=1.0,
+        at_most=True,
+    )
 
 
-def _copy_and_sum(into: ByteArray, pages: ByteArray) -> None:
+def _copy_and_checksum(into: ByteArray, pages: ByteArray) -> None:
     """Copy each page and hash it while it is still in the CPU cache."""
     for to, page in zip(into, pages, strict=True):
         to[:] = page
@@ -176,7 +186,7 @@ def bench_store(client: Client, page_bytes: int, pages: int, rounds: int) -> Non
         start = time.perf_counter()
         for i in range(pages):  # the engine's copy into staging
             first[i] = source
-        _copy_and_sum(second, first)  # the node's copy into the RAM tier
+        _copy_and_checksum(second, first)  # the node's copy into the RAM tier
         baselines.append(time.perf_counter() - start)
 
     baselines: list[float] = []
@@ -190,13 +200,14 @@ def bench_store(client: Client, page_bytes: int, pages: int, rounds: int) -> Non
         f"{speed:.2f} GB/s",
         f"{baseline_time / measured:.2f} x",
         "2 memcpy and XXH3",
-        0.8,
+        target=0.8,
     )
 
 
 def _fetch_into(client: Client, ns: Namespace, host: HostRows, hashes: Sequence[bytes], rows: Sequence[int]) -> int:
-    """Have the node copy pages into rows. Adapters avoid this call, since a hung node would hold
-    the rows.
+    """Have the node copy pages into rows, and return the number of usable blocks.
+
+    Adapters avoid this call, because they could not reuse the rows while the node hangs.
     """
     conn = client._connection()
     request = pb.FetchIntoRequest(
@@ -221,12 +232,14 @@ def bench_host_rows(socket: str, page_bytes: int, pages: int, rounds: int) -> No
         ns = client.register(_layout(page_bytes))
         host = HostRows(client, fd, page_bytes, 2 * pages)
         os.close(fd)
-        both = np.frombuffer(memory, np.uint8).reshape(2, pages, page_bytes)
-        both[0] = np.frombuffer(os.urandom(page_bytes), np.uint8)
+
+        # Pages are stored from the first half of the file and loaded into the second.
+        regions = np.frombuffer(memory, np.uint8).reshape(2, pages, page_bytes)
+        regions[0] = np.frombuffer(os.urandom(page_bytes), np.uint8)
         into = np.ones((pages, page_bytes), np.uint8)
         hashes: list[bytes] = []
-        stored = []
-        loaded = []
+        store_times = []
+        load_times = []
         baselines = []
 
         for i in range(-2, rounds):  # the first two rounds warm up
@@ -238,21 +251,21 @@ def bench_host_rows(socket: str, page_bytes: int, pages: int, rounds: int) -> No
             committed = time.perf_counter()
             usable = _fetch_into(client, ns, host, hashes, range(pages, 2 * pages))
             fetched = time.perf_counter()
-            _copy_and_sum(into, both[0])
+            _copy_and_checksum(into, regions[0])
             if i >= 0:
                 baselines.append(time.perf_counter() - fetched)
-                stored.append(committed - start)
-                loaded.append(fetched - committed)
+                store_times.append(committed - start)
+                load_times.append(fetched - committed)
 
             assert usable == pages == sum(o.stored for o in outcomes), (usable, outcomes)
-            assert np.array_equal(both[0], both[1])
-            both[1] = 0
+            assert np.array_equal(regions[0], regions[1])
+            regions[1] = 0
 
         client.drop(ns, hashes)
         host.close()
-        del both
+        del regions
 
-    for label, samples in (("store", stored), ("FetchInto", loaded)):
+    for label, samples in (("store", store_times), ("FetchInto", load_times)):
         measured = statistics.median(samples)
         _report(
             f"{label}, {pages} host rows of {page_bytes >> 10} KiB",
@@ -263,6 +276,7 @@ def bench_host_rows(socket: str, page_bytes: int, pages: int, rounds: int) -> No
 
 
 def bench_transformers(client: Client, tokens: int, rounds: int) -> None:
+    """Compare a miss and a hit with recomputation in transformers."""
     if importlib.util.find_spec("torch") is None or importlib.util.find_spec("transformers") is None:
         print("transformers: not measured, torch and transformers are not installed")
         return
@@ -271,15 +285,15 @@ def bench_transformers(client: Client, tokens: int, rounds: int) -> None:
 
     result = transformers_model.measure(client, tokens, rounds)
     warm = result["warm"]
-    floor = result["floor"]
+    lower_bound = result["lower_bound"]
     recompute = result["recompute"]
     _report(
         "miss overhead, transformers",
-        f"{result['miss_tax']:.3f} x",
-        f"{result['miss_tax']:.3f} x",
+        f"{result['miss_overhead']:.3f} x",
+        f"{result['miss_overhead']:.3f} x",
         "first token without kvtier",
-        1.02,
-        True,
+        target=1.02,
+        at_most=True,
     )
     _report(
         f"prefix of {tokens} tokens ({result['mib']:.0f} MiB)",
@@ -289,13 +303,14 @@ def bench_transformers(client: Client, tokens: int, rounds: int) -> None:
     )
     _report(
         "  one copy and one token alone",
-        f"{floor * 1e3:.0f} ms",
-        f"{recompute / floor:.1f} x faster",
+        f"{lower_bound * 1e3:.0f} ms",
+        f"{recompute / lower_bound:.1f} x faster",
         "lower bound for a hit",
     )
 
 
 def bench_vllm(socket: str, tokens: int, rounds: int, model: str) -> None:
+    """Compare vLLM with the connector against stock vLLM."""
     if importlib.util.find_spec("vllm") is None:
         print("the vLLM connector: not measured, vLLM is not installed")
         return
@@ -305,11 +320,11 @@ def bench_vllm(socket: str, tokens: int, rounds: int, model: str) -> None:
     for kind, result in vllm_engine.measure(socket, tokens, rounds, model).items():
         _report(
             f"vLLM {kind}, {tokens} tokens",
-            f"{result.ours * 1e3:.1f} ms",
+            f"{result.connector * 1e3:.1f} ms",
             f"{result.ratio:.3f} x",
             f"stock vLLM: {result.stock * 1e3:.1f} ms",
-            vllm_engine.TARGETS[kind],
-            True,
+            target=vllm_engine.TARGETS[kind],
+            at_most=True,
         )
         print("  95% interval, {} rounds    {:.3f} to {:.3f} x".format(rounds, *result.interval), flush=True)
 
@@ -317,6 +332,7 @@ def bench_vllm(socket: str, tokens: int, rounds: int, model: str) -> None:
 def _report(
     label: str, measured: str, ratio: str, baseline: str, target: float | None = None, at_most: bool = False
 ) -> None:
+    """Print one result. The ratio must be at least target, or with at_most, no more than target."""
     verdict = ""
     if target is not None:
         value = float(ratio.split()[0])

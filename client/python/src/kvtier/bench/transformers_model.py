@@ -60,6 +60,8 @@ def measure(client: Client, tokens: int, rounds: int) -> dict[str, float]:
     recompute_time = statistics.median(_time(recompute) for _ in range(rounds))
     # Time the failed restore on its own. The difference of two full prefills would be mostly noise.
     missed = statistics.median(_time(lambda: prefixes.restore(ids)) for _ in range(rounds * 10))
+
+    # Store the prompt, then time hits.
     hit = prefixes.restore(ids)
     first_token(hit.cache)
     prefixes.save(ids, hit.cache)
@@ -75,11 +77,11 @@ def measure(client: Client, tokens: int, rounds: int) -> dict[str, float]:
             cache.update(keys, values, index)
         first_token(cache)
 
-    floor = [_time(lower_bound) for _ in range(rounds * 3)]
+    lower_bound_times = [_time(lower_bound) for _ in range(rounds * 3)]
     return {
         "recompute": recompute_time,
-        "miss_tax": 1 + missed / recompute_time,
+        "miss_overhead": 1 + missed / recompute_time,
         "warm": statistics.median(warm),
-        "floor": statistics.median(floor),
+        "lower_bound": statistics.median(lower_bound_times),
         "mib": sum(p.page_bytes for p in prefixes.layout.parts) * (tokens // _BLOCK) / 2**20,
     }

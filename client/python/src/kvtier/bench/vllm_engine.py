@@ -1,7 +1,7 @@
 """Compares vLLM with the connector, reading in place, against stock vLLM.
 
 Both engines run as they do when serving, with the scheduler and the worker in processes of their own.
-They differ in memory and thread placement too, so both are restarted several times.
+Memory and thread placement vary from one start to the next, so both are restarted several times.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Comparison:
     """Median seconds of both engines, and the median ratio with its 95% confidence interval."""
 
     stock: float
-    ours: float
+    connector: float
     ratio: float
     interval: tuple[float, float]
 
@@ -59,16 +59,23 @@ def measure(socket: str, tokens: int, rounds: int, model: str = "") -> dict[str,
 
     out = {}
     for kind in TARGETS:
-        ratios = [[ours / stock for stock, ours in pairs[kind]] for pairs in starts]
-        stock, ours = (statistics.median(pair[side] for pairs in starts for pair in pairs[kind]) for side in (0, 1))
-        out[kind] = Comparison(stock, ours, statistics.median(itertools.chain(*ratios)), _confidence_interval(ratios))
+        ratios = [[connector / stock for stock, connector in pairs[kind]] for pairs in starts]
+        stock, connector = (
+            statistics.median(pair[side] for pairs in starts for pair in pairs[kind]) for side in (0, 1)
+        )
+        out[kind] = Comparison(
+            stock, connector, statistics.median(itertools.chain(*ratios)), _confidence_interval(ratios)
+        )
     return out
 
 
 def _measure_start(
     model: str, tokens: int, socket: str, rounds: int, start: int
 ) -> dict[str, list[tuple[float, float]]]:
-    """Start both engines, and time each kind in the stock engine and in ours, in alternating order."""
+    """Start both engines and return (stock, connector) times for each kind of measurement.
+
+    The order of the engines alternates between starts and between rounds.
+    """
     pairs: dict[str, list[tuple[float, float]]] = {kind: [] for kind in TARGETS}
     sockets = ("", socket) if start % 2 else (socket, "")
     with _engine(model, tokens, sockets[0]) as first, _engine(model, tokens, sockets[1]) as second:
@@ -107,6 +114,7 @@ def _engine(model: str, tokens: int, socket: str) -> Iterator[Connection]:
 
 
 def _serve(pipe: Connection, model: str, tokens: int, socket: str) -> None:
+    """Run in an engine process: time each request that arrives on pipe, until it is closed."""
     os.environ.update(_SETTINGS)
     from vllm import LLM
 
@@ -146,6 +154,7 @@ def _serve(pipe: Connection, model: str, tokens: int, socket: str) -> None:
 
 
 def _time_request(engine: Any, kind: str, prompt: list[int]) -> float:
+    """Return the seconds to the first token, or for "decode step", the mean seconds per later token."""
     from vllm import SamplingParams
 
     decoded = _DECODED if kind == "decode step" else 0

@@ -23,16 +23,19 @@ log = logging.getLogger("kvtier")
 
 # Settings and environment variables that may affect the KV cache. Matching too many only costs
 # hits. quantization_param_path is excluded because the file's contents are hashed instead.
-_SETTING = re.compile("dtype|quant(?!ization_param_path)|layout|image|mm_process_config|override_args|interpolation")
-_VARIABLE = re.compile("SGLANG_.*(DTYPE|QUANT|LAYOUT|LAYER|KVCACHE|FP|INT4|IMAGE|RESIZE)|VIDEO_MAX_PIXELS$")
+_SETTING_PATTERN = re.compile(
+    "dtype|quant(?!ization_param_path)|layout|image|mm_process_config|override_args|interpolation"
+)
+_ENV_PATTERN = re.compile("SGLANG_.*(DTYPE|QUANT|LAYOUT|LAYER|KVCACHE|FP|INT4|IMAGE|RESIZE)|VIDEO_MAX_PIXELS$")
+# The setting that names each checkpoint, and the one that names its revision.
 _CHECKPOINTS = {
     "model_path": "revision",
     "speculative_draft_model_path": "speculative_draft_model_revision",
 }
 
 # Process-wide, so that a re-created backend does not find cleared pages again.
-_cleared = 0  # number of clear() calls
-_flushed = 0  # number of weight updates at SGLang's last cache flush
+_clear_count = 0  # number of clear() calls
+_updates_at_flush = 0  # number of weight updates at SGLang's last cache flush
 
 
 def hash_keys(keys: Sequence[str]) -> list[bytes]:
@@ -42,9 +45,9 @@ def hash_keys(keys: Sequence[str]) -> list[bytes]:
         UnavailableError: SGLang's cache may still hold pages from before a weight update.
     """
     updates = _weight_updates()
-    if updates != _flushed:
+    if updates != _updates_at_flush:
         raise UnavailableError("SGLang has not flushed its cache since its weights were updated")
-    salt = f"{_engine_id()} {_cleared} {updates} ".encode() if _cleared or updates else b""
+    salt = f"{_engine_id()} {_clear_count} {updates} ".encode() if _clear_count or updates else b""
     return [blake3.blake3(salt + name).digest() if salt else name for name in map(_hash_key, keys)]
 
 
@@ -54,9 +57,9 @@ def track_flushes(pool: Any) -> None:
     if "clear" not in vars(pool):  # not wrapped yet
 
         def flush() -> None:
-            global _flushed
+            global _updates_at_flush
             clear()
-            _flushed = _weight_updates()
+            _updates_at_flush = _weight_updates()
 
         pool.clear = flush
 
@@ -75,6 +78,7 @@ def _context() -> Any:
 
 
 def _hash_key(key: str) -> bytes:
+    """Return the 32 bytes of a hexadecimal key, or a hash of any other key."""
     try:
         raw = bytes.fromhex(key)
     except ValueError:
@@ -84,8 +88,8 @@ def _hash_key(key: str) -> bytes:
 
 def clear() -> None:
     """Hide all previously stored pages from this engine."""
-    global _cleared
-    _cleared += 1
+    global _clear_count
+    _clear_count += 1
 
 
 @functools.cache
@@ -106,13 +110,13 @@ def engine_fingerprint(model_name: str) -> str:
         log.debug("settings of %s: %s", model_name, e)
         return checkpoint_digest(model_name)
 
-    inputs: dict[str, Any] = {name: value for name, value in args.items() if _SETTING.search(name)}
+    inputs: dict[str, Any] = {name: value for name, value in args.items() if _SETTING_PATTERN.search(name)}
     for path, revision in _CHECKPOINTS.items():
         inputs[path] = _weights_digest(args[path], args[revision], args["download_dir"])
 
     inputs["scales"] = checkpoint_digest(args["quantization_param_path"] or "")
     inputs["random"] = args["load_format"] == "dummy"
-    inputs["environment"] = {name: value for name, value in os.environ.items() if _VARIABLE.match(name)}
+    inputs["environment"] = {name: value for name, value in os.environ.items() if _ENV_PATTERN.match(name)}
     # SGLang's keys cover a startup adapter's name and path, but not its weights.
     adapters = args["lora_paths"] if args["enable_lora"] else None
     inputs["adapters"] = sorted(

@@ -1,4 +1,8 @@
-"""Describes an SGLang host pool and copies its pages."""
+"""Describes an SGLang host pool and copies its pages.
+
+A host pool is SGLang's KV cache in CPU memory. Its pages are copied either by pointer, fragment by
+fragment, or through a flat tensor that SGLang assembles.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from kvtier.types import Layout, Part
 
 KV = "kv"  # SGLang's name for the primary pool
 
-_EPOCH = 1
+_EPOCH = 1  # bump when the contents of a page change
 _LAYOUTS = ("layer_first", "page_first", "page_first_direct", "page_head")
 
 CopyPage = Callable[[int, ByteArray], None]  # called with the key's index and its page
@@ -39,6 +43,7 @@ class HostPool:
         self.page_tokens = int(host.page_size)
         self.logical = not int(getattr(host, "size_per_token", 1))
         self.by_pointer = by_pointer and not self.logical
+        # Whether all ranks hold the same bytes, so that one rank stores them for all.
         self.replicated = bool(config.is_rank_replicated) and (name == KV or not _differs_per_rank(host, name))
         self.layout: Layout | None = None
         if not self.logical:
@@ -93,14 +98,14 @@ class HostPool:
         self._check(keys, indices)
         if self.by_pointer:
             located = self._locate(keys, indices)
-            return lambda offset, page: _copy_out(page, located[offset])
+            return lambda index, page: _scatter_page(page, located[index])
 
         starts = indices[:: self.page_tokens].tolist()
 
-        def put(offset: int, page: ByteArray) -> None:
+        def put(index: int, page: ByteArray) -> None:
             into = self.host.get_dummy_flat_data_page()
-            copy_to(into, page)
-            self.host.set_from_flat_data_page(starts[offset], into)
+            copy_page_to_tensor(into, page)
+            self.host.set_from_flat_data_page(starts[index], into)
 
         return put
 
@@ -109,9 +114,9 @@ class HostPool:
         self._check(keys, indices)
         if self.by_pointer:
             located = self._locate(keys, indices)
-            return lambda offset, page: _copy_in(page, located[offset])
+            return lambda index, page: _gather_page(page, located[index])
         starts = indices[:: self.page_tokens].tolist()
-        return lambda offset, page: copy_from(page, self.host.get_data_page(starts[offset], flat=True))
+        return lambda index, page: copy_tensor_to_page(page, self.host.get_data_page(starts[index], flat=True))
 
     def _check(self, keys: list[str], indices: torch.Tensor) -> None:
         if len(indices) != len(keys) * self.page_tokens:
@@ -120,6 +125,7 @@ class HostPool:
             )
 
     def _locate(self, keys: list[str], indices: torch.Tensor) -> list[Fragments]:
+        """Return the fragments in the pool that make up each key's page."""
         pointers, sizes = self.host.get_page_buffer_meta(indices)
         per_page = len(pointers) // max(len(keys), 1)
         fragments = list(zip(pointers, sizes, strict=True))
@@ -136,21 +142,21 @@ def _differs_per_rank(host: Any, name: str) -> bool:
     return name == "mamba" or (grouped and not name.startswith("draft"))
 
 
-def copy_to(into: torch.Tensor, page: ByteArray) -> None:
+def copy_page_to_tensor(into: torch.Tensor, page: ByteArray) -> None:
     flat = into.view(-1).view(torch.uint8)
     if flat.numel() != page.size:
         raise InvalidError(f"destination has {flat.numel()} bytes, the page has {page.size}")
     flat.numpy()[:] = page
 
 
-def copy_from(page: ByteArray, value: torch.Tensor) -> None:
+def copy_tensor_to_page(page: ByteArray, value: torch.Tensor) -> None:
     flat = value.contiguous().view(-1).view(torch.uint8)
     if flat.numel() != page.size:
         raise InvalidError(f"source has {flat.numel()} bytes, the page has {page.size}")
     page[:] = flat.numpy()
 
 
-def _copy_out(page: ByteArray, fragments: Fragments) -> None:
+def _scatter_page(page: ByteArray, fragments: Fragments) -> None:
     _check_fragments(page, fragments)
     offset = page.ctypes.data
     for pointer, size in fragments:
@@ -158,7 +164,7 @@ def _copy_out(page: ByteArray, fragments: Fragments) -> None:
         offset += size
 
 
-def _copy_in(page: ByteArray, fragments: Fragments) -> None:
+def _gather_page(page: ByteArray, fragments: Fragments) -> None:
     _check_fragments(page, fragments)
     offset = page.ctypes.data
     for pointer, size in fragments:

@@ -73,6 +73,7 @@ class Sessions:
             self.on_loaded(keys, extra_info)
 
     def _request_for(self, keys: Sequence[str], extra_info: Any) -> SessionRequest | None:
+        """Return the handle of the call's session, opening it if necessary. None if it has no session."""
         params = self.params(extra_info)
         if params is None or not params.session:
             return None

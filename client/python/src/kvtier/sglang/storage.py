@@ -27,7 +27,15 @@ from kvtier._transport.target import cluster_tls, parse_endpoint
 from kvtier.client import Client
 from kvtier.errors import InvalidError, KvtierError
 from kvtier.sglang.keys import clear, engine_fingerprint, hash_keys, track_flushes
-from kvtier.sglang.pool import KV, CopyPage, HostPool, copy_from, copy_to, leading_hits, restorable_lengths
+from kvtier.sglang.pool import (
+    KV,
+    CopyPage,
+    HostPool,
+    copy_page_to_tensor,
+    copy_tensor_to_page,
+    leading_hits,
+    restorable_lengths,
+)
 from kvtier.sglang.sessions import Sessions
 from kvtier.types import Mode, Namespace, Retention, Tier
 
@@ -77,7 +85,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             )
 
         self._zero_copy = bool(extra.get("interface_v1"))
-        self._writer = bool(storage_config.is_storage_writer)
+        self._is_storage_writer = bool(storage_config.is_storage_writer)
         self._client = Client(
             socket,
             token=token,
@@ -103,7 +111,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
         name = str(host_pool_name)
         if name != KV:
-            self._pools[name] = HostPool(host_pool, name, self._config, self._revision, True)
+            self._pools[name] = HostPool(host_pool, name, self._config, self._revision, by_pointer=True)
 
     def _pool(self, name: str = KV) -> HostPool:
         pool = self._pools.get(name)
@@ -120,8 +128,11 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
                 self._registered[name] = self._client.register(layout, self._salt)
             return self._registered[name]
 
-    def _counts_tokens(self, name: str) -> bool:
-        """Return whether this rank and pool count toward the hit rate. Only one does, as all read the same tokens."""
+    def _counts_toward_hit_rate(self, name: str) -> bool:
+        """Return whether calls for this pool count toward the node's hit rate.
+
+        All ranks and pools read the same tokens, so only the first rank's primary pool is counted.
+        """
         return name == KV and not _rank_suffix(self._config)
 
     def _errors_as_miss(self, operation: str, action: Callable[[], T], fallback: T) -> T:
@@ -148,7 +159,9 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         def lookup() -> list[bool]:
             if self._pool(name).logical:
                 return [True] * len(keys)
-            found = self._client.lookup(self._namespace(name), hash_keys(keys), counted=self._counts_tokens(name))
+            found = self._client.lookup(
+                self._namespace(name), hash_keys(keys), counted=self._counts_toward_hit_rate(name)
+            )
             return [tier is not Tier.NONE for tier in found.tiers]
 
         return self._errors_as_miss("exists", lookup, [False] * len(keys))
@@ -167,9 +180,11 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         return self._store(KV, keys, host_indices, extra_info)
 
     def _load(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
+        """Load pages into a pool and return each key's success. Errors become misses."""
         return self._errors_as_miss("get", lambda: self._read(name, keys, indices), [False] * len(keys))
 
     def _store(self, name: str, keys: list[str], indices: torch.Tensor, extra_info: Any) -> list[bool]:
+        """Store a pool's pages, append them to the call's session and return each key's success."""
         params = self._errors_as_miss("session", lambda: self._sessions.params(extra_info), None)
         retention = params.retention if params is not None else None
         succeeded = self._errors_as_miss(
@@ -183,7 +198,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         """Report keys to the call's session, unless this rank does not store these pages."""
 
         def notify() -> None:
-            if self._writer or not self._pool().replicated:
+            if self._is_storage_writer or not self._pool().replicated:
                 handler(keys, extra_info)
 
         if keys and extra_info is not None:
@@ -223,19 +238,19 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         return hicache_storage.PoolTransferResult(common[-1] if common else 0, hits, restorable_prefix_pages=common)
 
     def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
-        return {t.name: self._transfer(t, self._load) for t in transfers}
+        return {pool_transfer.name: self._transfer(pool_transfer, self._load) for pool_transfer in transfers}
 
     def batch_set_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         def store(name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
             return self._store(name, keys, indices, extra_info)
 
-        return {t.name: self._transfer(t, store) for t in transfers}
+        return {pool_transfer.name: self._transfer(pool_transfer, store) for pool_transfer in transfers}
 
-    def _transfer(self, t: Any, action: Callable[[str, list[str], torch.Tensor], list[bool]]) -> list[bool]:
-        keys = list(t.keys or ())
-        if not keys or t.host_indices is None:
+    def _transfer(self, pool_transfer: Any, action: Callable[[str, list[str], torch.Tensor], list[bool]]) -> list[bool]:
+        keys = list(pool_transfer.keys or ())
+        if not keys or pool_transfer.host_indices is None:
             return [False] * len(keys)
-        return action(str(t.name), keys, t.host_indices)
+        return action(str(pool_transfer.name), keys, pool_transfer.host_indices)
 
     # Flat tensors.
 
@@ -250,7 +265,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
                 if target_locations is not None
                 else self.mem_pool_host.get_dummy_flat_data_page()
             )
-            copy_to(into, page)
+            copy_page_to_tensor(into, page)
             found[index] = into
 
         succeeded = self._errors_as_miss("get", lambda: self._get(keys, put), [False] * len(keys))
@@ -268,7 +283,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         tensors = values
 
         def fill(index: int, page: ByteArray) -> None:
-            copy_from(page, tensors[index])
+            copy_tensor_to_page(page, tensors[index])
 
         return all(self._errors_as_miss("set", lambda: self._set(keys, fill), [False]))
 
@@ -286,7 +301,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
     def _get(self, keys: list[str], put: CopyPage, name: str = KV) -> list[bool]:
         """Copy each stored page with put. SGLang uses the pages before the first miss."""
-        ns, counted = self._namespace(name), self._counts_tokens(name)
+        ns, counted = self._namespace(name), self._counts_toward_hit_rate(name)
         lease = self._client.fetch(ns, hash_keys(keys), mode=Mode.SET, timeout=self._fetch_timeout, counted=counted)
         out = [False] * len(keys)
         for row in range(lease.rows):
@@ -299,7 +314,8 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         return out
 
     def _set(self, keys: list[str], fill: CopyPage, name: str = KV, retention: Retention | None = None) -> list[bool]:
-        if not self._writer and self._pool(name).replicated:
+        """Write the pages that the node lacks, using fill, and return whether each key is stored."""
+        if not self._is_storage_writer and self._pool(name).replicated:
             return [True] * len(keys)  # another rank stores the same bytes
         outcomes = self._client.write(
             self._namespace(name), hash_keys(keys), lambda index, part, page: fill(index, page), retention=retention

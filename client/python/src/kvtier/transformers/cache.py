@@ -115,6 +115,8 @@ class _Layer:
 
 @dataclass
 class _Shape:
+    """The shape of a model's KV cache, and its division into parts."""
+
     layers: list[_Layer]
     dtype: torch.dtype
     parts: list[tuple[str, int, int]] = field(default_factory=list)  # name, window, elements of a page
@@ -162,7 +164,7 @@ class PrefixCache:
         if block_tokens < 1:
             raise InvalidError(f"block_tokens is {block_tokens}, want at least 1")
         check_interface()
-        if model.training:  # dropout would make the model look non-causal to _probe
+        if model.training:  # dropout would make the model look non-causal to the probe
             raise InvalidError("the model is in training mode: call model.eval() first")
 
         self.client = client
@@ -181,9 +183,12 @@ class PrefixCache:
         self._inspect_model()
 
     def _inspect_model(self) -> None:
+        """Probe the model's cache shape and build the layout, which selects a new namespace."""
         detector = ChangeDetector(self.model)  # created first, so that it catches changes during the probe
-        self._shape = _probe(self.model, self.block_tokens)
-        self.layout = _layout(self.model, self._shape, self.block_tokens, self._model_id, self._revision, self._seed)
+        self._shape = _probe_cache_shape(self.model, self.block_tokens)
+        self.layout = _build_layout(
+            self.model, self._shape, self.block_tokens, self._model_id, self._revision, self._seed
+        )
         self._registered = None
         self._detector = detector
         self._max_tokens = max_cacheable_tokens(self.model.config)
@@ -194,11 +199,11 @@ class PrefixCache:
             if self._detector.changed():
                 self._inspect_model()
 
-    def _empty_cache(self, known: int = 0) -> Any:
-        """Return an empty cache tagged with the model revision and the tokens that `save` should skip."""
-        cache = _plain_cache()
+    def _empty_cache(self, skip_tokens: int = 0) -> Any:
+        """Return an empty cache, tagged with the model revision and the tokens that `save` must skip."""
+        cache = _unwindowed_cache()
         cache.kvtier_revision = self.layout.revision
-        cache.kvtier_known = known
+        cache.kvtier_known = skip_tokens
         return cache
 
     def _is_altered(self) -> bool:
@@ -230,9 +235,9 @@ class PrefixCache:
         Raises:
             InvalidError: input_ids has the wrong shape.
         """
-        rows = _rows(input_ids)
+        rows = _token_rows(input_ids)
         if self._is_altered():
-            return Hit(self._empty_cache(known=sys.maxsize))
+            return Hit(self._empty_cache(skip_tokens=sys.maxsize))
 
         cacheable = len(rows[0]) <= self._max_tokens
         max_blocks = (len(rows[0]) - 1) // self.block_tokens if cacheable else 0
@@ -252,6 +257,7 @@ class PrefixCache:
         return hit
 
     def _restore(self, hashes: list[list[bytes]]) -> Hit:
+        """Build a cache from the longest prefix that is stored for every row of the batch."""
         ns = self._namespace()
         leases: list[Lease] = []
         for row in hashes:
@@ -267,14 +273,15 @@ class PrefixCache:
 
         if any(lease.usable_blocks < blocks for lease in leases):
             return Hit(self._empty_cache())
-        # The zeros before a sliding window must never be saved.
-        cache = self._empty_cache(known=blocks * self.block_tokens)
+        # Pages before a sliding window are filled with zeros, so `save` must skip the prefix.
+        cache = self._empty_cache(skip_tokens=blocks * self.block_tokens)
         pages = [[self._pages(lease, part, blocks) for part in range(len(self._shape.parts))] for lease in leases]
         for index, layer in enumerate(self._shape.layers):
             part_pages = [row[layer.part] for row in pages]
             keys, values = self._gather(part_pages, layer)
             cache.update(keys.to(layer.device), values.to(layer.device), index)
 
+        # Drop the views, then verify that no slot was reused during the copy.
         del pages, part_pages
         for lease in leases:
             lease.check()
@@ -284,15 +291,14 @@ class PrefixCache:
             lease.release(wait=False)
 
         for module in self.model.modules():
-            # Left by the previous request, and reused if the cache is not empty.
+            # Multimodal models keep the previous request's rope_deltas, and would reuse them
+            # because the cache is not empty.
             if vars(module).get("rope_deltas") is not None:
                 module.rope_deltas = None
         return Hit(cache, blocks * self.block_tokens, tiers)
 
     def _pages(self, lease: Lease, part: int, blocks: int) -> list[torch.Tensor]:
-        """Return a part's pages as tensors. Pages outside the window become zeros, which the mask
-        hides.
-        """
+        """Return a part's pages as tensors. Pages outside the window become zeros, which the mask hides."""
         name, _, elements = self._shape.parts[part]
         last = self.layout.parts[part].last_blocks or blocks
         out = []
@@ -305,14 +311,22 @@ class PrefixCache:
 
     def _gather(self, rows: list[list[torch.Tensor]], layer: _Layer) -> tuple[torch.Tensor, torch.Tensor]:
         """Copy one layer's keys and values out of the pages of all rows."""
-        (kh, kd), (vh, vd), n = layer.key, layer.value, self.block_tokens
-        middle = layer.offset + kh * n * kd
-        end = middle + vh * n * vd
-        keys = rows[0][0].new_empty(len(rows), kh, n * len(rows[0]), kd)
-        values = rows[0][0].new_empty(len(rows), vh, n * len(rows[0]), vd)
+        key_heads, key_dim = layer.key
+        value_heads, value_dim = layer.value
+        tokens = self.block_tokens
+        keys_end = layer.offset + key_heads * tokens * key_dim
+        values_end = keys_end + value_heads * tokens * value_dim
+        keys = rows[0][0].new_empty(len(rows), key_heads, tokens * len(rows[0]), key_dim)
+        values = rows[0][0].new_empty(len(rows), value_heads, tokens * len(rows[0]), value_dim)
         for row, pages in enumerate(rows):
-            torch.cat([page[layer.offset : middle].view(kh, n, kd) for page in pages], dim=1, out=keys[row])
-            torch.cat([page[middle:end].view(vh, n, vd) for page in pages], dim=1, out=values[row])
+            torch.cat(
+                [page[layer.offset : keys_end].view(key_heads, tokens, key_dim) for page in pages], dim=1, out=keys[row]
+            )
+            torch.cat(
+                [page[keys_end:values_end].view(value_heads, tokens, value_dim) for page in pages],
+                dim=1,
+                out=values[row],
+            )
         return keys, values
 
     # Saving.
@@ -331,7 +345,7 @@ class PrefixCache:
         Raises:
             InvalidError: The cache does not match the model or input_ids.
         """
-        rows = _rows(input_ids)
+        rows = _token_rows(input_ids)
         known = max(skip_tokens, getattr(cache, "kvtier_known", 0))
         if known > len(rows[0]) or self._is_altered():
             return 0
@@ -359,6 +373,8 @@ class PrefixCache:
         return new
 
     def _save_row(self, ns: Namespace, cache: Any, row: int, hashes: list[bytes], first: int, deadline: float) -> int:
+        """Store the blocks of one batch row and return how many were new."""
+
         def fill(block: int, part: int, page: ByteArray) -> None:
             into = torch.from_numpy(page).view(self._shape.dtype)
             start = (first + block) * self.block_tokens
@@ -371,11 +387,14 @@ class PrefixCache:
         return sum(outcome.name == "COMMITTED" for outcome in outcomes)
 
     def _fill(self, layer: _Layer, cached: Any, row: int, start: int, into: torch.Tensor) -> None:
-        n = self.block_tokens
+        """Copy one block of a layer's keys and values, from token start on, into its page."""
+        tokens = self.block_tokens
         offset = layer.offset
         for (heads, dim), tensor in ((layer.key, cached.keys), (layer.value, cached.values)):
-            into[offset : offset + heads * n * dim].view(heads, n, dim).copy_(tensor[row, :, start : start + n, :])
-            offset += heads * n * dim
+            into[offset : offset + heads * tokens * dim].view(heads, tokens, dim).copy_(
+                tensor[row, :, start : start + tokens, :]
+            )
+            offset += heads * tokens * dim
 
     def _validate_cache(self, cache: Any, rows: int) -> int:
         """Check the cache's shapes and dtype against the model and return its length in tokens."""
@@ -404,9 +423,7 @@ class PrefixCache:
         (log.debug if isinstance(e, KvtierError) else log.exception)("%s: %s", operation, e)
 
     def _should_bypass(self, input_ids: torch.Tensor, options: dict[str, Any]) -> bool:
-        """Return whether the KV cache depends on more than the tokens, or generate needs its own
-        cache.
-        """
+        """Return whether the KV cache depends on more than the tokens, or generate needs its own cache."""
         configs = [options.get("generation_config"), self.model.generation_config]
 
         def setting(name: str) -> Any:
@@ -484,22 +501,20 @@ def check_interface() -> None:
         )
 
 
-def _plain_cache() -> Any:
+def _unwindowed_cache() -> Any:
     """Return a cache that keeps all tokens even in sliding-window layers. The mask applies the window."""
     return cache_utils.DynamicCache()
 
 
-def _rows(input_ids: torch.Tensor) -> list[list[int]]:
+def _token_rows(input_ids: torch.Tensor) -> list[list[int]]:
     if input_ids.dim() != 2 or not input_ids.shape[0] or not input_ids.shape[1]:
         raise InvalidError(f"input_ids of shape {tuple(input_ids.shape)}, want [batch, tokens] without padding")
     rows: list[list[int]] = input_ids.tolist()
     return rows
 
 
-def _windows(model: Any) -> list[int]:
-    """Return each layer's window, 0 for full attention. Raises IncompatibleError for other layer
-    types.
-    """
+def _layer_windows(model: Any) -> list[int]:
+    """Return each layer's window, 0 for full attention. Raises IncompatibleError for other layer types."""
     out = []
     for i, layer in enumerate(cache_utils.DynamicCache(config=model.config).layers):
         if type(layer) is cache_utils.DynamicLayer:
@@ -516,14 +531,14 @@ def _windows(model: Any) -> list[int]:
 
 def _prefill(model: Any, *tokens: int) -> Any:
     """Run the model on tokens and return the resulting cache."""
-    cache = _plain_cache()
+    cache = _unwindowed_cache()
     ids = torch.tensor([tokens], device=model.device)
     with torch.no_grad():
         model(input_ids=ids, use_cache=True, **{_CACHE_ARGUMENT: cache})
     return cache
 
 
-def _probe(model: Any, block_tokens: int) -> _Shape:
+def _probe_cache_shape(model: Any, block_tokens: int) -> _Shape:
     """Determine the shape of the model's KV cache by running it on two tokens."""
     kind = type(model).__name__
     if model.config.is_encoder_decoder:
@@ -531,7 +546,7 @@ def _probe(model: Any, block_tokens: int) -> _Shape:
     if model.config.model_type in _NEEDS_WINDOW_EVICTION:
         raise IncompatibleError(f"{kind} needs a cache that drops what is outside its window")
 
-    windows = _windows(model)
+    windows = _layer_windows(model)
     cache = _prefill(model, 3, 4)
     other = _prefill(model, 3, 5)
     kept = [layer for layer in cache.layers if getattr(layer, "is_initialized", True) and layer.keys is not None]
@@ -556,28 +571,35 @@ def _probe(model: Any, block_tokens: int) -> _Shape:
     kinds = sorted(set(windows))
     sizes = [0] * len(kinds)
     for layer, window in zip(kept, windows, strict=True):
-        (_, kh, _, kd), (_, vh, _, vd) = layer.keys.shape, layer.values.shape
+        (_, key_heads, _, key_dim), (_, value_heads, _, value_dim) = layer.keys.shape, layer.values.shape
         part = kinds.index(window)
-        shape.layers.append(_Layer(part, (kh, kd), (vh, vd), window, layer.keys.device, sizes[part]))
-        sizes[part] += (kh * kd + vh * vd) * block_tokens
+        shape.layers.append(
+            _Layer(part, (key_heads, key_dim), (value_heads, value_dim), window, layer.keys.device, sizes[part])
+        )
+        sizes[part] += (key_heads * key_dim + value_heads * value_dim) * block_tokens
     shape.parts = [(f"window-{w}" if w else "full", w, n) for w, n in zip(kinds, sizes, strict=True)]
     return shape
 
 
-def _layout(model: Any, shape: _Shape, block_tokens: int, model_id: str, revision: str, seed: str) -> Layout:
+def _window_blocks(window: int, block_tokens: int) -> int:
+    """Return how many trailing blocks a sliding window needs, or 0 for full attention."""
+    return -(-(window - 1) // block_tokens) if window > 1 else int(bool(window))
+
+
+def _build_layout(model: Any, shape: _Shape, block_tokens: int, model_id: str, revision: str, seed: str) -> Layout:
     config = model.config
     first_layer = shape.layers[0]
-    kinds = {layer.window for layer in shape.layers}
+    windows = {layer.window for layer in shape.layers}
     heads = int(getattr(config.get_text_config(decoder=True), "num_attention_heads", first_layer.key[0]))
-    attention = (
-        "window"
-        if kinds != {0}
-        else "mla"
-        if first_layer.key != first_layer.value
-        else "mha"
-        if first_layer.key[0] == heads
-        else "gqa"
-    )
+    if windows != {0}:
+        attention = "window"
+    elif first_layer.key != first_layer.value:
+        attention = "mla"
+    elif first_layer.key[0] == heads:
+        attention = "mha"
+    else:
+        attention = "gqa"
+
     size = shape.dtype.itemsize
     return Layout(
         model=model_id or config.name_or_path or type(model).__name__,
@@ -594,9 +616,7 @@ def _layout(model: Any, shape: _Shape, block_tokens: int, model_id: str, revisio
         hash_seed=seed,
         block_tokens=block_tokens,
         parts=tuple(
-            Part(
-                name, elements * size, last_blocks=-(-(window - 1) // block_tokens) if window > 1 else int(bool(window))
-            )
+            Part(name, elements * size, last_blocks=_window_blocks(window, block_tokens))
             for name, window, elements in shape.parts
         ),
     )

@@ -62,19 +62,19 @@ def max_cacheable_tokens(config: Any) -> int:
     return min(_rope_limits(config.to_dict(), sys.maxsize), default=sys.maxsize)
 
 
-def _rope_limits(config: dict[str, Any], trained: int) -> Iterator[int]:
+def _rope_limits(config: dict[str, Any], trained_length: int) -> Iterator[int]:
     """Yield the limit of each length-dependent RoPE section. A config may have one per layer type."""
     keys = ("original_max_position_embeddings", "max_position_embeddings")
-    trained = min(trained, *(int(config.get(name) or sys.maxsize) for name in keys))
+    trained_length = min(trained_length, *(int(config.get(name) or sys.maxsize) for name in keys))
     kind = str(config.get("rope_type", config.get("type")))
     if "dynamic" in kind:
-        yield trained - 1  # at exactly this length, the scaling of an earlier, longer prompt persists
+        yield trained_length - 1  # at exactly this length, the scaling of an earlier, longer prompt persists
     elif kind in ("longrope", "su"):
-        yield trained
+        yield trained_length
 
     for value in config.values():
         if isinstance(value, dict):
-            yield from _rope_limits(value, trained)
+            yield from _rope_limits(value, trained_length)
 
 
 def _runtime_settings(model: Any) -> str:
@@ -125,10 +125,12 @@ class ChangeDetector:
         self._values = self._read()
 
     def _snapshot(self) -> tuple[list[tuple[int, int, int]], str]:
+        """Return each weight's identity, address and version counter, and the runtime settings."""
         identities = [(id(w), w.data_ptr(), 0 if w.is_inference() else w._version) for _, w in _weights(self._model)]
         return identities, _runtime_settings(self._model)
 
     def _read(self) -> list[bytes]:
+        """Read the sampled elements, with one transfer per dtype and device."""
         return [torch.stack(kind).cpu().view(torch.uint8).numpy().tobytes() for kind in self._elements]
 
     def changed(self) -> bool:

@@ -111,12 +111,12 @@ def _append_layer(view: torch.Tensor, rows: torch.Tensor) -> torch.Tensor | None
     return None
 
 
-def _runs(continues: npt.NDArray[np.bool_]) -> Iterator[tuple[int, int]]:
-    """Yield the start and end of each run. continues[i] says whether item i + 1 extends the run of item i."""
+def _contiguous_runs(continues: npt.NDArray[np.bool_]) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each run. continues[i] is whether item i + 1 extends the run of item i."""
     return itertools.pairwise([0, *(np.flatnonzero(~continues) + 1).tolist(), len(continues) + 1])
 
 
-def _slots(blocks: Blocks, address: int, count: int) -> ByteArray:
+def _view_slots(blocks: Blocks, address: int, count: int) -> ByteArray:
     """View adjacent slots of the node's memory, which the caller keeps mapped."""
     interface = {"shape": (count, blocks.slot_bytes), "typestr": "|u1", "data": (int(address), False), "version": 3}
     return np.asarray(SimpleNamespace(__array_interface__=interface))
@@ -149,8 +149,8 @@ class HostCopier:
     def _pairs(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> Iterator[tuple[ByteArray, ByteArray]]:
         """Yield matching views of vLLM's cache and the node's pages, for each run that is contiguous in both."""
         blocks.check(ids)
-        for start, end in _runs((np.diff(ids) == 1) & (np.diff(addresses) == blocks.slot_bytes)):
-            for view, pages in blocks.split(_slots(blocks, addresses[start], end - start)):
+        for start, end in _contiguous_runs((np.diff(ids) == 1) & (np.diff(addresses) == blocks.slot_bytes)):
+            for view, pages in blocks.split(_view_slots(blocks, addresses[start], end - start)):
                 yield view.numpy()[ids[start] : ids[end - 1] + 1], pages
 
     def close(self) -> None:
@@ -184,8 +184,8 @@ class DeviceCopier:
                 for view, pages in blocks.split(batch):
                     source, target = _as_words(view, pages)
                     torch.index_select(source, 0, index, out=target)
-                for start, end in _runs(np.diff(targets) == blocks.slot_bytes):
-                    slots = torch.from_numpy(_slots(blocks, targets[start], end - start))
+                for start, end in _contiguous_runs(np.diff(targets) == blocks.slot_bytes):
+                    slots = torch.from_numpy(_view_slots(blocks, targets[start], end - start))
                     slots.copy_(batch[start:end], non_blocking=True)
 
     def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
@@ -200,7 +200,7 @@ class DeviceCopier:
                 pinned, transferred = next(buffers)
                 transferred.synchronize()
                 slot = blocks.slot_bytes
-                for start, end in _runs(np.diff(sources) == slot):
+                for start, end in _contiguous_runs(np.diff(sources) == slot):
                     ctypes.memmove(pinned.data_ptr() + start * slot, int(sources[start]), (end - start) * slot)
                 batch.copy_(pinned[: batch.numel()].view_as(batch), non_blocking=True)
                 transferred.record(self._stream)

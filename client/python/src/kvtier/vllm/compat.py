@@ -123,7 +123,7 @@ def _cache_group(group: Any) -> CacheGroup:
 
 def has_non_causal_layers(vllm_config: Any, kv_cache_config: Any) -> bool:
     """Return whether the model attends to its prompt in both directions."""
-    # Since 0.35, specs do not say so. Such models refuse connectors themselves, except HRM-Text.
+    # Since 0.35, specs have no non_causal flag. Such models reject connectors, except for HRM-Text.
     flagged = any(getattr(group.policy, "non_causal", False) for group in cache_groups(kv_cache_config))
     return flagged or "HrmTextForCausalLM" in vllm_config.model_config.architectures
 

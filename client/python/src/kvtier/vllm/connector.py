@@ -53,7 +53,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         self._settings = Settings.from_config(vllm_config)
         compat.check_release(self._settings.allow_untested_version, "kvtier.allow_untested_version")
 
-        # Inside a MultiConnector, vllm_config is a copy. Only workers can see the engine's own.
+        # Inside a MultiConnector, vllm_config is a copy. Only workers can see the original.
         outer = get_current_vllm_config_or_none() or vllm_config
         _check_policy(vllm_config.kv_transfer_config, outer.kv_transfer_config)
         self._in_place_obstacle = support.config_obstacle(outer, self._settings)
@@ -125,8 +125,8 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
 
     def reset_cache(self) -> bool:
         """Hide all previously stored blocks from this engine, as needed after a weight update."""
-        # Sleep follows a reset and unmaps the KV cache. An engine in the caller's process does not
-        # wait for its saves first.
+        # vLLM's sleep mode resets the cache and then unmaps it. An engine that runs in the caller's
+        # process does not wait for pending saves before that, so wait for them here.
         for worker in _workers_in_process:
             worker.saver.drain()
         return self.scheduler.reset()
@@ -175,6 +175,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
 
 
 def _check_policy(*transfers: Any) -> None:
+    """Raise IncompatibleError unless every transfer config recomputes after a failed load."""
     if any(transfer.kv_load_failure_policy != "recompute" for transfer in transfers):
         raise IncompatibleError(
             'set "kv_load_failure_policy": "recompute", also on any enclosing connector: with '

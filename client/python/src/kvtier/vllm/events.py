@@ -60,14 +60,14 @@ class Announcer:
         self._tokens = tokens
         self._lock = threading.Lock()
         self._announced: OrderedDict[bytes, _Block] = OrderedDict()  # least recently polled first
-        # (block, source, target).
+        # (block, old location, new location). None means that the block is not stored.
         self._changes: deque[tuple[_Block, Location | None, Location | None]] = deque()
         self._poller = TierPoller(client, namespace, self._next_batch, self._update_tiers)
 
-    def stored(self, request: Any, first: int, hashes: Sequence[bytes], stored: int) -> None:
-        """Announce hashes[i], at chain position first + i, for each bit i that is set in stored."""
+    def stored(self, request: Any, first: int, hashes: Sequence[bytes], stored_mask: int) -> None:
+        """Announce hashes[i], at chain position first + i, for each bit i that is set in stored_mask."""
         for position, block_hash in enumerate(hashes):
-            if stored >> position & 1:
+            if stored_mask >> position & 1:
                 with self._lock:
                     if block_hash not in self._announced:
                         self._announce_locked(block_hash, self._describe_block(request, first + position))
@@ -91,12 +91,12 @@ class Announcer:
         end = (position + 1) * self._tokens
         lora = request.lora_request
         extra, _ = kv_cache_utils.generate_block_hash_extra_keys(request, start, end, 0)
-        untag = getattr(kv_cache_utils, "to_event_extra_keys", list)
+        to_event_keys = getattr(kv_cache_utils, "to_event_extra_keys", list)
         return _Block(
             kv_cache_utils.maybe_convert_block_hash(hashes[position]),
             kv_cache_utils.maybe_convert_block_hash(hashes[position - 1]) if position else None,
             list(request.all_token_ids[start:end]),
-            untag([extra])[0],
+            to_event_keys([extra])[0],
             (lora.adapter_id, lora.name) if lora is not None else None,
             getattr(request, "session_id", None),
             _INITIAL_LOCATION,
@@ -119,6 +119,7 @@ class Announcer:
         run: list[_Block] = []
         move: tuple[Location | None, Location | None] = None, None
 
+        # Collect runs of blocks that made the same move, and emit the events of each run.
         for block, source, target in changes:
             if run and ((source, target) != move or (target is not None and not _follows(run[-1], block))):
                 events += self._stored_events(run, move[1]) + self._removed_events(run, move[0])
@@ -173,6 +174,7 @@ class Announcer:
             return list(islice(self._announced, POLL_BATCH)) if len(self._changes) < _MAX_PENDING_CHANGES else []
 
     def _update_tiers(self, hashes: Sequence[bytes], tiers: Sequence[Tier]) -> None:
+        """Apply the poller's result: queue a change for each block that has moved or was evicted."""
         with self._lock:
             for block_hash, tier in zip(hashes, tiers, strict=True):
                 block = self._announced.get(block_hash)
@@ -194,6 +196,7 @@ class Announcer:
 
 
 def _follows(previous: _Block, block: _Block) -> bool:
+    """Return whether block can continue the same BlockStored event as previous."""
     return block.parent == previous.hash and block.lora == previous.lora and block.session == previous.session
 
 

@@ -17,11 +17,19 @@ from kvtier.vllm.logs import log_failure
 from kvtier.vllm.metrics import Metrics
 from kvtier.vllm.settings import Settings
 
-# vLLM asks about every queued request while the first ones wait. This limits how many of them run a
-# fetch or pin its result. Each has a thread, so a hit in RAM does not queue behind a disk read.
+# vLLM polls every queued request while the first ones wait. This limits how many requests run a fetch
+# or pin its result. Each fetch has a thread, so a hit in RAM does not queue behind a disk read.
 MAX_FETCHES = 16
 _HANDOVER_POLL_INTERVAL = 0.005
-_DEGRADED = (Reason.NO_SPACE, Reason.OVER_QUOTA, Reason.TIMEOUT, Reason.CORRUPT, Reason.IO_ERROR, Reason.UNREACHABLE)
+# Miss reasons that indicate a failure, as opposed to blocks that were never stored.
+_FAILURE_REASONS = (
+    Reason.NO_SPACE,
+    Reason.OVER_QUOTA,
+    Reason.TIMEOUT,
+    Reason.CORRUPT,
+    Reason.IO_ERROR,
+    Reason.UNREACHABLE,
+)
 
 
 @dataclass(eq=False)
@@ -30,7 +38,7 @@ class Fetch:
 
     chain: list[bytes]  # from position 0
     first: int  # vLLM has the blocks before this position
-    handover: Handover | None  # while the fetch waits for it
+    handover: Handover | None  # blocks to wait for, which a prefill engine is saving
     started: float
     done: bool = False
     lease: Lease | None = None  # set if it is done and found something
@@ -76,6 +84,7 @@ class Fetcher:
         return fetch.done
 
     def _submit(self, fetch: Fetch, now: float) -> None:
+        """Start an attempt, unless too many fetches are active or the last attempt was too recent."""
         self._link.client.wait_ready(0)  # raises without waiting if the node is down or hung
         if len(self._active) >= MAX_FETCHES or now < fetch.submitted + _HANDOVER_POLL_INTERVAL:
             return
@@ -94,7 +103,8 @@ class Fetcher:
         if must_check and client.lookup(ns, awaited, counted=False).usable_blocks < len(awaited):
             return None
 
-        # This pins all parts. Naming one only keeps the unused slot table small.
+        # A group fetch pins all parts. The scheduler reads no pages, so it asks for only one part to
+        # keep the slot table in the response small.
         timeout = max(deadline - time.monotonic(), 0)
         return client.fetch(
             ns,
@@ -107,6 +117,7 @@ class Fetcher:
         )
 
     def _collect(self, fetch: Fetch, future: Future[Lease | None], now: float) -> None:
+        """Take an attempt's result if it is ready. Raises ExpiredError if it is overdue."""
         if not future.done():
             if now > fetch.submitted + self._settings.fetch_timeout + self._settings.stall_timeout:
                 raise ExpiredError("the node did not answer within fetch_timeout")
@@ -114,12 +125,14 @@ class Fetcher:
 
         fetch.future = None
         lease = fetch.lease = future.result()
+
+        # The handover has not arrived, so `poll` will start another attempt.
         if lease is None:
             self._active.discard(fetch)
             return
 
         fetch.done = True
-        if cause := next((miss.reason for miss in lease.misses if miss.reason in _DEGRADED), None):
+        if cause := next((miss.reason for miss in lease.misses if miss.reason in _FAILURE_REASONS), None):
             self._metrics.add("failed_fetches")
             log_failure("fetch", f"a stored prefix was cut short at block {fetch.end}: {cause.name}")
         if fetch.handover is not None and fetch.end < min(fetch.handover.blocks, len(fetch.chain)):

@@ -12,10 +12,10 @@ KEY = "kvtier_handover"  # in kv_transfer_params
 
 @dataclass(frozen=True)
 class Handover:
-    """Tells a decode engine which blocks are worth waiting for.
+    """The blocks that a prefill engine has saved, for which a decode engine should wait.
 
-    It passes through clients, so it is only a hint: the engine still finds pages by its own hashes
-    in its own namespace.
+    The value passes through HTTP clients, so it is only a hint: the decode engine still finds pages
+    by its own hashes in its own namespace.
     """
 
     node: str  # ID of the node to which the prefill engine saves

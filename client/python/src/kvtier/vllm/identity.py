@@ -49,7 +49,7 @@ def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
 def engine_identity(vllm_config: Any, kv_cache_config: Any) -> dict[str, str]:
     """Return the namespace inputs that an offloading tier needs but vLLM does not pass to it."""
     lora = lora_settings(vllm_config)
-    # Determines the attention backend.
+    # The device determines the attention backend, and therefore the format of a block.
     device = current_platform.device_name, current_platform.get_device_capability()
     specs = cache_groups(kv_cache_config)
     block_format = "\n".join(map(repr, (device, vllm_config.attention_config, lora, *specs)))
@@ -105,8 +105,8 @@ def _fingerprint(vllm_config: Any) -> str:
 
     lengths = _length_dependent_settings(model, config)
     digest = blake3.blake3(json.dumps([config, *lengths], sort_keys=True, default=str).encode())
-    random = getattr(model, "seed", 0) if vllm_config.load_config.load_format == "dummy" else ""
-    digest.update(f"{model.quantization} {random}".encode())
+    dummy_seed = getattr(model, "seed", 0) if vllm_config.load_config.load_format == "dummy" else ""
+    digest.update(f"{model.quantization} {dummy_seed}".encode())
     overrides = [model.quantization_config, model.model_class_overrides, _media_settings(model)]
     digest.update(json.dumps(overrides, sort_keys=True, default=repr).encode())
     name = checkpoint_name(model)
@@ -156,7 +156,11 @@ def _initial_max_len(model: Any) -> int:
 
 
 def _nested_dicts(value: Any) -> Iterator[dict[str, Any]]:
+    """Yield every dict in a JSON-like value, parents first."""
     if isinstance(value, dict):
         yield value
-    for inner in value.values() if isinstance(value, dict) else value if isinstance(value, list) else ():
-        yield from _nested_dicts(inner)
+        for inner in value.values():
+            yield from _nested_dicts(inner)
+    elif isinstance(value, list):
+        for inner in value:
+            yield from _nested_dicts(inner)

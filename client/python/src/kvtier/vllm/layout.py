@@ -95,6 +95,7 @@ def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
     if kv_cache_config.host_group_ids:
         raise IncompatibleError("this connector does not support HiSparse")
 
+    # Keep the groups that vLLM can reuse after a prefix hit.
     groups = []
     for index, group in enumerate(compat.cache_groups(kv_cache_config)):
         if group.manager == "MambaManager" and not group.keeps_states:
@@ -103,7 +104,7 @@ def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
             continue  # vLLM rebuilds these after any prefix hit
 
         span = group.block_tokens // kv_cache_config.hash_block_size
-        last_blocks = -(-_reach(group) // group.block_tokens) * span
+        last_blocks = -(-_trailing_tokens_needed(group) // group.block_tokens) * span
         window = group.policy.sliding_window if group.manager == "SlidingWindowManager" else None
         groups.append(Group(index, group.kind, span, last_blocks, window, group.specs))
 
@@ -117,7 +118,7 @@ def stored_groups(vllm_config: Any, kv_cache_config: Any) -> list[Group]:
     return groups
 
 
-def _reach(group: compat.CacheGroup) -> int:
+def _trailing_tokens_needed(group: compat.CacheGroup) -> int:
     """Return how many tokens at the end of a prefix the group can need, or 0 for all."""
     match group.manager:
         case "FullAttentionManager":
@@ -190,6 +191,7 @@ def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Grou
 
 
 def _add_parts(layout: Layout, groups: Mapping[int, Group], shards: Sequence[Shard]) -> Layout:
+    """Complete a layout with one part per distinct shard."""
     distinct = sorted(set(shards), key=lambda shard: (shard.group, shard.ranks))
     parts = [
         Part(shard.name, shard.page_bytes, groups[shard.group].span, groups[shard.group].last_blocks, shard.ranks)

@@ -26,7 +26,7 @@ from kvtier.vllm.settings import Settings
 class Pages:
     """The pages of one load on one worker."""
 
-    lease: Lease  # still held only for a loan
+    lease: Lease  # released after a copy; still held if the pages are read in place
     shards: dict[Shard, tuple[Int64Array, Int64Array]]  # block IDs and the addresses of their pages
 
     @property
@@ -49,7 +49,7 @@ class Loader:
         self._finished: queue.SimpleQueue[tuple[LoadJob, Pages | None]] = queue.SimpleQueue()
 
     def submit(self, job: LoadJob, writable: Any) -> None:
-        """Queue a job. Its blocks are written after the device event writable. Does not block."""
+        """Queue a job without blocking. Copying waits for `writable`, a device event."""
         self._threads.submit(self._run, job, writable)
 
     def take_finished(self) -> Iterator[tuple[LoadJob, Pages | None]]:
@@ -70,6 +70,7 @@ class Loader:
             self._finished.put((job, pages))
 
     def _lease(self, job: LoadJob) -> Lease:
+        """Lease this worker's parts of the job's blocks."""
         client = self._link.client
         ns = self._link.namespace()
         parts = sum(1 << self._link.part(shard.name) for shard in self._shards)
@@ -88,6 +89,7 @@ class Loader:
         )
 
     def _locate(self, job: LoadJob, lease: Lease) -> Pages:
+        """Pair each block ID with its page's address. Raises NotFoundError if a page is missing."""
         pages = Pages(lease, {})
         for shard in self._shards:
             ids = np.array(job.blocks[shard.group], np.int64)

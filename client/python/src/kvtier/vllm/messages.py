@@ -1,4 +1,7 @@
-"""What the connector's scheduler side and its workers exchange in each step."""
+"""The messages that the connector's scheduler side and its workers exchange in each step.
+
+A "loan" is a load whose pages are read in place instead of copied; see `inplace.loans`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ class LoadJob:
     """A fetched prefix that every worker must make available to a request."""
 
     request: str
-    token: bytes  # adopts the scheduler's fetch
+    token: bytes  # for Client.adopt, which leases the pages that the scheduler fetched
     first: int  # chain position of hashes[0]
     hashes: list[bytes]
     blocks: BlockIDs
@@ -27,7 +30,7 @@ class LoadJob:
 
 @dataclass
 class SaveJob:
-    """Full blocks to store after this step. They do not change until every worker has reported."""
+    """Full blocks to store after this step. vLLM does not reuse them until every worker has reported."""
 
     id: int
     first: int
@@ -48,11 +51,11 @@ class WorkerInfo:
 class StepPlan(base.KVConnectorMetadata):  # type: ignore[misc]
     """The scheduler's instructions for one step."""
 
-    describe: bool = False  # asks for WorkerInfo
+    describe: bool = False  # each worker must report its WorkerInfo
     layout: Layout | None = None  # sent once, before or with the first job
     loads: list[LoadJob] = field(default_factory=list)
     saves: list[SaveJob] = field(default_factory=list)
-    returned_loans: list[int] = field(default_factory=list)
+    returned_loans: list[int] = field(default_factory=list)  # no request reads these any more
 
 
 @dataclass

@@ -42,7 +42,7 @@ from kvtier.vllm.logs import log_failure, use_vllm_logger, warn_if_detached
 from kvtier.vllm.offloading_events import OffloadingEvents
 from kvtier.vllm.salts import media_is_unhashed, salted_hashes
 
-_EPOCH = 1
+_EPOCH = 1  # bump when the contents of a page change
 _TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
 _STORE_TIMEOUT = 1.0  # seconds to wait for space; vLLM cannot reuse the rows meanwhile
 _CONFIG_KEYS = ("endpoint", "token", "salt", "stall_timeout", "fetch_timeout", "staging_bytes", "prefill_rate")
@@ -75,7 +75,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ig
 class _Lookup:
     """A lookup of one key, shared by requests. `found` is None while it is pending."""
 
-    sequence: int
+    sequence: int  # distinguishes this lookup from earlier ones of the same key
     requests: set[str] = field(default_factory=set)
     found: bool | None = None
 
@@ -132,10 +132,13 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             fences=True,
         )
         warn_if_detached(self._client)
+
+        # If the host region is a shared file, the node reads stored rows directly from it.
         region = find_mapping_fd(self._rows.ctypes.data)
         self._host = HostRows(self._client, region, self._row_bytes, rows) if region is not None else None
         self._registered: Namespace | None = None
         self._register_lock = threading.Lock()
+
         # Used only by the scheduler thread.
         self._lookups: dict[Any, _Lookup] = {}
         self._request_keys: dict[str, set[Any]] = {}
@@ -147,14 +150,15 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._events = (
             OffloadingEvents(self._client, self._namespace, self.medium, self.locality) if events_enabled else None
         )
+
         # Results from the background threads.
         self._lookup_results: queue.SimpleQueue[list[tuple[Any, int, bool]]] = queue.SimpleQueue()
-        # (result, newly stored keys, salt at the time).
+        # Each entry is (job result, newly stored keys, hash salt when the job finished).
         self._finished: queue.SimpleQueue[tuple[Any, list[Any], bytes]] = queue.SimpleQueue()
         self._hash_salt = b""  # empty until the cache is reset
         self._lookup_thread = start_pool(1, "kvtier-tier-lookup")
-        self._storers = start_pool(_TRANSFER_THREADS, "kvtier-tier-store")
-        self._loaders = start_pool(_TRANSFER_THREADS, "kvtier-tier-load")
+        self._store_threads = start_pool(_TRANSFER_THREADS, "kvtier-tier-store")
+        self._load_threads = start_pool(_TRANSFER_THREADS, "kvtier-tier-load")
         self.failed_jobs = 0
 
     def _namespace(self) -> Namespace:
@@ -192,6 +196,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             self._lookup_thread.submit(self._lookup_batch, batch)
 
     def _is_current(self, key: Any, sequence: int) -> bool:
+        """Return whether a lookup is still wanted and has not been replaced by a newer one."""
         lookup = self._lookups.get(key)
         return lookup is not None and lookup.sequence == sequence
 
@@ -228,11 +233,11 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
     # Transfers.
 
     def submit_store(self, job_metadata: Any) -> None:
-        self._submit(job_metadata, self._storers, self._store)
+        self._submit(job_metadata, self._store_threads, self._store)
 
     def submit_load(self, job_metadata: Any) -> None:
         deadline = time.monotonic() + self._fetch_timeout  # includes time queued for a thread
-        self._submit(job_metadata, self._loaders, lambda keys, rows: self._load(keys, rows, deadline))
+        self._submit(job_metadata, self._load_threads, lambda keys, rows: self._load(keys, rows, deadline))
 
     def _submit(self, job: Any, threads: ThreadPoolExecutor, transfer: Any) -> None:
         keys = list(job.keys)
@@ -240,6 +245,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._jobs[job.job_id] = job, threads.submit(self._run, job, transfer, keys, rows)
 
     def _run(self, job: Any, transfer: Any, keys: list[Any], rows: list[int]) -> None:
+        """Run a transfer on a background thread and queue its result, also if it fails."""
         start = time.monotonic()
         succeeded = [False] * len(keys)
         new = []
@@ -265,6 +271,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         )
 
     def _store(self, keys: list[Any], rows: list[int]) -> tuple[list[bool], list[Any]]:
+        """Store rows. Returns each key's success, and the keys that were not stored before."""
+
         def fill(index: int, part: int, page: ByteArray) -> None:
             page[:] = self._rows[rows[index]]
 
@@ -277,6 +285,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         return [outcome.stored for outcome in outcomes], new
 
     def _load(self, keys: list[Any], rows: list[int], deadline: float) -> tuple[list[bool], list[Any]]:
+        """Copy pages into rows. Returns each key's success, and no new keys, in the form of `_store`."""
         hashes = self._hashes(keys)
         succeeded = [False] * len(keys)
         remaining = max(deadline - time.monotonic(), 0)  # 0 fetches only resident pages
@@ -338,6 +347,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             self._events.clear()
 
     def _drain(self) -> None:
+        """Fail the queued jobs and wait for the running ones."""
         for job, future in list(self._jobs.values()):
             if future.cancel():
                 self._finished.put(
@@ -350,7 +360,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         self._drain()
         if self._events is not None:
             self._events.close()
-        for threads in (self._lookup_thread, self._loaders, self._storers):
+        for threads in (self._lookup_thread, self._load_threads, self._store_threads):
             threads.shutdown()
         if self._host is not None:
             self._host.close()
@@ -374,6 +384,7 @@ def _build_layout(spec: Any, row_bytes: int, engine: dict[str, str]) -> Layout:
     ]
     layers = [f"{g.group_id} {g.tokens_per_block}\n" + "\n".join(g.layer_names) for g in groups]
     blocks = "\n\n".join((engine["blocks"], *layers))
+    blocks_digest = blake3.blake3(blocks.encode()).hexdigest(8)
     order = getattr(config, "kv_cache_layout", None) or "default"
     return Layout(
         model=engine["model"],
@@ -381,7 +392,7 @@ def _build_layout(spec: Any, row_bytes: int, engine: dict[str, str]) -> Layout:
         kv_dtype=str(config.model.dtype).removeprefix("torch."),
         attention="hybrid" if len(groups) > 1 else "gqa",
         layers=max(sum(len(g.layer_names) for g in groups), 1),
-        engine_layout=f"vllm-{compat.release_name()}-offload/{order}/{'/'.join(shape)}/{blake3.blake3(blocks.encode()).hexdigest(8)}",
+        engine_layout=f"vllm-{compat.release_name()}-offload/{order}/{'/'.join(shape)}/{blocks_digest}",
         engine_epoch=_EPOCH,
         tensor_parallel=max(parallel.tp_size, 1),
         pipeline_parallel=max(parallel.pp_size, 1),

@@ -38,6 +38,7 @@ class OffloadingEvents:
             )
 
     def stored(self, hashes: Sequence[bytes], keys: Sequence[Any]) -> None:
+        """Announce newly stored chunks. Beyond MAX_ANNOUNCED, the oldest are announced as removed."""
         with self._lock:
             new = {
                 block_hash: key
@@ -58,10 +59,12 @@ class OffloadingEvents:
             self._announced.clear()
 
     def _next_batch(self) -> list[bytes]:
+        """Return the least recently polled chunks."""
         with self._lock:
             return list(islice(self._announced, POLL_BATCH))
 
     def _update_tiers(self, hashes: Sequence[bytes], tiers: Sequence[Tier]) -> None:
+        """Apply the poller's result: announce the removal of chunks that the node no longer has."""
         with self._lock:
             removed = []
             for block_hash, tier in zip(hashes, tiers, strict=True):
@@ -76,6 +79,7 @@ class OffloadingEvents:
         return bool(self._events)
 
     def take(self) -> list[Any]:
+        """Return the events since the last call."""
         with self._lock:
             events = self._events
             self._events = []

@@ -48,11 +48,12 @@ class HashSalts:
     """Computes the salt for each request's block hashes. Used only on the scheduler thread."""
 
     def __init__(self, lora: str = "", unhashed_media: bool = False) -> None:
-        """Take the results of `lora_settings` and `media_is_unhashed`."""
+        """lora is the result of `lora_settings`, and unhashed_media that of `media_is_unhashed`."""
         self._lora_settings = lora.encode()
         self._unhashed_media = unhashed_media
         self._started_ns = time.time_ns()  # before vLLM loads its startup adapters
         self._weights_salt = b""  # empty for the original weights, so that engines share pages
+        # By adapter ID and path: the file stamps and the digest, which is empty if it is unknown.
         self._adapters: dict[tuple[int, str], tuple[object, bytes]] = {}
 
     @classmethod
@@ -85,6 +86,8 @@ class HashSalts:
         key = (lora.lora_int_id, lora.lora_path)
         stamps = checkpoint.file_stamps(lora.lora_path)
         known = self._adapters.get(key)
+
+        # vLLM reads an adapter's files on first use, and again for a request with load_inplace.
         if known is None or (lora.load_inplace and known[0] != stamps):
             if known is None and len(self._adapters) >= _MAX_ADAPTERS:
                 return b""

@@ -1,4 +1,4 @@
-"""Stores a worker's blocks in the background, one staging area at a time."""
+"""Stores a worker's blocks in the background, in batches that fit the client's staging memory."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from kvtier.vllm.link import NodeLink
 from kvtier.vllm.logs import log_failure
 from kvtier.vllm.messages import SaveJob, StepReport
 
-# vLLM cannot reuse a job's blocks until it is reported, so these bound what a slow node costs.
+# vLLM cannot reuse a job's blocks until it is reported, so these limit how long a slow node
+# can hold them.
 _RESERVE_TIMEOUT = 0.25  # seconds that the node may spend on freeing space, per call
 _MAX_LAG = 30.0  # seconds after its step at which the rest of a job is skipped
 
@@ -45,10 +46,11 @@ class Saver:
         self._thread = start_pool(1, "kvtier-save")
 
     def submit(self, job: SaveJob, computed: Any) -> None:
-        """Queue a job to run after the device event computed. Does not block."""
+        """Queue a job without blocking. It starts after `computed`, a device event."""
         self._thread.submit(self._run, job, computed, time.monotonic() + _MAX_LAG)
 
     def _run(self, job: SaveJob, computed: Any, deadline: float) -> None:
+        """Save this rank's share of a job, and report a mask of the blocks that were not stored."""
         # Ranks that hold the same bytes take turns.
         unsaved = {
             shard: np.array(job.blocks[shard.group], np.bool_)
@@ -76,7 +78,7 @@ class Saver:
         """Store the first unsaved blocks and clear their flags. Returns the bytes written.
 
         Raises:
-            KvtierError: The first of them was not stored.
+            KvtierError: The first block of the batch was not stored.
         """
         ns = self._link.namespace()
         part = self._link.part(shard.name)

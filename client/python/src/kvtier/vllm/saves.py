@@ -33,8 +33,8 @@ class Chain:
     salt: bytes | None  # for its block hashes; None bypasses the cache
     retention: Retention | None = None
     session: SessionRequest | None = None
-    offered: int = 0  # leading positions that were loaded or sent to the workers
-    skipped: int = 0  # mask of the positions to retry
+    offered: int = 0  # number of leading positions that were loaded or sent to the workers
+    skipped: int = 0  # mask of the positions whose save failed and must be retried
     retry_at: float = 0.0
     retry_delay: float = _MIN_RETRY_DELAY
     pending: int = 0  # saves in flight
@@ -93,6 +93,7 @@ class SavePlanner:
             chain.offered = end
 
     def _save_range(self, chain: Chain, first: int, end: int, retried: int) -> None:
+        """Create a job for the attention blocks at positions first to end. retried is as in `_Save`."""
         tables = self._manager.get_blocks(chain.request.request_id).blocks
         native_blocks = self._pool.num_gpu_blocks  # higher IDs are borrowed pages, which are not in vLLM's tensors
         blocks = {
@@ -108,6 +109,7 @@ class SavePlanner:
             self._add(chain, end - 1, end, {group: [block]}, retried=0, publish=False)
 
     def _add(self, chain: Chain, first: int, end: int, ids: BlockIDs, *, retried: int, publish: bool) -> None:
+        """Queue a job and take a reference to its blocks."""
         job = SaveJob(next(self._ids), first, chain.hashes(first, end), ids, chain.retention)
 
         # Tail first, which is the order in which vLLM frees blocks so that prefixes outlive suffixes.
@@ -153,6 +155,7 @@ class SavePlanner:
         self._publish(chain, 0, hashes, -1 << first)
 
     def _publish(self, chain: Chain, first: int, hashes: list[bytes], stored: int) -> None:
+        """Report blocks to the request's session and to routers. stored is a mask over hashes."""
         try:
             # A session also lists blocks that were not stored. Its next request fills them in.
             if chain.session is not None:
@@ -180,11 +183,11 @@ class SavePlanner:
                 (self._pool.free_blocks if idle else self._pool.touch)(save.blocks)
 
     def will_free_blocks(self) -> bool:
-        """Return whether some block is kept only by a save."""
+        """Return whether a save holds the only reference to some block."""
         return any(block.ref_cnt == 1 for save in self._saves.values() for block in save.blocks)
 
     def reset(self) -> None:
-        """Stop saving and publishing blocks of the old weights. Sleep may discard their memory next."""
+        """Stop saving and publishing blocks of the old weights. vLLM may unmap them next, to sleep."""
         for job in self._unsent:
             job.blocks = {}
         for save in self._saves.values():

@@ -42,7 +42,7 @@ class _Request:
     prefetched: bool = False
     fetch: Fetch | None = None  # until vLLM allocates blocks
     refetches: int = 0
-    local: int = 0  # positions in vLLM's own cache when it last asked
+    cached_positions: int = 0  # in vLLM's own cache, as of the last match_tokens call
     loads: int = 0
     loaded: bool = False  # a load has started and no step has used it yet
     computed: int = 0  # tokens that are valid after its last scheduled step
@@ -61,13 +61,21 @@ class _Load:
 
 
 class Scheduler:
-    """Called serially by vLLM's scheduler. No method waits for the node."""
+    """Decides what each request loads and saves.
+
+    A request passes through `on_new_request`, `match_tokens` (which polls a background fetch),
+    `on_allocated` (which starts the load) and `on_finished`. In every step, `plan_step` sends jobs
+    to the workers and `on_step_output` applies their reports. A "position" is an index into a
+    request's block hashes.
+
+    vLLM's scheduler calls the methods serially. None of them waits for the node.
+    """
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, settings: Settings, manager: Any) -> None:
         """manager is vLLM's KVCacheManager."""
         self._groups = stored_groups(vllm_config, kv_cache_config)
         self._build_layout = layout_builder(vllm_config, kv_cache_config, self._groups)
-        self._block: int = kv_cache_config.hash_block_size
+        self._block_tokens: int = kv_cache_config.hash_block_size
         self._alignment = math.lcm(*(group.span for group in self._groups))
         self._manager = manager
         self._role = settings.role
@@ -83,7 +91,7 @@ class Scheduler:
                 id=settings.engine_url.partition("://")[2],
                 model=identity.checkpoint_name(vllm_config.model_config),
                 url=settings.engine_url,
-                block_size=self._block,
+                block_size=self._block_tokens,
                 dp_rank=parallel.data_parallel_index,
             )
             log.info("registering %s for route lookups of model %s", instance.url, instance.model)
@@ -97,7 +105,7 @@ class Scheduler:
         if getattr(vllm_config.kv_events_config, "enable_kv_cache_events", False):
             # vLLM keeps few recurrent states, so a router must not expect one for each block.
             announced = [group for group in self._groups if not group.recurrent]
-            self.announcer = Announcer(self.link.client, self.link.namespace, announced, self._block)
+            self.announcer = Announcer(self.link.client, self.link.namespace, announced, self._block_tokens)
         self._sessions = SessionTracker(self.link.client, self.link.namespace)
         self._fetcher = Fetcher(self.link, settings, self.metrics)
         self._saves = SavePlanner(manager, self._groups, self._worker_count, self.metrics, self.announcer)
@@ -108,7 +116,7 @@ class Scheduler:
         self._loads: dict[str, _Load] = {}
         self._plan = StepPlan(describe=True)
 
-    # The life of a request.
+    # Request lifecycle.
 
     def on_new_request(self, request: Any) -> None:
         self._saves.set_idle(False)
@@ -120,7 +128,7 @@ class Scheduler:
                 self._apply_params(tracked)
 
     def _apply_params(self, tracked: _Request) -> None:
-        """Open the request's session and accept its handover. It is served even if they are invalid."""
+        """Open the request's session and accept its handover. Invalid parameters are logged and ignored."""
         chain = tracked.chain
         params = chain.request.kv_transfer_params
         if not isinstance(params, dict):
@@ -134,7 +142,9 @@ class Scheduler:
         try:
             if (session := SessionParams.parse(fields)) is not None:
                 chain.retention = session.retention
-                chain.session = self._sessions.begin(session, chain.hashes(0, chain.request.num_tokens // self._block))
+                chain.session = self._sessions.begin(
+                    session, chain.hashes(0, chain.request.num_tokens // self._block_tokens)
+                )
         except InvalidError as e:
             log_failure("opening a session", e)
 
@@ -151,9 +161,9 @@ class Scheduler:
             self.metrics.add("failed_handovers")
             log_failure("handover", e)
 
-    def _loadable(self, tokens: int) -> int:
+    def _max_loadable_positions(self, tokens: int) -> int:
         """Return the longest prefix that can be loaded, in positions. vLLM must compute the last token."""
-        return (tokens - 1) // self._block // self._alignment * self._alignment
+        return (tokens - 1) // self._block_tokens // self._alignment * self._alignment
 
     def match_tokens(self, request: Any, computed: int) -> int | None:
         """Return how many tokens beyond computed can be loaded, or None while that is not known."""
@@ -161,13 +171,14 @@ class Scheduler:
             return None
         tracked = self._requests[request.request_id]
         self._queued.pop(request.request_id, None)
-        first = tracked.local = computed // self._block
+        first = tracked.cached_positions = computed // self._block_tokens
 
+        # vLLM has evicted blocks that the fetch assumed to be cached, so start over.
         if tracked.fetch is not None and first < tracked.fetch.first:
             tracked.refetches += 1
             self._drop_fetch(tracked)
 
-        end = min(self._loadable(request.num_tokens), len(request.block_hashes))
+        end = min(self._max_loadable_positions(request.num_tokens), len(request.block_hashes))
         exhausted = tracked.loads >= _MAX_LOADS or tracked.refetches > _MAX_REFETCHES
         if end <= first or exhausted or tracked.chain.salt is None:
             return 0
@@ -177,7 +188,7 @@ class Scheduler:
         if not self._fetcher.poll(tracked.fetch):
             return None
         tracked.handover = None
-        return max(tracked.fetch.end - first, 0) * self._block
+        return max(tracked.fetch.end - first, 0) * self._block_tokens
 
     def _drop_fetch(self, tracked: _Request) -> None:
         if tracked.fetch is not None:
@@ -197,10 +208,11 @@ class Scheduler:
         assert fetch is not None
         assert fetch.lease is not None
 
-        # vLLM may accept less than was offered. It then writes to the rest of the last block.
-        first = tracked.local
-        surplus = -external_tokens % (self._block * self._alignment)
-        end = first + (external_tokens + surplus) // self._block
+        # vLLM may accept fewer tokens than were matched. It then writes to the rest of the last
+        # block, so the pages cannot be read in place.
+        first = tracked.cached_positions
+        surplus = -external_tokens % (self._block_tokens * self._alignment)
+        end = first + (external_tokens + surplus) // self._block_tokens
         job = LoadJob(request.request_id, fetch.lease.adopt_token, fetch.first, fetch.chain[fetch.first : end], {})
         known = [0] * (first - fetch.first)  # vLLM has cached these since the fetch started
         if not surplus:
@@ -219,8 +231,8 @@ class Scheduler:
         """Return the tokens of the request's load by the tier in which they were found."""
         load = self._loads[request.request_id]
         assert load.fetch.lease is not None
-        tiers = load.fetch.lease.tiers[load.owner.local - load.fetch.first :][: load.blocks]
-        return {tier: blocks * self._block for tier, blocks in Counter(tiers).items()}
+        tiers = load.fetch.lease.tiers[load.owner.cached_positions - load.fetch.first :][: load.blocks]
+        return {tier: blocks * self._block_tokens for tier, blocks in Counter(tiers).items()}
 
     def _on_load_finished(self, load: _Load, failed: bool) -> None:
         self._fetcher.release(load.fetch)
@@ -237,28 +249,31 @@ class Scheduler:
             return
 
         self.metrics.add("loads")
-        self.metrics.add("hit_tokens", load.blocks * self._block)
+        self.metrics.add("hit_tokens", load.blocks * self._block_tokens)
         if tracked.chain.salt is not None:
-            self._saves.on_loaded(tracked.chain, load.fetch.chain[: tracked.local + load.blocks], tracked.local)
+            self._saves.on_loaded(
+                tracked.chain, load.fetch.chain[: tracked.cached_positions + load.blocks], tracked.cached_positions
+            )
 
     def on_finished(self, request: Any) -> dict[str, Any] | None:
-        """Save what is left before vLLM frees the request's blocks. Returns its kv_transfer_params."""
+        """Save the remaining blocks before vLLM frees them. Returns the response's kv_transfer_params."""
         tracked = self._requests.pop(request.request_id)
         self._queued.pop(request.request_id, None)
         self._drop_fetch(tracked)
         if self._may_save(tracked):
             # vLLM's count includes unfinished loads, and ours includes rejected speculative tokens.
             computed = min(tracked.computed, request.num_computed_tokens - request.num_in_flight_tokens)
-            self._saves.save_blocks(tracked.chain, max(computed, 0) // self._block, last_chance=True)
+            self._saves.save_blocks(tracked.chain, max(computed, 0) // self._block_tokens, last_chance=True)
         self._saves.finish(tracked.chain)
         self._saves.set_idle(not self._requests)
 
+        # A prefill engine tells the decode engine which blocks to wait for.
         params = request.kv_transfer_params
         is_prefill = self._role == "kv_producer" or (isinstance(params, dict) and params.get("do_remote_decode"))
         node = self.link.client.node
         if not (is_prefill and node and self._may_save(tracked)):
             return None
-        blocks = min(self._loadable(request.num_prompt_tokens), tracked.chain.offered)
+        blocks = min(self._max_loadable_positions(request.num_prompt_tokens), tracked.chain.offered)
         return handover.Handover(node.hex(), self.link.fingerprint(), blocks).to_params()
 
     def _may_save(self, tracked: _Request) -> bool:
@@ -287,21 +302,22 @@ class Scheduler:
             tracked.loaded = False
             tracked.computed = tracked.chain.request.num_computed_tokens + tokens
             if self._may_save(tracked):
-                self._saves.save_blocks(tracked.chain, tracked.computed // self._block)
+                self._saves.save_blocks(tracked.chain, tracked.computed // self._block_tokens)
 
         # Recurrent states are updated in place. vLLM reports the blocks that hold a final one.
         for request_id, states in output.kv_connector_block_state.boundary_state_offloads.items():
             if (owner := self._requests.get(request_id)) is not None and self._may_save(owner):
                 for group, block, tokens in states:
-                    if tokens % self._block == 0:
-                        self._saves.save_state(owner.chain, group, block, tokens // self._block)
+                    if tokens % self._block_tokens == 0:
+                        self._saves.save_state(owner.chain, group, block, tokens // self._block_tokens)
 
     def _take_prefetches(self) -> list[list[bytes]]:
+        """Return the block hashes of the first queued requests that have not been prefetched yet."""
         chains = []
         for tracked in itertools.islice(self._queued.values(), _PREFETCH_WINDOW):
             if not tracked.prefetched:
                 tracked.prefetched = True
-                chains.append(tracked.chain.hashes(0, self._loadable(tracked.chain.request.num_tokens)))
+                chains.append(tracked.chain.hashes(0, self._max_loadable_positions(tracked.chain.request.num_tokens)))
         return chains
 
     def on_step_output(self, output: Any) -> None:
@@ -322,6 +338,7 @@ class Scheduler:
                 self._on_load_finished(load, request_id in output.failed_recving)
 
     def _add_worker(self, worker: WorkerInfo) -> None:
+        """Record a worker's description. Once all workers have reported, build the layout."""
         self._workers.append(worker)
         if len(self._workers) < self._worker_count:
             return
@@ -329,7 +346,7 @@ class Scheduler:
         layout = self._build_layout([shard for info in self._workers for shard in info.shards])
         self.link.layout = self._plan.layout = layout
         self._loans.capacity = min(info.borrowable_blocks for info in self._workers)
-        log.info("caching %s in blocks of %d tokens and %d parts", layout.model, self._block, len(layout.parts))
+        log.info("caching %s in blocks of %d tokens and %d parts", layout.model, self._block_tokens, len(layout.parts))
         for tracked in self._queued.values():
             self._apply_params(tracked)
 

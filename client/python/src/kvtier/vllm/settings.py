@@ -74,7 +74,10 @@ class Settings:
 
 
 def _engine_url(options: dict[str, Any]) -> str:
-    """Apply the node's rules at startup. A node that starts later would refuse the engine for good."""
+    """Return the engine's URL, validated by the same rules that the node applies.
+
+    Otherwise a node that starts after the engine would reject every attempt to attach.
+    """
     url = str(options.get("engine_url", os.environ.get("KVTIER_ENGINE_URL", ""))).removesuffix("/")
     parts = re.fullmatch(r"https?://([A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:.]+\])(?::([1-9][0-9]*))?", url)
     if url and not (parts and _is_connectable(parts[1]) and int(parts[2] or 80) < 1 << 16):
@@ -91,6 +94,7 @@ def _is_connectable(host: str) -> bool:
 
 
 def _number(options: dict[str, Any], key: str, default: float) -> float:
+    """Return a setting that must be a finite, non-negative number."""
     try:
         value = float(options.get(key, default))
     except (TypeError, ValueError):

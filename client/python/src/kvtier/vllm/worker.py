@@ -35,12 +35,15 @@ def current_rank(vllm_config: Any) -> int:
 
 
 def _device_uuid(device: torch.device) -> str:
-    """Name a GPU to the node, whose ordinals may differ. Without a name, it assigns devices by rank."""
+    """Return a GPU's UUID, since the node may number devices differently. Empty for other devices."""
     return str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
 
 
 class Worker:
-    """Called from vLLM's model thread. During a step, no method waits for the node or for a copy."""
+    """Starts one rank's loads and saves, and collects their results for the scheduler.
+
+    vLLM calls it from the model thread. During a step, no method waits for the node or for a copy.
+    """
 
     def __init__(
         self,
@@ -86,6 +89,7 @@ class Worker:
         caches: Mapping[str, torch.Tensor],
         obstacle: str,
     ) -> PageTable | None:
+        """Switch the attention layers to in-place reads. Returns None if loads must copy instead."""
         layers = vllm_config.compilation_config.static_forward_context
         shard_blocks = list(self._shards.values())
         obstacle = obstacle or support.cache_obstacle(groups, shard_blocks, layers)
@@ -99,13 +103,13 @@ class Worker:
         for name, cache in caches.items():
             layers[name].impl.read_through(table, cache)
         log.info("attention reads up to %d blocks in place from %s", table.capacity, settings.in_place_tier.upper())
-        if unverified := support.unverified(vllm_config):
+        if unverified := support.unverified_platform(vllm_config):
             log.warning("in-place attention is unverified %s", unverified)
         return table
 
     def start_loads(self, plan: StepPlan) -> None:
-        """Called once per step, before `finish_step`."""
-        self.finish_step()  # with speculative decoding, vLLM omits it on early pipeline stages
+        """Begin a step: apply the scheduler's plan and queue its loads."""
+        self.finish_step()  # with speculative decoding, vLLM skips this call on early pipeline stages
         self._plan = plan
         if plan.describe:
             capacity = self._table.capacity if self._table is not None else 0
@@ -119,7 +123,10 @@ class Worker:
                 self._loader.submit(job, writable)
 
     def finish_step(self) -> None:
-        """Called once the step's computation is queued on the device. Idempotent."""
+        """Queue the step's saves and unmap returned loans. Idempotent.
+
+        Called once the step's computation is queued on the device.
+        """
         plan = self._plan
         self._plan = None
         if plan is None:

@@ -13,24 +13,29 @@ from kvtier.vllm.inplace.table import PageTable
 
 
 class TranslatedReads:
-    """Added to a backend's AttentionImpl. It changes nothing until `read_through` is called."""
+    """A mixin for a backend's AttentionImpl that reads the KV cache with a 4096-byte block stride.
+
+    It changes nothing until `read_through` is called.
+    """
 
     page_table: PageTable | None = None
-    _units: torch.Tensor
+    _unit_strided_cache: torch.Tensor
 
     def read_through(self, table: PageTable, cache: torch.Tensor) -> None:
         """Switch the layer, whose KV cache is given, to translated block tables."""
         self.page_table = table
-        self._units = cache.as_strided(cache.shape, (UNIT_BYTES // cache.element_size(), *cache.stride()[1:]))
+        self._unit_strided_cache = cache.as_strided(
+            cache.shape, (UNIT_BYTES // cache.element_size(), *cache.stride()[1:])
+        )
 
     def forward(self, layer: Any, query: Any, key: Any, value: Any, kv_cache: Any, *args: Any, **kwargs: Any) -> Any:
         # This only reads. vLLM writes in a separate call, with its own tensor and slot mapping.
-        cache = kv_cache if self.page_table is None else self._units
+        cache = kv_cache if self.page_table is None else self._unit_strided_cache
         return super().forward(layer, query, key, value, cache, *args, **kwargs)  # type: ignore[misc]
 
 
 class _TranslatedTables:
-    """Added to a backend's AttentionMetadataBuilder."""
+    """A mixin for a backend's AttentionMetadataBuilder that replaces block IDs with PageTable entries."""
 
     supports_update_block_table = False  # that shortcut would bypass build
     vllm_config: Any
@@ -54,7 +59,7 @@ class _TranslatedTables:
 
 
 @functools.cache
-def translating(stock: Any) -> type:
+def make_in_place_backend(stock: Any) -> type:
     """Derive an in-place backend from CPU_ATTN or TRITON_ATTN."""
     impl = type("InPlaceImpl", (TranslatedReads, stock.get_impl_cls()), {})
     builder = type("InPlaceMetadataBuilder", (_TranslatedTables, stock.get_builder_cls()), {})

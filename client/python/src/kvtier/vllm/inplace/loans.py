@@ -1,4 +1,8 @@
-"""Gives borrowed pages block IDs in vLLM's scheduler."""
+"""Assigns vLLM block IDs to pages that attention reads in place.
+
+Such a page is "borrowed": it stays in the node's memory under a lease instead of being copied into
+vLLM's KV cache. A "loan" is the set of pages borrowed by one load.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from vllm.v1.core.kv_cache_utils import KVCacheBlock
 
 from kvtier.vllm.logs import log_failure
 
-_PAUSE = 10.0  # seconds
+_BORROW_PAUSE = 10.0  # seconds without borrowing after a failure
 
 
 @dataclass
@@ -20,19 +24,21 @@ class _Loan:
 
     blocks: list[Any]
     size: int  # pages that the lease pins
-    witness: Any  # the block last seen in use, which saves a scan in most steps
+    last_used: Any  # the block last seen in use, which saves a scan in most steps
 
     def in_use(self) -> bool:
-        if self.witness.ref_cnt == 1:
-            self.witness = next((block for block in self.blocks if block.ref_cnt > 1), self.witness)
-        return bool(self.witness.ref_cnt > 1)
+        """Return whether a request refers to any block. `Loans` itself holds one reference to each."""
+        if self.last_used.ref_cnt == 1:
+            self.last_used = next((block for block in self.blocks if block.ref_cnt > 1), self.last_used)
+        return bool(self.last_used.ref_cnt > 1)
 
 
 class Loans:
     """Owns the block IDs beyond vLLM's own. Used only on the scheduler thread.
 
-    It keeps one reference to each, so none enters vLLM's free queue. Requests share borrowed blocks
-    through vLLM's prefix cache, so a loan ends with its last reference, not with its request.
+    It keeps one reference to each borrowed block, so that none enters vLLM's free queue. Requests
+    share borrowed blocks through vLLM's prefix cache, so a loan ends with its last reference, not
+    with the request that loaded it.
 
     Attributes:
         capacity: The number of pages that every worker can borrow.
@@ -46,7 +52,7 @@ class Loans:
         self._managers = manager.coordinator.single_type_managers
         self._ids = itertools.count(1)
         self._loans: dict[int, _Loan] = {}
-        self._spare: list[Any] = []
+        self._free_blocks: list[Any] = []
         self._paused_until = 0.0
 
     def borrow(self, request_id: str, first: int, end: int, unused: int) -> int:
@@ -56,7 +62,7 @@ class Loans:
             request_id: The loading request.
             first: Position of the first loaded block.
             end: Position after the last loaded block.
-            unused: Positions that the lease covers in addition.
+            unused: Further positions that the lease pins, although vLLM already has their blocks.
 
         Returns:
             The loan's ID, or 0 if the load must be copied.
@@ -84,8 +90,9 @@ class Loans:
         return loan
 
     def _take_block(self) -> Any:
-        if self._spare:
-            block = self._spare.pop()
+        """Return a block with an ID beyond vLLM's own, reusing a returned one if possible."""
+        if self._free_blocks:
+            block = self._free_blocks.pop()
         else:
             block = KVCacheBlock(len(self._pool.blocks))
             self._pool.blocks.append(block)
@@ -93,8 +100,8 @@ class Loans:
         return block
 
     def pause(self) -> None:
-        """Make loads copy for a while. That can succeed where borrowing has failed, as when HBM is full."""
-        self._paused_until = time.monotonic() + _PAUSE
+        """Stop borrowing for a while. A copy can succeed where borrowing has failed, as when HBM is full."""
+        self._paused_until = time.monotonic() + _BORROW_PAUSE
 
     def stop_sharing(self, loan: int) -> None:
         """Remove a loan from vLLM's prefix cache, so that it ends with its current readers."""
@@ -113,6 +120,6 @@ class Loans:
         for loan_id in unused:
             self.stop_sharing(loan_id)
             loan = self._loans.pop(loan_id)
-            self._spare += loan.blocks
+            self._free_blocks += loan.blocks
             self.size -= loan.size
         return unused

@@ -33,4 +33,4 @@ def __getattr__(name: str) -> Any:
 
     from kvtier.vllm.inplace import backends, support
 
-    return backends.translating(stock) if support.is_requested(config) else stock
+    return backends.make_in_place_backend(stock) if support.is_requested(config) else stock

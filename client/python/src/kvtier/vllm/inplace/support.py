@@ -1,4 +1,7 @@
-"""Decides whether an engine reads in place. Each obstacle completes the phrase "... because"."""
+"""Decides whether an engine can read pages in place, without copying them into its KV cache.
+
+An "obstacle" is a reason why it cannot, worded to follow "because" in a log or error message.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +30,8 @@ def block_major_layout(vllm_config: Any) -> str:
     return "BLHNC" if vllm_config.device_config.device_type == "cpu" else "BLNHC"
 
 
-def unverified(vllm_config: Any) -> str:
-    """Say where in-place attention would run, if no engine test has covered that."""
+def unverified_platform(vllm_config: Any) -> str:
+    """Describe the platform, such as "on GPU hardware", if no engine test covers it. Otherwise ""."""
     if vllm_config.device_config.device_type != "cpu":
         return "on GPU hardware"
     if compat.release() != compat.OLDEST:
@@ -43,7 +46,7 @@ def config_obstacle(vllm_config: Any, settings: Settings) -> str:
     """Return what in the engine's configuration rules out in-place reads, or an empty string."""
     if settings.load_mode == "copy":
         return "kvtier.load_mode is copy"
-    if settings.load_mode == "auto" and (where := unverified(vllm_config)):
+    if settings.load_mode == "auto" and (where := unverified_platform(vllm_config)):
         return f"in-place attention is unverified {where}"
 
     # Most of these features index vLLM's own tensors by block ID, which a borrowed ID would overrun.
@@ -79,7 +82,7 @@ def cache_obstacle(groups: Sequence[Group], blocks: Sequence[Blocks], layers: Ma
         )
 
     # One table serves all groups, so a block must start at the same address in each.
-    views = [view for own in blocks for view in own.views]
+    views = [view for group_blocks in blocks for view in group_blocks.views]
     starts = {(view.data_ptr(), view.stride(0)) for view in views}
     if len(starts) != 1 or not all(view[0].is_contiguous() for view in views):
         return "the KV cache layout does not keep a block's layers together: unset VLLM_KV_CACHE_LAYOUT"

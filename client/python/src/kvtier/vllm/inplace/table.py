@@ -46,16 +46,16 @@ class PageTable:
     """
 
     def __init__(self, groups: Sequence[Blocks], max_borrowed_bytes: int) -> None:
-        (own,) = groups[0].views
-        self.capacity: int = min(max_borrowed_bytes // own.stride(0), _MAX_BORROWED_BLOCKS)
-        self._base = own.data_ptr()
-        self._own_blocks = len(own)
+        (native_cache,) = groups[0].views
+        self.capacity: int = min(max_borrowed_bytes // native_cache.stride(0), _MAX_BORROWED_BLOCKS)
+        self._base = native_cache.data_ptr()
+        self._native_blocks = len(native_cache)
         self._loans: dict[int, tuple[Lease, Int64Array]] = {}
 
         # Unmapped IDs lead to vLLM's null block, because block tables keep stale entries.
-        self._entries = torch.zeros(len(own) + self.capacity, dtype=torch.int32, device=own.device)
-        ids = np.arange(len(own))
-        self._write(ids, ids * (own.stride(0) // UNIT_BYTES))
+        self._entries = torch.zeros(len(native_cache) + self.capacity, dtype=torch.int32, device=native_cache.device)
+        ids = np.arange(len(native_cache))
+        self._write(ids, ids * (native_cache.stride(0) // UNIT_BYTES))
 
     def translate(self, block_table: torch.Tensor, out: torch.Tensor) -> None:
         """Write the entry for each block ID to out, a contiguous int32 tensor of the same shape."""
@@ -71,7 +71,7 @@ class PageTable:
         units = (addresses - self._base) // UNIT_BYTES
         if (units != units.astype(np.int32)).any():
             raise InvalidError("the node's memory is mapped more than 8 TiB away from vLLM's KV cache")
-        if ((ids < self._own_blocks) | (ids >= len(self._entries))).any():
+        if ((ids < self._native_blocks) | (ids >= len(self._entries))).any():
             raise InvalidError(f"block IDs {ids.min()} to {ids.max()} are not those of borrowed pages")
 
         self._write(ids, units)
