@@ -19,7 +19,7 @@ import kvtier
 WAIT_SECONDS = 120.0
 
 
-def parser(description: str | None) -> argparse.ArgumentParser:
+def new_parser(description: str | None) -> argparse.ArgumentParser:
     """Return a parser with the arguments common to all demos."""
     result = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     result.add_argument("model", nargs="?", default="", help=f"model name or directory (default: {NAME})")
@@ -78,7 +78,8 @@ class Node:
             self._process = None
 
 
-def wait(what: str, done: Callable[[], bool], seconds: float = WAIT_SECONDS) -> None:
+def wait_until(what: str, done: Callable[[], bool], seconds: float = WAIT_SECONDS) -> None:
+    """Poll until done() is true. On timeout, exit with an error that names what."""
     deadline = time.monotonic() + seconds
     while not done():
         if time.monotonic() > deadline:
@@ -88,10 +89,12 @@ def wait(what: str, done: Callable[[], bool], seconds: float = WAIT_SECONDS) -> 
 
 def wait_for_blocks(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
     """Wait until the node can locate all of the blocks."""
-    wait("the blocks", lambda: client.lookup(ns, hashes).usable_blocks == len(hashes))
+    wait_until("the blocks", lambda: client.lookup(ns, hashes).usable_blocks == len(hashes))
 
 
 class Result(NamedTuple):
+    """The outcome of one generation."""
+
     tokens: list[int]
     hit: int  # prompt tokens served from the cache
     seconds: float  # time to first token
@@ -108,6 +111,7 @@ class Table:
         self.add("recompute, no cache", computed, 0)
 
     def add(self, name: str, results: list[Result], want_hit: int) -> None:
+        """Add a row with the median of results, and record a problem if tokens or hits are unexpected."""
         hit = min(got.hit for got in results)
         seconds = statistics.median(got.seconds for got in results)
         same = all(got.tokens == self._want for got in results)

@@ -41,6 +41,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--socket", default=kvtier.default_socket())
     args = parser.parse_args()
+
+    # Give LMCache a small L1 in memory, with kvtier behind it.
     plugin = PluginL2AdapterConfig.from_dict(
         {
             "module_path": "kvtier.lmcache",
@@ -62,9 +64,11 @@ def main() -> None:
             for key, memory_object in reserved.items():
                 memory_object.tensor.fill_(key.chunk_hash[0])
             manager.finish_write(keys[hits:], l1_owners_of(reserved))
-            ((_, node),) = manager.l2_adapters()
+
+            # LMCache writes to L2 in the background.
+            ((_, adapter),) = manager.l2_adapters()
             deadline = time.monotonic() + 20
-            while node.get_usage().total_bytes_used == 0 and time.monotonic() < deadline:
+            while adapter.get_usage().total_bytes_used == 0 and time.monotonic() < deadline:
                 time.sleep(0.01)
             print("stored the others: run it again")
     finally:

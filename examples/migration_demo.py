@@ -24,16 +24,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from demo import Node, wait
+from demo import Node, wait_until
 from model import NAME, checkpoint, long_prompt
 from proxy import Proxy, accepts_connections, reserve_address, site_config
 from vllm_demo import BLOCK, ENVIRONMENT
 
 SESSION = "chat-42"
-DOCUMENT = 250  # tokens that precede the first question
-QUESTION = 40
-REPLY = 24
-LONG_REPLY = 216  # fills several blocks during and after the drain
+DOCUMENT_TOKENS = 250  # precede the first question
+QUESTION_TOKENS = 40
+REPLY_TOKENS = 24
+LONG_REPLY_TOKENS = 216  # fills several blocks during and after the drain
 MAX_TOKENS = 1024
 
 
@@ -106,12 +106,14 @@ def complete(
 
 @dataclass
 class Turn:
-    event: str
+    """One request of the conversation and its result."""
+
+    event: str  # what happens to the cluster in this turn
     engine: Engine
     prompt: list[int]
     reply: list[int]
-    cached: int  # prompt tokens
-    recomputed: int  # full blocks of earlier turns
+    cached: int  # prompt tokens served from the cache
+    recomputed: int  # full blocks of earlier turns that missed the cache
 
 
 class Conversation:
@@ -121,15 +123,18 @@ class Conversation:
         self._proxy = proxy
         self._engines = {engine.address: engine for engine in engines}
         self._text = text
-        self._history = text[:DOCUMENT]
+        self._history = text[:DOCUMENT_TOKENS]
         self.turns: list[Turn] = []
 
-    def take_turn(self, event: str, tokens: int = REPLY, on_first_token: Callable[[], object] | None = None) -> Turn:
+    def take_turn(
+        self, event: str, tokens: int = REPLY_TOKENS, on_first_token: Callable[[], object] | None = None
+    ) -> Turn:
+        """Send the history and a new question, and record which engine answered."""
         print(f"turn {len(self.turns) + 1}: {event}", flush=True)
-        prompt = self._history + self._text[len(self._history) :][:QUESTION]
+        prompt = self._history + self._text[len(self._history) :][:QUESTION_TOKENS]
         reply, cached = complete(self._proxy.url, SESSION, on_first_token, prompt=prompt, max_tokens=tokens)
 
-        wait("nginx to log the request", lambda: len(self._logged_engines()) > len(self.turns))
+        wait_until("nginx to log the request", lambda: len(self._logged_engines()) > len(self.turns))
         engine = self._engines[self._logged_engines()[-1]]
         earlier_blocks = len(self._history) // BLOCK if self.turns else 0
         self.turns.append(Turn(event, engine, prompt, reply, cached, earlier_blocks - cached // BLOCK))
@@ -137,15 +142,17 @@ class Conversation:
         return self.turns[-1]
 
     def _logged_engines(self) -> list[str]:
+        """Return the address of the engine that served each request, from nginx's access log."""
         return re.findall(r'([\d.:]+)"$', self._proxy.access_log.read_text(), re.MULTILINE)
 
 
-def converse(chat: Conversation, binary: str) -> None:
+def run_conversation(chat: Conversation, binary: str) -> None:
+    """Take five turns, draining the session's node in the third and stopping it before the fifth."""
     source = chat.take_turn("new session").engine
     chat.take_turn("same session")
 
     drain = [binary, "drain", source.node.name, f"--socket={source.node.socket}"]
-    chat.take_turn("drain during the reply", LONG_REPLY, lambda: subprocess.run(drain, check=True, timeout=300))
+    chat.take_turn("drain during the reply", LONG_REPLY_TOKENS, lambda: subprocess.run(drain, check=True, timeout=300))
     chat.take_turn("after the drain")
 
     source.stop()
@@ -159,16 +166,19 @@ def converse(chat: Conversation, binary: str) -> None:
 def report(turns: list[Turn], url: str) -> None:
     """Compare each reply with an uncached one, which a fresh cache salt forces."""
     print(f"\n{'':24} {'node':8} {'prompt':>6} {'cached':>7} {'blocks recomputed':>18}  same tokens")
-    failed = False
+    problems: list[str] = []
     for turn in turns:
         uncached = complete(url, "", prompt=turn.prompt, max_tokens=len(turn.reply), cache_salt=os.urandom(16).hex())
         same = uncached == (turn.reply, 0)
         counts = f"{len(turn.prompt):6} {turn.cached:7} {turn.recomputed:18}"
         print(f"{turn.event:24} {turn.engine.node.name:8} {counts}  {'yes' if same else 'NO'}", flush=True)
-        failed |= not same or turn.recomputed != 0
+        if not same:
+            problems.append(f"{turn.event}: the generated tokens differ from those without a cache")
+        if turn.recomputed != 0:
+            problems.append(f"{turn.event}: {turn.recomputed} blocks of earlier turns missed the cache, want 0")
 
-    if failed:
-        sys.exit("the migration changed the output or lost blocks")
+    if problems:
+        sys.exit("\n".join(problems))
 
 
 def main() -> None:
@@ -192,9 +202,9 @@ def main() -> None:
         site = site_config(weights, [each.node.http for each in engines], [each.address for each in engines])
         proxy = stack.enter_context(contextlib.closing(Proxy(directory, site)))
         chat = Conversation(proxy, engines, long_prompt(weights, MAX_TOKENS))
-        wait("vLLM", lambda: all(engine.is_ready() for engine in engines), 900)
+        wait_until("vLLM", lambda: all(engine.is_ready() for engine in engines), 900)
 
-        converse(chat, args.kvtier)
+        run_conversation(chat, args.kvtier)
         report(chat.turns, proxy.url)
 
 

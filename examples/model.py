@@ -21,15 +21,16 @@ import kvtier
 NAME = "HuggingFaceTB/SmolLM2-135M-Instruct"  # 270 MB
 _FILES = ("config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "model.safetensors")
 _WAIT_SECONDS = 20.0  # for the hub's first response
-_TEXT = Path(__file__).parents[1] / "LICENSE"
+_DEFAULT_TEXT = Path(__file__).parents[1] / "LICENSE"
 _DOCS = Path(__file__).parents[1] / "docs"
 
 
-def arguments(parser: argparse.ArgumentParser) -> argparse.Namespace:
+def parse_arguments(parser: argparse.ArgumentParser) -> argparse.Namespace:
+    """Add the arguments common to the prefix examples, and parse the command line."""
     parser.add_argument("model", nargs="?", default="", help=f"model name or directory (default: {NAME})")
     parser.add_argument("--socket", default=kvtier.default_socket(), help="path of the node's socket")
     parser.add_argument(
-        "--text", type=Path, default=_TEXT, help="text file whose first 4000 characters form the prompt"
+        "--text", type=Path, default=_DEFAULT_TEXT, help="text file whose first 4000 characters form the prompt"
     )
     parser.add_argument("--question", default="What is this document?")
     return parser.parse_args()
@@ -69,17 +70,18 @@ def checkpoint(name: str = "") -> str:
 def pretrained() -> str:
     """Download the default model once and return its directory. Raises ConnectionError on failure."""
     try:
-        return _directory(local_files_only=True)
+        return _download(local_files_only=True)
     except LocalEntryNotFoundError:
         pass
     try:
         huggingface_hub.model_info(NAME, timeout=_WAIT_SECONDS)
-        return _directory(local_files_only=False)
+        return _download(local_files_only=False)
     except Exception as e:  # the hub client leaks errors from its HTTP library
         raise ConnectionError(f"cannot download {NAME}: {e or type(e).__name__}") from e
 
 
-def _directory(local_files_only: bool) -> str:
+def _download(local_files_only: bool) -> str:
+    """Fetch the default model's files into the hub cache and return their directory."""
     files = [huggingface_hub.hf_hub_download(NAME, name, local_files_only=local_files_only) for name in _FILES]
     return str(Path(files[0]).parent)
 

@@ -35,7 +35,7 @@ def accepts_connections(address: str) -> bool:
 
 
 def site_config(model: str, nodes: list[str], engines: list[str], token: str = "") -> str:
-    """Edit the configuration's numbered places. nodes and engines hold host:port addresses."""
+    """Return deploy/nginx.conf with its placeholders filled in. nodes and engines are host:port lists."""
     site = (_ROOT / "deploy" / "nginx.conf").read_text()
     for port, addresses in ((7445, nodes), (8000, engines)):
         site = re.sub(rf"(\s+server 10\S+:{port};)+", "".join(f" server {each};" for each in addresses), site)

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 import transformers
-from demo import WAIT_SECONDS, Node, Result, Table, parser, wait_for_blocks
+from demo import WAIT_SECONDS, Node, Result, Table, new_parser, wait_for_blocks
 from model import checkpoint, long_prompt
 from transformers.generation.streamers import BaseStreamer
 
@@ -24,10 +24,10 @@ import kvtier
 from kvtier.transformers import PrefixCache
 
 BLOCK = 128
-NEW = 16
+NEW_TOKENS = 16
 
 
-class FirstToken(BaseStreamer):
+class FirstTokenTimer(BaseStreamer):
     """Records when the first token is generated."""
 
     def __init__(self) -> None:
@@ -44,14 +44,15 @@ class FirstToken(BaseStreamer):
 
 
 def generate(model: Any, prefixes: PrefixCache | None, ids: torch.Tensor) -> Result:
+    """Generate greedily, restoring the prefix first if prefixes is given. Nothing is saved."""
     start = time.perf_counter()
-    first = FirstToken()
+    first = FirstTokenTimer()
     hit = prefixes.restore(ids) if prefixes is not None else None
     out = model.generate(
         ids,
         past_key_values=hit.cache if hit else None,
         streamer=first,
-        max_new_tokens=NEW,
+        max_new_tokens=NEW_TOKENS,
         do_sample=False,
         eos_token_id=None,
         attention_mask=torch.ones_like(ids),
@@ -60,7 +61,7 @@ def generate(model: Any, prefixes: PrefixCache | None, ids: torch.Tensor) -> Res
 
 
 def main() -> None:
-    args = parser(__doc__).parse_args()
+    args = new_parser(__doc__).parse_args()
     weights = checkpoint(args.model)
     model = transformers.AutoModelForCausalLM.from_pretrained(weights, dtype=torch.float32).eval()
     ids = torch.tensor([long_prompt(weights, args.tokens + 1)])
@@ -72,6 +73,8 @@ def main() -> None:
             with kvtier.Client(first.socket, engine="demo", stall_timeout=30) as client:
                 client.wait_ready(WAIT_SECONDS)
                 table = measure_one_node(args, model, ids, first, client)
+
+            # A second node has to fetch the pages from the first.
             second = Node(args.kvtier, Path(directory), "second", join=first.peers)
             second.start()
             with kvtier.Client(second.socket, engine="demo", stall_timeout=30) as client:
@@ -91,6 +94,7 @@ def main() -> None:
 def measure_one_node(
     args: argparse.Namespace, model: Any, ids: torch.Tensor, node: Node, client: kvtier.Client
 ) -> Table:
+    """Measure a recompute, a miss, a hit in RAM and, after a restart, a hit on NVMe."""
     table = Table([generate(model, None, ids) for _ in range(args.rounds)])
     prefixes = PrefixCache(client, model, block_tokens=BLOCK, fetch_timeout=60)
     table.add("cold: nothing stored", [generate(model, prefixes, ids)], 0)

@@ -14,7 +14,7 @@ import time
 
 import torch
 import transformers
-from model import arguments, checkpoint, prompt
+from model import checkpoint, parse_arguments, prompt
 
 import kvtier
 from kvtier.transformers import PrefixCache
@@ -22,7 +22,7 @@ from kvtier.transformers import PrefixCache
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    args = arguments(parser)
+    args = parse_arguments(parser)
     weights = checkpoint(args.model)
     model = transformers.AutoModelForCausalLM.from_pretrained(weights, dtype=torch.float32).eval()
     tokenizer = transformers.AutoTokenizer.from_pretrained(weights)

@@ -17,11 +17,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from demo import Node, Result, Table, parser, wait
+from demo import Node, Result, Table, new_parser, wait_until
 from model import checkpoint, long_prompt
 
 BLOCK = 32
-NEW = 16
+NEW_TOKENS = 16
 ENVIRONMENT = {
     "VLLM_CPU_KVCACHE_SPACE": "1",
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
@@ -66,14 +66,14 @@ class Engine:
         from vllm import SamplingParams
 
         self.llm.reset_prefix_cache()
-        sampling = SamplingParams(temperature=0, max_tokens=NEW, ignore_eos=True, detokenize=False)
+        sampling = SamplingParams(temperature=0, max_tokens=NEW_TOKENS, ignore_eos=True, detokenize=False)
         (out,) = self.llm.generate([{"prompt_token_ids": prompt}], sampling, use_tqdm=False)
         hit = int(out.num_cached_tokens or 0)
         return Result(list(out.outputs[0].token_ids), hit, out.metrics.first_token_latency)
 
     def wait_for(self, prompt: list[int]) -> None:
         """Wait until the engine is connected and the prompt is a full hit."""
-        wait("a hit", lambda: self.generate(prompt).hit == (len(prompt) - 1) // BLOCK * BLOCK)
+        wait_until("a hit", lambda: self.generate(prompt).hit == (len(prompt) - 1) // BLOCK * BLOCK)
 
     def close(self) -> None:
         self.llm.llm_engine.engine_core.shutdown()
@@ -84,8 +84,8 @@ def random_prompt(tokens: int, seed: int) -> list[int]:
 
 
 def main() -> None:
-    options = parser(__doc__)
-    # internal: run as the second node's engine.
+    options = new_parser(__doc__)
+    # The script runs itself with this hidden flag to start the second node's engine.
     options.add_argument("--second", metavar="SOCKET", help=argparse.SUPPRESS)
     args = options.parse_args()
     weights = checkpoint(args.model)
@@ -114,16 +114,19 @@ def main() -> None:
 
 
 def measure_one_node(args: argparse.Namespace, engine: Engine, node: Node, prompt: list[int]) -> Table:
-    small = random_prompt(BLOCK + 1, seed=2)
+    """Measure a recompute, a miss, a hit in RAM and, after a restart, a hit on NVMe."""
+    # A hit on this short prompt shows that the engine has connected. The baseline runs before the
+    # node starts.
+    probe = random_prompt(BLOCK + 1, seed=2)
     table = Table([engine.generate(prompt) for _ in range(args.rounds)])
     node.start()
-    engine.wait_for(small)
+    engine.wait_for(probe)
     table.add("cold: nothing stored", [engine.generate(prompt)], 0)
     engine.wait_for(prompt)
     table.add("warm, from RAM", [engine.generate(prompt) for _ in range(args.rounds)], args.tokens)
     node.stop()
     node.start()
-    engine.wait_for(small)
+    engine.wait_for(probe)
     table.add("warm, from NVMe, node restarted", [engine.generate(prompt)], args.tokens)
     return table
 

@@ -1,5 +1,6 @@
-"""Reuse a cached prefix with vLLM's offline engine. Tested on CPU only; see docs/guides/engines.md for
-GPUs.
+"""Reuse a cached prefix with vLLM's offline engine.
+
+Tested on CPU only; see docs/guides/engines.md for GPUs.
 
     kvtier serve &
     python examples/vllm_prefix.py
@@ -16,13 +17,13 @@ from __future__ import annotations
 import argparse
 import time
 
-from model import arguments, checkpoint, prompt
+from model import checkpoint, parse_arguments, prompt
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--session", default="", help="name of the session to which the requests belong")
-    args = arguments(parser)
+    args = parse_arguments(parser)
     from vllm import LLM, SamplingParams
 
     llm = LLM(
