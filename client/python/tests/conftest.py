@@ -34,7 +34,7 @@ BINARY = Path(os.environ.get("KVTIER_BIN", ROOT / "bin" / "kvtier"))
 
 
 class Node:
-    """A daemon whose data directory survives restarts."""
+    """A `kvtier serve` process whose data directory survives restarts. Keywords become its flags."""
 
     def __init__(self, directory: Path, **flags: str) -> None:
         self.directory = directory
@@ -59,9 +59,10 @@ class Node:
         self._process: subprocess.Popen[str] | None = None
 
     def start(self) -> None:
+        """Start the daemon, read its addresses from its "ready" line and wait for its disks."""
         assert self._process is None
         args = [str(BINARY), "serve", *(f"--{k}={v}" for k, v in self.flags.items())]
-        # These would configure the daemon.
+        # KVTIER_* variables in the test's environment must not configure the daemon.
         env = {k: v for k, v in os.environ.items() if not k.startswith("KVTIER_")}
         with open(self.directory / "log", "a") as log:
             self._process = subprocess.Popen(
@@ -85,6 +86,7 @@ class Node:
             self._await_disks(env)
 
     def _await_disks(self, env: dict[str, str]) -> None:
+        """Wait until the NVMe tier has loaded its index."""
         args = [str(BINARY), "tiers", f"--socket={self.socket}", "--output=json"]
         deadline = time.monotonic() + 120
         while '"loading"' in subprocess.check_output(args, text=True, env=env, timeout=60):
@@ -107,6 +109,7 @@ class Node:
         self.frozen = True
 
     def thaw(self) -> None:
+        """Resume a frozen daemon."""
         self.frozen = False
         os.kill(self.pid, signal.SIGCONT)
 
@@ -221,7 +224,7 @@ def remote_client(node: Node, **overrides: object) -> kvtier.Client:
     return kvtier.Client(address=node.address, **settings)  # type: ignore[arg-type]
 
 
-def leases(node: Node) -> int:
+def lease_count(node: Node) -> int:
     """Return the node's lease count, including leases of disconnected clients."""
     with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics") as response:
         found = re.search(r"^kvtier_server_leases (\d+)$", response.read().decode(), re.MULTILINE)
@@ -246,7 +249,7 @@ def chain(number: int, blocks: int) -> list[bytes]:
     return [number.to_bytes(8, "little") + i.to_bytes(8, "little") + bytes(16) for i in range(blocks)]
 
 
-def content(name: bytes, part: int, size: int) -> np.ndarray:
+def page_content(name: bytes, part: int, size: int) -> np.ndarray:
     """Return the expected contents of a page."""
     seed = int.from_bytes(name[:8], "little") * 1_000_003 + int.from_bytes(name[8:16], "little") * 97 + part
     words = np.arange(-(-size // 8), dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15) + np.uint64(seed * 7919 + 1)
@@ -256,8 +259,10 @@ def content(name: bytes, part: int, size: int) -> np.ndarray:
 def write(
     client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes], **overrides: object
 ) -> list[kvtier.WriteOutcome]:
+    """Write the blocks with their `page_content`, and assert that all of them are stored."""
+
     def fill(block: int, part: int, page: np.ndarray) -> None:
-        page[:] = content(hashes[block], part, page.size)
+        page[:] = page_content(hashes[block], part, page.size)
 
     outcomes = client.write(ns, hashes, fill, **overrides)  # type: ignore[arg-type]
     assert all(o.stored for o in outcomes), outcomes
@@ -270,4 +275,4 @@ def assert_pages(lease: kvtier.Lease, hashes: list[bytes], parts: int = 2) -> No
         for part in range(parts):
             page = lease.page(row, part)
             assert page is not None, (row, part)
-            assert np.array_equal(page, content(hashes[row], part, page.size)), (row, part)
+            assert np.array_equal(page, page_content(hashes[row], part, page.size)), (row, part)

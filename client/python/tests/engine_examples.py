@@ -34,6 +34,7 @@ def node() -> Iterator[Node]:
 
 
 def run_script(args: list[str], exit_codes: tuple[int, ...] = (0,), **settings: str) -> str:
+    """Run Python with args and extra environment variables, and return its standard output."""
     env = {**os.environ, "VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", **settings}
     done = subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=1200, env=env)
     assert done.returncode in exit_codes, done.stderr[-6000:]
@@ -48,8 +49,9 @@ def parse_answers(output: str) -> list[tuple[int, int, str]]:
 
 
 def run_until_hit(script: str, node: Node, hit: int, **settings: str) -> list[tuple[int, int, str]]:
-    """Run up to three times until the last answer hits. On a busy machine the breaker can cause a
-    miss.
+    """Run a script up to three times, until its last answer has `hit` cached tokens.
+
+    On a busy machine, the client's circuit breaker can cause a miss.
     """
     for _ in range(3):
         found = parse_answers(run_script([str(EXAMPLES / script), f"--socket={node.socket}"], **settings))

@@ -43,7 +43,7 @@ def node() -> Iterator[Node]:
     created.close()
 
 
-def plugin(node: Node, **params: Any) -> PluginL2AdapterConfig:
+def plugin_config(node: Node, **params: Any) -> PluginL2AdapterConfig:
     return PluginL2AdapterConfig.from_dict(
         {
             "module_path": "kvtier.lmcache",
@@ -61,10 +61,11 @@ def plugin(node: Node, **params: Any) -> PluginL2AdapterConfig:
 
 @pytest.fixture
 def adapter(node: Node) -> Iterator[Callable[..., Any]]:
+    """A factory of connected adapters, which are closed on teardown."""
     created: list[Any] = []
 
     def make(**params: Any) -> Any:
-        l2_adapter = create_l2_adapter(plugin(node, **params))
+        l2_adapter = create_l2_adapter(plugin_config(node, **params))
         created.append(l2_adapter)
         l2_adapter._client.wait_ready(5)
         return l2_adapter
@@ -74,12 +75,13 @@ def adapter(node: Node) -> Iterator[Callable[..., Any]]:
         l2_adapter.close()
 
 
-def keys(count: int, seed: int, **changes: Any) -> list[Any]:
+def object_keys(count: int, seed: int, **changes: Any) -> list[Any]:
+    """Return count keys that are distinct for each seed. changes overrides their other fields."""
     fields = {"model_name": "org/model", "kv_rank": ObjectKey.ComputeKVRank(1, 0, 1, 0), **changes}
     return [ObjectKey(chunk_hash=seed.to_bytes(16, "big") + i.to_bytes(16, "big"), **fields) for i in range(count)]
 
 
-def memory(count: int, seed: int | None = None, dtype: torch.dtype = DTYPE) -> list[Any]:
+def memory_objects(count: int, seed: int | None = None, dtype: torch.dtype = DTYPE) -> list[Any]:
     """Create LMCache memory objects with random contents or zeros."""
     generator = torch.Generator().manual_seed(seed or 0)
     out = []
@@ -96,7 +98,7 @@ def memory(count: int, seed: int | None = None, dtype: torch.dtype = DTYPE) -> l
 DESC = {0: MemoryLayoutDesc([SHAPE], [DTYPE])}
 
 
-def wait(fd: int) -> None:
+def wait_for_event(fd: int) -> None:
     """Wait for a task's event and consume it, as LMCache's controllers do."""
     from lmcache.v1.platform.event_notifier import consume_fd
 
@@ -107,30 +109,33 @@ def wait(fd: int) -> None:
 
 
 def store(l2_adapter: Any, hashes: list[Any], objects: list[Any]) -> Any:
+    """Run a store task and return its result."""
     task = l2_adapter.submit_store_task(hashes, objects)
     deadline = time.monotonic() + 20
     done: dict[int, Any] = {}
     while task not in done and time.monotonic() < deadline:
-        wait(l2_adapter.get_store_event_fd())
+        wait_for_event(l2_adapter.get_store_event_fd())
         done |= l2_adapter.pop_completed_store_tasks()
     return done[task]
 
 
 def lookup(l2_adapter: Any, hashes: list[Any], descs: Any = DESC) -> list[int]:
+    """Run a lookup-and-lock task and return the indexes of the keys found."""
     task = l2_adapter.submit_lookup_and_lock_task(hashes, descs)
-    wait(l2_adapter.get_lookup_and_lock_event_fd())
+    wait_for_event(l2_adapter.get_lookup_and_lock_event_fd())
     found = l2_adapter.query_lookup_and_lock_result(task)
     assert l2_adapter.query_lookup_and_lock_result(task) is None, "a result is returned only once"
     return sorted(found.get_indices_list())
 
 
 def load(l2_adapter: Any, hashes: list[Any], objects: list[Any]) -> list[int]:
+    """Run a load task and return the indexes of the keys loaded."""
     task = l2_adapter.submit_load_task(hashes, objects)
-    wait(l2_adapter.get_load_event_fd())
+    wait_for_event(l2_adapter.get_load_event_fd())
     return sorted(l2_adapter.query_load_result(task).get_indices_list())
 
 
-def same(a: list[Any], b: list[Any]) -> bool:
+def same_contents(a: list[Any], b: list[Any]) -> bool:
     return all(torch.equal(x.raw_data, y.raw_data) for x, y in zip(a, b, strict=True))
 
 
@@ -143,8 +148,8 @@ def test_store_lookup_and_load(adapter: Any) -> None:
         )
         == 3
     )
-    hashes = keys(6, seed=1)
-    objects = memory(6, seed=1)
+    hashes = object_keys(6, seed=1)
+    objects = memory_objects(6, seed=1)
     assert lookup(l2_adapter, hashes) == []
 
     stored = store(l2_adapter, hashes[:5], objects[:5])
@@ -154,10 +159,10 @@ def test_store_lookup_and_load(adapter: Any) -> None:
     )
     assert lookup(l2_adapter, [hashes[5], *hashes[:5]]) == [1, 2, 3, 4, 5]
 
-    buffers = memory(5)
-    assert not same(buffers, objects[:5])
+    buffers = memory_objects(5)
+    assert not same_contents(buffers, objects[:5])
     assert load(l2_adapter, hashes[:5], buffers) == [0, 1, 2, 3, 4]
-    assert same(buffers, objects[:5])
+    assert same_contents(buffers, objects[:5])
     assert l2_adapter.report_status()["locked_keys"] == 5
 
     l2_adapter.submit_unlock(hashes)
@@ -167,52 +172,52 @@ def test_store_lookup_and_load(adapter: Any) -> None:
 
 def test_lock_keeps_deleted_object_until_unlock(adapter: Any) -> None:
     l2_adapter = adapter()
-    hashes = keys(2, seed=2)
-    objects = memory(2, seed=2)
+    hashes = object_keys(2, seed=2)
+    objects = memory_objects(2, seed=2)
     store(l2_adapter, hashes, objects)
     assert lookup(l2_adapter, hashes) == [0, 1]
     assert lookup(l2_adapter, hashes[:1]) == [0], "locks are counted"
 
     l2_adapter.delete(hashes)
     assert lookup(l2_adapter, hashes) == []
-    buffers = memory(2)
+    buffers = memory_objects(2)
     assert load(l2_adapter, hashes, buffers) == [0, 1], "locked before it was deleted"
-    assert same(buffers, objects)
+    assert same_contents(buffers, objects)
 
     l2_adapter.submit_unlock(hashes)
-    assert load(l2_adapter, hashes, memory(2)) == [0]
+    assert load(l2_adapter, hashes, memory_objects(2)) == [0]
     l2_adapter.submit_unlock(hashes)
-    assert load(l2_adapter, hashes, memory(2)) == []
+    assert load(l2_adapter, hashes, memory_objects(2)) == []
     assert l2_adapter.get_usage().total_bytes_used == 0
 
 
 def test_ranks_count_each_token_once(adapter: Any, node: Node) -> None:
     l2_adapter = adapter()
     for rank in range(2):
-        hashes = keys(5, seed=77, model_name="counted", kv_rank=ObjectKey.ComputeKVRank(2, rank, 2, rank))
-        store(l2_adapter, hashes[:2], memory(2, seed=1))
+        hashes = object_keys(5, seed=77, model_name="counted", kv_rank=ObjectKey.ComputeKVRank(2, rank, 2, rank))
+        store(l2_adapter, hashes[:2], memory_objects(2, seed=1))
         assert lookup(l2_adapter, hashes) == [0, 1]
-        assert load(l2_adapter, hashes[:2], memory(2)) == [0, 1]
+        assert load(l2_adapter, hashes[:2], memory_objects(2)) == [0, 1]
     assert token_counts(node, "counted") == (2 * l2_adapter._chunk, 5 * l2_adapter._chunk)
 
 
 def test_nothing_is_shared_between_models_ranks_groups_salts_and_types(adapter: Any) -> None:
     l2_adapter = adapter()
-    store(l2_adapter, keys(1, seed=3), memory(1, seed=3))
+    store(l2_adapter, object_keys(1, seed=3), memory_objects(1, seed=3))
     rank = ObjectKey.ComputeKVRank(2, 1, 2, 1)
     for change in ({"model_name": "other"}, {"kv_rank": rank}, {"object_group_id": 1}, {"cache_salt": "me"}):
-        other = keys(1, seed=3, **change)
+        other = object_keys(1, seed=3, **change)
         assert lookup(l2_adapter, other, {0: DESC[0], 1: DESC[0]}) == [], change
-        assert load(l2_adapter, other, memory(1)) == [], change
+        assert load(l2_adapter, other, memory_objects(1)) == [], change
 
-    assert lookup(l2_adapter, keys(1, seed=3), {0: MemoryLayoutDesc([SHAPE], [torch.bfloat16])}) == []
-    assert load(l2_adapter, keys(1, seed=3), memory(1, dtype=torch.bfloat16)) == []
-    assert lookup(adapter(revision="2"), keys(1, seed=3)) == []
-    assert lookup(adapter(salt="x"), keys(1, seed=3)) == []
-    assert lookup(l2_adapter, keys(1, seed=3)) == [0]
+    assert lookup(l2_adapter, object_keys(1, seed=3), {0: MemoryLayoutDesc([SHAPE], [torch.bfloat16])}) == []
+    assert load(l2_adapter, object_keys(1, seed=3), memory_objects(1, dtype=torch.bfloat16)) == []
+    assert lookup(adapter(revision="2"), object_keys(1, seed=3)) == []
+    assert lookup(adapter(salt="x"), object_keys(1, seed=3)) == []
+    assert lookup(l2_adapter, object_keys(1, seed=3)) == [0]
 
-    mixed = [*keys(1, seed=3), *keys(1, seed=3, cache_salt="me")]
-    assert store(l2_adapter, mixed, memory(2, seed=4)).is_successful()
+    mixed = [*object_keys(1, seed=3), *object_keys(1, seed=3, cache_salt="me")]
+    assert store(l2_adapter, mixed, memory_objects(2, seed=4)).is_successful()
     assert lookup(l2_adapter, mixed) == [0, 1]
 
 
@@ -220,9 +225,11 @@ def test_cache_salts_share_one_namespace(adapter: Any) -> None:
     """A node holds at most 65,536 namespaces."""
     l2_adapter = adapter(revision="salted")
     for user in "abc":
-        assert store(l2_adapter, keys(1, seed=31, cache_salt=user), memory(1, seed=31)).bytes_transferred()
+        assert store(
+            l2_adapter, object_keys(1, seed=31, cache_salt=user), memory_objects(1, seed=31)
+        ).bytes_transferred()
     assert len(l2_adapter._namespaces) == len(l2_adapter._shapes) == 1
-    assert [lookup(l2_adapter, keys(1, seed=31, cache_salt=user)) for user in "abcd"] == [[0], [0], [0], []]
+    assert [lookup(l2_adapter, object_keys(1, seed=31, cache_salt=user)) for user in "abcd"] == [[0], [0], [0], []]
 
 
 def test_changed_weights_at_same_path_miss(adapter: Any, tmp_path: Path) -> None:
@@ -230,50 +237,51 @@ def test_changed_weights_at_same_path_miss(adapter: Any, tmp_path: Path) -> None
     for weights in (b"1" * 10_000, b"1" * 10_000, b"2" * 10_000):
         (tmp_path / "model.safetensors").write_bytes(weights)
         l2_adapter = adapter()
-        hashes = keys(1, seed=32, model_name=str(tmp_path))
+        hashes = object_keys(1, seed=32, model_name=str(tmp_path))
         found.append(lookup(l2_adapter, hashes))
-        assert store(l2_adapter, hashes, memory(1, seed=32)).is_successful()
+        assert store(l2_adapter, hashes, memory_objects(1, seed=32)).is_successful()
     assert found == [[], [0], []]
 
 
 def test_disk_is_read_on_load_not_on_lookup(adapter: Any) -> None:
     """LMCache also looks up objects that it already has, and must not wait for the disk then."""
     l2_adapter = adapter(fetch_timeout=0.2)
-    hashes = keys(2, seed=34)
-    objects = memory(2, seed=34)
+    hashes = object_keys(2, seed=34)
+    objects = memory_objects(2, seed=34)
     store(l2_adapter, hashes, objects)
     (ns,) = l2_adapter._namespaces.values()
     tiers = lambda: set(l2_adapter._client.lookup(ns, [key.chunk_hash for key in hashes]).tiers)  # noqa: E731
     l2_adapter._client.demote(ns, [key.chunk_hash for key in hashes])
     eventually("pages on disk", lambda: tiers() == {kvtier.Tier.NVME})
-    assert lookup(l2_adapter, [*hashes, *keys(1, seed=35)]) == [0, 1]
+    assert lookup(l2_adapter, [*hashes, *object_keys(1, seed=35)]) == [0, 1]
     assert (tiers(), l2_adapter.report_status()["locked_keys"]) == ({kvtier.Tier.NVME}, 0)
 
+    # A load that waits for a thread beyond its timeout no longer reads from disk.
     resume = threading.Event()
-    buffers = memory(2)
+    buffers = memory_objects(2)
     for _ in range(4):
-        l2_adapter._loaders.submit(resume.wait, 60)  # occupy the loader threads
+        l2_adapter._load_threads.submit(resume.wait, 60)  # occupy the loader threads
 
     task = l2_adapter.submit_load_task(hashes, buffers)
     deadline = time.monotonic() + 0.2
     eventually("the fetch timeout to pass", lambda: time.monotonic() > deadline)
     resume.set()
-    wait(l2_adapter.get_load_event_fd())
+    wait_for_event(l2_adapter.get_load_event_fd())
     assert l2_adapter.query_load_result(task).get_indices_list() == [], "queueing time counts against the fetch timeout"
 
     l2_adapter._fetch_timeout = 20.0
     assert load(l2_adapter, hashes, buffers) == [0, 1]
-    assert same(buffers, objects)
+    assert same_contents(buffers, objects)
 
 
 def test_load_does_not_wait_for_stores(adapter: Any) -> None:
     l2_adapter = adapter()
-    hashes = keys(2, seed=33)
+    hashes = object_keys(2, seed=33)
     resume = threading.Event()
-    store(l2_adapter, hashes, memory(2, seed=33))
-    waiting = [l2_adapter._storers.submit(resume.wait, 30) for _ in range(8)]
+    store(l2_adapter, hashes, memory_objects(2, seed=33))
+    waiting = [l2_adapter._store_threads.submit(resume.wait, 30) for _ in range(8)]
     try:
-        assert load(l2_adapter, hashes, memory(2)) == [0, 1]
+        assert load(l2_adapter, hashes, memory_objects(2)) == [0, 1]
         assert not any(future.done() for future in waiting)
     finally:
         resume.set()
@@ -291,15 +299,15 @@ def test_store_waits_for_staging(adapter: Any, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(kvtier.reservation, "_STAGING_TIMEOUT", 0.0)
     monkeypatch.setattr(kvtier.reservation.Writer, "_wait_for_staging", waited)
     l2_adapter = adapter()
-    hashes = keys(1, seed=34)
-    assert store(l2_adapter, hashes, memory(1, seed=34)).is_successful()
+    hashes = object_keys(1, seed=34)
+    assert store(l2_adapter, hashes, memory_objects(1, seed=34)).is_successful()
 
     ns = next(iter(l2_adapter._namespaces.values()))
     with l2_adapter._client.reserve(ns, chain(35, 1000)) as reservation:
         assert 0 < reservation.rows < 1000
-        task = l2_adapter.submit_store_task(keys(1, seed=36), memory(1, seed=36))
+        task = l2_adapter.submit_store_task(object_keys(1, seed=36), memory_objects(1, seed=36))
         eventually("the store to wait or fail", lambda: len(waits) > 3 or l2_adapter._done["store"])
-    wait(l2_adapter.get_store_event_fd())
+    wait_for_event(l2_adapter.get_store_event_fd())
     assert l2_adapter.pop_completed_store_tasks()[task].is_successful()
 
 
@@ -308,16 +316,16 @@ def test_locks_are_bounded(adapter: Any, monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr(module, "_MAX_LOCKS", 3)
     l2_adapter = adapter()
-    hashes = keys(4, seed=5)
-    objects = memory(4, seed=5)
+    hashes = object_keys(4, seed=5)
+    objects = memory_objects(4, seed=5)
     store(l2_adapter, hashes, objects)
     assert lookup(l2_adapter, hashes[:2]) == [0, 1]
     assert lookup(l2_adapter, hashes[2:]) == [0, 1]
     assert l2_adapter.report_status()["locked_keys"] == 3
 
-    buffers = memory(4)
+    buffers = memory_objects(4)
     assert load(l2_adapter, hashes, buffers) == [0, 1, 2, 3], "an object whose lock was dropped is fetched again"
-    assert same(buffers, objects)
+    assert same_contents(buffers, objects)
     monkeypatch.setattr(module, "_MAX_TASKS", 0)
     assert not store(l2_adapter, hashes, objects).is_successful()
     assert lookup(l2_adapter, hashes) == []
@@ -325,8 +333,8 @@ def test_locks_are_bounded(adapter: Any, monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_node_killed_and_restarted(adapter: Any, node: Node) -> None:
     l2_adapter = adapter()
-    hashes = keys(3, seed=6)
-    objects = memory(3, seed=6)
+    hashes = object_keys(3, seed=6)
+    objects = memory_objects(3, seed=6)
     assert store(l2_adapter, hashes, objects).is_successful()
     ns = next(iter(l2_adapter._namespaces.values()))
     l2_adapter._client.demote(ns, [key.chunk_hash for key in hashes])
@@ -337,18 +345,18 @@ def test_node_killed_and_restarted(adapter: Any, node: Node) -> None:
     assert lookup(l2_adapter, hashes) == [0, 1, 2]
 
     node.kill()
-    eventually("the leases to end after the node exits", lambda: load(l2_adapter, hashes, memory(3)) == [])
-    assert not store(l2_adapter, keys(1, seed=7), memory(1, seed=7)).is_successful()
+    eventually("the leases to end after the node exits", lambda: load(l2_adapter, hashes, memory_objects(3)) == [])
+    assert not store(l2_adapter, object_keys(1, seed=7), memory_objects(1, seed=7)).is_successful()
     assert lookup(l2_adapter, hashes) == []
 
     l2_adapter.submit_unlock(hashes)
     assert not l2_adapter.report_status()["is_healthy"]
     node.start()
     l2_adapter._client.wait_ready(10)
-    buffers = memory(3)
+    buffers = memory_objects(3)
     assert lookup(l2_adapter, hashes) == [0, 1, 2]
     assert load(l2_adapter, hashes, buffers) == [0, 1, 2]
-    assert same(buffers, objects)
+    assert same_contents(buffers, objects)
 
 
 def test_storage_manager_stores_and_prefetches(node: Node) -> None:
@@ -356,16 +364,17 @@ def test_storage_manager_stores_and_prefetches(node: Node) -> None:
     config = StorageManagerConfig(
         L1ManagerConfig(L1MemoryManagerConfig(64 << 20, use_lazy=False, shm_name="")),
         EvictionConfig("LRU"),
-        L2AdaptersConfig([plugin(node)]),
+        L2AdaptersConfig([plugin_config(node)]),
     )
     manager = StorageManager(config)
 
     try:
+        # Write four objects and wait for the store controller to copy them to the node.
         desc = MemoryLayoutDesc([SHAPE], [DTYPE])
-        hashes = keys(4, seed=8)
+        hashes = object_keys(4, seed=8)
         reserved = manager.reserve_write(hashes, desc)
         assert len(reserved) == 4
-        want = memory(4, seed=8)
+        want = memory_objects(4, seed=8)
         for name, content in zip(hashes, want, strict=True):
             reserved[name].tensor.copy_(content.tensor)
         manager.finish_write(hashes, l1_owners_of(reserved))
@@ -374,6 +383,8 @@ def test_storage_manager_stores_and_prefetches(node: Node) -> None:
         while l2.get_usage().total_bytes_used < 4 * want[0].get_size():
             assert time.monotonic() < deadline, "the store controller has not stored"
             time.sleep(0.01)
+
+        # Empty LMCache's own memory.
         deadline = time.monotonic() + 20
         while len(manager.unsafe_read(hashes)) and time.monotonic() < deadline:
             manager.delete_l1_keys(hashes)
@@ -381,7 +392,9 @@ def test_storage_manager_stores_and_prefetches(node: Node) -> None:
                 break
             time.sleep(0.01)
         assert manager.get_l1_usage()[0] == 0
-        missing = keys(1, seed=9)
+
+        # A prefetch finds the four objects, but not a fifth that was never stored.
+        missing = object_keys(1, seed=9)
         spec = PrefetchTaskSpec([GroupedObjectKeys([*hashes, *missing], 0, desc)])
         handle = manager.submit_prefetch_task(spec)
         assert manager.wait_prefetch_status(handle, 20)
@@ -406,6 +419,7 @@ def test_invalid_config_and_interface_are_rejected(adapter: Any, monkeypatch: py
         with pytest.raises(kvtier.InvalidError, match=message):
             adapter(**params)
 
+    # Simulate releases with a new abstract method, a removed field and a removed module.
     newer = type("Newer", (), {"__abstractmethods__": frozenset({"teleport"})})
     with pytest.raises(kvtier.IncompatibleError, match=r"teleport.*works with LMCache"):
         check_interface(newer)

@@ -87,11 +87,13 @@ MODELS = {
 
 
 def make(kind: str, seed: int = 0) -> Any:
+    """Build one of MODELS in eval mode, with weights determined by seed."""
     torch.manual_seed(seed)
     return MODELS[kind]().eval()
 
 
 def prompt(tokens: int, seed: int = 0, rows: int = 1) -> torch.Tensor:
+    """Return random token IDs of shape [rows, tokens], determined by seed."""
     return torch.randint(1, 512, (rows, tokens), generator=torch.Generator().manual_seed(seed))
 
 
@@ -102,4 +104,5 @@ def greedy(model: Any, ids: torch.Tensor, new: int = 24) -> torch.Tensor:
 
 
 def options(new: int = 24) -> dict[str, Any]:
+    """Return the arguments that make `generate` produce exactly `new` greedy tokens."""
     return {"max_new_tokens": new, "min_new_tokens": new, "do_sample": False, "pad_token_id": 0, "eos_token_id": None}

@@ -12,9 +12,9 @@ LAYERS = 3
 HEADS = 2
 DIM = 64
 TOKENS = 16
-ROW = DIM * 4
-PLANE = ROW * HEADS * TOKENS
-PAGE = 2 * LAYERS * PLANE
+HEAD_BYTES = DIM * 4
+PLANE_BYTES = HEAD_BYTES * HEADS * TOKENS  # one layer's keys, or its values, in a block
+PAGE_BYTES = 2 * LAYERS * PLANE_BYTES
 LAYOUT = kvtier.Layout(
     model="test/pool",
     kv_dtype="float32",
@@ -25,7 +25,7 @@ LAYOUT = kvtier.Layout(
     engine_layout="test/LKTHD",
     hash_algorithm="test/counter",
     block_tokens=TOKENS,
-    parts=(kvtier.Part("kv", PAGE),),
+    parts=(kvtier.Part("kv", PAGE_BYTES),),
 )
 
 
@@ -40,19 +40,22 @@ def test_attention_reads_pages_in_place(nodes: Nodes) -> None:
         lease = client.fetch(ns, hashes, wanted=kvtier.Tier.HBM, timeout=10)
         assert torch.equal(lease.tensor(7, dtype=torch.float32, shape=blocks.shape[1:]), blocks[7])
 
+        # View the pool as a paged KV cache with a block stride of 4096 bytes (1024 floats), which
+        # the block table indexes.
         pool = lease.pool_tensor(torch.float32)
         table = torch.from_numpy(lease.block_table())
         assert pool.data_ptr() == client.pool().address
-        units = (pool.nbytes - PAGE) // 4096 + 1
+        units = (pool.nbytes - PAGE_BYTES) // 4096 + 1
         query = torch.randn(HEADS, 1, DIM)
         for layer in range(LAYERS):
             shape = (units, 2, TOKENS, HEADS, DIM)
-            strides = (1024, PLANE // 4, HEADS * DIM, DIM, 1)
-            cache = torch.as_strided(pool, shape, strides, 2 * layer * PLANE // 4)
-            assert cache.data_ptr() == pool.data_ptr() + 2 * layer * PLANE
+            strides = (1024, PLANE_BYTES // 4, HEADS * DIM, DIM, 1)
+            cache = torch.as_strided(pool, shape, strides, 2 * layer * PLANE_BYTES // 4)
+            assert cache.data_ptr() == pool.data_ptr() + 2 * layer * PLANE_BYTES
             got, want = (attend(query, kv) for kv in (cache[table], blocks[:, layer]))
             torch.testing.assert_close(got, want)
 
+        # The lease cannot be released while tensors over the pool exist.
         with pytest.raises(kvtier.ViewsInUseError):
             lease.release()
         del pool, cache
@@ -60,5 +63,6 @@ def test_attention_reads_pages_in_place(nodes: Nodes) -> None:
 
 
 def attend(query: torch.Tensor, blocks: torch.Tensor) -> torch.Tensor:
+    """Run attention over blocks of shape [block, key or value, token, head, dim]."""
     keys, values = (blocks[:, i].reshape(-1, HEADS, DIM).transpose(0, 1) for i in (0, 1))
     return torch.nn.functional.scaled_dot_product_attention(query, keys, values)

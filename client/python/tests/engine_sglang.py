@@ -31,7 +31,7 @@ from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.storage.backend_factory import StorageBackendFactory
 from sglang.srt.mem_cache.utils import get_storage_hash_str
 from sglang.srt.server_args import ServerArgs
-from test_session_tracker import CLUSTER, info, priorities
+from test_session_tracker import CLUSTER, block_priorities, find_session
 
 import kvtier
 import kvtier.sglang.keys as sglang_keys
@@ -53,7 +53,7 @@ def node() -> Iterator[Node]:
 
 
 def pool(layout: str, dtype: torch.dtype = torch.float16) -> Any:
-    """SGLang's own host pool for grouped-query attention, with random content."""
+    """Create an SGLang host pool for grouped-query attention, with random contents."""
     device = [torch.zeros(PAGE, HEADS, DIM, dtype=dtype) for _ in range(2 * LAYERS)]
     pointers = [
         torch.tensor([t.data_ptr() for t in half], dtype=torch.uint64) for half in (device[:LAYERS], device[LAYERS:])
@@ -90,6 +90,7 @@ def pool(layout: str, dtype: torch.dtype = torch.float16) -> Any:
 
 
 def config(node: Node, zero_copy: bool, **changes: Any) -> HiCacheStorageConfig:
+    """Return a storage config for the node. changes["extra"] overrides keys of the extra config."""
     extra = {
         "backend_name": "kvtier",
         "module_path": "kvtier.sglang",
@@ -133,26 +134,28 @@ def backend(node: Node) -> Iterator[Any]:
         storage.close()
 
 
-def keys(tokens: int, seed: int) -> list[str]:
-    """SGLang's own hashes of a random prompt's pages."""
-    ids = torch.randint(0, 50_000, (tokens * PAGE,), generator=torch.Generator().manual_seed(seed)).tolist()
+def keys(pages: int, seed: int) -> list[str]:
+    """Return SGLang's own hashes for a random prompt of the given number of pages."""
+    ids = torch.randint(0, 50_000, (pages * PAGE,), generator=torch.Generator().manual_seed(seed)).tolist()
     return get_storage_hash_str(ids, None, page_size=PAGE)
 
 
 def indices(pages: list[int]) -> torch.Tensor:
+    """Return the token indices that the given pages occupy in a host pool."""
     return torch.cat([torch.arange(page * PAGE, (page + 1) * PAGE) for page in pages])
 
 
 def page_of(host: Any, page: int) -> torch.Tensor:
+    """Return a copy of one page of a host pool."""
     return host.get_data_page(page * PAGE, flat=True).clone()
 
 
-def controller(storage: Any, host: Any) -> Any:
+def fake_controller(storage: Any, host: Any) -> Any:
     """Return a stub with the fields that the controller's transfer functions read."""
     return types.SimpleNamespace(storage_backend=storage, storage_host_pool=host, page_size=PAGE)
 
 
-def operation() -> Any:
+def fake_operation() -> Any:
     return types.SimpleNamespace(request_id="r", is_terminated=lambda: False)
 
 
@@ -168,19 +171,21 @@ def test_backup_and_prefetch_as_the_controller_does(backend: Any, layout: str, z
     want = [page_of(host, page) for page in source]
     assert storage.batch_exists(hashes) == 0
 
-    self = controller(storage, host)
+    controller = fake_controller(storage, host)
     save = HiCacheController._page_set_zero_copy if zero_copy else HiCacheController._generic_page_set
     load = HiCacheController._page_get_zero_copy if zero_copy else HiCacheController._generic_page_get
-    assert save(self, hashes, indices(source)) is True
+    assert save(controller, hashes, indices(source)) is True
     assert storage.batch_exists(hashes) == 8
     assert storage.batch_exists(hashes[:5]) == 5
-    assert load(self, operation(), hashes, indices(target)) == 8
+    assert load(controller, fake_operation(), hashes, indices(target)) == 8
 
     for page, content in zip(target, want, strict=True):
         assert torch.equal(page_of(host, page), content)
     other = keys(3, seed=2)
     assert storage.batch_exists(other + hashes) == 0
-    assert load(self, operation(), [*hashes[:2], *other], indices(target[:5])) == 2, "loading stops at the first miss"
+    assert load(controller, fake_operation(), [*hashes[:2], *other], indices(target[:5])) == 2, (
+        "loading stops at the first miss"
+    )
 
 
 @pytest.mark.parametrize("zero_copy", [True, False])
@@ -189,12 +194,11 @@ def test_controller_hit_query(backend: Any, zero_copy: bool) -> None:
     storage = backend(host, zero_copy, model_name=f"query/{zero_copy}")
     ids = torch.randint(0, 50_000, (10 * PAGE,), generator=torch.Generator().manual_seed(3)).tolist()
     hashes = get_storage_hash_str(ids, None, page_size=PAGE)
-    self = controller(storage, host)
-    (HiCacheController._page_set_zero_copy if zero_copy else HiCacheController._generic_page_set)(
-        self, hashes[:6], indices(list(range(6)))
-    )
+    controller = fake_controller(storage, host)
+    save = HiCacheController._page_set_zero_copy if zero_copy else HiCacheController._generic_page_set
+    save(controller, hashes[:6], indices(list(range(6))))
     query = types.SimpleNamespace(last_hash=None, token_ids=ids, prefix_keys=None)
-    assert HiCacheController._storage_hit_query(self, query) == (hashes[:6], 6 * PAGE)
+    assert HiCacheController._storage_hit_query(controller, query) == (hashes[:6], 6 * PAGE)
 
 
 def test_ranks_count_each_token_once(backend: Any, node: Node) -> None:
@@ -268,8 +272,8 @@ def engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Any]]:
             created.pop().restore()
         name = os.urandom(4).hex()
         monkeypatch.setattr(sglang_keys, "_engine_id", lambda: name)
-        monkeypatch.setattr(sglang_keys, "_cleared", 0)
-        monkeypatch.setattr(sglang_keys, "_flushed", 0)
+        monkeypatch.setattr(sglang_keys, "_clear_count", 0)
+        monkeypatch.setattr(sglang_keys, "_updates_at_flush", 0)
         created.append(runtime_context.get_context().override_server_args(**{"model_path": "org/none", **settings}))
         created[0].install()
         return runtime_context.get_context()
@@ -329,7 +333,7 @@ def test_ranks_agree_on_salt_after_clear() -> None:
 
 
 @pytest.fixture
-def finds(backend: Any, engine: Any) -> Callable[..., bool]:
+def engine_hits(backend: Any, engine: Any) -> Callable[..., bool]:
     """Report whether an engine with the given settings hits. On a miss it stores the pages."""
     host = pool("page_first")
     hashes = keys(1, seed=51)
@@ -351,7 +355,7 @@ def started_later(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("started_later")
-def test_changed_weights_under_same_name_miss(backend: Any, finds: Any, tmp_path: Path) -> None:
+def test_changed_weights_under_same_name_miss(backend: Any, engine_hits: Any, tmp_path: Path) -> None:
     """With a served model name, the checkpoint path comes from SGLang's arguments."""
     host = pool("page_first")
     hashes = keys(2, seed=51)
@@ -363,20 +367,20 @@ def test_changed_weights_under_same_name_miss(backend: Any, finds: Any, tmp_path
 
     weights.write_bytes(b"2" * 10_000)
     assert backend(host, **by_path).batch_exists(hashes) == 0
-    assert [finds(model_path=str(tmp_path)) for _ in range(2)] == [False, True]
+    assert [engine_hits(model_path=str(tmp_path)) for _ in range(2)] == [False, True]
     weights.write_bytes(b"3" * 10_000)
-    assert not finds(model_path=str(tmp_path))
+    assert not engine_hits(model_path=str(tmp_path))
 
 
-def test_weights_modified_after_start_are_not_shared(finds: Any, tmp_path: Path) -> None:
+def test_weights_modified_after_start_are_not_shared(engine_hits: Any, tmp_path: Path) -> None:
     """The engine may have loaded the previous version."""
-    assert [finds(model_path=__file__) for _ in range(2)] == [False, True]
+    assert [engine_hits(model_path=__file__) for _ in range(2)] == [False, True]
     (tmp_path / "model.safetensors").write_bytes(b"1" * 10_000)
-    assert [finds(model_path=str(tmp_path)) for _ in range(2)] == [False, False]
+    assert [engine_hits(model_path=str(tmp_path)) for _ in range(2)] == [False, False]
 
 
 def test_settings_that_change_pages_are_in_the_namespace(
-    finds: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    engine_hits: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     scales = tmp_path / "scales.json"
     yarn_rope = '{"rope_scaling": {"rope_type": "yarn", "factor": 4.0}}'
@@ -397,15 +401,15 @@ def test_settings_that_change_pages_are_in_the_namespace(
         {"image_processor_backend": "pil"},
         {"enable_precise_embedding_interpolation": True},
     ]
-    found = [[finds(model_path="org/none", **overrides) for overrides in settings] for _ in range(2)]
+    found = [[engine_hits(model_path="org/none", **overrides) for overrides in settings] for _ in range(2)]
     assert found == [[False] * len(settings), [True] * len(settings)]
-    assert finds(model_path="org/none", context_length=999, schedule_policy="fcfs"), (
+    assert engine_hits(model_path="org/none", context_length=999, schedule_policy="fcfs"), (
         "pages do not depend on these settings"
     )
 
     monkeypatch.setenv("SGLANG_RUN_ID", "2")
     monkeypatch.setenv("SGLANG_PORT", "2")
-    assert finds(model_path="org/none"), "pages do not depend on these variables"
+    assert engine_hits(model_path="org/none"), "pages do not depend on these variables"
 
 
 @pytest.mark.parametrize(
@@ -424,7 +428,7 @@ def test_variables_that_change_pages_are_in_the_namespace(engine: Any, monkeypat
     assert sglang_keys.engine_fingerprint("chat") != before
 
 
-def test_hub_weights_are_read_from_hub_cache(finds: Any, tmp_path: Path) -> None:
+def test_hub_weights_are_read_from_hub_cache(engine_hits: Any, tmp_path: Path) -> None:
     cache = tmp_path / "models--org--model"
     (cache / "refs").mkdir(parents=True)
     for commit, revision in enumerate(("main", "v2")):
@@ -432,20 +436,20 @@ def test_hub_weights_are_read_from_hub_cache(finds: Any, tmp_path: Path) -> None
         (cache / "snapshots" / f"{commit:040x}" / "model.safetensors").write_bytes(b"%d" % commit * 10_000)
         (cache / "refs" / revision).write_text(f"{commit:040x}")
     model = {"model_path": "org/model", "download_dir": str(tmp_path)}
-    assert [finds(**model), finds(**model), finds(**model, revision="v2")] == [False, True, False]
+    assert [engine_hits(**model), engine_hits(**model), engine_hits(**model, revision="v2")] == [False, True, False]
     (cache / "refs" / "main").write_text(f"{1:040x}")
-    assert finds(**model), "the branch now points to v2"
+    assert engine_hits(**model), "the branch now points to v2"
 
 
 @pytest.mark.usefixtures("started_later")
-def test_retrained_adapter_misses(finds: Any, tmp_path: Path) -> None:
+def test_retrained_adapter_misses(engine_hits: Any, tmp_path: Path) -> None:
     """SGLang's keys cover only an adapter's name and path."""
     (tmp_path / "adapter_model.safetensors").write_bytes(b"1" * 10_000)
     adapter = LoRARef(LoRARef.deterministic_id("a", str(tmp_path)), "a", str(tmp_path))
     settings = {"model_path": "org/none", "enable_lora": True, "lora_paths": [adapter]}
-    assert [finds(**settings) for _ in range(2)] == [False, True]
+    assert [engine_hits(**settings) for _ in range(2)] == [False, True]
     (tmp_path / "adapter_model.safetensors").write_bytes(b"2" * 10_000)
-    assert not finds(**settings)
+    assert not engine_hits(**settings)
 
 
 def test_lookup_of_a_long_prompt(backend: Any) -> None:
@@ -513,7 +517,7 @@ class TestSessions:
         yield created(bootstrap="true", name="only", **CLUSTER)
         created.close()
 
-    def info(self, prefix_keys: list[str] | None, params: Any) -> HiCacheStorageExtraInfo:
+    def extra_info(self, prefix_keys: list[str] | None, params: Any) -> HiCacheStorageExtraInfo:
         return HiCacheStorageExtraInfo(prefix_keys=prefix_keys, extra_info={"kvtier": params})
 
     def test_pages_are_appended_as_they_are_stored(self, backend: Any, node: Node) -> None:
@@ -521,39 +525,43 @@ class TestSessions:
         storage = backend(host, model_name="chat")
         hashes = keys(12, seed=30)
         params = {"session": "chat", "priority": 70}
-        assert storage.batch_exists(hashes[:6], self.info([], params)) == 0
-        length = lambda: info(storage._client, "chat") and info(storage._client, "chat").blocks  # noqa: E731
+        assert storage.batch_exists(hashes[:6], self.extra_info([], params)) == 0
+        length = lambda: find_session(storage._client, "chat") and find_session(storage._client, "chat").blocks  # noqa: E731
         eventually("the session to open on first lookup", lambda: length() == 0)
-        assert all(storage.batch_set_v1(hashes[:4], indices([0, 1, 2, 3]), self.info([], params)))
+        assert all(storage.batch_set_v1(hashes[:4], indices([0, 1, 2, 3]), self.extra_info([], params)))
 
         eventually("appends", lambda: length() == 4)
-        assert all(storage.batch_set_v1(hashes[4:8], indices([4, 5, 6, 7]), self.info(hashes[:4], params)))
+        assert all(storage.batch_set_v1(hashes[4:8], indices([4, 5, 6, 7]), self.extra_info(hashes[:4], params)))
         eventually("appends", lambda: length() == 8)
-        assert set(priorities(node).values()) == {70}
+        assert set(block_priorities(node).values()) == {70}
 
+        # The v2 interface appends too.
         kv = PoolTransfer(name=PoolName.KV, keys=hashes[8:10], host_indices=indices([8, 9]))
-        assert storage.batch_set_v2([kv], self.info(hashes[:8], params))[PoolName.KV] == [True, True]
+        assert storage.batch_set_v2([kv], self.extra_info(hashes[:8], params))[PoolName.KV] == [True, True]
         eventually("appends", lambda: length() == 10)
-        second_storage = backend(host, model_name="chat")  # another process of the engine: the next turn
-        assert second_storage.batch_exists(hashes, self.info([], params)) == 10
+
+        # The next turn arrives at another backend, which continues the same session.
+        second_storage = backend(host, model_name="chat")
+        assert second_storage.batch_exists(hashes, self.extra_info([], params)) == 10
         assert (
-            second_storage.batch_get_v1(hashes[:10], indices(list(range(10, 20))), self.info([], params)) == [True] * 10
+            second_storage.batch_get_v1(hashes[:10], indices(list(range(10, 20))), self.extra_info([], params))
+            == [True] * 10
         )
-        assert all(second_storage.batch_set_v1(hashes[10:], indices([10, 11]), self.info(hashes[:10], params)))
+        assert all(second_storage.batch_set_v1(hashes[10:], indices([10, 11]), self.extra_info(hashes[:10], params)))
 
         eventually("appends", lambda: length() == 12)
         rank = backend(host, model_name="chat", tp_rank=1, tp_size=2)
-        assert all(rank.batch_set_v1(hashes[:2], indices([0, 1]), self.info([], params)))
-        eventually("each rank has its own session", lambda: info(storage._client, "chat.tp1") is not None)
+        assert all(rank.batch_set_v1(hashes[:2], indices([0, 1]), self.extra_info([], params)))
+        eventually("each rank has its own session", lambda: find_session(storage._client, "chat.tp1") is not None)
 
     def test_first_lookup_opens_session(self, backend: Any, caplog: pytest.LogCaptureFixture) -> None:
         """In a lookup, prefix_keys is None both for an empty prefix and when the option is off."""
         storage = backend(pool("page_first"), model_name="first")
         hashes = keys(2, seed=33)
-        assert storage.batch_exists(hashes, self.info(None, {"session": "early"})) == 0
+        assert storage.batch_exists(hashes, self.extra_info(None, {"session": "early"})) == 0
         assert list(storage._sessions._requests) == []
-        assert all(storage.batch_set_v1(hashes, indices([0, 1]), self.info([], {"session": "early"})))
-        assert storage.batch_exists(hashes, self.info(None, {"session": "new"})) == 2
+        assert all(storage.batch_set_v1(hashes, indices([0, 1]), self.extra_info([], {"session": "early"})))
+        assert storage.batch_exists(hashes, self.extra_info(None, {"session": "new"})) == 2
         assert list(storage._sessions._requests) == ["early", "new"]
         assert [line for line in caplog.messages if "without a session" in line] == []
 
@@ -564,8 +572,8 @@ class TestSessions:
         storage = backend(host, model_name="none")
         hashes = keys(2, seed=31)
         for _ in range(2):
-            assert storage.batch_set_v1(hashes, indices([0, 1]), self.info([], {"sesion": "x"})) == [True] * 2
-            assert storage.batch_set_v1(hashes, indices([0, 1]), self.info(None, {"session": "x"})) == [True] * 2
+            assert storage.batch_set_v1(hashes, indices([0, 1]), self.extra_info([], {"sesion": "x"})) == [True] * 2
+            assert storage.batch_set_v1(hashes, indices([0, 1]), self.extra_info(None, {"session": "x"})) == [True] * 2
         warnings = [line for line in caplog.messages if "without a session" in line]
         assert len(warnings) == 2
         assert "hicache_storage_pass_prefix_keys" in warnings[1]
@@ -575,7 +583,7 @@ class TestSessions:
         storage = backend(pool("page_first"), model_name="many")
         hashes = keys(1, seed=32)
         for name in "abc":
-            storage.batch_exists(hashes, self.info([], {"session": name}))
+            storage.batch_exists(hashes, self.extra_info([], {"session": name}))
         assert list(storage._sessions._requests) == ["b", "c"]
         eventually("the oldest session to close", lambda: sorted(storage._sessions._tracker._live) == ["b", "c"])
 

@@ -19,7 +19,7 @@ from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 STATES = 12
 
 
-def states(layout: str = "page_first", side: bool = False) -> Any:
+def mamba_pool(layout: str = "page_first", side: bool = False) -> Any:
     """Create an SGLang pool of random recurrent states, one checkpoint per slot."""
     generator = torch.Generator().manual_seed(2)
     conv = (torch.randn(2, STATES, 3, 8, generator=generator), torch.randn(2, STATES, 5, generator=generator))
@@ -36,6 +36,7 @@ def states(layout: str = "page_first", side: bool = False) -> Any:
 
 
 def state_of(host: Any, slot: int) -> torch.Tensor:
+    """Return a copy of the recurrent state in one slot."""
     return host.get_data_page(slot).clone()
 
 
@@ -63,7 +64,7 @@ def slots(*which: int) -> torch.Tensor:
 def test_states_and_windows_round_trip(hybrid: Any, layout: str, side: bool) -> None:
     host = pool(layout)
     window = pool(layout)
-    state = states(layout, side)
+    state = mamba_pool(layout, side)
     window.kv_buffer.neg_()
     storage = hybrid(host, {PoolName.SWA: window, PoolName.MAMBA: state}, model_name=f"hybrid/{layout}/{side}")
     hashes = keys(6, seed=20)
@@ -80,6 +81,8 @@ def test_states_and_windows_round_trip(hybrid: Any, layout: str, side: bool) -> 
     found = storage.batch_exists_v2(hashes, stored)
     assert (found.kv_hit_pages, found.restorable_prefix_pages) == (6, [6])
     assert found.extra_pool_hit_pages == {PoolName.KV: 6, PoolName.SWA: 6, PoolName.MAMBA: 6}
+
+    # Load into other slots and compare.
     loaded = [
         PoolTransfer(PoolName.SWA, indices([10, 11]), keys=hashes[4:]),
         PoolTransfer(PoolName.MAMBA, slots(9), keys=hashes[5:]),
@@ -96,7 +99,7 @@ def test_states_and_windows_round_trip(hybrid: Any, layout: str, side: bool) -> 
 
 def test_reports_all_restorable_lengths(hybrid: Any) -> None:
     host = pool("page_first")
-    state = states()
+    state = mamba_pool()
     indexer = pool("page_first", torch.bfloat16)
     storage = hybrid(host, {PoolName.MAMBA: state, PoolName.INDEXER: indexer}, model_name="stops")
     hashes = keys(8, seed=21)
@@ -108,6 +111,7 @@ def test_reports_all_restorable_lengths(hybrid: Any) -> None:
     found = storage.batch_exists_v2(hashes, [mamba])
     assert (found.kv_hit_pages, found.restorable_prefix_pages) == (5, [3, 5])
 
+    # A pool that needs all of its pages limits the prefix further.
     all_pages = PoolTransfer(PoolName.INDEXER, hit_policy=PoolHitPolicy.ALL_PAGES)
     assert storage.batch_exists_v2(hashes, [mamba, all_pages]).kv_hit_pages == 0
     storage.batch_set_v2([PoolTransfer(PoolName.INDEXER, indices([0, 1, 2, 3]), keys=hashes[:4])])
@@ -123,7 +127,7 @@ def test_reports_all_restorable_lengths(hybrid: Any) -> None:
 
 def test_hybrid_controller_query_and_load(hybrid: Any) -> None:
     host = pool("page_first")
-    state = states()
+    state = mamba_pool()
     storage = hybrid(host, {PoolName.MAMBA: state}, model_name="controller")
     ids = torch.randint(0, 50_000, (4 * PAGE,), generator=torch.Generator().manual_seed(22)).tolist()
     from sglang.srt.mem_cache.utils import get_storage_hash_str
@@ -141,10 +145,11 @@ def test_hybrid_controller_query_and_load(hybrid: Any) -> None:
         pool_transfers=[PoolTransfer(PoolName.MAMBA, keys=["-"], hit_policy=PoolHitPolicy.TRAILING_PAGES)],
         pool_storage_result=PoolTransferResult.empty(),
     )
-    self = types.SimpleNamespace(storage_backend=storage, page_size=PAGE, _storage_read_extra_info=lambda _: None)
-    assert HybridCacheController._storage_hit_query(self, operation) == (hashes[:3], 3 * PAGE)
+    controller = types.SimpleNamespace(storage_backend=storage, page_size=PAGE, _storage_read_extra_info=lambda _: None)
+    assert HybridCacheController._storage_hit_query(controller, operation) == (hashes[:3], 3 * PAGE)
     assert operation.pool_storage_result.restorable_prefix_pages == [3]
 
+    # Load the state into another slot, damage that slot and load it again.
     results = storage.batch_get_v2([PoolTransfer(PoolName.MAMBA, slots(7), keys=[hashes[2]])])
     assert count_pool_hits(results) == {PoolName.MAMBA: 1}
     assert torch.equal(state_of(state, 7), state_of(state, 5))
@@ -175,7 +180,7 @@ def test_logical_primary_pool(hybrid: Any) -> None:
 def test_auxiliary_pools_of_mla_model_hit_on_every_rank(hybrid: Any) -> None:
     """Every rank stores its recurrent states, but only the first rank stores drafts."""
     host = pool("page_first")
-    state = states()
+    state = mamba_pool()
     draft = pool("page_first_direct")
     pools = {PoolName.MAMBA: state, PoolName.DRAFT: draft, PoolName.SWA: draft}
     hashes = keys(2, seed=24)
@@ -187,11 +192,14 @@ def test_auxiliary_pools_of_mla_model_hit_on_every_rank(hybrid: Any) -> None:
         PoolTransfer(PoolName.DRAFT, indices([0, 1]), keys=hashes),
     ]
 
+    # Each rank stores the pools that SGLang's controller selects for it.
     for storage, rank_settings in zip(ranks, settings, strict=True):
         assert storage.batch_exists_v2(hashes, transfers).kv_hit_pages == 0
         skip_backup = not storage._config.is_storage_writer
-        self = types.SimpleNamespace(backup_skip=skip_backup, storage_backend=storage, storage_backend_type="dynamic")
-        backups = [t for t in transfers if HybridCacheController.should_backup(self, t)]
+        controller = types.SimpleNamespace(
+            backup_skip=skip_backup, storage_backend=storage, storage_backend_type="dynamic"
+        )
+        backups = [t for t in transfers if HybridCacheController.should_backup(controller, t)]
         assert len(backups) == 2 - rank_settings["tp_rank"]
         assert storage.batch_set_v2(backups) == {t.name: [True, True] for t in backups}
 
@@ -213,7 +221,7 @@ def test_mla_pages_that_differ_by_rank_are_not_shared(hybrid: Any) -> None:
 
 def test_errors_are_misses(hybrid: Any, node: Node) -> None:  # noqa: F811
     host = pool("page_first")
-    state = states()
+    state = mamba_pool()
     storage = hybrid(host, {PoolName.MAMBA: state}, model_name="wrong")
     hashes = keys(2, seed=25)
     assert storage.batch_set_v2([PoolTransfer(PoolName.MAMBA, slots(0), keys=hashes)]) == {

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 import pytest
 import torch
 from conftest import Node, chain, local_client, remote_client
-from test_client import changed
+from test_client import layout_with
 
 import kvtier
 
-LAYOUT = changed(parts=(kvtier.Part("kv", 4096),))
+LAYOUT = layout_with(parts=(kvtier.Part("kv", 4096),))
 SHAPE = (4, 8, 64)
 
 

@@ -67,10 +67,10 @@ def test_slow_save_does_not_block_generation(client: kvtier.Client) -> None:
 
 def test_shared_prefixes_that_diverge(model: Any, client: kvtier.Client) -> None:
     prefixes = PrefixCache(client, model, block_tokens=BLOCK)
-    trunk = models.prompt(90, seed=1000)
-    assert_same_output(model, prefixes, trunk)
+    common = models.prompt(90, seed=1000)
+    assert_same_output(model, prefixes, common)
     for i, shared in enumerate((1, 16, 17, 48, 90)):
-        ids = torch.cat([trunk[:, :shared], models.prompt(40, seed=2000 + i)], dim=1)
+        ids = torch.cat([common[:, :shared], models.prompt(40, seed=2000 + i)], dim=1)
         assert_same_output(model, prefixes, ids, hit_tokens=min(shared // BLOCK * BLOCK, 80))
 
 
@@ -336,21 +336,21 @@ def test_length_dependent_rope(client: kvtier.Client, kind: str) -> None:
     model = models.length_dependent_rope(kind).eval()
     ids = models.prompt(160, seed=9940)
 
-    def fresh(generate: Any, tokens: int) -> torch.Tensor:
+    def generate_from_reset(generate: Any, tokens: int) -> torch.Tensor:
         model(ids[:, :1])  # reset the scaling left by the longest prompt so far
         out: torch.Tensor = generate(ids[:, :tokens], **models.options())
         return out
 
-    want = {tokens: fresh(model.generate, tokens) for tokens in (60, 80, 96, 160)}
+    want = {tokens: generate_from_reset(model.generate, tokens) for tokens in (60, 80, 96, 160)}
     for turns in ((60, 160), (160, 60), (60, 60), (80, 60), (96, 60)):
         prefixes = PrefixCache(client, model, block_tokens=BLOCK, salt=repr(turns).encode())
         for tokens in turns:
-            assert torch.equal(fresh(prefixes.generate, tokens), want[tokens]), (turns, tokens)
+            assert torch.equal(generate_from_reset(prefixes.generate, tokens), want[tokens]), (turns, tokens)
         hit = 48 if turns == (60, 60) else 0  # generating after 80 tokens crosses the limit of 96
         assert (prefixes.stats.restored_tokens, prefixes.stats.failed_saves) == (hit, 0), turns
 
 
-class Packed(torch.nn.Module):
+class QuantizedLinear(torch.nn.Module):
     """A quantized layer that keeps its weights in a buffer."""
 
     def __init__(self, inner: torch.nn.Linear) -> None:
@@ -366,7 +366,7 @@ def test_fingerprint_covers_buffers(client: kvtier.Client) -> None:
     quantized = [models.make("gqa", seed=96) for _ in range(2)]
     for model in quantized:
         attention = model.model.layers[0].self_attn
-        attention.k_proj = Packed(attention.k_proj)
+        attention.k_proj = QuantizedLinear(attention.k_proj)
 
     first, second = (PrefixCache(client, model, block_tokens=BLOCK) for model in quantized)
     ids = models.prompt(70, seed=9950)
@@ -417,11 +417,14 @@ def test_modified_model_gets_new_namespace(client: kvtier.Client) -> None:
     assert_same_output(model, prefixes, ids, hit_tokens=0)
     weight = model.model.layers[0].self_attn.v_proj.weight
 
+    # A changed weight misses, and restoring its value hits again.
     with torch.no_grad():
         weight.mul_(-1)
     assert_same_output(model, prefixes, ids, hit_tokens=0)
     weight.data.mul_(-1)  # bypasses the version counter
     assert_same_output(model, prefixes, ids, hit_tokens=64)
+
+    # Adding an adapter and toggling it both change the namespace.
     attention = model.model.layers[1].self_attn
     attention.v_proj = Adapter(attention.v_proj)
     assert_same_output(model, prefixes, ids, hit_tokens=0)
@@ -429,6 +432,8 @@ def test_modified_model_gets_new_namespace(client: kvtier.Client) -> None:
     assert_same_output(model, prefixes, ids, hit_tokens=0)
     attention.v_proj._disable_adapters = False
     assert_same_output(model, prefixes, ids, hit_tokens=64)
+
+    # A cache that was restored before a change must not be saved after it.
     hit = prefixes.restore(ids)
     model(input_ids=ids[:, 64:], past_key_values=hit.cache, use_cache=True)
     attention.v_proj._disable_adapters = True

@@ -26,6 +26,7 @@ def client(shared_node: Node) -> Iterator[kvtier.Client]:
 
 
 def seeded(make: Any, seed: int = 0) -> Any:
+    """Build a model in eval mode, with weights determined by seed."""
     torch.manual_seed(seed)
     return make().eval()
 

@@ -18,13 +18,23 @@ import numpy as np
 import pytest
 import torch
 from conftest import Node, Nodes, eventually, local_client
-from engine_vllm_child import BLOCK, drive, engine, generate, report, run, sampling, scheduler, transfer_config
+from engine_vllm_child import (
+    BLOCK,
+    generate,
+    parse_report,
+    run_child,
+    sampling,
+    scheduler,
+    start_engine,
+    step_until_idle,
+    transfer_config,
+)
 
 import kvtier
 from kvtier.lease import Lease
 from kvtier.vllm.salts import HashSalts
 
-NEW = 16
+NEW_TOKENS = 16
 
 
 SECRETS = {"ours": "a" * 40, "theirs": "b" * 40}
@@ -51,21 +61,23 @@ def model() -> Any:
     return models.make("gqa")
 
 
-def checkpoint(directory: Path, model: Any) -> str:
+def save_checkpoint(directory: Path, model: Any) -> str:
     model.save_pretrained(directory)
     return str(directory)
 
 
 @pytest.fixture(scope="module")
 def weights(tmp_path_factory: pytest.TempPathFactory, model: Any) -> str:
-    return checkpoint(tmp_path_factory.mktemp("gqa"), model)
+    return save_checkpoint(tmp_path_factory.mktemp("gqa"), model)
 
 
 @pytest.fixture(scope="module")
 def llm(node: Node, weights: str) -> Iterator[Any]:
     """A copying engine with 40 blocks, too few for four 250-token requests."""
     transfer = transfer_config(node.socket, load_mode="copy")
-    created = engine(weights, node.socket, kv_transfer_config=transfer, num_gpu_blocks_override=40, max_model_len=1088)
+    created = start_engine(
+        weights, node.socket, kv_transfer_config=transfer, num_gpu_blocks_override=40, max_model_len=1088
+    )
     yield created
     created.llm_engine.engine_core.shutdown()
 
@@ -79,7 +91,8 @@ def prompt(tokens: int, seed: int) -> list[int]:
     return models.prompt(tokens, seed=seed)[0].tolist()
 
 
-def oracle(model: Any, ids: list[int], new: int = NEW) -> list[int]:
+def reference_tokens(model: Any, ids: list[int], new: int = NEW_TOKENS) -> list[int]:
+    """Return the tokens that transformers generates greedily for a prompt."""
     return models.greedy(model, torch.tensor([ids]), new)[0, len(ids) :].tolist()
 
 
@@ -96,8 +109,8 @@ def wait_until_stored(llm: Any, node: Node, ids: list[int]) -> None:
         eventually("commit", lambda: not hashes or client.lookup(ns, hashes).usable_blocks == len(hashes))
 
 
-def restart(llm: Any, node: Node) -> None:
-    """Starts the node that was killed, and waits until both sides of the connector are attached again."""
+def restart_node(llm: Any, node: Node) -> None:
+    """Start the node that was killed, and wait until both sides of the connector have reattached."""
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
     node.start()
@@ -105,7 +118,7 @@ def restart(llm: Any, node: Node) -> None:
     get_kv_transfer_group().worker.link.client.wait_ready(20)
 
 
-def changed(config: Any, **changes: Any) -> Any:
+def config_with(config: Any, **changes: Any) -> Any:
     """Copy vLLM's configuration with overrides given as section__field."""
     result = copy.copy(config)
     for path, value in changes.items():
@@ -117,6 +130,7 @@ def changed(config: Any, **changes: Any) -> Any:
 
 
 def namespace(llm: Any, client: kvtier.Client) -> kvtier.Namespace:
+    """Register the engine's namespace with client."""
     return client.register(connector_scheduler(llm).link.layout)
 
 
@@ -137,7 +151,7 @@ def vllm_hashes(llm: Any, ids: list[int]) -> list[bytes]:
 @pytest.mark.parametrize("tokens", [1, BLOCK - 1, BLOCK, BLOCK + 1, 2 * BLOCK, 100, 333, 1000])
 def test_same_tokens_cold_and_warm(llm: Any, node: Node, model: Any, tokens: int) -> None:
     ids = prompt(tokens, seed=tokens)
-    want = oracle(model, ids)
+    want = reference_tokens(model, ids)
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 0)]
     wait_until_stored(llm, node, ids)
@@ -146,9 +160,9 @@ def test_same_tokens_cold_and_warm(llm: Any, node: Node, model: Any, tokens: int
 
 
 def test_concurrent_requests_with_shared_prefixes(llm: Any, node: Node, model: Any) -> None:
-    trunk = prompt(150, seed=5000)
-    prompts = [trunk[:shared] + prompt(60, seed=5001 + i) for i, shared in enumerate((1, 32, 40, 96, 150, 150))]
-    want = [oracle(model, ids) for ids in prompts]
+    common = prompt(150, seed=5000)
+    prompts = [common[:shared] + prompt(60, seed=5001 + i) for i, shared in enumerate((1, 32, 40, 96, 150, 150))]
+    want = [reference_tokens(model, ids) for ids in prompts]
     for _ in range(2):
         clear_vllm_cache(llm)
         got = generate(llm, prompts)
@@ -165,12 +179,12 @@ def test_second_turn_hits_first_answer(llm: Any, node: Node, model: Any) -> None
     turn = ids + answer + prompt(20, seed=5501)
     wait_until_stored(llm, node, (ids + answer)[:128])
     clear_vllm_cache(llm)
-    assert generate(llm, [turn]) == [(oracle(model, turn), 128)]
+    assert generate(llm, [turn]) == [(reference_tokens(model, turn), 128)]
 
 
 def test_preemption(llm: Any, model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     prompts = [prompt(250, seed=6000 + i) for i in range(4)]
-    want = [oracle(model, ids, 100) for ids in prompts]
+    want = [reference_tokens(model, ids, 100) for ids in prompts]
     preempted = []
     real = scheduler(llm)._preempt_request
     monkeypatch.setattr(scheduler(llm), "_preempt_request", lambda *a, **k: (preempted.append(1), real(*a, **k))[1])
@@ -182,7 +196,7 @@ def test_preemption(llm: Any, model: Any, monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_failed_load_is_recomputed(llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     ids = prompt(200, seed=7000)
-    want = oracle(model, ids)
+    want = reference_tokens(model, ids)
     clear_vllm_cache(llm)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
@@ -200,10 +214,11 @@ def test_failed_load_is_recomputed(llm: Any, node: Node, model: Any, monkeypatch
 def test_damaged_page_changes_the_tokens(llm: Any, node: Node, model: Any) -> None:
     """Negative control: the tests above prove nothing unless a wrong page changes the output."""
     ids = prompt(100, seed=8000)
-    want = oracle(model, ids)
+    want = reference_tokens(model, ids)
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 0)]
 
+    # Replace the stored pages with their negation.
     wait_until_stored(llm, node, ids)
     with local_client(node) as client:
         ns = namespace(llm, client)
@@ -227,7 +242,7 @@ def test_damaged_page_changes_the_tokens(llm: Any, node: Node, model: Any) -> No
 def test_node_killed_and_restarted(llm: Any, node: Node, model: Any) -> None:
     ids = prompt(300, seed=9000)
     other = prompt(300, seed=9001)
-    want = oracle(model, ids)
+    want = reference_tokens(model, ids)
     clear_vllm_cache(llm)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
@@ -243,9 +258,9 @@ def test_node_killed_and_restarted(llm: Any, node: Node, model: Any) -> None:
     node.kill()
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 0)], "the engine works without the node"
-    assert generate(llm, [other])[0][0] == oracle(model, other)
+    assert generate(llm, [other])[0][0] == reference_tokens(model, other)
 
-    restart(llm, node)
+    restart_node(llm, node)
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 288)], "from NVMe after the restart"
 
@@ -264,8 +279,8 @@ def test_node_killed_while_tokens_are_decoded(llm: Any, node: Node, model: Any) 
             tokens = list(out.outputs[0].token_ids)
 
     assert steps > 30
-    assert tokens == oracle(model, ids, 100)
-    restart(llm, node)
+    assert tokens == reference_tokens(model, ids, 100)
+    restart_node(llm, node)
 
 
 @pytest.mark.parametrize("event", ["the request is aborted", "the node is killed"])
@@ -275,23 +290,25 @@ def test_interruption_during_load(
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
     ids = prompt(200, seed=9300 + len(event))
-    want = oracle(model, ids)
+    want = reference_tokens(model, ids)
     clear_vllm_cache(llm)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
     clear_vllm_cache(llm)
+
+    # Pause the load just before its copy, and interrupt it there.
     loader = get_kv_transfer_group().worker._loader
     started = threading.Event()
     resume = threading.Event()
     real = loader._copy
 
-    def copy(*args: Any) -> None:
+    def paused_copy(*args: Any) -> None:
         started.set()
         assert resume.wait(60)
         real(*args)
 
-    monkeypatch.setattr(loader, "_copy", copy)
-    name = llm.llm_engine.add_request("loads", {"prompt_token_ids": ids}, sampling(NEW, None))
+    monkeypatch.setattr(loader, "_copy", paused_copy)
+    name = llm.llm_engine.add_request("loads", {"prompt_token_ids": ids}, sampling(NEW_TOKENS, None))
     tokens = []
     while not started.is_set():
         assert llm.llm_engine.has_unfinished_requests(), "the request should be waiting for its load"
@@ -307,11 +324,11 @@ def test_interruption_during_load(
         for out in llm.llm_engine.step():
             tokens = list(out.outputs[0].token_ids)
 
-    drive(llm)
+    step_until_idle(llm)
     monkeypatch.undo()
     if event == "the node is killed":
         assert tokens == want
-        restart(llm, node)
+        restart_node(llm, node)
 
     assert not connector_scheduler(llm)._loads, "all leases are released"
     clear_vllm_cache(llm)
@@ -322,7 +339,7 @@ def test_new_weights_in_a_running_engine(llm: Any, node: Node, model: Any) -> No
     """Simulates a weight update between pause(clear_cache) and resume."""
     core = llm.llm_engine.engine_core.engine_core
     ids = prompt(100, seed=9400)
-    want = oracle(model, ids)
+    want = reference_tokens(model, ids)
     clear_vllm_cache(llm)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
@@ -331,7 +348,7 @@ def test_new_weights_in_a_running_engine(llm: Any, node: Node, model: Any) -> No
 
     try:
         core.pause_scheduler(mode="abort", clear_cache=True)
-        llm.apply_model(negate)
+        llm.apply_model(negate_one_weight)
         core.resume_scheduler()
         ((new, hit),) = generate(llm, [ids])
         assert hit == 0
@@ -343,13 +360,13 @@ def test_new_weights_in_a_running_engine(llm: Any, node: Node, model: Any) -> No
 
         eventually("a hit with the new weights", hits)
     finally:
-        llm.apply_model(negate)
+        llm.apply_model(negate_one_weight)
         connector_scheduler(llm)._salts = HashSalts()
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 96)], "the old weights still hit their own pages"
 
 
-def negate(model: Any) -> None:
+def negate_one_weight(model: Any) -> None:
     with torch.no_grad():
         model.model.layers[0].input_layernorm.weight.neg_()
 
@@ -361,12 +378,12 @@ def test_second_engine_hits_and_leaks_no_lease_when_killed(llm: Any, node: Node,
     clear_vllm_cache(llm)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
-    done = run(
-        weights, node.socket, [ids, long], max_model_len=4200, max_num_batched_tokens=1024, die_loading_at_last=True
+    done = run_child(
+        weights, node.socket, [ids, long], max_model_len=4200, max_num_batched_tokens=1024, kill_during_last_load=True
     )
-    first, second = report(done, "RESULT")
-    want = oracle(model, long)
-    assert first == [[oracle(model, ids), 192], [want, 0]]
+    first, second = parse_report(done, "RESULT")
+    want = reference_tokens(model, long)
+    assert first == [[reference_tokens(model, ids), 192], [want, 0]]
     assert second[1] == [want, 4096 - BLOCK]
     assert done.returncode == -signal.SIGKILL
     assert "LEASE " in done.stdout, done.stderr[-3000:]
@@ -380,11 +397,13 @@ def test_second_engine_hits_and_leaks_no_lease_when_killed(llm: Any, node: Node,
 
 def test_different_salt_misses(llm: Any, node: Node, model: Any) -> None:
     ids = prompt(100, seed=9560)
-    want = oracle(model, ids)
+    want = reference_tokens(model, ids)
     clear_vllm_cache(llm)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
     clear_vllm_cache(llm)
-    (out,) = llm.generate([{"prompt_token_ids": ids, "cache_salt": "other"}], sampling(NEW, None), use_tqdm=False)
+    (out,) = llm.generate(
+        [{"prompt_token_ids": ids, "cache_salt": "other"}], sampling(NEW_TOKENS, None), use_tqdm=False
+    )
     assert (list(out.outputs[0].token_ids), out.num_cached_tokens or 0) == (want, 0)
     assert generate(llm, [ids]) == [(want, 96)]

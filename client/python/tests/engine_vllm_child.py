@@ -27,7 +27,8 @@ ENVIRONMENT = {
 BLOCK = 32
 
 
-def engine(checkpoint: str, socket: str, **overrides: Any) -> Any:
+def start_engine(checkpoint: str, socket: str, **overrides: Any) -> Any:
+    """Start vLLM in this process with the test defaults and the given overrides."""
     os.environ.update(ENVIRONMENT)
     from vllm import LLM
 
@@ -39,6 +40,7 @@ def engine(checkpoint: str, socket: str, **overrides: Any) -> Any:
 
 
 def options(checkpoint: str, socket: str) -> dict[str, Any]:
+    """Return the engine arguments that all tests share."""
     return {
         "model": checkpoint,
         "skip_tokenizer_init": True,
@@ -80,24 +82,25 @@ def generate(llm: Any, prompts: list[list[int]], new: int = 16, params: Any = No
     return [(list(o.outputs[0].token_ids), int(o.num_cached_tokens or 0)) for o in done]
 
 
-def run(weights: str, socket: str, prompts: list[list[int]], **options: Any) -> subprocess.CompletedProcess[str]:
+def run_child(weights: str, socket: str, prompts: list[list[int]], **options: Any) -> subprocess.CompletedProcess[str]:
+    """Run `main` in a subprocess with the given prompts and options."""
     args = [sys.executable, __file__, weights, socket, json.dumps({"prompts": prompts, **options})]
     return subprocess.run(args, capture_output=True, text=True, timeout=900)
 
 
-def report(done: subprocess.CompletedProcess[str], label: str) -> Any:
+def parse_report(done: subprocess.CompletedProcess[str], label: str) -> Any:
     """Return the child's RESULT or METRICS."""
     lines = [line for line in done.stdout.splitlines() if line.startswith(label)]
     assert lines, f"{done.stdout[-3000:]}\n{done.stderr[-6000:]}"
     return json.loads(lines[0].removeprefix(label))
 
 
-def child(weights: str, socket: str, prompts: list[list[int]], **options: Any) -> list[list[list[Any]]]:
+def run_child_twice(weights: str, socket: str, prompts: list[list[int]], **options: Any) -> list[list[list[Any]]]:
     """Run the prompts twice in a subprocess: first against existing pages, then against its own."""
-    return report(run(weights, socket, prompts, **options), "RESULT")
+    return parse_report(run_child(weights, socket, prompts, **options), "RESULT")
 
 
-def die_loading() -> None:
+def kill_self_on_next_load() -> None:
     """Make the engine kill itself while it holds leased pages."""
     from kvtier.vllm.loader import Loader
 
@@ -109,10 +112,11 @@ def die_loading() -> None:
 
 
 def scheduler(llm: Any) -> Any:
+    """Return vLLM's own scheduler."""
     return llm.llm_engine.engine_core.engine_core.scheduler
 
 
-def drive(llm: Any) -> None:
+def step_until_idle(llm: Any) -> None:
     """Step the engine until it is idle, as vLLM's main loop does. All saves have then finished."""
     while scheduler(llm).has_requests():
         llm.llm_engine.step()
@@ -120,28 +124,29 @@ def drive(llm: Any) -> None:
 
 
 def main() -> None:
+    """Run the prompts twice, clearing vLLM's own cache after each round, and print results and metrics."""
     checkpoint = sys.argv[1]
     socket = sys.argv[2]
     options = json.loads(sys.argv[3])
     prompts = options.pop("prompts")
     params = options.pop("params", None)
-    die = options.pop("die_loading_at_last", False)
+    die = options.pop("kill_during_last_load", False)
     force_chunks = options.pop("force_chunks", False)
-    llm = engine(checkpoint, socket, **options)
+    llm = start_engine(checkpoint, socket, **options)
     if force_chunks:  # the CPU platform turns chunked prefill off for MLA
         scheduler(llm).scheduler_config.enable_chunked_prefill = True
         scheduler(llm).max_num_scheduled_tokens = 128
 
     def run_round() -> list[tuple[list[int], int]]:
         out = [generate(llm, [prompt], params=params)[0] for prompt in prompts]
-        drive(llm)
+        step_until_idle(llm)
         assert llm.reset_prefix_cache()
         return out
 
     print("RESULT", json.dumps([run_round(), run_round()]))
     print("METRICS", json.dumps(scheduler(llm).connector.scheduler.metrics.values), flush=True)
     if die:
-        die_loading()
+        kill_self_on_next_load()
         generate(llm, prompts[:1])
 
 

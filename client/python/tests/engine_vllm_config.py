@@ -13,7 +13,7 @@ import engine_models as models
 import pytest
 import torch
 import transformers as hf
-from engine_vllm import changed, checkpoint
+from engine_vllm import config_with, save_checkpoint
 from engine_vllm_child import BLOCK, ENVIRONMENT, options
 
 import kvtier
@@ -25,7 +25,7 @@ from kvtier.vllm.settings import Settings
 
 @pytest.fixture(scope="module")
 def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return checkpoint(tmp_path_factory.mktemp("gqa"), models.make("gqa"))
+    return save_checkpoint(tmp_path_factory.mktemp("gqa"), models.make("gqa"))
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +47,7 @@ def caches(config: Any) -> Any:
 
 
 def layout(config: Any, caches: Any) -> kvtier.Layout:
+    """Return the layout that the connector would build for a single rank."""
     groups = stored_groups(config, caches)
     return layout_builder(config, caches, groups)([describe_shard(group, 0, 1) for group in groups])
 
@@ -61,7 +62,7 @@ def test_layouts_differ(config: Any, caches: Any) -> None:
         {"cache_config__prefix_caching_hash_algo": "sha256_cbor"},
         {"parallel_config__tensor_parallel_size": 2},
     ):
-        assert layout(changed(config, **changes), caches) != original, changes
+        assert layout(config_with(config, **changes), caches) != original, changes
 
 
 def test_image_preprocessing_changes_layout(config: Any, caches: Any) -> None:
@@ -70,7 +71,7 @@ def test_image_preprocessing_changes_layout(config: Any, caches: Any) -> None:
 
     def layout_with(**media: Any) -> Any:
         created = MultiModalConfig(**media)
-        return layout(changed(config, model_config__multimodal_config=created), caches)
+        return layout(config_with(config, model_config__multimodal_config=created), caches)
 
     seen = [
         layout_with(),
@@ -97,7 +98,7 @@ def test_quantization_config_changes_layout(config: Any, caches: Any) -> None:
     seen: Any = []
     for settings in (None, {"ignore": ["re:.*down_proj"]}, {"linear": "int8_per_channel_static"}, None):
         resolved = resolve_quantization_config("fp8_per_tensor", settings)
-        variant = changed(
+        variant = config_with(
             config, model_config__quantization="fp8_per_tensor", model_config__quantization_config=resolved
         )
         seen.append(layout(variant, caches))
@@ -110,7 +111,7 @@ def test_salts_cover_media_and_lora_settings(config: Any) -> None:
 
     image = SimpleNamespace(lora_request=None, mm_features=["0-image-0"])
     for cache_gb, prefix_caching, cacheable in ((0, False, False), (0, True, True), (4, False, True)):
-        variant = changed(
+        variant = config_with(
             config,
             model_config__multimodal_config=MultiModalConfig(mm_processor_cache_gb=cache_gb),
             cache_config__enable_prefix_caching=prefix_caching,
@@ -118,8 +119,11 @@ def test_salts_cover_media_and_lora_settings(config: Any) -> None:
         assert (HashSalts.from_config(variant).for_request(image) is not None) is cacheable
 
     assert (
-        HashSalts.from_config(changed(config, cache_config__enable_prefix_caching=False)).for_request(image) is not None
+        HashSalts.from_config(config_with(config, cache_config__enable_prefix_caching=False)).for_request(image)
+        is not None
     )
+
+    # The set of LoRA target modules matters, but not their order.
     applied = []
     for modules in (None, ["q_proj", "v_proj"], ["v_proj", "q_proj"], ["q_proj"], []):
         variant = copy.copy(config)
@@ -163,7 +167,7 @@ def test_max_model_len_changes_layout_for_scaled_rope(
     }[model]()
 
     for max_model_len in lengths:
-        variant = changed(config, model_config__hf_config=hf_config, model_config__max_model_len=max_model_len)
+        variant = config_with(config, model_config__hf_config=hf_config, model_config__max_model_len=max_model_len)
         seen.append(layout(variant, caches))
 
     assert seen[0] != seen[-1]
@@ -180,8 +184,8 @@ def test_max_model_len_changes_layout_for_scaled_rope(
 def test_changed_weights_under_same_name_change_layout(config: Any, caches: Any, tmp_path: Path) -> None:
     seen: Any = set()
     for seed in (1, 2):
-        path = checkpoint(tmp_path / "model", models.make("gqa", seed=seed))
-        seen.add(layout(changed(config, model_config__model=path), caches).revision)
+        path = save_checkpoint(tmp_path / "model", models.make("gqa", seed=seed))
+        seen.add(layout(config_with(config, model_config__model=path), caches).revision)
     assert len(seen) == 2
 
 
@@ -194,13 +198,15 @@ def test_unsupported_configs_are_rejected(config: Any, caches: Any, monkeypatch:
         ({"cache_config__prefix_caching_hash_algo": "xxhash_cbor"}, "PYTHONHASHSEED"),
     ):
         with pytest.raises(kvtier.IncompatibleError, match=message):
-            layout(changed(config, **changes), caches)
+            layout(config_with(config, **changes), caches)
 
+    # LAST pooling, and xxhash with a fixed seed, are accepted.
     last = PoolerConfig(seq_pooling_type="LAST")
-    assert layout(changed(config, model_config__pooler_config=last), caches)
+    assert layout(config_with(config, model_config__pooler_config=last), caches)
     monkeypatch.setenv("PYTHONHASHSEED", "0")
-    assert layout(changed(config, cache_config__prefix_caching_hash_algo="xxhash_cbor"), caches)
+    assert layout(config_with(config, cache_config__prefix_caching_hash_algo="xxhash_cbor"), caches)
 
+    # Unsupported KV caches.
     wrong = copy.copy(caches)
     object.__setattr__(wrong, "kv_cache_layout", "BHLNC")
     with pytest.raises(kvtier.IncompatibleError, match="BHLNC"):
@@ -211,6 +217,7 @@ def test_unsupported_configs_are_rejected(config: Any, caches: Any, monkeypatch:
     with pytest.raises(kvtier.IncompatibleError, match=r"without this connector$"):
         stored_groups(config, dataclasses.replace(caches, kv_cache_groups=[prefix_lm]))
 
+    # Invalid connector settings.
     for extra, message in (
         ({"kvtier.endpoint": "tcp://x:1"}, "unix://"),
         ({"kvtier.endpint": "unix:///x"}, "unknown keys"),
@@ -218,7 +225,7 @@ def test_unsupported_configs_are_rejected(config: Any, caches: Any, monkeypatch:
         ({"kvtier.max_borrowed_bytes": "4GiB"}, "want a number"),
     ):
         with pytest.raises(kvtier.InvalidError, match=message):
-            Settings.from_config(changed(config, kv_transfer_config__kv_connector_extra_config=extra))
+            Settings.from_config(config_with(config, kv_transfer_config__kv_connector_extra_config=extra))
 
 
 def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
@@ -228,11 +235,11 @@ def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
 
     from kvtier.vllm.connector import KvtierConnector
 
-    failing = changed(config, kv_transfer_config__kv_load_failure_policy="fail")
+    failing = config_with(config, kv_transfer_config__kv_load_failure_policy="fail")
     with pytest.raises(kvtier.IncompatibleError, match="recompute"):
         KvtierConnector(failing, KVConnectorRole.SCHEDULER, caches)
 
-    enclosing = changed(
+    enclosing = config_with(
         config,
         kv_transfer_config__kv_connector="MultiConnector",
         kv_transfer_config__kv_load_failure_policy="fail",
@@ -250,6 +257,8 @@ def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
 
     with set_current_vllm_config(enclosing), pytest.raises(kvtier.IncompatibleError, match="enclosing connector"):
         MultiConnector(enclosing, KVConnectorRole.WORKER, caches)
+
+    # The installed vLLM passes the interface check, but one with a new abstract method would not.
     compat.check_interface(KvtierConnector, compat.CONNECTOR)
     newer = type("Newer", (), {"__abstractmethods__": frozenset({"teleport_kv"})})
     with pytest.raises(kvtier.IncompatibleError, match=r"teleport_kv.*works with vLLM"):
@@ -272,7 +281,7 @@ def test_remote_checkpoint_is_identified_by_url(config: Any, caches: Any, weight
     """vLLM replaces the model path with a local copy of the config."""
     seen: Any = set()
     for url in ("s3://models/a", "s3://models/a", "s3://models/b"):
-        variant = changed(config, model_config__model=weights, model_config__model_weights=url)
+        variant = config_with(config, model_config__model=weights, model_config__model_weights=url)
         seen.add(layout(variant, caches))
     assert {layout.model for layout in seen} == {"s3://models/a", "s3://models/b"}
     assert len(seen) == 2
@@ -283,5 +292,5 @@ def test_hub_commit_changes_layout(config: Any, caches: Any) -> None:
     seen: Any = []
     for commit in ("a" * 40, "b" * 40):
         main = type("Resolved", (str,), {"resolved": commit})("main")
-        seen.append(layout(changed(config, model_config__revision=main), caches).revision)
+        seen.append(layout(config_with(config, model_config__revision=main), caches).revision)
     assert [revision.partition("+")[0] for revision in seen] == ["a" * 40, "b" * 40]

@@ -26,17 +26,18 @@ from kvtier.vllm.messages import SaveJob, StepReport
 from kvtier.vllm.saver import Saver
 
 CPU = torch.device("cpu")
-READY = SimpleNamespace(synchronize=lambda: None)
+COMPLETED_EVENT = SimpleNamespace(synchronize=lambda: None)
 
 
 def numbered_blocks(layers: int, count: int, size: int) -> Blocks:
+    """Return a KV cache of count blocks, size bytes per layer, in which every word is distinct."""
     memory = torch.arange(layers * count * size // 8).view(layers, count, -1)
     caches = {str(i): layer for i, layer in enumerate(memory)}
     return Blocks(dict.fromkeys(caches, size), caches, count)
 
 
 class Rank:
-    """A Saver with a client of its own."""
+    """A worker's Saver with its own client and namespace."""
 
     def __init__(self, node: Node, blocks: Blocks, copier: Copier) -> None:
         self.client = local_client(node)
@@ -45,7 +46,7 @@ class Rank:
         link: Any = SimpleNamespace(client=self.client, namespace=lambda: self.ns, part=lambda _: 0)
         self.saver = Saver(link, 0, {Shard(0, (0,), blocks.page_bytes, 1, ""): blocks}, copier, self._reports.append)
 
-    def save(self, hashes: list[bytes], ids: Any, computed: Any = READY) -> None:
+    def save(self, hashes: list[bytes], ids: Any, computed: Any = COMPLETED_EVENT) -> None:
         self.saver.submit(SaveJob(1, 0, hashes, {0: list(ids)}), computed)
 
     def failures(self) -> list[int]:
@@ -108,6 +109,7 @@ def test_unknown_tensors_are_refused(layout: str, layer: str, extra: int) -> Non
 
 
 def is_growing(node: Node) -> bool:
+    """Return whether the node is still allocating its RAM tier."""
     return b"growing" in subprocess.check_output([BINARY, "tiers"], env={"KVTIER_SOCKET": node.socket})
 
 
@@ -148,6 +150,8 @@ def test_failed_copy_stores_nothing_and_later_jobs_succeed(nodes: Nodes, new_ran
 
 def test_full_node_refuses_the_rest_of_a_job(nodes: Nodes, new_rank: Any) -> None:
     rank = new_rank(nodes(), numbered_blocks(1, 2, 4 << 20), HostCopier())
+
+    # Fill the node with leased pages, which cannot be evicted.
     held = []
     for block in chain(1, 64):
         rank.save([block], [1])
@@ -160,6 +164,7 @@ def test_full_node_refuses_the_rest_of_a_job(nodes: Nodes, new_rank: Any) -> Non
 def test_staging_is_registered_once_per_attachment(
     nodes: Nodes, new_rank: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Record each registration as its address, and each unregistration as the negated address.
     calls = []
     runtime = SimpleNamespace(
         cudaHostRegister=lambda address, size, flags: calls.append(address) or 0,

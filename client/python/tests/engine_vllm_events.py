@@ -21,16 +21,16 @@ import pytest
 import zmq
 from conftest import ROOT, Node, Nodes, eventually, local_client
 from engine_vllm import (
-    checkpoint,
     clear_vllm_cache,
     connector_scheduler,
-    drive,
     namespace,
     prompt,
+    save_checkpoint,
+    step_until_idle,
     vllm_hashes,
     wait_until_stored,
 )
-from engine_vllm_child import BLOCK, engine, generate
+from engine_vllm_child import BLOCK, generate, start_engine
 from vllm.config import KVEventsConfig
 from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored, KVEventBatch, ZmqEventPublisher
 
@@ -66,7 +66,7 @@ class Router:
         self.batches: dict[int, bytes] = {}
 
     def poll(self) -> list[Any]:
-        """All events so far, in order."""
+        """Receive pending batches and return all events so far, in order."""
         while self.sub.poll(300):
             topic, sequence, payload = self.sub.recv_multipart()
             assert topic == TOPIC.encode()
@@ -77,6 +77,7 @@ class Router:
         return [event for _, payload in sorted(batches.items()) for event in self.decoder.decode(payload).events]
 
     def replay(self, start: int) -> dict[int, bytes]:
+        """Request the batches from sequence number start on, and return them by sequence number."""
         replay_socket = zmq.Context.instance().socket(zmq.DEALER)
         replay_socket.setsockopt(zmq.RCVTIMEO, 10_000)
         replay_socket.connect(self.replay_endpoint)
@@ -107,8 +108,8 @@ def llm(node: Node, directory: Path) -> Iterator[Any]:
         replay_endpoint=f"ipc://{directory}/replay",
         topic=TOPIC,
     )
-    weights = checkpoint(directory / "model", models.make("gqa"))
-    created = engine(
+    weights = save_checkpoint(directory / "model", models.make("gqa"))
+    created = start_engine(
         weights,
         node.socket,
         num_gpu_blocks_override=40,
@@ -139,7 +140,7 @@ def test_stored_events_match_vllm_format(llm: Any, node: Node, router: Router) -
     ids = prompt(100, seed=1)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
-    drive(llm)
+    step_until_idle(llm)
     eventually("batches", lambda: filter_events(router.poll(), BlockStored, "CPU"))
     events = router.poll()
     gpu = filter_events(events, BlockStored, "GPU")
@@ -157,6 +158,8 @@ def test_stored_events_match_vllm_format(llm: Any, node: Node, router: Router) -
 
     for event in cpu[1:]:
         assert event.parent_block_hash in want
+
+    # A router that connects late gets the same events through replay.
     replayed = router.replay(0)
     assert event_hashes(filter_events(router.events(replayed), BlockStored, "CPU")) == want
     assert router.batches.items() <= replayed.items()
@@ -169,14 +172,14 @@ def test_events_include_cache_salt(llm: Any, router: Router) -> None:
 
     ids = prompt(70, seed=2)
     llm.generate([{"prompt_token_ids": ids, "cache_salt": "pepper"}], sampling(1, None), use_tqdm=False)
-    drive(llm)
+    step_until_idle(llm)
     eventually("batches", lambda: len(event_hashes(prompt_events(router, ids))) == 2)
     keys = [list(key) if key else None for event in prompt_events(router, ids) for key in event.extra_keys]
     assert keys == [["pepper"], None]
 
 
 def prompt_events(router: Router, ids: list[int]) -> list[Any]:
-    """The events of a prompt's blocks."""
+    """Return the BlockStored events in medium CPU that start with one of the prompt's blocks."""
     blocks = [ids[start : start + BLOCK] for start in range(0, len(ids) - BLOCK + 1, BLOCK)]
     return [e for e in filter_events(router.poll(), BlockStored, "CPU") if e.token_ids[:BLOCK] in blocks]
 
@@ -185,7 +188,7 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
     ids = prompt(130, seed=3)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
-    drive(llm)
+    step_until_idle(llm)
     hashes = vllm_hashes(llm, ids)
     want = {int.from_bytes(name, "big") & (1 << 64) - 1 for name in hashes}
     announcer = connector_scheduler(llm).announcer
@@ -194,8 +197,10 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
         ns = namespace(llm, client)
         client.demote(ns, hashes)
         eventually("pages on disk", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NVME})
-        eventually("the next tier poll", lambda: {b.location[0] for b in blocks(announcer, want)} == {"STORAGE"})
-        drive(llm)  # an idle engine still steps to publish events
+        eventually(
+            "the next tier poll", lambda: {b.location[0] for b in announced_blocks(announcer, want)} == {"STORAGE"}
+        )
+        step_until_idle(llm)  # an idle engine still steps to publish events
         eventually("the event", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockStored, "STORAGE"))))
         events = router.poll()
         assert want <= set(event_hashes(filter_events(events, BlockRemoved, "CPU")))
@@ -204,16 +209,17 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
             order = [e.medium for e in events if not isinstance(e, AllBlocksCleared) and block_hash in e.block_hashes]
             assert order[-2:] == ["STORAGE", "CPU"]
 
+        # Dropped blocks are announced as removed.
         client.drop(ns, hashes)
-        eventually("the next tier poll", lambda: not blocks(announcer, want))
-        drive(llm)
+        eventually("the next tier poll", lambda: not announced_blocks(announcer, want))
+        step_until_idle(llm)
         eventually(
             "the event", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockRemoved, "STORAGE")))
         )
 
     clear_vllm_cache(llm)
     generate(llm, [ids])
-    drive(llm)
+    step_until_idle(llm)
     announced = [
         block_hash
         for event in filter_events(router.poll(), BlockStored, "CPU")
@@ -223,7 +229,8 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
     assert sorted(announced) == sorted([*want, *want]), "blocks stored again are announced again"
 
 
-def blocks(announcer: Any, want: set[int]) -> list[Any]:
+def announced_blocks(announcer: Any, want: set[int]) -> list[Any]:
+    """Return the announcer's records of the blocks with the given event hashes."""
     with announcer._lock:
         return [block for block in announcer._announced.values() if block.hash in want]
 
@@ -233,12 +240,12 @@ def test_loaded_blocks_are_announced_once(llm: Any, node: Node, router: Router) 
     ids = prompt(100, seed=4)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
-    drive(llm)
+    step_until_idle(llm)
     want = {int.from_bytes(name, "big") & (1 << 64) - 1 for name in vllm_hashes(llm, ids)}
     clear_vllm_cache(llm)
     assert generate(llm, [ids])[0][1] == 96
 
-    drive(llm)
+    step_until_idle(llm)
     reported = [
         block_hash
         for block_hash in event_hashes(filter_events(router.poll(), BlockStored, "CPU"))
@@ -250,7 +257,7 @@ def test_loaded_blocks_are_announced_once(llm: Any, node: Node, router: Router) 
 
     clear_vllm_cache(llm)
     assert generate(llm, [ids])[0][1] == 96
-    drive(llm)
+    step_until_idle(llm)
     reported = [
         block_hash
         for block_hash in event_hashes(filter_events(router.poll(), BlockStored, "CPU"))
@@ -264,12 +271,12 @@ def test_connector_reset_announces_removals(llm: Any, node: Node, router: Router
     ids = prompt(100, seed=7)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
-    drive(llm)
+    step_until_idle(llm)
     want = {int.from_bytes(name, "big") & (1 << 64) - 1 for name in vllm_hashes(llm, ids)}
     assert connector_scheduler(llm).reset()
 
     connector_scheduler(llm)._salts = HashSalts()  # restore the salt for later tests
-    drive(llm)
+    step_until_idle(llm)
     eventually("the event", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockRemoved, "CPU"))))
     assert not connector_scheduler(llm).announcer._announced
 
@@ -277,11 +284,11 @@ def test_connector_reset_announces_removals(llm: Any, node: Node, router: Router
 def test_announced_blocks_are_bounded(llm: Any, router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     announcer = connector_scheduler(llm).announcer
     generate(llm, [prompt(100, seed=5)])
-    drive(llm)
+    step_until_idle(llm)
     monkeypatch.setattr(connector_events, "MAX_ANNOUNCED", 2)
     before = len(announcer._announced)
     generate(llm, [prompt(40, seed=6)])
-    drive(llm)
+    step_until_idle(llm)
     assert len(announcer._announced) == before, "each new block evicts an old one"
     eventually("the event", lambda: filter_events(router.poll(), BlockRemoved, "CPU"))
 
@@ -326,9 +333,10 @@ class Dynamo:
             "model_name": "model",
             "block_size": BLOCK,
         }
-        eventually("the indexer", lambda: self._listens(registration))
+        eventually("the indexer", lambda: self._try_register(registration))
 
-    def _listens(self, registration: dict[str, Any]) -> bool:
+    def _try_register(self, registration: dict[str, Any]) -> bool:
+        """Register the engine with the indexer. Returns False if it is not listening yet."""
         assert self._process.poll() is None, "the indexer ended"
         try:
             post(self.port, "/register", registration)
@@ -376,21 +384,21 @@ def test_llmd_tracks_block_locations(llm: Any, node: Node, directory: Path) -> N
     ids = prompt(130, seed=2)
     generate(llm, [before])
     wait_until_stored(llm, node, before)
-    drive(llm)
+    step_until_idle(llm)
     router = Llmd(directory)
 
     try:
         eventually("earlier events to be replayed", lambda: router.cached_blocks(before).get("cpu") == 2)
         generate(llm, [ids])
         wait_until_stored(llm, node, ids)
-        drive(llm)
+        step_until_idle(llm)
         eventually("live events to be indexed", lambda: router.cached_blocks(ids) == {"gpu": 4, "cpu": 4, "all": 4})
         assert router.cached_blocks([*ids[:64], *before])["cpu"] == 2, "a partial prefix must match"
         assert not router.cached_blocks(prompt(70, seed=3))
         demote(llm, node, ids)
 
         def moved() -> bool:
-            drive(llm)
+            step_until_idle(llm)
             known = router.cached_blocks(ids)
             return known.get("storage") == 4 and not known.get("cpu")
 
@@ -398,7 +406,7 @@ def test_llmd_tracks_block_locations(llm: Any, node: Node, directory: Path) -> N
         drop(llm, node, ids)
 
         def gone() -> bool:
-            drive(llm)
+            step_until_idle(llm)
             return router.cached_blocks(ids) == {"gpu": 4, "all": 4}
 
         eventually("dropped", gone)
@@ -412,7 +420,7 @@ def test_dynamo_tracks_block_locations_and_agrees_with_node(llm: Any, node: Node
         ids = prompt(130, seed=11)
         generate(llm, [ids])
         wait_until_stored(llm, node, ids)
-        drive(llm)
+        step_until_idle(llm)
         eventually("live events to be indexed", lambda: router.cached_blocks(ids).get("cpu") == 128)
         assert llm.reset_prefix_cache()  # emits AllBlocksCleared, so later events describe only kvtier
         generate(llm, [prompt(40, seed=12)])
@@ -420,16 +428,17 @@ def test_dynamo_tracks_block_locations_and_agrees_with_node(llm: Any, node: Node
         ids = prompt(100, seed=13)
         generate(llm, [ids])
         wait_until_stored(llm, node, ids)
-        drive(llm)
+        step_until_idle(llm)
         eventually("live events to be indexed", lambda: router.cached_blocks(ids).get("longest_matched") == 96)
+
+        # For full, partial and missing prefixes, the node's router API must answer as Dynamo does.
         model = llm.llm_engine.vllm_config.model_config.model
         for tokens in (ids, ids[:70], [*ids[:40], *prompt(60, seed=14)], prompt(60, seed=15)):
             node_matches = list(
                 post(node.http_port, "/query", {"model_name": model, "token_ids": tokens})["instances"].values()
             )
             dynamo_match = router.cached_blocks(tokens)
-            assert [{**dynamo_match, "gpu": 0, "dp": {"0": 0}}] == node_matches if dynamo_match else not node_matches, (
-                "the node must agree with Dynamo"
-            )
+            want = [{**dynamo_match, "gpu": 0, "dp": {"0": 0}}] if dynamo_match else []
+            assert node_matches == want, "the node must agree with Dynamo"
     finally:
         router.close()

@@ -10,6 +10,13 @@ from kvtier.vllm import connector
 
 
 class KvtierConnector(connector.KvtierConnector):
+    """Injects faults that are selected by a request's ID or parameters.
+
+    A load for a request named "failed-load" gets an unknown last block, and one for "wrong-page"
+    gets a block of an earlier load. The "gate" parameter names a file: after two output tokens, the
+    engine creates the file and pauses until the test removes it.
+    """
+
     def build_connector_meta(self, scheduler_output: Any) -> Any:
         plan = super().build_connector_meta(scheduler_output)
 

@@ -15,16 +15,16 @@ from pathlib import Path
 
 import huggingface_hub
 import pytest
-from conftest import LAYOUT, Node, Nodes, chain, eventually, leases, local_client, write
+from conftest import LAYOUT, Node, Nodes, chain, eventually, lease_count, local_client, write
 from engine_vllm_child import BLOCK, transfer_config
 from engine_vllm_serve import Server
 
 import kvtier
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-PAGE = 30 * 2 * 3 * 64 * 4 * BLOCK  # layers, keys and values, heads, head size, fp32
+PAGE_BYTES = 30 * 2 * 3 * 64 * 4 * BLOCK  # layers, keys and values, heads, head size, fp32
 OWN_BLOCKS = 6  # besides vLLM's null block
-HIT = 2 * BLOCK
+HIT_TOKENS = 2 * BLOCK
 STORY = (
     "{0} kept the lighthouse on a rocky island for forty years. Every evening {0} climbed the stairs, trimmed the "
     "wick and wrote the weather in a green notebook. One winter a storm broke the great lamp, and a ship full of "
@@ -40,7 +40,7 @@ def node() -> Iterator[Node]:
 
 
 @pytest.fixture(scope="module")
-def running(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+def shared_server(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     weights = huggingface_hub.snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
     transfer = transfer_config(node.socket, staging_bytes=16 << 20) | {
         "kv_connector_module_path": "engine_vllm_failing"
@@ -55,16 +55,16 @@ def running(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Se
 
 
 @pytest.fixture
-def server(running: Server, node: Node) -> Iterator[Server]:
-    """Also checks that a test leaves nothing borrowed."""
-    yield running
-    running.reset_prefix_cache()
-    eventually("all leases end", lambda: leases(node) == 0)
+def server(shared_server: Server, node: Node) -> Iterator[Server]:
+    """The shared server. On teardown, checks that the test has left no lease behind."""
+    yield shared_server
+    shared_server.reset_prefix_cache()
+    eventually("all leases end", lambda: lease_count(node) == 0)
 
 
 def stored_prompt(server: Server, name: str, new: int = 8) -> tuple[list[int], list[int]]:
     """Return a new prompt that is now only in kvtier, and its uncached answer."""
-    prompt = server.request("/tokenize", {"prompt": STORY.format(name)})["tokens"][: HIT + 24]
+    prompt = server.request("/tokenize", {"prompt": STORY.format(name)})["tokens"][: HIT_TOKENS + 24]
     with server.counting() as counts:
         answer = server.complete(prompt, new)
     assert counts["kvtier_hit_tokens"] == 0
@@ -73,9 +73,10 @@ def stored_prompt(server: Server, name: str, new: int = 8) -> tuple[list[int], l
 
 @contextlib.contextmanager
 def reading_in_place(server: Server) -> Iterator[dict[str, float]]:
+    """Assert that the enclosed requests read at least two pages in place and copy none."""
     with server.counting() as counts:
         yield counts
-    assert counts["kvtier_in_place_bytes"] >= 2 * PAGE
+    assert counts["kvtier_in_place_bytes"] >= 2 * PAGE_BYTES
     assert counts["kvtier_copied_bytes"] == 0
 
 
@@ -83,7 +84,7 @@ def test_equal_tokens_without_copying(server: Server) -> None:
     prompt, want = stored_prompt(server, "Ada")
     with reading_in_place(server) as counts:
         assert server.complete(prompt, 8) == want
-    assert (counts["kvtier_hit_tokens"], counts["kvtier_in_place_bytes"]) == (HIT, 2 * PAGE)
+    assert (counts["kvtier_hit_tokens"], counts["kvtier_in_place_bytes"]) == (HIT_TOKENS, 2 * PAGE_BYTES)
     assert counts["kvtier_wait_seconds"] > 0
     assert "kvtier: attention reads" in server.log()
 
@@ -138,8 +139,8 @@ def test_abort(server: Server) -> None:
 
 def test_eviction_pressure_during_decode(server: Server, node: Node) -> None:
     with paused_in_decode(server, node, *stored_prompt(server, "Hugo")), local_client(node) as client:
-        ns = client.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", PAGE),)))
-        hashes = chain(1, 2 * (256 << 20) // PAGE)
+        ns = client.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", PAGE_BYTES),)))
+        hashes = chain(1, 2 * (256 << 20) // PAGE_BYTES)
         write(client, ns, hashes)
         assert kvtier.Tier.NONE in client.lookup(ns, hashes).tiers, "the node must have evicted"
 

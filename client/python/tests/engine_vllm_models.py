@@ -13,13 +13,13 @@ import pytest
 import torch
 import transformers as hf
 from conftest import Nodes
-from engine_vllm import checkpoint, prompt
-from engine_vllm_child import report, run, transfer_config
+from engine_vllm import prompt, save_checkpoint
+from engine_vllm_child import parse_report, run_child, transfer_config
 
 SIZES = {**models.COMMON, **models.ATTENTION, "num_key_value_heads": 2}
 
 
-def alternating() -> Any:
+def alternating_window_model() -> Any:
     config = {**SIZES, "tie_word_embeddings": True, "sliding_window": 40}
     model = hf.Gemma2ForCausalLM(hf.Gemma2Config(**config, num_hidden_layers=4))
     with torch.no_grad():
@@ -28,14 +28,14 @@ def alternating() -> Any:
     return model
 
 
-def latent() -> Any:
+def mla_model() -> Any:
     """The CPU kernel supports only DeepSeek's real latent sizes."""
     sizes = {"hidden_size": 128, "intermediate_size": 256, "num_attention_heads": 4, "num_key_value_heads": 4}
     config = hf.DeepseekV3Config(**models.COMMON, **sizes, num_hidden_layers=2, q_lora_rank=64)
     return hf.DeepseekV3ForCausalLM(config)
 
 
-def chunked() -> Any:
+def chunked_attention_model() -> Any:
     layers = {"num_hidden_layers": 2, "no_rope_layers": [1, 0], "moe_layers": [], "interleave_moe_layer_step": 0}
     return hf.Llama4ForCausalLM(
         hf.Llama4TextConfig(**SIZES, **layers, intermediate_size_mlp=256, attention_chunk_size=128)
@@ -60,27 +60,31 @@ def linear_hybrid() -> Any:
 # The model, vLLM's options, and the metric that must count the loaded bytes.
 CASES = {
     "window": (models.mistral, {}, "in_place_bytes"),
-    "full+window": (alternating, {}, "in_place_bytes"),
+    "full+window": (alternating_window_model, {}, "in_place_bytes"),
     "bfloat16": (models.llama, {"dtype": "bfloat16"}, ""),
     "pipeline": (
         lambda: models.llama(layers=3),
         {"pipeline_parallel_size": 2},
         "in_place_bytes",
     ),
-    "mla": (latent, {"force_chunks": True}, "copied_bytes"),
-    "chunked": (chunked, {}, "copied_bytes"),
+    "mla": (mla_model, {"force_chunks": True}, "copied_bytes"),
+    "chunked": (chunked_attention_model, {}, "copied_bytes"),
     "mamba": (mamba_hybrid, {"block_size": 128}, "copied_bytes"),
     "linear": (linear_hybrid, {"dtype": "bfloat16"}, "copied_bytes"),
 }
 
 
 def check_warm_equals_cold(done: Any, counter: str) -> None:
-    cold, warm = report(done, "RESULT")
+    """Assert that the second round hit and produced the first round's tokens.
+
+    counter, if set, names the only metric that may count the loaded bytes.
+    """
+    cold, warm = parse_report(done, "RESULT")
     assert [tokens for tokens, _ in warm] == [tokens for tokens, _ in cold]
     assert all(len(set(tokens)) > 4 for tokens, _ in cold), "a degenerate answer would prove nothing"
     assert [(before, after > 0) for (_, before), (_, after) in zip(cold, warm, strict=True)] == [(0, True)] * len(cold)
 
-    metrics = report(done, "METRICS")
+    metrics = parse_report(done, "METRICS")
     assert not counter or {"in_place_bytes", "copied_bytes"} & set(metrics) == {counter}
     assert "failed_loads" not in metrics
 
@@ -94,13 +98,13 @@ def test_warm_tokens_equal_cold(nodes: Nodes, tmp_path: Path, case: str) -> None
     # for MLA depend on batch shapes, and its Mamba kernel cannot keep a state from inside a chunk.
     lengths = (260, 270) if case in ("bfloat16", "mla", "mamba", "linear") else (193, 333)
     prompts = [prompt(tokens, seed=tokens) for tokens in lengths]
-    done = run(checkpoint(tmp_path, build()), nodes().socket, prompts, max_model_len=512, **options)
+    done = run_child(save_checkpoint(tmp_path, build()), nodes().socket, prompts, max_model_len=512, **options)
     check_warm_equals_cold(done, counter)
 
 
 def test_two_ranks_read_from_their_own_devices(nodes: Nodes, tmp_path: Path) -> None:
     node = nodes(hbm="64MiB", device="host:0,host:1")
     transfer = transfer_config(node.socket, in_place_tier="hbm")
-    weights = checkpoint(tmp_path, models.make("gqa"))
-    done = run(weights, node.socket, [prompt(200, seed=1)], tensor_parallel_size=2, kv_transfer_config=transfer)
+    weights = save_checkpoint(tmp_path, models.make("gqa"))
+    done = run_child(weights, node.socket, [prompt(200, seed=1)], tensor_parallel_size=2, kv_transfer_config=transfer)
     check_warm_equals_cold(done, "in_place_bytes")

@@ -16,10 +16,10 @@ from typing import Any
 import numpy as np
 import pytest
 import transformers as hf
-from conftest import Node, Nodes, eventually, leases
+from conftest import Node, Nodes, eventually, lease_count
 from engine_vllm_child import BLOCK, transfer_config
 from engine_vllm_sim import Layer, SimulatedEngine, WrongPageError
-from test_session_tracker import info, pair
+from test_session_tracker import find_session, start_two_nodes
 from vllm.config import set_current_vllm_config
 from vllm.v1.attention.backends.registry import AttentionBackendEnum
 from vllm.v1.kv_offload import base as offload
@@ -34,7 +34,7 @@ from kvtier.vllm.saver import Saver
 
 Start = Callable[..., SimulatedEngine]
 
-PAGE = 3 * 4096  # of the default model
+PAGE_BYTES = 3 * 4096  # of the default model
 both_modes = pytest.mark.parametrize("mode", ["copy", "in_place"])
 
 
@@ -52,6 +52,7 @@ def node(nodes: Nodes) -> Node:
 
 @pytest.fixture
 def start(weights: str, nodes: Nodes) -> Iterator[Start]:
+    """A factory of simulated engines, which copy pages by default and are closed on teardown."""
     with contextlib.ExitStack() as stack:
 
         def create(node: Node, *args: Any, **options: Any) -> SimulatedEngine:
@@ -75,7 +76,7 @@ def prompt(tokens: int, seed: int = 0) -> list[int]:
 
 
 @contextlib.contextmanager
-def blocked(owner: Any, method: str) -> Iterator[threading.Event]:
+def pause_calls(owner: Any, method: str) -> Iterator[threading.Event]:
     """Make calls to a method wait until the block ends. The event is set by the first call."""
     called = threading.Event()
     resume = threading.Event()
@@ -94,12 +95,12 @@ def blocked(owner: Any, method: str) -> Iterator[threading.Event]:
             resume.set()
 
 
-def fail(*_: Any, **__: Any) -> Any:
+def raise_unavailable(*_: Any, **__: Any) -> Any:
     raise kvtier.UnavailableError("injected")
 
 
 def stored_chain(engine: SimulatedEngine) -> tuple[kvtier.Client, kvtier.Namespace, list[bytes]]:
-    """Return what is needed to address the blocks of the engine's first request."""
+    """Return the client, namespace and block hashes of the engine's first request."""
     return (
         engine.connector_scheduler.link.client,
         engine.connector_scheduler.link.namespace(),
@@ -161,12 +162,16 @@ def test_random_traffic(
         overlap=overlap,
         engine={"num_gpu_blocks_override": 24, "max_model_len": 352},
         load_mode=mode.replace("device", "copy"),
-        max_borrowed_bytes=12 * PAGE,
+        max_borrowed_bytes=12 * PAGE_BYTES,
     )
     engine.run(*(prompt(170, seed) for seed in range(3)))
     assert engine.run(prompt(170)) == [160]
+
+    # Fail the loads of every seventh request.
     real = Loader._lease
-    monkeypatch.setattr(Loader, "_lease", lambda self, job: (real if int(job.request) % 7 else fail)(self, job))
+    monkeypatch.setattr(
+        Loader, "_lease", lambda self, job: (real if int(job.request) % 7 else raise_unavailable)(self, job)
+    )
 
     rng = random.Random(1)
     client, ns, _ = stored_chain(engine)
@@ -182,7 +187,7 @@ def test_random_traffic(
 
     engine.drain()
     assert engine.metric("borrowed_blocks") == 0
-    eventually("all leases end", lambda: leases(node) == 0)
+    eventually("all leases end", lambda: lease_count(node) == 0)
 
 
 @both_modes
@@ -215,9 +220,9 @@ def test_each_rank_reads_from_its_own_device(start: Start, nodes: Nodes) -> None
     node = nodes(hbm="64MiB", device="host:0,host:1")
     engine = start(node, load_mode="in_place", in_place_tier="hbm", engine={"tensor_parallel_size": 2})
     engine.run(prompt(200))
-    engine.erase()
+    engine.clear_vllm_cache()
     request = engine.add(prompt(200))
-    engine.until(lambda: request.num_output_tokens)
+    engine.step_until(lambda: request.num_output_tokens)
 
     pools = [worker.connector.worker.link.client.pool() for worker in engine.workers]
     assert (pools[0].name, pools[0].uuid) != (pools[1].name, pools[1].uuid)
@@ -231,7 +236,7 @@ def test_each_rank_reads_from_its_own_device(start: Start, nodes: Nodes) -> None
 def test_loads_copy_after_hbm_has_failed(
     start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, vllm_log: Any
 ) -> None:
-    monkeypatch.setattr("kvtier.vllm.inplace.loans._PAUSE", 3600)
+    monkeypatch.setattr("kvtier.vllm.inplace.loans._BORROW_PAUSE", 3600)
     engine = start(node, load_mode="in_place", in_place_tier="hbm")
     assert [engine.run(prompt(100)) for _ in range(3)] == [[0], [0], [96]]
     assert "cannot use the HBM tier" in vllm_log.text
@@ -241,40 +246,41 @@ def test_borrowed_prefixes_use_no_engine_blocks(start: Start, node: Node) -> Non
     engine = start(node, load_mode="in_place", engine={"num_gpu_blocks_override": 30})
     prompts = [prompt(321, seed) for seed in range(6)]
     engine.run(*prompts)
-    engine.erase()
+    engine.clear_vllm_cache()
     for tokens in prompts:
         engine.add(tokens)
-    with blocked(Loader, "_run"):
-        engine.until(lambda: engine.metric("borrowed_blocks") == 60)
+    with pause_calls(Loader, "_run"):
+        engine.step_until(lambda: engine.metric("borrowed_blocks") == 60)
         assert engine.pool.get_num_free_blocks() == 29
     engine.drain()
 
 
 def test_loads_beyond_max_borrowed_bytes_are_copied(start: Start, node: Node, vllm_log: Any) -> None:
-    engine = start(node, load_mode="in_place", max_borrowed_bytes=5 * PAGE)
+    engine = start(node, load_mode="in_place", max_borrowed_bytes=5 * PAGE_BYTES)
     engine.run(prompt(330))
     assert engine.run(prompt(161)) + engine.run(prompt(330)) == [160, 320]
-    assert (engine.metric("in_place_bytes"), engine.metric("copied_bytes")) == (5 * PAGE, 10 * PAGE)
+    assert (engine.metric("in_place_bytes"), engine.metric("copied_bytes")) == (5 * PAGE_BYTES, 10 * PAGE_BYTES)
     assert "max_borrowed_bytes is reached" in vllm_log.text
 
 
-def decoding_in_place(start: Start, node: Node) -> tuple[SimulatedEngine, Any]:
+def start_decoding_in_place(start: Start, node: Node) -> tuple[SimulatedEngine, Any]:
+    """Return an engine and a request that is decoding over six pages read in place."""
     engine = start(node, load_mode="in_place")
     engine.run(prompt(200))
-    engine.erase()
+    engine.clear_vllm_cache()
     request = engine.add(prompt(200), new=40)
-    engine.until(lambda: request.num_output_tokens)
+    engine.step_until(lambda: request.num_output_tokens)
     assert engine.metric("borrowed_blocks") == 6
     return engine, request
 
 
 def test_borrowed_pages_outlive_the_request_that_loaded_them(start: Start, node: Node) -> None:
-    engine, loader = decoding_in_place(start, node)
+    engine, first_request = start_decoding_in_place(start, node)
     client, ns, hashes = stored_chain(engine)
-    client.drop(ns, hashes)  # the sharer must not try to save them from vLLM's tensors
-    sharer = engine.add(prompt(200), new=60)
-    engine.until(loader.is_finished)
-    engine.until(lambda: sharer.num_output_tokens == 55)
+    client.drop(ns, hashes)  # the second request must not try to save them from vLLM's tensors
+    second_request = engine.add(prompt(200), new=60)
+    engine.step_until(first_request.is_finished)
+    engine.step_until(lambda: second_request.num_output_tokens == 55)
     assert (engine.metric("loads"), engine.metric("borrowed_blocks")) == (1, 6)
     engine.drain()
     assert engine.metric("borrowed_blocks") == engine.metric("skipped_blocks") == 0
@@ -287,7 +293,7 @@ def wait_for_lost_lease(engine: SimulatedEngine) -> None:
 
 @pytest.mark.parametrize("stop", [Node.kill, Node.stop])
 def test_node_restarts_during_decode(start: Start, node: Node, stop: Callable[[Node], None]) -> None:
-    engine, _ = decoding_in_place(start, node)
+    engine, _ = start_decoding_in_place(start, node)
     stop(node)
     wait_for_lost_lease(engine)
     node.start()
@@ -301,7 +307,7 @@ def test_node_restarts_during_decode(start: Start, node: Node, stop: Callable[[N
 
 
 def test_reused_page_stops_the_engine(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    engine, _ = decoding_in_place(start, node)
+    engine, _ = start_decoding_in_place(start, node)
     node.kill()
     wait_for_lost_lease(engine)
     monkeypatch.setattr(LeaseState, "is_stale", lambda _: True)
@@ -322,7 +328,7 @@ def test_inside_a_multi_connector(start: Start, node: Node) -> None:
     outer["kv_connector_extra_config"] = {"connectors": [inner]}
     engine = start(node, engine={"kv_transfer_config": outer})
     assert engine.run(prompt(100)) + engine.run(prompt(100)) == [0, 96]
-    assert engine.scheduler.connector._connectors[0].scheduler.metrics.values["copied_bytes"] == 3 * PAGE
+    assert engine.scheduler.connector._connectors[0].scheduler.metrics.values["copied_bytes"] == 3 * PAGE_BYTES
 
 
 # Loads.
@@ -334,7 +340,7 @@ def test_failed_loads_end_in_recomputation(
 ) -> None:
     engine = start(node, MODELS["full+window"], load_mode=mode, engine={"tensor_parallel_size": 2})
     engine.run(prompt(200))
-    monkeypatch.setattr(engine.workers[1].connector.worker._loader, "_locate", fail)
+    monkeypatch.setattr(engine.workers[1].connector.worker._loader, "_locate", raise_unavailable)
     assert engine.run(prompt(200)) == [0]
     assert (engine.metric("failed_loads"), engine.metric("hit_tokens")) == (1, 0)
 
@@ -343,14 +349,14 @@ def test_failed_loads_end_in_recomputation(
 def test_abort_during_load_saves_nothing(start: Start, node: Node, mode: str) -> None:
     engine = start(node, load_mode=mode)
     engine.run(prompt(200))
-    engine.erase()
-    with blocked(Loader, "_run") as loading:
+    engine.clear_vllm_cache()
+    with pause_calls(Loader, "_run") as loading:
         request = engine.add(prompt(200))
-        engine.until(loading.is_set)
+        engine.step_until(loading.is_set)
         engine.core.abort_requests([request.request_id])
         assert len(engine.connector_scheduler._saves) == 0, "blocks that were never loaded must not be saved"
     engine.drain()
-    eventually("all leases end", lambda: leases(node) == 0)
+    eventually("all leases end", lambda: lease_count(node) == 0)
 
 
 @both_modes
@@ -375,22 +381,22 @@ def test_engine_threads_never_call_the_node(
 def test_unanswered_fetch_becomes_a_miss(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = start(node)
     engine.run(prompt(200))
-    engine.erase()
-    with blocked(fetcher.Fetcher, "_run") as fetching:
+    engine.clear_vllm_cache()
+    with pause_calls(fetcher.Fetcher, "_run") as fetching:
         request = engine.add(prompt(200))
-        engine.until(fetching.is_set)
+        engine.step_until(fetching.is_set)
         engine.connector_scheduler._requests[request.request_id].fetch.submitted -= 3600
         engine.drain()
     assert (engine.first_computed[request.request_id], engine.metric("failed_fetches")) == (0, 1)
     engine.connector_scheduler._fetcher.close()
-    eventually("the late lease ends", lambda: leases(node) == 0)
+    eventually("the late lease ends", lambda: lease_count(node) == 0)
 
 
 def test_queued_requests_pin_a_bounded_number_of_prefixes(start: Start, node: Node) -> None:
     engine = start(node)
     prompts = [prompt(40, seed) for seed in range(2 * fetcher.MAX_FETCHES)]
     engine.run(*prompts)
-    engine.erase()
+    engine.clear_vllm_cache()
     for tokens in prompts:
         engine.add(tokens)
     engine.step()
@@ -409,7 +415,7 @@ def test_waiting_request_prefetches(start: Start, nodes: Nodes) -> None:
     client.demote(ns, hashes)
     eventually("pages on disk", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NVME})
 
-    engine.erase()
+    engine.clear_vllm_cache()
     engine.add(prompt(5), new=50)
     waiting = engine.add(prompt(200))
     engine.step()
@@ -423,13 +429,15 @@ def test_waiting_request_prefetches(start: Start, nodes: Nodes) -> None:
 @pytest.mark.parametrize("model", ["full", "full+mamba"])
 def test_slow_saves_neither_block_steps_nor_lose_blocks(start: Start, node: Node, model: str) -> None:
     engine = start(node, MODELS[model], engine={"num_gpu_blocks_override": 20, "max_model_len": 352})
-    with blocked(Saver, "_run"):
-        engine.until(engine.add(prompt(330)).is_finished)
+    with pause_calls(Saver, "_run"):
+        engine.step_until(engine.add(prompt(330)).is_finished)
         assert engine.core.reset_prefix_cache(), "pending saves must not prevent a reset"
 
         # This request needs the blocks that are waiting to be saved.
         other = engine.add(prompt(330, seed=1))
-        engine.until(lambda: not engine.connector_scheduler._fetcher._active and not engine.connector_scheduler._queued)
+        engine.step_until(
+            lambda: not engine.connector_scheduler._fetcher._active and not engine.connector_scheduler._queued
+        )
         for _ in range(20):
             engine.step()
         assert not other.is_finished()
@@ -448,8 +456,8 @@ def test_skipped_blocks_are_retried(start: Start, node: Node, monkeypatch: pytes
             worker.connector.worker.saver.drain()
 
     with monkeypatch.context() as patch:
-        patch.setattr(saver._copier, "save", fail)
-        engine.until(lambda: request.num_output_tokens)
+        patch.setattr(saver._copier, "save", raise_unavailable)
+        engine.step_until(lambda: request.num_output_tokens)
         drain_savers()
     for _ in range(4):
         engine.step()
@@ -469,15 +477,15 @@ def test_reset_hides_blocks_of_old_weights(start: Start, node: Node) -> None:
     engine = start(node)
     engine.run(prompt(100))
     running = engine.add(prompt(60, seed=1), new=40)
-    engine.until(lambda: running.num_output_tokens)
+    engine.step_until(lambda: running.num_output_tokens)
     assert engine.scheduler.reset_connector_cache()
     assert engine.run(prompt(100), prompt(60, seed=1)) == [0, 0]
     assert engine.run(prompt(100)) == [96]
 
-    engine.erase()
-    with blocked(Loader, "_run") as loading:
+    engine.clear_vllm_cache()
+    with pause_calls(Loader, "_run") as loading:
         engine.add(prompt(200))
-        engine.until(loading.is_set)
+        engine.step_until(loading.is_set)
         assert not engine.scheduler.reset_connector_cache()
     assert engine.run(prompt(200)) == [0], "blocks built on old pages are not saved"
 
@@ -487,10 +495,10 @@ def test_request_that_cannot_be_identified_bypasses_the_cache(
 ) -> None:
     engine = start(node)
     engine.run(prompt(100))
-    for salt in (lambda _: None, fail):
+    for salt in (lambda _: None, raise_unavailable):
         monkeypatch.setattr(engine.connector_scheduler._salts, "for_request", salt)
         assert engine.run(prompt(200)) == [0]
-    assert engine.metric("saved_bytes") == 3 * PAGE
+    assert engine.metric("saved_bytes") == 3 * PAGE_BYTES
 
 
 # Prefill and decode engines.
@@ -498,15 +506,15 @@ def test_request_that_cannot_be_identified_bypasses_the_cache(
 
 @pytest.mark.parametrize("model", ["full", "full+window", "full+mamba"])
 def test_decode_engine_waits_for_the_handover(start: Start, nodes: Nodes, model: str) -> None:
-    first, second = pair(nodes)
+    first, second = start_two_nodes(nodes)
     prefill = start(first, MODELS[model], role="kv_producer")
     decode = start(second, MODELS[model], role="kv_consumer", handover_timeout=100)
-    with blocked(Saver, "_run"):
-        prefill.until(prefill.add(prompt(330), new=1).is_finished)
+    with pause_calls(Saver, "_run"):
+        prefill.step_until(prefill.add(prompt(330), new=1).is_finished)
         assert prefill.params["0"]["kvtier_handover"]["node"] == prefill.connector_scheduler.link.client.node.hex()
         assert decode.run(prompt(330)) == [0], "control: without the handover it does not wait"
 
-        decode.erase()
+        decode.clear_vllm_cache()
         request = decode.add(prompt(330), new=40, params=prefill.params["0"])
         for _ in range(50):
             decode.step()
@@ -633,7 +641,7 @@ def test_offloading_tier_serves_a_second_engine(start: Start, node: Node, monkey
             "kv_connector_module_path": "kvtier.vllm_tier",
             "kv_connector_extra_config": {
                 "spec_name": "TieringOffloadingSpec",
-                "cpu_bytes_to_use": 32 * PAGE,
+                "cpu_bytes_to_use": 32 * PAGE_BYTES,
                 "secondary_tiers": [tier],
             },
         }
@@ -642,11 +650,13 @@ def test_offloading_tier_serves_a_second_engine(start: Start, node: Node, monkey
 
 
 def test_routed_engine_registers_and_opens_session_from_header(start: Start, nodes: Nodes, weights: str) -> None:
-    node, _ = pair(nodes, http_listen="127.0.0.1:0")
+    node, _ = start_two_nodes(nodes, http_listen="127.0.0.1:0")
     engine = start(node, engine_url="http://10.0.0.1:8000/")
     engine.add(list(range(2 * BLOCK + 1)), session_id="chat")
     engine.drain()
-    eventually("appends", lambda: getattr(info(engine.connector_scheduler.link.client, "chat"), "blocks", 0) == 2)
+    eventually(
+        "appends", lambda: getattr(find_session(engine.connector_scheduler.link.client, "chat"), "blocks", 0) == 2
+    )
 
     with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/route?session=chat&model={weights}") as response:
         route = json.load(response)

@@ -23,7 +23,7 @@ import pytest
 from conftest import ROOT, Node, Nodes, eventually
 from engine_vllm import prompt
 from engine_vllm_child import ENVIRONMENT, transfer_config
-from test_session_tracker import pair
+from test_session_tracker import start_two_nodes
 
 TOKENS = 700
 BLOCK_TOKENS = 128  # vLLM's default block size on CPU
@@ -94,6 +94,7 @@ class Server:
 
     @staticmethod
     def body(prompt: Any, new: int, **fields: Any) -> dict[str, Any]:
+        """Return a completion request for exactly `new` greedy tokens."""
         return {
             "prompt": prompt,
             "max_tokens": new,
@@ -122,7 +123,7 @@ class Server:
 
     @contextlib.contextmanager
     def counting(self) -> Iterator[dict[str, float]]:
-        """Run a block between two resets. The result then holds the increase of each metric."""
+        """Clear vLLM's cache before and after the block. The yielded dict then holds each metric's increase."""
         self.reset_prefix_cache()
         before = self.metrics()
         counts: dict[str, float] = {}
@@ -207,7 +208,7 @@ def test_prefill_hands_over_to_decode_on_another_node(nodes: Nodes, weights: str
             flags = ["--enforce-eager", "--kv-transfer-config", transfer]
             return stack.enter_context(contextlib.closing(Server(node, weights, tmp_path / role, flags)))
 
-        prefill, decode = map(serve, pair(nodes), ("kv_producer", "kv_consumer"))
+        prefill, decode = map(serve, start_two_nodes(nodes), ("kv_producer", "kv_consumer"))
         eventually("vLLM to be ready", lambda: prefill.ready() and decode.ready(), 900)
         want = decode.complete(ids, cache_salt="uncached")
         with decode.counting() as counts:

@@ -14,9 +14,18 @@ from typing import Any
 import engine_models as models
 import pytest
 from conftest import BINARY, Node, Nodes, eventually, local_client
-from engine_vllm import NEW, checkpoint, clear_vllm_cache, connector_scheduler, drive, oracle, prompt, vllm_hashes
-from engine_vllm_child import BLOCK, child, engine, generate, sampling
-from test_session_tracker import info, move, pair, priorities
+from engine_vllm import (
+    NEW_TOKENS,
+    clear_vllm_cache,
+    connector_scheduler,
+    prompt,
+    reference_tokens,
+    save_checkpoint,
+    step_until_idle,
+    vllm_hashes,
+)
+from engine_vllm_child import BLOCK, generate, run_child_twice, sampling, start_engine
+from test_session_tracker import block_priorities, find_session, migrate_session, start_two_nodes
 
 import kvtier
 
@@ -28,27 +37,28 @@ def model() -> Any:
 
 @pytest.fixture(scope="module")
 def weights(tmp_path_factory: pytest.TempPathFactory, model: Any) -> str:
-    return checkpoint(tmp_path_factory.mktemp("gqa"), model)
+    return save_checkpoint(tmp_path_factory.mktemp("gqa"), model)
 
 
 @pytest.fixture(scope="module")
 def cluster_nodes() -> Iterator[tuple[Node, Node]]:
     created = Nodes()
-    yield pair(created)
+    yield start_two_nodes(created)
     created.close()
 
 
 @pytest.fixture(scope="module")
 def llm(cluster_nodes: tuple[Node, Node], weights: str) -> Iterator[Any]:
     """An engine on the first node of a two-node cluster."""
-    created = engine(weights, cluster_nodes[0].socket, num_gpu_blocks_override=40, max_model_len=1088)
+    created = start_engine(weights, cluster_nodes[0].socket, num_gpu_blocks_override=40, max_model_len=1088)
     yield created
     created.llm_engine.engine_core.shutdown()
 
 
 def wait_for_blocks(llm: Any, session: str, blocks: int) -> kvtier.SessionInfo:
+    """Wait until the session has the given number of blocks, and return its metadata."""
     client = connector_scheduler(llm).link.client
-    eventually("appends", lambda: getattr(info(client, session), "blocks", None) == blocks)
+    eventually("appends", lambda: getattr(find_session(client, session), "blocks", None) == blocks)
     return kvtier.session_info(client, session)
 
 
@@ -56,17 +66,17 @@ def test_two_turns(llm: Any, cluster_nodes: tuple[Node, Node], model: Any) -> No
     ids = prompt(100, seed=8500)
     params = {"session": "chat", "priority": 70, "ttl": 3600}
     ((answer, _),) = generate(llm, [ids], new=64, params=params)
-    drive(llm)
+    step_until_idle(llm)
     assert wait_for_blocks(llm, "chat", 5).tokens == 160
 
     hashes = [name.hex() for name in vllm_hashes(llm, (ids + answer)[:160])]
-    assert {priorities(cluster_nodes[0]).get(name) for name in hashes} == {70}
+    assert {block_priorities(cluster_nodes[0]).get(name) for name in hashes} == {70}
     clear_vllm_cache(llm)
     turn = ids + answer + prompt(40, seed=8501)
-    assert generate(llm, [turn], params=params) == [(oracle(model, turn), 160)]
+    assert generate(llm, [turn], params=params) == [(reference_tokens(model, turn), 160)]
 
-    drive(llm)
-    wait_for_blocks(llm, "chat", (len(turn) + NEW - 1) // BLOCK)
+    step_until_idle(llm)
+    wait_for_blocks(llm, "chat", (len(turn) + NEW_TOKENS - 1) // BLOCK)
     assert not connector_scheduler(llm)._saves
     eventually("the tracker to drop the session", lambda: not connector_scheduler(llm)._sessions._live)
 
@@ -75,12 +85,12 @@ def test_regenerated_response(llm: Any) -> None:
     ids = prompt(64, seed=8600)
     params = {"session": "again"}
     generate(llm, [ids + prompt(64, seed=8601)], params=params)
-    drive(llm)
+    step_until_idle(llm)
     wait_for_blocks(llm, "again", 4)
     eventually("the tracker to drop the session", lambda: not connector_scheduler(llm)._sessions._live)
     other = ids + prompt(33, seed=8602)
     generate(llm, [other], params=params)
-    drive(llm)
+    step_until_idle(llm)
     wait_for_blocks(llm, "again", 3)
     kvtier.append_session(connector_scheduler(llm).link.client, "again", 0, vllm_hashes(llm, other))
 
@@ -96,20 +106,20 @@ def test_migration_during_decode(llm: Any, cluster_nodes: tuple[Node, Node], mod
         steps += 1
         if steps == 40:
             mover = threading.Thread(
-                target=lambda: moved.append(move(connector_scheduler(llm).link.client, "moving", "second"))
+                target=lambda: moved.append(migrate_session(connector_scheduler(llm).link.client, "moving", "second"))
             )
             mover.start()
         for out in llm.llm_engine.step():
             tokens = list(out.outputs[0].token_ids)
 
-    drive(llm)
+    step_until_idle(llm)
     mover.join(30)
     assert moved, "the session must have migrated"
-    assert tokens == oracle(model, ids, 200)
+    assert tokens == reference_tokens(model, ids, 200)
     assert wait_for_blocks(llm, "moving", 299 // BLOCK).owner_name == "second"
 
 
-def migrate(node: Node, session: str, to: str) -> None:
+def migrate_with_cli(node: Node, session: str, to: str) -> None:
     """Migrate a session with the CLI."""
     args = [str(BINARY), "migrate", session, "--to", to, "--socket", node.socket]
 
@@ -126,20 +136,20 @@ def test_session_continues_on_another_node(
 ) -> None:
     """After `kvtier migrate`, the second turn recomputes nothing of the first."""
     ids = prompt(100, seed=8750)
-    params = {"session": "abroad"}
+    params = {"session": "migrated"}
     ((answer, _),) = generate(llm, [ids], new=64, params=params)
-    drive(llm)
-    wait_for_blocks(llm, "abroad", 5)
-    migrate(cluster_nodes[0], "abroad", "second")
-    assert wait_for_blocks(llm, "abroad", 5).owner_name == "second"
+    step_until_idle(llm)
+    wait_for_blocks(llm, "migrated", 5)
+    migrate_with_cli(cluster_nodes[0], "migrated", "second")
+    assert wait_for_blocks(llm, "migrated", 5).owner_name == "second"
 
     turn = ids + answer + prompt(40, seed=8752)
     with local_client(cluster_nodes[1], staging_bytes=1 << 20) as client:
         tiers = client.lookup(client.register(connector_scheduler(llm).link.layout), vllm_hashes(llm, turn)).tiers[:5]
 
     assert set(tiers) <= {kvtier.Tier.RAM, kvtier.Tier.NVME}, "the pages must be on the new owner"
-    first, _ = child(weights, cluster_nodes[1].socket, [turn], params=params)
-    assert first == [[oracle(model, turn), 160]]
+    first, _ = run_child_twice(weights, cluster_nodes[1].socket, [turn], params=params)
+    assert first == [[reference_tokens(model, turn), 160]]
 
 
 def test_engines_at_two_nodes_share_a_prefix(
@@ -148,7 +158,7 @@ def test_engines_at_two_nodes_share_a_prefix(
     """Without a session, the second node fetches the prefix from the first on demand."""
     shared = prompt(130, seed=8751)
     generate(llm, [shared])
-    drive(llm)
+    step_until_idle(llm)
     hashes = vllm_hashes(llm, shared)
     with local_client(cluster_nodes[1], staging_bytes=1 << 20) as client:
         ns = client.register(connector_scheduler(llm).link.layout)
@@ -156,8 +166,8 @@ def test_engines_at_two_nodes_share_a_prefix(
         assert set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.REMOTE}
 
     turn = shared + prompt(30, seed=8753)
-    first, _ = child(weights, cluster_nodes[1].socket, [turn])
-    assert first == [[oracle(model, turn), 128]]
+    first, _ = run_child_twice(weights, cluster_nodes[1].socket, [turn])
+    assert first == [[reference_tokens(model, turn), 128]]
 
 
 def test_invalid_session_params_are_logged_and_ignored(
@@ -168,14 +178,16 @@ def test_invalid_session_params_are_logged_and_ignored(
     caplog.set_level(logging.WARNING, "vllm")
     ids = prompt(70, seed=8800)
     for _ in range(2):
-        assert generate(llm, [ids], params={"sesion": "chat"})[0][0] == oracle(model, ids)
+        assert generate(llm, [ids], params={"sesion": "chat"})[0][0] == reference_tokens(model, ids)
     assert len([line for line in caplog.messages if "opening a session failed" in line]) == 1
 
 
 def test_two_ranks(cluster_nodes: tuple[Node, Node], model: Any, weights: str) -> None:
     """Tokens match cold and warm, and blocks are appended once both ranks have saved them."""
     ids = prompt(100, seed=8900)
-    cold, warm = child(weights, cluster_nodes[0].socket, [ids], tensor_parallel_size=2, params={"session": "ranks"})
-    assert (cold, warm) == ([[oracle(model, ids), 0]], [[oracle(model, ids), 96]])
+    cold, warm = run_child_twice(
+        weights, cluster_nodes[0].socket, [ids], tensor_parallel_size=2, params={"session": "ranks"}
+    )
+    assert (cold, warm) == ([[reference_tokens(model, ids), 0]], [[reference_tokens(model, ids), 96]])
     with local_client(cluster_nodes[0]) as client:
-        eventually("appends", lambda: getattr(info(client, "ranks"), "blocks", None) == 3)
+        eventually("appends", lambda: getattr(find_session(client, "ranks"), "blocks", None) == 3)

@@ -42,7 +42,7 @@ from vllm.v1.worker.gpu import kv_connector
 from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvtier.vllm import compat
-from kvtier.vllm.inplace.backends import translating
+from kvtier.vllm.inplace.backends import make_in_place_backend
 
 WINDOW = 70
 CHUNK = 4 * BLOCK
@@ -97,23 +97,29 @@ class _Kernel:
 
 
 class _Builder(SimpleNamespace):
+    """Stands in for an attention metadata builder. It pads the block table to 256 entries."""
+
     def build(self, table: list[int]) -> Any:
         return SimpleNamespace(block_table=torch.tensor([table + [0] * (256 - len(table))], dtype=torch.int32))
 
 
 class _Backend:
+    """Stands in for an attention backend."""
+
     get_impl_cls = staticmethod(lambda: _Kernel)
     get_builder_cls = staticmethod(lambda: _Builder)
 
 
 @dataclass
 class _Sequence:
+    """A worker's state for one request."""
+
     digests: list[int]  # of the tokens up to each position
     tables: list[list[int]]
     computed: int
 
 
-def _extend(digest: int, token: int) -> int:
+def _extend_digest(digest: int, token: int) -> int:
     return zlib.crc32(token.to_bytes(4, "little"), digest)
 
 
@@ -143,7 +149,7 @@ class SimulatedWorker:
     def initialize_from_config(self, configs: list[Any]) -> None:
         cache = configs[self.rank]
         self.groups = compat.cache_groups(cache)
-        backend = translating(_Backend)
+        backend = make_in_place_backend(_Backend)
         self.modules = {name: SimpleNamespace(impl=backend.get_impl_cls()(), kv_cache=None) for name in self.layers}
         self.config.compilation_config.static_forward_context = self.modules
         self.builders = {
@@ -161,8 +167,10 @@ class SimulatedWorker:
             self.hooks = kv_connector.ActiveKVConnector(self.config, self.caches)
 
     def execute(self, step: Any, prompts: Callable[[str], Sequence[int]]) -> Any:
+        """Run one scheduler step and return its ModelRunnerOutput. prompts maps a request ID to its tokens."""
+        # Update the block tables of new and continuing requests.
         for new in step.scheduled_new_reqs:
-            digests = list(itertools.accumulate(prompts(new.req_id), _extend, initial=0))[1:]
+            digests = list(itertools.accumulate(prompts(new.req_id), _extend_digest, initial=0))[1:]
             self.sequences[new.req_id] = _Sequence(digests, [list(t) for t in new.block_ids], new.num_computed_tokens)
         cached = step.scheduled_cached_reqs
         for name, added, computed in zip(cached.req_ids, cached.new_block_ids, cached.num_computed_tokens, strict=True):
@@ -178,6 +186,7 @@ class SimulatedWorker:
         names = list(step.num_scheduled_tokens)
         sampled = [self._compute(self.sequences[name], step.num_scheduled_tokens[name]) for name in names]
 
+        # The output's fields differ between vLLM releases.
         output = {
             "req_ids": names,
             "req_id_to_index": {name: i for i, name in enumerate(names)},
@@ -191,6 +200,7 @@ class SimulatedWorker:
         return result
 
     def _compute(self, sequence: _Sequence, tokens: int) -> list[int]:
+        """Run all layers over the next tokens. Returns the sampled token, or none during a partial prefill."""
         end = sequence.computed + tokens
         for group, table in zip(self.groups, sequence.tables, strict=True):
             for name in group.specs:
@@ -199,10 +209,11 @@ class SimulatedWorker:
         if end < len(sequence.digests):
             return []
         token = sequence.digests[-1] % 500
-        sequence.digests.append(_extend(sequence.digests[-1], token))
+        sequence.digests.append(_extend_digest(sequence.digests[-1], token))
         return [token]
 
-    def _attend(self, name: str, table: list[int], size: int, sequence: _Sequence, end: int) -> None:
+    def _attend(self, name: str, table: list[int], block_tokens: int, sequence: _Sequence, end: int) -> None:
+        """Verify the KV entries that one layer would read, then write those of the tokens up to end."""
         layer = self.layers[name]
         cache = self.caches[name]
         words = cache.view(torch.int32).numpy().view(np.uint32)  # block, head, token, word
@@ -211,9 +222,14 @@ class SimulatedWorker:
         want = (np.array(sequence.digests, np.uint32) ^ np.uint32(seed))[None, :, None] + offsets
 
         def pieces(start: int, stop: int) -> Any:
-            for index in range(start // size, -(-stop // size) if start < stop else 0):
-                low, high = max(start, index * size), min(stop, (index + 1) * size)
-                slots = slice(0, 1) if layer.kind == "mamba" else slice(low - index * size, high - index * size)
+            """Yield the block index, the slots in that block and the expected values for a range of tokens."""
+            for index in range(start // block_tokens, -(-stop // block_tokens) if start < stop else 0):
+                low, high = max(start, index * block_tokens), min(stop, (index + 1) * block_tokens)
+                slots = (
+                    slice(0, 1)
+                    if layer.kind == "mamba"
+                    else slice(low - index * block_tokens, high - index * block_tokens)
+                )
                 yield index, slots, want[:, low:high]
 
         entries = self.builders[name].build(table).block_table[0].tolist()
@@ -230,6 +246,8 @@ class SimulatedWorker:
 
 
 class _SimulatedExecutor(Executor):
+    """Calls the simulated workers in turn, on the calling thread."""
+
     supports_pp = True
 
     def __init__(self, config: Any, workers: list[SimulatedWorker], prompts: Callable[[str], Sequence[int]]) -> None:
@@ -292,7 +310,7 @@ class SimulatedEngine:
 
         self.requests: dict[str, Any] = {}
         self.params: dict[str, Any] = {}  # the kv_transfer_params of each response
-        self.first_computed: dict[str, int] = {}
+        self.first_computed: dict[str, int] = {}  # by request, the tokens cached at its first step
         self.workers = [SimulatedWorker(config, rank, model) for rank in range(config.parallel_config.world_size)]
         self.core = EngineCore(config, lambda c: _SimulatedExecutor(c, self.workers, self._tokens), True)
         self.scheduler = self.core.scheduler
@@ -311,6 +329,7 @@ class SimulatedEngine:
         return self.connector_scheduler.metrics.values[name]
 
     def add(self, prompt: list[int], new: int = 4, params: Any = None, **fields: Any) -> Any:
+        """Add a request that generates `new` tokens. Requests are named "0", "1" and so on."""
         sampling = SamplingParams(max_tokens=new, ignore_eos=True, extra_args={"kv_transfer_params": params})
         name = str(len(self.requests))
         request = self.requests[name] = Request(
@@ -328,7 +347,7 @@ class SimulatedEngine:
         if not executed:
             time.sleep(0.001)
 
-    def until(self, condition: Callable[[], object]) -> None:
+    def step_until(self, condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + 120
         while not condition():
             assert time.monotonic() < deadline, "the engine is stuck"
@@ -336,18 +355,19 @@ class SimulatedEngine:
 
     def drain(self) -> None:
         """Step until idle, as vLLM's main loop does, and check that no block has leaked."""
-        self.until(lambda: not self.scheduler.has_requests() and not self.core.batch_queue)
+        self.step_until(lambda: not self.scheduler.has_requests() and not self.core.batch_queue)
         assert self.pool.get_num_free_blocks() == self.pool.num_gpu_blocks - 1
 
     def run(self, *prompts: list[int], new: int = 4, params: Any = None) -> list[int]:
-        """Erase vLLM's own cache, run the prompts together and return how many tokens each skipped."""
-        self.erase()
+        """Clear vLLM's own cache, run the prompts together and return how many tokens each skipped."""
+        self.clear_vllm_cache()
         requests = [self.add(prompt, new, params) for prompt in prompts]
         self.drain()
         assert [request.num_output_tokens for request in requests] == [new] * len(prompts)
         return [self.first_computed[request.request_id] for request in requests]
 
-    def erase(self) -> None:
+    def clear_vllm_cache(self) -> None:
+        """Reset vLLM's prefix cache and zero its KV tensors, so that further hits come from kvtier."""
         self.drain()
         assert self.core.reset_prefix_cache()
         for worker in self.workers:

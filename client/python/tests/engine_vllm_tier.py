@@ -35,7 +35,7 @@ from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 import kvtier
 import kvtier.hashing
 
-ROW = 16 << 10
+ROW_BYTES = 16 << 10
 ROWS = 16
 STORE_OPTIONS = {"trigger": base.StoreTrigger.ON_COMPUTE} if hasattr(base, "StoreTrigger") else {}
 
@@ -60,7 +60,10 @@ def single_rank() -> OffloadingParallelConfig:
     )
 
 
-def offloading(node: Node, model: str, events: bool = False, revision: str = "1", **tier: Any) -> OffloadingConfig:
+def offloading_config(
+    node: Node, model: str, events: bool = False, revision: str = "1", **tier: Any
+) -> OffloadingConfig:
+    """Return vLLM's offloading config with one KvtierTier. tier overrides that tier's settings."""
     tiers = [
         {
             "type": "KvtierTier",
@@ -77,9 +80,9 @@ def offloading(node: Node, model: str, events: bool = False, revision: str = "1"
     ]
     return OffloadingConfig(
         groups=(OffloadingGroupConfig(16, ("layer.0", "layer.1"), 0),),
-        worker_kv_bytes_per_block=ROW // 4,
+        worker_kv_bytes_per_block=ROW_BYTES // 4,
         enable_kv_cache_events=events,
-        extra_config={"cpu_bytes_to_use": ROW * ROWS, "secondary_tiers": tiers},
+        extra_config={"cpu_bytes_to_use": ROW_BYTES * ROWS, "secondary_tiers": tiers},
         engine_id=uuid.uuid4().hex,
         model=OffloadingModelConfig(model, "float16"),
         cache=OffloadingCacheConfig(16, 4),
@@ -105,13 +108,14 @@ class Engine:
         self.seen_events += [event for event in self.manager.take_events() if event.medium.value == "STORAGE"]
 
     def events(self) -> list[tuple[list[Any], bool]]:
-        """Keys, and whether they were removed, since the last call."""
+        """Step once, and return (keys, removed) for each storage event since the last call."""
         self.step()
         out = [(event.keys, event.removed) for event in self.seen_events]
         self.seen_events = []
         return out
 
-    def until(self, what: str, done: Callable[[], bool]) -> None:
+    def step_until(self, what: str, done: Callable[[], bool]) -> None:
+        """Step until done() is true, asserting that the manager reports pending work in the meantime."""
         deadline = time.monotonic() + 20
         while not done():
             assert time.monotonic() < deadline, what
@@ -120,7 +124,7 @@ class Engine:
             time.sleep(0.002)
 
     def run_until_idle(self) -> None:
-        self.until("no work is left", lambda: not self.manager.has_pending_work())
+        self.step_until("no work is left", lambda: not self.manager.has_pending_work())
 
     def request(self, name: str) -> ReqContext:
         context = ReqContext(name)
@@ -176,12 +180,14 @@ class Engine:
 
 
 def keys(count: int, seed: int, group: int = 0) -> list[Any]:
+    """Return count offload keys that are distinct for each seed."""
     return [make_offload_key(hashlib.sha256(f"{seed}/{i}".encode()).digest(), group) for i in range(count)]
 
 
 def content(key: Any) -> np.ndarray:
+    """Return the expected contents of a key's row."""
     return np.random.default_rng(int.from_bytes(hashlib.sha256(key).digest()[:8], "big")).integers(
-        0, 256, ROW, np.uint8
+        0, 256, ROW_BYTES, np.uint8
     )
 
 
@@ -190,7 +196,7 @@ def engine(node: Node) -> Iterator[Callable[..., Engine]]:
     created: list[Engine] = []
 
     def make(model: str, **overrides: Any) -> Engine:
-        created.append(Engine(offloading(node, model, **overrides)))
+        created.append(Engine(offloading_config(node, model, **overrides)))
         return created[-1]
 
     yield make
@@ -248,7 +254,7 @@ def test_load_does_not_wait_for_stores(engine: Any) -> None:
     resume = threading.Event()
     driver.store("a", hashes)
     driver.clear_host_region()
-    waiting = [driver.tier._storers.submit(resume.wait, 30) for _ in range(8)]
+    waiting = [driver.tier._store_threads.submit(resume.wait, 30) for _ in range(8)]
     try:
         assert driver.hits(driver.request("b"), hashes) == 2
         assert not any(future.done() for future in waiting)
@@ -290,10 +296,12 @@ def test_full_node_does_not_hold_rows(nodes: Nodes, monkeypatch: pytest.MonkeyPa
             timeouts.append(request.timeout.ToTimedelta().total_seconds())
         return real(self, method, request, operation, *args)
 
-    driver = Engine(offloading(node, "org/full"))
+    driver = Engine(offloading_config(node, "org/full"))
     try:
         with local_client(node, staging_bytes=1 << 20) as other:
             ns = other.register(LAYOUT)
+
+            # Fill the node, then store one chunk and record its reserve timeouts.
             held = []
             for number in range(15):
                 hashes = conftest.chain(number, 256)
@@ -327,7 +335,7 @@ def test_nothing_is_shared_between_models_layouts_and_salts(engine: Any, node: N
         other = engine(model, **overrides)
         assert other.hits(other.request("b"), hashes) == 0, overrides
 
-    config = offloading(node, "org/apart")
+    config = offloading_config(node, "org/apart")
     from dataclasses import replace
 
     for change in (
@@ -351,10 +359,11 @@ def test_failed_load_is_partial_miss(engine: Any) -> None:
     driver.clear_host_region()
     context = driver.request("b")
 
+    # Drop the third chunk after the lookup has found it, but before it is loaded.
     for key in hashes:
         driver.manager.lookup(key, context)
     driver.step()
-    driver.until("the lookup results", lambda: not driver.tier._lookup_results.empty())
+    driver.step_until("the lookup results", lambda: not driver.tier._lookup_results.empty())
     driver.tier._client.drop(driver.tier._namespace(), [kvtier.hashing.block_hash(bytes(hashes[2]))])
     assert driver.hits(context, hashes) == 2
     assert driver.tier.failed_jobs == 1
@@ -375,6 +384,7 @@ def test_drain_waits_for_running_jobs_and_fails_queued_ones(engine: Any, monkeyp
         assert resume.wait(20)
         return real(*a)
 
+    # With one thread, the first store blocks and the second stays queued.
     monkeypatch.setattr(driver.tier, "_store", slow)
     jobs = []
     for i in range(2):

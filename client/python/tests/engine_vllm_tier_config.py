@@ -10,7 +10,7 @@ import engine_models as models
 import pytest
 import torch
 from conftest import Node, Nodes
-from engine_vllm import changed, checkpoint
+from engine_vllm import config_with, save_checkpoint
 from engine_vllm_child import BLOCK, ENVIRONMENT, options
 
 import kvtier
@@ -27,11 +27,11 @@ def node() -> Iterator[Node]:
 
 @pytest.fixture(scope="module")
 def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return checkpoint(tmp_path_factory.mktemp("gqa"), models.make("gqa"))
+    return save_checkpoint(tmp_path_factory.mktemp("gqa"), models.make("gqa"))
 
 
 @pytest.fixture(scope="module")
-def configured(node: Node, weights: str) -> Callable[..., Any]:
+def make_config(node: Node, weights: str) -> Callable[..., Any]:
     """Build vLLM's configuration from engine flags."""
     os.environ.update(ENVIRONMENT)
     from vllm.engine.arg_utils import EngineArgs
@@ -69,6 +69,7 @@ def caches(**spec: Any) -> Any:
 
 
 def connector(config: Any, blocks: Any = None) -> Any:
+    """Create the scheduler's connector through vLLM's factory."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 
@@ -76,6 +77,7 @@ def connector(config: Any, blocks: Any = None) -> Any:
 
 
 def namespace(config: Any, blocks: Any = None) -> bytes:
+    """Return the ID of the namespace that the tier registers under this configuration."""
     created = connector(config, blocks)
     try:
         (tier,) = created.connector_scheduler.manager.secondary_tiers
@@ -85,41 +87,41 @@ def namespace(config: Any, blocks: Any = None) -> bytes:
         created.shutdown()
 
 
-def test_settings_that_change_kv_cache_change_namespace(configured: Any) -> None:
+def test_settings_that_change_kv_cache_change_namespace(make_config: Any) -> None:
     """All of them have the same model, layers and sizes."""
     from vllm.config import LoRAConfig
 
     rope = {"rope_parameters": {"rope_type": "default", "rope_theta": 5e5}}
-    plain = configured()
+    baseline = make_config()
     half = caches().kv_cache_groups[0].kv_cache_spec.page_size_bytes // BLOCK // 2
     seen = {
-        "plain": namespace(plain),
-        "--hf-overrides": namespace(configured(hf_overrides=rope)),
-        "--quantization": namespace(changed(plain, model_config__quantization="fp8")),
-        "--attention-backend": namespace(changed(plain, attention_config__backend="TRITON_ATTN")),
-        "separate keys and values": namespace(plain, caches(num_head_slots=2, state_content_bytes=half)),
-        "--revision": namespace(configured(revision="2")),
+        "baseline": namespace(baseline),
+        "--hf-overrides": namespace(make_config(hf_overrides=rope)),
+        "--quantization": namespace(config_with(baseline, model_config__quantization="fp8")),
+        "--attention-backend": namespace(config_with(baseline, attention_config__backend="TRITON_ATTN")),
+        "separate keys and values": namespace(baseline, caches(num_head_slots=2, state_content_bytes=half)),
+        "--revision": namespace(make_config(revision="2")),
     }
 
     for modules in (["q_proj"], ["v_proj"]):
-        variant = changed(plain)
+        variant = config_with(baseline)
         object.__setattr__(variant, "lora_config", LoRAConfig(target_modules=modules))
         seen[f"--lora-target-modules {modules}"] = namespace(variant)
     assert len(set(seen.values())) == len(seen), seen
-    assert namespace(configured()) == seen["plain"], "identical engines share a namespace"
+    assert namespace(make_config()) == seen["baseline"], "identical engines share a namespace"
 
 
-def test_builtin_connector_is_rejected(configured: Any) -> None:
+def test_builtin_connector_is_rejected(make_config: Any) -> None:
     with pytest.raises(kvtier.IncompatibleError, match=r'add "kv_connector_module_path": "kvtier\.vllm_tier"'):
-        connector(configured(module=None))
+        connector(make_config(module=None))
 
 
-def test_unhashed_media_is_rejected(configured: Any) -> None:
+def test_unhashed_media_is_rejected(make_config: Any) -> None:
     from vllm.config import MultiModalConfig
 
     def config(gigabytes: float, prefixes: bool) -> Any:
-        return changed(
-            configured(),
+        return config_with(
+            make_config(),
             model_config__multimodal_config=MultiModalConfig(mm_processor_cache_gb=gigabytes),
             cache_config__enable_prefix_caching=prefixes,
         )
@@ -129,14 +131,14 @@ def test_unhashed_media_is_rejected(configured: Any) -> None:
     assert namespace(config(0, True)) == namespace(config(4, False))
 
 
-def test_vllm_resolves_connector_by_name(configured: Any) -> None:
+def test_vllm_resolves_connector_by_name(make_config: Any) -> None:
     """This includes connectors inside a MultiConnector, whose metrics come from another process."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
     from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 
-    config = configured()
+    config = make_config()
     connector_class = KVConnectorFactory.get_connector_class(config.kv_transfer_config)
     assert connector_class.__module__ == "kvtier.vllm.offloading"
     assert KVConnectorFactory.get_connector_class_by_name(connector_class.__name__) is OffloadingConnector
@@ -149,7 +151,7 @@ def test_vllm_resolves_connector_by_name(configured: Any) -> None:
         name: getattr(config.kv_transfer_config, name)
         for name in ("kv_connector", "kv_connector_module_path", "kv_role", "kv_connector_extra_config")
     }
-    multi_config = changed(
+    multi_config = config_with(
         config,
         kv_transfer_config__kv_connector="MultiConnector",
         kv_transfer_config__kv_connector_module_path=None,

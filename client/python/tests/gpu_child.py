@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from conftest import LAYOUT, chain, content, eventually, write
+from conftest import LAYOUT, chain, eventually, page_content, write
 
 import kvtier
 import kvtier._memory.pool as device_pool
@@ -22,8 +22,14 @@ from kvtier._memory.cuda import Device, Memory
 
 DRIVER = ctypes.CDLL("libcuda.so.1")
 
+# CUresult codes. DRIVER.stub_fail(function, n, code) makes the function's nth call from now fail.
+OUT_OF_MEMORY = 2
+CAPTURE_UNSUPPORTED = 900
+CAPTURE_INVALIDATED = 901
+
 
 def stub_counter(what: str) -> int:
+    """Return one of the stub driver's counters, such as the number of calls to a function."""
     DRIVER.stub_count.restype = ctypes.c_long
     return DRIVER.stub_count(what.encode())
 
@@ -40,14 +46,15 @@ def device_bytes(memory: Memory, **_: object) -> np.ndarray:
     return np.asarray(SimpleNamespace(__array_interface__=memory.__cuda_array_interface__, memory=memory))
 
 
-def read_in_place(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
+def check_read_in_place(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
+    """Pages are readable through the block table and as tensors, but not as numpy arrays."""
     pool = client.pool()
     assert (pool.device, pool.name, pool.uuid[0], pool.ordinal) == ("cuda", "Stub GPU 0", 0x40, 0)
     with client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10) as lease:
         assert lease.usable_blocks == len(hashes)
         for part, size in enumerate((16 << 10, 4096)):
             for row, unit in enumerate(lease.block_table(part).tolist()):
-                page = content(hashes[row], part, size)
+                page = page_content(hashes[row], part, size)
                 assert ctypes.string_at(pool.address + 4096 * unit, size) == page.tobytes()
                 assert np.array_equal(lease.tensor(row, part), page)
         with pytest.raises(kvtier.InvalidError, match="in GPU memory"):
@@ -55,7 +62,7 @@ def read_in_place(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[byte
         assert lease.pool_tensor().size == pool.size
 
 
-def kernel_outlives_the_last_tensor(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
+def check_kernel_outlives_last_tensor(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
     """Pages stay leased until queued device work has finished."""
     gate = np.zeros(1024, np.uint64)
     device = Device()
@@ -66,6 +73,8 @@ def kernel_outlives_the_last_tensor(client: kvtier.Client, ns: kvtier.Namespace,
         assert DRIVER.cuStreamCreate(ctypes.byref(stream), 1) == 0
         lease = client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10)
         page = lease.tensor(0)
+
+        # Queue device work that does not finish until gate[0] is set.
         assert DRIVER.cuStreamWaitValue64_v2(stream, address, ctypes.c_uint64(1), 0) == 0
 
         del lease, page
@@ -78,7 +87,7 @@ def kernel_outlives_the_last_tensor(client: kvtier.Client, ns: kvtier.Namespace,
     device.close()
 
 
-def releases_wait_for_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
+def check_releases_wait_for_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
     """Nothing synchronizes the device during a capture, and leases are released afterwards."""
     own_lease, dropped, thread_lease = (client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10) for _ in range(3))
     before = stub_counter("cuCtxSynchronize")
@@ -97,14 +106,16 @@ def releases_wait_for_capture(client: kvtier.Client, ns: kvtier.Namespace, hashe
     eventually("the leases end", lambda: not client._reconnector.conn.leases)
 
 
-def undeclared_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
+def check_undeclared_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
+    """A capture outside `Client.capturing` fails synchronization, and pages stay leased until one succeeds."""
     lease = client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10)
     for use in (lease.check, lease.release):
-        DRIVER.stub_fail(b"cuCtxSynchronize", ctypes.c_long(1), 900)
+        DRIVER.stub_fail(b"cuCtxSynchronize", ctypes.c_long(1), CAPTURE_UNSUPPORTED)
         with pytest.raises(kvtier.InvalidError, match=r"error 900.*client\.capturing"):
             use()
 
-    DRIVER.stub_fail(b"cuCtxSynchronize", ctypes.c_long(1), 901)
+    # The background release retries after a failed synchronization.
+    DRIVER.stub_fail(b"cuCtxSynchronize", ctypes.c_long(1), CAPTURE_INVALIDATED)
     before = stub_counter("cuCtxSynchronize")
     del lease, use
     eventually("the lease ends", lambda: not client._reconnector.conn.leases)
@@ -112,7 +123,7 @@ def undeclared_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list
 
     with pytest.MonkeyPatch.context() as patch:  # the capture outlasts all retries
         patch.setattr(device_pool, "_SYNC_RETRY_DELAYS", (0,))
-        DRIVER.stub_fail(b"cuCtxSynchronize", ctypes.c_long(1), 900)
+        DRIVER.stub_fail(b"cuCtxSynchronize", ctypes.c_long(1), CAPTURE_UNSUPPORTED)
         client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10)
         eventually("the only sync attempt", lambda: stub_counter("cuCtxSynchronize") == before + 3)
         time.sleep(0.1)
@@ -121,7 +132,7 @@ def undeclared_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list
         eventually("both leases end", lambda: not client._reconnector.conn.leases)
 
 
-def pool_is_mapped_during_capture(socket: str, token: str, hashes: list[bytes]) -> None:
+def check_mapping_during_capture(socket: str, token: str, hashes: list[bytes]) -> None:
     """Mapping on the watchdog thread does not invalidate the capture."""
     with kvtier.Client(socket, token=token, stall_timeout=3, call_timeout=20) as writer:
         write(writer, writer.register(LAYOUT), hashes)
@@ -134,17 +145,17 @@ def pool_is_mapped_during_capture(socket: str, token: str, hashes: list[bytes]) 
 
     assert stub_counter("cuMemMap") > before
     assert stub_counter("broken captures") == 0
-    assert np.array_equal(lease.tensor(0), content(hashes[0], 0, 16 << 10))
+    assert np.array_equal(lease.tensor(0), page_content(hashes[0], 0, 16 << 10))
     lease.release()
     client.close()
 
 
-def mapping_failure(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
+def check_mapping_failure(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
     """The client reconnects and leaks nothing; main checks for leaks."""
-    DRIVER.stub_fail(b"cuMemAddressReserve", ctypes.c_long(1), 2)
+    DRIVER.stub_fail(b"cuMemAddressReserve", ctypes.c_long(1), OUT_OF_MEMORY)
     with pytest.raises(kvtier.IncompatibleError, match="cuMemAddressReserve: CUDA error 2"):
         kvtier.Client(client.socket, device_pool=True)
-    DRIVER.stub_fail(b"cuMemSetAccess", ctypes.c_long(2), 2)
+    DRIVER.stub_fail(b"cuMemSetAccess", ctypes.c_long(2), OUT_OF_MEMORY)
     with pytest.raises(kvtier.UnavailableError):
         client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10)
     client.wait_ready(20)
@@ -158,17 +169,17 @@ def main(socket: str, other_token: str) -> None:
     with kvtier.Client(socket, device_pool=True, stall_timeout=3, call_timeout=20) as client:
         ns = client.register(LAYOUT)
         write(client, ns, hashes)
-        mapping_failure(client, ns, hashes)
-        read_in_place(client, ns, hashes)
-        releases_wait_for_capture(client, ns, hashes)
-        undeclared_capture(client, ns, hashes)
-        pool_is_mapped_during_capture(socket, other_token, hashes)
+        check_mapping_failure(client, ns, hashes)
+        check_read_in_place(client, ns, hashes)
+        check_releases_wait_for_capture(client, ns, hashes)
+        check_undeclared_capture(client, ns, hashes)
+        check_mapping_during_capture(socket, other_token, hashes)
 
         with kvtier.Client(socket, token=other_token, device_pool=True, stall_timeout=3, call_timeout=20) as other:
             other_ns = other.register(LAYOUT)  # its extents have different pool indexes
             write(other, other_ns, hashes)
-            read_in_place(other, other_ns, hashes)
-        kernel_outlives_the_last_tensor(client, ns, hashes)
+            check_read_in_place(other, other_ns, hashes)
+        check_kernel_outlives_last_tensor(client, ns, hashes)
 
     for what in ("ranges", "reserved", "handles", "contexts"):
         eventually(f"no {what} left", lambda what=what: stub_counter(what) == 0)

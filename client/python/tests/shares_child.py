@@ -1,4 +1,7 @@
-"""Two tenants take turns filling a node. A subprocess, so that it can load the stub CUDA driver."""
+"""Two tenants take turns filling a node, until each has its share of RAM and HBM.
+
+Run as a subprocess, so that it can load the stub CUDA driver.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ import re
 import sys
 import urllib.request
 
-from conftest import LAYOUT, chain, content, eventually, write
+from conftest import LAYOUT, chain, eventually, page_content, write
 
 import kvtier
 
@@ -17,14 +20,14 @@ PAGE_BYTES = 128 << 10
 CHAINS = itertools.count()
 
 
-def use(client: kvtier.Client, ns: kvtier.Namespace) -> None:
+def write_and_verify(client: kvtier.Client, ns: kvtier.Namespace) -> None:
     """Write new blocks and verify them in the device pool."""
     hashes = chain(next(CHAINS), 4)
     write(client, ns, hashes)
     with client.fetch(ns, hashes, wanted=kvtier.Tier.HBM, timeout=20) as lease:
         pool = client._reconnector.conn.extents.pool
         for row, unit in enumerate(lease.block_table().tolist() if lease.rows else []):
-            assert pool.read(4096 * unit, PAGE_BYTES) == content(hashes[row], 0, PAGE_BYTES).tobytes()
+            assert pool.read(4096 * unit, PAGE_BYTES) == page_content(hashes[row], 0, PAGE_BYTES).tobytes()
 
 
 def main(socket: str, metrics_address: str, *tokens: str) -> None:
@@ -36,10 +39,13 @@ def main(socket: str, metrics_address: str, *tokens: str) -> None:
     tenants: list[tuple[kvtier.Client, kvtier.Namespace]] = []
 
     def all_have(ram: int, hbm: int) -> bool:
+        """Write as every tenant, and return whether each then has at least these MiB of RAM and HBM."""
         for tenant in tenants:
-            use(*tenant)
+            write_and_verify(*tenant)
         return smallest_share("ram") >= ram * MIB and smallest_share("hbm") >= hbm * MIB
 
+    # The first tenant takes most of the memory. The second gets its share only if the first unmaps
+    # some.
     layout = dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", PAGE_BYTES),))
     for token, (ram, hbm) in zip(tokens, [(20, 24), (10, 12)], strict=True):
         client = kvtier.Client(socket, token=token, device_pool=True, stall_timeout=20, call_timeout=20)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import BINARY, LAYOUT, Node, Nodes, chain, content, eventually, local_client, write
+from conftest import BINARY, LAYOUT, Node, Nodes, chain, eventually, local_client, page_content, write
 from test_session import CLUSTER
 
 import kvtier
@@ -34,24 +34,24 @@ PAGE = LAYOUT.parts[0].page_bytes
     ],
 )
 def test_pages_of_wrong_size_type_and_strides(shared_node: Node, wrong: np.ndarray, message: str) -> None:
-    with local_client(shared_node) as connected:
-        ns = connected.register(LAYOUT)
+    with local_client(shared_node) as local:
+        ns = local.register(LAYOUT)
         with pytest.raises(kvtier.InvalidError, match=message):
-            connected.write(ns, chain(600, 1), lambda block, part, page: wrong)
-        assert connected.lookup(ns, chain(600, 1)).usable_blocks == 0, "nothing may be stored"
+            local.write(ns, chain(600, 1), lambda block, part, page: wrong)
+        assert local.lookup(ns, chain(600, 1)).usable_blocks == 0, "nothing may be stored"
 
 
 def test_arrays_round_trip_with_dtype(shared_node: Node) -> None:
     hashes = chain(601, 3)
-    with local_client(shared_node) as connected:
-        ns = connected.register(LAYOUT)
+    with local_client(shared_node) as local:
+        ns = local.register(LAYOUT)
         sizes = [part.page_bytes for part in LAYOUT.parts]
-        connected.write(
-            ns, hashes, lambda block, part, page: content(hashes[block], part, sizes[part]).view(np.float32)
+        local.write(
+            ns, hashes, lambda block, part, page: page_content(hashes[block], part, sizes[part]).view(np.float32)
         )
-        with connected.fetch(ns, hashes) as lease:
+        with local.fetch(ns, hashes) as lease:
             array = lease.page(2, dtype=np.float16, shape=(2, -1))
-            assert np.array_equal(array.reshape(-1).view(np.uint8), content(hashes[2], 0, PAGE))
+            assert np.array_equal(array.reshape(-1).view(np.uint8), page_content(hashes[2], 0, PAGE))
             for dtype, shape in ((np.dtype("V3"), None), (np.float32, (7, 7))):
                 with pytest.raises(kvtier.InvalidError, match=f"a page of {PAGE} bytes.*layout"):
                     lease.page(0, dtype=dtype, shape=shape)
@@ -84,8 +84,8 @@ def test_world_writable_socket_directory_is_rejected(monkeypatch: pytest.MonkeyP
     with pytest.raises(kvtier.DeniedError, match="could impersonate"):
         kvtier.Client(str(directory / "kvtier.sock"))
     directory.chmod(0o700)
-    with kvtier.Client(str(directory / "kvtier.sock")) as connected:
-        assert not connected.attached
+    with kvtier.Client(str(directory / "kvtier.sock")) as local:
+        assert not local.attached
 
 
 @pytest.mark.parametrize(
@@ -109,35 +109,36 @@ def test_memory_limit_too_low_for_the_staging(shared_node: Node, monkeypatch: py
 
     # Keep the failed connection current, as it is until the reconnect thread is scheduled.
     checked = threading.Event()
-    with local_client(shared_node, staging_bytes=1 << 20) as connected:
-        conn = connected._connection()
-        ns = connected.register(LAYOUT)
-        publish = connected._reconnector._publish
-        monkeypatch.setattr(connected._reconnector, "_publish", lambda *args: (checked.wait(60), publish(*args)))
+    with local_client(shared_node, staging_bytes=1 << 20) as local:
+        conn = local._connection()
+        ns = local.register(LAYOUT)
+        publish = local._reconnector._publish
+        monkeypatch.setattr(local._reconnector, "_publish", lambda *args: (checked.wait(60), publish(*args)))
         monkeypatch.setattr(extents, "map_at", no_memory)
         try:
             with contextlib.suppress(kvtier.UnavailableError):
-                connected.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", 16 << 20),)))
+                local.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", 16 << 20),)))
             eventually("the larger staging area to arrive", lambda: conn.error)
             with pytest.raises(kvtier.UnavailableError, match="ulimit -v"):
-                connected.reserve(ns, chain(1, 1))
+                local.reserve(ns, chain(1, 1))
         finally:
             checked.set()
 
 
 def test_staging_larger_than_node_memory(nodes: Nodes) -> None:
     node = nodes(ram="64MiB")
-    held = []
+    clients = []
     try:
+        # Attach clients until the node has no memory left for another staging area.
         for _ in range(64):
-            held.append(local_client(node, staging_bytes=16 << 20))
-            if not held[-1].attached:
+            clients.append(local_client(node, staging_bytes=16 << 20))
+            if not clients[-1].attached:
                 break
         with pytest.raises(kvtier.UnavailableError, match=r"staging_bytes.*--ram"):
-            held[-1].register(LAYOUT)
+            clients[-1].register(LAYOUT)
     finally:
-        for connected in held:
-            connected.close()
+        for local in clients:
+            local.close()
 
 
 def test_shared_memory_too_small_for_the_host_pool(capsys: pytest.CaptureFixture[str], shared_node: Node) -> None:
@@ -152,31 +153,31 @@ def test_shared_memory_too_small_for_the_host_pool(capsys: pytest.CaptureFixture
 
 def test_node_full(nodes: Nodes) -> None:
     node = nodes(ram="32MiB")
-    with local_client(node, staging_bytes=1 << 20) as connected:
-        ns = connected.register(LAYOUT)
+    with local_client(node, staging_bytes=1 << 20) as local:
+        ns = local.register(LAYOUT)
         leases: list[kvtier.Lease] = []
 
         def fill() -> None:
             """Fill the node with leased pages, which cannot be evicted."""
             for number in range(700, 800):
                 hashes = chain(number, 64)
-                connected.write(ns, hashes, lambda block, part, page: page.fill(1), require=True)
-                leases.append(connected.fetch(ns, hashes))
+                local.write(ns, hashes, lambda block, part, page: page.fill(1), require=True)
+                leases.append(local.fetch(ns, hashes))
 
         with pytest.raises(kvtier.NoSpaceError, match=r"NO_SPACE.*--ram"):
             fill()
         assert len(leases) > 3
         for lease in leases:
             lease.release()
-        write(connected, ns, chain(900, 64))
+        write(local, ns, chain(900, 64))
 
 
 @pytest.mark.e2e
 def test_node_draining(nodes: Nodes) -> None:
     first = nodes(name="first", bootstrap="true", **CLUSTER)
     nodes(name="second", join=first.peers, **CLUSTER)
-    with local_client(first) as connected:
-        ns = connected.register(LAYOUT)
+    with local_client(first) as local:
+        ns = local.register(LAYOUT)
 
         def drained() -> bool:
             done = subprocess.run(
@@ -186,9 +187,9 @@ def test_node_draining(nodes: Nodes) -> None:
 
         eventually("the drain", drained)
         with pytest.raises(kvtier.UnavailableError, match=r"being drained.*open it at another node"):
-            kvtier.Session(connected, "late", ns)
-        write(connected, ns, chain(1, 4))
-        assert connected.fetch(ns, chain(1, 4)).usable_blocks == 4, "a draining node still serves its engines"
+            kvtier.Session(local, "late", ns)
+        write(local, ns, chain(1, 4))
+        assert local.fetch(ns, chain(1, 4)).usable_blocks == 4, "a draining node still serves its engines"
 
 
 @pytest.mark.parametrize("wrong", [True, "ca.pem", b"-----BEGIN"])

@@ -13,9 +13,9 @@ from conftest import (
     Nodes,
     assert_pages,
     chain,
-    content,
     eventually,
     local_client,
+    page_content,
     remote_client,
     token_counts,
     write,
@@ -32,7 +32,8 @@ def client(request: pytest.FixtureRequest, shared_node: Node):
         yield created
 
 
-def changed(**fields: object) -> Layout:
+def layout_with(**fields: object) -> Layout:
+    """Return the test layout with the given fields replaced."""
     return Layout(**{**LAYOUT.__dict__, **fields})
 
 
@@ -52,7 +53,7 @@ def test_write_lookup_fetch(client: kvtier.Client) -> None:
         assert_pages(lease, longer)
 
     with client.fetch(ns, longer, parts=0b10) as lease:
-        assert np.array_equal(lease.page(3, 1), content(longer[3], 1, 4096))
+        assert np.array_equal(lease.page(3, 1), page_content(longer[3], 1, 4096))
         with pytest.raises(kvtier.InvalidError):
             lease.page(3, 0)
         with pytest.raises(kvtier.InvalidError):
@@ -61,7 +62,7 @@ def test_write_lookup_fetch(client: kvtier.Client) -> None:
 
 def test_only_counted_calls_change_the_hit_rate(client: kvtier.Client, shared_node: Node) -> None:
     model = f"counted-{client.streamed}"
-    ns = client.register(changed(model=model))
+    ns = client.register(layout_with(model=model))
     hashes = chain(1, 10)
     write(client, ns, hashes[:4])
     client.lookup(ns, hashes, counted=False)
@@ -82,7 +83,7 @@ def test_set_of_blocks(client: kvtier.Client) -> None:
         assert (lease.usable_blocks, lease.rows) == (2, 3)
         assert lease.page(1, 0) is None
         for row in (0, 2):
-            assert np.array_equal(lease.page(row, 1), content(requested[row], 1, 4096))
+            assert np.array_equal(lease.page(row, 1), page_content(requested[row], 1, 4096))
 
 
 def test_nothing_stored(client: kvtier.Client) -> None:
@@ -99,7 +100,7 @@ def test_shapes_and_types(client: kvtier.Client) -> None:
     with client.fetch(ns, hashes) as lease:
         half = lease.page(0, 0, dtype=np.float16, shape=(2, 2, 16, 128))
         assert half.shape == (2, 2, 16, 128)
-        assert half.tobytes() == content(hashes[0], 0, 16 << 10).tobytes()
+        assert half.tobytes() == page_content(hashes[0], 0, 16 << 10).tobytes()
         with pytest.raises(ValueError, match="read-only"):
             half[0] = 1
         with pytest.raises(kvtier.InvalidError, match="a page of"):
@@ -112,13 +113,13 @@ def test_different_salt_layout_or_dtype_misses(client: kvtier.Client) -> None:
     write(client, client.register(LAYOUT), hashes)
     for other in (
         client.register(LAYOUT, salt=b"other"),
-        client.register(changed(model="test/other")),
-        client.register(changed(dtype="fp16")),
-        client.register(changed(kv_dtype="fp8")),
-        client.register(changed(revision="2")),
-        client.register(changed(tensor_parallel=2)),
-        client.register(changed(engine_epoch=1)),
-        client.register(changed(isa="amx")),
+        client.register(layout_with(model="test/other")),
+        client.register(layout_with(dtype="fp16")),
+        client.register(layout_with(kv_dtype="fp8")),
+        client.register(layout_with(revision="2")),
+        client.register(layout_with(tensor_parallel=2)),
+        client.register(layout_with(engine_epoch=1)),
+        client.register(layout_with(isa="amx")),
     ):
         assert client.lookup(other, hashes).usable_blocks == 0, other
         assert client.fetch(other, hashes).usable_blocks == 0, other
@@ -139,7 +140,7 @@ def test_lease_ends_with_the_last_array(shared_node: Node) -> None:
         del lease
         gc.collect()
         assert lease_id in conn.leases, "an array made from it still exists"
-        assert np.array_equal(slice_.view(np.uint8), content(hashes[2], 0, 16 << 10)[100:200])
+        assert np.array_equal(slice_.view(np.uint8), page_content(hashes[2], 0, 16 << 10)[100:200])
 
         del slice_
         assert lease_id not in conn.leases, "the last array is gone"
@@ -158,7 +159,7 @@ def test_release(shared_node: Node) -> None:
         assert client.drop(ns, hashes) == [kvtier.ItemOutcome.DEFERRED] * 4
 
         page = lease.page(0)
-        assert np.array_equal(page, content(hashes[0], 0, page.size)), "a leased page is never evicted"
+        assert np.array_equal(page, page_content(hashes[0], 0, page.size)), "a leased page is never evicted"
         del page
         lease.release()
         lease.release()
@@ -177,10 +178,12 @@ def test_prefix_lease_and_first(shared_node: Node) -> None:
             assert tail.usable_blocks == 8
             assert_pages(tail, hashes[12:])
         with pytest.raises(kvtier.NotFoundError):
-            client.fetch(ns, hashes[12:], prefix=_Lease(12345))
+            client.fetch(ns, hashes[12:], prefix=_FakeLease(12345))
 
 
-class _Lease(kvtier.Lease):
+class _FakeLease(kvtier.Lease):
+    """A lease with an ID that the node never granted."""
+
     def __init__(self, number: int) -> None:
         super().__init__(parts=0)
         self._number = number
@@ -192,7 +195,7 @@ class _Lease(kvtier.Lease):
 
 def test_group_fetches_once_and_adopts(shared_node: Node) -> None:
     secret = b"0123456789abcdef"
-    layout = changed(
+    layout = layout_with(
         tensor_parallel=2,
         parts=(kvtier.Part("kv.0", 8192, ranks=(0,)), kvtier.Part("kv.1", 8192, ranks=(1,))),
     )
@@ -200,22 +203,22 @@ def test_group_fetches_once_and_adopts(shared_node: Node) -> None:
 
     with (
         local_client(shared_node, group="g", group_secret=secret, staging_bytes=1 << 20) as scheduler,
-        local_client(shared_node, group="g", group_secret=secret, staging_bytes=1 << 20, ranks=(0,)) as zero,
-        local_client(shared_node, group="g", group_secret=secret, staging_bytes=1 << 20, ranks=(1,)) as one,
+        local_client(shared_node, group="g", group_secret=secret, staging_bytes=1 << 20, ranks=(0,)) as rank0,
+        local_client(shared_node, group="g", group_secret=secret, staging_bytes=1 << 20, ranks=(1,)) as rank1,
     ):
         ns = scheduler.register(layout)
-        for worker in (zero, one):
+        for worker in (rank0, rank1):
             worker.register(layout)
             write(worker, ns, hashes)
 
-        with scheduler.fetch(ns, hashes, for_group=True) as decision:
-            assert decision.usable_blocks == 6
-            for rank, worker in enumerate((zero, one)):
-                with worker.adopt(ns, decision.adopt_token) as lease:
+        with scheduler.fetch(ns, hashes, for_group=True) as group_lease:
+            assert group_lease.usable_blocks == 6
+            for rank, worker in enumerate((rank0, rank1)):
+                with worker.adopt(ns, group_lease.adopt_token) as lease:
                     assert lease.parts == 1 << rank
                     for row in range(6):
-                        assert np.array_equal(lease.page(row, rank), content(hashes[row], rank, 8192))
-            scheduler.drop_decision(decision.adopt_token)
+                        assert np.array_equal(lease.page(row, rank), page_content(hashes[row], rank, 8192))
+            scheduler.drop_decision(group_lease.adopt_token)
         with pytest.raises(kvtier.KvtierError, match="secret"):
             local_client(shared_node, group="g", group_secret=b"another secret..", staging_bytes=1 << 20).wait_ready(0)
 
@@ -243,8 +246,9 @@ def test_reserve_fill_commit_by_rows(client: kvtier.Client) -> None:
         for row in range(5):
             for part in range(2):
                 page = reservation.page(row, part)
-                page[:] = content(hashes[row], part, page.size)
+                page[:] = page_content(hashes[row], part, page.size)
 
+        # A committed row can be neither written nor committed again.
         assert reservation.commit([1, 0]) == [kvtier.WriteOutcome.COMMITTED] * 2
         with pytest.raises(kvtier.ClosedError):
             reservation.page(1)
@@ -253,6 +257,7 @@ def test_reserve_fill_commit_by_rows(client: kvtier.Client) -> None:
             reservation.commit([1])
         assert reservation.commit([2]) == [kvtier.WriteOutcome.COMMITTED]
 
+    # Leaving the block aborted rows 3 and 4.
     reservation.abort()
     with pytest.raises(kvtier.ClosedError):
         reservation.commit()
@@ -292,6 +297,8 @@ def test_prefetch_and_retention(nodes: Nodes) -> None:
 
         with pytest.raises(kvtier.InvalidError):
             client.retain(ns, hashes, kvtier.Retention(101))
+
+        # Move the blocks to disk, so that the prefetch has something to load.
         client.demote(ns, hashes)
         eventually("demotion", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NVME})
         ticket = client.prefetch(ns, hashes, priority=50)
@@ -306,14 +313,14 @@ def test_prefetch_and_retention(nodes: Nodes) -> None:
 
 
 def test_progress_before_prefetch_response_is_replayed(shared_node: Node) -> None:
-    """This must hold no matter how long another prefetch call has been in flight."""
+    """Early progress is replayed even after unclaimed progress has filled the buffer."""
     with local_client(shared_node) as client:
         conn = client._connection()
         conn.prefetches_in_flight = 1
         for id_ in range(1 << 40, (1 << 40) + 1100):
             conn._handle_progress(pb.PrefetchProgress(ticket=id_, ready=bytes(4)))
             conn._handle_progress(pb.PrefetchProgress(ticket=id_, done=True))
-            # Belongs to a failed call.
+            # Progress for a ticket that is never registered, as after a failed Prefetch call.
             conn._handle_progress(pb.PrefetchProgress(ticket=-id_ % (1 << 64), done=True))
             ticket = kvtier.Ticket(conn, id_, 1, 1, 0)
             conn.register_ticket(ticket)
@@ -332,10 +339,10 @@ def test_bad_input(shared_node: Node) -> None:
         with pytest.raises(kvtier.UnknownNamespaceError, match="register"):
             client.fetch(kvtier.Namespace(bytes(32), LAYOUT), chain(1, 1))
         with pytest.raises(kvtier.BadLayoutError, match="block_tokens"):
-            client.register(changed(block_tokens=0))
+            client.register(layout_with(block_tokens=0))
 
         with pytest.raises(kvtier.BadLayoutError, match="attention"):
-            client.register(changed(attention="magic"))
+            client.register(layout_with(attention="magic"))
         with pytest.raises(kvtier.InvalidError):
             client.prefetch(ns, chain(1, 1), priority=101)
         with pytest.raises(kvtier.InvalidError):
@@ -396,6 +403,6 @@ def test_streamed_fetch_is_limited_by_budget(shared_node: Node) -> None:
         lease.release()
         del lease
         assert client.read_budget.used > 0
-        assert np.array_equal(page, content(hashes[4], 0, page.size)), "a private copy outlives its lease"
+        assert np.array_equal(page, page_content(hashes[4], 0, page.size)), "a private copy outlives its lease"
         del page
         eventually("budget", lambda: client.read_budget.used == 0)

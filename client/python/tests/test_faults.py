@@ -11,7 +11,18 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import LAYOUT, Node, Nodes, assert_pages, chain, content, eventually, local_client, remote_client, write
+from conftest import (
+    LAYOUT,
+    Node,
+    Nodes,
+    assert_pages,
+    chain,
+    eventually,
+    local_client,
+    page_content,
+    remote_client,
+    write,
+)
 
 import kvtier
 from kvtier import check
@@ -33,15 +44,18 @@ def test_restart_serves_from_nvme_and_keeps_old_views(nodes: Nodes) -> None:
         node.stop()
         eventually("the disconnect", lambda: not client.attached)
 
+        # While the node is down, new calls fail but the existing view stays readable.
         with pytest.raises(kvtier.UnavailableError):
             client.fetch(ns, hashes)
-        assert np.array_equal(page, content(hashes[3], 0, page.size)), "a view outlives its daemon"
+        assert np.array_equal(page, page_content(hashes[3], 0, page.size)), "a view outlives its daemon"
         with pytest.raises(kvtier.UnavailableError):
             lease.page(4)
 
         with pytest.raises(kvtier.UnavailableError, match="reserve again"):
             reservation.commit()
         reservation.abort()
+
+        # After the restart, the pages come from disk.
         node.start()
         client.wait_ready(30)
 
@@ -50,7 +64,7 @@ def test_restart_serves_from_nvme_and_keeps_old_views(nodes: Nodes) -> None:
             assert set(again.tiers) == {kvtier.Tier.NVME}
             assert_pages(again, hashes)
 
-        assert np.array_equal(page, content(hashes[3], 0, page.size))
+        assert np.array_equal(page, page_content(hashes[3], 0, page.size))
         del page
         lease.release()
 
@@ -106,6 +120,7 @@ def test_killed_node_misses_until_reconnect(nodes: Nodes) -> None:
 
 
 def test_breaker(freezable_node: Node) -> None:
+    """The circuit breaker fails calls quickly while the node hangs, and closes when it recovers."""
     node = freezable_node
     hashes = chain(1, 4)
     for streamed in (False, True):
@@ -144,6 +159,8 @@ def test_socket_permission_denied(nodes: Nodes) -> None:
     node = nodes()
     os.chmod(node.directory, 0o755)
     assert stat.S_IMODE(os.stat(node.socket).st_mode) == 0o660
+
+    # Connect from a child that has dropped to an unprivileged user and group.
     pid = os.fork()
     if pid == 0:
         code = 1
@@ -197,7 +214,7 @@ def test_async_client(shared_node: Node) -> None:
     hashes = chain(400, 12)
 
     def fill(block: int, part: int, page: np.ndarray) -> None:
-        page[:] = content(hashes[block], part, page.size)
+        page[:] = page_content(hashes[block], part, page.size)
 
     async def run() -> None:
         async with await AsyncClient.open(shared_node.socket, stall_timeout=30, dial_timeout=30) as client:
@@ -208,6 +225,8 @@ def test_async_client(shared_node: Node) -> None:
             for lease in leases:
                 assert_pages(lease, hashes)
                 await client.release(lease)
+
+            # A fetch that is cancelled must not leak its lease.
             cancelled = asyncio.ensure_future(client.fetch(ns, hashes))
             await asyncio.sleep(0)
             cancelled.cancel()
@@ -218,6 +237,8 @@ def test_async_client(shared_node: Node) -> None:
                     break
                 await asyncio.sleep(0.01)
             assert not client.client._reconnector.conn.leases, "a cancelled call must release its lease"
+
+            # Prefetch progress can be awaited and iterated.
             await client.demote(ns, hashes)
             ticket = await client.prefetch(ns, hashes)
             assert await client.wait(ticket, 30) is kvtier.Reason.NONE
@@ -231,6 +252,8 @@ def test_async_waits_take_no_thread(shared_node: Node) -> None:
         async with await AsyncClient.open(shared_node.socket, stall_timeout=30, dial_timeout=30) as client:
             await client.wait_ready(30)
             ns = await client.register(LAYOUT)
+
+            # Start more waits than the client has threads. Another call must still get through.
             ticket = Ticket(client.client._connection(), 1 << 40, 4, 4, 0)
             waits = [asyncio.ensure_future(client.wait(ticket)) for _ in range(50)]
 
@@ -242,6 +265,8 @@ def test_async_waits_take_no_thread(shared_node: Node) -> None:
             await asyncio.wait_for(client.lookup(ns, chain(410, 1)), 20)
             with pytest.raises(kvtier.ExpiredError):
                 await client.wait(ticket, 0.01)
+
+            # Progress from another thread wakes all of the waits.
             for block, done in ((2, False), (0, True)):
                 progress = pb.PrefetchProgress(ready=block.to_bytes(4, "little"), done=done)
                 await asyncio.get_running_loop().run_in_executor(None, ticket.update, progress)
@@ -341,9 +366,9 @@ def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest
     """gRPC raises its own errors if the channel closes just before a call starts."""
     node = nodes(listen="127.0.0.1:0")
     with local_client(node) as client, remote_client(node) as remote:
-        held = [(each, each._connection(), each.register(LAYOUT)) for each in (client, remote)]
-        reservations = [client.reserve(held[0][2], chain(i, 1)) for i in range(32)]
-        remote_reservations = [remote.reserve(held[1][2], chain(100 + i, 1)) for i in range(4)]
+        clients = [(caller, caller._connection(), caller.register(LAYOUT)) for caller in (client, remote)]
+        reservations = [client.reserve(clients[0][2], chain(i, 1)) for i in range(32)]
+        remote_reservations = [remote.reserve(clients[1][2], chain(100 + i, 1)) for i in range(4)]
         unexpected: list[BaseException] = []
         start = threading.Barrier(len(reservations) + len(remote_reservations) + 1)
 
@@ -363,21 +388,22 @@ def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest
         for thread in threads:
             thread.start()
 
+        # Kill the node while all of the commits are starting.
         start.wait()
         node.kill()
         for thread in threads:
             thread.join(30)
 
         assert not unexpected, unexpected
-        for each, conn, ns in held:
+        for caller, conn, ns in clients:
             eventually("the connection to close", lambda conn=conn: conn._wake_fd < 0)
-            # Simulate a thread that got the connection just before.
-            monkeypatch.setattr(each, "_connection", lambda conn=conn: conn)
+            # Simulate a thread that obtained the connection just before it closed.
+            monkeypatch.setattr(caller, "_connection", lambda conn=conn: conn)
             for call in (
-                lambda each=each, ns=ns: each.lookup(ns, chain(1, 1)),
-                lambda each=each, ns=ns: each.fetch(ns, chain(1, 1)),
-                lambda each=each, ns=ns: each.reserve(ns, chain(1, 1)),
-                lambda each=each: next(kvtier.watch(each)),
+                lambda caller=caller, ns=ns: caller.lookup(ns, chain(1, 1)),
+                lambda caller=caller, ns=ns: caller.fetch(ns, chain(1, 1)),
+                lambda caller=caller, ns=ns: caller.reserve(ns, chain(1, 1)),
+                lambda caller=caller: next(kvtier.watch(caller)),
             ):
                 with pytest.raises(kvtier.UnavailableError):
                     call()
@@ -455,7 +481,7 @@ def test_commit_can_be_retried_after_overload(nodes: Nodes, monkeypatch: pytest.
         for row in range(2):
             for part in range(2):
                 page = reservation.page(row, part)
-                page[:] = content(hashes[row], part, page.size)
+                page[:] = page_content(hashes[row], part, page.size)
 
         def refuse(*_: object) -> bytes:
             busy = kvtier.UnavailableError("calls in flight")
@@ -517,7 +543,7 @@ def test_wait_ready_is_notified_without_polling(freezable_node: Node) -> None:
 
 
 def test_socket_directory_at_another_path(nodes: Nodes) -> None:
-    """A container may mount the socket directory elsewhere than the node has it."""
+    """A container may mount the socket directory at a different path than the node uses."""
     node = nodes()
     moved = node.directory.rename(f"{node.directory}m")
     try:

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 from conftest import LAYOUT, Node, chain, eventually, local_client
-from test_client import changed
+from test_client import layout_with
 
 import kvtier
 from kvtier._transport.connection import Connection
@@ -30,35 +30,37 @@ def test_slow_call_does_not_reinstate_old_attachment(shared_node: Node, monkeypa
     fence_acquired = threading.Event()
     with local_client(shared_node, fences=True) as client, open(os.memfd_create("rows"), "wb") as file:
         file.truncate(4096)
-        ns = client.register(changed(parts=(kvtier.Part("kv", 4096),)))
+        ns = client.register(layout_with(parts=(kvtier.Part("kv", 4096),)))
         rows = HostRows(client, file.fileno(), 4096, 1)
         local_connection = client._local_connection
         assert rows.store(ns, chain(603, 1), [0])[0].stored
 
-        lost = client._connection()
+        old_conn = client._connection()
 
-        def slow(operation: str) -> Connection:
+        def slow_connection(operation: str) -> Connection:
             conn = local_connection(operation)
             if not got_connection.is_set():
                 got_connection.set()
-                fence_acquired.wait(1)  # the others may have to wait for this call
+                fence_acquired.wait(1)  # times out if the main thread is blocked on this call's lock
             return conn
 
         def store() -> None:
             with contextlib.suppress(kvtier.KvtierError):
                 rows.store(ns, chain(604, 1), [0])
 
-        monkeypatch.setattr(client, "_local_connection", slow)
-        late = threading.Thread(target=store)
-        late.start()
+        # Pause a store just after it has obtained the old connection.
+        monkeypatch.setattr(client, "_local_connection", slow_connection)
+        slow_thread = threading.Thread(target=store)
+        slow_thread.start()
         assert got_connection.wait(60)
 
-        lost.fail(kvtier.UnavailableError("lost"))
-        eventually("another attachment", lambda: client.attached and client._connection() is not lost)
-        first = rows._acquire_fence(ns)
+        # Reconnect, and take one fence before and one after the paused store resumes.
+        old_conn.fail(kvtier.UnavailableError("lost"))
+        eventually("another attachment", lambda: client.attached and client._connection() is not old_conn)
+        first_conn, _, _, first_fence = rows._acquire_fence(ns)
         fence_acquired.set()
-        late.join()
-        second = rows._acquire_fence(ns)
-        assert first[0] is second[0]
-        assert first[3] != second[3]
+        slow_thread.join()
+        second_conn, _, _, second_fence = rows._acquire_fence(ns)
+        assert first_conn is second_conn
+        assert first_fence != second_fence, "two calls must not share a fence"
         rows.close()

@@ -7,7 +7,7 @@ import time
 
 import numpy as np
 import pytest
-from conftest import LAYOUT, Node, Nodes, assert_pages, chain, content, eventually, local_client, write
+from conftest import LAYOUT, Node, Nodes, assert_pages, chain, eventually, local_client, page_content, write
 
 import kvtier
 from kvtier.lease import LeaseState
@@ -21,6 +21,8 @@ def test_overdue_lease_is_renewed_and_then_revoked(nodes: Nodes) -> None:
         for each in (client, short_hold):
             ns = each.register(LAYOUT)
         write(client, ns, hashes)
+
+        # short_hold stops renewing after max_hold, so the node revokes its lease.
         start = time.monotonic()
         ttl = 2.0
         held = client.fetch(ns, hashes, ttl=ttl)
@@ -31,7 +33,7 @@ def test_overdue_lease_is_renewed_and_then_revoked(nodes: Nodes) -> None:
 
         with pytest.raises(kvtier.ExpiredError, match="fetch again"):
             overdue.page(1)
-        assert np.array_equal(page, content(hashes[0], 0, page.size)), "existing views stay readable"
+        assert np.array_equal(page, page_content(hashes[0], 0, page.size)), "existing views stay readable"
         overdue.check()
         eventually("the TTL to pass", lambda: time.monotonic() > start + 1.5 * ttl)
         assert held.ended is None, "a held lease is renewed automatically"
@@ -47,15 +49,15 @@ def test_reused_slot_is_lost(shared_node: Node) -> None:
         hashes = chain(300, 2)
         write(client, ns, hashes)
         lease = client.fetch(ns, hashes)
-        # Simulate slot reuse: the generation no longer matches the slot reference.
-        reuse(lease, 1)
+        simulate_slot_reuse(lease, 1)
         with pytest.raises(kvtier.LostError, match="recompute"):
             lease.check()
         with pytest.raises(kvtier.LostError):
             lease.release()
 
 
-def reuse(lease: kvtier.Lease, row: int) -> None:
+def simulate_slot_reuse(lease: kvtier.Lease, row: int) -> None:
+    """Change the generation in a slot reference, so that it no longer matches the node's."""
     slots = lease._state.slots = lease._state.slots.copy()
     slots["generation"][row] += np.uint64(1)
 
@@ -68,7 +70,7 @@ def test_revoked_lease_reports_loss_after_last_array(shared_node: Node) -> None:
         intact = client.fetch(ns, hashes)
         lease = client.fetch(ns, hashes)
         pages = [each.page(0) for each in (intact, lease)]
-        reuse(lease, 0)
+        simulate_slot_reuse(lease, 0)
         client._connection()._revoke([intact.id, lease.id])
         del pages[:]
         intact.check()
@@ -100,6 +102,8 @@ def test_release_is_atomic_with_view_creation(shared_node: Node, monkeypatch: py
         ns = client.register(LAYOUT)
         hashes = chain(302, 2)
         write(client, ns, hashes)
+
+        # Let another thread create a view right after the release's nth check for views.
         has_views = LeaseState.has_views.fget
         for race_at_check in range(1, 4):
             lease = client.fetch(ns, hashes)
@@ -107,15 +111,15 @@ def test_release_is_atomic_with_view_creation(shared_node: Node, monkeypatch: py
             created = []
             failed = []
 
-            def make(lease: kvtier.Lease = lease, created: list = created, failed: list = failed) -> None:
+            def create_view(lease: kvtier.Lease = lease, created: list = created, failed: list = failed) -> None:
                 try:
                     created.append(lease.page(0))
                 except kvtier.ClosedError as e:
                     failed.append(e)
 
-            other = threading.Thread(target=make)
+            other = threading.Thread(target=create_view)
 
-            def viewed(
+            def racing_has_views(
                 state: LeaseState,
                 checks: list = checks,
                 race_at_check: int = race_at_check,
@@ -129,7 +133,7 @@ def test_release_is_atomic_with_view_creation(shared_node: Node, monkeypatch: py
                 return found
 
             with monkeypatch.context() as patch:
-                patch.setattr(LeaseState, "has_views", property(viewed))
+                patch.setattr(LeaseState, "has_views", property(racing_has_views))
                 try:
                     lease.release()
                     released = True

@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 
 import numpy as np
-from conftest import LAYOUT, Node, chain, content, eventually, local_client, remote_client, write
+from conftest import LAYOUT, Node, chain, eventually, local_client, page_content, remote_client, write
 
 import kvtier
 from kvtier._memory.extents import SLOT, group_by_extent
@@ -32,7 +32,7 @@ def test_long_prompt_of_wide_layout(shared_node: Node) -> None:
                 assert lease.usable_blocks == blocks
                 assert lease.page(blocks - window - 1, 64) is None
                 for row, part in [(blocks - window, 64), *((row, 71) for row in range(blocks))]:
-                    assert (content(hashes[row], part, 16) == lease.page(row, part)).all()
+                    assert (page_content(hashes[row], part, 16) == lease.page(row, part)).all()
 
 
 def test_hashes_beyond_the_default_grpc_message_size(shared_node: Node) -> None:
@@ -54,6 +54,7 @@ def test_prompt_shorter_than_a_block(shared_node: Node) -> None:
 
 
 def open_memory_files() -> set[str]:
+    """Return this process's open descriptors of kvtier's shared-memory files."""
     found = set()
     for fd in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):

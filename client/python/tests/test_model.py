@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 
 import numpy as np
-from conftest import LAYOUT, Nodes, chain, content, local_client, remote_client, write
+from conftest import LAYOUT, Nodes, chain, local_client, page_content, remote_client, write
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
@@ -16,7 +16,7 @@ CHAINS = 4
 BLOCKS = 12
 
 
-class Machine(RuleBasedStateMachine):
+class CacheStateMachine(RuleBasedStateMachine):
     """Committed blocks hit with the right bytes and all others miss, under any sequence of operations."""
 
     nodes: Nodes
@@ -26,10 +26,10 @@ class Machine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        Machine.runs += 1
-        self.salt = Machine.runs.to_bytes(4, "little")  # each run gets its own namespaces
+        CacheStateMachine.runs += 1
+        self.salt = CacheStateMachine.runs.to_bytes(4, "little")  # each run gets its own namespaces
         self.ns = {client: client.register(LAYOUT, self.salt) for client in (self.local, self.remote)}
-        self.stored: set[tuple[int, int]] = set()
+        self.stored: set[tuple[int, int]] = set()  # the model: (chain number, position)
         self.leases: list[tuple[kvtier.Lease, list[bytes]]] = []
         self.arrays: list[tuple[np.ndarray, bytes]] = []
 
@@ -37,6 +37,7 @@ class Machine(RuleBasedStateMachine):
         return self.remote if streamed else self.local
 
     def prefix(self, number: int, limit: int) -> int:
+        """Return the length of a chain's stored prefix according to the model, up to limit."""
         return next((i for i in range(limit) if (number, i) not in self.stored), limit)
 
     @rule(number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), streamed=st.booleans())
@@ -53,7 +54,7 @@ class Machine(RuleBasedStateMachine):
             for row in filled:
                 for part in range(2):
                     page = reservation.page(row, part)
-                    page[:] = content(hashes[reservation.blocks[row]], part, page.size)
+                    page[:] = page_content(hashes[reservation.blocks[row]], part, page.size)
             if filled:
                 assert set(reservation.commit(filled)) == {kvtier.WriteOutcome.COMMITTED}
             self.stored |= {(number, reservation.blocks[row]) for row in filled}
@@ -107,7 +108,7 @@ class Machine(RuleBasedStateMachine):
     @invariant()
     def every_view_shows_its_page(self) -> None:
         for array, name in self.arrays:
-            assert np.array_equal(array, content(name, 0, 16 << 10)[8:-8])
+            assert np.array_equal(array, page_content(name, 0, 16 << 10)[8:-8])
 
     def teardown(self) -> None:
         self.arrays.clear()
@@ -121,10 +122,10 @@ class Machine(RuleBasedStateMachine):
 def test_random_operations(nodes: Nodes) -> None:
     node = nodes(listen="127.0.0.1:0", ram="256MiB")
     with local_client(node) as local, remote_client(node) as remote:
-        Machine.local = local
-        Machine.remote = remote
+        CacheStateMachine.local = local
+        CacheStateMachine.remote = remote
         run_state_machine_as_test(
-            Machine,
+            CacheStateMachine,
             settings=settings(
                 max_examples=40, stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck)
             ),

@@ -21,10 +21,10 @@ from conftest import (
     Nodes,
     assert_pages,
     chain,
-    content,
     eventually,
-    leases,
+    lease_count,
     local_client,
+    page_content,
     remote_client,
     write,
 )
@@ -70,7 +70,7 @@ def test_pages_are_read_in_place(client: kvtier.Client) -> None:
                 table = lease.block_table(part)
                 assert (table.dtype, table.shape) == (np.int32, (20,))
                 for block_hash, unit in zip(hashes, table.astype(np.int64), strict=True):
-                    assert np.array_equal(memory[4096 * unit :][:size], content(block_hash, part, size))
+                    assert np.array_equal(memory[4096 * unit :][:size], page_content(block_hash, part, size))
 
             with pytest.raises(ValueError, match="read-only"):
                 memory[0] = 1
@@ -93,7 +93,7 @@ def test_views_keep_lease_alive(node: Node, client: kvtier.Client) -> None:
     ns = client.register(LAYOUT)
     hashes = chain(3, 4)
     write(client, ns, hashes)
-    eventually("leases of other tests end", lambda: leases(node) == 0)
+    eventually("leases of other tests end", lambda: lease_count(node) == 0)
     for view in (lambda lease: lease.page(2)[100:200], lambda lease: lease.pool()[:10]):
         lease = fetch_to_hbm(client, ns, hashes)
         held = view(lease)
@@ -102,9 +102,9 @@ def test_views_keep_lease_alive(node: Node, client: kvtier.Client) -> None:
         del lease
         gc.collect()
         client.renew()
-        assert leases(node) == 1, "an array made from it still exists"
+        assert lease_count(node) == 1, "an array made from it still exists"
         del held
-        eventually("the lease ends with the last array", lambda: leases(node) == 0)
+        eventually("the lease ends with the last array", lambda: lease_count(node) == 0)
 
     lease = fetch_to_hbm(client, ns, hashes)
     lease.release()
@@ -119,23 +119,23 @@ def test_block_table_pins_pages_until_release(node: Node, client: kvtier.Client)
     ns = client.register(LAYOUT)
     hashes = chain(7, 4)
     write(client, ns, hashes)
-    eventually("leases of other tests end", lambda: leases(node) == 0)
+    eventually("leases of other tests end", lambda: lease_count(node) == 0)
     for release in (True, False):
-        read = fetch_to_hbm(client, ns, hashes)
-        unread = fetch_to_hbm(client, ns, hashes)
-        read.block_table()
-        page = read.page(0)
-        client._connection()._revoke([read.id, unread.id])
+        with_table = fetch_to_hbm(client, ns, hashes)
+        without_table = fetch_to_hbm(client, ns, hashes)
+        with_table.block_table()
+        page = with_table.page(0)
+        client._connection()._revoke([with_table.id, without_table.id])
         del page
         client.renew()
-        assert leases(node) == 1, "only the lease without a block table may be released"
+        assert lease_count(node) == 1, "only the lease without a block table may be released"
 
         with pytest.raises(kvtier.ExpiredError):
-            read.block_table()
+            with_table.block_table()
         if release:
-            read.release()
-        del read
-        eventually("the lease ends", lambda: leases(node) == 0)
+            with_table.release()
+        del with_table
+        eventually("the lease ends", lambda: lease_count(node) == 0)
 
 
 def test_views_outlive_the_node(nodes: Nodes) -> None:
@@ -148,14 +148,14 @@ def test_views_outlive_the_node(nodes: Nodes) -> None:
         page = lease.page(3)
         node.kill()
         eventually("the disconnect", lambda: not client.attached)
-        assert np.array_equal(page, content(hashes[3], 0, page.size))
+        assert np.array_equal(page, page_content(hashes[3], 0, page.size))
 
         node.start()
         client.wait_ready(20)
         write(client, ns, hashes)
         with fetch_to_hbm(client, ns, hashes) as again:
             assert_pages(again, hashes)
-        assert np.array_equal(page, content(hashes[3], 0, page.size))
+        assert np.array_equal(page, page_content(hashes[3], 0, page.size))
 
 
 def test_closed_client_releases_device_leases(node: Node) -> None:
@@ -164,15 +164,15 @@ def test_closed_client_releases_device_leases(node: Node) -> None:
         ns = other.register(LAYOUT)
         hashes = chain(5, 4)
         write(other, ns, hashes)
-        eventually("leases of other tests end", lambda: leases(node) == 0)
+        eventually("leases of other tests end", lambda: lease_count(node) == 0)
         client = local_client(node, device_pool=True)
         client.register(LAYOUT)
         page = fetch_to_hbm(client, ns, hashes).page(1)
         client.close()
-        assert leases(node) == 1
-        assert np.array_equal(page, content(hashes[1], 0, page.size))
+        assert lease_count(node) == 1
+        assert np.array_equal(page, page_content(hashes[1], 0, page.size))
         del page
-        eventually("the lease ends", lambda: leases(node) == 0)
+        eventually("the lease ends", lambda: lease_count(node) == 0)
 
 
 def test_forked_child_does_not_release_parent_leases(tmp_path: Path) -> None:
@@ -187,20 +187,24 @@ def test_forked_child_does_not_release_parent_leases(tmp_path: Path) -> None:
 
     with node:
         node.settimeout(5)
-        assert node.recv(64) == fdsocket.frame(1, bytes(16))
+        assert node.recv(64) == fdsocket.frame(fdsocket._HELLO, bytes(16))
+
+        # Finalizing the connection in a child must send nothing.
         child = os.fork()
         if child == 0:
             fd_conn.__del__()
             os._exit(0)
 
         os.waitpid(child, 0)
+
         node.settimeout(0)
         with pytest.raises(BlockingIOError):
             node.recv(64)
 
+        # In the parent, it sends the done frame and closes the socket.
         node.settimeout(5)
         del fd_conn
-        assert [node.recv(64), node.recv(64)] == [fdsocket.frame(4, b""), b""]
+        assert [node.recv(64), node.recv(64)] == [fdsocket.frame(fdsocket._DONE, b""), b""]
 
 
 def test_invalid_pool_requests(node: Node, client: kvtier.Client, shared_node: Node) -> None:
@@ -212,11 +216,11 @@ def test_invalid_pool_requests(node: Node, client: kvtier.Client, shared_node: N
 
     with pytest.raises(kvtier.InvalidError, match="writes pages in RAM"):
         client.reserve(ns, hashes, tier=Tier.HBM)
-    with local_client(node) as plain:
+    with local_client(node) as without_pool:
         with pytest.raises(kvtier.InvalidError, match="device_pool"):
-            fetch_to_hbm(plain, ns, hashes)
+            fetch_to_hbm(without_pool, ns, hashes)
         with pytest.raises(kvtier.InvalidError, match="device_pool=True"):
-            plain.pool()
+            without_pool.pool()
 
     with local_client(shared_node, device_pool=True) as no_hbm:  # everything else works without an HBM tier
         ns = no_hbm.register(LAYOUT)

@@ -13,7 +13,9 @@ from conftest import LAYOUT, Node, Nodes, chain, eventually, local_client, write
 
 import kvtier
 
-CHILD = """
+# Forks while another thread holds the client's locks. In the child, every inherited object must raise
+# ForkedError instead of hanging, and a new client must work. The parent must be unaffected.
+FORKING_CHILD = """
 import os, sys, threading, time, kvtier
 sys.path.insert(0, {tests!r})
 from conftest import LAYOUT, chain
@@ -82,10 +84,11 @@ lease.release()
 def test_fork(shared_node: Node) -> None:
     with local_client(shared_node) as client:
         write(client, client.register(LAYOUT), chain(310, 4))
-    script = CHILD.format(tests=str(Path(__file__).parent), socket=shared_node.socket)
+    script = FORKING_CHILD.format(tests=str(Path(__file__).parent), socket=shared_node.socket)
     subprocess.run([sys.executable, "-W", "error::ResourceWarning", "-c", script], check=True, timeout=120)
 
 
+# Exits while an array made from a lease still exists.
 EXITING_CHILD = """
 import os, sys, kvtier
 sys.path.insert(0, {tests!r})
@@ -103,6 +106,7 @@ def test_exit_with_a_live_view_is_quiet(shared_node: Node) -> None:
     assert "Exception ignored" not in done.stderr
 
 
+# Forks with an AsyncClient, whose thread pool does not exist in the child.
 ASYNC_CHILD = """
 import asyncio, os, sys, kvtier
 sys.path.insert(0, {tests!r})
@@ -130,7 +134,7 @@ def test_fork_of_an_async_client(shared_node: Node) -> None:
     subprocess.run([sys.executable, "-c", script], check=True, timeout=120)
 
 
-def spawned(socket: str, queue: multiprocessing.Queue) -> None:
+def report_usable_blocks(socket: str, queue: multiprocessing.Queue) -> None:
     with kvtier.Client(socket, stall_timeout=30, dial_timeout=30) as client:
         queue.put(client.lookup(client.register(LAYOUT), chain(310, 4)).usable_blocks)
 
@@ -141,7 +145,7 @@ def test_multiprocessing(shared_node: Node, method: str) -> None:
         write(client, client.register(LAYOUT), chain(310, 4))
         context = multiprocessing.get_context(method)
         queue = context.Queue()
-        process = context.Process(target=spawned, args=(shared_node.socket, queue))
+        process = context.Process(target=report_usable_blocks, args=(shared_node.socket, queue))
         process.start()
         assert queue.get(timeout=120) == 4
         process.join(60)

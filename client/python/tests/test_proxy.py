@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 from conftest import BINARY, LAYOUT, ROOT, Node, Nodes, assert_pages, eventually, local_client
-from test_session_tracker import Engine, move, pair, secured
+from test_session_tracker import Engine, migrate_session, start_mtls_nodes, start_two_nodes
 
 import kvtier
 from kvtier._integration.sessions import SessionParams
@@ -87,17 +87,17 @@ def start_engines(stack: contextlib.ExitStack, *nodes: Node) -> list[EchoEngine]
 
 @pytest.fixture
 def engines(nodes: Nodes, stack: contextlib.ExitStack) -> list[EchoEngine]:
-    return start_engines(stack, *pair(nodes, http_listen="127.0.0.1:0"))
+    return start_engines(stack, *start_two_nodes(nodes, http_listen="127.0.0.1:0"))
 
 
-def site(engines: list[EchoEngine], model: str = LAYOUT.model) -> str:
+def nginx_site_for(engines: list[EchoEngine], model: str = LAYOUT.model) -> str:
     nodes = [f"127.0.0.1:{engine.node.http_port}" for engine in engines]
     return site_config(model, nodes, [engine.address for engine in engines])
 
 
 @pytest.fixture
 def proxy(engines: list[EchoEngine], stack: contextlib.ExitStack, tmp_path: Path) -> Proxy:
-    return stack.enter_context(contextlib.closing(Proxy(tmp_path, site(engines))))
+    return stack.enter_context(contextlib.closing(Proxy(tmp_path, nginx_site_for(engines))))
 
 
 def send(proxy: Proxy, session: str | None = "talk") -> str:
@@ -128,9 +128,10 @@ def query(node: Node) -> dict[str, tuple[int, bool, bool]]:
 
 
 def test_traffic_follows_migration_and_drain(engines: list[EchoEngine], proxy: Proxy) -> None:
+    """Requests go to the engine on the session's owner, and none go to a draining node."""
     first, second = engines
     wait_for_route(proxy, "first")
-    move(first.adapter.client, "talk", "second")
+    migrate_session(first.adapter.client, "talk", "second")
     wait_for_route(proxy, "second")
 
     running = second.adapter.request(SessionParams("talk"), HASHES[:8])
@@ -141,7 +142,7 @@ def test_traffic_follows_migration_and_drain(engines: list[EchoEngine], proxy: P
     want = {"first": (8, True, False), "second": (0, False, True)}
     eventually("the query to show the drain", lambda: query(second.node) == want)
 
-    # A request that outlasts the drain leaves no block behind.
+    # Blocks that a request saves after the drain are still copied to the new owner.
     second.adapter.save(running, HASHES[8:], 8)
     running.end()
     with local_client(first.node) as client:
@@ -176,22 +177,25 @@ def test_engine_registers_again_after_node_restart(nodes: Nodes, stack: contextl
     engine = stack.enter_context(contextlib.closing(EchoEngine(nodes(name="only", http_listen="127.0.0.1:0"))))
     engine.node.kill()
     engine.node.start()
-    with contextlib.closing(Proxy(tmp_path, site([engine]))) as proxy:
+    with contextlib.closing(Proxy(tmp_path, nginx_site_for([engine]))) as proxy:
         eventually("a successful lookup", lambda: send(proxy) and 'lookup="200"' in proxy.access_log.read_text())
 
 
 def test_mutual_tls(nodes: Nodes, stack: contextlib.ExitStack, tmp_path: Path) -> None:
-    *both, _ = secured(nodes, tmp_path, http_listen="127.0.0.1:0", https_listen="127.0.0.1:0")
-    engines = start_engines(stack, *both)
+    *cluster, _ = start_mtls_nodes(nodes, tmp_path, http_listen="127.0.0.1:0", https_listen="127.0.0.1:0")
+    engines = start_engines(stack, *cluster)
 
     # Without a certificate the lookup is refused. The log says so, and requests are still served.
-    with contextlib.closing(Proxy(tmp_path, site(engines))) as proxy:
+    with contextlib.closing(Proxy(tmp_path, nginx_site_for(engines))) as proxy:
         eventually("a refused lookup", lambda: send(proxy) and 'lookup="403"' in proxy.access_log.read_text())
 
+    # With a client certificate and the directives from the guide, lookups succeed.
     issue = ["cert", "issue", "--dir", tmp_path, "--client", "proxy", "--role", "engine", "--tenant", "default"]
     subprocess.run([BINARY, *issue], check=True, timeout=60)
     (directives,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/guides/session-routing.md").read_text(), re.DOTALL)
     directives = directives.replace("/etc/kvtier", str(tmp_path)).replace("MODEL", LAYOUT.model)
-    plain = site_config(LAYOUT.model, [node.https for node in both], [engine.address for engine in engines])
-    with contextlib.closing(Proxy(tmp_path, re.sub(r"proxy_pass http://kvtier_nodes.*", directives, plain))) as proxy:
+    https_site = site_config(LAYOUT.model, [node.https for node in cluster], [engine.address for engine in engines])
+    with contextlib.closing(
+        Proxy(tmp_path, re.sub(r"proxy_pass http://kvtier_nodes.*", directives, https_site))
+    ) as proxy:
         wait_for_route(proxy, "first")

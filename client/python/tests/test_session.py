@@ -31,6 +31,7 @@ def test_migration_during_appends(nodes: Nodes) -> None:
             with pytest.raises(kvtier.InvalidError):
                 session.append(31, hashes[31:])
 
+            # Migrate the session while a watcher follows it.
             events: list[kvtier.SessionEvent] = []
             watcher = threading.Thread(
                 target=lambda: [
@@ -48,6 +49,8 @@ def test_migration_during_appends(nodes: Nodes) -> None:
             eventually("the migration", moved)
             watcher.join(60)
             assert events[-1].owner_address == second.address
+
+            # The old owner now rejects appends, and the handle keeps the unacknowledged blocks.
             write(source, ns, hashes[30:35], first=30)
             session.append(30, hashes[30:35])
 
@@ -57,6 +60,7 @@ def test_migration_during_appends(nodes: Nodes) -> None:
             with pytest.raises(kvtier.MovedError):
                 kvtier.Session(source, "s", ns)
 
+        # The new owner accepts them.
         with kvtier.Session(target, "s", ns) as session:
             first_block = 30
             rest = hashes[30:35]
@@ -68,12 +72,14 @@ def test_migration_during_appends(nodes: Nodes) -> None:
             assert lease.usable_blocks == 30
             assert_pages(lease, hashes)
 
+        # An explicit migration pins the session, so opening it cannot move it back.
         with pytest.raises(kvtier.MovedError, match="pinned"):
             kvtier.Session(source, "s", ns, bring=True)
         kvtier.close_session(target, "s")
 
 
 def iter_until(events, stop):
+    """Yield events up to and including the first one for which stop is true."""
     for e in events:
         yield e
         if stop(e):
@@ -130,9 +136,11 @@ def test_async_sessions(nodes: Nodes) -> None:
                 await asyncio.sleep(0.01)
             await client.close_session("s")
             await asyncio.wait_for(follower, 60)
-            silent = asyncio.ensure_future(anext(client.watch(["other"])))
+
+            # Cancel a watch that has received no event.
+            idle_watch = asyncio.ensure_future(anext(client.watch(["other"])))
             await asyncio.sleep(0.05)
-            silent.cancel()  # must also stop its thread, or close would hang
+            idle_watch.cancel()  # must also stop its thread, or close would hang
             with pytest.raises(kvtier.KvtierError):
                 async for _ in client.migrate("s", "nowhere"):
                     pass

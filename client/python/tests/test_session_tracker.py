@@ -31,6 +31,7 @@ class Engine:
         self.tracker = SessionTracker(self.client, lambda: self.ns)
 
     def request(self, params: SessionParams, hashes: list[bytes], saved: int | None = None) -> SessionRequest:
+        """Begin a request and save its first `saved` blocks, by default all of them."""
         session_request = self.tracker.begin(params, hashes)
         assert session_request is not None
         self.save(session_request, hashes[:saved])
@@ -41,7 +42,8 @@ class Engine:
         session_request.saved(first, hashes)
 
     def blocks(self, session: str) -> int:
-        known = info(self.client, session)
+        """Return the session's length in blocks, or -1 if the node does not know the session."""
+        known = find_session(self.client, session)
         return known.blocks if known is not None else -1
 
     def wait_for_blocks(self, session: str, blocks: int) -> None:
@@ -54,6 +56,7 @@ class Engine:
 
 @pytest.fixture
 def engines() -> Iterator[object]:
+    """A factory of Engines, which are closed on teardown."""
     created: list[Engine] = []
 
     def make(node: Node, **overrides: Any) -> Engine:
@@ -65,13 +68,16 @@ def engines() -> Iterator[object]:
         engine.close()
 
 
-def pair(nodes: Nodes, **flags: str) -> tuple[Node, Node]:
+def start_two_nodes(nodes: Nodes, **flags: str) -> tuple[Node, Node]:
+    """Start a cluster of two nodes, named "first" and "second"."""
     first = nodes(name="first", bootstrap="true", **CLUSTER, **flags)
     second = nodes(name="second", join=first.peers, **CLUSTER, **flags)
     return first, second
 
 
-def move(client: kvtier.Client, session: str, to: str) -> None:
+def migrate_session(client: kvtier.Client, session: str, to: str) -> None:
+    """Migrate a session to the named node and wait for the migration to finish."""
+
     def moved() -> bool:
         try:  # a node takes a moment to appear in the directory
             return list(kvtier.migrate(client, session, to))[-1].state == "done"
@@ -81,7 +87,7 @@ def move(client: kvtier.Client, session: str, to: str) -> None:
     eventually("the migration", moved)
 
 
-def info(client: kvtier.Client, session: str) -> kvtier.SessionInfo | None:
+def find_session(client: kvtier.Client, session: str) -> kvtier.SessionInfo | None:
     """Return the session's metadata, or None if the node's directory replica does not have it yet."""
     try:
         return kvtier.session_info(client, session)
@@ -89,7 +95,8 @@ def info(client: kvtier.Client, session: str) -> kvtier.SessionInfo | None:
         return None
 
 
-def priorities(node: Node) -> dict[str, int]:
+def block_priorities(node: Node) -> dict[str, int]:
+    """Return the retention priority of each block on the node, by hexadecimal hash."""
     args = [str(BINARY), "blocks", "list", "--socket", node.socket, "-o", "json"]
     listed = json.loads(subprocess.run(args, capture_output=True, text=True, check=True, timeout=30).stdout)
     return {block["name"]: block["priority"] for block in listed["blocks"]}
@@ -104,8 +111,9 @@ def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:
     engine.save(first, hashes[8:12], 8)
     first.end()
     engine.wait_for_blocks("talk", 12)
-    assert {priorities(node)[name.hex()] for name in hashes[:12]} == {70}
+    assert {block_priorities(node)[name.hex()] for name in hashes[:12]} == {70}
 
+    # Move the blocks to disk. The second turn must prefetch them.
     eventually("the tracker to drop the session", lambda: not engine.tracker._live)
     engine.client.demote(engine.ns, hashes[:12])
     on_disk = lambda: set(engine.client.lookup(engine.ns, hashes[:12]).tiers) == {kvtier.Tier.NVME}  # noqa: E731
@@ -156,6 +164,8 @@ def test_regeneration_overlapping_with_stopped_request(nodes: Nodes, engines) ->
     engine = engines(nodes(name="only", bootstrap="true", **CLUSTER))
     hashes = chain(15, 20)
     other = chain(16, 20)
+
+    # A diverging request replaces the chain once the earlier request has ended.
     stopped = engine.request(SessionParams("talk"), hashes[:12])
     again = engine.request(SessionParams("talk"), hashes[:8] + other[8:10])
     stopped.end()
@@ -169,7 +179,7 @@ def test_regeneration_overlapping_with_stopped_request(nodes: Nodes, engines) ->
     kvtier.append_session(engine.client, "talk", 0, hashes[:11])
 
 
-def owner(engine: Engine) -> tuple[str, int]:
+def owner_and_epoch(engine: Engine) -> tuple[str, int]:
     known = kvtier.session_info(engine.client, "talk")
     return known.owner_name, known.epoch
 
@@ -181,7 +191,7 @@ def wait_for_session_error(engine: Engine) -> None:
 
 
 def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.MonkeyPatch) -> None:
-    first, second = pair(nodes)
+    first, second = start_two_nodes(nodes)
     first_engine = engines(first)
     second_engine = engines(second)
     hashes = chain(6, 40)
@@ -195,11 +205,13 @@ def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.Mon
 
     monkeypatch.setattr(tracking, "session_info", flaky_session_info)
     monkeypatch.setattr(tracking, "_MAX_OWNER_CLIENTS", 1)
-    # Left over from a finished session.
+    # Fill the cache of owner clients with an unused one, which must be evicted and closed.
     unused = first_engine.tracker._owners["another:1"] = first_engine.client.beside(second.address)
+
+    # Migrate the session while its request is running. Later blocks go to the new owner.
     session_request = first_engine.request(SessionParams("talk", RETENTION), hashes[:20])
     first_engine.wait_for_blocks("talk", 20)
-    move(first_engine.client, "talk", "second")
+    migrate_session(first_engine.client, "talk", "second")
     first_engine.save(session_request, hashes[20:24], 20)
     wait_for_session_error(first_engine)
     first_engine.save(session_request, hashes[24:27], 24)
@@ -212,7 +224,7 @@ def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.Mon
         unused.wait_ready(0)
     session_request.end()
     second_engine.wait_for_blocks("talk", 30)  # appended at its new owner
-    assert owner(second_engine) == ("second", 2)
+    assert owner_and_epoch(second_engine) == ("second", 2)
 
     second_engine.request(SessionParams("talk", RETENTION), hashes[:35]).end()
     second_engine.wait_for_blocks("talk", 35)
@@ -220,7 +232,7 @@ def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.Mon
 
 @pytest.mark.e2e
 def test_requests_do_not_undo_a_migration(nodes: Nodes, engines) -> None:
-    first_engine, second_engine = map(engines, pair(nodes))
+    first_engine, second_engine = map(engines, start_two_nodes(nodes))
 
     def take_turn(engine: Engine, hashes: list[bytes]) -> None:
         request = engine.request(SessionParams("talk"), hashes)
@@ -230,17 +242,17 @@ def test_requests_do_not_undo_a_migration(nodes: Nodes, engines) -> None:
         eventually("the tracker to drop the session", lambda: not engine.tracker._live)
 
     take_turn(first_engine, chain(6, 5))
-    move(first_engine.client, "talk", "second")
+    migrate_session(first_engine.client, "talk", "second")
     take_turn(first_engine, chain(6, 8))
-    assert owner(second_engine) == ("second", 2)
+    assert owner_and_epoch(second_engine) == ("second", 2)
 
     # An edited history recreates the session.
     take_turn(second_engine, chain(7, 3))
     take_turn(first_engine, chain(7, 4))
-    assert owner(second_engine)[0] == "second"
+    assert owner_and_epoch(second_engine)[0] == "second"
 
 
-def secured(nodes: Nodes, directory: Path, **listeners: str) -> tuple[Node, Node, dict[str, str]]:
+def start_mtls_nodes(nodes: Nodes, directory: Path, **listeners: str) -> tuple[Node, Node, dict[str, str]]:
     """Start two nodes that require mTLS, and return them with an engine's TLS settings."""
 
     def cert(*args: str) -> None:
@@ -267,11 +279,13 @@ def secured(nodes: Nodes, directory: Path, **listeners: str) -> tuple[Node, Node
 
 @pytest.mark.e2e
 def test_migration_during_request_with_mtls(nodes: Nodes, engines, tmp_path: Path) -> None:
-    first, second, files = secured(nodes, tmp_path)
+    first, second, files = start_mtls_nodes(nodes, tmp_path)
     tls_flags = [word for key, file in files.items() for word in (f"--{key.replace('_', '-')}", file)]
     assert check.main(["--address", first.address, *tls_flags]) == 0
     hashes = chain(12, 20)
     second_engine = engines(second)
+
+    # Only an engine with TLS credentials can keep appending at the new owner.
     for session, want_blocks, settings in (
         ("without", 10, {"dial_timeout": 4.0}),
         ("with", 20, {"cluster_tls": cluster_tls(dict(files))}),
@@ -279,7 +293,7 @@ def test_migration_during_request_with_mtls(nodes: Nodes, engines, tmp_path: Pat
         first_engine = engines(first, **settings)
         session_request = first_engine.request(SessionParams(session), hashes[:10])
         first_engine.wait_for_blocks(session, 10)
-        move(first_engine.client, session, "second")
+        migrate_session(first_engine.client, session, "second")
         first_engine.save(session_request, hashes[10:], 10)
         session_request.end()
         eventually("the tracker to drop the session", lambda first_engine=first_engine: not first_engine.tracker._live)
@@ -288,7 +302,7 @@ def test_migration_during_request_with_mtls(nodes: Nodes, engines, tmp_path: Pat
 
 @pytest.mark.e2e
 def test_pending_migration_does_not_block_other_sessions(nodes: Nodes, engines) -> None:
-    first, second = pair(nodes)
+    first, second = start_two_nodes(nodes)
     first_engine = engines(first)
     second_engine = engines(second)
     second_engine.request(SessionParams("talk"), chain(13, 5)).end()
@@ -296,6 +310,7 @@ def test_pending_migration_does_not_block_other_sessions(nodes: Nodes, engines) 
     eventually("the session to replicate", lambda: first_engine.blocks("talk") == 5)
     resume = threading.Event()
 
+    # Occupy the migration threads, so that "talk" cannot migrate yet.
     for _ in range(32):
         first_engine.tracker._migrators.submit(resume.wait, 30)
     first_engine.request(SessionParams("talk"), chain(13, 8)).end()
@@ -305,12 +320,12 @@ def test_pending_migration_does_not_block_other_sessions(nodes: Nodes, engines) 
 
     resume.set()
     first_engine.wait_for_blocks("talk", 8)
-    eventually("the session to migrate back", lambda: owner(first_engine) == ("first", 2))
+    eventually("the session to migrate back", lambda: owner_and_epoch(first_engine) == ("first", 2))
 
 
 @pytest.mark.e2e
 def test_request_without_bring_appends_at_owner(nodes: Nodes, engines) -> None:
-    first, second = pair(nodes)
+    first, second = start_two_nodes(nodes)
     first_engine = engines(first)
     second_engine = engines(second)
     hashes = chain(7, 20)
@@ -319,7 +334,7 @@ def test_request_without_bring_appends_at_owner(nodes: Nodes, engines) -> None:
     eventually("the session to replicate", lambda: first_engine.blocks("talk") == 10)
     first_engine.request(SessionParams("talk", bring=False), hashes[:15]).end()
     second_engine.wait_for_blocks("talk", 15)
-    assert owner(second_engine) == ("second", 1)
+    assert owner_and_epoch(second_engine) == ("second", 1)
 
 
 def test_appends_queue_while_node_is_unavailable(nodes: Nodes, engines) -> None:
@@ -333,6 +348,8 @@ def test_appends_queue_while_node_is_unavailable(nodes: Nodes, engines) -> None:
     session_request.saved(10, hashes[10:15])  # does not block on the frozen node
     node.thaw()
     engine.wait_for_blocks("talk", 15)
+
+    # Blocks saved while the node is down are appended after its restart.
     node.kill()
     session_request.saved(15, hashes[15:20])
     node.start()
@@ -363,11 +380,11 @@ def test_standalone_node_applies_retention(nodes: Nodes, engines) -> None:
     engine = engines(node)
     hashes = chain(10, 10)
     engine.request(SessionParams("talk", RETENTION), hashes).end()
-    kept = lambda: set(priorities(node).values()) == {70}  # noqa: E731
+    kept = lambda: set(block_priorities(node).values()) == {70}  # noqa: E731
     eventually("retention without a session", kept)
     other = chain(11, 4)
     engine.request(SessionParams("", kvtier.Retention(30)), other).end()
-    eventually("retention alone", lambda: {priorities(node)[name.hex()] for name in other} == {30})
+    eventually("retention alone", lambda: {block_priorities(node)[name.hex()] for name in other} == {30})
     eventually("the tracker to drop the sessions", lambda: not engine.tracker._live)
 
 
@@ -378,6 +395,8 @@ def test_session_block_quota_exceeded(nodes: Nodes, engines, caplog: pytest.LogC
     hashes = chain(12, 20)
     limit = 1 << 20
     step = 1 << 16
+
+    # Use up the quota with one long session.
     with kvtier.Session(engine.client, "long", engine.ns):
         for first in range(0, limit, step):
             kvtier.append_session(engine.client, "long", first, [(first + i).to_bytes(32, "big") for i in range(step)])
@@ -386,7 +405,9 @@ def test_session_block_quota_exceeded(nodes: Nodes, engines, caplog: pytest.LogC
     engine.save(session_request, hashes[8:12], 8)  # blocks are still stored
     session_request.end()
     eventually("the quota warning", lambda: f"the limit is {limit}" in caplog.text)
-    eventually("retention without a session", lambda: {priorities(node)[name.hex()] for name in hashes[:12]} == {70})
+    eventually(
+        "retention without a session", lambda: {block_priorities(node)[name.hex()] for name in hashes[:12]} == {70}
+    )
     assert engine.blocks("talk") == 0
 
 

@@ -14,8 +14,19 @@ from typing import Any
 
 import numpy as np
 import pytest
-from conftest import LAYOUT, Node, Nodes, chain, content, eventually, leases, local_client, remote_client, write
-from test_client import changed
+from conftest import (
+    LAYOUT,
+    Node,
+    Nodes,
+    chain,
+    eventually,
+    lease_count,
+    local_client,
+    page_content,
+    remote_client,
+    write,
+)
+from test_client import layout_with
 
 import kvtier
 from kvtier import _stream
@@ -34,7 +45,7 @@ def test_call_timeout_applies_when_node_hangs(nodes: Nodes, streamed: bool) -> N
         hashes = chain(1, 2)
 
         def fill(block: int, part: int, page: np.ndarray) -> None:
-            page[:] = content(hashes[block], part, page.size)
+            page[:] = page_content(hashes[block], part, page.size)
             if (block, part) == (1, 1):
                 node.freeze()
 
@@ -75,21 +86,21 @@ def test_streamed_fetch_returns_partial_result_on_timeout(
     nodes: Nodes, mode: kvtier.Mode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = nodes(listen="127.0.0.1:0")
-    layout = changed(parts=(kvtier.Part("kv", 1 << 20),))
+    layout = layout_with(parts=(kvtier.Part("kv", 1 << 20),))
     hashes = chain(1, 60)
     with remote_client(node, call_timeout=120.0) as client:
         ns = client.register(layout)
         write(client, ns, hashes)
-        real = _stream.page_checksum
+        real_checksum = _stream.page_checksum
         received = []
 
-        def checksum(page: np.ndarray) -> int:
+        def freeze_on_second_page(page: np.ndarray) -> int:
             received.append(page.size)
             if len(received) == 2:
                 node.freeze()  # pages already sent still arrive, but not all 60
-            return real(page)
+            return real_checksum(page)
 
-        monkeypatch.setattr(_stream, "page_checksum", checksum)
+        monkeypatch.setattr(_stream, "page_checksum", freeze_on_second_page)
         for timeout in (2.0, 10.0, 50.0):  # the machine may be busy
             try:
                 lease = client.fetch(ns, hashes, mode=mode, timeout=timeout)
@@ -108,7 +119,7 @@ def test_streamed_fetch_returns_partial_result_on_timeout(
 
         for row in range(usable):
             page = lease.page(row)
-            assert np.array_equal(page, content(hashes[row], 0, page.size))
+            assert np.array_equal(page, page_content(hashes[row], 0, page.size))
 
 
 @pytest.mark.e2e
@@ -123,6 +134,8 @@ def test_stalled_stream_opens_breaker(freezable_node: Node) -> None:
         node.freeze()
         errors: list[type] = []
 
+        # The first commit times out for lack of progress. That arms the breaker, which fails a
+        # later one.
         try:
             while kvtier.UnavailableError not in errors:
                 with pytest.raises((kvtier.ExpiredError, kvtier.UnavailableError)) as failed:
@@ -141,15 +154,17 @@ def test_other_transfers_do_not_mask_hung_node(freezable_node: Node) -> None:
         ns = client.register(LAYOUT)
         slow, other = (client.reserve(ns, chain(i, 1), durable=True) for i in range(2))
         conn = client._connection()
-        ended = []
+        errors = []
 
-        def wait() -> None:
+        def commit_slowly() -> None:
             try:
                 slow.commit(durable=True, timeout=3600)
             except kvtier.KvtierError as e:
-                ended.append(type(e))
+                errors.append(type(e))
 
-        waiting = threading.Thread(target=wait)
+        # One transfer waits indefinitely. When a second one stalls, the breaker must fail the first
+        # too.
+        waiting = threading.Thread(target=commit_slowly)
         node.freeze()
         try:
             waiting.start()
@@ -159,7 +174,7 @@ def test_other_transfers_do_not_mask_hung_node(freezable_node: Node) -> None:
                 other.commit()
             eventually("the breaker", lambda: conn.breaker_open)
             waiting.join(60)
-            assert ended == [kvtier.UnavailableError]
+            assert errors == [kvtier.UnavailableError]
         finally:
             node.thaw()
             waiting.join()
@@ -170,7 +185,7 @@ def test_stalled_stream_fails_without_waiting_for_breaker(nodes: Nodes) -> None:
     node = nodes(listen="127.0.0.1:0")
     with remote_client(node, stall_timeout=600.0) as client:
         ns = client.register(LAYOUT)
-        ended = []
+        errors = []
         reservation = client.reserve(ns, chain(1, 1))
         conn = client._connection()
 
@@ -178,7 +193,7 @@ def test_stalled_stream_fails_without_waiting_for_breaker(nodes: Nodes) -> None:
             try:
                 reservation.commit()
             except kvtier.KvtierError as e:
-                ended.append(type(e))
+                errors.append(type(e))
 
         conn.timeouts = dataclasses.replace(conn.timeouts, call=2.0)
         committing = threading.Thread(target=commit)
@@ -187,8 +202,8 @@ def test_stalled_stream_fails_without_waiting_for_breaker(nodes: Nodes) -> None:
             committing.start()
             eventually("the transfer to start", lambda: conn._transfers)
             conn.timeouts = dataclasses.replace(conn.timeouts, call=3600.0)  # affects only later calls
-            eventually("the commit to fail", lambda: ended)
-            assert ended == [kvtier.ExpiredError]
+            eventually("the commit to fail", lambda: errors)
+            assert errors == [kvtier.ExpiredError]
         finally:
             node.thaw()
             committing.join()
@@ -198,17 +213,17 @@ def test_close_during_reconnect(shared_node: Node, monkeypatch: pytest.MonkeyPat
     client = remote_client(shared_node)
     eventually("the connection", lambda: client.attached)
     reconnector = client._reconnector
-    lost = client._connection()
+    old_conn = client._connection()
     started = threading.Event()
     connect = client._reconnector._connect
 
-    def late() -> Connection:
+    def connect_after_close() -> Connection:
         started.set()
         assert reconnector._closing.wait(60)
         return connect()
 
-    monkeypatch.setattr(reconnector, "_connect", late)
-    lost.fail(kvtier.UnavailableError("lost"))
+    monkeypatch.setattr(reconnector, "_connect", connect_after_close)
+    old_conn.fail(kvtier.UnavailableError("lost"))
     assert started.wait(60)
     closing = threading.Thread(target=client.close, daemon=True)
     closing.start()
@@ -221,7 +236,7 @@ def test_close_while_reconnecting_to_hung_node(nodes: Nodes, monkeypatch: pytest
     node = nodes()
     client = local_client(node, call_timeout=600.0, dial_timeout=600.0)
     for i in range(3):
-        client.register(changed(model=f"model {i}"))
+        client.register(layout_with(model=f"model {i}"))
 
     frozen = threading.Event()
     owner = client if where == "_register" else client._reconnector
@@ -246,16 +261,16 @@ def test_reconnect_registers_all_namespaces(nodes: Nodes, monkeypatch: pytest.Mo
     node = nodes()
     calls = []
     with local_client(node) as client:
-        namespaces = [client.register(changed(model=f"model {i}")) for i in range(3)]
+        namespaces = [client.register(layout_with(model=f"model {i}")) for i in range(3)]
         register = client._register
 
-        def hang(*args: Any) -> kvtier.Namespace:
+        def time_out_second_call(*args: Any) -> kvtier.Namespace:
             calls.append(args)
             if len(calls) == 2:
                 raise kvtier.ExpiredError("no answer")
             return register(*args)
 
-        monkeypatch.setattr(client, "_register", hang)
+        monkeypatch.setattr(client, "_register", time_out_second_call)
         node.kill()
         node.start()
         eventually("all namespaces are registered again", lambda: len(calls) == 5)
@@ -319,6 +334,7 @@ def test_interrupted_fetch_leaks_no_lease(nodes: Nodes) -> None:
             eventually("the call", lambda: mux.waiting)
             signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
+        # Interrupt the fetch while it waits for the frozen node, which grants the lease later.
         before = signal.signal(signal.SIGUSR1, raise_interrupt)
         node.freeze()
         thread = threading.Thread(target=interrupt)
@@ -332,10 +348,10 @@ def test_interrupted_fetch_leaks_no_lease(nodes: Nodes) -> None:
             signal.signal(signal.SIGUSR1, before)
             node.thaw()
         with client.fetch(ns, hashes):  # ordered after the interrupted fetch on the stream
-            eventually("the end of the lease", lambda: leases(node) == 1)
+            eventually("the end of the lease", lambda: lease_count(node) == 1)
 
 
-class _Relay:
+class _SlowProxy:
     """A TCP proxy that adds latency and, if `slow` is set, throttles data sent to the client."""
 
     def __init__(self, address: str, delay: float = 0.0) -> None:
@@ -382,35 +398,35 @@ class _Relay:
 
 @pytest.mark.e2e
 def test_high_latency_does_not_open_breaker(shared_node: Node) -> None:
-    relay = _Relay(shared_node.address, delay=0.5)
-    with kvtier.Client(address=relay.address, stall_timeout=0.5, call_timeout=60, dial_timeout=60) as client:
+    proxy = _SlowProxy(shared_node.address, delay=0.5)
+    with kvtier.Client(address=proxy.address, stall_timeout=0.5, call_timeout=60, dial_timeout=60) as client:
         eventually("the connection", lambda: client.attached)
         ns = client.register(LAYOUT)
         hashes = chain(710, 2)
         write(client, ns, hashes)
         assert client.fetch(ns, hashes).usable_blocks == 2
-    relay.close()
+    proxy.close()
 
 
 @pytest.mark.e2e
 def test_slow_transfer_does_not_open_breaker(shared_node: Node) -> None:
     """Other responses queue behind the pages for longer than the stall timeout."""
-    relay = _Relay(shared_node.address)
-    with kvtier.Client(address=relay.address, stall_timeout=1.0, call_timeout=60, dial_timeout=60) as client:
+    proxy = _SlowProxy(shared_node.address)
+    with kvtier.Client(address=proxy.address, stall_timeout=1.0, call_timeout=60, dial_timeout=60) as client:
         eventually("the connection", lambda: client.attached)
-        ns = client.register(changed(parts=(kvtier.Part("kv", 1 << 20),)))
+        ns = client.register(layout_with(parts=(kvtier.Part("kv", 1 << 20),)))
         hashes = chain(700, 4)
         write(client, ns, hashes)
         conn = client._connection()
         leases = []
-        relay.slow = True
+        proxy.slow = True
         fetching = threading.Thread(target=lambda: leases.append(client.fetch(ns, hashes)))
         fetching.start()
         eventually("pages", lambda: conn._transfers)
         assert client.lookup(ns, hashes).usable_blocks == 4
         fetching.join()
         assert leases[0].usable_blocks == 4
-    relay.close()
+    proxy.close()
 
 
 @pytest.mark.e2e
@@ -461,12 +477,12 @@ def test_cancelled_async_open_closes_client(nodes: Nodes) -> None:
     node = nodes()
     before = set(threading.enumerate())
 
-    def threads(name: str) -> bool:
+    def has_new_thread(name: str) -> bool:
         return any(thread.name.startswith(name) for thread in set(threading.enumerate()) - before)
 
     async def run() -> None:
         opening = asyncio.ensure_future(AsyncClient.open(node.socket, dial_timeout=120))
-        while not threads("kvtier-stream"):
+        while not has_new_thread("kvtier-stream"):
             await asyncio.sleep(0.01)
         opening.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -477,13 +493,13 @@ def test_cancelled_async_open_closes_client(nodes: Nodes) -> None:
         asyncio.run(run())
     finally:
         node.thaw()
-    eventually("the client to close", lambda: not threads("kvtier"))
+    eventually("the client to close", lambda: not has_new_thread("kvtier"))
 
 
 def test_cleanup_after_cancel_runs_off_event_loop(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds even if the result was ready when the caller was cancelled."""
     futures = []
-    ended = []
+    cleanups = []  # (class, whether its cleanup ran on the event loop's thread)
     wrap = asyncio.wrap_future
 
     def wrapped(future: Any) -> Any:
@@ -494,7 +510,7 @@ def test_cleanup_after_cancel_runs_off_event_loop(shared_node: Node, monkeypatch
         end = getattr(owner, name)
 
         def record(instance: Any) -> None:
-            ended.append((owner, threading.current_thread() is threading.main_thread()))
+            cleanups.append((owner, threading.current_thread() is threading.main_thread()))
             end(instance)
 
         monkeypatch.setattr(owner, name, record)
@@ -514,15 +530,15 @@ def test_cleanup_after_cancel_runs_off_event_loop(shared_node: Node, monkeypatch
         settings = {"stall_timeout": 30, "dial_timeout": 30}
         record_calls(kvtier.Client, "close")
         await cancel_when_done(AsyncClient.open(shared_node.socket, **settings))
-        eventually("the client to close", lambda: ended)
+        eventually("the client to close", lambda: cleanups)
         async with await AsyncClient.open(shared_node.socket, **settings) as client:
             ns = await client.register(LAYOUT)
             record_calls(kvtier.Reservation, "abort")
             await cancel_when_done(client.reserve(ns, chain(730, 1)))
-            eventually("the reservation to abort", lambda: len(ended) > 1)
+            eventually("the reservation to abort", lambda: len(cleanups) > 1)
 
     asyncio.run(run())
-    assert ended[:2] == [(kvtier.Client, False), (kvtier.Reservation, False)]
+    assert cleanups[:2] == [(kvtier.Client, False), (kvtier.Reservation, False)]
 
 
 @pytest.mark.parametrize("last", [False, True])
@@ -534,6 +550,7 @@ def test_cancelled_write_discards_pages_filled_later(shared_node: Node, last: bo
     reading = threading.Event()
     overwritten = threading.Event()
 
+    # Block in the first or the last page until the write is cancelled and its source overwritten.
     def fill(block: int, part: int, page: np.ndarray) -> np.ndarray:
         filled.append((block, part))
         if filled[-1] == ((3, 1) if last else (0, 0)):

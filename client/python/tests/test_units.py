@@ -31,46 +31,47 @@ HASHES = json.loads((VECTORS / "hash_vectors.json").read_text())["vectors"]
 
 
 def vectors(function: str) -> list[dict]:
-    found = [v for v in HASHES if v["function"] == function]
+    """Return the test vectors of a hash function, which the Go tests share."""
+    found = [vector for vector in HASHES if vector["function"] == function]
     assert found, "the format of the vector file has changed"
     return found
 
 
 def extra_keys(keys: list | None) -> list[hashing.ExtraKey]:
-    """JSON has no tuples."""
+    """Convert a block's extra keys from JSON, which encodes tuples as lists."""
     return [(key[0], key[1]) if isinstance(key, list) else key for key in keys or ()]
 
 
-@pytest.mark.parametrize("v", vectors("vllm_block_chain"), ids=lambda v: v["name"])
-def test_vllm_chain_agrees_with_the_vectors(v: dict) -> None:
-    hasher = hashing.VLLMChain("vllm/" + v["algo"], v["seed"])
-    keys = v["extra_keys_per_block"] or []
+@pytest.mark.parametrize("vector", vectors("vllm_block_chain"), ids=lambda vector: vector["name"])
+def test_vllm_chain_agrees_with_the_vectors(vector: dict) -> None:
+    hasher = hashing.VLLMChain("vllm/" + vector["algo"], vector["seed"])
+    keys = vector["extra_keys_per_block"] or []
     got = []
-    for i, block in enumerate(hashing.full_blocks(v["tokens"], v["block_size"])):
+    for i, block in enumerate(hashing.full_blocks(vector["tokens"], vector["block_size"])):
         got.append(hasher.next(block, extra_keys(keys[i] if i < len(keys) else None)).hex())
-    assert got == v["expected_hex"]
+    assert got == vector["expected_hex"]
 
 
-@pytest.mark.parametrize("v", vectors("vllm_none_hash"), ids=lambda v: v["name"])
-def test_vllm_none_hash_agrees_with_the_vectors(v: dict) -> None:
-    assert [hashing.VLLMChain("vllm/" + v["algo"], v["seed"]).digest.hex()] == v["expected_hex"]
+@pytest.mark.parametrize("vector", vectors("vllm_none_hash"), ids=lambda vector: vector["name"])
+def test_vllm_none_hash_agrees_with_the_vectors(vector: dict) -> None:
+    assert [hashing.VLLMChain("vllm/" + vector["algo"], vector["seed"]).digest.hex()] == vector["expected_hex"]
 
 
-@pytest.mark.parametrize("v", vectors("sglang_page_chain"), ids=lambda v: v["name"])
-def test_sglang_chain_agrees_with_the_vectors(v: dict) -> None:
+@pytest.mark.parametrize("vector", vectors("sglang_page_chain"), ids=lambda vector: vector["name"])
+def test_sglang_chain_agrees_with_the_vectors(vector: dict) -> None:
     hasher = hashing.SGLangChain()
-    size = v["page_size"]
-    tokens = v["tokens"]
-    assert [hasher.next(tokens[i : i + size]).hex() for i in range(0, len(tokens), size)] == v["expected_hex"]
+    size = vector["page_size"]
+    tokens = vector["tokens"]
+    assert [hasher.next(tokens[i : i + size]).hex() for i in range(0, len(tokens), size)] == vector["expected_hex"]
 
 
 def test_checksum_vectors_agree_with_the_go_package() -> None:
     vectors = json.loads((VECTORS / "checksum_vectors.json").read_text())["vectors"]
     assert len(vectors) > 5
-    for v in vectors:
-        index = np.arange(v["bytes"], dtype=np.uint64)
+    for vector in vectors:
+        index = np.arange(vector["bytes"], dtype=np.uint64)
         page = ((index * np.uint64(2654435761)) >> np.uint64(13)).astype(np.uint8)
-        assert f"{hashing.page_checksum(page):016x}" == v["sum"], v["bytes"]
+        assert f"{hashing.page_checksum(page):016x}" == vector["sum"], vector["bytes"]
 
 
 @given(st.integers(0, 200_000), st.integers(1, 255))
@@ -130,9 +131,9 @@ def test_random_packets_are_rejected(packet: bytes) -> None:
 def test_extents_frame(entries: list[tuple[int, int, int]]) -> None:
     entries = [(i, kind, units * 4096) for i, kind, units in entries]
     payload = struct.pack("<II", 9, len(entries)) + b"".join(struct.pack("<IIQ", *e) for e in entries)
-    assert fdsocket.decode_extents(fdsocket.frame(2, payload)) == (9, entries)
+    assert fdsocket.decode_extents(fdsocket.frame(fdsocket._EXTENTS, payload)) == (9, entries)
     with pytest.raises(kvtier.KvtierError):
-        fdsocket.decode_extents(fdsocket.frame(2, payload[:-1]))
+        fdsocket.decode_extents(fdsocket.frame(fdsocket._EXTENTS, payload[:-1]))
 
 
 @given(st.binary(max_size=200))
@@ -302,6 +303,7 @@ def make_receiver(blocks: int) -> _stream._PageReceiver:
 
 
 def page_chunks(block: int, part: int, cut: int, damage: bool = False) -> list[pb.ReadPagesResponse]:
+    """Return a page as two chunks, split at offset cut. With damage, the checksum does not match."""
     page = np.full(LAYOUT.parts[part].page_bytes, block + 1, np.uint8)
     checksum = hashing.page_checksum(page)
     if damage:
@@ -328,9 +330,9 @@ def test_corrupt_streamed_page_ends_prefix(blocks: int, cut: int, damaged: tuple
 
     receiver.finish()
     lease = receiver.lease(_stream._BudgetShare(_stream.Budget(0), 0))
-    hit = damaged is not None and damaged[0] < blocks
-    assert lease.usable_blocks == (damaged[0] if hit else blocks)
-    assert [(s.block, s.reason) for s in lease.misses] == ([(damaged[0], types.Reason.CORRUPT)] if hit else [])
+    is_damaged = damaged is not None and damaged[0] < blocks
+    assert lease.usable_blocks == (damaged[0] if is_damaged else blocks)
+    assert [(s.block, s.reason) for s in lease.misses] == ([(damaged[0], types.Reason.CORRUPT)] if is_damaged else [])
 
     for row in range(lease.rows):
         assert (lease.page(row) == row + 1).all()
@@ -347,12 +349,14 @@ def test_truncated_prefix_has_all_required_pages(data: st.DataObject) -> None:
     blocks = 2 * data.draw(st.integers(1, 5))
 
     def needed(usable: int) -> set[tuple[int, int]]:
+        """Return the (row, part) of every page that a prefix of this length needs."""
         rows = range(usable)
         ends = {i: [r for r in rows if (first + r + 1) % part.blocks_per_page == 0] for i, part in enumerate(parts)}
         return {
             (r, i) for i, page_rows in ends.items() for r in page_rows if r >= usable - (parts[i].last_blocks or usable)
         }
 
+    # Send the pages that the full prefix needs, some of them with a wrong checksum.
     sent = needed(blocks)
     damaged = data.draw(st.sets(st.sampled_from(sorted(sent)), max_size=3)) if sent else set()
     receiver = _stream._PageReceiver(layout, first, blocks, layout.all_parts, types.Mode.PREFIX)
@@ -365,6 +369,7 @@ def test_truncated_prefix_has_all_required_pages(data: st.DataObject) -> None:
         chunk = pb.PageChunk(block=block, part=part, data=page.tobytes(), page_bytes=page.size, checksum=checksum)
         receiver.handle(pb.ReadPagesResponse(chunk=chunk))
 
+    # The lease must be the longest prefix whose pages all arrived intact.
     receiver.finish()
     lease = receiver.lease(_stream._BudgetShare(_stream.Budget(0), 0))
     step = max(per for _, per in kinds)

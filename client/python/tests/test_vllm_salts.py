@@ -14,11 +14,11 @@ from kvtier._integration.checkpoint import checkpoint_digest
 from kvtier.vllm.salts import HashSalts
 
 
-def request(lora: Any = None, images: tuple[str, ...] = ()) -> SimpleNamespace:
+def fake_request(lora: Any = None, images: tuple[str, ...] = ()) -> SimpleNamespace:
     return SimpleNamespace(lora_request=lora, mm_features=images)
 
 
-def adapter(directory: Path, weights: bytes) -> None:
+def write_adapter(directory: Path, weights: bytes) -> None:
     """Write a checkpoint of two tensors, of which only the second varies."""
     same = bytes(1 << 20)
     header = json.dumps(
@@ -39,18 +39,18 @@ def test_adapter_weights_are_part_of_block_hashes(tmp_path: Path) -> None:
 
     def salt(number: int, inplace: bool = False, path: str = str(tmp_path)) -> bytes | None:
         lora = SimpleNamespace(lora_int_id=number, lora_name="a", lora_path=path, load_inplace=inplace)
-        return salts.for_request(request(lora))
+        return salts.for_request(fake_request(lora))
 
-    adapter(tmp_path, b"1" * 4096)
+    write_adapter(tmp_path, b"1" * 4096)
     salts._started_ns += 3600 * 10**9  # all files here are older than the engine
     first = salt(1)
-    assert first not in (None, salts.for_request(request()))
+    assert first not in (None, salts.for_request(fake_request()))
 
-    adapter(tmp_path, b"2" * 8192)
+    write_adapter(tmp_path, b"2" * 8192)
     assert salt(1) is None, "the engine may still use the old adapter"
     assert salt(2) not in (None, first)
 
-    adapter(tmp_path, b"1" * 4096)
+    write_adapter(tmp_path, b"1" * 4096)
     assert salt(3) == salt(2, inplace=True) == first
 
     # Now the files are newer than the engine, which may have loaded older ones.
@@ -60,12 +60,12 @@ def test_adapter_weights_are_part_of_block_hashes(tmp_path: Path) -> None:
 
 
 def test_adapter_target_layers_change_salt(tmp_path: Path) -> None:
-    adapter(tmp_path, b"1")
+    write_adapter(tmp_path, b"1")
     lora = SimpleNamespace(lora_int_id=1, lora_name="a", lora_path=str(tmp_path), load_inplace=True)
-    tuned = request(lora)
-    plain = request()
+    lora_request = fake_request(lora)
+    base_request = fake_request()
     seen = [
-        (salts.for_request(tuned), salts.for_request(plain))
+        (salts.for_request(lora_request), salts.for_request(base_request))
         for salts in (HashSalts("q"), HashSalts("v"), HashSalts("q"))
     ]
     assert seen[0] == seen[2]
@@ -74,18 +74,18 @@ def test_adapter_target_layers_change_salt(tmp_path: Path) -> None:
 
 
 def test_unhashed_media_bypasses_cache() -> None:
-    assert HashSalts().for_request(request(images=("1",))) == b"", "control"
+    assert HashSalts().for_request(fake_request(images=("1",))) == b"", "control"
     salts = HashSalts(unhashed_media=True)
     for _ in range(2):  # before and after a weight update
-        assert salts.for_request(request()) is not None
-        assert salts.for_request(request(images=("1",))) is None
+        assert salts.for_request(fake_request()) is not None
+        assert salts.for_request(fake_request(images=("1",))) is None
         salts.reset()
 
 
 def test_one_changed_tensor_changes_digest(tmp_path: Path) -> None:
     seen = set()
     for weights in (b"1" * (1 << 20), b"2" * (1 << 20)):
-        adapter(tmp_path, weights)
+        write_adapter(tmp_path, weights)
         seen |= {checkpoint_digest(str(tmp_path)), checkpoint_digest(str(tmp_path / "adapter_model.safetensors"))}
         (tmp_path / "model.gguf").write_bytes(bytes(8 << 20) + weights + bytes(8 << 20))
         seen.add(checkpoint_digest(str(tmp_path / "model.gguf")))
@@ -96,7 +96,7 @@ def test_one_changed_tensor_changes_digest(tmp_path: Path) -> None:
 
 
 def test_preprocessor_config_changes_digest(tmp_path: Path) -> None:
-    adapter(tmp_path, b"1")
+    write_adapter(tmp_path, b"1")
     seen = {checkpoint_digest(str(tmp_path))}
     for name in ("preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json"):
         for size in (224, 448):

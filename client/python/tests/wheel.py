@@ -28,7 +28,8 @@ LAYOUT = kvtier.Layout(
 )
 
 
-def use(socket: str, address: str) -> None:
+def check_clients(socket: str, address: str) -> None:
+    """Write four blocks and read them back with the local, remote and asyncio clients."""
     hashes = hash_tokens(list(range(64)), 16)
     with kvtier.Client(socket, stall_timeout=30, dial_timeout=30) as client:
         ns = client.register(LAYOUT)
@@ -41,12 +42,12 @@ def use(socket: str, address: str) -> None:
         ns = remote_client.register(LAYOUT)
         assert np.array_equal(remote_client.fetch(ns, hashes).page(3), np.full(8192, 4, np.uint8))
 
-    async def awaited() -> None:
+    async def check_async_client() -> None:
         async with await aio.AsyncClient.open(socket, stall_timeout=30, dial_timeout=30) as client:
             found = await client.lookup(await client.register(LAYOUT), hashes)
             assert found.usable_blocks == 4
 
-    asyncio.run(awaited())
+    asyncio.run(check_async_client())
 
 
 def main(binary: str) -> None:
@@ -65,7 +66,7 @@ def main(binary: str) -> None:
                 assert line.startswith("ready"), f"{binary} serve did not start: {line!r}"
                 fields = dict(word.split("=", 1) for word in line.split() if "=" in word)
                 assert check.main(["--socket", socket]) == 0
-                use(socket, fields["listen"])
+                check_clients(socket, fields["listen"])
             finally:
                 node.terminate()
                 node.wait(60)
