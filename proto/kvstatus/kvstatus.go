@@ -15,14 +15,15 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-type row struct {
+// errorMapping relates a sentinel error to its two codes on the wire.
+type errorMapping struct {
 	err    error
 	detail kvtierv1.ErrorCode
 	code   codes.Code
 }
 
-// table maps each sentinel to its detail and status code. More specific errors come first.
-var table = []row{
+// errorMappings maps each sentinel to its detail and status code. More specific errors come first.
+var errorMappings = []errorMapping{
 	{paging.ErrIdentity, kvtierv1.ErrorCode_ERROR_CODE_IDENTITY_MISMATCH, codes.DataLoss},
 	{paging.ErrCorrupt, kvtierv1.ErrorCode_ERROR_CODE_CORRUPT, codes.DataLoss},
 	{paging.ErrNotFound, kvtierv1.ErrorCode_ERROR_CODE_NOT_FOUND, codes.NotFound},
@@ -45,9 +46,9 @@ var table = []row{
 	{context.Canceled, kvtierv1.ErrorCode_ERROR_CODE_UNSPECIFIED, codes.Canceled},
 }
 
-// bare maps statuses without a detail, which gRPC itself produces. DeadlineExceeded maps to the
-// context error even if the server reports it first.
-var bare = map[codes.Code]error{
+// sentinelByCode maps statuses without a detail, which gRPC itself produces. DeadlineExceeded maps
+// to the context error even if the server reports it first.
+var sentinelByCode = map[codes.Code]error{
 	codes.Canceled:          context.Canceled,
 	codes.DeadlineExceeded:  fmt.Errorf("%w (%w)", paging.ErrExpired, context.DeadlineExceeded),
 	codes.InvalidArgument:   paging.ErrInvalid,
@@ -87,7 +88,7 @@ func RetryAfter(err error) time.Duration {
 
 // Detail encodes a non-nil error.
 func Detail(err error) *kvtierv1.ErrorDetail {
-	d, _ := detail(err)
+	d, _ := encodeError(err)
 	return d
 }
 
@@ -100,7 +101,7 @@ func Status(err error) error {
 		return err
 	}
 
-	d, code := detail(err)
+	d, code := encodeError(err)
 	s, derr := status.New(code, d.GetMessage()).WithDetails(d)
 	if derr != nil {
 		return status.Error(code, d.GetMessage())
@@ -108,12 +109,13 @@ func Status(err error) error {
 	return s.Err()
 }
 
-func detail(err error) (*kvtierv1.ErrorDetail, codes.Code) {
+// encodeError returns the detail and the gRPC status code for a non-nil error.
+func encodeError(err error) (*kvtierv1.ErrorDetail, codes.Code) {
 	d := &kvtierv1.ErrorDetail{Message: boundedMessage(err)}
 	if after := RetryAfter(err); after > 0 {
 		d.RetryAfter = durationpb.New(after)
 	}
-	for _, r := range table {
+	for _, r := range errorMappings {
 		if errors.Is(err, r.err) {
 			d.Code = r.detail
 			return d, r.code
@@ -153,7 +155,7 @@ func FromDetail(d *kvtierv1.ErrorDetail) error {
 	}
 
 	sentinel := paging.ErrIncompatible
-	for _, r := range table {
+	for _, r := range errorMappings {
 		if r.detail == d.GetCode() {
 			sentinel = r.err
 			break
@@ -188,7 +190,7 @@ func Err(err error) error {
 		}
 	}
 
-	sentinel, known := bare[s.Code()]
+	sentinel, known := sentinelByCode[s.Code()]
 	if !known {
 		sentinel = paging.ErrUnavailable
 	}

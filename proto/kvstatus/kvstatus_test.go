@@ -19,7 +19,7 @@ import (
 )
 
 func TestRoundTripKeepsSentinelTextAndRetry(t *testing.T) {
-	for _, r := range table {
+	for _, r := range errorMappings {
 		err := WithRetry(fmt.Errorf("fetch block 7: %w", r.err), 250*time.Millisecond)
 		got := Err(Status(err))
 		want := r.err
@@ -72,7 +72,7 @@ func TestTableIsComplete(t *testing.T) {
 
 	inTable := 0
 	codesSeen := map[kvtierv1.ErrorCode]bool{}
-	for _, r := range table {
+	for _, r := range errorMappings {
 		codesSeen[r.detail] = true
 		if !errors.Is(r.err, context.Canceled) && !errors.Is(r.err, context.DeadlineExceeded) {
 			inTable++
@@ -90,7 +90,7 @@ func TestTableIsComplete(t *testing.T) {
 	}
 }
 
-func TestBareStatus(t *testing.T) {
+func TestStatusWithoutDetail(t *testing.T) {
 	cases := map[codes.Code]error{
 		codes.Unavailable:       paging.ErrUnavailable,
 		codes.DeadlineExceeded:  paging.ErrExpired,
@@ -102,20 +102,20 @@ func TestBareStatus(t *testing.T) {
 	}
 
 	for code, want := range cases {
-		if got := Err(status.Error(code, "said by grpc")); !errors.Is(got, want) {
+		if got := Err(status.Error(code, "produced by gRPC")); !errors.Is(got, want) {
 			t.Errorf("%v: got %v, want %v", code, got, want)
 		}
 	}
 
-	if !errors.Is(Err(status.Error(codes.DeadlineExceeded, "said by grpc")), context.DeadlineExceeded) {
+	if !errors.Is(Err(status.Error(codes.DeadlineExceeded, "produced by gRPC")), context.DeadlineExceeded) {
 		t.Error("the deadline of the caller is not context.DeadlineExceeded")
 	}
 	if Err(nil) != nil || Status(nil) != nil || FromDetail(nil) != nil || WithRetry(nil, time.Second) != nil {
 		t.Error("nil became an error")
 	}
 
-	plain := errors.New("no status")
-	if got := Err(plain); got != plain { //nolint:errorlint // identity is the point
+	nonStatus := errors.New("no status")
+	if got := Err(nonStatus); got != nonStatus { //nolint:errorlint // identity is the point
 		t.Errorf("a non-status error became %v", got)
 	}
 }

@@ -34,12 +34,14 @@ func (l *countingListener) Accept() (net.Conn, error) {
 func TestIdleChannelStaysUp(t *testing.T) {
 	for name, streaming := range map[string]bool{"channel": false, "stream": true} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { idleChannel(t, streaming) })
+			synctest.Test(t, func(t *testing.T) { checkIdleConnection(t, streaming) })
 		})
 	}
 }
 
-func idleChannel(t *testing.T, streaming bool) {
+// checkIdleConnection leaves a connection idle for 15 minutes of fake time, with an open stream if
+// streaming is set, and checks that the connection survives.
+func checkIdleConnection(t *testing.T, streaming bool) {
 	pipes := bufconn.Listen(64 << 10)
 	listener := &countingListener{Listener: pipes}
 	server := grpc.NewServer(grpc.KeepaliveParams(ServerKeepalive()),
@@ -101,8 +103,8 @@ func idleChannel(t *testing.T, streaming bool) {
 	}
 }
 
-func TestKeepaliveAgrees(t *testing.T) {
+func TestServerAllowsClientPingRate(t *testing.T) {
 	if ServerEnforcement().MinTime >= ClientKeepalive().Time {
-		t.Error("the server would cut off its own clients")
+		t.Error("clients ping more often than the server allows, so it would disconnect them")
 	}
 }

@@ -763,7 +763,7 @@ type TierStatus struct {
 	// Kind of the device that holds the HBM tier: "cuda", or "host" for memory of the machine. Empty
 	// for other tiers.
 	Device string `protobuf:"bytes,19,opt,name=device,proto3" json:"device,omitempty"`
-	// Dirty blocks that were given up before they reached a disk. NVMe tier only.
+	// Dirty blocks that were dropped before they reached a disk. NVMe tier only.
 	DroppedWritebacks uint64 `protobuf:"varint,20,opt,name=dropped_writebacks,json=droppedWritebacks,proto3" json:"dropped_writebacks,omitempty"`
 	// The disks of the NVMe tier.
 	Disks []*DiskStatus `protobuf:"bytes,21,rep,name=disks,proto3" json:"disks,omitempty"`
@@ -1873,7 +1873,7 @@ type InitClusterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Minimum number of nodes that must respond, including this one.
 	Expect uint32 `protobuf:"varint,1,opt,name=expect,proto3" json:"expect,omitempty"`
-	// Ignore the join addresses that cannot be asked.
+	// Ignore the join addresses that are unreachable.
 	Force         bool `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2140,7 +2140,7 @@ type GetHealthResponse struct {
 	HealthyVoters uint32 `protobuf:"varint,5,opt,name=healthy_voters,json=healthyVoters,proto3" json:"healthy_voters,omitempty"`
 	// Nodes, except those that are drained and stopped.
 	Nodes uint32 `protobuf:"varint,6,opt,name=nodes,proto3" json:"nodes,omitempty"`
-	// Those that are ready.
+	// How many of those nodes are ready.
 	ReadyNodes    uint32 `protobuf:"varint,7,opt,name=ready_nodes,json=readyNodes,proto3" json:"ready_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2763,7 +2763,7 @@ func (x *ModelUsage) GetUsage() *CacheUsage {
 	return nil
 }
 
-// CacheUsage counts what engines have asked of one node since its start. A token of a prompt counts
+// CacheUsage counts the requests of engines to one node since its start. A token of a prompt counts
 // once, even if the engine looks it up first or several ranks read it.
 type CacheUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3564,9 +3564,9 @@ func (x *RestoreSnapshotRequest) GetData() []byte {
 // RestoreSnapshotResponse is the response of RestoreSnapshot.
 type RestoreSnapshotResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Nodes.
+	// Nodes in the restored directory.
 	Nodes uint32 `protobuf:"varint,1,opt,name=nodes,proto3" json:"nodes,omitempty"`
-	// Claims.
+	// Claims in the restored directory.
 	Claims        uint64 `protobuf:"varint,2,opt,name=claims,proto3" json:"claims,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5768,7 +5768,8 @@ type TenantStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Whether the responding node accepts engines of this tenant. Otherwise its data is left over.
+	// Whether the responding node accepts engines of this tenant. If not, the tenant only has
+	// leftover data.
 	Configured bool `protobuf:"varint,2,opt,name=configured,proto3" json:"configured,omitempty"`
 	// What is stored.
 	Usage *StorageUsage `protobuf:"bytes,3,opt,name=usage,proto3" json:"usage,omitempty"`
@@ -6054,13 +6055,13 @@ type NodePurgeStatus struct {
 	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	// Its name.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// Generation of the most recent purge that it has applied. Such pages no longer hit.
+	// Generation of the most recent purge that it has applied. Purged pages are no longer served.
 	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
 	// It is still removing purged pages or erasing their bytes.
 	Erasing bool `protobuf:"varint,4,opt,name=erasing,proto3" json:"erasing,omitempty"`
 	// Disks that are out of service. They are erased when they return.
 	OfflineDisks []string `protobuf:"bytes,5,rep,name=offline_disks,json=offlineDisks,proto3" json:"offline_disks,omitempty"`
-	// Why the node cannot be asked, or cannot record the purge.
+	// Why the node is unreachable, or cannot record the purge.
 	Error         string `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -72,9 +72,9 @@ type AdminServiceClient interface {
 	ListNodes(ctx context.Context, in *ListNodesRequest, opts ...grpc.CallOption) (*ListNodesResponse, error)
 	// InitCluster creates the cluster, unless this node or one at its join addresses belongs to one. It
 	// is safe to repeat and to call on several nodes at once. It fails with UNAVAILABLE if a join
-	// address cannot be asked, too few nodes respond or another node is creating the cluster.
+	// address is unreachable, too few nodes respond or another node is creating the cluster.
 	InitCluster(ctx context.Context, in *InitClusterRequest, opts ...grpc.CallOption) (*InitClusterResponse, error)
-	// RemoveNode removes a stopped node for good. It fails with INVALID_ARGUMENT if the node is running
+	// RemoveNode removes a stopped node permanently. It fails with INVALID_ARGUMENT if the node is running
 	// or needed for the quorum.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
 	// GetHealth checks the whole cluster.
@@ -114,9 +114,9 @@ type AdminServiceClient interface {
 	// returns once the purge is recorded; GetPurgeStatus shows its progress. It fails with NOT_FOUND
 	// if the selector matches nothing.
 	Purge(ctx context.Context, in *PurgeRequest, opts ...grpc.CallOption) (*PurgeResponse, error)
-	// GetPurgeStatus reports how far each node has come with the purges so far.
+	// GetPurgeStatus reports each node's progress in applying purges.
 	GetPurgeStatus(ctx context.Context, in *GetPurgeStatusRequest, opts ...grpc.CallOption) (*GetPurgeStatusResponse, error)
-	// RecordTrace streams the prompts that this node is asked for, with sequence numbers in place of
+	// RecordTrace streams the prompts that engines look up on this node, with sequence numbers in place of
 	// hashes and tenants. One recording runs at a time.
 	RecordTrace(ctx context.Context, in *RecordTraceRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordTraceResponse], error)
 	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes
@@ -465,9 +465,9 @@ type AdminServiceServer interface {
 	ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error)
 	// InitCluster creates the cluster, unless this node or one at its join addresses belongs to one. It
 	// is safe to repeat and to call on several nodes at once. It fails with UNAVAILABLE if a join
-	// address cannot be asked, too few nodes respond or another node is creating the cluster.
+	// address is unreachable, too few nodes respond or another node is creating the cluster.
 	InitCluster(context.Context, *InitClusterRequest) (*InitClusterResponse, error)
-	// RemoveNode removes a stopped node for good. It fails with INVALID_ARGUMENT if the node is running
+	// RemoveNode removes a stopped node permanently. It fails with INVALID_ARGUMENT if the node is running
 	// or needed for the quorum.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
 	// GetHealth checks the whole cluster.
@@ -507,9 +507,9 @@ type AdminServiceServer interface {
 	// returns once the purge is recorded; GetPurgeStatus shows its progress. It fails with NOT_FOUND
 	// if the selector matches nothing.
 	Purge(context.Context, *PurgeRequest) (*PurgeResponse, error)
-	// GetPurgeStatus reports how far each node has come with the purges so far.
+	// GetPurgeStatus reports each node's progress in applying purges.
 	GetPurgeStatus(context.Context, *GetPurgeStatusRequest) (*GetPurgeStatusResponse, error)
-	// RecordTrace streams the prompts that this node is asked for, with sequence numbers in place of
+	// RecordTrace streams the prompts that engines look up on this node, with sequence numbers in place of
 	// hashes and tenants. One recording runs at a time.
 	RecordTrace(*RecordTraceRequest, grpc.ServerStreamingServer[RecordTraceResponse]) error
 	// VerifyClaims compares a node's claims in the directory with the blocks that it stores. Changes

@@ -1071,7 +1071,7 @@ type Predecessor struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Node id, 16 bytes.
 	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	// Only while the node is in this incarnation.
+	// The command applies only while the node is in this incarnation.
 	Incarnation   uint64 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1181,7 +1181,7 @@ type SetNodeState struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Node id, 16 bytes.
 	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	// Only while the node is in this incarnation.
+	// The command applies only while the node is in this incarnation.
 	Incarnation uint64 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// New state.
 	State         NodeState `protobuf:"varint,3,opt,name=state,proto3,enum=kvtier.v1.NodeState" json:"state,omitempty"`
@@ -1356,7 +1356,7 @@ type RemoveNamespace struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	// Only if it was last put before this time, in Unix milliseconds. 0: in any case.
+	// Remove it only if its last PutNamespace was before this time, in Unix milliseconds. 0: always.
 	PutBeforeUnixMs int64 `protobuf:"varint,2,opt,name=put_before_unix_ms,json=putBeforeUnixMs,proto3" json:"put_before_unix_ms,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -1579,7 +1579,7 @@ type DropClaims struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Node id, 16 bytes.
 	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	// Only while the node is in this incarnation and not up.
+	// The command applies only while the node is in this incarnation and not up.
 	Incarnation uint64 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// First shard.
 	FromShard uint32 `protobuf:"varint,3,opt,name=from_shard,json=fromShard,proto3" json:"from_shard,omitempty"`
@@ -3061,7 +3061,7 @@ type PlanRecord struct {
 	Node []byte `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
 	// Limits.
 	Options *PlanOptions `protobuf:"bytes,4,opt,name=options,proto3" json:"options,omitempty"`
-	// Who started it.
+	// The caller that started the plan.
 	Requester string `protobuf:"bytes,5,opt,name=requester,proto3" json:"requester,omitempty"`
 	// Steps of this round, at most 2,048.
 	Steps []*PlanStep `protobuf:"bytes,6,rep,name=steps,proto3" json:"steps,omitempty"`
@@ -4053,7 +4053,7 @@ type isDirectoryRecord_Record interface {
 }
 
 type DirectoryRecord_Header struct {
-	// First.
+	// The first record.
 	Header *SnapshotHeader `protobuf:"bytes,1,opt,name=header,proto3,oneof"`
 }
 
@@ -4078,7 +4078,7 @@ type DirectoryRecord_Requests struct {
 }
 
 type DirectoryRecord_End struct {
-	// Last.
+	// The last record.
 	End *SnapshotEnd `protobuf:"bytes,6,opt,name=end,proto3,oneof"`
 }
 
@@ -4128,7 +4128,7 @@ type SnapshotHeader struct {
 	LogIndex uint64 `protobuf:"varint,4,opt,name=log_index,json=logIndex,proto3" json:"log_index,omitempty"`
 	// Term of that entry. 0 as for log_index.
 	LogTerm uint64 `protobuf:"varint,5,opt,name=log_term,json=logTerm,proto3" json:"log_term,omitempty"`
-	// Claim budget in force. 0: the reader's own.
+	// Claim limit in force. 0: the limit configured on the node that reads the snapshot.
 	MaxClaims int64 `protobuf:"varint,6,opt,name=max_claims,json=maxClaims,proto3" json:"max_claims,omitempty"`
 	// Highest epoch of any closed or expired session. New sessions start above it.
 	ClosedEpoch uint64 `protobuf:"varint,7,opt,name=closed_epoch,json=closedEpoch,proto3" json:"closed_epoch,omitempty"`
@@ -4241,7 +4241,7 @@ type NodeRecord struct {
 	Number uint32 `protobuf:"varint,6,opt,name=number,proto3" json:"number,omitempty"`
 	// Drain state, which determines the node's state when it returns.
 	Cordon Cordon `protobuf:"varint,7,opt,name=cordon,proto3,enum=kvtier.v1.Cordon" json:"cordon,omitempty"`
-	// It is gone for good.
+	// The node has been removed permanently.
 	Removed bool `protobuf:"varint,8,opt,name=removed,proto3" json:"removed,omitempty"`
 	// Id of the node that replaced it, 16 bytes. Empty: none.
 	Successor     []byte `protobuf:"bytes,9,opt,name=successor,proto3" json:"successor,omitempty"`
@@ -4347,7 +4347,7 @@ type NamespaceRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Canonical encoding.
 	Namespace []byte `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	// When it was put last, to the hour, in Unix milliseconds.
+	// Time of its last PutNamespace, to the hour, in Unix milliseconds.
 	SinceUnixMs   int64 `protobuf:"varint,2,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4624,7 +4624,7 @@ type PurgeNamespaces struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// What to purge.
 	Selector *NamespaceSelector `protobuf:"bytes,1,opt,name=selector,proto3" json:"selector,omitempty"`
-	// Who asked, for the audit log.
+	// The caller, for the audit log.
 	Requester     string `protobuf:"bytes,2,opt,name=requester,proto3" json:"requester,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -467,7 +467,7 @@ type AttachRequest_Revoked struct {
 
 type AttachRequest_Abort struct {
 	// Same as the unary call, without the attachment id. Use it with request_id 0 to clean up after
-	// an abandoned Reserve, which it cannot overtake.
+	// an abandoned Reserve. The abort cannot overtake that call.
 	Abort *AbortRequest `protobuf:"bytes,8,opt,name=abort,proto3,oneof"`
 }
 
@@ -500,8 +500,8 @@ type Hello struct {
 	GroupSecret []byte `protobuf:"bytes,5,opt,name=group_secret,json=groupSecret,proto3" json:"group_secret,omitempty"`
 	// Requested staging size in bytes. 0: the node's default.
 	StagingBytes uint64 `protobuf:"varint,6,opt,name=staging_bytes,json=stagingBytes,proto3" json:"staging_bytes,omitempty"`
-	// This client's previous attachment, whose pages it no longer reads. Ends that attachment's
-	// quarantine. Empty: none.
+	// This client's previous attachment, whose pages it no longer reads. The node can then reuse that
+	// attachment's memory. Empty: none.
 	PreviousAttachment []byte `protobuf:"bytes,7,opt,name=previous_attachment,json=previousAttachment,proto3" json:"previous_attachment,omitempty"`
 	// Ranks of the layout that this member reads and writes, at most 1,024. Empty: all.
 	Ranks []uint32 `protobuf:"varint,8,rep,packed,name=ranks,proto3" json:"ranks,omitempty"`
@@ -2011,7 +2011,7 @@ type FetchRequest struct {
 	PrefixLease uint64 `protobuf:"varint,4,opt,name=prefix_lease,json=prefixLease,proto3" json:"prefix_lease,omitempty"`
 	// Requested part set. Empty: all parts of the layout.
 	Parts []uint64 `protobuf:"varint,5,rep,name=parts,proto3" json:"parts,omitempty"`
-	// Which blocks.
+	// Whether to return a prefix or each block independently.
 	Mode FetchMode `protobuf:"varint,6,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Target tier: RAM, or HBM if the attachment has the device pool. Unspecified: RAM.
 	WantedTier Tier `protobuf:"varint,7,opt,name=wanted_tier,json=wantedTier,proto3,enum=kvtier.v1.Tier" json:"wanted_tier,omitempty"`
@@ -3445,7 +3445,7 @@ func (x *PrefetchRequest) GetFirstBlock() uint32 {
 // PrefetchResponse is the response of Prefetch.
 type PrefetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Ticket. 0: there was nothing to load.
+	// Identifies the prefetch in PrefetchProgress and Cancel. 0: there was nothing to load.
 	Ticket uint64 `protobuf:"varint,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	// Blocks that will be loaded.
 	AdmittedBlocks uint32 `protobuf:"varint,2,opt,name=admitted_blocks,json=admittedBlocks,proto3" json:"admitted_blocks,omitempty"`
@@ -3518,7 +3518,7 @@ func (x *PrefetchResponse) GetRequestedBlocks() uint32 {
 // PrefetchProgress is an event of a prefetch.
 type PrefetchProgress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Ticket.
+	// The prefetch, as identified in PrefetchResponse.
 	Ticket uint64 `protobuf:"varint,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	// Blocks that became ready since the last event, as 32-bit little-endian indexes into the
 	// request.
@@ -3594,7 +3594,7 @@ type CancelRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Attachment, 16 bytes.
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
-	// Ticket. An unknown ticket is ignored.
+	// The prefetch, as identified in PrefetchResponse. An unknown ticket is ignored.
 	Ticket        uint64 `protobuf:"varint,2,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4221,7 +4221,7 @@ type ReadPagesRequest struct {
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Requested part set. Empty: all parts of the layout.
 	Parts []uint64 `protobuf:"varint,3,rep,name=parts,proto3" json:"parts,omitempty"`
-	// Which blocks.
+	// Whether to return a prefix or each block independently.
 	Mode FetchMode `protobuf:"varint,4,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Chain position of the first requested block.
 	FirstBlock uint32 `protobuf:"varint,5,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`

@@ -88,8 +88,8 @@ type PagesServiceClient interface {
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
 	// Abort ends a reservation; its staging slots may be reused at once.
 	Abort(ctx context.Context, in *AbortRequest, opts ...grpc.CallOption) (*AbortResponse, error)
-	// Prefetch starts loading pages and returns a ticket immediately. Progress is reported on the
-	// attachment stream.
+	// Prefetch starts loading pages and immediately returns a ticket, the number that identifies the
+	// prefetch. Progress is reported on the attachment stream.
 	Prefetch(ctx context.Context, in *PrefetchRequest, opts ...grpc.CallOption) (*PrefetchResponse, error)
 	// Cancel stops a prefetch. Idempotent.
 	Cancel(ctx context.Context, in *CancelRequest, opts ...grpc.CallOption) (*CancelResponse, error)
@@ -391,8 +391,8 @@ type PagesServiceServer interface {
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
 	// Abort ends a reservation; its staging slots may be reused at once.
 	Abort(context.Context, *AbortRequest) (*AbortResponse, error)
-	// Prefetch starts loading pages and returns a ticket immediately. Progress is reported on the
-	// attachment stream.
+	// Prefetch starts loading pages and immediately returns a ticket, the number that identifies the
+	// prefetch. Progress is reported on the attachment stream.
 	Prefetch(context.Context, *PrefetchRequest) (*PrefetchResponse, error)
 	// Cancel stops a prefetch. Idempotent.
 	Cancel(context.Context, *CancelRequest) (*CancelResponse, error)

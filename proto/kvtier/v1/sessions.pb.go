@@ -36,7 +36,7 @@ const (
 	// It fails with ERROR_CODE_MOVED, which names the owner.
 	Elsewhere_ELSEWHERE_REFUSE Elsewhere = 1
 	// Migrate the session to this node first. It still fails with ERROR_CODE_MOVED if the session is
-	// pinned or migrating to a third node, or if this node is cordoned.
+	// pinned or migrating to a third node, or if this node is draining or drained.
 	Elsewhere_ELSEWHERE_MIGRATE Elsewhere = 2
 )
 
@@ -131,8 +131,8 @@ type SessionInfo struct {
 	AbsentBlocks uint64 `protobuf:"varint,22,opt,name=absent_blocks,json=absentBlocks,proto3" json:"absent_blocks,omitempty"`
 	// Progress of the running migration. Like at_owner, it is only set on request.
 	Migration *MigrationProgress `protobuf:"bytes,23,opt,name=migration,proto3" json:"migration,omitempty"`
-	// MigrateSession, a drain or a rebalance placed it on its owner. ELSEWHERE_MIGRATE does not move
-	// it while that node is up and in service.
+	// MigrateSession, a drain or a rebalance placed the session on its owner. ELSEWHERE_MIGRATE does
+	// not move the session while that node is up and in service.
 	Pinned        bool `protobuf:"varint,24,opt,name=pinned,proto3" json:"pinned,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -593,9 +593,10 @@ type AppendSessionRequest struct {
 	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// Position of the first block, at most the session's length.
 	FirstBlock uint64 `protobuf:"varint,3,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
-	// Block hashs in chain order, 32 bytes each, 1 to 65,536.
+	// Block hashes in chain order, 32 bytes each, 1 to 65,536.
 	BlockHashes []byte `protobuf:"bytes,4,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
-	// Epoch under which the engine opened it: an older one is ERROR_CODE_MOVED. 0: any.
+	// Epoch at which the engine opened the session. An outdated epoch fails with ERROR_CODE_MOVED.
+	// 0: not checked.
 	Epoch uint64 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// Id of the node to which the engine saved the blocks, 16 bytes. The owner copies the pages that
 	// it lacks from there in the background. Empty: the owner.
@@ -1539,7 +1540,7 @@ func (x *WatchSessionsRequest) GetTenant() string {
 // WatchSessionsResponse is the response of WatchSessions.
 type WatchSessionsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What happened.
+	// The session's current state.
 	Event         *SessionEvent `protobuf:"bytes,1,opt,name=event,proto3" json:"event,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1601,8 +1602,9 @@ type MigrateSessionRequest struct {
 	Tier Tier `protobuf:"varint,7,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// The authenticated caller. The receiving node overwrites any value from the client.
 	Requester string `protobuf:"bytes,8,opt,name=requester,proto3" json:"requester,omitempty"`
-	// The migration follows a request, as for ELSEWHERE_MIGRATE. It does not pin the session, and
-	// fails with ERROR_CODE_MOVED if the session is pinned.
+	// Set if an engine's request on the target node triggered the migration, as with
+	// ELSEWHERE_MIGRATE. Such a migration does not pin the session, and fails with ERROR_CODE_MOVED
+	// if the session is pinned.
 	FollowsRequest bool `protobuf:"varint,9,opt,name=follows_request,json=followsRequest,proto3" json:"follows_request,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

@@ -222,7 +222,7 @@ const (
 	ErrorCode_ERROR_CODE_LOST ErrorCode = 14
 	// The stored bytes belong to another page.
 	ErrorCode_ERROR_CODE_IDENTITY_MISMATCH ErrorCode = 15
-	// The medium failed.
+	// A disk or device failed.
 	ErrorCode_ERROR_CODE_IO ErrorCode = 16
 	// The session is changing owner; retry the append.
 	ErrorCode_ERROR_CODE_FROZEN ErrorCode = 17
@@ -390,7 +390,7 @@ type Layout struct {
 	EngineLayout string `protobuf:"bytes,9,opt,name=engine_layout,json=engineLayout,proto3" json:"engine_layout,omitempty"`
 	// Version of that byte layout.
 	EngineEpoch uint32 `protobuf:"varint,10,opt,name=engine_epoch,json=engineEpoch,proto3" json:"engine_epoch,omitempty"`
-	// Tensor parallel size. At least 1.
+	// Tensor parallel size. At least 1. The product of the three parallel sizes is at most 65,536.
 	TensorParallel uint32 `protobuf:"varint,11,opt,name=tensor_parallel,json=tensorParallel,proto3" json:"tensor_parallel,omitempty"`
 	// Pipeline parallel size. At least 1.
 	PipelineParallel uint32 `protobuf:"varint,12,opt,name=pipeline_parallel,json=pipelineParallel,proto3" json:"pipeline_parallel,omitempty"`
@@ -402,7 +402,7 @@ type Layout struct {
 	HashAlgorithm string `protobuf:"bytes,15,opt,name=hash_algorithm,json=hashAlgorithm,proto3" json:"hash_algorithm,omitempty"`
 	// Seed of that hash. Empty: none.
 	HashSeed string `protobuf:"bytes,16,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
-	// Tokens per block (the hash unit). At least 1.
+	// Tokens per block (the hash unit), 1 to 65,536.
 	BlockTokens uint32 `protobuf:"varint,17,opt,name=block_tokens,json=blockTokens,proto3" json:"block_tokens,omitempty"`
 	// The parts, 1 to 256. The index in this list is the part number.
 	Parts         []*Part `protobuf:"bytes,18,rep,name=parts,proto3" json:"parts,omitempty"`
@@ -573,11 +573,12 @@ type Part struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Bytes of a page, 1 to 134,217,728.
 	PageBytes uint64 `protobuf:"varint,2,opt,name=page_bytes,json=pageBytes,proto3" json:"page_bytes,omitempty"`
-	// Blocks covered by one page, which is stored with the last of them. At least 1.
+	// Blocks covered by one page, which is stored with the last of them. At least 1. The least
+	// common multiple over all parts is at most 65,536.
 	BlocksPerPage uint32 `protobuf:"varint,3,opt,name=blocks_per_page,json=blocksPerPage,proto3" json:"blocks_per_page,omitempty"`
 	// Sliding window: only this many trailing blocks are needed. 0: all blocks.
 	LastBlocks uint32 `protobuf:"varint,4,opt,name=last_blocks,json=lastBlocks,proto3" json:"last_blocks,omitempty"`
-	// Ranks that read it. Empty: all of them.
+	// Ranks that read the part, in ascending order. Empty: all of them.
 	Ranks         []uint32 `protobuf:"varint,5,rep,packed,name=ranks,proto3" json:"ranks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

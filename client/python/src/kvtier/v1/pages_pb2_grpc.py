@@ -233,8 +233,8 @@ class PagesServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Prefetch(self, request, context):
-        """Prefetch starts loading pages and returns a ticket immediately. Progress is reported on the
-        attachment stream.
+        """Prefetch starts loading pages and immediately returns a ticket, the number that identifies the
+        prefetch. Progress is reported on the attachment stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
