@@ -22,13 +22,17 @@ type Location struct {
 	Offset uint64
 }
 
-// Allocator is a slab allocator for slots in extents. It only computes offsets and never touches
-// the memory it manages.
+// Allocator is a slab allocator for page slots in extents, which are large contiguous memory areas.
+// It only computes offsets and never touches the memory it manages. It measures space in units of 4
+// KiB and in grains of 16 units.
 //
-// Page sizes are rounded up to UnitBytes, and each rounded size is a size class. A class owns slabs
-// (runs of whole grains) and packs them with slots. Slabs are sized to waste at
-// most 1/32 of their space. An empty slab is released and coalesced with its free neighbours so
-// that another class can use it, except that each class caches one empty slab until space runs out.
+// Page sizes are rounded up to whole units, and each rounded size is a size class. A class owns
+// slabs (runs of whole grains) and packs them with slots. Slabs are sized to waste at most 1/32 of
+// their space. An empty slab is released and coalesced with its free neighbours so that another
+// class can use it, except that each class caches one empty slab, its spare, until space runs out.
+//
+// Each slot records an owner, a number by which the caller identifies the page's holder. Reclaim
+// returns owners when it selects pages to evict.
 //
 // Alloc and Free take constant time, apart from creating a slab, which is linear in its length. An
 // Allocator is not safe for concurrent use.
@@ -39,7 +43,7 @@ type Allocator struct {
 	slabs   table[slab]
 	classes []class
 	classOf map[uint32]int32 // slot size in units -> index into classes
-	runs    runIndex
+	runs    runIndex         // the free runs of all extents
 
 	largest uint32 // units of the largest extent ever added
 	usage   AllocUsage
@@ -47,6 +51,7 @@ type Allocator struct {
 	window  []span   // scratch buffer for Reclaim
 }
 
+// extent is the allocatable range of one extent.
 type extent struct {
 	id    ExtentID
 	start uint64 // byte offset of the first unit
@@ -61,13 +66,14 @@ type tag uint32
 
 const noTag tag = 0
 
+// A tag holds a slab or run index plus one. Its lowest bit is set for a slab.
 func slabTag(i int32) tag         { return tag(i+1)<<1 | 1 }
 func runTag(i int32) tag          { return tag(i+1) << 1 }
 func (t tag) slab() (int32, bool) { return int32(t>>1) - 1, t&1 == 1 }
 func (t tag) run() (int32, bool)  { return int32(t>>1) - 1, t&1 == 0 && t != noTag }
 
-// span returns the number of units in a range of grains.
-func (e *extent) span(first, grains uint32) uint32 {
+// unitsIn returns the number of units in a range of grains.
+func (e *extent) unitsIn(first, grains uint32) uint32 {
 	return uint32(min(uint64(first+grains)*grainUnits, uint64(e.units)) - uint64(first)*grainUnits)
 }
 
@@ -110,10 +116,12 @@ func NewAllocator() *Allocator {
 // ErrInvalid if the range is not aligned to UnitBytes, or if id is 0 or already in use.
 func (a *Allocator) AddExtent(id ExtentID, start, bytes uint64) error {
 	units := bytes / UnitBytes
+	aligned := start%UnitBytes == 0 && bytes%UnitBytes == 0
+	tooLarge := units > math.MaxUint32-grainUnits || start > math.MaxInt64
 	switch _, exists := a.byID[id]; {
 	case id == 0 || exists:
 		return fmt.Errorf("add extent %d: %w: id is 0 or already in use", id, ErrInvalid)
-	case start%UnitBytes != 0 || bytes%UnitBytes != 0 || bytes == 0 || units > math.MaxUint32-grainUnits || start > math.MaxInt64:
+	case !aligned || bytes == 0 || tooLarge:
 		return fmt.Errorf("add extent %d: %w: %d bytes from %d, want multiples of %d",
 			id, ErrInvalid, bytes, start, UnitBytes)
 	}
@@ -191,17 +199,17 @@ func (a *Allocator) Alloc(size uint64, owner uint32) (Location, bool) {
 	if units == 0 {
 		return Location{}, false
 	}
-	s, ok := a.slabWithRoom(a.class(units))
+	slabID, ok := a.findSlabWithFreeSlot(a.classFor(units))
 	if !ok {
 		return Location{}, false
 	}
-	i := a.slabs.at(s).claimFirst()
-	a.occupy(s, i, size, owner)
-	return a.locationOf(s, i), true
+	slot := a.slabs.at(slabID).claimFirst()
+	a.recordAllocation(slabID, slot, size, owner)
+	return a.locationOf(slabID, slot), true
 }
 
-// class returns the index of the size class for units, creating it if needed.
-func (a *Allocator) class(units uint32) int32 {
+// classFor returns the index of the size class for units, creating it if needed.
+func (a *Allocator) classFor(units uint32) int32 {
 	c, ok := a.classOf[units]
 	if !ok {
 		c = int32(len(a.classes))
@@ -212,57 +220,58 @@ func (a *Allocator) class(units uint32) int32 {
 	return c
 }
 
-// slabWithRoom returns a slab of class c that has a free slot and is on the partial list.
-func (a *Allocator) slabWithRoom(c int32) (int32, bool) {
-	cl := &a.classes[c]
-	if cl.partial >= 0 {
-		return cl.partial, true
+// findSlabWithFreeSlot returns a slab of class c that has a free slot and is on the partial list.
+func (a *Allocator) findSlabWithFreeSlot(c int32) (int32, bool) {
+	sizeClass := &a.classes[c]
+	if sizeClass.partial >= 0 {
+		return sizeClass.partial, true
 	}
 
 	// Try the cached empty slab, then free space, then the slabs that other classes have cached.
-	s := cl.spare
+	s := sizeClass.spare
 	if s < 0 {
-		s = a.carve(c)
+		s = a.createSlab(c)
 	}
 	if s < 0 && a.releaseSpares() {
-		s = a.carve(c)
+		s = a.createSlab(c)
 	}
 	if s < 0 {
 		return 0, false
 	}
 
-	cl.spare = -1
+	sizeClass.spare = -1
 	a.pushPartial(s)
 	return s, true
 }
 
-// occupy records the page in a newly claimed slot and updates the usage counters.
-func (a *Allocator) occupy(s int32, i uint32, size uint64, owner uint32) {
-	sl := a.slabs.at(s)
-	cl := &a.classes[sl.class]
-	sl.setMetadata(i, owner, uint32(cl.usage.SlotBytes-size))
-	sl.used++
-	if sl.used == sl.slots {
-		a.dropPartial(s)
+// recordAllocation records the page in a newly claimed slot and updates the usage counters.
+func (a *Allocator) recordAllocation(slabID int32, slot uint32, size uint64, owner uint32) {
+	slab := a.slabs.at(slabID)
+	sizeClass := &a.classes[slab.class]
+	slab.setMetadata(slot, owner, uint32(sizeClass.usage.SlotBytes-size))
+	slab.used++
+	if slab.used == slab.slots {
+		a.removePartial(slabID)
 	}
 
-	a.extents[sl.extent].used++
-	cl.usage.UsedSlots++
-	cl.usage.PageBytes += size
+	a.extents[slab.extent].used++
+	sizeClass.usage.UsedSlots++
+	sizeClass.usage.PageBytes += size
 	a.usage.Slots++
-	a.usage.UsedBytes += cl.usage.SlotBytes
+	a.usage.UsedBytes += sizeClass.usage.SlotBytes
 	a.usage.PageBytes += size
 }
 
-func (a *Allocator) locationOf(s int32, i uint32) Location {
-	sl := a.slabs.at(s)
-	e := &a.extents[sl.extent]
-	unit := uint64(sl.first)*grainUnits + uint64(i)*uint64(a.classes[sl.class].units)
+// locationOf returns the location of a slot in a slab.
+func (a *Allocator) locationOf(slabID int32, slot uint32) Location {
+	slab := a.slabs.at(slabID)
+	e := &a.extents[slab.extent]
+	unit := uint64(slab.first)*grainUnits + uint64(slot)*uint64(a.classes[slab.class].units)
 	return Location{Extent: e.id, Offset: e.start + unit*UnitBytes}
 }
 
 // locate returns the slab and index of the allocated slot that starts at p.
-func (a *Allocator) locate(p Location) (s int32, i uint32, ok bool) {
+func (a *Allocator) locate(p Location) (slabID int32, slot uint32, ok bool) {
 	extentIndex, ok := a.byID[p.Extent]
 	if !ok {
 		return 0, 0, false
@@ -273,55 +282,55 @@ func (a *Allocator) locate(p Location) (s int32, i uint32, ok bool) {
 	if p.Offset < e.start || p.Offset%UnitBytes != 0 || unit >= uint64(e.units) {
 		return 0, 0, false
 	}
-	if s, ok = e.tags[unit/grainUnits].slab(); !ok {
+	if slabID, ok = e.tags[unit/grainUnits].slab(); !ok {
 		return 0, 0, false
 	}
 
-	sl := a.slabs.at(s)
-	rel := unit - uint64(sl.first)*grainUnits
-	units := uint64(a.classes[sl.class].units)
-	if rel%units != 0 || rel/units >= uint64(sl.slots) || sl.isFree(uint32(rel/units)) {
+	slab := a.slabs.at(slabID)
+	unitInSlab := unit - uint64(slab.first)*grainUnits
+	units := uint64(a.classes[slab.class].units)
+	if unitInSlab%units != 0 || unitInSlab/units >= uint64(slab.slots) || slab.isFree(uint32(unitInSlab/units)) {
 		return 0, 0, false
 	}
-	return s, uint32(rel / units), true
+	return slabID, uint32(unitInSlab / units), true
 }
 
 // Free releases a slot. Freeing an unallocated slot is a bug in the caller: it panics when
 // invariant checks are enabled and is otherwise ignored.
-func (a *Allocator) Free(p Location) {
-	s, i, ok := a.locate(p)
+func (a *Allocator) Free(loc Location) {
+	slabID, slot, ok := a.locate(loc)
 	if check.Enabled {
-		check.That(ok, "free of unallocated slot %+v", p)
+		check.That(ok, "free of unallocated slot %+v", loc)
 	}
 	if !ok {
 		return
 	}
 
-	sl := a.slabs.at(s)
-	cl := &a.classes[sl.class]
-	size := cl.usage.SlotBytes - uint64(sl.slack(i))
-	sl.markFree(i)
-	a.extents[sl.extent].used--
-	cl.usage.UsedSlots--
-	cl.usage.PageBytes -= size
+	slab := a.slabs.at(slabID)
+	sizeClass := &a.classes[slab.class]
+	size := sizeClass.usage.SlotBytes - uint64(slab.padding(slot))
+	slab.markFree(slot)
+	a.extents[slab.extent].used--
+	sizeClass.usage.UsedSlots--
+	sizeClass.usage.PageBytes -= size
 	a.usage.Slots--
-	a.usage.UsedBytes -= cl.usage.SlotBytes
+	a.usage.UsedBytes -= sizeClass.usage.SlotBytes
 	a.usage.PageBytes -= size
-	if sl.used == sl.slots {
-		a.pushPartial(s)
+	if slab.used == slab.slots {
+		a.pushPartial(slabID)
 	}
 
-	sl.used--
-	if sl.used > 0 {
+	slab.used--
+	if slab.used > 0 {
 		return
 	}
 
 	// The slab is now empty. Caching one avoids recreating it on every alloc/free cycle.
-	a.dropPartial(s)
-	if cl.spare < 0 {
-		cl.spare = s
+	a.removePartial(slabID)
+	if sizeClass.spare < 0 {
+		sizeClass.spare = slabID
 	} else {
-		a.release(s)
+		a.releaseSlab(slabID)
 	}
 }
 
@@ -337,8 +346,8 @@ func (a *Allocator) Owner(p Location) (uint32, bool) {
 // SetOwner changes the owner of the allocated slot at p, if there is one.
 func (a *Allocator) SetOwner(p Location, owner uint32) {
 	if s, i, ok := a.locate(p); ok {
-		sl := a.slabs.at(s)
-		sl.setMetadata(i, owner, sl.slack(i))
+		slab := a.slabs.at(s)
+		slab.setMetadata(i, owner, slab.padding(i))
 	}
 }
 

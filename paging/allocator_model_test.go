@@ -23,9 +23,9 @@ type model struct {
 
 // modelPage is an allocated page.
 type modelPage struct {
-	size  uint64
-	owner uint32
-	class uint64 // the slot size: size rounded up to whole units
+	size      uint64
+	owner     uint32
+	slotBytes uint64 // the slot size: size rounded up to whole units
 }
 
 // newModel returns a model of a new, empty allocator whose extents are usable from offset start.
@@ -88,7 +88,7 @@ func (m *model) record(p Location, size uint64, owner uint32) {
 		taken[i] = true
 	}
 
-	m.pages[p] = modelPage{size: size, owner: owner, class: slot}
+	m.pages[p] = modelPage{size: size, owner: owner, slotBytes: slot}
 	m.order = append(m.order, p)
 	m.byOwner[owner] = append(m.byOwner[owner], p)
 }
@@ -98,10 +98,9 @@ func (m *model) checkNoSpace(size uint64) {
 	m.t.Helper()
 	units := unitsOf(size)
 	for i := range m.allocator.slabs.size {
-		if s := m.allocator.slabs.at(
-			i,
-		); s.extent >= 0 && m.allocator.classes[s.class].units == units &&
-			s.used < s.slots {
+		s := m.allocator.slabs.at(i)
+		sameClass := s.extent >= 0 && m.allocator.classes[s.class].units == units
+		if sameClass && s.used < s.slots {
 			m.t.Fatalf("no room for %d bytes although a slab has %d of %d slots free", size, s.slots-s.used, s.slots)
 		}
 	}
@@ -117,7 +116,7 @@ func (m *model) checkNoSpace(size uint64) {
 func (m *model) free(p Location) {
 	page := m.pages[p]
 	m.allocator.Free(p)
-	taken := m.usedUnits[p.Extent][(p.Offset-m.start)/UnitBytes:][:page.class/UnitBytes]
+	taken := m.usedUnits[p.Extent][(p.Offset-m.start)/UnitBytes:][:page.slotBytes/UnitBytes]
 	for i := range taken {
 		taken[i] = false
 	}
@@ -168,7 +167,7 @@ func (m *model) reclaim(size uint64) {
 	}
 
 	if !m.alloc(size, m.rng.Uint32N(400)) {
-		m.t.Fatalf("no room for %d bytes after owners %v are gone", size, owners)
+		m.t.Fatalf("no room for %d bytes after freeing the pages of owners %v", size, owners)
 	}
 }
 
@@ -185,12 +184,12 @@ func (m *model) check() {
 	for _, p := range m.pages {
 		want.Slots++
 		want.PageBytes += p.size
-		want.UsedBytes += p.class
-		if classes[p.class] == nil {
-			classes[p.class] = &ClassUsage{SlotBytes: p.class}
+		want.UsedBytes += p.slotBytes
+		if classes[p.slotBytes] == nil {
+			classes[p.slotBytes] = &ClassUsage{SlotBytes: p.slotBytes}
 		}
-		classes[p.class].UsedSlots++
-		classes[p.class].PageBytes += p.size
+		classes[p.slotBytes].UsedSlots++
+		classes[p.slotBytes].PageBytes += p.size
 	}
 
 	want.FreeBytes = want.CapacityBytes - want.UsedBytes
@@ -250,8 +249,8 @@ func (a *Allocator) verify(t *testing.T) {
 				rec := a.runs.records.at(r)
 				misplaced := rec.extent != int32(i) || rec.first != grain
 				if afterRun || misplaced || e.tags[grain+rec.grains-1] != e.tags[grain] ||
-					rec.units != e.span(grain, rec.grains) {
-					t.Fatalf("run %+v at grain %d of extent %d", rec, grain, e.id)
+					rec.units != e.unitsIn(grain, rec.grains) {
+					t.Fatalf("run %+v at grain %d of extent %d is inconsistent or was not coalesced", rec, grain, e.id)
 				}
 
 				for k := uint32(1); k+1 < rec.grains; k++ {
@@ -268,13 +267,18 @@ func (a *Allocator) verify(t *testing.T) {
 
 			s, ok := e.tags[grain].slab()
 			if !ok {
-				t.Fatalf("nothing at grain %d of extent %d", grain, e.id)
+				t.Fatalf("grain %d of extent %d starts neither a slab nor a free run", grain, e.id)
 			}
 
 			slab := a.slabs.at(s)
 			if slab.extent != int32(i) || slab.first != grain ||
-				slab.slots*a.classes[slab.class].units > e.span(grain, slab.grains) {
-				t.Fatalf("slab %+v at grain %d of extent %d", *slab, grain, e.id)
+				slab.slots*a.classes[slab.class].units > e.unitsIn(grain, slab.grains) {
+				t.Fatalf(
+					"slab %+v at grain %d of extent %d is misplaced or too small for its slots",
+					*slab,
+					grain,
+					e.id,
+				)
 			}
 			if listed[s] == (slab.used == slab.slots) {
 				t.Fatalf("slab with %d of %d slots used is listed: %v", slab.used, slab.slots, listed[s])
@@ -303,7 +307,7 @@ func (a *Allocator) verify(t *testing.T) {
 	}
 
 	if runs != int(a.runs.records.size)-len(a.runs.records.unused) || slabs != int(a.slabs.size)-len(a.slabs.unused) {
-		t.Fatalf("%d runs and %d slabs found, %d and %d kept",
+		t.Fatalf("%d runs and %d slabs found in the extents, but the tables hold %d and %d",
 			runs, slabs, int(a.runs.records.size)-len(a.runs.records.unused), int(a.slabs.size)-len(a.slabs.unused))
 	}
 }

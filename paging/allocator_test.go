@@ -39,7 +39,7 @@ func seeds(t *testing.T, n int) []uint64 {
 	return all
 }
 
-// pageSizeMixes are page size distributions.
+// pageSizeMixes are page size distributions, by name. Each function draws one size.
 var pageSizeMixes = map[string]func(r *rand.Rand) uint64{
 	"one size":    func(*rand.Rand) uint64 { return 64 << 10 },
 	"odd size":    func(*rand.Rand) uint64 { return 69_632 },
@@ -156,10 +156,10 @@ func TestAllocatorWaste(t *testing.T) {
 	}
 
 	for _, bytes := range []uint64{8 * mib, 64 * mib, 1024 * mib} {
-		start := bytes / 4096 * 8 // the table of generations
+		start := bytes / 4096 * 8 // skip the extent's generation table
 		for _, size := range sizes {
 			if size*16 > bytes && size < bytes/2 {
-				continue // with fewer than 16 pages, the remainder can exceed that
+				continue // with fewer than 16 pages, the unused remainder can exceed 6%
 			}
 			if size > bytes-start {
 				continue
@@ -196,7 +196,7 @@ func TestAllocatorClassesGrowAndShrink(t *testing.T) {
 	for _, size := range []uint64{4096, 69_632, 2 * mib, 65_536, 40 * mib, 300_000} {
 		locations := fill(size)
 		if got, want := a.Usage().UsedBytes, uint64(128*mib)*9/10; got < want && size < 40*mib {
-			t.Errorf("pages of %d bytes fill %d of %d bytes after another class has left", size, got, 128*mib)
+			t.Errorf("pages of %d bytes fill %d of %d bytes after another class was freed", size, got, 128*mib)
 		}
 		for _, p := range locations {
 			a.Free(p)

@@ -15,9 +15,9 @@ type Buf struct {
 	refs atomic.Int64
 }
 
-// dead is a reference count so negative that further misuse after a recovered panic cannot revive
-// the buffer.
-const dead = math.MinInt64 / 2
+// freedRefCount is a reference count so negative that further misuse after a recovered panic cannot
+// revive the buffer.
+const freedRefCount = math.MinInt64 / 2
 
 // NewBuf wraps data in a Buf with one reference, owned by the caller. The last Release calls
 // free(data), unless free is nil.
@@ -38,7 +38,7 @@ func (b *Buf) Bytes() []byte {
 // Ref adds a reference, which the caller must release, and returns b.
 func (b *Buf) Ref() *Buf {
 	if b.refs.Add(1) <= 1 {
-		b.refs.Store(dead)
+		b.refs.Store(freedRefCount)
 		panic("paging: Ref called on a freed buffer")
 	}
 	return b
@@ -51,7 +51,7 @@ func (b *Buf) Release() {
 	case n > 0:
 		return
 	case n < 0:
-		b.refs.Store(dead)
+		b.refs.Store(freedRefCount)
 		panic("paging: buffer released more often than referenced")
 	}
 

@@ -19,7 +19,7 @@ func TestBuf(t *testing.T) {
 
 	b.Ref().Release()
 	if freed != 0 || string(b.Bytes()) != "page" {
-		t.Fatalf("released %d times, bytes %q", freed, b.Bytes())
+		t.Fatalf("with one reference left: freed %d times with bytes %q, want the buffer intact", freed, b.Bytes())
 	}
 
 	b.Release()
@@ -68,6 +68,7 @@ func TestBufConcurrently(t *testing.T) {
 	}
 }
 
+// panics reports whether f panics.
 func panics(f func()) (yes bool) {
 	defer func() { yes = recover() != nil }()
 	f()

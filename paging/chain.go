@@ -8,6 +8,10 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
+// Engines identify a block by a chain hash, which covers the block's tokens and the hash of the
+// preceding block. This file reproduces those hashes for vLLM, SGLang and KV routers, so that
+// kvtier can find a prompt's blocks given only its tokens.
+
 // Names of the hash algorithms whose chains this package can reproduce, as used
 // in Layout.HashAlgorithm.
 const (
@@ -76,6 +80,7 @@ func (c *VLLMChain) Next(tokens []uint32, extra ...ExtraKey) []byte {
 	return c.Digest()
 }
 
+// hash sets parent to the digest of the encoded block in cbor.
 func (c *VLLMChain) hash() {
 	if c.useXXH3 {
 		sum := xxh3.Hash128(c.cbor).Bytes()

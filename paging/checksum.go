@@ -19,21 +19,23 @@ const smallChunks = 64
 func Checksum(page []byte) uint64 {
 	if len(page) <= smallChunks*ChunkBytes {
 		var sums [8 * smallChunks]byte
-		return sumInto(sums[:], page)
+		return checksumWithScratch(sums[:], page)
 	}
-	return sumLarge(page)
+	return checksumLarge(page)
 }
 
-func sumLarge(page []byte) uint64 {
+// checksumLarge is Checksum for pages of more than smallChunks chunks.
+func checksumLarge(page []byte) uint64 {
 	if len(page) <= MaxPageBytes {
 		var sums [8 * MaxPageBytes / ChunkBytes]byte
-		return sumInto(sums[:], page)
+		return checksumWithScratch(sums[:], page)
 	}
-	return sumInto(make([]byte, 8*((len(page)+ChunkBytes-1)/ChunkBytes)), page)
+	return checksumWithScratch(make([]byte, 8*((len(page)+ChunkBytes-1)/ChunkBytes)), page)
 }
 
-// sumInto computes the checksum of page. sums is scratch space of at least 8 bytes per chunk.
-func sumInto(sums, page []byte) uint64 {
+// checksumWithScratch computes the checksum of page. sums is scratch space of at least 8 bytes per
+// chunk.
+func checksumWithScratch(sums, page []byte) uint64 {
 	n := 0
 	for rest := page; len(rest) > 0; n += 8 {
 		chunk := rest[:min(ChunkBytes, len(rest))]
@@ -50,17 +52,18 @@ func CopyChecksum(dst, src []byte) uint64 {
 	dst = dst[:len(src)]
 	if len(src) <= smallChunks*ChunkBytes {
 		var sums [8 * smallChunks]byte
-		return copyInto(sums[:], dst, src)
+		return copyWithScratch(sums[:], dst, src)
 	}
 	return copyLarge(dst, src)
 }
 
+// copyLarge is CopyChecksum for pages of more than smallChunks chunks.
 func copyLarge(dst, src []byte) uint64 {
 	if len(src) <= MaxPageBytes {
 		var sums [8 * MaxPageBytes / ChunkBytes]byte
-		return copyInto(sums[:], dst, src)
+		return copyWithScratch(sums[:], dst, src)
 	}
-	return copyInto(make([]byte, 8*((len(src)+ChunkBytes-1)/ChunkBytes)), dst, src)
+	return copyWithScratch(make([]byte, 8*((len(src)+ChunkBytes-1)/ChunkBytes)), dst, src)
 }
 
 // CopyChecksum alternates between copying and hashing. A 256 KiB step is still in the CPU cache
@@ -72,34 +75,36 @@ const (
 	copyLargeStep = 16 * ChunkBytes
 )
 
-// copyInto copies src to dst step by step and returns the checksum of dst.
-func copyInto(sums, dst, src []byte) uint64 {
+// copyWithScratch copies src to dst step by step and returns the checksum of dst.
+func copyWithScratch(sums, dst, src []byte) uint64 {
 	step := copyStep
 	if len(src) >= copyLargeStep {
 		step = copyLargeStep
 	}
-	sum, _ := sumPieces(sums, dst, step, func(piece []byte, at int) error { // the callback cannot fail
-		copy(piece, src[at:])
+	sum, _ := checksumPieces(sums, dst, step, func(piece []byte, offset int) error { // the callback cannot fail
+		copy(piece, src[offset:])
 		return nil
 	})
 	return sum
 }
 
-// ChecksumInSteps returns the Checksum of page while the caller fills or sends it. It calls each
-// with consecutive pieces and their offsets, and hashes every piece right afterwards, while it is
-// still in the CPU cache. It stops at the first error.
-func ChecksumInSteps(page []byte, each func(piece []byte, at int) error) (uint64, error) {
-	return sumPieces(make([]byte, 8*((len(page)+ChunkBytes-1)/ChunkBytes)), page, copyStep, each)
+// ChecksumInSteps returns the Checksum of page while the caller fills or sends it. It calls visit
+// with consecutive pieces and their offsets, and hashes every piece right afterwards, while the
+// piece is still in the CPU cache. It stops at the first error.
+func ChecksumInSteps(page []byte, visit func(piece []byte, offset int) error) (uint64, error) {
+	return checksumPieces(make([]byte, 8*((len(page)+ChunkBytes-1)/ChunkBytes)), page, copyStep, visit)
 }
 
-func sumPieces(sums, page []byte, step int, each func(piece []byte, at int) error) (uint64, error) {
+// checksumPieces implements ChecksumInSteps with pieces of about step bytes. step must be a
+// multiple of ChunkBytes, and sums is scratch space of at least 8 bytes per chunk.
+func checksumPieces(sums, page []byte, step int, visit func(piece []byte, offset int) error) (uint64, error) {
 	n := 0
 	for off := 0; off < len(page); {
 		end := off + step
 		if end+step > len(page) { // merge a short tail into this step
 			end = len(page)
 		}
-		if err := each(page[off:end], off); err != nil {
+		if err := visit(page[off:end], off); err != nil {
 			return 0, err
 		}
 

@@ -10,15 +10,16 @@ import (
 
 var benchSizes = []int{4 << 10, 64 << 10, 256 << 10, 1 << 20, 2 << 20, 16 << 20}
 
-// ring cycles through a buffer that is much larger than the CPU caches.
-type ring struct {
+// coldBuffer cycles through a buffer that is much larger than the CPU caches.
+type coldBuffer struct {
 	b   []byte
 	off int
 }
 
-func newRing(n int) *ring { return &ring{b: pattern(n)} }
+func newColdBuffer(n int) *coldBuffer { return &coldBuffer{b: patternBytes(n)} }
 
-func (r *ring) next(n int) []byte {
+// next returns the next n bytes, starting over at the end of the buffer.
+func (r *coldBuffer) next(n int) []byte {
 	if r.off+n > len(r.b) {
 		r.off = 0
 	}
@@ -28,7 +29,7 @@ func (r *ring) next(n int) []byte {
 }
 
 func BenchmarkChecksum(b *testing.B) {
-	memory := newRing(512 << 20)
+	memory := newColdBuffer(512 << 20)
 	for _, size := range benchSizes {
 		b.Run(fmt.Sprintf("%dKiB", size>>10), func(b *testing.B) {
 			b.SetBytes(int64(size))
@@ -42,8 +43,8 @@ func BenchmarkChecksum(b *testing.B) {
 
 // BenchmarkCopyChecksum reports the speedup over a plain copy followed by XXH3.
 func BenchmarkCopyChecksum(b *testing.B) {
-	memory := newRing(512 << 20)
-	source := newRing(256 << 20)
+	memory := newColdBuffer(512 << 20)
+	source := newColdBuffer(256 << 20)
 	for _, size := range benchSizes {
 		b.Run(fmt.Sprintf("%dKiB", size>>10), func(b *testing.B) {
 			batch := max(1, (2<<20)/size)
@@ -73,7 +74,7 @@ func BenchmarkCopyChecksum(b *testing.B) {
 }
 
 func BenchmarkHasher(b *testing.B) {
-	memory := newRing(512 << 20)
+	memory := newColdBuffer(512 << 20)
 	for _, piece := range []int{ChunkBytes, 100_000} {
 		b.Run(fmt.Sprintf("2MiB in pieces of %d", piece), func(b *testing.B) {
 			const size = 2 << 20

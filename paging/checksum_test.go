@@ -16,9 +16,9 @@ import (
 
 var update = flag.Bool("update", false, "regenerate the golden files in testdata")
 
-// pattern is the input of the golden checksums: byte i is the low byte of
+// patternBytes returns the input of the golden checksums: byte i is the low byte of
 // i × 2654435761 shifted right by 13.
-func pattern(n int) []byte {
+func patternBytes(n int) []byte {
 	b := make([]byte, n)
 	for i := range b {
 		b[i] = byte(uint64(i) * 2654435761 >> 13)
@@ -26,6 +26,7 @@ func pattern(n int) []byte {
 	return b
 }
 
+// checksumVectors is the contents of testdata/checksum_vectors.json.
 type checksumVectors struct {
 	About   string           `json:"about"`
 	Vectors []checksumVector `json:"vectors"`
@@ -43,7 +44,7 @@ func TestChecksumGolden(t *testing.T) {
 	}
 
 	for _, n := range []int{0, 1, 4095, 4096, 4097, 65535, 65536, 65537, 131072, 262144, 1<<20 + 3, 2 << 20, 4<<20 + 1, 16 << 20} {
-		got.Vectors = append(got.Vectors, checksumVector{n, fmt.Sprintf("%016x", Checksum(pattern(n)))})
+		got.Vectors = append(got.Vectors, checksumVector{n, fmt.Sprintf("%016x", Checksum(patternBytes(n)))})
 	}
 
 	if *update {
@@ -66,7 +67,8 @@ func naiveChecksum(page []byte) uint64 {
 	return xxh3.HashSeed(sums, uint64(len(page)))
 }
 
-func TestChecksumForms(t *testing.T) {
+// Checksum, CopyChecksum and Hasher all agree with the reference implementation.
+func TestChecksumImplementationsAgree(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	r := rand.New(rand.NewPCG(seed, 1))
@@ -88,7 +90,7 @@ func TestChecksumForms(t *testing.T) {
 
 	var h Hasher
 	for _, n := range sizes {
-		page := pattern(n)
+		page := patternBytes(n)
 		want := naiveChecksum(page)
 		if got := Checksum(page); got != want {
 			t.Fatalf("Checksum of %d bytes is %016x, want %016x", n, got, want)
@@ -105,7 +107,7 @@ func TestChecksumForms(t *testing.T) {
 			if k, err := h.Write(rest[:m]); k != m || err != nil {
 				t.Fatalf("Write of %d bytes: %d, %v", m, k, err)
 			}
-			h.Sum64() // must not disturb what follows
+			h.Sum64() // must not change the hasher's state
 			rest = rest[m:]
 		}
 
@@ -118,15 +120,15 @@ func TestChecksumForms(t *testing.T) {
 // The checksum must match dst even if src changes during the copy, here because the two overlap.
 func TestCopyChecksumSumsWhatIsStored(t *testing.T) {
 	const n = 2 * ChunkBytes
-	b := pattern(n + ChunkBytes)
+	b := patternBytes(n + ChunkBytes)
 	dst := b[ChunkBytes:]
-	if got, want := CopyChecksum(dst, b[:n]), naiveChecksum(pattern(n)); got != want || got != naiveChecksum(dst) {
-		t.Errorf("sum %016x, want %016x; stored is %016x", got, want, naiveChecksum(dst))
+	if got, want := CopyChecksum(dst, b[:n]), naiveChecksum(patternBytes(n)); got != want || got != naiveChecksum(dst) {
+		t.Errorf("CopyChecksum = %016x, want %016x; the bytes in dst have %016x", got, want, naiveChecksum(dst))
 	}
 }
 
 func TestChecksumSeesEveryChange(t *testing.T) {
-	page := pattern(3*ChunkBytes + 5)
+	page := patternBytes(3*ChunkBytes + 5)
 	want := Checksum(page)
 	for _, i := range []int{0, ChunkBytes - 1, ChunkBytes, 2*ChunkBytes + 7, len(page) - 1} {
 		page[i] ^= 0x10
@@ -145,7 +147,7 @@ func TestChecksumSeesEveryChange(t *testing.T) {
 }
 
 func TestChecksumAllocatesNothing(t *testing.T) {
-	page := pattern(5 << 20)
+	page := patternBytes(5 << 20)
 	dst := make([]byte, len(page))
 	for _, n := range []int{4096, 64 << 10, 5 << 20} {
 		if got := testing.AllocsPerRun(10, func() { Checksum(page[:n]); CopyChecksum(dst, page[:n]) }); got != 0 {
@@ -154,6 +156,7 @@ func TestChecksumAllocatesNothing(t *testing.T) {
 	}
 }
 
+// writeGolden writes v as JSON to a golden file.
 func writeGolden(t *testing.T, path string, v any) {
 	t.Helper()
 	b, err := json.MarshalIndent(v, "", " ")
@@ -165,6 +168,7 @@ func writeGolden(t *testing.T, path string, v any) {
 	}
 }
 
+// readGolden decodes a JSON golden file into v.
 func readGolden(t *testing.T, path string, v any) {
 	t.Helper()
 	b, err := os.ReadFile(path)

@@ -74,7 +74,7 @@ func (l *Layout) Validate() error {
 		names[l.Parts[i].Name] = i
 	}
 
-	if step := l.step(l.AllParts()); step > MaxBlocksPerPage {
+	if step := l.prefixGranularity(l.AllParts()); step > MaxBlocksPerPage {
 		return badLayout("blocks_per_page: least common multiple over all parts is at least %d, want at most %d",
 			step, MaxBlocksPerPage)
 	}
@@ -97,6 +97,7 @@ func (l *Layout) ranks() uint64 {
 	return n
 }
 
+// validateStrings checks the layout's string fields, including the attention kind.
 func (l *Layout) validateStrings() error {
 	for _, f := range []struct {
 		name, value string
@@ -125,6 +126,7 @@ func (l *Layout) validateStrings() error {
 	return badLayout("attention is %q, want one of %q", l.Attention, attentions)
 }
 
+// validateString checks one string field of a layout. name is used in the error.
 func validateString(name, value string, optional bool) error {
 	switch {
 	case value == "" && !optional:
@@ -137,6 +139,7 @@ func validateString(name, value string, optional bool) error {
 	return nil
 }
 
+// validatePart checks the part with index i.
 func (l *Layout) validatePart(i int) error {
 	p := &l.Parts[i]
 	if err := validateString(fmt.Sprintf("parts[%d].name", i), p.Name, false); err != nil {
@@ -225,7 +228,7 @@ func (n *Namespace) ID() NamespaceID {
 
 // DiffLayouts describes the first field in which a and b differ, or returns "" if they are equal.
 func DiffLayouts(a, b *Layout) string {
-	var la, lb lister
+	var la, lb fieldLister
 	a.walk(&la)
 	b.walk(&lb)
 	for i := range la.names {

@@ -176,11 +176,11 @@ func TestNamespaceGolden(t *testing.T) {
 	}
 
 	for _, n := range []int{16, 31, 32, 33, 64} {
-		blockHash, err := FromEngineHash(pattern(n))
+		blockHash, err := FromEngineHash(patternBytes(n))
 		if err != nil {
 			t.Fatal(err)
 		}
-		got.Names = append(got.Names, nameVector{hex.EncodeToString(pattern(n)), blockHash.String()})
+		got.Names = append(got.Names, nameVector{hex.EncodeToString(patternBytes(n)), blockHash.String()})
 	}
 
 	window := minimalNamespace()
@@ -226,13 +226,13 @@ func TestStorageKeysDiffer(t *testing.T) {
 }
 
 func TestFromEngineHash(t *testing.T) {
-	h := pattern(65)
+	h := patternBytes(65)
 	seen := map[BlockHash]int{}
 	for n := range 66 {
 		hash, err := FromEngineHash(h[:n])
 		validLength := n >= 16 && n <= 64
 		if validLength != (err == nil) || (!validLength && !errors.Is(err, ErrInvalid)) {
-			t.Errorf("%d bytes: %v", n, err)
+			t.Errorf("FromEngineHash of %d bytes: got error %v, want ErrInvalid only outside 16 to 64", n, err)
 		}
 		if n == 32 && hash != BlockHash(h[:32]) {
 			t.Error("a 32-byte hash was modified")
@@ -410,7 +410,7 @@ func FuzzDecodeNamespace(f *testing.F) {
 			t.Fatalf("%x decodes and encodes to %x", b, again)
 		}
 		n.Layout.PartsOfRanks([]uint32{1})
-		if err := n.Validate(); err == nil && n.Layout.step(n.Layout.AllParts()) > MaxBlocksPerPage {
+		if err := n.Validate(); err == nil && n.Layout.prefixGranularity(n.Layout.AllParts()) > MaxBlocksPerPage {
 			t.Fatal("a layout without usable prefixes is valid")
 		}
 	})

@@ -7,42 +7,45 @@ import (
 	"testing"
 )
 
+// Random sets of every width behave like the lists from which they were built.
 func TestPartSetMatchesSortedList(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for width := 1; width <= MaxParts; width++ {
-		a := random.Perm(width)[:random.IntN(width+1)]
-		b := random.Perm(width)[:random.IntN(width+1)]
-		slices.Sort(a)
-		x, y := PartsOf(a...), PartsOf(b...)
+		listA := random.Perm(width)[:random.IntN(width+1)]
+		listB := random.Perm(width)[:random.IntN(width+1)]
+		slices.Sort(listA)
+		setA, setB := PartsOf(listA...), PartsOf(listB...)
 
 		for part := -1; part <= MaxParts; part++ {
-			inA, inB := slices.Contains(a, part), slices.Contains(b, part)
-			if x.Has(part) != inA || x.Union(y).Has(part) != (inA || inB) ||
-				x.Intersect(y).Has(part) != (inA && inB) || x.Minus(y).Has(part) != (inA && !inB) {
-				t.Fatalf("operations on %v and %v are wrong for part %d", x, y, part)
+			inA, inB := slices.Contains(listA, part), slices.Contains(listB, part)
+			if setA.Has(part) != inA || setA.Union(setB).Has(part) != (inA || inB) ||
+				setA.Intersect(setB).Has(part) != (inA && inB) || setA.Minus(setB).Has(part) != (inA && !inB) {
+				t.Fatalf("operations on %v and %v are wrong for part %d", setA, setB, part)
 			}
 		}
 
+		// Iteration yields the members in order, with their columns.
 		var members []int
-		for column, part := range x.All() {
+		for column, part := range setA.All() {
 			members = append(members, part)
-			if x.Column(part) != column || x.PartAt(column) != part || x.Without(part).Len() != len(a)-1 {
-				t.Fatalf("%v: part %d is not in column %d", x, part, column)
+			if setA.Column(part) != column || setA.PartAt(column) != part || setA.Without(part).Len() != len(listA)-1 {
+				t.Fatalf("%v: part %d is not in column %d", setA, part, column)
 			}
 		}
-		if !slices.Equal(members, a) {
-			t.Fatalf("got members %v, want %v", members, a)
+		if !slices.Equal(members, listA) {
+			t.Fatalf("got members %v, want %v", members, listA)
 		}
 
-		words := EncodePartSets([]PartSet{x, y})
-		if got, err := DecodePartSets(words, 2); err != nil || got[0] != x || got[1] != y {
-			t.Fatalf("%v and %v decode to %v, %v", x, y, got, err)
+		// Both wire forms round-trip.
+		words := EncodePartSets([]PartSet{setA, setB})
+		if got, err := DecodePartSets(words, 2); err != nil || got[0] != setA || got[1] != setB {
+			t.Fatalf("%v and %v decode to %v, %v", setA, setB, got, err)
 		}
 		if width <= PartsPerWord && len(words) != 2 {
 			t.Fatalf("two sets of %d parts take %d words", width, len(words))
 		}
-		if got, err := PartSetFromWords(x.Words()); err != nil || got != x {
-			t.Fatalf("%v decodes to %v, %v", x, got, err)
+		if got, err := PartSetFromWords(setA.Words()); err != nil || got != setA {
+			t.Fatalf("%v decodes to %v, %v", setA, got, err)
 		}
 	}
 }

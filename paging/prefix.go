@@ -4,6 +4,11 @@ import (
 	"slices"
 )
 
+// This file decides how long a prefix of a chain of blocks an engine can reuse. In the simplest
+// layout, every block needs one page of each part. Two kinds of part need fewer: a sliding-window
+// part (LastBlocks) only needs its pages at the end of the prefix, and a sparse part
+// (BlocksPerPage) has one page for several blocks.
+
 // AllParts returns the set of all parts of the layout.
 func (l *Layout) AllParts() PartSet { return AllParts(len(l.Parts)) }
 
@@ -93,41 +98,42 @@ func (l *Layout) UsablePrefix(first, blocks int, parts PartSet, have func(block 
 		return 0
 	}
 
-	step := l.step(parts)
-	unwindowed, sparse := l.split(parts)
+	step := l.prefixGranularity(parts)
+	unwindowed, sparse := l.classifyParts(parts)
 	usable := 0
 
-	// A missing sliding-window page at block b only rules out prefixes of b+1 to b+window blocks.
+	// A missing sliding-window page at index i only rules out prefixes of i+1 to i+window blocks.
 	// minLength is the shortest prefix that is clear of all gaps seen so far.
 	minLength := 0
 	expected := parts
-	for b, next := 0, step-first%step; b < blocks; b++ {
+	for block, nextBoundary := 0, step-first%step; block < blocks; block++ {
 		if !sparse.IsEmpty() {
-			expected = parts.Minus(sparse).Union(l.PagesAt(first+b, sparse))
+			expected = parts.Minus(sparse).Union(l.PagesAt(first+block, sparse))
 		}
-		if missing := expected.Minus(have(b)); !missing.IsEmpty() {
+		if missing := expected.Minus(have(block)); !missing.IsEmpty() {
 			if missing.Overlaps(unwindowed) {
 				break
 			}
 			for _, part := range missing.All() {
-				last := int(l.Parts[part].LastBlocks)
-				minLength = max(minLength, b+last+1)
+				window := int(l.Parts[part].LastBlocks)
+				minLength = max(minLength, block+window+1)
 			}
 		}
 
 		// A prefix can only end where every part ends a page.
-		if b+1 == next {
-			next += step
-			if b+1 >= minLength {
-				usable = b + 1
+		if block+1 == nextBoundary {
+			nextBoundary += step
+			if block+1 >= minLength {
+				usable = block + 1
 			}
 		}
 	}
 	return usable
 }
 
-// split returns the parts without a sliding window, and the parts whose pages span several blocks.
-func (l *Layout) split(parts PartSet) (unwindowed, sparse PartSet) {
+// classifyParts returns the parts without a sliding window, and the parts whose pages span several
+// blocks.
+func (l *Layout) classifyParts(parts PartSet) (unwindowed, sparse PartSet) {
 	for _, i := range parts.All() {
 		if l.Parts[i].LastBlocks == 0 {
 			unwindowed = unwindowed.With(i)
@@ -139,9 +145,9 @@ func (l *Layout) split(parts PartSet) (unwindowed, sparse PartSet) {
 	return unwindowed, sparse
 }
 
-// step returns the least common multiple of the parts' BlocksPerPage, saturating at
-// MaxBlocksPerPage+1.
-func (l *Layout) step(parts PartSet) int {
+// prefixGranularity returns the number of blocks of which every usable prefix is a multiple. That
+// is the least common multiple of the parts' BlocksPerPage, saturating at MaxBlocksPerPage+1.
+func (l *Layout) prefixGranularity(parts PartSet) int {
 	step := uint64(1)
 	for _, part := range parts.All() {
 		b := uint64(max(1, l.Parts[part].BlocksPerPage))

@@ -23,7 +23,11 @@ func TestUsablePrefix(t *testing.T) {
 			switch d.Cmd {
 			case "layout":
 				l = parseLayout(d)
-				return fmt.Sprintf("%d parts, prefixes of whole %d blocks\n", len(l.Parts), l.step(l.AllParts()))
+				return fmt.Sprintf(
+					"%d parts, prefixes of whole %d blocks\n",
+					len(l.Parts),
+					l.prefixGranularity(l.AllParts()),
+				)
 			case "usable":
 				return runUsableCommand(t, d, l)
 			}

@@ -56,8 +56,9 @@ const MaxPurges = 1024
 var ErrTooManyPurges = fmt.Errorf("%d different selectors have been purged; purge a whole tenant, or everything, "+
 	"to merge them: %w", MaxPurges, ErrNoSpace)
 
-// PurgeList determines the generation of every namespace. A page is only valid in the generation in
-// which it was stored, so a purge also reaches pages on a disk or node that is offline at the time.
+// PurgeList determines the generation of every namespace, a number that each purge of the namespace
+// raises. A page is only valid in the generation in which it was stored, so a purge also
+// invalidates pages on a disk or node that is offline at the time.
 //
 // The list is immutable and in ascending order of generation.
 type PurgeList []Purge

@@ -11,6 +11,9 @@ const (
 	reclaimHardLimit = 1 << 16
 )
 
+// noWindow is the best cost of a scan that has not found a suitable window.
+const noWindow = ^uint64(0)
+
 // position is the resume point of a scan.
 type position struct {
 	extent int
@@ -26,7 +29,8 @@ type span struct {
 }
 
 // Reclaim selects pages to evict so that Alloc(size) can succeed, and returns their distinct
-// owners. The caller frees all slots of those owners and then calls Alloc.
+// owners. The caller frees all slots of those owners and then calls Alloc. movable reports whether
+// the pages of an owner may be evicted.
 //
 // It looks for the cheapest window of adjacent slabs of other size classes that is large enough and
 // holds only movable pages. Failing that, it picks one movable page of the same class. An empty
@@ -40,7 +44,7 @@ func (a *Allocator) Reclaim(size uint64, movable func(owner uint32) bool) (owner
 		return nil, false
 	}
 
-	scan := reclaim{a: a, class: a.class(units), movable: movable, best: ^uint64(0)}
+	scan := reclaimScan{allocator: a, class: a.classFor(units), movable: movable, bestCost: noWindow}
 	pos := a.cursor
 	if pos.extent >= len(a.extents) {
 		pos = position{}
@@ -56,21 +60,21 @@ func (a *Allocator) Reclaim(size uint64, movable func(owner uint32) bool) (owner
 		a.cursor = pos
 	}
 
-	if scan.best == ^uint64(0) {
+	if scan.bestCost == noWindow {
 		return scan.sameClass, scan.sameClass != nil
 	}
 	slices.Sort(scan.owners)
 	return slices.Compact(scan.owners), true
 }
 
-// reclaim holds the state of one Reclaim call.
-type reclaim struct {
-	a       *Allocator
-	class   int32
-	movable func(uint32) bool
-	work    int
+// reclaimScan holds the state of one Reclaim call.
+type reclaimScan struct {
+	allocator *Allocator
+	class     int32             // the requested size class
+	movable   func(uint32) bool // reports whether an owner's pages may be evicted
+	work      int               // slots and slabs examined so far
 
-	best      uint64   // cost of the cheapest window so far
+	bestCost  uint64   // cost of the cheapest window so far
 	owners    []uint32 // owners of that window's pages
 	sameClass []uint32 // fallback: one owner in the requested class
 }
@@ -91,74 +95,79 @@ func (a *Allocator) isBoundary(pos position) bool {
 
 // scanExtent slides a window over an extent, starting at pos. If it hits the work limit, it returns
 // the resume point and false.
-func (r *reclaim) scanExtent(pos position) (position, bool) {
-	e := &r.a.extents[pos.extent]
-	units := r.a.classes[r.class].units
+func (r *reclaimScan) scanExtent(pos position) (position, bool) {
+	e := &r.allocator.extents[pos.extent]
+	units := r.allocator.classes[r.class].units
 	if e.id == 0 || e.units < units {
 		return pos, true
 	}
-	if !r.a.isBoundary(pos) {
+	if !r.allocator.isBoundary(pos) {
 		pos.grain = 0
 	}
 
-	window := r.a.window[:0]
+	window := r.allocator.window[:0]
 	var cost uint64
-	for g := pos.grain; g < uint32(len(e.tags)); {
-		if r.work >= reclaimHardLimit || (r.work >= reclaimSoftLimit && r.best != ^uint64(0)) {
-			return position{pos.extent, g}, false
+	for grain := pos.grain; grain < uint32(len(e.tags)); {
+		if r.work >= reclaimHardLimit || (r.work >= reclaimSoftLimit && r.bestCost != noWindow) {
+			return position{pos.extent, grain}, false
 		}
 
-		s, movable := r.evaluate(e, g)
-		g += s.grains
+		candidate, movable := r.evaluate(e, grain)
+		grain += candidate.grains
 		if !movable {
 			window = window[:0]
 			cost = 0
 			continue
 		}
 
-		window = append(window, s)
-		cost += s.cost
+		window = append(window, candidate)
+		cost += candidate.cost
 
 		// Shrink the window from the left while it remains large enough.
-		for len(window) > 1 && e.span(window[1].first, g-window[1].first) >= units {
+		for len(window) > 1 && e.unitsIn(window[1].first, grain-window[1].first) >= units {
 			cost -= window[0].cost
 			window = window[1:]
 		}
 
-		if cost < r.best && e.span(window[0].first, g-window[0].first) >= units {
-			r.best = cost
+		if cost < r.bestCost && e.unitsIn(window[0].first, grain-window[0].first) >= units {
+			r.bestCost = cost
 			r.collectOwners(window)
 		}
 	}
-	r.a.window = window[:0]
+	r.allocator.window = window[:0]
 	return pos, true
 }
 
 // evaluate returns the slab or free run at grain g and whether it may be part of a window. Used
-// slabs of the requested class are excluded, because evicting a single page of theirs is enough.
-func (r *reclaim) evaluate(e *extent, g uint32) (span, bool) {
+// slabs of the requested class are excluded, because evicting one of their pages is enough.
+func (r *reclaimScan) evaluate(e *extent, g uint32) (span, bool) {
 	r.work++
 	if run, ok := e.tags[g].run(); ok {
-		return span{slab: -1, first: g, grains: r.a.runs.records.at(run).grains}, true
+		return span{slab: -1, first: g, grains: r.allocator.runs.records.at(run).grains}, true
 	}
 
 	i, _ := e.tags[g].slab()
-	sl := r.a.slabs.at(i)
-	s := span{slab: i, first: g, grains: sl.grains, cost: uint64(sl.used) * uint64(r.a.classes[sl.class].units)}
-	if sl.class == r.class {
-		r.findSameClassOwner(sl)
-		return s, sl.used == 0
+	slab := r.allocator.slabs.at(i)
+	s := span{
+		slab:   i,
+		first:  g,
+		grains: slab.grains,
+		cost:   uint64(slab.used) * uint64(r.allocator.classes[slab.class].units),
 	}
-	if s.cost >= r.best {
+	if slab.class == r.class {
+		r.findSameClassOwner(slab)
+		return s, slab.used == 0
+	}
+	if s.cost >= r.bestCost {
 		return s, false // cannot beat the best window
 	}
 
-	for slot := range sl.slots {
-		if sl.isFree(slot) {
+	for slot := range slab.slots {
+		if slab.isFree(slot) {
 			continue
 		}
 		r.work++
-		if !r.movable(sl.owner(slot)) {
+		if !r.movable(slab.owner(slot)) {
 			return s, false
 		}
 	}
@@ -166,28 +175,29 @@ func (r *reclaim) evaluate(e *extent, g uint32) (span, bool) {
 }
 
 // findSameClassOwner looks for a movable page in a slab of the requested class.
-func (r *reclaim) findSameClassOwner(sl *slab) {
-	for slot := uint32(0); slot < sl.slots && r.sameClass == nil; slot++ {
-		if sl.isFree(slot) {
+func (r *reclaimScan) findSameClassOwner(slab *slab) {
+	for slot := uint32(0); slot < slab.slots && r.sameClass == nil; slot++ {
+		if slab.isFree(slot) {
 			continue
 		}
 		r.work++
-		if owner := sl.owner(slot); r.movable(owner) {
+		if owner := slab.owner(slot); r.movable(owner) {
 			r.sameClass = []uint32{owner}
 		}
 	}
 }
 
-func (r *reclaim) collectOwners(window []span) {
+// collectOwners replaces r.owners with the owners of the pages in window.
+func (r *reclaimScan) collectOwners(window []span) {
 	r.owners = r.owners[:0]
 	for _, s := range window {
 		if s.slab < 0 {
 			continue
 		}
-		sl := r.a.slabs.at(s.slab)
-		for slot := range sl.slots {
-			if !sl.isFree(slot) {
-				r.owners = append(r.owners, sl.owner(slot))
+		slab := r.allocator.slabs.at(s.slab)
+		for slot := range slab.slots {
+			if !slab.isFree(slot) {
+				r.owners = append(r.owners, slab.owner(slot))
 			}
 		}
 	}

@@ -48,7 +48,7 @@ func TestReclaimPicksEmptiestSlab(t *testing.T) {
 	size := uint64(a.slabs.at(s).slots)*64<<10 - 4096
 	owners, ok := a.Reclaim(size, allMovable)
 	if !ok || !slices.Equal(owners, kept) {
-		t.Errorf("reclaim %v, %v; want %v", owners, ok, kept)
+		t.Errorf("Reclaim = %v, %v; want %v", owners, ok, kept)
 	}
 
 	owners, ok = a.Reclaim(size, func(o uint32) bool { return o != kept[0] })
@@ -56,7 +56,7 @@ func TestReclaimPicksEmptiestSlab(t *testing.T) {
 		t.Errorf("with an unmovable page: %v, %v", owners, ok)
 	}
 	if owners, ok := a.Reclaim(size, noneMovable); ok {
-		t.Errorf("reclaim %v although nothing may move", owners)
+		t.Errorf("Reclaim = %v, want a failure because no page is movable", owners)
 	}
 }
 
@@ -65,7 +65,7 @@ func TestReclaimPrefersOtherClasses(t *testing.T) {
 	fillAllocator(a, mib, 10)
 	owners, ok := a.Reclaim(mib, allMovable)
 	if !ok || len(owners) != 1 {
-		t.Errorf("reclaim %v, %v; want one page of the class", owners, ok)
+		t.Errorf("Reclaim = %v, %v; want one page of the class", owners, ok)
 	}
 
 	a = newAllocatorWithExtents(t, 0, 4*mib)
@@ -89,7 +89,7 @@ func TestReclaimWithRoom(t *testing.T) {
 	p, _ := a.Alloc(4096, 1)
 	a.Free(p) // another class's cached empty slab counts as free space
 	if owners, ok := a.Reclaim(4*mib, noneMovable); !ok || len(owners) != 0 {
-		t.Errorf("reclaim %v, %v; want no owner", owners, ok)
+		t.Errorf("Reclaim = %v, %v; want no owner", owners, ok)
 	}
 	if _, ok := a.Alloc(4*mib, 1); !ok {
 		t.Error("Alloc failed after a successful Reclaim")
@@ -113,6 +113,8 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 	for _, seed := range seeds(t, 30) {
 		r := rand.New(rand.NewPCG(seed, 5))
 		a := newAllocatorWithExtents(t, 8192, 4*mib, 4*mib-12*UnitBytes, 6*mib)
+
+		// Fragment the allocator with random allocations and frees.
 		locations := map[uint32]Location{}
 		owner := uint32(0)
 		for range 3000 {
@@ -181,7 +183,7 @@ func cheapestReclaim(a *Allocator, units uint32, movable func(uint32) bool) int 
 					g += sl.grains
 				}
 
-				if cost >= 0 && e.span(from, g-from) >= units && (best < 0 || cost < best) {
+				if cost >= 0 && e.unitsIn(from, g-from) >= units && (best < 0 || cost < best) {
 					best = cost
 				}
 			}
@@ -244,7 +246,7 @@ func TestReclaimResumesAfterChange(t *testing.T) {
 	a := newAllocatorWithExtents(t, 0, 512*mib)
 	locations := fillAllocator(a, 4096, 0)
 	if _, ok := a.Reclaim(2*mib, func(o uint32) bool { return o%256 != 255 }); ok || a.cursor.grain == 0 {
-		t.Fatalf("reclaim %v, stopped at %+v: want in the middle", ok, a.cursor)
+		t.Fatalf("Reclaim = %v, stopped at %+v: want a failure in the middle of the extent", ok, a.cursor)
 	}
 
 	for _, p := range locations {
@@ -257,6 +259,6 @@ func TestReclaimResumesAfterChange(t *testing.T) {
 
 	fillAllocator(a, 5*mib, 0)
 	if owners, ok := a.Reclaim(3*mib, allMovable); !ok || len(owners) != 1 {
-		t.Errorf("reclaim %v, %v; want one page", owners, ok)
+		t.Errorf("Reclaim = %v, %v; want one page", owners, ok)
 	}
 }

@@ -2,10 +2,13 @@ package paging
 
 import "math/bits"
 
+// This file tracks the Allocator's free space. Space is measured in units of 4 KiB and in grains of
+// 16 units. Free runs are kept in lists, called bins, according to their length.
+
 // run is a maximal sequence of free grains of an extent.
 type run struct {
-	extent     int32
-	first      uint32 // grain
+	extent     int32  // index into Allocator.extents
+	first      uint32 // index of the first grain
 	grains     uint32
 	units      uint32
 	next, prev int32 // links in the bin's list
@@ -18,7 +21,7 @@ const runBins = 8 * 31
 // runIndex finds free runs by their length.
 type runIndex struct {
 	records  table[run]
-	heads    [runBins]int32
+	heads    [runBins]int32              // first run of each bin, or -1
 	nonEmpty [(runBins + 63) / 64]uint64 // bitmap of non-empty bins
 }
 
@@ -37,6 +40,7 @@ func bin(units uint32) int {
 	return 8*(log-2) + int(units>>(log-3)&7)
 }
 
+// add puts a run at the head of its bin and returns its ID.
 func (idx *runIndex) add(r run) int32 {
 	i := idx.records.add()
 	b := bin(r.units)
@@ -52,6 +56,7 @@ func (idx *runIndex) add(r run) int32 {
 	return i
 }
 
+// remove unlinks the run with ID i from its bin and releases the ID.
 func (idx *runIndex) remove(i int32) {
 	r := idx.records.at(i)
 	b := bin(r.units)
@@ -71,8 +76,8 @@ func (idx *runIndex) remove(i int32) {
 	idx.records.release(i)
 }
 
-// atLeast returns a near best-fit run of at least units, or -1.
-func (idx *runIndex) atLeast(units uint32) int32 {
+// findAtLeast returns a near best-fit run of at least units, or -1.
+func (idx *runIndex) findAtLeast(units uint32) int32 {
 	b := bin(units)
 	for i := idx.heads[b]; i >= 0; i = idx.records.at(i).next {
 		if idx.records.at(i).units >= units {
@@ -89,8 +94,8 @@ func (idx *runIndex) atLeast(units uint32) int32 {
 	return -1
 }
 
-// longest returns a run of at least units from the highest non-empty bin, or -1.
-func (idx *runIndex) longest(units uint32) int32 {
+// findLongest returns a run of at least units from the highest non-empty bin, or -1.
+func (idx *runIndex) findLongest(units uint32) int32 {
 	for w := len(idx.nonEmpty) - 1; w >= 0; w-- {
 		if idx.nonEmpty[w] == 0 {
 			continue
@@ -123,7 +128,7 @@ func (a *Allocator) addRun(extent int32, first, grains uint32) {
 			a.dropRun(r)
 		}
 	}
-	r := a.runs.add(run{extent: extent, first: first, grains: grains, units: e.span(first, grains)})
+	r := a.runs.add(run{extent: extent, first: first, grains: grains, units: e.unitsIn(first, grains)})
 	e.tags[first], e.tags[first+grains-1] = runTag(r), runTag(r)
 }
 

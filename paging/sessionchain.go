@@ -6,7 +6,9 @@ import (
 	"github.com/zeebo/blake3"
 )
 
-// SegmentBlocks is the number of block hashes in a full session segment.
+// SegmentBlocks is the number of block hashes in a full session segment. A session's running hash
+// is also recorded at its last full segment, so that a copy which lacks the newest blocks can still
+// be verified up to there.
 const SegmentBlocks = 1024
 
 // SessionEnd is a fixed-size summary of a session's chain. The directory stores it in place of the
@@ -48,6 +50,7 @@ func (c *SessionChain) Append(hashes []BlockHash, tokens uint64) SessionEnd {
 	return c.end
 }
 
+// sum returns the running hash of all block hashes so far.
 func (c *SessionChain) sum() (sum [32]byte) {
 	c.hash.Digest().Read(sum[:]) //nolint:errcheck // never fails
 	return sum

@@ -8,6 +8,7 @@ import (
 	"github.com/zeebo/blake3"
 )
 
+// sessionHashes returns n distinct block hashes.
 func sessionHashes(n int) []BlockHash {
 	hashes := make([]BlockHash, n)
 	for i := range hashes {
@@ -61,9 +62,9 @@ func TestVerifiedPrefix(t *testing.T) {
 		return out
 	}
 
-	for what, x := range map[string]struct {
-		names []BlockHash
-		want  uint64
+	for what, test := range map[string]struct {
+		hashes []BlockHash
+		want   uint64
 	}{
 		"complete chain": {hashes, 2*SegmentBlocks + 5},
 		"extra hash": {
@@ -76,8 +77,8 @@ func TestVerifiedPrefix(t *testing.T) {
 		"wrong hash in the partial segment": {corruptAt(2*SegmentBlocks + 1), 2 * SegmentBlocks},
 		"wrong hash in a full segment":      {corruptAt(3), 0},
 	} {
-		if got := VerifiedPrefix(x.names, end); got != x.want {
-			t.Errorf("%s: %d blocks verified, want %d", what, got, x.want)
+		if got := VerifiedPrefix(test.hashes, end); got != test.want {
+			t.Errorf("%s: %d blocks verified, want %d", what, got, test.want)
 		}
 	}
 

@@ -1,11 +1,12 @@
 package paging
 
-// WithinShare reports whether a tenant that holds own of a resource may take n more, when all
-// tenants together hold total of capacity.
+// WithinShare reports whether a tenant may take n more of a limited resource. The tenant already
+// holds the amount own, and all tenants together hold the amount total.
 //
-// Three quarters are first come, first served. The last quarter goes only to tenants that hold at
-// most 1/256 of the capacity, so at least 64 tenants get that much regardless of the others. The rule
-// needs no list of tenants, so every node of a cluster reaches the same decision.
+// Three quarters of the capacity are first come, first served. The last quarter goes only to
+// tenants that hold at most 1/256 of the capacity, so at least 64 tenants get that much regardless
+// of the others. The rule needs no list of tenants, so every node of a cluster reaches the same
+// decision.
 func WithinShare(own, total, n, capacity int64) bool {
 	if total+n <= capacity-capacity/4 {
 		return true
@@ -16,7 +17,7 @@ func WithinShare(own, total, n, capacity int64) bool {
 // Limits on the namespaces of a node, and on those of a cluster's directory.
 const (
 	MaxNamespaces          = 65536
-	maxTotalNamespaceBytes = 32 << 20 // of their encodings
+	maxTotalNamespaceBytes = 32 << 20 // total size of their encodings
 )
 
 // NamespaceUsage counts namespaces and the size of their encodings.
@@ -29,7 +30,7 @@ func (u *NamespaceUsage) Add(n, bytes int64) {
 }
 
 // Admits reports whether a tenant may add a namespace of the given encoded size, when u is the
-// usage of all tenants and own is its part.
+// usage of all tenants and own is that tenant's usage.
 func (u *NamespaceUsage) Admits(own NamespaceUsage, bytes, maxCount int64) bool {
 	return WithinShare(own.Count, u.Count, 1, maxCount) &&
 		WithinShare(own.Bytes, u.Bytes, bytes, maxTotalNamespaceBytes)

@@ -2,11 +2,12 @@ package paging
 
 import "math/bits"
 
-// slab is a run of grains that is divided into slots of one class.
+// slab is a run of grains (64 KiB each) that is divided into slots of one size class. See Allocator
+// for the overall design.
 type slab struct {
-	extent     int32
-	class      int32
-	first      uint32 // grain
+	extent     int32  // index into Allocator.extents
+	class      int32  // index into Allocator.classes
+	first      uint32 // index of the first grain
 	grains     uint32
 	slots      uint32
 	used       uint32
@@ -17,6 +18,7 @@ type slab struct {
 	words []uint64
 }
 
+// bitWords returns the number of 64-bit words in a bitmap of n bits.
 func bitWords(n uint32) uint32 { return (n + 63) / 64 }
 
 // reset divides the slab into free slots.
@@ -47,12 +49,12 @@ func setBits(b []uint64, n uint32) {
 func (s *slab) claimFirst() uint32 {
 	bitmapWords := bitWords(s.slots)
 	summary := s.words[bitmapWords : bitmapWords+bitWords(bitmapWords)]
-	for t, word := range summary {
+	for summaryIndex, word := range summary {
 		if word == 0 {
 			continue
 		}
-		w := uint32(t)*64 + uint32(bits.TrailingZeros64(word))
-		i := w*64 + uint32(bits.TrailingZeros64(s.words[w]))
+		wordIndex := uint32(summaryIndex)*64 + uint32(bits.TrailingZeros64(word))
+		i := wordIndex*64 + uint32(bits.TrailingZeros64(s.words[wordIndex]))
 		s.claim(i)
 		return i
 	}
@@ -77,16 +79,16 @@ func (s *slab) markFree(i uint32) {
 
 func (s *slab) isFree(i uint32) bool { return s.words[i/64]>>(i%64)&1 == 1 }
 
-// metadata returns the owner and slack word of slot i.
+// metadata returns the owner and padding word of slot i.
 func (s *slab) metadata(i uint32) *uint64 {
 	return &s.words[uint32(len(s.words))-s.slots+i]
 }
 
-func (s *slab) setMetadata(i, owner, slack uint32) {
-	*s.metadata(i) = uint64(owner) | uint64(slack)<<32
+func (s *slab) setMetadata(i, owner, padding uint32) {
+	*s.metadata(i) = uint64(owner) | uint64(padding)<<32
 }
-func (s *slab) owner(i uint32) uint32 { return uint32(*s.metadata(i)) }
-func (s *slab) slack(i uint32) uint32 { return uint32(*s.metadata(i) >> 32) }
+func (s *slab) owner(i uint32) uint32   { return uint32(*s.metadata(i)) }
+func (s *slab) padding(i uint32) uint32 { return uint32(*s.metadata(i) >> 32) }
 
 // pushPartial puts a slab at the head of its class's partial list. Recently full slabs are thus
 // refilled first, which lets emptier ones drain.
@@ -101,7 +103,8 @@ func (a *Allocator) pushPartial(s int32) {
 	*head = s
 }
 
-func (a *Allocator) dropPartial(s int32) {
+// removePartial unlinks a slab from its class's list of partly used slabs.
+func (a *Allocator) removePartial(s int32) {
 	sl := a.slabs.at(s)
 	if sl.prev >= 0 {
 		a.slabs.at(sl.prev).next = sl.next
@@ -117,7 +120,9 @@ func (a *Allocator) dropPartial(s int32) {
 // extents, so that more classes fit) and adds slots until at most 1/32 is wasted. The loop ends
 // because 16 slots always fill whole grains.
 func slabSlots(units, extentUnits uint32) uint32 {
-	n := max(1, min(max(extentUnits/64, grainUnits), 256)/units)
+	const maxTargetUnits = 1 << 20 / UnitBytes
+	targetUnits := min(max(extentUnits/64, grainUnits), maxTargetUnits)
+	n := max(1, targetUnits/units)
 	for {
 		length := uint64(n) * uint64(units)
 		// In unsigned arithmetic, -length % grainUnits is the padding up to the next grain.
@@ -128,8 +133,8 @@ func slabSlots(units, extentUnits uint32) uint32 {
 	}
 }
 
-// carve creates a slab for class c from a free run. It returns -1 if no run can hold a slot.
-func (a *Allocator) carve(c int32) int32 {
+// createSlab creates a slab for class c from a free run. It returns -1 if no run can hold a slot.
+func (a *Allocator) createSlab(c int32) int32 {
 	units := a.classes[c].units
 	if units > a.largest {
 		return -1
@@ -137,18 +142,18 @@ func (a *Allocator) carve(c int32) int32 {
 
 	// Settle for a smaller slab if no run fits the preferred size.
 	preferred := min(slabSlots(units, a.largest), a.largest/units)
-	r := a.runs.atLeast(preferred * units)
+	r := a.runs.findAtLeast(preferred * units)
 	if r < 0 {
-		r = a.runs.longest(units)
+		r = a.runs.findLongest(units)
 	}
 	if r < 0 {
 		return -1
 	}
-	return a.bind(c, r, min(preferred, a.runs.records.at(r).units/units))
+	return a.createSlabInRun(c, r, min(preferred, a.runs.records.at(r).units/units))
 }
 
-// bind creates a slab at the start of free run r, which must be long enough.
-func (a *Allocator) bind(c, r int32, slots uint32) int32 {
+// createSlabInRun creates a slab of class c at the start of free run r, which must be long enough.
+func (a *Allocator) createSlabInRun(c, r int32, slots uint32) int32 {
 	run := *a.runs.records.at(r)
 	e := &a.extents[run.extent]
 	grains := uint32((uint64(slots)*uint64(a.classes[c].units) + grainUnits - 1) / grainUnits)
@@ -170,22 +175,22 @@ func (a *Allocator) bind(c, r int32, slots uint32) int32 {
 		e.tags[run.first+g] = slabTag(s)
 	}
 
-	bytes := uint64(e.span(sl.first, grains)) * UnitBytes
+	bytes := uint64(e.unitsIn(sl.first, grains)) * UnitBytes
 	a.usage.SlabBytes += bytes
 	a.classes[c].usage.SlabBytes += bytes
 	a.classes[c].usage.Slots += uint64(slots)
 	return s
 }
 
-// release frees the grains of an empty slab.
-func (a *Allocator) release(s int32) {
+// releaseSlab frees the grains of an empty slab.
+func (a *Allocator) releaseSlab(s int32) {
 	sl := a.slabs.at(s)
 	e := &a.extents[sl.extent]
 	for g := range sl.grains {
 		e.tags[sl.first+g] = noTag
 	}
 
-	bytes := uint64(e.span(sl.first, sl.grains)) * UnitBytes
+	bytes := uint64(e.unitsIn(sl.first, sl.grains)) * UnitBytes
 	a.usage.SlabBytes -= bytes
 	cl := &a.classes[sl.class]
 	cl.usage.SlabBytes -= bytes
@@ -195,10 +200,11 @@ func (a *Allocator) release(s int32) {
 	a.slabs.release(s)
 }
 
+// releaseSpare frees the empty slab that class c has cached.
 func (a *Allocator) releaseSpare(c int32) {
 	s := a.classes[c].spare
 	a.classes[c].spare = -1
-	a.release(s)
+	a.releaseSlab(s)
 }
 
 // releaseSpares frees every cached empty slab and reports whether there was one.

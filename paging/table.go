@@ -28,4 +28,5 @@ func (t *table[T]) add() int32 {
 	return t.size - 1
 }
 
+// release makes an id available to add again.
 func (t *table[T]) release(id int32) { t.unused = append(t.unused, id) }

@@ -6,6 +6,12 @@ import (
 	"strconv"
 )
 
+// Encoded sizes of list elements.
+const (
+	minPartBytes = 24 // a Part with an empty name and no ranks
+	rankBytes    = 4
+)
+
 // A walker visits the fields of a layout or namespace in canonical order. Encoding, decoding and
 // comparing are all walkers, so a new field only needs to be added to walk. Only the decoder
 // modifies fields.
@@ -19,6 +25,7 @@ type walker interface {
 	list(name string, n, minBytes int) int
 }
 
+// walk visits the layout's fields. Their order is part of every namespace id and must not change.
 func (l *Layout) walk(w walker) {
 	w.str("model", &l.Model)
 	w.str("revision", &l.Revision)
@@ -37,7 +44,7 @@ func (l *Layout) walk(w walker) {
 	w.str("hash_algorithm", &l.HashAlgorithm)
 	w.str("hash_seed", &l.HashSeed)
 	w.u32("block_tokens", &l.BlockTokens)
-	if n := w.list("parts", len(l.Parts), 24); n != len(l.Parts) {
+	if n := w.list("parts", len(l.Parts), minPartBytes); n != len(l.Parts) {
 		l.Parts = make([]Part, n) // decoding only
 	}
 
@@ -51,7 +58,7 @@ func (p *Part) walk(w walker, prefix string) {
 	w.u64(prefix+"page_bytes", &p.PageBytes)
 	w.u32(prefix+"blocks_per_page", &p.BlocksPerPage)
 	w.u32(prefix+"last_blocks", &p.LastBlocks)
-	if n := w.list(prefix+"ranks", len(p.Ranks), 4); n != len(p.Ranks) {
+	if n := w.list(prefix+"ranks", len(p.Ranks), rankBytes); n != len(p.Ranks) {
 		p.Ranks = make([]uint32, n)
 	}
 	for i := range p.Ranks {
@@ -92,6 +99,7 @@ type decoder struct {
 	err error
 }
 
+// consume returns the next n bytes, or nil after an error. name identifies the field being read.
 func (d *decoder) consume(name string, n uint64) []byte {
 	if d.err == nil && n > uint64(len(d.b)) {
 		d.err = fmt.Errorf("%w: encoded namespace ends inside %s", ErrCorrupt, name)
@@ -143,23 +151,23 @@ func (d *decoder) list(name string, _, minBytes int) int {
 	return int(n)
 }
 
-// lister collects field names and values as text.
-type lister struct {
+// fieldLister collects field names and values as text.
+type fieldLister struct {
 	names  []string
 	values []string
 }
 
-func (l *lister) add(name, value string) {
+func (l *fieldLister) add(name, value string) {
 	l.names = append(l.names, name)
 	l.values = append(l.values, value)
 }
 
-func (l *lister) u32(name string, p *uint32) { l.add(name, strconv.FormatUint(uint64(*p), 10)) }
-func (l *lister) u64(name string, p *uint64) { l.add(name, strconv.FormatUint(*p, 10)) }
-func (l *lister) str(name string, p *string) { l.add(name, strconv.Quote(*p)) }
-func (l *lister) bin(name string, p *[]byte) { l.add(name, fmt.Sprintf("%x", *p)) }
+func (l *fieldLister) u32(name string, p *uint32) { l.add(name, strconv.FormatUint(uint64(*p), 10)) }
+func (l *fieldLister) u64(name string, p *uint64) { l.add(name, strconv.FormatUint(*p, 10)) }
+func (l *fieldLister) str(name string, p *string) { l.add(name, strconv.Quote(*p)) }
+func (l *fieldLister) bin(name string, p *[]byte) { l.add(name, fmt.Sprintf("%x", *p)) }
 
-func (l *lister) list(name string, n, _ int) int {
+func (l *fieldLister) list(name string, n, _ int) int {
 	l.add("number of "+name, strconv.Itoa(n))
 	return n
 }

@@ -26,11 +26,14 @@ type Peer struct {
 	UID, GID int
 }
 
-// FDConn is one connection on the fd socket. One goroutine may receive (RecvHello, RecvExtents,
-// Wait) while others send.
+// FDConn is one connection on the fd socket, the Unix socket over which the daemon and a client
+// pass file descriptors of shared memory. The package comment describes its frames. The daemon
+// takes the closing of the connection as proof that the client no longer reads the memory.
+//
+// One goroutine may receive (RecvHello, RecvExtents, Wait) while others send.
 type FDConn struct {
-	// OnUnmap, if set, is called by RecvExtents when the daemon recalls an extent. The client answers
-	// with SendUnmapped.
+	// OnUnmap, if set, is called by RecvExtents when the daemon asks the client to unmap an
+	// extent. The client answers with SendUnmapped.
 	OnUnmap func(paging.ExtentID)
 	// OnUnmapped, if set, is called by Wait with each such answer.
 	OnUnmapped func(paging.ExtentID)
@@ -46,13 +49,14 @@ type FDConn struct {
 	sending chan struct{} // serializes senders, which share the connection's write deadline
 
 	mu      sync.Mutex
-	seq     uint32
+	seq     uint32 // sequence number of the last extent frame
 	unacked []unackedFrame
 }
 
 // unackedFrame is an extent frame awaiting acknowledgement.
 type unackedFrame struct{ seq, count uint32 }
 
+// newFDConn wraps conn and reads the peer's credentials. It closes conn on failure.
 func newFDConn(conn *net.UnixConn) (*FDConn, error) {
 	raw, err := conn.SyscallConn()
 	if err != nil {
@@ -133,7 +137,7 @@ func (c *FDConn) RecvHello(ctx context.Context, timeout time.Duration) (Attachme
 func (c *FDConn) SendExtents(ctx context.Context, extents []Extent) error {
 	for len(extents) > 0 {
 		n := min(len(extents), MaxExtents)
-		if err := c.sendExtents(ctx, extents[:n]); err != nil {
+		if err := c.sendExtentFrame(ctx, extents[:n]); err != nil {
 			return err
 		}
 		extents = extents[n:]
@@ -141,7 +145,8 @@ func (c *FDConn) SendExtents(ctx context.Context, extents []Extent) error {
 	return nil
 }
 
-func (c *FDConn) sendExtents(ctx context.Context, extents []Extent) error {
+// sendExtentFrame sends at most MaxExtents extents in one frame.
+func (c *FDConn) sendExtentFrame(ctx context.Context, extents []Extent) error {
 	fds := make([]int, len(extents))
 	for i, e := range extents {
 		fds[i] = e.FD
@@ -252,10 +257,11 @@ func (c *FDConn) Wait(ctx context.Context, received func(Extent)) error {
 			continue
 		}
 
+		// What remains is a hangup, an acknowledgement, an I/O error or a protocol violation.
 		closeAll(ctx, fds)
 		switch {
 		case errors.Is(err, paging.ErrClosed) && !errors.Is(err, net.ErrClosed):
-			if c.hungUp() {
+			if c.peerHungUp() {
 				return nil
 			}
 			err = fmt.Errorf("%w: the client half-closed the fd socket", paging.ErrInvalid)
@@ -305,9 +311,9 @@ func (c *FDConn) handleAck(f *frame, fds int) error {
 	return nil
 }
 
-// hungUp reports whether the other end is fully closed. A zero-length read is not enough, because
-// an empty packet and a half-close look the same.
-func (c *FDConn) hungUp() bool {
+// peerHungUp reports whether the other end is fully closed. A zero-length read is not enough,
+// because an empty packet and a half-close look the same.
+func (c *FDConn) peerHungUp() bool {
 	raw, err := c.conn.SyscallConn()
 	if err != nil {
 		return true
@@ -342,6 +348,7 @@ func (c *FDConn) waitHangup(ctx context.Context) error {
 	return ioError("wait for fd socket hangup", err)
 }
 
+// send sends one frame with the given descriptors attached.
 func (c *FDConn) send(ctx context.Context, f *frame, fds []int) error {
 	var rights []byte
 	if len(fds) > 0 {
@@ -411,6 +418,7 @@ func parseRights(control []byte) ([]int, error) {
 	return fds, nil
 }
 
+// closeAll closes descriptors that were received from the peer.
 func closeAll(ctx context.Context, fds []int) {
 	if len(fds) == 0 {
 		return

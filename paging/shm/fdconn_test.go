@@ -58,7 +58,7 @@ func TestSendExtents(t *testing.T) {
 	requireNoError(t, client.SendHello(t.Context(), id))
 	got, err := daemon.RecvHello(t.Context(), time.Minute)
 	if err != nil || got != id {
-		t.Fatalf("hello %x, %v", got, err)
+		t.Fatalf("RecvHello = %x, %v; want the ID that was sent", got, err)
 	}
 
 	// The daemon sends one RAM extent and one staging extent.
@@ -78,7 +78,7 @@ func TestSendExtents(t *testing.T) {
 	extents, err := client.RecvExtents(t.Context())
 	requireNoError(t, err)
 	if len(extents) != 2 || extents[0].ID != 7 || extents[1].ID != 8 || extents[0].Bytes != size {
-		t.Fatalf("received %+v", extents)
+		t.Fatalf("received %+v, want extents 7 and 8", extents)
 	}
 
 	for _, e := range extents {
@@ -108,7 +108,7 @@ func TestSendExtents(t *testing.T) {
 	client.Close()
 	requireNoError(t, daemon.Wait(t.Context(), nil))
 	if len(daemon.unacked) != 0 {
-		t.Errorf("%d hand-offs unacknowledged", len(daemon.unacked))
+		t.Errorf("%d frames are unacknowledged, want 0", len(daemon.unacked))
 	}
 
 	wantError(
@@ -238,7 +238,7 @@ func fillSocket(t *testing.T, c *FDConn) {
 }
 
 // Any invalid frame is an error and leaks no descriptor.
-func TestReceiverKeepsNoDescriptor(t *testing.T) {
+func TestInvalidFramesLeakNoDescriptors(t *testing.T) {
 	m := newExtent(t, 4096)
 	fd := m.FD()
 	two := []Extent{{ID: 1, Kind: KindRAM, Bytes: 4096}, {ID: 2, Kind: KindRAM, Bytes: 4096}}
@@ -262,7 +262,7 @@ func TestReceiverKeepsNoDescriptor(t *testing.T) {
 		{"more descriptors", good, []int{fd, fd, fd}, paging.ErrInvalid},
 		{"no descriptor", good, nil, paging.ErrInvalid},
 		{"too many descriptors", good, many, paging.ErrInvalid},
-		{"too many descriptors for a one-extent frame", appendFrame(nil, &frames()[3]), many, paging.ErrInvalid},
+		{"too many descriptors for a one-extent frame", appendFrame(nil, &sampleFrames()[3]), many, paging.ErrInvalid},
 		{"unknown version", badVersion, []int{fd, fd}, paging.ErrIncompatible},
 		{"an unknown kind of memory", kind, []int{fd, fd}, paging.ErrIncompatible},
 		{"garbage", []byte("garbage"), []int{fd, fd}, paging.ErrInvalid},
@@ -301,7 +301,7 @@ func TestEmptyPacketWithDescriptors(t *testing.T) {
 	raw, err := client.conn.SyscallConn()
 	requireNoError(t, err)
 	var errno unix.Errno
-	requireNoError(t, raw.Control(func(fd uintptr) { // the library would add a byte
+	requireNoError(t, raw.Control(func(fd uintptr) { // raw, because WriteMsgUnix would add a byte
 		msg := unix.Msghdr{Control: &rights[0]}
 		msg.SetControllen(len(rights))
 		_, _, errno = unix.Syscall(unix.SYS_SENDMSG, fd, uintptr(unsafe.Pointer(&msg)), 0)
@@ -327,7 +327,9 @@ func TestReceiverOutOfDescriptors(t *testing.T) {
 	var old unix.Rlimit
 	requireNoError(t, unix.Getrlimit(unix.RLIMIT_NOFILE, &old))
 	before := countOpenFDs(t)
-	next := int(duplicate(t, m.FD()).Fd()) // descriptors below it may be free: fill them
+
+	// Occupy every free descriptor number up to next, so that the limit leaves room for exactly two.
+	next := int(duplicate(t, m.FD()).Fd())
 	var filler []int
 	for {
 		fd, err := unix.FcntlInt(uintptr(m.FD()), unix.F_DUPFD_CLOEXEC, 0)
@@ -379,7 +381,7 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 	// Cancelled calls must leave the connection usable.
 	requireNoError(t, client.SendHello(t.Context(), AttachmentID{1}))
 	if id, err := daemon.RecvHello(t.Context(), time.Minute); err != nil || id[0] != 1 {
-		t.Errorf("hello %x, %v", id, err)
+		t.Errorf("RecvHello = %x, %v; want the ID that was sent", id, err)
 	}
 
 	daemon.Close()
@@ -393,6 +395,8 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 func TestCancelledSenderDoesNotAffectOthers(t *testing.T) {
 	daemon, client := connectedPair(t)
 	hello := func(ctx context.Context) error { return daemon.SendHello(ctx, AttachmentID{1}) }
+
+	// Fill the socket buffer, so that further senders block.
 	sent := 0
 	for {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second) // expires once the socket is full
@@ -417,6 +421,7 @@ func TestCancelledSenderDoesNotAffectOthers(t *testing.T) {
 		cancel()
 	}
 
+	// Once the client reads, the senders that were not cancelled succeed.
 	for range sent + blockedSenders {
 		if _, err := client.RecvHello(t.Context(), time.Minute); err != nil {
 			t.Fatal(err)
@@ -453,10 +458,10 @@ func TestListenFD(t *testing.T) {
 	}
 
 	// A stale socket is replaced.
-	dead, err := net.ListenUnix("unixpacket", &net.UnixAddr{Name: path, Net: "unixpacket"})
+	stale, err := net.ListenUnix("unixpacket", &net.UnixAddr{Name: path, Net: "unixpacket"})
 	requireNoError(t, err)
-	dead.SetUnlinkOnClose(false)
-	dead.Close()
+	stale.SetUnlinkOnClose(false)
+	stale.Close()
 	l, err = ListenFD(path, 0o600, -1)
 	requireNoError(t, err)
 	defer l.Close()

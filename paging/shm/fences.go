@@ -18,9 +18,9 @@ const FenceBytes = paging.UnitBytes
 const MaxFence = 1<<63 - 1
 
 const (
-	fenceBytes   = 8
-	maxFencePoll = time.Millisecond
-	minFencePoll = 20 * time.Microsecond
+	fenceSlotBytes = 8
+	maxFencePoll   = time.Millisecond
+	minFencePoll   = 20 * time.Microsecond
 )
 
 // CreateFences creates zeroed memory for Fences that both sides can write and neither can resize.
@@ -35,7 +35,7 @@ type Fences struct{ b []byte }
 func FencesOf(b []byte) Fences { return Fences{b} }
 
 // Slots returns the number of usable slots. The last slot in memory is reserved for End.
-func (f Fences) Slots() int { return max(0, len(f.b)/fenceBytes-1) }
+func (f Fences) Slots() int { return max(0, len(f.b)/fenceSlotBytes-1) }
 
 // End signals that the daemon will never touch the engine's memory again. The daemon calls it after
 // the attachment's stream and all its calls have ended.
@@ -44,7 +44,7 @@ func (f Fences) End() { f.Advance(f.Slots(), 1) }
 // Ended reports whether End was called.
 func (f Fences) Ended() bool { return f.Load(f.Slots()) > 0 }
 
-func (f Fences) slot(slot int) *uint64 { return (*uint64)(unsafe.Pointer(&f.b[slot*fenceBytes])) }
+func (f Fences) slot(slot int) *uint64 { return (*uint64)(unsafe.Pointer(&f.b[slot*fenceSlotBytes])) }
 
 // Load returns a slot's value. Writes made before the slot was advanced are visible afterwards.
 func (f Fences) Load(slot int) uint64 { return atomic.LoadUint64(f.slot(slot)) }

@@ -83,7 +83,7 @@ func OpenFile(f *os.File, bytes int64) (*File, error) {
 	return &File{f, bytes}, nil
 }
 
-// Addr returns 0, because spans in a File are plain offsets.
+// Addr returns 0, because locations in a File are offsets rather than addresses.
 func (f *File) Addr() uint64 { return 0 }
 
 // Bytes returns the file's size when it was opened.
@@ -105,7 +105,7 @@ func (f *File) ReadAt(p []byte, offset int64) (int, error) {
 // (filling them would be charged to this process; see Allocate), or changed size or allocation
 // during the write.
 func (f *File) WriteAt(p []byte, offset int64) (n int, err error) {
-	before, err := f.extent()
+	before, err := f.allocation()
 	switch {
 	case err != nil:
 	case before.size < offset+int64(len(p)):
@@ -120,8 +120,8 @@ func (f *File) WriteAt(p []byte, offset int64) (n int, err error) {
 
 	// The owner may have truncated the file or switched it to append mode during the write.
 	if err == nil {
-		var after fileExtent
-		if after, err = f.extent(); err == nil && after != before {
+		var after fileAllocation
+		if after, err = f.allocation(); err == nil && after != before {
 			err = fmt.Errorf("file changed from %+v to %+v during the write", before, after)
 		}
 	}
@@ -131,20 +131,21 @@ func (f *File) WriteAt(p []byte, offset int64) (n int, err error) {
 	return n, nil
 }
 
-// fileExtent holds a file's size and allocated bytes.
-type fileExtent struct{ size, allocated int64 }
+// fileAllocation holds a file's size and allocated bytes.
+type fileAllocation struct{ size, allocated int64 }
 
-func (f *File) extent() (fileExtent, error) {
+func (f *File) allocation() (fileAllocation, error) {
 	var st unix.Stat_t
 	err := unix.Fstat(int(f.file.Fd()), &st)
-	return fileExtent{st.Size, 512 * st.Blocks}, err
+	return fileAllocation{st.Size, 512 * st.Blocks}, err
 }
 
 // fullyAllocated reports whether the file has no holes. Memory allocated past the end could mask a
 // hole, so at most one huge page of excess is accepted.
-func (e fileExtent) fullyAllocated() bool {
+func (e fileAllocation) fullyAllocated() bool {
 	page := int64(os.Getpagesize())
-	return e.allocated >= e.size && e.allocated < e.size+page*page/8
+	hugePage := page * page / 8 // one page of 8-byte page table entries maps a huge page
+	return e.allocated >= e.size && e.allocated < e.size+hugePage
 }
 
 // Close closes the file.

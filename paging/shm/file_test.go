@@ -15,8 +15,8 @@ import (
 
 const fileBytes = 8 * paging.UnitBytes
 
-// inMemory creates a file in /dev/shm with the given open flags.
-func inMemory(t *testing.T, flags int) *os.File {
+// createShmFile creates a file in /dev/shm with the given open flags.
+func createShmFile(t *testing.T, flags int) *os.File {
 	t.Helper()
 	f, err := os.CreateTemp("/dev/shm", "kvtier-test")
 	if err != nil {
@@ -40,7 +40,7 @@ func inMemory(t *testing.T, flags int) *os.File {
 // sharedFile returns the engine's and the daemon's handle to one file.
 func sharedFile(t *testing.T) (engineFile *os.File, daemonFile *File) {
 	t.Helper()
-	engineFile = inMemory(t, os.O_RDWR)
+	engineFile = createShmFile(t, os.O_RDWR)
 	sent, err := Duplicate(engineFile)
 	if err == nil {
 		err = Allocate(t.Context(), engineFile, fileBytes)
@@ -70,17 +70,17 @@ func TestTruncatedFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := f.ReadAt(got, 5000); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("read past the new end: %v", err)
+		t.Errorf("read past the new end: got %v, want ErrIO", err)
 	}
 	if _, err := f.WriteAt(got, 5000); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("write past the new end: %v", err)
+		t.Errorf("write past the new end: got %v, want ErrIO", err)
 	}
 
 	if _, err := f.WriteAt(got, 4093); err != nil {
 		t.Errorf("write before the new end: %v", err)
 	}
 	if _, err := f.WriteAt(got, 4094); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("write over the end: %v", err)
+		t.Errorf("write over the end: got %v, want ErrIO", err)
 	}
 	if st, err := engineFile.Stat(); err != nil || st.Size() != 4096 {
 		t.Errorf("the file has %d bytes: %v", st.Size(), err)
@@ -101,16 +101,16 @@ func TestFileWithHoles(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := f.WriteAt(page, 8192); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("write to a hole: %v", err)
+		t.Errorf("write to a hole: got %v, want ErrIO", err)
 	}
 
 	if err := unix.Fallocate(fd, unix.FALLOC_FL_KEEP_SIZE, fileBytes, 4<<20); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := f.WriteAt(page, 8192); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("write to a hole masked by allocation past the end: %v", err)
+		t.Errorf("write to a hole masked by allocation past the end: got %v, want ErrIO", err)
 	}
-	if got, err := f.extent(); err != nil || got.allocated != fileBytes-4096+4<<20 {
+	if got, err := f.allocation(); err != nil || got.allocated != fileBytes-4096+4<<20 {
 		t.Errorf("%d bytes are allocated: %v", got.allocated, err)
 	}
 
@@ -126,7 +126,7 @@ func TestFileSwitchedToAppend(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := f.WriteAt([]byte("abc"), 0); !errors.Is(err, paging.ErrIO) {
-		t.Errorf("write with O_APPEND set: %v", err)
+		t.Errorf("write with O_APPEND set: got %v, want ErrIO", err)
 	}
 }
 
@@ -153,9 +153,9 @@ func TestOpenFileRejectsUnsafeFiles(t *testing.T) {
 	}
 
 	refused := map[string]*os.File{
-		"read only":     inMemory(t, os.O_RDONLY),
-		"write only":    inMemory(t, os.O_WRONLY),
-		"append mode":   inMemory(t, os.O_RDWR|os.O_APPEND),
+		"read only":     createShmFile(t, os.O_RDONLY),
+		"write only":    createShmFile(t, os.O_WRONLY),
+		"append mode":   createShmFile(t, os.O_RDWR|os.O_APPEND),
 		"a pipe":        w,
 		"a directory":   directory,
 		"not in memory": onDisk,
@@ -175,7 +175,7 @@ func TestOpenFileRejectsUnsafeFiles(t *testing.T) {
 		}
 	}
 
-	if _, err := OpenFile(inMemory(t, os.O_RDWR), fileBytes+4096); !errors.Is(err, paging.ErrIncompatible) {
+	if _, err := OpenFile(createShmFile(t, os.O_RDWR), fileBytes+4096); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("wrong length: got %v, want ErrIncompatible", err)
 	}
 }

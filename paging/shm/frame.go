@@ -38,11 +38,11 @@ type Extent struct {
 }
 
 const (
-	frameVersion = 1
-	headerBytes  = 12
-	entryBytes   = 16
-	maxFrame     = headerBytes + 8 + MaxExtents*entryBytes
-	maxExtent    = 1 << 46
+	frameVersion   = 1
+	headerBytes    = 12
+	entryBytes     = 16
+	maxFrame       = headerBytes + 8 + MaxExtents*entryBytes
+	maxExtentBytes = 1 << 46
 )
 
 var frameMagic = [4]byte{'K', 'V', 'T', 'H'}
@@ -68,12 +68,13 @@ type frame struct {
 	extent     paging.ExtentID // unmap, unmapped
 }
 
+// appendFrame appends the encoding of f to b. The package comment describes the format.
 func appendFrame(b []byte, f *frame) []byte {
 	le := binary.LittleEndian
 	b = append(b, frameMagic[:]...)
 	b = le.AppendUint16(b, frameVersion)
 	b = le.AppendUint16(b, uint16(f.kind))
-	b = le.AppendUint32(b, 0)
+	b = le.AppendUint32(b, 0) // payload length, filled in below
 	start := len(b)
 	switch f.kind {
 	case frameHello:
@@ -109,51 +110,57 @@ func decodeFrame(b []byte) (*frame, error) {
 
 	f := &frame{kind: frameKind(le.Uint16(b[6:]))}
 	length := le.Uint32(b[8:])
-	p := b[headerBytes:]
-	if uint64(length) != uint64(len(p)) {
-		return nil, fmt.Errorf("%w: fd socket frame declares %d bytes but has %d", paging.ErrInvalid, length, len(p))
+	payload := b[headerBytes:]
+	if uint64(length) != uint64(len(payload)) {
+		return nil, fmt.Errorf(
+			"%w: fd socket frame declares %d bytes but has %d",
+			paging.ErrInvalid,
+			length,
+			len(payload),
+		)
 	}
 
 	switch {
-	case f.kind == frameHello && len(p) == len(f.attachment):
-		f.attachment = AttachmentID(p)
-	case f.kind == frameAck && len(p) == 8:
-		f.seq = le.Uint32(p)
-		f.count = le.Uint32(p[4:])
-	case (f.kind == frameUnmap || f.kind == frameUnmapped) && len(p) == 4:
-		f.extent = paging.ExtentID(le.Uint32(p))
-	case f.kind == frameDone && len(p) == 0:
-	case f.kind == frameExtents && len(p) >= 8:
-		return f, f.decodeExtents(p)
+	case f.kind == frameHello && len(payload) == len(f.attachment):
+		f.attachment = AttachmentID(payload)
+	case f.kind == frameAck && len(payload) == 8:
+		f.seq = le.Uint32(payload)
+		f.count = le.Uint32(payload[4:])
+	case (f.kind == frameUnmap || f.kind == frameUnmapped) && len(payload) == 4:
+		f.extent = paging.ExtentID(le.Uint32(payload))
+	case f.kind == frameDone && len(payload) == 0:
+	case f.kind == frameExtents && len(payload) >= 8:
+		return f, f.decodeExtents(payload)
 	default:
 		return nil, fmt.Errorf("%w: malformed fd socket frame of kind %d with %d bytes",
-			paging.ErrInvalid, f.kind, len(p))
+			paging.ErrInvalid, f.kind, len(payload))
 	}
 	return f, nil
 }
 
-func (f *frame) decodeExtents(p []byte) error {
+// decodeExtents decodes the payload of an extents frame.
+func (f *frame) decodeExtents(payload []byte) error {
 	le := binary.LittleEndian
-	f.seq = le.Uint32(p)
-	n := uint64(le.Uint32(p[4:]))
-	p = p[8:]
-	if n == 0 || n > MaxExtents || n*entryBytes != uint64(len(p)) {
-		return fmt.Errorf("%w: fd socket frame declares %d extents in %d bytes", paging.ErrInvalid, n, len(p))
+	f.seq = le.Uint32(payload)
+	n := uint64(le.Uint32(payload[4:]))
+	payload = payload[8:]
+	if n == 0 || n > MaxExtents || n*entryBytes != uint64(len(payload)) {
+		return fmt.Errorf("%w: fd socket frame declares %d extents in %d bytes", paging.ErrInvalid, n, len(payload))
 	}
 
 	f.extents = make([]Extent, n)
 	for i := range f.extents {
-		e := Extent{ID: paging.ExtentID(le.Uint32(p)), Kind: Kind(le.Uint32(p[4:])), FD: -1}
-		bytes := le.Uint64(p[8:])
+		e := Extent{ID: paging.ExtentID(le.Uint32(payload)), Kind: Kind(le.Uint32(payload[4:])), FD: -1}
+		bytes := le.Uint64(payload[8:])
 		if e.Kind < KindRAM || e.Kind > KindFile {
 			return fmt.Errorf("%w: extent %d has kind %d", paging.ErrIncompatible, e.ID, e.Kind)
 		}
-		if e.ID == 0 || bytes == 0 || bytes > maxExtent || bytes%paging.UnitBytes != 0 {
+		if e.ID == 0 || bytes == 0 || bytes > maxExtentBytes || bytes%paging.UnitBytes != 0 {
 			return fmt.Errorf("%w: extent %d of %d bytes", paging.ErrInvalid, e.ID, bytes)
 		}
 		e.Bytes = int64(bytes)
 		f.extents[i] = e
-		p = p[entryBytes:]
+		payload = payload[entryBytes:]
 	}
 	return nil
 }

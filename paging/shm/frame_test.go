@@ -7,10 +7,11 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-func frames() []frame {
+// sampleFrames returns valid frames of several kinds, including the largest possible frame.
+func sampleFrames() []frame {
 	full := make([]Extent, MaxExtents)
 	for i := range full {
-		full[i] = Extent{ID: 4, Kind: KindStaging, Bytes: maxExtent, FD: -1}
+		full[i] = Extent{ID: 4, Kind: KindStaging, Bytes: maxExtentBytes, FD: -1}
 	}
 	return []frame{
 		{kind: frameHello, attachment: AttachmentID{1, 2, 3, 15: 9}},
@@ -21,8 +22,9 @@ func frames() []frame {
 	}
 }
 
+// Each frame round-trips, and is rejected if it is truncated or has a trailing byte.
 func TestFrames(t *testing.T) {
-	for _, f := range frames() {
+	for _, f := range sampleFrames() {
 		b := appendFrame(nil, &f)
 		if len(b) > maxFrame {
 			t.Errorf("kind %d has %d bytes, more than %d", f.kind, len(b), maxFrame)
@@ -49,7 +51,7 @@ func TestFrames(t *testing.T) {
 }
 
 func FuzzDecodeFrame(f *testing.F) {
-	for _, fr := range frames() {
+	for _, fr := range sampleFrames() {
 		f.Add(appendFrame(nil, &fr))
 	}
 

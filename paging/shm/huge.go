@@ -19,26 +19,33 @@ func mapAligned(fd int, bytes int64, prot int) ([]byte, error) {
 	}
 
 	// Reserve extra address space, map at the aligned address inside it, and trim both ends.
-	room := uintptr(bytes) + hugeBytes
-	base, err := unix.MmapPtr(-1, 0, nil, room, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)
+	reserved := uintptr(bytes) + hugeBytes
+	base, err := unix.MmapPtr(
+		-1,
+		0,
+		nil,
+		reserved,
+		unix.PROT_NONE,
+		unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE,
+	)
 	if err != nil {
 		return nil, err
 	}
 
 	before := -uintptr(base) & (hugeBytes - 1)
-	at := unsafe.Add(base, before)
-	if _, err = unix.MmapPtr(fd, 0, at, uintptr(bytes), prot, unix.MAP_SHARED|unix.MAP_FIXED); err != nil {
-		return nil, errors.Join(err, unix.MunmapPtr(base, room))
+	aligned := unsafe.Add(base, before)
+	if _, err = unix.MmapPtr(fd, 0, aligned, uintptr(bytes), prot, unix.MAP_SHARED|unix.MAP_FIXED); err != nil {
+		return nil, errors.Join(err, unix.MunmapPtr(base, reserved))
 	}
 	if before > 0 {
 		err = unix.MunmapPtr(base, before)
 	}
 
-	if after := room - before - uintptr(bytes); after > 0 {
-		err = errors.Join(err, unix.MunmapPtr(unsafe.Add(at, bytes), after))
+	if after := reserved - before - uintptr(bytes); after > 0 {
+		err = errors.Join(err, unix.MunmapPtr(unsafe.Add(aligned, bytes), after))
 	}
 
-	data := unsafe.Slice((*byte)(at), bytes)
+	data := unsafe.Slice((*byte)(aligned), bytes)
 	if err != nil {
 		return nil, errors.Join(err, unmap(data))
 	}

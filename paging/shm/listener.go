@@ -23,7 +23,7 @@ const maxSocketPath = 106
 type Listener struct {
 	listener *net.UnixListener
 	path     string
-	inode    uint64
+	inode    uint64 // of the socket file, to detect that another listener has replaced it
 }
 
 // ListenFD creates the fd socket at path, replacing a stale one. The socket is never reachable with
@@ -113,11 +113,11 @@ func (l *Listener) Accept() (*FDConn, error) {
 	if err != nil {
 		return nil, ioError("accept on "+l.path, err)
 	}
-	t, err := newFDConn(conn)
+	fdConn, err := newFDConn(conn)
 	if err != nil {
 		return nil, fmt.Errorf("accept on %s: %w: %w", l.path, paging.ErrIO, err)
 	}
-	return t, nil
+	return fdConn, nil
 }
 
 // Close stops listening and removes the socket file, unless another listener has replaced it.
@@ -148,9 +148,9 @@ func DialFD(ctx context.Context, path string) (*FDConn, error) {
 		return nil, fmt.Errorf("dial %s: %w: %w", path, paging.ErrUnavailable, err)
 	}
 
-	t, err := newFDConn(conn.(*net.UnixConn))
+	fdConn, err := newFDConn(conn.(*net.UnixConn))
 	if err != nil {
 		return nil, fmt.Errorf("dial %s: %w: %w", path, paging.ErrIO, err)
 	}
-	return t, nil
+	return fdConn, nil
 }

@@ -18,32 +18,32 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// TestMain runs the tests or, in a child process, one of the children.
+// TestMain runs the tests or, in a child process, one of the childPrograms.
 func TestMain(m *testing.M) {
 	if child := os.Getenv("KVTIER_SHM_CHILD"); child != "" {
-		fmt.Println(children[child](3))
+		fmt.Println(childPrograms[child](3)) // the first of cmd.ExtraFiles
 		_, _ = io.Copy(io.Discard, os.Stdin) // until the parent closes stdin
 		os.Exit(0)
 	}
 	goleak.VerifyTestMain(m)
 }
 
-// children are the child process behaviours. Each receives one descriptor and prints one line.
-var children = map[string]func(fd int) string{
+// childPrograms are the child process behaviours. Each receives one descriptor and prints one line.
+var childPrograms = map[string]func(fd int) string{
 	"hold":   func(int) string { return "holding" },
 	"attack": tryToModify,
 }
 
-// process is a child that lives until the test ends it.
-type process struct {
+// childProcess is a child that runs until the test stops it.
+type childProcess struct {
 	cmd       *exec.Cmd
 	stdin     io.WriteCloser
 	firstLine string
 }
 
-// startChild runs the named entry of children in a new process that inherits fd, as the given user
-// if uid is not 0. It waits for the child's first line of output.
-func startChild(t *testing.T, child string, fd *os.File, uid int) *process {
+// startChild runs the named entry of childPrograms in a new process that inherits fd, as the given
+// user if uid is not 0. It waits for the child's first line of output.
+func startChild(t *testing.T, child string, fd *os.File, uid int) *childProcess {
 	t.Helper()
 	cmd := exec.Command("/proc/self/exe", "-test.run=^$")
 	cmd.Env = append(os.Environ(), "KVTIER_SHM_CHILD="+child)
@@ -69,7 +69,7 @@ func startChild(t *testing.T, child string, fd *os.File, uid int) *process {
 
 	line := make([]byte, 4096)
 	n, err := stdout.Read(line)
-	p := &process{cmd: cmd, stdin: stdin, firstLine: strings.TrimSpace(string(line[:n]))}
+	p := &childProcess{cmd: cmd, stdin: stdin, firstLine: strings.TrimSpace(string(line[:n]))}
 	t.Cleanup(p.stop)
 	if err != nil {
 		t.Fatalf("child %s: %v", child, err)
@@ -78,13 +78,13 @@ func startChild(t *testing.T, child string, fd *os.File, uid int) *process {
 }
 
 // stop closes the child's stdin and waits for it to exit.
-func (p *process) stop() {
+func (p *childProcess) stop() {
 	p.stdin.Close()
 	_ = p.cmd.Wait()
 }
 
 // kill ends the child with SIGKILL.
-func (p *process) kill() {
+func (p *childProcess) kill() {
 	_ = p.cmd.Process.Kill()
 	_ = p.cmd.Wait()
 }

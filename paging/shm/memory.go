@@ -92,7 +92,7 @@ func CreateExtent(name string, bytes int64, o Options) (*Memory, error) {
 // CreateStaging creates and maps memory that both sides can write and neither can resize. Its
 // arguments and errors are those of CreateExtent.
 func CreateStaging(name string, bytes int64) (*Memory, error) {
-	m, err := create(name, bytes, false)
+	m, err := create(name, bytes, false /* huge */)
 	if err != nil {
 		return nil, err
 	}
@@ -103,6 +103,7 @@ func CreateStaging(name string, bytes int64) (*Memory, error) {
 	return m, nil
 }
 
+// create creates and maps an unsealed memfd, with huge pages if they are requested and available.
 func create(name string, bytes int64, huge bool) (*Memory, error) {
 	if bytes <= 0 || bytes%paging.UnitBytes != 0 {
 		return nil, fmt.Errorf("create %s: %w: %d bytes, want a multiple of %d",
@@ -134,6 +135,7 @@ func create(name string, bytes int64, huge bool) (*Memory, error) {
 	return m, nil
 }
 
+// memfd creates a memfd with the given extra MFD flags and maps it writable.
 func memfd(name string, bytes int64, flags int) (*Memory, error) {
 	flags |= unix.MFD_CLOEXEC | unix.MFD_ALLOW_SEALING
 	fd, err := unix.MemfdCreate(name, flags|unix.MFD_NOEXEC_SEAL)
@@ -222,6 +224,7 @@ func (m *Memory) Populate(ctx context.Context) error {
 	return nil
 }
 
+// populate faults in b for writing.
 func populate(b []byte) error {
 	for {
 		switch err := unix.Madvise(b, unix.MADV_POPULATE_WRITE); {
@@ -297,6 +300,7 @@ func MapReadWrite(fd int, bytes int64) (*Memory, error) {
 	return mapShared(fd, bytes, stagingSeals, unix.PROT_READ|unix.PROT_WRITE)
 }
 
+// mapShared maps another process's memory after checking its size and seals.
 func mapShared(fd int, bytes int64, wantSeals, prot int) (*Memory, error) {
 	if err := checkShared(fd, bytes, wantSeals); err != nil {
 		return nil, err

@@ -11,9 +11,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Range is reserved address space in which extents are mapped at fixed offsets. A kernel can then
-// address a device pool and the engine's own pages from one base pointer. Accessing an unmapped
-// part faults.
+// Range is reserved address space in which extents are mapped at fixed offsets. A GPU kernel can
+// then address a device pool and the engine's own pages from one base pointer. Accessing an
+// unmapped part faults.
 //
 // It is safe for concurrent use, provided that mappings do not overlap.
 type Range struct{ data []byte }

@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// Memory mapped into a range appears at its offset, and the offset can be reused after Close.
 func TestRange(t *testing.T) {
 	r, err := Reserve(16 * paging.UnitBytes)
 	if err != nil {
@@ -26,12 +27,12 @@ func TestRange(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	a, err := r.MapReadOnly(8*paging.UnitBytes, extent.FD(), extent.Size())
+	readOnly, err := r.MapReadOnly(8*paging.UnitBytes, extent.FD(), extent.Size())
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	b, err := r.MapReadWrite(12*paging.UnitBytes, staging.FD(), staging.Size())
+	writable, err := r.MapReadWrite(12*paging.UnitBytes, staging.FD(), staging.Size())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -43,6 +44,7 @@ func TestRange(t *testing.T) {
 		t.Error("the range does not show what is mapped in it")
 	}
 
+	// Bad offsets, sizes and seals are rejected.
 	for name, bad := range map[string]func() (*Memory, error){
 		"beyond the end":       func() (*Memory, error) { return r.MapReadOnly(13*paging.UnitBytes, extent.FD(), extent.Size()) },
 		"misaligned offset":    func() (*Memory, error) { return r.MapReadOnly(100, extent.FD(), extent.Size()) },
@@ -54,7 +56,7 @@ func TestRange(t *testing.T) {
 		}
 	}
 
-	if err := a.Close(); err != nil {
+	if err := readOnly.Close(); err != nil {
 		t.Fatal(err)
 	}
 
@@ -62,7 +64,14 @@ func TestRange(t *testing.T) {
 	if err != nil || !bytes.HasPrefix(again.Bytes(), []byte("in the pool")) {
 		t.Errorf("mapped again: %v", err)
 	}
-	if err := errors.Join(again.Close(), b.Close(), r.Close(), r.Close(), extent.Close(), staging.Close()); err != nil {
+	if err := errors.Join(
+		again.Close(),
+		writable.Close(),
+		r.Close(),
+		r.Close(),
+		extent.Close(),
+		staging.Close(),
+	); err != nil {
 		t.Error(err)
 	}
 }

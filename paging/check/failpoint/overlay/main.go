@@ -25,6 +25,7 @@ func main() {
 	}
 }
 
+// writeOverlay writes the patched sources and overlay.json to dir.
 func writeOverlay(dir string) error {
 	sources, err := applyPatches(".")
 	if err != nil {
