@@ -98,7 +98,7 @@ func TestPageDoesNotAllocate(t *testing.T) {
 		for row := range 64 {
 			view, ok := lease.Page(row, 0)
 			if !ok {
-				t.Fatal("no page")
+				t.Fatal("Page returned no view of a leased page")
 			}
 			view.Close()
 		}
@@ -109,8 +109,8 @@ func TestPageDoesNotAllocate(t *testing.T) {
 	}
 }
 
-// cpu returns the CPU time used by this process.
-func cpu() time.Duration {
+// processCPUTime returns the CPU time used by this process.
+func processCPUTime() time.Duration {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
 		panic(err)
@@ -118,9 +118,9 @@ func cpu() time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// streamBench measures a transfer between an in-process daemon and a client over loopback TCP. It
-// reports throughput and the CPU time of both sides per GB.
-func streamBench(b *testing.B, bytes int64, move func(c *client.Client, ns paging.NamespaceID) error) {
+// benchmarkTransfer measures a transfer between an in-process daemon and a client over loopback
+// TCP. It reports throughput and the CPU time of both sides per GB.
+func benchmarkTransfer(b *testing.B, bytes int64, transfer func(c *client.Client, ns paging.NamespaceID) error) {
 	n := startDaemon(b, func(cfg *config.Config) {
 		cfg.Listen = "127.0.0.1:0"
 		cfg.RAMBytes = 128 << 20
@@ -135,24 +135,24 @@ func streamBench(b *testing.B, bytes int64, move func(c *client.Client, ns pagin
 		b.Fatal(err)
 	}
 
-	if err := move(c, ns); err != nil { // warm up and store the pages
+	if err := transfer(c, ns); err != nil { // warm up and store the pages
 		b.Fatal(err)
 	}
 
 	b.SetBytes(bytes)
 	b.ReportAllocs()
-	before := cpu()
+	before := processCPUTime()
 	for b.Loop() {
-		if err := move(c, ns); err != nil {
+		if err := transfer(c, ns); err != nil {
 			b.Fatal(err)
 		}
 	}
-	b.ReportMetric((cpu()-before).Seconds()/(float64(b.N)*float64(bytes)/1e9), "cpu-s/GB")
+	b.ReportMetric((processCPUTime()-before).Seconds()/(float64(b.N)*float64(bytes)/1e9), "cpu-s/GB")
 }
 
 func BenchmarkStreamedFetch(b *testing.B) {
 	hashes := chain(1, 64)
-	streamBench(b, 64*256<<10, func(c *client.Client, ns paging.NamespaceID) error {
+	benchmarkTransfer(b, 64*256<<10, func(c *client.Client, ns paging.NamespaceID) error {
 		lease, err := c.Fetch(b.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		if err != nil {
 			return err
@@ -166,7 +166,7 @@ func BenchmarkStreamedFetch(b *testing.B) {
 
 func BenchmarkStreamedWrite(b *testing.B) {
 	hashes := chain(1, 64)
-	streamBench(b, 64*256<<10, func(c *client.Client, ns paging.NamespaceID) error {
+	benchmarkTransfer(b, 64*256<<10, func(c *client.Client, ns paging.NamespaceID) error {
 		if _, err := c.Drop(b.Context(), ns, hashes); err != nil {
 			return err
 		}

@@ -17,6 +17,14 @@ import (
 
 // Client is a client for one kvtier node. It is safe for concurrent use. Calls return ErrClosed
 // after Close.
+//
+// Calls use the current link, which is one connection to the node. When the link fails,
+// reconnectLoop replaces it. The Client holds the state that outlives a link: registered
+// namespaces, open sessions, memory budgets and counters.
+//
+// A local client's connection is called an attachment. The application may still have views (open
+// references to pages) into the shared memory of an attachment that has ended, so its link is kept
+// in closedLinks until the last view is closed.
 type Client struct {
 	SessionCalls // for the client's tenant
 
@@ -46,7 +54,7 @@ type Client struct {
 	closed       bool
 	closeErr     error
 
-	deferred []deferredAction
+	deferred []deferredAction // actions that wait for a fence; see runWhenReady
 }
 
 // newReconnectBackoff returns delays that grow from at most 50 ms to at most 2 s. The jitter keeps
@@ -148,16 +156,17 @@ func (c *Client) awaitFailure(l *link) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
+	// Remember the attachment, so that the next handshake can tell the node to free its leases.
 	if l.shm != nil {
 		c.previousID = l.shm.id
 		c.previousLink = l
 		c.closedLinks = append(c.closedLinks, l)
-		c.pruneLocked()
+		c.pruneClosedLinksLocked()
 	}
 }
 
-// pruneLocked forgets closed links whose memory is no longer in use.
-func (c *Client) pruneLocked() {
+// pruneClosedLinksLocked forgets closed links whose memory is no longer in use.
+func (c *Client) pruneClosedLinksLocked() {
 	kept := c.closedLinks[:0]
 	for _, l := range c.closedLinks {
 		if !l.shm.extents.IsIdle() || l.reservations.count() > 0 {
@@ -186,6 +195,7 @@ func (c *Client) setLink(l *link, cause error) {
 	defer c.mu.Unlock()
 
 	switch {
+	// Whatever ended the connection, callers must be able to match ErrUnavailable.
 	case cause == nil || errors.Is(cause, paging.ErrUnavailable):
 	case isRejection(cause):
 		cause = fmt.Errorf("not attached: %w: %w", paging.ErrUnavailable, cause)
@@ -232,7 +242,8 @@ func (c *Client) Ready(ctx context.Context) error {
 	}
 }
 
-// currentLink returns the current link. It fails immediately if there is none or its breaker is open.
+// currentLink returns the current link. It fails immediately if there is none, or if the link's
+// circuit breaker is open because the node has stopped responding.
 func (c *Client) currentLink() (*link, error) {
 	l := c.link.Load()
 	if l != nil && !l.BreakerOpen() {
@@ -254,7 +265,7 @@ func (c *Client) currentLink() (*link, error) {
 	return nil, fmt.Errorf("not attached: %w", paging.ErrUnavailable)
 }
 
-// Close disconnects, ends all leases, reservations and tickets, and waits for the client's
+// Close disconnects, ends all leases, reservations and prefetches, and waits for the client's
 // goroutines. It is idempotent.
 //
 // Open views and reservations keep their memory mapped until they are closed or aborted. Close
@@ -276,6 +287,7 @@ func (c *Client) Close() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
+	// Report the views and reservations that still keep memory mapped.
 	var errs []error
 	for _, l := range c.closedLinks {
 		if leases, n := l.shm.leases.openViews(); n > 0 {

@@ -29,14 +29,19 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	}
 	tiersEndAt100 := prefix.Tiers[99] == client.TierRAM && prefix.Tiers[100] == client.TierNone
 	if prefix.Usable != 100 || prefix.UsableTokens != 1600 || !tiersEndAt100 {
-		t.Errorf("lookup: %d blocks, %d tokens, tiers %v %v",
+		t.Errorf("Lookup: got %d blocks, %d tokens and tiers %v, %v; want 100, 1600 and ram, none",
 			prefix.Usable, prefix.UsableTokens, prefix.Tiers[99], prefix.Tiers[100])
 	}
 
 	lease := mustFetch(t, c, ns, chain(1, 120))
 	restNotFound := len(lease.Misses) == 1 && lease.Misses[0].Reason == client.ReasonNotFound
 	if lease.Usable != 100 || lease.Rows != 100 || !restNotFound {
-		t.Errorf("fetch: %d usable, %d rows, misses %v", lease.Usable, lease.Rows, lease.Misses)
+		t.Errorf(
+			"Fetch: got %d usable blocks, %d rows and misses %v; want 100, 100 and one not_found range",
+			lease.Usable,
+			lease.Rows,
+			lease.Misses,
+		)
 	}
 	if err := verifyLease(lease, hashes, testParts); err != nil {
 		t.Error(err)
@@ -57,7 +62,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 		t.Error("a released lease returned a view")
 	}
 	if err := lease.Err(); !errors.Is(err, paging.ErrClosed) {
-		t.Errorf("a released lease: got error %v", err)
+		t.Errorf("a released lease: got %v, want ErrClosed", err)
 	}
 }
 
@@ -308,7 +313,7 @@ func TestClosedClient(t *testing.T) {
 		"ready":    func() error { return c.Ready(t.Context()) },
 	} {
 		if err := call(); !errors.Is(err, paging.ErrClosed) {
-			t.Errorf("%s after close: %v", name, err)
+			t.Errorf("%s after close: got %v, want ErrClosed", name, err)
 		}
 	}
 }
@@ -330,7 +335,7 @@ func TestCloseReportsOpenViews(t *testing.T) {
 	lease := mustFetch(t, c, ns, hashes)
 	view, ok := lease.Page(2, 0)
 	if !ok {
-		t.Fatal("no view")
+		t.Fatal("Page returned no view of a leased page")
 	}
 
 	if err := c.Close(); !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "1 views open") {
@@ -426,7 +431,7 @@ func TestLastViewAcknowledgesRevocation(t *testing.T) {
 		t.Error("a revoked lease returned a new view")
 	}
 	if err := withView.Err(); !errors.Is(err, paging.ErrExpired) {
-		t.Errorf("a revoked lease: got error %v", err)
+		t.Errorf("a revoked lease: got %v, want ErrExpired", err)
 	}
 
 	// The open view stays valid until it is closed.
@@ -470,14 +475,14 @@ func TestLostGeneration(t *testing.T) {
 		t.Errorf("a page that was not reused: %v", err)
 	}
 	if err := reused.Check(); !errors.Is(err, paging.ErrLost) {
-		t.Errorf("check after reuse: %v", err)
+		t.Errorf("check after reuse: got %v, want ErrLost", err)
 	}
 	if err := reused.Close(); !errors.Is(err, paging.ErrLost) {
-		t.Errorf("close after reuse: %v", err)
+		t.Errorf("close after reuse: got %v, want ErrLost", err)
 	}
 
 	if err := lease.Release(t.Context()); !errors.Is(err, paging.ErrLost) {
-		t.Errorf("release after reuse: %v", err)
+		t.Errorf("release after reuse: got %v, want ErrLost", err)
 	}
 }
 
@@ -495,7 +500,7 @@ func TestNodeReportsLostPages(t *testing.T) {
 	view.Close()
 	n.reuseSlot(pageKey{ns: ns, hash: hashes[1], part: 0})
 	if err := lease.Release(t.Context()); !errors.Is(err, paging.ErrLost) {
-		t.Errorf("release after reuse: %v", err)
+		t.Errorf("release after reuse: got %v, want ErrLost", err)
 	}
 }
 
@@ -540,21 +545,20 @@ func TestRenewReportsUnknownLeases(t *testing.T) {
 		t.Error(err)
 	}
 
-	n.mu.Lock()
-
 	// Make the node forget the lease.
+	n.mu.Lock()
 	for _, a := range n.attachments {
 		clear(a.leases)
 	}
 	n.mu.Unlock()
 
 	if err := c.Renew(t.Context(), time.Minute, lease); !errors.Is(err, paging.ErrExpired) {
-		t.Errorf("renew of a lease that is not held: %v", err)
+		t.Errorf("renew of a lease that is not held: got %v, want ErrExpired", err)
 	}
 
 	lease.ReleaseAsync()
 	if err := c.Renew(t.Context(), time.Minute, lease); !errors.Is(err, paging.ErrClosed) {
-		t.Errorf("renew of a released lease: %v", err)
+		t.Errorf("renew of a released lease: got %v, want ErrClosed", err)
 	}
 }
 
@@ -622,7 +626,7 @@ func TestPrefetch(t *testing.T) {
 		t.Error(err)
 	}
 	if reason, err := running.Wait(t.Context()); reason != client.ReasonCancelled || err != nil {
-		t.Errorf("cancelled, but ended with %v, %v", reason, err)
+		t.Errorf("a cancelled prefetch ended with %v, %v; want ReasonCancelled", reason, err)
 	}
 
 	interrupted, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9)})
@@ -632,7 +636,7 @@ func TestPrefetch(t *testing.T) {
 
 	n.stop()
 	if reason, err := interrupted.Wait(t.Context()); reason != client.ReasonAttachmentEnded || err != nil {
-		t.Errorf("node gone, but ended with %v, %v", reason, err)
+		t.Errorf("after the node stopped, the prefetch ended with %v, %v; want ReasonAttachmentEnded", reason, err)
 	}
 }
 
@@ -654,14 +658,14 @@ func TestRetentionCalls(t *testing.T) {
 
 	// The fake node does not implement these RPCs, which maps to ErrIncompatible.
 	if _, err := c.Pin(t.Context(), ns, chain(1, 1), time.Hour); !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("pin: %v", err)
+		t.Errorf("pin: got %v, want ErrIncompatible", err)
 	}
 	if _, err := c.Demote(t.Context(), ns, chain(1, 1), client.TierRAM); !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("demote: %v", err)
+		t.Errorf("demote: got %v, want ErrIncompatible", err)
 	}
 	_, err = c.Retain(t.Context(), ns, chain(1, 1), client.Retention{Priority: 50})
 	if !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("retain: %v", err)
+		t.Errorf("retain: got %v, want ErrIncompatible", err)
 	}
 }
 
@@ -687,6 +691,6 @@ func TestRanksInAnyOrder(t *testing.T) {
 	}
 	reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)})
 	if !reservation.Parts.Has(0) || !reservation.Parts.Has(1) {
-		t.Errorf("ranks %v write parts %v", cfg.Ranks, reservation.Parts)
+		t.Errorf("ranks %v reserved parts %v, want parts 0 and 1", cfg.Ranks, reservation.Parts)
 	}
 }

@@ -93,29 +93,30 @@ type Config struct {
 	// Logger receives connection state changes. Nothing is logged if it is nil.
 	Logger *slog.Logger
 
-	pool mem.BufferPool // for received frames; replaced in tests
+	framePool mem.BufferPool // for received frames; replaced in tests
 }
 
 const (
-	defaultStaging     = 64 << 20
-	defaultPrivate     = 1 << 30
-	defaultDialTimeout = 2 * time.Second
-	defaultMaxHold     = 10 * time.Minute
+	defaultStagingBytes = 64 << 20
+	defaultPrivateBytes = 1 << 30
+	defaultDialTimeout  = 2 * time.Second
+	defaultMaxHold      = 10 * time.Minute
 )
 
+// withDefaults returns a copy of c with defaults in place of zero values, and with Ranks sorted.
 func (c Config) withDefaults() Config {
 	if c.Address != "" && c.StagingBytes == 0 {
-		c.StagingBytes = defaultStaging
+		c.StagingBytes = defaultStagingBytes
 	}
 
-	c.PrivateBytes = cmp.Or(c.PrivateBytes, defaultPrivate)
+	c.PrivateBytes = cmp.Or(c.PrivateBytes, defaultPrivateBytes)
 	c.CallTimeout = cmp.Or(c.CallTimeout, conn.DefaultCallTimeout)
 	c.StallTimeout = cmp.Or(c.StallTimeout, conn.DefaultStallTimeout)
 	c.DialTimeout = cmp.Or(c.DialTimeout, defaultDialTimeout)
 	c.MaxHold = cmp.Or(c.MaxHold, defaultMaxHold)
 
-	if c.pool == nil {
-		c.pool = pagestream.NewFramePool()
+	if c.framePool == nil {
+		c.framePool = pagestream.NewFramePool()
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -133,45 +134,46 @@ func (c *Config) endpoint() conn.Endpoint {
 		TLS:     c.TLS,
 		Token:   c.Token,
 		Dialer:  c.Dial,
-		Buffers: c.pool,
+		Buffers: c.framePool,
 	}
 }
 
 // validate reports all invalid fields at once.
 func (c *Config) validate() error {
 	errs := []error{c.endpoint().Validate()}
-	bad := func(format string, args ...any) {
+	invalid := func(format string, args ...any) {
 		errs = append(errs, fmt.Errorf("client config: "+format+": %w", append(args, paging.ErrInvalid)...))
 	}
 
 	for name, s := range map[string]string{"Engine": c.Engine, "EngineVersion": c.EngineVersion, "Group": c.Group} {
 		if len(s) > wire.MaxNameBytes {
-			bad("%s has %d bytes, at most %d", name, len(s), wire.MaxNameBytes)
+			invalid("%s has %d bytes, at most %d", name, len(s), wire.MaxNameBytes)
 		}
 	}
 
-	n := len(c.GroupSecret)
-	if (c.Group != "" || n > 0) && (n < wire.MinSecretBytes || n > wire.MaxSecretBytes) {
-		bad("GroupSecret has %d bytes, want %d to %d", n, wire.MinSecretBytes, wire.MaxSecretBytes)
+	secretBytes := len(c.GroupSecret)
+	if (c.Group != "" || secretBytes > 0) && (secretBytes < wire.MinSecretBytes || secretBytes > wire.MaxSecretBytes) {
+		invalid("GroupSecret has %d bytes, want %d to %d", secretBytes, wire.MinSecretBytes, wire.MaxSecretBytes)
 	}
 	if c.Group == "" && len(c.GroupSecret) > 0 {
-		bad("GroupSecret requires Group")
+		invalid("GroupSecret requires Group")
 	}
 
 	if c.StagingBytes < 0 || c.PrivateBytes < 0 || c.DeviceStagingBytes < 0 {
-		bad("StagingBytes, PrivateBytes and DeviceStagingBytes must not be negative")
+		invalid("StagingBytes, PrivateBytes and DeviceStagingBytes must not be negative")
 	}
 	if c.PrefillRate != 0 && (!(c.PrefillRate >= 1) || math.IsInf(c.PrefillRate, 0)) { // also rejects NaN
-		bad("PrefillRate is %v, want at least 1 token per second, or 0 if unknown", c.PrefillRate)
+		invalid("PrefillRate is %v, want at least 1 token per second, or 0 if unknown", c.PrefillRate)
 	}
 	if c.CallTimeout < 0 || c.StallTimeout < 0 || c.DialTimeout < 0 || c.MaxHold < 0 {
-		bad("timeouts must not be negative")
+		invalid("timeouts must not be negative")
 	}
 	return errors.Join(errs...)
 }
 
-// cutoffRate returns the prefill rate to send with a fetch.
-func (c *Config) cutoffRate(mustLoad bool) float64 {
+// fetchPrefillRate returns the prefill rate to send with a fetch. The node skips blocks that would
+// load more slowly than that rate, so 0 makes it load all of them.
+func (c *Config) fetchPrefillRate(mustLoad bool) float64 {
 	if mustLoad {
 		return 0
 	}

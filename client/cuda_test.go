@@ -26,7 +26,7 @@ import (
 	"github.com/kvtier/kvtier/tier/ram"
 )
 
-// deviceOwningArena is an HBM tier that closes its device too.
+// deviceOwningArena is an HBM tier whose Close also closes its device.
 type deviceOwningArena struct {
 	*hbm.Arena
 	device gpu.Device
@@ -247,7 +247,7 @@ func (e *cudaEngine) checkLease(lease *client.Lease, hashes []paging.BlockHash) 
 		for part := range 2 {
 			slot, ok := lease.Slot(row, part)
 			if !ok {
-				e.t.Fatalf("no slot of row %d part %d", row, part)
+				e.t.Fatalf("no slot for row %d part %d", row, part)
 			}
 
 			err := e.stream.Copy(
@@ -444,7 +444,7 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.t.Error(err)
 	}
 
-	// copyPages copies the pages of a block between the region and the start of e.bytes.
+	// copyPages copies the pages of a block between the region and the start of e.hostBytes.
 	copyPages := func(block int, toRegion bool) {
 		e.t.Helper()
 		addr := mem.Addr() + gpu.Addr(block*kvPageBytes/2)
@@ -539,7 +539,7 @@ func (e *cudaEngine) checkIPCRegion(library string, ns paging.NamespaceID, hashe
 		e.t.Fatal(err)
 	}
 
-	noVMMLibrary := library + ".plain" // a second copy, because the driver reads its environment on load
+	noVMMLibrary := library + ".novmm" // a second copy, because the driver reads its environment on load
 	if err := os.WriteFile(noVMMLibrary, driver, 0o600); err != nil {
 		e.t.Fatal(err)
 	}

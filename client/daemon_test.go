@@ -77,12 +77,17 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 		ns := registerNamespace(t, c)
 		prefix, err := c.Lookup(t.Context(), ns, chain(1, 70), paging.PartSet{})
 		if err != nil || prefix.Usable != 60 || prefix.UsableTokens != 960 || prefix.Tiers[0] != client.TierRAM {
-			t.Errorf("streamed=%v: lookup: %+v, %v", streamed, prefix, err)
+			t.Errorf("streamed=%v: Lookup = %+v, %v; want 60 blocks in RAM", streamed, prefix, err)
 		}
 
 		lease := mustFetch(t, c, ns, chain(1, 70))
 		if lease.Usable != 60 || len(lease.Misses) == 0 || lease.Misses[0].Block != 60 {
-			t.Errorf("streamed=%v: %d blocks, misses %v", streamed, lease.Usable, lease.Misses)
+			t.Errorf(
+				"streamed=%v: got %d blocks and misses %v, want 60 blocks and then a miss",
+				streamed,
+				lease.Usable,
+				lease.Misses,
+			)
 		}
 		if err := errors.Join(c.Renew(t.Context(), 0), c.Renew(t.Context(), time.Minute, lease)); err != nil {
 			t.Errorf("streamed=%v: %v", streamed, err)
@@ -100,7 +105,7 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 			},
 		)
 		if err != nil || set.Usable != 2 || set.Rows != 3 {
-			t.Fatalf("streamed=%v: set: %+v, %v", streamed, set, err)
+			t.Fatalf("streamed=%v: set fetch = %+v, %v; want 2 usable of 3 rows", streamed, set, err)
 		}
 
 		for row, hash := range map[int]paging.BlockHash{0: hashes[50], 2: hashes[3]} {
@@ -134,7 +139,7 @@ func TestDaemonPrefixLease(t *testing.T) {
 	head := mustFetch(t, c, ns, hashes[:12])
 	tail, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[12:], PrefixLease: head.ID})
 	if err != nil || tail.Usable != 8 || tail.Rows != 8 {
-		t.Fatalf("blocks after a lease: %+v, %v", tail, err)
+		t.Fatalf("Fetch with PrefixLease = %+v, %v; want the remaining 8 blocks", tail, err)
 	}
 
 	err = errors.Join(verifyLease(tail, hashes[12:], testParts), tail.Release(t.Context()), head.Release(t.Context()))
@@ -212,12 +217,9 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 	}
 
 	lease := mustFetch(t, c, ns, hashes)
-	if err := errors.Join(
-		verifyLease(lease, hashes, testParts),
-		lease.Release(t.Context()),
-	); err != nil ||
-		lease.Usable != 8 {
-		t.Errorf("after the prefetch: %d blocks, %v", lease.Usable, err)
+	readErr := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
+	if readErr != nil || lease.Usable != 8 {
+		t.Errorf("after the prefetch: got %d usable blocks, want 8; error: %v", lease.Usable, readErr)
 	}
 	outcomes, err = c.Drop(t.Context(), ns, hashes)
 	checkOutcomes("drop", outcomes, err, client.ItemAccepted, client.ItemDeferred)
@@ -254,7 +256,7 @@ func TestDaemonRestart(t *testing.T) {
 	lease := mustFetch(t, c, ns, hashes)
 	view, ok := lease.Page(3, 0)
 	if !ok {
-		t.Fatal("no view")
+		t.Fatal("Page returned no view of a leased page")
 	}
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
@@ -262,7 +264,7 @@ func TestDaemonRestart(t *testing.T) {
 
 	_, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 	if !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("a call without a daemon: %v", err)
+		t.Errorf("a call without a daemon: got %v, want ErrUnavailable", err)
 	}
 
 	if err := checkPage(hashes[3], 0, view.Bytes()); err != nil {
@@ -381,11 +383,8 @@ func TestDaemonWithOnePageOfStaging(t *testing.T) {
 
 	writers.Wait()
 	lease := mustFetch(t, c, ns, hashes)
-	if err := errors.Join(
-		verifyLease(lease, hashes, 1),
-		lease.Release(t.Context()),
-	); err != nil ||
-		lease.Usable != 400 {
-		t.Errorf("got %d usable blocks, want 400; error: %v", lease.Usable, err)
+	readErr := errors.Join(verifyLease(lease, hashes, 1), lease.Release(t.Context()))
+	if readErr != nil || lease.Usable != 400 {
+		t.Errorf("got %d usable blocks, want 400; error: %v", lease.Usable, readErr)
 	}
 }

@@ -2,8 +2,8 @@ package client
 
 import "google.golang.org/grpc/mem"
 
-// WithPool returns cfg with a custom pool for received frames.
-func WithPool(cfg Config, p mem.BufferPool) Config {
-	cfg.pool = p
+// WithFramePool returns cfg with a custom pool for received frames.
+func WithFramePool(cfg Config, p mem.BufferPool) Config {
+	cfg.framePool = p
 	return cfg
 }

@@ -36,7 +36,7 @@ func TestOpenWithoutNode(t *testing.T) {
 	n := newFakeNode(t)
 	c := openClient(t, localConfig(n))
 	if _, err := c.RegisterNamespace(t.Context(), testNamespace()); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("a call without a node: %v", err)
+		t.Errorf("a call without a node: got %v, want ErrUnavailable", err)
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
@@ -65,7 +65,7 @@ func TestNodeRestart(t *testing.T) {
 	other := mustFetch(t, c, ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
-		t.Fatal("no view")
+		t.Fatal("Page returned no view of a leased page")
 	}
 
 	// Once the node stops, only the extent with the open view stays mapped.
@@ -85,7 +85,7 @@ func TestNodeRestart(t *testing.T) {
 			t.Error("got a new view of an extent of the stopped node")
 		}
 		if err := l.Err(); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("a lease of an ended attachment: got error %v", err)
+			t.Errorf("a lease of an ended attachment: got %v, want ErrUnavailable", err)
 		}
 	}
 
@@ -121,7 +121,7 @@ func TestNodeRestart(t *testing.T) {
 		t.Errorf("release of the old lease: %v", err)
 	}
 	if got := countMappings(t); got != before-1 {
-		t.Errorf("%d mappings after the last old view, %d before", got, before)
+		t.Errorf("%d mappings after closing the last old view, want one fewer than %d", got, before)
 	}
 }
 
@@ -161,7 +161,7 @@ func TestReattachReportsPreviousAttachment(t *testing.T) {
 	lease := mustFetch(t, c, ns, chain(1, 2))
 	view, ok := lease.Page(0, 0)
 	if !ok {
-		t.Fatal("no view")
+		t.Fatal("Page returned no view of a leased page")
 	}
 
 	n.closeGRPCConns()
@@ -233,7 +233,7 @@ func TestBreaker(t *testing.T) {
 	for range 1000 {
 		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Fatalf("call while the breaker is open: %v", err)
+			t.Fatalf("call while the breaker is open: got %v, want ErrUnavailable", err)
 		}
 	}
 
@@ -241,7 +241,7 @@ func TestBreaker(t *testing.T) {
 		t.Errorf("release while the breaker is open: %v", err)
 	}
 	if got := c.Metrics(); got.Stalls == 0 || got.Unavailable < 1000 {
-		t.Errorf("%d stalls, %d unavailable counted", got.Stalls, got.Unavailable)
+		t.Errorf("counted %d stalls and %d unavailable calls, want at least 1 and 1000", got.Stalls, got.Unavailable)
 	}
 
 	n.unfreeze()

@@ -121,9 +121,9 @@ func (f *Fences) Close() error {
 	return err
 }
 
-// nodeDone reports whether the node has stopped accessing this engine's memory, because it marked
-// the attachment as ended or because its process exited.
-func (f *Fences) nodeDone() bool {
+// nodeStoppedAccess reports whether the node has stopped accessing this engine's memory, because it
+// marked the attachment as ended or because its process exited.
+func (f *Fences) nodeStoppedAccess() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.closed || f.slots.Ended() || f.node == nil || shm.ProcessEnded(f.node)
@@ -138,7 +138,8 @@ func (f *Fence) raise() {
 	}
 }
 
-// encode validates and encodes a fence for use on plane. A nil fence encodes as nil.
+// encode validates and encodes a fence for use on the given connection's data plane. A nil fence
+// encodes as nil.
 func (f *Fence) encode(plane dataPlane) (*kvtierv1.Fence, error) {
 	switch {
 	case f == nil:
@@ -175,7 +176,7 @@ func (c *Client) ensureSignal(f *Fence, err error) {
 		// fence is only safe once it has stopped.
 		c.runWhenReady(
 			deferredAction{
-				ready:      func() bool { return f.reached() || f.Fences.nodeDone() },
+				ready:      func() bool { return f.reached() || f.Fences.nodeStoppedAccess() },
 				run:        f.raise,
 				runOnClose: true,
 			},
@@ -210,23 +211,25 @@ func (l *Lease) ReleaseAfter(ctx context.Context, f *Fence) error {
 	}
 
 	for {
-		s := l.state.Load()
-		after, n := stateAfterRelease(s)
-		if n > 0 || (s&(stateEnded|stateFinished) != 0 && s&stateDeviceView == 0) {
+		state := l.state.Load()
+		after, views := stateAfterRelease(state)
+		ended := state&(stateEnded|stateFinished) != 0
+		pinnedForDevice := state&stateDeviceView != 0
+		if views > 0 || (ended && !pinnedForDevice) {
 			return fmt.Errorf("release after a fence: lease %d has %d views open, or has ended: %w",
-				l.ID, n, paging.ErrInvalid)
+				l.ID, views, paging.ErrInvalid)
 		}
 
 		// Count the device as an open view until the node knows about the fence.
-		if l.state.CompareAndSwap(s, after+1) {
+		if l.state.CompareAndSwap(state, after+1) {
 			break
 		}
 	}
 
 	plane := f.Fences.plane
 	if _, err := plane.release(ctx, &kvtierv1.ReleaseRequest{LeaseIds: []uint64{l.ID}, Wait: wait}); err != nil {
-		// Resend the release one-way. The stream may break before it arrives, so keep the device's
-		// view open until the fence is reached.
+		// Resend the release without waiting. The stream may break before it arrives, so keep the
+		// device's view open until the fence is reached.
 		plane.Mux.Post(
 			func(o *conn.Outbox) { o.Fenced = append(o.Fenced, conn.FencedRelease{LeaseID: l.ID, Wait: wait}) },
 		)
@@ -234,7 +237,7 @@ func (l *Lease) ReleaseAfter(ctx context.Context, f *Fence) error {
 		return nil //nolint:nilerr // the release completes in the background
 	}
 
-	l.state.Or(stateQuiet)
+	l.state.Or(stateReleaseSent)
 	l.dropView()
 	return nil
 }
@@ -266,24 +269,26 @@ func (c *Client) pollDeferred() {
 	tick := time.NewTicker(fencePollInterval)
 	defer tick.Stop()
 
-	for open := true; open; {
+	for polling := true; polling; {
 		select {
 		case <-tick.C:
 		case <-c.ctx.Done():
-			open = false
+			polling = false
 		}
 
+		// Collect the actions that are due, and run them after releasing the lock.
 		var due []deferredAction
 		c.mu.Lock()
 		c.deferred = slices.DeleteFunc(c.deferred, func(action deferredAction) bool {
-			if !action.ready() && (open || !action.runOnClose) {
+			isDue := action.ready() || (!polling && action.runOnClose)
+			if !isDue {
 				return false
 			}
 			due = append(due, action)
 			return true
 		})
 
-		open = open && len(c.deferred) > 0
+		polling = polling && len(c.deferred) > 0
 		c.mu.Unlock()
 		for _, action := range due {
 			action.run()

@@ -208,7 +208,7 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 	e.must(e.stream.Await(e.fenceAddr(nodeDone), 1),
 		e.stream.Copy([]gpu.Copy{{Dst: e.scratch.Addr(), Src: e.regionMem.Addr(), Bytes: e.regionMem.Size()}}))
 
-	// The second commit waits until the device has written the pages.
+	// The node must not copy before the engine's late write, nor signal before it has copied.
 	done := make(chan error, 1)
 	go func() {
 		got, err := e.fetchInto(hashes, e.fences.At(engineDone, 1), e.fences.At(nodeDone, 1))
@@ -324,10 +324,10 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	lease := fetchToHBM(t, e.Client, e.ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
-		t.Fatal("no view")
+		t.Fatal("Page returned no view of a leased page")
 	}
 	if err := lease.ReleaseAfter(t.Context(), never); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("release with a view open: %v", err)
+		t.Errorf("release with a view open: got %v, want ErrInvalid", err)
 	}
 
 	slot, _ := lease.Slot(0, 0)
@@ -515,6 +515,7 @@ func TestFencedReleaseLostInTransit(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The proxy drops the release, and then the connection breaks.
 	lease := fetchToHBM(t, c, ns, hashes)
 	proxy.dropping.Store(true)
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
@@ -551,12 +552,15 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	e := newFencedEngineWithConfig(t, cfg)
 	hashes := chain(1, fencedBlocks)
 	e.write(hashes)
-	held := fetchToHBM(t, e.Client, e.ns, hashes) // with a view, so that the attachment stays in quarantine
+
+	// An open view makes the node keep the attachment's state after the connection is lost.
+	held := fetchToHBM(t, e.Client, e.ns, hashes)
 	view, ok := held.Page(0, 0)
 	if !ok {
-		t.Fatal("no view")
+		t.Fatal("Page returned no view of a leased page")
 	}
 
+	// Disconnect the client while the node waits for the engine's fence.
 	wait := e.fences.At(engineDone, 1)
 	wait.Timeout = time.Minute
 	ended := make(chan error, 1)
@@ -577,6 +581,8 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 		t.Error("signal raised before the node wrote the memory")
 	}
 
+	// Once the engine's fence is reached, the node copies the blocks and only then raises the
+	// signal.
 	e.fences.Raise(engineDone, 1)
 	e.must(e.stream.Await(e.fenceAddr(nodeDone), 1))
 	e.sync()
@@ -643,7 +649,7 @@ func TestInvalidFencesAreRejected(t *testing.T) {
 		t.Error("a rejected call did not raise its signal")
 	}
 	if _, err := openClient(t, localDaemonConfig(n)).Fences(t.Context()); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("fences without Config.Fences: %v", err)
+		t.Errorf("fences without Config.Fences: got %v, want ErrInvalid", err)
 	}
 	e.close()
 }

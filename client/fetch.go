@@ -40,7 +40,7 @@ type FetchRequest struct {
 	PrefixLease uint64
 	Parts       paging.PartSet // empty means all parts of the layout
 	Mode        Mode
-	Wanted      Tier          // TierRAM (the default) or TierHBM
+	Wanted      Tier          // tier to load into: TierRAM (the default) or TierHBM
 	Timeout     time.Duration // time allowed for loading; 0 returns only resident pages
 	TTL         time.Duration // lease duration; 0 uses the node's default
 	ForGroup    bool          // let the group's other members Adopt the result
@@ -88,6 +88,7 @@ func (c *Client) lookupChain(
 	return p, err
 }
 
+// lookup sends a Lookup request and decodes the response. The caller validates the result.
 func (c *Client) lookup(ctx context.Context, req *kvtierv1.LookupRequest) (Prefix, error) {
 	l, err := c.currentLink()
 	if err != nil {
@@ -145,7 +146,8 @@ func (c *Client) Fetch(ctx context.Context, r FetchRequest) (*Lease, error) {
 	return lease, nil
 }
 
-// encodeBlocks returns the request's packed hashes and its maximum number of rows.
+// encodeBlocks returns the request's packed hashes and its maximum number of rows. A row is one
+// requested block.
 func (r *FetchRequest) encodeBlocks() (packed []byte, rows int, err error) {
 	if r.Session == "" {
 		packed, err = packHashes(r.Hashes)
@@ -174,9 +176,9 @@ func (m Mode) encode() kvtierv1.FetchMode {
 	return kvtierv1.FetchMode_FETCH_MODE_PREFIX
 }
 
-// Adopt leases this member's pages of a fetch made with ForGroup, so that all ranks see the same
-// prefix. An empty parts set means the parts of Config.Ranks. It causes no I/O. The caller must
-// release the lease.
+// Adopt leases this process's parts of a fetch that another member of its group made with ForGroup,
+// so that all ranks see the same prefix. token is that fetch's Lease.AdoptToken. An empty parts set
+// means the parts of Config.Ranks. Adopt causes no I/O. The caller must release the lease.
 func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) (*Lease, error) {
 	plane, err := c.localPlane("adopt")
 	if err != nil {
@@ -185,7 +187,7 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 
 	req := &kvtierv1.AdoptRequest{AdoptToken: token, Parts: parts.Words()}
 	var resp *kvtierv1.AdoptResponse
-	early := plane.leases.earlyCount.Load()
+	earlyRevocations := plane.leases.earlyRevocationCount.Load()
 	if c.cfg.UnaryCalls {
 		req.Attachment = plane.id
 		err = plane.Unary(ctx, "unary", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
@@ -207,7 +209,7 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 
 	lease := &Lease{
 		ID: resp.GetLeaseId(), Usable: int(resp.GetUsableBlocks()),
-		plane: plane, counts: &c.counts, slots: resp.GetSlots(), earlyCount: early,
+		plane: plane, counts: &c.counts, slots: resp.GetSlots(), earlyRevocationCount: earlyRevocations,
 	}
 
 	if err := plane.acceptLease(ctx, lease, resp, nil, ModeSet, paging.MaxCallBlocks); err != nil {
@@ -288,7 +290,7 @@ type NodePrefix struct {
 
 // Locate helps a router choose a node. It returns each node's prefix of the chain, longest first,
 // and the length that a Fetch could serve from the whole cluster. With claimsOnly it uses only the
-// directory and queries no peers.
+// directory's records of which node holds which block, and queries no peers.
 func (c *Client) Locate(
 	ctx context.Context,
 	ns paging.NamespaceID,

@@ -157,12 +157,9 @@ func TestHostRegion(t *testing.T) {
 	}
 
 	lease := mustFetch(t, c, ns, hashes)
-	if err := errors.Join(
-		verifyLease(lease, hashes, testParts),
-		lease.Release(t.Context()),
-	); err != nil ||
-		lease.Usable != 6 {
-		t.Errorf("got %d usable blocks, want 6; error: %v", lease.Usable, err)
+	readErr := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
+	if readErr != nil || lease.Usable != 6 {
+		t.Errorf("got %d usable blocks, want 6; error: %v", lease.Usable, readErr)
 	}
 
 	// Fetch seven blocks, of which six are stored, into other rows.
@@ -201,19 +198,19 @@ func TestHostRegion(t *testing.T) {
 	defer fences.Close()
 
 	const abortSlot = 5
-	late := chain(2, 2)
-	pool.fillRow(3, late[0])
-	pool.fillRow(4, late[1])
+	abortableHashes := chain(2, 2)
+	pool.fillRow(3, abortableHashes[0])
+	pool.fillRow(4, abortableHashes[1])
 	abortable := client.CommitOptions{AbortFence: fences.At(abortSlot, 1)}
-	out = pool.commitRows(c, ns, region, late, []int{3, 4}, abortable)
+	out = pool.commitRows(c, ns, region, abortableHashes, []int{3, 4}, abortable)
 	if out[1] != client.OutcomeCommitted {
-		t.Errorf("rows with an unreached fence: %v", out)
+		t.Errorf("commit before the abort fence is reached = %v, want committed", out)
 	}
 
 	fences.Raise(abortSlot, 1)
 	out = pool.commitRows(c, ns, region, chain(3, 2), []int{3, 4}, abortable)
 	if out[0] != client.OutcomeNotReached || out[1] != client.OutcomeNotReached {
-		t.Errorf("cancelled rows: %v", out)
+		t.Errorf("commit after the abort fence is reached = %v, want not reached", out)
 	}
 
 	if p, err := c.Lookup(t.Context(), ns, chain(3, 2), paging.PartSet{}); err != nil || p.Usable != 0 {
@@ -236,11 +233,11 @@ func TestHostRegion(t *testing.T) {
 	pool.checkRow(dstRows[0], hashes[0])
 	pool.checkRow(dstRows[1], hashes[1])
 	if st, err := pool.Stat(); err != nil || st.Size() != truncatedSize {
-		t.Errorf("the file has %d bytes now, and had %d: %v", st.Size(), truncatedSize, err)
+		t.Errorf("the file has %d bytes after the fetch, want %d: %v", st.Size(), truncatedSize, err)
 	}
 	out = pool.commitRows(c, ns, region, chain(4, 2), []int{1, 9}, client.CommitOptions{})
 	if out[0] != client.OutcomeCommitted || out[1] != client.OutcomeNotReached {
-		t.Errorf("a row beyond the end: %v", out)
+		t.Errorf("commit with a row past the end of the file = %v, want committed and not reached", out)
 	}
 
 	if m := n.Metrics().Hierarchy; m.GatherErrors != 3 {
@@ -425,7 +422,7 @@ func TestHostRegionRefused(t *testing.T) {
 		mutate(&bad)
 		var fs syscall.Statfs_t
 		if bad.File == disk && syscall.Fstatfs(int(disk.Fd()), &fs) == nil && fs.Type == tmpfsMagic {
-			t.Log("the temporary directory is in memory here")
+			t.Log("skipping the file on disk: the temporary directory is a tmpfs")
 			continue
 		}
 		_, err := c.RegisterRegion(t.Context(), bad)

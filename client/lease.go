@@ -11,8 +11,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Lease pins a set of pages for reading until Release. It is safe for concurrent use, and its
-// exported fields do not change.
+// Lease pins a set of pages for reading until Release. The pages form a table with one row per
+// block and one column per part. A Lease is safe for concurrent use, and its exported fields do not
+// change.
 //
 // A remote client's pages are private copies and stay readable whatever happens to the node.
 //
@@ -31,18 +32,18 @@ type Lease struct {
 	AdoptToken   []byte         // for Adopt; nil unless the request set ForGroup
 	TTL          time.Duration
 
-	plane      dataPlane
-	counts     *counts
-	cols       int
-	slots      []byte             // packed references: Rows × cols
-	maps       []*shmmap.Mapping  // referenced extents
-	inlineMaps [2]*shmmap.Mapping // backs maps without an allocation
-	pages      []pagestream.Page  // replaces slots in a streamed lease
-	bytes      int64              // total size of pages
-	earlyCount uint64             // leaseTable.earlyCount when the request was sent
+	plane                dataPlane
+	counts               *counts
+	cols                 int                // number of parts
+	slots                []byte             // packed references: Rows × cols
+	mappings             []*shmmap.Mapping  // referenced extents
+	inlineMappings       [2]*shmmap.Mapping // backs mappings without an allocation
+	pages                []pagestream.Page  // replaces slots in a streamed lease
+	bytes                int64              // total size of pages
+	earlyRevocationCount uint64             // leaseTable.earlyRevocationCount when the request was sent
 
 	state atomic.Uint64
-	lost  atomic.Bool
+	lost  atomic.Bool // a slot was reused while the lease was held
 
 	// Guarded by leaseTable.mu.
 	renewAt, renewUntil time.Time
@@ -50,14 +51,14 @@ type Lease struct {
 
 // Lease.state packs the number of open views with these flags, so that both change atomically.
 const (
-	viewsMask       = 1<<32 - 1
-	stateReleased   = 1 << 32 // the caller released it
-	stateRevoked    = 1 << 33 // the node revoked it
-	stateDetached   = 1 << 34 // its attachment is gone
-	stateQuiet      = 1 << 35 // the releasing call notifies the node, so finish must not
-	stateFinished   = 1 << 36 // its resources have been freed
-	stateDeviceView = 1 << 37 // one counted view stands for a device and lasts until release
-	stateEnded      = stateReleased | stateRevoked | stateDetached
+	viewsMask        = 1<<32 - 1
+	stateReleased    = 1 << 32 // the caller released it
+	stateRevoked     = 1 << 33 // the node revoked it
+	stateDetached    = 1 << 34 // its attachment is gone
+	stateReleaseSent = 1 << 35 // the releasing call notifies the node, so finish must not
+	stateFinished    = 1 << 36 // its resources have been freed
+	stateDeviceView  = 1 << 37 // one counted view stands for a device and lasts until release
+	stateEnded       = stateReleased | stateRevoked | stateDetached
 )
 
 // View gives read access to one page until Close. It must not be copied or used concurrently.
@@ -65,11 +66,11 @@ type View struct {
 	// Sum is the checksum that the page was stored with (paging.Checksum).
 	Sum uint64
 
-	lease  *Lease
-	m      *shmmap.Mapping // nil for a private page
-	data   []byte
-	offset uint64 // byte offset within the extent
-	gen    paging.Generation
+	lease   *Lease
+	mapping *shmmap.Mapping // nil for a private page
+	data    []byte
+	offset  uint64 // byte offset within the extent
+	gen     paging.Generation
 }
 
 // Page opens a view of a page, without copying or allocating. It returns false if there is no such
@@ -89,7 +90,14 @@ func (l *Lease) Page(row, part int) (View, bool) {
 		}
 	} else if slot, err := paging.DecodeSlot(l.slots[index*paging.SlotBytes:]); err == nil && slot.Bytes != 0 {
 		m := l.mapping(slot.Extent)
-		return View{Sum: slot.Sum, lease: l, m: m, data: m.Page(slot), offset: slot.Offset, gen: slot.Generation}, true
+		return View{
+			Sum:     slot.Sum,
+			lease:   l,
+			mapping: m,
+			data:    m.Page(slot),
+			offset:  slot.Offset,
+			gen:     slot.Generation,
+		}, true
 	}
 	l.dropView()
 	return View{}, false
@@ -97,8 +105,8 @@ func (l *Lease) Page(row, part int) (View, bool) {
 
 // mapping returns one of the lease's extents. Every validated slot has one.
 func (l *Lease) mapping(id paging.ExtentID) *shmmap.Mapping {
-	if at, found := shmmap.Search(l.maps, id); found {
-		return l.maps[at]
+	if at, found := shmmap.Search(l.mappings, id); found {
+		return l.mappings[at]
 	}
 	return nil
 }
@@ -110,11 +118,11 @@ func (v *View) Bytes() []byte { return v.data }
 // Check returns ErrLost if the page's slot has been reused. Call Check or Close after the last read
 // and before acting irreversibly on the data.
 func (v *View) Check() error {
-	if v.m != nil && v.m.Generations.Load(v.offset) != v.gen {
+	if v.mapping != nil && v.mapping.Generations.Load(v.offset) != v.gen {
 		v.lease.counts.lost.Add(1)
 		v.lease.lost.Store(true)
 		return fmt.Errorf("page at %d of extent %d: its slot was reused while it was read: %w",
-			v.offset, v.m.ID, paging.ErrLost)
+			v.offset, v.mapping.ID, paging.ErrLost)
 	}
 	return nil
 }
@@ -127,7 +135,7 @@ func (v *View) Close() error {
 	err := v.Check()
 	v.lease.dropView()
 	v.lease = nil
-	v.m = nil
+	v.mapping = nil
 	v.data = nil
 	return err
 }
@@ -213,21 +221,22 @@ func (l *Lease) Err() error {
 // If views are still open, Release returns ErrInvalid. The lease still ends, and its pages are
 // unpinned when the last view is closed.
 func (l *Lease) Release(ctx context.Context) error {
+	// Mark the lease as released. If no view is open, this call also notifies the node.
 	for {
-		s := l.state.Load()
-		if s&(stateReleased|stateFinished) != 0 {
+		state := l.state.Load()
+		if state&(stateReleased|stateFinished) != 0 {
 			l.state.Or(stateReleased)
 			return l.lostError()
 		}
 
-		after, n := stateAfterRelease(s)
-		if n > 0 {
-			if l.state.CompareAndSwap(s, after) {
-				return fmt.Errorf("lease %d released with %d views open: %w", l.ID, n, paging.ErrInvalid)
+		after, views := stateAfterRelease(state)
+		if views > 0 {
+			if l.state.CompareAndSwap(state, after) {
+				return fmt.Errorf("lease %d released with %d views open: %w", l.ID, views, paging.ErrInvalid)
 			}
 			continue
 		}
-		if l.state.CompareAndSwap(s, after|stateQuiet) {
+		if l.state.CompareAndSwap(state, after|stateReleaseSent) {
 			break
 		}
 	}
@@ -255,6 +264,7 @@ func (l *Lease) ReleaseAsync() {
 	}
 }
 
+// lostError returns ErrLost if one of the lease's slots was reused.
 func (l *Lease) lostError() error {
 	if l.lost.Load() {
 		return fmt.Errorf("lease %d: a slot was reused while it was read: %w", l.ID, paging.ErrLost)

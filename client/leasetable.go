@@ -20,7 +20,7 @@ const minRenewInterval = 50 * time.Millisecond
 type leaseTable struct {
 	mux     *conn.Mux
 	counts  *counts
-	maxHold time.Duration
+	maxHold time.Duration // Config.MaxHold
 	wakeup  chan struct{} // signaled when renewDue moves earlier
 
 	mu       sync.Mutex
@@ -28,10 +28,11 @@ type leaseTable struct {
 	renewDue time.Time // earliest pending renewal; zero if there is none
 	closeErr error
 
-	// A revocation can overtake the Fetch that registers its lease. early is a ring of such lease
-	// IDs, and earlyCount is the total ever added to it. earlyCount may be read without mu.
-	early      [16]uint64
-	earlyCount atomic.Uint64
+	// A revocation can arrive before the Fetch response that grants its lease. earlyRevocations is
+	// a ring buffer of such lease IDs. earlyRevocationCount is the total ever added to the ring,
+	// and may be read without mu.
+	earlyRevocations     [16]uint64
+	earlyRevocationCount atomic.Uint64
 }
 
 func newLeaseTable(m *conn.Mux, stats *counts, maxHold time.Duration) *leaseTable {
@@ -59,8 +60,8 @@ func (t *leaseTable) register(lease *Lease, now time.Time) error {
 	}
 
 	// If the ring wrapped while the fetch was in flight, a revocation may have been overwritten.
-	wrapped := t.earlyCount.Load()-lease.earlyCount > uint64(len(t.early))
-	if wrapped || slices.Contains(t.early[:], lease.ID) {
+	wrapped := t.earlyRevocationCount.Load()-lease.earlyRevocationCount > uint64(len(t.earlyRevocations))
+	if wrapped || slices.Contains(t.earlyRevocations[:], lease.ID) {
 		lease.state.Or(stateRevoked)
 	}
 
@@ -87,7 +88,7 @@ func (t *leaseTable) revoke(ids []uint64) {
 			continue
 		}
 		unknown = append(unknown, id)
-		t.early[t.earlyCount.Add(1)%uint64(len(t.early))] = id
+		t.earlyRevocations[t.earlyRevocationCount.Add(1)%uint64(len(t.earlyRevocations))] = id
 	}
 	t.mu.Unlock()
 

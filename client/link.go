@@ -57,7 +57,7 @@ func (l *link) attachmentID() []byte {
 	return l.shm.id
 }
 
-// shutdown closes the connection and ends its reservations, leases and tickets.
+// shutdown closes the connection and ends its reservations, leases and prefetches.
 func (l *link) shutdown(cause error) {
 	l.Close(cause)
 	l.reservations.close()
@@ -93,15 +93,15 @@ func (c *Client) connect(ctx context.Context) (*link, error) {
 	}
 
 	if err = l.plane.handshake(ctx); err == nil {
-		err = c.registerAll(ctx, l)
+		err = c.registerAllNamespaces(ctx, l)
 	}
 	if err != nil {
 		l.shutdown(err)
 		return nil, err
 	}
 
-	// An attachment delivers session events and keeps namespaces alive. A remote client must do
-	// both itself.
+	// A local client's Attach stream delivers session events and keeps its namespaces registered. A
+	// remote client has no such stream, so it needs a goroutine for each job.
 	if l.shm == nil {
 		l.Go(func() { c.watchSessions(l) }) //nolint:contextcheck // runs until the link closes
 		l.Go(func() { c.refreshNamespaces(l) })

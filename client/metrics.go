@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 )
 
-// counts accumulates a client's statistics across reconnects.
+// counts accumulates a client's statistics across reconnects. Metrics documents each counter.
 type counts struct {
 	fetches, pages, streamed, committed atomic.Int64
 	revoked, renewed, lost, corrupt     atomic.Int64

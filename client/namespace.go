@@ -59,11 +59,13 @@ func (c *Client) RegisterNamespace(ctx context.Context, ns paging.Namespace) (pa
 	return id, nil
 }
 
+// registered returns the namespaces that this client has registered. The map must not be modified.
 func (c *Client) registered() map[paging.NamespaceID]*namespace { return *c.namespaces.Load() }
 
 // namespace returns a namespace that this client has registered, or nil.
 func (c *Client) namespace(id paging.NamespaceID) *namespace { return c.registered()[id] }
 
+// registerNamespace registers n with the node over l and returns the ID that the node computed.
 func (c *Client) registerNamespace(ctx context.Context, l *link, n *namespace) (id paging.NamespaceID, err error) {
 	req := &kvtierv1.RegisterNamespaceRequest{
 		Layout:                 encodeLayout(&n.Layout),
@@ -84,7 +86,7 @@ func (c *Client) registerNamespace(ctx context.Context, l *link, n *namespace) (
 		return id, err
 	}
 
-	// Only an attachment learns its tenant, which is needed to verify the ID.
+	// Only a local client learns its tenant, which is needed to verify the ID.
 	if l.shm != nil && l.shm.tenant != "" {
 		ns := n.Namespace
 		ns.Tenant = l.shm.tenant
@@ -109,14 +111,14 @@ func (c *Client) refreshNamespaces(l *link) {
 		case <-l.Ctx.Done():
 			return
 		case <-tick.C:
-			_ = c.registerAll(l.Ctx, l) // retried at the next tick
+			_ = c.registerAllNamespaces(l.Ctx, l) // retried at the next tick
 		}
 	}
 }
 
-// registerAll registers all known namespaces on l. A rejection is only logged, so that the other
-// namespaces remain usable.
-func (c *Client) registerAll(ctx context.Context, l *link) error {
+// registerAllNamespaces registers all known namespaces on l. A rejection is only logged, so that
+// the other namespaces remain usable.
+func (c *Client) registerAllNamespaces(ctx context.Context, l *link) error {
 	for id, n := range c.registered() {
 		_, err := c.registerNamespace(ctx, l, n)
 		switch {
@@ -149,7 +151,8 @@ func encodeLayout(l *paging.Layout) *kvtierv1.Layout {
 	return out
 }
 
-// checkLengths verifies each page's length against the layout. It does nothing if n is nil.
+// checkLengths verifies the length of each page in a table of encoded slots against the layout. It
+// does nothing if n is nil.
 func (n *namespace) checkLengths(slots []byte, parts paging.PartSet) error {
 	if n == nil {
 		return nil
@@ -171,8 +174,9 @@ func (n *namespace) checkLengths(slots []byte, parts paging.PartSet) error {
 	return nil
 }
 
-// chargeBudget adds as many leading blocks to used as fit within limit, and returns their count and
-// size. With ModePrefix, a sliding-window part is charged for one window.
+// chargeBudget reserves memory for as many leading blocks as fit. It adds their size to used,
+// without exceeding limit, and returns their count and size. first is the chain position of the
+// first block. With ModePrefix, a sliding-window part is charged for only one window.
 func (n *namespace) chargeBudget(
 	blocks, first int,
 	parts paging.PartSet,
@@ -205,9 +209,9 @@ func (n *namespace) chargeBudget(
 // blockBytes returns the total size of the pages at a chain position.
 func (n *namespace) blockBytes(position int, parts paging.PartSet) int64 {
 	var sum int64
-	index := n.Layout.PagesAt(position, parts)
+	present := n.Layout.PagesAt(position, parts)
 	for part, bytes := range n.pageBytes {
-		if index.Has(part) {
+		if present.Has(part) {
 			sum += int64(bytes)
 		}
 	}

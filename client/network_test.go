@@ -114,18 +114,16 @@ func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
 		hashes := chain(1, 4)
 		mustWrite(t, c, ns, hashes)
 		lease := mustFetch(t, c, ns, hashes)
-		if err := errors.Join(
-			verifyLease(lease, hashes, testParts),
-			lease.Release(t.Context()),
-		); err != nil ||
-			lease.Usable != 4 {
-			t.Errorf("got %d usable blocks, want 4; error: %v", lease.Usable, err)
+		readErr := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
+		if readErr != nil || lease.Usable != 4 {
+			t.Errorf("got %d usable blocks, want 4; error: %v", lease.Usable, readErr)
 		}
 
+		// The breaker still opens once the node hangs.
 		n.freeze()
 		start := time.Now()
 		if _, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("call to a silent node: %v", err)
+			t.Errorf("call to a silent node: got %v, want ErrUnavailable", err)
 		}
 		if took := time.Since(start); took > 50*time.Millisecond+3*rtt { // a response may still be in transit
 			t.Errorf("a silent node delayed a call for %v", took)
@@ -133,6 +131,7 @@ func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
 	})
 }
 
+// A hung node delays fetches by at most the stall timeout, and commits by at most one idle timeout.
 func TestNodeHangsDuringPageStreams(t *testing.T) {
 	withNetwork(t, network{}, func(t *testing.T, n *fakeNode, cfg client.Config) {
 		c := openClient(t, cfg)
@@ -144,7 +143,7 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 		for range 3 {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 			if !errors.Is(err, paging.ErrUnavailable) {
-				t.Errorf("fetch from an unresponsive node: %v", err)
+				t.Errorf("fetch from an unresponsive node: got %v, want ErrUnavailable", err)
 			}
 		}
 
@@ -181,6 +180,7 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 	})
 }
 
+// One slow probe during the handshake must not lengthen the stall timeout.
 func TestRoundTripEstimateIgnoresOutlier(t *testing.T) {
 	withNetwork(t, network{delayedCall: 2}, func(t *testing.T, n *fakeNode, cfg client.Config) {
 		c := openClient(t, cfg)
@@ -188,7 +188,7 @@ func TestRoundTripEstimateIgnoresOutlier(t *testing.T) {
 		n.freeze()
 		start := time.Now()
 		if _, err := c.Lookup(t.Context(), ns, chain(1, 1), paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("call to a silent node: %v", err)
+			t.Errorf("call to a silent node: got %v, want ErrUnavailable", err)
 		}
 		if took := time.Since(start); took > 50*time.Millisecond {
 			t.Errorf("a silent node delayed a call for %v", took)
@@ -234,10 +234,10 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 		start := time.Now()
 		durable = commit(reservations[1], true)
 		if err := <-commit(reservations[2], false); !errors.Is(err, paging.ErrExpired) {
-			t.Errorf("commit to an unresponsive node: %v", err)
+			t.Errorf("commit to an unresponsive node: got %v, want ErrExpired", err)
 		}
 		if err := <-durable; !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("durable commit to an unresponsive node: %v", err)
+			t.Errorf("durable commit to an unresponsive node: got %v, want ErrUnavailable", err)
 		}
 
 		if took := time.Since(start); took > 5*time.Second+50*time.Millisecond {
@@ -261,10 +261,10 @@ func TestStalledStreamFailsAtIdleTimeout(t *testing.T) {
 		n.freeze()
 		start := time.Now()
 		if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrExpired) {
-			t.Errorf("commit to an unresponsive node: %v", err)
+			t.Errorf("commit to an unresponsive node: got %v, want ErrExpired", err)
 		}
 		if took := time.Since(start); took != 5*time.Second {
-			t.Errorf("a silent node delayed a commit for %v", took)
+			t.Errorf("a silent node delayed a commit for %v, want the idle timeout of 5s", took)
 		}
 	})
 }

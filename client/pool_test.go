@@ -68,7 +68,7 @@ func TestPagesOnTheDevice(t *testing.T) {
 		for row, hash := range hashes {
 			slot, ok := lease.Slot(row, 1)
 			if !ok {
-				t.Fatalf("no slot of row %d", row)
+				t.Fatalf("no slot for row %d", row)
 			}
 			offset := pool.Offset(slot)
 			page := pool.Memory[offset : offset+int64(slot.Bytes)]
@@ -84,7 +84,7 @@ func TestPagesOnTheDevice(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.Hierarchy.DeviceHitBlocks != 20 || m.Hierarchy.PromotedPages != 40 || m.HBM.Pages != 40 {
-		t.Errorf("device hits %d, filled %d, pages %d",
+		t.Errorf("got %d HBM hits, %d promoted pages and %d pages in HBM; want 20, 40 and 40",
 			m.Hierarchy.DeviceHitBlocks, m.Hierarchy.PromotedPages, m.HBM.Pages)
 	}
 
@@ -93,11 +93,11 @@ func TestPagesOnTheDevice(t *testing.T) {
 	_, err := withoutPool.Fetch(t.Context(),
 		client.FetchRequest{Namespace: registerNamespace(t, withoutPool), Hashes: hashes, Wanted: client.TierHBM})
 	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("HBM fetch without DevicePool: %v", err)
+		t.Errorf("HBM fetch without DevicePool: got %v, want ErrInvalid", err)
 	}
 
 	if _, err := withoutPool.Pool(); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("a client without the pool: %v", err)
+		t.Errorf("a client without the pool: got %v, want ErrInvalid", err)
 	}
 }
 
@@ -144,9 +144,9 @@ func writeKV(t *testing.T, c *client.Client, hashes []paging.BlockHash) (pages [
 	return pages
 }
 
-// checkAttentionInPlace runs attention in place over fetched pages and one freshly written device staging page,
-// using a single block table. deviceAddr maps a slot to its device address, and scratch is 64 KiB of
-// registered memory.
+// checkAttentionInPlace runs attention in place over fetched pages and one freshly written device
+// staging page, using a single block table. deviceAddr maps a slot to its device address, and
+// scratch is 64 KiB of registered memory.
 func checkAttentionInPlace(
 	t *testing.T,
 	c *client.Client,
@@ -299,7 +299,7 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 	lease := fetchToHBM(t, c, ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
-		t.Fatal("no view")
+		t.Fatal("Page returned no view of a leased page")
 	}
 
 	if err := n.Stop(); err != nil {
@@ -333,7 +333,7 @@ func TestSlotWhileTheLeaseEnds(t *testing.T) {
 	for range 20 {
 		lease := fetchToHBM(t, c, ns, hashes)
 		if _, ok := lease.Slot(3, 1); !ok {
-			t.Fatal("no slot")
+			t.Fatal("Slot returned no slot for a leased page")
 		}
 
 		var work sync.WaitGroup
@@ -412,14 +412,19 @@ func TestWriteOnTheDevice(t *testing.T) {
 	// Demotion removes the HBM copies.
 	out, err := c.Demote(t.Context(), ns, hashes, client.TierHBM)
 	if err != nil || out[0] != client.ItemAccepted || n.Metrics().Hierarchy.DeviceBlocks != 0 {
-		t.Errorf("demote from the device: %v, %v, %d blocks stay", out, err, n.Metrics().Hierarchy.DeviceBlocks)
+		t.Errorf(
+			"Demote from HBM = %v, %v with %d blocks left; want it accepted and none left",
+			out,
+			err,
+			n.Metrics().Hierarchy.DeviceBlocks,
+		)
 	}
 
 	// A client without device staging cannot reserve in HBM.
 	_, err = openClient(t, localDaemonConfig(n)).Reserve(t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: chain(2, 1), Tier: client.TierHBM})
 	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("without device staging: %v", err)
+		t.Errorf("without device staging: got %v, want ErrInvalid", err)
 	}
 }
 
@@ -474,18 +479,34 @@ func (r *recordingHBM) Gather(pages []tier.Page, from [][]tier.Span, refs []tier
 	r.HBM.Gather(pages, from, refs, host, errs)
 }
 
+// startWithRecordingHBM starts a node with a recordingHBM and opens a client that maps its pool.
+func startWithRecordingHBM(t *testing.T) (*servertest.Node, *client.Client, *recordingHBM) {
+	t.Helper()
+	device := new(recordingHBM)
+	n, cfg := startWithWrappedHBM(t, &device.HBM, device)
+	return n, openClient(t, cfg), device
+}
+
+// mustRegisterRegion registers engine memory and fails the test on error.
+func mustRegisterRegion(t *testing.T, c *client.Client, request client.RegionRequest) *client.Region {
+	t.Helper()
+	region, err := c.RegisterRegion(t.Context(), request)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return region
+}
+
 // WriteBlocks reads the right region block for each row when it splits a request into batches.
 func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
 	t.Parallel()
 
-	device := new(recordingHBM)
-	_, clientCfg := startWithWrappedHBM(t, &device.HBM, device)
-	c := openClient(t, clientCfg)
+	_, c, _ := startWithRecordingHBM(t)
 	ns := registerNamespace(t, c)
 
 	const kvPageBytes, blockBytes = 16 << 10, 20 << 10
 	mem, file := engineMemory(t, 2*blockBytes)
-	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
+	region := mustRegisterRegion(t, c, client.RegionRequest{
 		Namespace: ns,
 		File:      file,
 		Bytes:     mem.Size(),
@@ -495,9 +516,6 @@ func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
 			{Part: 1, Offset: kvPageBytes, BlockStride: blockBytes},
 		},
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
 
 	hashes := chain(1, 2)
 	for i, hash := range hashes {
@@ -514,7 +532,7 @@ func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
 		Region:    region,
 		Blocks:    append(make([]int, repeats), 1),
 	}
-	_, err = c.WriteBlocks(t.Context(), request, client.CommitOptions{Signal: new(client.Fence)}, nil)
+	_, err := c.WriteBlocks(t.Context(), request, client.CommitOptions{Signal: new(client.Fence)}, nil)
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("with a signal fence: got %v, want ErrInvalid", err)
 	}
@@ -533,9 +551,7 @@ func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
 func TestRegion(t *testing.T) {
 	t.Parallel()
 
-	device := new(recordingHBM)
-	n, clientCfg := startWithWrappedHBM(t, &device.HBM, device)
-	c := openClient(t, clientCfg)
+	n, c, device := startWithRecordingHBM(t)
 	ns := registerNamespace(t, c)
 	const blocks, kvPageBytes, indexPageBytes = 16, 16 << 10, 4096
 	mem, file := engineMemory(t, blocks*(kvPageBytes+indexPageBytes))
@@ -549,11 +565,7 @@ func TestRegion(t *testing.T) {
 			{Part: 1, Offset: blocks * kvPageBytes, BlockStride: indexPageBytes},
 		},
 	}
-
-	region, err := c.RegisterRegion(t.Context(), request)
-	if err != nil {
-		t.Fatal(err)
-	}
+	region := mustRegisterRegion(t, c, request)
 
 	// pieces returns the slices of the region that make up a page: K and V for part 0, and a single
 	// slice for part 1.
@@ -584,7 +596,7 @@ func TestRegion(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := region.Drop(t.Context()); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("drop with an open reservation: %v", err)
+		t.Errorf("drop with an open reservation: got %v, want ErrUnavailable", err)
 	}
 
 	out, err := reservation.Commit(t.Context(), client.CommitOptions{})
@@ -654,7 +666,7 @@ func TestRegion(t *testing.T) {
 	}
 
 	if m := n.Metrics().Hierarchy; m.CorruptPages != 1 || m.DroppedCopies != 1 {
-		t.Errorf("%d damaged pages were found, %d copies dropped", m.CorruptPages, m.DroppedCopies)
+		t.Errorf("got %d corrupt pages and %d dropped copies, want 1 and 1", m.CorruptPages, m.DroppedCopies)
 	}
 
 	// Invalid geometries are rejected at registration.
@@ -686,7 +698,7 @@ func TestRegion(t *testing.T) {
 	_, err = c.FetchInto(t.Context(),
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{16}})
 	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("a block out of range: %v", err)
+		t.Errorf("a block out of range: got %v, want ErrInvalid", err)
 	}
 
 	_, err = c.FetchInto(t.Context(),
@@ -702,7 +714,7 @@ func TestRegion(t *testing.T) {
 	_, err = c.FetchInto(t.Context(),
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{1}})
 	if !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("a region that was dropped: %v", err)
+		t.Errorf("a region that was dropped: got %v, want ErrNotFound", err)
 	}
 }
 
@@ -734,7 +746,7 @@ func TestCloseFreesDeviceMemory(t *testing.T) {
 	}
 
 	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 {
-		t.Errorf("held %d with device staging, before %d", held, before)
+		t.Errorf("%d HBM bytes held with device staging, want 1 MiB more than %d", held, before)
 	}
 
 	_ = c.Close() // with a lease and a reservation open, as in a crash

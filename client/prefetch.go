@@ -31,14 +31,15 @@ type PrefetchRequest struct {
 	From, To uint64
 }
 
-// Ticket tracks a running prefetch. It is safe for concurrent use.
+// Ticket is the handle of a running prefetch, which the caller uses to follow or cancel it. It is
+// safe for concurrent use.
 type Ticket struct {
 	ID       uint64 // 0 if there was nothing to load
 	Admitted int    // blocks that will be loaded
 	Refused  int    // blocks skipped for lack of space
 
 	plane  *shmPlane
-	blocks int
+	blocks int           // number of requested blocks
 	ready  chan int      // capacity: one per block
 	done   chan struct{} // closed at the end
 
@@ -79,7 +80,7 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 		req.NamespaceId = r.Namespace[:]
 	}
 
-	plane.tickets.beginCall()
+	plane.prefetches.beginCall()
 	var resp *kvtierv1.PrefetchResponse
 	err = plane.Unary(ctx, "prefetch", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
 		resp, err = plane.Pages.Prefetch(ctx, req)
@@ -98,7 +99,7 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 	}
 
 	// endCall must balance beginCall even if the RPC failed.
-	early := plane.tickets.endCall(t)
+	early := plane.prefetches.endCall(t)
 	if err != nil {
 		return nil, err
 	}
@@ -130,81 +131,85 @@ func (r *PrefetchRequest) encodeBlocks() (packed []byte, maxBlocks int, err erro
 	return nil, blockRange.maxBlocks(), nil
 }
 
-// ticketTable routes prefetch progress to the tickets of one attachment. Progress arrives on the
-// Attach stream and can overtake the unary response that carries the ticket's ID.
-type ticketTable struct {
-	mu      sync.Mutex
-	tickets map[uint64]*Ticket
-	calls   int                                     // Prefetch calls in flight
-	early   map[uint64][]*kvtierv1.PrefetchProgress // events for tickets not yet registered
-	closed  bool
+// prefetchTable tracks the running prefetches of one attachment and routes progress events to their
+// Tickets. Events arrive on the Attach stream and can overtake the unary response that carries the
+// ticket's ID.
+type prefetchTable struct {
+	mu     sync.Mutex
+	byID   map[uint64]*Ticket
+	calls  int                                     // Prefetch calls in flight
+	early  map[uint64][]*kvtierv1.PrefetchProgress // events for tickets not yet registered
+	closed bool
 }
 
-func newTicketTable() *ticketTable {
-	return &ticketTable{tickets: map[uint64]*Ticket{}, early: map[uint64][]*kvtierv1.PrefetchProgress{}}
+func newPrefetchTable() *prefetchTable {
+	return &prefetchTable{byID: map[uint64]*Ticket{}, early: map[uint64][]*kvtierv1.PrefetchProgress{}}
 }
 
 // beginCall starts buffering events for unknown tickets, until the matching endCall.
-func (tt *ticketTable) beginCall() {
-	tt.mu.Lock()
-	defer tt.mu.Unlock()
-	tt.calls++
+func (table *prefetchTable) beginCall() {
+	table.mu.Lock()
+	defer table.mu.Unlock()
+	table.calls++
 }
 
-func (tt *ticketTable) remove(id uint64) {
-	tt.mu.Lock()
-	defer tt.mu.Unlock()
-	delete(tt.tickets, id)
+func (table *prefetchTable) remove(id uint64) {
+	table.mu.Lock()
+	defer table.mu.Unlock()
+	delete(table.byID, id)
 }
 
 // close ends all current and future tickets.
-func (tt *ticketTable) close() {
-	tt.mu.Lock()
-	defer tt.mu.Unlock()
-	tt.closed = true
-	for _, t := range tt.tickets {
+func (table *prefetchTable) close() {
+	table.mu.Lock()
+	defer table.mu.Unlock()
+	table.closed = true
+	for _, t := range table.byID {
 		t.finish(ReasonAttachmentEnded)
 	}
-	clear(tt.tickets)
+	clear(table.byID)
 }
 
 // endCall registers the ticket of a finished Prefetch call and returns its buffered events.
-func (tt *ticketTable) endCall(t *Ticket) []*kvtierv1.PrefetchProgress {
-	tt.mu.Lock()
-	defer tt.mu.Unlock()
+func (table *prefetchTable) endCall(t *Ticket) []*kvtierv1.PrefetchProgress {
+	table.mu.Lock()
+	defer table.mu.Unlock()
 
-	tt.calls--
-	early := tt.early[t.ID]
-	delete(tt.early, t.ID)
-	if tt.calls == 0 {
-		clear(tt.early)
+	table.calls--
+	early := table.early[t.ID]
+	delete(table.early, t.ID)
+	if table.calls == 0 {
+		clear(table.early)
 	}
 	if t.ID == 0 {
 		return nil
 	}
 
-	if tt.closed {
+	if table.closed {
 		t.finish(ReasonAttachmentEnded)
 		return nil
 	}
-	tt.tickets[t.ID] = t
+	table.byID[t.ID] = t
 	return early
 }
 
 // handleProgress delivers an event to its ticket, or buffers it if a pending call may return that
 // ticket.
-func (tt *ticketTable) handleProgress(p *kvtierv1.PrefetchProgress) {
-	tt.mu.Lock()
-	t := tt.tickets[p.GetTicket()]
-	if t == nil && tt.calls > 0 && len(tt.early) < maxEarlyEvents && len(tt.early[p.GetTicket()]) < maxEarlyEvents {
-		tt.early[p.GetTicket()] = append(tt.early[p.GetTicket()], p)
+func (table *prefetchTable) handleProgress(p *kvtierv1.PrefetchProgress) {
+	table.mu.Lock()
+	t := table.byID[p.GetTicket()]
+	hasRoom := len(table.early) < maxEarlyEvents && len(table.early[p.GetTicket()]) < maxEarlyEvents
+	if t == nil && table.calls > 0 && hasRoom {
+		table.early[p.GetTicket()] = append(table.early[p.GetTicket()], p)
 	}
-	tt.mu.Unlock()
+	table.mu.Unlock()
 	if t != nil {
 		t.update(p)
 	}
 }
 
+// update applies a progress event. It reports the newly loaded blocks, and ends the ticket if the
+// prefetch is done.
 func (t *Ticket) update(p *kvtierv1.PrefetchProgress) {
 	t.mu.Lock()
 	for b := p.GetReady(); len(b) >= 4 && !t.ended; b = b[4:] {
@@ -218,7 +223,7 @@ func (t *Ticket) update(p *kvtierv1.PrefetchProgress) {
 	t.mu.Unlock()
 
 	if p.GetDone() {
-		t.plane.tickets.remove(t.ID)
+		t.plane.prefetches.remove(t.ID)
 		t.finish(Reason(p.GetReason()))
 	}
 }
@@ -270,7 +275,7 @@ func (t *Ticket) Cancel(ctx context.Context) error {
 		return err
 	}
 
-	t.plane.tickets.remove(t.ID)
+	t.plane.prefetches.remove(t.ID)
 	t.finish(ReasonCancelled)
 	return nil
 }

@@ -63,10 +63,10 @@ func TestStreamedRanges(t *testing.T) {
 	})
 
 	local := openClient(t, localDaemonConfig(n))
-	small := remoteDaemonConfig(n)
+	smallBudgetCfg := remoteDaemonConfig(n)
 	const blockBytes = 16<<10 + 4096
-	small.PrivateBytes = 8 * blockBytes
-	remote := openClient(t, small)
+	smallBudgetCfg.PrivateBytes = 8 * blockBytes
+	remote := openClient(t, smallBudgetCfg)
 	ns := registerNamespace(t, local)
 	registerNamespace(t, remote)
 	hashes := chain(1, 40)
@@ -88,6 +88,7 @@ func TestStreamedRanges(t *testing.T) {
 			t.Fatalf("blocks %d to %d: %v", test.from, test.to, err)
 		}
 
+		// Merge the miss ranges into a total count and the first missed block.
 		miss := client.MissRange{}
 		for _, s := range lease.Misses {
 			miss.Count += s.Count
@@ -107,6 +108,7 @@ func TestStreamedRanges(t *testing.T) {
 		}
 	}
 
+	// Invalid ranges and unknown sessions are errors, not misses.
 	for _, test := range []struct {
 		r    client.FetchRequest
 		want error
@@ -122,7 +124,7 @@ func TestStreamedRanges(t *testing.T) {
 	}
 
 	if m := remote.Metrics(); m.PrivateBytes != 0 {
-		t.Errorf("%d bytes are held", m.PrivateBytes)
+		t.Errorf("%d private bytes are still held, want 0", m.PrivateBytes)
 	}
 }
 
@@ -196,11 +198,8 @@ func TestFetchIntoByRange(t *testing.T) {
 
 		for i, block := range test.blockIDs {
 			for part := range 2 {
-				if err := checkPage(
-					hashes[test.from+uint64(i)],
-					part,
-					page(block, part),
-				); (err == nil) != (i < test.usable) {
+				err := checkPage(hashes[test.from+uint64(i)], part, page(block, part))
+				if wantCopied := i < test.usable; (err == nil) != wantCopied {
 					t.Errorf("block %d of the session in block %d: %v", test.from+uint64(i), block, err)
 				}
 			}
@@ -208,12 +207,12 @@ func TestFetchIntoByRange(t *testing.T) {
 	}
 
 	if _, err := fetchInto(11, 0, 1); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("range past the end of the session: %v", err)
+		t.Errorf("range past the end of the session: got %v, want ErrInvalid", err)
 	}
 
 	r := client.FetchIntoRequest{Session: "s", Hashes: hashes[:1], Namespace: ns, Region: region, Blocks: []int{1}}
 	if _, err := c.FetchInto(t.Context(), r); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("both a range and hashes: %v", err)
+		t.Errorf("both a range and hashes: got %v, want ErrInvalid", err)
 	}
 	if err := region.Drop(t.Context()); err != nil {
 		t.Error(err)

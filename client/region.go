@@ -161,7 +161,7 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 		RegionBlocks: packIndexes(r.Blocks),
 		Timeout:      conn.EncodeDuration(r.Timeout),
 	}
-	req.PrefillTokensPerSecond = c.cfg.cutoffRate(r.MustLoad)
+	req.PrefillTokensPerSecond = c.cfg.fetchPrefillRate(r.MustLoad)
 
 	var err error
 	if req.Wait, err = r.Wait.encode(plane); err == nil {

@@ -22,7 +22,7 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 	device := new(recordingHBM)
 	_, cfg := startWithWrappedHBM(t, &device.HBM, device)
 	c := openClient(t, cfg)
-	const blocks, page0, page1, blocksPerPage = 8, 16 << 10, 4096, 4
+	const blocks, kvPageBytes, indexPageBytes, blocksPerPage = 8, 16 << 10, 4096, 4
 	layout := testNamespace()
 	layout.Layout.Parts[1].BlocksPerPage = blocksPerPage
 	ns, err := c.RegisterNamespace(t.Context(), layout)
@@ -30,26 +30,27 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	mem, file := engineMemory(t, blocks*(page0+page1))
+	mem, file := engineMemory(t, blocks*(kvPageBytes+indexPageBytes))
 	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
 		Namespace: ns,
 		File:      file,
 		Bytes:     mem.Size(),
 		Blocks:    blocks,
 		Parts: []client.RegionPart{
-			{Part: 0, BlockStride: page0},
-			{Part: 1, Offset: blocks * page0, BlockStride: page1},
+			{Part: 0, BlockStride: kvPageBytes},
+			{Part: 1, Offset: blocks * kvPageBytes, BlockStride: indexPageBytes},
 		},
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
 
+	// Commit eight blocks from the region. Part 1 has one page per four blocks.
 	hashes := chain(1, blocks)
 	blockIDs := []int{0, 1, 2, 3, 4, 5, 6, 7}
 	for i, hash := range hashes {
-		fillPage(hash, 0, mem.Bytes()[i*page0:][:page0])
-		fillPage(hash, 1, mem.Bytes()[blocks*page0+i*page1:][:page1])
+		fillPage(hash, 0, mem.Bytes()[i*kvPageBytes:][:kvPageBytes])
+		fillPage(hash, 1, mem.Bytes()[blocks*kvPageBytes+i*indexPageBytes:][:indexPageBytes])
 	}
 
 	reservation, err := c.Reserve(t.Context(),
@@ -61,22 +62,23 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 		t.Fatalf("Commit = %v, %v; want all stored", out, err)
 	}
 
-	last := device.Bytes(device.gathered[len(device.gathered)-1], page1)
-	if err := checkPage(hashes[blocks-1], 1, last); err != nil {
+	lastPage := device.Bytes(device.gathered[len(device.gathered)-1], indexPageBytes)
+	if err := checkPage(hashes[blocks-1], 1, lastPage); err != nil {
 		t.Fatal(err)
 	}
 
-	lease := fetchToHBM(t, c, ns, hashes) // so that the device keeps them while RAM does not
+	// Pin the blocks in HBM, and write other blocks until their copies in RAM have been evicted.
+	lease := fetchToHBM(t, c, ns, hashes)
 	adminClient, err := admin.Open(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer adminClient.Close()
 
-	plain, number := registerNamespace(t, c), 100
+	fillerNS, promptID := registerNamespace(t, c), 100
 	testutil.Eventually(t, "the blocks are on the device only", func() bool {
-		mustWrite(t, c, plain, chain(number, 200))
-		number++
+		mustWrite(t, c, fillerNS, chain(promptID, 200))
+		promptID++
 		return !slices.ContainsFunc(hashes, func(hash paging.BlockHash) bool {
 			b, _, err := adminClient.Block(t.Context(), hash.String(), false)
 			if err != nil {
@@ -90,7 +92,8 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	last[100] ^= 1
+	// Corrupt the page that covers the last four blocks. Only the first four can still be fetched.
+	lastPage[100] ^= 1
 	clear(mem.Bytes())
 	got, err := c.FetchInto(
 		t.Context(),
@@ -103,12 +106,18 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 		},
 	)
 	if err != nil || got.Usable != blocksPerPage {
-		t.Fatalf("%+v, %v; want %d blocks", got, err, blocksPerPage)
+		t.Fatalf("FetchInto = %+v, %v; want %d blocks", got, err, blocksPerPage)
 	}
 
-	errs := []error{checkPage(hashes[blocksPerPage-1], 1, mem.Bytes()[blocks*page0+(blocksPerPage-1)*page1:][:page1])}
+	errs := []error{
+		checkPage(
+			hashes[blocksPerPage-1],
+			1,
+			mem.Bytes()[blocks*kvPageBytes+(blocksPerPage-1)*indexPageBytes:][:indexPageBytes],
+		),
+	}
 	for i, hash := range hashes[:blocksPerPage] {
-		errs = append(errs, checkPage(hash, 0, mem.Bytes()[i*page0:][:page0]))
+		errs = append(errs, checkPage(hash, 0, mem.Bytes()[i*kvPageBytes:][:kvPageBytes]))
 	}
 
 	if err := errors.Join(errs...); err != nil {
@@ -159,7 +168,7 @@ func TestFetchIntoStopsBeforeCorruptPage(t *testing.T) {
 	for _, reason := range []client.Reason{client.ReasonCorrupt, client.ReasonNotFound} {
 		got, err := c.FetchInto(t.Context(), request)
 		if err != nil || got.Usable != 3 || got.Misses[0].Reason != reason || got.Misses[0].Block != 3 {
-			t.Errorf("%+v, %v; want 3 blocks, then %v", got, err, reason)
+			t.Errorf("FetchInto = %+v, %v; want 3 blocks, then %v", got, err, reason)
 		}
 	}
 }

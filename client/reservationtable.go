@@ -9,7 +9,7 @@ import (
 // reservationTable tracks the open reservations of a link, so that writers can wait for staging
 // space.
 type reservationTable struct {
-	turn chan struct{} // semaphore held by the one writer that is polling for space
+	pollLock chan struct{} // semaphore held by the one writer that is polling for space
 
 	mu           sync.Mutex
 	reservations map[*Reservation]struct{}
@@ -20,7 +20,7 @@ type reservationTable struct {
 
 func newReservationTable() *reservationTable {
 	return &reservationTable{
-		turn:         make(chan struct{}, 1),
+		pollLock:     make(chan struct{}, 1),
 		reservations: map[*Reservation]struct{}{},
 		freed:        make(chan struct{}),
 	}
@@ -56,7 +56,7 @@ func (t *reservationTable) nextFreed() <-chan struct{} {
 	return t.freed
 }
 
-// close orphans all open reservations and rejects new ones.
+// close tells all open reservations that their connection has ended, and rejects new ones.
 func (t *reservationTable) close() {
 	t.mu.Lock()
 	t.closed = true
@@ -75,6 +75,7 @@ func (t *reservationTable) count() int {
 	return len(t.reservations)
 }
 
+// addReserving adjusts the number of Reserve calls in flight by n.
 func (t *reservationTable) addReserving(n int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

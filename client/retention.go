@@ -91,6 +91,7 @@ func (c *Client) callPerBlock(
 	return outcomes, err
 }
 
+// callForOutcomes runs an RPC on the current link and decodes the outcomes that it returns.
 func (c *Client) callForOutcomes(
 	ctx context.Context,
 	op string,
@@ -126,6 +127,7 @@ func (r *SessionRange) validate() error {
 	return nil
 }
 
+// encode returns the range's wire form, or nil if it names no session.
 func (r *SessionRange) encode() *kvtierv1.SessionRange {
 	if r == nil || r.Session == "" {
 		return nil
@@ -141,8 +143,8 @@ func (r *SessionRange) maxBlocks() int {
 	return int(min(r.To-r.From, paging.MaxCallBlocks))
 }
 
-// fits reports whether n is a possible number of blocks for the range.
-func (r *SessionRange) fits(n int) bool {
+// allowsBlockCount reports whether n is a possible number of blocks for the range.
+func (r *SessionRange) allowsBlockCount(n int) bool {
 	return n > 0 && n <= r.maxBlocks() && (r.To == 0 || n == r.maxBlocks())
 }
 
@@ -153,7 +155,7 @@ func (c *Client) LookupSession(ctx context.Context, r SessionRange, parts paging
 	}
 
 	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{SessionRange: r.encode(), Parts: parts.Words()})
-	if err == nil && (!r.fits(len(p.Tiers)) || p.Usable > len(p.Tiers)) {
+	if err == nil && (!r.allowsBlockCount(len(p.Tiers)) || p.Usable > len(p.Tiers)) {
 		return Prefix{}, fmt.Errorf("lookup: got %d tiers and %d usable blocks for range %d to %d: %w",
 			len(p.Tiers), p.Usable, r.From, r.To, paging.ErrInvalid)
 	}
@@ -172,8 +174,8 @@ func (c *Client) RetainRange(ctx context.Context, r SessionRange, hint Retention
 		ctx,
 		"retain",
 		r,
-		func(ctx context.Context, l *link, w *kvtierv1.SessionRange) ([]byte, error) {
-			resp, err := l.Pages.Retain(ctx, &kvtierv1.RetainRequest{SessionRange: w, Retention: retention})
+		func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
+			resp, err := l.Pages.Retain(ctx, &kvtierv1.RetainRequest{SessionRange: blocks, Retention: retention})
 			return resp.GetOutcomes(), err
 		},
 	)
@@ -185,8 +187,8 @@ func (c *Client) DemoteRange(ctx context.Context, r SessionRange, from Tier) ([]
 		ctx,
 		"demote",
 		r,
-		func(ctx context.Context, l *link, w *kvtierv1.SessionRange) ([]byte, error) {
-			resp, err := l.Pages.Demote(ctx, &kvtierv1.DemoteRequest{SessionRange: w, From: kvtierv1.Tier(from)})
+		func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
+			resp, err := l.Pages.Demote(ctx, &kvtierv1.DemoteRequest{SessionRange: blocks, From: kvtierv1.Tier(from)})
 			return resp.GetOutcomes(), err
 		},
 	)
@@ -194,18 +196,28 @@ func (c *Client) DemoteRange(ctx context.Context, r SessionRange, from Tier) ([]
 
 // DropRange is like Drop for a session range.
 func (c *Client) DropRange(ctx context.Context, r SessionRange) ([]ItemOutcome, error) {
-	return c.callPerRange(ctx, "drop", r, func(ctx context.Context, l *link, w *kvtierv1.SessionRange) ([]byte, error) {
-		resp, err := l.Pages.Drop(ctx, &kvtierv1.DropRequest{SessionRange: w})
-		return resp.GetOutcomes(), err
-	})
+	return c.callPerRange(
+		ctx,
+		"drop",
+		r,
+		func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
+			resp, err := l.Pages.Drop(ctx, &kvtierv1.DropRequest{SessionRange: blocks})
+			return resp.GetOutcomes(), err
+		},
+	)
 }
 
 // PinRange is like Pin for a session range.
 func (c *Client) PinRange(ctx context.Context, r SessionRange, ttl time.Duration) ([]ItemOutcome, error) {
-	return c.callPerRange(ctx, "pin", r, func(ctx context.Context, l *link, w *kvtierv1.SessionRange) ([]byte, error) {
-		resp, err := l.Pages.Pin(ctx, &kvtierv1.PinRequest{SessionRange: w, Ttl: conn.EncodeDuration(ttl)})
-		return resp.GetOutcomes(), err
-	})
+	return c.callPerRange(
+		ctx,
+		"pin",
+		r,
+		func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
+			resp, err := l.Pages.Pin(ctx, &kvtierv1.PinRequest{SessionRange: blocks, Ttl: conn.EncodeDuration(ttl)})
+			return resp.GetOutcomes(), err
+		},
+	)
 }
 
 // callPerRange runs an RPC that returns one outcome per block of a session range.
@@ -221,7 +233,7 @@ func (c *Client) callPerRange(
 
 	outcomes, err := c.callForOutcomes(ctx, op,
 		func(ctx context.Context, l *link) ([]byte, error) { return do(ctx, l, r.encode()) })
-	if err == nil && !r.fits(len(outcomes)) {
+	if err == nil && !r.allowsBlockCount(len(outcomes)) {
 		return nil, fmt.Errorf("%s: %d outcomes for blocks %d to %d: %w",
 			op, len(outcomes), r.From, r.To, paging.ErrInvalid)
 	}

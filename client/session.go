@@ -14,14 +14,19 @@ import (
 )
 
 const (
-	maxQueuedBlocks  = paging.MaxCallBlocks // per session
-	maxAppendBatch   = 4096                 // blocks per call
-	minFrozenDelay   = 2 * time.Millisecond
-	maxFrozenDelay   = 50 * time.Millisecond
-	minRetryDelay    = 10 * time.Millisecond
-	maxRetryDelay    = time.Second
-	migrationTimeout = 10 * time.Minute
-	maxQueuedEvents  = 16 // unread events; older ones are dropped
+	maxQueuedBlocks = paging.MaxCallBlocks // per session
+	maxAppendBatch  = 4096                 // blocks per call
+
+	// Retry delays while the session is frozen for the last phase of a migration.
+	minFrozenDelay = 2 * time.Millisecond
+	maxFrozenDelay = 50 * time.Millisecond
+
+	// Retry delays after other temporary errors.
+	minRetryDelay = 10 * time.Millisecond
+	maxRetryDelay = time.Second
+
+	migrationTimeout = 10 * time.Minute // limits OpenSession with MigrateHere
+	maxQueuedEvents  = 16               // unread events; older ones are dropped
 
 	// catchUpTimeout is how long a restarted node may take to learn about existing sessions. Until
 	// then, ErrNotFound is retried.
@@ -36,9 +41,10 @@ type SessionOptions struct {
 	// Hashes is the engine's copy of the chain. It is optional, is not retained, and is used if a
 	// takeover from a failed owner cannot recover the chain.
 	Hashes []paging.BlockHash
-	// Bring migrates the session to this node unless it is pinned to its owner. Otherwise OpenSession
+	// MigrateHere applies if another node owns the session. It migrates the session to this node,
+	// unless the session is pinned to its owner. If the session stays where it is, OpenSession
 	// returns paging.ErrMoved.
-	Bring bool
+	MigrateHere bool
 }
 
 // SessionEvent is the current state of a session. Consecutive changes may be coalesced.
@@ -55,7 +61,7 @@ type SessionEvent struct {
 }
 
 // Session is an open session to which the engine appends blocks. Appends are queued and sent in
-// order by a background goroutine, which retries during a handover, a loss of quorum or a node
+// order by a background goroutine, which retries during a migration, a loss of quorum or a node
 // restart. The session is reopened automatically after a reconnect. It is safe for concurrent use.
 type Session struct {
 	c      *Client
@@ -65,19 +71,19 @@ type Session struct {
 	wakeup chan struct{} // cuts a retry delay short
 	loops  sync.WaitGroup
 
-	mu        sync.Mutex
-	info      SessionInfo
-	takenOver bool
-	lost      uint64
-	blocks    uint64 // acknowledged by a quorum
-	queued    []paging.BlockHash
-	opened    *link         // the link on which the session was last opened
-	running   bool          // appendLoop is running
-	maybeGone bool          // an event reported the session as gone
-	changed   chan struct{} // closed and replaced when blocks or err change
-	err       error         // set once appending has stopped
-	closed    bool
-	events    chan SessionEvent
+	mu           sync.Mutex
+	info         SessionInfo
+	takenOver    bool               // this node took the session over from a failed owner
+	lostBlocks   uint64             // trailing blocks lost in takeovers
+	blocks       uint64             // acknowledged by a quorum
+	queued       []paging.BlockHash // appended by the caller, but not yet acknowledged
+	openedOn     *link              // the link on which the session was last opened
+	running      bool               // appendLoop is running
+	reportedGone bool               // an event reported the session as gone
+	changed      chan struct{}      // closed and replaced when blocks or err change
+	err          error              // set once appending has stopped
+	closed       bool
+	events       chan SessionEvent
 }
 
 // OpenSession opens or creates a session on the client's node, taking it over if its owner is down.
@@ -124,10 +130,10 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 	req := &kvtierv1.OpenSessionRequest{Session: s.opts.Name, NamespaceId: s.opts.Namespace[:]}
 	req.Attachment = l.attachmentID() // subscribes the attachment to the session's events
 	s.mu.Lock()
-	firstOpen := s.opened == nil
+	firstOpen := s.openedOn == nil
 	s.mu.Unlock()
 
-	budget := s.c.cfg.CallTimeout
+	timeout := s.c.cfg.CallTimeout
 	if firstOpen {
 		retention, err := encodeRetention(s.opts.Retention)
 		if err != nil {
@@ -135,14 +141,14 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 		}
 		req.Retention = retention
 		req.BlockHashes = paging.PackHashes(hashes)
-		if s.opts.Bring {
+		if s.opts.MigrateHere {
 			req.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
-			budget = migrationTimeout
+			timeout = migrationTimeout
 		}
 	}
 
 	var resp *kvtierv1.OpenSessionResponse
-	err := l.Unary(ctx, "open session", budget, func(ctx context.Context) (err error) {
+	err := l.Unary(ctx, "open session", timeout, func(ctx context.Context) (err error) {
 		resp, err = l.Sessions.OpenSession(ctx, req)
 		return err
 	})
@@ -154,8 +160,9 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 	defer s.mu.Unlock()
 
 	s.info = decodeSession(resp.GetSession())
-	s.opened = l
-	s.takenOver, s.lost = s.takenOver || resp.GetTakenOver(), s.lost+resp.GetLostBlocks()
+	s.openedOn = l
+	s.takenOver = s.takenOver || resp.GetTakenOver()
+	s.lostBlocks += resp.GetLostBlocks()
 	switch {
 	case firstOpen:
 		s.blocks = s.info.Blocks
@@ -173,14 +180,14 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 // reopen opens an existing session again on l.
 func (s *Session) reopen(l *link) error {
 	// Check first, because opening would recreate a session that has been closed.
-	if err := s.exists(l); err != nil {
+	if err := s.checkExists(l); err != nil {
 		return err
 	}
 	return s.open(s.ctx, l, nil)
 }
 
-// exists returns paging.ErrNotFound if the session no longer exists.
-func (s *Session) exists(l *link) error {
+// checkExists returns paging.ErrNotFound if the session no longer exists.
+func (s *Session) checkExists(l *link) error {
 	return l.Unary(s.ctx, "session", s.c.cfg.CallTimeout, func(ctx context.Context) error {
 		_, err := l.Sessions.GetSession(ctx, &kvtierv1.GetSessionRequest{Session: s.opts.Name})
 		return err
@@ -199,7 +206,7 @@ func (s *Session) Info() SessionInfo {
 func (s *Session) TakenOver() (taken bool, lostBlocks uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.takenOver, s.lost
+	return s.takenOver, s.lostBlocks
 }
 
 // Blocks returns the number of blocks acknowledged by a quorum and the number still queued.
@@ -234,7 +241,7 @@ func (s *Session) Append(first uint64, hashes []paging.BlockHash) error {
 	}
 
 	s.queued = append(s.queued, fresh...)
-	s.wakeLocked(false)
+	s.wakeLocked(false /* retryNow */)
 	return nil
 }
 
@@ -299,6 +306,7 @@ func (s *Session) Close() {
 	}
 }
 
+// stop ends appending with err. Only the first error is kept.
 func (s *Session) stop(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -312,6 +320,7 @@ func (s *Session) stopLocked(err error) {
 	}
 }
 
+// notifyLocked wakes the callers of Wait.
 func (s *Session) notifyLocked() {
 	close(s.changed)
 	s.changed = make(chan struct{})
@@ -321,18 +330,18 @@ func (s *Session) notifyLocked() {
 func (s *Session) onReconnect() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.opened != nil { // otherwise OpenSession is still running
-		s.wakeLocked(true)
+	if s.openedOn != nil { // otherwise OpenSession is still running
+		s.wakeLocked(true /* retryNow */)
 	}
 }
 
-// wakeLocked starts appendLoop if it is not running. If now is set, it also interrupts a retry
+// wakeLocked starts appendLoop if it is not running. If retryNow is set, it also interrupts a retry
 // delay.
-func (s *Session) wakeLocked(now bool) {
+func (s *Session) wakeLocked(retryNow bool) {
 	if s.err != nil || s.closed {
 		return
 	}
-	if now {
+	if retryNow {
 		select {
 		case s.wakeup <- struct{}{}:
 		default:
@@ -347,21 +356,21 @@ func (s *Session) wakeLocked(now bool) {
 
 // appendLoop reopens the session if necessary and sends queued blocks, until there is nothing to do.
 func (s *Session) appendLoop() {
-	retry := newBackoff(minRetryDelay, maxRetryDelay)
-	frozen := newBackoff(minFrozenDelay, maxFrozenDelay)
+	retryBackoff := newBackoff(minRetryDelay, maxRetryDelay)
+	frozenBackoff := newBackoff(minFrozenDelay, maxFrozenDelay)
 	for {
-		err := s.step()
+		err := s.sendNextRequest()
 		switch {
 		case errors.Is(err, errIdle):
 			return
 		case err == nil:
-			retry.Reset()
-			frozen.Reset()
+			retryBackoff.Reset()
+			frozenBackoff.Reset()
 		case errors.Is(err, paging.ErrFrozen):
-			// A handover is brief, and an event normally ends this wait early.
-			s.pause(frozen.NextBackOff())
-		case errors.Is(err, paging.ErrNotFound) && s.mayCatchUp():
-			s.pause(retry.NextBackOff())
+			// A freeze is brief, and an event normally ends this wait early.
+			s.waitBeforeRetry(frozenBackoff.NextBackOff())
+		case errors.Is(err, paging.ErrNotFound) && s.nodeMayBeCatchingUp():
+			s.waitBeforeRetry(retryBackoff.NextBackOff())
 		case stopsAppending(err) || s.ctx.Err() != nil:
 			s.mu.Lock()
 			s.running = false
@@ -370,7 +379,7 @@ func (s *Session) appendLoop() {
 			return
 		default:
 			// The node or the quorum is temporarily unavailable.
-			s.pause(retry.NextBackOff())
+			s.waitBeforeRetry(retryBackoff.NextBackOff())
 		}
 	}
 }
@@ -384,11 +393,11 @@ func stopsAppending(err error) bool {
 	return slices.ContainsFunc(permanent, func(target error) bool { return errors.Is(err, target) })
 }
 
-// errIdle is returned by step when no work is left.
+// errIdle is returned by sendNextRequest when no work is left.
 var errIdle = errors.New("no pending work")
 
-// pause waits for d, or until the session is woken or closed.
-func (s *Session) pause(d time.Duration) {
+// waitBeforeRetry waits for d, or until the session is woken or closed.
+func (s *Session) waitBeforeRetry(d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
@@ -398,32 +407,32 @@ func (s *Session) pause(d time.Duration) {
 	}
 }
 
-// mayCatchUp reports whether the client reconnected so recently that the node may not know the
-// session yet.
-func (s *Session) mayCatchUp() bool {
+// nodeMayBeCatchingUp reports whether the client reconnected so recently that the node may not know
+// the session yet.
+func (s *Session) nodeMayBeCatchingUp() bool {
 	l := s.c.link.Load()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return l == nil || (s.opened != l && time.Since(l.connectedAt) < catchUpTimeout)
+	return l == nil || (s.openedOn != l && time.Since(l.connectedAt) < catchUpTimeout)
 }
 
-// step makes the next RPC: a reopen, an existence check or an append.
-func (s *Session) step() error {
+// sendNextRequest makes the next RPC: a reopen, an existence check or an append.
+func (s *Session) sendNextRequest() error {
 	l, err := s.c.currentLink()
 	if err != nil {
 		return err
 	}
 
 	s.mu.Lock()
-	needsReopen := s.opened != l
-	maybeGone := s.maybeGone
-	if s.err != nil || (!needsReopen && !maybeGone && len(s.queued) == 0) {
+	needsReopen := s.openedOn != l
+	reportedGone := s.reportedGone
+	if s.err != nil || (!needsReopen && !reportedGone && len(s.queued) == 0) {
 		s.running = false
 		s.mu.Unlock()
 		return errIdle
 	}
 
-	s.maybeGone = false
+	s.reportedGone = false
 	n := min(len(s.queued), maxAppendBatch)
 	req := &kvtierv1.AppendSessionRequest{
 		Session:     s.opts.Name,
@@ -436,12 +445,12 @@ func (s *Session) step() error {
 	switch {
 	case needsReopen:
 		return s.reopen(l)
-	case maybeGone:
-		err := s.exists(l)
+	case reportedGone:
+		err := s.checkExists(l)
 		if err != nil {
 			// Check again if the error is retried.
 			s.mu.Lock()
-			s.maybeGone = true
+			s.reportedGone = true
 			s.mu.Unlock()
 		}
 		return err
@@ -479,6 +488,7 @@ func (s *Session) handleEvent(event SessionEvent) {
 		return
 	}
 
+	// Publish the event, making room for it if the channel is full.
 	for sent := false; !sent; {
 		select {
 		case s.events <- event:
@@ -492,11 +502,12 @@ func (s *Session) handleEvent(event SessionEvent) {
 	}
 
 	switch {
-	case s.opened == nil:
+	case s.openedOn == nil:
+		// OpenSession is still running, and its response will carry the state.
 	case event.Gone:
 		// A watch that started before the session was created also reports it as gone, so verify.
-		s.maybeGone = true
-		s.wakeLocked(true)
+		s.reportedGone = true
+		s.wakeLocked(true /* retryNow */)
 	case event.Epoch > s.info.Epoch && event.Owner != s.info.Owner:
 		owner := event.Owner[:min(8, len(event.Owner))]
 		if event.OwnerAddress != "" {
@@ -508,6 +519,7 @@ func (s *Session) handleEvent(event SessionEvent) {
 				s.opts.Name, owner, event.Epoch, paging.ErrMoved),
 		)
 	case event.State != "frozen" && len(s.queued) > 0:
-		s.wakeLocked(true)
+		// The session accepts appends, so stop waiting to retry.
+		s.wakeLocked(true /* retryNow */)
 	}
 }

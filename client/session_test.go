@@ -349,7 +349,7 @@ func TestAppendsEndAtTheLimit(t *testing.T) {
 			t.Errorf("Append = %v, want ErrOverQuota", err)
 		}
 		if first, rest := s.Pending(); first != 0 || len(rest) != 10 {
-			t.Errorf("%d blocks pending from position %d", len(rest), first)
+			t.Errorf("Pending returned %d blocks from position %d, want the 10 unacknowledged blocks", len(rest), first)
 		}
 	})
 }
@@ -368,7 +368,7 @@ func TestBufferOfAppendsIsBounded(t *testing.T) {
 	}
 
 	if err := s.Append(paging.MaxCallBlocks, chain(2, 1)); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("append beyond the queue limit: %v", err)
+		t.Errorf("append beyond the queue limit: got %v, want ErrNoSpace", err)
 	}
 
 	service.setAppendError(nil)
@@ -479,15 +479,15 @@ func TestSessionMigration(t *testing.T) {
 			},
 		)
 		if err := waitForAppends(t, s); !errors.Is(err, paging.ErrMoved) {
-			t.Errorf("owned by another node: %v", err)
+			t.Errorf("owned by another node: got %v, want ErrMoved", err)
 		}
 
 		awaitEvent(t, s, func(e client.SessionEvent) bool { return e.Epoch == 4 && e.OwnerAddress == "10.0.0.2:7440" })
 		if first, rest := s.Pending(); first != 20 || !slices.Equal(rest, hashes[20:]) {
-			t.Errorf("%d blocks pending from position %d", len(rest), first)
+			t.Errorf("Pending returned %d blocks from position %d, want the 10 unacknowledged blocks", len(rest), first)
 		}
 		if err := s.Append(30, chain(1, 31)[30:]); !errors.Is(err, paging.ErrMoved) {
-			t.Errorf("append after the migration: %v", err)
+			t.Errorf("append after the migration: got %v, want ErrMoved", err)
 		}
 
 		s.Close()
@@ -513,10 +513,10 @@ func TestSessionEnds(t *testing.T) {
 
 		_, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "short"})
 		if !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("opened twice: %v", err)
+			t.Errorf("opened twice: got %v, want ErrInvalid", err)
 		}
 
-		// The first session is deleted while the client is connected.
+		// One session is deleted while the client is connected.
 		service.publish(t, "gone", nil)
 		awaitEvent(t, deleted, func(e client.SessionEvent) bool { return e.Gone })
 		testutil.Eventually(t, "appending to stop", func() bool { return deleted.Err() != nil })
@@ -552,7 +552,7 @@ func TestSessionEnds(t *testing.T) {
 		}
 
 		if err := reopened.Append(4, chain(1, 5)[4:]); !errors.Is(err, paging.ErrClosed) {
-			t.Errorf("after the client was closed: %v", err)
+			t.Errorf("after the client was closed: got %v, want ErrClosed", err)
 		}
 		for range truncated.Events() { // terminates because the channel is closed
 		}
@@ -580,6 +580,6 @@ func TestOneWatchForAllSessions(t *testing.T) {
 	defer service.mu.Unlock()
 
 	if service.watches >= 50 {
-		t.Errorf("%d watches for 51 sessions", service.watches)
+		t.Errorf("%d WatchSessions calls for 51 sessions, want fewer than 50", service.watches)
 	}
 }

@@ -55,6 +55,7 @@ type TierAmount struct {
 	Bytes  uint64 `json:"bytes"`
 }
 
+// decodeSession converts a session's metadata from its wire form.
 func decodeSession(s *kvtierv1.SessionInfo) SessionInfo {
 	out := SessionInfo{
 		Session:      s.GetSession(),
@@ -94,6 +95,7 @@ func decodeSession(s *kvtierv1.SessionInfo) SessionInfo {
 	return out
 }
 
+// sessionState returns the lower-case name of a state, such as "active".
 func sessionState(s kvtierv1.SessionState) string {
 	return strings.ToLower(strings.TrimPrefix(s.String(), "SESSION_STATE_"))
 }
@@ -106,7 +108,9 @@ func sessionState(s kvtierv1.SessionState) string {
 type SessionCalls struct {
 	operator bool // CloseSession is recorded in the audit trail
 
-	unary  func(ctx context.Context, op string, do func(context.Context, kvtierv1.SessionsServiceClient) error) error
+	// unary runs one unary RPC and converts its error.
+	unary func(ctx context.Context, op string, do func(context.Context, kvtierv1.SessionsServiceClient) error) error
+	// stream returns the context and the service with which to open a stream.
 	stream func(ctx context.Context) (context.Context, kvtierv1.SessionsServiceClient, context.CancelFunc, error)
 }
 
@@ -171,12 +175,12 @@ func callSessions[Req, Resp any](
 
 // SessionFilter selects the sessions to list.
 type SessionFilter struct {
-	Tenant string // empty means the caller's tenant, or all tenants for an operator
-	Node   string // owner's name, or an ID prefix of at least 4 hex digits
-	State  string // "active", "migrating" or "frozen"; empty matches any
-	Idle   time.Duration
-	Limit  int  // 0 means all
-	Usage  bool // also query the owners for tier usage
+	Tenant string        // empty means the caller's tenant, or all tenants for an operator
+	Node   string        // owner's name, or an ID prefix of at least 4 hex digits
+	State  string        // "active", "migrating" or "frozen"; empty matches any
+	Idle   time.Duration // minimum idle time
+	Limit  int           // 0 means all
+	Usage  bool          // also query the owners for tier usage
 }
 
 // listPageSize is the number of sessions requested per call.
@@ -262,8 +266,8 @@ func (c SessionCalls) CloseSession(ctx context.Context, tenant, session string) 
 	return err
 }
 
-// ShareSession creates the session fork from the first blocks of session, or from all of them if
-// blocks is 0.
+// ShareSession creates a new session, named fork, that shares the given number of leading blocks
+// with session, or all of them if blocks is 0.
 func (c SessionCalls) ShareSession(
 	ctx context.Context,
 	tenant, session, fork string,

@@ -13,20 +13,22 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// maxStreamedSessions limits a remote client's open sessions to what one WatchSessions call
+// maxRemoteSessions limits a remote client's open sessions to what one WatchSessions call
 // accepts.
-const maxStreamedSessions = 1024
+const maxRemoteSessions = 1024
 
 // sessionRegistry tracks a client's open sessions. The zero value is ready to use.
 type sessionRegistry struct {
-	mu        sync.Mutex
-	byName    map[string]*Session
-	unchanged context.Context // cancelled when byName changes; created on demand
-	changed   context.CancelFunc
-	closed    bool
+	mu          sync.Mutex
+	byName      map[string]*Session
+	namesCtx    context.Context // cancelled when byName changes; created on demand
+	cancelNames context.CancelFunc
+	closed      bool
 }
 
-func (r *sessionRegistry) add(s *Session, streamed bool) error {
+// add registers a session. It fails if the name is already open, or if a remote client has reached
+// maxRemoteSessions.
+func (r *sessionRegistry) add(s *Session, remote bool) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -37,7 +39,7 @@ func (r *sessionRegistry) add(s *Session, streamed bool) error {
 	case r.byName[name] != nil:
 		return fmt.Errorf("session %q is already open in this client: close that Session first: %w",
 			name, paging.ErrInvalid)
-	case streamed && len(r.byName) >= maxStreamedSessions:
+	case remote && len(r.byName) >= maxRemoteSessions:
 		return fmt.Errorf("session %q: a remote client can have at most %d sessions open: %w",
 			name, len(r.byName), paging.ErrNoSpace)
 	}
@@ -60,11 +62,12 @@ func (r *sessionRegistry) remove(s *Session) {
 	}
 }
 
+// notifyLocked cancels the context that names returned.
 func (r *sessionRegistry) notifyLocked() {
-	if r.changed != nil {
-		r.changed()
-		r.unchanged = nil
-		r.changed = nil
+	if r.cancelNames != nil {
+		r.cancelNames()
+		r.namesCtx = nil
+		r.cancelNames = nil
 	}
 }
 
@@ -79,10 +82,10 @@ func (r *sessionRegistry) all() []*Session {
 func (r *sessionRegistry) names() ([]string, context.Context) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.unchanged == nil {
-		r.unchanged, r.changed = context.WithCancel(context.Background())
+	if r.namesCtx == nil {
+		r.namesCtx, r.cancelNames = context.WithCancel(context.Background())
 	}
-	return slices.Sorted(maps.Keys(r.byName)), r.unchanged
+	return slices.Sorted(maps.Keys(r.byName)), r.namesCtx
 }
 
 // onReconnect reopens all sessions after the client has reconnected.
@@ -138,18 +141,18 @@ func decodeSessionEvent(e *kvtierv1.SessionEvent) SessionEvent {
 func (c *Client) watchSessions(l *link) {
 	retry := newBackoff(minRetryDelay, maxRetryDelay)
 	for l.Ctx.Err() == nil {
-		names, unchanged := c.sessions.names()
+		names, namesCtx := c.sessions.names()
 		start := time.Now()
 		if len(names) == 0 {
 			select {
-			case <-unchanged.Done():
+			case <-namesCtx.Done():
 			case <-l.Ctx.Done():
 			}
 			continue
 		}
 
-		c.watchOnce(unchanged, l, names)
-		if unchanged.Err() != nil || time.Since(start) > maxRetryDelay {
+		c.watchOnce(namesCtx, l, names)
+		if namesCtx.Err() != nil || time.Since(start) > maxRetryDelay {
 			retry.Reset()
 		}
 
@@ -159,10 +162,10 @@ func (c *Client) watchSessions(l *link) {
 }
 
 // watchOnce runs one WatchSessions stream until it fails or the set of sessions changes.
-func (c *Client) watchOnce(unchanged context.Context, l *link, names []string) {
+func (c *Client) watchOnce(namesCtx context.Context, l *link, names []string) {
 	ctx, cancel := context.WithCancel(l.Ctx)
 	defer cancel()
-	defer context.AfterFunc(unchanged, cancel)()
+	defer context.AfterFunc(namesCtx, cancel)()
 
 	//nolint:contextcheck // bounded by the link
 	stream, err := l.Sessions.WatchSessions(ctx, &kvtierv1.WatchSessionsRequest{Sessions: names})

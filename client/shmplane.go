@@ -24,8 +24,12 @@ const defaultTTL = 30 * time.Second
 // finishTimeout limits sending the final frame on the fd socket.
 const finishTimeout = time.Second
 
-// shmPlane is the data plane of a local client. It holds an attachment, receives the node's memory
-// over the fd socket, and reads and writes pages in place.
+// shmPlane is the data plane of a local client, which reads and writes pages in shared memory.
+//
+// Its connection to the node, called an attachment, has two channels. The gRPC Attach stream
+// carries requests and events. The fd socket, a Unix socket, carries the file descriptors of the
+// node's shared memory extents. The node keeps leased pages intact for as long as the fd socket is
+// open.
 type shmPlane struct {
 	*conn.Conn
 	client *Client
@@ -39,7 +43,7 @@ type shmPlane struct {
 
 	extents    *shmmap.Set
 	leases     *leaseTable
-	tickets    *ticketTable
+	prefetches *prefetchTable
 	lastHandle atomic.Uint32 // last handle assigned to a region
 }
 
@@ -57,6 +61,7 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 		return p.attachError(err)
 	}
 
+	// Exchange the client's Hello for the node's Welcome.
 	hello := c.hello()
 	req := &kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}}
 	if err := stream.Send(req); err != nil {
@@ -73,23 +78,23 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 		return p.attachError(kvstatus.FromDetail(msg.GetError()))
 	}
 
-	w := msg.GetWelcome()
+	welcome := msg.GetWelcome()
 	switch {
-	case w == nil || len(w.GetAttachment()) != wire.AttachmentBytes || w.GetFdSocket() == "":
+	case welcome == nil || len(welcome.GetAttachment()) != wire.AttachmentBytes || welcome.GetFdSocket() == "":
 		return fmt.Errorf("attach: the node's welcome is malformed: %w", paging.ErrIncompatible)
-	case w.GetProtocolVersion() != wire.ProtocolVersion:
+	case welcome.GetProtocolVersion() != wire.ProtocolVersion:
 		return fmt.Errorf("attach: the node speaks protocol %d, this client %d: %w",
-			w.GetProtocolVersion(), wire.ProtocolVersion, paging.ErrIncompatible)
+			welcome.GetProtocolVersion(), wire.ProtocolVersion, paging.ErrIncompatible)
 	}
 
-	if err := p.openFDSocket(ctx, w); err != nil {
+	if err := p.openFDSocket(ctx, welcome); err != nil {
 		return err
 	}
 
-	p.fenceExtent = paging.ExtentID(w.GetFenceExtent())
-	p.id = w.GetAttachment()
-	p.tenant = w.GetTenant()
-	p.ttl = w.GetLeaseTtl().AsDuration()
+	p.fenceExtent = paging.ExtentID(welcome.GetFenceExtent())
+	p.id = welcome.GetAttachment()
+	p.tenant = welcome.GetTenant()
+	p.ttl = welcome.GetLeaseTtl().AsDuration()
 	if p.ttl <= 0 {
 		p.ttl = defaultTTL
 	}
@@ -97,16 +102,17 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 		return p.Err()
 	}
 
+	// The handshake succeeded. Set up the tables before any event can be delivered to them.
 	p.Attach(stream, p.handleEvent)
 	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxHold)
-	p.tickets = newTicketTable()
+	p.prefetches = newPrefetchTable()
 	if hello.GetPreviousAttachment() != nil {
 		c.mu.Lock()
 		c.previousID = nil
 		c.mu.Unlock()
 	}
 
-	p.StartAttached()
+	p.ServeAttachStream()
 	p.Go(p.receiveExtents)
 	p.Go(func() { p.leases.renewLoop(p.Ctx) })
 	return nil
@@ -155,6 +161,8 @@ func (p *shmPlane) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) error 
 	return nil
 }
 
+// attachError converts a handshake error. If the connection has failed, it returns that cause
+// instead.
 func (p *shmPlane) attachError(err error) error {
 	if cause := context.Cause(p.Ctx); cause != nil {
 		return cause
@@ -182,7 +190,7 @@ func (c *Client) hello() *kvtierv1.Hello {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	c.pruneLocked()
+	c.pruneClosedLinksLocked()
 	if c.previousLink == nil {
 		h.PreviousAttachment = c.previousID
 	}
@@ -214,8 +222,8 @@ func (p *shmPlane) receiveExtents() {
 	}
 }
 
-// unmapExtent unmaps an extent that the node has recalled. The node only recalls extents that no
-// lease refers to.
+// unmapExtent unmaps an extent that the node has recalled in order to reuse its memory. The node
+// only recalls extents that no lease refers to.
 func (p *shmPlane) unmapExtent(id paging.ExtentID) {
 	p.extents.Remove(id, func(exported bool) {
 		if exported {
@@ -239,7 +247,7 @@ func (p *shmPlane) handleEvent(msg *kvtierv1.AttachResponse) {
 	case *kvtierv1.AttachResponse_Revocation:
 		p.leases.revoke(m.Revocation.GetLeaseIds())
 	case *kvtierv1.AttachResponse_Prefetch:
-		p.tickets.handleProgress(m.Prefetch)
+		p.prefetches.handleProgress(m.Prefetch)
 	case *kvtierv1.AttachResponse_Session:
 		p.client.sessions.handleEvent(m.Session)
 	case *kvtierv1.AttachResponse_Stopping:
@@ -251,13 +259,13 @@ func (p *shmPlane) handleEvent(msg *kvtierv1.AttachResponse) {
 	}
 }
 
-// shutdown ends all leases and tickets. Leases with open views keep their mappings, and therefore
+// shutdown ends all leases and prefetches. Leases with open views keep their mappings, and therefore
 // the fd socket, until the last view is closed.
 func (p *shmPlane) shutdown() {
 	// A failed handshake leaves some of these unset.
 	if p.leases != nil {
 		p.leases.close(p.Err())
-		p.tickets.close()
+		p.prefetches.close()
 	}
 	if p.extents != nil {
 		p.extents.Retire()
@@ -266,8 +274,8 @@ func (p *shmPlane) shutdown() {
 
 // closeFDConn closes the fd socket once nothing is mapped. With a device pool it first reports a
 // clean finish: every lease was released after the device read it, or behind a fence.
-func closeFDConn(fdConn *shm.FDConn, device bool) {
-	if !device {
+func closeFDConn(fdConn *shm.FDConn, hasDevicePool bool) {
+	if !hasDevicePool {
 		_ = fdConn.Close() // fails only if already closed
 		return
 	}

@@ -11,6 +11,11 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
+// This file implements fetching and releasing for shmPlane. The node answers a fetch with a grant:
+// a lease ID and a table of slots, which are the locations of the pages in shared memory. The table
+// has one row per block and one column per part. The client validates it before reading any page.
+
+// fetch requests a lease and validates the node's grant.
 func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, rows int) (*Lease, error) {
 	// Have the node respond with a partial result before the caller's deadline.
 	timeout := r.Timeout
@@ -31,14 +36,14 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 		ForGroup:     r.ForGroup,
 		SessionRange: r.sessionRange(),
 	}
-	req.PrefillTokensPerSecond = p.client.cfg.cutoffRate(r.MustLoad)
+	req.PrefillTokensPerSecond = p.client.cfg.fetchPrefillRate(r.MustLoad)
 
 	var resp *kvtierv1.FetchResponse
-	early := p.leases.earlyCount.Load()
-	budget := timeout + p.client.cfg.CallTimeout
+	earlyRevocations := p.leases.earlyRevocationCount.Load()
+	callTimeout := timeout + p.client.cfg.CallTimeout
 	if p.client.cfg.UnaryCalls {
 		req.Attachment = p.id
-		err := p.Unary(ctx, "unary", budget, func(ctx context.Context) (err error) {
+		err := p.Unary(ctx, "unary", callTimeout, func(ctx context.Context) (err error) {
 			resp, err = p.Pages.Fetch(ctx, req)
 			return err
 		})
@@ -46,7 +51,11 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 			return nil, err
 		}
 	} else {
-		msg, err := p.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Fetch{Fetch: req}}, budget)
+		msg, err := p.Call(
+			ctx,
+			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Fetch{Fetch: req}},
+			callTimeout,
+		)
 		if err != nil {
 			return nil, err
 		}
@@ -57,24 +66,24 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 	}
 
 	lease := &Lease{
-		ID:           resp.GetLeaseId(),
-		Usable:       int(resp.GetUsableBlocks()),
-		UsableTokens: int64(resp.GetUsableTokens()),
-		Tiers:        decodeEnums[Tier](resp.GetTiers()),
-		Misses:       decodeMisses(resp.GetMisses()),
-		AdoptToken:   resp.GetAdoptToken(),
-		TTL:          resp.GetLeaseTtl().AsDuration(),
-		Parts:        r.Parts,
-		plane:        p,
-		counts:       &p.client.counts,
-		slots:        resp.GetSlots(),
-		earlyCount:   early,
+		ID:                   resp.GetLeaseId(),
+		Usable:               int(resp.GetUsableBlocks()),
+		UsableTokens:         int64(resp.GetUsableTokens()),
+		Tiers:                decodeEnums[Tier](resp.GetTiers()),
+		Misses:               decodeMisses(resp.GetMisses()),
+		AdoptToken:           resp.GetAdoptToken(),
+		TTL:                  resp.GetLeaseTtl().AsDuration(),
+		Parts:                r.Parts,
+		plane:                p,
+		counts:               &p.client.counts,
+		slots:                resp.GetSlots(),
+		earlyRevocationCount: earlyRevocations,
 	}
 
 	return lease, p.acceptLease(ctx, lease, resp, p.client.namespace(r.Namespace), r.Mode, rows)
 }
 
-// grant is a response that grants a lease: that of Fetch or of Adopt.
+// grant is a FetchResponse or an AdoptResponse, both of which grant a lease.
 type grant interface {
 	GetParts() []uint64
 	GetRemainingRows() uint32
@@ -93,6 +102,8 @@ func (p *shmPlane) acceptLease(
 	if parts := resp.GetParts(); len(parts) > 0 {
 		lease.Parts, err = paging.PartSetFromWords(parts)
 	}
+
+	// On a complete miss, the node holds nothing that must be released.
 	if lease.ID == 0 {
 		lease.slots = nil
 		lease.Rows = 0
@@ -114,7 +125,7 @@ func (p *shmPlane) acceptLease(
 	}
 	if err == nil {
 		if err = p.leases.register(lease, time.Now()); err != nil {
-			p.extents.Unref(lease.maps)
+			p.extents.Unref(lease.mappings)
 		}
 	}
 	if err != nil {
@@ -158,14 +169,14 @@ func (p *shmPlane) readRemainingSlots(ctx context.Context, lease *Lease, rows in
 
 // refSlots validates the lease's slots and references their extents.
 func (p *shmPlane) refSlots(ctx context.Context, lease *Lease) error {
-	maps, err := p.extents.Resolve(ctx, lease.slots, false, lease.inlineMaps[:0])
+	mappings, err := p.extents.Resolve(ctx, lease.slots, false /* staging */, lease.inlineMappings[:0])
 	if err != nil {
 		return err
 	}
-	if !p.extents.Ref(maps) {
+	if !p.extents.Ref(mappings) {
 		return p.Err()
 	}
-	lease.maps = maps
+	lease.mappings = mappings
 	return nil
 }
 
@@ -218,7 +229,8 @@ func (l *Lease) validateShape(ns *namespace, mode Mode, maxRows int) error {
 	return ns.checkLengths(l.slots, l.Parts)
 }
 
-// confirmRelease falls back to a one-way release if the call fails.
+// confirmRelease releases a lease and records whether the node reports its pages as lost. If the
+// call fails, it queues a release that needs no response.
 func (p *shmPlane) confirmRelease(ctx context.Context, lease *Lease) {
 	req := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{lease.ID}}
 	resp, err := p.release(ctx, req)
@@ -236,10 +248,10 @@ func (p *shmPlane) confirmRelease(ctx context.Context, lease *Lease) {
 // freeLease unregisters the lease, drops its mappings and notifies the node if necessary.
 func (p *shmPlane) freeLease(lease *Lease, state uint64) {
 	p.leases.remove(lease.ID)
-	if len(lease.maps) > 0 {
-		p.extents.Unref(lease.maps)
+	if len(lease.mappings) > 0 {
+		p.extents.Unref(lease.mappings)
 	}
-	if state&(stateDetached|stateQuiet) != 0 {
+	if state&(stateDetached|stateReleaseSent) != 0 {
 		return
 	}
 

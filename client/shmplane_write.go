@@ -11,11 +11,15 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
+// This file implements writing for shmPlane. Reserve grants slots in the staging area, which is
+// shared memory that the client may write. The caller fills the slots, and Commit has the node copy
+// them into the cache.
+
 // reserve requests slots in the shared staging area.
 func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, packed []byte) error {
-	budget := p.client.cfg.CallTimeout + r.Timeout
+	timeout := p.client.cfg.CallTimeout + r.Timeout
 	if r.Timeout == 0 {
-		budget += wire.DefaultReserveTimeout
+		timeout += wire.DefaultReserveTimeout
 	}
 
 	req := &kvtierv1.ReserveRequest{
@@ -37,7 +41,7 @@ func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequ
 	_, _ = rand.Read(req.Reservation) // never fails
 	var resp *kvtierv1.ReserveResponse
 	noResponse := false
-	err := p.Unary(ctx, "reserve", budget, func(ctx context.Context) (err error) {
+	err := p.Unary(ctx, "reserve", timeout, func(ctx context.Context) (err error) {
 		resp, err = p.Pages.Reserve(ctx, req)
 		noResponse = !conn.Responded(err)
 		return err
@@ -79,8 +83,8 @@ func (p *shmPlane) acceptReservation(ctx context.Context, res *Reservation, ns *
 
 	res.cols = res.Parts.Len()
 	want := len(res.blocks) * res.cols * paging.SlotBytes
-	usable := want > 0 && len(res.token) == wire.AttachmentBytes
-	if len(res.slots) != want || (len(res.blocks) > 0 && !usable) {
+	canCommit := want > 0 && len(res.token) == wire.AttachmentBytes
+	if len(res.slots) != want || (len(res.blocks) > 0 && !canCommit) {
 		return fmt.Errorf("malformed slot table: %d bytes for %d rows of %d parts: %w",
 			len(res.slots), len(res.blocks), res.cols, paging.ErrInvalid)
 	}
@@ -89,14 +93,14 @@ func (p *shmPlane) acceptReservation(ctx context.Context, res *Reservation, ns *
 		return err
 	}
 
-	maps, err := p.extents.Resolve(ctx, res.slots, true, nil)
+	mappings, err := p.extents.Resolve(ctx, res.slots, true /* staging */, nil)
 	if err != nil {
 		return err
 	}
-	if len(res.blocks) > 0 && !p.extents.Ref(maps) {
+	if len(res.blocks) > 0 && !p.extents.Ref(mappings) {
 		return p.Err()
 	}
-	res.maps = maps
+	res.mappings = mappings
 	return res.activate()
 }
 
@@ -122,6 +126,7 @@ func (p *shmPlane) commit(
 	return outcomes, err
 }
 
+// abort ends a reservation on the node. If the node does not respond, the abort is queued instead.
 func (p *shmPlane) abort(ctx context.Context, res *Reservation) error {
 	req := &kvtierv1.AbortRequest{Attachment: p.id, Reservation: res.token}
 	noResponse := false
@@ -143,7 +148,7 @@ func (p *shmPlane) abort(ctx context.Context, res *Reservation) error {
 	return err
 }
 
-// abandonReservation sends a one-way abort after a Reserve or Abort call got no response. It uses
+// abandonReservation queues an abort after a Reserve or Abort call got no response. It uses
 // the same connection, so the node sees the cancellation of that call first.
 func (p *shmPlane) abandonReservation(res *Reservation, token []byte) {
 	full := false
@@ -163,12 +168,13 @@ func (p *shmPlane) abandonReservation(res *Reservation, token []byte) {
 	res.link.reservations.notifyFreed()
 }
 
+// freeReservation drops the reservation's references to staging memory.
 func (p *shmPlane) freeReservation(res *Reservation) {
 	res.mu.Lock()
-	maps := res.maps
-	res.maps = nil
+	mappings := res.mappings
+	res.mappings = nil
 	res.mu.Unlock()
-	if len(maps) > 0 {
-		p.extents.Unref(maps)
+	if len(mappings) > 0 {
+		p.extents.Unref(mappings)
 	}
 }

@@ -27,36 +27,43 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 		return slices.Contains(n.revokedLeases, id)
 	}
 
+	// A revocation is not acknowledged until the lease is released, in either way.
 	for what, release := range map[string]func(*client.Lease) error{
 		"Release":      func(l *client.Lease) error { return l.Release(t.Context()) },
 		"ReleaseAsync": func(l *client.Lease) error { l.ReleaseAsync(); return nil },
 	} {
-		read := mustFetch(t, c, ns, hashes)
-		unread := mustFetch(t, c, ns, hashes)
+		withSlots := mustFetch(t, c, ns, hashes)
+		withoutSlots := mustFetch(t, c, ns, hashes)
 		for row := range hashes {
-			if _, ok := read.Slot(row, 0); !ok {
-				t.Fatalf("no slot of row %d", row)
+			if _, ok := withSlots.Slot(row, 0); !ok {
+				t.Fatalf("no slot for row %d", row)
 			}
 		}
 
 		n.revokeAllLeases()
-		testutil.Eventually(t, "acknowledgement of the unread lease", func() bool { return acknowledged(unread.ID) })
-		if acknowledged(read.ID) || n.leaseCount() != 1 {
+		testutil.Eventually(
+			t,
+			"the other lease's acknowledgement",
+			func() bool { return acknowledged(withoutSlots.ID) },
+		)
+		if acknowledged(withSlots.ID) || n.leaseCount() != 1 {
 			t.Errorf("%s: revocation acknowledged while a device is reading", what)
 		}
-		if _, ok := read.Slot(0, 0); ok || !errors.Is(read.Err(), paging.ErrExpired) {
-			t.Errorf("%s: revoked lease returned a slot or has the wrong error: %v", what, read.Err())
+		if _, ok := withSlots.Slot(0, 0); ok || !errors.Is(withSlots.Err(), paging.ErrExpired) {
+			t.Errorf("%s: revoked lease returned a slot or has the wrong error: %v", what, withSlots.Err())
 		}
 
-		if err := errors.Join(release(read), unread.Release(t.Context())); err != nil {
+		if err := errors.Join(release(withSlots), withoutSlots.Release(t.Context())); err != nil {
 			t.Errorf("%s after revocation: %v", what, err)
 		}
 		testutil.Eventually(t, "the lease ends", func() bool { return n.leaseCount() == 0 })
 	}
 
+	// After a lost connection, the fd socket stays open until the release, which keeps the pages
+	// pinned.
 	lease := mustFetch(t, c, ns, hashes)
 	if _, ok := lease.Slot(0, 0); !ok {
-		t.Fatal("no slot")
+		t.Fatal("Slot returned no slot for a leased page")
 	}
 
 	n.closeGRPCConns()
@@ -101,7 +108,7 @@ func TestFenceAfterRevocation(t *testing.T) {
 
 	lease := fetchToHBM(t, c, ns, hashes)
 	if _, ok := lease.Slot(0, 0); !ok {
-		t.Fatal("no slot")
+		t.Fatal("Slot returned no slot for a leased page")
 	}
 	if err := c.Renew(t.Context(), time.Millisecond, lease); err != nil { // makes it overdue
 		t.Fatal(err)

@@ -81,23 +81,23 @@ func FuzzSlots(f *testing.F) {
 
 		// Treat the table as a fetch response.
 		c := &Client{}
-		l := &shmPlane{client: c, extents: set}
+		plane := &shmPlane{client: c, extents: set}
 		lease := &Lease{
 			ID:     1,
 			Usable: int(usable),
 			Parts:  paging.PartMask(uint64(parts)),
 			slots:  table,
-			plane:  l,
+			plane:  plane,
 			counts: &c.counts,
 		}
 
 		if err := lease.validateShape(layout, ModeSet, 1024); err != nil {
 			requireSentinelError(t, err)
-		} else if err := l.refSlots(cancelled, lease); err != nil {
+		} else if err := plane.refSlots(cancelled, lease); err != nil {
 			requireSentinelError(t, err)
 		} else {
 			readAllPages(t, lease)
-			set.Unref(lease.maps)
+			set.Unref(lease.mappings)
 		}
 
 		// Treat it as a reserve response.
@@ -108,7 +108,7 @@ func FuzzSlots(f *testing.F) {
 			token: make([]byte, 16),
 		}
 
-		maps, err := set.Resolve(cancelled, table, true, nil)
+		mappings, err := set.Resolve(cancelled, table, true, nil)
 		if err != nil || res.cols == 0 || len(table)%(res.cols*paging.SlotBytes) != 0 {
 			return
 		}
@@ -118,7 +118,7 @@ func FuzzSlots(f *testing.F) {
 			res.open = append(res.open, true)
 		}
 
-		res.maps = maps
+		res.mappings = mappings
 		for row := range res.blocks {
 			for part := range paging.MaxParts {
 				clear(res.Page(row, part))
@@ -132,7 +132,7 @@ func FuzzSlots(f *testing.F) {
 func requireSentinelError(t *testing.T, err error) {
 	t.Helper()
 	if !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrUnknownNamespace) {
-		t.Fatalf("untyped error: %v", err)
+		t.Fatalf("got %v, want ErrInvalid or ErrUnknownNamespace", err)
 	}
 }
 
@@ -201,7 +201,7 @@ func TestExtentSetIdle(t *testing.T) {
 	}
 
 	if _, err := set.Await(t.Context(), 7); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("await after retire: %v", err)
+		t.Errorf("await after retire: got %v, want ErrUnavailable", err)
 	}
 
 	set.Unref(held)

@@ -46,10 +46,15 @@ func TestStreamedPages(t *testing.T) {
 	for name, c := range map[string]*client.Client{"local": local, "remote": remote} {
 		lease := mustFetch(t, c, ns, chain(1, 50))
 		if lease.Usable != 40 || lease.UsableTokens != 640 || lease.Tiers[39] != client.TierRAM {
-			t.Errorf("%s: %d blocks, %d tokens", name, lease.Usable, lease.UsableTokens)
+			t.Errorf(
+				"%s: got %d blocks and %d tokens, want 40 and 640 from RAM",
+				name,
+				lease.Usable,
+				lease.UsableTokens,
+			)
 		}
 		if len(lease.Misses) != 1 || lease.Misses[0].Block != 40 {
-			t.Errorf("%s: misses %v", name, lease.Misses)
+			t.Errorf("%s: got misses %v, want one range from block 40", name, lease.Misses)
 		}
 		if err := verifyLease(lease, hashes, testParts); err != nil {
 			t.Errorf("%s: %v", name, err)
@@ -61,17 +66,21 @@ func TestStreamedPages(t *testing.T) {
 	}
 
 	if got := remote.Metrics(); got.PrivateBytes != 0 || got.StreamedBytes != 60*(kvPageBytes+indexPageBytes) {
-		t.Errorf("%d private bytes left, %d streamed", got.PrivateBytes, got.StreamedBytes)
+		t.Errorf(
+			"got %d private and %d streamed bytes, want none and the size of 60 blocks",
+			got.PrivateBytes,
+			got.StreamedBytes,
+		)
 	}
 
 	// A remote client has no attachment, which prefetching and adopting require.
 	_, err := remote.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: hashes})
 	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("prefetch without attachment: %v", err)
+		t.Errorf("prefetch without attachment: got %v, want ErrInvalid", err)
 	}
 
 	if _, err := remote.Adopt(t.Context(), make([]byte, 16), paging.PartSet{}); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("adopt without attachment: %v", err)
+		t.Errorf("adopt without attachment: got %v, want ErrInvalid", err)
 	}
 	if err := remote.Renew(t.Context(), 0); err != nil {
 		t.Errorf("empty renew: %v", err)
@@ -117,7 +126,7 @@ func TestStreamedCorruptPage(t *testing.T) {
 
 	set.ReleaseAsync()
 	if got := c.Metrics(); got.Corrupt != 2 || got.PrivateBytes != 0 {
-		t.Errorf("%d corrupt counted, %d private bytes left", got.Corrupt, got.PrivateBytes)
+		t.Errorf("got %d corrupt pages and %d private bytes, want 2 and 0", got.Corrupt, got.PrivateBytes)
 	}
 }
 
@@ -221,7 +230,7 @@ func TestStreamedFetchIsLimitedByBudget(t *testing.T) {
 
 	second := mustFetch(t, c, ns, hashes)
 	if second.ID != 0 || second.Usable != 0 {
-		t.Errorf("over budget: %d blocks", second.Usable)
+		t.Errorf("with the budget exhausted: got %d blocks, want 0", second.Usable)
 	}
 	err := errors.Join(verifyLease(first, hashes, testParts), first.Release(t.Context()), second.Release(t.Context()))
 	if err != nil {
@@ -230,7 +239,7 @@ func TestStreamedFetchIsLimitedByBudget(t *testing.T) {
 
 	third := mustFetch(t, c, ns, hashes)
 	if third.Usable != 3 {
-		t.Errorf("after release: %d blocks", third.Usable)
+		t.Errorf("after the release: got %d blocks, want 3", third.Usable)
 	}
 	third.ReleaseAsync()
 }
@@ -260,7 +269,12 @@ func TestStreamedWindow(t *testing.T) {
 		for row := range 10 {
 			view, ok := lease.Page(row, 1)
 			if ok != (row >= 8) {
-				t.Errorf("streamed=%v: page of the window at row %d: %v", streamed, row, ok)
+				t.Errorf(
+					"streamed=%v: row %d has a window page = %v, want one only in the last two rows",
+					streamed,
+					row,
+					ok,
+				)
 			}
 			view.Close()
 		}
@@ -339,7 +353,7 @@ func TestStreamedFetchEndsWithItsContext(t *testing.T) {
 }
 
 // Concurrent streams are spread over both connections.
-func TestStreamsUseBothLanes(t *testing.T) {
+func TestStreamsUseBothConnections(t *testing.T) {
 	t.Parallel()
 
 	n := startFakeNode(t)
@@ -386,7 +400,7 @@ func TestRemoteTokenRequiresTLS(t *testing.T) {
 
 	_, err := client.Open(t.Context(), client.Config{Address: "192.0.2.1:7440", Token: "secret"})
 	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("token without TLS: %v", err)
+		t.Errorf("token without TLS: got %v, want ErrInvalid", err)
 	}
 }
 
@@ -408,7 +422,7 @@ func TestStreamsDoNotUseFreedFrames(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, func(cfg *config.Config) { cfg.Listen = "127.0.0.1:0" })
-	c := openClient(t, client.WithPool(remoteDaemonConfig(n), poisoningPool{}))
+	c := openClient(t, client.WithFramePool(remoteDaemonConfig(n), poisoningPool{}))
 	ns := registerNamespace(t, c)
 	const chains, length = 8, 10
 	for i := range chains {

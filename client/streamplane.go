@@ -20,53 +20,57 @@ type streamPlane struct {
 	*conn.Conn
 	client *Client
 
-	mu    sync.Mutex
-	lanes [2]lane
+	mu        sync.Mutex
+	pageConns [2]pageConn
 }
 
-// lane is a connection for page streams. One reader goroutine cannot saturate a fast network, so
+// pageConn is a connection for page streams. One reader goroutine cannot saturate a fast network, so
 // concurrent streams are spread over two connections.
-type lane struct {
+type pageConn struct {
 	conn    *grpc.ClientConn
 	pages   kvtierv1.PagesServiceClient
 	streams int // active streams; guarded by streamPlane.mu
 }
 
+// handshake creates the second connection and checks that the node responds on the first.
 func (p *streamPlane) handshake(ctx context.Context) error {
-	// The second lane connects on first use.
+	// The second connection is established on first use.
 	second, err := p.client.cfg.endpoint().Dial()
 	if err != nil {
 		return err
 	}
-	p.lanes[0] = lane{conn: p.GRPC, pages: p.Pages}
-	p.lanes[1] = lane{conn: second, pages: kvtierv1.NewPagesServiceClient(second)}
+	p.pageConns[0] = pageConn{conn: p.GRPC, pages: p.Pages}
+	p.pageConns[1] = pageConn{conn: second, pages: kvtierv1.NewPagesServiceClient(second)}
 
-	return p.StartRemote(ctx, p.client.cfg.Address)
+	return p.ProbeAndMonitor(ctx, p.client.cfg.Address)
 }
 
 func (p *streamPlane) shutdown() {
-	if second := p.lanes[1].conn; second != nil {
+	if second := p.pageConns[1].conn; second != nil {
 		_ = second.Close() // fails only if already closed
 	}
 }
 
+// freeLease recycles the lease's buffers and returns their size to the memory budget.
 func (p *streamPlane) freeLease(lease *Lease, _ uint64) {
 	if lease.bytes > 0 {
 		p.client.buffers.Put(lease.pages, p.client.leasedBytes.Add(-lease.bytes))
 	}
 }
 
+// confirmRelease does nothing, because the node does not know about streamed leases.
 func (*streamPlane) confirmRelease(context.Context, *Lease) {}
 
+// abort does nothing, because the node does not know about streamed reservations.
 func (*streamPlane) abort(context.Context, *Reservation) error { return nil }
 
 func (p *streamPlane) freeReservation(res *Reservation) { p.client.stagedBytes.Add(-res.staged.bytes) }
 
-// acquireLane returns the least busy healthy lane. The caller must release it.
-func (p *streamPlane) acquireLane() *lane {
+// acquirePageConn returns the least busy healthy connection. The caller must release it.
+func (p *streamPlane) acquirePageConn() *pageConn {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	best, second := &p.lanes[0], &p.lanes[1]
+	best, second := &p.pageConns[0], &p.pageConns[1]
 	if second.streams < best.streams && second.conn.GetState() != connectivity.TransientFailure {
 		best = second
 	}
@@ -74,7 +78,7 @@ func (p *streamPlane) acquireLane() *lane {
 	return best
 }
 
-func (p *streamPlane) releaseLane(l *lane) {
+func (p *streamPlane) releasePageConn(l *pageConn) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	l.streams--
@@ -107,80 +111,80 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 	}
 
 	// Request only the blocks that fit the memory budget, and report the rest as misses.
-	n, bytes := ns.chargeBudget(rows, first, parts, r.Mode, &p.client.leasedBytes, p.client.cfg.PrivateBytes)
+	affordable, bytes := ns.chargeBudget(rows, first, parts, r.Mode, &p.client.leasedBytes, p.client.cfg.PrivateBytes)
 	lease := &Lease{Parts: parts, plane: p, counts: &p.client.counts, cols: parts.Len(), bytes: bytes}
-	if n < rows {
-		lease.Misses = []MissRange{{Block: n, Count: rows - n, Reason: ReasonNoSpace}}
+	if affordable < rows {
+		lease.Misses = []MissRange{{Block: affordable, Count: rows - affordable, Reason: ReasonNoSpace}}
 	}
-	if n == 0 {
+	if affordable == 0 {
 		lease.finish()
 		return lease, nil
 	}
 
-	in := &pagestream.Receiver{
-		Layout: &ns.Layout, Parts: parts, First: first, Blocks: n, SetMode: r.Mode == ModeSet,
+	receiver := &pagestream.Receiver{
+		Layout: &ns.Layout, Parts: parts, First: first, Blocks: affordable, SetMode: r.Mode == ModeSet,
 		Alloc: func(size uint64) []byte { return p.client.buffers.Get(size, p.client.leasedBytes.Load()) },
 	}
 
-	err := p.readPages(ctx, r, in)
-	lease.pages = in.Pages // recycled by finish, even on failure
-	p.client.counts.pages.Add(in.ReceivedPages)
-	p.client.counts.streamed.Add(in.ReceivedBytes)
-	p.client.counts.corrupt.Add(int64(len(in.Corrupt)))
+	err := p.readPages(ctx, r, receiver)
+	lease.pages = receiver.Pages // recycled by finish, even on failure
+	p.client.counts.pages.Add(receiver.ReceivedPages)
+	p.client.counts.streamed.Add(receiver.ReceivedBytes)
+	p.client.counts.corrupt.Add(int64(len(receiver.Corrupt)))
 	if err != nil {
 		lease.finish()
 		return nil, err
 	}
 
-	p.completeLease(lease, in)
+	p.completeLease(lease, receiver)
 	return lease, nil
 }
 
 // completeLease fills in a lease from a finished stream.
-func (p *streamPlane) completeLease(lease *Lease, in *pagestream.Receiver) {
-	lease.Usable = in.Usable
-	lease.UsableTokens = in.UsableTokens
-	lease.Tiers = decodeEnums[Tier](in.Tiers)
-	lease.Misses = append(decodeMisses(in.Misses), lease.Misses...)
-	for _, block := range in.Corrupt {
+func (p *streamPlane) completeLease(lease *Lease, receiver *pagestream.Receiver) {
+	lease.Usable = receiver.Usable
+	lease.UsableTokens = receiver.UsableTokens
+	lease.Tiers = decodeEnums[Tier](receiver.Tiers)
+	lease.Misses = append(decodeMisses(receiver.Misses), lease.Misses...)
+	for _, block := range receiver.Corrupt {
 		lease.Misses = append(lease.Misses, MissRange{Block: block, Count: 1, Reason: ReasonCorrupt})
 	}
 
 	// Refund the budget of pages that did not arrive. A lease without pages needs no release.
-	p.client.leasedBytes.Add(in.ReceivedBytes - lease.bytes)
-	lease.bytes = in.ReceivedBytes
+	p.client.leasedBytes.Add(receiver.ReceivedBytes - lease.bytes)
+	lease.bytes = receiver.ReceivedBytes
 	if lease.bytes == 0 {
 		lease.finish()
 		return
 	}
 	lease.ID = p.client.lastLeaseID.Add(1)
-	lease.Rows = in.Rows
+	lease.Rows = receiver.Rows
 }
 
-// readPages runs the ReadPages call for the blocks that in expects.
-func (p *streamPlane) readPages(ctx context.Context, r *FetchRequest, in *pagestream.Receiver) error {
-	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: in.Parts.Words(), Mode: r.Mode.encode()}
-	req.PrefillTokensPerSecond = p.client.cfg.cutoffRate(r.MustLoad)
+// readPages runs the ReadPages call for the blocks that receiver expects.
+func (p *streamPlane) readPages(ctx context.Context, r *FetchRequest, receiver *pagestream.Receiver) error {
+	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: receiver.Parts.Words(), Mode: r.Mode.encode()}
+	req.PrefillTokensPerSecond = p.client.cfg.fetchPrefillRate(r.MustLoad)
 	var err error
 	if r.Session != "" {
-		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(in.Blocks)}).encode()
-	} else if req.BlockHashes, err = packHashes(r.Hashes[:in.Blocks]); err != nil {
+		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(receiver.Blocks)}).encode()
+	} else if req.BlockHashes, err = packHashes(r.Hashes[:receiver.Blocks]); err != nil {
 		return err
 	} else {
 		req.FirstBlock = uint32(r.First)
 	}
 
-	lane := p.acquireLane()
-	defer p.releaseLane(lane)
+	pc := p.acquirePageConn()
+	defer p.releasePageConn(pc)
 
 	transfer, streamCtx := p.StartTransfer(ctx, p.client.cfg.CallTimeout)
 	defer transfer.Close()
 
-	stream, err := lane.pages.ReadPages(streamCtx, req, pagestream.CallOption)
+	stream, err := pc.pages.ReadPages(streamCtx, req, pagestream.CallOption)
 	if err != nil {
 		return transfer.Err(ctx, err)
 	}
-	return in.Receive(ctx, transfer, stream)
+	return receiver.Receive(ctx, transfer, stream)
 }
 
 // sessionRows returns the length of the requested session range, querying the node if it is

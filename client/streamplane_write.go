@@ -16,6 +16,9 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
+// This file implements writing for streamPlane. A reservation is a set of private buffers, with one
+// row per granted block. A commit streams the filled rows to the node.
+
 // stagedPages buffers a streamed reservation's pages until they are committed.
 type stagedPages struct {
 	id     paging.NamespaceID
@@ -77,14 +80,14 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 		res.Outcomes[i] = OutcomeGranted
 		res.blocks = append(res.blocks, i)
 		staged.bytes += bytes
-		staged.grant(ns, r.First+i)
+		staged.allocateRow(ns, r.First+i)
 	}
 	res.staged = staged
 	return res.activate()
 }
 
-// grant allocates the pages of one more row.
-func (s *stagedPages) grant(ns *namespace, position int) {
+// allocateRow allocates the pages of one more row.
+func (s *stagedPages) allocateRow(ns *namespace, position int) {
 	for _, part := range s.parts {
 		var page []byte
 		if !ns.Layout.PagesAt(position, paging.PartsOf(part)).IsEmpty() {
@@ -150,6 +153,8 @@ func (p *streamPlane) commit(
 	return outcomes, nil
 }
 
+// writeRun sends rows, whose blocks are consecutive, in one WritePages call and returns their
+// encoded outcomes.
 func (p *streamPlane) writeRun(
 	ctx context.Context,
 	res *Reservation,
@@ -164,21 +169,21 @@ func (p *streamPlane) writeRun(
 		return nil, err
 	}
 
-	limit := p.client.cfg.CallTimeout
+	idleTimeout := p.client.cfg.CallTimeout
 
 	// A durable commit is idle while the disk flushes, so allow it the caller's whole deadline.
 	if deadline, ok := ctx.Deadline(); ok && durable {
-		limit = max(limit, time.Until(deadline))
+		idleTimeout = max(idleTimeout, time.Until(deadline))
 	}
 
-	lane := p.acquireLane()
-	defer p.releaseLane(lane)
+	pc := p.acquirePageConn()
+	defer p.releasePageConn(pc)
 
-	transfer, streamCtx := p.StartTransfer(ctx, limit)
+	transfer, streamCtx := p.StartTransfer(ctx, idleTimeout)
 	defer transfer.Close()
 
 	transfer.MarkActive()
-	stream, err := lane.pages.WritePages(streamCtx, pagestream.CallOption)
+	stream, err := pc.pages.WritePages(streamCtx, pagestream.CallOption)
 	if err != nil {
 		return nil, transfer.Err(ctx, err)
 	}

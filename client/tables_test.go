@@ -11,11 +11,12 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// idlePlane returns a plane whose stream is not served, so outgoing messages stay in the outbox.
-func idlePlane(t *testing.T) *shmPlane {
+// newUnservedPlane returns a plane whose stream is not served, so outgoing messages stay in the
+// outbox.
+func newUnservedPlane(t *testing.T) *shmPlane {
 	t.Helper()
 	c := &Client{cfg: Config{Socket: "unused"}.withDefaults()}
-	p := &shmPlane{Conn: conn.New(t.Context(), nil, conn.Options{}), client: c, tickets: newTicketTable()}
+	p := &shmPlane{Conn: conn.New(t.Context(), nil, conn.Options{}), client: c, prefetches: newPrefetchTable()}
 	p.Attach(nil, p.handleEvent)
 	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxHold)
 	return p
@@ -33,9 +34,9 @@ func takeOutbox(m *conn.Mux) *conn.Outbox {
 
 // A revocation that overtakes its lease is acknowledged immediately, and the lease cannot be read.
 func TestRevocationBeforeTheLeaseIsKnown(t *testing.T) {
-	l := idlePlane(t).leases
-	l.revoke([]uint64{7})
-	if got := takeOutbox(l.mux).Revoked; !slices.Equal(got, []uint64{7}) {
+	leases := newUnservedPlane(t).leases
+	leases.revoke([]uint64{7})
+	if got := takeOutbox(leases.mux).Revoked; !slices.Equal(got, []uint64{7}) {
 		t.Errorf("acknowledged %v, want 7", got)
 	}
 
@@ -47,61 +48,62 @@ func TestRevocationBeforeTheLeaseIsKnown(t *testing.T) {
 		slots: make([]byte, paging.SlotBytes),
 		TTL:   time.Minute,
 	}
-	if err := l.register(lease, time.Now()); err != nil {
+	if err := leases.register(lease, time.Now()); err != nil {
 		t.Fatal(err)
 	}
 	if _, ok := lease.Page(0, 0); ok || !errors.Is(lease.Err(), paging.ErrExpired) {
 		t.Errorf("revoked lease opened a view or has the wrong error: %v", lease.Err())
 	}
-	if err := l.register(&Lease{ID: 7, TTL: time.Minute}, time.Now()); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("a lease granted twice: %v", err)
+	if err := leases.register(&Lease{ID: 7, TTL: time.Minute}, time.Now()); !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("a lease granted twice: got %v, want ErrInvalid", err)
 	}
 }
 
 // When the ring of early revocations wraps, leases requested before that count as revoked.
 func TestEarlyRevocationRingWraps(t *testing.T) {
-	l := idlePlane(t).leases
-	ids := make([]uint64, len(l.early)+1)
+	leases := newUnservedPlane(t).leases
+	ids := make([]uint64, len(leases.earlyRevocations)+1)
 	for i := range ids {
 		ids[i] = uint64(i + 1)
 	}
 
-	l.revoke(ids)
+	leases.revoke(ids)
 	for _, id := range ids {
 		lease := &Lease{ID: id, TTL: time.Minute}
-		if err := l.register(lease, time.Now()); err != nil || !errors.Is(lease.Err(), paging.ErrExpired) {
+		if err := leases.register(lease, time.Now()); err != nil || !errors.Is(lease.Err(), paging.ErrExpired) {
 			t.Errorf("lease %d should be revoked: %v, %v", id, err, lease.Err())
 		}
 	}
 
-	later := &Lease{ID: 100, TTL: time.Minute, earlyCount: l.earlyCount.Load()}
-	if err := errors.Join(l.register(later, time.Now()), later.Err()); err != nil {
+	later := &Lease{ID: 100, TTL: time.Minute, earlyRevocationCount: leases.earlyRevocationCount.Load()}
+	if err := errors.Join(leases.register(later, time.Now()), later.Err()); err != nil {
 		t.Errorf("lease requested after the revocations: %v", err)
 	}
 }
 
 // The node rejects a whole message if one token is malformed, including the releases in it.
 func TestMalformedTokenIsNotSent(t *testing.T) {
-	p := idlePlane(t)
+	p := newUnservedPlane(t)
 	p.client.link.Store(&link{Conn: p.Conn, plane: p, shm: p})
 	if err := p.client.DropGroupFetch([]byte{1}); !errors.Is(err, paging.ErrInvalid) || !takeOutbox(p.Mux).Empty() {
 		t.Errorf("got %v, want ErrInvalid and an empty outbox", err)
 	}
 }
 
+// A lease is renewed at half of its TTL until it has been held for MaxHold.
 func TestRenewalIsBounded(t *testing.T) {
-	l := idlePlane(t).leases
-	l.maxHold = 250 * time.Millisecond
+	leases := newUnservedPlane(t).leases
+	leases.maxHold = 250 * time.Millisecond
 	begin := time.Unix(1, 0)
 	lease := &Lease{ID: 7, TTL: 100 * time.Millisecond}
-	if err := l.register(lease, begin); err != nil {
+	if err := leases.register(lease, begin); err != nil {
 		t.Fatal(err)
 	}
 
 	var renewedAt []time.Duration
 	for d := time.Duration(0); d < 2*time.Second; d += 10 * time.Millisecond {
-		l.renewDueLeases(begin.Add(d))
-		for range takeOutbox(l.mux).Renewals {
+		leases.renewDueLeases(begin.Add(d))
+		for range takeOutbox(leases.mux).Renewals {
 			renewedAt = append(renewedAt, d/time.Millisecond)
 		}
 	}
@@ -109,7 +111,7 @@ func TestRenewalIsBounded(t *testing.T) {
 	if !slices.Equal(renewedAt, []time.Duration{50, 100, 150, 200, 250}) {
 		t.Errorf("renewed after %d ms, want every 50 ms up to 250", renewedAt)
 	}
-	if next := l.nextRenewal(); !next.IsZero() {
+	if next := leases.nextRenewal(); !next.IsZero() {
 		t.Errorf("renewal scheduled at %v after MaxHold", next)
 	}
 }
@@ -124,25 +126,28 @@ func TestReconnectDelayIsBounded(t *testing.T) {
 	}
 }
 
+// Progress events that overtake the Prefetch response are buffered, up to a limit, and delivered
+// once the ticket is registered.
 func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
-	plane := idlePlane(t)
-	l := plane.tickets
+	plane := newUnservedPlane(t)
+	prefetches := plane.prefetches
+	// Each event reports blocks 1, 9 (out of range) and 1 again, followed by a stray byte.
 	event := func(ticket uint64) *kvtierv1.PrefetchProgress {
 		return &kvtierv1.PrefetchProgress{Ticket: ticket, Ready: []byte{1, 0, 0, 0, 9, 0, 0, 0, 1, 0, 0, 0, 5}}
 	}
 
-	l.handleProgress(event(3)) // no call is in flight
-	if len(l.early) != 0 {
+	prefetches.handleProgress(event(3)) // no call is in flight
+	if len(prefetches.early) != 0 {
 		t.Error("event for an unknown ticket was buffered")
 	}
 
-	l.beginCall()
+	prefetches.beginCall()
 	for range 2 * maxEarlyEvents {
-		l.handleProgress(event(3))
+		prefetches.handleProgress(event(3))
 	}
 
-	if got := len(l.early[3]); got != maxEarlyEvents {
-		t.Errorf("%d events kept, at most %d", got, maxEarlyEvents)
+	if got := len(prefetches.early[3]); got != maxEarlyEvents {
+		t.Errorf("%d events buffered, want %d", got, maxEarlyEvents)
 	}
 
 	ticket := &Ticket{
@@ -154,7 +159,7 @@ func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
 		seen:   make([]uint64, 1),
 	}
 
-	for _, p := range l.endCall(ticket) {
+	for _, p := range prefetches.endCall(ticket) {
 		ticket.update(p)
 	}
 
@@ -164,11 +169,11 @@ func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
 	if len(ticket.ready) != 0 {
 		t.Error("duplicate or unrequested block reported")
 	}
-	if len(l.early) != 0 {
+	if len(prefetches.early) != 0 {
 		t.Error("events are kept after the last call has returned")
 	}
 
-	l.handleProgress(&kvtierv1.PrefetchProgress{Ticket: 3, Done: true, Reason: kvtierv1.Reason_REASON_TIMEOUT})
+	prefetches.handleProgress(&kvtierv1.PrefetchProgress{Ticket: 3, Done: true, Reason: kvtierv1.Reason_REASON_TIMEOUT})
 	if reason, err := ticket.Wait(t.Context()); reason != ReasonTimeout || err != nil {
 		t.Errorf("the prefetch ended with %v, %v; want ReasonTimeout", reason, err)
 	}

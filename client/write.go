@@ -21,9 +21,9 @@ type ReserveRequest struct {
 	Parts     paging.PartSet     // parts to write; empty means those of Config.Ranks
 	TTL       time.Duration      // time allowed until the commit; default 60 s, maximum 10 min
 	Timeout   time.Duration      // time that the node may spend freeing space; default 1 s
-	// Durable announces a durable commit. A stored block is then OutcomeExists only if it reaches
-	// the disk within Timeout, and OutcomeNotDurable otherwise. WriteBlocks copies it from
-	// CommitOptions.
+	// Durable announces that the commit will wait for the disk. A stored block is then
+	// OutcomeExists only if it reaches the disk within Timeout, and OutcomeNotDurable otherwise.
+	// WriteBlocks copies it from CommitOptions.
 	Durable bool
 	// Tier selects the staging area: host memory by default, or device staging for TierHBM (see
 	// Config.DeviceStagingBytes).
@@ -64,23 +64,24 @@ type Reservation struct {
 	// Parts is the set of parts to fill.
 	Parts paging.PartSet
 
-	link   *link
-	counts *counts
-	token  []byte
-	blocks []int // each row's index in the request
-	cols   int
-	slots  []byte            // packed references: rows × cols
-	maps   []*shmmap.Mapping // referenced staging memory
-	staged *stagedPages      // replaces slots and maps in a streamed reservation
+	link     *link
+	counts   *counts
+	token    []byte            // identifies the reservation to the node
+	blocks   []int             // each row's index in the request
+	cols     int               // number of parts
+	slots    []byte            // packed references: rows × cols
+	mappings []*shmmap.Mapping // referenced staging memory
+	staged   *stagedPages      // replaces slots and mappings in a streamed reservation
 
-	mu         sync.Mutex
-	open       []bool // rows not committed yet
-	remaining  int
-	state      reservationState
-	busy       int  // commits in flight
-	needsAbort bool // a row expired or failed, so only Abort ends the reservation
+	mu            sync.Mutex
+	open          []bool // rows not committed yet
+	remaining     int    // rows without a final outcome
+	state         reservationState
+	activeCommits int
+	needsAbort    bool // a row expired or failed, so only Abort ends the reservation
 }
 
+// reservationState is the stage of a Reservation's lifecycle.
 type reservationState uint8
 
 const (
@@ -163,7 +164,7 @@ func (res *Reservation) Page(row, part int) []byte {
 		return nil
 	}
 
-	for _, m := range res.maps {
+	for _, m := range res.mappings {
 		if m.ID == slot.Extent {
 			return m.Page(slot)
 		}
@@ -267,35 +268,35 @@ func (res *Reservation) beginCommit(rows []int) ([]int, error) {
 		}
 		res.open[row] = false
 	}
-	res.busy++
+	res.activeCommits++
 	return rows, nil
 }
 
 // endCommit records the result of a commit and ends the reservation after its last row. The node
 // holds the staging space of expired and failed rows until Abort.
 func (res *Reservation) endCommit(rows []int, outcomes []byte, err error) {
-	c := res.counts
+	counters := res.counts
 	res.mu.Lock()
-	res.busy--
+	res.activeCommits--
 
 	// Rows can be reopened only if the node certainly has not reassigned their memory.
 	refused := errors.Is(err, paging.ErrExpired) ||
 		(errors.Is(err, paging.ErrUnavailable) && kvstatus.RetryAfter(err) > 0)
-	untouched := res.staged != nil || (refused && kvstatus.FromNode(err))
+	canRetry := res.staged != nil || (refused && kvstatus.FromNode(err))
 	for i, row := range rows {
 		switch {
-		case err != nil && untouched:
+		case err != nil && canRetry:
 			res.open[row] = res.state == reservationOpen
 			continue
 		case err != nil || Outcome(outcomes[i]) == OutcomeExpired:
 			res.needsAbort = true
 		default:
-			c.committed.Add(1)
+			counters.committed.Add(1)
 		}
 		res.remaining--
 	}
 
-	finished := res.remaining == 0 && res.busy == 0 && res.state == reservationOpen && !res.needsAbort
+	finished := res.remaining == 0 && res.activeCommits == 0 && res.state == reservationOpen && !res.needsAbort
 	if finished {
 		res.state = reservationEnded
 	}

@@ -48,7 +48,11 @@ func TestReservationRowByRow(t *testing.T) {
 			mustWrite(t, c, ns, hashes[2:3])
 			reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 			if reservation.Rows() != 5 || reservation.Outcomes[2] != client.OutcomeExists || reservation.Block(2) != 3 {
-				t.Fatalf("%d rows, outcomes %v", reservation.Rows(), reservation.Outcomes)
+				t.Fatalf(
+					"got %d rows and outcomes %v, want 5 rows that skip block 2",
+					reservation.Rows(),
+					reservation.Outcomes,
+				)
 			}
 
 			if got := len(reservation.Page(0, 0)); got != 16<<10 {
@@ -65,7 +69,7 @@ func TestReservationRowByRow(t *testing.T) {
 			// Commit two rows. Invalid row lists are then rejected.
 			outcomes, err := reservation.Commit(t.Context(), client.CommitOptions{Rows: []int{3, 0}})
 			if err != nil || len(outcomes) != 2 || outcomes[0] != client.OutcomeCommitted {
-				t.Fatalf("commit: %v, %v", outcomes, err)
+				t.Fatalf("Commit returned unexpected outcomes %v, error %v", outcomes, err)
 			}
 			if reservation.Page(3, 0) != nil {
 				t.Error("got a buffer for a committed row")
@@ -91,7 +95,7 @@ func TestReservationRowByRow(t *testing.T) {
 				t.Fatalf("commit of the rest: %v, %v", outcomes, err)
 			}
 			if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
-				t.Errorf("commit after the last row: %v", err)
+				t.Errorf("commit after the last row: got %v, want ErrClosed", err)
 			}
 			if err := reservation.Abort(t.Context()); err != nil {
 				t.Errorf("abort after the last row: %v", err)
@@ -126,10 +130,10 @@ func TestAbortPublishesNothing(t *testing.T) {
 	}
 
 	if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
-		t.Errorf("commit after abort: %v", err)
+		t.Errorf("commit after abort: got %v, want ErrClosed", err)
 	}
 	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); err != nil || p.Usable != 0 {
-		t.Errorf("lookup after abort: %d, %v", p.Usable, err)
+		t.Errorf("Lookup after the abort = %d blocks, %v; want 0", p.Usable, err)
 	}
 }
 
@@ -143,7 +147,7 @@ func TestCommitRetryAfterOverload(t *testing.T) {
 	reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 2)})
 	n.overloaded.Store(true)
 	if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
-		t.Fatalf("commit to an overloaded node: %v", err)
+		t.Fatalf("commit to an overloaded node: got %v, want ErrUnavailable", err)
 	}
 
 	n.overloaded.Store(false)
@@ -163,7 +167,7 @@ func TestCommitAfterTheDeadline(t *testing.T) {
 	reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes, TTL: time.Nanosecond})
 	outcomes, err := reservation.Commit(t.Context(), client.CommitOptions{})
 	if err != nil || outcomes[0] != client.OutcomeExpired {
-		t.Fatalf("commit: %v, %v", outcomes, err)
+		t.Fatalf("Commit returned unexpected outcomes %v, error %v", outcomes, err)
 	}
 
 	n.mu.Lock()
@@ -199,7 +203,7 @@ func TestReservationAcrossRestart(t *testing.T) {
 		func() bool { return c.Renew(t.Context(), 0) != nil && c.Metrics().MappedBytes == 0 })
 	fillReservedRow(reservation, 0, hashes) // the memory is still mapped
 	if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("commit to a node that is gone: %v", err)
+		t.Errorf("commit to a node that is gone: got %v, want ErrUnavailable", err)
 	}
 
 	if err := reservation.Abort(t.Context()); err != nil {
@@ -284,7 +288,7 @@ func TestFailedFillPublishesNothing(t *testing.T) {
 	}
 
 	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); err != nil || p.Usable != 0 {
-		t.Errorf("lookup: %d, %v", p.Usable, err)
+		t.Errorf("Lookup after the failed fill = %d blocks, %v; want 0", p.Usable, err)
 	}
 }
 
@@ -348,6 +352,8 @@ func TestDaemonReserveCancelledAtAnyPoint(t *testing.T) {
 	c := openClient(t, localDaemonConfig(n))
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 30)
+
+	// Time one Reserve and Abort, so that the cancellations below can be spread over a call.
 	start := time.Now()
 	mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes}).Abort(t.Context())
 	callDuration := time.Since(start)

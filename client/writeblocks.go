@@ -46,9 +46,9 @@ func (c *Client) WriteBlocks(
 		options:   o,
 		fill:      fill,
 		outcomes:  outcomes,
-		batchSize: initialBatch,
+		batchSize: initialBatchBlocks,
 	}
-	defer w.releaseTurn()
+	defer w.releasePollLock()
 
 	for w.next < len(r.Hashes) {
 		batch := r
@@ -70,9 +70,9 @@ func (c *Client) WriteBlocks(
 
 // Blocks per Reserve call. Batches adapt to the staging size to avoid resending the same hashes.
 const (
-	initialBatch = 1024
-	minBatch     = 32
-	maxBatch     = paging.MaxCallPages / paging.MaxParts
+	initialBatchBlocks = 1024
+	minBatchBlocks     = 32
+	maxBatchBlocks     = paging.MaxCallPages / paging.MaxParts
 )
 
 // blockWriter is the state of one WriteBlocks call.
@@ -83,14 +83,14 @@ type blockWriter struct {
 	outcomes  []Outcome
 	next      int // first block without a final outcome
 	batchSize int
-	turn      chan struct{} // non-nil while this writer holds reservationTable.turn
+	pollLock  chan struct{} // non-nil while this writer holds reservationTable.pollLock
 }
 
-// releaseTurn lets the next writer poll for staging space.
-func (w *blockWriter) releaseTurn() {
-	if w.turn != nil {
-		<-w.turn
-		w.turn = nil
+// releasePollLock lets the next writer poll for staging space.
+func (w *blockWriter) releasePollLock() {
+	if w.pollLock != nil {
+		<-w.pollLock
+		w.pollLock = nil
 	}
 }
 
@@ -119,17 +119,19 @@ func (w *blockWriter) writeBatch(ctx context.Context, r ReserveRequest) error {
 		}
 	}
 
+	// Not even the first block fits in the staging area, so wait before trying again.
 	if res.Rows() == 0 && decided == 0 && !isOutOfSpace(res.Outcomes[0]) {
 		return w.waitForStaging(ctx, res.link, freed)
 	}
 
-	w.releaseTurn()
+	w.releasePollLock()
 	if err := w.fillAndCommit(ctx, &r, res); err != nil {
 		return err
 	}
 
+	// Size the next batch by how many blocks fitted this time.
 	w.next += decided
-	w.batchSize = min(max(2*decided, minBatch), maxBatch)
+	w.batchSize = min(max(2*decided, minBatchBlocks), maxBatchBlocks)
 	return nil
 }
 
@@ -175,11 +177,11 @@ func (c *Client) reserveAndWatch(ctx context.Context, r ReserveRequest) (*Reserv
 // waitForStaging waits for another reservation to free staging space. Only one writer polls at a
 // time, and the others queue behind it.
 func (w *blockWriter) waitForStaging(ctx context.Context, l *link, freed <-chan struct{}) error {
-	if w.turn != l.reservations.turn {
-		w.releaseTurn()
+	if w.pollLock != l.reservations.pollLock {
+		w.releasePollLock()
 		select {
-		case l.reservations.turn <- struct{}{}:
-			w.turn = l.reservations.turn
+		case l.reservations.pollLock <- struct{}{}:
+			w.pollLock = l.reservations.pollLock
 			return nil // space may have been freed while queueing
 		case <-ctx.Done():
 			return fmt.Errorf("wait for staging: %w", conn.ContextError(ctx))

@@ -168,7 +168,7 @@ func appendBlock(t *testing.T, s *server, name string, acknowledged map[string]u
 	if err != nil {
 		t.Fatal(err)
 	}
-	session, err := c.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns, Bring: true})
+	session, err := c.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns, MigrateHere: true})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -169,7 +169,7 @@ type PageInfo struct {
 	Bytes    uint64      `json:"bytes"`
 	Checksum string      `json:"checksum"` // 16 hex digits
 	Tier     paging.Tier `json:"tier"`
-	Place    string      `json:"place"`
+	Place    string      `json:"place"`             // location, such as "extent 3 offset 4096"
 	Verdict  string      `json:"verdict,omitempty"` // after verification: "ok" or the failure
 }
 
@@ -213,6 +213,7 @@ func (c *Client) Tiers(ctx context.Context) ([]TierStatus, error) {
 	return decodeTiers(resp.GetTiers()), err
 }
 
+// decodeDisks converts disk statuses from their wire form.
 func decodeDisks(in []*kvtierv1.DiskStatus) []DiskStatus {
 	out := make([]DiskStatus, len(in))
 	for i, d := range in {
@@ -237,6 +238,7 @@ func decodeDisks(in []*kvtierv1.DiskStatus) []DiskStatus {
 	return out
 }
 
+// decodeTiers converts tier statuses, including their per-device entries, from their wire form.
 func decodeTiers(in []*kvtierv1.TierStatus) []TierStatus {
 	out := make([]TierStatus, len(in))
 	for i, t := range in {
@@ -304,6 +306,7 @@ func (c *Client) Blocks(ctx context.Context, r BlocksRequest) ([]BlockInfo, stri
 	return out, resp.GetNextPageToken(), nil
 }
 
+// decodeBlock converts a block's description from its wire form.
 func decodeBlock(b *kvtierv1.BlockInfo) BlockInfo {
 	out := BlockInfo{
 		Namespace: hex.EncodeToString(b.GetNamespaceId()),
@@ -376,19 +379,19 @@ func (c *Client) Attachments(ctx context.Context) ([]AttachmentInfo, error) {
 	}
 
 	out := make([]AttachmentInfo, len(resp.GetAttachments()))
-	for i, at := range resp.GetAttachments() {
+	for i, attachment := range resp.GetAttachments() {
 		out[i] = AttachmentInfo{
-			ID:           at.GetId(),
-			Engine:       at.GetEngine(),
-			Tenant:       at.GetTenant(),
-			Group:        at.GetGroup(),
-			PID:          at.GetPid(),
-			State:        at.GetState(),
-			Leases:       at.GetLeases(),
-			LeasedBytes:  at.GetLeasedBytes(),
-			StagingBytes: at.GetStagingBytes(),
-			AgeS:         at.GetAge().AsDuration().Seconds(),
-			OrphanForS:   at.GetOrphanedFor().AsDuration().Seconds(),
+			ID:           attachment.GetId(),
+			Engine:       attachment.GetEngine(),
+			Tenant:       attachment.GetTenant(),
+			Group:        attachment.GetGroup(),
+			PID:          attachment.GetPid(),
+			State:        attachment.GetState(),
+			Leases:       attachment.GetLeases(),
+			LeasedBytes:  attachment.GetLeasedBytes(),
+			StagingBytes: attachment.GetStagingBytes(),
+			AgeS:         attachment.GetAge().AsDuration().Seconds(),
+			OrphanForS:   attachment.GetOrphanedFor().AsDuration().Seconds(),
 		}
 	}
 	return out, nil
@@ -397,12 +400,12 @@ func (c *Client) Attachments(ctx context.Context) ([]AttachmentInfo, error) {
 // callUnary makes a unary call with the default timeout and converts its error.
 func callUnary[Req, Resp any](
 	ctx context.Context,
-	a *Client,
+	c *Client,
 	op string,
 	call func(context.Context, Req, ...grpc.CallOption) (Resp, error),
 	req Req,
 ) (Resp, error) {
-	ctx, cancel := conn.WithDefaultTimeout(ctx, a.timeout)
+	ctx, cancel := conn.WithDefaultTimeout(ctx, c.timeout)
 	defer cancel()
 	resp, err := call(ctx, req)
 	if err != nil {

@@ -19,13 +19,13 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// adminNode is a fake AdminService.
-type adminNode struct {
+// fakeAdminService returns fixed responses. ListTiers is always denied, and ListAttachments hangs.
+type fakeAdminService struct {
 	kvtierv1.UnimplementedAdminServiceServer
-	listed *kvtierv1.ListBlocksRequest
+	listed *kvtierv1.ListBlocksRequest // the most recent ListBlocks request
 }
 
-func (*adminNode) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtierv1.GetStatusResponse, error) {
+func (*fakeAdminService) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtierv1.GetStatusResponse, error) {
 	return &kvtierv1.GetStatusResponse{
 		Node:     []byte{0xab, 0xcd},
 		State:    "ready",
@@ -35,11 +35,14 @@ func (*adminNode) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 	}, nil
 }
 
-func (*adminNode) ListTiers(context.Context, *kvtierv1.ListTiersRequest) (*kvtierv1.ListTiersResponse, error) {
+func (*fakeAdminService) ListTiers(context.Context, *kvtierv1.ListTiersRequest) (*kvtierv1.ListTiersResponse, error) {
 	return nil, kvstatus.Status(paging.ErrDenied)
 }
 
-func (n *adminNode) ListBlocks(_ context.Context, r *kvtierv1.ListBlocksRequest) (*kvtierv1.ListBlocksResponse, error) {
+func (n *fakeAdminService) ListBlocks(
+	_ context.Context,
+	r *kvtierv1.ListBlocksRequest,
+) (*kvtierv1.ListBlocksResponse, error) {
 	n.listed = r
 	return &kvtierv1.ListBlocksResponse{Blocks: []*kvtierv1.BlockInfo{{
 		BlockHash: []byte{1, 2},
@@ -48,7 +51,7 @@ func (n *adminNode) ListBlocks(_ context.Context, r *kvtierv1.ListBlocksRequest)
 	}}, NextPageToken: "next"}, nil
 }
 
-func (*adminNode) GetBlock(_ context.Context, r *kvtierv1.GetBlockRequest) (*kvtierv1.GetBlockResponse, error) {
+func (*fakeAdminService) GetBlock(_ context.Context, r *kvtierv1.GetBlockRequest) (*kvtierv1.GetBlockResponse, error) {
 	p := &kvtierv1.PageInfo{Checksum: 0xbeef, Tier: kvtierv1.Tier_TIER_RAM}
 	if r.GetVerify() {
 		p.Verdict = "ok"
@@ -59,7 +62,7 @@ func (*adminNode) GetBlock(_ context.Context, r *kvtierv1.GetBlockRequest) (*kvt
 	}, nil
 }
 
-func (*adminNode) ListAttachments(
+func (*fakeAdminService) ListAttachments(
 	ctx context.Context,
 	_ *kvtierv1.ListAttachmentsRequest,
 ) (*kvtierv1.ListAttachmentsResponse, error) {
@@ -67,7 +70,9 @@ func (*adminNode) ListAttachments(
 	return nil, ctx.Err()
 }
 
-func openTestAdmin(t *testing.T, callTimeout time.Duration) (*Client, *adminNode) {
+// openTestAdmin starts a fake service on a Unix socket and returns a client that is connected to
+// it.
+func openTestAdmin(t *testing.T, callTimeout time.Duration) (*Client, *fakeAdminService) {
 	t.Helper()
 	socket := filepath.Join(t.TempDir(), "s")
 	l, err := net.Listen("unix", socket)
@@ -75,7 +80,7 @@ func openTestAdmin(t *testing.T, callTimeout time.Duration) (*Client, *adminNode
 		t.Fatal(err)
 	}
 
-	node := &adminNode{}
+	node := &fakeAdminService{}
 	server := grpc.NewServer()
 	kvtierv1.RegisterAdminServiceServer(server, node)
 	done := make(chan error)
@@ -97,6 +102,7 @@ func openTestAdmin(t *testing.T, callTimeout time.Duration) (*Client, *adminNode
 	return a, node
 }
 
+// The client converts requests to their wire form, and responses to the types that the CLI prints.
 func TestResponsesAreDecoded(t *testing.T) {
 	t.Parallel()
 
@@ -107,7 +113,7 @@ func TestResponsesAreDecoded(t *testing.T) {
 	}
 	if s.Node != "abcd" || s.Tiers[0].Tier != "nvme" || s.Tiers[0].Pages != 7 || s.Counters["kvtier_x_total"] != 3 ||
 		s.Config[0].Origin != "flag" {
-		t.Errorf("status %+v", s)
+		t.Errorf("Status = %+v, want the values that the fake service sent", s)
 	}
 
 	blocks, next, err := a.Blocks(t.Context(),
@@ -120,41 +126,42 @@ func TestResponsesAreDecoded(t *testing.T) {
 			PageToken: "here",
 		})
 	if err != nil || next != "next" || len(blocks) != 1 {
-		t.Fatalf("blocks %v, next %q, %v", blocks, next, err)
+		t.Fatalf("Blocks = %v, %q, %v; want one block and a page token", blocks, next, err)
 	}
 	if r := node.listed; r.GetPageSize() != 5 || r.GetPageToken() != "here" || r.GetTier() != kvtierv1.Tier_TIER_RAM ||
 		r.GetNamespaceId()[0] != 9 {
-		t.Errorf("unexpected request %v", r)
+		t.Errorf("the service received %v, want the fields of the BlocksRequest", r)
 	}
 
 	text, err := json.Marshal(blocks[0])
 	if err != nil || !strings.Contains(string(text), `"name":"0102"`) ||
 		!strings.Contains(string(text), `"tiers":["ram","nvme"]`) ||
 		!strings.Contains(string(text), `"idle_s":1.5`) {
-		t.Errorf("block as JSON: %s, %v", text, err)
+		t.Errorf("block as JSON = %s, %v; want a hex name, tier names and idle seconds", text, err)
 	}
 
 	_, pages, err := a.Block(t.Context(), "01", true)
 	if err != nil || pages[0].Checksum != "000000000000beef" || pages[0].Verdict != "ok" {
-		t.Errorf("pages %+v, %v", pages, err)
+		t.Errorf("Block returned pages %+v, %v; want checksum beef and verdict ok", pages, err)
 	}
 }
 
+// Each kind of failure matches its sentinel error.
 func TestAdminErrors(t *testing.T) {
 	t.Parallel()
 
 	a, _ := openTestAdmin(t, time.Minute)
 	if _, err := a.Tiers(t.Context()); !errors.Is(err, paging.ErrDenied) {
-		t.Errorf("denied: %v", err)
+		t.Errorf("denied call: got %v, want ErrDenied", err)
 	}
 
-	impatient, _ := openTestAdmin(t, 10*time.Millisecond)
-	_, err := impatient.Attachments(t.Context())
+	shortTimeout, _ := openTestAdmin(t, 10*time.Millisecond)
+	_, err := shortTimeout.Attachments(t.Context())
 	if !errors.Is(err, paging.ErrExpired) && !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("unresponsive node: %v", err)
+		t.Errorf("unresponsive node: got %v, want a timeout", err)
 	}
 	if _, err := Open(client.Config{}); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("empty config: %v", err)
+		t.Errorf("empty config: got %v, want ErrInvalid", err)
 	}
 
 	absent, err := Open(client.Config{Socket: filepath.Join(t.TempDir(), "absent")})
@@ -164,6 +171,6 @@ func TestAdminErrors(t *testing.T) {
 	defer absent.Close()
 
 	if _, err := absent.Status(t.Context()); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("no node: %v", err)
+		t.Errorf("no node: got %v, want ErrUnavailable", err)
 	}
 }

@@ -15,7 +15,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// ClusterStatus is one node's view of the cluster.
+// ClusterStatus is one node's view of the cluster. A claim is a record in the cluster's replicated
+// directory which states that a node holds a block.
 type ClusterStatus struct {
 	Cluster             string `json:"cluster"` // UUID
 	Name                string `json:"name"`    // name of this node
@@ -38,6 +39,7 @@ type ClusterStatus struct {
 	UnclaimedBlocks     uint64 `json:"unclaimed_blocks"` // local blocks that do not fit the directory
 }
 
+// decodeCluster converts a cluster status from its wire form. It returns nil for a standalone node.
 func decodeCluster(c *kvtierv1.ClusterStatus) *ClusterStatus {
 	if c == nil {
 		return nil
@@ -175,14 +177,15 @@ func (c *Client) Namespace(ctx context.Context, digits string) (id paging.Namesp
 	// The node matches whole bytes. A trailing odd digit is checked against its response.
 	even := digits[:len(digits)&^1]
 	prefix, err := hex.DecodeString(even)
-	if len(digits) < 4 || len(digits) > 2*len(id) || err != nil ||
-		strings.Trim(digits, "0123456789abcdefABCDEF") != "" {
+	isHex := err == nil && strings.Trim(digits, "0123456789abcdefABCDEF") == ""
+	if !isHex || len(digits) < 4 || len(digits) > 2*len(id) {
 		return id, fmt.Errorf("namespace %q: want 4 to %d hex digits: %w", digits, 2*len(id), paging.ErrInvalid)
 	}
 	if len(prefix) == len(id) {
 		return paging.NamespaceID(prefix), nil
 	}
 
+	// An Explain request without blocks only resolves the prefix.
 	resp, err := callUnary(ctx, c, "namespace "+digits, c.service.Explain,
 		&kvtierv1.ExplainRequest{NamespaceId: prefix})
 	if err != nil {

@@ -9,7 +9,7 @@ import (
 // InitOptions configures InitCluster.
 type InitOptions struct {
 	Expect int  // the minimum number of nodes at the join addresses, including the queried one
-	Force  bool // ignore join addresses that cannot be asked
+	Force  bool // ignore join addresses that do not respond
 }
 
 // InitResult is the outcome of InitCluster.
@@ -48,7 +48,7 @@ type Health struct {
 	Problems         []string `json:"problems"`
 }
 
-// Health checks the cluster. An unhealthy one is not an error.
+// Health checks the cluster. An unhealthy cluster is reported in the result, not as an error.
 func (c *Client) Health(ctx context.Context) (*Health, error) {
 	resp, err := callUnary(ctx, c, "health", c.service.GetHealth, &kvtierv1.GetHealthRequest{})
 	if err != nil {

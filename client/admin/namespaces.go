@@ -40,7 +40,7 @@ type NamespaceStatus struct {
 // NamespaceList is the result of Namespaces.
 type NamespaceList struct {
 	Namespaces       []NamespaceStatus `json:"namespaces"`
-	UnreachableNodes []string          `json:"unreachable_nodes"` // whose usage is missing
+	UnreachableNodes []string          `json:"unreachable_nodes"` // nodes whose usage is not included
 	Truncated        bool              `json:"truncated"`         // the smallest namespaces are left out
 }
 
@@ -81,7 +81,7 @@ func (c *Client) Namespaces(ctx context.Context, s paging.Selector) (*NamespaceL
 // TenantStatus describes one tenant. Quotas are those of the connected node, and 0 if there is none.
 type TenantStatus struct {
 	Name       string `json:"name"`
-	Configured bool   `json:"configured"` // otherwise its data is left over
+	Configured bool   `json:"configured"` // false for a tenant that only has leftover data
 	StorageUsage
 	HBMQuotaBytes  uint64 `json:"hbm_quota_bytes"` // per device
 	RAMQuotaBytes  uint64 `json:"ram_quota_bytes"`
@@ -91,7 +91,7 @@ type TenantStatus struct {
 // TenantList is the result of Tenants.
 type TenantList struct {
 	Tenants          []TenantStatus `json:"tenants"`
-	UnreachableNodes []string       `json:"unreachable_nodes"` // whose usage is missing
+	UnreachableNodes []string       `json:"unreachable_nodes"` // nodes whose usage is not included
 }
 
 // Tenants lists the tenants that the connected node has configured or that have data, by name.
@@ -116,8 +116,9 @@ func (c *Client) Tenants(ctx context.Context) (*TenantList, error) {
 }
 
 // Purge invalidates the pages of the selected namespaces on every node, and closes their sessions.
-// The zero Selector purges everything. It returns once the purge is recorded; pass the generation to
-// PurgeStatus to follow it. It returns paging.ErrNotFound if nothing matches.
+// The zero Selector purges everything. Purge returns once the purge is recorded. The returned
+// generation identifies the purge; pass it to PurgeStatus to follow the progress. Purge returns
+// paging.ErrNotFound if nothing matches.
 func (c *Client) Purge(ctx context.Context, s paging.Selector) (generation uint64, err error) {
 	resp, err := callUnary(ctx, c, "purge", c.service.Purge,
 		&kvtierv1.PurgeRequest{Selector: encodeSelector(s), All: s == paging.Selector{}})
@@ -127,7 +128,7 @@ func (c *Client) Purge(ctx context.Context, s paging.Selector) (generation uint6
 // States of a purge on one node.
 const (
 	PurgePending = "pending" // the node may still serve purged pages
-	PurgeErasing = "erasing" // they no longer hit, but are still being removed
+	PurgeErasing = "erasing" // purged pages are no longer served, but are still being removed
 	PurgeDone    = "done"
 )
 
@@ -136,8 +137,8 @@ type NodePurgeStatus struct {
 	Node         string   `json:"node"` // id, hex
 	Name         string   `json:"name"`
 	State        string   `json:"state"`
-	OfflineDisks []string `json:"offline_disks"` // they are erased when they return
-	Error        string   `json:"error"`         // why the node is pending, if it is not just behind
+	OfflineDisks []string `json:"offline_disks"` // erased once they are back in service
+	Error        string   `json:"error"`         // the failure, if any, that keeps the node pending
 }
 
 // PurgeStatus is the progress of a purge.

@@ -16,6 +16,10 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
+// A plan is the recorded list of steps of a drain or a rebalance, together with their progress.
+// Each step migrates a session, or copies or drops blocks that belong to no session. A drain is
+// planned again, in a new round, until the node has nothing left to move.
+
 // PlanOptions limits the execution of a drain or rebalance. Zero means no limit.
 type PlanOptions struct {
 	NodeBytesPerSecond  int64         // sent or received per node
@@ -100,6 +104,7 @@ type PlanStatus struct {
 // Ended reports whether the plan has ended.
 func (p *PlanStatus) Ended() bool { return p.State != "running" && p.State != "paused" }
 
+// enumName returns the name of a protobuf enum value in lower case and without its prefix.
 func enumName(enum, prefix string) string { return strings.ToLower(strings.TrimPrefix(enum, prefix)) }
 
 func decodeStep(s *kvtierv1.PlanStep) PlanStep {
@@ -131,65 +136,69 @@ func decodeProposal(p *kvtierv1.PlanProposal) *Proposal {
 		ExpectedS: p.GetExpected().AsDuration().Seconds(),
 	}
 
-	for _, x := range p.GetSteps() {
-		s := decodeStep(x.GetStep())
-		s.HBMBytes = x.GetHbmBytes()
-		s.RAMBytes = x.GetRamBytes()
-		s.NVMeBytes = x.GetNvmeBytes()
-		out.Steps = append(out.Steps, s)
+	// Only a proposal breaks each step's bytes down by tier.
+	for _, planned := range p.GetSteps() {
+		step := decodeStep(planned.GetStep())
+		step.HBMBytes = planned.GetHbmBytes()
+		step.RAMBytes = planned.GetRamBytes()
+		step.NVMeBytes = planned.GetNvmeBytes()
+		out.Steps = append(out.Steps, step)
 	}
 
-	for _, u := range p.GetUnplaced() {
+	for _, unplaced := range p.GetUnplaced() {
 		out.Unplaced = append(
 			out.Unplaced,
 			PlanUnplaced{
-				Session: u.GetSession(),
-				Node:    hex.EncodeToString(u.GetNode()),
-				Bytes:   u.GetBytes(),
-				Reason:  u.GetReason(),
+				Session: unplaced.GetSession(),
+				Node:    hex.EncodeToString(unplaced.GetNode()),
+				Bytes:   unplaced.GetBytes(),
+				Reason:  unplaced.GetReason(),
 			},
 		)
 	}
 	return out
 }
 
-func decodePlan(st *kvtierv1.PlanStatus) *PlanStatus {
-	p, live := st.GetRecord(), st.GetLive()
+// decodePlan combines a plan's record in the directory with the leader's live progress, if any.
+func decodePlan(status *kvtierv1.PlanStatus) *PlanStatus {
+	record, live := status.GetRecord(), status.GetLive()
 	out := &PlanStatus{
-		Plan:              hex.EncodeToString(p.GetPlan()),
-		Kind:              enumName(p.GetKind().String(), "PLAN_KIND_"),
-		Node:              st.GetNodeName(),
-		State:             enumName(p.GetState().String(), "PLAN_STATE_"),
-		Reason:            p.GetReason(),
-		Requester:         p.GetRequester(),
-		Round:             p.GetRound(),
-		Started:           time.UnixMilli(p.GetStartedUnixMs()).UTC(),
-		Moved:             p.GetMigratedSessions(),
-		CopiedBytes:       p.GetCopiedBytes(),
-		RemainingSessions: p.GetRemainingSessions(),
-		RemainingBytes:    p.GetRemainingBytes(),
+		Plan:              hex.EncodeToString(record.GetPlan()),
+		Kind:              enumName(record.GetKind().String(), "PLAN_KIND_"),
+		Node:              status.GetNodeName(),
+		State:             enumName(record.GetState().String(), "PLAN_STATE_"),
+		Reason:            record.GetReason(),
+		Requester:         record.GetRequester(),
+		Round:             record.GetRound(),
+		Started:           time.UnixMilli(record.GetStartedUnixMs()).UTC(),
+		Moved:             record.GetMigratedSessions(),
+		CopiedBytes:       record.GetCopiedBytes(),
+		RemainingSessions: record.GetRemainingSessions(),
+		RemainingBytes:    record.GetRemainingBytes(),
 		Activity:          live.GetActivity(),
 		Steps:             []PlanStep{},
 	}
 
 	out.TookS = time.Since(out.Started).Seconds()
-	if ms := p.GetEndedUnixMs(); ms > 0 {
-		out.TookS = float64(ms-p.GetStartedUnixMs()) / 1e3
+	if ms := record.GetEndedUnixMs(); ms > 0 {
+		out.TookS = float64(ms-record.GetStartedUnixMs()) / 1e3
 	}
 
-	for _, x := range p.GetSteps() {
-		s := decodeStep(x)
-		out.Bytes += s.Bytes
-		if s.Kind == "move" { // the record already counts bytes copied outside sessions
-			out.CopiedBytes += s.DoneBytes
+	// The record's totals cover earlier rounds, so add the migrations of the current round.
+	for _, encoded := range record.GetSteps() {
+		step := decodeStep(encoded)
+		out.Bytes += step.Bytes
+		if step.Kind == "move" { // the record already counts bytes copied outside sessions
+			out.CopiedBytes += step.DoneBytes
 			out.Sessions++
-			if s.State == "done" {
+			if step.State == "done" {
 				out.Moved++
 			}
 		}
-		out.Steps = append(out.Steps, s)
+		out.Steps = append(out.Steps, step)
 	}
 
+	// The leader's live figures are more recent than the record.
 	if live != nil {
 		out.Bytes = live.GetBytes()
 		out.CopiedBytes = live.GetDoneBytes()
@@ -361,16 +370,16 @@ func (c *Client) Audit(ctx context.Context, since time.Time, limit int) ([]Audit
 	}
 
 	out := []AuditRecord{}
-	for _, x := range resp.GetRecords() {
+	for _, record := range resp.GetRecords() {
 		out = append(
 			out,
 			AuditRecord{
-				Number:    x.GetNumber(),
-				Time:      time.UnixMilli(x.GetUnixMs()).UTC(),
-				Requester: x.GetRequester(),
-				Action:    x.GetAction(),
-				Subject:   x.GetSubject(),
-				Outcome:   x.GetOutcome(),
+				Number:    record.GetNumber(),
+				Time:      time.UnixMilli(record.GetUnixMs()).UTC(),
+				Requester: record.GetRequester(),
+				Action:    record.GetAction(),
+				Subject:   record.GetSubject(),
+				Outcome:   record.GetOutcome(),
 			},
 		)
 	}

@@ -28,10 +28,10 @@ type TraceRequest struct {
 	InputTokens uint64   `json:"input_length"`
 	Blocks      []uint32 `json:"hash_ids"` // equal numbers mean equal prefixes
 	BlockTokens uint32   `json:"block_tokens"`
-	Tenant      uint32   `json:"tenant"` // sequence number
+	Tenant      uint32   `json:"tenant"` // a sequence number that stands for the tenant
 }
 
-// TraceSummary says how a recording ended.
+// TraceSummary describes how a recording ended.
 type TraceSummary struct {
 	Requests     uint64 `json:"requests"`
 	DroppedCalls uint64 `json:"dropped_calls"` // not recorded because the caller was too slow
@@ -52,6 +52,9 @@ func (c *Client) RecordTrace(
 	stream, err := c.service.RecordTrace(ctx, &kvtierv1.RecordTraceRequest{
 		Selector: encodeSelector(o.Selector), Duration: durationpb.New(o.Duration), MaxRequests: o.MaxRequests,
 	})
+
+	// The node sends an empty message when it starts recording, then one message per prompt, and
+	// finally the limit that ended the recording.
 	for err == nil {
 		var m *kvtierv1.RecordTraceResponse
 		m, err = stream.Recv()

@@ -18,7 +18,8 @@ const (
 	maxVerifyDetails    = 20
 )
 
-// VerifyOptions selects what Verify does beyond comparing claims.
+// VerifyOptions selects what Verify does beyond comparing claims, which are the directory's records
+// of the blocks that a node holds.
 type VerifyOptions struct {
 	Scrub          bool  // also verify the checksum of every stored page
 	BytesPerSecond int64 // limits the scrub; 0 is unlimited
@@ -42,6 +43,7 @@ func (v *Verification) Discrepancies() uint64 {
 	return v.MissingClaims + v.StaleClaims + v.DamagedPages
 }
 
+// addDetails appends lines to Details, up to maxVerifyDetails in total.
 func (v *Verification) addDetails(lines []string) {
 	v.Details = append(v.Details, lines...)
 	v.Details = v.Details[:min(len(v.Details), maxVerifyDetails)]
@@ -73,6 +75,7 @@ func (c *Client) Verify(
 	return v, claimsErr
 }
 
+// verifyClaims compares the node's claims with its stored blocks and records the result in v.
 func (c *Client) verifyClaims(ctx context.Context, node []byte, o VerifyOptions, v *Verification) error {
 	ctx, cancel := context.WithTimeout(ctx, verifyCallTimeout)
 	defer cancel()
@@ -87,6 +90,8 @@ func (c *Client) verifyClaims(ctx context.Context, node []byte, o VerifyOptions,
 	return err
 }
 
+// scrub has the node verify the checksums of all its pages, one batch per call, and adds the
+// results to v.
 func (c *Client) scrub(
 	ctx context.Context,
 	node []byte,
@@ -118,13 +123,13 @@ func (c *Client) scrub(
 			return nil
 		}
 
-		// Each step is paced by itself, so a slow one is not followed by a burst.
+		// Each call is paced independently, so that a slow call is not followed by a burst.
 		if o.BytesPerSecond > 0 {
-			share := time.Duration(float64(resp.GetBytes()) / float64(o.BytesPerSecond) * float64(time.Second))
+			minDuration := time.Duration(float64(resp.GetBytes()) / float64(o.BytesPerSecond) * float64(time.Second))
 			select {
 			case <-ctx.Done():
 				return ctx.Err()
-			case <-time.After(share - time.Since(start)):
+			case <-time.After(minDuration - time.Since(start)):
 			}
 		}
 	}

@@ -11,6 +11,7 @@ const (
 	pingTicks  = 2
 )
 
+// breakerAction is what the watchdog must do after a tick.
 type breakerAction uint8
 
 const (
@@ -25,11 +26,11 @@ const (
 // Late ticks are ignored. They mean that this process was descheduled, and a node on the same
 // machine may not have had a chance to run either.
 type circuitBreaker struct {
-	interval time.Duration
+	interval time.Duration // expected time between ticks
 
-	last        time.Time
-	responses   uint64
-	silentTicks int
+	last        time.Time // time of the previous tick
+	responses   uint64    // total responses as of the previous tick
+	silentTicks int       // on-time ticks with calls in flight since the last response
 	open        bool
 }
 
@@ -41,6 +42,8 @@ func (b *circuitBreaker) tick(now time.Time, inFlight int, responses uint64) bre
 
 	onTime := !b.last.IsZero() && now.Sub(b.last) < 2*b.interval
 	b.last = now
+
+	// Any response proves that the node is alive.
 	if responses != b.responses {
 		b.responses = responses
 		b.silentTicks = 0
@@ -51,6 +54,7 @@ func (b *circuitBreaker) tick(now time.Time, inFlight int, responses uint64) bre
 		return actionNone
 	}
 
+	// Silence only counts while a call is waiting for a response.
 	if b.open {
 		return actionNone
 	}

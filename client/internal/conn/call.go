@@ -36,8 +36,8 @@ func (c *Conn) Unary(ctx context.Context, op string, timeout time.Duration, do f
 	ctx, cancel := WithDefaultTimeout(ctx, timeout)
 	defer cancel()
 
-	tripped := c.beginRPC()
-	defer context.AfterFunc(tripped, cancel)() //nolint:contextcheck // the breaker cancels every call
+	breakerCtx := c.beginRPC()
+	defer context.AfterFunc(breakerCtx, cancel)() //nolint:contextcheck // the breaker cancels every call
 
 	err := do(ctx)
 	c.activeRPCs.Add(-1)
@@ -47,12 +47,12 @@ func (c *Conn) Unary(ctx context.Context, op string, timeout time.Duration, do f
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("%s: %w", op, c.callError(ctx, tripped, err))
+	return fmt.Errorf("%s: %w", op, c.callError(ctx, breakerCtx, err))
 }
 
 // callError converts an RPC error, preferring the cause of a cancellation.
-func (c *Conn) callError(ctx, tripped context.Context, err error) error {
-	if cause := context.Cause(tripped); cause != nil {
+func (c *Conn) callError(ctx, breakerCtx context.Context, err error) error {
+	if cause := context.Cause(breakerCtx); cause != nil {
 		return cause
 	}
 	if ctx.Err() != nil && !Responded(err) {
@@ -61,8 +61,8 @@ func (c *Conn) callError(ctx, tripped context.Context, err error) error {
 	return c.checkAttachment(kvstatus.Err(err))
 }
 
-// checkAttachment fails the connection and returns ErrUnavailable if err says that the node no longer
-// knows the attachment, as happens during shutdown. Other errors are returned unchanged.
+// checkAttachment fails the connection and returns ErrUnavailable if err means that the node no
+// longer knows the attachment, as happens during shutdown. Other errors are returned unchanged.
 func (c *Conn) checkAttachment(err error) error {
 	if !errors.Is(err, paging.ErrUnknownAttachment) || c.Mux == nil {
 		return err

@@ -34,8 +34,13 @@ type Options struct {
 	OnReset      func() // called after the breaker has closed again
 }
 
-// Conn is a gRPC connection guarded by a circuit breaker. It is safe for concurrent use once
-// StartAttached or StartRemote has returned.
+// Conn is a gRPC connection guarded by a circuit breaker. A watchdog goroutine opens the breaker
+// when the node stops responding, so that calls fail at once instead of waiting for their
+// deadlines.
+//
+// A local client has a long-lived Attach stream, and starts its Conn by calling Attach and then
+// ServeAttachStream. A remote client has no such stream, and calls ProbeAndMonitor instead. After
+// that, the Conn is safe for concurrent use.
 type Conn struct {
 	GRPC     *grpc.ClientConn
 	Pages    kvtierv1.PagesServiceClient
@@ -90,8 +95,9 @@ func (c *Conn) Attach(stream AttachStream, onEvent func(*kvtierv1.AttachResponse
 	c.Mux.nextID.Store(1) // the Hello used request ID 1
 }
 
-// StartAttached starts the watchdog and begins to serve the stream passed to Attach.
-func (c *Conn) StartAttached() {
+// ServeAttachStream starts the watchdog, and the goroutines that write to and read from the stream
+// that was passed to Attach.
+func (c *Conn) ServeAttachStream() {
 	c.Go(c.watchdog)
 	c.Go(func() { c.Mux.writeLoop(c.Ctx) })
 	c.Go(func() {
@@ -102,22 +108,25 @@ func (c *Conn) StartAttached() {
 	})
 }
 
-// StartRemote checks that a node responds, measures the round-trip time and starts the watchdog.
-// address is used in error messages.
-func (c *Conn) StartRemote(ctx context.Context, address string) error {
+// ProbeAndMonitor checks that a remote node responds and measures the round-trip time. It then
+// starts the goroutines that detect a hung node or a lost connection. address is used in error
+// messages.
+func (c *Conn) ProbeAndMonitor(ctx context.Context, address string) error {
+	const probes = 4
+
 	// Any authenticated caller may send an empty Renew. Taking the minimum filters out scheduling
 	// noise.
 	rtt := time.Duration(math.MaxInt64)
-	for i := range 4 {
+	for i := range probes {
 		start := time.Now()
 		_, err := c.Pages.Renew(ctx, &kvtierv1.RenewRequest{})
-		typed := kvstatus.Err(err)
+		sentinelErr := kvstatus.Err(err)
 		switch {
 		case err == nil:
 		case ctx.Err() != nil:
 			return fmt.Errorf("connect to %s: %w", address, errors.Join(paging.ErrUnavailable, ctx.Err()))
-		case !Responded(err) || errors.Is(typed, paging.ErrDenied):
-			return fmt.Errorf("connect to %s: %w", address, typed)
+		case !Responded(err) || errors.Is(sentinelErr, paging.ErrDenied):
+			return fmt.Errorf("connect to %s: %w", address, sentinelErr)
 		}
 
 		if i > 0 { // the first call includes connection setup
@@ -157,7 +166,7 @@ func (c *Conn) Close(cause error) {
 	c.Fail(cause)
 	c.wake()
 	if c.Mux != nil {
-		c.Mux.failAll(c.Err(), true)
+		c.Mux.failAll(c.Err(), true /* closing */)
 	}
 	_ = c.GRPC.Close() // fails only if already closed
 	c.routines.Wait()

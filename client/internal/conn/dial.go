@@ -21,9 +21,9 @@ import (
 // ping to every round trip. The window for page streams must also absorb data while this process is
 // busy: at 2 MiB the node stalls, at the cost of a context switch on both sides.
 const (
-	localWindow  = 1 << 20
-	streamWindow = 8 << 20
-	streamBuffer = 512 << 10
+	localWindowBytes  = 1 << 20
+	streamWindowBytes = 8 << 20
+	streamBufferBytes = 512 << 10
 )
 
 // Endpoint describes how to reach a node. See client.Config for the meaning of the fields.
@@ -67,9 +67,11 @@ func (e Endpoint) Dial() (*grpc.ClientConn, error) {
 	}
 
 	if e.Token != "" {
-		opts = append(opts, grpc.WithPerRPCCredentials(bearer(e.Token)))
+		opts = append(opts, grpc.WithPerRPCCredentials(bearerToken(e.Token)))
 	}
 
+	// A Unix socket carries only small control messages. A TCP connection also carries pages, so it
+	// needs larger buffers.
 	creds := insecure.NewCredentials()
 	dial := (&net.Dialer{}).DialContext
 	network := "tcp"
@@ -79,11 +81,15 @@ func (e Endpoint) Dial() (*grpc.ClientConn, error) {
 		network = "unix"
 		address = e.Socket
 		target = "passthrough:///kvtier"
-		opts = append(opts, grpc.WithInitialWindowSize(localWindow), grpc.WithInitialConnWindowSize(localWindow))
+		opts = append(
+			opts,
+			grpc.WithInitialWindowSize(localWindowBytes),
+			grpc.WithInitialConnWindowSize(localWindowBytes),
+		)
 	} else {
 		opts = append(opts,
-			grpc.WithInitialWindowSize(streamWindow), grpc.WithInitialConnWindowSize(streamWindow),
-			grpc.WithReadBufferSize(streamBuffer), grpc.WithWriteBufferSize(streamBuffer),
+			grpc.WithInitialWindowSize(streamWindowBytes), grpc.WithInitialConnWindowSize(streamWindowBytes),
+			grpc.WithReadBufferSize(streamBufferBytes), grpc.WithWriteBufferSize(streamBufferBytes),
 			experimental.WithBufferPool(e.Buffers))
 		if e.TLS != nil {
 			creds = credentials.NewTLS(e.TLS.Clone())
@@ -105,6 +111,7 @@ func (e Endpoint) Dial() (*grpc.ClientConn, error) {
 	return cc, nil
 }
 
+// isLoopback reports whether a host:port address refers to this machine's loopback interface.
 func isLoopback(address string) bool {
 	host, _, err := net.SplitHostPort(address)
 	if err != nil {
@@ -114,12 +121,12 @@ func isLoopback(address string) bool {
 	return host == "localhost" || (ip != nil && ip.IsLoopback())
 }
 
-// bearer sends a token with each call. Endpoint.Validate ensures that it never crosses a network
-// unencrypted.
-type bearer string
+// bearerToken sends a token with each call. Endpoint.Validate ensures that it never crosses a
+// network unencrypted.
+type bearerToken string
 
-func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+func (b bearerToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
 	return map[string]string{wire.AuthorizationKey: "Bearer " + string(b)}, nil
 }
 
-func (bearer) RequireTransportSecurity() bool { return false }
+func (bearerToken) RequireTransportSecurity() bool { return false }

@@ -38,8 +38,8 @@ type Mux struct {
 	nextID atomic.Uint64
 
 	mu      sync.Mutex
-	pending map[uint64]*call
-	closed  error // set once the mux is closed
+	pending map[uint64]*call // by request ID
+	closed  error            // set once the mux is closed
 	outbox  Outbox
 }
 
@@ -55,7 +55,7 @@ type Outbox struct {
 	Aborts      [][]byte // tokens of reservations to abort
 	Revoked     []uint64 // lease IDs whose revocation is acknowledged
 	Renewals    []Renewal
-	Fenced      []FencedRelease
+	Fenced      []FencedRelease // releases that take effect once a fence is reached
 }
 
 // Renewal extends a set of leases by the same TTL.
@@ -77,6 +77,7 @@ type call struct {
 	deadline time.Time
 }
 
+// result is the outcome of a call.
 type result struct {
 	msg *kvtierv1.AttachResponse
 	err error
@@ -109,6 +110,7 @@ func (m *Mux) roundTrip(
 	m.pending[req.RequestId] = c
 	m.mu.Unlock()
 
+	// Queue the request. The call can fail or expire while the queue is full.
 	select {
 	case m.queue <- req:
 	case res := <-c.done:
@@ -139,6 +141,7 @@ func (m *Mux) abandon(ctx context.Context, id uint64, c *call) (*kvtierv1.Attach
 	return nil, ContextError(ctx)
 }
 
+// removeCall removes and returns a pending call, or nil if it has already ended.
 func (m *Mux) removeCall(id uint64) *call {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -237,6 +240,7 @@ func (m *Mux) flush() error {
 	}
 }
 
+// sendBatch sends the contents of b as requests without an ID, to which the node does not respond.
 func (m *Mux) sendBatch(b *Outbox) error {
 	if len(b.Releases) > 0 || len(b.AdoptTokens) > 0 {
 		rel := &kvtierv1.ReleaseRequest{LeaseIds: b.Releases, AdoptTokens: b.AdoptTokens}

@@ -9,9 +9,9 @@ import (
 
 // One-way messages are split into bounded batches, and none is lost.
 func TestOutboxIsSentInBatches(t *testing.T) {
-	sent := &recordingStream{}
+	stream := &recordingStream{}
 	c := &Conn{}
-	c.Attach(sent, nil)
+	c.Attach(stream, nil)
 	c.Mux.Post(func(o *Outbox) {
 		for id := range uint64(maxBatchLeases + 10) {
 			o.Releases = append(o.Releases, id+1)
@@ -28,7 +28,7 @@ func TestOutboxIsSentInBatches(t *testing.T) {
 	released := 0
 	revoked := 0
 	renewals := 0
-	for _, m := range sent.sent {
+	for _, m := range stream.sent {
 		if n := len(m.GetRelease().GetLeaseIds()); n > maxBatchLeases {
 			t.Errorf("a message has %d leases, want at most maxBatchLeases", n)
 		}
@@ -40,13 +40,15 @@ func TestOutboxIsSentInBatches(t *testing.T) {
 	}
 
 	if released != maxBatchLeases+10 || revoked != maxBatchLeases+10 || renewals != 1 {
-		t.Errorf("%d released, %d revoked, %d renewals", released, revoked, renewals)
+		t.Errorf("sent %d releases, %d revocations and %d renewals; want %d, %[4]d and 1",
+			released, revoked, renewals, maxBatchLeases+10)
 	}
 	if !c.Mux.outbox.Empty() {
 		t.Error("outbox is not empty after flush")
 	}
 }
 
+// recordingStream is an AttachStream that records the requests sent on it.
 type recordingStream struct {
 	AttachStream
 	sent []*kvtierv1.AttachRequest

@@ -15,9 +15,9 @@ import (
 // flow, the circuit breaker treats it like any other call.
 type Transfer struct {
 	cancel      context.CancelFunc
-	idle        *time.Timer
-	limit       time.Duration
-	parent      *Conn
+	idleTimer   *time.Timer
+	idleTimeout time.Duration
+	conn        *Conn
 	breakerCtx  context.Context // ends when the breaker opens
 	stopBreaker func() bool     // detaches cancel from breakerCtx
 	active      bool            // data has started to flow
@@ -25,39 +25,39 @@ type Transfer struct {
 
 // StartTransfer starts tracking a page stream and returns the context to run it with. The caller must
 // close the Transfer.
-func (c *Conn) StartTransfer(ctx context.Context, limit time.Duration) (*Transfer, context.Context) {
+func (c *Conn) StartTransfer(ctx context.Context, idleTimeout time.Duration) (*Transfer, context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, wire.MaxPageStreamDuration)
-	s := &Transfer{cancel: cancel, limit: limit, parent: c, breakerCtx: c.beginRPC()}
-	s.stopBreaker = context.AfterFunc(s.breakerCtx, cancel)
-	s.idle = time.AfterFunc(s.limit, cancel)
-	return s, ctx
+	t := &Transfer{cancel: cancel, idleTimeout: idleTimeout, conn: c, breakerCtx: c.beginRPC()}
+	t.stopBreaker = context.AfterFunc(t.breakerCtx, cancel)
+	t.idleTimer = time.AfterFunc(t.idleTimeout, cancel)
+	return t, ctx
 }
 
 // MarkActive suspends the breaker, because other responses can now queue behind page data.
 func (t *Transfer) MarkActive() {
 	if !t.active {
 		t.active = true
-		t.parent.transfers.Add(1)
+		t.conn.transfers.Add(1)
 	}
 }
 
 // Sent resets the idle timer after a chunk was sent.
-func (t *Transfer) Sent() { t.idle.Reset(t.limit) }
+func (t *Transfer) Sent() { t.idleTimer.Reset(t.idleTimeout) }
 
 // Received records a message from the node and resets the idle timer.
 func (t *Transfer) Received() {
-	t.parent.responses.Add(1)
+	t.conn.responses.Add(1)
 	t.MarkActive()
-	t.idle.Reset(t.limit)
+	t.idleTimer.Reset(t.idleTimeout)
 }
 
 // Close ends the stream. If it had stalled, the node is probed, so that the breaker opens before
 // other calls wait just as long.
 func (t *Transfer) Close() {
-	stalled := !t.idle.Stop()
+	stalled := !t.idleTimer.Stop()
 	t.cancel()
 	t.stopBreaker()
-	c := t.parent
+	c := t.conn
 	if t.active {
 		c.transfers.Add(-1)
 	}
@@ -75,7 +75,7 @@ func (t *Transfer) Err(ctx context.Context, err error) error {
 	case t.breakerCtx.Err() != nil:
 		return context.Cause(t.breakerCtx) //nolint:contextcheck // the breaker cancelled the stream
 	case !Responded(err) && !errors.Is(kvstatus.Err(err), paging.ErrUnavailable):
-		return fmt.Errorf("no progress for %v: %w", t.limit, paging.ErrExpired)
+		return fmt.Errorf("no progress for %v: %w", t.idleTimeout, paging.ErrExpired)
 	}
 	return kvstatus.Err(err)
 }

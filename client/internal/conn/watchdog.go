@@ -23,7 +23,7 @@ func (c *Conn) watchdog() {
 	timer := time.NewTimer(interval)
 	defer timer.Stop()
 
-	idle, started := 0, uint64(0)
+	ticksWithoutCalls, lastCallCount := 0, uint64(0)
 	for {
 		select {
 		case <-c.Ctx.Done():
@@ -33,19 +33,21 @@ func (c *Conn) watchdog() {
 		}
 
 		now := time.Now()
-		if calls := c.callsStarted.Load(); calls != started || c.inFlight() > 0 {
-			started = calls
-			idle = 0
+		if calls := c.callsStarted.Load(); calls != lastCallCount || c.inFlight() > 0 {
+			lastCallCount = calls
+			ticksWithoutCalls = 0
 		} else {
-			idle++
+			ticksWithoutCalls++
 		}
 
+		// Run the breaker. Then, if the connection has been unused for a while, stop ticking until
+		// recordCall wakes this goroutine.
 		c.tick(&breaker, now)
 		wait := interval
-		if idle >= idleTicks && !breaker.open {
+		if ticksWithoutCalls >= idleTicks && !breaker.open {
 			// Set the flag before rechecking the counter, so that a racing call is not missed.
 			c.idle.Store(true)
-			if c.callsStarted.Load() == started {
+			if c.callsStarted.Load() == lastCallCount {
 				breaker.pause()
 				wait = time.Hour
 			} else {
@@ -74,8 +76,10 @@ func (c *Conn) requireResponse() {
 	c.recordCall()
 }
 
+// responseRequired reports whether the node has been silent since requireResponse was called.
 func (c *Conn) responseRequired() bool { return c.responses.Load() < c.wantResponses.Load() }
 
+// tick advances the breaker, carries out its action and expires overdue calls.
 func (c *Conn) tick(breaker *circuitBreaker, now time.Time) {
 	outstanding := c.inFlight()
 	if c.transfers.Load() > 0 && !c.responseRequired() {
@@ -101,7 +105,7 @@ func (c *Conn) tick(breaker *circuitBreaker, now time.Time) {
 
 // beginRPC counts an RPC as in flight and returns a context that ends when the breaker opens. The
 // caller must decrement activeRPCs.
-func (c *Conn) beginRPC() (tripped context.Context) {
+func (c *Conn) beginRPC() (breakerCtx context.Context) {
 	c.activeRPCs.Add(1)
 	c.recordCall()
 	c.mu.Lock()
@@ -117,8 +121,8 @@ func (c *Conn) recordCall() {
 	}
 }
 
-// ping sends an empty Renew request as a liveness probe, unless one is pending. It is a call of its
-// own, because on the Attach stream it would wait behind the request that is taking long.
+// ping sends an empty Renew request as a liveness probe, unless a probe is already pending. It uses
+// a unary call, because on the Attach stream the probe would wait behind the slow request.
 func (c *Conn) ping() {
 	if !c.pinging.CompareAndSwap(false, true) {
 		return
@@ -145,10 +149,11 @@ func (c *Conn) tripBreaker() {
 	c.mu.Unlock()
 	trip(err)
 	if c.Mux != nil {
-		c.Mux.failAll(err, false)
+		c.Mux.failAll(err, false /* closing */)
 	}
 }
 
+// resetBreaker lets calls through again.
 func (c *Conn) resetBreaker() {
 	c.mu.Lock()
 	c.breakerCtx, c.cancelBreaker = context.WithCancelCause(c.Ctx)
@@ -158,6 +163,7 @@ func (c *Conn) resetBreaker() {
 	c.opts.Log.Info("node is responding again")
 }
 
+// wake interrupts the watchdog's sleep, without blocking.
 func (c *Conn) wake() {
 	select {
 	case c.wakeup <- struct{}{}:

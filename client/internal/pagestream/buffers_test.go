@@ -4,29 +4,31 @@ import (
 	"testing"
 )
 
+// The second argument of Get and Put is the number of leased bytes, which count against the limit.
 func TestBufferPoolReusesWithinLimit(t *testing.T) {
-	s := BufferPool{Limit: 1000}
-	page := s.Get(400, 400)
-	s.Put([]Page{{Data: page}, {}}, 0)
-	if s.bytes != 400 {
-		t.Fatalf("%d bytes cached, want 400", s.bytes)
+	pool := BufferPool{Limit: 1000}
+	page := pool.Get(400, 400)
+	pool.Put([]Page{{Data: page}, {}}, 0)
+	if pool.bytes != 400 {
+		t.Fatalf("%d bytes cached, want 400", pool.bytes)
 	}
 
-	again := s.Get(400, 400)
-	if &again[0] != &page[0] || s.bytes != 0 {
-		t.Errorf("buffer was not reused; %d bytes cached", s.bytes)
+	again := pool.Get(400, 400)
+	if &again[0] != &page[0] || pool.bytes != 0 {
+		t.Errorf("buffer was not reused; %d bytes cached", pool.bytes)
 	}
 
-	s.Put([]Page{{Data: again}, {Data: make([]byte, 300)}, {Data: make([]byte, 500)}}, 0)
-	if s.bytes > 1000 || s.bytes < 500 {
-		t.Errorf("%d bytes cached, want 500 to 1000", s.bytes)
+	// Free buffers are dropped until they fit in the part of the limit that is not leased.
+	pool.Put([]Page{{Data: again}, {Data: make([]byte, 300)}, {Data: make([]byte, 500)}}, 0)
+	if pool.bytes > 1000 || pool.bytes < 500 {
+		t.Errorf("%d bytes cached, want 500 to 1000", pool.bytes)
 	}
-	if other := s.Get(200, 900); len(other) != 200 || s.bytes > 100 {
-		t.Errorf("%d bytes cached with 900 leased", s.bytes)
+	if other := pool.Get(200, 900); len(other) != 200 || pool.bytes > 100 {
+		t.Errorf("%d bytes cached with 900 leased", pool.bytes)
 	}
 
-	s.Put([]Page{{Data: make([]byte, 10)}}, 1000)
-	if s.bytes != 0 || len(s.free) != 0 {
-		t.Errorf("%d bytes cached with the whole limit leased", s.bytes)
+	pool.Put([]Page{{Data: make([]byte, 10)}}, 1000)
+	if pool.bytes != 0 || len(pool.free) != 0 {
+		t.Errorf("%d bytes cached with the whole limit leased", pool.bytes)
 	}
 }

@@ -75,6 +75,7 @@ func (in *Receiver) decode(data mem.BufferSlice) error {
 	return in.decodeErr
 }
 
+// decodeHeader decodes the ReadPagesHeader in the next bytes of r.
 func (in *Receiver) decodeHeader(r *mem.Reader, bytes uint64) error {
 	b := make([]byte, bytes)
 	if _, err := io.ReadFull(r, b); err != nil {
@@ -90,8 +91,8 @@ func (in *Receiver) decodeHeader(r *mem.Reader, bytes uint64) error {
 // decodeChunk decodes a PageChunk. Fields can come in any order, so the data is skipped at first
 // and copied through a second reader once its destination is known.
 func (in *Receiver) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint64) error {
-	var c wire.Chunk
-	total, dataAt := data.Len(), 0
+	var chunk wire.Chunk
+	total, dataOffset := data.Len(), 0
 	for end := r.Remaining() - int(bytes); r.Remaining() > end; {
 		number, kind, value, err := readField(r)
 		if err != nil {
@@ -100,28 +101,29 @@ func (in *Receiver) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint6
 
 		switch {
 		case kind == protowire.BytesType && number == wire.FieldData:
-			dataAt = total - r.Remaining()
-			c.Bytes = value
+			dataOffset = total - r.Remaining()
+			chunk.Bytes = value
 			err = skip(r, value)
 		case kind == protowire.BytesType:
 			err = skip(r, value)
 		default:
-			err = setChunkField(&c, number, value)
+			err = setChunkField(&chunk, number, value)
 		}
 		if err != nil || r.Remaining() < end {
 			return errMalformed
 		}
 	}
 
-	from := data.Reader()
-	defer func() { _ = from.Close() }()
+	dataReader := data.Reader()
+	defer func() { _ = dataReader.Close() }()
 
-	if err := skip(from, uint64(dataAt)); err != nil {
+	if err := skip(dataReader, uint64(dataOffset)); err != nil {
 		return err
 	}
-	return in.handleChunk(&c, from)
+	return in.handleChunk(&chunk, dataReader)
 }
 
+// setChunkField stores a numeric field of a PageChunk in c. It ignores unknown fields.
 func setChunkField(c *wire.Chunk, number protowire.Number, value uint64) error {
 	switch number {
 	case wire.FieldBlock, wire.FieldPart:
@@ -183,6 +185,7 @@ func readField(r *mem.Reader) (protowire.Number, protowire.Type, uint64, error) 
 	return number, kind, value, nil
 }
 
+// skip discards the given number of bytes from r.
 func skip(r *mem.Reader, bytes uint64) error {
 	if bytes > uint64(r.Remaining()) {
 		return errMalformed

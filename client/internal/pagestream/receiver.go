@@ -30,13 +30,13 @@ type Receiver struct {
 	Parts   paging.PartSet
 	First   int // chain position of the first block
 	Blocks  int
-	SetMode bool // blocks are independent rather than a prefix
-	Alloc   func(size uint64) []byte
+	SetMode bool                     // blocks are independent rather than a prefix
+	Alloc   func(size uint64) []byte // returns the buffer for one page
 
 	// The result, complete once Receive has returned nil.
 	Usable        int
 	UsableTokens  int64
-	Rows          int
+	Rows          int // blocks that Pages covers
 	Tiers         []byte
 	Misses        []*kvtierv1.MissRange // as reported by the node
 	Pages         []Page                // row-major, one column per part
@@ -48,7 +48,7 @@ type Receiver struct {
 	block, part int
 	index       int // index in Pages
 	page        []byte
-	done        uint64
+	received    uint64 // bytes of page received so far
 	sum         paging.Hasher
 
 	decodeErr error
@@ -70,6 +70,7 @@ func (in *Receiver) Receive(ctx context.Context, transfer *conn.Transfer, stream
 	}
 }
 
+// handleHeader validates the stream's first message against the request and allocates Pages.
 func (in *Receiver) handleHeader(h *kvtierv1.ReadPagesHeader) error {
 	usable := int(h.GetUsableBlocks())
 	rows := int(h.GetUsableBlocks())
@@ -78,7 +79,8 @@ func (in *Receiver) handleHeader(h *kvtierv1.ReadPagesHeader) error {
 	}
 
 	tiersOK := len(h.GetTiers()) == rows || len(h.GetTiers()) == 0
-	if in.Pages != nil || usable > in.Blocks || !tiersOK || !slices.Equal(h.GetParts(), in.Parts.Words()) {
+	secondHeader := in.Pages != nil
+	if secondHeader || usable > in.Blocks || !tiersOK || !slices.Equal(h.GetParts(), in.Parts.Words()) {
 		return fmt.Errorf("unexpected header with %d usable blocks, %d tiers, part set %#x: %w",
 			usable, len(h.GetTiers()), h.GetParts(), paging.ErrInvalid)
 	}
@@ -104,8 +106,9 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 	if c.Offset == 0 {
 		want := in.Layout.Parts[part].PageBytes
 		index := block*in.Parts.Len() + in.Parts.Column(part)
-		if c.PageBytes != want || in.Pages[index].Data != nil ||
-			!in.Layout.PagesAt(in.First+block, in.Parts).Has(part) {
+		duplicate := in.Pages[index].Data != nil
+		inLayout := in.Layout.PagesAt(in.First+block, in.Parts).Has(part)
+		if c.PageBytes != want || duplicate || !inLayout {
 			return fmt.Errorf("unexpected or duplicate page of %d bytes for block %d part %d: %w",
 				c.PageBytes, block, part, paging.ErrInvalid)
 		}
@@ -113,25 +116,26 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 		in.block = block
 		in.part = part
 		in.index = index
-		in.done = 0
+		in.received = 0
 		in.page = in.Alloc(want)
 		in.sum.Reset()
 	}
 
-	inOrder := in.page != nil && block == in.block && part == in.part && c.Offset == in.done
-	if !inOrder || c.Bytes == 0 || c.Bytes > wire.MaxChunkBytes || c.Bytes > uint64(len(in.page))-in.done {
+	inOrder := in.page != nil && block == in.block && part == in.part && c.Offset == in.received
+	sizeOK := c.Bytes > 0 && c.Bytes <= wire.MaxChunkBytes && c.Bytes <= uint64(len(in.page))-in.received
+	if !inOrder || !sizeOK {
 		return fmt.Errorf("chunk of %d bytes at offset %d of block %d part %d is out of order: %w",
 			c.Bytes, c.Offset, block, part, paging.ErrInvalid)
 	}
 
-	into := in.page[in.done : in.done+c.Bytes]
+	into := in.page[in.received : in.received+c.Bytes]
 	if _, err := io.ReadFull(r, into); err != nil {
 		return errMalformed
 	}
 
 	_, _ = in.sum.Write(into) // never fails
-	in.done += c.Bytes
-	if in.done < uint64(len(in.page)) {
+	in.received += c.Bytes
+	if in.received < uint64(len(in.page)) {
 		return nil
 	}
 
@@ -139,7 +143,7 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 	if sum := in.sum.Sum64(); sum == c.Sum {
 		in.Pages[in.index] = Page{Data: in.page, Sum: sum}
 		in.ReceivedPages++
-		in.ReceivedBytes += int64(in.done)
+		in.ReceivedBytes += int64(in.received)
 	} else {
 		in.Corrupt = append(in.Corrupt, block)
 	}

@@ -42,7 +42,9 @@ func (p *PoolInfo) Offset(s paging.Slot) int64 {
 	return int64(s.Extent%maxPoolExtents)*p.ExtentBytes + int64(s.Offset)
 }
 
-// PoolRange is the address range into which a device pool is mapped.
+// PoolRange is the address range into which a device pool, the memory of the node's HBM tier, is
+// mapped. Each extent has a fixed position in the range, and the engine's writable staging area
+// follows the last extent.
 type PoolRange struct {
 	PoolInfo
 
@@ -53,23 +55,33 @@ type PoolRange struct {
 }
 
 // NewPool reserves address space for the node's device pool. It returns nil if there is none.
-func NewPool(w *kvtierv1.Welcome) (*PoolRange, error) {
-	for _, a := range w.GetArenas() {
-		if a.GetTier() != kvtierv1.Tier_TIER_HBM {
+func NewPool(welcome *kvtierv1.Welcome) (*PoolRange, error) {
+	for _, arena := range welcome.GetArenas() {
+		if arena.GetTier() != kvtierv1.Tier_TIER_HBM {
 			continue
 		}
 
-		p := &PoolRange{PoolInfo: PoolInfo{Device: a.GetDevice(), Name: a.GetDeviceName(), UUID: a.GetDeviceUuid(),
-			ExtentBytes: int64(a.GetExtentBytes()), MaxExtents: int(a.GetMaxExtents()), UnitBytes: paging.UnitBytes}}
-		if p.ExtentBytes <= 0 || p.ExtentBytes%paging.UnitBytes != 0 || p.MaxExtents < 1 ||
-			p.MaxExtents > maxPoolExtents ||
-			p.ExtentBytes > maxPoolBytes/int64(p.MaxExtents) {
+		p := &PoolRange{
+			PoolInfo: PoolInfo{
+				Device: arena.GetDevice(),
+				Name:   arena.GetDeviceName(),
+				UUID:   arena.GetDeviceUuid(),
+				ExtentBytes: int64(
+					arena.GetExtentBytes(),
+				),
+				MaxExtents: int(arena.GetMaxExtents()),
+				UnitBytes:  paging.UnitBytes,
+			},
+		}
+		sizeOK := p.ExtentBytes > 0 && p.ExtentBytes%paging.UnitBytes == 0
+		countOK := p.MaxExtents >= 1 && p.MaxExtents <= maxPoolExtents
+		if !sizeOK || !countOK || p.ExtentBytes > maxPoolBytes/int64(p.MaxExtents) {
 			return nil, fmt.Errorf("unsupported device pool: %d extents of %d bytes: %w",
 				p.MaxExtents, p.ExtentBytes, paging.ErrIncompatible)
 		}
 
-		p.stagingExtent = paging.ExtentID(w.GetDeviceStagingExtent())
-		p.DeviceStagingBytes = int64(w.GetDeviceStagingBytes())
+		p.stagingExtent = paging.ExtentID(welcome.GetDeviceStagingExtent())
+		p.DeviceStagingBytes = int64(welcome.GetDeviceStagingBytes())
 		if p.DeviceStagingBytes < 0 || p.DeviceStagingBytes > maxPoolBytes ||
 			p.DeviceStagingBytes%paging.UnitBytes != 0 {
 			return nil, fmt.Errorf("unsupported device staging size %d: %w",
@@ -149,7 +161,7 @@ func (p *PoolRange) extentUnmapped() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.mapped--
-	p.closeLocked()
+	p.freeIfUnusedLocked()
 }
 
 // close frees the range once nothing is mapped in it.
@@ -160,10 +172,11 @@ func (p *PoolRange) close() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.closed = true
-	p.closeLocked()
+	p.freeIfUnusedLocked()
 }
 
-func (p *PoolRange) closeLocked() {
+// freeIfUnusedLocked releases the address range if the pool is closed and nothing is mapped in it.
+func (p *PoolRange) freeIfUnusedLocked() {
 	if p.closed && p.mapped == 0 && p.memory != nil {
 		_ = p.memory.Close() // cannot fail for a valid mapping
 		p.memory = nil

@@ -1,4 +1,8 @@
 // Package shmmap maps a node's shared memory into the client and validates slot references into it.
+//
+// The node sends its memory as extents, each with its own file descriptor. A slot is the location of
+// one page in an extent. Each slot has a generation counter, which the node increments before it
+// reuses the slot. Staging is the writable memory in which the client prepares new pages.
 package shmmap
 
 import (
@@ -36,7 +40,7 @@ type Mapping struct {
 	bytes       []byte
 	Size        uint64
 	Generations shm.Generations // not set for staging memory
-	first       uint64          // offset of the first slot, past the generation table
+	firstSlot   uint64          // offset of the first slot, past the generation table
 
 	// Guarded by Set.mu.
 	refs       int
@@ -60,12 +64,12 @@ type Set struct {
 	Pool   *PoolRange                                   // nil without a device pool
 	onIdle func()
 
-	mu      sync.Mutex
-	changed chan struct{} // closed and replaced at each change
-	retired bool
-	idled   bool
-	readers int                             // number of mapped RAM and pool extents
-	tables  map[paging.ExtentID]*shm.Memory // generation tables waiting for their extents
+	mu           sync.Mutex
+	changed      chan struct{}                   // closed and replaced at each change
+	retired      bool                            // Retire has been called
+	reportedIdle bool                            // onIdle has been called, or is about to be
+	readable     int                             // number of mapped RAM and pool extents
+	tables       map[paging.ExtentID]*shm.Memory // generation tables waiting for their extents
 }
 
 // NewSet returns an empty set. pool may be nil. onIdle is called once, after Retire, when the
@@ -104,7 +108,7 @@ func (s *Set) Add(e *shm.Extent) error {
 	next[m.ID] = m
 	s.byID.Store(&next)
 	if !m.staging {
-		s.readers++
+		s.readable++
 	}
 	s.notifyLocked()
 	return nil
@@ -167,11 +171,12 @@ func (s *Set) open(e *shm.Extent) (m *Mapping, err error) {
 	m.bytes = m.mem.Bytes()
 	if !m.staging {
 		m.Generations = shm.GenerationsOf(m.bytes)
-		m.first = uint64(shm.GenTableBytes(m.mem.Size()))
+		m.firstSlot = uint64(shm.GenTableBytes(m.mem.Size()))
 	}
 	return m, nil
 }
 
+// openPool maps a device pool extent and pairs it with the generation table that preceded it.
 func (s *Set) openPool(m *Mapping, e *shm.Extent) error {
 	s.mu.Lock()
 	m.table = s.tables[e.ID]
@@ -211,6 +216,7 @@ func (m *Mapping) close() (err error) {
 	return err
 }
 
+// notifyLocked wakes the callers of Await.
 func (s *Set) notifyLocked() {
 	close(s.changed)
 	s.changed = make(chan struct{})
@@ -270,22 +276,22 @@ func (s *Set) MarkExported(m *Mapping) {
 
 // Ref adds a reference to each mapping. It returns false if the set has been retired, or one of them
 // has been unmapped.
-func (s *Set) Ref(ms []*Mapping) bool {
+func (s *Set) Ref(mappings []*Mapping) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.retired || slices.ContainsFunc(ms, func(m *Mapping) bool { return m.refs == 0 }) {
+	if s.retired || slices.ContainsFunc(mappings, func(m *Mapping) bool { return m.refs == 0 }) {
 		return false
 	}
-	for _, m := range ms {
+	for _, m := range mappings {
 		m.refs++
 	}
 	return true
 }
 
 // Unref removes the references added by Ref.
-func (s *Set) Unref(ms []*Mapping) {
+func (s *Set) Unref(mappings []*Mapping) {
 	s.mu.Lock()
-	s.unrefAndUnlock(ms)
+	s.unrefAndUnlock(mappings)
 }
 
 // Retire drops the set's own references. Mappings still in use are unmapped by their last Unref.
@@ -311,21 +317,21 @@ func (s *Set) Retire() {
 
 // unrefAndUnlock drops one reference from each mapping. s.mu must be held, and is released before
 // anything is unmapped.
-func (s *Set) unrefAndUnlock(ms []*Mapping) {
+func (s *Set) unrefAndUnlock(mappings []*Mapping) {
 	var ended []*Mapping
-	for _, m := range ms {
+	for _, m := range mappings {
 		m.refs--
 		if m.refs > 0 {
 			continue
 		}
 		ended = append(ended, m)
 		if !m.staging {
-			s.readers--
+			s.readable--
 		}
 	}
 
-	idle := s.retired && s.readers == 0 && !s.idled
-	s.idled = s.idled || idle
+	idle := s.retired && s.readable == 0 && !s.reportedIdle
+	s.reportedIdle = s.reportedIdle || idle
 	s.mu.Unlock()
 
 	for _, m := range ended {
@@ -344,7 +350,7 @@ func (s *Set) unrefAndUnlock(ms []*Mapping) {
 func (s *Set) IsIdle() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.idled
+	return s.reportedIdle
 }
 
 // MappedBytes returns the size of the mappings available to new leases.
@@ -359,10 +365,11 @@ func (s *Set) MappedBytes() int64 {
 // PageLength returns the page length in an encoded slot reference.
 func PageLength(ref []byte) uint32 { return binary.LittleEndian.Uint32(ref[4:]) }
 
-// Resolve validates an untrusted table of slot references and appends the mappings that it uses to
-// into, once each and sorted by ID. Every non-empty slot must be aligned and lie inside a
-// mapping of the right kind, past its generation table.
-func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*Mapping) ([]*Mapping, error) {
+// Resolve validates an untrusted table of slot references. It appends the mappings that the table
+// uses to dst, once each and sorted by ID. Every non-empty slot must be aligned and lie inside a
+// mapping, past its generation table. The mapping must be staging memory if and only if staging is
+// set.
+func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, dst []*Mapping) ([]*Mapping, error) {
 	var last *Mapping
 	for pos := 0; pos+paging.SlotBytes <= len(slots); pos += paging.SlotBytes {
 		ref := slots[pos : pos+paging.SlotBytes : pos+paging.SlotBytes]
@@ -379,28 +386,29 @@ func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*M
 			if m == nil {
 				var err error
 				if m, err = s.Await(ctx, id); err != nil {
-					return into, err
+					return dst, err
 				}
 			}
 			if m.staging != staging {
-				return into, fmt.Errorf("slot %d in extent %d, which is of the wrong kind: %w",
+				return dst, fmt.Errorf("slot %d in extent %d, which is of the wrong kind: %w",
 					pos/paging.SlotBytes, id, paging.ErrInvalid)
 			}
 
 			last = m
-			if at, found := Search(into, id); !found {
-				into = slices.Insert(into, at, m)
+			if at, found := Search(dst, id); !found {
+				dst = slices.Insert(dst, at, m)
 			}
 		}
 
 		offset := binary.LittleEndian.Uint64(ref[8:])
 		size := last.Size
-		if offset%paging.UnitBytes != 0 || offset < last.first || offset > size || uint64(bytes) > size-offset {
-			return into, fmt.Errorf("slot %d: invalid range of %d bytes at offset %d in extent %d (%d bytes): %w",
+		inBounds := offset >= last.firstSlot && offset <= size && uint64(bytes) <= size-offset
+		if offset%paging.UnitBytes != 0 || !inBounds {
+			return dst, fmt.Errorf("slot %d: invalid range of %d bytes at offset %d in extent %d (%d bytes): %w",
 				pos/paging.SlotBytes, bytes, offset, id, size, paging.ErrInvalid)
 		}
 	}
-	return into, nil
+	return dst, nil
 }
 
 // Search returns the position of an extent in the result of Resolve, and whether it is there.
