@@ -16,7 +16,11 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// resident opens a Hierarchy filled with 64-block chains.
+// primeStride makes the benchmarks visit prompts in an order that defeats the CPU caches.
+const primeStride = 7919
+
+// resident opens a Hierarchy whose RAM holds the given number of blocks, as prompts of 64 blocks
+// that are numbered from 0.
 func resident(tb testing.TB, blocks int) *kit {
 	k := open(tb, plain(4096), int64(blocks)*4096*9/8+1<<20, tier.Config{})
 	for c := range blocks / 64 {
@@ -28,6 +32,7 @@ func resident(tb testing.TB, blocks int) *kit {
 	return k
 }
 
+// BenchmarkFetch64 measures a fetch of 64 blocks that all hit in RAM, in a small and a large cache.
 func BenchmarkFetch64(b *testing.B) {
 	for _, blocks := range []int{1 << 14, 1 << 17} {
 		b.Run(fmt.Sprintf("of=%d", blocks), func(b *testing.B) {
@@ -41,7 +46,7 @@ func BenchmarkFetch64(b *testing.B) {
 			i := 0
 			b.ReportAllocs()
 			for b.Loop() {
-				pinned, err := k.Fetch(b.Context(), reqs[i*7919%chains])
+				pinned, err := k.Fetch(b.Context(), reqs[i*primeStride%chains])
 				if err != nil || pinned.Usable != 64 {
 					b.Fatal(err)
 				}
@@ -55,8 +60,8 @@ func BenchmarkFetch64(b *testing.B) {
 // BenchmarkDeviceFetch64 is BenchmarkFetch64 for pages in HBM.
 func BenchmarkDeviceFetch64(b *testing.B) {
 	const blocks = 1 << 14
-	k := open(b,
-		plain(4096), blocks*4096*9/8+1<<20, tier.Config{Devices: []tier.Device{openDevice(b, 2*blocks*4096+4<<20)}})
+	device := openDevice(b, 2*blocks*4096+4<<20)
+k := open(b, plain(4096), blocks*4096*9/8+1<<20, tier.Config{Devices: []tier.Device{device}})
 	reqs := make([]tier.FetchRequest, blocks/64)
 	for c := range reqs {
 		reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64), Target: paging.TierHBM}
@@ -67,7 +72,7 @@ func BenchmarkDeviceFetch64(b *testing.B) {
 	i := 0
 	b.ReportAllocs()
 	for b.Loop() {
-		pinned, err := k.Fetch(b.Context(), reqs[i*7919%len(reqs)])
+		pinned, err := k.Fetch(b.Context(), reqs[i*primeStride%len(reqs)])
 		if err != nil || pinned.Usable != 64 || pinned.Tiers[0] != paging.TierHBM {
 			b.Fatal(err)
 		}
@@ -76,6 +81,7 @@ func BenchmarkDeviceFetch64(b *testing.B) {
 	}
 }
 
+// BenchmarkLookup64 measures a lookup of 64 blocks that all hit in RAM.
 func BenchmarkLookup64(b *testing.B) {
 	k := resident(b, 1<<14)
 	hashes := chain(3, 0, 64)
@@ -116,7 +122,8 @@ func TestHitPathAllocations(t *testing.T) {
 	}
 }
 
-// emptyDisk recovers records that have no data, to measure the index alone.
+// emptyDisk is a fake disk whose Recover reports the given number of random pages, which have no
+// data. It lets benchmarks measure the index alone.
 type emptyDisk struct {
 	tiertest.Faulty
 	ns    *paging.Namespace
@@ -179,8 +186,8 @@ func BenchmarkDisk(b *testing.B) {
 	b.Cleanup(func() { d.Close() })
 	k := open(b, plain(bytes), 128<<20, tier.Config{}, d)
 	page := make([]byte, bytes)
-	c := 0
-	b.Run("write", func(b *testing.B) {
+	c := 0 // the next prompt to write
+b.Run("write", func(b *testing.B) {
 		b.SetBytes(bytes * blocks)
 		for b.Loop() {
 			for i := 0; i < blocks; i += 64 {

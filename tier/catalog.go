@@ -6,7 +6,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// catalog records where every page is. It keeps the index, the levels and the write-back queues
+// catalog records where every page is. A level is RAM, the HBM of one device, or the disks, and a copy is the pages that one block has in one level. The catalog keeps the index, the levels and the write-back queues
 // consistent with each other:
 //
 //   - A block has a record as long as it has a copy in some level, or a reservation.
@@ -14,7 +14,7 @@ import (
 //   - A dirty RAM copy pins a disk copy, which is empty until it is written. The disk policy thus
 //     sees every access from the start, regardless of the order and timing of write-back.
 //
-// It makes no decisions and does no I/O. Guarded by the indexLock.
+// The catalog does not choose what to evict or load, and does no I/O. Guarded by the indexLock.
 type catalog struct {
 	index   *index
 	ram     *level
@@ -33,6 +33,7 @@ type catalog struct {
 	onRemove  func(b *block)           // b was dropped, or has lost its last copy
 }
 
+// newCatalog creates an empty catalog with one level for each tier in cfg.
 func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 	c := &catalog{index: newIndex(), disks: newDiskSet(cfg.Disks), metrics: metrics}
 	c.changes = changeLog{enabled: cfg.TrackChanges, signal: make(chan struct{}, 1)}
@@ -58,7 +59,7 @@ func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 	return c
 }
 
-// addTenant creates the state of the next tenant number.
+// addTenant adds a tenant to every level. Tenants are numbered in the order of these calls.
 func (c *catalog) addTenant(q Quota) {
 	for _, l := range c.devices {
 		l.addTenant(q.DeviceBytes)
@@ -85,7 +86,7 @@ func (c *catalog) inMemory(b *block) paging.PartSet { return c.ram.parts(b).Unio
 // stored returns the parts of b that are in any level.
 func (c *catalog) stored(b *block) paging.PartSet { return c.inMemory(b).Union(c.disk.parts(b)) }
 
-// readable is like stored, but ignores disks that are not responding.
+// readable is like storedParts, but ignores disks that are not responding.
 func (c *catalog) readable(b *block) paging.PartSet {
 	parts := c.inMemory(b)
 	for part, ref := range c.disk.refsOf(b) {
@@ -172,13 +173,14 @@ func (c *catalog) applyDeferred(l *level, b *block) {
 // has pinned b's copy in l.
 func (c *catalog) publish(l *level, b *block, part int, ref Ref, sum uint64) {
 	n := c.index.namespaceOf(b)
+
+	// The block was dropped, or the page arrived by another route, while the slot was being filled.
 	if b.has(dropped) || l.refsOf(b)[part] != 0 {
 		c.freeReserved(l, n, part, ref)
 		return
 	}
 
-	// A page that was computed again may differ from a copy that could not be read. Both versions
-	// are valid, but the index has only one checksum.
+	// An engine may recompute a page whose stored copy was unreadable, and get different bytes. Both versions are valid, but the index has only one checksum, so the older copies must go.
 	if sums := c.index.sumsOf(b); sums[part] != sum {
 		for _, other := range c.levels {
 			if other.ref(b, part) != 0 {
@@ -213,6 +215,7 @@ func (c *catalog) freeReserved(l *level, n *namespace, part int, ref Ref) {
 // evict removes parts of an unpinned copy to free space, and returns the bytes freed. This may
 // remove the block.
 func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
+	// Count the eviction separately if it loses the only copy of a page.
 	if lost := c.missingBelow(l, b).Intersect(parts); !lost.IsEmpty() {
 		if l.kind == paging.TierHBM || !c.onDevices(b).Contains(lost) {
 			c.metrics.EvictedUncopied++
@@ -232,7 +235,7 @@ func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
 }
 
 // removePages frees parts of b's copy in l, and then the copy and the block if nothing is left of
-// them. Only a disk copy may be pinned, because only disk drivers protect running reads themselves.
+// them. The copy must be unpinned unless it is on disk: only disk drivers allow a page to be freed while it is being read.
 func (c *catalog) removePages(l *level, b *block, parts paging.PartSet, evicted bool) (bytes int64) {
 	cp := l.copyOf(b)
 	if cp == nil {
@@ -242,7 +245,8 @@ func (c *catalog) removePages(l *level, b *block, parts paging.PartSet, evicted 
 	if bytes = l.freePages(b, parts); bytes > 0 {
 		c.changes.record(c.index.namespaceOf(b), &b.hash)
 		if c.stored(b).IsEmpty() {
-			c.history.append(c.index.hash(c.index.namespaceOf(b).current().num, &b.hash), removalReasonOf(b, evicted))
+			key := c.index.hash(c.index.namespaceOf(b).current().num, &b.hash)
+c.history.append(key, removalReasonOf(b, evicted))
 		}
 	}
 	if cp.units > 0 || cp.pins > 0 {
@@ -274,6 +278,7 @@ func (c *catalog) discardPage(l *level, b *block, part int) {
 	n := c.index.namespaceOf(b)
 	switch {
 	case l == c.disk:
+		// If RAM still has the page, write it to disk again.
 		inRAM := b.ramCopy != 0
 		c.removePages(l, b, paging.PartsOf(part), false)
 		if inRAM {
@@ -284,8 +289,7 @@ func (c *catalog) discardPage(l *level, b *block, part int) {
 	case l.evictable(b) && c.missingBelow(l, b).IsEmpty():
 		c.removePages(l, b, n.all, false)
 	default:
-		// Every write and load passes through RAM, so hiding the copy would block them until its
-		// readers finish. After a drop, they use a new record.
+		// Hiding a RAM copy would block all writes and loads of the block until its readers finish, because they all pass through RAM. Dropping the block lets them use a new record.
 		c.drop(b)
 	}
 }
@@ -297,7 +301,7 @@ func (c *catalog) hideDeviceCopy(l *level, b *block) {
 	c.applyDeferred(l, b)
 }
 
-// drop hides a block and frees its pages. It returns false if some have to wait for their readers.
+// drop hides a block and frees its pages. It returns false if some pages stay allocated until their readers finish.
 func (c *catalog) drop(b *block) (freedNow bool) {
 	if b.has(dropped) {
 		return false
@@ -361,8 +365,7 @@ func (c *catalog) markClean(b *block) {
 // metaRefreshSeconds is how precisely the disks remember a block's last use after a crash.
 const metaRefreshSeconds = 600
 
-// recordHit reports a hit to the eviction policies. It also counts for the levels below the one
-// that served it, where the block would otherwise look cold.
+// recordHit reports a hit to the eviction policies. The hit also counts in the levels below the one that served it, where the block would otherwise look cold.
 func (c *catalog) recordHit(h hit) {
 	b := h.block
 	if h.level.kind == paging.TierHBM {
@@ -372,6 +375,7 @@ func (c *catalog) recordHit(h hit) {
 	c.ram.recordHit(h)
 	c.disk.recordHit(h)
 
+	// Update the last use on disk at the first hit, and then once per metaRefreshSeconds.
 	staleOnDisk := b.hits == 0 || b.lastUsed/metaRefreshSeconds != h.now/metaRefreshSeconds
 	b.lastUsed = h.now
 	b.hits = min(b.hits, 254) + 1
@@ -383,8 +387,7 @@ func (c *catalog) recordHit(h hit) {
 		c.persistMeta(b)
 	}
 
-	// A reused block deserves a disk copy, even if the disk has evicted it before. One that a peer
-	// has just supplied can wait its turn.
+	// Write a reused block to disk soon, even if the disk has evicted it before. A block that has just arrived from a peer, or that only lacks spare window pages on disk, is not urgent.
 	if !h.remote && !c.index.namespaceOf(b).spareParts(b).Contains(c.missingBelow(c.ram, b)) {
 		c.markDirty(b, flushSoon)
 	}

@@ -6,6 +6,10 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file implements the change feed, from which the cluster directory and KV event subscribers
+// learn which blocks this node stores. The feed only records which blocks have changed. Their state
+// is read when the consumer asks, so repeated changes cost little.
+
 // maxChanges limits the undelivered changes. Beyond it they are dropped and Changes reports the
 // overflow.
 const maxChanges = 1 << 17
@@ -16,9 +20,10 @@ type changeLog struct {
 	signal  chan struct{} // holds a token while items is not empty
 	items   []changedBlock
 	spare   []changedBlock // recycled buffer for items
-	missed  bool
+	missed bool // changes were dropped since the last call of Changes
 }
 
+// changedBlock identifies a block in the feed. It remains valid after the block is removed.
 type changedBlock struct {
 	hash paging.BlockHash
 	ns   *namespace
@@ -31,7 +36,7 @@ type HeldBlock struct {
 	Disk     paging.PartSet // parts on disk
 	Used     uint32         // last use, Unix seconds
 	Position uint32         // position in its chain
-	Tenant   uint32         // numbers the tenants of this Hierarchy from 0
+	Tenant   uint32         // tenant number, assigned by this Hierarchy from 0
 }
 
 // record adds a block to the change feed.
@@ -68,6 +73,7 @@ func (h *Hierarchy) Changes(ctx context.Context, out []HeldBlock) (_ []HeldBlock
 		return out, false, ctx.Err()
 	}
 
+	// Take the pending changes, and let new ones accumulate in the recycled buffer.
 	h.mu.Lock()
 	c := &h.catalog.changes
 	items := c.items
@@ -88,7 +94,9 @@ func (h *Hierarchy) Changes(ctx context.Context, out []HeldBlock) (_ []HeldBlock
 		remaining = remaining[n:]
 	}
 
-	if cap(items) <= 1<<14 {
+	// Recycle the buffer, unless a burst has made it large.
+const maxRecycledChanges = 1 << 14
+if cap(items) <= maxRecycledChanges {
 		h.mu.Lock()
 		c.spare = items[:0]
 		h.mu.Unlock()
@@ -128,6 +136,7 @@ func (h *Hierarchy) HeldBlocks(f func(HeldBlock)) {
 	}
 }
 
+// describeHeld returns the current state of b.
 func (c *catalog) describeHeld(b *block) HeldBlock {
 	return HeldBlock{
 		ID:       paging.BlockID{Namespace: c.index.namespaceOf(b).id, Hash: b.hash},

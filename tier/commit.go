@@ -12,6 +12,12 @@ import (
 	"github.com/kvtier/kvtier/paging/check"
 )
 
+// This file implements the second phase of a write. Reserve has allocated slots for each row (one
+// block of the request). Commit then:
+//  1. claims the rows under the lock, by moving them from rowOpen to rowCopying;
+//  2. copies and checksums their pages without the lock;
+//  3. publishes the pages under the lock, which makes them visible to readers.
+
 // Commit copies rows into their slots, computes their checksums and publishes the blocks. With
 // opt.Durable it then waits for the disk, at most until ctx ends.
 //
@@ -134,8 +140,8 @@ func (res *Reservation) copyRows(rows []CommitRow, out []paging.Outcome) {
 // copierPool is a semaphore for the extra goroutines that large copies use.
 type copierPool chan struct{}
 
-// run calls do for 0 to n-1, which copies the given total of bytes. Large copies also use
-// idle CPUs, because one core cannot saturate the memory bus.
+// run calls do(i) for each i in [0, n). bytes is the total that these calls copy. Large copies are
+// spread over idle CPUs, because one core cannot saturate the memory bus.
 func (p copierPool) run(n int, bytes int64, do func(i int)) {
 	var next atomic.Int64
 	work := func() {
@@ -162,7 +168,7 @@ func (p copierPool) run(n int, bytes int64, do func(i int)) {
 	helpers.Wait()
 }
 
-// bytesOf returns the size of the granted rows.
+// bytesOf returns the total page size of the rows whose outcome is OutcomeGranted.
 func (res *Reservation) bytesOf(rows []CommitRow, out []paging.Outcome) (n int64) {
 	for i, r := range rows {
 		if out[i] == paging.OutcomeGranted {
@@ -254,6 +260,7 @@ func (res *Reservation) publishLocked(
 		row := &res.rows[rows[i].Row]
 		switch out[i] {
 		case paging.OutcomeGranted:
+			// The row was claimed and copied by this call.
 			out[i] = paging.OutcomeCommitted
 			res.publishRowLocked(row, opt.Retention, now)
 			published = append(published, row)
@@ -277,7 +284,8 @@ func (res *Reservation) publishLocked(
 // addToPoliciesLocked makes newly published rows, given in chain order, evictable.
 func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
 	h, c := res.h, res.h.catalog
-	// If these rows are one step of a known prompt, use its full length and link to its last step.
+	
+// Engines write a prompt in several steps. If these rows belong to a known prompt, give the policies its full length, and have them evict these rows before those of the previous step.
 	length := int32(res.first + len(res.rows))
 	var previousStep blockRef
 	for _, row := range rows[:min(len(rows), promptProbes)] {
@@ -305,7 +313,7 @@ func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
 	}
 }
 
-// publishRowLocked hands the slots of a row to the catalog. The row keeps its pins.
+// publishRowLocked hands the slots of a row to the catalog. The row keeps its pins until releaseSlotsLocked.
 func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.Retention, now uint32) {
 	h, c := res.h, res.h.catalog
 	check.That(row.state == copying, "published a row that was not copied")
@@ -313,6 +321,8 @@ func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.
 	res.unreserveLocked(row)
 
 	b := c.index.at(row.block.id)
+
+	// All new blocks of a chain get the same last-use time; see promptTable.chainStart.
 	if b.hits == 0 {
 		b.lastUsed = res.chainStart
 	}
@@ -336,6 +346,8 @@ func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.
 	if retention != nil {
 		h.retention.retain(b, *retention, now)
 	}
+
+	// Other writers are expected to supply the remaining parts. Start the timeout for them.
 	if res.want != res.parts {
 		h.retention.expectParts(b, res.ns.pagesAt(int(b.position), res.want), now)
 	}

@@ -29,8 +29,7 @@ type Config struct {
 
 	// MaxPageBytes is the largest page that RegisterNamespace accepts. 0 disables the check.
 	MaxPageBytes int64
-	// MaxNamespaces limits the registered namespaces (default: 65,536), which tenants share by
-	// paging.WithinShare. Empty, unreferenced namespaces expire after 24 hours without use.
+	// MaxNamespaces limits the registered namespaces (default: 65,536), of which paging.WithinShare limits each tenant's share. Empty, unreferenced namespaces expire after 24 hours without use.
 	MaxNamespaces int
 	// MaxIndexBytes limits the memory of the index; see IndexBytesPerBlock. At the limit, new blocks
 	// evict old ones even if the tiers have space. 0 means unlimited.
@@ -66,6 +65,7 @@ const (
 	MaxDisks   = 256
 )
 
+// withDefaults validates c and fills in its zero fields.
 func (c Config) withDefaults() (Config, error) {
 	if c.Arena == nil {
 		return c, fmt.Errorf("tier: Config.Arena is nil: %w", paging.ErrInvalid)

@@ -8,7 +8,7 @@ import (
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
-// This file holds the calls that control where stored blocks are kept.
+// This file implements the calls that let an engine or operator control where stored blocks are kept: Retain, Pin, Demote, Drop and RequestFlush. Each takes a list of block hashes and returns one result per hash. None waits for I/O; transfers continue in the background.
 
 const (
 	// MaxPriority is the highest retention priority.
@@ -66,17 +66,20 @@ func (h *Hierarchy) forEachStored(
 	return out, nil
 }
 
-// backgroundLoads starts the loads of one call into RAM. It stops trying after maxAllocFailures.
+// backgroundLoads starts the loads into RAM that one API call needs. After maxAllocFailures
+// failures it stops trying to allocate, since each attempt may search all of RAM.
 type backgroundLoads struct {
 	evictor  *evictor
 	failures int
 }
 
-// startLocked reports whether parts of b are on their way to RAM.
+// startLocked starts loading parts of b into RAM, and reports whether all of them are now being
+// loaded.
 func (l *backgroundLoads) startLocked(b *block, parts paging.PartSet) bool {
 	e := l.evictor
 	needsSpace := !e.scheduler.arrivingLocked(e.catalog.ram, b).Contains(parts)
-	if (needsSpace && l.failures >= maxAllocFailures) || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
+	givenUp := needsSpace && l.failures >= maxAllocFailures
+if givenUp || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
 		l.failures++
 		return false
 	}
@@ -151,6 +154,7 @@ func (h *Hierarchy) Demote(
 
 	loads := backgroundLoads{evictor: h.evictor}
 	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
+		// Start copying the block to the next tier down.
 		switch {
 		case from == paging.TierHBM:
 			if !loads.startLocked(b, c.onlyOnDevices(b)) {
@@ -162,6 +166,8 @@ func (h *Hierarchy) Demote(
 			c.markDirty(b, flushNow)
 		}
 
+		// Evict the block from the upper tier now if possible, and otherwise once it is copied and
+		// unpinned.
 		outcome := paging.ItemAccepted
 		for _, l := range levels {
 			if l.parts(b).IsEmpty() {

@@ -9,14 +9,12 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// cutoff decides how much of a fetch is worth loading. A row is left out if it would arrive after
-// the deadline, or later than the engine could compute it.
+// cutoff decides how much of a fetch is worth loading. A fetch has one row per requested block, and its plan is the leading rows that it intends to return. The cutoff removes a row from the plan if it would arrive after the deadline, or later than the engine could compute it.
 //
-// The decision is revised while the fetch runs, in both directions, so a wrong estimate is corrected
-// by the fetch's own transfers. The zero value never cuts.
+// The decision is revised while the fetch runs. The plan may shrink or grow, so the measured speed of the fetch's own transfers corrects a wrong estimate. The zero value never removes a row.
 type cutoff struct {
 	deadline        time.Time // zero if there is none
-	safeDeadline    time.Time // what a fetch aims for once it cannot load everything
+	safeDeadline    time.Time // 80% of the way to deadline; the target if not every row can arrive
 	blocksPerSecond float64   // the engine's prefill speed; 0 if unknown
 
 	nextCheck    time.Time
@@ -26,6 +24,7 @@ type cutoff struct {
 // cutoffInterval is how often a running fetch revises its cutoff.
 const cutoffInterval = 100 * time.Millisecond
 
+// newCutoff returns the cutoff for a fetch that starts now and ends with ctx.
 func newCutoff(ctx context.Context, now time.Time, blocksPerSecond float64) cutoff {
 	c := cutoff{blocksPerSecond: blocksPerSecond}
 	if deadline, ok := ctx.Deadline(); ok {
@@ -38,12 +37,13 @@ func newCutoff(ctx context.Context, now time.Time, blocksPerSecond float64) cuto
 // rowsWorthLoading returns the best number of rows to deliver. arrivals[i] is the predicted time in
 // seconds until rows 0 to i are all resident.
 func (c *cutoff) rowsWorthLoading(now time.Time, arrivals []float64) (rows int) {
+	// If the last row would miss the deadline, keep only rows that arrive with a safety margin.
 	secondsLeft := math.Inf(1)
 	if n := len(arrivals); n > 0 && !c.deadline.IsZero() && arrivals[n-1] > c.deadline.Sub(now).Seconds() {
 		secondsLeft = max(0, c.safeDeadline.Sub(now).Seconds())
 	}
 
-	// A slow row can pay off through the resident rows behind it, so compare whole prefixes.
+	// Choose the prefix that saves the most time over computing it. A slow row can be worth loading because it makes the resident rows after it usable, so rows cannot be judged one by one.
 	bestSaving := 0.0
 	for i, arrival := range arrivals {
 		if arrival > secondsLeft {
@@ -60,7 +60,7 @@ func (c *cutoff) rowsWorthLoading(now time.Time, arrivals []float64) (rows int) 
 }
 
 // applyCutoffLocked revises the plan if a check is due, and reports whether the plan has grown.
-// finished says that every planned row is ready.
+// The caller sets finished once every planned row is ready; a shortened plan is then checked one last time.
 func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 	c, now := &l.cutoff, time.Now()
 	due := !now.Before(c.nextCheck)
@@ -71,9 +71,11 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 		return false
 	}
 
+	// There is nothing to decide until the speed of some source has been measured.
 	c.nextCheck = now.Add(cutoffInterval)
 	forecasts := l.forecastsLocked(now)
-	if c.fullPlanRows == 0 && !slices.ContainsFunc(forecasts, func(fc laneForecast) bool { return fc.rate > 0 }) {
+	anyMeasured := slices.ContainsFunc(forecasts, func(fc laneForecast) bool { return fc.rate > 0 })
+if c.fullPlanRows == 0 && !anyMeasured {
 		return false
 	}
 
@@ -87,6 +89,8 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 		return false
 	}
 
+	// In prefix mode, replan within the new length. With sliding-window attention, not every length
+	// is usable.
 	c.fullPlanRows = 0
 	if rows < uncut {
 		c.fullPlanRows = uncut
@@ -99,7 +103,7 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 	return grown
 }
 
-// cutSetLocked marks as misses the rows of a set, from first on, that need a disk or a peer.
+// cutSetLocked applies the cutoff in ModeSet: from row first on, every row that needs a disk or a peer becomes a miss.
 func (l *loader) cutSetLocked(first int) {
 	l.h.scheduler.withdrawLocked(l.flow, first)
 	l.next = min(l.next, first)
@@ -128,7 +132,7 @@ func (l *loader) slowPartsLocked(i int, parts paging.PartSet) paging.PartSet {
 	return parts
 }
 
-// predictArrivalsLocked returns the input of rowsWorthLoading for a plan of the given length.
+// predictArrivalsLocked predicts, for each row of a plan of the given length, the seconds until that row and all earlier ones are resident.
 func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []float64 {
 	c := l.h.catalog
 	arrivals := make([]float64, rows)
@@ -141,6 +145,7 @@ func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []flo
 			wanted = l.wantedLocked(i)
 		}
 
+		// Charge each page to its source. The last forecast is the one for the peers.
 		b := l.blockLocked(i)
 		for _, part := range l.slowPartsLocked(i, wanted).All() {
 			source := len(forecasts) - 1

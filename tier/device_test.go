@@ -16,6 +16,10 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests cover the HBM tier, on a device that is emulated in host memory. Promoting copies a
+// page from RAM to HBM, and offloading copies it back. Staging is device memory in which an engine
+// prepares pages for a commit, and a row is one block of a request.
+
 // openDevice opens an HBM arena on an emulated device. Half of budget is a single extent for pages,
 // and the other half is available for staging.
 func openDevice(t testing.TB, budget int64) *hbm.Arena {
@@ -53,6 +57,12 @@ func openDevice(t testing.TB, budget int64) *hbm.Arena {
 
 // devicePageBytes is the page size in the HBM tests.
 const devicePageBytes = 16384
+
+// The tiers of most HBM tests hold 32 pages in HBM and 64 in RAM.
+const (
+deviceBudget = 2*32 * devicePageBytes // half of it is staging
+deviceTestRAMBytes = mib + devicePageBytes
+)
 
 // unmappedAddr is a device address outside every allocation.
 const unmappedAddr = 0x1000
@@ -177,10 +187,10 @@ func TestGatherWithPendingIO(t *testing.T) {
 				t.Errorf("got outcome %v, want OutcomeNotReached", o)
 			}
 			if freed := slices.Contains(device.freed, device.gathered[0]); freed == shutdown {
-				t.Errorf("shutdown: %v; the slot is free: %v", shutdown, freed)
+				t.Errorf("shutdown = %v: HBM slot freed = %v, want it freed only without a shutdown", shutdown, freed)
 			}
 			if used := k.ram.Usage().UsedBytes - before; (used == devicePageBytes) != shutdown {
-				t.Errorf("shutdown: %v; %d bytes of RAM stay in use", shutdown, used)
+				t.Errorf("shutdown = %v: %d bytes of RAM stay in use, want one page only after a shutdown", shutdown, used)
 			}
 		})
 	}
@@ -199,18 +209,20 @@ func TestDevicePromotes(t *testing.T) {
 			t.Fatalf("NoWait returned pages that still need promotion: %v", err)
 		}
 
+		// The first fetch copies the pages from RAM, and pins only their HBM copies.
 		first := k.fetchToHBM(hashes)
 		k.checkServedFrom(first, paging.TierRAM)
 		extents, _ := device.NewMapper(k.ns.Tenant).Update()
 		if first.Usable != 8 || first.Slots[0].Extent != extents[0].ID {
-			t.Fatalf("usable %d, slot %+v", first.Usable, first.Slots[0])
+			t.Fatalf("got %d usable blocks and slot %+v, want 8 in the device's extent", first.Usable, first.Slots[0])
 		}
 		m := k.Metrics()
 		allPromoted := m.PromotedPages == 8 && m.DeviceBlocks == 8 && m.DeviceBytes == 8*devicePageBytes
 		if !allPromoted || m.LeasedBytes != 0 {
-			t.Errorf("after the first fetch: %+v", m)
+			t.Errorf("after the first fetch: got %+v, want 8 pages promoted and no RAM pinned", m)
 		}
 
+		// Now the NoWait fetch hits in HBM.
 		noWait, err := k.Fetch(k.t.Context(), noWaitRequest)
 		if err != nil || noWait == nil {
 			t.Fatalf("pages on the device were not granted at once: %v", err)
@@ -224,7 +236,7 @@ func TestDevicePromotes(t *testing.T) {
 			t.Error("a slot was reused under its lease")
 		}
 		if m := k.Metrics(); m.DeviceHitBlocks != 8 || m.RAMHitBlocks != 8 || m.PromotedPages != 8 {
-			t.Errorf("after the second fetch: %+v", m)
+			t.Errorf("after the second fetch: got %+v, want 8 HBM hits, 8 RAM hits and 8 promotions", m)
 		}
 	})
 }
@@ -237,7 +249,7 @@ func TestPrefixLargerThanHBM(t *testing.T) {
 		k.fetchToHBM(hashes[30:]).Release() // make the tail resident
 		pinned := k.fetchToHBM(hashes)
 		if pinned.Usable < 20 || pinned.Usable > 32 {
-			t.Errorf("got %d of 50 blocks with space for 32", pinned.Usable)
+			t.Errorf("got %d of 50 blocks with space for 32, want 20 to 32", pinned.Usable)
 		}
 		if last := pinned.Misses[len(pinned.Misses)-1]; last.Reason != paging.ReasonNoSpace {
 			t.Errorf("last miss range = %+v, want ReasonNoSpace", last)
@@ -262,6 +274,7 @@ func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
 			t.Fatalf("block %d should be in HBM only", hbmOnly)
 		}
 
+		// A fetch to RAM reads the block from HBM.
 		pinned := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes[hbmOnly : hbmOnly+1], First: hbmOnly})
 		k.checkServedFrom(pinned, paging.TierHBM)
 		if m := k.Metrics(); m.OffloadedPages != 1 {
@@ -269,6 +282,8 @@ func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
 		}
 
 		pinned.Release()
+
+		// Evicting the other HBM-only blocks moves them to RAM instead of losing them.
 		offloaded := k.Metrics().OffloadedPages
 		k.fetchToHBM(chain(2, 0, 32)).Release() // fill HBM with other blocks
 		if m := k.Metrics(); m.OffloadedPages == offloaded {
@@ -282,10 +297,8 @@ func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
 
 // Corruption in HBM is detected on offload, and another copy is used.
 func TestDeviceCopyIsDamaged(t *testing.T) {
-	runWithDevice(
-		t,
-		tier.Config{},
-		func(t *testing.T, k *kit, device *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
+// Leave the blocks in HBM and on disk only, and corrupt block 2 in HBM.
 			hashes := chain(1, 0, 4)
 			k.putDurable(hashes)
 			pinned := k.fetchToHBM(hashes)
@@ -303,16 +316,14 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 			inRAM.Release()
 			if m := k.Metrics(); m.CorruptPages != 1 || m.OffloadedPages != 3 || m.LoadedPages != 1 ||
 				m.DroppedCopies != 1 {
-				t.Errorf("corrupt %d, offloaded %d, loaded %d, dropped %d",
+				t.Errorf("got %d corrupt, %d offloaded, %d loaded and %d dropped pages, want 1, 3, 1 and 1",
 					m.CorruptPages, m.OffloadedPages, m.LoadedPages, m.DroppedCopies)
 			}
 
 			if !k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[2]}).IsEmpty() {
 				t.Error("the corrupt HBM copy was not dropped")
 			}
-		},
-		tiertest.NewMap(paging.TierNVMe, 16<<20),
-	)
+		}, tiertest.NewMap(paging.TierNVMe, 16<<20))
 }
 
 // Corruption in RAM is detected on promotion, and the block is dropped.
@@ -368,7 +379,7 @@ func TestDeviceDropUnderLease(t *testing.T) {
 		pinned := k.fetchToHBM(hashes)
 		out, err := k.Drop(k.id, hashes)
 		if err != nil || out[0] != paging.ItemDeferred {
-			t.Errorf("drop of a leased block: %v, %v", out, err)
+			t.Errorf("Drop of a leased block = %v, %v; want ItemDeferred", out, err)
 		}
 		if k.usablePrefix(hashes) != 0 {
 			t.Error("a dropped block was granted")
@@ -427,13 +438,13 @@ func TestCommitFromTheDevice(t *testing.T) {
 		out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeCommitted || out[3] != paging.OutcomeNotReached ||
 			out[4] != paging.OutcomeCommitted {
-			t.Fatalf("outcomes %v, %v", out, err)
+			t.Fatalf("Commit = %v, %v; want only row 3 to fail", out, err)
 		}
 
 		rows[3].Device[0][0].Addr = staging.Addr() + 3*devicePageBytes + devicePageBytes/2
 		out, err = reservation.Commit(t.Context(), rows[3:4], tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeCommitted {
-			t.Fatalf("retried commit: %v, %v", out, err)
+			t.Fatalf("retried Commit = %v, %v; want OutcomeCommitted", out, err)
 		}
 
 		// Both tiers now have their own copies, independent of staging.
@@ -562,7 +573,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 		reservation, out := k.reserveOnDevice(hashes, time.Minute)
 		if out[4] != paging.OutcomeGranted || device.Usage().UsedBytes != before+5*devicePageBytes ||
 			k.Metrics().DeviceInFlight != 5*devicePageBytes {
-			t.Fatalf("outcomes %v, %d HBM bytes reserved", out, device.Usage().UsedBytes-before)
+			t.Fatalf("got outcomes %v and %d HBM bytes reserved, want 5 pages granted", out, device.Usage().UsedBytes-before)
 		}
 
 		// With the rest of HBM leased, a new reservation fails.
@@ -573,7 +584,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 			t.Errorf("got %d usable blocks, want the 27 that fit in HBM", full.Usable)
 		}
 		if none, out := k.reserveOnDevice(chain(3, 0, 1), time.Minute); none != nil || out[0] != paging.OutcomeNoSpace {
-			t.Errorf("reserve on a full device: %v", out)
+			t.Errorf("Reserve on a full device = %v, want OutcomeNoSpace", out)
 		}
 
 		// The existing reservation still commits, but only from valid device addresses.
@@ -588,7 +599,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 		rows[1].Device[0][0].Addr = unmappedAddr
 		out, err = reservation.Commit(t.Context(), rows[:3], tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeCommitted || out[1] != paging.OutcomeNotReached {
-			t.Fatalf("commit: %v, %v", out, err)
+			t.Fatalf("Commit = %v, %v; want row 0 committed and row 1 not reached", out, err)
 		}
 
 		rows[1].Device[0][0].Addr = good
@@ -597,13 +608,14 @@ func TestReserveOnTheDevice(t *testing.T) {
 			t.Fatalf("retry of the failed row: got %v, %v; want OutcomeCommitted", out, err)
 		}
 
+		// The committed rows are in HBM without a promotion, and Abort frees the other two.
 		pinned := k.fetchToHBM(hashes[:3])
 		k.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
 		full.Release()
 		reservation.Abort()
 		if m := k.Metrics(); m.DeviceInFlight != 0 || m.PromotedPages != 27 {
-			t.Errorf("%d bytes still reserved, %d pages promoted", m.DeviceInFlight, m.PromotedPages)
+			t.Errorf("got %d bytes still reserved and %d pages promoted, want 0 and 27", m.DeviceInFlight, m.PromotedPages)
 		}
 
 		// An expired reservation frees its slots too.
@@ -611,7 +623,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		out, err = late.Commit(t.Context(), k.stageRows(staging, memory, chain(4, 0, 2), 0), tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeExpired {
-			t.Errorf("after the deadline: %v, %v", out, err)
+			t.Errorf("Commit after the deadline = %v, %v; want OutcomeExpired", out, err)
 		}
 
 		if m := k.Metrics(); m.DeviceInFlight != 0 {
@@ -656,10 +668,7 @@ func TestDuplicateFromTheDevice(t *testing.T) {
 
 // Demoting from HBM keeps the RAM copy, waits for leases, and offloads HBM-only pages.
 func TestDemoteFromTheDevice(t *testing.T) {
-	runWithDevice(
-		t,
-		tier.Config{},
-		func(t *testing.T, k *kit, _ *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 			hashes := chain(1, 0, 4)
 			k.putDurable(hashes)
 			inHBM := func(i int) paging.PartSet {
@@ -686,7 +695,7 @@ func TestDemoteFromTheDevice(t *testing.T) {
 			pinned.Release()
 			ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]})
 			if !inHBM(0).IsEmpty() || ram.IsEmpty() {
-				t.Errorf("after the lease: %#x on the device, %#x in RAM", inHBM(0), ram)
+				t.Errorf("after the release: got parts %v in HBM and %v in RAM, want only RAM", inHBM(0), ram)
 			}
 
 			// Demotion from RAM leaves the HBM copy in place.
@@ -695,18 +704,16 @@ func TestDemoteFromTheDevice(t *testing.T) {
 			demote(paging.TierRAM, paging.ItemAccepted)
 			if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); inHBM(0).IsEmpty() ||
 				!ram.IsEmpty() {
-				t.Errorf("demoted from RAM: %#x on the device, %#x in RAM", inHBM(0), ram)
+				t.Errorf("after demotion from RAM: got parts %v in HBM and %v in RAM, want only HBM", inHBM(0), ram)
 			}
 
 			// The blocks stay readable after they leave HBM as well.
 			demote(paging.TierHBM, paging.ItemAccepted)
 			if !inHBM(0).IsEmpty() || k.usablePrefix(hashes) != 4 {
-				t.Errorf("%#x on the device, usable %d", inHBM(0), k.usablePrefix(hashes))
+				t.Errorf("got parts %v in HBM and %d usable blocks, want none and 4", inHBM(0), k.usablePrefix(hashes))
 			}
 			if _, err := k.Demote(k.id, hashes, paging.TierNVMe); !errors.Is(err, paging.ErrInvalid) {
-				t.Errorf("demote from the disk: %v", err)
+				t.Errorf("Demote from the disk: got %v, want ErrInvalid", err)
 			}
-		},
-		tiertest.NewMap(paging.TierNVMe, 16<<20),
-	)
+		}, tiertest.NewMap(paging.TierNVMe, 16<<20))
 }

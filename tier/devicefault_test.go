@@ -11,6 +11,9 @@ import (
 	"github.com/kvtier/kvtier/tier/hbm"
 )
 
+// These tests cover slow, failing and corrupt devices. Most of them first make a block HBM-only by
+// evicting it from RAM, so that reading it requires an offload: a copy from HBM to RAM.
+
 // gatedDevice is a device that can block offloads and observe them.
 type gatedDevice struct {
 	*hbm.Arena
@@ -73,7 +76,12 @@ func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 		k.putPrefix(hashes)
 		pinned := k.fetchToHBM(hashes)
 		defer pinned.Release()
-		device.onLoad = func() { device.onLoad = nil; pinned.Damaged(0, 1) }
+		
+// While Block verifies part 0 in HBM, an engine reports part 1 as corrupt.
+device.onLoad = func() {
+device.onLoad = nil
+pinned.Damaged(0, 1)
+}
 		_, copies, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, true)
 		if err != nil || len(copies) != 3 || copies[1].Verdict != "ok" || copies[2].Verdict != "ok" {
 			t.Errorf("Block = %+v, %v; want 3 copies, the last two ok", copies, err)
@@ -94,24 +102,22 @@ func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
 		k.putPrefix(hashes)
 		k.fetchToHBM(hashes).Release()
 		hbmOnly := []paging.BlockHash{k.evictUntilHBMOnly(hashes)}
+
+		// Report the only copy as corrupt while it is leased, and free RAM for the rewrite.
 		pinned := k.fetchToHBM(hbmOnly)
 		pinned.Damaged(0, 0)
 		k.Drop(k.id, chain(99, 0, 60))
 		k.Tick()
 		reservation, out := k.reserveOnDevice(hbmOnly, time.Minute)
 		if out[0] != paging.OutcomeGranted {
-			t.Fatalf("reserve: %v", out)
+			t.Fatalf("Reserve = %v, want OutcomeGranted", out)
 		}
 		defer reservation.Abort()
 
 		rows := k.stageRows(staging, k.mapStaging(staging), hbmOnly, 0)
-		if out, err := reservation.Commit(
-			t.Context(),
-			rows,
-			tier.CommitOptions{},
-		); err != nil ||
-			out[0] != paging.OutcomeCommitted {
-			t.Fatalf("commit: %v, %v", out, err)
+		out, err = reservation.Commit(t.Context(), rows, tier.CommitOptions{})
+if err != nil || out[0] != paging.OutcomeCommitted {
+t.Fatalf("Commit = %v, %v; want OutcomeCommitted", out, err)
 		}
 
 		k.CheckInvariants()
@@ -183,7 +189,7 @@ func (d *pendingLoadDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]
 	}
 }
 
-// The fetch fails immediately, but the destination slot is not reused until the pending I/O ends.
+// If an offload fails with its I/O still pending, the fetch misses immediately, but the destination slot is not reused until the pending I/O ends.
 func TestOffloadWithPendingIO(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &pendingLoadDevice{Arena: openDevice(t, 2*32*devicePageBytes), done: make(chan struct{})}
@@ -199,7 +205,7 @@ func TestOffloadWithPendingIO(t *testing.T) {
 				len(device.pendingBuffers), time.Since(start))
 		}
 
-		// Refill RAM and simulate the late write. The fetch verifies that no page was hit by it.
+		// Refill RAM and simulate the late write. The fetch verifies that it overwrote no page.
 		others := chain(2, 0, 80) // more than fits in RAM
 		k.putPrefix(others)
 		clear(device.pendingBuffers[0])
@@ -213,7 +219,7 @@ func TestOffloadWithPendingIO(t *testing.T) {
 		close(device.done)
 		synctest.Wait()
 		if got := k.ram.Usage().UsedBytes; got != used-devicePageBytes {
-			t.Errorf("%d bytes of RAM in use after the I/O ended, %d before", got, used)
+			t.Errorf("got %d bytes of RAM in use after the I/O ended, want one page less than %d", got, used)
 		}
 	})
 }

@@ -33,11 +33,10 @@ type disk struct {
 	state      State
 	unreadable bool // the last read returned paging.ErrUnavailable
 
-	// drops holds the blocks dropped while the disk was loading or detached, so that it does not bring
-	// them back. Beyond maxRememberedDrops, whole namespaces are listed, with a zero hash.
+	// drops holds the blocks dropped while the disk was loading or detached, so that recovering its index does not restore them. Beyond maxRememberedDrops, whole namespaces are listed, with a zero hash.
 	drops map[paging.BlockID]bool
 
-	eraseAfter uint64 // the purger's request that needs an erase of this disk, or 0
+	eraseAfter uint64 // number of the purge for which this disk must be erased, or 0
 	erasing    bool
 
 	writes       int       // running write-back batches
@@ -45,14 +44,15 @@ type disk struct {
 	pauseUntil   time.Time // write-back backs off until then after an error
 }
 
-// diskSet holds the disks, which together form one level. A prefix is spread over all of them for
-// bandwidth, and is only useful while it has no gaps, so they share one eviction order.
+// diskSet holds the disks, which together form one cache level. The blocks of a prompt are spread over all disks for bandwidth, and are only useful up to the first missing block. The disks therefore share one eviction order.
 //
 // The level's refs carry the disk number in their top byte.
 type diskSet []*disk
 
+// diskRefShift is the position of the disk number in a ref of the disk level.
 const diskRefShift = 56
 
+// newDiskSet creates the disks in the Loading state, without drivers.
 func newDiskSet(configs []Disk) (disks diskSet) {
 	for i, cfg := range configs {
 		cfg.ReadDepth = cmp.Or(cfg.ReadDepth, DefaultReadDepth)
@@ -70,6 +70,7 @@ func driverRef(ref Ref) Ref { return ref & (1<<diskRefShift - 1) }
 // of returns the disk that holds a page.
 func (s diskSet) of(ref Ref) *disk { return s[ref>>diskRefShift] }
 
+// free releases pages on their disks. It skips disks that are detached.
 func (s diskSet) free(refs ...Ref) {
 	for _, ref := range refs {
 		if d := s.of(ref); d.driver != nil {
@@ -96,7 +97,7 @@ func (d *disk) withinBudget(now time.Time, bytes int64, u urgency) bool {
 	return d.WriteBudget.Allows(now, d.writingBytes+bytes, u > flushEventually)
 }
 
-// freeBytes returns the space that a driver has or is about to have.
+// freeBytes returns a driver's free space, including freed slots that it cannot reuse yet.
 func freeBytes(driver Durable) int64 {
 	u := driver.Usage()
 	return u.BudgetBytes - u.UsedBytes + u.DeadBytes

@@ -9,9 +9,19 @@
 // a block exists as long as any level has it. A block that exists only in HBM is offloaded to RAM
 // before eviction, if there is space, and at Close.
 //
-// In a request, a row is one block and a column is one of the requested parts. Parts are stored as
-// they arrive and evicted together, except that spare sliding-window pages go first. A block whose
-// expected parts do not arrive in time is dropped.
+// The parts of a block are stored as they arrive and evicted together, except that spare
+// sliding-window pages go first. A block whose expected parts do not arrive in time is dropped.
+//
+// # Terms
+//
+//	block     the KV cache of a fixed number of tokens, identified by a hash
+//	part      a separately readable slice of a block, such as one tensor-parallel rank's shard
+//	page      the bytes of one part of one block, stored in a 4 KiB-aligned slot
+//	chain     the consecutive blocks of a prompt, from its head (position 0) to its tail
+//	level     RAM, the HBM of one device, or all disks together
+//	copy      the pages that one block has in one level
+//	row       one block of a request; its columns are the requested parts
+//	spare     a sliding-window page that no request is likely to need again
 //
 // # Components
 //
@@ -28,30 +38,27 @@
 //	scheduler      all other page transfers, with one fair queue (lane) per disk, bus and network
 //	evictor        slot allocation in RAM and HBM
 //
-// Requests combine them: a fetch plans and pins, its loader brings in what is missing, and a
-// Reservation writes.
+// Requests combine these components. A fetch decides which blocks it can return and pins them, its loader transfers the missing pages, and a Reservation writes new blocks.
 //
 // # Ownership
 //
 // Readers get PinnedPages from Fetch, and writers get a Reservation from Reserve. Pinned pages
-// never expire. A reservation expires at its deadline, but never under a running copy. Every page
+// never expire. A reservation expires at its deadline, but its slots are never freed while a copy into them is running. Every page
 // that Fetch returns had its checksum computed or verified after the copy into its current slot.
 //
 // # Locking
 //
-// One mutex, the indexLock, guards all components. Some types are only ever used with it held, and
-// say so. In the others, methods that need it end in Locked. No I/O, page copy, checksum or wait
+// One mutex, the indexLock, guards all components. Types that are only used with it held are marked "Guarded by the indexLock". In other types, the names of the methods that need it end in Locked. No I/O, page copy, checksum or wait
 // happens under it, and loops over many blocks release it every few hundred microseconds.
 //
 // # Failures
 //
 // An unreadable or corrupt copy is dropped, counted and reported as a miss. A disk that rejects
 // writes is bypassed until it recovers, and blocks that exist only on a hung disk may be written
-// again. A failed device loses its copies and affects no other. When write-back falls behind, the
+// again. A failed device loses its copies and does not affect other devices. When write-back falls behind, the
 // coldest dirty blocks are dropped and counted; leased blocks and durable commits never are.
 //
 // # Goroutines
 //
-// The flusher has one goroutine from Open to Close. Every running batch, prefetch and purge has its
-// own.
+// The flusher has one goroutine from Open to Close. Every running batch, prefetch and purge has a goroutine of its own.
 package tier

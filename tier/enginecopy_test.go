@@ -14,6 +14,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests cover copies between the cache and an engine's host memory. A row is one block of a
+// request, which here consists of a single page.
+
 // rowBytes is the size of a row of engine memory, which holds one page.
 const rowBytes = 12 << 10
 
@@ -58,7 +61,7 @@ func (r *engineMemory) page(row int) []byte { return r.data[row*rowBytes:][:rowB
 // rowWriter returns the destination of a row, in the form that PinnedPages.WriteTo expects.
 func (r *engineMemory) rowWriter(row, _ int) io.WriterAt { return engineRow{r, row} }
 
-// reserveRows reserves the blocks and returns commit rows that read block i from row i of r.
+// reserveRows reserves the blocks and returns commit rows that read block i from row i of the engine's memory.
 func (k *kit) reserveRows(
 	hashes []paging.BlockHash,
 	r *engineMemory,
@@ -79,6 +82,8 @@ func (k *kit) reserveRows(
 	return reservation, rows
 }
 
+// Commit reads each row from engine memory. A row that cannot be read fails alone and can be
+// retried.
 func TestCommitFromAnEngine(t *testing.T) {
 	k := open(t, plain(rowBytes), 4<<20, tier.Config{})
 	hashes := chain(1, 0, 6)
@@ -97,21 +102,21 @@ func TestCommitFromAnEngine(t *testing.T) {
 	onlyWholeRows := allOutcomesAre(out[:4], paging.OutcomeCommitted) &&
 		allOutcomesAre(out[4:], paging.OutcomeNotReached)
 	if !onlyWholeRows || k.usablePrefix(hashes) != 4 {
-		t.Fatalf("outcomes %v, %v, %d blocks usable", out, err, k.usablePrefix(hashes))
+		t.Fatalf("Commit = %v, %v with %d usable blocks; want only the 4 whole rows committed", out, err, k.usablePrefix(hashes))
 	}
 
 	// The failed rows stay open and can be retried.
 	r.data = untruncated
 	out, err = reservation.Commit(t.Context(), rows[4:], tier.CommitOptions{})
 	if err != nil || !allOutcomesAre(out, paging.OutcomeCommitted) || k.usablePrefix(hashes) != 6 {
-		t.Errorf("retried commit: %v, %v", out, err)
+		t.Errorf("retried Commit = %v, %v; want all committed and usable", out, err)
 	}
 
 	// Committing rows again compares them with the stored pages.
 	r.data[0] ^= 1
 	out, err = reservation.Commit(t.Context(), rows[:2], tier.CommitOptions{})
 	if err != nil || out[0] != paging.OutcomeDuplicateDivergent || out[1] != paging.OutcomeDuplicate {
-		t.Errorf("a second commit: %v, %v", out, err)
+		t.Errorf("repeated Commit = %v, %v; want row 0 divergent and row 1 a duplicate", out, err)
 	}
 }
 
@@ -125,6 +130,7 @@ func TestCommitDiscardsReadsAfterDeadline(t *testing.T) {
 	late := time.NewTimer(2 * ttl)
 	defer late.Stop()
 
+	// The read of row 1 stalls until after the deadline.
 	r.beforeRead = func(row int) {
 		if row == 1 {
 			<-late.C
@@ -141,10 +147,11 @@ func TestCommitDiscardsReadsAfterDeadline(t *testing.T) {
 		)
 	}
 	if out := k.putPrefix(hashes); !allOutcomesAre(out, paging.OutcomeCommitted) {
-		t.Errorf("rewriting the expired blocks: %v", out)
+		t.Errorf("rewriting the expired blocks: got %v, want all committed", out)
 	}
 }
 
+// WriteTo copies pinned pages into engine memory, and reports failures per row.
 func TestWriteToEngine(t *testing.T) {
 	k := open(t, plain(rowBytes), 4<<20, tier.Config{})
 	hashes := chain(1, 0, 8)
@@ -173,7 +180,7 @@ func TestWriteToEngine(t *testing.T) {
 
 	for i, reason := range pinned.WriteTo(t.Context(), r.rowWriter) {
 		if (reason == paging.ReasonIO) != (i == 5) {
-			t.Errorf("row %d, with writes to row 5 failing: %v", i, reason)
+			t.Errorf("row %d: got %v, want ReasonIO for row 5 only", i, reason)
 		}
 	}
 
@@ -190,7 +197,7 @@ func TestWriteToEngine(t *testing.T) {
 	writes := r.writes.Load()
 	clear(r.data) // the engine owns the memory again
 	if reason[0] != paging.ReasonNone || reason[7] != paging.ReasonCancelled {
-		t.Errorf("cancelled in the middle: %v", reason)
+		t.Errorf("WriteTo cancelled at row 3 = %v, want row 0 written and row 7 cancelled", reason)
 	}
 
 	pinned.Release()

@@ -11,14 +11,14 @@ import (
 
 // evictor allocates slots in RAM and HBM, evicting blocks to make space.
 //
-// The level's policy picks each victim. Neither a victim's dirty state nor its page size changes
+// RAM and the HBM of each device are separate levels, in which each tenant has its own eviction policy. The policy picks each victim. Neither a victim's dirty state nor its page size changes
 // that choice:
 //
 //   - If the victim has not reached a disk yet, a caller with time to spare waits for it. Otherwise
 //     the write-back is dropped and counted, so a slow disk never displaces a hotter block.
 //   - If its pages have another size, their slots are left for that size to reuse, and eviction
-//     continues in policy order. Only when too much space is stranded this way does the allocator
-//     get to choose a slab to empty.
+//     continues in policy order. Such free slots of the wrong size are called stranded.
+//     If too much space is stranded, the allocator chooses a slab (a run of equal slots) to empty.
 type evictor struct {
 	mu            *indexLock
 	catalog       *catalog
@@ -47,8 +47,8 @@ func (f allocFailure) failed() bool { return f.reason != paging.ReasonNone }
 
 const (
 	maxEvictions     = 1024 // per slot, before the allocator chooses a slab
-	maxOffloads      = 16   // started per slot
-	strandedShare    = 8    // 1/8 of a tenant's space may be free but of the wrong size
+	maxOffloads      = 16   // offloads from HBM to RAM started per slot
+	strandedShare    = 8    // up to 1/8 of a tenant's space may be stranded
 	recentUseSeconds = 10   // how long a use protects a block from prefetches
 
 	// maxAllocFailures limits the failed allocations in one call that covers independent blocks,
@@ -96,6 +96,8 @@ func (e *evictor) allocLocked(
 	return refs, allocFailure{}
 }
 
+// allocSlotLocked allocates the slot for one page of b. It alternates between trying the arena and
+// evicting, until it succeeds, runs out of victims, or finds that the caller should wait.
 func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions) (Ref, allocFailure) {
 	n := e.catalog.index.namespaceOf(b)
 	share := l.shareOf(b)
@@ -119,19 +121,21 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 			failure.reason = paging.ReasonOverQuota
 		case errors.Is(err, ErrPageTooLarge):
 			return 0, failure
+		// New memory will be ready soon. A caller that can wait does so instead of evicting.
 		case errors.Is(err, ErrGrowing):
 			e.evictRecalledLocked(l)
 			failure.retryAfter = growthPollInterval
 			if time.Now().Before(opt.waitUntil) {
 				return 0, failure
 			}
+		// Memory is on its way from another tenant, but slowly, so evict in the meantime.
 		case errors.Is(err, ErrRecalling):
 			e.evictRecalledLocked(l)
 			if time.Now().Before(opt.waitUntil) {
 				failure.retryAfter = growthPollInterval
 			}
 		default:
-			// The tenant may have lost extents since its usage peaked.
+			// The level is full. Record how much the tenant can hold, which may have shrunk if it has lost extents since its usage peaked.
 			share.capacity = max(min(share.capacity, l.arena.HeldBy(n.tenant.name)), share.used())
 		}
 
@@ -144,6 +148,7 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 			break
 		}
 
+		// Evict each victim, unless it should first be flushed to disk or offloaded to RAM.
 		for _, v := range victims {
 			switch {
 			case !l.evictable(v): // pinned or removed on the way to evicting an earlier victim
@@ -182,9 +187,10 @@ func (e *evictor) evictRecalledLocked(l *level) {
 		e.mu.work += workPerAlloc
 		all := c.index.namespaceOf(b).all
 		switch {
-		case !l.evictable(b), l == c.ram && e.flusher.expediteLocked(b, all, time.Now().Add(recallWritebackWait)):
+		case !l.evictable(b),
+l == c.ram && e.flusher.expediteLocked(b, all, time.Now().Add(recallWritebackWait)):
 			l.copyOf(b).flags |= evictPending
-		case l != c.ram && e.offloadVictimLocked(l, b):
+		case l != c.ram && e.offloadVictimLocked(l, b): // evicted once it is in RAM
 		case l.evictable(b):
 			c.evict(l, b, all)
 		}
@@ -219,7 +225,7 @@ func (e *evictor) chooseVictimsLocked(
 		return nil, parts
 	}
 
-	// Empty a slab of another page size.
+	// Let the allocator pick a slab of another page size to empty, among the blocks whose priority is no higher than the victim's.
 	owners, _ := l.arena.Reclaim(n.tenant.name, n.bytes[part], func(owner uint32) bool {
 		return owner != 0 && l.evictable(index.at(owner)) && index.at(owner).priority <= priority
 	})
@@ -234,6 +240,8 @@ func (e *evictor) chooseVictimsLocked(
 	return victims, paging.AllParts(paging.MaxParts)
 }
 
+// protectedFromPrefetchLocked reports whether a prefetch of the given priority must not evict b,
+// because b has a higher priority or was used recently.
 func (e *evictor) protectedFromPrefetchLocked(b *block, priority uint8) bool {
 	now := nowSeconds()
 	return e.catalog.index.priorityOf(b, now) > priority || b.lastUsed+recentUseSeconds > now
@@ -344,15 +352,15 @@ func (e *evictor) addBlockLocked(n *namespace, hash *paging.BlockHash, position 
 	return b
 }
 
-// evictForIndexLocked evicts one block of the tenant that uses the most index memory. If that tenant
-// has pinned all of its blocks, the writer gives up one of its own.
+// evictForIndexLocked evicts one block of the tenant that uses the most index memory. If that tenant has pinned all of its blocks, it evicts one of the writing tenant's blocks instead.
 func (e *evictor) evictForIndexLocked(writer *tenant) bool {
 	charged := e.catalog.index.chargedTo
 	return e.evictColdestBlockLocked(slices.Index(charged, slices.Max(charged))) ||
 		e.evictColdestBlockLocked(writer.num)
 }
 
-// evictColdestBlockLocked evicts a tenant's victim in the slowest level from every level.
+// evictColdestBlockLocked takes the tenant's next victim from the slowest level that has one, and
+// evicts that block from every level. It reports whether it found a victim.
 func (e *evictor) evictColdestBlockLocked(tenant int) bool {
 	c := e.catalog
 	for _, slowest := range slices.Backward(c.levels) {

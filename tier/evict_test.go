@@ -9,6 +9,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests check that a full tier evicts little more than it needs to, even when it holds pages
+// of two sizes and some blocks have only one of their pages.
+
 // twoSizes is a layout with one large and one small page per block.
 func twoSizes() *paging.Namespace {
 	ns := tiertest.Namespace(1)
@@ -38,10 +41,13 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 
 			t.Cleanup(func() { d.Close() })
 			k := open(t, twoSizes(), 2<<20, tier.Config{}, d)
+
+			// Start with blocks that have only the given parts, as a crash could leave them.
 			for i := range 4 {
 				k.put(chain(1, i*chainBlocks, chainBlocks), i*chainBlocks, part, tier.CommitOptions{Durable: true})
 			}
 
+			// Write three times the disk's size in whole blocks of 80 KiB, counting the evictions.
 			var hashes []paging.BlockHash
 			for i := range 3 * budget / (80 << 10) / chainBlocks {
 				before := k.countOnDisk(hashes)
@@ -49,10 +55,8 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 				k.putDurable(next)
 
 				// Concurrent batches may overshoot a little. A segment holds pages of up to 64 blocks.
-				if evicted := before - k.countOnDisk(
-					hashes,
-				); evicted > 3*chainBlocks ||
-					k.countOnDisk(next) < chainBlocks {
+				evicted := before - k.countOnDisk(hashes)
+if evicted > 3*chainBlocks || k.countOnDisk(next) < chainBlocks {
 					t.Errorf("evicted %d of %d blocks from disk for %d new ones, %d of them stored",
 						evicted, before, chainBlocks, k.countOnDisk(next))
 				}
@@ -66,7 +70,7 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 	}
 }
 
-// The same holds for RAM.
+// Full RAM evicts about as much as is written, even if its oldest blocks have only small pages.
 func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 	const budget, chainBlocks = 64 << 20, 12
 	k := open(t, twoSizes(), budget, tier.Config{})
@@ -83,6 +87,7 @@ func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 		return n
 	}
 
+	// Write twice the size of RAM in whole blocks of 80 KiB, counting the evictions.
 	var hashes []paging.BlockHash
 	for i := range 2 * budget / (80 << 10) / chainBlocks {
 		before := present(hashes)

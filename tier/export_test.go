@@ -6,6 +6,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file gives the external tests access to the Hierarchy's internals. Most of it is
+// CheckInvariants, which recomputes every counter and cross-reference from the block records.
+
 // CheckInvariants cross-checks the Hierarchy's internal state and panics on any inconsistency.
 func (h *Hierarchy) CheckInvariants() {
 	h.mu.Lock()
@@ -18,6 +21,8 @@ func (h *Hierarchy) CheckInvariants() {
 	}
 	must(len(blocks) == c.index.blocks.len(), "index: %d blocks, counted %d", c.index.blocks.len(), len(blocks))
 
+	// Check each block, and that the write-back queues hold exactly the dirty blocks that are not
+	// being flushed.
 	perNamespace := map[*namespace]int{}
 	queued, charged := 0, int64(0)
 	for _, b := range blocks {
@@ -44,9 +49,10 @@ func (h *Hierarchy) CheckInvariants() {
 		h.checkLevel(l, blocks)
 	}
 
+	// Check the two identities that Metrics documents.
 	m := &h.metrics
 	must(m.RequestedBlocks == m.DeviceHitBlocks+m.RAMHitBlocks+m.DiskHitBlocks+m.RemoteHitBlocks+m.MissedBlocks,
-		"blocks requested: %+v", *m)
+		"hits and misses do not add up to the requested blocks: %+v", *m)
 
 	held := int64(0)
 	for _, pin := range h.retention.prefetches.byCopy {
@@ -54,16 +60,17 @@ func (h *Hierarchy) CheckInvariants() {
 			held++
 		}
 	}
-	must(m.PrefetchBlocks == m.PrefetchUseful+m.PrefetchLate+m.PrefetchWasted+held, "prefetches hold %d: %+v", held, *m)
+	must(m.PrefetchBlocks == m.PrefetchUseful+m.PrefetchLate+m.PrefetchWasted+held, "prefetch outcomes and %d held blocks do not add up: %+v", held, *m)
 }
 
+// checkBlock checks that the flags and copies of b agree with the components that track them.
 func (h *Hierarchy) checkBlock(b *block) {
 	c, id := h.catalog, b.id
 	n := c.index.namespaceOf(b)
 	must(b.has(dropped) || c.index.find(n, &b.hash) == b, "block %d is not found by its hash", id)
 	must(b.ramCopy != 0 || b.diskCopy != 0 || b.devices != 0 || has(c.index.reserved, id), "block %d has no copy", id)
-	must(b.has(hasTTL) == has(c.index.ttls, id), "block %d: TTL flag", id)
-	must((b.has(incomplete) && !b.has(dropped)) == has(h.retention.incomplete, id), "block %d: incomplete flag", id)
+	must(b.has(hasTTL) == has(c.index.ttls, id), "block %d: the TTL flag disagrees with index.ttls", id)
+	must((b.has(incomplete) && !b.has(dropped)) == has(h.retention.incomplete, id), "block %d: the incomplete flag disagrees with retention.incomplete", id)
 
 	reserved, loading := c.index.reserved[id].parts, h.scheduler.arrivingLocked(c.ram, b)
 	must(!reserved.Overlaps(c.ram.parts(b)), "block %d: a resident part is reserved", id)
@@ -77,7 +84,7 @@ func (h *Hierarchy) checkBlock(b *block) {
 	}
 }
 
-// checkLevel recomputes a level's usage from its copies.
+// checkLevel recomputes the usage of a level (RAM, a device or the disks) from the copies that blocks have in it, and compares that with the level's counters.
 func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 	c := h.catalog
 	counted := make([]share, len(l.shares))
@@ -109,10 +116,10 @@ func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 		what := fmt.Sprintf("block %d in %v", b.id, l.kind)
 		must(cp.block == b.id && cp.bytes() == n.slotsOf(present), "%s: %+v with parts %v", what, *cp, present)
 		must(!present.Overlaps(arriving), "%s: a present part is arriving", what)
-		must(cp.has(userPinned) == has(h.retention.pins.byCopy, copyKey{b.id, l}), "%s: pin flag", what)
-		must(cp.has(prefetched) == has(h.retention.prefetches.byCopy, copyKey{b.id, l}), "%s: prefetch flag", what)
+		must(cp.has(userPinned) == has(h.retention.pins.byCopy, copyKey{b.id, l}), "%s: the userPinned flag is wrong", what)
+		must(cp.has(prefetched) == has(h.retention.prefetches.byCopy, copyKey{b.id, l}), "%s: the prefetched flag is wrong", what)
 		if cp.pins == 0 {
-			must(cp.units > 0 && arriving.IsEmpty() && !cp.has(hidden) && !b.has(dropped), "%s is not pinned", what)
+			must(cp.units > 0 && arriving.IsEmpty() && !cp.has(hidden) && !b.has(dropped), "%s is unpinned, but is empty, loading, hidden or dropped", what)
 			must(cp.has(inPolicy) || h.recovery.unordered, "%s is unpinned but not in the policy", what)
 		}
 
@@ -125,6 +132,7 @@ func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 		}
 	}
 
+	// Compare the totals with each tenant's counters.
 	for i, s := range l.shares {
 		got := counted[i]
 		must(s.pinned == got.pinned && s.dirty == got.dirty && s.clean == got.clean,
@@ -135,6 +143,7 @@ func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 	}
 	must(l.blocks == withPages, "%v: %d blocks, counted %d", l.kind, l.blocks, withPages)
 
+	// Compare the level with the disks' running writes, or with its arena.
 	if l == c.disk {
 		writing := l.used()
 		for _, s := range l.shares {
@@ -149,11 +158,13 @@ func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 	}
 }
 
+// has reports whether m contains key.
 func has[K comparable, V any](m map[K]V, key K) bool {
 	_, ok := m[key]
 	return ok
 }
 
+// must panics with the formatted message unless ok is true.
 func must(ok bool, format string, args ...any) {
 	if !ok {
 		panic(fmt.Sprintf(format, args...))
@@ -170,6 +181,7 @@ func (h *Hierarchy) OnDevice(device int, id paging.BlockID) paging.PartSet {
 	return h.partsIn(h.catalog.devices[device], id)
 }
 
+// partsIn returns a block's parts in one level.
 func (h *Hierarchy) partsIn(l *level, id paging.BlockID) paging.PartSet {
 	h.mu.Lock()
 	defer h.mu.Unlock()

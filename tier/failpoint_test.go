@@ -10,7 +10,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Negative control: if leased slots are reused, the readers' byte comparison must notice.
+// This is a negative control: it injects a bug to show that the other tests would catch it. The failpoint makes Fetch release its pins early, so later writes reuse the slots. Comparing the fetched bytes must reveal that.
 func TestFailpointReusedSlots(t *testing.T) {
 	failpoint.Set("reuse-leased-slot")
 	defer failpoint.Set()
@@ -19,6 +19,8 @@ func TestFailpointReusedSlots(t *testing.T) {
 		hashes := chain(1, 0, 20)
 		k.putPrefix(hashes)
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+
+		// Write more than RAM holds.
 		for c := 2; c < 6; c++ {
 			k.putPrefix(chain(c, 0, 40))
 		}

@@ -9,6 +9,14 @@ import (
 	"github.com/kvtier/kvtier/paging/check"
 )
 
+// This file implements the read path. A request has one row for each requested block. A read takes
+// three steps:
+//  1. Plan: work out how many leading rows can be returned, from the pages that are stored on
+//     this node or on peers. Lookup stops here.
+//  2. Pin the planned rows in the target level (RAM, or the HBM of one device). If some are not
+//     resident there, a loader transfers them, and shortens the plan if a transfer fails.
+//  3. Hand the pins to the caller as PinnedPages, and record the hits and misses.
+
 // Lookup reports how much of a chain could be served, and from which tiers. It pins nothing, so the
 // result is only a hint. It uses the request's Namespace, Hashes and Parts; Mode and Uncounted only
 // affect Traffic. It returns paging.ErrUnknownNamespace, paging.ErrInvalid or paging.ErrClosed.
@@ -25,6 +33,7 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 		return Prefix{}, err
 	}
 
+	// Find the tier that would serve each block, including the blocks beyond the usable prefix.
 	p := Prefix{Usable: f.usable, Tiers: make([]paging.Tier, len(hashes))}
 	p.Tokens = uint64(p.Usable) * uint64(f.ns.ns.Layout.BlockTokens)
 	for i := range hashes {
@@ -84,26 +93,26 @@ func (h *Hierarchy) Fetch(ctx context.Context, req FetchRequest) (*PinnedPages, 
 	return pinned, nil
 }
 
-// fetch is the plan of one Fetch, Lookup or Prefetch: which rows it can deliver, and which of their
-// copies it has pinned. A loader brings in the pages that are not resident.
+// fetch is the state of one Fetch, Lookup or Prefetch: its plan (the rows that it intends to
+// return) and the pins that it holds. A loader brings in the pages that are not resident.
 //
-// Every pass over the rows releases the lock now and then, so that a long prompt does not delay
+// Every pass over the rows releases the lock periodically, so that a long prompt does not delay
 // other engines. The plan can therefore be stale. Only a row that is marked ready, which implies
-// pinned, is certain.
+// pinned, is certain to be returned.
 type fetch struct {
 	h      *Hierarchy
 	req    FetchRequest
 	ns     *namespace
 	parts  paging.PartSet
-	target *level
-	now    uint32
+	target *level // where the pages must end up
+now uint32 // start of the call, Unix seconds
 
 	rows      []fetchRow
-	limit     int // rows from here on are marked as misses
-	usable    int // rows in the current plan; equals limit in ModeSet
-	pinnedEnd int // no row from here on holds a pin
+	limit     int // upper bound on plannedRows; lowered when a row cannot be loaded
+	usable    int // length of the current plan; equals maxRows in ModeSet
+	pinnedEnd int // only rows before this index may hold pins
 
-	grantedBytes int64
+	grantedBytes int64 // total size of the returned pages
 
 	peerParts      []paging.PartSet // per row, what peers claim to have; nil if not looked up
 	unreachableRow int              // 1 + the first missing row, if an unreachable peer has it; else 0
@@ -124,11 +133,12 @@ type fetchRow struct {
 type rowPins uint8
 
 const (
-	pinTarget rowPins = 1 << iota
+	pinTarget rowPins = 1 << iota // the copy in the target level
 	pinRAM            // the RAM copy, on the way to HBM
 	pinDisk           // the disk copy, until it is loaded
 )
 
+// newFetch returns a fetch for req. It comes from a pool, to keep allocations off the hit path.
 func (h *Hierarchy) newFetch(req FetchRequest) *fetch {
 	f := h.fetches.Get().(*fetch)
 	f.h = h
@@ -137,8 +147,10 @@ func (h *Hierarchy) newFetch(req FetchRequest) *fetch {
 	return f
 }
 
+// maxPooledRows keeps unusually large fetches out of the pool.
 const maxPooledRows = 1 << 16
 
+// recycleFetch returns f to the pool. The caller must not use it afterwards.
 func (h *Hierarchy) recycleFetch(f *fetch) {
 	if cap(f.rows) <= maxPooledRows {
 		*f = fetch{rows: f.rows[:0]}
@@ -146,6 +158,7 @@ func (h *Hierarchy) recycleFetch(f *fetch) {
 	}
 }
 
+// run plans, pins and loads the request. The slots of the result have only Bytes and Sum set.
 func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
 	f.h.mu.lockForHit()
 	defer f.h.mu.Unlock()
@@ -154,16 +167,16 @@ func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
 		return nil, err
 	}
 
-	switch {
-	// Pinning comes first. If every row is resident, there is nothing to load.
-	case f.pinRowsLocked() == f.usable:
+	firstMissing := f.pinRowsLocked()
+switch {
+case firstMissing == f.usable: // every row is resident, so there is nothing to load
 	case f.req.NoWait:
 		f.releaseLocked()
 		return nil, nil
 	case f.req.Resident:
 		f.keepResidentLocked(paging.ReasonTimeout)
 	default:
-		f.h.mu.applyHits()
+		f.h.mu.applyHits() // loading evicts, so the policies must be up to date
 		f.loadLocked(ctx)
 	}
 
@@ -207,6 +220,7 @@ func (f *fetch) beginLocked() (err error) {
 		}
 	}
 
+	// Plan with the local pages first, then extend the plan with those on peers.
 	f.now = nowSeconds()
 	f.ns.used = f.now
 	f.limit = len(req.Hashes)
@@ -235,7 +249,8 @@ func (f *fetch) blockLocked(i int) *block {
 	return b
 }
 
-// yieldLocked counts the work of visiting one row; see indexLock.yield.
+// yieldLocked accounts for visiting one row, and may briefly release the lock; see
+// indexLock.maybeYield.
 func (f *fetch) yieldLocked() { f.h.mu.yield(1 + f.ns.parts/8) }
 
 // position returns the chain position of row i.
@@ -352,7 +367,7 @@ func (f *fetch) pinRowsLocked() (firstMissing int) {
 			break
 		}
 
-		// Loading earlier rows causes evictions, which must not take what this row already has.
+		// The row needs loading. Pin the copies that it already has, so that loading earlier rows does not evict them.
 		pins := row.pins
 		if b != nil && f.target.copyID(b) != 0 {
 			pins |= pinTarget
@@ -387,8 +402,9 @@ func (f *fetch) setReasons(from, to int, reason paging.Reason) {
 // keepResidentLocked reduces the plan to the pages that are in the target now, so that all its rows
 // are ready. The rows that this excludes miss for the given reason.
 func (f *fetch) keepResidentLocked(reason paging.Reason) {
-	if f.req.Mode == ModeSet {
-		f.pinRowsLocked()
+	// In ModeSet the rows are independent: give up each one that is not resident.
+if f.req.Mode == ModeSet {
+f.pinRowsLocked()
 		for i := range f.usable {
 			f.yieldLocked()
 			if !f.rows[i].ready {
@@ -401,6 +417,7 @@ func (f *fetch) keepResidentLocked(reason paging.Reason) {
 		return
 	}
 
+	// In ModePrefix, replan with resident pages only, until every planned row is pinned.
 	planned := f.usable
 	f.req.Resident = true
 	for limit := planned; ; {
@@ -428,6 +445,8 @@ func (f *fetch) recordPromptLocked() {
 		}
 		number := f.h.prompts.add(prompt{length: int32(f.req.First + len(f.rows)), started: f.now, parent: parent})
 
+		// Go from tail to head, passing each policy the use count that it returned for the next
+		// block.
 		c, tenant := f.h.catalog, f.ns.tenant.num
 		var ramUses, diskUses uint8
 		for i := min(len(f.rows), f.usable+promptEntries) - 1; i >= f.usable; i-- {
@@ -441,13 +460,14 @@ func (f *fetch) recordPromptLocked() {
 	f.trackWindowsLocked()
 }
 
-// trackWindowsLocked tells the window tracker where the request diverges from the stored chains.
+// trackWindowsLocked reports to the windowTracker where the request diverges from the stored chains. It only applies to requests for both full-attention and sliding-window parts.
 func (f *fetch) trackWindowsLocked() {
 	full := f.parts.Minus(f.ns.windowed)
 	if full.IsEmpty() || full == f.parts {
 		return
 	}
 
+	// Count the leading blocks whose full-attention pages are stored.
 	matched := f.ns.usable(f.req.First, len(f.rows), full, func(i int) (parts paging.PartSet) {
 		f.yieldLocked()
 		if b := f.blockLocked(i); b != nil {
@@ -463,6 +483,8 @@ func (f *fetch) trackWindowsLocked() {
 		f.h.windows.addEnd(chainKey{ns: f.ns, length: f.req.First + matched}, nil) // decoding continues from here
 	}
 
+	// Keep the window pages of the last matched blocks, and mark the earlier ones as spare. If
+	// another chain continues from the last matched block, this is a branch point.
 	branches := f.blockLocked(matched - 1).has(continued)
 	for i := range matched {
 		f.h.mu.yield(2)
@@ -490,7 +512,7 @@ func (f *fetch) grantLocked() *PinnedPages {
 		rows = len(f.rows)
 	}
 
-	// Allocating a large result takes a while.
+	// Allocating a large result is slow, so do it without the lock.
 	var pinned *PinnedPages
 	if rows*f.parts.Len() > workPerHold {
 		h.mu.Unlock()
@@ -551,7 +573,8 @@ func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
 		hits = slices.Clone(hits)
 		for i, tier := range hits {
 			f.yieldLocked()
-			if tier == paging.TierRAM && f.rows[i].ready && c.onDevices(f.blockLocked(i)).Contains(f.wantedLocked(i)) {
+			servedFromRAM := tier == paging.TierRAM && f.rows[i].ready
+if servedFromRAM && c.onDevices(f.blockLocked(i)).Contains(f.wantedLocked(i)) {
 				hits[i] = paging.TierHBM
 			}
 		}
@@ -559,6 +582,7 @@ func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
 	f.h.countDeliveryLocked(f.ns, &f.req, hits, pinned.Misses)
 }
 
+// grantRowLocked adds the pages of ready row i to the result and records a hit on its block.
 func (f *fetch) grantRowLocked(pinned *PinnedPages, i int) {
 	h := f.h
 	b := f.blockLocked(i)
@@ -603,6 +627,7 @@ func (f *fetch) missesLocked(first int, tiers []paging.Tier) (ranges []paging.Mi
 	return ranges
 }
 
+// missReasonLocked returns why row i is a miss.
 func (f *fetch) missReasonLocked(i int) paging.Reason {
 	if reason := f.rows[i].reason; reason != paging.ReasonNone {
 		return reason

@@ -12,7 +12,10 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// longPrefix runs f with an on-disk chain that is larger than RAM, and HBM of the given size.
+// These tests fetch a prefix from disk to HBM that is larger than RAM. Pages pass through RAM on
+// the way, so the fetch has to load them in chunks and release each chunk's RAM.
+
+// longPrefix runs f in fake time with a prompt of 150 blocks on disk, RAM for 63 blocks, and HBM for the given number of pages.
 func longPrefix(
 	t *testing.T,
 	pages int64,
@@ -21,8 +24,8 @@ func longPrefix(
 	synctest.Test(t, func(t *testing.T) {
 		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 8<<20)}
 		t.Cleanup(func() { disk.Close() })
-		k := open(t,
-			plain(pageBytes), 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 2*pages*devicePageBytes)}}, disk)
+		device := openDevice(t, 2*pages*devicePageBytes)
+k := open(t, plain(pageBytes), 1<<20, tier.Config{Devices: []tier.Device{device}}, disk)
 		hashes := chain(1, 0, 150)
 		for first := 0; first < len(hashes); first += 30 {
 			k.toDiskAt(hashes[first:first+30], first)
@@ -32,7 +35,7 @@ func longPrefix(
 	})
 }
 
-// toDiskAt is toDisk for a part of a chain.
+// toDiskAt stores blocks durably from chain position first on, and removes them from RAM.
 func (k *kit) toDiskAt(hashes []paging.BlockHash, first int) {
 	k.t.Helper()
 	out := k.put(hashes, first, allParts, tier.CommitOptions{Durable: true})
@@ -44,12 +47,13 @@ func (k *kit) toDiskAt(hashes []paging.BlockHash, first int) {
 	}
 }
 
+// A chunked fetch returns the whole prefix, counts as one fetch, and leaves no RAM pinned.
 func TestChunkedFetch(t *testing.T) {
 	longPrefix(t, 200, func(t *testing.T, k *kit, _ *tiertest.Faulty, hashes []paging.BlockHash) {
 		before := k.Metrics()
 		pinned := k.fetchToHBM(hashes)
 		if pinned.Usable != len(hashes) || len(pinned.Tiers) != len(hashes) || len(pinned.Misses) != 0 {
-			t.Fatalf("%d of %d blocks, %v", pinned.Usable, len(hashes), pinned.Misses)
+			t.Fatalf("got %d usable blocks, want %d; misses %v", pinned.Usable, len(hashes), pinned.Misses)
 		}
 
 		k.checkServedFrom(pinned, paging.TierNVMe)
@@ -65,7 +69,8 @@ func TestChunkedFetch(t *testing.T) {
 			m.DiskHitBlocks != before.DiskHitBlocks+150 ||
 			m.LeasedBytes != 0 {
 			t.Errorf(
-				"%d holds, %d fetches, %d requested, %d from disk, %d bytes of RAM leased",
+				"%d holds, %d fetches, %d requested, %d from disk, %d bytes of RAM leased; "+
+"want 1, 1, 150, 150 and 0",
 				m.Holds-before.Holds,
 				m.Fetches-before.Fetches,
 				m.RequestedBlocks-before.RequestedBlocks,
@@ -123,21 +128,20 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 	})
 }
 
-// checkRowCounts checks that every row is counted exactly once, as a hit or a miss.
+// checkRowCounts checks that each of the 150 requested blocks is counted exactly once, as a hit or a miss.
 func (k *kit) checkRowCounts(pinned *tier.PinnedPages, before tier.Metrics) {
 	k.t.Helper()
 	end := pinned.Usable
 	for _, s := range pinned.Misses {
 		if s.Block != end {
-			k.t.Errorf("misses %v after %d blocks", pinned.Misses, pinned.Usable)
+			k.t.Errorf("got misses %v, want contiguous ranges from block %d on", pinned.Misses, pinned.Usable)
 		}
 		end += s.Count
 	}
 
 	m := k.Metrics()
-	if requested, missed := m.RequestedBlocks-before.RequestedBlocks, m.MissedBlocks-before.MissedBlocks; end != 150 ||
-		requested != 150 ||
-		missed != int64(150-pinned.Usable) {
-		k.t.Errorf("misses end at %d; %d blocks requested, %d missed", end, requested, missed)
+	requested, missed := m.RequestedBlocks-before.RequestedBlocks, m.MissedBlocks-before.MissedBlocks
+if end != 150 || requested != 150 || missed != int64(150-pinned.Usable) {
+		k.t.Errorf("misses end at %d, with %d blocks requested and %d missed; want all 150 counted once", end, requested, missed)
 	}
 }

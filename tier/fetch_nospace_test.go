@@ -14,6 +14,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests make large requests against a tier that has no space. In ModeSet each block is
+// fetched independently, so without a limit each one could start its own search for space.
+
 // countingRAM counts the calls to Alloc. Each search for space may scan a whole tier under the
 // lock.
 type countingRAM struct {
@@ -44,6 +47,8 @@ func TestSetFetchIntoFullHBM(t *testing.T) {
 	k := open(t, plain(4096), 1<<20, tier.Config{Devices: []tier.Device{device}})
 	hashes := chain(1, 0, 129)
 	k.putPrefix(hashes)
+
+	// Fill HBM with 128 pinned blocks, then request the remaining block many times.
 	filler := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:128], Target: paging.TierHBM})
 	defer filler.Release()
 
@@ -100,6 +105,7 @@ func TestLargeRequestOverQuota(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 1<<20)
 		defer disk.Close()
 
+		// Tenants a and b share one Hierarchy. Only a has quotas.
 		counter := &countingRAM{Arena: arena}
 		a := &kit{t: t, ns: plain(4096), ram: arena}
 		b := &kit{t: t, ns: plain(4096), ram: arena}
@@ -126,6 +132,7 @@ func TestLargeRequestOverQuota(t *testing.T) {
 		filler := a.fetch(t.Context(), tier.FetchRequest{Hashes: hot})
 		defer filler.Release()
 
+		// Each call needs RAM for the cold block 1,000 times.
 		many := slices.Repeat(cold, 1000)
 		for what, call := range map[string]func() error{
 			"fetch": func() error {
@@ -155,7 +162,7 @@ func TestLargeRequestOverQuota(t *testing.T) {
 func requireAllRejected(out []paging.ItemOutcome, err error) error {
 	i := slices.IndexFunc(out, func(o paging.ItemOutcome) bool { return o != paging.ItemRejected })
 	if err == nil && i >= 0 {
-		return fmt.Errorf("outcome %d is %d", i, out[i])
+		return fmt.Errorf("outcome %d is %d, want ItemRejected", i, out[i])
 	}
 	return err
 }

@@ -10,6 +10,10 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file implements Commit for rows (blocks of the request) whose source is GPU memory. A page
+// is usually scattered over several spans there, such as one per layer. The device gathers them
+// into the page's RAM slot and, if there is space, into an HBM slot.
+
 // checkDeviceLocked validates a row whose source is device memory.
 func (res *Reservation) checkDeviceLocked(r CommitRow) error {
 	switch {
@@ -33,6 +37,7 @@ func (res *Reservation) checkDeviceLocked(r CommitRow) error {
 	return nil
 }
 
+// spanBytes returns the total length of spans.
 func spanBytes(spans []Span) (n int64) {
 	for _, s := range spans {
 		n += s.Bytes
@@ -63,6 +68,8 @@ func (res *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []
 	}
 
 	h := res.h
+
+	// Build the batch under the lock, and run it without.
 	var g gatherBatch
 	h.mu.Lock()
 	for _, i := range gathered {
@@ -89,6 +96,7 @@ func (res *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []
 		}
 	}
 
+	// Distribute the per-page results to the rows.
 	for _, i := range gathered {
 		row := &res.rows[rows[i].Row]
 		for j := range row.sums {

@@ -14,7 +14,9 @@ import (
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
-// Hierarchy is a node's tiered cache; the package comment describes its design.
+// Hierarchy is a node's tiered KV cache. It stores blocks in levels (RAM, the HBM of each device,
+// and the disks) and moves their pages between them. Hierarchy itself only connects the components
+// and provides the public API; the package comment describes the design.
 //
 // All methods are safe for concurrent use. After Close they return paging.ErrClosed or do nothing.
 type Hierarchy struct {
@@ -42,11 +44,11 @@ type Hierarchy struct {
 	lookupMisses missTable
 	firstPages   firstPageTable
 	reservations reservationSet
-	prefetches   int64 // that are loading
+	prefetches int64 // number of prefetches that are still loading
 	metrics      Metrics
 }
 
-// Open creates a Hierarchy. It serves at once; call AttachDisk or DetachDisk for each of cfg.Disks.
+// Open creates a Hierarchy. It can serve requests immediately; call AttachDisk or DetachDisk for each of cfg.Disks.
 // Only the values of ctx are used. The error is paging.ErrInvalid.
 func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 	cfg, err := cfg.withDefaults()
@@ -62,6 +64,7 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 	}
 	h.fetches.New = func() any { return new(fetch) }
 
+	// Create the components in dependency order.
 	c := newCatalog(&cfg, &h.metrics)
 	h.catalog = c
 	if err := h.CheckQuotas(cfg.Quotas); err != nil {
@@ -91,6 +94,7 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 	h.retention = newRetention(c, cfg.IncompleteTimeout)
 	h.windows.catalog = c
 
+	// The catalog and the lock cannot depend on retention, so they reach it through callbacks.
 	c.onPublish = h.retention.pageAdded
 	c.onRemove = h.retention.blockRemoved
 	h.mu.applyHit = func(x hit) {
@@ -127,7 +131,7 @@ func (h *Hierarchy) inFlightLocked(b *block) bool {
 	return reserved || !h.scheduler.arrivingLocked(h.catalog.ram, b).IsEmpty()
 }
 
-// eachBlockLocked visits every block, releasing the lock now and then.
+// eachBlockLocked visits every block, releasing the lock periodically.
 func (h *Hierarchy) eachBlockLocked(visit func(b *block)) {
 	for from := blockID(1); from != 0; h.mu.letOthersRun() {
 		from = h.catalog.index.walk(from, visit)
@@ -147,6 +151,9 @@ func (h *Hierarchy) Tick() {
 
 	h.reservations.expireLocked(now)
 	h.retention.expire(uint32(now.Unix()), func() { h.mu.yield(4) })
+
+	// Empty the extents that the arenas are moving to other tenants, and hide the copies on a
+	// device that has just failed.
 	h.evictor.evictRecalledLocked(h.catalog.ram)
 	for _, l := range h.catalog.devices {
 		h.evictor.evictRecalledLocked(l)
@@ -160,6 +167,7 @@ func (h *Hierarchy) Tick() {
 		}
 	}
 
+	// Deleting a namespace from a disk is I/O, so it happens after unlocking.
 	writes := h.namespaces.expire(uint32(now.Unix()))
 	h.mu.Unlock()
 	for _, write := range writes {
@@ -176,6 +184,8 @@ func (h *Hierarchy) Close(ctx context.Context) error {
 	var leaks []error
 	h.mu.Lock()
 	if !h.life.closed {
+		// Prepare for the flusher's final pass: move HBM-only blocks to RAM, and update the
+		// last-use times on disk.
 		h.offloadDevicesLocked(ctx)
 		h.life.closed = true
 		h.eachBlockLocked(func(b *block) {
@@ -226,7 +236,7 @@ func (h *Hierarchy) offloadDevicesLocked(ctx context.Context) {
 	}
 	slices.SortFunc(blocks, hottestFirst)
 
-	// A record may be freed or reused while we wait, which is harmless.
+	// Start one offload per block, then wait until all have finished. A block's record may be freed or reused during a wait, which is harmless.
 	flow := h.scheduler.background
 	for ctx.Err() == nil && (len(blocks) > 0 || flow.pendingPages > 0) {
 		var failure allocFailure
@@ -239,8 +249,10 @@ func (h *Hierarchy) offloadDevicesLocked(ctx context.Context) {
 		}
 
 		switch {
+		// Wait for running offloads if RAM is full or there is nothing left to start.
 		case flow.pendingPages > 0 && (failure.failed() || len(blocks) == 0):
 			h.mu.wait(ctx, flow.progress.next(), time.Until(deadline))
+		// Move on if the offload has started, or if there will never be space for it.
 		case !h.evictor.waitForSpaceLocked(ctx, failure):
 			blocks = blocks[1:]
 		}

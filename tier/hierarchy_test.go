@@ -15,6 +15,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests cover Fetch, Reserve and Commit on one node. A lease is a fetch result that has not
+// been released, and so pins its pages. A row is one block of a request.
+
 // pageBytes is the page size that most tests use.
 const pageBytes = 16384
 
@@ -73,6 +76,7 @@ func timeoutContext(t *testing.T, d time.Duration) context.Context {
 	return ctx
 }
 
+// Concurrent fetches of the same blocks read each page from disk only once.
 func TestConcurrentFetchesShareALoad(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 4)
@@ -120,12 +124,12 @@ func TestFetchDeadline(t *testing.T) {
 
 		pinned.Release()
 
-		// One window of loads is still running, and does not block other writes or fetches.
+		// The loads that had started are still running, and do not block other writes or fetches.
 		if got, want := k.Metrics().InFlightBytes, int64(maxLoadingPages*pageBytes); got != want {
-			t.Errorf("%d bytes are in flight, want one window, %d", got, want)
+			t.Errorf("%d bytes are in flight, want the in-flight limit of %d", got, want)
 		}
 		if out := k.putPrefix(chain(2, 0, 5)); !allOutcomesAre(out, paging.OutcomeCommitted) {
-			t.Errorf("other blocks while the disk hangs: %v", out)
+			t.Errorf("put while the disk hangs = %v, want all committed", out)
 		}
 		if got := k.usablePrefix(chain(2, 0, 5)); got != 5 {
 			t.Errorf("got %d other blocks while the disk hangs, want 5", got)
@@ -135,12 +139,13 @@ func TestFetchDeadline(t *testing.T) {
 		time.Sleep(40 * time.Second)
 		pinned = k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
 		if pinned.Usable != maxLoadingPages {
-			t.Errorf("%d blocks were cached, want one window", pinned.Usable)
+			t.Errorf("%d blocks were cached, want %d", pinned.Usable, maxLoadingPages)
 		}
 		pinned.Release()
 	})
 }
 
+// A fetch whose context has already ended still returns the blocks that are in RAM.
 func TestExpiredFetchGrantsWhatIsResident(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 6)
@@ -172,13 +177,13 @@ func TestFullOfLeases(t *testing.T) {
 		start := time.Now()
 		pinned := k.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: chain(9, 0, 1)})
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
-			t.Errorf("fetch: usable %d, %+v", pinned.Usable, pinned.Misses)
+			t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonNoSpace", pinned.Usable, pinned.Misses)
 		}
 
 		pinned.Release()
 		out = k.putPrefix(chain(2, 0, 2))
 		if out[0] != paging.OutcomeNoSpace || out[1] != paging.OutcomeNotReached {
-			t.Errorf("reserve: %v", out)
+			t.Errorf("put = %v, want OutcomeNoSpace and then OutcomeNotReached", out)
 		}
 
 		if d := time.Since(start); d != 0 {
@@ -209,7 +214,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 			before := disk.Loads.Load()
 			pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			if pinned.Usable < ramPages-3 {
-				t.Errorf("usable %d of %d that fit RAM: %+v", pinned.Usable, ramPages, pinned.Misses)
+				t.Errorf("got %d usable blocks, want nearly the %d that fit in RAM; misses %+v", pinned.Usable, ramPages, pinned.Misses)
 			}
 			want := paging.MissRange{Block: pinned.Usable, Count: 100 - pinned.Usable, Reason: paging.ReasonNoSpace}
 			if pinned.Misses[0] != want {
@@ -230,26 +235,19 @@ func TestPrefixLongerThanRAMJustWritten(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
-		if out := k.put(
-			hashes[50:],
-			50,
-			allParts,
-			tier.CommitOptions{},
-		); !allOutcomesAre(
-			out,
-			paging.OutcomeCommitted,
-		) {
+		out := k.put(hashes[50:], 50, allParts, tier.CommitOptions{})
+if !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Fatalf("put = %v, want all committed", out)
 		}
 
 		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		if pinned.Usable < ramPages-3 {
-			t.Errorf("usable %d of %d that fit RAM: %+v", pinned.Usable, ramPages, pinned.Misses)
+			t.Errorf("got %d usable blocks, want nearly the %d that fit in RAM; misses %+v", pinned.Usable, ramPages, pinned.Misses)
 		}
 
 		pinned.Release()
 		if m := k.Metrics(); m.EvictedUncopied != 0 {
-			t.Errorf("%d blocks are lost", m.EvictedUncopied)
+			t.Errorf("%d blocks were evicted before they were flushed, want 0", m.EvictedUncopied)
 		}
 	})
 }
@@ -259,6 +257,8 @@ func TestPrefixWaitsForWriteback(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 40)
 		k.toDisk(hashes[:20])
+
+		// Fill most of RAM with dirty blocks: another prompt, and the second half of this one.
 		for _, write := range []struct {
 			hashes []paging.BlockHash
 			first  int
@@ -271,7 +271,7 @@ func TestPrefixWaitsForWriteback(t *testing.T) {
 
 		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		if pinned.Usable != len(hashes) {
-			t.Errorf("usable %d of %d: %+v", pinned.Usable, len(hashes), pinned.Misses)
+			t.Errorf("got %d usable blocks, want %d; misses %+v", pinned.Usable, len(hashes), pinned.Misses)
 		}
 		pinned.Release()
 	})
@@ -302,10 +302,12 @@ func TestFailedLoads(t *testing.T) {
 
 			pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			if pinned.Usable != 6 || pinned.Misses[0] != (paging.MissRange{Block: 6, Count: 1, Reason: test.reason}) {
-				t.Errorf("%v: usable %d, %+v", test.err, pinned.Usable, pinned.Misses)
+				t.Errorf("%v: got %d usable blocks and misses %+v, want the prefix to end at block 6", test.err, pinned.Usable, pinned.Misses)
 			}
 
 			pinned.Release()
+
+			// Once the disk works again, block 6 hits only if its copy was kept.
 			disk.SetLoad(nil)
 			want := 6
 			if test.copyKept {
@@ -319,18 +321,19 @@ func TestFailedLoads(t *testing.T) {
 			failures := m.CorruptPages + m.IdentityPages + m.LoadErrors
 			copyDropped := m.DroppedCopies == 1
 			if failures != 1 || copyDropped == test.copyKept {
-				t.Errorf("%v: counted %+v", test.err, m)
+				t.Errorf("%v: want one failed load, and a dropped copy unless it is transient; got %+v", test.err, m)
 			}
 
 			// The block can be written again only if its copy was dropped.
 			out := k.put(hashes[6:7], 6, allParts, tier.CommitOptions{})
 			if (out[0] == paging.OutcomeCommitted) == test.copyKept {
-				t.Errorf("%v: storing it again: %v", test.err, out)
+				t.Errorf("%v: put = %v, want OutcomeCommitted only if the copy was dropped", test.err, out)
 			}
 		})
 	}
 }
 
+// Committing a row again reports whether the bytes match, and keeps the first version.
 func TestCommitTwice(t *testing.T) {
 	runWithoutDisk(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, 2)
@@ -373,7 +376,7 @@ func TestCommitTwice(t *testing.T) {
 		)
 		want := slices.Repeat([]paging.Outcome{paging.OutcomeExists, paging.OutcomeInFlight}, 2)
 		if err != nil || !slices.Equal(out, want) || wait != time.Minute {
-			t.Errorf("another reservation: %v, wait %v, %v", out, wait, err)
+			t.Errorf("second Reserve = %v, %v, %v; want Exists and InFlight with a retry in a minute", out, wait, err)
 		}
 
 		_, err = reservation.Commit(
@@ -382,7 +385,7 @@ func TestCommitTwice(t *testing.T) {
 			tier.CommitOptions{},
 		)
 		if !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("a page of the wrong length: %v", err)
+			t.Errorf("Commit of a page of the wrong length: got %v, want ErrInvalid", err)
 		}
 
 		// Abort is idempotent and makes block 1 writable again.
@@ -390,7 +393,7 @@ func TestCommitTwice(t *testing.T) {
 		reservation.Abort()
 		out = k.put([]paging.BlockHash{hashes[1], hashes[1]}, 1, allParts, tier.CommitOptions{})
 		if !slices.Equal(out, []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeRepeated}) {
-			t.Errorf("after the abort: %v", out)
+			t.Errorf("put after the abort = %v, want OutcomeCommitted and OutcomeRepeated", out)
 		}
 	})
 }
@@ -413,27 +416,29 @@ func TestReservationExpires(t *testing.T) {
 			t.Fatalf("Reserve = %v, want all granted", out)
 		}
 		if out := k.putPrefix(chain(2, 0, 1)); out[0] != paging.OutcomeNoSpace {
-			t.Errorf("with all RAM reserved: %v", out)
+			t.Errorf("put with all RAM reserved = %v, want OutcomeNoSpace", out)
 		}
 
+		// After the deadline, other writers get the space and the blocks, and the first writer's
+		// commit fails.
 		late := k.commitRow(first, 0, hashes[0], paging.PartsOf(0))
 		time.Sleep(time.Minute)
 		if out := k.putPrefix(chain(2, 0, 1)); out[0] != paging.OutcomeCommitted {
-			t.Errorf("after the deadline: %v", out)
+			t.Errorf("put after the deadline = %v, want OutcomeCommitted", out)
 		}
 
 		second, out := reserve()
 		if out[0] != paging.OutcomeGranted {
-			t.Errorf("the same blocks after the deadline: %v", out[:2])
+			t.Errorf("Reserve of the same blocks after the deadline = %v, want OutcomeGranted", out[:2])
 		}
 		out, err := first.Commit(t.Context(), []tier.CommitRow{late}, tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeExpired {
-			t.Errorf("a late commit: %v, %v", out, err)
+			t.Errorf("late Commit = %v, %v; want OutcomeExpired", out, err)
 		}
 
 		second.Abort()
 		if m := k.Metrics(); m.InFlightBytes != 0 || m.ExpiredReservations != 1 {
-			t.Errorf("%d bytes in flight, %d reservations expired", m.InFlightBytes, m.ExpiredReservations)
+			t.Errorf("got %d bytes in flight and %d expired reservations, want 0 and 1", m.InFlightBytes, m.ExpiredReservations)
 		}
 	})
 }
@@ -443,6 +448,8 @@ func TestReservationExpires(t *testing.T) {
 func TestIncompleteBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{})
+
+		// commit writes one part of a block, and declares that both parts are expected.
 		commit := func(hash paging.BlockHash, part int) paging.Outcome {
 			parts := paging.PartsOf(part)
 			reservation, out, _, err := k.Reserve(
@@ -482,8 +489,9 @@ func TestIncompleteBlocks(t *testing.T) {
 			t.Errorf("got %d usable blocks after completing the first block, want 1", got)
 		}
 
+		// Part 0 of the incomplete block is readable until the timeout drops the block.
 		if got := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0)}); got.Usable != 2 {
-			t.Errorf("part 0 alone: usable %d", got.Usable)
+			t.Errorf("got %d usable blocks for part 0 alone, want 2", got.Usable)
 		} else {
 			time.Sleep(31 * time.Second)
 			k.Tick()
@@ -493,7 +501,7 @@ func TestIncompleteBlocks(t *testing.T) {
 		}
 
 		if m := k.Metrics(); m.IncompleteBlocks != 1 || m.Blocks != 1 || m.IncompleteOpen != 0 {
-			t.Errorf("%d incomplete blocks dropped, %d blocks left", m.IncompleteBlocks, m.Blocks)
+			t.Errorf("got %d incomplete blocks dropped and %d blocks left, want 1 of each", m.IncompleteBlocks, m.Blocks)
 		}
 	})
 }
@@ -507,14 +515,14 @@ func TestDrop(t *testing.T) {
 		out, err := k.Drop(k.id, chain(1, 0, 4))
 		want := []paging.ItemOutcome{paging.ItemDeferred, paging.ItemAccepted, paging.ItemAccepted, paging.ItemMissing}
 		if err != nil || !slices.Equal(out, want) {
-			t.Errorf("drop: %v, %v", out, err)
+			t.Errorf("Drop = %v, %v; want %v", out, err, want)
 		}
 
 		if got := k.usablePrefix(hashes); got != 0 {
-			t.Errorf("usable %d after the drop", got)
+			t.Errorf("got %d usable blocks after the drop, want 0", got)
 		}
 		if out := k.putPrefix(hashes); !allOutcomesAre(out, paging.OutcomeCommitted) {
-			t.Errorf("rewriting a dropped block that is still leased: %v", out)
+			t.Errorf("rewriting a dropped block that is still leased: got %v, want all committed", out)
 		}
 
 		k.verify(pinned, hashes)
@@ -564,7 +572,7 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 		synctest.Wait()
 		inRAM, onDisk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]})
 		if !inRAM.IsEmpty() || onDisk != paging.PartsOf(0) {
-			t.Errorf("parts %v in RAM, %v on disk", inRAM, onDisk)
+			t.Errorf("got parts %v in RAM and %v on disk, want part 0 on disk only", inRAM, onDisk)
 		}
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0)})
 		if pinned.Usable != 1 {
@@ -608,7 +616,7 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 
 			out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
 			if err != nil || !allOutcomesAre(out, paging.OutcomeCommitted) {
-				t.Fatalf("rank %d: %v, %v", rank, out, err)
+				t.Fatalf("Commit of rank %d = %v, %v; want all committed", rank, out, err)
 			}
 			reservation.Abort()
 		}
@@ -626,15 +634,17 @@ func TestSetLongerThanRAM(t *testing.T) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
 		k.toDisk(chain(1, 50, 50))
+
+		// Request one unknown block, followed by the 100 stored ones.
 		pinned := k.fetch(timeoutContext(t, time.Second),
 			tier.FetchRequest{Hashes: append([]paging.BlockHash{{1}}, hashes...), Mode: tier.ModeSet})
 		if pinned.Usable < ramPages-3 || pinned.Usable > ramPages || len(pinned.Tiers) != 101 {
-			t.Errorf("%d of %d blocks that fit RAM, %d rows", pinned.Usable, ramPages, len(pinned.Tiers))
+			t.Errorf("got %d usable blocks, want nearly %d; got %d rows, want 101", pinned.Usable, ramPages, len(pinned.Tiers))
 		}
 
 		if pinned.Misses[0] != (paging.MissRange{Block: 0, Count: 1, Reason: paging.ReasonNotFound}) ||
 			pinned.Misses[1].Reason != paging.ReasonNoSpace {
-			t.Errorf("misses %+v", pinned.Misses)
+			t.Errorf("got misses %+v, want ReasonNotFound for row 0 and then ReasonNoSpace", pinned.Misses)
 		}
 		pinned.Release()
 	})
@@ -647,6 +657,8 @@ func TestHungReadsDoNotBlockOthers(t *testing.T) {
 		healthy := chain(2, 0, 1)
 		k.toDisk(hung)
 		k.toDisk(healthy)
+
+		// Only reads of the first prompt hang.
 		diskRecovered := make(chan struct{})
 		disk.SetLoad(func(_ context.Context, p tier.Page) error {
 			if blockNumber(p.ID.Hash)>>32 != blockNumber(hung[0])>>32 {
@@ -686,6 +698,8 @@ func (r abortingReader) ReadAt([]byte, int64) (int, error) {
 	return 0, errors.New("cut off")
 }
 
+// If a reservation is aborted while Commit is copying a row, and the copy then fails, the row's
+// slots are still freed.
 func TestReservationEndsWhileARowFails(t *testing.T) {
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
 	reservation, _, _, err := k.Reserve(t.Context(),
@@ -707,7 +721,7 @@ func TestReservationEndsWhileARowFails(t *testing.T) {
 		t.Errorf("%d slots are still reserved", n)
 	}
 	if out := k.putPrefix(chain(1, 0, 2)); !allOutcomesAre(out, paging.OutcomeCommitted) {
-		t.Errorf("rewriting the blocks: %v", out)
+		t.Errorf("rewriting the blocks: got %v, want all committed", out)
 	}
 }
 

@@ -7,6 +7,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file keeps a log of recently removed blocks, so that an operator can find out why a block
+// missed. Entries hold only a 64-bit hash of the block, and History scans them linearly.
+
 // RemovalReason explains why a block is no longer on this node.
 type RemovalReason uint8
 
@@ -41,6 +44,7 @@ type history struct {
 	next    int
 }
 
+// historyEntry records one removal, or one lease revocation if cause is LeaseLost.
 type historyEntry struct {
 	key   uint64 // index.hash of the block
 	at    uint32 // Unix seconds
@@ -92,6 +96,7 @@ func (h *Hierarchy) History(
 		return nil, false, err
 	}
 
+	// Collect the entries of the requested blocks, in batches that keep lock holds short.
 	wanted := make(map[uint64]*blockHistory, len(hashes))
 	for i := range hashes {
 		wanted[h.catalog.index.hash(n.num, &hashes[i])] = &blockHistory{}
@@ -109,6 +114,7 @@ func (h *Hierarchy) History(
 		h.mu.Unlock()
 	}
 
+	// Add the current state of each block.
 	out := make([]RemovalRecord, len(hashes))
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -146,6 +152,7 @@ func (bh *blockHistory) add(e historyEntry) {
 	}
 }
 
+// record returns the block's last removal, or a zero record if there is none.
 func (bh *blockHistory) record() RemovalRecord {
 	if bh.cause == RemovalUnknown {
 		return RemovalRecord{}

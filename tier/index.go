@@ -19,7 +19,7 @@ type block struct {
 	id       blockID // 0 in a free record
 	epoch    uint32  // incremented on removal, to detect stale references
 	ns       uint32  // namespace number
-	sums     uint32  // row of the page checksums
+	sums uint32 // row in index.sums that holds its page checksums
 	position uint32  // position in its chain
 	lastUsed uint32  // Unix seconds
 	ramCopy  uint32  // row in the RAM level, or 0
@@ -30,6 +30,7 @@ type block struct {
 	priority uint8
 }
 
+// blockFlags is a bit set that describes the state of a block.
 type blockFlags uint8
 
 const (
@@ -38,10 +39,10 @@ const (
 	hasTTL                            // its priority expires
 	staleMeta                         // the disks have not recorded its last use
 
-	// These are maintained by the windowTracker.
-	interior     // its window pages are spare
+	// The windowTracker maintains these for models with sliding-window attention.
+	interior     // far from the end of its chain, so its window pages are spare
 	continued    // it has a known successor
-	beforeBranch // it is within a window of a branch point
+	beforeBranch // within one attention window before a point where chains diverge
 )
 
 func (b *block) has(f blockFlags) bool { return b.flags&f != 0 }
@@ -65,7 +66,7 @@ type priorityTTL struct {
 type reservedParts struct {
 	parts    paging.PartSet
 	latest   *Reservation
-	deadline time.Time // the latest of their deadlines
+	deadline time.Time // the latest deadline of any of the reservations
 }
 
 const (
@@ -73,8 +74,9 @@ const (
 	goldenRatio = 0x9e3779b97f4a7c15 // 2^64 divided by the golden ratio, for multiplicative hashing
 )
 
-// index holds what is known about each block apart from its location. It grows in small steps to
-// keep pauses short: an insert rehashes at most one shard. Guarded by the indexLock.
+// index is the hash table from (namespace, block hash) to block records, and also holds each block's page checksums. The levels record where the pages are stored.
+//
+// The index is sharded so that it grows in small steps and pauses stay short: an insert rehashes at most one shard. Guarded by the indexLock.
 type index struct {
 	seed       maphash.Seed
 	shards     [shardCount]shard
@@ -82,7 +84,7 @@ type index struct {
 	sums       [paging.MaxParts + 1]table[uint64] // indexed by the layout's part count
 	namespaces []*namespace                       // indexed by number; nil for expired entries
 	charged    int64                              // IndexBytesPerBlock, summed over all blocks
-	chargedTo  []int64                            // the same by tenant number
+	chargedTo  []int64                            // that sum for each tenant number
 
 	// Attributes that few blocks have.
 	ttls     map[blockID]priorityTTL
@@ -114,12 +116,15 @@ func (idx *index) hasRoom(n *namespace, limit int64) bool {
 	return limit == 0 || idx.charged+IndexBytesPerBlock(n.parts) <= limit
 }
 
+// hash returns a block's table hash. The low bits select the shard, and the upper 32 bits the first
+// entry to probe.
 func (idx *index) hash(ns uint32, hash *paging.BlockHash) uint64 {
 	// Clients choose block hashes, so a secret seed is needed to prevent hash flooding.
 	h := maphash.Bytes(idx.seed, hash[:])
 	return bits.RotateLeft64(h+uint64(ns)*goldenRatio, 29)
 }
 
+// at returns the record with the given id.
 func (idx *index) at(id blockID) *block { return idx.blocks.at(id) }
 
 func (idx *index) namespaceOf(b *block) *namespace { return idx.namespaces[b.ns] }
@@ -140,7 +145,7 @@ func (idx *index) resolve(ref blockRef) *block {
 	return nil
 }
 
-// find returns a block, or nil.
+// find returns the block with the given hash in namespace n, or nil.
 func (idx *index) find(n *namespace, hash *paging.BlockHash) *block {
 	h := idx.hash(n.num, hash)
 	s := &idx.shards[h%shardCount]
@@ -180,6 +185,7 @@ func (idx *index) insert(n *namespace, hash *paging.BlockHash) *block {
 	return b
 }
 
+// grow doubles the shard's size and reinserts its entries.
 func (s *shard) grow() {
 	old := s.entries
 	s.entries = make([]uint64, max(8, 2*len(old)))
@@ -190,6 +196,7 @@ func (s *shard) grow() {
 	}
 }
 
+// put stores an entry in the first free position at or after its home position.
 func (s *shard) put(e uint64) {
 	mask := uint32(len(s.entries) - 1)
 	i := uint32(e>>32) & mask
@@ -263,6 +270,7 @@ func (idx *index) describePage(b *block, part int) Page {
 	}
 }
 
+// setStorageKeys computes the Key of each page. Call it without the lock.
 func setStorageKeys(pages []Page) {
 	for i := range pages {
 		id := &pages[i].ID
@@ -282,6 +290,7 @@ func (idx *index) setPriority(b *block, priority uint8, ttl priorityTTL) {
 	}
 }
 
+// ttlOf returns the TTL of a block's priority, or the zero value if it has none.
 func (idx *index) ttlOf(b *block) priorityTTL {
 	if !b.has(hasTTL) {
 		return priorityTTL{}

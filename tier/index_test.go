@@ -10,7 +10,7 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// Compares the index with a map under random operations, using nearly identical hashes.
+// The index behaves like a map under random inserts, lookups and removals. The hashes differ only in their last bytes.
 func TestIndexAgainstMap(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
 	x := newIndex()
@@ -23,6 +23,9 @@ func TestIndexAgainstMap(t *testing.T) {
 		ns   *namespace
 		hash paging.BlockHash
 	}
+
+	// Look up a random key. Insert it if it is absent, and otherwise remove it half of the time.
+	// Each block's checksums are set to its id, to detect rows that blocks share by mistake.
 	model := map[key]*block{}
 	for range 200_000 {
 		k := key{ns: x.namespaces[rng.IntN(len(x.namespaces))]}
@@ -39,7 +42,7 @@ func TestIndexAgainstMap(t *testing.T) {
 			}
 		case rng.IntN(2) == 0:
 			if sums := x.sumsOf(b); slices.Min(sums) != uint64(b.id) || slices.Max(sums) != uint64(b.id) {
-				t.Fatalf("block %d has the checksums %v", b.id, sums)
+				t.Fatalf("block %d has checksums %v, want all equal to its id", b.id, sums)
 			}
 			ref := b.ref()
 			x.remove(b)
@@ -50,6 +53,7 @@ func TestIndexAgainstMap(t *testing.T) {
 		}
 	}
 
+	// A walk visits exactly the blocks of the model.
 	seen := 0
 	for from := blockID(1); from != 0; {
 		from = x.walk(from, func(b *block) {
@@ -64,6 +68,7 @@ func TestIndexAgainstMap(t *testing.T) {
 	}
 }
 
+// A blockList behaves like a slice under random appends, removals and moves to the front.
 func TestBlockListAgainstSlice(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
 	var list blockList
@@ -92,8 +97,13 @@ func TestBlockListAgainstSlice(t *testing.T) {
 	}
 }
 
+// The metadata stored on disk preserves a block's fields, and saturates those that are too large.
 func TestMetaRoundTrip(t *testing.T) {
-	for _, b := range []block{{}, {lastUsed: 1<<32 - 1, position: 7, hits: 3, priority: 100}, {lastUsed: 5, position: 1 << 30, hits: 255, priority: 1}} {
+	for _, b := range []block{
+{},
+{lastUsed: 1<<32 - 1, position: 7, hits: 3, priority: 100},
+{lastUsed: 5, position: 1 << 30, hits: 255, priority: 1},
+} {
 		var got block
 		got.unpackMeta(packMeta(&b))
 		want := block{

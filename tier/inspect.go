@@ -11,6 +11,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file implements the calls with which the admin API lists blocks and inspects the copies of
+// their pages.
+
 // BlockInfo describes a block for the admin API.
 type BlockInfo struct {
 	Cursor   uint64 // for BlockQuery.After
@@ -52,7 +55,7 @@ type PageInfo struct {
 	Bytes    int64
 	Sum      uint64
 	Tier     paging.Tier
-	Place    string
+	Place string // where the copy is stored, formatted for operators
 	Verdict  string // verification result: "ok" or the problem
 	Dropped  bool   // verification found the copy damaged and removed it
 }
@@ -68,8 +71,7 @@ type BlockQuery struct {
 	Limit     int         // 1 to 10,000
 }
 
-// Blocks lists blocks in index order, stopping as soon as it has Limit of them. Paging through the
-// index returns every block that stays stored exactly once. It returns paging.ErrInvalid for a bad
+// Blocks lists blocks in index order, stopping as soon as it has Limit of them. A series of calls that pass on the cursor returns each block exactly once, provided that it stays stored. It returns paging.ErrInvalid for a bad
 // limit or cursor.
 func (h *Hierarchy) Blocks(q BlockQuery) ([]BlockInfo, error) {
 	if q.Limit < 1 || q.Limit > 10000 {
@@ -110,6 +112,7 @@ func (q *BlockQuery) matches(c *catalog, b *block) bool {
 	})
 }
 
+// describeBlock returns the BlockInfo of b. now is in Unix seconds.
 func (c *catalog) describeBlock(b *block, now uint32) BlockInfo {
 	n := c.index.namespaceOf(b)
 	info := BlockInfo{
@@ -199,7 +202,7 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 		}
 	}
 
-	// A corrupt RAM copy that is still pinned would take the block's intact copies with it.
+	// Unpin before repairing. Discarding a pinned RAM copy drops the whole block, including its intact copies in other tiers.
 	c.unpin(c.ram, b)
 	if v != nil && v.repair {
 		h.dropCorruptFromRAMLocked(ref, copies)

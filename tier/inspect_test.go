@@ -16,6 +16,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests cover the admin calls that list and verify blocks, and the validation of arguments.
+
+// Blocks supports pagination and filters.
 func TestListing(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		k.toDisk(chain(1, 0, 30))
@@ -63,7 +66,7 @@ func TestListing(t *testing.T) {
 		}
 
 		if _, err := k.Blocks(tier.BlockQuery{}); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("no limit: %v", err)
+			t.Errorf("Blocks without a limit: got %v, want ErrInvalid", err)
 		}
 	})
 }
@@ -89,7 +92,7 @@ func TestVerify(t *testing.T) {
 			t.Errorf("Block = %+v, %v; want a corrupt disk copy", pages, err)
 		}
 		if ram, onDisk := k.residency(hash); !ram || onDisk {
-			t.Errorf("after a bad copy was found: in RAM %v, on disk %v", ram, onDisk)
+			t.Errorf("after verification: in RAM %v, on disk %v; want RAM only", ram, onDisk)
 		}
 
 		time.Sleep(tier.DefaultFlushDelay + 2*time.Second)
@@ -98,7 +101,7 @@ func TestVerify(t *testing.T) {
 		}
 		_, _, err = k.Block(t.Context(), paging.BlockID{Namespace: k.id}, false)
 		if !errors.Is(err, paging.ErrNotFound) {
-			t.Errorf("no such block: %v", err)
+			t.Errorf("Block of an unknown hash: got %v, want ErrNotFound", err)
 		}
 	})
 }
@@ -127,13 +130,13 @@ func TestCloseDuringVerify(t *testing.T) {
 
 		synctest.Wait()
 		if closed.Load() || !verified.Load() {
-			t.Errorf("closed %v, verified %v while the disk reads", closed.Load(), verified.Load())
+			t.Errorf("during the read: Close returned %v, Block returned %v; want only Block", closed.Load(), verified.Load())
 		}
 
 		close(readDone)
 		synctest.Wait()
 		if !closed.Load() || !verified.Load() {
-			t.Errorf("closed %v, verified %v after the read", closed.Load(), verified.Load())
+			t.Errorf("after the read: Close returned %v, Block returned %v; want both", closed.Load(), verified.Load())
 		}
 	})
 }
@@ -205,6 +208,7 @@ func TestWrongArguments(t *testing.T) {
 		}
 	})
 
+	// Open rejects invalid configurations.
 	for name, cfg := range map[string]tier.Config{
 		"no arena":             {},
 		"unknown policy":       {Arena: openRAM(t, 1<<20, ram.Config{}), RAMPolicy: "clairvoyant"},
@@ -219,7 +223,7 @@ func TestWrongArguments(t *testing.T) {
 func TestMissReasonsHaveLowercaseNames(t *testing.T) {
 	for r := paging.ReasonNone; r <= paging.ReasonCancelled; r++ {
 		if s := r.String(); s == "" || s == "unknown" || strings.ToLower(s) != s {
-			t.Errorf("reason %d is %q", r, s)
+			t.Errorf("reason %d is named %q, want a lower-case name of its own", r, s)
 		}
 	}
 }

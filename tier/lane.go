@@ -8,6 +8,11 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file implements the scheduler's fair queueing. A transfer moves one page. A flow is the
+// transfers of one request, and a lane is the queue in front of one disk, device bus or network.
+// Each lane serves its flows in round-robin order, one batch at a time, and measures its own
+// throughput so that a fetch can predict when its pages will arrive.
+
 // Flow priorities. Prefetches use 0 to MaxPriority.
 const (
 	migrationPriority = MaxPriority + 1
@@ -22,10 +27,10 @@ type flow struct {
 	clock    *waitClock   // nil unless an engine is waiting
 	queues   []*flowQueue // one per lane that the flow has used
 
-	transfers    []*transfer // that the flow has waited for; may include finished ones
+	transfers    []*transfer // those that the flow waits for; may include finished ones
 	pendingPages int
 	pendingBytes int64
-	results      []transferResult // not collected yet
+	results      []transferResult // finished transfers that the flow's owner has not processed yet
 
 	// progress fires when a transfer fails, or when at most wakeAt pages are pending.
 	progress broadcast
@@ -34,14 +39,14 @@ type flow struct {
 	// Peers differ in speed, so each flow measures the ones that it reads from.
 	peerMeter rateMeter
 
-	keepDamaged    bool // a failed read leaves its source in place
-	discardedPages int  // sources that failed reads have removed
+	keepDamaged    bool // do not discard a stored page whose read fails
+	discardedPages int  // stored pages discarded after a failed read
 }
 
 // waiter identifies the flow and row that wait for a transfer.
 type waiter struct {
 	flow *flow
-	row  int // chosen by the flow's owner
+	row  int // for a fetch, the index of the block in its request
 }
 
 // transferResult tells a flow's owner that one transfer has ended.
@@ -52,7 +57,7 @@ type transferResult struct {
 }
 
 // flowQueue holds the transfers of one flow on one lane. A transfer that several flows wait for is
-// in all their queues, and runs with whichever reaches it first.
+// in all their queues, and runs as part of the first queue to reach it.
 type flowQueue struct {
 	flow         *flow
 	lane         *lane
@@ -75,6 +80,7 @@ func (f *flow) queueOn(l *lane) *flowQueue {
 	return q
 }
 
+// push appends a transfer, and enters the queue in the lane's rotation if it was empty.
 func (q *flowQueue) push(t *transfer) {
 	if q.transfers.len() == 0 {
 		q.lane.waiting = append(q.lane.waiting, q)
@@ -92,14 +98,14 @@ func (q *flowQueue) clear() fifo[*transfer] {
 	return held
 }
 
-// laneLimits sizes the work on a lane.
+// laneLimits bounds the size and number of the batches on a lane.
 type laneLimits struct {
 	depth      int // concurrent batches
 	batchPages int
 	batchBytes int64 // a larger page forms a batch by itself
 
-	// flowBytes limits what one flow has running, beyond two batches. Work that has been handed to
-	// a driver cannot be overtaken, so this bounds how long a newcomer waits behind that flow.
+	// flowBytes limits the bytes that one flow has running, although two batches are always allowed. Work that has been handed to
+	// a driver cannot be overtaken, so this bounds how long a new flow waits behind that flow.
 	flowBytes int64
 
 	// flowPages does the same for small pages, whose cost is CPU time rather than bandwidth.
@@ -110,13 +116,13 @@ type laneLimits struct {
 // bus, or the network. It decides what runs next and does no I/O. Guarded by the indexLock.
 type lane struct {
 	laneLimits
-	stage        Stage
+	stage Stage // what time spent on this lane is reported as
 	waiting      []*flowQueue // queues that are not empty, least recently served first
 	queuedPages  int64
 	running      int // batches
 	hung         int // running batches that no longer count against depth
 	runningBytes int64
-	turns        int
+	turns int // batches started so far
 	meter        rateMeter
 }
 
@@ -124,6 +130,7 @@ type lane struct {
 // migrations.
 const fairTurn = 16
 
+// busy reports whether any transfer is running or queued.
 func (l *lane) busy() bool { return l.running > 0 || l.queuedPages > 0 }
 
 // nextBatch starts and returns the next transfers to run, all from one queue. It returns nil if
@@ -135,6 +142,8 @@ func (l *lane) nextBatch() *transferBatch {
 			return nil
 		}
 
+		// Fill a batch from the front of the queue, skipping transfers that another flow has
+		// started.
 		q := l.waiting[i]
 		batch := &transferBatch{queue: q}
 		for q.transfers.len() > 0 && len(batch.transfers) < l.batchPages {
@@ -175,7 +184,7 @@ func (l *lane) nextBatch() *transferBatch {
 	}
 }
 
-// nextQueue returns the index in waiting of the queue to serve, or -1.
+// nextQueue returns the index in l.waiting of the queue to serve, or -1 if none can start. It prefers the first flow whose caller is waiting, and otherwise the flow with the highest priority.
 func (l *lane) nextQueue() int {
 	if l.running-l.hung >= l.depth {
 		return -1
@@ -197,6 +206,7 @@ func (l *lane) nextQueue() int {
 	return best
 }
 
+// finishBatch records the end of a batch that nextBatch returned.
 func (l *lane) finishBatch(batch *transferBatch) {
 	l.running--
 	l.runningBytes -= batch.bytes
@@ -213,6 +223,7 @@ type laneForecast struct {
 	rivals       int64   // the number of those flows
 }
 
+// forecast returns the lane's current speed and the work that competes with f.
 func (l *lane) forecast(f *flow, now time.Time) laneForecast {
 	fc := laneForecast{rate: l.meter.rate(now), runningBytes: l.runningBytes - f.queueOn(l).runningBytes}
 	for _, q := range l.waiting {
@@ -224,8 +235,7 @@ func (l *lane) forecast(f *flow, now time.Time) laneForecast {
 	return fc
 }
 
-// seconds returns how long the flow needs for the given bytes. Each rival transfers as much
-// in that time, unless it finishes earlier.
+// seconds returns how long the flow needs for the given bytes. Because of round-robin scheduling, each competing flow transfers the same amount in that time, unless it finishes earlier.
 func (fc laneForecast) seconds(bytes int64) float64 {
 	if fc.rate == 0 {
 		return 0
@@ -233,13 +243,13 @@ func (fc laneForecast) seconds(bytes int64) float64 {
 	return float64(fc.runningBytes+bytes+min(bytes*fc.rivals, fc.queuedBytes)) / fc.rate
 }
 
-// rateMeter measures the throughput of a saturated resource. The throughput of one that keeps up
-// only reflects demand, so the rate is then unknown, and loads are assumed to be fast enough.
+// rateMeter measures the throughput of a saturated resource. While a resource is not saturated, its throughput only reflects demand. The rate is then reported as unknown, and loads are assumed to be fast enough.
 type rateMeter struct {
 	previous, current rateWindow // previous is complete, or zero if the rate is unknown
 	last              time.Time  // end of the latest sample
 }
 
+// rateWindow accumulates the samples of one measurement period.
 type rateWindow struct {
 	busy    time.Duration
 	bytes   int64
@@ -251,7 +261,8 @@ const (
 	rateWindowTime    = 250 * time.Millisecond
 	rateWindowSamples = 4
 
-	rateLifetime = 5 * time.Second
+	// rateLifetime is how long a rate stays valid without new samples.
+rateLifetime = 5 * time.Second
 
 	// A read this large and this slow indicates saturation even if nothing is queued behind it.
 	slowReadBytes = 128 << 10
@@ -260,12 +271,15 @@ const (
 
 // record adds a successful transfer. backlog is true if more work was waiting when it ended.
 func (m *rateMeter) record(start, end time.Time, bytes int64, backlog bool) {
+	// Discard the old measurement if it is stale, or if this transfer was more than twice as fast.
 	took := end.Sub(start)
 	rate := m.rate(end)
 	recovered := rate > 0 && float64(bytes) > 2*rate*took.Seconds()
 	if recovered || end.Sub(m.last) > rateLifetime {
 		*m = rateMeter{}
 	}
+
+	// A fast transfer with nothing queued behind it shows that the resource is not saturated.
 	if !backlog && (bytes < slowReadBytes || took < slowReadTime) {
 		m.current = rateWindow{}
 		return

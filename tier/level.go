@@ -9,8 +9,7 @@ import (
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
-// level is one cache level: RAM, the HBM of one device, or all disks together. It owns the copies
-// that blocks have in it, their pins, and each tenant's usage and eviction policy.
+// level is one cache level: RAM, the HBM of one device, or all disks together. A block's pages in a level are called its copy. The level owns these copies, their pins (references that prevent eviction), and each tenant's usage and eviction policy.
 //
 // A level knows nothing about other levels. The catalog makes the changes that involve several.
 // Guarded by the indexLock.
@@ -27,7 +26,7 @@ type level struct {
 	copies  table[blockCopy]                // a copy's row number is also its id in the policy
 	refs    [paging.MaxParts + 1]table[Ref] // indexed by the layout's part count
 	copyIDs map[blockID]uint32              // for HBM; the other levels use fields of the block
-	nodes   policy.Blocks
+	nodes policy.Blocks // per-copy policy state, shared by the tenants' policies
 	shares  []*share // indexed by tenant number
 	failed  bool     // the device has failed, so none of its copies is readable
 
@@ -40,13 +39,14 @@ type level struct {
 // pins.
 type blockCopy struct {
 	block blockID
-	refs  uint32 // row of the page refs, one per part; 0 for an absent page
+	refs uint32 // row in level.refs, which has one Ref per part; 0 for an absent page
 	pins  uint32 // leases, reservations and transfers that prevent eviction
 	units uint32 // total slot size of the pages, in paging.UnitBytes
 	flags copyFlags
 	dirty urgency // for RAM: how soon to write the copy to disk
 }
 
+// copyFlags is a bit set that describes the state of a blockCopy.
 type copyFlags uint8
 
 const (
@@ -62,7 +62,7 @@ const (
 func (c *blockCopy) has(f copyFlags) bool { return c.flags&f != 0 }
 func (c *blockCopy) bytes() int64         { return int64(c.units) * paging.UnitBytes }
 
-// share is one tenant's part of a level. Byte counts are slot sizes.
+// share holds one tenant's usage, limit and eviction policy in a level. Byte counts are slot sizes.
 type share struct {
 	quota  int64 // 0 means unlimited
 	limit  int64 // the quota or the level's budget, whichever is smaller
@@ -81,7 +81,8 @@ type share struct {
 func (s *share) stored() int64 { return s.pinned + s.dirty + s.clean }
 func (s *share) used() int64   { return s.stored() + s.reserved }
 
-// unguaranteed returns the stored bytes that no quota protects from other tenants.
+// unguaranteed returns the stored bytes beyond the tenant's quota, which other tenants may take.
+// Without a quota, that is all of them.
 func (s *share) unguaranteed() int64 { return max(0, s.stored()-s.quota) }
 
 // counter returns the counter that c's bytes belong in.
@@ -105,6 +106,7 @@ func (l *level) addTenant(quota int64) {
 	l.shares = append(l.shares, s)
 }
 
+// limitFor returns the most bytes that a tenant with the given quota may use.
 func (l *level) limitFor(quota int64) int64 {
 	if quota > 0 {
 		return min(quota, l.budget)
@@ -112,6 +114,7 @@ func (l *level) limitFor(quota int64) int64 {
 	return l.budget
 }
 
+// setQuota changes a tenant's quota and resizes its eviction policy to match.
 func (l *level) setQuota(s *share, quota int64) {
 	if limit := l.limitFor(quota); limit != s.limit {
 		s.limit, s.capacity = limit, 0
@@ -126,6 +129,7 @@ func (l *level) assured(s *share) int64 {
 		return s.limit
 	}
 
+	// Tenants without a quota divide the rest of the budget equally.
 	rest, sharers := l.budget, int64(0)
 	for _, other := range l.shares {
 		rest -= other.quota
@@ -136,6 +140,7 @@ func (l *level) assured(s *share) int64 {
 	return max(0, rest) / sharers
 }
 
+// shareOf returns the share of the tenant that owns b.
 func (l *level) shareOf(b *block) *share { return l.shares[l.index.namespaceOf(b).tenant.num] }
 
 // used returns the stored and reserved bytes of all tenants.
@@ -146,7 +151,7 @@ func (l *level) used() (bytes int64) {
 	return bytes
 }
 
-// copyID returns the row of b's copy, or 0.
+// copyID returns the number of b's copy in l.copies, or 0 if the level has none.
 func (l *level) copyID(b *block) uint32 {
 	switch {
 	case l.kind == paging.TierRAM:
@@ -159,6 +164,7 @@ func (l *level) copyID(b *block) uint32 {
 	return 0
 }
 
+// setCopyID records the number of b's copy, or its absence if id is 0.
 func (l *level) setCopyID(b *block, id uint32) {
 	switch {
 	case l.kind == paging.TierRAM:
@@ -285,6 +291,7 @@ func (l *level) releasePin(b *block) (last bool) {
 	return true
 }
 
+// setDirty changes the write-back urgency of b's copy and moves its bytes to the matching counter.
 func (l *level) setDirty(b *block, u urgency) {
 	c, s := l.copyOf(b), l.shareOf(b)
 	*s.counter(c) -= c.bytes()
@@ -358,7 +365,7 @@ func policyKey(n *namespace, hash *paging.BlockHash) uint64 {
 	return binary.LittleEndian.Uint64(hash[:]) + uint64(n.num)*goldenRatio
 }
 
-// evictBefore asks the policy to evict b, which it knows, before an earlier block of its chain.
+// evictBefore asks the policy to evict b, which must be in the policy, before ancestor, an earlier block of its chain.
 func (l *level) evictBefore(b, ancestor *block) {
 	if c := l.copyOf(ancestor); c != nil && c.has(inPolicy) && ancestor.ns == b.ns {
 		l.shareOf(b).policy.EvictBefore(policy.ID(l.copyID(b)), policy.ID(l.copyID(ancestor)))
@@ -381,8 +388,7 @@ func (l *level) updatePriority(b *block) {
 	}
 }
 
-// makeEvictable returns an unpinned copy to the eviction order. Among skipped copies, the one that
-// returns last is evicted first, so callers unpin a chain from head to tail.
+// makeEvictable returns an unpinned copy to the eviction order. Among skipped copies, the one that is unpinned last is evicted first, so callers unpin a chain from head to tail.
 func (l *level) makeEvictable(b *block, c *blockCopy) {
 	if !c.has(inPolicy) {
 		l.addToPolicy(b, 0)
@@ -396,7 +402,8 @@ func (l *level) makeEvictable(b *block, c *blockCopy) {
 	}
 }
 
-// updateSpare lists b's copy as spare if it has spare window pages, and unlists it otherwise.
+// updateSpare keeps the tenant's list of copies with spare window pages up to date for b. Spare
+// pages are sliding-window pages that no request is likely to need; see windowTracker.
 func (l *level) updateSpare(b *block) {
 	n := l.index.namespaceOf(b)
 	if n.windowed.IsEmpty() {
@@ -428,6 +435,7 @@ func (l *level) victim(s *share, exclude func(*block) bool) (*block, paging.Part
 		return nil, paging.PartSet{}
 	}
 
+	// Evict spare window pages first, while they take more than their share of the space.
 	for tries := 0; tries < workPerHold && s.spare.bytes > s.stored()/spareShare; tries++ {
 		b := l.index.at(s.spare.front)
 		if exclude != nil && exclude(b) {
@@ -439,6 +447,7 @@ func (l *level) victim(s *share, exclude func(*block) bool) (*block, paging.Part
 		s.spare.remove(b.id) // makeEvictable lists it again
 	}
 
+	// Otherwise ask the policy. It sets aside the copies that cannot be evicted now.
 	blocked := func(id policy.ID) bool {
 		c := l.copies.at(uint32(id))
 		if c.pins > 0 {

@@ -7,7 +7,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// lifecycle tracks a Hierarchy's goroutines and the two phases of its shutdown.
+// lifecycle tracks a Hierarchy's goroutines and the two phases of its shutdown. When Close begins,
+// requestCtx is cancelled, which ends the calls that are waiting. Write-back continues until
+// Close's deadline, at which ioCtx is cancelled.
 type lifecycle struct {
 	mu      *indexLock
 	workers sync.WaitGroup // Close waits for these
@@ -19,6 +21,8 @@ type lifecycle struct {
 	cancelIO      context.CancelFunc
 }
 
+// newLifecycle returns a lifecycle whose contexts inherit the values of ctx, but not its
+// cancellation.
 func newLifecycle(ctx context.Context, mu *indexLock) *lifecycle {
 	l := &lifecycle{mu: mu}
 	l.io, l.cancelIO = context.WithCancel(context.WithoutCancel(ctx))

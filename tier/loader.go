@@ -10,21 +10,21 @@ import (
 // loader brings the missing pages of a fetch into its target level. Fetch runs it on the caller's
 // goroutine, and Prefetch in the background.
 //
-// It works from the head of the chain and keeps a bounded window of transfers in flight. A row bound
-// for HBM passes through RAM and releases it on arrival, so the prefix may be larger than RAM. When a
-// row cannot be loaded, the loader shortens the plan and continues.
+// A fetch has one row per requested block, and its plan is the leading rows that it intends to return. The loader starts the rows in order and limits the pages in flight. When a row cannot be loaded, the loader shortens the plan and continues.
+//
+// A row whose target is HBM is loaded into RAM first. Its RAM copy is unpinned once it reaches HBM, so the prefix may be larger than RAM.
 type loader struct {
 	*fetch
 	ctx    context.Context
 	cancel context.CancelFunc
-	flow   *flow
-	alloc  allocOptions
+	flow *flow // the fetch's transfers in the scheduler
+alloc  allocOptions
 	cutoff cutoff
 
 	next         int       // first row that has not been started
 	arrived      fifo[int] // started rows whose transfers have all ended
-	loadingLimit int64
-	replans      int
+	loadingLimit int64 // no row is started while more bytes than this are in flight
+replans int // how often a failure has shortened the plan
 	onReady      func(row int) // optional; may be called more than once for a row
 
 	// In ModeSet: allocations that failed since space was last released, and why.
@@ -33,7 +33,7 @@ type loader struct {
 }
 
 const (
-	// The window is large enough to span the write-back batches of several disks. It takes at most
+	// Limits on the pages that one fetch has in flight. They are large enough to span the write-back batches of several disks, so that those disks are read in parallel. A fetch also uses at most
 	// 1/loadingShare of the tenant's RAM.
 	maxLoadingPages = 4096
 	maxLoadingBytes = 1 << 30
@@ -43,6 +43,7 @@ const (
 	maxReplans = 64
 )
 
+// newLoader returns a loader for f that stops when ctx ends or Close begins. The lock must be held.
 func newLoader(ctx context.Context, f *fetch) *loader {
 	select {
 	case f.h.cfg.LoadStarted <- struct{}{}:
@@ -56,8 +57,7 @@ func newLoader(ctx context.Context, f *fetch) *loader {
 	l.loadingLimit = min(maxLoadingBytes, f.h.catalog.ram.shares[f.ns.tenant.num].limit/loadingShare)
 	l.alloc.numaNodes = f.req.NUMANodes
 
-	// While writers outpace the disks, waiting would only save a block for them to drop, and would
-	// slow this fetch to the speed of write-back.
+	// Wait for dirty victims to be flushed, unless write-back is already dropping blocks. In that case writers would drop the block anyway, and waiting would slow this fetch to the disks' write speed.
 	if !f.h.catalog.dirty.droppedWithin(lagPeriod) {
 		l.alloc.waitUntil = writebackDeadline(ctx, now)
 	}
@@ -77,22 +77,24 @@ func (l *loader) runLocked() {
 	h := l.h
 	for l.ctx.Err() == nil && !h.life.closed && l.replans <= maxReplans {
 		l.collectLocked()
-		l.applyCutoffLocked(false)
+		l.applyCutoffLocked(false /* finished */)
 		blocked := l.startRowsLocked()
 
 		switch {
-		case len(l.flow.results) > 0: // they arrived while the lock was released
+		case len(l.flow.results) > 0: // more transfers ended while the lock was released
 		case l.flow.pendingPages > 0:
 			l.waitForTransfersLocked()
 		case blocked.failed():
 			h.evictor.waitForSpaceLocked(l.ctx, blocked)
-		case l.next >= l.usable && l.arrived.len() == 0 && !l.applyCutoffLocked(true):
+		// Every planned row is ready. Finish, unless the cutoff now allows a longer plan.
+case l.next >= l.usable && l.arrived.len() == 0 && !l.applyCutoffLocked(true /* finished */):
 			l.setReasons(l.usable, l.cutoff.fullPlanRows, paging.ReasonTooSlow)
 			h.scheduler.withdrawLocked(l.flow, 0)
 			return
 		}
 	}
 
+	// The loop was interrupted. Cancel the queued transfers and return only the resident rows.
 	reason := reasonOfError(l.ctx.Err(), paging.ReasonNoSpace)
 	if h.life.closed {
 		reason = paging.ReasonStopping
@@ -105,7 +107,7 @@ func (l *loader) runLocked() {
 
 // waitForTransfersLocked releases the lock until there is more to do.
 func (l *loader) waitForTransfersLocked() {
-	// Refill the window before it runs empty.
+	// If finished transfers create more work, wake up after a quarter of them, to keep the sources busy. Otherwise sleep until all have ended.
 	l.flow.wakeAt = 0
 	if l.next < l.usable || l.target.kind == paging.TierHBM || l.onReady != nil {
 		l.flow.wakeAt = l.flow.pendingPages * 3 / 4
@@ -145,7 +147,7 @@ func (l *loader) collectLocked() {
 }
 
 // setPlanLocked changes the number of rows to deliver and starts over from the first missing one.
-// With a sliding window, a prefix of another length needs other pages.
+// With sliding-window attention, the pages that a row needs depend on the length of the prefix.
 func (l *loader) setPlanLocked(usable int) {
 	l.h.scheduler.withdrawLocked(l.flow, usable)
 	for i := usable; i < l.usable; i++ {
@@ -172,8 +174,7 @@ func (l *loader) markMissedLocked(i int, reason paging.Reason) {
 	l.setReasons(l.usable, planned, reason)
 }
 
-// startRowsLocked advances the rows whose transfers have ended, and then starts new ones until the
-// window is full. If it stops for lack of space, it returns that failure.
+// startRowsLocked advances the rows whose transfers have ended, and then starts new ones until the in-flight limit is reached. If it stops for lack of space, it returns that failure.
 func (l *loader) startRowsLocked() allocFailure {
 	defer l.h.scheduler.dispatchLocked(l.flow)
 
@@ -188,7 +189,8 @@ func (l *loader) startRowsLocked() allocFailure {
 		}
 
 		failure := l.advanceRowLocked(i)
-		// Move on after success. Otherwise wait for space, free some, or mark the row as a miss.
+		
+// Move on after success. Otherwise wait for space, free some, or mark the row as a miss.
 		full := failure.reason == paging.ReasonNoSpace || failure.reason == paging.ReasonOverQuota
 		switch {
 		case !failure.failed() && isNew:
@@ -199,7 +201,7 @@ func (l *loader) startRowsLocked() allocFailure {
 			return failure
 		case full && l.target.kind == paging.TierHBM && l.flow.pendingPages+len(l.flow.results) > 0:
 			return failure // rows release their RAM when they reach HBM
-		case full && l.releaseTailLocked(i):
+		case full && l.releaseTailLocked(i): // retry with the space of a later row
 		default:
 			if full {
 				l.countAllocFailureLocked(i, failure.reason)
@@ -245,10 +247,12 @@ func (l *loader) advanceRowLocked(i int) allocFailure {
 		return allocFailure{reason: paging.ReasonCorrupt}
 	}
 
+	// If a prefetch is still loading this block, it was too late to be useful.
 	if !l.alloc.prefetch {
 		h.retention.endPrefetch(l.target, b, &h.metrics.PrefetchLate)
 	}
 
+	// Pages reach HBM through RAM, so load into RAM first any that are missing there.
 	to := l.target
 	if to != c.ram {
 		l.setPinsLocked(i, row.pins|pinRAM)
@@ -301,7 +305,7 @@ func (l *loader) releaseTailLocked(i int) bool {
 	return false
 }
 
-// countAllocFailureLocked counts a row of a set that found no space. Unpinning a missed row with
+// countAllocFailureLocked counts a row that found no space in ModeSet. Unpinning a missed row with
 // resident pages may make space for the next one, so such a row resets the count.
 func (l *loader) countAllocFailureLocked(i int, reason paging.Reason) {
 	if b := l.blockLocked(i); l.req.Mode == ModePrefix || (b != nil && !l.target.parts(b).IsEmpty()) {

@@ -8,11 +8,12 @@ import (
 	"time"
 )
 
-// Long operations release the lock after workPerHold units of work, a few hundred microseconds.
-// One unit is about one index lookup.
+// Long operations estimate the cost of their work and pass it to maybeYield, which releases the
+// lock periodically.
 const (
-	workPerHold  = 2048
-	workPerAlloc = 16 // allocating a slot, which usually evicts a block
+lookupCost = 1 // one index lookup; the unit of cost
+workPerAlloc = 16 // allocating a slot, which usually evicts a block
+workPerHold = 2048 // the limit for one hold of the lock, a few hundred microseconds
 )
 
 // maxHandoffYields bounds the wait for another goroutine to take the lock, to a few hundred
@@ -28,7 +29,7 @@ type indexLock struct {
 	sync.Mutex
 	hits     []hit
 	applyHit func(hit)
-	work     int // done since the lock was acquired
+	work     int // cost of the work done since the lock was acquired
 
 	waiting  atomic.Int32  // goroutines that found the mutex held
 	handoffs atomic.Uint32 // counts acquisitions by such goroutines
@@ -69,6 +70,7 @@ func (l *indexLock) bufferHit(h hit) {
 	l.hits = append(l.hits, h)
 }
 
+// applyHits reports the buffered hits to the eviction policies.
 func (l *indexLock) applyHits() {
 	for _, h := range l.hits {
 		l.applyHit(h)
@@ -76,8 +78,9 @@ func (l *indexLock) applyHits() {
 	l.hits = l.hits[:0]
 }
 
-// yield counts work, and briefly releases the lock once it has been held for workPerHold units. Any
-// block that the caller has not pinned may be gone afterwards.
+// yield adds the cost of the caller's work to the current hold of the lock, and briefly releases
+// the lock if the total exceeds maxHoldCost. Any block that the caller has not pinned may be gone
+// afterwards.
 func (l *indexLock) yield(work int) {
 	l.work += work
 	if l.work > workPerHold {
@@ -129,6 +132,7 @@ func (b *broadcast) next() <-chan struct{} {
 	return b.ch
 }
 
+// notify wakes everything that waits on a channel from next.
 func (b *broadcast) notify() {
 	if b.ch != nil {
 		close(b.ch)

@@ -28,7 +28,7 @@ type Metrics struct {
 	ServedPages       int64 // requested by peers and found
 	ServedAbsentPages int64 // requested by peers and not found
 	CorruptPages      int64 // loads that failed their checksum
-	IdentityPages     int64 // loads that found another page's bytes
+	IdentityPages     int64 // loads that found another page in the slot
 	LoadErrors        int64 // other load failures
 	DroppedCopies     int64 // page copies dropped after a failed load
 
@@ -129,6 +129,7 @@ func (h *Hierarchy) Metrics() Metrics {
 	m.PinnedBytes = h.retention.pins.totalBytes
 	m.PrefetchPinnedBytes = h.retention.prefetches.totalBytes
 
+	// The gauges are computed from each level: HBM, then RAM, then the disks.
 	for i, l := range c.devices {
 		m.DeviceBlocks += l.blocks
 		m.DeviceEvictedBlocks += l.evictedBlocks
@@ -165,9 +166,11 @@ func (h *Hierarchy) Metrics() Metrics {
 
 	m.Bypassed = !c.disks.anyIn(Ready) && !c.disks.anyIn(Loading)
 	m.WritebackLagging = c.dirty.droppedWithin(time.Minute)
+
+	// The write budget is exhausted if working disks cannot take the first block of some queue.
 	for _, q := range c.dirty.all() {
 		m.WritebackQueueBlocks += int64(len(q.entries))
-		if q.front != 0 && !m.Bypassed && !h.flusher.canWriteLocked(c.index.at(q.front), false) {
+		if q.front != 0 && !m.Bypassed && !h.flusher.canWriteLocked(c.index.at(q.front), false /* withoutDelay */) {
 			m.WriteBudgetExhausted = true
 		}
 	}

@@ -7,6 +7,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file remembers the block at which each recent prompt stopped hitting the cache, so that
+// operators can have those misses explained.
+
 // missLogSize is the number of misses remembered per namespace. Each namespace has its own log, so
 // that a busy engine cannot displace a quiet engine's misses.
 const missLogSize = 8
@@ -27,7 +30,7 @@ type missLog struct {
 	newest  int
 }
 
-// add records a miss. A repeated one, such as a fetch after a lookup, replaces its predecessor.
+// add records a miss. If the newest entry is for the same block, as when a fetch follows a lookup, the miss replaces that entry.
 func (l *missLog) add(m PromptMiss) {
 	switch {
 	case len(l.entries) > 0 && l.entries[l.newest].Block == m.Block:

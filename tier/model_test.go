@@ -17,6 +17,10 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// This file runs random operations and disk faults against a Hierarchy, and compares the results
+// with a simple model. After each operation it also checks the Hierarchy's internal invariants. A
+// part is one page of a block, and a row is one block of a request.
+
 // layouts returns test namespaces by name: "plain" has one part, "ranks" has one part for each of
 // two tensor-parallel ranks, and "hybrid" mixes full attention, a sliding window and recurrent
 // state.
@@ -78,6 +82,7 @@ const (
 // them.
 const smallBudget, largeBudget = 1 << 20, 16 << 20
 
+// TestRandomOperations runs the model test for each layout on several combinations of tiers.
 func TestRandomOperations(t *testing.T) {
 	for name, ns := range layouts() {
 		t.Run("ram/"+name, func(t *testing.T) { runRandomOps(t, ns, smallBudget, nil) })
@@ -245,11 +250,11 @@ func (m *modelTest) applyOutcome(hash paging.BlockHash, position int, parts pagi
 		}
 	case paging.OutcomeNoSpace, paging.OutcomeNotReached:
 		if m.everythingFits {
-			m.t.Fatalf("got outcome %d although everything fits", o)
+			m.t.Fatalf("got outcome %v although everything fits", o)
 		}
 	case paging.OutcomeInFlight:
 	default:
-		m.t.Fatalf("unexpected outcome %d", o)
+		m.t.Fatalf("put returned the unexpected outcome %v", o)
 	}
 }
 
@@ -319,14 +324,14 @@ func (m *modelTest) checkGrant(pinned *tier.PinnedPages, req tier.FetchRequest) 
 				continue
 			}
 			if got := pinned.Page(row, col) != nil; got != want.Has(part) {
-				m.t.Fatalf("row %d part %d: page %v, wanted parts %v", row, part, got, want)
+				m.t.Fatalf("row %d part %d: page returned = %v, want exactly parts %v", row, part, got, want)
 			}
 			col++
 		}
 	}
 
 	if granted != pinned.Usable {
-		m.t.Fatalf("%d rows granted, usable %d", granted, pinned.Usable)
+		m.t.Fatalf("%d rows were returned, but Usable is %d", granted, pinned.Usable)
 	}
 
 	// The miss ranges must be ordered and cover all other rows.
@@ -344,7 +349,7 @@ func (m *modelTest) checkGrant(pinned *tier.PinnedPages, req tier.FetchRequest) 
 	}
 	if m.everythingFits && req.Mode == tier.ModePrefix {
 		if best := layout.UsablePrefix(req.First, len(req.Hashes), req.Parts, storedParts); pinned.Usable != best {
-			m.t.Fatalf("usable %d, want %d", pinned.Usable, best)
+			m.t.Fatalf("got %d usable blocks, want %d", pinned.Usable, best)
 		}
 	}
 }
@@ -419,7 +424,7 @@ func (m *modelTest) randomCommit(i int) {
 			}
 		case paging.OutcomeDuplicate, paging.OutcomeExpired, paging.OutcomeNotReached:
 		default:
-			m.t.Fatalf("commit: outcome %d", o)
+			m.t.Fatalf("Commit returned the unexpected outcome %v", o)
 		}
 	}
 
@@ -499,16 +504,11 @@ func (m *modelTest) randomPrefetch() {
 	}
 
 	if m.rng.IntN(2) == 0 {
-		for ready := 0; ; {
-			rows, done, _, err := p.Next(m.t.Context())
-			if err != nil {
-				m.t.Fatal(err)
-			}
-			ready += len(rows)
-			if done {
-				break
-			}
-		}
+		for done := false; !done; {
+if _, done, _, err = p.Next(m.t.Context()); err != nil {
+m.t.Fatal(err)
+}
+}
 	}
 	m.prefetches = append(m.prefetches, p)
 }
@@ -549,6 +549,7 @@ func (m *modelTest) randomFault() {
 	}
 }
 
+// clearFaults makes the disk healthy again.
 func (m *modelTest) clearFaults() {
 	m.faulty.SetLoad(nil)
 	m.faulty.SetStore(nil)

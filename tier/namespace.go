@@ -6,21 +6,23 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// namespace is a registered namespace, with values precomputed from its layout.
+// namespace is the Hierarchy's state for one registered namespace: a tenant, a cache salt and a
+// layout. The layout divides each block into parts, such as one per tensor-parallel rank, and each
+// part is stored as one page. The values that the hit path needs are precomputed from the layout.
 type namespace struct {
 	// Immutable.
 
 	id         paging.NamespaceID
 	ns         *paging.Namespace
-	generation uint64
-	num        uint32
+	generation uint64 // raised by a purge
+num uint32 // position in index.namespaces
 	tenant     *tenant
 	parts      int
 	all        paging.PartSet
 	plain      bool     // one page per block and part, and no sliding window
 	bytes      []uint32 // page size by part
-	slot       []int64  // slot size by part
-	allSlots   int64    // sum of slot
+	slot       []int64  // slot size by part: the page size rounded up to 4 KiB
+	allSlots   int64    // sum of slotBytes
 
 	// The parts with a sliding window, and the longest window. They are only set if the layout also
 	// has full-attention parts.
@@ -32,7 +34,7 @@ type namespace struct {
 	used   uint32 // last use, Unix seconds
 	refs   int    // references from KeepNamespaces
 
-	counters    *Traffic // of its model; nil until the first read or write
+	counters    *Traffic // shared by the namespaces of its model; nil until the first read or write
 	reads       NamespaceReads
 	prefillRate float64 // tokens per second, as an engine last reported it; 0 if unknown
 
@@ -50,6 +52,7 @@ func (n *namespace) current() *namespace {
 	return n
 }
 
+// newNamespace precomputes the sizes and part sets of a namespace.
 func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *tenant) *namespace {
 	n := &namespace{
 		id:     id,
@@ -135,7 +138,7 @@ func (n *namespace) hasSlot(parts paging.PartSet, slot int64) bool {
 	return false
 }
 
-// pagesAt is Layout.PagesAt with a fast path for plain layouts.
+// pagesAt returns those of parts that have a page at the given chain position. It is Layout.PagesAt with a fast path for simple layouts.
 func (n *namespace) pagesAt(position int, parts paging.PartSet) paging.PartSet {
 	if n.plain {
 		return parts
@@ -143,7 +146,7 @@ func (n *namespace) pagesAt(position int, parts paging.PartSet) paging.PartSet {
 	return n.ns.Layout.PagesAt(position, parts)
 }
 
-// needed is Layout.Needed with a fast path for plain layouts.
+// needed returns those of parts that a prefix of usable blocks needs at the given position. It is Layout.Needed with a fast path for simple layouts.
 func (n *namespace) needed(usable, position int, parts paging.PartSet) paging.PartSet {
 	if n.plain {
 		if position < usable {
@@ -154,7 +157,7 @@ func (n *namespace) needed(usable, position int, parts paging.PartSet) paging.Pa
 	return n.ns.Layout.Needed(usable, position, parts)
 }
 
-// usable is Layout.UsablePrefix with a fast path for plain layouts.
+// usable returns how many of the blocks from position first on form a usable prefix, given the parts that each has. It is Layout.UsablePrefix with a fast path for simple layouts.
 func (n *namespace) usable(first, blocks int, parts paging.PartSet, have func(row int) paging.PartSet) int {
 	if n.plain {
 		for i := range blocks {

@@ -17,10 +17,13 @@ type tenant struct {
 	namespaces paging.NamespaceUsage
 	newest     map[string]*namespace // by model: the one that was registered last
 	traffic    map[string]*Traffic   // by ModelName
-	prefetches int64                 // that are loading
+	prefetches int64 // number of prefetches that are still loading
 }
 
-// namespaceTable holds the registered namespaces and their tenants. Guarded by the indexLock.
+// namespaceTable holds the registered namespaces and their tenants. A namespace is a layout, a
+// tenant and a cache salt, and every block belongs to one. The table gives each namespace a small
+// number, which block records store in place of a pointer. Numbers are reused once a namespace has
+// expired or been purged. Guarded by the indexLock.
 type namespaceTable struct {
 	catalog      *catalog
 	quotas       map[string]Quota
@@ -32,7 +35,7 @@ type namespaceTable struct {
 	freeNumbers   []int     // nil entries of index.namespaces
 	tenants       []*tenant // by number
 	nextIdleCheck uint32    // Unix seconds
-	anyExpired    bool
+	anyExpired bool // a namespace has expired since Open
 	purges        paging.PurgeList
 }
 
@@ -61,6 +64,7 @@ func (t *namespaceTable) add(ns *paging.Namespace, id paging.NamespaceID) (previ
 		}
 	}
 
+	// Limit the number and encoded size of namespaces, so that one tenant cannot use them all.
 	owner := t.ensureTenant(ns.Tenant)
 	size := int64(len(paging.EncodeNamespace(ns)))
 	if !t.usage.Admits(owner.namespaces, size, int64(t.maxCount)) {
@@ -76,7 +80,7 @@ func (t *namespaceTable) add(ns *paging.Namespace, id paging.NamespaceID) (previ
 	return previous, nil
 }
 
-// insert enters a namespace in its current generation, under a free number.
+// insert adds a namespace in its current generation, under a free number.
 func (t *namespaceTable) insert(ns *paging.Namespace, id paging.NamespaceID, owner *tenant) *namespace {
 	index := t.catalog.index
 	num := len(index.namespaces)
@@ -113,6 +117,7 @@ func (t *namespaceTable) releaseRetired() {
 	}
 }
 
+// releaseNumber makes a namespace number available for reuse.
 func (t *namespaceTable) releaseNumber(num int) {
 	t.catalog.index.namespaces[num] = nil
 	t.freeNumbers = append(t.freeNumbers, num)
@@ -125,6 +130,7 @@ func (t *namespaceTable) staleOn(driver Durable) []StoredNamespace {
 	})
 }
 
+// remove unregisters a namespace that has no blocks.
 func (t *namespaceTable) remove(n *namespace) {
 	size := int64(len(paging.EncodeNamespace(n.ns)))
 	t.usage.Add(-1, size)
@@ -138,6 +144,7 @@ func (t *namespaceTable) remove(n *namespace) {
 	t.anyExpired = true
 }
 
+// ensureTenant returns the tenant with the given name, creating it if needed.
 func (t *namespaceTable) ensureTenant(name string) *tenant {
 	for _, known := range t.tenants {
 		if known.name == name {
@@ -163,7 +170,7 @@ func (t *namespaceTable) expire(now uint32) (writes []func() error) {
 		return nil
 	}
 
-	t.nextIdleCheck = now + 60
+	t.nextIdleCheck = now + 60 // check once a minute
 	t.releaseRetired()
 	for id, n := range t.byID {
 		if n.blocks > 0 || n.refs > 0 || n.used+namespaceIdle > now {

@@ -18,6 +18,7 @@ func TestFetchNoWait(t *testing.T) {
 			t.Fatalf("put = %v, want all committed", out)
 		}
 
+		// Blocks that are only on disk need loading.
 		before := k.Metrics()
 		pinned, err := k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: cold, NoWait: true})
 		if pinned != nil || err != nil {
@@ -25,9 +26,10 @@ func TestFetchNoWait(t *testing.T) {
 		}
 		if m := k.Metrics(); m.Fetches != before.Fetches || m.Holds != 0 || m.LeasedBytes != 0 ||
 			m.LoadedPages != before.LoadedPages {
-			t.Errorf("cold: %d fetches, %d holds, %d bytes leased", m.Fetches-before.Fetches, m.Holds, m.LeasedBytes)
+			t.Errorf("NoWait fetch left %d fetches, %d holds and %d leased bytes, want none", m.Fetches-before.Fetches, m.Holds, m.LeasedBytes)
 		}
 
+		// Blocks in RAM are returned as usual.
 		pinned, err = k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: warm, NoWait: true})
 		if err != nil || pinned.Usable != 4 {
 			t.Fatalf("NoWait fetch from RAM = %+v, %v; want 4 usable blocks", pinned, err)

@@ -13,6 +13,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests cover HBM-only blocks, whose RAM and disk copies have been evicted. Such blocks must
+// stay readable, and are offloaded (copied back to RAM) when they have to reach a disk.
+
 // readAsPeer reads and verifies blocks as a peer would, and returns the number of pages.
 func (k *kit) readAsPeer(hashes []paging.BlockHash) (pages int) {
 	k.t.Helper()
@@ -33,7 +36,7 @@ func (k *kit) readAsPeer(hashes []paging.BlockHash) (pages int) {
 			if needsLoad {
 				b = make([]byte, p.PageBytes)
 				if _, err := reader.Load(k.t.Context(), i, part, b); err != nil {
-					continue // its tier fails
+					continue // the model test injects disk faults
 				}
 			} else if reason != paging.ReasonNone {
 				continue
@@ -118,21 +121,22 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 		}
 
 		if parts := reportedParts(); parts != paging.PartsOf(0) {
-			t.Errorf("the change feed reports parts %v", parts)
+			t.Errorf("the change feed reports parts %v, want part 0", parts)
 		}
 
+		// HeldBlocks, Held and History all report the block as stored.
 		listed := false
 		k.HeldBlocks(func(b tier.HeldBlock) {
 			listed = listed || (b.ID == id && b.Parts == paging.PartsOf(0) && b.Disk.IsEmpty())
 		})
 		held, tiers, err := k.Held(k.id, hbmOnly, paging.PartSet{})
 		if err != nil || !listed || held[0] != paging.PartsOf(0) || tiers[0] != paging.TierHBM {
-			t.Errorf("listed %v, parts %v in %v, %v", listed, held[0], tiers[0], err)
+			t.Errorf("listed = %v, Held = %v, %v, %v; want part 0 listed and in HBM", listed, held[0], tiers[0], err)
 		}
 
 		history, _, err := k.History(k.id, hbmOnly)
 		if err != nil || history[0].Held.Parts != paging.PartsOf(0) {
-			t.Errorf("history: %+v, %v", history, err)
+			t.Errorf("History = %+v, %v; want part 0 held", history, err)
 		}
 
 		// Serving the block copies it out of HBM without evicting anything.
@@ -141,12 +145,12 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 			t.Error("the block was not served to a peer")
 		}
 		if m := k.Metrics(); m.OffloadedPages != before.OffloadedPages+1 || m.EvictedBlocks != before.EvictedBlocks {
-			t.Errorf("offloaded %d pages and evicted %d blocks",
+			t.Errorf("offloaded %d pages and evicted %d blocks, want 1 and 0",
 				m.OffloadedPages-before.OffloadedPages, m.EvictedBlocks-before.EvictedBlocks)
 		}
 
 		// Once its only copy is reported corrupt, the block is no longer advertised or served.
-		pinned.Damaged(int(blockNumber(hbmOnly[0])&0xff), 0)
+		pinned.Damaged(slices.Index(hashes, hbmOnly[0]), 0)
 		if parts := reportedParts(); !parts.IsEmpty() || k.readAsPeer(hbmOnly) != 0 {
 			t.Errorf("the change feed reports parts %v of a corrupt copy", parts)
 		}
@@ -164,6 +168,8 @@ func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 			tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePageBytes)}},
 		)
 		hashes := chain(1, 0, 8)
+
+		// Store part 0 of each block, and leave it in HBM only.
 		k.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
 		pinned := k.fetch(t.Context(),
 			tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0), Target: paging.TierHBM})
@@ -173,6 +179,9 @@ func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 		}
 
 		pinned.Release()
+
+		// Writing the other part completes the blocks, so they outlive the timeout for missing
+		// parts.
 		k.putPrefix(hashes)
 		time.Sleep(2 * time.Minute)
 		k.Tick()
@@ -182,7 +191,7 @@ func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 	})
 }
 
-// openWithHBMOnlyBlocks returns a Hierarchy with HBM-only blocks, created by bypassing the disk for a while.
+// openWithHBMOnlyBlocks returns a cache in which the given blocks are only in HBM. It makes the disk reject writes until they have been evicted from RAM.
 func openWithHBMOnlyBlocks(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
 	t.Helper()
 	disk := tiertest.NewMap(paging.TierNVMe, 16<<20)
@@ -191,9 +200,7 @@ func openWithHBMOnlyBlocks(t *testing.T, hashes []paging.BlockHash) (*kit, *tier
 	faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
 	k := open(
 		t,
-		plain(
-			devicePageBytes,
-		),
+		plain(devicePageBytes),
 		1<<20+4096*4,
 		tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePageBytes)}},
 		faulty,
@@ -238,6 +245,8 @@ func TestRequestFlushOfHBMOnlyBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hashes := chain(1, 0, 20)
 		k, _ := openWithHBMOnlyBlocks(t, hashes)
+
+		// Poll, as a drain does: the blocks must first be offloaded and then written.
 		saved := 0
 		for range 10 {
 			parts, err := k.RequestFlush(k.id, hashes)

@@ -8,6 +8,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file implements the serving side of a read between nodes. peers.go has the requesting side.
+
 // PeerReader pins a set of pages for another node to read, until Close. Pages outside RAM are read
 // without being cached, so peer traffic does not evict local hot blocks. It is safe for concurrent
 // use.
@@ -18,11 +20,12 @@ type PeerReader struct {
 	rows []peerRow
 }
 
+// peerRow is the state of one requested block.
 type peerRow struct {
 	block    *block
-	pinned   []*level
+	pinned []*level // the levels (RAM, disk or a device) in which the block is pinned
 	inFlight bool // being written or loaded
-	stored   paging.PartSet
+	stored paging.PartSet // the requested parts that this node has
 
 	// Snapshots by part, so that reading from RAM needs no lock.
 	ramRefs []Ref
@@ -159,6 +162,7 @@ func (h *Hierarchy) Readable(
 	return h.lookupParts(h.catalog.readable, ns, hashes, parts)
 }
 
+// lookupParts implements Held and Readable. partsOf returns the parts that count as present.
 func (h *Hierarchy) lookupParts(
 	partsOf func(*block) paging.PartSet,
 	ns paging.NamespaceID,

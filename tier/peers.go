@@ -6,6 +6,10 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file implements the requesting side of a read between nodes. On a local miss, a fetch looks
+// up its rows (the requested blocks) in the cluster directory, and extends its plan (the rows that
+// it will return) with those that peers claim to have.
+
 // Peers gives access to blocks on other nodes. Its methods are called concurrently, and never with
 // the Hierarchy's lock held.
 type Peers interface {
@@ -39,6 +43,8 @@ func (f *fetch) locateOnPeersLocked() {
 		return
 	}
 
+	// With a simple layout, a prefix ends at the first block that no node has, so the search can
+	// stop there.
 	start := 0
 	stopAtGap := f.ns.plain && f.req.Mode == ModePrefix
 	if stopAtGap {

@@ -15,6 +15,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests cover reads between nodes. The peer is a second Hierarchy in the same process, which
+// a fake transport reads through a PeerReader.
+
 // fakePeer implements tier.Peers by reading directly from a second Hierarchy.
 type fakePeer struct {
 	*kit
@@ -73,8 +76,7 @@ func (n *fakePeer) copyPage(ctx context.Context, ns paging.NamespaceID, p tier.R
 	return sum, nil
 }
 
-// inPair runs a test in fake time with two nodes, each configured as in inBubble. On a local miss,
-// k fetches from peer.
+// inPair runs a test in fake time with two nodes, each configured as in inBubble. On a local miss, cache fetches from peer.
 func inPair(t *testing.T, test func(t *testing.T, k *kit, peer *fakePeer)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -104,6 +106,7 @@ func TestRemotePagesAreFlushed(t *testing.T) {
 	})
 }
 
+// A fetch combines local blocks with blocks from a peer's RAM and disk, and caches the latter.
 func TestFetchFromAnotherNode(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		// Blocks 0-1 are local, 2-3 are in the peer's RAM, 4-5 are on its disk, and 6-7 are
@@ -117,10 +120,10 @@ func TestFetchFromAnotherNode(t *testing.T) {
 		wantTiers := []paging.Tier{
 			paging.TierRAM, paging.TierRAM,
 			paging.TierRemote, paging.TierRemote, paging.TierRemote, paging.TierRemote,
-			0, 0,
+paging.TierNone, paging.TierNone,
 		}
 		if err != nil || p.Usable != 6 || !slices.Equal(p.Tiers, wantTiers) {
-			t.Fatalf("lookup: %+v, %v", p, err)
+			t.Fatalf("Lookup = %+v, %v; want 6 usable blocks and tiers %v", p, err, wantTiers)
 		}
 
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
@@ -136,7 +139,7 @@ func TestFetchFromAnotherNode(t *testing.T) {
 		// The fetched pages are now cached locally.
 		pinned = k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:6], Resident: true})
 		if pinned.Usable != 6 || peer.fetchedPages.Load() != 4 {
-			t.Errorf("second fetch: usable %d, %d pages read from the peer", pinned.Usable, peer.fetchedPages.Load())
+			t.Errorf("second fetch: got %d usable blocks and %d peer reads in total, want 6 and 4", pinned.Usable, peer.fetchedPages.Load())
 		}
 
 		pinned.Release()
@@ -144,7 +147,7 @@ func TestFetchFromAnotherNode(t *testing.T) {
 		remoteCounted := m.RemoteHitBlocks == 4 && m.RemotePages == 4 && m.RemoteBytes == 4*pageBytes
 		hitsAndMisses := m.RAMHitBlocks + m.DiskHitBlocks + m.RemoteHitBlocks + m.MissedBlocks
 		if !remoteCounted || m.RequestedBlocks != hitsAndMisses {
-			t.Errorf("metrics: %+v", m)
+			t.Errorf("want 4 remote hits, and hits and misses that add up; got %+v", m)
 		}
 		if s := peer.Metrics(); s.ServedPages != 4 || s.Holds != 0 {
 			t.Errorf("the peer served %d pages and has %d holds, want 4 and 0", s.ServedPages, s.Holds)
@@ -152,6 +155,7 @@ func TestFetchFromAnotherNode(t *testing.T) {
 	})
 }
 
+// A fetch of resident pages only does not read from peers.
 func TestLocalFetchSkipsPeers(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 2)
@@ -166,6 +170,8 @@ func TestLocalFetchSkipsPeers(t *testing.T) {
 	})
 }
 
+// A failed peer read ends the prefix with the matching miss reason. Later pages that did arrive are
+// still cached.
 func TestRemoteMissReasons(t *testing.T) {
 	for want, err := range map[paging.Reason]error{
 		paging.ReasonNotFound:    paging.ErrNotFound,
@@ -188,7 +194,7 @@ func TestRemoteMissReasons(t *testing.T) {
 			pinned.Release()
 			missReported := len(pinned.Misses) > 0 && pinned.Misses[0].Block == 2 && pinned.Misses[0].Reason == want
 			if pinned.Usable != 2 || !missReported {
-				t.Errorf("%v: usable %d, misses %v", err, pinned.Usable, pinned.Misses)
+				t.Errorf("%v: got %d usable blocks and misses %v, want 2 and %v", err, pinned.Usable, pinned.Misses, want)
 			}
 			synctest.Wait()
 			if in, _ := k.residency(hashes[3]); !in {
@@ -215,7 +221,7 @@ func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
 		pinned.Release()
 		if pinned.Usable != 3 ||
 			!slices.Equal(pinned.Tiers, []paging.Tier{paging.TierNVMe, paging.TierRemote, paging.TierNVMe}) {
-			t.Fatalf("usable %d from %v, misses %v", pinned.Usable, pinned.Tiers, pinned.Misses)
+			t.Fatalf("got %d usable blocks from %v, want 3 with the second from the peer; misses %v", pinned.Usable, pinned.Tiers, pinned.Misses)
 		}
 		if m := k.Metrics(); m.CorruptPages != 1 || m.DroppedCopies != 1 {
 			t.Errorf("got %d corrupt pages and %d dropped copies, want 1 of each", m.CorruptPages, m.DroppedCopies)
@@ -233,7 +239,7 @@ func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
 		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		pinned.Release()
 		if pinned.Usable != 3 {
-			t.Fatalf("usable %d, misses %v", pinned.Usable, pinned.Misses)
+			t.Fatalf("got %d usable blocks, want 3; misses %v", pinned.Usable, pinned.Misses)
 		}
 
 		time.Sleep(2 * tier.DefaultFlushDelay)
@@ -264,7 +270,7 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 			pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
 			if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonTimeout {
-				t.Errorf("abandoned fetch: usable %d, %v", pinned.Usable, pinned.Misses)
+				t.Errorf("first fetch: got %d usable blocks and misses %v, want 0 and ReasonTimeout", pinned.Usable, pinned.Misses)
 			}
 		})
 
@@ -273,13 +279,14 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 			pinned := k.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
 			if pinned.Usable != 2 {
-				t.Errorf("waiting fetch: usable %d, %v", pinned.Usable, pinned.Misses)
+				t.Errorf("waiting fetch: got %d usable blocks, want 2; misses %v", pinned.Usable, pinned.Misses)
 			}
 		})
 		wg.Wait()
 	})
 }
 
+// Concurrent fetches of the same blocks read each page from the peer only once.
 func TestConcurrentFetchesShareRemoteLoad(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 4)
@@ -318,7 +325,7 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes[:1]})
 		pinned.Release()
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonInFlight {
-			t.Errorf("being written: usable %d, %v", pinned.Usable, pinned.Misses)
+			t.Errorf("got %d usable blocks and misses %v, want 0 and ReasonInFlight", pinned.Usable, pinned.Misses)
 		}
 
 		reservation.Abort()
@@ -332,13 +339,13 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 		_, out, retry, err := k.Reserve(t.Context(),
 			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil || !allOutcomesAre(out, paging.OutcomeInFlight) || retry <= 0 {
-			t.Errorf("during a peer read: %v, retry in %v, %v", out, retry, err)
+			t.Errorf("Reserve during a peer read = %v, %v, %v; want OutcomeInFlight and a retry delay", out, retry, err)
 		}
 
 		close(gate)
 		wg.Wait()
 		if got := k.putPrefix(hashes); !allOutcomesAre(got, paging.OutcomeExists) {
-			t.Errorf("after the peer read: %v", got)
+			t.Errorf("put after the peer read = %v, want OutcomeExists", got)
 		}
 	})
 }
@@ -357,10 +364,8 @@ func TestPrefetchFromAnotherNode(t *testing.T) {
 
 		for done := false; !done; {
 			var reason paging.Reason
-			if _, done, reason, err = p.Next(
-				timeoutContext(t, time.Second),
-			); err != nil ||
-				reason != paging.ReasonNone {
+			_, done, reason, err = p.Next(timeoutContext(t, time.Second))
+if err != nil || reason != paging.ReasonNone {
 				t.Fatalf("Next: got reason %v and error %v, want neither", reason, err)
 			}
 		}
@@ -389,7 +394,7 @@ func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 			t.Error(err)
 		}
 		if took := time.Since(start); took > time.Second {
-			t.Errorf("Close took %v", took)
+			t.Errorf("Close took %v of fake time, want at most 1s", took)
 		}
 	})
 }
@@ -449,12 +454,12 @@ func TestChangeFeedConverges(t *testing.T) {
 			[]paging.BlockHash{chain(0, 12, 1)[0], chain(0, 0, 1)[0], chain(9999, 0, 1)[0]})
 		if err != nil || !complete || history[0].Reason != tier.Dropped || history[1].Reason != tier.Evicted ||
 			history[2].Reason != tier.RemovalUnknown {
-			t.Errorf("history: %v, %v", history, err)
+			t.Errorf("History = %v, %v; want dropped, evicted and unknown", history, err)
 		}
 	})
 }
 
-// A PeerReader reports missing and partial blocks.
+// A PeerReader returns pages in RAM directly, loads those on disk on request, and reports missing ones.
 func TestPeerReader(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 3)
@@ -481,13 +486,13 @@ func TestPeerReader(t *testing.T) {
 
 		_, _, onDisk, reason = reader.Page(1, 0)
 		if !onDisk || reason != paging.ReasonNone {
-			t.Errorf("the page on disk: disk %v, %v", onDisk, reason)
+			t.Errorf("Page on disk: got load = %v and reason %v, want true and none", onDisk, reason)
 		}
 
 		dst := make([]byte, pageBytes)
 		sum, err = reader.Load(t.Context(), 1, 0, dst)
 		if err != nil || paging.Checksum(dst) != sum || string(dst) != string(k.expectedPage(hashes[1], 0)) {
-			t.Errorf("load: %v", err)
+			t.Errorf("Load returned an error or wrong bytes; error: %v", err)
 		}
 
 		_, _, _, reason = reader.Page(2, 0)
@@ -534,14 +539,9 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 
 		dst := make([]byte, pageBytes)
 		for i, hash := range hashes {
-			if _, err := reader.Load(
-				t.Context(),
-				i,
-				0,
-				dst,
-			); err != nil ||
-				string(dst) != string(k.expectedPage(hash, 0)) {
-				t.Errorf("block %d: %v", i, err)
+			_, err := reader.Load(t.Context(), i, 0, dst)
+if err != nil || string(dst) != string(k.expectedPage(hash, 0)) {
+t.Errorf("Load of block %d returned an error or wrong bytes; error: %v", i, err)
 			}
 		}
 
@@ -563,6 +563,8 @@ func TestServingDisplacesNothing(t *testing.T) {
 		k.toDisk(hashes)
 		hot := chain(2, 0, ramPages)
 		k.putPrefix(hot)
+
+		// Record which blocks fill RAM, serve the disk blocks, and compare.
 		var before []bool
 		for _, hotHash := range hot {
 			inRAM, _ := k.residency(hotHash)
@@ -612,6 +614,9 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Peers: peer})
 		hashes := chain(1, 0, 1)
 		peer.putPrefix(hashes)
+
+		// Write part 0 locally, and declare that part 1 is expected too. The fetch gets it from the
+		// peer.
 		reservation, _, _, err := k.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
@@ -668,19 +673,19 @@ func TestDiskLoadsSurviveDuringRemoteLoad(t *testing.T) {
 				pinned := k.fetch(timeoutContext(t, timeout), tier.FetchRequest{Hashes: hashes})
 				defer pinned.Release()
 				if pinned.Usable != want {
-					t.Errorf("usable %d of %d, %v", pinned.Usable, want, pinned.Misses)
+					t.Errorf("got %d usable blocks, want %d; misses %v", pinned.Usable, want, pinned.Misses)
 				}
 			})
 			synctest.Wait()
 		}
 
-		fetch(busy, time.Minute, 8) // occupy all load workers
-		fetch(hashes, time.Minute, 2)
-		fetch(hashes[:1], 10*time.Millisecond, 0)
+		fetch(busy, time.Minute, 8) // keep the disk busy
+		fetch(hashes, time.Minute, 2) // block 0 from disk and block 1 from the peer
+		fetch(hashes[:1], 10*time.Millisecond, 0) // shares the disk load, then times out
 	})
 }
 
-// droppingPeer drops a local block during Locate.
+// droppingPeer is a fakePeer that calls onLocate at the start of each Locate.
 type droppingPeer struct {
 	*fakePeer
 	onLocate func()
@@ -705,7 +710,7 @@ func TestBlockRemovedDuringLocate(t *testing.T) {
 		}
 
 		if got := k.usablePrefix(hashes); got != 1 || peer.fetchedPages.Load() != 0 {
-			t.Errorf("usable %d, %d pages requested from a peer that has none", got, peer.fetchedPages.Load())
+			t.Errorf("got %d usable blocks and %d peer reads, want 1 and 0", got, peer.fetchedPages.Load())
 		}
 	})
 }

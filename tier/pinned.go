@@ -6,14 +6,14 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// PinnedPages is the result of Fetch. Its pages stay in place until Release. Callers must not
+// PinnedPages is the result of Fetch: a matrix of pages, with a row for each block and a column for each requested part. Its pages stay in place until Release. Callers must not
 // modify its fields.
 type PinnedPages struct {
 	Usable  int            // length of the usable prefix; in ModeSet, the number of complete blocks
 	Tokens  uint64         // tokens in the usable prefix; 0 in ModeSet
 	Parts   paging.PartSet // the part of each column, ascending
 	Columns int            // Parts.Len()
-	// Slots is a row-major [rows][Columns] matrix, with one row per granted block (per requested
+	// Slots is a row-major [rows][Columns] matrix, with one row per returned block (per requested
 	// block in ModeSet). A zero Slot means no page.
 	Slots  []paging.Slot
 	Tiers  []paging.Tier // source tier per row; TierNone for a miss
@@ -27,6 +27,7 @@ type PinnedPages struct {
 	released atomic.Bool
 }
 
+// newPinnedPages returns a result of the given shape that holds no pages yet.
 func newPinnedPages(h *Hierarchy, l *level, parts paging.PartSet, rows int) *PinnedPages {
 	columns := parts.Len()
 	return &PinnedPages{
@@ -107,8 +108,8 @@ func (pinned *PinnedPages) MarkRevoked() {
 	}
 }
 
-// Damaged reports that a page reached an engine corrupted. It returns true, and drops the cached
-// copy, if that copy is at fault. An HBM copy is always blamed. A RAM copy is verified first, since
+// Damaged handles an engine's report that it received a corrupt page. It returns true, and drops the cached
+// copy, if that copy is itself corrupt. An HBM copy is always assumed to be. A RAM copy is verified first, since
 // the transfer may have caused the damage. Call it before Release.
 func (pinned *PinnedPages) Damaged(row, column int) bool {
 	sum := pinned.Slots[row*pinned.Columns+column].Sum

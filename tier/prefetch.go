@@ -9,7 +9,7 @@ import (
 )
 
 // A prefetch is a fetch that does not wait. It uses the same types: a fetch, which has one row of
-// state for each requested block, and a loader. It goes through three steps:
+// state for each requested block, and a loader, which transfers the missing pages. It goes through three steps:
 //
 //  1. Admission truncates the request to the tenant's prefetch budget in the target tier.
 //  2. Each admitted block gets a timed pin, so that it is not evicted before the engine reads it.
@@ -115,6 +115,8 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 // blocks until the given Unix time. It releases the lock now and then.
 func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 	h := p.h
+
+	// Find the first row that exceeds the tenant's budget or the limit on loading prefetches.
 	freeBytes := h.retention.prefetchRoom(p.target, l.ns.tenant)
 	notResident := 0
 	for i := range l.usable {
@@ -139,6 +141,7 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 	l.setPlanLocked(l.planLocked(l.limit))
 	l.startRowsLocked()
 
+	// Give each admitted block a timed pin, and report those that are already resident.
 	p.pinned = make([]blockRef, l.usable)
 	p.reported = make([]bool, l.usable)
 	l.onReady = p.reportLocked
@@ -165,6 +168,7 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 	p.Refused = max(0, notResident-p.Admitted)
 }
 
+// reportLocked queues a resident row for Next, unless it has been reported before.
 func (p *PrefetchHandle) reportLocked(row int) {
 	if !p.reported[row] {
 		p.reported[row] = true
@@ -192,6 +196,7 @@ func (p *PrefetchHandle) loadLocked(l *loader) {
 		}
 	}
 
+	// Release the fetch's own pins. The timed pins keep the loaded blocks resident.
 	l.releaseLocked()
 	l.ns.tenant.prefetches--
 	h.recycleFetch(l.fetch)

@@ -19,7 +19,7 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// These tests keep the cache full and write as engines do. They run in fake time.
+// These tests measure hit rates while the cache is full. They write as engines do: a prompt is saved in steps of a few blocks, with a short timeout. They run in fake time, on in-memory disks whose speed can be limited.
 
 const (
 	kib = 1 << 10
@@ -121,6 +121,8 @@ func (k *kit) putOnDisk(hashes []paging.BlockHash) {
 	k.demoteFromRAM(hashes)
 }
 
+// Adding a disk, however slow, does not lower the RAM hit rate. A disk that cannot keep up loses
+// write-backs instead, and is reported as lagging.
 func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
 	workloads := map[string]func(k *kit){
 		"prompts reused soon": func(k *kit) {
@@ -150,10 +152,10 @@ func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
 				for rate, keepsUp := range map[int64]bool{8 * kib: false, 256 * kib: false, 64 * mib: true} {
 					m := run(limitWrites(newDisk(16*mib), rate))
 					if m.RAMHitBlocks < want*95/100 || want == 0 {
-						t.Errorf("disk at %d B/s: %d RAM hits, %d without a disk", rate, m.RAMHitBlocks, want)
+						t.Errorf("disk at %d B/s: got %d RAM hits, want 95%% of the %d without a disk", rate, m.RAMHitBlocks, want)
 					}
 					if (m.DroppedWritebacks == 0) != keepsUp || m.WritebackLagging == keepsUp {
-						t.Errorf("disk at %d B/s: %d dropped, lagging %v",
+						t.Errorf("disk at %d B/s: %d dropped write-backs, lagging %v; want both only if it is slow",
 							rate, m.DroppedWritebacks, m.WritebackLagging)
 					}
 				}
@@ -162,17 +164,17 @@ func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
 	}
 }
 
+// A fetch from disk succeeds while RAM is full of dirty blocks, by waiting for write-back instead
+// of dropping them.
 func TestStoredPrefixIsServedWhileRAMIsDirty(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, plain(4*kib), 3*mib, tier.Config{}, limitWrites(newDisk(16*mib), mib))
 		prompt := chain(0, 0, 256)
 		k.putPrefix(prompt)
 		k.putPrefix(chain(1, 0, 640))
-		if got, m := k.usablePrefix(
-			prompt,
-		), k.Metrics(); got != 256 || m.DiskHitBlocks == 0 ||
-			m.DroppedWritebacks > 0 {
-			t.Errorf("%d of 256 blocks, %d from disk, %d dropped", got, m.DiskHitBlocks, m.DroppedWritebacks)
+		got := k.usablePrefix(prompt)
+if m := k.Metrics(); got != 256 || m.DiskHitBlocks == 0 || m.DroppedWritebacks > 0 {
+			t.Errorf("got %d blocks, %d from disk, and %d dropped write-backs; want 256, some and 0", got, m.DiskHitBlocks, m.DroppedWritebacks)
 		}
 	})
 }
@@ -185,6 +187,8 @@ func openTwoModels(t *testing.T, ramBytes int64, firstPageBytes, secondPageBytes
 	return []*kit{k, k.withNamespace(other)}
 }
 
+// When two models with different page sizes share RAM, making room for one size does not evict hot
+// prompts.
 func TestHotPromptsSurviveMixedPageSizes(t *testing.T) {
 	for _, sizes := range [][2]uint64{{16 * kib, 20 * kib}, {4 * kib, 64 * kib}} {
 		synctest.Test(t, func(t *testing.T) {
@@ -208,7 +212,7 @@ func TestHotPromptsSurviveMixedPageSizes(t *testing.T) {
 				}
 			}
 			if hits < blocks*97/100 {
-				t.Errorf("pages of %v bytes: %d hits of %d", sizes, hits, blocks)
+				t.Errorf("pages of %v bytes: got %d hits of %d, want at least 97%%", sizes, hits, blocks)
 			}
 		})
 	}
@@ -246,6 +250,8 @@ func hashesOf(r sim.Request) (hashes []paging.BlockHash) {
 	return hashes
 }
 
+// On a recorded trace, the real cache gets nearly as many hits as a simulation of its eviction
+// policy. With disks, they provide the capacity and RAM is a quarter of their size.
 func TestHitRateMatchesTheSimulator(t *testing.T) {
 	if testing.Short() {
 		t.Skip("replays 70,000 blocks per case")
@@ -275,13 +281,15 @@ func TestHitRateMatchesTheSimulator(t *testing.T) {
 				}
 				t.Logf("%.3f of the simulator's hits", float64(hits)/float64(want.Hits))
 				if hits < want.Hits*97/100 {
-					t.Errorf("%d hits, the simulator has %d", hits, want.Hits)
+					t.Errorf("got %d hits, want at least 97%% of the simulator's %d", hits, want.Hits)
 				}
 			})
 		})
 	}
 }
 
+// On a recorded trace, two models with different page sizes get nearly as many hits as two with the
+// same size.
 func TestTraceHitRateWithMixedPageSizes(t *testing.T) {
 	if testing.Short() {
 		t.Skip("copies several GiB")
@@ -340,7 +348,7 @@ func TestSlidingWindowConversationsHit(t *testing.T) {
 				for i := range 8 {
 					hashes := chain(i, 0, 250+4*turn)
 					if got := k.servePrompt(hashes, c.step); turn > 0 && got != len(hashes)-4 {
-						t.Fatalf("%+v: turn %d of conversation %d has %d hits of %d", c, turn, i, got, len(hashes)-4)
+						t.Fatalf("%+v: turn %d of conversation %d has %d hits, want %d", c, turn, i, got, len(hashes)-4)
 					}
 				}
 			}
@@ -363,6 +371,8 @@ func TestSlidingWindowSharedPrefixHits(t *testing.T) {
 	})
 }
 
+// Blocks that are written once and never read cannot use up a disk's daily write budget. Reused
+// blocks, high-priority blocks and durable commits get the rest.
 func TestWriteBudgetGoesToValuableBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const budget = mib
@@ -392,11 +402,12 @@ func TestWriteBudgetGoesToValuableBlocks(t *testing.T) {
 		}
 		m := k.Metrics()
 		if m.StoredBytes != budget || m.NotDurableBlocks == 0 || m.DroppedWritebacks == 0 || !m.WriteBudgetExhausted {
-			t.Errorf("metrics: %+v", m)
+			t.Errorf("want the whole budget spent and later writes refused; got %+v", m)
 		}
 	})
 }
 
+// At MaxIndexBytes, new blocks evict cold ones even though the disk has space.
 func TestIndexMemoryIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, plain(4*kib), mib, tier.Config{MaxIndexBytes: 500 * tier.IndexBytesPerBlock(1)}, newDisk(16*mib))
@@ -407,11 +418,13 @@ func TestIndexMemoryIsBounded(t *testing.T) {
 			}
 		}
 		if m := k.Metrics(); m.Blocks != 500 || m.IndexEvictedBlocks == 0 || k.usablePrefix(chain(100, 0, 16)) != 16 {
-			t.Errorf("%d blocks, %d evicted for the index", m.Blocks, m.IndexEvictedBlocks)
+			t.Errorf("got %d blocks and %d index evictions, want 500 that include the newest prompt", m.Blocks, m.IndexEvictedBlocks)
 		}
 	})
 }
 
+// A prompt that was written in steps is evicted from its tail, so that its remaining blocks are
+// still a usable prefix.
 func TestPromptWrittenInStepsIsEvictedFromItsTail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, plain(4*kib), mib, tier.Config{})
@@ -441,20 +454,21 @@ func TestSlidingWindowPromptsWrittenInTurn(t *testing.T) {
 			}
 			for i := range 8 {
 				if got := k.usablePrefix(chain(i, 0, 32)); got != 32 {
-					t.Errorf("fetch first %v: prompt %d has %d hits", fetchFirst, i, got)
+					t.Errorf("fetch first %v: prompt %d has %d hits, want 32", fetchFirst, i, got)
 				}
 			}
 		})
 	}
 }
 
+// A block that is larger than the write budget does not hold up smaller blocks behind it.
 func TestRefusedDurableCommitDoesNotBlockOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disks := []tier.Disk{{BudgetBytes: mib, WriteBudget: tier.NewWriteBudget(32 * kib)}}
 		k := open(t, plain(64*kib), mib, tier.Config{Disks: disks}, newDisk(mib))
 		out := k.putDurable(chain(1, 0, 1))
 		if out[0] != paging.OutcomeNotDurable {
-			t.Errorf("a block larger than the budget: %v", out)
+			t.Errorf("put of a block larger than the budget = %v, want OutcomeNotDurable", out)
 		}
 		k.withNamespace(plain(4 * kib)).putOnDisk(chain(2, 0, 1))
 	})
@@ -479,7 +493,7 @@ func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 		k := open(t, plain(4*kib), mib, tier.Config{MaxIndexBytes: 200 * tier.IndexBytesPerBlock(1)}, disk.Reopen())
 		if k.usablePrefix(important) != 10 || k.usablePrefix(long) < 50 {
 			t.Errorf(
-				"%d important blocks and %d of the long prompt are usable",
+				"%d important blocks and %d of the long prompt are usable, want 10 and at least 50",
 				k.usablePrefix(important),
 				k.usablePrefix(long),
 			)

@@ -22,6 +22,8 @@ func TestPromotedPagesAreUsed(t *testing.T) {
 			k.toDisk(chain(c, 0, blocks))
 		}
 
+		// Fetch each prompt three times, in a scattered order. RAM holds only about four of them.
+		// Every fifth fetch reads half a prompt, and every second one is preceded by a prefetch.
 		before := k.Metrics()
 		for step := range 3 * requests {
 			c := step * 17 % requests
@@ -42,7 +44,7 @@ func TestPromotedPagesAreUsed(t *testing.T) {
 
 			pinned := k.fetch(timeoutContext(t, 10*time.Second), tier.FetchRequest{Hashes: hashes})
 			if pinned.Usable != len(hashes) {
-				t.Fatalf("request %d: %d of %d blocks, %v", step, pinned.Usable, len(hashes), pinned.Misses)
+				t.Fatalf("request %d: got %d usable blocks, want %d; misses %v", step, pinned.Usable, len(hashes), pinned.Misses)
 			}
 			pinned.Release()
 		}
@@ -50,9 +52,9 @@ func TestPromotedPagesAreUsed(t *testing.T) {
 		m := k.Metrics()
 		loaded := m.LoadedPages - before.LoadedPages
 		used := m.DiskHitBlocks - before.DiskHitBlocks + m.PrefetchUseful
-		t.Logf("%d pages loaded, %d of them granted", loaded, used)
+		t.Logf("%d pages loaded, %d of them used", loaded, used)
 		if loaded < requests*blocks || float64(used) < 0.9*float64(loaded) {
-			t.Errorf("%d of %d loaded pages were granted, want at least 90 %%", used, loaded)
+			t.Errorf("%d of %d loaded pages were used, want at least 90%%", used, loaded)
 		}
 	})
 }

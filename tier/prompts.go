@@ -4,17 +4,18 @@ package tier
 //
 // The eviction policy needs to see a prompt as a whole: it classifies new blocks by the prompt's
 // length, and evicts its tail before its head. An engine, however, writes a prompt over many steps,
-// and each write only shows its own blocks. The lookup or fetch that came before supplies the link.
+// and each write only shows its own blocks. The preceding lookup or fetch names all the blocks, so the table records them then, and each write looks up its prompt.
 //
 // The tables are direct-mapped caches, so an entry may be lost at any time. Guarded by the
 // indexLock.
 type promptTable struct {
 	blocks  []promptEntry // indexed by the low bits of index.hash
 	prompts []prompt      // indexed by the low bits of their number
-	last    uint32
-	steps   [1024]writeStep // indexed by where they end
+	last uint32 // number of the newest prompt
+	steps   [1024]writeStep // indexed by the low bits of their end position
 }
 
+// promptEntry maps one block to the number of its prompt.
 type promptEntry struct {
 	tag    uint32 // the high bits of index.hash
 	prompt uint32
@@ -80,7 +81,7 @@ const maxStepGapSeconds = 10
 // is its prompt. If p is nil, the write is assumed to continue the latest one that ended at first.
 //
 // New blocks count as last used at that time. Otherwise a chain's tail would look more recent than
-// its head, and a restart or a smaller disk would keep the useless end.
+// its head, and a restart or a smaller disk would keep the tail, which is useless without the head.
 func (t *promptTable) chainStart(n *namespace, first, end int, p *prompt, now uint32) uint32 {
 	started := now
 	if previous := t.steps[first%len(t.steps)]; previous.ns == n && previous.end == first &&

@@ -8,7 +8,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// A purge takes effect in three steps:
+// A purge deletes all data of some namespaces by raising their generation number. It takes effect in three steps:
 //
 //  1. SetPurges replaces each affected namespace with a successor in the new generation. The index
 //     finds blocks by namespace, so all of them miss at once, and engines can store them again.
@@ -32,7 +32,7 @@ type purger struct {
 	running   bool
 }
 
-// SetPurges brings every namespace into the generation that list gives it. Pages of any other
+// SetPurges moves every namespace to the generation that list assigns to it. Pages of any other
 // generation miss from then on, and are removed in the background; see PurgeProgress. Writes and
 // loads that began earlier are discarded. The caller must not modify list afterwards.
 func (h *Hierarchy) SetPurges(list paging.PurgeList) {
@@ -52,7 +52,7 @@ func (h *Hierarchy) SetPurges(list paging.PurgeList) {
 	}
 
 	// Evicted pages stay in free space until it is reused, so even a disk that lists no purged page
-	// may contain some. Before the first namespace, this is just the list being restored at startup.
+	// may contain some. If no namespace is registered yet, the call only restores the list at startup, and there is nothing to erase.
 	if len(h.catalog.index.namespaces) > 0 {
 		h.purger.startLocked(h.catalog.disks...)
 	}
@@ -72,7 +72,7 @@ func (h *Hierarchy) Generation(id paging.NamespaceID) uint64 {
 type PurgeProgress struct {
 	Dropping     bool     // blocks are still being removed
 	ErasingDisks []string // disks that may still contain purged bytes
-	OfflineDisks []string // the same for disks that cannot be written; they are erased when they return
+	OfflineDisks []string // such disks that cannot be written; they are erased when they return
 }
 
 // PurgeProgress reports how far the removal of purged pages has come.
@@ -93,7 +93,7 @@ func (h *Hierarchy) PurgeProgress() PurgeProgress {
 	return progress
 }
 
-// startLocked schedules a sweep, followed by an erase of the given disks.
+// startLocked schedules a sweep (see sweepLocked), followed by an erase of the given disks.
 func (p *purger) startLocked(disks ...*disk) {
 	p.requested++
 	for _, d := range disks {
@@ -105,6 +105,8 @@ func (p *purger) startLocked(disks ...*disk) {
 	}
 }
 
+// run is the purger's goroutine. It sweeps the index, starts an erase of each disk that needs one,
+// and exits when no attached disk has work left.
 func (p *purger) run() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -117,7 +119,7 @@ func (p *purger) run() {
 			continue
 		}
 
-		// AttachDisk restarts the purger for a disk that is detached now.
+		// Erase the disks in parallel. Detached disks are not waited for, because AttachDisk restarts the purger.
 		waiting := false
 		for _, d := range p.catalog.disks {
 			if d.eraseAfter != 0 && d.eraseAfter <= p.swept && d.state == Ready && !d.erasing {
@@ -153,6 +155,7 @@ func (p *purger) sweepLocked() {
 		})
 	}
 
+	// An erase only covers pages that are already freed, so wait for the running writes.
 	for _, ref := range writing {
 		for b := c.index.at(ref.id); b.epoch == ref.epoch && isFlushing(b) && !p.life.closed; {
 			p.mu.wait(p.life.accepting, c.spaceFreed.next(), purgePollInterval)
@@ -176,7 +179,7 @@ func (p *purger) erase(d *disk) {
 	err := driver.Erase(p.life.accepting)
 	p.mu.Lock()
 
-	// After another purge, the records must stay until the next erase.
+	// If another purge was requested in the meantime, the records must stay until its erase.
 	if err == nil && d.driver == driver && d.eraseAfter == request {
 		var writes []func() error
 		for _, stale := range p.namespaces.staleOn(driver) {
@@ -199,6 +202,7 @@ func (p *purger) erase(d *disk) {
 	}
 }
 
+// eraseRetryDelay is the pause after a failed erase.
 const eraseRetryDelay = 10 * time.Second
 
 // NamespaceUsage is what this node stores of one namespace.

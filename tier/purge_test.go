@@ -13,13 +13,20 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// A purge deletes all data of a namespace by raising its generation number. Old blocks miss at
+// once, and are then removed from memory and erased from the disks in the background.
+
+// purgeEverything moves every namespace to generation 7.
 var purgeEverything = paging.PurgeList{{Generation: 7}}
 
+// purgeIsDone reports whether the purged blocks have been dropped and the attached disks erased.
 func (k *kit) purgeIsDone() bool {
 	p := k.PurgeProgress()
 	return !p.Dropping && len(p.ErasingDisks) == 0
 }
 
+// A purge hides blocks in every state: on disk, leased to a reader, being flushed, and reserved by
+// a writer. The reader keeps its pages until it releases them.
 func TestPurgeFencesReadersAndWriters(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		onDisk, leased, flushing, reserved := chain(1, 0, 4), chain(2, 0, 4), chain(3, 0, 1), chain(4, 0, 1)
@@ -51,19 +58,20 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 
 		// A block that is stored again at once must survive the removal of its predecessor.
 		if out := k.putPrefix(leased); !allOutcomesAre(out, paging.OutcomeCommitted) {
-			t.Errorf("store after the purge: %v", out)
+			t.Errorf("put after the purge = %v, want all committed", out)
 		}
 		time.Sleep(time.Second)
 		if k.purgeIsDone() {
 			t.Error("the purge is done while a purged page is being written")
 		}
 
+		// Once the flush ends, the purge completes, and only the four rewritten blocks remain.
 		close(resume)
 		time.Sleep(time.Minute)
 		k.verify(pinned, leased)
 		pinned.Release()
 		if !k.purgeIsDone() || k.usablePrefix(leased) != 4 || k.usablePrefix(flushing) != 0 || disk.Usage().Pages != 4 {
-			t.Errorf("progress %+v, %d pages on disk", k.PurgeProgress(), disk.Usage().Pages)
+			t.Errorf("got progress %+v and %d pages on disk, want a finished purge and the 4 new blocks", k.PurgeProgress(), disk.Usage().Pages)
 		}
 		if stored := disk.Namespaces(); len(stored) != 1 || stored[0].Generation != 7 {
 			t.Errorf("the disk lists namespaces %+v, want one of generation 7", stored)
@@ -71,6 +79,7 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 	})
 }
 
+// A disk that was detached during a purge is purged when it is attached again.
 func TestPurgeAppliesToReattachedDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
@@ -83,7 +92,7 @@ func TestPurgeAppliesToReattachedDisk(t *testing.T) {
 		k.SetPurges(purgeEverything)
 		time.Sleep(time.Second)
 		if p := k.PurgeProgress(); len(p.OfflineDisks) != 1 {
-			t.Errorf("progress without the disk: %+v", p)
+			t.Errorf("got progress %+v, want one offline disk", p)
 		}
 
 		disk = disk.Reopen()
@@ -92,7 +101,7 @@ func TestPurgeAppliesToReattachedDisk(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		if k.usablePrefix(hashes) != 0 || disk.Usage().Pages != 0 || len(disk.Namespaces()) != 0 || !k.purgeIsDone() {
-			t.Errorf("%d blocks hit, progress %+v", k.usablePrefix(hashes), k.PurgeProgress())
+			t.Errorf("got %d hits and progress %+v, want an empty disk and a finished purge", k.usablePrefix(hashes), k.PurgeProgress())
 		}
 	})
 }
@@ -108,6 +117,8 @@ func BenchmarkPurge(b *testing.B) {
 		k.putPrefix(hashes)
 		runtime.GC()
 
+		// fetchP99 repeats a fetch while more returns true, and returns the 99th percentile
+		// latency.
 		fetchP99 := func(more func(fetches int) bool) time.Duration {
 			var times []time.Duration
 			for more(len(times)) {

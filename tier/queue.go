@@ -39,8 +39,7 @@ func (q *fifo[T]) pop() T {
 // front returns the oldest item. The queue must not be empty.
 func (q *fifo[T]) front() T { return q.items[q.head] }
 
-// blockList is a queue of distinct blocks that supports removal in constant time. The zero value is
-// ready to use.
+// blockList is a queue of distinct blocks that supports removal in constant time. It is a doubly linked list whose nodes are kept in a map by block id. It holds the write-back queues and the lists of spare window pages. The zero value is ready to use.
 type blockList struct {
 	entries     map[blockID]listEntry
 	front, back blockID // 0 if the list is empty
@@ -48,6 +47,7 @@ type blockList struct {
 	created     time.Time
 }
 
+// listEntry is the node of one block in a blockList.
 type listEntry struct {
 	prev, next blockID
 	bytes      int64
@@ -93,6 +93,7 @@ func (l *blockList) expedite(id blockID) {
 	l.bytes += bytes
 }
 
+// frontExpedited reports whether the first block was moved there by expedite.
 func (l *blockList) frontExpedited() bool { return l.entries[l.front].added < 0 }
 
 // frontAge returns how long the first block has been listed.
@@ -100,6 +101,7 @@ func (l *blockList) frontAge(now time.Time) time.Duration {
 	return now.Sub(l.created) - l.entries[l.front].added
 }
 
+// setNext makes next the successor of id, or the front of the list if id is 0.
 func (l *blockList) setNext(id, next blockID) {
 	if id == 0 {
 		l.front = next
@@ -110,6 +112,7 @@ func (l *blockList) setNext(id, next blockID) {
 	l.entries[id] = e
 }
 
+// setPrev makes prev the predecessor of id, or the back of the list if id is 0.
 func (l *blockList) setPrev(id, prev blockID) {
 	if id == 0 {
 		l.back = prev

@@ -8,8 +8,7 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
-// Quota is a tenant's share of each tier, in slot bytes. It is both a limit and a guarantee. With 0,
-// the tenant shares what the quotas leave equally with the other such tenants.
+// Quota is a tenant's share of each tier, in slot bytes. It is both a limit and a guarantee. Tenants whose quota is 0 share the remaining space equally.
 type Quota struct {
 	RAMBytes    int64
 	DiskBytes   int64 // on all disks together
@@ -27,6 +26,7 @@ func (q Quota) of(kind paging.Tier) int64 {
 	return q.DiskBytes
 }
 
+// quotasIn returns each tenant's quota in one level, in the form that an Arena takes.
 func quotasIn(l *level, quotas map[string]Quota) map[string]int64 {
 	bytes := make(map[string]int64, len(quotas))
 	for name, q := range quotas {
@@ -48,6 +48,7 @@ func (h *Hierarchy) CheckQuotas(quotas map[string]Quota) error {
 		}
 	}
 
+	// The disks have no arena, so check their total here.
 	unassigned := c.disk.budget
 	for _, q := range quotas {
 		unassigned -= q.DiskBytes

@@ -14,6 +14,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests check that tenants are isolated from each other's use of namespaces, disk space, pins
+// and RAM. A quota is both a limit and a guarantee.
+
 // asTenant returns a kit for the same Hierarchy and layout, as another tenant.
 func (k *kit) asTenant(name string) *kit {
 	k.t.Helper()
@@ -28,6 +31,7 @@ func (k *kit) asTenant(name string) *kit {
 	return &other
 }
 
+// One tenant cannot exhaust the limit on the number of namespaces, or on their total size.
 func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct{ maxCount, parts int }{
@@ -71,6 +75,7 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 				}
 			}
 
+			// A single layout also has a size limit.
 			c.parts = 70
 			if err := register("0", 2); !errors.Is(err, paging.ErrBadLayout) {
 				t.Errorf("layout of 70 KB: got %v, want ErrBadLayout", err)
@@ -79,7 +84,7 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 	}
 }
 
-// The tenant with the quota is the largest user of the disk, and still loses nothing.
+// A tenant within its disk quota loses nothing to another tenant's writes, even if it is the largest user of the disk.
 func TestDiskQuotaIsGuaranteed(t *testing.T) {
 	t.Parallel()
 	const page = 64 << 10
@@ -97,10 +102,11 @@ func TestDiskQuotaIsGuaranteed(t *testing.T) {
 	}
 
 	if usage := k.Tenants(); usage[0].DiskBytes != 48*page || usage[1].DiskBytes == 0 {
-		t.Errorf("disk usage after the flood: %+v", usage)
+		t.Errorf("got usage %+v, want the first tenant at its quota and the second above 0", usage)
 	}
 }
 
+// A tenant can pin blocks even after another tenant has reached the node's limit on pins.
 func TestPinsOfOneTenantLeaveRoomForAnother(t *testing.T) {
 	t.Parallel()
 	const page = 64 << 10
@@ -115,7 +121,7 @@ func TestPinsOfOneTenantLeaveRoomForAnother(t *testing.T) {
 		tenant, hashes := k.asTenant(c.tenant), chain(1, 0, c.blocks)
 		tenant.putPrefix(hashes)
 		if out, err := k.Pin(tenant.id, hashes, time.Hour); err != nil || out[c.blocks-1] != c.want {
-			t.Errorf("tenant %s pins %d blocks: %v, %v", c.tenant, c.blocks, out, err)
+			t.Errorf("tenant %s: Pin of %d blocks = %v, %v; want %v last", c.tenant, c.blocks, out, err, c.want)
 		}
 	}
 }
@@ -135,7 +141,7 @@ func openSharedRAM(t *testing.T, tenants ...string) *ram.Arena {
 	return a
 }
 
-// A new tenant's quota is taken from the old one, whose dirty blocks reach the disk first.
+// SetQuotas moves RAM from an existing tenant to a new one. The existing tenant's dirty blocks are flushed first, so none is lost.
 func TestSetQuotasMovesMemoryWithoutLosingBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const page, blocks = 64 << 10, 200
@@ -146,9 +152,10 @@ func TestSetQuotasMovesMemoryWithoutLosingBlocks(t *testing.T) {
 			old.putPrefix(chain(i, 0, 1))
 		}
 
+		// An invalid set of quotas changes nothing.
 		tooMuch := map[string]tier.Quota{ns.Tenant: {RAMBytes: 1 << 20}, "new": {DiskBytes: 65 << 20}}
 		if err := old.SetQuotas(tooMuch); !errors.Is(err, paging.ErrInvalid) || old.Tenants()[0].Quota.RAMBytes != 0 {
-			t.Errorf("a disk quota beyond the disk: %v, %+v", err, old.Tenants())
+			t.Errorf("disk quota larger than the disk: got %v and %+v, want ErrInvalid and no change", err, old.Tenants())
 		}
 		if err := old.SetQuotas(map[string]tier.Quota{ns.Tenant: {}, "new": {RAMBytes: 12 << 20}}); err != nil {
 			t.Fatal(err)

@@ -13,6 +13,10 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file attaches and detaches disks while the node is serving. Attaching a disk recovers its
+// pages: the driver reads the disk's own index and passes each page to recovery.addPage, which adds
+// it to the catalog. The eviction order is then rebuilt from the metadata stored with each page.
+
 // Page.Meta stores what a restart needs to rebuild the eviction order. From the highest bit: last
 // use in Unix seconds (32 bits), chain position (20, saturating), hits (5, saturating), priority
 // (7).
@@ -21,6 +25,7 @@ const (
 	metaHitsMax     = 1<<5 - 1
 )
 
+// packMeta encodes the Page.Meta of b.
 func packMeta(b *block) uint64 {
 	priority := b.priority
 	if b.has(hasTTL) {
@@ -30,6 +35,7 @@ func packMeta(b *block) uint64 {
 		uint64(min(b.hits, metaHitsMax))<<7 | uint64(priority)
 }
 
+// unpackMeta is the inverse of packMeta. It keeps b's last use if that is later.
 func (b *block) unpackMeta(m uint64) {
 	b.lastUsed = max(b.lastUsed, uint32(m>>32))
 	b.position = uint32(m>>12) & metaPositionMax
@@ -56,6 +62,7 @@ func (h *Hierarchy) AttachDisk(ctx context.Context, i int, driver Durable, progr
 	d.driver, d.state, d.unreadable = driver, Loading, false
 	h.mu.Unlock()
 
+	// Register the disk's namespaces first, because pages of unknown namespaces are discarded.
 	for _, ns := range driver.Namespaces() {
 		id := ns.ID()
 		h.mu.Lock()
@@ -138,9 +145,10 @@ type recovery struct {
 	unordered bool // some recovered blocks are not in the disk policy yet
 }
 
+// maxRememberedDrops limits the entries of disk.drops that name single blocks.
 const maxRememberedDrops = 1 << 18
 
-// rememberDrops records dropped blocks for the disks whose pages are not in the catalog.
+// rememberDrops records dropped blocks for each disk that is loading or detached, so that addPage discards them when that disk is recovered.
 func (r *recovery) rememberDrops(ns paging.NamespaceID, hashes []paging.BlockHash) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -167,7 +175,7 @@ func (r *recovery) rememberDrops(ns paging.NamespaceID, hashes []paging.BlockHas
 const evictionSamples = 32
 
 // makeRoomLocked reports whether the index has room for a recovered block, after evicting less
-// valuable ones. The disk policy does not know them yet, so it evicts the worst of a sample.
+// valuable ones. Recovered blocks are not in the disk's eviction policy yet, so each victim is the least valuable block of a random sample.
 func (r *recovery) makeRoomLocked(n *namespace, meta uint64) bool {
 	c := r.catalog
 	for !c.index.hasRoom(n, r.maxIndexBytes) {
@@ -196,7 +204,9 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 
 	c, part := r.catalog, rec.ID.Part
 	n := r.namespaces.byID[rec.ID.Namespace]
-	if n == nil || n.generation != rec.Generation || part < 0 || part >= n.parts || rec.Bytes != n.bytes[part] {
+	
+// Discard pages that are purged, do not match their layout, or have been dropped.
+if n == nil || n.generation != rec.Generation || part < 0 || part >= n.parts || rec.Bytes != n.bytes[part] {
 		return 0, false
 	}
 	if d.drops[rec.ID.BlockID] || d.drops[paging.BlockID{Namespace: n.id}] {
@@ -252,6 +262,7 @@ func (r *recovery) restoreOrderLocked() {
 		block blockRef
 	}
 
+	// Collect the blocks in short holds of the lock, and sort them without it.
 	c := r.catalog
 	count := c.disk.copies.len()
 	r.mu.Unlock()

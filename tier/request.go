@@ -7,6 +7,11 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file defines the arguments of the Hierarchy's read and write calls. A request names blocks
+// by hash. A chain is the consecutive blocks of one prompt, and each requested block is called a
+// row. A block consists of parts, such as one per tensor-parallel rank, and each part is stored as
+// one page.
+
 // Mode selects which of the requested blocks a Fetch returns.
 type Mode uint8
 
@@ -32,11 +37,11 @@ type FetchRequest struct {
 	// First.
 	Positions []uint32
 	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
-	// It yields to engines' loads, and is never cut short for being slow.
+	// It has a lower priority than engines' loads, and is never shortened for being slow.
 	Migration bool
 	// Uncounted leaves the request out of the token counts; see Traffic.
 	Uncounted bool
-	// ForGroup says that the pages are pinned on behalf of ranks, which will read them later. Blocks
+	// ForGroup is set when an engine's scheduler pins the pages for its ranks to read later. Blocks
 	// that are also in HBM then count as HBM hits.
 	ForGroup bool
 	// PrefillRate is how fast the caller can compute the blocks instead, in tokens per second. Blocks
@@ -61,7 +66,7 @@ type ReserveRequest struct {
 	First     int                // chain position of Hashes[0]
 	Parts     paging.PartSet     // parts that this writer supplies; empty means all
 	Want      paging.PartSet     // parts that must arrive within IncompleteTimeout; empty means Parts
-	Target    paging.Tier        // HBM reserves it in addition to RAM; rows must then come from the device
+	Target    paging.Tier        // TierHBM also reserves HBM; rows must then come from the device
 	Device    int                // the writer's device, if any: index into Config.Devices
 	NUMANodes []int              // as in FetchRequest
 	Durable   bool               // flush blocks that already exist, as a durable Commit would
@@ -90,13 +95,13 @@ type CommitRow struct {
 	From []io.ReaderAt
 }
 
-// Placement says where the parts of a layout are needed.
+// Placement describes which devices and NUMA nodes read each part of a layout.
 type Placement struct {
 	Devices   []DeviceParts // a part that several ranks read may be on several devices
 	NUMANodes []int         // as in FetchRequest
 }
 
-// DeviceParts is the parts that one device needs.
+// DeviceParts lists the parts that one device needs.
 type DeviceParts struct {
 	Device int // index into Config.Devices
 	Parts  paging.PartSet

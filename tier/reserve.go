@@ -8,15 +8,20 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file implements the first phase of a write. Reserve allocates a slot for each page that the
+// caller will write, and marks those pages as reserved so that no other caller writes or loads
+// them. Commit, in commit.go, fills the slots and publishes the pages. Each block of the request is
+// called a row, and is reserved, committed or freed independently.
+
 // Reservation holds slots for blocks that a caller is writing. It ends on Abort or at its deadline.
 // Committed rows stay in the cache.
 type Reservation struct {
 	// Immutable.
 	h        *Hierarchy
 	ns       *namespace
-	first    int
-	parts    paging.PartSet
-	want     paging.PartSet
+	first int // chain position of the first row
+parts paging.PartSet // the parts that this writer supplies
+want paging.PartSet // the parts that all writers together are expected to supply
 	deadline time.Time
 	device   *level // the writer's device, or nil
 	onDevice bool   // HBM slots are reserved too
@@ -24,8 +29,8 @@ type Reservation struct {
 	// Guarded by the indexLock. A row in the copying state belongs to its Commit.
 	rows       []reservationRow
 	chainStart uint32 // see promptTable.chainStart
-	expired    bool
-	ended      bool
+	expired bool // it ended at its deadline
+ended bool // it was aborted or has expired
 }
 
 // reservationRow is the state of one requested block. It does not pin the block in RAM, so that
@@ -41,6 +46,7 @@ type reservationRow struct {
 	sums        []uint64 // of the committed pages
 }
 
+// rowState is the stage that a reservationRow has reached.
 type rowState uint8
 
 const (
@@ -93,6 +99,8 @@ func (h *Hierarchy) Reserve(
 			out[i], failure = res.reserveRowLocked(i, &req.Hashes[i], now, opt)
 		}
 
+		// Retry the row if an overdue reservation or a finished write-back may have freed space.
+		// Otherwise stop, which leaves the later rows as OutcomeNotReached.
 		if failure.failed() {
 			if h.reservations.expireLocked(time.Now()) || res.waitForSpaceLocked(ctx, failure) {
 				continue
@@ -125,6 +133,7 @@ func (h *Hierarchy) Reserve(
 	return res, out, retryAfter, nil
 }
 
+// newReservationLocked validates req and returns a Reservation that has no rows yet.
 func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Reservation, error) {
 	n, err := h.namespaceLocked(req.Namespace)
 	if err != nil {
@@ -180,6 +189,7 @@ func (res *Reservation) checkRowLocked(
 		return paging.OutcomeInFlight, loadRetryDelay
 	}
 
+	// Check whether a reservation, this one or another, already covers the missing parts.
 	reserved := c.index.reserved[b.id]
 	switch {
 	case !reserved.parts.Overlaps(missing):
@@ -211,6 +221,7 @@ func (res *Reservation) reserveRowLocked(
 	c.ram.pin(b)
 	defer c.unpin(c.ram, b)
 
+	// Mark the parts as reserved, then allocate their slots. A failure undoes both.
 	reserved := c.index.reserved[b.id]
 	reserved.parts = reserved.parts.Union(parts)
 	reserved.latest = res
@@ -277,6 +288,7 @@ func (res *Reservation) releaseSlotsLocked(row *reservationRow) {
 	row.ramSlots = nil
 }
 
+// releaseDeviceSlotsLocked frees the HBM slots that a row still owns, and its HBM pin.
 func (res *Reservation) releaseDeviceSlotsLocked(row *reservationRow) {
 	if row.deviceSlots != nil {
 		res.releaseInLevelLocked(row, res.device, row.deviceSlots)
@@ -284,6 +296,7 @@ func (res *Reservation) releaseDeviceSlotsLocked(row *reservationRow) {
 	}
 }
 
+// releaseInLevelLocked frees a row's unpublished slots in one level, and unpins its block there.
 func (res *Reservation) releaseInLevelLocked(row *reservationRow, l *level, slots []Ref) {
 	c := res.h.catalog
 	for i, part := range row.parts.All() {
@@ -294,7 +307,7 @@ func (res *Reservation) releaseInLevelLocked(row *reservationRow, l *level, slot
 	c.unpin(l, c.index.at(row.block.id))
 }
 
-// recordStepLocked links the reservation to the earlier steps of its chain.
+// recordStepLocked links the reservation to the earlier writes of the same prompt, which engines write in several steps. See promptTable and windowTracker.
 func (res *Reservation) recordStepLocked(hashes []paging.BlockHash) {
 	h := res.h
 	var p *prompt
@@ -342,6 +355,7 @@ func (res *Reservation) awaitDurableLocked(ctx context.Context, writes []durable
 	}
 }
 
+// countWaitLocked adds the time since start to the write waits of the reservation's model.
 func (res *Reservation) countWaitLocked(stage Stage, start time.Time) {
 	res.ns.traffic().WriteWait[stage] += time.Since(start)
 }

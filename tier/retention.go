@@ -7,15 +7,19 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Timed pins may hold these fractions of a tenant's limit.
+// Timed pins may hold at most a tenant's limit divided by these numbers.
 const (
-	pinShare         = 4 // Pin; also of all RAM
+	pinShare         = 4 // blocks held by Pin; the same fraction applies to all of RAM
 	prefetchShare    = 4 // unused prefetched blocks in RAM
-	prefetchHBMShare = 2 // the same in HBM, which no writer depends on
+	prefetchHBMShare = 2 // unused prefetched blocks in HBM, which writers can do without
 )
 
-// retention owns what keeps or removes a block at a certain time: priorities with a TTL, the pins
-// of Pin and Prefetch, and the deadline for missing parts. Guarded by the indexLock.
+// retention implements the time-based rules that keep or remove a block:
+//   - eviction priorities that expire after a TTL;
+//   - timed pins, with which Pin and Prefetch prevent eviction until a deadline;
+//   - the timeout for incomplete blocks, of which only some ranks have written their parts.
+//
+// Hierarchy.Tick calls expire to enforce the deadlines. Guarded by the indexLock.
 type retention struct {
 	catalog    *catalog
 	pins       timedPins
@@ -41,7 +45,7 @@ func newRetention(c *catalog, incompleteTimeout time.Duration) *retention {
 	}
 }
 
-// secondsOf rounds up, so that a short duration does not become 0.
+// secondsOf converts d to whole seconds. It rounds up, so that a short duration does not become 0.
 func secondsOf(d time.Duration) uint32 {
 	return uint32(min((max(d, 0)+time.Second-1)/time.Second, 1<<31))
 }
@@ -63,6 +67,7 @@ func (r *retention) retain(b *block, want paging.Retention, now uint32) {
 	}
 }
 
+// setPriority stores a block's priority and passes it to the eviction policy of every level.
 func (r *retention) setPriority(b *block, priority uint8, ttl priorityTTL) {
 	r.catalog.index.setPriority(b, priority, ttl)
 	for _, l := range r.catalog.levels {
@@ -97,7 +102,7 @@ func (r *retention) pin(b *block, until uint32) bool {
 	old, _ := r.pins.get(ram, b)
 	extraBytes := bytes - old.bytes
 
-	// The pins of other tenants do not count against a tenant's own part of RAM.
+	// The node-wide limit only applies once the tenant exceeds the same fraction of its guaranteed RAM, so other tenants' pins cannot keep it from pinning.
 	tenantBytes := r.pins.bytes[share] + extraBytes
 	nodeFull := r.pins.totalBytes+extraBytes > ram.budget/pinShare
 	if tenantBytes > share.limit/pinShare || (nodeFull && tenantBytes > ram.assured(share)/pinShare) {
@@ -129,7 +134,7 @@ func (r *retention) startPrefetch(l *level, b *block, pin timedPin) {
 		pin.bytes = min(n.allSlots, pin.bytes+old.bytes)
 		pin.until = max(pin.until, old.until)
 		if pin.owner != old.owner {
-			pin.owner = nil // neither may cancel it for the other
+			pin.owner = nil // two prefetches share the pin, so neither may cancel it
 		}
 	}
 	if pin.bytes-old.bytes > r.prefetchRoom(l, n.tenant) {
@@ -149,7 +154,7 @@ func (r *retention) prefetchOwner(l *level, b *block) *PrefetchHandle {
 	return pin.owner
 }
 
-// endPrefetch releases a prefetch's pin, if there is one, and counts its outcome. This may remove
+// endPrefetch releases a prefetch's pin, if there is one, and increments the counter outcome if the prefetch had to load the block. This may remove
 // the block.
 func (r *retention) endPrefetch(l *level, b *block, outcome *int64) {
 	if r.prefetches.remove(l, b).counted {
@@ -159,7 +164,7 @@ func (r *retention) endPrefetch(l *level, b *block, outcome *int64) {
 
 // expectParts starts the deadline for the parts of want that b does not have yet.
 func (r *retention) expectParts(b *block, want paging.PartSet, now uint32) {
-	// Spare window pages may have come and gone already.
+	// Do not wait for spare window pages, which may have been written and evicted already.
 	missing := want.Minus(r.catalog.stored(b)).Minus(r.catalog.index.namespaceOf(b).spareParts(b))
 	if missing.IsEmpty() {
 		return
@@ -174,7 +179,7 @@ func (r *retention) expectParts(b *block, want paging.PartSet, now uint32) {
 	b.flags |= incomplete
 }
 
-// pageAdded updates the completeness and the Pin of a block that has gained a page in RAM.
+// pageAdded is called when a block gains a page in RAM. It charges the page to the block's Pin, if any, and stops waiting for that part.
 func (r *retention) pageAdded(b *block, part int) {
 	if pin, held := r.pins.get(r.catalog.ram, b); held && !r.pin(b, pin.until) {
 		r.unpin(b)
@@ -211,7 +216,7 @@ func (r *retention) expire(now uint32, yield func()) {
 		b := c.index.at(id)
 		switch {
 		case entry.since+r.incompleteSeconds > now:
-		case c.stored(b).Contains(entry.missing): // a disk's index supplied them
+		case c.stored(b).Contains(entry.missing): // the parts were recovered from a disk
 			delete(r.incomplete, id)
 			b.flags &^= incomplete
 		default:
@@ -226,7 +231,7 @@ func (r *retention) expire(now uint32, yield func()) {
 	r.prefetches.expire(now, yield, func(l *level, b *block) { r.endPrefetch(l, b, &c.metrics.PrefetchWasted) })
 }
 
-// timedPins holds at most one expiring pin per copy.
+// timedPins is a set of expiring pins, with at most one per block and level.
 type timedPins struct {
 	catalog    *catalog
 	flag       copyFlags // marks the copies in byCopy
@@ -236,6 +241,7 @@ type timedPins struct {
 	nextExpiry uint32 // a lower bound, in Unix seconds
 }
 
+// timedPin is one entry of timedPins.
 type timedPin struct {
 	until   uint32          // Unix seconds
 	bytes   int64           // charged to the tenant
@@ -247,6 +253,7 @@ func newTimedPins(c *catalog, flag copyFlags) timedPins {
 	return timedPins{catalog: c, flag: flag, byCopy: make(map[copyKey]timedPin), bytes: make(map[*share]int64)}
 }
 
+// get returns the pin on b's copy in l, if there is one.
 func (t *timedPins) get(l *level, b *block) (pin timedPin, held bool) {
 	if c := l.copyOf(b); c == nil || !c.has(t.flag) {
 		return timedPin{}, false

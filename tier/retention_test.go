@@ -17,6 +17,10 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests cover the calls that control how long blocks stay cached (Pin, Retain, Demote and
+// Prefetch), and the lifetime of tenants' namespaces. A lease is a fetch result that has not been
+// released.
+
 // requireItemOutcomes stops the test unless err is nil and every outcome is want.
 func requireItemOutcomes(t *testing.T, out []paging.ItemOutcome, err error, want paging.ItemOutcome) {
 	t.Helper()
@@ -72,7 +76,7 @@ func TestPin(t *testing.T) {
 		time.Sleep(24 * time.Hour)
 		k.Tick()
 		if m := k.Metrics(); m.PinnedBytes != 0 || m.LeasedBytes != 0 {
-			t.Errorf("%d bytes pinned, %d leased in the end", m.PinnedBytes, m.LeasedBytes)
+			t.Errorf("got %d bytes pinned and %d leased after all pins expired, want 0", m.PinnedBytes, m.LeasedBytes)
 		}
 	})
 }
@@ -98,10 +102,10 @@ func TestPinCountsLaterParts(t *testing.T) {
 
 		k.CheckInvariants()
 		if out, err = k.Pin(k.id, hashes, 0); err != nil || !allItemsAre(out, paging.ItemAccepted) {
-			t.Errorf("unpin: %v, %v", out, err)
+			t.Errorf("Pin with a zero TTL = %v, %v; want all accepted", out, err)
 		}
 		if got := k.Metrics().PinnedBytes; got != 0 {
-			t.Errorf("%d bytes pinned in the end", got)
+			t.Errorf("got %d bytes pinned after unpinning, want 0", got)
 		}
 	})
 }
@@ -111,6 +115,7 @@ func allItemsAre(out []paging.ItemOutcome, want paging.ItemOutcome) bool {
 	return !slices.ContainsFunc(out, func(o paging.ItemOutcome) bool { return o != want })
 }
 
+// Pinning a block that is only on disk loads it into RAM.
 func TestPinLoadsFromDisk(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		k.toDisk(chain(1, 0, 3))
@@ -136,12 +141,9 @@ func TestRetainOrdersEviction(t *testing.T) {
 			k.putPrefix(chain(c, 0, 40))
 		}
 
-		if retainedLeft, expiringLeft := k.usablePrefix(
-			retained,
-		), k.usablePrefix(
-			expiring,
-		); retainedLeft != 10 ||
-			expiringLeft != 10 {
+		// Both prompts have survived writes of twice the size of RAM.
+retainedLeft, expiringLeft := k.usablePrefix(retained), k.usablePrefix(expiring)
+if retainedLeft != 10 || expiringLeft != 10 {
 			t.Errorf("got %d and %d usable retained blocks, want 10 of each", retainedLeft, expiringLeft)
 		}
 
@@ -150,12 +152,9 @@ func TestRetainOrdersEviction(t *testing.T) {
 			k.putPrefix(chain(c, 0, 40))
 		}
 
-		if retainedLeft, expiringLeft := k.usablePrefix(
-			retained,
-		), k.usablePrefix(
-			expiring,
-		); retainedLeft != 10 ||
-			expiringLeft != 0 {
+		// After its TTL, the second prompt is evicted like any other.
+retainedLeft, expiringLeft = k.usablePrefix(retained), k.usablePrefix(expiring)
+if retainedLeft != 10 || expiringLeft != 0 {
 			t.Errorf(
 				"got %d and %d usable blocks after the second chain's TTL, want 10 and 0",
 				retainedLeft,
@@ -171,6 +170,7 @@ func TestRetainOrdersEviction(t *testing.T) {
 	})
 }
 
+// With RefreshOnHit, each hit restarts the TTL of a block's priority.
 func TestRefreshOnHit(t *testing.T) {
 	runWithoutDisk(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, 1)
@@ -202,11 +202,11 @@ func TestHitAfterTTL(t *testing.T) {
 	hitAfterTTL := func(k *kit, hashes []paging.BlockHash) {
 		time.Sleep(2 * time.Minute)
 		if got := k.usablePrefix(hashes); got != len(hashes) {
-			k.t.Fatalf("usable %d of %d", got, len(hashes))
+			k.t.Fatalf("got %d usable blocks, want %d", got, len(hashes))
 		}
 		info, _, err := k.Block(k.t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, false)
 		if err != nil || info.Priority != 0 || info.Retained != 0 {
-			k.t.Errorf("after the hit: %+v, %v", info, err)
+			k.t.Errorf("Block after the hit = %+v, %v; want no priority or TTL", info, err)
 		}
 	}
 
@@ -257,7 +257,7 @@ func TestHitAfterTTL(t *testing.T) {
 			}
 
 			hitAfterTTL(k, hit)
-			if _, err := k.Demote(k.id, hit, paging.TierRAM); err != nil { // reports the RAM hits to the disk policy
+			if _, err := k.Demote(k.id, hit, paging.TierRAM); err != nil { 
 				t.Fatal(err)
 			}
 
@@ -297,13 +297,13 @@ func TestDemote(t *testing.T) {
 		pinned.Release()
 		for _, hashes := range [][]paging.BlockHash{clean, dirty, leased} {
 			if ram, disk := k.residency(hashes[1]); ram || !disk {
-				t.Errorf("block %x: in RAM %v, on disk %v", blockNumber(hashes[1]), ram, disk)
+				t.Errorf("block %x: in RAM %v, on disk %v; want disk only", blockNumber(hashes[1]), ram, disk)
 			}
 		}
 	})
 }
 
-// awaitReadyRows waits for a prefetch to end, and returns its ready rows in order and the reason it
+// awaitReadyRows waits for a prefetch to end, and returns the sorted indexes of the resident blocks and the reason it
 // ended.
 func awaitReadyRows(t *testing.T, p *tier.PrefetchHandle) (rows []int, reason paging.Reason) {
 	t.Helper()
@@ -320,6 +320,7 @@ func awaitReadyRows(t *testing.T, p *tier.PrefetchHandle) (rows []int, reason pa
 	}
 }
 
+// A prefetch loads blocks into RAM and pins them until their first use or its deadline.
 func TestPrefetch(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hashes := chain(1, 0, 10)
@@ -337,7 +338,7 @@ func TestPrefetch(t *testing.T) {
 		// Prefetched blocks stay in RAM until they are fetched, and then count as useful.
 		p := prefetch(hashes)
 		if rows, reason := awaitReadyRows(t, p); p.Admitted != 10 || len(rows) != 10 || reason != paging.ReasonNone {
-			t.Errorf("admitted %d, ready %v, %v", p.Admitted, rows, reason)
+			t.Errorf("got %d blocks admitted, %v ready and reason %v; want all 10 ready", p.Admitted, rows, reason)
 		}
 
 		for c := 2; c < 5; c++ { // prefetched blocks must survive this pressure
@@ -349,7 +350,7 @@ func TestPrefetch(t *testing.T) {
 			t.Errorf("got %d usable blocks with %d loads, want 10 with none", got, disk.Loads.Load()-before)
 		}
 		if m := k.Metrics(); m.PrefetchUseful != 10 || m.PrefetchWasted != 0 || m.PrefetchPinnedBytes != 0 {
-			t.Errorf("useful %d, wasted %d, held %d", m.PrefetchUseful, m.PrefetchWasted, m.PrefetchPinnedBytes)
+			t.Errorf("got %d useful and %d wasted blocks and %d pinned bytes, want 10, 0 and 0", m.PrefetchUseful, m.PrefetchWasted, m.PrefetchPinnedBytes)
 		}
 
 		// A prefetch may use a quarter of RAM. Blocks not fetched by its deadline count as wasted.
@@ -357,13 +358,13 @@ func TestPrefetch(t *testing.T) {
 		time.Sleep(time.Minute)
 		p = prefetch(chain(5, 0, 30))
 		if rows, _ := awaitReadyRows(t, p); p.Admitted != 16 || p.Refused != 14 || len(rows) != 16 {
-			t.Errorf("admitted %d, refused %d, ready %d", p.Admitted, p.Refused, len(rows))
+			t.Errorf("got %d blocks admitted, %d refused and %d ready; want 16, 14 and 16", p.Admitted, p.Refused, len(rows))
 		}
 
 		time.Sleep(2 * time.Minute)
 		k.Tick()
 		if m := k.Metrics(); m.PrefetchWasted != 16 || m.PrefetchPinnedBytes != 0 {
-			t.Errorf("wasted %d, held %d after the deadline", m.PrefetchWasted, m.PrefetchPinnedBytes)
+			t.Errorf("got %d wasted blocks and %d pinned bytes after the deadline, want 16 and 0", m.PrefetchWasted, m.PrefetchPinnedBytes)
 		}
 		_, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()})
 		if !errors.Is(err, paging.ErrExpired) {
@@ -380,24 +381,25 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 		k.putDurable(chain(2, 0, ramPages))
 		req := tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)}
 		if p, err := k.Prefetch(req); err != nil || p.Admitted != 0 || p.Refused != 12 {
-			t.Errorf("with recently used blocks: %+v, %v", p, err)
+			t.Errorf("Prefetch with RAM full of recently used blocks = %+v, %v; want 12 refused", p, err)
 		}
 
 		time.Sleep(11 * time.Second)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
 		p, err := k.Prefetch(req)
 		if err != nil || p.Admitted != 12 {
-			t.Fatalf("with blocks idle for 11 s: %+v, %v", p, err)
+			t.Fatalf("Prefetch after RAM was idle for 11 s = %+v, %v; want 12 admitted", p, err)
 		}
 
+		// A fetch that arrives during the loads shares them, and the prefetch counts as late.
 		pinned := k.fetch(timeoutContext(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
 		m := k.Metrics()
 		allLate := m.PrefetchBlocks == 12 && m.PrefetchLate == 12 && m.PrefetchUseful+m.PrefetchWasted == 0
 		if pinned.Usable != 12 || !allLate {
-			t.Errorf("usable %d; prefetched %d, late %d, useful %d, wasted %d",
+			t.Errorf("got %d usable, %d prefetched, %d late, %d useful and %d wasted; want 12, all late",
 				pinned.Usable, m.PrefetchBlocks, m.PrefetchLate, m.PrefetchUseful, m.PrefetchWasted)
 		} else if waited := k.Traffic()[0].ReadWait[tier.StageDisk]; waited < time.Second || waited > 3*time.Second {
-			t.Errorf("a fetch of 12 loads that take a second waited %v for the disk", waited)
+			t.Errorf("the fetch waited %v for the disk, want 1s to 3s", waited)
 		}
 
 		pinned.Release()
@@ -435,7 +437,7 @@ func TestPrefetchCancel(t *testing.T) {
 
 		time.Sleep(2 * time.Second)
 		if m := k.Metrics(); m.LeasedBytes != 0 || m.PrefetchPinnedBytes != 0 || m.PrefetchWasted != 12 {
-			t.Errorf("leased %d, held %d, wasted %d", m.LeasedBytes, m.PrefetchPinnedBytes, m.PrefetchWasted)
+			t.Errorf("got %d bytes leased, %d pinned and %d wasted blocks; want 0, 0 and 12", m.LeasedBytes, m.PrefetchPinnedBytes, m.PrefetchWasted)
 		}
 	})
 }
@@ -474,7 +476,7 @@ func TestTenants(t *testing.T) {
 		for c := range 4 {
 			out := a.putDurable(chain(c, 0, 20))
 			if !allOutcomesAre(out, paging.OutcomeCommitted) {
-				t.Errorf("chain %d of tenant a: %v", c, out)
+				t.Errorf("put of prompt %d by tenant a = %v, want all committed", c, out)
 			}
 		}
 
@@ -490,7 +492,7 @@ func TestTenants(t *testing.T) {
 
 		pinned := a.fetch(t.Context(), tier.FetchRequest{Hashes: chain(3, 0, 20)})
 		if out := a.putPrefix(chain(9, 0, 1)); out[0] != paging.OutcomeOverQuota {
-			t.Errorf("beyond a quota full of leases: %v", out)
+			t.Errorf("put with the whole quota leased = %v, want OutcomeOverQuota", out)
 		}
 		pinned.Release()
 	})
@@ -511,7 +513,7 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 			}
 			if p, err := k.Lookup(tier.FetchRequest{Namespace: id, Hashes: chain(1, 0, 3)}); err != nil ||
 				p.Usable != 0 {
-				t.Errorf("usable %d under the other layout, %v", p.Usable, err)
+				t.Errorf("got %d usable blocks under the other layout, want 0; error: %v", p.Usable, err)
 			}
 		}
 
@@ -522,7 +524,7 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 		}
 		if text := lines.String(); strings.Count(text, "\n") != 1 || !strings.Contains(text, "kv_dtype") ||
 			!strings.Contains(text, "fp8") {
-			t.Errorf("the log says %q, want one line that names the field", text)
+			t.Errorf("got log %q, want one line that names the field", text)
 		}
 	})
 }
@@ -568,7 +570,7 @@ func TestCancelledFetchKeepsSharedLoads(t *testing.T) {
 
 		k.fetch(timeoutContext(t, time.Millisecond), tier.FetchRequest{Hashes: hashes}).Release()
 		if rows, reason := awaitReadyRows(t, p); len(rows) != 12 || reason != paging.ReasonNone {
-			t.Errorf("prefetched %v, %v", rows, reason)
+			t.Errorf("got ready blocks %v and reason %v, want all 12 and no reason", rows, reason)
 		}
 
 		out, err := k.Pin(k.id, pinned, time.Hour)
@@ -608,6 +610,7 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 			}
 		}
 
+		// During the first deletion, register the test's namespace again and write to it.
 		hashes, calls := chain(1, 0, 2), 0
 		disk.duringDrop = func() {
 			calls++
@@ -619,7 +622,7 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 			}
 			out := k.putDurable(hashes)
 			if !allOutcomesAre(out, paging.OutcomeCommitted) {
-				t.Errorf("durable commit: %v", out)
+				t.Errorf("durable put = %v, want all committed", out)
 			}
 		}
 
@@ -632,6 +635,7 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 			t.Fatal(err)
 		}
 
+		// The new blocks survive a restart.
 		disk.Close()
 		again := disk.Reopen()
 		defer again.Close()

@@ -18,8 +18,7 @@ import (
 // if they all withdraw before it starts. A running transfer always completes, and its page is
 // cached.
 //
-// Each disk, each direction of each device, and the network has its own lane, so one that is slow
-// or hung does not delay the others. A lane serves flows in turn, one batch at a time. Its queues
+// Each disk, each direction of each device, and the network has its own queue, called a lane, so a slow or hung resource does not delay the others. The transfers of one request form a flow. A lane serves flows in turn, one batch at a time. Its queues
 // are bounded because each transfer owns a destination slot or buffer.
 type scheduler struct {
 	mu      *indexLock
@@ -61,6 +60,7 @@ type transfer struct {
 	waiters []waiter
 }
 
+// transferState is the stage that a transfer has reached.
 type transferState uint8
 
 const (
@@ -78,7 +78,7 @@ type bufferRead struct {
 	released chan struct{} // closed once the driver no longer writes to dst
 }
 
-// transferBatch is the transfers that one driver call carries out.
+// transferBatch holds the transfers that one driver call carries out.
 type transferBatch struct {
 	queue     *flowQueue
 	transfers []*transfer
@@ -92,6 +92,7 @@ const (
 	maxHungBatches = 64
 )
 
+// newScheduler creates the lanes for the disks, devices and network of cfg.
 func newScheduler(cfg *Config, life *lifecycle, c *catalog) *scheduler {
 	s := &scheduler{
 		mu:         life.mu,
@@ -148,6 +149,7 @@ func (s *scheduler) submitLocked(w waiter, t *transfer) {
 		s.arriving[key] = append(s.arriving[key], t)
 	}
 
+	// The source determines the lane.
 	switch t.from {
 	case nil:
 		t.lane = s.network
@@ -171,6 +173,7 @@ func (s *scheduler) joinLocked(w waiter, to *level, b *block, parts paging.PartS
 	}
 }
 
+// addWaiterLocked makes w wait for t, and queues t in w's flow unless it is already running.
 func (s *scheduler) addWaiterLocked(w waiter, t *transfer) {
 	f := w.flow
 	t.waiters = append(t.waiters, w)
@@ -189,7 +192,7 @@ func (s *scheduler) addWaiterLocked(w waiter, t *transfer) {
 	f.transfers = append(f.transfers, t)
 }
 
-// withdrawLocked stops a flow from waiting for the rows from firstRow on.
+// withdrawLocked stops a flow from waiting for the rows (requested blocks) from firstRow on. It cancels the queued transfers that have no other waiter.
 func (s *scheduler) withdrawLocked(f *flow, firstRow int) {
 	for _, t := range f.transfers {
 		before := len(t.waiters)
@@ -263,6 +266,7 @@ func (s *scheduler) dispatchLocked(f *flow) {
 	}
 }
 
+// dispatchLaneLocked starts as many batches as one lane allows. After Close it fails them instead.
 func (s *scheduler) dispatchLaneLocked(l *lane) {
 	for batch := l.nextBatch(); batch != nil; batch = l.nextBatch() {
 		switch {
@@ -333,6 +337,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 	}
 
 	s.life.workers.Go(func() {
+		// If the batch hangs, let the lane start another in its place.
 		var hung, ended bool // guarded by the lock
 		watchdog := time.AfterFunc(hangTimeout, func() {
 			s.mu.Lock()
@@ -365,7 +370,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 	})
 }
 
-// errCorruptInRAM blames a failed promotion on its source rather than on the device.
+// errCorruptInRAM means that a copy from RAM to HBM failed because the RAM page is corrupt, rather than because of the device.
 var errCorruptInRAM = fmt.Errorf("the copy in RAM is damaged: %w", paging.ErrCorrupt)
 
 // callDriver moves the pages of one batch and returns an error for each. disk is the driver for a
@@ -381,10 +386,10 @@ func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable
 	}
 
 	switch {
-	case first.from.kind == paging.TierHBM:
+	case first.from.kind == paging.TierHBM: // HBM to host memory
 		s.devices[first.from.device].LoadAll(pages, refs, host, errs)
 
-	case first.from.kind == paging.TierRAM:
+	case first.from.kind == paging.TierRAM: // RAM to HBM
 		for i, t := range transfers {
 			refs[i] = t.slot
 		}
@@ -400,8 +405,8 @@ func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable
 			errs[i] = paging.ErrUnavailable
 		}
 
-	default:
-		setStorageKeys(pages)
+	default: // disk to host memory
+setStorageKeys(pages)
 		for i := range refs {
 			refs[i] = driverRef(refs[i])
 		}
@@ -472,6 +477,7 @@ func (s *scheduler) releaseLocked(t *transfer) {
 	}
 }
 
+// notifyLocked passes the result of t to one waiter, and wakes its flow if there is enough to do.
 func (s *scheduler) notifyLocked(w waiter, t *transfer, reason paging.Reason, runner *flow) {
 	f := w.flow
 	f.pendingPages--
@@ -483,7 +489,7 @@ func (s *scheduler) notifyLocked(w waiter, t *transfer, reason paging.Reason, ru
 		return
 	}
 
-	// Another caller's deadline or cancellation says nothing about the page.
+	// If the transfer failed because another flow timed out or was cancelled, the page may be fine. ReasonNone makes this waiter request it again.
 	if f != runner && (reason == paging.ReasonTimeout || reason == paging.ReasonCancelled) {
 		reason = paging.ReasonNone
 	}
@@ -543,13 +549,15 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 		c.metrics.LoadErrors++
 	}
 
+	// Keep the source page unless the error shows that it is damaged.
 	switch {
 	case t.from == c.ram && !errors.Is(err, errCorruptInRAM): // the device is at fault
 		return reason
 	case t.from == c.disk && errors.Is(err, paging.ErrUnavailable): // the disk may recover
 		c.disks.of(t.source).unreadable = true
 		return reason
-	case errors.Is(err, paging.ErrNoSpace), errors.Is(err, paging.ErrInvalid) && t.buffer != nil: // the page is intact
+	case errors.Is(err, paging.ErrNoSpace),
+errors.Is(err, paging.ErrInvalid) && t.buffer != nil: // the page is intact
 		return reason
 	case runner.keepDamaged:
 		return reason

@@ -12,6 +12,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests cover how reads are scheduled on slow disks, and how several disks work together.
+// They run in fake time on in-memory disks with limited speed, so the measured durations are exact.
+
 // timedFetch runs a fetch and returns its released result and the fake time that it took.
 func (k *kit) timedFetch(timeout time.Duration, req tier.FetchRequest) (*tier.PinnedPages, time.Duration) {
 	k.t.Helper()
@@ -24,7 +27,7 @@ func (k *kit) timedFetch(timeout time.Duration, req tier.FetchRequest) (*tier.Pi
 	return pinned, time.Since(start)
 }
 
-// awaitPrefetch runs a prefetch to its end and returns the number of resident rows.
+// awaitPrefetch runs a prefetch to its end and returns the number of resident blocks.
 func (k *kit) awaitPrefetch(req tier.PrefetchRequest) (rows int) {
 	k.t.Helper()
 	req.Namespace, req.Deadline = k.id, time.Now().Add(time.Hour)
@@ -72,6 +75,8 @@ func openWithSlowDisk(t *testing.T, prompts int) (*kit, *tiertest.Faulty) {
 	return k, disk
 }
 
+// A fetch that cannot load everything before its deadline returns early with the blocks that it can
+// load, and reports the rest as too slow.
 func TestFetchLoadsWhatFitsItsDeadline(t *testing.T) {
 	for _, mode := range []tier.Mode{tier.ModePrefix, tier.ModeSet} {
 		synctest.Test(t, func(t *testing.T) {
@@ -79,12 +84,13 @@ func TestFetchLoadsWhatFitsItsDeadline(t *testing.T) {
 			got, took := k.timedFetch(2*time.Second, tier.FetchRequest{Hashes: chain(0, 0, 64), Mode: mode})
 			restTooSlow := len(got.Misses) == 1 && got.Misses[0].Reason == paging.ReasonTooSlow
 			if got.Usable < 16 || took >= 2*time.Second || !restTooSlow {
-				t.Errorf("mode %d: %d blocks in %v, misses %v", mode, got.Usable, took, got.Misses)
+				t.Errorf("mode %d: got %d blocks in %v and misses %v, want at least 16 within 2s and ReasonTooSlow", mode, got.Usable, took, got.Misses)
 			}
 		})
 	}
 }
 
+// A fetch does not load blocks that the engine could compute faster than the disk can read them.
 func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k, disk := openWithSlowDisk(t, 4)
@@ -99,16 +105,16 @@ func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
 		got, took := fetch(0, tier.FetchRequest{PrefillRate: 10000})
 		if got.Usable != 10 || took != 0 ||
 			got.Misses[0] != (paging.MissRange{Block: 10, Count: 54, Reason: paging.ReasonTooSlow}) {
-			t.Errorf("fast engine: %d blocks in %v, misses %v", got.Usable, took, got.Misses)
+			t.Errorf("fast engine: got %d blocks in %v and misses %v, want 10 at once and ReasonTooSlow", got.Usable, took, got.Misses)
 		}
 		if got, _ := fetch(1, tier.FetchRequest{PrefillRate: 10}); got.Usable != 64 {
-			t.Errorf("slow engine: %d blocks", got.Usable)
+			t.Errorf("slow engine: got %d blocks, want 64", got.Usable)
 		}
 		if got, _ := fetch(2, tier.FetchRequest{PrefillRate: 10000, Migration: true}); got.Usable != 64 {
-			t.Errorf("migration: %d blocks", got.Usable)
+			t.Errorf("migration: got %d blocks, want 64", got.Usable)
 		}
 		if got := k.awaitPrefetch(tier.PrefetchRequest{Hashes: chain(3, 0, 64)}); got != 64 {
-			t.Errorf("prefetch: %d blocks", got)
+			t.Errorf("prefetch: got %d blocks, want 64", got)
 		}
 
 		// The first refused fetch probes the disk, and the next one finds it recovered.
@@ -116,11 +122,12 @@ func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
 		fetch(0, tier.FetchRequest{PrefillRate: 10000})
 		time.Sleep(time.Millisecond)
 		if got, _ := fetch(0, tier.FetchRequest{PrefillRate: 10000}); got.Usable != 64 {
-			t.Errorf("after recovery: %d blocks, misses %v", got.Usable, got.Misses)
+			t.Errorf("after recovery: got %d blocks, want 64; misses %v", got.Usable, got.Misses)
 		}
 	})
 }
 
+// Writes and reads of one prompt are spread over all disks.
 func TestDisksShareTheLoad(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		// run times writing and reading 16 MiB with count disks. Four must be 3.5 times as fast as
@@ -147,6 +154,7 @@ func TestDisksShareTheLoad(t *testing.T) {
 	})
 }
 
+// When one disk fails, writes move to the other, and only the failed disk's pages are lost.
 func TestFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		bad, good := newDisk(8*mib), newDisk(8*mib)
@@ -167,6 +175,8 @@ func TestFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	})
 }
 
+// After a restart, the cache serves requests before its disk is attached. Blocks that are dropped
+// in that time do not reappear from the disk.
 func TestServesWhileTheIndexLoads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 8*mib)
@@ -180,7 +190,7 @@ func TestServesWhileTheIndexLoads(t *testing.T) {
 		k := open(t, plain(4*kib), mib, tier.Config{Disks: []tier.Disk{{BudgetBytes: 8 * mib}}})
 		k.saveInSteps(old[:2], 0, 2)
 		if _, err := k.Drop(k.id, old[7:]); err != nil || k.usablePrefix(old) != 2 {
-			t.Fatalf("%d hits before the index is loaded, %v", k.usablePrefix(old), err)
+			t.Fatalf("got %d hits before the disk is attached, want 2; error: %v", k.usablePrefix(old), err)
 		}
 
 		// A durable commit waits for the disk.
@@ -197,6 +207,7 @@ func TestServesWhileTheIndexLoads(t *testing.T) {
 	})
 }
 
+// A disk that rejects every write for lack of space does not cause evictions from the other disks.
 func TestDiskWithoutSpaceDoesNotEmptyTheOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		full := newDisk(8 * mib)
@@ -207,11 +218,13 @@ func TestDiskWithoutSpaceDoesNotEmptyTheOthers(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 		if m := k.Metrics(); m.DiskBlocks != 400 || m.DiskFullBatches == 0 {
-			t.Errorf("%d blocks on disk after %d refused batches", m.DiskBlocks, m.DiskFullBatches)
+			t.Errorf("got %d blocks on disk and %d refused batches, want 400 and some", m.DiskBlocks, m.DiskFullBatches)
 		}
 	})
 }
 
+// A Drop is remembered only for the disks that were detached at the time. Blocks that are written
+// to another disk afterwards survive when that disk is reattached.
 func TestDropOnlyAppliesToDisksThatWereAbsent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, mib)

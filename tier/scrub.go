@@ -10,7 +10,10 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
-// maxScrubTime ends a call of Scrub, so that its caller can report progress.
+// This file implements scrubbing: reading stored pages and comparing them with their checksums, to
+// find corruption before a fetch does.
+
+// maxScrubTime limits one call of Scrub, so that its caller can report progress.
 const maxScrubTime = time.Second
 
 // ScrubRequest selects the next blocks to scrub.
@@ -35,7 +38,7 @@ type DamagedPage struct {
 }
 
 // Scrub verifies every copy of the next blocks in index order, for about a second at most. A series
-// of calls covers each block that stays stored. Reads yield to fetches and bypass the cache, so
+// of calls covers each block that stays stored. Its reads have a lower priority than fetches and bypass the cache, so
 // without Repair a scrub changes neither what is stored nor the eviction order.
 //
 // It returns paging.ErrInvalid for a bad cursor, paging.ErrClosed, or ctx's error.
@@ -72,7 +75,7 @@ func (h *Hierarchy) Scrub(ctx context.Context, req ScrubRequest) (ScrubResult, e
 			}
 		}
 
-		// Interrupted reads say nothing about their pages.
+		// An interrupted read does not mean that its page is damaged, so discard the results.
 		if h.life.closed {
 			return ScrubResult{}, paging.ErrClosed
 		}
@@ -93,6 +96,7 @@ func (h *Hierarchy) VerifyPage(ctx context.Context, id paging.PageID) {
 	_, _, _ = h.Block(ctx, id.BlockID, true) // an error means that the block is gone already
 }
 
+// verdictOK is the PageInfo.Verdict of an intact page.
 const verdictOK = "ok"
 
 // verifier holds the settings and the read buffer of a series of page checks.
@@ -128,6 +132,8 @@ func (h *Hierarchy) verifyLocked(ctx context.Context, v *verifier, l *level, b *
 	}
 }
 
+// verifyRAMLocked checks the RAM copy of a page, and sets page.Verdict if it is corrupt. The lock
+// is released while computing the checksum.
 func (h *Hierarchy) verifyRAMLocked(b *block, page *PageInfo) {
 	c := h.catalog
 	data := c.ram.arena.Bytes(c.ram.ref(b, page.Part), uint32(page.Bytes))

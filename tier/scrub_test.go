@@ -9,14 +9,14 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// scrub checks the whole hierarchy one block at a time.
+// scrub verifies the whole cache, one block per call of Scrub. It returns the number of pages checked and the damaged ones. With repair, those are dropped.
 func (k *kit) scrub(t *testing.T, repair bool) (pages int64, damaged []tier.DamagedPage) {
 	t.Helper()
 	req := tier.ScrubRequest{MaxBytes: 1, Repair: repair}
 	for {
 		result, err := k.Scrub(t.Context(), req)
 		if err != nil || result.Pages > 2 {
-			t.Fatalf("scrub: %+v, %v", result, err)
+			t.Fatalf("Scrub = %+v, %v; want the pages of at most one block", result, err)
 		}
 
 		pages += result.Pages
@@ -27,15 +27,17 @@ func (k *kit) scrub(t *testing.T, repair bool) (pages int64, damaged []tier.Dama
 	}
 }
 
+// Scrub finds corrupt pages in RAM and on disk, and drops them only if asked to repair.
 func TestScrubDropsDamagedPagesOnlyOnRequest(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		onDisk, inRAM := chain(1, 0, 4), chain(2, 0, 1)
 		k.toDisk(onDisk)
 		k.putPrefix(inRAM)
 		if pages, damaged := k.scrub(t, false); pages != 5 || len(damaged) != 0 {
-			t.Fatalf("an intact cache has %d pages, of which %+v are damaged", pages, damaged)
+			t.Fatalf("intact cache: got %d pages and damage %+v, want 5 and none", pages, damaged)
 		}
 
+		// Corrupt one page on disk and one in RAM. Every scrub reports both until one repairs them.
 		disk.SetLoad(func(_ context.Context, p tier.Page) error {
 			if p.ID.Hash == onDisk[2] {
 				return paging.ErrCorrupt
@@ -48,12 +50,12 @@ func TestScrubDropsDamagedPagesOnlyOnRequest(t *testing.T) {
 			pages, damaged := k.scrub(t, repair)
 			if pages != 5 || len(damaged) != 2 || damaged[0].Block.Hash != onDisk[2] ||
 				damaged[0].Dropped != repair || damaged[1].Dropped != repair {
-				t.Fatalf("with repair=%v, got %d pages, of which %+v are damaged", repair, pages, damaged)
+				t.Fatalf("repair = %v: got %d pages and damage %+v, want 5 with 2 damaged", repair, pages, damaged)
 			}
 		}
 
 		if pages, damaged := k.scrub(t, false); pages != 3 || len(damaged) != 0 {
-			t.Errorf("after the repair, got %d pages, of which %+v are damaged", pages, damaged)
+			t.Errorf("after the repair: got %d pages and damage %+v, want 3 and none", pages, damaged)
 		}
 		if ram, _ := k.residency(onDisk[0]); ram {
 			t.Error("the scrub loaded a block into RAM")

@@ -6,6 +6,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file exports and imports the retention priorities and pins of blocks, so that they follow
+// the blocks when those move to another node.
+
 // BlockSettings is what Retain and Pin have set on a block, in a form that another node can apply.
 type BlockSettings struct {
 	Hash paging.BlockHash

@@ -41,6 +41,7 @@ func TestConcurrentUse(t *testing.T) {
 				})
 			}
 
+			// Run maintenance and admin calls concurrently until the workers are done.
 			stop := make(chan struct{})
 			var checking sync.WaitGroup
 			checking.Go(func() {
@@ -109,8 +110,9 @@ func (u *stressWorker) step() {
 			return
 		}
 
-		u.verify(pinned, hashes)
-		u.verify(pinned, hashes)
+		// Verify twice, which gives other workers more time to overwrite a pinned slot.
+u.verify(pinned, hashes)
+u.verify(pinned, hashes)
 		if !pinned.Release() {
 			u.t.Error("a slot was reused while it was held")
 		}
@@ -154,6 +156,12 @@ func (d *hungDisk) Load(ctx context.Context, _ tier.Page, _ tier.Ref, _ []byte) 
 	return paging.WithPendingIO(errors.Join(ctx.Err(), paging.ErrExpired), d.ioDone)
 }
 
+func (d *hungDisk) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+for i, p := range pages {
+errs[i] = d.Load(ctx, p, refs[i], dst[i])
+}
+}
+
 // Close returns even if the disk hangs, and slots with pending reads are never reused.
 func TestCloseWhileTheDiskHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -170,7 +178,7 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 		wg.Go(func() {
 			pinned := k.fetch(timeoutContext(t, time.Hour), tier.FetchRequest{Hashes: chain(1, 0, 20)})
 			if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonStopping {
-				t.Errorf("fetch while stopping: usable %d, %+v", pinned.Usable, pinned.Misses)
+				t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonStopping", pinned.Usable, pinned.Misses)
 			}
 			pinned.Release()
 		})
@@ -184,13 +192,9 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 
 		wg.Wait()
 		if got := arena.Usage().Pages; got != maxLoadingPages {
-			t.Errorf("%d slots are quarantined, want those with hung loads", got)
+			t.Errorf("%d slots are still allocated, want the %d with hung loads", got, maxLoadingPages)
 		}
 	})
 }
 
-func (d *hungDisk) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
-	for i, p := range pages {
-		errs[i] = d.Load(ctx, p, refs[i], dst[i])
-	}
-}
+

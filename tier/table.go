@@ -5,7 +5,7 @@ import "reflect"
 // tableChunkBits makes a table grow by 1,024 rows at a time.
 const tableChunkBits = 10
 
-// table allocates rows of a fixed number of values and identifies them by dense numbers, starting
+// table is the slab allocator behind the index and the levels. It allocates rows of a fixed number of values and identifies them by dense numbers, starting
 // at 1. Rows never move, and growth never copies them. If T has no pointers, the garbage collector
 // does not scan the table.
 //
@@ -31,6 +31,7 @@ func (t *table[T]) alloc(width int) uint32 {
 	return t.last
 }
 
+// release makes a row available for reuse.
 func (t *table[T]) release(row uint32) { t.free = append(t.free, row) }
 
 // row returns the values of a row.

@@ -14,6 +14,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// This file holds the fixture and helpers that the tests of the Hierarchy share. Page contents are
+// generated from the block's hash, so every fetch through the fixture verifies every byte.
+
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // kit is the test fixture: a Hierarchy with one registered namespace, and helpers that write and
@@ -22,11 +25,11 @@ type kit struct {
 	*tier.Hierarchy
 	t   testing.TB
 	ns  *paging.Namespace
-	id  paging.NamespaceID // the ID of ns
+	id paging.NamespaceID // the ID of ns
 	ram *ram.Arena
 
 	faulty            *tiertest.Faulty // the disk, in tests that inject faults
-	expectLeakedSlots bool             // the test expects quarantined slots at the end
+	expectLeakedSlots bool             // slots with unfinished I/O stay allocated, so skip the final check
 }
 
 // plain returns a namespace whose blocks consist of a single page of pageBytes.
@@ -61,8 +64,7 @@ func openRAM(t testing.TB, budget int64, cfg ram.Config) *ram.Arena {
 	return a
 }
 
-// start opens the kit's Hierarchy, registers its namespace, and arranges the cleanup that open
-// describes.
+// start opens the kit's Hierarchy, registers its namespace, and arranges the cleanup that openCache describes.
 func (k *kit) start(cfg tier.Config, disks ...tier.Durable) {
 	k.t.Helper()
 	h, err := tier.OpenWithDisks(k.t.Context(), cfg, disks...)
@@ -88,7 +90,7 @@ func (k *kit) start(cfg tier.Config, disks ...tier.Durable) {
 }
 
 // chain returns the hashes of n consecutive blocks, starting at position first, of the test prompt
-// with the given ID. For example, chain(1, 0, 4) is the first four blocks of prompt 1.
+// with the given ID.
 func chain(id, first, n int) []paging.BlockHash {
 	hashes := make([]paging.BlockHash, n)
 	for i := range hashes {
@@ -98,7 +100,11 @@ func chain(id, first, n int) []paging.BlockHash {
 	return hashes
 }
 
-// blockNumber returns the number that chain encoded in a hash: the prompt ID in the high 32 bits
+// promptHashes returns the hashes of the first n blocks of the test prompt with the given ID.
+// Different prompts share no blocks.
+func promptHashes(id, n int) []paging.BlockHash { return chain(id, 0, n) }
+
+// blockNumber returns the number that promptHashesFrom encoded in a hash: the prompt ID in the high 32 bits
 // and the position in the low 32 bits.
 func blockNumber(hash paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(hash[:]) }
 

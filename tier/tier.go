@@ -8,6 +8,12 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file defines the interfaces between the Hierarchy and its storage drivers. A page is the
+// unit of storage, and a slot is the 4 KiB-aligned location that holds one. The RAM and HBM drivers
+// allocate slots from extents: large shared-memory allocations that each belong to one tenant. A
+// page's owner is the id of its block in the Hierarchy's index, which the driver stores with the
+// slot.
+
 // Page identifies one stored copy of a page.
 type Page struct {
 	ID    paging.PageID
@@ -22,7 +28,8 @@ type Page struct {
 // MetaRank maps a Page.Meta to a number that is higher for a more valuable block: by priority, then
 // by last use, and then chain heads before tails.
 func MetaRank(meta uint64) uint64 {
-	const positionMask = 1<<20 - 1
+	// See packMeta for the bit layout.
+const positionMask = 1<<20 - 1
 	priority := meta & 0x7f
 	position := meta >> 12 & positionMask
 	lastUsed := meta >> 32
@@ -87,8 +94,7 @@ const AnyNUMANode = -1
 // use. It also matches paging.ErrNoSpace.
 var ErrGrowing = fmt.Errorf("memory is still being allocated: %w", paging.ErrNoSpace)
 
-// ErrRecalling means that memory is being moved to the tenant, but too slowly to wait for while the
-// tenant has anything to evict. It also matches paging.ErrNoSpace.
+// ErrRecalling means that memory is being moved to the tenant, but slowly. The caller should evict the tenant's own blocks rather than wait. It also matches paging.ErrNoSpace.
 var ErrRecalling = fmt.Errorf("memory is being recalled from another tenant: %w", paging.ErrNoSpace)
 
 // ErrPageTooLarge means that no eviction can make space for a page. It also matches
@@ -126,8 +132,7 @@ type Arena interface {
 
 	// SetQuotas replaces the list of tenants, unless CheckQuotas fails. A quota, in slot bytes, is
 	// both a limit and a guarantee. A tenant with quota 0 has no limit and a small guarantee, and an
-	// unlisted one has neither. Memory that tenants hold beyond their new shares is recalled when
-	// another needs it.
+	// unlisted one has neither. Memory that a tenant holds beyond its new share is recalled when another tenant needs it.
 	SetQuotas(quotas map[string]int64) error
 }
 
@@ -192,7 +197,7 @@ type Durable interface {
 	Erase(ctx context.Context) error
 
 	// Reclaim selects a cheap set of movable owners whose eviction frees a slot of the given size,
-	// for when free space is too fragmented. ok is false if there is no such set. Reclaim frees
+	// for use when free space is too fragmented. movable reports whether an owner may be evicted. ok is false if there is no such set. Reclaim frees
 	// nothing itself. movable must not call the tier.
 	Reclaim(bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool)
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Traffic counts what engines have asked of the cache since Open, and what they got.
+// Traffic counts the reads and writes of engines since Open, and their results.
 //
 // Every token of a prompt counts once, as a hit or as a miss, however many calls it takes:
 //
@@ -28,7 +28,7 @@ type Traffic struct {
 	PrefillSaved            float64 // estimated seconds that computing the hits would have taken
 
 	Reads        int64 // lookups and fetches of any rank
-	ReadBytes    int64 // of the pages granted to any rank
+	ReadBytes    int64 // of the pages returned to any rank
 	Writes       int64 // calls of Reserve that include part 0
 	WrittenBytes int64 // of the committed pages
 
@@ -56,6 +56,7 @@ func (t Traffic) Since(earlier *Traffic) Traffic {
 	return t
 }
 
+// addScaled adds other's counters to t's if sign is 1, and subtracts them if it is -1.
 func (t *Traffic) addScaled(other *Traffic, sign int64) {
 	addEach(t.HitTokens[:], other.HitTokens[:], sign)
 	addEach(t.MissedTokens[:], other.MissedTokens[:], sign)
@@ -84,9 +85,10 @@ func (t *Traffic) countWrite(refusal paging.Reason) {
 	}
 }
 
-func addEach[T ~int64](to, from []T, sign int64) {
-	for i := range to {
-		to[i] += T(sign) * from[i]
+// addEach adds factor times from[i] to each to[i].
+func addEach[T ~int64](to, from []T, factor int64) {
+for i := range to {
+to[i] += T(factor) * from[i]
 	}
 }
 
@@ -242,7 +244,7 @@ func (h *Hierarchy) countDeliveryLocked(
 	t.HitBlocks += total
 	n.reads.HitBlocks += total
 	t.PrefillSaved += float64(total*blockTokens) / cmp.Or(n.prefillRate, h.cfg.PrefillRate)
-	h.countMissesLocked(n, req, misses, false)
+	h.countMissesLocked(n, req, misses, false /* lookup */)
 }
 
 // countMissesLocked counts one read and its misses, except for those that a lookup has just counted.
@@ -302,10 +304,10 @@ func (t *missTable) find(key uint64, now uint32, remove bool) (blocks int) {
 	return blocks
 }
 
-// add creates or extends an entry. Repeating a lookup does not prolong its life.
+// add creates or extends an entry. Repeating a lookup does not postpone the entry's expiry.
 func (t *missTable) add(key uint64, now uint32, blocks int) {
 	e := &t[key%uint64(len(t))]
-	known := t.find(key, now, false)
+	known := t.find(key, now, false /* remove */)
 	if known == 0 {
 		e.key, e.at = key, now
 	}
@@ -329,13 +331,13 @@ func (t *firstPageTable) add(model *Traffic, checksum uint64, hash *paging.Block
 	return rehashed
 }
 
-// countCommitLocked counts a row that has been published as b.
+// countCommitLocked counts the write of block b, which a reservation has just published from row.
 func (h *Hierarchy) countCommitLocked(n *namespace, b *block, row *reservationRow, now uint32) {
 	t := n.traffic()
 	t.WrittenBytes += n.bytesOf(row.parts)
 
 	// Forget any recorded miss: now that the block is stored, a later miss belongs to another prompt.
-	h.lookupMisses.find(h.catalog.index.hash(n.num, &b.hash), now, true)
+	h.lookupMisses.find(h.catalog.index.hash(n.num, &b.hash), now, true /* remove */)
 
 	if b.position == 0 && row.parts.Has(0) && h.firstPages.add(t, row.sums[0], &b.hash) {
 		t.RehashedPrompts++

@@ -13,12 +13,15 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// engineCalls makes the calls of an adapter for a prompt of 10 blocks, of which the first 4 are stored.
+// These tests cover Traffic, the per-model counters of hit and missed tokens and of waiting time.
+
+// engineCalls makes the calls that an engine's adapter would make for one prompt.
 type engineCalls struct {
 	*kit
 	hashes []paging.BlockHash
 }
 
+// lookup looks up the whole prompt, with the options in req.
 func (e engineCalls) lookup(req tier.FetchRequest) {
 	e.t.Helper()
 	req.Namespace, req.Hashes = e.id, e.hashes
@@ -27,16 +30,20 @@ func (e engineCalls) lookup(req tier.FetchRequest) {
 	}
 }
 
+// read fetches and releases the given number of leading blocks, with the options in req.
 func (e engineCalls) read(blocks int, req tier.FetchRequest) {
 	e.t.Helper()
 	req.Hashes = e.hashes[:blocks]
 	e.fetch(e.t.Context(), req).Release()
 }
 
+// store writes blocks [from, to) of the prompt.
 func (e engineCalls) store(from, to int) {
-	e.put(e.hashes[from:to], from, paging.PartSet{}, tier.CommitOptions{})
+	e.put(e.hashes[from:to], from, allParts, tier.CommitOptions{})
 }
 
+// Each token of a prompt counts once as a hit or a miss, whichever calls the engine makes. The
+// prompt has 10 blocks, of which the first 4 are stored.
 func TestEachTokenCountsOnce(t *testing.T) {
 	var prefix tier.FetchRequest
 	set := tier.FetchRequest{Mode: tier.ModeSet}
@@ -105,6 +112,7 @@ func TestEachTokenCountsOnce(t *testing.T) {
 	}
 }
 
+// The saved prefill time uses the configured rate until an engine reports its own.
 func TestPrefillTimeSavedPrefersTheEngineRate(t *testing.T) {
 	e := engineCalls{open(t, plain(pageBytes), 1<<20, tier.Config{PrefillRate: 2}), chain(1, 0, 4)}
 	e.store(0, 4)
@@ -113,16 +121,18 @@ func TestPrefillTimeSavedPrefersTheEngineRate(t *testing.T) {
 
 	tokens := 4 * float64(e.ns.Layout.BlockTokens)
 	if got := e.Traffic()[0].PrefillSaved; got != tokens/2+tokens/8 {
-		t.Errorf("saved %v s for twice %v tokens", got, tokens)
+		t.Errorf("got %v s saved, want %v", got, tokens/2+tokens/8)
 	}
 }
 
+// Hits are counted by source tier. While a 1 s peer read and a 3 s disk read overlap, the time is
+// charged to the network, and only the remainder to the disk.
 func TestHitsAndWaitsByStage(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
 		hashes := chain(1, 0, 3)
-		k.put(hashes[:1], 0, paging.PartSet{}, tier.CommitOptions{})
+		k.put(hashes[:1], 0, allParts, tier.CommitOptions{})
 		k.toDisk(hashes[1:2])
-		peer.put(hashes[2:], 2, paging.PartSet{}, tier.CommitOptions{})
+		peer.put(hashes[2:], 2, allParts, tier.CommitOptions{})
 		k.faulty.SetLoad(func(context.Context, tier.Page) error { time.Sleep(3 * time.Second); return nil })
 		peer.before = func(context.Context, tier.RemotePage) error { time.Sleep(time.Second); return nil }
 		k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}).Release()
@@ -139,6 +149,7 @@ func TestHitsAndWaitsByStage(t *testing.T) {
 	})
 }
 
+// With one more reader than the disk has concurrent reads, that reader's wait counts as queue time.
 func TestWaitingBehindOtherReadsIsQueueTime(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		const readers = tier.DefaultReadDepth + 1
@@ -157,6 +168,8 @@ func TestWaitingBehindOtherReadsIsQueueTime(t *testing.T) {
 	})
 }
 
+// A tenant's models beyond MaxModelsPerTenant share one set of counters. Other tenants are not
+// affected.
 func TestModelsAreLimitedPerTenant(t *testing.T) {
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
 	use := func(tenant, model string) {
@@ -177,13 +190,15 @@ func TestModelsAreLimitedPerTenant(t *testing.T) {
 
 	all := k.Traffic()
 	if len(all) != tier.MaxModelsPerTenant+2 || all[len(all)-1].Model != "llama" {
-		t.Fatalf("%d models, the last of which is %q", len(all), all[len(all)-1].Model)
+		t.Fatalf("got %d models ending in %q, want MaxModelsPerTenant+2 ending in llama", len(all), all[len(all)-1].Model)
 	}
 	if other := all[0]; other.Model != tier.OtherModels || other.MissedBlocks != 100-tier.MaxModelsPerTenant {
-		t.Errorf("%q has %d missed blocks", other.Model, other.MissedBlocks)
+		t.Errorf("%q has %d missed blocks, want OtherModels with one for each model over the limit", other.Model, other.MissedBlocks)
 	}
 }
 
+// ModelName keeps ordinary names. It makes others printable and short, and appends a hash to keep
+// them distinct.
 func TestModelName(t *testing.T) {
 	for model, want := range map[string]string{
 		"org/Llama 3 é":                 "org/Llama 3 é",
@@ -198,6 +213,7 @@ func TestModelName(t *testing.T) {
 	}
 }
 
+// A fetch for a group of ranks pins RAM, but counts the blocks that are also in HBM as HBM hits.
 func TestGroupFetchCreditsBlocksInHBM(t *testing.T) {
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 8<<20)}})
 	e := engineCalls{k, chain(1, 0, 3)}

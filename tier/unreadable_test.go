@@ -22,12 +22,14 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 			t.Fatalf("%d blocks usable on an unresponsive disk", n)
 		}
 
+		// Rewrite blocks 1 to 7 with the same bytes.
 		start := time.Now()
 		out := k.put(hashes[1:], 1, allParts, tier.CommitOptions{Durable: true})
 		if !allOutcomesAre(out, paging.OutcomeCommitted) || time.Since(start) > time.Second {
 			t.Errorf("rewrite: got %v after %v, want all committed within a second", out, time.Since(start))
 		}
 
+		// Rewrite block 0 with different bytes, as a nondeterministic engine might.
 		other := k.expectedPage(hashes[0], 0)
 		other[100] ^= 1
 		a, _, _, err := k.Reserve(t.Context(),
@@ -37,9 +39,9 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 		}
 		defer a.Abort()
 
-		if out, err := a.Commit(t.Context(), []tier.CommitRow{{Src: [][]byte{other}}},
-			tier.CommitOptions{Durable: true}); err != nil ||
-			!allOutcomesAre(out, paging.OutcomeCommitted) {
+		rows := []tier.CommitRow{{Src: [][]byte{other}}}
+out, err = a.Commit(t.Context(), rows, tier.CommitOptions{Durable: true})
+if err != nil || !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Errorf("rewrite with different bytes: got %v, %v; want committed", out, err)
 		}
 
@@ -47,6 +49,7 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 			t.Errorf("got %d usable blocks from RAM, want 7", n)
 		}
 
+		// After the disk recovers, it serves the new version of block 0.
 		disk.SetLoad(nil)
 		if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
 			t.Fatal(err)
@@ -54,7 +57,7 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 
 		pinned, err := k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: hashes})
 		if err != nil || pinned.Usable != len(hashes) || !slices.Equal(pinned.Page(0, 0), other) {
-			t.Fatalf("%d usable from the disk, %v", pinned.Usable, err)
+			t.Fatalf("got %d usable blocks from disk, want 8 with the new block 0; error: %v", pinned.Usable, err)
 		}
 
 		pinned.Release()

@@ -2,7 +2,10 @@ package tier
 
 import "time"
 
-// Stage is what a caller waits for.
+// This file measures how long reads and writes wait, and attributes that time to the network, the
+// disks, the devices or queueing.
+
+// Stage identifies the resource that a caller is waiting for.
 type Stage uint8
 
 // Stages in order of precedence. While several are busy, the time is charged to the first of them.
@@ -23,7 +26,7 @@ func (s Stage) String() string { return [...]string{"network", "disk", "device",
 type WaitTimes [NumStages]time.Duration
 
 // waitClock times one caller's wait. Transfers overlap, so each moment is charged to the first stage
-// in which one of them is running, and the parts add up to the elapsed time. A nil clock does
+// in which one of them is running, and the stages add up to the elapsed time. A nil clock does
 // nothing. Guarded by the indexLock.
 type waitClock struct {
 	total   *WaitTimes
@@ -32,6 +35,7 @@ type waitClock struct {
 	since   time.Time
 }
 
+// startWaitClock starts a clock in StageQueue that adds its measurements to total.
 func startWaitClock(total *WaitTimes) *waitClock {
 	return &waitClock{total: total, stage: StageQueue, since: time.Now()}
 }

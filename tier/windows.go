@@ -8,7 +8,7 @@ import (
 
 // windowTracker finds the sliding-window pages that no request is likely to need.
 //
-// Reusing a prefix takes the full-attention pages of all its blocks, but the window pages of only
+// Some models mix full-attention layers with sliding-window layers, which only attend to the last few blocks (the window). Each kind is stored in its own pages. Reusing a prefix takes the full-attention pages of all its blocks, but the window pages of only
 // the last few. Window pages are therefore useful where a later request may stop matching:
 //
 //   - at the end of a chain, where the next turn of a conversation resumes;
@@ -25,16 +25,14 @@ type windowTracker struct {
 	ends    map[chainKey]chainEnds
 }
 
-// chainKey is what a write reveals about the chain that it continues. Engines write in steps and do
-// not name the parent block.
+// chainKey identifies the end of a chain as closely as a write can. Engines write a chain in steps and do not name the parent block, so a write is matched to its chain by position and prompt.
 type chainKey struct {
 	ns     *namespace
 	length int
 	prompt uint32 // number in the promptTable; 0 if unknown, as during decoding
 }
 
-// chainEnds holds the last windows of the chains with one key. They cannot be told apart, so none
-// becomes spare until all of them have been continued.
+// chainEnds holds the last windows of the chains with one key. The chains cannot be told apart, so none of these blocks becomes spare until all the chains have been continued.
 type chainEnds struct {
 	chains int
 	blocks []blockRef
@@ -72,6 +70,8 @@ func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSe
 		}
 	}
 
+	// This write continues one of the chains that end at its first position. If that is the last
+	// such chain, their final windows are no longer at an end and are reclassified too.
 	if ends := w.ends[from]; ends.chains > 1 {
 		w.ends[from] = chainEnds{chains: ends.chains - 1, blocks: ends.blocks}
 	} else {
@@ -79,6 +79,7 @@ func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSe
 		delete(w.ends, from)
 	}
 
+	// Blocks within one window of the new end keep their window pages. The others are interior.
 	var lastWindow []blockRef
 	for _, ref := range blocks {
 		b := index.resolve(ref)
@@ -100,7 +101,7 @@ func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSe
 
 // addEnd records one more chain that a write may continue.
 func (w *windowTracker) addEnd(key chainKey, lastWindow []blockRef) {
-	// Forgetting ends only keeps their windows until the next fetch.
+	// Bound the map by clearing it. The only cost is that the forgotten chains keep their window pages until their next fetch.
 	if w.ends == nil || len(w.ends) >= maxChainKeys {
 		w.ends = make(map[chainKey]chainEnds)
 	}
@@ -113,7 +114,7 @@ func (w *windowTracker) addEnd(key chainKey, lastWindow []blockRef) {
 	w.ends[key] = ends
 }
 
-// setInterior records whether b is further than a window from the end of its chain.
+// setInterior records whether b is further than a window from the end of its chain. Blocks just before a checkpoint or a branch point never become interior.
 func (w *windowTracker) setInterior(b *block, isInterior bool) {
 	window := w.catalog.index.namespaceOf(b).windowBlocks
 	interval := max(checkpointWindows*window, minCheckpointBlocks)

@@ -11,7 +11,11 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// urgency orders dirty blocks for write-back, and decides which get a limited write budget.
+// This file implements write-back. A block is dirty while it has pages in RAM that are not on disk.
+// The catalog queues dirty blocks by urgency, and the flusher writes them to the disks in batches.
+// writeback_evict.go makes space on the disks for those batches.
+
+// urgency orders dirty blocks for write-back, and decides which of them may use the reserved part of a disk's WriteBudget.
 type urgency uint8
 
 const (
@@ -43,6 +47,7 @@ type dirtyQueues struct {
 	lastDropped time.Time    // when a dirty block was last evicted
 }
 
+// queue returns the queue for a tenant's blocks of the given urgency.
 func (q *dirtyQueues) queue(t *tenant, u urgency) *blockList {
 	switch u {
 	case flushNow:
@@ -53,9 +58,10 @@ func (q *dirtyQueues) queue(t *tenant, u urgency) *blockList {
 	return q.byTenant[t.num]
 }
 
+// all returns every queue, most urgent first.
 func (q *dirtyQueues) all() []*blockList { return append([]*blockList{&q.now, &q.soon}, q.byTenant...) }
 
-// droppedWithin reports whether write-back has fallen behind eviction in the given period.
+// droppedWithin reports whether a dirty block was evicted during the last period, which means that write-back is not keeping up.
 func (q *dirtyQueues) droppedWithin(period time.Duration) bool {
 	return time.Since(q.lastDropped) < period
 }
@@ -63,8 +69,7 @@ func (q *dirtyQueues) droppedWithin(period time.Duration) bool {
 // flusher writes dirty blocks to the disks, and evicts from the disks to make space for them.
 //
 // Once RAM is half full, blocks are written as soon as a disk is free. They are thus clean long
-// before they are evicted, as long as the disks keep up. One goroutine hands batches to whichever
-// disks are least busy, so a slow disk gets less and a failed one gets nothing.
+// before they are evicted, as long as the disks keep up. One goroutine hands batches to the least busy disks, so a slow disk gets fewer and a failed disk gets none.
 type flusher struct {
 	mu      *indexLock
 	life    *lifecycle
@@ -75,8 +80,8 @@ type flusher struct {
 	// restoreOrder makes the blocks found at startup evictable. It may release the lock.
 	restoreOrder func()
 
-	nextTenant int           // tenants take turns
-	batchTime  time.Duration // moving average
+	nextTenant int           // round-robin position among the tenants' queues
+	batchTime  time.Duration // moving average of the time to write a batch
 }
 
 const (
@@ -97,7 +102,7 @@ const (
 	lagPeriod           = time.Second            // write-back counts as lagging for this long after a drop
 )
 
-// flushBatch is the blocks that one disk writes together.
+// flushBatch holds the blocks that one disk writes together.
 type flushBatch struct {
 	disk   *disk
 	driver Durable
@@ -111,11 +116,12 @@ type flushBatch struct {
 	refs   []Ref
 }
 
+// flushedBlock is one block of a flushBatch.
 type flushedBlock struct {
 	block   *block
 	ns      *namespace
 	parts   paging.PartSet // being written
-	handled paging.PartSet // parts, plus the spare pages that were left out
+	handled paging.PartSet // parts, plus the spare window pages that are not worth writing
 }
 
 // run starts batches until Close. It then flushes everything, hottest first, until the shutdown
@@ -130,6 +136,7 @@ func (f *flusher) run() {
 		f.mu.wait(f.life.accepting, dirty.changed.next(), pause)
 	}
 
+	// Close has begun. Continue while a disk is writing, or will retry after an error.
 	f.sortHottestFirstLocked()
 	for f.life.io.Err() == nil {
 		f.startBatchesLocked()
@@ -194,7 +201,8 @@ func (f *flusher) availableDisksLocked() (disks []*disk) {
 	}
 
 	// Writing to a full disk evicts, which is needless while another has plenty of space.
-	if slices.ContainsFunc(disks, func(d *disk) bool { return free[d.num] > d.BudgetBytes/8 && d.WriteBudget == nil }) {
+	hasPlenty := func(d *disk) bool { return free[d.num] > d.BudgetBytes/8 && d.WriteBudget == nil }
+if slices.ContainsFunc(disks, hasPlenty) {
 		disks = slices.DeleteFunc(disks, func(d *disk) bool { return free[d.num] < d.BudgetBytes/fullDiskShare })
 	}
 	slices.SortFunc(disks, func(a, b *disk) int {
@@ -203,7 +211,7 @@ func (f *flusher) availableDisksLocked() (disks []*disk) {
 	return disks
 }
 
-// nextBatchLocked takes about limit bytes of the most urgent blocks that are due.
+// nextBatchLocked builds a batch for d from about limit bytes of the most urgent blocks that are due.
 func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
 	c := f.catalog
 	now := time.Now()
@@ -216,10 +224,13 @@ func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
 		}
 	}
 
+	// Urgent blocks are always due.
 	always := func() bool { return true }
 	takeFrom(&c.dirty.now, always)
 	takeFrom(&c.dirty.soon, always)
 
+	// Other blocks are due after FlushDelay, or immediately if RAM is filling up, the node is
+	// stopping, or an eviction is waiting for them. Tenants take turns at going first.
 	halfFull := c.ram.used() > c.ram.budget/2
 	f.nextTenant++
 	for i := range c.dirty.byTenant {
@@ -250,8 +261,9 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 
 	bytes := n.slotsOf(parts)
 	if !batch.disk.withinBudget(now, bytes, cp.dirty) {
-		// A block that is too large for what is left must not hold up the smaller ones behind it.
-		tooLarge := batch.disk.withinBudget(now, paging.UnitBytes, cp.dirty) && !f.canWriteLocked(b, false)
+		// An urgent block that is too large for the remaining budget must not hold up the smaller ones behind it, so it moves to the least urgent queue.
+		tooLarge := batch.disk.withinBudget(now, paging.UnitBytes, cp.dirty) &&
+!f.canWriteLocked(b, false /* withoutDelay */)
 		if !tooLarge || cp.dirty == flushEventually {
 			return false
 		}
@@ -260,11 +272,12 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 		c.dirty.queue(n.tenant, flushEventually).pushBack(b.id, n.allSlots)
 		return true
 	}
-	// Skip the write if there is nothing to write, or the tenant's disk quota has no room for it.
+	
+// Skip the write if there is nothing to write, or the tenant's disk quota has no room for it.
 	if parts.IsEmpty() || !f.evictForQuotaLocked(c.disk.shareOf(b), bytes) {
 		if !parts.IsEmpty() {
 			if c.disk.shareOf(b).reserved > 0 {
-				return false // the running writes will be evictable
+				return false // retry once the tenant's running writes have become evictable
 			}
 			c.metrics.DroppedWritebacks++
 		}
@@ -273,8 +286,9 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 		return true
 	}
 
-	c.dirty.queue(n.tenant, cp.dirty).remove(b.id)
-	c.ram.pin(b)
+	// Pin the block and reserve its disk space until the write ends.
+c.dirty.queue(n.tenant, cp.dirty).remove(b.id)
+c.ram.pin(b)
 	cp.flags |= flushing
 	c.disk.shareOf(b).reserved += bytes
 	batch.disk.writingBytes += bytes
@@ -315,7 +329,7 @@ func (f *flusher) write(batch *flushBatch) {
 	d.writingBytes -= batch.bytes
 	c.spaceFreed.notify()
 
-	// A hung disk may still read the pages.
+	// A hung write may still be reading from RAM, so keep the pins until it ends.
 	f.life.afterIOLocked(err, func() {
 		for _, fb := range batch.blocks {
 			c.unpin(c.ram, fb.block)
@@ -329,9 +343,11 @@ func (f *flusher) write(batch *flushBatch) {
 func (f *flusher) store(batch *flushBatch) (err error) {
 	// Evict up front, because slots are only reusable once their index records are deleted.
 	if short := batch.bytes - freeBytes(batch.driver); short > 0 {
-		f.makeSpace(batch, short, false)
+		f.makeSpace(batch, short, false /* fragmented */)
 	}
 
+	// Retry after storing a missing namespace or freeing more space. In the second half of the
+	// attempts, assume that the free space is fragmented.
 	for attempt := range storeAttempts {
 		err = batch.storeRemaining(f.life.io)
 		switch {
@@ -352,6 +368,7 @@ func (f *flusher) store(batch *flushBatch) (err error) {
 	return err
 }
 
+// remainingBytes returns the slot size of the pages that have not been stored yet.
 func (batch *flushBatch) remainingBytes() (bytes int64) {
 	for i, ref := range batch.refs {
 		if ref == 0 {
@@ -403,6 +420,7 @@ func (f *flusher) recordErrorLocked(d *disk, err error) {
 	d.pauseUntil = time.Now().Add(diskRecheckInterval)
 }
 
+// otherDiskWritableLocked reports whether a disk other than d accepts writes now.
 func (f *flusher) otherDiskWritableLocked(d *disk) bool {
 	return slices.ContainsFunc(
 		f.catalog.disks,
@@ -431,6 +449,7 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 		}
 	}
 
+	// Decide whether the block needs another write, and how urgently.
 	switch {
 	case written:
 		c.metrics.StoredBlocks++
@@ -438,7 +457,7 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 		if next < flushNow && fb.handled.Contains(c.missingBelow(c.ram, b)) {
 			next = notDirty
 		}
-	case f.otherDiskWritableLocked(batch.disk):
+	case f.otherDiskWritableLocked(batch.disk): // retry on another disk
 	case errors.Is(err, paging.ErrNoSpace):
 		c.metrics.DroppedWritebacks++
 		next = notDirty
@@ -474,7 +493,7 @@ func (f *flusher) expediteLocked(b *block, parts paging.PartSet, deadline time.T
 	if u == notDirty || !c.missingBelow(c.ram, b).Overlaps(parts) {
 		return false
 	}
-	if time.Until(deadline) <= f.batchTime || !f.canWriteLocked(b, true) {
+	if time.Until(deadline) <= f.batchTime || !f.canWriteLocked(b, true /* withoutDelay */) {
 		return false
 	}
 
@@ -522,7 +541,8 @@ func (f *flusher) awaitDurableLocked(ctx context.Context, writes []durableWrite)
 	for _, w := range writes {
 		for !c.disk.parts(w.block).Contains(w.parts) {
 			cp := c.ram.copyOf(w.block)
-			expected := cp.dirty == flushNow && (cp.has(flushing) || f.canWriteLocked(w.block, false))
+			expected := cp.dirty == flushNow &&
+(cp.has(flushing) || f.canWriteLocked(w.block, false /* withoutDelay */))
 			if !expected || w.block.has(dropped) || ctx.Err() != nil || f.life.io.Err() != nil {
 				*w.outcome = paging.OutcomeNotDurable
 				c.metrics.NotDurableBlocks++

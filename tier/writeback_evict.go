@@ -6,8 +6,11 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file evicts blocks from the disks to make space for write-back. All disks share one eviction
+// policy per tenant, so the flusher first picks a tenant and then asks its policy for victims.
+
 // makeSpace evicts in policy order until about the given bytes are freed on the batch's disk, and
-// reports whether it freed any. Victims on other full disks make space for their next batches.
+// reports whether it freed any. Victims that are on other full disks are evicted too, which makes space for those disks' next batches.
 //
 // The caller sets fragmented if policy order has repeatedly failed to free slots of the right size.
 // The driver then chooses the victims.
@@ -27,7 +30,7 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 		return true
 	}
 
-	// shortage holds what each disk has yet to free. Evicting from one without a shortage is a waste.
+	// shortage holds the bytes that each disk still needs to free. Blocks that have no page on a disk with a shortage are skipped, since evicting them would not help.
 	shortage := make([]int64, len(c.disks))
 	for _, d := range c.disks {
 		if d.state == Ready {
@@ -48,7 +51,7 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 			break
 		}
 
-		// Another disk may have less valuable blocks to give up.
+		// Do not evict a block of higher priority than the one being written if another disk can take the write.
 		if c.index.priorityOf(victim, nowSeconds()) > first.priority && f.otherDiskWritableLocked(batch.disk) {
 			break
 		}
@@ -62,8 +65,7 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 	return shortage[batch.disk.num] < bytes
 }
 
-// reclaimLocked evicts the blocks that a driver selects to free slots for pages of one size. They
-// belong to the tenant that is writing, or to one that exceeds its quota by more.
+// reclaimLocked evicts the blocks that a driver selects to free slots for pages of one size. The victims have at most the priority of the block being written. They belong to the same tenant, or to a tenant that is further over its quota.
 func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, writing *block) (evicted bool) {
 	c := f.catalog
 	writer := c.disk.shareOf(writing)

@@ -15,6 +15,10 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests cover write-back, which flushes dirty blocks from RAM to disk, and eviction from the
+// disk. A durable commit waits for its flush. A disk that rejects writes is bypassed until it
+// recovers.
+
 // countOnDisk returns how many of the blocks are fully on disk.
 func (k *kit) countOnDisk(hashes []paging.BlockHash) (n int) {
 	for _, hash := range hashes {
@@ -25,7 +29,7 @@ func (k *kit) countOnDisk(hashes []paging.BlockHash) (n int) {
 	return n
 }
 
-// A block is flushed after FlushDelay on an idle disk, or immediately on its second hit, at
+// A block is flushed after FlushDelay on an idle disk, or immediately after a hit, at
 // priority 50, or on request.
 func TestWritebackTriggers(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
@@ -68,7 +72,7 @@ func TestRequestFlush(t *testing.T) {
 		for round, want := range wants {
 			saved, err := k.RequestFlush(k.id, hashes)
 			if err != nil || !slices.Equal(saved, want) {
-				t.Errorf("round %d: %v, %v", round, saved, err)
+				t.Errorf("RequestFlush call %d = %v, %v; want %v", round, saved, err, want)
 			}
 			time.Sleep(time.Second)
 		}
@@ -83,7 +87,7 @@ func TestRequestFlush(t *testing.T) {
 	k.putPrefix(chain(1, 0, 1))
 	saved, err := k.RequestFlush(k.id, chain(1, 0, 2))
 	if err != nil || !slices.Equal(saved, []paging.PartSet{paging.PartsOf(0), {}}) {
-		t.Errorf("without a disk: %v, %v", saved, err)
+		t.Errorf("RequestFlush without a disk = %v, %v; want only the stored block", saved, err)
 	}
 }
 
@@ -95,7 +99,7 @@ func TestWritePressure(t *testing.T) {
 		for i := 0; i < 200; i += 20 {
 			out := k.put(hashes[i:i+20], i, allParts, tier.CommitOptions{})
 			if !allOutcomesAre(out, paging.OutcomeCommitted) {
-				t.Fatalf("blocks from %d: %v", i, out)
+				t.Fatalf("put of the blocks from %d has unexpected outcomes: %v", i, out)
 			}
 		}
 
@@ -104,7 +108,7 @@ func TestWritePressure(t *testing.T) {
 			t.Errorf("%d of 200 blocks on disk", got)
 		}
 		if m := k.Metrics(); m.EvictedUncopied != 0 || m.StoredBlocks != 200 || m.EvictedBlocks == 0 {
-			t.Errorf("evicted %d, %d of them without a copy, stored %d",
+			t.Errorf("got %d blocks evicted, %d of them unflushed, and %d flushed; want some, 0 and 200",
 				m.EvictedBlocks, m.EvictedUncopied, m.StoredBlocks)
 		}
 	})
@@ -143,13 +147,13 @@ func TestBypass(t *testing.T) {
 				want = paging.OutcomeNotDurable
 			}
 			if !allOutcomesAre(out, want) {
-				t.Fatalf("blocks from %d: %v", i, out)
+				t.Fatalf("put of the blocks from %d has unexpected outcomes: %v", i, out)
 			}
 		}
 
 		m := k.Metrics()
 		if !m.Bypassed || m.EvictedUncopied < 200-ramPages || m.NotDurableBlocks != 20 {
-			t.Errorf("bypassed %v, %d evicted without a copy, %d not durable",
+			t.Errorf("bypassed %v, %d evicted without a copy, %d not durable; want true, most and 20",
 				m.Bypassed, m.EvictedUncopied, m.NotDurableBlocks)
 		}
 
@@ -157,7 +161,7 @@ func TestBypass(t *testing.T) {
 		disk.SetUsage(nil)
 		time.Sleep(30 * time.Second)
 		if m := k.Metrics(); m.Bypassed || m.DirtyBytes != 0 || m.StoredBlocks < ramPages-3 {
-			t.Errorf("after the disk came back: bypassed %v, %d bytes dirty, %d blocks stored",
+			t.Errorf("after recovery: bypassed %v, %d bytes dirty, %d blocks stored; want all of RAM flushed",
 				m.Bypassed, m.DirtyBytes, m.StoredBlocks)
 		}
 	})
@@ -169,7 +173,7 @@ func TestStoreErrors(t *testing.T) {
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
 		out := k.putDurable(chain(1, 0, 3))
 		if !allOutcomesAre(out, paging.OutcomeNotDurable) {
-			t.Errorf("durable on a broken disk: %v", out)
+			t.Errorf("durable put on a failing disk = %v, want OutcomeNotDurable", out)
 		}
 
 		time.Sleep(30 * time.Second)
@@ -224,13 +228,13 @@ func TestDiskEviction(t *testing.T) {
 		}
 
 		if m := k.Metrics(); m.DiskBytes > 100*pageBytes || m.DiskEvictedBlocks < 60 {
-			t.Errorf("%d bytes on disk, %d blocks evicted", m.DiskBytes, m.DiskEvictedBlocks)
+			t.Errorf("got %d bytes on disk and %d blocks evicted, want at most 100 pages and at least 60", m.DiskBytes, m.DiskEvictedBlocks)
 		}
 		if got := k.countOnDisk(chain(5, 0, 40)); got != 40 {
 			t.Errorf("%d of the newest 40 blocks are on disk", got)
 		}
 		if got := k.countOnDisk(chain(1, 10, 30)); got != 0 {
-			t.Errorf("%d of the oldest 30 blocks are on disk", got)
+			t.Errorf("%d of the oldest 30 blocks are on disk, want 0", got)
 		}
 
 		k.verify(kept, chain(1, 0, 10))
@@ -251,12 +255,8 @@ func TestDiskEvictedBlocksAreDiscardable(t *testing.T) {
 		k.putDurable(chain(1, 0, 10))
 		k.putDurable(chain(2, 0, 10))
 		time.Sleep(time.Minute)
-		if older, newer := k.countOnDisk(
-			chain(1, 0, 10),
-		), k.countOnDisk(
-			chain(2, 0, 10),
-		); older > 2 ||
-			older+newer != 10 {
+		older, newer := k.countOnDisk(chain(1, 0, 10)), k.countOnDisk(chain(2, 0, 10))
+if older > 2 || older+newer != 10 {
 			t.Fatalf("%d and %d blocks on disk, want about 0 and 10", older, newer)
 		}
 
@@ -301,6 +301,9 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 		k := &kit{t: t, ns: plain(pageBytes), ram: arena}
 		k.start(tier.Config{Arena: arena, FlushDelay: time.Hour}, disk)
 		k.putOnDisk(chain(2, 0, 1)) // the first batch also has to store the namespace
+
+		// Write 240 dirty blocks, of which the last 40 are the most recent. Each batch will take a
+		// second, and Close has 1.5.
 		hashes := chain(1, 0, 240)
 		for i := range 6 {
 			k.putPrefix(hashes[40*i : 40*i+40])
@@ -324,7 +327,7 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 		}
 		_, err := k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: hashes})
 		if !errors.Is(err, paging.ErrClosed) {
-			t.Errorf("fetch after close: %v", err)
+			t.Errorf("Fetch after Close: got %v, want ErrClosed", err)
 		}
 
 		if got := k.countOnDisk(hashes[200:]); got != 40 {
@@ -378,7 +381,7 @@ func TestRestart(t *testing.T) {
 	})
 }
 
-// A namespace registered during a bypass is persisted with its first block.
+// If the disk has no record of a namespace, as after a bypass, the namespace is persisted with its first block.
 func TestNamespaceWhileBypassed(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		if err := disk.DropNamespace(k.id, 0)(); err != nil {
@@ -386,12 +389,12 @@ func TestNamespaceWhileBypassed(t *testing.T) {
 		}
 		out := k.putDurable(chain(1, 0, 2))
 		if !allOutcomesAre(out, paging.OutcomeCommitted) {
-			t.Errorf("durable commit: %v", out)
+			t.Errorf("durable put = %v, want all committed", out)
 		}
 	})
 }
 
-// Clean blocks are evicted before dirty ones, regardless of age.
+// Under memory pressure, dirty blocks are flushed before they are evicted, even if FlushDelay has not passed.
 func TestDirtyBlocksStay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
@@ -403,7 +406,7 @@ func TestDirtyBlocksStay(t *testing.T) {
 		for c := 2; c < 10; c++ {
 			out := k.putDurable(chain(c, 0, 20))
 			if !allOutcomesAre(out, paging.OutcomeCommitted) {
-				t.Fatalf("chain %d: %v", c, out)
+				t.Fatalf("durable put of prompt %d = %v, want all committed", c, out)
 			}
 		}
 
@@ -416,7 +419,7 @@ func TestDirtyBlocksStay(t *testing.T) {
 	})
 }
 
-// RAM hits are reported to the disk policy when the block is evicted from RAM.
+// A hit in RAM also counts in the disk's eviction policy, so the disk keeps the block.
 func TestHitsInRAMCountOnDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
@@ -433,13 +436,9 @@ func TestHitsInRAMCountOnDisk(t *testing.T) {
 
 		k.toDisk(chain(3, 0, 40))
 		k.toDisk(chain(4, 0, 40))
-		if hotOnDisk, coldOnDisk := k.countOnDisk(
-			hot,
-		), k.countOnDisk(
-			chain(2, 0, 40),
-		); hotOnDisk != 10 ||
-			coldOnDisk != 10 {
-			t.Errorf("the disk kept %d of 10 hot blocks and %d of 40 older ones", hotOnDisk, coldOnDisk)
+		hotOnDisk, coldOnDisk := k.countOnDisk(hot), k.countOnDisk(chain(2, 0, 40))
+if hotOnDisk != 10 || coldOnDisk != 10 {
+			t.Errorf("the disk kept %d of 10 hot blocks and %d of 40 cold ones, want 10 of each", hotOnDisk, coldOnDisk)
 		}
 	})
 }
@@ -462,7 +461,7 @@ func TestDurableCommitFailsFast(t *testing.T) {
 			t.Fatal(err)
 		}
 		if out := <-stored; out[0] != paging.OutcomeNotDurable || time.Since(start) > 0 {
-			t.Errorf("dropped: %v after %v", out, time.Since(start))
+			t.Errorf("put of a dropped block = %v after %v, want OutcomeNotDurable at once", out, time.Since(start))
 		}
 	})
 
@@ -476,7 +475,7 @@ func TestDurableCommitFailsFast(t *testing.T) {
 		start := time.Now()
 		out := k.putDurable(chain(1, 0, 1))
 		if out[0] != paging.OutcomeNotDurable || time.Since(start) > 0 {
-			t.Errorf("over the quota: %v after %v", out, time.Since(start))
+			t.Errorf("put over the quota = %v after %v, want OutcomeNotDurable at once", out, time.Since(start))
 		}
 	})
 }
@@ -522,12 +521,12 @@ func TestHungWriteIsABypass(t *testing.T) {
 				want = paging.OutcomeNotDurable
 			}
 			if !allOutcomesAre(out, want) {
-				t.Fatalf("blocks from %d: %v", i, out)
+				t.Fatalf("put of the blocks from %d has unexpected outcomes: %v", i, out)
 			}
 		}
 
 		if m := k.Metrics(); !m.Bypassed || m.Bypasses > 2 {
-			t.Errorf("bypassed %v, %d times", m.Bypassed, m.Bypasses)
+			t.Errorf("got bypassed = %v after %d rejected batches, want true after at most 2", m.Bypassed, m.Bypasses)
 		}
 	})
 }
@@ -550,7 +549,7 @@ func TestDurableDuplicateWaits(t *testing.T) {
 		}{{false, paging.OutcomeCommitted}, {true, paging.OutcomeDuplicate}} {
 			out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{Durable: c.durable})
 			if err != nil || out[0] != c.want {
-				t.Fatalf("durable %v: %v, %v", c.durable, out, err)
+				t.Fatalf("Commit with Durable = %v: got %v, %v; want %v", c.durable, out, err, c.want)
 			}
 		}
 
@@ -585,7 +584,7 @@ func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
 
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
 		if out := reserve(); !allOutcomesAre(out[:3], paging.OutcomeNotDurable) || out[3] != paging.OutcomeGranted {
-			t.Errorf("on a disk that rejects writes: %v", out)
+			t.Errorf("Reserve on a disk that rejects writes = %v, want 3 not durable and 1 granted", out)
 		}
 
 		disk.SetStore(nil)
@@ -622,7 +621,7 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		}
 
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
-		k.put(hash, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true}) // the flush fails, so it stays dirty
+		k.put(hash, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true}) // the flush fails, so it is only in RAM
 
 		// Occupy the disk with another block, so that the durable Reserve below has to wait.
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Second); return nil })

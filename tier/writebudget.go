@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// The window is a sequence of buckets. One extra bucket covers the partly elapsed current one, so
+// A WriteBudget counts the bytes of the last 24 hours in buckets of ten minutes. One extra bucket covers the partly elapsed current one, so
 // that no period of 24 hours exceeds the budget.
 const (
 	budgetBucketSeconds  = 10 * 60
@@ -16,8 +16,7 @@ const (
 // WriteBudget limits the bytes written to one disk in any 24 hours, to protect its endurance.
 //
 // Valuable writes (durable commits, reused blocks and high-priority blocks) may use all of it. Other
-// writes stop once 3/4 is spent, and are paced to about 1/16 per hour so that one burst cannot use up
-// the day.
+// writes stop once 3/4 is spent, and are paced to about 1/16 per hour so that one burst cannot use up the whole day's budget.
 //
 // It is safe for concurrent use. A nil WriteBudget is unlimited.
 type WriteBudget struct {
@@ -112,7 +111,7 @@ func (b *WriteBudget) Restore(history WriteHistory) {
 	b.spent = sumBuckets(history.Bytes[:])
 }
 
-// advanceLocked slides the window to now.
+// advanceLocked shifts the buckets so that the first one covers now.
 func (b *WriteBudget) advanceLocked(now time.Time) {
 	bucket := now.Unix() / budgetBucketSeconds
 	elapsed := bucket - b.history.Newest
@@ -127,7 +126,7 @@ func (b *WriteBudget) advanceLocked(now time.Time) {
 
 	case elapsed < -1:
 		// The clock was set back. The writes keep their age, so that they still expire within a
-		// day. (A difference of one bucket is only a caller that read the clock a moment ago.)
+		// day. (A difference of one bucket only means that the caller read the clock a moment ago.)
 		b.history.Newest = bucket
 	}
 }

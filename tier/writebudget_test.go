@@ -7,10 +7,14 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// With a budget of 1,600 bytes a day, ordinary writes get 100 bytes an hour and 1,200 in total.
+// Valuable writes may use the rest. Spent bytes expire after 24 hours.
 func TestWriteBudget(t *testing.T) {
 	t.Parallel()
 	now := time.Unix(1_800_000_000, 0)
 	budget := tier.NewWriteBudget(1600)
+
+	// expect writes single bytes until the budget refuses one, and checks how many it allowed.
 	expect := func(what string, valuable bool, want int) {
 		t.Helper()
 		got := 0

@@ -64,8 +64,7 @@ type Config[M Memory] struct {
 	// ID derives an extent's public id from its sequence number and its pool index, which is
 	// unique among live extents. With FixedSize, it is less than the extent count at full size.
 	ID func(number uint32, poolIndex int) paging.ExtentID
-	// Descriptors returns what to send to an engine for an extent, in order. The pages are in the
-	// last one.
+	// Descriptors returns what to send to an engine for an extent, in order. The pages are in the last descriptor.
 	Descriptors func(id paging.ExtentID, m M) []shm.Extent
 
 	// Changed is called, without locks held, when a tenant's Mappers have an update. It is optional.
@@ -73,8 +72,9 @@ type Config[M Memory] struct {
 	Logger  *slog.Logger
 }
 
-// Arena manages a tier's extents and slots. It implements all of tier.Arena except access to the
-// bytes, and is safe for concurrent use.
+// Arena manages a tier's extents and slots. An extent is one shared-memory allocation that belongs to one tenant, and a slot is the place of one page in it. Spare extents are created ahead of time and assigned on demand. When memory runs out, extents are recalled from other tenants; see the package comment.
+//
+// Arena implements all of tier.Arena except access to the bytes, and is safe for concurrent use.
 type Arena[M Memory] struct {
 	// Immutable.
 	cfg      Config[M]
@@ -90,7 +90,7 @@ type Arena[M Memory] struct {
 	mu struct {
 		sync.Mutex
 		closed      bool
-		sequence    uint32 // of the newest extent
+		sequence    uint32 // sequence number of the newest extent
 		poolIndexes []bool // pool indexes in use
 		allocated   int64  // bytes of all extents, from before creation until they are free
 		creating    int64  // the part of allocated that is being created
@@ -104,9 +104,9 @@ type Arena[M Memory] struct {
 		tenants  []*tenant[M]
 		byName   map[string]*tenant[M]
 		requests []*tenant[M] // waiting for growLoop to create their pending extent
-		toNotify map[string]bool
+		toNotify map[string]bool // tenants for which Config.Changed is due
 
-		stagingBytes int64
+stagingBytes int64 // granted by ReserveStaging
 	}
 }
 
@@ -168,10 +168,12 @@ func refOf(p paging.Location) tier.Ref {
 	return tier.Ref(p.Extent)<<32 | tier.Ref(p.Offset/paging.UnitBytes)
 }
 
+// locationOf is the inverse of refOf.
 func locationOf(r tier.Ref) paging.Location {
 	return paging.Location{Extent: paging.ExtentID(r >> 32), Offset: uint64(uint32(r)) * paging.UnitBytes}
 }
 
+// extentOf returns the extent that holds a slot. It needs no lock.
 func (a *Arena[M]) extentOf(r tier.Ref) *extent[M] { return (*a.table.Load())[r>>32] }
 
 // Alloc implements tier.Arena.
@@ -195,7 +197,7 @@ func (a *Arena[M]) Alloc(name string, bytes, owner uint32, numaNode int) (tier.R
 	return r, nil
 }
 
-// incrementGenerations covers every unit of a slot, because an earlier slot of another size may
+// incrementGenerations invalidates readers' references to a slot's memory. It covers every 4 KiB unit of the slot, because an earlier slot of another size may
 // have started at any of them.
 func (e *extent[M]) incrementGenerations(offset uint64, bytes int64) {
 	for end := offset + uint64(bytes); offset < end; offset += paging.UnitBytes {
@@ -203,6 +205,8 @@ func (e *extent[M]) incrementGenerations(offset uint64, bytes int64) {
 	}
 }
 
+// allocLocked finds a slot for a tenant, assigning it a spare extent if needed. If there is none,
+// it requests an extent and returns the error for Alloc.
 func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) (paging.Location, error) {
 	size := SlotSize(bytes)
 	if t.quota > 0 && t.used+size > t.quota {
@@ -232,8 +236,7 @@ func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) 
 		return paging.Location{}, a.requestExtentLocked(t, size)
 	}
 
-	// An extent that has to be made to measure takes time, so order the next one early. Only a quota
-	// makes sure that no other tenant could have used the memory.
+	// Creating an extent of a custom size takes time, so request the next one as soon as this one is first used. This requires a quota, which ensures that no other tenant could use the memory.
 	firstSlot := (*a.table.Load())[p.Extent].slots == 1
 	if firstSlot && t.quota > 0 && t.pending == 0 {
 		if next := a.nextExtentBytesLocked(t, size, a.roomLocked(t)); next != a.mu.spareBytes {
@@ -245,7 +248,7 @@ func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) 
 	return p, nil
 }
 
-// allocInLocked allocates a slot from the first of allocs that has one in an extent in service.
+// allocInLocked allocates a slot from the first of allocs that has a free one in an in-service extent.
 func (a *Arena[M]) allocInLocked(allocs []*paging.Allocator, bytes, owner uint32) (paging.Location, bool) {
 	for _, alloc := range allocs {
 		for {
@@ -259,6 +262,8 @@ func (a *Arena[M]) allocInLocked(allocs []*paging.Allocator, bytes, owner uint32
 				e.slots++
 				return p, true
 			}
+
+			// The extent is being recalled. Keep the slot allocated so that it is not picked again.
 			alloc.SetOwner(p, 0)
 			e.parked = append(e.parked, p)
 			e.parkedBytes += int64(bytes)
@@ -281,6 +286,7 @@ func (a *Arena[M]) Free(refs ...tier.Ref) {
 	}
 }
 
+// freeLocked frees a slot, and retires its extent if that completes a recall.
 func (a *Arena[M]) freeLocked(r tier.Ref) {
 	e := a.extentOf(r)
 	p := locationOf(r)
@@ -316,6 +322,7 @@ func (a *Arena[M]) Usage() tier.Usage {
 	}
 	u.Reason, u.Impaired = strings.Join(problems, "; "), len(problems) > 0
 
+	// Staging, generation tables and slots count as used. Parked slots hold no pages.
 	u.Growing = !a.mu.grown
 	u.HeldBytes = a.mu.allocated + a.mu.stagingBytes
 	u.UsedBytes = a.mu.stagingBytes

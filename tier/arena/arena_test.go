@@ -25,7 +25,7 @@ func (m emptyMemory) FirstOffset() int64           { return shm.GenTableBytes(m.
 func (m emptyMemory) Generations() shm.Generations { return shm.TableOf(m.table) }
 func (m emptyMemory) Close() error                 { return nil }
 
-// A node of 1 TiB keeps its large extents with 50 tenants, and balances them.
+// With 50 tenants on a 1 TiB node, extents stay large, and two busy tenants end up with equal shares.
 func TestLargeNode(t *testing.T) {
 	const gib, page = 1 << 30, 5 << 20
 	budget := int64(1024 * gib)
@@ -59,7 +59,8 @@ func TestLargeNode(t *testing.T) {
 		}
 		defer a.Stop()
 
-		refs := []tier.Ref{0} // by owner
+		// fill allocates pages until the tenant can get no more memory. Like the Hierarchy, it frees the pages in recalled extents.
+refs := []tier.Ref{0} // indexed by owner id
 		fill := func(tenant string) {
 			for {
 				ref, err := a.Alloc(tenant, page, uint32(len(refs)), tier.AnyNUMANode)
@@ -77,7 +78,7 @@ func TestLargeNode(t *testing.T) {
 			}
 		}
 
-		// The other 48 keep a quarter of an equal share each.
+		// Each of the 48 idle tenants keeps its guarantee of 0.5% of the budget. The two busy tenants split the remaining 76%.
 		fill("0")
 		fill("1")
 		want := budget * 38 / 100

@@ -3,7 +3,7 @@
 //
 // # Extents
 //
-// Spare extents are created in the background, and the arena is usable once the first exists.
+// An extent is one large shared-memory allocation, divided into slots that each hold a page. Spare (unassigned) extents are created in the background, and the arena is usable once the first exists.
 // Tenants take them on demand, and each extent belongs to one tenant. The more tenants there are,
 // the smaller the extents. If a spare does not suit a tenant's page size or remaining allowance, it
 // is replaced by an extent that does.
@@ -14,18 +14,17 @@
 //
 // # Shares
 //
-// A descriptor cannot be revoked, so memory that a tenant has received may never come back. Every
+// Engines map extents through file descriptors, which cannot be revoked, so a tenant may never return memory that it has received. Every
 // tenant therefore has a guarantee that is not lent to others, even while it is unused: its quota,
-// or else an equal part of a quarter of what the quotas leave. The rest is shared among the tenants
-// without a quota, and moves from the largest to any that is short of space.
+// if it has one. Tenants without a quota are guaranteed equal parts of a quarter of the remaining memory. They also share the rest, which moves from the largest tenant to any that is short of space.
 //
 // An extent never changes tenant. It is recalled, and new memory is created in its place:
 //
 //	draining  it gets no new pages, and the hierarchy evicts those it has (TakeRecalled)
 //	retired   it is empty, and the tenant's processes are asked to unmap it (Mapper)
-//	closed    all have confirmed; the kernel has yet to report that the memory is free
+//	closed    every process has confirmed; the kernel has yet to report that the memory is free
 //
-// It stays charged to its tenant throughout, so a process that ignores the request, or lies, only
+// The extent stays charged to its tenant throughout, so a process that ignores the request, or confirms it falsely, only
 // wastes its own tenant's memory.
 //
 // # Budget

@@ -11,6 +11,10 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file creates extents and assigns them to tenants. Creating an extent is slow, so growLoop
+// does it in the background. It first serves tenants that have requested an extent of a particular
+// size, and then fills the budget with spares: extents that belong to no tenant yet.
+
 // growRetryInterval is the delay before retrying a failed extent allocation.
 const growRetryInterval = 5 * time.Second
 
@@ -21,8 +25,8 @@ const maxSequence = 1<<30 - 1
 type extentState uint8
 
 const (
-	spare extentState = iota
-	inService
+	spare extentState = iota // not assigned to a tenant
+inService // holds a tenant's pages and accepts new ones
 	draining
 	retired
 	closed
@@ -32,8 +36,8 @@ const (
 type extent[M Memory] struct {
 	// Immutable.
 	id        paging.ExtentID
-	poolIndex int
-	node      int // index into Config.NUMANodes
+	poolIndex int // unique among live extents, and reused
+node      int // index into Config.NUMANodes
 	size      int64
 	mem       M
 	gens      shm.Generations
@@ -58,7 +62,7 @@ type growStep[M Memory] struct {
 	discard   *extent[M] // a spare to free
 	bytes     int64      // or the size of an extent to create
 	poolIndex int
-	tenant    *tenant[M] // who gets it; nil for a spare
+	tenant    *tenant[M] // the tenant that gets the new extent; nil for a spare
 }
 
 // nextStepLocked serves the tenants that wait for an extent, in order, and then fills the budget
@@ -68,14 +72,14 @@ func (a *Arena[M]) nextStepLocked() growStep[M] {
 		t := a.mu.requests[0]
 		i := slices.IndexFunc(a.mu.spares, func(e *extent[M]) bool { return e.size == t.pending })
 		switch {
-		case i >= 0:
+		case i >= 0: // a spare has the requested size
 			a.mu.requests = a.mu.requests[1:]
 			t.pending = 0
 			a.assignLocked(a.takeSpareLocked(i), t)
 		case a.mu.allocated+t.pending <= a.capacity:
 			a.mu.requests = a.mu.requests[1:]
 			return a.startCreateLocked(t.pending, t)
-		case len(a.mu.spares) > 0:
+		case len(a.mu.spares) > 0: // free a spare to make room in the budget
 			e := a.takeSpareLocked(len(a.mu.spares) - 1)
 			e.state = closed
 			return growStep[M]{discard: e}
@@ -156,6 +160,7 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 	return nil
 }
 
+// setTableLocked publishes a copy of the extent table in which number maps to e, which may be nil.
 func (a *Arena[M]) setTableLocked(number paging.ExtentID, e *extent[M]) {
 	table := make([]*extent[M], len(a.mu.poolIndexes)+1)
 	copy(table, *a.table.Load())
@@ -206,7 +211,7 @@ func (a *Arena[M]) pauseGrowth(ctx context.Context, err error) {
 	}
 }
 
-// requestExtentLocked has an extent created or recalled for a tenant that no spare suits. It returns
+// requestExtentLocked starts creating or recalling an extent for a tenant that cannot use any spare. It returns
 // the error for Alloc.
 func (a *Arena[M]) requestExtentLocked(t *tenant[M], slot int64) error {
 	now := time.Now()
@@ -214,7 +219,7 @@ func (a *Arena[M]) requestExtentLocked(t *tenant[M], slot int64) error {
 		return a.recallForLocked(t, slot, now)
 	}
 
-	// A tenant that grows at another's expense does not stall for every extent.
+	// Writers wait for a new extent (ErrGrowing). If its memory was recalled from another tenant, they only wait until t.waitUntil, and evict their own blocks after that (ErrRecalling).
 	switch {
 	case a.mu.growError != "":
 		return paging.ErrNoSpace
@@ -224,7 +229,7 @@ func (a *Arena[M]) requestExtentLocked(t *tenant[M], slot int64) error {
 	return tier.ErrGrowing
 }
 
-// orderExtentLocked has growLoop create an extent for a tenant, unless bytes is 0.
+// orderExtentLocked asks growLoop to create an extent for a tenant, unless bytes is 0.
 func (a *Arena[M]) orderExtentLocked(t *tenant[M], bytes int64) (ordered bool) {
 	if bytes == 0 {
 		return false
@@ -252,6 +257,7 @@ func (a *Arena[M]) assignSpareLocked(t *tenant[M], slot int64, node int) bool {
 	return i >= 0
 }
 
+// takeSpareLocked removes and returns spare number i.
 func (a *Arena[M]) takeSpareLocked(i int) *extent[M] {
 	e := a.mu.spares[i]
 	a.mu.spares = slices.Delete(a.mu.spares, i, i+1)
@@ -291,6 +297,7 @@ func (a *Arena[M]) forgetLocked(e *extent[M]) {
 	wake(a.grow)
 }
 
+// wake signals a background loop without blocking. c must have a buffer of one.
 func wake(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
@@ -298,6 +305,7 @@ func wake(c chan struct{}) {
 	}
 }
 
+// notifyLocked schedules a call of Config.Changed for t.
 func (a *Arena[M]) notifyLocked(t *tenant[M]) {
 	a.mu.toNotify[t.name] = true
 	wake(a.notify)
@@ -325,7 +333,7 @@ func (a *Arena[M]) notifyLoop(ctx context.Context) {
 	}
 }
 
-// ReserveStaging charges staging memory to the budget. It returns paging.ErrNoSpace if the staging
+// ReserveStaging charges staging memory, in which engines prepare pages for a commit, to the budget. It returns paging.ErrNoSpace if the staging
 // share is exhausted.
 func (a *Arena[M]) ReserveStaging(bytes int64) error {
 	a.mu.Lock()

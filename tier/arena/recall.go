@@ -13,6 +13,17 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file moves memory between tenants. An extent (one shared-memory allocation) never changes
+// tenant, because its old tenant's processes may still map it. Instead it is recalled from a donor,
+// freed, and replaced with a new extent for the recipient. A recalled extent passes through three
+// states:
+//	draining  it gets no new pages, and the hierarchy evicts the existing ones (TakeRecalled)
+//	retired   it is empty, and the donor's processes are asked to unmap it
+//	closed    the node has unmapped it, and waits for the kernel to free the memory
+//
+// A tenant's guarantee is the memory that is never lent to others. Only memory beyond it is
+// recalled for another tenant.
+
 const (
 	// recallWait is how long a writer waits for a recalled extent before it evicts its own blocks.
 	recallWait = 200 * time.Millisecond
@@ -25,10 +36,10 @@ const (
 	// claimTimeout is how long freed memory is kept for the tenant that it was recalled for.
 	claimTimeout = 2 * time.Second
 
-	recallSearchInterval = 100 * time.Millisecond
-	drainScanInterval    = 50 * time.Millisecond
+	recallSearchInterval = 100 * time.Millisecond // after a search that found no extent
+drainScanInterval = 50 * time.Millisecond // between scans of a draining extent
 	maxOwnersPerScan     = 1024 // bounds the time under the hierarchy's lock
-	maxSlowDrains        = 4    // per tenant
+	maxSlowDrains        = 4    // a tenant with this many slow recalls is not asked for more
 )
 
 // recall is the state of an extent that is being taken back. Guarded by Arena.mu.
@@ -37,19 +48,21 @@ type recall[M Memory] struct {
 	recalledAt time.Time // stays set if the extent returns to service
 	retiredAt  time.Time
 	overdue    bool // retired for longer than recallTimeout
-	reported   bool
+	reported bool // logged as not unmapped in time
 
-	// The allocator cannot exclude an extent, so slots that it picks in a draining one are parked.
+	// The allocator cannot exclude an extent, so slots that it picks in a draining extent are parked: they stay allocated, without a page, until the recall ends.
 	parked      []paging.Location
 	parkedBytes int64 // page bytes
 
-	scanOffset int64
+	// Where and when TakeRecalled continues its scan of the extent.
+scanOffset int64
 	nextScan   time.Time
 }
 
 // recallForLocked recalls extents for a tenant that has no room for another, and returns the error
 // for Alloc.
 func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) error {
+	// Count the memory that is already on its way to t.
 	var incoming int64
 	for _, e := range a.mu.recalled {
 		if e.recipient == t && now.Sub(e.recalledAt) < recallTimeout {
@@ -57,6 +70,7 @@ func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) erro
 		}
 	}
 
+	// Recall more extents until that covers t's next extent.
 	if !now.Before(t.nextRecall) {
 		limit := a.capacity
 		if !a.mayBorrowLocked(t) {
@@ -86,7 +100,7 @@ func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) erro
 
 // chooseRecallLocked returns the extent to recall so that t can get one of want bytes, or nil.
 func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.Time) *extent[M] {
-	// The tenant's own extents are no use if they are too small for its pages.
+	// First try to replace one of the tenant's own extents that is too small for its pages.
 	tooSmall := func(e *extent[M]) bool { return a.slotSpace(e.size) < slot }
 	if _, canDonate := a.donatableLocked(t, now); canDonate {
 		noneFits := !slices.ContainsFunc(t.extents, func(e *extent[M]) bool { return !tooSmall(e) })
@@ -100,6 +114,7 @@ func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.T
 		return nil
 	}
 
+	// Otherwise take an empty extent, or one from the tenant that is furthest above its guarantee.
 	var best *extent[M]
 	var bestExcess int64
 	for _, donor := range a.mu.tenants {
@@ -109,7 +124,7 @@ func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.T
 			continue
 		}
 
-		// Among equals, a donor must stay at least as large as the recipient becomes. Otherwise the
+		// Unless a quota or guarantee entitles the recipient to the memory, the donor must stay at least as large as the recipient becomes. Otherwise the
 		// memory would move back and forth.
 		entitled := donor.quota > 0 || t.held+want <= t.guarantee
 		e := cheapestExtent(donor, func(e *extent[M]) bool {
@@ -144,8 +159,7 @@ func (a *Arena[M]) donatableLocked(t *tenant[M], now time.Time) (active int64, c
 	return active, !overdue && slowDrains < maxSlowDrains
 }
 
-// cheapestExtent returns the eligible extent of t that is the easiest to drain, or nil. One that has
-// failed to drain comes last. The newest wins a tie.
+// cheapestExtent returns the eligible extent of t that is the easiest to drain, or nil. An extent that has failed to drain before is the last choice. The newest wins a tie.
 func cheapestExtent[M Memory](t *tenant[M], eligible func(*extent[M]) bool) (best *extent[M]) {
 	for _, e := range t.extents {
 		if e.state != inService || !eligible(e) {
@@ -161,6 +175,7 @@ func cheapestExtent[M Memory](t *tenant[M], eligible func(*extent[M]) bool) (bes
 	return best
 }
 
+// startRecallLocked starts draining e, and reserves want bytes of the freed memory for recipient.
 func (a *Arena[M]) startRecallLocked(e *extent[M], recipient *tenant[M], want int64, now time.Time) {
 	e.state = draining
 	e.recall = recall[M]{recipient: recipient, recalledAt: now}
@@ -258,12 +273,12 @@ func (a *Arena[M]) releaseLoop(ctx context.Context) {
 	}
 }
 
-// reviewRecalls returns the retired extents that every process has unmapped, and when to look
-// again, or 0 if there is nothing to wait for.
+// reviewRecalls returns the retired extents that every process has unmapped, and how soon to call it again, or 0 if there is nothing to wait for.
 func (a *Arena[M]) reviewRecalls(now time.Time) (unmapped []*extent[M], poll time.Duration) {
 	var late []*extent[M]
 	a.mu.Lock()
 
+	// Expire the tenants' claims on freed memory.
 	for _, t := range a.mu.tenants {
 		if now.After(t.wantedUntil) {
 			t.wanted, t.waitUntil = 0, time.Time{}
@@ -272,6 +287,7 @@ func (a *Arena[M]) reviewRecalls(now time.Time) (unmapped []*extent[M], poll tim
 		}
 	}
 
+	// Give up on extents whose pages have stayed pinned for too long.
 	a.mu.recalled = slices.DeleteFunc(a.mu.recalled, func(e *extent[M]) bool {
 		stuck := e.state == draining && now.Sub(e.recalledAt) >= drainTimeout
 		if stuck {
@@ -281,6 +297,7 @@ func (a *Arena[M]) reviewRecalls(now time.Time) (unmapped []*extent[M], poll tim
 		return stuck
 	})
 
+	// Close the extents that no process maps any more, and report those that are late.
 	for _, e := range a.mu.recalled {
 		poll = cmp.Or(poll, recallSearchInterval)
 		if e.state == draining {
@@ -364,8 +381,7 @@ func (a *Arena[M]) Reclaim(name string, bytes uint32, movable func(owner uint32)
 		return nil, false
 	}
 
-	// Space is stranded. Evicting cannot help in extents that are smaller than the page, so exchange
-	// those, one at a time.
+	// The tenant's free space is in slots of the wrong size. Evicting cannot help in extents that are smaller than the page, so replace those with larger ones, one at a time.
 	t := a.tenantLocked(name)
 	slot, now := SlotSize(bytes), time.Now()
 	if active, _ := a.donatableLocked(t, now); active == t.held && t.pending == 0 {

@@ -10,12 +10,17 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
+// This file divides an arena's capacity among tenants and chooses the sizes of their extents
+// (shared-memory allocations). Each listed tenant has a guarantee, which is never lent to others. A
+// tenant with a quota is limited to its guarantee. The others may also borrow unused memory. A
+// spare is an extent that was created ahead of time and has no tenant yet.
+
 const (
-	// A quota counts slots. Its guarantee adds this much for generation tables and unusable gaps.
+	// A quota only counts slots. The guarantee adds quota/overheadShare plus overheadBytes for generation tables and unusable gaps.
 	overheadShare = 32
 	overheadBytes = 4 * paging.UnitBytes
 
-	// Tenants without a quota are guaranteed equal parts of 1/floorShare of what the quotas leave.
+	// Tenants without a quota are guaranteed equal parts of 1/floorShare of the capacity that the quotas leave.
 	floorShare    = 4
 	minFloorBytes = 128 << 10
 
@@ -24,7 +29,7 @@ const (
 	maxSmallExtents = 512 // before rounding; each needs a descriptor
 	hugePageBytes   = 2 << 20
 
-	// A spare is used if its gap after the last slot is at most this fraction of it.
+	// A tenant takes a spare if the gap after the last slot is at most the spare's size divided by these. The second applies to tenants with a quota.
 	maxGapShare      = 4
 	maxQuotaGapShare = 2 * overheadShare
 )
@@ -32,8 +37,8 @@ const (
 // tenant holds one tenant's extents. Guarded by Arena.mu.
 type tenant[M Memory] struct {
 	name      string
-	quota     int64 // limit on used; 0 for none
-	guarantee int64 // never lent to others; with a quota, also the limit on held
+	quota     int64 // limit on the bytes of slots in use; 0 for none
+	guarantee int64 // never lent to others; with a quota, also the limit on its extents
 
 	allocs      []*paging.Allocator // one per NUMA node
 	nextReclaim int                 // index into allocs
@@ -49,6 +54,7 @@ type tenant[M Memory] struct {
 	nextRecall  time.Time // after a search that found nothing to recall
 }
 
+// tenantLocked returns the tenant with the given name, creating it if needed.
 func (a *Arena[M]) tenantLocked(name string) *tenant[M] {
 	t := a.mu.byName[name]
 	if t != nil {
@@ -100,6 +106,8 @@ func MinCapacity(quotas map[string]int64, fixedBytes int64) (bytes int64) {
 	return bytes
 }
 
+// minGuarantee returns the least guarantee of a tenant with the given quota, which may be 0.
+// fixedBytes is as for MinCapacity.
 func minGuarantee(quota, fixedBytes int64) int64 {
 	switch {
 	case fixedBytes > 0:
@@ -112,6 +120,7 @@ func minGuarantee(quota, fixedBytes int64) int64 {
 
 func roundUp(n, multiple int64) int64 { return (n + multiple - 1) / multiple * multiple }
 
+// fixedBytes returns the extent size if it is fixed, and otherwise 0.
 func (a *Arena[M]) fixedBytes() int64 {
 	if a.cfg.FixedSize {
 		return a.cfg.ExtentBytes
@@ -145,6 +154,7 @@ func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
 		return err
 	}
 
+	// Compute the guarantee of each tenant that has no quota.
 	rest, sharers := a.capacity, int64(0)
 	for _, quota := range quotas {
 		if quota > 0 {
@@ -257,10 +267,10 @@ func (a *Arena[M]) nextExtentBytesLocked(t *tenant[M], slot, room int64) int64 {
 	case a.cfg.FixedSize || room < slot:
 		return 0
 	case room < spare/maxGapShare && t.held >= t.guarantee:
-		return 0 // not worth a descriptor
+		return 0 // too small to be worth a file descriptor
 	}
 
-	// Make it a whole number of slots. Slabs of odd sizes are padded.
+	// Find the largest whole number of slots that fits. The allocator pads slabs whose slot size is not a multiple of paging.GrainBytes, so allow for that.
 	for slots := max(1, min(room, spare)/slot); slots > 0; slots -= max(1, slots/overheadShare) {
 		space := slots * slot
 		if slots > 1 && slot%paging.GrainBytes != 0 {

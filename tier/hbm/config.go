@@ -14,7 +14,7 @@ import (
 type Config struct {
 	// Device is required and must stay open until Close.
 	Device gpu.Device
-	// BudgetBytes is the hard limit on extents plus device staging. The minimum is 1 MiB.
+	// BudgetBytes is the hard limit on extents (the device allocations that hold pages) plus device staging (in which engines prepare pages for a commit). The minimum is 1 MiB.
 	BudgetBytes int64
 	// MaxPageBytes is the largest supported page (default: 1/16 of the budget, up to
 	// paging.MaxPageBytes).
@@ -30,7 +30,7 @@ type Config struct {
 	Quotas map[string]int64
 	// Tenant is the tenant that Store allocates for (default: "default").
 	Tenant string
-	// FreeMemory, if set, returns the available host memory in bytes. It is for host devices.
+	// FreeMemory, if set, returns the available host memory in bytes. It is for devices that are emulated in host memory.
 	FreeMemory func() (int64, error)
 	// Changed, if set, is called without locks held when a tenant gains or loses an extent.
 	Changed func(tenant string)
@@ -38,19 +38,21 @@ type Config struct {
 	Logger *slog.Logger
 }
 
+// Limits and defaults; see Config. The divisors apply to the budget.
 const (
-	minBudget    = 1 << 20
+minBudget    = 1 << 20
 	extentBytes  = 1 << 30
 	minExtents   = 8 // unless large pages need larger extents
 	stagingShare = 8
 	pageShare    = 16
-	marginBytes  = 256 << 20
+	marginBytes = 256 << 20 // host memory to leave free
 
 	// The low bits of an extent id hold its pool index; see extentID.
 	poolIndexBits = 10
 	maxExtents    = 1 << poolIndexBits
 )
 
+// withDefaults validates c and fills in its zero fields.
 func (c Config) withDefaults() (Config, error) {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
@@ -87,7 +89,8 @@ func (c Config) withDefaults() (Config, error) {
 	c.ExtentBytes = (c.ExtentBytes + granule - 1) / granule * granule
 	if c.ExtentBytes < c.MaxPageBytes || c.ExtentBytes > c.BudgetBytes-c.StagingBytes {
 		bad(
-			"ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit BudgetBytes minus StagingBytes (%d); this device allocates multiples of %d",
+			"ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit BudgetBytes minus StagingBytes (%d); "+
+"this device allocates multiples of %d",
 			c.ExtentBytes,
 			c.MaxPageBytes,
 			c.BudgetBytes-c.StagingBytes,

@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Runs on the stub CUDA driver in gpu/cuda/testdata/stub.
+// TestOnCUDA runs the tier through the CUDA bindings, on the stub driver in gpu/cuda/testdata/stub.
 func TestOnCUDA(t *testing.T) {
 	library := testutil.CUDAStub(t)
 	t.Setenv("CUDA_STUB_MEMORY", strconv.Itoa(64<<20)) // read when the library is loaded
@@ -38,6 +38,8 @@ func testFullDevice(t *testing.T, d gpu.Device) {
 	}
 
 	a := awaitFullSize(t, open(t, Config{Device: d, BudgetBytes: 32 << 20}))
+
+	// Allocate all remaining device memory, as an engine would.
 	var engine []gpu.Mem
 	for size := int64(16 << 20); size >= 4096; {
 		m, err := d.Alloc(size, gpu.Private)
@@ -51,6 +53,7 @@ func testFullDevice(t *testing.T, d gpu.Device) {
 		engine = append(engine, m)
 	}
 
+	// Transfer more pages than fit in one batch of checksums.
 	b := newBatch(t, a, nil, slices.Repeat([]uint32{4096, 8192}, 1000)...)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
 	b.checkErrors(t, "fill")

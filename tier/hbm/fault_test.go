@@ -14,6 +14,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// These tests inject device failures by wrapping the emulated device. A device that fails
+// permanently puts the tier in the Bypass state, in which pages are served from lower tiers.
+
 // losableDevice is a device whose streams fail every call once it is lost.
 type losableDevice struct {
 	gpu.Device
@@ -45,6 +48,8 @@ func TestDeviceLost(t *testing.T) {
 	b := newBatch(t, a, nil, 65536, 65536, 4096)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
 	b.checkErrors(t, "fill")
+
+	// Once the device is lost, every kind of transfer fails.
 	d.lost.Store(true)
 	for _, c := range []struct {
 		name  string
@@ -71,7 +76,7 @@ func TestDeviceLost(t *testing.T) {
 		t.Errorf("got state %v with reason %q, want bypass with a reason", u.State, u.Reason)
 	}
 	if _, err := a.Alloc("default", 4096, 1, tier.AnyNUMANode); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("Alloc on a lost device: %v", err)
+		t.Errorf("Alloc on a lost device: got %v, want ErrNoSpace", err)
 	}
 }
 
@@ -165,6 +170,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 					t.Fatal(err)
 				}
 
+				// Put two pages in HBM, to be copied into the engine's buffer.
 				b := newBatch(t, a, nil, 65536, 65536)
 				a.Fill(b.pages, b.bytes, b.refs, b.errs)
 				b.checkErrors(t, "fill")
@@ -233,7 +239,7 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 	for n := range 3 { // two lanes' result buffers, then the first extent
 		d := &limitedDevice{Device: hostDevice(t, false), allocsLeft: n}
 		if _, err := Open(t.Context(), Config{Device: d, BudgetBytes: 64 << 20}); !errors.Is(err, paging.ErrNoSpace) {
-			t.Errorf("no memory for allocation %d: %v", n, err)
+			t.Errorf("Open with no memory for allocation %d: got %v, want ErrNoSpace", n, err)
 		}
 	}
 
@@ -245,7 +251,7 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 		t.Errorf("usage = %+v, want ready, below the budget and with a reason", u)
 	}
 	if _, err := a.NewStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("staging on a full device: %v", err)
+		t.Errorf("staging on a full device: got %v, want ErrNoSpace", err)
 	}
 
 	b := newBatch(t, a, nil, 4096)
@@ -262,16 +268,16 @@ func TestDeviceStagingIsBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := a.NewStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("exceeding the staging budget: %v", err)
+		t.Errorf("exceeding the staging budget: got %v, want ErrNoSpace", err)
 	}
 
 	if u := a.Usage(); u.HeldBytes != before+1<<20 || u.HeldBytes > u.BudgetBytes {
-		t.Errorf("held %d of %d, before %d", u.HeldBytes, u.BudgetBytes, before)
+		t.Errorf("got %d bytes held of a budget of %d, want 1 MiB more than %d", u.HeldBytes, u.BudgetBytes, before)
 	}
 	if err := w.Close(); err != nil {
 		t.Error(err)
 	}
 	if u := a.Usage(); u.HeldBytes != before {
-		t.Errorf("held %d after closing the staging, before %d", u.HeldBytes, before)
+		t.Errorf("got %d bytes held after closing the staging memory, want %d", u.HeldBytes, before)
 	}
 }

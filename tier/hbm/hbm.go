@@ -14,8 +14,12 @@ import (
 	"github.com/kvtier/kvtier/tier/arena"
 )
 
-// Arena implements tier.Device. It is safe for concurrent use. Slices from Bytes must not be used
-// after Close.
+// Arena is the HBM tier of one device, and implements tier.Device. The embedded arena.Arena manages
+// the extents (device allocations) and the slots in them. This type moves the bytes: each call
+// turns its pages into a batch of transfers and runs it on an idle lane, which is a device stream
+// with scratch buffers.
+//
+// It is safe for concurrent use. Slices from Bytes must not be used after Close.
 type Arena struct {
 	*arena.Arena[*memory]
 
@@ -166,14 +170,15 @@ func (a *Arena) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs [
 	a.loadAll(context.Background(), pages, refs, dst, errs)
 }
 
+// loadAll implements Load and LoadAll. Pages with invalid arguments fail without being transferred.
 func (a *Arena) loadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
 	a.use.RLock()
 	defer a.use.RUnlock()
 
 	items := make([]item, 0, len(pages))
-	var at []int
-	for i, p := range pages {
-		errs[i] = a.CheckLoad(p, refs[i], dst[i])
+	var at []int // index into pages of each item
+for i, p := range pages {
+errs[i] = a.CheckLoad(p, refs[i], dst[i])
 		if errs[i] == nil {
 			items = append(items, item{bytes: int64(p.Bytes), want: p.Sum, slot: a.Addr(refs[i]), dst: dst[i]})
 			at = append(at, i)
@@ -269,11 +274,12 @@ func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owne
 	a.use.RLock()
 	defer a.use.RUnlock()
 
+	// Allocate as many slots as possible, then fill them in one batch.
 	var failed error
 	var items []item
-	var at []int
-	for i, p := range pages {
-		if ctx.Err() != nil {
+	var at []int // index into pages of each item
+for i, p := range pages {
+if ctx.Err() != nil {
 			failed = fmt.Errorf("store: %w: %w", context.Cause(ctx), paging.ErrExpired)
 			break
 		}

@@ -18,7 +18,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("runtime.ensureSigM")) }
 
-// hostDevice opens an emulated 1 GiB device with host.Config.Strict set as given. It is closed when
+// hostDevice opens a 1 GiB device that is emulated in host memory. strict sets host.Config.Strict. It is closed when
 // the test ends.
 func hostDevice(t *testing.T, strict bool) gpu.Device {
 	t.Helper()
@@ -88,6 +88,7 @@ func TestConformanceOnStrictHost(t *testing.T) {
 	runConformance(t, func(t *testing.T) gpu.Device { return hostDevice(t, true) })
 }
 
+// Open rejects invalid configurations and unsuitable devices.
 func TestConfig(t *testing.T) {
 	d := hostDevice(t, false)
 	for name, bad := range map[string]Config{
@@ -105,7 +106,7 @@ func TestConfig(t *testing.T) {
 
 	_, err := Open(t.Context(), Config{Device: d, BudgetBytes: 2 << 30, StagingBytes: -1, ExtentBytes: 2 << 30})
 	if !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("extent larger than the device: %v", err)
+		t.Errorf("extent larger than the device: got %v, want ErrNoSpace", err)
 	}
 
 	noSums, err := host.Open(host.Config{MemoryBytes: 64 << 20})
@@ -177,6 +178,7 @@ func TestBatches(t *testing.T) {
 
 	sizes := []uint32{65536, 65536, 65536, 1, 4097, 16, 65536, 5<<20 + 3, 2 << 20, 2 << 20}
 	for name, memory := range map[string][]byte{"registered": ram.Bytes(), "unregistered": nil} {
+		// Copy the pages to the device, and check that each has reached its slot.
 		b := newBatch(t, a, memory, sizes...)
 		a.Fill(b.pages, b.bytes, b.refs, b.errs)
 		b.checkErrors(t, name+": fill")
@@ -206,11 +208,12 @@ func TestBatches(t *testing.T) {
 			}
 		}
 
+		// Pages are verified on the way in too.
 		wrong := b.pages[0]
 		wrong.Sum++
 		a.Fill([]tier.Page{wrong}, b.bytes[:1], b.refs[:1], b.errs[:1])
 		if !errors.Is(b.errs[0], paging.ErrCorrupt) {
-			t.Errorf("%s: Fill with a wrong checksum: %v", name, b.errs[0])
+			t.Errorf("%s: Fill with a wrong checksum: got %v, want ErrCorrupt", name, b.errs[0])
 		}
 		a.Free(b.refs...)
 	}
@@ -226,14 +229,16 @@ func TestExtentDescriptors(t *testing.T) {
 
 	list, _ := a.NewMapper("x").Update()
 	if len(list) != 2 || list[0].Kind != shm.KindPoolTable || list[1].Kind != shm.KindPool || list[0].ID != list[1].ID {
-		t.Fatalf("extent descriptors: %+v", list)
+		t.Fatalf("got descriptors %+v, want the table and then the pool of one extent", list)
 	}
 
+	// The extent's ID is in the HBM range, and its low bits index one of the pool's 7 extents.
 	s := a.Slot(r, 4096, 0)
 	if s.Extent != list[1].ID || s.Extent < poolIDs || s.Extent >= 2*poolIDs || s.Extent%maxExtents >= 7 {
 		t.Errorf("extent ID %#x does not match its descriptor or is out of range", uint32(s.Extent))
 	}
 
+	// Through its own mappings, an engine sees the slot's bytes and generation.
 	pool, err := shm.MapReadOnly(list[1].FD, list[1].Bytes)
 	if err != nil {
 		t.Fatal(err)

@@ -15,6 +15,11 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file runs batches of page transfers on a device stream. A batch queues its copies and a
+// checksum kernel, waits for the stream, and then compares the checksums. The device can only copy
+// directly to and from host memory that is registered with it. Other host memory goes through the
+// lane's bounce buffer, one chunk at a time.
+
 const (
 	// bounceBufferBytes is the size of the registered buffer used for unregistered host memory.
 	bounceBufferBytes = 4 << 20
@@ -24,7 +29,7 @@ const (
 	batchTimeout = 30 * time.Second
 )
 
-// item is one page transfer into a slot, out of it, or both.
+// item is the transfer of one page into an HBM slot, out of it, or both.
 type item struct {
 	bytes        int64
 	slot         gpu.Addr
@@ -53,6 +58,7 @@ type lane struct {
 	waits  sync.WaitGroup
 }
 
+// newLane creates a stream on dev and allocates its buffers.
 func newLane(dev gpu.Device) (_ *lane, err error) {
 	l := new(lane)
 	l.ctx, l.cancel = context.WithCancel(context.Background())
@@ -174,7 +180,7 @@ func (l *lane) verify(items []item) (err error) {
 	return nil
 }
 
-// summable reports whether a page is aligned for the device's checksum kernel.
+// summable reports whether a page has the 16-byte alignment that the device's checksum kernel needs.
 func summable(at gpu.Addr, bytes int64) bool { return at%16 == 0 && bytes%16 == 0 }
 
 // copyIn queues the copies into the slots.
@@ -211,7 +217,8 @@ func (l *lane) sum(items []item) error {
 	// A launch handles one page size, so group runs of equal size.
 	for from := 0; from < len(items); {
 		to := from + 1
-		for to < len(items) && items[to].bytes == items[from].bytes && (items[to].sumAt == 0) == (items[from].sumAt == 0) {
+		for to < len(items) && items[to].bytes == items[from].bytes &&
+(items[to].sumAt == 0) == (items[from].sumAt == 0) {
 			to++
 		}
 
@@ -227,14 +234,11 @@ func (l *lane) sum(items []item) error {
 		from = to
 	}
 
-	return deviceError(
-		l.stream.Copy(
-			[]gpu.Copy{{Dst: l.bounce.Addr() + bounceBufferBytes, Src: l.sums.Addr(), Bytes: int64(8 * len(items))}},
-		),
-	)
+	results := gpu.Copy{Dst: l.bounce.Addr() + bounceBufferBytes, Src: l.sums.Addr(), Bytes: int64(8 * len(items))}
+return deviceError(l.stream.Copy([]gpu.Copy{results}))
 }
 
-// copyOut queues the copies to the host. Bounced copies complete synchronously.
+// copyOut queues the copies to the host, and chooses where the device will checksum each page. Bounced copies complete synchronously.
 func (l *lane) copyOut(resolve addrResolver, items []item) error {
 	var batch []gpu.Copy
 	for i := range items {
@@ -246,18 +250,24 @@ func (l *lane) copyOut(resolve addrResolver, items []item) error {
 				it.sumAt = it.slot
 			}
 		default:
-			if at, ok := resolve(it.dst); !ok {
-				if err := l.copyOutBounced(it.dst, it.slot); err != nil {
-					return err
-				}
-			} else if batch = append(batch, gpu.Copy{Dst: at, Src: it.slot, Bytes: it.bytes}); summable(at, it.bytes) {
-				it.sumAt = at
-			}
+			at, registered := resolve(it.dst)
+if !registered {
+if err := l.copyOutBounced(it.dst, it.slot); err != nil {
+return err
+}
+continue
+}
+
+batch = append(batch, gpu.Copy{Dst: at, Src: it.slot, Bytes: it.bytes})
+if summable(at, it.bytes) {
+it.sumAt = at
+}
 		}
 	}
 	return deviceError(l.stream.Copy(batch))
 }
 
+// copyInBounced copies unregistered host memory to the device through the bounce buffer.
 func (l *lane) copyInBounced(slot gpu.Addr, src []byte) error {
 	for len(src) > 0 {
 		n := copy(l.host[:bounceBufferBytes], src)
@@ -273,10 +283,13 @@ func (l *lane) copyInBounced(slot gpu.Addr, src []byte) error {
 	return nil
 }
 
+// copyOutBounced copies device memory to unregistered host memory through the bounce buffer.
 func (l *lane) copyOutBounced(dst []byte, slot gpu.Addr) error {
 	return l.readInChunks(slot, int64(len(dst)), func(b []byte) { dst = dst[copy(dst, b):] })
 }
 
+// sumBounced computes the checksum of a slot on the host, for pages that the device cannot
+// checksum.
 func (l *lane) sumBounced(it *item) (uint64, error) {
 	var h paging.Hasher
 	h.Reset()
@@ -375,7 +388,7 @@ func (l *lane) scatter(resolve addrResolver, items []item) error {
 			at, direct = resolve(it.src)
 		}
 		if direct {
-			batch = append(batch, spanCopies(at, it.scatter, false)...)
+			batch = append(batch, spanCopies(at, it.scatter, false /* gather */)...)
 			continue
 		}
 

@@ -11,7 +11,7 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
-// memory is one extent: an exported device allocation and its generation table in host memory.
+// memory is one extent: an exported device allocation and its generation table in host memory. The table has a counter per slot, from which readers can tell that the slot has been reused.
 type memory struct {
 	mem   gpu.Mem
 	file  *os.File
@@ -35,6 +35,8 @@ func (m *memory) Close() error {
 // poolIDs starts the range of HBM extent ids, which lies between those of RAM and staging.
 const poolIDs = paging.ExtentID(1) << 30
 
+// extentID builds an extent's id from its sequence number and, in the low bits, its pool index.
+// Engines use the pool index to place the extent in their address range.
 func extentID(number uint32, poolIndex int) paging.ExtentID {
 	return poolIDs | paging.ExtentID(number)<<poolIndexBits&(poolIDs-1) | paging.ExtentID(poolIndex)
 }

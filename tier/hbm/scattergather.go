@@ -11,6 +11,11 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file copies pages between the tier and an engine's own device memory, where a page consists
+// of several spans, such as one per layer. Gather collects the spans into a contiguous page, and
+// Scatter does the reverse. The engine's memory is either staging that this tier allocates
+// (NewStaging), or a region that the engine exports (NewRegion).
+
 // Gather implements tier.ScatterGatherer.
 func (a *Arena) Gather(pages []tier.Page, from [][]tier.Span, refs []tier.Ref, host [][]byte, errs []error) {
 	a.use.RLock()
@@ -25,7 +30,7 @@ func (a *Arena) Gather(pages []tier.Page, from [][]tier.Span, refs []tier.Ref, h
 		items[i] = item{bytes: int64(p.Bytes), acceptAnySum: true, dst: host[i]}
 		if refs[i] != 0 {
 			items[i].slot = a.Addr(refs[i])
-			items[i].from = spanCopies(items[i].slot, from[i], true)
+			items[i].from = spanCopies(items[i].slot, from[i], true /* gather */)
 		} else {
 			items[i].from = sourceCopies(from[i])
 			items[i].noSlot = true
@@ -52,7 +57,7 @@ func sourceCopies(from []tier.Span) []gpu.Copy {
 func spanCopies(at gpu.Addr, spans []tier.Span, gather bool) []gpu.Copy {
 	out := make([]gpu.Copy, len(spans))
 	for i, s := range spans {
-		out[i] = (gpu.Copy{Dst: at, Src: gpu.Addr(s.Addr), Bytes: s.Bytes})
+		out[i] = gpu.Copy{Dst: at, Src: gpu.Addr(s.Addr), Bytes: s.Bytes}
 		if !gather {
 			out[i].Dst, out[i].Src = out[i].Src, out[i].Dst
 		}
@@ -90,6 +95,8 @@ func (a *Arena) Scatter(pages []tier.Page, refs []tier.Ref, host [][]byte, to []
 	a.transferIsolated(items, errs)
 }
 
+// failIfClosed reports whether the arena is closed, and sets every error to paging.ErrClosed if so
+// and to nil otherwise. The caller holds a.closeMu.
 func (a *Arena) failIfClosed(errs []error) bool {
 	for i := range errs {
 		errs[i] = nil

@@ -13,13 +13,15 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// strayWriteDevice is an unsealed device that simulates a stray engine write after a given number of calls.
+// strayWriteDevice simulates a buggy engine that writes to the pool, which CUDA cannot prevent. It
+// overwrites a few bytes after a given number of stream calls.
 type strayWriteDevice struct {
 	gpu.Device
-	at    gpu.Addr
-	after int // 0 disables the write
+	at gpu.Addr // where to write
+after int // Copy and Launch calls until the write; 0 disables it
 }
 
+// strayWriteStream is a stream of a strayWriteDevice.
 type strayWriteStream struct {
 	gpu.Stream
 	dev *strayWriteDevice
@@ -30,6 +32,7 @@ func (d *strayWriteDevice) NewStream() (gpu.Stream, error) {
 	return &strayWriteStream{s, d}, err
 }
 
+// stray counts one call, and queues the stray write if it is due.
 func (s *strayWriteStream) stray() error {
 	if s.dev.after == 0 {
 		return nil
@@ -79,6 +82,8 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 			"unregistered": make([]byte, size),
 		} {
 			for _, gather := range []bool{false, true} {
+				// Inject the write after the first stream call, then after the second, and so on,
+				// until the transfer ends before the write is due.
 				refused, stray := 0, 0
 				for n := 1; ; n++ {
 					pages := []tier.Page{page}
@@ -111,8 +116,11 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 					stray++
 				}
 
+				// The test must have injected several writes. For LoadAll, the last of them land
+				// after the page has left the slot, so not every transfer may be rejected.
 				if stray < 2 || (!gather && refused == stray) {
-					t.Errorf("%d bytes %s: %d of %d writes were noticed", size, name, refused, stray)
+					t.Errorf("%d bytes %s: %d of %d stray writes failed the transfer; want at least 2 writes, "+
+"and some that LoadAll survives", size, name, refused, stray)
 				}
 			}
 		}

@@ -12,8 +12,11 @@ import (
 	"github.com/kvtier/kvtier/tier/arena"
 )
 
-// Arena implements tier.Arena. It is safe for concurrent use. Slices from Bytes must not be used
-// after Close.
+// Arena is the RAM tier. It implements tier.Arena with extents of memfd shared memory, which
+// engines map to read pages in place. The embedded arena.Arena manages the extents and their slots;
+// this type creates the memory and accesses the bytes.
+//
+// It is safe for concurrent use. Slices from Bytes must not be used after Close.
 type Arena struct {
 	*arena.Arena[*memory]
 
@@ -21,7 +24,7 @@ type Arena struct {
 	use    sync.RWMutex // read-locked by Store and Load, so that Close waits for them
 }
 
-// memory is one memfd that starts with its generation table.
+// memory is one extent: a memfd that starts with its generation table. The table has a counter per slot, from which readers can tell that the slot has been reused.
 type memory struct {
 	*shm.Memory
 	release func() // returned by Config.Mapped
@@ -95,7 +98,8 @@ func (c *Config) checkMemory(bytes int64) error {
 	}
 	if bytes > free-c.MarginBytes {
 		return fmt.Errorf(
-			"ram tier: %d bytes are needed and %d are available (%d free, %d kept as a margin): lower the RAM budget or raise the memory limit: %w",
+			"ram tier: %d bytes are needed and %d are available (%d free, %d kept as a margin): "+
+"lower the RAM budget or raise the memory limit: %w",
 			bytes,
 			max(0, free-c.MarginBytes),
 			free,

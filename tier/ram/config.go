@@ -13,7 +13,7 @@ import (
 
 // Config configures an Arena. Zero values select the defaults.
 type Config struct {
-	// BudgetBytes is the hard limit on extents plus staging. The minimum is 1 MiB.
+	// BudgetBytes is the hard limit on extents (the shared-memory allocations that hold pages) plus staging. The minimum is 1 MiB.
 	BudgetBytes int64
 	// MaxPageBytes is the largest supported page (default: 1/16 of the budget, up to
 	// paging.MaxPageBytes).
@@ -22,7 +22,7 @@ type Config struct {
 	// for MaxPageBytes, and shrinks with the number of tenants.
 	ExtentBytes int64
 	// StagingBytes is the part of the budget kept for staging (default: 1/4, up to 2 GiB; negative
-	// for none). The default gives up to half of that to Quotas that need it.
+	// for none). Engines prepare pages for a commit in staging memory. The default shrinks by up to half if Quotas need the space.
 	StagingBytes int64
 	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
@@ -49,12 +49,13 @@ type Config struct {
 	// Logger, if set, receives state changes.
 	Logger *slog.Logger
 
-	fixedSize    bool
+	fixedSize bool // the caller has set ExtentBytes
 	createExtent func(name string, bytes int64, o shm.Options) (*shm.Memory, error) // replaced by tests
 }
 
+// Limits and defaults; see Config. The divisors apply to the budget.
 const (
-	minBudget         = 1 << 20
+minBudget         = 1 << 20
 	extentBytes       = 1 << 30
 	minExtents        = 8 // unless large pages need larger extents
 	stagingShare      = 4
@@ -73,6 +74,7 @@ func DefaultStagingBytes(budget int64) int64 {
 	return min(budget/stagingShare, max(maxDefaultStaging, budget/minStagingShare))
 }
 
+// withDefaults validates c and fills in its zero fields. The error lists every problem.
 func (c Config) withDefaults() (Config, error) {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }

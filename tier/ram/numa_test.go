@@ -13,14 +13,17 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// twoSockets has the usable nodes 0 and 2. Node 1 is outside the cpuset, and node 3 is GPU memory.
+// twoSockets is a fake /sys and /proc with the usable NUMA nodes 0 and 2. Node 1 is outside the cpuset, and node 3 is GPU memory.
 var twoSockets = fstest.MapFS{
 	"sys/devices/system/node/has_memory": {Data: []byte("0-3\n")},
 	"sys/devices/system/node/has_cpu":    {Data: []byte("0-2\n")},
 	"proc/self/status":                   {Data: []byte("Name:\tkvtier\nMems_allowed_list:\t0,2-3\nThreads:\t1\n")},
 }
 
+// Alloc uses the caller's preferred NUMA node while that has space, and then any other.
 func TestAllocPrefersTheNUMANode(t *testing.T) {
+	// Record the node that each extent was requested on, without really binding it. Creation of
+	// every extent but the first blocks until proceed is closed.
 	var nodeOf sync.Map
 	var started atomic.Int32
 	proceed := make(chan struct{})
@@ -37,6 +40,7 @@ func TestAllocPrefersTheNUMANode(t *testing.T) {
 		return m, err
 	}
 
+	// With one creator per node, two extents are in progress. Only the first extent can be filled.
 	a := open(t, cfg)
 	testutil.Eventually(t, "two extents are populated at once", func() bool { return started.Load() == 3 })
 	refs, err := fill(t, a, "x", 1<<20)
@@ -47,7 +51,8 @@ func TestAllocPrefersTheNUMANode(t *testing.T) {
 	close(proceed)
 	awaitFullSize(t, a)
 
-	expect := func(pages, preferred, want int) {
+	// expect allocates pages of 1 MiB that prefer one node, and checks that they are on node want.
+expect := func(pages, preferred, want int) {
 		t.Helper()
 		for range pages {
 			r, err := a.Alloc("x", 1<<20, 1, preferred)
@@ -68,10 +73,12 @@ func TestAllocPrefersTheNUMANode(t *testing.T) {
 	expect(9, 2, 0) // node 2 is full
 	expect(9, 7, 0) // there is no node 7
 	if _, err := a.Alloc("x", 1<<20, 1, 0); err == nil || errors.Is(err, tier.ErrGrowing) {
-		t.Errorf("in a full arena: %v", err)
+		t.Errorf("Alloc in a full arena: got %v, want an error other than ErrGrowing", err)
 	}
 }
 
+// If mbind is forbidden, Open falls back to unbound memory, unless the NUMA nodes were configured
+// explicitly.
 func TestForbiddenNUMABindingFailsOnlyExplicitNodes(t *testing.T) {
 	cfg := Config{BudgetBytes: 8 << 20, Topology: twoSockets}
 	cfg.createExtent = func(name string, bytes int64, o shm.Options) (*shm.Memory, error) {

@@ -16,6 +16,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
+// open opens an arena that is closed when the test ends.
 func open(t *testing.T, cfg Config) *Arena {
 	t.Helper()
 	a, err := Open(t.Context(), cfg)
@@ -44,6 +45,8 @@ func TestConformance(t *testing.T) {
 	}})
 }
 
+// A slot's generation, from which readers detect reuse, changes when its memory is allocated again
+// and not when it is freed.
 func TestGenerationIncrementsBeforeReuse(t *testing.T) {
 	a := open(t, Config{BudgetBytes: 8 << 20, StagingBytes: -1})
 	r, err := a.Alloc("x", 64<<10, 1, tier.AnyNUMANode)
@@ -69,7 +72,9 @@ func TestGenerationIncrementsBeforeReuse(t *testing.T) {
 	a.Free(refs...)
 }
 
+// The budget covers extents and staging memory, and Open respects the machine's free memory.
 func TestBudget(t *testing.T) {
+	// By default, a quarter of the budget is available for staging.
 	free := int64(1 << 30)
 	cfg := Config{BudgetBytes: 64 << 20, MarginBytes: 1 << 20, FreeMemory: func() (int64, error) { return free, nil }}
 	a := awaitFullSize(t, open(t, cfg))
@@ -81,7 +86,7 @@ func TestBudget(t *testing.T) {
 	}
 
 	if u := a.Usage(); u.HeldBytes != u.BudgetBytes || u.UsedBytes > u.HeldBytes {
-		t.Errorf("held %d, used %d of %d", u.HeldBytes, u.UsedBytes, u.BudgetBytes)
+		t.Errorf("got %d bytes held and %d used, want the whole budget of %d held and no more used", u.HeldBytes, u.UsedBytes, u.BudgetBytes)
 	}
 
 	a.ReleaseStaging(16 << 20)
@@ -95,7 +100,7 @@ func TestBudget(t *testing.T) {
 	small := open(t, cfg)
 	testutil.Eventually(t, "growth pauses", func() bool { return small.Usage().Impaired })
 	if u := small.Usage(); u.HeldBytes == 0 || u.HeldBytes >= 48<<20 {
-		t.Errorf("held %d with 32 MiB free", u.HeldBytes)
+		t.Errorf("got %d bytes held with 32 MiB free, want some but less than 48 MiB", u.HeldBytes)
 	}
 
 	cfg.FreeMemory = func() (int64, error) { return 16 << 20, nil }
@@ -103,6 +108,7 @@ func TestBudget(t *testing.T) {
 		t.Errorf("no memory even for staging: got %v, want ErrNoSpace", err)
 	}
 
+	// Invalid configurations are rejected.
 	for name, bad := range map[string]Config{
 		"no budget":                     {},
 		"page size too large":           {BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
@@ -124,7 +130,7 @@ func TestLargestPageFits(t *testing.T) {
 	}
 }
 
-// fill allocates for a tenant until there is no room.
+// fill allocates pages of the given size for a tenant until Alloc fails, and returns that error.
 func fill(t *testing.T, a *Arena, tenant string, bytes uint32) (refs []tier.Ref, last error) {
 	t.Helper()
 	for {
@@ -136,6 +142,8 @@ func fill(t *testing.T, a *Arena, tenant string, bytes uint32) (refs []tier.Ref,
 	}
 }
 
+// When the machine runs out of memory, the arena stops growing, reports why, and keeps serving from
+// its existing extents.
 func TestGrowthWaitsForMemory(t *testing.T) {
 	calls := 0
 	a := open(t, Config{BudgetBytes: 64 << 20, StagingBytes: -1, FreeMemory: func() (int64, error) {
@@ -149,10 +157,10 @@ func TestGrowthWaitsForMemory(t *testing.T) {
 	testutil.Eventually(t, "growth pauses", func() bool { return a.Usage().Reason != "" })
 	u := a.Usage()
 	if !strings.Contains(u.Reason, "lower the RAM budget or raise the memory limit") || u.State != tier.Ready {
-		t.Errorf("state %v, reason %q", u.State, u.Reason)
+		t.Errorf("got state %v with reason %q, want ready with advice on the memory limit", u.State, u.Reason)
 	}
 	if u.HeldBytes >= u.BudgetBytes {
-		t.Errorf("held %d of %d without memory", u.HeldBytes, u.BudgetBytes)
+		t.Errorf("got %d bytes held, want less than the budget of %d", u.HeldBytes, u.BudgetBytes)
 	}
 
 	if _, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode); err != nil {

@@ -17,6 +17,11 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// These tests check how tenants share an arena. Each extent (shared-memory allocation) belongs to
+// one tenant. When a tenant needs memory, the arena recalls extents from others: their pages are
+// freed, their processes unmap them, and new extents are created. A tenant's guarantee is never
+// taken away.
+
 const mib = 1 << 20
 
 // sharedArena wraps an Arena and does what the Hierarchy would for several tenants: it tracks their
@@ -24,7 +29,7 @@ const mib = 1 << 20
 type sharedArena struct {
 	*Arena
 	t             *testing.T
-	pages         map[uint32]storedPage      // by owner
+	pages         map[uint32]storedPage      // by owner, the id that was passed to Alloc
 	extentTenants map[paging.ExtentID]string // the tenant of every extent seen so far
 	next          uint32                     // the owner number of the most recent page
 }
@@ -114,11 +119,13 @@ func (s *sharedArena) wantStored(tenant string, low, high int64) {
 	}
 }
 
+// A tenant can fill its quota even after another tenant has taken all the memory it can get and
+// refuses to unmap it.
 func TestQuotaIsNeverLent(t *testing.T) {
 	for _, page := range []uint32{4 << 10, 68 << 10, 640 << 10, mib, 3 * mib} {
 		withTenants(t, 64*mib, map[string]int64{"a": 24 * mib, "greedy": 0}, func(t *testing.T, s *sharedArena) {
 			_ = s.fillTenant("greedy", mib)
-			s.NewMapper("greedy").Update() // and it never unmaps
+			s.NewMapper("greedy").Update() // map the extents and never unmap them
 			s.wantStored("greedy", 32*mib, 40*mib)
 
 			_ = s.fillTenant("a", page)
@@ -127,6 +134,7 @@ func TestQuotaIsNeverLent(t *testing.T) {
 	}
 }
 
+// Tenants without quotas end up with about equal shares, whatever their page sizes.
 func TestEqualTenantsConverge(t *testing.T) {
 	pages := map[string]uint32{"a": 64 << 10, "b": 640 << 10, "c": 3 * mib}
 	withTenants(t, 96*mib, map[string]int64{"a": 0, "b": 0, "c": 0}, func(t *testing.T, s *sharedArena) {
@@ -150,6 +158,7 @@ func TestEqualTenantsConverge(t *testing.T) {
 	})
 }
 
+// Extents that a tenant has emptied go to another tenant, even beyond an equal share.
 func TestEmptyExtentsMoveBetweenTenants(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(_ *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
@@ -172,10 +181,12 @@ func TestTenantSwitchesToLargerPages(t *testing.T) {
 	})
 }
 
+// If pinned pages keep a recalled extent from emptying, the arena recalls others instead, and
+// eventually returns that extent to its tenant.
 func TestPinnedExtentIsSkipped(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
-		for _, owner := range []uint32{s.next - 1, s.next - 40} { // in the newest extents, which go first
+		for _, owner := range []uint32{s.next - 1, s.next - 40} { // in the newest extents, which are recalled first
 			p := s.pages[owner]
 			p.pinned = true
 			s.pages[owner] = p
@@ -197,6 +208,7 @@ func TestPinnedExtentIsSkipped(t *testing.T) {
 	})
 }
 
+// Usage names a tenant whose pinned pages block a recall, until the pages are freed.
 func TestPinnedRecalledMemoryIsReported(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
@@ -228,6 +240,8 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 		t.Run(how, func(t *testing.T) {
 			withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
 				_ = s.fillTenant("a", 64<<10)
+
+				// Map all of a's extents, as its engine would.
 				held := s.HeldBy("a")
 				mapper := s.NewMapper("a")
 				extents, _ := mapper.Update()
@@ -240,6 +254,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 					kept = append(kept, m)
 				}
 
+				// Tenant b asks for memory, but a's process keeps its mappings.
 				for range 8 {
 					_ = s.fillTenant("b", 64<<10)
 					_, recalled := mapper.Update()
@@ -260,6 +275,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 					t.Errorf("usage does not name the holder: %+v", u)
 				}
 
+				// Once the mappings are really gone, b gets its equal share.
 				mapper.Close()
 				for _, m := range kept {
 					m.Close()
@@ -274,7 +290,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 	}
 }
 
-// A descriptor that is being sent must not be closed, or its number could come to mean another
+// Mapper.Unmapped is ignored for an extent that has not been reported as recalled. The extent's descriptor may still be in transit and must not be closed, or its number could come to mean another
 // tenant's memory.
 func TestUnmappedNeedsARecall(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
@@ -301,12 +317,13 @@ func TestUnmappedNeedsARecall(t *testing.T) {
 	})
 }
 
+// SetQuotas rejects quotas that cannot be guaranteed, and otherwise moves memory to match them.
 func TestSetQuotas(t *testing.T) {
 	withTenants(t, 64*mib, map[string]int64{"a": 48 * mib}, func(t *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
 		err := s.SetQuotas(map[string]int64{"a": 48 * mib, "b": 16 * mib})
 		if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "cannot guarantee") {
-			t.Errorf("quotas that leave nothing for overhead: %v", err)
+			t.Errorf("quotas that leave nothing for overhead: got %v, want ErrInvalid", err)
 		}
 
 		if err := s.SetQuotas(map[string]int64{"a": 16 * mib, "b": 44 * mib}); err != nil {
@@ -324,6 +341,8 @@ func TestRandomTenantsKeepTheGuarantee(t *testing.T) {
 	quotas := map[string]int64{"victim": 8 * mib, "t0": 4 * mib, "t1": 0, "t2": 0, "t3": 0}
 	for seed := range uint64(4) {
 		withTenants(t, 32*mib, quotas, func(_ *testing.T, s *sharedArena) {
+			// The other tenants store pages of random sizes, and free most of them when they run
+			// out of space.
 			r := rand.New(rand.NewPCG(seed, 0))
 			for range 600 {
 				tenant := fmt.Sprint("t", r.IntN(5)) // t4 is not listed

@@ -11,11 +11,16 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file holds the conformance tests that only apply to a tier.Durable, whose contents survive a
+// restart.
+
 // survivesRestart checks that pages survive two restarts, and that Recover can drop them.
 func (s Subject) survivesRestart(t *testing.T) {
 	h := s.open(t)
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 2))
-	want := map[tier.Page]uint64{}
+	
+// Store 60 pages. Update the metadata of every second one, and free every third.
+want := map[tier.Page]uint64{} // the number of each page that should survive
 	var bytes int64
 	sizes := [...]uint32{1, 4096, 20_000, 65_536, 100_000}
 	for n := range uint64(60) {
@@ -60,7 +65,9 @@ func (s Subject) survivesRestart(t *testing.T) {
 			t.Errorf("a second Recover: got %v, want %v", err, paging.ErrInvalid)
 		}
 	}
-	p, r := h.mustStore(1000, 70_000)
+	
+// The recovered tier accepts new pages.
+p, r := h.mustStore(1000, 70_000)
 	h.mustLoad(1000, p, r)
 }
 
@@ -125,6 +132,8 @@ func (s Subject) namespaces(t *testing.T) {
 	}
 
 	t.Cleanup(func() { closeQuietly(d) })
+
+	// A page can only be stored once its namespace is registered. Registering twice is harmless.
 	p, b := Page(second.ID(), 1, 4096)
 	refs := make([]tier.Ref, 1)
 	err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
@@ -142,6 +151,7 @@ func (s Subject) namespaces(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Both namespaces and the page survive a restart.
 	d = s.restart(t, d)
 	if err := d.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil); err != nil {
 		t.Fatal(err)
@@ -178,6 +188,8 @@ func (s Subject) namespaces(t *testing.T) {
 	}
 
 	checkNamespaces(t, d, first.ID(), second.ID())
+
+	// A drop that has been written survives a restart too.
 	d.Free(refs[0])
 	if err := d.DropNamespace(second.ID(), 0)(); err != nil {
 		t.Fatal(err)

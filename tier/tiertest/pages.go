@@ -43,7 +43,7 @@ func Page(ns paging.NamespaceID, n uint64, bytes uint32) (tier.Page, []byte) {
 	return Identity(ns, n, b), b
 }
 
-// Identity describes b as page number n of a namespace.
+// Identity returns the descriptor that test page n of a namespace has if its contents are b.
 func Identity(ns paging.NamespaceID, n uint64, b []byte) tier.Page {
 	var hash paging.BlockHash
 	binary.LittleEndian.PutUint64(hash[:], n)

@@ -12,7 +12,11 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Subject is a tier under test.
+// This file is the conformance suite that every storage driver must pass. Test pages are generated
+// from a page number (see Page), so a test can check every byte that it loads without keeping a
+// copy.
+
+// Subject tells the suite how to open the driver under test.
 type Subject struct {
 	// Open returns an empty, Ready tier with the given namespaces registered. The suite closes it.
 	Open func(t *testing.T, budgetBytes int64, namespaces ...*paging.Namespace) tier.Tier
@@ -133,6 +137,7 @@ func (s Subject) roundTrip(t *testing.T) {
 		bytes += int64(size)
 	}
 
+	// Every page has its own ref and reads back intact.
 	seen := map[tier.Ref]bool{}
 	for i, stored := range all {
 		if stored.ref == 0 || seen[stored.ref] {
@@ -142,6 +147,7 @@ func (s Subject) roundTrip(t *testing.T) {
 		h.mustLoad(uint64(i), stored.page, stored.ref)
 	}
 
+	// Freeing a page updates the usage and leaves its neighbor intact. The zero ref is ignored.
 	h.checkUsage(int64(len(all)), bytes)
 	for i := len(all) - 1; i >= 0; i-- {
 		h.tier.Free(all[i].ref, 0)
@@ -228,6 +234,7 @@ func (s Subject) full(t *testing.T) {
 		h.mustLoad(uint64(n), stored.page, stored.ref)
 	}
 
+	// Freeing two pages makes room for two new ones.
 	h.tier.Free(all[3].ref, all[4].ref)
 	p5, r5 := h.mustStore(1000, size)
 	p6, r6 := h.mustStore(1001, size)
@@ -263,7 +270,7 @@ func (s Subject) partialBatch(t *testing.T) {
 	}
 
 	if stored < n/2*3/4 {
-		t.Errorf("%d of %d pages stored", stored, n)
+		t.Errorf("%d of %d pages were stored, want at least three quarters of the half that fits", stored, n)
 	}
 
 	h.checkUsage(stored, stored*size)
@@ -279,7 +286,7 @@ func (s Subject) randomMix(t *testing.T) {
 	var bytes int64
 	for n := range uint64(testutil.Rounds(75, 300)) {
 		switch op := rng.IntN(10); {
-		case op < 6:
+		case op < 6: // store a page of up to 4 MiB, and free some if it does not fit
 			size := uint32(1 + rng.IntN(4096<<rng.IntN(11)))
 			p, b := Page(h.ns, n, size)
 			r, err := h.store(p, b, uint32(n))
@@ -293,7 +300,7 @@ func (s Subject) randomMix(t *testing.T) {
 				t.Fatalf("store page %d: %v", n, err)
 			}
 			fallthrough
-		case op < 8:
+		case op < 8: // free up to 8 pages
 			for range min(len(live), 1+rng.IntN(8)) {
 				i := rng.IntN(len(live))
 				h.tier.Free(live[i].ref)
@@ -390,7 +397,7 @@ func (s Subject) cancelledContext(t *testing.T) {
 	refs := make([]tier.Ref, 1)
 	err := h.tier.Store(ctx, []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
 	if (err != nil && !errors.Is(err, paging.ErrExpired)) || (err == nil) != (refs[0] != 0) {
-		t.Errorf("store: ref %d, error %v", refs[0], err)
+		t.Errorf("Store: got ref %d and error %v, want either a ref or ErrExpired", refs[0], err)
 	}
 
 	awaitPendingIO(err)
@@ -497,6 +504,7 @@ func (s Subject) reclaim(t *testing.T) {
 		return nil, false
 	}
 
+	// Fill the tier with 256 KiB pages. The owner of each is its page number.
 	refs := map[uint32]tier.Ref{}
 	for n := uint32(0); ; n++ {
 		p, b := Page(h.ns, uint64(n), 256<<10)
@@ -517,7 +525,8 @@ func (s Subject) reclaim(t *testing.T) {
 	// Allow retries, because the first freed space may go to the tier's own reserve.
 	big, b := Page(h.ns, 1<<40, 4<<20)
 	for range 3 {
-		owners, ok := reclaim(func(o uint32) bool { return (refs[o] != 0 && o%7 != 3) || o > 31 })
+		// Every seventh of the first 32 pages cannot be moved, so Reclaim has to work around them.
+owners, ok := reclaim(func(o uint32) bool { return (refs[o] != 0 && o%7 != 3) || o > 31 })
 		if !ok {
 			t.Fatalf("nothing to reclaim among %d pages", len(refs))
 		}

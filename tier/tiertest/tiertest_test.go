@@ -8,7 +8,7 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// TestMap runs the suite on the map, behind a wrapper without faults.
+// TestMap runs the conformance suite on Map, wrapped in a Faulty that injects no faults.
 func TestMap(t *testing.T) {
 	var last *tiertest.Map
 	tiertest.Run(t, tiertest.Subject{
