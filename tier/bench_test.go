@@ -19,34 +19,34 @@ import (
 // primeStride makes the benchmarks visit prompts in an order that defeats the CPU caches.
 const primeStride = 7919
 
-// resident opens a Hierarchy whose RAM holds the given number of blocks, as prompts of 64 blocks
-// that are numbered from 0.
-func resident(tb testing.TB, blocks int) *kit {
-	k := open(tb, plain(4096), int64(blocks)*4096*9/8+1<<20, tier.Config{})
+// openFilledCache opens a Hierarchy whose RAM holds the given number of blocks, as prompts of 64
+// blocks that are numbered from 0.
+func openFilledCache(tb testing.TB, blocks int) *testCache {
+	cache := openCache(tb, singlePartNamespace(4096), int64(blocks)*4096*9/8+1<<20, tier.Config{})
 	for c := range blocks / 64 {
-		out := k.putPrefix(chain(c, 0, 64))
+		out := cache.putPrefix(promptHashes(c, 64))
 		if !allOutcomesAre(out, paging.OutcomeCommitted) {
 			tb.Fatalf("chain %d: %v", c, out)
 		}
 	}
-	return k
+	return cache
 }
 
 // BenchmarkFetch64 measures a fetch of 64 blocks that all hit in RAM, in a small and a large cache.
 func BenchmarkFetch64(b *testing.B) {
 	for _, blocks := range []int{1 << 14, 1 << 17} {
 		b.Run(fmt.Sprintf("of=%d", blocks), func(b *testing.B) {
-			k := resident(b, blocks)
+			cache := openFilledCache(b, blocks)
 			chains := blocks / 64
 			reqs := make([]tier.FetchRequest, chains)
 			for c := range reqs {
-				reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64)}
+				reqs[c] = tier.FetchRequest{Namespace: cache.nsID, Hashes: promptHashes(c, 64)}
 			}
 
 			i := 0
 			b.ReportAllocs()
 			for b.Loop() {
-				pinned, err := k.Fetch(b.Context(), reqs[i*primeStride%chains])
+				pinned, err := cache.Fetch(b.Context(), reqs[i*primeStride%chains])
 				if err != nil || pinned.Usable != 64 {
 					b.Fatal(err)
 				}
@@ -61,18 +61,18 @@ func BenchmarkFetch64(b *testing.B) {
 func BenchmarkDeviceFetch64(b *testing.B) {
 	const blocks = 1 << 14
 	device := openDevice(b, 2*blocks*4096+4<<20)
-k := open(b, plain(4096), blocks*4096*9/8+1<<20, tier.Config{Devices: []tier.Device{device}})
+	cache := openCache(b, singlePartNamespace(4096), blocks*4096*9/8+1<<20, tier.Config{Devices: []tier.Device{device}})
 	reqs := make([]tier.FetchRequest, blocks/64)
 	for c := range reqs {
-		reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64), Target: paging.TierHBM}
-		k.putPrefix(reqs[c].Hashes)
-		k.fetchToHBM(reqs[c].Hashes).Release()
+		reqs[c] = tier.FetchRequest{Namespace: cache.nsID, Hashes: promptHashes(c, 64), Target: paging.TierHBM}
+		cache.putPrefix(reqs[c].Hashes)
+		cache.fetchToHBM(reqs[c].Hashes).Release()
 	}
 
 	i := 0
 	b.ReportAllocs()
 	for b.Loop() {
-		pinned, err := k.Fetch(b.Context(), reqs[i*primeStride%len(reqs)])
+		pinned, err := cache.Fetch(b.Context(), reqs[i*primeStride%len(reqs)])
 		if err != nil || pinned.Usable != 64 || pinned.Tiers[0] != paging.TierHBM {
 			b.Fatal(err)
 		}
@@ -83,11 +83,12 @@ k := open(b, plain(4096), blocks*4096*9/8+1<<20, tier.Config{Devices: []tier.Dev
 
 // BenchmarkLookup64 measures a lookup of 64 blocks that all hit in RAM.
 func BenchmarkLookup64(b *testing.B) {
-	k := resident(b, 1<<14)
-	hashes := chain(3, 0, 64)
+	cache := openFilledCache(b, 1<<14)
+	hashes := promptHashes(3, 64)
 	b.ReportAllocs()
 	for b.Loop() {
-		if p, err := k.Lookup(tier.FetchRequest{Namespace: k.id, Hashes: hashes}); err != nil || p.Usable != 64 {
+		if p, err := cache.Lookup(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes}); err != nil ||
+			p.Usable != 64 {
 			b.Fatalf("Lookup = %+v, %v; want 64 usable blocks", p, err)
 		}
 	}
@@ -99,12 +100,12 @@ func TestHitPathAllocations(t *testing.T) {
 		t.Skip("the race detector changes allocation counts")
 	}
 
-	k := resident(t, 1024)
-	before := k.Metrics()
+	cache := openFilledCache(t, 1024)
+	before := cache.Metrics()
 	allocs := func(n int) float64 {
-		req := tier.FetchRequest{Namespace: k.id, Hashes: chain(1, 0, n)}
+		req := tier.FetchRequest{Namespace: cache.nsID, Hashes: promptHashes(1, n)}
 		return testing.AllocsPerRun(200, func() {
-			pinned, err := k.Fetch(t.Context(), req)
+			pinned, err := cache.Fetch(t.Context(), req)
 			if err != nil || pinned.Usable != n {
 				t.Fatal(err)
 			}
@@ -116,25 +117,25 @@ func TestHitPathAllocations(t *testing.T) {
 		t.Errorf("got %v allocations for 64 blocks and %v for one, want a constant of at most 8", many, one)
 	}
 
-	after := k.Metrics()
+	after := cache.Metrics()
 	if after.LoadedBytes != before.LoadedBytes || after.CommittedBytes != before.CommittedBytes {
 		t.Errorf("a hit moved bytes: %+v", after)
 	}
 }
 
-// emptyDisk is a fake disk whose Recover reports the given number of random pages, which have no
+// indexOnlyDisk is a fake disk whose Recover reports the given number of random pages, which have no
 // data. It lets benchmarks measure the index alone.
-type emptyDisk struct {
+type indexOnlyDisk struct {
 	tiertest.Faulty
 	ns    *paging.Namespace
 	pages int
 }
 
-func (d *emptyDisk) Namespaces() []tier.StoredNamespace {
+func (d *indexOnlyDisk) Namespaces() []tier.StoredNamespace {
 	return []tier.StoredNamespace{{Namespace: d.ns}}
 }
 
-func (d *emptyDisk) Recover(
+func (d *indexOnlyDisk) Recover(
 	ctx context.Context,
 	keep func(tier.Record) (uint32, bool),
 	_ func(done, about int64),
@@ -163,15 +164,15 @@ func BenchmarkIndex(b *testing.B) {
 		var before, after runtime.MemStats
 		runtime.GC()
 		runtime.ReadMemStats(&before)
-		d := &emptyDisk{ns: plain(256 << 10), pages: pages}
+		d := &indexOnlyDisk{ns: singlePartNamespace(256 << 10), pages: pages}
 		d.Durable = tiertest.NewMap(paging.TierNVMe, 1<<50)
 		start := time.Now()
-		k := open(b, d.ns, 1<<20, tier.Config{}, d)
+		cache := openCache(b, d.ns, mib, tier.Config{}, d)
 		b.ReportMetric(float64(time.Since(start).Nanoseconds())/pages, "ns/page")
 		runtime.GC()
 		runtime.ReadMemStats(&after)
 		b.ReportMetric(float64(after.HeapAlloc-before.HeapAlloc)/pages, "B/page")
-		k.Close(b.Context())
+		cache.Close(b.Context())
 	}
 }
 
@@ -184,24 +185,24 @@ func BenchmarkDisk(b *testing.B) {
 	}
 
 	b.Cleanup(func() { d.Close() })
-	k := open(b, plain(bytes), 128<<20, tier.Config{}, d)
+	cache := openCache(b, singlePartNamespace(bytes), 128*mib, tier.Config{}, d)
 	page := make([]byte, bytes)
-	c := 0 // the next prompt to write
-b.Run("write", func(b *testing.B) {
+	prompt := 0 // the next prompt to write
+	b.Run("write", func(b *testing.B) {
 		b.SetBytes(bytes * blocks)
 		for b.Loop() {
 			for i := 0; i < blocks; i += 64 {
-				hashes := chain(c, i, 64)
-				a, _, _, err := k.Reserve(
+				hashes := promptHashesFrom(prompt, i, 64)
+				reservation, _, _, err := cache.Reserve(
 					b.Context(),
 					tier.ReserveRequest{
-						Namespace: k.id,
+						Namespace: cache.nsID,
 						Hashes:    hashes,
 						First:     i,
 						Deadline:  time.Now().Add(time.Minute),
 					},
 				)
-				if err != nil || a == nil {
+				if err != nil || reservation == nil {
 					b.Fatal(err)
 				}
 
@@ -210,13 +211,13 @@ b.Run("write", func(b *testing.B) {
 					rows[j] = tier.CommitRow{Row: j, Src: [][]byte{page}}
 				}
 
-				out, err := a.Commit(b.Context(), rows, tier.CommitOptions{})
+				out, err := reservation.Commit(b.Context(), rows, tier.CommitOptions{})
 				if err != nil || !allOutcomesAre(out, paging.OutcomeCommitted) {
 					b.Fatal(out, err)
 				}
-				a.Abort()
+				reservation.Abort()
 			}
-			c++
+			prompt++
 		}
 	})
 
@@ -224,8 +225,12 @@ b.Run("write", func(b *testing.B) {
 		b.SetBytes(bytes * 64)
 		i := 0
 		for b.Loop() {
-			pinned, err := k.Fetch(b.Context(),
-				tier.FetchRequest{Namespace: k.id, Hashes: chain(c-1, i*64%blocks, 64), First: i * 64 % blocks})
+			pinned, err := cache.Fetch(b.Context(),
+				tier.FetchRequest{
+					Namespace: cache.nsID,
+					Hashes:    promptHashesFrom(prompt-1, i*64%blocks, 64),
+					First:     i * 64 % blocks,
+				})
 			if err != nil || pinned.Usable != 64 {
 				b.Fatal(err, pinned.Usable)
 			}

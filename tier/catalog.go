@@ -6,8 +6,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// catalog records where every page is. A level is RAM, the HBM of one device, or the disks, and a copy is the pages that one block has in one level. The catalog keeps the index, the levels and the write-back queues
-// consistent with each other:
+// catalog records where every page is. A level is RAM, the HBM of one device, or the disks, and a
+// copy is the pages that one block has in one level. The catalog keeps the index, the levels and
+// the write-back queues consistent with each other:
 //
 //   - A block has a record as long as it has a copy in some level, or a reservation.
 //   - All readable copies of a page have the checksum that the index holds.
@@ -66,12 +67,12 @@ func (c *catalog) addTenant(q Quota) {
 	}
 	c.ram.addTenant(q.RAMBytes)
 	c.disk.addTenant(q.DiskBytes)
-	c.index.chargedTo = append(c.index.chargedTo, 0)
+	c.index.chargedByTenant = append(c.index.chargedByTenant, 0)
 	c.dirty.byTenant = append(c.dirty.byTenant, new(blockList))
 }
 
-// onDevices returns the parts of b that are in the HBM of any device.
-func (c *catalog) onDevices(b *block) (parts paging.PartSet) {
+// partsOnDevices returns the parts of b that are in the HBM of any device.
+func (c *catalog) partsOnDevices(b *block) (parts paging.PartSet) {
 	if b.devices != 0 {
 		for _, l := range c.devices {
 			parts = parts.Union(l.parts(b))
@@ -80,25 +81,29 @@ func (c *catalog) onDevices(b *block) (parts paging.PartSet) {
 	return parts
 }
 
-// inMemory returns the parts of b that are in RAM or HBM.
-func (c *catalog) inMemory(b *block) paging.PartSet { return c.ram.parts(b).Union(c.onDevices(b)) }
+// partsInMemory returns the parts of b that are in RAM or HBM.
+func (c *catalog) partsInMemory(b *block) paging.PartSet {
+	return c.ram.parts(b).Union(c.partsOnDevices(b))
+}
 
-// stored returns the parts of b that are in any level.
-func (c *catalog) stored(b *block) paging.PartSet { return c.inMemory(b).Union(c.disk.parts(b)) }
+// storedParts returns the parts of b that are in any level.
+func (c *catalog) storedParts(b *block) paging.PartSet {
+	return c.partsInMemory(b).Union(c.disk.parts(b))
+}
 
-// readable is like storedParts, but ignores disks that are not responding.
-func (c *catalog) readable(b *block) paging.PartSet {
-	parts := c.inMemory(b)
+// readableParts is like storedParts, but ignores disks that are not responding.
+func (c *catalog) readableParts(b *block) paging.PartSet {
+	parts := c.partsInMemory(b)
 	for part, ref := range c.disk.refsOf(b) {
-		if ref != 0 && !c.disks.of(ref).unreadable {
+		if ref != 0 && !c.disks.diskOf(ref).unreadable {
 			parts = parts.With(part)
 		}
 	}
 	return parts
 }
 
-// missingBelow returns the parts of b in l that no slower level has.
-func (c *catalog) missingBelow(l *level, b *block) paging.PartSet {
+// partsMissingBelow returns the parts of b in l that no slower level has.
+func (c *catalog) partsMissingBelow(l *level, b *block) paging.PartSet {
 	parts := l.parts(b).Minus(c.disk.parts(b))
 	if l.kind == paging.TierHBM {
 		parts = parts.Minus(c.ram.parts(b))
@@ -106,23 +111,23 @@ func (c *catalog) missingBelow(l *level, b *block) paging.PartSet {
 	return parts
 }
 
-// onlyOnDevices returns the parts of b that are in HBM and nowhere else.
-func (c *catalog) onlyOnDevices(b *block) paging.PartSet {
-	return c.onDevices(b).Minus(c.ram.parts(b)).Minus(c.disk.parts(b))
+// partsOnlyOnDevices returns the parts of b that are in HBM and nowhere else.
+func (c *catalog) partsOnlyOnDevices(b *block) paging.PartSet {
+	return c.partsOnDevices(b).Minus(c.ram.parts(b)).Minus(c.disk.parts(b))
 }
 
 // partsOnDisk returns the parts of b that one disk holds.
 func (c *catalog) partsOnDisk(d *disk, b *block) (parts paging.PartSet) {
 	for part, ref := range c.disk.refsOf(b) {
-		if ref != 0 && c.disks.of(ref) == d {
+		if ref != 0 && c.disks.diskOf(ref) == d {
 			parts = parts.With(part)
 		}
 	}
 	return parts
 }
 
-// source returns the fastest level other than RAM that has a page, or nil.
-func (c *catalog) source(b *block, part int) *level {
+// sourceLevel returns the fastest level other than RAM that has a page, or nil.
+func (c *catalog) sourceLevel(b *block, part int) *level {
 	for _, l := range c.levels {
 		if l != c.ram && l.ref(b, part) != 0 {
 			return l
@@ -135,11 +140,11 @@ func (c *catalog) source(b *block, part int) *level {
 func (c *catalog) slowestTier(b *block, parts paging.PartSet) paging.Tier {
 	covers := func(have paging.PartSet) bool { return !have.IsEmpty() && have.Contains(parts) }
 	switch {
-	case covers(c.onDevices(b)):
+	case covers(c.partsOnDevices(b)):
 		return paging.TierHBM
-	case covers(c.inMemory(b)):
+	case covers(c.partsInMemory(b)):
 		return paging.TierRAM
-	case covers(c.stored(b)):
+	case covers(c.storedParts(b)):
 		return paging.TierNVMe
 	}
 	return paging.TierNone
@@ -161,9 +166,9 @@ func (c *catalog) applyDeferred(l *level, b *block) {
 	}
 
 	useless := cp.units == 0 || cp.has(hidden) || b.has(dropped)
-	demoted := cp.has(evictPending) && c.missingBelow(l, b).IsEmpty()
+	demoted := cp.has(evictPending) && c.partsMissingBelow(l, b).IsEmpty()
 	if useless || demoted {
-		c.removePages(l, b, c.index.namespaceOf(b).all, false)
+		c.removePages(l, b, c.index.namespaceOf(b).allParts, false)
 	} else {
 		l.makeEvictable(b, cp)
 	}
@@ -180,7 +185,8 @@ func (c *catalog) publish(l *level, b *block, part int, ref Ref, sum uint64) {
 		return
 	}
 
-	// An engine may recompute a page whose stored copy was unreadable, and get different bytes. Both versions are valid, but the index has only one checksum, so the older copies must go.
+	// An engine may recompute a page whose stored copy was unreadable, and get different bytes.
+	// Both versions are valid, but the index has only one checksum, so the older copies must go.
 	if sums := c.index.sumsOf(b); sums[part] != sum {
 		for _, other := range c.levels {
 			if other.ref(b, part) != 0 {
@@ -191,11 +197,11 @@ func (c *catalog) publish(l *level, b *block, part int, ref Ref, sum uint64) {
 	}
 
 	// A copy on a hung disk must not make the new page count as written.
-	if onDisk := c.disk.ref(b, part); l == c.ram && onDisk != 0 && c.disks.of(onDisk).unreadable {
+	if onDisk := c.disk.ref(b, part); l == c.ram && onDisk != 0 && c.disks.diskOf(onDisk).unreadable {
 		c.discardPage(c.disk, b, part)
 	}
 
-	l.shareOf(b).reserved -= n.slot[part]
+	l.shareOf(b).reserved -= n.slotBytes[part]
 	l.addPage(b, part, ref)
 	c.changes.record(n, &b.hash)
 	if l == c.ram {
@@ -208,7 +214,7 @@ func (c *catalog) publish(l *level, b *block, part int, ref Ref, sum uint64) {
 func (c *catalog) freeReserved(l *level, n *namespace, part int, ref Ref) {
 	if ref != 0 {
 		l.free(ref)
-		l.shares[n.tenant.num].reserved -= n.slot[part]
+		l.shares[n.tenant.num].reserved -= n.slotBytes[part]
 	}
 }
 
@@ -216,8 +222,8 @@ func (c *catalog) freeReserved(l *level, n *namespace, part int, ref Ref) {
 // remove the block.
 func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
 	// Count the eviction separately if it loses the only copy of a page.
-	if lost := c.missingBelow(l, b).Intersect(parts); !lost.IsEmpty() {
-		if l.kind == paging.TierHBM || !c.onDevices(b).Contains(lost) {
+	if lost := c.partsMissingBelow(l, b).Intersect(parts); !lost.IsEmpty() {
+		if l.kind == paging.TierHBM || !c.partsOnDevices(b).Contains(lost) {
 			c.metrics.EvictedUncopied++
 		}
 		if l.copyOf(b).dirty != notDirty {
@@ -235,7 +241,8 @@ func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
 }
 
 // removePages frees parts of b's copy in l, and then the copy and the block if nothing is left of
-// them. The copy must be unpinned unless it is on disk: only disk drivers allow a page to be freed while it is being read.
+// them. The copy must be unpinned unless it is on disk: only disk drivers allow a page to be freed
+// while it is being read.
 func (c *catalog) removePages(l *level, b *block, parts paging.PartSet, evicted bool) (bytes int64) {
 	cp := l.copyOf(b)
 	if cp == nil {
@@ -244,9 +251,9 @@ func (c *catalog) removePages(l *level, b *block, parts paging.PartSet, evicted 
 
 	if bytes = l.freePages(b, parts); bytes > 0 {
 		c.changes.record(c.index.namespaceOf(b), &b.hash)
-		if c.stored(b).IsEmpty() {
+		if c.storedParts(b).IsEmpty() {
 			key := c.index.hash(c.index.namespaceOf(b).current().num, &b.hash)
-c.history.append(key, removalReasonOf(b, evicted))
+			c.history.append(key, removalReasonOf(b, evicted))
 		}
 	}
 	if cp.units > 0 || cp.pins > 0 {
@@ -286,10 +293,11 @@ func (c *catalog) discardPage(l *level, b *block, part int) {
 		}
 	case l != c.ram:
 		c.hideDeviceCopy(l, b)
-	case l.evictable(b) && c.missingBelow(l, b).IsEmpty():
-		c.removePages(l, b, n.all, false)
+	case l.evictable(b) && c.partsMissingBelow(l, b).IsEmpty():
+		c.removePages(l, b, n.allParts, false)
 	default:
-		// Hiding a RAM copy would block all writes and loads of the block until its readers finish, because they all pass through RAM. Dropping the block lets them use a new record.
+		// Hiding a RAM copy would block all writes and loads of the block until its readers finish,
+		// because they all pass through RAM. Dropping the block lets them use a new record.
 		c.drop(b)
 	}
 }
@@ -301,7 +309,8 @@ func (c *catalog) hideDeviceCopy(l *level, b *block) {
 	c.applyDeferred(l, b)
 }
 
-// drop hides a block and frees its pages. It returns false if some pages stay allocated until their readers finish.
+// drop hides a block and frees its pages. It returns false if some pages stay allocated until their
+// readers finish.
 func (c *catalog) drop(b *block) (freedNow bool) {
 	if b.has(dropped) {
 		return false
@@ -316,7 +325,7 @@ func (c *catalog) drop(b *block) (freedNow bool) {
 		c.markClean(b)
 	}
 
-	c.removePages(c.disk, b, n.all, false)
+	c.removePages(c.disk, b, n.allParts, false)
 	for _, l := range c.devices {
 		c.applyDeferred(l, b)
 	}
@@ -334,7 +343,7 @@ func (c *catalog) markDirty(b *block, u urgency) {
 	}
 
 	u = max(u, urgencyOf(b))
-	if cp.dirty >= u || c.missingBelow(c.ram, b).IsEmpty() {
+	if cp.dirty >= u || c.partsMissingBelow(c.ram, b).IsEmpty() {
 		return
 	}
 
@@ -348,7 +357,7 @@ func (c *catalog) markDirty(b *block, u urgency) {
 
 	// If a flush is running, the flusher queues the remaining pages when it ends.
 	if !cp.has(flushing) {
-		c.dirty.queue(n.tenant, u).pushBack(b.id, n.allSlots)
+		c.dirty.queue(n.tenant, u).pushBack(b.id, n.blockSlotBytes)
 		c.dirty.changed.notify()
 	}
 }
@@ -365,7 +374,8 @@ func (c *catalog) markClean(b *block) {
 // metaRefreshSeconds is how precisely the disks remember a block's last use after a crash.
 const metaRefreshSeconds = 600
 
-// recordHit reports a hit to the eviction policies. The hit also counts in the levels below the one that served it, where the block would otherwise look cold.
+// recordHit reports a hit to the eviction policies. The hit also counts in the levels below the one
+// that served it, where the block would otherwise look cold.
 func (c *catalog) recordHit(h hit) {
 	b := h.block
 	if h.level.kind == paging.TierHBM {
@@ -387,8 +397,9 @@ func (c *catalog) recordHit(h hit) {
 		c.persistMeta(b)
 	}
 
-	// Write a reused block to disk soon, even if the disk has evicted it before. A block that has just arrived from a peer, or that only lacks spare window pages on disk, is not urgent.
-	if !h.remote && !c.index.namespaceOf(b).spareParts(b).Contains(c.missingBelow(c.ram, b)) {
+	// Write a reused block to disk soon, even if the disk has evicted it before. A block that has
+	// just arrived from a peer, or that only lacks spare window pages on disk, is not urgent.
+	if !h.remote && !c.index.namespaceOf(b).spareParts(b).Contains(c.partsMissingBelow(c.ram, b)) {
 		c.markDirty(b, flushSoon)
 	}
 }
@@ -397,8 +408,8 @@ func (c *catalog) recordHit(h hit) {
 func (c *catalog) persistMeta(b *block) {
 	b.flags &^= staleMeta
 	for part, ref := range c.disk.refsOf(b) {
-		if ref != 0 && c.disks.of(ref).driver != nil {
-			c.disks.of(ref).driver.UpdateMeta(c.index.describePage(b, part), driverRef(ref))
+		if ref != 0 && c.disks.diskOf(ref).driver != nil {
+			c.disks.diskOf(ref).driver.UpdateMeta(c.index.describePage(b, part), driverRef(ref))
 		}
 	}
 }

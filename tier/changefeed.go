@@ -16,11 +16,11 @@ const maxChanges = 1 << 17
 
 // changeLog records blocks that were added, changed or removed. Guarded by the indexLock.
 type changeLog struct {
-	enabled bool
-	signal  chan struct{} // holds a token while items is not empty
-	items   []changedBlock
-	spare   []changedBlock // recycled buffer for items
-	missed bool // changes were dropped since the last call of Changes
+	enabled  bool
+	signal   chan struct{} // holds a token while items is not empty
+	items    []changedBlock
+	recycled []changedBlock // recycled buffer for items
+	missed   bool           // changes were dropped since the last call of Changes
 }
 
 // changedBlock identifies a block in the feed. It remains valid after the block is removed.
@@ -78,14 +78,14 @@ func (h *Hierarchy) Changes(ctx context.Context, out []HeldBlock) (_ []HeldBlock
 	c := &h.catalog.changes
 	items := c.items
 	missed, c.missed = c.missed, false
-	c.items = c.spare
-	c.spare = nil
+	c.items = c.recycled
+	c.recycled = nil
 	h.mu.Unlock()
 
 	// Read the current state in batches to keep lock holds short. A block that changes in the
 	// meantime is reported again by the next call.
 	for remaining := items; len(remaining) > 0; {
-		n := min(len(remaining), changeStep)
+		n := min(len(remaining), changeBatchSize)
 		h.mu.Lock()
 		for i := range remaining[:n] {
 			out = append(out, h.catalog.currentState(&remaining[i]))
@@ -95,17 +95,17 @@ func (h *Hierarchy) Changes(ctx context.Context, out []HeldBlock) (_ []HeldBlock
 	}
 
 	// Recycle the buffer, unless a burst has made it large.
-const maxRecycledChanges = 1 << 14
-if cap(items) <= maxRecycledChanges {
+	const maxRecycledChanges = 1 << 14
+	if cap(items) <= maxRecycledChanges {
 		h.mu.Lock()
-		c.spare = items[:0]
+		c.recycled = items[:0]
 		h.mu.Unlock()
 	}
 	return out, missed, nil
 }
 
-// changeStep is the number of changes resolved per lock hold, which takes well under 1 ms.
-const changeStep = 1024
+// changeBatchSize is the number of changes resolved per lock hold, which takes well under 1 ms.
+const changeBatchSize = 1024
 
 // currentState returns the current state of a changed block.
 func (c *catalog) currentState(changed *changedBlock) HeldBlock {
@@ -119,18 +119,18 @@ func (c *catalog) currentState(changed *changedBlock) HeldBlock {
 // the scan may appear in either state, or twice; Changes reports it again.
 func (h *Hierarchy) HeldBlocks(f func(HeldBlock)) {
 	c := h.catalog
-	var step []HeldBlock
+	var batch []HeldBlock
 	for from := blockID(1); from != 0; {
-		step = step[:0]
+		batch = batch[:0]
 		h.mu.Lock()
 		from = c.index.walk(from, func(b *block) {
-			if c.index.isVisible(b) && !c.stored(b).IsEmpty() {
-				step = append(step, c.describeHeld(b))
+			if c.index.isVisible(b) && !c.storedParts(b).IsEmpty() {
+				batch = append(batch, c.describeHeld(b))
 			}
 		})
 		h.mu.Unlock()
 
-		for _, held := range step {
+		for _, held := range batch {
 			f(held)
 		}
 	}
@@ -140,7 +140,7 @@ func (h *Hierarchy) HeldBlocks(f func(HeldBlock)) {
 func (c *catalog) describeHeld(b *block) HeldBlock {
 	return HeldBlock{
 		ID:       paging.BlockID{Namespace: c.index.namespaceOf(b).id, Hash: b.hash},
-		Parts:    c.stored(b),
+		Parts:    c.storedParts(b),
 		Disk:     c.disk.parts(b),
 		Used:     b.lastUsed,
 		Position: b.position,

@@ -85,9 +85,9 @@ func (res *Reservation) checkRowsLocked(rows []CommitRow) error {
 
 		parts := res.rows[r.Row].parts
 		for col, part := range res.parts.All() {
-			if parts.Has(part) && len(r.Src[col]) != int(res.ns.bytes[part]) {
+			if parts.Has(part) && len(r.Src[col]) != int(res.ns.pageBytes[part]) {
 				return fmt.Errorf("part %d of row %d has %d bytes, want %d: %w",
-					part, r.Row, len(r.Src[col]), res.ns.bytes[part], paging.ErrInvalid)
+					part, r.Row, len(r.Src[col]), res.ns.pageBytes[part], paging.ErrInvalid)
 			}
 		}
 	}
@@ -100,7 +100,7 @@ func (res *Reservation) claimRows(rows []CommitRow, out []paging.Outcome, now ti
 	res.h.mu.Lock()
 	defer res.h.mu.Unlock()
 
-	if res.h.life.closed {
+	if res.h.lifecycle.closed {
 		return paging.ErrClosed
 	}
 	if err := res.checkRowsLocked(rows); err != nil {
@@ -110,12 +110,12 @@ func (res *Reservation) claimRows(rows []CommitRow, out []paging.Outcome, now ti
 
 	for i, r := range rows {
 		switch row := &res.rows[r.Row]; {
-		case row.state == open:
-			row.state = copying
+		case row.state == rowOpen:
+			row.state = rowCopying
 			out[i] = paging.OutcomeGranted
-		case row.state == committed:
+		case row.state == rowCommitted:
 			out[i] = paging.OutcomeDuplicate
-		case res.expired && row.state == freed:
+		case res.expired && row.state == rowFreed:
 			out[i] = paging.OutcomeExpired
 		default:
 			out[i] = paging.OutcomeNotReached
@@ -130,7 +130,7 @@ const parallelCopyBytes = 2 << 20
 
 // copyRows copies the granted rows whose source is not on the device.
 func (res *Reservation) copyRows(rows []CommitRow, out []paging.Outcome) {
-	res.h.copiers.run(len(rows), res.bytesOf(rows, out), func(i int) {
+	res.h.copiers.run(len(rows), res.grantedBytes(rows, out), func(i int) {
 		if out[i] == paging.OutcomeGranted && rows[i].Device == nil && res.copyRow(rows[i]) != nil {
 			res.reopen(rows[i:i+1], out[i:i+1])
 		}
@@ -168,11 +168,11 @@ func (p copierPool) run(n int, bytes int64, do func(i int)) {
 	helpers.Wait()
 }
 
-// bytesOf returns the total page size of the rows whose outcome is OutcomeGranted.
-func (res *Reservation) bytesOf(rows []CommitRow, out []paging.Outcome) (n int64) {
+// grantedBytes returns the total page size of the rows whose outcome is OutcomeGranted.
+func (res *Reservation) grantedBytes(rows []CommitRow, out []paging.Outcome) (n int64) {
 	for i, r := range rows {
 		if out[i] == paging.OutcomeGranted {
-			n += res.ns.bytesOf(res.rows[r.Row].parts)
+			n += res.ns.pageBytesOf(res.rows[r.Row].parts)
 		}
 	}
 	return n
@@ -189,7 +189,7 @@ func (res *Reservation) reopen(rows []CommitRow, out []paging.Outcome) {
 		}
 
 		row := &res.rows[r.Row]
-		out[i], row.state = paging.OutcomeNotReached, open
+		out[i], row.state = paging.OutcomeNotReached, rowOpen
 		res.h.metrics.GatherErrors++
 		if !res.onDevice {
 			res.releaseDeviceSlotsLocked(row) // a retry from host memory would not fill them
@@ -206,7 +206,7 @@ func (res *Reservation) copyRow(r CommitRow) (err error) {
 	page := 0
 	for col, part := range res.parts.All() {
 		if row.parts.Has(part) {
-			slot := res.h.cfg.Arena.Bytes(row.ramSlots[page], res.ns.bytes[part])
+			slot := res.h.cfg.Arena.Bytes(row.ramSlots[page], res.ns.pageBytes[part])
 			if r.From == nil {
 				row.sums[page] = paging.CopyChecksum(slot, r.Src[col])
 			} else if row.sums[page], err = readPage(slot, r.From[col]); err != nil {
@@ -227,7 +227,7 @@ func (res *Reservation) compareRow(r CommitRow) paging.Outcome {
 			sum := row.sums[page]
 			if r.From == nil {
 				sum = paging.Checksum(r.Src[col])
-			} else if got, err := readPage(make([]byte, res.ns.bytes[part]), r.From[col]); err == nil {
+			} else if got, err := readPage(make([]byte, res.ns.pageBytes[part]), r.From[col]); err == nil {
 				sum = got
 			}
 			if sum != row.sums[page] {
@@ -274,7 +274,7 @@ func (res *Reservation) publishLocked(
 		if opt.Durable && (out[i] == paging.OutcomeCommitted || out[i] == paging.OutcomeDuplicate) {
 			writes = h.flusher.startDurableLocked(writes, row.block, row.parts, &out[i])
 		}
-		h.mu.yield(4 + len(row.sums))
+		h.mu.maybeYield((4 + len(row.sums)) * lookupCost)
 	}
 
 	res.addToPoliciesLocked(published)
@@ -284,8 +284,9 @@ func (res *Reservation) publishLocked(
 // addToPoliciesLocked makes newly published rows, given in chain order, evictable.
 func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
 	h, c := res.h, res.h.catalog
-	
-// Engines write a prompt in several steps. If these rows belong to a known prompt, give the policies its full length, and have them evict these rows before those of the previous step.
+
+	// Engines write a prompt in several steps. If these rows belong to a known prompt, give the
+	// policies its full length, and have them evict these rows before those of the previous step.
 	length := int32(res.first + len(res.rows))
 	var previousStep blockRef
 	for _, row := range rows[:min(len(rows), promptProbes)] {
@@ -309,15 +310,16 @@ func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
 			}
 		}
 		res.releaseSlotsLocked(row)
-		h.mu.yield(4)
+		h.mu.maybeYield(4 * lookupCost)
 	}
 }
 
-// publishRowLocked hands the slots of a row to the catalog. The row keeps its pins until releaseSlotsLocked.
+// publishRowLocked hands the slots of a row to the catalog. The row keeps its pins until
+// releaseSlotsLocked.
 func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.Retention, now uint32) {
 	h, c := res.h, res.h.catalog
-	check.That(row.state == copying, "published a row that was not copied")
-	row.state = committed
+	check.That(row.state == rowCopying, "published a row that was not copied")
+	row.state = rowCommitted
 	res.unreserveLocked(row)
 
 	b := c.index.at(row.block.id)
@@ -338,7 +340,7 @@ func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.
 	h.countCommitLocked(res.ns, b, row, now)
 	h.metrics.CommittedBlocks++
 	h.metrics.CommittedPages += int64(len(row.sums))
-	h.metrics.CommittedBytes += res.ns.bytesOf(row.parts)
+	h.metrics.CommittedBytes += res.ns.pageBytesOf(row.parts)
 	if b.has(dropped) {
 		return
 	}
@@ -348,7 +350,7 @@ func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.
 	}
 
 	// Other writers are expected to supply the remaining parts. Start the timeout for them.
-	if res.want != res.parts {
-		h.retention.expectParts(b, res.ns.pagesAt(int(b.position), res.want), now)
+	if res.expectedParts != res.parts {
+		h.retention.expectParts(b, res.ns.pagesAt(int(b.position), res.expectedParts), now)
 	}
 }

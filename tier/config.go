@@ -29,7 +29,8 @@ type Config struct {
 
 	// MaxPageBytes is the largest page that RegisterNamespace accepts. 0 disables the check.
 	MaxPageBytes int64
-	// MaxNamespaces limits the registered namespaces (default: 65,536), of which paging.WithinShare limits each tenant's share. Empty, unreferenced namespaces expire after 24 hours without use.
+	// MaxNamespaces limits the registered namespaces (default: 65,536), of which paging.WithinShare
+	// limits each tenant's share. Empty, unreferenced namespaces expire after 24 hours without use.
 	MaxNamespaces int
 	// MaxIndexBytes limits the memory of the index; see IndexBytesPerBlock. At the limit, new blocks
 	// evict old ones even if the tiers have space. 0 means unlimited.

@@ -8,7 +8,9 @@ import (
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
-// This file implements the calls that let an engine or operator control where stored blocks are kept: Retain, Pin, Demote, Drop and RequestFlush. Each takes a list of block hashes and returns one result per hash. None waits for I/O; transfers continue in the background.
+// This file implements the calls that let an engine or operator control where stored blocks are
+// kept: Retain, Pin, Demote, Drop and RequestFlush. Each takes a list of block hashes and returns
+// one result per hash. None waits for I/O; transfers continue in the background.
 
 const (
 	// MaxPriority is the highest retention priority.
@@ -31,7 +33,7 @@ func (h *Hierarchy) forEachBlock(ns paging.NamespaceID, hashes []paging.BlockHas
 		if b := h.catalog.index.find(n, &hashes[i]); b != nil {
 			visit(i, b)
 		}
-		h.mu.yield(1 + n.parts)
+		h.mu.maybeYield((1 + n.numParts) * lookupCost)
 	}
 	return nil
 }
@@ -56,7 +58,7 @@ func (h *Hierarchy) forEachStored(
 		out[i] = paging.ItemMissing
 	}
 	err := h.forEachBlock(ns, hashes, func(i int, b *block) {
-		if !h.catalog.stored(b).IsEmpty() {
+		if !h.catalog.storedParts(b).IsEmpty() {
 			out[i] = apply(b)
 		}
 	})
@@ -77,9 +79,9 @@ type backgroundLoads struct {
 // loaded.
 func (l *backgroundLoads) startLocked(b *block, parts paging.PartSet) bool {
 	e := l.evictor
-	needsSpace := !e.scheduler.arrivingLocked(e.catalog.ram, b).Contains(parts)
+	needsSpace := !e.scheduler.arrivingPartsLocked(e.catalog.ram, b).Contains(parts)
 	givenUp := needsSpace && l.failures >= maxAllocFailures
-if givenUp || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
+	if givenUp || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
 		l.failures++
 		return false
 	}
@@ -118,7 +120,7 @@ func (h *Hierarchy) Pin(
 	until := nowSeconds() + secondsOf(min(ttl, MaxPin))
 	loads := backgroundLoads{evictor: h.evictor}
 	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
-		missing := h.catalog.stored(b).Minus(h.catalog.ram.parts(b))
+		missing := h.catalog.storedParts(b).Minus(h.catalog.ram.parts(b))
 		switch {
 		case ttl <= 0:
 			h.retention.unpin(b)
@@ -157,7 +159,7 @@ func (h *Hierarchy) Demote(
 		// Start copying the block to the next tier down.
 		switch {
 		case from == paging.TierHBM:
-			if !loads.startLocked(b, c.onlyOnDevices(b)) {
+			if !loads.startLocked(b, c.partsOnlyOnDevices(b)) {
 				return paging.ItemRejected
 			}
 		case len(c.disks) == 0:
@@ -212,7 +214,7 @@ func (h *Hierarchy) RequestFlush(
 	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
 		flushed[i] = c.disk.parts(b)
 		c.markDirty(b, flushNow)
-		loads.startLocked(b, c.onlyOnDevices(b)) // a failure is retried on the next poll
+		loads.startLocked(b, c.partsOnlyOnDevices(b)) // a failure is retried on the next poll
 	})
 	return flushed, err
 }

@@ -9,9 +9,12 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// cutoff decides how much of a fetch is worth loading. A fetch has one row per requested block, and its plan is the leading rows that it intends to return. The cutoff removes a row from the plan if it would arrive after the deadline, or later than the engine could compute it.
+// cutoff decides how much of a fetch is worth loading. A fetch has one row per requested block, and
+// its plan is the leading rows that it intends to return. The cutoff removes a row from the plan if
+// it would arrive after the deadline, or later than the engine could compute it.
 //
-// The decision is revised while the fetch runs. The plan may shrink or grow, so the measured speed of the fetch's own transfers corrects a wrong estimate. The zero value never removes a row.
+// The decision is revised while the fetch runs. The plan may shrink or grow, so the measured speed
+// of the fetch's own transfers corrects a wrong estimate. The zero value never removes a row.
 type cutoff struct {
 	deadline        time.Time // zero if there is none
 	safeDeadline    time.Time // 80% of the way to deadline; the target if not every row can arrive
@@ -43,7 +46,8 @@ func (c *cutoff) rowsWorthLoading(now time.Time, arrivals []float64) (rows int) 
 		secondsLeft = max(0, c.safeDeadline.Sub(now).Seconds())
 	}
 
-	// Choose the prefix that saves the most time over computing it. A slow row can be worth loading because it makes the resident rows after it usable, so rows cannot be judged one by one.
+	// Choose the prefix that saves the most time over computing it. A slow row can be worth loading
+	// because it makes the resident rows after it usable, so rows cannot be judged one by one.
 	bestSaving := 0.0
 	for i, arrival := range arrivals {
 		if arrival > secondsLeft {
@@ -59,8 +63,9 @@ func (c *cutoff) rowsWorthLoading(now time.Time, arrivals []float64) (rows int) 
 	return rows
 }
 
-// applyCutoffLocked revises the plan if a check is due, and reports whether the plan has grown.
-// The caller sets finished once every planned row is ready; a shortened plan is then checked one last time.
+// applyCutoffLocked revises the plan if a check is due, and reports whether the plan has grown. The
+// caller sets finished once every planned row is ready; a shortened plan is then checked one last
+// time.
 func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 	c, now := &l.cutoff, time.Now()
 	due := !now.Before(c.nextCheck)
@@ -75,11 +80,11 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 	c.nextCheck = now.Add(cutoffInterval)
 	forecasts := l.forecastsLocked(now)
 	anyMeasured := slices.ContainsFunc(forecasts, func(fc laneForecast) bool { return fc.rate > 0 })
-if c.fullPlanRows == 0 && !anyMeasured {
+	if c.fullPlanRows == 0 && !anyMeasured {
 		return false
 	}
 
-	uncut := l.planLocked(l.limit)
+	uncut := l.planLocked(l.maxRows)
 	rows := c.rowsWorthLoading(now, l.predictArrivalsLocked(uncut, forecasts))
 	if rows < uncut {
 		l.probeLocked(rows)
@@ -96,21 +101,22 @@ if c.fullPlanRows == 0 && !anyMeasured {
 		c.fullPlanRows = uncut
 		rows = l.planLocked(rows)
 	}
-	grown = rows > l.usable
-	if grown || (rows < l.usable && !finished) {
+	grown = rows > l.plannedRows
+	if grown || (rows < l.plannedRows && !finished) {
 		l.setPlanLocked(rows)
 	}
 	return grown
 }
 
-// cutSetLocked applies the cutoff in ModeSet: from row first on, every row that needs a disk or a peer becomes a miss.
+// cutSetLocked applies the cutoff in ModeSet: from row first on, every row that needs a disk or a
+// peer becomes a miss.
 func (l *loader) cutSetLocked(first int) {
 	l.h.scheduler.withdrawLocked(l.flow, first)
-	l.next = min(l.next, first)
-	for i := first; i < l.usable; i++ {
-		l.h.mu.yield(2)
+	l.nextRow = min(l.nextRow, first)
+	for i := first; i < l.plannedRows; i++ {
+		l.h.mu.maybeYield(2 * lookupCost)
 		l.rows[i].pending = 0
-		if !l.slowPartsLocked(i, l.wantedLocked(i)).IsEmpty() {
+		if !l.slowPartsLocked(i, l.wantedPartsLocked(i)).IsEmpty() {
 			l.markMissedLocked(i, paging.ReasonTooSlow)
 		}
 	}
@@ -127,22 +133,23 @@ func (l *loader) forecastsLocked(now time.Time) (forecasts []laneForecast) {
 // slowPartsLocked returns those of parts that row i needs from a disk or a peer.
 func (l *loader) slowPartsLocked(i int, parts paging.PartSet) paging.PartSet {
 	if b := l.blockLocked(i); b != nil {
-		return parts.Minus(l.h.catalog.inMemory(b))
+		return parts.Minus(l.h.catalog.partsInMemory(b))
 	}
 	return parts
 }
 
-// predictArrivalsLocked predicts, for each row of a plan of the given length, the seconds until that row and all earlier ones are resident.
+// predictArrivalsLocked predicts, for each row of a plan of the given length, the seconds until
+// that row and all earlier ones are resident.
 func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []float64 {
 	c := l.h.catalog
 	arrivals := make([]float64, rows)
 	bytes := make([]int64, len(forecasts))
 	latest := 0.0
 	for i := range rows {
-		l.h.mu.yield(1 + l.parts.Len())
-		wanted := l.ns.needed(l.req.First+rows, l.req.First+i, l.parts)
+		l.h.mu.maybeYield((1 + l.parts.Len()) * lookupCost)
+		wanted := l.ns.neededParts(l.req.First+rows, l.req.First+i, l.parts)
 		if l.req.Mode == ModeSet {
-			wanted = l.wantedLocked(i)
+			wanted = l.wantedPartsLocked(i)
 		}
 
 		// Charge each page to its source. The last forecast is the one for the peers.
@@ -150,9 +157,9 @@ func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []flo
 		for _, part := range l.slowPartsLocked(i, wanted).All() {
 			source := len(forecasts) - 1
 			if b != nil && !l.rows[i].skipDisk && c.disk.ref(b, part) != 0 {
-				source = c.disks.of(c.disk.ref(b, part)).num
+				source = c.disks.diskOf(c.disk.ref(b, part)).num
 			}
-			bytes[source] += int64(l.ns.bytes[part])
+			bytes[source] += int64(l.ns.pageBytes[part])
 			latest = max(latest, forecasts[source].seconds(bytes[source]))
 		}
 		arrivals[i] = latest
@@ -169,7 +176,7 @@ func (l *loader) probeLocked(i int) {
 	}
 
 	part := l.slowPartsLocked(i, l.parts).Intersect(c.disk.parts(b)).PartAt(0)
-	if part >= 0 && !l.h.scheduler.disks[c.disks.of(c.disk.ref(b, part)).num].busy() {
+	if part >= 0 && !l.h.scheduler.disks[c.disks.diskOf(c.disk.ref(b, part)).num].busy() {
 		l.h.evictor.loadInBackgroundLocked(b, paging.PartsOf(part), allocOptions{})
 	}
 }

@@ -24,12 +24,12 @@ import (
 // and the other half is available for staging.
 func openDevice(t testing.TB, budget int64) *hbm.Arena {
 	t.Helper()
-	device, err := host.Open(host.Config{MemoryBytes: budget + 1<<20, PageSum: paging.Checksum, Strict: true})
+	device, err := host.Open(host.Config{MemoryBytes: budget + mib, PageSum: paging.Checksum, Strict: true})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	budget = max(budget, 1<<20)
+	budget = max(budget, mib)
 	arena, err := hbm.Open(
 		t.Context(),
 		hbm.Config{
@@ -60,8 +60,8 @@ const devicePageBytes = 16384
 
 // The tiers of most HBM tests hold 32 pages in HBM and 64 in RAM.
 const (
-deviceBudget = 2*32 * devicePageBytes // half of it is staging
-deviceTestRAMBytes = mib + devicePageBytes
+	deviceBudget       = 2 * 32 * devicePageBytes // half of it is staging
+	deviceTestRAMBytes = mib + devicePageBytes
 )
 
 // unmappedAddr is a device address outside every allocation.
@@ -71,32 +71,32 @@ const unmappedAddr = 0x1000
 func runWithDevice(
 	t *testing.T,
 	cfg tier.Config,
-	f func(t *testing.T, k *kit, device *hbm.Arena),
+	f func(t *testing.T, cache *testCache, device *hbm.Arena),
 	disks ...tier.Durable,
 ) {
 	synctest.Test(t, func(t *testing.T) {
-		device := openDevice(t, 2*32*devicePageBytes)
+		device := openDevice(t, deviceBudget)
 		cfg.Devices = []tier.Device{device}
-		k := open(t, plain(devicePageBytes), 1<<20+4096*4, cfg, disks...)
-		f(t, k, device)
+		cache := openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg, disks...)
+		f(t, cache, device)
 		synctest.Wait()
 	})
 }
 
 // fetchToHBM pins blocks in HBM, promoting them if necessary, and verifies their bytes.
-func (k *kit) fetchToHBM(hashes []paging.BlockHash) *tier.PinnedPages {
-	k.t.Helper()
-	ctx, cancel := context.WithTimeout(k.t.Context(), time.Minute)
+func (cache *testCache) fetchToHBM(hashes []paging.BlockHash) *tier.PinnedPages {
+	cache.t.Helper()
+	ctx, cancel := context.WithTimeout(cache.t.Context(), time.Minute)
 	defer cancel()
-	return k.fetch(ctx, tier.FetchRequest{Hashes: hashes, Target: paging.TierHBM})
+	return cache.fetch(ctx, tier.FetchRequest{Hashes: hashes, Target: paging.TierHBM})
 }
 
 // checkServedFrom fails the test unless every row was found in the tier want.
-func (k *kit) checkServedFrom(pinned *tier.PinnedPages, want paging.Tier) {
-	k.t.Helper()
+func (cache *testCache) checkServedFrom(pinned *tier.PinnedPages, want paging.Tier) {
+	cache.t.Helper()
 	for i, got := range pinned.Tiers {
 		if got != want {
-			k.t.Fatalf("row %d was served from %v, want %v", i, got, want)
+			cache.t.Fatalf("row %d was served from %v, want %v", i, got, want)
 		}
 	}
 }
@@ -132,15 +132,16 @@ func (d *pendingGatherDevice) Free(refs ...tier.Ref) {
 func TestGatherWithPendingIO(t *testing.T) {
 	for _, shutdown := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			device := &pendingGatherDevice{Arena: openDevice(t, 2*32*devicePageBytes), done: make(chan struct{})}
-			k := open(t, plain(devicePageBytes), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
-			k.expectLeakedSlots = shutdown // quarantined slots stay allocated
-			before := k.ram.Usage().UsedBytes
-			hashes := chain(1, 0, 2)
-			reservation, _, _, err := k.Reserve(
+			device := &pendingGatherDevice{Arena: openDevice(t, deviceBudget), done: make(chan struct{})}
+			cfg := tier.Config{Devices: []tier.Device{device}}
+			cache := openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg)
+			cache.expectLeakedSlots = shutdown // quarantined slots stay allocated
+			before := cache.ram.Usage().UsedBytes
+			hashes := promptHashes(1, 2)
+			reservation, _, _, err := cache.Reserve(
 				t.Context(),
 				tier.ReserveRequest{
-					Namespace: k.id,
+					Namespace: cache.nsID,
 					Hashes:    hashes,
 					Deadline:  time.Now().Add(time.Minute),
 					Target:    paging.TierHBM,
@@ -178,7 +179,7 @@ func TestGatherWithPendingIO(t *testing.T) {
 			if shutdown {
 				ctx, cancel := context.WithCancel(t.Context())
 				cancel()
-				_ = k.Close(ctx)
+				_ = cache.Close(ctx)
 			} else {
 				close(device.done)
 			}
@@ -189,8 +190,9 @@ func TestGatherWithPendingIO(t *testing.T) {
 			if freed := slices.Contains(device.freed, device.gathered[0]); freed == shutdown {
 				t.Errorf("shutdown = %v: HBM slot freed = %v, want it freed only without a shutdown", shutdown, freed)
 			}
-			if used := k.ram.Usage().UsedBytes - before; (used == devicePageBytes) != shutdown {
-				t.Errorf("shutdown = %v: %d bytes of RAM stay in use, want one page only after a shutdown", shutdown, used)
+			if used := cache.ram.Usage().UsedBytes - before; (used == devicePageBytes) != shutdown {
+				t.Errorf("shutdown = %v: %d bytes of RAM stay in use, want one page only after a shutdown",
+					shutdown, used)
 			}
 		})
 	}
@@ -199,43 +201,43 @@ func TestGatherWithPendingIO(t *testing.T) {
 // The first fetch promotes and keeps the RAM copy; the second hits HBM. RAM and HBM pins are
 // independent.
 func TestDevicePromotes(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		hashes := chain(1, 0, 8)
-		k.putPrefix(hashes)
-		noWaitRequest := tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true}
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
+		hashes := promptHashes(1, 8)
+		cache.putPrefix(hashes)
+		noWaitRequest := tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes, Target: paging.TierHBM, NoWait: true}
 
 		// A NoWait fetch returns nothing while the pages still need promotion.
-		if noWait, err := k.Fetch(k.t.Context(), noWaitRequest); noWait != nil || err != nil {
+		if noWait, err := cache.Fetch(cache.t.Context(), noWaitRequest); noWait != nil || err != nil {
 			t.Fatalf("NoWait returned pages that still need promotion: %v", err)
 		}
 
 		// The first fetch copies the pages from RAM, and pins only their HBM copies.
-		first := k.fetchToHBM(hashes)
-		k.checkServedFrom(first, paging.TierRAM)
-		extents, _ := device.NewMapper(k.ns.Tenant).Update()
+		first := cache.fetchToHBM(hashes)
+		cache.checkServedFrom(first, paging.TierRAM)
+		extents, _ := device.NewMapper(cache.ns.Tenant).Update()
 		if first.Usable != 8 || first.Slots[0].Extent != extents[0].ID {
 			t.Fatalf("got %d usable blocks and slot %+v, want 8 in the device's extent", first.Usable, first.Slots[0])
 		}
-		m := k.Metrics()
+		m := cache.Metrics()
 		allPromoted := m.PromotedPages == 8 && m.DeviceBlocks == 8 && m.DeviceBytes == 8*devicePageBytes
 		if !allPromoted || m.LeasedBytes != 0 {
 			t.Errorf("after the first fetch: got %+v, want 8 pages promoted and no RAM pinned", m)
 		}
 
 		// Now the NoWait fetch hits in HBM.
-		noWait, err := k.Fetch(k.t.Context(), noWaitRequest)
+		noWait, err := cache.Fetch(cache.t.Context(), noWaitRequest)
 		if err != nil || noWait == nil {
 			t.Fatalf("pages on the device were not granted at once: %v", err)
 		}
 
-		k.checkServedFrom(noWait, paging.TierHBM)
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); ram.IsEmpty() {
+		cache.checkServedFrom(noWait, paging.TierHBM)
+		if ram, _ := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}); ram.IsEmpty() {
 			t.Error("promotion removed the RAM copy")
 		}
 		if !first.Release() || !noWait.Release() {
 			t.Error("a slot was reused under its lease")
 		}
-		if m := k.Metrics(); m.DeviceHitBlocks != 8 || m.RAMHitBlocks != 8 || m.PromotedPages != 8 {
+		if m := cache.Metrics(); m.DeviceHitBlocks != 8 || m.RAMHitBlocks != 8 || m.PromotedPages != 8 {
 			t.Errorf("after the second fetch: got %+v, want 8 HBM hits, 8 RAM hits and 8 promotions", m)
 		}
 	})
@@ -243,11 +245,11 @@ func TestDevicePromotes(t *testing.T) {
 
 // A prefix larger than HBM is served from its head, even if its tail is resident.
 func TestPrefixLargerThanHBM(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-		hashes := chain(1, 0, 50)
-		k.putPrefix(hashes)
-		k.fetchToHBM(hashes[30:]).Release() // make the tail resident
-		pinned := k.fetchToHBM(hashes)
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {
+		hashes := promptHashes(1, 50)
+		cache.putPrefix(hashes)
+		cache.fetchToHBM(hashes[30:]).Release() // make the tail resident
+		pinned := cache.fetchToHBM(hashes)
 		if pinned.Usable < 20 || pinned.Usable > 32 {
 			t.Errorf("got %d of 50 blocks with space for 32, want 20 to 32", pinned.Usable)
 		}
@@ -260,36 +262,36 @@ func TestPrefixLargerThanHBM(t *testing.T) {
 
 // HBM-only pages are offloaded before eviction, and can serve a fetch to RAM.
 func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-		hashes := chain(1, 0, 8)
-		k.putPrefix(hashes)
-		k.fetchToHBM(hashes).Release()
-		k.putPrefix(chain(2, 0, 60)) // fill RAM with other blocks
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {
+		hashes := promptHashes(1, 8)
+		cache.putPrefix(hashes)
+		cache.fetchToHBM(hashes).Release()
+		cache.putPrefix(promptHashes(2, 60)) // fill RAM with other blocks
 		hbmOnly := slices.IndexFunc(hashes, func(hash paging.BlockHash) bool {
-			ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash})
+			ram, disk := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hash})
 			return ram.Union(disk).IsEmpty()
 		})
 
-		if hbmOnly < 0 || k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[hbmOnly]}).IsEmpty() {
+		if hbmOnly < 0 || cache.OnDevice(0, paging.BlockID{Namespace: cache.nsID, Hash: hashes[hbmOnly]}).IsEmpty() {
 			t.Fatalf("block %d should be in HBM only", hbmOnly)
 		}
 
 		// A fetch to RAM reads the block from HBM.
-		pinned := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes[hbmOnly : hbmOnly+1], First: hbmOnly})
-		k.checkServedFrom(pinned, paging.TierHBM)
-		if m := k.Metrics(); m.OffloadedPages != 1 {
+		pinned := cache.fetch(cache.t.Context(), tier.FetchRequest{Hashes: hashes[hbmOnly : hbmOnly+1], First: hbmOnly})
+		cache.checkServedFrom(pinned, paging.TierHBM)
+		if m := cache.Metrics(); m.OffloadedPages != 1 {
 			t.Errorf("%d pages offloaded, want 1", m.OffloadedPages)
 		}
 
 		pinned.Release()
 
 		// Evicting the other HBM-only blocks moves them to RAM instead of losing them.
-		offloaded := k.Metrics().OffloadedPages
-		k.fetchToHBM(chain(2, 0, 32)).Release() // fill HBM with other blocks
-		if m := k.Metrics(); m.OffloadedPages == offloaded {
+		offloaded := cache.Metrics().OffloadedPages
+		cache.fetchToHBM(promptHashes(2, 32)).Release() // fill HBM with other blocks
+		if m := cache.Metrics(); m.OffloadedPages == offloaded {
 			t.Error("nothing was offloaded before eviction")
 		}
-		if got := k.usablePrefix(hashes); got != 8 {
+		if got := cache.fetchPrefixLen(hashes); got != 8 {
 			t.Errorf("%d of 8 blocks are left", got)
 		}
 	})
@@ -297,50 +299,50 @@ func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
 
 // Corruption in HBM is detected on offload, and another copy is used.
 func TestDeviceCopyIsDamaged(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-// Leave the blocks in HBM and on disk only, and corrupt block 2 in HBM.
-			hashes := chain(1, 0, 4)
-			k.putDurable(hashes)
-			pinned := k.fetchToHBM(hashes)
-			pinned.Page(2, 0)[100] ^= 1
-			pinned.Release()
-			if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
-				t.Fatal(err)
-			}
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
+		// Leave the blocks in HBM and on disk only, and corrupt block 2 in HBM.
+		hashes := promptHashes(1, 4)
+		cache.putDurable(hashes)
+		pinned := cache.fetchToHBM(hashes)
+		pinned.Page(2, 0)[100] ^= 1
+		pinned.Release()
+		if _, err := cache.Demote(cache.nsID, hashes, paging.TierRAM); err != nil {
+			t.Fatal(err)
+		}
 
-			inRAM := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}) // compares every byte
-			if inRAM.Usable != 4 {
-				t.Errorf("got %d usable blocks, want 4", inRAM.Usable)
-			}
+		inRAM := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}) // compares every byte
+		if inRAM.Usable != 4 {
+			t.Errorf("got %d usable blocks, want 4", inRAM.Usable)
+		}
 
-			inRAM.Release()
-			if m := k.Metrics(); m.CorruptPages != 1 || m.OffloadedPages != 3 || m.LoadedPages != 1 ||
-				m.DroppedCopies != 1 {
-				t.Errorf("got %d corrupt, %d offloaded, %d loaded and %d dropped pages, want 1, 3, 1 and 1",
-					m.CorruptPages, m.OffloadedPages, m.LoadedPages, m.DroppedCopies)
-			}
+		inRAM.Release()
+		if m := cache.Metrics(); m.CorruptPages != 1 || m.OffloadedPages != 3 || m.LoadedPages != 1 ||
+			m.DroppedCopies != 1 {
+			t.Errorf("got %d corrupt, %d offloaded, %d loaded and %d dropped pages, want 1, 3, 1 and 1",
+				m.CorruptPages, m.OffloadedPages, m.LoadedPages, m.DroppedCopies)
+		}
 
-			if !k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[2]}).IsEmpty() {
-				t.Error("the corrupt HBM copy was not dropped")
-			}
-		}, tiertest.NewMap(paging.TierNVMe, 16<<20))
+		if !cache.OnDevice(0, paging.BlockID{Namespace: cache.nsID, Hash: hashes[2]}).IsEmpty() {
+			t.Error("the corrupt HBM copy was not dropped")
+		}
+	}, tiertest.NewMap(paging.TierNVMe, 16*mib))
 }
 
 // Corruption in RAM is detected on promotion, and the block is dropped.
 func TestRAMCopyIsDamaged(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-		hashes := chain(1, 0, 3)
-		k.putPrefix(hashes)
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {
+		hashes := promptHashes(1, 3)
+		cache.putPrefix(hashes)
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		pinned.Page(1, 0)[100] ^= 1
 		pinned.Release()
-		pinned = k.fetchToHBM(hashes)
+		pinned = cache.fetchToHBM(hashes)
 		if pinned.Usable != 1 || pinned.Misses[0].Reason != paging.ReasonCorrupt {
 			t.Errorf("got %d usable blocks and misses %+v, want 1 and ReasonCorrupt", pinned.Usable, pinned.Misses)
 		}
 
 		pinned.Release()
-		if n := k.usablePrefix(hashes); n != 1 { // compares every byte
+		if n := cache.fetchPrefixLen(hashes); n != 1 { // compares every byte
 			t.Errorf("got %d usable blocks, want 1", n)
 		}
 	})
@@ -348,23 +350,23 @@ func TestRAMCopyIsDamaged(t *testing.T) {
 
 // Retention applies to blocks that are already in HBM.
 func TestRetentionOnTheDevice(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-		retained := chain(1, 0, 16)
-		unretained := chain(2, 0, 16)
-		more := chain(3, 0, 8)
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {
+		retained := promptHashes(1, 16)
+		unretained := promptHashes(2, 16)
+		more := promptHashes(3, 8)
 		for _, hashes := range [][]paging.BlockHash{retained, unretained, more} {
-			k.putPrefix(hashes)
+			cache.putPrefix(hashes)
 		}
 
-		k.fetchToHBM(retained).Release()
-		k.fetchToHBM(unretained).Release()
-		if _, err := k.Retain(k.id, retained, paging.Retention{Priority: 90}); err != nil {
+		cache.fetchToHBM(retained).Release()
+		cache.fetchToHBM(unretained).Release()
+		if _, err := cache.Retain(cache.nsID, retained, paging.Retention{Priority: 90}); err != nil {
 			t.Fatal(err)
 		}
 
-		k.fetchToHBM(more).Release()
+		cache.fetchToHBM(more).Release()
 		for i, hash := range retained {
-			if k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hash}).IsEmpty() {
+			if cache.OnDevice(0, paging.BlockID{Namespace: cache.nsID, Hash: hash}).IsEmpty() {
 				t.Errorf("retained block %d was evicted from HBM before unretained ones", i)
 			}
 		}
@@ -373,19 +375,19 @@ func TestRetentionOnTheDevice(t *testing.T) {
 
 // Dropped or corrupt HBM blocks keep their slots until their lease is released.
 func TestDeviceDropUnderLease(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		hashes := chain(1, 0, 4)
-		k.putPrefix(hashes)
-		pinned := k.fetchToHBM(hashes)
-		out, err := k.Drop(k.id, hashes)
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
+		hashes := promptHashes(1, 4)
+		cache.putPrefix(hashes)
+		pinned := cache.fetchToHBM(hashes)
+		out, err := cache.Drop(cache.nsID, hashes)
 		if err != nil || out[0] != paging.ItemDeferred {
 			t.Errorf("Drop of a leased block = %v, %v; want ItemDeferred", out, err)
 		}
-		if k.usablePrefix(hashes) != 0 {
+		if cache.fetchPrefixLen(hashes) != 0 {
 			t.Error("a dropped block was granted")
 		}
 
-		k.verify(pinned, hashes)
+		cache.verifyPages(pinned, hashes)
 		if !pinned.Release() {
 			t.Error("a slot was reused under its lease")
 		}
@@ -398,16 +400,16 @@ func TestDeviceDropUnderLease(t *testing.T) {
 // A commit from device memory stores pages in both HBM and RAM. A row with an invalid address fails
 // alone.
 func TestCommitFromTheDevice(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
 		staging, err := device.NewStaging(8 * devicePageBytes)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		memory := k.mapStaging(staging)
-		hashes := chain(1, 0, 5)
-		reservation, _, _, err := k.Reserve(t.Context(),
-			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
+		memory := cache.mapStaging(staging)
+		hashes := promptHashes(1, 5)
+		reservation, _, _, err := cache.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -416,7 +418,7 @@ func TestCommitFromTheDevice(t *testing.T) {
 		var rows []tier.CommitRow
 		for i, hash := range hashes {
 			// Stage each page as two spans, with its halves swapped in memory.
-			page := k.expectedPage(hash, 0)
+			page := cache.expectedPage(hash, 0)
 			half := len(page) / 2
 			offset := i * devicePageBytes
 			copy(memory[offset+half:], page[:half])
@@ -449,14 +451,14 @@ func TestCommitFromTheDevice(t *testing.T) {
 
 		// Both tiers now have their own copies, independent of staging.
 		clear(memory)
-		if k.usablePrefix(hashes) != 5 {
+		if cache.fetchPrefixLen(hashes) != 5 {
 			t.Error("not all blocks are in RAM")
 		}
 
-		pinned := k.fetchToHBM(hashes)
-		k.checkServedFrom(pinned, paging.TierHBM)
+		pinned := cache.fetchToHBM(hashes)
+		cache.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
-		if m := k.Metrics(); m.PromotedPages != 0 || m.DeviceBlocks != 5 {
+		if m := cache.Metrics(); m.PromotedPages != 0 || m.DeviceBlocks != 5 {
 			t.Errorf("got %d promoted pages and %d blocks in HBM, want 0 and 5", m.PromotedPages, m.DeviceBlocks)
 		}
 		_, err = reservation.Commit(
@@ -468,7 +470,7 @@ func TestCommitFromTheDevice(t *testing.T) {
 			t.Errorf("commit of a page with the wrong length: got %v, want ErrInvalid", err)
 		}
 
-		k.checkScatter(device, staging, memory)
+		cache.checkScatter(device, staging, memory)
 		if err := staging.Close(); err != nil {
 			t.Error(err)
 		}
@@ -477,11 +479,11 @@ func TestCommitFromTheDevice(t *testing.T) {
 
 // checkScatter copies block 0 of prompt 1 from HBM, and block 1 from RAM, into staging and verifies
 // the result. memory is the mapping of staging.
-func (k *kit) checkScatter(device *hbm.Arena, staging tier.SharedMemory, memory []byte) {
-	k.t.Helper()
-	hashes := chain(1, 0, 2)
-	inHBM := k.fetchToHBM(hashes[:1])
-	inRAM := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes[1:], First: 1})
+func (cache *testCache) checkScatter(device *hbm.Arena, staging tier.SharedMemory, memory []byte) {
+	cache.t.Helper()
+	hashes := promptHashes(1, 2)
+	inHBM := cache.fetchToHBM(hashes[:1])
+	inRAM := cache.fetch(cache.t.Context(), tier.FetchRequest{Hashes: hashes[1:], First: 1})
 	defer inHBM.Release()
 	defer inRAM.Release()
 
@@ -500,39 +502,39 @@ func (k *kit) checkScatter(device *hbm.Arena, staging tier.SharedMemory, memory 
 	}
 	device.Scatter(pages, []tier.Ref{inHBM.Ref(0, 0), 0}, [][]byte{nil, inRAM.Page(0, 0)}, to, errs)
 	if errs[0] != nil || errs[1] != nil {
-		k.t.Fatal(errs)
+		cache.t.Fatal(errs)
 	}
 
-	want := k.expectedPage(hashes[1], 0)
+	want := cache.expectedPage(hashes[1], 0)
 	fromHBM := memory[:devicePageBytes]
 	fromRAM := slices.Concat(memory[devicePageBytes:][:100], memory[4*devicePageBytes:][:devicePageBytes-100])
-	if !slices.Equal(fromHBM, k.expectedPage(hashes[0], 0)) || !slices.Equal(fromRAM, want) {
-		k.t.Error("wrong bytes in the engine's memory")
+	if !slices.Equal(fromHBM, cache.expectedPage(hashes[0], 0)) || !slices.Equal(fromRAM, want) {
+		cache.t.Error("wrong bytes in the engine's memory")
 	}
 }
 
 // mapStaging maps device staging as an engine would.
-func (k *kit) mapStaging(s tier.SharedMemory) []byte {
-	k.t.Helper()
+func (cache *testCache) mapStaging(s tier.SharedMemory) []byte {
+	cache.t.Helper()
 	m, err := shm.MapReadWrite(s.FD(), s.Bytes())
 	if err != nil {
-		k.t.Fatal(err)
+		cache.t.Fatal(err)
 	}
-	k.t.Cleanup(func() { m.Close() })
+	cache.t.Cleanup(func() { m.Close() })
 	return m.Bytes()
 }
 
 // stageRows writes the blocks' pages consecutively to memory, the mapping of staging, and returns
 // commit rows for them. The last byte of each page is XORed with flipMask, so a non-zero mask
 // produces divergent pages.
-func (k *kit) stageRows(
+func (cache *testCache) stageRows(
 	staging tier.SharedMemory,
 	memory []byte,
 	hashes []paging.BlockHash,
 	flipMask byte,
 ) (rows []tier.CommitRow) {
 	for i, hash := range hashes {
-		page := k.expectedPage(hash, 0)
+		page := cache.expectedPage(hash, 0)
 		lastByte := copy(memory[i*devicePageBytes:], page) - 1 + i*devicePageBytes
 		memory[lastByte] ^= flipMask
 		rows = append(
@@ -547,12 +549,20 @@ func (k *kit) stageRows(
 }
 
 // reserveOnDevice reserves HBM slots for blocks. The reservation expires after ttl.
-func (k *kit) reserveOnDevice(hashes []paging.BlockHash, ttl time.Duration) (*tier.Reservation, []paging.Outcome) {
-	k.t.Helper()
-	reservation, out, _, err := k.Reserve(k.t.Context(),
-		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, Deadline: time.Now().Add(ttl)})
+func (cache *testCache) reserveOnDevice(
+	hashes []paging.BlockHash,
+	ttl time.Duration,
+) (*tier.Reservation, []paging.Outcome) {
+	cache.t.Helper()
+	reservation, out, _, err := cache.Reserve(cache.t.Context(),
+		tier.ReserveRequest{
+			Namespace: cache.nsID,
+			Hashes:    hashes,
+			Target:    paging.TierHBM,
+			Deadline:  time.Now().Add(ttl),
+		})
 	if err != nil {
-		k.t.Fatal(err)
+		cache.t.Fatal(err)
 	}
 	return reservation, out
 }
@@ -560,35 +570,37 @@ func (k *kit) reserveOnDevice(hashes []paging.BlockHash, ttl time.Duration) (*ti
 // Reserve allocates HBM up front, so Commit cannot run out of space. Uncommitted slots are freed on
 // abort or expiry.
 func TestReserveOnTheDevice(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
 		staging, err := device.NewStaging(8 * devicePageBytes)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer staging.Close()
 
-		memory := k.mapStaging(staging)
+		memory := cache.mapStaging(staging)
 		before := device.Usage().UsedBytes
-		hashes := chain(1, 0, 5)
-		reservation, out := k.reserveOnDevice(hashes, time.Minute)
+		hashes := promptHashes(1, 5)
+		reservation, out := cache.reserveOnDevice(hashes, time.Minute)
 		if out[4] != paging.OutcomeGranted || device.Usage().UsedBytes != before+5*devicePageBytes ||
-			k.Metrics().DeviceInFlight != 5*devicePageBytes {
-			t.Fatalf("got outcomes %v and %d HBM bytes reserved, want 5 pages granted", out, device.Usage().UsedBytes-before)
+			cache.Metrics().DeviceInFlight != 5*devicePageBytes {
+			t.Fatalf("got outcomes %v and %d HBM bytes reserved, want 5 pages granted",
+				out, device.Usage().UsedBytes-before)
 		}
 
 		// With the rest of HBM leased, a new reservation fails.
-		others := chain(2, 0, 40)
-		k.putPrefix(others)
-		full := k.fetchToHBM(others) // lease the rest of HBM
+		others := promptHashes(2, 40)
+		cache.putPrefix(others)
+		full := cache.fetchToHBM(others) // lease the rest of HBM
 		if full.Usable != 32-5 {
 			t.Errorf("got %d usable blocks, want the 27 that fit in HBM", full.Usable)
 		}
-		if none, out := k.reserveOnDevice(chain(3, 0, 1), time.Minute); none != nil || out[0] != paging.OutcomeNoSpace {
+		if none, out := cache.reserveOnDevice(promptHashes(3, 1), time.Minute); none != nil ||
+			out[0] != paging.OutcomeNoSpace {
 			t.Errorf("Reserve on a full device = %v, want OutcomeNoSpace", out)
 		}
 
 		// The existing reservation still commits, but only from valid device addresses.
-		rows := k.stageRows(staging, memory, hashes, 0)
+		rows := cache.stageRows(staging, memory, hashes, 0)
 		_, err = reservation.Commit(t.Context(),
 			[]tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePageBytes]}}}, tier.CommitOptions{})
 		if !errors.Is(err, paging.ErrInvalid) {
@@ -609,24 +621,29 @@ func TestReserveOnTheDevice(t *testing.T) {
 		}
 
 		// The committed rows are in HBM without a promotion, and Abort frees the other two.
-		pinned := k.fetchToHBM(hashes[:3])
-		k.checkServedFrom(pinned, paging.TierHBM)
+		pinned := cache.fetchToHBM(hashes[:3])
+		cache.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
 		full.Release()
 		reservation.Abort()
-		if m := k.Metrics(); m.DeviceInFlight != 0 || m.PromotedPages != 27 {
-			t.Errorf("got %d bytes still reserved and %d pages promoted, want 0 and 27", m.DeviceInFlight, m.PromotedPages)
+		if m := cache.Metrics(); m.DeviceInFlight != 0 || m.PromotedPages != 27 {
+			t.Errorf("got %d bytes still reserved and %d pages promoted, want 0 and 27",
+				m.DeviceInFlight, m.PromotedPages)
 		}
 
 		// An expired reservation frees its slots too.
-		late, _ := k.reserveOnDevice(chain(4, 0, 2), time.Second)
+		late, _ := cache.reserveOnDevice(promptHashes(4, 2), time.Second)
 		time.Sleep(2 * time.Second)
-		out, err = late.Commit(t.Context(), k.stageRows(staging, memory, chain(4, 0, 2), 0), tier.CommitOptions{})
+		out, err = late.Commit(
+			t.Context(),
+			cache.stageRows(staging, memory, promptHashes(4, 2), 0),
+			tier.CommitOptions{},
+		)
 		if err != nil || out[0] != paging.OutcomeExpired {
 			t.Errorf("Commit after the deadline = %v, %v; want OutcomeExpired", out, err)
 		}
 
-		if m := k.Metrics(); m.DeviceInFlight != 0 {
+		if m := cache.Metrics(); m.DeviceInFlight != 0 {
 			t.Errorf("%d bytes still reserved after the deadline", m.DeviceInFlight)
 		}
 	})
@@ -634,86 +651,87 @@ func TestReserveOnTheDevice(t *testing.T) {
 
 // A row on the device that is committed twice is compared with what is stored.
 func TestDuplicateFromTheDevice(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
 		staging, err := device.NewStaging(8 * devicePageBytes)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer staging.Close()
 
-		memory := k.mapStaging(staging)
-		hashes := chain(1, 0, 2)
-		reservation, _ := k.reserveOnDevice(hashes, time.Minute)
+		memory := cache.mapStaging(staging)
+		hashes := promptHashes(1, 2)
+		reservation, _ := cache.reserveOnDevice(hashes, time.Minute)
 		defer reservation.Abort()
 
 		// The first two commits have the same bytes. The third differs in one bit.
 		wants := []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent}
 		for i, want := range wants {
-			rows := k.stageRows(staging, memory, hashes, byte(i/2))
+			rows := cache.stageRows(staging, memory, hashes, byte(i/2))
 			out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
 			if err != nil || out[0] != want || out[1] != want {
 				t.Errorf("commit %d: %v, %v, want %v", i, out, err, want)
 			}
 		}
 
-		if m := k.Metrics(); m.DivergentBlocks != 2 || m.DuplicateBlocks != 2 {
+		if m := cache.Metrics(); m.DivergentBlocks != 2 || m.DuplicateBlocks != 2 {
 			t.Errorf("got %d divergent and %d duplicate blocks, want 2 of each", m.DivergentBlocks, m.DuplicateBlocks)
 		}
 
-		pinned := k.fetchToHBM(hashes)
-		k.verify(pinned, hashes) // the first commit's bytes are kept
+		pinned := cache.fetchToHBM(hashes)
+		cache.verifyPages(pinned, hashes) // the first commit's bytes are kept
 		pinned.Release()
 	})
 }
 
 // Demoting from HBM keeps the RAM copy, waits for leases, and offloads HBM-only pages.
 func TestDemoteFromTheDevice(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-			hashes := chain(1, 0, 4)
-			k.putDurable(hashes)
-			inHBM := func(i int) paging.PartSet {
-				return k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hashes[i]})
-			}
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {
+		hashes := promptHashes(1, 4)
+		cache.putDurable(hashes)
+		inHBM := func(i int) paging.PartSet {
+			return cache.OnDevice(0, paging.BlockID{Namespace: cache.nsID, Hash: hashes[i]})
+		}
 
-			// demote demotes every block from the given tier and expects the outcome want for each.
-			demote := func(from paging.Tier, want paging.ItemOutcome) {
-				t.Helper()
-				out, err := k.Demote(k.id, hashes, from)
-				if err != nil || slices.ContainsFunc(out, func(o paging.ItemOutcome) bool { return o != want }) {
-					t.Errorf("demote from %v: %v, %v, want %v", from, out, err, want)
-				}
+		// demote demotes every block from the given tier and expects the outcome want for each.
+		demote := func(from paging.Tier, want paging.ItemOutcome) {
+			t.Helper()
+			out, err := cache.Demote(cache.nsID, hashes, from)
+			if err != nil || slices.ContainsFunc(out, func(o paging.ItemOutcome) bool { return o != want }) {
+				t.Errorf("demote from %v: %v, %v, want %v", from, out, err, want)
 			}
+		}
 
-			// Demotion of leased blocks is deferred until the lease is released.
-			pinned := k.fetchToHBM(hashes)
-			demote(paging.TierHBM, paging.ItemDeferred)
-			k.verify(pinned, hashes)
-			if inHBM(0).IsEmpty() {
-				t.Error("a leased HBM copy was removed")
-			}
+		// Demotion of leased blocks is deferred until the lease is released.
+		pinned := cache.fetchToHBM(hashes)
+		demote(paging.TierHBM, paging.ItemDeferred)
+		cache.verifyPages(pinned, hashes)
+		if inHBM(0).IsEmpty() {
+			t.Error("a leased HBM copy was removed")
+		}
 
-			pinned.Release()
-			ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]})
-			if !inHBM(0).IsEmpty() || ram.IsEmpty() {
-				t.Errorf("after the release: got parts %v in HBM and %v in RAM, want only RAM", inHBM(0), ram)
-			}
+		pinned.Release()
+		ram, _ := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]})
+		if !inHBM(0).IsEmpty() || ram.IsEmpty() {
+			t.Errorf("after the release: got parts %v in HBM and %v in RAM, want only RAM", inHBM(0), ram)
+		}
 
-			// Demotion from RAM leaves the HBM copy in place.
-			demote(paging.TierHBM, paging.ItemAccepted)
-			k.fetchToHBM(hashes).Release()
-			demote(paging.TierRAM, paging.ItemAccepted)
-			if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); inHBM(0).IsEmpty() ||
-				!ram.IsEmpty() {
-				t.Errorf("after demotion from RAM: got parts %v in HBM and %v in RAM, want only HBM", inHBM(0), ram)
-			}
+		// Demotion from RAM leaves the HBM copy in place.
+		demote(paging.TierHBM, paging.ItemAccepted)
+		cache.fetchToHBM(hashes).Release()
+		demote(paging.TierRAM, paging.ItemAccepted)
+		if ram, _ := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}); inHBM(0).IsEmpty() ||
+			!ram.IsEmpty() {
+			t.Errorf("after demotion from RAM: got parts %v in HBM and %v in RAM, want only HBM", inHBM(0), ram)
+		}
 
-			// The blocks stay readable after they leave HBM as well.
-			demote(paging.TierHBM, paging.ItemAccepted)
-			if !inHBM(0).IsEmpty() || k.usablePrefix(hashes) != 4 {
-				t.Errorf("got parts %v in HBM and %d usable blocks, want none and 4", inHBM(0), k.usablePrefix(hashes))
-			}
-			if _, err := k.Demote(k.id, hashes, paging.TierNVMe); !errors.Is(err, paging.ErrInvalid) {
-				t.Errorf("Demote from the disk: got %v, want ErrInvalid", err)
-			}
-		}, tiertest.NewMap(paging.TierNVMe, 16<<20))
+		// The blocks stay readable after they leave HBM as well.
+		demote(paging.TierHBM, paging.ItemAccepted)
+		if !inHBM(0).IsEmpty() || cache.fetchPrefixLen(hashes) != 4 {
+			t.Errorf("got parts %v in HBM and %d usable blocks, want none and 4",
+				inHBM(0), cache.fetchPrefixLen(hashes))
+		}
+		if _, err := cache.Demote(cache.nsID, hashes, paging.TierNVMe); !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("Demote from the disk: got %v, want ErrInvalid", err)
+		}
+	}, tiertest.NewMap(paging.TierNVMe, 16*mib))
 }

@@ -32,15 +32,15 @@ func (d *gatedDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, 
 }
 
 // evictUntilHBMOnly fills RAM with other blocks, and returns one of hashes that is now only in HBM.
-func (k *kit) evictUntilHBMOnly(hashes []paging.BlockHash) paging.BlockHash {
-	k.t.Helper()
-	k.putPrefix(chain(99, 0, 60)) // fill RAM with other blocks
+func (cache *testCache) evictUntilHBMOnly(hashes []paging.BlockHash) paging.BlockHash {
+	cache.t.Helper()
+	cache.putPrefix(promptHashes(99, 60)) // fill RAM with other blocks
 	hbmOnly := slices.IndexFunc(hashes, func(hash paging.BlockHash) bool {
-		ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash})
+		ram, _ := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hash})
 		return ram.IsEmpty()
 	})
 	if hbmOnly < 0 {
-		k.t.Fatal("no block was evicted from RAM")
+		cache.t.Fatal("no block was evicted from RAM")
 	}
 	return hashes[hbmOnly]
 }
@@ -48,20 +48,21 @@ func (k *kit) evictUntilHBMOnly(hashes []paging.BlockHash) paging.BlockHash {
 // A second Demote must not start a second offload.
 func TestDemoteDuringOffload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		device := &gatedDevice{Arena: openDevice(t, 2*32*devicePageBytes), gate: make(chan struct{})}
-		k := open(t, plain(devicePageBytes), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
-		hashes := chain(1, 0, 8)
-		k.putPrefix(hashes)
-		k.fetchToHBM(hashes).Release()
-		hbmOnly := []paging.BlockHash{k.evictUntilHBMOnly(hashes)}
+		device := &gatedDevice{Arena: openDevice(t, deviceBudget), gate: make(chan struct{})}
+		cfg := tier.Config{Devices: []tier.Device{device}}
+		cache := openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg)
+		hashes := promptHashes(1, 8)
+		cache.putPrefix(hashes)
+		cache.fetchToHBM(hashes).Release()
+		hbmOnly := []paging.BlockHash{cache.evictUntilHBMOnly(hashes)}
 		for range 2 {
-			out, err := k.Demote(k.id, hbmOnly, paging.TierHBM)
+			out, err := cache.Demote(cache.nsID, hbmOnly, paging.TierHBM)
 			requireItemOutcomes(t, out, err, paging.ItemDeferred)
 		}
 
 		close(device.gate)
 		synctest.Wait()
-		if m := k.Metrics(); m.OffloadedPages != 1 {
+		if m := cache.Metrics(); m.OffloadedPages != 1 {
 			t.Errorf("offloaded %d pages, want 1", m.OffloadedPages)
 		}
 	})
@@ -70,19 +71,20 @@ func TestDemoteDuringOffload(t *testing.T) {
 // Another caller may drop a corrupt page during verification, even without a disk.
 func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		device := &gatedDevice{Arena: openDevice(t, 2*32*devicePageBytes)}
-		k := open(t, layouts()["ranks"], 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
-		hashes := chain(1, 0, 1)
-		k.putPrefix(hashes)
-		pinned := k.fetchToHBM(hashes)
+		device := &gatedDevice{Arena: openDevice(t, deviceBudget)}
+		cfg := tier.Config{Devices: []tier.Device{device}}
+		cache := openCache(t, testNamespaces()["ranks"], deviceTestRAMBytes, cfg)
+		hashes := promptHashes(1, 1)
+		cache.putPrefix(hashes)
+		pinned := cache.fetchToHBM(hashes)
 		defer pinned.Release()
-		
-// While Block verifies part 0 in HBM, an engine reports part 1 as corrupt.
-device.onLoad = func() {
-device.onLoad = nil
-pinned.Damaged(0, 1)
-}
-		_, copies, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, true)
+
+		// While Block verifies part 0 in HBM, an engine reports part 1 as corrupt.
+		device.onLoad = func() {
+			device.onLoad = nil
+			pinned.Damaged(0, 1)
+		}
+		_, copies, err := cache.Block(t.Context(), paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}, true)
 		if err != nil || len(copies) != 3 || copies[1].Verdict != "ok" || copies[2].Verdict != "ok" {
 			t.Errorf("Block = %+v, %v; want 3 copies, the last two ok", copies, err)
 		}
@@ -91,38 +93,38 @@ pinned.Damaged(0, 1)
 
 // A block can be rewritten while its corrupt HBM copy is still leased.
 func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
-	runWithDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
+	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
 		staging, err := device.NewStaging(devicePageBytes)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer staging.Close()
 
-		hashes := chain(1, 0, 8)
-		k.putPrefix(hashes)
-		k.fetchToHBM(hashes).Release()
-		hbmOnly := []paging.BlockHash{k.evictUntilHBMOnly(hashes)}
+		hashes := promptHashes(1, 8)
+		cache.putPrefix(hashes)
+		cache.fetchToHBM(hashes).Release()
+		hbmOnly := []paging.BlockHash{cache.evictUntilHBMOnly(hashes)}
 
 		// Report the only copy as corrupt while it is leased, and free RAM for the rewrite.
-		pinned := k.fetchToHBM(hbmOnly)
+		pinned := cache.fetchToHBM(hbmOnly)
 		pinned.Damaged(0, 0)
-		k.Drop(k.id, chain(99, 0, 60))
-		k.Tick()
-		reservation, out := k.reserveOnDevice(hbmOnly, time.Minute)
+		cache.Drop(cache.nsID, promptHashes(99, 60))
+		cache.Tick()
+		reservation, out := cache.reserveOnDevice(hbmOnly, time.Minute)
 		if out[0] != paging.OutcomeGranted {
 			t.Fatalf("Reserve = %v, want OutcomeGranted", out)
 		}
 		defer reservation.Abort()
 
-		rows := k.stageRows(staging, k.mapStaging(staging), hbmOnly, 0)
+		rows := cache.stageRows(staging, cache.mapStaging(staging), hbmOnly, 0)
 		out, err = reservation.Commit(t.Context(), rows, tier.CommitOptions{})
-if err != nil || out[0] != paging.OutcomeCommitted {
-t.Fatalf("Commit = %v, %v; want OutcomeCommitted", out, err)
+		if err != nil || out[0] != paging.OutcomeCommitted {
+			t.Fatalf("Commit = %v, %v; want OutcomeCommitted", out, err)
 		}
 
-		k.CheckInvariants()
+		cache.CheckInvariants()
 		pinned.Release()
-		if got := k.usablePrefix(hbmOnly); got != 1 {
+		if got := cache.fetchPrefixLen(hbmOnly); got != 1 {
 			t.Error("the rewritten block is missing")
 		}
 	})
@@ -131,14 +133,15 @@ t.Fatalf("Commit = %v, %v; want OutcomeCommitted", out, err)
 // A fetch to a failed device misses immediately instead of retrying until its deadline.
 func TestFetchToAFailedDevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		device := &failingDevice{Arena: openDevice(t, 2*32*devicePageBytes)}
-		k := open(t, plain(devicePageBytes), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
-		hashes := chain(1, 0, 8)
-		k.putPrefix(hashes)
-		k.fetchToHBM(hashes).Release()
-		k.evictUntilHBMOnly(hashes)
+		device := &failingDevice{Arena: openDevice(t, deviceBudget)}
+		cfg := tier.Config{Devices: []tier.Device{device}}
+		cache := openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg)
+		hashes := promptHashes(1, 8)
+		cache.putPrefix(hashes)
+		cache.fetchToHBM(hashes).Release()
+		cache.evictUntilHBMOnly(hashes)
 		device.failed = true
-		pinned := k.fetchToHBM(chain(99, 50, 1))
+		pinned := cache.fetchToHBM(promptHashesFrom(99, 50, 1))
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
 			t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonNoSpace", pinned.Usable, pinned.Misses)
 		}
@@ -189,36 +192,38 @@ func (d *pendingLoadDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]
 	}
 }
 
-// If an offload fails with its I/O still pending, the fetch misses immediately, but the destination slot is not reused until the pending I/O ends.
+// If an offload fails with its I/O still pending, the fetch misses immediately, but the destination
+// slot is not reused until the pending I/O ends.
 func TestOffloadWithPendingIO(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		device := &pendingLoadDevice{Arena: openDevice(t, 2*32*devicePageBytes), done: make(chan struct{})}
-		k := open(t, plain(devicePageBytes), 1<<20+4096*4, tier.Config{Devices: []tier.Device{device}})
-		hashes := chain(1, 0, 8)
-		k.putPrefix(hashes)
-		k.fetchToHBM(hashes).Release()
-		hbmOnly := []paging.BlockHash{k.evictUntilHBMOnly(hashes)}
+		device := &pendingLoadDevice{Arena: openDevice(t, deviceBudget), done: make(chan struct{})}
+		cfg := tier.Config{Devices: []tier.Device{device}}
+		cache := openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg)
+		hashes := promptHashes(1, 8)
+		cache.putPrefix(hashes)
+		cache.fetchToHBM(hashes).Release()
+		hbmOnly := []paging.BlockHash{cache.evictUntilHBMOnly(hashes)}
 		device.fail = true
 		start := time.Now()
-		if k.usablePrefix(hbmOnly) != 0 || time.Since(start) > 0 || len(device.pendingBuffers) != 1 {
+		if cache.fetchPrefixLen(hbmOnly) != 0 || time.Since(start) > 0 || len(device.pendingBuffers) != 1 {
 			t.Errorf("got %d offload attempts in %v, want one that fails immediately",
 				len(device.pendingBuffers), time.Since(start))
 		}
 
 		// Refill RAM and simulate the late write. The fetch verifies that it overwrote no page.
-		others := chain(2, 0, 80) // more than fits in RAM
-		k.putPrefix(others)
+		others := promptHashes(2, 80) // more than fits in RAM
+		cache.putPrefix(others)
 		clear(device.pendingBuffers[0])
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: others, Resident: true})
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: others, Resident: true})
 		if pinned.Usable == 0 {
 			t.Error("no block is resident")
 		}
 
 		pinned.Release()
-		used := k.ram.Usage().UsedBytes
+		used := cache.ram.Usage().UsedBytes
 		close(device.done)
 		synctest.Wait()
-		if got := k.ram.Usage().UsedBytes; got != used-devicePageBytes {
+		if got := cache.ram.Usage().UsedBytes; got != used-devicePageBytes {
 			t.Errorf("got %d bytes of RAM in use after the I/O ended, want one page less than %d", got, used)
 		}
 	})

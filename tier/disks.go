@@ -33,7 +33,9 @@ type disk struct {
 	state      State
 	unreadable bool // the last read returned paging.ErrUnavailable
 
-	// drops holds the blocks dropped while the disk was loading or detached, so that recovering its index does not restore them. Beyond maxRememberedDrops, whole namespaces are listed, with a zero hash.
+	// drops holds the blocks dropped while the disk was loading or detached, so that recovering its
+	// index does not restore them. Beyond maxRememberedDrops, whole namespaces are listed, with a
+	// zero hash.
 	drops map[paging.BlockID]bool
 
 	eraseAfter uint64 // number of the purge for which this disk must be erased, or 0
@@ -44,7 +46,9 @@ type disk struct {
 	pauseUntil   time.Time // write-back backs off until then after an error
 }
 
-// diskSet holds the disks, which together form one cache level. The blocks of a prompt are spread over all disks for bandwidth, and are only useful up to the first missing block. The disks therefore share one eviction order.
+// diskSet holds the disks, which together form one cache level. The blocks of a prompt are spread
+// over all disks for bandwidth, and are only useful up to the first missing block. The disks
+// therefore share one eviction order.
 //
 // The level's refs carry the disk number in their top byte.
 type diskSet []*disk
@@ -67,13 +71,13 @@ func (d *disk) levelRef(ref Ref) Ref { return ref | Ref(d.num)<<diskRefShift }
 // driverRef is the inverse of levelRef.
 func driverRef(ref Ref) Ref { return ref & (1<<diskRefShift - 1) }
 
-// of returns the disk that holds a page.
-func (s diskSet) of(ref Ref) *disk { return s[ref>>diskRefShift] }
+// diskOf returns the disk that holds a page.
+func (s diskSet) diskOf(ref Ref) *disk { return s[ref>>diskRefShift] }
 
 // free releases pages on their disks. It skips disks that are detached.
 func (s diskSet) free(refs ...Ref) {
 	for _, ref := range refs {
-		if d := s.of(ref); d.driver != nil {
+		if d := s.diskOf(ref); d.driver != nil {
 			d.driver.Free(driverRef(ref))
 		}
 	}

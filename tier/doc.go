@@ -38,27 +38,33 @@
 //	scheduler      all other page transfers, with one fair queue (lane) per disk, bus and network
 //	evictor        slot allocation in RAM and HBM
 //
-// Requests combine these components. A fetch decides which blocks it can return and pins them, its loader transfers the missing pages, and a Reservation writes new blocks.
+// Requests combine these components. A fetch decides which blocks it can return and pins them, its
+// loader transfers the missing pages, and a Reservation writes new blocks.
 //
 // # Ownership
 //
 // Readers get PinnedPages from Fetch, and writers get a Reservation from Reserve. Pinned pages
-// never expire. A reservation expires at its deadline, but its slots are never freed while a copy into them is running. Every page
-// that Fetch returns had its checksum computed or verified after the copy into its current slot.
+// never expire. A reservation expires at its deadline, but its slots are never freed while a copy
+// into them is running. Every page that Fetch returns had its checksum computed or verified after
+// the copy into its current slot.
 //
 // # Locking
 //
-// One mutex, the indexLock, guards all components. Types that are only used with it held are marked "Guarded by the indexLock". In other types, the names of the methods that need it end in Locked. No I/O, page copy, checksum or wait
-// happens under it, and loops over many blocks release it every few hundred microseconds.
+// One mutex, the indexLock, guards all components. Types that are only used with it held are marked
+// "Guarded by the indexLock". In other types, the names of the methods that need it end in Locked.
+// No I/O, page copy, checksum or wait happens under it, and loops over many blocks release it every
+// few hundred microseconds.
 //
 // # Failures
 //
 // An unreadable or corrupt copy is dropped, counted and reported as a miss. A disk that rejects
 // writes is bypassed until it recovers, and blocks that exist only on a hung disk may be written
-// again. A failed device loses its copies and does not affect other devices. When write-back falls behind, the
-// coldest dirty blocks are dropped and counted; leased blocks and durable commits never are.
+// again. A failed device loses its copies and does not affect other devices. When write-back falls
+// behind, the coldest dirty blocks are dropped and counted; leased blocks and durable commits never
+// are.
 //
 // # Goroutines
 //
-// The flusher has one goroutine from Open to Close. Every running batch, prefetch and purge has a goroutine of its own.
+// The flusher has one goroutine from Open to Close. Every running batch, prefetch and purge has a
+// goroutine of its own.
 package tier

@@ -8,7 +8,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// This file copies pages to and from engine memory on the host. An error in that memory only fails the affected rows, where a row is one block of the request.
+// This file copies pages to and from engine memory on the host. An error in that memory only fails
+// the affected rows, where a row is one block of the request.
 
 // readPage fills dst from the start of src and returns the checksum of dst.
 func readPage(dst []byte, src io.ReaderAt) (uint64, error) {
@@ -34,8 +35,8 @@ func (res *Reservation) expireLateReads(rows []CommitRow, out []paging.Outcome) 
 	}
 }
 
-// WriteTo copies the pinned RAM pages into engine memory. The function to returns the destination of each page. All writes have ended when it
-// returns.
+// WriteTo copies the pinned RAM pages into engine memory. The function to returns the destination
+// of each page. All writes have ended when it returns.
 //
 // The result has one reason per row: ReasonNone on success, ReasonIO if the writer failed,
 // ReasonCorrupt if the RAM copy is bad (the block is then dropped), and ReasonCancelled or
@@ -63,8 +64,9 @@ func (pinned *PinnedPages) WriteTo(ctx context.Context, to func(row, part int) i
 	return reasons
 }
 
-// writePage writes a page and verifies it on the way. The page was verified on entering RAM, but may have been there for days, and this is the last chance to detect corruption. The destination is not
-// read back, because the engine is free to change it.
+// writePage writes a page and verifies it on the way. The page was verified on entering RAM, but
+// may have been there for days, and this is the last chance to detect corruption. The destination
+// is not read back, because the engine is free to change it.
 func writePage(ctx context.Context, to io.WriterAt, page []byte, want uint64) paging.Reason {
 	sum, err := paging.ChecksumInSteps(page, func(piece []byte, at int) error {
 		if err := ctx.Err(); err != nil {

@@ -56,28 +56,29 @@ func (r engineRow) WriteAt(p []byte, off int64) (int, error) {
 }
 
 // page returns the bytes of a row.
-func (r *engineMemory) page(row int) []byte { return r.data[row*rowBytes:][:rowBytes] }
+func (memory *engineMemory) page(row int) []byte { return memory.data[row*rowBytes:][:rowBytes] }
 
 // rowWriter returns the destination of a row, in the form that PinnedPages.WriteTo expects.
-func (r *engineMemory) rowWriter(row, _ int) io.WriterAt { return engineRow{r, row} }
+func (memory *engineMemory) rowWriter(row, _ int) io.WriterAt { return engineRow{memory, row} }
 
-// reserveRows reserves the blocks and returns commit rows that read block i from row i of the engine's memory.
-func (k *kit) reserveRows(
+// reserveRows reserves the blocks and returns commit rows that read block i from row i of the
+// engine's memory.
+func (cache *testCache) reserveRows(
 	hashes []paging.BlockHash,
-	r *engineMemory,
+	memory *engineMemory,
 	ttl time.Duration,
 ) (*tier.Reservation, []tier.CommitRow) {
-	k.t.Helper()
-	reservation, out, _, err := k.Reserve(k.t.Context(),
-		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(ttl)})
+	cache.t.Helper()
+	reservation, out, _, err := cache.Reserve(cache.t.Context(),
+		tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(ttl)})
 	if err != nil || !allOutcomesAre(out, paging.OutcomeGranted) {
-		k.t.Fatalf("Reserve = %v, %v; want all rows granted", out, err)
+		cache.t.Fatalf("Reserve = %v, %v; want all rows granted", out, err)
 	}
 
-	k.t.Cleanup(reservation.Abort)
+	cache.t.Cleanup(reservation.Abort)
 	rows := make([]tier.CommitRow, len(hashes))
 	for i := range rows {
-		rows[i] = tier.CommitRow{Row: i, From: []io.ReaderAt{engineRow{r, i}}}
+		rows[i] = tier.CommitRow{Row: i, From: []io.ReaderAt{engineRow{memory, i}}}
 	}
 	return reservation, rows
 }
@@ -85,35 +86,36 @@ func (k *kit) reserveRows(
 // Commit reads each row from engine memory. A row that cannot be read fails alone and can be
 // retried.
 func TestCommitFromAnEngine(t *testing.T) {
-	k := open(t, plain(rowBytes), 4<<20, tier.Config{})
-	hashes := chain(1, 0, 6)
-	r := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
+	cache := openCache(t, singlePartNamespace(rowBytes), 4*mib, tier.Config{})
+	hashes := promptHashes(1, 6)
+	memory := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
 	for i, hash := range hashes {
-		copy(r.page(i), k.expectedPage(hash, 0))
+		copy(memory.page(i), cache.expectedPage(hash, 0))
 	}
 
-	untruncated := r.data
-	r.data = r.data[:4*rowBytes+100] // cut in the middle of the fifth row
-	reservation, rows := k.reserveRows(hashes, r, time.Minute)
+	untruncated := memory.data
+	memory.data = memory.data[:4*rowBytes+100] // cut in the middle of the fifth row
+	reservation, rows := cache.reserveRows(hashes, memory, time.Minute)
 	out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	onlyWholeRows := allOutcomesAre(out[:4], paging.OutcomeCommitted) &&
 		allOutcomesAre(out[4:], paging.OutcomeNotReached)
-	if !onlyWholeRows || k.usablePrefix(hashes) != 4 {
-		t.Fatalf("Commit = %v, %v with %d usable blocks; want only the 4 whole rows committed", out, err, k.usablePrefix(hashes))
+	if !onlyWholeRows || cache.fetchPrefixLen(hashes) != 4 {
+		t.Fatalf("Commit = %v, %v with %d usable blocks; want only the 4 whole rows committed",
+			out, err, cache.fetchPrefixLen(hashes))
 	}
 
 	// The failed rows stay open and can be retried.
-	r.data = untruncated
+	memory.data = untruncated
 	out, err = reservation.Commit(t.Context(), rows[4:], tier.CommitOptions{})
-	if err != nil || !allOutcomesAre(out, paging.OutcomeCommitted) || k.usablePrefix(hashes) != 6 {
+	if err != nil || !allOutcomesAre(out, paging.OutcomeCommitted) || cache.fetchPrefixLen(hashes) != 6 {
 		t.Errorf("retried Commit = %v, %v; want all committed and usable", out, err)
 	}
 
 	// Committing rows again compares them with the stored pages.
-	r.data[0] ^= 1
+	memory.data[0] ^= 1
 	out, err = reservation.Commit(t.Context(), rows[:2], tier.CommitOptions{})
 	if err != nil || out[0] != paging.OutcomeDuplicateDivergent || out[1] != paging.OutcomeDuplicate {
 		t.Errorf("repeated Commit = %v, %v; want row 0 divergent and row 1 a duplicate", out, err)
@@ -122,63 +124,63 @@ func TestCommitFromAnEngine(t *testing.T) {
 
 // An engine may reuse its memory after the deadline, so data read later must not be committed.
 func TestCommitDiscardsReadsAfterDeadline(t *testing.T) {
-	k := open(t, plain(rowBytes), 4<<20, tier.Config{})
-	hashes := chain(1, 0, 2)
-	r := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
+	cache := openCache(t, singlePartNamespace(rowBytes), 4*mib, tier.Config{})
+	hashes := promptHashes(1, 2)
+	memory := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
 	const ttl = 100 * time.Millisecond
-	reservation, rows := k.reserveRows(hashes, r, ttl)
+	reservation, rows := cache.reserveRows(hashes, memory, ttl)
 	late := time.NewTimer(2 * ttl)
 	defer late.Stop()
 
 	// The read of row 1 stalls until after the deadline.
-	r.beforeRead = func(row int) {
+	memory.beforeRead = func(row int) {
 		if row == 1 {
 			<-late.C
 		}
 	}
 
 	out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
-	if err != nil || !allOutcomesAre(out, paging.OutcomeExpired) || k.usablePrefix(hashes) != 0 {
+	if err != nil || !allOutcomesAre(out, paging.OutcomeExpired) || cache.fetchPrefixLen(hashes) != 0 {
 		t.Errorf(
 			"late commit: got %v, %v and %d usable blocks; want all rows expired",
 			out,
 			err,
-			k.usablePrefix(hashes),
+			cache.fetchPrefixLen(hashes),
 		)
 	}
-	if out := k.putPrefix(hashes); !allOutcomesAre(out, paging.OutcomeCommitted) {
+	if out := cache.putPrefix(hashes); !allOutcomesAre(out, paging.OutcomeCommitted) {
 		t.Errorf("rewriting the expired blocks: got %v, want all committed", out)
 	}
 }
 
 // WriteTo copies pinned pages into engine memory, and reports failures per row.
 func TestWriteToEngine(t *testing.T) {
-	k := open(t, plain(rowBytes), 4<<20, tier.Config{})
-	hashes := chain(1, 0, 8)
-	k.putPrefix(hashes)
-	r := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
-	pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+	cache := openCache(t, singlePartNamespace(rowBytes), 4*mib, tier.Config{})
+	hashes := promptHashes(1, 8)
+	cache.putPrefix(hashes)
+	memory := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
+	pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 	defer pinned.Release()
 
-	if reason := pinned.WriteTo(t.Context(), r.rowWriter); slices.Max(reason) != paging.ReasonNone {
+	if reason := pinned.WriteTo(t.Context(), memory.rowWriter); slices.Max(reason) != paging.ReasonNone {
 		t.Errorf("WriteTo = %v, want no failures", reason)
 	}
 
 	for i, hash := range hashes {
-		if string(r.page(i)) != string(k.expectedPage(hash, 0)) {
+		if string(memory.page(i)) != string(cache.expectedPage(hash, 0)) {
 			t.Errorf("row %d has wrong bytes", i)
 		}
 	}
 
 	// A failed write affects only its own row.
-	r.beforeWrite = func(row int) error {
+	memory.beforeWrite = func(row int) error {
 		if row == 5 {
 			return errors.New("cut off")
 		}
 		return nil
 	}
 
-	for i, reason := range pinned.WriteTo(t.Context(), r.rowWriter) {
+	for i, reason := range pinned.WriteTo(t.Context(), memory.rowWriter) {
 		if (reason == paging.ReasonIO) != (i == 5) {
 			t.Errorf("row %d: got %v, want ReasonIO for row 5 only", i, reason)
 		}
@@ -186,43 +188,43 @@ func TestWriteToEngine(t *testing.T) {
 
 	// After a cancellation, nothing is written once WriteTo has returned.
 	ctx, cancel := context.WithCancel(t.Context())
-	r.beforeWrite = func(row int) error {
+	memory.beforeWrite = func(row int) error {
 		if row == 3 {
 			cancel()
 		}
 		return nil
 	}
 
-	reason := pinned.WriteTo(ctx, r.rowWriter)
-	writes := r.writes.Load()
-	clear(r.data) // the engine owns the memory again
+	reason := pinned.WriteTo(ctx, memory.rowWriter)
+	writes := memory.writes.Load()
+	clear(memory.data) // the engine owns the memory again
 	if reason[0] != paging.ReasonNone || reason[7] != paging.ReasonCancelled {
 		t.Errorf("WriteTo cancelled at row 3 = %v, want row 0 written and row 7 cancelled", reason)
 	}
 
 	pinned.Release()
-	if r.writes.Load() != writes || slices.Max(r.data) != 0 {
+	if memory.writes.Load() != writes || slices.Max(memory.data) != 0 {
 		t.Error("engine memory was written after WriteTo returned")
 	}
 }
 
 // WriteTo reports a corrupt RAM page and drops it.
-func TestDamagedPageToAnEngine(t *testing.T) {
-	k := open(t, plain(rowBytes), 4<<20, tier.Config{}, tiertest.NewMap(paging.TierNVMe, 16<<20))
-	hashes := chain(1, 0, 3)
-	k.putDurable(hashes)
-	r := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
-	pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+func TestWriteToDropsCorruptPage(t *testing.T) {
+	cache := openCache(t, singlePartNamespace(rowBytes), 4*mib, tier.Config{}, tiertest.NewMap(paging.TierNVMe, 16*mib))
+	hashes := promptHashes(1, 3)
+	cache.putDurable(hashes)
+	memory := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
+	pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 	pinned.Page(1, 0)[7000] ^= 4
 	for range 2 { // the second time it is dropped already
-		reason := pinned.WriteTo(t.Context(), r.rowWriter)
+		reason := pinned.WriteTo(t.Context(), memory.rowWriter)
 		if !slices.Equal(reason, []paging.Reason{paging.ReasonNone, paging.ReasonCorrupt, paging.ReasonNone}) {
 			t.Errorf("WriteTo = %v, want only row 1 corrupt", reason)
 		}
 	}
 
-	if got := k.usablePrefix(hashes); got != 1 || k.Metrics().CorruptPages != 1 {
-		t.Errorf("got %d usable blocks and %d corrupt pages, want 1 of each", got, k.Metrics().CorruptPages)
+	if got := cache.fetchPrefixLen(hashes); got != 1 || cache.Metrics().CorruptPages != 1 {
+		t.Errorf("got %d usable blocks and %d corrupt pages, want 1 of each", got, cache.Metrics().CorruptPages)
 	}
 	pinned.Release()
 }

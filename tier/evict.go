@@ -11,7 +11,8 @@ import (
 
 // evictor allocates slots in RAM and HBM, evicting blocks to make space.
 //
-// RAM and the HBM of each device are separate levels, in which each tenant has its own eviction policy. The policy picks each victim. Neither a victim's dirty state nor its page size changes
+// RAM and the HBM of each device are separate levels, in which each tenant has its own eviction
+// policy. The policy picks each victim. Neither a victim's dirty state nor its page size changes
 // that choice:
 //
 //   - If the victim has not reached a disk yet, a caller with time to spare waits for it. Otherwise
@@ -48,7 +49,7 @@ func (f allocFailure) failed() bool { return f.reason != paging.ReasonNone }
 const (
 	maxEvictions     = 1024 // per slot, before the allocator chooses a slab
 	maxOffloads      = 16   // offloads from HBM to RAM started per slot
-	strandedShare    = 8    // up to 1/8 of a tenant's space may be stranded
+	strandedDivisor  = 8    // up to 1/8 of a tenant's space may be stranded
 	recentUseSeconds = 10   // how long a use protects a block from prefetches
 
 	// maxAllocFailures limits the failed allocations in one call that covers independent blocks,
@@ -90,7 +91,7 @@ func (e *evictor) allocLocked(
 			return refs[:start], failure
 		}
 
-		l.shareOf(b).reserved += n.slot[part]
+		l.shareOf(b).reserved += n.slotBytes[part]
 		refs = append(refs, ref)
 	}
 	return refs, allocFailure{}
@@ -109,8 +110,8 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 	var failure allocFailure
 	offloads := 0
 	for round := 0; round < 2*maxEvictions && offloads < maxOffloads; round++ {
-		e.mu.work += workPerAlloc / 2
-		ref, err := l.arena.Alloc(n.tenant.name, n.bytes[part], b.id, node)
+		e.mu.holdCost += allocCost / 2
+		ref, err := l.arena.Alloc(n.tenant.name, n.pageBytes[part], b.id, node)
 		failure = allocFailure{reason: paging.ReasonNoSpace}
 		switch {
 		case err == nil:
@@ -135,12 +136,15 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 				failure.retryAfter = growthPollInterval
 			}
 		default:
-			// The level is full. Record how much the tenant can hold, which may have shrunk if it has lost extents since its usage peaked.
+			// The level is full. Record how much the tenant can hold, which may have shrunk if it
+			// has lost extents since its usage peaked.
 			share.capacity = max(min(share.capacity, l.arena.HeldBy(n.tenant.name)), share.used())
 		}
 
 		victims, parts := e.chooseVictimsLocked(l, n, part, failure.reason, round)
-		protected := func(v *block) bool { return opt.prefetch && e.protectedFromPrefetchLocked(v, opt.priority) }
+		protected := func(victim *block) bool {
+			return opt.prefetch && e.protectedFromPrefetchLocked(victim, opt.priority)
+		}
 		if slices.ContainsFunc(victims, protected) {
 			return 0, failure
 		}
@@ -149,16 +153,16 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 		}
 
 		// Evict each victim, unless it should first be flushed to disk or offloaded to RAM.
-		for _, v := range victims {
+		for _, victim := range victims {
 			switch {
-			case !l.evictable(v): // pinned or removed on the way to evicting an earlier victim
-			case l == e.catalog.ram && e.flusher.expediteLocked(v, parts, opt.waitUntil):
+			case !l.evictable(victim): // pinned or removed on the way to evicting an earlier victim
+			case l == e.catalog.ram && e.flusher.expediteLocked(victim, parts, opt.waitUntil):
 				failure.retryAfter = max(time.Until(opt.waitUntil), time.Microsecond)
 				return 0, failure
-			case l != e.catalog.ram && parts.Contains(l.parts(v)) && e.offloadVictimLocked(l, v):
+			case l != e.catalog.ram && parts.Contains(l.parts(victim)) && e.offloadVictimLocked(l, victim):
 				offloads++
 			default:
-				e.catalog.evict(l, v, parts)
+				e.catalog.evict(l, victim, parts)
 			}
 		}
 	}
@@ -184,11 +188,11 @@ func (e *evictor) evictRecalledLocked(l *level) {
 			continue // only reserved so far, or already evicted
 		}
 
-		e.mu.work += workPerAlloc
-		all := c.index.namespaceOf(b).all
+		e.mu.holdCost += allocCost
+		all := c.index.namespaceOf(b).allParts
 		switch {
 		case !l.evictable(b),
-l == c.ram && e.flusher.expediteLocked(b, all, time.Now().Add(recallWritebackWait)):
+			l == c.ram && e.flusher.expediteLocked(b, all, time.Now().Add(recallWritebackWait)):
 			l.copyOf(b).flags |= evictPending
 		case l != c.ram && e.offloadVictimLocked(l, b): // evicted once it is in RAM
 		case l.evictable(b):
@@ -208,15 +212,15 @@ func (e *evictor) chooseVictimsLocked(
 ) ([]*block, paging.PartSet) {
 	index := e.catalog.index
 	share := l.shares[n.tenant.num]
-	victim, parts := l.victim(share, nil)
+	victim, parts := l.chooseVictim(share, nil)
 
 	priority := uint8(MaxPriority)
 	if victim != nil {
 		// Stranded space is free, but in slots of other sizes. Follow the policy unless its victim
 		// frees no slot of the right size and too much space is stranded.
 		stranded := share.capacity - share.used()
-		fragmented := round == maxEvictions || stranded > share.capacity/strandedShare+n.slot[part]
-		fits := index.namespaceOf(victim).hasSlot(parts.Intersect(l.parts(victim)), n.slot[part])
+		fragmented := round == maxEvictions || stranded > share.capacity/strandedDivisor+n.slotBytes[part]
+		fits := index.namespaceOf(victim).hasSlotSize(parts.Intersect(l.parts(victim)), n.slotBytes[part])
 		if fits || !fragmented || reason == paging.ReasonOverQuota {
 			return []*block{victim}, parts
 		}
@@ -225,8 +229,9 @@ func (e *evictor) chooseVictimsLocked(
 		return nil, parts
 	}
 
-	// Let the allocator pick a slab of another page size to empty, among the blocks whose priority is no higher than the victim's.
-	owners, _ := l.arena.Reclaim(n.tenant.name, n.bytes[part], func(owner uint32) bool {
+	// Let the allocator pick a slab of another page size to empty, among the blocks whose priority
+	// is no higher than the victim's.
+	owners, _ := l.arena.Reclaim(n.tenant.name, n.pageBytes[part], func(owner uint32) bool {
 		return owner != 0 && l.evictable(index.at(owner)) && index.at(owner).priority <= priority
 	})
 	if len(owners) == 0 && victim != nil {
@@ -250,7 +255,7 @@ func (e *evictor) protectedFromPrefetchLocked(b *block, priority uint8) bool {
 // offloadVictimLocked starts moving an HBM victim to RAM. It returns false if the victim should be
 // evicted now, because a lower level has it or RAM has no space.
 func (e *evictor) offloadVictimLocked(l *level, b *block) bool {
-	parts := e.catalog.missingBelow(l, b)
+	parts := e.catalog.partsMissingBelow(l, b)
 	if parts.IsEmpty() || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
 		return false
 	}
@@ -298,7 +303,7 @@ func (e *evictor) loadLocked(
 	}
 
 	var buffer [8]Ref
-	newParts := parts.Minus(e.scheduler.arrivingLocked(to, b))
+	newParts := parts.Minus(e.scheduler.arrivingPartsLocked(to, b))
 	refs, failure := e.allocLocked(buffer[:0], to, b, newParts, opt)
 	if failure.failed() {
 		return failure
@@ -308,7 +313,7 @@ func (e *evictor) loadLocked(
 	for i, part := range newParts.All() {
 		from := c.ram
 		if to == c.ram {
-			from = c.source(b, part)
+			from = c.sourceLevel(b, part)
 		}
 		if from == c.disk && skipDisk {
 			from = nil
@@ -352,9 +357,10 @@ func (e *evictor) addBlockLocked(n *namespace, hash *paging.BlockHash, position 
 	return b
 }
 
-// evictForIndexLocked evicts one block of the tenant that uses the most index memory. If that tenant has pinned all of its blocks, it evicts one of the writing tenant's blocks instead.
+// evictForIndexLocked evicts one block of the tenant that uses the most index memory. If that
+// tenant has pinned all of its blocks, it evicts one of the writing tenant's blocks instead.
 func (e *evictor) evictForIndexLocked(writer *tenant) bool {
-	charged := e.catalog.index.chargedTo
+	charged := e.catalog.index.chargedByTenant
 	return e.evictColdestBlockLocked(slices.Index(charged, slices.Max(charged))) ||
 		e.evictColdestBlockLocked(writer.num)
 }
@@ -364,7 +370,7 @@ func (e *evictor) evictForIndexLocked(writer *tenant) bool {
 func (e *evictor) evictColdestBlockLocked(tenant int) bool {
 	c := e.catalog
 	for _, slowest := range slices.Backward(c.levels) {
-		victim, parts := slowest.victim(slowest.shares[tenant], nil)
+		victim, parts := slowest.chooseVictim(slowest.shares[tenant], nil)
 		if victim == nil {
 			continue
 		}

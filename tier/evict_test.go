@@ -12,8 +12,8 @@ import (
 // These tests check that a full tier evicts little more than it needs to, even when it holds pages
 // of two sizes and some blocks have only one of their pages.
 
-// twoSizes is a layout with one large and one small page per block.
-func twoSizes() *paging.Namespace {
+// twoPageSizesNamespace is a layout with one large and one small page per block.
+func twoPageSizesNamespace() *paging.Namespace {
 	ns := tiertest.Namespace(1)
 	long := ns.Layout.Parts[0]
 	long.PageBytes = 64 << 10
@@ -31,7 +31,7 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 	for name, part := range map[string]paging.PartSet{
 		"whole blocks": {},
 		"large pages":  paging.PartsOf(0),
-		"small pages":  paging.PartMask(2),
+		"small pages":  paging.PartsOf(1),
 	} {
 		t.Run(name, func(t *testing.T) {
 			d, err := nvme.Open(t.Context(), nvme.Config{Dir: t.TempDir(), BudgetBytes: budget})
@@ -40,30 +40,36 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 			}
 
 			t.Cleanup(func() { d.Close() })
-			k := open(t, twoSizes(), 2<<20, tier.Config{}, d)
+			cache := openCache(t, twoPageSizesNamespace(), 2*mib, tier.Config{}, d)
 
 			// Start with blocks that have only the given parts, as a crash could leave them.
 			for i := range 4 {
-				k.put(chain(1, i*chainBlocks, chainBlocks), i*chainBlocks, part, tier.CommitOptions{Durable: true})
+				cache.put(
+					promptHashesFrom(1, i*chainBlocks, chainBlocks),
+					i*chainBlocks,
+					part,
+					tier.CommitOptions{Durable: true},
+				)
 			}
 
 			// Write three times the disk's size in whole blocks of 80 KiB, counting the evictions.
 			var hashes []paging.BlockHash
 			for i := range 3 * budget / (80 << 10) / chainBlocks {
-				before := k.countOnDisk(hashes)
-				next := chain(2+i, 0, chainBlocks)
-				k.putDurable(next)
+				before := cache.countOnDisk(hashes)
+				next := promptHashes(2+i, chainBlocks)
+				cache.putDurable(next)
 
-				// Concurrent batches may overshoot a little. A segment holds pages of up to 64 blocks.
-				evicted := before - k.countOnDisk(hashes)
-if evicted > 3*chainBlocks || k.countOnDisk(next) < chainBlocks {
+				// Concurrent batches may overshoot a little. A segment holds pages of up to 64
+				// blocks.
+				evicted := before - cache.countOnDisk(hashes)
+				if evicted > 3*chainBlocks || cache.countOnDisk(next) < chainBlocks {
 					t.Errorf("evicted %d of %d blocks from disk for %d new ones, %d of them stored",
-						evicted, before, chainBlocks, k.countOnDisk(next))
+						evicted, before, chainBlocks, cache.countOnDisk(next))
 				}
 				hashes = append(hashes, next...)
 			}
 
-			if k.Metrics().DiskEvictedBlocks == 0 {
+			if cache.Metrics().DiskEvictedBlocks == 0 {
 				t.Error("the disk was never full")
 			}
 		})
@@ -73,14 +79,19 @@ if evicted > 3*chainBlocks || k.countOnDisk(next) < chainBlocks {
 // Full RAM evicts about as much as is written, even if its oldest blocks have only small pages.
 func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 	const budget, chainBlocks = 64 << 20, 12
-	k := open(t, twoSizes(), budget, tier.Config{})
+	cache := openCache(t, twoPageSizesNamespace(), budget, tier.Config{})
 	for i := range 8 {
-		k.put(chain(1, i*chainBlocks, chainBlocks), i*chainBlocks, paging.PartMask(2), tier.CommitOptions{})
+		cache.put(
+			promptHashesFrom(1, i*chainBlocks, chainBlocks),
+			i*chainBlocks,
+			paging.PartsOf(1),
+			tier.CommitOptions{},
+		)
 	}
 
 	present := func(hashes []paging.BlockHash) (n int) {
 		for _, hash := range hashes {
-			if ram, _ := k.residency(hash); ram {
+			if ram, _ := cache.inRAMAndOnDisk(hash); ram {
 				n++
 			}
 		}
@@ -91,8 +102,8 @@ func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 	var hashes []paging.BlockHash
 	for i := range 2 * budget / (80 << 10) / chainBlocks {
 		before := present(hashes)
-		next := chain(2+i, 0, chainBlocks)
-		k.putPrefix(next)
+		next := promptHashes(2+i, chainBlocks)
+		cache.putPrefix(next)
 		if evicted := before - present(hashes); evicted > chainBlocks+1 || present(next) < chainBlocks {
 			t.Errorf("evicted %d of %d blocks from RAM for %d new ones, %d of them stored",
 				evicted, before, chainBlocks, present(next))
@@ -100,7 +111,7 @@ func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 		hashes = append(hashes, next...)
 	}
 
-	if k.Metrics().EvictedBlocks == 0 {
+	if cache.Metrics().EvictedBlocks == 0 {
 		t.Error("RAM was never full")
 	}
 }

@@ -19,7 +19,7 @@ func (h *Hierarchy) CheckInvariants() {
 	for from := blockID(1); from != 0; {
 		from = c.index.walk(from, func(b *block) { blocks = append(blocks, b) })
 	}
-	must(len(blocks) == c.index.blocks.len(), "index: %d blocks, counted %d", c.index.blocks.len(), len(blocks))
+	assertf(len(blocks) == c.index.blocks.len(), "index: %d blocks, counted %d", c.index.blocks.len(), len(blocks))
 
 	// Check each block, and that the write-back queues hold exactly the dirty blocks that are not
 	// being flushed.
@@ -28,10 +28,10 @@ func (h *Hierarchy) CheckInvariants() {
 	for _, b := range blocks {
 		n := c.index.namespaceOf(b)
 		perNamespace[n]++
-		charged += IndexBytesPerBlock(n.parts)
+		charged += IndexBytesPerBlock(n.numParts)
 		h.checkBlock(b)
 		if cp := c.ram.copyOf(b); cp != nil && cp.dirty != notDirty && !cp.has(flushing) {
-			must(has(c.dirty.queue(n.tenant, cp.dirty).entries, b.id), "block %d is dirty but not queued", b.id)
+			assertf(hasKey(c.dirty.queue(n.tenant, cp.dirty).entries, b.id), "block %d is dirty but not queued", b.id)
 			queued++
 		}
 	}
@@ -39,11 +39,11 @@ func (h *Hierarchy) CheckInvariants() {
 	for _, q := range c.dirty.all() {
 		queued -= len(q.entries)
 	}
-	must(queued == 0, "%d clean blocks are queued", -queued)
-	must(charged == c.index.charged, "index: %d bytes charged, counted %d", c.index.charged, charged)
-	must(h.cfg.MaxIndexBytes == 0 || charged <= h.cfg.MaxIndexBytes, "index: %d bytes exceed the limit", charged)
+	assertf(queued == 0, "%d clean blocks are queued", -queued)
+	assertf(charged == c.index.chargedBytes, "index: %d bytes charged, counted %d", c.index.chargedBytes, charged)
+	assertf(h.cfg.MaxIndexBytes == 0 || charged <= h.cfg.MaxIndexBytes, "index: %d bytes exceed the limit", charged)
 	for _, n := range h.namespaces.byID {
-		must(n.blocks == perNamespace[n], "namespace: %d blocks, counted %d", n.blocks, perNamespace[n])
+		assertf(n.blocks == perNamespace[n], "namespace: %d blocks, counted %d", n.blocks, perNamespace[n])
 	}
 	for _, l := range c.levels {
 		h.checkLevel(l, blocks)
@@ -51,7 +51,7 @@ func (h *Hierarchy) CheckInvariants() {
 
 	// Check the two identities that Metrics documents.
 	m := &h.metrics
-	must(m.RequestedBlocks == m.DeviceHitBlocks+m.RAMHitBlocks+m.DiskHitBlocks+m.RemoteHitBlocks+m.MissedBlocks,
+	assertf(m.RequestedBlocks == m.DeviceHitBlocks+m.RAMHitBlocks+m.DiskHitBlocks+m.RemoteHitBlocks+m.MissedBlocks,
 		"hits and misses do not add up to the requested blocks: %+v", *m)
 
 	held := int64(0)
@@ -60,49 +60,53 @@ func (h *Hierarchy) CheckInvariants() {
 			held++
 		}
 	}
-	must(m.PrefetchBlocks == m.PrefetchUseful+m.PrefetchLate+m.PrefetchWasted+held, "prefetch outcomes and %d held blocks do not add up: %+v", held, *m)
+	assertf(m.PrefetchBlocks == m.PrefetchUseful+m.PrefetchLate+m.PrefetchWasted+held,
+		"prefetch outcomes and %d held blocks do not add up: %+v", held, *m)
 }
 
 // checkBlock checks that the flags and copies of b agree with the components that track them.
 func (h *Hierarchy) checkBlock(b *block) {
 	c, id := h.catalog, b.id
 	n := c.index.namespaceOf(b)
-	must(b.has(dropped) || c.index.find(n, &b.hash) == b, "block %d is not found by its hash", id)
-	must(b.ramCopy != 0 || b.diskCopy != 0 || b.devices != 0 || has(c.index.reserved, id), "block %d has no copy", id)
-	must(b.has(hasTTL) == has(c.index.ttls, id), "block %d: the TTL flag disagrees with index.ttls", id)
-	must((b.has(incomplete) && !b.has(dropped)) == has(h.retention.incomplete, id), "block %d: the incomplete flag disagrees with retention.incomplete", id)
+	assertf(b.has(dropped) || c.index.find(n, &b.hash) == b, "block %d is not found by its hash", id)
+	assertf(b.ramCopy != 0 || b.diskCopy != 0 || b.devices != 0 || hasKey(c.index.reserved, id),
+		"block %d has no copy", id)
+	assertf(b.has(hasTTL) == hasKey(c.index.ttls, id), "block %d: the TTL flag disagrees with index.ttls", id)
+	assertf((b.has(incomplete) && !b.has(dropped)) == hasKey(h.retention.incomplete, id),
+		"block %d: the incomplete flag disagrees with retention.incomplete", id)
 
-	reserved, loading := c.index.reserved[id].parts, h.scheduler.arrivingLocked(c.ram, b)
-	must(!reserved.Overlaps(c.ram.parts(b)), "block %d: a resident part is reserved", id)
-	must(!reserved.Overlaps(loading), "block %d: a reserved part is being loaded", id)
+	reserved, loading := c.index.reserved[id].parts, h.scheduler.arrivingPartsLocked(c.ram, b)
+	assertf(!reserved.Overlaps(c.ram.parts(b)), "block %d: a resident part is reserved", id)
+	assertf(!reserved.Overlaps(loading), "block %d: a reserved part is being loaded", id)
 	if pin, held := h.retention.pins.get(c.ram, b); held {
-		must(pin.bytes >= n.slotsOf(c.ram.parts(b)), "block %d: parts in RAM that its pin does not count", id)
+		assertf(pin.bytes >= n.slotBytesOf(c.ram.parts(b)), "block %d: parts in RAM that its pin does not count", id)
 	}
 	if cp := c.ram.copyOf(b); cp != nil {
-		must(!cp.has(flushing) || (cp.pins > 0 && cp.dirty != notDirty), "block %d is flushed but not pinned", id)
-		must(cp.dirty == notDirty || c.disk.copyOf(b).pins > 0, "block %d is dirty but has no disk copy", id)
+		assertf(!cp.has(flushing) || (cp.pins > 0 && cp.dirty != notDirty), "block %d is flushed but not pinned", id)
+		assertf(cp.dirty == notDirty || c.disk.copyOf(b).pins > 0, "block %d is dirty but has no disk copy", id)
 	}
 }
 
-// checkLevel recomputes the usage of a level (RAM, a device or the disks) from the copies that blocks have in it, and compares that with the level's counters.
+// checkLevel recomputes the usage of a level (RAM, a device or the disks) from the copies that
+// blocks have in it, and compares that with the level's counters.
 func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 	c := h.catalog
-	counted := make([]share, len(l.shares))
+	counted := make([]tenantShare, len(l.shares))
 	inPolicies := make([]int, len(l.shares))
 	var pages, withPages int64
 	for _, b := range blocks {
 		n := c.index.namespaceOf(b)
 		cp, s := l.copyOf(b), &counted[n.tenant.num]
-		arriving := h.scheduler.arrivingLocked(l, b)
+		arriving := h.scheduler.arrivingPartsLocked(l, b)
 		if l == c.ram {
-			s.reserved += n.slotsOf(c.index.reserved[b.id].parts)
+			s.reserved += n.slotBytesOf(c.index.reserved[b.id].parts)
 			pages += int64(c.index.reserved[b.id].parts.Len())
 		}
-		if has(l.shareOf(b).spare.entries, b.id) {
-			must(cp != nil && b.has(interior), "block %d is listed as spare in %v", b.id, l.kind)
+		if hasKey(l.shareOf(b).spareWindows.entries, b.id) {
+			assertf(cp != nil && b.has(interior), "block %d is listed as spare in %v", b.id, l.kind)
 		}
 		if cp == nil {
-			must(arriving.IsEmpty(), "block %d: pages are arriving in %v without a copy", b.id, l.kind)
+			assertf(arriving.IsEmpty(), "block %d: pages are arriving in %v without a copy", b.id, l.kind)
 			continue
 		}
 
@@ -114,17 +118,20 @@ func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 		}
 
 		what := fmt.Sprintf("block %d in %v", b.id, l.kind)
-		must(cp.block == b.id && cp.bytes() == n.slotsOf(present), "%s: %+v with parts %v", what, *cp, present)
-		must(!present.Overlaps(arriving), "%s: a present part is arriving", what)
-		must(cp.has(userPinned) == has(h.retention.pins.byCopy, copyKey{b.id, l}), "%s: the userPinned flag is wrong", what)
-		must(cp.has(prefetched) == has(h.retention.prefetches.byCopy, copyKey{b.id, l}), "%s: the prefetched flag is wrong", what)
+		assertf(cp.block == b.id && cp.bytes() == n.slotBytesOf(present), "%s: %+v with parts %v", what, *cp, present)
+		assertf(!present.Overlaps(arriving), "%s: a present part is arriving", what)
+		assertf(cp.has(userPinned) == hasKey(h.retention.pins.byCopy, copyKey{b.id, l}),
+			"%s: the userPinned flag is wrong", what)
+		assertf(cp.has(prefetched) == hasKey(h.retention.prefetches.byCopy, copyKey{b.id, l}),
+			"%s: the prefetched flag is wrong", what)
 		if cp.pins == 0 {
-			must(cp.units > 0 && arriving.IsEmpty() && !cp.has(hidden) && !b.has(dropped), "%s is unpinned, but is empty, loading, hidden or dropped", what)
-			must(cp.has(inPolicy) || h.recovery.unordered, "%s is unpinned but not in the policy", what)
+			assertf(cp.units > 0 && arriving.IsEmpty() && !cp.has(hidden) && !b.has(dropped),
+				"%s is unpinned, but is empty, loading, hidden or dropped", what)
+			assertf(cp.has(inPolicy) || h.recovery.unordered, "%s is unpinned but not in the policy", what)
 		}
 
 		*s.counter(cp) += cp.bytes()
-		s.reserved += n.slotsOf(arriving)
+		s.reserved += n.slotBytesOf(arriving)
 		pages += int64(present.Len() + arriving.Len())
 		withPages += int64(min(cp.units, 1))
 		if cp.has(inPolicy) {
@@ -135,13 +142,15 @@ func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 	// Compare the totals with each tenant's counters.
 	for i, s := range l.shares {
 		got := counted[i]
-		must(s.pinned == got.pinned && s.dirty == got.dirty && s.clean == got.clean,
+		assertf(s.pinned == got.pinned && s.dirty == got.dirty && s.clean == got.clean,
 			"%v: %+v, counted %+v", l.kind, *s, got)
-		must(l == c.disk || s.reserved == got.reserved, "%v: %d reserved, counted %d", l.kind, s.reserved, got.reserved)
-		must(s.policy.Len() == inPolicies[i], "%v: %d in the policy, counted %d", l.kind, s.policy.Len(), inPolicies[i])
-		must(l != c.disk || s.quota == 0 || s.used() <= s.quota, "tenant %d exceeds its disk quota", i)
+		assertf(l == c.disk || s.reserved == got.reserved,
+			"%v: %d reserved, counted %d", l.kind, s.reserved, got.reserved)
+		assertf(s.policy.Len() == inPolicies[i],
+			"%v: %d in the policy, counted %d", l.kind, s.policy.Len(), inPolicies[i])
+		assertf(l != c.disk || s.quota == 0 || s.used() <= s.quota, "tenant %d exceeds its disk quota", i)
 	}
-	must(l.blocks == withPages, "%v: %d blocks, counted %d", l.kind, l.blocks, withPages)
+	assertf(l.blocks == withPages, "%v: %d blocks, counted %d", l.kind, l.blocks, withPages)
 
 	// Compare the level with the disks' running writes, or with its arena.
 	if l == c.disk {
@@ -152,20 +161,20 @@ func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 		for _, d := range c.disks {
 			writing -= d.writingBytes
 		}
-		must(writing == 0, "the tenants and the disks disagree on %d bytes being written", writing)
+		assertf(writing == 0, "the tenants and the disks disagree on %d bytes being written", writing)
 	} else if u := l.arena.Usage(); u.State == Ready {
-		must(u.Pages == pages, "%v: the arena has %d pages, the index %d", l.kind, u.Pages, pages)
+		assertf(u.Pages == pages, "%v: the arena has %d pages, the index %d", l.kind, u.Pages, pages)
 	}
 }
 
-// has reports whether m contains key.
-func has[K comparable, V any](m map[K]V, key K) bool {
+// hasKey reports whether m contains key.
+func hasKey[K comparable, V any](m map[K]V, key K) bool {
 	_, ok := m[key]
 	return ok
 }
 
-// must panics with the formatted message unless ok is true.
-func must(ok bool, format string, args ...any) {
+// assertf panics with the formatted message unless ok is true.
+func assertf(ok bool, format string, args ...any) {
 	if !ok {
 		panic(fmt.Sprintf(format, args...))
 	}

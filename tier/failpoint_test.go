@@ -10,24 +10,26 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// This is a negative control: it injects a bug to show that the other tests would catch it. The failpoint makes Fetch release its pins early, so later writes reuse the slots. Comparing the fetched bytes must reveal that.
+// This is a negative control: it injects a bug to show that the other tests would catch it. The
+// failpoint makes Fetch release its pins early, so later writes reuse the slots. Comparing the
+// fetched bytes must reveal that.
 func TestFailpointReusedSlots(t *testing.T) {
 	failpoint.Set("reuse-leased-slot")
 	defer failpoint.Set()
 
-	runWithoutDisk(t, func(t *testing.T, k *kit) {
-		hashes := chain(1, 0, 20)
-		k.putPrefix(hashes)
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+		hashes := promptHashes(1, 20)
+		cache.putPrefix(hashes)
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 
 		// Write more than RAM holds.
 		for c := 2; c < 6; c++ {
-			k.putPrefix(chain(c, 0, 40))
+			cache.putPrefix(promptHashes(c, 40))
 		}
 
 		wrong := 0
 		for i, hash := range hashes {
-			if !bytes.Equal(pinned.Page(i, 0), k.expectedPage(hash, 0)) {
+			if !bytes.Equal(pinned.Page(i, 0), cache.expectedPage(hash, 0)) {
 				wrong++
 			}
 		}

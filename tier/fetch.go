@@ -26,7 +26,7 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 	defer h.recycleFetch(f)
 	h.observePrompt(&f.req)
 
-	h.mu.lockForHit()
+	h.mu.lockDeferringHits()
 	defer h.mu.Unlock()
 
 	if err := f.beginLocked(); err != nil {
@@ -34,18 +34,18 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 	}
 
 	// Find the tier that would serve each block, including the blocks beyond the usable prefix.
-	p := Prefix{Usable: f.usable, Tiers: make([]paging.Tier, len(hashes))}
-	p.Tokens = uint64(p.Usable) * uint64(f.ns.ns.Layout.BlockTokens)
+	p := Prefix{Usable: f.plannedRows, Tiers: make([]paging.Tier, len(hashes))}
+	p.Tokens = uint64(p.Usable) * uint64(f.ns.spec.Layout.BlockTokens)
 	for i := range hashes {
-		f.yieldLocked()
+		f.maybeYieldLocked()
 		parts := f.ns.pagesAt(f.position(i), f.parts)
-		if i < f.usable {
-			parts = f.wantedLocked(i)
+		if i < f.plannedRows {
+			parts = f.wantedPartsLocked(i)
 		}
 		if b := f.blockLocked(i); b != nil {
 			p.Tiers[i] = h.catalog.slowestTier(b, parts)
 		}
-		if p.Tiers[i] == paging.TierNone && !parts.IsEmpty() && f.availableLocked(i).Contains(parts) {
+		if p.Tiers[i] == paging.TierNone && !parts.IsEmpty() && f.availablePartsLocked(i).Contains(parts) {
 			p.Tiers[i] = paging.TierRemote
 		}
 	}
@@ -105,14 +105,14 @@ type fetch struct {
 	ns     *namespace
 	parts  paging.PartSet
 	target *level // where the pages must end up
-now uint32 // start of the call, Unix seconds
+	now    uint32 // start of the call, Unix seconds
 
-	rows      []fetchRow
-	limit     int // upper bound on plannedRows; lowered when a row cannot be loaded
-	usable    int // length of the current plan; equals maxRows in ModeSet
-	pinnedEnd int // only rows before this index may hold pins
+	rows        []fetchRow
+	maxRows     int // upper bound on plannedRows; lowered when a row cannot be loaded
+	plannedRows int // length of the current plan; equals maxRows in ModeSet
+	pinnedEnd   int // only rows before this index may hold pins
 
-	grantedBytes int64 // total size of the returned pages
+	resultBytes int64 // total size of the returned pages
 
 	peerParts      []paging.PartSet // per row, what peers claim to have; nil if not looked up
 	unreachableRow int              // 1 + the first missing row, if an unreachable peer has it; else 0
@@ -134,8 +134,8 @@ type rowPins uint8
 
 const (
 	pinTarget rowPins = 1 << iota // the copy in the target level
-	pinRAM            // the RAM copy, on the way to HBM
-	pinDisk           // the disk copy, until it is loaded
+	pinRAM                        // the RAM copy, on the way to HBM
+	pinDisk                       // the disk copy, until it is loaded
 )
 
 // newFetch returns a fetch for req. It comes from a pool, to keep allocations off the hit path.
@@ -160,7 +160,7 @@ func (h *Hierarchy) recycleFetch(f *fetch) {
 
 // run plans, pins and loads the request. The slots of the result have only Bytes and Sum set.
 func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
-	f.h.mu.lockForHit()
+	f.h.mu.lockDeferringHits()
 	defer f.h.mu.Unlock()
 
 	if err := f.beginLocked(); err != nil {
@@ -168,8 +168,8 @@ func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
 	}
 
 	firstMissing := f.pinRowsLocked()
-switch {
-case firstMissing == f.usable: // every row is resident, so there is nothing to load
+	switch {
+	case firstMissing == f.plannedRows: // every row is resident, so there is nothing to load
 	case f.req.NoWait:
 		f.releaseLocked()
 		return nil, nil
@@ -181,7 +181,7 @@ case firstMissing == f.usable: // every row is resident, so there is nothing to 
 	}
 
 	f.recordPromptLocked()
-	return f.grantLocked(), nil
+	return f.buildResultLocked(), nil
 }
 
 // loadLocked brings in the pages that are not resident, and times the wait.
@@ -204,8 +204,8 @@ func (f *fetch) beginLocked() (err error) {
 		return err
 	}
 
-	f.parts = f.ns.orAll(req.Parts)
-	if err := f.ns.check(len(req.Hashes), req.First, f.parts); err != nil {
+	f.parts = f.ns.partsOrAll(req.Parts)
+	if err := f.ns.checkRequest(len(req.Hashes), req.First, f.parts); err != nil {
 		return err
 	}
 	switch {
@@ -215,18 +215,18 @@ func (f *fetch) beginLocked() (err error) {
 		return fmt.Errorf("%d positions for %d blocks; positions need set mode and one entry per block: %w",
 			len(req.Positions), len(req.Hashes), paging.ErrInvalid)
 	case req.Positions != nil:
-		if err := f.ns.check(1, int(slices.Max(req.Positions)), f.parts); err != nil {
+		if err := f.ns.checkRequest(1, int(slices.Max(req.Positions)), f.parts); err != nil {
 			return err
 		}
 	}
 
 	// Plan with the local pages first, then extend the plan with those on peers.
 	f.now = nowSeconds()
-	f.ns.used = f.now
-	f.limit = len(req.Hashes)
-	f.usable = f.planLocked(f.limit)
+	f.ns.lastUsed = f.now
+	f.maxRows = len(req.Hashes)
+	f.plannedRows = f.planLocked(f.maxRows)
 	f.locateOnPeersLocked()
-	if h.life.closed { // the lock may have been released
+	if h.lifecycle.closed { // the lock may have been released
 		return paging.ErrClosed
 	}
 	return nil
@@ -249,9 +249,9 @@ func (f *fetch) blockLocked(i int) *block {
 	return b
 }
 
-// yieldLocked accounts for visiting one row, and may briefly release the lock; see
+// maybeYieldLocked accounts for visiting one row, and may briefly release the lock; see
 // indexLock.maybeYield.
-func (f *fetch) yieldLocked() { f.h.mu.yield(1 + f.ns.parts/8) }
+func (f *fetch) maybeYieldLocked() { f.h.mu.maybeYield((1 + f.ns.numParts/8) * lookupCost) }
 
 // position returns the chain position of row i.
 func (f *fetch) position(i int) int {
@@ -261,8 +261,8 @@ func (f *fetch) position(i int) int {
 	return f.req.First + i
 }
 
-// availableLocked returns the parts of row i that this request could obtain.
-func (f *fetch) availableLocked(i int) (parts paging.PartSet) {
+// availablePartsLocked returns the parts of row i that this request could obtain.
+func (f *fetch) availablePartsLocked(i int) (parts paging.PartSet) {
 	c, row := f.h.catalog, &f.rows[i]
 	b := f.blockLocked(i)
 	if row.reason != paging.ReasonNone || (b != nil && b.has(dropped)) {
@@ -271,10 +271,10 @@ func (f *fetch) availableLocked(i int) (parts paging.PartSet) {
 
 	if b != nil {
 		parts = f.target.parts(b)
-		if f.req.Resident || parts == f.ns.all {
+		if f.req.Resident || parts == f.ns.allParts {
 			return parts
 		}
-		parts = c.inMemory(b)
+		parts = c.partsInMemory(b)
 		if !row.skipDisk {
 			parts = parts.Union(c.disk.parts(b))
 		}
@@ -290,20 +290,20 @@ func (f *fetch) planLocked(limit int) int {
 	if f.req.Mode == ModeSet {
 		return limit
 	}
-	return f.ns.usable(f.req.First, limit, f.parts, func(i int) paging.PartSet {
-		f.yieldLocked()
-		return f.availableLocked(i)
+	return f.ns.usablePrefix(f.req.First, limit, f.parts, func(i int) paging.PartSet {
+		f.maybeYieldLocked()
+		return f.availablePartsLocked(i)
 	})
 }
 
-// wantedLocked returns the parts of row i that the current plan delivers.
-func (f *fetch) wantedLocked(i int) paging.PartSet {
+// wantedPartsLocked returns the parts of row i that the current plan delivers.
+func (f *fetch) wantedPartsLocked(i int) paging.PartSet {
 	if f.req.Mode == ModePrefix {
-		return f.ns.needed(f.req.First+f.usable, f.req.First+i, f.parts)
+		return f.ns.neededParts(f.req.First+f.plannedRows, f.req.First+i, f.parts)
 	}
 
 	parts := f.ns.pagesAt(f.position(i), f.parts)
-	if i < f.usable && (f.rows[i].ready || f.availableLocked(i).Contains(parts)) {
+	if i < f.plannedRows && (f.rows[i].ready || f.availablePartsLocked(i).Contains(parts)) {
 		return parts
 	}
 	return paging.PartSet{}
@@ -342,14 +342,14 @@ func (f *fetch) setPinsLocked(i int, pins rowPins) {
 }
 
 // pinRowsLocked pins the copies that the plan needs and releases all others. It returns the first
-// row that needs loading, or f.usable if there is none.
+// row that needs loading, or f.plannedRows if there is none.
 func (f *fetch) pinRowsLocked() (firstMissing int) {
-	firstMissing = f.usable
-	for i := range max(f.usable, f.pinnedEnd) {
-		f.yieldLocked()
+	firstMissing = f.plannedRows
+	for i := range max(f.plannedRows, f.pinnedEnd) {
+		f.maybeYieldLocked()
 		row := &f.rows[i]
 		row.ready = false
-		wanted := f.wantedLocked(i)
+		wanted := f.wantedPartsLocked(i)
 		if wanted.IsEmpty() {
 			f.setPinsLocked(i, 0)
 			continue
@@ -367,13 +367,14 @@ func (f *fetch) pinRowsLocked() (firstMissing int) {
 			break
 		}
 
-		// The row needs loading. Pin the copies that it already has, so that loading earlier rows does not evict them.
+		// The row needs loading. Pin the copies that it already has, so that loading earlier rows
+		// does not evict them.
 		pins := row.pins
 		if b != nil && f.target.copyID(b) != 0 {
 			pins |= pinTarget
 		}
 		if b != nil && f.target.kind == paging.TierHBM &&
-			f.h.catalog.missingBelow(f.h.catalog.ram, b).Overlaps(wanted) {
+			f.h.catalog.partsMissingBelow(f.h.catalog.ram, b).Overlaps(wanted) {
 			pins |= pinRAM
 		}
 		if b != nil && b.diskCopy != 0 {
@@ -386,7 +387,7 @@ func (f *fetch) pinRowsLocked() (firstMissing int) {
 
 // releaseLocked releases all pins.
 func (f *fetch) releaseLocked() {
-	f.usable = 0
+	f.plannedRows = 0
 	f.pinRowsLocked()
 }
 
@@ -403,12 +404,12 @@ func (f *fetch) setReasons(from, to int, reason paging.Reason) {
 // are ready. The rows that this excludes miss for the given reason.
 func (f *fetch) keepResidentLocked(reason paging.Reason) {
 	// In ModeSet the rows are independent: give up each one that is not resident.
-if f.req.Mode == ModeSet {
-f.pinRowsLocked()
-		for i := range f.usable {
-			f.yieldLocked()
+	if f.req.Mode == ModeSet {
+		f.pinRowsLocked()
+		for i := range f.plannedRows {
+			f.maybeYieldLocked()
 			if !f.rows[i].ready {
-				if !f.wantedLocked(i).IsEmpty() {
+				if !f.wantedPartsLocked(i).IsEmpty() {
 					f.rows[i].reason = reason
 				}
 				f.setPinsLocked(i, 0)
@@ -418,17 +419,17 @@ f.pinRowsLocked()
 	}
 
 	// In ModePrefix, replan with resident pages only, until every planned row is pinned.
-	planned := f.usable
+	planned := f.plannedRows
 	f.req.Resident = true
 	for limit := planned; ; {
-		f.usable = f.planLocked(limit)
+		f.plannedRows = f.planLocked(limit)
 
 		// A row can be evicted between the two passes.
-		if limit = f.pinRowsLocked(); limit == f.usable {
+		if limit = f.pinRowsLocked(); limit == f.plannedRows {
 			break
 		}
 	}
-	f.setReasons(f.usable, planned, reason)
+	f.setReasons(f.plannedRows, planned, reason)
 }
 
 // recordPromptLocked registers the missed blocks of a prefix request with the prompt table and the
@@ -438,10 +439,10 @@ func (f *fetch) recordPromptLocked() {
 		return
 	}
 
-	if f.usable < len(f.rows) {
+	if f.plannedRows < len(f.rows) {
 		var parent blockRef
-		if f.usable > 0 {
-			parent = f.rows[f.usable-1].ref
+		if f.plannedRows > 0 {
+			parent = f.rows[f.plannedRows-1].ref
 		}
 		number := f.h.prompts.add(prompt{length: int32(f.req.First + len(f.rows)), started: f.now, parent: parent})
 
@@ -449,8 +450,8 @@ func (f *fetch) recordPromptLocked() {
 		// block.
 		c, tenant := f.h.catalog, f.ns.tenant.num
 		var ramUses, diskUses uint8
-		for i := min(len(f.rows), f.usable+promptEntries) - 1; i >= f.usable; i-- {
-			f.h.mu.yield(2)
+		for i := min(len(f.rows), f.plannedRows+promptEntries) - 1; i >= f.plannedRows; i-- {
+			f.h.mu.maybeYield(2 * lookupCost)
 			hash := &f.req.Hashes[i]
 			f.h.prompts.assign(c.index.hash(f.ns.num, hash), number)
 			ramUses = c.ram.shares[tenant].policy.Miss(policyKey(f.ns, hash), ramUses)
@@ -460,18 +461,19 @@ func (f *fetch) recordPromptLocked() {
 	f.trackWindowsLocked()
 }
 
-// trackWindowsLocked reports to the windowTracker where the request diverges from the stored chains. It only applies to requests for both full-attention and sliding-window parts.
+// trackWindowsLocked reports to the windowTracker where the request diverges from the stored
+// chains. It only applies to requests for both full-attention and sliding-window parts.
 func (f *fetch) trackWindowsLocked() {
-	full := f.parts.Minus(f.ns.windowed)
+	full := f.parts.Minus(f.ns.windowedParts)
 	if full.IsEmpty() || full == f.parts {
 		return
 	}
 
 	// Count the leading blocks whose full-attention pages are stored.
-	matched := f.ns.usable(f.req.First, len(f.rows), full, func(i int) (parts paging.PartSet) {
-		f.yieldLocked()
+	matched := f.ns.usablePrefix(f.req.First, len(f.rows), full, func(i int) (parts paging.PartSet) {
+		f.maybeYieldLocked()
 		if b := f.blockLocked(i); b != nil {
-			parts = f.h.catalog.stored(b)
+			parts = f.h.catalog.storedParts(b)
 		}
 		return parts
 	})
@@ -487,7 +489,7 @@ func (f *fetch) trackWindowsLocked() {
 	// another chain continues from the last matched block, this is a branch point.
 	branches := f.blockLocked(matched - 1).has(continued)
 	for i := range matched {
-		f.h.mu.yield(2)
+		f.h.mu.maybeYield(2 * lookupCost)
 		b := f.blockLocked(i)
 		if b == nil {
 			continue
@@ -504,17 +506,17 @@ func (f *fetch) trackWindowsLocked() {
 	}
 }
 
-// grantLocked transfers the pins of the ready rows to a new PinnedPages and counts the fetch.
-func (f *fetch) grantLocked() *PinnedPages {
+// buildResultLocked transfers the pins of the ready rows to a new PinnedPages and counts the fetch.
+func (f *fetch) buildResultLocked() *PinnedPages {
 	h := f.h
-	rows := f.usable
+	rows := f.plannedRows
 	if f.req.Mode == ModeSet {
 		rows = len(f.rows)
 	}
 
 	// Allocating a large result is slow, so do it without the lock.
 	var pinned *PinnedPages
-	if rows*f.parts.Len() > workPerHold {
+	if rows*f.parts.Len() > maxHoldCost {
 		h.mu.Unlock()
 		pinned = newPinnedPages(h, f.target, f.parts, rows)
 		h.mu.Lock()
@@ -523,7 +525,7 @@ func (f *fetch) grantLocked() *PinnedPages {
 	}
 
 	for step := range rows {
-		f.yieldLocked()
+		f.maybeYieldLocked()
 		i := step
 		if !h.headFirst {
 			i = rows - 1 - step // tail first, so that the head is evicted last
@@ -531,11 +533,11 @@ func (f *fetch) grantLocked() *PinnedPages {
 
 		row := &f.rows[i]
 		if row.ready {
-			f.grantRowLocked(pinned, i)
+			f.addToResultLocked(pinned, i)
 		} else if f.req.Mode == ModeSet && !f.ns.pagesAt(f.position(i), f.parts).IsEmpty() {
 			continue
 		}
-		check.That(row.ready || f.wantedLocked(i).IsEmpty(), "granted a row that is not resident")
+		check.That(row.ready || f.wantedPartsLocked(i).IsEmpty(), "granted a row that is not resident")
 
 		// The row is a hit. That includes rows that need no page at their position.
 		pinned.Usable++
@@ -546,7 +548,7 @@ func (f *fetch) grantLocked() *PinnedPages {
 	}
 
 	if f.req.Mode == ModePrefix {
-		pinned.Tokens = uint64(rows) * uint64(f.ns.ns.Layout.BlockTokens)
+		pinned.Tokens = uint64(rows) * uint64(f.ns.spec.Layout.BlockTokens)
 	}
 	pinned.Misses = f.missesLocked(0, pinned.Tiers)
 	h.metrics.Holds++
@@ -562,7 +564,7 @@ func (f *fetch) grantLocked() *PinnedPages {
 // countTrafficLocked adds a finished fetch to its model's Traffic.
 func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
 	f.ns.traffic().Reads++
-	f.ns.traffic().ReadBytes += f.grantedBytes
+	f.ns.traffic().ReadBytes += f.resultBytes
 	if !countsTokens(&f.req, f.ns) {
 		return
 	}
@@ -572,9 +574,9 @@ func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
 	if f.req.ForGroup && len(c.devices) > 0 {
 		hits = slices.Clone(hits)
 		for i, tier := range hits {
-			f.yieldLocked()
+			f.maybeYieldLocked()
 			servedFromRAM := tier == paging.TierRAM && f.rows[i].ready
-if servedFromRAM && c.onDevices(f.blockLocked(i)).Contains(f.wantedLocked(i)) {
+			if servedFromRAM && c.partsOnDevices(f.blockLocked(i)).Contains(f.wantedPartsLocked(i)) {
 				hits[i] = paging.TierHBM
 			}
 		}
@@ -582,17 +584,17 @@ if servedFromRAM && c.onDevices(f.blockLocked(i)).Contains(f.wantedLocked(i)) {
 	f.h.countDeliveryLocked(f.ns, &f.req, hits, pinned.Misses)
 }
 
-// grantRowLocked adds the pages of ready row i to the result and records a hit on its block.
-func (f *fetch) grantRowLocked(pinned *PinnedPages, i int) {
+// addToResultLocked adds the pages of ready row i to the result and records a hit on its block.
+func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 	h := f.h
 	b := f.blockLocked(i)
-	wanted := f.wantedLocked(i)
+	wanted := f.wantedPartsLocked(i)
 	refs, sums := f.target.refsOf(b), h.catalog.index.sumsOf(b)
 	for column, part := range f.parts.All() {
 		if wanted.Has(part) {
 			pinned.refs[i*pinned.Columns+column] = refs[part]
-			pinned.Slots[i*pinned.Columns+column] = paging.Slot{Bytes: f.ns.bytes[part], Sum: sums[part]}
-			f.grantedBytes += int64(f.ns.bytes[part])
+			pinned.Slots[i*pinned.Columns+column] = paging.Slot{Bytes: f.ns.pageBytes[part], Sum: sums[part]}
+			f.resultBytes += int64(f.ns.pageBytes[part])
 		}
 	}
 
@@ -616,7 +618,7 @@ func (f *fetch) missesLocked(first int, tiers []paging.Tier) (ranges []paging.Mi
 			continue
 		}
 
-		f.yieldLocked()
+		f.maybeYieldLocked()
 		reason := f.missReasonLocked(i)
 		if n := len(ranges); n > 0 && ranges[n-1].Reason == reason && ranges[n-1].Block+ranges[n-1].Count == i {
 			ranges[n-1].Count++
@@ -636,7 +638,7 @@ func (f *fetch) missReasonLocked(i int) paging.Reason {
 	var stored paging.PartSet
 	b := f.blockLocked(i)
 	if b != nil {
-		stored = f.h.catalog.stored(b)
+		stored = f.h.catalog.storedParts(b)
 	}
 
 	switch {

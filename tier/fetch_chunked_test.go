@@ -15,62 +15,63 @@ import (
 // These tests fetch a prefix from disk to HBM that is larger than RAM. Pages pass through RAM on
 // the way, so the fetch has to load them in chunks and release each chunk's RAM.
 
-// longPrefix runs f in fake time with a prompt of 150 blocks on disk, RAM for 63 blocks, and HBM for the given number of pages.
-func longPrefix(
+// runWithLongPrefix runs f in fake time with a prompt of 150 blocks on disk, RAM for 63 blocks, and
+// HBM for the given number of pages.
+func runWithLongPrefix(
 	t *testing.T,
 	pages int64,
-	f func(t *testing.T, k *kit, disk *tiertest.Faulty, hashes []paging.BlockHash),
+	f func(t *testing.T, cache *testCache, disk *tiertest.Faulty, hashes []paging.BlockHash),
 ) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 8<<20)}
+		disk := newFakeDisk(8 * mib)
 		t.Cleanup(func() { disk.Close() })
 		device := openDevice(t, 2*pages*devicePageBytes)
-k := open(t, plain(pageBytes), 1<<20, tier.Config{Devices: []tier.Device{device}}, disk)
-		hashes := chain(1, 0, 150)
+		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{Devices: []tier.Device{device}}, disk)
+		hashes := promptHashes(1, 150)
 		for first := 0; first < len(hashes); first += 30 {
-			k.toDiskAt(hashes[first:first+30], first)
+			cache.putAndDemoteAt(hashes[first:first+30], first)
 		}
-		f(t, k, disk, hashes)
+		f(t, cache, disk, hashes)
 		synctest.Wait()
 	})
 }
 
-// toDiskAt stores blocks durably from chain position first on, and removes them from RAM.
-func (k *kit) toDiskAt(hashes []paging.BlockHash, first int) {
-	k.t.Helper()
-	out := k.put(hashes, first, allParts, tier.CommitOptions{Durable: true})
+// putAndDemoteAt stores blocks durably from chain position first on, and removes them from RAM.
+func (cache *testCache) putAndDemoteAt(hashes []paging.BlockHash, first int) {
+	cache.t.Helper()
+	out := cache.put(hashes, first, allParts, tier.CommitOptions{Durable: true})
 	if !allOutcomesAre(out, paging.OutcomeCommitted) {
-		k.t.Fatalf("durable put: got %v, want all committed", out)
+		cache.t.Fatalf("durable put: got %v, want all committed", out)
 	}
-	if out, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil || len(out) != len(hashes) {
-		k.t.Fatalf("demote: %v, %v", out, err)
+	if out, err := cache.Demote(cache.nsID, hashes, paging.TierRAM); err != nil || len(out) != len(hashes) {
+		cache.t.Fatalf("demote: %v, %v", out, err)
 	}
 }
 
 // A chunked fetch returns the whole prefix, counts as one fetch, and leaves no RAM pinned.
 func TestChunkedFetch(t *testing.T) {
-	longPrefix(t, 200, func(t *testing.T, k *kit, _ *tiertest.Faulty, hashes []paging.BlockHash) {
-		before := k.Metrics()
-		pinned := k.fetchToHBM(hashes)
+	runWithLongPrefix(t, 200, func(t *testing.T, cache *testCache, _ *tiertest.Faulty, hashes []paging.BlockHash) {
+		before := cache.Metrics()
+		pinned := cache.fetchToHBM(hashes)
 		if pinned.Usable != len(hashes) || len(pinned.Tiers) != len(hashes) || len(pinned.Misses) != 0 {
 			t.Fatalf("got %d usable blocks, want %d; misses %v", pinned.Usable, len(hashes), pinned.Misses)
 		}
 
-		k.checkServedFrom(pinned, paging.TierNVMe)
+		cache.checkServedFrom(pinned, paging.TierNVMe)
 		for row, hash := range hashes {
-			if !bytes.Equal(pinned.Page(row, 0), k.expectedPage(hash, 0)) {
+			if !bytes.Equal(pinned.Page(row, 0), cache.expectedPage(hash, 0)) {
 				t.Fatalf("row %d has wrong bytes", row)
 			}
 		}
 
-		m := k.Metrics()
+		m := cache.Metrics()
 		if m.Holds != before.Holds+1 || m.Fetches != before.Fetches+1 ||
 			m.RequestedBlocks != before.RequestedBlocks+150 ||
 			m.DiskHitBlocks != before.DiskHitBlocks+150 ||
 			m.LeasedBytes != 0 {
 			t.Errorf(
 				"%d holds, %d fetches, %d requested, %d from disk, %d bytes of RAM leased; "+
-"want 1, 1, 150, 150 and 0",
+					"want 1, 1, 150, 150 and 0",
 				m.Holds-before.Holds,
 				m.Fetches-before.Fetches,
 				m.RequestedBlocks-before.RequestedBlocks,
@@ -79,69 +80,71 @@ func TestChunkedFetch(t *testing.T) {
 			)
 		}
 
-		again := k.fetchToHBM(hashes) // resident now, so not chunked
-		k.checkServedFrom(again, paging.TierHBM)
-		if !pinned.Release() || !again.Release() || k.Metrics().Holds != before.Holds {
-			t.Errorf("got %d holds after the release, want none from these fetches", k.Metrics().Holds)
+		again := cache.fetchToHBM(hashes) // resident now, so not chunked
+		cache.checkServedFrom(again, paging.TierHBM)
+		if !pinned.Release() || !again.Release() || cache.Metrics().Holds != before.Holds {
+			t.Errorf("got %d holds after the release, want none from these fetches", cache.Metrics().Holds)
 		}
 	})
 }
 
 // A chunked fetch that runs out of HBM, blocks or time returns the head and counts each row once.
 func TestChunkedFetchEndsEarly(t *testing.T) {
-	longPrefix(t, 100, func(t *testing.T, k *kit, _ *tiertest.Faulty, hashes []paging.BlockHash) {
-		before := k.Metrics()
-		pinned := k.fetchToHBM(hashes)
+	runWithLongPrefix(t, 100, func(t *testing.T, cache *testCache, _ *tiertest.Faulty, hashes []paging.BlockHash) {
+		before := cache.Metrics()
+		pinned := cache.fetchToHBM(hashes)
 		if pinned.Usable < 90 || pinned.Usable > 100 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
 			t.Errorf("HBM for 100 pages: got %d usable blocks and misses %v, want 90 to 100 and ReasonNoSpace",
 				pinned.Usable, pinned.Misses)
 		}
-		k.checkRowCounts(pinned, before)
+		cache.checkRowCounts(pinned, before)
 		pinned.Release()
 	})
 
-	longPrefix(t, 200, func(t *testing.T, k *kit, disk *tiertest.Faulty, hashes []paging.BlockHash) {
-		if out, err := k.Drop(k.id, hashes[70:71]); err != nil || out[0] != paging.ItemAccepted {
+	runWithLongPrefix(t, 200, func(t *testing.T, cache *testCache, disk *tiertest.Faulty, hashes []paging.BlockHash) {
+		if out, err := cache.Drop(cache.nsID, hashes[70:71]); err != nil || out[0] != paging.ItemAccepted {
 			t.Fatalf("Drop = %v, %v; want ItemAccepted", out, err)
 		}
-		before := k.Metrics()
-		pinned := k.fetchToHBM(hashes)
+		before := cache.Metrics()
+		pinned := cache.fetchToHBM(hashes)
 		if pinned.Usable != 70 || pinned.Misses[0].Reason != paging.ReasonNotFound {
 			t.Errorf("block 70 dropped: got %d usable blocks and misses %v, want 70 and ReasonNotFound",
 				pinned.Usable, pinned.Misses)
 		}
-		k.checkRowCounts(pinned, before)
+		cache.checkRowCounts(pinned, before)
 		pinned.Release()
 	})
 
-	longPrefix(t, 200, func(t *testing.T, k *kit, _ *tiertest.Faulty, hashes []paging.BlockHash) {
-		before := k.Metrics()
+	runWithLongPrefix(t, 200, func(t *testing.T, cache *testCache, _ *tiertest.Faulty, hashes []paging.BlockHash) {
+		before := cache.Metrics()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		cancel()
-		pinned := k.fetch(ctx, tier.FetchRequest{Hashes: hashes, Target: paging.TierHBM})
+		pinned := cache.fetch(ctx, tier.FetchRequest{Hashes: hashes, Target: paging.TierHBM})
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonCancelled {
 			t.Errorf("cancelled fetch: got %d usable blocks and misses %v, want 0 and ReasonCancelled",
 				pinned.Usable, pinned.Misses)
 		}
-		k.checkRowCounts(pinned, before)
+		cache.checkRowCounts(pinned, before)
 		pinned.Release()
 	})
 }
 
-// checkRowCounts checks that each of the 150 requested blocks is counted exactly once, as a hit or a miss.
-func (k *kit) checkRowCounts(pinned *tier.PinnedPages, before tier.Metrics) {
-	k.t.Helper()
+// checkRowCounts checks that each of the 150 requested blocks is counted exactly once, as a hit or
+// a miss.
+func (cache *testCache) checkRowCounts(pinned *tier.PinnedPages, before tier.Metrics) {
+	cache.t.Helper()
 	end := pinned.Usable
 	for _, s := range pinned.Misses {
 		if s.Block != end {
-			k.t.Errorf("got misses %v, want contiguous ranges from block %d on", pinned.Misses, pinned.Usable)
+			cache.t.Errorf("got misses %v, want contiguous ranges from block %d on", pinned.Misses, pinned.Usable)
 		}
 		end += s.Count
 	}
 
-	m := k.Metrics()
+	m := cache.Metrics()
 	requested, missed := m.RequestedBlocks-before.RequestedBlocks, m.MissedBlocks-before.MissedBlocks
-if end != 150 || requested != 150 || missed != int64(150-pinned.Usable) {
-		k.t.Errorf("misses end at %d, with %d blocks requested and %d missed; want all 150 counted once", end, requested, missed)
+	if end != 150 || requested != 150 || missed != int64(150-pinned.Usable) {
+		cache.t.Errorf("misses end at %d, with %d blocks requested and %d missed; want all 150 counted once",
+			end, requested, missed)
 	}
 }

@@ -43,16 +43,16 @@ func (a *countingHBM) Reclaim(tenant string, bytes uint32, movable func(uint32) 
 // A ModeSet fetch of MaxCallBlocks hashes into a full HBM tier searches for space a bounded number of
 // times, even if all the hashes are the same.
 func TestSetFetchIntoFullHBM(t *testing.T) {
-	device := &countingHBM{Arena: openDevice(t, 1<<20)}
-	k := open(t, plain(4096), 1<<20, tier.Config{Devices: []tier.Device{device}})
-	hashes := chain(1, 0, 129)
-	k.putPrefix(hashes)
+	device := &countingHBM{Arena: openDevice(t, mib)}
+	cache := openCache(t, singlePartNamespace(4096), mib, tier.Config{Devices: []tier.Device{device}})
+	hashes := promptHashes(1, 129)
+	cache.putPrefix(hashes)
 
 	// Fill HBM with 128 pinned blocks, then request the remaining block many times.
-	filler := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:128], Target: paging.TierHBM})
+	filler := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:128], Target: paging.TierHBM})
 	defer filler.Release()
 
-	pinned := k.fetch(
+	pinned := cache.fetch(
 		t.Context(),
 		tier.FetchRequest{
 			Hashes: slices.Repeat(hashes[128:], paging.MaxCallBlocks),
@@ -75,13 +75,18 @@ func TestSetFetchIntoFullHBM(t *testing.T) {
 // A ModeSet fetch from disk to HBM that is larger than RAM returns a partial result.
 func TestSetFetchToHBMLargerThanRAM(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
+		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
 		defer disk.Close()
-		k := open(t, plain(4096), 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 1<<20)}}, disk)
-		hashes := chain(1, 0, 400)
-		k.toDisk(hashes[:200])
-		k.toDisk(hashes[200:])
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Mode: tier.ModeSet, Target: paging.TierHBM})
+		cfg := tier.Config{Devices: []tier.Device{openDevice(t, mib)}}
+		cache := openCache(t, singlePartNamespace(4096), mib, cfg, disk)
+		hashes := promptHashes(1, 400)
+		cache.putOnDiskOnly(hashes[:200])
+		cache.putOnDiskOnly(hashes[200:])
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{
+			Hashes: hashes,
+			Mode:   tier.ModeSet,
+			Target: paging.TierHBM,
+		})
 		defer pinned.Release()
 		if pinned.Usable < 100 {
 			t.Errorf("HBM for 256 pages: got %d usable blocks, want at least 100; misses %v",
@@ -102,41 +107,41 @@ func TestLargeRequestOverQuota(t *testing.T) {
 		defer arena.Close()
 
 		synctest.Wait() // wait for the arena to grow
-		disk := tiertest.NewMap(paging.TierNVMe, 1<<20)
+		disk := tiertest.NewMap(paging.TierNVMe, mib)
 		defer disk.Close()
 
 		// Tenants a and b share one Hierarchy. Only a has quotas.
 		counter := &countingRAM{Arena: arena}
-		a := &kit{t: t, ns: plain(4096), ram: arena}
-		b := &kit{t: t, ns: plain(4096), ram: arena}
-		a.ns.Tenant, b.ns.Tenant = "a", "b"
-		b.start(
+		tenantA := &testCache{t: t, ns: singlePartNamespace(4096), ram: arena}
+		tenantB := &testCache{t: t, ns: singlePartNamespace(4096), ram: arena}
+		tenantA.ns.Tenant, tenantB.ns.Tenant = "a", "b"
+		tenantB.start(
 			tier.Config{
 				Arena:   counter,
-				Devices: []tier.Device{openDevice(t, 1<<20)},
+				Devices: []tier.Device{openDevice(t, mib)},
 				Quotas:  map[string]tier.Quota{"a": {RAMBytes: 20 * 4096, DiskBytes: 1}},
 			}, disk,
 		)
-		a.Hierarchy = b.Hierarchy
-		if a.id, err = a.RegisterNamespace(a.ns); err != nil {
+		tenantA.Hierarchy = tenantB.Hierarchy
+		if tenantA.nsID, err = tenantA.RegisterNamespace(tenantA.ns); err != nil {
 			t.Fatal(err)
 		}
 
 		// Tenant a leases its whole RAM quota, so its HBM-only block cannot be offloaded to RAM.
-		cold := chain(1, 0, 1)
-		hot := chain(2, 0, 20)
-		b.putDurable(hot)
-		a.putPrefix(cold)
-		a.fetchToHBM(cold).Release()
-		a.putPrefix(hot) // evicts cold from RAM, leaving it only in HBM
-		filler := a.fetch(t.Context(), tier.FetchRequest{Hashes: hot})
+		cold := promptHashes(1, 1)
+		hot := promptHashes(2, 20)
+		tenantB.putDurable(hot)
+		tenantA.putPrefix(cold)
+		tenantA.fetchToHBM(cold).Release()
+		tenantA.putPrefix(hot) // evicts cold from RAM, leaving it only in HBM
+		filler := tenantA.fetch(t.Context(), tier.FetchRequest{Hashes: hot})
 		defer filler.Release()
 
 		// Each call needs RAM for the cold block 1,000 times.
 		many := slices.Repeat(cold, 1000)
 		for what, call := range map[string]func() error{
 			"fetch": func() error {
-				pinned := a.fetch(t.Context(), tier.FetchRequest{Hashes: many, Mode: tier.ModeSet})
+				pinned := tenantA.fetch(t.Context(), tier.FetchRequest{Hashes: many, Mode: tier.ModeSet})
 				defer pinned.Release()
 				overQuota := len(pinned.Misses) == 1 && pinned.Misses[0].Reason == paging.ReasonOverQuota
 				if filler.Usable != 20 || pinned.Usable != 0 || !overQuota {
@@ -145,9 +150,9 @@ func TestLargeRequestOverQuota(t *testing.T) {
 				}
 				return nil
 			},
-			"pin":    func() error { return requireAllRejected(a.Pin(a.id, many, time.Hour)) },
-			"demote": func() error { return requireAllRejected(a.Demote(a.id, many, paging.TierHBM)) },
-			"flush":  func() error { _, err := a.RequestFlush(a.id, many); return err },
+			"pin":    func() error { return checkAllRejected(tenantA.Pin(tenantA.nsID, many, time.Hour)) },
+			"demote": func() error { return checkAllRejected(tenantA.Demote(tenantA.nsID, many, paging.TierHBM)) },
+			"flush":  func() error { _, err := tenantA.RequestFlush(tenantA.nsID, many); return err },
 		} {
 			counter.searches = 0
 			if err := call(); err != nil || counter.searches == 0 || counter.searches > 32 {
@@ -158,8 +163,8 @@ func TestLargeRequestOverQuota(t *testing.T) {
 	})
 }
 
-// requireAllRejected returns an error unless the call succeeded and rejected every item.
-func requireAllRejected(out []paging.ItemOutcome, err error) error {
+// checkAllRejected returns an error unless the call succeeded and rejected every item.
+func checkAllRejected(out []paging.ItemOutcome, err error) error {
 	i := slices.IndexFunc(out, func(o paging.ItemOutcome) bool { return o != paging.ItemRejected })
 	if err == nil && i >= 0 {
 		return fmt.Errorf("outcome %d is %d, want ItemRejected", i, out[i])

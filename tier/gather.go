@@ -29,9 +29,9 @@ func (res *Reservation) checkDeviceLocked(r CommitRow) error {
 
 	parts := res.rows[r.Row].parts
 	for col, part := range res.parts.All() {
-		if got := spanBytes(r.Device[col]); parts.Has(part) && got != int64(res.ns.bytes[part]) {
+		if got := spanBytes(r.Device[col]); parts.Has(part) && got != int64(res.ns.pageBytes[part]) {
 			return fmt.Errorf("part %d of row %d has %d bytes, want %d: %w",
-				part, r.Row, got, res.ns.bytes[part], paging.ErrInvalid)
+				part, r.Row, got, res.ns.pageBytes[part], paging.ErrInvalid)
 		}
 	}
 	return nil
@@ -70,28 +70,28 @@ func (res *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []
 	h := res.h
 
 	// Build the batch under the lock, and run it without.
-	var g gatherBatch
+	var batch gatherBatch
 	h.mu.Lock()
 	for _, i := range gathered {
-		res.addToGatherLocked(&g, rows[i])
-		h.mu.yield(2)
+		res.addToGatherLocked(&batch, rows[i])
+		h.mu.maybeYield(2 * lookupCost)
 	}
 	h.mu.Unlock()
 
 	start := time.Now()
-	h.cfg.Devices[res.device.device].Gather(g.pages, g.from, g.refs, g.host, g.errs)
+	h.cfg.Devices[res.device.device].Gather(batch.pages, batch.from, batch.refs, batch.host, batch.errs)
 	h.mu.Lock()
 	res.countWaitLocked(StageDevice, start)
 	h.mu.Unlock()
 
 	// After an error the device may still be writing. Wait for it, but no longer than ctx or Close
 	// allow.
-	for _, err := range g.errs {
+	for _, err := range batch.errs {
 		if ioStillPending(err) {
 			select {
 			case <-paging.PendingIO(err):
 			case <-ctx.Done():
-			case <-h.life.io.Done():
+			case <-h.lifecycle.ioCtx.Done():
 			}
 		}
 	}
@@ -100,10 +100,10 @@ func (res *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []
 	for _, i := range gathered {
 		row := &res.rows[rows[i].Row]
 		for j := range row.sums {
-			row.sums[j] = g.pages[j].Sum
+			row.sums[j] = batch.pages[j].Sum
 		}
-		errs := g.errs[:len(row.sums)]
-		g.pages, g.errs = g.pages[len(errs):], g.errs[len(errs):]
+		errs := batch.errs[:len(row.sums)]
+		batch.pages, batch.errs = batch.pages[len(errs):], batch.errs[len(errs):]
 
 		if pending := slices.IndexFunc(errs, ioStillPending); pending >= 0 {
 			out[i] = paging.OutcomeNotReached
@@ -115,7 +115,7 @@ func (res *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []
 }
 
 // addToGatherLocked adds a row to the batch, allocating HBM slots if possible.
-func (res *Reservation) addToGatherLocked(g *gatherBatch, r CommitRow) {
+func (res *Reservation) addToGatherLocked(batch *gatherBatch, r CommitRow) {
 	row := &res.rows[r.Row]
 	if row.deviceSlots == nil {
 		res.reserveDeviceLocked(row)
@@ -127,11 +127,11 @@ func (res *Reservation) addToGatherLocked(g *gatherBatch, r CommitRow) {
 			deviceSlot = row.deviceSlots[i]
 		}
 
-		g.refs = append(g.refs, deviceSlot)
-		g.pages = append(g.pages, Page{Bytes: res.ns.bytes[part]})
-		g.from = append(g.from, r.Device[res.parts.Column(part)])
-		g.host = append(g.host, res.h.cfg.Arena.Bytes(row.ramSlots[i], res.ns.bytes[part]))
-		g.errs = append(g.errs, nil)
+		batch.refs = append(batch.refs, deviceSlot)
+		batch.pages = append(batch.pages, Page{Bytes: res.ns.pageBytes[part]})
+		batch.from = append(batch.from, r.Device[res.parts.Column(part)])
+		batch.host = append(batch.host, res.h.cfg.Arena.Bytes(row.ramSlots[i], res.ns.pageBytes[part]))
+		batch.errs = append(batch.errs, nil)
 	}
 }
 
@@ -142,23 +142,23 @@ func (res *Reservation) quarantineRow(row *reservationRow, err error) {
 	defer h.mu.Unlock()
 
 	h.metrics.GatherErrors++
-	row.state = freed
+	row.state = rowFreed
 	res.unreserveLocked(row)
-	h.life.afterIOLocked(err, func() { res.releaseSlotsLocked(row) })
+	h.lifecycle.afterIOLocked(err, func() { res.releaseSlotsLocked(row) })
 }
 
 // compareDevice is compareRow for device memory. It copies the pages to the host one at a time.
 func (res *Reservation) compareDevice(r CommitRow) paging.Outcome {
 	h, row := res.h, &res.rows[r.Row]
 	for i, part := range row.parts.All() {
-		pages := []Page{{Bytes: res.ns.bytes[part]}}
+		pages := []Page{{Bytes: res.ns.pageBytes[part]}}
 		from := [][]Span{r.Device[res.parts.Column(part)]}
-		buffer := make([]byte, res.ns.bytes[part])
+		buffer := make([]byte, res.ns.pageBytes[part])
 		errs := make([]error, 1)
 		h.cfg.Devices[res.device.device].Gather(pages, from, []Ref{0}, [][]byte{buffer}, errs)
 
 		h.mu.Lock()
-		h.life.afterIOLocked(errs[0], func() { runtime.KeepAlive(buffer) })
+		h.lifecycle.afterIOLocked(errs[0], func() { runtime.KeepAlive(buffer) })
 		h.mu.Unlock()
 		if errs[0] == nil && pages[0].Sum != row.sums[i] {
 			return paging.OutcomeDuplicateDivergent

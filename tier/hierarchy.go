@@ -30,7 +30,7 @@ type Hierarchy struct {
 
 	// mu guards everything below, including the state of the components.
 	mu           indexLock
-	life         *lifecycle
+	lifecycle    *lifecycle
 	namespaces   *namespaceTable
 	catalog      *catalog
 	scheduler    *scheduler
@@ -44,12 +44,12 @@ type Hierarchy struct {
 	lookupMisses missTable
 	firstPages   firstPageTable
 	reservations reservationSet
-	prefetches int64 // number of prefetches that are still loading
+	prefetches   int64 // number of prefetches that are still loading
 	metrics      Metrics
 }
 
-// Open creates a Hierarchy. It can serve requests immediately; call AttachDisk or DetachDisk for each of cfg.Disks.
-// Only the values of ctx are used. The error is paging.ErrInvalid.
+// Open creates a Hierarchy. It can serve requests immediately; call AttachDisk or DetachDisk for
+// each of cfg.Disks. Only the values of ctx are used. The error is paging.ErrInvalid.
 func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -71,13 +71,13 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 		return nil, err
 	}
 
-	h.life = newLifecycle(ctx, &h.mu)
+	h.lifecycle = newLifecycle(ctx, &h.mu)
 	h.namespaces = newNamespaceTable(&cfg, c)
-	h.scheduler = newScheduler(&cfg, h.life, c)
+	h.scheduler = newScheduler(&cfg, h.lifecycle, c)
 	h.recovery = &recovery{mu: &h.mu, catalog: c, namespaces: h.namespaces, maxIndexBytes: cfg.MaxIndexBytes}
 	h.flusher = &flusher{
 		mu:           &h.mu,
-		life:         h.life,
+		lifecycle:    h.lifecycle,
 		catalog:      c,
 		log:          cfg.Logger,
 		delay:        cfg.FlushDelay,
@@ -90,20 +90,20 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 		scheduler:     h.scheduler,
 		maxIndexBytes: cfg.MaxIndexBytes,
 	}
-	h.purger = &purger{mu: &h.mu, life: h.life, catalog: c, namespaces: h.namespaces, log: cfg.Logger}
+	h.purger = &purger{mu: &h.mu, lifecycle: h.lifecycle, catalog: c, namespaces: h.namespaces, log: cfg.Logger}
 	h.retention = newRetention(c, cfg.IncompleteTimeout)
 	h.windows.catalog = c
 
 	// The catalog and the lock cannot depend on retention, so they reach it through callbacks.
 	c.onPublish = h.retention.pageAdded
 	c.onRemove = h.retention.blockRemoved
-	h.mu.applyHit = func(x hit) {
-		c.recordHit(x)
-		h.retention.recordHit(x)
+	h.mu.applyHit = func(buffered hit) {
+		c.recordHit(buffered)
+		h.retention.recordHit(buffered)
 	}
 
 	if len(cfg.Disks) > 0 {
-		h.life.workers.Go(h.flusher.run)
+		h.lifecycle.workers.Go(h.flusher.run)
 	}
 	return h, nil
 }
@@ -128,12 +128,12 @@ func (h *Hierarchy) targetLevel(kind paging.Tier, device int) (*level, error) {
 // inFlightLocked reports whether pages of b are being written or loaded into RAM.
 func (h *Hierarchy) inFlightLocked(b *block) bool {
 	_, reserved := h.catalog.index.reserved[b.id]
-	return reserved || !h.scheduler.arrivingLocked(h.catalog.ram, b).IsEmpty()
+	return reserved || !h.scheduler.arrivingPartsLocked(h.catalog.ram, b).IsEmpty()
 }
 
 // eachBlockLocked visits every block, releasing the lock periodically.
 func (h *Hierarchy) eachBlockLocked(visit func(b *block)) {
-	for from := blockID(1); from != 0; h.mu.letOthersRun() {
+	for from := blockID(1); from != 0; h.mu.yield() {
 		from = h.catalog.index.walk(from, visit)
 	}
 }
@@ -144,13 +144,13 @@ func (h *Hierarchy) eachBlockLocked(visit func(b *block)) {
 func (h *Hierarchy) Tick() {
 	now := time.Now()
 	h.mu.Lock()
-	if h.life.closed {
+	if h.lifecycle.closed {
 		h.mu.Unlock()
 		return
 	}
 
 	h.reservations.expireLocked(now)
-	h.retention.expire(uint32(now.Unix()), func() { h.mu.yield(4) })
+	h.retention.expire(uint32(now.Unix()), func() { h.mu.maybeYield(4 * lookupCost) })
 
 	// Empty the extents that the arenas are moving to other tenants, and hide the copies on a
 	// device that has just failed.
@@ -183,17 +183,17 @@ func (h *Hierarchy) Tick() {
 func (h *Hierarchy) Close(ctx context.Context) error {
 	var leaks []error
 	h.mu.Lock()
-	if !h.life.closed {
+	if !h.lifecycle.closed {
 		// Prepare for the flusher's final pass: move HBM-only blocks to RAM, and update the
 		// last-use times on disk.
 		h.offloadDevicesLocked(ctx)
-		h.life.closed = true
+		h.lifecycle.closed = true
 		h.eachBlockLocked(func(b *block) {
 			if b.has(staleMeta) {
 				h.catalog.persistMeta(b)
 			}
 		})
-		h.life.stopAccepting()
+		h.lifecycle.cancelRequests()
 		h.catalog.spaceFreed.notify()
 
 		if n := h.metrics.Holds; n > 0 {
@@ -206,10 +206,10 @@ func (h *Hierarchy) Close(ctx context.Context) error {
 	h.mu.Unlock()
 
 	// Let write-back drain, and cancel it at the caller's deadline.
-	stop := context.AfterFunc(ctx, h.life.cancelIO)
-	h.life.workers.Wait()
+	stop := context.AfterFunc(ctx, h.lifecycle.cancelIO)
+	h.lifecycle.workers.Wait()
 	stop()
-	h.life.cancelIO()
+	h.lifecycle.cancelIO()
 	return errors.Join(leaks...)
 }
 
@@ -236,14 +236,15 @@ func (h *Hierarchy) offloadDevicesLocked(ctx context.Context) {
 	}
 	slices.SortFunc(blocks, hottestFirst)
 
-	// Start one offload per block, then wait until all have finished. A block's record may be freed or reused during a wait, which is harmless.
+	// Start one offload per block, then wait until all have finished. A block's record may be freed
+	// or reused during a wait, which is harmless.
 	flow := h.scheduler.background
 	for ctx.Err() == nil && (len(blocks) > 0 || flow.pendingPages > 0) {
 		var failure allocFailure
 		if len(blocks) > 0 {
 			failure = h.evictor.loadInBackgroundLocked(
 				blocks[0],
-				c.onlyOnDevices(blocks[0]),
+				c.partsOnlyOnDevices(blocks[0]),
 				allocOptions{waitUntil: deadline},
 			)
 		}

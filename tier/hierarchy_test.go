@@ -24,48 +24,48 @@ const pageBytes = 16384
 // maxLoadingPages is how many pages a fetch loads at once: just over a quarter of RAM.
 const maxLoadingPages = 17
 
-// inBubble runs a test in a synctest bubble (fake time) with 1 MiB of RAM, which holds ramPages
+// runWithDisk runs a test in a synctest bubble (fake time) with 1 MiB of RAM, which holds ramPages
 // pages, and a 4 MiB in-memory disk.
-func inBubble(t *testing.T, test func(t *testing.T, k *kit, disk *tiertest.Faulty)) {
+func runWithDisk(t *testing.T, test func(t *testing.T, cache *testCache, disk *tiertest.Faulty)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}
+		disk := newFakeDisk(4 * mib)
 		t.Cleanup(func() { disk.Close() })
-		test(t, open(t, plain(pageBytes), 1<<20, tier.Config{}, disk), disk)
+		test(t, openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{}, disk), disk)
 	})
 }
 
-// runWithoutDisk is like inBubble, but the Hierarchy has only RAM.
-func runWithoutDisk(t *testing.T, test func(t *testing.T, k *kit)) {
+// runWithoutDisk is like runWithDisk, but the Hierarchy has only RAM.
+func runWithoutDisk(t *testing.T, test func(t *testing.T, cache *testCache)) {
 	t.Helper()
-	synctest.Test(t, func(t *testing.T) { test(t, open(t, plain(pageBytes), 1<<20, tier.Config{})) })
+	synctest.Test(t, func(t *testing.T) { test(t, openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{})) })
 }
 
 // ramPages is how many pages of pageBytes fit in a 1 MiB arena.
 const ramPages = 63
 
-// toDisk stores a chain and leaves it on disk only.
-func (k *kit) toDisk(hashes []paging.BlockHash) {
-	k.t.Helper()
-	out := k.putDurable(hashes)
+// putOnDiskOnly stores a chain and leaves it on disk only.
+func (cache *testCache) putOnDiskOnly(hashes []paging.BlockHash) {
+	cache.t.Helper()
+	out := cache.putDurable(hashes)
 	if !allOutcomesAre(out, paging.OutcomeCommitted) {
-		k.t.Fatalf("durable put: got %v, want all committed", out)
+		cache.t.Fatalf("durable put: got %v, want all committed", out)
 	}
-	if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
-		k.t.Fatal(err)
+	if _, err := cache.Demote(cache.nsID, hashes, paging.TierRAM); err != nil {
+		cache.t.Fatal(err)
 	}
 
 	for _, hash := range hashes {
-		if ram, disk := k.residency(hash); ram || !disk {
-			k.t.Fatalf("block %x: in RAM %v, on disk %v", blockNumber(hash), ram, disk)
+		if ram, disk := cache.inRAMAndOnDisk(hash); ram || !disk {
+			cache.t.Fatalf("block %x: in RAM %v, on disk %v", blockNumber(hash), ram, disk)
 		}
 	}
 }
 
-// residency reports whether a block is fully in RAM and fully on disk.
-func (k *kit) residency(hash paging.BlockHash) (inRAM, onDisk bool) {
-	ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash})
-	all := k.ns.Layout.AllParts()
+// inRAMAndOnDisk reports whether a block is fully in RAM and fully on disk.
+func (cache *testCache) inRAMAndOnDisk(hash paging.BlockHash) (inRAM, onDisk bool) {
+	ram, disk := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hash})
+	all := cache.ns.Layout.AllParts()
 	return ram == all, disk == all
 }
 
@@ -78,15 +78,15 @@ func timeoutContext(t *testing.T, d time.Duration) context.Context {
 
 // Concurrent fetches of the same blocks read each page from disk only once.
 func TestConcurrentFetchesShareALoad(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		hashes := chain(1, 0, 4)
-		k.toDisk(hashes)
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		hashes := promptHashes(1, 4)
+		cache.putOnDiskOnly(hashes)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
 		before := disk.Loads.Load()
 		var wg sync.WaitGroup
 		for range 16 {
 			wg.Go(func() {
-				pinned := k.fetch(timeoutContext(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
+				pinned := cache.fetch(timeoutContext(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
 				wantTiers := slices.Repeat([]paging.Tier{paging.TierNVMe}, 4)
 				if pinned.Usable != 4 || !slices.Equal(pinned.Tiers, wantTiers) {
 					t.Errorf("got %d usable blocks from %v, want 4 from NVMe", pinned.Usable, pinned.Tiers)
@@ -105,14 +105,14 @@ func TestConcurrentFetchesShareALoad(t *testing.T) {
 // When a fetch reaches its deadline, the blocks that are not loaded yet are misses. Loads that
 // already started complete and are cached; queued loads free their slots.
 func TestFetchDeadline(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		hashes := chain(1, 0, 20)
-		k.toDisk(hashes)
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		hashes := promptHashes(1, 20)
+		cache.putOnDiskOnly(hashes)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(30 * time.Second); return nil })
 
 		// Each load takes 30s, so the fetch returns empty at its 2s deadline.
 		start := time.Now()
-		pinned := k.fetch(timeoutContext(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
+		pinned := cache.fetch(timeoutContext(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
 		if d := time.Since(start); d != 2*time.Second || pinned.Usable != 0 {
 			t.Errorf("got %d usable blocks after %v, want 0 after 2s", pinned.Usable, d)
 		}
@@ -125,19 +125,19 @@ func TestFetchDeadline(t *testing.T) {
 		pinned.Release()
 
 		// The loads that had started are still running, and do not block other writes or fetches.
-		if got, want := k.Metrics().InFlightBytes, int64(maxLoadingPages*pageBytes); got != want {
+		if got, want := cache.Metrics().InFlightBytes, int64(maxLoadingPages*pageBytes); got != want {
 			t.Errorf("%d bytes are in flight, want the in-flight limit of %d", got, want)
 		}
-		if out := k.putPrefix(chain(2, 0, 5)); !allOutcomesAre(out, paging.OutcomeCommitted) {
+		if out := cache.putPrefix(promptHashes(2, 5)); !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Errorf("put while the disk hangs = %v, want all committed", out)
 		}
-		if got := k.usablePrefix(chain(2, 0, 5)); got != 5 {
+		if got := cache.fetchPrefixLen(promptHashes(2, 5)); got != 5 {
 			t.Errorf("got %d other blocks while the disk hangs, want 5", got)
 		}
 
 		// Once those loads finish, their pages are in RAM.
 		time.Sleep(40 * time.Second)
-		pinned = k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
+		pinned = cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
 		if pinned.Usable != maxLoadingPages {
 			t.Errorf("%d blocks were cached, want %d", pinned.Usable, maxLoadingPages)
 		}
@@ -146,14 +146,14 @@ func TestFetchDeadline(t *testing.T) {
 }
 
 // A fetch whose context has already ended still returns the blocks that are in RAM.
-func TestExpiredFetchGrantsWhatIsResident(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		hashes := chain(1, 0, 6)
-		k.putPrefix(hashes[:3])
-		k.toDisk(chain(1, 3, 3))
+func TestExpiredFetchReturnsResidentBlocks(t *testing.T) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		hashes := promptHashes(1, 6)
+		cache.putPrefix(hashes[:3])
+		cache.putOnDiskOnly(promptHashesFrom(1, 3, 3))
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
-		pinned := k.fetch(ctx, tier.FetchRequest{Hashes: hashes})
+		pinned := cache.fetch(ctx, tier.FetchRequest{Hashes: hashes})
 		wantMisses := []paging.MissRange{{Block: 3, Count: 3, Reason: paging.ReasonCancelled}}
 		if pinned.Usable != 3 || !slices.Equal(pinned.Misses, wantMisses) {
 			t.Errorf("got %d usable blocks and misses %+v, want 3 usable and 3 cancelled", pinned.Usable, pinned.Misses)
@@ -163,25 +163,25 @@ func TestExpiredFetchGrantsWhatIsResident(t *testing.T) {
 }
 
 // When leases fill RAM, fetches and writes fail immediately and leave the leased pages intact.
-func TestFullOfLeases(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		k.toDisk(chain(9, 0, 1))
-		hashes := chain(1, 0, ramPages)
-		out := k.putDurable(hashes)
+func TestRAMFullOfLeases(t *testing.T) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		cache.putOnDiskOnly(promptHashes(9, 1))
+		hashes := promptHashes(1, ramPages)
+		out := cache.putDurable(hashes)
 		if !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Fatalf("put = %v, want all committed", out)
 		}
 
 		// Lease every page in RAM. Neither a load from disk nor a write can now get a slot.
-		leases := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+		leases := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		start := time.Now()
-		pinned := k.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: chain(9, 0, 1)})
+		pinned := cache.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: promptHashes(9, 1)})
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
 			t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonNoSpace", pinned.Usable, pinned.Misses)
 		}
 
 		pinned.Release()
-		out = k.putPrefix(chain(2, 0, 2))
+		out = cache.putPrefix(promptHashes(2, 2))
 		if out[0] != paging.OutcomeNoSpace || out[1] != paging.OutcomeNotReached {
 			t.Errorf("put = %v, want OutcomeNoSpace and then OutcomeNotReached", out)
 		}
@@ -190,11 +190,11 @@ func TestFullOfLeases(t *testing.T) {
 			t.Errorf("returned after %v, want immediately", d)
 		}
 
-		k.verify(leases, hashes)
+		cache.verifyPages(leases, hashes)
 		if !leases.Release() {
 			t.Error("a leased slot was reused")
 		}
-		if got := k.usablePrefix(chain(9, 0, 1)); got != 1 {
+		if got := cache.fetchPrefixLen(promptHashes(9, 1)); got != 1 {
 			t.Errorf("got %d usable blocks after the leases were released, want 1", got)
 		}
 	})
@@ -202,19 +202,20 @@ func TestFullOfLeases(t *testing.T) {
 
 // A prefix larger than RAM is served from its head, even if its tail is resident.
 func TestPrefixLongerThanRAM(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		hashes := chain(1, 0, 100)
-		k.toDisk(hashes[:50])
-		out := k.put(hashes[50:], 50, allParts, tier.CommitOptions{Durable: true})
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		hashes := promptHashes(1, 100)
+		cache.putOnDiskOnly(hashes[:50])
+		out := cache.put(hashes[50:], 50, allParts, tier.CommitOptions{Durable: true})
 		if !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Fatalf("put = %v, want all committed", out)
 		}
 
 		for range 2 {
 			before := disk.Loads.Load()
-			pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			if pinned.Usable < ramPages-3 {
-				t.Errorf("got %d usable blocks, want nearly the %d that fit in RAM; misses %+v", pinned.Usable, ramPages, pinned.Misses)
+				t.Errorf("got %d usable blocks, want nearly the %d that fit in RAM; misses %+v",
+					pinned.Usable, ramPages, pinned.Misses)
 			}
 			want := paging.MissRange{Block: pinned.Usable, Count: 100 - pinned.Usable, Reason: paging.ReasonNoSpace}
 			if pinned.Misses[0] != want {
@@ -232,21 +233,22 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 // A prefix larger than RAM is also served from its head if its tail is dirty. The tail is flushed
 // before it is evicted.
 func TestPrefixLongerThanRAMJustWritten(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		hashes := chain(1, 0, 100)
-		k.toDisk(hashes[:50])
-		out := k.put(hashes[50:], 50, allParts, tier.CommitOptions{})
-if !allOutcomesAre(out, paging.OutcomeCommitted) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		hashes := promptHashes(1, 100)
+		cache.putOnDiskOnly(hashes[:50])
+		out := cache.put(hashes[50:], 50, allParts, tier.CommitOptions{})
+		if !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Fatalf("put = %v, want all committed", out)
 		}
 
-		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
+		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		if pinned.Usable < ramPages-3 {
-			t.Errorf("got %d usable blocks, want nearly the %d that fit in RAM; misses %+v", pinned.Usable, ramPages, pinned.Misses)
+			t.Errorf("got %d usable blocks, want nearly the %d that fit in RAM; misses %+v",
+				pinned.Usable, ramPages, pinned.Misses)
 		}
 
 		pinned.Release()
-		if m := k.Metrics(); m.EvictedUncopied != 0 {
+		if m := cache.Metrics(); m.EvictedUncopied != 0 {
 			t.Errorf("%d blocks were evicted before they were flushed, want 0", m.EvictedUncopied)
 		}
 	})
@@ -254,22 +256,22 @@ if !allOutcomesAre(out, paging.OutcomeCommitted) {
 
 // A prefix that fits is not shortened if flushing other blocks frees enough space.
 func TestPrefixWaitsForWriteback(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		hashes := chain(1, 0, 40)
-		k.toDisk(hashes[:20])
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		hashes := promptHashes(1, 40)
+		cache.putOnDiskOnly(hashes[:20])
 
 		// Fill most of RAM with dirty blocks: another prompt, and the second half of this one.
 		for _, write := range []struct {
 			hashes []paging.BlockHash
 			first  int
-		}{{chain(2, 0, 35), 0}, {hashes[20:], 20}} {
-			out := k.put(write.hashes, write.first, allParts, tier.CommitOptions{})
+		}{{promptHashes(2, 35), 0}, {hashes[20:], 20}} {
+			out := cache.put(write.hashes, write.first, allParts, tier.CommitOptions{})
 			if !allOutcomesAre(out, paging.OutcomeCommitted) {
 				t.Fatalf("put = %v, want all committed", out)
 			}
 		}
 
-		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
+		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		if pinned.Usable != len(hashes) {
 			t.Errorf("got %d usable blocks, want %d; misses %+v", pinned.Usable, len(hashes), pinned.Misses)
 		}
@@ -290,9 +292,9 @@ func TestFailedLoads(t *testing.T) {
 		{paging.ErrIO, paging.ReasonIO, false},
 		{paging.ErrUnavailable, paging.ReasonIO, true},
 	} {
-		inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-			hashes := chain(1, 0, 10)
-			k.toDisk(hashes)
+		runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+			hashes := promptHashes(1, 10)
+			cache.putOnDiskOnly(hashes)
 			disk.SetLoad(func(_ context.Context, p tier.Page) error {
 				if p.ID.Hash == hashes[6] {
 					return test.err
@@ -300,9 +302,10 @@ func TestFailedLoads(t *testing.T) {
 				return nil
 			})
 
-			pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			if pinned.Usable != 6 || pinned.Misses[0] != (paging.MissRange{Block: 6, Count: 1, Reason: test.reason}) {
-				t.Errorf("%v: got %d usable blocks and misses %+v, want the prefix to end at block 6", test.err, pinned.Usable, pinned.Misses)
+				t.Errorf("%v: got %d usable blocks and misses %+v, want the prefix to end at block 6",
+					test.err, pinned.Usable, pinned.Misses)
 			}
 
 			pinned.Release()
@@ -313,11 +316,11 @@ func TestFailedLoads(t *testing.T) {
 			if test.copyKept {
 				want = 10
 			}
-			if got := k.usablePrefix(hashes); got != want {
+			if got := cache.fetchPrefixLen(hashes); got != want {
 				t.Errorf("%v: usable %d afterwards, want %d", test.err, got, want)
 			}
 
-			m := k.Metrics()
+			m := cache.Metrics()
 			failures := m.CorruptPages + m.IdentityPages + m.LoadErrors
 			copyDropped := m.DroppedCopies == 1
 			if failures != 1 || copyDropped == test.copyKept {
@@ -325,7 +328,7 @@ func TestFailedLoads(t *testing.T) {
 			}
 
 			// The block can be written again only if its copy was dropped.
-			out := k.put(hashes[6:7], 6, allParts, tier.CommitOptions{})
+			out := cache.put(hashes[6:7], 6, allParts, tier.CommitOptions{})
 			if (out[0] == paging.OutcomeCommitted) == test.copyKept {
 				t.Errorf("%v: put = %v, want OutcomeCommitted only if the copy was dropped", test.err, out)
 			}
@@ -335,15 +338,15 @@ func TestFailedLoads(t *testing.T) {
 
 // Committing a row again reports whether the bytes match, and keeps the first version.
 func TestCommitTwice(t *testing.T) {
-	runWithoutDisk(t, func(t *testing.T, k *kit) {
-		hashes := chain(1, 0, 2)
-		reservation, _, _, err := k.Reserve(t.Context(),
-			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
+	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+		hashes := promptHashes(1, 2)
+		reservation, _, _, err := cache.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		rows := []tier.CommitRow{k.commitRow(reservation, 0, hashes[0], paging.PartsOf(0))}
+		rows := []tier.CommitRow{cache.commitRow(reservation, 0, hashes[0], paging.PartsOf(0))}
 		commit := func(rows []tier.CommitRow) paging.Outcome {
 			out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
 			if err != nil {
@@ -361,16 +364,16 @@ func TestCommitTwice(t *testing.T) {
 			}
 		}
 
-		if got := k.usablePrefix(hashes); got != 1 { // the first commit's bytes are kept
+		if got := cache.fetchPrefixLen(hashes); got != 1 { // the first commit's bytes are kept
 			t.Errorf("got %d usable blocks, want 1", got)
 		}
 
 		// A second reservation finds block 0 stored and block 1 still reserved.
-		_, out, wait, err := k.Reserve(
+		_, out, wait, err := cache.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
-				Namespace: k.id,
-				Hashes:    append(chain(1, 0, 2), hashes...),
+				Namespace: cache.nsID,
+				Hashes:    append(promptHashes(1, 2), hashes...),
 				Deadline:  time.Now().Add(time.Second),
 			},
 		)
@@ -391,7 +394,7 @@ func TestCommitTwice(t *testing.T) {
 		// Abort is idempotent and makes block 1 writable again.
 		reservation.Abort()
 		reservation.Abort()
-		out = k.put([]paging.BlockHash{hashes[1], hashes[1]}, 1, allParts, tier.CommitOptions{})
+		out = cache.put([]paging.BlockHash{hashes[1], hashes[1]}, 1, allParts, tier.CommitOptions{})
 		if !slices.Equal(out, []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeRepeated}) {
 			t.Errorf("put after the abort = %v, want OutcomeCommitted and OutcomeRepeated", out)
 		}
@@ -400,11 +403,11 @@ func TestCommitTwice(t *testing.T) {
 
 // At its deadline, a reservation frees its slots and rejects commits, even without a Tick.
 func TestReservationExpires(t *testing.T) {
-	runWithoutDisk(t, func(t *testing.T, k *kit) {
-		hashes := chain(1, 0, ramPages)
+	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+		hashes := promptHashes(1, ramPages)
 		reserve := func() (*tier.Reservation, []paging.Outcome) {
-			reservation, out, _, err := k.Reserve(t.Context(),
-				tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
+			reservation, out, _, err := cache.Reserve(t.Context(),
+				tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -415,15 +418,15 @@ func TestReservationExpires(t *testing.T) {
 		if !allOutcomesAre(out, paging.OutcomeGranted) {
 			t.Fatalf("Reserve = %v, want all granted", out)
 		}
-		if out := k.putPrefix(chain(2, 0, 1)); out[0] != paging.OutcomeNoSpace {
+		if out := cache.putPrefix(promptHashes(2, 1)); out[0] != paging.OutcomeNoSpace {
 			t.Errorf("put with all RAM reserved = %v, want OutcomeNoSpace", out)
 		}
 
 		// After the deadline, other writers get the space and the blocks, and the first writer's
 		// commit fails.
-		late := k.commitRow(first, 0, hashes[0], paging.PartsOf(0))
+		late := cache.commitRow(first, 0, hashes[0], paging.PartsOf(0))
 		time.Sleep(time.Minute)
-		if out := k.putPrefix(chain(2, 0, 1)); out[0] != paging.OutcomeCommitted {
+		if out := cache.putPrefix(promptHashes(2, 1)); out[0] != paging.OutcomeCommitted {
 			t.Errorf("put after the deadline = %v, want OutcomeCommitted", out)
 		}
 
@@ -437,8 +440,9 @@ func TestReservationExpires(t *testing.T) {
 		}
 
 		second.Abort()
-		if m := k.Metrics(); m.InFlightBytes != 0 || m.ExpiredReservations != 1 {
-			t.Errorf("got %d bytes in flight and %d expired reservations, want 0 and 1", m.InFlightBytes, m.ExpiredReservations)
+		if m := cache.Metrics(); m.InFlightBytes != 0 || m.ExpiredReservations != 1 {
+			t.Errorf("got %d bytes in flight and %d expired reservations, want 0 and 1",
+				m.InFlightBytes, m.ExpiredReservations)
 		}
 	})
 }
@@ -447,18 +451,18 @@ func TestReservationExpires(t *testing.T) {
 // dropped after a minute.
 func TestIncompleteBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{})
+		cache := openCache(t, testNamespaces()["ranks"], mib, tier.Config{})
 
 		// commit writes one part of a block, and declares that both parts are expected.
 		commit := func(hash paging.BlockHash, part int) paging.Outcome {
 			parts := paging.PartsOf(part)
-			reservation, out, _, err := k.Reserve(
+			reservation, out, _, err := cache.Reserve(
 				t.Context(),
 				tier.ReserveRequest{
-					Namespace: k.id,
+					Namespace: cache.nsID,
 					Hashes:    []paging.BlockHash{hash},
 					Parts:     parts,
-					Want:      paging.PartMask(3),
+					Want:      paging.PartsOf(0, 1),
 					Deadline:  time.Now().Add(time.Minute),
 				},
 			)
@@ -469,7 +473,7 @@ func TestIncompleteBlocks(t *testing.T) {
 
 			got, err := reservation.Commit(
 				t.Context(),
-				[]tier.CommitRow{k.commitRow(reservation, 0, hash, parts)},
+				[]tier.CommitRow{cache.commitRow(reservation, 0, hash, parts)},
 				tier.CommitOptions{},
 			)
 			if err != nil {
@@ -479,57 +483,59 @@ func TestIncompleteBlocks(t *testing.T) {
 		}
 
 		// Both blocks get part 0, but only the first gets part 1.
-		hashes := chain(1, 0, 2)
+		hashes := promptHashes(1, 2)
 		commit(hashes[0], 0)
 		commit(hashes[1], 0)
 		time.Sleep(30 * time.Second)
 		commit(hashes[0], 1)
-		k.Tick()
-		if got := k.usablePrefix(hashes); got != 1 {
+		cache.Tick()
+		if got := cache.fetchPrefixLen(hashes); got != 1 {
 			t.Errorf("got %d usable blocks after completing the first block, want 1", got)
 		}
 
 		// Part 0 of the incomplete block is readable until the timeout drops the block.
-		if got := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0)}); got.Usable != 2 {
+		got := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0)})
+		if got.Usable != 2 {
 			t.Errorf("got %d usable blocks for part 0 alone, want 2", got.Usable)
 		} else {
 			time.Sleep(31 * time.Second)
-			k.Tick()
-			k.Tick()              // the second Tick must not count the block again
-			k.verify(got, hashes) // dropped, but leased
+			cache.Tick()
+			cache.Tick()                   // the second Tick must not count the block again
+			cache.verifyPages(got, hashes) // dropped, but leased
 			got.Release()
 		}
 
-		if m := k.Metrics(); m.IncompleteBlocks != 1 || m.Blocks != 1 || m.IncompleteOpen != 0 {
-			t.Errorf("got %d incomplete blocks dropped and %d blocks left, want 1 of each", m.IncompleteBlocks, m.Blocks)
+		if m := cache.Metrics(); m.IncompleteBlocks != 1 || m.Blocks != 1 || m.IncompleteOpen != 0 {
+			t.Errorf("got %d incomplete blocks dropped and %d blocks left, want 1 of each",
+				m.IncompleteBlocks, m.Blocks)
 		}
 	})
 }
 
 // Drop hides blocks at once, but a leased block keeps its slot until the lease is released.
 func TestDrop(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		hashes := chain(1, 0, 3)
-		k.putDurable(hashes)
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:1]})
-		out, err := k.Drop(k.id, chain(1, 0, 4))
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		hashes := promptHashes(1, 3)
+		cache.putDurable(hashes)
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:1]})
+		out, err := cache.Drop(cache.nsID, promptHashes(1, 4))
 		want := []paging.ItemOutcome{paging.ItemDeferred, paging.ItemAccepted, paging.ItemAccepted, paging.ItemMissing}
 		if err != nil || !slices.Equal(out, want) {
 			t.Errorf("Drop = %v, %v; want %v", out, err, want)
 		}
 
-		if got := k.usablePrefix(hashes); got != 0 {
+		if got := cache.fetchPrefixLen(hashes); got != 0 {
 			t.Errorf("got %d usable blocks after the drop, want 0", got)
 		}
-		if out := k.putPrefix(hashes); !allOutcomesAre(out, paging.OutcomeCommitted) {
+		if out := cache.putPrefix(hashes); !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Errorf("rewriting a dropped block that is still leased: got %v, want all committed", out)
 		}
 
-		k.verify(pinned, hashes)
+		cache.verifyPages(pinned, hashes)
 		if !pinned.Release() {
 			t.Error("the leased slot was reused")
 		}
-		if m := k.Metrics(); m.Blocks != 3 {
+		if m := cache.Metrics(); m.Blocks != 3 {
 			t.Errorf("got %d blocks, want 3", m.Blocks)
 		}
 	})
@@ -538,18 +544,18 @@ func TestDrop(t *testing.T) {
 // Demote never discards the only copy of a page, even in an incomplete block.
 func TestDemoteOfIncompleteBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
+		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
 		defer disk.Close()
 
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{}, disk)
-		hashes := chain(1, 0, 1)
-		reservation, _, _, err := k.Reserve(
+		cache := openCache(t, testNamespaces()["ranks"], mib, tier.Config{}, disk)
+		hashes := promptHashes(1, 1)
+		reservation, _, _, err := cache.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
-				Namespace: k.id,
+				Namespace: cache.nsID,
 				Hashes:    hashes,
 				Parts:     paging.PartsOf(0),
-				Want:      paging.PartMask(3),
+				Want:      paging.PartsOf(0, 1),
 				Deadline:  time.Now().Add(time.Minute),
 			},
 		)
@@ -559,7 +565,7 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 
 		_, err = reservation.Commit(
 			t.Context(),
-			[]tier.CommitRow{k.commitRow(reservation, 0, hashes[0], paging.PartsOf(0))},
+			[]tier.CommitRow{cache.commitRow(reservation, 0, hashes[0], paging.PartsOf(0))},
 			tier.CommitOptions{},
 		)
 		if err != nil {
@@ -567,14 +573,14 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 		}
 
 		reservation.Abort()
-		out, err := k.Demote(k.id, hashes, paging.TierRAM)
+		out, err := cache.Demote(cache.nsID, hashes, paging.TierRAM)
 		requireItemOutcomes(t, out, err, paging.ItemDeferred)
 		synctest.Wait()
-		inRAM, onDisk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]})
+		inRAM, onDisk := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]})
 		if !inRAM.IsEmpty() || onDisk != paging.PartsOf(0) {
 			t.Errorf("got parts %v in RAM and %v on disk, want part 0 on disk only", inRAM, onDisk)
 		}
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0)})
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0)})
 		if pinned.Usable != 1 {
 			t.Errorf("got %d usable blocks, want 1", pinned.Usable)
 		} else {
@@ -587,21 +593,21 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 // lags.
 func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}
+		disk := newFakeDisk(4 * mib)
 		defer disk.Close()
 
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Second); return nil })
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{}, disk)
-		hashes := chain(1, 0, ramPages+20)
+		cache := openCache(t, testNamespaces()["ranks"], mib, tier.Config{}, disk)
+		hashes := promptHashes(1, ramPages+20)
 		for rank := range 2 {
 			parts := paging.PartsOf(rank)
-			reservation, _, _, err := k.Reserve(
+			reservation, _, _, err := cache.Reserve(
 				t.Context(),
 				tier.ReserveRequest{
-					Namespace: k.id,
+					Namespace: cache.nsID,
 					Hashes:    hashes,
 					Parts:     parts,
-					Want:      paging.PartMask(3),
+					Want:      paging.PartsOf(0, 1),
 					Deadline:  time.Now().Add(time.Minute),
 				},
 			)
@@ -611,7 +617,7 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 
 			var rows []tier.CommitRow
 			for i := range hashes {
-				rows = append(rows, k.commitRow(reservation, i, hashes[i], parts))
+				rows = append(rows, cache.commitRow(reservation, i, hashes[i], parts))
 			}
 
 			out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
@@ -621,7 +627,7 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 			reservation.Abort()
 		}
 
-		p, err := k.Lookup(tier.FetchRequest{Namespace: k.id, Hashes: hashes})
+		p, err := cache.Lookup(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes})
 		if err != nil || p.Usable != len(hashes) {
 			t.Errorf("%d of %d blocks that both ranks stored are usable, %v", p.Usable, len(hashes), err)
 		}
@@ -630,16 +636,17 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 
 // A set-mode fetch of more blocks than RAM holds returns as many as fit.
 func TestSetLongerThanRAM(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		hashes := chain(1, 0, 100)
-		k.toDisk(hashes[:50])
-		k.toDisk(chain(1, 50, 50))
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		hashes := promptHashes(1, 100)
+		cache.putOnDiskOnly(hashes[:50])
+		cache.putOnDiskOnly(promptHashesFrom(1, 50, 50))
 
 		// Request one unknown block, followed by the 100 stored ones.
-		pinned := k.fetch(timeoutContext(t, time.Second),
+		pinned := cache.fetch(timeoutContext(t, time.Second),
 			tier.FetchRequest{Hashes: append([]paging.BlockHash{{1}}, hashes...), Mode: tier.ModeSet})
 		if pinned.Usable < ramPages-3 || pinned.Usable > ramPages || len(pinned.Tiers) != 101 {
-			t.Errorf("got %d usable blocks, want nearly %d; got %d rows, want 101", pinned.Usable, ramPages, len(pinned.Tiers))
+			t.Errorf("got %d usable blocks, want nearly %d; got %d rows, want 101",
+				pinned.Usable, ramPages, len(pinned.Tiers))
 		}
 
 		if pinned.Misses[0] != (paging.MissRange{Block: 0, Count: 1, Reason: paging.ReasonNotFound}) ||
@@ -652,11 +659,11 @@ func TestSetLongerThanRAM(t *testing.T) {
 
 // Hung reads must not block other reads.
 func TestHungReadsDoNotBlockOthers(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		hung := chain(1, 0, 20)
-		healthy := chain(2, 0, 1)
-		k.toDisk(hung)
-		k.toDisk(healthy)
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		hung := promptHashes(1, 20)
+		healthy := promptHashes(2, 1)
+		cache.putOnDiskOnly(hung)
+		cache.putOnDiskOnly(healthy)
 
 		// Only reads of the first prompt hang.
 		diskRecovered := make(chan struct{})
@@ -669,7 +676,7 @@ func TestHungReadsDoNotBlockOthers(t *testing.T) {
 		})
 
 		usable := func(hashes []paging.BlockHash) int {
-			pinned := k.fetch(timeoutContext(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := cache.fetch(timeoutContext(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
 			return pinned.Usable
 		}
@@ -701,9 +708,9 @@ func (r abortingReader) ReadAt([]byte, int64) (int, error) {
 // If a reservation is aborted while Commit is copying a row, and the copy then fails, the row's
 // slots are still freed.
 func TestReservationEndsWhileARowFails(t *testing.T) {
-	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
-	reservation, _, _, err := k.Reserve(t.Context(),
-		tier.ReserveRequest{Namespace: k.id, Hashes: chain(1, 0, 2), Deadline: time.Now().Add(time.Minute)})
+	cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{})
+	reservation, _, _, err := cache.Reserve(t.Context(),
+		tier.ReserveRequest{Namespace: cache.nsID, Hashes: promptHashes(1, 2), Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -717,29 +724,29 @@ func TestReservationEndsWhileARowFails(t *testing.T) {
 		t.Errorf("Commit = %v, %v; want OutcomeNotReached", out, err)
 	}
 
-	if n := k.ram.Usage().Pages; n != 0 {
+	if n := cache.ram.Usage().Pages; n != 0 {
 		t.Errorf("%d slots are still reserved", n)
 	}
-	if out := k.putPrefix(chain(1, 0, 2)); !allOutcomesAre(out, paging.OutcomeCommitted) {
+	if out := cache.putPrefix(promptHashes(1, 2)); !allOutcomesAre(out, paging.OutcomeCommitted) {
 		t.Errorf("rewriting the blocks: got %v, want all committed", out)
 	}
 }
 
 // The cost of a Fetch must not depend on its position in the chain.
 func TestFetchAtLargePosition(t *testing.T) {
-	ns := plain(4096)
+	ns := singlePartNamespace(4096)
 	ns.Layout.Parts = append(ns.Layout.Parts,
 		paging.Part{Name: "window", PageBytes: 4096, BlocksPerPage: 1, LastBlocks: 2})
-	k := open(t, ns, 1<<20, tier.Config{})
-	hashes := chain(1, 0, 4)
+	cache := openCache(t, ns, mib, tier.Config{})
+	hashes := promptHashes(1, 4)
 	first := 1<<30 - 4
-	if out := k.put(hashes, first, allParts, tier.CommitOptions{}); !allOutcomesAre(out, paging.OutcomeCommitted) {
+	if out := cache.put(hashes, first, allParts, tier.CommitOptions{}); !allOutcomesAre(out, paging.OutcomeCommitted) {
 		t.Fatalf("put = %v, want all committed", out)
 	}
 
 	// Work proportional to the position would take seconds per call and time the test out.
 	for range 10_000 {
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, First: first})
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, First: first})
 		if pinned.Usable != 4 {
 			t.Fatalf("got %d of 4 blocks", pinned.Usable)
 		}

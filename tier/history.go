@@ -73,8 +73,8 @@ func (h *history) append(key uint64, cause RemovalReason) {
 	h.next = (h.next + 1) % historySize
 }
 
-// historyStep is the number of entries that History scans per lock hold.
-const historyStep = 1 << 16
+// historyBatchSize is the number of entries that History scans per lock hold.
+const historyBatchSize = 1 << 16
 
 // History returns when and why each block last left this node, or a zero record if that is unknown.
 // If complete is true, the history reaches back to startup, so a block without a record was never
@@ -102,11 +102,11 @@ func (h *Hierarchy) History(
 		wanted[h.catalog.index.hash(n.num, &hashes[i])] = &blockHistory{}
 	}
 
-	for at, end := 0, 1; at < end; at += historyStep {
+	for at, end := 0, 1; at < end; at += historyBatchSize {
 		h.mu.Lock()
 		end = len(h.catalog.history.entries)
 		complete = end < historySize
-		for _, e := range h.catalog.history.entries[min(at, end):min(at+historyStep, end)] {
+		for _, e := range h.catalog.history.entries[min(at, end):min(at+historyBatchSize, end)] {
 			if p, ok := wanted[e.key]; ok {
 				p.add(e)
 			}
@@ -123,12 +123,12 @@ func (h *Hierarchy) History(
 		out[i] = wanted[h.catalog.index.hash(n.num, &hashes[i])].record()
 		switch b := h.catalog.index.find(n, &hashes[i]); {
 		case b == nil:
-		case h.catalog.stored(b).IsEmpty() && h.inFlightLocked(b):
+		case h.catalog.storedParts(b).IsEmpty() && h.inFlightLocked(b):
 			out[i] = RemovalRecord{Reason: NotYet, At: time.Unix(int64(nowSeconds()), 0)}
 		default:
 			out[i].Held = h.catalog.describeHeld(b)
 		}
-		h.mu.yield(2)
+		h.mu.maybeYield(2 * lookupCost)
 	}
 	return out, complete, nil
 }

@@ -19,7 +19,7 @@ type block struct {
 	id       blockID // 0 in a free record
 	epoch    uint32  // incremented on removal, to detect stale references
 	ns       uint32  // namespace number
-	sums uint32 // row in index.sums that holds its page checksums
+	sums     uint32  // row in index.sums that holds its page checksums
 	position uint32  // position in its chain
 	lastUsed uint32  // Unix seconds
 	ramCopy  uint32  // row in the RAM level, or 0
@@ -74,17 +74,19 @@ const (
 	goldenRatio = 0x9e3779b97f4a7c15 // 2^64 divided by the golden ratio, for multiplicative hashing
 )
 
-// index is the hash table from (namespace, block hash) to block records, and also holds each block's page checksums. The levels record where the pages are stored.
+// index is the hash table from (namespace, block hash) to block records, and also holds each
+// block's page checksums. The levels record where the pages are stored.
 //
-// The index is sharded so that it grows in small steps and pauses stay short: an insert rehashes at most one shard. Guarded by the indexLock.
+// The index is sharded so that it grows in small steps and pauses stay short: an insert rehashes at
+// most one shard. Guarded by the indexLock.
 type index struct {
-	seed       maphash.Seed
-	shards     [shardCount]shard
-	blocks     table[block]
-	sums       [paging.MaxParts + 1]table[uint64] // indexed by the layout's part count
-	namespaces []*namespace                       // indexed by number; nil for expired entries
-	charged    int64                              // IndexBytesPerBlock, summed over all blocks
-	chargedTo  []int64                            // that sum for each tenant number
+	seed            maphash.Seed
+	shards          [shardCount]shard
+	blocks          table[block]
+	sums            [paging.MaxParts + 1]table[uint64] // indexed by the layout's part count
+	namespaces      []*namespace                       // indexed by number; nil for expired entries
+	chargedBytes    int64                              // IndexBytesPerBlock, summed over all blocks
+	chargedByTenant []int64                            // that sum for each tenant number
 
 	// Attributes that few blocks have.
 	ttls     map[blockID]priorityTTL
@@ -113,7 +115,7 @@ func IndexBytesPerBlock(parts int) int64 { return 216 + 40*int64(parts) }
 
 // hasRoom reports whether another block of n fits in limit bytes. 0 means unlimited.
 func (idx *index) hasRoom(n *namespace, limit int64) bool {
-	return limit == 0 || idx.charged+IndexBytesPerBlock(n.parts) <= limit
+	return limit == 0 || idx.chargedBytes+IndexBytesPerBlock(n.numParts) <= limit
 }
 
 // hash returns a block's table hash. The low bits select the shard, and the upper 32 bits the first
@@ -169,10 +171,10 @@ func (idx *index) find(n *namespace, hash *paging.BlockHash) *block {
 func (idx *index) insert(n *namespace, hash *paging.BlockHash) *block {
 	id := idx.blocks.alloc(1)
 	b := idx.at(id)
-	*b = block{hash: *hash, id: id, epoch: b.epoch, ns: n.num, sums: idx.sums[n.parts].alloc(n.parts)}
+	*b = block{hash: *hash, id: id, epoch: b.epoch, ns: n.num, sums: idx.sums[n.numParts].alloc(n.numParts)}
 	n.blocks++
-	idx.charged += IndexBytesPerBlock(n.parts)
-	idx.chargedTo[n.tenant.num] += IndexBytesPerBlock(n.parts)
+	idx.chargedBytes += IndexBytesPerBlock(n.numParts)
+	idx.chargedByTenant[n.tenant.num] += IndexBytesPerBlock(n.numParts)
 
 	// Keep the load factor at or below 0.8.
 	h := idx.hash(n.num, hash)
@@ -243,16 +245,16 @@ func (idx *index) remove(b *block) {
 
 	n := idx.namespaceOf(b)
 	n.blocks--
-	idx.charged -= IndexBytesPerBlock(n.parts)
-	idx.chargedTo[n.tenant.num] -= IndexBytesPerBlock(n.parts)
-	idx.sums[n.parts].release(b.sums)
+	idx.chargedBytes -= IndexBytesPerBlock(n.numParts)
+	idx.chargedByTenant[n.tenant.num] -= IndexBytesPerBlock(n.numParts)
+	idx.sums[n.numParts].release(b.sums)
 	idx.blocks.release(b.id)
 	*b = block{epoch: b.epoch + 1}
 }
 
 // sumsOf returns a block's page checksums by part. Those of absent pages are arbitrary.
 func (idx *index) sumsOf(b *block) []uint64 {
-	parts := idx.namespaceOf(b).parts
+	parts := idx.namespaceOf(b).numParts
 	return idx.sums[parts].row(b.sums, parts)
 }
 
@@ -262,7 +264,7 @@ func (idx *index) describePage(b *block, part int) Page {
 	n := idx.namespaceOf(b)
 	return Page{
 		ID:    paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.hash}, Part: part},
-		Bytes: n.bytes[part],
+		Bytes: n.pageBytes[part],
 		Sum:   idx.sumsOf(b)[part],
 		Meta:  packMeta(b),
 
@@ -318,11 +320,11 @@ func (idx *index) memoryBytes() int64 {
 	return bytes
 }
 
-// walk visits the blocks among the next workPerHold ids, starting at id from. visit may remove its
+// walk visits the blocks among the next maxHoldCost ids, starting at id from. visit may remove its
 // block and release the lock. walk returns the id to resume from, or 0 at the end.
 func (idx *index) walk(from blockID, visit func(b *block)) blockID {
 	id := from
-	for ; id <= idx.blocks.last && id < from+workPerHold; id++ {
+	for ; id <= idx.blocks.last && id < from+maxHoldCost; id++ {
 		if b := idx.at(id); b.id != 0 {
 			visit(b)
 		}

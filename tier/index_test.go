@@ -10,13 +10,14 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// The index behaves like a map under random inserts, lookups and removals. The hashes differ only in their last bytes.
+// The index behaves like a map under random inserts, lookups and removals. The hashes differ only
+// in their last bytes.
 func TestIndexAgainstMap(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
-	x := newIndex()
-	x.chargedTo = []int64{0}
+	idx := newIndex()
+	idx.chargedByTenant = []int64{0}
 	for num, parts := range []int{1, 2, 8, 72} {
-		x.namespaces = append(x.namespaces, &namespace{num: uint32(num), parts: parts, tenant: new(tenant)})
+		idx.namespaces = append(idx.namespaces, &namespace{num: uint32(num), numParts: parts, tenant: new(tenant)})
 	}
 
 	type key struct {
@@ -28,26 +29,26 @@ func TestIndexAgainstMap(t *testing.T) {
 	// Each block's checksums are set to its id, to detect rows that blocks share by mistake.
 	model := map[key]*block{}
 	for range 200_000 {
-		k := key{ns: x.namespaces[rng.IntN(len(x.namespaces))]}
+		k := key{ns: idx.namespaces[rng.IntN(len(idx.namespaces))]}
 		binary.LittleEndian.PutUint32(k.hash[28:], rng.Uint32N(5000))
-		b := x.find(k.ns, &k.hash)
+		b := idx.find(k.ns, &k.hash)
 		switch {
 		case b != model[k]:
 			t.Fatalf("found %+v, want %+v", b, model[k])
 		case b == nil:
-			b = x.insert(k.ns, &k.hash)
+			b = idx.insert(k.ns, &k.hash)
 			model[k] = b
-			for part := range x.sumsOf(b) {
-				x.sumsOf(b)[part] = uint64(b.id)
+			for part := range idx.sumsOf(b) {
+				idx.sumsOf(b)[part] = uint64(b.id)
 			}
 		case rng.IntN(2) == 0:
-			if sums := x.sumsOf(b); slices.Min(sums) != uint64(b.id) || slices.Max(sums) != uint64(b.id) {
+			if sums := idx.sumsOf(b); slices.Min(sums) != uint64(b.id) || slices.Max(sums) != uint64(b.id) {
 				t.Fatalf("block %d has checksums %v, want all equal to its id", b.id, sums)
 			}
 			ref := b.ref()
-			x.remove(b)
+			idx.remove(b)
 			delete(model, k)
-			if x.resolve(ref) != nil {
+			if idx.resolve(ref) != nil {
 				t.Fatal("a reference to a removed block resolves")
 			}
 		}
@@ -56,15 +57,15 @@ func TestIndexAgainstMap(t *testing.T) {
 	// A walk visits exactly the blocks of the model.
 	seen := 0
 	for from := blockID(1); from != 0; {
-		from = x.walk(from, func(b *block) {
+		from = idx.walk(from, func(b *block) {
 			seen++
-			if model[key{x.namespaceOf(b), b.hash}] != b {
+			if model[key{idx.namespaceOf(b), b.hash}] != b {
 				t.Errorf("block %d is not in the model", b.id)
 			}
 		})
 	}
-	if seen != len(model) || x.blocks.len() != len(model) {
-		t.Errorf("walked over %d of %d blocks, want %d", seen, x.blocks.len(), len(model))
+	if seen != len(model) || idx.blocks.len() != len(model) {
+		t.Errorf("walked over %d of %d blocks, want %d", seen, idx.blocks.len(), len(model))
 	}
 }
 
@@ -100,10 +101,10 @@ func TestBlockListAgainstSlice(t *testing.T) {
 // The metadata stored on disk preserves a block's fields, and saturates those that are too large.
 func TestMetaRoundTrip(t *testing.T) {
 	for _, b := range []block{
-{},
-{lastUsed: 1<<32 - 1, position: 7, hits: 3, priority: 100},
-{lastUsed: 5, position: 1 << 30, hits: 255, priority: 1},
-} {
+		{},
+		{lastUsed: 1<<32 - 1, position: 7, hits: 3, priority: 100},
+		{lastUsed: 5, position: 1 << 30, hits: 255, priority: 1},
+	} {
 		var got block
 		got.unpackMeta(packMeta(&b))
 		want := block{

@@ -55,7 +55,7 @@ type PageInfo struct {
 	Bytes    int64
 	Sum      uint64
 	Tier     paging.Tier
-	Place string // where the copy is stored, formatted for operators
+	Place    string // where the copy is stored, formatted for operators
 	Verdict  string // verification result: "ok" or the problem
 	Dropped  bool   // verification found the copy damaged and removed it
 }
@@ -71,8 +71,9 @@ type BlockQuery struct {
 	Limit     int         // 1 to 10,000
 }
 
-// Blocks lists blocks in index order, stopping as soon as it has Limit of them. A series of calls that pass on the cursor returns each block exactly once, provided that it stays stored. It returns paging.ErrInvalid for a bad
-// limit or cursor.
+// Blocks lists blocks in index order, stopping as soon as it has Limit of them. A series of calls
+// that pass on the cursor returns each block exactly once, provided that it stays stored. It
+// returns paging.ErrInvalid for a bad limit or cursor.
 func (h *Hierarchy) Blocks(q BlockQuery) ([]BlockInfo, error) {
 	if q.Limit < 1 || q.Limit > 10000 {
 		return nil, fmt.Errorf("limit %d, want 1 to 10000: %w", q.Limit, paging.ErrInvalid)
@@ -103,7 +104,7 @@ func (q *BlockQuery) matches(c *catalog, b *block) bool {
 	case !c.index.isVisible(b),
 		q.Namespace != nil && n.id != *q.Namespace,
 		q.Tenant != "" && n.tenant.name != q.Tenant,
-		q.Model != "" && n.ns.Layout.Model != q.Model,
+		q.Model != "" && n.spec.Layout.Model != q.Model,
 		!bytes.HasPrefix(b.hash[:], q.Prefix):
 		return false
 	}
@@ -119,11 +120,11 @@ func (c *catalog) describeBlock(b *block, now uint32) BlockInfo {
 		Cursor:   uint64(b.id),
 		ID:       paging.BlockID{Namespace: n.id, Hash: b.hash},
 		Tenant:   n.tenant.name,
-		Model:    n.ns.Layout.Model,
+		Model:    n.spec.Layout.Model,
 		RAM:      c.ram.parts(b),
 		Disk:     c.disk.parts(b),
-		Device:   c.onDevices(b),
-		Bytes:    n.bytesOf(c.stored(b)),
+		Device:   c.partsOnDevices(b),
+		Bytes:    n.pageBytesOf(c.storedParts(b)),
 		Position: int(b.position),
 		Hits:     int(b.hits),
 		Priority: int(c.index.priorityOf(b, now)),
@@ -169,9 +170,9 @@ func (h *Hierarchy) Block(ctx context.Context, id paging.BlockID, verify bool) (
 // releasing the lock while it reads.
 func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifier) []PageInfo {
 	// Make Close wait for us, because the arenas are unmapped after it.
-	h.life.workers.Add(1)
-	defer h.life.workers.Done()
-	ctx, cancel := h.life.untilClose(ctx)
+	h.lifecycle.workers.Add(1)
+	defer h.lifecycle.workers.Done()
+	ctx, cancel := h.lifecycle.cancelOnClose(ctx)
 	defer cancel()
 
 	c := h.catalog
@@ -181,16 +182,16 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 
 	var copies []PageInfo
 	for _, l := range slices.Concat([]*level{c.ram}, c.devices, []*level{c.disk}) {
-		for part := range n.parts {
+		for part := range n.numParts {
 			if l.ref(b, part) == 0 {
 				continue
 			}
 
 			page := PageInfo{
 				Part:     part,
-				PartName: n.ns.Layout.Parts[part].Name,
+				PartName: n.spec.Layout.Parts[part].Name,
 				Key:      paging.StorageKey(n.id, b.hash, part),
-				Bytes:    int64(n.bytes[part]),
+				Bytes:    int64(n.pageBytes[part]),
 				Sum:      c.index.sumsOf(b)[part],
 				Tier:     l.kind,
 				Place:    c.describePlace(l, l.ref(b, part)),
@@ -202,7 +203,8 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 		}
 	}
 
-	// Unpin before repairing. Discarding a pinned RAM copy drops the whole block, including its intact copies in other tiers.
+	// Unpin before repairing. Discarding a pinned RAM copy drops the whole block, including its
+	// intact copies in other tiers.
 	c.unpin(c.ram, b)
 	if v != nil && v.repair {
 		h.dropCorruptFromRAMLocked(ref, copies)
@@ -217,7 +219,7 @@ func (c *catalog) describePlace(l *level, ref Ref) string {
 	if l == c.disk {
 		segment := driverRef(ref) >> DurableOffsetBits
 		offset := uint64(ref&(1<<DurableOffsetBits-1)) * paging.UnitBytes
-		return fmt.Sprintf("disk %d segment %d offset %d", c.disks.of(ref).num, segment, offset)
+		return fmt.Sprintf("disk %d segment %d offset %d", c.disks.diskOf(ref).num, segment, offset)
 	}
 
 	slot := l.arena.Slot(ref, 0, 0)

@@ -20,14 +20,14 @@ import (
 
 // Blocks supports pagination and filters.
 func TestListing(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		k.toDisk(chain(1, 0, 30))
-		k.putPrefix(chain(2, 0, 10))
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		cache.putOnDiskOnly(promptHashes(1, 30))
+		cache.putPrefix(promptHashes(2, 10))
 
 		// Paging through the listing returns every block in order.
 		var seen []paging.BlockHash
 		for q := (tier.BlockQuery{Limit: 7}); ; {
-			blocks, err := k.Blocks(q)
+			blocks, err := cache.Blocks(q)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -40,7 +40,7 @@ func TestListing(t *testing.T) {
 			q.After = blocks[len(blocks)-1].Cursor
 		}
 
-		want := append(chain(1, 0, 30), chain(2, 0, 10)...)
+		want := append(promptHashes(1, 30), promptHashes(2, 10)...)
 		if !slices.Equal(seen, want) {
 			t.Errorf("listed %d blocks, want %d in order", len(seen), len(want))
 		}
@@ -54,18 +54,18 @@ func TestListing(t *testing.T) {
 			{tier.BlockQuery{Tier: paging.TierNVMe}, 30},
 			{tier.BlockQuery{Tier: paging.TierRAM}, 10},
 			{tier.BlockQuery{Tier: paging.TierHBM}, 0},
-			{tier.BlockQuery{Namespace: &k.id, Tenant: k.ns.Tenant}, 40},
+			{tier.BlockQuery{Namespace: &cache.nsID, Tenant: cache.ns.Tenant}, 40},
 			{tier.BlockQuery{Namespace: &other}, 0},
 			{tier.BlockQuery{Tenant: "missing"}, 0},
 			{tier.BlockQuery{Prefix: want[5][:]}, 1},
 		} {
 			test.q.Limit = 100
-			if got, err := k.Blocks(test.q); err != nil || len(got) != test.want {
+			if got, err := cache.Blocks(test.q); err != nil || len(got) != test.want {
 				t.Errorf("%+v: %d blocks, want %d, %v", test.q, len(got), test.want, err)
 			}
 		}
 
-		if _, err := k.Blocks(tier.BlockQuery{}); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := cache.Blocks(tier.BlockQuery{}); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("Blocks without a limit: got %v, want ErrInvalid", err)
 		}
 	})
@@ -73,11 +73,11 @@ func TestListing(t *testing.T) {
 
 // Verification checks every copy of a block. A corrupt disk copy is dropped and rewritten from RAM.
 func TestVerify(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		hash := chain(1, 5, 1)[0]
-		k.put([]paging.BlockHash{hash}, 5, allParts, tier.CommitOptions{Durable: true})
-		id := paging.BlockID{Namespace: k.id, Hash: hash}
-		info, pages, err := k.Block(t.Context(), id, true)
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		hash := promptHashesFrom(1, 5, 1)[0]
+		cache.put([]paging.BlockHash{hash}, 5, allParts, tier.CommitOptions{Durable: true})
+		id := paging.BlockID{Namespace: cache.nsID, Hash: hash}
+		info, pages, err := cache.Block(t.Context(), id, true)
 		if err != nil || len(pages) != 2 || pages[0].Verdict != "ok" || pages[1].Verdict != "ok" {
 			t.Fatalf("Block = %+v, %v; want 2 copies, both ok", pages, err)
 		}
@@ -88,18 +88,18 @@ func TestVerify(t *testing.T) {
 
 		time.Sleep(tier.DefaultFlushDelay + time.Second) // let the block's old queue entry drain
 		disk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
-		if _, pages, err = k.Block(t.Context(), id, true); err != nil || pages[1].Verdict != "corrupt" {
+		if _, pages, err = cache.Block(t.Context(), id, true); err != nil || pages[1].Verdict != "corrupt" {
 			t.Errorf("Block = %+v, %v; want a corrupt disk copy", pages, err)
 		}
-		if ram, onDisk := k.residency(hash); !ram || onDisk {
+		if ram, onDisk := cache.inRAMAndOnDisk(hash); !ram || onDisk {
 			t.Errorf("after verification: in RAM %v, on disk %v; want RAM only", ram, onDisk)
 		}
 
 		time.Sleep(tier.DefaultFlushDelay + 2*time.Second)
-		if _, onDisk := k.residency(hash); !onDisk {
+		if _, onDisk := cache.inRAMAndOnDisk(hash); !onDisk {
 			t.Error("the good copy in RAM was not written again")
 		}
-		_, _, err = k.Block(t.Context(), paging.BlockID{Namespace: k.id}, false)
+		_, _, err = cache.Block(t.Context(), paging.BlockID{Namespace: cache.nsID}, false)
 		if !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("Block of an unknown hash: got %v, want ErrNotFound", err)
 		}
@@ -108,21 +108,21 @@ func TestVerify(t *testing.T) {
 
 // Close cancels a verification but waits for its read, because the arena is unmapped afterwards.
 func TestCloseDuringVerify(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		hashes := chain(1, 0, 1)
-		k.toDisk(hashes)
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		hashes := promptHashes(1, 1)
+		cache.putOnDiskOnly(hashes)
 		readDone := make(chan struct{})
-		k.expectLeakedSlots = true // the slot of the abandoned read is not reused
+		cache.expectLeakedSlots = true // the slot of the abandoned read is not reused
 		disk.SetLoad(func(context.Context, tier.Page) error { <-readDone; return nil })
 		var verified, closed atomic.Bool
 		go func() {
-			_, _, _ = k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, true)
+			_, _, _ = cache.Block(t.Context(), paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}, true)
 			verified.Store(true)
 		}()
 
 		synctest.Wait()
 		go func() {
-			if err := k.Close(t.Context()); err != nil {
+			if err := cache.Close(t.Context()); err != nil {
 				t.Error(err)
 			}
 			closed.Store(true)
@@ -130,7 +130,8 @@ func TestCloseDuringVerify(t *testing.T) {
 
 		synctest.Wait()
 		if closed.Load() || !verified.Load() {
-			t.Errorf("during the read: Close returned %v, Block returned %v; want only Block", closed.Load(), verified.Load())
+			t.Errorf("during the read: Close returned %v, Block returned %v; want only Block",
+				closed.Load(), verified.Load())
 		}
 
 		close(readDone)
@@ -143,23 +144,23 @@ func TestCloseDuringVerify(t *testing.T) {
 
 // Invalid arguments are rejected without side effects.
 func TestWrongArguments(t *testing.T) {
-	runWithoutDisk(t, func(t *testing.T, k *kit) {
-		hashes := chain(1, 0, 2)
+	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+		hashes := promptHashes(1, 2)
 		soon := time.Now().Add(time.Minute)
 		fetch := func(r tier.FetchRequest) error {
-			_, err := k.Fetch(t.Context(), r)
+			_, err := cache.Fetch(t.Context(), r)
 			return err
 		}
 
 		reserve := func(r tier.ReserveRequest) error {
-			_, _, _, err := k.Reserve(t.Context(), r)
+			_, _, _, err := cache.Reserve(t.Context(), r)
 			return err
 		}
 
-		bad := *k.ns
+		bad := *cache.ns
 		bad.Layout.Parts = []paging.Part{{Name: "p", BlocksPerPage: 1}}
-		_, badLayout := k.RegisterNamespace(&bad)
-		_, lookup := k.Lookup(tier.FetchRequest{Namespace: paging.NamespaceID{}, Hashes: hashes})
+		_, badLayout := cache.RegisterNamespace(&bad)
+		_, lookup := cache.Lookup(tier.FetchRequest{Namespace: paging.NamespaceID{}, Hashes: hashes})
 		for _, test := range []struct {
 			what string
 			err  error
@@ -167,33 +168,52 @@ func TestWrongArguments(t *testing.T) {
 		}{
 			{"unknown namespace", fetch(tier.FetchRequest{Hashes: hashes}), paging.ErrUnknownNamespace},
 			{"lookup in an unknown namespace", lookup, paging.ErrUnknownNamespace},
-			{"no hashes", fetch(tier.FetchRequest{Namespace: k.id}), paging.ErrInvalid},
+			{"no hashes", fetch(tier.FetchRequest{Namespace: cache.nsID}), paging.ErrInvalid},
 			{
 				"too many blocks",
-				fetch(tier.FetchRequest{Namespace: k.id, Hashes: make([]paging.BlockHash, paging.MaxCallBlocks+1)}),
+				fetch(tier.FetchRequest{
+					Namespace: cache.nsID,
+					Hashes:    make([]paging.BlockHash, paging.MaxCallBlocks+1),
+				}),
 				paging.ErrInvalid,
 			},
 			{
 				"unknown part",
-				fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Parts: paging.PartMask(2)}),
+				fetch(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes, Parts: paging.PartsOf(1)}),
 				paging.ErrInvalid,
 			},
-			{"negative position", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, First: -1}), paging.ErrInvalid},
+			{"negative position", fetch(tier.FetchRequest{
+				Namespace: cache.nsID,
+				Hashes:    hashes,
+				First:     -1}), paging.ErrInvalid,
+			},
 			{
 				"HBM target without a device",
-				fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM}),
+				fetch(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes, Target: paging.TierHBM}),
 				paging.ErrInvalid,
 			},
-			{"unknown mode", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Mode: 2}), paging.ErrInvalid},
-			{"empty reservation", reserve(tier.ReserveRequest{Namespace: k.id, Deadline: soon}), paging.ErrInvalid},
+			{"unknown mode", fetch(tier.FetchRequest{
+				Namespace: cache.nsID,
+				Hashes:    hashes,
+				Mode:      2}), paging.ErrInvalid,
+			},
+			{"empty reservation", reserve(tier.ReserveRequest{
+				Namespace: cache.nsID,
+				Deadline:  soon}), paging.ErrInvalid,
+			},
 			{
 				"unknown wanted part",
-				reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Want: paging.PartMask(2), Deadline: soon}),
+				reserve(tier.ReserveRequest{
+					Namespace: cache.nsID,
+					Hashes:    hashes,
+					Want:      paging.PartsOf(1),
+					Deadline:  soon,
+				}),
 				paging.ErrInvalid,
 			},
 			{
 				"deadline has passed",
-				reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()}),
+				reserve(tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now()}),
 				paging.ErrExpired,
 			},
 			{"bad layout", badLayout, paging.ErrBadLayout},
@@ -203,7 +223,7 @@ func TestWrongArguments(t *testing.T) {
 			}
 		}
 
-		if m := k.Metrics(); m.RequestedBlocks != 0 || m.Blocks != 0 || m.Holds != 0 {
+		if m := cache.Metrics(); m.RequestedBlocks != 0 || m.Blocks != 0 || m.Holds != 0 {
 			t.Errorf("invalid calls had side effects: %+v", m)
 		}
 	})
@@ -211,8 +231,8 @@ func TestWrongArguments(t *testing.T) {
 	// Open rejects invalid configurations.
 	for name, cfg := range map[string]tier.Config{
 		"no arena":             {},
-		"unknown policy":       {Arena: openRAM(t, 1<<20, ram.Config{}), RAMPolicy: "clairvoyant"},
-		"negative flush delay": {Arena: openRAM(t, 1<<20, ram.Config{}), FlushDelay: -1},
+		"unknown policy":       {Arena: openRAM(t, mib, ram.Config{}), RAMPolicy: "clairvoyant"},
+		"negative flush delay": {Arena: openRAM(t, mib, ram.Config{}), FlushDelay: -1},
 	} {
 		if _, err := tier.Open(t.Context(), cfg); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)

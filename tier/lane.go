@@ -104,8 +104,9 @@ type laneLimits struct {
 	batchPages int
 	batchBytes int64 // a larger page forms a batch by itself
 
-	// flowBytes limits the bytes that one flow has running, although two batches are always allowed. Work that has been handed to
-	// a driver cannot be overtaken, so this bounds how long a new flow waits behind that flow.
+	// flowBytes limits the bytes that one flow has running, although two batches are always
+	// allowed. Work that has been handed to a driver cannot be overtaken, so this bounds how long a
+	// new flow waits behind that flow.
 	flowBytes int64
 
 	// flowPages does the same for small pages, whose cost is CPU time rather than bandwidth.
@@ -116,19 +117,19 @@ type laneLimits struct {
 // bus, or the network. It decides what runs next and does no I/O. Guarded by the indexLock.
 type lane struct {
 	laneLimits
-	stage Stage // what time spent on this lane is reported as
+	stage        Stage        // what time spent on this lane is reported as
 	waiting      []*flowQueue // queues that are not empty, least recently served first
 	queuedPages  int64
 	running      int // batches
 	hung         int // running batches that no longer count against depth
 	runningBytes int64
-	turns int // batches started so far
+	turns        int // batches started so far
 	meter        rateMeter
 }
 
-// Every fairTurn-th batch ignores priorities, so that a busy lane does not starve prefetches and
-// migrations.
-const fairTurn = 16
+// Every fairnessInterval-th batch ignores priorities, so that a busy lane does not starve
+// prefetches and migrations.
+const fairnessInterval = 16
 
 // busy reports whether any transfer is running or queued.
 func (l *lane) busy() bool { return l.running > 0 || l.queuedPages > 0 }
@@ -184,7 +185,8 @@ func (l *lane) nextBatch() *transferBatch {
 	}
 }
 
-// nextQueue returns the index in l.waiting of the queue to serve, or -1 if none can start. It prefers the first flow whose caller is waiting, and otherwise the flow with the highest priority.
+// nextQueue returns the index in l.waiting of the queue to serve, or -1 if none can start. It
+// prefers the first flow whose caller is waiting, and otherwise the flow with the highest priority.
 func (l *lane) nextQueue() int {
 	if l.running-l.hung >= l.depth {
 		return -1
@@ -196,7 +198,7 @@ func (l *lane) nextQueue() int {
 		switch {
 		// Skip a flow that has reached its limit on running work.
 		case q.running >= 2 && atLimit:
-		case q.flow.priority == demandPriority || (l.turns+1)%fairTurn == 0:
+		case q.flow.priority == demandPriority || (l.turns+1)%fairnessInterval == 0:
 			return i
 		case l.running-l.hung >= l.depth-l.depth/4: // keep some depth free for waiting callers
 		case best < 0 || q.flow.priority > l.waiting[best].flow.priority:
@@ -217,10 +219,10 @@ func (l *lane) finishBatch(batch *transferBatch) {
 
 // laneForecast predicts how long a lane needs for the transfers of one flow.
 type laneForecast struct {
-	rate         float64 // bytes per second; 0 if unknown
-	runningBytes int64   // of other flows
-	queuedBytes  int64   // of the other flows that take turns with this one
-	rivals       int64   // the number of those flows
+	rate           float64 // bytes per second; 0 if unknown
+	runningBytes   int64   // of other flows
+	queuedBytes    int64   // of the other flows that take turns with this one
+	competingFlows int64   // the number of those flows
 }
 
 // forecast returns the lane's current speed and the work that competes with f.
@@ -229,21 +231,24 @@ func (l *lane) forecast(f *flow, now time.Time) laneForecast {
 	for _, q := range l.waiting {
 		if q.flow != f && q.flow.priority >= f.priority {
 			fc.queuedBytes += q.queuedBytes
-			fc.rivals++
+			fc.competingFlows++
 		}
 	}
 	return fc
 }
 
-// seconds returns how long the flow needs for the given bytes. Because of round-robin scheduling, each competing flow transfers the same amount in that time, unless it finishes earlier.
+// seconds returns how long the flow needs for the given bytes. Because of round-robin scheduling,
+// each competing flow transfers the same amount in that time, unless it finishes earlier.
 func (fc laneForecast) seconds(bytes int64) float64 {
 	if fc.rate == 0 {
 		return 0
 	}
-	return float64(fc.runningBytes+bytes+min(bytes*fc.rivals, fc.queuedBytes)) / fc.rate
+	return float64(fc.runningBytes+bytes+min(bytes*fc.competingFlows, fc.queuedBytes)) / fc.rate
 }
 
-// rateMeter measures the throughput of a saturated resource. While a resource is not saturated, its throughput only reflects demand. The rate is then reported as unknown, and loads are assumed to be fast enough.
+// rateMeter measures the throughput of a saturated resource. While a resource is not saturated, its
+// throughput only reflects demand. The rate is then reported as unknown, and loads are assumed to
+// be fast enough.
 type rateMeter struct {
 	previous, current rateWindow // previous is complete, or zero if the rate is unknown
 	last              time.Time  // end of the latest sample
@@ -262,7 +267,7 @@ const (
 	rateWindowSamples = 4
 
 	// rateLifetime is how long a rate stays valid without new samples.
-rateLifetime = 5 * time.Second
+	rateLifetime = 5 * time.Second
 
 	// A read this large and this slow indicates saturation even if nothing is queued behind it.
 	slowReadBytes = 128 << 10

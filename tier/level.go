@@ -9,7 +9,9 @@ import (
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
-// level is one cache level: RAM, the HBM of one device, or all disks together. A block's pages in a level are called its copy. The level owns these copies, their pins (references that prevent eviction), and each tenant's usage and eviction policy.
+// level is one cache level: RAM, the HBM of one device, or all disks together. A block's pages in a
+// level are called its copy. The level owns these copies, their pins (references that prevent
+// eviction), and each tenant's usage and eviction policy.
 //
 // A level knows nothing about other levels. The catalog makes the changes that involve several.
 // Guarded by the indexLock.
@@ -23,12 +25,12 @@ type level struct {
 	policyName string
 	index      *index
 
-	copies  table[blockCopy]                // a copy's row number is also its id in the policy
-	refs    [paging.MaxParts + 1]table[Ref] // indexed by the layout's part count
-	copyIDs map[blockID]uint32              // for HBM; the other levels use fields of the block
-	nodes policy.Blocks // per-copy policy state, shared by the tenants' policies
-	shares  []*share // indexed by tenant number
-	failed  bool     // the device has failed, so none of its copies is readable
+	copies      table[blockCopy]                // a copy's row number is also its id in the policy
+	refs        [paging.MaxParts + 1]table[Ref] // indexed by the layout's part count
+	copyIDs     map[blockID]uint32              // for HBM; the other levels use fields of the block
+	policyNodes policy.Blocks                   // per-copy policy state, shared by the tenants' policies
+	shares      []*tenantShare                  // indexed by tenant number
+	failed      bool                            // the device has failed, so none of its copies is readable
 
 	blocks        int64 // copies that have pages
 	evictedBlocks int64
@@ -39,7 +41,7 @@ type level struct {
 // pins.
 type blockCopy struct {
 	block blockID
-	refs uint32 // row in level.refs, which has one Ref per part; 0 for an absent page
+	refs  uint32 // row in level.refs, which has one Ref per part; 0 for an absent page
 	pins  uint32 // leases, reservations and transfers that prevent eviction
 	units uint32 // total slot size of the pages, in paging.UnitBytes
 	flags copyFlags
@@ -62,12 +64,13 @@ const (
 func (c *blockCopy) has(f copyFlags) bool { return c.flags&f != 0 }
 func (c *blockCopy) bytes() int64         { return int64(c.units) * paging.UnitBytes }
 
-// share holds one tenant's usage, limit and eviction policy in a level. Byte counts are slot sizes.
-type share struct {
-	quota  int64 // 0 means unlimited
-	limit  int64 // the quota or the level's budget, whichever is smaller
-	policy *policy.Policy
-	spare  blockList // copies with spare window pages, oldest first; see windowTracker
+// tenantShare holds one tenant's usage, limit and eviction policy in a level. Byte counts are slot
+// sizes.
+type tenantShare struct {
+	quota        int64 // 0 means unlimited
+	limit        int64 // the quota or the level's budget, whichever is smaller
+	policy       *policy.Policy
+	spareWindows blockList // copies with spare window pages, oldest first; see windowTracker
 
 	// Every stored page is counted in exactly one of these three.
 	pinned int64
@@ -78,15 +81,15 @@ type share struct {
 	capacity int64 // the highest usage at which an allocation has failed; 0 if none has
 }
 
-func (s *share) stored() int64 { return s.pinned + s.dirty + s.clean }
-func (s *share) used() int64   { return s.stored() + s.reserved }
+func (s *tenantShare) stored() int64 { return s.pinned + s.dirty + s.clean }
+func (s *tenantShare) used() int64   { return s.stored() + s.reserved }
 
-// unguaranteed returns the stored bytes beyond the tenant's quota, which other tenants may take.
+// bytesOverQuota returns the stored bytes beyond the tenant's quota, which other tenants may take.
 // Without a quota, that is all of them.
-func (s *share) unguaranteed() int64 { return max(0, s.stored()-s.quota) }
+func (s *tenantShare) bytesOverQuota() int64 { return max(0, s.stored()-s.quota) }
 
 // counter returns the counter that c's bytes belong in.
-func (s *share) counter(c *blockCopy) *int64 {
+func (s *tenantShare) counter(c *blockCopy) *int64 {
 	switch {
 	case c.pins > 0:
 		return &s.pinned
@@ -98,9 +101,9 @@ func (s *share) counter(c *blockCopy) *int64 {
 
 // addTenant creates the share of the next tenant number.
 func (l *level) addTenant(quota int64) {
-	s := new(share)
+	s := new(tenantShare)
 	var err error
-	s.policy, err = policy.New(l.policyName, max(1, l.limitFor(quota)), &l.nodes)
+	s.policy, err = policy.New(l.policyName, max(1, l.limitFor(quota)), &l.policyNodes)
 	check.That(err == nil, "Open did not validate the policy name")
 	l.setQuota(s, quota)
 	l.shares = append(l.shares, s)
@@ -115,7 +118,7 @@ func (l *level) limitFor(quota int64) int64 {
 }
 
 // setQuota changes a tenant's quota and resizes its eviction policy to match.
-func (l *level) setQuota(s *share, quota int64) {
+func (l *level) setQuota(s *tenantShare, quota int64) {
 	if limit := l.limitFor(quota); limit != s.limit {
 		s.limit, s.capacity = limit, 0
 		s.policy.Resize(max(1, limit))
@@ -123,8 +126,8 @@ func (l *level) setQuota(s *share, quota int64) {
 	s.quota = quota
 }
 
-// assured returns the bytes that a tenant can count on regardless of other tenants' demand.
-func (l *level) assured(s *share) int64 {
+// guaranteedBytes returns the bytes that a tenant can count on regardless of other tenants' demand.
+func (l *level) guaranteedBytes(s *tenantShare) int64 {
 	if s.quota > 0 {
 		return s.limit
 	}
@@ -141,7 +144,7 @@ func (l *level) assured(s *share) int64 {
 }
 
 // shareOf returns the share of the tenant that owns b.
-func (l *level) shareOf(b *block) *share { return l.shares[l.index.namespaceOf(b).tenant.num] }
+func (l *level) shareOf(b *block) *tenantShare { return l.shares[l.index.namespaceOf(b).tenant.num] }
 
 // used returns the stored and reserved bytes of all tenants.
 func (l *level) used() (bytes int64) {
@@ -196,7 +199,7 @@ func (l *level) ensureCopy(b *block) *blockCopy {
 
 	id := l.copies.alloc(1)
 	l.setCopyID(b, id)
-	parts := l.index.namespaceOf(b).parts
+	parts := l.index.namespaceOf(b).numParts
 	c := l.copies.at(id)
 	*c = blockCopy{block: b.id, refs: l.refs[parts].alloc(parts)}
 	return c
@@ -217,7 +220,7 @@ func (l *level) deleteCopy(b *block, evicted bool) {
 		l.shareOf(b).policy.Remove(policy.ID(id))
 	}
 
-	l.refs[l.index.namespaceOf(b).parts].release(c.refs)
+	l.refs[l.index.namespaceOf(b).numParts].release(c.refs)
 	*c = blockCopy{}
 	l.copies.release(id)
 	l.setCopyID(b, 0)
@@ -229,7 +232,7 @@ func (l *level) refsOf(b *block) []Ref {
 	if c == nil {
 		return nil
 	}
-	parts := l.index.namespaceOf(b).parts
+	parts := l.index.namespaceOf(b).numParts
 	return l.refs[parts].row(c.refs, parts)
 }
 
@@ -247,8 +250,8 @@ func (l *level) parts(b *block) (parts paging.PartSet) {
 	if c == nil || c.units == 0 || c.has(hidden) || l.failed {
 		return parts
 	}
-	if n := l.index.namespaceOf(b); c.bytes() == n.allSlots {
-		return n.all
+	if n := l.index.namespaceOf(b); c.bytes() == n.blockSlotBytes {
+		return n.allParts
 	}
 
 	for part, ref := range l.refsOf(b) {
@@ -306,7 +309,7 @@ func (l *level) addPage(b *block, part int, ref Ref) {
 	check.That(refs[part] == 0, "stored a page twice")
 	refs[part] = ref
 
-	slot := l.index.namespaceOf(b).slot[part]
+	slot := l.index.namespaceOf(b).slotBytes[part]
 	if c.units == 0 {
 		l.blocks++
 	}
@@ -322,7 +325,7 @@ func (l *level) freePages(b *block, parts paging.PartSet) (bytes int64) {
 		if ref != 0 && parts.Has(part) {
 			l.free(refs[part : part+1]...)
 			refs[part] = 0
-			bytes += n.slot[part]
+			bytes += n.slotBytes[part]
 		}
 	}
 	if bytes == 0 {
@@ -351,7 +354,7 @@ func (l *level) addToPolicy(b *block, length int32) bool {
 	n := l.index.namespaceOf(b)
 	l.shareOf(b).policy.Insert(policy.ID(l.copyID(b)), policy.Access{
 		Key:      policyKey(n, &b.hash),
-		Weight:   n.slotsOf(n.pagesAt(int(b.position), n.all)),
+		Weight:   n.slotBytesOf(n.pagesAt(int(b.position), n.allParts)),
 		Position: int32(b.position),
 		Length:   length,
 		Priority: b.priority,
@@ -365,7 +368,8 @@ func policyKey(n *namespace, hash *paging.BlockHash) uint64 {
 	return binary.LittleEndian.Uint64(hash[:]) + uint64(n.num)*goldenRatio
 }
 
-// evictBefore asks the policy to evict b, which must be in the policy, before ancestor, an earlier block of its chain.
+// evictBefore asks the policy to evict b, which must be in the policy, before ancestor, an earlier
+// block of its chain.
 func (l *level) evictBefore(b, ancestor *block) {
 	if c := l.copyOf(ancestor); c != nil && c.has(inPolicy) && ancestor.ns == b.ns {
 		l.shareOf(b).policy.EvictBefore(policy.ID(l.copyID(b)), policy.ID(l.copyID(ancestor)))
@@ -388,7 +392,8 @@ func (l *level) updatePriority(b *block) {
 	}
 }
 
-// makeEvictable returns an unpinned copy to the eviction order. Among skipped copies, the one that is unpinned last is evicted first, so callers unpin a chain from head to tail.
+// makeEvictable returns an unpinned copy to the eviction order. Among skipped copies, the one that
+// is unpinned last is evicted first, so callers unpin a chain from head to tail.
 func (l *level) makeEvictable(b *block, c *blockCopy) {
 	if !c.has(inPolicy) {
 		l.addToPolicy(b, 0)
@@ -406,45 +411,45 @@ func (l *level) makeEvictable(b *block, c *blockCopy) {
 // pages are sliding-window pages that no request is likely to need; see windowTracker.
 func (l *level) updateSpare(b *block) {
 	n := l.index.namespaceOf(b)
-	if n.windowed.IsEmpty() {
+	if n.windowedParts.IsEmpty() {
 		return
 	}
 
 	if spare := n.spareParts(b).Intersect(l.parts(b)); spare.IsEmpty() {
-		l.shareOf(b).spare.remove(b.id)
+		l.shareOf(b).spareWindows.remove(b.id)
 	} else {
-		l.shareOf(b).spare.pushBack(b.id, n.slotsOf(spare))
+		l.shareOf(b).spareWindows.pushBack(b.id, n.slotBytesOf(spare))
 	}
 }
 
 const (
-	// Spare window pages are evicted first while they fill more than 1/spareShare of a tenant's
+	// Spare window pages are evicted first while they fill more than 1/spareDivisor of a tenant's
 	// space. The newest ones stay, because a prompt is most likely to be shared soon after it is
 	// written.
-	spareShare = 8
+	spareDivisor = 8
 
 	// maxVictimCalls bounds the search for a victim. Each Victim call examines at most 97 copies
 	// and resumes where the last one stopped.
 	maxVictimCalls = 64
 )
 
-// victim returns the tenant's next block to evict and the parts to take from it, or nil. It passes
-// over the blocks that exclude reports; exclude may be nil.
-func (l *level) victim(s *share, exclude func(*block) bool) (*block, paging.PartSet) {
+// chooseVictim returns the tenant's next block to evict and the parts to take from it, or nil. It
+// passes over the blocks that exclude reports; exclude may be nil.
+func (l *level) chooseVictim(s *tenantShare, exclude func(*block) bool) (*block, paging.PartSet) {
 	if s.dirty+s.clean == 0 {
 		return nil, paging.PartSet{}
 	}
 
 	// Evict spare window pages first, while they take more than their share of the space.
-	for tries := 0; tries < workPerHold && s.spare.bytes > s.stored()/spareShare; tries++ {
-		b := l.index.at(s.spare.front)
+	for tries := 0; tries < maxHoldCost && s.spareWindows.bytes > s.stored()/spareDivisor; tries++ {
+		b := l.index.at(s.spareWindows.front)
 		if exclude != nil && exclude(b) {
 			break
 		}
 		if l.evictable(b) {
-			return b, l.index.namespaceOf(b).windowed
+			return b, l.index.namespaceOf(b).windowedParts
 		}
-		s.spare.remove(b.id) // makeEvictable lists it again
+		s.spareWindows.remove(b.id) // makeEvictable lists it again
 	}
 
 	// Otherwise ask the policy. It sets aside the copies that cannot be evicted now.
@@ -459,7 +464,7 @@ func (l *level) victim(s *share, exclude func(*block) bool) (*block, paging.Part
 	for range min(maxVictimCalls, 2+s.policy.Len()/16) {
 		if id, ok := s.policy.Victim(now, blocked); ok {
 			b := l.index.at(l.copies.at(uint32(id)).block)
-			return b, l.index.namespaceOf(b).all
+			return b, l.index.namespaceOf(b).allParts
 		}
 	}
 	return nil, paging.PartSet{}

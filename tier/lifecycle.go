@@ -14,26 +14,26 @@ type lifecycle struct {
 	mu      *indexLock
 	workers sync.WaitGroup // Close waits for these
 
-	closed        bool            // Close has begun; guarded by mu
-	accepting     context.Context // ends when Close begins
-	stopAccepting context.CancelFunc
-	io            context.Context // bounds disk I/O; ends at Close's deadline
-	cancelIO      context.CancelFunc
+	closed         bool            // Close has begun; guarded by mu
+	requestCtx     context.Context // ends when Close begins
+	cancelRequests context.CancelFunc
+	ioCtx          context.Context // bounds disk I/O; ends at Close's deadline
+	cancelIO       context.CancelFunc
 }
 
 // newLifecycle returns a lifecycle whose contexts inherit the values of ctx, but not its
 // cancellation.
 func newLifecycle(ctx context.Context, mu *indexLock) *lifecycle {
 	l := &lifecycle{mu: mu}
-	l.io, l.cancelIO = context.WithCancel(context.WithoutCancel(ctx))
-	l.accepting, l.stopAccepting = context.WithCancel(l.io)
+	l.ioCtx, l.cancelIO = context.WithCancel(context.WithoutCancel(ctx))
+	l.requestCtx, l.cancelRequests = context.WithCancel(l.ioCtx)
 	return l
 }
 
-// untilClose returns a context that also ends when Close begins.
-func (l *lifecycle) untilClose(ctx context.Context) (context.Context, context.CancelFunc) {
+// cancelOnClose returns a context that also ends when Close begins.
+func (l *lifecycle) cancelOnClose(ctx context.Context) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
-	stop := context.AfterFunc(l.accepting, cancel)
+	stop := context.AfterFunc(l.requestCtx, cancel)
 	return ctx, func() {
 		stop()
 		cancel()
@@ -59,7 +59,7 @@ func (l *lifecycle) afterIOLocked(err error, release func()) {
 			l.mu.Lock()
 			defer l.mu.Unlock()
 			release()
-		case <-l.accepting.Done():
+		case <-l.requestCtx.Done():
 		}
 	})
 }

@@ -10,22 +10,25 @@ import (
 // loader brings the missing pages of a fetch into its target level. Fetch runs it on the caller's
 // goroutine, and Prefetch in the background.
 //
-// A fetch has one row per requested block, and its plan is the leading rows that it intends to return. The loader starts the rows in order and limits the pages in flight. When a row cannot be loaded, the loader shortens the plan and continues.
+// A fetch has one row per requested block, and its plan is the leading rows that it intends to
+// return. The loader starts the rows in order and limits the pages in flight. When a row cannot be
+// loaded, the loader shortens the plan and continues.
 //
-// A row whose target is HBM is loaded into RAM first. Its RAM copy is unpinned once it reaches HBM, so the prefix may be larger than RAM.
+// A row whose target is HBM is loaded into RAM first. Its RAM copy is unpinned once it reaches HBM,
+// so the prefix may be larger than RAM.
 type loader struct {
 	*fetch
 	ctx    context.Context
 	cancel context.CancelFunc
-	flow *flow // the fetch's transfers in the scheduler
-alloc  allocOptions
+	flow   *flow // the fetch's transfers in the scheduler
+	alloc  allocOptions
 	cutoff cutoff
 
-	next         int       // first row that has not been started
-	arrived      fifo[int] // started rows whose transfers have all ended
-	loadingLimit int64 // no row is started while more bytes than this are in flight
-replans int // how often a failure has shortened the plan
-	onReady      func(row int) // optional; may be called more than once for a row
+	nextRow          int           // first row that has not been started
+	arrived          fifo[int]     // started rows whose transfers have all ended
+	maxInFlightBytes int64         // no row is started while more bytes than this are in flight
+	replans          int           // how often a failure has shortened the plan
+	onReady          func(row int) // optional; may be called more than once for a row
 
 	// In ModeSet: allocations that failed since space was last released, and why.
 	allocFailures   int
@@ -33,11 +36,12 @@ replans int // how often a failure has shortened the plan
 }
 
 const (
-	// Limits on the pages that one fetch has in flight. They are large enough to span the write-back batches of several disks, so that those disks are read in parallel. A fetch also uses at most
-	// 1/loadingShare of the tenant's RAM.
+	// Limits on the pages that one fetch has in flight. They are large enough to span the
+	// write-back batches of several disks, so that those disks are read in parallel. A fetch also
+	// uses at most 1/loadingDivisor of the tenant's RAM.
 	maxLoadingPages = 4096
 	maxLoadingBytes = 1 << 30
-	loadingShare    = 4
+	loadingDivisor  = 4
 
 	// maxReplans bounds how often failures shorten a prefix, since each costs a pass over all rows.
 	maxReplans = 64
@@ -52,12 +56,14 @@ func newLoader(ctx context.Context, f *fetch) *loader {
 
 	now := time.Now()
 	l := &loader{fetch: f}
-	l.ctx, l.cancel = f.h.life.untilClose(ctx)
+	l.ctx, l.cancel = f.h.lifecycle.cancelOnClose(ctx)
 	l.flow = &flow{ctx: l.ctx, priority: demandPriority}
-	l.loadingLimit = min(maxLoadingBytes, f.h.catalog.ram.shares[f.ns.tenant.num].limit/loadingShare)
+	l.maxInFlightBytes = min(maxLoadingBytes, f.h.catalog.ram.shares[f.ns.tenant.num].limit/loadingDivisor)
 	l.alloc.numaNodes = f.req.NUMANodes
 
-	// Wait for dirty victims to be flushed, unless write-back is already dropping blocks. In that case writers would drop the block anyway, and waiting would slow this fetch to the disks' write speed.
+	// Wait for dirty victims to be flushed, unless write-back is already dropping blocks. In that
+	// case writers would drop the block anyway, and waiting would slow this fetch to the disks'
+	// write speed.
 	if !f.h.catalog.dirty.droppedWithin(lagPeriod) {
 		l.alloc.waitUntil = writebackDeadline(ctx, now)
 	}
@@ -65,7 +71,7 @@ func newLoader(ctx context.Context, f *fetch) *loader {
 	if f.req.Migration {
 		l.flow.priority = migrationPriority
 	} else {
-		l.cutoff = newCutoff(ctx, now, f.req.PrefillRate/float64(f.ns.ns.Layout.BlockTokens))
+		l.cutoff = newCutoff(ctx, now, f.req.PrefillRate/float64(f.ns.spec.Layout.BlockTokens))
 	}
 	return l
 }
@@ -75,7 +81,7 @@ func (l *loader) runLocked() {
 	defer l.cancel()
 
 	h := l.h
-	for l.ctx.Err() == nil && !h.life.closed && l.replans <= maxReplans {
+	for l.ctx.Err() == nil && !h.lifecycle.closed && l.replans <= maxReplans {
 		l.collectLocked()
 		l.applyCutoffLocked(false /* finished */)
 		blocked := l.startRowsLocked()
@@ -86,9 +92,9 @@ func (l *loader) runLocked() {
 			l.waitForTransfersLocked()
 		case blocked.failed():
 			h.evictor.waitForSpaceLocked(l.ctx, blocked)
-		// Every planned row is ready. Finish, unless the cutoff now allows a longer plan.
-case l.next >= l.usable && l.arrived.len() == 0 && !l.applyCutoffLocked(true /* finished */):
-			l.setReasons(l.usable, l.cutoff.fullPlanRows, paging.ReasonTooSlow)
+			// Every planned row is ready. Finish, unless the cutoff now allows a longer plan.
+		case l.nextRow >= l.plannedRows && l.arrived.len() == 0 && !l.applyCutoffLocked(true /* finished */):
+			l.setReasons(l.plannedRows, l.cutoff.fullPlanRows, paging.ReasonTooSlow)
 			h.scheduler.withdrawLocked(l.flow, 0)
 			return
 		}
@@ -96,20 +102,21 @@ case l.next >= l.usable && l.arrived.len() == 0 && !l.applyCutoffLocked(true /* 
 
 	// The loop was interrupted. Cancel the queued transfers and return only the resident rows.
 	reason := reasonOfError(l.ctx.Err(), paging.ReasonNoSpace)
-	if h.life.closed {
+	if h.lifecycle.closed {
 		reason = paging.ReasonStopping
 	}
 	l.collectLocked()
 	h.scheduler.withdrawLocked(l.flow, 0)
-	l.setReasons(l.usable, l.cutoff.fullPlanRows, paging.ReasonTooSlow)
+	l.setReasons(l.plannedRows, l.cutoff.fullPlanRows, paging.ReasonTooSlow)
 	l.keepResidentLocked(reason)
 }
 
 // waitForTransfersLocked releases the lock until there is more to do.
 func (l *loader) waitForTransfersLocked() {
-	// If finished transfers create more work, wake up after a quarter of them, to keep the sources busy. Otherwise sleep until all have ended.
+	// If finished transfers create more work, wake up after a quarter of them, to keep the sources
+	// busy. Otherwise sleep until all have ended.
 	l.flow.wakeAt = 0
-	if l.next < l.usable || l.target.kind == paging.TierHBM || l.onReady != nil {
+	if l.nextRow < l.plannedRows || l.target.kind == paging.TierHBM || l.onReady != nil {
 		l.flow.wakeAt = l.flow.pendingPages * 3 / 4
 	}
 
@@ -142,21 +149,21 @@ func (l *loader) collectLocked() {
 	}
 	if lost && l.req.Mode == ModePrefix {
 		l.replans++
-		l.setPlanLocked(l.planLocked(l.usable))
+		l.setPlanLocked(l.planLocked(l.plannedRows))
 	}
 }
 
 // setPlanLocked changes the number of rows to deliver and starts over from the first missing one.
 // With sliding-window attention, the pages that a row needs depend on the length of the prefix.
-func (l *loader) setPlanLocked(usable int) {
-	l.h.scheduler.withdrawLocked(l.flow, usable)
-	for i := usable; i < l.usable; i++ {
+func (l *loader) setPlanLocked(rows int) {
+	l.h.scheduler.withdrawLocked(l.flow, rows)
+	for i := rows; i < l.plannedRows; i++ {
 		l.rows[i].pending = 0
 	}
 
-	l.usable = usable
+	l.plannedRows = rows
 	l.arrived = fifo[int]{}
-	l.next = l.pinRowsLocked()
+	l.nextRow = l.pinRowsLocked()
 }
 
 // markMissedLocked makes row i a miss. In ModePrefix, all later rows miss too.
@@ -167,34 +174,35 @@ func (l *loader) markMissedLocked(i int, reason paging.Reason) {
 		return
 	}
 
-	planned := l.usable
-	l.limit = i
+	planned := l.plannedRows
+	l.maxRows = i
 	l.replans++
 	l.setPlanLocked(l.planLocked(i))
-	l.setReasons(l.usable, planned, reason)
+	l.setReasons(l.plannedRows, planned, reason)
 }
 
-// startRowsLocked advances the rows whose transfers have ended, and then starts new ones until the in-flight limit is reached. If it stops for lack of space, it returns that failure.
+// startRowsLocked advances the rows whose transfers have ended, and then starts new ones until the
+// in-flight limit is reached. If it stops for lack of space, it returns that failure.
 func (l *loader) startRowsLocked() allocFailure {
 	defer l.h.scheduler.dispatchLocked(l.flow)
 
 	for l.replans <= maxReplans {
-		l.h.mu.yield(2)
-		i, isNew := l.next, l.arrived.len() == 0
-		windowFull := l.flow.pendingPages >= maxLoadingPages || l.flow.pendingBytes > l.loadingLimit
+		l.h.mu.maybeYield(2 * lookupCost)
+		i, isNew := l.nextRow, l.arrived.len() == 0
+		atLimit := l.flow.pendingPages >= maxLoadingPages || l.flow.pendingBytes > l.maxInFlightBytes
 		if !isNew {
 			i = l.arrived.front()
-		} else if i >= l.usable || windowFull || l.ctx.Err() != nil {
+		} else if i >= l.plannedRows || atLimit || l.ctx.Err() != nil {
 			break
 		}
 
 		failure := l.advanceRowLocked(i)
-		
-// Move on after success. Otherwise wait for space, free some, or mark the row as a miss.
+
+		// Move on after success. Otherwise wait for space, free some, or mark the row as a miss.
 		full := failure.reason == paging.ReasonNoSpace || failure.reason == paging.ReasonOverQuota
 		switch {
 		case !failure.failed() && isNew:
-			l.next++
+			l.nextRow++
 		case !failure.failed():
 			l.arrived.pop()
 		case failure.retryAfter > 0:
@@ -219,12 +227,12 @@ func (l *loader) advanceRowLocked(i int) allocFailure {
 		return allocFailure{}
 	}
 
-	wanted := l.wantedLocked(i)
+	wanted := l.wantedPartsLocked(i)
 	if wanted.IsEmpty() {
 		l.setPinsLocked(i, 0)
 		return allocFailure{}
 	}
-	if !l.availableLocked(i).Contains(wanted) {
+	if !l.availablePartsLocked(i).Contains(wanted) {
 		return allocFailure{reason: paging.ReasonNotFound} // evicted or dropped since planning
 	}
 
@@ -260,7 +268,7 @@ func (l *loader) advanceRowLocked(i int) allocFailure {
 			to, missing = c.ram, notInRAM
 		}
 	}
-	if l.allocFailures >= maxAllocFailures && !h.scheduler.arrivingLocked(to, b).Contains(missing) {
+	if l.allocFailures >= maxAllocFailures && !h.scheduler.arrivingPartsLocked(to, b).Contains(missing) {
 		return allocFailure{reason: l.allocFailReason}
 	}
 
@@ -293,12 +301,12 @@ func (l *loader) releaseTailLocked(i int) bool {
 	}
 
 	for ; l.pinnedEnd > i+1; l.pinnedEnd-- {
-		l.h.mu.yield(1)
+		l.h.mu.maybeYield(lookupCost)
 		last := l.pinnedEnd - 1
 		heldMemory := l.rows[last].pins&(pinTarget|pinRAM) != 0
 		l.setPinsLocked(last, 0)
 		if heldMemory {
-			l.next = min(l.next, last)
+			l.nextRow = min(l.nextRow, last)
 			return true
 		}
 	}

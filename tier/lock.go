@@ -11,9 +11,9 @@ import (
 // Long operations estimate the cost of their work and pass it to maybeYield, which releases the
 // lock periodically.
 const (
-lookupCost = 1 // one index lookup; the unit of cost
-workPerAlloc = 16 // allocating a slot, which usually evicts a block
-workPerHold = 2048 // the limit for one hold of the lock, a few hundred microseconds
+	lookupCost  = 1    // one index lookup; the unit of cost
+	allocCost   = 16   // allocating a slot, which usually evicts a block
+	maxHoldCost = 2048 // the limit for one hold of the lock, a few hundred microseconds
 )
 
 // maxHandoffYields bounds the wait for another goroutine to take the lock, to a few hundred
@@ -29,7 +29,7 @@ type indexLock struct {
 	sync.Mutex
 	hits     []hit
 	applyHit func(hit)
-	work     int // cost of the work done since the lock was acquired
+	holdCost int // cost of the work done since the lock was acquired
 
 	waiting  atomic.Int32  // goroutines that found the mutex held
 	handoffs atomic.Uint32 // counts acquisitions by such goroutines
@@ -46,25 +46,25 @@ type hit struct {
 
 // Lock acquires the mutex and applies the buffered hits.
 func (l *indexLock) Lock() {
-	l.lockForHit()
+	l.lockDeferringHits()
 	l.applyHits()
 }
 
-// lockForHit acquires the mutex without applying the buffered hits. The caller may read the index
-// and pin blocks, but must call applyHits before it evicts.
-func (l *indexLock) lockForHit() {
+// lockDeferringHits acquires the mutex without applying the buffered hits. The caller may read the
+// index and pin blocks, but must call applyHits before it evicts.
+func (l *indexLock) lockDeferringHits() {
 	if !l.TryLock() {
 		l.waiting.Add(1)
 		l.Mutex.Lock()
 		l.waiting.Add(-1)
 		l.handoffs.Add(1)
 	}
-	l.work = 0
+	l.holdCost = 0
 }
 
 // bufferHit records a hit on a pinned block.
 func (l *indexLock) bufferHit(h hit) {
-	if len(l.hits) >= workPerHold {
+	if len(l.hits) >= maxHoldCost {
 		l.applyHits()
 	}
 	l.hits = append(l.hits, h)
@@ -78,24 +78,24 @@ func (l *indexLock) applyHits() {
 	l.hits = l.hits[:0]
 }
 
-// yield adds the cost of the caller's work to the current hold of the lock, and briefly releases
+// maybeYield adds the cost of the caller's work to the current hold of the lock, and briefly releases
 // the lock if the total exceeds maxHoldCost. Any block that the caller has not pinned may be gone
 // afterwards.
-func (l *indexLock) yield(work int) {
-	l.work += work
-	if l.work > workPerHold {
-		l.letOthersRun()
+func (l *indexLock) maybeYield(cost int) {
+	l.holdCost += cost
+	if l.holdCost > maxHoldCost {
+		l.yield()
 	}
 }
 
-// letOthersRun releases the lock, and reacquires it after a waiting goroutine, if any, has held it.
-func (l *indexLock) letOthersRun() {
+// yield releases the lock, and reacquires it after a waiting goroutine, if any, has held it.
+func (l *indexLock) yield() {
 	l.applyHits()
 	handoffs := l.handoffs.Load()
 	l.Unlock()
 
-	// A waiter needs tens of microseconds to wake up, and sync.Mutex would let this goroutine overtake
-	// it for a millisecond or more.
+	// A waiter needs tens of microseconds to wake up, and sync.Mutex would let this goroutine
+	// overtake it for a millisecond or more.
 	for range maxHandoffYields {
 		runtime.Gosched()
 		if l.waiting.Load() == 0 || l.handoffs.Load() != handoffs {

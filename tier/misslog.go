@@ -30,7 +30,8 @@ type missLog struct {
 	newest  int
 }
 
-// add records a miss. If the newest entry is for the same block, as when a fetch follows a lookup, the miss replaces that entry.
+// add records a miss. If the newest entry is for the same block, as when a fetch follows a lookup,
+// the miss replaces that entry.
 func (l *missLog) add(m PromptMiss) {
 	switch {
 	case len(l.entries) > 0 && l.entries[l.newest].Block == m.Block:
@@ -47,7 +48,7 @@ func (l *missLog) add(m PromptMiss) {
 func (n *namespace) logMiss(req *FetchRequest, first paging.MissRange, now uint32) {
 	n.misses.add(PromptMiss{
 		Block:        paging.BlockID{Namespace: n.id, Hash: req.Hashes[first.Block]},
-		Namespace:    n.ns,
+		Namespace:    n.spec,
 		At:           time.Unix(int64(now), 0),
 		Position:     req.First + first.Block,
 		PromptBlocks: req.First + len(req.Hashes),
@@ -65,13 +66,13 @@ func (h *Hierarchy) RecentMisses(s paging.Selector, limit int) (misses []PromptM
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for id, n := range h.namespaces.byID {
-		if s.Matches(id, n.ns) {
+		if s.Matches(id, n.spec) {
 			misses = append(misses, n.misses.entries...)
 		}
 		if len(misses) > 2*limit {
 			keepNewest()
 		}
-		h.mu.yield(missLogSize)
+		h.mu.maybeYield(missLogSize * lookupCost)
 	}
 	keepNewest()
 	return misses

@@ -21,11 +21,11 @@ import (
 // with a simple model. After each operation it also checks the Hierarchy's internal invariants. A
 // part is one page of a block, and a row is one block of a request.
 
-// layouts returns test namespaces by name: "plain" has one part, "ranks" has one part for each of
-// two tensor-parallel ranks, and "hybrid" mixes full attention, a sliding window and recurrent
-// state.
-func layouts() map[string]*paging.Namespace {
-	plain := plain(16384)
+// testNamespaces returns test namespaces by name: "plain" has one part, "ranks" has one part for
+// each of two tensor-parallel ranks, and "hybrid" mixes full attention, a sliding window and
+// recurrent state.
+func testNamespaces() map[string]*paging.Namespace {
+	single := singlePartNamespace(16384)
 	ranks := tiertest.Namespace(2)
 	ranks.Layout.TP = 2
 	ranks.Layout.Parts = []paging.Part{
@@ -39,13 +39,13 @@ func layouts() map[string]*paging.Namespace {
 		{Name: "window", PageBytes: 8192, BlocksPerPage: 1, LastBlocks: 3},
 		{Name: "state", PageBytes: 20000, BlocksPerPage: 2, LastBlocks: 2},
 	}
-	return map[string]*paging.Namespace{"plain": plain, "ranks": ranks, "hybrid": hybrid}
+	return map[string]*paging.Namespace{"plain": single, "ranks": ranks, "hybrid": hybrid}
 }
 
 // modelTest runs random operations against a Hierarchy and a model of which parts have been
 // committed and not dropped. Everything served must be in the model.
 type modelTest struct {
-	*kit
+	*testCache
 	rng            *rand.Rand
 	everythingFits bool // nothing is evicted, so everything in the model must be served
 	faulty         *tiertest.Faulty
@@ -84,7 +84,7 @@ const smallBudget, largeBudget = 1 << 20, 16 << 20
 
 // TestRandomOperations runs the model test for each layout on several combinations of tiers.
 func TestRandomOperations(t *testing.T) {
-	for name, ns := range layouts() {
+	for name, ns := range testNamespaces() {
 		t.Run("ram/"+name, func(t *testing.T) { runRandomOps(t, ns, smallBudget, nil) })
 		t.Run("device/"+name, func(t *testing.T) { runRandomOpsWithHBM(t, ns, smallBudget, smallBudget/2, nil) })
 		t.Run("device-large/"+name, func(t *testing.T) { runRandomOpsWithHBM(t, ns, smallBudget, largeBudget, nil) })
@@ -149,7 +149,7 @@ func runRandomOpsWithHBM(
 			cfg.Devices = []tier.Device{m.device, openDevice(t, hbmBytes)}
 		}
 
-		m.kit = open(t, ns, budget, cfg, disks...)
+		m.testCache = openCache(t, ns, budget, cfg, disks...)
 		for range testutil.Rounds(100, 400) {
 			m.step()
 			synctest.Wait()
@@ -161,8 +161,8 @@ func runRandomOpsWithHBM(
 			m.releaseHold(0)
 		}
 
-		for _, x := range m.reservations {
-			x.reservation.Abort()
+		for _, pending := range m.reservations {
+			pending.reservation.Abort()
 		}
 
 		for _, p := range m.prefetches {
@@ -215,7 +215,7 @@ func (m *modelTest) randomRange() (hashes []paging.BlockHash, first int) {
 	if m.rng.IntN(3) == 0 {
 		first = m.rng.IntN(chainLen)
 	}
-	return chain(m.rng.IntN(chainCount), first, 1+m.rng.IntN(chainLen-first)), first
+	return promptHashesFrom(m.rng.IntN(chainCount), first, 1+m.rng.IntN(chainLen-first)), first
 }
 
 // randomParts returns all parts half of the time, and otherwise a random non-empty subset.
@@ -289,15 +289,15 @@ func (m *modelTest) randomFetch() {
 	defer cancel()
 
 	pinned := m.fetch(ctx, req)
-	m.checkGrant(pinned, req)
+	m.checkFetchResult(pinned, req)
 	m.holds = append(m.holds, heldFetch{pinned, hashes})
 	if len(m.holds) > 8 || m.rng.IntN(2) == 0 {
 		m.releaseHold(0)
 	}
 }
 
-// checkGrant checks a fetch result against the model, and its miss ranges for consistency.
-func (m *modelTest) checkGrant(pinned *tier.PinnedPages, req tier.FetchRequest) {
+// checkFetchResult checks a fetch result against the model, and its miss ranges for consistency.
+func (m *modelTest) checkFetchResult(pinned *tier.PinnedPages, req tier.FetchRequest) {
 	m.t.Helper()
 	layout := &m.ns.Layout
 	storedParts := func(i int) paging.PartSet { return m.stored[req.Hashes[i]] }
@@ -359,7 +359,7 @@ func (m *modelTest) releaseHold(i int) {
 	m.t.Helper()
 	hold := m.holds[i]
 	m.holds = append(m.holds[:i], m.holds[i+1:]...)
-	m.verify(hold.pinned, hold.hashes)
+	m.verifyPages(hold.pinned, hold.hashes)
 	for range 2 {
 		if !hold.pinned.Release() {
 			m.t.Fatal("a slot was reused while it was held")
@@ -375,7 +375,7 @@ func (m *modelTest) randomReserve() {
 	defer cancel()
 
 	reservation, out, _, err := m.Reserve(ctx, tier.ReserveRequest{
-		Namespace: m.id,
+		Namespace: m.nsID,
 		Hashes:    hashes,
 		First:     first,
 		Parts:     parts,
@@ -442,20 +442,20 @@ func (m *modelTest) randomBlockOp() {
 	var err error
 	switch m.rng.IntN(6) {
 	case 0:
-		if out, err = m.Drop(m.id, hashes); err == nil {
+		if out, err = m.Drop(m.nsID, hashes); err == nil {
 			for i, hash := range hashes {
 				m.recordDrop(hash, out[i])
 			}
 		}
 	case 1:
-		out, err = m.Demote(m.id, hashes, []paging.Tier{paging.TierRAM, paging.TierHBM}[m.rng.IntN(2)])
+		out, err = m.Demote(m.nsID, hashes, []paging.Tier{paging.TierRAM, paging.TierHBM}[m.rng.IntN(2)])
 	case 2:
-		out, err = m.Pin(m.id, hashes, time.Duration(m.rng.IntN(4))*time.Second)
+		out, err = m.Pin(m.nsID, hashes, time.Duration(m.rng.IntN(4))*time.Second)
 	case 3:
-		out, err = m.Retain(m.id, hashes,
+		out, err = m.Retain(m.nsID, hashes,
 			paging.Retention{Priority: uint8(m.rng.IntN(120)), TTL: time.Duration(m.rng.IntN(3)) * time.Second})
 	case 4:
-		_, err = m.Lookup(tier.FetchRequest{Namespace: m.id, Hashes: hashes})
+		_, err = m.Lookup(tier.FetchRequest{Namespace: m.nsID, Hashes: hashes})
 	case 5:
 		m.readAsPeer(hashes)
 	}
@@ -473,8 +473,8 @@ func (m *modelTest) randomBlockOp() {
 // recordDrop removes a block from the model and from open reservations.
 func (m *modelTest) recordDrop(hash paging.BlockHash, o paging.ItemOutcome) {
 	delete(m.stored, hash)
-	for _, x := range m.reservations {
-		x.droppedHashes[hash] = x.droppedHashes[hash] || o != paging.ItemMissing
+	for _, pending := range m.reservations {
+		pending.droppedHashes[hash] = pending.droppedHashes[hash] || o != paging.ItemMissing
 	}
 }
 
@@ -493,7 +493,7 @@ func (m *modelTest) randomPrefetch() {
 	p, err := m.Prefetch(tier.PrefetchRequest{
 		Target:    target,
 		Device:    m.rng.IntN(2),
-		Namespace: m.id,
+		Namespace: m.nsID,
 		Hashes:    hashes,
 		First:     first,
 		Priority:  uint8(m.rng.IntN(101)),
@@ -505,10 +505,10 @@ func (m *modelTest) randomPrefetch() {
 
 	if m.rng.IntN(2) == 0 {
 		for done := false; !done; {
-if _, done, _, err = p.Next(m.t.Context()); err != nil {
-m.t.Fatal(err)
-}
-}
+			if _, done, _, err = p.Next(m.t.Context()); err != nil {
+				m.t.Fatal(err)
+			}
+		}
 	}
 	m.prefetches = append(m.prefetches, p)
 }

@@ -12,27 +12,27 @@ import (
 type namespace struct {
 	// Immutable.
 
-	id         paging.NamespaceID
-	ns         *paging.Namespace
-	generation uint64 // raised by a purge
-num uint32 // position in index.namespaces
-	tenant     *tenant
-	parts      int
-	all        paging.PartSet
-	plain      bool     // one page per block and part, and no sliding window
-	bytes      []uint32 // page size by part
-	slot       []int64  // slot size by part: the page size rounded up to 4 KiB
-	allSlots   int64    // sum of slotBytes
+	id             paging.NamespaceID
+	spec           *paging.Namespace
+	generation     uint64 // raised by a purge
+	num            uint32 // position in index.namespaces
+	tenant         *tenant
+	numParts       int
+	allParts       paging.PartSet
+	simpleLayout   bool     // one page per block and part, and no sliding window
+	pageBytes      []uint32 // page size by part
+	slotBytes      []int64  // slot size by part: the page size rounded up to 4 KiB
+	blockSlotBytes int64    // sum of slotBytes
 
 	// The parts with a sliding window, and the longest window. They are only set if the layout also
 	// has full-attention parts.
-	windowed     paging.PartSet
-	windowBlocks int
+	windowedParts paging.PartSet
+	windowBlocks  int
 
 	// Guarded by the indexLock.
-	blocks int    // index records, including dropped blocks that are still pinned
-	used   uint32 // last use, Unix seconds
-	refs   int    // references from KeepNamespaces
+	blocks   int    // index records, including dropped blocks that are still pinned
+	lastUsed uint32 // last use, Unix seconds
+	refs     int    // references from KeepNamespaces
 
 	counters    *Traffic // shared by the namespaces of its model; nil until the first read or write
 	reads       NamespaceReads
@@ -55,37 +55,37 @@ func (n *namespace) current() *namespace {
 // newNamespace precomputes the sizes and part sets of a namespace.
 func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *tenant) *namespace {
 	n := &namespace{
-		id:     id,
-		ns:     ns,
-		num:    num,
-		tenant: t,
-		parts:  len(ns.Layout.Parts),
-		all:    ns.Layout.AllParts(),
-		plain:  true,
-		reads:  NamespaceReads{Namespace: ns},
+		id:           id,
+		spec:         ns,
+		num:          num,
+		tenant:       t,
+		numParts:     len(ns.Layout.Parts),
+		allParts:     ns.Layout.AllParts(),
+		simpleLayout: true,
+		reads:        NamespaceReads{Namespace: ns},
 	}
 
 	for i := range ns.Layout.Parts {
 		p := &ns.Layout.Parts[i]
-		n.bytes = append(n.bytes, uint32(p.PageBytes))
-		n.slot = append(n.slot, slotBytes(uint32(p.PageBytes)))
-		n.allSlots += n.slot[i]
-		n.plain = n.plain && p.LastBlocks == 0 && p.BlocksPerPage == 1
+		n.pageBytes = append(n.pageBytes, uint32(p.PageBytes))
+		n.slotBytes = append(n.slotBytes, slotBytes(uint32(p.PageBytes)))
+		n.blockSlotBytes += n.slotBytes[i]
+		n.simpleLayout = n.simpleLayout && p.LastBlocks == 0 && p.BlocksPerPage == 1
 		if p.LastBlocks > 0 {
-			n.windowed = n.windowed.With(i)
+			n.windowedParts = n.windowedParts.With(i)
 			n.windowBlocks = max(n.windowBlocks, int(p.LastBlocks))
 		}
 	}
-	if n.windowed == n.all {
-		n.windowed, n.windowBlocks = paging.PartSet{}, 0
+	if n.windowedParts == n.allParts {
+		n.windowedParts, n.windowBlocks = paging.PartSet{}, 0
 	}
 	return n
 }
 
-// orAll returns parts, or all parts of the layout if it is empty.
-func (n *namespace) orAll(parts paging.PartSet) paging.PartSet {
+// partsOrAll returns parts, or all parts of the layout if it is empty.
+func (n *namespace) partsOrAll(parts paging.PartSet) paging.PartSet {
 	if parts.IsEmpty() {
-		return n.all
+		return n.allParts
 	}
 	return parts
 }
@@ -93,7 +93,7 @@ func (n *namespace) orAll(parts paging.PartSet) paging.PartSet {
 // spareParts returns the parts of b that no request is likely to need; see windowTracker.
 func (n *namespace) spareParts(b *block) paging.PartSet {
 	if b.has(interior) {
-		return n.windowed
+		return n.windowedParts
 	}
 	return paging.PartSet{}
 }
@@ -103,13 +103,13 @@ func slotBytes(pageBytes uint32) int64 {
 	return (int64(pageBytes) + paging.UnitBytes - 1) &^ (paging.UnitBytes - 1)
 }
 
-// slotsOf returns the total slot size of parts.
-func (n *namespace) slotsOf(parts paging.PartSet) int64 {
-	if parts == n.all {
-		return n.allSlots
+// slotBytesOf returns the total slot size of parts.
+func (n *namespace) slotBytesOf(parts paging.PartSet) int64 {
+	if parts == n.allParts {
+		return n.blockSlotBytes
 	}
 	var sum int64
-	for i, b := range n.slot {
+	for i, b := range n.slotBytes {
 		if parts.Has(i) {
 			sum += b
 		}
@@ -117,10 +117,10 @@ func (n *namespace) slotsOf(parts paging.PartSet) int64 {
 	return sum
 }
 
-// bytesOf returns the total page size of parts.
-func (n *namespace) bytesOf(parts paging.PartSet) int64 {
+// grantedBytes returns the total page size of parts.
+func (n *namespace) pageBytesOf(parts paging.PartSet) int64 {
 	var sum int64
-	for i, b := range n.bytes {
+	for i, b := range n.pageBytes {
 		if parts.Has(i) {
 			sum += int64(b)
 		}
@@ -128,9 +128,9 @@ func (n *namespace) bytesOf(parts paging.PartSet) int64 {
 	return sum
 }
 
-// hasSlot reports whether any of parts has the given slot size.
-func (n *namespace) hasSlot(parts paging.PartSet, slot int64) bool {
-	for part, s := range n.slot {
+// hasSlotSize reports whether any of parts has the given slot size.
+func (n *namespace) hasSlotSize(parts paging.PartSet, slot int64) bool {
+	for part, s := range n.slotBytes {
 		if s == slot && parts.Has(part) {
 			return true
 		}
@@ -138,28 +138,31 @@ func (n *namespace) hasSlot(parts paging.PartSet, slot int64) bool {
 	return false
 }
 
-// pagesAt returns those of parts that have a page at the given chain position. It is Layout.PagesAt with a fast path for simple layouts.
+// pagesAt returns those of parts that have a page at the given chain position. It is Layout.PagesAt
+// with a fast path for simple layouts.
 func (n *namespace) pagesAt(position int, parts paging.PartSet) paging.PartSet {
-	if n.plain {
+	if n.simpleLayout {
 		return parts
 	}
-	return n.ns.Layout.PagesAt(position, parts)
+	return n.spec.Layout.PagesAt(position, parts)
 }
 
-// needed returns those of parts that a prefix of usable blocks needs at the given position. It is Layout.Needed with a fast path for simple layouts.
-func (n *namespace) needed(usable, position int, parts paging.PartSet) paging.PartSet {
-	if n.plain {
+// neededParts returns those of parts that a prefix of usable blocks needs at the given position. It
+// is Layout.Needed with a fast path for simple layouts.
+func (n *namespace) neededParts(usable, position int, parts paging.PartSet) paging.PartSet {
+	if n.simpleLayout {
 		if position < usable {
 			return parts
 		}
 		return paging.PartSet{}
 	}
-	return n.ns.Layout.Needed(usable, position, parts)
+	return n.spec.Layout.Needed(usable, position, parts)
 }
 
-// usable returns how many of the blocks from position first on form a usable prefix, given the parts that each has. It is Layout.UsablePrefix with a fast path for simple layouts.
-func (n *namespace) usable(first, blocks int, parts paging.PartSet, have func(row int) paging.PartSet) int {
-	if n.plain {
+// usablePrefix returns how many of the blocks from position first on form a usable prefix, given
+// the parts that each has. It is Layout.UsablePrefix with a fast path for simple layouts.
+func (n *namespace) usablePrefix(first, blocks int, parts paging.PartSet, have func(row int) paging.PartSet) int {
+	if n.simpleLayout {
 		for i := range blocks {
 			if !have(i).Contains(parts) {
 				return i
@@ -167,20 +170,20 @@ func (n *namespace) usable(first, blocks int, parts paging.PartSet, have func(ro
 		}
 		return blocks
 	}
-	return n.ns.Layout.UsablePrefix(first, blocks, parts, have)
+	return n.spec.Layout.UsablePrefix(first, blocks, parts, have)
 }
 
 // maxPosition bounds positions in a chain.
 const maxPosition = 1 << 30
 
-// check validates a request's block count, start position and parts.
-func (n *namespace) check(blocks, first int, parts paging.PartSet) error {
+// checkRequest validates a request's block count, start position and parts.
+func (n *namespace) checkRequest(blocks, first int, parts paging.PartSet) error {
 	switch {
 	case blocks == 0 || blocks > paging.MaxCallBlocks:
 		return fmt.Errorf("%d block hashes, want 1 to %d: %w", blocks, paging.MaxCallBlocks, paging.ErrInvalid)
-	case !n.all.Contains(parts):
+	case !n.allParts.Contains(parts):
 		return fmt.Errorf("part set %v is invalid for a layout with %d parts: %w",
-			parts, n.parts, paging.ErrInvalid)
+			parts, n.numParts, paging.ErrInvalid)
 	case blocks*parts.Len() > paging.MaxCallPages:
 		return fmt.Errorf("%d blocks of %d parts, want at most %d pages: %w",
 			blocks, parts.Len(), paging.MaxCallPages, paging.ErrInvalid)

@@ -17,7 +17,7 @@ type tenant struct {
 	namespaces paging.NamespaceUsage
 	newest     map[string]*namespace // by model: the one that was registered last
 	traffic    map[string]*Traffic   // by ModelName
-	prefetches int64 // number of prefetches that are still loading
+	prefetches int64                 // number of prefetches that are still loading
 }
 
 // namespaceTable holds the registered namespaces and their tenants. A namespace is a layout, a
@@ -35,7 +35,7 @@ type namespaceTable struct {
 	freeNumbers   []int     // nil entries of index.namespaces
 	tenants       []*tenant // by number
 	nextIdleCheck uint32    // Unix seconds
-	anyExpired bool // a namespace has expired since Open
+	anyExpired    bool      // a namespace has expired since Open
 	purges        paging.PurgeList
 }
 
@@ -49,18 +49,19 @@ func newNamespaceTable(cfg *Config, c *catalog) *namespaceTable {
 	}
 }
 
-// add registers ns. For a new namespace, it returns the most recently registered one with the same tenant
-// and model, if any.
+// add registers ns. For a new namespace, it returns the most recently registered one with the same
+// tenant and model, if any.
 func (t *namespaceTable) add(ns *paging.Namespace, id paging.NamespaceID) (previous *namespace, err error) {
 	if n, known := t.byID[id]; known {
-		n.used = nowSeconds()
+		n.lastUsed = nowSeconds()
 		n.tenant.newest[ns.Layout.Model] = n
 		return nil, nil
 	}
 	for _, p := range ns.Layout.Parts {
 		if t.maxPageBytes > 0 && int64(p.PageBytes) > t.maxPageBytes {
 			return nil, fmt.Errorf("%w: part %q has pages of %d bytes, but this node's limit is %d; "+
-				"increase the RAM budget or the maximum page size", paging.ErrBadLayout, p.Name, p.PageBytes, t.maxPageBytes)
+				"increase the RAM budget or the maximum page size",
+				paging.ErrBadLayout, p.Name, p.PageBytes, t.maxPageBytes)
 		}
 	}
 
@@ -91,7 +92,7 @@ func (t *namespaceTable) insert(ns *paging.Namespace, id paging.NamespaceID, own
 	}
 
 	n := newNamespace(ns, id, uint32(num), owner)
-	n.used = nowSeconds()
+	n.lastUsed = nowSeconds()
 	n.generation = t.purges.GenerationOf(id, ns)
 	index.namespaces[num] = n
 	t.byID[id] = n
@@ -101,9 +102,9 @@ func (t *namespaceTable) insert(ns *paging.Namespace, id paging.NamespaceID, own
 // retire replaces n with an empty namespace in the current generation. n keeps its number until its
 // blocks are gone.
 func (t *namespaceTable) retire(n *namespace) {
-	n.successor = t.insert(n.ns, n.id, n.tenant)
-	n.successor.refs, n.successor.used = n.refs, n.used
-	if model := n.ns.Layout.Model; n.tenant.newest[model] == n {
+	n.successor = t.insert(n.spec, n.id, n.tenant)
+	n.successor.refs, n.successor.lastUsed = n.refs, n.lastUsed
+	if model := n.spec.Layout.Model; n.tenant.newest[model] == n {
 		n.tenant.newest[model] = n.successor
 	}
 }
@@ -123,8 +124,8 @@ func (t *namespaceTable) releaseNumber(num int) {
 	t.freeNumbers = append(t.freeNumbers, num)
 }
 
-// staleOn returns the purged generations that a disk still has a record of.
-func (t *namespaceTable) staleOn(driver Durable) []StoredNamespace {
+// staleGenerationsOn returns the purged generations that a disk still has a record of.
+func (t *namespaceTable) staleGenerationsOn(driver Durable) []StoredNamespace {
 	return slices.DeleteFunc(driver.Namespaces(), func(ns StoredNamespace) bool {
 		return ns.Generation == t.purges.GenerationOf(ns.ID(), ns.Namespace)
 	})
@@ -132,11 +133,11 @@ func (t *namespaceTable) staleOn(driver Durable) []StoredNamespace {
 
 // remove unregisters a namespace that has no blocks.
 func (t *namespaceTable) remove(n *namespace) {
-	size := int64(len(paging.EncodeNamespace(n.ns)))
+	size := int64(len(paging.EncodeNamespace(n.spec)))
 	t.usage.Add(-1, size)
 	n.tenant.namespaces.Add(-1, size)
-	if n.tenant.newest[n.ns.Layout.Model] == n {
-		delete(n.tenant.newest, n.ns.Layout.Model)
+	if n.tenant.newest[n.spec.Layout.Model] == n {
+		delete(n.tenant.newest, n.spec.Layout.Model)
 	}
 
 	t.releaseNumber(int(n.num))
@@ -159,8 +160,8 @@ func (t *namespaceTable) ensureTenant(name string) *tenant {
 	return added
 }
 
-// namespaceIdle is how long an empty, unused namespace stays registered.
-const namespaceIdle = 24 * 60 * 60 // seconds
+// namespaceIdleSeconds is how long an empty, unused namespace stays registered.
+const namespaceIdleSeconds = 24 * 60 * 60 // seconds
 
 // expire removes idle namespaces from the table and the disk drivers in one step, so that a
 // concurrent registration is new to both. The caller runs the returned functions after unlocking to
@@ -173,7 +174,7 @@ func (t *namespaceTable) expire(now uint32) (writes []func() error) {
 	t.nextIdleCheck = now + 60 // check once a minute
 	t.releaseRetired()
 	for id, n := range t.byID {
-		if n.blocks > 0 || n.refs > 0 || n.used+namespaceIdle > now {
+		if n.blocks > 0 || n.refs > 0 || n.lastUsed+namespaceIdleSeconds > now {
 			continue
 		}
 
@@ -199,7 +200,7 @@ func (h *Hierarchy) RegisterNamespace(ns *paging.Namespace) (paging.NamespaceID,
 
 	id := ns.ID()
 	h.mu.Lock()
-	if h.life.closed {
+	if h.lifecycle.closed {
 		h.mu.Unlock()
 		return id, paging.ErrClosed
 	}
@@ -210,7 +211,7 @@ func (h *Hierarchy) RegisterNamespace(ns *paging.Namespace) (paging.NamespaceID,
 	}
 
 	// An accidental layout change looks like a cold cache, so point it out.
-	if differs := paging.DiffLayouts(&previous.ns.Layout, &ns.Layout); differs != "" {
+	if differs := paging.DiffLayouts(&previous.spec.Layout, &ns.Layout); differs != "" {
 		h.cfg.Logger.Info("model registered with a different layout; it shares no pages with the earlier namespace",
 			"namespace", id.Short(), "before", previous.id.Short(),
 			"model", ns.Layout.Model, "tenant", ns.Tenant, "differs", differs)
@@ -227,36 +228,36 @@ func (h *Hierarchy) KeepNamespaces(delta int, ids ...paging.NamespaceID) {
 	for _, id := range ids {
 		if n, ok := h.namespaces.byID[id]; ok {
 			n.refs += delta
-			n.used = now
+			n.lastUsed = now
 		}
 	}
 }
 
 // Namespace looks up a registered namespace. The caller must not modify it.
 func (h *Hierarchy) Namespace(id paging.NamespaceID) (*paging.Namespace, bool) {
-	h.mu.lockForHit()
+	h.mu.lockDeferringHits()
 	defer h.mu.Unlock()
 	n, ok := h.namespaces.byID[id]
 	if !ok {
 		return nil, false
 	}
-	return n.ns, true
+	return n.spec, true
 }
 
 // Namespaces returns all registered namespaces, unordered. The caller must not modify them.
 func (h *Hierarchy) Namespaces() []*paging.Namespace {
-	h.mu.lockForHit()
+	h.mu.lockDeferringHits()
 	defer h.mu.Unlock()
 	var out []*paging.Namespace
 	for _, n := range h.namespaces.byID {
-		out = append(out, n.ns)
+		out = append(out, n.spec)
 	}
 	return out
 }
 
 // namespaceLocked looks up a namespace. It fails if the Hierarchy is closed.
 func (h *Hierarchy) namespaceLocked(id paging.NamespaceID) (*namespace, error) {
-	if h.life.closed {
+	if h.lifecycle.closed {
 		return nil, paging.ErrClosed
 	}
 	n, ok := h.namespaces.byID[id]

@@ -10,27 +10,28 @@ import (
 
 // With NoWait, a fetch that needs loading returns nil without side effects.
 func TestFetchNoWait(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		cold := chain(1, 0, 4)
-		warm := chain(2, 0, 4)
-		k.toDisk(cold)
-		if out := k.putPrefix(warm); !allOutcomesAre(out, paging.OutcomeCommitted) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		cold := promptHashes(1, 4)
+		warm := promptHashes(2, 4)
+		cache.putOnDiskOnly(cold)
+		if out := cache.putPrefix(warm); !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Fatalf("put = %v, want all committed", out)
 		}
 
 		// Blocks that are only on disk need loading.
-		before := k.Metrics()
-		pinned, err := k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: cold, NoWait: true})
+		before := cache.Metrics()
+		pinned, err := cache.Fetch(t.Context(), tier.FetchRequest{Namespace: cache.nsID, Hashes: cold, NoWait: true})
 		if pinned != nil || err != nil {
 			t.Errorf("NoWait fetch from disk = %+v, %v; want nil, nil", pinned, err)
 		}
-		if m := k.Metrics(); m.Fetches != before.Fetches || m.Holds != 0 || m.LeasedBytes != 0 ||
+		if m := cache.Metrics(); m.Fetches != before.Fetches || m.Holds != 0 || m.LeasedBytes != 0 ||
 			m.LoadedPages != before.LoadedPages {
-			t.Errorf("NoWait fetch left %d fetches, %d holds and %d leased bytes, want none", m.Fetches-before.Fetches, m.Holds, m.LeasedBytes)
+			t.Errorf("NoWait fetch left %d fetches, %d holds and %d leased bytes, want none",
+				m.Fetches-before.Fetches, m.Holds, m.LeasedBytes)
 		}
 
 		// Blocks in RAM are returned as usual.
-		pinned, err = k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: warm, NoWait: true})
+		pinned, err = cache.Fetch(t.Context(), tier.FetchRequest{Namespace: cache.nsID, Hashes: warm, NoWait: true})
 		if err != nil || pinned.Usable != 4 {
 			t.Fatalf("NoWait fetch from RAM = %+v, %v; want 4 usable blocks", pinned, err)
 		}

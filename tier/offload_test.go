@@ -17,25 +17,25 @@ import (
 // stay readable, and are offloaded (copied back to RAM) when they have to reach a disk.
 
 // readAsPeer reads and verifies blocks as a peer would, and returns the number of pages.
-func (k *kit) readAsPeer(hashes []paging.BlockHash) (pages int) {
-	k.t.Helper()
+func (cache *testCache) readAsPeer(hashes []paging.BlockHash) (pages int) {
+	cache.t.Helper()
 	blocks := make([]paging.BlockParts, len(hashes))
 	for i := range hashes {
-		blocks[i] = paging.BlockParts{Hash: hashes[i], Parts: k.ns.Layout.AllParts()}
+		blocks[i] = paging.BlockParts{Hash: hashes[i], Parts: cache.ns.Layout.AllParts()}
 	}
 
-	reader, err := k.OpenPeerReader(k.id, blocks)
+	reader, err := cache.OpenPeerReader(cache.nsID, blocks)
 	if err != nil {
-		k.t.Fatal(err)
+		cache.t.Fatal(err)
 	}
 	defer reader.Close()
 
 	for i, hash := range hashes {
-		for part, p := range k.ns.Layout.Parts {
+		for part, p := range cache.ns.Layout.Parts {
 			b, _, needsLoad, reason := reader.Page(i, part)
 			if needsLoad {
 				b = make([]byte, p.PageBytes)
-				if _, err := reader.Load(k.t.Context(), i, part, b); err != nil {
+				if _, err := reader.Load(cache.t.Context(), i, part, b); err != nil {
 					continue // the model test injects disk faults
 				}
 			} else if reason != paging.ReasonNone {
@@ -43,8 +43,8 @@ func (k *kit) readAsPeer(hashes []paging.BlockHash) (pages int) {
 			}
 
 			pages++
-			if string(b) != string(k.expectedPage(hash, part)) {
-				k.t.Fatalf("block %x part %d: wrong bytes", blockNumber(hash), part)
+			if string(b) != string(cache.expectedPage(hash, part)) {
+				cache.t.Fatalf("block %x part %d: wrong bytes", blockNumber(hash), part)
 			}
 		}
 	}
@@ -62,7 +62,7 @@ func TestHBMHitsRefreshLowerTiers(t *testing.T) {
 			runWithDevice(
 				t,
 				tier.Config{},
-				func(t *testing.T, k *kit, _ *hbm.Arena) { checkHitsRefreshTier(t, k, lower) },
+				func(t *testing.T, cache *testCache, _ *hbm.Arena) { checkHitsRefreshTier(t, cache, lower) },
 				disks...)
 		})
 	}
@@ -70,27 +70,28 @@ func TestHBMHitsRefreshLowerTiers(t *testing.T) {
 
 // checkHitsRefreshTier keeps hitting some blocks in HBM while other writes overflow the lower tier,
 // and checks that the blocks keep their copies there.
-func checkHitsRefreshTier(t *testing.T, k *kit, lower paging.Tier) {
+func checkHitsRefreshTier(t *testing.T, cache *testCache, lower paging.Tier) {
 	durable := tier.CommitOptions{Durable: lower == paging.TierNVMe}
-	hot := chain(1, 0, 8)
-	k.put(hot, 0, allParts, durable)
-	k.fetchToHBM(hot).Release()
+	hot := promptHashes(1, 8)
+	cache.put(hot, 0, allParts, durable)
+	cache.fetchToHBM(hot).Release()
 	if durable.Durable {
-		if _, err := k.Demote(k.id, hot, paging.TierRAM); err != nil {
+		if _, err := cache.Demote(cache.nsID, hot, paging.TierRAM); err != nil {
 			t.Fatal(err)
 		}
 	}
 
 	for i := range 30 {
 		time.Sleep(time.Second)
-		pinned := k.fetchToHBM(hot)
-		k.checkServedFrom(pinned, paging.TierHBM)
+		pinned := cache.fetchToHBM(hot)
+		cache.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
-		k.put(chain(2, 10*i, 10), 10*i, allParts, durable)
+		cache.put(promptHashesFrom(2, 10*i, 10), 10*i, allParts, durable)
 	}
 
 	for i, hash := range hot {
-		if ram, disk := k.residency(hash); ram != (lower == paging.TierRAM) || disk != (lower == paging.TierNVMe) {
+		if ram, disk := cache.inRAMAndOnDisk(hash); ram != (lower == paging.TierRAM) ||
+			disk != (lower == paging.TierNVMe) {
 			t.Errorf("block %d: in RAM %v, on disk %v, want it in %v", i, ram, disk, lower)
 		}
 	}
@@ -98,15 +99,15 @@ func checkHitsRefreshTier(t *testing.T, k *kit, lower paging.Tier) {
 
 // HBM-only blocks appear in the change feed, and peers can read them without causing evictions.
 func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
-	runWithDevice(t, tier.Config{TrackChanges: true}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-		hashes := chain(1, 0, 8)
-		k.putPrefix(hashes)
-		pinned := k.fetchToHBM(hashes)
-		hbmOnly := []paging.BlockHash{k.evictUntilHBMOnly(hashes)}
-		id := paging.BlockID{Namespace: k.id, Hash: hbmOnly[0]}
+	runWithDevice(t, tier.Config{TrackChanges: true}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {
+		hashes := promptHashes(1, 8)
+		cache.putPrefix(hashes)
+		pinned := cache.fetchToHBM(hashes)
+		hbmOnly := []paging.BlockHash{cache.evictUntilHBMOnly(hashes)}
+		id := paging.BlockID{Namespace: cache.nsID, Hash: hbmOnly[0]}
 		reportedParts := func() (parts paging.PartSet) {
 			t.Helper()
-			changed, _, err := k.Changes(t.Context(), nil)
+			changed, _, err := cache.Changes(t.Context(), nil)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -126,32 +127,33 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 
 		// HeldBlocks, Held and History all report the block as stored.
 		listed := false
-		k.HeldBlocks(func(b tier.HeldBlock) {
+		cache.HeldBlocks(func(b tier.HeldBlock) {
 			listed = listed || (b.ID == id && b.Parts == paging.PartsOf(0) && b.Disk.IsEmpty())
 		})
-		held, tiers, err := k.Held(k.id, hbmOnly, paging.PartSet{})
+		held, tiers, err := cache.Held(cache.nsID, hbmOnly, paging.PartSet{})
 		if err != nil || !listed || held[0] != paging.PartsOf(0) || tiers[0] != paging.TierHBM {
 			t.Errorf("listed = %v, Held = %v, %v, %v; want part 0 listed and in HBM", listed, held[0], tiers[0], err)
 		}
 
-		history, _, err := k.History(k.id, hbmOnly)
+		history, _, err := cache.History(cache.nsID, hbmOnly)
 		if err != nil || history[0].Held.Parts != paging.PartsOf(0) {
 			t.Errorf("History = %+v, %v; want part 0 held", history, err)
 		}
 
 		// Serving the block copies it out of HBM without evicting anything.
-		before := k.Metrics()
-		if k.readAsPeer(hbmOnly) != 1 {
+		before := cache.Metrics()
+		if cache.readAsPeer(hbmOnly) != 1 {
 			t.Error("the block was not served to a peer")
 		}
-		if m := k.Metrics(); m.OffloadedPages != before.OffloadedPages+1 || m.EvictedBlocks != before.EvictedBlocks {
+		if m := cache.Metrics(); m.OffloadedPages != before.OffloadedPages+1 ||
+			m.EvictedBlocks != before.EvictedBlocks {
 			t.Errorf("offloaded %d pages and evicted %d blocks, want 1 and 0",
 				m.OffloadedPages-before.OffloadedPages, m.EvictedBlocks-before.EvictedBlocks)
 		}
 
 		// Once its only copy is reported corrupt, the block is no longer advertised or served.
 		pinned.Damaged(slices.Index(hashes, hbmOnly[0]), 0)
-		if parts := reportedParts(); !parts.IsEmpty() || k.readAsPeer(hbmOnly) != 0 {
+		if parts := reportedParts(); !parts.IsEmpty() || cache.readAsPeer(hbmOnly) != 0 {
 			t.Errorf("the change feed reports parts %v of a corrupt copy", parts)
 		}
 		pinned.Release()
@@ -161,20 +163,20 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 // An HBM-only part counts towards completing a block.
 func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k := open(
+		cache := openCache(
 			t,
-			layouts()["ranks"],
+			testNamespaces()["ranks"],
 			1<<20,
-			tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePageBytes)}},
+			tier.Config{Devices: []tier.Device{openDevice(t, deviceBudget)}},
 		)
-		hashes := chain(1, 0, 8)
+		hashes := promptHashes(1, 8)
 
 		// Store part 0 of each block, and leave it in HBM only.
-		k.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
-		pinned := k.fetch(t.Context(),
+		cache.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
+		pinned := cache.fetch(t.Context(),
 			tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0), Target: paging.TierHBM})
-		k.putPrefix(chain(99, 0, 70)) // fill RAM with other blocks
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[7]}); !ram.IsEmpty() {
+		cache.putPrefix(promptHashes(99, 70)) // fill RAM with other blocks
+		if ram, _ := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hashes[7]}); !ram.IsEmpty() {
 			t.Fatal("the part was not evicted from RAM")
 		}
 
@@ -182,39 +184,40 @@ func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 
 		// Writing the other part completes the blocks, so they outlive the timeout for missing
 		// parts.
-		k.putPrefix(hashes)
+		cache.putPrefix(hashes)
 		time.Sleep(2 * time.Minute)
-		k.Tick()
-		if got := k.usablePrefix(hashes); got != 8 {
+		cache.Tick()
+		if got := cache.fetchPrefixLen(hashes); got != 8 {
 			t.Errorf("%d of 8 blocks are left", got)
 		}
 	})
 }
 
-// openWithHBMOnlyBlocks returns a cache in which the given blocks are only in HBM. It makes the disk reject writes until they have been evicted from RAM.
-func openWithHBMOnlyBlocks(t *testing.T, hashes []paging.BlockHash) (*kit, *tiertest.Map) {
+// openWithHBMOnlyBlocks returns a cache in which the given blocks are only in HBM. It makes the
+// disk reject writes until they have been evicted from RAM.
+func openWithHBMOnlyBlocks(t *testing.T, hashes []paging.BlockHash) (*testCache, *tiertest.Map) {
 	t.Helper()
-	disk := tiertest.NewMap(paging.TierNVMe, 16<<20)
+	disk := tiertest.NewMap(paging.TierNVMe, 16*mib)
 	faulty := &tiertest.Faulty{Durable: disk}
 	faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
 	faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
-	k := open(
+	cache := openCache(
 		t,
-		plain(devicePageBytes),
-		1<<20+4096*4,
-		tier.Config{Devices: []tier.Device{openDevice(t, 2*32*devicePageBytes)}},
+		singlePartNamespace(devicePageBytes),
+		deviceTestRAMBytes,
+		tier.Config{Devices: []tier.Device{openDevice(t, deviceBudget)}},
 		faulty,
 	)
-	k.putPrefix(hashes)
-	k.fetchToHBM(hashes).Release()
-	inRAM := func(hash paging.BlockHash) bool { ram, _ := k.residency(hash); return ram }
+	cache.putPrefix(hashes)
+	cache.fetchToHBM(hashes).Release()
+	inRAM := func(hash paging.BlockHash) bool { ram, _ := cache.inRAMAndOnDisk(hash); return ram }
 	for c := 100; slices.ContainsFunc(hashes, inRAM); c++ {
-		k.putDurable(chain(c, 0, 70)) // fill RAM with other blocks
+		cache.putDurable(promptHashes(c, 70)) // fill RAM with other blocks
 	}
 
 	for _, hash := range hashes {
-		_, onDisk := k.residency(hash)
-		if onDisk || k.OnDevice(0, paging.BlockID{Namespace: k.id, Hash: hash}).IsEmpty() {
+		_, onDisk := cache.inRAMAndOnDisk(hash)
+		if onDisk || cache.OnDevice(0, paging.BlockID{Namespace: cache.nsID, Hash: hash}).IsEmpty() {
 			t.Fatalf("block %x is not on the device only", blockNumber(hash))
 		}
 	}
@@ -222,19 +225,19 @@ func openWithHBMOnlyBlocks(t *testing.T, hashes []paging.BlockHash) (*kit, *tier
 	faulty.SetStore(nil)
 	faulty.SetUsage(nil)
 	time.Sleep(time.Second)
-	return k, disk
+	return cache, disk
 }
 
 // Close flushes HBM-only blocks even when RAM is full of dirty ones.
 func TestCloseFlushesHBMOnlyBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		hashes := chain(1, 0, 20)
-		k, disk := openWithHBMOnlyBlocks(t, hashes)
-		if err := k.Close(timeoutContext(t, time.Minute)); err != nil {
+		hashes := promptHashes(1, 20)
+		cache, disk := openWithHBMOnlyBlocks(t, hashes)
+		if err := cache.Close(timeoutContext(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
-		again := open(t, plain(devicePageBytes), 1<<20, tier.Config{}, disk.Reopen())
-		if got := again.usablePrefix(hashes); got != len(hashes) {
+		again := openCache(t, singlePartNamespace(devicePageBytes), mib, tier.Config{}, disk.Reopen())
+		if got := again.fetchPrefixLen(hashes); got != len(hashes) {
 			t.Errorf("%d of %d blocks are left", got, len(hashes))
 		}
 	})
@@ -243,13 +246,13 @@ func TestCloseFlushesHBMOnlyBlocks(t *testing.T) {
 // RequestFlush covers HBM-only blocks.
 func TestRequestFlushOfHBMOnlyBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		hashes := chain(1, 0, 20)
-		k, _ := openWithHBMOnlyBlocks(t, hashes)
+		hashes := promptHashes(1, 20)
+		cache, _ := openWithHBMOnlyBlocks(t, hashes)
 
 		// Poll, as a drain does: the blocks must first be offloaded and then written.
 		saved := 0
 		for range 10 {
-			parts, err := k.RequestFlush(k.id, hashes)
+			parts, err := cache.RequestFlush(cache.nsID, hashes)
 			if err != nil {
 				t.Fatal(err)
 			}

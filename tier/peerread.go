@@ -23,9 +23,9 @@ type PeerReader struct {
 // peerRow is the state of one requested block.
 type peerRow struct {
 	block    *block
-	pinned []*level // the levels (RAM, disk or a device) in which the block is pinned
-	inFlight bool // being written or loaded
-	stored paging.PartSet // the requested parts that this node has
+	pinned   []*level       // the levels (RAM, disk or a device) in which the block is pinned
+	inFlight bool           // being written or loaded
+	stored   paging.PartSet // the requested parts that this node has
 
 	// Snapshots by part, so that reading from RAM needs no lock.
 	ramRefs []Ref
@@ -49,15 +49,15 @@ func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockP
 
 	c := h.catalog
 	r := &PeerReader{h: h, ns: n, flow: flow{priority: demandPriority}, rows: make([]peerRow, len(blocks))}
-	n.used = nowSeconds()
+	n.lastUsed = nowSeconds()
 	h.metrics.Holds++
 	for i, want := range blocks {
-		h.mu.yield(8)
+		h.mu.maybeYield(8 * lookupCost)
 		row := &r.rows[i]
 		b := c.index.find(n, &want.Hash)
 		if b != nil {
 			row.inFlight = h.inFlightLocked(b)
-			row.stored = c.stored(b).Intersect(want.Parts)
+			row.stored = c.storedParts(b).Intersect(want.Parts)
 		}
 
 		h.metrics.ServedPages += int64(row.stored.Len())
@@ -78,13 +78,13 @@ func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockP
 		row.block = b
 		row.ramRefs = slices.Clone(c.ram.refsOf(b))
 		row.sums = slices.Clone(c.index.sumsOf(b))
-		h.mu.applyHit(hit{block: b, level: c.ram, now: n.used})
+		h.mu.applyHit(hit{block: b, level: c.ram, now: n.lastUsed})
 	}
 	return r, nil
 }
 
 // Layout returns the pages' layout, which the caller must not modify.
-func (r *PeerReader) Layout() *paging.Layout { return &r.ns.ns.Layout }
+func (r *PeerReader) Layout() *paging.Layout { return &r.ns.spec.Layout }
 
 // Generation returns the generation of the pages; see paging.PurgeList.
 func (r *PeerReader) Generation() uint64 { return r.ns.generation }
@@ -96,7 +96,7 @@ func (r *PeerReader) Page(i, part int) (bytes []byte, sum uint64, load bool, rea
 	row := &r.rows[i]
 	switch {
 	case row.stored.Has(part) && row.ramRefs != nil && row.ramRefs[part] != 0:
-		return r.h.cfg.Arena.Bytes(row.ramRefs[part], r.ns.bytes[part]), row.sums[part], false, paging.ReasonNone
+		return r.h.cfg.Arena.Bytes(row.ramRefs[part], r.ns.pageBytes[part]), row.sums[part], false, paging.ReasonNone
 	case row.stored.Has(part):
 		return nil, row.sums[part], true, paging.ReasonNone
 	case row.inFlight:
@@ -115,7 +115,7 @@ func (r *PeerReader) Load(ctx context.Context, i, part int, dst []byte) (sum uin
 	var from *level
 	row := &r.rows[i]
 	if row.stored.Has(part) {
-		from = h.catalog.source(row.block, part)
+		from = h.catalog.sourceLevel(row.block, part)
 	}
 	if from == nil {
 		return 0, fmt.Errorf("part %d of block %d: %w", part, i, paging.ErrNotFound)
@@ -139,7 +139,7 @@ func (r *PeerReader) Close() {
 		for _, l := range rows[i].pinned {
 			h.catalog.unpin(l, rows[i].block)
 		}
-		h.mu.yield(1)
+		h.mu.maybeYield(lookupCost)
 	}
 	h.metrics.Holds--
 }
@@ -150,7 +150,7 @@ func (h *Hierarchy) Held(
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
 ) (held []paging.PartSet, tiers []paging.Tier, err error) {
-	return h.lookupParts(h.catalog.stored, ns, hashes, parts)
+	return h.lookupParts(h.catalog.storedParts, ns, hashes, parts)
 }
 
 // Readable is like Held, but ignores disks that are not responding.
@@ -159,7 +159,7 @@ func (h *Hierarchy) Readable(
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
 ) (held []paging.PartSet, tiers []paging.Tier, err error) {
-	return h.lookupParts(h.catalog.readable, ns, hashes, parts)
+	return h.lookupParts(h.catalog.readableParts, ns, hashes, parts)
 }
 
 // lookupParts implements Held and Readable. partsOf returns the parts that count as present.
@@ -172,7 +172,7 @@ func (h *Hierarchy) lookupParts(
 	held = make([]paging.PartSet, len(hashes))
 	tiers = make([]paging.Tier, len(hashes))
 	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
-		held[i] = partsOf(b).Intersect(h.catalog.index.namespaceOf(b).orAll(parts))
+		held[i] = partsOf(b).Intersect(h.catalog.index.namespaceOf(b).partsOrAll(parts))
 		tiers[i] = h.catalog.slowestTier(b, held[i])
 	})
 	if err != nil {

@@ -32,8 +32,8 @@ type RemotePage struct {
 	Dst  []byte // destination slot
 }
 
-// locateStep is the batch size for Locate. Batching lets a prefix lookup stop at its first gap.
-const locateStep = 256
+// locateBatchSize is the batch size for Locate. Batching lets a prefix lookup stop at its first gap.
+const locateBatchSize = 256
 
 // locateOnPeersLocked looks up missing rows in the directory and replans. It releases the lock during
 // the lookup.
@@ -46,18 +46,18 @@ func (f *fetch) locateOnPeersLocked() {
 	// With a simple layout, a prefix ends at the first block that no node has, so the search can
 	// stop there.
 	start := 0
-	stopAtGap := f.ns.plain && f.req.Mode == ModePrefix
+	stopAtGap := f.ns.simpleLayout && f.req.Mode == ModePrefix
 	if stopAtGap {
-		start = f.usable // earlier rows are stored locally
+		start = f.plannedRows // earlier rows are stored locally
 	}
 
 	f.peerParts = make([]paging.PartSet, len(f.rows))
-	var local [locateStep]paging.PartSet
+	var local [locateBatchSize]paging.PartSet
 	var foundAbsent, foundGap bool
-	for ; start < len(f.rows) && !foundGap; start += locateStep {
-		hashes := f.req.Hashes[start:min(start+locateStep, len(f.rows))]
+	for ; start < len(f.rows) && !foundGap; start += locateBatchSize {
+		hashes := f.req.Hashes[start:min(start+locateBatchSize, len(f.rows))]
 		for i := range hashes {
-			local[i] = f.availableLocked(start + i)
+			local[i] = f.availablePartsLocked(start + i)
 		}
 
 		f.h.mu.Unlock()
@@ -77,17 +77,17 @@ func (f *fetch) locateOnPeersLocked() {
 		}
 		f.h.mu.Lock()
 	}
-	f.usable = f.planLocked(f.limit)
+	f.plannedRows = f.planLocked(f.maxRows)
 }
 
 // allLocalLocked reports whether this node stores every requested row.
 func (f *fetch) allLocalLocked() bool {
 	if f.req.Mode == ModePrefix {
-		return f.usable == f.limit
+		return f.plannedRows == f.maxRows
 	}
 	for i := range f.req.Hashes {
-		f.h.mu.yield(1)
-		if !f.availableLocked(i).Contains(f.ns.pagesAt(f.position(i), f.parts)) {
+		f.h.mu.maybeYield(lookupCost)
+		if !f.availablePartsLocked(i).Contains(f.ns.pagesAt(f.position(i), f.parts)) {
 			return false
 		}
 	}

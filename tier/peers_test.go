@@ -20,46 +20,46 @@ import (
 
 // fakePeer implements tier.Peers by reading directly from a second Hierarchy.
 type fakePeer struct {
-	*kit
+	*testCache
 	fetchedPages atomic.Int64
 	// before, if set, runs before each page is copied. An error fails that page.
-	before func(ctx context.Context, p tier.RemotePage) error
+	beforeRead func(ctx context.Context, p tier.RemotePage) error
 }
 
 // Locate implements tier.Peers.
-func (n *fakePeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, remoteParts []paging.PartSet) {
-	held, _, err := n.Held(ns, hashes, paging.PartSet{})
+func (peer *fakePeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, remoteParts []paging.PartSet) {
+	held, _, err := peer.Held(ns, hashes, paging.PartSet{})
 	if err == nil {
 		copy(remoteParts, held)
 	}
 }
 
 // HasUnreachableHolder implements tier.Peers.
-func (n *fakePeer) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
+func (peer *fakePeer) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
 
 // FetchRemote implements tier.Peers.
-func (n *fakePeer) FetchRemote(
+func (peer *fakePeer) FetchRemote(
 	ctx context.Context,
 	ns paging.NamespaceID,
 	pages []tier.RemotePage,
 	done func(int, uint64, error),
 ) {
 	for i, p := range pages {
-		sum, err := n.copyPage(ctx, ns, p)
-		n.fetchedPages.Add(1)
+		sum, err := peer.copyPage(ctx, ns, p)
+		peer.fetchedPages.Add(1)
 		done(i, sum, err)
 	}
 }
 
 // copyPage reads one page from the peer's RAM or disk into p.Dst and returns its checksum.
-func (n *fakePeer) copyPage(ctx context.Context, ns paging.NamespaceID, p tier.RemotePage) (uint64, error) {
-	if n.before != nil {
-		if err := n.before(ctx, p); err != nil {
+func (peer *fakePeer) copyPage(ctx context.Context, ns paging.NamespaceID, p tier.RemotePage) (uint64, error) {
+	if peer.beforeRead != nil {
+		if err := peer.beforeRead(ctx, p); err != nil {
 			return 0, err
 		}
 	}
 
-	reader, err := n.OpenPeerReader(ns, []paging.BlockParts{{Hash: p.Hash, Parts: paging.PartsOf(p.Part)}})
+	reader, err := peer.OpenPeerReader(ns, []paging.BlockParts{{Hash: p.Hash, Parts: paging.PartsOf(p.Part)}})
 	if err != nil {
 		return 0, err
 	}
@@ -76,31 +76,32 @@ func (n *fakePeer) copyPage(ctx context.Context, ns paging.NamespaceID, p tier.R
 	return sum, nil
 }
 
-// inPair runs a test in fake time with two nodes, each configured as in inBubble. On a local miss, cache fetches from peer.
-func inPair(t *testing.T, test func(t *testing.T, k *kit, peer *fakePeer)) {
+// runWithPeer runs a test in fake time with two nodes, each configured as in runWithDisk. On a
+// local miss, cache fetches from peer.
+func runWithPeer(t *testing.T, test func(t *testing.T, cache *testCache, peer *fakePeer)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		node := func(cfg tier.Config) *kit {
-			disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}
+		node := func(cfg tier.Config) *testCache {
+			disk := newFakeDisk(4 * mib)
 			t.Cleanup(func() { disk.Close() })
-			k := open(t, plain(pageBytes), 1<<20, cfg, disk)
-			k.faulty = disk
-			return k
+			cache := openCache(t, singlePartNamespace(pageBytes), mib, cfg, disk)
+			cache.disk = disk
+			return cache
 		}
-		peer := &fakePeer{kit: node(tier.Config{})}
+		peer := &fakePeer{testCache: node(tier.Config{})}
 		test(t, node(tier.Config{Peers: peer, TrackChanges: true}), peer)
 	})
 }
 
 // Pages from peers are flushed like locally written ones.
 func TestRemotePagesAreFlushed(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-		hashes := chain(1, 0, 3)
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 3)
 		peer.putPrefix(hashes)
 		synctest.Wait() // the write-back loop is idle
-		k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}).Release()
+		cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}).Release()
 		time.Sleep(tier.DefaultFlushDelay + 2*time.Second)
-		if n := k.countOnDisk(hashes); n != len(hashes) {
+		if n := cache.countOnDisk(hashes); n != len(hashes) {
 			t.Errorf("%d of %d blocks are on disk", n, len(hashes))
 		}
 	})
@@ -108,42 +109,43 @@ func TestRemotePagesAreFlushed(t *testing.T) {
 
 // A fetch combines local blocks with blocks from a peer's RAM and disk, and caches the latter.
 func TestFetchFromAnotherNode(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		// Blocks 0-1 are local, 2-3 are in the peer's RAM, 4-5 are on its disk, and 6-7 are
 		// missing.
-		hashes := chain(1, 0, 8)
-		k.putPrefix(hashes[:2])
+		hashes := promptHashes(1, 8)
+		cache.putPrefix(hashes[:2])
 		peer.put(hashes[2:4], 2, allParts, tier.CommitOptions{})
-		peer.toDisk(hashes[4:6])
+		peer.putOnDiskOnly(hashes[4:6])
 
-		p, err := k.Lookup(tier.FetchRequest{Namespace: k.id, Hashes: hashes})
+		p, err := cache.Lookup(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes})
 		wantTiers := []paging.Tier{
 			paging.TierRAM, paging.TierRAM,
 			paging.TierRemote, paging.TierRemote, paging.TierRemote, paging.TierRemote,
-paging.TierNone, paging.TierNone,
+			paging.TierNone, paging.TierNone,
 		}
 		if err != nil || p.Usable != 6 || !slices.Equal(p.Tiers, wantTiers) {
 			t.Fatalf("Lookup = %+v, %v; want 6 usable blocks and tiers %v", p, err, wantTiers)
 		}
 
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		if pinned.Usable != 6 || !slices.Equal(pinned.Tiers, wantTiers[:6]) {
 			t.Fatalf("got %d usable blocks from %v, want 2 from RAM and 4 from the peer", pinned.Usable, pinned.Tiers)
 		}
 
 		pinned.Release()
-		if ram, _ := peer.residency(hashes[4]); ram {
+		if ram, _ := peer.inRAMAndOnDisk(hashes[4]); ram {
 			t.Error("serving a peer loaded the page into the source's RAM")
 		}
 
 		// The fetched pages are now cached locally.
-		pinned = k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:6], Resident: true})
+		pinned = cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:6], Resident: true})
 		if pinned.Usable != 6 || peer.fetchedPages.Load() != 4 {
-			t.Errorf("second fetch: got %d usable blocks and %d peer reads in total, want 6 and 4", pinned.Usable, peer.fetchedPages.Load())
+			t.Errorf("second fetch: got %d usable blocks and %d peer reads in total, want 6 and 4",
+				pinned.Usable, peer.fetchedPages.Load())
 		}
 
 		pinned.Release()
-		m := k.Metrics()
+		m := cache.Metrics()
 		remoteCounted := m.RemoteHitBlocks == 4 && m.RemotePages == 4 && m.RemoteBytes == 4*pageBytes
 		hitsAndMisses := m.RAMHitBlocks + m.DiskHitBlocks + m.RemoteHitBlocks + m.MissedBlocks
 		if !remoteCounted || m.RequestedBlocks != hitsAndMisses {
@@ -157,11 +159,11 @@ paging.TierNone, paging.TierNone,
 
 // A fetch of resident pages only does not read from peers.
 func TestLocalFetchSkipsPeers(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-		hashes := chain(1, 0, 2)
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 2)
 		peer.putPrefix(hashes)
 		for _, req := range []tier.FetchRequest{{Hashes: hashes, Resident: true}} {
-			pinned := k.fetch(t.Context(), req)
+			pinned := cache.fetch(t.Context(), req)
 			pinned.Release()
 			if pinned.Usable != 0 || peer.fetchedPages.Load() != 0 {
 				t.Errorf("%+v: got %d usable blocks, want 0 and no reads from the peer", req, pinned.Usable)
@@ -180,24 +182,25 @@ func TestRemoteMissReasons(t *testing.T) {
 		paging.ReasonIO:          paging.ErrIO,
 		paging.ReasonStopping:    paging.ErrClosed,
 	} {
-		inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-			hashes := chain(1, 0, 4)
+		runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+			hashes := promptHashes(1, 4)
 			peer.putPrefix(hashes)
-			peer.before = func(_ context.Context, p tier.RemotePage) error {
+			peer.beforeRead = func(_ context.Context, p tier.RemotePage) error {
 				if p.Hash == hashes[2] {
 					return err
 				}
 				return nil
 			}
 
-			pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			pinned.Release()
 			missReported := len(pinned.Misses) > 0 && pinned.Misses[0].Block == 2 && pinned.Misses[0].Reason == want
 			if pinned.Usable != 2 || !missReported {
-				t.Errorf("%v: got %d usable blocks and misses %v, want 2 and %v", err, pinned.Usable, pinned.Misses, want)
+				t.Errorf("%v: got %d usable blocks and misses %v, want 2 and %v",
+					err, pinned.Usable, pinned.Misses, want)
 			}
 			synctest.Wait()
-			if in, _ := k.residency(hashes[3]); !in {
+			if in, _ := cache.inRAMAndOnDisk(hashes[3]); !in {
 				t.Errorf("%v: the received page was not cached", err)
 			}
 		})
@@ -206,24 +209,25 @@ func TestRemoteMissReasons(t *testing.T) {
 
 // A corrupt disk copy is dropped and the block is read from a peer.
 func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-		hashes := chain(1, 0, 3)
-		k.toDisk(hashes)
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 3)
+		cache.putOnDiskOnly(hashes)
 		peer.putPrefix(hashes)
-		k.faulty.SetLoad(func(_ context.Context, p tier.Page) error {
+		cache.disk.SetLoad(func(_ context.Context, p tier.Page) error {
 			if p.ID.Hash == hashes[1] {
 				return paging.ErrCorrupt
 			}
 			return nil
 		})
 
-		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
+		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		pinned.Release()
 		if pinned.Usable != 3 ||
 			!slices.Equal(pinned.Tiers, []paging.Tier{paging.TierNVMe, paging.TierRemote, paging.TierNVMe}) {
-			t.Fatalf("got %d usable blocks from %v, want 3 with the second from the peer; misses %v", pinned.Usable, pinned.Tiers, pinned.Misses)
+			t.Fatalf("got %d usable blocks from %v, want 3 with the second from the peer; misses %v",
+				pinned.Usable, pinned.Tiers, pinned.Misses)
 		}
-		if m := k.Metrics(); m.CorruptPages != 1 || m.DroppedCopies != 1 {
+		if m := cache.Metrics(); m.CorruptPages != 1 || m.DroppedCopies != 1 {
 			t.Errorf("got %d corrupt pages and %d dropped copies, want 1 of each", m.CorruptPages, m.DroppedCopies)
 		}
 	})
@@ -231,19 +235,19 @@ func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
 
 // If the disk is unavailable, the block is read from a peer.
 func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-		hashes := chain(1, 0, 3)
-		k.toDisk(hashes)
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 3)
+		cache.putOnDiskOnly(hashes)
 		peer.putPrefix(hashes)
-		k.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
-		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
+		cache.disk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
+		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		pinned.Release()
 		if pinned.Usable != 3 {
 			t.Fatalf("got %d usable blocks, want 3; misses %v", pinned.Usable, pinned.Misses)
 		}
 
 		time.Sleep(2 * tier.DefaultFlushDelay)
-		if _, onDisk := k.residency(hashes[0]); !onDisk || k.Metrics().StoredBlocks != 6 {
+		if _, onDisk := cache.inRAMAndOnDisk(hashes[0]); !onDisk || cache.Metrics().StoredBlocks != 6 {
 			t.Error("the unreadable disk copies were not replaced")
 		}
 	})
@@ -251,13 +255,13 @@ func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
 
 // If the fetch that started a peer read gives up, a waiting fetch takes over.
 func TestWaiterTakesOverRemoteLoad(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-		hashes := chain(1, 0, 2)
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 2)
 		peer.putPrefix(hashes)
 
 		// The first fetch's two page reads hang until it times out. Later reads succeed.
 		var calls atomic.Int64
-		peer.before = func(ctx context.Context, _ tier.RemotePage) error {
+		peer.beforeRead = func(ctx context.Context, _ tier.RemotePage) error {
 			if calls.Add(1) > 2 {
 				return nil
 			}
@@ -267,16 +271,17 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
 			if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonTimeout {
-				t.Errorf("first fetch: got %d usable blocks and misses %v, want 0 and ReasonTimeout", pinned.Usable, pinned.Misses)
+				t.Errorf("first fetch: got %d usable blocks and misses %v, want 0 and ReasonTimeout",
+					pinned.Usable, pinned.Misses)
 			}
 		})
 
 		synctest.Wait()
 		wg.Go(func() {
-			pinned := k.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: hashes})
+			pinned := cache.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
 			if pinned.Usable != 2 {
 				t.Errorf("waiting fetch: got %d usable blocks, want 2; misses %v", pinned.Usable, pinned.Misses)
@@ -288,14 +293,14 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 
 // Concurrent fetches of the same blocks read each page from the peer only once.
 func TestConcurrentFetchesShareRemoteLoad(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-		hashes := chain(1, 0, 4)
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 4)
 		peer.putPrefix(hashes)
-		peer.before = func(context.Context, tier.RemotePage) error { time.Sleep(time.Millisecond); return nil }
+		peer.beforeRead = func(context.Context, tier.RemotePage) error { time.Sleep(time.Millisecond); return nil }
 		var wg sync.WaitGroup
 		for range 8 {
 			wg.Go(func() {
-				pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
+				pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 				defer pinned.Release()
 				if pinned.Usable != 4 {
 					t.Errorf("got %d usable blocks, want 4; misses %v", pinned.Usable, pinned.Misses)
@@ -312,17 +317,17 @@ func TestConcurrentFetchesShareRemoteLoad(t *testing.T) {
 
 // A local write and a peer read of the same block exclude each other.
 func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-		hashes := chain(1, 0, 2)
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 2)
 		peer.putPrefix(hashes)
-		reservation, out, _, err := k.Reserve(t.Context(),
-			tier.ReserveRequest{Namespace: k.id, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)})
+		reservation, out, _, err := cache.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)})
 		if err != nil || out[0] != paging.OutcomeGranted {
 			t.Fatalf("Reserve = %v, %v; want OutcomeGranted", out, err)
 		}
 
 		// While the block is reserved, a fetch does not read it from the peer.
-		pinned := k.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes[:1]})
+		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes[:1]})
 		pinned.Release()
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonInFlight {
 			t.Errorf("got %d usable blocks and misses %v, want 0 and ReasonInFlight", pinned.Usable, pinned.Misses)
@@ -332,30 +337,30 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 
 		// While a peer read is in progress, the blocks cannot be reserved.
 		gate := make(chan struct{})
-		peer.before = func(context.Context, tier.RemotePage) error { <-gate; return nil }
+		peer.beforeRead = func(context.Context, tier.RemotePage) error { <-gate; return nil }
 		var wg sync.WaitGroup
-		wg.Go(func() { k.usablePrefix(hashes) })
+		wg.Go(func() { cache.fetchPrefixLen(hashes) })
 		synctest.Wait()
-		_, out, retry, err := k.Reserve(t.Context(),
-			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
+		_, out, retry, err := cache.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil || !allOutcomesAre(out, paging.OutcomeInFlight) || retry <= 0 {
 			t.Errorf("Reserve during a peer read = %v, %v, %v; want OutcomeInFlight and a retry delay", out, retry, err)
 		}
 
 		close(gate)
 		wg.Wait()
-		if got := k.putPrefix(hashes); !allOutcomesAre(got, paging.OutcomeExists) {
+		if got := cache.putPrefix(hashes); !allOutcomesAre(got, paging.OutcomeExists) {
 			t.Errorf("put after the peer read = %v, want OutcomeExists", got)
 		}
 	})
 }
 
 func TestPrefetchFromAnotherNode(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-		hashes := chain(1, 0, 4)
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 4)
 		peer.putPrefix(hashes)
-		p, err := k.Prefetch(
-			tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
+		p, err := cache.Prefetch(
+			tier.PrefetchRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
 		)
 		if err != nil || p.Admitted != 4 {
 			t.Fatalf("Prefetch = %+v, %v; want 4 admitted blocks", p, err)
@@ -365,12 +370,12 @@ func TestPrefetchFromAnotherNode(t *testing.T) {
 		for done := false; !done; {
 			var reason paging.Reason
 			_, done, reason, err = p.Next(timeoutContext(t, time.Second))
-if err != nil || reason != paging.ReasonNone {
+			if err != nil || reason != paging.ReasonNone {
 				t.Fatalf("Next: got reason %v and error %v, want neither", reason, err)
 			}
 		}
 
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
 		pinned.Release()
 		if pinned.Usable != 4 {
 			t.Errorf("got %d resident blocks, want 4", pinned.Usable)
@@ -380,17 +385,21 @@ if err != nil || reason != paging.ReasonNone {
 
 // Close ends prefetches that wait for other nodes.
 func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-		hashes := chain(1, 0, 4)
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 4)
 		peer.putPrefix(hashes)
-		peer.before = func(ctx context.Context, _ tier.RemotePage) error { <-ctx.Done(); return ctx.Err() }
-		_, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)})
+		peer.beforeRead = func(ctx context.Context, _ tier.RemotePage) error { <-ctx.Done(); return ctx.Err() }
+		_, err := cache.Prefetch(tier.PrefetchRequest{
+			Namespace: cache.nsID,
+			Hashes:    hashes,
+			Deadline:  time.Now().Add(time.Hour),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		start := time.Now()
-		if err := k.Close(timeoutContext(t, time.Minute)); err != nil {
+		if err := cache.Close(timeoutContext(t, time.Minute)); err != nil {
 			t.Error(err)
 		}
 		if took := time.Since(start); took > time.Second {
@@ -402,7 +411,7 @@ func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 // After writes, peer reads, drops and evictions, replaying the change feed yields exactly the
 // blocks that the node stores.
 func TestChangeFeedConverges(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		reported := map[paging.BlockHash]paging.PartSet{}
 
 		// drain applies all pending changes to reported.
@@ -412,7 +421,7 @@ func TestChangeFeedConverges(t *testing.T) {
 			defer cancel()
 
 			for {
-				held, missed, err := k.Changes(ctx, nil)
+				held, missed, err := cache.Changes(ctx, nil)
 				if errors.Is(err, context.DeadlineExceeded) {
 					return
 				}
@@ -426,11 +435,11 @@ func TestChangeFeedConverges(t *testing.T) {
 		}
 
 		for round := range 40 {
-			k.putPrefix(chain(round, 0, 20))
-			peer.putPrefix(chain(1000+round, 0, 4))
-			k.usablePrefix(chain(1000+round, 0, 4))
+			cache.putPrefix(promptHashes(round, 20))
+			peer.putPrefix(promptHashes(1000+round, 4))
+			cache.fetchPrefixLen(promptHashes(1000+round, 4))
 			if round%5 == 0 {
-				if _, err := k.Drop(k.id, chain(round, 10, 5)); err != nil {
+				if _, err := cache.Drop(cache.nsID, promptHashesFrom(round, 10, 5)); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -438,7 +447,7 @@ func TestChangeFeedConverges(t *testing.T) {
 		}
 
 		stored := map[paging.BlockHash]paging.PartSet{}
-		k.HeldBlocks(func(block tier.HeldBlock) { stored[block.ID.Hash] = block.Parts })
+		cache.HeldBlocks(func(block tier.HeldBlock) { stored[block.ID.Hash] = block.Parts })
 		for hash, parts := range reported {
 			if parts != stored[hash] {
 				t.Errorf("block %x: reported %v, holds %v", blockNumber(hash), parts, stored[hash])
@@ -450,8 +459,8 @@ func TestChangeFeedConverges(t *testing.T) {
 		}
 
 		// History distinguishes a dropped block, an evicted block and one that was never stored.
-		history, complete, err := k.History(k.id,
-			[]paging.BlockHash{chain(0, 12, 1)[0], chain(0, 0, 1)[0], chain(9999, 0, 1)[0]})
+		history, complete, err := cache.History(cache.nsID,
+			[]paging.BlockHash{promptHashesFrom(0, 12, 1)[0], promptHashes(0, 1)[0], promptHashes(9999, 1)[0]})
 		if err != nil || !complete || history[0].Reason != tier.Dropped || history[1].Reason != tier.Evicted ||
 			history[2].Reason != tier.RemovalUnknown {
 			t.Errorf("History = %v, %v; want dropped, evicted and unknown", history, err)
@@ -459,15 +468,16 @@ func TestChangeFeedConverges(t *testing.T) {
 	})
 }
 
-// A PeerReader returns pages in RAM directly, loads those on disk on request, and reports missing ones.
+// A PeerReader returns pages in RAM directly, loads those on disk on request, and reports missing
+// ones.
 func TestPeerReader(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		hashes := chain(1, 0, 3)
-		k.putPrefix(hashes[:1])
-		k.toDisk(hashes[1:2])
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		hashes := promptHashes(1, 3)
+		cache.putPrefix(hashes[:1])
+		cache.putOnDiskOnly(hashes[1:2])
 		firstPart := paging.PartsOf(0)
-		reader, err := k.OpenPeerReader(
-			k.id,
+		reader, err := cache.OpenPeerReader(
+			cache.nsID,
 			[]paging.BlockParts{
 				{Hash: hashes[0], Parts: firstPart},
 				{Hash: hashes[1], Parts: firstPart},
@@ -480,7 +490,7 @@ func TestPeerReader(t *testing.T) {
 
 		b, sum, onDisk, reason := reader.Page(0, 0)
 		if onDisk || reason != paging.ReasonNone || paging.Checksum(b) != sum ||
-			string(b) != string(k.expectedPage(hashes[0], 0)) {
+			string(b) != string(cache.expectedPage(hashes[0], 0)) {
 			t.Error("the page in RAM is not served correctly")
 		}
 
@@ -491,7 +501,7 @@ func TestPeerReader(t *testing.T) {
 
 		dst := make([]byte, pageBytes)
 		sum, err = reader.Load(t.Context(), 1, 0, dst)
-		if err != nil || paging.Checksum(dst) != sum || string(dst) != string(k.expectedPage(hashes[1], 0)) {
+		if err != nil || paging.Checksum(dst) != sum || string(dst) != string(cache.expectedPage(hashes[1], 0)) {
 			t.Errorf("Load returned an error or wrong bytes; error: %v", err)
 		}
 
@@ -502,12 +512,12 @@ func TestPeerReader(t *testing.T) {
 
 		reader.Close()
 		reader.Close()
-		_, err = k.OpenPeerReader(paging.NamespaceID{1}, []paging.BlockParts{{}})
+		_, err = cache.OpenPeerReader(paging.NamespaceID{1}, []paging.BlockParts{{}})
 		if !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("unknown namespace: got %v, want ErrUnknownNamespace", err)
 		}
 
-		if _, err := k.OpenPeerReader(k.id, nil); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := cache.OpenPeerReader(cache.nsID, nil); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("empty block list: got %v, want ErrInvalid", err)
 		}
 	})
@@ -515,59 +525,59 @@ func TestPeerReader(t *testing.T) {
 
 // Disk pages are not evicted while a peer reads them.
 func TestServedPagesStayOnDisk(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		hashes := chain(1, 0, 8)
-		k.toDisk(hashes)
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		hashes := promptHashes(1, 8)
+		cache.putOnDiskOnly(hashes)
 		firstPart := paging.PartsOf(0)
 		var blocks []paging.BlockParts
 		for _, hash := range hashes {
 			blocks = append(blocks, paging.BlockParts{Hash: hash, Parts: firstPart})
 		}
 
-		reader, err := k.OpenPeerReader(k.id, blocks)
+		reader, err := cache.OpenPeerReader(cache.nsID, blocks)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		for c := range 40 { // more than the disk holds
-			k.putDurable(chain(100+c, 0, 16))
+			cache.putDurable(promptHashes(100+c, 16))
 		}
 
-		if k.Metrics().DiskEvictedBlocks == 0 {
+		if cache.Metrics().DiskEvictedBlocks == 0 {
 			t.Fatal("nothing was evicted from disk")
 		}
 
 		dst := make([]byte, pageBytes)
 		for i, hash := range hashes {
 			_, err := reader.Load(t.Context(), i, 0, dst)
-if err != nil || string(dst) != string(k.expectedPage(hash, 0)) {
-t.Errorf("Load of block %d returned an error or wrong bytes; error: %v", i, err)
+			if err != nil || string(dst) != string(cache.expectedPage(hash, 0)) {
+				t.Errorf("Load of block %d returned an error or wrong bytes; error: %v", i, err)
 			}
 		}
 
 		reader.Close()
 		for c := range 40 {
-			k.putDurable(chain(200+c, 0, 16))
+			cache.putDurable(promptHashes(200+c, 16))
 		}
 
-		if _, onDisk := k.residency(hashes[0]); onDisk {
+		if _, onDisk := cache.inRAMAndOnDisk(hashes[0]); onDisk {
 			t.Error("the block was not evicted after the reader closed")
 		}
 	})
 }
 
 // Serving disk pages to peers evicts nothing from RAM.
-func TestServingDisplacesNothing(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		hashes := chain(1, 0, 40)
-		k.toDisk(hashes)
-		hot := chain(2, 0, ramPages)
-		k.putPrefix(hot)
+func TestServingPeersEvictsNothing(t *testing.T) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		hashes := promptHashes(1, 40)
+		cache.putOnDiskOnly(hashes)
+		hot := promptHashes(2, ramPages)
+		cache.putPrefix(hot)
 
 		// Record which blocks fill RAM, serve the disk blocks, and compare.
 		var before []bool
 		for _, hotHash := range hot {
-			inRAM, _ := k.residency(hotHash)
+			inRAM, _ := cache.inRAMAndOnDisk(hotHash)
 			before = append(before, inRAM)
 		}
 
@@ -580,7 +590,7 @@ func TestServingDisplacesNothing(t *testing.T) {
 			blocks = append(blocks, paging.BlockParts{Hash: hash, Parts: paging.PartsOf(0)})
 		}
 
-		reader, err := k.OpenPeerReader(k.id, blocks)
+		reader, err := cache.OpenPeerReader(cache.nsID, blocks)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -594,13 +604,13 @@ func TestServingDisplacesNothing(t *testing.T) {
 
 		reader.Close()
 		for i, hotHash := range hot {
-			if inRAM, _ := k.residency(hotHash); inRAM != before[i] {
+			if inRAM, _ := cache.inRAMAndOnDisk(hotHash); inRAM != before[i] {
 				t.Errorf("block %d was in RAM: %v, now %v", i, before[i], inRAM)
 			}
 		}
 
 		for i, hash := range hashes {
-			if inRAM, _ := k.residency(hash); inRAM {
+			if inRAM, _ := cache.inRAMAndOnDisk(hash); inRAM {
 				t.Errorf("served block %d is in RAM", i)
 			}
 		}
@@ -610,20 +620,20 @@ func TestServingDisplacesNothing(t *testing.T) {
 // A part read from a peer completes the block.
 func TestMissingPartFromAnotherNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		peer := &fakePeer{kit: open(t, layouts()["ranks"], 1<<20, tier.Config{})}
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Peers: peer})
-		hashes := chain(1, 0, 1)
+		peer := &fakePeer{testCache: openCache(t, testNamespaces()["ranks"], mib, tier.Config{})}
+		cache := openCache(t, testNamespaces()["ranks"], mib, tier.Config{Peers: peer})
+		hashes := promptHashes(1, 1)
 		peer.putPrefix(hashes)
 
 		// Write part 0 locally, and declare that part 1 is expected too. The fetch gets it from the
 		// peer.
-		reservation, _, _, err := k.Reserve(
+		reservation, _, _, err := cache.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
-				Namespace: k.id,
+				Namespace: cache.nsID,
 				Hashes:    hashes,
 				Parts:     paging.PartsOf(0),
-				Want:      paging.PartMask(3),
+				Want:      paging.PartsOf(0, 1),
 				Deadline:  time.Now().Add(time.Minute),
 			},
 		)
@@ -633,7 +643,7 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 
 		_, err = reservation.Commit(
 			t.Context(),
-			[]tier.CommitRow{k.commitRow(reservation, 0, hashes[0], paging.PartsOf(0))},
+			[]tier.CommitRow{cache.commitRow(reservation, 0, hashes[0], paging.PartsOf(0))},
 			tier.CommitOptions{},
 		)
 		if err != nil {
@@ -641,13 +651,13 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 		}
 
 		reservation.Abort()
-		if got := k.usablePrefix(hashes); got != 1 {
+		if got := cache.fetchPrefixLen(hashes); got != 1 {
 			t.Fatalf("got %d usable blocks, want 1", got)
 		}
 
 		time.Sleep(2 * time.Minute)
-		k.Tick()
-		if ram, _ := k.residency(hashes[0]); !ram {
+		cache.Tick()
+		if ram, _ := cache.inRAMAndOnDisk(hashes[0]); !ram {
 			t.Error("the complete block was dropped as incomplete")
 		}
 	})
@@ -655,14 +665,17 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 
 // While a fetch reads from peers, other callers must not cancel its disk loads.
 func TestDiskLoadsSurviveDuringRemoteLoad(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-		busy := chain(2, 0, 8)
-		hashes := chain(1, 0, 2)
-		k.toDisk(busy)
-		k.toDisk(hashes[:1])
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		busy := promptHashes(2, 8)
+		hashes := promptHashes(1, 2)
+		cache.putOnDiskOnly(busy)
+		cache.putOnDiskOnly(hashes[:1])
 		peer.put(hashes[1:], 1, allParts, tier.CommitOptions{})
-		peer.before = func(context.Context, tier.RemotePage) error { time.Sleep(100 * time.Millisecond); return nil }
-		k.faulty.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		peer.beforeRead = func(context.Context, tier.RemotePage) error {
+			time.Sleep(100 * time.Millisecond)
+			return nil
+		}
+		cache.disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
 		var wg sync.WaitGroup
 		defer wg.Wait()
 
@@ -670,7 +683,7 @@ func TestDiskLoadsSurviveDuringRemoteLoad(t *testing.T) {
 		// blocks.
 		fetch := func(hashes []paging.BlockHash, timeout time.Duration, want int) {
 			wg.Go(func() {
-				pinned := k.fetch(timeoutContext(t, timeout), tier.FetchRequest{Hashes: hashes})
+				pinned := cache.fetch(timeoutContext(t, timeout), tier.FetchRequest{Hashes: hashes})
 				defer pinned.Release()
 				if pinned.Usable != want {
 					t.Errorf("got %d usable blocks, want %d; misses %v", pinned.Usable, want, pinned.Misses)
@@ -679,19 +692,19 @@ func TestDiskLoadsSurviveDuringRemoteLoad(t *testing.T) {
 			synctest.Wait()
 		}
 
-		fetch(busy, time.Minute, 8) // keep the disk busy
-		fetch(hashes, time.Minute, 2) // block 0 from disk and block 1 from the peer
+		fetch(busy, time.Minute, 8)               // keep the disk busy
+		fetch(hashes, time.Minute, 2)             // block 0 from disk and block 1 from the peer
 		fetch(hashes[:1], 10*time.Millisecond, 0) // shares the disk load, then times out
 	})
 }
 
-// droppingPeer is a fakePeer that calls onLocate at the start of each Locate.
-type droppingPeer struct {
+// hookedPeer is a fakePeer that calls onLocate at the start of each Locate.
+type hookedPeer struct {
 	*fakePeer
 	onLocate func()
 }
 
-func (f *droppingPeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, remoteParts []paging.PartSet) {
+func (f *hookedPeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, remoteParts []paging.PartSet) {
 	f.onLocate()
 	f.fakePeer.Locate(ns, hashes, remoteParts)
 }
@@ -699,17 +712,18 @@ func (f *droppingPeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, 
 // A block that is removed during Locate must not be requested from a peer that lacks it.
 func TestBlockRemovedDuringLocate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		peer := &droppingPeer{fakePeer: &fakePeer{kit: open(t, plain(pageBytes), 1<<20, tier.Config{})}}
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{Peers: peer})
-		hashes := chain(1, 0, 3)
-		k.putPrefix(hashes[:2])
+		remote := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{})
+		peer := &hookedPeer{fakePeer: &fakePeer{testCache: remote}}
+		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{Peers: peer})
+		hashes := promptHashes(1, 3)
+		cache.putPrefix(hashes[:2])
 		peer.onLocate = func() {
-			if _, err := k.Drop(k.id, hashes[1:2]); err != nil {
+			if _, err := cache.Drop(cache.nsID, hashes[1:2]); err != nil {
 				t.Error(err)
 			}
 		}
 
-		if got := k.usablePrefix(hashes); got != 1 || peer.fetchedPages.Load() != 0 {
+		if got := cache.fetchPrefixLen(hashes); got != 1 || peer.fetchedPages.Load() != 0 {
 			t.Errorf("got %d usable blocks and %d peer reads, want 1 and 0", got, peer.fetchedPages.Load())
 		}
 	})

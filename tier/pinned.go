@@ -6,8 +6,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// PinnedPages is the result of Fetch: a matrix of pages, with a row for each block and a column for each requested part. Its pages stay in place until Release. Callers must not
-// modify its fields.
+// PinnedPages is the result of Fetch: a matrix of pages, with a row for each block and a column for
+// each requested part. Its pages stay in place until Release. Callers must not modify its fields.
 type PinnedPages struct {
 	Usable  int            // length of the usable prefix; in ModeSet, the number of complete blocks
 	Tokens  uint64         // tokens in the usable prefix; 0 in ModeSet
@@ -85,7 +85,7 @@ func (pinned *PinnedPages) Release() (intact bool) {
 	for _, id := range ids {
 		if id != 0 {
 			h.catalog.unpin(pinned.level, h.catalog.index.at(id))
-			h.mu.yield(1)
+			h.mu.maybeYield(lookupCost)
 		}
 	}
 	h.metrics.Holds--
@@ -103,14 +103,14 @@ func (pinned *PinnedPages) MarkRevoked() {
 		if id != 0 {
 			b := c.index.at(id)
 			c.history.append(c.index.hash(b.ns, &b.hash), LeaseLost)
-			h.mu.yield(1)
+			h.mu.maybeYield(lookupCost)
 		}
 	}
 }
 
-// Damaged handles an engine's report that it received a corrupt page. It returns true, and drops the cached
-// copy, if that copy is itself corrupt. An HBM copy is always assumed to be. A RAM copy is verified first, since
-// the transfer may have caused the damage. Call it before Release.
+// Damaged handles an engine's report that it received a corrupt page. It returns true, and drops
+// the cached copy, if that copy is itself corrupt. An HBM copy is always assumed to be. A RAM copy
+// is verified first, since the transfer may have caused the damage. Call it before Release.
 func (pinned *PinnedPages) Damaged(row, column int) bool {
 	sum := pinned.Slots[row*pinned.Columns+column].Sum
 	if pinned.level.kind == paging.TierRAM && paging.Checksum(pinned.Page(row, column)) == sum {

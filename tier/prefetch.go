@@ -9,7 +9,8 @@ import (
 )
 
 // A prefetch is a fetch that does not wait. It uses the same types: a fetch, which has one row of
-// state for each requested block, and a loader, which transfers the missing pages. It goes through three steps:
+// state for each requested block, and a loader, which transfers the missing pages. It goes through
+// three steps:
 //
 //  1. Admission truncates the request to the tenant's prefetch budget in the target tier.
 //  2. Each admitted block gets a timed pin, so that it is not evicted before the engine reads it.
@@ -83,16 +84,16 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	}
 
 	// The lock is released below, and Close must wait for this prefetch from now on.
-	h.life.workers.Add(1)
+	h.lifecycle.workers.Add(1)
 	h.prefetches++
 	f.ns.tenant.prefetches++
 
-	ctx, cancel := context.WithDeadline(h.life.accepting, req.Deadline)
+	ctx, cancel := context.WithDeadline(h.lifecycle.requestCtx, req.Deadline)
 	p := &PrefetchHandle{h: h, target: f.target, cancel: cancel, ended: make(chan struct{})}
 	l := newLoader(ctx, f)
 	l.cutoff = cutoff{} // load even the blocks that are predicted to arrive late
 	if req.MaxLoadingBytes > 0 {
-		l.loadingLimit = min(l.loadingLimit, req.MaxLoadingBytes-1) // the loader stops only above its limit
+		l.maxInFlightBytes = min(l.maxInFlightBytes, req.MaxLoadingBytes-1) // the loader stops only above its limit
 	}
 	l.alloc.prefetch = true
 	l.alloc.priority = min(req.Priority, MaxPriority)
@@ -112,19 +113,19 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 }
 
 // admitLocked truncates the request to the tenant's prefetch budget, starts loading it, and pins its
-// blocks until the given Unix time. It releases the lock now and then.
+// blocks until the given Unix time. It releases the lock periodically.
 func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 	h := p.h
 
 	// Find the first row that exceeds the tenant's budget or the limit on loading prefetches.
 	freeBytes := h.retention.prefetchRoom(p.target, l.ns.tenant)
 	notResident := 0
-	for i := range l.usable {
-		h.mu.yield(1)
-		wanted, b := l.wantedLocked(i), l.blockLocked(i)
+	for i := range l.plannedRows {
+		h.mu.maybeYield(lookupCost)
+		wanted, b := l.wantedPartsLocked(i), l.blockLocked(i)
 		alreadyPrefetched := b != nil && p.target.copyID(b) != 0 && p.target.copyOf(b).has(prefetched)
 		if !alreadyPrefetched {
-			freeBytes -= l.ns.slotsOf(wanted)
+			freeBytes -= l.ns.slotBytesOf(wanted)
 		}
 		if !wanted.IsEmpty() && (b == nil || !p.target.parts(b).Contains(wanted)) {
 			notResident++
@@ -133,28 +134,28 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 		tooManyLoading := notResident > 0 &&
 			!paging.WithinShare(l.ns.tenant.prefetches, h.prefetches, 0, maxLoadingPrefetches)
 		if freeBytes < 0 || tooManyLoading {
-			l.limit = min(l.limit, i)
+			l.maxRows = min(l.maxRows, i)
 		}
 	}
 
 	// Start the first loads now, so that blocks for which the tier has no space count as refused.
-	l.setPlanLocked(l.planLocked(l.limit))
+	l.setPlanLocked(l.planLocked(l.maxRows))
 	l.startRowsLocked()
 
 	// Give each admitted block a timed pin, and report those that are already resident.
-	p.pinned = make([]blockRef, l.usable)
-	p.reported = make([]bool, l.usable)
+	p.pinned = make([]blockRef, l.plannedRows)
+	p.reported = make([]bool, l.plannedRows)
 	l.onReady = p.reportLocked
-	for i := range l.usable {
-		h.mu.yield(4)
-		wanted := l.wantedLocked(i)
+	for i := range l.plannedRows {
+		h.mu.maybeYield(4 * lookupCost)
+		wanted := l.wantedPartsLocked(i)
 		if wanted.IsEmpty() {
 			continue
 		}
 
 		resident := l.rows[i].ready
 		if b := l.ensureBlockLocked(i); b != nil && !b.has(dropped) {
-			pin := timedPin{until: until, bytes: l.ns.slotsOf(wanted), owner: p, counted: !resident}
+			pin := timedPin{until: until, bytes: l.ns.slotBytesOf(wanted), owner: p, counted: !resident}
 			h.retention.startPrefetch(p.target, b, pin)
 			p.pinned[i] = b.ref()
 		}
@@ -180,11 +181,11 @@ func (p *PrefetchHandle) reportLocked(row int) {
 // loadLocked runs the loader to its end, and unpins the blocks that it did not deliver.
 func (p *PrefetchHandle) loadLocked(l *loader) {
 	h := p.h
-	defer h.life.workers.Done()
+	defer h.lifecycle.workers.Done()
 
 	l.runLocked()
 	for i := range p.pinned {
-		h.mu.yield(1)
+		h.mu.maybeYield(lookupCost)
 		if l.rows[i].ready {
 			p.reportLocked(i)
 			continue
@@ -245,6 +246,6 @@ func (p *PrefetchHandle) Cancel() {
 	p.pinned = nil
 	for _, ref := range held {
 		p.unpinLocked(ref)
-		p.h.mu.yield(4)
+		p.h.mu.maybeYield(4 * lookupCost)
 	}
 }

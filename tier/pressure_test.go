@@ -19,7 +19,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// These tests measure hit rates while the cache is full. They write as engines do: a prompt is saved in steps of a few blocks, with a short timeout. They run in fake time, on in-memory disks whose speed can be limited.
+// These tests measure hit rates while the cache is full. They write as engines do: a prompt is
+// saved in steps of a few blocks, with a short timeout. They run in fake time, on in-memory disks
+// whose speed can be limited.
 
 const (
 	kib = 1 << 10
@@ -51,8 +53,8 @@ func (th *throttle) wait(ctx context.Context, pages ...tier.Page) error {
 	}
 }
 
-// newDisk returns an in-memory disk of the given size into which tests can inject faults.
-func newDisk(bytes int64) *tiertest.Faulty {
+// newFakeDisk returns an in-memory disk of the given size into which tests can inject faults.
+func newFakeDisk(bytes int64) *tiertest.Faulty {
 	return &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, bytes)}
 }
 
@@ -70,71 +72,71 @@ func limitReads(d *tiertest.Faulty, bytesPerSecond int64) *tiertest.Faulty {
 	return d
 }
 
-// withNamespace returns a kit for another namespace on the same Hierarchy.
-func (k *kit) withNamespace(ns *paging.Namespace) *kit {
-	k.t.Helper()
-	other := *k
+// withNamespace returns a testCache for another namespace on the same Hierarchy.
+func (cache *testCache) withNamespace(ns *paging.Namespace) *testCache {
+	cache.t.Helper()
+	other := *cache
 	other.ns = ns
 
 	var err error
-	if other.id, err = k.RegisterNamespace(ns); err != nil {
-		k.t.Fatal(err)
+	if other.nsID, err = cache.RegisterNamespace(ns); err != nil {
+		cache.t.Fatal(err)
 	}
 	return &other
 }
 
 // saveInSteps writes hashes[first:] like an engine: step blocks at a time, with a 5 ms reserve
 // timeout.
-func (k *kit) saveInSteps(hashes []paging.BlockHash, first, step int) {
-	k.t.Helper()
+func (cache *testCache) saveInSteps(hashes []paging.BlockHash, first, step int) {
+	cache.t.Helper()
 	for ; first < len(hashes); first += step {
 		blocks := hashes[first:min(first+step, len(hashes))]
-		k.putWithTimeout(5*time.Millisecond, blocks, first, allParts, tier.CommitOptions{})
+		cache.putWithTimeout(5*time.Millisecond, blocks, first, allParts, tier.CommitOptions{})
 		time.Sleep(10 * time.Millisecond)
 	}
 }
 
 // servePrompt fetches a prompt's cached prefix, saves the remaining blocks step at a time, and
 // returns the number of hits.
-func (k *kit) servePrompt(hashes []paging.BlockHash, step int) int {
-	k.t.Helper()
-	hits := k.usablePrefix(hashes)
-	k.saveInSteps(hashes, hits, step)
+func (cache *testCache) servePrompt(hashes []paging.BlockHash, step int) int {
+	cache.t.Helper()
+	hits := cache.fetchPrefixLen(hashes)
+	cache.saveInSteps(hashes, hits, step)
 	return hits
 }
 
 // demoteFromRAM removes the blocks' RAM copies once they are on disk.
-func (k *kit) demoteFromRAM(hashes []paging.BlockHash) {
-	k.t.Helper()
-	if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
-		k.t.Fatal(err)
+func (cache *testCache) demoteFromRAM(hashes []paging.BlockHash) {
+	cache.t.Helper()
+	if _, err := cache.Demote(cache.nsID, hashes, paging.TierRAM); err != nil {
+		cache.t.Fatal(err)
 	}
 }
 
-// putOnDisk stores blocks on disk only.
-func (k *kit) putOnDisk(hashes []paging.BlockHash) {
-	k.t.Helper()
-	out := k.putDurable(hashes)
+// putAndDemote stores blocks on disk only.
+func (cache *testCache) putAndDemote(hashes []paging.BlockHash) {
+	cache.t.Helper()
+	out := cache.putDurable(hashes)
 	if !allOutcomesAre(out, paging.OutcomeCommitted) {
-		k.t.Fatalf("durable commit: %v", out)
+		cache.t.Fatalf("durable commit: %v", out)
 	}
-	k.demoteFromRAM(hashes)
+	cache.demoteFromRAM(hashes)
 }
 
 // Adding a disk, however slow, does not lower the RAM hit rate. A disk that cannot keep up loses
 // write-backs instead, and is reported as lagging.
 func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
-	workloads := map[string]func(k *kit){
-		"prompts reused soon": func(k *kit) {
+	workloads := map[string]func(cache *testCache){
+		"prompts reused soon": func(cache *testCache) {
 			for i := range 120 {
-				k.saveInSteps(chain(i, 0, 16), 0, 8)
-				k.usablePrefix(chain(max(0, i-8), 0, 16))
+				cache.saveInSteps(promptHashes(i, 16), 0, 8)
+				cache.fetchPrefixLen(promptHashes(max(0, i-8), 16))
 			}
 		},
-		"hot set next to one-time writes": func(k *kit) {
+		"hot set next to one-time writes": func(cache *testCache) {
 			for i := range 240 {
-				k.saveInSteps(chain(100+i, 0, 8), 0, 8)
-				k.servePrompt(chain(i%16, 0, 16), 16)
+				cache.saveInSteps(promptHashes(100+i, 8), 0, 8)
+				cache.servePrompt(promptHashes(i%16, 16), 16)
 			}
 		},
 	}
@@ -143,16 +145,17 @@ func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				run := func(disks ...tier.Durable) tier.Metrics {
-					k := open(t, plain(4*kib), 3*mib, tier.Config{}, disks...)
-					workload(k)
-					return k.Metrics()
+					cache := openCache(t, singlePartNamespace(4*kib), 3*mib, tier.Config{}, disks...)
+					workload(cache)
+					return cache.Metrics()
 				}
 
 				want := run().RAMHitBlocks
 				for rate, keepsUp := range map[int64]bool{8 * kib: false, 256 * kib: false, 64 * mib: true} {
-					m := run(limitWrites(newDisk(16*mib), rate))
+					m := run(limitWrites(newFakeDisk(16*mib), rate))
 					if m.RAMHitBlocks < want*95/100 || want == 0 {
-						t.Errorf("disk at %d B/s: got %d RAM hits, want 95%% of the %d without a disk", rate, m.RAMHitBlocks, want)
+						t.Errorf("disk at %d B/s: got %d RAM hits, want 95%% of the %d without a disk",
+							rate, m.RAMHitBlocks, want)
 					}
 					if (m.DroppedWritebacks == 0) != keepsUp || m.WritebackLagging == keepsUp {
 						t.Errorf("disk at %d B/s: %d dropped write-backs, lagging %v; want both only if it is slow",
@@ -168,23 +171,25 @@ func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
 // of dropping them.
 func TestStoredPrefixIsServedWhileRAMIsDirty(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k := open(t, plain(4*kib), 3*mib, tier.Config{}, limitWrites(newDisk(16*mib), mib))
-		prompt := chain(0, 0, 256)
-		k.putPrefix(prompt)
-		k.putPrefix(chain(1, 0, 640))
-		got := k.usablePrefix(prompt)
-if m := k.Metrics(); got != 256 || m.DiskHitBlocks == 0 || m.DroppedWritebacks > 0 {
-			t.Errorf("got %d blocks, %d from disk, and %d dropped write-backs; want 256, some and 0", got, m.DiskHitBlocks, m.DroppedWritebacks)
+		cache := openCache(t, singlePartNamespace(4*kib), 3*mib, tier.Config{}, limitWrites(newFakeDisk(16*mib), mib))
+		prompt := promptHashes(0, 256)
+		cache.putPrefix(prompt)
+		cache.putPrefix(promptHashes(1, 640))
+		got := cache.fetchPrefixLen(prompt)
+		if m := cache.Metrics(); got != 256 || m.DiskHitBlocks == 0 || m.DroppedWritebacks > 0 {
+			t.Errorf("got %d blocks, %d from disk, and %d dropped write-backs; want 256, some and 0",
+				got, m.DiskHitBlocks, m.DroppedWritebacks)
 		}
 	})
 }
 
-// openTwoModels opens one cache and returns a kit for each of two models with different page sizes.
-func openTwoModels(t *testing.T, ramBytes int64, firstPageBytes, secondPageBytes uint64) []*kit {
-	k := open(t, plain(firstPageBytes), ramBytes, tier.Config{})
-	other := plain(secondPageBytes)
+// openTwoModels opens one cache and returns a testCache for each of two models with different page
+// sizes.
+func openTwoModels(t *testing.T, ramBytes int64, firstPageBytes, secondPageBytes uint64) []*testCache {
+	cache := openCache(t, singlePartNamespace(firstPageBytes), ramBytes, tier.Config{})
+	other := singlePartNamespace(secondPageBytes)
 	other.Layout.Model = "other"
-	return []*kit{k, k.withNamespace(other)}
+	return []*testCache{cache, cache.withNamespace(other)}
 }
 
 // When two models with different page sizes share RAM, making room for one size does not evict hot
@@ -205,7 +210,7 @@ func TestHotPromptsSurviveMixedPageSizes(t *testing.T) {
 					prompt = 100 + i
 				}
 
-				hashes := chain(prompt, 0, int(320*kib/sizes[model]))
+				hashes := promptHashes(prompt, int(320*kib/sizes[model]))
 				if got := models[model].servePrompt(hashes, len(hashes)); hot && i > 200 {
 					hits += got
 					blocks += len(hashes)
@@ -245,7 +250,7 @@ func loadConversationTrace(t *testing.T) sim.Trace {
 // hashesOf converts the block IDs of a trace request to block hashes.
 func hashesOf(r sim.Request) (hashes []paging.BlockHash) {
 	for _, id := range r.Blocks {
-		hashes = append(hashes, chain(0, int(id), 1)...)
+		hashes = append(hashes, promptHashesFrom(0, int(id), 1)...)
 	}
 	return hashes
 }
@@ -270,14 +275,14 @@ func TestHitRateMatchesTheSimulator(t *testing.T) {
 				ramBytes := int64(capacity+16) * 4 * kib
 				var disks []tier.Durable
 				for range c.disks {
-					disks = append(disks, limitWrites(newDisk(capacity*4*kib/int64(c.disks)), 256*mib))
+					disks = append(disks, limitWrites(newFakeDisk(capacity*4*kib/int64(c.disks)), 256*mib))
 					ramBytes = capacity * kib
 				}
 
-				k := open(t, plain(4*kib), ramBytes, tier.Config{}, disks...)
+				cache := openCache(t, singlePartNamespace(4*kib), ramBytes, tier.Config{}, disks...)
 				var hits int64
 				for _, r := range trace.Requests {
-					hits += int64(k.servePrompt(hashesOf(r), c.step))
+					hits += int64(cache.servePrompt(hashesOf(r), c.step))
 				}
 				t.Logf("%.3f of the simulator's hits", float64(hits)/float64(want.Hits))
 				if hits < want.Hits*97/100 {
@@ -340,14 +345,14 @@ func TestSlidingWindowConversationsHit(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var disks []tier.Durable
 			if c.disk > 0 {
-				disks = append(disks, newDisk(c.disk))
+				disks = append(disks, newFakeDisk(c.disk))
 			}
 
-			k := open(t, slidingWindowNamespace(), c.ram, tier.Config{}, disks...)
+			cache := openCache(t, slidingWindowNamespace(), c.ram, tier.Config{}, disks...)
 			for turn := range 4 {
 				for i := range 8 {
-					hashes := chain(i, 0, 250+4*turn)
-					if got := k.servePrompt(hashes, c.step); turn > 0 && got != len(hashes)-4 {
+					hashes := promptHashes(i, 250+4*turn)
+					if got := cache.servePrompt(hashes, c.step); turn > 0 && got != len(hashes)-4 {
 						t.Fatalf("%+v: turn %d of conversation %d has %d hits, want %d", c, turn, i, got, len(hashes)-4)
 					}
 				}
@@ -360,13 +365,13 @@ func TestSlidingWindowConversationsHit(t *testing.T) {
 // ends, so it keeps those window pages and every later request hits.
 func TestSlidingWindowSharedPrefixHits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k := open(t, slidingWindowNamespace(), 8*mib, tier.Config{})
+		cache := openCache(t, slidingWindowNamespace(), 8*mib, tier.Config{})
 		for i := range 10 {
-			prompt := append(chain(0, 0, 50), chain(1+i, 50, 100)...)
-			if got := k.servePrompt(prompt, 16); i >= 2 && got != 50 {
+			prompt := append(promptHashes(0, 50), promptHashesFrom(1+i, 50, 100)...)
+			if got := cache.servePrompt(prompt, 16); i >= 2 && got != 50 {
 				t.Errorf("request %d has %d hits, want 50", i, got)
 			}
-			k.servePrompt(append(prompt, chain(1+i, 150, 250)...), 16)
+			cache.servePrompt(append(prompt, promptHashesFrom(1+i, 150, 250)...), 16)
 		}
 	})
 }
@@ -377,30 +382,30 @@ func TestWriteBudgetGoesToValuableBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const budget = mib
 		disks := []tier.Disk{{BudgetBytes: 16 * mib, WriteBudget: tier.NewWriteBudget(budget)}}
-		k := open(t, plain(4*kib), mib, tier.Config{Disks: disks}, newDisk(16*mib))
-		k.saveInSteps(chain(1, 0, 1000), 0, 16)
+		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{Disks: disks}, newFakeDisk(16*mib))
+		cache.saveInSteps(promptHashes(1, 1000), 0, 16)
 
-		reused, important := chain(2, 0, 64), chain(3, 0, 64)
-		k.saveInSteps(reused, 0, 16)
-		k.usablePrefix(reused)
-		k.put(important, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 10}})
+		reused, important := promptHashes(2, 64), promptHashes(3, 64)
+		cache.saveInSteps(reused, 0, 16)
+		cache.fetchPrefixLen(reused)
+		cache.put(important, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 10}})
 		synctest.Wait()
-		if k.countOnDisk(reused) != 64 || k.countOnDisk(important) != 64 {
+		if cache.countOnDisk(reused) != 64 || cache.countOnDisk(important) != 64 {
 			t.Errorf(
 				"%d reused and %d important blocks on disk, want 64",
-				k.countOnDisk(reused),
-				k.countOnDisk(important),
+				cache.countOnDisk(reused),
+				cache.countOnDisk(important),
 			)
 		}
 
 		// A durable commit gets what is left, and learns which blocks were refused.
-		durable := chain(4, 0, 150)
-		for i, outcome := range k.putDurable(durable) {
-			if onDisk := k.countOnDisk(durable[i:i+1]) == 1; onDisk != (outcome == paging.OutcomeCommitted) {
+		durable := promptHashes(4, 150)
+		for i, outcome := range cache.putDurable(durable) {
+			if onDisk := cache.countOnDisk(durable[i:i+1]) == 1; onDisk != (outcome == paging.OutcomeCommitted) {
 				t.Fatalf("block %d: %v, on disk: %v", i, outcome, onDisk)
 			}
 		}
-		m := k.Metrics()
+		m := cache.Metrics()
 		if m.StoredBytes != budget || m.NotDurableBlocks == 0 || m.DroppedWritebacks == 0 || !m.WriteBudgetExhausted {
 			t.Errorf("want the whole budget spent and later writes refused; got %+v", m)
 		}
@@ -410,15 +415,18 @@ func TestWriteBudgetGoesToValuableBlocks(t *testing.T) {
 // At MaxIndexBytes, new blocks evict cold ones even though the disk has space.
 func TestIndexMemoryIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k := open(t, plain(4*kib), mib, tier.Config{MaxIndexBytes: 500 * tier.IndexBytesPerBlock(1)}, newDisk(16*mib))
+		cfg := tier.Config{MaxIndexBytes: 500 * tier.IndexBytesPerBlock(1)}
+		cache := openCache(t, singlePartNamespace(4*kib), mib, cfg, newFakeDisk(16*mib))
 		for i := range 100 {
-			k.saveInSteps(chain(1+i, 0, 16), 0, 16)
-			if got := k.servePrompt(chain(0, 0, 16), 16); i > 0 && got != 16 {
+			cache.saveInSteps(promptHashes(1+i, 16), 0, 16)
+			if got := cache.servePrompt(promptHashes(0, 16), 16); i > 0 && got != 16 {
 				t.Fatalf("the hot prompt has %d hits, want 16", got)
 			}
 		}
-		if m := k.Metrics(); m.Blocks != 500 || m.IndexEvictedBlocks == 0 || k.usablePrefix(chain(100, 0, 16)) != 16 {
-			t.Errorf("got %d blocks and %d index evictions, want 500 that include the newest prompt", m.Blocks, m.IndexEvictedBlocks)
+		if m := cache.Metrics(); m.Blocks != 500 || m.IndexEvictedBlocks == 0 ||
+			cache.fetchPrefixLen(promptHashes(100, 16)) != 16 {
+			t.Errorf("got %d blocks and %d index evictions, want 500 that include the newest prompt",
+				m.Blocks, m.IndexEvictedBlocks)
 		}
 	})
 }
@@ -427,10 +435,10 @@ func TestIndexMemoryIsBounded(t *testing.T) {
 // still a usable prefix.
 func TestPromptWrittenInStepsIsEvictedFromItsTail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k := open(t, plain(4*kib), mib, tier.Config{})
-		k.servePrompt(chain(1, 0, 200), 8)
-		k.servePrompt(chain(2, 0, 155), 8)
-		if got := k.usablePrefix(chain(1, 0, 200)); got < 99 {
+		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{})
+		cache.servePrompt(promptHashes(1, 200), 8)
+		cache.servePrompt(promptHashes(2, 155), 8)
+		if got := cache.fetchPrefixLen(promptHashes(1, 200)); got < 99 {
 			t.Errorf("got %d usable blocks, want at least 99 of the 100 that remain", got)
 		}
 	})
@@ -441,19 +449,19 @@ func TestPromptWrittenInStepsIsEvictedFromItsTail(t *testing.T) {
 func TestSlidingWindowPromptsWrittenInTurn(t *testing.T) {
 	for _, fetchFirst := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			k := open(t, slidingWindowNamespace(), 12*mib, tier.Config{})
+			cache := openCache(t, slidingWindowNamespace(), 12*mib, tier.Config{})
 			for i := range 8 {
-				long, short := chain(100+i, 0, 120), chain(i, 0, 32)
+				long, short := promptHashes(100+i, 120), promptHashes(i, 32)
 				if fetchFirst {
-					k.usablePrefix(long)
-					k.usablePrefix(short)
+					cache.fetchPrefixLen(long)
+					cache.fetchPrefixLen(short)
 				}
-				k.saveInSteps(long[:32], 0, 32)
-				k.saveInSteps(short, 0, 32)
-				k.saveInSteps(long, 32, 32)
+				cache.saveInSteps(long[:32], 0, 32)
+				cache.saveInSteps(short, 0, 32)
+				cache.saveInSteps(long, 32, 32)
 			}
 			for i := range 8 {
-				if got := k.usablePrefix(chain(i, 0, 32)); got != 32 {
+				if got := cache.fetchPrefixLen(promptHashes(i, 32)); got != 32 {
 					t.Errorf("fetch first %v: prompt %d has %d hits, want 32", fetchFirst, i, got)
 				}
 			}
@@ -465,12 +473,12 @@ func TestSlidingWindowPromptsWrittenInTurn(t *testing.T) {
 func TestRefusedDurableCommitDoesNotBlockOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disks := []tier.Disk{{BudgetBytes: mib, WriteBudget: tier.NewWriteBudget(32 * kib)}}
-		k := open(t, plain(64*kib), mib, tier.Config{Disks: disks}, newDisk(mib))
-		out := k.putDurable(chain(1, 0, 1))
+		cache := openCache(t, singlePartNamespace(64*kib), mib, tier.Config{Disks: disks}, newFakeDisk(mib))
+		out := cache.putDurable(promptHashes(1, 1))
 		if out[0] != paging.OutcomeNotDurable {
 			t.Errorf("put of a block larger than the budget = %v, want OutcomeNotDurable", out)
 		}
-		k.withNamespace(plain(4 * kib)).putOnDisk(chain(2, 0, 1))
+		cache.withNamespace(singlePartNamespace(4 * kib)).putAndDemote(promptHashes(2, 1))
 	})
 }
 
@@ -479,8 +487,8 @@ func TestRefusedDurableCommitDoesNotBlockOthers(t *testing.T) {
 func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 8*mib)
-		before := open(t, plain(4*kib), mib, tier.Config{}, disk)
-		important, long := chain(1, 0, 10), chain(2, 0, 400)
+		before := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, disk)
+		important, long := promptHashes(1, 10), promptHashes(2, 400)
 		before.put(important, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 100}})
 		for first := 0; first < len(long); first += 100 {
 			time.Sleep(time.Second)
@@ -490,12 +498,13 @@ func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		k := open(t, plain(4*kib), mib, tier.Config{MaxIndexBytes: 200 * tier.IndexBytesPerBlock(1)}, disk.Reopen())
-		if k.usablePrefix(important) != 10 || k.usablePrefix(long) < 50 {
+		cfg := tier.Config{MaxIndexBytes: 200 * tier.IndexBytesPerBlock(1)}
+		cache := openCache(t, singlePartNamespace(4*kib), mib, cfg, disk.Reopen())
+		if cache.fetchPrefixLen(important) != 10 || cache.fetchPrefixLen(long) < 50 {
 			t.Errorf(
 				"%d important blocks and %d of the long prompt are usable, want 10 and at least 50",
-				k.usablePrefix(important),
-				k.usablePrefix(long),
+				cache.fetchPrefixLen(important),
+				cache.fetchPrefixLen(long),
 			)
 		}
 	})

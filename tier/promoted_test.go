@@ -5,35 +5,33 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
-	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
 // Under memory pressure, with prefetches and timeouts, at least 90% of the pages loaded from disk
 // are used before they are evicted.
-func TestPromotedPagesAreUsed(t *testing.T) {
+func TestLoadedPagesAreUsed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const requests, blocks, page = 50, 60, 4096
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 64<<20)}
+		disk := newFakeDisk(64 * mib)
 		t.Cleanup(func() { disk.Close() })
-		k := open(t, plain(page), 256*page, tier.Config{}, disk)
-		for c := range requests {
-			k.toDisk(chain(c, 0, blocks))
+		cache := openCache(t, singlePartNamespace(page), 256*page, tier.Config{}, disk)
+		for prompt := range requests {
+			cache.putOnDiskOnly(promptHashes(prompt, blocks))
 		}
 
 		// Fetch each prompt three times, in a scattered order. RAM holds only about four of them.
 		// Every fifth fetch reads half a prompt, and every second one is preceded by a prefetch.
-		before := k.Metrics()
+		before := cache.Metrics()
 		for step := range 3 * requests {
-			c := step * 17 % requests
-			hashes := chain(c, 0, blocks)
+			prompt := step * 17 % requests
+			hashes := promptHashes(prompt, blocks)
 			if step%5 == 4 {
 				hashes = hashes[:blocks/2]
 			}
 			if step%2 == 0 {
-				p, err := k.Prefetch(
-					tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
+				p, err := cache.Prefetch(
+					tier.PrefetchRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
 				)
 				if err != nil {
 					t.Fatal(err)
@@ -42,14 +40,15 @@ func TestPromotedPagesAreUsed(t *testing.T) {
 				defer p.Cancel()
 			}
 
-			pinned := k.fetch(timeoutContext(t, 10*time.Second), tier.FetchRequest{Hashes: hashes})
+			pinned := cache.fetch(timeoutContext(t, 10*time.Second), tier.FetchRequest{Hashes: hashes})
 			if pinned.Usable != len(hashes) {
-				t.Fatalf("request %d: got %d usable blocks, want %d; misses %v", step, pinned.Usable, len(hashes), pinned.Misses)
+				t.Fatalf("request %d: got %d usable blocks, want %d; misses %v",
+					step, pinned.Usable, len(hashes), pinned.Misses)
 			}
 			pinned.Release()
 		}
 
-		m := k.Metrics()
+		m := cache.Metrics()
 		loaded := m.LoadedPages - before.LoadedPages
 		used := m.DiskHitBlocks - before.DiskHitBlocks + m.PrefetchUseful
 		t.Logf("%d pages loaded, %d of them used", loaded, used)

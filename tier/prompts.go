@@ -4,14 +4,15 @@ package tier
 //
 // The eviction policy needs to see a prompt as a whole: it classifies new blocks by the prompt's
 // length, and evicts its tail before its head. An engine, however, writes a prompt over many steps,
-// and each write only shows its own blocks. The preceding lookup or fetch names all the blocks, so the table records them then, and each write looks up its prompt.
+// and each write only shows its own blocks. The preceding lookup or fetch names all the blocks, so
+// the table records them then, and each write looks up its prompt.
 //
 // The tables are direct-mapped caches, so an entry may be lost at any time. Guarded by the
 // indexLock.
 type promptTable struct {
-	blocks  []promptEntry // indexed by the low bits of index.hash
-	prompts []prompt      // indexed by the low bits of their number
-	last uint32 // number of the newest prompt
+	blocks  []promptEntry   // indexed by the low bits of index.hash
+	prompts []prompt        // indexed by the low bits of their number
+	last    uint32          // number of the newest prompt
 	steps   [1024]writeStep // indexed by the low bits of their end position
 }
 

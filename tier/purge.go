@@ -8,7 +8,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// A purge deletes all data of some namespaces by raising their generation number. It takes effect in three steps:
+// A purge deletes all data of some namespaces by raising their generation number. It takes effect
+// in three steps:
 //
 //  1. SetPurges replaces each affected namespace with a successor in the new generation. The index
 //     finds blocks by namespace, so all of them miss at once, and engines can store them again.
@@ -22,7 +23,7 @@ const purgePollInterval = 100 * time.Millisecond
 // purger removes the pages of retired namespaces. Its fields are guarded by the indexLock.
 type purger struct {
 	mu         *indexLock
-	life       *lifecycle
+	lifecycle  *lifecycle
 	catalog    *catalog
 	namespaces *namespaceTable
 	log        *slog.Logger
@@ -40,19 +41,20 @@ func (h *Hierarchy) SetPurges(list paging.PurgeList) {
 	defer h.mu.Unlock()
 
 	t := h.namespaces
-	if h.life.closed || slices.Equal(t.purges, list) {
+	if h.lifecycle.closed || slices.Equal(t.purges, list) {
 		return
 	}
 
 	t.purges = list
 	for _, n := range slices.Clone(h.catalog.index.namespaces) {
-		if n != nil && n.successor == nil && n.generation != t.purges.GenerationOf(n.id, n.ns) {
+		if n != nil && n.successor == nil && n.generation != t.purges.GenerationOf(n.id, n.spec) {
 			t.retire(n)
 		}
 	}
 
 	// Evicted pages stay in free space until it is reused, so even a disk that lists no purged page
-	// may contain some. If no namespace is registered yet, the call only restores the list at startup, and there is nothing to erase.
+	// may contain some. If no namespace is registered yet, the call only restores the list at
+	// startup, and there is nothing to erase.
 	if len(h.catalog.index.namespaces) > 0 {
 		h.purger.startLocked(h.catalog.disks...)
 	}
@@ -60,7 +62,7 @@ func (h *Hierarchy) SetPurges(list paging.PurgeList) {
 
 // Generation returns the current generation of a namespace, or 0 if it is not registered.
 func (h *Hierarchy) Generation(id paging.NamespaceID) uint64 {
-	h.mu.lockForHit()
+	h.mu.lockDeferringHits()
 	defer h.mu.Unlock()
 	if n := h.namespaces.byID[id]; n != nil {
 		return n.generation
@@ -99,9 +101,9 @@ func (p *purger) startLocked(disks ...*disk) {
 	for _, d := range disks {
 		d.eraseAfter = p.requested
 	}
-	if !p.running && !p.life.closed {
+	if !p.running && !p.lifecycle.closed {
 		p.running = true
-		p.life.workers.Go(p.run)
+		p.lifecycle.workers.Go(p.run)
 	}
 }
 
@@ -112,37 +114,38 @@ func (p *purger) run() {
 	defer p.mu.Unlock()
 	defer func() { p.running = false }()
 
-	for !p.life.closed {
+	for !p.lifecycle.closed {
 		if request := p.requested; p.swept < request {
 			p.sweepLocked()
 			p.swept = request
 			continue
 		}
 
-		// Erase the disks in parallel. Detached disks are not waited for, because AttachDisk restarts the purger.
+		// Erase the disks in parallel. Detached disks are not waited for, because AttachDisk
+		// restarts the purger.
 		waiting := false
 		for _, d := range p.catalog.disks {
 			if d.eraseAfter != 0 && d.eraseAfter <= p.swept && d.state == Ready && !d.erasing {
 				d.erasing = true
-				p.life.workers.Go(func() { p.erase(d) })
+				p.lifecycle.workers.Go(func() { p.erase(d) })
 			}
 			waiting = waiting || (d.eraseAfter != 0 && d.driver != nil)
 		}
 		if !waiting {
 			return
 		}
-		p.mu.wait(p.life.accepting, nil, purgePollInterval)
+		p.mu.wait(p.lifecycle.requestCtx, nil, purgePollInterval)
 	}
 }
 
 // sweepLocked drops all blocks of retired namespaces, and waits until none is being written to a
-// disk. It releases the lock now and then.
+// disk. It releases the lock periodically.
 func (p *purger) sweepLocked() {
 	c := p.catalog
 	isFlushing := func(b *block) bool { return b.ramCopy != 0 && c.ram.copyOf(b).has(flushing) }
 
 	var writing []blockRef
-	for from := blockID(1); from != 0 && !p.life.closed; p.mu.letOthersRun() {
+	for from := blockID(1); from != 0 && !p.lifecycle.closed; p.mu.yield() {
 		from = c.index.walk(from, func(b *block) {
 			if c.index.namespaceOf(b).successor == nil {
 				return
@@ -151,14 +154,14 @@ func (p *purger) sweepLocked() {
 				writing = append(writing, b.ref())
 			}
 			c.drop(b)
-			p.mu.yield(workPerAlloc) // a drop costs about as much as an eviction
+			p.mu.maybeYield(allocCost) // a drop costs about as much as an eviction
 		})
 	}
 
 	// An erase only covers pages that are already freed, so wait for the running writes.
 	for _, ref := range writing {
-		for b := c.index.at(ref.id); b.epoch == ref.epoch && isFlushing(b) && !p.life.closed; {
-			p.mu.wait(p.life.accepting, c.spaceFreed.next(), purgePollInterval)
+		for b := c.index.at(ref.id); b.epoch == ref.epoch && isFlushing(b) && !p.lifecycle.closed; {
+			p.mu.wait(p.lifecycle.requestCtx, c.spaceFreed.next(), purgePollInterval)
 		}
 	}
 	p.namespaces.releaseRetired()
@@ -176,13 +179,13 @@ func (p *purger) erase(d *disk) {
 	}
 
 	p.mu.Unlock()
-	err := driver.Erase(p.life.accepting)
+	err := driver.Erase(p.lifecycle.requestCtx)
 	p.mu.Lock()
 
 	// If another purge was requested in the meantime, the records must stay until its erase.
 	if err == nil && d.driver == driver && d.eraseAfter == request {
 		var writes []func() error
-		for _, stale := range p.namespaces.staleOn(driver) {
+		for _, stale := range p.namespaces.staleGenerationsOn(driver) {
 			writes = append(writes, driver.DropNamespace(stale.ID(), stale.Generation))
 		}
 
@@ -194,9 +197,9 @@ func (p *purger) erase(d *disk) {
 	}
 
 	switch {
-	case err != nil && !p.life.closed:
+	case err != nil && !p.lifecycle.closed:
 		p.log.Warn("failed to erase purged pages; will retry", "disk", d.Name, "error", err)
-		p.mu.wait(p.life.accepting, nil, eraseRetryDelay)
+		p.mu.wait(p.lifecycle.requestCtx, nil, eraseRetryDelay)
 	case err == nil && d.eraseAfter == request:
 		d.eraseAfter = 0
 	}
@@ -222,22 +225,22 @@ func (h *Hierarchy) NamespaceUsage(s paging.Selector) []NamespaceUsage {
 	var all []NamespaceUsage
 	position := map[*namespace]int{}
 	for id, n := range h.namespaces.byID {
-		if s.Matches(id, n.ns) {
+		if s.Matches(id, n.spec) {
 			position[n] = len(all)
-			all = append(all, NamespaceUsage{ID: id, Namespace: n.ns, Bytes: map[paging.Tier]int64{}})
+			all = append(all, NamespaceUsage{ID: id, Namespace: n.spec, Bytes: map[paging.Tier]int64{}})
 		}
 	}
 
 	h.eachBlockLocked(func(b *block) {
 		n := c.index.namespaceOf(b)
 		i, selected := position[n]
-		if !selected || b.has(dropped) || c.stored(b).IsEmpty() {
+		if !selected || b.has(dropped) || c.storedParts(b).IsEmpty() {
 			return
 		}
 		all[i].Blocks++
 		for _, l := range c.levels {
 			if parts := l.parts(b); !parts.IsEmpty() {
-				all[i].Bytes[l.kind] += n.bytesOf(parts)
+				all[i].Bytes[l.kind] += n.pageBytesOf(parts)
 			}
 		}
 	})

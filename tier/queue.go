@@ -39,7 +39,9 @@ func (q *fifo[T]) pop() T {
 // front returns the oldest item. The queue must not be empty.
 func (q *fifo[T]) front() T { return q.items[q.head] }
 
-// blockList is a queue of distinct blocks that supports removal in constant time. It is a doubly linked list whose nodes are kept in a map by block id. It holds the write-back queues and the lists of spare window pages. The zero value is ready to use.
+// blockList is a queue of distinct blocks that supports removal in constant time. It is a doubly
+// linked list whose nodes are kept in a map by block id. It holds the write-back queues and the
+// lists of spare window pages. The zero value is ready to use.
 type blockList struct {
 	entries     map[blockID]listEntry
 	front, back blockID // 0 if the list is empty

@@ -8,15 +8,16 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
-// Quota is a tenant's share of each tier, in slot bytes. It is both a limit and a guarantee. Tenants whose quota is 0 share the remaining space equally.
+// Quota is a tenant's share of each tier, in slot bytes. It is both a limit and a guarantee.
+// Tenants whose quota is 0 share the remaining space equally.
 type Quota struct {
 	RAMBytes    int64
 	DiskBytes   int64 // on all disks together
 	DeviceBytes int64 // per device
 }
 
-// of returns the quota in one tier.
-func (q Quota) of(kind paging.Tier) int64 {
+// inTier returns the quota in one tier.
+func (q Quota) inTier(kind paging.Tier) int64 {
 	switch kind {
 	case paging.TierRAM:
 		return q.RAMBytes
@@ -30,7 +31,7 @@ func (q Quota) of(kind paging.Tier) int64 {
 func quotasIn(l *level, quotas map[string]Quota) map[string]int64 {
 	bytes := make(map[string]int64, len(quotas))
 	for name, q := range quotas {
-		bytes[name] = q.of(l.kind)
+		bytes[name] = q.inTier(l.kind)
 	}
 	return bytes
 }
@@ -79,7 +80,7 @@ func (h *Hierarchy) SetQuotas(quotas map[string]Quota) error {
 	}
 	for _, l := range h.catalog.levels {
 		for _, t := range h.namespaces.tenants {
-			l.setQuota(l.shares[t.num], t.quota.of(l.kind))
+			l.setQuota(l.shares[t.num], t.quota.inTier(l.kind))
 		}
 		if l.arena != nil {
 			_ = l.arena.SetQuotas(quotasIn(l, quotas)) // checked above

@@ -17,16 +17,16 @@ import (
 // These tests check that tenants are isolated from each other's use of namespaces, disk space, pins
 // and RAM. A quota is both a limit and a guarantee.
 
-// asTenant returns a kit for the same Hierarchy and layout, as another tenant.
-func (k *kit) asTenant(name string) *kit {
-	k.t.Helper()
-	other, ns := *k, *k.ns
+// asTenant returns a testCache for the same Hierarchy and layout, as another tenant.
+func (cache *testCache) asTenant(name string) *testCache {
+	cache.t.Helper()
+	other, ns := *cache, *cache.ns
 	ns.Tenant = name
 	other.ns = &ns
 
 	var err error
-	if other.id, err = k.RegisterNamespace(&ns); err != nil {
-		k.t.Fatal(err)
+	if other.nsID, err = cache.RegisterNamespace(&ns); err != nil {
+		cache.t.Fatal(err)
 	}
 	return &other
 }
@@ -39,11 +39,11 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 		"bytes": {parts: 60},
 	} {
 		t.Run(name, func(t *testing.T) {
-			k := open(t, plain(4096), 1<<20, tier.Config{MaxNamespaces: c.maxCount})
+			cache := openCache(t, singlePartNamespace(4096), mib, tier.Config{MaxNamespaces: c.maxCount})
 
 			// register registers a namespace whose layout takes about 1 KB per part.
 			register := func(tenant string, salt int) error {
-				ns := plain(4096)
+				ns := singlePartNamespace(4096)
 				ns.Tenant, ns.Salt, ns.Layout.Parts = tenant, fmt.Append(nil, salt), nil
 				for part := range c.parts {
 					ns.Layout.Parts = append(
@@ -55,7 +55,7 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 						},
 					)
 				}
-				_, err := k.RegisterNamespace(ns)
+				_, err := cache.RegisterNamespace(ns)
 				return err
 			}
 
@@ -84,24 +84,25 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 	}
 }
 
-// A tenant within its disk quota loses nothing to another tenant's writes, even if it is the largest user of the disk.
+// A tenant within its disk quota loses nothing to another tenant's writes, even if it is the
+// largest user of the disk.
 func TestDiskQuotaIsGuaranteed(t *testing.T) {
 	t.Parallel()
 	const page = 64 << 10
-	ns := plain(page)
+	ns := singlePartNamespace(page)
 	quotas := map[string]tier.Quota{ns.Tenant: {DiskBytes: 48 * page}, "hostile": {}}
-	k := &kit{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant, "hostile")}
-	k.start(tier.Config{Arena: k.ram, Quotas: quotas}, tiertest.NewMap(paging.TierNVMe, 64*page))
-	hostile := k.asTenant("hostile")
+	cache := &testCache{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant, "hostile")}
+	cache.start(tier.Config{Arena: cache.ram, Quotas: quotas}, tiertest.NewMap(paging.TierNVMe, 64*page))
+	hostile := cache.asTenant("hostile")
 
 	for i := range 48 {
-		k.putDurable(chain(i, 0, 1))
+		cache.putDurable(promptHashes(i, 1))
 	}
 	for i := range 100 {
-		hostile.putDurable(chain(i, 0, 1))
+		hostile.putDurable(promptHashes(i, 1))
 	}
 
-	if usage := k.Tenants(); usage[0].DiskBytes != 48*page || usage[1].DiskBytes == 0 {
+	if usage := cache.Tenants(); usage[0].DiskBytes != 48*page || usage[1].DiskBytes == 0 {
 		t.Errorf("got usage %+v, want the first tenant at its quota and the second above 0", usage)
 	}
 }
@@ -110,17 +111,17 @@ func TestDiskQuotaIsGuaranteed(t *testing.T) {
 func TestPinsOfOneTenantLeaveRoomForAnother(t *testing.T) {
 	t.Parallel()
 	const page = 64 << 10
-	k := &kit{t: t, ns: plain(page), ram: openSharedRAM(t, "a", "b")}
-	k.start(tier.Config{Arena: k.ram})
+	cache := &testCache{t: t, ns: singlePartNamespace(page), ram: openSharedRAM(t, "a", "b")}
+	cache.start(tier.Config{Arena: cache.ram})
 
 	for _, c := range []struct {
 		tenant string
 		blocks int
 		want   paging.ItemOutcome
 	}{{"a", 80, paging.ItemClipped}, {"b", 8, paging.ItemAccepted}} {
-		tenant, hashes := k.asTenant(c.tenant), chain(1, 0, c.blocks)
+		tenant, hashes := cache.asTenant(c.tenant), promptHashes(1, c.blocks)
 		tenant.putPrefix(hashes)
-		if out, err := k.Pin(tenant.id, hashes, time.Hour); err != nil || out[c.blocks-1] != c.want {
+		if out, err := cache.Pin(tenant.nsID, hashes, time.Hour); err != nil || out[c.blocks-1] != c.want {
 			t.Errorf("tenant %s: Pin of %d blocks = %v, %v; want %v last", c.tenant, c.blocks, out, err, c.want)
 		}
 	}
@@ -141,21 +142,23 @@ func openSharedRAM(t *testing.T, tenants ...string) *ram.Arena {
 	return a
 }
 
-// SetQuotas moves RAM from an existing tenant to a new one. The existing tenant's dirty blocks are flushed first, so none is lost.
+// SetQuotas moves RAM from an existing tenant to a new one. The existing tenant's dirty blocks are
+// flushed first, so none is lost.
 func TestSetQuotasMovesMemoryWithoutLosingBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const page, blocks = 64 << 10, 200
-		ns := plain(page)
-		old := &kit{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant)}
-		old.start(tier.Config{Arena: old.ram}, tiertest.NewMap(paging.TierNVMe, 64<<20))
+		ns := singlePartNamespace(page)
+		old := &testCache{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant)}
+		old.start(tier.Config{Arena: old.ram}, tiertest.NewMap(paging.TierNVMe, 64*mib))
 		for i := range blocks {
-			old.putPrefix(chain(i, 0, 1))
+			old.putPrefix(promptHashes(i, 1))
 		}
 
 		// An invalid set of quotas changes nothing.
 		tooMuch := map[string]tier.Quota{ns.Tenant: {RAMBytes: 1 << 20}, "new": {DiskBytes: 65 << 20}}
 		if err := old.SetQuotas(tooMuch); !errors.Is(err, paging.ErrInvalid) || old.Tenants()[0].Quota.RAMBytes != 0 {
-			t.Errorf("disk quota larger than the disk: got %v and %+v, want ErrInvalid and no change", err, old.Tenants())
+			t.Errorf("disk quota larger than the disk: got %v and %+v, want ErrInvalid and no change",
+				err, old.Tenants())
 		}
 		if err := old.SetQuotas(map[string]tier.Quota{ns.Tenant: {}, "new": {RAMBytes: 12 << 20}}); err != nil {
 			t.Fatal(err)
@@ -163,13 +166,13 @@ func TestSetQuotasMovesMemoryWithoutLosingBlocks(t *testing.T) {
 
 		added := old.asTenant("new")
 		for i := range blocks {
-			added.putPrefix(chain(i, 0, 1))
+			added.putPrefix(promptHashes(i, 1))
 		}
 		if got := old.Tenants()[1].RAMBytes; got != 12<<20 {
 			t.Errorf("the new tenant has %d bytes of RAM, want its quota", got)
 		}
 		for i := range blocks {
-			if old.usablePrefix(chain(i, 0, 1)) != 1 {
+			if old.fetchPrefixLen(promptHashes(i, 1)) != 1 {
 				t.Fatalf("block %d of the old tenant is lost", i)
 			}
 		}

@@ -47,18 +47,18 @@ func (b *block) unpackMeta(m uint64) {
 // meanwhile, and each page becomes readable once it is loaded. progress is optional; see
 // Durable.Recover.
 //
-// The caller keeps ownership of the driver, and may close it after DetachDisk or Close. On error the
-// disk is detached. Errors are those of Durable.Recover, and paging.ErrClosed. Calls of AttachDisk and
-// DetachDisk for one disk must not overlap.
+// The caller keeps ownership of the driver, and may close it after DetachDisk or Close. On error
+// the disk is detached. Errors are those of Durable.Recover, and paging.ErrClosed. Calls of
+// AttachDisk and DetachDisk for one disk must not overlap.
 func (h *Hierarchy) AttachDisk(ctx context.Context, i int, driver Durable, progress func(done, total int64)) error {
 	d := h.catalog.disks[i]
 	h.mu.Lock()
-	if h.life.closed {
+	if h.lifecycle.closed {
 		h.mu.Unlock()
 		return paging.ErrClosed
 	}
-	h.life.workers.Add(1)
-	defer h.life.workers.Done()
+	h.lifecycle.workers.Add(1)
+	defer h.lifecycle.workers.Done()
 	d.driver, d.state, d.unreadable = driver, Loading, false
 	h.mu.Unlock()
 
@@ -73,7 +73,7 @@ func (h *Hierarchy) AttachDisk(ctx context.Context, i int, driver Durable, progr
 		}
 	}
 
-	ctx, cancel := h.life.untilClose(ctx)
+	ctx, cancel := h.lifecycle.cancelOnClose(ctx)
 	defer cancel()
 	keep := func(r Record) (uint32, bool) { return h.recovery.addPage(d, r) }
 	if err := driver.Recover(ctx, keep, progress); err != nil {
@@ -84,7 +84,7 @@ func (h *Hierarchy) AttachDisk(ctx context.Context, i int, driver Durable, progr
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.recovery.endLoadingLocked(d, Ready)
-	if d.eraseAfter != 0 || len(h.namespaces.staleOn(driver)) > 0 {
+	if d.eraseAfter != 0 || len(h.namespaces.staleGenerationsOn(driver)) > 0 {
 		h.purger.startLocked(d) // the disk has missed a purge
 	}
 	return nil
@@ -123,7 +123,7 @@ func (h *Hierarchy) DetachDisk(i int) {
 	attached := d.driver != nil
 	d.driver = nil
 	h.recovery.endLoadingLocked(d, Closed)
-	if !attached || h.life.closed {
+	if !attached || h.lifecycle.closed {
 		return
 	}
 
@@ -148,7 +148,8 @@ type recovery struct {
 // maxRememberedDrops limits the entries of disk.drops that name single blocks.
 const maxRememberedDrops = 1 << 18
 
-// rememberDrops records dropped blocks for each disk that is loading or detached, so that addPage discards them when that disk is recovered.
+// rememberDrops records dropped blocks for each disk that is loading or detached, so that addPage
+// discards them when that disk is recovered.
 func (r *recovery) rememberDrops(ns paging.NamespaceID, hashes []paging.BlockHash) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -166,7 +167,7 @@ func (r *recovery) rememberDrops(ns paging.NamespaceID, hashes []paging.BlockHas
 				hash = paging.BlockHash{}
 			}
 			d.drops[paging.BlockID{Namespace: ns, Hash: hash}] = true
-			r.mu.yield(2)
+			r.mu.maybeYield(2 * lookupCost)
 		}
 	}
 }
@@ -175,7 +176,8 @@ func (r *recovery) rememberDrops(ns paging.NamespaceID, hashes []paging.BlockHas
 const evictionSamples = 32
 
 // makeRoomLocked reports whether the index has room for a recovered block, after evicting less
-// valuable ones. Recovered blocks are not in the disk's eviction policy yet, so each victim is the least valuable block of a random sample.
+// valuable ones. Recovered blocks are not in the disk's eviction policy yet, so each victim is the
+// least valuable block of a random sample.
 func (r *recovery) makeRoomLocked(n *namespace, meta uint64) bool {
 	c := r.catalog
 	for !c.index.hasRoom(n, r.maxIndexBytes) {
@@ -192,7 +194,7 @@ func (r *recovery) makeRoomLocked(n *namespace, meta uint64) bool {
 		if worst == nil {
 			return false
 		}
-		c.evict(c.disk, worst, c.index.namespaceOf(worst).all)
+		c.evict(c.disk, worst, c.index.namespaceOf(worst).allParts)
 	}
 	return true
 }
@@ -204,9 +206,9 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 
 	c, part := r.catalog, rec.ID.Part
 	n := r.namespaces.byID[rec.ID.Namespace]
-	
-// Discard pages that are purged, do not match their layout, or have been dropped.
-if n == nil || n.generation != rec.Generation || part < 0 || part >= n.parts || rec.Bytes != n.bytes[part] {
+
+	// Discard pages that are purged, do not match their layout, or have been dropped.
+	if n == nil || n.generation != rec.Generation || part < 0 || part >= n.numParts || rec.Bytes != n.pageBytes[part] {
 		return 0, false
 	}
 	if d.drops[rec.ID.BlockID] || d.drops[paging.BlockID{Namespace: n.id}] {
@@ -222,7 +224,7 @@ if n == nil || n.generation != rec.Generation || part < 0 || part >= n.parts || 
 		b.unpackMeta(rec.Meta)
 	case c.disk.ref(b, part) != 0:
 		return 0, false // a duplicate
-	case c.inMemory(b).Has(part) && c.index.sumsOf(b)[part] != rec.Sum:
+	case c.partsInMemory(b).Has(part) && c.index.sumsOf(b)[part] != rec.Sum:
 		return 0, false // an engine has written the page again, with different bytes
 	}
 
@@ -250,7 +252,7 @@ func (r *recovery) endLoadingLocked(d *disk, state State) {
 }
 
 // restoreOrderLocked inserts the recovered blocks into the disk policies from least to most recently
-// used, tails before heads. It releases the lock now and then.
+// used, tails before heads. It releases the lock periodically.
 func (r *recovery) restoreOrderLocked() {
 	if !r.unordered {
 		return
@@ -284,6 +286,6 @@ func (r *recovery) restoreOrderLocked() {
 		if b := c.index.resolve(u.block); b != nil {
 			c.disk.addToPolicy(b, 0)
 		}
-		r.mu.yield(2)
+		r.mu.maybeYield(2 * lookupCost)
 	}
 }

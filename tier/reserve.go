@@ -17,20 +17,20 @@ import (
 // Committed rows stay in the cache.
 type Reservation struct {
 	// Immutable.
-	h        *Hierarchy
-	ns       *namespace
-	first int // chain position of the first row
-parts paging.PartSet // the parts that this writer supplies
-want paging.PartSet // the parts that all writers together are expected to supply
-	deadline time.Time
-	device   *level // the writer's device, or nil
-	onDevice bool   // HBM slots are reserved too
+	h             *Hierarchy
+	ns            *namespace
+	first         int            // chain position of the first row
+	parts         paging.PartSet // the parts that this writer supplies
+	expectedParts paging.PartSet // the parts that all writers together are expected to supply
+	deadline      time.Time
+	device        *level // the writer's device, or nil
+	onDevice      bool   // HBM slots are reserved too
 
 	// Guarded by the indexLock. A row in the copying state belongs to its Commit.
 	rows       []reservationRow
 	chainStart uint32 // see promptTable.chainStart
-	expired bool // it ended at its deadline
-ended bool // it was aborted or has expired
+	expired    bool   // it ended at its deadline
+	ended      bool   // it was aborted or has expired
 }
 
 // reservationRow is the state of one requested block. It does not pin the block in RAM, so that
@@ -50,11 +50,11 @@ type reservationRow struct {
 type rowState uint8
 
 const (
-	refused   rowState = iota // nothing was reserved
-	open                      // may be committed
-	copying                   // being committed; only that Commit may free the slots
-	committed                 // published
-	freed                     // slots were released
+	rowRefused   rowState = iota // nothing was reserved
+	rowOpen                      // may be committed
+	rowCopying                   // being committed; only that Commit may free the slots
+	rowCommitted                 // published
+	rowFreed                     // slots were released
 )
 
 // Reserve allocates RAM for blocks, so that Commit cannot run out of space, and returns one outcome
@@ -86,7 +86,7 @@ func (h *Hierarchy) Reserve(
 	out = make([]paging.Outcome, len(req.Hashes))
 	opt := allocOptions{waitUntil: writebackDeadline(ctx, now), numaNodes: req.NUMANodes}
 	granted, refusal := 0, paging.ReasonNone
-	for i := 0; i < len(req.Hashes) && !h.life.closed; {
+	for i := 0; i < len(req.Hashes) && !h.lifecycle.closed; {
 		var delay time.Duration
 		var failure allocFailure
 		out[i], delay = res.checkRowLocked(i, &req.Hashes[i], now)
@@ -112,7 +112,7 @@ func (h *Hierarchy) Reserve(
 			granted++
 		}
 		i++
-		h.mu.yield(2)
+		h.mu.maybeYield(2 * lookupCost)
 	}
 
 	// Every rank reserves the same blocks, so count only the call that includes part 0.
@@ -140,25 +140,25 @@ func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Re
 		return nil, err
 	}
 
-	res := &Reservation{h: h, ns: n, first: req.First, parts: n.orAll(req.Parts), deadline: req.Deadline}
-	res.want = req.Want.Union(res.parts)
+	res := &Reservation{h: h, ns: n, first: req.First, parts: n.partsOrAll(req.Parts), deadline: req.Deadline}
+	res.expectedParts = req.Want.Union(res.parts)
 	res.onDevice = req.Target == paging.TierHBM
 	if res.device, err = h.targetLevel(paging.TierHBM, req.Device); err != nil && res.onDevice {
 		return nil, err
 	}
 
-	if err := n.check(len(req.Hashes), req.First, res.parts); err != nil {
+	if err := n.checkRequest(len(req.Hashes), req.First, res.parts); err != nil {
 		return nil, err
 	}
-	if !n.all.Contains(req.Want) {
+	if !n.allParts.Contains(req.Want) {
 		return nil, fmt.Errorf("wanted part set %v is invalid for a layout with %d parts: %w",
-			req.Want, n.parts, paging.ErrInvalid)
+			req.Want, n.numParts, paging.ErrInvalid)
 	}
 	if !req.Deadline.After(now) {
 		return nil, fmt.Errorf("reservation deadline: %w", paging.ErrExpired)
 	}
 
-	n.used = uint32(now.Unix())
+	n.lastUsed = uint32(now.Unix())
 	return res, nil
 }
 
@@ -177,7 +177,7 @@ func (res *Reservation) checkRowLocked(
 	b := c.index.find(res.ns, hash)
 	if b != nil {
 		res.rows[i].block = b.ref()
-		missing = missing.Minus(c.readable(b))
+		missing = missing.Minus(c.readableParts(b))
 	}
 
 	switch {
@@ -185,7 +185,7 @@ func (res *Reservation) checkRowLocked(
 		return paging.OutcomeExists, 0
 	case b == nil:
 		return paging.OutcomeGranted, 0
-	case h.scheduler.arrivingLocked(c.ram, b).Overlaps(missing):
+	case h.scheduler.arrivingPartsLocked(c.ram, b).Overlaps(missing):
 		return paging.OutcomeInFlight, loadRetryDelay
 	}
 
@@ -216,8 +216,8 @@ func (res *Reservation) reserveRowLocked(
 	}
 
 	row := &res.rows[i]
-	parts := res.ns.pagesAt(res.first+i, res.parts).Minus(c.readable(b))
-	*row = reservationRow{block: b.ref(), parts: parts, state: open, sums: make([]uint64, parts.Len())}
+	parts := res.ns.pagesAt(res.first+i, res.parts).Minus(c.readableParts(b))
+	*row = reservationRow{block: b.ref(), parts: parts, state: rowOpen, sums: make([]uint64, parts.Len())}
 	c.ram.pin(b)
 	defer c.unpin(c.ram, b)
 
@@ -264,7 +264,7 @@ func (res *Reservation) reserveDeviceLocked(row *reservationRow) paging.Reason {
 func (res *Reservation) freeRowLocked(row *reservationRow) {
 	res.unreserveLocked(row)
 	res.releaseSlotsLocked(row)
-	row.state = freed
+	row.state = rowFreed
 }
 
 // unreserveLocked lets other callers write or load the parts of a row. It pins the block in RAM
@@ -307,7 +307,8 @@ func (res *Reservation) releaseInLevelLocked(row *reservationRow, l *level, slot
 	c.unpin(l, c.index.at(row.block.id))
 }
 
-// recordStepLocked links the reservation to the earlier writes of the same prompt, which engines write in several steps. See promptTable and windowTracker.
+// recordStepLocked links the reservation to the earlier writes of the same prompt, which engines
+// write in several steps. See promptTable and windowTracker.
 func (res *Reservation) recordStepLocked(hashes []paging.BlockHash) {
 	h := res.h
 	var p *prompt
@@ -316,7 +317,7 @@ func (res *Reservation) recordStepLocked(hashes []paging.BlockHash) {
 	}
 
 	res.chainStart = h.prompts.chainStart(res.ns, res.first, res.first+len(hashes), p, nowSeconds())
-	if res.ns.windowed.IsEmpty() {
+	if res.ns.windowedParts.IsEmpty() {
 		return
 	}
 
@@ -336,7 +337,7 @@ func (res *Reservation) flushExistingLocked(ctx context.Context, out []paging.Ou
 		if out[i] == paging.OutcomeExists && !parts.IsEmpty() {
 			writes = res.h.flusher.startDurableLocked(writes, res.rows[i].block, parts, &out[i])
 		}
-		res.h.mu.yield(4)
+		res.h.mu.maybeYield(4 * lookupCost)
 	}
 	res.awaitDurableLocked(ctx, writes)
 }
@@ -360,8 +361,8 @@ func (res *Reservation) countWaitLocked(stage Stage, start time.Time) {
 	res.ns.traffic().WriteWait[stage] += time.Since(start)
 }
 
-// Parts returns the parts reserved for a row, which Commit must supply. It is empty if the row was not
-// granted.
+// Parts returns the parts reserved for a row, which Commit must supply. It is empty if the row was
+// not granted.
 func (res *Reservation) Parts(row int) paging.PartSet {
 	res.h.mu.Lock()
 	defer res.h.mu.Unlock()
@@ -372,7 +373,7 @@ func (res *Reservation) Parts(row int) paging.PartSet {
 func (res *Reservation) ReleaseRow(row int) {
 	res.h.mu.Lock()
 	defer res.h.mu.Unlock()
-	if r := &res.rows[row]; r.state == open {
+	if r := &res.rows[row]; r.state == rowOpen {
 		res.freeRowLocked(r)
 	}
 }
@@ -387,7 +388,7 @@ func (res *Reservation) Abort() {
 // endLocked frees the open rows and unregisters the reservation.
 func (res *Reservation) endLocked() {
 	for i := range res.rows {
-		if r := &res.rows[i]; r.state == open {
+		if r := &res.rows[i]; r.state == rowOpen {
 			res.freeRowLocked(r)
 		}
 	}

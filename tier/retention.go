@@ -9,9 +9,9 @@ import (
 
 // Timed pins may hold at most a tenant's limit divided by these numbers.
 const (
-	pinShare         = 4 // blocks held by Pin; the same fraction applies to all of RAM
-	prefetchShare    = 4 // unused prefetched blocks in RAM
-	prefetchHBMShare = 2 // unused prefetched blocks in HBM, which writers can do without
+	pinDivisor         = 4 // blocks held by Pin; the same fraction applies to all of RAM
+	prefetchDivisor    = 4 // unused prefetched blocks in RAM
+	prefetchHBMDivisor = 2 // unused prefetched blocks in HBM, which writers can do without
 )
 
 // retention implements the time-based rules that keep or remove a block:
@@ -98,14 +98,15 @@ func (r *retention) recordHit(h hit) {
 func (r *retention) pin(b *block, until uint32) bool {
 	ram := r.catalog.ram
 	share := ram.shareOf(b)
-	bytes := r.catalog.index.namespaceOf(b).slotsOf(r.catalog.stored(b))
+	bytes := r.catalog.index.namespaceOf(b).slotBytesOf(r.catalog.storedParts(b))
 	old, _ := r.pins.get(ram, b)
 	extraBytes := bytes - old.bytes
 
-	// The node-wide limit only applies once the tenant exceeds the same fraction of its guaranteed RAM, so other tenants' pins cannot keep it from pinning.
+	// The node-wide limit only applies once the tenant exceeds the same fraction of its guaranteed
+	// RAM, so other tenants' pins cannot keep it from pinning.
 	tenantBytes := r.pins.bytes[share] + extraBytes
-	nodeFull := r.pins.totalBytes+extraBytes > ram.budget/pinShare
-	if tenantBytes > share.limit/pinShare || (nodeFull && tenantBytes > ram.assured(share)/pinShare) {
+	nodeFull := r.pins.totalBytes+extraBytes > ram.budget/pinDivisor
+	if tenantBytes > share.limit/pinDivisor || (nodeFull && tenantBytes > ram.guaranteedBytes(share)/pinDivisor) {
 		return false
 	}
 
@@ -120,9 +121,9 @@ func (r *retention) unpin(b *block) { r.pins.remove(r.catalog.ram, b) }
 func (r *retention) prefetchRoom(l *level, t *tenant) int64 {
 	share := l.shares[t.num]
 	if l.kind == paging.TierHBM {
-		return share.limit/prefetchHBMShare - r.prefetches.bytes[share]
+		return share.limit/prefetchHBMDivisor - r.prefetches.bytes[share]
 	}
-	return share.limit/prefetchShare - r.prefetches.bytes[share]
+	return share.limit/prefetchDivisor - r.prefetches.bytes[share]
 }
 
 // startPrefetch pins a block for a prefetch, or extends its pin, if the tenant has room.
@@ -131,7 +132,7 @@ func (r *retention) startPrefetch(l *level, b *block, pin timedPin) {
 	old, held := r.prefetches.get(l, b)
 	if held {
 		// The ranks of an engine prefetch different parts of the same block.
-		pin.bytes = min(n.allSlots, pin.bytes+old.bytes)
+		pin.bytes = min(n.blockSlotBytes, pin.bytes+old.bytes)
 		pin.until = max(pin.until, old.until)
 		if pin.owner != old.owner {
 			pin.owner = nil // two prefetches share the pin, so neither may cancel it
@@ -154,8 +155,8 @@ func (r *retention) prefetchOwner(l *level, b *block) *PrefetchHandle {
 	return pin.owner
 }
 
-// endPrefetch releases a prefetch's pin, if there is one, and increments the counter outcome if the prefetch had to load the block. This may remove
-// the block.
+// endPrefetch releases a prefetch's pin, if there is one, and increments the counter outcome if the
+// prefetch had to load the block. This may remove the block.
 func (r *retention) endPrefetch(l *level, b *block, outcome *int64) {
 	if r.prefetches.remove(l, b).counted {
 		*outcome++
@@ -165,7 +166,7 @@ func (r *retention) endPrefetch(l *level, b *block, outcome *int64) {
 // expectParts starts the deadline for the parts of want that b does not have yet.
 func (r *retention) expectParts(b *block, want paging.PartSet, now uint32) {
 	// Do not wait for spare window pages, which may have been written and evicted already.
-	missing := want.Minus(r.catalog.stored(b)).Minus(r.catalog.index.namespaceOf(b).spareParts(b))
+	missing := want.Minus(r.catalog.storedParts(b)).Minus(r.catalog.index.namespaceOf(b).spareParts(b))
 	if missing.IsEmpty() {
 		return
 	}
@@ -179,7 +180,8 @@ func (r *retention) expectParts(b *block, want paging.PartSet, now uint32) {
 	b.flags |= incomplete
 }
 
-// pageAdded is called when a block gains a page in RAM. It charges the page to the block's Pin, if any, and stops waiting for that part.
+// pageAdded is called when a block gains a page in RAM. It charges the page to the block's Pin, if
+// any, and stops waiting for that part.
 func (r *retention) pageAdded(b *block, part int) {
 	if pin, held := r.pins.get(r.catalog.ram, b); held && !r.pin(b, pin.until) {
 		r.unpin(b)
@@ -216,7 +218,7 @@ func (r *retention) expire(now uint32, yield func()) {
 		b := c.index.at(id)
 		switch {
 		case entry.since+r.incompleteSeconds > now:
-		case c.stored(b).Contains(entry.missing): // the parts were recovered from a disk
+		case c.storedParts(b).Contains(entry.missing): // the parts were recovered from a disk
 			delete(r.incomplete, id)
 			b.flags &^= incomplete
 		default:
@@ -236,7 +238,7 @@ type timedPins struct {
 	catalog    *catalog
 	flag       copyFlags // marks the copies in byCopy
 	byCopy     map[copyKey]timedPin
-	bytes      map[*share]int64
+	bytes      map[*tenantShare]int64
 	totalBytes int64
 	nextExpiry uint32 // a lower bound, in Unix seconds
 }
@@ -250,7 +252,7 @@ type timedPin struct {
 }
 
 func newTimedPins(c *catalog, flag copyFlags) timedPins {
-	return timedPins{catalog: c, flag: flag, byCopy: make(map[copyKey]timedPin), bytes: make(map[*share]int64)}
+	return timedPins{catalog: c, flag: flag, byCopy: make(map[copyKey]timedPin), bytes: make(map[*tenantShare]int64)}
 }
 
 // get returns the pin on b's copy in l, if there is one.

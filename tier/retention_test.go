@@ -36,46 +36,46 @@ func requireItemOutcomes(t *testing.T, out []paging.ItemOutcome, err error, want
 
 // Pinned blocks are not evicted until their TTL ends, and may use at most a quarter of RAM.
 func TestPin(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		pinned := chain(1, 0, 10)
-		k.putPrefix(pinned)
-		out, err := k.Pin(k.id, pinned, time.Hour)
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		pinned := promptHashes(1, 10)
+		cache.putPrefix(pinned)
+		out, err := cache.Pin(cache.nsID, pinned, time.Hour)
 		requireItemOutcomes(t, out, err, paging.ItemAccepted)
 
 		// Only six more blocks fit under the limit, and their TTL is clipped to 24 hours.
-		k.putDurable(chain(2, 0, 10))
-		out, err = k.Pin(k.id, chain(2, 0, 10), 48*time.Hour)
+		cache.putDurable(promptHashes(2, 10))
+		out, err = cache.Pin(cache.nsID, promptHashes(2, 10), 48*time.Hour)
 		if err != nil || !allItemsAre(out[:6], paging.ItemClipped) || !allItemsAre(out[6:], paging.ItemClipped) {
 			t.Errorf("Pin beyond the size and TTL limits: got %v, %v; want all clipped", out, err)
 		}
 
-		if got, want := k.Metrics().PinnedBytes, int64(16*pageBytes); got != want {
+		if got, want := cache.Metrics().PinnedBytes, int64(16*pageBytes); got != want {
 			t.Errorf("%d bytes pinned, want a quarter of RAM: %d", got, want)
 		}
 
 		// Writing twice the size of RAM does not evict the pinned blocks.
 		for c := 3; c < 6; c++ {
-			k.putPrefix(chain(c, 0, 40))
+			cache.putPrefix(promptHashes(c, 40))
 		}
 
-		if got := k.fetch(t.Context(), tier.FetchRequest{Hashes: pinned, Resident: true}); got.Usable != 10 {
+		if got := cache.fetch(t.Context(), tier.FetchRequest{Hashes: pinned, Resident: true}); got.Usable != 10 {
 			t.Errorf("%d of 10 pinned blocks are in RAM", got.Usable)
 		} else {
 			got.Release()
 		}
 
 		// A TTL of zero unpins a block. The other pins expire.
-		out, err = k.Pin(k.id, pinned[:1], 0)
+		out, err = cache.Pin(cache.nsID, pinned[:1], 0)
 		requireItemOutcomes(t, out, err, paging.ItemAccepted)
 		time.Sleep(time.Hour)
-		k.Tick()
-		if got, want := k.Metrics().PinnedBytes, int64(6*pageBytes); got != want {
+		cache.Tick()
+		if got, want := cache.Metrics().PinnedBytes, int64(6*pageBytes); got != want {
 			t.Errorf("got %d pinned bytes after an hour, want %d (the 24-hour pins)", got, want)
 		}
 
 		time.Sleep(24 * time.Hour)
-		k.Tick()
-		if m := k.Metrics(); m.PinnedBytes != 0 || m.LeasedBytes != 0 {
+		cache.Tick()
+		if m := cache.Metrics(); m.PinnedBytes != 0 || m.LeasedBytes != 0 {
 			t.Errorf("got %d bytes pinned and %d leased after all pins expired, want 0", m.PinnedBytes, m.LeasedBytes)
 		}
 	})
@@ -84,27 +84,27 @@ func TestPin(t *testing.T) {
 // Parts added to a pinned block are charged to the pin limit, and end the pin if they exceed it.
 func TestPinCountsLaterParts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{})
-		hashes := chain(1, 0, 20)
-		k.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
-		out, err := k.Pin(k.id, hashes, time.Hour)
+		cache := openCache(t, testNamespaces()["ranks"], mib, tier.Config{})
+		hashes := promptHashes(1, 20)
+		cache.put(hashes, 0, paging.PartsOf(0), tier.CommitOptions{})
+		out, err := cache.Pin(cache.nsID, hashes, time.Hour)
 		requireItemOutcomes(t, out, err, paging.ItemAccepted)
-		if got := k.Metrics().PinnedBytes; got != 20*8192 {
+		if got := cache.Metrics().PinnedBytes; got != 20*8192 {
 			t.Errorf("%d bytes pinned of the first parts, want %d", got, 20*8192)
 		}
 
-		k.put(hashes, 0, paging.PartsOf(1), tier.CommitOptions{})
-		got := k.Metrics().PinnedBytes
-		limit := int64(1<<20) / 4
+		cache.put(hashes, 0, paging.PartsOf(1), tier.CommitOptions{})
+		got := cache.Metrics().PinnedBytes
+		limit := int64(mib) / 4
 		if got > limit || got < limit-3*8192 || got%(2*8192) != 0 {
 			t.Errorf("%d bytes pinned with the second parts, want whole blocks of nearly %d", got, limit)
 		}
 
-		k.CheckInvariants()
-		if out, err = k.Pin(k.id, hashes, 0); err != nil || !allItemsAre(out, paging.ItemAccepted) {
+		cache.CheckInvariants()
+		if out, err = cache.Pin(cache.nsID, hashes, 0); err != nil || !allItemsAre(out, paging.ItemAccepted) {
 			t.Errorf("Pin with a zero TTL = %v, %v; want all accepted", out, err)
 		}
-		if got := k.Metrics().PinnedBytes; got != 0 {
+		if got := cache.Metrics().PinnedBytes; got != 0 {
 			t.Errorf("got %d bytes pinned after unpinning, want 0", got)
 		}
 	})
@@ -117,12 +117,12 @@ func allItemsAre(out []paging.ItemOutcome, want paging.ItemOutcome) bool {
 
 // Pinning a block that is only on disk loads it into RAM.
 func TestPinLoadsFromDisk(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		k.toDisk(chain(1, 0, 3))
-		out, err := k.Pin(k.id, chain(1, 0, 3), time.Minute)
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		cache.putOnDiskOnly(promptHashes(1, 3))
+		out, err := cache.Pin(cache.nsID, promptHashes(1, 3), time.Minute)
 		requireItemOutcomes(t, out, err, paging.ItemDeferred)
 		synctest.Wait()
-		if ram, _ := k.residency(chain(1, 2, 1)[0]); !ram {
+		if ram, _ := cache.inRAMAndOnDisk(promptHashesFrom(1, 2, 1)[0]); !ram {
 			t.Error("a pinned block was not loaded")
 		}
 	})
@@ -130,31 +130,31 @@ func TestPinLoadsFromDisk(t *testing.T) {
 
 // Priorities determine eviction order until their TTL expires.
 func TestRetainOrdersEviction(t *testing.T) {
-	runWithoutDisk(t, func(t *testing.T, k *kit) {
-		retained := chain(1, 0, 10)
-		expiring := chain(2, 0, 10)
-		k.put(retained, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 90}})
-		k.putPrefix(expiring)
-		out, err := k.Retain(k.id, expiring, paging.Retention{Priority: 90, TTL: time.Minute})
+	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+		retained := promptHashes(1, 10)
+		expiring := promptHashes(2, 10)
+		cache.put(retained, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 90}})
+		cache.putPrefix(expiring)
+		out, err := cache.Retain(cache.nsID, expiring, paging.Retention{Priority: 90, TTL: time.Minute})
 		requireItemOutcomes(t, out, err, paging.ItemAccepted)
 		for c := 3; c < 6; c++ {
-			k.putPrefix(chain(c, 0, 40))
+			cache.putPrefix(promptHashes(c, 40))
 		}
 
 		// Both prompts have survived writes of twice the size of RAM.
-retainedLeft, expiringLeft := k.usablePrefix(retained), k.usablePrefix(expiring)
-if retainedLeft != 10 || expiringLeft != 10 {
+		retainedLeft, expiringLeft := cache.fetchPrefixLen(retained), cache.fetchPrefixLen(expiring)
+		if retainedLeft != 10 || expiringLeft != 10 {
 			t.Errorf("got %d and %d usable retained blocks, want 10 of each", retainedLeft, expiringLeft)
 		}
 
 		time.Sleep(2 * time.Minute)
 		for c := 6; c < 9; c++ {
-			k.putPrefix(chain(c, 0, 40))
+			cache.putPrefix(promptHashes(c, 40))
 		}
 
 		// After its TTL, the second prompt is evicted like any other.
-retainedLeft, expiringLeft = k.usablePrefix(retained), k.usablePrefix(expiring)
-if retainedLeft != 10 || expiringLeft != 0 {
+		retainedLeft, expiringLeft = cache.fetchPrefixLen(retained), cache.fetchPrefixLen(expiring)
+		if retainedLeft != 10 || expiringLeft != 0 {
 			t.Errorf(
 				"got %d and %d usable blocks after the second chain's TTL, want 10 and 0",
 				retainedLeft,
@@ -163,25 +163,25 @@ if retainedLeft != 10 || expiringLeft != 0 {
 		}
 
 		// Priorities are clipped to 100.
-		out, err = k.Retain(k.id, retained, paging.Retention{Priority: 101})
+		out, err = cache.Retain(cache.nsID, retained, paging.Retention{Priority: 101})
 		requireItemOutcomes(t, out, err, paging.ItemClipped)
-		out, err = k.Demote(k.id, retained, paging.TierRAM)
+		out, err = cache.Demote(cache.nsID, retained, paging.TierRAM)
 		requireItemOutcomes(t, out, err, paging.ItemRejected) // no disk
 	})
 }
 
 // With RefreshOnHit, each hit restarts the TTL of a block's priority.
 func TestRefreshOnHit(t *testing.T) {
-	runWithoutDisk(t, func(t *testing.T, k *kit) {
-		hashes := chain(1, 0, 1)
-		k.put(hashes, 0, allParts,
+	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+		hashes := promptHashes(1, 1)
+		cache.put(hashes, 0, allParts,
 			tier.CommitOptions{Retention: &paging.Retention{Priority: 7, TTL: time.Minute, RefreshOnHit: true}})
 		for range 5 {
 			time.Sleep(40 * time.Second)
-			k.usablePrefix(hashes)
+			cache.fetchPrefixLen(hashes)
 		}
 
-		info, _, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, false)
+		info, _, err := cache.Block(t.Context(), paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}, false)
 		if err != nil || info.Priority != 7 || info.Retained != time.Minute || info.Hits != 5 {
 			t.Errorf("Block = %+v, %v; want priority 7, a fresh TTL and 5 hits", info, err)
 		}
@@ -199,42 +199,44 @@ func TestHitAfterTTL(t *testing.T) {
 
 	// hitAfterTTL lets the retention expire, fetches the blocks, and checks that the hit did not
 	// renew it.
-	hitAfterTTL := func(k *kit, hashes []paging.BlockHash) {
+	hitAfterTTL := func(cache *testCache, hashes []paging.BlockHash) {
 		time.Sleep(2 * time.Minute)
-		if got := k.usablePrefix(hashes); got != len(hashes) {
-			k.t.Fatalf("got %d usable blocks, want %d", got, len(hashes))
+		if got := cache.fetchPrefixLen(hashes); got != len(hashes) {
+			cache.t.Fatalf("got %d usable blocks, want %d", got, len(hashes))
 		}
-		info, _, err := k.Block(k.t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, false)
+		info, _, err := cache.Block(cache.t.Context(), paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}, false)
 		if err != nil || info.Priority != 0 || info.Retained != 0 {
-			k.t.Errorf("Block after the hit = %+v, %v; want no priority or TTL", info, err)
+			cache.t.Errorf("Block after the hit = %+v, %v; want no priority or TTL", info, err)
 		}
 	}
 
 	t.Run("ram", func(t *testing.T) {
-		runWithoutDisk(t, func(t *testing.T, k *kit) {
-			hit := chain(1, 0, 10)
-			other := chain(2, 0, 10)
-			k.put(hit, 0, allParts, retained)
-			k.put(other, 0, allParts, unretained)
-			hitAfterTTL(k, hit)
-			k.put(chain(3, 0, ramPages-12), 0, allParts, unretained)
-			if left, otherLeft := k.usablePrefix(hit), k.usablePrefix(other); left != 10 || otherLeft == 10 {
+		runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+			hit := promptHashes(1, 10)
+			other := promptHashes(2, 10)
+			cache.put(hit, 0, allParts, retained)
+			cache.put(other, 0, allParts, unretained)
+			hitAfterTTL(cache, hit)
+			cache.put(promptHashes(3, ramPages-12), 0, allParts, unretained)
+			if left, otherLeft := cache.fetchPrefixLen(hit), cache.fetchPrefixLen(other); left != 10 ||
+				otherLeft == 10 {
 				t.Errorf("got %d hit blocks and %d others, want 10 and fewer than 10", left, otherLeft)
 			}
 		})
 	})
 
 	t.Run("ram without a refresh", func(t *testing.T) {
-		runWithoutDisk(t, func(t *testing.T, k *kit) {
-			old := chain(1, 0, 10)
-			other := chain(2, 0, 10)
-			k.put(other, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 1}})
-			k.put(old, 0, allParts, retained)
+		runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+			old := promptHashes(1, 10)
+			other := promptHashes(2, 10)
+			cache.put(other, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 1}})
+			cache.put(old, 0, allParts, retained)
 			time.Sleep(2 * time.Minute)
 			for c := 3; c < 6; c++ {
-				k.put(chain(c, 0, 40), 0, allParts, unretained)
+				cache.put(promptHashes(c, 40), 0, allParts, unretained)
 			}
-			if left, otherLeft := k.usablePrefix(old), k.usablePrefix(other); left == 10 || otherLeft != 10 {
+			if left, otherLeft := cache.fetchPrefixLen(old), cache.fetchPrefixLen(other); left == 10 ||
+				otherLeft != 10 {
 				t.Errorf("got %d expired blocks and %d others, want fewer than 10 and 10", left, otherLeft)
 			}
 		})
@@ -245,24 +247,24 @@ func TestHitAfterTTL(t *testing.T) {
 			disk := tiertest.NewMap(paging.TierNVMe, 40*pageBytes)
 			defer disk.Close()
 
-			k := open(t, layouts()["plain"], 1<<20, tier.Config{}, disk)
-			hit := chain(1, 0, 10)
-			other := chain(2, 0, 10)
-			k.put(other, 0, allParts, unretained)
-			k.put(hit, 0, allParts, retained)
+			cache := openCache(t, testNamespaces()["plain"], mib, tier.Config{}, disk)
+			hit := promptHashes(1, 10)
+			other := promptHashes(2, 10)
+			cache.put(other, 0, allParts, unretained)
+			cache.put(hit, 0, allParts, retained)
 			for _, hashes := range [][]paging.BlockHash{hit, other} {
-				if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
+				if _, err := cache.Demote(cache.nsID, hashes, paging.TierRAM); err != nil {
 					t.Fatal(err)
 				}
 			}
 
-			hitAfterTTL(k, hit)
-			if _, err := k.Demote(k.id, hit, paging.TierRAM); err != nil { 
+			hitAfterTTL(cache, hit)
+			if _, err := cache.Demote(cache.nsID, hit, paging.TierRAM); err != nil {
 				t.Fatal(err)
 			}
 
-			k.put(chain(3, 0, 25), 0, allParts, unretained)
-			if left, otherLeft := k.countOnDisk(hit), k.countOnDisk(other); left != 10 || otherLeft == 10 {
+			cache.put(promptHashes(3, 25), 0, allParts, unretained)
+			if left, otherLeft := cache.countOnDisk(hit), cache.countOnDisk(other); left != 10 || otherLeft == 10 {
 				t.Errorf("got %d hit blocks and %d others on disk, want 10 and fewer than 10", left, otherLeft)
 			}
 		})
@@ -271,14 +273,14 @@ func TestHitAfterTTL(t *testing.T) {
 
 // Demotion from RAM is immediate for clean blocks, and deferred for dirty or leased ones.
 func TestDemote(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		clean := chain(1, 0, 2)
-		dirty := chain(2, 0, 2)
-		leased := chain(3, 0, 2)
-		k.putDurable(clean)
-		k.putPrefix(dirty)
-		k.putDurable(leased)
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: leased})
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		clean := promptHashes(1, 2)
+		dirty := promptHashes(2, 2)
+		leased := promptHashes(3, 2)
+		cache.putDurable(clean)
+		cache.putPrefix(dirty)
+		cache.putDurable(leased)
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: leased})
 		for _, test := range []struct {
 			hashes []paging.BlockHash
 			want   paging.ItemOutcome
@@ -286,25 +288,25 @@ func TestDemote(t *testing.T) {
 			{clean, paging.ItemAccepted},
 			{dirty, paging.ItemDeferred},
 			{leased, paging.ItemDeferred},
-			{chain(4, 0, 1), paging.ItemMissing},
+			{promptHashes(4, 1), paging.ItemMissing},
 		} {
-			out, err := k.Demote(k.id, test.hashes, paging.TierRAM)
+			out, err := cache.Demote(cache.nsID, test.hashes, paging.TierRAM)
 			requireItemOutcomes(t, out, err, test.want)
 		}
 
 		synctest.Wait()
-		k.verify(pinned, leased)
+		cache.verifyPages(pinned, leased)
 		pinned.Release()
 		for _, hashes := range [][]paging.BlockHash{clean, dirty, leased} {
-			if ram, disk := k.residency(hashes[1]); ram || !disk {
+			if ram, disk := cache.inRAMAndOnDisk(hashes[1]); ram || !disk {
 				t.Errorf("block %x: in RAM %v, on disk %v; want disk only", blockNumber(hashes[1]), ram, disk)
 			}
 		}
 	})
 }
 
-// awaitReadyRows waits for a prefetch to end, and returns the sorted indexes of the resident blocks and the reason it
-// ended.
+// awaitReadyRows waits for a prefetch to end, and returns the sorted indexes of the resident blocks
+// and the reason it ended.
 func awaitReadyRows(t *testing.T, p *tier.PrefetchHandle) (rows []int, reason paging.Reason) {
 	t.Helper()
 	for {
@@ -322,12 +324,12 @@ func awaitReadyRows(t *testing.T, p *tier.PrefetchHandle) (rows []int, reason pa
 
 // A prefetch loads blocks into RAM and pins them until their first use or its deadline.
 func TestPrefetch(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		hashes := chain(1, 0, 10)
-		k.toDisk(hashes)
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		hashes := promptHashes(1, 10)
+		cache.putOnDiskOnly(hashes)
 		prefetch := func(hashes []paging.BlockHash) *tier.PrefetchHandle {
-			p, err := k.Prefetch(
-				tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
+			p, err := cache.Prefetch(
+				tier.PrefetchRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
 			)
 			if err != nil {
 				t.Fatal(err)
@@ -342,31 +344,34 @@ func TestPrefetch(t *testing.T) {
 		}
 
 		for c := 2; c < 5; c++ { // prefetched blocks must survive this pressure
-			k.putDurable(chain(c, 0, 40))
+			cache.putDurable(promptHashes(c, 40))
 		}
 
 		before := disk.Loads.Load()
-		if got := k.usablePrefix(hashes); got != 10 || disk.Loads.Load() != before {
+		if got := cache.fetchPrefixLen(hashes); got != 10 || disk.Loads.Load() != before {
 			t.Errorf("got %d usable blocks with %d loads, want 10 with none", got, disk.Loads.Load()-before)
 		}
-		if m := k.Metrics(); m.PrefetchUseful != 10 || m.PrefetchWasted != 0 || m.PrefetchPinnedBytes != 0 {
-			t.Errorf("got %d useful and %d wasted blocks and %d pinned bytes, want 10, 0 and 0", m.PrefetchUseful, m.PrefetchWasted, m.PrefetchPinnedBytes)
+		if m := cache.Metrics(); m.PrefetchUseful != 10 || m.PrefetchWasted != 0 || m.PrefetchPinnedBytes != 0 {
+			t.Errorf("got %d useful and %d wasted blocks and %d pinned bytes, want 10, 0 and 0",
+				m.PrefetchUseful, m.PrefetchWasted, m.PrefetchPinnedBytes)
 		}
 
 		// A prefetch may use a quarter of RAM. Blocks not fetched by its deadline count as wasted.
-		k.toDisk(chain(5, 0, 30))
+		cache.putOnDiskOnly(promptHashes(5, 30))
 		time.Sleep(time.Minute)
-		p = prefetch(chain(5, 0, 30))
+		p = prefetch(promptHashes(5, 30))
 		if rows, _ := awaitReadyRows(t, p); p.Admitted != 16 || p.Refused != 14 || len(rows) != 16 {
-			t.Errorf("got %d blocks admitted, %d refused and %d ready; want 16, 14 and 16", p.Admitted, p.Refused, len(rows))
+			t.Errorf("got %d blocks admitted, %d refused and %d ready; want 16, 14 and 16",
+				p.Admitted, p.Refused, len(rows))
 		}
 
 		time.Sleep(2 * time.Minute)
-		k.Tick()
-		if m := k.Metrics(); m.PrefetchWasted != 16 || m.PrefetchPinnedBytes != 0 {
-			t.Errorf("got %d wasted blocks and %d pinned bytes after the deadline, want 16 and 0", m.PrefetchWasted, m.PrefetchPinnedBytes)
+		cache.Tick()
+		if m := cache.Metrics(); m.PrefetchWasted != 16 || m.PrefetchPinnedBytes != 0 {
+			t.Errorf("got %d wasted blocks and %d pinned bytes after the deadline, want 16 and 0",
+				m.PrefetchWasted, m.PrefetchPinnedBytes)
 		}
-		_, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()})
+		_, err := cache.Prefetch(tier.PrefetchRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now()})
 		if !errors.Is(err, paging.ErrExpired) {
 			t.Errorf("Prefetch past its deadline: got %v, want ErrExpired", err)
 		}
@@ -375,30 +380,30 @@ func TestPrefetch(t *testing.T) {
 
 // A prefetch does not evict recently used blocks, and a Fetch has priority over it.
 func TestPrefetchYieldsToFetch(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		hashes := chain(1, 0, 12)
-		k.toDisk(hashes)
-		k.putDurable(chain(2, 0, ramPages))
-		req := tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)}
-		if p, err := k.Prefetch(req); err != nil || p.Admitted != 0 || p.Refused != 12 {
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		hashes := promptHashes(1, 12)
+		cache.putOnDiskOnly(hashes)
+		cache.putDurable(promptHashes(2, ramPages))
+		req := tier.PrefetchRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Hour)}
+		if p, err := cache.Prefetch(req); err != nil || p.Admitted != 0 || p.Refused != 12 {
 			t.Errorf("Prefetch with RAM full of recently used blocks = %+v, %v; want 12 refused", p, err)
 		}
 
 		time.Sleep(11 * time.Second)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
-		p, err := k.Prefetch(req)
+		p, err := cache.Prefetch(req)
 		if err != nil || p.Admitted != 12 {
 			t.Fatalf("Prefetch after RAM was idle for 11 s = %+v, %v; want 12 admitted", p, err)
 		}
 
 		// A fetch that arrives during the loads shares them, and the prefetch counts as late.
-		pinned := k.fetch(timeoutContext(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
-		m := k.Metrics()
+		pinned := cache.fetch(timeoutContext(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
+		m := cache.Metrics()
 		allLate := m.PrefetchBlocks == 12 && m.PrefetchLate == 12 && m.PrefetchUseful+m.PrefetchWasted == 0
 		if pinned.Usable != 12 || !allLate {
 			t.Errorf("got %d usable, %d prefetched, %d late, %d useful and %d wasted; want 12, all late",
 				pinned.Usable, m.PrefetchBlocks, m.PrefetchLate, m.PrefetchUseful, m.PrefetchWasted)
-		} else if waited := k.Traffic()[0].ReadWait[tier.StageDisk]; waited < time.Second || waited > 3*time.Second {
+		} else if waited := cache.Traffic()[0].ReadWait[tier.StageDisk]; waited < time.Second || waited > 3*time.Second {
 			t.Errorf("the fetch waited %v for the disk, want 1s to 3s", waited)
 		}
 
@@ -415,20 +420,24 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 func TestPrefetchCancel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const pageBytes = 512 * kib // one batch
-		disk := newDisk(32 * mib)
-		k := open(t,
-			plain(pageBytes), 32*mib, tier.Config{Disks: []tier.Disk{{BudgetBytes: 32 * mib, ReadDepth: 1}}}, disk)
-		hashes := chain(1, 0, 12)
-		k.toDisk(hashes)
+		disk := newFakeDisk(32 * mib)
+		cfg := tier.Config{Disks: []tier.Disk{{BudgetBytes: 32 * mib, ReadDepth: 1}}}
+		cache := openCache(t, singlePartNamespace(pageBytes), 32*mib, cfg, disk)
+		hashes := promptHashes(1, 12)
+		cache.putOnDiskOnly(hashes)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
-		p, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)})
+		p, err := cache.Prefetch(tier.PrefetchRequest{
+			Namespace: cache.nsID,
+			Hashes:    hashes,
+			Deadline:  time.Now().Add(time.Hour),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		synctest.Wait()
 		p.Cancel()
-		if got, want := k.Metrics().InFlightBytes, int64(pageBytes); got != want {
+		if got, want := cache.Metrics().InFlightBytes, int64(pageBytes); got != want {
 			t.Errorf("%d bytes in flight after the cancel, want one batch, %d", got, want)
 		}
 		if rows, reason := awaitReadyRows(t, p); len(rows) != 0 || reason != paging.ReasonCancelled {
@@ -436,8 +445,9 @@ func TestPrefetchCancel(t *testing.T) {
 		}
 
 		time.Sleep(2 * time.Second)
-		if m := k.Metrics(); m.LeasedBytes != 0 || m.PrefetchPinnedBytes != 0 || m.PrefetchWasted != 12 {
-			t.Errorf("got %d bytes leased, %d pinned and %d wasted blocks; want 0, 0 and 12", m.LeasedBytes, m.PrefetchPinnedBytes, m.PrefetchWasted)
+		if m := cache.Metrics(); m.LeasedBytes != 0 || m.PrefetchPinnedBytes != 0 || m.PrefetchWasted != 12 {
+			t.Errorf("got %d bytes leased, %d pinned and %d wasted blocks; want 0, 0 and 12",
+				m.LeasedBytes, m.PrefetchPinnedBytes, m.PrefetchWasted)
 		}
 	})
 }
@@ -458,40 +468,40 @@ func TestTenants(t *testing.T) {
 		defer disk.Close()
 
 		// Two tenants share one Hierarchy. Only tenant a has a quota.
-		a := &kit{t: t, ns: plain(pageBytes), ram: arena}
-		b := &kit{t: t, ns: plain(pageBytes), ram: arena}
-		a.ns.Tenant, b.ns.Tenant = "a", "b"
-		b.start(tier.Config{Arena: arena, Quotas: quotas}, disk)
-		a.Hierarchy = b.Hierarchy
-		if a.id, err = a.RegisterNamespace(a.ns); err != nil {
+		tenantA := &testCache{t: t, ns: singlePartNamespace(pageBytes), ram: arena}
+		tenantB := &testCache{t: t, ns: singlePartNamespace(pageBytes), ram: arena}
+		tenantA.ns.Tenant, tenantB.ns.Tenant = "a", "b"
+		tenantB.start(tier.Config{Arena: arena, Quotas: quotas}, disk)
+		tenantA.Hierarchy = tenantB.Hierarchy
+		if tenantA.nsID, err = tenantA.RegisterNamespace(tenantA.ns); err != nil {
 			t.Fatal(err)
 		}
 
-		b.putDurable(chain(1, 0, 40))
-		if got := a.usablePrefix(chain(1, 0, 40)); got != 0 {
+		tenantB.putDurable(promptHashes(1, 40))
+		if got := tenantA.fetchPrefixLen(promptHashes(1, 40)); got != 0 {
 			t.Errorf("tenant a sees %d blocks of b", got)
 		}
 
 		// Tenant a writes far more than its quota, which evicts only its own blocks.
 		for c := range 4 {
-			out := a.putDurable(chain(c, 0, 20))
+			out := tenantA.putDurable(promptHashes(c, 20))
 			if !allOutcomesAre(out, paging.OutcomeCommitted) {
 				t.Errorf("put of prompt %d by tenant a = %v, want all committed", c, out)
 			}
 		}
 
-		for _, u := range a.Tenants() {
+		for _, u := range tenantA.Tenants() {
 			if q := u.Quota; u.Tenant == "a" && (u.RAMBytes > q.RAMBytes || u.DiskBytes > q.DiskBytes) {
 				t.Errorf("over the quota: %+v", u)
 			}
 		}
 
-		if got := b.usablePrefix(chain(1, 0, 40)); got != 40 {
+		if got := tenantB.fetchPrefixLen(promptHashes(1, 40)); got != 40 {
 			t.Errorf("tenant b has %d of its 40 blocks", got)
 		}
 
-		pinned := a.fetch(t.Context(), tier.FetchRequest{Hashes: chain(3, 0, 20)})
-		if out := a.putPrefix(chain(9, 0, 1)); out[0] != paging.OutcomeOverQuota {
+		pinned := tenantA.fetch(t.Context(), tier.FetchRequest{Hashes: promptHashes(3, 20)})
+		if out := tenantA.putPrefix(promptHashes(9, 1)); out[0] != paging.OutcomeOverQuota {
 			t.Errorf("put with the whole quota leased = %v, want OutcomeOverQuota", out)
 		}
 		pinned.Release()
@@ -502,16 +512,17 @@ func TestTenants(t *testing.T) {
 func TestOtherLayoutOfAModel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var lines bytes.Buffer
-		k := open(t, layouts()["plain"], 1<<20, tier.Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))})
-		k.putPrefix(chain(1, 0, 3))
-		other := *k.ns
+		cfg := tier.Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}
+		cache := openCache(t, testNamespaces()["plain"], mib, cfg)
+		cache.putPrefix(promptHashes(1, 3))
+		other := *cache.ns
 		other.Layout.KVDType = "fp8"
 		for range 2 {
-			id, err := k.RegisterNamespace(&other)
+			id, err := cache.RegisterNamespace(&other)
 			if err != nil {
 				t.Fatal(err)
 			}
-			if p, err := k.Lookup(tier.FetchRequest{Namespace: id, Hashes: chain(1, 0, 3)}); err != nil ||
+			if p, err := cache.Lookup(tier.FetchRequest{Namespace: id, Hashes: promptHashes(1, 3)}); err != nil ||
 				p.Usable != 0 {
 				t.Errorf("got %d usable blocks under the other layout, want 0; error: %v", p.Usable, err)
 			}
@@ -519,7 +530,7 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 
 		salted := other
 		salted.Salt = []byte("s")
-		if _, err := k.RegisterNamespace(&salted); err != nil {
+		if _, err := cache.RegisterNamespace(&salted); err != nil {
 			t.Fatal(err)
 		}
 		if text := lines.String(); strings.Count(text, "\n") != 1 || !strings.Contains(text, "kv_dtype") ||
@@ -531,25 +542,25 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 
 // Idle namespaces expire in memory and on disk.
 func TestIdleNamespacesExpire(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		second := tiertest.Namespace(2)
-		id, err := k.RegisterNamespace(second)
+		id, err := cache.RegisterNamespace(second)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		k.putDurable(chain(1, 0, 1))
+		cache.putDurable(promptHashes(1, 1))
 		time.Sleep(25 * time.Hour)
-		k.Tick()
-		if _, ok := k.Namespace(id); ok || len(disk.Namespaces()) != 1 {
+		cache.Tick()
+		if _, ok := cache.Namespace(id); ok || len(disk.Namespaces()) != 1 {
 			t.Errorf("idle namespace still registered: %v; got %d namespaces on disk, want 1",
 				ok, len(disk.Namespaces()))
 		}
-		if _, ok := k.Namespace(k.id); !ok {
+		if _, ok := cache.Namespace(cache.nsID); !ok {
 			t.Error("a namespace that still has a block was removed")
 		}
 
-		if again, err := k.RegisterNamespace(second); err != nil || again != id {
+		if again, err := cache.RegisterNamespace(second); err != nil || again != id {
 			t.Errorf("registering it again: %v", err)
 		}
 	})
@@ -557,41 +568,45 @@ func TestIdleNamespacesExpire(t *testing.T) {
 
 // A cancelled Fetch does not cancel loads that a prefetch or Pin needs.
 func TestCancelledFetchKeepsSharedLoads(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		hashes := chain(1, 0, 12)
-		pinned := chain(2, 0, 12)
-		k.toDisk(hashes)
-		k.toDisk(pinned)
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		hashes := promptHashes(1, 12)
+		pinned := promptHashes(2, 12)
+		cache.putOnDiskOnly(hashes)
+		cache.putOnDiskOnly(pinned)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
-		p, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)})
+		p, err := cache.Prefetch(tier.PrefetchRequest{
+			Namespace: cache.nsID,
+			Hashes:    hashes,
+			Deadline:  time.Now().Add(time.Hour),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		k.fetch(timeoutContext(t, time.Millisecond), tier.FetchRequest{Hashes: hashes}).Release()
+		cache.fetch(timeoutContext(t, time.Millisecond), tier.FetchRequest{Hashes: hashes}).Release()
 		if rows, reason := awaitReadyRows(t, p); len(rows) != 12 || reason != paging.ReasonNone {
 			t.Errorf("got ready blocks %v and reason %v, want all 12 and no reason", rows, reason)
 		}
 
-		out, err := k.Pin(k.id, pinned, time.Hour)
+		out, err := cache.Pin(cache.nsID, pinned, time.Hour)
 		requireItemOutcomes(t, out, err, paging.ItemDeferred)
-		k.fetch(timeoutContext(t, time.Millisecond), tier.FetchRequest{Hashes: pinned}).Release()
+		cache.fetch(timeoutContext(t, time.Millisecond), tier.FetchRequest{Hashes: pinned}).Release()
 		time.Sleep(5 * time.Second)
 		for i, hash := range pinned {
-			if ram, _ := k.residency(hash); !ram {
+			if ram, _ := cache.inRAMAndOnDisk(hash); !ram {
 				t.Errorf("pinned block %d is not in RAM", i)
 			}
 		}
 	})
 }
 
-// slowDropDisk is a disk that calls duringDrop just before it deletes a namespace.
-type slowDropDisk struct {
+// hookedDropDisk is a disk that calls duringDrop just before it deletes a namespace.
+type hookedDropDisk struct {
 	*tiertest.Map
 	duringDrop func()
 }
 
-func (d *slowDropDisk) DropNamespace(id paging.NamespaceID, generation uint64) func() error {
+func (d *hookedDropDisk) DropNamespace(id paging.NamespaceID, generation uint64) func() error {
 	write := d.Map.DropNamespace(id, generation)
 	return func() error {
 		d.duringDrop()
@@ -602,36 +617,36 @@ func (d *slowDropDisk) DropNamespace(id paging.NamespaceID, generation uint64) f
 // Re-registering a namespace while it is being deleted must not lose new blocks.
 func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &slowDropDisk{Map: tiertest.NewMap(paging.TierNVMe, 4<<20)}
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{}, disk)
+		disk := &hookedDropDisk{Map: tiertest.NewMap(paging.TierNVMe, 4*mib)}
+		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{}, disk)
 		for i := range 3 { // other namespaces expire before and after it
-			if _, err := k.RegisterNamespace(tiertest.Namespace(10 + i)); err != nil {
+			if _, err := cache.RegisterNamespace(tiertest.Namespace(10 + i)); err != nil {
 				t.Fatal(err)
 			}
 		}
 
 		// During the first deletion, register the test's namespace again and write to it.
-		hashes, calls := chain(1, 0, 2), 0
+		hashes, calls := promptHashes(1, 2), 0
 		disk.duringDrop = func() {
 			calls++
 			if calls > 1 {
 				return
 			}
-			if _, err := k.RegisterNamespace(k.ns); err != nil {
+			if _, err := cache.RegisterNamespace(cache.ns); err != nil {
 				t.Error(err)
 			}
-			out := k.putDurable(hashes)
+			out := cache.putDurable(hashes)
 			if !allOutcomesAre(out, paging.OutcomeCommitted) {
 				t.Errorf("durable put = %v, want all committed", out)
 			}
 		}
 
 		time.Sleep(25 * time.Hour)
-		k.Tick()
+		cache.Tick()
 		if calls != 4 {
 			t.Errorf("%d namespaces were dropped, want 4", calls)
 		}
-		if err := k.Close(timeoutContext(t, time.Minute)); err != nil {
+		if err := cache.Close(timeoutContext(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
 
@@ -640,9 +655,9 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 		again := disk.Reopen()
 		defer again.Close()
 
-		k.ram = openRAM(t, 1<<20, ram.Config{})
-		k.start(tier.Config{Arena: k.ram}, again)
-		if got := k.usablePrefix(hashes); got != 2 {
+		cache.ram = openRAM(t, mib, ram.Config{})
+		cache.start(tier.Config{Arena: cache.ram}, again)
+		if got := cache.fetchPrefixLen(hashes); got != 2 {
 			t.Errorf("%d of 2 durable blocks are there after a restart", got)
 		}
 	})

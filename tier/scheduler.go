@@ -18,14 +18,16 @@ import (
 // if they all withdraw before it starts. A running transfer always completes, and its page is
 // cached.
 //
-// Each disk, each direction of each device, and the network has its own queue, called a lane, so a slow or hung resource does not delay the others. The transfers of one request form a flow. A lane serves flows in turn, one batch at a time. Its queues
-// are bounded because each transfer owns a destination slot or buffer.
+// Each disk, each direction of each device, and the network has its own queue, called a lane, so a
+// slow or hung resource does not delay the others. The transfers of one request form a flow. A lane
+// serves flows in turn, one batch at a time. Its queues are bounded because each transfer owns a
+// destination slot or buffer.
 type scheduler struct {
-	mu      *indexLock
-	life    *lifecycle
-	catalog *catalog
-	devices []Device
-	peers   Peers
+	mu        *indexLock
+	lifecycle *lifecycle
+	catalog   *catalog
+	devices   []Device
+	peers     Peers
 
 	disks      []*lane
 	toDevice   []*lane
@@ -96,12 +98,12 @@ const (
 func newScheduler(cfg *Config, life *lifecycle, c *catalog) *scheduler {
 	s := &scheduler{
 		mu:         life.mu,
-		life:       life,
+		lifecycle:  life,
 		catalog:    c,
 		devices:    cfg.Devices,
 		peers:      cfg.Peers,
 		arriving:   make(map[copyKey][]*transfer),
-		background: &flow{ctx: life.accepting, priority: demandPriority},
+		background: &flow{ctx: life.requestCtx, priority: demandPriority},
 	}
 
 	// A disk merges the adjacent pages of a batch into one read. At the default depth, a flow has
@@ -127,8 +129,8 @@ func newScheduler(cfg *Config, life *lifecycle, c *catalog) *scheduler {
 	return s
 }
 
-// arrivingLocked returns the parts of b that are being transferred into a level.
-func (s *scheduler) arrivingLocked(to *level, b *block) (parts paging.PartSet) {
+// arrivingPartsLocked returns the parts of b that are being transferred into a level.
+func (s *scheduler) arrivingPartsLocked(to *level, b *block) (parts paging.PartSet) {
 	for _, t := range s.arriving[copyKey{b.id, to}] {
 		parts = parts.With(t.part)
 	}
@@ -138,7 +140,7 @@ func (s *scheduler) arrivingLocked(to *level, b *block) (parts paging.PartSet) {
 // submitLocked queues a new transfer. The caller must call dispatchLocked after its last one.
 func (s *scheduler) submitLocked(w waiter, t *transfer) {
 	b := t.block
-	t.bytes = int64(s.catalog.index.namespaceOf(b).bytes[t.part])
+	t.bytes = int64(s.catalog.index.namespaceOf(b).pageBytes[t.part])
 	if t.from != nil {
 		t.from.pin(b)
 		t.source = t.from.ref(b, t.part)
@@ -154,7 +156,7 @@ func (s *scheduler) submitLocked(w waiter, t *transfer) {
 	case nil:
 		t.lane = s.network
 	case s.catalog.disk:
-		t.lane = s.disks[s.catalog.disks.of(t.source).num]
+		t.lane = s.disks[s.catalog.disks.diskOf(t.source).num]
 	case s.catalog.ram:
 		t.lane = s.toDevice[t.to.device]
 	default:
@@ -192,7 +194,8 @@ func (s *scheduler) addWaiterLocked(w waiter, t *transfer) {
 	f.transfers = append(f.transfers, t)
 }
 
-// withdrawLocked stops a flow from waiting for the rows (requested blocks) from firstRow on. It cancels the queued transfers that have no other waiter.
+// withdrawLocked stops a flow from waiting for the rows (requested blocks) from firstRow on. It
+// cancels the queued transfers that have no other waiter.
 func (s *scheduler) withdrawLocked(f *flow, firstRow int) {
 	for _, t := range f.transfers {
 		before := len(t.waiters)
@@ -236,7 +239,7 @@ func (s *scheduler) readLocked(
 	part int,
 	dst []byte,
 ) (sum uint64, err error) {
-	if s.life.closed {
+	if s.lifecycle.closed {
 		return 0, paging.ErrClosed
 	}
 
@@ -270,7 +273,7 @@ func (s *scheduler) dispatchLocked(f *flow) {
 func (s *scheduler) dispatchLaneLocked(l *lane) {
 	for batch := l.nextBatch(); batch != nil; batch = l.nextBatch() {
 		switch {
-		case s.life.closed:
+		case s.lifecycle.closed:
 			for _, t := range batch.transfers {
 				s.finishLocked(t, nil, 0, paging.ErrClosed)
 			}
@@ -304,7 +307,7 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 		pages[i] = RemotePage{Hash: t.block.hash, Part: t.part, Dst: s.hostBytes(t)}
 	}
 
-	s.life.workers.Go(func() {
+	s.lifecycle.workers.Go(func() {
 		start := time.Now()
 		s.peers.FetchRemote(f.ctx, ns, pages, func(i int, sum uint64, err error) {
 			s.mu.Lock()
@@ -333,10 +336,10 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 
 	var driver Durable
 	if first := batch.transfers[0]; first.from == s.catalog.disk {
-		driver = s.catalog.disks.of(first.source).driver
+		driver = s.catalog.disks.diskOf(first.source).driver
 	}
 
-	s.life.workers.Go(func() {
+	s.lifecycle.workers.Go(func() {
 		// If the batch hangs, let the lane start another in its place.
 		var hung, ended bool // guarded by the lock
 		watchdog := time.AfterFunc(hangTimeout, func() {
@@ -370,7 +373,8 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 	})
 }
 
-// errCorruptInRAM means that a copy from RAM to HBM failed because the RAM page is corrupt, rather than because of the device.
+// errCorruptInRAM means that a copy from RAM to HBM failed because the RAM page is corrupt, rather
+// than because of the device.
 var errCorruptInRAM = fmt.Errorf("the copy in RAM is damaged: %w", paging.ErrCorrupt)
 
 // callDriver moves the pages of one batch and returns an error for each. disk is the driver for a
@@ -406,11 +410,11 @@ func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable
 		}
 
 	default: // disk to host memory
-setStorageKeys(pages)
+		setStorageKeys(pages)
 		for i := range refs {
 			refs[i] = driverRef(refs[i])
 		}
-		disk.LoadAll(s.life.io, pages, refs, host, errs)
+		disk.LoadAll(s.lifecycle.ioCtx, pages, refs, host, errs)
 	}
 	return errs
 }
@@ -456,7 +460,7 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 		close(t.buffer.ended)
 	}
 
-	s.life.afterIOLocked(err, func() { s.releaseLocked(t) })
+	s.lifecycle.afterIOLocked(err, func() { s.releaseLocked(t) })
 }
 
 // releaseLocked frees the slot and pins of a transfer that no driver uses any more.
@@ -489,7 +493,8 @@ func (s *scheduler) notifyLocked(w waiter, t *transfer, reason paging.Reason, ru
 		return
 	}
 
-	// If the transfer failed because another flow timed out or was cancelled, the page may be fine. ReasonNone makes this waiter request it again.
+	// If the transfer failed because another flow timed out or was cancelled, the page may be fine.
+	// ReasonNone makes this waiter request it again.
 	if f != runner && (reason == paging.ReasonTimeout || reason == paging.ReasonCancelled) {
 		reason = paging.ReasonNone
 	}
@@ -508,7 +513,7 @@ func (s *scheduler) countLocked(t *transfer) {
 		m.RemotePages++
 		m.RemoteBytes += t.bytes
 	case s.catalog.disk:
-		s.catalog.disks.of(t.source).unreadable = false
+		s.catalog.disks.diskOf(t.source).unreadable = false
 		m.LoadedPages++
 		m.LoadedBytes += t.bytes
 	case s.catalog.ram:
@@ -528,7 +533,7 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 		c.metrics.RemoteFailedPages++
 		return reasonOfError(err, paging.ReasonUnreachable)
 	}
-	if s.life.closed {
+	if s.lifecycle.closed {
 		return paging.ReasonStopping
 	}
 
@@ -554,10 +559,10 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 	case t.from == c.ram && !errors.Is(err, errCorruptInRAM): // the device is at fault
 		return reason
 	case t.from == c.disk && errors.Is(err, paging.ErrUnavailable): // the disk may recover
-		c.disks.of(t.source).unreadable = true
+		c.disks.diskOf(t.source).unreadable = true
 		return reason
 	case errors.Is(err, paging.ErrNoSpace),
-errors.Is(err, paging.ErrInvalid) && t.buffer != nil: // the page is intact
+		errors.Is(err, paging.ErrInvalid) && t.buffer != nil: // the page is intact
 		return reason
 	case runner.keepDamaged:
 		return reason
@@ -566,7 +571,7 @@ errors.Is(err, paging.ErrInvalid) && t.buffer != nil: // the page is intact
 	c.metrics.DroppedCopies++
 	runner.discardedPages++
 	c.discardPage(t.from, b, t.part)
-	if t.from.kind == paging.TierHBM && c.source(b, t.part) != nil {
+	if t.from.kind == paging.TierHBM && c.sourceLevel(b, t.part) != nil {
 		return paging.ReasonNone
 	}
 	return reason

@@ -38,8 +38,9 @@ type DamagedPage struct {
 }
 
 // Scrub verifies every copy of the next blocks in index order, for about a second at most. A series
-// of calls covers each block that stays stored. Its reads have a lower priority than fetches and bypass the cache, so
-// without Repair a scrub changes neither what is stored nor the eviction order.
+// of calls covers each block that stays stored. Its reads have a lower priority than fetches and
+// bypass the cache, so without Repair a scrub changes neither what is stored nor the eviction
+// order.
 //
 // It returns paging.ErrInvalid for a bad cursor, paging.ErrClosed, or ctx's error.
 func (h *Hierarchy) Scrub(ctx context.Context, req ScrubRequest) (ScrubResult, error) {
@@ -57,8 +58,8 @@ func (h *Hierarchy) Scrub(ctx context.Context, req ScrubRequest) (ScrubResult, e
 	for id := blockID(req.Cursor + 1); id <= index.blocks.last; id++ {
 		// Hold a reference across the unlock, because the record may be freed or reused.
 		ref := index.at(id).ref()
-		h.mu.yield(1)
-		if h.life.closed {
+		h.mu.maybeYield(lookupCost)
+		if h.lifecycle.closed {
 			return ScrubResult{}, paging.ErrClosed
 		}
 		b := index.resolve(ref)
@@ -76,7 +77,7 @@ func (h *Hierarchy) Scrub(ctx context.Context, req ScrubRequest) (ScrubResult, e
 		}
 
 		// An interrupted read does not mean that its page is damaged, so discard the results.
-		if h.life.closed {
+		if h.lifecycle.closed {
 			return ScrubResult{}, paging.ErrClosed
 		}
 		if err := ctx.Err(); err != nil {

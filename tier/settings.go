@@ -77,7 +77,7 @@ func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSetting
 	loads := backgroundLoads{evictor: h.evictor}
 	applied = make([]bool, len(settings))
 	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
-		if c.stored(b).IsEmpty() {
+		if c.storedParts(b).IsEmpty() {
 			return
 		}
 
@@ -90,7 +90,7 @@ func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSetting
 			if !h.retention.pin(b, now+secondsOf(min(want.Pin, MaxPin))) {
 				return
 			}
-			if !loads.startLocked(b, c.stored(b).Minus(c.ram.parts(b))) {
+			if !loads.startLocked(b, c.storedParts(b).Minus(c.ram.parts(b))) {
 				h.retention.unpin(b)
 				return
 			}

@@ -21,22 +21,22 @@ import (
 // accounting stays consistent.
 func TestConcurrentUse(t *testing.T) {
 	seed := testutil.Seed(t)
-	for name, ns := range layouts() {
+	for name, ns := range testNamespaces() {
 		t.Run(name, func(t *testing.T) {
-			d, err := nvme.Open(t.Context(),
+			disk, err := nvme.Open(t.Context(),
 				nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 << 20, SegmentBytes: 256 << 10})
 			if err != nil {
 				t.Fatal(err)
 			}
 
-			t.Cleanup(func() { d.Close() })
-			k := open(t, ns, 2<<20, tier.Config{FlushDelay: 10 * time.Millisecond}, d)
+			t.Cleanup(func() { disk.Close() })
+			cache := openCache(t, ns, 2*mib, tier.Config{FlushDelay: 10 * time.Millisecond}, disk)
 			var wg sync.WaitGroup
 			for g := range 8 {
 				wg.Go(func() {
-					u := stressWorker{kit: k, rng: rand.New(rand.NewPCG(seed, uint64(g)))}
+					worker := stressWorker{testCache: cache, rng: rand.New(rand.NewPCG(seed, uint64(g)))}
 					for range testutil.Rounds(15, 60) {
-						u.step()
+						worker.step()
 					}
 				})
 			}
@@ -50,9 +50,9 @@ func TestConcurrentUse(t *testing.T) {
 					case <-stop:
 						return
 					default:
-						k.Tick()
-						k.Metrics()
-						k.Blocks(tier.BlockQuery{Limit: 10})
+						cache.Tick()
+						cache.Metrics()
+						cache.Blocks(tier.BlockQuery{Limit: 10})
 					}
 				}
 			})
@@ -66,65 +66,80 @@ func TestConcurrentUse(t *testing.T) {
 
 // stressWorker is one of the callers of TestConcurrentUse.
 type stressWorker struct {
-	*kit
+	*testCache
 	rng *rand.Rand
 }
 
 // step performs one random operation with a short random timeout.
-func (u *stressWorker) step() {
+func (worker *stressWorker) step() {
 	first := 0
-	if u.rng.IntN(4) == 0 {
-		first = u.rng.IntN(30)
+	if worker.rng.IntN(4) == 0 {
+		first = worker.rng.IntN(30)
 	}
 
-	hashes := chain(u.rng.IntN(8), first, 1+u.rng.IntN(30))
-	ctx, cancel := context.WithTimeout(u.t.Context(), time.Duration(u.rng.IntN(50))*time.Millisecond)
+	hashes := promptHashesFrom(worker.rng.IntN(8), first, 1+worker.rng.IntN(30))
+	ctx, cancel := context.WithTimeout(worker.t.Context(), time.Duration(worker.rng.IntN(50))*time.Millisecond)
 	defer cancel()
 
-	switch u.rng.IntN(10) {
+	switch worker.rng.IntN(10) {
 	case 0, 1, 2:
-		u.write(ctx, hashes, first)
+		worker.write(ctx, hashes, first)
 	case 3:
-		if _, err := u.Drop(u.id, hashes[:1]); err != nil {
-			u.t.Error(err)
+		if _, err := worker.Drop(worker.nsID, hashes[:1]); err != nil {
+			worker.t.Error(err)
 		}
 	case 4:
-		p, err := u.Prefetch(
-			tier.PrefetchRequest{Namespace: u.id, Hashes: hashes, First: first, Deadline: time.Now().Add(time.Second)},
+		p, err := worker.Prefetch(
+			tier.PrefetchRequest{
+				Namespace: worker.nsID,
+				Hashes:    hashes,
+				First:     first,
+				Deadline:  time.Now().Add(time.Second),
+			},
 		)
 		if err != nil {
-			u.t.Error(err)
+			worker.t.Error(err)
 			return
 		}
 		p.Next(ctx)
 		p.Cancel()
 	case 5:
-		if _, err := u.Demote(u.id, hashes, paging.TierRAM); err != nil {
-			u.t.Error(err)
+		if _, err := worker.Demote(worker.nsID, hashes, paging.TierRAM); err != nil {
+			worker.t.Error(err)
 		}
 	default:
-		pinned, err := u.Fetch(ctx,
-			tier.FetchRequest{Namespace: u.id, Hashes: hashes, First: first, Mode: tier.Mode(u.rng.IntN(2))})
+		pinned, err := worker.Fetch(ctx,
+			tier.FetchRequest{
+				Namespace: worker.nsID,
+				Hashes:    hashes,
+				First:     first,
+				Mode:      tier.Mode(worker.rng.IntN(2)),
+			})
 		if err != nil {
-			u.t.Error(err)
+			worker.t.Error(err)
 			return
 		}
 
 		// Verify twice, which gives other workers more time to overwrite a pinned slot.
-u.verify(pinned, hashes)
-u.verify(pinned, hashes)
+		worker.verifyPages(pinned, hashes)
+		worker.verifyPages(pinned, hashes)
 		if !pinned.Release() {
-			u.t.Error("a slot was reused while it was held")
+			worker.t.Error("a slot was reused while it was held")
 		}
 	}
 }
 
 // write reserves the blocks and commits a random subset of them.
-func (u *stressWorker) write(ctx context.Context, hashes []paging.BlockHash, first int) {
-	reservation, out, _, err := u.Reserve(ctx,
-		tier.ReserveRequest{Namespace: u.id, Hashes: hashes, First: first, Deadline: time.Now().Add(time.Minute)})
+func (worker *stressWorker) write(ctx context.Context, hashes []paging.BlockHash, first int) {
+	reservation, out, _, err := worker.Reserve(ctx,
+		tier.ReserveRequest{
+			Namespace: worker.nsID,
+			Hashes:    hashes,
+			First:     first,
+			Deadline:  time.Now().Add(time.Minute),
+		})
 	if err != nil {
-		u.t.Error(err)
+		worker.t.Error(err)
 		return
 	}
 
@@ -135,13 +150,13 @@ func (u *stressWorker) write(ctx context.Context, hashes []paging.BlockHash, fir
 
 	var rows []tier.CommitRow
 	for i, o := range out {
-		if o == paging.OutcomeGranted && u.rng.IntN(8) > 0 {
-			rows = append(rows, u.commitRow(reservation, i, hashes[i], u.ns.Layout.AllParts()))
+		if o == paging.OutcomeGranted && worker.rng.IntN(8) > 0 {
+			rows = append(rows, worker.commitRow(reservation, i, hashes[i], worker.ns.Layout.AllParts()))
 		}
 	}
 
-	if _, err := reservation.Commit(ctx, rows, tier.CommitOptions{Durable: u.rng.IntN(3) == 0}); err != nil {
-		u.t.Error(err)
+	if _, err := reservation.Commit(ctx, rows, tier.CommitOptions{Durable: worker.rng.IntN(3) == 0}); err != nil {
+		worker.t.Error(err)
 	}
 }
 
@@ -157,26 +172,26 @@ func (d *hungDisk) Load(ctx context.Context, _ tier.Page, _ tier.Ref, _ []byte) 
 }
 
 func (d *hungDisk) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
-for i, p := range pages {
-errs[i] = d.Load(ctx, p, refs[i], dst[i])
-}
+	for i, p := range pages {
+		errs[i] = d.Load(ctx, p, refs[i], dst[i])
+	}
 }
 
 // Close returns even if the disk hangs, and slots with pending reads are never reused.
 func TestCloseWhileTheDiskHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := &hungDisk{
-			Faulty: &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)},
+			Faulty: newFakeDisk(4 * mib),
 			ioDone: make(chan struct{}),
 		}
 
-		arena := openRAM(t, 1<<20, ram.Config{})
-		k := &kit{t: t, ns: plain(pageBytes), ram: arena, expectLeakedSlots: true}
-		k.start(tier.Config{Arena: arena}, disk)
-		k.toDisk(chain(1, 0, 20))
+		arena := openRAM(t, mib, ram.Config{})
+		cache := &testCache{t: t, ns: singlePartNamespace(pageBytes), ram: arena, expectLeakedSlots: true}
+		cache.start(tier.Config{Arena: arena}, disk)
+		cache.putOnDiskOnly(promptHashes(1, 20))
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			pinned := k.fetch(timeoutContext(t, time.Hour), tier.FetchRequest{Hashes: chain(1, 0, 20)})
+			pinned := cache.fetch(timeoutContext(t, time.Hour), tier.FetchRequest{Hashes: promptHashes(1, 20)})
 			if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonStopping {
 				t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonStopping", pinned.Usable, pinned.Misses)
 			}
@@ -185,7 +200,7 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 
 		synctest.Wait()
 		start := time.Now()
-		k.Close(timeoutContext(t, 3*time.Second)) // returns an error, because the fetch above is not released
+		cache.Close(timeoutContext(t, 3*time.Second)) // returns an error, because the fetch above is not released
 		if d := time.Since(start); d != 3*time.Second {
 			t.Errorf("Close returned after %v, want 3s", d)
 		}
@@ -196,5 +211,3 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 		}
 	})
 }
-
-

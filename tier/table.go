@@ -5,9 +5,9 @@ import "reflect"
 // tableChunkBits makes a table grow by 1,024 rows at a time.
 const tableChunkBits = 10
 
-// table is the slab allocator behind the index and the levels. It allocates rows of a fixed number of values and identifies them by dense numbers, starting
-// at 1. Rows never move, and growth never copies them. If T has no pointers, the garbage collector
-// does not scan the table.
+// table is the slab allocator behind the index and the levels. It allocates rows of a fixed number
+// of values and identifies them by dense numbers, starting at 1. Rows never move, and growth never
+// copies them. If T has no pointers, the garbage collector does not scan the table.
 //
 // Every call must pass the same width. The zero value is ready to use.
 type table[T any] struct {

@@ -29,7 +29,7 @@ type Page struct {
 // by last use, and then chain heads before tails.
 func MetaRank(meta uint64) uint64 {
 	// See packMeta for the bit layout.
-const positionMask = 1<<20 - 1
+	const positionMask = 1<<20 - 1
 	priority := meta & 0x7f
 	position := meta >> 12 & positionMask
 	lastUsed := meta >> 32
@@ -94,7 +94,8 @@ const AnyNUMANode = -1
 // use. It also matches paging.ErrNoSpace.
 var ErrGrowing = fmt.Errorf("memory is still being allocated: %w", paging.ErrNoSpace)
 
-// ErrRecalling means that memory is being moved to the tenant, but slowly. The caller should evict the tenant's own blocks rather than wait. It also matches paging.ErrNoSpace.
+// ErrRecalling means that memory is being moved to the tenant, but slowly. The caller should evict
+// the tenant's own blocks rather than wait. It also matches paging.ErrNoSpace.
 var ErrRecalling = fmt.Errorf("memory is being recalled from another tenant: %w", paging.ErrNoSpace)
 
 // ErrPageTooLarge means that no eviction can make space for a page. It also matches
@@ -120,8 +121,8 @@ type Arena interface {
 	// Reclaim is like Durable.Reclaim, limited to the tenant's own extents.
 	Reclaim(tenant string, bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool)
 
-	// TakeRecalled returns owners whose slots are in extents that the arena is taking back. The caller
-	// should free them. Those that it does not free are returned again later.
+	// TakeRecalled returns owners whose slots are in extents that the arena is taking back. The
+	// caller should free them. Those that it does not free are returned again later.
 	TakeRecalled() (owners []uint32)
 
 	// HeldBy returns the bytes of extents that are charged to a tenant.
@@ -131,8 +132,9 @@ type Arena interface {
 	CheckQuotas(quotas map[string]int64) error
 
 	// SetQuotas replaces the list of tenants, unless CheckQuotas fails. A quota, in slot bytes, is
-	// both a limit and a guarantee. A tenant with quota 0 has no limit and a small guarantee, and an
-	// unlisted one has neither. Memory that a tenant holds beyond its new share is recalled when another tenant needs it.
+	// both a limit and a guarantee. A tenant with quota 0 has no limit and a small guarantee, and
+	// an unlisted one has neither. Memory that a tenant holds beyond its new share is recalled when
+	// another tenant needs it.
 	SetQuotas(quotas map[string]int64) error
 }
 
@@ -197,8 +199,9 @@ type Durable interface {
 	Erase(ctx context.Context) error
 
 	// Reclaim selects a cheap set of movable owners whose eviction frees a slot of the given size,
-	// for use when free space is too fragmented. movable reports whether an owner may be evicted. ok is false if there is no such set. Reclaim frees
-	// nothing itself. movable must not call the tier.
+	// for use when free space is too fragmented. movable reports whether an owner may be evicted.
+	// ok is false if there is no such set. Reclaim frees nothing itself. movable must not call the
+	// tier.
 	Reclaim(bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool)
 }
 

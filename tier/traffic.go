@@ -87,8 +87,8 @@ func (t *Traffic) countWrite(refusal paging.Reason) {
 
 // addEach adds factor times from[i] to each to[i].
 func addEach[T ~int64](to, from []T, factor int64) {
-for i := range to {
-to[i] += T(factor) * from[i]
+	for i := range to {
+		to[i] += T(factor) * from[i]
 	}
 }
 
@@ -140,7 +140,7 @@ func (n *namespace) traffic() *Traffic {
 		return n.counters
 	}
 
-	models, name := n.tenant.traffic, ModelName(n.ns.Layout.Model)
+	models, name := n.tenant.traffic, ModelName(n.spec.Layout.Model)
 	if models[name] == nil && len(models) >= MaxModelsPerTenant {
 		name = OtherModels
 	}
@@ -191,7 +191,7 @@ func (h *Hierarchy) NamespaceReads() map[paging.NamespaceID]NamespaceReads {
 		if n.reads.Calls > 0 {
 			all[id] = n.reads
 		}
-		h.mu.yield(2)
+		h.mu.maybeYield(2 * lookupCost)
 	}
 	return all
 }
@@ -199,7 +199,7 @@ func (h *Hierarchy) NamespaceReads() map[paging.NamespaceID]NamespaceReads {
 // CountDelivery counts the tokens of a request that its caller has served through Uncounted fetches.
 // hits has the source tier of each block that was delivered.
 func (h *Hierarchy) CountDelivery(req *FetchRequest, hits []paging.Tier, misses []paging.MissRange) {
-	h.mu.lockForHit()
+	h.mu.lockDeferringHits()
 	defer h.mu.Unlock()
 	if n := h.namespaces.byID[req.Namespace]; n != nil && countsTokens(req, n) {
 		h.countDeliveryLocked(n, req, hits, misses)
@@ -208,7 +208,7 @@ func (h *Hierarchy) CountDelivery(req *FetchRequest, hits []paging.Tier, misses 
 
 // CountReadWait adds time that a reader has waited for pinned pages to be copied or sent to it.
 func (h *Hierarchy) CountReadWait(id paging.NamespaceID, stage Stage, waited time.Duration) {
-	h.mu.lockForHit()
+	h.mu.lockDeferringHits()
 	defer h.mu.Unlock()
 	if n := h.namespaces.byID[id]; n != nil {
 		n.traffic().ReadWait[stage] += waited
@@ -217,7 +217,7 @@ func (h *Hierarchy) CountReadWait(id paging.NamespaceID, stage Stage, waited tim
 
 // countsTokens reports whether a request counts toward the hit and missed tokens; see Traffic.
 func countsTokens(req *FetchRequest, n *namespace) bool {
-	return !req.Uncounted && !req.Migration && n.orAll(req.Parts).Has(0)
+	return !req.Uncounted && !req.Migration && n.partsOrAll(req.Parts).Has(0)
 }
 
 // countDeliveryLocked counts the hits and misses of one fetch, and the prefill time that it saved.
@@ -238,7 +238,7 @@ func (h *Hierarchy) countDeliveryLocked(
 		n.prefillRate = req.PrefillRate
 	}
 
-	t, blockTokens := n.traffic(), int64(n.ns.Layout.BlockTokens)
+	t, blockTokens := n.traffic(), int64(n.spec.Layout.BlockTokens)
 	addEach(t.HitTokens[:], blocks[:], blockTokens)
 	total := sum(blocks[:])
 	t.HitBlocks += total
@@ -269,7 +269,7 @@ func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []
 		total += miss.Count
 
 		t, fresh := n.traffic(), int64(miss.Count-repeated)
-		t.MissedTokens[miss.Reason] += fresh * int64(n.ns.Layout.BlockTokens)
+		t.MissedTokens[miss.Reason] += fresh * int64(n.spec.Layout.BlockTokens)
 		t.MissedBlocks += fresh
 		n.reads.MissedBlocks += fresh
 	}
@@ -287,7 +287,8 @@ type missTable [4096]struct {
 	blocks int32
 }
 
-// missLifetimeSeconds is how long calls that miss the same block are assumed to be for the same prompt.
+// missLifetimeSeconds is how long calls that miss the same block are assumed to be for the same
+// prompt.
 const missLifetimeSeconds = 10
 
 // find returns the number of blocks of an entry, or 0, and removes it if asked to.
@@ -334,7 +335,7 @@ func (t *firstPageTable) add(model *Traffic, checksum uint64, hash *paging.Block
 // countCommitLocked counts the write of block b, which a reservation has just published from row.
 func (h *Hierarchy) countCommitLocked(n *namespace, b *block, row *reservationRow, now uint32) {
 	t := n.traffic()
-	t.WrittenBytes += n.bytesOf(row.parts)
+	t.WrittenBytes += n.pageBytesOf(row.parts)
 
 	// Forget any recorded miss: now that the block is stored, a later miss belongs to another prompt.
 	h.lookupMisses.find(h.catalog.index.hash(n.num, &b.hash), now, true /* remove */)

@@ -17,14 +17,14 @@ import (
 
 // engineCalls makes the calls that an engine's adapter would make for one prompt.
 type engineCalls struct {
-	*kit
+	*testCache
 	hashes []paging.BlockHash
 }
 
 // lookup looks up the whole prompt, with the options in req.
 func (e engineCalls) lookup(req tier.FetchRequest) {
 	e.t.Helper()
-	req.Namespace, req.Hashes = e.id, e.hashes
+	req.Namespace, req.Hashes = e.nsID, e.hashes
 	if _, err := e.Lookup(req); err != nil {
 		e.t.Fatal(err)
 	}
@@ -66,7 +66,7 @@ func TestEachTokenCountsOnce(t *testing.T) {
 		{"the same prompt after an eviction", func(e engineCalls) {
 			e.lookup(prefix)
 			e.store(4, 10)
-			if _, err := e.Drop(e.id, e.hashes[4:]); err != nil {
+			if _, err := e.Drop(e.nsID, e.hashes[4:]); err != nil {
 				e.t.Fatal(err)
 			}
 			e.lookup(prefix)
@@ -87,12 +87,12 @@ func TestEachTokenCountsOnce(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				ns := plain(pageBytes)
+				ns := singlePartNamespace(pageBytes)
 				ns.Layout.Parts = append(
 					ns.Layout.Parts,
 					paging.Part{Name: "second", PageBytes: pageBytes, BlocksPerPage: 1},
 				)
-				e := engineCalls{open(t, ns, 4<<20, tier.Config{}), chain(1, 0, 10)}
+				e := engineCalls{openCache(t, ns, 4*mib, tier.Config{}), promptHashes(1, 10)}
 				e.store(0, 4)
 				test.calls(e)
 
@@ -114,7 +114,7 @@ func TestEachTokenCountsOnce(t *testing.T) {
 
 // The saved prefill time uses the configured rate until an engine reports its own.
 func TestPrefillTimeSavedPrefersTheEngineRate(t *testing.T) {
-	e := engineCalls{open(t, plain(pageBytes), 1<<20, tier.Config{PrefillRate: 2}), chain(1, 0, 4)}
+	e := engineCalls{openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{PrefillRate: 2}), promptHashes(1, 4)}
 	e.store(0, 4)
 	e.read(4, tier.FetchRequest{})
 	e.read(4, tier.FetchRequest{PrefillRate: 8})
@@ -128,22 +128,23 @@ func TestPrefillTimeSavedPrefersTheEngineRate(t *testing.T) {
 // Hits are counted by source tier. While a 1 s peer read and a 3 s disk read overlap, the time is
 // charged to the network, and only the remainder to the disk.
 func TestHitsAndWaitsByStage(t *testing.T) {
-	inPair(t, func(t *testing.T, k *kit, peer *fakePeer) {
-		hashes := chain(1, 0, 3)
-		k.put(hashes[:1], 0, allParts, tier.CommitOptions{})
-		k.toDisk(hashes[1:2])
+	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
+		hashes := promptHashes(1, 3)
+		cache.put(hashes[:1], 0, allParts, tier.CommitOptions{})
+		cache.putOnDiskOnly(hashes[1:2])
 		peer.put(hashes[2:], 2, allParts, tier.CommitOptions{})
-		k.faulty.SetLoad(func(context.Context, tier.Page) error { time.Sleep(3 * time.Second); return nil })
-		peer.before = func(context.Context, tier.RemotePage) error { time.Sleep(time.Second); return nil }
-		k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}).Release()
+		cache.disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(3 * time.Second); return nil })
+		peer.beforeRead = func(context.Context, tier.RemotePage) error { time.Sleep(time.Second); return nil }
+		cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}).Release()
 
-		got, tokens := k.Traffic()[0], int64(k.ns.Layout.BlockTokens)
+		got, tokens := cache.Traffic()[0], int64(cache.ns.Layout.BlockTokens)
 		if want := [...]int64{
 			paging.TierRAM: tokens, paging.TierNVMe: tokens, paging.TierRemote: tokens,
 		}; got.HitTokens != want {
 			t.Errorf("hit tokens by tier: %v, want %v", got.HitTokens, want)
 		}
-		if want := (tier.WaitTimes{tier.StageNetwork: time.Second, tier.StageDisk: 2 * time.Second}); got.ReadWait != want {
+		want := tier.WaitTimes{tier.StageNetwork: time.Second, tier.StageDisk: 2 * time.Second}
+		if got.ReadWait != want {
 			t.Errorf("waited %v, want %v", got.ReadWait, want)
 		}
 	})
@@ -151,18 +152,18 @@ func TestHitsAndWaitsByStage(t *testing.T) {
 
 // With one more reader than the disk has concurrent reads, that reader's wait counts as queue time.
 func TestWaitingBehindOtherReadsIsQueueTime(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		const readers = tier.DefaultReadDepth + 1
-		hashes := chain(1, 0, readers)
-		k.toDisk(hashes)
+		hashes := promptHashes(1, readers)
+		cache.putOnDiskOnly(hashes)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
 		for i := range readers {
-			go func() { k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[i : i+1]}).Release() }()
+			go func() { cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[i : i+1]}).Release() }()
 		}
 		time.Sleep(time.Minute)
 
 		want := tier.WaitTimes{tier.StageDisk: readers * time.Second, tier.StageQueue: time.Second}
-		if got := k.Traffic()[0].ReadWait; got != want {
+		if got := cache.Traffic()[0].ReadWait; got != want {
 			t.Errorf("waited %v, want %v", got, want)
 		}
 	})
@@ -171,15 +172,15 @@ func TestWaitingBehindOtherReadsIsQueueTime(t *testing.T) {
 // A tenant's models beyond MaxModelsPerTenant share one set of counters. Other tenants are not
 // affected.
 func TestModelsAreLimitedPerTenant(t *testing.T) {
-	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
+	cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{})
 	use := func(tenant, model string) {
-		ns := plain(pageBytes)
+		ns := singlePartNamespace(pageBytes)
 		ns.Tenant, ns.Layout.Model = tenant, model
-		id, err := k.RegisterNamespace(ns)
+		id, err := cache.RegisterNamespace(ns)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := k.Lookup(tier.FetchRequest{Namespace: id, Hashes: chain(1, 0, 1)}); err != nil {
+		if _, err := cache.Lookup(tier.FetchRequest{Namespace: id, Hashes: promptHashes(1, 1)}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -188,12 +189,14 @@ func TestModelsAreLimitedPerTenant(t *testing.T) {
 	}
 	use("polite", "llama")
 
-	all := k.Traffic()
+	all := cache.Traffic()
 	if len(all) != tier.MaxModelsPerTenant+2 || all[len(all)-1].Model != "llama" {
-		t.Fatalf("got %d models ending in %q, want MaxModelsPerTenant+2 ending in llama", len(all), all[len(all)-1].Model)
+		t.Fatalf("got %d models ending in %q, want MaxModelsPerTenant+2 ending in llama",
+			len(all), all[len(all)-1].Model)
 	}
 	if other := all[0]; other.Model != tier.OtherModels || other.MissedBlocks != 100-tier.MaxModelsPerTenant {
-		t.Errorf("%q has %d missed blocks, want OtherModels with one for each model over the limit", other.Model, other.MissedBlocks)
+		t.Errorf("%q has %d missed blocks, want OtherModels with one for each model over the limit",
+			other.Model, other.MissedBlocks)
 	}
 }
 
@@ -215,13 +218,14 @@ func TestModelName(t *testing.T) {
 
 // A fetch for a group of ranks pins RAM, but counts the blocks that are also in HBM as HBM hits.
 func TestGroupFetchCreditsBlocksInHBM(t *testing.T) {
-	k := open(t, plain(pageBytes), 1<<20, tier.Config{Devices: []tier.Device{openDevice(t, 8<<20)}})
-	e := engineCalls{k, chain(1, 0, 3)}
+	cfg := tier.Config{Devices: []tier.Device{openDevice(t, 8*mib)}}
+	cache := openCache(t, singlePartNamespace(pageBytes), mib, cfg)
+	e := engineCalls{cache, promptHashes(1, 3)}
 	e.store(0, 3)
 	e.read(1, tier.FetchRequest{Target: paging.TierHBM, Uncounted: true})
 	e.read(3, tier.FetchRequest{ForGroup: true})
 
-	got, tokens := k.Traffic()[0].HitTokens, int64(k.ns.Layout.BlockTokens)
+	got, tokens := cache.Traffic()[0].HitTokens, int64(cache.ns.Layout.BlockTokens)
 	if got[paging.TierHBM] != tokens || got[paging.TierRAM] != 2*tokens {
 		t.Errorf("hit tokens by tier: %v, want one block from HBM and two from RAM", got)
 	}

@@ -8,8 +8,10 @@ import (
 
 // windowTracker finds the sliding-window pages that no request is likely to need.
 //
-// Some models mix full-attention layers with sliding-window layers, which only attend to the last few blocks (the window). Each kind is stored in its own pages. Reusing a prefix takes the full-attention pages of all its blocks, but the window pages of only
-// the last few. Window pages are therefore useful where a later request may stop matching:
+// Some models mix full-attention layers with sliding-window layers, which only attend to the last
+// few blocks (the window). Each kind is stored in its own pages. Reusing a prefix takes the
+// full-attention pages of all its blocks, but the window pages of only the last few. Window pages
+// are therefore useful where a later request may stop matching:
 //
 //   - at the end of a chain, where the next turn of a conversation resumes;
 //   - at a branch point, such as the end of a shared system prompt;
@@ -25,14 +27,16 @@ type windowTracker struct {
 	ends    map[chainKey]chainEnds
 }
 
-// chainKey identifies the end of a chain as closely as a write can. Engines write a chain in steps and do not name the parent block, so a write is matched to its chain by position and prompt.
+// chainKey identifies the end of a chain as closely as a write can. Engines write a chain in steps
+// and do not name the parent block, so a write is matched to its chain by position and prompt.
 type chainKey struct {
 	ns     *namespace
 	length int
 	prompt uint32 // number in the promptTable; 0 if unknown, as during decoding
 }
 
-// chainEnds holds the last windows of the chains with one key. The chains cannot be told apart, so none of these blocks becomes spare until all the chains have been continued.
+// chainEnds holds the last windows of the chains with one key. The chains cannot be told apart, so
+// none of these blocks becomes spare until all the chains have been continued.
 type chainEnds struct {
 	chains int
 	blocks []blockRef
@@ -52,7 +56,7 @@ const (
 // from position first on. blocks has a zero entry for each one that is not stored.
 func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSet, blocks []blockRef, p *prompt) {
 	// Each rank writes the same blocks. Follow only one of them.
-	if !parts.Has(n.windowed.PartAt(0)) {
+	if !parts.Has(n.windowedParts.PartAt(0)) {
 		return
 	}
 
@@ -101,7 +105,8 @@ func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSe
 
 // addEnd records one more chain that a write may continue.
 func (w *windowTracker) addEnd(key chainKey, lastWindow []blockRef) {
-	// Bound the map by clearing it. The only cost is that the forgotten chains keep their window pages until their next fetch.
+	// Bound the map by clearing it. The only cost is that the forgotten chains keep their window
+	// pages until their next fetch.
 	if w.ends == nil || len(w.ends) >= maxChainKeys {
 		w.ends = make(map[chainKey]chainEnds)
 	}
@@ -114,7 +119,8 @@ func (w *windowTracker) addEnd(key chainKey, lastWindow []blockRef) {
 	w.ends[key] = ends
 }
 
-// setInterior records whether b is further than a window from the end of its chain. Blocks just before a checkpoint or a branch point never become interior.
+// setInterior records whether b is further than a window from the end of its chain. Blocks just
+// before a checkpoint or a branch point never become interior.
 func (w *windowTracker) setInterior(b *block, isInterior bool) {
 	window := w.catalog.index.namespaceOf(b).windowBlocks
 	interval := max(checkpointWindows*window, minCheckpointBlocks)

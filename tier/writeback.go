@@ -15,7 +15,8 @@ import (
 // The catalog queues dirty blocks by urgency, and the flusher writes them to the disks in batches.
 // writeback_evict.go makes space on the disks for those batches.
 
-// urgency orders dirty blocks for write-back, and decides which of them may use the reserved part of a disk's WriteBudget.
+// urgency orders dirty blocks for write-back, and decides which of them may use the reserved part
+// of a disk's WriteBudget.
 type urgency uint8
 
 const (
@@ -61,7 +62,8 @@ func (q *dirtyQueues) queue(t *tenant, u urgency) *blockList {
 // all returns every queue, most urgent first.
 func (q *dirtyQueues) all() []*blockList { return append([]*blockList{&q.now, &q.soon}, q.byTenant...) }
 
-// droppedWithin reports whether a dirty block was evicted during the last period, which means that write-back is not keeping up.
+// droppedWithin reports whether a dirty block was evicted during the last period, which means that
+// write-back is not keeping up.
 func (q *dirtyQueues) droppedWithin(period time.Duration) bool {
 	return time.Since(q.lastDropped) < period
 }
@@ -69,13 +71,14 @@ func (q *dirtyQueues) droppedWithin(period time.Duration) bool {
 // flusher writes dirty blocks to the disks, and evicts from the disks to make space for them.
 //
 // Once RAM is half full, blocks are written as soon as a disk is free. They are thus clean long
-// before they are evicted, as long as the disks keep up. One goroutine hands batches to the least busy disks, so a slow disk gets fewer and a failed disk gets none.
+// before they are evicted, as long as the disks keep up. One goroutine hands batches to the least
+// busy disks, so a slow disk gets fewer and a failed disk gets none.
 type flusher struct {
-	mu      *indexLock
-	life    *lifecycle
-	catalog *catalog
-	log     *slog.Logger
-	delay   time.Duration
+	mu        *indexLock
+	lifecycle *lifecycle
+	catalog   *catalog
+	log       *slog.Logger
+	delay     time.Duration
 
 	// restoreOrder makes the blocks found at startup evictable. It may release the lock.
 	restoreOrder func()
@@ -90,12 +93,12 @@ const (
 	minBatchBytes  = 64 << 10
 	maxBatchBytes  = 32 << 20
 
-	// Blocks cannot be evicted while they are written, so write-back holds at most 1/flushShare of
+	// Blocks cannot be evicted while they are written, so write-back holds at most 1/flushDivisor of
 	// RAM, and of each tenant's limit.
-	flushShare = 32
+	flushDivisor = 32
 
-	// A disk counts as full when less than 1/fullDiskShare of it is free.
-	fullDiskShare = 32
+	// A disk counts as full when less than 1/fullDiskDivisor of it is free.
+	fullDiskDivisor = 32
 
 	diskRecheckInterval = 250 * time.Millisecond // while a disk is failing or out of budget
 	storeAttempts       = 12                     // rounds of disk eviction per batch
@@ -131,14 +134,14 @@ func (f *flusher) run() {
 	defer f.mu.Unlock()
 
 	dirty := &f.catalog.dirty
-	for !f.life.closed {
+	for !f.lifecycle.closed {
 		pause := f.startBatchesLocked()
-		f.mu.wait(f.life.accepting, dirty.changed.next(), pause)
+		f.mu.wait(f.lifecycle.requestCtx, dirty.changed.next(), pause)
 	}
 
 	// Close has begun. Continue while a disk is writing, or will retry after an error.
 	f.sortHottestFirstLocked()
-	for f.life.io.Err() == nil {
+	for f.lifecycle.ioCtx.Err() == nil {
 		f.startBatchesLocked()
 		active := func(d *disk) bool {
 			willRetry := d.state == Ready && !d.writable(time.Now()) && f.backlogLocked() > 0
@@ -147,7 +150,7 @@ func (f *flusher) run() {
 		if !slices.ContainsFunc(f.catalog.disks, active) {
 			return
 		}
-		f.mu.wait(f.life.io, dirty.changed.next(), diskRecheckInterval)
+		f.mu.wait(f.lifecycle.ioCtx, dirty.changed.next(), diskRecheckInterval)
 	}
 }
 
@@ -168,12 +171,12 @@ func (f *flusher) startBatchesLocked() (pause time.Duration) {
 		disks := f.availableDisksLocked()
 
 		// Spread a small backlog over the disks too, so that they can share reading it back.
-		limit := c.ram.budget / flushShare / int64(batchesPerDisk*len(c.disks))
+		limit := c.ram.budget / flushDivisor / int64(batchesPerDisk*len(c.disks))
 		limit = min(limit, maxBatchBytes, f.backlogLocked()/int64(max(1, len(disks))))
 		for _, d := range disks {
 			if batch := f.nextBatchLocked(d, max(limit, minBatchBytes)); len(batch.blocks) > 0 {
 				d.writes++
-				f.life.workers.Go(func() { f.write(batch) })
+				f.lifecycle.workers.Go(func() { f.write(batch) })
 				started = true
 			}
 		}
@@ -202,8 +205,8 @@ func (f *flusher) availableDisksLocked() (disks []*disk) {
 
 	// Writing to a full disk evicts, which is needless while another has plenty of space.
 	hasPlenty := func(d *disk) bool { return free[d.num] > d.BudgetBytes/8 && d.WriteBudget == nil }
-if slices.ContainsFunc(disks, hasPlenty) {
-		disks = slices.DeleteFunc(disks, func(d *disk) bool { return free[d.num] < d.BudgetBytes/fullDiskShare })
+	if slices.ContainsFunc(disks, hasPlenty) {
+		disks = slices.DeleteFunc(disks, func(d *disk) bool { return free[d.num] < d.BudgetBytes/fullDiskDivisor })
 	}
 	slices.SortFunc(disks, func(a, b *disk) int {
 		return cmp.Or(cmp.Compare(a.writes, b.writes), cmp.Compare(free[b.num], free[a.num]))
@@ -236,9 +239,9 @@ func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
 	for i := range c.dirty.byTenant {
 		num := (f.nextTenant + i) % len(c.dirty.byTenant)
 		q, ram := c.dirty.byTenant[num], c.ram.shares[num]
-		eager := halfFull || f.life.closed || ram.used() > cmp.Or(ram.capacity, ram.limit)/2
+		eager := halfFull || f.lifecycle.closed || ram.used() > cmp.Or(ram.capacity, ram.limit)/2
 		takeFrom(q, func() bool {
-			withinShare := len(batch.blocks) == 0 || c.disk.shares[num].reserved < ram.limit/flushShare
+			withinShare := len(batch.blocks) == 0 || c.disk.shares[num].reserved < ram.limit/flushDivisor
 			return withinShare && (eager || q.frontExpedited() || q.frontAge(now) >= f.delay)
 		})
 	}
@@ -253,27 +256,28 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 	cp := c.ram.copyOf(b)
 
 	// Leave out spare window pages if write-back is lagging or has a budget.
-	handled := c.missingBelow(c.ram, b)
+	handled := c.partsMissingBelow(c.ram, b)
 	parts := handled
 	if cp.dirty < flushNow && (batch.disk.WriteBudget != nil || c.dirty.droppedWithin(lagPeriod)) {
 		parts = parts.Minus(n.spareParts(b))
 	}
 
-	bytes := n.slotsOf(parts)
+	bytes := n.slotBytesOf(parts)
 	if !batch.disk.withinBudget(now, bytes, cp.dirty) {
-		// An urgent block that is too large for the remaining budget must not hold up the smaller ones behind it, so it moves to the least urgent queue.
+		// An urgent block that is too large for the remaining budget must not hold up the smaller
+		// ones behind it, so it moves to the least urgent queue.
 		tooLarge := batch.disk.withinBudget(now, paging.UnitBytes, cp.dirty) &&
-!f.canWriteLocked(b, false /* withoutDelay */)
+			!f.canWriteLocked(b, false /* withoutDelay */)
 		if !tooLarge || cp.dirty == flushEventually {
 			return false
 		}
 		c.dirty.queue(n.tenant, cp.dirty).remove(b.id)
 		c.ram.setDirty(b, flushEventually)
-		c.dirty.queue(n.tenant, flushEventually).pushBack(b.id, n.allSlots)
+		c.dirty.queue(n.tenant, flushEventually).pushBack(b.id, n.blockSlotBytes)
 		return true
 	}
-	
-// Skip the write if there is nothing to write, or the tenant's disk quota has no room for it.
+
+	// Skip the write if there is nothing to write, or the tenant's disk quota has no room for it.
 	if parts.IsEmpty() || !f.evictForQuotaLocked(c.disk.shareOf(b), bytes) {
 		if !parts.IsEmpty() {
 			if c.disk.shareOf(b).reserved > 0 {
@@ -287,8 +291,8 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 	}
 
 	// Pin the block and reserve its disk space until the write ends.
-c.dirty.queue(n.tenant, cp.dirty).remove(b.id)
-c.ram.pin(b)
+	c.dirty.queue(n.tenant, cp.dirty).remove(b.id)
+	c.ram.pin(b)
 	cp.flags |= flushing
 	c.disk.shareOf(b).reserved += bytes
 	batch.disk.writingBytes += bytes
@@ -296,7 +300,7 @@ c.ram.pin(b)
 	batch.blocks = append(batch.blocks, flushedBlock{block: b, ns: n, parts: parts, handled: handled})
 	for _, part := range parts.All() {
 		batch.pages = append(batch.pages, c.index.describePage(b, part))
-		batch.src = append(batch.src, c.ram.arena.Bytes(c.ram.ref(b, part), n.bytes[part]))
+		batch.src = append(batch.src, c.ram.arena.Bytes(c.ram.ref(b, part), n.pageBytes[part]))
 		batch.owners = append(batch.owners, b.id)
 		batch.refs = append(batch.refs, 0)
 	}
@@ -330,7 +334,7 @@ func (f *flusher) write(batch *flushBatch) {
 	c.spaceFreed.notify()
 
 	// A hung write may still be reading from RAM, so keep the pins until it ends.
-	f.life.afterIOLocked(err, func() {
+	f.lifecycle.afterIOLocked(err, func() {
 		for _, fb := range batch.blocks {
 			c.unpin(c.ram, fb.block)
 		}
@@ -349,13 +353,13 @@ func (f *flusher) store(batch *flushBatch) (err error) {
 	// Retry after storing a missing namespace or freeing more space. In the second half of the
 	// attempts, assume that the free space is fragmented.
 	for attempt := range storeAttempts {
-		err = batch.storeRemaining(f.life.io)
+		err = batch.storeRemaining(f.lifecycle.ioCtx)
 		switch {
 		case paging.PendingIO(err) != nil:
 			return err
 		case errors.Is(err, paging.ErrUnknownNamespace):
 			for _, fb := range batch.blocks {
-				if err := batch.driver.PutNamespace(fb.ns.ns, fb.ns.generation); err != nil {
+				if err := batch.driver.PutNamespace(fb.ns.spec, fb.ns.generation); err != nil {
 					return err
 				}
 			}
@@ -410,7 +414,7 @@ func (f *flusher) recordErrorLocked(d *disk, err error) {
 		}
 	case errors.Is(err, paging.ErrUnavailable):
 		m.Bypasses++
-		if d.state == Ready && !f.life.closed {
+		if d.state == Ready && !f.lifecycle.closed {
 			f.log.Warn("disk rejects writes and is bypassed", "disk", d.Name, "error", err)
 		}
 		d.state = Bypass
@@ -439,13 +443,13 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 	written := !slices.Contains(refs, 0)
 	for i, part := range fb.parts.All() {
 		if refs[i] != 0 {
-			batch.disk.WriteBudget.Spend(time.Now(), fb.ns.slot[part])
+			batch.disk.WriteBudget.Spend(time.Now(), fb.ns.slotBytes[part])
 		}
 		if written {
 			c.publish(c.disk, b, part, batch.disk.levelRef(refs[i]), c.index.sumsOf(b)[part])
 		} else {
 			batch.driver.Free(refs[i])
-			c.disk.shareOf(b).reserved -= fb.ns.slot[part]
+			c.disk.shareOf(b).reserved -= fb.ns.slotBytes[part]
 		}
 	}
 
@@ -453,8 +457,8 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 	switch {
 	case written:
 		c.metrics.StoredBlocks++
-		c.metrics.StoredBytes += fb.ns.bytesOf(fb.parts)
-		if next < flushNow && fb.handled.Contains(c.missingBelow(c.ram, b)) {
+		c.metrics.StoredBytes += fb.ns.pageBytesOf(fb.parts)
+		if next < flushNow && fb.handled.Contains(c.partsMissingBelow(c.ram, b)) {
 			next = notDirty
 		}
 	case f.otherDiskWritableLocked(batch.disk): // retry on another disk
@@ -465,20 +469,20 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 		next = min(next, flushSoon) // ends the wait of a durable commit
 	}
 
-	if next == notDirty || b.has(dropped) || c.missingBelow(c.ram, b).IsEmpty() {
+	if next == notDirty || b.has(dropped) || c.partsMissingBelow(c.ram, b).IsEmpty() {
 		c.markClean(b)
 		return
 	}
 	c.ram.setDirty(b, next)
-	c.dirty.queue(fb.ns.tenant, next).pushBack(b.id, fb.ns.allSlots)
+	c.dirty.queue(fb.ns.tenant, next).pushBack(b.id, fb.ns.blockSlotBytes)
 }
 
-// canWriteLocked reports whether a disk can be expected to write a dirty block. Unless withoutDelay is
-// set, that includes disks that are loading their index or backing off after an error.
+// canWriteLocked reports whether a disk can be expected to write a dirty block. Unless withoutDelay
+// is set, that includes disks that are loading their index or backing off after an error.
 func (f *flusher) canWriteLocked(b *block, withoutDelay bool) bool {
 	c := f.catalog
 	now := time.Now()
-	bytes := c.index.namespaceOf(b).slotsOf(c.missingBelow(c.ram, b))
+	bytes := c.index.namespaceOf(b).slotBytesOf(c.partsMissingBelow(c.ram, b))
 	return slices.ContainsFunc(c.disks, func(d *disk) bool {
 		usable := d.writable(now) || (!withoutDelay && (d.state == Ready || d.state == Loading))
 		return usable && d.withinBudget(now, bytes, c.ram.copyOf(b).dirty)
@@ -490,7 +494,7 @@ func (f *flusher) canWriteLocked(b *block, withoutDelay bool) bool {
 func (f *flusher) expediteLocked(b *block, parts paging.PartSet, deadline time.Time) bool {
 	c := f.catalog
 	u := c.ram.copyOf(b).dirty
-	if u == notDirty || !c.missingBelow(c.ram, b).Overlaps(parts) {
+	if u == notDirty || !c.partsMissingBelow(c.ram, b).Overlaps(parts) {
 		return false
 	}
 	if time.Until(deadline) <= f.batchTime || !f.canWriteLocked(b, true /* withoutDelay */) {
@@ -542,8 +546,8 @@ func (f *flusher) awaitDurableLocked(ctx context.Context, writes []durableWrite)
 		for !c.disk.parts(w.block).Contains(w.parts) {
 			cp := c.ram.copyOf(w.block)
 			expected := cp.dirty == flushNow &&
-(cp.has(flushing) || f.canWriteLocked(w.block, false /* withoutDelay */))
-			if !expected || w.block.has(dropped) || ctx.Err() != nil || f.life.io.Err() != nil {
+				(cp.has(flushing) || f.canWriteLocked(w.block, false /* withoutDelay */))
+			if !expected || w.block.has(dropped) || ctx.Err() != nil || f.lifecycle.ioCtx.Err() != nil {
 				*w.outcome = paging.OutcomeNotDurable
 				c.metrics.NotDurableBlocks++
 				break
@@ -551,12 +555,12 @@ func (f *flusher) awaitDurableLocked(ctx context.Context, writes []durableWrite)
 			f.mu.wait(ctx, c.spaceFreed.next(), diskRecheckInterval)
 		}
 		c.unpin(c.ram, w.block)
-		f.mu.yield(2)
+		f.mu.maybeYield(2 * lookupCost)
 	}
 
 	for _, w := range writes {
 		c.unpin(c.disk, w.block)
-		f.mu.yield(1)
+		f.mu.maybeYield(lookupCost)
 	}
 }
 

@@ -10,7 +10,8 @@ import (
 // policy per tenant, so the flusher first picks a tenant and then asks its policy for victims.
 
 // makeSpace evicts in policy order until about the given bytes are freed on the batch's disk, and
-// reports whether it freed any. Victims that are on other full disks are evicted too, which makes space for those disks' next batches.
+// reports whether it freed any. Victims that are on other full disks are evicted too, which makes
+// space for those disks' next batches.
 //
 // The caller sets fragmented if policy order has repeatedly failed to free slots of the right size.
 // The driver then chooses the victims.
@@ -30,42 +31,46 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 		return true
 	}
 
-	// shortage holds the bytes that each disk still needs to free. Blocks that have no page on a disk with a shortage are skipped, since evicting them would not help.
+	// shortage holds the bytes that each disk still needs to free. Blocks that have no page on a
+	// disk with a shortage are skipped, since evicting them would not help.
 	shortage := make([]int64, len(c.disks))
 	for _, d := range c.disks {
 		if d.state == Ready {
-			shortage[d.num] = d.BudgetBytes/fullDiskShare - freeBytes(d.driver)
+			shortage[d.num] = d.BudgetBytes/fullDiskDivisor - freeBytes(d.driver)
 		}
 	}
 	shortage[batch.disk.num] = bytes
-	wasted := func(b *block) bool {
+	freesNothingNeeded := func(b *block) bool {
 		return !slices.ContainsFunc(
 			c.disk.refsOf(b),
-			func(ref Ref) bool { return ref != 0 && shortage[c.disks.of(ref).num] > 0 },
+			func(ref Ref) bool { return ref != 0 && shortage[c.disks.diskOf(ref).num] > 0 },
 		)
 	}
 
 	for shortage[batch.disk.num] > 0 {
-		victim, parts := c.disk.victim(f.donorLocked(c.disk.shareOf(first)), wasted)
+		victim, parts := c.disk.chooseVictim(f.victimTenantLocked(c.disk.shareOf(first)), freesNothingNeeded)
 		if victim == nil {
 			break
 		}
 
-		// Do not evict a block of higher priority than the one being written if another disk can take the write.
+		// Do not evict a block of higher priority than the one being written if another disk can
+		// take the write.
 		if c.index.priorityOf(victim, nowSeconds()) > first.priority && f.otherDiskWritableLocked(batch.disk) {
 			break
 		}
 
 		for _, d := range c.disks {
-			shortage[d.num] -= c.index.namespaceOf(victim).slotsOf(c.partsOnDisk(d, victim).Intersect(parts))
+			shortage[d.num] -= c.index.namespaceOf(victim).slotBytesOf(c.partsOnDisk(d, victim).Intersect(parts))
 		}
 		c.evict(c.disk, victim, parts)
-		f.mu.yield(workPerAlloc)
+		f.mu.maybeYield(allocCost)
 	}
 	return shortage[batch.disk.num] < bytes
 }
 
-// reclaimLocked evicts the blocks that a driver selects to free slots for pages of one size. The victims have at most the priority of the block being written. They belong to the same tenant, or to a tenant that is further over its quota.
+// reclaimLocked evicts the blocks that a driver selects to free slots for pages of one size. The
+// victims have at most the priority of the block being written. They belong to the same tenant, or
+// to a tenant that is further over its quota.
 func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, writing *block) (evicted bool) {
 	c := f.catalog
 	writer := c.disk.shareOf(writing)
@@ -75,7 +80,7 @@ func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, w
 		}
 		b := c.index.at(owner)
 		s := c.disk.shareOf(b)
-		return b.priority <= writing.priority && (s == writer || s.unguaranteed() > writer.unguaranteed())
+		return b.priority <= writing.priority && (s == writer || s.bytesOverQuota() > writer.bytesOverQuota())
 	}
 
 	for bytes > 0 {
@@ -90,17 +95,17 @@ func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, w
 			}
 		}
 		evicted = true
-		f.mu.yield(workPerHold)
+		f.mu.maybeYield(maxHoldCost)
 	}
 	return evicted
 }
 
 // evictForQuotaLocked evicts a tenant's own blocks until the given bytes fit in its disk quota, and
 // reports whether they do.
-func (f *flusher) evictForQuotaLocked(s *share, bytes int64) bool {
+func (f *flusher) evictForQuotaLocked(s *tenantShare, bytes int64) bool {
 	c := f.catalog
 	for tries := 0; s.quota > 0 && s.used()+bytes > s.quota; tries++ {
-		victim, parts := c.disk.victim(s, nil)
+		victim, parts := c.disk.chooseVictim(s, nil)
 		if victim == nil || tries == maxEvictions {
 			return false
 		}
@@ -109,23 +114,23 @@ func (f *flusher) evictForQuotaLocked(s *share, bytes int64) bool {
 	return true
 }
 
-// donorLocked picks the tenant to evict from. Quotas are guaranteed, so only usage beyond them
+// victimTenantLocked picks the tenant to evict from. Quotas are guaranteed, so only usage beyond them
 // counts. The writer evicts its own blocks if its excess is at least the average, and otherwise
 // those of the tenant with the largest excess.
-func (f *flusher) donorLocked(writer *share) *share {
+func (f *flusher) victimTenantLocked(writer *tenantShare) *tenantShare {
 	var total, users int64
 	largest := writer
 	for _, s := range f.catalog.disk.shares {
-		total += s.unguaranteed()
-		if s.unguaranteed() > 0 || s == writer {
+		total += s.bytesOverQuota()
+		if s.bytesOverQuota() > 0 || s == writer {
 			users++
 		}
-		if s.unguaranteed() > largest.unguaranteed() {
+		if s.bytesOverQuota() > largest.bytesOverQuota() {
 			largest = s
 		}
 	}
 
-	if writer.unguaranteed() >= total/users {
+	if writer.bytesOverQuota() >= total/users {
 		return writer
 	}
 	return largest

@@ -20,9 +20,9 @@ import (
 // recovers.
 
 // countOnDisk returns how many of the blocks are fully on disk.
-func (k *kit) countOnDisk(hashes []paging.BlockHash) (n int) {
+func (cache *testCache) countOnDisk(hashes []paging.BlockHash) (n int) {
 	for _, hash := range hashes {
-		if _, disk := k.residency(hash); disk {
+		if _, disk := cache.inRAMAndOnDisk(hash); disk {
 			n++
 		}
 	}
@@ -32,24 +32,29 @@ func (k *kit) countOnDisk(hashes []paging.BlockHash) (n int) {
 // A block is flushed after FlushDelay on an idle disk, or immediately after a hit, at
 // priority 50, or on request.
 func TestWritebackTriggers(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		idle := chain(1, 0, 1)
-		hit := chain(2, 0, 1)
-		important := chain(3, 0, 1)
-		durable := chain(4, 0, 1)
-		k.putPrefix(idle)
-		k.putPrefix(hit)
-		k.put(important, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
-		k.putDurable(durable)
-		k.usablePrefix(hit)
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		idle := promptHashes(1, 1)
+		hit := promptHashes(2, 1)
+		important := promptHashes(3, 1)
+		durable := promptHashes(4, 1)
+		cache.putPrefix(idle)
+		cache.putPrefix(hit)
+		cache.put(important, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
+		cache.putDurable(durable)
+		cache.fetchPrefixLen(hit)
 		time.Sleep(time.Second)
-		got := []int{k.countOnDisk(idle), k.countOnDisk(hit), k.countOnDisk(important), k.countOnDisk(durable)}
+		got := []int{
+			cache.countOnDisk(idle),
+			cache.countOnDisk(hit),
+			cache.countOnDisk(important),
+			cache.countOnDisk(durable),
+		}
 		if !slices.Equal(got, []int{0, 1, 1, 1}) {
 			t.Errorf("blocks on disk after a second: got %v, want [0 1 1 1]", got)
 		}
 
 		time.Sleep(10 * time.Second)
-		if k.countOnDisk(idle) != 1 {
+		if cache.countOnDisk(idle) != 1 {
 			t.Error("the idle block is not on disk after FlushDelay")
 		}
 		if got := disk.Stores.Load(); got > 6 { // two may be repeated after storing the namespace
@@ -60,9 +65,9 @@ func TestWritebackTriggers(t *testing.T) {
 
 // RequestFlush starts the write immediately and reports blocks once they are on disk.
 func TestRequestFlush(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		hashes := chain(1, 0, 3)
-		k.putPrefix(hashes[:2])
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		hashes := promptHashes(1, 3)
+		cache.putPrefix(hashes[:2])
 
 		// The first call only starts the writes. The second finds both stored blocks on disk.
 		wants := [][]paging.PartSet{
@@ -70,22 +75,22 @@ func TestRequestFlush(t *testing.T) {
 			{paging.PartsOf(0), paging.PartsOf(0), {}},
 		}
 		for round, want := range wants {
-			saved, err := k.RequestFlush(k.id, hashes)
+			saved, err := cache.RequestFlush(cache.nsID, hashes)
 			if err != nil || !slices.Equal(saved, want) {
 				t.Errorf("RequestFlush call %d = %v, %v; want %v", round, saved, err, want)
 			}
 			time.Sleep(time.Second)
 		}
 
-		if _, err := k.RequestFlush(paging.NamespaceID{9}, hashes); !errors.Is(err, paging.ErrUnknownNamespace) {
+		if _, err := cache.RequestFlush(paging.NamespaceID{9}, hashes); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("RequestFlush in an unknown namespace: got %v, want ErrUnknownNamespace", err)
 		}
 	})
 
 	// Without a disk, a block in RAM is reported at once.
-	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
-	k.putPrefix(chain(1, 0, 1))
-	saved, err := k.RequestFlush(k.id, chain(1, 0, 2))
+	cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{})
+	cache.putPrefix(promptHashes(1, 1))
+	saved, err := cache.RequestFlush(cache.nsID, promptHashes(1, 2))
 	if err != nil || !slices.Equal(saved, []paging.PartSet{paging.PartsOf(0), {}}) {
 		t.Errorf("RequestFlush without a disk = %v, %v; want only the stored block", saved, err)
 	}
@@ -93,21 +98,21 @@ func TestRequestFlush(t *testing.T) {
 
 // Writing more than RAM holds is throttled to disk speed and loses nothing.
 func TestWritePressure(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(10 * time.Millisecond); return nil })
-		hashes := chain(1, 0, 200)
+		hashes := promptHashes(1, 200)
 		for i := 0; i < 200; i += 20 {
-			out := k.put(hashes[i:i+20], i, allParts, tier.CommitOptions{})
+			out := cache.put(hashes[i:i+20], i, allParts, tier.CommitOptions{})
 			if !allOutcomesAre(out, paging.OutcomeCommitted) {
 				t.Fatalf("put of the blocks from %d has unexpected outcomes: %v", i, out)
 			}
 		}
 
 		time.Sleep(time.Minute)
-		if got := k.countOnDisk(hashes); got != 200 {
+		if got := cache.countOnDisk(hashes); got != 200 {
 			t.Errorf("%d of 200 blocks on disk", got)
 		}
-		if m := k.Metrics(); m.EvictedUncopied != 0 || m.StoredBlocks != 200 || m.EvictedBlocks == 0 {
+		if m := cache.Metrics(); m.EvictedUncopied != 0 || m.StoredBlocks != 200 || m.EvictedBlocks == 0 {
 			t.Errorf("got %d blocks evicted, %d of them unflushed, and %d flushed; want some, 0 and 200",
 				m.EvictedBlocks, m.EvictedUncopied, m.StoredBlocks)
 		}
@@ -117,17 +122,21 @@ func TestWritePressure(t *testing.T) {
 // When RAM is full of dirty blocks, Reserve waits for write-back for half of its timeout and then
 // drops a dirty block.
 func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
-		k.putPrefix(chain(1, 0, ramPages))
+		cache.putPrefix(promptHashes(1, ramPages))
 		start := time.Now()
-		reservation, out, _, err := k.Reserve(timeoutContext(t, time.Second),
-			tier.ReserveRequest{Namespace: k.id, Hashes: chain(2, 0, 1), Deadline: time.Now().Add(time.Minute)})
+		reservation, out, _, err := cache.Reserve(timeoutContext(t, time.Second),
+			tier.ReserveRequest{
+				Namespace: cache.nsID,
+				Hashes:    promptHashes(2, 1),
+				Deadline:  time.Now().Add(time.Minute),
+			})
 		if err != nil || out[0] != paging.OutcomeGranted || time.Since(start) != time.Second/2 {
 			t.Fatalf("Reserve = %v, %v after %v; want OutcomeGranted after 500ms", out, err, time.Since(start))
 		}
 		reservation.Abort()
-		if got := k.Metrics().DroppedWritebacks; got != 1 {
+		if got := cache.Metrics().DroppedWritebacks; got != 1 {
 			t.Errorf("%d dropped write-backs, want 1", got)
 		}
 	})
@@ -136,12 +145,12 @@ func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
 // A disk that rejects writes is bypassed without failing requests, and is used again once it
 // recovers.
 func TestBypass(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
 		disk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
-		hashes := chain(1, 0, 200)
+		hashes := promptHashes(1, 200)
 		for i := 0; i < 200; i += 20 {
-			out := k.put(hashes[i:i+20], i, allParts, tier.CommitOptions{Durable: i == 100})
+			out := cache.put(hashes[i:i+20], i, allParts, tier.CommitOptions{Durable: i == 100})
 			want := paging.OutcomeCommitted
 			if i == 100 { // the only durable commit
 				want = paging.OutcomeNotDurable
@@ -151,7 +160,7 @@ func TestBypass(t *testing.T) {
 			}
 		}
 
-		m := k.Metrics()
+		m := cache.Metrics()
 		if !m.Bypassed || m.EvictedUncopied < 200-ramPages || m.NotDurableBlocks != 20 {
 			t.Errorf("bypassed %v, %d evicted without a copy, %d not durable; want true, most and 20",
 				m.Bypassed, m.EvictedUncopied, m.NotDurableBlocks)
@@ -160,7 +169,7 @@ func TestBypass(t *testing.T) {
 		disk.SetStore(nil)
 		disk.SetUsage(nil)
 		time.Sleep(30 * time.Second)
-		if m := k.Metrics(); m.Bypassed || m.DirtyBytes != 0 || m.StoredBlocks < ramPages-3 {
+		if m := cache.Metrics(); m.Bypassed || m.DirtyBytes != 0 || m.StoredBlocks < ramPages-3 {
 			t.Errorf("after recovery: bypassed %v, %d bytes dirty, %d blocks stored; want all of RAM flushed",
 				m.Bypassed, m.DirtyBytes, m.StoredBlocks)
 		}
@@ -169,9 +178,9 @@ func TestBypass(t *testing.T) {
 
 // A failed flush is retried.
 func TestStoreErrors(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
-		out := k.putDurable(chain(1, 0, 3))
+		out := cache.putDurable(promptHashes(1, 3))
 		if !allOutcomesAre(out, paging.OutcomeNotDurable) {
 			t.Errorf("durable put on a failing disk = %v, want OutcomeNotDurable", out)
 		}
@@ -183,7 +192,7 @@ func TestStoreErrors(t *testing.T) {
 
 		disk.SetStore(nil)
 		time.Sleep(30 * time.Second)
-		if got := k.countOnDisk(chain(1, 0, 3)); got != 3 {
+		if got := cache.countOnDisk(promptHashes(1, 3)); got != 3 {
 			t.Errorf("got %d blocks on disk after it recovered, want 3", got)
 		}
 	})
@@ -191,7 +200,7 @@ func TestStoreErrors(t *testing.T) {
 
 // Write-back must back off from a disk that reports Ready but rejects every write.
 func TestWritebackBacksOffFromRejectingDisk(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error {
 			if disk.Stores.Load() > 400 {
 				return nil // break out of a busy loop
@@ -199,8 +208,8 @@ func TestWritebackBacksOffFromRejectingDisk(t *testing.T) {
 			return paging.ErrUnavailable
 		})
 
-		hashes := chain(1, 0, ramPages)
-		k.putPrefix(hashes)
+		hashes := promptHashes(1, ramPages)
+		cache.putPrefix(hashes)
 		time.Sleep(30 * time.Second)
 		if got := disk.Stores.Load(); got > 400 {
 			t.Errorf("got %d write attempts in 30 s, want at most 400", got)
@@ -208,7 +217,7 @@ func TestWritebackBacksOffFromRejectingDisk(t *testing.T) {
 
 		disk.SetStore(nil)
 		time.Sleep(30 * time.Second)
-		if got := k.countOnDisk(hashes); got != ramPages {
+		if got := cache.countOnDisk(hashes); got != ramPages {
 			t.Errorf("%d of %d blocks on disk after it recovered", got, ramPages)
 		}
 	})
@@ -217,29 +226,30 @@ func TestWritebackBacksOffFromRejectingDisk(t *testing.T) {
 // Disk eviction follows the disk's own policy and leaves RAM copies alone.
 func TestDiskEviction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 100*pageBytes)}
+		disk := newFakeDisk(100 * pageBytes)
 		defer disk.Close()
 
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{}, disk)
-		k.toDisk(chain(1, 0, 40))
-		kept := k.fetch(t.Context(), tier.FetchRequest{Hashes: chain(1, 0, 10)})
+		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{}, disk)
+		cache.putOnDiskOnly(promptHashes(1, 40))
+		kept := cache.fetch(t.Context(), tier.FetchRequest{Hashes: promptHashes(1, 10)})
 		for c := 2; c < 6; c++ {
-			k.toDisk(chain(c, 0, 40))
+			cache.putOnDiskOnly(promptHashes(c, 40))
 		}
 
-		if m := k.Metrics(); m.DiskBytes > 100*pageBytes || m.DiskEvictedBlocks < 60 {
-			t.Errorf("got %d bytes on disk and %d blocks evicted, want at most 100 pages and at least 60", m.DiskBytes, m.DiskEvictedBlocks)
+		if m := cache.Metrics(); m.DiskBytes > 100*pageBytes || m.DiskEvictedBlocks < 60 {
+			t.Errorf("got %d bytes on disk and %d blocks evicted, want at most 100 pages and at least 60",
+				m.DiskBytes, m.DiskEvictedBlocks)
 		}
-		if got := k.countOnDisk(chain(5, 0, 40)); got != 40 {
+		if got := cache.countOnDisk(promptHashes(5, 40)); got != 40 {
 			t.Errorf("%d of the newest 40 blocks are on disk", got)
 		}
-		if got := k.countOnDisk(chain(1, 10, 30)); got != 0 {
+		if got := cache.countOnDisk(promptHashesFrom(1, 10, 30)); got != 0 {
 			t.Errorf("%d of the oldest 30 blocks are on disk, want 0", got)
 		}
 
-		k.verify(kept, chain(1, 0, 10))
+		cache.verifyPages(kept, promptHashes(1, 10))
 		kept.Release()
-		if got := k.usablePrefix(chain(1, 0, 40)); got != 10 {
+		if got := cache.fetchPrefixLen(promptHashes(1, 40)); got != 10 {
 			t.Errorf("usable %d of the blocks that were held in RAM, want 10", got)
 		}
 	})
@@ -248,32 +258,32 @@ func TestDiskEviction(t *testing.T) {
 // A block evicted from disk is not flushed again unless it gets a hit.
 func TestDiskEvictedBlocksAreDiscardable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 10*pageBytes)}
+		disk := newFakeDisk(10 * pageBytes)
 		defer disk.Close()
 
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{}, disk)
-		k.putDurable(chain(1, 0, 10))
-		k.putDurable(chain(2, 0, 10))
+		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{}, disk)
+		cache.putDurable(promptHashes(1, 10))
+		cache.putDurable(promptHashes(2, 10))
 		time.Sleep(time.Minute)
-		older, newer := k.countOnDisk(chain(1, 0, 10)), k.countOnDisk(chain(2, 0, 10))
-if older > 2 || older+newer != 10 {
+		older, newer := cache.countOnDisk(promptHashes(1, 10)), cache.countOnDisk(promptHashes(2, 10))
+		if older > 2 || older+newer != 10 {
 			t.Fatalf("%d and %d blocks on disk, want about 0 and 10", older, newer)
 		}
 
 		// Hits on the first chain bring it back to disk.
-		stored := k.Metrics().StoredBlocks
+		stored := cache.Metrics().StoredBlocks
 		for range 2 {
-			k.usablePrefix(chain(1, 0, 10))
+			cache.fetchPrefixLen(promptHashes(1, 10))
 		}
 
 		time.Sleep(time.Minute)
-		if got := k.Metrics().StoredBlocks - stored; got < 8 || k.countOnDisk(chain(1, 0, 10)) < 8 {
+		if got := cache.Metrics().StoredBlocks - stored; got < 8 || cache.countOnDisk(promptHashes(1, 10)) < 8 {
 			t.Errorf("%d of the 10 blocks that were used again were written again", got)
 		}
 
 		// The blocks that it displaced leave RAM without being flushed again.
-		k.putPrefix(chain(3, 0, ramPages-3))
-		if m := k.Metrics(); m.EvictedUncopied == 0 {
+		cache.putPrefix(promptHashes(3, ramPages-3))
+		if m := cache.Metrics(); m.EvictedUncopied == 0 {
 			t.Errorf("no block was evicted without a disk copy: %+v", m)
 		}
 	})
@@ -281,10 +291,10 @@ if older > 2 || older+newer != 10 {
 
 // The head of a chain is evicted last.
 func TestTailsAreEvictedFirst(t *testing.T) {
-	runWithoutDisk(t, func(t *testing.T, k *kit) {
-		k.putPrefix(chain(1, 0, 40))
-		k.putPrefix(chain(2, 0, 30))
-		got := k.usablePrefix(chain(1, 0, 40))
+	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
+		cache.putPrefix(promptHashes(1, 40))
+		cache.putPrefix(promptHashes(2, 30))
+		got := cache.fetchPrefixLen(promptHashes(1, 40))
 		if want := ramPages - 30; got < want-2 || got > want {
 			t.Errorf("usable %d of the first chain, want its head of %d", got, want)
 		}
@@ -295,18 +305,18 @@ func TestTailsAreEvictedFirst(t *testing.T) {
 func TestCloseWritesTheHottestFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const pageBytes, batch = 16 << 10, 80 // two batches of 1/64 of RAM
-		m := tiertest.NewMap(paging.TierNVMe, 64<<20)
+		m := tiertest.NewMap(paging.TierNVMe, 64*mib)
 		disk := &tiertest.Faulty{Durable: m}
-		arena := openRAM(t, 40<<20, ram.Config{})
-		k := &kit{t: t, ns: plain(pageBytes), ram: arena}
-		k.start(tier.Config{Arena: arena, FlushDelay: time.Hour}, disk)
-		k.putOnDisk(chain(2, 0, 1)) // the first batch also has to store the namespace
+		arena := openRAM(t, 40*mib, ram.Config{})
+		cache := &testCache{t: t, ns: singlePartNamespace(pageBytes), ram: arena}
+		cache.start(tier.Config{Arena: arena, FlushDelay: time.Hour}, disk)
+		cache.putAndDemote(promptHashes(2, 1)) // the first batch also has to store the namespace
 
 		// Write 240 dirty blocks, of which the last 40 are the most recent. Each batch will take a
 		// second, and Close has 1.5.
-		hashes := chain(1, 0, 240)
+		hashes := promptHashes(1, 240)
 		for i := range 6 {
-			k.putPrefix(hashes[40*i : 40*i+40])
+			cache.putPrefix(hashes[40*i : 40*i+40])
 			time.Sleep(2 * time.Second)
 		}
 
@@ -319,21 +329,21 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 		defer cancel()
 
 		start := time.Now()
-		if err := k.Close(ctx); err != nil {
+		if err := cache.Close(ctx); err != nil {
 			t.Errorf("close: %v", err)
 		}
 		if d := time.Since(start); d > 4*time.Second {
 			t.Errorf("Close returned after %v, want at most 4s", d)
 		}
-		_, err := k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: hashes})
+		_, err := cache.Fetch(t.Context(), tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes})
 		if !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("Fetch after Close: got %v, want ErrClosed", err)
 		}
 
-		if got := k.countOnDisk(hashes[200:]); got != 40 {
+		if got := cache.countOnDisk(hashes[200:]); got != 40 {
 			t.Errorf("%d of the 40 hottest blocks are on disk", got)
 		}
-		if got := k.countOnDisk(hashes); got != batch {
+		if got := cache.countOnDisk(hashes); got != batch {
 			t.Errorf("%d blocks on disk, want those of one round, %d", got, batch)
 		}
 	})
@@ -343,18 +353,18 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 func TestRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
-		arena := openRAM(t, 1<<20, ram.Config{})
-		k := &kit{t: t, ns: plain(pageBytes), ram: arena}
-		k.start(tier.Config{Arena: arena}, disk)
+		arena := openRAM(t, mib, ram.Config{})
+		cache := &testCache{t: t, ns: singlePartNamespace(pageBytes), ram: arena}
+		cache.start(tier.Config{Arena: arena}, disk)
 
 		// Store four chains of 20 blocks, oldest first, and restart.
 		for c := range 3 {
-			k.putPrefix(chain(c, 0, 20))
+			cache.putPrefix(promptHashes(c, 20))
 			time.Sleep(20 * time.Second)
 		}
 
-		k.putPrefix(chain(3, 0, 20))
-		if err := k.Close(timeoutContext(t, time.Minute)); err != nil {
+		cache.putPrefix(promptHashes(3, 20))
+		if err := cache.Close(timeoutContext(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
 
@@ -362,58 +372,60 @@ func TestRestart(t *testing.T) {
 		disk = disk.Reopen()
 		defer disk.Close()
 
-		k.ram = openRAM(t, 1<<20, ram.Config{})
-		k.start(tier.Config{Arena: k.ram}, disk)
-		if metrics := k.Metrics(); metrics.Blocks != 80 || metrics.DiskBytes != 80*pageBytes {
+		cache.ram = openRAM(t, mib, ram.Config{})
+		cache.start(tier.Config{Arena: cache.ram}, disk)
+		if metrics := cache.Metrics(); metrics.Blocks != 80 || metrics.DiskBytes != 80*pageBytes {
 			t.Fatalf("recovered %d blocks and %d bytes, want 80 blocks", metrics.Blocks, metrics.DiskBytes)
 		}
-		if got := k.usablePrefix(chain(3, 0, 20)); got != 20 {
+		if got := cache.fetchPrefixLen(promptHashes(3, 20)); got != 20 {
 			t.Errorf("got %d usable blocks after the restart, want 20", got)
 		}
 
 		// Forty more blocks overflow the 100-block disk and evict the oldest chain.
-		k.toDisk(chain(4, 0, 40))
+		cache.putOnDiskOnly(promptHashes(4, 40))
 		for c, want := range []int{0, 20, 20, 20, 40} {
-			if got := k.countOnDisk(chain(c, 0, 40)); got != want {
+			if got := cache.countOnDisk(promptHashes(c, 40)); got != want {
 				t.Errorf("chain %d: %d blocks on disk, want %d", c, got, want)
 			}
 		}
 	})
 }
 
-// If the disk has no record of a namespace, as after a bypass, the namespace is persisted with its first block.
+// If the disk has no record of a namespace, as after a bypass, the namespace is persisted with its
+// first block.
 func TestNamespaceWhileBypassed(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		if err := disk.DropNamespace(k.id, 0)(); err != nil {
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		if err := disk.DropNamespace(cache.nsID, 0)(); err != nil {
 			t.Fatal(err)
 		}
-		out := k.putDurable(chain(1, 0, 2))
+		out := cache.putDurable(promptHashes(1, 2))
 		if !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Errorf("durable put = %v, want all committed", out)
 		}
 	})
 }
 
-// Under memory pressure, dirty blocks are flushed before they are evicted, even if FlushDelay has not passed.
-func TestDirtyBlocksStay(t *testing.T) {
+// Under memory pressure, dirty blocks are flushed before they are evicted, even if FlushDelay has
+// not passed.
+func TestDirtyBlocksAreFlushedBeforeEviction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
+		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
 		defer disk.Close()
 
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{FlushDelay: time.Hour}, disk)
-		old := chain(1, 0, 5)
-		k.putPrefix(old)
+		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{FlushDelay: time.Hour}, disk)
+		old := promptHashes(1, 5)
+		cache.putPrefix(old)
 		for c := 2; c < 10; c++ {
-			out := k.putDurable(chain(c, 0, 20))
+			out := cache.putDurable(promptHashes(c, 20))
 			if !allOutcomesAre(out, paging.OutcomeCommitted) {
 				t.Fatalf("durable put of prompt %d = %v, want all committed", c, out)
 			}
 		}
 
-		if m := k.Metrics(); m.EvictedUncopied != 0 || m.EvictedBlocks == 0 {
+		if m := cache.Metrics(); m.EvictedUncopied != 0 || m.EvictedBlocks == 0 {
 			t.Errorf("%d blocks evicted, %d of them without a copy", m.EvictedBlocks, m.EvictedUncopied)
 		}
-		if got := k.usablePrefix(old); got != 5 {
+		if got := cache.fetchPrefixLen(old); got != 5 {
 			t.Errorf("%d of 5 dirty blocks are left", got)
 		}
 	})
@@ -425,19 +437,19 @@ func TestHitsInRAMCountOnDisk(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
 		defer disk.Close()
 
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{DiskPolicy: "lru_rev"}, disk)
-		hot := chain(1, 0, 10)
-		k.putDurable(hot)
-		k.toDisk(chain(2, 0, 40))
-		k.usablePrefix(hot)
-		if _, err := k.Demote(k.id, hot, paging.TierRAM); err != nil {
+		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{DiskPolicy: "lru_rev"}, disk)
+		hot := promptHashes(1, 10)
+		cache.putDurable(hot)
+		cache.putOnDiskOnly(promptHashes(2, 40))
+		cache.fetchPrefixLen(hot)
+		if _, err := cache.Demote(cache.nsID, hot, paging.TierRAM); err != nil {
 			t.Fatal(err)
 		}
 
-		k.toDisk(chain(3, 0, 40))
-		k.toDisk(chain(4, 0, 40))
-		hotOnDisk, coldOnDisk := k.countOnDisk(hot), k.countOnDisk(chain(2, 0, 40))
-if hotOnDisk != 10 || coldOnDisk != 10 {
+		cache.putOnDiskOnly(promptHashes(3, 40))
+		cache.putOnDiskOnly(promptHashes(4, 40))
+		hotOnDisk, coldOnDisk := cache.countOnDisk(hot), cache.countOnDisk(promptHashes(2, 40))
+		if hotOnDisk != 10 || coldOnDisk != 10 {
 			t.Errorf("the disk kept %d of 10 hot blocks and %d of 40 cold ones, want 10 of each", hotOnDisk, coldOnDisk)
 		}
 	})
@@ -445,19 +457,19 @@ if hotOnDisk != 10 || coldOnDisk != 10 {
 
 // A durable commit returns immediately if its block is dropped or exceeds the disk quota.
 func TestDurableCommitFailsFast(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
-		k.put(chain(1, 0, 1), 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
+		cache.put(promptHashes(1, 1), 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
 		synctest.Wait() // keep the disk busy
-		hashes := chain(2, 0, 1)
+		hashes := promptHashes(2, 1)
 		start := time.Now()
 		stored := make(chan []paging.Outcome)
-		go func() { stored <- k.putDurable(hashes) }()
+		go func() { stored <- cache.putDurable(hashes) }()
 		synctest.Wait()
-		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		defer pinned.Release()
 
-		if _, err := k.Drop(k.id, hashes); err != nil {
+		if _, err := cache.Drop(cache.nsID, hashes); err != nil {
 			t.Fatal(err)
 		}
 		if out := <-stored; out[0] != paging.OutcomeNotDurable || time.Since(start) > 0 {
@@ -466,14 +478,14 @@ func TestDurableCommitFailsFast(t *testing.T) {
 	})
 
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
+		disk := tiertest.NewMap(paging.TierNVMe, 4*mib)
 		defer disk.Close()
 
-		ns := plain(pageBytes)
-		k := open(t, ns, 1<<20,
+		ns := singlePartNamespace(pageBytes)
+		cache := openCache(t, ns, mib,
 			tier.Config{Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: pageBytes / 2}}}, disk)
 		start := time.Now()
-		out := k.putDurable(chain(1, 0, 1))
+		out := cache.putDurable(promptHashes(1, 1))
 		if out[0] != paging.OutcomeNotDurable || time.Since(start) > 0 {
 			t.Errorf("put over the quota = %v after %v, want OutcomeNotDurable at once", out, time.Since(start))
 		}
@@ -482,9 +494,9 @@ func TestDurableCommitFailsFast(t *testing.T) {
 
 // Close keeps flushing after one failed write.
 func TestCloseAfterAFailedStore(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		hashes := chain(1, 0, 20)
-		k.putPrefix(hashes)
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		hashes := promptHashes(1, 20)
+		cache.putPrefix(hashes)
 		var tries atomic.Int64
 		disk.SetStore(func(context.Context, []tier.Page) error {
 			if tries.Add(1) == 1 {
@@ -493,10 +505,10 @@ func TestCloseAfterAFailedStore(t *testing.T) {
 			return nil
 		})
 
-		if err := k.Close(timeoutContext(t, time.Minute)); err != nil {
+		if err := cache.Close(timeoutContext(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
-		if got := k.countOnDisk(hashes); got != len(hashes) {
+		if got := cache.countOnDisk(hashes); got != len(hashes) {
 			t.Errorf("%d of %d blocks on disk", got, len(hashes))
 		}
 	})
@@ -504,8 +516,8 @@ func TestCloseAfterAFailedStore(t *testing.T) {
 
 // A hung write puts the disk in bypass and keeps only its own blocks in RAM, so later writes
 // succeed.
-func TestHungWriteIsABypass(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+func TestHungWriteBypassesDisk(t *testing.T) {
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		hang := make(chan struct{})
 		defer close(hang)
 
@@ -513,9 +525,9 @@ func TestHungWriteIsABypass(t *testing.T) {
 			func(context.Context, []tier.Page) error { return paging.WithPendingIO(paging.ErrUnavailable, hang) },
 		)
 		disk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
-		hashes := chain(1, 0, 200)
+		hashes := promptHashes(1, 200)
 		for i := 0; i < 200; i += 20 {
-			out := k.put(hashes[i:i+20], i, allParts, tier.CommitOptions{Durable: i == 0})
+			out := cache.put(hashes[i:i+20], i, allParts, tier.CommitOptions{Durable: i == 0})
 			want := paging.OutcomeCommitted
 			if i == 0 { // the only durable commit
 				want = paging.OutcomeNotDurable
@@ -525,7 +537,7 @@ func TestHungWriteIsABypass(t *testing.T) {
 			}
 		}
 
-		if m := k.Metrics(); !m.Bypassed || m.Bypasses > 2 {
+		if m := cache.Metrics(); !m.Bypassed || m.Bypasses > 2 {
 			t.Errorf("got bypassed = %v after %d rejected batches, want true after at most 2", m.Bypassed, m.Bypasses)
 		}
 	})
@@ -533,16 +545,16 @@ func TestHungWriteIsABypass(t *testing.T) {
 
 // A durable duplicate commit waits for the pending flush.
 func TestDurableDuplicateWaits(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
-		hashes := chain(1, 0, 1)
-		reservation, _, _, err := k.Reserve(t.Context(),
-			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
+	runWithDisk(t, func(t *testing.T, cache *testCache, _ *tiertest.Faulty) {
+		hashes := promptHashes(1, 1)
+		reservation, _, _, err := cache.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer reservation.Abort()
 
-		rows := []tier.CommitRow{k.commitRow(reservation, 0, hashes[0], k.ns.Layout.AllParts())}
+		rows := []tier.CommitRow{cache.commitRow(reservation, 0, hashes[0], cache.ns.Layout.AllParts())}
 		for _, c := range []struct {
 			durable bool
 			want    paging.Outcome
@@ -553,7 +565,7 @@ func TestDurableDuplicateWaits(t *testing.T) {
 			}
 		}
 
-		if _, disk := k.residency(hashes[0]); !disk {
+		if _, disk := cache.inRAMAndOnDisk(hashes[0]); !disk {
 			t.Error("the block is not on disk")
 		}
 	})
@@ -561,15 +573,15 @@ func TestDurableDuplicateWaits(t *testing.T) {
 
 // A durable Reserve only reports Exists once the block is on disk.
 func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
-	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		hashes := chain(1, 0, 4)
-		k.putPrefix(hashes[:3])
+	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
+		hashes := promptHashes(1, 4)
+		cache.putPrefix(hashes[:3])
 		reserve := func() []paging.Outcome {
 			t.Helper()
-			reservation, out, _, err := k.Reserve(
+			reservation, out, _, err := cache.Reserve(
 				timeoutContext(t, time.Second),
 				tier.ReserveRequest{
-					Namespace: k.id,
+					Namespace: cache.nsID,
 					Hashes:    hashes,
 					Deadline:  time.Now().Add(time.Minute),
 					Durable:   true,
@@ -589,11 +601,11 @@ func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
 
 		disk.SetStore(nil)
 		if out := reserve(); !allOutcomesAre(out[:3], paging.OutcomeExists) || out[3] != paging.OutcomeGranted ||
-			k.countOnDisk(hashes) != 3 {
+			cache.countOnDisk(hashes) != 3 {
 			t.Errorf(
 				"durable Reserve = %v with %d blocks on disk, want 3 existing and on disk",
 				out,
-				k.countOnDisk(hashes),
+				cache.countOnDisk(hashes),
 			)
 		}
 	})
@@ -602,15 +614,20 @@ func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
 // A block that a caller needs on disk is not evicted before it is written.
 func TestDurableWaitPreventsEviction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}
+		disk := newFakeDisk(4 * mib)
 		defer disk.Close()
 
-		k := open(t, layouts()["ranks"], 1<<20, tier.Config{}, disk)
-		hash := chain(1, 0, 1)
-		busy := chain(2, 0, 1)
+		cache := openCache(t, testNamespaces()["ranks"], mib, tier.Config{}, disk)
+		hash := promptHashes(1, 1)
+		busy := promptHashes(2, 1)
 		reserve := func(hashes []paging.BlockHash, parts paging.PartSet, durable bool) []paging.Outcome {
-			reservation, out, _, err := k.Reserve(timeoutContext(t, 20*time.Second), tier.ReserveRequest{
-				Namespace: k.id, Hashes: hashes, Parts: parts, Deadline: time.Now().Add(time.Minute), Durable: durable})
+			reservation, out, _, err := cache.Reserve(timeoutContext(t, 20*time.Second), tier.ReserveRequest{
+				Namespace: cache.nsID,
+				Hashes:    hashes,
+				Parts:     parts,
+				Deadline:  time.Now().Add(time.Minute),
+				Durable:   durable,
+			})
 			if err != nil {
 				t.Error(err)
 			}
@@ -620,14 +637,15 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 			return out
 		}
 
+		// Store part 0 of a block while flushes fail, so that it is only in RAM.
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
-		k.put(hash, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true}) // the flush fails, so it is only in RAM
+		cache.put(hash, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
 
 		// Occupy the disk with another block, so that the durable Reserve below has to wait.
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Second); return nil })
-		go k.put(busy, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
+		go cache.put(busy, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
 		synctest.Wait()
-		reserve(hash, paging.PartMask(2), false)
+		reserve(hash, paging.PartsOf(1), false)
 		start := time.Now()
 		go func() {
 			out := reserve(hash, paging.PartsOf(0), true)
@@ -639,8 +657,8 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		synctest.Wait()
 
 		// Demand more than all of RAM while that call is waiting.
-		reserve(chain(3, 0, 2*ramPages), paging.PartsOf(0), false)
-		if _, onDisk := k.Resident(paging.BlockID{Namespace: k.id, Hash: hash[0]}); onDisk.IsEmpty() {
+		reserve(promptHashes(3, 2*ramPages), paging.PartsOf(0), false)
+		if _, onDisk := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hash[0]}); onDisk.IsEmpty() {
 			t.Fatal("the block is not on disk")
 		}
 		time.Sleep(30 * time.Second)

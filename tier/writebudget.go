@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// A WriteBudget counts the bytes of the last 24 hours in buckets of ten minutes. One extra bucket covers the partly elapsed current one, so
-// that no period of 24 hours exceeds the budget.
+// A WriteBudget counts the bytes of the last 24 hours in buckets of ten minutes. One extra bucket
+// covers the partly elapsed current one, so that no period of 24 hours exceeds the budget.
 const (
 	budgetBucketSeconds  = 10 * 60
 	budgetBucketsPerHour = 60 * 60 / budgetBucketSeconds
@@ -15,8 +15,9 @@ const (
 
 // WriteBudget limits the bytes written to one disk in any 24 hours, to protect its endurance.
 //
-// Valuable writes (durable commits, reused blocks and high-priority blocks) may use all of it. Other
-// writes stop once 3/4 is spent, and are paced to about 1/16 per hour so that one burst cannot use up the whole day's budget.
+// Valuable writes (durable commits, reused blocks and high-priority blocks) may use all of it.
+// Other writes stop once 3/4 is spent, and are paced to about 1/16 per hour so that one burst
+// cannot use up the whole day's budget.
 //
 // It is safe for concurrent use. A nil WriteBudget is unlimited.
 type WriteBudget struct {

@@ -64,7 +64,8 @@ type Config[M Memory] struct {
 	// ID derives an extent's public id from its sequence number and its pool index, which is
 	// unique among live extents. With FixedSize, it is less than the extent count at full size.
 	ID func(number uint32, poolIndex int) paging.ExtentID
-	// Descriptors returns what to send to an engine for an extent, in order. The pages are in the last descriptor.
+	// Descriptors returns what to send to an engine for an extent, in order. The pages are in the
+	// last descriptor.
 	Descriptors func(id paging.ExtentID, m M) []shm.Extent
 
 	// Changed is called, without locks held, when a tenant's Mappers have an update. It is optional.
@@ -72,7 +73,10 @@ type Config[M Memory] struct {
 	Logger  *slog.Logger
 }
 
-// Arena manages a tier's extents and slots. An extent is one shared-memory allocation that belongs to one tenant, and a slot is the place of one page in it. Spare extents are created ahead of time and assigned on demand. When memory runs out, extents are recalled from other tenants; see the package comment.
+// Arena manages a tier's extents and slots. An extent is one shared-memory allocation that belongs
+// to one tenant, and a slot is the place of one page in it. Spare extents are created ahead of time
+// and assigned on demand. When memory runs out, extents are recalled from other tenants; see the
+// package comment.
 //
 // Arena implements all of tier.Arena except access to the bytes, and is safe for concurrent use.
 type Arena[M Memory] struct {
@@ -103,10 +107,10 @@ type Arena[M Memory] struct {
 
 		tenants  []*tenant[M]
 		byName   map[string]*tenant[M]
-		requests []*tenant[M] // waiting for growLoop to create their pending extent
+		requests []*tenant[M]    // waiting for growLoop to create their pending extent
 		toNotify map[string]bool // tenants for which Config.Changed is due
 
-stagingBytes int64 // granted by ReserveStaging
+		stagingBytes int64 // granted by ReserveStaging
 	}
 }
 
@@ -197,11 +201,11 @@ func (a *Arena[M]) Alloc(name string, bytes, owner uint32, numaNode int) (tier.R
 	return r, nil
 }
 
-// incrementGenerations invalidates readers' references to a slot's memory. It covers every 4 KiB unit of the slot, because an earlier slot of another size may
-// have started at any of them.
+// incrementGenerations invalidates readers' references to a slot's memory. It covers every 4 KiB
+// unit of the slot, because an earlier slot of another size may have started at any of them.
 func (e *extent[M]) incrementGenerations(offset uint64, bytes int64) {
 	for end := offset + uint64(bytes); offset < end; offset += paging.UnitBytes {
-		e.gens.Increment(offset)
+		e.generations.Increment(offset)
 	}
 }
 
@@ -209,7 +213,7 @@ func (e *extent[M]) incrementGenerations(offset uint64, bytes int64) {
 // it requests an extent and returns the error for Alloc.
 func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) (paging.Location, error) {
 	size := SlotSize(bytes)
-	if t.quota > 0 && t.used+size > t.quota {
+	if t.quota > 0 && t.usedBytes+size > t.quota {
 		return paging.Location{}, paging.ErrOverQuota
 	}
 	if int64(bytes) > a.MaxPageBytes() {
@@ -236,19 +240,22 @@ func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) 
 		return paging.Location{}, a.requestExtentLocked(t, size)
 	}
 
-	// Creating an extent of a custom size takes time, so request the next one as soon as this one is first used. This requires a quota, which ensures that no other tenant could use the memory.
+	// Creating an extent of a custom size takes time, so request the next one as soon as this one
+	// is first used. This requires a quota, which ensures that no other tenant could use the
+	// memory.
 	firstSlot := (*a.table.Load())[p.Extent].slots == 1
-	if firstSlot && t.quota > 0 && t.pending == 0 {
+	if firstSlot && t.quota > 0 && t.pendingBytes == 0 {
 		if next := a.nextExtentBytesLocked(t, size, a.roomLocked(t)); next != a.mu.spareBytes {
-			a.orderExtentLocked(t, next)
+			a.queueExtentLocked(t, next)
 		}
 	}
 
-	t.used += size
+	t.usedBytes += size
 	return p, nil
 }
 
-// allocInLocked allocates a slot from the first of allocs that has a free one in an in-service extent.
+// allocInLocked allocates a slot from the first of allocs that has a free one in an in-service
+// extent.
 func (a *Arena[M]) allocInLocked(allocs []*paging.Allocator, bytes, owner uint32) (paging.Location, bool) {
 	for _, alloc := range allocs {
 		for {
@@ -290,7 +297,7 @@ func (a *Arena[M]) Free(refs ...tier.Ref) {
 func (a *Arena[M]) freeLocked(r tier.Ref) {
 	e := a.extentOf(r)
 	p := locationOf(r)
-	e.tenant.used -= int64(e.allocator().SlotSize(p))
+	e.tenant.usedBytes -= int64(e.allocator().SlotSize(p))
 	e.allocator().Free(p)
 	e.slots--
 	if e.slots == 0 && e.state == draining {
@@ -302,7 +309,7 @@ func (a *Arena[M]) freeLocked(r tier.Ref) {
 func (a *Arena[M]) Slot(r tier.Ref, n uint32, sum uint64) paging.Slot {
 	e := a.extentOf(r)
 	offset := uint64(uint32(r)) * paging.UnitBytes
-	return paging.Slot{Extent: e.id, Bytes: n, Offset: offset, Generation: e.gens.Load(offset), Sum: sum}
+	return paging.Slot{Extent: e.id, Bytes: n, Offset: offset, Generation: e.generations.Load(offset), Sum: sum}
 }
 
 // Usage implements tier.Tier.
@@ -316,7 +323,7 @@ func (a *Arena[M]) Usage() tier.Usage {
 		return u
 	}
 
-	problems := a.unreturnedLocked(time.Now())
+	problems := a.describeStuckRecallsLocked(time.Now())
 	if a.mu.growError != "" {
 		problems = append(problems, a.mu.growError)
 	}
@@ -334,7 +341,7 @@ func (a *Arena[M]) Usage() tier.Usage {
 		}
 	}
 	for _, t := range a.mu.tenants {
-		u.UsedBytes += t.used
+		u.UsedBytes += t.usedBytes
 		for _, alloc := range t.allocs {
 			u.PageBytes += int64(alloc.Usage().PageBytes)
 		}

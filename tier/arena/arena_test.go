@@ -59,8 +59,9 @@ func TestLargeNode(t *testing.T) {
 		}
 		defer a.Stop()
 
-		// fill allocates pages until the tenant can get no more memory. Like the Hierarchy, it frees the pages in recalled extents.
-refs := []tier.Ref{0} // indexed by owner id
+		// fill allocates pages until the tenant can get no more memory. Like the Hierarchy, it
+		// frees the pages in recalled extents.
+		refs := []tier.Ref{0} // indexed by owner id
 		fill := func(tenant string) {
 			for {
 				ref, err := a.Alloc(tenant, page, uint32(len(refs)), tier.AnyNUMANode)
@@ -78,7 +79,8 @@ refs := []tier.Ref{0} // indexed by owner id
 			}
 		}
 
-		// Each of the 48 idle tenants keeps its guarantee of 0.5% of the budget. The two busy tenants split the remaining 76%.
+		// Each of the 48 idle tenants keeps its guarantee of 0.5% of the budget. The two busy
+		// tenants split the remaining 76%.
 		fill("0")
 		fill("1")
 		want := budget * 38 / 100

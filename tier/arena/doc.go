@@ -3,10 +3,11 @@
 //
 // # Extents
 //
-// An extent is one large shared-memory allocation, divided into slots that each hold a page. Spare (unassigned) extents are created in the background, and the arena is usable once the first exists.
-// Tenants take them on demand, and each extent belongs to one tenant. The more tenants there are,
-// the smaller the extents. If a spare does not suit a tenant's page size or remaining allowance, it
-// is replaced by an extent that does.
+// An extent is one large shared-memory allocation, divided into slots that each hold a page. Spare
+// (unassigned) extents are created in the background, and the arena is usable once the first
+// exists. Tenants take them on demand, and each extent belongs to one tenant. The more tenants
+// there are, the smaller the extents. If a spare does not suit a tenant's page size or remaining
+// allowance, it is replaced by an extent that does.
 //
 // Extents are spread evenly over the configured NUMA nodes. An allocation uses the node that its
 // caller prefers while that node has space, and any other node afterwards. Allocating a slot
@@ -14,9 +15,11 @@
 //
 // # Shares
 //
-// Engines map extents through file descriptors, which cannot be revoked, so a tenant may never return memory that it has received. Every
-// tenant therefore has a guarantee that is not lent to others, even while it is unused: its quota,
-// if it has one. Tenants without a quota are guaranteed equal parts of a quarter of the remaining memory. They also share the rest, which moves from the largest tenant to any that is short of space.
+// Engines map extents through file descriptors, which cannot be revoked, so a tenant may never
+// return memory that it has received. Every tenant therefore has a guarantee that is not lent to
+// others, even while it is unused: its quota, if it has one. Tenants without a quota are guaranteed
+// equal parts of a quarter of the remaining memory. They also share the rest, which moves from the
+// largest tenant to any that is short of space.
 //
 // An extent never changes tenant. It is recalled, and new memory is created in its place:
 //
@@ -24,8 +27,8 @@
 //	retired   it is empty, and the tenant's processes are asked to unmap it (Mapper)
 //	closed    every process has confirmed; the kernel has yet to report that the memory is free
 //
-// The extent stays charged to its tenant throughout, so a process that ignores the request, or confirms it falsely, only
-// wastes its own tenant's memory.
+// The extent stays charged to its tenant throughout, so a process that ignores the request, or
+// confirms it falsely, only wastes its own tenant's memory.
 //
 // # Budget
 //

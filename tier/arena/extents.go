@@ -25,8 +25,8 @@ const maxSequence = 1<<30 - 1
 type extentState uint8
 
 const (
-	spare extentState = iota // not assigned to a tenant
-inService // holds a tenant's pages and accepts new ones
+	spare     extentState = iota // not assigned to a tenant
+	inService                    // holds a tenant's pages and accepts new ones
 	draining
 	retired
 	closed
@@ -35,12 +35,12 @@ inService // holds a tenant's pages and accepts new ones
 // extent is one contiguous allocation.
 type extent[M Memory] struct {
 	// Immutable.
-	id        paging.ExtentID
-	poolIndex int // unique among live extents, and reused
-node      int // index into Config.NUMANodes
-	size      int64
-	mem       M
-	gens      shm.Generations
+	id          paging.ExtentID
+	poolIndex   int // unique among live extents, and reused
+	node        int // index into Config.NUMANodes
+	size        int64
+	mem         M
+	generations shm.Generations
 
 	// Guarded by Arena.mu.
 	state   extentState
@@ -70,15 +70,15 @@ type growStep[M Memory] struct {
 func (a *Arena[M]) nextStepLocked() growStep[M] {
 	for len(a.mu.requests) > 0 {
 		t := a.mu.requests[0]
-		i := slices.IndexFunc(a.mu.spares, func(e *extent[M]) bool { return e.size == t.pending })
+		i := slices.IndexFunc(a.mu.spares, func(e *extent[M]) bool { return e.size == t.pendingBytes })
 		switch {
 		case i >= 0: // a spare has the requested size
 			a.mu.requests = a.mu.requests[1:]
-			t.pending = 0
+			t.pendingBytes = 0
 			a.assignLocked(a.takeSpareLocked(i), t)
-		case a.mu.allocated+t.pending <= a.capacity:
+		case a.mu.allocated+t.pendingBytes <= a.capacity:
 			a.mu.requests = a.mu.requests[1:]
-			return a.startCreateLocked(t.pending, t)
+			return a.startCreateLocked(t.pendingBytes, t)
 		case len(a.mu.spares) > 0: // free a spare to make room in the budget
 			e := a.takeSpareLocked(len(a.mu.spares) - 1)
 			e.state = closed
@@ -131,7 +131,7 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 
 	a.mu.creating -= step.bytes
 	if step.tenant != nil {
-		step.tenant.pending = 0
+		step.tenant.pendingBytes = 0
 	}
 	if err != nil {
 		a.mu.allocated -= step.bytes
@@ -141,12 +141,12 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 
 	a.mu.sequence = a.mu.sequence%maxSequence + 1
 	e := &extent[M]{
-		id:        a.cfg.ID(a.mu.sequence, step.poolIndex),
-		poolIndex: step.poolIndex,
-		node:      node,
-		size:      step.bytes,
-		mem:       m,
-		gens:      m.Generations(),
+		id:          a.cfg.ID(a.mu.sequence, step.poolIndex),
+		poolIndex:   step.poolIndex,
+		node:        node,
+		size:        step.bytes,
+		mem:         m,
+		generations: m.Generations(),
 	}
 	a.setTableLocked(e.number(), e)
 	a.mu.growError = ""
@@ -179,7 +179,7 @@ func (a *Arena[M]) growLoop(ctx context.Context) {
 		case step.discard != nil:
 			a.closeMemory(step.discard)
 			a.mu.Lock()
-			a.forgetLocked(step.discard)
+			a.releaseBudgetLocked(step.discard)
 			a.mu.Unlock()
 		case step.bytes > 0:
 			wake(a.grow) // there may be work for another creator
@@ -211,15 +211,16 @@ func (a *Arena[M]) pauseGrowth(ctx context.Context, err error) {
 	}
 }
 
-// requestExtentLocked starts creating or recalling an extent for a tenant that cannot use any spare. It returns
-// the error for Alloc.
+// requestExtentLocked starts creating or recalling an extent for a tenant that cannot use any
+// spare. It returns the error for Alloc.
 func (a *Arena[M]) requestExtentLocked(t *tenant[M], slot int64) error {
 	now := time.Now()
-	if t.pending == 0 && !a.orderExtentLocked(t, a.nextExtentBytesLocked(t, slot, a.roomLocked(t))) {
+	if t.pendingBytes == 0 && !a.queueExtentLocked(t, a.nextExtentBytesLocked(t, slot, a.roomLocked(t))) {
 		return a.recallForLocked(t, slot, now)
 	}
 
-	// Writers wait for a new extent (ErrGrowing). If its memory was recalled from another tenant, they only wait until t.waitUntil, and evict their own blocks after that (ErrRecalling).
+	// Writers wait for a new extent (ErrGrowing). If its memory was recalled from another tenant,
+	// they only wait until t.waitUntil, and evict their own blocks after that (ErrRecalling).
 	switch {
 	case a.mu.growError != "":
 		return paging.ErrNoSpace
@@ -229,12 +230,12 @@ func (a *Arena[M]) requestExtentLocked(t *tenant[M], slot int64) error {
 	return tier.ErrGrowing
 }
 
-// orderExtentLocked asks growLoop to create an extent for a tenant, unless bytes is 0.
-func (a *Arena[M]) orderExtentLocked(t *tenant[M], bytes int64) (ordered bool) {
+// queueExtentLocked asks growLoop to create an extent for a tenant, unless bytes is 0.
+func (a *Arena[M]) queueExtentLocked(t *tenant[M], bytes int64) (queued bool) {
 	if bytes == 0 {
 		return false
 	}
-	t.pending, t.wanted = bytes, 0
+	t.pendingBytes, t.claimedBytes = bytes, 0
 	a.mu.requests = append(a.mu.requests, t)
 	wake(a.grow)
 	return true
@@ -249,7 +250,7 @@ func (a *Arena[M]) assignSpareLocked(t *tenant[M], slot int64, node int) bool {
 
 	limit := min(a.roomLocked(t), a.mu.spareBytes)
 	i := slices.IndexFunc(a.mu.spares, func(e *extent[M]) bool {
-		return e.size <= limit && (node == tier.AnyNUMANode || e.node == node) && a.suits(t, e.size, slot)
+		return e.size <= limit && (node == tier.AnyNUMANode || e.node == node) && a.fitsSlots(t, e.size, slot)
 	})
 	if i >= 0 {
 		a.assignLocked(a.takeSpareLocked(i), t)
@@ -271,8 +272,8 @@ func (a *Arena[M]) assignLocked(e *extent[M], t *tenant[M]) {
 	_ = e.allocator().AddExtent(e.number(), uint64(first), uint64(e.size-first)) // numbers are unique
 
 	t.extents = append(t.extents, e)
-	t.held += e.size
-	t.wanted, t.waitUntil = 0, time.Time{}
+	t.heldBytes += e.size
+	t.claimedBytes, t.waitUntil = 0, time.Time{}
 	a.notifyLocked(t)
 }
 
@@ -283,11 +284,11 @@ func (a *Arena[M]) closeMemory(e *extent[M]) {
 	}
 }
 
-// forgetLocked returns the memory of a closed extent to the budget.
-func (a *Arena[M]) forgetLocked(e *extent[M]) {
+// releaseBudgetLocked returns the memory of a closed extent to the budget.
+func (a *Arena[M]) releaseBudgetLocked(e *extent[M]) {
 	if e.tenant != nil {
-		e.tenant.held -= e.size
-		e.recipient.wantedUntil = time.Now().Add(claimTimeout)
+		e.tenant.heldBytes -= e.size
+		e.recipient.claimedUntil = time.Now().Add(claimTimeout)
 		a.mu.recalled = slices.DeleteFunc(a.mu.recalled, func(other *extent[M]) bool { return other == e })
 	}
 
@@ -333,8 +334,8 @@ func (a *Arena[M]) notifyLoop(ctx context.Context) {
 	}
 }
 
-// ReserveStaging charges staging memory, in which engines prepare pages for a commit, to the budget. It returns paging.ErrNoSpace if the staging
-// share is exhausted.
+// ReserveStaging charges staging memory, in which engines prepare pages for a commit, to the
+// budget. It returns paging.ErrNoSpace if the staging share is exhausted.
 func (a *Arena[M]) ReserveStaging(bytes int64) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -5,8 +5,9 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
-// Mapper tracks the extents (shared-memory allocations) that one engine process may have mapped. When the arena recalls an extent to give its memory to another tenant, the process must unmap it. An extent's descriptors stay open
-// while any Mapper has it. It is safe for concurrent use.
+// Mapper tracks the extents (shared-memory allocations) that one engine process may have mapped.
+// When the arena recalls an extent to give its memory to another tenant, the process must unmap it.
+// An extent's descriptors stay open while any Mapper has it. It is safe for concurrent use.
 type Mapper interface {
 	// Update returns the descriptors that the process has not been given yet, and the extents that it
 	// must now be asked to unmap. The descriptors are valid until the next Update or Close.
@@ -22,8 +23,8 @@ type Mapper interface {
 type mapper[M Memory] struct {
 	arena    *Arena[M]
 	tenant   *tenant[M]
-	mapped map[paging.ExtentID]*extent[M] // given to the process
-recalled map[paging.ExtentID]*extent[M] // reported as recalled, but not confirmed as unmapped
+	mapped   map[paging.ExtentID]*extent[M] // given to the process
+	recalled map[paging.ExtentID]*extent[M] // reported as recalled, but not confirmed as unmapped
 }
 
 // NewMapper returns a Mapper for a process of a tenant. The caller must close it.

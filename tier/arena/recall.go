@@ -37,9 +37,9 @@ const (
 	claimTimeout = 2 * time.Second
 
 	recallSearchInterval = 100 * time.Millisecond // after a search that found no extent
-drainScanInterval = 50 * time.Millisecond // between scans of a draining extent
-	maxOwnersPerScan     = 1024 // bounds the time under the hierarchy's lock
-	maxSlowDrains        = 4    // a tenant with this many slow recalls is not asked for more
+	drainScanInterval    = 50 * time.Millisecond  // between scans of a draining extent
+	maxOwnersPerScan     = 1024                   // bounds the time under the hierarchy's lock
+	maxSlowDrains        = 4                      // a tenant with this many slow recalls is not asked for more
 )
 
 // recall is the state of an extent that is being taken back. Guarded by Arena.mu.
@@ -48,14 +48,15 @@ type recall[M Memory] struct {
 	recalledAt time.Time // stays set if the extent returns to service
 	retiredAt  time.Time
 	overdue    bool // retired for longer than recallTimeout
-	reported bool // logged as not unmapped in time
+	reported   bool // logged as not unmapped in time
 
-	// The allocator cannot exclude an extent, so slots that it picks in a draining extent are parked: they stay allocated, without a page, until the recall ends.
+	// The allocator cannot exclude an extent, so slots that it picks in a draining extent are
+	// parked: they stay allocated, without a page, until the recall ends.
 	parked      []paging.Location
 	parkedBytes int64 // page bytes
 
 	// Where and when TakeRecalled continues its scan of the extent.
-scanOffset int64
+	scanOffset int64
 	nextScan   time.Time
 }
 
@@ -74,7 +75,7 @@ func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) erro
 	if !now.Before(t.nextRecall) {
 		limit := a.capacity
 		if !a.mayBorrowLocked(t) {
-			limit = t.guarantee - t.held
+			limit = t.guarantee - t.heldBytes
 		}
 
 		want := a.nextExtentBytesLocked(t, slot, limit)
@@ -102,9 +103,9 @@ func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) erro
 func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.Time) *extent[M] {
 	// First try to replace one of the tenant's own extents that is too small for its pages.
 	tooSmall := func(e *extent[M]) bool { return a.slotSpace(e.size) < slot }
-	if _, canDonate := a.donatableLocked(t, now); canDonate {
+	if _, canDonate := a.donorStatusLocked(t, now); canDonate {
 		noneFits := !slices.ContainsFunc(t.extents, func(e *extent[M]) bool { return !tooSmall(e) })
-		cannotFit := a.nextExtentBytesLocked(t, slot, t.held+a.roomLocked(t)) == 0
+		cannotFit := a.nextExtentBytesLocked(t, slot, t.heldBytes+a.roomLocked(t)) == 0
 		e := cheapestExtent(t, func(e *extent[M]) bool { return tooSmall(e) && (e.slots == 0 || noneFits) })
 		if e != nil && !cannotFit {
 			return e
@@ -118,17 +119,17 @@ func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.T
 	var best *extent[M]
 	var bestExcess int64
 	for _, donor := range a.mu.tenants {
-		active, canDonate := a.donatableLocked(donor, now)
+		active, canDonate := a.donorStatusLocked(donor, now)
 		excess := active - donor.guarantee
 		if donor == t || !canDonate || excess <= 0 {
 			continue
 		}
 
-		// Unless a quota or guarantee entitles the recipient to the memory, the donor must stay at least as large as the recipient becomes. Otherwise the
-		// memory would move back and forth.
-		entitled := donor.quota > 0 || t.held+want <= t.guarantee
+		// Unless a quota or guarantee entitles the recipient to the memory, the donor must stay at
+		// least as large as the recipient becomes. Otherwise the memory would move back and forth.
+		entitled := donor.quota > 0 || t.heldBytes+want <= t.guarantee
 		e := cheapestExtent(donor, func(e *extent[M]) bool {
-			return e.slots == 0 || entitled || active-e.size >= max(donor.guarantee, t.held+want)
+			return e.slots == 0 || entitled || active-e.size >= max(donor.guarantee, t.heldBytes+want)
 		})
 		switch {
 		case e == nil:
@@ -141,10 +142,10 @@ func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.T
 	return best
 }
 
-// donatableLocked returns the bytes of t's extents that are in service, and whether t keeps up with
+// donorStatusLocked returns the bytes of t's extents that are in service, and whether t keeps up with
 // the recalls that it already has.
-func (a *Arena[M]) donatableLocked(t *tenant[M], now time.Time) (active int64, canDonate bool) {
-	active = t.held
+func (a *Arena[M]) donorStatusLocked(t *tenant[M], now time.Time) (active int64, canDonate bool) {
+	active = t.heldBytes
 	slowDrains, overdue := 0, false
 	for _, e := range a.mu.recalled {
 		if e.tenant != t {
@@ -159,7 +160,8 @@ func (a *Arena[M]) donatableLocked(t *tenant[M], now time.Time) (active int64, c
 	return active, !overdue && slowDrains < maxSlowDrains
 }
 
-// cheapestExtent returns the eligible extent of t that is the easiest to drain, or nil. An extent that has failed to drain before is the last choice. The newest wins a tie.
+// cheapestExtent returns the eligible extent of t that is the easiest to drain, or nil. An extent
+// that has failed to drain before is the last choice. The newest wins a tie.
 func cheapestExtent[M Memory](t *tenant[M], eligible func(*extent[M]) bool) (best *extent[M]) {
 	for _, e := range t.extents {
 		if e.state != inService || !eligible(e) {
@@ -181,8 +183,8 @@ func (a *Arena[M]) startRecallLocked(e *extent[M], recipient *tenant[M], want in
 	e.recall = recall[M]{recipient: recipient, recalledAt: now}
 	a.mu.recalled = append(a.mu.recalled, e)
 
-	recipient.wanted = want
-	recipient.wantedUntil = now.Add(claimTimeout)
+	recipient.claimedBytes = want
+	recipient.claimedUntil = now.Add(claimTimeout)
 	if recipient.waitUntil.IsZero() {
 		recipient.waitUntil = now.Add(recallWait)
 	}
@@ -248,7 +250,7 @@ func (a *Arena[M]) releaseLoop(ctx context.Context) {
 	defer watcher.Close()
 
 	for {
-		unmapped, poll := a.reviewRecalls(time.Now())
+		unmapped, poll := a.advanceRecalls(time.Now())
 		for _, e := range unmapped {
 			a.closeRetired(e, &watcher)
 		}
@@ -256,7 +258,7 @@ func (a *Arena[M]) releaseLoop(ctx context.Context) {
 		freed := watcher.TakeFreed()
 		a.mu.Lock()
 		for _, e := range freed {
-			a.forgetLocked(e)
+			a.releaseBudgetLocked(e)
 		}
 		a.mu.Unlock()
 
@@ -273,15 +275,16 @@ func (a *Arena[M]) releaseLoop(ctx context.Context) {
 	}
 }
 
-// reviewRecalls returns the retired extents that every process has unmapped, and how soon to call it again, or 0 if there is nothing to wait for.
-func (a *Arena[M]) reviewRecalls(now time.Time) (unmapped []*extent[M], poll time.Duration) {
+// advanceRecalls returns the retired extents that every process has unmapped, and how soon to call
+// it again, or 0 if there is nothing to wait for.
+func (a *Arena[M]) advanceRecalls(now time.Time) (unmapped []*extent[M], poll time.Duration) {
 	var late []*extent[M]
 	a.mu.Lock()
 
 	// Expire the tenants' claims on freed memory.
 	for _, t := range a.mu.tenants {
-		if now.After(t.wantedUntil) {
-			t.wanted, t.waitUntil = 0, time.Time{}
+		if now.After(t.claimedUntil) {
+			t.claimedBytes, t.waitUntil = 0, time.Time{}
 		} else {
 			poll = recallSearchInterval
 		}
@@ -344,15 +347,15 @@ func (a *Arena[M]) closeRetired(e *extent[M], watcher *shm.FreeWatcher[*extent[M
 	if !watched {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		a.forgetLocked(e)
+		a.releaseBudgetLocked(e)
 	}
 }
 
-// unreturnedLocked describes the recalled memory that tenants have failed to give up.
-func (a *Arena[M]) unreturnedLocked(now time.Time) (lines []string) {
+// describeStuckRecallsLocked describes the recalled memory that tenants have failed to give up.
+func (a *Arena[M]) describeStuckRecallsLocked(now time.Time) (lines []string) {
 	mapped, pinned := map[string]int64{}, map[string]int64{}
 	for _, e := range a.mu.recalled {
-		recipientBelowShare := e.recipient.held < max(e.recipient.guarantee, e.tenant.held-e.size)
+		recipientBelowShare := e.recipient.heldBytes < max(e.recipient.guarantee, e.tenant.heldBytes-e.size)
 		if e.reported {
 			mapped[e.tenant.name] += e.size
 		} else if e.state == draining && recipientBelowShare && now.Sub(e.recalledAt) >= unmapReportDelay {
@@ -381,11 +384,12 @@ func (a *Arena[M]) Reclaim(name string, bytes uint32, movable func(owner uint32)
 		return nil, false
 	}
 
-	// The tenant's free space is in slots of the wrong size. Evicting cannot help in extents that are smaller than the page, so replace those with larger ones, one at a time.
+	// The tenant's free space is in slots of the wrong size. Evicting cannot help in extents that
+	// are smaller than the page, so replace those with larger ones, one at a time.
 	t := a.tenantLocked(name)
 	slot, now := SlotSize(bytes), time.Now()
-	if active, _ := a.donatableLocked(t, now); active == t.held && t.pending == 0 {
-		want := a.nextExtentBytesLocked(t, slot, t.held)
+	if active, _ := a.donorStatusLocked(t, now); active == t.heldBytes && t.pendingBytes == 0 {
+		want := a.nextExtentBytesLocked(t, slot, t.heldBytes)
 		e := cheapestExtent(t, func(e *extent[M]) bool { return a.slotSpace(e.size) < slot })
 		if e != nil && want > 0 {
 			a.startRecallLocked(e, t, want, now)

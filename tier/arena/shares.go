@@ -16,12 +16,14 @@ import (
 // spare is an extent that was created ahead of time and has no tenant yet.
 
 const (
-	// A quota only counts slots. The guarantee adds quota/overheadShare plus overheadBytes for generation tables and unusable gaps.
-	overheadShare = 32
-	overheadBytes = 4 * paging.UnitBytes
+	// A quota only counts slots. The guarantee adds quota/overheadDivisor plus overheadBytes for
+	// generation tables and unusable gaps.
+	overheadDivisor = 32
+	overheadBytes   = 4 * paging.UnitBytes
 
-	// Tenants without a quota are guaranteed equal parts of 1/floorShare of the capacity that the quotas leave.
-	floorShare    = 4
+	// Tenants without a quota are guaranteed equal parts of 1/floorDivisor of the capacity that the
+	// quotas leave.
+	floorDivisor  = 4
 	minFloorBytes = 128 << 10
 
 	// An equal share consists of this many extents, so that shares can be balanced finely.
@@ -29,9 +31,10 @@ const (
 	maxSmallExtents = 512 // before rounding; each needs a descriptor
 	hugePageBytes   = 2 << 20
 
-	// A tenant takes a spare if the gap after the last slot is at most the spare's size divided by these. The second applies to tenants with a quota.
-	maxGapShare      = 4
-	maxQuotaGapShare = 2 * overheadShare
+	// A tenant takes a spare if the gap after the last slot is at most the spare's size divided by
+	// these. The second applies to tenants with a quota.
+	maxGapDivisor      = 4
+	maxQuotaGapDivisor = 2 * overheadDivisor
 )
 
 // tenant holds one tenant's extents. Guarded by Arena.mu.
@@ -40,18 +43,18 @@ type tenant[M Memory] struct {
 	quota     int64 // limit on the bytes of slots in use; 0 for none
 	guarantee int64 // never lent to others; with a quota, also the limit on its extents
 
-	allocs      []*paging.Allocator // one per NUMA node
-	nextReclaim int                 // index into allocs
-	extents     []*extent[M]        // in service or draining
-	used        int64               // bytes of slots in use
-	held        int64               // bytes of extents, including recalled ones that are not free yet
-	pending     int64               // size of the extent that is being created for it, or 0
+	allocs       []*paging.Allocator // one per NUMA node
+	nextReclaim  int                 // index into allocs
+	extents      []*extent[M]        // in service or draining
+	usedBytes    int64               // bytes of slots in use
+	heldBytes    int64               // bytes of extents, including recalled ones that are not free yet
+	pendingBytes int64               // size of the extent that is being created for it, or 0
 
 	// The tenant's claim on memory that is being recalled for it.
-	wanted      int64
-	wantedUntil time.Time
-	waitUntil   time.Time // until when its writers should wait rather than evict
-	nextRecall  time.Time // after a search that found nothing to recall
+	claimedBytes int64
+	claimedUntil time.Time
+	waitUntil    time.Time // until when its writers should wait rather than evict
+	nextRecall   time.Time // after a search that found nothing to recall
 }
 
 // tenantLocked returns the tenant with the given name, creating it if needed.
@@ -93,7 +96,7 @@ func SharedExtentBytes(capacity int64, tenants int, preferredMin int64) int64 {
 		return capacity
 	}
 	share := capacity / int64(tenants)
-	size := max(share/extentsPerShare, min(preferredMin, share/floorShare), capacity/maxSmallExtents)
+	size := max(share/extentsPerShare, min(preferredMin, share/floorDivisor), capacity/maxSmallExtents)
 	return roundUp(size, paging.UnitBytes)
 }
 
@@ -115,7 +118,7 @@ func minGuarantee(quota, fixedBytes int64) int64 {
 	case quota == 0:
 		return minFloorBytes
 	}
-	return roundUp(quota+quota/overheadShare+overheadBytes, paging.UnitBytes)
+	return roundUp(quota+quota/overheadDivisor+overheadBytes, paging.UnitBytes)
 }
 
 func roundUp(n, multiple int64) int64 { return (n + multiple - 1) / multiple * multiple }
@@ -163,7 +166,7 @@ func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
 			sharers++
 		}
 	}
-	floor := rest / floorShare / max(sharers, 1)
+	floor := rest / floorDivisor / max(sharers, 1)
 	floor -= floor % max(a.fixedBytes(), paging.UnitBytes)
 
 	a.mu.Lock()
@@ -187,14 +190,14 @@ func (a *Arena[M]) HeldBy(name string) int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if t := a.mu.byName[name]; t != nil {
-		return t.held
+		return t.heldBytes
 	}
 	return 0
 }
 
 // roomLocked returns how many more bytes of extents t may take now. It can be negative.
 func (a *Arena[M]) roomLocked(t *tenant[M]) int64 {
-	own := t.held + t.pending
+	own := t.heldBytes + t.pendingBytes
 	// unheld is the capacity that no tenant holds. lendable also excludes other tenants' guarantees.
 	unheld, lendable := a.capacity-own, a.capacity-own
 	for _, other := range a.mu.tenants {
@@ -203,10 +206,10 @@ func (a *Arena[M]) roomLocked(t *tenant[M]) int64 {
 		}
 
 		// Memory that was recalled for a smaller tenant must not go back to a larger one.
-		claim := other.held + other.pending
+		claim := other.heldBytes + other.pendingBytes
 		unheld -= claim
-		if claim+other.wanted <= own {
-			claim += other.wanted
+		if claim+other.claimedBytes <= own {
+			claim += other.claimedBytes
 		}
 		lendable -= max(claim, other.guarantee)
 	}
@@ -243,8 +246,8 @@ func (a *Arena[M]) sizeForSpace(space int64) int64 {
 	return size
 }
 
-// suits reports whether an extent of the given size holds t's slots without wasting much.
-func (a *Arena[M]) suits(t *tenant[M], extentBytes, slot int64) bool {
+// fitsSlots reports whether an extent of the given size holds t's slots without wasting much.
+func (a *Arena[M]) fitsSlots(t *tenant[M], extentBytes, slot int64) bool {
 	space := a.slotSpace(extentBytes)
 	switch {
 	case space < slot:
@@ -252,9 +255,9 @@ func (a *Arena[M]) suits(t *tenant[M], extentBytes, slot int64) bool {
 	case a.cfg.FixedSize:
 		return true
 	case t.quota > 0:
-		return space%slot <= space/maxQuotaGapShare
+		return space%slot <= space/maxQuotaGapDivisor
 	}
-	return extentBytes == a.cfg.ExtentBytes || space%slot <= space/maxGapShare
+	return extentBytes == a.cfg.ExtentBytes || space%slot <= space/maxGapDivisor
 }
 
 // nextExtentBytesLocked returns the size of t's next extent for slots of the given size, or 0 if no
@@ -262,19 +265,20 @@ func (a *Arena[M]) suits(t *tenant[M], extentBytes, slot int64) bool {
 func (a *Arena[M]) nextExtentBytesLocked(t *tenant[M], slot, room int64) int64 {
 	spare := a.mu.spareBytes
 	switch {
-	case room >= spare && a.suits(t, spare, slot):
+	case room >= spare && a.fitsSlots(t, spare, slot):
 		return spare
 	case a.cfg.FixedSize || room < slot:
 		return 0
-	case room < spare/maxGapShare && t.held >= t.guarantee:
+	case room < spare/maxGapDivisor && t.heldBytes >= t.guarantee:
 		return 0 // too small to be worth a file descriptor
 	}
 
-	// Find the largest whole number of slots that fits. The allocator pads slabs whose slot size is not a multiple of paging.GrainBytes, so allow for that.
-	for slots := max(1, min(room, spare)/slot); slots > 0; slots -= max(1, slots/overheadShare) {
+	// Find the largest whole number of slots that fits. The allocator pads slabs whose slot size is
+	// not a multiple of paging.GrainBytes, so allow for that.
+	for slots := max(1, min(room, spare)/slot); slots > 0; slots -= max(1, slots/overheadDivisor) {
 		space := slots * slot
 		if slots > 1 && slot%paging.GrainBytes != 0 {
-			space = roundUp(space+space/maxQuotaGapShare, paging.UnitBytes)
+			space = roundUp(space+space/maxQuotaGapDivisor, paging.UnitBytes)
 		}
 
 		size := a.sizeForSpace(space)

@@ -14,7 +14,8 @@ import (
 type Config struct {
 	// Device is required and must stay open until Close.
 	Device gpu.Device
-	// BudgetBytes is the hard limit on extents (the device allocations that hold pages) plus device staging (in which engines prepare pages for a commit). The minimum is 1 MiB.
+	// BudgetBytes is the hard limit on extents (the device allocations that hold pages) plus device
+	// staging (in which engines prepare pages for a commit). The minimum is 1 MiB.
 	BudgetBytes int64
 	// MaxPageBytes is the largest supported page (default: 1/16 of the budget, up to
 	// paging.MaxPageBytes).
@@ -30,7 +31,8 @@ type Config struct {
 	Quotas map[string]int64
 	// Tenant is the tenant that Store allocates for (default: "default").
 	Tenant string
-	// FreeMemory, if set, returns the available host memory in bytes. It is for devices that are emulated in host memory.
+	// FreeMemory, if set, returns the available host memory in bytes. It is for devices that are
+	// emulated in host memory.
 	FreeMemory func() (int64, error)
 	// Changed, if set, is called without locks held when a tenant gains or loses an extent.
 	Changed func(tenant string)
@@ -40,12 +42,12 @@ type Config struct {
 
 // Limits and defaults; see Config. The divisors apply to the budget.
 const (
-minBudget    = 1 << 20
-	extentBytes  = 1 << 30
-	minExtents   = 8 // unless large pages need larger extents
-	stagingShare = 8
-	pageShare    = 16
-	marginBytes = 256 << 20 // host memory to leave free
+	minBudget             = 1 << 20
+	maxDefaultExtentBytes = 1 << 30
+	minExtents            = 8 // unless large pages need larger extents
+	stagingDivisor        = 8
+	pageDivisor           = 16
+	marginBytes           = 256 << 20 // host memory to leave free
 
 	// The low bits of an extent id hold its pool index; see extentID.
 	poolIndexBits = 10
@@ -55,31 +57,31 @@ minBudget    = 1 << 20
 // withDefaults validates c and fills in its zero fields.
 func (c Config) withDefaults() (Config, error) {
 	var errs []error
-	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
+	addError := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 	if c.Device == nil {
 		return c, fmt.Errorf("hbm tier: Config.Device is nil: %w", paging.ErrInvalid)
 	}
 	if c.BudgetBytes < minBudget {
-		bad("BudgetBytes is %d, must be at least %d", c.BudgetBytes, minBudget)
+		addError("BudgetBytes is %d, must be at least %d", c.BudgetBytes, minBudget)
 	}
 
 	if c.MaxPageBytes < 0 || c.MaxPageBytes > paging.MaxPageBytes {
-		bad("MaxPageBytes is %d, must be 0 to %d", c.MaxPageBytes, paging.MaxPageBytes)
+		addError("MaxPageBytes is %d, must be 0 to %d", c.MaxPageBytes, paging.MaxPageBytes)
 	}
 	if c.MaxPageBytes == 0 {
-		c.MaxPageBytes = min(c.BudgetBytes/pageShare, paging.MaxPageBytes)
+		c.MaxPageBytes = min(c.BudgetBytes/pageDivisor, paging.MaxPageBytes)
 	}
 
 	switch {
 	case c.StagingBytes == 0:
-		c.StagingBytes = c.BudgetBytes / stagingShare
+		c.StagingBytes = c.BudgetBytes / stagingDivisor
 	case c.StagingBytes < 0:
 		c.StagingBytes = 0
 	}
 
 	granule := max(c.Device.Info().GranuleBytes, paging.UnitBytes)
 	if c.ExtentBytes == 0 {
-		c.ExtentBytes = max(min(extentBytes, (c.BudgetBytes-c.StagingBytes)/minExtents), c.MaxPageBytes)
+		c.ExtentBytes = max(min(maxDefaultExtentBytes, (c.BudgetBytes-c.StagingBytes)/minExtents), c.MaxPageBytes)
 		if len(c.Quotas) > 0 {
 			c.ExtentBytes = c.sharedExtentBytes(granule)
 			c.MaxPageBytes = min(c.MaxPageBytes, c.ExtentBytes)
@@ -88,16 +90,16 @@ func (c Config) withDefaults() (Config, error) {
 
 	c.ExtentBytes = (c.ExtentBytes + granule - 1) / granule * granule
 	if c.ExtentBytes < c.MaxPageBytes || c.ExtentBytes > c.BudgetBytes-c.StagingBytes {
-		bad(
+		addError(
 			"ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit BudgetBytes minus StagingBytes (%d); "+
-"this device allocates multiples of %d",
+				"this device allocates multiples of %d",
 			c.ExtentBytes,
 			c.MaxPageBytes,
 			c.BudgetBytes-c.StagingBytes,
 			granule,
 		)
 	} else if extents := (c.BudgetBytes - c.StagingBytes) / max(c.ExtentBytes, 1); extents > maxExtents {
-		bad("BudgetBytes needs %d extents, but the limit is %d; increase ExtentBytes", extents, maxExtents)
+		addError("BudgetBytes needs %d extents, but the limit is %d; increase ExtentBytes", extents, maxExtents)
 	}
 
 	if c.Tenant == "" {

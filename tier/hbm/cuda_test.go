@@ -37,7 +37,7 @@ func testFullDevice(t *testing.T, d gpu.Device) {
 		t.Fatalf("the device has %d bytes, want at most 64 MiB", got)
 	}
 
-	a := awaitFullSize(t, open(t, Config{Device: d, BudgetBytes: 32 << 20}))
+	a := awaitFullSize(t, openArena(t, Config{Device: d, BudgetBytes: 32 << 20}))
 
 	// Allocate all remaining device memory, as an engine would.
 	var engine []gpu.Mem

@@ -43,8 +43,8 @@ func (s *losableStream) Copy(batch []gpu.Copy) error {
 
 // Losing the device fails the whole batch and bypasses the tier.
 func TestDeviceLost(t *testing.T) {
-	d := &losableDevice{Device: hostDevice(t, false)}
-	a := awaitFullSize(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
+	d := &losableDevice{Device: openHostDevice(t, false)}
+	a := awaitFullSize(t, openArena(t, Config{Device: d, BudgetBytes: 64 << 20}))
 	b := newBatch(t, a, nil, 65536, 65536, 4096)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
 	b.checkErrors(t, "fill")
@@ -158,13 +158,13 @@ func TestCopiesAfterAFailure(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				d := &stallingDevice{Device: hostDevice(t, false)}
+				d := &stallingDevice{Device: openHostDevice(t, false)}
 				var err error
 				if d.gate, err = d.Alloc(4096, gpu.Private); err != nil {
 					t.Fatal(err)
 				}
 
-				a := awaitFullSize(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
+				a := awaitFullSize(t, openArena(t, Config{Device: d, BudgetBytes: 64 << 20}))
 				engine, err := a.NewStaging(65536)
 				if err != nil {
 					t.Fatal(err)
@@ -174,7 +174,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 				b := newBatch(t, a, nil, 65536, 65536)
 				a.Fill(b.pages, b.bytes, b.refs, b.errs)
 				b.checkErrors(t, "fill")
-				memory := engine.(*shared).mem.Bytes()
+				memory := engine.(*sharedMemory).mem.Bytes()
 				to := [][]tier.Span{{{Addr: engine.Addr(), Bytes: 65536}}}
 				if c.destinations != nil {
 					to = c.destinations(to[0][0])
@@ -237,15 +237,15 @@ func (d *limitedDevice) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 // for leaks).
 func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 	for n := range 3 { // two lanes' result buffers, then the first extent
-		d := &limitedDevice{Device: hostDevice(t, false), allocsLeft: n}
+		d := &limitedDevice{Device: openHostDevice(t, false), allocsLeft: n}
 		if _, err := Open(t.Context(), Config{Device: d, BudgetBytes: 64 << 20}); !errors.Is(err, paging.ErrNoSpace) {
 			t.Errorf("Open with no memory for allocation %d: got %v, want ErrNoSpace", n, err)
 		}
 	}
 
 	// Later failures only stop growth.
-	d := &limitedDevice{Device: hostDevice(t, false), allocsLeft: 4}
-	a := open(t, Config{Device: d, BudgetBytes: 64 << 20})
+	d := &limitedDevice{Device: openHostDevice(t, false), allocsLeft: 4}
+	a := openArena(t, Config{Device: d, BudgetBytes: 64 << 20})
 	testutil.Eventually(t, "growth pauses", func() bool { return a.Usage().Reason != "" })
 	if u := a.Usage(); u.Reason == "" || u.State != tier.Ready || u.HeldBytes >= u.BudgetBytes {
 		t.Errorf("usage = %+v, want ready, below the budget and with a reason", u)
@@ -261,9 +261,12 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 
 // Device staging has its own budget, which Close refunds.
 func TestDeviceStagingIsBounded(t *testing.T) {
-	a := awaitFullSize(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20, StagingBytes: 1 << 20}))
+	a := awaitFullSize(
+		t,
+		openArena(t, Config{Device: openHostDevice(t, false), BudgetBytes: 64 << 20, StagingBytes: 1 << 20}),
+	)
 	before := a.Usage().HeldBytes
-	w, err := a.NewStaging(1 << 20)
+	staging, err := a.NewStaging(1 << 20)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -274,7 +277,7 @@ func TestDeviceStagingIsBounded(t *testing.T) {
 	if u := a.Usage(); u.HeldBytes != before+1<<20 || u.HeldBytes > u.BudgetBytes {
 		t.Errorf("got %d bytes held of a budget of %d, want 1 MiB more than %d", u.HeldBytes, u.BudgetBytes, before)
 	}
-	if err := w.Close(); err != nil {
+	if err := staging.Close(); err != nil {
 		t.Error(err)
 	}
 	if u := a.Usage(); u.HeldBytes != before {

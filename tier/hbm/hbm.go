@@ -27,11 +27,11 @@ type Arena struct {
 	cfg   Config
 	lanes chan *lane // idle lanes
 
-	use     sync.RWMutex           // read-locked during transfers, so that Close waits for them
+	closeMu sync.RWMutex           // read-locked during transfers, so that Close waits for them
 	closed  bool                   // guarded by use
 	failure atomic.Pointer[string] // why the device failed, or nil
 
-	hosts struct {
+	registered struct {
 		sync.RWMutex
 		mems []gpu.Mem // registered host memory
 	}
@@ -39,8 +39,8 @@ type Arena struct {
 
 var _ tier.Device = (*Arena)(nil)
 
-// lanes is the number of concurrent batches. With two, one copies while the other synchronizes.
-const lanes = 2
+// numLanes is the number of concurrent batches. With two, one copies while the other synchronizes.
+const numLanes = 2
 
 // Open creates the streams and the first extent, and continues growing in the background. It
 // returns paging.ErrInvalid for a bad Config, paging.ErrNoSpace if memory is short, and
@@ -54,14 +54,14 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 			cfg.Device.Info().Name, paging.ErrInvalid)
 	}
 
-	a := &Arena{cfg: cfg, lanes: make(chan *lane, lanes)}
+	a := &Arena{cfg: cfg, lanes: make(chan *lane, numLanes)}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, a.closeLanes())
 		}
 	}()
 
-	for range lanes {
+	for range numLanes {
 		l, err := newLane(cfg.Device) //nolint:contextcheck // a lane lives as long as the tier
 		if err != nil {
 			return nil, fmt.Errorf("hbm tier: %w", err)
@@ -78,7 +78,7 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 		ReservedBytes: cfg.StagingBytes,
 		Quotas:        cfg.Quotas,
 		Create:        cfg.create,
-		Check:         cfg.check,
+		Check:         cfg.checkMemory,
 		ID:            extentID,
 		Descriptors:   descriptors,
 		Changed:       cfg.Changed,
@@ -89,8 +89,8 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 
 // Pool describes the memory to engines.
 func (a *Arena) Pool() tier.Pool {
-	i := a.cfg.Device.Info()
-	return tier.Pool{Driver: i.Driver, Name: i.Name, UUID: i.UUID, ExtentBytes: a.cfg.ExtentBytes,
+	info := a.cfg.Device.Info()
+	return tier.Pool{Driver: info.Driver, Name: info.Name, UUID: info.UUID, ExtentBytes: a.cfg.ExtentBytes,
 		MaxExtents: int((a.cfg.BudgetBytes - a.cfg.StagingBytes) / a.cfg.ExtentBytes)}
 }
 
@@ -104,14 +104,14 @@ func (a *Arena) Register(b []byte) (release func()) {
 		return func() {}
 	}
 
-	a.hosts.Lock()
-	a.hosts.mems = append(a.hosts.mems, m)
-	a.hosts.Unlock()
+	a.registered.Lock()
+	a.registered.mems = append(a.registered.mems, m)
+	a.registered.Unlock()
 
 	return func() {
-		a.hosts.Lock()
-		a.hosts.mems = slices.DeleteFunc(a.hosts.mems, func(x gpu.Mem) bool { return x == m })
-		a.hosts.Unlock()
+		a.registered.Lock()
+		a.registered.mems = slices.DeleteFunc(a.registered.mems, func(x gpu.Mem) bool { return x == m })
+		a.registered.Unlock()
 		if err := m.Free(); err != nil {
 			a.cfg.Logger.Error("failed to unregister host memory from the device", "bytes", len(b), "error", err)
 		}
@@ -120,9 +120,9 @@ func (a *Arena) Register(b []byte) (release func()) {
 
 // addrOf returns the device address of host memory, or false if it is not registered.
 func (a *Arena) addrOf(b []byte) (gpu.Addr, bool) {
-	a.hosts.RLock()
-	defer a.hosts.RUnlock()
-	for _, m := range a.hosts.mems {
+	a.registered.RLock()
+	defer a.registered.RUnlock()
+	for _, m := range a.registered.mems {
 		if at, ok := gpu.AddrIn(m, b); ok {
 			return at, true
 		}
@@ -148,8 +148,8 @@ func (a *Arena) Bytes(r tier.Ref, n uint32) []byte {
 
 // Fill implements tier.Device.
 func (a *Arena) Fill(pages []tier.Page, src [][]byte, refs []tier.Ref, errs []error) {
-	a.use.RLock()
-	defer a.use.RUnlock()
+	a.closeMu.RLock()
+	defer a.closeMu.RUnlock()
 
 	if a.closed {
 		for i := range errs {
@@ -158,9 +158,9 @@ func (a *Arena) Fill(pages []tier.Page, src [][]byte, refs []tier.Ref, errs []er
 		return
 	}
 
-	items := make([]item, len(pages))
+	items := make([]pageTransfer, len(pages))
 	for i, p := range pages {
-		items[i] = item{bytes: int64(p.Bytes), want: p.Sum, slot: a.Addr(refs[i]), src: src[i]}
+		items[i] = pageTransfer{bytes: int64(p.Bytes), wantSum: p.Sum, slot: a.Addr(refs[i]), src: src[i]}
 	}
 	a.transfer(context.Background(), items, errs)
 }
@@ -172,29 +172,34 @@ func (a *Arena) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs [
 
 // loadAll implements Load and LoadAll. Pages with invalid arguments fail without being transferred.
 func (a *Arena) loadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
-	a.use.RLock()
-	defer a.use.RUnlock()
+	a.closeMu.RLock()
+	defer a.closeMu.RUnlock()
 
-	items := make([]item, 0, len(pages))
-	var at []int // index into pages of each item
-for i, p := range pages {
-errs[i] = a.CheckLoad(p, refs[i], dst[i])
+	items := make([]pageTransfer, 0, len(pages))
+	var pageIndexes []int // index into pages of each item
+	for i, p := range pages {
+		errs[i] = a.CheckLoad(p, refs[i], dst[i])
 		if errs[i] == nil {
-			items = append(items, item{bytes: int64(p.Bytes), want: p.Sum, slot: a.Addr(refs[i]), dst: dst[i]})
-			at = append(at, i)
+			items = append(items, pageTransfer{
+				bytes:   int64(p.Bytes),
+				wantSum: p.Sum,
+				slot:    a.Addr(refs[i]),
+				dst:     dst[i],
+			})
+			pageIndexes = append(pageIndexes, i)
 		}
 	}
 
 	results := make([]error, len(items))
 	a.transfer(ctx, items, results)
-	for j, i := range at {
+	for j, i := range pageIndexes {
 		errs[i] = results[j]
 	}
 }
 
 // transfer runs items on a lane and stores each result in errs. ctx only bounds the wait for a
 // lane. The caller holds a.use and has checked that the arena is open.
-func (a *Arena) transfer(ctx context.Context, items []item, errs []error) {
+func (a *Arena) transfer(ctx context.Context, items []pageTransfer, errs []error) {
 	if len(items) == 0 {
 		return
 	}
@@ -271,15 +276,15 @@ func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owne
 	}
 
 	clear(refs)
-	a.use.RLock()
-	defer a.use.RUnlock()
+	a.closeMu.RLock()
+	defer a.closeMu.RUnlock()
 
 	// Allocate as many slots as possible, then fill them in one batch.
 	var failed error
-	var items []item
-	var at []int // index into pages of each item
-for i, p := range pages {
-if ctx.Err() != nil {
+	var items []pageTransfer
+	var pageIndexes []int // index into pages of each item
+	for i, p := range pages {
+		if ctx.Err() != nil {
 			failed = fmt.Errorf("store: %w: %w", context.Cause(ctx), paging.ErrExpired)
 			break
 		}
@@ -291,13 +296,13 @@ if ctx.Err() != nil {
 		}
 
 		refs[i] = r
-		at = append(at, i)
-		items = append(items, item{bytes: int64(p.Bytes), want: p.Sum, slot: a.Addr(r), src: src[i]})
+		pageIndexes = append(pageIndexes, i)
+		items = append(items, pageTransfer{bytes: int64(p.Bytes), wantSum: p.Sum, slot: a.Addr(r), src: src[i]})
 	}
 
 	errs := make([]error, len(items))
 	a.transfer(ctx, items, errs)
-	for j, i := range at {
+	for j, i := range pageIndexes {
 		if errs[j] != nil {
 			// Leak the slot if the device may still write to it.
 			if paging.PendingIO(errs[j]) == nil {
@@ -322,8 +327,8 @@ func (a *Arena) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) e
 // Close implements tier.Tier. It waits for running batches. Other processes keep their mappings.
 func (a *Arena) Close() error {
 	a.Stop()
-	a.use.Lock()
-	defer a.use.Unlock()
+	a.closeMu.Lock()
+	defer a.closeMu.Unlock()
 	a.closed = true
 	return errors.Join(a.closeLanes(), a.Arena.Close())
 }

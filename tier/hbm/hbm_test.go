@@ -18,9 +18,9 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("runtime.ensureSigM")) }
 
-// hostDevice opens a 1 GiB device that is emulated in host memory. strict sets host.Config.Strict. It is closed when
-// the test ends.
-func hostDevice(t *testing.T, strict bool) gpu.Device {
+// openHostDevice opens a 1 GiB device that is emulated in host memory. strict sets
+// host.Config.Strict. It is closed when the test ends.
+func openHostDevice(t *testing.T, strict bool) gpu.Device {
 	t.Helper()
 	d, err := host.Open(host.Config{MemoryBytes: 1 << 30, PageSum: paging.Checksum, Strict: strict})
 	if err != nil {
@@ -38,8 +38,8 @@ func closeDevice(t *testing.T, d gpu.Device) {
 	}
 }
 
-// open opens an arena that is closed when the test ends.
-func open(t *testing.T, cfg Config) *Arena {
+// openArena opens an arena that is closed when the test ends.
+func openArena(t *testing.T, cfg Config) *Arena {
 	t.Helper()
 	a, err := Open(t.Context(), cfg)
 	if err != nil {
@@ -81,16 +81,16 @@ func runConformance(t *testing.T, device func(t *testing.T) gpu.Device) {
 }
 
 func TestConformanceOnHost(t *testing.T) {
-	runConformance(t, func(t *testing.T) gpu.Device { return hostDevice(t, false) })
+	runConformance(t, func(t *testing.T) gpu.Device { return openHostDevice(t, false) })
 }
 
 func TestConformanceOnStrictHost(t *testing.T) {
-	runConformance(t, func(t *testing.T) gpu.Device { return hostDevice(t, true) })
+	runConformance(t, func(t *testing.T) gpu.Device { return openHostDevice(t, true) })
 }
 
 // Open rejects invalid configurations and unsuitable devices.
 func TestConfig(t *testing.T) {
-	d := hostDevice(t, false)
+	d := openHostDevice(t, false)
 	for name, bad := range map[string]Config{
 		"no device":                {BudgetBytes: 8 << 20},
 		"no budget":                {Device: d},
@@ -166,7 +166,7 @@ func (b *batch) checkErrors(t *testing.T, what string) {
 // Batches work with registered and unregistered memory, and a modified slot is detected on the way
 // out.
 func TestBatches(t *testing.T) {
-	a := awaitFullSize(t, open(t, Config{Device: hostDevice(t, true), BudgetBytes: 64 << 20}))
+	a := awaitFullSize(t, openArena(t, Config{Device: openHostDevice(t, true), BudgetBytes: 64 << 20}))
 	ram, err := shm.CreateExtent("kvtier-test", 32<<20, shm.Options{NUMANode: -1})
 	if err != nil {
 		t.Fatal(err)
@@ -221,7 +221,7 @@ func TestBatches(t *testing.T) {
 
 // Engines receive each extent's generation table and then the extent, and can map both read-only.
 func TestExtentDescriptors(t *testing.T) {
-	a := awaitFullSize(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20}))
+	a := awaitFullSize(t, openArena(t, Config{Device: openHostDevice(t, false), BudgetBytes: 64 << 20}))
 	r, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode)
 	if err != nil {
 		t.Fatal(err)
@@ -234,7 +234,7 @@ func TestExtentDescriptors(t *testing.T) {
 
 	// The extent's ID is in the HBM range, and its low bits index one of the pool's 7 extents.
 	s := a.Slot(r, 4096, 0)
-	if s.Extent != list[1].ID || s.Extent < poolIDs || s.Extent >= 2*poolIDs || s.Extent%maxExtents >= 7 {
+	if s.Extent != list[1].ID || s.Extent < firstPoolID || s.Extent >= 2*firstPoolID || s.Extent%maxExtents >= 7 {
 		t.Errorf("extent ID %#x does not match its descriptor or is out of range", uint32(s.Extent))
 	}
 

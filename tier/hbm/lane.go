@@ -29,11 +29,11 @@ const (
 	batchTimeout = 30 * time.Second
 )
 
-// item is the transfer of one page into an HBM slot, out of it, or both.
-type item struct {
+// pageTransfer is the transfer of one page into an HBM slot, out of it, or both.
+type pageTransfer struct {
 	bytes        int64
 	slot         gpu.Addr
-	want         uint64     // expected checksum
+	wantSum      uint64     // expected checksum
 	acceptAnySum bool       // no expected checksum; accept the computed one
 	src          []byte     // host source, or nil
 	from         []gpu.Copy // device-to-device copies into the slot
@@ -86,7 +86,7 @@ func newLane(dev gpu.Device) (_ *lane, err error) {
 	}
 
 	// A warm-up launch makes the driver allocate its resources before engines fill the device.
-	return l, errors.Join(l.sum([]item{{bytes: 16, sumAt: l.sums.Addr()}}), l.sync())
+	return l, errors.Join(l.queueChecksums([]pageTransfer{{bytes: 16, sumAt: l.sums.Addr()}}), l.sync())
 }
 
 // close frees the lane's resources. It must be idle.
@@ -117,10 +117,10 @@ func (l *lane) close() error {
 type addrResolver func(b []byte) (gpu.Addr, bool)
 
 // run transfers items and sets each item's result. A returned error applies to all of them.
-func (l *lane) run(resolve addrResolver, items []item) error {
+func (l *lane) run(resolve addrResolver, items []pageTransfer) error {
 	for len(items) > 0 {
 		n := min(len(items), maxBatchPages)
-		if err := l.batch(resolve, items[:n]); err != nil {
+		if err := l.runBatch(resolve, items[:n]); err != nil {
 			return err
 		}
 		items = items[n:]
@@ -128,9 +128,9 @@ func (l *lane) run(resolve addrResolver, items []item) error {
 	return nil
 }
 
-// batch copies items in, then out, and then verifies them at their final destination. Verifying
+// runBatch copies items in, then out, and then verifies them at their final destination. Verifying
 // first would miss a stray engine write between the checksum and the copy.
-func (l *lane) batch(resolve addrResolver, items []item) error {
+func (l *lane) runBatch(resolve addrResolver, items []pageTransfer) error {
 	if items[0].scatter != nil {
 		return l.scatter(resolve, items)
 	}
@@ -144,7 +144,7 @@ func (l *lane) batch(resolve addrResolver, items []item) error {
 	if err := l.copyOut(resolve, items); err != nil {
 		return err
 	}
-	if err := l.sum(items); err != nil {
+	if err := l.queueChecksums(items); err != nil {
 		return err
 	}
 	if err := l.sync(); err != nil {
@@ -154,7 +154,7 @@ func (l *lane) batch(resolve addrResolver, items []item) error {
 }
 
 // verify compares the items' checksums, computing on the host any that the device could not.
-func (l *lane) verify(items []item) (err error) {
+func (l *lane) verify(items []pageTransfer) (err error) {
 	for i := range items {
 		it := &items[i]
 		switch {
@@ -171,20 +171,21 @@ func (l *lane) verify(items []item) (err error) {
 		}
 
 		if it.acceptAnySum {
-			it.want = it.sum
-		} else if it.sum != it.want {
+			it.wantSum = it.sum
+		} else if it.sum != it.wantSum {
 			it.err = fmt.Errorf("page on the device has checksum %016x, want %016x: %w",
-				it.sum, it.want, paging.ErrCorrupt)
+				it.sum, it.wantSum, paging.ErrCorrupt)
 		}
 	}
 	return nil
 }
 
-// summable reports whether a page has the 16-byte alignment that the device's checksum kernel needs.
-func summable(at gpu.Addr, bytes int64) bool { return at%16 == 0 && bytes%16 == 0 }
+// canSumOnDevice reports whether a page has the 16-byte alignment that the device's checksum kernel
+// needs.
+func canSumOnDevice(at gpu.Addr, bytes int64) bool { return at%16 == 0 && bytes%16 == 0 }
 
 // copyIn queues the copies into the slots.
-func (l *lane) copyIn(resolve addrResolver, items []item) error {
+func (l *lane) copyIn(resolve addrResolver, items []pageTransfer) error {
 	var batch []gpu.Copy
 	for i := range items {
 		it := &items[i]
@@ -212,13 +213,13 @@ func (l *lane) copyIn(resolve addrResolver, items []item) error {
 	return nil
 }
 
-// sum queues the checksum kernels and the copy of their results to the host.
-func (l *lane) sum(items []item) error {
+// queueChecksums queues the checksum kernels and the copy of their results to the host.
+func (l *lane) queueChecksums(items []pageTransfer) error {
 	// A launch handles one page size, so group runs of equal size.
 	for from := 0; from < len(items); {
 		to := from + 1
 		for to < len(items) && items[to].bytes == items[from].bytes &&
-(items[to].sumAt == 0) == (items[from].sumAt == 0) {
+			(items[to].sumAt == 0) == (items[from].sumAt == 0) {
 			to++
 		}
 
@@ -235,33 +236,34 @@ func (l *lane) sum(items []item) error {
 	}
 
 	results := gpu.Copy{Dst: l.bounce.Addr() + bounceBufferBytes, Src: l.sums.Addr(), Bytes: int64(8 * len(items))}
-return deviceError(l.stream.Copy([]gpu.Copy{results}))
+	return deviceError(l.stream.Copy([]gpu.Copy{results}))
 }
 
-// copyOut queues the copies to the host, and chooses where the device will checksum each page. Bounced copies complete synchronously.
-func (l *lane) copyOut(resolve addrResolver, items []item) error {
+// copyOut queues the copies to the host, and chooses where the device will checksum each page.
+// Bounced copies complete synchronously.
+func (l *lane) copyOut(resolve addrResolver, items []pageTransfer) error {
 	var batch []gpu.Copy
 	for i := range items {
 		it := &items[i]
 		switch {
 		case it.noSlot:
 		case it.dst == nil:
-			if summable(it.slot, it.bytes) {
+			if canSumOnDevice(it.slot, it.bytes) {
 				it.sumAt = it.slot
 			}
 		default:
 			at, registered := resolve(it.dst)
-if !registered {
-if err := l.copyOutBounced(it.dst, it.slot); err != nil {
-return err
-}
-continue
-}
+			if !registered {
+				if err := l.copyOutBounced(it.dst, it.slot); err != nil {
+					return err
+				}
+				continue
+			}
 
-batch = append(batch, gpu.Copy{Dst: at, Src: it.slot, Bytes: it.bytes})
-if summable(at, it.bytes) {
-it.sumAt = at
-}
+			batch = append(batch, gpu.Copy{Dst: at, Src: it.slot, Bytes: it.bytes})
+			if canSumOnDevice(at, it.bytes) {
+				it.sumAt = at
+			}
 		}
 	}
 	return deviceError(l.stream.Copy(batch))
@@ -290,7 +292,7 @@ func (l *lane) copyOutBounced(dst []byte, slot gpu.Addr) error {
 
 // sumBounced computes the checksum of a slot on the host, for pages that the device cannot
 // checksum.
-func (l *lane) sumBounced(it *item) (uint64, error) {
+func (l *lane) sumBounced(it *pageTransfer) (uint64, error) {
 	var h paging.Hasher
 	h.Reset()
 	err := l.readInChunks(it.slot, it.bytes, func(b []byte) { _, _ = h.Write(b) }) // never fails
@@ -357,7 +359,7 @@ func (l *lane) sync() error {
 }
 
 // gatherToHost copies the pages that have no HBM slot directly to the host.
-func (l *lane) gatherToHost(items []item) error {
+func (l *lane) gatherToHost(items []pageTransfer) error {
 	for i := range items {
 		it := &items[i]
 		if !it.noSlot {
@@ -375,11 +377,11 @@ func (l *lane) gatherToHost(items []item) error {
 }
 
 // scatter copies pages into engine memory, waits, and verifies them.
-func (l *lane) scatter(resolve addrResolver, items []item) error {
+func (l *lane) scatter(resolve addrResolver, items []pageTransfer) error {
 	var batch []gpu.Copy
 	for i := range items {
 		it := &items[i]
-		if !it.noSlot && summable(it.slot, it.bytes) {
+		if !it.noSlot && canSumOnDevice(it.slot, it.bytes) {
 			it.sumAt = it.slot
 		}
 
@@ -407,7 +409,7 @@ func (l *lane) scatter(resolve addrResolver, items []item) error {
 		}
 	}
 
-	if err := l.sum(items); err != nil {
+	if err := l.queueChecksums(items); err != nil {
 		return err
 	}
 	if err := l.sync(); err != nil {

@@ -11,7 +11,8 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
-// memory is one extent: an exported device allocation and its generation table in host memory. The table has a counter per slot, from which readers can tell that the slot has been reused.
+// memory is one extent: an exported device allocation and its generation table in host memory. The
+// table has a counter per slot, from which readers can tell that the slot has been reused.
 type memory struct {
 	mem   gpu.Mem
 	file  *os.File
@@ -32,13 +33,13 @@ func (m *memory) Close() error {
 	return errors.Join(m.file.Close(), m.table.Close(), m.mem.Free())
 }
 
-// poolIDs starts the range of HBM extent ids, which lies between those of RAM and staging.
-const poolIDs = paging.ExtentID(1) << 30
+// firstPoolID starts the range of HBM extent ids, which lies between those of RAM and staging.
+const firstPoolID = paging.ExtentID(1) << 30
 
 // extentID builds an extent's id from its sequence number and, in the low bits, its pool index.
 // Engines use the pool index to place the extent in their address range.
 func extentID(number uint32, poolIndex int) paging.ExtentID {
-	return poolIDs | paging.ExtentID(number)<<poolIndexBits&(poolIDs-1) | paging.ExtentID(poolIndex)
+	return firstPoolID | paging.ExtentID(number)<<poolIndexBits&(firstPoolID-1) | paging.ExtentID(poolIndex)
 }
 
 // descriptors returns what an engine receives for an extent. The table goes first, so that the
@@ -50,8 +51,8 @@ func descriptors(id paging.ExtentID, m *memory) []shm.Extent {
 	}
 }
 
-// check returns an error if the host cannot spare the given bytes.
-func (c *Config) check(bytes int64) error {
+// checkMemory returns an error if the host cannot spare the given bytes.
+func (c *Config) checkMemory(bytes int64) error {
 	if c.FreeMemory == nil {
 		return nil
 	}

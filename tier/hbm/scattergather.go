@@ -18,16 +18,16 @@ import (
 
 // Gather implements tier.ScatterGatherer.
 func (a *Arena) Gather(pages []tier.Page, from [][]tier.Span, refs []tier.Ref, host [][]byte, errs []error) {
-	a.use.RLock()
-	defer a.use.RUnlock()
+	a.closeMu.RLock()
+	defer a.closeMu.RUnlock()
 
 	if a.failIfClosed(errs) {
 		return
 	}
 
-	items := make([]item, len(pages))
+	items := make([]pageTransfer, len(pages))
 	for i, p := range pages {
-		items[i] = item{bytes: int64(p.Bytes), acceptAnySum: true, dst: host[i]}
+		items[i] = pageTransfer{bytes: int64(p.Bytes), acceptAnySum: true, dst: host[i]}
 		if refs[i] != 0 {
 			items[i].slot = a.Addr(refs[i])
 			items[i].from = spanCopies(items[i].slot, from[i], true /* gather */)
@@ -68,16 +68,16 @@ func spanCopies(at gpu.Addr, spans []tier.Span, gather bool) []gpu.Copy {
 
 // Scatter implements tier.ScatterGatherer.
 func (a *Arena) Scatter(pages []tier.Page, refs []tier.Ref, host [][]byte, to [][]tier.Span, errs []error) {
-	a.use.RLock()
-	defer a.use.RUnlock()
+	a.closeMu.RLock()
+	defer a.closeMu.RUnlock()
 
 	if a.failIfClosed(errs) {
 		return
 	}
 
-	items := make([]item, len(refs))
+	items := make([]pageTransfer, len(refs))
 	for i := range refs {
-		it := item{scatter: to[i], src: host[i], bytes: int64(pages[i].Bytes), want: pages[i].Sum}
+		it := pageTransfer{scatter: to[i], src: host[i], bytes: int64(pages[i].Bytes), wantSum: pages[i].Sum}
 
 		// Choose what to verify: the source slot, or else a destination that the device can
 		// checksum.
@@ -85,7 +85,7 @@ func (a *Arena) Scatter(pages []tier.Page, refs []tier.Ref, host [][]byte, to []
 		case refs[i] != 0:
 			it.slot = a.Addr(refs[i])
 			it.src = nil
-		case len(to[i]) == 1 && summable(gpu.Addr(to[i][0].Addr), it.bytes):
+		case len(to[i]) == 1 && canSumOnDevice(gpu.Addr(to[i][0].Addr), it.bytes):
 			it.slot = gpu.Addr(to[i][0].Addr)
 		default:
 			it.noSlot = true
@@ -109,7 +109,7 @@ func (a *Arena) failIfClosed(errs []error) bool {
 
 // transferIsolated is like transfer, but if the batch contains an invalid engine address it retries
 // page by page, so that only the bad pages fail.
-func (a *Arena) transferIsolated(items []item, errs []error) {
+func (a *Arena) transferIsolated(items []pageTransfer, errs []error) {
 	a.transfer(context.Background(), items, errs)
 	if len(items) < 2 || !errors.Is(errs[0], paging.ErrInvalid) {
 		return
@@ -119,8 +119,8 @@ func (a *Arena) transferIsolated(items []item, errs []error) {
 	}
 }
 
-// shared implements tier.SharedMemory.
-type shared struct {
+// sharedMemory implements tier.SharedMemory.
+type sharedMemory struct {
 	arena *Arena
 	mem   gpu.Mem
 	file  *os.File // nil for engine memory
@@ -147,7 +147,7 @@ func (a *Arena) NewStaging(bytes int64) (tier.SharedMemory, error) {
 		a.ReleaseStaging(bytes)
 		return nil, fmt.Errorf("export device staging: %w", errors.Join(deviceError(err), m.Free()))
 	}
-	return &shared{arena: a, mem: m, file: f, bytes: bytes}, nil
+	return &sharedMemory{arena: a, mem: m, file: f, bytes: bytes}, nil
 }
 
 // NewRegion imports device memory of exactly the given size that an engine exported. The caller
@@ -163,17 +163,17 @@ func (a *Arena) NewRegion(f *os.File, bytes int64) (tier.SharedMemory, error) {
 			deviceError(err),
 		)
 	}
-	return &shared{arena: a, mem: m}, nil
+	return &sharedMemory{arena: a, mem: m}, nil
 }
 
 // Addr implements tier.SharedMemory.
-func (s *shared) Addr() uint64 { return uint64(s.mem.Addr()) }
+func (s *sharedMemory) Addr() uint64 { return uint64(s.mem.Addr()) }
 
 // Bytes implements tier.SharedMemory.
-func (s *shared) Bytes() int64 { return s.mem.Size() }
+func (s *sharedMemory) Bytes() int64 { return s.mem.Size() }
 
 // FD implements tier.SharedMemory.
-func (s *shared) FD() int {
+func (s *sharedMemory) FD() int {
 	if s.file == nil {
 		return -1
 	}
@@ -181,7 +181,7 @@ func (s *shared) FD() int {
 }
 
 // Close implements tier.SharedMemory.
-func (s *shared) Close() error {
+func (s *sharedMemory) Close() error {
 	var err error
 	if s.file != nil {
 		err = s.file.Close()

@@ -17,8 +17,8 @@ import (
 // overwrites a few bytes after a given number of stream calls.
 type strayWriteDevice struct {
 	gpu.Device
-	at gpu.Addr // where to write
-after int // Copy and Launch calls until the write; 0 disables it
+	at        gpu.Addr // where to write
+	callsLeft int      // Copy and Launch calls until the write; 0 disables it
 }
 
 // strayWriteStream is a stream of a strayWriteDevice.
@@ -32,30 +32,30 @@ func (d *strayWriteDevice) NewStream() (gpu.Stream, error) {
 	return &strayWriteStream{s, d}, err
 }
 
-// stray counts one call, and queues the stray write if it is due.
-func (s *strayWriteStream) stray() error {
-	if s.dev.after == 0 {
+// maybeWrite counts one call, and queues the stray write if it is due.
+func (s *strayWriteStream) maybeWrite() error {
+	if s.dev.callsLeft == 0 {
 		return nil
 	}
-	s.dev.after--
-	if s.dev.after > 0 {
+	s.dev.callsLeft--
+	if s.dev.callsLeft > 0 {
 		return nil
 	}
 	return s.Fill(s.dev.at, 3, 0x5a)
 }
 
 func (s *strayWriteStream) Copy(batch []gpu.Copy) error {
-	return errors.Join(s.Stream.Copy(batch), s.stray())
+	return errors.Join(s.Stream.Copy(batch), s.maybeWrite())
 }
 
 func (s *strayWriteStream) Launch(k gpu.Kernel) error {
-	return errors.Join(s.Stream.Launch(k), s.stray())
+	return errors.Join(s.Stream.Launch(k), s.maybeWrite())
 }
 
 // Whenever a stray write lands during an offload, the page either arrives intact or is rejected.
 func TestStrayWriteDuringOffload(t *testing.T) {
-	d := &strayWriteDevice{Device: hostDevice(t, true)}
-	a := awaitFullSize(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
+	d := &strayWriteDevice{Device: openHostDevice(t, true)}
+	a := awaitFullSize(t, openArena(t, Config{Device: d, BudgetBytes: 64 << 20}))
 	memory, err := shm.CreateExtent("kvtier-test", 1<<20, shm.Options{NUMANode: -1})
 	if err != nil {
 		t.Fatal(err)
@@ -75,7 +75,7 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		copy(engine.(*shared).mem.Bytes(), content)
+		copy(engine.(*sharedMemory).mem.Bytes(), content)
 		refs := []tier.Ref{r}
 		for name, dst := range map[string][]byte{
 			"registered":   memory.Bytes()[:size],
@@ -84,7 +84,7 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 			for _, gather := range []bool{false, true} {
 				// Inject the write after the first stream call, then after the second, and so on,
 				// until the transfer ends before the write is due.
-				refused, stray := 0, 0
+				rejected, injected := 0, 0
 				for n := 1; ; n++ {
 					pages := []tier.Page{page}
 					errs := make([]error, 1)
@@ -95,7 +95,7 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 
 					clear(dst)
 					d.at = a.Addr(r) + 100
-					d.after = n
+					d.callsLeft = n
 					if gather {
 						a.Gather(pages, [][]tier.Span{{{Addr: engine.Addr(), Bytes: int64(size)}}}, refs,
 							[][]byte{dst}, errs)
@@ -107,20 +107,20 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 					if errs[0] == nil && paging.Checksum(dst) != pages[0].Sum {
 						t.Errorf("%s: wrong bytes were returned without an error", what)
 					} else if errs[0] != nil {
-						refused++
+						rejected++
 					}
-					if d.after > 0 {
-						d.after = 0
+					if d.callsLeft > 0 {
+						d.callsLeft = 0
 						break
 					}
-					stray++
+					injected++
 				}
 
 				// The test must have injected several writes. For LoadAll, the last of them land
 				// after the page has left the slot, so not every transfer may be rejected.
-				if stray < 2 || (!gather && refused == stray) {
+				if injected < 2 || (!gather && rejected == injected) {
 					t.Errorf("%d bytes %s: %d of %d stray writes failed the transfer; want at least 2 writes, "+
-"and some that LoadAll survives", size, name, refused, stray)
+						"and some that LoadAll survives", size, name, rejected, injected)
 				}
 			}
 		}

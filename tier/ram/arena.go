@@ -20,11 +20,12 @@ import (
 type Arena struct {
 	*arena.Arena[*memory]
 
-	tenant string
-	use    sync.RWMutex // read-locked by Store and Load, so that Close waits for them
+	tenant  string
+	closeMu sync.RWMutex // read-locked by Store and Load, so that Close waits for them
 }
 
-// memory is one extent: a memfd that starts with its generation table. The table has a counter per slot, from which readers can tell that the slot has been reused.
+// memory is one extent: a memfd that starts with its generation table. The table has a counter per
+// slot, from which readers can tell that the slot has been reused.
 type memory struct {
 	*shm.Memory
 	release func() // returned by Config.Mapped
@@ -99,7 +100,7 @@ func (c *Config) checkMemory(bytes int64) error {
 	if bytes > free-c.MarginBytes {
 		return fmt.Errorf(
 			"ram tier: %d bytes are needed and %d are available (%d free, %d kept as a margin): "+
-"lower the RAM budget or raise the memory limit: %w",
+				"lower the RAM budget or raise the memory limit: %w",
 			bytes,
 			max(0, free-c.MarginBytes),
 			free,
@@ -142,8 +143,8 @@ func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owne
 	}
 
 	clear(refs)
-	a.use.RLock()
-	defer a.use.RUnlock()
+	a.closeMu.RLock()
+	defer a.closeMu.RUnlock()
 
 	var failed error
 	for i, p := range pages {
@@ -167,8 +168,8 @@ func (a *Arena) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) e
 		return fmt.Errorf("load: %w: %w", context.Cause(ctx), paging.ErrExpired)
 	}
 
-	a.use.RLock()
-	defer a.use.RUnlock()
+	a.closeMu.RLock()
+	defer a.closeMu.RUnlock()
 
 	if err := a.CheckLoad(p, r, dst); err != nil {
 		return err
@@ -182,7 +183,7 @@ func (a *Arena) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) e
 // Close implements tier.Tier. Other processes keep their mappings.
 func (a *Arena) Close() error {
 	a.Stop()
-	a.use.Lock()
-	defer a.use.Unlock()
+	a.closeMu.Lock()
+	defer a.closeMu.Unlock()
 	return a.Arena.Close()
 }

@@ -13,7 +13,8 @@ import (
 
 // Config configures an Arena. Zero values select the defaults.
 type Config struct {
-	// BudgetBytes is the hard limit on extents (the shared-memory allocations that hold pages) plus staging. The minimum is 1 MiB.
+	// BudgetBytes is the hard limit on extents (the shared-memory allocations that hold pages) plus
+	// staging. The minimum is 1 MiB.
 	BudgetBytes int64
 	// MaxPageBytes is the largest supported page (default: 1/16 of the budget, up to
 	// paging.MaxPageBytes).
@@ -22,7 +23,8 @@ type Config struct {
 	// for MaxPageBytes, and shrinks with the number of tenants.
 	ExtentBytes int64
 	// StagingBytes is the part of the budget kept for staging (default: 1/4, up to 2 GiB; negative
-	// for none). Engines prepare pages for a commit in staging memory. The default shrinks by up to half if Quotas need the space.
+	// for none). Engines prepare pages for a commit in staging memory. The default shrinks by up to
+	// half if Quotas need the space.
 	StagingBytes int64
 	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
@@ -49,20 +51,20 @@ type Config struct {
 	// Logger, if set, receives state changes.
 	Logger *slog.Logger
 
-	fixedSize bool // the caller has set ExtentBytes
+	fixedSize    bool                                                               // the caller has set ExtentBytes
 	createExtent func(name string, bytes int64, o shm.Options) (*shm.Memory, error) // replaced by tests
 }
 
 // Limits and defaults; see Config. The divisors apply to the budget.
 const (
-minBudget         = 1 << 20
-	extentBytes       = 1 << 30
-	minExtents        = 8 // unless large pages need larger extents
-	stagingShare      = 4
-	maxDefaultStaging = 2 << 30
-	minStagingShare   = 128 // overrides maxDefaultStaging on large nodes
-	pageShare         = 16
-	defaultMargin     = 256 << 20
+	minBudget             = 1 << 20
+	maxDefaultExtentBytes = 1 << 30
+	minExtents            = 8 // unless large pages need larger extents
+	stagingDivisor        = 4
+	maxDefaultStaging     = 2 << 30
+	minStagingDivisor     = 128 // overrides maxDefaultStaging on large nodes
+	pageDivisor           = 16
+	defaultMargin         = 256 << 20
 
 	// One thread populates a few GB per second, so a large tier uses several.
 	bytesPerCreator = 64 << 30
@@ -71,22 +73,22 @@ minBudget         = 1 << 20
 
 // DefaultStagingBytes returns the part of a budget that is kept for staging, and so holds no pages.
 func DefaultStagingBytes(budget int64) int64 {
-	return min(budget/stagingShare, max(maxDefaultStaging, budget/minStagingShare))
+	return min(budget/stagingDivisor, max(maxDefaultStaging, budget/minStagingDivisor))
 }
 
 // withDefaults validates c and fills in its zero fields. The error lists every problem.
 func (c Config) withDefaults() (Config, error) {
 	var errs []error
-	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
+	addError := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 	if c.BudgetBytes < minBudget {
-		bad("BudgetBytes is %d, must be at least %d", c.BudgetBytes, minBudget)
+		addError("BudgetBytes is %d, must be at least %d", c.BudgetBytes, minBudget)
 	}
 	if c.MaxPageBytes < 0 || c.MaxPageBytes > paging.MaxPageBytes {
-		bad("MaxPageBytes is %d, must be 0 to %d", c.MaxPageBytes, paging.MaxPageBytes)
+		addError("MaxPageBytes is %d, must be 0 to %d", c.MaxPageBytes, paging.MaxPageBytes)
 	}
 
 	if c.MaxPageBytes == 0 {
-		c.MaxPageBytes = min(c.BudgetBytes/pageShare, paging.MaxPageBytes)
+		c.MaxPageBytes = min(c.BudgetBytes/pageDivisor, paging.MaxPageBytes)
 	}
 
 	switch {
@@ -100,16 +102,16 @@ func (c Config) withDefaults() (Config, error) {
 
 	c.fixedSize = c.ExtentBytes != 0
 	if c.ExtentBytes == 0 {
-		c.ExtentBytes = max(min(extentBytes, c.BudgetBytes/minExtents), minExtentBytes(c.MaxPageBytes))
+		c.ExtentBytes = max(min(maxDefaultExtentBytes, c.BudgetBytes/minExtents), minExtentBytes(c.MaxPageBytes))
 	}
 
 	c.ExtentBytes &^= paging.UnitBytes - 1
 	if c.ExtentBytes < minExtentBytes(c.MaxPageBytes) || c.ExtentBytes > c.BudgetBytes-c.StagingBytes {
-		bad("ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit in BudgetBytes - StagingBytes (%d)",
+		addError("ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit in BudgetBytes - StagingBytes (%d)",
 			c.ExtentBytes, c.MaxPageBytes, c.BudgetBytes-c.StagingBytes)
 	}
 	if c.MarginBytes < 0 {
-		bad("MarginBytes must not be negative")
+		addError("MarginBytes must not be negative")
 	}
 
 	if c.MarginBytes == 0 {

@@ -13,8 +13,9 @@ import (
 
 // This file chooses the NUMA nodes over which the RAM tier spreads its memory.
 
-// usableNUMANodes returns the nodes that the tier should span by default: those that the process's cpuset allows and that have both CPUs and memory. This excludes GPU and CXL memory. root is the root of
-// the file system. The result is empty if the topology is unknown.
+// usableNUMANodes returns the nodes that the tier should span by default: those that the process's
+// cpuset allows and that have both CPUs and memory. This excludes GPU and CXL memory. root is the
+// root of the file system. The result is empty if the topology is unknown.
 func usableNUMANodes(root fs.FS) []int {
 	read := func(name string) string {
 		text, _ := fs.ReadFile(root, name) // a missing file lists no nodes
@@ -76,7 +77,8 @@ func (c *Config) selectNUMANodes() ([]int, error) {
 		return nil, nil
 	}
 
-	// Container runtimes often forbid mbind. That must not prevent startup, since the configuration did not ask for NUMA placement.
+	// Container runtimes often forbid mbind. That must not prevent startup, since the configuration
+	// did not ask for NUMA placement.
 	if err := c.checkNUMANodes(nodes); err != nil {
 		c.Logger.Warn("cannot place RAM on NUMA nodes; allow mbind (CAP_SYS_NICE in a container)", "error", err)
 		return nil, nil

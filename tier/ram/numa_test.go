@@ -13,7 +13,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// twoSockets is a fake /sys and /proc with the usable NUMA nodes 0 and 2. Node 1 is outside the cpuset, and node 3 is GPU memory.
+// twoSockets is a fake /sys and /proc with the usable NUMA nodes 0 and 2. Node 1 is outside the
+// cpuset, and node 3 is GPU memory.
 var twoSockets = fstest.MapFS{
 	"sys/devices/system/node/has_memory": {Data: []byte("0-3\n")},
 	"sys/devices/system/node/has_cpu":    {Data: []byte("0-2\n")},
@@ -41,9 +42,9 @@ func TestAllocPrefersTheNUMANode(t *testing.T) {
 	}
 
 	// With one creator per node, two extents are in progress. Only the first extent can be filled.
-	a := open(t, cfg)
+	a := openArena(t, cfg)
 	testutil.Eventually(t, "two extents are populated at once", func() bool { return started.Load() == 3 })
-	refs, err := fill(t, a, "x", 1<<20)
+	refs, err := allocUntilFull(t, a, "x", 1<<20)
 	if !errors.Is(err, tier.ErrGrowing) {
 		t.Errorf("while extents are being created: %v, want %v", err, tier.ErrGrowing)
 	}
@@ -52,7 +53,7 @@ func TestAllocPrefersTheNUMANode(t *testing.T) {
 	awaitFullSize(t, a)
 
 	// expect allocates pages of 1 MiB that prefer one node, and checks that they are on node want.
-expect := func(pages, preferred, want int) {
+	expect := func(pages, preferred, want int) {
 		t.Helper()
 		for range pages {
 			r, err := a.Alloc("x", 1<<20, 1, preferred)
@@ -87,7 +88,7 @@ func TestForbiddenNUMABindingFailsOnlyExplicitNodes(t *testing.T) {
 		}
 		return shm.CreateExtent(name, bytes, o)
 	}
-	open(t, cfg)
+	openArena(t, cfg)
 
 	cfg.NUMANodes = []int{0, 2}
 	if _, err := Open(t.Context(), cfg); !errors.Is(err, syscall.EPERM) {

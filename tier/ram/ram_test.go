@@ -16,8 +16,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// open opens an arena that is closed when the test ends.
-func open(t *testing.T, cfg Config) *Arena {
+// openArena opens an arena that is closed when the test ends.
+func openArena(t *testing.T, cfg Config) *Arena {
 	t.Helper()
 	a, err := Open(t.Context(), cfg)
 	if err != nil {
@@ -48,7 +48,7 @@ func TestConformance(t *testing.T) {
 // A slot's generation, from which readers detect reuse, changes when its memory is allocated again
 // and not when it is freed.
 func TestGenerationIncrementsBeforeReuse(t *testing.T) {
-	a := open(t, Config{BudgetBytes: 8 << 20, StagingBytes: -1})
+	a := openArena(t, Config{BudgetBytes: 8 << 20, StagingBytes: -1})
 	r, err := a.Alloc("x", 64<<10, 1, tier.AnyNUMANode)
 	if err != nil {
 		t.Fatal(err)
@@ -77,7 +77,7 @@ func TestBudget(t *testing.T) {
 	// By default, a quarter of the budget is available for staging.
 	free := int64(1 << 30)
 	cfg := Config{BudgetBytes: 64 << 20, MarginBytes: 1 << 20, FreeMemory: func() (int64, error) { return free, nil }}
-	a := awaitFullSize(t, open(t, cfg))
+	a := awaitFullSize(t, openArena(t, cfg))
 	if err := a.ReserveStaging(16 << 20); err != nil {
 		t.Errorf("a quarter of the budget for staging: %v", err)
 	}
@@ -86,7 +86,8 @@ func TestBudget(t *testing.T) {
 	}
 
 	if u := a.Usage(); u.HeldBytes != u.BudgetBytes || u.UsedBytes > u.HeldBytes {
-		t.Errorf("got %d bytes held and %d used, want the whole budget of %d held and no more used", u.HeldBytes, u.UsedBytes, u.BudgetBytes)
+		t.Errorf("got %d bytes held and %d used, want the whole budget of %d held and no more used",
+			u.HeldBytes, u.UsedBytes, u.BudgetBytes)
 	}
 
 	a.ReleaseStaging(16 << 20)
@@ -97,7 +98,7 @@ func TestBudget(t *testing.T) {
 	// With half of the budget free, the arena starts with what fits next to staging.
 	var calls atomic.Int64
 	cfg.FreeMemory = func() (int64, error) { return 32<<20 - max(0, calls.Add(1)-2)*(8<<20), nil }
-	small := open(t, cfg)
+	small := openArena(t, cfg)
 	testutil.Eventually(t, "growth pauses", func() bool { return small.Usage().Impaired })
 	if u := small.Usage(); u.HeldBytes == 0 || u.HeldBytes >= 48<<20 {
 		t.Errorf("got %d bytes held with 32 MiB free, want some but less than 48 MiB", u.HeldBytes)
@@ -124,14 +125,15 @@ func TestBudget(t *testing.T) {
 }
 
 func TestLargestPageFits(t *testing.T) {
-	a := open(t, Config{BudgetBytes: 64 << 20, MaxPageBytes: 20 << 20, StagingBytes: -1})
+	a := openArena(t, Config{BudgetBytes: 64 << 20, MaxPageBytes: 20 << 20, StagingBytes: -1})
 	if _, err := a.Alloc("x", 20<<20, 1, tier.AnyNUMANode); err != nil {
 		t.Errorf("a page of MaxPageBytes: %v", err)
 	}
 }
 
-// fill allocates pages of the given size for a tenant until Alloc fails, and returns that error.
-func fill(t *testing.T, a *Arena, tenant string, bytes uint32) (refs []tier.Ref, last error) {
+// allocUntilFull allocates pages of the given size for a tenant until Alloc fails, and returns that
+// error.
+func allocUntilFull(t *testing.T, a *Arena, tenant string, bytes uint32) (refs []tier.Ref, last error) {
 	t.Helper()
 	for {
 		r, err := a.Alloc(tenant, bytes, uint32(len(refs)+1), tier.AnyNUMANode)
@@ -146,7 +148,7 @@ func fill(t *testing.T, a *Arena, tenant string, bytes uint32) (refs []tier.Ref,
 // its existing extents.
 func TestGrowthWaitsForMemory(t *testing.T) {
 	calls := 0
-	a := open(t, Config{BudgetBytes: 64 << 20, StagingBytes: -1, FreeMemory: func() (int64, error) {
+	a := openArena(t, Config{BudgetBytes: 64 << 20, StagingBytes: -1, FreeMemory: func() (int64, error) {
 		calls++
 		if calls > 3 {
 			return 0, nil

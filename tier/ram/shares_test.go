@@ -42,12 +42,12 @@ type storedPage struct {
 	pinned bool // the page is not freed when its extent is recalled
 }
 
-// withTenants runs test in fake time on an arena of budget bytes. quotas lists the tenants; 0 means
-// no quota.
-func withTenants(t *testing.T, budget int64, quotas map[string]int64, test func(*testing.T, *sharedArena)) {
+// runWithTenants runs test in fake time on an arena of budget bytes. quotas lists the tenants; 0
+// means no quota.
+func runWithTenants(t *testing.T, budget int64, quotas map[string]int64, test func(*testing.T, *sharedArena)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		a := open(t, Config{BudgetBytes: budget, StagingBytes: -1, Quotas: quotas})
+		a := openArena(t, Config{BudgetBytes: budget, StagingBytes: -1, Quotas: quotas})
 		synctest.Wait()
 		test(
 			t,
@@ -111,8 +111,8 @@ func (s *sharedArena) storedBytes(tenant string) (bytes int64) {
 	return bytes
 }
 
-// wantStored fails the test unless the tenant stores between low and high bytes.
-func (s *sharedArena) wantStored(tenant string, low, high int64) {
+// checkStored fails the test unless the tenant stores between low and high bytes.
+func (s *sharedArena) checkStored(tenant string, low, high int64) {
 	s.t.Helper()
 	if got := s.storedBytes(tenant); got < low || got > high {
 		s.t.Errorf("%s stores %d KiB, want %d to %d", tenant, got>>10, low>>10, high>>10)
@@ -123,13 +123,13 @@ func (s *sharedArena) wantStored(tenant string, low, high int64) {
 // refuses to unmap it.
 func TestQuotaIsNeverLent(t *testing.T) {
 	for _, page := range []uint32{4 << 10, 68 << 10, 640 << 10, mib, 3 * mib} {
-		withTenants(t, 64*mib, map[string]int64{"a": 24 * mib, "greedy": 0}, func(t *testing.T, s *sharedArena) {
+		runWithTenants(t, 64*mib, map[string]int64{"a": 24 * mib, "greedy": 0}, func(t *testing.T, s *sharedArena) {
 			_ = s.fillTenant("greedy", mib)
 			s.NewMapper("greedy").Update() // map the extents and never unmap them
-			s.wantStored("greedy", 32*mib, 40*mib)
+			s.checkStored("greedy", 32*mib, 40*mib)
 
 			_ = s.fillTenant("a", page)
-			s.wantStored("a", 24*mib*98/100, 24*mib) // odd sizes lose a little to padding
+			s.checkStored("a", 24*mib*98/100, 24*mib) // odd sizes lose a little to padding
 		})
 	}
 }
@@ -137,14 +137,14 @@ func TestQuotaIsNeverLent(t *testing.T) {
 // Tenants without quotas end up with about equal shares, whatever their page sizes.
 func TestEqualTenantsConverge(t *testing.T) {
 	pages := map[string]uint32{"a": 64 << 10, "b": 640 << 10, "c": 3 * mib}
-	withTenants(t, 96*mib, map[string]int64{"a": 0, "b": 0, "c": 0}, func(t *testing.T, s *sharedArena) {
+	runWithTenants(t, 96*mib, map[string]int64{"a": 0, "b": 0, "c": 0}, func(t *testing.T, s *sharedArena) {
 		for range 2 {
 			for _, tenant := range []string{"a", "b", "c"} {
 				_ = s.fillTenant(tenant, pages[tenant])
 			}
 		}
 		for tenant := range pages {
-			s.wantStored(tenant, 26*mib, 36*mib)
+			s.checkStored(tenant, 26*mib, 36*mib)
 		}
 
 		// The shares are stable: further attempts recall nothing.
@@ -160,19 +160,19 @@ func TestEqualTenantsConverge(t *testing.T) {
 
 // Extents that a tenant has emptied go to another tenant, even beyond an equal share.
 func TestEmptyExtentsMoveBetweenTenants(t *testing.T) {
-	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(_ *testing.T, s *sharedArena) {
+	runWithTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(_ *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
 		for owner := range s.pages {
 			s.free(owner)
 		}
 		_ = s.fillTenant("b", 64<<10)
-		s.wantStored("b", 52*mib, 56*mib) // all but the guarantee of a
+		s.checkStored("b", 52*mib, 56*mib) // all but the guarantee of a
 	})
 }
 
 // A tenant whose extents are all smaller than its new pages exchanges them.
 func TestTenantSwitchesToLargerPages(t *testing.T) {
-	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 48 * mib}, func(t *testing.T, s *sharedArena) {
+	runWithTenants(t, 64*mib, map[string]int64{"a": 0, "b": 48 * mib}, func(t *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
 		time.Sleep(time.Second)
 		if err := s.store("a", 4*mib); err != nil {
@@ -184,7 +184,7 @@ func TestTenantSwitchesToLargerPages(t *testing.T) {
 // If pinned pages keep a recalled extent from emptying, the arena recalls others instead, and
 // eventually returns that extent to its tenant.
 func TestPinnedExtentIsSkipped(t *testing.T) {
-	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
+	runWithTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
 		for _, owner := range []uint32{s.next - 1, s.next - 40} { // in the newest extents, which are recalled first
 			p := s.pages[owner]
@@ -192,15 +192,15 @@ func TestPinnedExtentIsSkipped(t *testing.T) {
 			s.pages[owner] = p
 		}
 		_ = s.fillTenant("b", 64<<10)
-		s.wantStored("b", 28*mib, 34*mib)
+		s.checkStored("b", 28*mib, 34*mib)
 
 		// The draining extents get no new pages, until the recall is given up.
 		before := s.storedBytes("a")
 		_ = s.fillTenant("a", 64<<10)
-		s.wantStored("a", before, before+64<<10)
+		s.checkStored("a", before, before+64<<10)
 		time.Sleep(2 * time.Minute)
 		_ = s.fillTenant("a", 64<<10)
-		s.wantStored("a", 30*mib, 36*mib)
+		s.checkStored("a", 30*mib, 36*mib)
 
 		if u := s.Usage(); u.PageBytes != s.storedBytes("a")+s.storedBytes("b") || u.Pages != int64(len(s.pages)) {
 			t.Errorf("usage %+v does not match the %d stored pages", u, len(s.pages))
@@ -210,7 +210,7 @@ func TestPinnedExtentIsSkipped(t *testing.T) {
 
 // Usage names a tenant whose pinned pages block a recall, until the pages are freed.
 func TestPinnedRecalledMemoryIsReported(t *testing.T) {
-	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
+	runWithTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
 		for owner, page := range s.pages {
 			page.pinned = true
@@ -238,7 +238,7 @@ func TestPinnedRecalledMemoryIsReported(t *testing.T) {
 func TestKeptMemoryStaysCharged(t *testing.T) {
 	for _, how := range []string{"ignores", "lies", "disconnects"} {
 		t.Run(how, func(t *testing.T) {
-			withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
+			runWithTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
 				_ = s.fillTenant("a", 64<<10)
 
 				// Map all of a's extents, as its engine would.
@@ -267,7 +267,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 						mapper.Close()
 					}
 				}
-				s.wantStored("b", 7*mib, 8*mib) // its guarantee
+				s.checkStored("b", 7*mib, 8*mib) // its guarantee
 				if got := s.HeldBy("a"); got != held {
 					t.Errorf("a is charged %d bytes, but maps %d", got, held)
 				}
@@ -281,7 +281,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 					m.Close()
 				}
 				_ = s.fillTenant("b", 64<<10)
-				s.wantStored("b", 30*mib, 34*mib)
+				s.checkStored("b", 30*mib, 34*mib)
 				if u := s.Usage(); u.Impaired {
 					t.Errorf("still impaired: %s", u.Reason)
 				}
@@ -290,10 +290,11 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 	}
 }
 
-// Mapper.Unmapped is ignored for an extent that has not been reported as recalled. The extent's descriptor may still be in transit and must not be closed, or its number could come to mean another
-// tenant's memory.
+// Mapper.Unmapped is ignored for an extent that has not been reported as recalled. The extent's
+// descriptor may still be in transit and must not be closed, or its number could come to mean
+// another tenant's memory.
 func TestUnmappedNeedsARecall(t *testing.T) {
-	withTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
+	runWithTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
 		mapper := s.NewMapper("a")
 		extents, _ := mapper.Update()
@@ -319,7 +320,7 @@ func TestUnmappedNeedsARecall(t *testing.T) {
 
 // SetQuotas rejects quotas that cannot be guaranteed, and otherwise moves memory to match them.
 func TestSetQuotas(t *testing.T) {
-	withTenants(t, 64*mib, map[string]int64{"a": 48 * mib}, func(t *testing.T, s *sharedArena) {
+	runWithTenants(t, 64*mib, map[string]int64{"a": 48 * mib}, func(t *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
 		err := s.SetQuotas(map[string]int64{"a": 48 * mib, "b": 16 * mib})
 		if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "cannot guarantee") {
@@ -330,9 +331,9 @@ func TestSetQuotas(t *testing.T) {
 			t.Fatal(err)
 		}
 		_ = s.fillTenant("b", 64<<10)
-		s.wantStored("b", 44*mib, 44*mib)
+		s.checkStored("b", 44*mib, 44*mib)
 		_ = s.fillTenant("a", 64<<10)
-		s.wantStored("a", 16*mib, 20*mib)
+		s.checkStored("a", 16*mib, 20*mib)
 	})
 }
 
@@ -340,7 +341,7 @@ func TestSetQuotas(t *testing.T) {
 func TestRandomTenantsKeepTheGuarantee(t *testing.T) {
 	quotas := map[string]int64{"victim": 8 * mib, "t0": 4 * mib, "t1": 0, "t2": 0, "t3": 0}
 	for seed := range uint64(4) {
-		withTenants(t, 32*mib, quotas, func(_ *testing.T, s *sharedArena) {
+		runWithTenants(t, 32*mib, quotas, func(_ *testing.T, s *sharedArena) {
 			// The other tenants store pages of random sizes, and free most of them when they run
 			// out of space.
 			r := rand.New(rand.NewPCG(seed, 0))
@@ -356,7 +357,7 @@ func TestRandomTenantsKeepTheGuarantee(t *testing.T) {
 				}
 			}
 			_ = s.fillTenant("victim", 64<<10)
-			s.wantStored("victim", 8*mib, 8*mib)
+			s.checkStored("victim", 8*mib, 8*mib)
 		})
 	}
 }

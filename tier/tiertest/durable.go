@@ -18,9 +18,9 @@ import (
 func (s Subject) survivesRestart(t *testing.T) {
 	h := s.open(t)
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 2))
-	
-// Store 60 pages. Update the metadata of every second one, and free every third.
-want := map[tier.Page]uint64{} // the number of each page that should survive
+
+	// Store 60 pages. Update the metadata of every second one, and free every third.
+	want := map[tier.Page]uint64{} // the number of each page that should survive
 	var bytes int64
 	sizes := [...]uint32{1, 4096, 20_000, 65_536, 100_000}
 	for n := range uint64(60) {
@@ -65,9 +65,9 @@ want := map[tier.Page]uint64{} // the number of each page that should survive
 			t.Errorf("a second Recover: got %v, want %v", err, paging.ErrInvalid)
 		}
 	}
-	
-// The recovered tier accepts new pages.
-p, r := h.mustStore(1000, 70_000)
+
+	// The recovered tier accepts new pages.
+	p, r := h.mustStore(1000, 70_000)
 	h.mustLoad(1000, p, r)
 }
 

@@ -10,16 +10,18 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Map is an in-memory tier.Durable, used as a fast substitute for a disk. Like a real disk, it rounds each page up to a multiple of paging.UnitBytes when charging its budget. Reopen simulates a restart.
+// Map is an in-memory tier.Durable, used as a fast substitute for a disk. Like a real disk, it
+// rounds each page up to a multiple of paging.UnitBytes when charging its budget. Reopen simulates
+// a restart.
 type Map struct {
 	kind   paging.Tier
 	budget int64
 
 	mu         sync.Mutex
 	state      tier.State
-	next tier.Ref // the ref of the next page to be stored
+	next       tier.Ref // the ref of the next page to be stored
 	pages      map[tier.Ref]*mapPage
-	used int64 // slot bytes
+	used       int64 // slot bytes
 	pageBytes  int64
 	namespaces map[namespaceKey]*paging.Namespace
 }

@@ -329,11 +329,11 @@ func (s Subject) concurrent(t *testing.T) {
 	var wg sync.WaitGroup
 	for g := range 8 {
 		wg.Go(func() {
-			c := worker{h: h, rng: rand.New(rand.NewPCG(seed, uint64(g))), next: uint64(g) << 32}
+			w := worker{h: h, rng: rand.New(rand.NewPCG(seed, uint64(g))), next: uint64(g) << 32}
 			for range testutil.Rounds(10, 40) {
-				c.step(t)
+				w.step(t)
 			}
-			for _, stored := range c.live {
+			for _, stored := range w.live {
 				h.tier.Free(stored.ref)
 			}
 		})
@@ -351,40 +351,40 @@ type worker struct {
 }
 
 // step stores a batch, then verifies and frees random pages.
-func (c *worker) step(t *testing.T) {
-	n := 1 + c.rng.IntN(6)
+func (w *worker) step(t *testing.T) {
+	n := 1 + w.rng.IntN(6)
 	pages := make([]tier.Page, n)
 	src := make([][]byte, n)
 	owners := make([]uint32, n)
 	refs := make([]tier.Ref, n)
-	first := c.next
+	first := w.next
 	for i := range pages {
-		pages[i], src[i] = Page(c.h.ns, c.next, uint32(1+c.rng.IntN(200_000)))
-		c.next++
+		pages[i], src[i] = Page(w.h.ns, w.next, uint32(1+w.rng.IntN(200_000)))
+		w.next++
 	}
 
-	if err := c.h.tier.Store(t.Context(), pages, src, owners, refs); err != nil && !errors.Is(err, paging.ErrNoSpace) {
+	if err := w.h.tier.Store(t.Context(), pages, src, owners, refs); err != nil && !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("store: %v", err)
 	}
 
 	for i, r := range refs {
 		if r != 0 {
-			c.live = append(c.live, storedPage{first + uint64(i), pages[i], r})
+			w.live = append(w.live, storedPage{first + uint64(i), pages[i], r})
 		}
 	}
 
-	for len(c.live) > 20 {
-		i := c.rng.IntN(len(c.live))
-		stored := c.live[i]
+	for len(w.live) > 20 {
+		i := w.rng.IntN(len(w.live))
+		stored := w.live[i]
 		dst := make([]byte, stored.page.Bytes)
-		if err := c.h.tier.Load(t.Context(), stored.page, stored.ref, dst); err != nil {
+		if err := w.h.tier.Load(t.Context(), stored.page, stored.ref, dst); err != nil {
 			t.Errorf("load page %d: %v", stored.number, err)
-		} else if got := Identity(c.h.ns, stored.number, dst); got != stored.page {
+		} else if got := Identity(w.h.ns, stored.number, dst); got != stored.page {
 			t.Errorf("page %d: wrong bytes", stored.number)
 		}
-		c.h.tier.Free(stored.ref)
-		c.live[i] = c.live[len(c.live)-1]
-		c.live = c.live[:len(c.live)-1]
+		w.h.tier.Free(stored.ref)
+		w.live[i] = w.live[len(w.live)-1]
+		w.live = w.live[:len(w.live)-1]
 	}
 }
 
@@ -526,7 +526,7 @@ func (s Subject) reclaim(t *testing.T) {
 	big, b := Page(h.ns, 1<<40, 4<<20)
 	for range 3 {
 		// Every seventh of the first 32 pages cannot be moved, so Reclaim has to work around them.
-owners, ok := reclaim(func(o uint32) bool { return (refs[o] != 0 && o%7 != 3) || o > 31 })
+		owners, ok := reclaim(func(o uint32) bool { return (refs[o] != 0 && o%7 != 3) || o > 31 })
 		if !ok {
 			t.Fatalf("nothing to reclaim among %d pages", len(refs))
 		}
