@@ -168,7 +168,7 @@ func (c *catalog) applyDeferred(l *level, b *block) {
 	useless := cp.units == 0 || cp.has(hidden) || b.has(dropped)
 	demoted := cp.has(evictPending) && c.partsMissingBelow(l, b).IsEmpty()
 	if useless || demoted {
-		c.removePages(l, b, c.index.namespaceOf(b).allParts, false)
+		c.removePages(l, b, c.index.namespaceOf(b).allParts, false /* evicted */)
 	} else {
 		l.makeEvictable(b, cp)
 	}
@@ -235,7 +235,7 @@ func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
 		l.evictedBlocks++
 	}
 
-	bytes := c.removePages(l, b, parts, true)
+	bytes := c.removePages(l, b, parts, true /* evicted */)
 	l.evictedBytes += bytes
 	return bytes
 }
@@ -287,14 +287,14 @@ func (c *catalog) discardPage(l *level, b *block, part int) {
 	case l == c.disk:
 		// If RAM still has the page, write it to disk again.
 		inRAM := b.ramCopy != 0
-		c.removePages(l, b, paging.PartsOf(part), false)
+		c.removePages(l, b, paging.PartsOf(part), false /* evicted */)
 		if inRAM {
 			c.markDirty(b, flushEventually)
 		}
 	case l != c.ram:
 		c.hideDeviceCopy(l, b)
 	case l.evictable(b) && c.partsMissingBelow(l, b).IsEmpty():
-		c.removePages(l, b, n.allParts, false)
+		c.removePages(l, b, n.allParts, false /* evicted */)
 	default:
 		// Hiding a RAM copy would block all writes and loads of the block until its readers finish,
 		// because they all pass through RAM. Dropping the block lets them use a new record.
@@ -325,7 +325,7 @@ func (c *catalog) drop(b *block) (freedNow bool) {
 		c.markClean(b)
 	}
 
-	c.removePages(c.disk, b, n.allParts, false)
+	c.removePages(c.disk, b, n.allParts, false /* evicted */)
 	for _, l := range c.devices {
 		c.applyDeferred(l, b)
 	}

@@ -6,9 +6,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// This file implements the change feed, from which the cluster directory and KV event subscribers
-// learn which blocks this node stores. The feed only records which blocks have changed. Their state
-// is read when the consumer asks, so repeated changes cost little.
+// This file implements the change feed, from which the rest of the server learns which blocks this
+// node stores. The feed only records which blocks have changed. Their state is read when the
+// consumer asks, so repeated changes cost little.
 
 // maxChanges limits the undelivered changes. Beyond it they are dropped and Changes reports the
 // overflow.

@@ -260,7 +260,6 @@ func (res *Reservation) publishLocked(
 		row := &res.rows[rows[i].Row]
 		switch out[i] {
 		case paging.OutcomeGranted:
-			// The row was claimed and copied by this call.
 			out[i] = paging.OutcomeCommitted
 			res.publishRowLocked(row, opt.Retention, now)
 			published = append(published, row)

@@ -279,7 +279,7 @@ func (e *evictor) loadInBackgroundLocked(b *block, parts paging.PartSet, opt all
 	defer e.catalog.unpin(e.catalog.ram, b)
 
 	flow := e.scheduler.background
-	failure := e.loadLocked(waiter{flow: flow}, e.catalog.ram, b, parts, opt, false)
+	failure := e.loadLocked(waiter{flow: flow}, e.catalog.ram, b, parts, opt, false /* skipDisk */)
 	e.scheduler.dispatchLocked(flow)
 	return failure
 }

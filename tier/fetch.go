@@ -50,7 +50,7 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 		}
 	}
 
-	// An engine that finds nothing usable does not fetch, so a lookup counts too.
+	// An engine that finds nothing usable does not fetch, so a lookup must record the prompt too.
 	f.recordPromptLocked()
 
 	// Writers and the KV event poller check for existing blocks this way. That is not a read.
@@ -63,7 +63,7 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 		if req.Mode == ModeSet {
 			available = p.Tiers
 		}
-		h.countMissesLocked(f.ns, &req, f.missesLocked(p.Usable, available), true)
+		h.countMissesLocked(f.ns, &req, f.missesLocked(p.Usable, available), true /* lookup */)
 	}
 	return p, nil
 }

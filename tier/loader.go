@@ -92,7 +92,7 @@ func (l *loader) runLocked() {
 			l.waitForTransfersLocked()
 		case blocked.failed():
 			h.evictor.waitForSpaceLocked(l.ctx, blocked)
-			// Every planned row is ready. Finish, unless the cutoff now allows a longer plan.
+		// Every planned row is ready. Finish, unless the cutoff now allows a longer plan.
 		case l.nextRow >= l.plannedRows && l.arrived.len() == 0 && !l.applyCutoffLocked(true /* finished */):
 			l.setReasons(l.plannedRows, l.cutoff.fullPlanRows, paging.ReasonTooSlow)
 			h.scheduler.withdrawLocked(l.flow, 0)

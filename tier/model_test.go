@@ -21,7 +21,7 @@ import (
 // with a simple model. After each operation it also checks the Hierarchy's internal invariants. A
 // part is one page of a block, and a row is one block of a request.
 
-// testNamespaces returns test namespaces by name: "plain" has one part, "ranks" has one part for
+// testNamespaces returns test namespaces by name: "single" has one part, "ranks" has one part for
 // each of two tensor-parallel ranks, and "hybrid" mixes full attention, a sliding window and
 // recurrent state.
 func testNamespaces() map[string]*paging.Namespace {
@@ -39,7 +39,7 @@ func testNamespaces() map[string]*paging.Namespace {
 		{Name: "window", PageBytes: 8192, BlocksPerPage: 1, LastBlocks: 3},
 		{Name: "state", PageBytes: 20000, BlocksPerPage: 2, LastBlocks: 2},
 	}
-	return map[string]*paging.Namespace{"plain": single, "ranks": ranks, "hybrid": hybrid}
+	return map[string]*paging.Namespace{"single": single, "ranks": ranks, "hybrid": hybrid}
 }
 
 // modelTest runs random operations against a Hierarchy and a model of which parts have been

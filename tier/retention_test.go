@@ -247,7 +247,7 @@ func TestHitAfterTTL(t *testing.T) {
 			disk := tiertest.NewMap(paging.TierNVMe, 40*pageBytes)
 			defer disk.Close()
 
-			cache := openCache(t, testNamespaces()["plain"], mib, tier.Config{}, disk)
+			cache := openCache(t, testNamespaces()["single"], mib, tier.Config{}, disk)
 			hit := promptHashes(1, 10)
 			other := promptHashes(2, 10)
 			cache.put(other, 0, allParts, unretained)
@@ -403,7 +403,8 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 		if pinned.Usable != 12 || !allLate {
 			t.Errorf("got %d usable, %d prefetched, %d late, %d useful and %d wasted; want 12, all late",
 				pinned.Usable, m.PrefetchBlocks, m.PrefetchLate, m.PrefetchUseful, m.PrefetchWasted)
-		} else if waited := cache.Traffic()[0].ReadWait[tier.StageDisk]; waited < time.Second || waited > 3*time.Second {
+		}
+		if waited := cache.Traffic()[0].ReadWait[tier.StageDisk]; waited < time.Second || waited > 3*time.Second {
 			t.Errorf("the fetch waited %v for the disk, want 1s to 3s", waited)
 		}
 
@@ -513,7 +514,7 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var lines bytes.Buffer
 		cfg := tier.Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}
-		cache := openCache(t, testNamespaces()["plain"], mib, cfg)
+		cache := openCache(t, testNamespaces()["single"], mib, cfg)
 		cache.putPrefix(promptHashes(1, 3))
 		other := *cache.ns
 		other.Layout.KVDType = "fp8"

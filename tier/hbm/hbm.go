@@ -28,7 +28,7 @@ type Arena struct {
 	lanes chan *lane // idle lanes
 
 	closeMu sync.RWMutex           // read-locked during transfers, so that Close waits for them
-	closed  bool                   // guarded by use
+	closed  bool                   // guarded by closeMu
 	failure atomic.Pointer[string] // why the device failed, or nil
 
 	registered struct {
@@ -198,7 +198,7 @@ func (a *Arena) loadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref,
 }
 
 // transfer runs items on a lane and stores each result in errs. ctx only bounds the wait for a
-// lane. The caller holds a.use and has checked that the arena is open.
+// lane. The caller holds a.closeMu and has checked that the arena is open.
 func (a *Arena) transfer(ctx context.Context, items []pageTransfer, errs []error) {
 	if len(items) == 0 {
 		return
