@@ -7,7 +7,6 @@ import (
 	"errors"
 	"log/slog"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"syscall"
 	"testing"
@@ -64,7 +63,7 @@ func cudaDrivers(library string) server.Drivers {
 // Runs the full CUDA path on the stub driver (gpu/cuda/testdata/stub): promote pages, import their
 // extents, read them in place, commit from device staging, and run attention over both.
 func TestCUDAEndToEnd(t *testing.T) {
-	library := cudaStub(t)
+	library := testutil.CUDAStub(t)
 	cfg := servertest.Config(t)
 	cfg.HBMBytes = 64 << 20
 	n := servertest.Start(t, cfg, cudaDrivers(library))
@@ -136,22 +135,6 @@ func TestCUDAEndToEnd(t *testing.T) {
 	e.close()
 	testutil.Eventually(t, "all leases to be released",
 		func() bool { return n.Metrics().FencedLeases == 0 && n.Metrics().Leases == 0 })
-}
-
-// cudaStub returns the path of a private copy of the stub driver, which it builds unless
-// KVTIER_CUDA_STUB names one. Each copy has its own state when loaded.
-func cudaStub(t *testing.T) string {
-	t.Helper()
-	library := filepath.Join(t.TempDir(), "libcuda.so.1")
-	cmd := exec.CommandContext(t.Context(), "testdata/stub/build.sh", library, "kernels")
-	cmd.Dir = "../gpu/cuda"
-	if prebuilt := os.Getenv("KVTIER_CUDA_STUB"); prebuilt != "" {
-		cmd = exec.CommandContext(t.Context(), "cp", prebuilt, library)
-	}
-	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("prepare the stub driver (building it needs g++): %v\n%s", err, out)
-	}
-	return library
 }
 
 // cudaEngine simulates an engine with its own CUDA device handle.

@@ -48,6 +48,7 @@ type fakeNode struct {
 	helloErr        error                         // if set, Attach fails with this error
 	onRead          func(context.Context)         // if set, called when ReadPages starts
 	hangReserve     atomic.Bool                   // Reserve grants slots but never responds
+	hungReserves    atomic.Int64                  // number of calls whose response hangReserve has withheld
 	hangFetch       atomic.Bool                   // a fetch blocks its Attach stream
 	overloaded      atomic.Bool                   // Commit fails with a retry delay
 	stopping        atomic.Bool                   // calls fail with ErrUnknownAttachment, as during shutdown

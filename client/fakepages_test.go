@@ -273,6 +273,7 @@ func (n *fakeNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 	// Never deliver the response, even if this side notices the deadline first.
 	if n.hangReserve.Load() {
 		defer func() {
+			n.hungReserves.Add(1)
 			<-ctx.Done()
 			out = nil
 			err = status.FromContextError(ctx.Err()).Err()

@@ -31,7 +31,7 @@ type fakeSessions struct {
 	changed   chan struct{}     // closed and replaced at each change
 	opens     int               // number of OpenSession calls
 	appends   int               // number of AppendSession calls
-	watches   int               // number of WatchSessions calls
+	watches   []int             // for each open WatchSessions stream, the number of sessions that it watches
 	ranges    int               // page streams that used a session range
 	attached  map[string][]byte // the attachment that last opened each session
 }
@@ -166,8 +166,14 @@ func (s *fakeSessions) WatchSessions(
 	stream grpc.ServerStreamingServer[kvtierv1.WatchSessionsResponse],
 ) error {
 	s.mu.Lock()
-	s.watches++
+	s.watches = append(s.watches, len(r.GetSessions()))
 	s.mu.Unlock()
+	defer func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		i := slices.Index(s.watches, len(r.GetSessions()))
+		s.watches = slices.Delete(s.watches, i, i+1)
+	}()
 
 	for {
 		s.mu.Lock()
@@ -576,10 +582,9 @@ func TestOneWatchForAllSessions(t *testing.T) {
 
 	last := openTestSession(t, c, "last")
 	awaitEvent(t, last, func(client.SessionEvent) bool { return true })
-	service.mu.Lock()
-	defer service.mu.Unlock()
-
-	if service.watches >= 50 {
-		t.Errorf("%d WatchSessions calls for 51 sessions, want fewer than 50", service.watches)
-	}
+	testutil.Eventually(t, "exactly one open stream, which watches all 51 sessions", func() bool {
+		service.mu.Lock()
+		defer service.mu.Unlock()
+		return slices.Equal(service.watches, []int{51})
+	})
 }

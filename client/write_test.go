@@ -325,11 +325,18 @@ func TestAbandonedReserveIsAborted(t *testing.T) {
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 32) // all of staging
 	n.hangReserve.Store(true)
-	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 
-	_, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes})
-	if !errors.Is(err, context.DeadlineExceeded) {
+	// Give up on the call only after the node has granted the slots.
+	result := make(chan error, 1)
+	go func() {
+		_, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes})
+		result <- err
+	}()
+	testutil.Eventually(t, "the node to grant the reservation", func() bool { return n.hungReserves.Load() > 0 })
+	cancel()
+	if err := <-result; !errors.Is(err, context.Canceled) {
 		t.Fatalf("reserve without a response: %v", err)
 	}
 
