@@ -491,7 +491,7 @@ class Client:
         grant = response.fetch
         try:
             return self._build_lease(
-                conn, ns, grant, decode_parts(grant.parts) or parts, grant.tiers, mode, len(hashes), deadline
+                conn, ns, grant, decode_parts(grant.parts) or parts, grant.tiers, len(hashes), deadline
             )
         except BaseException:
             conn.abandon(grant.lease_id, grant.adopt_token)
@@ -504,7 +504,6 @@ class Client:
         grant: pb.FetchResponse | pb.AdoptResponse,
         parts: int,
         tier_bytes: bytes,
-        mode: Mode,
         max_rows: int,
         deadline: float,
     ) -> Lease:
@@ -569,9 +568,7 @@ class Client:
 
         grant = response.adopt
         try:
-            return self._build_lease(
-                conn, ns, grant, decode_parts(grant.parts), b"", Mode.SET, MAX_CALL_BLOCKS, deadline
-            )
+            return self._build_lease(conn, ns, grant, decode_parts(grant.parts), b"", MAX_CALL_BLOCKS, deadline)
         except BaseException:
             conn.abandon(grant.lease_id, b"")
             raise

@@ -129,19 +129,14 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
 
         If the task fails or too many are running, its result is fallback().
         """
-        with self._lock:
-            self._last_task_id += 1
-            task = self._last_task_id
-            rejected = self._closed or self._running >= _MAX_TASKS
-            self._running += not rejected
 
-        def finish(result: Any) -> None:
+        def finish(task: int, result: Any) -> None:
             with self._lock:
                 self._done[kind][task] = result
                 if not self._closed:
                     event.notify()
 
-        def run() -> None:
+        def run(task: int) -> None:
             try:
                 result = action()
             except KvtierError as e:
@@ -155,13 +150,20 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
 
             with self._lock:
                 self._running -= 1
-            finish(result)
+            finish(task, result)
 
-        if rejected:
-            self.failed += 1
-            finish(fallback())
-        else:
-            threads.submit(run)
+        # Submit under the lock: once close() has set _closed, it shuts the executors down, and a
+        # submission would raise.
+        with self._lock:
+            self._last_task_id += 1
+            task = self._last_task_id
+            if not self._closed and self._running < _MAX_TASKS:
+                threads.submit(run, task)
+                self._running += 1
+                return task
+
+        self.failed += 1
+        finish(task, fallback())
         return task
 
     # Namespaces.
