@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import statistics
 import subprocess
@@ -69,6 +70,13 @@ class Node:
         fields = dict(word.split("=", 1) for word in line.split() if "=" in word)
         self.peers = fields["peers"]
         self.http = fields["http"]
+
+    def claims_of(self, other: Node) -> int:
+        """Return how many blocks this node's directory replica lists for another node, or 0 if unknown."""
+        command = [self._args[0], "nodes", f"--socket={self.socket}", "--output=json"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS)
+        nodes = json.loads(done.stdout)["nodes"] if done.returncode == 0 else []
+        return sum(node["claims"] for node in nodes if node["name"] == other.name)
 
     def stop(self) -> None:
         """Shut down gracefully, which flushes dirty pages to disk."""

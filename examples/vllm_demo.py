@@ -102,6 +102,7 @@ def main() -> None:
             table = measure_one_node(args, engine, first, prompt)
             nodes.append(Node(args.kvtier, Path(directory), "second", join=first.peers))
             nodes[1].start()
+            wait_until("the directory to replicate", lambda: nodes[1].claims_of(first) > args.tokens // BLOCK)
             script = [sys.executable, __file__, weights, f"--tokens={args.tokens}", f"--second={nodes[1].socket}"]
             done = subprocess.run(script, stdout=subprocess.PIPE, text=True, timeout=600, check=True)
             remote = Result(*json.loads(done.stdout.splitlines()[-1]))

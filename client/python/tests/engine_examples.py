@@ -37,7 +37,7 @@ def run_script(args: list[str], exit_codes: tuple[int, ...] = (0,), **settings: 
     """Run Python with args and extra environment variables, and return its standard output."""
     env = {**os.environ, "VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", **settings}
     done = subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=1200, env=env)
-    assert done.returncode in exit_codes, done.stderr[-6000:]
+    assert done.returncode in exit_codes, done.stdout[-3000:] + done.stderr[-6000:]
     return done.stdout
 
 

@@ -50,7 +50,7 @@ def plugin_config(node: Node, **params: Any) -> PluginL2AdapterConfig:
             "class_name": "KvtierL2",
             "adapter_params": {
                 "endpoint": f"unix://{node.socket}",
-                "stall_timeout": 3,
+                "stall_timeout": 20,
                 "fetch_timeout": 20,
                 "staging_bytes": 1 << 20,
                 **params,

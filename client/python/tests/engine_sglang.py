@@ -97,7 +97,7 @@ def config(node: Node, zero_copy: bool, **changes: Any) -> HiCacheStorageConfig:
         "class_name": "KvtierHiCache",
         "interface_v1": int(zero_copy),
         "endpoint": f"unix://{node.socket}",
-        "stall_timeout": 3,
+        "stall_timeout": 20,
         "staging_bytes": 1 << 20,
         **changes.pop("extra", {}),
     }

@@ -113,7 +113,7 @@ def test_prefix_is_shared_between_processes(node: Node, client: kvtier.Client) -
 import sys; sys.path.insert(0, {str(Path(__file__).parent)!r})
 import engine_models as models, kvtier
 from kvtier.transformers import PrefixCache
-with kvtier.Client({node.socket!r}, stall_timeout=3, staging_bytes=1 << 20) as client:
+with kvtier.Client({node.socket!r}, stall_timeout=20, staging_bytes=1 << 20) as client:
     prefixes = PrefixCache(client, models.make("gqa", seed=7), block_tokens={BLOCK})
     out = prefixes.generate(models.prompt(100, seed=6000), **models.options())
     print(prefixes.stats.restored_tokens, out[0].tolist())

@@ -9,7 +9,6 @@ import os
 import re
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 import urllib.error
@@ -24,6 +23,10 @@ from conftest import ROOT, Node, Nodes, eventually
 from engine_vllm import prompt
 from engine_vllm_child import ENVIRONMENT, transfer_config
 from test_session_tracker import start_two_nodes
+
+sys.path.insert(0, str(ROOT / "examples"))
+
+from proxy import reserve_address
 
 TOKENS = 700
 BLOCK_TOKENS = 128  # vLLM's default block size on CPU
@@ -54,8 +57,7 @@ class Server:
     """A `vllm serve` process in dev mode, which allows resetting its prefix cache over HTTP."""
 
     def __init__(self, node: Node, weights: str, directory: Path, flags: list[str]) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = reserve_address().rpartition(":")[2]
         self._url = f"http://127.0.0.1:{port}"
         self._log = directory / "log"
         directory.mkdir(exist_ok=True)
@@ -149,8 +151,7 @@ def metric_total(node: Node, metric: str) -> int:
 
 
 @pytest.fixture
-def weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    monkeypatch.syspath_prepend(str(ROOT / "examples"))
+def weights(tmp_path: Path) -> str:
     from model import save_random_model
 
     save_random_model(tmp_path / "model")

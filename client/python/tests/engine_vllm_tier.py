@@ -69,7 +69,7 @@ def offloading_config(
             "type": "KvtierTier",
             "module_path": "kvtier.vllm_tier",
             "endpoint": f"unix://{node.socket}",
-            "stall_timeout": 3,
+            "stall_timeout": 20,
             "fetch_timeout": 20,
             "staging_bytes": 1 << 20,
             "enable_kv_events": events,

@@ -41,7 +41,7 @@ def make_config(node: Node, weights: str) -> Callable[..., Any]:
             "type": "KvtierTier",
             "module_path": TIER_MODULE,
             "endpoint": f"unix://{node.socket}",
-            "stall_timeout": 3,
+            "stall_timeout": 20,
         }
         transfer = {
             "kv_connector": "OffloadingConnector",

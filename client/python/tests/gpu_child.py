@@ -134,12 +134,12 @@ def check_undeclared_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes
 
 def check_mapping_during_capture(socket: str, token: str, hashes: list[bytes]) -> None:
     """Mapping on the watchdog thread does not invalidate the capture."""
-    with kvtier.Client(socket, token=token, stall_timeout=3, call_timeout=20) as writer:
+    with kvtier.Client(socket, token=token, stall_timeout=20, call_timeout=20) as writer:
         write(writer, writer.register(LAYOUT), hashes)
     before = stub_counter("cuMemMap")
     with device_pool.CAPTURES.capturing():
         DRIVER.stub_set(b"capture", ctypes.c_long(1))
-        client = kvtier.Client(socket, token=token, device_pool=True, stall_timeout=3, call_timeout=20)
+        client = kvtier.Client(socket, token=token, device_pool=True, stall_timeout=20, call_timeout=20)
         lease = client.fetch(client.register(LAYOUT), hashes, wanted=Tier.HBM, timeout=10)
         DRIVER.stub_set(b"capture", ctypes.c_long(0))
 
@@ -166,7 +166,7 @@ def main(socket: str, other_token: str) -> None:
         as_tensor=device_bytes, device=lambda *name: name, from_numpy=lambda array: array
     )
     hashes = chain(1, 6)
-    with kvtier.Client(socket, device_pool=True, stall_timeout=3, call_timeout=20) as client:
+    with kvtier.Client(socket, device_pool=True, stall_timeout=20, call_timeout=20) as client:
         ns = client.register(LAYOUT)
         write(client, ns, hashes)
         check_mapping_failure(client, ns, hashes)
@@ -175,7 +175,7 @@ def main(socket: str, other_token: str) -> None:
         check_undeclared_capture(client, ns, hashes)
         check_mapping_during_capture(socket, other_token, hashes)
 
-        with kvtier.Client(socket, token=other_token, device_pool=True, stall_timeout=3, call_timeout=20) as other:
+        with kvtier.Client(socket, token=other_token, device_pool=True, stall_timeout=20, call_timeout=20) as other:
             other_ns = other.register(LAYOUT)  # its extents have different pool indexes
             write(other, other_ns, hashes)
             check_read_in_place(other, other_ns, hashes)

@@ -42,7 +42,7 @@ def test_restart_serves_from_nvme_and_keeps_old_views(nodes: Nodes) -> None:
         page = lease.page(3)
         reservation = client.reserve(ns, chain(2, 1))
         node.stop()
-        eventually("the disconnect", lambda: not client.attached)
+        eventually("the disconnect to end the lease", lambda: not client.attached and lease.ended is not None)
 
         # While the node is down, new calls fail but the existing view stays readable.
         with pytest.raises(kvtier.UnavailableError):

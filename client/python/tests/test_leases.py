@@ -24,9 +24,9 @@ def test_overdue_lease_is_renewed_and_then_revoked(nodes: Nodes) -> None:
 
         # short_hold stops renewing after max_hold, so the node revokes its lease.
         start = time.monotonic()
-        ttl = 2.0
+        ttl = 4.0
         held = client.fetch(ns, hashes, ttl=ttl)
-        overdue = short_hold.fetch(ns, hashes, ttl=0.4)
+        overdue = short_hold.fetch(ns, hashes, ttl=ttl)
         page = overdue.page(0)
         eventually("revocation", lambda: overdue.ended is not None)
         assert isinstance(overdue.ended, kvtier.ExpiredError)
