@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -124,33 +125,29 @@ func TestCommitFromAnEngine(t *testing.T) {
 
 // An engine may reuse its memory after the deadline, so data read later must not be committed.
 func TestCommitDiscardsReadsAfterDeadline(t *testing.T) {
-	cache := openCache(t, singlePartNamespace(rowBytes), 4*mib, tier.Config{})
-	hashes := promptHashes(1, 2)
-	memory := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
-	const ttl = 100 * time.Millisecond
-	reservation, rows := cache.reserveRows(hashes, memory, ttl)
-	late := time.NewTimer(2 * ttl)
-	defer late.Stop()
+	synctest.Test(t, func(t *testing.T) {
+		cache := openCache(t, singlePartNamespace(rowBytes), 4*mib, tier.Config{})
+		hashes := promptHashes(1, 2)
+		memory := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
+		const ttl = 100 * time.Millisecond
+		reservation, rows := cache.reserveRows(hashes, memory, ttl)
 
-	// The read of row 1 stalls until after the deadline.
-	memory.beforeRead = func(row int) {
-		if row == 1 {
-			<-late.C
+		// The read of row 1 stalls until after the deadline.
+		memory.beforeRead = func(row int) {
+			if row == 1 {
+				time.Sleep(2 * ttl)
+			}
 		}
-	}
 
-	out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
-	if err != nil || !allOutcomesAre(out, paging.OutcomeExpired) || cache.fetchPrefixLen(hashes) != 0 {
-		t.Errorf(
-			"late commit: got %v, %v and %d usable blocks; want all rows expired",
-			out,
-			err,
-			cache.fetchPrefixLen(hashes),
-		)
-	}
-	if out := cache.putPrefix(hashes); !allOutcomesAre(out, paging.OutcomeCommitted) {
-		t.Errorf("rewriting the expired blocks: got %v, want all committed", out)
-	}
+		out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
+		usable := cache.fetchPrefixLen(hashes)
+		if err != nil || !allOutcomesAre(out, paging.OutcomeExpired) || usable != 0 {
+			t.Errorf("late commit: got %v, %v and %d usable blocks; want all rows expired", out, err, usable)
+		}
+		if out := cache.putPrefix(hashes); !allOutcomesAre(out, paging.OutcomeCommitted) {
+			t.Errorf("rewriting the expired blocks: got %v, want all committed", out)
+		}
+	})
 }
 
 // WriteTo copies pinned pages into engine memory, and reports failures per row.

@@ -427,6 +427,9 @@ func (s Subject) closeWhileBusy(t *testing.T) {
 	started := make(chan struct{}, 16)
 	for g := range 16 {
 		wg.Go(func() {
+			reportStarted := sync.OnceFunc(func() { started <- struct{}{} })
+			defer reportStarted() // a goroutine that fails early must not block Close
+
 			for n := uint64(0); ; n++ {
 				var err error
 				if g%2 == 0 {
@@ -440,14 +443,11 @@ func (s Subject) closeWhileBusy(t *testing.T) {
 
 				h.tier.Usage()
 				if n == 3 {
-					started <- struct{}{}
+					reportStarted()
 				}
 
 				awaitPendingIO(err)
 				if errors.Is(err, paging.ErrClosed) {
-					if n < 3 {
-						started <- struct{}{}
-					}
 					return
 				}
 				if err != nil && !errors.Is(err, paging.ErrNoSpace) {
